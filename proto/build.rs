@@ -6,9 +6,9 @@ use std::error::Error;
 use std::path::PathBuf;
 
 /// The root directory of the .proto files, relative to this crate.
-const ROOT: &str = "proto";
+const PROTO_DIR: &str = "proto";
 /// The files of the public API, which gRPC reflection exposes.
-const PUBLIC: [&str; 21] = [
+const PUBLIC_FILES: [&str; 21] = [
     "yard/v1/cluster.proto",
     "yard/v1/code.proto",
     "yard/v1/common.proto",
@@ -32,7 +32,7 @@ const PUBLIC: [&str; 21] = [
     "yard/v1/volumes.proto",
 ];
 /// The files of the internal protocol among agents, coordinators and services.
-const INTERNAL: [&str; 9] = [
+const INTERNAL_FILES: [&str; 9] = [
     "yard/internal/v1/agent.proto",
     "yard/internal/v1/copies.proto",
     "yard/internal/v1/history.proto",
@@ -45,10 +45,10 @@ const INTERNAL: [&str; 9] = [
 ];
 
 fn main() -> Result<(), Box<dyn Error>> {
-    println!("cargo::rerun-if-changed={ROOT}");
+    println!("cargo::rerun-if-changed={PROTO_DIR}");
     let out_dir = PathBuf::from(std::env::var("OUT_DIR")?);
-    let all_descriptors = protox::compile(PUBLIC.iter().chain(&INTERNAL), [ROOT])?;
-    let mut public_descriptors = protox::compile(PUBLIC, [ROOT])?;
+    let all_descriptors = protox::compile(PUBLIC_FILES.iter().chain(&INTERNAL_FILES), [PROTO_DIR])?;
+    let mut public_descriptors = protox::compile(PUBLIC_FILES, [PROTO_DIR])?;
     let mut stripped_descriptors = all_descriptors.clone();
     // Comments become the documentation of the generated code. The embedded descriptors do not need
     // them.

@@ -29,24 +29,24 @@ const UID_MIN: u32 = 1_000;
 const LOGIN_BYTES_MAX: usize = 32;
 /// The prefix of default logins. It keeps users out of the accounts of the machine image, which may
 /// have `sudo`.
-const PREFIX: &str = "yard-";
+const LOGIN_PREFIX: &str = "yard-";
 /// The number of hex digits in a default login that is made from a hash of the user name.
 const LOGIN_HASH_DIGITS: usize = 24;
 
 /// The settings `create_accounts` and `account_ids`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Options {
+pub struct AccountOptions {
     /// Whether missing accounts are created.
-    pub create: bool,
+    pub creates_accounts: bool,
     /// Uids to use instead of the derived ones, by login.
-    pub ids: BTreeMap<String, u32>,
+    pub pinned_uids: BTreeMap<String, u32>,
 }
 
-impl Options {
-    pub(crate) fn read(root: &mut Section<'_>) -> Options {
-        root.about("Whether to create the Unix accounts that jobs need");
+impl AccountOptions {
+    pub(crate) fn read(root: &mut Section<'_>) -> AccountOptions {
+        root.describe("Whether to create the Unix accounts that jobs need");
         let creates_accounts = root.flag("create_accounts", false);
-        root.about("UIDs of created accounts; default: derived from the login");
+        root.describe("UIDs of created accounts; default: derived from the login");
         let mut pinned_uids = BTreeMap::new();
         for PinnedUid(login, uid) in root.list("account_ids", ACCOUNT_IDS_MAX, "\"login=1001\"") {
             if pinned_uids.contains_key(&login)
@@ -54,45 +54,54 @@ impl Options {
             {
                 let entry = format!("{login}={uid}");
                 let fix = "give each login one UID of its own";
-                root.refuse("account_ids", &entry, "the login or the UID appears twice", fix);
+                root.report_conflict(
+                    "account_ids",
+                    &entry,
+                    "the login or the UID appears twice",
+                    fix,
+                );
             }
             pinned_uids.insert(login, uid);
         }
-        Options { create: creates_accounts, ids: pinned_uids }
+        AccountOptions { creates_accounts, pinned_uids }
     }
 }
 
 /// Creates the accounts of a node.
 #[derive(Debug)]
-pub(crate) struct Accounts {
-    ids: BTreeMap<String, u32>,
+pub(crate) struct AccountCreator {
+    pinned_uids: BTreeMap<String, u32>,
     /// Held while an account is created.
-    creating: Mutex<()>,
+    creation_lock: Mutex<()>,
 }
 
-impl Accounts {
+impl AccountCreator {
     /// Returns `None` if this node creates no accounts.
-    pub(crate) fn new(options: &Options) -> Option<Arc<Accounts>> {
-        let new_creator = || Accounts { ids: options.ids.clone(), creating: Mutex::new(()) };
-        options.create.then(new_creator).map(Arc::new)
+    pub(crate) fn new(options: &AccountOptions) -> Option<Arc<AccountCreator>> {
+        let new_creator = || AccountCreator {
+            pinned_uids: options.pinned_uids.clone(),
+            creation_lock: Mutex::new(()),
+        };
+        options.creates_accounts.then(new_creator).map(Arc::new)
     }
 
     /// Creates an account unless it exists. The error message is addressed to the job's owner.
-    pub(crate) async fn ensure(self: &Arc<Self>, login: &str) -> Result<(), String> {
+    pub(crate) async fn ensure_account(self: &Arc<Self>, login: &str) -> Result<(), String> {
         let creator = self.clone();
         let owned_login = login.to_string();
         let result =
-            tokio::task::spawn_blocking(move || creator.ensure_blocking(&owned_login)).await;
+            tokio::task::spawn_blocking(move || creator.ensure_account_blocking(&owned_login))
+                .await;
         let result = result.unwrap_or_else(|error| Err(error.to_string()));
         result.map_err(|reason| format!("cannot provide the account {login}: {reason}"))
     }
 
-    fn ensure_blocking(&self, login: &str) -> Result<(), String> {
-        let _guard = self.creating.lock().unwrap_or_else(PoisonError::into_inner);
+    fn ensure_account_blocking(&self, login: &str) -> Result<(), String> {
+        let _guard = self.creation_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let lookup_error = |errno| format!("the name service failed: {errno}");
-        let pinned_uid = self.ids.get(login).copied();
+        let pinned_uid = self.pinned_uids.get(login).copied();
         if let Some(user) = User::from_name(login).map_err(lookup_error)? {
-            return check_existing(user.uid.as_raw(), pinned_uid);
+            return check_existing_account(user.uid.as_raw(), pinned_uid);
         }
         if !is_valid_login(login) {
             return Err(format!(
@@ -118,12 +127,12 @@ impl Accounts {
 
 /// The default login for a user who has none configured.
 pub(crate) fn default_login(user: &str) -> String {
-    let prefixed_name = format!("{PREFIX}{user}");
+    let prefixed_name = format!("{LOGIN_PREFIX}{user}");
     if is_valid_login(&prefixed_name) {
         return prefixed_name;
     }
     // No user name begins with `_`, so this login cannot collide with another user's.
-    format!("{PREFIX}_{}", &hex(&hash(user))[..LOGIN_HASH_DIGITS])
+    format!("{LOGIN_PREFIX}_{}", &hex(&sha256(user))[..LOGIN_HASH_DIGITS])
 }
 
 /// An entry of `account_ids`: a login and its uid.
@@ -135,7 +144,7 @@ impl FromStr for PinnedUid {
     fn from_str(text: &str) -> Result<PinnedUid, &'static str> {
         let (login, uid) = text.split_once('=').ok_or("missing =")?;
         let login = login.trim();
-        let uid = uid.trim().parse().ok().filter(|uid| !is_system(*uid));
+        let uid = uid.trim().parse().ok().filter(|uid| !is_reserved_uid(*uid));
         match (is_valid_login(login), uid) {
             (true, Some(uid)) => Ok(PinnedUid(login.into(), uid)),
             (false, _) => Err("not a valid name for a new account"),
@@ -146,7 +155,7 @@ impl FromStr for PinnedUid {
 
 /// Whether the uid is reserved for the system, for the public cache or for `nobody`, or does not
 /// fit an `i32`.
-fn is_system(uid: u32) -> bool {
+fn is_reserved_uid(uid: u32) -> bool {
     uid < UID_MIN || (PUBLIC_CACHE_ID..=65_535).contains(&uid) || i32::try_from(uid).is_err()
 }
 
@@ -162,12 +171,12 @@ fn is_valid_login(login: &str) -> bool {
 /// Derives a uid from the hash of a login. This function must never change, because files on shared
 /// volumes are owned by the uids that it returns.
 fn derived_uid(login: &str) -> u32 {
-    let digest = hash(login);
+    let digest = sha256(login);
     let leading_bits = u32::from_be_bytes([digest[0], digest[1], digest[2], digest[3]]);
     DERIVED_UIDS.start + leading_bits % (DERIVED_UIDS.end - DERIVED_UIDS.start)
 }
 
-fn hash(text: &str) -> Hash {
+fn sha256(text: &str) -> Hash {
     let mut hasher = Sha256::default();
     hasher.update(text.as_bytes());
     hasher.finish()
@@ -175,8 +184,8 @@ fn hash(text: &str) -> Hash {
 
 /// Checks that an existing account is usable: a login may coincide with a system account of the
 /// machine image.
-fn check_existing(uid: u32, pinned_uid: Option<u32>) -> Result<(), String> {
-    if is_system(uid) {
+fn check_existing_account(uid: u32, pinned_uid: Option<u32>) -> Result<(), String> {
+    if is_reserved_uid(uid) {
         return Err(format!(
             "the node has a system account of this name, with UID {uid}; run: yard user set NAME \
              --unix LOGIN"
@@ -234,11 +243,11 @@ mod tests {
     #[test]
     fn uids_are_the_same_in_every_release() {
         assert_eq!(derived_uid("ann"), 2_040_094_221);
-        assert!(!is_system(DERIVED_UIDS.start) && !is_system(DERIVED_UIDS.end));
+        assert!(!is_reserved_uid(DERIVED_UIDS.start) && !is_reserved_uid(DERIVED_UIDS.end));
     }
 
     #[test]
-    fn every_user_gets_a_valid_login_of_their_own() {
+    fn default_logins_are_valid_and_distinct() {
         assert_eq!(default_login("root"), "yard-root");
         let users = ["ann.lee", "ann@a.org", "ann@b.org", &"a".repeat(63), &"a".repeat(62)];
         let logins: std::collections::BTreeSet<_> = users.map(default_login).into();
@@ -255,7 +264,10 @@ mod tests {
             assert!(entry.parse::<PinnedUid>().is_err(), "{entry}");
         }
         assert!("ann = 1000".parse::<PinnedUid>().is_ok());
-        assert!(check_existing(1, None).is_err() && check_existing(1_001, Some(1_002)).is_err());
-        assert!(check_existing(1_001, None).is_ok());
+        assert!(
+            check_existing_account(1, None).is_err()
+                && check_existing_account(1_001, Some(1_002)).is_err()
+        );
+        assert!(check_existing_account(1_001, None).is_ok());
     }
 }

@@ -4,10 +4,10 @@ use yard_agent_base::node_files::NodeFilesError;
 
 /// An error in one of the agent's Tokio tasks that stops the whole agent.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Fatal {
+pub(crate) enum FatalError {
     /// The driver has stopped. `driver::Handle::shutdown` returns the cause.
     #[error("the agent's event loop has stopped")]
-    Driver,
+    DriverStopped,
     /// A file of the agent cannot be written.
     #[error(transparent)]
     NodeFiles(#[from] NodeFilesError),

@@ -7,7 +7,7 @@
 
 use crate::cluster::link;
 use crate::cluster::roster::Roster;
-use crate::health::{self, OwnProcesses};
+use crate::health::{self, JobProcessMatcher};
 use crate::inventory::{self, InventoryError};
 use crate::session::certificate::{self, CertificateError};
 use crate::session::inventory_report;
@@ -18,7 +18,7 @@ use thiserror::Error;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Code;
 use yard_agent_base::cgroup::CgroupSupport;
-use yard_agent_base::node_files::{JoinFile, NodeFile, NodeFiles, NodeFilesError};
+use yard_agent_base::node_files::{JoinFile, NodeFiles, NodeFilesError, NodeIdentityFile};
 use yard_common::id::{ClusterId, Generation, Incarnation, LeaseId, NodeId, RequestId};
 use yard_common::limits::{LABEL_BYTES_MAX, MEMBERS_MAX};
 use yard_convert::wire::{Payload, PayloadError};
@@ -27,9 +27,9 @@ use yard_proto::convert::{self, ConvertError};
 use yard_proto::internal::{JoinRequest, JoinResponse};
 use yard_proto::v1;
 use yard_runtime::backoff::Backoff;
-use yard_runtime::files::{FileError, FolderLock};
+use yard_runtime::files::{DirectoryLock, FileError};
 use yard_runtime::identity::{IdentityError, KeyRequest, Principal, Token, TokenKind};
-use yard_runtime::tls::{BootstrapError, ClientTls, first_contact};
+use yard_runtime::tls::{BootstrapError, ClientTls, connect_pinned};
 
 /// How long a coordinator may take to answer a join request.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -47,21 +47,21 @@ const KEY_FILE: &str = "join.key";
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The agent's data directory; absolute.
-    pub directory: PathBuf,
+    pub data_dir: PathBuf,
     /// The join token.
     pub token: Token,
     /// The coordinators to try, as `host:port`.
-    pub addresses: Vec<String>,
+    pub coordinator_addresses: Vec<String>,
     /// The name to give the node.
-    pub name: String,
+    pub node_name: String,
     /// The address at which other nodes reach this one; `None`: its host name.
-    pub address: Option<String>,
+    pub node_address: Option<String>,
     /// Labels, sorted by key.
     pub labels: Vec<(String, String)>,
     /// The number of fake GPUs to report, for `yard dev` only.
-    pub gpus_fake: Option<u16>,
+    pub fake_gpu_count: Option<u16>,
     /// Resources to report instead of the detected ones.
-    pub offered: inventory::Offered,
+    pub resource_overrides: inventory::ResourceOverrides,
     /// The settings for probing GPUs.
     pub health: health::Options,
     /// How long to retry while no coordinator accepts the request.
@@ -70,7 +70,7 @@ pub struct Options {
 
 /// The identity of a machine that has joined a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Joined {
+pub struct JoinedNode {
     /// The cluster's id.
     pub cluster: ClusterId,
     /// The node's id.
@@ -79,9 +79,9 @@ pub struct Joined {
     pub name: String,
 }
 
-impl From<NodeFile> for Joined {
-    fn from(file: NodeFile) -> Joined {
-        Joined { cluster: file.cluster, node: file.node, name: file.name }
+impl From<NodeIdentityFile> for JoinedNode {
+    fn from(file: NodeIdentityFile) -> JoinedNode {
+        JoinedNode { cluster: file.cluster, node: file.node, name: file.name }
     }
 }
 
@@ -89,8 +89,8 @@ impl From<NodeFile> for Joined {
 ///
 /// # Errors
 /// If the node file cannot be read.
-pub fn joined(data_dir: &Path) -> Result<Option<Joined>, JoinError> {
-    Ok(NodeFiles::new(data_dir).node()?.map(Joined::from))
+pub fn read_joined_node(data_dir: &Path) -> Result<Option<JoinedNode>, JoinError> {
+    Ok(NodeFiles::new(data_dir).read_node()?.map(JoinedNode::from))
 }
 
 /// Why a machine did not join.
@@ -98,13 +98,13 @@ pub fn joined(data_dir: &Path) -> Result<Option<Joined>, JoinError> {
 pub enum JoinError {
     /// A thread cannot be spawned.
     #[error("cannot start a thread")]
-    Threads(#[source] std::io::Error),
+    SpawnThread(#[source] std::io::Error),
     /// The token is not a join token.
     #[error("this token is not a node join token; create one with `yard node invite`")]
     WrongTokenKind,
     /// There are too many coordinator addresses or none, or one is too long. Holds their number.
     #[error("{0} coordinator addresses given; give at least one, and at most {MEMBERS_MAX}")]
-    Addresses(usize),
+    InvalidAddresses(usize),
     /// The directory already belongs to a node.
     #[error(
         "{directory} belongs to node {name} of cluster {cluster}; move it away to join as a \
@@ -120,7 +120,7 @@ pub enum JoinError {
     },
     /// An agent or another join is using the directory.
     #[error("the agent's directory is in use")]
-    InUse(#[source] FileError),
+    DirectoryInUse(#[source] FileError),
     /// One of the agent's files cannot be read or written.
     #[error("cannot save the node's state")]
     NodeFiles(#[from] NodeFilesError),
@@ -129,13 +129,13 @@ pub enum JoinError {
     Inventory(#[from] InventoryError),
     /// The inventory exceeds the message size limit.
     #[error("cannot join: this node's inventory exceeds the message size limit")]
-    Payload(#[from] PayloadError),
+    InventoryTooLarge(#[from] PayloadError),
     /// The private key cannot be generated or saved.
     #[error("cannot generate a private key")]
     Key(#[source] IdentityError),
     /// The server does not belong to the token's cluster. The secret was not sent.
     #[error("cannot verify the coordinator, so the secret was not sent")]
-    Foreign(#[source] BootstrapError),
+    ForeignCluster(#[source] BootstrapError),
     /// No coordinator accepted the request before the deadline.
     #[error("cannot join: no coordinator accepted the request in time: {last_error}")]
     TimedOut {
@@ -150,14 +150,16 @@ pub enum JoinError {
     Certificate(#[source] Box<dyn Error + Send + Sync>),
     /// The response is malformed.
     #[error("cannot read the coordinator's response: {0}")]
-    Convert(#[from] ConvertError),
+    MalformedResponse(#[from] ConvertError),
     /// The response and its certificate name different principals.
-    #[error("the coordinator's response is for {found}, but the certificate is for {certified}")]
+    #[error(
+        "the coordinator's response is for {in_response}, but the certificate is for {in_certificate}"
+    )]
     PrincipalMismatch {
         /// The principal in the response.
-        found: Principal,
+        in_response: Principal,
         /// The principal in the certificate.
-        certified: Principal,
+        in_certificate: Principal,
     },
 }
 
@@ -176,26 +178,27 @@ fn code_suffix(code: &str) -> String {
 ///
 /// # Errors
 /// If the join fails. It can be retried with the same token.
-pub async fn join(options: Options) -> Result<Joined, JoinError> {
+pub async fn join(options: Options) -> Result<JoinedNode, JoinError> {
     if options.token.kind != TokenKind::Join {
         return Err(JoinError::WrongTokenKind);
     }
-    let address_count = options.addresses.len();
+    let address_count = options.coordinator_addresses.len();
     let has_valid_len = |address: &String| address.len() <= ADDRESS_BYTES_MAX;
     if address_count == 0
         || address_count > MEMBERS_MAX
-        || !options.addresses.iter().all(has_valid_len)
+        || !options.coordinator_addresses.iter().all(has_valid_len)
     {
-        return Err(JoinError::Addresses(address_count));
+        return Err(JoinError::InvalidAddresses(address_count));
     }
-    let node_files = NodeFiles::create(&options.directory)?;
-    let _lock = FolderLock::take(node_files.directory()).map_err(JoinError::InUse)?;
-    if let Some(node_file) = node_files.node()? {
+    let node_files = NodeFiles::create(&options.data_dir)?;
+    let _lock =
+        DirectoryLock::try_acquire(node_files.directory()).map_err(JoinError::DirectoryInUse)?;
+    if let Some(node_file) = node_files.read_node()? {
         if node_file.token == options.token.id {
             return Ok(node_file.into());
         }
         return Err(JoinError::AlreadyJoined {
-            directory: options.directory,
+            directory: options.data_dir,
             name: node_file.name,
             cluster: node_file.cluster,
         });
@@ -206,7 +209,7 @@ pub async fn join(options: Options) -> Result<Joined, JoinError> {
 }
 
 /// A join request and its private key.
-struct Request {
+struct PendingRequest {
     file: JoinFile,
     key: KeyRequest,
 }
@@ -215,37 +218,37 @@ struct Request {
 async fn load_or_create_request(
     node_files: &NodeFiles,
     options: &Options,
-) -> Result<Request, JoinError> {
+) -> Result<PendingRequest, JoinError> {
     let token_id = options.token.id;
     let key_path = node_files.directory().join(KEY_FILE);
-    if let Some(file) = node_files.join()?.filter(|pending| pending.token == token_id) {
+    if let Some(file) = node_files.read_join()?.filter(|pending| pending.token == token_id) {
         // Earlier versions did not store the key.
-        let key = KeyRequest::load(&key_path).or_else(|_| new_key(&key_path))?;
-        return Ok(Request { file, key });
+        let key = KeyRequest::load(&key_path).or_else(|_| generate_and_save_key(&key_path))?;
+        return Ok(PendingRequest { file, key });
     }
     let scan_options = inventory::Options {
-        root: options.directory.clone(),
-        address: options.address.clone(),
+        data_dir: options.data_dir.clone(),
+        address: options.node_address.clone(),
         program: None,
         labels: options.labels.clone(),
-        gpus_fake: options.gpus_fake,
-        node: options.name.clone(),
+        fake_gpu_count: options.fake_gpu_count,
+        node_name: options.node_name.clone(),
         // Once it runs, the agent reports its own version and its configured memory reserve.
         version: env!("CARGO_PKG_VERSION").into(),
         memory_reserve: None,
-        offered: options.offered,
-        boot: None,
-        job_path: crate::driver::Options::JOB_PATH.into(),
+        resource_overrides: options.resource_overrides,
+        boot_id_override: None,
+        job_path: crate::driver::DriverOptions::DEFAULT_JOB_SEARCH_PATH.into(),
         peer_port: Err("the agent has not started yet".into()),
         shared_dir: None,
         volume_programs: Vec::new(),
     };
-    let job_processes = OwnProcesses::new(None, PathBuf::new());
-    let probe = inventory_report::probe(&scan_options, &options.health, job_processes)
-        .map_err(JoinError::Threads)?;
-    let gpu_scan = probe.watch().fresh_round().await.scan.clone();
+    let job_processes = JobProcessMatcher::new(None, PathBuf::new());
+    let probe = inventory_report::start_gpu_probe(&scan_options, &options.health, job_processes)
+        .map_err(JoinError::SpawnThread)?;
+    let gpu_scan = probe.client().fresh_round().await.scan.clone();
     let gpu_numa_nodes = gpu_scan.numa_nodes();
-    let node_scan = inventory_report::scan(
+    let node_scan = inventory_report::scan_node(
         &scan_options,
         &CgroupSupport::none(),
         gpu_scan.devices,
@@ -256,48 +259,51 @@ async fn load_or_create_request(
     let file = JoinFile {
         token: token_id,
         request: request_id,
-        name: options.name.clone(),
+        name: options.node_name.clone(),
         inventory: node_scan.inventory,
     };
-    let key = new_key(&key_path)?;
+    let key = generate_and_save_key(&key_path)?;
     // Saved after the key, so that a stored request always has one.
     node_files.save_join(&file)?;
-    Ok(Request { file, key })
+    Ok(PendingRequest { file, key })
 }
 
-fn new_key(key_path: &Path) -> Result<KeyRequest, JoinError> {
+fn generate_and_save_key(key_path: &Path) -> Result<KeyRequest, JoinError> {
     let key = KeyRequest::new().map_err(JoinError::Key)?;
     key.save(key_path).map_err(JoinError::Key)?;
     Ok(key)
 }
 
 /// A coordinator's response, and the TLS client that verified the coordinator.
-struct Accepted {
+struct VerifiedResponse {
     response: JoinResponse,
     tls: std::sync::Arc<ClientTls>,
 }
 
 /// Why a join request to one coordinator failed.
-enum Failure {
+enum RequestFailure {
     /// Retrying cannot help.
-    Final(JoinError),
+    Permanent(JoinError),
     /// Another coordinator, or a later retry, may succeed.
     Retryable(String),
 }
 
-async fn send_with_retries(options: &Options, request: &Request) -> Result<Accepted, JoinError> {
+async fn send_with_retries(
+    options: &Options,
+    request: &PendingRequest,
+) -> Result<VerifiedResponse, JoinError> {
     let mut backoff = Backoff::new(RETRY_DELAY_MS_MIN, RETRY_DELAY_MS_MAX);
     let started_at = Instant::now();
     loop {
         let mut last_error = String::new();
-        for address in &options.addresses {
+        for address in &options.coordinator_addresses {
             match send_request(options, request, address).await {
                 Ok(response) => return Ok(response),
-                Err(Failure::Final(error)) => return Err(error),
-                Err(Failure::Retryable(message)) => last_error = message,
+                Err(RequestFailure::Permanent(error)) => return Err(error),
+                Err(RequestFailure::Retryable(message)) => last_error = message,
             }
         }
-        let delay = backoff.next(rand::random());
+        let delay = backoff.next_delay(rand::random());
         if started_at.elapsed() + delay > options.retry_timeout {
             return Err(JoinError::TimedOut { last_error });
         }
@@ -307,19 +313,21 @@ async fn send_with_retries(options: &Options, request: &Request) -> Result<Accep
 
 async fn send_request(
     options: &Options,
-    request: &Request,
+    request: &PendingRequest,
     address: &str,
-) -> Result<Accepted, Failure> {
-    let connection = first_contact(address, options.token.fingerprint).await;
+) -> Result<VerifiedResponse, RequestFailure> {
+    let connection = connect_pinned(address, options.token.fingerprint).await;
     let (channel, tls) = connection.map_err(|error| match error {
-        BootstrapError::Foreign { .. } => Failure::Final(JoinError::Foreign(error)),
-        BootstrapError::Unreachable { .. } => Failure::Retryable(error.to_string()),
+        BootstrapError::WrongCluster { .. } => {
+            RequestFailure::Permanent(JoinError::ForeignCluster(error))
+        }
+        BootstrapError::Unreachable { .. } => RequestFailure::Retryable(error.to_string()),
     })?;
-    let message = join_message(options, request).map_err(Failure::Final)?;
+    let message = join_message(options, request).map_err(RequestFailure::Permanent)?;
     let result = timeout(RESPONSE_TIMEOUT, link::client_with_limits(channel).join(message)).await;
     match result {
-        Err(_) => Err(Failure::Retryable(format!("{address} does not respond"))),
-        Ok(Ok(response)) => Ok(Accepted { response: response.into_inner(), tls }),
+        Err(_) => Err(RequestFailure::Retryable(format!("{address} does not respond"))),
+        Ok(Ok(response)) => Ok(VerifiedResponse { response: response.into_inner(), tls }),
         Ok(Err(status)) => match status.code() {
             Code::Unavailable
             | Code::DeadlineExceeded
@@ -327,17 +335,20 @@ async fn send_request(
             | Code::Aborted
             | Code::ResourceExhausted
             | Code::Unknown
-            | Code::Internal => {
-                Err(Failure::Retryable(format!("{address}: {}", link::describe_status(&status))))
+            | Code::Internal => Err(RequestFailure::Retryable(format!(
+                "{address}: {}",
+                link::describe_status(&status)
+            ))),
+            _ => {
+                Err(RequestFailure::Permanent(JoinError::Refused(Box::new(Refused::read(&status)))))
             }
-            _ => Err(Failure::Final(JoinError::Refused(Box::new(Refused::read(&status))))),
         },
     }
 }
 
 fn join_message(
     options: &Options,
-    Request { file: join_file, key }: &Request,
+    PendingRequest { file: join_file, key }: &PendingRequest,
 ) -> Result<JoinRequest, JoinError> {
     let secret = options.token.secret.reveal();
     Ok(JoinRequest {
@@ -354,18 +365,18 @@ fn join_message(
 fn store_identity(
     node_files: &NodeFiles,
     options: &Options,
-    Request { file: join_file, key }: Request,
-    Accepted { response, tls }: Accepted,
-) -> Result<Joined, JoinError> {
-    let missing_part_error = CertificateError::Missing;
-    let trust = tls.learned().ok_or(missing_part_error("authority"))?;
+    PendingRequest { file: join_file, key }: PendingRequest,
+    VerifiedResponse { response, tls }: VerifiedResponse,
+) -> Result<JoinedNode, JoinError> {
+    let missing_part_error = CertificateError::MissingField;
+    let trust = tls.pinned_trust().ok_or(missing_part_error("authority"))?;
     let certificate = response.certificate.as_ref().ok_or(missing_part_error("certificate"))?;
     let identity = certificate::build_identity(key, certificate, &trust)?;
     let node = NodeId(response.node_id);
     let in_response = Principal::Node(node);
     let in_certificate = identity.peer().principal;
     if in_response != in_certificate {
-        return Err(JoinError::PrincipalMismatch { found: in_response, certified: in_certificate });
+        return Err(JoinError::PrincipalMismatch { in_response, in_certificate });
     }
     let cluster = convert::cluster_id(&response.cluster_id)?;
     if cluster != trust.cluster() {
@@ -375,10 +386,10 @@ fn store_identity(
         .into());
     }
     identity.save(node_files.directory()).map_err(NodeFilesError::from)?;
-    let roster = response.members.as_ref().and_then(Roster::read).unwrap_or_default();
+    let roster = response.members.as_ref().and_then(Roster::from_message).unwrap_or_default();
     node_files.save_members(&roster.to_file())?;
     node_files.save_inventory(&join_file.inventory)?;
-    let node_file = NodeFile {
+    let node_file = NodeIdentityFile {
         cluster,
         node,
         name: join_file.name,
@@ -387,7 +398,7 @@ fn store_identity(
         generation: Generation(response.generation),
         lease_ms: response.lease_ms,
         token: join_file.token,
-        addresses: options.addresses.clone(),
+        addresses: options.coordinator_addresses.clone(),
         is_managed: response.is_managed,
     };
     // Saved last: this file marks the machine as joined.

@@ -15,12 +15,12 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use thiserror::Error;
 use yard_agent_base::cgroup::CgroupSupport;
-use yard_agent_base::paths::{Paths, from_tag, tag};
-use yard_agent_base::shim_dir::{DETAIL, LOCK, RECORD, SOCKET};
-use yard_agent_base::wire::short_path;
+use yard_agent_base::paths::{Paths, assignment_tag, parse_assignment_tag};
+use yard_agent_base::shim_dir::{AGENT_SOCKET, LOCK_FILE, RECORD_FILE, SHIM_INPUT_FILE};
+use yard_agent_base::wire::short_socket_path;
 use yard_agent_base::{process, secret_files};
-use yard_agent_shim::launch::{self, Orders};
-use yard_agent_shim::shim::record::History;
+use yard_agent_shim::launch::{self, ShimInput};
+use yard_agent_shim::shim::record::RecordedState;
 use yard_agent_volumes::mounts;
 use yard_core::agent::AssignmentId;
 
@@ -34,10 +34,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 pub enum KillAllError {
     /// The shims cannot be listed.
     #[error("cannot list the shims in {}", .0.display())]
-    List(PathBuf, #[source] io::Error),
+    ListShims(PathBuf, #[source] io::Error),
     /// The lease file cannot be removed.
     #[error("cannot remove {}", .0.display())]
-    Lease(PathBuf, #[source] io::Error),
+    RemoveLeaseFile(PathBuf, #[source] io::Error),
     /// Killed processes have not exited; they may be blocked on a file system. Holds the number of
     /// assignments or untracked processes, and the data directory.
     #[error(
@@ -56,9 +56,9 @@ pub enum KillAllError {
 /// # Errors
 /// If the directory cannot be read, or processes do not exit.
 pub fn kill_all(data_dir: &Path, cgroups: &CgroupSupport) -> Result<usize, KillAllError> {
-    let mut remaining: Vec<KillTarget> = assignments(data_dir)?
+    let mut remaining: Vec<RemainingAssignment> = list_assignments(data_dir)?
         .into_iter()
-        .map(|(id, shim_dir)| KillTarget::new(id, shim_dir))
+        .map(|(id, shim_dir)| RemainingAssignment::new(id, shim_dir))
         .collect();
     let mut killed_count = kill_round(&mut remaining);
     let deadline = Instant::now() + EXIT_TIMEOUT;
@@ -70,7 +70,7 @@ pub fn kill_all(data_dir: &Path, cgroups: &CgroupSupport) -> Result<usize, KillA
         killed_count += kill_round(&mut remaining);
     }
     let paths = Paths::new(data_dir);
-    file_server::kill(&paths);
+    file_server::kill_server(&paths);
     kill_untracked(data_dir, cgroups, deadline)?;
     mounts::unmount_all(&paths);
     let keep_none = |_| false;
@@ -81,7 +81,7 @@ pub fn kill_all(data_dir: &Path, cgroups: &CgroupSupport) -> Result<usize, KillA
 
 /// Kills the file server of an agent's data directory, which outlives the agent.
 pub fn kill_file_server(data_dir: &Path) {
-    file_server::kill(&Paths::new(data_dir));
+    file_server::kill_server(&Paths::new(data_dir));
 }
 
 /// Kills processes that the data directory has no record of, as after a restore from a backup.
@@ -92,7 +92,7 @@ fn kill_untracked(
 ) -> Result<(), KillAllError> {
     loop {
         let untracked_pids = if cgroups.is_available() {
-            cgroups.members()
+            cgroups.pids()
         } else {
             // Any process can forge the environment marker, so it is used only without cgroups.
             marked_processes(data_dir)
@@ -111,8 +111,9 @@ fn kill_untracked(
 /// The pids of the ranks whose environment has the marker of this data directory, preceded by the
 /// pids of their shims.
 fn marked_processes(data_dir: &Path) -> Vec<i32> {
-    let mut rank_pids = process::marked_with_prefix(&launch::assignment_marker_prefix(data_dir));
-    let parent_pids = rank_pids.iter().filter_map(|pid| Some(process::stat(*pid)?.parent));
+    let mut rank_pids =
+        process::find_marked_with_prefix(&launch::assignment_marker_prefix(data_dir));
+    let parent_pids = rank_pids.iter().filter_map(|pid| Some(process::stat(*pid)?.parent_pid));
     let mut pids: Vec<i32> =
         parent_pids.filter(|pid| process::has_subcommand(*pid, "shim")).collect();
     pids.append(&mut rank_pids);
@@ -124,93 +125,98 @@ fn marked_processes(data_dir: &Path) -> Vec<i32> {
 ///
 /// # Errors
 /// If the directory cannot be read.
-pub fn count_alive(data_dir: &Path) -> Result<usize, KillAllError> {
-    Ok(assignments(data_dir)?.iter().filter(|(_, shim_dir)| is_alive(shim_dir)).count())
+pub fn count_live_shims(data_dir: &Path) -> Result<usize, KillAllError> {
+    Ok(list_assignments(data_dir)?.iter().filter(|(_, shim_dir)| is_shim_alive(shim_dir)).count())
 }
 
 /// Lists the assignments of an agent's data directory, each with the directory of its shim.
-fn assignments(data_dir: &Path) -> Result<Vec<(AssignmentId, PathBuf)>, KillAllError> {
-    let shims_dir = Paths::new(data_dir).shims();
+fn list_assignments(data_dir: &Path) -> Result<Vec<(AssignmentId, PathBuf)>, KillAllError> {
+    let shims_dir = Paths::new(data_dir).shim_dirs_root();
     let entries = match std::fs::read_dir(&shims_dir) {
         Ok(entries) => entries,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        Err(error) => return Err(KillAllError::List(shims_dir, error)),
+        Err(error) => return Err(KillAllError::ListShims(shims_dir, error)),
     };
-    let shim_dirs = entries
-        .filter_map(Result::ok)
-        .filter_map(|entry| Some((from_tag(entry.file_name().to_str()?)?, entry.path())));
+    let shim_dirs = entries.filter_map(Result::ok).filter_map(|entry| {
+        Some((parse_assignment_tag(entry.file_name().to_str()?)?, entry.path()))
+    });
     Ok(shim_dirs.collect())
 }
 
 /// Removes the lease file, which also records the maintenance window. No rank depends on that
 /// window any more, so the next agent can end it.
 fn remove_lease_file(data_dir: &Path) -> Result<(), KillAllError> {
-    let lease_path = Paths::new(data_dir).lease();
+    let lease_path = Paths::new(data_dir).lease_file();
     match std::fs::remove_file(&lease_path) {
         Ok(()) => Ok(()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        Err(error) => Err(KillAllError::Lease(lease_path, error)),
+        Err(error) => Err(KillAllError::RemoveLeaseFile(lease_path, error)),
     }
 }
 
 /// Whether a shim holds the lock of its directory.
-fn is_alive(shim_dir: &Path) -> bool {
-    File::open(shim_dir.join(LOCK)).is_ok_and(|lock| lock.try_lock().is_err())
+fn is_shim_alive(shim_dir: &Path) -> bool {
+    File::open(shim_dir.join(LOCK_FILE)).is_ok_and(|lock| lock.try_lock().is_err())
 }
 
 /// An assignment that may still have processes.
-struct KillTarget {
+struct RemainingAssignment {
     id: AssignmentId,
-    shim_path: PathBuf,
-    had_shim: bool,
+    shim_dir: PathBuf,
+    had_live_shim: bool,
     /// The processes that outlived the shim; `None` until the shim is dead.
     orphans: Option<Orphans>,
 }
 
 /// Kills the processes of these assignments once, and removes from the list each assignment that
 /// has none left. Returns how many of the removed ones ever had a process to kill.
-fn kill_round(remaining: &mut Vec<KillTarget>) -> usize {
-    let had_processes = |assignment: &KillTarget| {
-        assignment.had_shim || assignment.orphans.as_ref().is_some_and(Orphans::has_killed)
+fn kill_round(remaining: &mut Vec<RemainingAssignment>) -> usize {
+    let had_processes = |assignment: &RemainingAssignment| {
+        assignment.had_live_shim
+            || assignment.orphans.as_ref().is_some_and(Orphans::has_found_processes)
     };
-    remaining.extract_if(.., KillTarget::kill).filter(had_processes).count()
+    remaining.extract_if(.., RemainingAssignment::kill).filter(had_processes).count()
 }
 
-impl KillTarget {
-    fn new(id: AssignmentId, shim_dir: PathBuf) -> KillTarget {
-        KillTarget { id, shim_path: shim_dir, had_shim: false, orphans: None }
+impl RemainingAssignment {
+    fn new(id: AssignmentId, shim_dir: PathBuf) -> RemainingAssignment {
+        RemainingAssignment { id, shim_dir, had_live_shim: false, orphans: None }
     }
 
     /// Kills the shim or, once the shim is dead, its orphans. Returns true if no process remains.
     fn kill(&mut self) -> bool {
-        if is_alive(&self.shim_path) {
-            self.had_shim = true;
-            if let Some(pid) = shim_pid(&self.shim_path) {
+        if is_shim_alive(&self.shim_dir) {
+            self.had_live_shim = true;
+            if let Some(pid) = shim_pid(&self.shim_dir) {
                 process::kill_all(&[pid]);
             }
             return false;
         }
         if self.orphans.is_none() {
-            self.orphans = orphans(self.id, &self.shim_path);
+            self.orphans = load_orphans(self.id, &self.shim_dir);
         }
         // A shim that could not read its input started nothing.
-        self.orphans.as_mut().is_none_or(Orphans::kill)
+        self.orphans.as_mut().is_none_or(Orphans::kill_remaining)
     }
 }
 
 /// The orphans of a dead shim; `None` if the shim's input cannot be read.
-fn orphans(id: AssignmentId, shim_dir: &Path) -> Option<Orphans> {
-    let input = Orders::from_bytes(&std::fs::read(shim_dir.join(DETAIL)).ok()?).ok()?;
-    let history = History::read(&shim_dir.join(RECORD)).unwrap_or_default();
-    let is_same_boot = history.boot == Some(input.settings.boot);
+fn load_orphans(id: AssignmentId, shim_dir: &Path) -> Option<Orphans> {
+    let input = ShimInput::from_bytes(&std::fs::read(shim_dir.join(SHIM_INPUT_FILE)).ok()?).ok()?;
+    let history = RecordedState::read(&shim_dir.join(RECORD_FILE)).unwrap_or_default();
+    let is_same_boot = history.boot_id == Some(input.settings.boot_id);
     let main_processes = if is_same_boot { history.processes } else { Vec::new() };
-    let cgroup = input.settings.cgroups().find(&tag(id));
-    Some(Orphans::new(cgroup, launch::assignment_marker(&input.settings, &tag(id)), main_processes))
+    let cgroup = input.settings.cgroups().cgroup_named(&assignment_tag(id));
+    Some(Orphans::new(
+        cgroup,
+        launch::assignment_marker(&input.settings, &assignment_tag(id)),
+        main_processes,
+    ))
 }
 
 /// The pid of the process that listens on a shim's socket.
 fn shim_pid(shim_dir: &Path) -> Option<i32> {
     let dir_handle = File::open(shim_dir).ok()?;
-    let stream = UnixStream::connect(short_path(&dir_handle, SOCKET)).ok()?;
+    let stream = UnixStream::connect(short_socket_path(&dir_handle, AGENT_SOCKET)).ok()?;
     Some(getsockopt(&stream, PeerCredentials).ok()?.pid())
 }

@@ -63,6 +63,6 @@ mod staging;
 mod subprograms;
 mod volume_health;
 
-pub use kill_all::{KillAllError, count_alive, kill_all, kill_file_server};
+pub use kill_all::{KillAllError, count_live_shims, kill_all, kill_file_server};
 pub use staging::needs_staging;
 pub use subprograms::run_subprogram;

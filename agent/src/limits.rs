@@ -7,7 +7,7 @@ pub use yard_common::limits::*;
 /// The number of standby shims on a node. With one CPU, starting more than one would only delay the
 /// node's first job.
 #[must_use]
-pub fn standby_shims() -> usize {
+pub fn standby_shim_count() -> usize {
     if std::thread::available_parallelism().is_ok_and(|cpus| cpus.get() == 1) { 1 } else { 4 }
 }
 /// The capacity of the driver's request queue; senders wait when it is full.
@@ -23,24 +23,24 @@ pub const REFUSED_ADDRESSES_MAX: usize = 64;
 pub const DISK_SCAN_INTERVAL_MS: u64 = 2_000;
 /// Files and directories of a finished assignment that the agent removes in its own process. Larger
 /// trees are left to the sweep process, a helper that empties the trash directory.
-pub const CLEAN_ENTRIES_MAX: u64 = 1_000;
+pub const IN_PROCESS_REMOVAL_ENTRIES_MAX: u64 = 1_000;
 /// How long the sweep process may print nothing before it counts as hung, in milliseconds.
-pub const SWEEP_HANG_MS: u64 = 300_000;
+pub const SWEEP_HANG_TIMEOUT_MS: u64 = 300_000;
 /// The delay before a failed removal is retried, in milliseconds.
-pub const SWEEP_RETRY_MS: u64 = 3_600_000;
+pub const SWEEP_RETRY_DELAY_MS: u64 = 3_600_000;
 /// The default timeout of an NVML query, in milliseconds; after it, the GPU counts as unresponsive.
-pub const GPU_PROBE_MS: u64 = 10_000;
+pub const GPU_PROBE_TIMEOUT_MS: u64 = 10_000;
 
 // --- Logs of ranks ---------------------------------------------------------------------------
 
 /// Released assignments that wait for log replication and export; beyond this limit, the oldest are
 /// dropped.
-pub const RELEASED_MAX: usize = 1_024;
+pub const RELEASED_ASSIGNMENTS_MAX: usize = 1_024;
 /// The number of coordinators that keep a copy of a job's logs, or of an output.
-pub const LOG_REPLICAS: usize = 2;
+pub const REPLICA_COUNT: usize = 2;
 /// Log bytes that an agent sends to a coordinator in one replication round. Rounds are two seconds
 /// apart, and the next one sends the rest.
-pub const LOG_REPLICA_ROUND_BYTES: u64 = 8 * 1024 * 1024;
+pub const LOG_REPLICA_ROUND_BYTES_MAX: u64 = 8 * 1024 * 1024;
 /// Finished attempts whose logs still await replication; further ones are not replicated.
 pub const LOG_REPLICA_FINISHED_MAX: usize = 1_024;
 /// Attempts that are queued for replication again because the coordinators have lost their logs;
@@ -55,7 +55,7 @@ pub const LOST_LOGS_ROUND_MAX: usize = 32;
 /// Finished attempts whose logs are exported concurrently; the others wait.
 pub const LOG_EXPORT_FINISHED_MAX: usize = 16_384;
 /// How long a log export may stall before it is reported, in milliseconds.
-pub const LOG_EXPORT_STALL_MS: u64 = 30 * 1_000;
+pub const LOG_EXPORT_STALL_TIMEOUT_MS: u64 = 30 * 1_000;
 
 // --- Pool setup and power --------------------------------------------------------------------
 
@@ -64,22 +64,22 @@ pub const SETUP_LOG_BYTES_MAX: u64 = 1024 * 1024;
 /// The number of setup runs whose logs a node keeps.
 pub const SETUP_LOGS_MAX: u32 = 4;
 /// The delay after a first failed setup run, in milliseconds; it doubles with each further one.
-pub const SETUP_PAUSE_MS: u64 = 60_000;
+pub const SETUP_RETRY_DELAY_MS: u64 = 60_000;
 /// The maximum delay after a failed setup run: 16 minutes.
-pub const SETUP_PAUSE_MS_MAX: u64 = 16 * 60_000;
+pub const SETUP_RETRY_DELAY_MS_MAX: u64 = 16 * 60_000;
 /// How long to wait for the killed processes of a failed setup run to exit, in milliseconds.
-pub const SETUP_KILL_MS: u64 = 10_000;
+pub const SETUP_KILL_TIMEOUT_MS: u64 = 10_000;
 /// Reboots that a setup may cause before it succeeds; one more is a failure that is not retried.
 pub const SETUP_REBOOTS_MAX: u32 = 3;
 /// How long a setup waits for its reboot before it fails, in milliseconds.
-pub const SETUP_REBOOT_MS: u64 = 5 * 60_000;
+pub const SETUP_REBOOT_TIMEOUT_MS: u64 = 5 * 60_000;
 /// Arguments of `reboot_command` and of `power_off_command`; a longer list is refused.
-pub const REBOOT_ARGUMENTS_MAX: usize = 16;
+pub const POWER_COMMAND_ARGUMENTS_MAX: usize = 16;
 /// The largest `power_off_after_ms`, 30 days; a larger one is refused.
 pub const POWER_OFF_AFTER_MS_MAX: u64 = 30 * 24 * 3_600_000;
 /// How long metrics that no coordinator has stored can delay a machine's deletion, in milliseconds.
 /// After that, their loss is noted in the job's log.
-pub const UNSENT_METRICS_MS: u64 = 10 * 60_000;
+pub const UNSENT_METRICS_TIMEOUT_MS: u64 = 10 * 60_000;
 /// Entries of the setting `account_ids`; a longer list is refused.
 pub const ACCOUNT_IDS_MAX: usize = 4_096;
 
@@ -96,7 +96,7 @@ pub const DATA_CALLS_USER_MAX: usize = 64;
 /// Data calls, out of [`DATA_CALLS_MAX`], that are reserved for light users.
 pub const DATA_CALLS_RESERVED: usize = 32;
 /// A user with fewer open data calls than this is a light user; see [`DATA_CALLS_RESERVED`].
-pub const DATA_CALLS_FEW: usize = 4;
+pub const DATA_CALLS_LIGHT_USER_THRESHOLD: usize = 4;
 /// Directory entries in one response; clients request further pages.
 pub const FILE_ENTRIES_MAX: usize = 1_000;
 /// How many bytes from the end of a log are searched for its last lines.
@@ -105,28 +105,28 @@ pub const TAIL_BYTES_MAX: u64 = 16 * 1024 * 1024;
 // --- Code ------------------------------------------------------------------------------------
 
 /// Bytes of code that a node caches for later jobs; the least recently used is evicted first.
-pub const TREES_BYTES_MAX: u64 = 10 << 30;
+pub const CODE_CACHE_BYTES_MAX: u64 = 10 << 30;
 /// Concurrent downloads that an agent serves to other nodes; further nodes use a coordinator.
 pub const PEER_READERS_MAX: usize = 8;
 
 // --- Health ----------------------------------------------------------------------------------
 
 /// The timeout of a preflight check, in milliseconds; a check that exceeds it has failed.
-pub const CHECK_MS: u64 = 10_000;
+pub const HEALTH_CHECK_TIMEOUT_MS: u64 = 10_000;
 /// How long a success of the custom health check is cached, in milliseconds. Also the minimum
 /// interval between checks that task failures trigger.
-pub const CHECK_VALID_MS: u64 = 5_000;
+pub const HEALTH_CHECK_TTL_MS: u64 = 5_000;
 /// Bytes that are kept of the custom health check's stdout.
-pub const CHECK_OUTPUT_BYTES_MAX: usize = 1_024;
+pub const HEALTH_CHECK_STDOUT_BYTES_MAX: usize = 1_024;
 /// Arguments of the custom health check's command, including the program.
-pub const CHECK_ARGUMENTS_MAX: usize = 64;
+pub const HEALTH_CHECK_ARGUMENTS_MAX: usize = 64;
 /// XID errors that wait to be processed. Drops are tolerable: the kernel repeats serious errors.
-pub const GPU_EVENTS_MAX: usize = 256;
+pub const XID_QUEUE_LEN_MAX: usize = 256;
 /// The difference from the coordinator's wall clock above which a node reports clock skew, in
 /// milliseconds.
-pub const CLOCK_SKEW_MS: u64 = 10_000;
+pub const CLOCK_SKEW_MS_MAX: u64 = 10_000;
 /// Network interfaces that a node reports; the others are omitted. Also limits its NUMA nodes.
-pub const NETWORKS_MAX: usize = 64;
+pub const NETWORK_INTERFACES_MAX: usize = 64;
 /// Disks that a node reports; the others are omitted.
 pub const DISKS_MAX: usize = 64;
 /// Processes that are reported per GPU.
@@ -141,7 +141,7 @@ pub const METADATA_BYTES_MAX: usize = 1 << 20;
 
 /// How long a node keeps undeclared files from a working directory, in milliseconds: 3 days, or
 /// `logs.keep` if that is shorter.
-pub const UNDECLARED_KEPT_MS: u64 = 3 * 24 * 3_600 * 1_000;
+pub const UNDECLARED_OUTPUT_RETENTION_MS: u64 = 3 * 24 * 3_600 * 1_000;
 /// Bytes of a note about an output; longer notes are truncated.
 pub const OUTPUT_NOTE_BYTES_MAX: usize = 500;
 
@@ -156,8 +156,11 @@ pub const VOLUMES_UNREACHABLE_MAX: usize = 16;
 pub const MOUNTS_REPORTED_MAX: usize = 64;
 
 const _: () = assert!(DATA_CALLS_USER_MAX + DATA_CALLS_RESERVED < DATA_CALLS_MAX);
-const _: () = assert!(DATA_CALLS_FEW >= 2 && DATA_CALLS_FEW < DATA_CALLS_RESERVED);
-const _: () = assert!(LOG_REPLICA_HEAD_BYTES + LOG_REPLICA_TAIL_BYTES <= LOG_REPLICA_ROUND_BYTES);
+const _: () = assert!(
+    DATA_CALLS_LIGHT_USER_THRESHOLD >= 2 && DATA_CALLS_LIGHT_USER_THRESHOLD < DATA_CALLS_RESERVED
+);
+const _: () =
+    assert!(LOG_REPLICA_HEAD_BYTES + LOG_REPLICA_TAIL_BYTES <= LOG_REPLICA_ROUND_BYTES_MAX);
 // Unreachable volumes share the capability list with the agent's other capabilities.
 const _: () = assert!(2 * VOLUMES_UNREACHABLE_MAX < CAPABILITIES_MAX);
 

@@ -5,7 +5,9 @@ use crate::peers;
 use futures_util::StreamExt;
 use std::sync::Arc;
 use yard_agent_images as images;
-use yard_agent_images::{BlobPiece, BlobStream, Failure, Images, Login, PeerSource};
+use yard_agent_images::{
+    BlobPiece, BlobStream, ImageFailure, Images, PeerSource, RegistryCredentials,
+};
 use yard_common::image::{Digest, Reference, Remote};
 use yard_core::agent::AssignmentId;
 use yard_proto::internal::{FetchBlobRequest, RegistryLoginRequest, TreeSource};
@@ -13,47 +15,54 @@ use yard_runtime::tls::ClientTls;
 
 /// Pulls an image that all workspaces may use. `report_progress` receives the number of bytes
 /// pulled so far, and the total.
-pub(crate) async fn pull_for_all(
+pub(crate) async fn pull_shared_image(
     images: &Arc<Images>,
     cluster: &Cluster,
     reference: &str,
     report_progress: impl Fn(u64, u64),
-) -> Result<Digest, Failure> {
+) -> Result<Digest, ImageFailure> {
     let Ok(Reference::Registry(remote)) = reference.parse() else {
-        return Err(Failure::of_job("not a registry image reference"));
+        return Err(ImageFailure::job_error("not a registry image reference"));
     };
-    let login = shared_login(images, cluster, &remote).await?;
-    images::pull_for_all(images, remote, login, report_progress).await
+    let login = shared_credentials(images, cluster, &remote).await?;
+    images::pull_for_all_jobs(images, remote, login, report_progress).await
 }
 
 /// The registry credentials for an image that all workspaces may use: those of the node's
 /// credential helper, or else the cluster's. `None` if there are none.
-pub(crate) async fn shared_login(
+pub(crate) async fn shared_credentials(
     images: &Images,
     cluster: &Cluster,
     image: &Remote,
-) -> Result<Option<Login>, Failure> {
-    match images.settings.helper(image, None) {
-        Some(helper) => helper.login().await.map(Some),
-        None => cluster_login(cluster, &image.host).await,
+) -> Result<Option<RegistryCredentials>, ImageFailure> {
+    match images.settings.helper_for(image, None) {
+        Some(helper) => helper.fetch_credentials().await.map(Some),
+        None => fetch_cluster_credentials(cluster, &image.host).await,
     }
 }
 
 /// Fetches from a coordinator the credentials that operators have set for a registry, if any.
-pub(crate) async fn cluster_login(cluster: &Cluster, host: &str) -> Result<Option<Login>, Failure> {
+pub(crate) async fn fetch_cluster_credentials(
+    cluster: &Cluster,
+    host: &str,
+) -> Result<Option<RegistryCredentials>, ImageFailure> {
     let request = RegistryLoginRequest { host: host.into() };
     let request_credentials = |mut client: link::Client| {
         let request = request.clone();
         async move { client.registry_login(request).await }
     };
-    let response = link::call_any(cluster, request_credentials).await.map_err(Failure::of_node)?;
-    let login = response.login.map(|login| Login::read(&login.data, host)).transpose();
-    login.map_err(|reason| Failure::of_node(format!("the cluster's login for {host} {reason}")))
+    let response =
+        link::call_any(cluster, request_credentials).await.map_err(ImageFailure::node_error)?;
+    let login =
+        response.login.map(|login| RegistryCredentials::parse(&login.data, host)).transpose();
+    login.map_err(|reason| {
+        ImageFailure::node_error(format!("the cluster's login for {host} {reason}"))
+    })
 }
 
 /// Returns a source that reads blobs from the node `source`, which pulls the same image for
 /// `assignment`.
-pub(crate) fn parent(
+pub(crate) fn peer_blob_source(
     tls: Arc<ClientTls>,
     source: TreeSource,
     assignment: AssignmentId,
@@ -62,11 +71,11 @@ pub(crate) fn parent(
     let group = u32::from(assignment.group);
     Box::new(move |blob_key, offset| {
         let request = FetchBlobRequest { allocation_id, group, key: blob_key, offset };
-        Box::pin(open_blob(tls.clone(), source.clone(), request))
+        Box::pin(open_blob_stream(tls.clone(), source.clone(), request))
     })
 }
 
-async fn open_blob(
+async fn open_blob_stream(
     tls: Arc<ClientTls>,
     source: TreeSource,
     request: FetchBlobRequest,

@@ -2,12 +2,12 @@
 //! results.
 
 use crate::cluster::Cluster;
-use crate::node_images::{pull_for_all, shared_login};
+use crate::node_images::{pull_shared_image, shared_credentials};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::sleep;
-use yard_agent_images::{self as images, Blame, Failure, Images};
+use yard_agent_images::{self as images, Blame, ImageFailure, Images};
 use yard_agent_sys::wall_ms;
 use yard_common::condition::ConditionKind;
 use yard_common::image::Reference;
@@ -19,26 +19,26 @@ use yard_runtime::shutdown::CancellationToken;
 /// The `tracing` target of this module. Log filters refer to it, so it is not the module's path.
 const LOG_TARGET: &str = "yard_agent::images::operator";
 /// How often the tags of the pool's images are resolved again, in milliseconds.
-const REFRESH_MS: u64 = 600_000;
+const REFRESH_INTERVAL_MS: u64 = 600_000;
 /// The delay before the first retry after a failure, in milliseconds.
-const RETRY_MS: u64 = 5_000;
+const FIRST_RETRY_DELAY_MS: u64 = 5_000;
 /// How often the default image is checked if it is a local file, in milliseconds.
-const FILE_CHECK_MS: u64 = 30_000;
+const FILE_CHECK_INTERVAL_MS: u64 = 30_000;
 
 /// Preloads and checks the images of the pool.
-pub(crate) struct PoolImages {
+pub(crate) struct PoolImagePreloader {
     pub(crate) images: Arc<Images>,
     pub(crate) cluster: Arc<Cluster>,
     /// The last result for each image.
-    pub(crate) results: watch::Sender<Vec<v1::PoolImageCheck>>,
+    pub(crate) results_tx: watch::Sender<Vec<v1::PoolImageCheck>>,
 }
 
 /// One health condition for each failed check. The node accepts jobs despite these conditions.
-pub(crate) fn conditions(results: &[v1::PoolImageCheck]) -> Vec<v1::HealthCondition> {
+pub(crate) fn health_conditions(results: &[v1::PoolImageCheck]) -> Vec<v1::HealthCondition> {
     let kind = ConditionKind::Missing;
     let to_condition = |result: &v1::PoolImageCheck| v1::HealthCondition {
         kind: v1::ConditionKind::from(kind).into(),
-        bars: v1::Bars::from(kind.bars()).into(),
+        bars: v1::Bars::from(kind.block_scope()).into(),
         since_wall_ms: result.since_wall_ms,
         why: format!("the pool's image {}: {}", result.reference, result.problem),
         ..v1::HealthCondition::default()
@@ -46,15 +46,15 @@ pub(crate) fn conditions(results: &[v1::PoolImageCheck]) -> Vec<v1::HealthCondit
     results.iter().filter(|result| !result.problem.is_empty()).map(to_condition).collect()
 }
 
-impl PoolImages {
+impl PoolImagePreloader {
     /// Runs until `stop` is cancelled.
     pub(crate) async fn run(self, stop: CancellationToken) {
         let mut preload_rx = self.images.watch_preload_list();
-        let mut default_image_rx = self.images.watch_default();
+        let mut default_image_rx = self.images.watch_default_image();
         loop {
             let preload_list = preload_rx.borrow_and_update().clone().unwrap_or_default();
             let default_image = default_image_rx.borrow_and_update().clone();
-            self.results.send_modify(|results| {
+            self.results_tx.send_modify(|results| {
                 results.retain(|result| {
                     result.reference == default_image || preload_list.contains(&result.reference)
                 });
@@ -74,45 +74,45 @@ impl PoolImages {
 
     /// Pulls the images periodically. Never returns.
     async fn keep_preloaded(&self, references: &[String]) {
-        let mut backoff = Backoff::new(RETRY_MS, REFRESH_MS);
+        let mut backoff = Backoff::new(FIRST_RETRY_DELAY_MS, REFRESH_INTERVAL_MS);
         loop {
             let mut are_all_pulled = true;
             for image in references {
                 let ignore_progress = |_, _| {};
                 let pull_result =
-                    pull_for_all(&self.images, &self.cluster, image, ignore_progress).await;
+                    pull_shared_image(&self.images, &self.cluster, image, ignore_progress).await;
                 are_all_pulled &= pull_result.is_ok();
-                self.report(image, pull_result.err());
+                self.publish_result(image, pull_result.err());
             }
-            sleep(pause(&mut backoff, are_all_pulled)).await;
+            sleep(next_delay(&mut backoff, are_all_pulled)).await;
         }
     }
 
     /// Checks the image periodically. Never returns.
     async fn keep_checking(&self, image: &str) {
-        let mut backoff = Backoff::new(RETRY_MS, REFRESH_MS);
+        let mut backoff = Backoff::new(FIRST_RETRY_DELAY_MS, REFRESH_INTERVAL_MS);
         let Ok(reference) = image.parse::<Reference>() else { return std::future::pending().await };
         loop {
-            let check_result = self.check(&reference).await;
+            let check_result = self.check_image(&reference).await;
             let delay = match reference {
-                Reference::File(_) => Duration::from_millis(FILE_CHECK_MS),
-                Reference::Registry(_) => pause(&mut backoff, check_result.is_ok()),
+                Reference::File(_) => Duration::from_millis(FILE_CHECK_INTERVAL_MS),
+                Reference::Registry(_) => next_delay(&mut backoff, check_result.is_ok()),
             };
-            self.report(image, check_result.err());
+            self.publish_result(image, check_result.err());
             sleep(delay).await;
         }
     }
 
-    async fn check(&self, reference: &Reference) -> Result<(), Failure> {
+    async fn check_image(&self, reference: &Reference) -> Result<(), ImageFailure> {
         let remote = match reference {
             Reference::File(file) => return images::check_file(&self.images, file).await,
             Reference::Registry(remote) => remote,
         };
-        let login = shared_login(&self.images, &self.cluster, remote).await?;
+        let login = shared_credentials(&self.images, &self.cluster, remote).await?;
         match images::check_remote(&self.images, remote, login).await {
             // The workspaces that use the pool may have access through their own credential
             // helpers.
-            Err(Failure { blame: Blame::Credentials, .. })
+            Err(ImageFailure { blame: Blame::Credentials, .. })
                 if self.images.settings.has_helper(remote) =>
             {
                 Ok(())
@@ -122,10 +122,10 @@ impl PoolImages {
     }
 
     /// Publishes the result for an image, if it has changed.
-    fn report(&self, image: &str, failure: Option<Failure>) {
-        let mut problem = failure.map(|failure| failure.why).unwrap_or_default();
+    fn publish_result(&self, image: &str, failure: Option<ImageFailure>) {
+        let mut problem = failure.map(|failure| failure.message).unwrap_or_default();
         problem.truncate(problem.floor_char_boundary(CONDITION_BYTES_MAX));
-        self.results.send_if_modified(|results| {
+        self.results_tx.send_if_modified(|results| {
             if results.iter().any(|result| result.reference == image && result.problem == problem) {
                 return false;
             }
@@ -142,10 +142,10 @@ impl PoolImages {
 }
 
 /// Returns the delay before the next request to a registry, and updates the backoff.
-fn pause(backoff: &mut Backoff, has_succeeded: bool) -> Duration {
+fn next_delay(backoff: &mut Backoff, has_succeeded: bool) -> Duration {
     if has_succeeded {
         backoff.reset();
-        return Duration::from_millis(REFRESH_MS);
+        return Duration::from_millis(REFRESH_INTERVAL_MS);
     }
-    backoff.next(rand::random())
+    backoff.next_delay(rand::random())
 }

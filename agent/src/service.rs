@@ -18,7 +18,7 @@ mod start;
 pub use options::Options;
 
 use crate::driver::{self, DriverError};
-use crate::fatal::Fatal;
+use crate::fatal::FatalError;
 use crate::inventory::InventoryError;
 use crate::kill_all::KillAllError;
 use crate::session::{Shared, certificate};
@@ -29,25 +29,25 @@ use std::sync::Arc;
 use std::time::Duration;
 use thiserror::Error;
 use tokio::sync::{mpsc, watch};
-use yard_agent_base::lease_file::held_now;
-use yard_agent_base::node_files::{NodeFile, NodeFiles, NodeFilesError};
+use yard_agent_base::lease_file::id_if_held_now;
+use yard_agent_base::node_files::{NodeFiles, NodeFilesError, NodeIdentityFile};
 use yard_common::id::NodeId;
 use yard_runtime::fd_limit;
-use yard_runtime::files::{FileError, FolderLock};
+use yard_runtime::files::{DirectoryLock, FileError};
 use yard_runtime::identity::{Identity, Principal};
-use yard_runtime::sd_notify::Manager;
-use yard_runtime::shutdown::{Outcome, Signal, Signals, Tasks};
+use yard_runtime::sd_notify::ServiceManager;
+use yard_runtime::shutdown::{Outcome, Signal, Signals, TokioTasks};
 use yard_runtime::tls::TlsError;
 
 /// How long Tokio tasks may take to stop.
-const GRACE: Duration = Duration::from_secs(3);
+const TASK_STOP_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the driver may take to answer a liveness check.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(5);
 /// The exit code of a process whose storage failed (`EX_SOFTWARE`).
-const STORAGE_EXIT: u8 = 70;
+const EXIT_STORAGE_FAILED: u8 = 70;
 /// The exit code if the data directory has no valid node identity, so that a restart cannot help
 /// (`EX_DATAERR`).
-pub const EXIT_DIRECTORY: u8 = 65;
+pub const EXIT_INVALID_DATA_DIR: u8 = 65;
 
 /// Why an agent cannot start or continue.
 #[derive(Debug, Error)]
@@ -57,14 +57,14 @@ pub enum ServiceError {
     NotJoined(PathBuf),
     /// Another agent uses the data directory.
     #[error("the agent's directory is in use")]
-    InUse(#[source] FileError),
+    DirectoryInUse(#[source] FileError),
     /// The data directory was restored to an earlier state, and the jobs on this node cannot be
     /// killed.
     #[error("cannot kill the untracked jobs on this node")]
-    Clear(#[from] KillAllError),
+    KillJobs(#[from] KillAllError),
     /// The boot id cannot be read.
     #[error("cannot read the boot id")]
-    Boot(#[source] io::Error),
+    BootId(#[source] io::Error),
     /// One of the agent's files cannot be read or written.
     #[error("cannot read or save the node's state")]
     NodeFiles(#[from] NodeFilesError),
@@ -87,13 +87,13 @@ pub enum ServiceError {
     Inventory(#[from] InventoryError),
     /// A thread cannot be spawned.
     #[error("cannot start a thread")]
-    Threads(#[source] io::Error),
+    SpawnThread(#[source] io::Error),
     /// The signal handlers cannot be installed.
     #[error("cannot install signal handlers")]
     Signals(#[source] io::Error),
     /// A Tokio task exited unexpectedly.
     #[error("the background task {name:?} {}", describe_outcome(.outcome))]
-    Task {
+    TaskExited {
         /// The task's name.
         name: &'static str,
         /// How it exited.
@@ -115,8 +115,12 @@ impl ServiceError {
     pub fn exit_code(&self) -> u8 {
         match self {
             ServiceError::NodeFiles(_)
-            | ServiceError::Driver(DriverError::Store(_) | DriverError::Io { .. }) => STORAGE_EXIT,
-            ServiceError::NotJoined(_) | ServiceError::PrincipalMismatch { .. } => EXIT_DIRECTORY,
+            | ServiceError::Driver(DriverError::Store(_) | DriverError::Io { .. }) => {
+                EXIT_STORAGE_FAILED
+            }
+            ServiceError::NotJoined(_) | ServiceError::PrincipalMismatch { .. } => {
+                EXIT_INVALID_DATA_DIR
+            }
             _ => 1,
         }
     }
@@ -128,24 +132,27 @@ pub struct Service;
 
 /// A running agent. Dropping it stops it without notifying the coordinator.
 #[derive(Debug)]
-pub struct Handle {
-    node: NodeFile,
+pub struct RunningAgent {
+    node_file: NodeIdentityFile,
     shared: Arc<Shared>,
-    driver: Arc<driver::Handle>,
+    driver: Arc<driver::DriverHandle>,
     /// All Tokio tasks except `maintenance_task`.
-    tasks: Tasks,
+    tasks: TokioTasks,
     /// The Tokio task that manages maintenance windows. A planned stop must stop it before the
     /// others.
-    maintenance: Tasks,
-    fatal: mpsc::Receiver<Fatal>,
+    maintenance_task: TokioTasks,
+    fatal_rx: mpsc::Receiver<FatalError>,
     /// Incremented with each new certificate.
-    certificates: watch::Sender<u64>,
+    certificate_generation: watch::Sender<u64>,
     /// The length of the maintenance window to request at a planned stop.
-    maintenance_ms: u64,
-    _lock: FolderLock,
+    maintenance_window_ms: u64,
+    _data_dir_lock: DirectoryLock,
 }
 
-fn load_identity(node_files: &NodeFiles, node_file: &NodeFile) -> Result<Identity, ServiceError> {
+fn load_identity(
+    node_files: &NodeFiles,
+    node_file: &NodeIdentityFile,
+) -> Result<Identity, ServiceError> {
     let identity = Identity::load(node_files.directory()).map_err(NodeFilesError::from)?;
     let found = identity.peer().principal;
     let expected = Principal::Node(node_file.node);
@@ -155,23 +162,23 @@ fn load_identity(node_files: &NodeFiles, node_file: &NodeFile) -> Result<Identit
     Ok(identity)
 }
 
-impl Handle {
+impl RunningAgent {
     /// The node's id.
     #[must_use]
-    pub fn node(&self) -> NodeId {
-        self.node.node
+    pub fn node_id(&self) -> NodeId {
+        self.node_file.node
     }
 
     /// The node's name.
     #[must_use]
-    pub fn name(&self) -> &str {
-        &self.node.name
+    pub fn node_name(&self) -> &str {
+        &self.node_file.name
     }
 
     /// Whether the node currently holds a lease from a majority of the coordinators.
     #[must_use]
     pub fn holds_lease(&self) -> bool {
-        held_now(&self.shared.lease.borrow()).is_some()
+        id_if_held_now(&self.shared.lease.borrow()).is_some()
     }
 
     /// Whether the driver, on which all Tokio tasks depend, responds.
@@ -182,21 +189,24 @@ impl Handle {
 
     /// Waits until the agent cannot continue. Pass the result to
     /// [`RunningAgent::stop_after_failure`].
-    pub async fn ended(&mut self) -> Ended {
+    pub async fn wait_for_failure(&mut self) -> AgentFailure {
         loop {
             let exited_task = tokio::select! {
-                Some(error) = self.fatal.recv() => return Ended(EndCause::Fatal(error)),
-                Some(exited_task) = self.tasks.next_ended() => exited_task,
-                Some(exited_task) = self.maintenance.next_ended() => match exited_task.outcome {
+                Some(error) = self.fatal_rx.recv() => return AgentFailure(FailureCause::Fatal(error)),
+                Some(exited_task) = self.tasks.next_finished() => exited_task,
+                Some(exited_task) = self.maintenance_task.next_finished() => match exited_task.outcome {
                     Outcome::Returned => continue,
                     Outcome::Panicked(_) | Outcome::Aborted => exited_task,
                 },
             };
             // A task sends its fatal error before it exits.
-            if let Ok(error) = self.fatal.try_recv() {
-                return Ended(EndCause::Fatal(error));
+            if let Ok(error) = self.fatal_rx.try_recv() {
+                return AgentFailure(FailureCause::Fatal(error));
             }
-            return Ended(EndCause::Task { name: exited_task.name, outcome: exited_task.outcome });
+            return AgentFailure(FailureCause::TaskExited {
+                name: exited_task.name,
+                outcome: exited_task.outcome,
+            });
         }
     }
 
@@ -204,9 +214,13 @@ impl Handle {
     ///
     /// # Errors
     /// If the certificate is unusable; the old one then stays in use.
-    pub fn reload(&self) -> Result<(), ServiceError> {
-        let identity = load_identity(&self.shared.node_files, &self.node)?;
-        match certificate::activate(&self.shared.cluster.tls, &self.certificates, &identity) {
+    pub fn reload_certificate(&self) -> Result<(), ServiceError> {
+        let identity = load_identity(&self.shared.node_files, &self.node_file)?;
+        match certificate::activate_identity(
+            &self.shared.cluster.tls,
+            &self.certificate_generation,
+            &identity,
+        ) {
             Err(certificate::CertificateError::Tls(error)) => Err(error.into()),
             _ => Ok(()),
         }
@@ -217,23 +231,25 @@ impl Handle {
     /// # Errors
     /// If storage fails.
     pub async fn stop(self) -> Result<(), ServiceError> {
-        self.shut_down().await
+        self.stop_tasks_and_driver().await
     }
 
     /// Stops after [`RunningAgent::wait_for_failure`], and returns the error that stopped the
     /// agent.
-    pub async fn abandon(self, Ended(cause): Ended) -> ServiceError {
-        let stop_result = self.shut_down().await;
+    pub async fn stop_after_failure(self, AgentFailure(cause): AgentFailure) -> ServiceError {
+        let stop_result = self.stop_tasks_and_driver().await;
         match (cause, stop_result) {
-            (EndCause::Fatal(Fatal::NodeFiles(error)), _) => error.into(),
-            (EndCause::Fatal(Fatal::Driver), Err(error)) => error,
-            (EndCause::Fatal(Fatal::Driver), Ok(())) => DriverError::Ended.into(),
-            (EndCause::Task { name, outcome }, _) => ServiceError::Task { name, outcome },
+            (FailureCause::Fatal(FatalError::NodeFiles(error)), _) => error.into(),
+            (FailureCause::Fatal(FatalError::DriverStopped), Err(error)) => error,
+            (FailureCause::Fatal(FatalError::DriverStopped), Ok(())) => DriverError::Stopped.into(),
+            (FailureCause::TaskExited { name, outcome }, _) => {
+                ServiceError::TaskExited { name, outcome }
+            }
         }
     }
 
     async fn stop_maintenance_task(&mut self) {
-        for late_task in std::mem::take(&mut self.maintenance).stop(GRACE).await {
+        for late_task in std::mem::take(&mut self.maintenance_task).stop(TASK_STOP_TIMEOUT).await {
             tracing::warn!(
                 outcome = ?late_task.outcome,
                 "the task that ends maintenance did not stop in time"
@@ -241,9 +257,9 @@ impl Handle {
         }
     }
 
-    async fn shut_down(mut self) -> Result<(), ServiceError> {
+    async fn stop_tasks_and_driver(mut self) -> Result<(), ServiceError> {
         self.stop_maintenance_task().await;
-        for late_task in self.tasks.stop(GRACE).await {
+        for late_task in self.tasks.stop(TASK_STOP_TIMEOUT).await {
             tracing::warn!(
                 task = late_task.name,
                 outcome = ?late_task.outcome,
@@ -251,19 +267,19 @@ impl Handle {
             );
         }
         drop(self.shared);
-        let driver = Arc::into_inner(self.driver).ok_or(DriverError::Ended)?;
+        let driver = Arc::into_inner(self.driver).ok_or(DriverError::Stopped)?;
         Ok(driver.shutdown().await?)
     }
 }
 
 /// Why a running agent cannot continue.
 #[derive(Debug)]
-pub struct Ended(EndCause);
+pub struct AgentFailure(FailureCause);
 
 #[derive(Debug)]
-enum EndCause {
-    Fatal(Fatal),
-    Task { name: &'static str, outcome: Outcome },
+enum FailureCause {
+    Fatal(FatalError),
+    TaskExited { name: &'static str, outcome: Outcome },
 }
 
 /// Runs an agent until a signal stops it or it fails.
@@ -275,13 +291,13 @@ pub async fn run(options: Options) -> Result<(), ServiceError> {
     // The OOM killer should choose jobs before the agent. This fails without privileges.
     let _ = std::fs::write("/proc/self/oom_score_adj", "-900");
     // Each assignment needs several file descriptors.
-    fd_limit::raise();
-    let systemd = Manager::of_process();
+    fd_limit::raise_soft_limit();
+    let systemd = ServiceManager::from_environment();
     loop {
         let agent = Service::start(options.clone()).await?;
-        tracing::info!(node = agent.name(), "agent started");
-        systemd.ready();
-        match serve(agent, &mut signals, &systemd).await {
+        tracing::info!(node = agent.node_name(), "agent started");
+        systemd.notify_ready();
+        match supervise(agent, &mut signals, &systemd).await {
             Err(ServiceError::Driver(DriverError::StaleState { last_received })) => {
                 reset::run(&options, last_received).await?;
             }
@@ -291,35 +307,35 @@ pub async fn run(options: Options) -> Result<(), ServiceError> {
 }
 
 /// Handles signals and systemd's watchdog until the agent is stopped or fails.
-async fn serve(
-    mut agent: Handle,
+async fn supervise(
+    mut agent: RunningAgent,
     signals: &mut Signals,
-    systemd: &Manager,
+    systemd: &ServiceManager,
 ) -> Result<(), ServiceError> {
-    let mut watchdog_timer = systemd.pulse();
+    let mut watchdog_timer = systemd.watchdog_timer();
     loop {
         tokio::select! {
             signal = signals.next() => match signal {
                 Signal::Stop => {
-                    systemd.stopping();
+                    systemd.notify_stopping();
                     return if shutdown::is_in_progress().await {
                         agent.stop_for_shutdown(systemd).await
                     } else {
-                        agent.leave().await
+                        agent.stop_for_maintenance().await
                     };
                 }
                 Signal::Reload => {
-                    if let Err(error) = agent.reload() {
+                    if let Err(error) = agent.reload_certificate() {
                         tracing::warn!(%error, "cannot reload the certificate");
                     }
                 }
             },
-            () = watchdog_timer.beat() => {
+            () = watchdog_timer.tick() => {
                 if agent.is_alive().await {
-                    systemd.alive();
+                    systemd.ping_watchdog();
                 }
             }
-            failure = agent.ended() => return Err(agent.abandon(failure).await),
+            failure = agent.wait_for_failure() => return Err(agent.stop_after_failure(failure).await),
         }
     }
 }

@@ -21,13 +21,13 @@ pub(crate) async fn is_in_progress() -> bool {
     command.args(["list-jobs", "--full", "--no-legend", "--no-pager"]);
     command.stdin(Stdio::null()).stderr(Stdio::null()).kill_on_drop(true);
     match timeout(SYSTEMCTL_TIMEOUT, command.output()).await {
-        Ok(Ok(output)) => has_shutdown(&String::from_utf8_lossy(&output.stdout)),
+        Ok(Ok(output)) => has_shutdown_job(&String::from_utf8_lossy(&output.stdout)),
         Ok(Err(_)) | Err(_) => false,
     }
 }
 
 /// Whether the output of `systemctl list-jobs` (id, unit, type, state) contains a shutdown job.
-fn has_shutdown(job_list: &str) -> bool {
+fn has_shutdown_job(job_list: &str) -> bool {
     job_list.lines().any(|line| {
         let mut columns = line.split_whitespace().skip(1);
         columns.next() == Some("shutdown.target") && columns.next() == Some("start")
@@ -46,7 +46,7 @@ mod tests {
                     18 systemd-poweroff.service start waiting\n\
                     25 yard-agent.service       stop  running\n\
                     17 poweroff.target          start waiting\n";
-        assert!(has_shutdown(list_during_shutdown));
+        assert!(has_shutdown_job(list_during_shutdown));
         let lists_without_shutdown = [
             "",
             "No jobs running.\n",
@@ -56,7 +56,7 @@ mod tests {
             "2013 my-shutdown.target start waiting\n",
         ];
         for job_list in lists_without_shutdown {
-            assert!(!has_shutdown(job_list), "{job_list}");
+            assert!(!has_shutdown_job(job_list), "{job_list}");
         }
     }
 }

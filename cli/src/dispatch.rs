@@ -1,13 +1,13 @@
 //! Runs the commands that need a daemon's code, and passes the others to `yard-cli`.
 
 use crate::{backup, daemon, dev, install, report};
-use yard_cli::Program;
+use yard_cli::ProgramHooks;
 use yard_cli::args::{
     AgentCommand, Cli, ClusterCommand, Command, CoordinatorCommand, PoolCommand, PortalArgs,
     PortalCommand, ProviderCommand,
 };
 use yard_cli::failure::Failure;
-use yard_cli::output::put;
+use yard_cli::output::print_to_stdout;
 use yard_coordinator::Build;
 
 /// Runs a command, and returns its exit code. `setting_names` are the cluster settings that `yard
@@ -24,11 +24,11 @@ pub(crate) async fn run(
     }
     match &cli.command {
         Command::Dev(args) => dev::dev(args, &cli.global, build).await,
-        Command::Coordinator(command) => of_coordinator(command, build).await,
-        Command::Agent(command) => of_agent(command, build).await,
+        Command::Coordinator(command) => run_coordinator_command(command, build).await,
+        Command::Agent(command) => run_agent_command(command, build).await,
         Command::Provider(args) => match &args.command {
             None => daemon::provider::run(args, build).await,
-            Some(ProviderCommand::Test(args)) => daemon::provider::test(args).await,
+            Some(ProviderCommand::Test(args)) => daemon::provider::run_conformance_test(args).await,
             Some(ProviderCommand::Install(args)) => install::install_provider(args),
             Some(ProviderCommand::Uninstall(args)) => install::uninstall_provider(args),
         },
@@ -48,20 +48,24 @@ pub(crate) async fn run(
         Command::Schema { json_schema: true } => {
             let schema: serde_json::Value =
                 yard_common::spec::json_schema().parse().expect("the schema is JSON");
-            put(&format!("{schema:#}\n")).map(|()| 0)
+            print_to_stdout(&format!("{schema:#}\n")).map(|()| 0)
         }
         Command::Schema { json_schema: false } => {
-            put(&yard_common::spec::schema(&yard_coordinator::features())).map(|()| 0)
+            print_to_stdout(&yard_common::spec::schema(&yard_coordinator::supported_features()))
+                .map(|()| 0)
         }
         _ => {
-            let check_registry_login = yard_agent_images::check_login;
-            yard_cli::run(cli, Program { settings: setting_names, check_registry_login }).await
+            let check_registry_login = yard_agent_images::check_credentials;
+            yard_cli::run(cli, ProgramHooks { setting_names, check_registry_login }).await
         }
     }
 }
 
 /// Runs a subcommand of `yard coordinator`.
-async fn of_coordinator(command: &CoordinatorCommand, build: Build) -> Result<u8, Failure> {
+async fn run_coordinator_command(
+    command: &CoordinatorCommand,
+    build: Build,
+) -> Result<u8, Failure> {
     match command {
         CoordinatorCommand::Init(args) => daemon::coordinator::init(args).await,
         CoordinatorCommand::Run(args) => daemon::coordinator::run(args, build).await,
@@ -72,18 +76,18 @@ async fn of_coordinator(command: &CoordinatorCommand, build: Build) -> Result<u8
         CoordinatorCommand::Extract(args) => daemon::extract::extract(args),
         CoordinatorCommand::Reset(args) => daemon::coordinator::reset(args),
         CoordinatorCommand::Install(args) => {
-            install::coordinator(&args.install, args.user.as_deref())
+            install::install_coordinator(&args.install, args.user.as_deref())
         }
         CoordinatorCommand::Uninstall(args) => install::uninstall_coordinator(args),
     }
 }
 
 /// Runs a subcommand of `yard agent`.
-async fn of_agent(command: &AgentCommand, build: Build) -> Result<u8, Failure> {
+async fn run_agent_command(command: &AgentCommand, build: Build) -> Result<u8, Failure> {
     match command {
         AgentCommand::Join(args) => daemon::agent::join(args).await,
         AgentCommand::Run(args) => daemon::agent::run(args, build).await,
-        AgentCommand::Install(args) => install::agent(args),
+        AgentCommand::Install(args) => install::install_agent(args),
         AgentCommand::Uninstall(args) => install::uninstall_agent(&args.uninstall, args.force),
     }
 }

@@ -28,7 +28,7 @@ pub fn main(build: Build) -> ExitCode {
 /// Like [`main`], for a version of the program whose `yard config set` accepts `setting_names`.
 #[must_use]
 pub fn main_with_settings(build: Build, setting_names: &'static [&'static str]) -> ExitCode {
-    if let Some(exit_code) = helper() {
+    if let Some(exit_code) = run_internal_subprogram() {
         return exit_code;
     }
     // clap takes only static strings.
@@ -39,7 +39,7 @@ pub fn main_with_settings(build: Build, setting_names: &'static [&'static str]) 
 
 /// Runs an internal subprogram, such as a shim, if the first argument names one. Only agents and
 /// launchers start these. Call this before any thread starts: a shim must be single-threaded.
-fn helper() -> Option<ExitCode> {
+fn run_internal_subprogram() -> Option<ExitCode> {
     let mut arguments = std::env::args_os().skip(1);
     let name = arguments.next()?;
     yard_agent::run_subprogram(&name, arguments)

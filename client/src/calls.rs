@@ -33,7 +33,7 @@ impl Client {
         path: &'static str,
         message: Bytes,
     ) -> Pin<Box<dyn Future<Output = Result<Bytes, ClientError>> + Send + '_>> {
-        Box::pin(self.attempt(move |channel| {
+        Box::pin(self.call_with_retries(move |channel| {
             let mut request = Request::new(message.clone());
             // The deadline lets the server stop when the client no longer waits.
             request.set_timeout(self.try_timeout());
@@ -47,7 +47,7 @@ impl Client {
     }
 }
 
-/// Declares methods that are shorthands for [`Client::call`].
+/// Declares methods that are shorthands for [`Client::make_random_call`].
 macro_rules! shorthands {
     ($($(#[$doc:meta])* $name:ident($request:ident);)+) => {
         impl Client {
@@ -67,7 +67,7 @@ macro_rules! shorthands {
     };
 }
 
-// These names are released. A new RPC needs no entry: use `Client::call`.
+// These names are released. A new RPC needs no entry: use `Client::make_random_call`.
 shorthands! {
     // JobService
     /// Submits a job or, in a dry run, only validates it.
@@ -325,7 +325,7 @@ impl Client {
             let request = request.clone();
             async move { client.save_backup(request).await }
         };
-        self.attempt(open).await
+        self.call_with_retries(open).await
     }
 
     /// Like [`Client::save_backup`], without outputs, logs and the attempt history. Coordinators
@@ -342,7 +342,7 @@ impl Client {
             let request = request.clone();
             async move { client.save_snapshot(request).await }
         };
-        self.attempt(open).await
+        self.call_with_retries(open).await
     }
 
     /// Streams the log of the pool's setup script on a node. If the stream breaks, call again to
@@ -359,7 +359,7 @@ impl Client {
             let request = request.clone();
             async move { client.setup_log(request).await }
         };
-        self.attempt(open).await
+        self.call_with_retries(open).await
     }
 
     /// Pulls an image to a node, and streams the progress.
@@ -375,19 +375,19 @@ impl Client {
             let request = request.clone();
             async move { client.pull(request).await }
         };
-        self.attempt(open).await
+        self.call_with_retries(open).await
     }
 
     /// Watches the events of jobs, starting at a Raft log index.
     #[must_use]
     pub fn watch_jobs(&self, request: v1::WatchJobsRequest) -> Watch {
-        Watch::of_jobs(self.clone(), request)
+        Watch::for_job_events(self.clone(), request)
     }
 
     /// Watches all events of the cluster, starting at a Raft log index.
     #[must_use]
     pub fn events(&self, request: v1::EventsRequest) -> Watch {
-        Watch::of_all(self.clone(), request)
+        Watch::for_all_events(self.clone(), request)
     }
 
     /// Streams a file of a job or a volume.

@@ -1,7 +1,7 @@
 //! The client: one gRPC channel per coordinator, and the retry loop that every call goes through.
 
-use crate::error::{ClientError, RetryDecision, cause_of, judge};
-use crate::route::{Next, RetryState, Route};
+use crate::error::{ClientError, RetryDecision, decide_retry, describe_status};
+use crate::route::{NextTry, RetryState, Route};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::future::Future;
@@ -18,16 +18,16 @@ use yard_proto::v1::cluster_service_client::ClusterServiceClient;
 use yard_proto::{INCARNATION, MEMBERS_INDEX};
 use yard_runtime::backoff::Backoff;
 use yard_runtime::identity::{Identity, PrincipalKind};
-use yard_runtime::tls::{self, ClientTls, Expect};
+use yard_runtime::tls::{self, ClientTls, ExpectedServer};
 
 /// Delays between rounds over all coordinators.
 const BACKOFF: Backoff = Backoff::new(50, 1_000);
 /// A call gives up if less than this would remain of its retry timeout for the next try.
-const TRY_LEAST: Duration = Duration::from_millis(100);
+const TRY_DURATION_MIN: Duration = Duration::from_millis(100);
 /// How long a call is retried before `on_wait` is called.
-const QUIET: Duration = Duration::from_secs(1);
+const WAIT_REPORT_DELAY: Duration = Duration::from_secs(1);
 /// The timeout for fetching the list of coordinators.
-const LEARN: Duration = Duration::from_secs(1);
+const ROSTER_FETCH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The coordinators to call, the caller's identity, and the timeouts.
 #[derive(Clone, Debug)]
@@ -81,30 +81,30 @@ impl Options {
 pub struct Client {
     shared: Arc<Shared>,
     /// How long a call is retried.
-    pub(crate) patience: Duration,
+    pub(crate) retry_timeout: Duration,
 }
 
 struct Shared {
     tls: Arc<ClientTls>,
     try_timeout: Duration,
     on_wait: fn(&str),
-    members: Mutex<Members>,
+    coordinators: Mutex<KnownCoordinators>,
 }
 
-struct Members {
+struct KnownCoordinators {
     route: Route,
     channels: BTreeMap<String, Channel>,
     /// The Raft log index of the newest known coordinator list.
-    index: u64,
+    roster_index: u64,
     /// The newest coordinator list, if this client has fetched one.
-    learnt: Option<Roster>,
+    fetched_roster: Option<Roster>,
     /// The latest known incarnation of the cluster.
-    life: u32,
+    incarnation: u32,
 }
 
 impl fmt::Debug for Client {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Client({:?})", self.members().route)
+        write!(f, "Client({:?})", self.lock_coordinators().route)
     }
 }
 
@@ -121,20 +121,20 @@ impl Client {
         if options.addresses.is_empty() {
             return Err(ClientError::NoAddress);
         }
-        let coordinators = Members {
+        let coordinators = KnownCoordinators {
             route: Route::new(&options.addresses),
             channels: BTreeMap::new(),
-            index: options.members_index,
-            learnt: None,
-            life: options.life,
+            roster_index: options.members_index,
+            fetched_roster: None,
+            incarnation: options.life,
         };
         Ok(Client {
-            patience: options.patience,
+            retry_timeout: options.patience,
             shared: Arc::new(Shared {
                 tls: ClientTls::new(&options.identity)?,
                 try_timeout: options.try_timeout,
                 on_wait: options.on_wait,
-                members: Mutex::new(coordinators),
+                coordinators: Mutex::new(coordinators),
             }),
         })
     }
@@ -146,14 +146,14 @@ impl Client {
     pub fn replace_identity(&self, identity: &Identity) -> Result<(), ClientError> {
         self.shared.tls.replace(identity)?;
         // Open connections would keep using the old certificate, which expires soon.
-        self.members().channels.clear();
+        self.lock_coordinators().channels.clear();
         Ok(())
     }
 
     /// The list of coordinators, if the client has fetched a newer one than that of its options.
     #[must_use]
     pub fn learnt(&self) -> Option<Roster> {
-        self.members().learnt.clone()
+        self.lock_coordinators().fetched_roster.clone()
     }
 
     /// Sends later calls to the leader, which alone has the nodes' live GPU readings.
@@ -165,7 +165,7 @@ impl Client {
         let leader_id =
             status.leader.map(|leader| leader.member_id).filter(|id| *id != status.answered_by);
         if let Some(leader) = status.members.iter().find(|member| Some(member.id) == leader_id) {
-            self.follow(&leader.address);
+            self.follow_leader_hint(&leader.address);
         }
         Ok(())
     }
@@ -182,61 +182,73 @@ impl Client {
 
     /// Retries a call across coordinators until it succeeds, fails permanently, or the retry
     /// timeout expires. `call` runs once per try, and must send the same request each time.
-    pub(crate) async fn attempt<T, F>(&self, call: impl Fn(Channel) -> F) -> Result<T, ClientError>
+    pub(crate) async fn call_with_retries<T, F>(
+        &self,
+        call: impl Fn(Channel) -> F,
+    ) -> Result<T, ClientError>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
         let started_at = Instant::now();
         let mut has_reported_wait = false;
-        let deadline = started_at + self.patience;
+        let deadline = started_at + self.retry_timeout;
         let mut backoff = BACKOFF;
         let mut retry_state = RetryState::default();
         loop {
-            let (address, channel, coordinator_count) = self.pick()?;
+            let (address, channel, coordinator_count) = self.current_coordinator()?;
             let status = match timeout(self.shared.try_timeout, call(channel.clone())).await {
-                Ok(Ok(response)) => match self.former(response.metadata()) {
-                    Some(incarnation) => former_life(incarnation),
+                Ok(Ok(response)) => match self.observe_incarnation(response.metadata()) {
+                    Some(incarnation) => stale_incarnation_status(incarnation),
                     None => {
-                        if self.is_news(&response) {
-                            self.learn(channel).await;
+                        if self.has_newer_roster(&response) {
+                            self.refresh_roster(channel).await;
                         }
                         return Ok(response.into_inner());
                     }
                 },
-                Ok(Err(status)) => match self.former(status.metadata()) {
-                    Some(incarnation) => former_life(incarnation),
+                Ok(Err(status)) => match self.observe_incarnation(status.metadata()) {
+                    Some(incarnation) => stale_incarnation_status(incarnation),
                     None => status,
                 },
                 Err(_) => Status::unavailable("no response"),
             };
-            let next_try = match judge(&status) {
-                RetryDecision::Final => return Err(status.into()),
+            let next_try = match decide_retry(&status) {
+                RetryDecision::Fail => return Err(status.into()),
                 // After the deadline, ignore leader hints: they may form a cycle that never reaches
                 // the other coordinators.
-                RetryDecision::Ask(leader) if leader != address && Instant::now() < deadline => {
-                    self.follow(&leader);
-                    retry_state.hinted(&address)
+                RetryDecision::Redirect(leader)
+                    if leader != address && Instant::now() < deadline =>
+                {
+                    self.follow_leader_hint(&leader);
+                    retry_state.record_hint(&address)
                 }
-                RetryDecision::Ask(_) | RetryDecision::Again => {
-                    self.members().route.leave(&address);
+                RetryDecision::Redirect(_) | RetryDecision::Retry => {
+                    self.lock_coordinators().route.advance_from(&address);
                     let did_respond = std::error::Error::source(&status).is_none();
-                    retry_state.failed(&address, cause_of(&status), did_respond, coordinator_count)
+                    retry_state.record_failure(
+                        &address,
+                        describe_status(&status),
+                        did_respond,
+                        coordinator_count,
+                    )
                 }
             };
             let delay = match next_try {
-                Next::Now => Duration::ZERO,
-                Next::Wait => backoff.next(rand::random()).max(asked_to_wait(&status)),
+                NextTry::Now => Duration::ZERO,
+                NextTry::AfterBackoff => {
+                    backoff.next_delay(rand::random()).max(requested_retry_delay(&status))
+                }
             };
             // Try every coordinator at least once, even if one that hangs has used up the retry
             // timeout.
-            if Instant::now() + delay + TRY_LEAST > deadline
-                && retry_state.members() >= coordinator_count
+            if Instant::now() + delay + TRY_DURATION_MIN > deadline
+                && retry_state.tried_address_count() >= coordinator_count
             {
-                return Err(give_up(retry_state));
+                return Err(retries_exhausted_error(retry_state));
             }
-            if !has_reported_wait && started_at.elapsed() >= QUIET {
+            if !has_reported_wait && started_at.elapsed() >= WAIT_REPORT_DELAY {
                 has_reported_wait = true;
-                (self.shared.on_wait)(&cause_of(&status));
+                (self.shared.on_wait)(&describe_status(&status));
             }
             sleep(delay).await;
         }
@@ -245,55 +257,55 @@ impl Client {
     /// Records the incarnation of the responding coordinator if it is current. Returns it instead
     /// if a later one is known: that coordinator is left over from before a restore, and its
     /// response must be ignored.
-    fn former(&self, metadata: &MetadataMap) -> Option<u32> {
+    fn observe_incarnation(&self, metadata: &MetadataMap) -> Option<u32> {
         // The header is absent if no coordinator responded.
         let incarnation = metadata.get(INCARNATION)?.to_str().ok()?.parse::<u32>().ok()?;
-        let mut coordinators = self.members();
-        if incarnation >= coordinators.life {
-            coordinators.life = incarnation;
+        let mut coordinators = self.lock_coordinators();
+        if incarnation >= coordinators.incarnation {
+            coordinators.incarnation = incarnation;
             return None;
         }
         Some(incarnation)
     }
 
     /// Whether the responding coordinator has a newer coordinator list than this client.
-    fn is_news<T>(&self, response: &Response<T>) -> bool {
+    fn has_newer_roster<T>(&self, response: &Response<T>) -> bool {
         let header = response.metadata().get(MEMBERS_INDEX);
         let index = header.and_then(|header| header.to_str().ok()?.parse::<u64>().ok());
-        index.is_some_and(|index| index > self.members().index)
+        index.is_some_and(|index| index > self.lock_coordinators().roster_index)
     }
 
     /// Fetches the list of coordinators through `channel`, whose coordinator has just responded and
     /// may be unreachable later. Errors are ignored.
-    async fn learn(&self, channel: Channel) {
+    async fn refresh_roster(&self, channel: Channel) {
         let mut client = ClusterServiceClient::new(channel);
         let status_call = client.status(StatusRequest { brief: true });
-        let Ok(Ok(response)) = timeout(LEARN, status_call).await else { return };
+        let Ok(Ok(response)) = timeout(ROSTER_FETCH_TIMEOUT, status_call).await else { return };
         let status = response.into_inner();
         let reported_addresses = status.members.into_iter().map(|member| member.address);
         let addresses: Vec<String> = reported_addresses
             .filter(|address| tls::endpoint(address).is_ok())
             .take(MEMBERS_MAX)
             .collect();
-        let mut coordinators = self.members();
-        if !addresses.is_empty() && status.members_index > coordinators.index {
-            coordinators.route.learn(&addresses);
-            coordinators.index = status.members_index;
+        let mut coordinators = self.lock_coordinators();
+        if !addresses.is_empty() && status.members_index > coordinators.roster_index {
+            coordinators.route.update_coordinators(&addresses);
+            coordinators.roster_index = status.members_index;
             let incarnation = status.incarnation;
-            coordinators.learnt =
+            coordinators.fetched_roster =
                 Some(Roster { index: status.members_index, addresses, life: incarnation });
         }
     }
 
     /// The address and channel of the coordinator to try, and the number of known coordinators.
-    fn pick(&self) -> Result<(String, Channel, usize), ClientError> {
-        let mut coordinators = self.members();
+    fn current_coordinator(&self) -> Result<(String, Channel, usize), ClientError> {
+        let mut coordinators = self.lock_coordinators();
         let address = coordinators.route.current().ok_or(ClientError::NoAddress)?.to_string();
         let count = coordinators.route.len();
         if let Some(channel) = coordinators.channels.get(&address) {
             return Ok((address, channel.clone(), count));
         }
-        let expected_peer = Expect::Any(PrincipalKind::Member);
+        let expected_peer = ExpectedServer::Any(PrincipalKind::Member);
         let channel = tls::channel(&address, &self.shared.tls, expected_peer);
         let channel = channel.map_err(ClientError::Address)?;
         coordinators.channels.insert(address.clone(), channel.clone());
@@ -301,34 +313,34 @@ impl Client {
     }
 
     /// Sends the next tries to `leader`. An invalid address is the server's fault, and is ignored.
-    fn follow(&self, leader: &str) {
+    fn follow_leader_hint(&self, leader: &str) {
         match tls::endpoint(leader) {
-            Ok(_) => self.members().route.prefer(leader),
+            Ok(_) => self.lock_coordinators().route.prefer(leader),
             Err(_) => tracing::debug!(leader, "ignoring a leader hint with an invalid address"),
         }
     }
 
-    fn members(&self) -> MutexGuard<'_, Members> {
+    fn lock_coordinators(&self) -> MutexGuard<'_, KnownCoordinators> {
         // No code panics while it holds the lock, so the data is consistent even if poisoned.
-        self.shared.members.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shared.coordinators.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// The minimum delay before a retry that the server requests, or zero.
-fn asked_to_wait(status: &Status) -> Duration {
+fn requested_retry_delay(status: &Status) -> Duration {
     let retry_after_ms = Refused::read(status).retry_after_ms;
     Duration::from_millis(retry_after_ms.unwrap_or(0))
 }
 
-fn former_life(incarnation: u32) -> Status {
+fn stale_incarnation_status(incarnation: u32) -> Status {
     Status::unavailable(format!(
         "belongs to incarnation {incarnation} of the cluster, which has since been restored"
     ))
 }
 
-fn give_up(retry_state: RetryState) -> ClientError {
-    let did_any_respond = retry_state.answered();
-    let last_errors = retry_state.into_list();
+fn retries_exhausted_error(retry_state: RetryState) -> ClientError {
+    let did_any_respond = retry_state.has_any_response();
+    let last_errors = retry_state.into_last_errors();
     match last_errors.last() {
         Some((address, reason)) if did_any_respond => {
             ClientError::TimedOut(format!("{address}: {reason}"))

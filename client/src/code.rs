@@ -21,7 +21,7 @@ pub struct Upload {
     /// The positions of the file contents that must be sent, in order.
     pub missing: Vec<u32>,
     inputs: UploadInputs,
-    answers: Streaming<UploadResponse>,
+    responses: Streaming<UploadResponse>,
 }
 
 /// The sending side of an upload. It takes the missing file contents, one after the other.
@@ -33,11 +33,11 @@ impl UploadInputs {
     /// stream has closed; [`Upload::finish`] then returns the reason.
     #[must_use]
     pub fn send(&self, data: Bytes) -> bool {
-        self.0.blocking_send(message(upload_request::What::Data(data))).is_ok()
+        self.0.blocking_send(to_request(upload_request::What::Data(data))).is_ok()
     }
 }
 
-fn message(payload: upload_request::What) -> UploadRequest {
+fn to_request(payload: upload_request::What) -> UploadRequest {
     UploadRequest { what: Some(payload) }
 }
 
@@ -47,7 +47,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub async fn upload(&self, file_list: Bytes) -> Result<Upload, ClientError> {
-        self.attempt(|channel| {
+        self.call_with_retries(|channel| {
             let file_list = file_list.clone();
             async move {
                 let (sender, receiver) = mpsc::channel(QUEUE_LEN_MAX);
@@ -73,7 +73,7 @@ impl Upload {
             upload_request::What::List(file_list.slice(start..end))
         });
         for payload in list_chunks.chain([upload_request::What::ListEnd(UploadListEnd {})]) {
-            if sender.send(message(payload)).await.is_err() {
+            if sender.send(to_request(payload)).await.is_err() {
                 // The stream has closed. The response below has the reason.
                 break;
             }
@@ -81,7 +81,7 @@ impl Upload {
         match responses.message().await?.and_then(|response| response.what) {
             Some(upload_response::What::Missing(missing)) => {
                 let missing = missing.positions;
-                Ok(Upload { missing, inputs: UploadInputs(sender), answers: responses })
+                Ok(Upload { missing, inputs: UploadInputs(sender), responses })
             }
             Some(upload_response::What::Stored(_)) | None => {
                 Err(Status::internal("the coordinator did not report which files to upload"))
@@ -101,7 +101,7 @@ impl Upload {
     /// # Errors
     /// If the coordinator rejects the upload, or the connection breaks.
     pub async fn finish(self) -> Result<CodeRef, ClientError> {
-        let Upload { inputs, answers: mut responses, .. } = self;
+        let Upload { inputs, mut responses, .. } = self;
         drop(inputs);
         match responses.message().await?.and_then(|response| response.what) {
             Some(upload_response::What::Stored(code)) => Ok(code),

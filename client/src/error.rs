@@ -8,7 +8,7 @@ use yard_runtime::tls::{ConnectError, TlsError};
 
 /// The key in a refusal's metadata whose value is the leader's `host:port`. Only refusals with a
 /// stable error code have metadata.
-pub(crate) const LEADER: &str = "leader";
+pub(crate) const LEADER_METADATA_KEY: &str = "leader";
 
 /// Why a call failed.
 #[derive(Debug, thiserror::Error)]
@@ -23,7 +23,7 @@ pub enum ClientError {
     #[error("cannot use the client certificate")]
     Tls(#[from] TlsError),
     /// No coordinator responded. Holds each address with its last error.
-    #[error("no coordinator is reachable: {}", tried(.0))]
+    #[error("no coordinator is reachable: {}", format_last_errors(.0))]
     Unreachable(Vec<(String, String)>),
     /// The server cannot prove that it belongs to the cluster that issued the token.
     #[error("this is not the cluster that issued the token: {0}")]
@@ -57,7 +57,7 @@ pub enum ClientError {
     Incomplete(&'static str),
 }
 
-fn tried(last_errors: &[(String, String)]) -> String {
+fn format_last_errors(last_errors: &[(String, String)]) -> String {
     let lines: Vec<String> =
         last_errors.iter().map(|(address, reason)| format!("{address}: {reason}")).collect();
     lines.join("; ")
@@ -84,35 +84,35 @@ impl std::fmt::Display for Refusal {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum RetryDecision {
     /// Retry at this address, which the server has named as the leader's.
-    Ask(String),
+    Redirect(String),
     /// Retry at another coordinator, or later at the same one.
-    Again,
+    Retry,
     /// Do not retry: every coordinator would give the same result.
-    Final,
+    Fail,
 }
 
 /// Decides whether to retry after `status`. Every call is safe to repeat, because mutating calls
 /// carry a request id.
-pub(crate) fn judge(status: &Status) -> RetryDecision {
+pub(crate) fn decide_retry(status: &Status) -> RetryDecision {
     let refused = Refused::read(status);
-    if let Some(leader) = refused.metadata.get(LEADER) {
-        return RetryDecision::Ask(leader.clone());
+    if let Some(leader) = refused.metadata.get(LEADER_METADATA_KEY) {
+        return RetryDecision::Redirect(leader.clone());
     }
     // A status that tonic created from a connection error has that error as its source.
     let is_connection_error = std::error::Error::source(status).is_some();
     match status.code() {
-        Code::Unavailable => RetryDecision::Again,
+        Code::Unavailable => RetryDecision::Retry,
         Code::Unknown | Code::Internal | Code::Cancelled | Code::DeadlineExceeded
             if is_connection_error =>
         {
-            RetryDecision::Again
+            RetryDecision::Retry
         }
         // The try timed out in the channel or on the server. Both have the same timeout as the
         // client's own timer, and any of the three may fire first.
         Code::Cancelled | Code::DeadlineExceeded if refused.reason.is_empty() => {
-            RetryDecision::Again
+            RetryDecision::Retry
         }
-        _ => RetryDecision::Final,
+        _ => RetryDecision::Fail,
     }
 }
 
@@ -134,7 +134,7 @@ impl From<Status> for ClientError {
 
 /// The chain of causes of a status, which is more informative than "transport error". For a status
 /// without a cause, its message.
-pub(crate) fn cause_of(status: &Status) -> String {
+pub(crate) fn describe_status(status: &Status) -> String {
     let mut cause: Option<&dyn std::error::Error> = std::error::Error::source(status);
     let mut messages = Vec::new();
     while let Some(error) = cause {
@@ -155,27 +155,33 @@ mod tests {
     use yard_proto::v1::Problem;
 
     #[test]
-    fn tries_are_judged() {
+    fn only_transient_errors_are_retried() {
         let refused = |code, error| Status::from(Refused::new(code, error, "no"));
         let hint = Refused::new(Code::Unavailable, ErrorCode::StaleLeader, "not the leader");
-        let hint = Status::from(hint.with(LEADER, "10.0.0.2:7100"));
-        assert_eq!(judge(&hint), RetryDecision::Ask("10.0.0.2:7100".into()));
-        assert_eq!(judge(&Status::unavailable("no leader")), RetryDecision::Again);
+        let hint = Status::from(hint.with(LEADER_METADATA_KEY, "10.0.0.2:7100"));
+        assert_eq!(decide_retry(&hint), RetryDecision::Redirect("10.0.0.2:7100".into()));
+        assert_eq!(decide_retry(&Status::unavailable("no leader")), RetryDecision::Retry);
         let stale = refused(Code::Unavailable, ErrorCode::StaleLeader);
-        assert_eq!(judge(&stale), RetryDecision::Again);
+        assert_eq!(decide_retry(&stale), RetryDecision::Retry);
         let conflict = refused(Code::Aborted, ErrorCode::Changed);
-        assert_eq!(judge(&conflict), RetryDecision::Final, "the caller must read again");
-        assert_eq!(judge(&Status::internal("bug")), RetryDecision::Final);
-        assert_eq!(judge(&Status::not_found("no such job")), RetryDecision::Final);
+        assert_eq!(decide_retry(&conflict), RetryDecision::Fail, "the caller must read again");
+        assert_eq!(decide_retry(&Status::internal("bug")), RetryDecision::Fail);
+        assert_eq!(decide_retry(&Status::not_found("no such job")), RetryDecision::Fail);
         let connection_reset = Status::from_error(Box::new(std::io::Error::other("reset")));
-        assert_eq!(judge(&connection_reset), RetryDecision::Again);
+        assert_eq!(decide_retry(&connection_reset), RetryDecision::Retry);
         let expired = Status::from_error(Box::new(tonic::TimeoutExpired(())));
-        assert_eq!((expired.code(), judge(&expired)), (Code::Cancelled, RetryDecision::Again));
-        assert_eq!(judge(&Status::deadline_exceeded("it took too long")), RetryDecision::Again);
+        assert_eq!(
+            (expired.code(), decide_retry(&expired)),
+            (Code::Cancelled, RetryDecision::Retry)
+        );
+        assert_eq!(
+            decide_retry(&Status::deadline_exceeded("it took too long")),
+            RetryDecision::Retry
+        );
     }
 
     #[test]
-    fn refusals_have_types() {
+    fn statuses_convert_to_the_matching_error_variants() {
         let denied = Refused::new(Code::PermissionDenied, ErrorCode::NotAllowed, "not yours");
         match ClientError::from(Status::from(denied)) {
             ClientError::Denied(refusal) => {

@@ -33,7 +33,7 @@ pub struct Visit<In, Out> {
 pub struct Inputs<In> {
     queue: mpsc::Sender<In>,
     /// One permit for each byte that may be sent. It is closed when the stream is dropped.
-    granted: Arc<Semaphore>,
+    send_credit: Arc<Semaphore>,
 }
 
 /// The error for sending on an exec or port-forward stream that has closed.
@@ -53,8 +53,8 @@ impl Client {
     /// See [`ClientError`].
     pub async fn exec(&self, start: ExecStart) -> Result<Exec, ClientError> {
         let start_message = ExecInput { what: Some(exec_input::What::Start(start)) };
-        self.attempt(|channel| {
-            let (sender, receiver) = opened(start_message.clone());
+        self.call_with_retries(|channel| {
+            let (sender, receiver) = queue_starting_with(start_message.clone());
             async move {
                 let mut client = InteractiveServiceClient::new(channel);
                 let response = client.exec(ReceiverStream::new(receiver)).await?;
@@ -70,8 +70,8 @@ impl Client {
     /// See [`ClientError`].
     pub async fn forward(&self, start: ForwardStart) -> Result<Forward, ClientError> {
         let start_message = ForwardInput { what: Some(forward_input::What::Start(start)) };
-        self.attempt(|channel| {
-            let (sender, receiver) = opened(start_message.clone());
+        self.call_with_retries(|channel| {
+            let (sender, receiver) = queue_starting_with(start_message.clone());
             async move {
                 let mut client = InteractiveServiceClient::new(channel);
                 let response = client.forward(ReceiverStream::new(receiver)).await?;
@@ -83,7 +83,7 @@ impl Client {
 }
 
 /// Creates a send queue that already holds `first_message`.
-fn opened<T>(first_message: T) -> (mpsc::Sender<T>, mpsc::Receiver<T>) {
+fn queue_starting_with<T>(first_message: T) -> (mpsc::Sender<T>, mpsc::Receiver<T>) {
     let (sender, receiver) = mpsc::channel(QUEUE_LEN_MAX);
     // This cannot fail: the queue is empty, and its receiver is alive.
     let _ = sender.try_send(first_message);
@@ -93,7 +93,7 @@ fn opened<T>(first_message: T) -> (mpsc::Sender<T>, mpsc::Receiver<T>) {
 impl<In, Out> Visit<In, Out> {
     fn new(queue: mpsc::Sender<In>, outputs: Streaming<Out>) -> Visit<In, Out> {
         let send_credit = Arc::new(Semaphore::new(0));
-        Visit { inputs: Inputs { queue, granted: send_credit }, outputs }
+        Visit { inputs: Inputs { queue, send_credit }, outputs }
     }
 
     /// A handle for sending on this stream.
@@ -105,22 +105,23 @@ impl<In, Out> Visit<In, Out> {
 
 impl<In, Out> Drop for Visit<In, Out> {
     fn drop(&mut self) {
-        self.inputs.granted.close();
+        self.inputs.send_credit.close();
     }
 }
 
 impl<In> Clone for Inputs<In> {
     fn clone(&self) -> Inputs<In> {
-        Inputs { queue: self.queue.clone(), granted: Arc::clone(&self.granted) }
+        Inputs { queue: self.queue.clone(), send_credit: Arc::clone(&self.send_credit) }
     }
 }
 
 impl<In> Inputs<In> {
     /// Adds a grant to the send credit. The credit never exceeds one window, whatever the node
     /// sends.
-    fn grant(&self, grant: VisitGrant) {
-        let grant_bytes_max = EXEC_WINDOW_BYTES.saturating_sub(self.granted.available_permits());
-        self.granted.add_permits(
+    fn add_credit(&self, grant: VisitGrant) {
+        let grant_bytes_max =
+            EXEC_WINDOW_BYTES.saturating_sub(self.send_credit.available_permits());
+        self.send_credit.add_permits(
             usize::try_from(grant.bytes).unwrap_or(grant_bytes_max).min(grant_bytes_max),
         );
     }
@@ -133,7 +134,11 @@ impl<In> Inputs<In> {
         let mut remaining = bytes;
         while !remaining.is_empty() {
             let chunk = remaining.split_to(remaining.len().min(EXEC_CHUNK_BYTES_MAX));
-            self.granted.acquire_many(chunk.len() as u32).await.map_err(|_| VisitOver)?.forget();
+            self.send_credit
+                .acquire_many(chunk.len() as u32)
+                .await
+                .map_err(|_| VisitOver)?
+                .forget();
             self.send(to_message(chunk)).await?;
         }
         Ok(())
@@ -196,7 +201,7 @@ impl Exec {
         loop {
             match self.outputs.message().await? {
                 Some(ExecOutput { what: Some(exec_output::What::Grant(grant)) }) => {
-                    self.inputs.grant(grant);
+                    self.inputs.add_credit(grant);
                 }
                 Some(ExecOutput { what: Some(payload) }) => return Ok(Some(payload)),
                 // A message type that this version does not know.
@@ -216,7 +221,7 @@ impl Forward {
         loop {
             match self.outputs.message().await? {
                 Some(ForwardOutput { what: Some(forward_output::What::Grant(grant)) }) => {
-                    self.inputs.grant(grant);
+                    self.inputs.add_credit(grant);
                 }
                 Some(ForwardOutput { what: Some(payload) }) => return Ok(Some(payload)),
                 // A message type that this version does not know.

@@ -1,7 +1,7 @@
 //! Reads a file of a job or a volume as a stream that resumes at its offset after a failure.
 
-use crate::error::{RetryDecision, judge};
-use crate::reopen::Reopen;
+use crate::error::{RetryDecision, decide_retry};
+use crate::reopen::ReopenPacer;
 use crate::{Client, ClientError};
 use tonic::Streaming;
 use yard_proto::v1::job_service_client::JobServiceClient;
@@ -16,21 +16,21 @@ pub struct FileBytes {
     stream: Option<Streaming<ReadFileResponse>>,
     /// Whether a chunk was returned. The first is returned even if empty, since it has the file
     /// size.
-    begun: bool,
-    ended: bool,
-    reopen: Reopen,
+    has_returned_chunk: bool,
+    has_ended: bool,
+    reopen_pacer: ReopenPacer,
 }
 
 impl FileBytes {
     pub(crate) fn new(client: Client, request: ReadFileRequest) -> FileBytes {
-        let reopen_pacer = Reopen::new(client.on_wait());
+        let reopen_pacer = ReopenPacer::new(client.on_wait());
         FileBytes {
             client,
             request,
-            reopen: reopen_pacer,
+            reopen_pacer,
             stream: None,
-            begun: false,
-            ended: false,
+            has_returned_chunk: false,
+            has_ended: false,
         }
     }
 
@@ -38,7 +38,7 @@ impl FileBytes {
     /// `on_wait`. For example, the user may have too many requests open on the node.
     #[must_use]
     pub fn on_wait(mut self, callback: fn(&str)) -> FileBytes {
-        self.reopen.on_wait = callback;
+        self.reopen_pacer.on_wait = callback;
         self
     }
 
@@ -47,27 +47,29 @@ impl FileBytes {
     /// # Errors
     /// If the read is refused, or no coordinator is reachable within the client's retry timeout.
     pub async fn next(&mut self) -> Result<Option<ReadFileResponse>, ClientError> {
-        while !self.ended {
+        while !self.has_ended {
             if self.stream.is_none() {
-                self.reopen.wait().await;
+                self.reopen_pacer.wait().await;
                 self.stream = Some(self.open().await?);
             }
             let Some(stream) = &mut self.stream else { continue };
             match stream.message().await {
-                Ok(Some(chunk)) if self.is_next(&chunk) => {
-                    self.take(&chunk);
-                    let is_first_chunk = !std::mem::replace(&mut self.begun, true);
+                Ok(Some(chunk)) if self.has_expected_offset(&chunk) => {
+                    self.advance_past(&chunk);
+                    let is_first_chunk = !std::mem::replace(&mut self.has_returned_chunk, true);
                     if is_first_chunk || !chunk.data.is_empty() {
-                        self.reopen.succeeded();
+                        self.reopen_pacer.record_success();
                         return Ok(Some(chunk));
                     }
                 }
                 // The chunk has an unexpected offset, so reopen the stream.
                 Ok(Some(_)) => self.stream = None,
-                Ok(None) => self.ended = true,
-                Err(status) if judge(&status) == RetryDecision::Final => return Err(status.into()),
+                Ok(None) => self.has_ended = true,
+                Err(status) if decide_retry(&status) == RetryDecision::Fail => {
+                    return Err(status.into());
+                }
                 Err(status) => {
-                    self.reopen.failed(&status);
+                    self.reopen_pacer.record_failure(&status);
                     self.stream = None;
                 }
             }
@@ -76,18 +78,18 @@ impl FileBytes {
     }
 
     /// Whether a chunk is at the expected offset. A followed file may also restart at offset 0.
-    fn is_next(&self, chunk: &ReadFileResponse) -> bool {
+    fn has_expected_offset(&self, chunk: &ReadFileResponse) -> bool {
         chunk.offset == self.request.offset || (self.request.follow && chunk.offset == 0)
     }
 
     /// Advances the request past `chunk`.
-    fn take(&mut self, chunk: &ReadFileResponse) {
+    fn advance_past(&mut self, chunk: &ReadFileResponse) {
         let len = chunk.data.len() as u64;
         self.request.offset = chunk.offset + len;
         if self.request.len > 0 {
             self.request.len = self.request.len.saturating_sub(len);
             // Stop here, because a request with `len` 0 would read the rest of the file.
-            self.ended |= self.request.len == 0;
+            self.has_ended |= self.request.len == 0;
         }
     }
 
@@ -96,6 +98,6 @@ impl FileBytes {
             let request = self.request.clone();
             async move { JobServiceClient::new(channel).read_file(request).await }
         };
-        self.client.attempt(open).await
+        self.client.call_with_retries(open).await
     }
 }

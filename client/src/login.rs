@@ -7,10 +7,10 @@ use yard_proto::convert;
 use yard_proto::v1::user_service_client::UserServiceClient;
 use yard_proto::v1::{LoginRequest, Secret};
 use yard_runtime::identity::{Identity, KeyRequest, PrincipalKind, Token, TokenKind};
-use yard_runtime::tls::{self, ClientTls, ConnectError, Expect};
+use yard_runtime::tls::{self, ClientTls, ConnectError, ExpectedServer};
 
 /// How long the server may take to respond.
-const TIMEOUT: Duration = Duration::from_secs(30);
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The result of a successful login.
 #[derive(Debug)]
@@ -31,7 +31,7 @@ pub struct LoggedIn {
 pub async fn login(address: &str, token: &str) -> Result<LoggedIn, ClientError> {
     let token = Token::parse_for(TokenKind::Login, token)?;
     let tls = ClientTls::pinned(token.fingerprint);
-    let channel = tls::channel(address, &tls, Expect::Any(PrincipalKind::Member));
+    let channel = tls::channel(address, &tls, ExpectedServer::Any(PrincipalKind::Member));
     let mut client = UserServiceClient::new(channel.map_err(ClientError::Address)?);
     let key = KeyRequest::new()?;
     let mut request = Request::new(LoginRequest {
@@ -40,11 +40,11 @@ pub async fn login(address: &str, token: &str) -> Result<LoggedIn, ClientError> 
         token_secret: Some(Secret { text: token.secret.reveal().to_string() }),
         csr_der: key.der().to_vec().into(),
     });
-    request.set_timeout(TIMEOUT);
+    request.set_timeout(LOGIN_TIMEOUT);
     let to_client_error = |status: Status| match std::error::Error::source(&status) {
         Some(_) => {
-            let cause = crate::error::cause_of(&status);
-            if is_distrust(&status) {
+            let cause = crate::error::describe_status(&status);
+            if is_untrusted_server(&status) {
                 ClientError::Distrusted(cause)
             } else {
                 ClientError::Unreachable(vec![(address.to_string(), cause)])
@@ -55,7 +55,7 @@ pub async fn login(address: &str, token: &str) -> Result<LoggedIn, ClientError> 
     let response = client.login(request).await.map_err(to_client_error)?.into_inner();
     let leaf = response.chain_der.first().ok_or(ClientError::Incomplete("certificate"))?;
     // Trust the CAs from the handshake, whose fingerprint was checked, not those in the response.
-    let trust = tls.learned().ok_or(ClientError::Incomplete("CAs"))?;
+    let trust = tls.pinned_trust().ok_or(ClientError::Incomplete("CAs"))?;
     Ok(LoggedIn { identity: key.complete(leaf, trust)?, name: response.name })
 }
 
@@ -78,7 +78,7 @@ pub async fn login_at_any(addresses: &[String], token: &str) -> Result<LoggedIn,
 
 /// Whether the call failed because the server could not prove that it is a coordinator of the
 /// token's cluster.
-fn is_distrust(status: &Status) -> bool {
+fn is_untrusted_server(status: &Status) -> bool {
     let first_cause = std::error::Error::source(status);
     let mut causes = std::iter::successors(first_cause, |error| error.source());
     causes.any(|error| {

@@ -1,7 +1,7 @@
 //! Reads the logs of an attempt's ranks. After a failure, each rank's stream resumes at its offset.
 
-use crate::error::{RetryDecision, judge};
-use crate::reopen::Reopen;
+use crate::error::{RetryDecision, decide_retry};
+use crate::reopen::ReopenPacer;
 use crate::{Client, ClientError};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -30,20 +30,20 @@ pub struct Logs {
     request: LogsRequest,
     resume_point: ResumePoint,
     stream: Option<Streaming<LogsResponse>>,
-    ended: bool,
-    reopen: Reopen,
+    has_ended: bool,
+    reopen_pacer: ReopenPacer,
 }
 
 impl Logs {
     pub(crate) fn new(client: Client, request: LogsRequest) -> Logs {
-        let reopen_pacer = Reopen::new(client.on_wait());
+        let reopen_pacer = ReopenPacer::new(client.on_wait());
         Logs {
             client,
             request,
-            reopen: reopen_pacer,
+            reopen_pacer,
             resume_point: ResumePoint::default(),
             stream: None,
-            ended: false,
+            has_ended: false,
         }
     }
 
@@ -51,14 +51,14 @@ impl Logs {
     /// `on_wait`. For example, the user may have too many requests open on the node.
     #[must_use]
     pub fn on_wait(mut self, callback: fn(&str)) -> Logs {
-        self.reopen.on_wait = callback;
+        self.reopen_pacer.on_wait = callback;
         self
     }
 
     /// Disables the retry timeout: opening the stream fails once each coordinator has been tried.
     #[must_use]
     pub fn without_retries(mut self) -> Logs {
-        self.client.patience = Duration::ZERO;
+        self.client.retry_timeout = Duration::ZERO;
         self
     }
 
@@ -67,26 +67,28 @@ impl Logs {
     /// # Errors
     /// If the read is refused, or no coordinator is reachable within the client's retry timeout.
     pub async fn next(&mut self) -> Result<Option<LogItem>, ClientError> {
-        while !self.ended {
+        while !self.has_ended {
             if self.stream.is_none() {
-                self.reopen.wait().await;
+                self.reopen_pacer.wait().await;
                 self.stream = Some(self.open().await?);
             }
             let Some(stream) = &mut self.stream else { continue };
             match stream.message().await {
                 Ok(Some(LogsResponse { what: Some(payload) })) => {
                     if !matches!(payload, What::Head(_)) {
-                        self.reopen.succeeded();
+                        self.reopen_pacer.record_success();
                     }
-                    if let Some(item) = self.resume_point.take(payload) {
+                    if let Some(item) = self.resume_point.advance(payload) {
                         return Ok(Some(item));
                     }
                 }
                 Ok(Some(LogsResponse { what: None })) => {}
-                Ok(None) => self.ended = true,
-                Err(status) if judge(&status) == RetryDecision::Final => return Err(status.into()),
+                Ok(None) => self.has_ended = true,
+                Err(status) if decide_retry(&status) == RetryDecision::Fail => {
+                    return Err(status.into());
+                }
                 Err(status) => {
-                    self.reopen.failed(&status);
+                    self.reopen_pacer.record_failure(&status);
                     self.stream = None;
                 }
             }
@@ -95,12 +97,12 @@ impl Logs {
     }
 
     async fn open(&self) -> Result<Streaming<LogsResponse>, ClientError> {
-        let request = self.resume_point.resume(&self.request);
+        let request = self.resume_point.resume_request(&self.request);
         let open = |channel| {
             let request = request.clone();
             async move { JobServiceClient::new(channel).logs(request).await }
         };
-        self.client.attempt(open).await
+        self.client.call_with_retries(open).await
     }
 }
 
@@ -110,21 +112,22 @@ struct ResumePoint {
     /// Identifies the attempt being read. A reopened stream must not switch to a later attempt.
     head: Option<LogHead>,
     /// The offset of the next byte, by rank and stream (stdout or stderr).
-    next: BTreeMap<(u32, i32), u64>,
+    next_offsets: BTreeMap<(u32, i32), u64>,
 }
 
 impl ResumePoint {
     /// The request that resumes each stream at its position.
-    fn resume(&self, request: &LogsRequest) -> LogsRequest {
+    fn resume_request(&self, request: &LogsRequest) -> LogsRequest {
         let mut request = request.clone();
         if let Some(head) = &self.head {
             request.attempt = head.attempt;
         }
         let initial_positions = std::mem::take(&mut request.positions);
-        let is_unread =
-            |position: &LogPosition| !self.next.contains_key(&(position.rank, position.stream));
+        let is_unread = |position: &LogPosition| {
+            !self.next_offsets.contains_key(&(position.rank, position.stream))
+        };
         request.positions.extend(initial_positions.into_iter().filter(is_unread));
-        let next_offsets = self.next.iter();
+        let next_offsets = self.next_offsets.iter();
         request.positions.extend(next_offsets.map(|(&(rank, stream), &offset)| LogPosition {
             rank,
             stream,
@@ -134,7 +137,7 @@ impl ResumePoint {
     }
 
     /// Advances the position past a message, and returns its part that is new, if any.
-    fn take(&mut self, payload: What) -> Option<LogItem> {
+    fn advance(&mut self, payload: What) -> Option<LogItem> {
         match payload {
             What::Head(head) => {
                 let is_first = self.head.is_none();
@@ -143,7 +146,7 @@ impl ResumePoint {
             }
             What::Chunk(mut chunk) => {
                 let next_offset =
-                    self.next.entry((chunk.rank, chunk.stream)).or_insert(chunk.offset);
+                    self.next_offsets.entry((chunk.rank, chunk.stream)).or_insert(chunk.offset);
                 let duplicate_bytes = next_offset.saturating_sub(chunk.offset);
                 let duplicate_bytes =
                     usize::try_from(duplicate_bytes).unwrap_or(usize::MAX).min(chunk.data.len());
@@ -162,7 +165,8 @@ impl ResumePoint {
                     return Some(LogItem::Gap(gap));
                 }
                 let end = gap.offset.saturating_add(gap.len);
-                let next_offset = self.next.entry((gap.rank, gap.stream)).or_insert(gap.offset);
+                let next_offset =
+                    self.next_offsets.entry((gap.rank, gap.stream)).or_insert(gap.offset);
                 if end <= *next_offset {
                     return None;
                 }
@@ -183,7 +187,7 @@ mod tests {
         What::Chunk(LogChunk { rank, stream: 1, offset, data, written_wall_ms: 0 })
     }
 
-    fn text(item: Option<LogItem>) -> Option<(u64, String)> {
+    fn offset_and_text(item: Option<LogItem>) -> Option<(u64, String)> {
         match item? {
             LogItem::Chunk(chunk) => {
                 Some((chunk.offset, String::from_utf8(chunk.data.to_vec()).unwrap()))
@@ -193,28 +197,37 @@ mod tests {
     }
 
     #[test]
-    fn nothing_comes_twice() {
+    fn repeated_bytes_and_heads_are_dropped() {
         let mut resume_point = ResumePoint::default();
-        assert_eq!(text(resume_point.take(chunk(0, 5, "abc"))), Some((5, "abc".into())));
-        assert_eq!(text(resume_point.take(chunk(0, 5, "abc"))), None);
-        assert_eq!(text(resume_point.take(chunk(0, 6, "bcde"))), Some((8, "de".into())));
-        assert_eq!(text(resume_point.take(chunk(1, 0, "xy"))), Some((0, "xy".into())));
+        assert_eq!(
+            offset_and_text(resume_point.advance(chunk(0, 5, "abc"))),
+            Some((5, "abc".into()))
+        );
+        assert_eq!(offset_and_text(resume_point.advance(chunk(0, 5, "abc"))), None);
+        assert_eq!(
+            offset_and_text(resume_point.advance(chunk(0, 6, "bcde"))),
+            Some((8, "de".into()))
+        );
+        assert_eq!(
+            offset_and_text(resume_point.advance(chunk(1, 0, "xy"))),
+            Some((0, "xy".into()))
+        );
         let head = LogHead { attempt: 3, ranks: 2 };
-        assert_eq!(resume_point.take(What::Head(head)), Some(LogItem::Head(head)));
-        assert_eq!(resume_point.take(What::Head(head)), None);
+        assert_eq!(resume_point.advance(What::Head(head)), Some(LogItem::Head(head)));
+        assert_eq!(resume_point.advance(What::Head(head)), None);
     }
 
     #[test]
-    fn a_broken_stream_goes_on_at_each_rank() {
+    fn broken_stream_resumes_at_the_offset_of_each_rank() {
         let mut resume_point = ResumePoint::default();
-        resume_point.take(What::Head(LogHead { attempt: 3, ranks: 4 }));
-        resume_point.take(chunk(0, 0, "abc"));
+        resume_point.advance(What::Head(LogHead { attempt: 3, ranks: 4 }));
+        resume_point.advance(chunk(0, 0, "abc"));
         let gap = LogGap { rank: 1, stream: 1, offset: 0, len: 90, reason: "rotated".into() };
-        assert!(resume_point.take(What::Gap(gap.clone())).is_some());
-        assert!(resume_point.take(What::Gap(gap.clone())).is_none());
+        assert!(resume_point.advance(What::Gap(gap.clone())).is_some());
+        assert!(resume_point.advance(What::Gap(gap.clone())).is_none());
         let gap_of_unknown_length = LogGap { len: 0, reason: "the node is away".into(), ..gap };
         assert!(
-            resume_point.take(What::Gap(gap_of_unknown_length)).is_some(),
+            resume_point.advance(What::Gap(gap_of_unknown_length)).is_some(),
             "the gap explains the missing data"
         );
         let position = |rank, offset| LogPosition { rank, stream: 1, offset };
@@ -223,7 +236,7 @@ mod tests {
             positions: vec![position(0, 1), position(2, 7)],
             ..LogsRequest::default()
         };
-        let resumed = resume_point.resume(&initial_request);
+        let resumed = resume_point.resume_request(&initial_request);
         assert_eq!((resumed.job_id, resumed.attempt), (8, 3));
         assert_eq!(resumed.positions, [position(2, 7), position(0, 3), position(1, 90)]);
     }

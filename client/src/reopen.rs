@@ -1,46 +1,46 @@
 //! Paces the reopening of a stream that the server accepts and then closes without data, as it does
 //! while a node's request limit is reached.
 
-use crate::error::cause_of;
+use crate::error::describe_status;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
 /// The delay after each consecutive failure except the first.
-const PAUSE: Duration = Duration::from_millis(500);
+const REOPEN_DELAY: Duration = Duration::from_millis(500);
 
 /// Counts the failures of a stream since it last delivered data, and delays its reopening.
 #[derive(Debug)]
-pub(crate) struct Reopen {
+pub(crate) struct ReopenPacer {
     /// Receives the reason at the third consecutive failure.
     pub(crate) on_wait: fn(&str),
-    failures: u32,
+    consecutive_failures: u32,
     /// The earliest time at which the stream may be reopened, if there is a delay.
-    at: Option<Instant>,
+    reopen_at: Option<Instant>,
 }
 
-impl Reopen {
-    pub(crate) fn new(on_wait: fn(&str)) -> Reopen {
-        Reopen { on_wait, failures: 0, at: None }
+impl ReopenPacer {
+    pub(crate) fn new(on_wait: fn(&str)) -> ReopenPacer {
+        ReopenPacer { on_wait, consecutive_failures: 0, reopen_at: None }
     }
 
     /// Records that the stream has delivered data.
-    pub(crate) fn succeeded(&mut self) {
-        self.failures = 0;
+    pub(crate) fn record_success(&mut self) {
+        self.consecutive_failures = 0;
     }
 
     /// Records a failure. A single one is normal when a coordinator stops.
-    pub(crate) fn failed(&mut self, status: &Status) {
-        self.failures = self.failures.saturating_add(1);
-        self.at = (self.failures > 1).then(|| Instant::now() + PAUSE);
-        if self.failures == 3 {
-            (self.on_wait)(&cause_of(status));
+    pub(crate) fn record_failure(&mut self, status: &Status) {
+        self.consecutive_failures = self.consecutive_failures.saturating_add(1);
+        self.reopen_at = (self.consecutive_failures > 1).then(|| Instant::now() + REOPEN_DELAY);
+        if self.consecutive_failures == 3 {
+            (self.on_wait)(&describe_status(status));
         }
     }
 
     /// Waits until the stream may be opened again.
     pub(crate) async fn wait(&self) {
-        if let Some(reopen_at) = self.at {
+        if let Some(reopen_at) = self.reopen_at {
             sleep_until(reopen_at).await;
         }
     }

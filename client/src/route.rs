@@ -11,21 +11,21 @@ const ADDRESSES_MAX: usize = 4 * VOTERS_MAX;
 #[derive(Clone, Debug)]
 pub(crate) struct Route {
     addresses: Vec<String>,
-    at: usize,
+    current_index: usize,
 }
 
 impl Route {
     /// A route that starts at the first of `addresses`. Duplicates are dropped, because a call is
     /// retried until it has tried as many distinct addresses as the route has.
     pub(crate) fn new(addresses: &[String]) -> Route {
-        let mut route = Route { addresses: Vec::new(), at: 0 };
-        route.learn(addresses);
+        let mut route = Route { addresses: Vec::new(), current_index: 0 };
+        route.update_coordinators(addresses);
         route
     }
 
     /// The address to try.
     pub(crate) fn current(&self) -> Option<&str> {
-        self.addresses.get(self.at).map(String::as_str)
+        self.addresses.get(self.current_index).map(String::as_str)
     }
 
     /// The number of known addresses.
@@ -35,16 +35,16 @@ impl Route {
 
     /// Moves to the next address after a failure of `failed_address`. Does nothing if a concurrent
     /// call has already moved away from it.
-    pub(crate) fn leave(&mut self, failed_address: &str) {
+    pub(crate) fn advance_from(&mut self, failed_address: &str) {
         if self.current() == Some(failed_address) {
-            self.at = (self.at + 1) % self.addresses.len();
+            self.current_index = (self.current_index + 1) % self.addresses.len();
         }
     }
 
     /// Puts the cluster's current coordinators first, and keeps the current address selected. The
     /// other known addresses follow, since a user may reach a coordinator only through an address
     /// that the cluster does not list.
-    pub(crate) fn learn(&mut self, coordinators: &[String]) {
+    pub(crate) fn update_coordinators(&mut self, coordinators: &[String]) {
         let current = self.current().map(str::to_string);
         let previous = std::mem::take(&mut self.addresses);
         let mut merged: Vec<String> = Vec::new();
@@ -53,7 +53,8 @@ impl Route {
                 merged.push(address);
             }
         }
-        self.at = merged.iter().position(|address| Some(address) == current.as_ref()).unwrap_or(0);
+        self.current_index =
+            merged.iter().position(|address| Some(address) == current.as_ref()).unwrap_or(0);
         self.addresses = merged;
     }
 
@@ -61,10 +62,10 @@ impl Route {
     /// is full.
     pub(crate) fn prefer(&mut self, address: &str) {
         match self.addresses.iter().position(|known_address| known_address == address) {
-            Some(index) => self.at = index,
+            Some(index) => self.current_index = index,
             None if self.addresses.len() < ADDRESSES_MAX => {
                 self.addresses.push(address.to_string());
-                self.at = self.addresses.len() - 1;
+                self.current_index = self.addresses.len() - 1;
             }
             None => {}
         }
@@ -76,70 +77,70 @@ impl Route {
 pub(crate) struct RetryState {
     /// The number of leader hints since the last backoff. It is limited, so that two coordinators
     /// that name each other do not cause a busy loop.
-    hints: usize,
+    hints_since_backoff: usize,
     /// The number of failed tries since the last backoff.
-    failed: usize,
+    failures_since_backoff: usize,
     /// Whether any coordinator has responded, even with an error.
-    answered: bool,
+    has_any_response: bool,
     /// The last error of each address that was tried.
-    last: BTreeMap<String, String>,
+    last_errors: BTreeMap<String, String>,
 }
 
 /// When to make the next try.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Next {
+pub(crate) enum NextTry {
     /// Try the next coordinator immediately.
     Now,
     /// Back off first.
-    Wait,
+    AfterBackoff,
 }
 
 impl RetryState {
     /// Records that the coordinator at `address` responded with a leader hint.
-    pub(crate) fn hinted(&mut self, address: &str) -> Next {
-        self.answered = true;
-        self.last.insert(address.to_string(), "not the leader".into());
-        self.hints += 1;
-        self.next(self.hints > VOTERS_MAX)
+    pub(crate) fn record_hint(&mut self, address: &str) -> NextTry {
+        self.has_any_response = true;
+        self.last_errors.insert(address.to_string(), "not the leader".into());
+        self.hints_since_backoff += 1;
+        self.start_next_try(self.hints_since_backoff > VOTERS_MAX)
     }
 
     /// Records a failed try. A backoff is due after as many failures as there are coordinators.
-    pub(crate) fn failed(
+    pub(crate) fn record_failure(
         &mut self,
         address: &str,
         reason: String,
         did_respond: bool,
         coordinator_count: usize,
-    ) -> Next {
-        self.answered |= did_respond;
-        self.last.insert(address.to_string(), reason);
-        self.failed += 1;
-        self.next(self.failed >= coordinator_count)
+    ) -> NextTry {
+        self.has_any_response |= did_respond;
+        self.last_errors.insert(address.to_string(), reason);
+        self.failures_since_backoff += 1;
+        self.start_next_try(self.failures_since_backoff >= coordinator_count)
     }
 
     /// Resets the counters if a backoff is due.
-    fn next(&mut self, should_back_off: bool) -> Next {
+    fn start_next_try(&mut self, should_back_off: bool) -> NextTry {
         if should_back_off {
-            self.hints = 0;
-            self.failed = 0;
-            return Next::Wait;
+            self.hints_since_backoff = 0;
+            self.failures_since_backoff = 0;
+            return NextTry::AfterBackoff;
         }
-        Next::Now
+        NextTry::Now
     }
 
     /// The number of distinct addresses that were tried.
-    pub(crate) fn members(&self) -> usize {
-        self.last.len()
+    pub(crate) fn tried_address_count(&self) -> usize {
+        self.last_errors.len()
     }
 
     /// Whether any coordinator has responded, even with an error.
-    pub(crate) fn answered(&self) -> bool {
-        self.answered
+    pub(crate) fn has_any_response(&self) -> bool {
+        self.has_any_response
     }
 
     /// Each address that was tried with its last error, sorted by address.
-    pub(crate) fn into_list(self) -> Vec<(String, String)> {
-        self.last.into_iter().collect()
+    pub(crate) fn into_last_errors(self) -> Vec<(String, String)> {
+        self.last_errors.into_iter().collect()
     }
 }
 
@@ -147,7 +148,7 @@ impl RetryState {
 mod tests {
     use super::*;
 
-    fn route() -> Route {
+    fn three_address_route() -> Route {
         Route::new(&["a:1".into(), "b:1".into(), "c:1".into()])
     }
 
@@ -158,12 +159,12 @@ mod tests {
     }
 
     #[test]
-    fn members_take_turns() {
-        let mut route = route();
+    fn failures_rotate_through_the_addresses() {
+        let mut route = three_address_route();
         let mut tried_addresses = Vec::new();
         for _ in 0..4 {
             let address = route.current().unwrap().to_string();
-            route.leave(&address);
+            route.advance_from(&address);
             tried_addresses.push(address);
         }
         assert_eq!(tried_addresses, ["a:1", "b:1", "c:1", "a:1"]);
@@ -171,16 +172,16 @@ mod tests {
     }
 
     #[test]
-    fn a_late_failure_does_not_leave_the_member_that_works() {
-        let mut route = route();
-        route.leave("a:1");
-        route.leave("a:1");
+    fn repeated_failure_of_one_address_advances_only_once() {
+        let mut route = three_address_route();
+        route.advance_from("a:1");
+        route.advance_from("a:1");
         assert_eq!(route.current(), Some("b:1"));
     }
 
     #[test]
-    fn hints_are_followed_and_bounded() {
-        let mut route = route();
+    fn hints_are_followed_up_to_the_address_limit() {
+        let mut route = three_address_route();
         route.prefer("c:1");
         assert_eq!((route.current(), route.len()), (Some("c:1"), 3));
         route.prefer("d:1");
@@ -192,31 +193,35 @@ mod tests {
     }
 
     #[test]
-    fn members_that_are_learnt_come_first_and_the_present_one_stays() {
-        let mut route = route();
-        route.leave("a:1");
-        route.learn(&["d:1".into(), "b:1".into()]);
+    fn update_puts_new_coordinators_first_and_keeps_the_current_one() {
+        let mut route = three_address_route();
+        route.advance_from("a:1");
+        route.update_coordinators(&["d:1".into(), "b:1".into()]);
         assert_eq!(route.addresses, ["d:1", "b:1", "a:1", "c:1"]);
         assert_eq!(route.current(), Some("b:1"));
         let too_many_addresses: Vec<String> =
             (0..10 * ADDRESSES_MAX).map(|number| format!("x:{number}")).collect();
-        route.learn(&too_many_addresses);
+        route.update_coordinators(&too_many_addresses);
         assert_eq!((route.len(), route.current()), (ADDRESSES_MAX, Some("x:0")));
     }
 
     #[test]
-    fn a_call_waits_after_each_round_and_when_hints_go_in_circles() {
+    fn call_backs_off_after_each_round_and_when_hints_form_a_cycle() {
         let mut retry_state = RetryState::default();
         let did_respond = false;
         let coordinator_count = 3;
         let fail = |retry_state: &mut RetryState| {
-            retry_state.failed("a:1", "refused".into(), did_respond, coordinator_count)
+            retry_state.record_failure("a:1", "refused".into(), did_respond, coordinator_count)
         };
-        assert_eq!([fail(&mut retry_state), fail(&mut retry_state)], [Next::Now, Next::Now]);
-        assert_eq!([fail(&mut retry_state), fail(&mut retry_state)], [Next::Wait, Next::Now]);
-        assert!(!retry_state.answered() && retry_state.members() == 1);
-        let backoff_count = (0..100).filter(|_| retry_state.hinted("a:1") == Next::Wait).count();
+        assert_eq!([fail(&mut retry_state), fail(&mut retry_state)], [NextTry::Now, NextTry::Now]);
+        assert_eq!(
+            [fail(&mut retry_state), fail(&mut retry_state)],
+            [NextTry::AfterBackoff, NextTry::Now]
+        );
+        assert!(!retry_state.has_any_response() && retry_state.tried_address_count() == 1);
+        let backoff_count =
+            (0..100).filter(|_| retry_state.record_hint("a:1") == NextTry::AfterBackoff).count();
         assert_eq!(backoff_count, 100 / (VOTERS_MAX + 1));
-        assert!(retry_state.answered());
+        assert!(retry_state.has_any_response());
     }
 }

@@ -1,6 +1,6 @@
 //! Watches events through a stream that resumes at its position after a failure.
 
-use crate::error::{RetryDecision, judge};
+use crate::error::{RetryDecision, decide_retry};
 use crate::{Client, ClientError};
 use tonic::Streaming;
 use yard_proto::v1::cluster_service_client::ClusterServiceClient;
@@ -24,7 +24,7 @@ pub enum WatchItem {
 }
 
 #[derive(Debug)]
-enum Subject {
+enum WatchRequest {
     Jobs(WatchJobsRequest),
     All(EventsRequest),
 }
@@ -33,21 +33,33 @@ enum Subject {
 #[derive(Debug)]
 pub struct Watch {
     client: Client,
-    subject: Subject,
+    request: WatchRequest,
     resume_point: ResumePoint,
     stream: Option<Streaming<WatchResponse>>,
-    ended: bool,
+    has_ended: bool,
 }
 
 impl Watch {
-    pub(crate) fn of_jobs(client: Client, request: WatchJobsRequest) -> Watch {
+    pub(crate) fn for_job_events(client: Client, request: WatchJobsRequest) -> Watch {
         let resume_point = ResumePoint::new(request.from_index);
-        Watch { client, subject: Subject::Jobs(request), resume_point, stream: None, ended: false }
+        Watch {
+            client,
+            request: WatchRequest::Jobs(request),
+            resume_point,
+            stream: None,
+            has_ended: false,
+        }
     }
 
-    pub(crate) fn of_all(client: Client, request: EventsRequest) -> Watch {
+    pub(crate) fn for_all_events(client: Client, request: EventsRequest) -> Watch {
         let resume_point = ResumePoint::new(request.from_index);
-        Watch { client, subject: Subject::All(request), resume_point, stream: None, ended: false }
+        Watch {
+            client,
+            request: WatchRequest::All(request),
+            resume_point,
+            stream: None,
+            has_ended: false,
+        }
     }
 
     /// The next item. Returns `None` only after [`WatchItem::Compacted`]. This method is cancel
@@ -56,15 +68,15 @@ impl Watch {
     /// # Errors
     /// If the watch is refused, or no coordinator is reachable within the client's retry timeout.
     pub async fn next(&mut self) -> Result<Option<WatchItem>, ClientError> {
-        while !self.ended {
+        while !self.has_ended {
             if self.stream.is_none() {
                 self.stream = Some(self.open().await?);
             }
             let Some(stream) = &mut self.stream else { continue };
             match stream.message().await {
                 Ok(Some(WatchResponse { what: Some(payload) })) => {
-                    if let Some(item) = self.resume_point.take(payload) {
-                        self.ended = matches!(item, WatchItem::Compacted { .. });
+                    if let Some(item) = self.resume_point.advance(payload) {
+                        self.has_ended = matches!(item, WatchItem::Compacted { .. });
                         return Ok(Some(item));
                     }
                 }
@@ -72,7 +84,9 @@ impl Watch {
                 Ok(Some(WatchResponse { what: None })) => {}
                 // The coordinator is shutting down, so resume at another one.
                 Ok(None) => self.stream = None,
-                Err(status) if judge(&status) == RetryDecision::Final => return Err(status.into()),
+                Err(status) if decide_retry(&status) == RetryDecision::Fail => {
+                    return Err(status.into());
+                }
                 Err(_) => self.stream = None,
             }
         }
@@ -81,22 +95,22 @@ impl Watch {
 
     async fn open(&self) -> Result<Streaming<WatchResponse>, ClientError> {
         let from_index = self.resume_point.from_index;
-        match &self.subject {
-            Subject::Jobs(request) => {
+        match &self.request {
+            WatchRequest::Jobs(request) => {
                 let request = WatchJobsRequest { from_index, ..request.clone() };
                 let open = |channel| {
                     let request = request.clone();
                     async move { JobServiceClient::new(channel).watch(request).await }
                 };
-                self.client.attempt(open).await
+                self.client.call_with_retries(open).await
             }
-            Subject::All(request) => {
+            WatchRequest::All(request) => {
                 let request = EventsRequest { from_index, ..request.clone() };
                 let open = |channel| {
                     let request = request.clone();
                     async move { ClusterServiceClient::new(channel).events(request).await }
                 };
-                self.client.attempt(open).await
+                self.client.call_with_retries(open).await
             }
         }
     }
@@ -109,25 +123,25 @@ struct ResumePoint {
     from_index: u64,
     /// The log index and the position within it of the last event that was returned. One index may
     /// have several events, so a reopened stream repeats that index, and duplicates are dropped.
-    last: Option<(u64, u32)>,
+    last_event: Option<(u64, u32)>,
 }
 
 impl ResumePoint {
     fn new(from_index: u64) -> ResumePoint {
-        ResumePoint { from_index, last: None }
+        ResumePoint { from_index, last_event: None }
     }
 
     /// Advances the position past a message. Returns `None` for a duplicate event.
-    fn take(&mut self, payload: What) -> Option<WatchItem> {
+    fn advance(&mut self, payload: What) -> Option<WatchItem> {
         match payload {
             What::Event(event) => {
                 let event_key = (event.index, event.position);
-                if self.last.is_some_and(|last_key| event_key <= last_key)
+                if self.last_event.is_some_and(|last_key| event_key <= last_key)
                     || event.index < self.from_index
                 {
                     return None;
                 }
-                self.last = Some(event_key);
+                self.last_event = Some(event_key);
                 self.from_index = event.index;
                 Some(WatchItem::Event(event))
             }
@@ -153,28 +167,28 @@ mod tests {
     }
 
     #[test]
-    fn a_watch_that_goes_on_repeats_and_skips_nothing() {
+    fn resumed_watch_neither_repeats_nor_skips_events() {
         let mut resume_point = ResumePoint::new(10);
-        assert!(resume_point.take(event(10, 0)).is_some());
-        assert!(resume_point.take(event(12, 0)).is_some());
-        assert!(resume_point.take(event(12, 1)).is_some());
+        assert!(resume_point.advance(event(10, 0)).is_some());
+        assert!(resume_point.advance(event(12, 0)).is_some());
+        assert!(resume_point.advance(event(12, 1)).is_some());
         // The stream breaks here: the rest of index 12 is still to come.
         assert_eq!(resume_point.from_index, 12);
         for duplicate in [event(12, 0), event(12, 1)] {
-            assert_eq!(resume_point.take(duplicate), None);
+            assert_eq!(resume_point.advance(duplicate), None);
         }
-        assert!(resume_point.take(event(12, 2)).is_some());
-        assert!(resume_point.take(event(13, 0)).is_some());
+        assert!(resume_point.advance(event(12, 2)).is_some());
+        assert!(resume_point.advance(event(13, 0)).is_some());
     }
 
     #[test]
-    fn progress_moves_a_quiet_watch() {
+    fn progress_advances_a_watch_without_events() {
         let mut resume_point = ResumePoint::new(0);
         let progress = What::Progress(Progress { applied_index: 40 });
-        assert_eq!(resume_point.take(progress), Some(WatchItem::Progress(40)));
+        assert_eq!(resume_point.advance(progress), Some(WatchItem::Progress(40)));
         assert_eq!(resume_point.from_index, 41);
-        assert_eq!(resume_point.take(event(40, 3)), None);
+        assert_eq!(resume_point.advance(event(40, 3)), None);
         let compacted = What::Compacted(Compacted { first_index: 90 });
-        assert_eq!(resume_point.take(compacted), Some(WatchItem::Compacted { first_index: 90 }));
+        assert_eq!(resume_point.advance(compacted), Some(WatchItem::Compacted { first_index: 90 }));
     }
 }

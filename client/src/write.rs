@@ -1,7 +1,7 @@
 //! Writes files to a running attempt or to a volume. An interrupted transfer resumes at its offset,
 //! and each file is verified by its SHA-256 hash.
 
-use crate::error::{RetryDecision, judge};
+use crate::error::{RetryDecision, decide_retry};
 use crate::{Client, ClientError};
 use bytes::Bytes;
 use std::io;
@@ -20,9 +20,9 @@ use yard_runtime::digest::Sha256;
 const QUEUE_LEN_MAX: usize = 8;
 /// How long a file is retried without progress. After a network partition, the previous stream
 /// keeps the file locked until the node detects that the stream is dead.
-const PATIENCE: Duration = Duration::from_secs(60);
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// The delay before each retry.
-const AGAIN: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Why a file could not be written.
 #[derive(Debug, thiserror::Error)]
@@ -40,33 +40,33 @@ pub enum WriteError {
 pub struct FileWriter {
     client: Client,
     directory: FilePlace,
-    stream: Option<Stream>,
+    stream: Option<WriteStream>,
 }
 
 /// An open `WriteFiles` stream.
 #[derive(Debug)]
-struct Stream {
-    inputs: mpsc::Sender<WriteFilesRequest>,
-    answers: Streaming<WriteFilesResponse>,
+struct WriteStream {
+    requests: mpsc::Sender<WriteFilesRequest>,
+    responses: Streaming<WriteFilesResponse>,
 }
 
 /// Why one try to write a file failed.
-enum Failed {
+enum TryError {
     /// A retry may succeed.
-    Broken(Status),
-    Final(WriteError),
+    Transient(Status),
+    Permanent(WriteError),
 }
 
-impl From<Status> for Failed {
-    fn from(status: Status) -> Failed {
-        match judge(&status) {
-            RetryDecision::Final => Failed::Final(WriteError::Client(status.into())),
-            RetryDecision::Again | RetryDecision::Ask(_) => Failed::Broken(status),
+impl From<Status> for TryError {
+    fn from(status: Status) -> TryError {
+        match decide_retry(&status) {
+            RetryDecision::Fail => TryError::Permanent(WriteError::Client(status.into())),
+            RetryDecision::Retry | RetryDecision::Redirect(_) => TryError::Transient(status),
         }
     }
 }
 
-fn message(payload: Input) -> WriteFilesRequest {
+fn to_request(payload: Input) -> WriteFilesRequest {
     WriteFilesRequest { what: Some(payload) }
 }
 
@@ -88,7 +88,7 @@ impl FileWriter {
         let path = path.into();
         let is_private = is_private(mode);
         let begin = FileBegin { path, is_directory: true, is_private, ..FileBegin::default() };
-        self.put(&begin, &mut |_| Ok(Bytes::new())).await
+        self.put_with_retries(&begin, &mut |_| Ok(Bytes::new())).await
     }
 
     /// Writes a file. `id` identifies its content: an interrupted transfer with the same id is
@@ -110,11 +110,11 @@ impl FileWriter {
             id: id.to_vec().into(),
             is_private: is_private(mode),
         };
-        self.put(&begin, read).await
+        self.put_with_retries(&begin, read).await
     }
 
     /// Sends a file or directory, and retries transient failures while the transfer makes progress.
-    async fn put(
+    async fn put_with_retries(
         &mut self,
         begin: &FileBegin,
         read: &mut dyn FnMut(u64) -> io::Result<Bytes>,
@@ -125,21 +125,21 @@ impl FileWriter {
             let mut resume_offset = 0;
             let status = match self.try_put(begin, read, &mut resume_offset).await {
                 Ok(()) => return Ok(()),
-                Err(Failed::Final(error)) => {
+                Err(TryError::Permanent(error)) => {
                     self.stream = None;
                     return Err(error);
                 }
-                Err(Failed::Broken(status)) => status,
+                Err(TryError::Transient(status)) => status,
             };
             self.stream = None;
             if resume_offset > highest_offset {
                 stalled_since = None;
                 highest_offset = resume_offset;
             }
-            if stalled_since.get_or_insert_with(Instant::now).elapsed() >= PATIENCE {
+            if stalled_since.get_or_insert_with(Instant::now).elapsed() >= STALL_TIMEOUT {
                 return Err(WriteError::Client(ClientError::TimedOut(status.message().into())));
             }
-            sleep(AGAIN).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
@@ -149,21 +149,23 @@ impl FileWriter {
         begin: &FileBegin,
         read: &mut dyn FnMut(u64) -> io::Result<Bytes>,
         resume_offset: &mut u64,
-    ) -> Result<(), Failed> {
+    ) -> Result<(), TryError> {
         if self.stream.is_none() {
-            let new_stream = open(&self.client, &self.directory).await;
-            self.stream = Some(new_stream.map_err(|error| Failed::Final(error.into()))?);
+            let new_stream = open_stream(&self.client, &self.directory).await;
+            self.stream = Some(new_stream.map_err(|error| TryError::Permanent(error.into()))?);
         }
         let Some(stream) = &mut self.stream else { return Ok(()) };
         stream.send(Input::Begin(begin.clone())).await;
         if !begin.is_directory {
-            let Reply::Offset(offset) = stream.next().await? else { return Err(strange()) };
+            let Reply::Offset(offset) = stream.next_reply().await? else {
+                return Err(unexpected_reply_error());
+            };
             *resume_offset = offset;
             let mut hasher = Sha256::default();
             let mut read_offset = 0;
             loop {
-                let chunk =
-                    read(read_offset).map_err(|error| Failed::Final(WriteError::Source(error)))?;
+                let chunk = read(read_offset)
+                    .map_err(|error| TryError::Permanent(WriteError::Source(error)))?;
                 if chunk.is_empty() {
                     break;
                 }
@@ -179,9 +181,9 @@ impl FileWriter {
             let sha256 = hasher.finish().to_vec().into();
             stream.send(Input::End(FileEnd { sha256 })).await;
         }
-        match stream.next().await? {
+        match stream.next_reply().await? {
             Reply::Stored(_) => Ok(()),
-            Reply::Offset(_) => Err(strange()),
+            Reply::Offset(_) => Err(unexpected_reply_error()),
         }
     }
 }
@@ -190,39 +192,39 @@ fn is_private(mode: u32) -> bool {
     mode & 0o077 == 0
 }
 
-fn strange() -> Failed {
-    Failed::Final(WriteError::Client(ClientError::Incomplete("file status")))
+fn unexpected_reply_error() -> TryError {
+    TryError::Permanent(WriteError::Client(ClientError::Incomplete("file status")))
 }
 
-async fn open(client: &Client, directory: &FilePlace) -> Result<Stream, ClientError> {
+async fn open_stream(client: &Client, directory: &FilePlace) -> Result<WriteStream, ClientError> {
     client
-        .attempt(|channel| {
+        .call_with_retries(|channel| {
             let (sender, receiver) = mpsc::channel(QUEUE_LEN_MAX);
             // This cannot fail: the queue is empty, and its receiver is alive.
-            let _ = sender.try_send(message(Input::Directory(directory.clone())));
+            let _ = sender.try_send(to_request(Input::Directory(directory.clone())));
             async move {
                 let mut client = JobServiceClient::new(channel);
                 let response = client.write_files(ReceiverStream::new(receiver)).await?;
-                Ok(response.map(|responses| Stream { inputs: sender, answers: responses }))
+                Ok(response.map(|responses| WriteStream { requests: sender, responses }))
             }
         })
         .await
 }
 
-impl Stream {
+impl WriteStream {
     /// Returns false if the stream has closed.
     async fn send(&self, payload: Input) -> bool {
-        self.inputs.send(message(payload)).await.is_ok()
+        self.requests.send(to_request(payload)).await.is_ok()
     }
 
-    async fn next(&mut self) -> Result<Reply, Failed> {
+    async fn next_reply(&mut self) -> Result<Reply, TryError> {
         loop {
-            match self.answers.message().await? {
+            match self.responses.message().await? {
                 Some(WriteFilesResponse { what: Some(payload) }) => return Ok(payload),
                 // A message type that this version does not know.
                 Some(WriteFilesResponse { what: None }) => {}
                 None => {
-                    return Err(Failed::Broken(Status::unavailable(
+                    return Err(TryError::Transient(Status::unavailable(
                         "the response stream closed early",
                     )));
                 }

@@ -251,7 +251,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn cpus_read_and_display() {
+    fn cpus_parse_and_display() {
         for (text, milli, displayed) in
             [("4", 4000, "4"), ("0.5", 500, "0.5"), ("1.250", 1250, "1.25"), ("0.001", 1, "0.001")]
         {
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_amounts_say_why() {
+    fn invalid_amounts_return_specific_errors() {
         assert_eq!("0.0001".parse::<Cpus>(), Err(AmountError::TooFine("0.001 CPUs")));
         assert_eq!("-1".parse::<Cpus>(), Err(AmountError::NotANumber));
         assert_eq!("1e9".parse::<Cpus>(), Err(AmountError::NotANumber));
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_read_and_display() {
+    fn bytes_parse_and_display() {
         for (text, bytes, displayed) in [
             ("64GiB", 64 << 30, "64GiB"),
             ("1.5 GiB", 3 << 29, "1536MiB"),

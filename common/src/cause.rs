@@ -252,7 +252,7 @@ impl ExitCause {
 /// A short description of the common `errno` values with which a program fails to start. The
 /// numbers are those of Linux.
 #[must_use]
-pub fn start_words(errno: i32) -> Option<&'static str> {
+pub fn start_error_text(errno: i32) -> Option<&'static str> {
     match errno {
         // ENOENT, ENOTDIR.
         2 | 20 => Some("not found"),
@@ -338,7 +338,7 @@ impl fmt::Display for ExitCause {
                 None => write!(f, "Signaled({signal})"),
             },
             ExitCause::GpuFault(xid) => write!(f, "GpuFault(xid {xid})"),
-            ExitCause::StartFailed(errno) => match start_words(*errno) {
+            ExitCause::StartFailed(errno) => match start_error_text(*errno) {
                 Some(description) => write!(f, "StartFailed({description})"),
                 None => write!(f, "StartFailed(errno {errno})"),
             },
@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn machines_are_blamed_for_their_own_faults_alone() {
+    fn nodes_are_blamed_only_for_their_own_faults() {
         let lost = ExitCause::Lost;
         for cause in [ExitCause::GpuFault(79), lost(LostReason::Record)] {
             assert!(cause.blames_machine() && cause.fault() == Fault::Infra, "{cause}");
@@ -395,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn a_program_that_did_not_start_says_why_in_words() {
+    fn start_failures_describe_common_errnos() {
         assert_eq!(ExitCause::StartFailed(2).to_string(), "StartFailed(not found)");
         assert_eq!(ExitCause::StartFailed(13).to_string(), "StartFailed(not executable)");
         assert_eq!(ExitCause::StartFailed(5).to_string(), "StartFailed(errno 5)");

@@ -143,7 +143,7 @@ mod tests {
     use super::ErrorCode;
 
     #[test]
-    fn numbers_rise_and_are_unique() {
+    fn numbers_are_strictly_increasing() {
         for pair in ErrorCode::ALL.windows(2) {
             assert!(pair[0].number() < pair[1].number(), "{} {}", pair[0], pair[1]);
         }

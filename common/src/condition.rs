@@ -66,9 +66,9 @@ pub enum ConditionKind {
     Volume,
 }
 
-/// The new work that a condition blocks. The public API calls it `Bars`.
+/// The new work that a condition blocks. The public API calls it `BlockScope`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Bars {
+pub enum BlockScope {
     /// No work: the condition only informs operators.
     Nothing,
     /// New work on the affected GPU. The node's other GPUs remain usable.
@@ -125,13 +125,13 @@ impl ConditionKind {
 
     /// The new work that the condition blocks. Running work continues.
     #[must_use]
-    pub fn bars(self) -> Bars {
+    pub fn block_scope(self) -> BlockScope {
         match self {
             ConditionKind::GpuGone
             | ConditionKind::GpuUnresponsive
             | ConditionKind::GpuFault
             | ConditionKind::GpuForeign
-            | ConditionKind::GpuDirty => Bars::Gpu,
+            | ConditionKind::GpuDirty => BlockScope::Gpu,
             ConditionKind::GpuMemory
             | ConditionKind::GpuResetDue
             | ConditionKind::GpuSlow
@@ -141,11 +141,11 @@ impl ConditionKind {
             | ConditionKind::Litter
             // Path checks and capabilities keep away only the jobs that need the path or volume.
             | ConditionKind::Missing
-            | ConditionKind::Volume => Bars::Nothing,
+            | ConditionKind::Volume => BlockScope::Nothing,
             ConditionKind::DiskPressure
             | ConditionKind::CheckFailed
             | ConditionKind::Setup
-            | ConditionKind::NotMounted => Bars::Node,
+            | ConditionKind::NotMounted => BlockScope::Node,
         }
     }
 }
@@ -161,7 +161,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_list_is_whole_and_in_order() {
+    fn the_list_of_kinds_is_complete_and_ordered() {
         for (index, kind) in ConditionKind::ALL.into_iter().enumerate() {
             assert_eq!(kind as usize, index, "{kind}");
         }
@@ -173,8 +173,10 @@ mod tests {
     }
 
     #[test]
-    fn what_bars_a_gpu_is_about_a_gpu() {
-        for kind in ConditionKind::ALL.into_iter().filter(|kind| kind.bars() == Bars::Gpu) {
+    fn only_gpu_conditions_block_a_gpu() {
+        for kind in
+            ConditionKind::ALL.into_iter().filter(|kind| kind.block_scope() == BlockScope::Gpu)
+        {
             assert!(kind.to_string().starts_with("Gpu"), "{kind}");
         }
     }

@@ -20,19 +20,19 @@ pub struct NoText {
 }
 
 /// Formats that users mistake for a text file: the leading bytes, the message and the fix.
-const OTHERS: [(&[u8], &str, &str); 8] = [
-    (b"\xd0\xcf\x11\xe0", "this is a workbook (.xls), not a text file", AS_CSV),
+const NON_TEXT_FORMATS: [(&[u8], &str, &str); 8] = [
+    (b"\xd0\xcf\x11\xe0", "this is a workbook (.xls), not a text file", SAVE_AS_CSV_FIX),
     (b"PAR1", "this is a Parquet file, not a text file", "write the table as CSV"),
     (b"\x1f\x8b", "this file is compressed with gzip", "decompress it with gunzip"),
     (b"%PDF", "this is a PDF, not a text file", "save it as text"),
     (b"{\\rtf", "this is rich text (RTF), not plain text", "save it as plain text"),
-    (b"<!DOCTYPE html", A_PAGE, NOT_THE_PAGE),
-    (b"<!doctype html", A_PAGE, NOT_THE_PAGE),
-    (b"<html", A_PAGE, NOT_THE_PAGE),
+    (b"<!DOCTYPE html", WEB_PAGE_MESSAGE, WEB_PAGE_FIX),
+    (b"<!doctype html", WEB_PAGE_MESSAGE, WEB_PAGE_FIX),
+    (b"<html", WEB_PAGE_MESSAGE, WEB_PAGE_FIX),
 ];
-const A_PAGE: &str = "this is a web page, not the file";
-const NOT_THE_PAGE: &str = "download the file itself, for example from its \"raw\" link";
-const AS_CSV: &str = "save the sheet as CSV (in Excel: CSV UTF-8)";
+const WEB_PAGE_MESSAGE: &str = "this is a web page, not the file";
+const WEB_PAGE_FIX: &str = "download the file itself, for example from its \"raw\" link";
+const SAVE_AS_CSV_FIX: &str = "save the sheet as CSV (in Excel: CSV UTF-8)";
 
 /// Decodes a file's bytes, and strips the byte-order mark.
 ///
@@ -40,26 +40,28 @@ const AS_CSV: &str = "save the sheet as CSV (in Excel: CSV UTF-8)";
 /// If the bytes are a known non-text format, or neither UTF-8 nor UTF-16.
 pub fn text(bytes: &[u8]) -> Result<Cow<'_, str>, NoText> {
     match bytes {
-        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
+        [0xff, 0xfe, rest @ ..] => decode_utf16(rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] => decode_utf16(rest, u16::from_be_bytes),
         // UTF-8 text has no zero bytes, so a zero in the first character indicates UTF-16.
-        [first, 0, ..] if *first != 0 => utf16(bytes, u16::from_le_bytes),
-        [0, second, ..] if *second != 0 => utf16(bytes, u16::from_be_bytes),
-        [0xef, 0xbb, 0xbf, rest @ ..] => utf8(rest),
-        _ => utf8(bytes),
+        [first, 0, ..] if *first != 0 => decode_utf16(bytes, u16::from_le_bytes),
+        [0, second, ..] if *second != 0 => decode_utf16(bytes, u16::from_be_bytes),
+        [0xef, 0xbb, 0xbf, rest @ ..] => decode_utf8(rest),
+        _ => decode_utf8(bytes),
     }
 }
 
-fn utf8(bytes: &[u8]) -> Result<Cow<'_, str>, NoText> {
+fn decode_utf8(bytes: &[u8]) -> Result<Cow<'_, str>, NoText> {
     let file_error =
         |message: &str, fix| Err(NoText { line: 0, column: 0, message: message.into(), fix });
-    if let Some((_, message, fix)) = OTHERS.iter().find(|(magic, ..)| bytes.starts_with(magic)) {
+    if let Some((_, message, fix)) =
+        NON_TEXT_FORMATS.iter().find(|(magic, ..)| bytes.starts_with(magic))
+    {
         return file_error(message, fix);
     }
     if bytes.starts_with(b"PK\x03\x04") {
         let contains = |part: &[u8]| bytes.windows(part.len()).any(|window| window == part);
         return if contains(b"xl/") || contains(b"opendocument.spreadsheet") {
-            file_error("this is a workbook (.xlsx or .ods), not a text file", AS_CSV)
+            file_error("this is a workbook (.xlsx or .ods), not a text file", SAVE_AS_CSV_FIX)
         } else {
             // The entry names are at the end of an archive, which may have been truncated.
             file_error(
@@ -77,23 +79,25 @@ fn utf8(bytes: &[u8]) -> Result<Cow<'_, str>, NoText> {
     let is_delimiter = |byte: &u8| byte.is_ascii_whitespace() || b",;\"'=:".contains(byte);
     let word_start = line_start.rsplit(is_delimiter).next().unwrap_or(line_start);
     let word_end = invalid_rest.split(is_delimiter).next().unwrap_or(invalid_rest);
-    let message =
-        format!("the file is not UTF-8 here: {}", escaped(&[word_start, word_end].concat()));
+    let message = format!(
+        "the file is not UTF-8 here: {}",
+        escape_invalid_bytes(&[word_start, word_end].concat())
+    );
     Err(NoText {
-        line: number(valid_prefix.iter().filter(|byte| **byte == b'\n').count()),
-        column: number(String::from_utf8_lossy(line_start).chars().count()),
+        line: one_based(valid_prefix.iter().filter(|byte| **byte == b'\n').count()),
+        column: one_based(String::from_utf8_lossy(line_start).chars().count()),
         message,
         fix: "save the file as UTF-8",
     })
 }
 
 /// Converts a zero-based index to a line or column number.
-fn number(index: usize) -> u32 {
+fn one_based(index: usize) -> u32 {
     u32::try_from(index + 1).unwrap_or(u32::MAX)
 }
 
 /// Formats a word with its invalid bytes escaped, as in `\xf6`.
-fn escaped(word: &[u8]) -> String {
+fn escape_invalid_bytes(word: &[u8]) -> String {
     /// Without delimiters, a "word" can be a whole long line.
     const BYTES_MAX: usize = 60;
     let mut escaped_word = String::new();
@@ -104,7 +108,7 @@ fn escaped(word: &[u8]) -> String {
     escaped_word
 }
 
-fn utf16(bytes: &[u8], to_code_unit: fn([u8; 2]) -> u16) -> Result<Cow<'_, str>, NoText> {
+fn decode_utf16(bytes: &[u8], to_code_unit: fn([u8; 2]) -> u16) -> Result<Cow<'_, str>, NoText> {
     let (pairs, odd_byte) = bytes.as_chunks::<2>();
     let decoded = char::decode_utf16(pairs.iter().map(|pair| to_code_unit(*pair)));
     let text: Result<String, _> = decoded.collect();
@@ -130,13 +134,13 @@ pub struct LookAlike {
     /// A description of the character, such as "a typographic dash".
     pub name: &'static str,
     /// The replacement that the user probably meant.
-    pub plain: &'static str,
+    pub replacement: &'static str,
 }
 
 /// Finds the first look-alike character in a line of configuration, outside quotes and comments.
 /// There, the author means it as syntax, but the parser treats it as part of a word.
 #[must_use]
-pub fn look_alike(line: &str) -> Option<LookAlike> {
+pub fn find_look_alike(line: &str) -> Option<LookAlike> {
     let mut open_quote = None;
     for (index, c) in line.chars().enumerate() {
         let (name, plain) = match (open_quote, c) {
@@ -157,7 +161,7 @@ pub fn look_alike(line: &str) -> Option<LookAlike> {
             (None, '\u{2010}'..='\u{2015}' | '\u{2212}') => ("a typographic dash", "-"),
             _ => continue,
         };
-        return Some(LookAlike { column: number(index), name, plain });
+        return Some(LookAlike { column: one_based(index), name, replacement: plain });
     }
     None
 }
@@ -166,21 +170,21 @@ pub fn look_alike(line: &str) -> Option<LookAlike> {
 mod tests {
     use super::*;
 
-    fn utf16_of(text: &str, to_bytes: fn(u16) -> [u8; 2]) -> Vec<u8> {
+    fn encode_utf16(text: &str, to_bytes: fn(u16) -> [u8; 2]) -> Vec<u8> {
         text.encode_utf16().flat_map(to_bytes).collect()
     }
 
     #[test]
-    fn one_text_comes_out_however_it_was_saved() {
+    fn all_supported_encodings_decode_to_the_same_text() {
         let expected = "größe: 😀\r\n";
         let with_bom = format!("\u{feff}{expected}");
         for bytes in [
             expected.as_bytes().to_vec(),
             with_bom.as_bytes().to_vec(),
-            utf16_of(&with_bom, u16::to_le_bytes),
-            utf16_of(&with_bom, u16::to_be_bytes),
-            utf16_of(expected, u16::to_le_bytes),
-            utf16_of(expected, u16::to_be_bytes),
+            encode_utf16(&with_bom, u16::to_le_bytes),
+            encode_utf16(&with_bom, u16::to_be_bytes),
+            encode_utf16(expected, u16::to_le_bytes),
+            encode_utf16(expected, u16::to_be_bytes),
         ] {
             assert_eq!(text(&bytes).unwrap(), expected, "{bytes:?}");
         }
@@ -189,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn another_code_page_is_named_by_its_word() {
+    fn an_encoding_error_quotes_the_invalid_word() {
         let error = text(b"a: 1\nb: \"x\", gr\xf6\xdfe=2\n").unwrap_err();
         assert_eq!((error.line, error.column), (2, 11));
         assert_eq!(error.message, "the file is not UTF-8 here: gr\\xf6\\xdfe");
@@ -198,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_text_is_called_what_it_is() {
+    fn non_text_formats_are_named_in_the_error() {
         for (bytes, format_name) in [
             (&b"PK\x03\x04..[Content_Types].xml..xl/workbook.xml"[..], "workbook"),
             (b"PK\x03\x04..mimetypeapplication/vnd.oasis.opendocument.spreadsheet", "workbook"),
@@ -217,9 +221,9 @@ mod tests {
     }
 
     #[test]
-    fn what_only_looks_plain_is_found_outside_of_quotes_and_remarks() {
+    fn look_alikes_are_found_only_outside_quotes_and_comments() {
         let column_and_replacement =
-            |line| look_alike(line).map(|character| (character.column, character.plain));
+            |line| find_look_alike(line).map(|character| (character.column, character.replacement));
         assert_eq!(column_and_replacement("address\u{a0} = 1"), Some((8, "a plain space")));
         assert_eq!(column_and_replacement("a = “x”"), Some((5, "\"")));
         assert_eq!(column_and_replacement("a = \"it’s – x\" # “\u{a0}”"), None);

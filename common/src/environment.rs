@@ -7,26 +7,26 @@ use crate::spec::placeholder::ENVIRONMENT_ONLY;
 
 /// Related variables: one section of the reference.
 #[derive(Clone, Copy, Debug)]
-pub struct Group {
+pub struct VariableGroup {
     title: &'static str,
     introduction: &'static str,
     /// Each row has space-separated variable names, and their description in Markdown.
     rows: &'static [(&'static str, &'static str)],
 }
 
-impl Group {
+impl VariableGroup {
     /// The names of the group's variables. A suffix in angle brackets, such as `<ID>`, is a
     /// placeholder.
     pub fn names(&self) -> impl Iterator<Item = &'static str> {
         self.rows.iter().flat_map(|(names, _)| names.split(' '))
     }
 
-    fn section(&self) -> String {
+    fn to_markdown(&self) -> String {
         let rows = self.rows.iter().map(|(names, description)| {
             format!("| {} | {description} |\n", code_list(names.split(' ')))
         });
         let rows: String = rows.collect();
-        let Group { title, introduction, .. } = self;
+        let VariableGroup { title, introduction, .. } = self;
         format!("\n## {title}\n\n{introduction}\n\n| Variable | Description |\n|---|---|\n{rows}")
     }
 }
@@ -34,7 +34,8 @@ impl Group {
 /// The environment variable reference as Markdown.
 #[must_use]
 pub fn reference_page() -> String {
-    let sections: String = JOB.iter().chain(TOOLS).map(Group::section).collect();
+    let sections: String =
+        JOB_VARIABLES.iter().chain(TOOL_VARIABLES).map(VariableGroup::to_markdown).collect();
     let non_placeholders = code_list(ENVIRONMENT_ONLY.iter().copied());
     format!(
         "# Environment variables\n\n\
@@ -52,8 +53,8 @@ fn code_list<'a>(names: impl Iterator<Item = &'a str>) -> String {
 }
 
 /// The variables that the ranks of a job get.
-pub const JOB: &[Group] = &[
-    Group {
+pub const JOB_VARIABLES: &[VariableGroup] = &[
+    VariableGroup {
         title: "Job variables",
         introduction: "A rank inherits no environment variables from the agent. It gets the \
              following ones, and then those in the job's `env`.",
@@ -224,7 +225,7 @@ pub const JOB: &[Group] = &[
             ("DIR/812/attempt-1/prepare-n1.err", "stderr of `prepare` on node `n1`"),
         ],
     },
-    Group {
+    VariableGroup {
         title: "Launcher variables",
         introduction: "Each [launcher](../launchers.md) adds the variables that its framework \
              reads.",
@@ -277,7 +278,7 @@ pub const JOB: &[Group] = &[
             ),
         ],
     },
-    Group {
+    VariableGroup {
         title: "Azure Batch AI variables",
         introduction: "These are set for scripts that were [written for Batch \
              AI](../coming-from-batch-ai.md#variables).",
@@ -326,8 +327,8 @@ pub const JOB: &[Group] = &[
 ];
 
 /// The variables that `yard` reads, and those that the agent gives to an operator's scripts.
-pub const TOOLS: &[Group] = &[
-    Group {
+pub const TOOL_VARIABLES: &[VariableGroup] = &[
+    VariableGroup {
         title: "Variables that yard reads",
         introduction: "These configure the `yard` program. Flags take precedence over them.",
         rows: &[
@@ -373,7 +374,7 @@ pub const TOOLS: &[Group] = &[
             ),
         ],
     },
-    Group {
+    VariableGroup {
         title: "Pool setup variables",
         introduction: "A pool's [setup script](../operating/setup.md) gets these variables.",
         rows: &[
@@ -384,7 +385,7 @@ pub const TOOLS: &[Group] = &[
             ),
         ],
     },
-    Group {
+    VariableGroup {
         title: "Volume program variables",
         introduction: "The program that mounts a `custom` [volume](../volumes.md) gets these \
              variables.",

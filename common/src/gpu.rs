@@ -36,9 +36,10 @@ pub struct GpuDevice {
 
 /// Splits a device name into words, and drops vendor and brand words.
 pub(crate) fn model_words(name: &str) -> Vec<&str> {
-    const VENDOR: [&str; 4] = ["nvidia", "tesla", "geforce", "quadro"];
+    const VENDOR_WORDS: [&str; 4] = ["nvidia", "tesla", "geforce", "quadro"];
     let words = name.split(|c: char| c.is_whitespace() || c == '-');
-    let is_vendor = |word: &str| VENDOR.iter().any(|vendor| vendor.eq_ignore_ascii_case(word));
+    let is_vendor =
+        |word: &str| VENDOR_WORDS.iter().any(|vendor| vendor.eq_ignore_ascii_case(word));
     words.filter(|word| !word.is_empty() && !is_vendor(word)).collect()
 }
 
@@ -295,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn mig_profiles_read_and_display() {
+    fn mig_profiles_parse_and_display() {
         let profile: MigProfile = "1g.10gb".parse().unwrap();
         assert_eq!(profile, MigProfile { slices: 1, memory_gb: 10 });
         assert_eq!(profile.to_string(), "1g.10gb");

@@ -10,16 +10,16 @@ pub const INTERVAL_MS_MIN: u64 = 500;
 /// than this.
 pub const INTERVAL_MS_MAX: u64 = 4_000;
 /// A fleet of up to this many nodes uses the shortest interval.
-const SMALL_FLEET: usize = 1_000;
+const SMALL_FLEET_NODES_MAX: usize = 1_000;
 /// A lease must last this many intervals, because a hung connection is detected three intervals
 /// after its last response, and must then be replaced.
 const INTERVALS_PER_LEASE_MIN: u64 = 4;
 
 /// The interval that coordinators propose: in a large fleet, about a millisecond per node.
 #[must_use]
-pub fn proposed_ms(node_count: usize) -> u64 {
+pub fn proposed_interval_ms(node_count: usize) -> u64 {
     match node_count {
-        ..=SMALL_FLEET => INTERVAL_MS_MIN,
+        ..=SMALL_FLEET_NODES_MAX => INTERVAL_MS_MIN,
         _ => (node_count as u64).next_multiple_of(INTERVAL_MS_MIN).min(INTERVAL_MS_MAX),
     }
 }
@@ -27,20 +27,21 @@ pub fn proposed_ms(node_count: usize) -> u64 {
 /// The shortest lease that lets a large fleet use its proposed interval; `None` for a small fleet.
 #[must_use]
 pub fn recommended_lease_ms(node_count: usize) -> Option<u64> {
-    (node_count > SMALL_FLEET).then(|| INTERVALS_PER_LEASE_MIN * proposed_ms(node_count))
+    (node_count > SMALL_FLEET_NODES_MAX)
+        .then(|| INTERVALS_PER_LEASE_MIN * proposed_interval_ms(node_count))
 }
 
 /// Clamps an interval to the allowed range, and so that a lease survives a hung connection.
 #[must_use]
-pub fn within_lease_ms(interval_ms: u64, lease_ms: u64) -> u64 {
+pub fn clamp_interval_ms(interval_ms: u64, lease_ms: u64) -> u64 {
     interval_ms.min(lease_ms / INTERVALS_PER_LEASE_MIN).clamp(INTERVAL_MS_MIN, INTERVAL_MS_MAX)
 }
 
 /// The extra time without a heartbeat that does not count against a node with a longer interval, so
 /// that every node becomes suspect after two of its own intervals.
 #[must_use]
-pub fn allowance_ms(interval_ms: u64, lease_ms: u64) -> u64 {
-    2 * (within_lease_ms(interval_ms, lease_ms) - INTERVAL_MS_MIN)
+pub fn extra_grace_ms(interval_ms: u64, lease_ms: u64) -> u64 {
+    2 * (clamp_interval_ms(interval_ms, lease_ms) - INTERVAL_MS_MIN)
 }
 
 #[cfg(test)]
@@ -50,11 +51,11 @@ mod tests {
     #[test]
     fn the_interval_grows_with_the_fleet_as_far_as_the_lease_allows() {
         assert_eq!(
-            [0, 1_000, 1_001, 10_000, 20_000].map(proposed_ms),
+            [0, 1_000, 1_001, 10_000, 20_000].map(proposed_interval_ms),
             [500, 500, 1_500, 4_000, 4_000]
         );
         let intervals_ms =
-            [1_000, 3_000, 12_000, 60_000].map(|lease_ms| within_lease_ms(u64::MAX, lease_ms));
+            [1_000, 3_000, 12_000, 60_000].map(|lease_ms| clamp_interval_ms(u64::MAX, lease_ms));
         assert_eq!(intervals_ms, [500, 750, 3_000, 4_000]);
     }
 }

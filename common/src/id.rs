@@ -4,7 +4,7 @@ use minicbor::{Decode, Encode};
 use std::fmt;
 
 /// A small integer id, assigned in ascending order, that can index a table.
-pub trait Dense: Copy + Ord + fmt::Display {
+pub trait DenseId: Copy + Ord + fmt::Display {
     /// The id as a position in a table.
     #[must_use]
     fn index(self) -> usize;
@@ -27,7 +27,7 @@ macro_rules! dense_id {
         #[cbor(transparent)]
         pub struct $name(#[n(0)] pub $inner);
 
-        impl Dense for $name {
+        impl DenseId for $name {
             fn index(self) -> usize {
                 self.0 as usize
             }
@@ -143,19 +143,19 @@ impl BootId {
     /// Another id for the same kernel boot, with `alias` as its upper 64 bits. An agent reports
     /// such an id after it has reset its state.
     #[must_use]
-    pub fn renamed(self, alias: u64) -> BootId {
-        BootId::from_u128(u128::from(alias) << 64 | u128::from(self.number()))
+    pub fn with_alias(self, alias: u64) -> BootId {
+        BootId::from_u128(u128::from(alias) << 64 | u128::from(self.low_bits()))
     }
 
     /// Whether both ids belong to the same kernel boot, ignoring aliases.
     #[must_use]
     pub fn is_same_boot(self, other: BootId) -> bool {
-        self.number() == other.number()
+        self.low_bits() == other.low_bits()
     }
 
     /// The lower 64 bits, which all aliases of a boot share. The kernel generates 62 of them
     /// randomly.
-    fn number(self) -> u64 {
+    fn low_bits(self) -> u64 {
         self.to_u128() as u64
     }
 }

@@ -12,7 +12,7 @@ use std::str::FromStr;
 pub const DOCKER_HUB: &str = "docker.io";
 /// The reference with which a job runs without an image, even if its pool has a default image.
 pub const HOST: &str = "host";
-const EXAMPLE: &str = "write for example nvcr.io/nvidia/pytorch:25.01-py3";
+const EXAMPLE_FIX: &str = "write for example nvcr.io/nvidia/pytorch:25.01-py3";
 /// Length of a tag, according to the OCI distribution specification.
 const TAG_BYTES_MAX: usize = 128;
 
@@ -120,7 +120,7 @@ impl fmt::Display for BadReference {
     }
 }
 
-fn bad<T>(
+fn invalid_reference<T>(
     defect: Defect<'_>,
     message: &'static str,
     fix: impl Into<String>,
@@ -133,24 +133,28 @@ impl FromStr for Reference {
 
     fn from_str(text: &str) -> Result<Reference, BadReference> {
         if text.is_empty() || text.len() > IMAGE_REFERENCE_BYTES_MAX {
-            return bad(Defect::Malformed, "this is not an image reference", EXAMPLE);
-        }
-        if text.contains(char::is_control) {
-            return bad(
-                Defect::ControlCharacter,
-                "the reference contains a control character",
-                EXAMPLE,
+            return invalid_reference(
+                Defect::Malformed,
+                "this is not an image reference",
+                EXAMPLE_FIX,
             );
         }
-        match local(text)? {
+        if text.contains(char::is_control) {
+            return invalid_reference(
+                Defect::ControlCharacter,
+                "the reference contains a control character",
+                EXAMPLE_FIX,
+            );
+        }
+        match parse_file_image(text)? {
             Some(file_image) => Ok(Reference::File(file_image)),
-            None => remote(text).map(Reference::Registry),
+            None => parse_registry_image(text).map(Reference::Registry),
         }
     }
 }
 
 /// Parses a reference to a file or directory. Returns `None` if the text is not such a reference.
-fn local(text: &str) -> Result<Option<Local>, BadReference> {
+fn parse_file_image(text: &str) -> Result<Option<Local>, BadReference> {
     let transports = [
         ("docker-archive:", Format::DockerArchive),
         ("oci-archive:", Format::Oci),
@@ -161,7 +165,7 @@ fn local(text: &str) -> Result<Option<Local>, BadReference> {
         // In KServe and Helm, `oci://` refers to a registry.
         let url = rest.strip_prefix("//").filter(|_| transport == "oci:");
         if let Some(url) = url.filter(|url| url.split('/').next().is_some_and(is_domain)) {
-            return bad(
+            return invalid_reference(
                 Defect::OciUrl(url),
                 "oci: names a directory",
                 format!("for a registry, write {url}"),
@@ -174,7 +178,7 @@ fn local(text: &str) -> Result<Option<Local>, BadReference> {
             None => (rest, None),
         };
         if path.is_empty() {
-            return bad(
+            return invalid_reference(
                 Defect::NoPath(transport),
                 "the reference has no path",
                 format!("write {transport}/path"),
@@ -189,10 +193,14 @@ fn local(text: &str) -> Result<Option<Local>, BadReference> {
         Format::DockerArchive
     } else if has_suffix(&[".sif"]) {
         let fix = "extract its file system: apptainer sif dump 4 FILE >image.sqsh";
-        return bad(Defect::Apptainer, "Apptainer images are not supported", fix);
+        return invalid_reference(Defect::Apptainer, "Apptainer images are not supported", fix);
     } else if text.starts_with(['/', '.', '~']) {
         let fix = "write docker-archive:FILE or oci:DIR, or name a file that ends in .sqsh";
-        return bad(Defect::UnknownFormat, "cannot determine the image format from this path", fix);
+        return invalid_reference(
+            Defect::UnknownFormat,
+            "cannot determine the image format from this path",
+            fix,
+        );
     } else {
         return Ok(None);
     };
@@ -209,22 +217,22 @@ fn is_domain(word: &str) -> bool {
 /// Rejects texts that users paste instead of a reference: URLs, commands and local image ids.
 fn check_is_reference(text: &str) -> Result<(), BadReference> {
     if let Some((_, rest)) = text.split_once("://") {
-        return bad(
+        return invalid_reference(
             Defect::Scheme(rest),
             "an image reference has no URL scheme",
             format!("write {rest}"),
         );
     }
     if let Some(rest) = text.strip_prefix("docker pull ") {
-        return bad(
+        return invalid_reference(
             Defect::Command(rest.trim()),
             "this is a command, not an image reference",
             format!("write {}", rest.trim()),
         );
     }
     if text == "none" {
-        return bad(
-            Defect::NamedNone,
+        return invalid_reference(
+            Defect::LiteralNone,
             "this would refer to a Docker Hub image",
             format!("for no image, write {HOST}"),
         );
@@ -232,7 +240,7 @@ fn check_is_reference(text: &str) -> Result<(), BadReference> {
     if text.starts_with("sha256:") || text.starts_with("docker-daemon:") {
         let fix = "push the image to a registry, or use the file from: docker save IMAGE -o \
              FILE.tar";
-        return bad(
+        return invalid_reference(
             Defect::DockerDaemon,
             "nodes cannot read images from your local Docker daemon",
             fix,
@@ -241,7 +249,7 @@ fn check_is_reference(text: &str) -> Result<(), BadReference> {
     Ok(())
 }
 
-fn remote(text: &str) -> Result<Remote, BadReference> {
+fn parse_registry_image(text: &str) -> Result<Remote, BadReference> {
     let text = text.strip_prefix("docker://").unwrap_or(text);
     check_is_reference(text)?;
     let (name, digest) = match text.split_once('@') {
@@ -249,15 +257,15 @@ fn remote(text: &str) -> Result<Remote, BadReference> {
         Some((name, digest)) => match Digest::parse(digest) {
             Some(digest) => (name, Some(digest)),
             None if digest.contains(['#', '/']) => {
-                return bad(
-                    Defect::User,
+                return invalid_reference(
+                    Defect::Credentials,
                     "an image reference cannot contain credentials",
                     "name a secret in image.login",
                 );
             }
             None => {
-                return bad(
-                    Defect::Digest,
+                return invalid_reference(
+                    Defect::InvalidDigest,
                     "this is not a valid digest",
                     "write @sha256: and all 64 digits",
                 );
@@ -270,7 +278,7 @@ fn remote(text: &str) -> Result<Remote, BadReference> {
     let host_and_path =
         name.split_once('#').or(name.split_once('/').filter(|(component, _)| is_host(component)));
     if host_and_path.is_none() && is_domain(name) {
-        return bad(
+        return invalid_reference(
             Defect::RegistryOnly(name),
             "this is a registry, not an image",
             format!("write {name}/TEAM/IMAGE"),
@@ -281,8 +289,8 @@ fn remote(text: &str) -> Result<Remote, BadReference> {
     let (path, tag) = path.split_once(':').unwrap_or((path, "latest"));
     let is_tag_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
     if tag.is_empty() || tag.len() > TAG_BYTES_MAX || !tag.bytes().all(is_tag_byte) {
-        return bad(
-            Defect::Tag,
+        return invalid_reference(
+            Defect::InvalidTag,
             "this is not a valid tag",
             "write letters, digits, _, . and - after one colon",
         );
@@ -292,12 +300,16 @@ fn remote(text: &str) -> Result<Remote, BadReference> {
             && component.bytes().all(is_tag_byte)
     };
     if !path.split('/').all(is_valid_component) {
-        return bad(Defect::Malformed, "this is not an image reference", EXAMPLE);
+        return invalid_reference(Defect::Malformed, "this is not an image reference", EXAMPLE_FIX);
     }
     if path.contains(|c: char| c.is_ascii_uppercase()) {
         let lowercase = text.replacen(path, &path.to_ascii_lowercase(), 1);
         let fix = format!("write {lowercase}");
-        return bad(Defect::Uppercase(&lowercase), "image names must be lowercase", fix);
+        return invalid_reference(
+            Defect::Uppercase(&lowercase),
+            "image names must be lowercase",
+            fix,
+        );
     }
     let namespace = if host == DOCKER_HUB && !path.contains('/') { "library/" } else { "" };
     Ok(Remote { host, repository: format!("{namespace}{path}"), tag: tag.into(), digest })
@@ -318,8 +330,8 @@ pub fn registry_host(text: &str) -> Result<String, BadReference> {
         || !name.bytes().all(is_host_byte)
         || port.parse::<u16>().is_err()
     {
-        return bad(
-            Defect::Host,
+        return invalid_reference(
+            Defect::InvalidHost,
             "this is not a valid registry host",
             "write for example registry.example:5000",
         );
@@ -389,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn what_names_no_image_is_told_with_its_fix() {
+    fn invalid_references_are_rejected_with_a_fix() {
         for (written, fix) in [
             ("https://nvcr.io/nvidia/pytorch", "write nvcr.io/nvidia/pytorch"),
             ("docker pull ubuntu:24.04", "write ubuntu:24.04"),

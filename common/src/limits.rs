@@ -68,11 +68,11 @@ pub const NODE_FAILURE_WINDOW_MS: u64 = 10 * 60 * 1_000;
 /// Voting coordinators.
 pub const VOTERS_MAX: usize = 9;
 /// How long a job with `tolerant` isolation waits for a lost node to return: 6 hours.
-pub const TOLERANCE_MS: u64 = 6 * 3_600 * 1_000;
+pub const TOLERANT_ISOLATION_GRACE_MS: u64 = 6 * 3_600 * 1_000;
 /// The default lease duration of a node. A pool can set another.
-pub const LEASE_MS: u64 = 3_000;
+pub const LEASE_MS_DEFAULT: u64 = 3_000;
 /// Unacknowledged reports of one agent.
-pub const AGENT_SENDS_MAX: u64 = 256;
+pub const UNACKNOWLEDGED_REPORTS_MAX: u64 = 256;
 /// CPUs of one node, in thousandths.
 pub const NODE_CPU_MILLI_MAX: u64 = 4_096_000;
 /// Memory and disk of one node in bytes, each: 16 PiB.
@@ -80,7 +80,7 @@ pub const NODE_BYTES_MAX: u64 = 16 << 50;
 /// Length of a label, address, version, UUID or model that a node reports.
 pub const LABEL_BYTES_MAX: usize = 253;
 /// Lifetime of a token: one hour.
-pub const TOKEN_LIFE_MS_MAX: u64 = 3_600 * 1_000;
+pub const TOKEN_LIFETIME_MS_MAX: u64 = 3_600 * 1_000;
 /// Serial number of a certificate (RFC 5280, 4.1.2.2).
 pub const SERIAL_BYTES_MAX: usize = 20;
 /// Source or option of a volume.
@@ -98,7 +98,7 @@ pub const REPORT_RANGES_MAX: usize = 1_024;
 // --- Memory and time ------------------------------------------------------------------------
 
 /// How long a finished job stays in the state: 30 days.
-pub const ENDED_LIFE_MS: u64 = 30 * 24 * 3_600 * 1_000;
+pub const FINISHED_JOB_RETENTION_MS: u64 = 30 * 24 * 3_600 * 1_000;
 /// How long a node may be in maintenance, during which its agent is not expected to respond: 10
 /// minutes.
 pub const MAINTENANCE_MS_MAX: u64 = 10 * 60 * 1_000;
@@ -114,9 +114,9 @@ pub const LOG_READ_BYTES_MAX: usize = 256 * 1024;
 /// Log streams of one attempt on one node that a listing includes.
 pub const LOG_STREAMS_MAX: usize = 2 * RANKS_PER_NODE_MAX as usize + 8;
 /// A killed process that still exists after this time is reported as stuck.
-pub const STUCK_MS: u64 = 5_000;
+pub const STUCK_AFTER_KILL_MS: u64 = 5_000;
 /// The longest interval between two polls of processes that are being killed.
-pub const KILL_LOOK_MS_MAX: u64 = 500;
+pub const KILL_POLL_INTERVAL_MS_MAX: u64 = 500;
 /// The percentage of a node's disk that must be free. Below it, the node refuses new work.
 pub const DISK_RESERVE_PERCENT: u32 = 5;
 
@@ -142,16 +142,16 @@ pub const LOG_EXPORT_PIECE_BYTES_MAX: usize = 4 * LOG_READ_BYTES_MAX;
 /// One message to the export process.
 pub const LOG_EXPORT_MESSAGE_BYTES_MAX: usize = LOG_EXPORT_PIECE_BYTES_MAX + 16 * 1024;
 /// A file on the node that records the destination or the progress of a log export.
-pub const LOG_EXPORT_NOTE_BYTES_MAX: usize = 64 * 1024;
+pub const LOG_EXPORT_RECORD_BYTES_MAX: usize = 64 * 1024;
 
 // --- Capabilities and path checks -----------------------------------------------------------
 
 /// Capabilities that an agent may report.
 pub const CAPABILITIES_MAX: usize = 64;
 /// Path checks of one node; further paths are not checked.
-pub const LOOKS_MAX: usize = 64;
+pub const PATH_CHECKS_MAX: usize = 64;
 /// Length of the path of a path check. A longer path is not checked.
-pub const LOOK_PATH_BYTES_MAX: usize = 1_024;
+pub const PATH_CHECK_PATH_BYTES_MAX: usize = 1_024;
 
 // --- The setup of a pool --------------------------------------------------------------------
 
@@ -162,7 +162,7 @@ pub const SETUP_VARIABLES_MAX: usize = 32;
 /// Name and value of one variable of a setup script.
 pub const SETUP_VARIABLE_BYTES_MAX: usize = 1_024;
 /// The default timeout of a setup script: 15 minutes.
-pub const SETUP_MS: u64 = 15 * 60 * 1_000;
+pub const SETUP_TIMEOUT_MS_DEFAULT: u64 = 15 * 60 * 1_000;
 
 // --- An agent and its coordinator -----------------------------------------------------------
 
@@ -179,7 +179,7 @@ pub const DATA_REFUSALS_MAX: usize = 64;
 /// Samples in one response.
 pub const SAMPLES_MAX: usize = 10_000;
 /// Arguments of the command of an exec session.
-pub const EXEC_WORDS_MAX: usize = 1_024;
+pub const EXEC_ARGUMENTS_MAX: usize = 1_024;
 /// Data bytes in one message of an exec session or a forwarded port.
 pub const EXEC_CHUNK_BYTES_MAX: usize = 64 * 1024;
 /// Bytes that an exec client may send before the program or the port has consumed them. The window
@@ -202,18 +202,18 @@ pub const FILES_DEPTH_MAX: usize = 128;
 /// Authenticated connections of one listener; further connections are closed.
 pub const CONNECTIONS_MAX: usize = 40_000;
 /// Connections of one authenticated peer to one listener; further connections wait for
-/// `HANDSHAKE_MS`, and are then closed.
-pub const CONNECTIONS_EACH_MAX: usize = 1_000;
+/// `HANDSHAKE_TIMEOUT_MS`, and are then closed.
+pub const CONNECTIONS_PER_PEER_MAX: usize = 1_000;
 /// The lowest per-peer connection limit for an agent or a coordinator, even if the listener's
 /// process has a low limit on open files.
-pub const CONNECTIONS_MACHINE_LEAST: usize = 256;
+pub const CONNECTIONS_PER_DAEMON_MIN: usize = 256;
 /// How long a connection without a client certificate may stay open: long enough to join or to log
 /// in.
-pub const UNAUTHENTICATED_MS: u64 = 30_000;
+pub const UNAUTHENTICATED_CONNECTION_TIMEOUT_MS: u64 = 30_000;
 /// Size of a certificate signing request.
 pub const CSR_BYTES_MAX: usize = 8 * 1024;
 /// The timeout of a call without a client certificate.
-pub const UNAUTHENTICATED_CALL_MS: u64 = 15_000;
+pub const UNAUTHENTICATED_CALL_TIMEOUT_MS: u64 = 15_000;
 /// A configuration file of a daemon, or the contexts of a user.
 pub const CONFIG_FILE_BYTES_MAX: usize = 256 * 1024;
 
@@ -244,7 +244,7 @@ pub const RELAYS_PER_NODE_MAX: usize = 128;
 // --- Stalled attempts -----------------------------------------------------------------------
 
 /// Ranks or nodes that a stall report names because they differ from the others.
-pub const STALL_ODD_MAX: usize = 8;
+pub const STALL_OUTLIERS_MAX: usize = 8;
 
 // --- Cache ----------------------------------------------------------------------------------
 
@@ -253,9 +253,9 @@ pub const STALL_ODD_MAX: usize = 8;
 pub const CACHE_DISK_PERCENT: u64 = 25;
 /// While less than this percentage of the disk is free, all unused cache entries are evicted. It is
 /// above [`DISK_RESERVE_PERCENT`], so eviction starts before the node refuses new work.
-pub const CACHE_SPARED_PERCENT: u32 = 6;
+pub const CACHE_FREE_DISK_PERCENT_MIN: u32 = 6;
 /// Cache entries that a node reports as locality keys; if it has more, it reports the largest.
-pub const LOCALITY_KEPT_MAX: usize = 256;
+pub const LOCALITY_KEYS_MAX: usize = 256;
 
 // --- Checkpoints ----------------------------------------------------------------------------
 
@@ -282,7 +282,7 @@ pub const EVACUATED_FILES_MAX: usize = 250_000;
 
 /// The default fence time: how long `fenced` ranks outlive the last lease renewal of a partitioned
 /// node.
-pub const FENCE_MS: u64 = 60_000;
+pub const FENCE_MS_DEFAULT: u64 = 60_000;
 /// The shortest fence time that a pool may set.
 pub const FENCE_MS_MIN: u64 = 10_000;
 
@@ -294,18 +294,18 @@ pub const CONDITION_BYTES_MAX: usize = 253;
 pub const XID_RULES_MAX: usize = 256;
 /// Size of the details that a node reports in addition to its replicated inventory; larger details
 /// are dropped.
-pub const FACTS_BYTES_MAX: usize = 256 * 1024;
+pub const NODE_DETAILS_BYTES_MAX: usize = 256 * 1024;
 /// Assignments with stuck processes that a node reports; further assignments are omitted.
-pub const STUCK_TOLD_MAX: usize = 32;
+pub const REPORTED_STUCK_ASSIGNMENTS_MAX: usize = 32;
 /// Attempts with a delayed log export that a node reports; further attempts are omitted.
-pub const LATE_TOLD_MAX: usize = 32;
+pub const REPORTED_DELAYED_EXPORTS_MAX: usize = 32;
 
 // --- Images ---------------------------------------------------------------------------------
 
 /// Length of an image reference or an image's path.
 pub const IMAGE_REFERENCE_BYTES_MAX: usize = 512;
 /// Layers that a node fetches and unpacks concurrently, per registry or per account's image files.
-pub const IMAGE_LAYERS_AT_ONCE_MAX: usize = 4;
+pub const CONCURRENT_IMAGE_LAYERS_MAX: usize = 4;
 /// Images that a pool preloads on its nodes.
 pub const IMAGES_PRELOADED_MAX: usize = 16;
 
@@ -337,7 +337,7 @@ pub const MOUNT_USES_BYTES_MAX: usize = 64 * 1024;
 /// Webhooks of the portal.
 pub const WEBHOOKS_MAX: usize = 128;
 /// The lifetimes that a session may have, in milliseconds: from one minute to 30 days.
-pub const SESSION_LIFE_MS: std::ops::RangeInclusive<u64> = 60_000..=30 * 24 * 3_600_000;
+pub const SESSION_LIFETIME_RANGE_MS: std::ops::RangeInclusive<u64> = 60_000..=30 * 24 * 3_600_000;
 
 // --- Relations ------------------------------------------------------------------------------
 
@@ -351,25 +351,25 @@ const _: () = assert!(CHAIN_TASKS_MAX <= ARRAY_TASKS_MAX);
 // The results of a whole chain must fit into one report.
 const _: () = assert!(REPORT_RANGES_MAX >= CHAIN_TASKS_MAX as usize, "one report ends a chain");
 const _: () = assert!(VOTERS_MAX <= MEMBERS_MAX);
-const _: () = assert!(LEASE_MS < TOLERANCE_MS);
+const _: () = assert!(LEASE_MS_DEFAULT < TOLERANT_ISOLATION_GRACE_MS);
 const _: () = assert!(LOG_REPLICA_BYTES_MAX + LOG_READ_BYTES_MAX < INTERNAL_MESSAGE_BYTES_MAX);
 
-const _: () = assert!(CONNECTIONS_EACH_MAX < CONNECTIONS_MAX / 8);
-const _: () = assert!(RELAYS_PER_NODE_MAX < CONNECTIONS_EACH_MAX);
+const _: () = assert!(CONNECTIONS_PER_PEER_MAX < CONNECTIONS_MAX / 8);
+const _: () = assert!(RELAYS_PER_NODE_MAX < CONNECTIONS_PER_PEER_MAX);
 // Log reads must leave a node enough connections to renew its lease.
 const _: () = assert!(
-    DATA_CALLS_MAX + DATA_REFUSALS_MAX < CONNECTIONS_MACHINE_LEAST,
+    DATA_CALLS_MAX + DATA_REFUSALS_MAX < CONNECTIONS_PER_DAEMON_MIN,
     "a node whose logs many read renews its lease"
 );
-const _: () = assert!(UNAUTHENTICATED_CALL_MS < UNAUTHENTICATED_MS);
+const _: () = assert!(UNAUTHENTICATED_CALL_TIMEOUT_MS < UNAUTHENTICATED_CONNECTION_TIMEOUT_MS);
 const _: () = assert!(PAYLOAD_BYTES_MAX < INTERNAL_MESSAGE_BYTES_MAX);
 const _: () = assert!(SPEC_BYTES_MAX < PAYLOAD_BYTES_MAX, "a job fits a forwarded command");
 
 const _: () = assert!(
     SETUP_BYTES_MAX + SETUP_VARIABLES_MAX * SETUP_VARIABLE_BYTES_MAX < SMALL_PAYLOAD_BYTES_MAX / 2
 );
-const _: () = assert!(2 * MOUNT_USES_BYTES_MAX < FACTS_BYTES_MAX);
-const _: () = assert!(3 * LOOKS_MAX * LOOK_PATH_BYTES_MAX < SMALL_PAYLOAD_BYTES_MAX);
+const _: () = assert!(2 * MOUNT_USES_BYTES_MAX < NODE_DETAILS_BYTES_MAX);
+const _: () = assert!(3 * PATH_CHECKS_MAX * PATH_CHECK_PATH_BYTES_MAX < SMALL_PAYLOAD_BYTES_MAX);
 // The window is replenished a quarter at a time, and a quarter must hold a chunk.
 const _: () = assert!(4 * EXEC_CHUNK_BYTES_MAX <= EXEC_WINDOW_BYTES, "grants come in quarters");
 const _: () = assert!(GPU_PARTS_FIT, "parts of all devices of a node fit 32 bits");

@@ -9,23 +9,23 @@ use crate::limits::NAME_BYTES_MAX;
 /// Whether a text is a valid name: `[a-z0-9][a-z0-9_-]{0,62}`, without `__`.
 #[must_use]
 pub fn is_name(text: &str) -> bool {
-    is_made_of(text, |byte| matches!(byte, b'-' | b'_'))
+    is_name_with_separators(text, |byte| matches!(byte, b'-' | b'_'))
 }
 
 /// Whether a text is a valid user name. It may also contain `.` and `@`, so that it can match an
 /// account such as `ann.smith` or `ann@corp`.
 #[must_use]
 pub fn is_user_name(text: &str) -> bool {
-    is_made_of(text, |byte| matches!(byte, b'-' | b'_' | b'.' | b'@'))
+    is_name_with_separators(text, |byte| matches!(byte, b'-' | b'_' | b'.' | b'@'))
 }
 
 /// Whether a text is a valid name without `_`. Early versions accept only such names.
 #[must_use]
-pub fn is_plain_name(text: &str) -> bool {
-    is_made_of(text, |byte| byte == b'-')
+pub fn is_name_without_underscore(text: &str) -> bool {
+    is_name_with_separators(text, |byte| byte == b'-')
 }
 
-fn is_made_of(text: &str, is_separator: impl Fn(u8) -> bool) -> bool {
+fn is_name_with_separators(text: &str, is_separator: impl Fn(u8) -> bool) -> bool {
     let is_alphanumeric = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
     text.len() <= NAME_BYTES_MAX
         && text.bytes().next().is_some_and(is_alphanumeric)
@@ -38,21 +38,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_plain() {
+    fn names_allow_only_lowercase_letters_digits_and_separators() {
         for valid in ["a", "llama-ft", "7b", "a--b", "train_v2", "a_", &"x".repeat(63)] {
             assert!(is_name(valid) && is_user_name(valid), "{valid}");
-            assert_eq!(is_plain_name(valid), !valid.contains('_'), "{valid}");
+            assert_eq!(is_name_without_underscore(valid), !valid.contains('_'), "{valid}");
         }
         for invalid in ["", "-a", "_a", "A", "a__b", "a b", "а", "a\n", &"x".repeat(64)] {
             assert!(
-                !is_name(invalid) && !is_user_name(invalid) && !is_plain_name(invalid),
+                !is_name(invalid) && !is_user_name(invalid) && !is_name_without_underscore(invalid),
                 "{invalid}"
             );
         }
     }
 
     #[test]
-    fn a_user_may_be_called_as_the_account() {
+    fn user_names_may_contain_dots_and_at_signs() {
         for name in ["ann.smith", "ann@corp", "ann@corp.example.com"] {
             assert!(is_user_name(name) && !is_name(name), "{name}");
         }

@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn every_state_is_reachable_and_no_step_stays() {
+    fn every_state_is_reachable_and_none_follows_itself() {
         check_table!(JobState);
         check_table!(TaskState);
         check_table!(AttemptState);
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn ends_are_never_left() {
+    fn finished_states_are_terminal() {
         for state in [JobState::Succeeded, JobState::Failed, JobState::Cancelled] {
             assert!(state.is_terminal());
         }

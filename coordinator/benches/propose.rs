@@ -15,19 +15,19 @@ use std::time::{Duration, Instant};
 use yard_common::id::{ClusterId, Incarnation, MemberId, PrincipalId};
 use yard_coordinator::Build;
 use yard_coordinator::env::SystemEnv;
-use yard_coordinator::proposer::{DiskOptions, Handle, Options, ROUND_TRIP_MS, Service};
-use yard_coordinator::raft::{Letter, Transport, TransportError};
+use yard_coordinator::proposer::{DEFAULT_ROUND_TRIP_MS, DiskOptions, Handle, Options, Service};
+use yard_coordinator::raft::{OutboundRpc, Transport, TransportError};
 use yard_coordinator::storage::{Identity, Peer};
-use yard_core::command::{Actor, Cluster, Command, Holder};
+use yard_core::command::{Actor, ClusterCommand, Command, ConfigCommand};
 
 /// How long each measurement runs.
-const LONG: Duration = Duration::from_secs(3);
+const MEASUREMENT_DURATION: Duration = Duration::from_secs(3);
 
 /// The transport of a single-coordinator cluster: every request fails.
-struct Alone;
+struct NoPeersTransport;
 
-impl Transport for Alone {
-    fn ask(&self, request: Letter) -> BoxFuture<'static, Result<Bytes, TransportError>> {
+impl Transport for NoPeersTransport {
+    fn send_rpc(&self, request: OutboundRpc) -> BoxFuture<'static, Result<Bytes, TransportError>> {
         let error = TransportError::Unreachable(request.to, "there is none".into());
         futures_util::future::ready(Err(error)).boxed()
     }
@@ -35,7 +35,7 @@ impl Transport for Alone {
 
 /// Measures `fdatasync` calls per second, each after writing one record. With `should_preallocate`,
 /// the file is filled with zeros first, so that the records overwrite it instead of extending it.
-fn flushes(directory: &Path, record_bytes: usize, should_preallocate: bool) -> f64 {
+fn measure_flush_rate(directory: &Path, record_bytes: usize, should_preallocate: bool) -> f64 {
     let path = directory.join("raw");
     let mut file = std::fs::File::create(&path).expect("the directory is writable");
     if should_preallocate {
@@ -46,7 +46,7 @@ fn flushes(directory: &Path, record_bytes: usize, should_preallocate: bool) -> f
     let record = vec![1; record_bytes];
     let started_at = Instant::now();
     let mut flush_count = 0u32;
-    while started_at.elapsed() < LONG {
+    while started_at.elapsed() < MEASUREMENT_DURATION {
         file.write_all(&record).expect("the disk has free space");
         file.sync_data().expect("the disk works");
         flush_count += 1;
@@ -55,7 +55,7 @@ fn flushes(directory: &Path, record_bytes: usize, should_preallocate: bool) -> f
 }
 
 /// Measures proposals per second, and their median and 99th percentile latency in milliseconds.
-async fn proposals(handle: &Handle, client_count: usize) -> (f64, f64, f64) {
+async fn measure_proposals(handle: &Handle, client_count: usize) -> (f64, f64, f64) {
     let started_at = Instant::now();
     let mut tasks = tokio::task::JoinSet::new();
     for client in 0..client_count {
@@ -63,14 +63,14 @@ async fn proposals(handle: &Handle, client_count: usize) -> (f64, f64, f64) {
         tasks.spawn(async move {
             let mut latencies_ms = Vec::new();
             for sequence in 0u64.. {
-                if started_at.elapsed() >= LONG {
+                if started_at.elapsed() >= MEASUREMENT_DURATION {
                     break;
                 }
                 let key = format!("bench.{client}");
                 let value = format!("{sequence:064}");
-                let setting = Holder::SetSetting(key, Some(value));
+                let setting = ConfigCommand::SetSetting(key, Some(value));
                 let proposed_at = Instant::now();
-                let command = Command::Holder(setting);
+                let command = Command::Config(setting);
                 let outcome = handle.propose(Actor::User(PrincipalId(0)), None, &command).await;
                 outcome.expect("this coordinator is the leader").expect("a setting can be set");
                 latencies_ms.push(proposed_at.elapsed().as_secs_f64() * 1e3);
@@ -86,29 +86,33 @@ async fn proposals(handle: &Handle, client_count: usize) -> (f64, f64, f64) {
     (all_latencies_ms.len() as f64 / seconds, latency_at_quantile(0.5), latency_at_quantile(0.99))
 }
 
-async fn measure(directory: &Path) {
+async fn run_benchmarks(directory: &Path) {
     let record_bytes = 256;
     for (name, should_preallocate) in [("fdatasync_append", false), ("fdatasync_overwrite", true)] {
-        println!("{name} {:.0} 1/s", flushes(directory, record_bytes, should_preallocate));
+        println!(
+            "{name} {:.0} 1/s",
+            measure_flush_rate(directory, record_bytes, should_preallocate)
+        );
     }
     let cluster = ClusterId::from_u128(1);
     let incarnation = Incarnation(1);
     let identity = Identity { cluster, incarnation, member: MemberId(1) };
     let options = Options {
         identity,
-        folder: directory.join("data"),
+        directory: directory.join("data"),
         disk: DiskOptions::DEFAULT,
-        round_trip_ms: ROUND_TRIP_MS,
+        round_trip_ms: DEFAULT_ROUND_TRIP_MS,
         build: Build::CURRENT,
     };
-    let service = Service::start(options, Arc::new(SystemEnv), Arc::new(Alone)).await;
+    let service = Service::start(options, Arc::new(SystemEnv), Arc::new(NoPeersTransport)).await;
     let service = service.expect("the data directory is new");
     let handle = service.handle();
-    let initialise = Cluster::Initialise { cluster, admin: "admin".into(), unix: None };
+    let initialise =
+        ClusterCommand::Initialize { cluster, admin_name: "admin".into(), unix_login: None };
     let init_result = handle.init_cluster(Peer::default(), &Command::Cluster(initialise)).await;
     init_result.expect("the only coordinator becomes the leader").expect("the cluster is new");
     for client_count in [1, 4, 16, 64, 256] {
-        let (rate, p50, p99) = proposals(&handle, client_count).await;
+        let (rate, p50, p99) = measure_proposals(&handle, client_count).await;
         println!("proposals_{client_count} {rate:.0} 1/s");
         println!("proposals_{client_count}_p50 {p50:.3} ms");
         println!("proposals_{client_count}_p99 {p99:.3} ms");
@@ -120,5 +124,5 @@ async fn measure(directory: &Path) {
 fn main() {
     let directory = tempfile::tempdir().expect("a temporary directory can be created");
     let runtime = tokio::runtime::Runtime::new().expect("the Tokio runtime starts");
-    runtime.block_on(measure(directory.path()));
+    runtime.block_on(run_benchmarks(directory.path()));
 }

@@ -21,7 +21,7 @@ pub enum ReplaceError {
         "the new certificate is not valid at this time, although the current one is; check \
          the system clock"
     )]
-    OtherTime,
+    NotValidNow,
 }
 
 /// The coordinator's current identity, and the TLS configurations that present it.
@@ -46,13 +46,13 @@ impl Certificate {
 
     /// Whether the certificate should be renewed. `jitter` is a random number that spreads out
     /// renewals.
-    pub(crate) fn is_due(&self, now_wall_ms: u64, jitter: u64) -> bool {
+    pub(crate) fn is_renewal_due(&self, now_wall_ms: u64, jitter: u64) -> bool {
         let identity = self.identity.lock().unwrap_or_else(PoisonError::into_inner);
-        identity.peer().is_due(now_wall_ms, jitter)
+        identity.peer().should_reissue(now_wall_ms, jitter)
     }
 
     /// When the certificate expires.
-    pub(crate) fn ends_wall_ms(&self) -> u64 {
+    pub(crate) fn expires_wall_ms(&self) -> u64 {
         let identity = self.identity.lock().unwrap_or_else(PoisonError::into_inner);
         identity.peer().not_after_wall_ms
     }
@@ -66,7 +66,7 @@ impl Certificate {
         if new_identity.peer().is_valid(now_wall_ms) || !current_peer.is_valid(now_wall_ms) {
             self.replace(new_identity)
         } else {
-            Err(ReplaceError::OtherTime)
+            Err(ReplaceError::NotValidNow)
         }
     }
 

@@ -21,7 +21,7 @@ use crate::atomic_dir::{AtomicDir, AtomicDirError};
 use crate::env::Env;
 use crate::peers::Peers;
 use crate::proposer::{self, DiskOptions, StartError};
-use crate::raft::{FatalError, MembersError};
+use crate::raft::{FatalError, MembershipError};
 use crate::storage::{self, Peer};
 use crate::timeouts::Timeouts;
 use crate::version::Build;
@@ -31,18 +31,18 @@ use std::sync::Arc;
 use thiserror::Error;
 use yard_common::id::{ClusterId, Incarnation, MemberId, PrincipalId};
 use yard_common::limits::CONFIG_FILE_BYTES_MAX;
-use yard_core::command::{Cluster, Command, Rejection};
+use yard_core::command::{ClusterCommand, Command, Rejection};
 use yard_runtime::files::{self, FileError};
 use yard_runtime::identity::{
-    Authority, CERTIFICATE_LIFE_MS, Identity, IdentityError, KeyRequest, Principal, Trust,
+    Authority, CERTIFICATE_LIFETIME_MS, Identity, IdentityError, KeyRequest, Principal, Trust,
 };
 use yard_runtime::tls::{self, ClientTls, ConnectError, TlsError};
 
 /// The first coordinator of every cluster.
-const FIRST: MemberId = MemberId(1);
+const FIRST_MEMBER: MemberId = MemberId(1);
 /// The first incarnation of every cluster.
 pub(crate) const FIRST_INCARNATION: Incarnation = Incarnation(1);
-/// The administrator that the `Initialise` command creates.
+/// The administrator that the `Initialize` command creates.
 const FIRST_USER: PrincipalId = PrincipalId(0);
 
 /// The paths within a data directory.
@@ -51,28 +51,28 @@ pub(crate) struct DataDir {
     pub(crate) authority: PathBuf,
     pub(crate) identity: PathBuf,
     pub(crate) data: PathBuf,
-    pub(crate) copies: PathBuf,
-    pub(crate) packs: PathBuf,
+    pub(crate) log_replicas: PathBuf,
+    pub(crate) bundles: PathBuf,
     pub(crate) outputs: PathBuf,
     pub(crate) attempts: PathBuf,
     pub(crate) history: PathBuf,
     pub(crate) incarnation: PathBuf,
-    pub(crate) moved: PathBuf,
+    pub(crate) address_changes: PathBuf,
 }
 
 impl DataDir {
-    pub(crate) fn of(directory: &Path) -> DataDir {
+    pub(crate) fn new(directory: &Path) -> DataDir {
         DataDir {
             authority: directory.join("authority"),
             identity: directory.join("identity"),
             data: directory.join("data"),
-            copies: directory.join("copies"),
-            packs: directory.join("packs"),
+            log_replicas: directory.join("copies"),
+            bundles: directory.join("packs"),
             outputs: directory.join("outputs"),
             attempts: directory.join("attempts"),
             history: directory.join("history"),
             incarnation: directory.join("life"),
-            moved: directory.join("moved"),
+            address_changes: directory.join("moved"),
         }
     }
 }
@@ -81,7 +81,7 @@ impl DataDir {
 #[derive(Clone, Debug)]
 pub struct InitOptions {
     /// The data directory of the first coordinator. It must not exist, or be empty.
-    pub folder: PathBuf,
+    pub data_dir: PathBuf,
     /// The host and port at which clients, agents and other coordinators reach the coordinator.
     pub address: String,
     /// Name of the first administrator.
@@ -95,7 +95,7 @@ pub struct InitOptions {
 
 /// A newly created cluster.
 #[derive(Clone, Debug)]
-pub struct Initialised {
+pub struct NewCluster {
     /// The cluster's id.
     pub cluster: ClusterId,
     /// The certificate and key of the first administrator. They are not stored anywhere else.
@@ -126,8 +126,8 @@ pub enum InitError {
     Start(#[from] StartError),
     /// Raft cannot be bootstrapped.
     #[error("cannot bootstrap the cluster")]
-    Begin(#[from] MembersError),
-    /// The `Initialise` command was rejected.
+    Bootstrap(#[from] MembershipError),
+    /// The `Initialize` command was rejected.
     #[error("cannot initialize the cluster: {0}")]
     Refused(Rejection),
     /// Raft stopped with a fatal error, such as a disk failure.
@@ -140,27 +140,28 @@ pub enum InitError {
 ///
 /// # Errors
 /// Names the step that failed.
-pub async fn init(options: InitOptions, env: Arc<dyn Env>) -> Result<Initialised, InitError> {
-    let InitOptions { folder: directory, address, admin, admin_unix, build } = options;
+pub async fn init(options: InitOptions, env: Arc<dyn Env>) -> Result<NewCluster, InitError> {
+    let InitOptions { data_dir: directory, address, admin, admin_unix, build } = options;
     tls::endpoint(&address).map_err(InitError::Address)?;
-    let target = AtomicDir::of(&directory, "new")?;
-    target.check()?;
-    let _lock = target.begin_anew()?;
-    let outcome = fill(target.beside(), &address, &admin, admin_unix, build, &env).await;
+    let target = AtomicDir::new(&directory, "new")?;
+    target.check_target()?;
+    let _lock = target.begin_empty()?;
+    let outcome =
+        bootstrap_cluster(target.staging_dir(), &address, &admin, admin_unix, build, &env).await;
     let (cluster, admin_identity) = match outcome {
         Ok(cluster_and_admin) => cluster_and_admin,
         Err(error) => {
             // The original error is more useful than an error of the cleanup.
-            let _ = target.clear();
+            let _ = target.remove_staging_dir();
             return Err(error);
         }
     };
-    target.put()?;
-    Ok(Initialised { cluster, admin: admin_identity, admin_name: admin, address })
+    target.commit()?;
+    Ok(NewCluster { cluster, admin: admin_identity, admin_name: admin, address })
 }
 
 /// Bootstraps a cluster in `directory`. Returns its id, and the identity of its administrator.
-async fn fill(
+async fn bootstrap_cluster(
     directory: &Path,
     address: &str,
     admin: &str,
@@ -168,43 +169,49 @@ async fn fill(
     build: Build,
     env: &Arc<dyn Env>,
 ) -> Result<(ClusterId, Identity), InitError> {
-    let dir = DataDir::of(directory);
+    let dir = DataDir::new(directory);
     let bits = u128::from(env.random()) << 64 | u128::from(env.random());
     let cluster = ClusterId::from_u128(bits);
     let authority = Authority::create(cluster, env.wall_ms())?;
     authority.save(&dir.authority)?;
-    let identity = certify(&authority, Principal::Member(FIRST), address, env.wall_ms())?;
+    let identity =
+        issue_identity(&authority, Principal::Member(FIRST_MEMBER), address, env.wall_ms())?;
     identity.save(&dir.identity)?;
     let storage_identity =
-        storage::Identity { cluster, incarnation: FIRST_INCARNATION, member: FIRST };
+        storage::Identity { cluster, incarnation: FIRST_INCARNATION, member: FIRST_MEMBER };
     let tls = ClientTls::new(&identity)?;
-    let timeouts = Timeouts::new(proposer::ROUND_TRIP_MS);
+    let timeouts = Timeouts::new(proposer::DEFAULT_ROUND_TRIP_MS);
     let peers = Arc::new(Peers::new(tls, Arc::clone(env), storage_identity.incarnation, timeouts));
     // The disk space limits are settings of the daemon, and do not apply to this short run.
     let disk = DiskOptions { floor_bytes: 0, reserve_bytes: 0, ..DiskOptions::DEFAULT };
-    let round_trip_ms = proposer::ROUND_TRIP_MS;
+    let round_trip_ms = proposer::DEFAULT_ROUND_TRIP_MS;
     let options = proposer::Options {
         identity: storage_identity,
-        folder: dir.data,
+        directory: dir.data,
         disk,
         round_trip_ms,
         build,
     };
     let service = proposer::Service::start(options, Arc::clone(env), peers).await?;
     let handle = service.handle();
-    let initialise = Cluster::Initialise { cluster, admin: admin.to_string(), unix: admin_unix };
+    let initialise = ClusterCommand::Initialize {
+        cluster,
+        admin_name: admin.to_string(),
+        unix_login: admin_unix,
+    };
     let peer = Peer { address: address.to_string() };
     let init_outcome = handle.init_cluster(peer, &Command::Cluster(initialise)).await;
     handle.shutdown();
     service.wait().await.map_err(InitError::Fatal)?;
     init_outcome?.map_err(InitError::Refused)?;
-    let admin_identity = certify(&authority, Principal::User(FIRST_USER), "", env.wall_ms())?;
+    let admin_identity =
+        issue_identity(&authority, Principal::User(FIRST_USER), "", env.wall_ms())?;
     Ok((cluster, admin_identity))
 }
 
 /// Creates a key, and a certificate for it that is dated `issued_wall_ms`. `address` is the address
 /// of the subject's server, or empty if it has none.
-pub(crate) fn certify(
+pub(crate) fn issue_identity(
     authority: &Authority,
     principal: Principal,
     address: &str,
@@ -212,7 +219,7 @@ pub(crate) fn certify(
 ) -> Result<Identity, IdentityError> {
     let request = KeyRequest::new()?;
     let server_names: Vec<String> = host_of(address).into_iter().collect();
-    let lifetime_ms = CERTIFICATE_LIFE_MS;
+    let lifetime_ms = CERTIFICATE_LIFETIME_MS;
     let issuance =
         authority.issue(request.der(), principal, &server_names, issued_wall_ms, lifetime_ms)?;
     let trust: Trust = authority.trust().clone();
@@ -233,8 +240,8 @@ pub fn user_identity(
     valid_from_wall_ms: u64,
     env: &dyn Env,
 ) -> Result<Identity, IdentityError> {
-    let authority = Authority::load(&DataDir::of(directory).authority)?;
-    certify(&authority, Principal::User(user), "", env.wall_ms().max(valid_from_wall_ms))
+    let authority = Authority::load(&DataDir::new(directory).authority)?;
+    issue_identity(&authority, Principal::User(user), "", env.wall_ms().max(valid_from_wall_ms))
 }
 
 /// The host of `host:port`.
@@ -246,7 +253,10 @@ pub(crate) fn host_of(address: &str) -> Option<String> {
 
 /// The storage identity of the coordinator with this certificate. Returns `None` if the certificate
 /// is not a coordinator's.
-pub(crate) fn owner(identity: &Identity, incarnation: Incarnation) -> Option<storage::Identity> {
+pub(crate) fn storage_identity_of(
+    identity: &Identity,
+    incarnation: Incarnation,
+) -> Option<storage::Identity> {
     let peer = identity.peer();
     match peer.principal {
         Principal::Member(member) => {
@@ -258,7 +268,11 @@ pub(crate) fn owner(identity: &Identity, incarnation: Incarnation) -> Option<sto
 
 /// Records the cluster's incarnation in a data directory.
 pub(crate) fn write_incarnation(dir: &DataDir, incarnation: Incarnation) -> Result<(), FileError> {
-    files::write_durably(&dir.incarnation, format!("{incarnation}\n").as_bytes(), files::PRIVATE)
+    files::write_durably(
+        &dir.incarnation,
+        format!("{incarnation}\n").as_bytes(),
+        files::PRIVATE_MODE,
+    )
 }
 
 /// Reads the cluster's incarnation from a data directory. A missing file means the first
@@ -268,7 +282,7 @@ pub(crate) fn read_incarnation(dir: &DataDir) -> Result<Incarnation, Incarnation
     match files::read_text(&dir.incarnation, CONFIG_FILE_BYTES_MAX) {
         Ok(text) => match text.trim().parse() {
             Ok(number) => Ok(Incarnation(number)),
-            Err(_) => Err(IncarnationError::Unreadable(dir.incarnation.clone())),
+            Err(_) => Err(IncarnationError::Malformed(dir.incarnation.clone())),
         },
         Err(FileError::Open(_, error)) if error.kind() == io::ErrorKind::NotFound => {
             Ok(FIRST_INCARNATION)
@@ -285,5 +299,5 @@ pub enum IncarnationError {
     File(#[from] FileError),
     /// The file does not contain a number.
     #[error("{} does not contain a valid cluster incarnation", .0.display())]
-    Unreadable(PathBuf),
+    Malformed(PathBuf),
 }

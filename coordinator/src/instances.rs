@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use yard_common::format_duration;
 use yard_common::id::PrincipalId;
-use yard_core::provision::Instance;
+use yard_core::provision::ServiceInstance;
 use yard_proto::instance::{QUERIES_MAX, TIMEOUT};
 
 /// The connected instances of all services.
@@ -26,7 +26,7 @@ pub(crate) struct Instances {
 
 /// Why the stream of an instance is closed.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Close {
+pub(crate) enum CloseReason {
     /// The instance should reconnect, to the current leader.
     Redirect(String),
     /// The instance cannot connect until an operator fixes the problem.
@@ -43,7 +43,7 @@ pub(crate) struct Attachment {
     /// Cancelled when the instance becomes active.
     pub(crate) activated: CancellationToken,
     /// Resolves when the instance is removed from the registry.
-    pub(crate) closed: oneshot::Receiver<Close>,
+    pub(crate) closed: oneshot::Receiver<CloseReason>,
     /// Queries to forward to the instance.
     pub(crate) queries: mpsc::Receiver<Query>,
 }
@@ -51,31 +51,31 @@ pub(crate) struct Attachment {
 /// The instance of a service that is active, or is about to be activated.
 pub(crate) struct Candidate {
     pub(crate) serial: u64,
-    pub(crate) instance: Instance,
+    pub(crate) instance: ServiceInstance,
     pub(crate) activated: CancellationToken,
 }
 
 #[derive(Default)]
 struct Registry {
-    is_open: bool,
-    serial: u64,
+    is_accepting: bool,
+    last_serial: u64,
     /// The instances of each service, in order of arrival.
     services: BTreeMap<PrincipalId, Vec<Entry>>,
 }
 
 struct Entry {
     serial: u64,
-    instance: Instance,
-    deadline: Instant,
+    instance: ServiceInstance,
+    heartbeat_deadline: Instant,
     activated: CancellationToken,
-    close: oneshot::Sender<Close>,
-    queries: mpsc::Sender<Query>,
+    close_tx: oneshot::Sender<CloseReason>,
+    query_tx: mpsc::Sender<Query>,
 }
 
-impl Close {
+impl CloseReason {
     /// The reason to give when this coordinator is not the leader.
-    pub(crate) fn not_leader() -> Close {
-        Close::Redirect("this coordinator is not the leader".into())
+    pub(crate) fn not_leader() -> CloseReason {
+        CloseReason::Redirect("this coordinator is not the leader".into())
     }
 }
 
@@ -85,9 +85,9 @@ impl Instances {
     }
 
     /// Starts or stops accepting instances. In both cases, disconnects all current ones.
-    pub(crate) fn set_open(&self, is_accepting: bool) {
+    pub(crate) fn set_accepting(&self, is_accepting: bool) {
         let mut registry = self.lock();
-        registry.is_open = is_accepting;
+        registry.is_accepting = is_accepting;
         registry.services.clear();
     }
 
@@ -95,19 +95,19 @@ impl Instances {
     pub(crate) fn attach(
         &self,
         service: PrincipalId,
-        instance: Instance,
-    ) -> Result<Attachment, Close> {
+        instance: ServiceInstance,
+    ) -> Result<Attachment, CloseReason> {
         let mut registry = self.lock();
-        if !registry.is_open {
-            return Err(Close::not_leader());
+        if !registry.is_accepting {
+            return Err(CloseReason::not_leader());
         }
-        registry.serial += 1;
-        let serial = registry.serial;
+        registry.last_serial += 1;
+        let serial = registry.last_serial;
         let entries = registry.services.entry(service).or_default();
         if entries.len() >= SERVICE_INSTANCES_MAX {
             // Redirect rather than refuse, since some entries may be dead streams that are about to
             // expire.
-            return Err(Close::Redirect(format!(
+            return Err(CloseReason::Redirect(format!(
                 "the service has reached its limit of {SERVICE_INSTANCES_MAX} instances; stop one"
             )));
         }
@@ -118,32 +118,32 @@ impl Instances {
         entries.push(Entry {
             serial,
             instance,
-            deadline,
+            heartbeat_deadline: deadline,
             activated: activated.clone(),
-            close: close_tx,
-            queries: query_tx,
+            close_tx,
+            query_tx,
         });
         self.changed.notify_one();
         Ok(Attachment { serial, activated, closed, queries })
     }
 
     /// Removes an instance, and closes its stream.
-    pub(crate) fn detach(&self, service: PrincipalId, serial: u64, reason: Close) {
+    pub(crate) fn detach(&self, service: PrincipalId, serial: u64, reason: CloseReason) {
         let mut registry = self.lock();
         let Some(entries) = registry.services.get_mut(&service) else { return };
         if let Some(index) = entries.iter().position(|entry| entry.serial == serial) {
             // The stream may already be closed.
-            let _ = entries.remove(index).close.send(reason);
+            let _ = entries.remove(index).close_tx.send(reason);
             self.changed.notify_one();
         }
     }
 
     /// Extends the deadline of an instance from which a message was received.
-    pub(crate) fn touch(&self, service: PrincipalId, serial: u64) {
+    pub(crate) fn record_heartbeat(&self, service: PrincipalId, serial: u64) {
         let mut registry = self.lock();
         let mut entries = registry.services.get_mut(&service).into_iter().flatten();
         if let Some(entry) = entries.find(|entry| entry.serial == serial) {
-            entry.deadline = Instant::now() + TIMEOUT;
+            entry.heartbeat_deadline = Instant::now() + TIMEOUT;
         }
     }
 
@@ -155,18 +155,18 @@ impl Instances {
         let mut registry = self.lock();
         let now = Instant::now();
         for entries in registry.services.values_mut() {
-            for entry in entries.extract_if(.., |entry| entry.deadline <= now) {
+            for entry in entries.extract_if(.., |entry| entry.heartbeat_deadline <= now) {
                 tracing::warn!(host = &*entry.instance.host, "a service instance timed out");
                 let limit = format_duration(TIMEOUT.as_millis());
                 let reason = format!("no heartbeat was received for {limit}");
-                let _ = entry.close.send(Close::Redirect(reason));
+                let _ = entry.close_tx.send(CloseReason::Redirect(reason));
             }
         }
-        registry.services.values().flatten().map(|entry| entry.deadline).min()
+        registry.services.values().flatten().map(|entry| entry.heartbeat_deadline).min()
     }
 
     /// The instance of a service that has been connected longest.
-    pub(crate) fn first(&self, service: PrincipalId) -> Option<Candidate> {
+    pub(crate) fn oldest(&self, service: PrincipalId) -> Option<Candidate> {
         let registry = self.lock();
         let Entry { serial, instance, activated, .. } = registry.services.get(&service)?.first()?;
         Some(Candidate {
@@ -178,14 +178,20 @@ impl Instances {
 
     /// Queries the active instance of a service. Returns `None` if there is none, or if it
     /// disconnects or has too many pending queries.
-    pub(crate) async fn ask(&self, service: PrincipalId, payload: Bytes) -> Option<Bytes> {
+    pub(crate) async fn query_active(&self, service: PrincipalId, payload: Bytes) -> Option<Bytes> {
         let (answer_tx, answer_rx) = oneshot::channel();
-        self.lock().services.get(&service)?.first()?.queries.try_send((payload, answer_tx)).ok()?;
+        self.lock()
+            .services
+            .get(&service)?
+            .first()?
+            .query_tx
+            .try_send((payload, answer_tx))
+            .ok()?;
         answer_rx.await.ok()
     }
 
     /// All instances of a service except the oldest, in order of arrival.
-    pub(crate) fn standby(&self, service: PrincipalId) -> Vec<Instance> {
+    pub(crate) fn standby(&self, service: PrincipalId) -> Vec<ServiceInstance> {
         let registry = self.lock();
         let entries = registry.services.get(&service).into_iter().flatten().skip(1);
         entries.map(|entry| entry.instance.clone()).collect()
@@ -198,39 +204,39 @@ mod tests {
 
     const SERVICE: PrincipalId = PrincipalId(3);
 
-    fn attach(instances: &Instances, host: &str) -> Result<Attachment, Close> {
+    fn attach(instances: &Instances, host: &str) -> Result<Attachment, CloseReason> {
         let version = "1".into();
         let driver = "d".into();
         let account = "a".into();
-        instances.attach(SERVICE, Instance { host: host.into(), version, driver, account })
+        instances.attach(SERVICE, ServiceInstance { host: host.into(), version, driver, account })
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_instance_without_heartbeats_yields_to_the_next() {
+    async fn standby_replaces_an_instance_without_heartbeats() {
         let instances = Instances::default();
-        assert_eq!(attach(&instances, "a").err(), Some(Close::not_leader()));
-        instances.set_open(true);
+        assert_eq!(attach(&instances, "a").err(), Some(CloseReason::not_leader()));
+        instances.set_accepting(true);
         let mut frozen = attach(&instances, "a").unwrap();
         let standby = attach(&instances, "b").unwrap();
         tokio::time::advance(TIMEOUT / 2).await;
-        instances.touch(SERVICE, standby.serial);
+        instances.record_heartbeat(SERVICE, standby.serial);
         tokio::time::sleep_until(instances.expire().unwrap()).await;
-        assert_eq!(instances.first(SERVICE).unwrap().serial, frozen.serial);
+        assert_eq!(instances.oldest(SERVICE).unwrap().serial, frozen.serial);
         instances.expire();
-        assert_eq!(instances.first(SERVICE).unwrap().serial, standby.serial);
-        assert!(matches!(frozen.closed.try_recv(), Ok(Close::Redirect(_))));
-        instances.set_open(false);
-        assert!(standby.closed.await.is_err() && instances.first(SERVICE).is_none());
+        assert_eq!(instances.oldest(SERVICE).unwrap().serial, standby.serial);
+        assert!(matches!(frozen.closed.try_recv(), Ok(CloseReason::Redirect(_))));
+        instances.set_accepting(false);
+        assert!(standby.closed.await.is_err() && instances.oldest(SERVICE).is_none());
     }
 
     #[tokio::test]
     async fn the_instances_of_a_service_are_limited() {
         let instances = Instances::default();
-        instances.set_open(true);
+        instances.set_accepting(true);
         let attachments: Vec<_> =
             (0..SERVICE_INSTANCES_MAX).map(|_| attach(&instances, "a").unwrap()).collect();
         assert!(attach(&instances, "b").is_err());
-        instances.detach(SERVICE, attachments[1].serial, Close::not_leader());
+        instances.detach(SERVICE, attachments[1].serial, CloseReason::not_leader());
         assert!(attach(&instances, "b").is_ok());
     }
 }

@@ -28,10 +28,10 @@ use yard_runtime::files::{self, FileError};
 use yard_runtime::identity::{
     Authority, Identity, IdentityError, KeyRequest, Principal, Token, TokenKind,
 };
-use yard_runtime::tls::{self, BootstrapError, ClientTls, ConnectError, first_contact};
+use yard_runtime::tls::{self, BootstrapError, ClientTls, ConnectError, connect_pinned};
 
 /// How long a coordinator may take to answer a join request.
-const ANSWER: Duration = Duration::from_secs(15);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// The initial delay between two rounds of tries.
 const RETRY_DELAY_MS_MIN: u64 = 100;
 /// The longest delay between two rounds of tries.
@@ -45,7 +45,7 @@ const TOKEN_FILE: &str = "joined-with";
 #[derive(Clone, Debug)]
 pub struct JoinOptions {
     /// The data directory of the new coordinator. It must not exist, or be empty.
-    pub folder: PathBuf,
+    pub data_dir: PathBuf,
     /// The join token for coordinators.
     pub token: Token,
     /// The addresses of existing coordinators, as `host:port`.
@@ -53,14 +53,14 @@ pub struct JoinOptions {
     /// The host and port at which clients, agents and other coordinators reach the new coordinator.
     pub address: String,
     /// How long to retry while no coordinator answers.
-    pub patience: Duration,
+    pub timeout: Duration,
     /// The version of this program, and the feature levels that it supports.
     pub build: Build,
 }
 
 /// The ids of a coordinator that has joined.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Joined {
+pub struct JoinOutcome {
     /// The cluster's id.
     pub cluster: ClusterId,
     /// The new coordinator's id.
@@ -72,10 +72,10 @@ pub struct Joined {
 pub enum JoinError {
     /// The token is not a join token for coordinators.
     #[error("this is not a join token for coordinators; create one with `yard cluster token`")]
-    OtherToken,
+    WrongTokenKind,
     /// Too many coordinator addresses were given, or none.
     #[error("{0} coordinator addresses were given; give at least one, and at most {MEMBERS_MAX}")]
-    Addresses(usize),
+    AddressCount(usize),
     /// The new coordinator's address is not `host:port`, or is too long.
     #[error("the address of the new coordinator is invalid")]
     Address(#[source] ConnectError),
@@ -93,7 +93,7 @@ pub enum JoinError {
     Foreign(#[source] BootstrapError),
     /// No coordinator accepted or refused the request before the timeout.
     #[error("cannot join through any coordinator: {last_error}")]
-    Nobody {
+    TimedOut {
         /// The error of the last try.
         last_error: String,
     },
@@ -108,7 +108,7 @@ pub enum JoinError {
     Convert(#[from] ConvertError),
     /// The response and its certificate name different principals.
     #[error("the join response is for {in_response}, but the certificate is for {in_certificate}")]
-    Mixed {
+    PrincipalMismatch {
         /// The principal in the response.
         in_response: Principal,
         /// The principal in the certificate.
@@ -126,44 +126,44 @@ fn error_code_suffix(code: &str) -> String {
 /// If the join did not complete. Unless all coordinators refused, it can be retried with the same
 /// token. That holds even if an address belonged to another cluster or to an earlier incarnation,
 /// since a coordinator that was tried before it may have accepted the request.
-pub async fn join(options: JoinOptions) -> Result<Joined, JoinError> {
-    check(&options)?;
-    let target = AtomicDir::of(&options.folder, "join")?;
-    if let Some(outcome) = joined_before(&options) {
+pub async fn join(options: JoinOptions) -> Result<JoinOutcome, JoinError> {
+    validate_options(&options)?;
+    let target = AtomicDir::new(&options.data_dir, "join")?;
+    if let Some(outcome) = previous_join(&options) {
         return Ok(outcome);
     }
-    target.check()?;
+    target.check_target()?;
     let _lock = target.begin()?;
-    let request = request(target.beside(), options.token.id)?;
-    let answer = match ask_all(&options, &request).await {
+    let request = load_or_create_request(target.staging_dir(), options.token.id)?;
+    let answer = match try_all_coordinators(&options, &request).await {
         Ok(answer) => answer,
-        Err(Out { error, by_all: is_refused_by_all }) => {
+        Err(JoinFailure { error, is_refused_by_all }) => {
             // Keep the key unless no coordinator can have accepted it: an earlier run, or a try
             // without a response, may have succeeded.
             if is_refused_by_all && request.is_new {
-                target.clear()?;
+                target.remove_staging_dir()?;
             }
             return Err(error);
         }
     };
-    let outcome = keep(target.beside(), request.key, answer)?;
-    target.put()?;
+    let outcome = save_credentials(target.staging_dir(), request.key, answer)?;
+    target.commit()?;
     // Remove the key file only now, since a retry after an earlier crash needs it. The saved
     // identity contains the key.
-    let key_file = options.folder.join(KEY_FILE);
+    let key_file = options.data_dir.join(KEY_FILE);
     let remove_error =
         |source| AtomicDirError::Io { path: key_file.clone(), step: "remove", source };
     std::fs::remove_file(&key_file).map_err(remove_error)?;
     Ok(outcome)
 }
 
-fn check(options: &JoinOptions) -> Result<(), JoinError> {
+fn validate_options(options: &JoinOptions) -> Result<(), JoinError> {
     if options.token.kind != TokenKind::Member {
-        return Err(JoinError::OtherToken);
+        return Err(JoinError::WrongTokenKind);
     }
     let count = options.members.len();
     if count == 0 || count > MEMBERS_MAX {
-        return Err(JoinError::Addresses(count));
+        return Err(JoinError::AddressCount(count));
     }
     tls::endpoint(&options.address).map_err(JoinError::Address)?;
     if options.address.len() > LABEL_BYTES_MAX {
@@ -175,19 +175,19 @@ fn check(options: &JoinOptions) -> Result<(), JoinError> {
 
 /// The outcome of an earlier join, if the data directory is complete and was created with this
 /// token.
-fn joined_before(options: &JoinOptions) -> Option<Joined> {
-    let (token, _) = read_token(&options.folder)?;
-    let identity = Identity::load(&DataDir::of(&options.folder).identity).ok()?;
+fn previous_join(options: &JoinOptions) -> Option<JoinOutcome> {
+    let (token, _) = read_token_file(&options.data_dir)?;
+    let identity = Identity::load(&DataDir::new(&options.data_dir).identity).ok()?;
     let peer = identity.peer();
     match peer.principal {
         Principal::Member(member) if token == options.token.id => {
-            Some(Joined { cluster: peer.cluster, member })
+            Some(JoinOutcome { cluster: peer.cluster, member })
         }
         Principal::Member(_) | Principal::Node(_) | Principal::User(_) => None,
     }
 }
 
-fn read_token(directory: &Path) -> Option<(TokenId, RequestId)> {
+fn read_token_file(directory: &Path) -> Option<(TokenId, RequestId)> {
     let text = files::read_text(&directory.join(TOKEN_FILE), CONFIG_FILE_BYTES_MAX).ok()?;
     let (token, request) = text.trim().split_once(' ')?;
     Some((token.parse().ok()?, request.parse().ok()?))
@@ -202,9 +202,9 @@ struct Request {
 }
 
 /// Loads the request of an earlier run with this token, or creates one and writes it to disk.
-fn request(directory: &Path, token: TokenId) -> Result<Request, JoinError> {
+fn load_or_create_request(directory: &Path, token: TokenId) -> Result<Request, JoinError> {
     let key_file = directory.join(KEY_FILE);
-    let saved_ids = read_token(directory).filter(|(saved_token, _)| *saved_token == token);
+    let saved_ids = read_token_file(directory).filter(|(saved_token, _)| *saved_token == token);
     if let Some((_, id)) = saved_ids
         && let Ok(key) = KeyRequest::load(&key_file)
     {
@@ -215,7 +215,7 @@ fn request(directory: &Path, token: TokenId) -> Result<Request, JoinError> {
     key.save(&key_file)?;
     let text = format!("{token} {id}\n");
     // Written last, since this file marks the request as complete.
-    files::write_durably(&directory.join(TOKEN_FILE), text.as_bytes(), files::PRIVATE)?;
+    files::write_durably(&directory.join(TOKEN_FILE), text.as_bytes(), files::PRIVATE_MODE)?;
     Ok(Request { id, key, is_new: true })
 }
 
@@ -226,44 +226,47 @@ struct Answer {
 }
 
 /// Why the request to one coordinator failed.
-enum Failure {
+enum TryError {
     /// No retry can succeed.
     Final(JoinError),
     /// The coordinator refused the request, and reported this incarnation of the cluster.
     Refused(Incarnation, Box<Refused>),
     /// Another coordinator, or a later try, may succeed.
-    Again(String),
+    Transient(String),
 }
 
 /// Why the request failed on all coordinators that were tried.
-struct Out {
+struct JoinFailure {
     error: JoinError,
     /// Whether every listed coordinator refused the request.
-    by_all: bool,
+    is_refused_by_all: bool,
 }
 
-impl From<JoinError> for Out {
-    fn from(error: JoinError) -> Out {
-        Out { error, by_all: false }
+impl From<JoinError> for JoinFailure {
+    fn from(error: JoinError) -> JoinFailure {
+        JoinFailure { error, is_refused_by_all: false }
     }
 }
 
 /// Tries the coordinators in rounds, until one accepts, a round has a refusal, or the timeout
 /// expires.
-async fn ask_all(options: &JoinOptions, request: &Request) -> Result<Answer, Out> {
+async fn try_all_coordinators(
+    options: &JoinOptions,
+    request: &Request,
+) -> Result<Answer, JoinFailure> {
     let mut backoff = Backoff::new(RETRY_DELAY_MS_MIN, RETRY_DELAY_MS_MAX);
     let started_at = Instant::now();
     loop {
         let mut refusals = Vec::new();
         let mut last_error = String::new();
         for address in &options.members {
-            match ask(options, request, address).await {
+            match try_coordinator(options, request, address).await {
                 Ok(answer) => return Ok(answer),
-                Err(Failure::Final(error)) => return Err(error.into()),
-                Err(Failure::Refused(incarnation, refusal)) => {
+                Err(TryError::Final(error)) => return Err(error.into()),
+                Err(TryError::Refused(incarnation, refusal)) => {
                     refusals.push((incarnation, refusal))
                 }
-                Err(Failure::Again(text)) => last_error = text,
+                Err(TryError::Transient(text)) => last_error = text,
             }
         }
         let is_refused_by_all = refusals.len() == options.members.len();
@@ -271,21 +274,25 @@ async fn ask_all(options: &JoinOptions, request: &Request) -> Result<Answer, Out
         // tokens.
         if let Some((_, refusal)) = refusals.into_iter().max_by_key(|(incarnation, _)| *incarnation)
         {
-            return Err(Out { error: JoinError::Refused(refusal), by_all: is_refused_by_all });
+            return Err(JoinFailure { error: JoinError::Refused(refusal), is_refused_by_all });
         }
-        let delay = backoff.next(rand::random());
-        if started_at.elapsed() + delay > options.patience {
-            return Err(JoinError::Nobody { last_error }.into());
+        let delay = backoff.next_delay(rand::random());
+        if started_at.elapsed() + delay > options.timeout {
+            return Err(JoinError::TimedOut { last_error }.into());
         }
         sleep(delay).await;
     }
 }
 
-async fn ask(options: &JoinOptions, request: &Request, address: &str) -> Result<Answer, Failure> {
-    let contact = first_contact(address, options.token.fingerprint).await;
+async fn try_coordinator(
+    options: &JoinOptions,
+    request: &Request,
+    address: &str,
+) -> Result<Answer, TryError> {
+    let contact = connect_pinned(address, options.token.fingerprint).await;
     let (channel, tls): (Channel, _) = contact.map_err(|error| match error {
-        BootstrapError::Foreign { .. } => Failure::Final(JoinError::Foreign(error)),
-        BootstrapError::Unreachable { .. } => Failure::Again(error.to_string()),
+        BootstrapError::WrongCluster { .. } => TryError::Final(JoinError::Foreign(error)),
+        BootstrapError::Unreachable { .. } => TryError::Transient(error.to_string()),
     })?;
     let message = JoinMemberRequest {
         request_id: convert::request_id_bytes(request.id),
@@ -297,15 +304,15 @@ async fn ask(options: &JoinOptions, request: &Request, address: &str) -> Result<
         feature_level_max: options.build.feature_level_max.0,
     };
     let mut client = MemberServiceClient::new(channel);
-    match timeout(ANSWER, client.join(message)).await {
-        Err(_) => Err(Failure::Again(format!("{address} does not answer"))),
+    match timeout(RESPONSE_TIMEOUT, client.join(message)).await {
+        Err(_) => Err(TryError::Transient(format!("{address} does not answer"))),
         Ok(Ok(response)) => Ok(Answer { response: response.into_inner(), tls }),
-        Ok(Err(status)) => Err(judged(address, &status)),
+        Ok(Err(status)) => Err(classify_status(address, &status)),
     }
 }
 
 /// Classifies a gRPC error as transient or as a refusal.
-fn judged(address: &str, status: &Status) -> Failure {
+fn classify_status(address: &str, status: &Status) -> TryError {
     match status.code() {
         Code::Unavailable
         | Code::DeadlineExceeded
@@ -314,20 +321,27 @@ fn judged(address: &str, status: &Status) -> Failure {
         | Code::ResourceExhausted
         | Code::Unknown
         | Code::Internal => {
-            Failure::Again(format!("{address}: {}: {}", status.code(), status.message()))
+            TryError::Transient(format!("{address}: {}: {}", status.code(), status.message()))
         }
         _ => {
             let header = status.metadata().get(INCARNATION);
             let incarnation = header.and_then(|header| header.to_str().ok()?.parse().ok());
-            Failure::Refused(Incarnation(incarnation.unwrap_or(0)), Box::new(Refused::read(status)))
+            TryError::Refused(
+                Incarnation(incarnation.unwrap_or(0)),
+                Box::new(Refused::read(status)),
+            )
         }
     }
 }
 
 /// Validates the response, and saves the coordinator's identity, the CA keys and the incarnation.
-fn keep(directory: &Path, key: KeyRequest, answer: Answer) -> Result<Joined, JoinError> {
+fn save_credentials(
+    directory: &Path,
+    key: KeyRequest,
+    answer: Answer,
+) -> Result<JoinOutcome, JoinError> {
     let Answer { response, tls } = answer;
-    let trust = tls.learned().ok_or(JoinError::Missing("authority"))?;
+    let trust = tls.pinned_trust().ok_or(JoinError::Missing("authority"))?;
     let certificate = response.certificate.as_ref().ok_or(JoinError::Missing("certificate"))?;
     let leaf = certificate.chain_der.first().ok_or(JoinError::Missing("certificate"))?;
     let identity = key.complete(leaf, trust.clone())?;
@@ -335,7 +349,7 @@ fn keep(directory: &Path, key: KeyRequest, answer: Answer) -> Result<Joined, Joi
     let in_response = Principal::Member(member);
     let in_certificate = identity.peer().principal;
     if in_response != in_certificate {
-        return Err(JoinError::Mixed { in_response, in_certificate });
+        return Err(JoinError::PrincipalMismatch { in_response, in_certificate });
     }
     let cluster = convert::cluster_id(&response.cluster_id)?;
     if cluster != trust.cluster() {
@@ -345,7 +359,7 @@ fn keep(directory: &Path, key: KeyRequest, answer: Answer) -> Result<Joined, Joi
     let incarnation = Incarnation(response.incarnation.max(1));
     let keys: Vec<&str> = response.authority_key_pem.iter().map(|key| &*key.text).collect();
     let authority = Authority::from_keys(&trust, &keys)?;
-    let dir = DataDir::of(directory);
+    let dir = DataDir::new(directory);
     // Remove the leftovers of an earlier run that was interrupted here.
     for leftover in [&dir.authority, &dir.identity] {
         if leftover.exists() {
@@ -357,5 +371,5 @@ fn keep(directory: &Path, key: KeyRequest, answer: Answer) -> Result<Joined, Joi
     authority.save(&dir.authority)?;
     identity.save(&dir.identity)?;
     write_incarnation(&dir, incarnation)?;
-    Ok(Joined { cluster, member })
+    Ok(JoinOutcome { cluster, member })
 }

@@ -62,25 +62,26 @@ mod sessions;
 mod volumes;
 
 use yard_coordinator_consensus::{timeouts, version};
-use yard_coordinator_files::{log_replicas, packs};
+use yard_coordinator_files::{bundles, log_replicas};
 use yard_coordinator_history::service as history;
 use yard_coordinator_storage::atomic_dir;
 
 pub use atomic_dir::AtomicDirError;
 pub use certificate::ReplaceError;
-pub use data_dir::{IncarnationError, InitError, InitOptions, Initialised, init, user_identity};
+pub use data_dir::{IncarnationError, InitError, InitOptions, NewCluster, init, user_identity};
 pub use history::HistoryOptions;
-pub use join::{JoinError, JoinOptions, Joined, join};
-pub use offline::{Addresses, OfflineError, contents_of, readdress};
-pub use reset::{ResetError, Resident, reset, resident};
+pub use join::{JoinError, JoinOptions, JoinOutcome, join};
+pub use offline::{Addresses, OfflineError, read_offline_contents, readdress};
+pub use reset::{DataDirSummary, ResetError, inspect_data_dir, reset};
 pub use restore::{
     RestoreError, RestoreOptions, Restored, is_data_directory, restore, stored_files,
 };
-pub use secrets::put_keys;
+pub use secrets::write_keys;
 pub use service::{
-    EXIT_CODE, EXIT_FOLDER, EXIT_VERSION, Handle, Options, ServeError, Service, features,
+    EXIT_BAD_DATA_DIR, EXIT_FATAL, EXIT_VERSION_TOO_OLD, Handle, Options, ServeError, Service,
+    supported_features,
 };
-pub use version::{Build, Commands, Vocabulary};
+pub use version::{Build, CommandCodec, Commands};
 pub use volumes::AllowedServers;
 pub use yard_coordinator_consensus::{proposer, raft};
 pub use yard_coordinator_storage::{env, storage};

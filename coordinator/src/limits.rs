@@ -17,8 +17,8 @@ pub const MISSING_NODES_MAX: usize = 100;
 pub const SAMPLE_NODES_MAX: usize = 256;
 /// Jobs that one request for samples may name.
 pub const SAMPLE_JOBS_MAX: usize = 1_000;
-/// Total bytes of the arguments of a `yard exec` command. [`EXEC_WORDS_MAX`] limits their number.
-pub const EXEC_WORDS_BYTES_MAX: usize = 128 * 1024;
+/// Total bytes of the arguments of a `yard exec` command. [`EXEC_ARGUMENTS_MAX`] limits their number.
+pub const EXEC_ARGS_BYTES_MAX: usize = 128 * 1024;
 /// Bytes of a terminal type, the value of `TERM`.
 pub const TERMINAL_NAME_BYTES_MAX: usize = 64;
 /// Tasks of an array whose outputs are one input of another job; a larger array is refused.
@@ -35,7 +35,7 @@ pub const UNAUTHENTICATED_CALLS_MAX: usize = 2;
 
 /// Distinct resource shapes of pending jobs that are checked against the nodes for one page of a
 /// list. Further shapes are not reported as unsatisfiable.
-pub const SHAPES_JUDGED_MAX: usize = 64;
+pub const CHECKED_SHAPES_MAX: usize = 64;
 /// Pending jobs up to which job lists show why each waits for a managed pool. With more, only `yard
 /// why` does, since it runs on a blocking thread.
 pub const LIST_FORECAST_JOBS_MAX: usize = 2_000;
@@ -43,7 +43,7 @@ pub const LIST_FORECAST_JOBS_MAX: usize = 2_000;
 // --- Coordinators ----------------------------------------------------------------------------
 
 /// Bytes of one request to the public API: a job file and its envelope.
-pub const PUBLIC_BYTES_MAX: usize = JOB_FILE_BYTES_MAX + 64 * 1024;
+pub const PUBLIC_REQUEST_BYTES_MAX: usize = JOB_FILE_BYTES_MAX + 64 * 1024;
 /// Bytes of one message between coordinators, including its envelope.
 pub const MEMBER_FRAME_BYTES_MAX: usize = MEMBER_MESSAGE_BYTES_MAX + 64 * 1024;
 /// Bytes of the headers of one request.
@@ -66,27 +66,27 @@ pub const TICKETS_MAX: usize = 16_384;
 /// Unredeemed tickets of one user. Reading a job's logs takes one for each of its nodes.
 pub const TICKETS_USER_MAX: usize = 4_096;
 /// How long a ticket is valid, in milliseconds.
-pub const TICKET_LIFE_MS: u64 = 30 * 1_000;
+pub const TICKET_LIFETIME_MS: u64 = 30 * 1_000;
 /// Control streams that a follower relays between agents and the leader; further ones are refused.
 pub const RELAYS_MAX: usize = 16_384;
 /// How long a control stream may go without a message from the agent before it is closed, in
 /// milliseconds.
-pub const SESSION_SILENT_MS: u64 = 15 * 1_000;
+pub const SESSION_IDLE_TIMEOUT_MS: u64 = 15 * 1_000;
 /// Calls of one user that a coordinator handles concurrently; further ones wait.
 pub const USER_CALLS_MAX: usize = 64;
 /// Total bytes of one user's waiting calls; further calls are refused, and may be retried.
 pub const USER_WAITING_BYTES_MAX: usize = 64 << 20;
 /// Bytes that each waiting call counts toward that limit, in addition to its request.
-pub const WAITING_CALL_BYTES: usize = 4 * 1024;
+pub const WAITING_CALL_OVERHEAD_BYTES: usize = 4 * 1024;
 /// Watches of one user on one coordinator; further ones are refused.
 pub const USER_WATCHES_MAX: usize = 512;
 /// Large job files that a coordinator parses concurrently, on blocking threads.
-pub const JOB_FILES_READ_MAX: usize = 2;
+pub const JOB_FILE_PARSES_MAX: usize = 2;
 /// The sustained rate at which a coordinator accepts large job files from one user, in bytes per
 /// second. Each file costs CPU time, and its replication delays all later commands.
-pub const LONG_FILES_PER_SECOND: u32 = 512 * 1024;
+pub const LARGE_FILE_BYTES_PER_SECOND: u32 = 512 * 1024;
 /// The burst allowance of that rate limit, in bytes.
-pub const LONG_FILES_BURST: usize = 16 << 20;
+pub const LARGE_FILE_BURST_BYTES: usize = 16 << 20;
 /// Bytes up to which a job file is parsed inline, since a handoff to another thread would take
 /// longer.
 pub const JOB_FILE_SMALL_BYTES: usize = 8 * 1024;
@@ -100,7 +100,7 @@ pub const WATCH_JOBS_MAX: usize = 1_000;
 pub const LIST_SCAN_MAX: usize = 100_000;
 /// Concurrent dry runs of the scheduler, for `yard why` and `submit --dry-run`; further ones are
 /// refused.
-pub const EXPLAINS_MAX: usize = 2;
+pub const DRY_RUNS_MAX: usize = 2;
 /// Machines that a pool's status lists as stuck, because they are retained or failing; `yard
 /// machine ls` shows all.
 pub const STUCK_MACHINES_MAX: usize = 20;
@@ -120,14 +120,14 @@ pub const SHARE_USERS_MAX: usize = 10_000;
 /// Backups that a coordinator writes concurrently; further ones are refused.
 pub const BACKUPS_MAX: usize = 1;
 /// Chunks of a backup that are buffered for the client.
-pub const BACKUP_PIECES_MAX: usize = 2;
+pub const BACKUP_CHUNKS_MAX: usize = 2;
 /// Bytes of the list of missing data in the error of a backup; the rest is left out.
 pub const BACKUP_ERROR_BYTES_MAX: usize = 2_000;
 
 // --- Evacuated outputs and logs --------------------------------------------------------------
 
 /// The default space for evacuated copies on a coordinator, in bytes; further copies are refused.
-pub const EVACUATED_BYTES: u64 = 256 << 30;
+pub const EVACUATED_BYTES_DEFAULT: u64 = 256 << 30;
 /// Bytes of the index of an attempt's logs; with a longer one, the log replicas are read instead.
 pub const LOG_INDEX_BYTES_MAX: u64 = 160 << 20;
 /// How far back from its end an evacuated log is searched for its last lines, in bytes.
@@ -159,12 +159,12 @@ pub const AFFECTED_NAMES_MAX: usize = 50;
 // --- Notices ---------------------------------------------------------------------------------
 
 /// Nodes whose drains and notices are described for one job; further ones are only counted.
-pub const LEAVING_TOLD_MAX: usize = 8;
+pub const DESCRIBED_DRAINS_MAX: usize = 8;
 
 // --- Volumes ---------------------------------------------------------------------------------
 
 /// Jobs that are listed as the users of a volume; further ones are only counted.
-pub const FILE_SERVER_JOBS_MAX: usize = 16;
+pub const VOLUME_JOBS_LISTED_MAX: usize = 16;
 
 // --- Services and managed pools --------------------------------------------------------------
 
@@ -173,21 +173,24 @@ pub const SERVICE_INSTANCES_MAX: usize = 8;
 /// Concurrent downloads of the `yard` binary from one coordinator; further machines retry.
 pub const PROGRAM_DOWNLOADS_MAX: usize = 16;
 /// Concurrent downloads by one machine. A retry may begin before the failed download has timed out.
-pub const PROGRAM_DOWNLOADS_EACH_MAX: usize = 2;
+pub const PROGRAM_DOWNLOADS_PER_MACHINE_MAX: usize = 2;
 /// How long a download may take, in milliseconds: 10 minutes. Then its connection is closed.
-pub const PROGRAM_DOWNLOAD_MS: u64 = 10 * 60 * 1_000;
+pub const PROGRAM_DOWNLOAD_TIMEOUT_MS: u64 = 10 * 60 * 1_000;
 
 const _: () = assert!(SPEC_BYTES_MAX < COMMAND_BYTES_MAX);
 const _: () = assert!(COMMAND_BYTES_MAX as u64 <= PROPOSALS_KIB_MAX as u64 * 1024);
 const _: () = assert!(ENTRIES_READ_BYTES_MAX + 2 * COMMAND_BYTES_MAX < MEMBER_MESSAGE_BYTES_MAX);
 const _: () = assert!(SNAPSHOT_CHUNK_BYTES < MEMBER_MESSAGE_BYTES_MAX);
-const _: () = assert!(LOG_LAST_BYTES < LOG_GROW_BYTES && LOG_LAST_BYTES < LOG_RESERVE_BYTES);
+const _: () = assert!(
+    LOG_VOTE_HEADROOM_BYTES < LOG_GROW_BYTES && LOG_VOTE_HEADROOM_BYTES < LOG_RESERVE_BYTES
+);
 const _: () = assert!(LOG_RANKS_MAX <= TICKETS_USER_MAX && TICKETS_USER_MAX < TICKETS_MAX);
 const _: () = assert!(MEMBER_MESSAGE_BYTES_MAX >= INTERNAL_MESSAGE_BYTES_MAX);
-const _: () = assert!(USER_CALLS_MAX * PUBLIC_BYTES_MAX < 100 << 20);
-const _: () = assert!(2 * PUBLIC_BYTES_MAX + WAITING_CALL_BYTES < USER_WAITING_BYTES_MAX);
+const _: () = assert!(USER_CALLS_MAX * PUBLIC_REQUEST_BYTES_MAX < 100 << 20);
+const _: () =
+    assert!(2 * PUBLIC_REQUEST_BYTES_MAX + WAITING_CALL_OVERHEAD_BYTES < USER_WAITING_BYTES_MAX);
 const _: () = assert!(USER_CALLS_MAX < PROPOSALS_MAX / 8, "a user leaves room for others");
-const _: () = assert!(UNAUTHENTICATED_BYTES_MAX < PUBLIC_BYTES_MAX);
+const _: () = assert!(UNAUTHENTICATED_BYTES_MAX < PUBLIC_REQUEST_BYTES_MAX);
 /// Bytes of one batch of metrics. A shim's batches are always smaller.
 pub const METRIC_BATCH_BYTES_MAX: usize = 4 << 20;
 /// Jobs in one request for the latest values of metrics.

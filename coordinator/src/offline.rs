@@ -5,10 +5,10 @@
 //! fails if the coordinator is running, or if its files are damaged.
 
 use crate::address_changes::{self, AddressChange};
-use crate::backup::{BackupHead, Contents, Source};
-use crate::data_dir::{DataDir, IncarnationError, owner, read_incarnation};
+use crate::backup::{BackupHead, RestoreContents, RestoreSource};
+use crate::data_dir::{DataDir, IncarnationError, read_incarnation, storage_identity_of};
 use crate::env::Env;
-use crate::raft::{self, FatalError, Held};
+use crate::raft::{self, FatalError, OfflineState};
 use crate::storage::{self, Position, StorageError, Store};
 use crate::version::Build;
 use std::collections::BTreeMap;
@@ -29,22 +29,22 @@ pub enum OfflineError {
     Identity(PathBuf, #[source] IdentityError),
     /// The cluster incarnation cannot be read.
     #[error(transparent)]
-    Life(#[from] IncarnationError),
+    Incarnation(#[from] IncarnationError),
     /// The coordinator has never received any cluster state.
     #[error("{} contains no cluster state yet", .0.display())]
     Empty(PathBuf),
     /// The coordinator is running.
     #[error("the coordinator is running; stop it first")]
-    Runs,
+    Running,
     /// The Raft log or the snapshots cannot be read.
     #[error("cannot read the coordinator's data")]
     Storage(#[source] StorageError),
     /// The state cannot be rebuilt from the Raft log and the snapshots.
     #[error("cannot load the coordinator's state")]
-    Content(#[source] FatalError),
+    State(#[source] FatalError),
     /// There is no such coordinator.
     #[error("there is no coordinator {id}; the coordinators are {known}")]
-    NoMember {
+    UnknownMember {
         /// The requested id.
         id: MemberId,
         /// The existing coordinators with their addresses, as text.
@@ -55,7 +55,7 @@ pub enum OfflineError {
     Address(MemberId, #[source] ConnectError),
     /// Two coordinators would have the same address.
     #[error("coordinators {0} and {1} cannot both be at {2}")]
-    Twice(MemberId, MemberId, String),
+    DuplicateAddress(MemberId, MemberId, String),
     /// The file with the new addresses cannot be written.
     #[error("cannot save the new addresses")]
     File(#[from] FileError),
@@ -63,11 +63,11 @@ pub enum OfflineError {
 
 /// The stored data of a stopped coordinator.
 struct OfflineMember {
-    own: storage::Identity,
+    identity: storage::Identity,
     /// The state and the membership, rebuilt from the snapshot and the log.
-    held: Held,
+    stored: OfflineState,
     /// The position of the last log entry.
-    last: Position,
+    last_position: Position,
 }
 
 async fn open(
@@ -76,26 +76,26 @@ async fn open(
     build: Build,
 ) -> Result<OfflineMember, OfflineError> {
     let identity_error = |error| OfflineError::Identity(data_dir.to_path_buf(), error);
-    let dir = DataDir::of(data_dir);
+    let dir = DataDir::new(data_dir);
     let identity = yard_runtime::identity::Identity::load(&dir.identity).map_err(identity_error)?;
     let empty_error = || OfflineError::Empty(data_dir.to_path_buf());
-    let storage_identity =
-        owner(&identity, read_incarnation(&dir)?).filter(|_| Store::is_made(&dir.data));
+    let storage_identity = storage_identity_of(&identity, read_incarnation(&dir)?)
+        .filter(|_| Store::is_initialized(&dir.data));
     let storage_identity = storage_identity.ok_or_else(empty_error)?;
     let store =
         Store::open(env, &dir.data, storage_identity).await.map_err(|error| match error {
-            StorageError::Locked => OfflineError::Runs,
+            StorageError::Locked => OfflineError::Running,
             error => OfflineError::Storage(error),
         })?;
-    let Store { log, snapshots, writer, guard, .. } = store;
-    let stored = raft::held(&log, snapshots, build).await;
+    let Store { log, snapshots, writer_exit: writer, lock_guard: guard, .. } = store;
+    let stored = raft::load_offline_state(&log, snapshots, build).await;
     drop(log);
     writer.await;
     drop(guard);
-    let stored = stored.map_err(OfflineError::Content)?;
-    match stored.last {
+    let stored = stored.map_err(OfflineError::State)?;
+    match stored.last_applied {
         Some(last_position) if stored.state.cluster.is_some() => {
-            Ok(OfflineMember { own: storage_identity, held: stored, last: last_position })
+            Ok(OfflineMember { identity: storage_identity, stored, last_position })
         }
         Some(_) | None => Err(empty_error()),
     }
@@ -106,35 +106,40 @@ async fn open(
 ///
 /// # Errors
 /// If the coordinator is running, or its data is missing or damaged.
-pub async fn contents_of(
+pub async fn read_offline_contents(
     data_dir: &Path,
     env: Arc<dyn Env>,
     build: Build,
-) -> Result<Contents, OfflineError> {
-    let OfflineMember { own: identity, held: stored, last: last_position } =
-        open(data_dir, &env, build).await?;
-    let authority = Authority::load(&DataDir::of(data_dir).authority);
+) -> Result<RestoreContents, OfflineError> {
+    let OfflineMember { identity, stored, last_position } = open(data_dir, &env, build).await?;
+    let authority = Authority::load(&DataDir::new(data_dir).authority);
     let authority =
         authority.map_err(|error| OfflineError::Identity(data_dir.to_path_buf(), error))?;
-    let Held { state, members, .. } = stored;
+    let OfflineState { state, members, .. } = stored;
     let members = members.peers.into_iter().map(|(id, peer)| (id, peer.address)).collect();
     let wall_ms = state.clock.wall_ms;
-    let head =
-        BackupHead::of(identity.cluster, &state, last_position, wall_ms, build.version, members);
+    let head = BackupHead::from_state(
+        identity.cluster,
+        &state,
+        last_position,
+        wall_ms,
+        build.version,
+        members,
+    );
     let state_bytes = minicbor::to_vec(&state).expect("writing to memory does not fail");
-    let source = Source::Directory(data_dir.to_path_buf());
-    Ok(Contents { head, authority, state, state_bytes, sealed: None, source })
+    let source = RestoreSource::Directory(data_dir.to_path_buf());
+    Ok(RestoreContents { head, authority, state, state_bytes, sealed_keys: None, source })
 }
 
 /// The addresses of a cluster's coordinators, according to one stopped coordinator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Addresses {
     /// The coordinator that owns the data directory.
-    pub own: MemberId,
+    pub own_id: MemberId,
     /// The address of each coordinator in the Raft log.
-    pub members: BTreeMap<MemberId, String>,
+    pub logged_addresses: BTreeMap<MemberId, String>,
     /// New addresses that an operator has set, and that override those in the log.
-    pub moved: BTreeMap<MemberId, String>,
+    pub overrides: BTreeMap<MemberId, String>,
 }
 
 /// Saves `new_addresses`, in addition to earlier overrides, and returns all addresses. The key
@@ -148,10 +153,10 @@ pub async fn readdress(
     env: Arc<dyn Env>,
     build: Build,
 ) -> Result<Addresses, OfflineError> {
-    let OfflineMember { own: identity, held: stored, .. } = open(data_dir, &env, build).await?;
+    let OfflineMember { identity, stored, .. } = open(data_dir, &env, build).await?;
     let logged_addresses = stored.members.peers.into_iter().map(|(id, peer)| (id, peer.address));
     let logged_addresses: BTreeMap<MemberId, String> = logged_addresses.collect();
-    let overrides_file = DataDir::of(data_dir).moved;
+    let overrides_file = DataDir::new(data_dir).address_changes;
     let mut overrides: BTreeMap<MemberId, String> = address_changes::read(&overrides_file)
         .into_iter()
         .filter(|(id, change)| logged_addresses.get(id) == Some(&change.from))
@@ -163,7 +168,7 @@ pub async fn readdress(
         let logged_address = logged_addresses.get(&id).ok_or_else(|| {
             let known: Vec<_> =
                 logged_addresses.iter().map(|(id, address)| format!("{id} at {address}")).collect();
-            OfflineError::NoMember { id, known: known.join(", ") }
+            OfflineError::UnknownMember { id, known: known.join(", ") }
         })?;
         // Setting the address that the log has removes the override.
         if logged_address == address {
@@ -172,18 +177,21 @@ pub async fn readdress(
             overrides.insert(id, address.clone())
         };
     }
-    let addresses = Addresses { own: identity.member, members: logged_addresses, moved: overrides };
+    let addresses = Addresses { own_id: identity.member, logged_addresses, overrides };
     let mut id_by_address = BTreeMap::new();
     for (id, address) in addresses.current() {
         if let Some(other) = id_by_address.insert(address.to_string(), id) {
-            return Err(OfflineError::Twice(other, id, address.to_string()));
+            return Err(OfflineError::DuplicateAddress(other, id, address.to_string()));
         }
     }
     if !new_addresses.is_empty() {
         let to_change = |(id, to): (&MemberId, &String)| {
-            (*id, AddressChange { from: addresses.members[id].clone(), to: to.clone() })
+            (*id, AddressChange { from: addresses.logged_addresses[id].clone(), to: to.clone() })
         };
-        address_changes::write(&overrides_file, &addresses.moved.iter().map(to_change).collect())?;
+        address_changes::write(
+            &overrides_file,
+            &addresses.overrides.iter().map(to_change).collect(),
+        )?;
         // Root runs this command, but another account runs the coordinator and must own the file.
         let chown_result = std::fs::symlink_metadata(data_dir).and_then(|metadata| {
             lchown(&overrides_file, Some(metadata.uid()), Some(metadata.gid()))
@@ -196,6 +204,8 @@ pub async fn readdress(
 impl Addresses {
     /// The effective address of each coordinator.
     pub fn current(&self) -> impl Iterator<Item = (MemberId, &str)> {
-        self.members.iter().map(|(id, logged)| (*id, self.moved.get(id).unwrap_or(logged).as_str()))
+        self.logged_addresses
+            .iter()
+            .map(|(id, logged)| (*id, self.overrides.get(id).unwrap_or(logged).as_str()))
     }
 }

@@ -12,7 +12,7 @@ use crate::address_changes::AddressChanges;
 use crate::env::Env;
 use crate::limits::MEMBER_FRAME_BYTES_MAX;
 use crate::member::attempts::Page;
-use crate::raft::{Lane, Letter, Question, Transport, TransportError};
+use crate::raft::{Lane, OutboundRpc, RpcKind, Transport, TransportError};
 use crate::timeouts::Timeouts;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -29,7 +29,9 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status, Streaming};
 use yard_common::ErrorCode;
 use yard_common::id::{AllocationId, Incarnation, LogIndex, MemberId, NodeId};
-use yard_convert::wire::{Forward, Forwarded, Payload, PayloadError, Sweep, Swept};
+use yard_convert::wire::{
+    ForwardedCommand, ForwardedCommandReply, LeaseSweep, LeaseSweepReply, Payload, PayloadError,
+};
 use yard_proto::INCARNATION;
 use yard_proto::convert::error::Refused;
 use yard_proto::internal::member_service_client::MemberServiceClient;
@@ -45,23 +47,23 @@ use yard_proto::internal::{
     HistoryCursor, HistoryPage,
 };
 use yard_runtime::identity::Principal;
-use yard_runtime::tls::{ClientTls, ConnectError, Expect, channel_over};
+use yard_runtime::tls::{ClientTls, ConnectError, ExpectedServer, channel_over};
 
 /// How long a coordinator may take to write a code bundle to its disk.
-const PUT: Duration = Duration::from_secs(5 * 60);
+const PUT_BUNDLE_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
 /// How long the leader may take for a forwarded read. To explain a job, it has to query agents.
-const FORWARDED_READ: Duration = Duration::from_secs(15);
+const FORWARDED_READ_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// How long a piece of a stored file may take in the background. The coordinator may have to read
 /// a large file first, to verify it.
-const PULL: Duration = Duration::from_secs(60);
+const PULL_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a coordinator may take to pull all its missing items. Pings detect a dead coordinator.
-const REPAIR: Duration = Duration::from_secs(24 * 3_600);
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 
 /// The reply to a call that only the leader can serve.
 #[derive(Debug)]
-pub(crate) enum Asked<T> {
+pub(crate) enum LeaderReply<T> {
     /// The leader's answer.
     Answer(T),
     /// The called coordinator is not the leader.
@@ -91,10 +93,10 @@ pub(crate) enum PeerError {
     },
     /// The call timed out.
     #[error("the coordinator did not answer in time")]
-    Late,
+    Timeout,
     /// This version cannot interpret the response.
     #[error("the coordinator's response has an unknown format")]
-    Unknown,
+    UnknownResponse,
 }
 
 impl PeerError {
@@ -111,10 +113,10 @@ pub(crate) struct Peers {
     connections: Connections,
     incarnation: Incarnation,
     timeouts: Timeouts,
-    shut_out: ShutOut,
-    moves: AddressChanges,
+    removal_signal: RemovalSignal,
+    address_changes: AddressChanges,
     /// When each follower last forwarded a write or a read, on the boot clock.
-    forwarded_ms: Mutex<BTreeMap<MemberId, u64>>,
+    last_forwarded_at_ms: Mutex<BTreeMap<MemberId, u64>>,
 }
 
 impl Peers {
@@ -125,34 +127,34 @@ impl Peers {
         incarnation: Incarnation,
         timeouts: Timeouts,
     ) -> Peers {
-        let connections = Connections::new(timeouts.silent());
+        let connections = Connections::new(timeouts.unresponsive_connection());
         Peers {
             tls,
             env,
             connections,
             incarnation,
             timeouts,
-            shut_out: ShutOut::default(),
-            moves: AddressChanges::none(),
-            forwarded_ms: Mutex::default(),
+            removal_signal: RemovalSignal::default(),
+            address_changes: AddressChanges::empty(),
+            last_forwarded_at_ms: Mutex::default(),
         }
     }
 
     /// Records that a follower has just forwarded a client's request to this leader.
-    pub(crate) fn note_forwarded(&self, follower: MemberId) {
+    pub(crate) fn record_forwarded_request(&self, follower: MemberId) {
         let mut last_forwarded_at_ms =
-            self.forwarded_ms.lock().unwrap_or_else(PoisonError::into_inner);
+            self.last_forwarded_at_ms.lock().unwrap_or_else(PoisonError::into_inner);
         last_forwarded_at_ms.insert(follower, self.env.boot_ms());
     }
 
     /// The new addresses of coordinators that are not in the Raft log yet.
-    pub(crate) fn moves(&self) -> &AddressChanges {
-        &self.moves
+    pub(crate) fn address_changes(&self) -> &AddressChanges {
+        &self.address_changes
     }
 
     /// Waits until another coordinator reports that this one was removed, and returns the reporter.
-    pub(crate) async fn shut_out(&self) -> MemberId {
-        self.shut_out.wait().await
+    pub(crate) async fn wait_for_removal(&self) -> MemberId {
+        self.removal_signal.wait().await
     }
 
     /// Uses new connections from now on, because this coordinator's certificate was replaced.
@@ -179,13 +181,13 @@ impl Peers {
         let address = &match purpose {
             Purpose::Search => address.to_string(),
             Purpose::Control | Purpose::Log | Purpose::Snapshot | Purpose::Work | Purpose::Code => {
-                self.moves.address(to, address)
+                self.address_changes.effective_address(to, address)
             }
         };
-        let (channel, streams) = self.connections.channel((to, purpose), address, || {
+        let (channel, streams) = self.connections.get_or_open((to, purpose), address, || {
             let env = Arc::clone(&self.env);
             let dial = move |host, port| env.dial(host, port);
-            channel_over(address, &self.tls, Expect::Only(Principal::Member(to)), dial)
+            channel_over(address, &self.tls, ExpectedServer::Only(Principal::Member(to)), dial)
         })?;
         let client = MemberServiceClient::new(channel)
             .max_decoding_message_size(MEMBER_FRAME_BYTES_MAX)
@@ -200,29 +202,29 @@ impl Peers {
 
     /// Awaits a call on the general-purpose connection. Timeouts count toward replacing that
     /// connection.
-    async fn work<T>(
+    async fn await_tracked_call<T>(
         &self,
         to: MemberId,
         call_timeout: Duration,
         call: impl Future<Output = Result<Response<T>, Status>>,
     ) -> Result<T, PeerError> {
-        let pending_call = self.connections.ask((to, Purpose::Work));
-        let result = self.within(to, call_timeout, call).await;
+        let pending_call = self.connections.begin_call((to, Purpose::Work));
+        let result = self.await_call(to, call_timeout, call).await;
         match &result {
-            Err(PeerError::Late) => drop(pending_call),
-            Ok(_) | Err(_) => pending_call.heard(),
+            Err(PeerError::Timeout) => drop(pending_call),
+            Ok(_) | Err(_) => pending_call.mark_answered(),
         }
         result
     }
 
     /// Awaits a call, and checks the reply for another incarnation or this coordinator's removal.
-    async fn within<T>(
+    async fn await_call<T>(
         &self,
         to: MemberId,
         call_timeout: Duration,
         call: impl Future<Output = Result<Response<T>, Status>>,
     ) -> Result<T, PeerError> {
-        let result = timeout(call_timeout, call).await.map_err(|_| PeerError::Late)?;
+        let result = timeout(call_timeout, call).await.map_err(|_| PeerError::Timeout)?;
         let metadata = match &result {
             Ok(response) => response.metadata(),
             Err(status) => status.metadata(),
@@ -231,7 +233,7 @@ impl Peers {
             return Err(PeerError::OtherIncarnation(other));
         }
         result.map(Response::into_inner).map_err(|status| {
-            self.shut_out.look(to, &status);
+            self.removal_signal.raise_if_removed(to, &status);
             PeerError::Call(Box::new(status))
         })
     }
@@ -241,13 +243,13 @@ impl Peers {
         &self,
         to: MemberId,
         address: &str,
-    ) -> Result<Asked<LogIndex>, PeerError> {
+    ) -> Result<LeaderReply<LogIndex>, PeerError> {
         let mut client = self.client(to, address, Purpose::Work)?;
         let call = client.read_index(self.request(ReadIndexRequest {}));
-        let response = self.work(to, self.timeouts.search(), call).await?;
-        match response.answer.ok_or(PeerError::Unknown)? {
-            read_index_response::Answer::Index(index) => Ok(Asked::Answer(LogIndex(index))),
-            read_index_response::Answer::NotLeader(_) => Ok(Asked::NotLeader),
+        let response = self.await_tracked_call(to, self.timeouts.leader_search(), call).await?;
+        match response.answer.ok_or(PeerError::UnknownResponse)? {
+            read_index_response::Answer::Index(index) => Ok(LeaderReply::Answer(LogIndex(index))),
+            read_index_response::Answer::NotLeader(_) => Ok(LeaderReply::NotLeader),
         }
     }
 
@@ -256,8 +258,8 @@ impl Peers {
         &self,
         to: MemberId,
         address: &str,
-        forward: &Forward,
-    ) -> Result<Asked<Forwarded>, PeerError> {
+        forward: &ForwardedCommand,
+    ) -> Result<LeaderReply<ForwardedCommandReply>, PeerError> {
         let (mut client, streams) = self.connection(to, address, Purpose::Work)?;
         let request = ForwardRequest { payload: forward.to_payload()? };
         let call = async {
@@ -269,12 +271,12 @@ impl Peers {
                 None => client.forward(self.request(request)).boxed().await,
             }
         };
-        let response = self.work(to, self.timeouts.search(), call).await?;
-        match response.answer.ok_or(PeerError::Unknown)? {
+        let response = self.await_tracked_call(to, self.timeouts.leader_search(), call).await?;
+        match response.answer.ok_or(PeerError::UnknownResponse)? {
             forward_response::Answer::Payload(bytes) => {
-                Ok(Asked::Answer(Forwarded::from_payload(&bytes)?))
+                Ok(LeaderReply::Answer(ForwardedCommandReply::from_payload(&bytes)?))
             }
-            forward_response::Answer::NotLeader(_) => Ok(Asked::NotLeader),
+            forward_response::Answer::NotLeader(_) => Ok(LeaderReply::NotLeader),
             forward_response::Answer::Busy(busy) => {
                 Err(PeerError::Busy { retry_after_ms: busy.retry_after_ms })
             }
@@ -286,28 +288,30 @@ impl Peers {
         &self,
         to: MemberId,
         address: &str,
-        sweep: &Sweep,
-    ) -> Result<Swept, PeerError> {
+        sweep: &LeaseSweep,
+    ) -> Result<LeaseSweepReply, PeerError> {
         let mut client = self.client(to, address, Purpose::Work)?;
         let request = self.request(SweepRequest { payload: sweep.to_payload()? });
-        let response = self.work(to, self.timeouts.answer(), client.sweep(request)).await?;
-        Ok(Swept::from_payload(&response.payload)?)
+        let response = self
+            .await_tracked_call(to, self.timeouts.quick_request(), client.sweep(request))
+            .await?;
+        Ok(LeaseSweepReply::from_payload(&response.payload)?)
     }
 
     /// Fetches a coordinator's status, such as its applied index.
-    pub(crate) async fn about(
+    pub(crate) async fn fetch_status(
         &self,
         to: MemberId,
         address: &str,
     ) -> Result<AboutResponse, PeerError> {
         let mut client = self.client(to, address, Purpose::Work)?;
         let call = client.about(self.request(AboutRequest::default()));
-        self.within(to, self.timeouts.answer(), call).await
+        self.await_call(to, self.timeouts.quick_request(), call).await
     }
 
     /// Checks whether a coordinator is at exactly this address, and sends it the known address
     /// changes.
-    pub(crate) async fn search(
+    pub(crate) async fn probe_address(
         &self,
         to: MemberId,
         address: &str,
@@ -315,11 +319,11 @@ impl Peers {
     ) -> Result<(), PeerError> {
         let mut client = self.client(to, address, Purpose::Search)?;
         let call = client.about(self.request(AboutRequest { moves }));
-        self.within(to, self.timeouts.search(), call).await.map(drop)
+        self.await_call(to, self.timeouts.leader_search(), call).await.map(drop)
     }
 
     /// Reads a chunk of a log replica from a coordinator.
-    pub(crate) async fn log_copy(
+    pub(crate) async fn read_log_replica(
         &self,
         to: MemberId,
         address: &str,
@@ -327,12 +331,12 @@ impl Peers {
     ) -> Result<ReadLogCopyResponse, PeerError> {
         let mut client = self.client(to, address, Purpose::Work)?;
         let call = client.read_log_copy(self.request(request));
-        self.within(to, self.timeouts.search(), call).await
+        self.await_call(to, self.timeouts.leader_search(), call).await
     }
 
     /// Asks which files of a job's code a coordinator lacks. It keeps those that it has for an
     /// hour.
-    pub(crate) async fn hold_tree(
+    pub(crate) async fn query_missing_code(
         &self,
         to: MemberId,
         address: &str,
@@ -340,12 +344,13 @@ impl Peers {
     ) -> Result<HoldTreeResponse, PeerError> {
         let mut client = self.client(to, address, Purpose::Code)?;
         // With a file list, the coordinator reads the files that it has, to verify them.
-        let call_timeout = if request.list.is_empty() { self.timeouts.search() } else { PULL };
-        self.within(to, call_timeout, client.hold_tree(self.request(request))).await
+        let call_timeout =
+            if request.list.is_empty() { self.timeouts.leader_search() } else { PULL_TIMEOUT };
+        self.await_call(to, call_timeout, client.hold_tree(self.request(request))).await
     }
 
     /// Uploads the missing files of a job's code to a coordinator.
-    pub(crate) async fn put_pack(
+    pub(crate) async fn put_bundle(
         &self,
         to: MemberId,
         address: &str,
@@ -353,7 +358,7 @@ impl Peers {
     ) -> Result<(), PeerError> {
         let mut client = self.client(to, address, Purpose::Code)?;
         let call = client.put_pack(self.request(pieces));
-        self.within(to, PUT, call).await.map(drop)
+        self.await_call(to, PUT_BUNDLE_TIMEOUT, call).await.map(drop)
     }
 
     /// Reads a chunk of an output copy from a coordinator.
@@ -365,7 +370,7 @@ impl Peers {
     ) -> Result<ReadOutputResponse, PeerError> {
         let mut client = self.client(to, address, Purpose::Code)?;
         let call = client.read_output(self.request(request));
-        self.within(to, self.timeouts.search(), call).await
+        self.await_call(to, self.timeouts.leader_search(), call).await
     }
 
     /// Like [`Peers::read_output`], for a transfer that no client waits for.
@@ -377,11 +382,11 @@ impl Peers {
     ) -> Result<ReadOutputResponse, PeerError> {
         let mut client = self.client(to, address, Purpose::Code)?;
         let call = client.read_output(self.request(request));
-        self.within(to, PULL, call).await
+        self.await_call(to, PULL_TIMEOUT, call).await
     }
 
     /// Reads the changes of a coordinator's history database.
-    pub(crate) async fn history(
+    pub(crate) async fn read_history_changes(
         &self,
         to: MemberId,
         address: &str,
@@ -389,18 +394,18 @@ impl Peers {
     ) -> Result<HistoryPage, PeerError> {
         let mut client = self.client(to, address, Purpose::Code)?;
         let call = client.read_history(self.request(after));
-        self.within(to, PULL, call).await
+        self.await_call(to, PULL_TIMEOUT, call).await
     }
 
     /// Reads single records of a coordinator's history database.
-    pub(crate) async fn fetch_history(
+    pub(crate) async fn fetch_history_records(
         &self,
         to: MemberId,
         address: &str,
         request: FetchHistoryRequest,
     ) -> Result<FetchHistoryResponse, PeerError> {
         let mut client = self.client(to, address, Purpose::Code)?;
-        self.within(to, PULL, client.fetch_history(self.request(request))).await
+        self.await_call(to, PULL_TIMEOUT, client.fetch_history(self.request(request))).await
     }
 
     /// Forwards a user's read to the leader.
@@ -411,12 +416,13 @@ impl Peers {
         request: ForwardReadRequest,
     ) -> Result<ForwardReadResponse, PeerError> {
         let mut client = self.client(to, address, Purpose::Code)?;
-        self.within(to, FORWARDED_READ, client.forward_read(self.request(request))).await
+        self.await_call(to, FORWARDED_READ_TIMEOUT, client.forward_read(self.request(request)))
+            .await
     }
 
     /// Opens the stream of a coordinator's stored items. The response starts before they are
     /// listed.
-    pub(crate) async fn inventory(
+    pub(crate) async fn open_inventory(
         &self,
         to: MemberId,
         address: &str,
@@ -425,7 +431,7 @@ impl Peers {
     ) -> Result<Streaming<InventoryPage>, PeerError> {
         let mut client = self.client(to, address, Purpose::Code)?;
         let call = client.inventory(self.request(request));
-        self.within(to, call_timeout, call).await
+        self.await_call(to, call_timeout, call).await
     }
 
     /// Asks a coordinator to pull the items that it lacks.
@@ -436,13 +442,14 @@ impl Peers {
         request: RepairRequest,
     ) -> Result<RepairResponse, PeerError> {
         let mut client = self.client(to, address, Purpose::Code)?;
-        let call_timeout = if request.in_background { self.timeouts.search() } else { REPAIR };
+        let call_timeout =
+            if request.in_background { self.timeouts.leader_search() } else { REPAIR_TIMEOUT };
         let call = client.repair(self.request(request));
-        self.within(to, call_timeout, call).await
+        self.await_call(to, call_timeout, call).await
     }
 
     /// Reads one page of a coordinator's attempt records, starting at the allocation `from`.
-    pub(crate) async fn recall(
+    pub(crate) async fn read_attempt_records(
         &self,
         to: MemberId,
         address: &str,
@@ -450,7 +457,7 @@ impl Peers {
     ) -> Result<Page, PeerError> {
         let mut client = self.client(to, address, Purpose::Work)?;
         let call = client.recall(self.request(RecallRequest { from_allocation_id: from.0 }));
-        let response = self.within(to, self.timeouts.search(), call).await?;
+        let response = self.await_call(to, self.timeouts.leader_search(), call).await?;
         Ok(Page::from_payload(&response.payload)?)
     }
 
@@ -463,7 +470,7 @@ impl Peers {
     ) -> Result<SealingKeyResponse, PeerError> {
         let mut client = self.client(to, address, Purpose::Work)?;
         let call = client.sealing_key(self.request(request));
-        self.within(to, self.timeouts.search(), call).await
+        self.await_call(to, self.timeouts.leader_search(), call).await
     }
 
     /// Asks the leader to pass a data call to an agent, which then connects to this coordinator.
@@ -474,25 +481,27 @@ impl Peers {
         address: &str,
         node: NodeId,
         call: DataCall,
-    ) -> Result<Asked<bool>, PeerError> {
+    ) -> Result<LeaderReply<bool>, PeerError> {
         let mut client = self.client(to, address, Purpose::Work)?;
         let request = self.request(CallAgentRequest { node_id: node.0, call: Some(call) });
-        let response = self.work(to, self.timeouts.search(), client.call_agent(request)).await?;
+        let response = self
+            .await_tracked_call(to, self.timeouts.leader_search(), client.call_agent(request))
+            .await?;
         Ok(match response.not_leader {
-            Some(_) => Asked::NotLeader,
-            None => Asked::Answer(response.told),
+            Some(_) => LeaderReply::NotLeader,
+            None => LeaderReply::Answer(response.told),
         })
     }
 }
 
 /// Holds the coordinator that reported this one as removed, if any. Clones share the value.
 #[derive(Clone, Default)]
-struct ShutOut(watch::Sender<Option<MemberId>>);
+struct RemovalSignal(watch::Sender<Option<MemberId>>);
 
-impl ShutOut {
+impl RemovalSignal {
     /// Raises the signal if `status`, from a peer of the same incarnation, says that this
     /// coordinator is no longer a member.
-    fn look(&self, reporter: MemberId, status: &Status) {
+    fn raise_if_removed(&self, reporter: MemberId, status: &Status) {
         let is_removed = status.code() == Code::Unauthenticated
             && Refused::read(status).reason == ErrorCode::NotAMember.to_string();
         if is_removed {
@@ -526,18 +535,19 @@ fn other_incarnation(own_incarnation: Incarnation, metadata: &MetadataMap) -> Op
 }
 
 /// A follower counts as having waiting clients for this long after it forwarded a request.
-const FORWARDING_MS: u64 = 100;
+const FORWARDING_WINDOW_MS: u64 = 100;
 
 impl Transport for Peers {
-    fn awaits_commits(&self, follower: MemberId) -> bool {
-        let last_forwarded_at_ms = self.forwarded_ms.lock().unwrap_or_else(PoisonError::into_inner);
+    fn is_awaiting_commits(&self, follower: MemberId) -> bool {
+        let last_forwarded_at_ms =
+            self.last_forwarded_at_ms.lock().unwrap_or_else(PoisonError::into_inner);
         last_forwarded_at_ms
             .get(&follower)
-            .is_some_and(|at_ms| self.env.boot_ms() < at_ms + FORWARDING_MS)
+            .is_some_and(|at_ms| self.env.boot_ms() < at_ms + FORWARDING_WINDOW_MS)
     }
 
-    fn ask(&self, letter: Letter) -> BoxFuture<'static, Result<Bytes, TransportError>> {
-        let Letter { to, peer, lane, question, body, deadline } = letter;
+    fn send_rpc(&self, letter: OutboundRpc) -> BoxFuture<'static, Result<Bytes, TransportError>> {
+        let OutboundRpc { to, peer, lane, kind: question, body, timeout: deadline } = letter;
         let purpose = match lane {
             Lane::Control => Purpose::Control,
             Lane::Log => Purpose::Log,
@@ -547,14 +557,14 @@ impl Transport for Peers {
         let connections = self.connections.clone();
         let connection_key = (to, purpose);
         let incarnation = self.incarnation;
-        let removal_signal = self.shut_out.clone();
+        let removal_signal = self.removal_signal.clone();
         let message = RaftMessage { payload: body };
         let exchange = async move {
             let unreachable_error =
                 |error: ConnectError| TransportError::Unreachable(to, error.to_string());
             let (mut client, streams) = connection.map_err(unreachable_error)?;
             let call = async move {
-                if matches!(question, Question::Append) {
+                if matches!(question, RpcKind::Append) {
                     let streamed = streams.appends.call(&message, |requests| {
                         client.append_stream(with_incarnation(incarnation, requests)).boxed()
                     });
@@ -564,18 +574,18 @@ impl Transport for Peers {
                 }
                 let message = with_incarnation(incarnation, message);
                 match question {
-                    Question::Append => client.append(message).await,
-                    Question::Vote => client.vote(message).await,
-                    Question::PreVote => client.pre_vote(message).await,
-                    Question::Snapshot => client.snapshot(message).await,
-                    Question::Transfer => client.transfer_leader(message).await,
-                    Question::Compare => client.compare(message).await,
+                    RpcKind::Append => client.append(message).await,
+                    RpcKind::Vote => client.vote(message).await,
+                    RpcKind::PreVote => client.pre_vote(message).await,
+                    RpcKind::Snapshot => client.snapshot(message).await,
+                    RpcKind::Transfer => client.transfer_leader(message).await,
+                    RpcKind::Compare => client.compare(message).await,
                 }
             };
-            let pending_call = connections.ask(connection_key);
+            let pending_call = connections.begin_call(connection_key);
             let result = timeout(deadline, call).await;
             if result.is_ok() {
-                pending_call.heard();
+                pending_call.mark_answered();
             }
             let result = result.map_err(|_| TransportError::Timeout(to))?;
             let metadata = match &result {
@@ -594,7 +604,7 @@ impl Transport for Peers {
                     Err(TransportError::Unreachable(to, status.message().to_string()))
                 }
                 Err(status) => {
-                    removal_signal.look(to, &status);
+                    removal_signal.raise_if_removed(to, &status);
                     Err(TransportError::Failed(to, status.message().to_string()))
                 }
             }

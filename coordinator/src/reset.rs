@@ -6,19 +6,19 @@
 //! certificate is deleted before the Raft log, since a coordinator without its log would have
 //! forgotten its votes.
 
-use crate::atomic_dir::plain;
+use crate::atomic_dir::without_trailing_slash;
 use crate::data_dir::DataDir;
 use crate::secrets::remove_keys;
 use std::io;
 use std::path::{Path, PathBuf};
 use thiserror::Error;
 use yard_common::id::{ClusterId, MemberId};
-use yard_runtime::files::{self, FileError, FolderLock};
+use yard_runtime::files::{self, DirectoryLock, FileError};
 use yard_runtime::identity::{Identity, Principal};
 
 /// The owner and the contents of a data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Resident {
+pub struct DataDirSummary {
     /// The cluster; `None` if the certificate cannot be read.
     pub cluster: Option<ClusterId>,
     /// The coordinator; `None` if the directory has no readable coordinator certificate.
@@ -32,18 +32,18 @@ pub struct Resident {
 pub enum ResetError {
     /// The directory does not exist.
     #[error("directory {} does not exist", .0.display())]
-    Absent(PathBuf),
+    NotFound(PathBuf),
     /// The directory is not a coordinator's data directory.
     #[error("{} is not a coordinator's data directory; if you mean to delete it, do so manually",
         .0.display())]
-    Foreign(PathBuf),
+    NotADataDir(PathBuf),
     /// The path is a symlink: a reset would either leave its target behind or delete files
     /// elsewhere.
     #[error("{} is a symlink; remove its target manually, and then the symlink", .0.display())]
-    Link(PathBuf),
+    Symlink(PathBuf),
     /// The coordinator is running.
     #[error("the coordinator is running; stop it first")]
-    Runs(#[source] FileError),
+    Running(#[source] FileError),
     /// The path cannot be removed.
     #[error("cannot remove {}", .0.display())]
     Remove(PathBuf, #[source] io::Error),
@@ -53,19 +53,19 @@ pub enum ResetError {
 ///
 /// # Errors
 /// If the directory does not exist, is not a coordinator's, or is or contains a symlink.
-pub fn resident(data_dir: &Path) -> Result<Resident, ResetError> {
-    let data_dir = &plain(data_dir);
-    refuse_link(data_dir)?;
+pub fn inspect_data_dir(data_dir: &Path) -> Result<DataDirSummary, ResetError> {
+    let data_dir = &without_trailing_slash(data_dir);
+    refuse_symlink(data_dir)?;
     if !data_dir.is_dir() {
-        return Err(ResetError::Absent(data_dir.to_path_buf()));
+        return Err(ResetError::NotFound(data_dir.to_path_buf()));
     }
-    let dir = DataDir::of(data_dir);
+    let dir = DataDir::new(data_dir);
     for subdirectory in [&dir.authority, &dir.identity, &dir.data] {
-        refuse_link(subdirectory)?;
+        refuse_symlink(subdirectory)?;
     }
     // A crash during an earlier reset may have left only the incarnation file.
     if !dir.identity.is_dir() && !dir.data.is_dir() && !dir.incarnation.exists() {
-        return Err(ResetError::Foreign(data_dir.to_path_buf()));
+        return Err(ResetError::NotADataDir(data_dir.to_path_buf()));
     }
     // An unreadable certificate is a reason to reset, so it is not an error.
     let identity = Identity::load(&dir.identity).ok();
@@ -76,13 +76,14 @@ pub fn resident(data_dir: &Path) -> Result<Resident, ResetError> {
     });
     let has_files =
         |path: &Path| std::fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_some());
-    let has_job_data = has_files(&dir.packs) || has_files(&dir.outputs) || has_files(&dir.copies);
-    Ok(Resident { cluster: peer.map(|peer| peer.cluster), member, has_job_data })
+    let has_job_data =
+        has_files(&dir.bundles) || has_files(&dir.outputs) || has_files(&dir.log_replicas);
+    Ok(DataDirSummary { cluster: peer.map(|peer| peer.cluster), member, has_job_data })
 }
 
-fn refuse_link(path: &Path) -> Result<(), ResetError> {
+fn refuse_symlink(path: &Path) -> Result<(), ResetError> {
     match std::fs::symlink_metadata(path) {
-        Ok(metadata) if metadata.is_symlink() => Err(ResetError::Link(path.to_path_buf())),
+        Ok(metadata) if metadata.is_symlink() => Err(ResetError::Symlink(path.to_path_buf())),
         Ok(_) | Err(_) => Ok(()),
     }
 }
@@ -92,27 +93,30 @@ fn refuse_link(path: &Path) -> Result<(), ResetError> {
 ///
 /// # Errors
 /// If the coordinator is running, or a file cannot be removed.
-pub fn reset(data_dir: &Path, keys_dir: &Path) -> Result<Resident, ResetError> {
-    let data_dir = &plain(data_dir);
-    let keys_dir = &plain(keys_dir);
-    let summary = resident(data_dir)?;
-    refuse_link(keys_dir)?;
-    let DataDir { authority, identity, data, .. } = DataDir::of(data_dir);
-    let _lock =
-        if data.is_dir() { Some(FolderLock::take(&data).map_err(ResetError::Runs)?) } else { None };
+pub fn reset(data_dir: &Path, keys_dir: &Path) -> Result<DataDirSummary, ResetError> {
+    let data_dir = &without_trailing_slash(data_dir);
+    let keys_dir = &without_trailing_slash(keys_dir);
+    let summary = inspect_data_dir(data_dir)?;
+    refuse_symlink(keys_dir)?;
+    let DataDir { authority, identity, data, .. } = DataDir::new(data_dir);
+    let _lock = if data.is_dir() {
+        Some(DirectoryLock::try_acquire(&data).map_err(ResetError::Running)?)
+    } else {
+        None
+    };
     // Delete the sealing keys first, so that the files left by a crash cannot be decrypted. Then
     // delete the certificates, so that those files cannot start a coordinator.
     remove_keys(keys_dir).map_err(|error| ResetError::Remove(keys_dir.clone(), error))?;
     for subdirectory in [authority, identity] {
-        remove(&subdirectory)?;
-        let flush_result = files::flush_folder(data_dir);
+        remove_dir_if_exists(&subdirectory)?;
+        let flush_result = files::flush_directory(data_dir);
         flush_result.map_err(|error| ResetError::Remove(subdirectory, io::Error::other(error)))?;
     }
-    remove(data_dir)?;
+    remove_dir_if_exists(data_dir)?;
     Ok(summary)
 }
 
-fn remove(path: &Path) -> Result<(), ResetError> {
+fn remove_dir_if_exists(path: &Path) -> Result<(), ResetError> {
     match std::fs::remove_dir_all(path) {
         Ok(()) => Ok(()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -126,7 +130,7 @@ mod tests {
     use std::fs;
     use std::os::unix::fs::symlink;
 
-    fn member(root: &Path) -> PathBuf {
+    fn create_data_dir(root: &Path) -> PathBuf {
         let data_dir = root.join("member");
         for subdirectory in ["authority", "identity", "data"] {
             fs::create_dir_all(data_dir.join(subdirectory)).unwrap();
@@ -136,26 +140,32 @@ mod tests {
     }
 
     #[test]
-    fn what_a_crash_leaves_can_be_removed_and_starts_nothing() {
+    fn interrupted_reset_can_be_repeated() {
         let root = tempfile::tempdir().unwrap();
-        let data_dir = member(root.path());
+        let data_dir = create_data_dir(root.path());
         fs::remove_dir_all(data_dir.join("authority")).unwrap();
         fs::remove_dir_all(data_dir.join("identity")).unwrap();
         let summary = reset(&data_dir, &root.path().join("keys")).unwrap();
-        assert_eq!(summary, Resident { cluster: None, member: None, has_job_data: false });
+        assert_eq!(summary, DataDirSummary { cluster: None, member: None, has_job_data: false });
         assert!(!data_dir.exists());
         fs::create_dir(&data_dir).unwrap();
-        assert!(matches!(reset(&data_dir, &root.path().join("keys")), Err(ResetError::Foreign(_))));
+        assert!(matches!(
+            reset(&data_dir, &root.path().join("keys")),
+            Err(ResetError::NotADataDir(_))
+        ));
         // Only the incarnation file remains.
         fs::write(data_dir.join("life"), "1").unwrap();
         reset(&data_dir, &root.path().join("keys")).unwrap();
-        assert!(matches!(reset(&data_dir, &root.path().join("keys")), Err(ResetError::Absent(_))));
+        assert!(matches!(
+            reset(&data_dir, &root.path().join("keys")),
+            Err(ResetError::NotFound(_))
+        ));
     }
 
     #[test]
-    fn the_keys_of_secrets_go_along_and_nothing_else_beside_them() {
+    fn sealing_keys_are_deleted_but_other_files_in_their_directory_stay() {
         let root = tempfile::tempdir().unwrap();
-        let data_dir = member(root.path());
+        let data_dir = create_data_dir(root.path());
         let keys_dir = root.path().join("keys");
         fs::create_dir(&keys_dir).unwrap();
         fs::write(keys_dir.join("00000000000000aa.key"), "").unwrap();
@@ -167,20 +177,20 @@ mod tests {
     }
 
     #[test]
-    fn links_are_not_followed() {
+    fn symlinks_are_not_followed() {
         let root = tempfile::tempdir().unwrap();
-        let data_dir = member(root.path());
+        let data_dir = create_data_dir(root.path());
         symlink(&data_dir, root.path().join("link")).unwrap();
         for link in ["link", "link/", "link/."] {
             let result = reset(&root.path().join(link), &root.path().join("keys"));
-            assert!(matches!(result, Err(ResetError::Link(_))), "{link}: {result:?}");
+            assert!(matches!(result, Err(ResetError::Symlink(_))), "{link}: {result:?}");
         }
         let link_target = root.path().join("kept");
         for subdirectory in ["authority", "identity", "data"] {
             fs::rename(data_dir.join(subdirectory), &link_target).unwrap();
             symlink(&link_target, data_dir.join(subdirectory)).unwrap();
             assert!(
-                matches!(reset(&data_dir, &root.path().join("keys")), Err(ResetError::Link(_))),
+                matches!(reset(&data_dir, &root.path().join("keys")), Err(ResetError::Symlink(_))),
                 "{subdirectory}"
             );
             fs::remove_file(data_dir.join(subdirectory)).unwrap();

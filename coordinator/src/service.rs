@@ -1,22 +1,24 @@
 //! Starts, runs and stops a coordinator: `Options -> Service -> Handle`.
 
 use crate::api::{self, AuthLayer};
+use crate::bundles::{self, BundleStore};
 use crate::certificate::{Certificate, ReplaceError};
-use crate::data_dir::{DataDir, IncarnationError, certify, owner, read_incarnation};
+use crate::data_dir::{
+    DataDir, IncarnationError, issue_identity, read_incarnation, storage_identity_of,
+};
 use crate::env::{Env, Listener, Socket};
 use crate::history::{self, History, HistoryOptions};
 use crate::leader;
 use crate::limits::{BACKUPS_MAX, HEADER_BYTES_MAX, STREAMS_PER_CONNECTION_MAX};
 use crate::log_replicas::LogReplicas;
 use crate::member::attempt_journal;
-use crate::member::attempts::Attempts;
+use crate::member::attempts::AttemptHistory;
 use crate::member::attempts::journal::AttemptJournal;
 use crate::member::leases::{self, Leases};
 use crate::member::read_index::ReadIndex;
-use crate::member::recent_events::Recent;
-use crate::member::{Member, catch_up, follow, forgotten};
+use crate::member::recent_events::RecentEvents;
+use crate::member::{Member, catch_up, dispatch, removed_jobs};
 use crate::member::{address_propagation, certificate_renewal};
-use crate::packs::{self, Packs};
 use crate::peers::Peers;
 use crate::proposer::{self, DiskOptions, Leadership, StartError};
 use crate::raft::FatalError;
@@ -39,38 +41,38 @@ use tonic_health::server::HealthReporter;
 use yard_common::ErrorCode;
 use yard_common::id::LeaderId;
 use yard_common::spec::Features;
-use yard_core::command::{Actor, Cluster, Command};
+use yard_core::command::{Actor, ClusterCommand, Command};
 use yard_core::lease::LeaseTimes;
 use yard_proto::PUBLIC_DESCRIPTORS;
 use yard_runtime::identity::{Authority, Identity, IdentityError, Principal};
-use yard_runtime::shutdown::{Ended, Outcome, Tasks};
-use yard_runtime::tls::{Admit, Bounds, ClientTls, Incoming, ServerTls, TlsError};
+use yard_runtime::shutdown::{FinishedTask, Outcome, TokioTasks};
+use yard_runtime::tls::{ClientPolicy, ClientTls, Incoming, ListenerLimits, ServerTls, TlsError};
 
 /// How long a stopping leader waits for its successor to answer writes that arrived meanwhile.
-const LAST_ANSWERS: Duration = Duration::from_millis(50);
+const FORWARDED_WRITES_GRACE: Duration = Duration::from_millis(50);
 /// How long calls in progress may take to finish when this coordinator stops.
-const GRACE: Duration = Duration::from_secs(5);
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(5);
 /// How long to retry binding an address that is in use.
-const ADDRESS_PATIENCE: Duration = Duration::from_secs(1);
-const ADDRESS_AGAIN: Duration = Duration::from_millis(10);
+const BIND_TIMEOUT: Duration = Duration::from_secs(1);
+const BIND_RETRY_DELAY: Duration = Duration::from_millis(10);
 /// Both the interval and the timeout of HTTP/2 pings on idle connections.
-const PING: Duration = Duration::from_secs(10);
+const KEEPALIVE_PERIOD: Duration = Duration::from_secs(10);
 /// The exit code after a fatal error.
-pub const EXIT_CODE: u8 = 70;
+pub const EXIT_FATAL: u8 = 70;
 /// The exit code if the data directory is damaged or another coordinator's. A restart does not
 /// help.
-pub const EXIT_FOLDER: u8 = 65;
+pub const EXIT_BAD_DATA_DIR: u8 = 65;
 /// The exit code if this version is too old for the cluster. Only an upgrade helps.
-pub const EXIT_VERSION: u8 = 78;
+pub const EXIT_VERSION_TOO_OLD: u8 = 78;
 
 /// The settings of a coordinator.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The data directory, as created by [`crate::init`].
-    pub folder: PathBuf,
+    pub data_dir: PathBuf,
     /// The directory of the sealing keys. It is separate, so that a copy of the data directory does
     /// not reveal secrets.
-    pub keys: PathBuf,
+    pub keys_dir: PathBuf,
     /// The account that the coordinator must run as; `None` allows any.
     pub user: Option<String>,
     /// The address to listen on.
@@ -86,7 +88,7 @@ pub struct Options {
     /// The settings of the history database.
     pub history: HistoryOptions,
     /// The longest lease that a pool may give its nodes; the same on all coordinators.
-    pub lease: LeaseTimes,
+    pub longest_lease: LeaseTimes,
     /// The longest usual round trip between coordinators, in milliseconds; the same on all of them.
     pub round_trip_ms: u64,
     /// The version and feature level of this program.
@@ -97,19 +99,19 @@ impl Options {
     /// The default settings of this version.
     #[must_use]
     pub fn new(data_dir: PathBuf, listen: SocketAddr) -> Options {
-        let keys_dir = secrets::keys_beside(&data_dir);
+        let keys_dir = secrets::default_keys_dir(&data_dir);
         Options {
-            folder: data_dir,
-            keys: keys_dir,
+            data_dir,
+            keys_dir,
             user: None,
             listen,
-            features: features(),
+            features: supported_features(),
             inline_mounts: Vec::new(),
             disk: DiskOptions::DEFAULT,
-            evacuated_bytes: crate::limits::EVACUATED_BYTES,
+            evacuated_bytes: crate::limits::EVACUATED_BYTES_DEFAULT,
             history: HistoryOptions::default(),
-            lease: LeaseTimes::DEFAULT,
-            round_trip_ms: proposer::ROUND_TRIP_MS,
+            longest_lease: LeaseTimes::DEFAULT,
+            round_trip_ms: proposer::DEFAULT_ROUND_TRIP_MS,
             build: Build::CURRENT,
         }
     }
@@ -117,18 +119,18 @@ impl Options {
     /// Replaces the data directory. A default key directory moves along, except for a cluster from
     /// before feature level 6, whose keys remain next to the default data directory.
     #[must_use]
-    pub fn in_folder(self, data_dir: PathBuf) -> Options {
-        let is_default = self.keys == secrets::keys_beside(&self.folder);
-        let new_default = secrets::keys_beside(&data_dir);
-        let has_legacy_keys = data_dir.exists() && !new_default.exists() && self.keys.exists();
-        let keys_dir = if is_default && !has_legacy_keys { new_default } else { self.keys };
-        Options { folder: data_dir, keys: keys_dir, ..self }
+    pub fn with_data_dir(self, data_dir: PathBuf) -> Options {
+        let is_default = self.keys_dir == secrets::default_keys_dir(&self.data_dir);
+        let new_default = secrets::default_keys_dir(&data_dir);
+        let has_legacy_keys = data_dir.exists() && !new_default.exists() && self.keys_dir.exists();
+        let keys_dir = if is_default && !has_legacy_keys { new_default } else { self.keys_dir };
+        Options { data_dir, keys_dir, ..self }
     }
 }
 
 /// The features that jobs may use in this version.
 #[must_use]
-pub fn features() -> Features {
+pub fn supported_features() -> Features {
     Features::all()
 }
 
@@ -140,10 +142,10 @@ pub enum ServeError {
     Identity(#[from] IdentityError),
     /// The cluster incarnation cannot be read.
     #[error(transparent)]
-    Life(#[from] IncarnationError),
+    Incarnation(#[from] IncarnationError),
     /// The certificate belongs to a node or a user.
     #[error("the certificate in the data directory belongs to {0}, not to a coordinator")]
-    NotAMember(Principal),
+    NotACoordinator(Principal),
     /// TLS cannot be set up with the certificate.
     #[error("cannot use the certificate")]
     Tls(#[from] TlsError),
@@ -161,7 +163,7 @@ pub enum ServeError {
     Fatal(#[source] Arc<FatalError>),
     /// One of the coordinator's Tokio tasks exited or panicked.
     #[error("the coordinator's {} task {}", .0.name, outcome_text(&.0.outcome))]
-    Part(Ended),
+    TaskExited(FinishedTask),
 }
 
 fn outcome_text(outcome: &Outcome) -> String {
@@ -182,49 +184,49 @@ impl ServeError {
                 error.code()
             }
             ServeError::Identity(_)
-            | ServeError::Life(_)
-            | ServeError::NotAMember(_)
+            | ServeError::Incarnation(_)
+            | ServeError::NotACoordinator(_)
             | ServeError::Tls(_)
             | ServeError::Listen(..)
             | ServeError::Reflection(_)
-            | ServeError::Part(_) => None,
+            | ServeError::TaskExited(_) => None,
         }
     }
 
     /// Whether this version is too old for the cluster; see [`EXIT_VERSION_TOO_OLD`].
     #[must_use]
-    pub fn is_of_version(&self) -> bool {
+    pub fn is_version_too_old(&self) -> bool {
         match self {
             ServeError::Start(StartError::Consensus(error)) | ServeError::Fatal(error) => {
-                error.is_of_version()
+                error.needs_newer_version()
             }
             ServeError::Start(StartError::Storage(_))
             | ServeError::Identity(_)
-            | ServeError::Life(_)
-            | ServeError::NotAMember(_)
+            | ServeError::Incarnation(_)
+            | ServeError::NotACoordinator(_)
             | ServeError::Tls(_)
             | ServeError::Listen(..)
             | ServeError::Reflection(_)
-            | ServeError::Part(_) => false,
+            | ServeError::TaskExited(_) => false,
         }
     }
 
     /// Whether the data directory is damaged or another coordinator's; see [`EXIT_BAD_DATA_DIR`].
     #[must_use]
-    pub fn is_of_folder(&self) -> bool {
+    pub fn is_bad_data_dir(&self) -> bool {
         match self {
-            ServeError::Start(StartError::Storage(error)) => error.is_of_content(),
+            ServeError::Start(StartError::Storage(error)) => error.is_data_directory_unusable(),
             ServeError::Start(StartError::Consensus(error)) | ServeError::Fatal(error) => {
-                error.is_of_content()
+                error.is_data_directory_unusable()
             }
-            ServeError::Life(IncarnationError::Unreadable(_)) => true,
+            ServeError::Incarnation(IncarnationError::Malformed(_)) => true,
             ServeError::Identity(_)
-            | ServeError::Life(IncarnationError::File(_))
-            | ServeError::NotAMember(_)
+            | ServeError::Incarnation(IncarnationError::File(_))
+            | ServeError::NotACoordinator(_)
             | ServeError::Tls(_)
             | ServeError::Listen(..)
             | ServeError::Reflection(_)
-            | ServeError::Part(_) => false,
+            | ServeError::TaskExited(_) => false,
         }
     }
 }
@@ -234,45 +236,45 @@ pub struct Service {
     handle: Handle,
     member: Arc<Member>,
     raft: proposer::Service,
-    tasks: Tasks,
+    tasks: TokioTasks,
 }
 
 /// Controls a running coordinator. Clones control the same one.
 #[derive(Clone)]
 pub struct Handle {
     member: Arc<Member>,
-    listen: SocketAddr,
-    asked: CancellationToken,
+    local_addr: SocketAddr,
+    shutdown_requested: CancellationToken,
 }
 
 impl Handle {
     /// The address that the coordinator listens on, with the actual port if 0 was requested.
     #[must_use]
-    pub fn listen(&self) -> SocketAddr {
-        self.listen
+    pub fn local_addr(&self) -> SocketAddr {
+        self.local_addr
     }
 
     /// Requests a graceful shutdown; [`Service::wait`] returns when it is complete.
     pub fn shutdown(&self) {
-        self.asked.cancel();
+        self.shutdown_requested.cancel();
     }
 
     /// Reloads the coordinator's certificate, for new connections.
     ///
     /// # Errors
     /// If the certificate cannot be read or used. The old one then stays in use.
-    pub fn reload(&self) -> Result<(), ReplaceError> {
+    pub fn reload_certificate(&self) -> Result<(), ReplaceError> {
         self.member.certificate.reload(self.member.env.wall_ms())
     }
 
     /// Waits until the coordinator knows a leader and has caught up. Returns false if it stops
     /// first.
-    pub async fn ready(&self) -> bool {
+    pub async fn wait_until_ready(&self) -> bool {
         let has_leader = |leadership: &Leadership| match leadership {
             Leadership::Leader { .. } => true,
             Leadership::Follower { leader } => leader.is_some(),
         };
-        let mut caught_up = self.member.caught_up.changes();
+        let mut caught_up = self.member.catch_up.subscribe();
         let mut leadership = self.member.raft.leadership();
         tokio::select! {
             () = self.member.stop.cancelled() => false,
@@ -290,12 +292,12 @@ impl Handle {
 }
 
 /// The coordinator's certificate and, if it has them, the CA keys.
-struct Opened {
+struct Credentials {
     identity: Identity,
     authority: Option<Authority>,
 }
 
-fn open(dir: &DataDir, env: &dyn Env) -> Result<Opened, ServeError> {
+fn load_credentials(dir: &DataDir, env: &dyn Env) -> Result<Credentials, ServeError> {
     let mut identity = Identity::load(&dir.identity)?;
     let authority =
         if dir.authority.exists() { Some(Authority::load(&dir.authority)?) } else { None };
@@ -303,32 +305,41 @@ fn open(dir: &DataDir, env: &dyn Env) -> Result<Opened, ServeError> {
     // while the clock was ahead.
     if let Some(authority) = authority.as_ref().filter(|_| !identity.peer().is_valid(env.wall_ms()))
     {
-        identity = certify(authority, identity.peer().principal, "", env.wall_ms())?;
+        identity = issue_identity(authority, identity.peer().principal, "", env.wall_ms())?;
         identity.save(&dir.identity)?;
     }
-    Ok(Opened { identity, authority })
+    Ok(Credentials { identity, authority })
 }
 
 /// Loads the attempt history from its journal, and the saved address changes into `peers`.
-fn remembered(dir: &DataDir, env: &Arc<dyn Env>, peers: &Peers) -> (AttemptJournal, Attempts) {
-    peers.moves().load(dir.moved.clone());
+fn load_attempts_and_addresses(
+    dir: &DataDir,
+    env: &Arc<dyn Env>,
+    peers: &Peers,
+) -> (AttemptJournal, AttemptHistory) {
+    peers.address_changes().load(dir.address_changes.clone());
     let (journal, records) = AttemptJournal::open(dir.attempts.clone(), Arc::clone(env));
-    let attempts = Attempts::default();
-    attempts.remember(records);
+    let attempts = AttemptHistory::default();
+    attempts.load_entries(records);
     (journal, attempts)
 }
 
 /// Spawns the coordinator's background Tokio tasks.
-fn go_on(member: &Arc<Member>, data_dir: PathBuf, journal: AttemptJournal, tasks: &mut Tasks) {
+fn spawn_background(
+    member: &Arc<Member>,
+    data_dir: PathBuf,
+    journal: AttemptJournal,
+    tasks: &mut TokioTasks,
+) {
     let stop = || member.stop.clone();
     tasks.spawn("attempt journal", attempt_journal::run(Arc::clone(member), journal, stop()));
-    tasks.spawn("leases", leases::live(Arc::clone(member), stop()));
+    tasks.spawn("leases", leases::run_liveness_ticker(Arc::clone(member), stop()));
     tasks.spawn("catching up", catch_up::run(Arc::clone(member), stop()));
     tasks.spawn("leader", leader::run(Arc::clone(member), stop()));
     tasks.spawn("certificate", certificate_renewal::run(Arc::clone(member), stop()));
-    tasks.spawn("standing", stand(Arc::clone(member), stop()));
+    tasks.spawn("standing", stop_when_removed(Arc::clone(member), stop()));
     tasks.spawn("replication", crate::replication::run(Arc::clone(member), stop()));
-    tasks.spawn("copies", forgotten::run(Arc::clone(member), data_dir, stop()));
+    tasks.spawn("copies", removed_jobs::run(Arc::clone(member), data_dir, stop()));
     tasks.spawn("scrub", scrub(Arc::clone(member), stop()));
     tasks.spawn("moves", address_propagation::run(Arc::clone(member), stop()));
 }
@@ -337,34 +348,37 @@ fn go_on(member: &Arc<Member>, data_dir: PathBuf, journal: AttemptJournal, tasks
 async fn scrub(member: Arc<Member>, stop: CancellationToken) {
     tokio::select! {
         () = stop.cancelled() => {}
-        () = member.packs.scrub() => {}
+        () = member.code_bundles.scrub() => {}
         () = member.outputs.scrub() => {}
         () = member.log_replicas.scrub() => {}
     }
 }
 
 /// Binds the listener. Returns its actual address, and the stream of TLS connections.
-async fn listen(
+async fn bind_listener(
     address: SocketAddr,
     env: &dyn Env,
     tls: &Arc<ServerTls>,
 ) -> Result<(SocketAddr, Incoming<Box<dyn Listener>, Socket>), ServeError> {
     let listen_error = |error| ServeError::Listen(address, error);
-    let listener = patiently(|| env.listen(address)).await.map_err(listen_error)?;
+    let listener = bind_with_retry(|| env.listen(address)).await.map_err(listen_error)?;
     let local_addr = listener.local_addr().map_err(listen_error)?;
-    Ok((local_addr, Incoming::new(listener, Arc::clone(tls), Bounds::of_process())))
+    Ok((
+        local_addr,
+        Incoming::new(listener, Arc::clone(tls), ListenerLimits::raise_fd_limit_and_derive()),
+    ))
 }
 
 /// Opens the stores of log replicas, code bundles and output copies, in this order.
-fn beside_log(
+fn open_stores(
     dir: &DataDir,
     env: &Arc<dyn Env>,
     evacuated_bytes: u64,
-) -> (LogReplicas, Packs, Packs) {
-    let code = Packs::new(dir.packs.clone(), Arc::clone(env), packs::CODE);
-    let limits = packs::OUTPUTS.with_evacuated(evacuated_bytes);
-    let outputs = Packs::new(dir.outputs.clone(), Arc::clone(env), limits);
-    (LogReplicas::new(dir.copies.clone(), Arc::clone(env)), code, outputs)
+) -> (LogReplicas, BundleStore, BundleStore) {
+    let code = BundleStore::new(dir.bundles.clone(), Arc::clone(env), bundles::CODE_LIMITS);
+    let limits = bundles::OUTPUT_LIMITS.with_evacuated_bytes_max(evacuated_bytes);
+    let outputs = BundleStore::new(dir.outputs.clone(), Arc::clone(env), limits);
+    (LogReplicas::new(dir.log_replicas.clone(), Arc::clone(env)), code, outputs)
 }
 
 impl Service {
@@ -374,27 +388,28 @@ impl Service {
     /// The component that cannot start.
     #[expect(clippy::too_many_lines, reason = "it only constructs and connects the parts")]
     pub async fn start(options: Options, env: Arc<dyn Env>) -> Result<Service, ServeError> {
-        let dir = DataDir::of(&options.folder);
-        let Opened { identity, authority } = open(&dir, &*env)?;
-        let storage_identity = owner(&identity, read_incarnation(&dir)?);
+        let dir = DataDir::new(&options.data_dir);
+        let Credentials { identity, authority } = load_credentials(&dir, &*env)?;
+        let storage_identity = storage_identity_of(&identity, read_incarnation(&dir)?);
         let storage_identity =
-            storage_identity.ok_or(ServeError::NotAMember(identity.peer().principal))?;
-        let server_tls = ServerTls::new(&identity, Admit::Anyone)?;
+            storage_identity.ok_or(ServeError::NotACoordinator(identity.peer().principal))?;
+        let server_tls = ServerTls::new(&identity, ClientPolicy::AllowUnauthenticated)?;
         let client_tls = ClientTls::new(&identity)?;
-        let (local_addr, incoming) = listen(options.listen, &*env, &server_tls).await?;
+        let (local_addr, incoming) = bind_listener(options.listen, &*env, &server_tls).await?;
         let incarnation = storage_identity.incarnation;
         let timeouts = Timeouts::new(options.round_trip_ms);
         let peers =
             Arc::new(Peers::new(Arc::clone(&client_tls), Arc::clone(&env), incarnation, timeouts));
-        let (log_replicas, code_bundles, outputs) = beside_log(&dir, &env, options.evacuated_bytes);
-        let (journal, attempts) = remembered(&dir, &env, &peers);
+        let (log_replicas, code_bundles, outputs) =
+            open_stores(&dir, &env, options.evacuated_bytes);
+        let (journal, attempts) = load_attempts_and_addresses(&dir, &env, &peers);
         let raft_dir = dir.data.clone();
         let disk = options.disk;
         let round_trip_ms = options.round_trip_ms;
         let build = options.build;
         let raft_options = proposer::Options {
             identity: storage_identity,
-            folder: raft_dir,
+            directory: raft_dir,
             disk,
             round_trip_ms,
             build,
@@ -411,11 +426,16 @@ impl Service {
             storage_identity.incarnation,
         );
         let (index, state, updates) = handle.subscribe();
-        let (leases, promise_writer) =
-            Leases::new(storage_identity.member, options.lease, Arc::clone(&env), &handle, &state);
+        let (leases, promise_writer) = Leases::new(
+            storage_identity.member,
+            options.longest_lease,
+            Arc::clone(&env),
+            &handle,
+            &state,
+        );
         let (read_index, confirmer) =
             ReadIndex::new(handle.clone(), Arc::clone(&peers), Arc::clone(&env), timeouts);
-        attempts.start_anew(&state);
+        attempts.resync_with_state(&state);
         let stop = CancellationToken::new();
         let shutdown_requested = CancellationToken::new();
         let certificate = Certificate::new(dir, identity, server_tls, client_tls, peers.clone());
@@ -430,44 +450,43 @@ impl Service {
             env,
             raft: handle,
             leases,
-            recent: Recent::new(index),
+            recent_events: RecentEvents::new(index),
             attempts,
             history,
             dry_runs: Default::default(),
             user_limits: Default::default(),
-            backups: Arc::new(Semaphore::new(BACKUPS_MAX)),
+            backup_permits: Arc::new(Semaphore::new(BACKUPS_MAX)),
             read_index,
-            caught_up: Default::default(),
+            catch_up: Default::default(),
             sessions: Default::default(),
             instances: Default::default(),
-            provisioning: Default::default(),
-            searches: Default::default(),
+            autoscaler_wakeup: Default::default(),
+            sampler_wakeup: Default::default(),
             program: Default::default(),
             tickets: Default::default(),
             relays: Default::default(),
             log_replicas,
-            sealing_keys: SealingKeys::new(options.keys),
-            packs: code_bundles,
+            sealing_keys: SealingKeys::new(options.keys_dir),
+            code_bundles,
             outputs,
             replication: Default::default(),
-            forgotten: Default::default(),
+            job_removed: Default::default(),
             peers,
             authority,
             certificate: Arc::new(certificate),
             metrics: Default::default(),
             stop: stop.clone(),
         });
-        let (reporter, router) = server(&member)?;
-        let mut tasks = Tasks::new(stop.clone());
-        tasks.spawn("follow", follow::run(Arc::clone(&member), updates, stop.clone()));
+        let (reporter, router) = build_router(&member)?;
+        let mut tasks = TokioTasks::new(stop.clone());
+        tasks.spawn("follow", dispatch::run(Arc::clone(&member), updates, stop.clone()));
         tasks.spawn("promises", promise_writer.run(stop.clone()));
         tasks.spawn("reads", confirmer.run(stop.clone()));
-        tasks.spawn("health", report(Arc::clone(&member), reporter, stop.clone()));
+        tasks.spawn("health", report_health(Arc::clone(&member), reporter, stop.clone()));
         tasks.spawn("server", serve(router, incoming, stop));
         tasks.spawn("history", history::run(member.clone(), replay, member.stop.clone()));
-        go_on(&member, options.folder, journal, &mut tasks);
-        let handle =
-            Handle { member: Arc::clone(&member), listen: local_addr, asked: shutdown_requested };
+        spawn_background(&member, options.data_dir, journal, &mut tasks);
+        let handle = Handle { member: Arc::clone(&member), local_addr, shutdown_requested };
         tracing::info!(
             member = %member.id,
             cluster = %member.cluster,
@@ -494,22 +513,22 @@ impl Service {
         tokio::pin!(raft);
         let mut raft_result = None;
         let failed_task = tokio::select! {
-            () = handle.asked.cancelled() => None,
+            () = handle.shutdown_requested.cancelled() => None,
             outcome = &mut raft => {
                 raft_result = Some(outcome);
                 None
             }
-            task = tasks.next_ended() => task,
+            task = tasks.next_finished() => task,
         };
         if raft_result.is_none() && failed_task.is_none() {
             tokio::select! {
-                () = hand_over(&member) => (),
+                () = hand_over_leadership(&member) => (),
                 outcome = &mut raft => raft_result = Some(outcome),
             }
         }
         member.stop.cancel();
         // Raft keeps running until the Tokio tasks that use it have stopped.
-        let stopping_tasks = tasks.stop(GRACE);
+        let stopping_tasks = tasks.stop(SHUTDOWN_GRACE);
         tokio::pin!(stopping_tasks);
         let unclean_tasks = match raft_result {
             Some(_) => stopping_tasks.await,
@@ -533,7 +552,7 @@ impl Service {
         };
         outcome.map_err(ServeError::Fatal)?;
         match failed_task {
-            Some(task) => Err(ServeError::Part(task)),
+            Some(task) => Err(ServeError::TaskExited(task)),
             None => Ok(()),
         }
     }
@@ -541,15 +560,15 @@ impl Service {
 
 /// Binds an address, and retries while it is in use. A process that was just killed holds its
 /// address until its last thread has exited.
-async fn patiently<T, F>(bind: impl Fn() -> F) -> io::Result<T>
+async fn bind_with_retry<T, F>(bind: impl Fn() -> F) -> io::Result<T>
 where
     F: Future<Output = io::Result<T>>,
 {
-    let deadline = Instant::now() + ADDRESS_PATIENCE;
+    let deadline = Instant::now() + BIND_TIMEOUT;
     loop {
         match bind().await {
             Err(error) if error.kind() == io::ErrorKind::AddrInUse && Instant::now() < deadline => {
-                tokio::time::sleep(ADDRESS_AGAIN).await;
+                tokio::time::sleep(BIND_RETRY_DELAY).await;
             }
             result => return result,
         }
@@ -558,12 +577,12 @@ where
 
 /// Transfers leadership before a leader stops. Without a successor, the leader commits the current
 /// cluster time instead, because no other coordinator will advance it.
-async fn hand_over(member: &Member) {
-    let Some(successor) = member.successor().await.filter(|_| member.leads()) else {
-        if member.leads() {
-            let tick = Command::Cluster(Cluster::Tick);
+async fn hand_over_leadership(member: &Member) {
+    let Some(successor) = member.choose_successor().await.filter(|_| member.is_leader()) else {
+        if member.is_leader() {
+            let tick = Command::Cluster(ClusterCommand::Tick);
             let commit = member.raft.propose(Actor::Leader, None, &tick);
-            let _ = timeout(member.timeouts.hand_over(), commit).await;
+            let _ = timeout(member.timeouts.leadership_transfer(), commit).await;
         }
         return;
     };
@@ -575,7 +594,7 @@ async fn hand_over(member: &Member) {
         let (_, state) = member.raft.state();
         state.leader.is_some_and(|leader: LeaderId| leader.member != member.id)
     };
-    let mut applied = member.raft.applied();
+    let mut applied = member.raft.watch_applied_index();
     let takeover = async {
         // Never read the state inside `wait_for` of this watch: the Tokio task that applies entries
         // holds the locks of both, so that could deadlock.
@@ -584,10 +603,10 @@ async fn hand_over(member: &Member) {
                 return;
             }
         }
-        tokio::time::sleep(LAST_ANSWERS).await;
+        tokio::time::sleep(FORWARDED_WRITES_GRACE).await;
     };
     // Stop even after a timeout; the other coordinators then elect a leader.
-    let _ = timeout(member.timeouts.hand_over(), takeover).await;
+    let _ = timeout(member.timeouts.leadership_transfer(), takeover).await;
 }
 
 type Router = tonic::transport::server::Router<
@@ -595,7 +614,7 @@ type Router = tonic::transport::server::Router<
 >;
 
 /// Builds the gRPC services of a coordinator, behind authentication.
-fn server(member: &Arc<Member>) -> Result<(HealthReporter, Router), ServeError> {
+fn build_router(member: &Arc<Member>) -> Result<(HealthReporter, Router), ServeError> {
     let (reporter, health) = tonic_health::server::health_reporter();
     let reflection = tonic_reflection::server::Builder::configure()
         .register_encoded_file_descriptor_set(PUBLIC_DESCRIPTORS)
@@ -605,8 +624,8 @@ fn server(member: &Arc<Member>) -> Result<(HealthReporter, Router), ServeError> 
         .layer(AuthLayer::new(Arc::clone(member)))
         // `AuthLayer` allows HTTP/1 only for downloads of the executable.
         .accept_http1(true)
-        .http2_keepalive_interval(Some(PING))
-        .http2_keepalive_timeout(Some(PING))
+        .http2_keepalive_interval(Some(KEEPALIVE_PERIOD))
+        .http2_keepalive_timeout(Some(KEEPALIVE_PERIOD))
         .http2_max_header_list_size(HEADER_BYTES_MAX)
         .max_concurrent_streams(STREAMS_PER_CONNECTION_MAX)
         .add_routes(api::routes(member))
@@ -629,18 +648,18 @@ async fn serve(
 
 /// Stops this coordinator when another one reports that it was removed. Its state is out of date,
 /// and it would otherwise start elections forever.
-async fn stand(member: Arc<Member>, stop: CancellationToken) {
+async fn stop_when_removed(member: Arc<Member>, stop: CancellationToken) {
     tokio::select! {
         () = stop.cancelled() => return,
-        by = member.peers.shut_out() => member.raft.fail(FatalError::Removed { by }),
+        by = member.peers.wait_for_removal() => member.raft.fail(FatalError::Removed { by }),
     }
     stop.cancelled().await;
 }
 
 /// Keeps the gRPC health status in sync with the coordinator's readiness.
-async fn report(member: Arc<Member>, reporter: HealthReporter, stop: CancellationToken) {
+async fn report_health(member: Arc<Member>, reporter: HealthReporter, stop: CancellationToken) {
     let mut leadership = member.raft.leadership();
-    let mut caught_up = member.caught_up.changes();
+    let mut caught_up = member.catch_up.subscribe();
     loop {
         leadership.borrow_and_update();
         caught_up.borrow_and_update();
@@ -667,20 +686,20 @@ mod tests {
     use std::io::ErrorKind;
     use yard_common::spec::run::Launch;
     use yard_common::spec::{Feature, JobSpec};
-    use yard_core::compile::{self, Context};
-    use yard_core::launch::launcher;
+    use yard_core::compile::{self, CompileContext};
+    use yard_core::launch::find_launcher;
 
     #[test]
-    fn what_is_taken_can_be_launched() {
+    fn every_accepted_launch_kind_has_a_launcher() {
         for launch in Launch::ALL.iter().copied() {
             let is_accepted =
-                Feature::of_launch(launch).is_none_or(|feature| features().has(feature));
-            assert_eq!(is_accepted, launcher(launch).is_some(), "{launch}");
+                Feature::of_launch(launch).is_none_or(|feature| supported_features().has(feature));
+            assert_eq!(is_accepted, find_launcher(launch).is_some(), "{launch}");
         }
     }
 
     /// The features of version 0.1 agents, which report no capabilities.
-    const OF_FIRST_AGENTS: [Feature; 14] = [
+    const FEATURES_OF_FIRST_AGENTS: [Feature; 14] = [
         Feature::Arrays,
         Feature::Sweeps,
         Feature::Dependencies,
@@ -698,7 +717,7 @@ mod tests {
     ];
 
     /// A job file that uses `feature`; `None` if the feature needs no support from agents.
-    fn job_with(feature: Feature) -> Option<String> {
+    fn job_file_using(feature: Feature) -> Option<String> {
         let needs_feature = |launch: &&Launch| Feature::of_launch(**launch) == Some(feature);
         if let Some(launch) = Launch::ALL.iter().find(needs_feature) {
             return Some(format!("command: a\nlaunch: {launch}"));
@@ -737,38 +756,40 @@ mod tests {
     }
 
     #[test]
-    fn what_earlier_agents_lack_is_asked_for() {
-        let newer_features = features().list().filter(|feature| !OF_FIRST_AGENTS.contains(feature));
-        for yaml in newer_features.filter_map(job_with) {
+    fn newer_features_require_an_agent_capability() {
+        let newer_features = supported_features()
+            .list()
+            .filter(|feature| !FEATURES_OF_FIRST_AGENTS.contains(feature));
+        for yaml in newer_features.filter_map(job_file_using) {
             let spec = JobSpec::from_yaml(&yaml).unwrap();
-            let context = Context::NONE;
+            let context = CompileContext::EMPTY;
             let compiled = compile::compile(&spec, &context);
-            let capabilities = compiled.shape.place.needs;
+            let capabilities = compiled.shape.selector.required_capabilities;
             assert!(capabilities.is_some(), "an agent of 0.1 would get this job and fail:\n{yaml}");
         }
     }
 
     /// Binds with a fake that first fails `failures` times. Returns the result and the number of
     /// tries.
-    async fn tried(failures: u32, kind: ErrorKind) -> (io::Result<()>, u32) {
+    async fn bind_after_failures(failures: u32, kind: ErrorKind) -> (io::Result<()>, u32) {
         let tries = Cell::new(0);
         let bind = || {
             tries.set(tries.get() + 1);
             let should_fail = tries.get() <= failures;
             std::future::ready(if should_fail { Err(kind.into()) } else { Ok(()) })
         };
-        (patiently(bind).await, tries.get())
+        (bind_with_retry(bind).await, tries.get())
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_address_that_is_about_to_be_free_is_waited_for() {
-        let (result, tries) = tried(20, ErrorKind::AddrInUse).await;
+    async fn bind_retries_only_while_the_address_is_in_use() {
+        let (result, tries) = bind_after_failures(20, ErrorKind::AddrInUse).await;
         assert!(result.is_ok() && tries == 21);
         let started_at = Instant::now();
-        let (result, _) = tried(u32::MAX, ErrorKind::AddrInUse).await;
+        let (result, _) = bind_after_failures(u32::MAX, ErrorKind::AddrInUse).await;
         assert_eq!(result.unwrap_err().kind(), ErrorKind::AddrInUse);
-        assert_eq!(started_at.elapsed(), ADDRESS_PATIENCE);
-        let (result, tries) = tried(1, ErrorKind::AddrNotAvailable).await;
+        assert_eq!(started_at.elapsed(), BIND_TIMEOUT);
+        let (result, tries) = bind_after_failures(1, ErrorKind::AddrNotAvailable).await;
         assert!(result.is_err() && tries == 1, "other errors are not retried");
     }
 }

@@ -11,10 +11,10 @@ use yard_common::spec::JobSpec;
 
 /// Servers from which any job may mount: `nfs:10.0.0.0/8`, `nfs:*.corp.example`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct AllowedServers(Servers);
+pub struct AllowedServers(ServerPattern);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Servers {
+enum ServerPattern {
     /// All addresses in a network, given as its address and its prefix length in bits.
     Network(IpAddr, u8),
     /// One host name, in lowercase.
@@ -32,7 +32,7 @@ impl FromStr for AllowedServers {
             servers.ok_or("expected nfs: followed by a network, an address or a host name")?;
         if let Some(domain) = servers.strip_prefix('*') {
             return if domain.len() > 1 && domain.starts_with('.') && !domain.contains('*') {
-                Ok(AllowedServers(Servers::Domain(domain.to_ascii_lowercase())))
+                Ok(AllowedServers(ServerPattern::Domain(domain.to_ascii_lowercase())))
             } else {
                 Err(format!("{servers:?} is not a domain pattern such as *.corp.example"))
             };
@@ -43,7 +43,7 @@ impl FromStr for AllowedServers {
         };
         let Ok(address) = address.parse::<IpAddr>() else {
             return match prefix_text {
-                None => Ok(AllowedServers(Servers::Host(servers.to_ascii_lowercase()))),
+                None => Ok(AllowedServers(ServerPattern::Host(servers.to_ascii_lowercase()))),
                 Some(_) => Err(format!("{address:?} is not an IP address")),
             };
         };
@@ -53,16 +53,16 @@ impl FromStr for AllowedServers {
             .ok()
             .filter(|prefix_len| *prefix_len <= prefix_len_max)
             .ok_or_else(|| format!("the prefix length must be from 0 to {prefix_len_max}"))?;
-        Ok(AllowedServers(Servers::Network(address, prefix_len)))
+        Ok(AllowedServers(ServerPattern::Network(address, prefix_len)))
     }
 }
 
 impl fmt::Display for AllowedServers {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
-            Servers::Network(address, prefix_len) => write!(f, "nfs:{address}/{prefix_len}"),
-            Servers::Host(name) => write!(f, "nfs:{name}"),
-            Servers::Domain(domain) => write!(f, "nfs:*{domain}"),
+            ServerPattern::Network(address, prefix_len) => write!(f, "nfs:{address}/{prefix_len}"),
+            ServerPattern::Host(name) => write!(f, "nfs:{name}"),
+            ServerPattern::Domain(domain) => write!(f, "nfs:*{domain}"),
         }
     }
 }
@@ -70,21 +70,21 @@ impl fmt::Display for AllowedServers {
 impl AllowedServers {
     /// Whether `server` matches. Host names are not resolved, because a name's address can change
     /// after the check.
-    fn has(&self, server: &str) -> bool {
+    fn contains(&self, server: &str) -> bool {
         let unbracketed = server.trim_start_matches('[').trim_end_matches(']');
         let name = unbracketed.to_ascii_lowercase();
         match (&self.0, unbracketed.parse::<IpAddr>()) {
-            (Servers::Network(network, prefix_len), Ok(address)) => {
-                is_within(*network, *prefix_len, address)
+            (ServerPattern::Network(network, prefix_len), Ok(address)) => {
+                is_in_network(*network, *prefix_len, address)
             }
-            (Servers::Host(host), _) => name == *host,
-            (Servers::Domain(domain), Err(_)) => name.ends_with(domain.as_str()),
-            (Servers::Network(..), Err(_)) | (Servers::Domain(_), Ok(_)) => false,
+            (ServerPattern::Host(host), _) => name == *host,
+            (ServerPattern::Domain(domain), Err(_)) => name.ends_with(domain.as_str()),
+            (ServerPattern::Network(..), Err(_)) | (ServerPattern::Domain(_), Ok(_)) => false,
         }
     }
 }
 
-fn is_within(network: IpAddr, prefix_len: u8, address: IpAddr) -> bool {
+fn is_in_network(network: IpAddr, prefix_len: u8, address: IpAddr) -> bool {
     let prefix_len = u32::from(prefix_len);
     match (network, address) {
         (IpAddr::V4(network), IpAddr::V4(address)) => {
@@ -100,11 +100,11 @@ fn is_within(network: IpAddr, prefix_len: u8, address: IpAddr) -> bool {
 }
 
 /// The path of a field in a job file, and a description of its problem.
-type Problem = (String, String);
+type FieldProblem = (String, String);
 
 /// Checks that every inline NFS mount of a job uses an allowed server, and that no mount covers
 /// `logs.dir`.
-pub(crate) fn check(spec: &JobSpec, allowed: &[AllowedServers]) -> Result<(), Problem> {
+pub(crate) fn check_mounts(spec: &JobSpec, allowed: &[AllowedServers]) -> Result<(), FieldProblem> {
     let logs_dir = spec.logs.dir.as_ref().map(|dir| dir.as_str());
     for (mount_index, mount) in spec.mounts.iter().enumerate() {
         if logs_dir.is_some_and(|dir| mount.covers(dir)) {
@@ -118,7 +118,7 @@ pub(crate) fn check(spec: &JobSpec, allowed: &[AllowedServers]) -> Result<(), Pr
         // A mount without `nfs` refers by name to a volume that an operator has defined.
         let Some(export) = &mount.nfs else { continue };
         let server = &export.server;
-        if !allowed.iter().any(|servers| servers.has(server)) {
+        if !allowed.iter().any(|servers| servers.contains(server)) {
             let problem = format!(
                 "jobs may not mount from {server}; an operator allows it with inline_mounts = \
                  [\"nfs:{server}\"] in coordinator.toml, on all coordinators"
@@ -133,12 +133,12 @@ pub(crate) fn check(spec: &JobSpec, allowed: &[AllowedServers]) -> Result<(), Pr
 mod tests {
     use super::*;
 
-    fn servers(text: &str) -> AllowedServers {
+    fn parse_servers(text: &str) -> AllowedServers {
         text.parse().unwrap_or_else(|error| panic!("{text}: {error}"))
     }
 
     #[test]
-    fn servers_are_known_by_network_name_and_domain() {
+    fn servers_match_by_network_host_name_or_domain() {
         for (allowed, server, is_allowed) in [
             ("nfs:10.0.0.0/8", "10.1.2.3", true),
             ("nfs:10.0.0.0/8", "11.1.2.3", false),
@@ -154,8 +154,8 @@ mod tests {
             ("nfs:*.corp.example", "corp.example", false),
             ("nfs:*.corp.example", "nascorp.example", false),
         ] {
-            assert_eq!(servers(allowed).has(server), is_allowed, "{allowed} {server}");
-            assert_eq!(servers(&servers(allowed).to_string()), servers(allowed));
+            assert_eq!(parse_servers(allowed).contains(server), is_allowed, "{allowed} {server}");
+            assert_eq!(parse_servers(&parse_servers(allowed).to_string()), parse_servers(allowed));
         }
         for invalid_text in
             ["10.0.0.0/8", "nfs:", "nfs:10.0.0.0/33", "nfs:nas/8", "nfs:*", "nfs:*.*.x"]
@@ -165,16 +165,17 @@ mod tests {
     }
 
     #[test]
-    fn what_is_refused_names_the_setting() {
+    fn refusal_names_the_field_and_the_setting() {
         let check_mount = |mount: &str, allowed: &[AllowedServers]| {
             let spec = JobSpec::from_yaml(&format!("command: a\nmounts: [{mount}]")).unwrap();
-            check(&spec, allowed).map_err(|(field, problem)| format!("{field}: {problem}"))
+            check_mounts(&spec, allowed).map_err(|(field, problem)| format!("{field}: {problem}"))
         };
         let nfs_mount = "{nfs: '10.0.0.4:/data', path: /data}";
-        assert!(check_mount(nfs_mount, &[servers("nfs:10.0.0.0/8")]).is_ok());
+        assert!(check_mount(nfs_mount, &[parse_servers("nfs:10.0.0.0/8")]).is_ok());
         let yaml = format!("command: a\nmounts: [{nfs_mount}]\nlogs: {{dir: /data/logs}}");
         let logs_in_mount = JobSpec::from_yaml(&yaml).unwrap();
-        let (field, _) = check(&logs_in_mount, &[servers("nfs:10.0.0.4")]).unwrap_err();
+        let (field, _) =
+            check_mounts(&logs_in_mount, &[parse_servers("nfs:10.0.0.4")]).unwrap_err();
         assert_eq!(field, "logs.dir");
         let error = check_mount(nfs_mount, &[]).unwrap_err();
         assert!(error.starts_with("mounts[0].nfs: jobs may not mount from 10.0.0.4"), "{error}");

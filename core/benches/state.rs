@@ -31,16 +31,16 @@ fn main() {
     // result.
     let case = std::env::args().nth(1).filter(|argument| !argument.starts_with('-'));
     match case.as_deref() {
-        Some("array_transitions") => array_transitions(),
-        Some("job_transitions") => job_transitions(),
-        Some("million_jobs") => million_jobs(),
-        Some("untouched") => array_memory("untouched", None),
-        Some("one_percent_failed") => array_memory("one_percent_failed", Some(100)),
-        Some("every_second_failed") => array_memory("every_second_failed", Some(2)),
+        Some("array_transitions") => bench_array_transitions(),
+        Some("job_transitions") => bench_job_transitions(),
+        Some("million_jobs") => bench_million_jobs(),
+        Some("untouched") => bench_array_memory("untouched", None),
+        Some("one_percent_failed") => bench_array_memory("one_percent_failed", Some(100)),
+        Some("every_second_failed") => bench_array_memory("every_second_failed", Some(2)),
         Some(other) => panic!("no such case: {other}"),
         None => {
-            array_transitions();
-            job_transitions();
+            bench_array_transitions();
+            bench_job_transitions();
             for case in ["million_jobs", "untouched", "one_percent_failed", "every_second_failed"] {
                 let program = std::env::current_exe().expect("the path of this program");
                 let status = std::process::Command::new(program).arg(case).status();
@@ -50,39 +50,40 @@ fn main() {
     }
 }
 
-fn print(name: &str, value: f64, unit: &str) {
+fn print_measurement(name: &str, value: f64, unit: &str) {
     println!("{name} {value:.3} {unit}");
 }
 
 /// Resident memory of this process in bytes.
-fn resident() -> f64 {
+fn resident_bytes() -> f64 {
     let statm = std::fs::read_to_string("/proc/self/statm").unwrap_or_default();
     let pages: f64 = statm.split(' ').nth(1).and_then(|field| field.parse().ok()).unwrap_or(0.0);
     pages * PAGE_BYTES
 }
 
-fn lab(node_count: u32) -> (Lab, Vec<NodeId>) {
-    let mut cluster = Lab::new();
-    cluster.audit = false;
-    let nodes = (0..node_count).map(|index| cluster.join(&format!("n{index}"), 64, &[])).collect();
+fn cluster_with_nodes(node_count: u32) -> (TestCluster, Vec<NodeId>) {
+    let mut cluster = TestCluster::new();
+    cluster.should_audit = false;
+    let nodes =
+        (0..node_count).map(|index| cluster.join_node(&format!("n{index}"), 64, &[])).collect();
     (cluster, nodes)
 }
 
 /// Simulates snapshots in progress: clones the state periodically, and holds each clone until the
 /// next.
 #[derive(Default)]
-struct Snapshots {
+struct SnapshotSimulator {
     /// The number of steps between clones. `None` if no clones are taken.
-    every: Option<u32>,
-    held: Option<State>,
-    seen: u32,
+    interval_steps: Option<u32>,
+    held_clone: Option<State>,
+    step_count: u32,
 }
 
-impl Snapshots {
+impl SnapshotSimulator {
     fn step(&mut self, state: &State) {
-        self.seen += 1;
-        if self.every.is_some_and(|interval| self.seen % interval == 1) {
-            self.held = Some(state.clone());
+        self.step_count += 1;
+        if self.interval_steps.is_some_and(|interval| self.step_count % interval == 1) {
+            self.held_clone = Some(state.clone());
         }
     }
 }
@@ -90,7 +91,7 @@ impl Snapshots {
 /// Runs one chain of an array to its end. Each exit report covers `tasks_per_exit` tasks, so 1 is
 /// the slowest case. About one report in `fail_one_in` is a failure, or none if that is 0.
 fn run_chain(
-    cluster: &mut Lab,
+    cluster: &mut TestCluster,
     job: JobId,
     node: NodeId,
     first_task: u32,
@@ -109,22 +110,23 @@ fn run_chain(
                 fail_one_in > 0 && first.wrapping_mul(HASH_MULTIPLIER) % fail_one_in == 0;
             let cause = ExitCause::Exited(i32::from(has_failed));
             let link = ChainLink { tasks: TaskRange { first, len: tasks_per_exit }, ..link };
-            Exit { link, cause, status: None, rank: None }
+            Exit { link, cause, overridden_status: None, rank: None }
         });
     cluster.report(node, allocation, ReportKind::Exited(exits.collect()));
-    cluster.reap(node, allocation);
+    cluster.report_reaped(node, allocation);
 }
 
 /// Measures the transitions per second of array tasks.
-fn array_transitions() {
+fn bench_array_transitions() {
     for (name, tasks_per_exit, clone_interval) in [
         ("apply_array_tasks_one_by_one", 1, None),
         ("apply_array_tasks_one_by_one_clone_held", 1, Some(1_000)),
         ("apply_array_tasks_in_ranges", CHAIN_LEN, None),
     ] {
-        let (mut cluster, nodes) = lab(1_000);
-        let job = cluster.submit(array(MILLION));
-        let mut snapshots = Snapshots { every: clone_interval, ..Snapshots::default() };
+        let (mut cluster, nodes) = cluster_with_nodes(1_000);
+        let job = cluster.submit(array_of(MILLION));
+        let mut snapshots =
+            SnapshotSimulator { interval_steps: clone_interval, ..SnapshotSimulator::default() };
         let started_at = Instant::now();
         let fail_one_in = 0;
         for (chain_index, first_task) in (0..MILLION).step_by(CHAIN_LEN as usize).enumerate() {
@@ -133,22 +135,27 @@ fn array_transitions() {
             snapshots.step(&cluster.state);
         }
         let seconds = started_at.elapsed().as_secs_f64();
-        print(name, TRANSITIONS_PER_TASK * f64::from(MILLION) / seconds, "transitions/s");
+        print_measurement(
+            name,
+            TRANSITIONS_PER_TASK * f64::from(MILLION) / seconds,
+            "transitions/s",
+        );
     }
 }
 
 /// Measures the transitions per second of separate jobs. For each batch of jobs, one plan places
 /// them on a node, and one command reports that they started, exited and were reaped.
-fn job_transitions() {
+fn bench_job_transitions() {
     for (name, batch_len, clone_interval) in [
         ("apply_separate_jobs_one_by_one", 1, None),
         ("apply_separate_jobs_in_batches", 64, None),
         ("apply_separate_jobs_in_batches_clone_held", 64, Some(50)),
     ] {
-        let (mut cluster, nodes) = lab(1_000);
+        let (mut cluster, nodes) = cluster_with_nodes(1_000);
         let job_count = 200_000;
-        let jobs: Vec<_> = (0..job_count).map(|_| cluster.submit(single())).collect();
-        let mut snapshots = Snapshots { every: clone_interval, ..Snapshots::default() };
+        let jobs: Vec<_> = (0..job_count).map(|_| cluster.submit(single_task_job())).collect();
+        let mut snapshots =
+            SnapshotSimulator { interval_steps: clone_interval, ..SnapshotSimulator::default() };
         let started_at = Instant::now();
         let mut command_count = 0;
         for (batch_index, jobs) in jobs.chunks(batch_len).enumerate() {
@@ -157,24 +164,32 @@ fn job_transitions() {
             snapshots.step(&cluster.state);
         }
         let seconds = started_at.elapsed().as_secs_f64();
-        print(name, TRANSITIONS_PER_TASK * f64::from(job_count) / seconds, "transitions/s");
-        print(&format!("{name}_commands"), f64::from(command_count) / seconds, "commands/s");
+        print_measurement(
+            name,
+            TRANSITIONS_PER_TASK * f64::from(job_count) / seconds,
+            "transitions/s",
+        );
+        print_measurement(
+            &format!("{name}_commands"),
+            f64::from(command_count) / seconds,
+            "commands/s",
+        );
     }
 }
 
 /// Places jobs on one node, and reports their start, exit and reaping in one command.
-fn run_batch(cluster: &mut Lab, jobs: &[JobId], node: NodeId) {
+fn run_batch(cluster: &mut TestCluster, jobs: &[JobId], node: NodeId) {
     let first_allocation = cluster.state.allocations.next_id().0;
-    let assignment_choice = ShareChoice { node, group: 0, gpus: GpuGrant::NONE };
+    let assignment_choice = AssignmentChoice { node, group_index: 0, gpus: GpuGrant::NONE };
     let placement = |job: &JobId| Placement {
         job: *job,
         tasks: vec![TaskRange::one(0)],
-        shares: vec![assignment_choice],
+        assignments: vec![assignment_choice],
     };
     let plan = Plan { placements: jobs.iter().map(placement).collect(), ..Plan::default() };
-    cluster.ok(Actor::Leader, Command::Plan(plan));
+    cluster.apply_ok(Actor::Leader, Command::Plan(plan));
     let link = ChainLink { tasks: TaskRange::one(0), attempt: AttemptNumber(1) };
-    let exit = Exit { link, cause: ExitCause::Exited(0), status: None, rank: None };
+    let exit = Exit { link, cause: ExitCause::Exited(0), overridden_status: None, rank: None };
     let mut reports = Vec::with_capacity(3 * jobs.len());
     for allocation in (first_allocation..).take(jobs.len()) {
         let assignment = AssignmentId { allocation: AllocationId(allocation), group: 0 };
@@ -183,65 +198,77 @@ fn run_batch(cluster: &mut Lab, jobs: &[JobId], node: NodeId) {
             ReportKind::Exited(vec![exit]),
             ReportKind::Reaped,
         ] {
-            reports.push(Report { sequence: cluster.next_sequence(node), assignment, what: kind });
+            reports.push(Report { sequence: cluster.next_sequence(node), assignment, kind });
         }
     }
-    cluster.ok(Actor::Node(node), Command::Report(NodeReport { node, reports }));
+    cluster.apply_ok(Actor::Node(node), Command::Report(NodeReport { node, reports }));
 }
 
-fn million_jobs() {
-    let baseline_bytes = resident();
-    let (mut cluster, _) = lab(10);
+fn bench_million_jobs() {
+    let baseline_bytes = resident_bytes();
+    let (mut cluster, _) = cluster_with_nodes(10);
     let started_at = Instant::now();
     for nth in 0..MILLION {
-        let mut job = single();
+        let mut job = single_task_job();
         job.name = format!("job-{nth}").into();
-        let request = cluster.request();
+        let request = cluster.next_request_id();
         let mut submit = cluster.submission(job);
         submit.spec = format!(
             r#"{{"name":"job-{nth}","command":"python3 train.py --seed {nth}","time_limit":"2h"}}"#
         )
         .into();
         let command = Command::Job(JobCommand::Submit(Box::new(submit)));
-        let _ = cluster.apply(cluster.user(), Some(request), command);
+        let _ = cluster.apply(cluster.admin_actor(), Some(request), command);
     }
-    print(
+    print_measurement(
         "submit_separate_jobs",
         f64::from(MILLION) / started_at.elapsed().as_secs_f64(),
         "jobs/s",
     );
-    cluster.last = None;
-    print("memory_million_jobs", (resident() - baseline_bytes) / f64::from(1 << 20), "MiB");
+    cluster.last_applied = None;
+    print_measurement(
+        "memory_million_jobs",
+        (resident_bytes() - baseline_bytes) / f64::from(1 << 20),
+        "MiB",
+    );
     let started_at = Instant::now();
     let clones: Vec<_> = (0..1_000).map(|_| cluster.state.clone()).collect();
-    print("clone_million_jobs", started_at.elapsed().as_secs_f64() * 1e3 / 1_000.0, "ms");
+    print_measurement(
+        "clone_million_jobs",
+        started_at.elapsed().as_secs_f64() * 1e3 / 1_000.0,
+        "ms",
+    );
     drop(clones);
     let held_clone = cluster.state.clone();
     let started_at = Instant::now();
-    cluster.submit(single());
-    print("first_submit_after_clone", started_at.elapsed().as_secs_f64() * 1e3, "ms");
+    cluster.submit(single_task_job());
+    print_measurement("first_submit_after_clone", started_at.elapsed().as_secs_f64() * 1e3, "ms");
     drop(held_clone);
-    snapshot("million_jobs", &cluster.state);
+    bench_snapshot("million_jobs", &cluster.state);
 }
 
-fn snapshot(name: &str, state: &State) {
+fn bench_snapshot(name: &str, state: &State) {
     let started_at = Instant::now();
     let bytes = state.to_bytes();
     let seconds = started_at.elapsed().as_secs_f64();
-    print(&format!("snapshot_{name}"), bytes.len() as f64 / f64::from(1 << 20), "MiB");
-    print(&format!("snapshot_{name}_write"), seconds * 1e3, "ms");
+    print_measurement(&format!("snapshot_{name}"), bytes.len() as f64 / f64::from(1 << 20), "MiB");
+    print_measurement(&format!("snapshot_{name}_write"), seconds * 1e3, "ms");
     let started_at = Instant::now();
     let decoded_job_count = State::from_bytes(&bytes).map(|state| state.jobs.len());
     assert_eq!(decoded_job_count.ok(), Some(state.jobs.len()));
-    print(&format!("snapshot_{name}_read"), started_at.elapsed().as_secs_f64() * 1e3, "ms");
+    print_measurement(
+        &format!("snapshot_{name}_read"),
+        started_at.elapsed().as_secs_f64() * 1e3,
+        "ms",
+    );
 }
 
 /// Measures an array of a million tasks. About one task in `fail_one_in` has failed and the others
 /// have succeeded. With `None`, no task has run.
-fn array_memory(name: &str, fail_one_in: Option<u32>) {
-    let (mut cluster, nodes) = lab(100);
-    let baseline_bytes = resident();
-    let job = cluster.submit(array(MILLION));
+fn bench_array_memory(name: &str, fail_one_in: Option<u32>) {
+    let (mut cluster, nodes) = cluster_with_nodes(100);
+    let baseline_bytes = resident_bytes();
+    let job = cluster.submit(array_of(MILLION));
     if let Some(fail_one_in) = fail_one_in {
         let tasks_per_exit = 1;
         for (chain_index, first_task) in (0..MILLION).step_by(CHAIN_LEN as usize).enumerate() {
@@ -249,13 +276,13 @@ fn array_memory(name: &str, fail_one_in: Option<u32>) {
             run_chain(&mut cluster, job, node, first_task, tasks_per_exit, fail_one_in);
         }
     }
-    cluster.last = None;
-    let run_count = cluster.state.jobs[job].tasks.run_count();
-    print(
+    cluster.last_applied = None;
+    let run_count = cluster.state.jobs[job].tasks.range_count();
+    print_measurement(
         &format!("memory_array_{name}"),
-        (resident() - baseline_bytes) / f64::from(1 << 20),
+        (resident_bytes() - baseline_bytes) / f64::from(1 << 20),
         "MiB",
     );
-    print(&format!("runs_array_{name}"), run_count as f64, "runs");
-    snapshot(&format!("array_{name}"), &cluster.state);
+    print_measurement(&format!("runs_array_{name}"), run_count as f64, "runs");
+    bench_snapshot(&format!("array_{name}"), &cluster.state);
 }

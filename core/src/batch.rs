@@ -4,16 +4,16 @@
 //! **Invariant:** every unfinished unit of work is either waiting or held by exactly one worker.
 
 use crate::mutant;
-use crate::table::Ordered;
+use crate::table::OrderedMap;
 use minicbor::{Decode, Encode};
 use yard_common::id::{AllocationId, TaskIndex};
 
 /// The interval between samples of the progress. The rate is measured over one to two intervals.
-const RATE_PERIOD_MS: u64 = 30_000;
+const RATE_SAMPLE_INTERVAL_MS: u64 = 30_000;
 
 /// A unit of work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
-pub enum Unit {
+pub enum WorkUnit {
     /// List the items.
     #[n(0)]
     List,
@@ -31,14 +31,14 @@ pub enum Unit {
 pub struct WorkReport {
     /// The number of completed units.
     #[n(0)]
-    pub completed: u32,
+    pub completed_units: u32,
     /// The number of items, if the attempt has listed them.
     #[n(1)]
-    pub listed: u32,
+    pub listed_items: u32,
     /// The number of failed items in the attempt's batches; after a merge, in all batches of the
     /// job.
     #[n(2)]
-    pub failed: u32,
+    pub failed_items: u32,
 }
 
 /// The work that is granted to one attempt.
@@ -46,14 +46,14 @@ pub struct WorkReport {
 pub struct WorkGrant {
     /// The number of units that the attempt is known to have completed.
     #[n(0)]
-    pub completed: u32,
+    pub completed_units: u32,
     /// The units to work on next, in order.
     #[n(1)]
-    pub units: Vec<Unit>,
+    pub units: Vec<WorkUnit>,
     /// The allocation that wrote the item list. It identifies the list, so that a replaced attempt
     /// cannot overwrite it.
     #[n(2)]
-    pub list: AllocationId,
+    pub list_writer: AllocationId,
     /// Whether the worker exits after these units.
     #[n(3)]
     pub is_last: bool,
@@ -66,27 +66,27 @@ pub struct WorkQueue {
     batch_size: u32,
     /// The number of items; 0 until they are listed.
     #[n(1)]
-    pub items: u32,
+    pub item_count: u32,
     /// The number of items that have a result or have failed.
     #[n(2)]
-    pub done: u32,
+    pub finished_items: u32,
     /// The number of items that have failed.
     #[n(3)]
-    pub failed: u32,
+    pub failed_items: u32,
     /// Whether the results are merged and saved.
     #[n(4)]
     pub is_merged: bool,
     /// The allocation that wrote the item list; `None` until the items are listed.
     #[n(5)]
-    list: Option<AllocationId>,
+    list_writer: Option<AllocationId>,
     /// The first batch that was never granted.
     #[n(6)]
     next_batch: u32,
     /// The units to grant before `next_batch`: listing, merging, and units that a worker returned.
     #[n(7)]
-    waiting: Vec<Unit>,
+    waiting_units: Vec<WorkUnit>,
     #[n(8)]
-    workers: Ordered<TaskIndex, Worker>,
+    workers: OrderedMap<TaskIndex, Worker>,
     /// Two earlier samples of `(sampled_at_ms, finished_items)`, the older one first.
     #[n(9)]
     rate_samples: [(u64, u32); 2],
@@ -98,10 +98,10 @@ struct Worker {
     #[n(0)]
     allocation: AllocationId,
     #[n(1)]
-    report: WorkReport,
+    last_report: WorkReport,
     /// The granted units that the worker has not completed, in order.
     #[n(2)]
-    units: Vec<Unit>,
+    units: Vec<WorkUnit>,
     #[n(3)]
     has_merged: bool,
 }
@@ -112,32 +112,32 @@ impl WorkQueue {
     pub fn new(batch_size: u32) -> WorkQueue {
         WorkQueue {
             batch_size: batch_size.max(1),
-            waiting: vec![Unit::List],
+            waiting_units: vec![WorkUnit::List],
             ..WorkQueue::default()
         }
     }
 
     /// The recent rate: a number of items, and the milliseconds that they took.
     #[must_use]
-    pub fn rate(&self, now_ms: u64) -> (u32, u64) {
+    pub fn recent_rate(&self, now_ms: u64) -> (u32, u64) {
         let [(sampled_at_ms, finished_at_sample), _] = self.rate_samples;
-        (self.done - finished_at_sample, now_ms.saturating_sub(sampled_at_ms))
+        (self.finished_items - finished_at_sample, now_ms.saturating_sub(sampled_at_ms))
     }
 
     /// The work that is granted to a task; `None` until the task has requested work.
     #[must_use]
-    pub fn grant(&self, task: TaskIndex) -> Option<WorkGrant> {
+    pub fn grant_for(&self, task: TaskIndex) -> Option<WorkGrant> {
         self.workers.get(&task).map(|worker| WorkGrant {
-            completed: worker.report.completed,
+            completed_units: worker.last_report.completed_units,
             units: worker.units.clone(),
-            list: self.list.unwrap_or(worker.allocation),
-            is_last: self.is_scored(),
+            list_writer: self.list_writer.unwrap_or(worker.allocation),
+            is_last: self.is_scoring_complete(),
         })
     }
 
     /// Records a worker's report. Its first report is also its request for work. Returns the
     /// allocations whose grants have changed.
-    pub(crate) fn report(
+    pub(crate) fn record_report(
         &mut self,
         task: TaskIndex,
         allocation: AllocationId,
@@ -146,58 +146,59 @@ impl WorkQueue {
     ) -> Vec<AllocationId> {
         let new_worker = Worker {
             allocation,
-            report: WorkReport::default(),
+            last_report: WorkReport::default(),
             units: Vec::new(),
             has_merged: false,
         };
         let mut worker = self.workers.remove(&task).unwrap_or(new_worker);
-        let newly_completed = report.completed.saturating_sub(worker.report.completed) as usize;
-        let old_phase = (self.list, self.is_scored());
+        let newly_completed =
+            report.completed_units.saturating_sub(worker.last_report.completed_units) as usize;
+        let old_phase = (self.list_writer, self.is_scoring_complete());
         if (1..=worker.units.len()).contains(&newly_completed) {
-            let newly_failed = report.failed.saturating_sub(worker.report.failed);
-            self.failed = self.failed.saturating_add(newly_failed);
-            worker.report = report;
+            let newly_failed = report.failed_items.saturating_sub(worker.last_report.failed_items);
+            self.failed_items = self.failed_items.saturating_add(newly_failed);
+            worker.last_report = report;
             for unit in worker.units.drain(..newly_completed) {
                 match unit {
-                    Unit::List => {
-                        self.list = Some(allocation);
-                        self.items = report.listed;
+                    WorkUnit::List => {
+                        self.list_writer = Some(allocation);
+                        self.item_count = report.listed_items;
                         self.rate_samples = [(now_ms, 0); 2];
                     }
-                    Unit::Score(batch) => self.done += self.batch_len(batch),
-                    Unit::Merge => {
-                        self.failed = report.failed;
+                    WorkUnit::Score(batch) => self.finished_items += self.batch_len(batch),
+                    WorkUnit::Merge => {
+                        self.failed_items = report.failed_items;
                         worker.has_merged = true;
                     }
                 }
             }
             let [_, newer_sample] = self.rate_samples;
             let (sampled_at_ms, _) = newer_sample;
-            if now_ms >= sampled_at_ms.saturating_add(RATE_PERIOD_MS) {
-                self.rate_samples = [newer_sample, (now_ms, self.done)];
+            if now_ms >= sampled_at_ms.saturating_add(RATE_SAMPLE_INTERVAL_MS) {
+                self.rate_samples = [newer_sample, (now_ms, self.finished_items)];
             }
         }
         self.workers.insert(task, worker);
-        if old_phase == (self.list, self.is_scored()) {
+        if old_phase == (self.list_writer, self.is_scoring_complete()) {
             return vec![allocation];
         }
         // Listing or scoring has just finished, which changes the grant of every worker.
-        if self.is_scored() {
-            self.waiting.push(Unit::Merge);
+        if self.is_scoring_complete() {
+            self.waiting_units.push(WorkUnit::Merge);
         }
         self.workers.iter().map(|(_, worker)| worker.allocation).collect()
     }
 
     /// Returns the work of a finished attempt to the queue. A merge counts only if the attempt
     /// succeeded, since its node may still have had to upload the results.
-    pub(crate) fn release(&mut self, task: TaskIndex, has_succeeded: bool) {
+    pub(crate) fn release_worker(&mut self, task: TaskIndex, has_succeeded: bool) {
         let Some(worker) = self.workers.remove(&task) else { return };
         self.is_merged |= worker.has_merged && has_succeeded;
         if worker.has_merged && !has_succeeded {
-            self.waiting.push(Unit::Merge);
+            self.waiting_units.push(WorkUnit::Merge);
         }
         if !mutant!("batches_not_returned") {
-            self.waiting.extend(worker.units);
+            self.waiting_units.extend(worker.units);
         }
     }
 
@@ -212,16 +213,16 @@ impl WorkQueue {
                 .workers
                 .iter()
                 .filter(|(task, worker)| worker.units.len() == units_held && is_running(**task));
-            let ungranted_batches = self.items.div_ceil(self.batch_size) - self.next_batch;
-            let remaining_units = self.waiting.len() + ungranted_batches as usize;
+            let ungranted_batches = self.item_count.div_ceil(self.batch_size) - self.next_batch;
+            let remaining_units = self.waiting_units.len() + ungranted_batches as usize;
             let grantable_units = remaining_units.saturating_sub(units_in_reserve);
             let tasks: Vec<_> =
                 eligible_workers.map(|(task, _)| *task).take(grantable_units).collect();
             for task in tasks {
                 let Some(worker) = self.workers.get_mut(&task) else { continue };
-                worker.units.push(self.waiting.pop().unwrap_or_else(|| {
+                worker.units.push(self.waiting_units.pop().unwrap_or_else(|| {
                     self.next_batch += 1;
-                    Unit::Score(self.next_batch - 1)
+                    WorkUnit::Score(self.next_batch - 1)
                 }));
                 changed_allocations.push(worker.allocation);
             }
@@ -230,32 +231,33 @@ impl WorkQueue {
     }
 
     /// Whether the module's invariant holds.
-    pub(crate) fn adds_up(&self) -> bool {
-        let mut unfinished_units = self.waiting.clone();
+    pub(crate) fn is_consistent(&self) -> bool {
+        let mut unfinished_units = self.waiting_units.clone();
         for (_, worker) in self.workers.iter() {
             unfinished_units.extend(
-                worker.units.iter().copied().chain(worker.has_merged.then_some(Unit::Merge)),
+                worker.units.iter().copied().chain(worker.has_merged.then_some(WorkUnit::Merge)),
             );
         }
         unfinished_units.sort_unstable();
         let unfinished_item_counts = unfinished_units.iter().map(|unit| match unit {
-            Unit::Score(batch) => self.batch_len(*batch),
-            Unit::List | Unit::Merge => 0,
+            WorkUnit::Score(batch) => self.batch_len(*batch),
+            WorkUnit::List | WorkUnit::Merge => 0,
         });
         let has_no_duplicates = unfinished_units.is_sorted_by(|left, right| left < right);
-        let granted_items = self.next_batch.saturating_mul(self.batch_size).min(self.items);
+        let granted_items = self.next_batch.saturating_mul(self.batch_size).min(self.item_count);
         has_no_duplicates
-            && unfinished_units.contains(&Unit::List) == self.list.is_none()
-            && unfinished_units.contains(&Unit::Merge) == (self.is_scored() && !self.is_merged)
-            && self.done + unfinished_item_counts.sum::<u32>() == granted_items
+            && unfinished_units.contains(&WorkUnit::List) == self.list_writer.is_none()
+            && unfinished_units.contains(&WorkUnit::Merge)
+                == (self.is_scoring_complete() && !self.is_merged)
+            && self.finished_items + unfinished_item_counts.sum::<u32>() == granted_items
     }
 
     /// Whether the items are listed, and all of them have a result or have failed.
-    fn is_scored(&self) -> bool {
-        self.list.is_some() && self.done == self.items
+    fn is_scoring_complete(&self) -> bool {
+        self.list_writer.is_some() && self.finished_items == self.item_count
     }
 
     fn batch_len(&self, batch: u32) -> u32 {
-        self.batch_size.min(self.items - batch * self.batch_size)
+        self.batch_size.min(self.item_count - batch * self.batch_size)
     }
 }

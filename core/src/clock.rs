@@ -33,16 +33,16 @@ impl ClusterClock {
     /// Adopts another coordinator's time if it is ahead by more than `ADOPTION_THRESHOLD_MS`, or if
     /// this clock has no time yet. Clocks are read in whole milliseconds, so without the threshold
     /// coordinators would adopt each other's rounding errors, and run fast.
-    pub fn learn(&mut self, cluster_ms: u64, local_ms: u64) {
+    pub fn observe_peer(&mut self, cluster_ms: u64, local_ms: u64) {
         if self.anchor.is_none()
             || cluster_ms > self.now_ms(local_ms).saturating_add(ADOPTION_THRESHOLD_MS)
         {
-            self.hear(cluster_ms, local_ms);
+            self.observe_entry(cluster_ms, local_ms);
         }
     }
 
     /// Advances the clock to the time of an applied log entry, if that is ahead.
-    pub fn hear(&mut self, cluster_ms: u64, local_ms: u64) {
+    pub fn observe_entry(&mut self, cluster_ms: u64, local_ms: u64) {
         if self.anchor.is_none() || cluster_ms > self.now_ms(local_ms) {
             self.anchor = Some((cluster_ms, local_ms));
         }
@@ -57,15 +57,15 @@ mod tests {
     fn time_advances_from_the_last_adopted_value_and_never_runs_backwards() {
         let mut clock = ClusterClock::default();
         assert_eq!(clock.now_ms(9_000), 0);
-        clock.hear(100, 7_000);
+        clock.observe_entry(100, 7_000);
         assert_eq!((clock.now_ms(7_050), clock.now_ms(6_000)), (150, 100));
         // Applying an old entry again does not set the clock back.
-        clock.hear(120, 7_500);
+        clock.observe_entry(120, 7_500);
         assert_eq!(clock.now_ms(7_500), 600);
         // Other coordinators kept time while this one was down.
-        clock.learn(700 + ADOPTION_THRESHOLD_MS, 7_600);
+        clock.observe_peer(700 + ADOPTION_THRESHOLD_MS, 7_600);
         assert_eq!(clock.now_ms(7_600), 700, "a small difference is ignored");
-        clock.learn(5_000, 7_600);
+        clock.observe_peer(5_000, 7_600);
         assert_eq!(clock.now_ms(7_601), 5_001);
         assert_eq!(clock.now_ms(u64::MAX), u64::MAX - 7_600 + 5_000);
     }

@@ -3,11 +3,11 @@
 use crate::command::capability;
 use crate::feature::FEATURE_LEVEL_MAX;
 use crate::job::{
-    Array, CheckpointPolicy, Decides, Dependencies, Group, Isolation, IsolationClass, JobPlan,
-    NodeSelector, RequestedAmount, RequiredPaths, Shape, Sizing,
+    Array, CheckpointPolicy, CompiledJob, Dependencies, Group, Isolation, IsolationClass,
+    NodeSelector, RequestedAmount, RequiredPaths, Sizing, SuccessRule, TaskShape,
 };
-use crate::launch::{self, Sources, launcher, needs_shared};
-use crate::limits::{LOOK_PATH_BYTES_MAX, RETRY_HEALTHY_MS};
+use crate::launch::{self, DataSources, find_launcher, needs_shared};
+use crate::limits::{PATH_CHECK_PATH_BYTES_MAX, RETRY_RESET_RUNTIME_MS};
 use crate::retry::{RetryPolicy, RetryRule};
 use yard_common::Bytes;
 use yard_common::id::{FeatureLevel, PoolId, TaskRange};
@@ -21,32 +21,32 @@ use yard_common::spec::{JobSpec, array::Indices};
 
 /// The inputs of compilation that are not in the spec, and are known only at submission.
 #[derive(Clone, Copy, Debug)]
-pub struct Context<'a> {
+pub struct CompileContext<'a> {
     /// The pool that the spec names.
     pub pool: Option<PoolId>,
     /// The wall clock, in milliseconds UTC since 1970: `not_before: +2h` counts from it.
     pub wall_ms: u64,
     /// The number of rows in `array.each`; 0 without it.
-    pub rows: u32,
+    pub array_rows: u32,
     /// The job's uploaded code, and the volumes of its workspace.
-    pub sources: Sources<'a>,
+    pub sources: DataSources<'a>,
     /// The account that owns the job's private cache entries on nodes. Only its jobs share them.
-    pub account: &'a str,
+    pub cache_account: &'a str,
     /// The hash of the job's package list; `None` if it has none, or the hash is unknown here.
-    pub packages: Option<[u8; 32]>,
+    pub packages_sha256: Option<[u8; 32]>,
     /// The feature level of the cluster, which determines the capabilities that it can enforce.
     pub level: FeatureLevel,
 }
 
-impl Context<'static> {
+impl CompileContext<'static> {
     /// An empty context, at the highest feature level.
-    pub const NONE: Context<'static> = Context {
+    pub const EMPTY: CompileContext<'static> = CompileContext {
         pool: None,
         wall_ms: 0,
-        rows: 0,
-        sources: Sources::NONE,
-        account: "",
-        packages: None,
+        array_rows: 0,
+        sources: DataSources::NONE,
+        cache_account: "",
+        packages_sha256: None,
         level: FEATURE_LEVEL_MAX,
     };
 }
@@ -56,22 +56,22 @@ impl Context<'static> {
 /// The tasks of an array with gaps (`0-3,8`) are numbered consecutively. The API translates these
 /// positions to the user's indices with `array.indices`.
 #[must_use]
-pub fn compile(spec: &JobSpec, context: &Context<'_>) -> JobPlan {
-    let mut gang_groups = groups(spec);
+pub fn compile(spec: &JobSpec, context: &CompileContext<'_>) -> CompiledJob {
+    let mut gang_groups = compile_groups(spec);
     let sizing = add_spares(spec, &mut gang_groups);
-    let main_shape = Shape {
+    let main_shape = TaskShape {
         pool: context.pool,
-        exclusive: spec.exclusive,
+        is_exclusive: spec.exclusive,
         groups: gang_groups,
-        place: node_selector(spec, context),
+        selector: node_selector(spec, context),
     };
     let alternative_shape = |alternative: &gang::Alternative| {
         let resources = &alternative.resources;
         let main_group =
-            group("main", alternative.nodes, spec.ranks_per_node, resources, spec.launch);
-        Shape { groups: vec![main_group], ..main_shape.clone() }
+            compile_group("main", alternative.nodes, spec.ranks_per_node, resources, spec.launch);
+        TaskShape { groups: vec![main_group], ..main_shape.clone() }
     };
-    JobPlan {
+    CompiledJob {
         name: spec.name().into(),
         priority: spec.priority.get().into(),
         time_limit_ms: spec.time_limit.map(|limit| limit.ms()),
@@ -79,44 +79,44 @@ pub fn compile(spec: &JobSpec, context: &Context<'_>) -> JobPlan {
             NotBefore::At(wall_ms) => wall_ms,
             NotBefore::After(delay) => context.wall_ms.saturating_add(delay.ms()),
         }),
-        after: dependencies(spec),
-        hold: spec.hold,
+        dependencies: dependencies(spec),
+        starts_held: spec.hold,
         preemptible: spec.preemptible,
-        retry: retry(&spec.retry),
+        retry: compile_retry_policy(&spec.retry),
         grace_ms: spec.stop.grace.ms(),
-        prepare_ms: spec.prepare_timeout.ms(),
+        prepare_timeout_ms: spec.prepare_timeout.ms(),
         isolation: isolation(spec),
-        decides: decides(spec),
-        array: array(spec, context.rows),
-        any_of: spec.any_of.iter().map(alternative_shape).collect(),
-        chosen: None,
-        stall_kill_ms: spec.stall.kill.map(|kill| kill.ms()),
-        needs: required_paths(spec),
+        success_rule: success_rule(spec),
+        array: compile_array(spec, context.array_rows),
+        other_shapes: spec.any_of.iter().map(alternative_shape).collect(),
+        shape_index: None,
+        stall_timeout_ms: spec.stall.kill.map(|kill| kill.ms()),
+        required_paths: required_paths(spec),
         code: context.sources.code.cloned().map(Box::new),
         locality: launch::locality_keys(
             spec,
             &context.sources,
-            context.account,
-            context.packages.as_ref(),
+            context.cache_account,
+            context.packages_sha256.as_ref(),
         ),
         checkpoint: spec.checkpoint.as_ref().map(|checkpoint| CheckpointPolicy {
-            notice_ms: checkpoint.notice_ms(),
-            max_grace_ms: checkpoint.max_grace.ms(),
+            wait_ms: checkpoint.notice_ms(),
+            total_wait_ms_max: checkpoint.max_grace.ms(),
         }),
         sizing,
         search: spec.search.as_ref().map(|search| Box::new(search.into())),
         batch_size: spec.batch.as_ref().map(|batch| batch.size.get()),
-        notify: crate::portal::subscriptions(&spec.notify),
+        subscriptions: crate::portal::subscriptions(&spec.notify),
         shape: main_shape,
     }
 }
 
 fn dependencies(spec: &JobSpec) -> Dependencies {
     Dependencies {
-        ok: spec.after.ok.clone(),
-        any: spec.after.any.clone(),
-        failed: spec.after.failed.clone(),
-        each: spec.after.each.clone(),
+        on_success: spec.after.ok.clone(),
+        on_any_outcome: spec.after.any.clone(),
+        on_failure: spec.after.failed.clone(),
+        per_index: spec.after.each.clone(),
     }
 }
 
@@ -135,7 +135,7 @@ fn isolation(spec: &JobSpec) -> Isolation {
 /// one of its volumes, or depend on the task.
 fn required_paths(spec: &JobSpec) -> Option<RequiredPaths> {
     let is_mounted = |path: &str| spec.mounts.iter().any(|mount| mount.covers(path));
-    let is_valid = |path: &str| !path.is_empty() && path.len() <= LOOK_PATH_BYTES_MAX;
+    let is_valid = |path: &str| !path.is_empty() && path.len() <= PATH_CHECK_PATH_BYTES_MAX;
     let is_checkable = |path: &str| is_valid(path) && !path.contains("${") && !is_mounted(path);
     let workdir = spec.workdir.as_ref().map(|path| path.as_str());
     let workdir = workdir.filter(|path| path.starts_with('/') && is_checkable(path));
@@ -183,34 +183,34 @@ fn required_paths(spec: &JobSpec) -> Option<RequiredPaths> {
 }
 
 /// The groups of the gang: one per role, or a single one from the top-level fields of the spec.
-fn groups(spec: &JobSpec) -> Vec<Group> {
+fn compile_groups(spec: &JobSpec) -> Vec<Group> {
     if spec.roles.is_empty() {
         let ranks = spec.ranks_per_node;
-        return vec![group("main", spec.nodes, ranks, &spec.resources, spec.launch)];
+        return vec![compile_group("main", spec.nodes, ranks, &spec.resources, spec.launch)];
     }
     let group_of_role = |role: &gang::Role| {
         let ranks = role.ranks_per_node;
-        group(role.name.as_str(), role.nodes, ranks, &role.resources, spec.launch)
+        compile_group(role.name.as_str(), role.nodes, ranks, &role.resources, spec.launch)
     };
     spec.roles.iter().map(group_of_role).collect()
 }
 
 /// Whether the gang has spares or is elastic.
-fn is_flexible(spec: &JobSpec) -> bool {
+fn has_spares_or_is_elastic(spec: &JobSpec) -> bool {
     spec.nodes.is_elastic() || spec.spares.get() > 0
 }
 
 /// Adds the spares to the node count of the largest group, which is the likeliest to lose a node.
 fn add_spares(spec: &JobSpec, groups: &mut [Group]) -> Option<Sizing> {
     let largest_group = (0u8..).zip(groups).max_by_key(|(_, group)| group.nodes_max);
-    let (group_index, group) = largest_group.filter(|_| is_flexible(spec))?;
+    let (group_index, group) = largest_group.filter(|_| has_spares_or_is_elastic(spec))?;
     let spares = spec.spares.get();
     group.nodes_min += spares;
     group.nodes_max += spares;
-    Some(Sizing { group: group_index, spares, regrow_after_ms: spec.regrow_after.ms() })
+    Some(Sizing { group_index, spares, regrow_after_ms: spec.regrow_after.ms() })
 }
 
-fn group(
+fn compile_group(
     name: &str,
     nodes: Nodes,
     ranks: RanksPerNode,
@@ -235,7 +235,7 @@ fn requested_amount<T: Copy>(request: Auto<T>, amount: impl Fn(T) -> u64) -> Req
         .map_or(RequestedAmount::Auto, |request| RequestedAmount::Exactly(amount(request)))
 }
 
-fn node_selector(spec: &JobSpec, context: &Context<'_>) -> NodeSelector {
+fn node_selector(spec: &JobSpec, context: &CompileContext<'_>) -> NodeSelector {
     let place = &spec.place;
     let to_strings = |nodes: &[yard_common::spec::text::NodeName]| {
         nodes.iter().map(|name| name.as_str().to_string()).collect()
@@ -247,36 +247,36 @@ fn node_selector(spec: &JobSpec, context: &Context<'_>) -> NodeSelector {
             .collect(),
         exclude_nodes: to_strings(&place.exclude_nodes),
         only_nodes: to_strings(&place.only_nodes),
-        within: place.within.as_ref().map(|level| level.as_str().to_string()),
-        prefer: place.prefer.as_ref().map(|level| level.as_str().to_string()),
-        needs: capabilities(spec, context),
+        required_topology_level: place.within.as_ref().map(|level| level.as_str().to_string()),
+        preferred_topology_level: place.prefer.as_ref().map(|level| level.as_str().to_string()),
+        required_capabilities: required_capabilities(spec, context),
         spot: spec.spot,
     }
 }
 
 /// Which ranks decide the outcome of an attempt. If any role has `decides: false`, only the first
 /// rank decides; otherwise the launcher determines it.
-fn decides(spec: &JobSpec) -> Decides {
-    match launcher(spec.launch) {
-        _ if spec.roles.iter().any(|role| !role.decides) => Decides::FirstRank,
-        Some(launcher) => launcher.decides,
+fn success_rule(spec: &JobSpec) -> SuccessRule {
+    match find_launcher(spec.launch) {
+        _ if spec.roles.iter().any(|role| !role.decides) => SuccessRule::FirstRank,
+        Some(launcher) => launcher.success_rule,
         // A job without a launcher is rejected, so this value is never used.
-        None => Decides::EveryRank,
+        None => SuccessRule::EveryRank,
     }
 }
 
 /// The capabilities that the job's nodes need, beyond what agents of every version support.
-fn capabilities(spec: &JobSpec, context: &Context<'_>) -> Option<Vec<Box<str>>> {
+fn required_capabilities(spec: &JobSpec, context: &CompileContext<'_>) -> Option<Vec<Box<str>>> {
     let sources = &context.sources;
     // The oldest agents parse the job's text instead of a launch spec, and do not know these
     // fields.
     let has_only_old_fields = spec.roles.is_empty()
-        && !is_flexible(spec)
+        && !has_spares_or_is_elastic(spec)
         && spec.spot.is_none()
         && spec.any_of.is_empty();
     let for_launch_spec: &[&str] = if has_only_old_fields { &[] } else { &[capability::LAUNCH] };
-    let for_launcher = launcher(spec.launch)
-        .map(|launcher| launcher.needs)
+    let for_launcher = find_launcher(spec.launch)
+        .map(|launcher| launcher.required_capabilities)
         .filter(|names| !names.is_empty())
         .unwrap_or(for_launch_spec);
     let for_preflight = spec.preflight.then_some(capability::GANG);
@@ -293,17 +293,21 @@ fn capabilities(spec: &JobSpec, context: &Context<'_>) -> Option<Vec<Box<str>>> 
         .chain(for_mpi)
         .chain(for_shared_directory)
         .chain(for_lease)
-        .chain(launch::old_agents::needs(spec, context.level));
-    let for_data = launch::needs(spec, sources).into_iter().chain(launch::answers(spec, sources));
+        .chain(launch::old_agents::required_capabilities(spec, context.level));
+    let for_data = launch::capabilities_for_fields(spec, sources)
+        .into_iter()
+        .chain(launch::reachability_capabilities(spec, sources));
     let mut names: Vec<Box<str>> = fixed_names.map(Into::into).chain(for_data).collect();
     names.sort_unstable();
     names.dedup();
     (!names.is_empty()).then_some(names)
 }
 
-fn retry(retry: &spec_retry::Retry) -> RetryPolicy {
-    let compile_rule =
-        |rule: &spec_retry::RetryRule| RetryRule { on: rule.cause.into(), limit: rule.retries };
+fn compile_retry_policy(retry: &spec_retry::Retry) -> RetryPolicy {
+    let compile_rule = |rule: &spec_retry::RetryRule| RetryRule {
+        pattern: rule.cause.into(),
+        limit: rule.retries,
+    };
     let saturate = |count: u32| u16::try_from(count).unwrap_or(u16::MAX);
     RetryPolicy {
         infra: saturate(retry.infra.get()),
@@ -315,13 +319,14 @@ fn retry(retry: &spec_retry::Retry) -> RetryPolicy {
         backoff_min_ms: retry.backoff.min.ms(),
         backoff_max_ms: retry.backoff.max.ms(),
         // The default is stored as `None`, which every feature level accepts.
-        healthy_ms: Some(retry.healthy.ms()).filter(|healthy_ms| *healthy_ms != RETRY_HEALTHY_MS),
+        reset_runtime_ms: Some(retry.healthy.ms())
+            .filter(|healthy_ms| *healthy_ms != RETRY_RESET_RUNTIME_MS),
         rules: retry.on.rules().iter().map(compile_rule).collect(),
     }
 }
 
 /// The tasks of an array, a search or a batch scoring job; `None` for a job with a single task.
-fn array(spec: &JobSpec, array_rows: u32) -> Option<Array> {
+fn compile_array(spec: &JobSpec, array_rows: u32) -> Option<Array> {
     if let Some(array) = &spec.array {
         let user_indices = match array.indices.as_ref().map_or(&[][..], Indices::ranges) {
             [_range_without_gaps] => Vec::new(),
@@ -331,8 +336,8 @@ fn array(spec: &JobSpec, array_rows: u32) -> Option<Array> {
             tasks: array
                 .indices
                 .as_ref()
-                .map_or(TaskRange { first: 0, len: array_rows }, positions),
-            shown: user_indices,
+                .map_or(TaskRange { first: 0, len: array_rows }, task_positions),
+            user_indices,
             running_max: array.max_running.map(|count| count.get()),
             failures_max: array.max_failures.map(|count| count.get()),
         });
@@ -342,12 +347,12 @@ fn array(spec: &JobSpec, array_rows: u32) -> Option<Array> {
         tasks: TaskRange { first: 0, len: spec.task_count().filter(|_| spec.is_array())? },
         running_max: search.and_then(|search| search.running_max()),
         failures_max: search.and_then(|search| search.max_failures).map(|count| count.get()),
-        shown: Vec::new(),
+        user_indices: Vec::new(),
     })
 }
 
 /// The positions of an array's tasks: its indices if they have no gaps, and otherwise `0..count`.
-fn positions(indices: &Indices) -> TaskRange {
+fn task_positions(indices: &Indices) -> TaskRange {
     match indices.ranges() {
         [range] => *range,
         _ => TaskRange { first: 0, len: indices.count() },
@@ -361,9 +366,9 @@ mod tests {
     use yard_common::ExitCause;
     use yard_common::gpu::GpuRequest;
 
-    fn compiled(json: &str) -> JobPlan {
+    fn compile_json(json: &str) -> CompiledJob {
         let spec = JobSpec::from_json(json).unwrap_or_else(|problems| panic!("{problems}"));
-        let context = Context { wall_ms: 1_000, rows: 7, ..Context::NONE };
+        let context = CompileContext { wall_ms: 1_000, array_rows: 7, ..CompileContext::EMPTY };
         compile(&spec, &context)
     }
 
@@ -371,18 +376,18 @@ mod tests {
     fn the_launcher_determines_which_ranks_decide() {
         let success_rule_of = |launch: &str| {
             let json = r#"{"name":"a","command":"true","launch":"LAUNCH"}"#;
-            compiled(&json.replace("LAUNCH", launch)).decides
+            compile_json(&json.replace("LAUNCH", launch)).success_rule
         };
-        assert_eq!(success_rule_of("mpi"), Decides::FirstRank);
-        assert_eq!(success_rule_of("custom"), Decides::FirstRank);
-        assert_eq!(success_rule_of("torch"), Decides::EveryRank);
+        assert_eq!(success_rule_of("mpi"), SuccessRule::FirstRank);
+        assert_eq!(success_rule_of("custom"), SuccessRule::FirstRank);
+        assert_eq!(success_rule_of("torch"), SuccessRule::EveryRank);
     }
 
     #[test]
     fn a_minimal_job_has_the_job_file_defaults() {
-        let job = compiled(r#"{"name":"a","command":"true"}"#);
+        let job = compile_json(r#"{"name":"a","command":"true"}"#);
         assert_eq!((&*job.name, job.priority, job.tasks()), ("a", 0, TaskRange::one(0)));
-        assert_eq!((job.grace_ms, job.prepare_ms), (30_000, 900_000));
+        assert_eq!((job.grace_ms, job.prepare_timeout_ms), (30_000, 900_000));
         assert_eq!(job.retry, RetryPolicy::default());
         let group = &job.shape.groups[0];
         assert_eq!((group.nodes_min, group.nodes_max, group.ranks_per_node), (1, 1, 1));
@@ -394,7 +399,7 @@ mod tests {
     fn required_paths_are_derived_from_the_spec() {
         let paths_of = |fields: &str| {
             let json = format!(r#"{{"name":"a","workdir":"/share/a",{fields}}}"#);
-            let required = compiled(&json).needs.unwrap();
+            let required = compile_json(&json).required_paths.unwrap();
             required.paths().collect::<Vec<_>>().join(" ")
         };
         assert_eq!(paths_of(r#""command":"x && y""#), "/share/a /bin/bash");
@@ -418,23 +423,40 @@ mod tests {
         let job_with_image = |image_options: &str| {
             let other_fields =
                 r#""name":"a","workdir":"/share/a","command":["a"],"inputs":{"b":"/x"}"#;
-            compiled(&format!(r#"{{"image":{{"ref":"debian"{image_options}}},{other_fields}}}"#))
+            compile_json(&format!(
+                r#"{{"image":{{"ref":"debian"{image_options}}},{other_fields}}}"#
+            ))
         };
         let paths = |image_options: &str| {
-            job_with_image(image_options).needs.unwrap().paths().collect::<Vec<_>>().join(" ")
+            job_with_image(image_options)
+                .required_paths
+                .unwrap()
+                .paths()
+                .collect::<Vec<_>>()
+                .join(" ")
         };
         assert_eq!(paths(""), "/share/a /x");
         assert_eq!(paths(r#","use_workdir":true"#), "/x");
         assert_eq!(paths(r#","use_workdir":true,"home":true"#), "/share/a /x");
-        assert!(job_with_image("").at_level(crate::feature::OPERATIONS).needs.is_some());
-        assert!(job_with_image("").at_level(crate::feature::RESULTS).needs.is_none());
+        assert!(
+            job_with_image("")
+                .restricted_to_level(crate::feature::OPERATIONS)
+                .required_paths
+                .is_some()
+        );
+        assert!(
+            job_with_image("")
+                .restricted_to_level(crate::feature::RESULTS)
+                .required_paths
+                .is_none()
+        );
     }
 
     #[test]
     fn a_torch_gang_has_a_rank_for_each_gpu() {
         let json = r#"{"name":"a","nodes":4,"resources":{"gpus":"h100:8"},"launch":"torch",
             "command":"true","time_limit":"2d","not_before":"+1s"}"#;
-        let job = compiled(json);
+        let job = compile_json(json);
         assert_eq!(job.shape.groups[0].ranks_per_node, 8);
         assert_eq!(job.shape.nodes_min(), 4);
         assert_eq!(job.time_limit_ms, Some(2 * 24 * 3_600_000));
@@ -445,13 +467,13 @@ mod tests {
     fn retry_rules_and_arrays_are_compiled() {
         let json = r#"{"name":"a","command":"true","array":"5-9%2",
             "retry":{"user":3,"on":{"exited":{"75":5},"out_of_memory":1}}}"#;
-        let job = compiled(json);
+        let job = compile_json(json);
         let array = job.array.clone().unwrap();
         assert_eq!((array.tasks, array.running_max), (TaskRange { first: 5, len: 5 }, Some(2)));
         assert_eq!(job.retry.user, 3);
         let exit_code_75 = CausePattern::Exactly(ExitCause::Exited(75));
-        assert!(job.retry.rules.contains(&RetryRule { on: exit_code_75, limit: 5 }));
-        let job_with_gaps = compiled(r#"{"name":"a","command":"true","array":"0-3,8"}"#);
+        assert!(job.retry.rules.contains(&RetryRule { pattern: exit_code_75, limit: 5 }));
+        let job_with_gaps = compile_json(r#"{"name":"a","command":"true","array":"0-3,8"}"#);
         assert_eq!(job_with_gaps.tasks(), TaskRange { first: 0, len: 5 });
     }
 }

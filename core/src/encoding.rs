@@ -13,14 +13,14 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 const BLOCK_BYTES: usize = 1024;
 
 /// Hashes the encoding of a value, chained to the earlier hash `seed`.
-pub(crate) fn hash_on<T: Encode<()>>(seed: u64, value: &T) -> u64 {
-    let mut writer = HashWriter { hash: seed, len: 0, block: [0; BLOCK_BYTES] };
+pub(crate) fn chained_hash<T: Encode<()>>(seed: u64, value: &T) -> u64 {
+    let mut writer = HashWriter { hash: seed, block_len: 0, block: [0; BLOCK_BYTES] };
     Encoder::new(&mut writer).encode(value).expect("writing to memory does not fail");
-    xxh3_64_with_seed(&writer.block[..writer.len], writer.hash)
+    xxh3_64_with_seed(&writer.block[..writer.block_len], writer.hash)
 }
 
 /// The CBOR encoding of a value.
-pub(crate) fn bytes_of<T: Encode<()>>(value: &T) -> Vec<u8> {
+pub(crate) fn encode_to_vec<T: Encode<()>>(value: &T) -> Vec<u8> {
     let mut bytes = Vec::new();
     Encoder::new(VecWriter(&mut bytes)).encode(value).expect("writing to memory does not fail");
     bytes
@@ -62,7 +62,7 @@ struct HashWriter {
     /// The hash of the completed blocks, or the seed if there are none.
     hash: u64,
     /// The number of bytes in `block`.
-    len: usize,
+    block_len: usize,
     block: [u8; BLOCK_BYTES],
 }
 
@@ -70,15 +70,15 @@ impl HashWriter {
     /// Hashes each block that `bytes` completes, and buffers the remainder.
     #[cold]
     fn write_across_blocks(&mut self, mut bytes: &[u8]) {
-        while self.len + bytes.len() >= BLOCK_BYTES {
-            let (head, rest) = bytes.split_at(BLOCK_BYTES - self.len);
-            self.block[self.len..].copy_from_slice(head);
+        while self.block_len + bytes.len() >= BLOCK_BYTES {
+            let (head, rest) = bytes.split_at(BLOCK_BYTES - self.block_len);
+            self.block[self.block_len..].copy_from_slice(head);
             self.hash = xxh3_64_with_seed(&self.block, self.hash);
-            self.len = 0;
+            self.block_len = 0;
             bytes = rest;
         }
         self.block[..bytes.len()].copy_from_slice(bytes);
-        self.len = bytes.len();
+        self.block_len = bytes.len();
     }
 }
 
@@ -87,10 +87,10 @@ impl Write for HashWriter {
 
     #[inline]
     fn write_all(&mut self, bytes: &[u8]) -> Result<(), Infallible> {
-        let end = self.len + bytes.len();
+        let end = self.block_len + bytes.len();
         if end < BLOCK_BYTES {
-            self.block[self.len..end].copy_from_slice(bytes);
-            self.len = end;
+            self.block[self.block_len..end].copy_from_slice(bytes);
+            self.block_len = end;
         } else {
             self.write_across_blocks(bytes);
         }
@@ -115,7 +115,7 @@ mod tests {
             let text = "x".repeat(len);
             let value = (1_u8, &*text, vec![7_u64; len / 3], u64::MAX);
             let bytes = minicbor::to_vec(&value).unwrap();
-            assert_eq!(hash_on(9, &value), reference_hash(9, &bytes), "{len}");
+            assert_eq!(chained_hash(9, &value), reference_hash(9, &bytes), "{len}");
         }
     }
 
@@ -123,11 +123,12 @@ mod tests {
     fn the_hash_depends_on_every_byte_and_on_the_seed() {
         let zeros = vec![0_u8; 3_000];
         let fewer_zeros = vec![0_u8; 2_999];
-        let mut hashes = vec![hash_on(0, &zeros), hash_on(1, &zeros), hash_on(0, &fewer_zeros)];
+        let mut hashes =
+            vec![chained_hash(0, &zeros), chained_hash(1, &zeros), chained_hash(0, &fewer_zeros)];
         for index in [0, 1_500, 2_999] {
             let mut changed_bytes = zeros.clone();
             changed_bytes[index] = 1;
-            hashes.push(hash_on(0, &changed_bytes));
+            hashes.push(chained_hash(0, &changed_bytes));
         }
         hashes.sort_unstable();
         hashes.dedup();

@@ -84,7 +84,7 @@ pub enum Event {
     /// An allocation was released. Its resources are free, except on a node that has not yet
     /// reported its processes as reaped.
     #[n(5)]
-    Freed(#[n(0)] AllocationId),
+    AllocationReleased(#[n(0)] AllocationId),
     /// A node changed state.
     #[n(6)]
     Node {
@@ -97,7 +97,7 @@ pub enum Event {
     },
     /// The desired set of a node has a new generation, which the leader must send.
     #[n(7)]
-    Desired {
+    DesiredSetChanged {
         /// The node.
         #[n(0)]
         node: NodeId,
@@ -107,10 +107,10 @@ pub enum Event {
     },
     /// A finished job was removed from the state. It remains in the history.
     #[n(8)]
-    Forgotten(#[n(0)] JobId),
+    JobEvicted(#[n(0)] JobId),
     /// All ranks of an attempt have stalled, or one of them is active again.
     #[n(9)]
-    Silence {
+    StallChanged {
         /// The attempt's job.
         #[n(0)]
         job: JobId,
@@ -122,11 +122,11 @@ pub enum Event {
         attempt: AttemptNumber,
         /// When the stall began, in cluster time; `None` if a rank is active again.
         #[n(3)]
-        since_ms: Option<u64>,
+        stalled_since_ms: Option<u64>,
     },
     /// An attempt's assignments on a node have ended without a report from that node.
     #[n(10)]
-    ShareLost {
+    AssignmentsLost {
         /// The allocation.
         #[n(0)]
         allocation: AllocationId,
@@ -158,7 +158,7 @@ pub enum Event {
         allocation: AllocationId,
         /// The index of their group in the job's shape.
         #[n(1)]
-        group: u8,
+        group_index: u8,
         /// The nodes.
         #[n(2)]
         nodes: Vec<NodeId>,
@@ -179,14 +179,14 @@ pub struct Audit {
     pub actor: Actor,
     /// The request id.
     #[n(2)]
-    pub request: Option<RequestId>,
+    pub request_id: Option<RequestId>,
     /// When the command was proposed, in milliseconds UTC since 1970.
     #[n(3)]
     pub wall_ms: u64,
     /// The category of the command; see [`crate::command::Command::audit_category`]. The command
     /// itself is omitted, since it may be confidential.
     #[n(4)]
-    pub family: String,
+    pub category: String,
     /// The reply or the rejection.
     #[n(5)]
     pub outcome: Result<Reply, Rejection>,

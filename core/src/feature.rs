@@ -65,11 +65,11 @@ pub const fn data_format(level: FeatureLevel) -> u32 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::Schema;
+    use crate::state::HashSchema;
 
     /// The major and minor numbers of a version. A patch release keeps the level of its minor
     /// version.
-    fn release(version: &str) -> (u32, u32) {
+    fn major_and_minor(version: &str) -> (u32, u32) {
         let mut numbers = version.split('.').map(|number| number.parse().unwrap());
         (numbers.next().unwrap(), numbers.next().unwrap())
     }
@@ -78,13 +78,13 @@ mod tests {
     fn every_new_level_has_its_own_version() {
         // Versions before 0.3.0 covered several levels each.
         for pair in LEVELS[IMAGES.0 as usize..].windows(2) {
-            let is_newer = release(pair[0].version) < release(pair[1].version);
+            let is_newer = major_and_minor(pair[0].version) < major_and_minor(pair[1].version);
             assert!(is_newer, "level {} needs a new minor version", pair[1].name);
         }
         let newest_level = LEVELS.last().unwrap();
         let current_version = env!("CARGO_PKG_VERSION");
         assert!(
-            release(current_version) >= release(newest_level.version),
+            major_and_minor(current_version) >= major_and_minor(newest_level.version),
             "raise the version in Cargo.toml"
         );
         let changelog = include_str!("../../CHANGELOG.md");
@@ -98,7 +98,10 @@ mod tests {
     fn levels_are_consecutive_and_each_has_a_data_format() {
         for (number, level) in (0..).zip(LEVELS) {
             assert_eq!(level.number, FeatureLevel(number));
-            assert_eq!(data_format(level.number), u32::from(Schema::of(level.number).number));
+            assert_eq!(
+                data_format(level.number),
+                u32::from(HashSchema::for_level(level.number).number)
+            );
         }
     }
 }

@@ -7,7 +7,7 @@
 //! - [`FreeResources::try_subtract`]: are enough of its resources free?
 
 use crate::command::capability;
-use crate::job::{Group, Shape};
+use crate::job::{Group, TaskShape};
 use crate::mutant;
 use crate::provision::Capacity;
 use crate::state::{Node, Pool, State};
@@ -79,7 +79,7 @@ pub enum Unfit {
 impl Unfit {
     /// Whether the node could never take the assignment, given its pool, hardware and labels.
     #[must_use]
-    pub fn is_for_ever(self) -> bool {
+    pub fn is_permanent(self) -> bool {
         self <= Unfit::GpusEver
     }
 
@@ -98,21 +98,21 @@ pub struct Demand<'a> {
     /// GPUs.
     pub gpus: &'a GpuRequest,
     /// Whether the assignment needs the whole node.
-    pub exclusive: bool,
+    pub is_exclusive: bool,
 }
 
 impl<'a> Demand<'a> {
     /// The demand of one assignment of a group, with the amounts that apply in `pool`.
     #[must_use]
-    pub fn of(shape: &Shape, group: &'a Group, pool: &Pool) -> Demand<'a> {
+    pub fn for_group(shape: &TaskShape, group: &'a Group, pool: &Pool) -> Demand<'a> {
         let amounts = pool.amounts_of(group);
-        Demand { amounts, gpus: &group.gpus, exclusive: shape.exclusive }
+        Demand { amounts, gpus: &group.gpus, is_exclusive: shape.is_exclusive }
     }
 
     /// The amounts that the assignment takes on this node: all of them if it is exclusive.
     #[must_use]
     pub fn amounts_on(&self, node: &Node) -> Amounts {
-        if self.exclusive { node.facts.amounts } else { self.amounts }
+        if self.is_exclusive { node.inventory.amounts } else { self.amounts }
     }
 }
 
@@ -121,17 +121,22 @@ impl State {
     ///
     /// # Errors
     /// The reason why the job may not use the node.
-    pub fn allows(&self, shape: &Shape, queue_pools: &[PoolId], node: &Node) -> Result<(), Unfit> {
-        if shape.place.spot.is_some() && may_use_pool(shape, queue_pools, node.pool) {
-            capacity(shape, self.capacity_of_node(node))?;
+    pub fn check_node_allowed(
+        &self,
+        shape: &TaskShape,
+        queue_pools: &[PoolId],
+        node: &Node,
+    ) -> Result<(), Unfit> {
+        if shape.selector.spot.is_some() && may_use_pool(shape, queue_pools, node.pool) {
+            check_spot(shape, self.purchase_option_of_node(node))?;
         }
-        allowed(shape, queue_pools, node)
+        check_selector(shape, queue_pools, node)
     }
 }
 
 /// Whether a job and its queue allow a pool.
 #[must_use]
-pub fn may_use_pool(shape: &Shape, queue_pools: &[PoolId], pool: PoolId) -> bool {
+pub fn may_use_pool(shape: &TaskShape, queue_pools: &[PoolId], pool: PoolId) -> bool {
     shape.pool.is_none_or(|required_pool| required_pool == pool)
         && (queue_pools.is_empty() || queue_pools.contains(&pool))
 }
@@ -140,9 +145,9 @@ pub fn may_use_pool(shape: &Shape, queue_pools: &[PoolId], pool: PoolId) -> bool
 ///
 /// # Errors
 /// [`Unfit::Spot`].
-pub fn capacity(shape: &Shape, purchase_option: Capacity) -> Result<(), Unfit> {
+pub fn check_spot(shape: &TaskShape, purchase_option: Capacity) -> Result<(), Unfit> {
     let is_spot = purchase_option == Capacity::Spot;
-    if shape.place.spot.is_none_or(|wants_spot| wants_spot == is_spot) {
+    if shape.selector.spot.is_none_or(|wants_spot| wants_spot == is_spot) {
         Ok(())
     } else {
         Err(Unfit::Spot)
@@ -154,11 +159,11 @@ pub fn capacity(shape: &Shape, purchase_option: Capacity) -> Result<(), Unfit> {
 ///
 /// # Errors
 /// The reason why the job may not use the node.
-pub fn allowed(shape: &Shape, queue_pools: &[PoolId], node: &Node) -> Result<(), Unfit> {
+pub fn check_selector(shape: &TaskShape, queue_pools: &[PoolId], node: &Node) -> Result<(), Unfit> {
     if !may_use_pool(shape, queue_pools, node.pool) {
         return Err(Unfit::Pool);
     }
-    let selector = &shape.place;
+    let selector = &shape.selector;
     let is_listed_in = |names: &[String]| names.iter().any(|name| **name == *node.name);
     if is_listed_in(&selector.exclude_nodes) {
         return Err(Unfit::Excluded);
@@ -166,25 +171,32 @@ pub fn allowed(shape: &Shape, queue_pools: &[PoolId], node: &Node) -> Result<(),
     if !selector.only_nodes.is_empty() && !is_listed_in(&selector.only_nodes) {
         return Err(Unfit::NotNamed);
     }
-    let has_label = |label: &(String, String)| node.facts.labels.binary_search(label).is_ok();
-    let has_topology_level =
-        selector.within.as_ref().is_none_or(|level| label_of(node, level).is_some());
+    let has_label = |label: &(String, String)| node.inventory.labels.binary_search(label).is_ok();
+    let has_topology_level = selector
+        .required_topology_level
+        .as_ref()
+        .is_none_or(|level| label_of(node, level).is_some());
     if !selector.labels.iter().all(has_label) || !has_topology_level {
         return Err(Unfit::Label);
     }
-    let mut missing_capabilities =
-        selector.needs.iter().flatten().filter(|name| !node.facts.can(name)).peekable();
+    let mut missing_capabilities = selector
+        .required_capabilities
+        .iter()
+        .flatten()
+        .filter(|name| !node.inventory.has_capability(name))
+        .peekable();
     if missing_capabilities.peek().is_none() || mutant!("capability_ignored") {
         return Ok(());
     }
-    let lacks_only_volumes = missing_capabilities.all(|name| capability::is_volume(name));
+    let lacks_only_volumes =
+        missing_capabilities.all(|name| capability::is_volume_reachability(name));
     Err(if lacks_only_volumes { Unfit::Lacks } else { Unfit::Incapable })
 }
 
 /// The value of a label of a node.
 #[must_use]
 pub fn label_of<'a>(node: &'a Node, key: &str) -> Option<&'a str> {
-    let labels = &node.facts.labels;
+    let labels = &node.inventory.labels;
     let index = labels.binary_search_by(|(label_key, _)| label_key.as_str().cmp(key)).ok()?;
     let (_, value) = &labels[index];
     Some(value)
@@ -195,9 +207,13 @@ pub fn label_of<'a>(node: &'a Node, key: &str) -> Option<&'a str> {
 ///
 /// # Errors
 /// The resource that the node lacks.
-pub fn ever(demand: &Demand<'_>, model: Option<&str>, node: &Node) -> Result<(), Unfit> {
+pub fn check_fits_when_empty(
+    demand: &Demand<'_>,
+    model: Option<&str>,
+    node: &Node,
+) -> Result<(), Unfit> {
     let requested = &demand.amounts;
-    let total = &node.facts.amounts;
+    let total = &node.inventory.amounts;
     if requested.cpu_milli > total.cpu_milli {
         return Err(Unfit::CpusEver);
     }
@@ -212,7 +228,7 @@ pub fn ever(demand: &Demand<'_>, model: Option<&str>, node: &Node) -> Result<(),
         GpuCount::Whole(count) | GpuCount::Mig(_, count) => usize::from(count),
         GpuCount::Part(_) => 1,
     };
-    let matching_gpus = node.healthy().filter(|(_, device)| {
+    let matching_gpus = node.grantable_devices().filter(|(_, device)| {
         demand.gpus.accepts(device) && model.is_none_or(|model| model == device.model)
     });
     match matching_gpus.count() {
@@ -226,26 +242,30 @@ pub fn ever(demand: &Demand<'_>, model: Option<&str>, node: &Node) -> Result<(),
 ///
 /// # Errors
 /// The reason why it does not.
-pub fn open(node: &Node, now_ms: u64, time_limit_ms: Option<u64>) -> Result<(), Unfit> {
+pub fn check_accepts_work(
+    node: &Node,
+    now_ms: u64,
+    time_limit_ms: Option<u64>,
+) -> Result<(), Unfit> {
     if node.state != NodeState::Up {
         return Err(Unfit::NotUp);
     }
-    if node.cordoned {
+    if node.is_cordoned {
         return Err(Unfit::Cordoned);
     }
-    if node.unwell {
+    if node.is_unhealthy {
         return Err(Unfit::Unwell);
     }
-    if node.setup_due {
+    if node.is_setup_due {
         return Err(Unfit::Setup);
     }
-    if node.is_away(now_ms) {
+    if node.is_in_maintenance(now_ms) {
         return Err(Unfit::Maintenance);
     }
     if node.allocations.len() + node.leftovers.len() >= NODE_ASSIGNMENTS_MAX {
         return Err(Unfit::Full);
     }
-    match node.drain_ms() {
+    match node.drain_at_ms() {
         None => Ok(()),
         Some(_) if mutant!("drain_ignored") => Ok(()),
         Some(drain_at_ms) if drain_at_ms <= now_ms => Err(Unfit::Draining),
@@ -266,20 +286,20 @@ pub struct FreeResources {
     /// CPU, memory and disk.
     pub amounts: Amounts,
     /// The free ten-thousandths of each GPU, by its index in the inventory; 0 for an unhealthy GPU.
-    pub parts: Vec<u16>,
+    pub gpu_parts: Vec<u16>,
     /// Whether nothing runs on the node.
-    pub idle: bool,
+    pub is_idle: bool,
 }
 
 impl FreeResources {
     /// The currently free resources of a node.
     #[must_use]
-    pub fn of(node: &Node) -> FreeResources {
-        let device_indices = 0..node.facts.devices.len();
+    pub fn current(node: &Node) -> FreeResources {
+        let device_indices = 0..node.inventory.devices.len();
         FreeResources {
-            amounts: node.free(),
-            parts: device_indices.map(|device_index| node.free_parts(device_index)).collect(),
-            idle: node.is_idle(),
+            amounts: node.free_amounts(),
+            gpu_parts: device_indices.map(|device_index| node.free_parts(device_index)).collect(),
+            is_idle: node.is_idle(),
         }
     }
 
@@ -287,16 +307,16 @@ impl FreeResources {
     #[must_use]
     pub fn when_empty(node: &Node) -> FreeResources {
         let grantable_parts = |device| if node.may_grant(device) { GPU_PARTS } else { 0 };
-        let gpu_parts = node.facts.devices.iter().map(grantable_parts).collect();
-        FreeResources { amounts: node.facts.amounts, parts: gpu_parts, idle: true }
+        let gpu_parts = node.inventory.devices.iter().map(grantable_parts).collect();
+        FreeResources { amounts: node.inventory.amounts, gpu_parts, is_idle: true }
     }
 
     /// Subtracts an assignment's resources without checking that they fit, saturating at zero.
     pub fn subtract(&mut self, amounts: &Amounts, gpus: &GpuGrant) {
         self.amounts = self.amounts.saturating_sub(amounts);
-        self.idle = false;
+        self.is_idle = false;
         for device_index in gpus.devices.positions() {
-            if let Some(free_parts) = self.parts.get_mut(device_index) {
+            if let Some(free_parts) = self.gpu_parts.get_mut(device_index) {
                 *free_parts = free_parts.saturating_sub(gpus.parts);
             }
         }
@@ -306,24 +326,24 @@ impl FreeResources {
     ///
     /// # Errors
     /// The resource that is not free, or how the GPUs differ from the request.
-    pub fn take(
+    pub fn try_subtract(
         &mut self,
         demand: &Demand<'_>,
         node: &Node,
         grant: &GpuGrant,
     ) -> Result<(), Unfit> {
-        let remaining = self.left(&demand.amounts_on(node), demand.exclusive)?;
+        let remaining = self.remaining_after(&demand.amounts_on(node), demand.is_exclusive)?;
         check_grant(demand, node, grant)?;
         for device_index in grant.devices.positions() {
-            if self.parts.get(device_index).is_none_or(|free_parts| *free_parts < grant.parts) {
+            if self.gpu_parts.get(device_index).is_none_or(|free_parts| *free_parts < grant.parts) {
                 return Err(Unfit::Gpus);
             }
         }
         for device_index in grant.devices.positions() {
-            self.parts[device_index] -= grant.parts;
+            self.gpu_parts[device_index] -= grant.parts;
         }
         self.amounts = remaining;
-        self.idle = false;
+        self.is_idle = false;
         Ok(())
     }
 
@@ -331,8 +351,12 @@ impl FreeResources {
     ///
     /// # Errors
     /// The resource that is insufficient.
-    pub fn left(&self, requested: &Amounts, is_exclusive: bool) -> Result<Amounts, Unfit> {
-        if is_exclusive && !self.idle {
+    pub fn remaining_after(
+        &self,
+        requested: &Amounts,
+        is_exclusive: bool,
+    ) -> Result<Amounts, Unfit> {
+        if is_exclusive && !self.is_idle {
             return Err(Unfit::NotIdle);
         }
         if requested.cpu_milli > self.amounts.cpu_milli {
@@ -347,15 +371,15 @@ impl FreeResources {
 
 /// Checks that the GPUs are of the requested number and kind, and all of one model.
 fn check_grant(demand: &Demand<'_>, node: &Node, grant: &GpuGrant) -> Result<(), Unfit> {
-    let device_at = |device_index: usize| node.facts.devices.get(device_index);
+    let device_at = |device_index: usize| node.inventory.devices.get(device_index);
     let is_acceptable = |device_index: usize| {
         device_at(device_index)
             .is_some_and(|device| node.may_grant(device) && demand.gpus.accepts(device))
     };
-    if demand.exclusive {
+    if demand.is_exclusive {
         // An exclusive assignment gets all healthy GPUs of the node.
-        let healthy_gpus = node.healthy().map(|(device_index, _)| device_index).collect();
-        let fit_when_empty = ever(demand, None, node);
+        let healthy_gpus = node.grantable_devices().map(|(device_index, _)| device_index).collect();
+        let fit_when_empty = check_fits_when_empty(demand, None, node);
         return if *grant == GpuGrant::whole(healthy_gpus) {
             fit_when_empty
         } else {
@@ -384,5 +408,5 @@ fn check_grant(demand: &Demand<'_>, node: &Node, grant: &GpuGrant) -> Result<(),
 #[must_use]
 pub fn model_of<'a>(node: &'a Node, grant: &GpuGrant) -> Option<&'a str> {
     let device_index = grant.devices.positions().next()?;
-    node.facts.devices.get(device_index).map(|device| device.model.as_str())
+    node.inventory.devices.get(device_index).map(|device| device.model.as_str())
 }

@@ -13,7 +13,7 @@ pub const CHAIN_DURATION_MS: u64 = 1_000;
 /// The largest backfill depth of a queue. A larger one is rejected.
 pub const BACKFILL_DEPTH_MAX: u32 = 1_024;
 /// The largest fair-share weight of a workspace. A larger one is rejected.
-pub const WEIGHT_MAX: u32 = 10_000;
+pub const FAIR_SHARE_WEIGHT_MAX: u32 = 10_000;
 /// Topology levels. More are rejected.
 pub const TOPOLOGY_LEVELS_MAX: usize = 4;
 /// Reservations that have not expired. More are rejected.
@@ -25,11 +25,11 @@ pub const PREEMPTIONS_MAX: usize = 256;
 pub const PREEMPTION_HOLD_MS: u64 = 30_000;
 /// The duration that is assumed for a job without a time limit. Such a job does not start on a node
 /// whose reservation begins within this time.
-pub const UNLIMITED_JOB_MS: u64 = 24 * 3_600_000;
+pub const ASSUMED_JOB_DURATION_MS: u64 = 24 * 3_600_000;
 /// The time that backfill allows for staging a job's data, and again for saving its outputs.
 pub const TRANSFER_ALLOWANCE_MS: u64 = 60_000;
 /// After an elastic gang has grown, a failure on a new node costs no retry for this long.
-pub const GROWTH_TRIAL_MS: u64 = 300_000;
+pub const GROWTH_FREE_RETRY_WINDOW_MS: u64 = 300_000;
 
 // --- Names and text --------------------------------------------------------------------------
 
@@ -42,7 +42,7 @@ pub const REASON_BYTES_MAX: usize = 512;
 pub const DEPENDENTS_MAX: usize = 10_000;
 /// Arrays whose tasks each wait for the task with the same index in one other array. Each such
 /// dependent adds work whenever a task of that array finishes.
-pub const EACH_DEPENDENTS_MAX: usize = 16;
+pub const PER_INDEX_DEPENDENTS_MAX: usize = 16;
 /// Unfinished jobs of one user, unless an operator set another limit for that user. Further jobs
 /// are rejected.
 pub const OWNER_JOBS_MAX: u64 = 200_000;
@@ -56,20 +56,20 @@ pub const JOB_RECORD_BYTES: u64 = 1_024;
 // --- Cluster ---------------------------------------------------------------------------------
 
 /// The number of pools, of queues and of workspaces, counted separately.
-pub const HOLDERS_MAX: usize = 10_000;
+pub const QUOTA_SCOPES_MAX: usize = 10_000;
 /// Nodes that a job remembers, and avoids, because its attempts failed there.
 pub const FAILED_NODES_MAX: usize = 8;
 /// A job avoids a node after this many of its tasks fail there in a row, while others succeed
 /// elsewhere.
-pub const FAILURES_IN_A_ROW: u32 = 3;
+pub const CONSECUTIVE_FAILURES_TO_AVOID_NODE: u32 = 3;
 /// A node is cordoned after it is marked `Lost` with running attempts this many times within
 /// [`NODE_FAILURE_WINDOW_MS`].
 pub const NODE_LOSSES_MAX: usize = 3;
 /// A problem that affects more than one in this many nodes is not blamed on any single node.
-pub const WIDESPREAD_ONE_IN: usize = 5;
+pub const WIDESPREAD_PROBLEM_ONE_IN: usize = 5;
 /// Unacknowledged reports of one agent. At this limit, the agent prepares no new assignments. Its
 /// existing assignments continue, and add a limited number of reports.
-pub const AGENT_OUTBOX_MAX: usize = 16_384;
+pub const AGENT_REPORT_BACKLOG_MAX: usize = 16_384;
 /// Bytes of a user's Unix login, which may include a domain.
 pub const LOGIN_BYTES_MAX: usize = 128;
 /// Users and services.
@@ -93,7 +93,7 @@ pub const EXPERIMENTS_MAX: usize = 1_000_000;
 pub const TIMERS_PER_APPLY_MAX: usize = 1_024;
 /// Expired records, of finished jobs or of deleted machines, that one command removes from the
 /// state.
-pub const FORGET_PER_APPLY_MAX: usize = 256;
+pub const REMOVALS_PER_APPLY_MAX: usize = 256;
 /// Records that one command adds to the rolling hash of the state, for the consistency check.
 pub const DIGEST_RECORDS_PER_APPLY: usize = 1;
 
@@ -103,92 +103,92 @@ pub const DIGEST_RECORDS_PER_APPLY: usize = 1;
 /// the most are dropped first.
 pub const DEDUP_ENTRIES_MAX: usize = 100_000;
 /// How long a deduplication entry is kept: 10 minutes.
-pub const DEDUP_LIFE_MS: u64 = 10 * 60 * 1_000;
+pub const DEDUP_RETENTION_MS: u64 = 10 * 60 * 1_000;
 /// Finished jobs in the state. The oldest jobs of the user with the most are removed first.
-pub const ENDED_JOBS_MAX: usize = 100_000;
+pub const FINISHED_JOBS_MAX: usize = 100_000;
 /// Bytes of coordinator memory for all finished jobs. Jobs are removed in the same order as for
 /// [`FINISHED_JOBS_MAX`].
-pub const ENDED_BYTES_MAX: u64 = 1 << 30;
+pub const FINISHED_JOBS_BYTES_MAX: u64 = 1 << 30;
 /// The minimum size at which a finished job is counted, so that [`FINISHED_JOBS_BYTES_MAX`] also
 /// limits their number to [`FINISHED_JOBS_MAX`].
-pub const ENDED_JOB_BYTES_LEAST: u64 = ENDED_BYTES_MAX.div_ceil(ENDED_JOBS_MAX as u64);
+pub const FINISHED_JOB_BYTES_MIN: u64 = FINISHED_JOBS_BYTES_MAX.div_ceil(FINISHED_JOBS_MAX as u64);
 /// Rows of the usage table, one per day, owner, queue and GPU model. The oldest days are dropped
 /// first.
 pub const USAGE_ROWS_MAX: usize = 1_000_000;
 /// How long an agent may take to make an assignment ready, beyond the job's own `prepare_timeout`.
-pub const BARRIER_SLACK_MS: u64 = 60 * 1_000;
+pub const READY_TIMEOUT_SLACK_MS: u64 = 60 * 1_000;
 
 // --- Path checks -----------------------------------------------------------------------------
 
 /// Missing paths on record: paths that a job did not find on some node. The oldest are dropped
 /// first.
-pub const MISSING_MAX: usize = 128;
+pub const MISSING_PATHS_MAX: usize = 128;
 /// How long a missing path stays on record if no node was found to have it: 10 minutes.
-pub const MISSING_MS: u64 = 10 * 60 * 1_000;
+pub const MISSING_PATH_RETENTION_MS: u64 = 10 * 60 * 1_000;
 /// How long a path that only some nodes have stays on record, counted from the last job that did
 /// not find it: a day. Discovering the path again costs one attempt.
-pub const MISSING_KEPT_MS: u64 = 24 * 60 * 60 * 1_000;
+pub const PARTLY_MISSING_PATH_RETENTION_MS: u64 = 24 * 60 * 60 * 1_000;
 /// Nodes that are asked to check a path that another node lacks.
-pub const MISSING_ASKED: usize = 2;
+pub const MISSING_PATH_CHECK_NODES: usize = 2;
 /// The timeout for the answers of those nodes. The path then counts as missing everywhere.
-pub const MISSING_ASKED_MS: u64 = 1_500;
+pub const MISSING_PATH_CHECK_TIMEOUT_MS: u64 = 1_500;
 /// Tasks that continue as soon as a path check is answered. Further tasks wait for the timeout.
-pub const MISSING_WAITS_MAX: usize = 1_024;
+pub const MISSING_PATH_WAITERS_MAX: usize = 1_024;
 /// How many times a task moves to another node because of a missing path, before it fails.
-pub const ELSEWHERE_MAX: u16 = 2;
+pub const RELOCATIONS_MAX: u16 = 2;
 
 // --- The setup of a pool ---------------------------------------------------------------------
 
 /// The shortest timeout of a pool's setup script.
-pub const SETUP_MS_MIN: u64 = 1_000;
+pub const SETUP_TIMEOUT_MS_MIN: u64 = 1_000;
 /// The longest timeout of a pool's setup script: a day.
-pub const SETUP_MS_MAX: u64 = 24 * 3_600 * 1_000;
+pub const SETUP_TIMEOUT_MS_MAX: u64 = 24 * 3_600 * 1_000;
 
 // --- Backups and restores --------------------------------------------------------------------
 
 /// The minimum number of job ids that a restore skips, so that ids assigned after the backup are
 /// not reused.
-pub const RESTORE_JOBS_LEAST: u64 = 1_000_000;
+pub const RESTORE_SKIPPED_JOBS_MIN: u64 = 1_000_000;
 /// Job ids that a restore skips for each second since the backup. See [`RESTORE_SKIPPED_JOBS_MIN`].
-pub const RESTORE_JOBS_PER_S: u64 = 10_000;
+pub const RESTORE_SKIPPED_JOBS_PER_S: u64 = 10_000;
 /// Attempt numbers that a restore skips, in addition to one for each second since the backup.
-pub const RESTORE_ATTEMPTS_LEAST: u32 = 1_000;
+pub const RESTORE_SKIPPED_ATTEMPTS_MIN: u32 = 1_000;
 /// The highest attempt number that a restore skips to, so that numbers never overflow.
-pub const RESTORE_ATTEMPT_MAX: u32 = 1 << 30;
+pub const RESTORE_ATTEMPT_NUMBER_MAX: u32 = 1 << 30;
 /// The minimum number of user and node ids that a restore skips. Certificates issued after the
 /// backup stay valid, so their ids must not be reused.
-pub const RESTORE_IDS_LEAST: u64 = 10_000;
+pub const RESTORE_SKIPPED_IDS_MIN: u64 = 10_000;
 /// User and node ids that a restore skips for each second since the backup.
-pub const RESTORE_IDS_PER_S: u64 = 4;
+pub const RESTORE_SKIPPED_IDS_PER_S: u64 = 4;
 /// The most node ids that one restore skips, since node tables are indexed by id.
-pub const RESTORE_NODES_MAX: u64 = 1 << 20;
+pub const RESTORE_SKIPPED_NODES_MAX: u64 = 1 << 20;
 /// The most user ids that one restore skips: enough for a backup that is eight years old.
-pub const RESTORE_USERS_MAX: u64 = 1 << 30;
+pub const RESTORE_SKIPPED_USERS_MAX: u64 = 1 << 30;
 
 // --- Stall detection -------------------------------------------------------------------------
 
 /// At most this much of the time between two samples of an assignment counts as inactivity. A
 /// longer gap means that the node was suspended or its agent was down.
-pub const STALL_GAP_MS_MAX: u64 = 10_000;
+pub const STALL_SAMPLE_GAP_MS_MAX: u64 = 10_000;
 /// The minimum interval between two stall reports of one assignment, since each is a log entry.
-pub const STALL_AGAIN_MS: u64 = 60_000;
+pub const STALL_REPORT_INTERVAL_MS: u64 = 60_000;
 /// How long the stop of a stalled attempt is deferred if one of its nodes is unreachable.
 pub const STALL_DEFER_MS: u64 = 10_000;
 /// CPU usage up to which a rank counts as inactive, in thousandths of a CPU.
-pub const STALL_CPU_MILLI: u64 = 10;
+pub const STALL_NOISE_CPU_MILLI: u64 = 10;
 /// Bytes per second of I/O, or of network traffic, up to which a rank counts as inactive.
-pub const STALL_BYTES_PER_S: u64 = 1_024;
+pub const STALL_NOISE_BYTES_PER_S: u64 = 1_024;
 
 // --- Explanations ----------------------------------------------------------------------------
 
 /// Cancel requests whose caller and reason a job remembers.
-pub const CANCELS_KEPT_MAX: usize = 8;
+pub const CANCEL_RECORDS_MAX: usize = 8;
 
 // --- Checkpoints -----------------------------------------------------------------------------
 
 /// While a job has more checkpoint records than this, a task's record is removed when the task
 /// finishes.
-pub const CHECKPOINTS_ENDED_MAX: usize = 16;
+pub const FINISHED_TASK_CHECKPOINTS_MAX: usize = 16;
 
 // --- Fencing ---------------------------------------------------------------------------------
 
@@ -200,9 +200,9 @@ pub const ARBITERS_MAX: usize = 15;
 pub const ARBITER_PROMISES_MAX: usize = 256;
 /// The default fence time with a single coordinator. It is long because, where agents cannot reach
 /// each other, a restart of the coordinator would otherwise kill all jobs.
-pub const FENCE_ALONE_MS: u64 = 3_600_000;
+pub const SINGLE_VOTER_FENCE_MS: u64 = 3_600_000;
 /// The longest fence time.
-pub const FENCE_MS_MAX: u64 = FENCE_ALONE_MS;
+pub const FENCE_MS_MAX: u64 = SINGLE_VOTER_FENCE_MS;
 /// The longest time by which the stop signal precedes the kill of fenced ranks. A longer grace
 /// period leaves the network less time to recover before the signal.
 pub const FENCE_GRACE_MS_MAX: u64 = 10_000;
@@ -212,10 +212,10 @@ pub const FENCE_GRACE_MS_MAX: u64 = 10_000;
 /// Health conditions of one node: four for each device, and 16 for the node as a whole.
 pub const CONDITIONS_MAX: usize = 4 * NODE_DEVICES_MAX + 16;
 /// GPUs of one node that operators have taken out of service.
-pub const HELD_BACK_MAX: usize = NODE_DEVICES_MAX;
+pub const DRAINED_GPUS_MAX: usize = NODE_DEVICES_MAX;
 /// How long a node stays cordoned before a passed health check may uncordon it: 10 minutes. The
 /// time doubles with each further cordon, unless a task has succeeded on the node in between.
-pub const CORDON_MS: u64 = 10 * 60 * 1_000;
+pub const CORDON_DURATION_MS: u64 = 10 * 60 * 1_000;
 /// How many times [`CORDON_DURATION_MS`] doubles at most.
 pub const CORDON_DOUBLINGS_MAX: u32 = 6;
 
@@ -227,17 +227,17 @@ pub const IMAGE_PINS_MAX: usize = 16;
 // --- Notices ---------------------------------------------------------------------------------
 
 /// Bytes of the display name of a notice.
-pub const NOTICE_BYTES_MAX: usize = 128;
+pub const NOTICE_NAME_BYTES_MAX: usize = 128;
 
 // --- Repairs ---------------------------------------------------------------------------------
 
 /// How long an attempt must run for its task's budget of infrastructure retries to be reset.
-pub const RETRY_HEALTHY_MS: u64 = 3_600_000;
+pub const RETRY_RESET_RUNTIME_MS: u64 = 3_600_000;
 /// Gangs that are repaired concurrently. Further ones wait in their queues like any other task.
 pub const REPAIRS_MAX: usize = 256;
 /// How long a repair waits for the previous attempt's ranks to be reaped on the surviving nodes,
 /// even if other nodes are free.
-pub const REPAIR_REAP_MS: u64 = 5_000;
+pub const REPAIR_REAP_TIMEOUT_MS: u64 = 5_000;
 /// The grace period of ranks after a node of their gang has failed, unless the job's own is
 /// shorter.
 pub const REPAIR_GRACE_MS: u64 = 2_000;
@@ -255,11 +255,11 @@ pub const ORDER_MACHINES_MAX: usize = 2_000;
 /// Records of deleted machines; the oldest are dropped first.
 pub const DELETED_MACHINES_MAX: usize = 20_000;
 /// How long the record of a deleted machine is kept: 24 hours.
-pub const DELETED_MACHINE_MS: u64 = 24 * 3_600_000;
+pub const DELETED_MACHINE_RETENTION_MS: u64 = 24 * 3_600_000;
 /// The number of shapes and of zones in one pool, counted separately.
 pub const POOL_CHOICES_MAX: usize = 16;
 /// Bytes of the name of a shape or zone.
-pub const OFFERING_BYTES_MAX: usize = 128;
+pub const OFFERING_NAME_BYTES_MAX: usize = 128;
 /// Bytes of the name of a VM image.
 pub const VM_IMAGE_BYTES_MAX: usize = 1_024;
 /// The shortest boot timeout.
@@ -282,7 +282,7 @@ pub const POOL_ERRORS_MAX: usize = 16;
 /// Reboots and replacements of machines whose times a pool records; the oldest are dropped first.
 pub const POOL_REPAIRS_MAX: usize = 1_024;
 /// How long the time of a reboot or replacement stays on record: an hour.
-pub const POOL_REPAIR_MS: u64 = 3_600_000;
+pub const POOL_REPAIR_RETENTION_MS: u64 = 3_600_000;
 /// The first backoff of an offering. It doubles with each failed order.
 pub const OFFERING_BACKOFF_MS: u64 = 30_000;
 /// The longest backoff of an offering: 15 minutes.
@@ -291,9 +291,9 @@ pub const OFFERING_BACKOFF_MS_MAX: u64 = 15 * 60_000;
 pub const BREAKER_FAILURES: u32 = 3;
 /// How long the circuit breaker first stays open: 5 minutes. The time doubles with each further
 /// failure.
-pub const BREAKER_MS: u64 = 5 * 60_000;
+pub const BREAKER_PAUSE_MS: u64 = 5 * 60_000;
 /// How long the circuit breaker stays open at most: an hour.
-pub const BREAKER_MS_MAX: u64 = 3_600_000;
+pub const BREAKER_PAUSE_MS_MAX: u64 = 3_600_000;
 /// Pauses of a pool, or of one gang's orders, with no machine doing work in between. The last one
 /// lasts until an operator resets the pool.
 pub const BREAKER_PAUSES_MAX: u32 = 6;
@@ -303,20 +303,20 @@ pub const PROBATION_MS: u64 = 10 * 60_000;
 /// Consecutive early losses that open a pool's circuit breaker, however many offerings it has.
 pub const EARLY_LOSSES_MAX: u32 = 8;
 /// How long offerings are avoided after an early loss: 15 minutes.
-pub const AVOIDED_MS: u64 = 15 * 60_000;
+pub const OFFERING_AVOIDANCE_MS: u64 = 15 * 60_000;
 /// How long the healthy machines of a gang wait for replacements before they are released, as a
 /// multiple of the boot timeout.
 pub const GANG_BOOT_TIMEOUTS_MAX: u64 = 4;
 /// Gangs with failed orders on record for one pool; the oldest is dropped first.
 pub const FAILED_GANGS_MAX: usize = 64;
 /// How long a pool that orders nothing keeps its record of failures and waste: an hour.
-pub const WASTE_MEMORY_MS: u64 = 3_600_000;
+pub const WASTE_RETENTION_MS: u64 = 3_600_000;
 /// How long the deletion of a VM may take before an alarm is raised: 20 minutes.
-pub const DELETION_MS_MAX: u64 = 20 * 60_000;
+pub const DELETION_TIMEOUT_MS: u64 = 20 * 60_000;
 /// The interval at which machines are metered, and budgets and waste are checked.
-pub const SPENDING_REVIEW_MS: u64 = 60_000;
+pub const SPENDING_REVIEW_INTERVAL_MS: u64 = 60_000;
 /// Replaces [`SPENDING_REVIEW_INTERVAL_MS`] in a cluster that has budgets.
-pub const BUDGET_REVIEW_MS: u64 = 10_000;
+pub const BUDGET_REVIEW_INTERVAL_MS: u64 = 10_000;
 /// The longest outage of all coordinators for which machine time is charged: 90 days. It limits the
 /// effect of a leader with a wrong clock.
 pub const OUTAGE_MS_MAX: u64 = 90 * 24 * 3_600_000;
@@ -329,19 +329,19 @@ pub const COST_ROWS_MAX: usize = 50_000;
 pub const BUDGET_ALERTS_MAX: usize = 256;
 /// How long a shape's measurement stays valid if it has fewer GPUs than expected, and no second
 /// machine confirms it: 24 hours.
-pub const UNCONFIRMED_SHAPE_MS: u64 = 24 * 3_600_000;
+pub const UNCONFIRMED_SHAPE_RETENTION_MS: u64 = 24 * 3_600_000;
 /// How long a drained machine waits to leave the arbiter set before it is deleted anyway: 3
 /// minutes.
-pub const ARBITER_EXIT_MS: u64 = 3 * 60_000;
+pub const ARBITER_EXIT_TIMEOUT_MS: u64 = 3 * 60_000;
 
 // --- Searches --------------------------------------------------------------------------------
 
 /// Trials that get their parameters in one command. The others follow in the next.
-pub const SEARCH_DRAWS_MAX: usize = 64;
+pub const SEARCH_SAMPLES_MAX: usize = 64;
 /// Rungs of successive halving. A trial that has passed all of them runs to completion.
 pub const SEARCH_RUNGS_MAX: usize = 24;
 /// A search fails once this many trials have completed, if none has reported the metric.
-pub const SEARCH_UNREPORTED_MAX: u32 = 3;
+pub const TRIALS_WITHOUT_METRIC_MAX: u32 = 3;
 
 // --- Single sign-on --------------------------------------------------------------------------
 
@@ -353,9 +353,9 @@ pub const USER_SESSION_TOKENS_MAX: usize = 16;
 // --- Relations between limits ----------------------------------------------------------------
 
 const _: () = assert!(ORDER_MACHINES_MAX <= MACHINES_MAX && MACHINES_MAX <= NODES_MAX);
-const _: () = assert!(EACH_DEPENDENTS_MAX <= DEPENDENTS_MAX);
-const _: () = assert!(DEDUP_LIFE_MS < ENDED_LIFE_MS);
-const _: () = assert!(ENDED_JOBS_MAX as u64 <= JOBS_MAX);
+const _: () = assert!(PER_INDEX_DEPENDENTS_MAX <= DEPENDENTS_MAX);
+const _: () = assert!(DEDUP_RETENTION_MS < FINISHED_JOB_RETENTION_MS);
+const _: () = assert!(FINISHED_JOBS_MAX as u64 <= JOBS_MAX);
 const _: () = assert!(OWNER_JOBS_MAX < JOBS_MAX);
 const _: () = assert!(OWNER_JOBS_MAX * JOB_RECORD_BYTES < OWNER_JOB_BYTES_MAX);
 const _: () = assert!(
@@ -363,6 +363,9 @@ const _: () = assert!(
         < OWNER_JOB_BYTES_MAX,
     "any single job fits"
 );
-const _: () = assert!(SETUP_MS_MIN <= SETUP_MS && SETUP_MS <= SETUP_MS_MAX);
-const _: () = assert!(STALL_GAP_MS_MAX < STALL_AGAIN_MS);
-const _: () = assert!(REPAIRS_MAX < PLAN_PLACEMENTS_MAX && REPAIR_REAP_MS < REPAIR_HOLD_MS);
+const _: () = assert!(
+    SETUP_TIMEOUT_MS_MIN <= SETUP_TIMEOUT_MS_DEFAULT
+        && SETUP_TIMEOUT_MS_DEFAULT <= SETUP_TIMEOUT_MS_MAX
+);
+const _: () = assert!(STALL_SAMPLE_GAP_MS_MAX < STALL_REPORT_INTERVAL_MS);
+const _: () = assert!(REPAIRS_MAX < PLAN_PLACEMENTS_MAX && REPAIR_REAP_TIMEOUT_MS < REPAIR_HOLD_MS);

@@ -9,10 +9,10 @@
 //! **Invariant:** locality is a hint. A wrong or missing hint only costs time: cache contents are
 //! not part of the replicated state, and apply does not read them.
 
-use crate::encoding::hash_on;
+use crate::encoding::chained_hash;
 use crate::job::CodeRef;
-use crate::job::JobPlan;
-use crate::table::{Ordered, Shared};
+use crate::job::CompiledJob;
+use crate::table::{OrderedMap, Shared};
 use minicbor::{Decode, Encode};
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -26,15 +26,15 @@ pub struct LocalityKey(#[n(0)] pub u64);
 
 impl LocalityKey {
     /// The key of an entry, from all values that determine its content.
-    pub(crate) fn of<T: Encode<()>>(parts: &T) -> LocalityKey {
-        LocalityKey(hash_on(0, parts))
+    pub(crate) fn from_parts<T: Encode<()>>(parts: &T) -> LocalityKey {
+        LocalityKey(chained_hash(0, parts))
     }
 
     /// The key of an image. An image file is cached separately for each account.
     #[must_use]
     pub fn of_image(reference: &Reference, account: &str) -> LocalityKey {
         let account = if matches!(reference, Reference::File(_)) { account } else { "" };
-        LocalityKey::of(&("image", account, reference.to_string()))
+        LocalityKey::from_parts(&("image", account, reference.to_string()))
     }
 
     /// The key of a code bundle: the first 16 hexadecimal digits of the hash of its manifest.
@@ -58,7 +58,7 @@ pub struct LocalityKeys {
     pub image: Option<LocalityKey>,
 }
 
-impl JobPlan {
+impl CompiledJob {
     /// The keys of all cache entries that the job can use, including its code.
     #[must_use]
     pub fn locality_keys(&self) -> BTreeSet<LocalityKey> {
@@ -66,7 +66,8 @@ impl JobPlan {
             .locality
             .iter()
             .flat_map(|keys| keys.inputs.iter().chain(&keys.packages).chain(&keys.image).copied());
-        let hash_prefix = |code: &CodeRef| code.tree.first_chunk().copied().map(u64::from_be_bytes);
+        let hash_prefix =
+            |code: &CodeRef| code.manifest_sha256.first_chunk().copied().map(u64::from_be_bytes);
         let code_key = self.code.as_deref().and_then(hash_prefix).map(LocalityKey);
         cache_keys.chain(code_key).collect()
     }
@@ -74,7 +75,7 @@ impl JobPlan {
 
 /// A cache entry on a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Kept {
+pub struct CacheEntry {
     /// Its key.
     #[n(0)]
     pub key: LocalityKey,
@@ -87,8 +88,8 @@ pub struct Kept {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Locality {
     /// The size of each entry on each node.
-    bytes_by_key: Ordered<(LocalityKey, NodeId), u64>,
-    by_node: Ordered<NodeId, Shared<Vec<Kept>>>,
+    bytes_by_key: OrderedMap<(LocalityKey, NodeId), u64>,
+    entries_by_node: OrderedMap<NodeId, Shared<Vec<CacheEntry>>>,
 }
 
 impl Locality {
@@ -100,28 +101,31 @@ impl Locality {
 
     /// Replaces all entries of a node. An empty list means that it has none, or that they are
     /// unknown.
-    pub fn tell(&mut self, node: NodeId, entries: Vec<Kept>) {
-        for old_entry in self.by_node.remove(&node).iter().flat_map(|entries| entries.iter()) {
+    pub fn set_node_entries(&mut self, node: NodeId, entries: Vec<CacheEntry>) {
+        for old_entry in
+            self.entries_by_node.remove(&node).iter().flat_map(|entries| entries.iter())
+        {
             self.bytes_by_key.remove(&(old_entry.key, node));
         }
-        for Kept { key, bytes } in &entries {
+        for CacheEntry { key, bytes } in &entries {
             self.bytes_by_key.insert((*key, node), *bytes);
         }
         if !entries.is_empty() {
-            self.by_node.insert(node, entries.into());
+            self.entries_by_node.insert(node, entries.into());
         }
     }
 
     /// The total size of a node's cache entries.
     #[must_use]
     pub fn bytes_on(&self, node: NodeId) -> u64 {
-        let entries = self.by_node.get(&node).into_iter().flat_map(|entries| entries.iter());
+        let entries =
+            self.entries_by_node.get(&node).into_iter().flat_map(|entries| entries.iter());
         entries.fold(0, |total_bytes: u64, entry| total_bytes.saturating_add(entry.bytes))
     }
 
     /// Whether a node has the entry with this key.
     #[must_use]
-    pub fn has(&self, key: LocalityKey, node: NodeId) -> bool {
+    pub fn is_cached_on(&self, key: LocalityKey, node: NodeId) -> bool {
         self.bytes_by_key.contains(&(key, node))
     }
 
@@ -146,17 +150,22 @@ mod tests {
     use super::*;
 
     /// Entries whose size is 100 times their key.
-    fn kept(keys: &[u64]) -> Vec<Kept> {
-        keys.iter().map(|key| Kept { key: LocalityKey(*key), bytes: key * 100 }).collect()
+    fn cache_entries(keys: &[u64]) -> Vec<CacheEntry> {
+        keys.iter().map(|key| CacheEntry { key: LocalityKey(*key), bytes: key * 100 }).collect()
     }
 
     #[test]
     fn coordinators_and_agents_derive_the_same_code_key() {
         let manifest_hash = std::array::from_fn(|index| index as u8 + 0xa0);
-        let code = CodeRef { tree: manifest_hash, bytes: 9, files: 1, revision: None };
+        let code = CodeRef {
+            manifest_sha256: manifest_hash,
+            total_bytes: 9,
+            file_count: 1,
+            revision: None,
+        };
         let spec = yard_common::spec::JobSpec::from_yaml("command: a").unwrap();
-        let compiled = crate::compile::compile(&spec, &crate::compile::Context::NONE);
-        let compiled = JobPlan { code: Some(Box::new(code)), ..compiled };
+        let compiled = crate::compile::compile(&spec, &crate::compile::CompileContext::EMPTY);
+        let compiled = CompiledJob { code: Some(Box::new(code)), ..compiled };
         let manifest_hash_hex: String =
             manifest_hash.iter().map(|byte| format!("{byte:02x}")).collect();
         assert_eq!(
@@ -168,8 +177,8 @@ mod tests {
     #[test]
     fn a_report_replaces_the_previous_entries_of_its_node() {
         let mut locality = Locality::default();
-        locality.tell(NodeId(3), kept(&[1, 2]));
-        locality.tell(NodeId(7), kept(&[2]));
+        locality.set_node_entries(NodeId(3), cache_entries(&[1, 2]));
+        locality.set_node_entries(NodeId(7), cache_entries(&[2]));
         let nodes_with = |locality: &Locality, key, first_node| {
             locality.nodes_with(LocalityKey(key), NodeId(first_node)).collect::<Vec<_>>()
         };
@@ -177,13 +186,14 @@ mod tests {
         assert_eq!(nodes_with(&locality, 2, 4), [(NodeId(7), 200), (NodeId(3), 200)]);
         assert_eq!(nodes_with(&locality, 2, 3), [(NodeId(3), 200), (NodeId(7), 200)]);
         assert_eq!([3, 4, 7].map(|node| locality.bytes_on(NodeId(node))), [300, 0, 200]);
-        locality.tell(NodeId(3), kept(&[5]));
+        locality.set_node_entries(NodeId(3), cache_entries(&[5]));
         assert_eq!(nodes_with(&locality, 2, 0), [(NodeId(7), 200)]);
         assert!(
-            locality.has(LocalityKey(5), NodeId(3)) && !locality.has(LocalityKey(1), NodeId(3))
+            locality.is_cached_on(LocalityKey(5), NodeId(3))
+                && !locality.is_cached_on(LocalityKey(1), NodeId(3))
         );
-        locality.tell(NodeId(3), Vec::new());
-        locality.tell(NodeId(7), Vec::new());
+        locality.set_node_entries(NodeId(3), Vec::new());
+        locality.set_node_entries(NodeId(7), Vec::new());
         assert_eq!(locality, Locality::default());
     }
 }

@@ -8,7 +8,7 @@
 //! **Invariant:** the response depends only on the current events and the time. So an agent
 //! computes the same response after a restart, or after a lost message.
 
-use crate::limits::{DURATION_MS_MAX, NOTICE_BYTES_MAX};
+use crate::limits::{DURATION_MS_MAX, NOTICE_NAME_BYTES_MAX};
 use minicbor::{Decode, Encode};
 
 #[cfg(test)]
@@ -18,18 +18,18 @@ mod tests;
 /// out.
 pub const FREEZE_MS_MAX: u64 = 60_000;
 /// The assumed duration of a freeze if the provider gives none.
-const FREEZE_UNKNOWN_MS: u64 = 30_000;
+const FREEZE_DEFAULT_DURATION_MS: u64 = 30_000;
 /// How long before a freeze the lease is extended.
-const FREEZE_AHEAD_MS: u64 = 30_000;
+const FREEZE_LEAD_MS: u64 = 30_000;
 /// How long an event stays in effect after its start time, if the provider cannot be polled.
-const UNCONFIRMED_MS: u64 = 10 * 60_000;
+const UNCONFIRMED_TIMEOUT_MS: u64 = 10 * 60_000;
 /// The interval at which an unchanged notice is reported again.
-const REPEAT_MS: u64 = 10 * 60_000;
+const REPORT_INTERVAL_MS: u64 = 10 * 60_000;
 /// How long the cluster keeps a notice that is due if the agent does not repeat it. That happens if
 /// the agent has stopped, or no longer polls the provider.
-pub const KEPT_MS: u64 = 3 * REPEAT_MS;
+pub const NOTICE_RETENTION_MS: u64 = 3 * REPORT_INTERVAL_MS;
 /// How far an event's time may shift without counting as a change, since clock readings lag.
-const JITTER_MS: u64 = 5_000;
+const JITTER_TOLERANCE_MS: u64 = 5_000;
 
 /// The effect that an event will have on a machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
@@ -51,7 +51,7 @@ pub enum NoticeKind {
 impl NoticeKind {
     /// Whether the node's jobs must stop.
     #[must_use]
-    pub fn stops(self) -> bool {
+    pub fn stops_jobs(self) -> bool {
         matches!(self, NoticeKind::Gone | NoticeKind::Down)
     }
 }
@@ -64,18 +64,18 @@ pub struct PlannedEvent {
     /// The provider's name for the event, for display.
     pub name: String,
     /// The earliest start, by the boot clock. A time in the past means at any moment.
-    pub at_ms: u64,
+    pub starts_at_ms: u64,
     /// The duration of a freeze; `None` if the provider gives none.
-    pub lasts_ms: Option<u64>,
+    pub duration_ms: Option<u64>,
     /// The id with which the event can be approved to start early; `None` if it cannot be.
-    pub approval: Option<String>,
+    pub approval_id: Option<String>,
     /// Whether the event also covers other machines, to which an approval would apply too.
-    pub is_shared: bool,
+    pub affects_other_machines: bool,
 }
 
 /// A notice as a node reports it to the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct NoticePlan {
+pub struct NoticeReport {
     /// The effect on the machine.
     #[n(0)]
     pub kind: NoticeKind,
@@ -84,18 +84,20 @@ pub struct NoticePlan {
     pub name: String,
     /// The time from the report's command to the earliest start; 0 means at any moment.
     #[n(2)]
-    pub in_ms: u64,
+    pub starts_in_ms: u64,
     /// How long before that start the node is drained.
     #[n(3)]
-    pub lead_ms: u64,
+    pub drain_lead_ms: u64,
 }
 
-impl NoticePlan {
+impl NoticeReport {
     /// Milliseconds until the node stops accepting work; `None` if it keeps accepting work.
     #[must_use]
     pub fn drains_in_ms(&self) -> Option<u64> {
         match self.kind {
-            NoticeKind::Gone | NoticeKind::Down => Some(self.in_ms.saturating_sub(self.lead_ms)),
+            NoticeKind::Gone | NoticeKind::Down => {
+                Some(self.starts_in_ms.saturating_sub(self.drain_lead_ms))
+            }
             NoticeKind::AtRisk => Some(0),
             NoticeKind::Freeze => None,
         }
@@ -103,21 +105,21 @@ impl NoticePlan {
 
     /// Whether the node's jobs must stop now.
     #[must_use]
-    pub fn stops_now(&self) -> bool {
-        self.kind.stops() && self.drains_in_ms() == Some(0)
+    pub fn stops_jobs_now(&self) -> bool {
+        self.kind.stops_jobs() && self.drains_in_ms() == Some(0)
     }
 }
 
 /// A node's response to the events of its machine.
 #[must_use]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Response {
+pub struct NoticeResponse {
     /// The most urgent event, to be reported to the cluster.
-    pub notice: Option<NoticePlan>,
+    pub notice: Option<NoticeReport>,
     /// The duration of a freeze that may start at any moment. The node's lease must outlast it.
-    pub freeze_ms: Option<u64>,
+    pub freeze_duration_ms: Option<u64>,
     /// The ids of the events to approve once the cluster has the notice and the node is empty.
-    pub approvals: Vec<String>,
+    pub approval_ids: Vec<String>,
 }
 
 /// The response to the events that the provider listed at `polled_at_ms`. `drain_lead_ms` is how
@@ -127,60 +129,63 @@ pub fn respond(
     polled_at_ms: u64,
     drain_lead_ms: u64,
     now_ms: u64,
-) -> Response {
+) -> NoticeResponse {
     // A dead metadata service must not keep a node out of service forever.
     let is_current = |event: &&PlannedEvent| {
-        now_ms <= event.at_ms.max(polled_at_ms).saturating_add(UNCONFIRMED_MS)
+        now_ms <= event.starts_at_ms.max(polled_at_ms).saturating_add(UNCONFIRMED_TIMEOUT_MS)
     };
     let current_events = events.iter().filter(is_current);
-    let reports: Vec<(&PlannedEvent, NoticePlan)> =
-        current_events.map(|event| (event, plan_of(event, drain_lead_ms, now_ms))).collect();
-    let urgency_key = |report: &&NoticePlan| {
-        (report.drains_in_ms().unwrap_or(u64::MAX), report.kind, report.in_ms)
+    let reports: Vec<(&PlannedEvent, NoticeReport)> =
+        current_events.map(|event| (event, report_for(event, drain_lead_ms, now_ms))).collect();
+    let urgency_key = |report: &&NoticeReport| {
+        (report.drains_in_ms().unwrap_or(u64::MAX), report.kind, report.starts_in_ms)
     };
     let notice = reports.iter().map(|(_, report)| report).min_by_key(urgency_key).cloned();
-    if notice.as_ref().is_some_and(NoticePlan::stops_now) {
-        let approvable =
-            reports.iter().filter(|(event, report)| report.stops_now() && !event.is_shared);
-        let approval_ids = approvable.filter_map(|(event, _)| event.approval.clone()).collect();
+    if notice.as_ref().is_some_and(NoticeReport::stops_jobs_now) {
+        let approvable = reports
+            .iter()
+            .filter(|(event, report)| report.stops_jobs_now() && !event.affects_other_machines);
+        let approval_ids = approvable.filter_map(|(event, _)| event.approval_id.clone()).collect();
         // Do not extend the lease for ranks that are stopping: it would only delay loss detection.
-        return Response { notice, freeze_ms: None, approvals: approval_ids };
+        return NoticeResponse { notice, freeze_duration_ms: None, approval_ids };
     }
-    let is_imminent_freeze =
-        |report: &NoticePlan| report.kind == NoticeKind::Freeze && report.in_ms <= FREEZE_AHEAD_MS;
+    let is_imminent_freeze = |report: &NoticeReport| {
+        report.kind == NoticeKind::Freeze && report.starts_in_ms <= FREEZE_LEAD_MS
+    };
     let imminent_freezes = reports.iter().filter(|(_, report)| is_imminent_freeze(report));
-    let freeze_duration_ms =
-        imminent_freezes.map(|(event, _)| event.lasts_ms.unwrap_or(FREEZE_UNKNOWN_MS)).max();
-    Response { notice, freeze_ms: freeze_duration_ms, approvals: Vec::new() }
+    let freeze_duration_ms = imminent_freezes
+        .map(|(event, _)| event.duration_ms.unwrap_or(FREEZE_DEFAULT_DURATION_MS))
+        .max();
+    NoticeResponse { notice, freeze_duration_ms, approval_ids: Vec::new() }
 }
 
-fn plan_of(event: &PlannedEvent, drain_lead_ms: u64, now_ms: u64) -> NoticePlan {
-    let is_long = event.lasts_ms.is_some_and(|duration_ms| duration_ms > FREEZE_MS_MAX);
+fn report_for(event: &PlannedEvent, drain_lead_ms: u64, now_ms: u64) -> NoticeReport {
+    let is_long = event.duration_ms.is_some_and(|duration_ms| duration_ms > FREEZE_MS_MAX);
     let kind =
         if event.kind == NoticeKind::Freeze && is_long { NoticeKind::Down } else { event.kind };
     let printable_chars = event.name.chars().filter(|c| c.is_ascii_graphic() || *c == ' ');
-    let starts_in_ms = event.at_ms.saturating_sub(now_ms).min(DURATION_MS_MAX);
-    NoticePlan {
+    let starts_in_ms = event.starts_at_ms.saturating_sub(now_ms).min(DURATION_MS_MAX);
+    NoticeReport {
         kind,
-        name: printable_chars.take(NOTICE_BYTES_MAX).collect(),
-        in_ms: starts_in_ms,
-        lead_ms: drain_lead_ms,
+        name: printable_chars.take(NOTICE_NAME_BYTES_MAX).collect(),
+        starts_in_ms,
+        drain_lead_ms,
     }
 }
 
 /// Whether the `current` notice must be reported, given the `last_report` and its age.
 #[must_use]
-pub fn is_news(
-    last_report: Option<&NoticePlan>,
+pub fn needs_report(
+    last_report: Option<&NoticeReport>,
     report_age_ms: u64,
-    current: Option<&NoticePlan>,
+    current: Option<&NoticeReport>,
 ) -> bool {
     let (Some(last_report), Some(current)) = (last_report, current) else {
         return last_report.is_some() != current.is_some();
     };
     (last_report.kind, &last_report.name) != (current.kind, &current.name)
-        || last_report.in_ms.saturating_sub(report_age_ms).abs_diff(current.in_ms) > JITTER_MS
+        || last_report.starts_in_ms.saturating_sub(report_age_ms).abs_diff(current.starts_in_ms) > JITTER_TOLERANCE_MS
         // Cluster time stops while there is no leader, but the provider's time does not.
-        || last_report.stops_now() != current.stops_now()
-        || report_age_ms >= REPEAT_MS
+        || last_report.stops_jobs_now() != current.stops_jobs_now()
+        || report_age_ms >= REPORT_INTERVAL_MS
 }

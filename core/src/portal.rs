@@ -1,7 +1,7 @@
 //! The portal's part of the state: single sign-on, and notifications that await delivery.
 
 use crate::command::Grant;
-use crate::table::Ordered;
+use crate::table::OrderedMap;
 use minicbor::{Decode, Encode};
 use std::ops::RangeInclusive;
 use yard_common::id::{JobId, LogIndex, PrincipalId, TokenId};
@@ -41,13 +41,13 @@ pub struct SignIn {
     pub name: String,
     /// The Unix login, which is set only if the user has none.
     #[n(2)]
-    pub unix: Option<String>,
+    pub unix_login: Option<String>,
     /// The roles that follow from the user's groups at the identity provider.
     #[n(3)]
     pub grants: Vec<Grant>,
     /// If present, the subject is linked to the user for whom an admin created this token.
     #[n(4)]
-    pub link: Option<LinkToken>,
+    pub link_token: Option<LinkToken>,
 }
 
 /// The token of a single-use link from `yard user sso`.
@@ -77,14 +77,14 @@ pub fn split_subject(text: &str) -> (&str, &str) {
 
 /// A user's link to the identity provider.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Sso {
+pub struct SsoIdentity {
     /// The issuer and the subject. `None` if a version before 0.11.0 created the user for a later
     /// match by name. Such a user cannot sign in until an admin links them.
     #[n(0)]
     pub subject: Option<Box<str>>,
     /// Where the user's roles come from.
     #[n(1)]
-    pub roles: RoleSource,
+    pub role_source: RoleSource,
 }
 
 /// Where the roles of a user with single sign-on come from.
@@ -113,7 +113,7 @@ pub struct Webhook {
 /// An event that a job can subscribe to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
-pub enum Trigger {
+pub enum NotificationTrigger {
     /// The job's command started for the first time.
     #[n(0)]
     Started,
@@ -134,17 +134,17 @@ pub enum Trigger {
     Cancelled,
 }
 
-impl Trigger {
+impl NotificationTrigger {
     /// The corresponding value of `notify.on` in a job file.
     #[must_use]
-    pub fn event(self) -> NotifyOn {
+    pub fn to_notify_on(self) -> NotifyOn {
         match self {
-            Trigger::Started => NotifyOn::Started,
-            Trigger::Retried => NotifyOn::Retried,
-            Trigger::Stalled => NotifyOn::Stalled,
-            Trigger::Succeeded => NotifyOn::Succeeded,
-            Trigger::Failed => NotifyOn::Failed,
-            Trigger::Cancelled => NotifyOn::Cancelled,
+            NotificationTrigger::Started => NotifyOn::Started,
+            NotificationTrigger::Retried => NotifyOn::Retried,
+            NotificationTrigger::Stalled => NotifyOn::Stalled,
+            NotificationTrigger::Succeeded => NotifyOn::Succeeded,
+            NotificationTrigger::Failed => NotifyOn::Failed,
+            NotificationTrigger::Cancelled => NotifyOn::Cancelled,
         }
     }
 }
@@ -157,19 +157,19 @@ pub struct Subscription {
     pub webhook: Box<str>,
     /// The event.
     #[n(1)]
-    pub trigger: Trigger,
+    pub trigger: NotificationTrigger,
 }
 
 /// The distinct subscriptions of a job's `notify` field; `None` if there are none.
 #[must_use]
 pub fn subscriptions(notify: &[Notify]) -> Option<Vec<Subscription>> {
-    use Trigger::{Cancelled, Failed, Retried, Stalled, Started, Succeeded};
+    use NotificationTrigger::{Cancelled, Failed, Retried, Stalled, Started, Succeeded};
     let mut distinct_subscriptions = Vec::new();
     for entry in notify {
         for trigger in [Started, Retried, Stalled, Succeeded, Failed, Cancelled] {
             let is_final = [Succeeded, Failed, Cancelled].contains(&trigger);
             let selects_trigger = |notify_on: &NotifyOn| {
-                *notify_on == trigger.event() || is_final && *notify_on == NotifyOn::Ended
+                *notify_on == trigger.to_notify_on() || is_final && *notify_on == NotifyOn::Ended
             };
             let subscription = Subscription { webhook: entry.webhook.as_str().into(), trigger };
             if entry.on.iter().any(selects_trigger)
@@ -190,20 +190,20 @@ pub struct NotificationId {
     pub job: JobId,
     /// The log entry that caused it.
     #[n(1)]
-    pub index: LogIndex,
+    pub log_index: LogIndex,
     /// The index of its subscription among those of the job.
     #[n(2)]
-    pub position: u32,
+    pub subscription_index: u32,
 }
 
 impl NotificationId {
     /// The range of all notification ids of a job.
     #[must_use]
-    pub fn of_job(job: JobId) -> RangeInclusive<NotificationId> {
+    pub fn range_of_job(job: JobId) -> RangeInclusive<NotificationId> {
         let id = |log_index, subscription_index| NotificationId {
             job,
-            index: LogIndex(log_index),
-            position: subscription_index,
+            log_index: LogIndex(log_index),
+            subscription_index,
         };
         id(0, 0)..=id(u64::MAX, u32::MAX)
     }
@@ -226,15 +226,15 @@ pub struct Notification {
 pub struct Outbox {
     /// The webhooks, as the portal last reported them.
     #[n(0)]
-    pub webhooks: Ordered<String, Webhook>,
+    pub webhooks: OrderedMap<String, Webhook>,
     /// Undelivered notifications. There is at most one per subscription, so the number of jobs
     /// limits their number.
     #[n(1)]
-    pub pending: Ordered<NotificationId, Notification>,
+    pub pending: OrderedMap<NotificationId, Notification>,
     /// For each job, why its last failed notification was not delivered.
     #[n(2)]
-    pub failures: Ordered<JobId, Box<str>>,
+    pub delivery_failures: OrderedMap<JobId, Box<str>>,
     /// The jobs whose `Started` notification has been queued, so that it is sent only once.
     #[n(3)]
-    pub started: Ordered<JobId, ()>,
+    pub started_jobs: OrderedMap<JobId, ()>,
 }

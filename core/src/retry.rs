@@ -10,7 +10,7 @@
 //!   decide the same. Tasks that fail together wait in queue order, which spreads them out.
 
 use crate::feature;
-use crate::limits::{ELSEWHERE_MAX, RETRY_HEALTHY_MS, RETRY_RULES_MAX};
+use crate::limits::{RELOCATIONS_MAX, RETRY_RESET_RUNTIME_MS, RETRY_RULES_MAX};
 use crate::mutant;
 use minicbor::{Decode, Encode};
 use std::num::NonZeroU16;
@@ -53,7 +53,7 @@ pub struct RetryPolicy {
     /// How long an attempt must run to reset the `infra` budget; `None` means
     /// [`RETRY_RESET_RUNTIME_MS`].
     #[n(6)]
-    pub healthy_ms: Option<u64>,
+    pub reset_runtime_ms: Option<u64>,
 }
 
 impl Default for RetryPolicy {
@@ -65,7 +65,7 @@ impl Default for RetryPolicy {
             backoff_min_ms: 10_000,
             backoff_max_ms: 5 * 60 * 1_000,
             rules: Vec::new(),
-            healthy_ms: None,
+            reset_runtime_ms: None,
         }
     }
 }
@@ -75,7 +75,7 @@ impl Default for RetryPolicy {
 pub struct RetryRule {
     /// The causes that the rule applies to.
     #[n(0)]
-    pub on: CausePattern,
+    pub pattern: CausePattern,
     /// The number of retries after these causes. 0 forbids any, regardless of the class budget.
     #[n(1)]
     pub limit: u16,
@@ -136,7 +136,7 @@ impl From<RetryCause> for CausePattern {
 /// The retries that one task has spent, per budget. An array stores one value for each range of
 /// tasks with the same status.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
-pub struct Tries {
+pub struct RetryCounts {
     /// The retries spent of [`RetryPolicy::infra`]. The count can exceed that limit by one, if the
     /// loss of a spot machine was first counted as a reclaim, and was charged here later, when no
     /// retry remained.
@@ -147,35 +147,35 @@ pub struct Tries {
     pub user: u16,
     /// The retries spent of [`RetryPolicy::preempted`]. The count saturates if that is unlimited.
     #[n(2)]
-    pub reclaimed: u16,
+    pub preempted: u16,
     /// The retries spent of each rule, in the order of [`RetryPolicy::rules`].
     #[n(3)]
     pub rules: [u16; RETRY_RULES_MAX],
     /// How many times the task has moved because its node lacked a path that other nodes have;
     /// `None` instead of 0. These moves are not retries.
     #[n(4)]
-    pub elsewhere: Option<NonZeroU16>,
+    pub relocations: Option<NonZeroU16>,
 }
 
 /// The decision for a task whose attempt has ended.
 #[must_use]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum RetryVerdict {
     /// The task gets a new attempt, after a delay. A suspended or requeued task also gets this
     /// verdict; the request that stopped it determines when it may start again.
     Retry {
         /// The backoff before the new attempt.
-        after_ms: u64,
+        delay_ms: u64,
         /// The task's retry counts, including this retry.
-        tries: Tries,
+        counts: RetryCounts,
     },
     /// The task gets no further attempt.
-    End(TaskEnd),
+    Finish(TaskOutcome),
 }
 
 /// The final outcome of a task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum TaskEnd {
+pub enum TaskOutcome {
     /// Its last attempt succeeded.
     Succeeded,
     /// Its retry budget is spent, or its exit cause rules out a retry.
@@ -184,14 +184,14 @@ pub enum TaskEnd {
     Cancelled,
 }
 
-impl TaskEnd {
+impl TaskOutcome {
     /// The terminal state of the task.
     #[must_use]
     pub fn state(self) -> TaskState {
         match self {
-            TaskEnd::Succeeded => TaskState::Succeeded,
-            TaskEnd::Failed => TaskState::Failed,
-            TaskEnd::Cancelled => TaskState::Cancelled,
+            TaskOutcome::Succeeded => TaskState::Succeeded,
+            TaskOutcome::Failed => TaskState::Failed,
+            TaskOutcome::Cancelled => TaskState::Cancelled,
         }
     }
 }
@@ -205,42 +205,42 @@ pub fn decide(
     level: FeatureLevel,
     cause: ExitCause,
     policy: &RetryPolicy,
-    counts: Tries,
-) -> Verdict {
+    counts: RetryCounts,
+) -> RetryVerdict {
     assert!(
         policy.rules.len() <= RETRY_RULES_MAX,
         "{} retry rules, but a task has {RETRY_RULES_MAX} counters",
         policy.rules.len()
     );
     let fault = match (cause, cause.fault()) {
-        (_, Fault::None) => return Verdict::End(TaskEnd::Succeeded),
-        (ExitCause::Cancelled, _) => return Verdict::End(TaskEnd::Cancelled),
+        (_, Fault::None) => return RetryVerdict::Finish(TaskOutcome::Succeeded),
+        (ExitCause::Cancelled, _) => return RetryVerdict::Finish(TaskOutcome::Cancelled),
         // A new attempt would depend on the same failed job.
-        (ExitCause::DependencyFailed, _) => return Verdict::End(TaskEnd::Failed),
+        (ExitCause::DependencyFailed, _) => return RetryVerdict::Finish(TaskOutcome::Failed),
         // Each further attempt would occupy nodes, only to find the code missing again.
         (ExitCause::PrepareFailed(PrepareStep::CodeLost), _) => {
-            return Verdict::End(TaskEnd::Failed);
+            return RetryVerdict::Finish(TaskOutcome::Failed);
         }
         // A resize benefits the task, and costs no retry.
         (ExitCause::Resized, _) if level >= feature::RECOVERY => {
-            return Verdict::Retry { after_ms: 0, tries: counts };
+            return RetryVerdict::Retry { delay_ms: 0, counts };
         }
-        (_, Fault::Request) => return Verdict::Retry { after_ms: 0, tries: counts },
+        (_, Fault::Request) => return RetryVerdict::Retry { delay_ms: 0, counts },
         // `StoppedWithGang` is never a gang's first cause. If it is passed anyway, it spends the
         // `infra` budget: the user is not to blame, and a free retry could repeat forever.
         (_, fault @ (Fault::User | Fault::Infra | Fault::Reclaim)) => fault,
     };
     let mut new_counts = counts;
-    let (spent_count, limit) = match (rule_for(cause, policy), fault) {
+    let (spent_count, limit) = match (matching_rule_index(cause, policy), fault) {
         (Some(rule_index), _) => {
             (&mut new_counts.rules[rule_index], Some(policy.rules[rule_index].limit))
         }
         (None, Fault::User) => (&mut new_counts.user, Some(policy.user)),
-        (None, Fault::Reclaim) => (&mut new_counts.reclaimed, policy.preempted),
+        (None, Fault::Reclaim) => (&mut new_counts.preempted, policy.preempted),
         // The task waits for a person to act, which may take longer than the `infra` budget lasts
         // (docs/adr/0071).
         (None, Fault::Infra) if cause == CREDENTIALS_EXPIRED || cause == SECRET_KEY_LOST => {
-            (&mut new_counts.reclaimed, policy.preempted)
+            (&mut new_counts.preempted, policy.preempted)
         }
         (None, Fault::Infra) if mutant!("infra_pays_user") => {
             (&mut new_counts.user, Some(policy.user))
@@ -250,7 +250,7 @@ pub fn decide(
         }
     };
     if limit.is_some_and(|limit| *spent_count >= limit) {
-        return Verdict::End(TaskEnd::Failed);
+        return RetryVerdict::Finish(TaskOutcome::Failed);
     }
     // A preempted task did nothing wrong, and already waits in the queue. After a lost node, a
     // delay does not help: the node does not return, and other nodes are as good now as later.
@@ -258,50 +258,54 @@ pub fn decide(
     let delay_ms =
         if fault == Fault::Reclaim || is_node_lost { 0 } else { backoff_ms(policy, *spent_count) };
     *spent_count = spent_count.saturating_add(1);
-    Verdict::Retry { after_ms: delay_ms, tries: new_counts }
+    RetryVerdict::Retry { delay_ms, counts: new_counts }
 }
 
 /// When to restart a task on another node, after its own node lacked a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Elsewhere {
+pub(crate) enum Relocation {
     /// Immediately, on a node that has the path.
     Now,
     /// Once a node with the path is known, or at the latest after this many milliseconds.
-    After(u64),
+    AfterPathCheck(u64),
 }
 
 /// The verdict for a task whose node lacked a path that other nodes may have. The move costs no
 /// retry. `None` if the task has already moved [`RELOCATIONS_MAX`] times.
-pub(crate) fn go_elsewhere(relocation: Elsewhere, counts: Tries) -> Option<Verdict> {
-    let relocation_count = counts.elsewhere.map_or(0, NonZeroU16::get).saturating_add(1);
+pub(crate) fn relocate(relocation: Relocation, counts: RetryCounts) -> Option<RetryVerdict> {
+    let relocation_count = counts.relocations.map_or(0, NonZeroU16::get).saturating_add(1);
     let delay_ms = match relocation {
-        Elsewhere::Now => 0,
-        Elsewhere::After(timeout_ms) => timeout_ms,
+        Relocation::Now => 0,
+        Relocation::AfterPathCheck(timeout_ms) => timeout_ms,
     };
-    let counts = Tries { elsewhere: NonZeroU16::new(relocation_count), ..counts };
-    (relocation_count <= ELSEWHERE_MAX)
-        .then_some(Verdict::Retry { after_ms: delay_ms, tries: counts })
+    let counts = RetryCounts { relocations: NonZeroU16::new(relocation_count), ..counts };
+    (relocation_count <= RELOCATIONS_MAX).then_some(RetryVerdict::Retry { delay_ms, counts })
 }
 
 /// Returns the counts with the `infra` budget and its backoff reset, if the attempt ran long
 /// enough: an hour by default. Losing a node every few weeks must not fail a training run of
 /// months. The other budgets are not reset: a program that fails every two hours is broken.
 #[must_use]
-pub fn renewed(level: FeatureLevel, policy: &RetryPolicy, counts: Tries, runtime_ms: u64) -> Tries {
-    let reset_runtime_ms = policy.healthy_ms.unwrap_or(RETRY_HEALTHY_MS);
+pub fn reset_after_long_run(
+    level: FeatureLevel,
+    policy: &RetryPolicy,
+    counts: RetryCounts,
+    runtime_ms: u64,
+) -> RetryCounts {
+    let reset_runtime_ms = policy.reset_runtime_ms.unwrap_or(RETRY_RESET_RUNTIME_MS);
     let should_reset =
         level >= feature::NODE_FAULTS && runtime_ms > 0 && runtime_ms >= reset_runtime_ms;
-    if should_reset { Tries { infra: 0, ..counts } } else { counts }
+    if should_reset { RetryCounts { infra: 0, ..counts } } else { counts }
 }
 
 /// The index of the rule for a cause: an exact match if there is one, else the first of its kind.
-fn rule_for(cause: ExitCause, policy: &RetryPolicy) -> Option<usize> {
+fn matching_rule_index(cause: ExitCause, policy: &RetryPolicy) -> Option<usize> {
     let matching_rules = || {
         let rules = policy.rules.iter().enumerate();
-        rules.filter(|(_, rule)| rule.on.matches(cause))
+        rules.filter(|(_, rule)| rule.pattern.matches(cause))
     };
     let exact_match =
-        matching_rules().find(|(_, rule)| matches!(rule.on, CausePattern::Exactly(_)));
+        matching_rules().find(|(_, rule)| matches!(rule.pattern, CausePattern::Exactly(_)));
     exact_match.or_else(|| matching_rules().next()).map(|(index, _)| index)
 }
 

@@ -11,20 +11,21 @@
 //! time.
 
 use crate::limits::{
-    STALL_AGAIN_MS, STALL_BYTES_PER_S, STALL_CPU_MILLI, STALL_GAP_MS_MAX, STALL_ODD_MAX,
+    STALL_NOISE_BYTES_PER_S, STALL_NOISE_CPU_MILLI, STALL_OUTLIERS_MAX, STALL_REPORT_INTERVAL_MS,
+    STALL_SAMPLE_GAP_MS_MAX,
 };
 
 /// The largest burst of CPU time that counts as noise, in microseconds.
-const CPU_BURST_US: u64 = 500_000;
+const NOISE_BURST_CPU_US: u64 = 500_000;
 /// The largest burst of bytes that counts as noise.
-const BYTES_BURST: u64 = 64 * 1_024;
+const NOISE_BURST_BYTES: u64 = 64 * 1_024;
 /// A rank counts as the first to stall if it became idle at least this long before all others.
-const LEAD_MS: u64 = 2 * STALL_GAP_MS_MAX;
+const FIRST_STALL_LEAD_MS_MIN: u64 = 2 * STALL_SAMPLE_GAP_MS_MAX;
 
 /// Activity counters of a rank or an assignment. They increase from sample to sample. A counter
 /// that decreased was reset, so its difference is meaningless.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Activity {
+pub struct ActivityCounters {
     /// Bytes of stdout and stderr.
     pub log_bytes: u64,
     /// CPU time in microseconds.
@@ -34,103 +35,111 @@ pub struct Activity {
     /// Bytes of network traffic since the connections were first sampled.
     pub net_bytes: u64,
     /// Whether one of its GPUs was busy at this sample.
-    pub gpu_busy: bool,
+    pub is_gpu_busy: bool,
 }
 
 /// Measures how long one rank or one assignment has been idle.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct IdleTimer {
-    at_ms: u64,
-    last: Activity,
-    silent_ms: u64,
-    moved: bool,
-    cpu: Bucket,
-    io: Bucket,
-    net: Bucket,
+    sampled_at_ms: u64,
+    last_counters: ActivityCounters,
+    idle_ms: u64,
+    was_active: bool,
+    cpu_bucket: LeakyBucket,
+    io_bucket: LeakyBucket,
+    net_bucket: LeakyBucket,
 }
 
 /// The parameters that scale the noise allowance of an [`IdleTimer`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct StallThreshold {
+pub struct NoiseScale {
     /// The number of ranks whose counters were added up.
-    pub ranks: u32,
+    pub rank_count: u32,
     /// The idle time that counts as a stall.
-    pub silence_ms: u64,
+    pub stall_threshold_ms: u64,
 }
 
 impl IdleTimer {
     /// Starts from a first sample. Activity before it is unknown.
     #[must_use]
-    pub fn new(now_ms: u64, counters: Activity) -> IdleTimer {
+    pub fn new(now_ms: u64, counters: ActivityCounters) -> IdleTimer {
         IdleTimer {
-            at_ms: now_ms,
-            last: counters,
-            silent_ms: 0,
-            moved: false,
-            cpu: Bucket::default(),
-            io: Bucket::default(),
-            net: Bucket::default(),
+            sampled_at_ms: now_ms,
+            last_counters: counters,
+            idle_ms: 0,
+            was_active: false,
+            cpu_bucket: LeakyBucket::default(),
+            io_bucket: LeakyBucket::default(),
+            net_bucket: LeakyBucket::default(),
         }
     }
 
     /// Records the next sample.
-    pub fn look(&mut self, now_ms: u64, counters: Activity, scale: StallThreshold) {
-        let elapsed_ms = now_ms.saturating_sub(self.at_ms);
-        let rank_count = u64::from(scale.ranks.max(1));
-        let previous = self.last;
+    pub fn record_sample(&mut self, now_ms: u64, counters: ActivityCounters, scale: NoiseScale) {
+        let elapsed_ms = now_ms.saturating_sub(self.sampled_at_ms);
+        let rank_count = u64::from(scale.rank_count.max(1));
+        let previous = self.last_counters;
         let noise_over =
             |noise_per_s: u64, duration_ms: u64| noise_per_s.saturating_mul(duration_ms) / 1_000;
         // Adds a counter's increase to its bucket, and returns whether the bucket has overflowed.
-        let fill_bucket = |bucket: &mut Bucket, increase: u64, noise_per_s: u64, burst: u64| {
-            // With a short stall threshold, limit the burst to the noise of that period.
-            let burst = burst.min(noise_over(noise_per_s, scale.silence_ms));
-            bucket.fill(
-                increase,
-                noise_over(noise_per_s.saturating_mul(rank_count), elapsed_ms),
-                burst,
-            )
-        };
+        let fill_bucket =
+            |bucket: &mut LeakyBucket, increase: u64, noise_per_s: u64, burst: u64| {
+                // With a short stall threshold, limit the burst to the noise of that period.
+                let burst = burst.min(noise_over(noise_per_s, scale.stall_threshold_ms));
+                bucket.fill(
+                    increase,
+                    noise_over(noise_per_s.saturating_mul(rank_count), elapsed_ms),
+                    burst,
+                )
+            };
         let cpu_us = counters.cpu_us.saturating_sub(previous.cpu_us);
         let io_bytes = counters.io_bytes.saturating_sub(previous.io_bytes);
         let net_bytes = counters.net_bytes.saturating_sub(previous.net_bytes);
-        let cpu_noise_us_per_s = STALL_CPU_MILLI * 1_000;
-        let used_cpu = fill_bucket(&mut self.cpu, cpu_us, cpu_noise_us_per_s, CPU_BURST_US);
-        let used_io = fill_bucket(&mut self.io, io_bytes, STALL_BYTES_PER_S, BYTES_BURST);
-        let used_net = fill_bucket(&mut self.net, net_bytes, STALL_BYTES_PER_S, BYTES_BURST);
+        let cpu_noise_us_per_s = STALL_NOISE_CPU_MILLI * 1_000;
+        let used_cpu =
+            fill_bucket(&mut self.cpu_bucket, cpu_us, cpu_noise_us_per_s, NOISE_BURST_CPU_US);
+        let used_io =
+            fill_bucket(&mut self.io_bucket, io_bytes, STALL_NOISE_BYTES_PER_S, NOISE_BURST_BYTES);
+        let used_net = fill_bucket(
+            &mut self.net_bucket,
+            net_bytes,
+            STALL_NOISE_BYTES_PER_S,
+            NOISE_BURST_BYTES,
+        );
         let wrote_logs = counters.log_bytes != previous.log_bytes;
-        self.moved = wrote_logs || counters.gpu_busy || used_cpu || used_io || used_net;
-        let extended_idle_ms = self.silent_ms.saturating_add(elapsed_ms.min(STALL_GAP_MS_MAX));
-        self.silent_ms = if self.moved { 0 } else { extended_idle_ms };
-        self.at_ms = now_ms.max(self.at_ms);
-        self.last = counters;
+        self.was_active = wrote_logs || counters.is_gpu_busy || used_cpu || used_io || used_net;
+        let extended_idle_ms = self.idle_ms.saturating_add(elapsed_ms.min(STALL_SAMPLE_GAP_MS_MAX));
+        self.idle_ms = if self.was_active { 0 } else { extended_idle_ms };
+        self.sampled_at_ms = now_ms.max(self.sampled_at_ms);
+        self.last_counters = counters;
     }
 
     /// Resets the timer of an assignment, because one of its ranks was active.
-    pub fn wake(&mut self) {
-        self.silent_ms = 0;
-        self.moved = true;
+    pub fn mark_active(&mut self) {
+        self.idle_ms = 0;
+        self.was_active = true;
     }
 
     /// The idle time as of the last sample.
     #[must_use]
-    pub fn silent_ms(&self) -> u64 {
-        self.silent_ms
+    pub fn idle_ms(&self) -> u64 {
+        self.idle_ms
     }
 
     /// Whether the last sample showed activity.
     #[must_use]
-    pub fn moved(&self) -> bool {
-        self.moved
+    pub fn was_active(&self) -> bool {
+        self.was_active
     }
 }
 
 /// A leaky bucket that accumulates activity in excess of the noise.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Bucket {
+struct LeakyBucket {
     level: u64,
 }
 
-impl Bucket {
+impl LeakyBucket {
     /// Adds `amount` and leaks `noise`. Returns whether the level now exceeds `burst`, and if so
     /// empties the bucket.
     fn fill(&mut self, amount: u64, noise: u64, burst: u64) -> bool {
@@ -147,7 +156,7 @@ impl Bucket {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StallReport {
     /// The assignment has been idle for this many milliseconds.
-    Silent(u64),
+    Stalled(u64),
     /// The assignment is active again.
     Active,
 }
@@ -156,14 +165,14 @@ pub enum StallReport {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StallReporter {
     /// When a stall was last reported.
-    reported_ms: Option<u64>,
+    reported_at_ms: Option<u64>,
 }
 
 impl StallReporter {
     /// Returns the report that is due, if any, and records it as sent. A `stall_threshold_ms` of
     /// `None` disables stall reports. `is_reported_stalled` is whether the last report was
     /// `Stalled`.
-    pub fn news(
+    pub fn take_due_report(
         &mut self,
         timer: &IdleTimer,
         now_ms: u64,
@@ -173,19 +182,19 @@ impl StallReporter {
         if is_reported_stalled {
             // Require observed activity: the new timer of a restarted agent has no idle time yet,
             // even if the stall continues.
-            return timer.moved().then_some(StallReport::Active);
+            return timer.was_active().then_some(StallReport::Active);
         }
-        let idle_ms = timer.silent_ms();
+        let idle_ms = timer.idle_ms();
         let is_stalled = stall_threshold_ms.is_some_and(|threshold_ms| idle_ms >= threshold_ms);
         // Rate-limit the reports of an assignment that flaps.
-        let is_interval_over = self
-            .reported_ms
-            .is_none_or(|reported_at_ms| now_ms.saturating_sub(reported_at_ms) >= STALL_AGAIN_MS);
+        let is_interval_over = self.reported_at_ms.is_none_or(|reported_at_ms| {
+            now_ms.saturating_sub(reported_at_ms) >= STALL_REPORT_INTERVAL_MS
+        });
         if !is_stalled || !is_interval_over {
             return None;
         }
-        self.reported_ms = Some(now_ms);
-        Some(StallReport::Silent(idle_ms))
+        self.reported_at_ms = Some(now_ms);
+        Some(StallReport::Stalled(idle_ms))
     }
 }
 
@@ -193,9 +202,9 @@ impl StallReporter {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outliers {
     /// There is no significant difference.
-    Nobody,
+    None,
     /// All ranks are stalled, and one became idle well before the others.
-    First {
+    FirstStalled {
         /// The rank.
         rank: u32,
         /// How long before the next rank it became idle.
@@ -203,36 +212,36 @@ pub enum Outliers {
     },
     /// These ranks are stalled, while at least half are active. Lists only the few that have been
     /// idle longest.
-    Silent(Vec<u32>),
+    Stalled(Vec<u32>),
     /// These ranks are active, while most are stalled. Lists only the first few.
     Active(Vec<u32>),
 }
 
 /// Finds the outliers in `idle_times`, which pairs each rank with how long it has been idle.
 #[must_use]
-pub fn outliers(idle_times: &[(u32, u64)], stall_threshold_ms: u64) -> Outliers {
+pub fn find_outliers(idle_times: &[(u32, u64)], stall_threshold_ms: u64) -> Outliers {
     let mut longest_first = idle_times.to_vec();
     longest_first.sort_by_key(|(rank, idle_ms)| (std::cmp::Reverse(*idle_ms), *rank));
     let is_stalled = |(_, idle_ms): &&(u32, u64)| *idle_ms >= stall_threshold_ms;
     let stalled_count = longest_first.iter().take_while(is_stalled).count();
     let first_ranks = |entries: &[(u32, u64)]| {
-        entries.iter().map(|(rank, _)| *rank).take(STALL_ODD_MAX).collect()
+        entries.iter().map(|(rank, _)| *rank).take(STALL_OUTLIERS_MAX).collect()
     };
     match longest_first.as_slice() {
-        [] | [_] => Outliers::Nobody,
+        [] | [_] => Outliers::None,
         [(rank, longest_ms), (_, second_longest_ms), ..]
             if stalled_count == longest_first.len() =>
         {
             let lead_ms = longest_ms.saturating_sub(*second_longest_ms);
-            if lead_ms >= LEAD_MS {
-                Outliers::First { rank: *rank, lead_ms }
+            if lead_ms >= FIRST_STALL_LEAD_MS_MIN {
+                Outliers::FirstStalled { rank: *rank, lead_ms }
             } else {
-                Outliers::Nobody
+                Outliers::None
             }
         }
-        _ if stalled_count == 0 => Outliers::Nobody,
+        _ if stalled_count == 0 => Outliers::None,
         entries if 2 * stalled_count <= entries.len() => {
-            Outliers::Silent(first_ranks(&entries[..stalled_count]))
+            Outliers::Stalled(first_ranks(&entries[..stalled_count]))
         }
         entries => Outliers::Active(first_ranks(&entries[stalled_count..])),
     }

@@ -22,19 +22,19 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 /// An `nvmlReturn_t`.
-type Answer = c_uint;
-const OK: Answer = 0;
-const INVALID_ARGUMENT: Answer = 2;
-const NOT_SUPPORTED: Answer = 3;
-const NOT_FOUND: Answer = 6;
-const DRIVER_NOT_LOADED: Answer = 9;
-const INSUFFICIENT_SIZE: Answer = 7;
-const TIMEOUT: Answer = 10;
-const LOST: Answer = 15;
+type ReturnCode = c_uint;
+const OK: ReturnCode = 0;
+const INVALID_ARGUMENT: ReturnCode = 2;
+const NOT_SUPPORTED: ReturnCode = 3;
+const NOT_FOUND: ReturnCode = 6;
+const DRIVER_NOT_LOADED: ReturnCode = 9;
+const INSUFFICIENT_SIZE: ReturnCode = 7;
+const TIMEOUT: ReturnCode = 10;
+const GPU_IS_LOST: ReturnCode = 15;
 /// The event type of an XID error.
-const XID: c_ulonglong = 8;
+const XID_EVENT_TYPE: c_ulonglong = 8;
 /// The `nvmlValueType_t` of a 32-bit unsigned field value.
-const UNSIGNED_INT: c_uint = 1;
+const VALUE_TYPE_U32: c_uint = 1;
 /// The `nvmlMemoryErrorType_t` of uncorrected errors.
 const ERROR_TYPE_UNCORRECTED: c_uint = 1;
 /// The value of a mode, such as MIG or ECC, that is on.
@@ -47,7 +47,7 @@ const TOPOLOGY_MULTIPLE_SWITCHES: c_uint = 20;
 const ROW_REMAP_PENDING: u32 = 1;
 const ROW_REMAP_FAILED: u32 = 2;
 /// How often a blocked call reads the script again.
-const LOOK: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 // Values that are the same for all fake GPUs.
 /// CUDA 12.4.
@@ -62,55 +62,55 @@ const PCIE_LANES_MAX: c_uint = 16;
 const PCIE_GENERATION: c_uint = 5;
 
 #[derive(Default)]
-struct Known {
+struct LibraryState {
     /// The UUID of each handle; handle 1 is at index 0.
     uuids: Vec<String>,
     /// XID events that were delivered, or that predate the registration: (UUID, sequence number).
-    told: BTreeSet<(String, u32)>,
+    consumed_xids: BTreeSet<(String, u32)>,
     /// The GPUs that are registered for events.
-    registered: BTreeSet<String>,
+    registered_uuids: BTreeSet<String>,
     /// The number of initializations without a matching shutdown.
-    users: u32,
+    init_count: u32,
     /// The fake device file, which is open while the library is initialized.
-    devices: Option<File>,
+    device_file: Option<File>,
 }
 
-static KNOWN: Mutex<Known> = Mutex::new(Known {
+static STATE: Mutex<LibraryState> = Mutex::new(LibraryState {
     uuids: Vec::new(),
-    told: BTreeSet::new(),
-    registered: BTreeSet::new(),
-    users: 0,
-    devices: None,
+    consumed_xids: BTreeSet::new(),
+    registered_uuids: BTreeSet::new(),
+    init_count: 0,
+    device_file: None,
 });
 
-fn known() -> MutexGuard<'static, Known> {
-    KNOWN.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock_state() -> MutexGuard<'static, LibraryState> {
+    STATE.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn init() -> Answer {
+fn init() -> ReturnCode {
     if !script::has_driver() {
         return DRIVER_NOT_LOADED;
     }
-    let state = &mut *known();
-    state.users += 1;
-    if state.devices.is_none() {
-        state.devices = script::open_devices();
+    let state = &mut *lock_state();
+    state.init_count += 1;
+    if state.device_file.is_none() {
+        state.device_file = script::open_device_file();
     }
     OK
 }
 
-fn shutdown() -> Answer {
-    let state = &mut *known();
-    state.users = state.users.saturating_sub(1);
-    if state.users == 0 {
-        state.devices = None;
+fn shutdown() -> ReturnCode {
+    let state = &mut *lock_state();
+    state.init_count = state.init_count.saturating_sub(1);
+    if state.init_count == 0 {
+        state.device_file = None;
     }
     OK
 }
 
 /// Returns the handle of a UUID, and assigns one on first use. A handle is never null.
-fn handle(uuid: &str) -> nvmlDevice_t {
-    let uuids = &mut known().uuids;
+fn intern_handle(uuid: &str) -> nvmlDevice_t {
+    let uuids = &mut lock_state().uuids;
     let index = uuids.iter().position(|known_uuid| known_uuid == uuid).unwrap_or_else(|| {
         uuids.push(uuid.to_string());
         uuids.len() - 1
@@ -119,24 +119,25 @@ fn handle(uuid: &str) -> nvmlDevice_t {
 }
 
 /// The GPU or MIG instance of a handle. Blocks while the GPU is hung.
-fn gpu(device: nvmlDevice_t) -> Result<Gpu, Answer> {
-    let uuid = known().uuids.get((device as usize).wrapping_sub(1)).cloned();
+fn resolve_gpu(device: nvmlDevice_t) -> Result<Gpu, ReturnCode> {
+    let uuid = lock_state().uuids.get((device as usize).wrapping_sub(1)).cloned();
     let uuid = uuid.ok_or(INVALID_ARGUMENT)?;
     loop {
         let match_uuid = |candidate: Gpu| {
-            let instance = candidate.instances().into_iter().find(|instance| instance.uuid == uuid);
+            let instance =
+                candidate.mig_instances().into_iter().find(|instance| instance.uuid == uuid);
             if candidate.uuid == uuid { Some(candidate) } else { instance }
         };
-        let gpu = script::gpus().into_iter().find_map(match_uuid).ok_or(LOST)?;
-        if !gpu.hang {
-            return if gpu.lost { Err(LOST) } else { Ok(gpu) };
+        let gpu = script::read_gpus().into_iter().find_map(match_uuid).ok_or(GPU_IS_LOST)?;
+        if !gpu.is_hung {
+            return if gpu.is_lost { Err(GPU_IS_LOST) } else { Ok(gpu) };
         }
-        sleep(LOOK);
+        sleep(POLL_INTERVAL);
     }
 }
 
 /// Writes a value to the caller's output pointer.
-fn put<T>(out: *mut T, value: T) -> Answer {
+fn write_out<T>(out: *mut T, value: T) -> ReturnCode {
     if out.is_null() {
         return INVALID_ARGUMENT;
     }
@@ -146,15 +147,19 @@ fn put<T>(out: *mut T, value: T) -> Answer {
 }
 
 /// Writes a property of a GPU to the caller's output pointer.
-fn of<T>(device: nvmlDevice_t, out: *mut T, property: impl FnOnce(&Gpu) -> T) -> Answer {
-    match gpu(device) {
-        Ok(gpu) => put(out, property(&gpu)),
+fn write_property<T>(
+    device: nvmlDevice_t,
+    out: *mut T,
+    property: impl FnOnce(&Gpu) -> T,
+) -> ReturnCode {
+    match resolve_gpu(device) {
+        Ok(gpu) => write_out(out, property(&gpu)),
         Err(code) => code,
     }
 }
 
 /// Writes a NUL-terminated string, if it fits into a buffer of `capacity` bytes.
-fn text(out: *mut c_char, capacity: c_uint, value: &str) -> Answer {
+fn write_string(out: *mut c_char, capacity: c_uint, value: &str) -> ReturnCode {
     if out.is_null() {
         return INVALID_ARGUMENT;
     }
@@ -170,13 +175,13 @@ fn text(out: *mut c_char, capacity: c_uint, value: &str) -> Answer {
 }
 
 /// The position of a GPU in the script.
-fn number(uuid: &str) -> c_uint {
-    let index = script::gpus().iter().position(|gpu| gpu.uuid == uuid);
+fn gpu_index(uuid: &str) -> c_uint {
+    let index = script::read_gpus().iter().position(|gpu| gpu.uuid == uuid);
     index.and_then(|index| c_uint::try_from(index).ok()).unwrap_or(0)
 }
 
 /// Fills in each requested field. Every field has its own return code.
-fn fields(gpu: &Gpu, count: c_int, out: *mut nvmlFieldValue_t) -> Answer {
+fn write_field_values(gpu: &Gpu, count: c_int, out: *mut nvmlFieldValue_t) -> ReturnCode {
     let Ok(count) = usize::try_from(count) else { return INVALID_ARGUMENT };
     if out.is_null() {
         return INVALID_ARGUMENT;
@@ -184,16 +189,16 @@ fn fields(gpu: &Gpu, count: c_int, out: *mut nvmlFieldValue_t) -> Answer {
     // SAFETY: callers pass an array of `count` fields.
     for field in unsafe { std::slice::from_raw_parts_mut(out, count) } {
         let value = match field.fieldId {
-            NVML_FI_DEV_REMAPPED_PENDING => (gpu.remap == ROW_REMAP_PENDING).into(),
-            NVML_FI_DEV_REMAPPED_FAILURE => (gpu.remap == ROW_REMAP_FAILED).into(),
-            NVML_FI_DEV_GET_GPU_RECOVERY_ACTION => gpu.recovery,
+            NVML_FI_DEV_REMAPPED_PENDING => (gpu.row_remap_state == ROW_REMAP_PENDING).into(),
+            NVML_FI_DEV_REMAPPED_FAILURE => (gpu.row_remap_state == ROW_REMAP_FAILED).into(),
+            NVML_FI_DEV_GET_GPU_RECOVERY_ACTION => gpu.recovery_action,
             _ => {
                 field.nvmlReturn = NOT_SUPPORTED;
                 continue;
             }
         };
         field.nvmlReturn = OK;
-        field.valueType = UNSIGNED_INT;
+        field.valueType = VALUE_TYPE_U32;
         field.value.uiVal = value;
     }
     OK
@@ -202,23 +207,31 @@ fn fields(gpu: &Gpu, count: c_int, out: *mut nvmlFieldValue_t) -> Answer {
 // Exported functions share these helpers, and never call each other: otherwise a copy of the
 // library from which the callee was removed could not be loaded.
 
-fn computing(device: nvmlDevice_t, count: *mut c_uint, out: *mut nvmlProcessInfo_t) -> Answer {
-    gpu(device).map_or_else(|code| code, |gpu| processes(&gpu.pids, count, out))
+fn list_compute_processes(
+    device: nvmlDevice_t,
+    count: *mut c_uint,
+    out: *mut nvmlProcessInfo_t,
+) -> ReturnCode {
+    resolve_gpu(device).map_or_else(|code| code, |gpu| write_processes(&gpu.pids, count, out))
 }
 
-fn drawing(device: nvmlDevice_t, count: *mut c_uint, out: *mut nvmlProcessInfo_t) -> Answer {
-    gpu(device).map_or_else(|code| code, |_| processes(&[], count, out))
+fn list_graphics_processes(
+    device: nvmlDevice_t,
+    count: *mut c_uint,
+    out: *mut nvmlProcessInfo_t,
+) -> ReturnCode {
+    resolve_gpu(device).map_or_else(|code| code, |_| write_processes(&[], count, out))
 }
 
 /// Writes the processes to the array `out`. `count` holds the array's capacity on entry, and the
 /// number of processes on return.
-fn processes(pids: &[u32], count: *mut c_uint, out: *mut nvmlProcessInfo_t) -> Answer {
+fn write_processes(pids: &[u32], count: *mut c_uint, out: *mut nvmlProcessInfo_t) -> ReturnCode {
     if count.is_null() {
         return INVALID_ARGUMENT;
     }
     // SAFETY: callers pass a valid pointer to the array's capacity, and it is not null.
     let capacity = unsafe { count.read() } as usize;
-    let count_code = put(count, c_uint::try_from(pids.len()).unwrap_or(0));
+    let count_code = write_out(count, c_uint::try_from(pids.len()).unwrap_or(0));
     if pids.len() > capacity {
         return INSUFFICIENT_SIZE;
     }
@@ -230,7 +243,7 @@ fn processes(pids: &[u32], count: *mut c_uint, out: *mut nvmlProcessInfo_t) -> A
             computeInstanceId: c_uint::MAX,
         };
         // SAFETY: `index` is below the array's capacity, as checked above.
-        put(unsafe { out.add(index) }, process);
+        write_out(unsafe { out.add(index) }, process);
     }
     count_code
 }
@@ -241,7 +254,7 @@ macro_rules! exports {
         $(
             // SAFETY: no other function of the process has an NVML name.
             #[unsafe(no_mangle)]
-            pub extern "C" fn $name($($arg: $arg_type),*) -> Answer $body
+            pub extern "C" fn $name($($arg: $arg_type),*) -> ReturnCode $body
         )+
     };
 }
@@ -251,21 +264,21 @@ exports! {
     fn nvmlInitWithFlags(_flags: c_uint) { init() }
     fn nvmlShutdown() { shutdown() }
     fn nvmlSystemGetDriverVersion(out: *mut c_char, capacity: c_uint) {
-        text(out, capacity, "550.54.15")
+        write_string(out, capacity, "550.54.15")
     }
     fn nvmlSystemGetNVMLVersion(out: *mut c_char, capacity: c_uint) {
-        text(out, capacity, "12.550.54.15")
+        write_string(out, capacity, "12.550.54.15")
     }
-    fn nvmlSystemGetCudaDriverVersion_v2(out: *mut c_int) { put(out, CUDA_VERSION) }
-    fn nvmlSystemGetCudaDriverVersion(out: *mut c_int) { put(out, CUDA_VERSION) }
+    fn nvmlSystemGetCudaDriverVersion_v2(out: *mut c_int) { write_out(out, CUDA_VERSION) }
+    fn nvmlSystemGetCudaDriverVersion(out: *mut c_int) { write_out(out, CUDA_VERSION) }
     fn nvmlDeviceGetCount_v2(out: *mut c_uint) {
-        put(out, c_uint::try_from(script::gpus().len()).unwrap_or(0))
+        write_out(out, c_uint::try_from(script::read_gpus().len()).unwrap_or(0))
     }
     fn nvmlDeviceGetHandleByIndex_v2(index: c_uint, out: *mut nvmlDevice_t) {
-        match script::gpus().get(index as usize) {
+        match script::read_gpus().get(index as usize) {
             None => INVALID_ARGUMENT,
-            Some(gpu) if gpu.lost => LOST,
-            Some(gpu) => put(out, handle(&gpu.uuid)),
+            Some(gpu) if gpu.is_lost => GPU_IS_LOST,
+            Some(gpu) => write_out(out, intern_handle(&gpu.uuid)),
         }
     }
     fn nvmlDeviceGetHandleByUUID(uuid: *const c_char, out: *mut nvmlDevice_t) {
@@ -274,27 +287,27 @@ exports! {
         }
         // SAFETY: callers pass a NUL-terminated string.
         let uuid = unsafe { CStr::from_ptr(uuid) }.to_string_lossy();
-        if script::gpus().iter().any(|gpu| gpu.uuid == uuid) {
-put(out, handle(&uuid))
+        if script::read_gpus().iter().any(|gpu| gpu.uuid == uuid) {
+write_out(out, intern_handle(&uuid))
 } else {
 NOT_FOUND
 }
     }
     fn nvmlDeviceGetName(device: nvmlDevice_t, out: *mut c_char, capacity: c_uint) {
-        gpu(device).map_or_else(|code| code, |gpu| text(out, capacity, &gpu.name))
+        resolve_gpu(device).map_or_else(|code| code, |gpu| write_string(out, capacity, &gpu.name))
     }
     fn nvmlDeviceGetUUID(device: nvmlDevice_t, out: *mut c_char, capacity: c_uint) {
-        gpu(device).map_or_else(|code| code, |gpu| text(out, capacity, &gpu.uuid))
+        resolve_gpu(device).map_or_else(|code| code, |gpu| write_string(out, capacity, &gpu.uuid))
     }
     fn nvmlDeviceGetIndex(device: nvmlDevice_t, out: *mut c_uint) {
-        of(device, out, |gpu| number(&gpu.uuid))
+        write_property(device, out, |gpu| gpu_index(&gpu.uuid))
     }
     fn nvmlDeviceGetMinorNumber(device: nvmlDevice_t, out: *mut c_uint) {
-        of(device, out, |gpu| number(&gpu.uuid))
+        write_property(device, out, |gpu| gpu_index(&gpu.uuid))
     }
     fn nvmlDeviceGetPciInfo_v3(device: nvmlDevice_t, out: *mut nvmlPciInfo_t) {
-        of(device, out, |gpu| {
-            let bus = 0x10 + number(&gpu.uuid);
+        write_property(device, out, |gpu| {
+            let bus = 0x10 + gpu_index(&gpu.uuid);
             let mut pci = nvmlPciInfo_t {
                 busIdLegacy: [0; 16],
                 domain: 0,
@@ -316,30 +329,30 @@ NOT_FOUND
         })
     }
     fn nvmlDeviceGetMemoryInfo_v2(device: nvmlDevice_t, out: *mut nvmlMemory_v2_t) {
-        of(device, out, |gpu| nvmlMemory_v2_t {
+        write_property(device, out, |gpu| nvmlMemory_v2_t {
             version: 0,
-            total: gpu.memory,
+            total: gpu.memory_bytes,
             reserved: 0,
-            free: gpu.memory.saturating_sub(gpu.used),
-            used: gpu.used,
+            free: gpu.memory_bytes.saturating_sub(gpu.used_bytes),
+            used: gpu.used_bytes,
         })
     }
     fn nvmlDeviceGetMemoryInfo(device: nvmlDevice_t, out: *mut nvmlMemory_t) {
-        of(device, out, |gpu| nvmlMemory_t {
-            total: gpu.memory,
-            free: gpu.memory.saturating_sub(gpu.used),
-            used: gpu.used,
+        write_property(device, out, |gpu| nvmlMemory_t {
+            total: gpu.memory_bytes,
+            free: gpu.memory_bytes.saturating_sub(gpu.used_bytes),
+            used: gpu.used_bytes,
         })
     }
     fn nvmlDeviceGetNumaNodeId(device: nvmlDevice_t, out: *mut c_uint) {
-        match gpu(device) {
-            Ok(Gpu { numa: Some(node), .. }) => put(out, node),
+        match resolve_gpu(device) {
+            Ok(Gpu { numa_node: Some(node), .. }) => write_out(out, node),
             Ok(_) => NOT_SUPPORTED,
             Err(code) => code,
         }
     }
     fn nvmlDeviceGetGpuFabricInfo(device: nvmlDevice_t, out: *mut nvmlGpuFabricInfo_t) {
-        of(device, out, |_| nvmlGpuFabricInfo_t {
+        write_property(device, out, |_| nvmlGpuFabricInfo_t {
             clusterUuid: [0xab; 16],
             status: 0,
             cliqueId: 7,
@@ -347,58 +360,58 @@ NOT_FOUND
         })
     }
     fn nvmlDeviceGetUtilizationRates(device: nvmlDevice_t, out: *mut nvmlUtilization_t) {
-        of(device, out, |gpu| {
+        write_property(device, out, |gpu| {
             let busy_percent = if gpu.pids.is_empty() { 0 } else { 90 };
             nvmlUtilization_t { gpu: busy_percent, memory: 0 }
         })
     }
     fn nvmlDeviceGetTemperature(device: nvmlDevice_t, _sensor: c_int, out: *mut c_uint) {
-        of(device, out, |_| TEMPERATURE_CELSIUS)
+        write_property(device, out, |_| TEMPERATURE_CELSIUS)
     }
     fn nvmlDeviceGetPowerUsage(device: nvmlDevice_t, out: *mut c_uint) {
-        of(device, out, |_| POWER_USAGE_MILLIWATTS)
+        write_property(device, out, |_| POWER_USAGE_MILLIWATTS)
     }
     fn nvmlDeviceGetEnforcedPowerLimit(device: nvmlDevice_t, out: *mut c_uint) {
-        of(device, out, |_| POWER_LIMIT_MILLIWATTS)
+        write_property(device, out, |_| POWER_LIMIT_MILLIWATTS)
     }
     fn nvmlDeviceGetClockInfo(device: nvmlDevice_t, _clock: c_uint, out: *mut c_uint) {
-        of(device, out, |_| CLOCK_MHZ)
+        write_property(device, out, |_| CLOCK_MHZ)
     }
     fn nvmlDeviceGetMaxClockInfo(device: nvmlDevice_t, _clock: c_uint, out: *mut c_uint) {
-        of(device, out, |_| CLOCK_MHZ_MAX)
+        write_property(device, out, |_| CLOCK_MHZ_MAX)
     }
     fn nvmlDeviceGetCurrentClocksThrottleReasons(device: nvmlDevice_t, out: *mut c_ulonglong) {
-        of(device, out, |gpu| gpu.throttle)
+        write_property(device, out, |gpu| gpu.throttle_reasons)
     }
     fn nvmlDeviceGetMigMode(device: nvmlDevice_t, current: *mut c_uint, pending: *mut c_uint) {
-        match gpu(device) {
+        match resolve_gpu(device) {
             Err(code) => code,
-            Ok(gpu) if gpu.mig.is_empty() => NOT_SUPPORTED,
-            Ok(_) => match put(current, MODE_ENABLED) {
-                OK => put(pending, MODE_ENABLED),
+            Ok(gpu) if gpu.mig_profiles.is_empty() => NOT_SUPPORTED,
+            Ok(_) => match write_out(current, MODE_ENABLED) {
+                OK => write_out(pending, MODE_ENABLED),
                 code => code,
             }
         }
     }
     fn nvmlDeviceGetMaxMigDeviceCount(device: nvmlDevice_t, out: *mut c_uint) {
-        of(device, out, |_| MIG_INSTANCES_MAX)
+        write_property(device, out, |_| MIG_INSTANCES_MAX)
     }
     fn nvmlDeviceGetMigDeviceHandleByIndex(
         device: nvmlDevice_t,
         index: c_uint,
         out: *mut nvmlDevice_t,
     ) {
-        match gpu(device) {
+        match resolve_gpu(device) {
             Err(code) => code,
-            Ok(gpu) => match gpu.instances().get(index as usize) {
-                Some(instance) => put(out, handle(&instance.uuid)),
+            Ok(gpu) => match gpu.mig_instances().get(index as usize) {
+                Some(instance) => write_out(out, intern_handle(&instance.uuid)),
                 None => NOT_FOUND,
             }
         }
     }
     fn nvmlDeviceGetEccMode(device: nvmlDevice_t, current: *mut c_uint, pending: *mut c_uint) {
-        match of(device, current, |_| MODE_ENABLED) {
-            OK => put(pending, MODE_ENABLED),
+        match write_property(device, current, |_| MODE_ENABLED) {
+            OK => write_out(pending, MODE_ENABLED),
             code => code,
         }
     }
@@ -408,103 +421,103 @@ NOT_FOUND
         _counter: c_uint,
         out: *mut c_ulonglong,
     ) {
-        of(device, out, |gpu| {
-            if error_type == ERROR_TYPE_UNCORRECTED { gpu.uncorrected } else { 0 }
+        write_property(device, out, |gpu| {
+            if error_type == ERROR_TYPE_UNCORRECTED { gpu.uncorrected_ecc_errors } else { 0 }
         })
     }
     fn nvmlDeviceGetRetiredPagesPendingStatus(device: nvmlDevice_t, out: *mut c_uint) {
-        of(device, out, |gpu| gpu.pending.into())
+        write_property(device, out, |gpu| gpu.has_pending_retirement.into())
     }
     fn nvmlDeviceGetFieldValues(device: nvmlDevice_t, count: c_int, out: *mut nvmlFieldValue_t) {
-        match gpu(device) {
-            Ok(gpu) => fields(&gpu, count, out),
+        match resolve_gpu(device) {
+            Ok(gpu) => write_field_values(&gpu, count, out),
             Err(code) => code,
         }
     }
     fn nvmlDeviceGetCurrPcieLinkWidth(device: nvmlDevice_t, out: *mut c_uint) {
-        of(device, out, |gpu| gpu.width)
+        write_property(device, out, |gpu| gpu.pcie_lanes)
     }
     fn nvmlDeviceGetMaxPcieLinkWidth(device: nvmlDevice_t, out: *mut c_uint) {
-        of(device, out, |_| PCIE_LANES_MAX)
+        write_property(device, out, |_| PCIE_LANES_MAX)
     }
     fn nvmlDeviceGetCurrPcieLinkGeneration(device: nvmlDevice_t, out: *mut c_uint) {
-        of(device, out, |_| PCIE_GENERATION)
+        write_property(device, out, |_| PCIE_GENERATION)
     }
     fn nvmlDeviceGetMaxPcieLinkGeneration(device: nvmlDevice_t, out: *mut c_uint) {
-        of(device, out, |_| PCIE_GENERATION)
+        write_property(device, out, |_| PCIE_GENERATION)
     }
     fn nvmlDeviceGetTopologyCommonAncestor(
         device: nvmlDevice_t,
         _other_device: nvmlDevice_t,
         out: *mut c_uint,
     ) {
-        of(device, out, |_| TOPOLOGY_MULTIPLE_SWITCHES)
+        write_property(device, out, |_| TOPOLOGY_MULTIPLE_SWITCHES)
     }
     fn nvmlDeviceGetComputeRunningProcesses_v3(
         device: nvmlDevice_t,
         count: *mut c_uint,
         out: *mut nvmlProcessInfo_t,
     ) {
-        computing(device, count, out)
+        list_compute_processes(device, count, out)
     }
     fn nvmlDeviceGetGraphicsRunningProcesses_v3(
         device: nvmlDevice_t,
         count: *mut c_uint,
         out: *mut nvmlProcessInfo_t,
     ) {
-        drawing(device, count, out)
+        list_graphics_processes(device, count, out)
     }
     fn nvmlDeviceGetComputeRunningProcesses_v2(
         device: nvmlDevice_t,
         count: *mut c_uint,
         out: *mut nvmlProcessInfo_t,
     ) {
-        computing(device, count, out)
+        list_compute_processes(device, count, out)
     }
     fn nvmlDeviceGetGraphicsRunningProcesses_v2(
         device: nvmlDevice_t,
         count: *mut c_uint,
         out: *mut nvmlProcessInfo_t,
     ) {
-        drawing(device, count, out)
+        list_graphics_processes(device, count, out)
     }
     fn nvmlDeviceGetSupportedEventTypes(device: nvmlDevice_t, out: *mut c_ulonglong) {
-        of(device, out, |_| XID)
+        write_property(device, out, |_| XID_EVENT_TYPE)
     }
     fn nvmlEventSetCreate(out: *mut nvmlEventSet_t) {
-        known().registered.clear();
+        lock_state().registered_uuids.clear();
         // There is only one event set, so any non-null handle will do.
-        put(out, 1 as nvmlEventSet_t)
+        write_out(out, 1 as nvmlEventSet_t)
     }
     fn nvmlEventSetFree(_set: nvmlEventSet_t) { OK }
     fn nvmlDeviceRegisterEvents(device: nvmlDevice_t, _types: c_ulonglong, _set: nvmlEventSet_t) {
-        match gpu(device) {
+        match resolve_gpu(device) {
             Err(code) => code,
             Ok(gpu) => {
                 // XIDs that were raised before the registration are not delivered.
                 let earlier_xids =
                     gpu.xids.iter().map(|(sequence, _)| (gpu.uuid.clone(), *sequence));
-                let state = &mut *known();
-                state.told.extend(earlier_xids);
-                state.registered.insert(gpu.uuid);
+                let state = &mut *lock_state();
+                state.consumed_xids.extend(earlier_xids);
+                state.registered_uuids.insert(gpu.uuid);
                 OK
             }
         }
     }
     fn nvmlEventSetWait_v2(_set: nvmlEventSet_t, out: *mut nvmlEventData_t, timeout_ms: c_uint) {
-        script::note_listener();
+        script::record_xid_listener();
         let deadline = Instant::now() + Duration::from_millis(timeout_ms.into());
         loop {
-            for gpu in script::gpus() {
+            for gpu in script::read_gpus() {
                 // The wait fails as soon as any registered GPU is lost.
-                if gpu.lost && known().registered.contains(&gpu.uuid) {
-                    return LOST;
+                if gpu.is_lost && lock_state().registered_uuids.contains(&gpu.uuid) {
+                    return GPU_IS_LOST;
                 }
                 for (sequence, xid) in &gpu.xids {
-                    if known().told.insert((gpu.uuid.clone(), *sequence)) {
-                        return put(out, nvmlEventData_t {
-                            device: handle(&gpu.uuid),
-                            eventType: XID,
+                    if lock_state().consumed_xids.insert((gpu.uuid.clone(), *sequence)) {
+                        return write_out(out, nvmlEventData_t {
+                            device: intern_handle(&gpu.uuid),
+                            eventType: XID_EVENT_TYPE,
                             eventData: (*xid).into(),
                             gpuInstanceId: c_uint::MAX,
                             computeInstanceId: c_uint::MAX,
@@ -515,7 +528,7 @@ NOT_FOUND
             if Instant::now() >= deadline {
                 return TIMEOUT;
             }
-            sleep(LOOK);
+            sleep(POLL_INTERVAL);
         }
     }
 }
@@ -523,6 +536,6 @@ NOT_FOUND
 /// Describes a return code. The fake has one text for all codes.
 // SAFETY: no other function of the process has this name.
 #[unsafe(no_mangle)]
-pub extern "C" fn nvmlErrorString(_code: Answer) -> *const c_char {
+pub extern "C" fn nvmlErrorString(_code: ReturnCode) -> *const c_char {
     c"an error of the stand-in".as_ptr()
 }

@@ -13,29 +13,29 @@ pub struct Gpu {
     /// The product name. The script stores its spaces as underscores.
     pub name: String,
     /// The size of the GPU's memory.
-    pub memory: u64,
+    pub memory_bytes: u64,
     /// The amount of that memory that is in use.
-    pub used: u64,
+    pub used_bytes: u64,
     /// The number of uncorrected ECC errors.
-    pub uncorrected: u64,
+    pub uncorrected_ecc_errors: u64,
     /// Whether memory pages will be retired at the next reset.
-    pub pending: bool,
+    pub has_pending_retirement: bool,
     /// The state of memory row remapping. 0: none is needed; 1: pending until a reset; 2: failed.
-    pub remap: u32,
+    pub row_remap_state: u32,
     /// The recovery action that the driver recommends, as an `nvmlDeviceGpuRecoveryAction_t`.
-    pub recovery: u32,
+    pub recovery_action: u32,
     /// NVML's bit mask of the reasons why the clocks are throttled.
-    pub throttle: u64,
+    pub throttle_reasons: u64,
     /// The current width of the PCIe link, in lanes.
-    pub width: u32,
+    pub pcie_lanes: u32,
     /// The NUMA node as which the host sees the GPU's memory; `None` for a discrete GPU.
-    pub numa: Option<u32>,
+    pub numa_node: Option<u32>,
     /// Whether every call about this GPU fails with `NVML_ERROR_GPU_IS_LOST`.
-    pub lost: bool,
+    pub is_lost: bool,
     /// Whether every call about this GPU blocks until the flag is cleared.
-    pub hang: bool,
+    pub is_hung: bool,
     /// The profile of each MIG instance, such as `1g.10gb`. Empty if MIG is disabled.
-    pub mig: Vec<String>,
+    pub mig_profiles: Vec<String>,
     /// The compute processes that run on this GPU.
     pub pids: Vec<u32>,
     /// The XID errors that this GPU has raised, as (sequence number, XID).
@@ -49,18 +49,18 @@ impl Gpu {
         Gpu {
             uuid: format!("GPU-00000000-0000-0000-0000-{index:012}"),
             name: "NVIDIA H100 80GB HBM3".into(),
-            memory: 80 << 30,
-            used: 0,
-            uncorrected: 0,
-            pending: false,
-            remap: 0,
-            recovery: 0,
-            throttle: 0,
-            width: 16,
-            numa: None,
-            lost: false,
-            hang: false,
-            mig: Vec::new(),
+            memory_bytes: 80 << 30,
+            used_bytes: 0,
+            uncorrected_ecc_errors: 0,
+            has_pending_retirement: false,
+            row_remap_state: 0,
+            recovery_action: 0,
+            throttle_reasons: 0,
+            pcie_lanes: 16,
+            numa_node: None,
+            is_lost: false,
+            is_hung: false,
+            mig_profiles: Vec::new(),
             pids: Vec::new(),
             xids: Vec::new(),
         }
@@ -68,7 +68,7 @@ impl Gpu {
 
     /// The MIG instances, each as a separate GPU without processes.
     #[must_use]
-    pub fn instances(&self) -> Vec<Gpu> {
+    pub fn mig_instances(&self) -> Vec<Gpu> {
         let to_instance = |(index, profile): (usize, &String)| {
             // The memory size is the 10 of a profile such as `1g.10gb`.
             let gib =
@@ -76,17 +76,17 @@ impl Gpu {
             Gpu {
                 uuid: format!("{}-{index}", self.uuid.replacen("GPU", "MIG", 1)),
                 name: format!("{} MIG {profile}", self.name),
-                memory: gib.unwrap_or(1) << 30,
-                used: 0,
-                mig: Vec::new(),
+                memory_bytes: gib.unwrap_or(1) << 30,
+                used_bytes: 0,
+                mig_profiles: Vec::new(),
                 pids: Vec::new(),
                 ..self.clone()
             }
         };
-        self.mig.iter().enumerate().map(to_instance).collect()
+        self.mig_profiles.iter().enumerate().map(to_instance).collect()
     }
 
-    fn read(line: &str) -> Gpu {
+    fn from_line(line: &str) -> Gpu {
         let mut gpu = Gpu::new(0);
         for pair_text in line.split_whitespace() {
             let Some((key, value)) = pair_text.split_once('=') else { continue };
@@ -94,39 +94,39 @@ impl Gpu {
             match key {
                 "uuid" => gpu.uuid = value.into(),
                 "name" => gpu.name = value.replace('_', " "),
-                "memory" => gpu.memory = number,
-                "used" => gpu.used = number,
-                "uncorrected" => gpu.uncorrected = number,
-                "pending" => gpu.pending = number > 0,
-                "remap" => gpu.remap = u32::try_from(number).unwrap_or(0),
-                "recovery" => gpu.recovery = u32::try_from(number).unwrap_or(0),
-                "throttle" => gpu.throttle = number,
-                "width" => gpu.width = u32::try_from(number).unwrap_or(0),
-                "numa" => gpu.numa = value.parse().ok(),
-                "lost" => gpu.lost = number > 0,
-                "hang" => gpu.hang = number > 0,
-                "mig" => gpu.mig = list(value).map(String::from).collect(),
-                "pids" => gpu.pids = list(value).filter_map(|pid| pid.parse().ok()).collect(),
-                "xids" => gpu.xids = list(value).filter_map(pair).collect(),
+                "memory" => gpu.memory_bytes = number,
+                "used" => gpu.used_bytes = number,
+                "uncorrected" => gpu.uncorrected_ecc_errors = number,
+                "pending" => gpu.has_pending_retirement = number > 0,
+                "remap" => gpu.row_remap_state = u32::try_from(number).unwrap_or(0),
+                "recovery" => gpu.recovery_action = u32::try_from(number).unwrap_or(0),
+                "throttle" => gpu.throttle_reasons = number,
+                "width" => gpu.pcie_lanes = u32::try_from(number).unwrap_or(0),
+                "numa" => gpu.numa_node = value.parse().ok(),
+                "lost" => gpu.is_lost = number > 0,
+                "hang" => gpu.is_hung = number > 0,
+                "mig" => gpu.mig_profiles = split_list(value).map(String::from).collect(),
+                "pids" => gpu.pids = split_list(value).filter_map(|pid| pid.parse().ok()).collect(),
+                "xids" => gpu.xids = split_list(value).filter_map(parse_xid).collect(),
                 _ => {}
             }
         }
         gpu
     }
 
-    fn line(&self) -> String {
+    fn to_line(&self) -> String {
         let name = self.name.replace(' ', "_");
-        let mut line = format!("uuid={} name={name} memory={}", self.uuid, self.memory);
+        let mut line = format!("uuid={} name={name} memory={}", self.uuid, self.memory_bytes);
         let numeric_fields = [
-            ("used", self.used),
-            ("uncorrected", self.uncorrected),
-            ("pending", self.pending.into()),
-            ("remap", self.remap.into()),
-            ("recovery", self.recovery.into()),
-            ("throttle", self.throttle),
-            ("width", self.width.into()),
-            ("lost", self.lost.into()),
-            ("hang", self.hang.into()),
+            ("used", self.used_bytes),
+            ("uncorrected", self.uncorrected_ecc_errors),
+            ("pending", self.has_pending_retirement.into()),
+            ("remap", self.row_remap_state.into()),
+            ("recovery", self.recovery_action.into()),
+            ("throttle", self.throttle_reasons),
+            ("width", self.pcie_lanes.into()),
+            ("lost", self.is_lost.into()),
+            ("hang", self.is_hung.into()),
         ];
         for (key, value) in numeric_fields {
             // Writing to a string cannot fail.
@@ -137,21 +137,21 @@ impl Gpu {
             self.xids.iter().map(|(sequence, xid)| format!("{sequence}:{xid}")).collect();
         let pids = pids.join(",");
         let xids = xids.join(",");
-        let mig = self.mig.join(",");
+        let mig = self.mig_profiles.join(",");
         let _ = write!(line, " mig={mig} pids={pids} xids={xids}");
-        if let Some(numa_node) = self.numa {
+        if let Some(numa_node) = self.numa_node {
             let _ = write!(line, " numa={numa_node}");
         }
         line
     }
 }
 
-fn list(value: &str) -> impl Iterator<Item = &str> {
+fn split_list(value: &str) -> impl Iterator<Item = &str> {
     value.split(',').filter(|entry| !entry.is_empty())
 }
 
 /// Parses `SEQUENCE:XID`.
-fn pair(text: &str) -> Option<(u32, u32)> {
+fn parse_xid(text: &str) -> Option<(u32, u32)> {
     let (sequence, xid) = text.split_once(':')?;
     Some((sequence.parse().ok()?, xid.parse().ok()?))
 }
@@ -161,7 +161,11 @@ fn pair(text: &str) -> Option<(u32, u32)> {
 ///
 /// # Errors
 /// If the library cannot be read or written, or lacks one of the functions.
-pub fn copy_without(library: &Path, functions: &[&str], destination: &Path) -> io::Result<()> {
+pub fn copy_library_without(
+    library: &Path,
+    functions: &[&str],
+    destination: &Path,
+) -> io::Result<()> {
     let mut bytes = fs::read(library)?;
     for function in functions {
         let symbol = [function.as_bytes(), &[0]].concat();
@@ -185,7 +189,7 @@ pub struct Script {
     /// The GPUs.
     pub gpus: Vec<Gpu>,
     /// Whether the kernel driver is loaded. Without it, the library fails to initialize.
-    pub driver: bool,
+    pub has_driver: bool,
 }
 
 impl Script {
@@ -195,7 +199,7 @@ impl Script {
     /// If the file cannot be written.
     pub fn new(path: &Path, gpu_count: u32) -> io::Result<Script> {
         let gpus = (0..gpu_count).map(Gpu::new).collect();
-        let script = Script { path: path.into(), gpus, driver: true };
+        let script = Script { path: path.into(), gpus, has_driver: true };
         script.write()?;
         Ok(script)
     }
@@ -205,9 +209,9 @@ impl Script {
     /// # Errors
     /// If the file cannot be written.
     pub fn write(&self) -> io::Result<()> {
-        let mut lines: Vec<String> = self.gpus.iter().map(Gpu::line).collect();
-        if !self.driver {
-            lines.push(NO_DRIVER.into());
+        let mut lines: Vec<String> = self.gpus.iter().map(Gpu::to_line).collect();
+        if !self.has_driver {
+            lines.push(NO_DRIVER_LINE.into());
         }
         let temporary_path = self.path.with_extension("part");
         fs::write(&temporary_path, lines.join("\n") + "\n")?;
@@ -218,7 +222,7 @@ impl Script {
     ///
     /// # Errors
     /// If the file cannot be written.
-    pub fn change(&mut self, change: impl FnOnce(&mut Vec<Gpu>)) -> io::Result<()> {
+    pub fn change_gpus(&mut self, change: impl FnOnce(&mut Vec<Gpu>)) -> io::Result<()> {
         change(&mut self.gpus);
         self.write()
     }
@@ -227,7 +231,7 @@ impl Script {
     ///
     /// # Errors
     /// If the file cannot be written.
-    pub fn raise(&mut self, gpu_index: usize, xid: u32) -> io::Result<()> {
+    pub fn raise_xid(&mut self, gpu_index: usize, xid: u32) -> io::Result<()> {
         let raised_xids = self.gpus.iter().flat_map(|gpu| &gpu.xids);
         let last_sequence = raised_xids.map(|(sequence, _)| sequence).max();
         let sequence = last_sequence.map_or(1, |last_sequence| last_sequence + 1);
@@ -241,68 +245,70 @@ impl Script {
     /// # Errors
     /// If a process has the library initialized, and so has the GPU open; or if the file cannot be
     /// written.
-    pub fn reset(&mut self, gpu_index: usize) -> io::Result<()> {
-        let device_file = File::create(device(&self.path))?;
+    pub fn reset_gpu(&mut self, gpu_index: usize) -> io::Result<()> {
+        let device_file = File::create(device_file_path(&self.path))?;
         device_file
             .try_lock()
             .map_err(|_| io::Error::other("the GPU is in use by another client"))?;
         let gpu = &mut self.gpus[gpu_index];
-        gpu.remap = 0;
-        gpu.recovery = 0;
-        gpu.pending = false;
-        gpu.uncorrected = 0;
+        gpu.row_remap_state = 0;
+        gpu.recovery_action = 0;
+        gpu.has_pending_retirement = false;
+        gpu.uncorrected_ecc_errors = 0;
         self.write()
     }
 
     /// Whether any process has waited for XID events since the script was created.
     #[must_use]
-    pub fn is_listened_to(&self) -> bool {
-        listening(&self.path).exists()
+    pub fn has_had_xid_listener(&self) -> bool {
+        listener_marker_path(&self.path).exists()
     }
 }
 
 /// The line of a script that means that the kernel driver is not loaded.
-const NO_DRIVER: &str = "#no-driver";
+const NO_DRIVER_LINE: &str = "#no-driver";
 
 /// Whether the script has the kernel driver loaded.
 pub(crate) fn has_driver() -> bool {
-    let text = path().and_then(|path| fs::read_to_string(path).ok()).unwrap_or_default();
-    !text.lines().any(|line| line == NO_DRIVER)
+    let text =
+        script_path_from_env().and_then(|path| fs::read_to_string(path).ok()).unwrap_or_default();
+    !text.lines().any(|line| line == NO_DRIVER_LINE)
 }
 
 /// The file that imitates `/dev/nvidia*`. Each process that has initialized the library holds a
 /// shared lock on it.
-fn device(script_path: &Path) -> PathBuf {
+fn device_file_path(script_path: &Path) -> PathBuf {
     script_path.with_extension("device")
 }
 
 /// Opens the fake device file, and takes a shared lock on it.
-pub(crate) fn open_devices() -> Option<File> {
-    let file = File::create(device(&path()?)).ok()?;
+pub(crate) fn open_device_file() -> Option<File> {
+    let file = File::create(device_file_path(&script_path_from_env()?)).ok()?;
     file.lock_shared().ok()?;
     Some(file)
 }
 
 /// The marker file that is created when a process waits for XID events.
-fn listening(script_path: &Path) -> PathBuf {
+fn listener_marker_path(script_path: &Path) -> PathBuf {
     script_path.with_extension("listening")
 }
 
-fn path() -> Option<PathBuf> {
+fn script_path_from_env() -> Option<PathBuf> {
     std::env::var_os("YARD_FAKE_NVML").map(PathBuf::from)
 }
 
 /// Reads the current GPUs from the script.
-pub(crate) fn gpus() -> Vec<Gpu> {
-    let text = path().and_then(|path| fs::read_to_string(path).ok()).unwrap_or_default();
+pub(crate) fn read_gpus() -> Vec<Gpu> {
+    let text =
+        script_path_from_env().and_then(|path| fs::read_to_string(path).ok()).unwrap_or_default();
     let lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
-    lines.filter(|line| !line.starts_with('#')).map(Gpu::read).collect()
+    lines.filter(|line| !line.starts_with('#')).map(Gpu::from_line).collect()
 }
 
 /// Records that a process waits for XID events.
-pub(crate) fn note_listener() {
-    if let Some(path) = path() {
-        let _ = fs::write(listening(&path), "");
+pub(crate) fn record_xid_listener() {
+    if let Some(path) = script_path_from_env() {
+        let _ = fs::write(listener_marker_path(&path), "");
     }
 }
 
@@ -311,14 +317,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_reads_back() {
+    fn gpu_round_trips_through_its_line() {
         let mut gpu = Gpu::new(3);
-        gpu.used = 7;
-        gpu.hang = true;
+        gpu.used_bytes = 7;
+        gpu.is_hung = true;
         gpu.pids = vec![1, 2];
         gpu.xids = vec![(1, 79)];
-        gpu.numa = Some(2);
-        assert_eq!(Gpu::read(&gpu.line()), gpu);
-        assert_eq!(Gpu::read("uuid=a what=ever x"), Gpu { uuid: "a".into(), ..Gpu::new(0) });
+        gpu.numa_node = Some(2);
+        assert_eq!(Gpu::from_line(&gpu.to_line()), gpu);
+        assert_eq!(Gpu::from_line("uuid=a what=ever x"), Gpu { uuid: "a".into(), ..Gpu::new(0) });
     }
 }

@@ -20,7 +20,7 @@ pub type RequestNumber = u128;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Moment {
     /// The position in the total order of the history's moments.
-    pub order: u64,
+    pub sequence: u64,
     /// Milliseconds since the test started. It is not used for ordering.
     pub at_ms: u64,
 }
@@ -77,18 +77,18 @@ pub enum Phase {
 impl Phase {
     /// Whether a job never leaves this phase.
     #[must_use]
-    pub fn is_over(self) -> bool {
+    pub fn is_terminal(self) -> bool {
         matches!(self, Phase::Succeeded | Phase::Failed | Phase::Cancelled)
     }
 }
 
 /// The status of a job, as [`Call::Show`] returns it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Shown {
+pub struct JobStatus {
     /// The job's phase.
     pub phase: Phase,
     /// Whether a hold prevents the job from starting.
-    pub held: bool,
+    pub is_held: bool,
 }
 
 /// Why the cluster rejected a call.
@@ -97,7 +97,7 @@ pub enum Refusal {
     /// There is no such job.
     NotFound,
     /// The request id was already used for a different call.
-    Exists,
+    RequestIdReused,
     /// The job has finished, or a release found it not held.
     WrongState,
 }
@@ -108,9 +108,9 @@ pub enum Answer {
     /// The job that a submit created. A retry returns the same job.
     Job(JobNumber),
     /// The number of tasks that a cancel, hold or release affected.
-    Tasks(u32),
+    TasksAffected(u32),
     /// The job's status.
-    Shown(Shown),
+    Status(JobStatus),
     /// The call was rejected, and changed nothing.
     Refused(Refusal),
 }
@@ -141,9 +141,9 @@ pub struct Operation {
     /// The call.
     pub call: Call,
     /// When the client sent the call.
-    pub began: Moment,
+    pub started_at: Moment,
     /// When the client learned the outcome; `None` if the outcome is unknown.
-    pub ended: Option<Moment>,
+    pub ended_at: Option<Moment>,
     /// The outcome.
     pub outcome: Outcome,
 }
@@ -151,7 +151,7 @@ pub struct Operation {
 impl Operation {
     /// The answer and its log index, if the call was answered.
     #[must_use]
-    pub fn answered(&self) -> Option<(Answer, Option<u64>)> {
+    pub fn answer_and_index(&self) -> Option<(Answer, Option<u64>)> {
         match self.outcome {
             Outcome::Answered { answer, index } => Some((answer, index)),
             Outcome::Unknown | Outcome::Failed => None,
@@ -161,17 +161,19 @@ impl Operation {
 
 impl fmt::Display for Operation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Operation { client, request, call, began: started_at, ended: ended_at, outcome } = self;
+        let Operation { client, request, call, started_at, ended_at, outcome } = self;
         write!(
             f,
             "[{:>4} {:>6} ms] client {client}: {call:?}",
-            started_at.order, started_at.at_ms
+            started_at.sequence, started_at.at_ms
         )?;
         if let Some(request) = request {
             write!(f, " as {request:x}")?;
         }
         match ended_at {
-            Some(ended_at) => write!(f, " -> [{:>4} {:>6} ms] ", ended_at.order, ended_at.at_ms)?,
+            Some(ended_at) => {
+                write!(f, " -> [{:>4} {:>6} ms] ", ended_at.sequence, ended_at.at_ms)?
+            }
             None => write!(f, " -> ")?,
         }
         match outcome {
@@ -193,13 +195,13 @@ pub struct History {
 impl History {
     /// How many calls were answered.
     #[must_use]
-    pub fn answered(&self) -> usize {
-        self.operations.iter().filter(|operation| operation.answered().is_some()).count()
+    pub fn answered_count(&self) -> usize {
+        self.operations.iter().filter(|operation| operation.answer_and_index().is_some()).count()
     }
 
     /// How many calls have an unknown outcome.
     #[must_use]
-    pub fn unknown(&self) -> usize {
+    pub fn unknown_count(&self) -> usize {
         let is_unknown = |operation: &&Operation| operation.outcome == Outcome::Unknown;
         self.operations.iter().filter(is_unknown).count()
     }
@@ -209,24 +211,23 @@ impl History {
     ///
     /// # Errors
     /// A description of the first defect.
-    pub fn check(&self) -> Result<(), String> {
+    pub fn validate(&self) -> Result<(), String> {
         let mut used_sequences = BTreeSet::new();
         // The sequence number at which each client's latest call ended; `None` if it never did.
         let mut last_end_by_client: BTreeMap<ClientNumber, Option<u64>> = BTreeMap::new();
         let mut previous_start = None;
         for operation in &self.operations {
-            let Operation { client, request, call, began: started_at, ended: ended_at, outcome } =
-                operation;
+            let Operation { client, request, call, started_at, ended_at, outcome } = operation;
             for moment in std::iter::once(started_at).chain(ended_at) {
-                if !used_sequences.insert(moment.order) {
+                if !used_sequences.insert(moment.sequence) {
                     return Err(format!("two moments in one place: {operation}"));
                 }
             }
-            if previous_start.is_some_and(|previous_start| previous_start > started_at.order) {
+            if previous_start.is_some_and(|previous_start| previous_start > started_at.sequence) {
                 return Err(format!("it began before the one in front of it: {operation}"));
             }
-            previous_start = Some(started_at.order);
-            if ended_at.is_some_and(|ended_at| ended_at.order < started_at.order) {
+            previous_start = Some(started_at.sequence);
+            if ended_at.is_some_and(|ended_at| ended_at.sequence < started_at.sequence) {
                 return Err(format!("it ended before it began: {operation}"));
             }
             if ended_at.is_none() != (*outcome == Outcome::Unknown) {
@@ -236,9 +237,9 @@ impl History {
                 return Err(format!("a change has a request, a read has none: {operation}"));
             }
             let previous_end =
-                last_end_by_client.insert(*client, ended_at.map(|moment| moment.order));
+                last_end_by_client.insert(*client, ended_at.map(|moment| moment.sequence));
             if previous_end
-                .is_some_and(|end| end.is_none_or(|sequence| sequence > started_at.order))
+                .is_some_and(|end| end.is_none_or(|sequence| sequence > started_at.sequence))
             {
                 return Err(format!("its client was busy: {operation}"));
             }
@@ -249,21 +250,21 @@ impl History {
 
 /// Records a history while a test runs. Clones append to the same history.
 #[derive(Clone, Debug, Default)]
-pub struct Recorder(Arc<Mutex<Recording>>);
+pub struct Recorder(Arc<Mutex<RecorderState>>);
 
 #[derive(Debug, Default)]
-struct Recording {
+struct RecorderState {
     operations: Vec<Operation>,
-    moments: u64,
+    moment_count: u64,
 }
 
 /// A handle to a call that has started but not ended. It holds the call's index in the history.
 #[derive(Debug)]
 #[must_use]
-pub struct Begun(usize);
+pub struct PendingCall(usize);
 
 impl Recorder {
-    fn with<T>(&self, action: impl FnOnce(&mut Recording) -> T) -> T {
+    fn with_state<T>(&self, action: impl FnOnce(&mut RecorderState) -> T) -> T {
         action(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
@@ -274,54 +275,54 @@ impl Recorder {
         request: Option<RequestNumber>,
         call: Call,
         at_ms: u64,
-    ) -> Begun {
-        self.with(|state| {
-            let started_at = state.moment(at_ms);
+    ) -> PendingCall {
+        self.with_state(|state| {
+            let started_at = state.next_moment(at_ms);
             let ended_at = None;
             let outcome = Outcome::Unknown;
             state.operations.push(Operation {
                 client,
                 request,
                 call,
-                began: started_at,
-                ended: ended_at,
+                started_at,
+                ended_at,
                 outcome,
             });
-            Begun(state.operations.len() - 1)
+            PendingCall(state.operations.len() - 1)
         })
     }
 
     /// Records the end of a call. A call whose outcome is unknown must never be ended.
     ///
     /// # Panics
-    /// If `outcome` is [`Outcome::Unknown`].
-    pub fn end(&self, pending: Begun, outcome: Outcome, at_ms: u64) {
+    /// If `outcome` is [`Outcome::AttemptUnknown`].
+    pub fn end(&self, pending: PendingCall, outcome: Outcome, at_ms: u64) {
         assert_ne!(outcome, Outcome::Unknown, "what is unknown has not ended");
-        self.with(|state| {
-            let ended_at = state.moment(at_ms);
-            let Begun(operation_index) = pending;
+        self.with_state(|state| {
+            let ended_at = state.next_moment(at_ms);
+            let PendingCall(operation_index) = pending;
             let operation = &mut state.operations[operation_index];
-            operation.ended = Some(ended_at);
+            operation.ended_at = Some(ended_at);
             operation.outcome = outcome;
         });
     }
 
     /// Allocates a moment for an event that is not a call.
     #[must_use]
-    pub fn moment(&self, at_ms: u64) -> Moment {
-        self.with(|state| state.moment(at_ms))
+    pub fn next_moment(&self, at_ms: u64) -> Moment {
+        self.with_state(|state| state.next_moment(at_ms))
     }
 
     /// A copy of the history recorded so far.
     #[must_use]
     pub fn history(&self) -> History {
-        self.with(|state| History { operations: state.operations.clone() })
+        self.with_state(|state| History { operations: state.operations.clone() })
     }
 }
 
-impl Recording {
-    fn moment(&mut self, at_ms: u64) -> Moment {
-        self.moments += 1;
-        Moment { order: self.moments, at_ms }
+impl RecorderState {
+    fn next_moment(&mut self, at_ms: u64) -> Moment {
+        self.moment_count += 1;
+        Moment { sequence: self.moment_count, at_ms }
     }
 }

@@ -14,17 +14,17 @@ use std::collections::BTreeSet;
 use std::fmt::Debug;
 
 /// The sequential specification of one object.
-pub trait Object {
+pub trait SequentialSpec {
     /// The object's state between calls.
     type State: Clone + Ord + Debug;
     /// A call, with its answer if it has one.
     type Step: Debug;
 
     /// The state before the first call.
-    fn begin(&self) -> Self::State;
+    fn initial_state(&self) -> Self::State;
 
     /// The state after `step`, or `None` if the step's answer is impossible in `state`.
-    fn step(&self, state: &Self::State, step: &Self::Step) -> Option<Self::State>;
+    fn apply(&self, state: &Self::State, step: &Self::Step) -> Option<Self::State>;
 }
 
 /// A call on one object, with the interval in which it can take effect.
@@ -33,56 +33,56 @@ pub struct Interval<S> {
     /// The call.
     pub step: S,
     /// The sequence number of the call's start.
-    pub began: u64,
+    pub start: u64,
     /// The sequence number of the call's end. With `None`, the call may take effect at any time
     /// after its start, or never.
-    pub ended: Option<u64>,
+    pub end: Option<u64>,
 }
 
 /// Limits on the cost of a search.
 #[derive(Clone, Copy, Debug)]
-pub struct Bounds {
+pub struct SearchLimits {
     /// The maximum number of steps that the search tries.
     pub steps_max: u64,
     /// The maximum number of configurations that the search stores at a time.
     pub configurations_max: usize,
 }
 
-impl Default for Bounds {
-    fn default() -> Bounds {
-        Bounds { steps_max: 5_000_000, configurations_max: 200_000 }
+impl Default for SearchLimits {
+    fn default() -> SearchLimits {
+        SearchLimits { steps_max: 5_000_000, configurations_max: 200_000 }
     }
 }
 
 /// Why a history is not known to be linearizable.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum NotLinear {
+pub enum CheckError {
     /// No order of the calls explains this call's answer.
     Violation {
         /// The call's index in the checked list.
-        at: usize,
+        call_index: usize,
         /// The call, and some of the states that were possible just before its end.
-        what: String,
+        description: String,
     },
     /// The search exceeded a limit.
-    OutOfBounds(&'static str),
+    LimitExceeded(&'static str),
 }
 
 /// The maximum number of concurrently open calls: one for each bit of a `u64`.
-const OPEN_MAX: usize = 64;
+const OPEN_CALLS_MAX: usize = 64;
 
 /// A state, and a bit mask of the slots whose open calls have already taken effect.
-type Configuration<O> = (<O as Object>::State, u64);
+type Configuration<O> = (<O as SequentialSpec>::State, u64);
 
 /// A search in progress: the open calls, and the configurations that are still possible.
-struct Search<'a, O: Object> {
+struct Search<'a, O: SequentialSpec> {
     object: &'a O,
     calls: &'a [Interval<O::Step>],
-    bounds: Bounds,
+    limits: SearchLimits,
     /// The index of the open call in each slot.
-    places: [Option<usize>; OPEN_MAX],
+    slots: [Option<usize>; OPEN_CALLS_MAX],
     configurations: BTreeSet<Configuration<O>>,
-    steps: u64,
+    step_count: u64,
 }
 
 /// Searches for an order of the calls that explains all answers.
@@ -92,23 +92,22 @@ struct Search<'a, O: Object> {
 ///
 /// # Panics
 /// If two starts or ends have the same sequence number.
-pub fn check<O: Object>(
+pub fn check<O: SequentialSpec>(
     object: &O,
     calls: &[Interval<O::Step>],
-    limits: Bounds,
-) -> Result<(), NotLinear> {
+    limits: SearchLimits,
+) -> Result<(), CheckError> {
     let mut events = Vec::with_capacity(2 * calls.len());
     for (call_index, call) in calls.iter().enumerate() {
-        events.push(CallEvent { sequence: call.began, call_index, is_end: false });
-        events.extend(call.ended.map(|sequence| CallEvent { sequence, call_index, is_end: true }));
+        events.push(CallEvent { sequence: call.start, call_index, is_end: false });
+        events.extend(call.end.map(|sequence| CallEvent { sequence, call_index, is_end: true }));
     }
     events.sort_unstable_by_key(|event| event.sequence);
     let is_strictly_ordered = events.windows(2).all(|pair| pair[0].sequence < pair[1].sequence);
     assert!(is_strictly_ordered, "moments have an order");
-    let configurations = BTreeSet::from([(object.begin(), 0)]);
-    let slots = [None; OPEN_MAX];
-    let mut search =
-        Search { object, calls, bounds: limits, places: slots, configurations, steps: 0 };
+    let configurations = BTreeSet::from([(object.initial_state(), 0)]);
+    let slots = [None; OPEN_CALLS_MAX];
+    let mut search = Search { object, calls, limits, slots, configurations, step_count: 0 };
     for CallEvent { call_index, is_end, .. } in events {
         if is_end { search.close(call_index)? } else { search.open(call_index)? }
     }
@@ -122,17 +121,17 @@ struct CallEvent {
     is_end: bool,
 }
 
-impl<O: Object> Search<'_, O> {
-    fn open(&mut self, call_index: usize) -> Result<(), NotLinear> {
-        let free_slot = self.places.iter().position(Option::is_none);
-        let free_slot = free_slot.ok_or(NotLinear::OutOfBounds("too many calls are open"))?;
-        self.places[free_slot] = Some(call_index);
+impl<O: SequentialSpec> Search<'_, O> {
+    fn open(&mut self, call_index: usize) -> Result<(), CheckError> {
+        let free_slot = self.slots.iter().position(Option::is_none);
+        let free_slot = free_slot.ok_or(CheckError::LimitExceeded("too many calls are open"))?;
+        self.slots[free_slot] = Some(call_index);
         Ok(())
     }
 
     /// Ends a call. Only the configurations in which the call can have taken effect remain.
-    fn close(&mut self, call_index: usize) -> Result<(), NotLinear> {
-        let slot = self.places.iter().position(|occupant| *occupant == Some(call_index));
+    fn close(&mut self, call_index: usize) -> Result<(), CheckError> {
+        let slot = self.slots.iter().position(|occupant| *occupant == Some(call_index));
         let slot = slot.expect("what ends was opened");
         let closing_bit = 1u64 << slot;
         let initial_configurations = std::mem::take(&mut self.configurations);
@@ -144,24 +143,24 @@ impl<O: Object> Search<'_, O> {
                 surviving_configurations.insert((state, applied_mask & !closing_bit));
                 continue;
             }
-            for (other_slot, occupant) in self.places.iter().enumerate() {
+            for (other_slot, occupant) in self.slots.iter().enumerate() {
                 let Some(other_call) = occupant else { continue };
                 let other_bit = 1u64 << other_slot;
                 if applied_mask & other_bit != 0 {
                     continue;
                 }
-                self.steps += 1;
-                if self.steps > self.bounds.steps_max {
-                    return Err(NotLinear::OutOfBounds("too many steps"));
+                self.step_count += 1;
+                if self.step_count > self.limits.steps_max {
+                    return Err(CheckError::LimitExceeded("too many steps"));
                 }
-                let Some(next_state) = self.object.step(&state, &self.calls[*other_call].step)
+                let Some(next_state) = self.object.apply(&state, &self.calls[*other_call].step)
                 else {
                     continue;
                 };
                 let successor = (next_state, applied_mask | other_bit);
                 if visited.insert(successor.clone()) {
-                    if visited.len() > self.bounds.configurations_max {
-                        return Err(NotLinear::OutOfBounds("too many combinations"));
+                    if visited.len() > self.limits.configurations_max {
+                        return Err(CheckError::LimitExceeded("too many combinations"));
                     }
                     worklist.push(successor);
                 }
@@ -171,9 +170,9 @@ impl<O: Object> Search<'_, O> {
             let states: Vec<_> =
                 initial_configurations.iter().map(|(state, _)| state).take(8).collect();
             let description = format!("{:?} cannot follow {states:?}", self.calls[call_index].step);
-            return Err(NotLinear::Violation { at: call_index, what: description });
+            return Err(CheckError::Violation { call_index, description });
         }
-        self.places[slot] = None;
+        self.slots[slot] = None;
         self.configurations = surviving_configurations;
         Ok(())
     }

@@ -4,11 +4,11 @@
 //! The model follows the documented guarantees, not the implementation. Each job has one task on
 //! one node, each request takes effect once, and each GPU is allocated to one attempt at a time.
 
-use crate::history::{Answer, Call, JobNumber, Phase, Refusal, RequestNumber, Shown};
+use crate::history::{Answer, Call, JobNumber, JobStatus, Phase, Refusal, RequestNumber};
 use std::collections::BTreeMap;
 
 /// Identifies an attempt among those of all jobs. A value is never reused.
-pub type HolderNumber = u64;
+pub type AttemptKey = u64;
 
 /// Identifies a GPU in the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -21,61 +21,61 @@ pub struct Gpu {
 
 /// How an attempt ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum End {
+pub enum AttemptResult {
     /// The job succeeded.
-    Well,
+    Succeeded,
     /// The job failed.
-    Badly,
+    Failed,
     /// The attempt was interrupted, and the job gets another one.
-    Again,
+    Requeued,
 }
 
 /// An event in the Raft log, reduced to what the model needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Input {
+pub enum LogEvent {
     /// The state machine applied a client's request.
-    Asked {
+    Request {
         /// The request id.
         request: RequestNumber,
         /// The call.
         call: Call,
         /// The state machine's answer.
-        said: Answer,
+        answer: Answer,
     },
     /// An attempt was allocated GPUs.
     Granted {
         /// The attempt's job.
         job: JobNumber,
         /// The attempt.
-        holder: HolderNumber,
+        attempt_key: AttemptKey,
         /// All GPUs of the allocation.
         gpus: Vec<Gpu>,
     },
     /// An attempt's ranks have exited, or never started because the attempt was stopped first.
     Exited {
         /// The attempt.
-        holder: HolderNumber,
+        attempt_key: AttemptKey,
         /// How the attempt ended.
-        end: End,
+        result: AttemptResult,
     },
     /// An attempt was cleaned up, so its GPUs are free.
-    Reaped(HolderNumber),
+    Reaped(AttemptKey),
 }
 
 /// An event with its position in the Raft log.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Record {
+pub struct LogRecord {
     /// The index of the log entry. One entry can contain many events.
     pub index: u64,
     /// The event.
-    pub input: Input,
+    pub event: LogEvent,
 }
 
 /// A job of the model.
 #[derive(Clone, Copy, Debug)]
 struct Job {
     phase: Phase,
-    held: bool,
+    is_held: bool,
 }
 
 /// An attempt of the model.
@@ -83,7 +83,7 @@ struct Job {
 struct Attempt {
     job: JobNumber,
     gpus: Vec<Gpu>,
-    ended: bool,
+    has_exited: bool,
 }
 
 /// The model's state after a prefix of the log.
@@ -91,9 +91,9 @@ struct Attempt {
 pub struct Model {
     jobs: Vec<Job>,
     /// The call and the answer of each request that took effect.
-    answers: BTreeMap<RequestNumber, (Call, Answer)>,
-    attempts: BTreeMap<HolderNumber, Attempt>,
-    holders: BTreeMap<Gpu, HolderNumber>,
+    applied_requests: BTreeMap<RequestNumber, (Call, Answer)>,
+    attempts: BTreeMap<AttemptKey, Attempt>,
+    gpu_owners: BTreeMap<Gpu, AttemptKey>,
 }
 
 impl Model {
@@ -101,20 +101,18 @@ impl Model {
     ///
     /// # Errors
     /// If the model does not allow the event, or gives a different answer.
-    pub fn take(&mut self, event: &Input) -> Result<(), String> {
+    pub fn apply(&mut self, event: &LogEvent) -> Result<(), String> {
         match event {
-            Input::Asked { request, call, said: answer } => {
-                let expected = self.ask(*request, *call);
+            LogEvent::Request { request, call, answer } => {
+                let expected = self.apply_request(*request, *call);
                 if expected != *answer {
                     return Err(format!("{call:?} was told {answer:?} instead of {expected:?}"));
                 }
                 Ok(())
             }
-            Input::Granted { job, holder: attempt_key, gpus } => {
-                self.grant(*job, *attempt_key, gpus)
-            }
-            Input::Exited { holder: attempt_key, end: result } => self.exit(*attempt_key, *result),
-            Input::Reaped(attempt_key) => self.reap(*attempt_key),
+            LogEvent::Granted { job, attempt_key, gpus } => self.grant(*job, *attempt_key, gpus),
+            LogEvent::Exited { attempt_key, result } => self.exit(*attempt_key, *result),
+            LogEvent::Reaped(attempt_key) => self.reap(*attempt_key),
         }
     }
 
@@ -122,56 +120,62 @@ impl Model {
     #[must_use]
     pub fn show(&self, job: JobNumber) -> Answer {
         match self.job(job) {
-            Some(Job { phase, held }) => Answer::Shown(Shown { phase: *phase, held: *held }),
+            Some(Job { phase, is_held: held }) => {
+                Answer::Status(JobStatus { phase: *phase, is_held: *held })
+            }
             None => Answer::Refused(Refusal::NotFound),
         }
     }
 
     /// Whether a request has taken effect.
     #[must_use]
-    pub fn knows(&self, request: RequestNumber) -> bool {
-        self.answers.contains_key(&request)
+    pub fn has_applied(&self, request: RequestNumber) -> bool {
+        self.applied_requests.contains_key(&request)
     }
 
     /// Applies a request. A retry of a request that took effect gets the original answer.
-    fn ask(&mut self, request: RequestNumber, call: Call) -> Answer {
-        if let Some((original_call, answer)) = self.answers.get(&request) {
-            return if *original_call == call { *answer } else { Answer::Refused(Refusal::Exists) };
+    fn apply_request(&mut self, request: RequestNumber, call: Call) -> Answer {
+        if let Some((original_call, answer)) = self.applied_requests.get(&request) {
+            return if *original_call == call {
+                *answer
+            } else {
+                Answer::Refused(Refusal::RequestIdReused)
+            };
         }
         let answer = match call {
             Call::Submit(_) => {
-                self.jobs.push(Job { phase: Phase::Waiting, held: false });
+                self.jobs.push(Job { phase: Phase::Waiting, is_held: false });
                 Answer::Job(self.jobs.len() as JobNumber - 1)
             }
-            Call::Cancel(job) => self.change(job, cancel),
-            Call::Hold(job) => self.change(job, hold),
-            Call::Release(job) => self.change(job, release),
+            Call::Cancel(job) => self.update_job(job, cancel),
+            Call::Hold(job) => self.update_job(job, hold),
+            Call::Release(job) => self.update_job(job, release),
             Call::Show(job) => self.show(job),
         };
         if !matches!(answer, Answer::Refused(_)) {
-            self.answers.insert(request, (call, answer));
+            self.applied_requests.insert(request, (call, answer));
         }
         answer
     }
 
     /// Runs `update` on an unfinished job. `update` returns the number of affected tasks, or `None`
     /// to refuse the call.
-    fn change(&mut self, number: JobNumber, update: fn(&mut Job) -> Option<u32>) -> Answer {
+    fn update_job(&mut self, number: JobNumber, update: fn(&mut Job) -> Option<u32>) -> Answer {
         let Some(job) = self.job_mut(number) else { return Answer::Refused(Refusal::NotFound) };
-        if job.phase.is_over() {
+        if job.phase.is_terminal() {
             return Answer::Refused(Refusal::WrongState);
         }
-        update(job).map_or(Answer::Refused(Refusal::WrongState), Answer::Tasks)
+        update(job).map_or(Answer::Refused(Refusal::WrongState), Answer::TasksAffected)
     }
 
     fn grant(
         &mut self,
         job: JobNumber,
-        attempt_key: HolderNumber,
+        attempt_key: AttemptKey,
         gpus: &[Gpu],
     ) -> Result<(), String> {
         if let Some((gpu, owner)) =
-            gpus.iter().find_map(|gpu| self.holders.get(gpu).map(|owner| (gpu, owner)))
+            gpus.iter().find_map(|gpu| self.gpu_owners.get(gpu).map(|owner| (gpu, owner)))
         {
             return Err(format!("{gpu:?} goes to attempt {attempt_key}, and {owner} has it"));
         }
@@ -180,21 +184,21 @@ impl Model {
         }
         let job_state =
             self.job_mut(job).ok_or(format!("job {job} is granted and does not exist"))?;
-        if job_state.phase != Phase::Waiting || job_state.held {
+        if job_state.phase != Phase::Waiting || job_state.is_held {
             return Err(format!("job {job} is granted and is {job_state:?}"));
         }
         job_state.phase = Phase::Active;
         for gpu in gpus {
-            self.holders.insert(*gpu, attempt_key);
+            self.gpu_owners.insert(*gpu, attempt_key);
         }
-        self.attempts.insert(attempt_key, Attempt { job, gpus: gpus.to_vec(), ended: false });
+        self.attempts.insert(attempt_key, Attempt { job, gpus: gpus.to_vec(), has_exited: false });
         Ok(())
     }
 
-    fn exit(&mut self, attempt_key: HolderNumber, result: End) -> Result<(), String> {
+    fn exit(&mut self, attempt_key: AttemptKey, result: AttemptResult) -> Result<(), String> {
         let attempt = self.attempts.get_mut(&attempt_key);
         let attempt = attempt.ok_or(format!("attempt {attempt_key} ends and was never granted"))?;
-        if std::mem::replace(&mut attempt.ended, true) {
+        if std::mem::replace(&mut attempt.has_exited, true) {
             return Err(format!("attempt {attempt_key} ends twice"));
         }
         let number = attempt.job;
@@ -202,22 +206,22 @@ impl Model {
         // An acknowledged cancel is final, however the ranks exited.
         job.phase = match (job.phase, result) {
             (Phase::Stopping, _) => Phase::Cancelled,
-            (Phase::Active, End::Well) => Phase::Succeeded,
-            (Phase::Active, End::Badly) => Phase::Failed,
-            (Phase::Active, End::Again) => Phase::Waiting,
+            (Phase::Active, AttemptResult::Succeeded) => Phase::Succeeded,
+            (Phase::Active, AttemptResult::Failed) => Phase::Failed,
+            (Phase::Active, AttemptResult::Requeued) => Phase::Waiting,
             (phase, _) => {
                 return Err(format!("attempt {attempt_key} of job {number} ends at {phase:?}"));
             }
         };
-        job.held &= !job.phase.is_over();
+        job.is_held &= !job.phase.is_terminal();
         Ok(())
     }
 
-    fn reap(&mut self, attempt_key: HolderNumber) -> Result<(), String> {
+    fn reap(&mut self, attempt_key: AttemptKey) -> Result<(), String> {
         match self.attempts.get(&attempt_key) {
-            Some(attempt) if attempt.ended => {
+            Some(attempt) if attempt.has_exited => {
                 for gpu in &attempt.gpus {
-                    self.holders.remove(gpu);
+                    self.gpu_owners.remove(gpu);
                 }
                 Ok(())
             }
@@ -238,7 +242,7 @@ impl Model {
 /// Cancels a job. A running job must stop first.
 fn cancel(job: &mut Job) -> Option<u32> {
     match job.phase {
-        Phase::Waiting => *job = Job { phase: Phase::Cancelled, held: false },
+        Phase::Waiting => *job = Job { phase: Phase::Cancelled, is_held: false },
         _ => job.phase = Phase::Stopping,
     }
     Some(1)
@@ -246,16 +250,16 @@ fn cancel(job: &mut Job) -> Option<u32> {
 
 /// Prevents a job from starting. For a running job, this affects only the next attempt.
 fn hold(job: &mut Job) -> Option<u32> {
-    let was_runnable = job.phase == Phase::Waiting && !job.held;
-    job.held = true;
+    let was_runnable = job.phase == Phase::Waiting && !job.is_held;
+    job.is_held = true;
     Some(u32::from(was_runnable))
 }
 
 /// Removes a job's hold.
 fn release(job: &mut Job) -> Option<u32> {
-    if !job.held {
+    if !job.is_held {
         return None;
     }
-    job.held = false;
+    job.is_held = false;
     Some(u32::from(job.phase == Phase::Waiting))
 }

@@ -12,13 +12,13 @@
 //! [`crate::linearizability`] catches that case.
 
 use crate::history::{Answer, Call, History, Operation, Outcome, RequestNumber};
-use crate::model::{Input, Model, Record};
+use crate::model::{LogEvent, LogRecord, Model};
 use std::collections::BTreeMap;
 use std::fmt;
 
 /// The minimum content that a history needs for its check to be meaningful.
 #[derive(Clone, Copy, Debug)]
-pub struct Needs {
+pub struct HistoryRequirements {
     /// The minimum number of answered calls.
     pub answered_min: usize,
     /// The maximum number of calls with an unknown outcome.
@@ -27,7 +27,7 @@ pub struct Needs {
 
 /// Why a history failed the check.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Wrong {
+pub enum ReplayError {
     /// The history is malformed, or does not meet its requirements.
     History(String),
     /// The log contradicts the model, or contains a request that no client sent.
@@ -35,30 +35,32 @@ pub enum Wrong {
         /// The index of the offending entry.
         index: u64,
         /// The explanation.
-        why: String,
+        reason: String,
     },
     /// The outcome that a client observed contradicts the log.
-    Told {
+    ClientOutcome {
         /// The call, formatted for the failure message.
         operation: String,
         /// The explanation.
-        why: String,
+        reason: String,
     },
 }
 
-impl fmt::Display for Wrong {
+impl fmt::Display for ReplayError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Wrong::History(reason) => write!(f, "the history proves nothing: {reason}"),
-            Wrong::Log { index, why: reason } => write!(f, "entry {index} of the log: {reason}"),
-            Wrong::Told { operation, why: reason } => write!(f, "{reason}\n  {operation}"),
+            ReplayError::History(reason) => write!(f, "the history proves nothing: {reason}"),
+            ReplayError::Log { index, reason } => write!(f, "entry {index} of the log: {reason}"),
+            ReplayError::ClientOutcome { operation, reason } => {
+                write!(f, "{reason}\n  {operation}")
+            }
         }
     }
 }
 
 /// One occurrence of a request in the log, with the state machine's answer.
 #[derive(Clone, Copy, Debug)]
-struct Said {
+struct LoggedRequest {
     index: u64,
     call: Call,
     answer: Answer,
@@ -68,71 +70,81 @@ struct Said {
 ///
 /// # Errors
 /// The first violation.
-pub fn check(history: &History, log: &[Record], requirements: Needs) -> Result<(), Wrong> {
-    history.check().map_err(Wrong::History)?;
-    enough(history, requirements)?;
-    replay(log)?;
-    let logged_requests = requests(log);
-    everything_was_asked_for(history, &logged_requests)?;
-    let first_calls = firsts(history);
-    let index_floors = floors(history, log, &logged_requests);
-    let expected_answers = views(history, log, &index_floors);
+pub fn check(
+    history: &History,
+    log: &[LogRecord],
+    requirements: HistoryRequirements,
+) -> Result<(), ReplayError> {
+    history.validate().map_err(ReplayError::History)?;
+    check_requirements(history, requirements)?;
+    check_log_against_model(log)?;
+    let logged_requests = group_by_request(log);
+    check_requests_were_sent(history, &logged_requests)?;
+    let first_calls = first_call_positions(history);
+    let index_floors = compute_floors(history, log, &logged_requests);
+    let expected_answers = expected_read_answers(history, log, &index_floors);
     for (position, operation) in history.operations.iter().enumerate() {
         let floor = index_floors[position];
         let result = match operation.request {
             Some(request) => {
                 let occurrences = logged_requests.get(&request).map_or(&[][..], Vec::as_slice);
                 let is_first_call = first_calls.get(&request) == Some(&position);
-                in_time(occurrences, is_first_call, floor).and_then(|()| {
-                    let freshness = settled_below(operation, floor, log);
-                    changed(operation, occurrences).and(freshness)
+                check_real_time_order(occurrences, is_first_call, floor).and_then(|()| {
+                    let freshness = check_not_stale(operation, floor, log);
+                    check_write(operation, occurrences).and(freshness)
                 })
             }
-            None => settled_below(operation, floor, log)
-                .and_then(|()| shown(operation, expected_answers.get(&position))),
+            None => check_not_stale(operation, floor, log)
+                .and_then(|()| check_read(operation, expected_answers.get(&position))),
         };
-        result.map_err(|reason| Wrong::Told { operation: operation.to_string(), why: reason })?;
+        result.map_err(|reason| ReplayError::ClientOutcome {
+            operation: operation.to_string(),
+            reason,
+        })?;
     }
     Ok(())
 }
 
-fn enough(history: &History, requirements: Needs) -> Result<(), Wrong> {
-    let answered = history.answered();
-    let unknown = history.unknown();
+fn check_requirements(
+    history: &History,
+    requirements: HistoryRequirements,
+) -> Result<(), ReplayError> {
+    let answered = history.answered_count();
+    let unknown = history.unknown_count();
     if answered < requirements.answered_min {
         let reason =
             format!("{answered} calls were answered, {} are needed", requirements.answered_min);
-        return Err(Wrong::History(reason));
+        return Err(ReplayError::History(reason));
     }
     if unknown > requirements.unknown_max {
         let reason =
             format!("of {unknown} calls nobody knows what came, {} may", requirements.unknown_max);
-        return Err(Wrong::History(reason));
+        return Err(ReplayError::History(reason));
     }
     Ok(())
 }
 
 /// Checks that the model allows every event of the log, and gives the same answers.
-fn replay(log: &[Record]) -> Result<(), Wrong> {
+fn check_log_against_model(log: &[LogRecord]) -> Result<(), ReplayError> {
     let mut model = Model::default();
     let mut previous_index = 0;
-    for Record { index, input: event } in log {
-        let to_error = |reason| Wrong::Log { index: *index, why: reason };
+    for LogRecord { index, event } in log {
+        let to_error = |reason| ReplayError::Log { index: *index, reason };
         if *index < previous_index {
             return Err(to_error(format!("it comes after entry {previous_index}")));
         }
         previous_index = *index;
-        model.take(event).map_err(to_error)?;
+        model.apply(event).map_err(to_error)?;
     }
     Ok(())
 }
 
 /// The occurrences of each request, in log order.
-fn requests(log: &[Record]) -> BTreeMap<RequestNumber, Vec<Said>> {
-    let mut logged_requests: BTreeMap<RequestNumber, Vec<Said>> = BTreeMap::new();
-    for Record { index, input: event } in log {
-        if let Input::Asked { request, call, said: answer } = event {
-            let logged = Said { index: *index, call: *call, answer: *answer };
+fn group_by_request(log: &[LogRecord]) -> BTreeMap<RequestNumber, Vec<LoggedRequest>> {
+    let mut logged_requests: BTreeMap<RequestNumber, Vec<LoggedRequest>> = BTreeMap::new();
+    for LogRecord { index, event } in log {
+        if let LogEvent::Request { request, call, answer } = event {
+            let logged = LoggedRequest { index: *index, call: *call, answer: *answer };
             logged_requests.entry(*request).or_default().push(logged);
         }
     }
@@ -140,10 +152,10 @@ fn requests(log: &[Record]) -> BTreeMap<RequestNumber, Vec<Said>> {
 }
 
 /// Checks that a client sent each request in the log.
-fn everything_was_asked_for(
+fn check_requests_were_sent(
     history: &History,
-    logged_requests: &BTreeMap<RequestNumber, Vec<Said>>,
-) -> Result<(), Wrong> {
+    logged_requests: &BTreeMap<RequestNumber, Vec<LoggedRequest>>,
+) -> Result<(), ReplayError> {
     let mut sent_calls: BTreeMap<RequestNumber, Vec<Call>> = BTreeMap::new();
     for operation in &history.operations {
         if let Some(request) = operation.request {
@@ -154,7 +166,7 @@ fn everything_was_asked_for(
         for logged in occurrences {
             if !sent_calls.get(request).is_some_and(|calls| calls.contains(&logged.call)) {
                 let reason = format!("nobody asked for {:?} as {request:x}", logged.call);
-                return Err(Wrong::Log { index: logged.index, why: reason });
+                return Err(ReplayError::Log { index: logged.index, reason });
             }
         }
     }
@@ -162,21 +174,22 @@ fn everything_was_asked_for(
 }
 
 /// The highest index up to `index` that has a record. Entries without a relevant command have none.
-fn settle(log: &[Record], index: u64) -> u64 {
+fn last_recorded_index(log: &[LogRecord], index: u64) -> u64 {
     let record_count = log.partition_point(|record| record.index <= index);
     record_count.checked_sub(1).map_or(0, |last| log[last].index)
 }
 
 /// Each call's floor: the highest log index that any client had observed before the call started.
-fn floors(
+fn compute_floors(
     history: &History,
-    log: &[Record],
-    logged_requests: &BTreeMap<RequestNumber, Vec<Said>>,
+    log: &[LogRecord],
+    logged_requests: &BTreeMap<RequestNumber, Vec<LoggedRequest>>,
 ) -> Vec<u64> {
     // For each answer: the sequence number of its arrival, and the log index that it reveals.
     let mut observations: Vec<(u64, u64)> = Vec::new();
     for operation in &history.operations {
-        let (Some(ended_at), Some((answer, index))) = (operation.ended, operation.answered())
+        let (Some(ended_at), Some((answer, index))) =
+            (operation.ended_at, operation.answer_and_index())
         else {
             continue;
         };
@@ -185,15 +198,18 @@ fn floors(
         let first_index = || {
             occurrences?.iter().find(|logged| logged.answer == answer).map(|logged| logged.index)
         };
-        observations
-            .extend(index.or_else(first_index).map(|index| (ended_at.order, settle(log, index))));
+        observations.extend(
+            index
+                .or_else(first_index)
+                .map(|index| (ended_at.sequence, last_recorded_index(log, index))),
+        );
     }
     observations.sort_unstable();
     let mut remaining = observations.into_iter().peekable();
     let mut floor = 0;
     let floor_of = |operation: &Operation| {
         while let Some((_, index)) =
-            remaining.next_if(|(arrival, _)| *arrival < operation.began.order)
+            remaining.next_if(|(arrival, _)| *arrival < operation.started_at.sequence)
         {
             floor = floor.max(index);
         }
@@ -203,7 +219,7 @@ fn floors(
 }
 
 /// The position in the history of each request's first call.
-fn firsts(history: &History) -> BTreeMap<RequestNumber, usize> {
+fn first_call_positions(history: &History) -> BTreeMap<RequestNumber, usize> {
     let mut positions = BTreeMap::new();
     for (position, operation) in history.operations.iter().enumerate() {
         if let Some(request) = operation.request {
@@ -215,12 +231,16 @@ fn firsts(history: &History) -> BTreeMap<RequestNumber, usize> {
 
 /// The model's answer to each answered read, at the read's log index, keyed by the read's position
 /// in the history. A `NotFound` answer has no index, so the job must be absent at the read's floor.
-fn views(history: &History, log: &[Record], index_floors: &[u64]) -> BTreeMap<usize, Answer> {
+fn expected_read_answers(
+    history: &History,
+    log: &[LogRecord],
+    index_floors: &[u64],
+) -> BTreeMap<usize, Answer> {
     let mut reads = Vec::new();
     for (position, operation) in history.operations.iter().enumerate() {
         if operation.call.is_read()
             && let Some(job) = operation.call.job()
-            && let Some((_, index)) = operation.answered()
+            && let Some((_, index)) = operation.answer_and_index()
         {
             reads.push((index.unwrap_or(index_floors[position]), position, job));
         }
@@ -232,7 +252,7 @@ fn views(history: &History, log: &[Record], index_floors: &[u64]) -> BTreeMap<us
     for (index, position, job) in reads {
         while next_record < log.len() && log[next_record].index <= index {
             model
-                .take(&log[next_record].input)
+                .apply(&log[next_record].event)
                 .expect("the whole log was already replayed without an error");
             next_record += 1;
         }
@@ -242,7 +262,11 @@ fn views(history: &History, log: &[Record], index_floors: &[u64]) -> BTreeMap<us
 }
 
 /// Checks real-time order: a request cannot be in the log at or below the floor of its first call.
-fn in_time(occurrences: &[Said], is_first_call: bool, floor: u64) -> Result<(), String> {
+fn check_real_time_order(
+    occurrences: &[LoggedRequest],
+    is_first_call: bool,
+    floor: u64,
+) -> Result<(), String> {
     match occurrences.iter().find(|logged| is_first_call && logged.index <= floor) {
         Some(too_early) => {
             Err(format!("entry {} has it, and entry {floor} was told before", too_early.index))
@@ -252,9 +276,9 @@ fn in_time(occurrences: &[Said], is_first_call: bool, floor: u64) -> Result<(), 
 }
 
 /// Checks that an answer's log index is not below the call's floor.
-fn settled_below(operation: &Operation, floor: u64, log: &[Record]) -> Result<(), String> {
-    match operation.answered() {
-        Some((_, Some(index))) if settle(log, index) < floor => {
+fn check_not_stale(operation: &Operation, floor: u64, log: &[LogRecord]) -> Result<(), String> {
+    match operation.answer_and_index() {
+        Some((_, Some(index))) if last_recorded_index(log, index) < floor => {
             Err(format!("stale: told of entry {index}, and entry {floor} was told before"))
         }
         Some(_) | None => Ok(()),
@@ -262,7 +286,7 @@ fn settled_below(operation: &Operation, floor: u64, log: &[Record]) -> Result<()
 }
 
 /// Checks that the outcome of a write matches the state machine's answer to that request.
-fn changed(operation: &Operation, occurrences: &[Said]) -> Result<(), String> {
+fn check_write(operation: &Operation, occurrences: &[LoggedRequest]) -> Result<(), String> {
     let mut same_call = occurrences.iter().filter(|logged| logged.call == operation.call);
     match operation.outcome {
         Outcome::Unknown => Ok(()),
@@ -285,8 +309,8 @@ fn changed(operation: &Operation, occurrences: &[Said]) -> Result<(), String> {
 }
 
 /// Checks that the answer to a read matches the model's.
-fn shown(operation: &Operation, expected: Option<&Answer>) -> Result<(), String> {
-    match (operation.answered(), expected) {
+fn check_read(operation: &Operation, expected: Option<&Answer>) -> Result<(), String> {
+    match (operation.answer_and_index(), expected) {
         (Some((answer, index)), Some(expected)) if answer != *expected => {
             Err(format!("at entry {index:?} it is {expected:?}"))
         }

@@ -1,15 +1,15 @@
 //! Rules that keep lists complete: each error code has a page and a use, and a module's
 //! documentation lists its submodules.
 
-use crate::lexer::layers;
+use crate::lexer::split_source;
 use crate::repo::{self, File, Finding};
 use std::collections::BTreeSet;
 use yard_common::ErrorCode;
 
-const CODES: &str = "common/src/code.rs";
-const ERROR_PAGES: &str = "docs/errors/";
+const ERROR_CODES_FILE: &str = "common/src/code.rs";
+const ERROR_PAGES_DIR: &str = "docs/errors/";
 /// The modules whose documentation must name each of their direct submodules.
-const MAPS: [&str; 10] = [
+const MODULES_WITH_OVERVIEW: [&str; 10] = [
     "common/src/lib.rs",
     "core/src/lib.rs",
     "coordinator/src/lib.rs",
@@ -24,7 +24,7 @@ const MAPS: [&str; 10] = [
 
 /// Checks that an error code has a page, with the right title and sections.
 fn page_problems(code: ErrorCode, pages: &[File]) -> Vec<Finding> {
-    let path = format!("{ERROR_PAGES}{code}.md");
+    let path = format!("{ERROR_PAGES_DIR}{code}.md");
     let Some(page) = pages.iter().find(|page| page.path == path) else {
         return vec![Finding::new(&path, 1, format!("there is no page for {code}"))];
     };
@@ -48,17 +48,19 @@ fn page_problems(code: ErrorCode, pages: &[File]) -> Vec<Finding> {
 }
 
 /// Finds the error codes that no source file uses.
-fn idle_codes(codes: &[ErrorCode], sources: &[File]) -> Vec<Finding> {
-    let other_files = sources.iter().filter(|source| source.path != CODES);
+fn unused_codes(codes: &[ErrorCode], sources: &[File]) -> Vec<Finding> {
+    let other_files = sources.iter().filter(|source| source.path != ERROR_CODES_FILE);
     let texts: Vec<String> =
-        other_files.map(|source| layers(&source.text).code.join("\n")).collect();
+        other_files.map(|source| split_source(&source.text).code.join("\n")).collect();
     let is_used = |variant: &str| {
         let is_word_char = |c: char| c.is_alphanumeric() || c == '_';
         let ends_word = |rest: &str| !rest.starts_with(is_word_char);
         texts.iter().any(|text| text.split(variant).skip(1).any(ends_word))
     };
     let unused = codes.iter().filter(|code| !is_used(&format!("ErrorCode::{code:?}")));
-    unused.map(|code| Finding::new(CODES, 1, format!("{code} ({code:?}) is never given"))).collect()
+    unused
+        .map(|code| Finding::new(ERROR_CODES_FILE, 1, format!("{code} ({code:?}) is never given")))
+        .collect()
 }
 
 /// Finds the pages of codes that do not exist, and the pages that the index does not link to.
@@ -68,10 +70,14 @@ fn stray_pages(codes: &[ErrorCode], pages: &[File]) -> Vec<Finding> {
     for page in pages.iter().filter(|page| page.name() != "README.md") {
         let stem = page.name().trim_end_matches(".md");
         if !codes.iter().any(|code| code.to_string() == stem) {
-            findings.push(Finding::new(&page.path, 1, format!("{CODES} has no code {stem}")));
+            findings.push(Finding::new(
+                &page.path,
+                1,
+                format!("{ERROR_CODES_FILE} has no code {stem}"),
+            ));
         }
         if index.is_none_or(|index| !index.text.contains(&format!("({stem}.md)"))) {
-            let message = format!("{ERROR_PAGES}README.md has no link to it");
+            let message = format!("{ERROR_PAGES_DIR}README.md has no link to it");
             findings.push(Finding::new(&page.path, 1, message));
         }
     }
@@ -79,7 +85,7 @@ fn stray_pages(codes: &[ErrorCode], pages: &[File]) -> Vec<Finding> {
 }
 
 /// Finds the direct submodules that the documentation of `parent` does not name.
-fn unmapped_modules(parent: &File, sources: &[File]) -> Vec<Finding> {
+fn unlisted_submodules(parent: &File, sources: &[File]) -> Vec<Finding> {
     let doc_lines = parent.text.lines().take_while(|line| line.starts_with("//!"));
     let documentation = doc_lines.collect::<Vec<_>>().join("\n");
     let directory = parent.path.trim_end_matches(parent.name());
@@ -99,7 +105,7 @@ fn unmapped_modules(parent: &File, sources: &[File]) -> Vec<Finding> {
 
 /// The pages of the error catalogue.
 fn error_pages() -> Vec<File> {
-    let is_error_page = |file: &&File| file.path.starts_with(ERROR_PAGES);
+    let is_error_page = |file: &&File| file.path.starts_with(ERROR_PAGES_DIR);
     repo::files().iter().filter(is_error_page).cloned().collect()
 }
 
@@ -112,11 +118,11 @@ fn every_error_code_has_its_page() {
 }
 
 #[test]
-fn every_error_code_is_given_somewhere() {
+fn every_error_code_is_used() {
     let product_files = repo::rust_files().filter(|file| file.path.contains("/src/"));
     let sources: Vec<File> = product_files.cloned().collect();
     let remedy = "Give the code where it belongs; its number may not be used again:";
-    repo::assert_none(remedy, &idle_codes(ErrorCode::ALL, &sources));
+    repo::assert_none(remedy, &unused_codes(ErrorCode::ALL, &sources));
 }
 
 #[test]
@@ -126,18 +132,21 @@ fn every_error_page_has_its_code() {
 }
 
 #[test]
-fn documentation_names_every_module_below() {
+fn module_documentation_lists_every_submodule() {
     let sources: Vec<File> = repo::rust_files().cloned().collect();
-    let check_module = |path: &&str| unmapped_modules(repo::get(path), &sources);
+    let check_module = |path: &&str| unlisted_submodules(repo::get(path), &sources);
     let remedy = "Say in the documentation of this module what the one below is for:";
-    repo::assert_none(remedy, &MAPS.iter().flat_map(check_module).collect::<Vec<Finding>>());
+    repo::assert_none(
+        remedy,
+        &MODULES_WITH_OVERVIEW.iter().flat_map(check_module).collect::<Vec<Finding>>(),
+    );
 }
 
 #[cfg(test)]
 mod the_rules_can_fail {
     use super::*;
 
-    fn lines(findings: Vec<Finding>) -> Vec<String> {
+    fn to_strings(findings: Vec<Finding>) -> Vec<String> {
         findings.iter().map(ToString::to_string).collect()
     }
 
@@ -146,7 +155,7 @@ mod the_rules_can_fail {
         let code = ErrorCode::NotFound;
         let good_page = format!("# {code}: {}\n\n## Cause\n\nx\n\n## Remedy\n\ny\n", code.title());
         let problem_count = |text: &str| {
-            let page = File::new(&format!("{ERROR_PAGES}{code}.md"), text);
+            let page = File::new(&format!("{ERROR_PAGES_DIR}{code}.md"), text);
             page_problems(code, &[page]).len()
         };
         assert_eq!(problem_count(&good_page), 0);
@@ -161,10 +170,10 @@ mod the_rules_can_fail {
     }
 
     #[test]
-    fn on_idle_codes() {
+    fn on_unused_codes() {
         let codes = [ErrorCode::Stale, ErrorCode::StaleLeader];
         let source = File::new("a.rs", "// ErrorCode::Stale\nf(ErrorCode::StaleLeader)\n");
-        let findings = lines(idle_codes(&codes, &[source]));
+        let findings = to_strings(unused_codes(&codes, &[source]));
         assert_eq!(findings, ["common/src/code.rs:1: Y2009 (Stale) is never given"]);
     }
 
@@ -184,14 +193,14 @@ mod the_rules_can_fail {
     }
 
     #[test]
-    fn on_unmapped_modules() {
+    fn on_unlisted_submodules() {
         let parent =
             File::new("core/src/lib.rs", "//! `fit`, [`retry`], `a`\nmod plan; // `plan`\n");
         let empty_file = |path: &str| File::new(path, "");
         let listed_paths = ["core/src/fit.rs", "core/src/retry/tests.rs", "sim/src/x.rs"];
-        assert!(unmapped_modules(&parent, &listed_paths.map(empty_file)).is_empty());
+        assert!(unlisted_submodules(&parent, &listed_paths.map(empty_file)).is_empty());
         let new_paths = ["core/src/a/b.rs", "core/src/plan/c.rs", "core/src/fits.rs"];
-        let findings = lines(unmapped_modules(&parent, &new_paths.map(empty_file)));
+        let findings = to_strings(unlisted_submodules(&parent, &new_paths.map(empty_file)));
         assert_eq!(
             findings,
             [

@@ -1,6 +1,6 @@
 //! Lists the crates of the workspace and their sources, and checks modules for import cycles.
 
-use crate::lexer::layers;
+use crate::lexer::split_source;
 use crate::repo::{self, File, Finding};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +10,7 @@ pub(crate) fn manifests() -> impl Iterator<Item = (&'static str, &'static File)>
 }
 
 /// The directory of the innermost crate that contains a path.
-pub(crate) fn owner(path: &str) -> Option<&'static str> {
+pub(crate) fn crate_directory_of(path: &str) -> Option<&'static str> {
     static DIRECTORIES: std::sync::OnceLock<Vec<&str>> = std::sync::OnceLock::new();
     let directories =
         DIRECTORIES.get_or_init(|| manifests().map(|(directory, _)| directory).collect());
@@ -37,7 +37,7 @@ pub(crate) fn without_tests(file: &File) -> &str {
 }
 
 /// The product sources of the crate in a directory.
-fn sources(directory: &str) -> Vec<&'static File> {
+fn product_sources(directory: &str) -> Vec<&'static File> {
     let prefix = format!("{directory}/src/");
     repo::files().iter().filter(|file| file.path.starts_with(&prefix) && is_product(file)).collect()
 }
@@ -69,7 +69,7 @@ fn import_cycles(directory: &str, sources: &[&File]) -> Vec<Finding> {
     for file in sources.iter().filter(|file| file.name() != "lib.rs") {
         let relative_path = &file.path[directory.len() + "/src/".len()..];
         let module = relative_path.split(['/', '.']).next().unwrap_or(relative_path);
-        let code = layers(without_tests(file)).code.join("\n");
+        let code = split_source(without_tests(file)).code.join("\n");
         let imported = code.split("crate::").skip(1).flat_map(first_segments);
         let other_modules = imported.filter(|name| *name != module).map(Into::into);
         imports.entry(module).or_default().extend(other_modules);
@@ -93,10 +93,10 @@ fn import_cycles(directory: &str, sources: &[&File]) -> Vec<Finding> {
 }
 
 #[test]
-fn the_agents_modules_have_no_import_cycle() {
+fn agent_modules_have_no_import_cycle() {
     let agent_crates = manifests().filter(|(directory, _)| directory.starts_with("agent"));
     let findings: Vec<_> = agent_crates
-        .flat_map(|(directory, _)| import_cycles(directory, &sources(directory)))
+        .flat_map(|(directory, _)| import_cycles(directory, &product_sources(directory)))
         .collect();
     repo::assert_none("Pass in the handle that a module needs, or move it down:", &findings);
 }

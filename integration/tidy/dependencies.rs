@@ -47,7 +47,7 @@ const LAYERS: [(&str, &[&str]); 19] = [
 ];
 /// The only third-party packages that the crates without I/O may use. Adding one is a design
 /// decision.
-const PURE: [(&str, &[&str]); 5] = [
+const PURE_CRATE_PACKAGES: [(&str, &[&str]); 5] = [
     ("core/table", &["minicbor"]),
     ("core/autoscaler", &["proptest"]),
     ("common", &["minicbor", "regex-lite", "saphyr-parser", "thiserror", "proptest"]),
@@ -55,7 +55,7 @@ const PURE: [(&str, &[&str]); 5] = [
     ("core/scheduler", &["minicbor", "thiserror", "xxhash-rust", "proptest"]),
 ];
 /// The crate that selects the features of all third-party packages.
-const SELECTOR: &str = "integration/dependencies";
+const FEATURE_SELECTOR_CRATE: &str = "integration/dependencies";
 /// Packages that a crate needs although its own sources do not name them: only generated code does,
 /// or the SDK example that `integration` builds.
 const USED_ELSEWHERE: [&str; 3] = ["tonic-prost", "prost-types", "yard-sdk"];
@@ -72,7 +72,7 @@ fn dependencies(manifest: &File) -> Vec<(String, toml::Value)> {
 }
 
 /// The entry of [`LAYERS`] for the crate in a directory.
-fn layer(directory: &str) -> Option<(&'static str, &'static [&'static str])> {
+fn layer_of(directory: &str) -> Option<(&'static str, &'static [&'static str])> {
     let contains_crate =
         |layer_dir: &str| directory == layer_dir || directory.starts_with(&format!("{layer_dir}/"));
     LAYERS
@@ -85,15 +85,15 @@ fn layer(directory: &str) -> Option<(&'static str, &'static [&'static str])> {
 /// crate without I/O.
 fn wrong_dependencies(directory: &str, manifest: &File) -> Vec<Finding> {
     let to_finding = |message| Finding::new(&manifest.path, 1, message);
-    let Some((own_layer, allowed_layers)) = layer(directory) else {
+    let Some((own_layer, allowed_layers)) = layer_of(directory) else {
         return vec![to_finding(format!("{directory} is not in the table LAYERS"))];
     };
     let workspace_dependencies = dependencies(repo::get("Cargo.toml"));
-    let pure_crate = PURE.iter().find(|(crate_dir, _)| *crate_dir == directory);
+    let pure_crate = PURE_CRATE_PACKAGES.iter().find(|(crate_dir, _)| *crate_dir == directory);
     let problem_with = |(name, _): (String, _)| {
         let entry = workspace_dependencies.iter().find(|(key, _)| *key == name);
         let path = entry.and_then(|(_, settings)| settings.get("path"));
-        match path.and_then(|path| layer(path.as_str()?)) {
+        match path.and_then(|path| layer_of(path.as_str()?)) {
             Some((used_layer, _)) => {
                 let is_allowed = used_layer == own_layer
                     || allowed_layers == ["*"]
@@ -156,9 +156,11 @@ fn dependencies_point_one_way() {
 #[test]
 fn every_dependency_is_used() {
     let mut findings = Vec::new();
-    for (directory, manifest) in manifests().filter(|(directory, _)| *directory != SELECTOR) {
-        let crate_sources =
-            repo::rust_files().filter(|file| crates::owner(&file.path) == Some(directory));
+    for (directory, manifest) in
+        manifests().filter(|(directory, _)| *directory != FEATURE_SELECTOR_CRATE)
+    {
+        let crate_sources = repo::rust_files()
+            .filter(|file| crates::crate_directory_of(&file.path) == Some(directory));
         findings.extend(unused_dependencies(manifest, &crate_sources.collect::<Vec<_>>()));
     }
     let crate_dependencies: Vec<_> =
@@ -173,10 +175,11 @@ fn every_dependency_is_used() {
 #[test]
 fn one_crate_selects_all_third_party_features() {
     let crate_manifests: Vec<_> = manifests()
-        .filter(|(directory, _)| *directory != SELECTOR)
+        .filter(|(directory, _)| *directory != FEATURE_SELECTOR_CRATE)
         .map(|(_, manifest)| manifest)
         .collect();
-    let findings = feature_drift(repo::get(&format!("{SELECTOR}/Cargo.toml")), &crate_manifests);
+    let findings =
+        feature_drift(repo::get(&format!("{FEATURE_SELECTOR_CRATE}/Cargo.toml")), &crate_manifests);
     repo::assert_none("List exactly the packages in use, or `cargo -p` rebuilds them:", &findings);
 }
 
@@ -189,7 +192,7 @@ mod the_rules_can_fail {
     }
 
     #[test]
-    fn on_dependencies_that_point_back() {
+    fn on_dependencies_on_a_forbidden_layer() {
         let uses_core = manifest("[dependencies]\nyard-core.workspace = true\n# yard-sim = 1\n");
         assert_eq!(wrong_dependencies("client/sdk", &uses_core).len(), 1);
         assert_eq!(wrong_dependencies("agent/shim", &uses_core).len(), 0);

@@ -3,11 +3,11 @@
 
 use crate::repo::{self, File, Finding};
 
-const ADRS: &str = "docs/adr/";
+const ADR_DIR: &str = "docs/adr/";
 const ADR_SECTIONS: [&str; 3] = ["## Context", "## Decision", "## Consequences"];
 
 /// The lines of a page outside fenced code blocks, with their numbers from 1.
-pub(crate) fn prose(page: &File) -> Vec<(usize, &str)> {
+pub(crate) fn prose_lines(page: &File) -> Vec<(usize, &str)> {
     let mut is_in_code_block = false;
     let mut lines = Vec::new();
     for (line_index, line) in page.text.lines().enumerate() {
@@ -21,7 +21,7 @@ pub(crate) fn prose(page: &File) -> Vec<(usize, &str)> {
 }
 
 /// Converts a link target, which is relative to its page, to a path from the repository's root.
-fn resolve(page_path: &str, target: &str) -> String {
+fn resolve_link(page_path: &str, target: &str) -> String {
     let directory = page_path.rsplit_once('/').map_or("", |(directory, _)| directory);
     let mut parts: Vec<&str> = directory.split('/').filter(|part| !part.is_empty()).collect();
     for part in target.split('/') {
@@ -36,7 +36,7 @@ fn resolve(page_path: &str, target: &str) -> String {
 
 /// Whether a page has a heading with this anchor, as GitHub derives it.
 fn has_anchor(page: &File, anchor: &str) -> bool {
-    let mut headings = prose(page).into_iter().filter(|(_, line)| line.starts_with('#'));
+    let mut headings = prose_lines(page).into_iter().filter(|(_, line)| line.starts_with('#'));
     headings.any(|(_, line)| {
         let title = line.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
         title.chars().filter(|c| c.is_alphanumeric() || "-_".contains(*c)).eq(anchor.chars())
@@ -46,11 +46,14 @@ fn has_anchor(page: &File, anchor: &str) -> bool {
 /// Finds links to a heading that does not exist.
 fn dead_anchors<'a>(page: &'a File, find_page: impl Fn(&str) -> Option<&'a File>) -> Vec<Finding> {
     let mut findings = Vec::new();
-    for (line_number, text) in prose(page) {
+    for (line_number, text) in prose_lines(page) {
         let targets = text.split("](").skip(1).filter_map(|rest| rest.split(')').next());
         for (path, anchor) in targets.filter_map(|target| target.split_once('#')) {
-            let linked_page =
-                if path.is_empty() { Some(page) } else { find_page(&resolve(&page.path, path)) };
+            let linked_page = if path.is_empty() {
+                Some(page)
+            } else {
+                find_page(&resolve_link(&page.path, path))
+            };
             if let Some(linked_page) =
                 linked_page.filter(|linked_page| !has_anchor(linked_page, anchor))
             {
@@ -65,12 +68,12 @@ fn dead_anchors<'a>(page: &'a File, find_page: impl Fn(&str) -> Option<&'a File>
 /// Finds relative links to a file that does not exist.
 fn dead_links(page: &File, exists: impl Fn(&str) -> bool) -> Vec<Finding> {
     let mut findings = Vec::new();
-    for (line_number, text) in prose(page) {
+    for (line_number, text) in prose_lines(page) {
         for rest in text.split("](").skip(1) {
             let target = rest.split(')').next().unwrap_or(rest);
             let path = target.split('#').next().unwrap_or(target);
             let is_external = target.contains("://") || target.starts_with("mailto:");
-            if !is_external && !path.is_empty() && !exists(&resolve(&page.path, path)) {
+            if !is_external && !path.is_empty() && !exists(&resolve_link(&page.path, path)) {
                 let message = format!("the link to {target} leads nowhere");
                 findings.push(Finding::new(&page.path, line_number, message));
             }
@@ -83,7 +86,7 @@ fn dead_links(page: &File, exists: impl Fn(&str) -> bool) -> Vec<Finding> {
 /// those with `*` or `<...>`, are skipped.
 fn dead_paths(page: &File, top_dirs: &[String], exists: impl Fn(&str) -> bool) -> Vec<Finding> {
     let mut findings = Vec::new();
-    for (line_number, text) in prose(page) {
+    for (line_number, text) in prose_lines(page) {
         for quoted in text.split('`').skip(1).step_by(2) {
             let path = quoted.trim_end_matches('/');
             let is_pattern = quoted.contains(['*', '<', ' ', '{']);
@@ -122,18 +125,18 @@ fn adr_problems(pages: &[&File]) -> Vec<Finding> {
             report(format!("the sections must be {ADR_SECTIONS:?}, not {headings:?}"));
         }
         if index.is_none_or(|index| !index.text.contains(&format!("({})", page.name()))) {
-            report(format!("{ADRS}README.md has no link to it"));
+            report(format!("{ADR_DIR}README.md has no link to it"));
         }
     }
     findings
 }
 
 /// Finds invariants that do not name the test or lint that enforces them.
-fn unkept_invariants(page: &File) -> Vec<Finding> {
+fn unenforced_invariants(page: &File) -> Vec<Finding> {
     let mut findings = Vec::new();
     let mut start = 0;
     // Check one paragraph or list item at a time. It ends at an empty line or at the next item.
-    let lines: Vec<(usize, &str)> = prose(page);
+    let lines: Vec<(usize, &str)> = prose_lines(page);
     while start < lines.len() {
         let starts_item = |line: &str| line.starts_with(|c: char| c.is_ascii_digit() || c == '-');
         let later_lines = lines[start + 1..].iter();
@@ -163,7 +166,7 @@ fn exists(path: &str) -> bool {
 }
 
 #[test]
-fn links_lead_somewhere() {
+fn all_links_resolve() {
     let mut findings: Vec<Finding> = pages().flat_map(|page| dead_links(page, exists)).collect();
     findings.extend(pages().flat_map(|page| dead_anchors(page, repo::find)));
     repo::assert_none("Fix these links:", &findings);
@@ -175,24 +178,24 @@ fn paths_in_prose_exist() {
         |file: &File| file.path.split_once('/').map(|(first_dir, _)| first_dir.to_string());
     let top_dirs: Vec<String> = repo::files().iter().filter_map(top_dir_of).collect();
     // ADRs are exempt: they describe the code at the time when they were written.
-    let current_pages = pages().filter(|page| !page.path.starts_with(ADRS));
+    let current_pages = pages().filter(|page| !page.path.starts_with(ADR_DIR));
     let findings: Vec<Finding> =
         current_pages.flat_map(|page| dead_paths(page, &top_dirs, exists)).collect();
     repo::assert_none("Fix these paths, or say in plain words what is still to come:", &findings);
 }
 
 #[test]
-fn decisions_are_numbered_and_complete() {
-    let adrs: Vec<&File> = pages().filter(|page| page.path.starts_with(ADRS)).collect();
-    assert!(adrs.len() > 1, "{ADRS} is empty");
+fn adrs_are_numbered_and_complete() {
+    let adrs: Vec<&File> = pages().filter(|page| page.path.starts_with(ADR_DIR)).collect();
+    assert!(adrs.len() > 1, "{ADR_DIR} is empty");
     repo::assert_none("Fix these decisions:", &adr_problems(&adrs));
 }
 
 #[test]
-fn rules_of_the_house_say_what_keeps_them() {
+fn every_invariant_names_its_check() {
     let page = repo::get("ARCHITECTURE.md");
     assert!(page.text.matches("**Invariant").count() >= 11, "ARCHITECTURE.md has lost its rules");
-    repo::assert_none("Name the test or lint that keeps the rule:", &unkept_invariants(page));
+    repo::assert_none("Name the test or lint that keeps the rule:", &unenforced_invariants(page));
 }
 
 #[cfg(test)]
@@ -225,7 +228,7 @@ mod the_rules_can_fail {
     }
 
     #[test]
-    fn on_decisions_with_gaps() {
+    fn on_misnumbered_or_incomplete_adrs() {
         let index = File::new("docs/adr/README.md", "(0001-a.md) (0003-b.md)");
         let body = "\n## Context\n## Decision\n## Consequences\n";
         let first = File::new("docs/adr/0001-a.md", &format!("# 0001: A\n{body}"));
@@ -241,9 +244,9 @@ mod the_rules_can_fail {
     }
 
     #[test]
-    fn on_unkept_invariants() {
+    fn on_unenforced_invariants() {
         let text = "1. **Invariant 1.** a\n   Kept by b.\n2. **Invariant 2.** c\n\nKept by luck.\n";
-        let findings = unkept_invariants(&File::new("ARCHITECTURE.md", text));
+        let findings = unenforced_invariants(&File::new("ARCHITECTURE.md", text));
         assert_eq!(findings.len(), 1);
         assert!(findings[0].to_string().starts_with("ARCHITECTURE.md:3: "));
     }

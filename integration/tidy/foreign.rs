@@ -1,17 +1,17 @@
 //! Rule for foreign formats: only one module may use the Raft library, so that it can be replaced
 //! there.
 
-use crate::lexer::layers;
+use crate::lexer::split_source;
 use crate::repo::{self, File, Finding};
 
 /// Third-party packages, each with the only directory whose code may use it.
-const AT_THE_EDGE: [(&str, &str); 1] = [("openraft", "coordinator/consensus/src/raft/")];
+const CONFINED_PACKAGES: [(&str, &str); 1] = [("openraft", "coordinator/consensus/src/raft/")];
 
 /// Finds code that names a confined package outside of its directory.
-fn strays(file: &File) -> Vec<Finding> {
+fn uses_outside_directory(file: &File) -> Vec<Finding> {
     let mut findings = Vec::new();
-    for (line_index, line) in layers(&file.text).code.iter().enumerate() {
-        for (package, directory) in AT_THE_EDGE {
+    for (line_index, line) in split_source(&file.text).code.iter().enumerate() {
+        for (package, directory) in CONFINED_PACKAGES {
             let words = line.split(|c: char| !c.is_alphanumeric() && c != '_');
             if !file.path.starts_with(directory) && words.into_iter().any(|word| word == package) {
                 let message = format!("{package} outside {directory}");
@@ -23,15 +23,16 @@ fn strays(file: &File) -> Vec<Finding> {
 }
 
 #[test]
-fn foreign_formats_stay_at_the_edge() {
+fn confined_packages_are_used_only_in_their_directory() {
     let remedy = "Use what the module at the edge offers (ARCHITECTURE.md, rule 6):";
-    let findings: Vec<Finding> = repo::rust_files().flat_map(strays).collect();
+    let findings: Vec<Finding> = repo::rust_files().flat_map(uses_outside_directory).collect();
     repo::assert_none(remedy, &findings);
 }
 
 #[test]
 fn the_rule_can_fail() {
-    let finding_count = |path: &str, text: &str| strays(&File::new(path, text)).len();
+    let finding_count =
+        |path: &str, text: &str| uses_outside_directory(&File::new(path, text)).len();
     let two_uses = "use openraft::Raft;\nlet a: openraft::LogId = b();\n";
     assert_eq!(finding_count("coordinator/consensus/src/proposer/mod.rs", two_uses), 2);
     assert_eq!(finding_count("coordinator/consensus/src/raft/mod.rs", two_uses), 0);

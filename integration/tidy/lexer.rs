@@ -3,7 +3,7 @@
 
 /// A Rust source file, split into its code, comments and strings.
 #[derive(Debug, Default)]
-pub(crate) struct Layers {
+pub(crate) struct SplitSource {
     /// The code of each line, with the content of string and character literals replaced by spaces.
     pub(crate) code: Vec<String>,
     /// The comments of each line.
@@ -15,23 +15,23 @@ pub(crate) struct Layers {
 
 /// The kind of token that the current character belongs to.
 #[derive(Clone, Copy)]
-enum Within {
+enum LexState {
     Code,
     LineComment,
     /// A block comment, with its nesting depth.
     BlockComment(u32),
     /// A string literal. `is_escaped` is set after an escaping backslash.
-    Text {
-        escaped: bool,
+    StringLiteral {
+        is_escaped: bool,
     },
     /// A raw string literal, with the number of `#` that closes it.
-    RawText(usize),
+    RawStringLiteral(usize),
 }
 
 /// Splits a source file into its code, comments and strings.
-pub(crate) fn layers(text: &str) -> Layers {
-    let mut split = Layers::default();
-    let mut state = Within::Code;
+pub(crate) fn split_source(text: &str) -> SplitSource {
+    let mut split = SplitSource::default();
+    let mut state = LexState::Code;
     for line in text.lines() {
         let mut code = String::new();
         let mut comment = String::new();
@@ -40,18 +40,24 @@ pub(crate) fn layers(text: &str) -> Layers {
         let chars: Vec<char> = line.chars().collect();
         let mut position = 0;
         while position < chars.len() {
-            let (next_state, consumed) = step(state, &chars, position);
+            let (next_state, consumed) = scan_token(state, &chars, position);
             let token = &chars[position..position + consumed];
             match (state, next_state) {
                 // Only a character literal consumes more than one character here. Drop its content.
-                (Within::Code, Within::Code) if consumed > 1 => code.push_str("' '"),
-                (Within::Code, Within::Code) => code.extend(token),
-                (Within::Code, Within::Text { .. } | Within::RawText(_)) => code.push('"'),
-                (Within::Text { .. } | Within::RawText(_), Within::Code) => {
+                (LexState::Code, LexState::Code) if consumed > 1 => code.push_str("' '"),
+                (LexState::Code, LexState::Code) => code.extend(token),
+                (
+                    LexState::Code,
+                    LexState::StringLiteral { .. } | LexState::RawStringLiteral(_),
+                ) => code.push('"'),
+                (
+                    LexState::StringLiteral { .. } | LexState::RawStringLiteral(_),
+                    LexState::Code,
+                ) => {
                     code.push('"');
                     split.strings.push((line_number, std::mem::take(&mut string)));
                 }
-                (Within::Text { .. } | Within::RawText(_), _) => {
+                (LexState::StringLiteral { .. } | LexState::RawStringLiteral(_), _) => {
                     code.push(' ');
                     string.extend(token);
                 }
@@ -61,11 +67,11 @@ pub(crate) fn layers(text: &str) -> Layers {
             position += consumed;
         }
         state = match state {
-            Within::LineComment => Within::Code,
+            LexState::LineComment => LexState::Code,
             // A backslash at the end of a line escapes the line break, not the next line's first
             // character.
-            Within::Text { .. } => Within::Text { escaped: false },
-            Within::Code | Within::BlockComment(_) | Within::RawText(_) => state,
+            LexState::StringLiteral { .. } => LexState::StringLiteral { is_escaped: false },
+            LexState::Code | LexState::BlockComment(_) | LexState::RawStringLiteral(_) => state,
         };
         if !string.is_empty() {
             split.strings.push((line_number, string));
@@ -77,30 +83,40 @@ pub(crate) fn layers(text: &str) -> Layers {
 }
 
 /// Scans the next token at `position`. Returns the state after it, and its length in characters.
-fn step(state: Within, chars: &[char], position: usize) -> (Within, usize) {
+fn scan_token(state: LexState, chars: &[char], position: usize) -> (LexState, usize) {
     let starts_with = |text: &str| {
         text.chars().enumerate().all(|(offset, c)| chars.get(position + offset) == Some(&c))
     };
     match state {
-        Within::Code if starts_with("//") => (Within::LineComment, 2),
-        Within::Code if starts_with("/*") => (Within::BlockComment(1), 2),
-        Within::Code if starts_with("\"") => (Within::Text { escaped: false }, 1),
-        Within::Code => match raw_text_start(chars, position) {
-            Some(hashes) => (Within::RawText(hashes), hashes + 2),
-            None => (Within::Code, character_len(chars, position).unwrap_or(1)),
+        LexState::Code if starts_with("//") => (LexState::LineComment, 2),
+        LexState::Code if starts_with("/*") => (LexState::BlockComment(1), 2),
+        LexState::Code if starts_with("\"") => (LexState::StringLiteral { is_escaped: false }, 1),
+        LexState::Code => match raw_string_hashes(chars, position) {
+            Some(hashes) => (LexState::RawStringLiteral(hashes), hashes + 2),
+            None => (LexState::Code, char_literal_len(chars, position).unwrap_or(1)),
         },
-        Within::LineComment => (Within::LineComment, 1),
-        Within::BlockComment(depth) if starts_with("/*") => (Within::BlockComment(depth + 1), 2),
-        Within::BlockComment(1) if starts_with("*/") => (Within::Code, 2),
-        Within::BlockComment(depth) if starts_with("*/") => (Within::BlockComment(depth - 1), 2),
-        Within::BlockComment(depth) => (Within::BlockComment(depth), 1),
-        Within::Text { escaped: true } => (Within::Text { escaped: false }, 1),
-        Within::Text { escaped: false } if starts_with("\"") => (Within::Code, 1),
-        Within::Text { escaped: false } => (Within::Text { escaped: starts_with("\\") }, 1),
-        Within::RawText(hashes) if starts_with("\"") && hashes_after(chars, position) >= hashes => {
-            (Within::Code, hashes + 1)
+        LexState::LineComment => (LexState::LineComment, 1),
+        LexState::BlockComment(depth) if starts_with("/*") => {
+            (LexState::BlockComment(depth + 1), 2)
         }
-        Within::RawText(hashes) => (Within::RawText(hashes), 1),
+        LexState::BlockComment(1) if starts_with("*/") => (LexState::Code, 2),
+        LexState::BlockComment(depth) if starts_with("*/") => {
+            (LexState::BlockComment(depth - 1), 2)
+        }
+        LexState::BlockComment(depth) => (LexState::BlockComment(depth), 1),
+        LexState::StringLiteral { is_escaped: true } => {
+            (LexState::StringLiteral { is_escaped: false }, 1)
+        }
+        LexState::StringLiteral { is_escaped: false } if starts_with("\"") => (LexState::Code, 1),
+        LexState::StringLiteral { is_escaped: false } => {
+            (LexState::StringLiteral { is_escaped: starts_with("\\") }, 1)
+        }
+        LexState::RawStringLiteral(hashes)
+            if starts_with("\"") && hashes_after(chars, position) >= hashes =>
+        {
+            (LexState::Code, hashes + 1)
+        }
+        LexState::RawStringLiteral(hashes) => (LexState::RawStringLiteral(hashes), 1),
     }
 }
 
@@ -111,7 +127,7 @@ fn hashes_after(chars: &[char], position: usize) -> usize {
 
 /// If a raw string starts at `position`, its number of `#`. This matches the `r` of `r"`, `r#"` and
 /// `br"`.
-fn raw_text_start(chars: &[char], position: usize) -> Option<usize> {
+fn raw_string_hashes(chars: &[char], position: usize) -> Option<usize> {
     let continues_identifier = |c: &char| c.is_alphanumeric() && *c != 'b' || *c == '_';
     if chars[position] != 'r' || position > 0 && continues_identifier(&chars[position - 1]) {
         return None;
@@ -122,7 +138,7 @@ fn raw_text_start(chars: &[char], position: usize) -> Option<usize> {
 
 /// The length of the character literal that starts at `position`. `None` for a lifetime or any
 /// other token.
-fn character_len(chars: &[char], position: usize) -> Option<usize> {
+fn char_literal_len(chars: &[char], position: usize) -> Option<usize> {
     if chars[position] != '\'' {
         return None;
     }
@@ -133,7 +149,7 @@ fn character_len(chars: &[char], position: usize) -> Option<usize> {
 }
 
 #[test]
-fn strings_and_comments_are_no_code() {
+fn strings_and_comments_are_separated_from_code() {
     let source = [
         r##"let a = "x // y"; // why /* not"##,
         r###"let b = r#"in "raw" text"#; let c: &'a u8 = b'"'; /* one /* two */ still */ end"###,
@@ -143,7 +159,7 @@ fn strings_and_comments_are_no_code() {
         "\"; code()",
     ]
     .join("\n");
-    let split = layers(&source);
+    let split = split_source(&source);
     assert_eq!(split.code[0].trim_end(), "let a = \"      \";");
     assert_eq!(split.comments[0], "// why /* not");
     assert_eq!(split.strings[0], (1, "x // y".to_string()));

@@ -1,7 +1,7 @@
 //! Rules for limits: each is enforced somewhere, and `yard-common` has only the shared ones.
 
 use crate::crates;
-use crate::lexer::layers;
+use crate::lexer::split_source;
 use crate::repo::{self, File, Finding};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +11,7 @@ fn declares_limits(file: &File) -> bool {
 }
 
 /// The name of the public constant that a line declares, if any.
-fn constant(line: &str) -> Option<&str> {
+fn declared_constant(line: &str) -> Option<&str> {
     let rest = line.strip_prefix("pub const ").or(line.strip_prefix("pub(crate) const "))?;
     repo::words(rest).next().filter(|name| *name != "fn")
 }
@@ -19,17 +19,17 @@ fn constant(line: &str) -> Option<&str> {
 /// Finds limits that no code enforces, and limits of `yard-common` that only one other crate uses.
 fn misplaced_limits(sources: &[&File]) -> Vec<Finding> {
     let code_by_file: Vec<Vec<String>> =
-        sources.iter().map(|file| layers(&file.text).code).collect();
+        sources.iter().map(|file| split_source(&file.text).code).collect();
     // A mention inside a `limits.rs`, such as a relation between two limits, does not enforce a
     // limit. It does count as a use by that crate, which must be able to see the limit.
     let mut enforced: BTreeSet<&str> = BTreeSet::new();
     let mut crates_by_constant: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for (file, lines) in sources.iter().zip(&code_by_file) {
-        let crate_dir = crates::owner(&file.path).unwrap_or_default();
+        let crate_dir = crates::crate_directory_of(&file.path).unwrap_or_default();
         for line in lines {
             let is_constant = |word: &&str| !word.contains(char::is_lowercase);
             for word in repo::words(line).filter(is_constant) {
-                if constant(line) != Some(word) {
+                if declared_constant(line) != Some(word) {
                     crates_by_constant.entry(word).or_default().insert(crate_dir);
                 }
                 if !declares_limits(file) {
@@ -41,8 +41,9 @@ fn misplaced_limits(sources: &[&File]) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (file, lines) in sources.iter().zip(&code_by_file).filter(|(file, _)| declares_limits(file))
     {
-        for (line_number, name) in
-            (1..).zip(lines).filter_map(|(line_number, line)| Some((line_number, constant(line)?)))
+        for (line_number, name) in (1..)
+            .zip(lines)
+            .filter_map(|(line_number, line)| Some((line_number, declared_constant(line)?)))
         {
             let crate_dirs: Vec<&str> =
                 crates_by_constant.get(name).into_iter().flatten().copied().collect();

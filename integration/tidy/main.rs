@@ -8,7 +8,6 @@
 //! `clippy.toml` and `core/clippy.toml`.
 
 mod catalogue;
-mod changes;
 mod crates;
 mod dependencies;
 mod documents;
@@ -19,6 +18,7 @@ mod mutants;
 mod repo;
 mod rust;
 mod shell;
+mod state_changes;
 mod text;
 mod wording;
 mod workspace;

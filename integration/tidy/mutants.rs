@@ -1,21 +1,21 @@
 //! Rule for mutants, the deliberate bugs that the simulator must catch: the list in
 //! `sim/src/mutants.rs` matches the `mutant!` calls in the code.
 
-use crate::lexer::layers;
+use crate::lexer::split_source;
 use crate::repo::{self, File, Finding};
 use std::collections::BTreeMap;
 
-const LIST: &str = "sim/src/mutants.rs";
+const MUTANT_LIST_FILE: &str = "sim/src/mutants.rs";
 
 /// The path and line number of each mutant's first occurrence, by name.
-type Places = BTreeMap<String, (String, usize)>;
+type MutantLocations = BTreeMap<String, (String, usize)>;
 
 /// The mutants that the code uses, as in `mutant!("late_lease")`.
-fn in_code(sources: &[File]) -> Places {
-    let mut locations = Places::new();
-    for source in sources.iter().filter(|source| source.path != LIST) {
+fn mutants_in_code(sources: &[File]) -> MutantLocations {
+    let mut locations = MutantLocations::new();
+    for source in sources.iter().filter(|source| source.path != MUTANT_LIST_FILE) {
         // Comments may mention mutants, so count only the calls in code.
-        let code = layers(&source.text).code;
+        let code = split_source(&source.text).code;
         for (line_index, (line, code)) in source.text.lines().zip(&code).enumerate() {
             let call_count = code.matches("mutant!(\"").count();
             for rest in line.split("mutant!(\"").skip(1).take(call_count) {
@@ -28,9 +28,9 @@ fn in_code(sources: &[File]) -> Places {
 }
 
 /// The mutants in the list: the first string literal of each `mutant("name", ..)`.
-fn in_list(list: &File) -> Places {
-    let mut locations = Places::new();
-    let code = layers(&list.text).code;
+fn mutants_in_list(list: &File) -> MutantLocations {
+    let mut locations = MutantLocations::new();
+    let code = split_source(&list.text).code;
     let mut is_name_pending = false;
     for (line_index, (line, code)) in list.text.lines().zip(&code).enumerate() {
         is_name_pending = is_name_pending || code.contains("mutant(") && !code.contains("fn ");
@@ -44,17 +44,19 @@ fn in_list(list: &File) -> Places {
 }
 
 /// Finds mutants that are only in the list, or only in the code.
-fn one_sided(list: &File, sources: &[File]) -> Vec<Finding> {
-    let listed_mutants = in_list(list);
-    let code_mutants = in_code(sources);
-    let report_missing = |mutants: &Places, counterparts: &Places, problem: &str| {
-        let unmatched = mutants.iter().filter(|(name, _)| !counterparts.contains_key(*name));
-        let to_finding = |(name, (path, line)): (&String, &(String, usize))| {
-            Finding::new(path, *line, format!("mutant {name:?} {problem}"))
+fn unmatched_mutants(list: &File, sources: &[File]) -> Vec<Finding> {
+    let listed_mutants = mutants_in_list(list);
+    let code_mutants = mutants_in_code(sources);
+    let report_missing =
+        |mutants: &MutantLocations, counterparts: &MutantLocations, problem: &str| {
+            let unmatched = mutants.iter().filter(|(name, _)| !counterparts.contains_key(*name));
+            let to_finding = |(name, (path, line)): (&String, &(String, usize))| {
+                Finding::new(path, *line, format!("mutant {name:?} {problem}"))
+            };
+            unmatched.map(to_finding).collect::<Vec<Finding>>()
         };
-        unmatched.map(to_finding).collect::<Vec<Finding>>()
-    };
-    let mut findings = report_missing(&code_mutants, &listed_mutants, &format!("is not in {LIST}"));
+    let mut findings =
+        report_missing(&code_mutants, &listed_mutants, &format!("is not in {MUTANT_LIST_FILE}"));
     findings.extend(report_missing(&listed_mutants, &code_mutants, "stands nowhere in the code"));
     findings
 }
@@ -62,18 +64,20 @@ fn one_sided(list: &File, sources: &[File]) -> Vec<Finding> {
 #[test]
 fn the_list_of_mutants_is_complete() {
     let sources: Vec<File> = repo::rust_files().cloned().collect();
-    let list = repo::find(LIST).expect("the simulator has a list of mutants");
+    let list = repo::find(MUTANT_LIST_FILE).expect("the simulator has a list of mutants");
     let remedy = "Add the mutant to the list, or delete the stale one:";
-    repo::assert_none(remedy, &one_sided(list, &sources));
+    repo::assert_none(remedy, &unmatched_mutants(list, &sources));
 }
 
 #[test]
 fn the_rule_can_fail() {
-    let list =
-        File::new(LIST, "// \"old_one\"\nmutant(\"late_lease\", \"a lease\"),\nmutant(\n\"b_c\",");
+    let list = File::new(
+        MUTANT_LIST_FILE,
+        "// \"old_one\"\nmutant(\"late_lease\", \"a lease\"),\nmutant(\n\"b_c\",",
+    );
     let code = "if mutant!(\"late_lease\") {}\n// mutant!(\"spoken_of\")\n\
                 if yard_core::mutant!(\"half_gang\") {}\n";
-    let findings = one_sided(&list, &[File::new("core/src/a.rs", code)]);
+    let findings = unmatched_mutants(&list, &[File::new("core/src/a.rs", code)]);
     let findings: Vec<String> = findings.iter().map(ToString::to_string).collect();
     assert_eq!(
         findings,

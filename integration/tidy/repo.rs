@@ -36,19 +36,19 @@ impl File {
 pub(crate) struct Finding {
     path: String,
     line: usize,
-    what: String,
+    message: String,
 }
 
 impl Finding {
     /// Creates a finding. Lines are numbered from 1.
     pub(crate) fn new(path: &str, line: usize, message: impl Into<String>) -> Finding {
-        Finding { path: path.to_string(), line, what: message.into() }
+        Finding { path: path.to_string(), line, message: message.into() }
     }
 }
 
 impl fmt::Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}:{}: {}", self.path, self.line, self.what)
+        write!(f, "{}:{}: {}", self.path, self.line, self.message)
     }
 }
 
@@ -73,7 +73,7 @@ pub(crate) fn words(text: &str) -> impl Iterator<Item = &str> {
 pub(crate) fn files() -> &'static [File] {
     static FILES: OnceLock<Vec<File>> = OnceLock::new();
     FILES.get_or_init(|| {
-        let mut paths = paths_of_git().unwrap_or_else(paths_of_walk);
+        let mut paths = paths_from_git().unwrap_or_else(paths_from_directory_walk);
         paths.sort();
         paths.dedup();
         // Skip unreadable files: images and other binaries are not UTF-8, and a tracked file may be
@@ -106,7 +106,7 @@ pub(crate) fn get(path: &str) -> &'static File {
 
 /// The tracked files, and the untracked ones that git does not ignore. `None` outside a git
 /// checkout, or if git refuses the directory because another user owns it.
-fn paths_of_git() -> Option<Vec<String>> {
+fn paths_from_git() -> Option<Vec<String>> {
     let arguments = ["ls-files", "-z", "--cached", "--others", "--exclude-standard"];
     let output = Command::new("git").arg("-C").arg(root()).args(arguments).output().ok()?;
     if !output.status.success() {
@@ -117,7 +117,7 @@ fn paths_of_git() -> Option<Vec<String>> {
 }
 
 /// Every file below the root, except build outputs. This is for a source archive without `.git`.
-fn paths_of_walk() -> Vec<String> {
+fn paths_from_directory_walk() -> Vec<String> {
     let mut paths = Vec::new();
     let mut pending_dirs: Vec<PathBuf> = vec![root().to_path_buf()];
     while let Some(directory) = pending_dirs.pop() {
@@ -139,8 +139,8 @@ fn paths_of_walk() -> Vec<String> {
 }
 
 #[test]
-fn the_walk_finds_what_the_rules_read() {
-    let walked_paths = paths_of_walk();
+fn directory_walk_finds_the_files_that_rules_need() {
+    let walked_paths = paths_from_directory_walk();
     for path in ["Cargo.toml", "common/src/limits.rs", ".cargo/config.toml"] {
         assert!(find(path).is_some(), "the rules do not read {path}");
         assert!(

@@ -1,7 +1,7 @@
 //! Rules for Rust sources: no unfinished work, no test that skips itself silently, and no
 //! unexplained `unsafe`.
 
-use crate::lexer::{Layers, layers};
+use crate::lexer::{SplitSource, split_source};
 use crate::repo::{self, File, Finding};
 
 /// Banned code, each with the advice that its finding gives.
@@ -14,14 +14,14 @@ const BANNED_CODE: [(&str, &str); 6] = [
     ("allow(warnings", "name the one lint, and why"),
 ];
 /// Markers of unfinished work in comments. Each needs an owner.
-const MARKS: [&str; 3] = ["TODO", "FIXME", "XXX"];
+const WORK_MARKERS: [&str; 3] = ["TODO", "FIXME", "XXX"];
 /// The crates that may use `unsafe`: system calls, the allocator, and a C interface for tests.
 const UNSAFE_CRATES: [&str; 3] = ["agent/sys/", "runtime/allocator/", "fake-nvml/"];
 
 /// Finds banned code. Strings and comments may mention it.
 fn banned_code(file: &File) -> Vec<Finding> {
     let mut findings = Vec::new();
-    for (line_index, line) in layers(&file.text).code.iter().enumerate() {
+    for (line_index, line) in split_source(&file.text).code.iter().enumerate() {
         for (banned, advice) in BANNED_CODE {
             if line.contains(banned) {
                 findings.push(Finding::new(
@@ -36,8 +36,8 @@ fn banned_code(file: &File) -> Vec<Finding> {
 }
 
 /// Finds `should_panic` tests without an expected message, which would pass on any panic.
-fn vague_panics(file: &File) -> Vec<Finding> {
-    let code = layers(&file.text).code;
+fn panics_without_message(file: &File) -> Vec<Finding> {
+    let code = split_source(&file.text).code;
     let mut findings = Vec::new();
     for (line_index, line) in code.iter().enumerate() {
         let Some((_, attribute)) = line.split_once("#[should_panic") else { continue };
@@ -57,7 +57,7 @@ fn early_returns(file: &File) -> Vec<Finding> {
     let mut findings = Vec::new();
     // Inside a test, this is the line that will end it: a closing brace with the same indentation.
     let mut closing_line: Option<String> = None;
-    for (line_index, line) in layers(&file.text).code.iter().enumerate() {
+    for (line_index, line) in split_source(&file.text).code.iter().enumerate() {
         let statement = line.trim();
         if statement == "#[test]" || statement.starts_with("#[tokio::test") {
             closing_line = Some(format!("{}}}", &line[..line.len() - line.trim_start().len()]));
@@ -72,10 +72,10 @@ fn early_returns(file: &File) -> Vec<Finding> {
 }
 
 /// Finds markers of unfinished work that name no owner.
-fn marks_without_owner(file: &File) -> Vec<Finding> {
+fn markers_without_owner(file: &File) -> Vec<Finding> {
     let mut findings = Vec::new();
-    for (line_index, line) in layers(&file.text).comments.iter().enumerate() {
-        for marker in MARKS {
+    for (line_index, line) in split_source(&file.text).comments.iter().enumerate() {
+        for marker in WORK_MARKERS {
             for (start, _) in line.match_indices(marker) {
                 let rest = &line[start + marker.len()..];
                 let is_word_char = |c: char| c.is_alphanumeric() || c == '_';
@@ -93,13 +93,13 @@ fn marks_without_owner(file: &File) -> Vec<Finding> {
 }
 
 /// Whether a file is in one of [`UNSAFE_CRATES`].
-fn may_be_unsafe(file: &File) -> bool {
+fn may_use_unsafe(file: &File) -> bool {
     UNSAFE_CRATES.iter().any(|directory| file.path.starts_with(directory))
 }
 
 /// Finds `unsafe` outside of [`UNSAFE_CRATES`], and `unsafe` inside them without a safety comment.
-fn silent_unsafe(file: &File) -> Vec<Finding> {
-    let Layers { code, comments, .. } = layers(&file.text);
+fn unjustified_unsafe(file: &File) -> Vec<Finding> {
+    let SplitSource { code, comments, .. } = split_source(&file.text);
     let mut findings = Vec::new();
     for (line_index, line) in code.iter().enumerate() {
         let words: Vec<&str> = line.split(|c: char| !c.is_alphanumeric() && c != '_').collect();
@@ -107,7 +107,7 @@ fn silent_unsafe(file: &File) -> Vec<Finding> {
         if !allows_unsafe && !words.contains(&"unsafe") {
             continue;
         }
-        if !may_be_unsafe(file) {
+        if !may_use_unsafe(file) {
             findings.push(Finding::new(&file.path, line_index + 1, "unsafe outside agent/sys"));
             continue;
         }
@@ -128,10 +128,11 @@ fn silent_unsafe(file: &File) -> Vec<Finding> {
 
 /// Finds a crate root without an `unsafe_code` lint attribute. It must be `forbid`, except in
 /// [`UNSAFE_CRATES`].
-fn crate_root_without_stand(file: &File) -> Vec<Finding> {
+fn missing_unsafe_lint(file: &File) -> Vec<Finding> {
     let is_root = file.path.ends_with("src/lib.rs") || file.path.ends_with("src/main.rs");
-    let attribute = if may_be_unsafe(file) { "(unsafe_code)]" } else { "#![forbid(unsafe_code)]" };
-    let has_attribute = || layers(&file.text).code.iter().any(|line| line.ends_with(attribute));
+    let attribute = if may_use_unsafe(file) { "(unsafe_code)]" } else { "#![forbid(unsafe_code)]" };
+    let has_attribute =
+        || split_source(&file.text).code.iter().any(|line| line.ends_with(attribute));
     if !is_root || has_attribute() {
         return Vec::new();
     }
@@ -140,7 +141,7 @@ fn crate_root_without_stand(file: &File) -> Vec<Finding> {
 
 /// Finds a source file that does not begin with a module doc. A `tests.rs` is exempt, because its
 /// parent's doc covers it.
-fn without_purpose(file: &File) -> Vec<Finding> {
+fn missing_module_doc(file: &File) -> Vec<Finding> {
     if file.text.starts_with("//! ") || file.name().ends_with("tests.rs") {
         return Vec::new();
     }
@@ -153,7 +154,7 @@ fn in_all_sources(check: impl Fn(&File) -> Vec<Finding>) -> Vec<Finding> {
 }
 
 #[test]
-fn nothing_is_unfinished_or_switched_off() {
+fn no_source_contains_banned_code() {
     repo::assert_none("Remove these:", &in_all_sources(banned_code));
 }
 
@@ -164,31 +165,31 @@ fn no_test_returns_early() {
 }
 
 #[test]
-fn expected_panics_say_which() {
-    repo::assert_none("Say which panic is expected:", &in_all_sources(vague_panics));
+fn should_panic_tests_name_their_message() {
+    repo::assert_none("Say which panic is expected:", &in_all_sources(panics_without_message));
 }
 
 #[test]
-fn open_ends_have_an_owner() {
-    repo::assert_none("Finish these, or name who will:", &in_all_sources(marks_without_owner));
+fn todo_comments_have_an_owner() {
+    repo::assert_none("Finish these, or name who will:", &in_all_sources(markers_without_owner));
 }
 
 #[test]
-fn every_source_says_what_it_is_for() {
+fn every_source_has_a_module_doc() {
     let remedy = "Begin with purpose and invariants of the module, as `//!` lines:";
-    repo::assert_none(remedy, &in_all_sources(without_purpose));
+    repo::assert_none(remedy, &in_all_sources(missing_module_doc));
 }
 
 #[test]
-fn unsafe_stays_in_the_agent_with_its_argument() {
+fn unsafe_is_confined_and_has_safety_comments() {
     let remedy = "Do without unsafe, or move it to agent/sys:";
-    repo::assert_none(remedy, &in_all_sources(silent_unsafe));
+    repo::assert_none(remedy, &in_all_sources(unjustified_unsafe));
 }
 
 #[test]
-fn every_crate_takes_a_stand_on_unsafe() {
+fn every_crate_root_sets_the_unsafe_code_lint() {
     let remedy = "Add this line below the module doc of the crate's root:";
-    repo::assert_none(remedy, &in_all_sources(crate_root_without_stand));
+    repo::assert_none(remedy, &in_all_sources(missing_unsafe_lint));
 }
 
 #[cfg(test)]
@@ -196,65 +197,74 @@ mod the_rules_can_fail {
     use super::*;
 
     /// Runs a check on one file, and returns its findings as text.
-    fn lines(check: fn(&File) -> Vec<Finding>, path: &str, text: &str) -> Vec<String> {
+    fn run_check(check: fn(&File) -> Vec<Finding>, path: &str, text: &str) -> Vec<String> {
         check(&File::new(path, text)).iter().map(ToString::to_string).collect()
     }
 
     #[test]
     fn on_banned_code() {
         for (banned, _) in BANNED_CODE {
-            let findings = lines(banned_code, "a.rs", &format!("fn a() {{\n    {banned}\n}}\n"));
+            let findings =
+                run_check(banned_code, "a.rs", &format!("fn a() {{\n    {banned}\n}}\n"));
             assert_eq!(findings.len(), 1, "{banned}");
             assert!(findings[0].starts_with("a.rs:2: "), "{findings:?}");
             let only_mentioned = format!("// no {banned} here\nlet a = \"{banned}\";\n");
-            assert!(lines(banned_code, "a.rs", &only_mentioned).is_empty(), "{banned}");
+            assert!(run_check(banned_code, "a.rs", &only_mentioned).is_empty(), "{banned}");
         }
     }
 
     #[test]
     fn on_early_returns() {
         let body = "fn a() {\n    let Some(b) = c() else { return };\n}\n";
-        assert_eq!(lines(early_returns, "a.rs", &format!("#[test]\n{body}{body}")).len(), 1);
+        assert_eq!(run_check(early_returns, "a.rs", &format!("#[test]\n{body}{body}")).len(), 1);
     }
 
     #[test]
-    fn on_vague_panics() {
-        assert_eq!(lines(vague_panics, "a.rs", "#[should_panic]\nfn a() {}\n").len(), 1);
+    fn on_panics_without_message() {
+        assert_eq!(
+            run_check(panics_without_message, "a.rs", "#[should_panic]\nfn a() {}\n").len(),
+            1
+        );
         let multi_line = "#[should_panic(\n    expected = \"Gang\"\n)]\nfn a() {}\n";
-        assert!(lines(vague_panics, "a.rs", multi_line).is_empty());
+        assert!(run_check(panics_without_message, "a.rs", multi_line).is_empty());
     }
 
     #[test]
-    fn on_marks_without_owner() {
+    fn on_markers_without_owner() {
         let source = "// TODO: later\n// TODO(ann): soon\nlet a = \"TODO\"; // mktemp XXXXXX\n";
-        assert_eq!(lines(marks_without_owner, "a.rs", source).len(), 1);
+        assert_eq!(run_check(markers_without_owner, "a.rs", source).len(), 1);
     }
 
     #[test]
-    fn on_sources_without_purpose() {
-        assert_eq!(lines(without_purpose, "a.rs", "use b;\n//! Late.\n").len(), 1);
-        assert!(lines(without_purpose, "a.rs", "//! Does a.\n").is_empty());
-        assert!(lines(without_purpose, "a/tests.rs", "use super::*;\n").is_empty());
+    fn on_missing_module_docs() {
+        assert_eq!(run_check(missing_module_doc, "a.rs", "use b;\n//! Late.\n").len(), 1);
+        assert!(run_check(missing_module_doc, "a.rs", "//! Does a.\n").is_empty());
+        assert!(run_check(missing_module_doc, "a/tests.rs", "use super::*;\n").is_empty());
     }
 
     #[test]
     fn on_unsafe() {
         let uncommented = "fn a() {\n    unsafe { b() }\n}\n";
-        assert_eq!(lines(silent_unsafe, "core/src/a.rs", uncommented).len(), 1);
-        assert_eq!(lines(silent_unsafe, "agent/sys/src/a.rs", uncommented).len(), 1);
+        assert_eq!(run_check(unjustified_unsafe, "core/src/a.rs", uncommented).len(), 1);
+        assert_eq!(run_check(unjustified_unsafe, "agent/sys/src/a.rs", uncommented).len(), 1);
         let commented = "// SAFETY: b has no preconditions.\n// Really.\nunsafe { b() }\n";
-        assert!(lines(silent_unsafe, "agent/sys/src/a.rs", commented).is_empty());
-        assert_eq!(lines(silent_unsafe, "core/src/a.rs", commented).len(), 1);
-        assert_eq!(lines(silent_unsafe, "core/src/a.rs", "#![allow(unsafe_code)]\n").len(), 1);
-        assert!(lines(silent_unsafe, "core/src/a.rs", "#![forbid(unsafe_code)]\n").is_empty());
+        assert!(run_check(unjustified_unsafe, "agent/sys/src/a.rs", commented).is_empty());
+        assert_eq!(run_check(unjustified_unsafe, "core/src/a.rs", commented).len(), 1);
+        assert_eq!(
+            run_check(unjustified_unsafe, "core/src/a.rs", "#![allow(unsafe_code)]\n").len(),
+            1
+        );
+        assert!(
+            run_check(unjustified_unsafe, "core/src/a.rs", "#![forbid(unsafe_code)]\n").is_empty()
+        );
     }
 
     #[test]
     fn on_crate_roots() {
-        assert_eq!(lines(crate_root_without_stand, "x/src/lib.rs", "pub mod a;\n").len(), 1);
+        assert_eq!(run_check(missing_unsafe_lint, "x/src/lib.rs", "pub mod a;\n").len(), 1);
         let deny_only = "#![deny(unsafe_code)]\n";
-        assert_eq!(lines(crate_root_without_stand, "x/src/lib.rs", deny_only).len(), 1);
-        assert!(lines(crate_root_without_stand, "agent/sys/src/lib.rs", deny_only).is_empty());
-        assert!(lines(crate_root_without_stand, "x/src/other.rs", "").is_empty());
+        assert_eq!(run_check(missing_unsafe_lint, "x/src/lib.rs", deny_only).len(), 1);
+        assert!(run_check(missing_unsafe_lint, "agent/sys/src/lib.rs", deny_only).is_empty());
+        assert!(run_check(missing_unsafe_lint, "x/src/other.rs", "").is_empty());
     }
 }

@@ -2,8 +2,8 @@
 
 use crate::repo::{self, File, Finding};
 
-const FIRST_LINE: &str = "#!/usr/bin/env bash";
-const STRICT: &str = "set -euo pipefail";
+const SHEBANG: &str = "#!/usr/bin/env bash";
+const STRICT_MODE: &str = "set -euo pipefail";
 
 /// Whether a file is a shell script to which these rules apply.
 fn is_script(file: &File) -> bool {
@@ -21,19 +21,19 @@ fn is_sourced(file: &File) -> bool {
 }
 
 /// Finds scripts that lack the shebang, strict mode, or a comment that states their purpose.
-fn lax_scripts(file: &File) -> Vec<Finding> {
+fn script_header_problems(file: &File) -> Vec<Finding> {
     if !is_script(file) {
         return Vec::new();
     }
     let lines: Vec<&str> = file.text.lines().collect();
     let mut findings = Vec::new();
     let is_library = is_sourced(file);
-    if !is_library && lines[0] != FIRST_LINE {
-        findings.push(Finding::new(&file.path, 1, format!("the first line must be {FIRST_LINE}")));
+    if !is_library && lines[0] != SHEBANG {
+        findings.push(Finding::new(&file.path, 1, format!("the first line must be {SHEBANG}")));
     }
     let is_command = |line: &&&str| !line.is_empty() && !line.starts_with('#');
-    if lines.iter().find(is_command) != Some(&STRICT) {
-        let message = format!("the first command must be {STRICT}");
+    if lines.iter().find(is_command) != Some(&STRICT_MODE) {
+        let message = format!("the first command must be {STRICT_MODE}");
         findings.push(Finding::new(&file.path, 1, message));
     }
     let has_purpose_comment = lines.get(1).is_some_and(|line| line.starts_with("# "));
@@ -44,15 +44,15 @@ fn lax_scripts(file: &File) -> Vec<Finding> {
 }
 
 #[test]
-fn scripts_stop_at_the_first_error() {
-    let findings: Vec<Finding> = repo::files().iter().flat_map(lax_scripts).collect();
+fn scripts_have_a_shebang_strict_mode_and_a_purpose() {
+    let findings: Vec<Finding> = repo::files().iter().flat_map(script_header_problems).collect();
     assert!(repo::files().iter().any(is_script), "no script was found");
     repo::assert_none("Fix these scripts:", &findings);
 }
 
 #[cfg(unix)]
 #[test]
-fn scripts_can_be_run() {
+fn scripts_are_executable() {
     use std::os::unix::fs::PermissionsExt;
     let mut findings = Vec::new();
     for script in repo::files().iter().filter(|file| is_script(file) && !is_sourced(file)) {
@@ -70,8 +70,9 @@ mod the_rules_can_fail {
     use super::*;
 
     #[test]
-    fn on_lax_scripts() {
-        let finding_count = |text: &str| lax_scripts(&File::new("scripts/x", text)).len();
+    fn on_bad_script_headers() {
+        let finding_count =
+            |text: &str| script_header_problems(&File::new("scripts/x", text)).len();
         assert_eq!(finding_count("#!/usr/bin/env bash\n# Does x.\n\nset -euo pipefail\nx\n"), 0);
         assert_eq!(finding_count("#!/usr/bin/env bash\n# Does x.\n\nx\nset -euo pipefail\n"), 1);
         assert_eq!(finding_count("#!/bin/sh\nset -eu\n"), 3, "first line, strictness, purpose");

@@ -7,9 +7,9 @@ const FILE_LINES_MAX: usize = 800;
 /// The most columns in a line of code.
 const LINE_COLUMNS_MAX: usize = 100;
 /// Top-level directories under which developers keep their checkouts.
-const PRIVATE_FOLDERS: [&str; 4] = ["home", "root", "work", "Users"];
+const PRIVATE_ROOT_DIRS: [&str; 4] = ["home", "root", "work", "Users"];
 /// Accounts whose home directories may be named: those of the examples, and that of Azure's VMs.
-const EXAMPLE_PEOPLE: [&str; 4] = ["ann", "ben", "user", "azureuser"];
+const EXAMPLE_ACCOUNTS: [&str; 4] = ["ann", "ben", "user", "azureuser"];
 
 /// Whether a file is handwritten code: Rust, shell, TOML, protobuf or Python.
 fn is_code(file: &File) -> bool {
@@ -34,7 +34,7 @@ fn too_wide(file: &File) -> Vec<Finding> {
     if !file.has_extension("rs") && !file.text.starts_with("#!") {
         return Vec::new();
     }
-    each_line(file, |line| {
+    check_each_line(file, |line| {
         let columns = line.chars().count();
         let is_too_wide = columns > LINE_COLUMNS_MAX && !line.contains("https://");
         is_too_wide.then(|| format!("{columns} columns, at most {LINE_COLUMNS_MAX} are allowed"))
@@ -43,7 +43,7 @@ fn too_wide(file: &File) -> Vec<Finding> {
 
 /// Finds trailing white space, carriage returns, tabs in Rust, and a missing final newline.
 fn stray_white_space(file: &File) -> Vec<Finding> {
-    let mut findings = each_line(file, |line| {
+    let mut findings = check_each_line(file, |line| {
         let has_forbidden_tab = file.has_extension("rs") && line.contains('\t');
         let problem = if line.ends_with([' ', '\t']) {
             "white space at the end of the line"
@@ -65,14 +65,14 @@ fn stray_white_space(file: &File) -> Vec<Finding> {
 
 /// Finds absolute paths into a developer's own directories, which exist on no other machine.
 fn private_paths(file: &File) -> Vec<Finding> {
-    each_line(file, |line| {
-        for directory in PRIVATE_FOLDERS {
+    check_each_line(file, |line| {
+        for directory in PRIVATE_ROOT_DIRS {
             let path = format!("/{directory}/");
             for (offset, _) in line.match_indices(&path) {
                 let previous_char = line[..offset].chars().next_back();
                 let is_inside_path =
                     previous_char.is_some_and(|c| c.is_alphanumeric() || "_.-}/".contains(c));
-                let is_example = EXAMPLE_PEOPLE
+                let is_example = EXAMPLE_ACCOUNTS
                     .iter()
                     .any(|account| line[offset + path.len()..].starts_with(account));
                 if !is_inside_path && !is_example {
@@ -85,7 +85,7 @@ fn private_paths(file: &File) -> Vec<Finding> {
 }
 
 /// Runs a check on each line. The check returns a message for a line that violates its rule.
-fn each_line(file: &File, check: impl Fn(&str) -> Option<String>) -> Vec<Finding> {
+fn check_each_line(file: &File, check: impl Fn(&str) -> Option<String>) -> Vec<Finding> {
     let indexed_lines = file.text.split('\n').enumerate();
     let check_line = |(line_index, line)| {
         check(line).map(|message| Finding::new(&file.path, line_index + 1, message))
@@ -94,30 +94,30 @@ fn each_line(file: &File, check: impl Fn(&str) -> Option<String>) -> Vec<Finding
 }
 
 /// Runs a check on every file of the repository.
-fn everywhere(check: impl Fn(&File) -> Vec<Finding>) -> Vec<Finding> {
+fn check_all_files(check: impl Fn(&File) -> Vec<Finding>) -> Vec<Finding> {
     repo::files().iter().flat_map(check).collect()
 }
 
 #[test]
-fn files_are_one_idea() {
+fn files_are_within_the_length_limit() {
     let remedy = "Split these files by idea; the soft limit is 500 lines:";
-    repo::assert_none(remedy, &everywhere(too_long));
+    repo::assert_none(remedy, &check_all_files(too_long));
 }
 
 #[test]
-fn lines_fit_the_screen() {
-    repo::assert_none("Break these lines:", &everywhere(too_wide));
+fn lines_are_within_the_width_limit() {
+    repo::assert_none("Break these lines:", &check_all_files(too_wide));
 }
 
 #[test]
 fn no_stray_white_space() {
-    repo::assert_none("Clean these lines:", &everywhere(stray_white_space));
+    repo::assert_none("Clean these lines:", &check_all_files(stray_white_space));
 }
 
 #[test]
-fn no_path_of_one_machine() {
+fn no_file_contains_a_developer_path() {
     let remedy = "Use a relative path, or one that every machine has:";
-    repo::assert_none(remedy, &everywhere(private_paths));
+    repo::assert_none(remedy, &check_all_files(private_paths));
 }
 
 #[cfg(test)]
@@ -125,49 +125,52 @@ mod the_rules_can_fail {
     use super::*;
 
     /// Runs a check on one file, and returns its findings as text.
-    fn lines(check: fn(&File) -> Vec<Finding>, path: &str, text: &str) -> Vec<String> {
+    fn run_check(check: fn(&File) -> Vec<Finding>, path: &str, text: &str) -> Vec<String> {
         check(&File::new(path, text)).iter().map(ToString::to_string).collect()
     }
 
     #[test]
     fn on_long_files() {
-        assert!(lines(too_long, "a.rs", &"x\n".repeat(800)).is_empty());
-        assert_eq!(lines(too_long, "a.rs", &"x\n".repeat(801)).len(), 1);
-        assert!(lines(too_long, "a.md", &"x\n".repeat(801)).is_empty(), "prose may be long");
-        assert_eq!(lines(too_long, "scripts/x", &format!("#!x\n{}", "x\n".repeat(800))).len(), 1);
+        assert!(run_check(too_long, "a.rs", &"x\n".repeat(800)).is_empty());
+        assert_eq!(run_check(too_long, "a.rs", &"x\n".repeat(801)).len(), 1);
+        assert!(run_check(too_long, "a.md", &"x\n".repeat(801)).is_empty(), "prose may be long");
+        assert_eq!(
+            run_check(too_long, "scripts/x", &format!("#!x\n{}", "x\n".repeat(800))).len(),
+            1
+        );
     }
 
     #[test]
     fn on_wide_lines() {
         let wide_line = "é".repeat(101);
-        assert!(lines(too_wide, "a.rs", &"é".repeat(100)).is_empty(), "columns, not bytes");
-        let findings = lines(too_wide, "a.rs", &format!("fine\n{wide_line}\n"));
+        assert!(run_check(too_wide, "a.rs", &"é".repeat(100)).is_empty(), "columns, not bytes");
+        let findings = run_check(too_wide, "a.rs", &format!("fine\n{wide_line}\n"));
         assert_eq!(findings, ["a.rs:2: 101 columns, at most 100 are allowed"]);
-        assert!(lines(too_wide, "a.rs", &format!("// https://{wide_line}")).is_empty());
-        assert!(lines(too_wide, "a.md", &wide_line).is_empty());
+        assert!(run_check(too_wide, "a.rs", &format!("// https://{wide_line}")).is_empty());
+        assert!(run_check(too_wide, "a.md", &wide_line).is_empty());
     }
 
     #[test]
     fn on_white_space() {
-        assert!(lines(stray_white_space, "a.md", "fine\n\nfine\n").is_empty());
-        let findings = lines(stray_white_space, "a.rs", "end \n\tx\nreturn\r\nlast");
+        assert!(run_check(stray_white_space, "a.md", "fine\n\nfine\n").is_empty());
+        let findings = run_check(stray_white_space, "a.rs", "end \n\tx\nreturn\r\nlast");
         assert_eq!(findings.len(), 4, "{findings:?}");
-        assert!(lines(stray_white_space, "Makefile", "\tx\n").is_empty());
+        assert!(run_check(stray_white_space, "Makefile", "\tx\n").is_empty());
     }
 
     #[test]
     fn on_private_paths() {
         let line_with_path = |directory: &str| format!("see `/{directory}/me/x`\n");
-        for directory in PRIVATE_FOLDERS {
+        for directory in PRIVATE_ROOT_DIRS {
             assert_eq!(
-                lines(private_paths, "a.md", &line_with_path(directory)).len(),
+                run_check(private_paths, "a.md", &line_with_path(directory)).len(),
                 1,
                 "{directory}"
             );
         }
         for allowed_path in ["/home/ann/x", "the/work/of", "$HOME/work/x", "/homes/", "${X}/root/"]
         {
-            assert!(lines(private_paths, "a.md", allowed_path).is_empty(), "{allowed_path}");
+            assert!(run_check(private_paths, "a.md", allowed_path).is_empty(), "{allowed_path}");
         }
     }
 }

@@ -1,11 +1,11 @@
 //! Rule for wording: the manual, help and messages use the standard terms of `STYLE.md`.
 
 use crate::crates::{is_product, without_tests};
-use crate::lexer::layers;
+use crate::lexer::split_source;
 use crate::repo::{self, File, Finding};
 
 /// Words that are never right in text for users, each with its replacement.
-const NEVER: [(&[&str], &str); 15] = [
+const BANNED_WORDS: [(&[&str], &str); 15] = [
     (&["anew"], "again"),
     (&["mend", "mends", "mended", "mending"], "fix, repair or recover"),
     (&["come home", "comes home", "came home"], "download"),
@@ -24,7 +24,7 @@ const NEVER: [(&[&str], &str); 15] = [
 ];
 /// Paths whose wording must not change: the table of terms itself, the ADRs, and the frozen keys of
 /// the replicated hash.
-const EXEMPT: [&str; 4] =
+const EXEMPT_PATHS: [&str; 4] =
     ["STYLE.md", "docs/adr/0", "core/src/detail/", "common/src/image/defect.rs"];
 /// Crates that no user runs.
 const TEST_CRATES: [&str; 3] = ["sim/", "integration/", "fake-nvml/"];
@@ -50,21 +50,21 @@ fn banned_words(path: &str, line_number: usize, text: &str) -> Vec<Finding> {
         let word = words.iter().find(occurs_in_prose)?;
         Some(Finding::new(path, line_number, format!("{word:?}: write {replacement}")))
     };
-    NEVER.iter().filter_map(to_finding).collect()
+    BANNED_WORDS.iter().filter_map(to_finding).collect()
 }
 
 /// Finds banned words in the text that users read: pages, string literals, and the doc comments
 /// that become help.
-fn in_file(file: &File) -> Vec<Finding> {
+fn banned_words_in_file(file: &File) -> Vec<Finding> {
     let mut texts: Vec<(usize, String)> = Vec::new();
     if file.has_extension("md") {
         texts.extend(
-            crate::documents::prose(file)
+            crate::documents::prose_lines(file)
                 .into_iter()
                 .map(|(line_number, text)| (line_number, text.into())),
         );
     } else if is_product(file) && !TEST_CRATES.iter().any(|prefix| file.path.starts_with(prefix)) {
-        let source = layers(without_tests(file));
+        let source = split_source(without_tests(file));
         texts.extend(source.strings);
         if file.path.contains("/args/") {
             texts.extend((1..).zip(source.comments).filter(|(_, text)| text.starts_with("///")));
@@ -78,15 +78,15 @@ fn in_file(file: &File) -> Vec<Finding> {
 
 #[test]
 fn the_manual_help_and_messages_use_standard_terms() {
-    let is_checked = |file: &&File| !EXEMPT.iter().any(|path| file.path.starts_with(path));
+    let is_checked = |file: &&File| !EXEMPT_PATHS.iter().any(|path| file.path.starts_with(path));
     let findings: Vec<Finding> =
-        repo::files().iter().filter(is_checked).flat_map(in_file).collect();
+        repo::files().iter().filter(is_checked).flat_map(banned_words_in_file).collect();
     repo::assert_none("Use the standard term (STYLE.md):", &findings);
 }
 
 #[test]
 fn the_rule_can_fail() {
-    let finding_count = |path: &str, text: &str| in_file(&File::new(path, text)).len();
+    let finding_count = |path: &str, text: &str| banned_words_in_file(&File::new(path, text)).len();
     assert_eq!(finding_count("docs/a.md", "Mend the folder.\nWe recommend the `folder` key.\n"), 2);
     let source = "// a folder\nlet folder = f(\"folder\", \"in {folder} only\", \"a folder\");\n";
     assert_eq!(finding_count("cli/src/a.rs", source), 1);

@@ -9,7 +9,7 @@ const PUBLIC_REGISTRY: &str = "registry+https://github.com/rust-lang/crates.io-i
 
 /// Finds the settings that a crate does not inherit from the workspace: lints, edition, Rust
 /// version and license.
-fn stray_settings(manifest: &File) -> Vec<Finding> {
+fn missing_inherited_settings(manifest: &File) -> Vec<Finding> {
     let required_settings = [
         "[lints]\nworkspace = true\n",
         "edition.workspace = true\n",
@@ -23,7 +23,7 @@ fn stray_settings(manifest: &File) -> Vec<Finding> {
 }
 
 /// Finds packages in `Cargo.lock` that do not come from crates.io.
-fn foreign_sources(lock_file: &File) -> Vec<Finding> {
+fn non_public_sources(lock_file: &File) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (line_index, line) in lock_file.text.lines().enumerate() {
         let Some(source) = line.strip_prefix("source = ") else { continue };
@@ -55,7 +55,8 @@ fn private_registries(file: &File) -> Vec<Finding> {
 #[test]
 fn every_crate_inherits_the_shared_settings() {
     let remedy = "Inherit these from the workspace:";
-    let findings: Vec<Finding> = manifests().flat_map(|(_, file)| stray_settings(file)).collect();
+    let findings: Vec<Finding> =
+        manifests().flat_map(|(_, file)| missing_inherited_settings(file)).collect();
     repo::assert_none(remedy, &findings);
     let workspace_manifest = &repo::get("Cargo.toml").text;
     for lint in ["unsafe_code = \"deny\"", "unwrap_used = \"deny\"", "missing_docs = \"warn\""] {
@@ -67,7 +68,7 @@ fn every_crate_inherits_the_shared_settings() {
 fn packages_come_from_the_public_registry() {
     let toml_files = repo::files().iter().filter(|file| file.has_extension("toml"));
     let mut findings: Vec<Finding> = toml_files.flat_map(private_registries).collect();
-    findings.extend(foreign_sources(repo::get("Cargo.lock")));
+    findings.extend(non_public_sources(repo::get("Cargo.lock")));
     repo::assert_none("Anyone must be able to build this from crates.io:", &findings);
 }
 
@@ -76,22 +77,22 @@ mod the_rules_can_fail {
     use super::*;
 
     /// The number of findings of a check on one file.
-    fn count(check: fn(&File) -> Vec<Finding>, path: &str, text: &str) -> usize {
+    fn finding_count(check: fn(&File) -> Vec<Finding>, path: &str, text: &str) -> usize {
         check(&File::new(path, text)).len()
     }
 
     #[test]
-    fn on_settings_of_its_own() {
+    fn on_settings_that_are_not_inherited() {
         let manifest = "edition = \"2021\"\nrust-version.workspace = true\n";
-        assert_eq!(count(stray_settings, "x/Cargo.toml", manifest), 3);
+        assert_eq!(finding_count(missing_inherited_settings, "x/Cargo.toml", manifest), 3);
     }
 
     #[test]
     fn on_private_registries() {
         let lock_file = format!("source = \"{PUBLIC_REGISTRY}\"\nsource = \"git+https://x\"\n");
-        assert_eq!(count(foreign_sources, "Cargo.lock", &lock_file), 1);
+        assert_eq!(finding_count(non_public_sources, "Cargo.lock", &lock_file), 1);
         let config = "[source.crates-io]\nreplace-with = \"mine\"\n[registries.mine]\n";
-        assert_eq!(count(private_registries, ".cargo/config.toml", config), 3);
-        assert_eq!(count(private_registries, "Cargo.toml", "clap = \"4\"\n"), 0);
+        assert_eq!(finding_count(private_registries, ".cargo/config.toml", config), 3);
+        assert_eq!(finding_count(private_registries, "Cargo.toml", "clap = \"4\"\n"), 0);
     }
 }

@@ -26,7 +26,7 @@ pub(crate) struct Outcome {
 }
 
 /// An outcome with this message, the request's warnings and no submitted jobs.
-pub(crate) fn done(viewer: &Viewer, message: String) -> Outcome {
+pub(crate) fn success_outcome(viewer: &Viewer, message: String) -> Outcome {
     Outcome { message, job_ids: Vec::new(), warnings: viewer.warnings() }
 }
 
@@ -34,12 +34,12 @@ pub(crate) fn done(viewer: &Viewer, message: String) -> Outcome {
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "Nothing")]
-pub(crate) struct Nothing {}
+pub(crate) struct NoParameters {}
 
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 #[schemars(rename = "Reason")]
-pub(crate) struct Reason {
+pub(crate) struct ReasonBody {
     /// Shown to the job's owner.
     reason: String,
 }
@@ -47,56 +47,56 @@ pub(crate) struct Reason {
 pub(crate) async fn cancel(
     viewer: Viewer,
     job_id: u64,
-    Reason { reason }: Reason,
+    ReasonBody { reason }: ReasonBody,
 ) -> Result<Outcome> {
     let response =
         viewer.client.cancel(v1::CancelRequest { job_id, reason, ..Default::default() }).await?;
     let verdict = if response.tasks == 0 { "had no tasks left to cancel" } else { "canceled" };
-    Ok(done(&viewer, format!("job {job_id} {verdict}")))
+    Ok(success_outcome(&viewer, format!("job {job_id} {verdict}")))
 }
 
 pub(crate) async fn hold(
     viewer: Viewer,
     job_id: u64,
-    Reason { reason }: Reason,
+    ReasonBody { reason }: ReasonBody,
 ) -> Result<Outcome> {
     viewer.client.hold(v1::HoldRequest { job_id, reason, ..Default::default() }).await?;
-    Ok(done(&viewer, format!("job {job_id} held")))
+    Ok(success_outcome(&viewer, format!("job {job_id} held")))
 }
 
-pub(crate) async fn release(viewer: Viewer, job_id: u64, _: Nothing) -> Result<Outcome> {
+pub(crate) async fn release(viewer: Viewer, job_id: u64, _: NoParameters) -> Result<Outcome> {
     viewer.client.release(v1::ReleaseRequest { job_id, ..Default::default() }).await?;
-    Ok(done(&viewer, format!("job {job_id} released")))
+    Ok(success_outcome(&viewer, format!("job {job_id} released")))
 }
 
 pub(crate) async fn suspend(
     viewer: Viewer,
     job_id: u64,
-    Reason { reason }: Reason,
+    ReasonBody { reason }: ReasonBody,
 ) -> Result<Outcome> {
     viewer.client.suspend(v1::SuspendRequest { job_id, reason, ..Default::default() }).await?;
-    Ok(done(&viewer, format!("job {job_id} suspended")))
+    Ok(success_outcome(&viewer, format!("job {job_id} suspended")))
 }
 
-pub(crate) async fn resume(viewer: Viewer, job_id: u64, _: Nothing) -> Result<Outcome> {
+pub(crate) async fn resume(viewer: Viewer, job_id: u64, _: NoParameters) -> Result<Outcome> {
     viewer.client.resume(v1::ResumeRequest { job_id, ..Default::default() }).await?;
-    Ok(done(&viewer, format!("job {job_id} resumed")))
+    Ok(success_outcome(&viewer, format!("job {job_id} resumed")))
 }
 
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 #[schemars(rename = "Rerun")]
-pub(crate) struct Rerun {
+pub(crate) struct RerunBody {
     /// Runs only the tasks that failed.
     #[serde(rename = "failed")]
-    failed: bool,
+    only_failed: bool,
 }
 
-pub(crate) async fn rerun(viewer: Viewer, job_id: u64, body: Rerun) -> Result<Outcome> {
+pub(crate) async fn rerun(viewer: Viewer, job_id: u64, body: RerunBody) -> Result<Outcome> {
     let mut new_jobs = Vec::new();
     let result = retry::retry(
         &viewer,
-        &Retry { job: job_id.to_string(), failed: body.failed, ..Default::default() },
+        &Retry { job: job_id.to_string(), failed: body.only_failed, ..Default::default() },
         |new_job| new_jobs.push(new_job),
     )
     .await;
@@ -107,13 +107,13 @@ pub(crate) async fn rerun(viewer: Viewer, job_id: u64, body: Rerun) -> Result<Ou
     }
     let message = new_jobs.iter().map(|job| &*job.summary).collect::<Vec<_>>().join("; ");
     let job_ids = new_jobs.iter().map(|job| job.response.job_id).collect();
-    Ok(Outcome { job_ids, ..done(&viewer, message) })
+    Ok(Outcome { job_ids, ..success_outcome(&viewer, message) })
 }
 
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 #[schemars(rename = "Drain")]
-pub(crate) struct Drain {
+pub(crate) struct DrainBody {
     reason: String,
     /// Stops and requeues running jobs after this time, such as `0s` or `1h`; by default, never.
     deadline: Option<String>,
@@ -122,7 +122,7 @@ pub(crate) struct Drain {
 pub(crate) async fn drain(
     viewer: Viewer,
     node: String,
-    Drain { reason, deadline }: Drain,
+    DrainBody { reason, deadline }: DrainBody,
 ) -> Result<Outcome> {
     let parse_duration_ms = |text: &str| {
         let invalid_deadline =
@@ -140,32 +140,32 @@ pub(crate) async fn drain(
     if !job_ids.is_empty() {
         viewer.add_warnings([format!("{} will {effect_on_jobs}", vm::jobs(&job_ids))]);
     }
-    Ok(done(&viewer, format!("node {node} accepts no new jobs")))
+    Ok(success_outcome(&viewer, format!("node {node} accepts no new jobs")))
 }
 
-pub(crate) async fn undrain(viewer: Viewer, node: String, _: Nothing) -> Result<Outcome> {
+pub(crate) async fn undrain(viewer: Viewer, node: String, _: NoParameters) -> Result<Outcome> {
     viewer.client.undrain(v1::UndrainRequest { node: node.clone(), ..Default::default() }).await?;
     let node_details = viewer.client.node(v1::GetNodeRequest { node: node.clone() }).await?;
     // The node may still be about to leave service, for example because of a cloud's notice.
     viewer.add_warnings(node_details.leaving);
-    Ok(done(&viewer, format!("node {node} undrained")))
+    Ok(success_outcome(&viewer, format!("node {node} undrained")))
 }
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "Resize")]
-pub(crate) struct Resize {
+pub(crate) struct ResizeBody {
     /// The number of VMs to keep even without jobs.
     min: u32,
     max: u32,
     /// What happens to the jobs on VMs above the maximum; by default, the pool's setting.
-    running: Option<Running>,
+    running: Option<RunningJobsPolicy>,
 }
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "Running")]
-enum Running {
+enum RunningJobsPolicy {
     Requeue,
     Wait,
     Terminate,
@@ -174,7 +174,7 @@ enum Running {
 pub(crate) async fn resize(
     viewer: Viewer,
     pool: String,
-    Resize { min, max, running }: Resize,
+    ResizeBody { min, max, running }: ResizeBody,
 ) -> Result<Outcome> {
     let response = viewer.client.pool(v1::GetPoolRequest { pool: pool.clone() }).await?;
     let managed = response.pool.and_then(|it| it.managed).unwrap_or_default();
@@ -187,9 +187,9 @@ pub(crate) async fn resize(
         ));
     };
     let running_jobs_policy = match running {
-        Some(Running::Requeue) => v1::RunningJobs::Requeue,
-        Some(Running::Wait) => v1::RunningJobs::Wait,
-        Some(Running::Terminate) => v1::RunningJobs::Terminate,
+        Some(RunningJobsPolicy::Requeue) => v1::RunningJobs::Requeue,
+        Some(RunningJobsPolicy::Wait) => v1::RunningJobs::Wait,
+        Some(RunningJobsPolicy::Terminate) => v1::RunningJobs::Terminate,
         None => old_settings.running(),
     };
     let settings =
@@ -206,15 +206,16 @@ pub(crate) async fn resize(
     viewer.add_warnings(
         managed_pool::no_provider(&managed).map(|(problem, fix)| format!("{problem}; {fix}")),
     );
-    Ok(done(&viewer, message))
+    Ok(success_outcome(&viewer, message))
 }
 
 impl Outcome {
     /// Stores the message and the warnings as the session's flash messages, which its next page
     /// shows. Returns the relative URL of the first submitted job, if there is one.
-    pub(crate) fn flash(self, session: &Session) -> Option<String> {
+    pub(crate) fn store_as_flash(self, session: &Session) -> Option<String> {
         let warnings = self.warnings.into_iter().map(|text| (Tone::Plain, text));
-        *lock(&session.flash) = [(Tone::Good, self.message)].into_iter().chain(warnings).collect();
+        *lock(&session.flash_messages) =
+            [(Tone::Good, self.message)].into_iter().chain(warnings).collect();
         self.job_ids.first().map(|id| format!("jobs/{id}"))
     }
 }

@@ -1,7 +1,7 @@
 //! The state that all requests share, and the authentication of each request's user.
 
 use crate::error::{Result, WebError};
-use crate::oidc::Oidc;
+use crate::oidc::OidcClient;
 use crate::sessions::{Secret, Session, Sessions, lock, sha256};
 use crate::site::{self, Site};
 use axum::extract::FromRequestParts;
@@ -19,7 +19,7 @@ use yard_sdk::{Cluster, ConnectOptions, Notice};
 pub(crate) const SESSION_COOKIE: &str = "session";
 /// The header with which an open page polls for an update. Its value is the hash of the content
 /// that the page currently shows.
-pub(crate) const VERSION_HEADER: &str = "yard-version";
+pub(crate) const PAGE_VERSION_HEADER: &str = "yard-version";
 
 /// The state that all requests share.
 pub(crate) struct App {
@@ -27,47 +27,47 @@ pub(crate) struct App {
     pub(crate) mode: Mode,
     pub(crate) sessions: Arc<Sessions>,
     /// Lets the whole portal fetch only one explanation of a queued job at a time.
-    pub(crate) explain_turn: Arc<tokio::sync::Mutex<()>>,
+    pub(crate) explain_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 pub(crate) enum Mode {
     /// `yard ui`: anyone who has the token acts as the user who started the program. The session
     /// cookie is limited to `signed_in_site`, and is accepted only there.
-    Local { token: String, session: Arc<Session>, home: Site },
+    Local { token: String, session: Arc<Session>, signed_in_site: Site },
     /// `yard portal`: a service for many users, each with their own certificate.
-    Shared(Box<Shared>),
+    Shared(Box<SharedPortal>),
 }
 
 /// The state that only `yard portal` has.
-pub(crate) struct Shared {
+pub(crate) struct SharedPortal {
     /// Returns the options with which the portal service itself connects: its current certificate
     /// and the coordinators' addresses.
-    pub(crate) service: Box<dyn Fn() -> Result<Options> + Send + Sync>,
-    pub(crate) oidc: Option<Oidc>,
-    pub(crate) session_ms: u64,
+    pub(crate) service_options: Box<dyn Fn() -> Result<Options> + Send + Sync>,
+    pub(crate) oidc: Option<OidcClient>,
+    pub(crate) session_lifetime_ms: u64,
 }
 
 impl App {
     pub(crate) fn new(site: Site, mode: Mode) -> Arc<App> {
-        Arc::new(App { site, mode, sessions: Arc::default(), explain_turn: Arc::default() })
+        Arc::new(App { site, mode, sessions: Arc::default(), explain_lock: Arc::default() })
     }
 
     /// The site that serves signed-in browsers. With `yard ui`, its path is a secret.
-    pub(crate) fn home(&self) -> &Site {
+    pub(crate) fn signed_in_site(&self) -> &Site {
         match &self.mode {
-            Mode::Local { home: signed_in_site, .. } => signed_in_site,
+            Mode::Local { signed_in_site, .. } => signed_in_site,
             Mode::Shared(_) => &self.site,
         }
     }
 
     /// The session cookie of a request, if this site accepts one.
     pub(crate) fn session_cookie<'a>(&self, headers: &'a HeaderMap) -> Option<Secret<'a>> {
-        let is_signed_in_site = self.site.base() == self.home().base();
+        let is_signed_in_site = self.site.base_path() == self.signed_in_site().base_path();
         self.site.cookie(headers, SESSION_COOKIE).filter(|_| is_signed_in_site).map(Secret::Cookie)
     }
 
     /// The session for a bearer token. The caller must still check that the coordinators accept it.
-    pub(crate) fn session_of(&self, secret: &str) -> Result<Arc<Session>> {
+    pub(crate) fn session_for_token(&self, secret: &str) -> Result<Arc<Session>> {
         let invalid_token = |fix| WebError::unauthenticated("the token is not valid", fix);
         match &self.mode {
             Mode::Local { token, session, .. } if sha256(token) == sha256(secret) => {
@@ -78,16 +78,16 @@ impl App {
                 // The addresses in a credential are ignored: they could name any host.
                 let credential = Credential::parse(secret)
                     .map_err(|_| invalid_token("create one with `yard portal token`"))?;
-                shared.session(credential.identity)
+                shared.new_session(credential.identity)
             }
         }
     }
 }
 
-impl Shared {
+impl SharedPortal {
     /// Creates a session that calls the coordinators with a user's certificate.
-    pub(crate) fn session(&self, identity: Identity) -> Result<Arc<Session>> {
-        let service_options = (self.service)()?;
+    pub(crate) fn new_session(&self, identity: Identity) -> Result<Arc<Session>> {
+        let service_options = (self.service_options)()?;
         let peer = identity.peer().clone();
         let is_same_cluster =
             identity.trust().fingerprint() == service_options.identity.trust().fingerprint();
@@ -97,7 +97,7 @@ impl Shared {
         let message = "the token has expired, or belongs to another cluster";
         let client =
             client.ok_or_else(|| WebError::unauthenticated(message, "create a new one"))?;
-        Ok(Session::new(client, peer.principal.number(), peer.not_after_wall_ms))
+        Ok(Session::new(client, peer.principal.numeric_id(), peer.not_after_wall_ms))
     }
 }
 
@@ -109,9 +109,9 @@ pub(crate) struct Viewer {
     pub(crate) session: Arc<Session>,
     pub(crate) user: v1::User,
     /// The requested path and query, relative to the site.
-    pub(crate) address: String,
+    pub(crate) relative_url: String,
     /// Set if an open page polls for an update; see [`PAGE_VERSION_HEADER`].
-    pub(crate) version: Option<String>,
+    pub(crate) page_version: Option<String>,
     warnings: Arc<Mutex<BTreeSet<String>>>,
 }
 
@@ -155,11 +155,11 @@ impl FromRequestParts<Arc<App>> for Viewer {
 
     async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Viewer> {
         let not_signed_in = || WebError::unauthenticated("you are not signed in", "");
-        let bearer = site::bearer(&parts.headers).map(Secret::Bearer);
+        let bearer = site::bearer_token(&parts.headers).map(Secret::Bearer);
         let secret = bearer.or(app.session_cookie(&parts.headers)).ok_or_else(not_signed_in)?;
         let (session, is_new_session) = match (app.sessions.get(secret), secret) {
             (Some(session), _) => (session, false),
-            (None, Secret::Bearer(token)) => (app.session_of(token)?, true),
+            (None, Secret::Bearer(token)) => (app.session_for_token(token)?, true),
             (None, Secret::Cookie(_)) => return Err(not_signed_in()),
         };
         let user = authenticate(&session).await.inspect_err(|error| {
@@ -185,8 +185,8 @@ impl FromRequestParts<Arc<App>> for Viewer {
             app: Arc::clone(app),
             session,
             user,
-            address: parts.uri.to_string().trim_start_matches('/').into(),
-            version: site::header(&parts.headers, VERSION_HEADER).map(String::from),
+            relative_url: parts.uri.to_string().trim_start_matches('/').into(),
+            page_version: site::header(&parts.headers, PAGE_VERSION_HEADER).map(String::from),
             warnings,
         })
     }

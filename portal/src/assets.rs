@@ -41,7 +41,7 @@ static ASSETS: [Asset; 3] = [
 ];
 
 /// The relative URL of an asset. It changes with the content, so browsers can cache it forever.
-pub(crate) fn address(name: &str) -> String {
+pub(crate) fn versioned_url(name: &str) -> String {
     const VERSION_CHARS: usize = 12;
     static CONTENT_HASH: LazyLock<String> = LazyLock::new(|| {
         let contents: String = ASSETS.iter().map(|asset| asset.content).collect();

@@ -1,12 +1,12 @@
 //! The configuration file of `yard portal`.
 
-use crate::server::{ADDRESS_CONNECTIONS_MAX, Limits, PROXY_CONNECTIONS_MAX};
-use crate::site::{PublicUrl, secure_url};
+use crate::server::{ADDRESS_CONNECTIONS_MAX, ConnectionLimits, PROXY_CONNECTIONS_MAX};
+use crate::site::{PublicUrl, parse_secure_url};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
-use yard_common::limits::{MEMBERS_MAX, SESSION_LIFE_MS, WEBHOOKS_MAX};
+use yard_common::limits::{MEMBERS_MAX, SESSION_LIFETIME_RANGE_MS, WEBHOOKS_MAX};
 use yard_common::spec::time::DurationMs;
 use yard_proto::internal::ConfiguredWorkspace;
 use yard_proto::v1::{Grant, Role};
@@ -14,9 +14,9 @@ use yard_runtime::config::{self, ConfigError, Section, Setting};
 use yard_runtime::files;
 
 /// The default data directory.
-pub const DIRECTORY: &str = "/var/lib/yard/portal";
-const PORT: u16 = 8443;
-const LIST_MAX: usize = 256;
+pub const DEFAULT_DIRECTORY: &str = "/var/lib/yard/portal";
+const DEFAULT_PORT: u16 = 8443;
+const LIST_LEN_MAX: usize = 256;
 const SECRET_BYTES_MAX: usize = 4_096;
 
 /// The configuration of the portal service.
@@ -30,14 +30,14 @@ pub struct Config {
     pub coordinators: Vec<String>,
     /// The file with the token with which the portal joins the cluster at its first start.
     pub token_file: Option<PathBuf>,
-    pub(crate) listen: SocketAddr,
+    pub(crate) listen_address: SocketAddr,
     /// Host names to accept in addition to that of `url`.
-    pub(crate) hosts: Vec<String>,
-    pub(crate) limits: Limits,
-    pub(crate) tls: bool,
+    pub(crate) extra_hosts: Vec<String>,
+    pub(crate) limits: ConnectionLimits,
+    pub(crate) serves_tls: bool,
     /// The certificate chain and its private key. `None`: a self-signed certificate.
-    pub(crate) certificate: Option<[PathBuf; 2]>,
-    pub(crate) session_ms: u64,
+    pub(crate) certificate_paths: Option<[PathBuf; 2]>,
+    pub(crate) session_lifetime_ms: u64,
     pub(crate) oidc: Option<OidcConfig>,
     pub(crate) webhooks: Vec<WebhookConfig>,
 }
@@ -53,13 +53,13 @@ pub(crate) struct OidcConfig {
     pub(crate) unix_claim: Option<String>,
     pub(crate) require_verified_email: bool,
     /// The lifetime of a certificate from `yard login`.
-    pub(crate) login_ms: u64,
-    pub(crate) groups: Vec<Group>,
+    pub(crate) login_lifetime_ms: u64,
+    pub(crate) groups: Vec<OidcGroup>,
 }
 
 /// A group at the identity provider, and the roles that its members get.
 #[derive(Debug)]
-pub(crate) struct Group {
+pub(crate) struct OidcGroup {
     pub(crate) name: String,
     pub(crate) grants: Vec<Grant>,
 }
@@ -73,7 +73,7 @@ pub(crate) struct WebhookConfig {
     pub(crate) is_slack: bool,
     /// The workspaces whose jobs may use the webhook. Empty: all.
     pub(crate) workspaces: Vec<String>,
-    pub(crate) per_minute: u32,
+    pub(crate) requests_per_minute: u32,
 }
 
 impl Config {
@@ -115,16 +115,19 @@ impl Config {
 
     pub(crate) fn build(root: &mut Section<'_>) -> Option<Config> {
         let url: Option<PublicUrl> =
-            root.about("The address that users open").required("url", "a URL");
-        root.about("Where to listen; by default on all addresses, at the port of url or else 8443");
+            root.describe("The address that users open").required("url", "a URL");
+        root.describe(
+            "Where to listen; by default on all addresses, at the port of url or else 8443",
+        );
         let listen_address: Option<SocketAddr> = root.optional("listen", "\"address:port\"");
         let serves_tls =
-            root.about("false: plain HTTP, for a reverse proxy on this host").flag("tls", true);
+            root.describe("false: plain HTTP, for a reverse proxy on this host").flag("tls", true);
         let default_ip = if serves_tls { Ipv4Addr::UNSPECIFIED } else { Ipv4Addr::LOCALHOST };
-        let default_port = url.as_ref().and_then(|PublicUrl(url)| url.port()).unwrap_or(PORT);
+        let default_port =
+            url.as_ref().and_then(|PublicUrl(url)| url.port()).unwrap_or(DEFAULT_PORT);
         let listen_address = listen_address.unwrap_or((default_ip, default_port).into());
         if !serves_tls && !listen_address.ip().is_loopback() {
-            root.refuse(
+            root.report_conflict(
                 "listen",
                 &listen_address.to_string(),
                 "tls = false needs a loopback address",
@@ -134,117 +137,135 @@ impl Config {
         if let Some(url) =
             url.as_ref().filter(|PublicUrl(url)| serves_tls && url.scheme() == "http")
         {
-            root.refuse(
+            root.report_conflict(
                 "url",
                 &url.to_string(),
                 "the portal serves TLS",
                 "write https://, or set tls = false",
             );
         }
-        let certificate_paths = certificate(root);
-        let extra_hosts = root
-            .about("Host names to accept in addition to that of url")
-            .list("hosts", LIST_MAX, "names");
-        let limits = limits(root, serves_tls);
-        let session_lifetime_ms =
-            lifetime(root.about("How long a browser stays signed in"), "session_life", "12h");
+        let certificate_paths = parse_certificate_paths(root);
+        let extra_hosts = root.describe("Host names to accept in addition to that of url").list(
+            "hosts",
+            LIST_LEN_MAX,
+            "names",
+        );
+        let limits = parse_limits(root, serves_tls);
+        let session_lifetime_ms = parse_lifetime_ms(
+            root.describe("How long a browser stays signed in"),
+            "session_life",
+            "12h",
+        );
         let directory = root
-            .about("Data directory, for the service's identity")
-            .path("directory", Path::new(DIRECTORY));
+            .describe("Data directory, for the service's identity")
+            .path("directory", Path::new(DEFAULT_DIRECTORY));
         if !directory.is_absolute() {
-            root.refuse(
+            root.report_conflict(
                 "directory",
                 &directory.display().to_string(),
                 "the path is relative",
                 "write an absolute path",
             );
         }
-        root.about("Coordinators to try; those learned from the cluster are remembered");
+        root.describe("Coordinators to try; those learned from the cluster are remembered");
         let coordinators = root.list("coordinators", MEMBERS_MAX, "\"host:port\"");
-        root.about("File with a token from `yard service add`, for the first start");
+        root.describe("File with a token from `yard service add`, for the first start");
         let token_file = root.optional("token_file", "a path");
-        let oidc = root.section("oidc", oidc);
-        let webhooks = root.named("webhooks", WEBHOOKS_MAX, webhook);
+        let oidc = root.section("oidc", parse_oidc);
+        let webhooks = root.named_sections("webhooks", WEBHOOKS_MAX, parse_webhook);
         Some(Config {
             url: url?,
             directory,
             coordinators,
             token_file,
-            listen: listen_address,
-            hosts: extra_hosts,
+            listen_address,
+            extra_hosts,
             limits,
-            tls: serves_tls,
-            certificate: certificate_paths,
-            session_ms: session_lifetime_ms,
+            serves_tls,
+            certificate_paths,
+            session_lifetime_ms,
             oidc,
             webhooks,
         })
     }
 }
 
-fn certificate(root: &mut Section<'_>) -> Option<[PathBuf; 2]> {
-    root.about("Certificate chain in PEM format; by default a self-signed certificate");
+fn parse_certificate_paths(root: &mut Section<'_>) -> Option<[PathBuf; 2]> {
+    root.describe("Certificate chain in PEM format; by default a self-signed certificate");
     let chain: Option<PathBuf> = root.optional("cert_file", "a path");
     let key: Option<PathBuf> =
-        root.about("Private key of cert_file").optional("key_file", "a path");
+        root.describe("Private key of cert_file").optional("key_file", "a path");
     if chain.is_some() != key.is_some() {
-        root.refuse("key_file", "", "cert_file and key_file belong together", "set both");
+        root.report_conflict("key_file", "", "cert_file and key_file belong together", "set both");
     }
     chain.zip(key).map(Into::into)
 }
 
-fn limits(root: &mut Section<'_>, serves_tls: bool) -> Limits {
-    root.about("Most connections from one IPv4 address or IPv6 /64");
+fn parse_limits(root: &mut Section<'_>, serves_tls: bool) -> ConnectionLimits {
+    root.describe("Most connections from one IPv4 address or IPv6 /64");
     let valid_range = 1..=PROXY_CONNECTIONS_MAX as u64;
     let per_address =
         root.number("connections_per_address", ADDRESS_CONNECTIONS_MAX as u64, valid_range);
-    root.about("Reverse proxies, which get a higher limit; with tls = false, by default this host");
+    root.describe(
+        "Reverse proxies, which get a higher limit; with tls = false, by default this host",
+    );
     let default_proxies =
-        if serves_tls { Vec::new() } else { Limits::behind_local_proxy().proxies };
-    let proxies: Vec<IpAddr> = root.list_or("proxies", default_proxies, LIST_MAX, "IP addresses");
+        if serves_tls { Vec::new() } else { ConnectionLimits::behind_local_proxy().proxies };
+    let proxies: Vec<IpAddr> =
+        root.list_or("proxies", default_proxies, LIST_LEN_MAX, "IP addresses");
     let proxies = proxies.iter().map(IpAddr::to_canonical).collect();
-    Limits { per_address: per_address as usize, proxies }
+    ConnectionLimits { per_address: per_address as usize, proxies }
 }
 
-fn oidc(section: &mut Section<'_>) -> Option<OidcConfig> {
-    section.about("Issuer URL of the OpenID Connect provider; without it, users sign in by link");
+fn parse_oidc(section: &mut Section<'_>) -> Option<OidcConfig> {
+    section
+        .describe("Issuer URL of the OpenID Connect provider; without it, users sign in by link");
     let issuer: Option<String> = section.optional("issuer", "a URL");
-    let client_id = section.about("The portal's client ID").optional("client_id", "text");
+    let client_id = section.describe("The portal's client ID").optional("client_id", "text");
     let client_secret_file = section
-        .about("File with the client secret, if there is one")
+        .describe("File with the client secret, if there is one")
         .optional("client_secret_file", "a path");
     let default_scopes = ["openid", "profile", "email"].map(String::from).into();
-    let scopes =
-        section.about("Scopes to request").list_or("scopes", default_scopes, LIST_MAX, "scopes");
-    let name_claim = section.about("Claim with the user name").value(
+    let scopes = section.describe("Scopes to request").list_or(
+        "scopes",
+        default_scopes,
+        LIST_LEN_MAX,
+        "scopes",
+    );
+    let name_claim = section.describe("Claim with the user name").value_or(
         "name_claim",
         "preferred_username".into(),
         "a claim",
     );
-    let groups_claim = section.about("Claim with the user's groups").value(
+    let groups_claim = section.describe("Claim with the user's groups").value_or(
         "groups_claim",
         "groups".into(),
         "a claim",
     );
-    section.about("Claim with the Unix account; users must not be able to edit it");
+    section.describe("Claim with the Unix account; users must not be able to edit it");
     let unix_claim = section.optional("unix_claim", "a claim");
-    section.about("false: accept the claim email from a provider that sends no email_verified");
+    section.describe("false: accept the claim email from a provider that sends no email_verified");
     let require_verified_email = section.flag("require_verified_email", true);
     let login_lifetime_ms =
-        lifetime(section.about("How long `yard login` lasts"), "login_life", "7d");
-    let groups = section.named("groups", LIST_MAX, |name, group| {
-        let roles = group.list::<GroupRole>("roles", LIST_MAX, "\"WORKSPACE:ROLE\"");
-        Group {
+        parse_lifetime_ms(section.describe("How long `yard login` lasts"), "login_life", "7d");
+    let groups = section.named_sections("groups", LIST_LEN_MAX, |name, group| {
+        let roles = group.list::<GroupRole>("roles", LIST_LEN_MAX, "\"WORKSPACE:ROLE\"");
+        OidcGroup {
             name: name.into(),
             grants: roles.into_iter().map(|GroupRole(grant)| grant).collect(),
         }
     });
     if issuer.is_some() != client_id.is_some() || issuer.is_none() && !groups.is_empty() {
-        section.refuse("issuer", "", "single sign-on needs issuer and client_id", "set both");
+        section.report_conflict(
+            "issuer",
+            "",
+            "single sign-on needs issuer and client_id",
+            "set both",
+        );
     }
     let issuer = issuer?;
-    if let Err(fix) = secure_url(&issuer) {
-        section.refuse("issuer", &issuer, "invalid issuer", &fix);
+    if let Err(fix) = parse_secure_url(&issuer) {
+        section.report_conflict("issuer", &issuer, "invalid issuer", &fix);
     }
     Some(OidcConfig {
         issuer,
@@ -255,45 +276,60 @@ fn oidc(section: &mut Section<'_>) -> Option<OidcConfig> {
         groups_claim,
         unix_claim,
         require_verified_email,
-        login_ms: login_lifetime_ms,
+        login_lifetime_ms,
         groups,
     })
 }
 
-fn webhook(name: &str, section: &mut Section<'_>) -> WebhookConfig {
-    let format: String = section.value("format", "generic".into(), "generic or slack");
+fn parse_webhook(name: &str, section: &mut Section<'_>) -> WebhookConfig {
+    let format: String = section.value_or("format", "generic".into(), "generic or slack");
     let config = WebhookConfig {
         name: name.into(),
         url: section.optional("url", "a URL"),
         url_file: section.optional("url_file", "a path"),
         secret_file: section.optional("secret_file", "a path"),
         is_slack: format == "slack",
-        workspaces: section.list("workspaces", LIST_MAX, "names"),
-        per_minute: section.number("per_minute", 60, 1..=6_000) as u32,
+        workspaces: section.list("workspaces", LIST_LEN_MAX, "names"),
+        requests_per_minute: section.number("per_minute", 60, 1..=6_000) as u32,
     };
     if !config.is_slack && format != "generic" {
-        section.refuse("format", &format, "unknown format", "write generic or slack");
+        section.report_conflict("format", &format, "unknown format", "write generic or slack");
     }
     if config.url.is_some() == config.url_file.is_some() {
-        section.refuse("url", "", "a webhook needs one address", "set either url or url_file");
+        section.report_conflict(
+            "url",
+            "",
+            "a webhook needs one address",
+            "set either url or url_file",
+        );
     }
     if !config.is_slack && config.secret_file.is_none() {
         let fix = "name a file with the output of: openssl rand -base64 32";
-        section.refuse("secret_file", "", "only Slack webhooks work without a secret", fix);
+        section.report_conflict(
+            "secret_file",
+            "",
+            "only Slack webhooks work without a secret",
+            fix,
+        );
     }
     let names = config.workspaces.iter().chain([&config.name]);
     for name in names.filter(|name| !yard_common::name::is_name(name)) {
         let key = if *name == config.name { "name" } else { "workspaces" };
-        section.refuse(key, name, "invalid name", "use lowercase letters, digits and dashes");
+        section.report_conflict(
+            key,
+            name,
+            "invalid name",
+            "use lowercase letters, digits and dashes",
+        );
     }
     config
 }
 
-fn lifetime(section: &mut Section<'_>, key: &'static str, default: &str) -> u64 {
+fn parse_lifetime_ms(section: &mut Section<'_>, key: &'static str, default: &str) -> u64 {
     let duration: DurationMs =
-        section.value(key, default.parse().expect("the default is a duration"), "a duration");
-    if !SESSION_LIFE_MS.contains(&duration.ms()) {
-        section.refuse(
+        section.value_or(key, default.parse().expect("the default is a duration"), "a duration");
+    if !SESSION_LIFETIME_RANGE_MS.contains(&duration.ms()) {
+        section.report_conflict(
             key,
             &duration.to_string(),
             "out of range",

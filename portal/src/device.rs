@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use yard_sdk::{Error, ErrorKind};
 
 /// The default polling interval, and its increase after `slow_down`.
-const INTERVAL_S: u64 = 5;
+const POLL_INTERVAL_S: u64 = 5;
 
 /// The device authorization response: the code and the page with which the user confirms a login.
 #[derive(Serialize, Deserialize)]
@@ -44,7 +44,7 @@ pub struct Approval {
 /// The portal's response when the CLI polls for the result of a login.
 #[derive(Serialize, Deserialize)]
 #[serde(tag = "status", rename_all = "snake_case")]
-pub(crate) enum Poll {
+pub(crate) enum PollResponse {
     Pending,
     SlowDown,
     Approved(Approval),
@@ -58,25 +58,25 @@ pub async fn authorize(
     portal: &PublicUrl,
     show_prompt: impl FnOnce(&Prompt),
 ) -> Result<Approval, Error> {
-    let http = outbound::client().map_err(|reason| Error::new(ErrorKind::Local, reason, ""))?;
-    let prompt: Prompt = call(portal, http.post(format!("{portal}auth/device"))).await?;
+    let http = outbound::new_client().map_err(|reason| Error::new(ErrorKind::Local, reason, ""))?;
+    let prompt: Prompt = call_portal(portal, http.post(format!("{portal}auth/device"))).await?;
     show_prompt(&prompt);
     let started_at = Instant::now();
-    let mut interval_s = prompt.interval.unwrap_or(INTERVAL_S).clamp(1, 60);
+    let mut interval_s = prompt.interval.unwrap_or(POLL_INTERVAL_S).clamp(1, 60);
     while started_at.elapsed().as_secs() < prompt.expires_in {
         tokio::time::sleep(Duration::from_secs(interval_s)).await;
         let poll_request =
             http.post(format!("{portal}auth/device/token")).body(prompt.device_code.clone());
-        match call(portal, poll_request).await? {
-            Poll::Pending => {}
-            Poll::SlowDown => interval_s += INTERVAL_S,
-            Poll::Approved(approval) => return Ok(approval),
+        match call_portal(portal, poll_request).await? {
+            PollResponse::Pending => {}
+            PollResponse::SlowDown => interval_s += POLL_INTERVAL_S,
+            PollResponse::Approved(approval) => return Ok(approval),
         }
     }
     Err(Error::new(ErrorKind::Denied, "the code has expired", "run `yard login` again"))
 }
 
-async fn call<T: DeserializeOwned>(
+async fn call_portal<T: DeserializeOwned>(
     portal: &PublicUrl,
     request: reqwest::RequestBuilder,
 ) -> Result<T, Error> {
@@ -86,7 +86,7 @@ async fn call<T: DeserializeOwned>(
         Success(T),
         Refused(WebError),
     }
-    match outbound::json(request).await {
+    match outbound::fetch_json(request).await {
         Ok(PortalResponse::Success(response)) => Ok(response),
         Ok(PortalResponse::Refused(error)) => {
             Err(Error::new(ErrorKind::Denied, error.message, error.fix))

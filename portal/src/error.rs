@@ -62,7 +62,7 @@ impl WebError {
     }
 
     /// The message and the fix, on one line.
-    pub(crate) fn line(&self) -> String {
+    pub(crate) fn message_with_fix(&self) -> String {
         if self.fix.is_empty() {
             self.message.clone()
         } else {

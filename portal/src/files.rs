@@ -2,7 +2,7 @@
 
 use crate::app::Viewer;
 use crate::error::{Result, WebError};
-use crate::input::segment;
+use crate::input::encode_segment;
 use axum::body::Body;
 use axum::http::StatusCode;
 use axum::http::header::{
@@ -18,17 +18,17 @@ use std::io;
 use tokio::sync::mpsc;
 use yard_client::{Client, FileBytes};
 use yard_proto::v1;
-use yard_runtime::download::join;
+use yard_runtime::download::join_relative;
 
 const PAGE_SIZE: u32 = 500;
 /// The most pages of a directory listing that are searched for a symlink. If the symlink is on a
 /// later page, a download through it fails with `Forbidden` instead of a more helpful error.
 const SEARCHED_PAGES_MAX: usize = 100;
-const BLOCK_BYTES: u64 = 512;
+const TAR_BLOCK_BYTES: u64 = 512;
 
 /// Sends the body of a download. Sending an error aborts the response, so that an incomplete
 /// download never looks complete.
-pub(crate) type Sink = mpsc::Sender<io::Result<Bytes>>;
+pub(crate) type BodySender = mpsc::Sender<io::Result<Bytes>>;
 
 #[derive(Clone, Default, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
@@ -47,14 +47,15 @@ pub(crate) struct FileQuery {
 
 impl FileQuery {
     /// The location of the requested path. If the query names no node, finds the node that has it.
-    async fn place(&self, viewer: &Viewer, job_id: u64) -> Result<v1::FilePlace> {
+    async fn locate(&self, viewer: &Viewer, job_id: u64) -> Result<v1::FilePlace> {
         let FileQuery { path, mut node, task, attempt, .. } = self.clone();
         let path = path.trim_matches('/').to_string();
-        crate::queries::require_task(viewer, job_id, task).await?;
+        crate::queries::require_task_of_array(viewer, job_id, task).await?;
         if node.is_empty() || path.is_empty() {
             let request = v1::ListOutputsRequest { job_id, task, attempt, warnings_only: false };
             let output_name = path.split('/').next().unwrap_or_default();
-            node = only_node(&viewer.client.outputs(request).await?, output_name, &node)?;
+            node =
+                single_node_with_files(&viewer.client.outputs(request).await?, output_name, &node)?;
         }
         Ok(v1::FilePlace {
             job_id,
@@ -73,7 +74,11 @@ impl FileQuery {
 ///
 /// An empty `output_name` or `node` matches any. The result is empty if no node has the named
 /// output.
-fn only_node(response: &v1::ListOutputsResponse, output_name: &str, node: &str) -> Result<String> {
+fn single_node_with_files(
+    response: &v1::ListOutputsResponse,
+    output_name: &str,
+    node: &str,
+) -> Result<String> {
     let rows = || {
         let all_rows = response.outputs.iter().chain(&response.undeclared);
         all_rows.filter(|row| node.is_empty() || row.node == node)
@@ -110,11 +115,11 @@ pub(crate) async fn list(
     job_id: u64,
     query: &FileQuery,
 ) -> Result<v1::ListFilesResponse> {
-    let place = query.place(viewer, job_id).await?;
-    Ok(viewer.client.list_files(listing(place, query.after.clone())).await?)
+    let place = query.locate(viewer, job_id).await?;
+    Ok(viewer.client.list_files(list_request(place, query.after.clone())).await?)
 }
 
-fn listing(place: v1::FilePlace, after_key: String) -> v1::ListFilesRequest {
+fn list_request(place: v1::FilePlace, after_key: String) -> v1::ListFilesRequest {
     v1::ListFilesRequest {
         place: Some(place),
         page: Some(v1::Page { size: PAGE_SIZE, after_key, applied_index: 0 }),
@@ -123,14 +128,14 @@ fn listing(place: v1::FilePlace, after_key: String) -> v1::ListFilesRequest {
 
 /// Downloads a file, or a directory as a tar archive.
 pub(crate) async fn download(viewer: Viewer, job_id: u64, query: FileQuery) -> Result<Response> {
-    let place = query.place(&viewer, job_id).await?;
+    let place = query.locate(&viewer, job_id).await?;
     let client = viewer.client.clone();
     let name =
         place.path.rsplit('/').find(|segment| !segment.is_empty()).unwrap_or("outputs").to_string();
-    let list_error = match client.list_files(listing(place.clone(), String::new())).await {
+    let list_error = match client.list_files(list_request(place.clone(), String::new())).await {
         Ok(_) => {
             return Ok(attachment(&format!("{name}.tar"), |sender| {
-                archive(client, place, name, sender)
+                send_tar_archive(client, place, name, sender)
             }));
         }
         Err(list_error) => yard_sdk::Error::from(list_error),
@@ -147,8 +152,8 @@ pub(crate) async fn download(viewer: Viewer, job_id: u64, query: FileQuery) -> R
     let v1::ReadFileResponse { data, size_bytes, .. } = file.next().await?.unwrap_or_default();
     let response = attachment(&name, move |sender| async move {
         let offset = data.len() as u64;
-        send(&sender, data).await?;
-        copy(file, offset, size_bytes, &sender).await
+        send_bytes(&sender, data).await?;
+        send_file(file, offset, size_bytes, &sender).await
     });
     Ok(([(CONTENT_LENGTH, size_bytes)], response).into_response())
 }
@@ -176,7 +181,7 @@ async fn find_entry(
 ) -> Option<v1::FileEntry> {
     let mut after_key = String::new();
     for _ in 0..SEARCHED_PAGES_MAX {
-        let response = client.list_files(listing(directory.clone(), after_key)).await.ok()?;
+        let response = client.list_files(list_request(directory.clone(), after_key)).await.ok()?;
         if let Some(entry) = response.entries.into_iter().find(|entry| entry.name == name) {
             return Some(entry);
         }
@@ -187,7 +192,7 @@ async fn find_entry(
 
 /// A response that the browser saves as the file `name`. `write_body` produces the body in a
 /// background Tokio task, which stops when the client disconnects.
-pub(crate) fn attachment<F>(name: &str, write_body: impl FnOnce(Sink) -> F) -> Response
+pub(crate) fn attachment<F>(name: &str, write_body: impl FnOnce(BodySender) -> F) -> Response
 where
     F: Future<Output = io::Result<()>> + Send + 'static,
 {
@@ -201,7 +206,7 @@ where
             let _ = sender.send(Err(error)).await;
         }
     });
-    let disposition = format!("attachment; filename*=UTF-8''{}", segment(name));
+    let disposition = format!("attachment; filename*=UTF-8''{}", encode_segment(name));
     let headers = [
         (CONTENT_TYPE, "application/octet-stream"),
         (CONTENT_DISPOSITION, &disposition),
@@ -211,16 +216,16 @@ where
         .into_response()
 }
 
-pub(crate) async fn send(sender: &Sink, bytes: impl Into<Bytes>) -> io::Result<()> {
+pub(crate) async fn send_bytes(sender: &BodySender, bytes: impl Into<Bytes>) -> io::Result<()> {
     sender.send(Ok(bytes.into())).await.map_err(|_| io::ErrorKind::BrokenPipe.into())
 }
 
 /// Sends a file from `offset` up to `size_bytes`, even if the file has grown beyond that size.
-async fn copy(
+async fn send_file(
     mut file: FileBytes,
     mut offset: u64,
     size_bytes: u64,
-    sender: &Sink,
+    sender: &BodySender,
 ) -> io::Result<()> {
     while offset < size_bytes {
         let chunk =
@@ -229,31 +234,32 @@ async fn copy(
             chunk.ok_or_else(|| io::Error::other("a file changed during the download"))?.data;
         data.truncate((size_bytes - offset) as usize);
         offset += data.len() as u64;
-        send(sender, data).await?;
+        send_bytes(sender, data).await?;
     }
     Ok(())
 }
 
 /// Sends the directory `root` as a tar archive, with all entries below `root_name`.
-async fn archive(
+async fn send_tar_archive(
     client: Client,
     root: v1::FilePlace,
     root_name: String,
-    sender: Sink,
+    sender: BodySender,
 ) -> io::Result<()> {
-    let place_of = |path: &str| v1::FilePlace { path: join(&root.path, path), ..root.clone() };
+    let place_of =
+        |path: &str| v1::FilePlace { path: join_relative(&root.path, path), ..root.clone() };
     // Each is a directory relative to `root`, and the key after which its listing continues.
     let mut pending_listings = vec![(String::new(), String::new())];
     while let Some((directory, after_key)) = pending_listings.pop() {
-        let request = listing(place_of(&directory), after_key);
+        let request = list_request(place_of(&directory), after_key);
         let response = client.list_files(request).await.map_err(io::Error::other)?;
         if let Some(page) = response.page.filter(|page| !page.next_key.is_empty()) {
             pending_listings.push((directory.clone(), page.next_key));
         }
         for entry in response.entries {
-            let path = join(&directory, &entry.name);
+            let path = join_relative(&directory, &entry.name);
             let size_bytes = entry.size_bytes;
-            send(&sender, header(&join(&root_name, &path), &entry)?).await?;
+            send_bytes(&sender, tar_header(&join_relative(&root_name, &path), &entry)?).await?;
             match entry.kind() {
                 v1::FileKind::Directory if !entry.not_utf8 => {
                     pending_listings.push((path, String::new()))
@@ -261,21 +267,21 @@ async fn archive(
                 v1::FileKind::File if !entry.not_utf8 => {
                     let request =
                         v1::ReadFileRequest { place: Some(place_of(&path)), ..Default::default() };
-                    copy(client.read_file(request), 0, size_bytes, &sender).await?;
-                    let padding_bytes = size_bytes.next_multiple_of(BLOCK_BYTES) - size_bytes;
-                    send(&sender, vec![0; padding_bytes as usize]).await?;
+                    send_file(client.read_file(request), 0, size_bytes, &sender).await?;
+                    let padding_bytes = size_bytes.next_multiple_of(TAR_BLOCK_BYTES) - size_bytes;
+                    send_bytes(&sender, vec![0; padding_bytes as usize]).await?;
                 }
                 _ => {}
             }
         }
     }
     // Two zero blocks end a tar archive.
-    send(&sender, vec![0; 2 * BLOCK_BYTES as usize]).await
+    send_bytes(&sender, vec![0; 2 * TAR_BLOCK_BYTES as usize]).await
 }
 
 /// The tar header of an entry. An entry that cannot be downloaded is replaced by a short text file,
 /// whose content is included.
-fn header(path: &str, entry: &v1::FileEntry) -> io::Result<Vec<u8>> {
+fn tar_header(path: &str, entry: &v1::FileEntry) -> io::Result<Vec<u8>> {
     let mut archive = tar::Builder::new(Vec::new());
     let mut header = tar::Header::new_gnu();
     header.set_mtime(entry.modified_wall_ms / 1_000);
@@ -316,7 +322,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_copies_of_a_lost_node_are_not_presented_as_all_of_its_outputs() {
+    fn lost_node_serves_a_copied_output_but_not_a_download_of_all_outputs() {
         let copied_output =
             v1::JobOutput { name: "m".into(), node: "n".into(), files: 1, ..Default::default() };
         let unknown_outputs =
@@ -325,8 +331,14 @@ mod tests {
             outputs: vec![copied_output, unknown_outputs],
             ..Default::default()
         };
-        assert_eq!(only_node(&response, "m", "").unwrap(), "n");
-        assert_eq!(only_node(&response, "", "n").unwrap_err().status, StatusCode::CONFLICT);
-        assert_eq!(only_node(&response, "", "other").unwrap_err().status, StatusCode::NOT_FOUND);
+        assert_eq!(single_node_with_files(&response, "m", "").unwrap(), "n");
+        assert_eq!(
+            single_node_with_files(&response, "", "n").unwrap_err().status,
+            StatusCode::CONFLICT
+        );
+        assert_eq!(
+            single_node_with_files(&response, "", "other").unwrap_err().status,
+            StatusCode::NOT_FOUND
+        );
     }
 }

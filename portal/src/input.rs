@@ -13,26 +13,30 @@ impl<T: DeserializeOwned, S: Sync> FromRequestParts<S> for Query<T> {
     type Rejection = WebError;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Query<T>> {
-        form(parts.uri.query().unwrap_or_default().as_bytes()).map(Query)
+        parse_form(parts.uri.query().unwrap_or_default().as_bytes()).map(Query)
     }
 }
 
 /// Parses a form. A field that was left empty counts as absent.
-pub(crate) fn form<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
+pub(crate) fn parse_form<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
     let filled_fields = form_urlencoded::parse(bytes).filter(|(_, value)| !value.trim().is_empty());
     let text = form_urlencoded::Serializer::new(String::new()).extend_pairs(filled_fields).finish();
-    parse(serde_urlencoded::Deserializer::new(form_urlencoded::parse(text.as_bytes())))
+    deserialize_with_field_path(serde_urlencoded::Deserializer::new(form_urlencoded::parse(
+        text.as_bytes(),
+    )))
 }
 
 /// Parses a JSON object. An empty body counts as `{}`.
-pub(crate) fn json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
+pub(crate) fn parse_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
     let object = serde_json::from_slice(if bytes.is_empty() { b"{}" } else { bytes });
     let invalid_body =
         |error| WebError::invalid(format!("invalid request body: {error}"), "send a JSON object");
-    parse(serde_json::Value::Object(object.map_err(invalid_body)?))
+    deserialize_with_field_path(serde_json::Value::Object(object.map_err(invalid_body)?))
 }
 
-fn parse<'a, T: DeserializeOwned>(deserializer: impl Deserializer<'a>) -> Result<T> {
+fn deserialize_with_field_path<'a, T: DeserializeOwned>(
+    deserializer: impl Deserializer<'a>,
+) -> Result<T> {
     serde_path_to_error::deserialize(deserializer)
         .map_err(|error| WebError::invalid(format!("invalid request: {error}"), ""))
 }
@@ -51,7 +55,7 @@ pub(crate) fn with_query(url: &str, changes: &[(&str, &str)]) -> String {
 }
 
 /// Percent-encodes a path segment.
-pub(crate) fn segment(text: &str) -> String {
+pub(crate) fn encode_segment(text: &str) -> String {
     form_urlencoded::byte_serialize(text.as_bytes())
         .collect::<String>()
         .replace('+', "%20")

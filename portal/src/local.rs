@@ -8,7 +8,7 @@
 //! the path. The public site serves all other requests, and accepts no cookie.
 
 use crate::app::{App, Mode};
-use crate::server::Limits;
+use crate::server::ConnectionLimits;
 use crate::sessions::{Session, new_secret, sha256};
 use crate::site::{PublicUrl, Site};
 use crate::{routes, server};
@@ -22,9 +22,9 @@ use tokio::net::TcpListener;
 use yard_sdk::{Cluster, Error};
 
 /// The prefix of the secret path segment. No route begins with it.
-const HOME_PREFIX: &str = "ui-";
+const SECRET_SEGMENT_PREFIX: &str = "ui-";
 /// The port that is tried first. It is fixed, so that SSH tunnels keep working after a restart.
-const PORT: u16 = 7180;
+const DEFAULT_PORT: u16 = 7180;
 
 /// Binds the port. Returns the sign-in URL, which includes the token, and the future that serves
 /// requests.
@@ -36,15 +36,16 @@ pub async fn listen(
     port: Option<u16>,
     url: Option<PublicUrl>,
 ) -> Result<(String, impl Future<Output = Infallible>), Error> {
-    let listener = match TcpListener::bind((Ipv4Addr::LOCALHOST, port.unwrap_or(PORT))).await {
-        Err(_) if port.is_none() && url.is_none() => {
-            TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await
-        }
-        bind_result => bind_result,
-    };
+    let listener =
+        match TcpListener::bind((Ipv4Addr::LOCALHOST, port.unwrap_or(DEFAULT_PORT))).await {
+            Err(_) if port.is_none() && url.is_none() => {
+                TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await
+            }
+            bind_result => bind_result,
+        };
     let listen_error = |error| {
         Error::invalid(
-            format!("cannot listen on port {}: {error}", port.unwrap_or(PORT)),
+            format!("cannot listen on port {}: {error}", port.unwrap_or(DEFAULT_PORT)),
             "choose another --port",
         )
     };
@@ -58,29 +59,29 @@ pub async fn listen(
     let user_id = 0;
     let expires_wall_ms = u64::MAX;
     let session = Session::new(cluster.client.clone(), user_id, expires_wall_ms);
-    let router = router(Site { url, hosts: Vec::new() }, &token, &session);
-    Ok((sign_in_url, server::serve(listener, None, Limits::behind_local_proxy(), router)))
+    let router = router(Site { url, extra_hosts: Vec::new() }, &token, &session);
+    Ok((sign_in_url, server::serve(listener, None, ConnectionLimits::behind_local_proxy(), router)))
 }
 
 /// Serves the public site and the signed-in site, each with its own `App`.
 fn router(public_site: Site, token: &str, session: &Arc<Session>) -> Router {
-    let secret_segment = format!("{HOME_PREFIX}{:032x}", rand::random::<u128>());
-    let signed_in_site = public_site.below(&secret_segment);
+    let secret_segment = format!("{SECRET_SEGMENT_PREFIX}{:032x}", rand::random::<u128>());
+    let signed_in_site = public_site.with_segment(&secret_segment);
     let mode = || Mode::Local {
         token: token.into(),
         session: Arc::clone(session),
-        home: signed_in_site.clone(),
+        signed_in_site: signed_in_site.clone(),
     };
     let public_app = App::new(public_site.clone(), mode());
     let signed_in_app = Arc::new(App {
         site: signed_in_site.clone(),
         mode: mode(),
         sessions: Arc::clone(&public_app.sessions),
-        explain_turn: Arc::clone(&public_app.explain_turn),
+        explain_lock: Arc::clone(&public_app.explain_lock),
     });
     let rewrite_uri = move |mut request: Request| {
         let target = request.uri().path_and_query().map_or("/", |target| target.as_str());
-        let target = internal_target(public_site.relative(target), &secret_segment);
+        let target = internal_target(public_site.relative_url(target), &secret_segment);
         let mut parts = request.uri().clone().into_parts();
         parts.path_and_query = target.parse().ok();
         *request.uri_mut() = parts.try_into().unwrap_or_default();
@@ -99,7 +100,7 @@ fn router(public_site: Site, token: &str, session: &Arc<Session>) -> Router {
 fn internal_target(relative_url: &str, secret_segment: &str) -> String {
     let (first_segment, rest) =
         relative_url.split_at(relative_url.find(['/', '?']).unwrap_or(relative_url.len()));
-    if !first_segment.starts_with(HOME_PREFIX) {
+    if !first_segment.starts_with(SECRET_SEGMENT_PREFIX) {
         return format!("/public/{relative_url}");
     }
     // Compare hashes, so that the comparison's timing does not reveal the secret.

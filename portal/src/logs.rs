@@ -4,7 +4,7 @@
 
 use crate::app::Viewer;
 use crate::error::{Result, WebError};
-use crate::files::{attachment, send};
+use crate::files::{attachment, send_bytes};
 use aho_corasick::AhoCorasick;
 use anstream::adapter::strip_bytes;
 use axum::response::Response;
@@ -17,13 +17,13 @@ use yard_client::LogItem;
 use yard_present::text;
 use yard_proto::v1::{self, LogStream};
 
-pub(crate) const LINES_MAX: usize = 500;
+pub(crate) const WINDOW_LINES_MAX: usize = 500;
 /// A longer line is split.
 const LINE_BYTES_MAX: usize = 16 << 10;
 const WINDOW_BYTES_MAX: usize = 256 << 10;
 const SEARCH_BYTES_MAX: usize = 256;
 /// How many bytes are read to fill a window that ends at [`LogQuery::end_offset`].
-const BACK_BYTES: u64 = 128 << 10;
+const LOOKBACK_BYTES: u64 = 128 << 10;
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// The first byte of an ANSI escape sequence.
 const ESCAPE: u8 = 0x1b;
@@ -40,26 +40,26 @@ pub(crate) struct LogQuery {
     /// `stdout`, `stderr` or `prepare`. Empty: stdout and stderr.
     pub(crate) stream: String,
     #[serde(rename = "q")]
-    pub(crate) q: String,
+    pub(crate) search_text: String,
     /// Where the window starts in each stream: `RANK.STREAM.OFFSET`, separated by dashes. `0` is
     /// the start of the log.
     #[serde(rename = "from")]
-    pub(crate) from: Option<String>,
+    pub(crate) start_positions: Option<String>,
     /// The byte offset at which the window ends, in the selected rank and stream.
     #[serde(rename = "before")]
-    pub(crate) before: Option<u64>,
+    pub(crate) end_offset: Option<u64>,
 }
 
 impl LogQuery {
     pub(crate) fn is_tail(&self) -> bool {
-        self.q.is_empty() && self.from.is_none() && self.before.is_none()
+        self.search_text.is_empty() && self.start_positions.is_none() && self.end_offset.is_none()
     }
 
     pub(crate) fn is_all_ranks(&self) -> bool {
-        self.rank.trim() == "all" || self.rank.is_empty() && !self.q.is_empty()
+        self.rank.trim() == "all" || self.rank.is_empty() && !self.search_text.is_empty()
     }
 
-    fn request(&self, job_id: u64) -> Result<v1::LogsRequest> {
+    fn to_request(&self, job_id: u64) -> Result<v1::LogsRequest> {
         let invalid_field =
             |field, value: &str, fix| WebError::invalid(format!("invalid {field} {value:?}"), fix);
         let ranks = match self.rank.trim() {
@@ -83,7 +83,8 @@ impl LogQuery {
                 offset: parts.next()?.parse().ok()?,
             })
         };
-        let positions_text = self.from.as_deref().filter(|it| *it != "0").unwrap_or_default();
+        let positions_text =
+            self.start_positions.as_deref().filter(|it| *it != "0").unwrap_or_default();
         let positions =
             positions_text.split_terminator('-').map(parse_position).collect::<Option<_>>();
         Ok(v1::LogsRequest {
@@ -95,8 +96,8 @@ impl LogQuery {
             prepare: self.stream == "prepare",
             positions: positions
                 .ok_or_else(|| invalid_field("from", positions_text, "use 0 for the start"))?,
-            offset: self.before.unwrap_or(0).saturating_sub(BACK_BYTES),
-            tail_lines: if self.is_tail() { LINES_MAX as u32 } else { 0 },
+            offset: self.end_offset.unwrap_or(0).saturating_sub(LOOKBACK_BYTES),
+            tail_lines: if self.is_tail() { WINDOW_LINES_MAX as u32 } else { 0 },
             ..Default::default()
         })
     }
@@ -104,20 +105,20 @@ impl LogQuery {
 
 /// One stream of one rank.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Source {
+pub(crate) struct RankStream {
     pub(crate) rank: u32,
     pub(crate) stream: LogStream,
 }
 
-impl Source {
+impl RankStream {
     /// Formats a position in this stream for [`LogQuery::start_positions`].
-    pub(crate) fn at(self, offset: u64) -> String {
+    pub(crate) fn format_position(self, offset: u64) -> String {
         format!("{}.{}.{offset}", self.rank, self.stream as i32)
     }
 }
 
 pub(crate) struct Line {
-    pub(crate) source: Source,
+    pub(crate) source: RankStream,
     pub(crate) offset: u64,
     pub(crate) text: String,
     /// Whether this is a notice about missing bytes, instead of a line of the log.
@@ -126,7 +127,7 @@ pub(crate) struct Line {
 
 /// The received bytes of a stream that no line has consumed yet.
 #[derive(Default)]
-struct Rest {
+struct StreamBuffer {
     /// The offset in the stream of the first of `bytes`.
     offset: u64,
     bytes: Vec<u8>,
@@ -142,12 +143,12 @@ pub(crate) struct Window {
     /// Whether the log continues after this window. Once it is set, no more lines are added.
     pub(crate) has_more: bool,
     /// Whether a full window drops its oldest lines to accept new ones. Otherwise it ends.
-    keeps_last: bool,
+    drops_oldest_lines: bool,
     /// Lines that start at or after this offset are outside the window.
-    end: u64,
+    end_offset: u64,
     /// The total size of the text in `lines`.
-    bytes: usize,
-    rests: BTreeMap<Source, Rest>,
+    text_bytes: usize,
+    buffers: BTreeMap<RankStream, StreamBuffer>,
 }
 
 impl Window {
@@ -155,41 +156,42 @@ impl Window {
         let build_matcher = || {
             let too_long =
                 || WebError::invalid("the search text is too long", "use at most 256 bytes");
-            if query.q.len() > SEARCH_BYTES_MAX {
+            if query.search_text.len() > SEARCH_BYTES_MAX {
                 return Err(too_long());
             }
             AhoCorasick::builder()
                 .ascii_case_insensitive(true)
-                .build([&query.q])
+                .build([&query.search_text])
                 .map_err(|_| too_long())
         };
         Ok(Window {
-            search: (!query.q.is_empty()).then(build_matcher).transpose()?,
-            keeps_last: query.is_tail() || query.before.is_some(),
-            end: query.before.unwrap_or(u64::MAX),
+            search: (!query.search_text.is_empty()).then(build_matcher).transpose()?,
+            drops_oldest_lines: query.is_tail() || query.end_offset.is_some(),
+            end_offset: query.end_offset.unwrap_or(u64::MAX),
             ..Default::default()
         })
     }
 
     /// Where the next window starts, as a value of [`LogQuery::start_positions`].
-    pub(crate) fn next(&self) -> String {
-        let positions = self.rests.iter().map(|(source, buffer)| source.at(buffer.offset));
+    pub(crate) fn next_start_positions(&self) -> String {
+        let positions =
+            self.buffers.iter().map(|(source, buffer)| source.format_position(buffer.offset));
         positions.collect::<Vec<_>>().join("-")
     }
 
     /// The number of bytes before the next window, summed over all streams.
-    pub(crate) fn position(&self) -> u64 {
-        self.rests.values().fold(0, |sum, buffer| sum.saturating_add(buffer.offset))
+    pub(crate) fn consumed_bytes(&self) -> u64 {
+        self.buffers.values().fold(0, |sum, buffer| sum.saturating_add(buffer.offset))
     }
 
     /// Buffers `data`, which starts at `offset` in its stream, and adds the complete lines to the
     /// window. With `flush_partial_line`, a last line without a line break is added too.
-    fn feed(&mut self, source: Source, offset: u64, data: &[u8], flush_partial_line: bool) {
+    fn feed(&mut self, source: RankStream, offset: u64, data: &[u8], flush_partial_line: bool) {
         let mut buffer = self
-            .rests
+            .buffers
             .remove(&source)
             .filter(|buffer| !buffer.bytes.is_empty())
-            .unwrap_or(Rest { offset, bytes: Vec::new() });
+            .unwrap_or(StreamBuffer { offset, bytes: Vec::new() });
         buffer.bytes.extend_from_slice(data);
         let mut consumed_len = 0;
         // An escape sequence inside a match hides it from a search of the raw bytes. In that case
@@ -220,7 +222,7 @@ impl Window {
                 let last_state = line.rsplit(is_line_break).find(|part| !part.is_empty());
                 let text = String::from_utf8_lossy(last_state.unwrap_or_default()).into();
                 let offset = buffer.offset + consumed_len as u64;
-                self.push(Line { source, offset, text, is_gap: false });
+                self.push_line(Line { source, offset, text, is_gap: false });
             }
             // A line that did not fit belongs to the next window.
             if !self.has_more {
@@ -228,19 +230,22 @@ impl Window {
             }
         }
         let offset = buffer.offset + consumed_len as u64;
-        self.rests.insert(source, Rest { offset, bytes: buffer.bytes.split_off(consumed_len) });
+        self.buffers
+            .insert(source, StreamBuffer { offset, bytes: buffer.bytes.split_off(consumed_len) });
     }
 
     /// Adds a line, or sets `has_more` if the line belongs to a later window.
-    fn push(&mut self, line: Line) {
-        let is_full =
-            |window: &Window| window.lines.len() >= LINES_MAX || window.bytes >= WINDOW_BYTES_MAX;
-        self.has_more |= line.offset >= self.end || is_full(self) && !self.keeps_last;
+    fn push_line(&mut self, line: Line) {
+        let is_full = |window: &Window| {
+            window.lines.len() >= WINDOW_LINES_MAX || window.text_bytes >= WINDOW_BYTES_MAX
+        };
+        self.has_more |=
+            line.offset >= self.end_offset || is_full(self) && !self.drops_oldest_lines;
         while !self.has_more && is_full(self) {
-            self.bytes -= self.lines.pop_front().map_or(0, |dropped| dropped.text.len());
+            self.text_bytes -= self.lines.pop_front().map_or(0, |dropped| dropped.text.len());
         }
         if !self.has_more {
-            self.bytes += line.text.len();
+            self.text_bytes += line.text.len();
             self.lines.push_back(line);
         }
     }
@@ -260,13 +265,13 @@ fn is_line_break(byte: &u8) -> bool {
     b"\n\r".contains(byte)
 }
 
-pub(crate) async fn read(viewer: &Viewer, job_id: u64, query: &LogQuery) -> Result<Window> {
-    let request = query.request(job_id)?;
+pub(crate) async fn read_window(viewer: &Viewer, job_id: u64, query: &LogQuery) -> Result<Window> {
+    let request = query.to_request(job_id)?;
     let mut window = Window::new(query)?;
     // Record the start positions, so that a stream without new bytes keeps its position.
     for start in &request.positions {
-        let source = Source { rank: start.rank, stream: start.stream() };
-        window.rests.insert(source, Rest { offset: start.offset, bytes: Vec::new() });
+        let source = RankStream { rank: start.rank, stream: start.stream() };
+        window.buffers.insert(source, StreamBuffer { offset: start.offset, bytes: Vec::new() });
     }
     let mut logs = viewer.client.logs(request);
     let deadline = Instant::now() + READ_TIMEOUT;
@@ -282,20 +287,21 @@ pub(crate) async fn read(viewer: &Viewer, job_id: u64, query: &LogQuery) -> Resu
         match item? {
             Some(LogItem::Head(head)) => window.head = head,
             Some(LogItem::Chunk(chunk)) => {
-                let source = Source { rank: chunk.rank, stream: chunk.stream() };
+                let source = RankStream { rank: chunk.rank, stream: chunk.stream() };
                 let flush_partial_line = false;
                 window.feed(source, chunk.offset, &chunk.data, flush_partial_line);
             }
             Some(LogItem::End(end)) => {
-                window.flush_stream(Source { rank: end.rank, stream: end.stream() }, end.offset);
+                window
+                    .flush_stream(RankStream { rank: end.rank, stream: end.stream() }, end.offset);
             }
             Some(LogItem::Gap(gap)) => {
-                let source = Source { rank: gap.rank, stream: gap.stream() };
+                let source = RankStream { rank: gap.rank, stream: gap.stream() };
                 window.flush_stream(source, gap.offset);
-                window.push(Line {
+                window.push_line(Line {
                     source,
                     offset: gap.offset,
-                    text: describe(&gap),
+                    text: gap_notice(&gap),
                     is_gap: true,
                 });
             }
@@ -305,14 +311,14 @@ pub(crate) async fn read(viewer: &Viewer, job_id: u64, query: &LogQuery) -> Resu
     Ok(window)
 }
 
-fn describe(gap: &v1::LogGap) -> String {
+fn gap_notice(gap: &v1::LogGap) -> String {
     let amount = if gap.len == 0 { "the rest".into() } else { text::bytes(gap.len) };
     format!("[yard: {amount} of this log is missing: {}]", gap.reason)
 }
 
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
-pub(crate) struct LogFile {
+pub(crate) struct LogDownloadQuery {
     /// The index of a task; required for an array.
     task: Option<u32>,
     /// By default the latest.
@@ -327,11 +333,15 @@ pub(crate) struct LogFile {
 }
 
 /// Downloads the log of one rank as it was written, with a notice in place of any missing bytes.
-pub(crate) async fn download(viewer: Viewer, job_id: u64, query: LogFile) -> Result<Response> {
-    let LogFile { task, attempt, rank, stream, tail, follow } = query;
-    crate::queries::require_task(&viewer, job_id, task).await?;
+pub(crate) async fn download(
+    viewer: Viewer,
+    job_id: u64,
+    query: LogDownloadQuery,
+) -> Result<Response> {
+    let LogDownloadQuery { task, attempt, rank, stream, tail, follow } = query;
+    crate::queries::require_task_of_array(&viewer, job_id, task).await?;
     let request = LogQuery { task, attempt, rank: rank.to_string(), stream, ..Default::default() }
-        .request(job_id)?;
+        .to_request(job_id)?;
     let mut logs = viewer.client.logs(v1::LogsRequest { tail_lines: tail, follow, ..request });
     // Read the first item, which has only metadata, before responding: an error at this point can
     // still set the HTTP status.
@@ -339,8 +349,10 @@ pub(crate) async fn download(viewer: Viewer, job_id: u64, query: LogFile) -> Res
     Ok(attachment(&format!("job-{job_id}-rank-{rank}.log"), |sender| async move {
         while let Some(item) = logs.next().await.map_err(std::io::Error::other)? {
             match item {
-                LogItem::Chunk(chunk) => send(&sender, chunk.data).await?,
-                LogItem::Gap(gap) => send(&sender, format!("\n{}\n", describe(&gap))).await?,
+                LogItem::Chunk(chunk) => send_bytes(&sender, chunk.data).await?,
+                LogItem::Gap(gap) => {
+                    send_bytes(&sender, format!("\n{}\n", gap_notice(&gap))).await?
+                }
                 LogItem::Head(_) | LogItem::End(_) => {}
             }
         }
@@ -352,16 +364,16 @@ pub(crate) async fn download(viewer: Viewer, job_id: u64, query: LogFile) -> Res
 mod tests {
     use super::*;
 
-    const SOURCE: Source = Source { rank: 0, stream: LogStream::Stdout };
+    const SOURCE: RankStream = RankStream { rank: 0, stream: LogStream::Stdout };
 
     /// The lines of all windows of a log that arrives in chunks of `chunk_bytes`.
-    fn paged(log: &str, search_text: &str, chunk_bytes: usize) -> Vec<String> {
+    fn read_all_windows(log: &str, search_text: &str, chunk_bytes: usize) -> Vec<String> {
         let mut lines = Vec::new();
         let mut window_start = 0;
         loop {
             let mut window = Window::new(&LogQuery {
-                q: search_text.into(),
-                from: Some("0".into()),
+                search_text: search_text.into(),
+                start_positions: Some("0".into()),
                 ..Default::default()
             })
             .unwrap();
@@ -373,7 +385,7 @@ mod tests {
                     window.feed(SOURCE, chunk_start as u64, chunk, is_last_chunk);
                 }
             }
-            window_start = window.position() as usize;
+            window_start = window.consumed_bytes() as usize;
             lines.extend(window.lines.into_iter().map(|line| line.text));
             if !window.has_more {
                 return lines;
@@ -382,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_have_every_line_once_however_the_bytes_arrive() {
+    fn windows_contain_each_line_once_for_any_chunk_size() {
         let log = (0..1_300).map(|step| format!("Step {step} é")).collect::<Vec<_>>().join("\r\n");
         for (search_text, chunk_bytes) in
             [("", 1), ("", 4_096), ("step", 7), ("STEP 12", 3), ("none", 100)]
@@ -391,17 +403,17 @@ mod tests {
                 .lines()
                 .filter(|line| line.to_lowercase().contains(&search_text.to_lowercase()))
                 .collect();
-            assert_eq!(paged(&log, search_text, chunk_bytes), expected);
+            assert_eq!(read_all_windows(&log, search_text, chunk_bytes), expected);
         }
     }
 
     #[test]
-    fn progress_bars_and_endless_lines_can_be_searched() {
-        assert_eq!(paged("1%\r2%\r3%\n", "", 2), ["3%"]);
-        assert_eq!(paged("1%\r2%\r3%\n", "2", 2), ["2%"]);
-        assert_eq!(paged("a\n\x1b[31mERROR\x1b[0m: disk\n", "error: d", 3).len(), 1);
+    fn search_finds_text_in_progress_bars_colored_lines_and_overlong_lines() {
+        assert_eq!(read_all_windows("1%\r2%\r3%\n", "", 2), ["3%"]);
+        assert_eq!(read_all_windows("1%\r2%\r3%\n", "2", 2), ["2%"]);
+        assert_eq!(read_all_windows("a\n\x1b[31mERROR\x1b[0m: disk\n", "error: d", 3).len(), 1);
         let overlong_line = format!("{0}needle{0}", "x".repeat(4 * LINE_BYTES_MAX - 3));
-        let lines = paged(&overlong_line, "needle", LINE_BYTES_MAX);
+        let lines = read_all_windows(&overlong_line, "needle", LINE_BYTES_MAX);
         assert!(
             lines.len() == 1 && lines[0].contains("needle") && lines[0].len() <= LINE_BYTES_MAX
         );

@@ -9,7 +9,7 @@ use yard_sdk::pages::{Rows, all_pages};
 use yard_sdk::{Notice, inspect};
 
 pub(crate) const DAY_MS: u64 = 86_400_000;
-pub(crate) const ROWS: u32 = 50;
+pub(crate) const DEFAULT_PAGE_SIZE: u32 = 50;
 const ROWS_MAX: u32 = 1_000;
 /// The most calls that one listing of jobs makes. A coordinator scans a limited number of jobs per
 /// call, so a page may be empty even though later ones are not.
@@ -20,7 +20,7 @@ const SCANS_MAX: usize = 16;
 pub(crate) struct JobFilter {
     /// Text in the name or the experiment, or a label as `KEY=VALUE`.
     #[serde(rename = "q")]
-    pub(crate) q: String,
+    pub(crate) search_text: String,
     /// States separated by commas, such as `queued,running`.
     pub(crate) state: String,
     pub(crate) owner: String,
@@ -36,10 +36,10 @@ pub(crate) struct JobFilter {
 
 impl JobFilter {
     /// The request for current and past jobs, newest first.
-    pub(crate) fn request(self) -> Result<v1::ListJobsRequest> {
-        let JobFilter { q: search_text, state, owner, workspace, queue, experiment, after, limit } =
+    pub(crate) fn into_request(self) -> Result<v1::ListJobsRequest> {
+        let JobFilter { search_text, state, owner, workspace, queue, experiment, after, limit } =
             self;
-        let size = limit.unwrap_or(ROWS);
+        let size = limit.unwrap_or(DEFAULT_PAGE_SIZE);
         if !(1..=ROWS_MAX).contains(&size) {
             return Err(WebError::invalid(format!("invalid limit {size}"), "use 1 to 1000"));
         }
@@ -70,41 +70,44 @@ impl JobFilter {
 
 /// One page of a list of jobs.
 #[derive(Default)]
-pub(crate) struct Jobs {
+pub(crate) struct JobPage {
     pub(crate) jobs: Vec<v1::Job>,
     /// The coordinator's time of the response.
     pub(crate) now: v1::Stamp,
     /// The key that requests the next page. Empty on the last page.
-    pub(crate) next: String,
+    pub(crate) next_key: String,
 }
 
 /// The first page that has matching jobs, or an empty one after [`SCANS_MAX`] calls.
-pub(crate) async fn jobs(viewer: &Viewer, mut request: v1::ListJobsRequest) -> Result<Jobs> {
-    let mut job_page = Jobs::default();
+pub(crate) async fn jobs(viewer: &Viewer, mut request: v1::ListJobsRequest) -> Result<JobPage> {
+    let mut job_page = JobPage::default();
     let search_text = request.search.to_ascii_lowercase();
     for _ in 0..SCANS_MAX {
         let response = viewer.client.jobs(request.clone()).await?;
         viewer.add_warnings(response.warnings);
         let page = response.page.unwrap_or_default();
-        job_page =
-            Jobs { jobs: response.jobs, now: page.now.unwrap_or_default(), next: page.next_key };
+        job_page = JobPage {
+            jobs: response.jobs,
+            now: page.now.unwrap_or_default(),
+            next_key: page.next_key,
+        };
         // Coordinators before 0.8.0 ignore the search.
         job_page.jobs.retain(|job| {
             [&job.name, &job.experiment]
                 .iter()
                 .any(|field| field.to_ascii_lowercase().contains(&search_text))
         });
-        if !job_page.jobs.is_empty() || job_page.next.is_empty() {
+        if !job_page.jobs.is_empty() || job_page.next_key.is_empty() {
             break;
         }
-        request.page.get_or_insert_default().after_key.clone_from(&job_page.next);
+        request.page.get_or_insert_default().after_key.clone_from(&job_page.next_key);
     }
     Ok(job_page)
 }
 
 /// The request for the newest jobs in some states.
-pub(crate) fn in_states(states: &str, limit: u32) -> Result<v1::ListJobsRequest> {
-    JobFilter { state: states.into(), limit: Some(limit), ..Default::default() }.request()
+pub(crate) fn jobs_in_states_request(states: &str, limit: u32) -> Result<v1::ListJobsRequest> {
+    JobFilter { state: states.into(), limit: Some(limit), ..Default::default() }.into_request()
 }
 
 /// Explains the state of a job or a task. For a failure, adds the SDK's hints.
@@ -121,7 +124,7 @@ pub(crate) async fn explain(
 }
 
 /// A callback that adds a notice of the SDK to the response's warnings.
-fn warn(viewer: &Viewer) -> impl FnOnce(Notice) {
+fn notice_to_warning(viewer: &Viewer) -> impl FnOnce(Notice) {
     |notice| viewer.add_warnings([notice.to_string()])
 }
 
@@ -130,7 +133,7 @@ pub(crate) async fn nodes(viewer: &Viewer) -> Result<Vec<v1::Node>> {
         let request = v1::ListNodesRequest { page: Some(page), ..Default::default() };
         viewer.client.nodes(request).await.map(|response| (response.nodes, response.page))
     };
-    Ok(all_pages(warn(viewer), fetch_page).await?.rows)
+    Ok(all_pages(notice_to_warning(viewer), fetch_page).await?.rows)
 }
 
 pub(crate) async fn pools(viewer: &Viewer) -> Result<Vec<v1::Pool>> {
@@ -138,7 +141,7 @@ pub(crate) async fn pools(viewer: &Viewer) -> Result<Vec<v1::Pool>> {
         let request = v1::ListPoolsRequest { page: Some(page) };
         viewer.client.pools(request).await.map(|response| (response.pools, response.page))
     };
-    Ok(all_pages(warn(viewer), fetch_page).await?.rows)
+    Ok(all_pages(notice_to_warning(viewer), fetch_page).await?.rows)
 }
 
 pub(crate) async fn queues(viewer: &Viewer) -> Result<Vec<v1::Queue>> {
@@ -146,7 +149,7 @@ pub(crate) async fn queues(viewer: &Viewer) -> Result<Vec<v1::Queue>> {
         let request = v1::ListQueuesRequest { page: Some(page) };
         viewer.client.queues(request).await.map(|response| (response.queues, response.page))
     };
-    Ok(all_pages(warn(viewer), fetch_page).await?.rows)
+    Ok(all_pages(notice_to_warning(viewer), fetch_page).await?.rows)
 }
 
 pub(crate) async fn workspaces(viewer: &Viewer) -> Result<Vec<v1::Workspace>> {
@@ -154,7 +157,7 @@ pub(crate) async fn workspaces(viewer: &Viewer) -> Result<Vec<v1::Workspace>> {
         let request = v1::ListWorkspacesRequest { page: Some(page) };
         viewer.client.workspaces(request).await.map(|response| (response.workspaces, response.page))
     };
-    Ok(all_pages(warn(viewer), fetch_page).await?.rows)
+    Ok(all_pages(notice_to_warning(viewer), fetch_page).await?.rows)
 }
 
 pub(crate) async fn machines(viewer: &Viewer, include_deleted: bool) -> Result<Rows<v1::Machine>> {
@@ -166,7 +169,7 @@ pub(crate) async fn machines(viewer: &Viewer, include_deleted: bool) -> Result<R
         };
         viewer.client.machines(request).await.map(|response| (response.machines, response.page))
     };
-    Ok(all_pages(warn(viewer), fetch_page).await?)
+    Ok(all_pages(notice_to_warning(viewer), fetch_page).await?)
 }
 
 #[derive(Default, Deserialize, JsonSchema)]
@@ -180,7 +183,8 @@ pub(crate) async fn experiments(
     viewer: &Viewer,
     paging: Paging,
 ) -> Result<v1::ExperimentsResponse> {
-    let page = Some(v1::Page { size: ROWS, after_key: paging.after, applied_index: 0 });
+    let page =
+        Some(v1::Page { size: DEFAULT_PAGE_SIZE, after_key: paging.after, applied_index: 0 });
     let response = viewer
         .client
         .experiment_summaries(v1::ExperimentsRequest { page, workspace: String::new() })
@@ -197,20 +201,20 @@ pub(crate) struct UsageFilter {
     /// What to sum by.
     #[schemars(extend("enum" = USAGE_GROUPS))]
     #[serde(rename = "by")]
-    pub(crate) by: String,
+    pub(crate) group_by: String,
     /// Days in UTC, including today.
     pub(crate) days: u16,
 }
 
 impl Default for UsageFilter {
     fn default() -> UsageFilter {
-        UsageFilter { by: USAGE_GROUPS[0].into(), days: 30 }
+        UsageFilter { group_by: USAGE_GROUPS[0].into(), days: 30 }
     }
 }
 
 pub(crate) async fn usage(
     viewer: &Viewer,
-    UsageFilter { by: group_by, days }: &UsageFilter,
+    UsageFilter { group_by, days }: &UsageFilter,
 ) -> Result<v1::UsageReportResponse> {
     let group = v1::UsageGroup::from_str_name(&format!("USAGE_GROUP_{}", group_by.to_uppercase()));
     let invalid_group = || {
@@ -232,7 +236,7 @@ pub(crate) async fn usage(
 }
 
 /// The metric series of one task. Each of `names` is a metric name, or a prefix followed by `*`.
-pub(crate) async fn series(
+pub(crate) async fn metric_series(
     viewer: &Viewer,
     job_id: u64,
     task: u32,
@@ -250,7 +254,11 @@ pub(crate) async fn series(
 }
 
 /// Fails if the job is an array and no task is given, instead of choosing a task silently.
-pub(crate) async fn require_task(viewer: &Viewer, job_id: u64, task: Option<u32>) -> Result<()> {
+pub(crate) async fn require_task_of_array(
+    viewer: &Viewer,
+    job_id: u64,
+    task: Option<u32>,
+) -> Result<()> {
     if task.is_some() {
         return Ok(());
     }

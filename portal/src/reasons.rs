@@ -14,56 +14,56 @@ use yard_proto::v1;
 
 const DETAIL_LINES_MAX: usize = 2;
 /// A cached reason that is older is fetched again, but is still shown in the meantime.
-const FRESH: Duration = Duration::from_secs(3);
+const REFRESH_AGE: Duration = Duration::from_secs(3);
 /// A cached reason is dropped at this age.
-const KEPT: Duration = Duration::from_secs(60);
+const EVICTION_AGE: Duration = Duration::from_secs(60);
 /// How long a page waits for explanations.
-const WAIT: Duration = Duration::from_millis(30);
+const REFRESH_WAIT_TIMEOUT: Duration = Duration::from_millis(30);
 /// The pause after fetching an explanation, as a multiple of the time that the fetch took.
-const REST: u32 = 3;
+const PAUSE_FACTOR: u32 = 3;
 
 /// Why a job is waiting.
 #[derive(Clone)]
-pub(crate) struct Reason {
+pub(crate) struct WaitReason {
     /// Such as `Resources`.
     pub(crate) name: String,
     pub(crate) detail: String,
     /// The job's `reason` code in the list of jobs when this was fetched. If that code changes,
     /// this explanation is outdated.
-    listed: i32,
-    at: Instant,
+    listed_reason_code: i32,
+    fetched_at: Instant,
 }
 
 /// The cached reasons of one session.
 #[derive(Default)]
-pub(crate) struct Reasons {
-    known: Mutex<HashMap<u64, Reason>>,
+pub(crate) struct ReasonCache {
+    reason_by_job: Mutex<HashMap<u64, WaitReason>>,
     /// Held by the Tokio task that refreshes this cache, so that only one runs.
-    refreshing: Arc<Mutex<()>>,
+    refresh_lock: Arc<Mutex<()>>,
 }
 
-impl Reasons {
+impl ReasonCache {
     /// Returns the cached reasons of the queued `jobs`, by job id. Starts a background refresh of
     /// those that are missing or stale, and waits briefly for it. All sessions share
     /// `explain_lock`.
-    pub(crate) async fn of(
+    pub(crate) async fn get_and_refresh(
         self: &Arc<Self>,
         client: &Client,
         explain_lock: &Arc<Mutex<()>>,
         jobs: &[v1::Job],
-    ) -> HashMap<u64, Reason> {
+    ) -> HashMap<u64, WaitReason> {
         let queued_jobs = || jobs.iter().filter(|job| job.state() == v1::JobState::Queued);
-        let mut reason_by_job = self.known.lock().await;
-        reason_by_job.retain(|_, reason| reason.at.elapsed() < KEPT);
+        let mut reason_by_job = self.reason_by_job.lock().await;
+        reason_by_job.retain(|_, reason| reason.fetched_at.elapsed() < EVICTION_AGE);
         let is_stale = |job: &&v1::Job| {
-            reason_by_job
-                .get(&job.id)
-                .is_none_or(|it| it.listed != job.reason || it.at.elapsed() > FRESH)
+            reason_by_job.get(&job.id).is_none_or(|it| {
+                it.listed_reason_code != job.reason || it.fetched_at.elapsed() > REFRESH_AGE
+            })
         };
         let stale_jobs: Vec<v1::Job> = queued_jobs().filter(is_stale).cloned().collect();
         drop(reason_by_job);
         if !stale_jobs.is_empty()
-            && let Ok(refresh_guard) = Arc::clone(&self.refreshing).try_lock_owned()
+            && let Ok(refresh_guard) = Arc::clone(&self.refresh_lock).try_lock_owned()
         {
             let cache = Arc::clone(self);
             let client = client.clone();
@@ -74,22 +74,28 @@ impl Reasons {
                     let _explain_guard = explain_lock.lock().await;
                     let started_at = Instant::now();
                     // After a failure, the page shows the shorter reason from the list of jobs.
-                    let Some(reason) = explain(&client, &job).await else { break };
-                    cache.known.lock().await.insert(job.id, reason);
-                    sleep(started_at.elapsed() * REST).await;
+                    let Some(reason) = fetch_reason(&client, &job).await else { break };
+                    cache.reason_by_job.lock().await.insert(job.id, reason);
+                    sleep(started_at.elapsed() * PAUSE_FACTOR).await;
                 }
             });
-            let _ = timeout(WAIT, refresh).await;
+            let _ = timeout(REFRESH_WAIT_TIMEOUT, refresh).await;
         }
-        let reason_by_job = self.known.lock().await;
+        let reason_by_job = self.reason_by_job.lock().await;
         let current_reason = |job: &v1::Job| {
-            Some((job.id, reason_by_job.get(&job.id).filter(|it| it.listed == job.reason)?.clone()))
+            Some((
+                job.id,
+                reason_by_job
+                    .get(&job.id)
+                    .filter(|it| it.listed_reason_code == job.reason)?
+                    .clone(),
+            ))
         };
         queued_jobs().filter_map(current_reason).collect()
     }
 }
 
-async fn explain(client: &Client, job: &v1::Job) -> Option<Reason> {
+async fn fetch_reason(client: &Client, job: &v1::Job) -> Option<WaitReason> {
     let response =
         client.explain(v1::ExplainRequest { job_id: job.id, task_index: None }).await.ok()?;
     let explanation = response.explanation?;
@@ -109,10 +115,10 @@ async fn explain(client: &Client, job: &v1::Job) -> Option<Reason> {
         v1::Outlook::Waits => text::reason(explanation.reason),
         _ => view::job::why(job, None),
     };
-    Some(Reason {
+    Some(WaitReason {
         name,
         detail: detail.unwrap_or_default(),
-        listed: job.reason,
-        at: Instant::now(),
+        listed_reason_code: job.reason,
+        fetched_at: Instant::now(),
     })
 }

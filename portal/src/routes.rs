@@ -1,7 +1,7 @@
 //! The router, and the middleware that checks every request, renders errors and adds security
 //! headers.
 
-use crate::app::{App, Mode, VERSION_HEADER};
+use crate::app::{App, Mode, PAGE_VERSION_HEADER};
 use crate::error::{Result, WebError};
 use crate::html::layout;
 use crate::{api, assets, pages, sign_in, site};
@@ -17,12 +17,12 @@ use std::time::Duration;
 use yard_common::limits::JOB_FILE_BYTES_MAX;
 
 /// The time limit until a response begins, including the upload of the request.
-const TIMEOUT: Duration = Duration::from_secs(60);
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
     connect-src 'self'; form-action 'self'; base-uri 'self'; frame-ancestors 'none'";
 /// Added to every response that does not set them itself.
-const HEADERS: [(&str, &str); 6] = [
-    ("content-security-policy", POLICY),
+const DEFAULT_HEADERS: [(&str, &str); 6] = [
+    ("content-security-policy", CONTENT_SECURITY_POLICY),
     ("x-content-type-options", "nosniff"),
     ("referrer-policy", "same-origin"),
     ("cross-origin-opener-policy", "same-origin"),
@@ -40,16 +40,16 @@ pub(crate) fn router(app: Arc<App>) -> Router {
         .route("/healthz", get("ok\n"))
         .with_state(Arc::clone(&app));
     // The outer router lets `handle_request` remove the path prefix before a route is chosen.
-    Router::new().fallback_service(routes).layer(from_fn_with_state(app, handle))
+    Router::new().fallback_service(routes).layer(from_fn_with_state(app, handle_request))
 }
 
 /// The middleware around every route. Renders errors as JSON or as a page, and adds the headers.
-async fn handle(State(app): State<Arc<App>>, request: Request, next: Next) -> Response {
+async fn handle_request(State(app): State<Arc<App>>, request: Request, next: Next) -> Response {
     let target = request.uri().path_and_query().map_or("/", |it| it.as_str());
-    let relative_url = app.site.relative(target).to_string();
+    let relative_url = app.site.relative_url(target).to_string();
     let should_send_json =
         ["api/", "auth/device"].iter().any(|prefix| relative_url.starts_with(prefix))
-            || request.headers().contains_key(VERSION_HEADER);
+            || request.headers().contains_key(PAGE_VERSION_HEADER);
     let url_after_sign_in = if request.method().is_safe() && !relative_url.starts_with("auth/") {
         &relative_url
     } else {
@@ -57,14 +57,17 @@ async fn handle(State(app): State<Arc<App>>, request: Request, next: Next) -> Re
     };
     // An error response is built again, and must keep the router's `Allow` header.
     let mut allowed_methods = None;
-    let result = run(&app, &relative_url, request, next).await.and_then(|mut response| {
-        allowed_methods = response.headers_mut().remove(ALLOW);
-        error_of(&mut response).map_or(Ok(response), Err)
-    });
+    let result =
+        check_and_route(&app, &relative_url, request, next).await.and_then(|mut response| {
+            allowed_methods = response.headers_mut().remove(ALLOW);
+            take_error(&mut response).map_or(Ok(response), Err)
+        });
     let mut response = result.unwrap_or_else(|error| {
         let mut response = match error.status {
-            _ if should_send_json => api::json(&error),
-            StatusCode::UNAUTHORIZED => sign_in::page(&app, url_after_sign_in, &error.line()),
+            _ if should_send_json => api::json_response(&error),
+            StatusCode::UNAUTHORIZED => {
+                sign_in::page(&app, url_after_sign_in, &error.message_with_fix())
+            }
             _ => layout::error_page(&app.site, &error),
         };
         *response.status_mut() = error.status;
@@ -74,7 +77,7 @@ async fn handle(State(app): State<Arc<App>>, request: Request, next: Next) -> Re
         response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
     }
     response.headers_mut().extend(allowed_methods.map(|methods| (ALLOW, methods)));
-    for (name, value) in HEADERS {
+    for (name, value) in DEFAULT_HEADERS {
         response.headers_mut().entry(name).or_insert(HeaderValue::from_static(value));
     }
     response
@@ -82,7 +85,12 @@ async fn handle(State(app): State<Arc<App>>, request: Request, next: Next) -> Re
 
 /// Checks the host and the origin, and then passes the request to its route without the path
 /// prefix.
-async fn run(app: &App, relative_url: &str, mut request: Request, next: Next) -> Result<Response> {
+async fn check_and_route(
+    app: &App,
+    relative_url: &str,
+    mut request: Request,
+    next: Next,
+) -> Result<Response> {
     let headers = request.headers();
     let host = request
         .uri()
@@ -99,7 +107,8 @@ async fn run(app: &App, relative_url: &str, mut request: Request, next: Next) ->
         ));
     }
     let changes_sign_in = relative_url.starts_with("login") || relative_url.starts_with("logout");
-    let uses_cookie = site::bearer(headers).is_none() && app.session_cookie(headers).is_some();
+    let uses_cookie =
+        site::bearer_token(headers).is_none() && app.session_cookie(headers).is_some();
     if !request.method().is_safe()
         && (changes_sign_in || uses_cookie)
         && !app.site.is_same_origin(headers, host)
@@ -108,17 +117,17 @@ async fn run(app: &App, relative_url: &str, mut request: Request, next: Next) ->
         return Err(WebError::new(StatusCode::FORBIDDEN, message, "programs use a bearer token"));
     }
     if let (Mode::Local { .. }, Some(token)) = (&app.mode, relative_url.strip_prefix("?token=")) {
-        return sign_in::with_token(app, token, "", Vec::new()).await;
+        return sign_in::sign_in_with_token(app, token, "", Vec::new()).await;
     }
     *request.uri_mut() =
         format!("/{relative_url}").parse().map_err(|_| WebError::invalid("invalid address", ""))?;
     let message = "the cluster did not answer in time";
     let timeout_error = |_| WebError::new(StatusCode::GATEWAY_TIMEOUT, message, "try again");
-    tokio::time::timeout(TIMEOUT, next.run(request)).await.map_err(timeout_error)
+    tokio::time::timeout(RESPONSE_TIMEOUT, next.run(request)).await.map_err(timeout_error)
 }
 
 /// Takes a handler's error out of the response, or creates one if axum itself rejected the request.
-fn error_of(response: &mut Response) -> Option<WebError> {
+fn take_error(response: &mut Response) -> Option<WebError> {
     response.extensions_mut().remove().or_else(|| {
         let message = match response.status() {
             StatusCode::BAD_REQUEST => "invalid address; a job is addressed by its number",

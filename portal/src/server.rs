@@ -1,7 +1,7 @@
 //! Accepts connections. Limits their total number, their number per address, and their idle time.
 
 use crate::sessions::lock;
-use crate::tls::Tls;
+use crate::tls::ReloadingTls;
 use axum::Router;
 use axum::body::{Body, HttpBody};
 use axum::extract::Request;
@@ -27,7 +27,7 @@ pub(crate) const ADDRESS_CONNECTIONS_MAX: usize = 256;
 /// The limit on connections from a reverse proxy, which carries the requests of many clients.
 pub(crate) const PROXY_CONNECTIONS_MAX: usize = 3_072;
 const _: () = assert!(PROXY_CONNECTIONS_MAX < CONNECTIONS_MAX);
-const STREAMS_MAX: u32 = 64;
+const HTTP2_STREAMS_MAX: u32 = 64;
 /// The time limit of a handshake, of the header of a request, and of an idle connection.
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// The minimum time between two log lines about refused connections.
@@ -36,22 +36,22 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// How many connections each client may have.
 #[derive(Clone, Debug)]
-pub(crate) struct Limits {
+pub(crate) struct ConnectionLimits {
     pub(crate) per_address: usize,
     /// The addresses of reverse proxies, whose limit is [`PROXY_CONNECTIONS_MAX`].
     pub(crate) proxies: Vec<IpAddr>,
 }
 
-impl Limits {
+impl ConnectionLimits {
     /// For a listener on loopback, where all clients have the address of a tunnel or a proxy.
-    pub(crate) fn behind_local_proxy() -> Limits {
+    pub(crate) fn behind_local_proxy() -> ConnectionLimits {
         let proxies = vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
-        Limits { per_address: ADDRESS_CONNECTIONS_MAX, proxies }
+        ConnectionLimits { per_address: ADDRESS_CONNECTIONS_MAX, proxies }
     }
 
     /// The address under which a peer's connections are counted, and their limit. An IPv6 /64
     /// counts as one client, because one host can use all of its addresses.
-    fn of(&self, address: IpAddr) -> (IpAddr, usize) {
+    fn client_and_limit(&self, address: IpAddr) -> (IpAddr, usize) {
         match address.to_canonical() {
             proxy if self.proxies.contains(&proxy) => (proxy, PROXY_CONNECTIONS_MAX),
             IpAddr::V6(address) => {
@@ -64,12 +64,12 @@ impl Limits {
 
 pub(crate) async fn serve(
     listener: TcpListener,
-    mut tls: Option<Tls>,
-    limits: Limits,
+    mut tls: Option<ReloadingTls>,
+    limits: ConnectionLimits,
     router: Router,
 ) -> Infallible {
     let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    let counts = Counts::default();
+    let counts = ConnectionCounts::default();
     let mut last_warning_at = None::<Instant>;
     loop {
         let permit = Arc::clone(&permits).acquire_owned().await;
@@ -81,8 +81,8 @@ pub(crate) async fn serve(
                 continue;
             }
         };
-        let (client, limit) = limits.of(peer.ip());
-        let Some(slot) = Slot::take(&counts, client, limit) else {
+        let (client, limit) = limits.client_and_limit(peer.ip());
+        let Some(slot) = ConnectionSlot::try_acquire(&counts, client, limit) else {
             if last_warning_at.is_none_or(|warned_at| warned_at.elapsed() >= WARNING_INTERVAL) {
                 last_warning_at = Some(Instant::now());
                 let fix = "list a reverse proxy in `proxies`, or raise connections_per_address";
@@ -92,39 +92,45 @@ pub(crate) async fn serve(
         };
         // An error is ignored: without `TCP_NODELAY`, the connection is only slower.
         let _ = stream.set_nodelay(true);
-        let acceptor = tls.as_mut().map(Tls::acceptor);
+        let acceptor = tls.as_mut().map(ReloadingTls::reload_and_get_acceptor);
         let router = router.clone();
         tokio::spawn(async move {
             let _guards = (permit, slot);
-            let Some(acceptor) = acceptor else { return answer(stream, router, TIMEOUT).await };
+            let Some(acceptor) = acceptor else {
+                return serve_connection(stream, router, TIMEOUT).await;
+            };
             if let Ok(Ok(stream)) = timeout(TIMEOUT, acceptor.accept(stream)).await {
-                answer(stream, router, TIMEOUT).await;
+                serve_connection(stream, router, TIMEOUT).await;
             }
         });
     }
 }
 
 /// The number of open connections of each client that has any.
-type Counts = Arc<Mutex<HashMap<IpAddr, usize>>>;
+type ConnectionCounts = Arc<Mutex<HashMap<IpAddr, usize>>>;
 
 /// Counts as one of a client's connections until it is dropped.
-struct Slot {
-    counts: Counts,
+struct ConnectionSlot {
+    counts: ConnectionCounts,
     client: IpAddr,
 }
 
-impl Slot {
-    fn take(counts: &Counts, client: IpAddr, limit: usize) -> Option<Slot> {
+impl ConnectionSlot {
+    fn try_acquire(
+        counts: &ConnectionCounts,
+        client: IpAddr,
+        limit: usize,
+    ) -> Option<ConnectionSlot> {
         let mut count_by_client = lock(counts);
         let count = count_by_client.entry(client).or_default();
         (*count < limit).then(|| {
             *count += 1;
-            Slot { counts: Arc::clone(counts), client }
+            ConnectionSlot { counts: Arc::clone(counts), client }
         })
     }
 }
 
-impl Drop for Slot {
+impl Drop for ConnectionSlot {
     fn drop(&mut self) {
         let mut count_by_client = lock(&self.counts);
         if let Some(remaining_count) =
@@ -136,18 +142,18 @@ impl Drop for Slot {
 }
 
 /// Counts one request of a connection as in progress until it is dropped.
-struct InProgress(watch::Sender<usize>);
+struct RequestGuard(watch::Sender<usize>);
 
-impl InProgress {
-    fn begin(request_count: &watch::Sender<usize>) -> InProgress {
+impl RequestGuard {
+    fn begin(request_count: &watch::Sender<usize>) -> RequestGuard {
         request_count.send_modify(|count| *count += 1);
-        InProgress(request_count.clone())
+        RequestGuard(request_count.clone())
     }
 
     /// Keeps the request in progress until a streamed response has been sent, such as a followed
     /// log that is quiet for hours. Only signed-in users get streamed responses, so an anonymous
     /// client cannot keep a connection open by not reading.
-    fn until_sent(self, response: Response) -> Response {
+    fn hold_until_sent(self, response: Response) -> Response {
         if response.body().size_hint().exact().is_some() {
             return response;
         }
@@ -159,14 +165,14 @@ impl InProgress {
     }
 }
 
-impl Drop for InProgress {
+impl Drop for RequestGuard {
     fn drop(&mut self) {
         self.0.send_modify(|count| *count -= 1);
     }
 }
 
 /// Serves HTTP/1 or HTTP/2 on a connection, until the client closes it or it is idle.
-async fn answer(
+async fn serve_connection(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     router: Router,
     idle_timeout: Duration,
@@ -177,29 +183,29 @@ async fn answer(
         .http2()
         .timer(TokioTimer::new())
         .keep_alive_interval(TIMEOUT)
-        .max_concurrent_streams(STREAMS_MAX);
+        .max_concurrent_streams(HTTP2_STREAMS_MAX);
     let (request_count_tx, mut request_count_rx) = watch::channel(0);
     let router = router.layer(from_fn(move |request: Request, next: Next| {
-        let guard = InProgress::begin(&request_count_tx);
-        async move { guard.until_sent(next.run(request).await) }
+        let guard = RequestGuard::begin(&request_count_tx);
+        async move { guard.hold_until_sent(next.run(request).await) }
     }));
     let service = TowerToHyperService::new(router);
     let mut connection = std::pin::pin!(builder.serve_connection(TokioIo::new(stream), service));
     tokio::select! {
         _ = &mut connection => return,
-        () = idle(&mut request_count_rx, idle_timeout) => {}
+        () = wait_until_idle(&mut request_count_rx, idle_timeout) => {}
     }
     // Shut down gracefully, and wait once more: a slow client may still be reading a response, or
     // may just have sent a request.
     connection.as_mut().graceful_shutdown();
     tokio::select! {
         _ = connection => {}
-        () = idle(&mut request_count_rx, idle_timeout) => {}
+        () = wait_until_idle(&mut request_count_rx, idle_timeout) => {}
     }
 }
 
 /// Waits until no request has been in progress for `duration`.
-async fn idle(request_count: &mut watch::Receiver<usize>, duration: Duration) {
+async fn wait_until_idle(request_count: &mut watch::Receiver<usize>, duration: Duration) {
     while request_count.wait_for(|count| *count == 0).await.is_ok() {
         if timeout(duration, request_count.changed()).await.is_err() {
             return;
@@ -214,17 +220,17 @@ mod tests {
     use futures_util::stream;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-    const IDLE_MAX: Duration = Duration::from_millis(200);
+    const IDLE_TIMEOUT: Duration = Duration::from_millis(200);
 
     /// Sends an HTTP/2 `GET /`, and returns all that the server sends until it closes the
     /// connection.
-    async fn received(router: Router) -> String {
+    async fn get_until_closed(router: Router) -> String {
         let (mut client, server) = tokio::io::duplex(1 << 16);
         let settings_frame = [0, 0, 0, 4, 0, 0, 0, 0, 0];
         let headers_frame = [0, 0, 6, 1, 5, 0, 0, 0, 1, 0x82, 0x86, 0x84, 1, 1, b'a'];
         let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".as_slice();
         client.write_all(&[preface, &settings_frame, &headers_frame].concat()).await.unwrap();
-        tokio::spawn(answer(server, router, IDLE_MAX));
+        tokio::spawn(serve_connection(server, router, IDLE_TIMEOUT));
         let mut bytes = Vec::new();
         timeout(TIMEOUT / 2, client.read_to_end(&mut bytes)).await.unwrap().unwrap();
         String::from_utf8_lossy(&bytes).into()
@@ -232,25 +238,29 @@ mod tests {
 
     #[tokio::test]
     async fn an_idle_connection_is_closed_but_a_quiet_stream_is_not() {
-        assert!(received(Router::new().route("/", get("healthy"))).await.contains("healthy"));
+        assert!(
+            get_until_closed(Router::new().route("/", get("healthy"))).await.contains("healthy")
+        );
         let delayed_line = async || {
-            sleep(3 * IDLE_MAX).await;
+            sleep(3 * IDLE_TIMEOUT).await;
             Ok::<_, Infallible>("late line")
         };
         let stream_handler =
             move || std::future::ready(Body::from_stream(stream::once(delayed_line())));
         assert!(
-            received(Router::new().route("/", get(stream_handler))).await.contains("late line")
+            get_until_closed(Router::new().route("/", get(stream_handler)))
+                .await
+                .contains("late line")
         );
     }
 
     #[test]
     fn each_client_has_its_own_limit_and_a_proxy_a_higher_one() {
-        let limits = Limits { per_address: 2, proxies: vec![[192, 0, 2, 9].into()] };
-        let counts = Counts::default();
+        let limits = ConnectionLimits { per_address: 2, proxies: vec![[192, 0, 2, 9].into()] };
+        let counts = ConnectionCounts::default();
         let try_connect = |address: &str| {
-            let (client, limit) = limits.of(address.parse().unwrap());
-            Slot::take(&counts, client, limit)
+            let (client, limit) = limits.client_and_limit(address.parse().unwrap());
+            ConnectionSlot::try_acquire(&counts, client, limit)
         };
         for [first, second, third] in [
             ["192.0.2.1", "::ffff:192.0.2.1", "192.0.2.1"],
@@ -261,7 +271,7 @@ mod tests {
             drop(slots);
             assert!(try_connect(third).is_some());
         }
-        let proxy_slots: Vec<Slot> =
+        let proxy_slots: Vec<ConnectionSlot> =
             std::iter::from_fn(|| try_connect("::ffff:192.0.2.9")).collect();
         assert_eq!(proxy_slots.len(), PROXY_CONNECTIONS_MAX);
         drop(proxy_slots);

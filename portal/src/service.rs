@@ -1,12 +1,12 @@
 //! `yard portal`. Every instance serves pages, and the one that the leader makes active also sends
 //! notifications.
 
-use crate::app::{App, Mode, Shared};
+use crate::app::{App, Mode, SharedPortal};
 use crate::config::Config;
 use crate::error::WebError;
-use crate::oidc::Oidc;
+use crate::oidc::OidcClient;
 use crate::site::Site;
-use crate::tls::Tls;
+use crate::tls::ReloadingTls;
 use crate::{notify, outbound, routes, server};
 use axum::http::StatusCode;
 use prost::Message;
@@ -24,19 +24,27 @@ pub async fn run(config: Config, version: &str) -> Result<(), ServiceError> {
     let workspaces = config.workspaces();
     let issuer = config.oidc.as_ref().map(|oidc| oidc.issuer.clone()).unwrap_or_default();
     let Config {
-        url, listen, hosts, limits, directory, coordinators, token_file, session_ms, ..
+        url,
+        listen_address: listen,
+        extra_hosts: hosts,
+        limits,
+        directory,
+        coordinators,
+        token_file,
+        session_lifetime_ms: session_ms,
+        ..
     } = config;
     let options = Options { directory, coordinators, token_file };
     let service = Service::open(options.clone())?;
-    let tls = config.tls.then(|| match config.certificate {
-        Some(paths) => Tls::load(paths),
-        None => Tls::self_signed(&options.directory, url.0.host_str().unwrap_or_default()),
+    let tls = config.serves_tls.then(|| match config.certificate_paths {
+        Some(paths) => ReloadingTls::load(paths),
+        None => ReloadingTls::self_signed(&options.directory, url.0.host_str().unwrap_or_default()),
     });
     let tls = tls.transpose().map_err(Refused)?;
-    let http = outbound::client().map_err(Refused)?;
+    let http = outbound::new_client().map_err(Refused)?;
     let oidc = config
         .oidc
-        .map(|oidc_config| Oidc::new(oidc_config, &url, http.clone()))
+        .map(|oidc_config| OidcClient::new(oidc_config, &url, http.clone()))
         .transpose()
         .map_err(Refused)?;
     let notifier = notify::Notifier::new(config.webhooks, url.clone(), http).map_err(Refused)?;
@@ -51,12 +59,12 @@ pub async fn run(config: Config, version: &str) -> Result<(), ServiceError> {
     let message = "the portal has not joined its cluster yet";
     let not_joined_error =
         move |_| WebError::new(StatusCode::SERVICE_UNAVAILABLE, message, "see its log");
-    let shared = Shared {
-        service: Box::new(move || options.client().map_err(not_joined_error)),
+    let shared = SharedPortal {
+        service_options: Box::new(move || options.client_options().map_err(not_joined_error)),
         oidc,
-        session_ms,
+        session_lifetime_ms: session_ms,
     };
-    let app = App::new(Site { url, hosts }, Mode::Shared(Box::new(shared)));
+    let app = App::new(Site { url, extra_hosts: hosts }, Mode::Shared(Box::new(shared)));
     let (active_tx, active_rx) = watch::channel(None);
     tokio::select! {
         result = service.run(hello.encode_to_vec().into(), &active_tx) => result,

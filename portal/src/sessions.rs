@@ -1,6 +1,6 @@
 //! The sessions of signed-in browsers and API clients. Their private keys exist only in memory.
 
-use crate::reasons::Reasons;
+use crate::reasons::ReasonCache;
 use data_encoding::BASE64URL_NOPAD;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -12,26 +12,26 @@ use yard_runtime::digest::{Hash, Sha256};
 /// Each session has its own connection, and a coordinator accepts 1,000 connections from one
 /// address.
 const SESSIONS_MAX: usize = 800;
-const USER_SESSIONS_MAX: usize = 16;
+const SESSIONS_PER_USER_MAX: usize = 16;
 
 pub(crate) struct Session {
     /// Calls the coordinators with the user's certificate.
     pub(crate) client: Client,
-    pub(crate) user: u64,
+    pub(crate) user_id: u64,
     pub(crate) expires_wall_ms: u64,
-    pub(crate) reasons: Arc<Reasons>,
+    pub(crate) reason_cache: Arc<ReasonCache>,
     /// Messages about the last action, which the next page shows once.
-    pub(crate) flash: Mutex<Vec<(Tone, String)>>,
+    pub(crate) flash_messages: Mutex<Vec<(Tone, String)>>,
 }
 
 impl Session {
     pub(crate) fn new(client: Client, user_id: u64, expires_wall_ms: u64) -> Arc<Session> {
         Arc::new(Session {
             client,
-            user: user_id,
+            user_id,
             expires_wall_ms,
-            reasons: Arc::default(),
-            flash: Mutex::default(),
+            reason_cache: Arc::default(),
+            flash_messages: Mutex::default(),
         })
     }
 }
@@ -59,7 +59,7 @@ pub(crate) struct Sessions(Mutex<HashMap<Hash, Entry>>);
 
 struct Entry {
     session: Arc<Session>,
-    used: Instant,
+    last_used_at: Instant,
 }
 
 impl Sessions {
@@ -67,7 +67,7 @@ impl Sessions {
     pub(crate) fn get(&self, secret: Secret<'_>) -> Option<Arc<Session>> {
         let mut entries = lock(&self.0);
         let entry = entries.get_mut(&secret.hash())?;
-        entry.used = Instant::now();
+        entry.last_used_at = Instant::now();
         Some(Arc::clone(&entry.session))
     }
 
@@ -77,17 +77,17 @@ impl Sessions {
         let mut entries = lock(&self.0);
         let now_wall_ms = yard_sdk::now_wall_ms();
         entries.retain(|_, entry| entry.session.expires_wall_ms > now_wall_ms);
-        let is_same_user = |entry: &Entry| entry.session.user == session.user;
+        let is_same_user = |entry: &Entry| entry.session.user_id == session.user_id;
         let user_session_count = entries.values().filter(|entry| is_same_user(entry)).count();
-        let is_user_at_limit = user_session_count >= USER_SESSIONS_MAX;
+        let is_user_at_limit = user_session_count >= SESSIONS_PER_USER_MAX;
         let is_portal_at_limit = entries.len() >= SESSIONS_MAX;
         let can_evict =
             |entry: &Entry| if is_user_at_limit { is_same_user(entry) } else { is_portal_at_limit };
         let candidates = entries.iter().filter(|(_, entry)| can_evict(entry));
-        if let Some((&oldest_hash, _)) = candidates.min_by_key(|(_, entry)| entry.used) {
+        if let Some((&oldest_hash, _)) = candidates.min_by_key(|(_, entry)| entry.last_used_at) {
             entries.remove(&oldest_hash);
         }
-        entries.insert(secret.hash(), Entry { session, used: Instant::now() });
+        entries.insert(secret.hash(), Entry { session, last_used_at: Instant::now() });
     }
 
     pub(crate) fn remove(&self, secret: Secret<'_>) {

@@ -2,12 +2,14 @@
 //! session and the CLI for a certificate.
 
 use crate::api;
-use crate::app::{App, Mode, SESSION_COOKIE, Shared};
-use crate::device::{Approval, Poll};
+use crate::app::{App, Mode, SESSION_COOKIE, SharedPortal};
+use crate::device::{Approval, PollResponse};
 use crate::error::{Result, WebError};
 use crate::html::{self, layout};
 use crate::input::{self, Query, with_query};
-use crate::oidc::{Flow, Grant, Oidc, UNVERIFIED, refused};
+use crate::oidc::{
+    FlowSecrets, OidcClient, ProviderResponse, UNVERIFIED_EMAIL_MESSAGE, sign_in_refused,
+};
 use crate::sessions::{Secret, lock, new_secret, sha256};
 use axum::Router;
 use axum::extract::{DefaultBodyLimit, State};
@@ -21,24 +23,24 @@ use maud::html;
 use serde::Deserialize;
 use std::sync::Arc;
 use yard_client::{Client, ClientError, INVALID_ARGUMENT};
-use yard_common::limits::SESSION_LIFE_MS;
+use yard_common::limits::SESSION_LIFETIME_RANGE_MS;
 use yard_present::output::Tone;
 use yard_proto::v1;
 use yard_runtime::identity::{Token, TokenError, TokenKind};
 
 /// The cookie that holds the state of a single sign-on while the user is at the identity provider.
 const FLOW_COOKIE: &str = "sign-in";
-const FLOW_LIFE_MS: u64 = 900_000;
+const FLOW_LIFETIME_MS: u64 = 900_000;
 const BODY_BYTES_MAX: usize = 16 << 10;
 
 /// The fields of the sign-in form, and the query parameters of the provider's callback.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Fields {
+struct SignInParameters {
     token: String,
     /// The relative URL to open after the sign-in.
     #[serde(rename = "next")]
-    next: String,
+    next_url: String,
     state: String,
     code: String,
     error: Option<String>,
@@ -47,10 +49,10 @@ struct Fields {
 
 pub(crate) fn routes() -> Router<Arc<App>> {
     Router::new()
-        .route("/login", get(show).post(submit))
+        .route("/login", get(show_form).post(submit_form))
         .route("/logout", post(sign_out))
-        .route("/auth/start", get(start))
-        .route("/auth/callback", get(callback))
+        .route("/auth/start", get(start_sso))
+        .route("/auth/callback", get(finish_sso))
         .route("/auth/device", post(start_device))
         .route("/auth/device/token", post(poll_device))
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
@@ -61,7 +63,7 @@ pub(crate) fn routes() -> Router<Arc<App>> {
 pub(crate) fn page(app: &App, next_url: &str, problem: &str) -> Response {
     let command =
         if matches!(app.mode, Mode::Local { .. }) { "yard ui" } else { "yard portal link" };
-    let has_sso = sso(app).is_ok();
+    let has_sso = require_sso(app).is_ok();
     let sso_url = with_query("auth/start", &[("next", next_url)]);
     let body = html! {
         @if !problem.is_empty() { (html::banner(Tone::Plain, problem)) }
@@ -78,27 +80,30 @@ pub(crate) fn page(app: &App, next_url: &str, problem: &str) -> Response {
     layout::bare_page(&app.site, "Sign in to Trainyard", body)
 }
 
-async fn show(State(app): State<Arc<App>>, Query(parameters): Query<Fields>) -> Response {
-    page(&app, &parameters.next, "")
+async fn show_form(
+    State(app): State<Arc<App>>,
+    Query(parameters): Query<SignInParameters>,
+) -> Response {
+    page(&app, &parameters.next_url, "")
 }
 
-async fn submit(State(app): State<Arc<App>>, body: Bytes) -> Result<Response> {
-    let Fields { token, next: next_url, .. } = input::form(&body)?;
+async fn submit_form(State(app): State<Arc<App>>, body: Bytes) -> Result<Response> {
+    let SignInParameters { token, next_url, .. } = input::parse_form(&body)?;
     // The user may have pasted a whole link, which ends with the token.
     let token = token.trim().rsplit(['#', '=']).next().unwrap_or_default();
     match Token::parse_for(TokenKind::Sso, token) {
-        Ok(_) => confirm_link(&app, token).await,
+        Ok(_) => confirm_account_link(&app, token).await,
         Err(error @ (TokenError::Parts(_) | TokenError::Damaged(_))) => {
             Err(WebError::unauthenticated(error.to_string(), ""))
         }
-        Err(_) => with_token(&app, token, &next_url, Vec::new()).await,
+        Err(_) => sign_in_with_token(&app, token, &next_url, Vec::new()).await,
     }
 }
 
 /// Starts a sign-in that links the user's account at the provider, with a token from `yard user
 /// sso`. The user must click once more, because the content security policy does not let a form
 /// redirect to the identity provider.
-async fn confirm_link(app: &App, token: &str) -> Result<Response> {
+async fn confirm_account_link(app: &App, token: &str) -> Result<Response> {
     let (cookie, url) = begin_flow(app, "", token).await?;
     let body = html! {
         p {
@@ -112,46 +117,51 @@ async fn confirm_link(app: &App, token: &str) -> Result<Response> {
 }
 
 /// Exchanges a token for a browser session, and redirects to `next_url`, which shows `warnings`.
-pub(crate) async fn with_token(
+pub(crate) async fn sign_in_with_token(
     app: &App,
     token: &str,
     next_url: &str,
     warnings: Vec<String>,
 ) -> Result<Response> {
     let (session, lifetime_ms) = match &app.mode {
-        Mode::Local { .. } => (app.session_of(token)?, *SESSION_LIFE_MS.end()),
+        Mode::Local { .. } => (app.session_for_token(token)?, *SESSION_LIFETIME_RANGE_MS.end()),
         Mode::Shared(shared) => {
-            let login = yard_client::login_at_any(&(shared.service)()?.addresses, token).await;
+            let login =
+                yard_client::login_at_any(&(shared.service_options)()?.addresses, token).await;
             let message = "this link is incomplete, has expired or was already used";
             let login = login.map_err(|error| match error {
                 ClientError::Unreachable(_) | ClientError::TimedOut(_) => error.into(),
                 _ => WebError::unauthenticated(message, "create a new one with `yard portal link`"),
             })?;
             tracing::info!(user = login.name, "user signed in");
-            let mut session = shared.session(login.identity)?;
+            let mut session = shared.new_session(login.identity)?;
             let new_session = Arc::get_mut(&mut session).expect("the session is new");
-            new_session.expires_wall_ms =
-                new_session.expires_wall_ms.min(yard_sdk::now_wall_ms() + shared.session_ms);
-            (session, shared.session_ms)
+            new_session.expires_wall_ms = new_session
+                .expires_wall_ms
+                .min(yard_sdk::now_wall_ms() + shared.session_lifetime_ms);
+            (session, shared.session_lifetime_ms)
         }
     };
-    lock(&session.flash).extend(warnings.into_iter().map(|text| (Tone::Plain, text)));
+    lock(&session.flash_messages).extend(warnings.into_iter().map(|text| (Tone::Plain, text)));
     let secret = new_secret();
     app.sessions.insert(Secret::Cookie(&secret), session);
-    let cookie = app.home().set_cookie(SESSION_COOKIE, &secret, lifetime_ms);
-    Ok(([(SET_COOKIE, cookie)], app.home().redirect(next_url)).into_response())
+    let cookie = app.signed_in_site().set_cookie_header(SESSION_COOKIE, &secret, lifetime_ms);
+    Ok(([(SET_COOKIE, cookie)], app.signed_in_site().redirect(next_url)).into_response())
 }
 
 async fn sign_out(State(app): State<Arc<App>>, headers: HeaderMap) -> Response {
     if let Some(secret) = app.session_cookie(&headers) {
         app.sessions.remove(secret);
     }
-    let expired_cookie = app.site.set_cookie(SESSION_COOKIE, "", 0);
+    let expired_cookie = app.site.set_cookie_header(SESSION_COOKIE, "", 0);
     ([(SET_COOKIE, expired_cookie)], app.site.redirect("login")).into_response()
 }
 
-async fn start(State(app): State<Arc<App>>, Query(parameters): Query<Fields>) -> Result<Response> {
-    let (cookie, url) = begin_flow(&app, &parameters.next, "").await?;
+async fn start_sso(
+    State(app): State<Arc<App>>,
+    Query(parameters): Query<SignInParameters>,
+) -> Result<Response> {
+    let (cookie, url) = begin_flow(&app, &parameters.next_url, "").await?;
     Ok(([(SET_COOKIE, cookie)], Redirect::to(&url)).into_response())
 }
 
@@ -160,68 +170,82 @@ async fn start(State(app): State<Arc<App>>, Query(parameters): Query<Fields>) ->
 async fn begin_flow(app: &App, next_url: &str, link_token: &str) -> Result<(String, String)> {
     let seed =
         format!("{}.{}.{link_token}", new_secret(), BASE64URL_NOPAD.encode(next_url.as_bytes()));
-    let (_, oidc) = sso(app)?;
-    let url = oidc.authorization_url(&Flow::new(&seed)).await?;
-    Ok((app.site.set_cookie(FLOW_COOKIE, &seed, FLOW_LIFE_MS), url))
+    let (_, oidc) = require_sso(app)?;
+    let url = oidc.authorization_url(&FlowSecrets::new(&seed)).await?;
+    Ok((app.site.set_cookie_header(FLOW_COOKIE, &seed, FLOW_LIFETIME_MS), url))
 }
 
 /// Completes a single sign-on when the identity provider redirects the browser back.
-async fn callback(
+async fn finish_sso(
     State(app): State<Arc<App>>,
     headers: HeaderMap,
-    Query(parameters): Query<Fields>,
+    Query(parameters): Query<SignInParameters>,
 ) -> Result<Response> {
-    let (shared, oidc) = sso(&app)?;
+    let (shared, oidc) = require_sso(&app)?;
     let seed = app
         .site
         .cookie(&headers, FLOW_COOKIE)
-        .filter(|seed| sha256(Flow::new(seed).state) == sha256(&parameters.state));
+        .filter(|seed| sha256(FlowSecrets::new(seed).state) == sha256(&parameters.state));
     let seed = seed.ok_or_else(|| {
-        refused("the sign-in took too long, or began elsewhere; try again".into())
+        sign_in_refused("the sign-in took too long, or began elsewhere; try again".into())
     })?;
     if let Some(error) = parameters.error {
-        return Grant::Refused { error, error_description: parameters.error_description }.issued();
+        return ProviderResponse::Refused {
+            error,
+            error_description: parameters.error_description,
+        }
+        .into_result();
     }
-    let request = oidc.redeem_code(&Flow::new(seed), &parameters.code).await?;
+    let request = oidc.redeem_code(&FlowSecrets::new(seed), &parameters.code).await?;
     // The seed has three parts; see `begin_flow`.
     let mut parts = seed.splitn(3, '.').skip(1);
     let next_url = BASE64URL_NOPAD.decode(parts.next().unwrap_or_default().as_bytes());
     let link_token =
         parts.next().filter(|text| !text.is_empty()).map(|text| v1::Secret { text: text.into() });
     let request = v1::SignInRequest { link_token, ..request };
-    let Approval { token, warnings, .. } = approve(shared, request, shared.session_ms).await?;
-    with_token(&app, &token, &String::from_utf8_lossy(&next_url.unwrap_or_default()), warnings)
-        .await
+    let Approval { token, warnings, .. } =
+        issue_token(shared, request, shared.session_lifetime_ms).await?;
+    sign_in_with_token(
+        &app,
+        &token,
+        &String::from_utf8_lossy(&next_url.unwrap_or_default()),
+        warnings,
+    )
+    .await
 }
 
 async fn start_device(State(app): State<Arc<App>>) -> Result<Response> {
-    let (_, oidc) = sso(&app)?;
-    Ok(api::json(&oidc.start_device().await?))
+    let (_, oidc) = require_sso(&app)?;
+    Ok(api::json_response(&oidc.start_device_flow().await?))
 }
 
 async fn poll_device(State(app): State<Arc<App>>, device_code: String) -> Result<Response> {
-    let (shared, oidc) = sso(&app)?;
-    let poll_response = match oidc.poll_device(&device_code).await? {
-        Grant::Refused { error, .. } if error == "authorization_pending" => Poll::Pending,
-        Grant::Refused { error, .. } if error == "slow_down" => Poll::SlowDown,
+    let (shared, oidc) = require_sso(&app)?;
+    let poll_response = match oidc.poll_device_flow(&device_code).await? {
+        ProviderResponse::Refused { error, .. } if error == "authorization_pending" => {
+            PollResponse::Pending
+        }
+        ProviderResponse::Refused { error, .. } if error == "slow_down" => PollResponse::SlowDown,
         response => {
-            let request = oidc.identify(response.issued()?, None).await?;
-            Poll::Approved(approve(shared, request, oidc.config.login_ms).await?)
+            let request = oidc.identify_user(response.into_result()?, None).await?;
+            PollResponse::Approved(
+                issue_token(shared, request, oidc.config.login_lifetime_ms).await?,
+            )
         }
     };
-    Ok(api::json(&poll_response))
+    Ok(api::json_response(&poll_response))
 }
 
 /// Asks the cluster to find or create the user, and to issue a token for their certificate.
-async fn approve(
-    shared: &Shared,
+async fn issue_token(
+    shared: &SharedPortal,
     request: v1::SignInRequest,
     lifetime_ms: u64,
 ) -> Result<Approval> {
-    let service_options = (shared.service)()?;
+    let service_options = (shared.service_options)()?;
     let request = v1::SignInRequest { life_ms: lifetime_ms, ..request };
     let result = Client::connect(&service_options)?.sign_in(request.clone()).await;
-    let response = result.map_err(|error| refused(explain(&request, &error)))?;
+    let response = result.map_err(|error| sign_in_refused(explain_refusal(&request, &error)))?;
     for problem in &response.warnings {
         tracing::warn!(subject = request.subject, problem, "part of a sign-in had no effect");
     }
@@ -230,14 +254,14 @@ async fn approve(
 }
 
 /// Why the cluster refused a sign-in, with the subject that an admin needs to link the account.
-fn explain(request: &v1::SignInRequest, error: &ClientError) -> String {
+fn explain_refusal(request: &v1::SignInRequest, error: &ClientError) -> String {
     let account = yard_present::view::sso::account(&request.subject);
     let is_invalid =
         matches!(error, ClientError::Refused(refusal) if refusal.status == INVALID_ARGUMENT);
     if request.link_token.is_some() {
         format!("cannot use the link from `yard user sso`: {error} (you are {account})")
     } else if request.user.is_empty() && is_invalid {
-        format!("{UNVERIFIED} (you are {account})")
+        format!("{UNVERIFIED_EMAIL_MESSAGE} (you are {account})")
     } else {
         let settings = "the name comes from oidc.name_claim, and the roles from oidc.groups";
         format!("{:?}: {error} (you are {account}; {settings})", request.user)
@@ -245,7 +269,7 @@ fn explain(request: &v1::SignInRequest, error: &ClientError) -> String {
 }
 
 /// Fails if this portal has no single sign-on.
-fn sso(app: &App) -> Result<(&Shared, &Oidc)> {
+fn require_sso(app: &App) -> Result<(&SharedPortal, &OidcClient)> {
     if let Mode::Shared(shared) = &app.mode
         && let Some(oidc) = &shared.oidc
     {

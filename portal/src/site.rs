@@ -12,7 +12,7 @@ use url::Url;
 const URL_BYTES_MAX: usize = 512;
 /// The first path segments of the routes. A proxy may or may not remove the portal's path prefix,
 /// so the prefix must not begin with one of these.
-const ROUTES: [&str; 12] = [
+const ROUTE_SEGMENTS: [&str; 12] = [
     "api",
     "assets",
     "auth",
@@ -35,7 +35,7 @@ impl FromStr for PublicUrl {
     type Err = String;
 
     fn from_str(text: &str) -> Result<PublicUrl, String> {
-        let url = secure_url(&format!("{}/", text.trim().trim_end_matches('/')))?;
+        let url = parse_secure_url(&format!("{}/", text.trim().trim_end_matches('/')))?;
         let has_plain_path =
             url.path().bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/-_.~".contains(&byte));
         let has_extra_parts =
@@ -49,7 +49,12 @@ impl FromStr for PublicUrl {
                 "write only a host, a port and a path, as in https://example.com/yard".into()
             );
         }
-        match url.path().split('/').nth(1).filter(|first_segment| ROUTES.contains(first_segment)) {
+        match url
+            .path()
+            .split('/')
+            .nth(1)
+            .filter(|first_segment| ROUTE_SEGMENTS.contains(first_segment))
+        {
             Some(first_segment) => {
                 Err(format!("/{first_segment} is a page of the portal; give its base address"))
             }
@@ -65,7 +70,7 @@ impl fmt::Display for PublicUrl {
 }
 
 /// Parses a URL to which secrets may be sent: HTTPS, or HTTP on loopback.
-pub(crate) fn secure_url(text: &str) -> Result<Url, String> {
+pub(crate) fn parse_secure_url(text: &str) -> Result<Url, String> {
     let is_secure = |url: &Url| {
         url.scheme() == "https" || url.scheme() == "http" && url.host_str().is_some_and(is_loopback)
     };
@@ -88,7 +93,7 @@ pub(crate) fn header<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> 
 }
 
 /// The token in the `Authorization` header.
-pub(crate) fn bearer(headers: &HeaderMap) -> Option<&str> {
+pub(crate) fn bearer_token(headers: &HeaderMap) -> Option<&str> {
     let (scheme, token) = header(headers, "authorization")?.split_once(' ')?;
     scheme.eq_ignore_ascii_case("bearer").then_some(token.trim())
 }
@@ -98,19 +103,19 @@ pub(crate) fn bearer(headers: &HeaderMap) -> Option<&str> {
 pub(crate) struct Site {
     pub(crate) url: PublicUrl,
     /// Host names that the `Host` header may have, in addition to that of `url`.
-    pub(crate) hosts: Vec<String>,
+    pub(crate) extra_hosts: Vec<String>,
 }
 
 impl Site {
     /// The path prefix, with a slash at both ends.
-    pub(crate) fn base(&self) -> &str {
+    pub(crate) fn base_path(&self) -> &str {
         self.url.0.path()
     }
 
     /// The same site, with `segment` appended to its path prefix.
-    pub(crate) fn below(&self, segment: &str) -> Site {
+    pub(crate) fn with_segment(&self, segment: &str) -> Site {
         let mut site = self.clone();
-        site.url.0.set_path(&format!("{}{segment}/", self.base()));
+        site.url.0.set_path(&format!("{}{segment}/", self.base_path()));
         site
     }
 
@@ -118,7 +123,8 @@ impl Site {
     /// is ignored, because an SSH tunnel can use any.
     pub(crate) fn accepts_host(&self, host: &str) -> bool {
         let Ok(authority) = host.parse::<Authority>() else { return false };
-        let mut known_hosts = self.hosts.iter().map(String::as_str).chain(self.url.0.host_str());
+        let mut known_hosts =
+            self.extra_hosts.iter().map(String::as_str).chain(self.url.0.host_str());
         is_loopback(authority.host())
             || known_hosts.any(|known_host| known_host.eq_ignore_ascii_case(authority.host()))
     }
@@ -136,8 +142,8 @@ impl Site {
     }
 
     /// The path and query of a request without the prefix, and without leading slashes.
-    pub(crate) fn relative<'a>(&self, target: &'a str) -> &'a str {
-        let rest = target.strip_prefix(self.base().trim_end_matches('/'));
+    pub(crate) fn relative_url<'a>(&self, target: &'a str) -> &'a str {
+        let rest = target.strip_prefix(self.base_path().trim_end_matches('/'));
         rest.filter(|it| it.is_empty() || it.starts_with(['/', '?']))
             .unwrap_or(target)
             .trim_start_matches('/')
@@ -148,7 +154,7 @@ impl Site {
     pub(crate) fn redirect(&self, relative_url: &str) -> Response {
         let is_safe = !relative_url.starts_with(['/', '.'])
             && relative_url.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'\\');
-        let location = format!("{}{}", self.base(), if is_safe { relative_url } else { "" });
+        let location = format!("{}{}", self.base_path(), if is_safe { relative_url } else { "" });
         (StatusCode::SEE_OTHER, [(LOCATION, location)]).into_response()
     }
 
@@ -164,10 +170,10 @@ impl Site {
     }
 
     /// The value of a `Set-Cookie` header. A lifetime of 0 deletes the cookie.
-    pub(crate) fn set_cookie(&self, name: &str, value: &str, lifetime_ms: u64) -> String {
+    pub(crate) fn set_cookie_header(&self, name: &str, value: &str, lifetime_ms: u64) -> String {
         let secure_attribute = if self.url.0.scheme() == "https" { "; Secure" } else { "" };
         let path =
-            Some(self.base().trim_end_matches('/')).filter(|it| !it.is_empty()).unwrap_or("/");
+            Some(self.base_path().trim_end_matches('/')).filter(|it| !it.is_empty()).unwrap_or("/");
         let name = self.cookie_name(name);
         let max_age_s = lifetime_ms / 1_000;
         format!(
@@ -178,7 +184,7 @@ impl Site {
     /// The full name of a cookie. It includes the port, because browsers share cookies between the
     /// ports of a host.
     fn cookie_name(&self, name: &str) -> String {
-        let prefix = match (self.url.0.scheme(), self.base()) {
+        let prefix = match (self.url.0.scheme(), self.base_path()) {
             ("https", "/") => "__Host-",
             ("https", _) => "__Secure-",
             _ => "",
@@ -192,11 +198,11 @@ mod tests {
     use super::*;
 
     fn site(url: &str) -> Site {
-        Site { url: url.parse().unwrap(), hosts: vec!["backend".into()] }
+        Site { url: url.parse().unwrap(), extra_hosts: vec!["backend".into()] }
     }
 
     #[test]
-    fn only_configured_names_and_tunnels_are_accepted() {
+    fn only_configured_and_loopback_hosts_are_accepted() {
         let site = site("https://yard.example");
         for host in ["YARD.example", "backend:8443", "localhost:9", "127.0.0.1:1", "[::1]:2"] {
             assert!(site.accepts_host(host), "{host}");
@@ -207,10 +213,10 @@ mod tests {
     }
 
     #[test]
-    fn the_prefix_is_optional() {
+    fn path_prefix_is_optional_and_invalid_public_urls_are_refused() {
         let site = site("https://example.com/j");
         let relative_urls =
-            ["/j/jobs?a", "/jobs?a", "/j", "/j?a"].map(|target| site.relative(target));
+            ["/j/jobs?a", "/jobs?a", "/j", "/j?a"].map(|target| site.relative_url(target));
         assert_eq!(relative_urls, ["jobs?a", "jobs?a", "", "?a"]);
         for invalid_url in
             ["https://example.com/jobs", "http://example.com", "example.com", "https://a/?b"]

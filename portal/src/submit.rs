@@ -1,7 +1,7 @@
 //! Submits a job from the text of a job file. Unlike the CLI, the portal never reads a local file
 //! or an environment variable for a job.
 
-use crate::actions::{Outcome, done};
+use crate::actions::{Outcome, success_outcome};
 use crate::app::Viewer;
 use crate::error::{Problem, Result, WebError};
 use crate::sessions::sha256;
@@ -44,7 +44,7 @@ pub(crate) async fn submit(viewer: &Viewer, submission: Submission) -> Result<Ou
         Spec::Fields(fields) => Value::Object(fields).to_string(),
     };
     if let Some(code_directory) = &validate(&Draft::read(spec.as_bytes(), None))?.code {
-        return Err(invalid(vec![Problem {
+        return Err(invalid_job_error(vec![Problem {
             field: "code".into(),
             line: spec
                 .lines()
@@ -64,21 +64,23 @@ pub(crate) async fn submit(viewer: &Viewer, submission: Submission) -> Result<Ou
     viewer.add_warnings(view::price::notes(&response.prices));
     viewer.add_warnings(response.warnings.iter().map(view::submission::warning));
     Ok(if dry_run {
-        done(viewer, "the job is valid; it was not submitted".into())
+        success_outcome(viewer, "the job is valid; it was not submitted".into())
     } else {
         Outcome {
             job_ids: vec![response.job_id],
-            ..done(viewer, format!("job {} submitted", response.job_id))
+            ..success_outcome(viewer, format!("job {} submitted", response.job_id))
         }
     })
 }
 
 pub(crate) fn validate(draft: &Draft) -> Result<JobSpec> {
     draft.validate(&Features::all()).map_err(|parser_problems| {
-        invalid(problems::from_parser(&parser_problems).into_iter().map(Into::into).collect())
+        invalid_job_error(
+            problems::from_parser(&parser_problems).into_iter().map(Into::into).collect(),
+        )
     })
 }
 
-fn invalid(problems: Vec<Problem>) -> WebError {
+fn invalid_job_error(problems: Vec<Problem>) -> WebError {
     WebError { problems, ..WebError::invalid("the job is invalid", "") }
 }

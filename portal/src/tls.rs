@@ -11,22 +11,26 @@ use yard_runtime::files;
 use yard_sdk::error::chain;
 
 /// A TLS acceptor, and the files that it was built from.
-pub(crate) struct Tls {
+pub(crate) struct ReloadingTls {
     /// The certificate chain and the key.
     paths: [PathBuf; 2],
     /// The modification times of `paths` when they were last read.
-    modified: [Option<SystemTime>; 2],
+    modified_times: [Option<SystemTime>; 2],
     acceptor: TlsAcceptor,
 }
 
-impl Tls {
-    pub(crate) fn load(paths: [PathBuf; 2]) -> Result<Tls, String> {
-        Ok(Tls { modified: modified(&paths), acceptor: read(&paths)?, paths })
+impl ReloadingTls {
+    pub(crate) fn load(paths: [PathBuf; 2]) -> Result<ReloadingTls, String> {
+        Ok(ReloadingTls {
+            modified_times: read_modified_times(&paths),
+            acceptor: build_acceptor(&paths)?,
+            paths,
+        })
     }
 
     /// Loads the self-signed certificate for a host from `directory`, after creating it if
     /// necessary.
-    pub(crate) fn self_signed(directory: &Path, host: &str) -> Result<Tls, String> {
+    pub(crate) fn self_signed(directory: &Path, host: &str) -> Result<ReloadingTls, String> {
         let host = host.trim_matches(['[', ']']);
         let [certificate_path, key_path] =
             ["crt", "key"].map(|extension| directory.join(format!("{host}.{extension}")));
@@ -36,19 +40,19 @@ impl Tls {
             let write_file = |path, text: String, mode| {
                 files::write_durably(path, text.as_bytes(), mode).map_err(|error| chain(&error))
             };
-            write_file(&key_path, generated.signing_key.serialize_pem(), files::PRIVATE)?;
-            write_file(&certificate_path, generated.cert.pem(), files::PUBLIC)?;
+            write_file(&key_path, generated.signing_key.serialize_pem(), files::PRIVATE_MODE)?;
+            write_file(&certificate_path, generated.cert.pem(), files::PUBLIC_MODE)?;
         }
         let file = certificate_path.display().to_string();
         tracing::warn!(file, "browsers will not trust the self-signed certificate; set cert_file");
-        Tls::load([certificate_path, key_path])
+        ReloadingTls::load([certificate_path, key_path])
     }
 
     /// The acceptor for a new connection. Reloads the certificate first if its files have changed.
-    pub(crate) fn acceptor(&mut self) -> TlsAcceptor {
-        let current_times = modified(&self.paths);
-        if std::mem::replace(&mut self.modified, current_times) != current_times {
-            match read(&self.paths) {
+    pub(crate) fn reload_and_get_acceptor(&mut self) -> TlsAcceptor {
+        let current_times = read_modified_times(&self.paths);
+        if std::mem::replace(&mut self.modified_times, current_times) != current_times {
+            match build_acceptor(&self.paths) {
                 Ok(acceptor) => self.acceptor = acceptor,
                 Err(reason) => tracing::warn!(why = reason, "keeping the previous TLS certificate"),
             }
@@ -57,11 +61,11 @@ impl Tls {
     }
 }
 
-fn modified(paths: &[PathBuf; 2]) -> [Option<SystemTime>; 2] {
+fn read_modified_times(paths: &[PathBuf; 2]) -> [Option<SystemTime>; 2] {
     paths.each_ref().map(|path| path.metadata().and_then(|metadata| metadata.modified()).ok())
 }
 
-fn read([certificate_path, key_path]: &[PathBuf; 2]) -> Result<TlsAcceptor, String> {
+fn build_acceptor([certificate_path, key_path]: &[PathBuf; 2]) -> Result<TlsAcceptor, String> {
     let certificates = CertificateDer::pem_file_iter(certificate_path).and_then(Iterator::collect);
     let certificates = certificates.map_err(|error| {
         format!("cannot read cert_file {}: {error}", certificate_path.display())

@@ -9,7 +9,7 @@ use prost_types::field_descriptor_proto::{Label, Type};
 use prost_types::{DescriptorProto, EnumDescriptorProto, FieldDescriptorProto};
 use std::collections::BTreeSet;
 
-const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/published.txt");
+const PUBLISHED_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/published.txt");
 
 /// RPCs that are not plain reads and have no request id, each with the reason why it needs none.
 const WITHOUT_REQUEST_ID: [&str; 14] = [
@@ -34,7 +34,7 @@ const WITHOUT_REQUEST_ID: [&str; 14] = [
     "/yard.v1.ClusterService/SaveSnapshot",
 ];
 /// The name prefixes of read-only RPCs. Renewing a certificate leaves the old one unchanged.
-const READING: [&str; 16] = [
+const READ_ONLY_PREFIXES: [&str; 16] = [
     "CheckPool",
     "List",
     "Get",
@@ -54,7 +54,7 @@ const READING: [&str; 16] = [
 ];
 
 /// Describes the current protocol, with one line for each message, field, enum value and RPC.
-fn present() -> BTreeSet<String> {
+fn current_lines() -> BTreeSet<String> {
     let mut lines = BTreeSet::new();
     for file in descriptors().file {
         let package = file.package().to_string();
@@ -116,7 +116,7 @@ fn add_enum(scope: &str, enum_type: &EnumDescriptorProto, lines: &mut BTreeSet<S
 }
 
 /// Returns the added lines, or as an error the published lines that were removed.
-fn additions(
+fn added_lines(
     published: &BTreeSet<String>,
     current: &BTreeSet<String>,
 ) -> Result<Vec<String>, Vec<String>> {
@@ -128,22 +128,22 @@ fn additions(
     }
 }
 
-fn published() -> BTreeSet<String> {
-    let text = std::fs::read_to_string(FILE).unwrap_or_default();
+fn published_lines() -> BTreeSet<String> {
+    let text = std::fs::read_to_string(PUBLISHED_PATH).unwrap_or_default();
     text.lines().map(str::to_string).collect()
 }
 
 #[test]
-fn what_was_published_stays() {
-    let current = present();
-    let added = additions(&published(), &current).unwrap_or_else(|removed| {
+fn published_definitions_are_unchanged() {
+    let current = current_lines();
+    let added = added_lines(&published_lines(), &current).unwrap_or_else(|removed| {
         panic!("these were published and must stay as they are:\n{}", removed.join("\n"))
     });
     if !added.is_empty() {
         let should_update = std::env::var_os("UPDATE").is_some();
         assert!(should_update, "new; record them with UPDATE=1:\n{}", added.join("\n"));
         let lines: Vec<String> = current.into_iter().collect();
-        std::fs::write(FILE, lines.join("\n") + "\n").unwrap();
+        std::fs::write(PUBLISHED_PATH, lines.join("\n") + "\n").unwrap();
     }
 }
 
@@ -152,15 +152,15 @@ fn the_comparison_can_fail() {
     let to_set = |lines: &[&str]| lines.iter().map(|line| (*line).to_string()).collect();
     let published: BTreeSet<String> = to_set(&["field a.B 001 c uint32", "message a.B"]);
     let renumbered = to_set(&["field a.B 002 c uint32", "message a.B"]);
-    let removed = additions(&published, &renumbered).unwrap_err();
+    let removed = added_lines(&published, &renumbered).unwrap_err();
     assert_eq!(removed, ["field a.B 001 c uint32"]);
     let extended = to_set(&["field a.B 001 c uint32", "field a.B 002 d bool", "message a.B"]);
-    assert_eq!(additions(&published, &extended).unwrap(), ["field a.B 002 d bool"]);
+    assert_eq!(added_lines(&published, &extended).unwrap(), ["field a.B 002 d bool"]);
 }
 
 #[test]
-fn lines_tell_types_labels_and_choices() {
-    let current = present();
+fn lines_include_types_labels_and_oneofs() {
+    let current = current_lines();
     for line in [
         "field yard.v1.Job 008 state yard.v1.JobState",
         "field yard.v1.Job 012 time_limit_ms optional uint64",
@@ -175,7 +175,7 @@ fn lines_tell_types_labels_and_choices() {
 }
 
 #[test]
-fn every_enum_begins_with_what_is_not_specified() {
+fn every_enum_starts_with_an_unspecified_zero() {
     let files = descriptors().file;
     let enums: Vec<_> = files.iter().flat_map(|file| &file.enum_type).collect();
     assert!(enums.len() > 10);
@@ -187,12 +187,12 @@ fn every_enum_begins_with_what_is_not_specified() {
 }
 
 #[test]
-fn what_changes_something_carries_a_request_id() {
+fn every_mutating_rpc_has_a_request_id() {
     let files = descriptors().file;
     let public_rpcs = crate::rpcs().into_iter().filter(crate::Rpc::is_public);
     for rpc in public_rpcs {
         let method_name = rpc.path.rsplit('/').next().unwrap();
-        let is_read_only = READING.iter().any(|prefix| method_name.starts_with(prefix));
+        let is_read_only = READ_ONLY_PREFIXES.iter().any(|prefix| method_name.starts_with(prefix));
         let request_name = rpc.request.rsplit('.').next().unwrap();
         let mut messages = files.iter().flat_map(|file| &file.message_type);
         let message = messages.find(|message| message.name() == request_name).unwrap();

@@ -42,13 +42,13 @@ where
 }
 
 /// A server's method, with its message types erased.
-pub(crate) struct Method(Box<dyn FnMut(Request<Bytes>) -> Reply<Bytes> + Send>);
+pub(crate) struct Method(Box<dyn FnMut(Request<Bytes>) -> ResponseFuture<Bytes> + Send>);
 
-type Reply<T> = BoxFuture<Response<T>, Status>;
+type ResponseFuture<T> = BoxFuture<Response<T>, Status>;
 
 impl Method {
     pub(crate) fn new<Input: Message + Default, Output: Message + 'static>(
-        mut typed_method: impl UnaryService<Input, Response = Output, Future = Reply<Output>>
+        mut typed_method: impl UnaryService<Input, Response = Output, Future = ResponseFuture<Output>>
         + Send
         + 'static,
     ) -> Method {
@@ -64,9 +64,9 @@ impl Method {
 
 impl UnaryService<Bytes> for Method {
     type Response = Bytes;
-    type Future = Reply<Bytes>;
+    type Future = ResponseFuture<Bytes>;
 
-    fn call(&mut self, request: Request<Bytes>) -> Reply<Bytes> {
+    fn call(&mut self, request: Request<Bytes>) -> ResponseFuture<Bytes> {
         self.0(request)
     }
 }

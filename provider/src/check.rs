@@ -2,7 +2,7 @@
 
 use crate::driver::{Driver, NewVm, VmKey};
 use crate::text;
-use yard_core::provision::{Bootstrap, PoolCheck, ProviderError, machine_name};
+use yard_core::provision::{Bootstrap, PoolCheck, ProviderError, generate_machine_name};
 use yard_proto::v1::{FindingOutcome, PoolFinding};
 use zeroize::Zeroizing;
 
@@ -11,9 +11,9 @@ const MESSAGE_BYTES_MAX: usize = 1_024;
 
 /// The findings of a check, without duplicates.
 #[derive(Debug, Default)]
-pub struct Report(pub(crate) Vec<PoolFinding>);
+pub struct CheckReport(pub(crate) Vec<PoolFinding>);
 
-impl Report {
+impl CheckReport {
     fn add(&mut self, subject: &str, outcome: FindingOutcome, message: &str) {
         let message = text::head(message, MESSAGE_BYTES_MAX).into();
         let finding = PoolFinding { subject: subject.into(), outcome: outcome.into(), message };
@@ -35,7 +35,7 @@ impl Report {
     }
 
     /// Returns the value of a successful result. Reports an error as a failed finding.
-    pub(crate) fn require<T>(
+    pub(crate) fn value_or_fail<T>(
         &mut self,
         subject: &str,
         result: Result<T, ProviderError>,
@@ -45,14 +45,14 @@ impl Report {
 
     /// Reports a successful result as a passed finding with that message, and an error as a failed
     /// one.
-    pub(crate) fn record(&mut self, subject: &str, result: Result<String, ProviderError>) {
-        if let Some(message) = self.require(subject, result) {
+    pub(crate) fn pass_or_fail(&mut self, subject: &str, result: Result<String, ProviderError>) {
+        if let Some(message) = self.value_or_fail(subject, result) {
             self.pass(subject, message);
         }
     }
 
     /// Reports which of the required permissions are missing on a scope, such as a project.
-    pub(crate) fn permissions(
+    pub(crate) fn check_permissions(
         &mut self,
         scope: &str,
         required: &[&str],
@@ -68,15 +68,15 @@ impl Report {
     }
 
     /// Reports whether a quota lets the pool reach its maximum with VMs like this one.
-    pub(crate) fn quota(&mut self, pool: &PoolCheck, vm: &NewVm, quota: Quota<'_>) {
+    pub(crate) fn check_quota(&mut self, pool: &PoolCheck, vm: &NewVm, quota: Quota<'_>) {
         let Quota { name, limit, used, per_vm } = quota;
         let vms_that_fit = ((limit - used.unwrap_or(0.0)) / per_vm) as u32;
         let shape = &vm.offering.shape;
-        let pool_max = pool.settings.max;
+        let pool_max = pool.settings.machines_max;
         let (message, reachable_size) = match used {
             Some(used) => (
                 format!("{name}: {used} of {limit} used, enough for {vms_that_fit} more {shape}"),
-                vms_that_fit.saturating_add(pool.machines),
+                vms_that_fit.saturating_add(pool.joined_machine_count),
             ),
             None => (
                 format!(
@@ -107,12 +107,12 @@ pub(crate) struct Quota<'a> {
 }
 
 /// Checks the credentials and the pool's shapes, and then runs the driver's own checks.
-pub(crate) async fn run(driver: &dyn Driver, pool: &PoolCheck, report: &mut Report) {
-    if report.require("credentials", driver.list(pool.cluster).await).is_none() {
+pub(crate) async fn run(driver: &dyn Driver, pool: &PoolCheck, report: &mut CheckReport) {
+    if report.value_or_fail("credentials", driver.list(pool.cluster).await).is_none() {
         return;
     }
     report.pass("credentials", format!("can list the VMs of {}", driver.account()));
-    let mut vms = samples(pool);
+    let mut vms = sample_vms(pool);
     for shape_choice in &pool.settings.shapes {
         let shape = &shape_choice.name;
         match driver.describe(shape).await {
@@ -139,13 +139,13 @@ pub(crate) async fn run(driver: &dyn Driver, pool: &PoolCheck, report: &mut Repo
 }
 
 /// The arguments of a create call for each offering, without first-boot data.
-fn samples(pool: &PoolCheck) -> Vec<NewVm> {
+fn sample_vms(pool: &PoolCheck) -> Vec<NewVm> {
     let settings = &pool.settings;
-    let name = machine_name(&pool.name, 0);
+    let name = generate_machine_name(&pool.name, 0);
     let vms = settings.offerings().map(|offering| NewVm {
         key: VmKey { cluster: pool.cluster, name: name.clone(), zone: offering.zone.clone() },
         pool: pool.name.clone(),
-        capacity: settings.capacity_of(&offering),
+        capacity: settings.capacity_type_of(&offering),
         offering,
         bootstrap: Bootstrap { vm_image: settings.vm_image.clone(), ..Bootstrap::default() },
         token: Zeroizing::default(),

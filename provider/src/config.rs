@@ -8,7 +8,7 @@
 //! program = "/usr/local/lib/yard/my-cloud"
 //! ```
 
-pub use crate::driver::Context;
+pub use crate::driver::DriverContext;
 use crate::driver::DriverSettings;
 use crate::first_boot;
 use std::path::{Path, PathBuf};
@@ -21,18 +21,18 @@ type ReadSettings = fn(&mut Section<'_>) -> Option<Box<dyn DriverSettings>>;
 
 /// The drivers, by the name of their table. To register a new driver, add a line here.
 const DRIVERS: &[(&str, ReadSettings)] = &[
-    ("local", crate::local::read),
-    ("command", crate::command::read),
-    ("qemu", crate::qemu::read),
-    ("azure", crate::azure::read),
-    ("aws", crate::aws::read),
-    ("gcp", crate::gcp::read),
+    ("local", crate::local::read_settings),
+    ("command", crate::command::read_settings),
+    ("qemu", crate::qemu::read_settings),
+    ("azure", crate::azure::read_settings),
+    ("aws", crate::aws::read_settings),
+    ("gcp", crate::gcp::read_settings),
 ];
 
 /// The data directory, unless the configuration names another.
-pub const DIRECTORY: &str = "/var/lib/yard/provider";
+pub const DEFAULT_DIRECTORY: &str = "/var/lib/yard/provider";
 /// The time limit of a driver call, unless the configuration sets another, in milliseconds.
-const CALL_TIMEOUT_MS: u64 = 120_000;
+const DEFAULT_CALL_TIMEOUT_MS: u64 = 120_000;
 
 /// The configuration of a provider service.
 #[derive(Debug)]
@@ -47,9 +47,9 @@ pub struct Config {
     /// The time limit of each driver call, in milliseconds.
     pub call_timeout_ms: u64,
     /// The name of the driver.
-    pub driver: &'static str,
+    pub driver_name: &'static str,
     /// The driver's settings.
-    pub settings: Box<dyn DriverSettings>,
+    pub driver_settings: Box<dyn DriverSettings>,
     /// The operator's additions to the first-boot data.
     pub first_boot: first_boot::Settings,
 }
@@ -73,37 +73,44 @@ impl Config {
 
     /// Describes every setting of a configuration with this driver, for generating a template.
     #[must_use]
-    pub fn settings(driver: &str) -> Vec<Setting> {
+    pub fn describe_settings(driver: &str) -> Vec<Setting> {
         config::settings(|root| Config::build(root, Some(driver)))
     }
 
     /// `default_driver` is used if the file names no driver.
     fn build(root: &mut Section<'_>, default_driver: Option<&str>) -> Option<Config> {
-        let expected_drivers = format!("one of {}", drivers().collect::<Vec<_>>().join(", "));
-        root.about("How machines are created");
+        let expected_drivers = format!("one of {}", driver_names().collect::<Vec<_>>().join(", "));
+        root.describe("How machines are created");
         let name = root
             .required::<String>("driver", &expected_drivers)
             .or(default_driver.map(String::from));
-        root.about("Data directory, for the service's identity and for local machines");
-        let directory = root.path("directory", Path::new(DIRECTORY));
+        root.describe("Data directory, for the service's identity and for local machines");
+        let directory = root.path("directory", Path::new(DEFAULT_DIRECTORY));
         if !directory.is_absolute() {
             let shown = directory.display().to_string();
-            root.refuse("directory", &shown, "the path is relative", "write an absolute path");
+            root.report_conflict(
+                "directory",
+                &shown,
+                "the path is relative",
+                "write an absolute path",
+            );
         }
-        root.about("Coordinators to try; those learned from the cluster are remembered");
+        root.describe("Coordinators to try; those learned from the cluster are remembered");
         let coordinators = root.list("coordinators", MEMBERS_MAX, "\"host:port\"");
-        root.about("File with a token from `yard service add`, for the first start");
+        root.describe("File with a token from `yard service add`, for the first start");
         let token_file = root.optional("token_file", "a path");
-        root.about("Time limit of each driver call");
-        let call_timeout_ms = root.duration_ms("call_timeout_ms", CALL_TIMEOUT_MS, 100..=600_000);
+        root.describe("Time limit of each driver call");
+        let call_timeout_ms =
+            root.duration_ms("call_timeout_ms", DEFAULT_CALL_TIMEOUT_MS, 100..=600_000);
         let registered_driver =
             DRIVERS.iter().find(|(driver_name, _)| Some(*driver_name) == name.as_deref());
         let Some(&(driver, read_settings)) = registered_driver else {
             // These tables are not reported as unknown: one of them is probably the intended one.
-            drivers().chain(["first_boot"]).for_each(|table| root.skip(table));
+            driver_names().chain(["first_boot"]).for_each(|table| root.ignore_key(table));
             let name = name?;
-            let fix = format!("write {}", nearest(&name, drivers()).unwrap_or(&expected_drivers));
-            root.refuse("driver", &name, "there is no such driver", &fix);
+            let fix =
+                format!("write {}", nearest(&name, driver_names()).unwrap_or(&expected_drivers));
+            root.report_conflict("driver", &name, "there is no such driver", &fix);
             return None;
         };
         // The tables of other drivers are refused as unknown: they would have no effect.
@@ -114,21 +121,21 @@ impl Config {
             first_boot::Settings::default()
         };
         let settings = settings?;
-        let first_boot = first_boot::Settings { cloud: settings.notices(), ..first_boot };
+        let first_boot = first_boot::Settings { cloud: settings.agent_cloud_name(), ..first_boot };
         Some(Config {
             directory,
             coordinators,
             token_file,
             call_timeout_ms,
-            driver,
-            settings,
+            driver_name: driver,
+            driver_settings: settings,
             first_boot,
         })
     }
 }
 
 /// The names of all drivers.
-pub fn drivers() -> impl Iterator<Item = &'static str> {
+pub fn driver_names() -> impl Iterator<Item = &'static str> {
     DRIVERS.iter().map(|(name, _)| *name)
 }
 
@@ -151,7 +158,7 @@ mod tests {
             assert!(message.contains(expected), "{message}");
         }
         assert_eq!(
-            Config::parse("driver = 'qemu'\n[first_boot]", "p.toml").unwrap().driver,
+            Config::parse("driver = 'qemu'\n[first_boot]", "p.toml").unwrap().driver_name,
             "qemu"
         );
     }

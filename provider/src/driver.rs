@@ -3,13 +3,15 @@
 //! Every call is safe to repeat after any crash. A VM is identified by its name together with the
 //! cluster's tag, and a driver never touches a VM that lacks the tag.
 
-use crate::check::Report;
+use crate::check::CheckReport;
 use std::fmt::Debug;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use yard_autoscaler::reconcile;
 use yard_common::id::ClusterId;
-use yard_core::provision::{Bootstrap, Capacity, Offering, PoolCheck, ProviderError, Resources};
+use yard_core::provision::{
+    Bootstrap, Capacity, MachineResources, Offering, PoolCheck, ProviderError,
+};
 pub use yard_core::provision::{ListedVm, VmState};
 use zeroize::Zeroizing;
 
@@ -51,7 +53,7 @@ pub trait Driver: Send + Sync {
     fn account(&self) -> String;
 
     /// The resources of a shape.
-    async fn describe(&self, shape: &str) -> Result<Resources, ProviderError>;
+    async fn describe(&self, shape: &str) -> Result<MachineResources, ProviderError>;
 
     /// Starts to create a VM. Succeeds without a second VM if one with this key exists.
     async fn create(&self, vm: &NewVm) -> Result<(), ProviderError>;
@@ -73,7 +75,7 @@ pub trait Driver: Send + Sync {
 
     /// Reports problems that would prevent the creation of the pool's VMs, and creates nothing.
     /// `vms` has a sample for each of the pool's offerings, and is never empty.
-    async fn check(&self, _pool: &PoolCheck, _vms: &[NewVm], report: &mut Report) {
+    async fn check(&self, _pool: &PoolCheck, _vms: &[NewVm], report: &mut CheckReport) {
         report.warn("settings", "this driver cannot check images, networks or quotas in advance");
     }
 }
@@ -84,10 +86,10 @@ pub trait DriverSettings: Debug + Send + Sync {
     ///
     /// # Errors
     /// If a program or a file is missing; the message names the fix.
-    fn open(&self, context: &Context) -> Result<Arc<dyn Driver>, ProviderError>;
+    fn open(&self, context: &DriverContext) -> Result<Arc<dyn Driver>, ProviderError>;
 
     /// Whether the driver's machines are processes of this host, which must outlive the service.
-    fn runs_machines_here(&self) -> bool;
+    fn runs_machines_on_this_host(&self) -> bool;
 
     /// Whether the driver's machines read cloud-init data. If not, `[first_boot]` is refused.
     fn uses_first_boot(&self) -> bool {
@@ -95,7 +97,7 @@ pub trait DriverSettings: Debug + Send + Sync {
     }
 
     /// The value of the agent's setting `cloud`, which selects the cloud whose notices it watches.
-    fn notices(&self) -> Option<&'static str> {
+    fn agent_cloud_name(&self) -> Option<&'static str> {
         None
     }
 
@@ -111,18 +113,18 @@ pub trait DriverSettings: Debug + Send + Sync {
     }
 
     /// How long a new VM may stay invisible to the driver, and how often VMs are listed.
-    fn polling(&self) -> reconcile::Settings {
-        if self.runs_machines_here() {
-            reconcile::Settings { visibility_ms: 0, list_interval_ms: 2_000 }
+    fn polling_settings(&self) -> reconcile::ReconcilerSettings {
+        if self.runs_machines_on_this_host() {
+            reconcile::ReconcilerSettings { visibility_delay_ms: 0, list_interval_ms: 2_000 }
         } else {
-            reconcile::Settings { visibility_ms: 60_000, list_interval_ms: 60_000 }
+            reconcile::ReconcilerSettings { visibility_delay_ms: 60_000, list_interval_ms: 60_000 }
         }
     }
 }
 
 /// The paths and cleanup functions that the `yard` program passes to a driver.
 #[derive(Clone, Debug)]
-pub struct Context {
+pub struct DriverContext {
     /// The absolute path of the service's data directory.
     pub directory: PathBuf,
     /// The path of the `yard` program.

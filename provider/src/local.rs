@@ -9,9 +9,9 @@
 //! token        its join token, until it has joined
 //! ```
 
-use crate::driver::{Context, Driver, DriverSettings, ListedVm, NewVm, VmKey, VmState};
-use crate::error::{capacity, invalid, transient};
-use crate::host::{Vm, Vms};
+use crate::driver::{Driver, DriverContext, DriverSettings, ListedVm, NewVm, VmKey, VmState};
+use crate::error::{invalid, no_capacity, transient};
+use crate::host::{LockedVm, VmStore};
 use crate::shape::Shape;
 use serde::Serialize;
 use std::ffi::OsString;
@@ -19,15 +19,15 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use yard_common::Bytes;
 use yard_common::id::ClusterId;
-use yard_core::provision::{ProviderError, Resources};
+use yard_core::provision::{MachineResources, ProviderError};
 use yard_runtime::config::Section;
 
 /// The file with a machine's agent configuration.
-pub const AGENT_CONFIG: &str = "agent.toml";
+pub const AGENT_CONFIG_FILE: &str = "agent.toml";
 
 /// The shell script that boots a machine: it joins the cluster once, and then runs the agent. Its
 /// arguments are the `yard` program, the machine's name and the configuration file.
-const BOOT: &str = "\
+const BOOT_SCRIPT: &str = "\
 if [ -e token ]; then
   read -r servers <servers
   \"$0\" agent join --name \"$1\" --config \"$2\" --patience 10m -- \"$servers\" - <token || exit
@@ -42,24 +42,24 @@ struct Settings {
 }
 
 /// Reads the table `[local]`.
-pub fn read(section: &mut Section<'_>) -> Option<Box<dyn DriverSettings>> {
-    section.about("Most machines on this host; further ones fail for lack of capacity");
+pub fn read_settings(section: &mut Section<'_>) -> Option<Box<dyn DriverSettings>> {
+    section.describe("Most machines on this host; further ones fail for lack of capacity");
     let machines_max = section.number("machines_max", 64, 0..=4_096);
-    section.about("The gang_dir of the agents; default: `gang` in the data directory");
+    section.describe("The gang_dir of the agents; default: `gang` in the data directory");
     Some(Box::new(Settings { machines_max, gang_dir: section.optional("gang_dir", "a path") }))
 }
 
 impl DriverSettings for Settings {
-    fn open(&self, context: &Context) -> Result<Arc<dyn Driver>, ProviderError> {
-        Ok(Arc::new(Local {
-            vms: Vms::open(&context.directory)?,
+    fn open(&self, context: &DriverContext) -> Result<Arc<dyn Driver>, ProviderError> {
+        Ok(Arc::new(LocalDriver {
+            vms: VmStore::open(&context.directory)?,
             context: context.clone(),
             settings: self.clone(),
-            admission: tokio::sync::Mutex::new(()),
+            admission_lock: tokio::sync::Mutex::new(()),
         }))
     }
 
-    fn runs_machines_here(&self) -> bool {
+    fn runs_machines_on_this_host(&self) -> bool {
         true
     }
 
@@ -68,13 +68,13 @@ impl DriverSettings for Settings {
     }
 }
 
-struct Local {
-    vms: Vms,
-    context: Context,
+struct LocalDriver {
+    vms: VmStore,
+    context: DriverContext,
     settings: Settings,
     /// Held while the machines are counted and one is added, so that concurrent calls respect
     /// `machines_max`.
-    admission: tokio::sync::Mutex<()>,
+    admission_lock: tokio::sync::Mutex<()>,
 }
 
 /// A machine's `agent.toml`. The field names are the agent's configuration keys.
@@ -93,12 +93,12 @@ struct AgentConfig {
 }
 
 #[tonic::async_trait]
-impl Driver for Local {
+impl Driver for LocalDriver {
     fn account(&self) -> String {
         self.vms.account()
     }
 
-    async fn describe(&self, shape: &str) -> Result<Resources, ProviderError> {
+    async fn describe(&self, shape: &str) -> Result<MachineResources, ProviderError> {
         Shape::parse(shape).map(Shape::resources)
     }
 
@@ -120,8 +120,14 @@ impl Driver for Local {
             tracing::warn!(pool, "--create-accounts is ignored: jobs run as the service's account");
         }
         vm.set_capacity(new_vm.capacity)?;
-        vm.write(AGENT_CONFIG, self.agent_config(&vm, &new_vm.key.name, shape)?.as_bytes())?;
-        vm.write("servers", format!("{}\n", new_vm.bootstrap.servers.join(",")).as_bytes())?;
+        vm.write(
+            AGENT_CONFIG_FILE,
+            self.agent_config_toml(&vm, &new_vm.key.name, shape)?.as_bytes(),
+        )?;
+        vm.write(
+            "servers",
+            format!("{}\n", new_vm.bootstrap.coordinator_addresses.join(",")).as_bytes(),
+        )?;
         vm.write("token", new_vm.token.as_bytes())?;
         self.start(&vm, &new_vm.key).await
     }
@@ -168,21 +174,26 @@ impl Driver for Local {
     }
 }
 
-impl Local {
+impl LocalDriver {
     /// Begins to create a machine, unless the host already has `machines_max`. Returns false if the
     /// machine was already created or is being deleted.
-    async fn admit(&self, vm: &Vm) -> Result<bool, ProviderError> {
-        let _admission = self.admission.lock().await;
+    async fn admit(&self, vm: &LockedVm) -> Result<bool, ProviderError> {
+        let _admission = self.admission_lock.lock().await;
         let machines_max = self.settings.machines_max;
         if vm.state()? == VmState::NotFound && self.vms.keys()?.len() as u64 >= machines_max {
-            return Err(capacity(format!(
+            return Err(no_capacity(format!(
                 "this host already has {machines_max} local machines; raise local.machines_max"
             )));
         }
         vm.begin_create().await
     }
 
-    fn agent_config(&self, vm: &Vm, name: &str, shape: Shape) -> Result<String, ProviderError> {
+    fn agent_config_toml(
+        &self,
+        vm: &LockedVm,
+        name: &str,
+        shape: Shape,
+    ) -> Result<String, ProviderError> {
         let gang_dir = self.settings.gang_dir.clone();
         let config = AgentConfig {
             directory: vm.directory().join("agent"),
@@ -198,23 +209,26 @@ impl Local {
             jobs_as_agent: true,
             cpus_bound: false,
         };
-        let serialize_error = |error| invalid(format!("cannot write {AGENT_CONFIG}: {error}"));
+        let serialize_error = |error| invalid(format!("cannot write {AGENT_CONFIG_FILE}: {error}"));
         toml::to_string(&config).map_err(serialize_error)
     }
 
-    async fn start(&self, vm: &Vm, key: &VmKey) -> Result<(), ProviderError> {
-        let mut command: Vec<OsString> = ["/bin/sh", "-c", BOOT].map(OsString::from).into();
+    async fn start(&self, vm: &LockedVm, key: &VmKey) -> Result<(), ProviderError> {
+        let mut command: Vec<OsString> = ["/bin/sh", "-c", BOOT_SCRIPT].map(OsString::from).into();
         let program = self.context.program.clone();
-        let config_path = vm.directory().join(AGENT_CONFIG);
+        let config_path = vm.directory().join(AGENT_CONFIG_FILE);
         command.extend([program.into(), key.name.to_string().into(), config_path.into()]);
         vm.start(&command).await.map(drop)
     }
 }
 
-/// Runs one of the cleanup functions of [`Context`] for a machine whose agent has exited.
-async fn clean_up(vm: Vm, cleanup: fn(&Path) -> Result<(), String>) -> Result<Vm, ProviderError> {
-    vm.blocking(move |vm| {
-        let config_path = vm.directory().join(AGENT_CONFIG);
+/// Runs one of the cleanup functions of [`DriverContext`] for a machine whose agent has exited.
+async fn clean_up(
+    vm: LockedVm,
+    cleanup: fn(&Path) -> Result<(), String>,
+) -> Result<LockedVm, ProviderError> {
+    vm.run_blocking(move |vm| {
+        let config_path = vm.directory().join(AGENT_CONFIG_FILE);
         // Without the file, no agent was started or the cleanup is done.
         if config_path.exists() { cleanup(&config_path).map_err(transient) } else { Ok(()) }
     })

@@ -3,7 +3,7 @@
 use crate::error::invalid;
 use yard_common::Amounts;
 use yard_common::limits::{NODE_BYTES_MAX, NODE_CPU_MILLI_MAX, NODE_DEVICES_MAX};
-use yard_core::provision::{ProviderError, Resources};
+use yard_core::provision::{MachineResources, ProviderError};
 
 const MIB: u64 = 1024 * 1024;
 /// The least memory of a shape, in MiB.
@@ -32,13 +32,15 @@ impl Shape {
         let parts: Vec<&str> = name.split('-').collect();
         let (cpus, memory, gpus) = match parts.as_slice() {
             [cpus, memory] => (cpus, memory, Some(0)),
-            [cpus, memory, gpus] => (cpus, memory, count(gpus, "gpu")),
+            [cpus, memory, gpus] => (cpus, memory, parse_with_unit(gpus, "gpu")),
             _ => return Err(syntax_error()),
         };
-        let parse_gib_as_mib = || count(memory, "gb").map(|gib| gib.saturating_mul(1024));
-        let (Some(cpus), Some(memory_mib), Some(gpus)) =
-            (count(cpus, "cpu"), count(memory, "mb").or_else(parse_gib_as_mib), gpus)
-        else {
+        let parse_gib_as_mib = || parse_with_unit(memory, "gb").map(|gib| gib.saturating_mul(1024));
+        let (Some(cpus), Some(memory_mib), Some(gpus)) = (
+            parse_with_unit(cpus, "cpu"),
+            parse_with_unit(memory, "mb").or_else(parse_gib_as_mib),
+            gpus,
+        ) else {
             return Err(syntax_error());
         };
         let cpus_max = NODE_CPU_MILLI_MAX / 1_000;
@@ -58,20 +60,20 @@ impl Shape {
 
     /// The shape's resources. The disk size is unknown, and reported as 0.
     #[must_use]
-    pub fn resources(self) -> Resources {
+    pub fn resources(self) -> MachineResources {
         let cpu_milli = self.cpus * 1_000;
         let memory_bytes = self.memory_bytes;
-        Resources {
+        MachineResources {
             amounts: Amounts { cpu_milli, memory_bytes, disk_bytes: 0 },
             gpus: self.gpus,
             gpu_model: if self.gpus > 0 { "fake".into() } else { "".into() },
-            ..Resources::default()
+            ..MachineResources::default()
         }
     }
 }
 
 /// Parses the number in front of `unit`, such as the 2 of `2cpu`.
-fn count(text: &str, unit: &str) -> Option<u64> {
+fn parse_with_unit(text: &str, unit: &str) -> Option<u64> {
     let digits = text.strip_suffix(unit)?;
     digits.bytes().all(|byte| byte.is_ascii_digit()).then(|| digits.parse().ok())?
 }
@@ -81,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_describe_shapes() {
+    fn shape_names_parse_into_cpus_memory_and_gpus() {
         let shape = |cpus, mib: u64, gpus| Ok(Shape { cpus, memory_bytes: mib * MIB, gpus });
         assert_eq!(Shape::parse("2cpu-4gb"), shape(2, 4096, 0));
         assert_eq!(Shape::parse("1cpu-64mb"), shape(1, 64, 0));

@@ -46,7 +46,7 @@ mod tests {
     }
 
     #[test]
-    fn cuts_keep_whole_characters() {
+    fn truncation_keeps_whole_characters() {
         assert_eq!((head("aéb", 2), tail("aéb", 2)), ("a", "b"));
         assert_eq!((head("ab", 9), tail("ab", 9)), ("ab", "ab"));
     }

@@ -1,7 +1,7 @@
 //! Atomic file creation. The file has no name until it is complete, so a crash leaves no partial
 //! file behind, unless the file system does not support unnamed files (`O_TMPFILE`).
 
-use crate::files::{FileError, flush_folder};
+use crate::files::{FileError, flush_directory};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, linkat, openat};
 use rustix::io::Errno;
 use std::fs::{File, OpenOptions};
@@ -16,7 +16,7 @@ pub struct AtomicFile {
     file: File,
     directory: PathBuf,
     /// The temporary name, if the file system does not support unnamed files.
-    name: Option<TemporaryPath>,
+    temporary_path: Option<TemporaryPath>,
 }
 
 impl AtomicFile {
@@ -29,9 +29,11 @@ impl AtomicFile {
         #[cfg(target_os = "linux")]
         let flags = flags | OFlags::TMPFILE;
         match openat(CWD, directory, flags, Mode::from_raw_mode(mode as _)) {
-            Ok(file) => {
-                Ok(AtomicFile { file: file.into(), directory: directory.to_path_buf(), name: None })
-            }
+            Ok(file) => Ok(AtomicFile {
+                file: file.into(),
+                directory: directory.to_path_buf(),
+                temporary_path: None,
+            }),
             // These errors mean that unnamed files are not supported. Without `O_TMPFILE`, as on
             // macOS, the call tries to open the directory itself for writing, and gets `EISDIR`.
             Err(Errno::OPNOTSUPP | Errno::ISDIR | Errno::INVAL) => {
@@ -47,7 +49,11 @@ impl AtomicFile {
         let mut options = OpenOptions::new();
         options.read(true).write(true).create_new(true).mode(mode);
         let file = options.open(&path).map_err(|error| FileError::Open(path.clone(), error))?;
-        Ok(AtomicFile { file, directory: directory.to_path_buf(), name: Some(TemporaryPath(path)) })
+        Ok(AtomicFile {
+            file,
+            directory: directory.to_path_buf(),
+            temporary_path: Some(TemporaryPath(path)),
+        })
     }
 
     /// The file, which is open for writing and reading.
@@ -57,8 +63,8 @@ impl AtomicFile {
 
     /// Whether the file has a temporary name, and so would be left behind if the process is killed.
     #[must_use]
-    pub fn has_a_name(&self) -> bool {
-        self.name.is_some()
+    pub fn has_temporary_name(&self) -> bool {
+        self.temporary_path.is_some()
     }
 
     /// Flushes the file, and links it as `path`, which must be in its directory. Never replaces an
@@ -66,8 +72,8 @@ impl AtomicFile {
     ///
     /// # Errors
     /// If flushing or linking fails, or `path` exists.
-    pub fn put(self, path: &Path) -> Result<(), FileError> {
-        let AtomicFile { file, directory, name: temporary_path } = self;
+    pub fn commit(self, path: &Path) -> Result<(), FileError> {
+        let AtomicFile { file, directory, temporary_path } = self;
         file.sync_all().map_err(|error| FileError::Flush(path.to_path_buf(), error))?;
         let link_result = match &temporary_path {
             Some(TemporaryPath(temporary_path)) => std::fs::hard_link(temporary_path, path),
@@ -78,7 +84,7 @@ impl AtomicFile {
         };
         link_result.map_err(|error| FileError::Rename(path.to_path_buf(), error))?;
         drop(temporary_path);
-        flush_folder(&directory)
+        flush_directory(&directory)
     }
 }
 
@@ -95,7 +101,7 @@ impl Drop for TemporaryPath {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::files::PRIVATE;
+    use crate::files::PRIVATE_MODE;
     use std::io::Write;
     use std::os::unix::fs::MetadataExt;
 
@@ -112,20 +118,20 @@ mod tests {
         let constructors: [Constructor; 2] = [AtomicFile::create, AtomicFile::create_named];
         for (index, create_file) in constructors.into_iter().enumerate() {
             let path = directory.join(format!("file-{index}"));
-            let mut new_file = create_file(directory, PRIVATE).unwrap();
+            let mut new_file = create_file(directory, PRIVATE_MODE).unwrap();
             new_file.file().write_all(b"whole").unwrap();
             assert!(!path.exists());
-            new_file.put(&path).unwrap();
+            new_file.commit(&path).unwrap();
             assert_eq!(std::fs::read(&path).unwrap(), b"whole");
             assert_eq!(std::fs::metadata(&path).unwrap().mode() & 0o777, 0o600);
             // An existing file is not replaced, and a dropped `AtomicFile` leaves nothing behind.
-            let second_commit = create_file(directory, PRIVATE).unwrap().put(&path);
+            let second_commit = create_file(directory, PRIVATE_MODE).unwrap().commit(&path);
             assert!(matches!(second_commit, Err(FileError::Rename(..))), "{second_commit:?}");
-            drop(create_file(directory, PRIVATE).unwrap());
+            drop(create_file(directory, PRIVATE_MODE).unwrap());
             assert_eq!(entry_count(directory), index + 1);
         }
         assert!(matches!(
-            AtomicFile::create(&directory.join("absent"), PRIVATE),
+            AtomicFile::create(&directory.join("absent"), PRIVATE_MODE),
             Err(FileError::Open(..))
         ));
     }
@@ -133,8 +139,8 @@ mod tests {
     #[test]
     fn an_unnamed_file_is_not_visible_in_its_directory() {
         let root = tempfile::tempdir().unwrap();
-        let mut new_file = AtomicFile::create(root.path(), PRIVATE).unwrap();
+        let mut new_file = AtomicFile::create(root.path(), PRIVATE_MODE).unwrap();
         new_file.file().write_all(b"keys").unwrap();
-        assert_eq!(entry_count(root.path()), usize::from(new_file.has_a_name()));
+        assert_eq!(entry_count(root.path()), usize::from(new_file.has_temporary_name()));
     }
 }

@@ -8,9 +8,9 @@ use std::time::Duration;
 /// The delays between the retries of one operation.
 #[derive(Clone, Debug)]
 pub struct Backoff {
-    first_ms: u64,
-    max_ms: u64,
-    tries: u32,
+    first_step_ms: u64,
+    step_ms_max: u64,
+    retry_count: u32,
 }
 
 impl Backoff {
@@ -18,15 +18,15 @@ impl Backoff {
     /// doubles with each retry up to `step_ms_max`.
     #[must_use]
     pub const fn new(first_step_ms: u64, step_ms_max: u64) -> Backoff {
-        Backoff { first_ms: first_step_ms, max_ms: step_ms_max, tries: 0 }
+        Backoff { first_step_ms, step_ms_max, retry_count: 0 }
     }
 
     /// Returns the next delay, between half of the current step and the full step. `random` must be
     /// uniformly distributed.
-    pub fn next(&mut self, random: u64) -> Duration {
-        let factor = 1u64.checked_shl(self.tries).unwrap_or(u64::MAX);
-        let step_ms = self.first_ms.saturating_mul(factor).min(self.max_ms);
-        self.tries = self.tries.saturating_add(1);
+    pub fn next_delay(&mut self, random: u64) -> Duration {
+        let factor = 1u64.checked_shl(self.retry_count).unwrap_or(u64::MAX);
+        let step_ms = self.first_step_ms.saturating_mul(factor).min(self.step_ms_max);
+        self.retry_count = self.retry_count.saturating_add(1);
         let half_step_ms = step_ms / 2;
         // The upper 64 bits of the product are uniform over `0..=step_ms - half_step_ms`.
         let jitter_ms = (u128::from(random) * u128::from(step_ms - half_step_ms + 1)) >> 64;
@@ -35,13 +35,13 @@ impl Backoff {
 
     /// Returns to the first step. Call this after a success.
     pub fn reset(&mut self) {
-        self.tries = 0;
+        self.retry_count = 0;
     }
 
     /// The number of delays returned since the last reset.
     #[must_use]
-    pub fn tries(&self) -> u32 {
-        self.tries
+    pub fn retry_count(&self) -> u32 {
+        self.retry_count
     }
 }
 
@@ -53,27 +53,27 @@ mod tests {
     fn delays_double_up_to_the_maximum() {
         let mut backoff = Backoff::new(100, 1_000);
         let longest_delays_ms: Vec<u128> =
-            (0..6).map(|_| backoff.next(u64::MAX).as_millis()).collect();
+            (0..6).map(|_| backoff.next_delay(u64::MAX).as_millis()).collect();
         assert_eq!(longest_delays_ms, [100, 200, 400, 800, 1_000, 1_000]);
         backoff.reset();
-        assert_eq!(backoff.next(0).as_millis(), 50);
-        assert_eq!(backoff.tries(), 1);
+        assert_eq!(backoff.next_delay(0).as_millis(), 50);
+        assert_eq!(backoff.retry_count(), 1);
     }
 
     #[test]
-    fn a_thousand_tries_do_not_overflow() {
+    fn a_thousand_retries_do_not_overflow() {
         let mut backoff = Backoff::new(1, u64::MAX);
         for _ in 0..1_000 {
-            assert!(backoff.next(u64::MAX) > Duration::ZERO || backoff.tries() < 2);
+            assert!(backoff.next_delay(u64::MAX) > Duration::ZERO || backoff.retry_count() < 2);
         }
-        assert_eq!(backoff.next(u64::MAX).as_millis(), u128::from(u64::MAX));
+        assert_eq!(backoff.next_delay(u64::MAX).as_millis(), u128::from(u64::MAX));
     }
 
     #[test]
     fn delays_have_jitter() {
         // The shift spreads the 64 inputs evenly over the range of `u64`.
         let delays_ms: std::collections::BTreeSet<u128> = (0..64u64)
-            .map(|index| Backoff::new(1_000, 1_000).next(index << 58).as_millis())
+            .map(|index| Backoff::new(1_000, 1_000).next_delay(index << 58).as_millis())
             .collect();
         assert!(delays_ms.len() > 60, "{} distinct delays", delays_ms.len());
     }

@@ -118,8 +118,8 @@ pub fn parse<T>(
         let line_text = text.lines().nth(position.line as usize - 1).unwrap_or_default();
         // A character that resembles an ASCII one, such as a typographic quote, is the likely
         // cause.
-        let (column, message) = match decode::look_alike(line_text) {
-            Some(LookAlike { column, name: character_name, plain: replacement }) => {
+        let (column, message) = match decode::find_look_alike(line_text) {
+            Some(LookAlike { column, name: character_name, replacement }) => {
                 (column, format!("found {character_name}; write {replacement}"))
             }
             None => (position.column, error.message().to_string()),
@@ -129,12 +129,12 @@ pub fn parse<T>(
     let mut problems = Vec::new();
     let mut settings = Vec::new();
     let mut root = Section {
-        text,
+        file_text: text,
         table: Some(table.get_ref()),
-        start: 0,
-        prefix: String::new(),
+        start_offset: 0,
+        key_prefix: String::new(),
         requested_keys: Vec::new(),
-        about: "",
+        next_description: "",
         settings: &mut settings,
         problems: &mut problems,
     };
@@ -154,12 +154,12 @@ pub fn settings<T>(build: impl FnOnce(&mut Section<'_>) -> T) -> Vec<Setting> {
     let mut problems = Vec::new();
     let mut settings = Vec::new();
     let mut root = Section {
-        text: "",
+        file_text: "",
         table: None,
-        start: 0,
-        prefix: String::new(),
+        start_offset: 0,
+        key_prefix: String::new(),
         requested_keys: Vec::new(),
-        about: "",
+        next_description: "",
         settings: &mut settings,
         problems: &mut problems,
     };
@@ -201,16 +201,16 @@ fn position_of(text: &str, offset: usize) -> At {
 #[derive(Debug)]
 pub struct Section<'a> {
     /// The text of the whole file.
-    text: &'a str,
+    file_text: &'a str,
     table: Option<&'a DeTable<'a>>,
     /// The byte offset of the table, at which missing keys are reported.
-    start: usize,
+    start_offset: usize,
     /// The dotted path of this table, with a trailing dot. Empty for the root table.
-    prefix: String,
+    key_prefix: String,
     /// The keys that the caller has requested. All other keys of the table are unknown.
     requested_keys: Vec<&'static str>,
     /// The description of the next key that is requested.
-    about: &'static str,
+    next_description: &'static str,
     /// The settings that were requested so far, in all tables.
     settings: &'a mut Vec<Setting>,
     problems: &'a mut Vec<Problem>,
@@ -224,38 +224,38 @@ impl<'a> Section<'a> {
         table: Option<&'b DeTable<'a>>,
         start_offset: usize,
     ) -> Section<'b> {
-        let key_prefix = format!("{}{name}.", self.prefix);
-        let file_text = self.text;
+        let key_prefix = format!("{}{name}.", self.key_prefix);
+        let file_text = self.file_text;
         let problems = &mut *self.problems;
         let settings = &mut *self.settings;
         Section {
-            text: file_text,
+            file_text,
             table,
-            start: start_offset,
-            prefix: key_prefix,
+            start_offset,
+            key_prefix,
             requested_keys: Vec::new(),
-            about: "",
+            next_description: "",
             settings,
             problems,
         }
     }
 
     /// Sets the description of the next key that is requested.
-    pub fn about(&mut self, description: &'static str) -> &mut Section<'a> {
-        self.about = description;
+    pub fn describe(&mut self, description: &'static str) -> &mut Section<'a> {
+        self.next_description = description;
         self
     }
 
     /// Records a setting for [`settings`]. `default` is in TOML syntax.
     fn record_setting(&mut self, key: &str, expected: &str, default: Option<String>) {
-        let description = std::mem::take(&mut self.about);
-        let key = format!("{}{key}", self.prefix);
-        self.settings.push(Setting { key, about: description, what: expected.into(), default });
+        let description = std::mem::take(&mut self.next_description);
+        let key = format!("{}{key}", self.key_prefix);
+        self.settings.push(Setting { key, description, expected: expected.into(), default });
     }
 
     /// Parses a string value, or returns `default` if the key is absent. `expected` describes a
     /// valid value, with an example.
-    pub fn value<T: FromStr<Err: Display> + Display>(
+    pub fn value_or<T: FromStr<Err: Display> + Display>(
         &mut self,
         key: &'static str,
         default: T,
@@ -280,7 +280,7 @@ impl<'a> Section<'a> {
         key: &'static str,
         expected: &str,
     ) -> Option<T> {
-        let value = self.take(key)?;
+        let value = self.request_key(key)?;
         self.parse_string(key, value, expected)
     }
 
@@ -293,7 +293,7 @@ impl<'a> Section<'a> {
         self.record_setting(key, expected, None);
         if self.table.is_none_or(|table| !table.contains_key(key)) {
             self.requested_keys.push(key);
-            let position = position_of(self.text, self.start);
+            let position = position_of(self.file_text, self.start_offset);
             let fix = format!("add {key} = {expected}");
             self.report_problem(
                 ErrorCode::FieldMissing,
@@ -323,7 +323,7 @@ impl<'a> Section<'a> {
         expected: &str,
     ) -> Vec<T> {
         self.record_setting(key, &format!("a list of {expected}"), Some("[]".into()));
-        self.entries(key, count_max, expected).unwrap_or_default()
+        self.parse_list(key, count_max, expected).unwrap_or_default()
     }
 
     /// Parses a list of strings, or returns `default` if the key is absent.
@@ -337,7 +337,7 @@ impl<'a> Section<'a> {
         let quoted_entries: Vec<_> = default.iter().map(|entry| format!("\"{entry}\"")).collect();
         let default_text = format!("[{}]", quoted_entries.join(", "));
         self.record_setting(key, &format!("a list of {expected}"), Some(default_text));
-        self.entries(key, count_max, expected).unwrap_or(default)
+        self.parse_list(key, count_max, expected).unwrap_or(default)
     }
 
     /// Parses a list of strings, if the key is present.
@@ -348,18 +348,18 @@ impl<'a> Section<'a> {
         expected: &str,
     ) -> Option<Vec<T>> {
         self.record_setting(key, &format!("a list of {expected}"), None);
-        self.entries(key, count_max, expected)
+        self.parse_list(key, count_max, expected)
     }
 
     /// Parses the entries of a list. Returns `None` if the key is absent.
-    fn entries<T: FromStr<Err: Display>>(
+    fn parse_list<T: FromStr<Err: Display>>(
         &mut self,
         key: &'static str,
         count_max: usize,
         expected: &str,
     ) -> Option<Vec<T>> {
-        let value = self.take(key)?;
-        let position = position_of(self.text, value.span().start);
+        let value = self.request_key(key)?;
+        let position = position_of(self.file_text, value.span().start);
         let Some(list) = value.get_ref().as_array() else {
             self.report_wrong_type(key, value, &format!("a list of {expected}"));
             return Some(Vec::new());
@@ -387,7 +387,7 @@ impl<'a> Section<'a> {
         let expected =
             format!("a duration from \"{min}\" to \"{max}\", or a number of milliseconds");
         self.record_setting(key, &expected, Some(default.to_string()));
-        let Some(value) = self.take(key) else { return default };
+        let Some(value) = self.request_key(key) else { return default };
         let (text, parsed) = if let Some(number) = value.get_ref().as_integer() {
             (number.as_str(), u64::from_str_radix(number.as_str(), number.radix()).ok())
         } else if let Some(text) = value.get_ref().as_str() {
@@ -400,7 +400,7 @@ impl<'a> Section<'a> {
             return default;
         };
         parsed.filter(|ms| range.contains(ms)).unwrap_or_else(|| {
-            let at = position_of(self.text, value.span().start);
+            let at = position_of(self.file_text, value.span().start);
             let message = "the value is out of range";
             let fix = format!("write {expected}");
             self.report_problem(ErrorCode::OutOfRange, at, key, text, message, &fix);
@@ -412,7 +412,7 @@ impl<'a> Section<'a> {
     pub fn number(&mut self, key: &'static str, default: u64, range: RangeInclusive<u64>) -> u64 {
         let expected = format!("a whole number from {} to {}", range.start(), range.end());
         self.record_setting(key, &expected, Some(default.to_string()));
-        let Some(value) = self.take(key) else { return default };
+        let Some(value) = self.request_key(key) else { return default };
         let Some(number) = value.get_ref().as_integer() else {
             self.report_wrong_type(key, value, "a whole number");
             return default;
@@ -421,7 +421,7 @@ impl<'a> Section<'a> {
         match parsed.filter(|parsed| range.contains(parsed)) {
             Some(parsed) => parsed,
             None => {
-                let position = position_of(self.text, value.span().start);
+                let position = position_of(self.file_text, value.span().start);
                 let fix = format!("write a number from {} to {}", range.start(), range.end());
                 let text = number.as_str();
                 self.report_problem(
@@ -440,7 +440,7 @@ impl<'a> Section<'a> {
     /// Reads a boolean, or returns `default` if the key is absent.
     pub fn flag(&mut self, key: &'static str, default: bool) -> bool {
         self.record_setting(key, "true or false", Some(default.to_string()));
-        let Some(value) = self.take(key) else { return default };
+        let Some(value) = self.request_key(key) else { return default };
         match value.get_ref().as_bool() {
             Some(flag) => flag,
             None => {
@@ -456,7 +456,7 @@ impl<'a> Section<'a> {
         key: &'static str,
         build: impl FnOnce(&mut Section<'_>) -> R,
     ) -> R {
-        let value = self.take(key);
+        let value = self.request_key(key);
         let table = value.and_then(|value| {
             let table = value.get_ref().as_table();
             if table.is_none() {
@@ -464,7 +464,7 @@ impl<'a> Section<'a> {
             }
             table
         });
-        let start_offset = value.map_or(self.start, |value| value.span().start);
+        let start_offset = value.map_or(self.start_offset, |value| value.span().start);
         let mut nested = self.subsection(key, table, start_offset);
         let result = build(&mut nested);
         nested.reject_unknown_keys();
@@ -473,26 +473,26 @@ impl<'a> Section<'a> {
 
     /// Accepts a key without reading it. Use this if its meaning depends on a value that was
     /// rejected.
-    pub fn skip(&mut self, key: &'static str) {
+    pub fn ignore_key(&mut self, key: &'static str) {
         self.requested_keys.push(key);
     }
 
     /// Rejects a value that was read, because it conflicts with another setting.
-    pub fn refuse(&mut self, key: &'static str, value: &str, message: &str, fix: &str) {
+    pub fn report_conflict(&mut self, key: &'static str, value: &str, message: &str, fix: &str) {
         let spanned_value = self.table.and_then(|table| table.get(key));
-        let offset = spanned_value.map_or(self.start, |value| value.span().start);
-        let position = position_of(self.text, offset);
+        let offset = spanned_value.map_or(self.start_offset, |value| value.span().start);
+        let position = position_of(self.file_text, offset);
         self.report_problem(ErrorCode::Conflict, position, key, value, message, fix);
     }
 
     /// Reads tables with user-chosen names, such as `[contexts.prod]`, sorted by name.
-    pub fn named<R>(
+    pub fn named_sections<R>(
         &mut self,
         key: &'static str,
         count_max: usize,
         mut build: impl FnMut(&str, &mut Section<'_>) -> R,
     ) -> Vec<R> {
-        let Some(value) = self.take(key) else { return Vec::new() };
+        let Some(value) = self.request_key(key) else { return Vec::new() };
         let Some(tables) = value.get_ref().as_table() else {
             self.report_wrong_type(key, value, "tables");
             return Vec::new();
@@ -510,7 +510,7 @@ impl<'a> Section<'a> {
             nested.reject_unknown_keys();
         }
         if tables.len() > count_max {
-            let position = position_of(self.text, value.span().start);
+            let position = position_of(self.file_text, value.span().start);
             let count = tables.len().to_string();
             let fix = format!("keep at most {count_max}");
             self.report_problem(
@@ -526,7 +526,7 @@ impl<'a> Section<'a> {
     }
 
     /// Marks `key` as valid, and returns its value if present.
-    fn take(&mut self, key: &'static str) -> Option<&'a Spanned<DeValue<'a>>> {
+    fn request_key(&mut self, key: &'static str) -> Option<&'a Spanned<DeValue<'a>>> {
         self.requested_keys.push(key);
         self.table?.get(key)
     }
@@ -544,7 +544,7 @@ impl<'a> Section<'a> {
         match text.parse() {
             Ok(parsed) => Some(parsed),
             Err(error) => {
-                let position = position_of(self.text, value.span().start);
+                let position = position_of(self.file_text, value.span().start);
                 let fix = format!("write {expected}");
                 let message = error.to_string();
                 self.report_problem(ErrorCode::UnknownValue, position, key, text, &message, &fix);
@@ -554,8 +554,8 @@ impl<'a> Section<'a> {
     }
 
     fn report_wrong_type(&mut self, key: &str, value: &Spanned<DeValue<'_>>, expected: &str) {
-        let position = position_of(self.text, value.span().start);
-        let value_text = self.text.get(value.span()).unwrap_or_default();
+        let position = position_of(self.file_text, value.span().start);
+        let value_text = self.file_text.get(value.span()).unwrap_or_default();
         let message = format!("wrong value type: {}", value.get_ref().type_str());
         let fix = format!("write {expected}");
         self.report_problem(ErrorCode::WrongType, position, key, value_text, &message, &fix);
@@ -574,7 +574,7 @@ impl<'a> Section<'a> {
             self.problems.push(Problem {
                 code,
                 at: position,
-                field: format!("{}{key}", self.prefix),
+                field: format!("{}{key}", self.key_prefix),
                 value: shown(value),
                 message: message.into(),
                 nearest: None,
@@ -600,8 +600,8 @@ impl<'a> Section<'a> {
             };
             self.problems.push(Problem {
                 code: ErrorCode::UnknownField,
-                at: position_of(self.text, key.span().start),
-                field: format!("{}{}", self.prefix, shown(name)),
+                at: position_of(self.file_text, key.span().start),
+                field: format!("{}{}", self.key_prefix, shown(name)),
                 value: String::new(),
                 message: "there is no such setting".into(),
                 nearest: nearest.map(String::from),
@@ -617,36 +617,37 @@ mod tests {
     use std::net::SocketAddr;
 
     #[derive(Debug, PartialEq)]
-    struct Settings {
-        listen: SocketAddr,
-        data: PathBuf,
+    struct TestConfig {
+        listen_address: SocketAddr,
+        data_dir: PathBuf,
         peers: Vec<SocketAddr>,
         lease_ms: u64,
         retries: u64,
-        strict: bool,
+        is_strict: bool,
         contexts: Vec<(String, Option<String>)>,
     }
 
-    fn settings(text: &str) -> Result<Settings, ConfigError> {
+    fn parse_config(text: &str) -> Result<TestConfig, ConfigError> {
         parse(text, "yard.toml", |root| {
             let listen_address = root.required("listen", "\"0.0.0.0:7100\"");
             let data_dir = root.path("data_dir", Path::new("/var/lib/yard"));
             let peers = root.list("peers", 2, "addresses such as \"10.0.0.1:7100\"");
             let (lease_ms, retries) = root.section("lease", |lease| {
                 let default = DurationMs::new(3_000).expect("3 s is a valid duration");
-                let lease_duration = lease.value("time", default, "a duration such as \"3s\"");
+                let lease_duration = lease.value_or("time", default, "a duration such as \"3s\"");
                 (lease_duration.ms(), lease.number("retries", 3, 0..=10))
             });
             let is_strict = root.flag("strict", false);
-            let contexts = root
-                .named("contexts", 2, |name, table| (name.to_string(), table.optional("ca", "x")));
-            Some(Settings {
-                listen: listen_address?,
-                data: data_dir,
+            let contexts = root.named_sections("contexts", 2, |name, table| {
+                (name.to_string(), table.optional("ca", "x"))
+            });
+            Some(TestConfig {
+                listen_address: listen_address?,
+                data_dir,
                 peers,
                 lease_ms,
                 retries,
-                strict: is_strict,
+                is_strict,
                 contexts,
             })
         })
@@ -671,10 +672,10 @@ mod tests {
     fn values_and_defaults_are_read() {
         let text = "listen = \"127.0.0.1:7100\"\npeers = [\"10.0.0.1:1\"]\n[lease]\n\
                     time = \"5s\"\n[contexts.dev]\nca = \"/x\"\n[contexts.prod]\n";
-        let parsed = settings(text).unwrap();
-        assert_eq!(parsed.listen, "127.0.0.1:7100".parse().unwrap());
-        assert_eq!(parsed.data, Path::new("/var/lib/yard"));
-        assert_eq!((parsed.lease_ms, parsed.retries, parsed.strict), (5_000, 3, false));
+        let parsed = parse_config(text).unwrap();
+        assert_eq!(parsed.listen_address, "127.0.0.1:7100".parse().unwrap());
+        assert_eq!(parsed.data_dir, Path::new("/var/lib/yard"));
+        assert_eq!((parsed.lease_ms, parsed.retries, parsed.is_strict), (5_000, 3, false));
         assert_eq!(parsed.peers.len(), 1);
         assert_eq!(parsed.contexts, [("dev".into(), Some("/x".into())), ("prod".into(), None)]);
     }
@@ -683,7 +684,7 @@ mod tests {
     fn every_problem_is_reported_with_position_and_fix() {
         let text = "lisen = \"127.0.0.1:7100\"\npeers = [\"here\"]\nstrict = 1\n[lease]\n\
                     time = \"long\"\nretries = 11\n";
-        let error = settings(text).unwrap_err();
+        let error = parse_config(text).unwrap_err();
         assert_eq!(
             error.to_string(),
             "yard.toml:1:1  listen  [Y1007]\n    this setting is required\n    \
@@ -705,7 +706,7 @@ mod tests {
     #[test]
     fn a_setting_in_the_wrong_table_is_reported_as_misplaced() {
         let error =
-            settings("listen = '127.0.0.1:1'\nretries = 1\n[lease]\npeers = []").unwrap_err();
+            parse_config("listen = '127.0.0.1:1'\nretries = 1\n[lease]\npeers = []").unwrap_err();
         let fixes: Vec<&str> = error.problems().iter().map(|problem| &*problem.fix).collect();
         let move_to_top = "move it to the top of the file, above the first [table]";
         assert_eq!(fixes, ["move it to the table [lease]", move_to_top]);
@@ -713,14 +714,14 @@ mod tests {
 
     #[test]
     fn a_syntax_error_is_reported_with_its_position() {
-        let error = settings("listen = \n").unwrap_err().to_string();
+        let error = parse_config("listen = \n").unwrap_err().to_string();
         assert!(error.starts_with("yard.toml:1:"), "{error}");
         for (text, expected) in [
             ("strict\u{a0} = true", "yard.toml:1:7: found a no-break space"),
             ("strict = true\ndata_dir =\u{a0}\"/x\"", "yard.toml:2:11: found a no-break space"),
             ("data_dir = “/x”", "yard.toml:1:12: found a typographic quote; write \""),
         ] {
-            let error = settings(text).unwrap_err().to_string();
+            let error = parse_config(text).unwrap_err().to_string();
             assert!(error.starts_with(expected), "{error}");
         }
     }
@@ -745,10 +746,10 @@ mod tests {
     fn lists_and_problems_are_limited() {
         let too_many_peers =
             "listen = \"127.0.0.1:1\"\npeers = [\"1.1.1.1:1\", \"1.1.1.1:1\", \"1.1.1.1:1\"]";
-        let error = settings(too_many_peers).unwrap_err();
+        let error = parse_config(too_many_peers).unwrap_err();
         assert_eq!(error.problems()[0].fix, "keep at most 2");
         let unknown_keys: String = (0..500).map(|index| format!("key{index} = 1\n")).collect();
-        let error = settings(&unknown_keys).unwrap_err();
+        let error = parse_config(&unknown_keys).unwrap_err();
         assert_eq!(error.problems().len(), CONFIG_PROBLEMS_MAX);
     }
 }

@@ -10,7 +10,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 const DESCRIPTORS_MAX: u64 = 1 << 20;
 
 /// Raises the soft limit to the hard limit, but not above 2^20, and returns the limit in effect.
-pub fn raise() -> usize {
+pub fn raise_soft_limit() -> usize {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     let target_limit = maximum.unwrap_or(DESCRIPTORS_MAX).min(DESCRIPTORS_MAX);
     let soft_limit = current.unwrap_or(DESCRIPTORS_MAX);
@@ -27,7 +27,7 @@ mod tests {
     #[test]
     fn the_limit_is_raised_and_not_lowered() {
         let original_limits = getrlimit(Resource::Nofile);
-        let new_limit = raise() as u64;
+        let new_limit = raise_soft_limit() as u64;
         let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
         assert_eq!(current, Some(new_limit));
         assert_eq!(maximum, original_limits.maximum);

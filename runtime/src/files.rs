@@ -13,11 +13,11 @@ use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, Per
 use std::path::{Path, PathBuf};
 
 /// The mode of files that hold a key.
-pub const PRIVATE: u32 = 0o600;
+pub const PRIVATE_MODE: u32 = 0o600;
 /// The name of the file that [`DirectoryLock`] locks in its directory.
 pub const LOCK_FILE: &str = "lock";
 /// The mode of world-readable files.
-pub const PUBLIC: u32 = 0o644;
+pub const PUBLIC_MODE: u32 = 0o644;
 /// The most bytes that are read from a lock file, which holds a pid.
 const PID_TEXT_BYTES_MAX: usize = 32;
 
@@ -35,16 +35,16 @@ pub enum FileError {
     TooLarge(PathBuf, usize),
     /// The file is not UTF-8.
     #[error("{} is not UTF-8", .0.display())]
-    NotText(PathBuf),
+    NotUtf8(PathBuf),
     /// The group or other users have access to the file or directory, whose mode is given.
     #[error("{} has mode {:03o}: others can access it; run chmod go= on it", .0.display(), .1)]
     NotPrivate(PathBuf, u32),
     /// The directory belongs to another user. Holds the owner's uid, then the uid of this process.
     #[error("{} belongs to uid {}, but this process runs as uid {}", .0.display(), .1, .2)]
-    NotOurs(PathBuf, u32, u32),
+    WrongOwner(PathBuf, u32, u32),
     /// The path has no file name.
     #[error("{} is not a file path", .0.display())]
-    NoFolder(PathBuf),
+    NoFileName(PathBuf),
     /// The new content could not be written.
     #[error("cannot write {}", .0.display())]
     Write(PathBuf, #[source] io::Error),
@@ -56,7 +56,7 @@ pub enum FileError {
     Rename(PathBuf, #[source] io::Error),
     /// The directory could not be created.
     #[error("cannot create the directory {}", .0.display())]
-    MakeFolder(PathBuf, #[source] io::Error),
+    CreateDirectory(PathBuf, #[source] io::Error),
     /// Another process holds the lock on the directory. Holds its pid, or an empty string if the
     /// pid is unknown.
     #[error("{} is in use by another process{}", .0.display(), pid_suffix(.1))]
@@ -66,19 +66,19 @@ pub enum FileError {
 impl FileError {
     /// Whether the operation failed because the disk is full or a quota is exceeded.
     #[must_use]
-    pub fn is_full(&self) -> bool {
+    pub fn is_disk_full(&self) -> bool {
         match self {
             FileError::Open(_, error)
             | FileError::Read(_, error)
             | FileError::Write(_, error)
             | FileError::Flush(_, error)
             | FileError::Rename(_, error)
-            | FileError::MakeFolder(_, error) => reserved_space::is_full(error),
+            | FileError::CreateDirectory(_, error) => reserved_space::is_disk_full(error),
             FileError::TooLarge(..)
-            | FileError::NotText(_)
+            | FileError::NotUtf8(_)
             | FileError::NotPrivate(..)
-            | FileError::NotOurs(..)
-            | FileError::NoFolder(_)
+            | FileError::WrongOwner(..)
+            | FileError::NoFileName(_)
             | FileError::Locked(..) => false,
         }
     }
@@ -96,30 +96,30 @@ fn pid_suffix(pid: &str) -> String {
 pub fn write_durably(path: &Path, content: &[u8], mode: u32) -> Result<(), FileError> {
     let directory = path.parent().filter(|directory| !directory.as_os_str().is_empty());
     let directory = directory.unwrap_or(Path::new("."));
-    let name = path.file_name().ok_or_else(|| FileError::NoFolder(path.to_path_buf()))?;
+    let name = path.file_name().ok_or_else(|| FileError::NoFileName(path.to_path_buf()))?;
     let mut temporary_name = std::ffi::OsString::from(".");
     temporary_name.push(name);
     temporary_name.push(format!(".{:016x}", rand::random::<u64>()));
     let temporary_path = directory.join(temporary_name);
-    let result = write_new(&temporary_path, content, mode)
+    let result = write_new_file(&temporary_path, content, mode)
         .and_then(|()| {
             let rename_error = |error| FileError::Rename(path.to_path_buf(), error);
             std::fs::rename(&temporary_path, path).map_err(rename_error)
         })
-        .and_then(|()| flush_folder(directory));
+        .and_then(|()| flush_directory(directory));
     if result.is_err() {
         // Best effort: a leftover file has a random name and is harmless.
         let _ = std::fs::remove_file(&temporary_path);
     }
     match result {
-        Err(error) if error.is_full() => {
-            reserved_space::replace(path, content, mode).map_err(|_| error)
+        Err(error) if error.is_disk_full() => {
+            reserved_space::replace_using_spare(path, content, mode).map_err(|_| error)
         }
         result => result,
     }
 }
 
-fn write_new(path: &Path, content: &[u8], mode: u32) -> Result<(), FileError> {
+fn write_new_file(path: &Path, content: &[u8], mode: u32) -> Result<(), FileError> {
     let mut options = OpenOptions::new();
     options.write(true).create_new(true).mode(mode);
     let mut file =
@@ -136,7 +136,7 @@ fn write_new(path: &Path, content: &[u8], mode: u32) -> Result<(), FileError> {
 ///
 /// # Errors
 /// If the directory cannot be opened or flushed.
-pub fn flush_folder(directory: &Path) -> Result<(), FileError> {
+pub fn flush_directory(directory: &Path) -> Result<(), FileError> {
     let file =
         File::open(directory).map_err(|error| FileError::Open(directory.to_path_buf(), error))?;
     file.sync_all().map_err(|error| FileError::Flush(directory.to_path_buf(), error))
@@ -157,7 +157,7 @@ pub fn read(path: &Path, bytes_max: usize) -> Result<Vec<u8>, FileError> {
 /// If the file cannot be read, is too large, or is not UTF-8.
 pub fn read_text(path: &Path, bytes_max: usize) -> Result<String, FileError> {
     let bytes = read(path, bytes_max)?;
-    String::from_utf8(bytes).map_err(|_| FileError::NotText(path.to_path_buf()))
+    String::from_utf8(bytes).map_err(|_| FileError::NotUtf8(path.to_path_buf()))
 }
 
 /// Reads a text file that only its owner may access, such as a key.
@@ -173,7 +173,7 @@ pub fn read_private(path: &Path, bytes_max: usize) -> Result<String, FileError> 
         return Err(FileError::NotPrivate(path.to_path_buf(), mode));
     }
     let bytes = read_from_file(path, &file, bytes_max)?;
-    String::from_utf8(bytes).map_err(|_| FileError::NotText(path.to_path_buf()))
+    String::from_utf8(bytes).map_err(|_| FileError::NotUtf8(path.to_path_buf()))
 }
 
 fn read_from_file(path: &Path, file: &File, bytes_max: usize) -> Result<Vec<u8>, FileError> {
@@ -193,13 +193,13 @@ fn read_from_file(path: &Path, file: &File, bytes_max: usize) -> Result<Vec<u8>,
 ///
 /// # Errors
 /// If the directory cannot be created, belongs to another user, or is accessible to others.
-pub fn private_folder(path: &Path) -> Result<(), FileError> {
-    let create_error = |error| FileError::MakeFolder(path.to_path_buf(), error);
+pub fn ensure_private_directory(path: &Path) -> Result<(), FileError> {
+    let create_error = |error| FileError::CreateDirectory(path.to_path_buf(), error);
     DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(create_error)?;
     let metadata = std::fs::metadata(path).map_err(create_error)?;
     let process_uid = rustix::process::geteuid().as_raw();
     if metadata.uid() != process_uid {
-        return Err(FileError::NotOurs(path.to_path_buf(), metadata.uid(), process_uid));
+        return Err(FileError::WrongOwner(path.to_path_buf(), metadata.uid(), process_uid));
     }
     let mode = metadata.mode() & 0o777;
     if mode & 0o077 != 0 {
@@ -210,20 +210,20 @@ pub fn private_folder(path: &Path) -> Result<(), FileError> {
 
 /// An exclusive lock on a directory, held until it is dropped or the process exits or is killed.
 #[derive(Debug)]
-pub struct FolderLock {
+pub struct DirectoryLock {
     file: File,
 }
 
-impl FolderLock {
+impl DirectoryLock {
     /// Locks the directory without waiting.
     ///
     /// # Errors
     /// If another process holds the lock. The error includes its pid, if known.
-    pub fn take(directory: &Path) -> Result<FolderLock, FileError> {
+    pub fn try_acquire(directory: &Path) -> Result<DirectoryLock, FileError> {
         let path = directory.join(LOCK_FILE);
         let open_error = |error| FileError::Open(path.clone(), error);
         let mut options = OpenOptions::new();
-        options.read(true).write(true).create(true).truncate(false).mode(PRIVATE);
+        options.read(true).write(true).create(true).truncate(false).mode(PRIVATE_MODE);
         let file = options.open(&path).map_err(open_error)?;
         match file.try_lock() {
             Ok(()) => {}
@@ -240,11 +240,11 @@ impl FolderLock {
         // have to allocate its space again.
         let pid = std::process::id().to_string();
         let _ = file.write_all_at(pid.as_bytes(), 0).and_then(|()| file.set_len(pid.len() as u64));
-        Ok(FolderLock { file })
+        Ok(DirectoryLock { file })
     }
 }
 
-impl Drop for FolderLock {
+impl Drop for DirectoryLock {
     /// Unlocks explicitly, since a child that was just forked may still share the descriptor.
     fn drop(&mut self) {
         let _ = self.file.unlock();
@@ -255,18 +255,18 @@ impl Drop for FolderLock {
 mod tests {
     use super::*;
 
-    fn mode(path: &Path) -> u32 {
+    fn mode_of(path: &Path) -> u32 {
         std::fs::metadata(path).unwrap().mode() & 0o777
     }
 
     #[test]
-    fn a_write_replaces_the_file_and_leaves_no_temporary() {
+    fn a_write_replaces_the_file_and_leaves_no_temporary_file() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("a");
-        write_durably(&path, b"first, and longer", PUBLIC).unwrap();
-        write_durably(&path, b"second", PRIVATE).unwrap();
+        write_durably(&path, b"first, and longer", PUBLIC_MODE).unwrap();
+        write_durably(&path, b"second", PRIVATE_MODE).unwrap();
         assert_eq!(read_text(&path, 100).unwrap(), "second");
-        assert_eq!(mode(&path), 0o600);
+        assert_eq!(mode_of(&path), 0o600);
         assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 1);
     }
 
@@ -275,29 +275,32 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("taken");
         std::fs::create_dir(&path).unwrap();
-        let error = write_durably(&path, b"x", PUBLIC).unwrap_err();
+        let error = write_durably(&path, b"x", PUBLIC_MODE).unwrap_err();
         assert!(matches!(error, FileError::Rename(..)), "{error}");
         assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 1);
         let without_parent = directory.path().join("no/such/folder");
-        assert!(matches!(write_durably(&without_parent, b"x", PUBLIC), Err(FileError::Open(..))));
+        assert!(matches!(
+            write_durably(&without_parent, b"x", PUBLIC_MODE),
+            Err(FileError::Open(..))
+        ));
     }
 
     #[test]
     fn a_file_that_is_too_large_is_not_read() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("a");
-        write_durably(&path, &[b'x'; 10], PUBLIC).unwrap();
+        write_durably(&path, &[b'x'; 10], PUBLIC_MODE).unwrap();
         assert_eq!(read(&path, 10).unwrap().len(), 10);
         assert!(matches!(read(&path, 9), Err(FileError::TooLarge(_, 9))));
-        write_durably(&path, b"\xff", PUBLIC).unwrap();
-        assert!(matches!(read_text(&path, 9), Err(FileError::NotText(_))));
+        write_durably(&path, b"\xff", PUBLIC_MODE).unwrap();
+        assert!(matches!(read_text(&path, 9), Err(FileError::NotUtf8(_))));
     }
 
     #[test]
     fn a_key_that_others_can_read_is_refused() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("key");
-        write_durably(&path, b"secret", PRIVATE).unwrap();
+        write_durably(&path, b"secret", PRIVATE_MODE).unwrap();
         assert_eq!(read_private(&path, 100).unwrap(), "secret");
         write_durably(&path, b"secret", 0o640).unwrap();
         assert!(matches!(read_private(&path, 100), Err(FileError::NotPrivate(_, 0o640))));
@@ -307,20 +310,20 @@ mod tests {
     fn a_private_directory_is_created_or_checked() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("a/b");
-        private_folder(&path).unwrap();
-        private_folder(&path).unwrap();
-        assert_eq!(mode(&path), 0o700);
+        ensure_private_directory(&path).unwrap();
+        ensure_private_directory(&path).unwrap();
+        assert_eq!(mode_of(&path), 0o700);
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755)).unwrap();
-        assert!(matches!(private_folder(&path), Err(FileError::NotPrivate(_, 0o755))));
+        assert!(matches!(ensure_private_directory(&path), Err(FileError::NotPrivate(_, 0o755))));
     }
 
     #[test]
     fn a_directory_lock_is_exclusive() {
         let directory = tempfile::tempdir().unwrap();
-        let lock = FolderLock::take(directory.path()).unwrap();
-        let error = FolderLock::take(directory.path()).unwrap_err().to_string();
+        let lock = DirectoryLock::try_acquire(directory.path()).unwrap();
+        let error = DirectoryLock::try_acquire(directory.path()).unwrap_err().to_string();
         assert!(error.contains(&format!("pid {}", std::process::id())), "{error}");
         drop(lock);
-        FolderLock::take(directory.path()).unwrap();
+        DirectoryLock::try_acquire(directory.path()).unwrap();
     }
 }

@@ -71,7 +71,7 @@ impl Masker {
     }
 
     /// The length of the longest suffix of `text` that more bytes could turn into a secret value.
-    fn incomplete_len(&self, text: &[u8]) -> usize {
+    fn incomplete_suffix_len(&self, text: &[u8]) -> usize {
         let overlap_len = |pattern: &Vec<u8>| {
             (1..pattern.len().min(text.len() + 1))
                 .rev()
@@ -92,18 +92,18 @@ impl MaskedStream {
     #[must_use]
     pub fn push(&mut self, chunk: &[u8]) -> Vec<u8> {
         self.pending.extend_from_slice(chunk);
-        let held_back_len = self.masker.incomplete_len(&self.pending);
-        self.release(self.pending.len() - held_back_len)
+        let held_back_len = self.masker.incomplete_suffix_len(&self.pending);
+        self.drain_masked(self.pending.len() - held_back_len)
     }
 
     /// Masks and returns the bytes that were held back. Call this at the end of the stream.
     #[must_use]
     pub fn finish(&mut self) -> Vec<u8> {
-        self.release(self.pending.len())
+        self.drain_masked(self.pending.len())
     }
 
     /// Removes the pending bytes before the offset `end`, and returns them masked.
-    fn release(&mut self, end: usize) -> Vec<u8> {
+    fn drain_masked(&mut self, end: usize) -> Vec<u8> {
         let mut masked = Vec::with_capacity(end);
         let consumed_len = self.masker.mask_before(&self.pending, end, &mut masked);
         self.pending.drain(..consumed_len);
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_is_masked_alike_however_it_is_split() {
+    fn masking_does_not_depend_on_chunk_boundaries() {
         let text = b"1 hf_token_longer hf_token\n[rank0] second-line-of-key }\nhf_tok hf_token";
         for chunk_len in 1..=text.len() {
             let mut stream = MaskedStream::new(masker());

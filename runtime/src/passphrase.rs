@@ -18,7 +18,7 @@ const LANES_MAX: u32 = 64;
 /// The parameters and salt of a key derivation function (KDF). `FromStr` parses the `Display`
 /// output.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Recipe {
+pub struct KdfParams {
     memory_kib: u32,
     passes: u32,
     lanes: u32,
@@ -31,55 +31,55 @@ pub struct Recipe {
     "the key derivation parameters are missing or invalid, or need a newer version of \
      Trainyard"
 )]
-pub struct RecipeError;
+pub struct KdfParamsError;
 
-impl Recipe {
+impl KdfParams {
     /// Generates a new salt, with the RFC's second recommended parameters: 64 MiB and three passes.
     #[must_use]
-    pub fn generate() -> Recipe {
-        Recipe { memory_kib: 64 << 10, passes: 3, lanes: 4, salt: rand::random() }
+    pub fn generate() -> KdfParams {
+        KdfParams { memory_kib: 64 << 10, passes: 3, lanes: 4, salt: rand::random() }
     }
 
     /// Derives the key. This is slow by design.
     ///
     /// # Errors
     /// If Argon2 rejects the parameters, or there is not enough memory.
-    pub fn key(&self, passphrase: &[u8]) -> Result<SealingKey, RecipeError> {
+    pub fn derive_key(&self, passphrase: &[u8]) -> Result<SealingKey, KdfParamsError> {
         let mut key = Zeroizing::new([0; 32]);
         let params = Params::new(self.memory_kib, self.passes, self.lanes, Some(key.len()));
-        let params = params.map_err(|_| RecipeError)?;
+        let params = params.map_err(|_| KdfParamsError)?;
         let argon2 = Argon2::new(Algorithm::Argon2id, Version::V0x13, params);
         let result = argon2.hash_password_into(passphrase, &self.salt, key.as_mut());
-        result.map_err(|_| RecipeError)?;
+        result.map_err(|_| KdfParamsError)?;
         Ok(SealingKey::from_bytes(key))
     }
 }
 
-impl fmt::Display for Recipe {
+impl fmt::Display for KdfParams {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Recipe { memory_kib, passes, lanes, salt } = self;
+        let KdfParams { memory_kib, passes, lanes, salt } = self;
         write!(f, "argon2id {memory_kib} {passes} {lanes} {}", HEXLOWER.encode(salt))
     }
 }
 
-impl FromStr for Recipe {
-    type Err = RecipeError;
+impl FromStr for KdfParams {
+    type Err = KdfParamsError;
 
-    fn from_str(text: &str) -> Result<Recipe, RecipeError> {
+    fn from_str(text: &str) -> Result<KdfParams, KdfParamsError> {
         let fields: Vec<&str> = text.split(' ').collect();
         let ["argon2id", memory_kib, passes, lanes, salt] = fields[..] else {
-            return Err(RecipeError);
+            return Err(KdfParamsError);
         };
         let parse_at_most = |text: &str, max: u32| {
             let number = text.parse::<u32>().ok();
-            number.filter(|number| *number <= max).ok_or(RecipeError)
+            number.filter(|number| *number <= max).ok_or(KdfParamsError)
         };
-        let salt = HEXLOWER.decode(salt.as_bytes()).map_err(|_| RecipeError)?;
-        Ok(Recipe {
+        let salt = HEXLOWER.decode(salt.as_bytes()).map_err(|_| KdfParamsError)?;
+        Ok(KdfParams {
             memory_kib: parse_at_most(memory_kib, MEMORY_KIB_MAX)?,
             passes: parse_at_most(passes, PASSES_MAX)?,
             lanes: parse_at_most(lanes, LANES_MAX)?,
-            salt: salt.try_into().map_err(|_| RecipeError)?,
+            salt: salt.try_into().map_err(|_| KdfParamsError)?,
         })
     }
 }
@@ -90,14 +90,16 @@ mod tests {
 
     #[test]
     fn the_key_depends_on_the_passphrase_and_the_salt() {
-        let cheap_params = Recipe { memory_kib: 64, passes: 1, lanes: 1, ..Recipe::generate() };
-        let parsed_params: Recipe = cheap_params.to_string().parse().unwrap();
+        let cheap_params =
+            KdfParams { memory_kib: 64, passes: 1, lanes: 1, ..KdfParams::generate() };
+        let parsed_params: KdfParams = cheap_params.to_string().parse().unwrap();
         assert_eq!(parsed_params, cheap_params);
-        let key_id =
-            |params: &Recipe, passphrase: &str| params.key(passphrase.as_bytes()).unwrap().id();
+        let key_id = |params: &KdfParams, passphrase: &str| {
+            params.derive_key(passphrase.as_bytes()).unwrap().id()
+        };
         assert_eq!(key_id(&cheap_params, "correct horse"), key_id(&parsed_params, "correct horse"));
         assert_ne!(key_id(&cheap_params, "correct horse"), key_id(&cheap_params, "correct house"));
-        let with_other_salt = Recipe { salt: [1; SALT_BYTES], ..cheap_params };
+        let with_other_salt = KdfParams { salt: [1; SALT_BYTES], ..cheap_params };
         assert_ne!(
             key_id(&parsed_params, "correct horse"),
             key_id(&with_other_salt, "correct horse")
@@ -114,7 +116,7 @@ mod tests {
             ("argon2id 65536 3 4 00".to_string(), "salt"),
             (String::new(), "nothing"),
         ] {
-            assert_eq!(invalid_text.parse::<Recipe>(), Err(RecipeError), "{case}");
+            assert_eq!(invalid_text.parse::<KdfParams>(), Err(KdfParamsError), "{case}");
         }
     }
 }

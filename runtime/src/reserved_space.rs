@@ -9,7 +9,7 @@
 //! the smallest spare that fits; otherwise small files would use up the spares that large files
 //! need.
 
-use crate::files::flush_folder;
+use crate::files::flush_directory;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 use std::fs::{self, File, OpenOptions, Permissions};
@@ -68,7 +68,7 @@ fn claim_spare(directory: &Path, needed_len: u64, temporary_path: &Path) -> Opti
 
 /// Whether an error means that the disk or quota has no space for more bytes or files.
 #[must_use]
-pub fn is_full(error: &io::Error) -> bool {
+pub fn is_disk_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
@@ -76,7 +76,7 @@ pub fn is_full(error: &io::Error) -> bool {
 ///
 /// # Errors
 /// If a file operation fails. The spares that were already created remain.
-pub fn keep(directory: &Path) -> io::Result<()> {
+pub fn refill_spares(directory: &Path) -> io::Result<()> {
     let _guard = SPARES_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
     for (spare, len) in spares(directory) {
         if fs::metadata(&spare).is_ok_and(|metadata| metadata.len() >= len as u64) {
@@ -89,7 +89,7 @@ pub fn keep(directory: &Path) -> io::Result<()> {
             Ok(()) | Err(_) => {}
         }
         // This also erases the previous content of a replaced file, such as a key.
-        let write_result = write_over(&refill_path, &vec![0; len]).map(drop);
+        let write_result = overwrite_in_place(&refill_path, &vec![0; len]).map(drop);
         fs::rename(&refill_path, &spare)?;
         write_result?;
     }
@@ -100,7 +100,7 @@ pub fn keep(directory: &Path) -> io::Result<()> {
 ///
 /// # Errors
 /// If a file operation fails. The content of the file is then unknown.
-pub fn write_over(path: &Path, bytes: &[u8]) -> io::Result<File> {
+pub fn overwrite_in_place(path: &Path, bytes: &[u8]) -> io::Result<File> {
     let mut options = OpenOptions::new();
     options.write(true).create(true).truncate(false).mode(0o600);
     let mut file = options.open(path)?;
@@ -113,7 +113,7 @@ pub fn write_over(path: &Path, bytes: &[u8]) -> io::Result<File> {
 ///
 /// # Errors
 /// If the rename fails.
-pub fn exchange(new_path: &Path, path: &Path) -> io::Result<bool> {
+pub fn exchange_or_rename(new_path: &Path, path: &Path) -> io::Result<bool> {
     match renameat_with(CWD, new_path, CWD, path, RenameFlags::EXCHANGE) {
         Ok(()) => Ok(true),
         Err(Errno::NOENT | Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP) => {
@@ -124,7 +124,7 @@ pub fn exchange(new_path: &Path, path: &Path) -> io::Result<bool> {
 }
 
 /// Durably replaces the content of a file, using a spare in its directory.
-pub(crate) fn replace(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
+pub(crate) fn replace_using_spare(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     let storage_full = || io::Error::from(io::ErrorKind::StorageFull);
     let (directory, name) = path.parent().zip(path.file_name()).ok_or_else(storage_full)?;
     let temporary_path =
@@ -134,11 +134,11 @@ pub(crate) fn replace(path: &Path, content: &[u8], mode: u32) -> io::Result<()> 
         claim_spare(directory, content.len() as u64, &temporary_path).ok_or_else(storage_full)?;
     // Set the mode before writing, since the content may be a key.
     let chmod_result = fs::set_permissions(&temporary_path, Permissions::from_mode(mode));
-    let write_result = chmod_result.and_then(|()| write_over(&temporary_path, content));
+    let write_result = chmod_result.and_then(|()| overwrite_in_place(&temporary_path, content));
     let exchange_result = write_result.and_then(|file| {
         file.set_len(content.len() as u64)?;
         file.sync_all()?;
-        exchange(&temporary_path, path)
+        exchange_or_rename(&temporary_path, path)
     });
     // The temporary path now holds the old file, or the spare itself after a failure. Either
     // becomes a spare. After a plain rename (`Ok(false)`), the temporary path no longer exists.
@@ -146,35 +146,35 @@ pub(crate) fn replace(path: &Path, content: &[u8], mode: u32) -> io::Result<()> 
         fs::rename(&temporary_path, &spare)?;
     }
     exchange_result?;
-    flush_folder(directory).map_err(io::Error::other)
+    flush_directory(directory).map_err(io::Error::other)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::files::{PRIVATE, PUBLIC};
+    use crate::files::{PRIVATE_MODE, PUBLIC_MODE};
 
     #[test]
     fn replacing_a_file_reuses_the_spares() {
         let directory = tempfile::tempdir().unwrap();
         let path = |name: &str| directory.path().join(name);
         assert!(
-            is_full(&replace(&path("a"), b"x", PRIVATE).unwrap_err()),
+            is_disk_full(&replace_using_spare(&path("a"), b"x", PRIVATE_MODE).unwrap_err()),
             "there are no spares yet"
         );
-        keep(directory.path()).unwrap();
+        refill_spares(directory.path()).unwrap();
         let file_count = || fs::read_dir(directory.path()).unwrap().count();
         assert_eq!(file_count(), SPARE_COUNT);
         let content = vec![b'x'; 3_000];
         for index in 0..3 * SPARE_COUNT {
-            let mode = if index % 2 == 0 { PUBLIC } else { PRIVATE };
-            replace(&path("a"), &content[index..], mode).unwrap();
+            let mode = if index % 2 == 0 { PUBLIC_MODE } else { PRIVATE_MODE };
+            replace_using_spare(&path("a"), &content[index..], mode).unwrap();
             assert_eq!(fs::read(path("a")).unwrap(), content[index..]);
             assert_eq!(fs::metadata(path("a")).unwrap().permissions().mode() & 0o777, mode);
             assert_eq!(file_count(), SPARE_COUNT, "the old file becomes a spare");
         }
         // Refilling the spares erases the replaced content.
-        keep(directory.path()).unwrap();
+        refill_spares(directory.path()).unwrap();
         for (spare, len) in spares(directory.path()) {
             assert_eq!(fs::read(&spare).unwrap(), vec![0; len], "{spare:?}");
         }

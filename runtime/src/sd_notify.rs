@@ -21,31 +21,31 @@ const PINGS_PER_TIMEOUT: u32 = 3;
 
 /// A handle for notifying the service manager. It does nothing if no manager started this process.
 #[derive(Debug, Default)]
-pub struct Manager {
+pub struct ServiceManager {
     socket: Option<(UnixDatagram, SocketAddr)>,
     /// The longest time that the manager allows between watchdog pings.
     watchdog_timeout: Option<Duration>,
 }
 
-impl Manager {
+impl ServiceManager {
     /// Finds the service manager from the environment of this process.
     #[must_use]
-    pub fn of_process() -> Manager {
+    pub fn from_environment() -> ServiceManager {
         let get_variable = |name: &str| std::env::var_os(name);
-        let manager = Manager::from_variables(get_variable, std::process::id());
+        let manager = ServiceManager::from_variables(get_variable, std::process::id());
         manager.unwrap_or_else(|error| {
             tracing::warn!(%error, "cannot open the service manager's notification socket");
-            Manager::default()
+            ServiceManager::default()
         })
     }
 
     fn from_variables(
         get_variable: impl Fn(&str) -> Option<OsString>,
         own_pid: u32,
-    ) -> io::Result<Manager> {
+    ) -> io::Result<ServiceManager> {
         let socket_name = get_variable("NOTIFY_SOCKET").filter(|name| !name.is_empty());
-        let Some(name) = socket_name else { return Ok(Manager::default()) };
-        let address = address(&name)?;
+        let Some(name) = socket_name else { return Ok(ServiceManager::default()) };
+        let address = parse_socket_address(&name)?;
         let socket = UnixDatagram::unbound()?;
         socket.set_write_timeout(Some(SEND_TIMEOUT))?;
         let numeric_variable = |name: &str| get_variable(name)?.to_str()?.parse::<u64>().ok();
@@ -54,36 +54,36 @@ impl Manager {
             numeric_variable("WATCHDOG_PID").is_none_or(|pid| pid == u64::from(own_pid));
         let timeout_micros =
             numeric_variable("WATCHDOG_USEC").filter(|micros| is_our_watchdog && *micros > 0);
-        Ok(Manager {
+        Ok(ServiceManager {
             socket: Some((socket, address)),
             watchdog_timeout: timeout_micros.map(Duration::from_micros),
         })
     }
 
     /// Reports that the service is ready, so that dependent units may start.
-    pub fn ready(&self) {
+    pub fn notify_ready(&self) {
         self.notify("READY=1");
     }
 
     /// Reports that the service has begun an orderly shutdown.
-    pub fn stopping(&self) {
+    pub fn notify_stopping(&self) {
         self.notify("STOPPING=1");
     }
 
     /// Requests `extra_time` from now to finish the shutdown. May be called repeatedly.
-    pub fn needs(&self, extra_time: Duration) {
+    pub fn extend_timeout(&self, extra_time: Duration) {
         self.notify(&format!("EXTEND_TIMEOUT_USEC={}", extra_time.as_micros()));
     }
 
     /// Pings the watchdog. Do not call this from a Tokio task that keeps running when the others
     /// hang, since the watchdog would then miss the hang.
-    pub fn alive(&self) {
+    pub fn ping_watchdog(&self) {
         self.notify("WATCHDOG=1");
     }
 
     /// Returns the timer for watchdog pings.
     #[must_use]
-    pub fn pulse(&self) -> WatchdogTimer {
+    pub fn watchdog_timer(&self) -> WatchdogTimer {
         WatchdogTimer(self.watchdog_timeout.map(|watchdog_timeout| {
             let mut ticks = interval(watchdog_timeout / PINGS_PER_TIMEOUT);
             ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -100,7 +100,7 @@ impl Manager {
 }
 
 /// Parses a socket path, or an abstract socket name, which begins with `@`.
-fn address(name: &OsStr) -> io::Result<SocketAddr> {
+fn parse_socket_address(name: &OsStr) -> io::Result<SocketAddr> {
     match name.as_bytes() {
         [b'@', rest @ ..] => SocketAddr::from_abstract_name(rest),
         _ => SocketAddr::from_pathname(name),
@@ -113,7 +113,7 @@ pub struct WatchdogTimer(Option<Interval>);
 
 impl WatchdogTimer {
     /// Waits until the next ping is due.
-    pub async fn beat(&mut self) {
+    pub async fn tick(&mut self) {
         match &mut self.0 {
             Some(ticks) => drop(ticks.tick().await),
             None => pending().await,
@@ -127,12 +127,12 @@ mod tests {
 
     const OWN_PID: u32 = 7;
 
-    fn manager(variables: &[(&str, &str)]) -> Manager {
+    fn manager_with_variables(variables: &[(&str, &str)]) -> ServiceManager {
         let lookup = |name: &str| {
             let variable = variables.iter().find(|(key, _)| *key == name);
             variable.map(|(_, value)| OsString::from(value))
         };
-        Manager::from_variables(lookup, OWN_PID).unwrap()
+        ServiceManager::from_variables(lookup, OWN_PID).unwrap()
     }
 
     #[test]
@@ -140,11 +140,11 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("socket");
         let socket = UnixDatagram::bind(&path).unwrap();
-        let manager = manager(&[("NOTIFY_SOCKET", path.to_str().unwrap())]);
-        manager.ready();
-        manager.alive();
-        manager.stopping();
-        manager.needs(Duration::from_secs(5));
+        let manager = manager_with_variables(&[("NOTIFY_SOCKET", path.to_str().unwrap())]);
+        manager.notify_ready();
+        manager.ping_watchdog();
+        manager.notify_stopping();
+        manager.extend_timeout(Duration::from_secs(5));
         let receive = || {
             let mut bytes = [0; 64];
             let len = socket.recv(&mut bytes).unwrap();
@@ -154,7 +154,7 @@ mod tests {
         assert_eq!(receive(), "EXTEND_TIMEOUT_USEC=5000000");
         drop(socket);
         // Notifying a manager that has exited is harmless.
-        manager.ready();
+        manager.notify_ready();
     }
 
     #[test]
@@ -162,7 +162,7 @@ mod tests {
         let name = format!("yard-notify-test-{}", std::process::id());
         let socket =
             UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(&name).unwrap()).unwrap();
-        manager(&[("NOTIFY_SOCKET", &format!("@{name}"))]).ready();
+        manager_with_variables(&[("NOTIFY_SOCKET", &format!("@{name}"))]).notify_ready();
         let mut bytes = [0; 64];
         assert_eq!(socket.recv(&mut bytes).unwrap(), "READY=1".len());
     }
@@ -171,25 +171,25 @@ mod tests {
     async fn the_watchdog_is_pinged_three_times_per_timeout() {
         let socket_variable = ("NOTIFY_SOCKET", "/nowhere");
         let with_watchdog = [socket_variable, ("WATCHDOG_USEC", "3000000"), ("WATCHDOG_PID", "7")];
-        let mut timer = manager(&with_watchdog).pulse();
-        timer.beat().await;
+        let mut timer = manager_with_variables(&with_watchdog).watchdog_timer();
+        timer.tick().await;
         let started_at = tokio::time::Instant::now();
-        timer.beat().await;
+        timer.tick().await;
         assert_eq!(started_at.elapsed(), Duration::from_secs(1));
         for variables in [
             &[socket_variable][..],
             &[socket_variable, ("WATCHDOG_USEC", "3000000"), ("WATCHDOG_PID", "8")],
             &[("WATCHDOG_USEC", "3000000")],
         ] {
-            assert_eq!(manager(variables).watchdog_timeout, None, "{variables:?}");
+            assert_eq!(manager_with_variables(variables).watchdog_timeout, None, "{variables:?}");
         }
     }
 
     #[test]
     fn without_a_manager_nothing_is_sent() {
-        let without_manager = manager(&[]);
+        let without_manager = manager_with_variables(&[]);
         assert!(without_manager.socket.is_none());
-        without_manager.ready();
-        assert!(manager(&[("NOTIFY_SOCKET", "")]).socket.is_none());
+        without_manager.notify_ready();
+        assert!(manager_with_variables(&[("NOTIFY_SOCKET", "")]).socket.is_none());
     }
 }

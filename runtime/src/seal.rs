@@ -20,28 +20,28 @@ use thiserror::Error;
 use zeroize::Zeroizing;
 
 const KEY_BYTES: usize = 32;
-const ID_BYTES: usize = 8;
-const RANDOM_BYTES: usize = 16;
-const HEADER_BYTES: usize = 1 + ID_BYTES + RANDOM_BYTES;
+const KEY_ID_BYTES: usize = 8;
+const SALT_BYTES: usize = 16;
+const HEADER_BYTES: usize = 1 + KEY_ID_BYTES + SALT_BYTES;
 /// The first byte of sealed data. There is only one format so far.
-const FORMAT: u8 = 1;
+const FORMAT_VERSION: u8 = 1;
 /// The length of the authentication tag of AES-GCM.
 const TAG_BYTES: usize = 16;
 /// The bytes that sealing adds to a value: the header and the authentication tag.
-pub const SEAL_BYTES: usize = HEADER_BYTES + TAG_BYTES;
+pub const SEAL_OVERHEAD_BYTES: usize = HEADER_BYTES + TAG_BYTES;
 
 /// Why a key could not be parsed, or sealed data could not be decrypted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum SealError {
     /// The text is not a sealing key.
     #[error("this is not a valid sealing key")]
-    Key,
+    InvalidKey,
     /// The data was sealed by a newer version, or is damaged.
     #[error("the sealed data is damaged, or was sealed by a newer version")]
-    Format,
+    UnknownFormat,
     /// The data was sealed with another key or for another context, or is damaged.
     #[error("cannot decrypt the sealed data: it is damaged, or belongs to another key or object")]
-    Refused,
+    DecryptionFailed,
 }
 
 /// A key that seals secrets.
@@ -81,10 +81,10 @@ impl SealingKey {
     /// If the text is not a key.
     pub fn from_text(text: &str) -> Result<SealingKey, SealError> {
         let decoded = HEXLOWER.decode(text.trim().as_bytes()).map(Zeroizing::new);
-        let decoded = decoded.map_err(|_| SealError::Key)?;
+        let decoded = decoded.map_err(|_| SealError::InvalidKey)?;
         let mut bytes = Zeroizing::new([0; KEY_BYTES]);
         if decoded.len() != KEY_BYTES {
-            return Err(SealError::Key);
+            return Err(SealError::InvalidKey);
         }
         bytes.copy_from_slice(&decoded);
         Ok(SealingKey::new(bytes))
@@ -105,8 +105,8 @@ impl SealingKey {
 
     fn new(bytes: Zeroizing<[u8; KEY_BYTES]>) -> SealingKey {
         let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, bytes.as_ref()), b"yard key id");
-        let mut id = [0; ID_BYTES];
-        id.copy_from_slice(&tag.as_ref()[..ID_BYTES]);
+        let mut id = [0; KEY_ID_BYTES];
+        id.copy_from_slice(&tag.as_ref()[..KEY_ID_BYTES]);
         SealingKey { bytes, id: u64::from_be_bytes(id) }
     }
 
@@ -116,16 +116,16 @@ impl SealingKey {
     /// If the kernel gives no random bytes.
     #[must_use]
     pub fn seal(&self, value: &[u8], context: &[u8]) -> Vec<u8> {
-        let mut salt = [0; RANDOM_BYTES];
+        let mut salt = [0; SALT_BYTES];
         SystemRandom::new().fill(&mut salt).expect("the kernel gives random bytes");
-        let mut sealed = Vec::with_capacity(value.len() + SEAL_BYTES);
-        sealed.push(FORMAT);
+        let mut sealed = Vec::with_capacity(value.len() + SEAL_OVERHEAD_BYTES);
+        sealed.push(FORMAT_VERSION);
         sealed.extend_from_slice(&self.id.to_be_bytes());
         sealed.extend_from_slice(&salt);
         let aad = Aad::from([&sealed[..], context].concat());
         let mut body = value.to_vec();
-        let key = self.value_key(&salt);
-        key.seal_in_place_append_tag(nonce(), aad, &mut body).expect("a secret is short");
+        let key = self.derive_value_key(&salt);
+        key.seal_in_place_append_tag(fixed_nonce(), aad, &mut body).expect("a secret is short");
         sealed.append(&mut body);
         sealed
     }
@@ -134,24 +134,25 @@ impl SealingKey {
     ///
     /// # Errors
     /// If the data is damaged, or was sealed with another key or context.
-    pub fn open(&self, sealed: &[u8], context: &[u8]) -> Result<Zeroizing<Vec<u8>>, SealError> {
-        if sealing_key_of(sealed)? != self.id {
-            return Err(SealError::Refused);
+    pub fn unseal(&self, sealed: &[u8], context: &[u8]) -> Result<Zeroizing<Vec<u8>>, SealError> {
+        if sealing_key_id_of(sealed)? != self.id {
+            return Err(SealError::DecryptionFailed);
         }
         let (header, body) = sealed.split_at(HEADER_BYTES);
         let aad = Aad::from([header, context].concat());
-        let salt = &header[1 + ID_BYTES..];
-        let key = self.value_key(salt);
+        let salt = &header[1 + KEY_ID_BYTES..];
+        let key = self.derive_value_key(salt);
         let mut body = Zeroizing::new(body.to_vec());
-        let plaintext =
-            key.open_in_place(nonce(), aad, &mut body).map_err(|_| SealError::Refused)?;
+        let plaintext = key
+            .open_in_place(fixed_nonce(), aad, &mut body)
+            .map_err(|_| SealError::DecryptionFailed)?;
         let plaintext_len = plaintext.len();
         body.truncate(plaintext_len);
         Ok(body)
     }
 
     /// Derives the encryption key of one value.
-    fn value_key(&self, salt: &[u8]) -> LessSafeKey {
+    fn derive_value_key(&self, salt: &[u8]) -> LessSafeKey {
         let pseudorandom_key = Salt::new(HKDF_SHA256, salt).extract(self.bytes.as_ref());
         let key = pseudorandom_key.expand(&[b"yard secret"], &AES_256_GCM);
         LessSafeKey::new(UnboundKey::from(key.expect("a key is shorter than HKDF's limit")))
@@ -159,7 +160,7 @@ impl SealingKey {
 }
 
 /// Each derived key encrypts only one value, so a fixed nonce is safe.
-fn nonce() -> Nonce {
+fn fixed_nonce() -> Nonce {
     Nonce::assume_unique_for_key([0; 12])
 }
 
@@ -167,11 +168,13 @@ fn nonce() -> Nonce {
 ///
 /// # Errors
 /// If the data is not in a format that this version knows.
-pub fn sealing_key_of(sealed: &[u8]) -> Result<u64, SealError> {
-    let id = sealed.get(1..=ID_BYTES).and_then(|id| id.try_into().ok());
+pub fn sealing_key_id_of(sealed: &[u8]) -> Result<u64, SealError> {
+    let id = sealed.get(1..=KEY_ID_BYTES).and_then(|id| id.try_into().ok());
     match (sealed.first(), id) {
-        (Some(&FORMAT), Some(id)) if sealed.len() >= SEAL_BYTES => Ok(u64::from_be_bytes(id)),
-        _ => Err(SealError::Format),
+        (Some(&FORMAT_VERSION), Some(id)) if sealed.len() >= SEAL_OVERHEAD_BYTES => {
+            Ok(u64::from_be_bytes(id))
+        }
+        _ => Err(SealError::UnknownFormat),
     }
 }
 
@@ -183,17 +186,17 @@ mod tests {
     fn tampered_data_does_not_decrypt() {
         let key = SealingKey::generate();
         let sealed = key.seal(b"hunter2", b"default/db/1");
-        assert_eq!(&**key.open(&sealed, b"default/db/1").unwrap(), b"hunter2");
-        assert_eq!(sealing_key_of(&sealed), Ok(key.id()));
-        assert_eq!(sealed.len(), b"hunter2".len() + SEAL_BYTES);
+        assert_eq!(&**key.unseal(&sealed, b"default/db/1").unwrap(), b"hunter2");
+        assert_eq!(sealing_key_id_of(&sealed), Ok(key.id()));
+        assert_eq!(sealed.len(), b"hunter2".len() + SEAL_OVERHEAD_BYTES);
         for offset in 0..sealed.len() {
             let mut tampered = sealed.clone();
             tampered[offset] ^= 1;
-            assert!(key.open(&tampered, b"default/db/1").is_err(), "byte {offset}");
-            assert!(key.open(&sealed[..offset], b"default/db/1").is_err(), "{offset} bytes");
+            assert!(key.unseal(&tampered, b"default/db/1").is_err(), "byte {offset}");
+            assert!(key.unseal(&sealed[..offset], b"default/db/1").is_err(), "{offset} bytes");
         }
-        assert!(key.open(&sealed, b"default/db/2").is_err());
-        assert!(SealingKey::generate().open(&sealed, b"default/db/1").is_err());
+        assert!(key.unseal(&sealed, b"default/db/2").is_err());
+        assert!(SealingKey::generate().unseal(&sealed, b"default/db/1").is_err());
         assert_ne!(
             key.seal(b"hunter2", b"default/db/1"),
             sealed,
@@ -208,6 +211,6 @@ mod tests {
         let parsed = SealingKey::from_text(&format!("{}\n", *text)).unwrap();
         assert_eq!(parsed.id(), key.id());
         assert!(!format!("{key:?}").contains(&text[..8]));
-        assert_eq!(SealingKey::from_text("ab").unwrap_err(), SealError::Key);
+        assert_eq!(SealingKey::from_text("ab").unwrap_err(), SealError::InvalidKey);
     }
 }

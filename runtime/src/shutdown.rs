@@ -53,7 +53,7 @@ impl Signals {
 
 /// A Tokio task that has finished.
 #[derive(Debug)]
-pub struct Ended {
+pub struct FinishedTask {
     /// The name of the task.
     pub name: &'static str,
     /// How the task finished.
@@ -73,23 +73,23 @@ pub enum Outcome {
 
 /// The Tokio tasks of one owner. Dropping the set aborts them all.
 #[derive(Debug, Default)]
-pub struct Tasks {
-    stop: CancellationToken,
+pub struct TokioTasks {
+    stop_token: CancellationToken,
     running: JoinSet<()>,
     names: HashMap<Id, &'static str>,
 }
 
-impl Tasks {
+impl TokioTasks {
     /// Creates an empty set, whose tasks should return when `stop_token` is cancelled.
     #[must_use]
-    pub fn new(stop_token: CancellationToken) -> Tasks {
-        Tasks { stop: stop_token, running: JoinSet::new(), names: HashMap::new() }
+    pub fn new(stop_token: CancellationToken) -> TokioTasks {
+        TokioTasks { stop_token, running: JoinSet::new(), names: HashMap::new() }
     }
 
     /// The cancellation token that the tasks should watch.
     #[must_use]
-    pub fn token(&self) -> CancellationToken {
-        self.stop.clone()
+    pub fn stop_token(&self) -> CancellationToken {
+        self.stop_token.clone()
     }
 
     /// Starts a task.
@@ -111,26 +111,26 @@ impl Tasks {
     }
 
     /// Waits for the next task to finish. Returns `None` if there are no tasks. Cancel-safe.
-    pub async fn next_ended(&mut self) -> Option<Ended> {
+    pub async fn next_finished(&mut self) -> Option<FinishedTask> {
         let (id, outcome) = match self.running.join_next_with_id().await? {
             Ok((id, ())) => (id, Outcome::Returned),
             Err(error) => (error.id(), outcome_of(error)),
         };
         let name = self.names.remove(&id).expect("every task was given a name");
-        Some(Ended { name, outcome })
+        Some(FinishedTask { name, outcome })
     }
 
     /// Cancels the token and waits for all tasks, aborting those that still run after `grace`.
     /// Returns the tasks that panicked or were aborted.
-    pub async fn stop(mut self, grace: Duration) -> Vec<Ended> {
-        self.stop.cancel();
+    pub async fn stop(mut self, grace: Duration) -> Vec<FinishedTask> {
+        self.stop_token.cancel();
         let mut failed_tasks = Vec::new();
         let deadline = tokio::time::sleep(grace);
         tokio::pin!(deadline);
         let mut is_grace_over = false;
         loop {
             let finished_task = tokio::select! {
-                finished_task = self.next_ended() => finished_task,
+                finished_task = self.next_finished() => finished_task,
                 () = &mut deadline, if !is_grace_over => {
                     is_grace_over = true;
                     self.running.abort_all();
@@ -138,7 +138,7 @@ impl Tasks {
                 }
             };
             match finished_task {
-                Some(Ended { outcome: Outcome::Returned, .. }) => {}
+                Some(FinishedTask { outcome: Outcome::Returned, .. }) => {}
                 Some(finished_task) => failed_tasks.push(finished_task),
                 None => return failed_tasks,
             }
@@ -164,8 +164,8 @@ mod tests {
 
     #[tokio::test]
     async fn tasks_are_cancelled_and_awaited() {
-        let mut tasks = Tasks::new(CancellationToken::new());
-        let token = tasks.token();
+        let mut tasks = TokioTasks::new(CancellationToken::new());
+        let token = tasks.stop_token();
         let (done_tx, done_rx) = tokio::sync::oneshot::channel();
         tasks.spawn("good", async move {
             token.cancelled().await;
@@ -177,7 +177,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_task_that_ignores_cancellation_is_aborted_and_reported() {
-        let mut tasks = Tasks::default();
+        let mut tasks = TokioTasks::default();
         tasks.spawn("deaf", std::future::pending());
         let failed_tasks = tasks.stop(Duration::from_secs(5)).await;
         assert_eq!(failed_tasks.len(), 1);
@@ -186,12 +186,12 @@ mod tests {
 
     #[tokio::test]
     async fn a_panic_is_reported_with_its_message() {
-        let mut tasks = Tasks::default();
+        let mut tasks = TokioTasks::default();
         tasks.spawn("planner", async { panic!("invariant {}", 7) });
-        let finished_task = tasks.next_ended().await.unwrap();
+        let finished_task = tasks.next_finished().await.unwrap();
         assert_eq!(finished_task.name, "planner");
         assert_eq!(finished_task.outcome, Outcome::Panicked("invariant 7".into()));
-        assert!(tasks.next_ended().await.is_none() && tasks.is_empty());
+        assert!(tasks.next_finished().await.is_none() && tasks.is_empty());
     }
 
     #[tokio::test]

@@ -16,7 +16,7 @@ const DEFAULT_FILTER: &str = "info,openraft=warn";
 
 /// The format of log lines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Format {
+pub enum LogFormat {
     /// Human-readable text.
     #[default]
     Text,
@@ -26,9 +26,9 @@ pub enum Format {
 
 /// Logging options.
 #[derive(Clone, Debug, Default)]
-pub struct Options {
+pub struct TelemetryOptions {
     /// The format of log lines.
-    pub format: Format,
+    pub format: LogFormat,
     /// The log filter. Defaults to the value of [`FILTER_VARIABLE`], or else to `info`, with only
     /// warnings and errors from the Raft library.
     pub filter: Option<String>,
@@ -39,19 +39,19 @@ pub struct Options {
 pub enum TelemetryError {
     /// The filter is invalid.
     #[error("{0:?} is not a valid log filter; write for example info, or yard_agent=debug,info")]
-    Filter(String, #[source] ParseError),
+    InvalidFilter(String, #[source] ParseError),
     /// Logging is already initialized.
     #[error("logging is already initialized")]
-    Twice(#[source] TryInitError),
+    AlreadyInitialized(#[source] TryInitError),
     /// The subscriber has been dropped.
     #[error("logging has shut down")]
-    Gone(#[source] reload::Error),
+    SubscriberDropped(#[source] reload::Error),
 }
 
 /// A handle for changing the log filter of a running process.
 #[derive(Clone)]
 pub struct Telemetry {
-    filter: reload::Handle<EnvFilter, Registry>,
+    filter_handle: reload::Handle<EnvFilter, Registry>,
 }
 
 impl Telemetry {
@@ -59,22 +59,22 @@ impl Telemetry {
     ///
     /// # Errors
     /// If the filter is invalid, or logging is already initialized.
-    pub fn start(options: &Options) -> Result<Telemetry, TelemetryError> {
+    pub fn start(options: &TelemetryOptions) -> Result<Telemetry, TelemetryError> {
         let filter_text = options.filter.clone().or_else(|| std::env::var(FILTER_VARIABLE).ok());
-        let filter = parse(filter_text.as_deref().unwrap_or(DEFAULT_FILTER))?;
+        let filter = parse_filter(filter_text.as_deref().unwrap_or(DEFAULT_FILTER))?;
         let (filter_layer, filter_handle) = reload::Layer::new(filter);
         let output_layer = match options.format {
-            Format::Text => {
-                let should_use_color = std::io::stderr().is_terminal() && !no_color();
+            LogFormat::Text => {
+                let should_use_color = std::io::stderr().is_terminal() && !is_color_disabled();
                 fmt::layer().with_writer(std::io::stderr).with_ansi(should_use_color).boxed()
             }
-            Format::Json => {
+            LogFormat::Json => {
                 fmt::layer().json().flatten_event(true).with_writer(std::io::stderr).boxed()
             }
         };
         let registry = tracing_subscriber::registry().with(filter_layer).with(output_layer);
-        registry.try_init().map_err(TelemetryError::Twice)?;
-        Ok(Telemetry { filter: filter_handle })
+        registry.try_init().map_err(TelemetryError::AlreadyInitialized)?;
+        Ok(Telemetry { filter_handle })
     }
 
     /// Replaces the log filter.
@@ -82,16 +82,18 @@ impl Telemetry {
     /// # Errors
     /// If the filter is invalid. The old filter then stays in effect.
     pub fn set_filter(&self, filter_text: &str) -> Result<(), TelemetryError> {
-        self.filter.reload(parse(filter_text)?).map_err(TelemetryError::Gone)
+        self.filter_handle
+            .reload(parse_filter(filter_text)?)
+            .map_err(TelemetryError::SubscriberDropped)
     }
 }
 
-fn parse(text: &str) -> Result<EnvFilter, TelemetryError> {
-    EnvFilter::try_new(text).map_err(|error| TelemetryError::Filter(text.to_string(), error))
+fn parse_filter(text: &str) -> Result<EnvFilter, TelemetryError> {
+    EnvFilter::try_new(text).map_err(|error| TelemetryError::InvalidFilter(text.to_string(), error))
 }
 
 /// Whether the user has disabled colors (no-color.org).
-fn no_color() -> bool {
+fn is_color_disabled() -> bool {
     std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty())
 }
 
@@ -100,11 +102,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_filter_is_checked_before_it_is_used() {
-        let error = parse("yard_agent=loud").unwrap_err().to_string();
+    fn an_invalid_filter_is_rejected_with_a_fix() {
+        let error = parse_filter("yard_agent=loud").unwrap_err().to_string();
         assert!(error.contains("yard_agent=loud") && error.contains("write"), "{error}");
         for valid_filter in ["info", "yard_agent=debug,info", "warn,h2=off"] {
-            assert!(parse(valid_filter).is_ok(), "{valid_filter}");
+            assert!(parse_filter(valid_filter).is_ok(), "{valid_filter}");
         }
     }
 }

@@ -5,52 +5,60 @@ use crate::message::{Message, Party};
 use crate::world::World;
 use std::rc::Rc;
 use yard_common::id::NodeId;
-use yard_core::lease::{Poll, Question, Terms};
+use yard_core::lease::{ArbiterPoll, ArbiterTerms, VouchQuery};
 
 impl World {
     /// The terms that a leader must send to a machine. `None` if the machine's last receipt covers
     /// them, or if it has no session or does not support arbiters.
-    pub fn terms_for(&mut self, member_index: usize, machine_index: usize) -> Option<Rc<Terms>> {
+    pub fn terms_to_send(
+        &mut self,
+        member_index: usize,
+        machine_index: usize,
+    ) -> Option<Rc<ArbiterTerms>> {
         let node_id = NodeId(machine_index as u32);
-        let arbiter_set_id = self.members[member_index].state.roll_id();
-        let leadership = self.members[member_index].lead()?;
-        let promises = leadership.given_up.get(&node_id).cloned().unwrap_or_default();
-        let receipt = leadership.sessions.get(&machine_index)?.receipt.as_ref();
-        if receipt
-            .is_some_and(|receipt| receipt.roll == arbiter_set_id && receipt.given_up == promises)
-        {
+        let arbiter_set_id = self.members[member_index].state.arbiter_set_id();
+        let leadership = self.members[member_index].leadership_mut()?;
+        let promises = leadership.requested_promises.get(&node_id).cloned().unwrap_or_default();
+        let receipt = leadership.sessions.get(&machine_index)?.terms_receipt.as_ref();
+        if receipt.is_some_and(|receipt| {
+            receipt.arbiter_set == arbiter_set_id && receipt.promises == promises
+        }) {
             return None;
         }
         let state = &self.members[member_index].state;
-        state.nodes.get(node_id).filter(|node| node.knows_arbiters())?;
-        state.terms(node_id, promises).map(Rc::new)
+        state.nodes.get(node_id).filter(|node| node.supports_arbiters())?;
+        state.arbiter_terms(node_id, promises).map(Rc::new)
     }
 
     /// Stores the terms that an agent has received. Its next hello carries the receipt.
-    pub fn on_terms(&mut self, machine_index: usize, received_terms: &Terms) {
+    pub fn on_terms(&mut self, machine_index: usize, received_terms: &ArbiterTerms) {
         let machine = &mut self.machines[machine_index];
         let Some(host) = &mut machine.agent else { return };
-        let merged_terms = received_terms.after(machine.terms.as_ref());
-        host.receipt = Some(received_terms.receipt(&merged_terms));
-        machine.terms = Some(merged_terms);
+        let merged_terms = received_terms.merged_with(machine.arbiter_terms.as_ref());
+        host.terms_receipt = Some(received_terms.acknowledgment(&merged_terms));
+        machine.arbiter_terms = Some(merged_terms);
     }
 
     /// Polls a node's arbiters, if the node has no valid lease and a poll is due.
     pub fn poll_arbiters(&mut self, machine_index: usize) {
         let machine = &mut self.machines[machine_index];
         let now_ms = machine.clock.now_ms(self.now_us);
-        let (Some(host), Some(terms)) = (&mut machine.agent, &machine.terms) else { return };
-        let poll_interval_ms = host.holder.times().poll_ms();
-        let is_due =
-            host.poll.as_ref().is_none_or(|poll| now_ms >= poll.sent_ms + poll_interval_ms);
-        if host.holder.may_start(now_ms) || !is_due {
+        let (Some(host), Some(terms)) = (&mut machine.agent, &machine.arbiter_terms) else {
+            return;
+        };
+        let poll_interval_ms = host.lease_holder.times().poll_interval_ms();
+        let is_due = host
+            .arbiter_poll
+            .as_ref()
+            .is_none_or(|poll| now_ms >= poll.sent_at_ms + poll_interval_ms);
+        if host.lease_holder.may_start(now_ms) || !is_due {
             return;
         }
-        let poll = Poll::new(terms, host.holder.lease(), now_ms);
-        let query = Message::AskArbiter { question: poll.question, sent_ms: now_ms };
+        let poll = ArbiterPoll::new(terms, host.lease_holder.lease(), now_ms);
+        let query = Message::ArbiterQuery { question: poll.query, sent_at_ms: now_ms };
         let arbiter_indexes: Vec<usize> =
             terms.arbiters.iter().map(|arbiter| arbiter.node.0 as usize).collect();
-        host.poll = Some(poll);
+        host.arbiter_poll = Some(poll);
         for arbiter_index in arbiter_indexes {
             self.send(Party::Machine(machine_index), Party::Machine(arbiter_index), query.clone());
         }
@@ -58,21 +66,21 @@ impl World {
 
     /// Handles another node's poll at an arbiter, which either vouches for that node or does not
     /// answer.
-    pub fn on_question(
+    pub fn on_arbiter_query(
         &mut self,
         machine_index: usize,
         sender_index: usize,
-        question: Question,
+        question: VouchQuery,
         sent_at_ms: u64,
     ) {
         let machine = &self.machines[machine_index];
-        let (Some(host), Some(terms)) = (&machine.agent, &machine.terms) else { return };
-        let holds_lease = host.holder.may_start(machine.clock.now_ms(self.now_us));
-        if terms.vouches(NodeId(sender_index as u32), question, holds_lease) {
+        let (Some(host), Some(terms)) = (&machine.agent, &machine.arbiter_terms) else { return };
+        let holds_lease = host.lease_holder.may_start(machine.clock.now_ms(self.now_us));
+        if terms.vouches_for(NodeId(sender_index as u32), question, holds_lease) {
             self.send(
                 Party::Machine(machine_index),
                 Party::Machine(sender_index),
-                Message::Vouch { sent_ms: sent_at_ms },
+                Message::Vouch { sent_at_ms },
             );
         }
     }
@@ -80,14 +88,15 @@ impl World {
     /// Counts an arbiter's vouch, and extends the node's kill deadlines if that wins the poll.
     pub fn on_vouch(&mut self, machine_index: usize, sender_index: usize, sent_at_ms: u64) {
         let Some(host) = &mut self.machines[machine_index].agent else { return };
-        let Some(poll) = host.poll.as_mut().filter(|poll| poll.sent_ms == sent_at_ms) else {
+        let Some(poll) = host.arbiter_poll.as_mut().filter(|poll| poll.sent_at_ms == sent_at_ms)
+        else {
             return;
         };
         if poll.on_vouch(NodeId(sender_index as u32)) {
-            host.holder.on_poll_won(poll);
-            let deadlines = host.holder.deadlines();
-            self.reached("arbiters vouched for a node");
-            self.hold_lease(machine_index, deadlines);
+            host.lease_holder.on_poll_won(poll);
+            let deadlines = host.lease_holder.deadlines();
+            self.record_coverage("arbiters vouched for a node");
+            self.publish_lease_deadlines(machine_index, deadlines);
         }
     }
 }

@@ -9,26 +9,27 @@ impl World {
     /// Lets each running assignment of a machine report, if its job has a checkpoint policy.
     pub(crate) fn report_checkpoints(&mut self, machine_index: usize) {
         let Some(host) = &self.machines[machine_index].agent else { return };
-        let has_checkpoint_policy =
-            |job_id| self.truth.jobs.get(&job_id).is_some_and(|job| job.plan.checkpoint.is_some());
-        let records = host.agent.kept().records.values();
+        let has_checkpoint_policy = |job_id| {
+            self.truth.jobs.get(&job_id).is_some_and(|job| job.compiled.checkpoint.is_some())
+        };
+        let records = host.automaton.persistent_state().records.values();
         let running_assignments: Vec<_> = records
             .filter(|record| record.state == AssignmentState::Running)
             .filter(|record| has_checkpoint_policy(record.assignment.job))
-            .map(|record| (record.id(), record.checkpoint, record.signal_at_ms.is_some()))
+            .map(|record| (record.id(), record.last_checkpoint, record.signal_at_ms.is_some()))
             .collect();
         for (id, last_checkpoint, is_stop_waiting) in running_assignments {
             if is_stop_waiting {
-                self.reached("stop waited for a checkpoint");
+                self.record_coverage("stop waited for a checkpoint");
             }
-            if self.rng.chance(300) {
+            if self.rng.chance_permille(300) {
                 let number = last_checkpoint.map_or(0, |(number, _)| number) + 1;
                 let uri = format!("/c/{id}/{number}").into();
                 let step = self.now_us / 1_000;
                 let report = CheckpointReport { number, uri, step, answers_stop: is_stop_waiting };
-                self.agent_step(machine_index, Input::Checkpoint(id, report));
-            } else if is_stop_waiting && self.rng.chance(500) {
-                self.agent_step(machine_index, Input::CheckpointProgress(id));
+                self.step_agent(machine_index, Input::Checkpoint(id, report));
+            } else if is_stop_waiting && self.rng.chance_permille(500) {
+                self.step_agent(machine_index, Input::CheckpointProgress(id));
             }
         }
     }

@@ -1,17 +1,17 @@
 //! Simulated clients. Each has at most one request in flight, and retries it with the same request
 //! id until it is answered.
 
-use crate::clock::WALL_AT_BEGIN_MS;
-use crate::ground_truth::{Behaviour, JobTruth};
+use crate::clock::RUN_START_WALL_MS;
+use crate::ground_truth::{JobBehavior, JobTruth};
 use crate::message::{Event, Message, Party};
-use crate::rng::mix;
+use crate::rng::hash_words;
 use crate::world::{Phase, World};
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use yard_common::id::{JobId, NodeId, PrincipalId, QueueId, RequestId};
 use yard_core::command::{
-    Access, Actor, Command, Holder, HolderLimit, JobCommand, LimitScope, NodeCommand, QueueChange,
-    Rejection, Reply,
+    AccessCommand, Actor, Command, ConfigCommand, JobCommand, NodeCommand, QueueConfig,
+    QuotaLimits, QuotaScope, Rejection, Reply,
 };
 
 /// The approximate number of commands from a task's submission to its terminal state.
@@ -23,28 +23,28 @@ pub struct Client {
     /// The user who sends the requests.
     pub user: PrincipalId,
     /// The request in flight.
-    pub wish: Option<Wish>,
+    pub pending_request: Option<PendingRequest>,
     /// Incremented whenever the client's timer is set, so that earlier timers are ignored.
-    pub nth: u64,
+    pub timer_generation: u64,
     /// The number of distinct requests so far.
-    made: u64,
+    request_count: u64,
     /// The index of the coordinator that gets the next request.
-    target: usize,
+    target_member_index: usize,
     /// Whether the last transmission is still unanswered.
-    waits: bool,
+    is_awaiting_response: bool,
 }
 
 /// A request in flight.
 #[derive(Clone, Debug)]
-pub struct Wish {
+pub struct PendingRequest {
     /// The id, which all retries share.
-    pub request: RequestId,
+    pub request_id: RequestId,
     /// The requested command.
     pub command: Rc<Command>,
     /// How the job's tasks will behave, if the command is a submission.
-    behaviour: Option<Behaviour>,
+    behaviour: Option<JobBehavior>,
     /// The first result, if the request was already answered and is repeated to test idempotency.
-    pub again: Option<Result<Reply, Rejection>>,
+    pub first_result: Option<Result<Reply, Rejection>>,
 }
 
 impl Client {
@@ -53,65 +53,75 @@ impl Client {
     pub fn new(principal_id: u32) -> Client {
         Client {
             user: PrincipalId(principal_id),
-            wish: None,
-            nth: 0,
-            made: 0,
-            target: 0,
-            waits: false,
+            pending_request: None,
+            timer_generation: 0,
+            request_count: 0,
+            target_member_index: 0,
+            is_awaiting_response: false,
         }
     }
 }
 
 impl World {
     /// Handles a client's timer: sends a new request, or retries the pending one.
-    pub fn on_client(&mut self, client_index: usize, timer_generation: u64) {
-        if self.clients[client_index].nth != timer_generation {
+    pub fn on_client_timer(&mut self, client_index: usize, timer_generation: u64) {
+        if self.clients[client_index].timer_generation != timer_generation {
             return;
         }
-        if self.clients[client_index].wish.is_none() {
-            let Some((command, behaviour)) = self.think(client_index) else {
-                let wait_us = self.workload.pause_us();
-                return self.client_again(client_index, wait_us);
+        if self.clients[client_index].pending_request.is_none() {
+            let Some((command, behaviour)) = self.choose_next_command(client_index) else {
+                let wait_us = self.workload.draw_pause_us();
+                return self.set_client_timer(client_index, wait_us);
             };
             let client = &mut self.clients[client_index];
-            client.made += 1;
-            let high_bits = mix(&[self.scenario.seed, client_index as u64, client.made]);
+            client.request_count += 1;
+            let high_bits =
+                hash_words(&[self.scenario.seed, client_index as u64, client.request_count]);
             let salt = 9;
-            let low_bits = mix(&[client.made, client_index as u64, salt]);
+            let low_bits = hash_words(&[client.request_count, client_index as u64, salt]);
             let request = RequestId::from_u128(u128::from(high_bits) << 64 | u128::from(low_bits));
             self.requests.insert((Actor::User(client.user), request), command.clone());
             let command = Rc::new(command);
-            client.wish = Some(Wish { request, command, behaviour, again: None });
-        } else if self.clients[client_index].waits {
+            client.pending_request = Some(PendingRequest {
+                request_id: request,
+                command,
+                behaviour,
+                first_result: None,
+            });
+        } else if self.clients[client_index].is_awaiting_response {
             let client = &mut self.clients[client_index];
-            client.target = (client.target + 1) % self.members.len();
+            client.target_member_index = (client.target_member_index + 1) % self.members.len();
         }
-        self.clients[client_index].waits = true;
-        self.ask(client_index);
+        self.clients[client_index].is_awaiting_response = true;
+        self.send_pending_request(client_index);
     }
 
-    fn client_again(&mut self, client_index: usize, wait_us: u64) {
-        self.clients[client_index].nth += 1;
-        let timer_generation = self.clients[client_index].nth;
-        self.after(wait_us, Event::Client { client: client_index, nth: timer_generation });
+    fn set_client_timer(&mut self, client_index: usize, wait_us: u64) {
+        self.clients[client_index].timer_generation += 1;
+        let timer_generation = self.clients[client_index].timer_generation;
+        self.schedule_after(wait_us, Event::ClientTimer { client_index, timer_generation });
     }
 
     /// Sends a client's pending request, and starts its timeout.
-    fn ask(&mut self, client_index: usize) {
+    fn send_pending_request(&mut self, client_index: usize) {
         let client = &self.clients[client_index];
-        let Some(pending) = &client.wish else { return };
-        let request = pending.request;
+        let Some(pending) = &client.pending_request else { return };
+        let request = pending.request_id;
         let command = Rc::clone(&pending.command);
         let actor = Actor::User(client.user);
-        let recipient = Party::Member(client.target);
-        self.send(Party::Client(client_index), recipient, Message::Ask { request, actor, command });
-        let timeout_us = self.workload.patience_us();
-        self.client_again(client_index, timeout_us);
+        let recipient = Party::Member(client.target_member_index);
+        self.send(
+            Party::Client(client_index),
+            recipient,
+            Message::ClientRequest { request, actor, command },
+        );
+        let timeout_us = self.workload.draw_timeout_us();
+        self.set_client_timer(client_index, timeout_us);
     }
 
     /// Handles a coordinator's response. A `result` of `None` means that the request must be
     /// retried.
-    pub fn on_answer(
+    pub fn on_client_response(
         &mut self,
         client_index: usize,
         request: RequestId,
@@ -120,153 +130,162 @@ impl World {
     ) {
         let member_count = self.members.len();
         let client = &mut self.clients[client_index];
-        let Some(pending) = client.wish.clone().filter(|pending| pending.request == request) else {
+        let Some(pending) =
+            client.pending_request.clone().filter(|pending| pending.request_id == request)
+        else {
             return;
         };
-        client.waits = false;
+        client.is_awaiting_response = false;
         if let Some(leader_hint) = leader_hint {
-            client.target = leader_hint;
+            client.target_member_index = leader_hint;
         }
         let Some(result) = result else {
             if leader_hint.is_none() {
-                client.target = (client.target + 1) % member_count;
+                client.target_member_index = (client.target_member_index + 1) % member_count;
             }
-            let wait_us = self.workload.pause_us() / 4;
-            return self.client_again(client_index, wait_us);
+            let wait_us = self.workload.draw_pause_us() / 4;
+            return self.set_client_timer(client_index, wait_us);
         };
-        self.observe_answer(client_index, &pending, &result);
-        let wait_us = self.workload.pause_us();
-        self.client_again(client_index, wait_us);
+        self.observe_client_result(client_index, &pending, &result);
+        let wait_us = self.workload.draw_pause_us();
+        self.set_client_timer(client_index, wait_us);
         if let (Ok(Reply::Job(job)), Command::Job(JobCommand::Submit(submit))) =
             (&result, &*pending.command)
         {
-            let array_len = submit.plan.array.as_ref().map(|array| array.tasks.len);
-            if !self.known.iter().any(|(known_job, _)| known_job == job) {
-                self.known.push((*job, array_len));
+            let array_len = submit.compiled.array.as_ref().map(|array| array.tasks.len);
+            if !self.known_jobs.iter().any(|(known_job, _)| known_job == job) {
+                self.known_jobs.push((*job, array_len));
             }
         }
         let should_repeat =
-            pending.again.is_none() && result.is_ok() && self.workload.choose(20) == 0;
-        self.clients[client_index].wish = None;
+            pending.first_result.is_none() && result.is_ok() && self.workload.draw_below(20) == 0;
+        self.clients[client_index].pending_request = None;
         if should_repeat {
-            self.reached("answered request asked again");
-            self.clients[client_index].wish = Some(Wish { again: Some(result), ..pending });
+            self.record_coverage("answered request asked again");
+            self.clients[client_index].pending_request =
+                Some(PendingRequest { first_result: Some(result), ..pending });
         }
     }
 
     /// Chooses a client's next command, with the behavior of the job if it is a submission. `None`
     /// if the client has nothing to request now.
-    fn think(&mut self, client_index: usize) -> Option<(Command, Option<Behaviour>)> {
+    fn choose_next_command(
+        &mut self,
+        client_index: usize,
+    ) -> Option<(Command, Option<JobBehavior>)> {
         let is_operator = client_index == 0;
         match self.phase {
-            Phase::Busy if is_operator => return Some((self.operate(), None)),
+            Phase::Busy if is_operator => return Some((self.choose_operator_command(), None)),
             Phase::Healing | Phase::Closing | Phase::Over if is_operator => {
-                return self.undo().map(|command| (command, None));
+                return self.next_undo_command().map(|command| (command, None));
             }
-            Phase::Healing => return self.ask_for_more(),
-            _ if self.has_enough() => return None,
+            Phase::Healing => return self.low_priority_submission(),
+            _ if self.has_submitted_enough() => return None,
             _ => {}
         }
         let request_number = self.requests.len() as u64;
-        let wall_ms = WALL_AT_BEGIN_MS + self.now_us / 1_000;
-        let known_jobs = std::mem::take(&mut self.known);
+        let wall_ms = RUN_START_WALL_MS + self.now_us / 1_000;
+        let known_jobs = std::mem::take(&mut self.known_jobs);
         let (mut submit, mut behaviour) =
-            self.workload.submit(request_number, wall_ms, &known_jobs);
-        self.add_progress(&mut submit.plan, &mut behaviour);
-        let should_submit = known_jobs.is_empty() || self.workload.choose(100) < 62;
+            self.workload.draw_submission(request_number, wall_ms, &known_jobs);
+        self.maybe_make_search_or_batch_job(&mut submit.compiled, &mut behaviour);
+        let should_submit = known_jobs.is_empty() || self.workload.draw_below(100) < 62;
         let choice = if should_submit {
             (Command::Job(JobCommand::Submit(Box::new(submit))), Some(behaviour))
         } else {
-            let (job, array_len) = self.pick_job(&known_jobs);
-            (Command::Job(self.workload.change(job, array_len, (submit, behaviour))), None)
+            let (job, array_len) = self.pick_job_to_change(&known_jobs);
+            (Command::Job(self.workload.draw_job_change(job, array_len, (submit, behaviour))), None)
         };
-        self.known = known_jobs;
+        self.known_jobs = known_jobs;
         Some(choice)
     }
 
     /// Picks a job to change, with the length of its array: one that has an allocation, or one of
     /// the 20 most recent.
-    fn pick_job(&mut self, known_jobs: &[(JobId, Option<u32>)]) -> (JobId, Option<u32>) {
-        let state = self.latest_member().map(|member_index| &self.members[member_index].state);
+    fn pick_job_to_change(&mut self, known_jobs: &[(JobId, Option<u32>)]) -> (JobId, Option<u32>) {
+        let state =
+            self.most_advanced_member().map(|member_index| &self.members[member_index].state);
         let allocations = state.into_iter().flat_map(|state| state.allocations.iter());
         let allocated_ids: BTreeSet<JobId> =
             allocations.map(|(_, allocation)| allocation.job).collect();
         let allocated_jobs: Vec<_> =
             known_jobs.iter().filter(|(job, _)| allocated_ids.contains(job)).collect();
-        if !allocated_jobs.is_empty() && self.workload.choose(2) == 0 {
-            return *allocated_jobs[self.workload.choose(allocated_jobs.len() as u64) as usize];
+        if !allocated_jobs.is_empty() && self.workload.draw_below(2) == 0 {
+            return *allocated_jobs[self.workload.draw_below(allocated_jobs.len() as u64) as usize];
         }
         let recent_jobs = &known_jobs[known_jobs.len().saturating_sub(20)..];
-        recent_jobs[self.workload.choose(recent_jobs.len() as u64) as usize]
+        recent_jobs[self.workload.draw_below(recent_jobs.len() as u64) as usize]
     }
 
     /// Whether the jobs submitted so far will probably produce the scenario's number of commands.
-    fn has_enough(&self) -> bool {
-        let Some(member_index) = self.latest_member() else { return true };
+    fn has_submitted_enough(&self) -> bool {
+        let Some(member_index) = self.most_advanced_member() else { return true };
         let jobs = self.members[member_index].state.jobs.iter();
         let unfinished_task_counts =
             jobs.filter(|(_, job)| !job.state.is_terminal()).map(|(_, job)| {
                 let counts = job.tasks.counts();
-                u64::from(job.tasks.range().len - counts.ended())
+                u64::from(job.tasks.range().len - counts.finished())
             });
         let expected_commands = COMMANDS_PER_TASK * unfinished_task_counts.sum::<u64>();
-        self.stats.commands + expected_commands >= self.scenario.commands
+        self.stats.commands_applied + expected_commands >= self.scenario.commands_target
     }
 
     /// Builds a submission with the lowest priority, unless as many such jobs are unfinished as
     /// there are machines. Clients keep submitting these after the last fault, to show that they do
     /// not starve older jobs.
-    fn ask_for_more(&mut self) -> Option<(Command, Option<Behaviour>)> {
-        let jobs = self.members[self.latest_member()?].state.jobs.iter();
+    fn low_priority_submission(&mut self) -> Option<(Command, Option<JobBehavior>)> {
+        let jobs = self.members[self.most_advanced_member()?].state.jobs.iter();
         let unfinished_new_jobs =
-            jobs.filter(|(id, job)| *id >= self.first_after && !job.state.is_terminal());
+            jobs.filter(|(id, job)| *id >= self.first_job_after_faults && !job.state.is_terminal());
         if unfinished_new_jobs.count() >= self.machines.len() {
             return None;
         }
-        let (submit, behaviour) = self.workload.submit_behind(self.requests.len() as u64);
+        let (submit, behaviour) =
+            self.workload.draw_lowest_priority_submission(self.requests.len() as u64);
         Some((Command::Job(JobCommand::Submit(Box::new(submit))), Some(behaviour)))
     }
 
     /// Chooses a random operator command. It never uncordons a node that the cluster has cordoned:
     /// the cluster must do that automatically.
-    fn operate(&mut self) -> Command {
-        if let Some(command) = self.release_disabled_users_job() {
+    fn choose_operator_command(&mut self) -> Command {
+        if let Some(command) = self.command_to_release_disabled_users_job() {
             return command;
         }
-        match self.workload.choose(11) {
-            10 => self.workload.administer(self.requests.len() as u64),
+        match self.workload.draw_below(11) {
+            10 => self.workload.draw_access_command(self.requests.len() as u64),
             0..6 => {
-                let node_id = NodeId(self.workload.choose(self.machines.len() as u64) as u32);
-                let state =
-                    self.latest_member().map(|member_index| &self.members[member_index].state);
+                let node_id = NodeId(self.workload.draw_below(self.machines.len() as u64) as u32);
+                let state = self
+                    .most_advanced_member()
+                    .map(|member_index| &self.members[member_index].state);
                 let node_record = state.and_then(|state| state.nodes.get(node_id));
-                let is_cordoned = node_record.is_some_and(|node| node.cordoned);
-                self.workload.operate(node_id, is_cordoned)
+                let is_cordoned = node_record.is_some_and(|node| node.is_cordoned);
+                self.workload.draw_node_command(node_id, is_cordoned)
             }
             6..8 => {
-                let queue = QueueId(1 + self.workload.choose(2) as u32);
-                let accepts_jobs = self.workload.choose(4) > 0;
-                let starts_jobs = self.workload.choose(3) > 0;
-                let priority = self.workload.choose(3) as i32;
-                let change = QueueChange {
-                    accepts: accepts_jobs,
-                    starts: starts_jobs,
+                let queue = QueueId(1 + self.workload.draw_below(2) as u32);
+                let accepts_jobs = self.workload.draw_below(4) > 0;
+                let starts_jobs = self.workload.draw_below(3) > 0;
+                let priority = self.workload.draw_below(3) as i32;
+                let change = QueueConfig {
+                    accepts_jobs,
+                    starts_tasks: starts_jobs,
                     priority,
-                    ..QueueChange::default()
+                    ..QueueConfig::default()
                 };
-                Command::Holder(Holder::SetQueue(queue, change))
+                Command::Config(ConfigCommand::SetQueue(queue, change))
             }
             _ => {
-                let scope = match self.workload.choose(3) {
-                    0 => LimitScope::Owner(PrincipalId(1)),
-                    1 => LimitScope::Queue(QueueId(1)),
-                    _ => LimitScope::EachOwner(QueueId(0)),
+                let scope = match self.workload.draw_below(3) {
+                    0 => QuotaScope::Owner(PrincipalId(1)),
+                    1 => QuotaScope::Queue(QueueId(1)),
+                    _ => QuotaScope::EachOwner(QueueId(0)),
                 };
-                let tasks = Some(1 + self.workload.choose(8));
-                let gpu_parts = Some(10_000 * (3 + self.workload.choose(8)));
-                let limit = HolderLimit { tasks, gpu_parts, ..HolderLimit::default() };
-                let limit = (self.workload.choose(2) > 0).then_some(limit);
-                Command::Holder(Holder::SetLimit(scope, limit))
+                let tasks = Some(1 + self.workload.draw_below(8));
+                let gpu_parts = Some(10_000 * (3 + self.workload.draw_below(8)));
+                let limit = QuotaLimits { tasks, gpu_parts, ..QuotaLimits::default() };
+                let limit = (self.workload.draw_below(2) > 0).then_some(limit);
+                Command::Config(ConfigCommand::SetQuota(scope, limit))
             }
         }
     }
@@ -274,14 +293,14 @@ impl World {
     /// The next command that frees the held jobs of a disabled user: first enable the user, then
     /// release each job. Held jobs count as unfinished work, so otherwise the clients would stop
     /// submitting and the cluster would be idle during the faults.
-    fn release_disabled_users_job(&self) -> Option<Command> {
-        let state = &self.members[self.latest_member()?].state;
+    fn command_to_release_disabled_users_job(&self) -> Option<Command> {
+        let state = &self.members[self.most_advanced_member()?].state;
         let (id, job) = state.jobs.iter().find(|(_, job)| {
-            let reason = job.waits.held.as_deref();
+            let reason = job.blockers.hold_reason.as_deref();
             !job.state.is_terminal() && reason.is_some_and(|reason| reason.ends_with("disabled"))
         })?;
-        Some(if state.principals[job.owner].disabled {
-            Command::Access(Access::DisableUser { user: job.owner, disabled: false })
+        Some(if state.principals[job.owner].is_disabled {
+            Command::Access(AccessCommand::DisableUser { user: job.owner, is_disabled: false })
         } else {
             Command::Job(JobCommand::Release(id))
         })
@@ -289,38 +308,38 @@ impl World {
 
     /// The next command that reverts a change by a user or the operator, for the time after the
     /// last fault. The cluster must revert its own changes, such as cordons, automatically.
-    fn undo(&mut self) -> Option<Command> {
-        let member_index = self.latest_member()?;
+    fn next_undo_command(&mut self) -> Option<Command> {
+        let member_index = self.most_advanced_member()?;
         let state = &self.members[member_index].state;
-        if let Some((user, _)) = state.principals.iter().find(|(_, user)| user.disabled) {
-            return Some(Command::Access(Access::DisableUser { user, disabled: false }));
+        if let Some((user, _)) = state.principals.iter().find(|(_, user)| user.is_disabled) {
+            return Some(Command::Access(AccessCommand::DisableUser { user, is_disabled: false }));
         }
         for (id, node) in state.nodes.iter() {
-            if let Some(drained_gpu) = node.held_back.first() {
-                let gpu = drained_gpu.gpu.to_string();
-                return Some(Command::Node(NodeCommand::UndrainGpu { node: id, gpu }));
+            if let Some(drained_gpu) = node.drained_gpus.first() {
+                let gpu = drained_gpu.uuid.to_string();
+                return Some(Command::Node(NodeCommand::UndrainGpu { node: id, gpu_uuid: gpu }));
             }
             if node.notice.is_some() {
-                return Some(Command::Node(NodeCommand::Notice { node: id, plan: None }));
+                return Some(Command::Node(NodeCommand::SetNotice { node: id, notice: None }));
             }
             // `Undrain` would also lift a cordon, so cordoned nodes are skipped.
-            if node.drain.is_some() && !node.cordoned {
+            if node.drain.is_some() && !node.is_cordoned {
                 return Some(Command::Node(NodeCommand::Undrain(id)));
             }
         }
         for (id, queue) in state.queues.iter() {
-            if !queue.set.starts {
-                return Some(Command::Holder(Holder::SetQueue(id, QueueChange::default())));
+            if !queue.settings.starts_tasks {
+                return Some(Command::Config(ConfigCommand::SetQueue(id, QueueConfig::default())));
             }
         }
-        if let Some((scope, _)) = state.holdings.limits().next() {
-            return Some(Command::Holder(Holder::SetLimit(*scope, None)));
+        if let Some((scope, _)) = state.holdings.quotas().next() {
+            return Some(Command::Config(ConfigCommand::SetQuota(*scope, None)));
         }
         for (id, job) in state.jobs.iter().filter(|(_, job)| !job.state.is_terminal()) {
-            if job.waits.held.is_some() {
+            if job.blockers.hold_reason.is_some() {
                 return Some(Command::Job(JobCommand::Release(id)));
             }
-            if job.waits.suspended.is_some() {
+            if job.blockers.suspend_reason.is_some() {
                 return Some(Command::Job(JobCommand::Resume(id)));
             }
         }
@@ -328,22 +347,25 @@ impl World {
     }
 
     /// Records a newly submitted job in the ground truth, with the behavior that its client chose.
-    pub fn learn_job(
+    pub fn record_submitted_job(
         &mut self,
         actor: Actor,
         request: RequestId,
         job: JobId,
-        compiled: &yard_core::job::JobPlan,
+        compiled: &yard_core::job::CompiledJob,
     ) {
         let client = self.clients.iter().find(|client| Actor::User(client.user) == actor);
-        let pending = client.and_then(|client| client.wish.as_ref());
-        let pending = pending.filter(|pending| pending.request == request);
+        let pending = client.and_then(|client| client.pending_request.as_ref());
+        let pending = pending.filter(|pending| pending.request_id == request);
         let behaviour = pending.and_then(|pending| pending.behaviour);
-        let behaviour = behaviour.unwrap_or(Behaviour {
-            run_ms: (20, 200),
-            permille: (0, 0, 0),
-            misspelt: false,
+        let behaviour = behaviour.unwrap_or(JobBehavior {
+            run_time_range_ms: (20, 200),
+            failure_permille: (0, 0, 0),
+            is_program_missing: false,
         });
-        self.truth.jobs.entry(job).or_insert(JobTruth { plan: compiled.clone(), behaviour });
+        self.truth
+            .jobs
+            .entry(job)
+            .or_insert(JobTruth { compiled: compiled.clone(), behavior: behaviour });
     }
 }

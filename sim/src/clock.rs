@@ -5,21 +5,21 @@
 //! simulated code never sees it.
 
 /// True time in microseconds.
-pub type Us = u64;
+pub type Micros = u64;
 
 /// One millisecond of true time.
-pub const MS: Us = 1_000;
+pub const MS: Micros = 1_000;
 /// One second of true time.
-pub const SECOND: Us = 1_000_000;
+pub const SECOND: Micros = 1_000_000;
 
 /// The correct wall-clock time at the start of a run: 2027-01-15 08:00 UTC.
-pub(crate) const WALL_AT_BEGIN_MS: u64 = 1_800_000_000_000;
+pub(crate) const RUN_START_WALL_MS: u64 = 1_800_000_000_000;
 
 /// The clocks of one machine or coordinator.
 #[derive(Clone, Debug)]
 pub struct Clock {
     /// When the host booted.
-    booted_us: Us,
+    booted_at_us: Micros,
     /// The drift of the boot clock in parts per million. A positive value makes it fast.
     drift_ppm: i64,
     /// The offset of the wall clock from the correct time.
@@ -29,13 +29,13 @@ pub struct Clock {
 impl Clock {
     /// The clocks of a host that boots at `booted_at_us`.
     #[must_use]
-    pub fn new(booted_at_us: Us, drift_ppm: i64) -> Clock {
-        Clock { booted_us: booted_at_us, drift_ppm, wall_error_ms: 0 }
+    pub fn new(booted_at_us: Micros, drift_ppm: i64) -> Clock {
+        Clock { booted_at_us, drift_ppm, wall_error_ms: 0 }
     }
 
     /// Restarts the boot clock. The wall clock keeps its error.
-    pub fn boot(&mut self, now_us: Us) {
-        self.booted_us = now_us;
+    pub fn reboot(&mut self, now_us: Micros) {
+        self.booted_at_us = now_us;
     }
 
     /// Sets the error of the wall clock.
@@ -44,28 +44,28 @@ impl Clock {
     }
 
     /// The microseconds that the boot clock counts per second of true time.
-    fn rate(&self) -> u128 {
+    fn rate_ppm(&self) -> u128 {
         (1_000_000 + self.drift_ppm) as u128
     }
 
     /// The boot clock in milliseconds. It starts at 1,000, so that 0 is always in the past.
     #[must_use]
-    pub fn now_ms(&self, now_us: Us) -> u64 {
-        let uptime_us = u128::from(now_us.saturating_sub(self.booted_us));
-        1_000 + (uptime_us * self.rate() / 1_000_000_000) as u64
+    pub fn now_ms(&self, now_us: Micros) -> u64 {
+        let uptime_us = u128::from(now_us.saturating_sub(self.booted_at_us));
+        1_000 + (uptime_us * self.rate_ppm() / 1_000_000_000) as u64
     }
 
     /// The earliest true time at which the boot clock reads `reading_ms`.
     #[must_use]
-    pub fn moment(&self, reading_ms: u64) -> Us {
+    pub fn true_time_us(&self, reading_ms: u64) -> Micros {
         let scaled_uptime = u128::from(reading_ms.saturating_sub(1_000)) * 1_000_000_000;
-        self.booted_us.saturating_add(scaled_uptime.div_ceil(self.rate()) as u64)
+        self.booted_at_us.saturating_add(scaled_uptime.div_ceil(self.rate_ppm()) as u64)
     }
 
     /// The wall clock in milliseconds since 1970.
     #[must_use]
-    pub fn wall_ms(&self, now_us: Us) -> u64 {
-        (WALL_AT_BEGIN_MS + now_us / MS).saturating_add_signed(self.wall_error_ms)
+    pub fn wall_ms(&self, now_us: Micros) -> u64 {
+        (RUN_START_WALL_MS + now_us / MS).saturating_add_signed(self.wall_error_ms)
     }
 }
 
@@ -74,11 +74,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_moment_is_the_first_one_that_shows_the_time() {
+    fn true_time_is_the_earliest_instant_with_the_given_reading() {
         for drift_ppm in [-1_000, -3, 0, 7, 1_000] {
             let clock = Clock::new(5_000_000, drift_ppm);
             for reading_ms in [1_001, 1_777, 50_000, 3_600_000] {
-                let true_time_us = clock.moment(reading_ms);
+                let true_time_us = clock.true_time_us(reading_ms);
                 assert!(clock.now_ms(true_time_us) >= reading_ms, "{drift_ppm} {reading_ms}");
                 assert!(clock.now_ms(true_time_us - 1) < reading_ms, "{drift_ppm} {reading_ms}");
             }

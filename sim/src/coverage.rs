@@ -62,7 +62,7 @@ pub const POINTS: &[&str] = &[
 
 /// The points that more than a third of the seeds must reach: everyday commands that affect work
 /// that is already placed.
-pub const COMMON: &[&str] = &[
+pub const COMMON_POINTS: &[&str] = &[
     "hold met what had not started",
     "drain met what had not started",
     "closed queue met what had not started",
@@ -75,10 +75,10 @@ pub const COMMON: &[&str] = &[
 pub const RARE: &[&str] = &[];
 
 /// CI runs the seeds from 1 to this number. They must reach every point that is not [`RARE`].
-pub const CI_SEEDS: u64 = 400;
+pub const CI_SEED_COUNT: u64 = 400;
 
 /// Any set of this many seeds must reach every point.
-pub const FULL_SEEDS: u64 = 1_000;
+pub const FULL_COVERAGE_SEED_COUNT: u64 = 1_000;
 
 /// The number of runs that reached each point. A run is the simulation of one seed.
 #[derive(Clone, Debug, Default)]
@@ -89,7 +89,7 @@ impl Coverage {
     ///
     /// # Panics
     /// If the point is not listed.
-    pub fn reach(&mut self, point: &'static str) {
+    pub fn mark_reached(&mut self, point: &'static str) {
         if self.0.insert(point, 1).is_none() {
             assert!(POINTS.contains(&point), "the point '{point}' is not listed");
         }
@@ -97,7 +97,7 @@ impl Coverage {
 
     /// The number of runs that reached a point.
     #[must_use]
-    pub fn count(&self, point: &str) -> u64 {
+    pub fn run_count(&self, point: &str) -> u64 {
         self.0.get(point).copied().unwrap_or(0)
     }
 
@@ -110,17 +110,18 @@ impl Coverage {
 
     /// The points that these seeds must reach, but reached never or too rarely.
     #[must_use]
-    pub fn missing(&self, seeds: &[u64]) -> Vec<&'static str> {
+    pub fn missing_points(&self, seeds: &[u64]) -> Vec<&'static str> {
         let run_count = seeds.len() as u64;
         // A few hundred other seeds may miss a point by chance.
-        let has_ci_seeds = (1..=CI_SEEDS).all(|seed| seeds.contains(&seed));
-        let is_required =
-            |point: &str| run_count >= FULL_SEEDS || has_ci_seeds && !RARE.contains(&point);
+        let has_ci_seeds = (1..=CI_SEED_COUNT).all(|seed| seeds.contains(&seed));
+        let is_required = |point: &str| {
+            run_count >= FULL_COVERAGE_SEED_COUNT || has_ci_seeds && !RARE.contains(&point)
+        };
         let is_covered = |point: &str| {
-            if COMMON.contains(&point) {
-                3 * self.count(point) > run_count
+            if COMMON_POINTS.contains(&point) {
+                3 * self.run_count(point) > run_count
             } else {
-                self.count(point) > 0
+                self.run_count(point) > 0
             }
         };
         POINTS.iter().copied().filter(|point| is_required(point) && !is_covered(point)).collect()
@@ -132,23 +133,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_gate_applies_to_the_ci_seeds_and_to_long_runs() {
+    fn coverage_is_required_only_of_the_ci_seeds_and_of_large_seed_sets() {
         let missing_count = |first_seed: u64, seed_count: u64| {
             Coverage::default()
-                .missing(&(first_seed..first_seed + seed_count).collect::<Vec<_>>())
+                .missing_points(&(first_seed..first_seed + seed_count).collect::<Vec<_>>())
                 .len()
         };
-        assert_eq!(missing_count(1, CI_SEEDS), POINTS.len() - RARE.len());
-        assert_eq!(missing_count(5_000, FULL_SEEDS), POINTS.len());
-        assert_eq!((missing_count(1, CI_SEEDS - 1), missing_count(5_000, CI_SEEDS)), (0, 0));
+        assert_eq!(missing_count(1, CI_SEED_COUNT), POINTS.len() - RARE.len());
+        assert_eq!(missing_count(5_000, FULL_COVERAGE_SEED_COUNT), POINTS.len());
+        assert_eq!(
+            (missing_count(1, CI_SEED_COUNT - 1), missing_count(5_000, CI_SEED_COUNT)),
+            (0, 0)
+        );
     }
 
     #[test]
     fn common_points_need_more_than_a_third_of_the_seeds() {
-        let seeds: Vec<u64> = (1..=CI_SEEDS).collect();
+        let seeds: Vec<u64> = (1..=CI_SEED_COUNT).collect();
         let coverage_with =
             |run_count| Coverage(POINTS.iter().map(|point| (*point, run_count)).collect());
-        assert_eq!(coverage_with(CI_SEEDS / 3).missing(&seeds).len(), COMMON.len());
-        assert!(coverage_with(CI_SEEDS / 3 + 1).missing(&seeds).is_empty());
+        assert_eq!(
+            coverage_with(CI_SEED_COUNT / 3).missing_points(&seeds).len(),
+            COMMON_POINTS.len()
+        );
+        assert!(coverage_with(CI_SEED_COUNT / 3 + 1).missing_points(&seeds).is_empty());
     }
 }

@@ -8,17 +8,22 @@ use crate::world::World;
 /// The probability that a reboot leaves a hello in the network.
 const DELAYED_PERMILLE: u64 = 300;
 /// The range of the delay from the next agent's start until that hello arrives.
-const ARRIVAL_MIN_MS: u64 = 200;
-const ARRIVAL_MAX_MS: u64 = 8_000;
+const DELAY_MIN_MS: u64 = 200;
+const DELAY_MAX_MS: u64 = 8_000;
 
 impl World {
     /// Sometimes holds back the first hello of a new stream. Call it before a machine's boot id
     /// changes.
-    pub(crate) fn delay_hello(&mut self, machine_index: usize) {
-        let Some((recipient, hello)) = self.hello(machine_index) else { return };
-        if self.rng_faults.chance(DELAYED_PERMILLE) {
-            self.streams += 1;
-            let hello = Hello { stream: self.streams, sent: 0, receipt: None, ..hello };
+    pub(crate) fn maybe_delay_hello(&mut self, machine_index: usize) {
+        let Some((recipient, hello)) = self.build_hello(machine_index) else { return };
+        if self.fault_rng.chance_permille(DELAYED_PERMILLE) {
+            self.streams_opened += 1;
+            let hello = Hello {
+                stream_id: self.streams_opened,
+                sent_batch_count: 0,
+                terms_receipt: None,
+                ..hello
+            };
             self.machines[machine_index].delayed_hello = Some((recipient, hello));
         }
     }
@@ -28,12 +33,12 @@ impl World {
         let Some((recipient, hello)) = self.machines[machine_index].delayed_hello.take() else {
             return;
         };
-        self.reached("hello of an earlier boot delayed");
+        self.record_coverage("hello of an earlier boot delayed");
         let message = Box::new(Message::Hello(Box::new(hello)));
-        let delay_us = self.rng_faults.between(ARRIVAL_MIN_MS, ARRIVAL_MAX_MS) * MS;
-        self.after(
+        let delay_us = self.fault_rng.between(DELAY_MIN_MS, DELAY_MAX_MS) * MS;
+        self.schedule_after(
             delay_us,
-            Event::Arrive { from: Party::Machine(machine_index), to: recipient, message },
+            Event::MessageArrived { from: Party::Machine(machine_index), to: recipient, message },
         );
     }
 }

@@ -2,22 +2,22 @@
 //! container's volume or a virtual disk's snapshot. All processes are killed for it, but the
 //! machine does not reboot.
 
-use crate::machine::Power;
-use crate::machine_faults::Kind;
+use crate::machine::PowerState;
+use crate::machine_faults::MachineFaultKind;
 use crate::world::World;
 use yard_common::id::{BootId, Sequence};
 use yard_core::agent::PersistentState;
 
 /// On average, the disk is copied after one in this many of an agent's writes.
-const COPY_ONE_OF: u64 = 40;
+const WRITES_PER_COPY: u64 = 40;
 
 impl World {
     /// Occasionally copies an agent's disk for a later rollback. The copy is taken after the agent
     /// has recorded its next actions, and before it performs them.
-    pub fn keep_copy(&mut self, machine_index: usize) {
-        if self.rng_faults.below(COPY_ONE_OF) == 0 {
+    pub fn maybe_copy_disk(&mut self, machine_index: usize) {
+        if self.fault_rng.below(WRITES_PER_COPY) == 0 {
             let machine = &mut self.machines[machine_index];
-            machine.copy = Some(machine.disk.clone());
+            machine.disk_copy = Some(machine.disk.clone());
         }
     }
 
@@ -27,42 +27,44 @@ impl World {
     ///   detect that.
     /// - The agent has created no report since the copy. It has then done nothing, and would only
     ///   obey the same desired sets again.
-    pub fn put_back(&mut self, machine_index: usize) {
+    pub fn roll_back_disk(&mut self, machine_index: usize) {
         let machine = &self.machines[machine_index];
         let has_reported_everything = machine.disk.outbox.is_empty()
             && machine.shims.iter().all(|(id, shim)| {
                 let record = machine.disk.records.get(id);
-                record.is_some_and(|record| record.started == shim.started)
+                record.is_some_and(|record| record.started_count == shim.started_count)
             });
-        let may_roll_back = has_reported_everything && machine.power == Power::On;
-        let copy =
-            machine.copy.clone().filter(|copy| may_roll_back && copy.last < machine.disk.last);
+        let may_roll_back = has_reported_everything && machine.power == PowerState::On;
+        let copy = machine
+            .disk_copy
+            .clone()
+            .filter(|copy| may_roll_back && copy.last_sequence < machine.disk.last_sequence);
         let Some(copy) = copy else { return };
-        self.note(|_| format!("the disk of machine {machine_index} is put back"));
+        self.write_trace(|_| format!("the disk of machine {machine_index} is put back"));
         self.crash_agent(machine_index);
-        self.end_everything(machine_index);
+        self.destroy_all_shims(machine_index);
         let machine = &mut self.machines[machine_index];
-        machine.noted.clear();
+        machine.unflushed_changes.clear();
         machine.disk = copy;
     }
 
     /// Restarts an agent with an empty state, after it has detected that its disk was rolled back.
-    pub fn begin_anew(&mut self, machine_index: usize, last_committed_report: Sequence) {
-        self.reached("agent found its disk older than the truth");
-        self.delay_hello(machine_index);
+    pub fn reset_agent_state(&mut self, machine_index: usize, last_committed_report: Sequence) {
+        self.record_coverage("agent found its disk older than the truth");
+        self.maybe_delay_hello(machine_index);
         self.machines[machine_index].agent = None;
-        self.end_everything(machine_index);
+        self.destroy_all_shims(machine_index);
         let machine = &mut self.machines[machine_index];
-        machine.begun_anew += 1;
-        machine.noted.clear();
-        let boot = BootId::from_u128(u128::from(machine.boot));
+        machine.state_reset_count += 1;
+        machine.unflushed_changes.clear();
+        let boot = BootId::from_u128(u128::from(machine.boot_count));
         machine.disk = PersistentState::new(boot, machine.disk.fence, last_committed_report);
         self.start_agent(machine_index);
     }
 
     /// Kills the processes of all assignments on a machine, and removes all shim records.
-    fn end_everything(&mut self, machine_index: usize) {
-        self.truth.hit(machine_index, Kind::Boot);
+    fn destroy_all_shims(&mut self, machine_index: usize) {
+        self.truth.record_momentary_fault(machine_index, MachineFaultKind::Reboot);
         let assignment_ids: Vec<_> = self.machines[machine_index].shims.keys().copied().collect();
         for id in assignment_ids {
             self.end_processes(machine_index, id, None);

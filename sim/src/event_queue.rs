@@ -1,6 +1,6 @@
 //! The event queue: a heap with a total order, which makes runs deterministic.
 
-use crate::clock::Us;
+use crate::clock::Micros;
 use std::cmp::{Ordering, Reverse};
 use std::collections::BinaryHeap;
 
@@ -8,44 +8,44 @@ use std::collections::BinaryHeap;
 #[derive(Debug)]
 pub struct EventQueue<E> {
     heap: BinaryHeap<Reverse<Entry<E>>>,
-    entered: u64,
+    insertion_count: u64,
 }
 
 #[derive(Debug)]
 struct Entry<E> {
-    at_us: Us,
-    nth: u64,
+    due_at_us: Micros,
+    insertion_number: u64,
     event: E,
 }
 
 impl<E> Default for EventQueue<E> {
     fn default() -> Self {
-        EventQueue { heap: BinaryHeap::new(), entered: 0 }
+        EventQueue { heap: BinaryHeap::new(), insertion_count: 0 }
     }
 }
 
 impl<E> EventQueue<E> {
     /// Schedules an event for a true time.
-    pub fn at(&mut self, due_at_us: Us, event: E) {
-        self.entered += 1;
-        self.heap.push(Reverse(Entry { at_us: due_at_us, nth: self.entered, event }));
+    pub fn schedule_at(&mut self, due_at_us: Micros, event: E) {
+        self.insertion_count += 1;
+        self.heap.push(Reverse(Entry { due_at_us, insertion_number: self.insertion_count, event }));
     }
 
     /// Removes the earliest event, and returns it with its time.
-    pub fn pop(&mut self) -> Option<(Us, E)> {
-        self.heap.pop().map(|Reverse(entry)| (entry.at_us, entry.event))
+    pub fn pop(&mut self) -> Option<(Micros, E)> {
+        self.heap.pop().map(|Reverse(entry)| (entry.due_at_us, entry.event))
     }
 }
 
 impl<E> Entry<E> {
-    fn key(&self) -> (Us, u64) {
-        (self.at_us, self.nth)
+    fn sort_key(&self) -> (Micros, u64) {
+        (self.due_at_us, self.insertion_number)
     }
 }
 
 impl<E> PartialEq for Entry<E> {
     fn eq(&self, other: &Self) -> bool {
-        self.key() == other.key()
+        self.sort_key() == other.sort_key()
     }
 }
 
@@ -59,7 +59,7 @@ impl<E> PartialOrd for Entry<E> {
 
 impl<E> Ord for Entry<E> {
     fn cmp(&self, other: &Self) -> Ordering {
-        self.key().cmp(&other.key())
+        self.sort_key().cmp(&other.sort_key())
     }
 }
 
@@ -68,10 +68,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn events_come_by_time_and_then_in_the_order_of_entry() {
+    fn events_pop_by_time_then_in_insertion_order() {
         let mut event_queue = EventQueue::default();
         for (due_at_us, name) in [(5, "b"), (1, "a"), (5, "c")] {
-            event_queue.at(due_at_us, name);
+            event_queue.schedule_at(due_at_us, name);
         }
         let popped_events: Vec<_> = std::iter::from_fn(|| event_queue.pop()).collect();
         assert_eq!(popped_events, [(1, "a"), (5, "b"), (5, "c")]);

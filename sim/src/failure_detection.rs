@@ -2,29 +2,29 @@
 //! commits the decisions that a majority supports.
 
 use crate::member::Role;
-use crate::message::{Done, Message, Party};
+use crate::message::{Message, Party, PendingWrite};
 use crate::world::World;
 use yard_common::id::{LeaderId, LeaseId, MemberId, NodeId};
 use yard_core::command::Command;
 use yard_core::lease::LeaseVote;
-use yard_core::lease::{Judgement, Verdict};
+use yard_core::lease::{DetectorVerdict, PromiseResponse};
 
 impl World {
     /// Acts on the responses to earlier liveness queries, and then sends a new query to every
     /// coordinator.
-    pub fn sweep(&mut self, member_index: usize) {
-        if !self.members[member_index].leads() {
+    pub fn run_failure_detection(&mut self, member_index: usize) {
+        if !self.members[member_index].is_active_leader() {
             return;
         }
-        self.judge_nodes(member_index);
+        self.propose_detector_commands(member_index);
         for peer_index in 0..self.members.len() {
             let peer_id = self.members[peer_index].id;
-            let is_enrolled = self.members[peer_index].enrolled;
-            let Some(leadership) = self.members[member_index].lead() else { return };
+            let is_enrolled = self.members[peer_index].is_enrolled;
+            let Some(leadership) = self.members[member_index].leadership_mut() else { return };
             if is_enrolled || peer_index == member_index {
-                let query = Message::Sweep {
+                let query = Message::LivenessQuery {
                     leader: leadership.id,
-                    asks: leadership.detector.asks(peer_id),
+                    promise_requests: leadership.detector.promise_requests(peer_id),
                 };
                 self.send(Party::Member(member_index), Party::Member(peer_index), query);
             }
@@ -34,7 +34,7 @@ impl World {
     /// Answers the leader's liveness query with the heartbeat age of every node, and a vote on each
     /// lease that the leader wants promised away. A new promise is reported only by a later
     /// response, once it is durable.
-    pub fn on_sweep(
+    pub fn on_liveness_query(
         &mut self,
         member_index: usize,
         from: Party,
@@ -46,36 +46,37 @@ impl World {
         if leader < member.disk.vote {
             return;
         }
-        let local_now_ms = member.local_ms(now_us);
+        let local_now_ms = member.local_now_ms(now_us);
         let nodes = member.state.nodes.iter();
-        let heartbeat_ages_ms =
-            nodes.map(|(id, _)| (id, member.grantor.silent_ms(id, local_now_ms))).collect();
+        let heartbeat_ages_ms = nodes
+            .map(|(id, _)| (id, member.grantor.adjusted_heartbeat_age_ms(id, local_now_ms)))
+            .collect();
         let mut votes = Vec::new();
         let mut writes = Vec::new();
         for (node, lease) in promise_requests {
-            match member.grantor.ask(*node, *lease, local_now_ms) {
-                Judgement::Persist(intent) => {
+            match member.grantor.on_promise_request(*node, *lease, local_now_ms) {
+                PromiseResponse::MustPersist(intent) => {
                     member.disk.promises.push(intent.record());
                     let promise_count = member.disk.promises.len();
-                    writes.push(Done::Promise { count: promise_count, intent });
+                    writes.push(PendingWrite::Promise { promise_count, intent });
                 }
-                Judgement::Promised(promise) => votes.push(LeaseVote::Promised(promise)),
-                Judgement::Heard { silent_ms: heartbeat_age_ms, .. } => {
-                    votes.push(LeaseVote::Heard { node: *node, silent_ms: heartbeat_age_ms });
+                PromiseResponse::Promised(promise) => votes.push(LeaseVote::Promised(promise)),
+                PromiseResponse::Waiting { heartbeat_age_ms, .. } => {
+                    votes.push(LeaseVote::NotPromised { node: *node, heartbeat_age_ms });
                 }
-                Judgement::Pending | Judgement::OtherLease { .. } => {}
+                PromiseResponse::Persisting | PromiseResponse::OtherLease { .. } => {}
             }
         }
         let response =
-            Message::Swept { leader, member: member.id, silent: heartbeat_ages_ms, said: votes };
+            Message::LivenessResponse { leader, member: member.id, heartbeat_ages_ms, votes };
         for write in writes {
-            self.sync(member_index, write);
+            self.start_disk_sync(member_index, write);
         }
         self.send(Party::Member(member_index), from, response);
     }
 
     /// Passes a coordinator's liveness response to the leader's failure detector.
-    pub fn on_swept(
+    pub fn on_liveness_response(
         &mut self,
         member_index: usize,
         leader: LeaderId,
@@ -83,41 +84,42 @@ impl World {
         heartbeat_ages_ms: Vec<(NodeId, u64)>,
         votes: &[LeaseVote],
     ) {
-        let local_now_ms = self.members[member_index].local_ms(self.now_us);
-        let Some(leadership) =
-            self.members[member_index].lead().filter(|leadership| leadership.id == leader)
+        let local_now_ms = self.members[member_index].local_now_ms(self.now_us);
+        let Some(leadership) = self.members[member_index]
+            .leadership_mut()
+            .filter(|leadership| leadership.id == leader)
         else {
             return;
         };
-        leadership.detector.count(responder, &heartbeat_ages_ms, votes, local_now_ms);
+        leadership.detector.record_reply(responder, &heartbeat_ages_ms, votes, local_now_ms);
     }
 
     /// Proposes the commands that the failure detector derives from the responses so far.
-    fn judge_nodes(&mut self, member_index: usize) {
-        let local_now_ms = self.members[member_index].local_ms(self.now_us);
+    fn propose_detector_commands(&mut self, member_index: usize) {
+        let local_now_ms = self.members[member_index].local_now_ms(self.now_us);
         let member = &mut self.members[member_index];
         let Role::Leader(leadership) = &mut member.role else { return };
-        leadership.detector.prepare(&member.state);
-        let held_lease = |node| leadership.held.get(&node).copied();
-        let Verdict {
+        leadership.detector.sync_with_state(&member.state);
+        let held_lease = |node| leadership.held_leases.get(&node).copied();
+        let DetectorVerdict {
             commands,
-            held_back,
-            undecided,
-            given_up: requested_promises,
-            roll: arbiter_set_command,
-            is_near: _,
-        } = leadership.detector.judge(&member.state, held_lease, local_now_ms);
-        leadership.given_up = requested_promises;
+            deferred_by_eviction_limit: held_back,
+            awaiting_arbiters: undecided,
+            arbiter_requests: requested_promises,
+            next_arbiter_set: arbiter_set_command,
+            is_loss_imminent: _,
+        } = leadership.detector.evaluate(&member.state, held_lease, local_now_ms);
+        leadership.requested_promises = requested_promises;
         if !undecided.is_empty() {
-            self.reached("loss waited for arbiters");
+            self.record_coverage("loss waited for arbiters");
         }
         if !held_back.is_empty() {
-            self.reached("eviction limit held a node back");
+            self.record_coverage("eviction limit held a node back");
         }
         for command in
             commands.into_iter().map(Command::Node).chain(arbiter_set_command.map(Command::Cluster))
         {
-            self.propose_own(member_index, command);
+            self.propose_as_leader(member_index, command);
         }
     }
 }

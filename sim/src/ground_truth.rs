@@ -1,60 +1,60 @@
 //! The ground truth: a record of the actual events on the machines, in true time, independent of
 //! any report.
 
-use crate::clock::{MS, Us};
+use crate::clock::{MS, Micros};
 use crate::machine_faults::MachineFault;
-use crate::rng::mix;
+use crate::rng::hash_words;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
 use yard_common::gpu::GpuGrant;
 use yard_common::id::{AllocationId, AttemptNumber, JobId, MemberId, TaskIndex};
-use yard_core::agent::{AssignmentId, Ending};
-use yard_core::job::{IsolationClass, JobPlan};
-use yard_core::lease::Ack;
+use yard_core::agent::{AssignmentId, ObservedExit};
+use yard_core::job::{CompiledJob, IsolationClass};
+use yard_core::lease::RenewalAck;
 
 /// The error number for a program that does not exist.
-const NO_SUCH_FILE: i32 = 2;
+const ENOENT: i32 = 2;
 /// Keeps the draw for a failed preparation independent of the other draws from the same seed.
 const PREPARE_DRAW_SALT: u64 = 77;
 
 /// How the tasks of a job behave.
 #[derive(Clone, Copy, Debug)]
-pub struct Behaviour {
+pub struct JobBehavior {
     /// The shortest and the longest run time of a task.
-    pub run_ms: (u64, u64),
+    pub run_time_range_ms: (u64, u64),
     /// The probabilities, in thousandths, that a task (exits with an error, runs out of memory,
     /// fails to prepare).
-    pub permille: (u64, u64, u64),
+    pub failure_permille: (u64, u64, u64),
     /// Whether the job's program does not exist, so that every task fails immediately on every
     /// machine.
-    pub misspelt: bool,
+    pub is_program_missing: bool,
 }
 
 /// A job as its client submitted it.
 #[derive(Clone, Debug)]
 pub struct JobTruth {
     /// The compiled job of the submission, or of its latest replacement.
-    pub plan: JobPlan,
+    pub compiled: CompiledJob,
     /// How the job's tasks behave.
-    pub behaviour: Behaviour,
+    pub behavior: JobBehavior,
 }
 
 /// The execution of one attempt's ranks on one machine, from their first instruction to their last.
 #[derive(Clone, Debug)]
-pub struct Run {
+pub struct Execution {
     pub job: JobId,
     pub task: TaskIndex,
     pub attempt: AttemptNumber,
     pub assignment: AssignmentId,
-    pub machine: usize,
+    pub machine_index: usize,
     /// When the first instruction ran.
-    pub from_us: Us,
+    pub started_at_us: Micros,
     /// When the last instruction ran. `None` while the ranks are running.
-    pub until_us: Option<Us>,
+    pub ended_at_us: Option<Micros>,
     /// The exit that the shim recorded. `None` while the ranks are running, or if the shim died
     /// with them.
-    pub ending: Option<Ending>,
+    pub ending: Option<ObservedExit>,
     /// Whether the machine was frozen during the execution, and so could not enforce its deadlines.
     pub was_frozen: bool,
 }
@@ -64,47 +64,47 @@ pub struct Run {
 pub struct GroundTruth {
     seed: u64,
     /// The current true time.
-    pub now_us: Us,
+    pub now_us: Micros,
     /// All executions, in start order.
-    pub runs: Vec<Run>,
+    pub executions: Vec<Execution>,
     /// The indexes into `executions` of each task's executions.
-    by_task: BTreeMap<(JobId, TaskIndex), Vec<usize>>,
+    execution_indexes_by_task: BTreeMap<(JobId, TaskIndex), Vec<usize>>,
     /// The index into `executions` of each running execution, by machine index and assignment.
-    open: BTreeMap<(usize, AssignmentId), usize>,
+    running_execution_indexes: BTreeMap<(usize, AssignmentId), usize>,
     /// The (machine index, assignment) pairs whose processes exist, even if dead and not yet
     /// reaped.
     pub processes: BTreeSet<(usize, AssignmentId)>,
     /// The GPUs that were ever granted, by allocation, group and machine index.
-    pub grants: BTreeMap<(AllocationId, u8, usize), GpuGrant>,
+    pub gpu_grants: BTreeMap<(AllocationId, u8, usize), GpuGrant>,
     /// Allocations with a shim that was created after its kill deadline, and was killed for that.
-    pub made_late: BTreeSet<AllocationId>,
+    pub created_after_deadline: BTreeSet<AllocationId>,
     /// Allocations whose ranks exited early, because the cluster stopped one of their peers.
-    pub cut_short: BTreeSet<AllocationId>,
+    pub exited_early: BTreeSet<AllocationId>,
     /// Jobs by id.
     pub jobs: BTreeMap<JobId, JobTruth>,
     /// The indexes of the machines on which every preparation fails.
-    pub bad: BTreeSet<usize>,
+    pub broken_machines: BTreeSet<usize>,
     /// The indexes of the machines whose agents are too old to have the capabilities that some jobs
     /// need.
-    pub older: BTreeSet<usize>,
+    pub old_agent_machines: BTreeSet<usize>,
     /// The times of the faults that were specific to one machine, by its index.
-    pub own_us: BTreeMap<usize, Vec<Us>>,
+    pub local_faults_at_us: BTreeMap<usize, Vec<Micros>>,
     /// The last time that a machine could not reach a coordinator, by (machine, coordinator) index.
-    pub unheard_us: BTreeMap<(usize, usize), Us>,
+    pub last_unreachable_at_us: BTreeMap<(usize, usize), Micros>,
     /// When an agent's route to a coordinator failed although another route works, by (machine,
     /// coordinator) index.
-    pub lost_way_us: BTreeMap<(usize, usize), Us>,
+    pub route_failed_at_us: BTreeMap<(usize, usize), Micros>,
     /// For each machine: the send time of the renewal that was acknowledged last, and the
     /// coordinators that have acknowledged it.
-    answers: BTreeMap<usize, (u64, BTreeSet<MemberId>)>,
+    renewal_acks: BTreeMap<usize, (u64, BTreeSet<MemberId>)>,
     /// When each machine first renewed its lease with a majority of a cluster of several
     /// coordinators.
-    pub replicated_since_us: BTreeMap<usize, Us>,
+    pub first_replicated_renewal_at_us: BTreeMap<usize, Micros>,
     /// The faults that may cost a task its attempt, by machine index.
-    pub harms: BTreeMap<usize, Vec<MachineFault>>,
+    pub machine_faults: BTreeMap<usize, Vec<MachineFault>>,
     /// The times of all faults that affected a machine, by its index, including faults of the
     /// network.
-    pub broke_us: BTreeMap<usize, Vec<Us>>,
+    pub faults_at_us: BTreeMap<usize, Vec<Micros>>,
 }
 
 impl GroundTruth {
@@ -114,50 +114,50 @@ impl GroundTruth {
         GroundTruth {
             seed,
             now_us: 0,
-            runs: Vec::new(),
-            by_task: BTreeMap::new(),
-            open: BTreeMap::new(),
+            executions: Vec::new(),
+            execution_indexes_by_task: BTreeMap::new(),
+            running_execution_indexes: BTreeMap::new(),
             processes: BTreeSet::new(),
-            grants: BTreeMap::new(),
-            made_late: BTreeSet::new(),
-            cut_short: BTreeSet::new(),
+            gpu_grants: BTreeMap::new(),
+            created_after_deadline: BTreeSet::new(),
+            exited_early: BTreeSet::new(),
             jobs: BTreeMap::new(),
-            bad: BTreeSet::new(),
-            older: BTreeSet::new(),
-            own_us: BTreeMap::new(),
-            unheard_us: BTreeMap::new(),
-            lost_way_us: BTreeMap::new(),
-            answers: BTreeMap::new(),
-            replicated_since_us: BTreeMap::new(),
-            harms: BTreeMap::new(),
-            broke_us: BTreeMap::new(),
+            broken_machines: BTreeSet::new(),
+            old_agent_machines: BTreeSet::new(),
+            local_faults_at_us: BTreeMap::new(),
+            last_unreachable_at_us: BTreeMap::new(),
+            route_failed_at_us: BTreeMap::new(),
+            renewal_acks: BTreeMap::new(),
+            first_replicated_renewal_at_us: BTreeMap::new(),
+            machine_faults: BTreeMap::new(),
+            faults_at_us: BTreeMap::new(),
         }
     }
 
     /// How long an attempt's ranks run on a machine, and how they exit, unless they are stopped.
     /// The result depends only on the seed and the arguments.
     #[must_use]
-    pub fn fate(
+    pub fn natural_outcome(
         &self,
         machine_index: usize,
         job_id: JobId,
         group: u8,
         (task, attempt): (TaskIndex, AttemptNumber),
-    ) -> (Us, ExitCause) {
+    ) -> (Micros, ExitCause) {
         let Some(job) = self.jobs.get(&job_id) else { return (MS, ExitCause::Exited(0)) };
-        if job.behaviour.misspelt {
-            return (MS, ExitCause::StartFailed(NO_SUCH_FILE));
+        if job.behavior.is_program_missing {
+            return (MS, ExitCause::StartFailed(ENOENT));
         }
         let hash_input =
             [self.seed, job_id.0, u64::from(task), u64::from(attempt.0), u64::from(group)];
-        let group_hash = mix(&hash_input);
-        let (min_ms, max_ms) = job.behaviour.run_ms;
+        let group_hash = hash_words(&hash_input);
+        let (min_ms, max_ms) = job.behavior.run_time_range_ms;
         // The run time depends mainly on a hash without the group, so that all ranks of a gang
         // exit at about the same time.
-        let attempt_hash = mix(&hash_input[..hash_input.len() - 1]);
+        let attempt_hash = hash_words(&hash_input[..hash_input.len() - 1]);
         let run_ms = min_ms + attempt_hash % (max_ms - min_ms + 1) + group_hash % 40;
-        let (error_permille, oom_permille, _) = job.behaviour.permille;
-        let draw = mix(&[group_hash, machine_index as u64]) % 1_000;
+        let (error_permille, oom_permille, _) = job.behavior.failure_permille;
+        let draw = hash_words(&[group_hash, machine_index as u64]) % 1_000;
         let cause = if draw < error_permille {
             ExitCause::Exited(1 + (group_hash % 3) as i32)
         } else if draw < error_permille + oom_permille {
@@ -171,18 +171,18 @@ impl GroundTruth {
     /// The prepare step at which an assignment fails, if any: `Limits` on a broken machine, or
     /// `Mount` for storage that the job names.
     #[must_use]
-    pub fn prepare_fails(
+    pub fn failing_prepare_step(
         &self,
         machine_index: usize,
         job_id: JobId,
         id: AssignmentId,
     ) -> Option<PrepareStep> {
-        if self.bad.contains(&machine_index) {
+        if self.broken_machines.contains(&machine_index) {
             return Some(PrepareStep::Limits);
         }
         let (_, _, failure_permille) =
-            self.jobs.get(&job_id).map_or((0, 0, 0), |job| job.behaviour.permille);
-        let draw = mix(&[
+            self.jobs.get(&job_id).map_or((0, 0, 0), |job| job.behavior.failure_permille);
+        let draw = hash_words(&[
             self.seed,
             PREPARE_DRAW_SALT,
             machine_index as u64,
@@ -194,43 +194,58 @@ impl GroundTruth {
 
     /// The machine index of each assignment that an allocation has or had.
     pub fn machines_of(&self, id: AllocationId) -> impl Iterator<Item = usize> {
-        let grants = self.grants.range((id, 0, 0)..=(id, u8::MAX, usize::MAX));
+        let grants = self.gpu_grants.range((id, 0, 0)..=(id, u8::MAX, usize::MAX));
         grants.map(|((_, _, machine_index), _)| *machine_index)
     }
 
     /// All executions of a task, in start order.
-    pub fn runs_of(&self, job: JobId, task: TaskIndex) -> impl Iterator<Item = &Run> {
-        let indexes = self.by_task.get(&(job, task)).map_or(&[][..], Vec::as_slice);
-        indexes.iter().map(|index| &self.runs[*index])
+    pub fn executions_of(&self, job: JobId, task: TaskIndex) -> impl Iterator<Item = &Execution> {
+        let indexes =
+            self.execution_indexes_by_task.get(&(job, task)).map_or(&[][..], Vec::as_slice);
+        indexes.iter().map(|index| &self.executions[*index])
     }
 
     /// Records that ranks have started, and returns the index of their execution.
-    pub fn start(&mut self, execution: Run) -> usize {
-        let index = self.runs.len();
-        self.by_task.entry((execution.job, execution.task)).or_default().push(index);
-        self.open.insert((execution.machine, execution.assignment), index);
-        self.runs.push(execution);
+    pub fn record_start(&mut self, execution: Execution) -> usize {
+        let index = self.executions.len();
+        self.execution_indexes_by_task
+            .entry((execution.job, execution.task))
+            .or_default()
+            .push(index);
+        self.running_execution_indexes
+            .insert((execution.machine_index, execution.assignment), index);
+        self.executions.push(execution);
         index
     }
 
     /// Records that an assignment's ranks have ended, and returns the index of their execution.
-    pub fn end(&mut self, machine_index: usize, id: AssignmentId, ending: Option<Ending>) -> usize {
-        let index = self.open.remove(&(machine_index, id)).expect("only what runs can end");
-        self.runs[index].until_us = Some(self.now_us);
-        self.runs[index].ending = ending;
+    pub fn record_end(
+        &mut self,
+        machine_index: usize,
+        id: AssignmentId,
+        ending: Option<ObservedExit>,
+    ) -> usize {
+        let index = self
+            .running_execution_indexes
+            .remove(&(machine_index, id))
+            .expect("only what runs can end");
+        self.executions[index].ended_at_us = Some(self.now_us);
+        self.executions[index].ending = ending;
         index
     }
 
     /// The executions that are running.
-    pub fn running(&self) -> impl Iterator<Item = &Run> {
-        self.open.values().map(|index| &self.runs[*index])
+    pub fn running_executions(&self) -> impl Iterator<Item = &Execution> {
+        self.running_execution_indexes.values().map(|index| &self.executions[*index])
     }
 
     /// The executions that are running on one machine.
-    pub fn running_on(&self, machine_index: usize) -> impl Iterator<Item = &Run> {
+    pub fn running_executions_on(&self, machine_index: usize) -> impl Iterator<Item = &Execution> {
         let lowest_id = AssignmentId { allocation: AllocationId(0), group: 0 };
-        let range = self.open.range((machine_index, lowest_id)..(machine_index + 1, lowest_id));
-        range.map(|(_, index)| &self.runs[*index])
+        let range = self
+            .running_execution_indexes
+            .range((machine_index, lowest_id)..(machine_index + 1, lowest_id));
+        range.map(|(_, index)| &self.executions[*index])
     }
 
     /// The assignments whose processes exist on a machine.
@@ -242,42 +257,47 @@ impl GroundTruth {
     }
 
     /// Records that a machine has frozen, and marks its running executions.
-    pub fn freeze(&mut self, machine_index: usize, now_us: Us) {
-        self.broke(machine_index, now_us);
-        let on_machine = self.open.iter().filter(|((machine, _), _)| *machine == machine_index);
+    pub fn record_freeze(&mut self, machine_index: usize, now_us: Micros) {
+        self.record_fault(machine_index, now_us);
+        let on_machine = self
+            .running_execution_indexes
+            .iter()
+            .filter(|((machine, _), _)| *machine == machine_index);
         let execution_indexes: Vec<usize> = on_machine.map(|(_, index)| *index).collect();
         for index in execution_indexes {
-            self.runs[index].was_frozen = true;
+            self.executions[index].was_frozen = true;
         }
     }
 
     /// Records that a coordinator has acknowledged a machine's lease renewal.
-    pub fn answered(&mut self, machine_index: usize, ack: &Ack) {
-        let (sent_at_ms, acked_by) = self.answers.entry(machine_index).or_default();
-        if *sent_at_ms != ack.sent_ms {
-            *sent_at_ms = ack.sent_ms;
+    pub fn record_lease_ack(&mut self, machine_index: usize, ack: &RenewalAck) {
+        let (sent_at_ms, acked_by) = self.renewal_acks.entry(machine_index).or_default();
+        if *sent_at_ms != ack.sent_at_ms {
+            *sent_at_ms = ack.sent_at_ms;
             acked_by.clear();
         }
         acked_by.insert(ack.member);
-        if !ack.membership.is_alone() && ack.membership.is_majority(|id| acked_by.contains(&id)) {
-            self.replicated_since_us.entry(machine_index).or_insert(self.now_us);
+        if !ack.membership.has_single_voter()
+            && ack.membership.is_majority(|id| acked_by.contains(&id))
+        {
+            self.first_replicated_renewal_at_us.entry(machine_index).or_insert(self.now_us);
         }
     }
 
     /// Records a fault that affects a machine.
-    pub fn broke(&mut self, machine_index: usize, now_us: Us) {
-        self.broke_us.entry(machine_index).or_default().push(now_us);
+    pub fn record_fault(&mut self, machine_index: usize, now_us: Micros) {
+        self.faults_at_us.entry(machine_index).or_default().push(now_us);
     }
 
     /// Records a fault that is specific to one machine.
-    pub fn broke_alone(&mut self, machine_index: usize, now_us: Us) {
-        self.broke(machine_index, now_us);
-        self.own_us.entry(machine_index).or_default().push(now_us);
+    pub fn record_local_fault(&mut self, machine_index: usize, now_us: Micros) {
+        self.record_fault(machine_index, now_us);
+        self.local_faults_at_us.entry(machine_index).or_default().push(now_us);
     }
 
     /// Whether a job has this isolation class.
     #[must_use]
-    pub fn is(&self, job_id: JobId, class: IsolationClass) -> bool {
-        self.jobs.get(&job_id).is_some_and(|job| job.plan.isolation.class == class)
+    pub fn has_isolation(&self, job_id: JobId, class: IsolationClass) -> bool {
+        self.jobs.get(&job_id).is_some_and(|job| job.compiled.isolation.class == class)
     }
 }

@@ -24,21 +24,21 @@ impl Machine {
     pub fn conditions(&self) -> Vec<Condition> {
         let check_failure = Condition {
             kind: ConditionKind::CheckFailed,
-            device: None,
+            device_index: None,
             since_wall_ms: 0,
-            why: "nothing can be prepared".into(),
-            until_boot: false,
+            reason: "nothing can be prepared".into(),
+            persists_until_reboot: false,
         };
-        self.checks.has_failed.then_some(check_failure).into_iter().collect()
+        self.health_checks.has_failed.then_some(check_failure).into_iter().collect()
     }
 }
 
 impl World {
     /// Runs an agent's health check, if a new one is requested or the last one failed.
-    pub fn check_machine(&mut self, machine_index: usize) {
-        let is_broken = self.truth.bad.contains(&machine_index);
+    pub fn run_health_check(&mut self, machine_index: usize) {
+        let is_broken = self.truth.broken_machines.contains(&machine_index);
         let machine = &mut self.machines[machine_index];
-        let health_checks = &mut machine.checks;
+        let health_checks = &mut machine.health_checks;
         let is_requested = health_checks.requested_number > health_checks.completed_number;
         if !is_requested && !health_checks.has_failed {
             return;

@@ -1,7 +1,7 @@
 //! The leader's work other than Raft: it batches requests and reports into log entries, runs the
 //! scheduler, fires the state's timers, and pushes desired sets to agents.
 
-use crate::clock::{MS, SECOND, Us};
+use crate::clock::{MS, Micros, SECOND};
 use crate::message::{Event, Hello, LeaderWork, Message, Party};
 use crate::world::World;
 use std::collections::{BTreeMap, VecDeque};
@@ -9,48 +9,48 @@ use std::rc::Rc;
 use yard_common::id::{BootId, LeaderId, LeaseId, NodeId, RequestId};
 use yard_core::agent::Report;
 use yard_core::command::{
-    Actor, Cluster, Command, Envelope, NodeCommand, NodeReport, Rejection, Reply, Stamp,
+    Actor, ClusterCommand, Command, Envelope, NodeCommand, NodeReport, Rejection, Reply, Stamp,
 };
 use yard_core::event::{Applied, Event as StateEvent};
 use yard_core::lease::FailureDetector;
-use yard_core::lease::{NodeLease, Receipt};
+use yard_core::lease::{NodeLease, TermsAck};
 use yard_core::locality::Locality;
 use yard_core::mutant;
-use yard_scheduler::{Budget, Policy, plan};
+use yard_scheduler::{SchedulerInputs, WorkBudget, plan};
 
 /// The maximum number of commands in one log entry.
-const BATCH_MAX: usize = 64;
+const BATCH_COMMANDS_MAX: usize = 64;
 /// The maximum number of proposed batches that are not applied yet.
-const IN_FLIGHT_MAX: usize = 4;
+const BATCHES_IN_FLIGHT_MAX: usize = 4;
 /// The delay before a round of the scheduler, and so the minimum time between two rounds.
-const PLAN_US: Us = 100 * MS;
+const PLAN_DELAY_US: Micros = 100 * MS;
 /// The interval between rounds of failure detection.
-const LIVENESS_QUERY_INTERVAL_US: Us = 500 * MS;
+const LIVENESS_QUERY_INTERVAL_US: Micros = 500 * MS;
 /// Desired sets are not pushed to a session whose last hello is this old.
-const PUSH_HELLO_AGE_US_MAX: Us = 3 * SECOND;
+const PUSH_HELLO_AGE_US_MAX: Micros = 3 * SECOND;
 
 /// The state that a coordinator has only while it is the leader.
 #[derive(Debug)]
-pub struct Lead {
+pub struct Leadership {
     /// The leader's term and member id.
     pub id: LeaderId,
     /// The log index of the leader's first entry, `LeaderStarted`.
-    pub barrier: u64,
+    pub barrier_index: u64,
     /// Whether that entry is applied. The leader proposes nothing else before then.
-    pub started: bool,
+    pub has_started: bool,
     /// The replication progress of each coordinator, by its index.
-    pub progress: Vec<Progress>,
+    pub progress: Vec<FollowerProgress>,
     /// The commands that are not yet in a log entry.
-    pub inbox: VecDeque<Proposal>,
+    pub queued_proposals: VecDeque<Proposal>,
     /// The log index of each batch that is not applied yet, with the waiter for each of its
     /// commands.
-    waiting: VecDeque<(u64, Vec<Waiter>)>,
-    flush_set: bool,
-    plan_set: bool,
+    batches_in_flight: VecDeque<(u64, Vec<Waiter>)>,
+    is_batch_scheduled: bool,
+    is_plan_scheduled: bool,
     /// Whether a plan has been proposed and is not applied yet.
-    planning: bool,
+    is_plan_in_flight: bool,
     /// When the next tick is scheduled, or the maximum value if none is.
-    tick_us: Us,
+    next_tick_at_us: Micros,
     /// The agents' sessions, by machine index.
     pub sessions: BTreeMap<usize, Session>,
     /// Decides which nodes to mark `Lost`.
@@ -58,22 +58,22 @@ pub struct Lead {
     /// The lease that each agent last reported as valid, and when, by the leader's boot clock. This
     /// is the only way for a `Lost` node to return: its reports are rejected, and each closes its
     /// stream.
-    pub held: BTreeMap<NodeId, (LeaseId, u64)>,
+    pub held_leases: BTreeMap<NodeId, (LeaseId, u64)>,
     /// For each arbiter, the leases for which it must promise not to vouch.
-    pub given_up: BTreeMap<NodeId, Vec<NodeLease>>,
+    pub requested_promises: BTreeMap<NodeId, Vec<NodeLease>>,
     /// The cache contents that the nodes last reported.
     pub locality: Locality,
 }
 
 /// The leader's view of a follower's log.
 #[derive(Clone, Debug)]
-pub struct Progress {
+pub struct FollowerProgress {
     /// The index of the next entry to send.
-    pub next: u64,
+    pub next_index: u64,
     /// The index of the last entry that is known to be durable on the follower.
-    pub matched: u64,
+    pub match_index: u64,
     /// Whether the follower has responded since the last heartbeat.
-    pub moved: bool,
+    pub has_responded: bool,
 }
 
 /// A command that is queued for a log entry.
@@ -92,15 +92,15 @@ pub struct Proposal {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Waiter {
     /// The result is discarded.
-    Nobody,
+    Discard,
     /// The scheduler, which plans again only after its last plan is applied.
     Scheduler,
     /// The client that sent the request.
     Client { client_index: usize, request: RequestId },
     /// An agent that sent reports on this stream.
-    Agent { machine_index: usize, stream_id: u64 },
+    AgentReports { machine_index: usize, stream_id: u64 },
     /// An agent that requested a maintenance window, or with a duration of 0 reported its return.
-    Away { machine_index: usize, stream_id: u64, duration_ms: u64 },
+    AgentMaintenance { machine_index: usize, stream_id: u64, duration_ms: u64 },
 }
 
 /// The leader's side of an agent's control stream.
@@ -112,51 +112,54 @@ pub struct Session {
     /// began.
     is_confirmed: bool,
     /// The id that the agent chose for the stream.
-    pub stream: u64,
+    pub stream_id: u64,
     /// The expected number of the next batch of reports.
-    pub next: u64,
+    pub next_batch_number: u64,
     /// When the last hello arrived.
-    pub heard_us: Us,
+    pub last_hello_at_us: Micros,
     /// The agent's latest receipt for arbiter terms.
-    pub receipt: Option<Receipt>,
+    pub terms_receipt: Option<TermsAck>,
     /// The boot in which the agent runs. A desired set that was computed before the state knew this
     /// boot names attempts that ended with the reboot, so it must never be sent to this agent.
     boot: BootId,
 }
 
 impl Session {
-    fn new(id: u64, hello: &Hello, now_us: Us) -> Session {
+    fn new(id: u64, hello: &Hello, now_us: Micros) -> Session {
         Session {
             id,
             is_confirmed: false,
-            stream: hello.stream,
-            next: 0,
-            heard_us: now_us,
-            receipt: None,
-            boot: hello.inventory.boot,
+            stream_id: hello.stream_id,
+            next_batch_number: 0,
+            last_hello_at_us: now_us,
+            terms_receipt: None,
+            boot: hello.inventory.boot_id,
         }
     }
 }
 
-impl Lead {
+impl Leadership {
     /// The state of a newly elected leader, whose first entry will be at `next_index`.
     #[must_use]
-    pub fn new(id: LeaderId, next_index: u64, member_count: usize) -> Lead {
-        Lead {
+    pub fn new(id: LeaderId, next_index: u64, member_count: usize) -> Leadership {
+        Leadership {
             id,
-            barrier: next_index,
-            started: false,
-            progress: vec![Progress { next: next_index, matched: 0, moved: false }; member_count],
-            inbox: VecDeque::new(),
-            waiting: VecDeque::new(),
-            flush_set: false,
-            plan_set: false,
-            planning: false,
-            tick_us: Us::MAX,
+            barrier_index: next_index,
+            has_started: false,
+            progress: vec![
+                FollowerProgress { next_index, match_index: 0, has_responded: false };
+                member_count
+            ],
+            queued_proposals: VecDeque::new(),
+            batches_in_flight: VecDeque::new(),
+            is_batch_scheduled: false,
+            is_plan_scheduled: false,
+            is_plan_in_flight: false,
+            next_tick_at_us: Micros::MAX,
             sessions: BTreeMap::new(),
             detector: FailureDetector::default(),
-            held: BTreeMap::new(),
-            given_up: BTreeMap::new(),
+            held_leases: BTreeMap::new(),
+            requested_promises: BTreeMap::new(),
             locality: Locality::default(),
         }
     }
@@ -172,92 +175,92 @@ impl World {
         request: Option<RequestId>,
     ) -> Envelope {
         let member = &self.members[member_index];
-        let cluster_ms = member.cluster_ms(self.now_us);
+        let cluster_ms = member.cluster_now_ms(self.now_us);
         let stamp = Stamp { cluster_ms, wall_ms: member.clock.wall_ms(self.now_us) };
-        Envelope { actor, leader, stamp, request }
+        Envelope { actor, leader, stamp, request_id: request }
     }
 
     /// Handles a timer of a leader, unless that leadership has ended.
-    pub fn on_lead(&mut self, member_index: usize, leader: LeaderId, work: LeaderWork) {
-        let start_count = self.members[member_index].life;
-        let next_timer =
-            Event::Lead { member: member_index, life: start_count, leader, what: work };
-        let Some(leadership) =
-            self.members[member_index].lead().filter(|leadership| leadership.id == leader)
+    pub fn on_leader_timer(&mut self, member_index: usize, leader: LeaderId, work: LeaderWork) {
+        let start_count = self.members[member_index].start_count;
+        let next_timer = Event::LeaderTimer { member_index, start_count, leader, work };
+        let Some(leadership) = self.members[member_index]
+            .leadership_mut()
+            .filter(|leadership| leadership.id == leader)
         else {
             return;
         };
         match work {
-            LeaderWork::Beat => {
+            LeaderWork::Heartbeat => {
                 let is_heartbeat = true;
                 for follower_index in 0..self.members.len() {
-                    if follower_index != member_index && self.members[follower_index].enrolled {
-                        self.replicate(member_index, follower_index, is_heartbeat);
+                    if follower_index != member_index && self.members[follower_index].is_enrolled {
+                        self.replicate_to(member_index, follower_index, is_heartbeat);
                     }
                 }
-                self.after(crate::raft::BEAT_US, next_timer);
+                self.schedule_after(crate::raft::HEARTBEAT_INTERVAL_US, next_timer);
             }
-            LeaderWork::Flush => {
-                leadership.flush_set = false;
-                self.flush(member_index);
+            LeaderWork::ProposeBatch => {
+                leadership.is_batch_scheduled = false;
+                self.propose_batch(member_index);
             }
             LeaderWork::Plan => {
-                leadership.plan_set = false;
+                leadership.is_plan_scheduled = false;
                 self.run_scheduler(member_index);
             }
-            LeaderWork::Sweep => {
-                self.sweep(member_index);
+            LeaderWork::DetectFailures => {
+                self.run_failure_detection(member_index);
                 self.advance_searches(member_index);
-                self.after(LIVENESS_QUERY_INTERVAL_US, next_timer);
+                self.schedule_after(LIVENESS_QUERY_INTERVAL_US, next_timer);
             }
             LeaderWork::Tick => {
-                leadership.tick_us = Us::MAX;
-                self.keep_time(member_index);
+                leadership.next_tick_at_us = Micros::MAX;
+                self.tick_if_due(member_index);
             }
         }
     }
 
-    fn lead_soon(&mut self, member_index: usize, wait_us: Us, work: LeaderWork) {
-        let start_count = self.members[member_index].life;
-        let Some(leadership) = self.members[member_index].lead() else { return };
+    fn schedule_leader_work(&mut self, member_index: usize, wait_us: Micros, work: LeaderWork) {
+        let start_count = self.members[member_index].start_count;
+        let Some(leadership) = self.members[member_index].leadership_mut() else { return };
         let leader = leadership.id;
-        self.after(
+        self.schedule_after(
             wait_us,
-            Event::Lead { member: member_index, life: start_count, leader, what: work },
+            Event::LeaderTimer { member_index, start_count, leader, work },
         );
     }
 
     /// Queues a command for the next batch. Does nothing on a coordinator that is not the leader.
-    pub fn enqueue(&mut self, member_index: usize, proposal: Proposal) {
-        let Some(leadership) = self.members[member_index].lead() else { return };
-        leadership.inbox.push_back(proposal);
-        if !leadership.flush_set {
-            leadership.flush_set = true;
-            self.lead_soon(member_index, MS, LeaderWork::Flush);
+    pub fn enqueue_proposal(&mut self, member_index: usize, proposal: Proposal) {
+        let Some(leadership) = self.members[member_index].leadership_mut() else { return };
+        leadership.queued_proposals.push_back(proposal);
+        if !leadership.is_batch_scheduled {
+            leadership.is_batch_scheduled = true;
+            self.schedule_leader_work(member_index, MS, LeaderWork::ProposeBatch);
         }
     }
 
     /// Proposes a command with the leader itself as the actor.
-    pub fn propose_own(&mut self, member_index: usize, command: Command) {
-        let waiter = Waiter::Nobody;
-        self.enqueue(
+    pub fn propose_as_leader(&mut self, member_index: usize, command: Command) {
+        let waiter = Waiter::Discard;
+        self.enqueue_proposal(
             member_index,
             Proposal { actor: Actor::Leader, request: None, command, waiter },
         );
     }
 
     /// Appends a batch of the queued proposals to the log, as one entry.
-    fn flush(&mut self, member_index: usize) {
-        let Some(leadership) = self.members[member_index].lead() else { return };
-        if leadership.inbox.is_empty()
-            || leadership.waiting.len() >= IN_FLIGHT_MAX
-            || !leadership.started
+    fn propose_batch(&mut self, member_index: usize) {
+        let Some(leadership) = self.members[member_index].leadership_mut() else { return };
+        if leadership.queued_proposals.is_empty()
+            || leadership.batches_in_flight.len() >= BATCHES_IN_FLIGHT_MAX
+            || !leadership.has_started
         {
             return;
         }
         let leader = leadership.id;
-        let count = leadership.inbox.len().min(BATCH_MAX);
-        let proposals: Vec<Proposal> = leadership.inbox.drain(..count).collect();
+        let count = leadership.queued_proposals.len().min(BATCH_COMMANDS_MAX);
+        let proposals: Vec<Proposal> = leadership.queued_proposals.drain(..count).collect();
         let mut waiters = Vec::with_capacity(count);
         let mut commands = Vec::with_capacity(count);
         for proposal in proposals {
@@ -267,89 +270,102 @@ impl World {
         }
         // Register the waiters first: a sole coordinator may apply the entry before it returns from
         // appending.
-        let log_index = self.members[member_index].disk.last().index + 1;
-        if let Some(leadership) = self.members[member_index].lead() {
-            leadership.waiting.push_back((log_index, waiters));
+        let log_index = self.members[member_index].disk.last_position().index + 1;
+        if let Some(leadership) = self.members[member_index].leadership_mut() {
+            leadership.batches_in_flight.push_back((log_index, waiters));
         }
-        self.append(member_index, commands, None);
-        self.flush_again(member_index);
+        self.append_entry(member_index, commands, None);
+        self.schedule_batch_if_needed(member_index);
     }
 
-    fn flush_again(&mut self, member_index: usize) {
-        let Some(leadership) = self.members[member_index].lead() else { return };
-        if !leadership.inbox.is_empty()
-            && !leadership.flush_set
-            && leadership.waiting.len() < IN_FLIGHT_MAX
+    fn schedule_batch_if_needed(&mut self, member_index: usize) {
+        let Some(leadership) = self.members[member_index].leadership_mut() else { return };
+        if !leadership.queued_proposals.is_empty()
+            && !leadership.is_batch_scheduled
+            && leadership.batches_in_flight.len() < BATCHES_IN_FLIGHT_MAX
         {
-            leadership.flush_set = true;
-            self.lead_soon(member_index, MS, LeaderWork::Flush);
+            leadership.is_batch_scheduled = true;
+            self.schedule_leader_work(member_index, MS, LeaderWork::ProposeBatch);
         }
     }
 
     /// Starts the work of a new leader, once its first entry is applied.
-    pub fn begin_work(&mut self, member_index: usize) {
+    pub fn start_leader_work(&mut self, member_index: usize) {
         let member = &mut self.members[member_index];
         let is_new_cluster =
-            member.state.cluster.is_none() && !World::log_begins_cluster(&member.disk);
-        let Some(leadership) = member.lead() else { return };
-        leadership.started = true;
+            member.state.cluster.is_none() && !World::log_has_initialize_command(&member.disk);
+        let Some(leadership) = member.leadership_mut() else { return };
+        leadership.has_started = true;
         if is_new_cluster {
             let leader_id = leadership.id;
-            let (commands, voters) = self.first_commands(member_index, leader_id);
-            self.append(member_index, commands, Some((voters, None)));
+            let (commands, voters) = self.bootstrap_commands(member_index, leader_id);
+            self.append_entry(member_index, commands, Some((voters, None)));
         }
-        self.lead_soon(member_index, LIVENESS_QUERY_INTERVAL_US, LeaderWork::Sweep);
-        self.keep_time(member_index);
-        self.plan_soon(member_index);
+        self.schedule_leader_work(
+            member_index,
+            LIVENESS_QUERY_INTERVAL_US,
+            LeaderWork::DetectFailures,
+        );
+        self.tick_if_due(member_index);
+        self.schedule_plan_if_needed(member_index);
     }
 
     /// Pushes the desired sets that an applied command has changed.
-    pub fn react(&mut self, member_index: usize, applied: &Applied) {
+    pub fn push_changed_desired_sets(&mut self, member_index: usize, applied: &Applied) {
         let mut changed_nodes = Vec::new();
         for event in &applied.events {
-            if let StateEvent::Desired { node, .. } = event {
+            if let StateEvent::DesiredSetChanged { node, .. } = event {
                 changed_nodes.push(*node);
             }
         }
         changed_nodes.sort_unstable();
         changed_nodes.dedup();
         for node in changed_nodes {
-            self.push_desired(member_index, node);
+            self.push_desired_set(member_index, node);
         }
     }
 
     /// Lets a leader deliver the results of an applied entry, and schedule the work that follows.
-    pub fn after_entry(
+    pub fn on_entry_applied(
         &mut self,
         member_index: usize,
         log_index: u64,
         results: &[Result<Reply, Rejection>],
     ) {
         let member = &mut self.members[member_index];
-        let Some(leadership) = member.lead() else { return };
-        if log_index == leadership.barrier {
-            return self.begin_work(member_index);
+        let Some(leadership) = member.leadership_mut() else { return };
+        if log_index == leadership.barrier_index {
+            return self.start_leader_work(member_index);
         }
-        if !leadership.started {
+        if !leadership.has_started {
             return;
         }
-        if leadership.waiting.front().is_some_and(|(batch_index, _)| *batch_index == log_index) {
-            let (_, waiters) = leadership.waiting.pop_front().unwrap_or_default();
+        if leadership
+            .batches_in_flight
+            .front()
+            .is_some_and(|(batch_index, _)| *batch_index == log_index)
+        {
+            let (_, waiters) = leadership.batches_in_flight.pop_front().unwrap_or_default();
             for (waiter, result) in waiters.into_iter().zip(results) {
-                self.answer(member_index, waiter, result);
+                self.deliver_result(member_index, waiter, result);
             }
         }
-        self.flush_again(member_index);
-        self.keep_time(member_index);
-        self.plan_soon(member_index);
+        self.schedule_batch_if_needed(member_index);
+        self.tick_if_due(member_index);
+        self.schedule_plan_if_needed(member_index);
     }
 
-    fn answer(&mut self, member_index: usize, waiter: Waiter, result: &Result<Reply, Rejection>) {
+    fn deliver_result(
+        &mut self,
+        member_index: usize,
+        waiter: Waiter,
+        result: &Result<Reply, Rejection>,
+    ) {
         match waiter {
-            Waiter::Nobody => {}
+            Waiter::Discard => {}
             Waiter::Scheduler => {
-                if let Some(leadership) = self.members[member_index].lead() {
-                    leadership.planning = false;
+                if let Some(leadership) = self.members[member_index].leadership_mut() {
+                    leadership.is_plan_in_flight = false;
                 }
             }
             Waiter::Client { client_index, request } => {
@@ -357,25 +373,28 @@ impl World {
                     Err(Rejection::StaleLeader) => None,
                     result => Some(result.clone()),
                 };
-                let response =
-                    Message::Answer { request, answer: final_result, hint: Some(member_index) };
+                let response = Message::ClientResponse {
+                    request,
+                    result: final_result,
+                    leader_hint: Some(member_index),
+                };
                 self.send(Party::Member(member_index), Party::Client(client_index), response);
             }
-            Waiter::Away { machine_index, stream_id, duration_ms } => {
+            Waiter::AgentMaintenance { machine_index, stream_id, duration_ms } => {
                 if result.is_ok() {
-                    let granted = Message::Granted { stream: stream_id, for_ms: duration_ms };
+                    let granted = Message::MaintenanceGranted { stream_id, duration_ms };
                     self.send(Party::Member(member_index), Party::Machine(machine_index), granted);
                 }
             }
-            Waiter::Agent { machine_index, stream_id } => {
+            Waiter::AgentReports { machine_index, stream_id } => {
                 let message = match result {
                     Ok(Reply::Reported(last_sequence)) => {
-                        Message::Reported { stream: stream_id, upto: *last_sequence }
+                        Message::ReportsCommitted { stream_id, last_sequence: *last_sequence }
                     }
                     Ok(_) => return,
                     Err(_) => {
                         self.end_session(member_index, machine_index, stream_id);
-                        Message::Goodbye { stream: stream_id, hint: Some(member_index) }
+                        Message::StreamClosed { stream_id, leader_hint: Some(member_index) }
                     }
                 };
                 self.send(Party::Member(member_index), Party::Machine(machine_index), message);
@@ -390,16 +409,16 @@ impl World {
         stream_id: u64,
         leader_hint: Option<usize>,
     ) {
-        let message = Message::Goodbye { stream: stream_id, hint: leader_hint };
+        let message = Message::StreamClosed { stream_id, leader_hint };
         self.send(Party::Member(member_index), Party::Machine(machine_index), message);
     }
 
     fn end_session(&mut self, member_index: usize, machine_index: usize, stream_id: u64) {
-        let Some(leadership) = self.members[member_index].lead() else { return };
+        let Some(leadership) = self.members[member_index].leadership_mut() else { return };
         if leadership
             .sessions
             .get(&machine_index)
-            .is_some_and(|session| session.stream == stream_id)
+            .is_some_and(|session| session.stream_id == stream_id)
         {
             leadership.sessions.remove(&machine_index);
         }
@@ -407,73 +426,84 @@ impl World {
 
     /// Proposes a tick if one of the state's timers is due, or else schedules this call for the
     /// next timer.
-    fn keep_time(&mut self, member_index: usize) {
+    fn tick_if_due(&mut self, member_index: usize) {
         let now_us = self.now_us;
         let member = &mut self.members[member_index];
-        let local_now_ms = member.local_ms(now_us);
-        let Some(next_timer_at_ms) = member.state.timers.next_ms() else { return };
+        let local_now_ms = member.local_now_ms(now_us);
+        let Some(next_timer_at_ms) = member.state.timers.next_due_at_ms() else { return };
         let clock = member.clock.clone();
-        let cluster_now_ms = member.cluster_ms(now_us);
-        let Some(leadership) = member.lead().filter(|leadership| leadership.started) else {
+        let cluster_now_ms = member.cluster_now_ms(now_us);
+        let Some(leadership) = member.leadership_mut().filter(|leadership| leadership.has_started)
+        else {
             return;
         };
         if next_timer_at_ms <= cluster_now_ms {
-            let tick = Command::Cluster(Cluster::Tick);
-            let is_tick_queued = leadership.inbox.iter().any(|proposal| proposal.command == tick);
-            if !is_tick_queued && leadership.waiting.is_empty() {
-                self.propose_own(member_index, tick);
+            let tick = Command::Cluster(ClusterCommand::Tick);
+            let is_tick_queued =
+                leadership.queued_proposals.iter().any(|proposal| proposal.command == tick);
+            if !is_tick_queued && leadership.batches_in_flight.is_empty() {
+                self.propose_as_leader(member_index, tick);
             }
             return;
         }
-        let due_at_us = clock.moment(local_now_ms + (next_timer_at_ms - cluster_now_ms));
-        if due_at_us < leadership.tick_us {
-            leadership.tick_us = due_at_us;
+        let due_at_us = clock.true_time_us(local_now_ms + (next_timer_at_ms - cluster_now_ms));
+        if due_at_us < leadership.next_tick_at_us {
+            leadership.next_tick_at_us = due_at_us;
             let wait_us = due_at_us.saturating_sub(now_us);
-            self.lead_soon(member_index, wait_us, LeaderWork::Tick);
+            self.schedule_leader_work(member_index, wait_us, LeaderWork::Tick);
         }
     }
 
-    fn plan_soon(&mut self, member_index: usize) {
+    fn schedule_plan_if_needed(&mut self, member_index: usize) {
         let member = &mut self.members[member_index];
-        if !member.state.wants_nodes(member.state.now_ms()) {
+        if !member.state.has_scheduling_work(member.state.now_ms()) {
             return;
         }
-        let Some(leadership) = member.lead() else { return };
-        if leadership.started && !leadership.plan_set && !leadership.planning {
-            leadership.plan_set = true;
-            self.lead_soon(member_index, PLAN_US, LeaderWork::Plan);
+        let Some(leadership) = member.leadership_mut() else { return };
+        if leadership.has_started && !leadership.is_plan_scheduled && !leadership.is_plan_in_flight
+        {
+            leadership.is_plan_scheduled = true;
+            self.schedule_leader_work(member_index, PLAN_DELAY_US, LeaderWork::Plan);
         }
     }
 
     fn run_scheduler(&mut self, member_index: usize) {
         let now_us = self.now_us;
         let member = &mut self.members[member_index];
-        let now_ms = member.cluster_ms(now_us);
-        let Some(leadership) =
-            member.lead().filter(|leadership| leadership.started && !leadership.planning)
+        let now_ms = member.cluster_now_ms(now_us);
+        let Some(leadership) = member
+            .leadership_mut()
+            .filter(|leadership| leadership.has_started && !leadership.is_plan_in_flight)
         else {
             return;
         };
         let locality = leadership.locality.clone();
         let chain_max = self.scenario.chain_max;
-        let policy = Policy { chain_max, locality, ..Policy::default() };
+        let policy =
+            SchedulerInputs { chain_len_max: chain_max, locality, ..SchedulerInputs::default() };
         let member = &mut self.members[member_index];
-        let planned = plan(&mut member.cache, &member.state, now_ms, &policy, Budget::UNLIMITED);
+        let planned = plan(
+            &mut member.scheduler_cache,
+            &member.state,
+            now_ms,
+            &policy,
+            WorkBudget::UNLIMITED,
+        );
         if planned.plan.is_empty() {
             return;
         }
         self.observe_plan(member_index, &planned, now_ms, &policy);
-        if let Some(leadership) = self.members[member_index].lead() {
-            leadership.planning = true;
+        if let Some(leadership) = self.members[member_index].leadership_mut() {
+            leadership.is_plan_in_flight = true;
         }
         let actor = Actor::Leader;
         let waiter = Waiter::Scheduler;
         let command = Command::Plan(planned.plan);
-        self.enqueue(member_index, Proposal { actor, request: None, command, waiter });
+        self.enqueue_proposal(member_index, Proposal { actor, request: None, command, waiter });
     }
 
     /// Proposes a client's command, or redirects the client if this coordinator is not the leader.
-    pub fn on_ask(
+    pub fn on_client_request(
         &mut self,
         member_index: usize,
         client_index: usize,
@@ -482,14 +512,17 @@ impl World {
         command: &Command,
     ) {
         let member = &self.members[member_index];
-        if !member.leads() {
-            let leader_hint = member.hint.filter(|leader_hint| *leader_hint != member_index);
-            let response = Message::Answer { request, answer: None, hint: leader_hint };
+        if !member.is_active_leader() {
+            let leader_hint = member.leader_hint.filter(|leader_hint| *leader_hint != member_index);
+            let response = Message::ClientResponse { request, result: None, leader_hint };
             return self.send(Party::Member(member_index), Party::Client(client_index), response);
         }
         let waiter = Waiter::Client { client_index, request };
         let command = command.clone();
-        self.enqueue(member_index, Proposal { actor, request: Some(request), command, waiter });
+        self.enqueue_proposal(
+            member_index,
+            Proposal { actor, request: Some(request), command, waiter },
+        );
     }
 
     /// Handles an agent's hello: opens or refreshes its session, proposes a changed inventory, and
@@ -498,32 +531,33 @@ impl World {
         let now_us = self.now_us;
         let node = NodeId(machine_index as u32);
         let member = &self.members[member_index];
-        let stream_id = hello.stream;
+        let stream_id = hello.stream_id;
         let node_record = member.state.nodes.get(node);
-        let Some(record) = node_record.filter(|_| member.leads()) else {
-            let leader_hint = member.hint.filter(|leader_hint| *leader_hint != member_index);
+        let Some(record) = node_record.filter(|_| member.is_active_leader()) else {
+            let leader_hint = member.leader_hint.filter(|leader_hint| *leader_hint != member_index);
             return self.send_stream_closed(member_index, machine_index, stream_id, leader_hint);
         };
-        let has_rebooted = record.facts.boot != hello.inventory.boot;
-        let has_inventory_changed = *record.facts != *hello.inventory;
+        let has_rebooted = record.inventory.boot_id != hello.inventory.boot_id;
+        let has_inventory_changed = *record.inventory != *hello.inventory;
         let fence = yard_core::agent::Fence {
             incarnation: member.state.incarnation,
             generation: record.generation,
         };
-        let last_committed_report = record.reported;
-        let desired =
-            (fence > hello.fence && !has_rebooted).then(|| member.state.desired(node)).flatten();
-        let local_now_ms = self.members[member_index].local_ms(now_us);
-        let Some(leadership) = self.members[member_index].lead() else { return };
-        leadership.locality.tell(node, hello.kept.clone());
-        match hello.held {
-            Some(lease) => leadership.held.insert(node, (lease, local_now_ms)),
-            None => leadership.held.remove(&node),
+        let last_committed_report = record.last_report_sequence;
+        let desired = (fence > hello.fence && !has_rebooted)
+            .then(|| member.state.desired_set(node))
+            .flatten();
+        let local_now_ms = self.members[member_index].local_now_ms(now_us);
+        let Some(leadership) = self.members[member_index].leadership_mut() else { return };
+        leadership.locality.set_node_entries(node, hello.cached_inputs.clone());
+        match hello.held_lease {
+            Some(lease) => leadership.held_leases.insert(node, (lease, local_now_ms)),
+            None => leadership.held_leases.remove(&node),
         };
         if leadership
             .sessions
             .get(&machine_index)
-            .is_some_and(|session| session.stream != stream_id)
+            .is_some_and(|session| session.stream_id != stream_id)
         {
             leadership.sessions.remove(&machine_index);
         }
@@ -531,13 +565,13 @@ impl World {
             self.sessions_opened += 1;
             Session::new(self.sessions_opened, hello, now_us)
         });
-        session.is_confirmed |= hello.confirms == Some(session.id);
-        session.heard_us = now_us;
-        session.receipt = hello.receipt.clone();
-        if let Some(receipt) = &hello.receipt {
-            leadership.detector.on_receipt(node, receipt.clone());
+        session.is_confirmed |= hello.confirmed_session_id == Some(session.id);
+        session.last_hello_at_us = now_us;
+        session.terms_receipt = hello.terms_receipt.clone();
+        if let Some(receipt) = &hello.terms_receipt {
+            leadership.detector.on_terms_ack(node, receipt.clone());
         }
-        if hello.sent > session.next {
+        if hello.sent_batch_count > session.next_batch_number {
             // A real stream loses no messages, so a missing batch means that the stream has broken.
             self.end_session(member_index, machine_index, stream_id);
             return self.send_stream_closed(member_index, machine_index, stream_id, None);
@@ -545,20 +579,20 @@ impl World {
         // A reboot ends all attempts of the node, and a first hello may be the delayed message of
         // an agent that has since been replaced.
         if has_rebooted && !session.is_confirmed && !mutant!("delayed_hello_trusted") {
-            let opened = Message::Opened { stream: stream_id, session: session.id };
+            let opened = Message::SessionOpened { stream_id, session_id: session.id };
             return self.send(Party::Member(member_index), Party::Machine(machine_index), opened);
         }
         if has_inventory_changed {
             let inventory = (*hello.inventory).clone();
-            let command = Command::Node(NodeCommand::Update { node, inventory });
+            let command = Command::Node(NodeCommand::UpdateInventory { node, inventory });
             let actor = Actor::Node(node);
-            let waiter = Waiter::Nobody;
-            self.enqueue(member_index, Proposal { actor, request: None, command, waiter });
+            let waiter = Waiter::Discard;
+            self.enqueue_proposal(member_index, Proposal { actor, request: None, command, waiter });
         }
-        let terms = self.terms_for(member_index, machine_index);
+        let terms = self.terms_to_send(member_index, machine_index);
         let welcome = Message::Welcome {
-            stream: stream_id,
-            heard: last_committed_report,
+            stream_id,
+            last_committed_report,
             terms,
             desired: desired.map(Rc::new),
         };
@@ -567,32 +601,28 @@ impl World {
 
     /// Pushes a node's desired set, if its agent has a recently active session in the committed
     /// boot.
-    fn push_desired(&mut self, member_index: usize, node: NodeId) {
+    fn push_desired_set(&mut self, member_index: usize, node: NodeId) {
         let machine_index = node.0 as usize;
         let now_us = self.now_us;
-        let Some(leadership) = self.members[member_index].lead() else { return };
-        let is_recent = |session: &&Session| now_us < session.heard_us + PUSH_HELLO_AGE_US_MAX;
+        let Some(leadership) = self.members[member_index].leadership_mut() else { return };
+        let is_recent =
+            |session: &&Session| now_us < session.last_hello_at_us + PUSH_HELLO_AGE_US_MAX;
         let Some(session) = leadership.sessions.get(&machine_index).filter(is_recent) else {
             return;
         };
-        let stream_id = session.stream;
+        let stream_id = session.stream_id;
         let session_boot = session.boot;
         let committed_boot =
-            self.members[member_index].state.nodes.get(node).map(|node| node.facts.boot);
+            self.members[member_index].state.nodes.get(node).map(|node| node.inventory.boot_id);
         if committed_boot != Some(session_boot) {
             return;
         }
         let state = &self.members[member_index].state;
-        if let Some(desired) = state.desired(node) {
-            let last_committed_report = state.nodes[node].reported;
-            let terms = self.terms_for(member_index, machine_index);
+        if let Some(desired) = state.desired_set(node) {
+            let last_committed_report = state.nodes[node].last_report_sequence;
+            let terms = self.terms_to_send(member_index, machine_index);
             let desired = Some(Rc::new(desired));
-            let welcome = Message::Welcome {
-                stream: stream_id,
-                heard: last_committed_report,
-                terms,
-                desired,
-            };
+            let welcome = Message::Welcome { stream_id, last_committed_report, terms, desired };
             self.send(Party::Member(member_index), Party::Machine(machine_index), welcome);
         }
     }
@@ -607,21 +637,23 @@ impl World {
         batch_number: u64,
         reports: Vec<Report>,
     ) {
-        let is_leader = self.members[member_index].leads();
+        let is_leader = self.members[member_index].is_active_leader();
         let node = NodeId(machine_index as u32);
         let committed_boot =
-            self.members[member_index].state.nodes.get(node).map(|node| node.facts.boot);
+            self.members[member_index].state.nodes.get(node).map(|node| node.inventory.boot_id);
         let session = self.members[member_index]
-            .lead()
+            .leadership_mut()
             .and_then(|leadership| leadership.sessions.get_mut(&machine_index));
-        let session = session.filter(|session| session.stream == stream_id && is_leader);
+        let session = session.filter(|session| session.stream_id == stream_id && is_leader);
         // The reports of a new boot must not be committed ahead of the reboot.
         let session =
             session.filter(|session| session.is_confirmed || Some(session.boot) == committed_boot);
         match session {
-            Some(session) if session.next == batch_number => session.next += 1,
+            Some(session) if session.next_batch_number == batch_number => {
+                session.next_batch_number += 1
+            }
             // A duplicate of an earlier batch.
-            Some(session) if session.next > batch_number => return,
+            Some(session) if session.next_batch_number > batch_number => return,
             Some(_) | None => {
                 self.end_session(member_index, machine_index, stream_id);
                 return self.send_stream_closed(member_index, machine_index, stream_id, None);
@@ -629,14 +661,14 @@ impl World {
         }
         let command = Command::Report(NodeReport { node, reports });
         let actor = Actor::Node(node);
-        let waiter = Waiter::Agent { machine_index, stream_id };
-        self.enqueue(member_index, Proposal { actor, request: None, command, waiter });
+        let waiter = Waiter::AgentReports { machine_index, stream_id };
+        self.enqueue_proposal(member_index, Proposal { actor, request: None, command, waiter });
     }
 
     /// Appends the commands that a deposed leader has forwarded, with their original envelopes.
     pub fn on_forward(&mut self, member_index: usize, commands: Vec<(Envelope, Command)>) {
-        if self.members[member_index].leads() {
-            self.append(member_index, commands, None);
+        if self.members[member_index].is_active_leader() {
+            self.append_entry(member_index, commands, None);
         }
     }
 }

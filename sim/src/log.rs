@@ -10,11 +10,11 @@ use yard_core::command::{Command, Envelope};
 use yard_core::lease::{Membership, MembershipId, PromiseRecord};
 
 /// A placeholder that sorts before every real leader.
-pub const NOBODY: LeaderId = LeaderId { term: 0, member: MemberId(0) };
+pub const NO_LEADER: LeaderId = LeaderId { term: 0, member: MemberId(0) };
 
 /// The identity of a log entry, like Raft's (term, index).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Position {
+pub struct LogPosition {
     /// The leader that wrote the entry.
     pub leader: LeaderId,
     /// The log index.
@@ -22,24 +22,24 @@ pub struct Position {
 }
 
 /// The position before the first entry.
-pub const START: Position = Position { leader: NOBODY, index: 0 };
+pub const LOG_START: LogPosition = LogPosition { leader: NO_LEADER, index: 0 };
 
 /// A log entry.
 #[derive(Debug)]
 pub struct Entry {
     /// The entry's index and leader.
-    pub position: Position,
+    pub position: LogPosition,
     /// The commands, which are applied in order, all with the entry's index.
     pub commands: Vec<(Envelope, Command)>,
     /// The new membership, if the entry changes it.
-    pub members: Option<Membership>,
+    pub membership: Option<Membership>,
 }
 
 /// A serialized state, which replaces the log up to an entry.
 #[derive(Debug)]
 pub struct Snapshot {
     /// The last entry that the state includes.
-    pub last: Position,
+    pub last_position: LogPosition,
     /// The membership as of that entry.
     pub membership: Membership,
     /// The serialized state.
@@ -48,13 +48,13 @@ pub struct Snapshot {
 
 /// The part of a disk's contents that has been flushed.
 #[derive(Clone, Copy, Debug)]
-pub struct Durable {
+pub struct DurableExtent {
     /// The last flushed vote.
     pub vote: LeaderId,
     /// The index of the last flushed entry.
-    pub index: u64,
+    pub last_index: u64,
     /// The number of flushed lease promises.
-    pub promises: usize,
+    pub promise_count: usize,
 }
 
 /// A coordinator's disk, including unflushed writes in the page cache.
@@ -65,7 +65,7 @@ pub struct Disk {
     /// The entries after the snapshot.
     entries: VecDeque<Rc<Entry>>,
     /// The position just before `entries`.
-    base: Position,
+    base: LogPosition,
     /// The membership at `base` and each later one in the log, oldest first. Never empty.
     memberships: Vec<Membership>,
     /// The latest snapshot.
@@ -73,34 +73,34 @@ pub struct Disk {
     /// The lease grantor's promises not to renew a lease.
     pub promises: Vec<PromiseRecord>,
     /// The part of all this that is certain to survive a power loss.
-    pub durable: Durable,
+    pub durable: DurableExtent,
 }
 
 impl Disk {
     /// The disk of a coordinator that starts for the first time.
     #[must_use]
     pub fn new(voters: &[MemberId]) -> Disk {
-        let initial_membership = Membership::of(MembershipId(LogIndex(0)), voters.iter().copied());
+        let initial_membership = Membership::new(MembershipId(LogIndex(0)), voters.iter().copied());
         Disk {
-            vote: NOBODY,
+            vote: NO_LEADER,
             entries: VecDeque::new(),
-            base: START,
+            base: LOG_START,
             memberships: vec![initial_membership],
             snapshot: None,
             promises: Vec::new(),
-            durable: Durable { vote: NOBODY, index: 0, promises: 0 },
+            durable: DurableExtent { vote: NO_LEADER, last_index: 0, promise_count: 0 },
         }
     }
 
     /// The position of the last entry, which may be in the snapshot.
     #[must_use]
-    pub fn last(&self) -> Position {
+    pub fn last_position(&self) -> LogPosition {
         self.entries.back().map_or(self.base, |entry| entry.position)
     }
 
     /// The position of the last entry that was compacted into the snapshot.
     #[must_use]
-    pub fn base(&self) -> Position {
+    pub fn base(&self) -> LogPosition {
         self.base
     }
 
@@ -112,7 +112,7 @@ impl Disk {
 
     /// The position of the entry at an index. `None` before the base and beyond the end of the log.
     #[must_use]
-    pub fn position(&self, index: u64) -> Option<Position> {
+    pub fn position(&self, index: u64) -> Option<LogPosition> {
         if index == self.base.index {
             return Some(self.base);
         }
@@ -127,8 +127,8 @@ impl Disk {
 
     /// Adds an entry at the end.
     pub fn append(&mut self, entry: Rc<Entry>) {
-        assert_eq!(entry.position.index, self.last().index + 1, "the log has no holes");
-        if let Some(membership) = &entry.members {
+        assert_eq!(entry.position.index, self.last_position().index + 1, "the log has no holes");
+        if let Some(membership) = &entry.membership {
             self.memberships.push(membership.clone());
         }
         self.entries.push_back(entry);
@@ -138,7 +138,7 @@ impl Disk {
     pub fn truncate(&mut self, index: u64) {
         let retained_count = index.saturating_sub(self.base.index) as usize;
         self.entries.truncate(retained_count);
-        self.durable.index = self.durable.index.min(index.max(self.base.index));
+        self.durable.last_index = self.durable.last_index.min(index.max(self.base.index));
         while self.memberships.len() > 1 && self.membership().id.0 > LogIndex(index) {
             self.memberships.pop();
         }
@@ -147,7 +147,7 @@ impl Disk {
     /// Stores a snapshot, and drops the entries that it includes. Drops all entries if the log does
     /// not contain the snapshot's last entry.
     pub fn compact(&mut self, snapshot: Rc<Snapshot>) {
-        let last_position = snapshot.last;
+        let last_position = snapshot.last_position;
         let log_matches = self.position(last_position.index) == Some(last_position);
         while self
             .entries
@@ -164,17 +164,18 @@ impl Disk {
         self.memberships.retain(|membership| membership.id > snapshot.membership.id);
         self.memberships.insert(0, snapshot.membership.clone());
         // A snapshot is renamed into place only after it was flushed.
-        self.durable.index = self.durable.index.max(last_position.index).min(self.last().index);
+        self.durable.last_index =
+            self.durable.last_index.max(last_position.index).min(self.last_position().index);
         self.snapshot = Some(snapshot);
     }
 
     /// Simulates a power loss: discards all unflushed writes, except for the first
     /// `surviving_count` unflushed entries.
-    pub fn lose_unsynced(&mut self, surviving_count: u64) {
+    pub fn lose_unflushed_writes(&mut self, surviving_count: u64) {
         self.vote = self.durable.vote;
-        self.promises.truncate(self.durable.promises);
-        let last_index = self.last().index;
-        self.truncate((self.durable.index + surviving_count).min(last_index));
-        self.durable.index = self.last().index;
+        self.promises.truncate(self.durable.promise_count);
+        let last_index = self.last_position().index;
+        self.truncate((self.durable.last_index + surviving_count).min(last_index));
+        self.durable.last_index = self.last_position().index;
     }
 }

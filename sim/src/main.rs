@@ -14,7 +14,7 @@ use yard_sim::cuts;
 use yard_sim::mutants::{self, MUTANTS, Verdict};
 use yard_sim::pools;
 use yard_sim::replay::{self, Outcome, Settings};
-use yard_sim::runner::{Totals, catch_panics, run_seed, run_seeds};
+use yard_sim::runner::{Totals, install_panic_hook, run_seed, run_seeds};
 use yard_sim::{shared, traces};
 
 /// Whole clusters in virtual time, from one seed each.
@@ -22,13 +22,13 @@ use yard_sim::{shared, traces};
 #[command(name = "yard-sim")]
 struct Cli {
     #[command(subcommand)]
-    what: What,
+    what: SimCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum What {
+enum SimCommand {
     /// Runs seeds until all are done or a rule is broken.
-    Run(Run),
+    Run(RunArgs),
     /// Cuts networks and stops coordinators, and nothing else, until a rule is broken.
     Cuts {
         /// How many cuts each class of isolation meets.
@@ -39,9 +39,9 @@ enum What {
         mutant: Option<String>,
     },
     /// Runs managed pools against a fake cloud.
-    Pools(Schedules),
+    Pools(ScheduleArgs),
     /// Runs a shared cluster under random scheduling policies.
-    Shared(Schedules),
+    Shared(ScheduleArgs),
     /// Replays a job trace through the scheduler, and prints metrics as `name value unit`.
     ///
     /// Without --trace, it compares an autoscaling pool with a fixed pool of its peak size, for CSV
@@ -92,7 +92,7 @@ fn duration_up_to(text: &str, max_ms: u64) -> Result<DurationMs, String> {
 }
 
 #[derive(Debug, Args)]
-struct Run {
+struct RunArgs {
     /// How many seeds, from `--from` on.
     #[arg(long, conflicts_with_all = ["seed", "random"])]
     seeds: Option<u64>,
@@ -117,7 +117,7 @@ struct Run {
 }
 
 #[derive(Debug, Args)]
-struct Schedules {
+struct ScheduleArgs {
     /// Number of schedules.
     #[arg(long, default_value_t = 1_000, conflicts_with = "seed")]
     seeds: u64,
@@ -143,35 +143,47 @@ struct Schedules {
 
 fn main() -> ExitCode {
     yard_allocator::use_mimalloc();
-    catch_panics();
+    install_panic_hook();
     let is_success = match Cli::parse().what {
-        What::Run(args) => is_awake(args.mutant.as_deref()) && run_command(&args),
-        What::Cuts { count, mutant } => is_awake(mutant.as_deref()) && run_cuts(count),
-        What::Pools(args) => run_schedules("pools", pools::run_seed, pools::COVERAGE, &args),
-        What::Shared(args) => run_schedules("shared", shared::run_seed, shared::COVERAGE, &args),
-        What::Replay { options, .. } if options.trace.is_some() => replay_trace(&options),
-        What::Replay { boot, idle, .. } => run_replay(boot.ms(), idle.ms()),
-        What::TimeAutoscaler => {
+        SimCommand::Run(args) => {
+            activate_requested_mutant(args.mutant.as_deref()) && run_selected_seeds(&args)
+        }
+        SimCommand::Cuts { count, mutant } => {
+            activate_requested_mutant(mutant.as_deref()) && run_cuts(count)
+        }
+        SimCommand::Pools(args) => {
+            run_schedules("pools", pools::run_seed, pools::COVERAGE_POINTS, &args)
+        }
+        SimCommand::Shared(args) => {
+            run_schedules("shared", shared::run_seed, shared::COVERAGE_POINTS, &args)
+        }
+        SimCommand::Replay { options, .. } if options.trace.is_some() => replay_job_trace(&options),
+        SimCommand::Replay { boot, idle, .. } => {
+            compare_autoscaling_with_fixed_pool(boot.ms(), idle.ms())
+        }
+        SimCommand::TimeAutoscaler => {
             for (name, duration) in replay::time_decisions() {
                 println!("decide_{name} {} us", duration.as_micros());
             }
             true
         }
-        What::Bench => {
+        SimCommand::Bench => {
             let seeds: Vec<u64> = (1..=10_000).collect();
             let threads = 2;
-            run_many(&seeds, threads)
+            run_seeds_and_report(&seeds, threads)
         }
-        What::Meta { seeds } => meta(seeds),
-        What::Mutants { only, threads, record } => try_mutants(only.as_deref(), threads, record),
+        SimCommand::Meta { seeds } => check_determinism(seeds),
+        SimCommand::Mutants { only, threads, record } => {
+            try_mutants(only.as_deref(), threads, record)
+        }
     };
     if is_success { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 /// Activates the requested mutant, if any. Prints an error and returns `false` if this build has no
 /// such mutant.
-fn is_awake(mutant: Option<&str>) -> bool {
-    mutant.map_or(Ok(()), mutants::wake).map_err(|error| eprintln!("error: {error}")).is_ok()
+fn activate_requested_mutant(mutant: Option<&str>) -> bool {
+    mutant.map_or(Ok(()), mutants::activate).map_err(|error| eprintln!("error: {error}")).is_ok()
 }
 
 /// Runs `yard-sim cuts`. Like each subcommand below, it returns whether it succeeded.
@@ -182,13 +194,13 @@ fn run_cuts(partition_count: u64) -> bool {
     let totals = match cuts::run(partition_count) {
         Ok(totals) => totals,
         Err((seed, violation)) => {
-            println!("broken {} seed {seed}: {}", violation.rule, violation.what);
+            println!("broken {} seed {seed}: {}", violation.rule, violation.description);
             return false;
         }
     };
     println!("trials {} trials", totals.trials);
-    println!("strict_cuts {} cuts", totals.strict_cuts);
-    println!("fenced_cuts {} cuts", totals.fenced_cuts);
+    println!("strict_cuts {} cuts", totals.strict_partitions);
+    println!("fenced_cuts {} cuts", totals.fenced_partitions);
     println!("outages {} outages", totals.outages);
     println!("nodes_lost {} nodes", totals.nodes_lost);
     println!("fenced_overlap_longest {} ms", totals.overlap_ms_max);
@@ -196,7 +208,7 @@ fn run_cuts(partition_count: u64) -> bool {
     true
 }
 
-fn replay_trace(options: &traces::Options) -> bool {
+fn replay_job_trace(options: &traces::Options) -> bool {
     // Restore the default panic hook: this subcommand does not report panics as violations.
     drop(std::panic::take_hook());
     let metrics = traces::replay(options).map_err(|error| eprintln!("error: {error}"));
@@ -212,9 +224,9 @@ fn run_schedules(
     subcommand: &str,
     run_seed: fn(u64, bool) -> pools::Outcome,
     required_points: &[&'static str],
-    args: &Schedules,
+    args: &ScheduleArgs,
 ) -> bool {
-    if !is_awake(args.mutant.as_deref()) {
+    if !activate_requested_mutant(args.mutant.as_deref()) {
         return false;
     }
     let started_at = Instant::now();
@@ -223,14 +235,14 @@ fn run_schedules(
         None => pools::run_seeds(run_seed, args.from, args.seeds, args.threads, args.violations),
     };
     print!("{}", outcome.trace);
-    println!("seeds {} runs", outcome.seeds);
+    println!("seeds {} runs", outcome.seed_count);
     for (point, count) in &outcome.counts {
         println!("{point} {count} times");
     }
     println!("elapsed {} ms", started_at.elapsed().as_millis());
     println!("violations {} violations", outcome.violations.len());
     for (seed, violation) in &outcome.violations {
-        println!("broken {} seed {seed}: {}", violation.rule, violation.what);
+        println!("broken {} seed {seed}: {}", violation.rule, violation.description);
         println!(
             "replay: cargo run --profile sim -p yard-sim -- {subcommand} --seed {seed} --trace"
         );
@@ -243,7 +255,7 @@ fn run_schedules(
 }
 
 /// Replays the CSV trace from stdin on an autoscaling pool, and on a fixed pool of its peak size.
-fn run_replay(boot_ms: u64, idle_ms: u64) -> bool {
+fn compare_autoscaling_with_fixed_pool(boot_ms: u64, idle_ms: u64) -> bool {
     // Restore the default panic hook: this subcommand does not report panics as violations.
     drop(std::panic::take_hook());
     let csv = std::io::read_to_string(std::io::stdin()).map_err(|error| error.to_string());
@@ -255,39 +267,41 @@ fn run_replay(boot_ms: u64, idle_ms: u64) -> bool {
         }
     };
     let started_at = Instant::now();
-    let gpu_ms =
-        jobs.iter().map(|job| job.duration_ms * u64::from(job.nodes) * u64::from(job.gpus));
+    let gpu_ms = jobs
+        .iter()
+        .map(|job| job.duration_ms * u64::from(job.node_count) * u64::from(job.gpus_per_node));
     println!("jobs {} jobs", jobs.len());
     println!("work {} GPU-hours", gpu_ms.sum::<u64>() / 3_600_000);
-    let settings = Settings { boot_ms, idle_ms, fixed: None };
+    let settings =
+        Settings { boot_duration_ms: boot_ms, idle_timeout_ms: idle_ms, fixed_size: None };
     let autoscaled = replay::replay(&jobs, settings);
-    report_replay("autoscaling", &autoscaled);
-    report_replay(
+    print_replay_outcome("autoscaling", &autoscaled);
+    print_replay_outcome(
         "fixed",
-        &replay::replay(&jobs, Settings { fixed: Some(autoscaled.peak), ..settings }),
+        &replay::replay(&jobs, Settings { fixed_size: Some(autoscaled.machines_peak), ..settings }),
     );
     println!("elapsed {} ms", started_at.elapsed().as_millis());
     true
 }
 
-fn report_replay(pool_name: &str, outcome: &Outcome) {
+fn print_replay_outcome(pool_name: &str, outcome: &Outcome) {
     let hours = |ms: u64| ms / 3_600_000;
-    println!("{pool_name}_machine_time {} hours", hours(outcome.machine_ms));
+    println!("{pool_name}_machine_time {} hours", hours(outcome.machine_time_ms));
     println!(
         "{pool_name}_until_last_submission {} hours",
-        hours(outcome.machine_ms_while_submitting)
+        hours(outcome.machine_time_until_last_submission_ms)
     );
-    println!("{pool_name}_peak {} machines", outcome.peak);
-    println!("{pool_name}_ordered {} machines", outcome.ordered);
-    println!("{pool_name}_deleted_unused {} machines", outcome.unused);
+    println!("{pool_name}_peak {} machines", outcome.machines_peak);
+    println!("{pool_name}_ordered {} machines", outcome.ordered_machine_count);
+    println!("{pool_name}_deleted_unused {} machines", outcome.unused_machine_count);
     println!("{pool_name}_wait_mean {} ms", outcome.mean_wait_ms());
     for percent in [50, 95, 99, 100] {
-        println!("{pool_name}_wait_p{percent} {} ms", outcome.wait_ms(percent));
+        println!("{pool_name}_wait_p{percent} {} ms", outcome.wait_percentile_ms(percent));
     }
 }
 
 /// Runs `yard-sim run`.
-fn run_command(args: &Run) -> bool {
+fn run_selected_seeds(args: &RunArgs) -> bool {
     if let Some(seed) = args.seed
         && args.trace
     {
@@ -300,7 +314,7 @@ fn run_command(args: &Run) -> bool {
         (None, Some(count)) => random_seeds(count),
         (None, None) => (args.from..args.from + args.seeds.unwrap_or(100)).collect(),
     };
-    run_many(&seeds, args.threads)
+    run_seeds_and_report(&seeds, args.threads)
 }
 
 /// Draws seeds from the operating system, and prints them so that a failure can be reproduced.
@@ -318,7 +332,7 @@ fn random_seeds(count: u64) -> Vec<u64> {
 }
 
 /// Runs seeds until the first violation, prints the totals, and checks the coverage.
-fn run_many(seeds: &[u64], threads: usize) -> bool {
+fn run_seeds_and_report(seeds: &[u64], threads: usize) -> bool {
     let started_at = Instant::now();
     let is_terminal = std::io::stderr().is_terminal();
     let violations_max = 1;
@@ -330,45 +344,45 @@ fn run_many(seeds: &[u64], threads: usize) -> bool {
     if is_terminal {
         eprintln!();
     }
-    report(&totals, started_at.elapsed().as_millis());
+    print_totals(&totals, started_at.elapsed().as_millis());
     totals.violations.is_empty() && check_coverage(&totals.coverage, seeds)
 }
 
 /// Prints the totals, one per line as `name value unit`, and then the violations.
-fn report(totals: &Totals, elapsed_ms: u128) {
+fn print_totals(totals: &Totals, elapsed_ms: u128) {
     let stats = &totals.stats;
     let coverage = &totals.coverage;
-    println!("seeds {} runs", totals.seeds);
-    println!("applied_commands {} commands", stats.commands);
-    println!("tasks_ended {} tasks", stats.tasks_ended);
-    println!("faults {} faults", stats.faults);
-    println!("elections {} leaders", stats.leaders);
-    println!("snapshots {} snapshots", stats.snapshots);
-    println!("events {} events", stats.events);
-    println!("inputs_copied {} GiB", stats.copied_gib);
-    println!("inputs_found {} GiB", stats.found_gib);
-    println!("virtual_time {} hours", totals.virtual_us / 3_600_000_000);
-    if let Some((commands, tasks, faults)) = totals.least {
+    println!("seeds {} runs", totals.seed_count);
+    println!("applied_commands {} commands", stats.commands_applied);
+    println!("tasks_ended {} tasks", stats.tasks_finished);
+    println!("faults {} faults", stats.faults_injected);
+    println!("elections {} leaders", stats.elections_won);
+    println!("snapshots {} snapshots", stats.snapshots_taken);
+    println!("events {} events", stats.events_handled);
+    println!("inputs_copied {} GiB", stats.inputs_copied_gib);
+    println!("inputs_found {} GiB", stats.inputs_cached_gib);
+    println!("virtual_time {} hours", totals.virtual_duration_us / 3_600_000_000);
+    if let Some((commands, tasks, faults)) = totals.run_minimums {
         println!("applied_commands_least {commands} commands");
         println!("tasks_ended_least {tasks} tasks");
         println!("faults_least {faults} faults");
     }
     for point in POINTS {
-        println!("reached_{} {} seeds", point.replace(' ', "_"), coverage.count(point));
+        println!("reached_{} {} seeds", point.replace(' ', "_"), coverage.run_count(point));
     }
     println!("elapsed {}.{:03} seconds", elapsed_ms / 1_000, elapsed_ms % 1_000);
     println!("violations {} violations", totals.violations.len());
     for (seed, violation) in &totals.violations {
-        println!("broken {} seed {seed}: {}", violation.rule, violation.what);
+        println!("broken {} seed {seed}: {}", violation.rule, violation.description);
         println!("replay: cargo run --profile sim -p yard-sim -- run --seed {seed} --trace");
     }
 }
 
 /// Prints each coverage point that the seeds failed to reach; returns whether there is none.
 fn check_coverage(coverage: &Coverage, seeds: &[u64]) -> bool {
-    let missing_points = coverage.missing(seeds);
+    let missing_points = coverage.missing_points(seeds);
     for point in &missing_points {
-        let reached_count = coverage.count(point);
+        let reached_count = coverage.run_count(point);
         let seed_count = seeds.len();
         println!(
             "coverage gate failed: \"{point}\" was reached by {reached_count} of {seed_count} seeds"
@@ -385,13 +399,13 @@ fn check_coverage(coverage: &Coverage, seeds: &[u64]) -> bool {
 
 /// Runs each of the first `seed_count` seeds twice, and returns whether both runs of each are
 /// identical.
-fn meta(seed_count: u64) -> bool {
+fn check_determinism(seed_count: u64) -> bool {
     (1..=seed_count).all(|seed| {
         let with_trace = true;
         let first_run = run_seed(seed, with_trace);
         let second_run = run_seed(seed, with_trace);
-        let is_identical =
-            first_run.trace == second_run.trace && first_run.virtual_us == second_run.virtual_us;
+        let is_identical = first_run.trace == second_run.trace
+            && first_run.virtual_duration_us == second_run.virtual_duration_us;
         println!("seed {seed}: {}", if is_identical { "the same twice" } else { "DIFFERS" });
         is_identical
     })
@@ -400,7 +414,7 @@ fn meta(seed_count: u64) -> bool {
 /// Runs the simulator with each mutant, or with `only_name`, and returns whether all were caught.
 fn try_mutants(only_name: Option<&str>, threads: usize, should_record: bool) -> bool {
     let root = std::env::current_dir().expect("there is a current directory");
-    let program = match mutants::build(&root) {
+    let program = match mutants::find_or_build_simulator(&root) {
         Ok(program) => program,
         Err(error) => {
             eprintln!("error: the build with mutants failed: {error}");
@@ -419,7 +433,7 @@ fn try_mutants(only_name: Option<&str>, threads: usize, should_record: bool) -> 
                 seed_lines += &format!("{} {}\n", mutant.name, mutants::seed_of(&line));
                 format!("caught: {line}")
             }
-            Verdict::FailsAnyway(line) => {
+            Verdict::FailsWithoutMutant(line) => {
                 missed_count += 1;
                 format!("MISSED; its seed also fails without the bug: {line}")
             }
@@ -430,7 +444,7 @@ fn try_mutants(only_name: Option<&str>, threads: usize, should_record: bool) -> 
         };
         tried_count += 1;
         let elapsed_ms = started_at.elapsed().as_millis();
-        println!("{} ({}), {elapsed_ms} ms: {summary}", mutant.name, mutant.breaks);
+        println!("{} ({}), {elapsed_ms} ms: {summary}", mutant.name, mutant.description);
     }
     println!("mutants {tried_count} mutants");
     println!("mutants_missed {missed_count} mutants");

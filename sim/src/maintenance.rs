@@ -3,55 +3,56 @@
 use crate::agent_host::{AgentHost, PendingMaintenance};
 use crate::clock::MS;
 use crate::leader::{Proposal, Waiter};
-use crate::message::{Event, Fault, Message, Party};
+use crate::message::{Event, FaultEvent, Message, Party};
 use crate::world::World;
 use yard_common::id::NodeId;
-use yard_core::agent::Lease;
+use yard_core::agent::LeaseDeadlines;
 use yard_core::command::{Actor, Command, NodeCommand};
 use yard_core::lease::times::maintenance_until_ms;
 
 impl World {
     /// Lets a connected agent request a maintenance window. It stops only when that is granted.
-    pub fn leave(&mut self, machine_index: usize) {
-        let duration_ms = self.rng_faults.pick(&[3_000, 20_000, 60_000]);
+    pub fn request_maintenance(&mut self, machine_index: usize) {
+        let duration_ms = self.fault_rng.pick(&[3_000, 20_000, 60_000]);
         let machine = &mut self.machines[machine_index];
         let requested_at_ms = machine.clock.now_ms(self.now_us);
         let Some(host) = machine.agent.as_mut().filter(|host| host.is_connected()) else { return };
         // Set before the request is sent: the leader may grant it even if the response is lost.
-        machine.left = true;
-        host.leaves = Some(PendingMaintenance { requested_at_ms, duration_ms });
+        machine.is_in_maintenance = true;
+        host.pending_maintenance = Some(PendingMaintenance { requested_at_ms, duration_ms });
         let (stream_id, recipient) = host.connection();
         self.send(
             Party::Machine(machine_index),
             recipient,
-            Message::Away { stream: stream_id, for_ms: duration_ms, ends: false },
+            Message::MaintenanceRequest { stream_id, duration_ms, ends_window: false },
         );
     }
 
     /// Reports an agent's return from maintenance, at each hello until the leader confirms it.
     /// Current agents wait for a valid lease first; those of the previous version do not.
-    pub fn say_back(&mut self, machine_index: usize) {
+    pub fn report_return_from_maintenance(&mut self, machine_index: usize) {
         let machine = &self.machines[machine_index];
         let now_ms = machine.clock.now_ms(self.now_us);
         let acts_like_old_agent = machine_index.is_multiple_of(2);
         let should_report = |host: &&AgentHost| {
-            machine.left
+            machine.is_in_maintenance
                 && host.is_connected()
-                && host.leaves.is_none()
-                && (acts_like_old_agent || host.holder.may_start(now_ms))
+                && host.pending_maintenance.is_none()
+                && (acts_like_old_agent || host.lease_holder.may_start(now_ms))
         };
         let Some(host) = machine.agent.as_ref().filter(should_report) else { return };
-        let ends_window = machine.lease.is_none_or(|lease| lease.maintenance_ms <= now_ms);
+        let ends_window =
+            machine.lease_deadlines.is_none_or(|lease| lease.maintenance_until_ms <= now_ms);
         let (stream_id, recipient) = host.connection();
         self.send(
             Party::Machine(machine_index),
             recipient,
-            Message::Away { stream: stream_id, for_ms: 0, ends: ends_window },
+            Message::MaintenanceRequest { stream_id, duration_ms: 0, ends_window },
         );
     }
 
     /// Proposes an agent's maintenance request, or with a duration of 0 its return.
-    pub fn on_away(
+    pub fn on_maintenance_request(
         &mut self,
         member_index: usize,
         machine_index: usize,
@@ -59,18 +60,21 @@ impl World {
         duration_ms: u64,
         ends_window: bool,
     ) {
-        let Some(leadership) = self.members[member_index].lead() else { return };
-        if leadership.sessions.get(&machine_index).is_none_or(|session| session.stream != stream_id)
+        let Some(leadership) = self.members[member_index].leadership_mut() else { return };
+        if leadership
+            .sessions
+            .get(&machine_index)
+            .is_none_or(|session| session.stream_id != stream_id)
         {
             return;
         }
         let node = NodeId(machine_index as u32);
         let command = Command::Node(match duration_ms {
-            0 if !ends_window => NodeCommand::Back(node),
-            duration_ms => NodeCommand::Maintenance { node, for_ms: duration_ms },
+            0 if !ends_window => NodeCommand::AgentBack(node),
+            duration_ms => NodeCommand::Maintenance { node, duration_ms },
         });
-        let waiter = Waiter::Away { machine_index, stream_id, duration_ms };
-        self.enqueue(
+        let waiter = Waiter::AgentMaintenance { machine_index, stream_id, duration_ms };
+        self.enqueue_proposal(
             member_index,
             Proposal { actor: Actor::Node(node), request: None, command, waiter },
         );
@@ -78,7 +82,12 @@ impl World {
 
     /// Handles the leader's confirmation of a maintenance window, which stops the agent, or of the
     /// agent's return.
-    pub fn on_granted(&mut self, machine_index: usize, stream_id: u64, duration_ms: u64) {
+    pub fn on_maintenance_granted(
+        &mut self,
+        machine_index: usize,
+        stream_id: u64,
+        duration_ms: u64,
+    ) {
         let machine = &mut self.machines[machine_index];
         let is_same_stream = |host: &&mut AgentHost| {
             let (current_stream_id, _) = host.connection();
@@ -86,25 +95,30 @@ impl World {
         };
         let Some(host) = machine.agent.as_mut().filter(is_same_stream) else { return };
         if duration_ms == 0 {
-            machine.left = false;
-            return self.reached("agent came back from maintenance");
+            machine.is_in_maintenance = false;
+            return self.record_coverage("agent came back from maintenance");
         }
-        let Some(request) = host.leaves.filter(|request| request.duration_ms == duration_ms) else {
+        let Some(request) =
+            host.pending_maintenance.filter(|request| request.duration_ms == duration_ms)
+        else {
             return;
         };
         let window_ends_at_ms = maintenance_until_ms(request.requested_at_ms, duration_ms);
-        let lease = host.holder.deadlines();
-        if machine.shims.values().any(|shim| shim.has_guardian()) {
-            self.hold_lease(machine_index, Lease { maintenance_ms: window_ends_at_ms, ..lease });
+        let lease = host.lease_holder.deadlines();
+        if machine.shims.values().any(|shim| shim.enforces_deadline()) {
+            self.publish_lease_deadlines(
+                machine_index,
+                LeaseDeadlines { maintenance_until_ms: window_ends_at_ms, ..lease },
+            );
         }
-        self.note(|_| format!("agent {machine_index} leaves for {duration_ms} ms"));
+        self.write_trace(|_| format!("agent {machine_index} leaves for {duration_ms} ms"));
         self.machines[machine_index].agent = None;
-        self.machines[machine_index].away_until_us = self.now_us + duration_ms * MS;
-        self.machines[machine_index].away_from_us = self.now_us;
+        self.machines[machine_index].maintenance_ends_at_us = self.now_us + duration_ms * MS;
+        self.machines[machine_index].maintenance_started_at_us = self.now_us;
         // The node may be marked `Lost` as soon as the window ends, so its faults must be updated
         // then.
-        self.after(duration_ms * MS, Event::Fault(Fault::LeaveOver));
-        let wait_us = self.rng.magnitude(50, 40_000) * MS;
-        self.after(wait_us, Event::Fault(Fault::AgentUp(machine_index)));
+        self.schedule_after(duration_ms * MS, Event::Fault(FaultEvent::MaintenanceExpired));
+        let wait_us = self.rng.log_uniform(50, 40_000) * MS;
+        self.schedule_after(wait_us, Event::Fault(FaultEvent::StartAgent(machine_index)));
     }
 }

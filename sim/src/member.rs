@@ -1,9 +1,9 @@
 //! A simulated coordinator, or Raft member: its disk, its replica of the state, and its lease
 //! grantor.
 
-use crate::clock::{Clock, Us};
-use crate::leader::Lead;
-use crate::log::{Disk, NOBODY, Position};
+use crate::clock::{Clock, Micros};
+use crate::leader::Leadership;
+use crate::log::{Disk, LogPosition, NO_LEADER};
 use std::collections::BTreeSet;
 use yard_common::id::MemberId;
 use yard_core::clock::ClusterClock;
@@ -18,57 +18,57 @@ pub struct Member {
     /// The member id, which is never reused.
     pub id: MemberId,
     /// How often the coordinator has started. Events for an earlier process are ignored.
-    pub life: u32,
+    pub start_count: u32,
     /// Whether the process is running.
-    pub up: bool,
+    pub is_up: bool,
     /// Whether the coordinator is part of the cluster. False for a spare, and after its
     /// replacement.
-    pub enrolled: bool,
+    pub is_enrolled: bool,
     /// The boot clock and the wall clock.
     pub clock: Clock,
     /// The coordinator's estimate of the cluster time.
-    pub time: ClusterClock,
+    pub cluster_clock: ClusterClock,
     /// The Raft log, the snapshot, the vote and the lease promises.
     pub disk: Disk,
     /// When the latest scheduled flush starts, and when it finishes. Writes that arrive before its
     /// start share it.
-    pub disk_busy_us: (Us, Us),
+    pub next_flush_span_us: (Micros, Micros),
     /// The factor by which flushes are slower than usual.
-    pub disk_factor: u64,
+    pub disk_slowdown_factor: u64,
     /// An injected fault: whether the next flush fails.
-    pub disk_fails: bool,
+    pub should_fail_flush: bool,
     /// The Raft role.
     pub role: Role,
     /// The index of the leader, as far as this coordinator knows.
-    pub hint: Option<usize>,
+    pub leader_hint: Option<usize>,
     /// When the last message from a leader arrived, or else when the coordinator started.
-    pub heard_us: Us,
+    pub last_leader_contact_at_us: Micros,
     /// The highest term in any vote response. The next campaign uses a higher one.
-    pub term_seen: u64,
+    pub highest_seen_term: u64,
     /// The index up to which the log is known to match that of the current leader. Entries beyond
     /// it may come from an earlier leader, and must not be acknowledged to this one.
-    pub agreed: u64,
+    pub matched_index: u64,
     /// The index of the last entry that is known to be committed.
-    pub commit: u64,
+    pub commit_index: u64,
     /// The last applied entry.
-    pub applied: Position,
+    pub last_applied: LogPosition,
     /// The replica of the state.
     pub state: State,
     /// Renews the nodes' leases, or promises not to.
     pub grantor: LeaseGrantor,
     /// The scheduler's cache.
-    pub cache: Cache,
+    pub scheduler_cache: Cache,
 }
 
 /// Why a coordinator stops, which decides whether it loses data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Stop {
+pub enum StopCause {
     /// The process crashes. No written data is lost.
     Crash,
     /// A flush fails, so the process exits. The kernel may have dropped unflushed writes.
-    Disk,
+    FlushFailure,
     /// The host loses power. Unflushed writes may be lost.
-    Power,
+    PowerLoss,
 }
 
 /// A coordinator's Raft role.
@@ -79,7 +79,7 @@ pub enum Role {
     /// Campaigns, and has the votes of these members.
     Candidate(BTreeSet<MemberId>),
     /// Considers itself the leader, although it may already be deposed.
-    Leader(Box<Lead>),
+    Leader(Box<Leadership>),
 }
 
 impl Member {
@@ -90,30 +90,30 @@ impl Member {
         let grantor = LeaseGrantor::new(id, state.membership.clone(), LeaseTimes::DEFAULT, 0);
         Member {
             id,
-            life: 0,
-            up: false,
-            enrolled: false,
+            start_count: 0,
+            is_up: false,
+            is_enrolled: false,
             clock,
-            time: ClusterClock::default(),
+            cluster_clock: ClusterClock::default(),
             disk: Disk::new(voters),
-            disk_busy_us: (0, 0),
-            disk_factor: 1,
-            disk_fails: false,
+            next_flush_span_us: (0, 0),
+            disk_slowdown_factor: 1,
+            should_fail_flush: false,
             role: Role::Follower,
-            hint: None,
-            heard_us: 0,
-            term_seen: 0,
-            agreed: 0,
-            commit: 0,
-            applied: Position { leader: NOBODY, index: 0 },
+            leader_hint: None,
+            last_leader_contact_at_us: 0,
+            highest_seen_term: 0,
+            matched_index: 0,
+            commit_index: 0,
+            last_applied: LogPosition { leader: NO_LEADER, index: 0 },
             state,
             grantor,
-            cache: Cache::default(),
+            scheduler_cache: Cache::default(),
         }
     }
 
     /// The leader's state, if the coordinator has that role.
-    pub fn lead(&mut self) -> Option<&mut Lead> {
+    pub fn leadership_mut(&mut self) -> Option<&mut Leadership> {
         match &mut self.role {
             Role::Leader(leadership) => Some(leadership),
             Role::Follower | Role::Candidate(_) => None,
@@ -122,24 +122,24 @@ impl Member {
 
     /// Whether the coordinator has the leader's role, and has applied its own first entry.
     #[must_use]
-    pub fn leads(&self) -> bool {
-        matches!(&self.role, Role::Leader(leadership) if leadership.started)
+    pub fn is_active_leader(&self) -> bool {
+        matches!(&self.role, Role::Leader(leadership) if leadership.has_started)
     }
 
     /// The current cluster time, as this coordinator estimates it.
     #[must_use]
-    pub fn cluster_ms(&self, now_us: Us) -> u64 {
-        self.time.now_ms(self.local_ms(now_us))
+    pub fn cluster_now_ms(&self, now_us: Micros) -> u64 {
+        self.cluster_clock.now_ms(self.local_now_ms(now_us))
     }
 
     /// Advances the estimate of the cluster time to at least `cluster_ms`.
-    pub fn hear_time(&mut self, cluster_ms: u64, now_us: Us) {
-        self.time.hear(cluster_ms, self.clock.now_ms(now_us));
+    pub fn advance_cluster_clock(&mut self, cluster_ms: u64, now_us: Micros) {
+        self.cluster_clock.observe_entry(cluster_ms, self.clock.now_ms(now_us));
     }
 
     /// The current reading of the boot clock.
     #[must_use]
-    pub fn local_ms(&self, now_us: Us) -> u64 {
+    pub fn local_now_ms(&self, now_us: Micros) -> u64 {
         self.clock.now_ms(now_us)
     }
 }

@@ -1,13 +1,15 @@
 //! The events of the simulation, and the messages between its parties.
 
-use crate::log::{Entry, Position, Snapshot};
+use crate::log::{Entry, LogPosition, Snapshot};
 use std::rc::Rc;
 use yard_common::id::{LeaderId, LeaseId, MemberId, NodeId, RequestId, Sequence};
-use yard_core::agent::{AssignmentId, Desired, Report, ShimEvent};
+use yard_core::agent::{AssignmentId, DesiredSet, Report, ShimEvent};
 use yard_core::command::{Actor, Command, Inventory, Rejection, Reply};
-use yard_core::lease::Intent;
-use yard_core::lease::{Ack, LeaseVote, Question, Receipt, Refusal, Renewal, Terms};
-use yard_core::locality::Kept;
+use yard_core::lease::PendingPromise;
+use yard_core::lease::{
+    ArbiterTerms, LeaseVote, Renewal, RenewalAck, RenewalRefusal, TermsAck, VouchQuery,
+};
+use yard_core::locality::CacheEntry;
 
 /// A sender or recipient of messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -27,40 +29,46 @@ pub enum Party {
 #[derive(Debug)]
 pub enum Event {
     /// A message arrives.
-    Arrive { from: Party, to: Party, message: Box<Message> },
+    MessageArrived { from: Party, to: Party, message: Box<Message> },
     /// A coordinator's flush finishes.
-    Synced { member: usize, life: u32, done: Box<Done> },
+    DiskFlushed { member_index: usize, start_count: u32, write: Box<PendingWrite> },
     /// A coordinator checks whether its election timeout has expired.
-    Election { member: usize, life: u32 },
+    ElectionTimer { member_index: usize, start_count: u32 },
     /// A timer of a leader fires.
-    Lead { member: usize, life: u32, leader: LeaderId, what: LeaderWork },
+    LeaderTimer { member_index: usize, start_count: u32, leader: LeaderId, work: LeaderWork },
     /// A timer of an agent fires.
-    Agent { machine: usize, life: u32, what: AgentWork },
+    AgentTimer { machine_index: usize, start_count: u32, work: AgentWork },
     /// A machine checks the kill deadlines of its shims.
-    Deadline { machine: usize, boot: u64 },
+    DeadlineCheck { machine_index: usize, boot_count: u64 },
     /// A shim reaches the next step of its work.
-    Shim { machine: usize, boot: u64, id: AssignmentId, nth: u64, what: ShimWork },
+    ShimTimer {
+        machine_index: usize,
+        boot_count: u64,
+        id: AssignmentId,
+        shim_generation: u64,
+        work: ShimWork,
+    },
     /// A shim's event reaches the agent.
-    ShimSaid { machine: usize, life: u32, id: AssignmentId, event: ShimEvent },
+    ShimEventArrived { machine_index: usize, start_count: u32, id: AssignmentId, event: ShimEvent },
     /// A client sends a new request, or retries its pending one.
-    Client { client: usize, nth: u64 },
+    ClientTimer { client_index: usize, timer_generation: u64 },
     /// A fault is injected, or ends.
-    Fault(Fault),
+    Fault(FaultEvent),
     /// The simulator audits the state, and advances the phase of the run.
-    Oversee,
+    SuperviseRun,
 }
 
 /// The work that a leader's timer triggers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaderWork {
     /// Sends a Raft heartbeat to each follower.
-    Beat,
+    Heartbeat,
     /// Appends the queued proposals to the log.
-    Flush,
+    ProposeBatch,
     /// Runs the scheduler.
     Plan,
     /// Runs the failure detector, and advances searches.
-    Sweep,
+    DetectFailures,
     /// Fires the state's timers that are due.
     Tick,
 }
@@ -69,9 +77,9 @@ pub enum LeaderWork {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AgentWork {
     /// Renews the lease with every coordinator.
-    Renew,
+    RenewLease,
     /// Sends a hello on the control stream.
-    Hello,
+    SendHello,
     /// Fires a timer of the automaton.
     Tick,
 }
@@ -80,15 +88,15 @@ pub enum AgentWork {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ShimWork {
     /// The preparation succeeds or fails.
-    Prepared,
+    PreparationFinished,
     /// The ranks of the current task exit without having been stopped.
-    Finished,
+    RanksFinished,
     /// The ranks exit because of the stop signal.
-    Obeyed,
+    RanksStopped,
     /// The ranks save and exit with 0, because a stopped peer asked them to.
-    Followed,
+    RanksFollowedPeer,
     /// The current task may have reached its time limit.
-    TimeUp,
+    TimeLimitCheck,
     /// The kill has reached the last process.
     Killed,
     /// All processes have been reaped.
@@ -97,100 +105,114 @@ pub enum ShimWork {
 
 /// A coordinator's write that waits for a flush, with the data needed to continue afterwards.
 #[derive(Debug)]
-pub enum Done {
+pub enum PendingWrite {
     /// A vote, and the reply to send once it is durable.
     Vote { vote: LeaderId, reply: Option<(Party, Message)> },
     /// The log entries up to and including `last_position`.
-    Log { upto: Position },
+    Log { last_position: LogPosition },
     /// A lease promise. `promise_count` is the number of promises on the disk, including this one.
-    Promise { count: usize, intent: Intent },
+    Promise { promise_count: usize, intent: PendingPromise },
 }
 
 /// A scheduled step of fault injection or of the recovery from a fault.
 #[derive(Clone, Debug)]
-pub enum Fault {
+pub enum FaultEvent {
     /// Injects a random fault, and schedules the next one.
-    Next,
+    InjectNext,
     /// Heals the network partition with this id.
-    Mend(u64),
+    HealPartition(u64),
     /// Restarts the coordinator with this index.
-    MemberUp(usize),
+    StartMember(usize),
     /// Boots the machine with this index.
-    MachineUp(usize),
+    BootMachine(usize),
     /// Resumes the frozen machine with this index.
-    Thaw(usize),
+    ThawMachine(usize),
     /// Restarts the agent of the machine with this index.
-    AgentUp(usize),
+    StartAgent(usize),
     /// Lets the coordinator with this index start an election.
     Campaign(usize),
     /// Restores the normal disk speed of the coordinator with this index.
-    DiskFast(usize),
+    RestoreDiskSpeed(usize),
     /// Ends the random loss, duplication and extra delay of messages.
-    Calm,
+    EndLossyNetwork,
     /// An agent's maintenance window ends. The event only triggers the update of the machines'
     /// faults that follows every fault event.
-    LeaveOver,
+    MaintenanceExpired,
 }
 
 /// A message between two parties.
 #[derive(Clone, Debug)]
 pub enum Message {
     /// A candidate requests a vote.
-    VoteAsk { candidate: LeaderId, last: Position },
+    VoteRequest { candidate: LeaderId, last_position: LogPosition },
     /// The response to a candidate, with the voter's current `vote`.
-    VoteSay { candidate: LeaderId, granted: bool, vote: LeaderId },
+    VoteResponse { candidate: LeaderId, is_granted: bool, vote: LeaderId },
     /// The log entries after `previous_position`. Also serves as Raft's heartbeat.
-    Append { leader: LeaderId, previous: Position, entries: Vec<Rc<Entry>>, commit: u64 },
+    AppendEntries {
+        leader: LeaderId,
+        previous_position: LogPosition,
+        entries: Vec<Rc<Entry>>,
+        commit_index: u64,
+    },
     /// A snapshot, for a follower that needs compacted entries.
-    Install { leader: LeaderId, snapshot: Rc<Snapshot>, commit: u64 },
+    InstallSnapshot { leader: LeaderId, snapshot: Rc<Snapshot>, commit_index: u64 },
     /// A follower's response. On success, its log is durable and matches the leader's up to
     /// `index`. Otherwise, `index` is the last one at which the logs may match.
-    AppendSay { leader: LeaderId, ok: bool, index: u64, vote: LeaderId },
+    AppendResponse { leader: LeaderId, is_success: bool, index: u64, vote: LeaderId },
     /// A node renews its lease.
-    Renew(Renewal),
+    LeaseRenewal(Renewal),
     /// A coordinator acknowledges a renewal.
-    Ack(Ack),
+    LeaseAck(RenewalAck),
     /// A coordinator refuses a renewal.
-    Refuse(Refusal),
+    LeaseRefusal(RenewalRefusal),
     /// The leader asks a coordinator for the nodes' heartbeat ages, and for promises not to renew
     /// these leases.
-    Sweep { leader: LeaderId, asks: Vec<(NodeId, LeaseId)> },
+    LivenessQuery { leader: LeaderId, promise_requests: Vec<(NodeId, LeaseId)> },
     /// A coordinator's response to a liveness query.
-    Swept { leader: LeaderId, member: MemberId, silent: Vec<(NodeId, u64)>, said: Vec<LeaseVote> },
+    LivenessResponse {
+        leader: LeaderId,
+        member: MemberId,
+        heartbeat_ages_ms: Vec<(NodeId, u64)>,
+        votes: Vec<LeaseVote>,
+    },
     /// A client requests a command.
-    Ask { request: RequestId, actor: Actor, command: Rc<Command> },
+    ClientRequest { request: RequestId, actor: Actor, command: Rc<Command> },
     /// The response to a client. A `result` of `None` means that the client must retry, at the
     /// hinted coordinator if there is one.
-    Answer { request: RequestId, answer: Option<Result<Reply, Rejection>>, hint: Option<usize> },
+    ClientResponse {
+        request: RequestId,
+        result: Option<Result<Reply, Rejection>>,
+        leader_hint: Option<usize>,
+    },
     /// An agent opens a control stream to the leader, or sends a heartbeat on it.
     Hello(Box<Hello>),
     /// The leader has opened a session for the stream, and waits for the agent's second message.
-    Opened { stream: u64, session: u64 },
+    SessionOpened { stream_id: u64, session_id: u64 },
     /// The leader's answer to a hello, or its push of a new desired set.
     Welcome {
-        stream: u64,
-        heard: Sequence,
+        stream_id: u64,
+        last_committed_report: Sequence,
         /// The arbiter terms, unless the agent already has them. It stores them before it obeys the
         /// desired set.
-        terms: Option<Rc<Terms>>,
+        terms: Option<Rc<ArbiterTerms>>,
         /// The desired set, if it is newer than the agent's.
-        desired: Option<Rc<Desired>>,
+        desired: Option<Rc<DesiredSet>>,
     },
     /// A node without a lease polls an arbiter.
-    AskArbiter { question: Question, sent_ms: u64 },
+    ArbiterQuery { question: VouchQuery, sent_at_ms: u64 },
     /// An arbiter vouches for the node that polled it at `sent_at_ms`.
-    Vouch { sent_ms: u64 },
+    Vouch { sent_at_ms: u64 },
     /// A coordinator closes or refuses a control stream.
-    Goodbye { stream: u64, hint: Option<usize> },
+    StreamClosed { stream_id: u64, leader_hint: Option<usize> },
     /// A batch of an agent's reports. Batches are numbered from 0 within a stream.
-    Reports { stream: u64, nth: u64, reports: Vec<Report> },
+    Reports { stream_id: u64, batch_number: u64, reports: Vec<Report> },
     /// The reports up to `last_sequence` are committed.
-    Reported { stream: u64, upto: Sequence },
+    ReportsCommitted { stream_id: u64, last_sequence: Sequence },
     /// An agent requests a maintenance window, or with a duration of 0 reports its return.
     /// `ends_window` means that no rank relies on the rest of the window, so it can end now.
-    Away { stream: u64, for_ms: u64, ends: bool },
+    MaintenanceRequest { stream_id: u64, duration_ms: u64, ends_window: bool },
     /// The maintenance request is committed.
-    Granted { stream: u64, for_ms: u64 },
+    MaintenanceGranted { stream_id: u64, duration_ms: u64 },
     /// The commands that a deposed leader had queued, which it forwards to the new leader.
     Forward { commands: Vec<(yard_core::command::Envelope, Command)> },
 }
@@ -199,20 +221,20 @@ pub enum Message {
 #[derive(Clone, Debug)]
 pub struct Hello {
     /// The number of report batches sent on the stream so far.
-    pub sent: u64,
+    pub sent_batch_count: u64,
     /// The id of the stream, which is new for each connection.
-    pub stream: u64,
+    pub stream_id: u64,
     /// The session whose `SessionOpened` this hello answers, which makes it the stream's second
     /// message.
-    pub confirms: Option<u64>,
+    pub confirmed_session_id: Option<u64>,
     /// The machine's current inventory.
     pub inventory: Rc<Inventory>,
     /// The fence of the desired set that the agent obeys.
     pub fence: yard_core::agent::Fence,
     /// The agent's lease, if it is valid now.
-    pub held: Option<LeaseId>,
+    pub held_lease: Option<LeaseId>,
     /// The job inputs in the machine's cache.
-    pub kept: Vec<Kept>,
+    pub cached_inputs: Vec<CacheEntry>,
     /// The receipt for the latest arbiter terms.
-    pub receipt: Option<Receipt>,
+    pub terms_receipt: Option<TermsAck>,
 }

@@ -2,7 +2,7 @@
 //! `mutant!("name")`, in the product's decision code or in the simulator's driver of it. The
 //! simulator must catch every one.
 
-use crate::progress::FIRST_SEED;
+use crate::progress::FIRST_SEARCH_SEED;
 use crate::{cuts, pools, shared};
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -13,13 +13,13 @@ pub struct Mutant {
     /// The name in `mutant!("..")`.
     pub name: &'static str,
     /// A description of the bug.
-    pub breaks: &'static str,
+    pub description: &'static str,
     /// The invariant that is expected to catch the bug. Another one may catch it first.
     pub caught_by: &'static str,
 }
 
 const fn mutant(name: &'static str, description: &'static str, caught_by: &'static str) -> Mutant {
-    Mutant { name, breaks: description, caught_by }
+    Mutant { name, description, caught_by }
 }
 
 /// All mutants. Bugs in the details of the lease rules are left to the exhaustive model check in
@@ -162,9 +162,9 @@ pub const MUTANTS: &[Mutant] = &[
 ];
 
 /// The maximum number of seeds to try for one mutant, as a command-line argument.
-const SEEDS: &str = "1000";
+const SEED_COUNT_MAX: &str = "1000";
 /// The same for the subcommands `pools` and `shared`, whose runs are much shorter.
-const POOL_SEEDS: &str = "10000";
+const SHORT_RUN_SEED_COUNT_MAX: &str = "10000";
 /// The file of recorded seeds, relative to the repository root.
 pub const RECORDED_SEEDS_FILE: &str = "sim/mutant-seeds.txt";
 /// Lines of `NAME SEED`: the seed that last caught each mutant. An outdated line only costs time.
@@ -177,7 +177,7 @@ pub enum Verdict {
     Caught(String),
     /// The seed that caught the mutant also fails without it. Holds the output line of that
     /// failure.
-    FailsAnyway(String),
+    FailsWithoutMutant(String),
     /// No seed caught the mutant.
     Missed,
 }
@@ -187,7 +187,7 @@ pub enum Verdict {
 ///
 /// # Errors
 /// If cargo cannot be started, or if the build fails. The error then holds cargo's stderr.
-pub fn build(root: &Path) -> std::io::Result<PathBuf> {
+pub fn find_or_build_simulator(root: &Path) -> std::io::Result<PathBuf> {
     if cfg!(feature = "mutants") {
         return std::env::current_exe();
     }
@@ -222,25 +222,25 @@ pub fn try_mutant(program: &Path, mutant: &Mutant, threads: usize) -> std::io::R
         return Ok(violation.map_or(Verdict::Missed, Verdict::Caught));
     }
     let threads = threads.to_string();
-    let (subcommand, seed_count) = if pools::RULES.contains(&mutant.caught_by) {
-        ("pools", POOL_SEEDS)
-    } else if shared::RULES.contains(&mutant.caught_by) {
-        ("shared", POOL_SEEDS)
+    let (subcommand, seed_count) = if pools::INVARIANTS.contains(&mutant.caught_by) {
+        ("pools", SHORT_RUN_SEED_COUNT_MAX)
+    } else if shared::INVARIANTS.contains(&mutant.caught_by) {
+        ("shared", SHORT_RUN_SEED_COUNT_MAX)
     } else {
-        ("run", SEEDS)
+        ("run", SEED_COUNT_MAX)
     };
     let last_catching_seed = recorded_seed(mutant.name);
     let replay_arguments = last_catching_seed.map(|seed| vec![subcommand, "--seed", seed]);
     // Only high seeds have searches and batch scoring jobs, which some mutants need.
     let needs_high_seeds =
-        last_catching_seed.and_then(|seed| seed.parse().ok()) >= Some(FIRST_SEED);
-    let first_seed = if needs_high_seeds { FIRST_SEED } else { 1 }.to_string();
+        last_catching_seed.and_then(|seed| seed.parse().ok()) >= Some(FIRST_SEARCH_SEED);
+    let first_seed = if needs_high_seeds { FIRST_SEARCH_SEED } else { 1 }.to_string();
     let scan_arguments =
         vec![subcommand, "--from", &first_seed, "--seeds", seed_count, "--threads", &threads];
     for arguments in replay_arguments.into_iter().chain([scan_arguments]) {
         let Some(line) = find_violation(&arguments, Some(mutant.name))? else { continue };
         let control_violation = find_violation(&[subcommand, "--seed", seed_of(&line)], None)?;
-        return Ok(control_violation.map_or(Verdict::Caught(line), Verdict::FailsAnyway));
+        return Ok(control_violation.map_or(Verdict::Caught(line), Verdict::FailsWithoutMutant));
     }
     Ok(Verdict::Missed)
 }
@@ -259,7 +259,7 @@ pub fn seed_of(line: &str) -> &str {
 ///
 /// # Errors
 /// If there is no mutant of that name, or if this build does not include the mutants.
-pub fn wake(name: &str) -> Result<(), String> {
+pub fn activate(name: &str) -> Result<(), String> {
     if !MUTANTS.iter().any(|mutant| mutant.name == name) {
         return Err(format!("--mutant: there is no '{name}'; sim/src/mutants.rs lists them"));
     }
@@ -274,7 +274,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_list_is_sorted_enough_to_be_read_and_has_no_twins() {
+    fn mutant_names_are_unique() {
         let mut names: Vec<_> = MUTANTS.iter().map(|mutant| mutant.name).collect();
         names.sort_unstable();
         names.dedup();

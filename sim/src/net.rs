@@ -1,96 +1,98 @@
 //! The network between all parties. It delays, drops and duplicates messages, and partitions block
 //! directed links.
 
-use crate::clock::{MS, Us};
+use crate::clock::{MS, Micros};
 use crate::message::{Event, Message, Party};
 use crate::world::World;
 
 /// The shortest and the longest delay of a message in a healthy network.
-pub const NORMAL_DELAY_RANGE_US: (Us, Us) = (200, 2 * MS);
+pub const NORMAL_DELAY_RANGE_US: (Micros, Micros) = (200, 2 * MS);
 
 /// The state of the network.
 #[derive(Debug)]
-pub struct Net {
-    parties: usize,
-    members: usize,
-    machines: usize,
+pub struct Network {
+    party_count: usize,
+    member_count: usize,
+    machine_count: usize,
     /// The number of partitions that block each directed link: a matrix with a row for each sender.
-    cut: Vec<u8>,
+    block_counts: Vec<u8>,
     /// The (sender, recipient) links of each partition, by its id. Empty once it has healed.
-    cuts: Vec<Vec<(usize, usize)>>,
+    partitions: Vec<Vec<(usize, usize)>>,
     /// The probability that a message is dropped, in thousandths.
-    pub loss: u64,
+    pub loss_permille: u64,
     /// The probability that a message is duplicated, in thousandths.
-    pub repeat: u64,
+    pub duplication_permille: u64,
     /// The shortest and the longest delay of a message.
-    pub delay_us: (Us, Us),
+    pub delay_range_us: (Micros, Micros),
 }
 
-impl Net {
+impl Network {
     /// A healthy network.
     #[must_use]
-    pub fn new(member_count: usize, machine_count: usize, client_count: usize) -> Net {
+    pub fn new(member_count: usize, machine_count: usize, client_count: usize) -> Network {
         let party_count = member_count + machine_count + client_count;
-        Net {
-            parties: party_count,
-            members: member_count,
-            machines: machine_count,
-            cut: vec![0; party_count * party_count],
-            cuts: Vec::new(),
-            loss: 0,
-            repeat: 0,
-            delay_us: NORMAL_DELAY_RANGE_US,
+        Network {
+            party_count,
+            member_count,
+            machine_count,
+            block_counts: vec![0; party_count * party_count],
+            partitions: Vec::new(),
+            loss_permille: 0,
+            duplication_permille: 0,
+            delay_range_us: NORMAL_DELAY_RANGE_US,
         }
     }
 
     /// A party's row and column in `block_counts`.
-    fn index(&self, party: Party) -> usize {
+    fn party_index(&self, party: Party) -> usize {
         match party {
             Party::Member(index) => index,
-            Party::Machine(index) => self.members + index,
-            Party::Client(index) => self.members + self.machines + index,
+            Party::Machine(index) => self.member_count + index,
+            Party::Client(index) => self.member_count + self.machine_count + index,
         }
     }
 
     /// Blocks directed links, and returns the id of this partition.
-    pub fn cut(&mut self, links: impl IntoIterator<Item = (Party, Party)>) -> u64 {
-        let links: Vec<_> =
-            links.into_iter().map(|(from, to)| (self.index(from), self.index(to))).collect();
+    pub fn add_partition(&mut self, links: impl IntoIterator<Item = (Party, Party)>) -> u64 {
+        let links: Vec<_> = links
+            .into_iter()
+            .map(|(from, to)| (self.party_index(from), self.party_index(to)))
+            .collect();
         for (from, to) in &links {
-            self.cut[from * self.parties + to] += 1;
+            self.block_counts[from * self.party_count + to] += 1;
         }
-        self.cuts.push(links);
-        self.cuts.len() as u64 - 1
+        self.partitions.push(links);
+        self.partitions.len() as u64 - 1
     }
 
     /// Heals a partition. Does nothing if it has already healed.
-    pub fn mend(&mut self, partition_id: u64) {
-        for (from, to) in std::mem::take(&mut self.cuts[partition_id as usize]) {
-            self.cut[from * self.parties + to] -= 1;
+    pub fn heal_partition(&mut self, partition_id: u64) {
+        for (from, to) in std::mem::take(&mut self.partitions[partition_id as usize]) {
+            self.block_counts[from * self.party_count + to] -= 1;
         }
     }
 
     /// Heals all partitions, and ends the loss, duplication and extra delay of messages.
-    pub fn calm(&mut self) {
-        for partition_id in 0..self.cuts.len() as u64 {
-            self.mend(partition_id);
+    pub fn heal_all(&mut self) {
+        for partition_id in 0..self.partitions.len() as u64 {
+            self.heal_partition(partition_id);
         }
-        self.loss = 0;
-        self.repeat = 0;
-        self.delay_us = NORMAL_DELAY_RANGE_US;
+        self.loss_permille = 0;
+        self.duplication_permille = 0;
+        self.delay_range_us = NORMAL_DELAY_RANGE_US;
     }
 
     /// Whether a partition blocks the link from one party to another.
     #[must_use]
-    pub fn is_cut(&self, from: Party, to: Party) -> bool {
-        self.cut[self.index(from) * self.parties + self.index(to)] > 0
+    pub fn is_blocked(&self, from: Party, to: Party) -> bool {
+        self.block_counts[self.party_index(from) * self.party_count + self.party_index(to)] > 0
     }
 
     /// Whether so many messages are dropped or delayed that leases may expire.
     #[must_use]
-    pub fn is_rough(&self) -> bool {
-        let (_, delay_us_max) = self.delay_us;
-        self.loss > 20 || delay_us_max > 300 * MS
+    pub fn endangers_leases(&self) -> bool {
+        let (_, delay_us_max) = self.delay_range_us;
+        self.loss_permille > 20 || delay_us_max > 300 * MS
     }
 }
 
@@ -99,31 +101,37 @@ impl World {
     pub fn send(&mut self, from: Party, to: Party, message: Message) {
         if from == to {
             let loopback_delay_us = 10;
-            return self
-                .after(loopback_delay_us, Event::Arrive { from, to, message: Box::new(message) });
+            return self.schedule_after(
+                loopback_delay_us,
+                Event::MessageArrived { from, to, message: Box::new(message) },
+            );
         }
-        let relay = self.carrier(from, to);
+        let relay = self.relay_between(from, to);
         let is_blocked = match (relay, from, to) {
             (Some(relay_index), Party::Machine(machine_index), Party::Member(member_index))
             | (Some(relay_index), Party::Member(member_index), Party::Machine(machine_index)) => {
-                !self.carries(relay_index, machine_index, member_index)
+                !self.can_relay(relay_index, machine_index, member_index)
             }
-            _ => self.net.is_cut(from, to),
+            _ => self.net.is_blocked(from, to),
         };
-        if is_blocked || self.rng.chance(self.net.loss) {
+        if is_blocked || self.rng.chance_permille(self.net.loss_permille) {
             return;
         }
-        if self.rng.chance(self.net.repeat) {
-            let wait_us = self.delay_us();
+        if self.rng.chance_permille(self.net.duplication_permille) {
+            let wait_us = self.draw_message_delay_us();
             let message = Box::new(message.clone());
-            self.after(wait_us, Event::Arrive { from, to, message });
+            self.schedule_after(wait_us, Event::MessageArrived { from, to, message });
         }
-        let wait_us = self.delay_us() + relay.map_or(0, |_| self.delay_us());
-        self.after(wait_us, Event::Arrive { from, to, message: Box::new(message) });
+        let wait_us =
+            self.draw_message_delay_us() + relay.map_or(0, |_| self.draw_message_delay_us());
+        self.schedule_after(
+            wait_us,
+            Event::MessageArrived { from, to, message: Box::new(message) },
+        );
     }
 
-    fn delay_us(&mut self) -> Us {
-        let (min_us, max_us) = self.net.delay_us;
-        self.rng.magnitude(min_us, max_us)
+    fn draw_message_delay_us(&mut self) -> Micros {
+        let (min_us, max_us) = self.net.delay_range_us;
+        self.rng.log_uniform(min_us, max_us)
     }
 }

@@ -1,41 +1,43 @@
 //! Queries about how a new limit, hold or drain affects allocations that were granted before it.
 
 use yard_common::state::AttemptState;
-use yard_core::command::{Command, Holder, HolderLimit, JobCommand, LimitScope, NodeCommand};
-use yard_core::state::{Allocation, HoldingKey, State};
+use yard_core::command::{
+    Command, ConfigCommand, JobCommand, NodeCommand, QuotaLimits, QuotaScope,
+};
+use yard_core::state::{Allocation, QuotaKey, State};
 
 /// Whether a task of an allocation has started, or may have: the ranks of a gang start together.
 ///
 /// An allocation that was recalled entirely during its preparation never starts, even though it
 /// passes through `Stopping`.
 #[must_use]
-pub fn has_begun(allocation: &Allocation) -> bool {
-    allocation.started > 0
+pub fn may_have_started(allocation: &Allocation) -> bool {
+    allocation.started_tasks > 0
         || match allocation.state {
             AttemptState::Preparing => false,
-            AttemptState::Running => allocation.shares.len() > 1,
-            AttemptState::Stopping | AttemptState::Ended => allocation.keep > 0,
+            AttemptState::Running => allocation.assignments.len() > 1,
+            AttemptState::Stopping | AttemptState::Ended => allocation.startable_tasks > 0,
         }
 }
 
 /// The keys of the current usage totals to which a limit on this quota scope applies.
-pub fn bounded(state: &State, scope: LimitScope) -> impl Iterator<Item = HoldingKey> {
+pub fn usage_keys_in_scope(state: &State, scope: QuotaScope) -> impl Iterator<Item = QuotaKey> {
     let keys = state.holdings.iter().map(|(key, _)| *key);
     keys.filter(move |key| match (*key, scope) {
-        (HoldingKey::Queue(queue), LimitScope::Queue(limited_id)) => queue == limited_id,
-        (HoldingKey::OwnerInQueue(queue, _), LimitScope::EachOwner(limited_id)) => {
+        (QuotaKey::Queue(queue), QuotaScope::Queue(limited_id)) => queue == limited_id,
+        (QuotaKey::OwnerInQueue(queue, _), QuotaScope::EachOwner(limited_id)) => {
             queue == limited_id
         }
-        (HoldingKey::Owner(owner), LimitScope::Owner(limited_id)) => owner == limited_id,
-        (HoldingKey::Workspace(workspace), LimitScope::Workspace(limited_id)) => {
+        (QuotaKey::Owner(owner), QuotaScope::Owner(limited_id)) => owner == limited_id,
+        (QuotaKey::Workspace(workspace), QuotaScope::Workspace(limited_id)) => {
             workspace == limited_id
         }
         _ => false,
     })
 }
 
-fn is_below(state: &State, scope: LimitScope, limit: &HolderLimit) -> bool {
-    bounded(state, scope).any(|key| {
+fn is_usage_above_limit(state: &State, scope: QuotaScope, limit: &QuotaLimits) -> bool {
+    usage_keys_in_scope(state, scope).any(|key| {
         let usage = state.holdings.get(key);
         limit.tasks.is_some_and(|max| usage.tasks > max)
             || limit.gpu_parts.is_some_and(|max| usage.gpu_parts > max)
@@ -44,32 +46,32 @@ fn is_below(state: &State, scope: LimitScope, limit: &HolderLimit) -> bool {
 
 /// The coverage point that a just applied command has reached, if it affects existing allocations.
 #[must_use]
-pub fn met(state: &State, command: &Command) -> Option<&'static str> {
+pub fn reached_coverage_point(state: &State, command: &Command) -> Option<&'static str> {
     let mut allocations = state.allocations.iter().map(|(_, allocation)| allocation);
     let mut any_unstarted = |is_affected: &dyn Fn(&Allocation) -> bool| {
-        allocations.any(|allocation| !has_begun(allocation) && is_affected(allocation))
+        allocations.any(|allocation| !may_have_started(allocation) && is_affected(allocation))
     };
     let (is_reached, point) = match command {
         Command::Job(JobCommand::Hold { job, .. }) => {
             (any_unstarted(&|allocation| allocation.job == *job), "hold met what had not started")
         }
-        Command::Job(JobCommand::Adjust { job, change }) => {
+        Command::Job(JobCommand::Adjust { job, adjustment: change }) => {
             let running_max = change.running_max?;
             let allocation_count = allocations.filter(|allocation| allocation.job == *job).count();
             (allocation_count > running_max as usize, "fewer tasks at a time than ran")
         }
-        Command::Node(NodeCommand::Drain { node, plan }) if plan.in_ms == 0 => {
+        Command::Node(NodeCommand::Drain { node, schedule: plan }) if plan.delay_ms == 0 => {
             let is_on_node = |allocation: &Allocation| {
-                allocation.shares.iter().any(|assignment| assignment.node == *node)
+                allocation.assignments.iter().any(|assignment| assignment.node == *node)
             };
             (any_unstarted(&is_on_node), "drain met what had not started")
         }
-        Command::Holder(Holder::SetQueue(queue, change)) if !change.starts => {
+        Command::Config(ConfigCommand::SetQueue(queue, change)) if !change.starts_tasks => {
             let is_in_queue = |allocation: &Allocation| state.jobs[allocation.job].queue == *queue;
             (any_unstarted(&is_in_queue), "closed queue met what had not started")
         }
-        Command::Holder(Holder::SetLimit(scope, Some(limit))) => {
-            (is_below(state, *scope, limit), "limit set below what was held")
+        Command::Config(ConfigCommand::SetQuota(scope, Some(limit))) => {
+            (is_usage_above_limit(state, *scope, limit), "limit set below what was held")
         }
         _ => return None,
     };

@@ -9,25 +9,25 @@
 //! `member_index`, `follower_index` and the like are indexes into [`World::members`].
 
 use crate::clock::MS;
-use crate::leader::Lead;
-use crate::log::{Disk, Entry, Position, Snapshot};
-use crate::member::{Role, Stop};
-use crate::message::{Done, Event, LeaderWork, Message, Party};
+use crate::leader::Leadership;
+use crate::log::{Disk, Entry, LogPosition, Snapshot};
+use crate::member::{Role, StopCause};
+use crate::message::{Event, LeaderWork, Message, Party, PendingWrite};
 use crate::world::World;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use yard_common::id::{LeaderId, LogIndex, MemberId};
-use yard_core::command::{Actor, Cluster, Command, Envelope};
+use yard_core::command::{Actor, ClusterCommand, Command, Envelope};
 use yard_core::lease::LeaseGrantor;
 use yard_core::lease::{LeaseTimes, Membership, MembershipId};
 use yard_core::state::State;
 
 /// The interval between a leader's heartbeats. It is longer than in production, to save events.
-pub const BEAT_US: u64 = 250 * MS;
+pub const HEARTBEAT_INTERVAL_US: u64 = 250 * MS;
 /// How long a follower must have received nothing from a leader before it may campaign.
-const ELECTION_US: u64 = 700 * MS;
+const ELECTION_TIMEOUT_US: u64 = 700 * MS;
 /// The most entries in one message.
-const APPEND_MAX: u64 = 64;
+const APPEND_ENTRIES_MAX: u64 = 64;
 /// A new member counts as caught up once it lags the commit index by fewer entries than this.
 const CATCH_UP_LAG_ENTRIES: u64 = 20;
 
@@ -39,148 +39,152 @@ impl World {
     pub fn start_member(&mut self, member_index: usize) {
         let now_us = self.now_us;
         let member = &mut self.members[member_index];
-        if member.up {
+        if member.is_up {
             return;
         }
-        member.up = true;
-        member.life += 1;
+        member.is_up = true;
+        member.start_count += 1;
         member.role = Role::Follower;
-        member.hint = None;
-        member.heard_us = now_us;
-        member.agreed = 0;
-        member.disk_busy_us = (now_us, now_us);
-        member.cache = Default::default();
+        member.leader_hint = None;
+        member.last_leader_contact_at_us = now_us;
+        member.matched_index = 0;
+        member.next_flush_span_us = (now_us, now_us);
+        member.scheduler_cache = Default::default();
         let snapshot = member.disk.snapshot.clone();
         match &snapshot {
             Some(snapshot) => {
                 let state = State::from_bytes(&snapshot.bytes);
                 member.state = state.expect("a snapshot reads back");
-                member.applied = snapshot.last;
+                member.last_applied = snapshot.last_position;
             }
             None => {
                 member.state = State::default();
-                member.applied = crate::log::START;
+                member.last_applied = crate::log::LOG_START;
             }
         }
-        member.commit = member.applied.index;
-        member.time = Default::default();
+        member.commit_index = member.last_applied.index;
+        member.cluster_clock = Default::default();
         if snapshot.is_some() {
-            member.hear_time(member.state.now_ms(), now_us);
+            member.advance_cluster_clock(member.state.now_ms(), now_us);
         }
-        let local_ms = member.local_ms(now_us);
+        let local_ms = member.local_now_ms(now_us);
         let membership = member.state.membership.clone();
         member.grantor = LeaseGrantor::new(member.id, membership, LeaseTimes::DEFAULT, local_ms);
-        member.grantor.restore(member.disk.promises.iter().copied());
-        member.grantor.membership_appended(member.disk.membership().id);
+        member.grantor.load_promises(member.disk.promises.iter().copied());
+        member.grantor.on_membership_appended(member.disk.membership().id);
         let leases: Vec<_> = member.state.nodes.iter().map(|(id, node)| (id, node.lease)).collect();
         for (node, lease) in leases {
-            member.grantor.lease_applied(node, lease);
+            member.grantor.on_lease_applied(node, lease);
         }
         if snapshot.is_some() {
-            self.reached("member restarted from a snapshot");
+            self.record_coverage("member restarted from a snapshot");
         }
-        let applied_index = self.members[member_index].commit;
-        self.note(|_| format!("member {member_index} starts, {applied_index} applied"));
-        self.schedule_election(member_index);
+        let applied_index = self.members[member_index].commit_index;
+        self.write_trace(|_| format!("member {member_index} starts, {applied_index} applied"));
+        self.schedule_election_timer(member_index);
     }
 
     /// Stops a member. Unless only its process crashed, it may lose unflushed writes.
-    pub fn stop_member(&mut self, member_index: usize, cause: Stop) {
+    pub fn stop_member(&mut self, member_index: usize, cause: StopCause) {
         let member = &self.members[member_index];
-        if !member.up {
+        if !member.is_up {
             return;
         }
-        let has_uncommitted_entries = member.disk.last().index > member.commit;
-        let unsynced_count = member.disk.last().index - member.disk.durable.index;
+        let has_uncommitted_entries = member.disk.last_position().index > member.commit_index;
+        let unsynced_count = member.disk.last_position().index - member.disk.durable.last_index;
         if matches!(member.role, Role::Leader(_)) && has_uncommitted_entries {
-            self.reached("leader lost with uncommitted entries");
+            self.record_coverage("leader lost with uncommitted entries");
         }
         let surviving_count =
             if unsynced_count > 0 { self.rng.below(unsynced_count + 1) } else { 0 };
         let now_us = self.now_us;
         let member = &mut self.members[member_index];
-        member.up = false;
+        member.is_up = false;
         member.role = Role::Follower;
-        member.hint = None;
-        member.disk_fails = false;
+        member.leader_hint = None;
+        member.should_fail_flush = false;
         match cause {
-            Stop::Crash => {
+            StopCause::Crash => {
                 // The page cache outlives the process, so no write is lost.
                 member.disk.durable.vote = member.disk.vote;
-                member.disk.durable.index = member.disk.last().index;
-                member.disk.durable.promises = member.disk.promises.len();
+                member.disk.durable.last_index = member.disk.last_position().index;
+                member.disk.durable.promise_count = member.disk.promises.len();
             }
-            Stop::Disk | Stop::Power => member.disk.lose_unsynced(surviving_count),
+            StopCause::FlushFailure | StopCause::PowerLoss => {
+                member.disk.lose_unflushed_writes(surviving_count)
+            }
         }
-        if cause == Stop::Power {
-            member.clock.boot(now_us);
+        if cause == StopCause::PowerLoss {
+            member.clock.reboot(now_us);
         }
-        if cause != Stop::Crash && surviving_count < unsynced_count {
-            self.reached("unsynced entries lost");
+        if cause != StopCause::Crash && surviving_count < unsynced_count {
+            self.record_coverage("unsynced entries lost");
         }
-        self.note(|_| format!("member {member_index} stops: {cause:?}"));
+        self.write_trace(|_| format!("member {member_index} stops: {cause:?}"));
     }
 
-    fn schedule_election(&mut self, member_index: usize) {
-        let wait_us = ELECTION_US + self.rng.below(ELECTION_US);
-        let start_count = self.members[member_index].life;
-        self.after(wait_us, Event::Election { member: member_index, life: start_count });
+    fn schedule_election_timer(&mut self, member_index: usize) {
+        let wait_us = ELECTION_TIMEOUT_US + self.rng.below(ELECTION_TIMEOUT_US);
+        let start_count = self.members[member_index].start_count;
+        self.schedule_after(wait_us, Event::ElectionTimer { member_index, start_count });
     }
 
     /// Campaigns if the member has received nothing from a leader for the election timeout.
-    pub fn on_election(&mut self, member_index: usize) {
+    pub fn on_election_timer(&mut self, member_index: usize) {
         let member = &self.members[member_index];
-        let has_timed_out = self.now_us >= member.heard_us + ELECTION_US;
+        let has_timed_out = self.now_us >= member.last_leader_contact_at_us + ELECTION_TIMEOUT_US;
         if has_timed_out && !matches!(member.role, Role::Leader(_)) {
             self.campaign(member_index);
         }
-        self.schedule_election(member_index);
+        self.schedule_election_timer(member_index);
     }
 
     /// Makes a voter a candidate in a new term. It requests votes once its own vote is durable.
     pub fn campaign(&mut self, member_index: usize) {
         let member = &mut self.members[member_index];
-        if !member.up || !member.disk.membership().is_voter(member.id) {
+        if !member.is_up || !member.disk.membership().is_voter(member.id) {
             return;
         }
-        let vote =
-            LeaderId { term: member.disk.vote.term.max(member.term_seen) + 1, member: member.id };
+        let vote = LeaderId {
+            term: member.disk.vote.term.max(member.highest_seen_term) + 1,
+            member: member.id,
+        };
         member.disk.vote = vote;
         self.step_down(member_index);
-        self.note(|_| format!("member {member_index} campaigns as {vote}"));
+        self.write_trace(|_| format!("member {member_index} campaigns as {vote}"));
         self.members[member_index].role = Role::Candidate(BTreeSet::new());
-        self.sync(member_index, Done::Vote { vote, reply: None });
+        self.start_disk_sync(member_index, PendingWrite::Vote { vote, reply: None });
     }
 
     /// Starts a flush of the member's disk. `on_disk_synced` gets `write` when it has finished.
-    pub fn sync(&mut self, member_index: usize, write: Done) {
+    pub fn start_disk_sync(&mut self, member_index: usize, write: PendingWrite) {
         let flush_duration_us =
-            self.rng.magnitude(200, 6_000) * self.members[member_index].disk_factor;
+            self.rng.log_uniform(200, 6_000) * self.members[member_index].disk_slowdown_factor;
         let member = &mut self.members[member_index];
-        let (last_batch_starts_at_us, last_batch_ends_at_us) = member.disk_busy_us;
+        let (last_batch_starts_at_us, last_batch_ends_at_us) = member.next_flush_span_us;
         if self.now_us >= last_batch_starts_at_us {
             // The last batch has started, so this write opens a new one. All writes that arrive
             // before the new batch starts share its flush.
             let starts_at_us = last_batch_ends_at_us.max(self.now_us);
-            member.disk_busy_us = (starts_at_us, starts_at_us + flush_duration_us);
+            member.next_flush_span_us = (starts_at_us, starts_at_us + flush_duration_us);
         }
-        let (_, done_at_us) = member.disk_busy_us;
-        let start_count = member.life;
-        self.event_queue.at(
+        let (_, done_at_us) = member.next_flush_span_us;
+        let start_count = member.start_count;
+        self.event_queue.schedule_at(
             done_at_us,
-            Event::Synced { member: member_index, life: start_count, done: Box::new(write) },
+            Event::DiskFlushed { member_index, start_count, write: Box::new(write) },
         );
     }
 
     /// Continues the work that waited for a flush, or stops the member if the flush failed.
-    pub fn on_synced(&mut self, member_index: usize, write: Done) {
-        if self.members[member_index].disk_fails {
-            self.reached("flush of a member failed");
-            return self.take_member_down(member_index, Stop::Disk);
+    pub fn on_disk_synced(&mut self, member_index: usize, write: PendingWrite) {
+        if self.members[member_index].should_fail_flush {
+            self.record_coverage("flush of a member failed");
+            return self.take_member_down(member_index, StopCause::FlushFailure);
         }
         let member = &mut self.members[member_index];
         match write {
-            Done::Vote { vote, reply } => {
+            PendingWrite::Vote { vote, reply } => {
                 member.disk.durable.vote = member.disk.durable.vote.max(vote);
                 if member.disk.vote != vote {
                     return;
@@ -189,52 +193,53 @@ impl World {
                     self.send(Party::Member(member_index), to, message);
                 } else if let Role::Candidate(votes) = &mut member.role {
                     votes.insert(member.id);
-                    let last_position = member.disk.last();
-                    self.count_votes(member_index);
-                    let vote_request = Message::VoteAsk { candidate: vote, last: last_position };
-                    self.send_to_members(member_index, &vote_request);
+                    let last_position = member.disk.last_position();
+                    self.become_leader_if_elected(member_index);
+                    let vote_request = Message::VoteRequest { candidate: vote, last_position };
+                    self.broadcast_to_members(member_index, &vote_request);
                 }
             }
-            Done::Log { upto: synced_position } => {
+            PendingWrite::Log { last_position: synced_position } => {
                 if member.disk.position(synced_position.index) != Some(synced_position) {
                     return;
                 }
                 let durable = &mut member.disk.durable;
-                durable.index = durable.index.max(synced_position.index);
+                durable.last_index = durable.last_index.max(synced_position.index);
                 match &member.role {
                     Role::Leader(_) => self.advance_commit(member_index),
                     Role::Follower | Role::Candidate(_) => {
-                        self.acknowledge(member_index, synced_position.index)
+                        self.acknowledge_entries(member_index, synced_position.index)
                     }
                 }
             }
-            Done::Promise { count: promise_count, intent } => {
-                member.disk.durable.promises = member.disk.durable.promises.max(promise_count);
-                let _ = member.grantor.confirm(intent);
+            PendingWrite::Promise { promise_count, intent } => {
+                member.disk.durable.promise_count =
+                    member.disk.durable.promise_count.max(promise_count);
+                let _ = member.grantor.confirm_durable(intent);
             }
         }
     }
 
     /// Reports to the leader that the log matches and is durable up to `index`, or less.
-    fn acknowledge(&mut self, member_index: usize, index: u64) {
+    fn acknowledge_entries(&mut self, member_index: usize, index: u64) {
         let member = &self.members[member_index];
         // A follower can apply committed entries before its own disk has them, so `index` may be
         // ahead of the durable log.
-        let index = index.min(member.agreed).min(member.disk.durable.index);
+        let index = index.min(member.matched_index).min(member.disk.durable.last_index);
         let vote = member.disk.vote;
-        let known_leader = member.hint;
+        let known_leader = member.leader_hint;
         if let Some(leader_index) =
             known_leader.filter(|leader_index| self.members[*leader_index].id == vote.member)
         {
-            let response = Message::AppendSay { leader: vote, ok: true, index, vote };
+            let response = Message::AppendResponse { leader: vote, is_success: true, index, vote };
             self.send(Party::Member(member_index), Party::Member(leader_index), response);
         }
     }
 
     /// Sends a message to all other members that currently belong to the cluster.
-    pub fn send_to_members(&mut self, member_index: usize, message: &Message) {
+    pub fn broadcast_to_members(&mut self, member_index: usize, message: &Message) {
         for peer_index in 0..self.members.len() {
-            if peer_index != member_index && self.members[peer_index].enrolled {
+            if peer_index != member_index && self.members[peer_index].is_enrolled {
                 self.send(Party::Member(member_index), Party::Member(peer_index), message.clone());
             }
         }
@@ -242,44 +247,51 @@ impl World {
 
     /// Grants or refuses a candidate's request for a vote. A granted vote is sent once it is
     /// durable.
-    pub fn on_vote_ask(
+    pub fn on_vote_request(
         &mut self,
         member_index: usize,
         from: Party,
         candidate: LeaderId,
-        candidate_last: Position,
+        candidate_last: LogPosition,
     ) {
         let now_us = self.now_us;
         let member = &mut self.members[member_index];
         let current_vote = member.disk.vote;
-        let has_live_leader = member.hint.is_some() && now_us < member.heard_us + ELECTION_US;
-        let sticks_to_leader =
-            has_live_leader && candidate.term > current_vote.term && !self.scenario.rude_elections;
-        let is_granted =
-            candidate > current_vote && candidate_last >= member.disk.last() && !sticks_to_leader;
+        let has_live_leader = member.leader_hint.is_some()
+            && now_us < member.last_leader_contact_at_us + ELECTION_TIMEOUT_US;
+        let sticks_to_leader = has_live_leader
+            && candidate.term > current_vote.term
+            && !self.scenario.allows_disruptive_elections;
+        let is_granted = candidate > current_vote
+            && candidate_last >= member.disk.last_position()
+            && !sticks_to_leader;
         if !is_granted {
-            let own_last = member.disk.last();
-            self.note(|_| {
+            let own_last = member.disk.last_position();
+            self.write_trace(|_| {
                 format!(
                     "member {member_index} does not vote for {candidate}: {candidate_last:?}, \
                      {own_last:?}, {current_vote} {has_live_leader}"
                 )
             });
-            let response = Message::VoteSay { candidate, granted: false, vote: current_vote };
+            let response =
+                Message::VoteResponse { candidate, is_granted: false, vote: current_vote };
             return self.send(Party::Member(member_index), from, response);
         }
         member.disk.vote = candidate;
-        member.agreed = 0;
+        member.matched_index = 0;
         if candidate.term == current_vote.term {
-            self.reached("vote moved within a term");
+            self.record_coverage("vote moved within a term");
         }
         self.step_down(member_index);
-        let response = Message::VoteSay { candidate, granted: true, vote: candidate };
-        self.sync(member_index, Done::Vote { vote: candidate, reply: Some((from, response)) });
+        let response = Message::VoteResponse { candidate, is_granted: true, vote: candidate };
+        self.start_disk_sync(
+            member_index,
+            PendingWrite::Vote { vote: candidate, reply: Some((from, response)) },
+        );
     }
 
     /// Counts a vote if it was granted for the member's current campaign.
-    pub fn on_vote_say(
+    pub fn on_vote_response(
         &mut self,
         member_index: usize,
         voter_index: usize,
@@ -293,43 +305,43 @@ impl World {
         }
         if let Role::Candidate(votes) = &mut member.role {
             votes.insert(voter_id);
-            self.count_votes(member_index);
+            self.become_leader_if_elected(member_index);
         }
     }
 
     /// Makes a candidate the leader if a majority has voted for it.
-    fn count_votes(&mut self, member_index: usize) {
+    fn become_leader_if_elected(&mut self, member_index: usize) {
         let member = &self.members[member_index];
         let Role::Candidate(votes) = &member.role else { return };
         if !member.disk.membership().is_majority(|id| votes.contains(&id)) {
             return;
         }
         let leader_id = member.disk.vote;
-        let next_index = member.disk.last().index + 1;
+        let next_index = member.disk.last_position().index + 1;
         let has_rival = self.members.iter().any(|other| match &other.role {
-            Role::Leader(leadership) => other.up && leadership.id.term == leader_id.term,
+            Role::Leader(leadership) => other.is_up && leadership.id.term == leader_id.term,
             Role::Follower | Role::Candidate(_) => false,
         });
         if has_rival {
-            self.reached("two leaders in one term");
+            self.record_coverage("two leaders in one term");
         }
-        self.stats.leaders += 1;
+        self.stats.elections_won += 1;
         self.start_rival_of(member_index);
-        self.note(|_| format!("member {member_index} leads as {leader_id}"));
+        self.write_trace(|_| format!("member {member_index} leads as {leader_id}"));
         let member_count = self.members.len();
         let member = &mut self.members[member_index];
-        member.role = Role::Leader(Box::new(Lead::new(leader_id, next_index, member_count)));
-        member.hint = Some(member_index);
-        let barrier = Command::Cluster(Cluster::LeaderStarted);
+        member.role = Role::Leader(Box::new(Leadership::new(leader_id, next_index, member_count)));
+        member.leader_hint = Some(member_index);
+        let barrier = Command::Cluster(ClusterCommand::LeaderStarted);
         let envelope = self.envelope(member_index, leader_id, Actor::Leader, None);
-        self.append(member_index, vec![(envelope, barrier)], None);
-        let heartbeat = Event::Lead {
-            member: member_index,
-            life: self.members[member_index].life,
+        self.append_entry(member_index, vec![(envelope, barrier)], None);
+        let heartbeat = Event::LeaderTimer {
+            member_index,
+            start_count: self.members[member_index].start_count,
             leader: leader_id,
-            what: LeaderWork::Beat,
+            work: LeaderWork::Heartbeat,
         };
-        self.after(BEAT_US, heartbeat);
+        self.schedule_after(HEARTBEAT_INTERVAL_US, heartbeat);
     }
 
     /// Makes a member a follower. A leader sometimes forwards the commands that it has not proposed
@@ -337,26 +349,26 @@ impl World {
     pub fn step_down(&mut self, member_index: usize) {
         let previous_role = std::mem::replace(&mut self.members[member_index].role, Role::Follower);
         let Role::Leader(mut leadership) = previous_role else { return };
-        self.note(|_| format!("member {member_index} leads no more"));
-        self.members[member_index].hint = None;
-        let proposals: Vec<_> = leadership.inbox.drain(..).collect();
-        if !proposals.is_empty() && self.rng.chance(500) {
+        self.write_trace(|_| format!("member {member_index} leads no more"));
+        self.members[member_index].leader_hint = None;
+        let proposals: Vec<_> = leadership.queued_proposals.drain(..).collect();
+        if !proposals.is_empty() && self.rng.chance_permille(500) {
             let stamped_commands = proposals.into_iter().map(|proposal| {
                 let envelope =
                     self.envelope(member_index, leadership.id, proposal.actor, proposal.request);
                 (envelope, proposal.command)
             });
-            self.members_forward(member_index, stamped_commands.collect());
+            self.forward_commands(member_index, stamped_commands.collect());
         }
     }
 
     /// Forwards a deposed leader's commands to all other members, since any of them may lead now.
-    fn members_forward(&mut self, member_index: usize, commands: Vec<(Envelope, Command)>) {
-        self.send_to_members(member_index, &Message::Forward { commands });
+    fn forward_commands(&mut self, member_index: usize, commands: Vec<(Envelope, Command)>) {
+        self.broadcast_to_members(member_index, &Message::Forward { commands });
     }
 
     /// Appends an entry to a leader's log, starts to replicate it, and returns its index.
-    pub fn append(
+    pub fn append_entry(
         &mut self,
         member_index: usize,
         commands: Vec<(Envelope, Command)>,
@@ -379,73 +391,76 @@ impl World {
             self.observe_stamp(envelope.stamp.cluster_ms);
         }
         let member = &mut self.members[member_index];
-        let index = member.disk.last().index + 1;
+        let index = member.disk.last_position().index + 1;
         let membership_id = MembershipId(LogIndex(index));
-        let membership =
-            new_voters.map(|(voters, joint)| Membership { id: membership_id, voters, joint });
-        let position = Position { leader: leader_id, index };
+        let membership = new_voters.map(|(voters, joint)| Membership {
+            id: membership_id,
+            voters,
+            new_voters: joint,
+        });
+        let position = LogPosition { leader: leader_id, index };
         let changes_membership = membership.is_some();
-        member.disk.append(Rc::new(Entry { position, commands, members: membership }));
+        member.disk.append(Rc::new(Entry { position, commands, membership }));
         if changes_membership {
-            member.grantor.membership_appended(membership_id);
+            member.grantor.on_membership_appended(membership_id);
         }
-        self.sync(member_index, Done::Log { upto: position });
-        self.replicate_all(member_index);
+        self.start_disk_sync(member_index, PendingWrite::Log { last_position: position });
+        self.replicate_to_all(member_index);
         index
     }
 
     /// Sends new entries to all followers.
-    pub fn replicate_all(&mut self, member_index: usize) {
+    pub fn replicate_to_all(&mut self, member_index: usize) {
         let is_heartbeat = false;
         for follower_index in 0..self.members.len() {
-            if follower_index != member_index && self.members[follower_index].enrolled {
-                self.replicate(member_index, follower_index, is_heartbeat);
+            if follower_index != member_index && self.members[follower_index].is_enrolled {
+                self.replicate_to(member_index, follower_index, is_heartbeat);
             }
         }
     }
 
     /// Sends a follower its next entries, or a snapshot if they were compacted. A heartbeat is sent
     /// even if there are no new entries.
-    pub fn replicate(&mut self, member_index: usize, follower_index: usize, is_heartbeat: bool) {
+    pub fn replicate_to(&mut self, member_index: usize, follower_index: usize, is_heartbeat: bool) {
         let member = &mut self.members[member_index];
-        let last_index = member.disk.last().index;
-        let commit_index = member.commit;
+        let last_index = member.disk.last_position().index;
+        let commit_index = member.commit_index;
         let base = member.disk.base();
         let Role::Leader(leadership) = &mut member.role else { return };
         let leader = leadership.id;
         let progress = &mut leadership.progress[follower_index];
-        if is_heartbeat && progress.next > progress.matched + 1 && !progress.moved {
+        if is_heartbeat && progress.next_index > progress.match_index + 1 && !progress.has_responded
+        {
             // The follower has not responded since the last heartbeat, so the entries in flight are
             // presumed lost.
-            progress.next = progress.matched + 1;
+            progress.next_index = progress.match_index + 1;
         }
-        progress.moved &= !is_heartbeat;
-        if progress.next <= base.index {
+        progress.has_responded &= !is_heartbeat;
+        if progress.next_index <= base.index {
             let snapshot = member.disk.snapshot.clone().expect("a base comes from a snapshot");
-            progress.next = snapshot.last.index + 1;
-            let install = Message::Install { leader, snapshot, commit: commit_index };
-            self.reached("snapshot sent to a member that was far behind");
+            progress.next_index = snapshot.last_position.index + 1;
+            let install = Message::InstallSnapshot { leader, snapshot, commit_index };
+            self.record_coverage("snapshot sent to a member that was far behind");
             return self.send(Party::Member(member_index), Party::Member(follower_index), install);
         }
-        if progress.next > last_index && !is_heartbeat {
+        if progress.next_index > last_index && !is_heartbeat {
             return;
         }
-        let first_index = progress.next;
-        let end_index = last_index.min(first_index + APPEND_MAX - 1);
-        progress.next = end_index + 1;
+        let first_index = progress.next_index;
+        let end_index = last_index.min(first_index + APPEND_ENTRIES_MAX - 1);
+        progress.next_index = end_index + 1;
         let previous_position =
             member.disk.position(first_index - 1).expect("next is within the log");
         let entries = (first_index..=end_index)
             .filter_map(|index| member.disk.entry(index).cloned())
             .collect();
-        let append =
-            Message::Append { leader, previous: previous_position, entries, commit: commit_index };
+        let append = Message::AppendEntries { leader, previous_position, entries, commit_index };
         self.send(Party::Member(member_index), Party::Member(follower_index), append);
     }
 
     /// Returns whether a message from `leader` is accepted, which it is unless the member has a
     /// higher vote. If so, the member follows that leader from now on.
-    fn follow(&mut self, member_index: usize, leader: LeaderId) -> bool {
+    fn try_follow_leader(&mut self, member_index: usize, leader: LeaderId) -> bool {
         let now_us = self.now_us;
         let current_vote = self.members[member_index].disk.vote;
         if leader < current_vote {
@@ -456,28 +471,29 @@ impl World {
             self.members[member_index].disk.vote = leader;
             self.step_down(member_index);
             self.members[member_index].role = Role::Follower;
-            self.members[member_index].agreed = 0;
-            self.sync(member_index, Done::Vote { vote: leader, reply: None });
+            self.members[member_index].matched_index = 0;
+            self.start_disk_sync(member_index, PendingWrite::Vote { vote: leader, reply: None });
         }
         let member = &mut self.members[member_index];
-        member.hint = leader_index;
-        member.heard_us = now_us;
+        member.leader_hint = leader_index;
+        member.last_leader_contact_at_us = now_us;
         true
     }
 
     /// Handles a leader's `AppendEntries`: replaces conflicting entries, acknowledges the new ones
     /// once they are durable, and applies the committed ones.
-    pub fn on_append(
+    pub fn on_append_entries(
         &mut self,
         member_index: usize,
         from: Party,
         leader: LeaderId,
-        previous_position: Position,
+        previous_position: LogPosition,
         entries: &[Rc<Entry>],
         leader_commit_index: u64,
     ) {
-        let refusal = |vote, index| Message::AppendSay { leader, ok: false, index, vote };
-        if !self.follow(member_index, leader) {
+        let refusal =
+            |vote, index| Message::AppendResponse { leader, is_success: false, index, vote };
+        if !self.try_follow_leader(member_index, leader) {
             let vote = self.members[member_index].disk.vote;
             return self.send(Party::Member(member_index), from, refusal(vote, 0));
         }
@@ -486,7 +502,8 @@ impl World {
         if previous_position.index >= base_index
             && member.disk.position(previous_position.index) != Some(previous_position)
         {
-            let index = member.disk.last().index.min(previous_position.index.saturating_sub(1));
+            let index =
+                member.disk.last_position().index.min(previous_position.index.saturating_sub(1));
             let vote = member.disk.vote;
             return self.send(Party::Member(member_index), from, refusal(vote, index));
         }
@@ -499,8 +516,8 @@ impl World {
             if member.disk.position(index) == Some(entry.position) {
                 continue;
             }
-            if index <= member.disk.last().index {
-                assert!(index > member.commit, "entry {index} is committed and would be cut");
+            if index <= member.disk.last_position().index {
+                assert!(index > member.commit_index, "entry {index} is committed and would be cut");
                 member.disk.truncate(index - 1);
                 has_truncated = true;
             }
@@ -509,56 +526,61 @@ impl World {
         }
         if has_truncated || has_appended {
             let membership_id = member.disk.membership().id;
-            member.grantor.membership_appended(membership_id);
+            member.grantor.on_membership_appended(membership_id);
         }
-        let is_durable = member.disk.durable.index >= matched_index;
-        member.agreed = member.agreed.max(matched_index);
-        member.commit = member.commit.max(leader_commit_index.min(matched_index));
+        let is_durable = member.disk.durable.last_index >= matched_index;
+        member.matched_index = member.matched_index.max(matched_index);
+        member.commit_index = member.commit_index.max(leader_commit_index.min(matched_index));
         if has_truncated {
-            self.reached("uncommitted entries of a lost leader cut");
+            self.record_coverage("uncommitted entries of a lost leader cut");
         }
         if is_durable {
-            self.acknowledge(member_index, matched_index);
+            self.acknowledge_entries(member_index, matched_index);
         } else {
             let disk = &self.members[member_index].disk;
             let position = disk.position(matched_index).expect("it was just compared");
-            self.sync(member_index, Done::Log { upto: position });
+            self.start_disk_sync(member_index, PendingWrite::Log { last_position: position });
         }
         self.apply_committed(member_index);
     }
 
     /// Handles a leader's `InstallSnapshot`: replaces the member's state if the snapshot is newer.
-    pub fn on_install(&mut self, member_index: usize, leader: LeaderId, snapshot: &Rc<Snapshot>) {
-        if !self.follow(member_index, leader) {
+    pub fn on_install_snapshot(
+        &mut self,
+        member_index: usize,
+        leader: LeaderId,
+        snapshot: &Rc<Snapshot>,
+    ) {
+        if !self.try_follow_leader(member_index, leader) {
             return;
         }
         let now_us = self.now_us;
         let member = &mut self.members[member_index];
-        if snapshot.last.index > member.applied.index {
+        if snapshot.last_position.index > member.last_applied.index {
             member.disk.compact(Rc::clone(snapshot));
             let state = State::from_bytes(&snapshot.bytes).expect("a snapshot reads back");
             member.state = state;
-            member.applied = snapshot.last;
-            member.hear_time(member.state.now_ms(), now_us);
-            member.agreed = member.agreed.max(snapshot.last.index);
-            member.commit = member.commit.max(snapshot.last.index);
-            member.cache = Default::default();
-            member.grantor.membership_appended(member.disk.membership().id);
-            let local_ms = member.local_ms(now_us);
-            member.grantor.membership_applied(member.state.membership.clone(), local_ms);
+            member.last_applied = snapshot.last_position;
+            member.advance_cluster_clock(member.state.now_ms(), now_us);
+            member.matched_index = member.matched_index.max(snapshot.last_position.index);
+            member.commit_index = member.commit_index.max(snapshot.last_position.index);
+            member.scheduler_cache = Default::default();
+            member.grantor.on_membership_appended(member.disk.membership().id);
+            let local_ms = member.local_now_ms(now_us);
+            member.grantor.on_membership_applied(member.state.membership.clone(), local_ms);
             for (id, node) in member.state.nodes.iter() {
-                member.grantor.lease_applied(id, node.lease);
+                member.grantor.on_lease_applied(id, node.lease);
             }
-            self.reached("snapshot installed");
+            self.record_coverage("snapshot installed");
             self.observe_replica(member_index);
         }
-        let index = self.members[member_index].applied.index;
-        self.acknowledge(member_index, index);
+        let index = self.members[member_index].last_applied.index;
+        self.acknowledge_entries(member_index, index);
     }
 
     /// Handles a follower's response. `index` is its last matching entry if `is_accepted`, and
     /// otherwise the last entry that may match. A higher `vote` deposes the leader.
-    pub fn on_append_say(
+    pub fn on_append_response(
         &mut self,
         member_index: usize,
         follower_index: usize,
@@ -573,16 +595,16 @@ impl World {
             return self.step_down(member_index);
         }
         let progress = &mut leadership.progress[follower_index];
-        progress.moved = true;
+        progress.has_responded = true;
         if is_accepted {
-            progress.matched = progress.matched.max(index);
-            progress.next = progress.next.max(index + 1);
+            progress.match_index = progress.match_index.max(index);
+            progress.next_index = progress.next_index.max(index + 1);
             self.advance_commit(member_index);
         } else {
-            progress.next = (index + 1).max(progress.matched + 1);
+            progress.next_index = (index + 1).max(progress.match_index + 1);
         }
         let is_heartbeat = false;
-        self.replicate(member_index, follower_index, is_heartbeat);
+        self.replicate_to(member_index, follower_index, is_heartbeat);
     }
 
     /// Commits up to the last entry that is durable on a majority, provided that this leader wrote
@@ -593,72 +615,79 @@ impl World {
         let durable_index_of = |id: MemberId| {
             let voter_index = self.members.iter().position(|voter| voter.id == id)?;
             if voter_index == member_index {
-                Some(member.disk.durable.index)
+                Some(member.disk.durable.last_index)
             } else {
-                Some(leadership.progress[voter_index].matched)
+                Some(leadership.progress[voter_index].match_index)
             }
         };
         // `majority_ms` returns the highest value that a majority has reached, here a log index.
-        let Some(majority_index) = member.disk.membership().majority_ms(durable_index_of) else {
+        let Some(majority_index) =
+            member.disk.membership().majority_reached_at_ms(durable_index_of)
+        else {
             return;
         };
         let position = member.disk.position(majority_index);
         let is_own_entry = position.is_some_and(|position| position.leader == leadership.id);
-        if is_own_entry && majority_index > member.commit {
-            self.members[member_index].commit = majority_index;
+        if is_own_entry && majority_index > member.commit_index {
+            self.members[member_index].commit_index = majority_index;
             self.apply_committed(member_index);
-            self.after_commit(member_index);
+            self.advance_membership_change(member_index);
         }
     }
 
     /// Takes the next step of a membership change, once the latest membership is committed.
-    fn after_commit(&mut self, member_index: usize) {
+    fn advance_membership_change(&mut self, member_index: usize) {
         let member = &self.members[member_index];
         let Role::Leader(leadership) = &member.role else { return };
         let leader_id = leadership.id;
         let membership = member.disk.membership().clone();
         let MembershipId(LogIndex(membership_index)) = membership.id;
-        if membership_index > member.commit || !leadership.started {
+        if membership_index > member.commit_index || !leadership.has_started {
             return;
         }
-        let next_voters = match &membership.joint {
+        let next_voters = match &membership.new_voters {
             Some(voters) => Some((voters.clone(), None)),
             None => {
                 if !membership.is_voter(member.id) {
                     self.step_down(member_index);
                 }
-                self.wanted_change(member_index, &membership)
+                self.advance_replacement(member_index, &membership)
             }
         };
         if let Some((voters, joint)) = next_voters {
-            let set_voters = Cluster::Members { voters: voters.clone(), joint: joint.clone() };
+            let set_voters =
+                ClusterCommand::SetVoters { voters: voters.clone(), next_voters: joint.clone() };
             let envelope = self.envelope(member_index, leader_id, Actor::Leader, None);
             let command = Command::Cluster(set_voters);
-            self.append(member_index, vec![(envelope, command)], Some((voters, joint)));
+            self.append_entry(member_index, vec![(envelope, command)], Some((voters, joint)));
         }
     }
 
     /// Advances the pending addition or replacement of a member. Returns the joint membership to
     /// propose once the new member has caught up. After the change, stops the replaced member.
-    fn wanted_change(&mut self, member_index: usize, membership: &Membership) -> Option<VoterSets> {
-        let (new_index, old_index) = self.replacement?;
+    fn advance_replacement(
+        &mut self,
+        member_index: usize,
+        membership: &Membership,
+    ) -> Option<VoterSets> {
+        let (new_index, old_index) = self.pending_replacement?;
         let new_id = self.members[new_index].id;
         let old_id = old_index.map(|old_index| self.members[old_index].id);
         if membership.is_voter(new_id) && old_id.is_none_or(|old_id| !membership.is_voter(old_id)) {
-            self.replacement = None;
+            self.pending_replacement = None;
             let Some(old_index) = old_index else {
-                self.reached("cluster grew");
+                self.record_coverage("cluster grew");
                 return None;
             };
-            self.stop_member(old_index, Stop::Crash);
-            self.members[old_index].enrolled = false;
-            self.reached("member replaced");
+            self.stop_member(old_index, StopCause::Crash);
+            self.members[old_index].is_enrolled = false;
+            self.record_coverage("member replaced");
             return None;
         }
         let member = &self.members[member_index];
         let Role::Leader(leadership) = &member.role else { return None };
         let is_caught_up =
-            leadership.progress[new_index].matched + CATCH_UP_LAG_ENTRIES > member.commit;
+            leadership.progress[new_index].match_index + CATCH_UP_LAG_ENTRIES > member.commit_index;
         if !is_caught_up || old_index == Some(member_index) {
             return None;
         }
@@ -671,7 +700,7 @@ impl World {
     /// Writes a snapshot of a member's state, and compacts its log up to that point.
     pub fn take_snapshot(&mut self, member_index: usize) {
         let member = &mut self.members[member_index];
-        if !member.up || member.applied.index == member.disk.base().index {
+        if !member.is_up || member.last_applied.index == member.disk.base().index {
             return;
         }
         let bytes = member.state.to_bytes();
@@ -679,24 +708,26 @@ impl World {
         if membership.voters.is_empty() {
             return;
         }
-        let snapshot = Rc::new(Snapshot { last: member.applied, membership, bytes });
+        let snapshot = Rc::new(Snapshot { last_position: member.last_applied, membership, bytes });
         member.disk.compact(snapshot);
-        self.stats.snapshots += 1;
+        self.stats.snapshots_taken += 1;
     }
 
     /// Applies the entries that are committed, and takes a snapshot whenever one is due.
     pub fn apply_committed(&mut self, member_index: usize) {
         loop {
             let member = &self.members[member_index];
-            let next_index = member.applied.index + 1;
-            if next_index > member.commit || self.violation.is_some() {
+            let next_index = member.last_applied.index + 1;
+            if next_index > member.commit_index || self.violation.is_some() {
                 return;
             }
             let entry =
                 member.disk.entry(next_index).map(Rc::clone).expect("committed entries are kept");
             self.apply_entry(member_index, &entry);
             let member = &self.members[member_index];
-            if member.applied.index - member.disk.base().index >= self.scenario.snapshot_every {
+            if member.last_applied.index - member.disk.base().index
+                >= self.scenario.snapshot_interval_entries
+            {
                 self.take_snapshot(member_index);
             }
         }
@@ -704,45 +735,55 @@ impl World {
 
     /// Whether the log still has the command that initializes the cluster.
     #[must_use]
-    pub fn log_begins_cluster(disk: &Disk) -> bool {
+    pub fn log_has_initialize_command(disk: &Disk) -> bool {
         let first_index = disk.base().index + 1;
-        let entries = (first_index..=disk.last().index).filter_map(|index| disk.entry(index));
+        let entries =
+            (first_index..=disk.last_position().index).filter_map(|index| disk.entry(index));
         let mut commands = entries.flat_map(|entry| &entry.commands);
-        commands.any(|(_, command)| matches!(command, Command::Cluster(Cluster::Initialise { .. })))
+        commands.any(|(_, command)| {
+            matches!(command, Command::Cluster(ClusterCommand::Initialize { .. }))
+        })
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::log::START;
+    use crate::log::LOG_START;
 
     /// An acknowledged entry must survive a power failure. Otherwise the leader would keep sending
     /// the entries after it, and the follower would refuse them forever.
     #[test]
-    fn a_follower_acknowledges_nothing_that_its_disk_has_not() {
+    fn follower_acknowledges_only_durable_entries() {
         let should_trace = false;
         let mut world = World::new(1, should_trace);
         let follower_index = 0;
         let leader = LeaderId { term: 1, member: world.members[1].id };
         world.start_member(follower_index);
-        let position = |index| Position { leader, index };
-        let entry = |index| Entry { position: position(index), commands: vec![], members: None };
+        let position = |index| LogPosition { leader, index };
+        let entry = |index| Entry { position: position(index), commands: vec![], membership: None };
         let entries = [Rc::new(entry(1)), Rc::new(entry(2))];
         let commit_index = 2;
-        world.on_append(follower_index, Party::Member(1), leader, START, &entries, commit_index);
-        assert_eq!(world.members[follower_index].applied, position(2));
+        world.on_append_entries(
+            follower_index,
+            Party::Member(1),
+            leader,
+            LOG_START,
+            &entries,
+            commit_index,
+        );
+        assert_eq!(world.members[follower_index].last_applied, position(2));
         // The leader has had no response for so long that it sends a snapshot.
         let membership = world.members[follower_index].disk.membership().clone();
-        let snapshot = Snapshot { last: position(1), membership, bytes: vec![] };
-        world.on_install(follower_index, leader, &Rc::new(snapshot));
+        let snapshot = Snapshot { last_position: position(1), membership, bytes: vec![] };
+        world.on_install_snapshot(follower_index, leader, &Rc::new(snapshot));
         let events = std::iter::from_fn(|| world.event_queue.pop());
         let sent_messages = events.filter_map(|(_, event)| match event {
-            Event::Arrive { message, .. } => Some(message),
+            Event::MessageArrived { message, .. } => Some(message),
             _ => None,
         });
         let acknowledged_indexes = sent_messages.filter_map(|message| match *message {
-            Message::AppendSay { ok: true, index, .. } => Some(index),
+            Message::AppendResponse { is_success: true, index, .. } => Some(index),
             _ => None,
         });
         assert_eq!(acknowledged_indexes.collect::<Vec<_>>(), [0]);

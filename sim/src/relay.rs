@@ -1,36 +1,36 @@
 //! The routes from agents to coordinators: direct, or relayed by another coordinator while the
 //! direct link is partitioned.
 
-use crate::clock::{MS, SECOND, Us};
+use crate::clock::{MS, Micros, SECOND};
 use crate::message::Party;
 use crate::world::World;
 
 /// How long an agent waits for a coordinator's response before it tries another route.
-const ANSWER_US: Us = 1_000 * MS;
+const RESPONSE_TIMEOUT_US: Micros = 1_000 * MS;
 /// How long an agent uses a relay before it checks whether the direct route works again.
-const LOOK_US: Us = 10 * SECOND;
+const DIRECT_RETRY_DELAY_US: Micros = 10 * SECOND;
 
 /// An agent's route to one coordinator.
 #[derive(Clone, Copy, Debug)]
 pub struct Route {
     /// The index of the coordinator that relays the connection; `None` for a direct connection.
-    pub through: Option<usize>,
-    since_us: Us,
-    answered_us: Us,
+    pub relay: Option<usize>,
+    chosen_at_us: Micros,
+    last_response_at_us: Micros,
 }
 
 impl Route {
     /// A direct route.
     #[must_use]
-    pub fn new(now_us: Us) -> Route {
-        Route { through: None, since_us: now_us, answered_us: now_us }
+    pub fn new(now_us: Micros) -> Route {
+        Route { relay: None, chosen_at_us: now_us, last_response_at_us: now_us }
     }
 }
 
 impl World {
     /// The coordinator that relays the messages between a machine and a coordinator, if any.
     #[must_use]
-    pub fn carrier(&self, from: Party, to: Party) -> Option<usize> {
+    pub fn relay_between(&self, from: Party, to: Party) -> Option<usize> {
         let (machine_index, member_index) = match (from, to) {
             (Party::Machine(machine_index), Party::Member(member_index))
             | (Party::Member(member_index), Party::Machine(machine_index)) => {
@@ -38,65 +38,66 @@ impl World {
             }
             _ => return None,
         };
-        self.machines[machine_index].agent.as_ref()?.ways[member_index].through
+        self.machines[machine_index].agent.as_ref()?.routes[member_index].relay
     }
 
     /// Whether the network connects two parties in both directions.
     #[must_use]
     pub fn are_linked(&self, first: Party, second: Party) -> bool {
-        !self.net.is_cut(first, second) && !self.net.is_cut(second, first)
+        !self.net.is_blocked(first, second) && !self.net.is_blocked(second, first)
     }
 
     /// Whether a coordinator could relay the messages between a machine and another coordinator.
     #[must_use]
-    pub fn carries(&self, relay_index: usize, machine_index: usize, member_index: usize) -> bool {
+    pub fn can_relay(&self, relay_index: usize, machine_index: usize, member_index: usize) -> bool {
         let relay = Party::Member(relay_index);
         relay_index != member_index
-            && self.members[relay_index].up
+            && self.members[relay_index].is_up
             && self.are_linked(Party::Machine(machine_index), relay)
             && self.are_linked(relay, Party::Member(member_index))
     }
 
     /// Records that a machine's agent has received a response from a coordinator.
-    pub fn note_answer(&mut self, machine_index: usize, member_index: usize) {
+    pub fn record_response(&mut self, machine_index: usize, member_index: usize) {
         let now_us = self.now_us;
         if let Some(host) = &mut self.machines[machine_index].agent {
-            host.ways[member_index].answered_us = now_us;
+            host.routes[member_index].last_response_at_us = now_us;
         }
     }
 
     /// Updates an agent's routes. An unresponsive coordinator gets a relay through one that
     /// responds directly, and a relayed route becomes direct once its link works again.
-    pub fn find_ways(&mut self, machine_index: usize) {
+    pub fn update_routes(&mut self, machine_index: usize) {
         let now_us = self.now_us;
         for member_index in 0..self.members.len() {
             let Some(host) = &self.machines[machine_index].agent else { return };
-            let route = host.ways[member_index];
-            let is_unresponsive = now_us > route.answered_us.max(route.since_us) + ANSWER_US;
-            let is_direct_link_restored = route.through.is_some()
-                && now_us > route.since_us + LOOK_US
-                && self.members[member_index].up
+            let route = host.routes[member_index];
+            let is_unresponsive =
+                now_us > route.last_response_at_us.max(route.chosen_at_us) + RESPONSE_TIMEOUT_US;
+            let is_direct_link_restored = route.relay.is_some()
+                && now_us > route.chosen_at_us + DIRECT_RETRY_DELAY_US
+                && self.members[member_index].is_up
                 && self.are_linked(Party::Machine(machine_index), Party::Member(member_index));
             if !is_unresponsive && !is_direct_link_restored {
                 continue;
             }
             let usable_relay = |(relay_index, relay_route): (usize, &Route)| {
-                let is_direct = relay_route.through.is_none() && relay_index != member_index;
-                let is_responsive = now_us <= relay_route.answered_us + ANSWER_US;
+                let is_direct = relay_route.relay.is_none() && relay_index != member_index;
+                let is_responsive = now_us <= relay_route.last_response_at_us + RESPONSE_TIMEOUT_US;
                 (is_direct && is_responsive).then_some(relay_index)
             };
             let relays: Vec<usize> =
-                host.ways.iter().enumerate().filter_map(usable_relay).collect();
+                host.routes.iter().enumerate().filter_map(usable_relay).collect();
             let relay = if is_direct_link_restored || relays.is_empty() {
                 None
             } else {
                 Some(self.rng.pick(&relays))
             };
-            if relay.is_some() && self.members[member_index].leads() {
-                self.reached("leader reached through another member");
+            if relay.is_some() && self.members[member_index].is_active_leader() {
+                self.record_coverage("leader reached through another member");
             }
             if let Some(host) = &mut self.machines[machine_index].agent {
-                host.ways[member_index] = Route { through: relay, since_us: now_us, ..route };
+                host.routes[member_index] = Route { relay, chosen_at_us: now_us, ..route };
             }
         }
     }

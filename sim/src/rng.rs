@@ -3,7 +3,7 @@
 /// Hashes 64-bit words into one value, for random draws that must not depend on the order in which
 /// they are made. It uses the finalizer of SplitMix64 (Steele, Lea, Flood 2014).
 #[must_use]
-pub fn mix(words: &[u64]) -> u64 {
+pub fn hash_words(words: &[u64]) -> u64 {
     words.iter().fold(0x9e37_79b9_7f4a_7c15, |hash, word| {
         let mut mixed = (hash ^ word).wrapping_add(0x9e37_79b9_7f4a_7c15);
         mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -21,11 +21,11 @@ impl Rng {
     /// draws for one purpose do not affect those for another.
     #[must_use]
     pub fn new(seed: u64, stream: u64) -> Rng {
-        Rng([1, 2, 3, 4].map(|word| mix(&[seed, stream, word])))
+        Rng([1, 2, 3, 4].map(|word| hash_words(&[seed, stream, word])))
     }
 
     /// 64 random bits.
-    pub fn bits(&mut self) -> u64 {
+    pub fn next_u64(&mut self) -> u64 {
         let state = &mut self.0;
         let result = state[1].wrapping_mul(5).rotate_left(7).wrapping_mul(9);
         let shifted = state[1] << 17;
@@ -41,7 +41,7 @@ impl Rng {
     /// A uniform number below `end`, which must be at least 1. The bias is below 2^-32 for the
     /// small ranges of a simulation.
     pub fn below(&mut self, end: u64) -> u64 {
-        ((u128::from(self.bits()) * u128::from(end)) >> 64) as u64
+        ((u128::from(self.next_u64()) * u128::from(end)) >> 64) as u64
     }
 
     /// A uniform number from `min` to `max`, inclusive.
@@ -51,14 +51,14 @@ impl Rng {
 
     /// A roughly log-uniform number from `min` to `max`, inclusive: small values are much more
     /// common than large ones.
-    pub fn magnitude(&mut self, min: u64, max: u64) -> u64 {
+    pub fn log_uniform(&mut self, min: u64, max: u64) -> u64 {
         let octave_count = max.ilog2() - min.max(1).ilog2() + 1;
         let octave_start = min.max(1) << self.below(u64::from(octave_count));
         self.between(octave_start.min(max), (2 * octave_start).min(max)).clamp(min, max)
     }
 
     /// Returns true with a probability of `permille` / 1,000.
-    pub fn chance(&mut self, permille: u64) -> bool {
+    pub fn chance_permille(&mut self, permille: u64) -> bool {
         self.below(1000) < permille
     }
 
@@ -73,10 +73,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_is_a_sequence_and_streams_differ() {
+    fn sequence_is_repeatable_and_depends_on_seed_and_stream() {
         let first_values = |seed, stream| {
             let mut rng = Rng::new(seed, stream);
-            [rng.bits(), rng.bits(), rng.bits()]
+            [rng.next_u64(), rng.next_u64(), rng.next_u64()]
         };
         assert_eq!(first_values(7, 0), first_values(7, 0));
         assert_ne!(first_values(7, 0), first_values(7, 1));
@@ -88,7 +88,7 @@ mod tests {
         let mut rng = Rng::new(1, 1);
         for _ in 0..10_000 {
             assert!((3..=9).contains(&rng.between(3, 9)));
-            assert!((5..=40_000).contains(&rng.magnitude(5, 40_000)));
+            assert!((5..=40_000).contains(&rng.log_uniform(5, 40_000)));
         }
     }
 }

@@ -10,7 +10,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 thread_local! {
-    static PANIC: RefCell<Option<String>> = const { RefCell::new(None) };
+    static LAST_PANIC_MESSAGE: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
 /// The result of one seed's run.
@@ -23,7 +23,7 @@ pub struct Outcome {
     /// The run's counters.
     pub stats: Stats,
     /// The simulated duration of the run.
-    pub virtual_us: u64,
+    pub virtual_duration_us: u64,
     /// The coverage points that the run reached.
     pub coverage: Coverage,
     /// The event trace, if tracing was requested.
@@ -32,15 +32,15 @@ pub struct Outcome {
 
 /// Installs a panic hook that stores the message instead of printing it, so that a run can report
 /// its panic as a violation.
-pub fn catch_panics() {
+pub fn install_panic_hook() {
     std::panic::set_hook(Box::new(|info| {
-        PANIC.with_borrow_mut(|message| *message = Some(info.to_string()));
+        LAST_PANIC_MESSAGE.with_borrow_mut(|message| *message = Some(info.to_string()));
     }));
 }
 
 /// Takes the message of this thread's last panic.
-pub(crate) fn take_panic() -> String {
-    PANIC.with_borrow_mut(Option::take).unwrap_or_else(|| "unknown".into())
+pub(crate) fn take_panic_message() -> String {
+    LAST_PANIC_MESSAGE.with_borrow_mut(Option::take).unwrap_or_else(|| "unknown".into())
 }
 
 /// Runs one seed. A panic counts as a violation, and so does a run with too few commands, tasks or
@@ -50,18 +50,23 @@ pub fn run_seed(seed: u64, should_trace: bool) -> Outcome {
     let mut world = World::new(seed, should_trace);
     let result = catch_unwind(AssertUnwindSafe(|| world.run()));
     if result.is_err() {
-        world.break_rule("no_panic", take_panic());
+        world.record_violation("no_panic", take_panic_message());
     }
-    let Stats { commands, tasks_ended, faults, .. } = world.stats;
+    let Stats {
+        commands_applied: commands,
+        tasks_finished: tasks_ended,
+        faults_injected: faults,
+        ..
+    } = world.stats;
     if commands < COMMANDS_MIN || tasks_ended < TASKS_MIN || faults < FAULTS_MIN {
         let message = format!("{commands} commands, {tasks_ended} tasks, {faults} faults");
-        world.break_rule("run_is_full", message);
+        world.record_violation("run_is_full", message);
     }
     Outcome {
         seed,
         violation: world.violation.take(),
         stats: world.stats,
-        virtual_us: world.now_us,
+        virtual_duration_us: world.now_us,
         coverage: std::mem::take(&mut world.coverage),
         trace: world.trace.take(),
     }
@@ -71,13 +76,13 @@ pub fn run_seed(seed: u64, should_trace: bool) -> Outcome {
 #[derive(Debug, Default)]
 pub struct Totals {
     /// The number of runs.
-    pub seeds: u64,
+    pub seed_count: u64,
     /// The sums of the runs' counters.
     pub stats: Stats,
     /// The total simulated time.
-    pub virtual_us: u64,
+    pub virtual_duration_us: u64,
     /// The fewest applied commands, finished tasks and faults in any run without a violation.
-    pub least: Option<(u64, u64, u64)>,
+    pub run_minimums: Option<(u64, u64, u64)>,
     /// How many runs reached each coverage point.
     pub coverage: Coverage,
     /// The violated invariants, each with its seed.
@@ -88,22 +93,22 @@ impl Totals {
     /// Adds one run.
     pub fn add(&mut self, outcome: Outcome) {
         let stats = &outcome.stats;
-        self.seeds += 1;
-        self.stats.commands += stats.commands;
-        self.stats.tasks_ended += stats.tasks_ended;
-        self.stats.faults += stats.faults;
-        self.stats.leaders += stats.leaders;
-        self.stats.snapshots += stats.snapshots;
-        self.stats.events += stats.events;
-        self.stats.copied_gib += stats.copied_gib;
-        self.stats.found_gib += stats.found_gib;
-        self.virtual_us += outcome.virtual_us;
+        self.seed_count += 1;
+        self.stats.commands_applied += stats.commands_applied;
+        self.stats.tasks_finished += stats.tasks_finished;
+        self.stats.faults_injected += stats.faults_injected;
+        self.stats.elections_won += stats.elections_won;
+        self.stats.snapshots_taken += stats.snapshots_taken;
+        self.stats.events_handled += stats.events_handled;
+        self.stats.inputs_copied_gib += stats.inputs_copied_gib;
+        self.stats.inputs_cached_gib += stats.inputs_cached_gib;
+        self.virtual_duration_us += outcome.virtual_duration_us;
         if outcome.violation.is_none() {
             let (commands_min, tasks_min, faults_min) =
-                self.least.get_or_insert((u64::MAX, u64::MAX, u64::MAX));
-            *commands_min = stats.commands.min(*commands_min);
-            *tasks_min = stats.tasks_ended.min(*tasks_min);
-            *faults_min = stats.faults.min(*faults_min);
+                self.run_minimums.get_or_insert((u64::MAX, u64::MAX, u64::MAX));
+            *commands_min = stats.commands_applied.min(*commands_min);
+            *tasks_min = stats.tasks_finished.min(*tasks_min);
+            *faults_min = stats.faults_injected.min(*faults_min);
         }
         self.coverage.add(&outcome.coverage);
         if let Some(violation) = outcome.violation {
@@ -133,7 +138,7 @@ pub fn run_seeds(
                     let outcome = run_seed(*seed, false);
                     let mut totals = totals.lock().expect("a run does not panic here");
                     totals.add(outcome);
-                    on_progress(totals.seeds);
+                    on_progress(totals.seed_count);
                     if totals.violations.len() >= violations_max {
                         should_stop.store(true, Ordering::Relaxed);
                     }

@@ -1,6 +1,6 @@
 //! The random parameters that a seed fixes before its run starts: sizes, timings and fault kinds.
 
-use crate::faults::{KINDS, Kind};
+use crate::faults::{ALL_FAULT_KINDS, FaultKind};
 use crate::rng::Rng;
 
 /// The parameters of one run.
@@ -9,40 +9,40 @@ pub struct Scenario {
     /// The seed from which all other fields are drawn.
     pub seed: u64,
     /// The number of voting coordinators at the start.
-    pub voters: usize,
+    pub initial_voter_count: usize,
     /// The number of coordinators that can be added later, to grow the cluster or replace others.
-    pub spares: usize,
+    pub extra_member_count: usize,
     /// Whether the cluster starts with one coordinator and adds more.
-    pub grows: bool,
+    pub should_grow: bool,
     /// When it starts to add them.
-    pub grows_from_ms: u64,
+    pub grow_at_ms: u64,
     /// The number of machines that run an agent.
-    pub machines: usize,
+    pub machine_count: usize,
     /// The number of clients, including the operator.
-    pub clients: usize,
+    pub client_count: usize,
     /// The fault kinds to draw from. A kind that is listed several times is more likely.
-    pub kinds: Vec<Kind>,
+    pub fault_kinds: Vec<FaultKind>,
     /// The longest time between two faults.
-    pub calm_ms: u64,
+    pub fault_interval_max_ms: u64,
     /// The longest duration of an outage.
-    pub outage_ms: u64,
+    pub outage_max_ms: u64,
     /// Whether coordinators grant votes even while they receive heartbeats from a leader.
-    pub rude_elections: bool,
+    pub allows_disruptive_elections: bool,
     /// Whether the run stresses leases: long `strict` tasks, on machines that reach only some of
     /// the coordinators. Other runs rarely exercise the invariants about overlapping attempts.
-    pub lease_trouble: bool,
+    pub stresses_leases: bool,
     /// The number of applied entries after which a coordinator takes a snapshot and compacts its
     /// log.
-    pub snapshot_every: u64,
+    pub snapshot_interval_entries: u64,
     /// The most tasks in one chain.
     pub chain_max: u32,
     /// The number of commands that the run should apply. Clients send new requests until their
     /// earlier ones are likely to produce that many, and faults continue until they are applied.
-    pub commands: u64,
+    pub commands_target: u64,
 }
 
 /// The number of coordinators to which a smaller cluster grows.
-pub const VOTERS_LEAST: usize = 3;
+pub const VOTERS_MIN: usize = 3;
 
 /// Each run must apply at least this many commands.
 pub const COMMANDS_MIN: u64 = 2_000;
@@ -52,13 +52,13 @@ pub const TASKS_MIN: u64 = 50;
 pub const FAULTS_MIN: u64 = 20;
 
 /// The fault kinds that stress leases. A repeated kind is more likely.
-const LEASE_KINDS: [Kind; 6] = [
-    Kind::MachineCut,
-    Kind::MachineCut,
-    Kind::OneWay,
-    Kind::MemberCrash,
-    Kind::MemberPower,
-    Kind::Storm,
+const LEASE_FAULT_KINDS: [FaultKind; 6] = [
+    FaultKind::MachinePartition,
+    FaultKind::MachinePartition,
+    FaultKind::OneWayLinkDown,
+    FaultKind::MemberCrash,
+    FaultKind::MemberPowerLoss,
+    FaultKind::LossyNetwork,
 ];
 
 impl Scenario {
@@ -66,42 +66,43 @@ impl Scenario {
     #[must_use]
     pub fn new(seed: u64) -> Scenario {
         let mut rng = Rng::new(seed, 1);
-        let mut fault_kinds: Vec<Kind> = KINDS.into_iter().filter(|_| rng.chance(450)).collect();
+        let mut fault_kinds: Vec<FaultKind> =
+            ALL_FAULT_KINDS.into_iter().filter(|_| rng.chance_permille(450)).collect();
         while fault_kinds.len() < 3 {
-            fault_kinds.push(rng.pick(&KINDS));
+            fault_kinds.push(rng.pick(&ALL_FAULT_KINDS));
         }
-        let stresses_leases = rng.chance(200);
+        let stresses_leases = rng.chance_permille(200);
         if stresses_leases {
-            fault_kinds.retain(|kind| LEASE_KINDS.contains(kind));
-            fault_kinds.extend(LEASE_KINDS);
+            fault_kinds.retain(|kind| LEASE_FAULT_KINDS.contains(kind));
+            fault_kinds.extend(LEASE_FAULT_KINDS);
         }
         let voter_count = rng.pick(&[3, 3, 3, 5]);
         let grow_at_ms = rng.between(5_000, 30_000);
         let mut outage_max_ms = rng.pick(&[2_000, 12_000, 95_000]);
         // A growing cluster gets long partitions. They test the lease terms that nodes received
         // while there was only one coordinator.
-        let should_grow = !stresses_leases && rng.chance(80);
+        let should_grow = !stresses_leases && rng.chance_permille(80);
         if should_grow {
             outage_max_ms = 95_000;
             fault_kinds.truncate(4);
-            fault_kinds.extend([Kind::MachineCut; 4]);
+            fault_kinds.extend([FaultKind::MachinePartition; 4]);
         }
         Scenario {
             seed,
-            lease_trouble: stresses_leases,
-            voters: if should_grow { 1 } else { voter_count },
-            spares: 2,
-            grows: should_grow,
-            grows_from_ms: grow_at_ms,
-            machines: rng.between(8, 11) as usize,
-            clients: 4,
-            kinds: fault_kinds,
-            calm_ms: rng.pick(&[1_200, 2_500, 5_000]),
-            outage_ms: if stresses_leases { 12_000 } else { outage_max_ms },
-            rude_elections: rng.chance(300),
-            snapshot_every: rng.pick(&[250, 600, 1_000_000]),
+            stresses_leases,
+            initial_voter_count: if should_grow { 1 } else { voter_count },
+            extra_member_count: 2,
+            should_grow,
+            grow_at_ms,
+            machine_count: rng.between(8, 11) as usize,
+            client_count: 4,
+            fault_kinds,
+            fault_interval_max_ms: rng.pick(&[1_200, 2_500, 5_000]),
+            outage_max_ms: if stresses_leases { 12_000 } else { outage_max_ms },
+            allows_disruptive_elections: rng.chance_permille(300),
+            snapshot_interval_entries: rng.pick(&[250, 600, 1_000_000]),
             chain_max: rng.pick(&[1, 4, 16]),
-            commands: COMMANDS_MIN,
+            commands_target: COMMANDS_MIN,
         }
     }
 }

@@ -1,21 +1,22 @@
 //! A model of the shims. A shim outlives its agent, runs the tasks of a chain in turn, records each
 //! step on disk before taking it, and kills its ranks at the lease deadline.
 
-use crate::clock::{MS, Us};
-use crate::ground_truth::Run;
-use crate::machine_faults::Kind;
+use crate::clock::{MS, Micros};
+use crate::ground_truth::Execution;
+use crate::machine_faults::MachineFaultKind;
 use crate::message::{Event, ShimWork};
 use crate::world::World;
 use yard_common::ExitCause;
 use yard_common::cause::Fault;
 use yard_common::id::{AttemptNumber, JobId, TaskIndex};
 use yard_core::agent::{
-    AssignmentId, Chain, DesiredAssignment, Ending, Found, Isolation, Lease, ShimEvent,
+    AssignmentId, Chain, DesiredAssignment, Isolation, LeaseDeadlines, ObservedExit, ObservedShim,
+    ShimEvent,
 };
 
 /// How long after a task's time limit the shim waits for the coordinator to stop the task, before
 /// it does so itself.
-const COORDINATOR_MS: u64 = 2_000;
+const TIME_LIMIT_SLACK_MS: u64 = 2_000;
 const SIGKILL: i32 = 9;
 const SIGTERM: i32 = 15;
 
@@ -25,7 +26,7 @@ pub struct Shim {
     /// The job of its assignment.
     pub job: JobId,
     /// When the shim was created, by the machine's boot clock.
-    pub made_ms: u64,
+    pub created_at_ms: u64,
     /// The tasks that it runs in turn.
     pub chain: Chain,
     /// Selects which of the lease's deadlines applies.
@@ -33,103 +34,103 @@ pub struct Shim {
     /// By how much the job extends that deadline.
     lease_extra_ms: u64,
     /// Whether the shim's process has exited. Its record remains.
-    pub dead: bool,
+    pub is_dead: bool,
     /// Whether the prepare steps have succeeded.
-    pub prepared: bool,
+    pub is_prepared: bool,
     /// Why the prepare steps failed, if they did.
-    pub failed: Option<ExitCause>,
+    pub prepare_failure: Option<ExitCause>,
     /// Whether the agent has instructed the shim to start.
-    pub start_given: bool,
+    pub is_start_requested: bool,
     /// How many of the chain's tasks may start.
-    pub len: u32,
+    pub startable_count: u32,
     /// How many of the chain's tasks have started.
-    pub started: u32,
+    pub started_count: u32,
     /// The recorded exits of those tasks, in order.
-    pub endings: Vec<Ending>,
+    pub exits: Vec<ObservedExit>,
     /// Whether the ranks of the last started task are running.
-    pub running: bool,
+    pub is_running: bool,
     /// Whether any process of the assignment exists, even one that has exited but is not reaped
     /// yet.
-    pub has_process: bool,
+    pub has_processes: bool,
     /// How long a task may run.
     pub time_limit_ms: Option<u64>,
     /// When the last task started, by the machine's boot clock.
-    pub started_ms: u64,
+    pub task_started_at_ms: u64,
     /// Whether the shim is stopping the running task because it exceeded its time limit.
-    pub timed_out: bool,
+    pub is_timed_out: bool,
     /// Whether the agent has requested the stop signal.
-    pub signalled: bool,
+    pub is_stop_requested: bool,
     /// Whether a kill was requested, by the agent or at the lease deadline.
-    pub kill_given: bool,
+    pub is_kill_requested: bool,
     /// Whether all processes are reaped, and the shim has reported that.
-    pub reaped: bool,
+    pub is_reaped: bool,
     /// The shim's generation. It increases whenever ranks start or exit, so that timers that were
     /// set for earlier ranks are ignored.
-    pub nth: u64,
+    pub generation: u64,
 }
 
 impl Shim {
     fn new(assignment: &DesiredAssignment, created_at_ms: u64) -> Shim {
         Shim {
             job: assignment.job,
-            made_ms: created_at_ms,
+            created_at_ms,
             chain: assignment.chain.clone(),
             isolation: assignment.isolation,
             lease_extra_ms: assignment.lease_extra_ms.unwrap_or(0),
-            dead: false,
-            prepared: false,
-            failed: None,
-            start_given: false,
-            len: 0,
-            started: 0,
-            endings: Vec::new(),
-            running: false,
-            has_process: true,
+            is_dead: false,
+            is_prepared: false,
+            prepare_failure: None,
+            is_start_requested: false,
+            startable_count: 0,
+            started_count: 0,
+            exits: Vec::new(),
+            is_running: false,
+            has_processes: true,
             time_limit_ms: assignment.time_limit_ms,
-            started_ms: 0,
-            timed_out: false,
-            signalled: false,
-            kill_given: false,
-            reaped: false,
-            nth: 0,
+            task_started_at_ms: 0,
+            is_timed_out: false,
+            is_stop_requested: false,
+            is_kill_requested: false,
+            is_reaped: false,
+            generation: 0,
         }
     }
 
     /// The time by which the shim must have killed its ranks under this lease.
     #[must_use]
-    pub fn deadline_ms(&self, lease: &Lease) -> u64 {
+    pub fn deadline_ms(&self, lease: &LeaseDeadlines) -> u64 {
         lease.deadline_ms(self.isolation, self.lease_extra_ms)
     }
 
     /// Whether the shim would still kill its ranks at the lease deadline.
     #[must_use]
-    pub fn has_guardian(&self) -> bool {
-        !self.dead && !self.kill_given && !self.reaped
+    pub fn enforces_deadline(&self) -> bool {
+        !self.is_dead && !self.is_kill_requested && !self.is_reaped
     }
 
     /// Whether the next task could start now, given a valid lease.
     #[must_use]
-    pub fn waits(&self) -> bool {
-        self.has_guardian()
-            && self.prepared
-            && self.start_given
-            && !self.signalled
-            && !self.running
-            && self.started < self.len
+    pub fn is_ready_for_next_task(&self) -> bool {
+        self.enforces_deadline()
+            && self.is_prepared
+            && self.is_start_requested
+            && !self.is_stop_requested
+            && !self.is_running
+            && self.started_count < self.startable_count
     }
 
     /// The shim as a restarted agent observes it.
     #[must_use]
-    pub fn found(&self, id: AssignmentId) -> Found {
-        Found {
+    pub fn to_observed(&self, id: AssignmentId) -> ObservedShim {
+        ObservedShim {
             id,
-            alive: !self.dead,
-            prepared: self.prepared,
-            start_given: self.start_given,
-            started: self.started,
-            len: self.len,
-            endings: self.endings.clone(),
-            failed: self.failed,
+            is_alive: !self.is_dead,
+            is_prepared: self.is_prepared,
+            has_received_start: self.is_start_requested,
+            started_count: self.started_count,
+            effective_len: self.startable_count,
+            exits: self.exits.clone(),
+            failure: self.prepare_failure,
             checkpoint: None,
             progress: None,
         }
@@ -137,7 +138,7 @@ impl Shim {
 
     /// The task and attempt that started last.
     fn last_started_task(&self) -> (TaskIndex, AttemptNumber) {
-        let position = self.started - 1;
+        let position = self.started_count - 1;
         self.chain.tasks().nth(position as usize).expect("positions are of the chain")
     }
 }
@@ -154,54 +155,63 @@ impl World {
         machine.shims.insert(id, Shim::new(assignment, created_at_ms));
         self.truth.processes.insert((machine_index, id));
         self.copy_inputs(machine_index, assignment.job);
-        let prepare_duration_us = self.rng.magnitude(20, 1_500) * MS;
-        self.later_shim(machine_index, id, prepare_duration_us, ShimWork::Prepared);
-        self.watch_deadlines(machine_index);
+        let prepare_duration_us = self.rng.log_uniform(20, 1_500) * MS;
+        self.schedule_shim_work(
+            machine_index,
+            id,
+            prepare_duration_us,
+            ShimWork::PreparationFinished,
+        );
+        self.schedule_deadline_check(machine_index);
     }
 
     /// Instructs a shim to start the first `startable_count` tasks of its chain. Repeated calls
     /// have no effect.
     pub fn start_shim(&mut self, machine_index: usize, id: AssignmentId, startable_count: u32) {
         let Some(shim) = self.machines[machine_index].shims.get_mut(&id) else { return };
-        if !shim.start_given && !shim.dead {
-            shim.start_given = true;
-            shim.len = startable_count;
-            self.start_next(machine_index, id);
+        if !shim.is_start_requested && !shim.is_dead {
+            shim.is_start_requested = true;
+            shim.startable_count = startable_count;
+            self.start_next_task(machine_index, id);
         }
     }
 
     /// Starts the next task of a chain, if the shim is ready and the machine has a valid lease.
-    pub fn start_next(&mut self, machine_index: usize, id: AssignmentId) {
+    pub fn start_next_task(&mut self, machine_index: usize, id: AssignmentId) {
         let now_us = self.now_us;
         let machine = &mut self.machines[machine_index];
         let now_ms = machine.clock.now_ms(now_us);
-        let has_valid_lease = machine.lease.is_some_and(|lease| now_ms < lease.strict_ms);
-        let Some(shim) = machine.shims.get_mut(&id).filter(|shim| shim.waits() && has_valid_lease)
+        let has_valid_lease =
+            machine.lease_deadlines.is_some_and(|lease| now_ms < lease.strict_until_ms);
+        let Some(shim) = machine
+            .shims
+            .get_mut(&id)
+            .filter(|shim| shim.is_ready_for_next_task() && has_valid_lease)
         else {
             return;
         };
-        shim.started += 1;
-        shim.started_ms = now_ms;
-        shim.timed_out = false;
-        shim.running = true;
-        shim.nth += 1;
+        shim.started_count += 1;
+        shim.task_started_at_ms = now_ms;
+        shim.is_timed_out = false;
+        shim.is_running = true;
+        shim.generation += 1;
         let job = shim.job;
-        let started_count = shim.started;
-        let boot_count = machine.boot;
+        let started_count = shim.started_count;
+        let boot_count = machine.boot_count;
         let task = shim.last_started_task();
-        let (run_duration_us, _) = self.truth.fate(machine_index, job, id.group, task);
-        self.rank_started(machine_index, id, job, task);
-        self.later_shim(machine_index, id, run_duration_us, ShimWork::Finished);
-        self.watch_time_limit(machine_index, id);
-        self.shim_says(machine_index, boot_count, id, ShimEvent::Started(started_count));
+        let (run_duration_us, _) = self.truth.natural_outcome(machine_index, job, id.group, task);
+        self.observe_ranks_started(machine_index, id, job, task);
+        self.schedule_shim_work(machine_index, id, run_duration_us, ShimWork::RanksFinished);
+        self.schedule_time_limit_check(machine_index, id);
+        self.send_shim_event(machine_index, boot_count, id, ShimEvent::Started(started_count));
     }
 
     /// Passes changed time limits from a machine's agent to its shims.
-    pub fn tell_time_limits(&mut self, machine_index: usize) {
+    pub fn update_time_limits(&mut self, machine_index: usize) {
         let machine = &mut self.machines[machine_index];
         let Some(host) = &machine.agent else { return };
         let mut changed_ids = Vec::new();
-        for (id, record) in &host.agent.kept().records {
+        for (id, record) in &host.automaton.persistent_state().records {
             let limit_ms = record.assignment.time_limit_ms;
             let shim = machine.shims.get_mut(id);
             if let Some(shim) = shim.filter(|shim| shim.time_limit_ms != limit_ms) {
@@ -210,71 +220,77 @@ impl World {
             }
         }
         for id in changed_ids {
-            self.watch_time_limit(machine_index, id);
+            self.schedule_time_limit_check(machine_index, id);
         }
     }
 
     /// Schedules `enforce_time_limit` for when the running task's time limit and the slack for the
     /// coordinator have passed.
-    fn watch_time_limit(&mut self, machine_index: usize, id: AssignmentId) {
+    fn schedule_time_limit_check(&mut self, machine_index: usize, id: AssignmentId) {
         let machine = &self.machines[machine_index];
-        let Some(shim) = machine.shims.get(&id).filter(|shim| shim.running) else { return };
+        let Some(shim) = machine.shims.get(&id).filter(|shim| shim.is_running) else { return };
         let Some(limit_ms) = shim.time_limit_ms else { return };
-        let due_at_us = machine.clock.moment(shim.started_ms + limit_ms + COORDINATOR_MS);
+        let due_at_us =
+            machine.clock.true_time_us(shim.task_started_at_ms + limit_ms + TIME_LIMIT_SLACK_MS);
         let wait_us = due_at_us.saturating_sub(self.now_us);
-        self.later_shim(machine_index, id, wait_us, ShimWork::TimeUp);
+        self.schedule_shim_work(machine_index, id, wait_us, ShimWork::TimeLimitCheck);
     }
 
     /// Stops the running task if it has exceeded its time limit, by the machine's own clock.
-    fn look_at_time_limit(&mut self, machine_index: usize, id: AssignmentId) {
+    fn enforce_time_limit(&mut self, machine_index: usize, id: AssignmentId) {
         let machine = &self.machines[machine_index];
         let now_ms = machine.clock.now_ms(self.now_us);
-        let Some(shim) = machine.shims.get(&id).filter(|shim| !shim.timed_out) else { return };
+        let Some(shim) = machine.shims.get(&id).filter(|shim| !shim.is_timed_out) else { return };
         let Some(limit_ms) = shim.time_limit_ms else { return };
-        if now_ms < shim.started_ms + limit_ms + COORDINATOR_MS {
+        if now_ms < shim.task_started_at_ms + limit_ms + TIME_LIMIT_SLACK_MS {
             // The limit was extended, and that change scheduled another check.
             return;
         }
-        let grace_ms = self.truth.jobs.get(&shim.job).map_or(0, |job| job.plan.grace_ms);
-        let exit_delay_us = self.rng.magnitude(5, 6_000) * MS;
+        let grace_ms = self.truth.jobs.get(&shim.job).map_or(0, |job| job.compiled.grace_ms);
+        let exit_delay_us = self.rng.log_uniform(5, 6_000) * MS;
         if let Some(shim) = self.machines[machine_index].shims.get_mut(&id) {
-            shim.timed_out = true;
+            shim.is_timed_out = true;
         }
-        self.reached("task ended at its limit by its node");
+        self.record_coverage("task ended at its limit by its node");
         // Ranks that ignore the stop signal are killed at the end of the grace period.
-        self.later_shim(machine_index, id, exit_delay_us.min(grace_ms * MS), ShimWork::Obeyed);
+        self.schedule_shim_work(
+            machine_index,
+            id,
+            exit_delay_us.min(grace_ms * MS),
+            ShimWork::RanksStopped,
+        );
     }
 
     /// Lowers the number of tasks that may start, but not below the number that have started.
-    pub fn cut_shim(&mut self, machine_index: usize, id: AssignmentId, requested_count: u32) {
+    pub fn truncate_chain(&mut self, machine_index: usize, id: AssignmentId, requested_count: u32) {
         let machine = &mut self.machines[machine_index];
-        let boot_count = machine.boot;
-        let Some(shim) = machine.shims.get_mut(&id).filter(|shim| !shim.dead) else { return };
-        shim.len = shim.len.min(requested_count.max(shim.started));
-        let startable_count = shim.len;
-        self.shim_says(machine_index, boot_count, id, ShimEvent::Cut(startable_count));
+        let boot_count = machine.boot_count;
+        let Some(shim) = machine.shims.get_mut(&id).filter(|shim| !shim.is_dead) else { return };
+        shim.startable_count = shim.startable_count.min(requested_count.max(shim.started_count));
+        let startable_count = shim.startable_count;
+        self.send_shim_event(machine_index, boot_count, id, ShimEvent::Truncated(startable_count));
     }
 
     /// Sends the stop signal to a shim's ranks, and lets no further task start.
-    pub fn signal_shim(&mut self, machine_index: usize, id: AssignmentId) {
+    pub fn send_stop_signal(&mut self, machine_index: usize, id: AssignmentId) {
         let Some(shim) = self.machines[machine_index].shims.get_mut(&id) else { return };
-        let is_first_signal = !shim.signalled;
-        shim.signalled = true;
-        let is_running = shim.running && !shim.dead;
-        self.cut_shim(machine_index, id, 0);
+        let is_first_signal = !shim.is_stop_requested;
+        shim.is_stop_requested = true;
+        let is_running = shim.is_running && !shim.is_dead;
+        self.truncate_chain(machine_index, id, 0);
         if is_first_signal && is_running {
-            let exit_delay_us = self.rng.magnitude(5, 6_000) * MS;
-            self.later_shim(machine_index, id, exit_delay_us, ShimWork::Obeyed);
-            self.notify_peers(machine_index, id);
+            let exit_delay_us = self.rng.log_uniform(5, 6_000) * MS;
+            self.schedule_shim_work(machine_index, id, exit_delay_us, ShimWork::RanksStopped);
+            self.ask_peers_to_exit(machine_index, id);
         }
     }
 
     /// Models jobs whose ranks, when the cluster stops them, ask their peers on other machines to
     /// save and exit. The peers do so before the coordinator can stop them. Only jobs with an even
     /// id behave this way.
-    fn notify_peers(&mut self, machine_index: usize, id: AssignmentId) {
+    fn ask_peers_to_exit(&mut self, machine_index: usize, id: AssignmentId) {
         let Some(host) = &self.machines[machine_index].agent else { return };
-        let Some(record) = host.agent.kept().records.get(&id) else { return };
+        let Some(record) = host.automaton.persistent_state().records.get(&id) else { return };
         let is_stopped_by_cluster = record.stop.is_some_and(|stop| {
             stop.cause.fault() == Fault::Reclaim
                 || matches!(stop.cause, ExitCause::TimedOut | ExitCause::NodeLost)
@@ -282,40 +298,46 @@ impl World {
         if !is_stopped_by_cluster || record.assignment.job.0 % 2 == 1 {
             return;
         }
-        let is_peer = |execution: &&Run| {
-            execution.assignment.allocation == id.allocation && execution.machine != machine_index
+        let is_peer = |execution: &&Execution| {
+            execution.assignment.allocation == id.allocation
+                && execution.machine_index != machine_index
         };
         let peers = self
             .truth
-            .running()
+            .running_executions()
             .filter(is_peer)
-            .map(|execution| (execution.machine, execution.assignment));
+            .map(|execution| (execution.machine_index, execution.assignment));
         for (peer_machine_index, peer_id) in peers.collect::<Vec<_>>() {
             let delay_us = 1;
-            self.later_shim(peer_machine_index, peer_id, delay_us, ShimWork::Followed);
+            self.schedule_shim_work(
+                peer_machine_index,
+                peer_id,
+                delay_us,
+                ShimWork::RanksFollowedPeer,
+            );
         }
     }
 
     /// Kills all processes of an assignment. If it has none, reports it as reaped immediately.
     pub fn kill_shim(&mut self, machine_index: usize, id: AssignmentId) {
-        let boot_count = self.machines[machine_index].boot;
+        let boot_count = self.machines[machine_index].boot_count;
         let Some(shim) = self.machines[machine_index].shims.get_mut(&id) else {
-            return self.shim_says(machine_index, boot_count, id, ShimEvent::Reaped);
+            return self.send_shim_event(machine_index, boot_count, id, ShimEvent::Reaped);
         };
-        if shim.reaped {
-            return self.shim_says(machine_index, boot_count, id, ShimEvent::Reaped);
+        if shim.is_reaped {
+            return self.send_shim_event(machine_index, boot_count, id, ShimEvent::Reaped);
         }
-        if !shim.kill_given {
-            shim.kill_given = true;
+        if !shim.is_kill_requested {
+            shim.is_kill_requested = true;
             let kill_delay_us = self.rng.below(190 * MS);
-            self.later_shim(machine_index, id, kill_delay_us, ShimWork::Killed);
+            self.schedule_shim_work(machine_index, id, kill_delay_us, ShimWork::Killed);
         }
     }
 
     /// Removes a shim's record. Its ranks must not be running.
     pub fn release_shim(&mut self, machine_index: usize, id: AssignmentId) {
         let removed_shim = self.machines[machine_index].shims.remove(&id);
-        let is_running = removed_shim.is_some_and(|shim| shim.running);
+        let is_running = removed_shim.is_some_and(|shim| shim.is_running);
         assert!(
             !is_running,
             "assignment {id} was released on machine {machine_index} while it runs"
@@ -325,20 +347,20 @@ impl World {
     /// Crashes a shim. Its ranks die with it, and their exit status is not recorded.
     pub fn crash_shim(&mut self, machine_index: usize, id: AssignmentId) {
         let machine = &mut self.machines[machine_index];
-        let boot_count = machine.boot;
-        let Some(shim) = machine.shims.get_mut(&id).filter(|shim| !shim.dead) else { return };
-        shim.dead = true;
-        self.truth.hit(machine_index, Kind::Shim);
-        let started_count = shim.started;
-        if shim.running {
-            self.reached("shim died under its ranks");
+        let boot_count = machine.boot_count;
+        let Some(shim) = machine.shims.get_mut(&id).filter(|shim| !shim.is_dead) else { return };
+        shim.is_dead = true;
+        self.truth.record_momentary_fault(machine_index, MachineFaultKind::ShimCrash);
+        let started_count = shim.started_count;
+        if shim.is_running {
+            self.record_coverage("shim died under its ranks");
         }
         self.end_ranks(machine_index, id, None);
-        self.shim_says(machine_index, boot_count, id, ShimEvent::Died { started: started_count });
+        self.send_shim_event(machine_index, boot_count, id, ShimEvent::Died { started_count });
     }
 
     /// Handles a shim's scheduled step. A step that no longer applies is ignored.
-    pub fn on_shim(
+    pub fn on_shim_work(
         &mut self,
         machine_index: usize,
         id: AssignmentId,
@@ -346,55 +368,59 @@ impl World {
         work: ShimWork,
     ) {
         let machine = &mut self.machines[machine_index];
-        let boot_count = machine.boot;
+        let boot_count = machine.boot_count;
         let Some(shim) = machine.shims.get_mut(&id) else { return };
         match work {
-            ShimWork::Prepared
-                if shim.has_guardian() && !shim.prepared && shim.failed.is_none() =>
+            ShimWork::PreparationFinished
+                if shim.enforces_deadline()
+                    && !shim.is_prepared
+                    && shim.prepare_failure.is_none() =>
             {
-                if let Some(step) = self.truth.prepare_fails(machine_index, shim.job, id) {
+                if let Some(step) = self.truth.failing_prepare_step(machine_index, shim.job, id) {
                     let cause = ExitCause::PrepareFailed(step);
-                    shim.failed = Some(cause);
-                    self.shim_says(machine_index, boot_count, id, ShimEvent::Failed(cause));
+                    shim.prepare_failure = Some(cause);
+                    self.send_shim_event(machine_index, boot_count, id, ShimEvent::Failed(cause));
                 } else {
-                    shim.prepared = true;
-                    self.shim_says(machine_index, boot_count, id, ShimEvent::Prepared);
-                    self.start_next(machine_index, id);
+                    shim.is_prepared = true;
+                    self.send_shim_event(machine_index, boot_count, id, ShimEvent::Prepared);
+                    self.start_next_task(machine_index, id);
                 }
             }
-            ShimWork::Finished | ShimWork::Obeyed | ShimWork::Followed
-                if shim.running && !shim.dead && shim.nth == shim_generation =>
+            ShimWork::RanksFinished | ShimWork::RanksStopped | ShimWork::RanksFollowedPeer
+                if shim.is_running && !shim.is_dead && shim.generation == shim_generation =>
             {
                 self.exit_running_task(machine_index, id, work);
             }
-            ShimWork::TimeUp if shim.running && !shim.dead && shim.nth == shim_generation => {
-                self.look_at_time_limit(machine_index, id);
+            ShimWork::TimeLimitCheck
+                if shim.is_running && !shim.is_dead && shim.generation == shim_generation =>
+            {
+                self.enforce_time_limit(machine_index, id);
             }
-            ShimWork::Killed if shim.kill_given && !shim.reaped => {
-                if shim.running && !shim.dead {
+            ShimWork::Killed if shim.is_kill_requested && !shim.is_reaped => {
+                if shim.is_running && !shim.is_dead {
                     let status = ExitCause::Signaled(SIGKILL);
-                    self.finish_ranks(
+                    self.end_ranks_and_report(
                         machine_index,
                         id,
-                        Ending { status, stopped: true, rank: None },
+                        ObservedExit { status, was_stopped: true, rank: None },
                     );
                 }
                 self.end_ranks(machine_index, id, None);
-                let reap_delay_us: Us = self.rng.magnitude(2, 3_000) * MS;
-                self.later_shim(machine_index, id, reap_delay_us, ShimWork::Reaped);
+                let reap_delay_us: Micros = self.rng.log_uniform(2, 3_000) * MS;
+                self.schedule_shim_work(machine_index, id, reap_delay_us, ShimWork::Reaped);
             }
-            ShimWork::Reaped if !shim.reaped => {
-                shim.reaped = true;
-                shim.dead = true;
-                shim.has_process = false;
+            ShimWork::Reaped if !shim.is_reaped => {
+                shim.is_reaped = true;
+                shim.is_dead = true;
+                shim.has_processes = false;
                 self.truth.processes.remove(&(machine_index, id));
-                self.shim_says(machine_index, boot_count, id, ShimEvent::Reaped);
+                self.send_shim_event(machine_index, boot_count, id, ShimEvent::Reaped);
             }
-            ShimWork::Prepared
-            | ShimWork::Finished
-            | ShimWork::Obeyed
-            | ShimWork::Followed
-            | ShimWork::TimeUp
+            ShimWork::PreparationFinished
+            | ShimWork::RanksFinished
+            | ShimWork::RanksStopped
+            | ShimWork::RanksFollowedPeer
+            | ShimWork::TimeLimitCheck
             | ShimWork::Killed
             | ShimWork::Reaped => {}
         }
@@ -403,63 +429,73 @@ impl World {
     /// Lets the running task exit for the reason that `work` gives, and starts the next one.
     fn exit_running_task(&mut self, machine_index: usize, id: AssignmentId, work: ShimWork) {
         let shim = &self.machines[machine_index].shims[&id];
-        let was_stopped = shim.signalled;
+        let was_stopped = shim.is_stop_requested;
         let task = shim.last_started_task();
         let job = shim.job;
         let status = match work {
-            ShimWork::Obeyed if shim.timed_out => ExitCause::TimedOut,
-            ShimWork::Obeyed => ExitCause::Signaled(SIGTERM),
-            ShimWork::Followed => {
-                self.truth.cut_short.insert(id.allocation);
-                self.reached("gang followed a stopped peer");
+            ShimWork::RanksStopped if shim.is_timed_out => ExitCause::TimedOut,
+            ShimWork::RanksStopped => ExitCause::Signaled(SIGTERM),
+            ShimWork::RanksFollowedPeer => {
+                self.truth.exited_early.insert(id.allocation);
+                self.record_coverage("gang followed a stopped peer");
                 ExitCause::Exited(0)
             }
             _ => {
-                let (_, natural_cause) = self.truth.fate(machine_index, job, id.group, task);
+                let (_, natural_cause) =
+                    self.truth.natural_outcome(machine_index, job, id.group, task);
                 natural_cause
             }
         };
-        self.finish_ranks(machine_index, id, Ending { status, stopped: was_stopped, rank: None });
-        self.start_next(machine_index, id);
+        self.end_ranks_and_report(
+            machine_index,
+            id,
+            ObservedExit { status, was_stopped, rank: None },
+        );
+        self.start_next_task(machine_index, id);
     }
 
     /// Ends the running ranks, records their exit, and reports it to the agent.
-    fn finish_ranks(&mut self, machine_index: usize, id: AssignmentId, exit: Ending) {
-        let boot_count = self.machines[machine_index].boot;
+    fn end_ranks_and_report(&mut self, machine_index: usize, id: AssignmentId, exit: ObservedExit) {
+        let boot_count = self.machines[machine_index].boot_count;
         self.end_ranks(machine_index, id, Some(exit));
         let Some(shim) = self.machines[machine_index].shims.get_mut(&id) else { return };
-        shim.endings.push(exit);
-        let position = shim.started - 1;
-        let event = ShimEvent::Ended { first: position, endings: vec![exit] };
-        self.shim_says(machine_index, boot_count, id, event);
+        shim.exits.push(exit);
+        let position = shim.started_count - 1;
+        let event = ShimEvent::Exited { first_position: position, exits: vec![exit] };
+        self.send_shim_event(machine_index, boot_count, id, event);
     }
 
     /// Marks the running ranks as exited, in the shim and in the ground truth. `exit` is `None` if
     /// the shim could not record their status.
-    fn end_ranks(&mut self, machine_index: usize, id: AssignmentId, exit: Option<Ending>) {
+    fn end_ranks(&mut self, machine_index: usize, id: AssignmentId, exit: Option<ObservedExit>) {
         let Some(shim) = self.machines[machine_index].shims.get_mut(&id) else { return };
-        if !shim.running {
+        if !shim.is_running {
             return;
         }
-        shim.running = false;
-        shim.nth += 1;
+        shim.is_running = false;
+        shim.generation += 1;
         let job = shim.job;
         let task = shim.last_started_task();
-        self.rank_ended(machine_index, id, job, task, exit);
+        self.observe_ranks_ended(machine_index, id, job, task, exit);
     }
 
     /// Ends all processes of an assignment immediately, as a power failure does.
-    pub fn end_processes(&mut self, machine_index: usize, id: AssignmentId, exit: Option<Ending>) {
+    pub fn end_processes(
+        &mut self,
+        machine_index: usize,
+        id: AssignmentId,
+        exit: Option<ObservedExit>,
+    ) {
         self.end_ranks(machine_index, id, exit);
         if let Some(shim) = self.machines[machine_index].shims.get_mut(&id) {
-            shim.has_process = false;
+            shim.has_processes = false;
             self.truth.processes.remove(&(machine_index, id));
         }
     }
 
     /// Sends a shim's event to the agent, if one is running in the same boot. Events arrive in
     /// order, a millisecond later.
-    fn shim_says(
+    fn send_shim_event(
         &mut self,
         machine_index: usize,
         boot_count: u64,
@@ -467,13 +503,13 @@ impl World {
         event: ShimEvent,
     ) {
         let machine = &self.machines[machine_index];
-        if machine.boot != boot_count || machine.agent.is_none() {
+        if machine.boot_count != boot_count || machine.agent.is_none() {
             return;
         }
-        let agent_start_count = machine.agent_life;
-        self.after(
+        let agent_start_count = machine.agent_start_count;
+        self.schedule_after(
             MS,
-            Event::ShimSaid { machine: machine_index, life: agent_start_count, id, event },
+            Event::ShimEventArrived { machine_index, start_count: agent_start_count, id, event },
         );
     }
 }

@@ -1,36 +1,37 @@
 //! The workload: the random jobs, job changes and operator commands that clients send.
 
 use crate::clock::{MS, SECOND};
-use crate::ground_truth::Behaviour;
-use crate::kept::inputs_of;
+use crate::ground_truth::JobBehavior;
+use crate::input_cache::inputs_of;
 use crate::rng::Rng;
 use yard_common::Bytes;
 use yard_common::gpu::{GpuCount, GpuRequest};
 use yard_common::id::{JobId, PrincipalId, QueueId, TaskRange, TokenId, WorkspaceId};
 use yard_core::command::capability::{LAUNCH, SAVE};
 use yard_core::command::{
-    Access, Adjust, Command, DrainPlan, Interaction, JobCommand, NodeCommand, Scope, Submit,
+    AccessCommand, Command, DrainSchedule, Interaction, JobAdjustment, JobCommand, JobSubmission,
+    NodeCommand, TokenScope,
 };
 use yard_core::job::{
-    Array, CheckpointPolicy, Decides, Dependencies, Group, Isolation, IsolationClass, JobPlan,
-    NodeSelector, RequestedAmount, Shape, Sizing,
+    Array, CheckpointPolicy, CompiledJob, Dependencies, Group, Isolation, IsolationClass,
+    NodeSelector, RequestedAmount, Sizing, SuccessRule, TaskShape,
 };
-use yard_core::notice::{NoticeKind, NoticePlan};
+use yard_core::notice::{NoticeKind, NoticeReport};
 use yard_core::retry::RetryPolicy;
 
 /// Lower than any priority that other jobs are submitted with or adjusted to.
-const PRIORITY_LEAST: i32 = -6;
+const LOWEST_PRIORITY: i32 = -6;
 
 /// A generator of random commands.
 #[derive(Debug)]
 pub struct Workload {
     rng: Rng,
     /// The probabilities that a job's isolation is `strict` or `tolerant`. Other jobs are `fenced`.
-    strict: u64,
-    tolerant: u64,
+    strict_permille: u64,
+    tolerant_permille: u64,
     /// The shortest and the longest run time of any task. Each job draws its own maximum.
-    run_ms: (u64, u64),
-    tasks_max: u64,
+    run_range_ms: (u64, u64),
+    array_len_max: u64,
 }
 
 impl Workload {
@@ -41,115 +42,122 @@ impl Workload {
         let strict_permille = rng.pick(&[0, 200, 400, 900]);
         let tolerant_permille = rng.pick(&[0, 30, 60]);
         let run_range_ms = (20, rng.pick(&[1_500, 4_000, 12_000]));
-        Workload {
-            rng,
-            strict: strict_permille,
-            tolerant: tolerant_permille,
-            run_ms: run_range_ms,
-            tasks_max: 24,
-        }
+        Workload { rng, strict_permille, tolerant_permille, run_range_ms, array_len_max: 24 }
     }
 
     /// For runs that stress leases: mostly `strict` tasks, which run longer than a lease.
     #[must_use]
-    pub fn about_leases(self) -> Workload {
-        Workload { strict: 900, run_ms: (6_000, 15_000), ..self }
+    pub fn for_lease_stress(self) -> Workload {
+        Workload { strict_permille: 900, run_range_ms: (6_000, 15_000), ..self }
     }
 
     /// For runs in which the cluster grows: tasks run longer than the fence time, and none is
     /// `strict`. Arrays are short, since their tasks may have to run one after another.
     #[must_use]
-    pub fn about_growth(self) -> Workload {
-        Workload { strict: 0, run_ms: (75_000, 95_000), tasks_max: 4, ..self }
+    pub fn for_cluster_growth(self) -> Workload {
+        Workload { strict_permille: 0, run_range_ms: (75_000, 95_000), array_len_max: 4, ..self }
     }
 
     /// For runs with long outages: some tasks run long enough for every lease to expire meanwhile.
     #[must_use]
     pub fn with_long_tasks(self) -> Workload {
-        Workload { run_ms: (20, 90_000), ..self }
+        Workload { run_range_ms: (20, 90_000), ..self }
     }
 
     /// A random job, and how its tasks behave. The job may depend on one of `known_jobs`, which
     /// lists job ids with the lengths of their arrays. `request_number` varies the job without
     /// random draws.
-    pub fn submit(
+    pub fn draw_submission(
         &mut self,
         request_number: u64,
         now_wall_ms: u64,
         known_jobs: &[(JobId, Option<u32>)],
-    ) -> (Submit, Behaviour) {
-        let mut compiled = self.single();
+    ) -> (JobSubmission, JobBehavior) {
+        let mut compiled = self.draw_single_task_job();
         let kind_percentile = self.rng.below(100);
         if kind_percentile < 35 {
-            let len = self.rng.magnitude(2, self.tasks_max) as u32;
-            let failures_max = self.rng.chance(150).then(|| self.rng.below(3) as u32);
-            let running_max = self.rng.chance(300).then(|| self.rng.between(1, 4) as u32);
+            let len = self.rng.log_uniform(2, self.array_len_max) as u32;
+            let failures_max = self.rng.chance_permille(150).then(|| self.rng.below(3) as u32);
+            let running_max = self.rng.chance_permille(300).then(|| self.rng.between(1, 4) as u32);
             let tasks = TaskRange { first: self.rng.below(3) as u32, len };
-            compiled.array = Some(Array { tasks, running_max, failures_max, shown: Vec::new() });
+            compiled.array =
+                Some(Array { tasks, running_max, failures_max, user_indices: Vec::new() });
         } else if kind_percentile < 60 {
             self.make_gang(&mut compiled);
             make_flexible(&mut compiled, request_number);
         }
-        self.ask_gpus(&mut compiled);
-        if self.rng.chance(250) {
-            compiled.shape.groups[0].disk = Bytes(self.rng.magnitude(1, 60) << 30);
+        self.add_gpu_request(&mut compiled);
+        if self.rng.chance_permille(250) {
+            compiled.shape.groups[0].disk = Bytes(self.rng.log_uniform(1, 60) << 30);
         }
-        self.wait_for(&mut compiled, known_jobs);
+        self.maybe_add_dependency(&mut compiled, known_jobs);
         let capability = if request_number.is_multiple_of(2) { SAVE } else { LAUNCH };
-        compiled.shape.place.needs = self.rng.chance(100).then(|| vec![capability.into()]);
-        if self.rng.chance(60) {
-            compiled.hold = true;
+        compiled.shape.selector.required_capabilities =
+            self.rng.chance_permille(100).then(|| vec![capability.into()]);
+        if self.rng.chance_permille(60) {
+            compiled.starts_held = true;
         }
-        if self.rng.chance(60) {
+        if self.rng.chance_permille(60) {
             compiled.not_before_wall_ms = Some(now_wall_ms + self.rng.between(1, 15_000));
         }
-        if self.rng.chance(200) {
-            compiled.time_limit_ms = Some(self.rng.magnitude(800, 20_000));
+        if self.rng.chance_permille(200) {
+            compiled.time_limit_ms = Some(self.rng.log_uniform(800, 20_000));
         }
-        if self.rng.chance(200) {
-            compiled.stall_kill_ms = Some(self.rng.magnitude(200, 5_000));
+        if self.rng.chance_permille(200) {
+            compiled.stall_timeout_ms = Some(self.rng.log_uniform(200, 5_000));
         }
         compiled.locality = inputs_of(request_number);
-        let checkpoint_policy = CheckpointPolicy { notice_ms: 1_500, max_grace_ms: 4_000 };
+        let checkpoint_policy = CheckpointPolicy { wait_ms: 1_500, total_wait_ms_max: 4_000 };
         compiled.checkpoint = (request_number % 4 == 3).then_some(checkpoint_policy);
         compiled.priority = self.rng.between(0, 6) as i32 - 3;
         let exit_code_permille = self.rng.pick(&[0, 0, 50, 400, 1_000]);
         let out_of_memory_permille = self.rng.pick(&[0, 0, 30]);
         let prepare_failure_permille = self.rng.pick(&[0, 10, 100]);
         let permille = (exit_code_permille, out_of_memory_permille, prepare_failure_permille);
-        let is_program_missing = self.rng.chance(50);
-        let (run_min_ms, workload_max_ms) = self.run_ms;
-        let run_max_ms = self.rng.magnitude(200, workload_max_ms).max(run_min_ms);
-        let behavior =
-            Behaviour { run_ms: (run_min_ms, run_max_ms), permille, misspelt: is_program_missing };
+        let is_program_missing = self.rng.chance_permille(50);
+        let (run_min_ms, workload_max_ms) = self.run_range_ms;
+        let run_max_ms = self.rng.log_uniform(200, workload_max_ms).max(run_min_ms);
+        let behavior = JobBehavior {
+            run_time_range_ms: (run_min_ms, run_max_ms),
+            failure_permille: permille,
+            is_program_missing,
+        };
         let queue = QueueId(self.rng.pick(&[0, 0, 0, 1, 2]));
-        let experiment = self.rng.chance(200).then(|| format!("exp-{}", self.rng.below(4)));
+        let experiment =
+            self.rng.chance_permille(200).then(|| format!("exp-{}", self.rng.below(4)));
         let spec = format!("{{\"nth\": {request_number}}}").into();
-        (Submit { workspace: WorkspaceId(0), queue, experiment, plan: compiled, spec }, behavior)
+        (JobSubmission { workspace: WorkspaceId(0), queue, experiment, compiled, spec }, behavior)
     }
 
     /// A single-task job with the lowest priority. It has no dependencies, and does not fail.
-    pub fn submit_behind(&mut self, request_number: u64) -> (Submit, Behaviour) {
-        let mut compiled = self.single();
-        self.ask_gpus(&mut compiled);
-        compiled.priority = PRIORITY_LEAST;
-        let behavior = Behaviour { run_ms: (1_000, 8_000), permille: (0, 0, 0), misspelt: false };
+    pub fn draw_lowest_priority_submission(
+        &mut self,
+        request_number: u64,
+    ) -> (JobSubmission, JobBehavior) {
+        let mut compiled = self.draw_single_task_job();
+        self.add_gpu_request(&mut compiled);
+        compiled.priority = LOWEST_PRIORITY;
+        let behavior = JobBehavior {
+            run_time_range_ms: (1_000, 8_000),
+            failure_permille: (0, 0, 0),
+            is_program_missing: false,
+        };
         let spec = format!("{{\"nth\": {request_number}}}").into();
-        let submission = Submit {
+        let submission = JobSubmission {
             workspace: WorkspaceId(0),
             queue: QueueId(0),
             experiment: None,
-            plan: compiled,
+            compiled,
             spec,
         };
         (submission, behavior)
     }
 
-    fn single(&mut self) -> JobPlan {
+    fn draw_single_task_job(&mut self) -> CompiledJob {
         let isolation_draw = self.rng.below(1_000);
-        let isolation_class = if isolation_draw < self.strict {
+        let isolation_class = if isolation_draw < self.strict_permille {
             IsolationClass::Strict
-        } else if isolation_draw < self.strict + self.tolerant {
+        } else if isolation_draw < self.strict_permille + self.tolerant_permille {
             IsolationClass::Tolerant
         } else {
             IsolationClass::Fenced
@@ -161,64 +169,67 @@ impl Workload {
             backoff_min_ms: 500,
             backoff_max_ms: 4_000,
             rules: Vec::new(),
-            healthy_ms: None,
+            reset_runtime_ms: None,
         };
         let cpus = self.rng.between(1, 3);
-        JobPlan {
+        CompiledJob {
             name: "job".into(),
-            shape: Shape {
+            shape: TaskShape {
                 pool: None,
-                exclusive: false,
-                groups: vec![group("main", 1, cpus)],
-                place: NodeSelector::default(),
+                is_exclusive: false,
+                groups: vec![node_group("main", 1, cpus)],
+                selector: NodeSelector::default(),
             },
             priority: 0,
             time_limit_ms: None,
             not_before_wall_ms: None,
-            after: Dependencies::default(),
-            hold: false,
+            dependencies: Dependencies::default(),
+            starts_held: false,
             preemptible: None,
             retry,
             grace_ms: self.rng.pick(&[0, 1_000, 3_000]),
-            prepare_ms: 30_000,
+            prepare_timeout_ms: 30_000,
             isolation: Isolation {
                 class: isolation_class,
                 lease_ms: isolation_draw.is_multiple_of(12).then_some(6_000),
             },
-            decides: Decides::EveryRank,
+            success_rule: SuccessRule::EveryRank,
             array: None,
-            any_of: Vec::new(),
-            chosen: None,
-            stall_kill_ms: None,
-            needs: None,
+            other_shapes: Vec::new(),
+            shape_index: None,
+            stall_timeout_ms: None,
+            required_paths: None,
             code: None,
             locality: None,
             checkpoint: None,
             search: None,
             batch_size: None,
-            notify: None,
+            subscriptions: None,
             sizing: None,
         }
     }
 
-    fn make_gang(&mut self, compiled: &mut JobPlan) {
+    fn make_gang(&mut self, compiled: &mut CompiledJob) {
         let cpus_per_node = self.rng.between(1, 4);
         let node_count = self.rng.between(2, 4) as u32;
-        compiled.shape.groups = vec![group("main", node_count, cpus_per_node)];
-        if self.rng.chance(300) {
-            compiled.shape.groups.push(group("side", 1, 1));
-            compiled.decides = self.rng.pick(&[Decides::EveryRank, Decides::FirstRank]);
+        compiled.shape.groups = vec![node_group("main", node_count, cpus_per_node)];
+        if self.rng.chance_permille(300) {
+            compiled.shape.groups.push(node_group("side", 1, 1));
+            compiled.success_rule =
+                self.rng.pick(&[SuccessRule::EveryRank, SuccessRule::FirstRank]);
         }
-        compiled.shape.exclusive = compiled.shape.groups.len() == 1 && self.rng.chance(150);
+        compiled.shape.is_exclusive =
+            compiled.shape.groups.len() == 1 && self.rng.chance_permille(150);
     }
 
-    fn ask_gpus(&mut self, compiled: &mut JobPlan) {
+    fn add_gpu_request(&mut self, compiled: &mut CompiledJob) {
         let count = match self.rng.below(100) {
             0..35 => GpuCount::None,
             35..75 => GpuCount::Whole(self.rng.between(1, 3) as u16),
             _ => GpuCount::Part(self.rng.pick(&[2_500, 5_000, 7_000])),
         };
-        let models = if self.rng.chance(200) { vec!["h100".to_string()] } else { Vec::new() };
+        let models =
+            if self.rng.chance_permille(200) { vec!["h100".to_string()] } else { Vec::new() };
         if count != GpuCount::None {
             let group_count = compiled.shape.groups.len() as u64;
             let group_index = self.rng.below(group_count) as usize;
@@ -228,37 +239,41 @@ impl Workload {
     }
 
     /// Sometimes makes the job depend on one of the last 12 known jobs.
-    fn wait_for(&mut self, compiled: &mut JobPlan, known_jobs: &[(JobId, Option<u32>)]) {
-        if known_jobs.is_empty() || !self.rng.chance(180) {
+    fn maybe_add_dependency(
+        &mut self,
+        compiled: &mut CompiledJob,
+        known_jobs: &[(JobId, Option<u32>)],
+    ) {
+        if known_jobs.is_empty() || !self.rng.chance_permille(180) {
             return;
         }
         let first_recent_index = known_jobs.len().saturating_sub(12) as u64;
         let (job, array_len) =
             known_jobs[self.rng.between(first_recent_index, known_jobs.len() as u64 - 1) as usize];
         match self.rng.below(4) {
-            0 => compiled.after.ok.push(job),
-            1 => compiled.after.any.push(job),
-            2 => compiled.after.failed.push(job),
+            0 => compiled.dependencies.on_success.push(job),
+            1 => compiled.dependencies.on_any_outcome.push(job),
+            2 => compiled.dependencies.on_failure.push(job),
             _ => {
                 // A per-index dependency. Arrays start at index 0 to 2, so the indexes may differ,
                 // and then the submission is refused.
                 if let (Some(array), Some(array_len)) = (&mut compiled.array, array_len) {
                     array.tasks.len = array_len;
-                    compiled.after.each.push(job);
+                    compiled.dependencies.per_index.push(job);
                 }
             }
         }
     }
 
     /// A random command for an existing job. `replacement` is used if the command replaces the job.
-    pub fn change(
+    pub fn draw_job_change(
         &mut self,
         job: JobId,
         array_len: Option<u32>,
-        (replacement, _): (Submit, Behaviour),
+        (replacement, _): (JobSubmission, JobBehavior),
     ) -> JobCommand {
         let reason = String::from("because");
-        let tasks = array_len.filter(|_| self.rng.chance(500)).map(|array_len| {
+        let tasks = array_len.filter(|_| self.rng.chance_permille(500)).map(|array_len| {
             let first = self.rng.below(u64::from(array_len)) as u32;
             TaskRange { first, len: 1 + self.rng.below(u64::from(array_len - first)) as u32 }
         });
@@ -269,22 +284,27 @@ impl Workload {
             47..59 => JobCommand::Release(job),
             59..65 => JobCommand::Suspend { job, reason },
             65..73 => JobCommand::Resume(job),
-            73..78 => JobCommand::Replace { job, revision: 0, new: Box::new(replacement) },
+            73..78 => JobCommand::Replace { job, revision: 0, replacement: Box::new(replacement) },
             78..80 => JobCommand::Interact { job, task: 0, interaction: Interaction::Checkpoint },
-            _ => JobCommand::Adjust { job, change: self.adjust(array_len.is_some()) },
+            _ => JobCommand::Adjust { job, adjustment: self.draw_adjustment(array_len.is_some()) },
         }
     }
 
-    fn adjust(&mut self, is_array: bool) -> Adjust {
-        Adjust {
-            priority: self.rng.chance(500).then(|| self.rng.between(0, 10) as i32 - 5),
-            time_limit_ms: self.rng.chance(300).then(|| self.rng.magnitude(500, 30_000)),
-            running_max: (is_array && self.rng.chance(700)).then(|| self.rng.below(4) as u32),
+    fn draw_adjustment(&mut self, is_array: bool) -> JobAdjustment {
+        JobAdjustment {
+            priority: self.rng.chance_permille(500).then(|| self.rng.between(0, 10) as i32 - 5),
+            time_limit_ms: self.rng.chance_permille(300).then(|| self.rng.log_uniform(500, 30_000)),
+            running_max: (is_array && self.rng.chance_permille(700))
+                .then(|| self.rng.below(4) as u32),
         }
     }
 
     /// A random command for a node: a drain, a notice, maintenance or a health check.
-    pub fn operate(&mut self, node: yard_common::id::NodeId, is_cordoned: bool) -> Command {
+    pub fn draw_node_command(
+        &mut self,
+        node: yard_common::id::NodeId,
+        is_cordoned: bool,
+    ) -> Command {
         let reason = String::from("disk");
         let deadline_ms = self.rng.pick(&[None, Some(500), Some(8_000)]);
         let in_ms = self.rng.pick(&[0, 0, 4_000]);
@@ -296,54 +316,58 @@ impl Workload {
                 let kinds = [NoticeKind::Down, NoticeKind::Down, NoticeKind::AtRisk];
                 let kind = self.rng.pick(&kinds);
                 let in_ms = in_ms + 6_000;
-                let notice = NoticePlan { kind, name: reason, in_ms, lead_ms: 6_000 };
-                NodeCommand::Notice { node, plan: Some(notice) }
+                let notice =
+                    NoticeReport { kind, name: reason, starts_in_ms: in_ms, drain_lead_ms: 6_000 };
+                NodeCommand::SetNotice { node, notice: Some(notice) }
             }
-            17..20 => NodeCommand::Notice { node, plan: None },
-            0..3 => NodeCommand::Drain { node, plan: DrainPlan { in_ms, deadline_ms, reason } },
+            17..20 => NodeCommand::SetNotice { node, notice: None },
+            0..3 => NodeCommand::Drain {
+                node,
+                schedule: DrainSchedule { delay_ms: in_ms, grace_ms: deadline_ms, reason },
+            },
             3..9 if !is_cordoned => NodeCommand::Undrain(node),
-            3..9 => NodeCommand::Check(node),
-            9 => NodeCommand::Back(node),
-            13 => NodeCommand::DrainGpu { node, gpu, reason },
-            14 => NodeCommand::UndrainGpu { node, gpu },
-            10 => NodeCommand::GoesDown { node, for_ms: self.rng.pick(&[500, 9_000]) },
-            _ => NodeCommand::Maintenance { node, for_ms: self.rng.pick(&[0, 2_000, 6_000]) },
+            3..9 => NodeCommand::RequestHealthCheck(node),
+            9 => NodeCommand::AgentBack(node),
+            13 => NodeCommand::DrainGpu { node, gpu_uuid: gpu, reason },
+            14 => NodeCommand::UndrainGpu { node, gpu_uuid: gpu },
+            10 => NodeCommand::ShuttingDown { node, duration_ms: self.rng.pick(&[500, 9_000]) },
+            _ => NodeCommand::Maintenance { node, duration_ms: self.rng.pick(&[0, 2_000, 6_000]) },
         })
     }
 
     /// A random command of an admin: adds a login token, or revokes, disables or enables a user.
-    pub fn administer(&mut self, request_number: u64) -> Command {
+    pub fn draw_access_command(&mut self, request_number: u64) -> Command {
         let user = PrincipalId(self.rng.between(1, 2) as u32);
         let token = TokenId::from_u128(1_000 + u128::from(request_number));
         let secret_sha256 = [7; 32];
-        let scope = Scope::Login(user);
-        let lifetime_ms = self.rng.magnitude(500, 60_000);
+        let scope = TokenScope::Login(user);
+        let lifetime_ms = self.rng.log_uniform(500, 60_000);
         Command::Access(match self.rng.below(8) {
-            0..3 => Access::AddToken { token, secret_sha256, scope, life_ms: lifetime_ms },
-            3..5 => Access::RevokeUser(user),
-            5 => Access::DisableUser { user, disabled: true },
-            _ => Access::DisableUser { user, disabled: false },
+            0..3 => AccessCommand::AddToken { token, secret_sha256, scope, lifetime_ms },
+            3..5 => AccessCommand::RevokeUser(user),
+            5 => AccessCommand::DisableUser { user, is_disabled: true },
+            _ => AccessCommand::DisableUser { user, is_disabled: false },
         })
     }
 
     /// The pause between two requests of a client.
-    pub fn pause_us(&mut self) -> u64 {
-        self.rng.magnitude(20, 600) * MS
+    pub fn draw_pause_us(&mut self) -> u64 {
+        self.rng.log_uniform(20, 600) * MS
     }
 
     /// How long a client waits for a reply.
-    pub fn patience_us(&mut self) -> u64 {
+    pub fn draw_timeout_us(&mut self) -> u64 {
         self.rng.between(SECOND / 2, 2 * SECOND)
     }
 
     /// A random number below `end`, for the choices that clients make themselves.
-    pub fn choose(&mut self, end: u64) -> u64 {
+    pub fn draw_below(&mut self, end: u64) -> u64 {
         self.rng.below(end)
     }
 }
 
 /// Gives some gangs a spare among their nodes, lets some grow, and does both for some.
-fn make_flexible(compiled: &mut JobPlan, request_number: u64) {
+fn make_flexible(compiled: &mut CompiledJob, request_number: u64) {
     let (spares, extra_nodes) = match request_number % 6 {
         2 => (1, 0),
         3 | 4 => (0, 2),
@@ -352,11 +376,11 @@ fn make_flexible(compiled: &mut JobPlan, request_number: u64) {
     };
     compiled.shape.groups[0].nodes_max += extra_nodes;
     let regrow_after_ms = [0, 1_000, 4_000][(request_number / 6 % 3) as usize];
-    compiled.sizing = Some(Sizing { group: 0, spares, regrow_after_ms });
+    compiled.sizing = Some(Sizing { group_index: 0, spares, regrow_after_ms });
 }
 
 /// A group of `node_count` nodes, each with one rank and `cpus_per_node` CPUs.
-pub(crate) fn group(name: &str, node_count: u32, cpus_per_node: u64) -> Group {
+pub(crate) fn node_group(name: &str, node_count: u32, cpus_per_node: u64) -> Group {
     Group {
         name: name.into(),
         nodes_min: node_count,

@@ -1,6 +1,6 @@
 //! Resolves the Unix account that ranks run as, and checks it against the node's policy.
 
-use crate::dropped_groups::Membership;
+use crate::dropped_groups::GroupMembership;
 use crate::prepare_error::PrepareError;
 use nix::unistd::{Uid, User, geteuid, getgrouplist};
 use std::ffi::CString;
@@ -52,7 +52,7 @@ impl Account {
             return Ok(());
         }
         std::os::unix::fs::lchown(path, Some(self.uid), Some(self.gid))
-            .map_err(|source| PrepareError::Scratch { path: path.into(), source })
+            .map_err(|source| PrepareError::CreatePath { path: path.into(), source })
     }
 
     /// For tests: the account `nobody` if this process is root, or else this process's own ids.
@@ -70,12 +70,12 @@ impl Account {
 }
 
 /// The borrowed form of [`AccountPolicy`].
-pub struct Policy<'a> {
+pub struct AccountPolicyRef<'a> {
     /// The node's name.
     pub node: &'a str,
     /// Whether jobs may run as the agent's account even if that is root. A job whose owner has no
     /// login then gets that account.
-    pub as_agent: bool,
+    pub allows_agent_account: bool,
     /// Accounts with root privileges that jobs may run as.
     pub root_logins: &'a [String],
     /// Names or GIDs of the groups that jobs do not get.
@@ -89,7 +89,7 @@ pub struct AccountPolicy {
     pub node: String,
     /// Whether jobs may run as the agent's account even if that is root. A job whose owner has no
     /// login then gets that account.
-    pub as_agent: bool,
+    pub allows_agent_account: bool,
     /// Accounts with root privileges that jobs may run as.
     pub root_logins: Vec<String>,
     /// Names or GIDs of the groups that jobs do not get.
@@ -101,35 +101,45 @@ pub struct AccountPolicy {
 /// # Errors
 /// If the account does not exist, or jobs may not run as it.
 pub fn account_of(login: Option<&str>, policy: &AccountPolicy) -> Result<Account, PrepareError> {
-    let AccountPolicy { node, as_agent: allows_agent_account, root_logins, dropped_groups } =
-        policy;
-    resolve(login, &Policy { node, as_agent: *allows_agent_account, root_logins, dropped_groups })
+    let AccountPolicy { node, allows_agent_account, root_logins, dropped_groups } = policy;
+    resolve(
+        login,
+        &AccountPolicyRef {
+            node,
+            allows_agent_account: *allows_agent_account,
+            root_logins,
+            dropped_groups,
+        },
+    )
 }
 
 /// Resolves the account of a job's owner on this node, and checks it against the policy. `login` is
 /// `None` if the owner has no Unix login.
-pub fn resolve(login: Option<&str>, policy: &Policy<'_>) -> Result<Account, PrepareError> {
-    let Policy { node, as_agent: allows_agent_account, root_logins, dropped_groups } = *policy;
+pub fn resolve(
+    login: Option<&str>,
+    policy: &AccountPolicyRef<'_>,
+) -> Result<Account, PrepareError> {
+    let AccountPolicyRef { node, allows_agent_account, root_logins, dropped_groups } = *policy;
     let agent_uid = geteuid();
     let user = match login {
-        Some(login) => by_name(login)?.ok_or_else(|| PrepareError::NoAccount {
+        Some(login) => user_by_name(login)?.ok_or_else(|| PrepareError::NoAccount {
             login: login.to_string(),
             node: node.to_string(),
         })?,
         None if agent_uid.is_root() && !allows_agent_account => return Err(PrepareError::NoLogin),
-        None => by_uid(agent_uid, node)?,
+        None => user_by_uid(agent_uid, node)?,
     };
     if !agent_uid.is_root() && user.uid != agent_uid {
-        let agent_login = by_uid(agent_uid, node)?.name;
-        return Err(PrepareError::OtherAccount {
+        let agent_login = user_by_uid(agent_uid, node)?.name;
+        return Err(PrepareError::CannotSwitchAccount {
             login: user.name,
-            own: agent_login,
+            agent_login,
             node: node.to_string(),
         });
     }
     let is_agent_account = allows_agent_account && user.uid == agent_uid;
     if user.uid.is_root() && !is_agent_account && !root_logins.contains(&user.name) {
-        return Err(PrepareError::Root { login: user.name, node: node.to_string() });
+        return Err(PrepareError::RootAccount { login: user.name, node: node.to_string() });
     }
     // Refuse reserved ids. System calls interpret `u32::MAX` as "no change", and a job that ran as
     // `PUBLIC_CACHE_ID` could modify the public input copies that other users' jobs read.
@@ -137,11 +147,21 @@ pub fn resolve(login: Option<&str>, policy: &Policy<'_>) -> Result<Account, Prep
         return Err(PrepareError::NoAccount { login: user.name, node: node.to_string() });
     }
     let (identity, dropped_groups) = if agent_uid.is_root() && !user.uid.is_root() {
-        let mut membership = Membership { primary: user.gid.as_raw(), all: groups(&user)? };
-        let lookup_error = |errno| PrepareError::Lookup { login: user.name.clone(), errno };
+        let mut membership = GroupMembership {
+            primary_gid: user.gid.as_raw(),
+            supplementary_gids: group_ids_of(&user)?,
+        };
+        let lookup_error = |errno| PrepareError::AccountLookup { login: user.name.clone(), errno };
         let removed_groups = membership.remove(dropped_groups).map_err(lookup_error)?;
         let uid = user.uid.as_raw();
-        (Some(Identity { uid, gid: membership.primary, groups: membership.all }), removed_groups)
+        (
+            Some(Identity {
+                uid,
+                gid: membership.primary_gid,
+                groups: membership.supplementary_gids,
+            }),
+            removed_groups,
+        )
     } else {
         (None, Vec::new())
     };
@@ -165,15 +185,19 @@ pub fn identity_of(
     login: &str,
     dropped_groups: &[String],
 ) -> Result<Option<Identity>, PrepareError> {
-    let policy =
-        Policy { node: "this", as_agent: true, root_logins: &[login.to_string()], dropped_groups };
+    let policy = AccountPolicyRef {
+        node: "this",
+        allows_agent_account: true,
+        root_logins: &[login.to_string()],
+        dropped_groups,
+    };
     Ok(resolve(Some(login), &policy)?.identity)
 }
 
 /// Encodes an account as a command-line argument, `LOGIN[:DROPPED_GROUP]...`, for a child process
 /// that accesses files as that account. An empty login stands for the agent's own account.
 #[must_use]
-pub fn helper_argument(login: &str, dropped_groups: &[String]) -> String {
+pub fn encode_account_argument(login: &str, dropped_groups: &[String]) -> String {
     dropped_groups.iter().fold(login.to_string(), |argument, group| argument + ":" + group)
 }
 
@@ -182,7 +206,7 @@ pub fn helper_argument(login: &str, dropped_groups: &[String]) -> String {
 ///
 /// # Errors
 /// As for [`identity_of`].
-pub fn helper_identity(argument: &str) -> Result<Option<Identity>, PrepareError> {
+pub fn resolve_account_argument(argument: &str) -> Result<Option<Identity>, PrepareError> {
     let mut parts = argument.split(':');
     match parts.next() {
         None | Some("") => Ok(None),
@@ -199,23 +223,24 @@ pub fn own_login() -> Option<String> {
     User::from_uid(geteuid()).ok().flatten().map(|user| user.name)
 }
 
-fn by_name(login: &str) -> Result<Option<User>, PrepareError> {
-    User::from_name(login).map_err(|errno| PrepareError::Lookup { login: login.to_string(), errno })
+fn user_by_name(login: &str) -> Result<Option<User>, PrepareError> {
+    User::from_name(login)
+        .map_err(|errno| PrepareError::AccountLookup { login: login.to_string(), errno })
 }
 
-fn by_uid(uid: Uid, node: &str) -> Result<User, PrepareError> {
+fn user_by_uid(uid: Uid, node: &str) -> Result<User, PrepareError> {
     let login = uid.to_string();
     match User::from_uid(uid) {
         Ok(Some(user)) => Ok(user),
         Ok(None) => Err(PrepareError::NoAccount { login, node: node.to_string() }),
-        Err(errno) => Err(PrepareError::Lookup { login, errno }),
+        Err(errno) => Err(PrepareError::AccountLookup { login, errno }),
     }
 }
 
-fn groups(user: &User) -> Result<Vec<u32>, PrepareError> {
-    let lookup_error = |errno| PrepareError::Lookup { login: user.name.clone(), errno };
+fn group_ids_of(user: &User) -> Result<Vec<u32>, PrepareError> {
+    let lookup_error = |errno| PrepareError::AccountLookup { login: user.name.clone(), errno };
     let name =
-        CString::new(user.name.as_str()).map_err(|_| PrepareError::Nul(user.name.clone()))?;
+        CString::new(user.name.as_str()).map_err(|_| PrepareError::NulByte(user.name.clone()))?;
     let gids = getgrouplist(&name, user.gid).map_err(lookup_error)?;
     Ok(gids.into_iter().map(|gid| gid.as_raw()).collect())
 }
@@ -233,13 +258,18 @@ mod tests {
     }
 
     /// A policy under which jobs may run as root only with one of `root_logins`.
-    fn strict_policy(root_logins: &[String]) -> Policy<'_> {
-        Policy { node: "n1", as_agent: false, root_logins, dropped_groups: &[] }
+    fn strict_policy(root_logins: &[String]) -> AccountPolicyRef<'_> {
+        AccountPolicyRef {
+            node: "n1",
+            allows_agent_account: false,
+            root_logins,
+            dropped_groups: &[],
+        }
     }
 
     /// A policy under which jobs may run as the agent's account.
-    fn agent_account_policy() -> Policy<'static> {
-        Policy { as_agent: true, ..strict_policy(&[]) }
+    fn agent_account_policy() -> AccountPolicyRef<'static> {
+        AccountPolicyRef { allows_agent_account: true, ..strict_policy(&[]) }
     }
 
     #[test]
@@ -258,31 +288,37 @@ mod tests {
             assert_eq!(resolve(None, &agent_account_policy()).unwrap().name, login);
         } else {
             let error = resolve(Some("root"), &strict_policy(&root_logins)).unwrap_err();
-            assert!(matches!(error, PrepareError::OtherAccount { .. }), "{error}");
+            assert!(matches!(error, PrepareError::CannotSwitchAccount { .. }), "{error}");
             assert_eq!(resolve(None, &strict_policy(&[])).unwrap().name, login);
         }
     }
 
     #[test]
-    fn helper_programs_drop_the_same_groups() {
+    fn an_account_argument_carries_the_dropped_groups() {
         assert!(geteuid().is_root(), "this test needs root: run it with sudo");
-        let full_identity = helper_identity(&helper_argument("daemon", &[])).unwrap().unwrap();
+        let full_identity =
+            resolve_account_argument(&encode_account_argument("daemon", &[])).unwrap().unwrap();
         let dropped_groups = ["docker".to_string(), full_identity.gid.to_string()];
         let reduced_identity =
-            helper_identity(&helper_argument("daemon", &dropped_groups)).unwrap().unwrap();
+            resolve_account_argument(&encode_account_argument("daemon", &dropped_groups))
+                .unwrap()
+                .unwrap();
         assert!(
             reduced_identity.gid != full_identity.gid
                 && !reduced_identity.groups.contains(&full_identity.gid),
             "{reduced_identity:?}"
         );
-        assert_eq!(helper_identity(&helper_argument("", &dropped_groups)).unwrap(), None);
+        assert_eq!(
+            resolve_account_argument(&encode_account_argument("", &dropped_groups)).unwrap(),
+            None
+        );
     }
 
     #[test]
     fn jobs_run_as_root_only_if_the_policy_allows_it() {
         assert!(geteuid().is_root(), "this test needs root: run it with sudo");
         let error = resolve(Some("root"), &strict_policy(&["toor".into()])).unwrap_err();
-        assert!(matches!(error, PrepareError::Root { .. }), "{error}");
+        assert!(matches!(error, PrepareError::RootAccount { .. }), "{error}");
         assert_eq!(error.step(), yard_common::cause::PrepareStep::Account);
         let root_logins = ["root".to_string()];
         assert_eq!(resolve(Some("root"), &strict_policy(&root_logins)).unwrap().uid, 0);

@@ -2,8 +2,8 @@
 //!
 //! The measured directories belong to jobs, so they are traversed safely with `crate::tree`.
 
-use crate::limits::{DISK_DEPTH_MAX, DISK_ENTRY_BYTES, DISK_RESERVE_PERCENT};
-use crate::tree::{Entry, Root, WalkEvent, stat_at, walk};
+use crate::limits::{DISK_DEPTH_MAX, DISK_ENTRY_BYTES_MIN, DISK_RESERVE_PERCENT};
+use crate::tree::{TreeEntry, WalkEvent, WalkRoot, stat_at, walk};
 use rustix::fs::{Statx, StatxFlags, statvfs};
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -36,7 +36,7 @@ pub fn shortage(path: &Path) -> Option<Shortage> {
 }
 
 /// Whether less than `percent` of a disk's space or inodes is free.
-pub(crate) fn is_short_of(path: &Path, percent: u32) -> bool {
+pub(crate) fn has_less_free_than(path: &Path, percent: u32) -> bool {
     shortage_below(path, percent).is_some()
 }
 
@@ -72,11 +72,13 @@ fn shortage_below(path: &Path, percent: u32) -> Option<Shortage> {
 /// `bytes_max`. Unreadable entries and deleted files, even open ones, are not counted. A file with
 /// two hard links counts twice. A tree deeper than `DISK_DEPTH_MAX` yields `u64::MAX`.
 pub fn usage(path: &Path, bytes_max: u64) -> u64 {
-    let Ok(directory) = Root::of(path).and_then(|root| root.entry().enter()) else { return 0 };
+    let Ok(directory) = WalkRoot::open(path).and_then(|root| root.entry().open_directory()) else {
+        return 0;
+    };
     let mut total_bytes = 0u64;
-    let mut count_entry = |Entry { parent, name }: Entry<'_>, event| {
+    let mut count_entry = |TreeEntry { parent, name }: TreeEntry<'_>, event| {
         match event {
-            WalkEvent::Directory | WalkEvent::Other => {
+            WalkEvent::Directory | WalkEvent::NonDirectory => {
                 let bytes =
                     stat_at(parent, name, StatxFlags::BLOCKS).map_or(0, |stat| entry_bytes(&stat));
                 total_bytes = total_bytes.saturating_add(bytes);
@@ -96,7 +98,7 @@ pub fn usage(path: &Path, bytes_max: u64) -> u64 {
 
 /// The disk usage of one directory entry.
 fn entry_bytes(stat: &Statx) -> u64 {
-    stat.stx_blocks.saturating_mul(STAT_BLOCK_BYTES).max(DISK_ENTRY_BYTES)
+    stat.stx_blocks.saturating_mul(STAT_BLOCK_BYTES).max(DISK_ENTRY_BYTES_MIN)
 }
 
 #[cfg(test)]
@@ -131,11 +133,11 @@ mod tests {
         for name in 0..100 {
             fs::write(directory.path().join(name.to_string()), "").unwrap();
         }
-        assert!(usage(directory.path(), u64::MAX) >= 100 * DISK_ENTRY_BYTES);
-        let bytes_max = 10 * DISK_ENTRY_BYTES;
+        assert!(usage(directory.path(), u64::MAX) >= 100 * DISK_ENTRY_BYTES_MIN);
+        let bytes_max = 10 * DISK_ENTRY_BYTES_MIN;
         let counted_bytes = usage(directory.path(), bytes_max);
         assert!(
-            (bytes_max..bytes_max + 8_192 + DISK_ENTRY_BYTES).contains(&counted_bytes),
+            (bytes_max..bytes_max + 8_192 + DISK_ENTRY_BYTES_MIN).contains(&counted_bytes),
             "{counted_bytes}"
         );
     }

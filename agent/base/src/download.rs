@@ -6,11 +6,11 @@ use tokio::sync::watch;
 
 /// The progress of a download.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Progress {
+pub struct DownloadProgress {
     /// The bytes downloaded so far.
-    pub downloaded: u64,
+    pub downloaded_bytes: u64,
     /// The size of the complete file; 0 if it is not known yet.
-    pub size: u64,
+    pub total_bytes: u64,
 }
 
 /// A handle for reading a download that is complete or still in progress.
@@ -19,5 +19,5 @@ pub struct SharedDownload {
     /// The file, which may still grow.
     pub file: Arc<File>,
     /// Progress updates. The channel closes if the download is abandoned.
-    pub progress: watch::Receiver<Progress>,
+    pub progress: watch::Receiver<DownloadProgress>,
 }

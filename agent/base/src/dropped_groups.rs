@@ -10,7 +10,7 @@ use nix::unistd::Group;
 
 /// The groups that are equivalent to root on common VM images. Machines of managed pools drop them
 /// by default.
-pub const ROOT_EQUIVALENT: [&str; 16] = [
+pub const ROOT_EQUIVALENT_GROUPS: [&str; 16] = [
     "admin",
     "disk",
     "docker",
@@ -30,17 +30,17 @@ pub const ROOT_EQUIVALENT: [&str; 16] = [
 ];
 
 /// The GID of `nogroup`. It replaces a dropped primary group.
-const NO_GROUP: u32 = 65_534;
+const NOGROUP_GID: u32 = 65_534;
 
 /// The groups of a process.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Membership {
-    pub(crate) primary: u32,
+pub(crate) struct GroupMembership {
+    pub(crate) primary_gid: u32,
     /// The supplementary GIDs. The name service includes the primary one.
-    pub(crate) all: Vec<u32>,
+    pub(crate) supplementary_gids: Vec<u32>,
 }
 
-impl Membership {
+impl GroupMembership {
     /// Removes the groups with these names or GIDs. Returns those that the process was a member of.
     pub(crate) fn remove(&mut self, groups: &[String]) -> Result<Vec<String>, Errno> {
         let mut removed = Vec::new();
@@ -54,10 +54,10 @@ impl Membership {
 
     /// Returns whether the process was a member of the group.
     fn remove_gid(&mut self, gid: u32) -> bool {
-        let was_member = self.all.contains(&gid);
-        self.all.retain(|other| *other != gid);
-        if self.primary == gid {
-            self.primary = NO_GROUP;
+        let was_member = self.supplementary_gids.contains(&gid);
+        self.supplementary_gids.retain(|other| *other != gid);
+        if self.primary_gid == gid {
+            self.primary_gid = NOGROUP_GID;
         }
         was_member
     }
@@ -82,9 +82,13 @@ mod tests {
 
     #[test]
     fn groups_are_removed_by_name_or_gid_even_if_they_are_primary() {
-        let mut membership = Membership { primary: 0, all: vec![0, 44, 999] };
+        let mut membership =
+            GroupMembership { primary_gid: 0, supplementary_gids: vec![0, 44, 999] };
         let dropped = ["no-such-group", "999", "998", "root"].map(String::from);
         assert_eq!(membership.remove(&dropped).unwrap(), ["999", "root"]);
-        assert_eq!(membership, Membership { primary: NO_GROUP, all: vec![44] });
+        assert_eq!(
+            membership,
+            GroupMembership { primary_gid: NOGROUP_GID, supplementary_gids: vec![44] }
+        );
     }
 }

@@ -10,42 +10,42 @@ use std::path::{Path, PathBuf};
 /// The length limit for reading a string. No relevant library name is longer.
 const NAME_BYTES_MAX: usize = 256;
 /// The limit on the entries that are read from a table. Only a damaged file has more.
-const ENTRIES_MAX: u64 = 4_096;
+const TABLE_ENTRIES_MAX: u64 = 4_096;
 
 /// The size limit for reading a section.
 const SECTION_BYTES_MAX: u64 = 64 << 10;
 
 /// Segment types, as named in elf(5).
-const LOAD: u64 = 1;
-const DYNAMIC: u64 = 2;
+const PT_LOAD: u64 = 1;
+const PT_DYNAMIC: u64 = 2;
 /// Tags of the dynamic section's entries, as named in elf(5).
-const END: u64 = 0;
-const NEEDED: u64 = 1;
-const STRINGS: u64 = 5;
+const DT_NULL: u64 = 0;
+const DT_NEEDED: u64 = 1;
+const DT_STRTAB: u64 = 5;
 /// `DT_RPATH` and `DT_RUNPATH`.
-const RUN_PATHS: [u64; 2] = [15, 29];
+const RUN_PATH_TAGS: [u64; 2] = [15, 29];
 
 /// The names of the libraries that a file depends on directly; empty if it is not a supported ELF
 /// file.
-pub fn needed(path: &Path) -> Vec<String> {
-    dynamic_strings(path, &[NEEDED])
+pub fn needed_libraries(path: &Path) -> Vec<String> {
+    dynamic_strings(path, &[DT_NEEDED])
 }
 
 /// The directories in a program's `RPATH` and `RUNPATH`. `$ORIGIN` expands to the directory of
 /// `program`; `readable_path` is where this process can read the program.
-pub fn run_path(program: &Path, readable_path: &Path) -> Vec<PathBuf> {
+pub fn run_path_directories(program: &Path, readable_path: &Path) -> Vec<PathBuf> {
     let origin = program.parent().unwrap_or(Path::new("/")).to_string_lossy().into_owned();
-    let run_paths = dynamic_strings(readable_path, &RUN_PATHS);
+    let run_paths = dynamic_strings(readable_path, &RUN_PATH_TAGS);
     // A valid program has at most one entry per tag. Ignore any others, since thousands could
     // expand to hundreds of megabytes.
-    let directories = run_paths.iter().take(RUN_PATHS.len()).flat_map(|path| path.split(':'));
+    let directories = run_paths.iter().take(RUN_PATH_TAGS.len()).flat_map(|path| path.split(':'));
     let directories = directories
         .map(|directory| directory.replace("$ORIGIN", &origin).replace("${ORIGIN}", &origin));
     directories.filter(|directory| directory.starts_with('/')).map(PathBuf::from).collect()
 }
 
 /// The content of a small section; `None` if the file has no such section, or is damaged.
-pub fn section(file: File, name: &str) -> Option<Vec<u8>> {
+pub fn read_section(file: File, name: &str) -> Option<Vec<u8>> {
     ElfFile(file).section(name)
 }
 
@@ -99,8 +99,8 @@ const DYNAMIC_ENTRY_BYTES: u64 = 16;
 #[derive(Clone, Copy)]
 struct Segment {
     kind: u64,
-    offset: u64,
-    address: u64,
+    file_offset: u64,
+    virtual_address: u64,
     bytes: u64,
 }
 
@@ -137,7 +137,7 @@ impl ElfFile {
         let names_offset = section_field(self.read_header_field(E_SHSTRNDX)?, SH_OFFSET)?;
         let name_of =
             |index| self.string_at(names_offset.checked_add(section_field(index, SH_NAME)?)?);
-        let index = (0..section_count.min(ENTRIES_MAX))
+        let index = (0..section_count.min(TABLE_ENTRIES_MAX))
             .find(|index| name_of(*index).as_deref() == Some(name))?;
         let len = section_field(index, SH_SIZE).filter(|len| *len <= SECTION_BYTES_MAX)?;
         let mut bytes = vec![0; usize::try_from(len).ok()?];
@@ -150,15 +150,15 @@ impl ElfFile {
             return None;
         }
         let segments = self.segments()?;
-        let dynamic = segments.iter().find(|segment| segment.kind == DYNAMIC)?;
+        let dynamic = segments.iter().find(|segment| segment.kind == PT_DYNAMIC)?;
         let mut string_offsets = Vec::new();
         let mut string_table_address = None;
-        for index in 0..(dynamic.bytes / DYNAMIC_ENTRY_BYTES).min(ENTRIES_MAX) {
-            let entry_offset = dynamic.offset.checked_add(index * DYNAMIC_ENTRY_BYTES)?;
+        for index in 0..(dynamic.bytes / DYNAMIC_ENTRY_BYTES).min(TABLE_ENTRIES_MAX) {
+            let entry_offset = dynamic.file_offset.checked_add(index * DYNAMIC_ENTRY_BYTES)?;
             let value = self.read_field(entry_offset, D_VAL)?;
             match self.read_field(entry_offset, D_TAG)? {
-                END => break,
-                STRINGS => string_table_address = Some(value),
+                DT_NULL => break,
+                DT_STRTAB => string_table_address = Some(value),
                 tag if tags.contains(&tag) => string_offsets.push(value),
                 _ => {}
             }
@@ -166,11 +166,13 @@ impl ElfFile {
         // The string table's location is a virtual address, so convert it to a file offset.
         let table_address = string_table_address?;
         let contains_table = |segment: &&Segment| {
-            let offset_in_segment = table_address.checked_sub(segment.address);
-            segment.kind == LOAD && offset_in_segment.is_some_and(|offset| offset < segment.bytes)
+            let offset_in_segment = table_address.checked_sub(segment.virtual_address);
+            segment.kind == PT_LOAD
+                && offset_in_segment.is_some_and(|offset| offset < segment.bytes)
         };
         let segment = segments.iter().find(contains_table)?;
-        let table_offset = segment.offset.checked_add(table_address - segment.address)?;
+        let table_offset =
+            segment.file_offset.checked_add(table_address - segment.virtual_address)?;
         let read_string = |offset: u64| self.string_at(table_offset.checked_add(offset)?);
         Some(string_offsets.into_iter().filter_map(read_string).collect())
     }
@@ -183,12 +185,12 @@ impl ElfFile {
             let entry_offset = table_offset.checked_add(index * entry_bytes)?;
             Some(Segment {
                 kind: self.read_field(entry_offset, P_TYPE)?,
-                offset: self.read_field(entry_offset, P_OFFSET)?,
-                address: self.read_field(entry_offset, P_VADDR)?,
+                file_offset: self.read_field(entry_offset, P_OFFSET)?,
+                virtual_address: self.read_field(entry_offset, P_VADDR)?,
                 bytes: self.read_field(entry_offset, P_FILESZ)?,
             })
         };
-        (0..segment_count.min(ENTRIES_MAX)).map(read_segment).collect()
+        (0..segment_count.min(TABLE_ENTRIES_MAX)).map(read_segment).collect()
     }
 
     /// Reads a NUL-terminated string.
@@ -205,16 +207,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_program_names_its_libraries() {
-        let libraries = needed(Path::new("/proc/self/exe"));
+    fn the_libraries_of_a_program_are_listed() {
+        let libraries = needed_libraries(Path::new("/proc/self/exe"));
         assert!(libraries.iter().any(|name| name.starts_with("libc.so")), "{libraries:?}");
         let program = Path::new("/proc/self/exe");
-        assert_eq!(run_path(program, program), [""; 0].map(PathBuf::from));
+        assert_eq!(run_path_directories(program, program), [""; 0].map(PathBuf::from));
     }
 
     #[test]
     fn a_section_is_found_by_its_name() {
-        let own_section = |name| section(File::open("/proc/self/exe").unwrap(), name);
+        let own_section = |name| read_section(File::open("/proc/self/exe").unwrap(), name);
         let loader = String::from_utf8(own_section(".interp").unwrap()).unwrap();
         assert!(loader.starts_with('/') && loader.ends_with('\0'), "{loader}");
         assert_eq!(own_section(".absent"), None);
@@ -228,12 +230,12 @@ mod tests {
         for len in [0, 3, 6, 40, 64, 100, 700] {
             let path = directory.path().join(len.to_string());
             std::fs::write(&path, &executable[..len]).unwrap();
-            assert_eq!(needed(&path), [""; 0], "{len} bytes");
+            assert_eq!(needed_libraries(&path), [""; 0], "{len} bytes");
         }
         let pipe = directory.path().join("pipe");
         nix::unistd::mkfifo(&pipe, nix::sys::stat::Mode::S_IRWXU).unwrap();
         for path in [pipe.as_path(), directory.path(), Path::new("/nowhere")] {
-            assert_eq!(needed(path), [""; 0]);
+            assert_eq!(needed_libraries(path), [""; 0]);
         }
     }
 }

@@ -12,29 +12,31 @@ use std::ops::Range;
 use thiserror::Error;
 
 /// The length of the file header, in bytes.
-pub const HEADER_LEN: usize = 16;
+pub const FILE_HEADER_LEN: usize = 16;
 /// The length of a frame without its body, in bytes.
-const FRAME_LEN: usize = 10;
+const FRAME_HEADER_LEN: usize = 10;
 
 /// Why a file cannot be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum FrameError {
     /// The header is truncated, or has the wrong magic number or checksum.
     #[error("the file header is invalid")]
-    Header,
+    InvalidHeader,
     /// The file was written by a newer release.
-    #[error("the file has format version {found}, but this release supports only up to {known}")]
-    Version {
+    #[error(
+        "the file has format version {file_version}, but this release supports only up to {version_max}"
+    )]
+    UnsupportedVersion {
         /// The version of the file.
-        found: u32,
+        file_version: u32,
         /// The highest version that this release supports.
-        known: u32,
+        version_max: u32,
     },
 }
 
 /// How a file ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum End {
+pub enum FileEnd {
     /// With a complete frame.
     Clean,
     /// In the middle of a frame: the writer or the machine crashed.
@@ -45,39 +47,39 @@ pub enum End {
 
 /// The result of parsing a file.
 #[derive(Debug)]
-pub struct Scan {
+pub struct ParsedFile {
     /// The valid frames in order, each as its kind and the byte range of its body.
     pub frames: Vec<(u16, Range<usize>)>,
     /// How the file ends.
-    pub end: End,
+    pub end: FileEnd,
     /// The offset of the end of the last valid frame.
-    pub len: usize,
+    pub valid_len: usize,
     /// The checksum state for appending the next frame.
-    pub chain: Chain,
+    pub chain: ChecksumChain,
 }
 
 /// The running checksum, which the next frame's checksum covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Chain(u32);
+pub struct ChecksumChain(u32);
 
 /// Encodes the header of a new file: the magic number, the version, and a checksum of both. Also
 /// returns the checksum state for the first frame.
 #[must_use]
-pub fn header(magic: [u8; 8], version: u32) -> ([u8; HEADER_LEN], Chain) {
-    let mut bytes = [0; HEADER_LEN];
+pub fn encode_header(magic: [u8; 8], version: u32) -> ([u8; FILE_HEADER_LEN], ChecksumChain) {
+    let mut bytes = [0; FILE_HEADER_LEN];
     bytes[..8].copy_from_slice(&magic);
     bytes[8..12].copy_from_slice(&version.to_le_bytes());
     let crc = crc32fast::hash(&bytes[..12]);
     bytes[12..].copy_from_slice(&crc.to_le_bytes());
-    (bytes, Chain(crc))
+    (bytes, ChecksumChain(crc))
 }
 
-impl Chain {
+impl ChecksumChain {
     /// Appends a frame to a buffer.
     ///
     /// # Panics
     /// If the body is longer than `RECORD_BYTES_MAX`. Callers must stay within that limit.
-    pub fn push(&mut self, kind: u16, body: &[u8], buffer: &mut Vec<u8>) {
+    pub fn append_frame(&mut self, kind: u16, body: &[u8], buffer: &mut Vec<u8>) {
         assert!(body.len() <= RECORD_BYTES_MAX, "a record of {} bytes is too long", body.len());
         let len = body.len() as u32;
         self.0 = checksum(self.0, len, kind, body);
@@ -92,43 +94,51 @@ impl Chain {
 ///
 /// # Errors
 /// If the header does not have this magic number, or its version is higher than `version_max`.
-pub fn scan(bytes: &[u8], magic: [u8; 8], version_max: u32) -> Result<Scan, FrameError> {
-    let file_header = bytes.get(..HEADER_LEN).ok_or(FrameError::Header)?;
-    let file_version = u32_at(file_header, 8).ok_or(FrameError::Header)?;
-    let (expected_header, mut chain) = header(magic, file_version);
+pub fn parse_file(
+    bytes: &[u8],
+    magic: [u8; 8],
+    version_max: u32,
+) -> Result<ParsedFile, FrameError> {
+    let file_header = bytes.get(..FILE_HEADER_LEN).ok_or(FrameError::InvalidHeader)?;
+    let file_version = u32_at(file_header, 8).ok_or(FrameError::InvalidHeader)?;
+    let (expected_header, mut chain) = encode_header(magic, file_version);
     if file_header != expected_header {
-        return Err(FrameError::Header);
+        return Err(FrameError::InvalidHeader);
     }
     if file_version > version_max {
-        return Err(FrameError::Version { found: file_version, known: version_max });
+        return Err(FrameError::UnsupportedVersion { file_version, version_max });
     }
     let mut frames = Vec::new();
-    let mut offset = HEADER_LEN;
+    let mut offset = FILE_HEADER_LEN;
     while offset < bytes.len() {
         let Some((kind, body, crc)) = frame_at(bytes, offset, chain) else {
-            let end = if valid_frame_follows(bytes, offset) { End::Damaged } else { End::Torn };
-            return Ok(Scan { frames, end, len: offset, chain });
+            let end = if is_followed_by_valid_frame(bytes, offset) {
+                FileEnd::Damaged
+            } else {
+                FileEnd::Torn
+            };
+            return Ok(ParsedFile { frames, end, valid_len: offset, chain });
         };
         offset = body.end;
-        chain = Chain(crc);
+        chain = ChecksumChain(crc);
         frames.push((kind, body));
     }
-    Ok(Scan { frames, end: End::Clean, len: offset, chain })
+    Ok(ParsedFile { frames, end: FileEnd::Clean, valid_len: offset, chain })
 }
 
 /// The kind, body range and checksum of the frame at `offset`, if it is complete and its checksum
 /// is valid.
-fn frame_at(bytes: &[u8], offset: usize, chain: Chain) -> Option<(u16, Range<usize>, u32)> {
+fn frame_at(bytes: &[u8], offset: usize, chain: ChecksumChain) -> Option<(u16, Range<usize>, u32)> {
     let (len, kind, crc) = frame_header_at(bytes, offset)?;
-    let body = offset + FRAME_LEN..offset + FRAME_LEN + len;
+    let body = offset + FRAME_HEADER_LEN..offset + FRAME_HEADER_LEN + len;
     let content = bytes.get(body.clone())?;
     (checksum(chain.0, len as u32, kind, content) == crc).then_some((kind, body, crc))
 }
 
 /// Whether a valid frame follows the invalid one at `offset`, judging by the latter's length field.
-fn valid_frame_follows(bytes: &[u8], offset: usize) -> bool {
+fn is_followed_by_valid_frame(bytes: &[u8], offset: usize) -> bool {
     let Some((len, _, crc)) = frame_header_at(bytes, offset) else { return false };
-    frame_at(bytes, offset + FRAME_LEN + len, Chain(crc)).is_some()
+    frame_at(bytes, offset + FRAME_HEADER_LEN + len, ChecksumChain(crc)).is_some()
 }
 
 /// The body length, kind and checksum in the frame header at `offset`.
@@ -159,12 +169,12 @@ mod tests {
     const VERSION: u32 = 3;
 
     /// The bytes of a file with `count` frames, and the end offset of each frame.
-    fn file(count: u16) -> (Vec<u8>, Vec<usize>) {
-        let (file_header, mut chain) = header(MAGIC, VERSION);
+    fn file_with_frames(count: u16) -> (Vec<u8>, Vec<usize>) {
+        let (file_header, mut chain) = encode_header(MAGIC, VERSION);
         let mut bytes = file_header.to_vec();
         let mut frame_ends = Vec::new();
         for kind in 0..count {
-            chain.push(kind, &vec![kind as u8; 5 + kind as usize], &mut bytes);
+            chain.append_frame(kind, &vec![kind as u8; 5 + kind as usize], &mut bytes);
             frame_ends.push(bytes.len());
         }
         (bytes, frame_ends)
@@ -172,9 +182,9 @@ mod tests {
 
     #[test]
     fn frames_round_trip() {
-        let (bytes, _) = file(4);
-        let parsed = scan(&bytes, MAGIC, VERSION).unwrap();
-        assert_eq!((parsed.end, parsed.len), (End::Clean, bytes.len()));
+        let (bytes, _) = file_with_frames(4);
+        let parsed = parse_file(&bytes, MAGIC, VERSION).unwrap();
+        assert_eq!((parsed.end, parsed.valid_len), (FileEnd::Clean, bytes.len()));
         let kinds: Vec<u16> = parsed.frames.iter().map(|(kind, _)| *kind).collect();
         assert_eq!(kinds, [0, 1, 2, 3]);
         let (_, third_body) = parsed.frames[2].clone();
@@ -183,46 +193,50 @@ mod tests {
 
     #[test]
     fn a_truncated_file_keeps_its_complete_frames() {
-        let (bytes, frame_ends) = file(4);
-        for len in HEADER_LEN..bytes.len() {
+        let (bytes, frame_ends) = file_with_frames(4);
+        for len in FILE_HEADER_LEN..bytes.len() {
             let complete_count = frame_ends.iter().filter(|end| **end <= len).count();
-            let parsed = scan(&bytes[..len], MAGIC, VERSION).unwrap();
+            let parsed = parse_file(&bytes[..len], MAGIC, VERSION).unwrap();
             assert_eq!(parsed.frames.len(), complete_count, "{len}");
-            let is_clean = len == HEADER_LEN || frame_ends.contains(&len);
-            assert_eq!(parsed.end, if is_clean { End::Clean } else { End::Torn }, "{len}");
+            let is_clean = len == FILE_HEADER_LEN || frame_ends.contains(&len);
+            assert_eq!(parsed.end, if is_clean { FileEnd::Clean } else { FileEnd::Torn }, "{len}");
         }
-        assert_eq!(scan(&bytes[..9], MAGIC, VERSION).unwrap_err(), FrameError::Header);
+        assert_eq!(parse_file(&bytes[..9], MAGIC, VERSION).unwrap_err(), FrameError::InvalidHeader);
     }
 
     #[test]
     fn a_flipped_bit_is_damage_if_a_valid_frame_follows() {
-        let (bytes, frame_ends) = file(4);
-        for bit in HEADER_LEN * 8..bytes.len() * 8 {
+        let (bytes, frame_ends) = file_with_frames(4);
+        for bit in FILE_HEADER_LEN * 8..bytes.len() * 8 {
             let mut corrupted = bytes.clone();
             corrupted[bit / 8] ^= 1 << (bit % 8);
-            let parsed = scan(&corrupted, MAGIC, VERSION).unwrap();
-            assert_ne!(parsed.end, End::Clean, "bit {bit}");
+            let parsed = parse_file(&corrupted, MAGIC, VERSION).unwrap();
+            assert_ne!(parsed.end, FileEnd::Clean, "bit {bit}");
             let intact_count = frame_ends.iter().filter(|end| **end <= bit / 8).count();
             assert_eq!(parsed.frames.len(), intact_count, "bit {bit}");
         }
         let mut corrupted = bytes.clone();
-        let second_body_offset = frame_ends[0] + FRAME_LEN;
+        let second_body_offset = frame_ends[0] + FRAME_HEADER_LEN;
         corrupted[second_body_offset] ^= 1;
-        assert_eq!(scan(&corrupted, MAGIC, VERSION).unwrap().end, End::Damaged);
+        assert_eq!(parse_file(&corrupted, MAGIC, VERSION).unwrap().end, FileEnd::Damaged);
     }
 
     #[test]
     fn a_missing_frame_is_detected() {
-        let (mut bytes, frame_ends) = file(4);
+        let (mut bytes, frame_ends) = file_with_frames(4);
         bytes.drain(frame_ends[0]..frame_ends[1]);
-        assert_eq!(scan(&bytes, MAGIC, VERSION).unwrap().frames.len(), 1);
+        assert_eq!(parse_file(&bytes, MAGIC, VERSION).unwrap().frames.len(), 1);
     }
 
     #[test]
-    fn foreign_files_are_refused() {
-        let (bytes, _) = file(1);
-        assert_eq!(scan(&bytes, *b"yardelse", VERSION).unwrap_err(), FrameError::Header);
-        let version_error = FrameError::Version { found: VERSION, known: VERSION - 1 };
-        assert_eq!(scan(&bytes, MAGIC, VERSION - 1).unwrap_err(), version_error);
+    fn a_wrong_magic_number_or_a_newer_version_is_refused() {
+        let (bytes, _) = file_with_frames(1);
+        assert_eq!(
+            parse_file(&bytes, *b"yardelse", VERSION).unwrap_err(),
+            FrameError::InvalidHeader
+        );
+        let version_error =
+            FrameError::UnsupportedVersion { file_version: VERSION, version_max: VERSION - 1 };
+        assert_eq!(parse_file(&bytes, MAGIC, VERSION - 1).unwrap_err(), version_error);
     }
 }

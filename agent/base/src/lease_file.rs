@@ -11,7 +11,7 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 use yard_agent_sys::boot_ms;
 use yard_common::id::{BootId, LeaseId};
-use yard_core::agent::Lease;
+use yard_core::agent::LeaseDeadlines;
 
 /// The file has seven `u64` fields (the boot id in two halves, the lease id and four deadlines),
 /// the grace period and a checksum.
@@ -35,7 +35,7 @@ impl LeaseFile {
     ///
     /// # Errors
     /// If an I/O operation fails.
-    pub fn create(path: &Path, boot: BootId) -> io::Result<LeaseFile> {
+    pub fn open_or_create(path: &Path, boot: BootId) -> io::Result<LeaseFile> {
         let mut options = OpenOptions::new();
         options.read(true).write(true).create(true).truncate(false).mode(0o600);
         Ok(LeaseFile { file: options.open(path)?, boot })
@@ -43,7 +43,7 @@ impl LeaseFile {
 
     /// Reads the deadlines; `None` after a reboot, or before the first renewal.
     #[must_use]
-    pub fn read(&self) -> Option<Lease> {
+    pub fn read(&self) -> Option<LeaseDeadlines> {
         for _ in 0..READ_TRIES {
             let mut bytes = [0; FILE_BYTES];
             match self.file.read_exact_at(&mut bytes, 0) {
@@ -51,7 +51,7 @@ impl LeaseFile {
                 Err(_) => return None,
                 // The deadlines are 0 if the node has switched to a lease that is not granted yet.
                 Ok(()) if has_valid_checksum(&bytes) => {
-                    return self.decode(&bytes).filter(|lease| lease.strict_ms > 0);
+                    return self.decode(&bytes).filter(|lease| lease.strict_until_ms > 0);
                 }
                 Ok(()) => std::hint::spin_loop(),
             }
@@ -59,28 +59,28 @@ impl LeaseFile {
         None
     }
 
-    /// Merges new deadlines with the stored ones by the rules of [`Lease`], under which a late
+    /// Merges new deadlines with the stored ones by the rules of [`LeaseDeadlines`], under which a late
     /// reply shortens no deadline. Writes and returns the result.
     ///
     /// # Errors
     /// If an I/O operation fails.
-    pub fn advance(&self, received: Lease) -> io::Result<Lease> {
-        let lease = self.read().map_or(received, |stored| received.after(stored));
+    pub fn merge_and_write(&self, received: LeaseDeadlines) -> io::Result<LeaseDeadlines> {
+        let lease = self.read().map_or(received, |stored| received.merged_with(stored));
         let boot = self.boot.to_u128();
         let fields = [
             (boot >> 64) as u64,
             boot as u64,
             lease.id.0,
-            lease.strict_ms,
-            lease.fenced_ms,
-            lease.tolerant_ms,
-            lease.maintenance_ms,
+            lease.strict_until_ms,
+            lease.fenced_until_ms,
+            lease.tolerant_until_ms,
+            lease.maintenance_until_ms,
         ];
         let mut bytes = [0; FILE_BYTES];
         for (index, field) in fields.iter().enumerate() {
             bytes[index * 8..index * 8 + 8].copy_from_slice(&field.to_le_bytes());
         }
-        let grace_ms = u32::try_from(lease.grace_ms).unwrap_or(u32::MAX);
+        let grace_ms = u32::try_from(lease.grace_ms_max).unwrap_or(u32::MAX);
         bytes[GRACE_OFFSET..GRACE_OFFSET + 4].copy_from_slice(&grace_ms.to_le_bytes());
         let crc = crc32fast::hash(&bytes[..CHECKSUM_OFFSET]);
         bytes[CHECKSUM_OFFSET..].copy_from_slice(&crc.to_le_bytes());
@@ -89,19 +89,19 @@ impl LeaseFile {
     }
 
     /// Decodes the file's contents; `None` if they were written during another boot.
-    fn decode(&self, bytes: &[u8; FILE_BYTES]) -> Option<Lease> {
+    fn decode(&self, bytes: &[u8; FILE_BYTES]) -> Option<LeaseDeadlines> {
         let field =
             |index: usize| bytes[index * 8..index * 8 + 8].try_into().map_or(0, u64::from_le_bytes);
         let boot = u128::from(field(0)) << 64 | u128::from(field(1));
         let grace_ms =
             bytes[GRACE_OFFSET..GRACE_OFFSET + 4].try_into().map_or(0, u32::from_le_bytes);
-        (boot == self.boot.to_u128()).then(|| Lease {
+        (boot == self.boot.to_u128()).then(|| LeaseDeadlines {
             id: LeaseId(field(2)),
-            strict_ms: field(3),
-            fenced_ms: field(4),
-            tolerant_ms: field(5),
-            maintenance_ms: field(6),
-            grace_ms: grace_ms.into(),
+            strict_until_ms: field(3),
+            fenced_until_ms: field(4),
+            tolerant_until_ms: field(5),
+            maintenance_until_ms: field(6),
+            grace_ms_max: grace_ms.into(),
         })
     }
 }
@@ -112,13 +112,20 @@ fn has_valid_checksum(bytes: &[u8; FILE_BYTES]) -> bool {
 }
 
 /// The lease's id, if its strict deadline has not passed.
-pub fn held_now(lease: &Lease) -> Option<LeaseId> {
-    (boot_ms() < lease.strict_ms).then_some(lease.id)
+pub fn id_if_held_now(lease: &LeaseDeadlines) -> Option<LeaseId> {
+    (boot_ms() < lease.strict_until_ms).then_some(lease.id)
 }
 
 /// The deadlines of a lease that no majority has granted yet.
-pub fn not_held(id: LeaseId) -> Lease {
-    Lease { id, strict_ms: 0, fenced_ms: 0, tolerant_ms: 0, maintenance_ms: 0, grace_ms: 0 }
+pub fn ungranted_lease(id: LeaseId) -> LeaseDeadlines {
+    LeaseDeadlines {
+        id,
+        strict_until_ms: 0,
+        fenced_until_ms: 0,
+        tolerant_until_ms: 0,
+        maintenance_until_ms: 0,
+        grace_ms_max: 0,
+    }
 }
 
 #[cfg(test)]
@@ -130,36 +137,38 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("lease");
         let boot = BootId::from_u128(7);
-        let file = LeaseFile::create(&path, boot).unwrap();
+        let file = LeaseFile::open_or_create(&path, boot).unwrap();
         assert_eq!(file.read(), None);
-        let lease = Lease {
+        let lease = LeaseDeadlines {
             id: LeaseId(2),
-            strict_ms: 3_000,
-            fenced_ms: 60_000,
-            tolerant_ms: 90_000,
-            maintenance_ms: 0,
-            grace_ms: 10_000,
+            strict_until_ms: 3_000,
+            fenced_until_ms: 60_000,
+            tolerant_until_ms: 90_000,
+            maintenance_until_ms: 0,
+            grace_ms_max: 10_000,
         };
-        file.advance(lease).unwrap();
-        let late_reply = Lease { strict_ms: 2_000, fenced_ms: 61_000, ..lease };
-        file.advance(late_reply).unwrap();
-        let reader = LeaseFile::create(&path, boot).unwrap();
-        assert_eq!(reader.read(), Some(Lease { fenced_ms: 61_000, ..lease }));
+        file.merge_and_write(lease).unwrap();
+        let late_reply =
+            LeaseDeadlines { strict_until_ms: 2_000, fenced_until_ms: 61_000, ..lease };
+        file.merge_and_write(late_reply).unwrap();
+        let reader = LeaseFile::open_or_create(&path, boot).unwrap();
+        assert_eq!(reader.read(), Some(LeaseDeadlines { fenced_until_ms: 61_000, ..lease }));
         // A newer renewal may shorten the `fenced` deadline, as happens when more coordinators
         // grant it.
-        let newer_renewal = Lease { strict_ms: 3_500, fenced_ms: 60_500, ..lease };
-        file.advance(newer_renewal).unwrap();
+        let newer_renewal =
+            LeaseDeadlines { strict_until_ms: 3_500, fenced_until_ms: 60_500, ..lease };
+        file.merge_and_write(newer_renewal).unwrap();
         assert_eq!(reader.read(), Some(newer_renewal));
-        let next_boot = LeaseFile::create(&path, BootId::from_u128(8)).unwrap();
+        let next_boot = LeaseFile::open_or_create(&path, BootId::from_u128(8)).unwrap();
         assert_eq!(next_boot.read(), None);
     }
 
     #[test]
     fn a_lease_that_was_never_granted_has_no_deadlines() {
         let directory = tempfile::tempdir().unwrap();
-        let file = LeaseFile::create(&directory.path().join("lease"), BootId::from_u128(7));
+        let file = LeaseFile::open_or_create(&directory.path().join("lease"), BootId::from_u128(7));
         let file = file.unwrap();
-        file.advance(not_held(LeaseId(2))).unwrap();
+        file.merge_and_write(ungranted_lease(LeaseId(2))).unwrap();
         assert_eq!(file.read(), None);
     }
 }

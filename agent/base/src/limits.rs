@@ -10,28 +10,28 @@ pub(crate) const SHIM_BACKLOG_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// The size limit of one record in a file of the agent or a shim. A longer record counts as damage.
 pub(crate) const RECORD_BYTES_MAX: usize = 1024 * 1024;
 /// How much the agent's state log may grow before it is compacted.
-pub(crate) const AGENT_LOG_BYTES_MAX: u64 = 8 * 1024 * 1024;
+pub(crate) const STATE_LOG_GROWTH_BYTES_MAX: u64 = 8 * 1024 * 1024;
 /// The disk space reserved for growth of the agent's state log. The same amount is reserved in the
 /// spare file that replaces the log on a full disk. Enough for the changes of a few hundred
 /// assignments between compactions.
-pub(crate) const AGENT_RESERVE_BYTES: u64 = 256 * 1024;
+pub(crate) const STATE_LOG_RESERVE_BYTES: u64 = 256 * 1024;
 /// The minimum size that a directory entry counts as, since even an empty file uses disk space.
-pub(crate) const DISK_ENTRY_BYTES: u64 = 512;
+pub(crate) const DISK_ENTRY_BYTES_MIN: u64 = 512;
 /// The directory depth up to which disk usage is measured. A deeper tree exceeds any quota.
 pub(crate) const DISK_DEPTH_MAX: usize = 256;
 /// How long the trash sweeper works on one tree before it moves to the next, in milliseconds.
-pub(crate) const SWEEP_TURN_MS: u64 = 60_000;
+pub(crate) const SWEEP_TIME_SLICE_MS: u64 = 60_000;
 /// The most removal failures that the trash sweeper reports.
-pub(crate) const SWEEP_REPORTED_MAX: usize = 16;
+pub(crate) const SWEEP_REPORTED_FAILURES_MAX: usize = 16;
 
 // --- Logs of ranks ---------------------------------------------------------------------------
 
 /// The disk usage, in percent, above which the logs of finished jobs are removed, oldest first.
 pub(crate) const LOG_DISK_PERCENT_MAX: u64 = 80;
 /// The percentage of the disk that logs of finished jobs may always use, however full the disk is.
-pub(crate) const LOG_SPARED_PERCENT: u64 = 1;
+pub(crate) const LOG_GUARANTEED_DISK_PERCENT: u64 = 1;
 /// The most attempts that one scan selects for log removal.
-pub(crate) const LOGS_REMOVED_MAX: usize = 4_096;
+pub(crate) const LOG_REMOVAL_BATCH_MAX: usize = 4_096;
 /// The smallest size limit of a rank's log file. A lower limit in a job is raised to this.
 pub(crate) const LOG_LIMIT_BYTES_MIN: u64 = 64 * 1024;
 /// The most marks (`logs::timestamps`) per stream. Beyond that, the older ones are thinned out.

@@ -9,11 +9,11 @@ const LISTEN_STATE: &str = "0A";
 
 /// Addresses on which any of these processes listens.
 pub fn listening_addresses(pids: &[i32]) -> Vec<SocketAddr> {
-    let socket_inodes: BTreeSet<u64> = pids.iter().flat_map(|pid| sockets(*pid)).collect();
+    let socket_inodes: BTreeSet<u64> = pids.iter().flat_map(|pid| socket_inodes_of(*pid)).collect();
     let table_paths = ["/proc/net/tcp", "/proc/net/tcp6"];
     let tables = table_paths.iter().filter_map(|path| fs::read_to_string(path).ok());
     let mut addresses: Vec<SocketAddr> = tables
-        .flat_map(|table| listening(&table))
+        .flat_map(|table| parse_listening_sockets(&table))
         .filter(|(_, inode)| socket_inodes.contains(inode))
         .map(|(address, _)| address)
         .collect();
@@ -34,7 +34,7 @@ pub fn connect_address(address: SocketAddr) -> SocketAddr {
 }
 
 /// The inodes of the sockets that a process has open; empty if the process is gone.
-fn sockets(pid: i32) -> Vec<u64> {
+fn socket_inodes_of(pid: i32) -> Vec<u64> {
     let entries = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten();
     let links = entries.filter_map(|entry| fs::read_link(entry.ok()?.path()).ok());
     let parse_inode = |link: std::path::PathBuf| {
@@ -44,7 +44,7 @@ fn sockets(pid: i32) -> Vec<u64> {
 }
 
 /// The addresses and inodes of the listening sockets in a `/proc/net/tcp` table.
-fn listening(table: &str) -> Vec<(SocketAddr, u64)> {
+fn parse_listening_sockets(table: &str) -> Vec<(SocketAddr, u64)> {
     let parse_row = |line: &str| {
         // The columns are `sl local_address rem_address st queues timer retransmits uid timeout
         // inode`.
@@ -52,13 +52,13 @@ fn listening(table: &str) -> Vec<(SocketAddr, u64)> {
         let address = fields.nth(1)?;
         let state = fields.nth(1)?;
         let inode = fields.nth(5)?.parse().ok()?;
-        (state == LISTEN_STATE).then_some((parse(address)?, inode))
+        (state == LISTEN_STATE).then_some((parse_address(address)?, inode))
     };
     table.lines().filter_map(parse_row).collect()
 }
 
 /// Parses an address in the kernel's format: 32-bit words in native byte order, in hexadecimal.
-fn parse(text: &str) -> Option<SocketAddr> {
+fn parse_address(text: &str) -> Option<SocketAddr> {
     let (ip, port) = text.split_once(':')?;
     let port = u16::from_str_radix(port, 16).ok()?;
     let word = |index: usize| {
@@ -108,6 +108,6 @@ mod tests {
              2: 01:1F91 x 0A\n\n x";
         let expected =
             if cfg!(target_endian = "little") { "127.0.0.1:8080" } else { "1.0.0.127:8080" };
-        assert_eq!(listening(table), [(expected.parse().unwrap(), 42)]);
+        assert_eq!(parse_listening_sockets(table), [(expected.parse().unwrap(), 42)]);
     }
 }

@@ -16,16 +16,19 @@ mod retention;
 mod segments;
 mod size_limit;
 mod stream_layout;
-mod times;
+mod timestamps;
 mod write_order;
 
 pub use export_offset::ExportOffset;
 pub use hole_support::supports_holes;
-pub use retention::{Freed, Retention};
+pub use retention::{RemovalTotals, Retention};
 pub use segments::SegmentWriter;
-pub use size_limit::{enforce_limit, enforce_limit_after_export, enforce_limits, stream_limit};
-pub use times::Times;
-pub use write_order::{Turn, WriteOrder, stream_of};
+pub use size_limit::{
+    enforce_attempt_size_limits, enforce_size_limit, enforce_size_limit_after_export,
+    stream_size_limit,
+};
+pub use timestamps::StreamTimestamps;
+pub use write_order::{WriteOrder, WriteTurn, parse_stream_path};
 
 use stream_layout::StreamLayout;
 
@@ -44,11 +47,11 @@ use yard_common::limits::{LOG_READ_BYTES_MAX, LOG_STREAMS_MAX};
 /// The name of the file with an attempt's findings ([`yard_core::launch::Finding`]). It is not a
 /// stream, so users do not see it in the logs: a finding on a single node may not justify a
 /// warning.
-pub const FINDINGS: &str = "findings";
+pub const FINDINGS_FILE: &str = "findings";
 
 /// Identifies the writer of a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Writer {
+pub enum WriterId {
     /// A rank, by its global number in the gang.
     Rank(u32),
     /// The program that started the ranks.
@@ -59,41 +62,41 @@ pub enum Writer {
 
 /// Standard output or error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Kind {
+pub enum StreamKind {
     /// Standard output.
-    Out,
+    Stdout,
     /// Standard error.
-    Err,
+    Stderr,
 }
 
 /// The identity and the size of one stream of an attempt on this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Stream {
+pub struct StreamInfo {
     /// The stream's writer.
-    pub writer: Writer,
+    pub writer: WriterId,
     /// Standard output or standard error.
-    pub kind: Kind,
+    pub kind: StreamKind,
     /// The bytes written so far, including dropped ones.
     pub size: u64,
 }
 
-impl Stream {
+impl StreamInfo {
     /// The name of the stream's file.
-    fn name(&self) -> String {
-        name(self.writer, self.kind)
+    fn file_name(&self) -> String {
+        stream_file_name(self.writer, self.kind)
     }
 }
 
 /// The result of reading a stream at an offset.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Piece {
+pub enum LogPiece {
     /// Data; empty at the end of the stream.
     Bytes(Vec<u8>),
     /// The bytes from the requested offset to `resume_offset` are missing. If the two are equal,
     /// the number of missing bytes is unknown.
     Gap {
         /// The offset at which the stream resumes.
-        upto: u64,
+        resume_offset: u64,
         /// A human-readable reason.
         reason: &'static str,
     },
@@ -102,7 +105,7 @@ pub enum Piece {
 /// The reason for a gap caused by the size limit.
 pub const SIZE_LIMIT_REASON: &str = "dropped because the log exceeds logs.max_per_rank";
 /// The reason for a gap caused by truncation of the file.
-const TRUNCATED: &str = "the job truncated its log";
+const TRUNCATED_REASON: &str = "the job truncated its log";
 
 /// Why a log cannot be read.
 #[derive(Debug, Error)]
@@ -141,23 +144,28 @@ impl AttemptLogs {
     ///
     /// # Errors
     /// If the attempt has no log directory on this node, or it cannot be read.
-    pub fn streams(&self) -> Result<Vec<Stream>, LogError> {
+    pub fn streams(&self) -> Result<Vec<StreamInfo>, LogError> {
         let mut streams = Vec::new();
         let mut segmented_names = BTreeSet::new();
         for entry in std::fs::read_dir(&self.directory)? {
             let entry = entry?;
             let name = entry.file_name();
             let name = name.to_str().unwrap_or_default();
-            let Some((writer, kind)) = parse_name(name) else {
-                segmented_names.extend(name.strip_suffix(segments::SUFFIX).map(str::to_string));
+            let Some((writer, kind)) = parse_stream_file_name(name) else {
+                segmented_names
+                    .extend(name.strip_suffix(segments::DIRECTORY_SUFFIX).map(str::to_string));
                 continue;
             };
-            let base_offset = StreamLayout::read(&entry.path())?.base;
+            let base_offset = StreamLayout::read(&entry.path())?.base_offset;
             let size = base_offset.saturating_add(entry.metadata()?.len());
-            streams.push(Stream { writer, kind, size });
+            streams.push(StreamInfo { writer, kind, size });
         }
-        for stream in streams.iter_mut().filter(|stream| segmented_names.contains(&stream.name())) {
-            if let Some((end_offset, _)) = segments::end(&self.path(stream.writer, stream.kind)) {
+        for stream in
+            streams.iter_mut().filter(|stream| segmented_names.contains(&stream.file_name()))
+        {
+            if let Some((end_offset, _)) =
+                segments::stream_end(&self.path(stream.writer, stream.kind))
+            {
                 stream.size = stream.size.max(end_offset);
             }
         }
@@ -170,53 +178,53 @@ impl AttemptLogs {
     ///
     /// # Errors
     /// If the stream does not exist or cannot be opened.
-    pub fn open(&self, writer: Writer, kind: Kind) -> Result<Reader, LogError> {
+    pub fn open(&self, writer: WriterId, kind: StreamKind) -> Result<LogStreamReader, LogError> {
         let path = self.path(writer, kind);
-        let file = open_plain(&path, OpenOptions::new().read(true))?;
-        Ok(Reader { file, path })
+        let file = open_regular_file(&path, OpenOptions::new().read(true))?;
+        Ok(LogStreamReader { file, path })
     }
 
     /// Opens the attempt's findings for reading; `None` if there are none.
-    pub fn findings(&self) -> Option<Reader> {
-        let path = self.directory.join(FINDINGS);
-        let file = open_plain(&path, OpenOptions::new().read(true)).ok()?;
-        Some(Reader { file, path })
+    pub fn open_findings(&self) -> Option<LogStreamReader> {
+        let path = self.directory.join(FINDINGS_FILE);
+        let file = open_regular_file(&path, OpenOptions::new().read(true)).ok()?;
+        Some(LogStreamReader { file, path })
     }
 
     /// The file of a stream.
-    pub fn path(&self, writer: Writer, kind: Kind) -> PathBuf {
-        self.directory.join(name(writer, kind))
+    pub fn path(&self, writer: WriterId, kind: StreamKind) -> PathBuf {
+        self.directory.join(stream_file_name(writer, kind))
     }
 
     /// Records that the job truncated a stream which had reached `known_size` bytes. The file's
     /// contents then continue the stream at that offset.
-    pub fn rebase(&self, stream: Stream, known_size: u64) -> io::Result<()> {
-        rebase(&self.path(stream.writer, stream.kind), known_size)
+    pub fn record_truncation(&self, stream: StreamInfo, known_size: u64) -> io::Result<()> {
+        record_truncation(&self.path(stream.writer, stream.kind), known_size)
     }
 }
 
 /// An open stream.
 #[derive(Debug)]
-pub struct Reader {
+pub struct LogStreamReader {
     file: File,
     path: PathBuf,
 }
 
-impl Reader {
+impl LogStreamReader {
     /// The bytes written so far, including dropped ones.
     ///
     /// # Errors
     /// If an I/O operation fails.
     pub fn size(&self) -> Result<u64, LogError> {
-        let base_offset = StreamLayout::read(&self.path)?.base;
+        let base_offset = StreamLayout::read(&self.path)?.base_offset;
         let main_file_end = base_offset.saturating_add(self.file.metadata()?.len());
-        Ok(segments::end(&self.path)
+        Ok(segments::stream_end(&self.path)
             .map_or(main_file_end, |(segments_end, _)| segments_end.max(main_file_end)))
     }
 
     /// The time of the last write, in milliseconds since 1970.
     pub fn modified_wall_ms(&self) -> Option<u64> {
-        let metadata = match segments::end(&self.path) {
+        let metadata = match segments::stream_end(&self.path) {
             Some((_, metadata)) => metadata,
             None => self.file.metadata().ok()?,
         };
@@ -225,9 +233,9 @@ impl Reader {
     }
 
     /// The stream's timestamps, refined by the write order of all streams of the attempt.
-    pub fn times(&self) -> Times {
-        let timestamps = Times::read(&self.path);
-        let Some((attempt_dir, stream)) = stream_of(&self.path) else { return timestamps };
+    pub fn timestamps(&self) -> StreamTimestamps {
+        let timestamps = StreamTimestamps::read(&self.path);
+        let Some((attempt_dir, stream)) = parse_stream_path(&self.path) else { return timestamps };
         timestamps.refined(&WriteOrder::read(&attempt_dir), stream)
     }
 
@@ -236,13 +244,13 @@ impl Reader {
     ///
     /// # Errors
     /// If an I/O operation fails.
-    pub fn read(&self, offset: u64, bytes_max: usize) -> Result<Piece, LogError> {
+    pub fn read(&self, offset: u64, bytes_max: usize) -> Result<LogPiece, LogError> {
         let mut layout = StreamLayout::read(&self.path)?;
         loop {
             let piece = self.read_with_layout(offset, bytes_max, layout)?;
             // An empty gap means that this read detected a truncation and changed the layout
             // itself, so it must not be retried.
-            if matches!(piece, Piece::Gap { upto: resume_offset, .. } if resume_offset == offset) {
+            if matches!(piece, LogPiece::Gap { resume_offset, .. } if resume_offset == offset) {
                 return Ok(piece);
             }
             // A hole that was punched during the read appears as zeros, so retry if the layout
@@ -260,38 +268,41 @@ impl Reader {
         offset: u64,
         bytes_max: usize,
         layout: StreamLayout,
-    ) -> Result<Piece, LogError> {
-        let Some(file_offset) = offset.checked_sub(layout.base) else {
-            return Ok(Piece::Gap { upto: layout.base, reason: TRUNCATED });
+    ) -> Result<LogPiece, LogError> {
+        let Some(file_offset) = offset.checked_sub(layout.base_offset) else {
+            return Ok(LogPiece::Gap {
+                resume_offset: layout.base_offset,
+                reason: TRUNCATED_REASON,
+            });
         };
-        if (layout.from..layout.upto).contains(&file_offset) {
-            return Ok(Piece::Gap {
-                upto: layout.base.saturating_add(layout.upto),
+        if (layout.hole_start..layout.hole_end).contains(&file_offset) {
+            return Ok(LogPiece::Gap {
+                resume_offset: layout.base_offset.saturating_add(layout.hole_end),
                 reason: SIZE_LIMIT_REASON,
             });
         }
         let mut len = bytes_max.min(LOG_READ_BYTES_MAX);
-        let has_hole = layout.upto > layout.from;
-        if has_hole && file_offset < layout.from {
+        let has_hole = layout.hole_end > layout.hole_start;
+        if has_hole && file_offset < layout.hole_start {
             // Stop before the hole.
-            len = len.min(usize::try_from(layout.from - file_offset).unwrap_or(len));
+            len = len.min(usize::try_from(layout.hole_start - file_offset).unwrap_or(len));
         }
-        let bytes = self.bytes(file_offset, len)?;
+        let bytes = self.read_file_bytes(file_offset, len)?;
         if bytes.is_empty()
-            && let Some(piece) = segments::piece(&self.path, offset, bytes_max)?
+            && let Some(piece) = segments::read_piece(&self.path, offset, bytes_max)?
         {
             return Ok(piece);
         }
         // The file is shorter than an offset that was valid earlier, so the job has truncated it.
         if bytes.is_empty() && self.file.metadata()?.len() < file_offset {
-            rebase(&self.path, offset)?;
-            return Ok(Piece::Gap { upto: offset, reason: TRUNCATED });
+            record_truncation(&self.path, offset)?;
+            return Ok(LogPiece::Gap { resume_offset: offset, reason: TRUNCATED_REASON });
         }
-        Ok(Piece::Bytes(bytes))
+        Ok(LogPiece::Bytes(bytes))
     }
 
     /// Reads `len` bytes of the main file, or fewer at its end.
-    fn bytes(&self, file_offset: u64, len: usize) -> io::Result<Vec<u8>> {
+    fn read_file_bytes(&self, file_offset: u64, len: usize) -> io::Result<Vec<u8>> {
         let mut bytes = vec![0; len];
         let mut filled_len = 0;
         while filled_len < bytes.len() {
@@ -310,7 +321,7 @@ impl Reader {
 /// Opens a regular file, and rejects a symlink or special file in its place. Hard links need no
 /// check: only the agent can change this directory entry, and a job may create further links to the
 /// log files that it owns.
-fn open_plain(path: &Path, options: &mut OpenOptions) -> io::Result<File> {
+fn open_regular_file(path: &Path, options: &mut OpenOptions) -> io::Result<File> {
     // Opening a FIFO must not block.
     let flags = nix::libc::O_NOFOLLOW | nix::libc::O_NONBLOCK | nix::libc::O_NOCTTY;
     let file = sys::open_as_root_or_owner(path, options.custom_flags(flags))?;
@@ -319,48 +330,48 @@ fn open_plain(path: &Path, options: &mut OpenOptions) -> io::Result<File> {
 
 /// Maps the file's first byte to stream offset `known_size`, unless the truncation is already
 /// recorded.
-fn rebase(path: &Path, known_size: u64) -> io::Result<()> {
+fn record_truncation(path: &Path, known_size: u64) -> io::Result<()> {
     let file_len = std::fs::symlink_metadata(path)?.len();
-    StreamLayout::change(path, |layout| {
-        let is_truncated = layout.base.saturating_add(file_len) < known_size;
-        is_truncated.then_some(StreamLayout { base: known_size, from: 0, upto: 0 })
+    StreamLayout::update(path, |layout| {
+        let is_truncated = layout.base_offset.saturating_add(file_len) < known_size;
+        is_truncated.then_some(StreamLayout { base_offset: known_size, hole_start: 0, hole_end: 0 })
     })?;
     Ok(())
 }
 
-fn name(writer: Writer, kind: Kind) -> String {
+fn stream_file_name(writer: WriterId, kind: StreamKind) -> String {
     let extension = match kind {
-        Kind::Out => "out",
-        Kind::Err => "err",
+        StreamKind::Stdout => "out",
+        StreamKind::Stderr => "err",
     };
     match writer {
-        Writer::Rank(rank) => format!("{rank}.{extension}"),
-        Writer::Launcher => format!("launcher.{extension}"),
-        Writer::Prepare => format!("prepare.{extension}"),
+        WriterId::Rank(rank) => format!("{rank}.{extension}"),
+        WriterId::Launcher => format!("launcher.{extension}"),
+        WriterId::Prepare => format!("prepare.{extension}"),
     }
 }
 
 /// Parses the file name of a stream. Only the canonical spelling is accepted.
-fn parse_name(name: &str) -> Option<(Writer, Kind)> {
+fn parse_stream_file_name(name: &str) -> Option<(WriterId, StreamKind)> {
     let (writer, kind) = name.split_once('.')?;
     let kind = match kind {
-        "out" => Kind::Out,
-        "err" => Kind::Err,
+        "out" => StreamKind::Stdout,
+        "err" => StreamKind::Stderr,
         _ => return None,
     };
     let writer = match writer {
-        "launcher" => Writer::Launcher,
-        "prepare" => Writer::Prepare,
-        rank => Writer::Rank(rank.parse().ok()?),
+        "launcher" => WriterId::Launcher,
+        "prepare" => WriterId::Prepare,
+        rank => WriterId::Rank(rank.parse().ok()?),
     };
-    (self::name(writer, kind) == name).then_some((writer, kind))
+    (self::stream_file_name(writer, kind) == name).then_some((writer, kind))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn logs() -> (tempfile::TempDir, AttemptLogs) {
+    fn empty_attempt_logs() -> (tempfile::TempDir, AttemptLogs) {
         let directory = tempfile::tempdir().unwrap();
         let paths = Paths::new(directory.path());
         let logs = AttemptLogs::new(&paths, JobId(8), 3, AttemptNumber(1));
@@ -368,16 +379,16 @@ mod tests {
         (directory, logs)
     }
 
-    fn bytes(reader: &Reader, offset: u64, len: usize) -> Vec<u8> {
+    fn read_bytes(reader: &LogStreamReader, offset: u64, len: usize) -> Vec<u8> {
         match reader.read(offset, len).unwrap() {
-            Piece::Bytes(bytes) => bytes,
-            gap @ Piece::Gap { .. } => panic!("{gap:?}"),
+            LogPiece::Bytes(bytes) => bytes,
+            gap @ LogPiece::Gap { .. } => panic!("{gap:?}"),
         }
     }
 
     #[test]
     fn streams_are_listed_in_the_order_of_ranks() {
-        let (_directory, logs) = logs();
+        let (_directory, logs) = empty_attempt_logs();
         for name in ["10.out", "2.err", "2.out", "launcher.err", "hostfile", "02.out", "x.out"] {
             std::fs::write(logs.directory.join(name), "abc").unwrap();
         }
@@ -390,43 +401,43 @@ mod tests {
         assert_eq!(
             streams,
             [
-                (Writer::Rank(2), Kind::Out, 3),
-                (Writer::Rank(2), Kind::Err, 3),
-                (Writer::Rank(10), Kind::Out, 3),
-                (Writer::Launcher, Kind::Err, 3),
+                (WriterId::Rank(2), StreamKind::Stdout, 3),
+                (WriterId::Rank(2), StreamKind::Stderr, 3),
+                (WriterId::Rank(10), StreamKind::Stdout, 3),
+                (WriterId::Launcher, StreamKind::Stderr, 3),
             ]
         );
     }
 
     #[test]
     fn bytes_are_read_from_an_offset() {
-        let (_directory, logs) = logs();
+        let (_directory, logs) = empty_attempt_logs();
         std::fs::write(logs.directory.join("0.out"), "hello world").unwrap();
-        let reader = logs.open(Writer::Rank(0), Kind::Out).unwrap();
-        assert_eq!(bytes(&reader, 6, 100), b"world");
-        assert_eq!(bytes(&reader, 0, 5), b"hello");
-        assert_eq!(bytes(&reader, 11, 5), b"");
+        let reader = logs.open(WriterId::Rank(0), StreamKind::Stdout).unwrap();
+        assert_eq!(read_bytes(&reader, 6, 100), b"world");
+        assert_eq!(read_bytes(&reader, 0, 5), b"hello");
+        assert_eq!(read_bytes(&reader, 11, 5), b"");
         assert_eq!(reader.size().unwrap(), 11);
-        assert!(matches!(logs.open(Writer::Rank(1), Kind::Out), Err(LogError::Missing)));
+        assert!(matches!(logs.open(WriterId::Rank(1), StreamKind::Stdout), Err(LogError::Missing)));
     }
 
     #[test]
     fn dropped_bytes_are_a_gap_and_offsets_stay_valid() {
-        let (_directory, logs) = logs();
-        let path = logs.path(Writer::Rank(0), Kind::Out);
+        let (_directory, logs) = empty_attempt_logs();
+        let path = logs.path(WriterId::Rank(0), StreamKind::Stdout);
         let text: Vec<u8> = (0..1_000_000u32).flat_map(|offset| offset.to_le_bytes()).collect();
         std::fs::write(&path, &text).unwrap();
-        let reader = logs.open(Writer::Rank(0), Kind::Out).unwrap();
-        assert!(enforce_limit(&path, 1 << 20).unwrap());
+        let reader = logs.open(WriterId::Rank(0), StreamKind::Stdout).unwrap();
+        assert!(enforce_size_limit(&path, 1 << 20).unwrap());
         let mut offset = 0;
         let mut gaps = Vec::new();
         while offset < text.len() {
             match reader.read(offset as u64, 100_000).unwrap() {
-                Piece::Bytes(bytes) => {
+                LogPiece::Bytes(bytes) => {
                     assert_eq!(bytes, text[offset..offset + bytes.len()], "at {offset}");
                     offset += bytes.len();
                 }
-                Piece::Gap { upto: resume_offset, .. } => {
+                LogPiece::Gap { resume_offset, .. } => {
                     gaps.push((offset as u64, resume_offset));
                     offset = resume_offset as usize;
                 }
@@ -441,17 +452,17 @@ mod tests {
 
     #[test]
     fn a_truncated_log_continues_at_its_last_known_offset() {
-        let (_directory, logs) = logs();
-        let path = logs.path(Writer::Rank(0), Kind::Out);
+        let (_directory, logs) = empty_attempt_logs();
+        let path = logs.path(WriterId::Rank(0), StreamKind::Stdout);
         std::fs::write(&path, "0123456789").unwrap();
-        let reader = logs.open(Writer::Rank(0), Kind::Out).unwrap();
-        assert_eq!(bytes(&reader, 0, 100), b"0123456789");
+        let reader = logs.open(WriterId::Rank(0), StreamKind::Stdout).unwrap();
+        assert_eq!(read_bytes(&reader, 0, 100), b"0123456789");
         OpenOptions::new().write(true).truncate(true).open(&path).unwrap();
-        let gap = Piece::Gap { upto: 10, reason: TRUNCATED };
+        let gap = LogPiece::Gap { resume_offset: 10, reason: TRUNCATED_REASON };
         assert_eq!(reader.read(10, 100).unwrap(), gap);
         let mut log_file = OpenOptions::new().append(true).open(&path).unwrap();
         std::io::Write::write_all(&mut log_file, b"new").unwrap();
-        assert_eq!(bytes(&reader, 10, 100), b"new");
+        assert_eq!(read_bytes(&reader, 10, 100), b"new");
         assert_eq!(reader.size().unwrap(), 13);
         // A later reader gets a gap for the truncated bytes.
         assert_eq!(reader.read(4, 100).unwrap(), gap);
@@ -460,16 +471,16 @@ mod tests {
 
     #[test]
     fn only_regular_files_are_read_or_size_limited() {
-        let (_directory, logs) = logs();
-        let path = |rank| logs.path(Writer::Rank(rank), Kind::Out);
+        let (_directory, logs) = empty_attempt_logs();
+        let path = |rank| logs.path(WriterId::Rank(rank), StreamKind::Stdout);
         std::os::unix::fs::symlink("/etc/passwd", path(0)).unwrap();
         nix::unistd::mkfifo(&path(1), nix::sys::stat::Mode::S_IRWXU).unwrap();
         std::fs::create_dir(path(2)).unwrap();
         drop(std::os::unix::net::UnixListener::bind(path(3)).unwrap());
         for rank in 0..4 {
-            let opened = logs.open(Writer::Rank(rank), Kind::Out);
+            let opened = logs.open(WriterId::Rank(rank), StreamKind::Stdout);
             assert!(matches!(opened, Err(LogError::Io(_))), "{rank}");
-            assert!(enforce_limit(&path(rank), 1 << 20).is_err(), "{rank}");
+            assert!(enforce_size_limit(&path(rank), 1 << 20).is_err(), "{rank}");
         }
     }
 }

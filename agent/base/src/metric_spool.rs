@@ -18,9 +18,9 @@ pub struct SpoolFile {
     /// The attempt.
     pub attempt: AttemptNumber,
     /// The first rank of the assignment.
-    pub rank: u32,
+    pub first_rank: u32,
     /// The sequence number of the file within its shim.
-    pub number: u64,
+    pub sequence: u64,
     /// Whether this is the attempt's last file: the ranks have exited, and the task waits for its
     /// upload.
     pub is_last: bool,
@@ -48,8 +48,8 @@ impl SpoolFile {
             job: JobId(job.parse().ok()?),
             task: task.parse().ok()?,
             attempt: AttemptNumber(attempt.parse().ok()?),
-            rank: first_rank.parse().ok()?,
-            number: sequence.parse().ok()?,
+            first_rank: first_rank.parse().ok()?,
+            sequence: sequence.parse().ok()?,
             is_last: suffix == "last",
         })
     }
@@ -57,7 +57,7 @@ impl SpoolFile {
 
 impl fmt::Display for SpoolFile {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let SpoolFile { job, task, attempt, rank: first_rank, number: sequence, is_last } = self;
+        let SpoolFile { job, task, attempt, first_rank, sequence, is_last } = self;
         let suffix = if *is_last { "last" } else { "more" };
         write!(f, "{job}.{task}.{attempt}.{first_rank}.{sequence}.{suffix}")
     }

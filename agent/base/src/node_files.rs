@@ -37,7 +37,7 @@ use yard_runtime::files::{self, FileError};
 
 /// The node's identity in its cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct NodeFile {
+pub struct NodeIdentityFile {
     /// The cluster.
     #[n(0)]
     pub cluster: ClusterId,
@@ -71,9 +71,9 @@ pub struct NodeFile {
     pub is_managed: bool,
 }
 
-impl NodeFile {
+impl NodeIdentityFile {
     /// The initial fence of an agent that has no stored state.
-    pub fn fence(&self) -> Fence {
+    pub fn initial_fence(&self) -> Fence {
         Fence { incarnation: self.incarnation, generation: self.generation }
     }
 }
@@ -100,7 +100,7 @@ pub struct JoinFile {
 pub struct MembersFile {
     /// The Raft log index of this list.
     #[n(0)]
-    pub index: u64,
+    pub log_index: u64,
     /// The id and `host:port` of each coordinator.
     #[n(1)]
     pub members: Vec<(u64, String)>,
@@ -110,7 +110,7 @@ pub struct MembersFile {
 /// set with a new lease. After a crash, the last applied fence determines which of the two leases
 /// is current.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct LeaseFile {
+pub struct LeaseIdFile {
     /// The fence of the desired set that introduces the new lease.
     #[n(0)]
     pub fence: Fence,
@@ -119,13 +119,13 @@ pub struct LeaseFile {
     pub lease: LeaseId,
     /// The previous lease.
     #[n(2)]
-    pub previous: LeaseId,
+    pub previous_lease: LeaseId,
 }
 
-impl LeaseFile {
+impl LeaseIdFile {
     /// The current lease of a node whose last applied fence is `applied`.
     pub fn lease_at(&self, applied: Fence) -> LeaseId {
-        if applied >= self.fence { self.lease } else { self.previous }
+        if applied >= self.fence { self.lease } else { self.previous_lease }
     }
 }
 
@@ -135,10 +135,10 @@ impl LeaseFile {
 pub struct BootFile {
     /// The kernel's boot id.
     #[n(0)]
-    pub boot: BootId,
+    pub kernel_boot: BootId,
     /// The boot id that is reported to the cluster.
     #[n(1)]
-    pub reported: BootId,
+    pub reported_boot: BootId,
 }
 
 /// A failure to access one of the agent's state files.
@@ -149,7 +149,7 @@ pub enum NodeFilesError {
     File(#[from] FileError),
     /// The directory cannot be created.
     #[error("cannot create directory {path}")]
-    Make {
+    CreateDirectory {
         /// The directory.
         path: PathBuf,
         /// The underlying OS error.
@@ -189,9 +189,10 @@ impl NodeFiles {
     pub fn create(data_dir: &Path) -> Result<NodeFiles, NodeFilesError> {
         // Ranks must traverse the data directory to reach their scratch directories.
         let create_result = DirBuilder::new().recursive(true).mode(0o711).create(data_dir);
-        create_result.map_err(|source| NodeFilesError::Make { path: data_dir.into(), source })?;
+        create_result
+            .map_err(|source| NodeFilesError::CreateDirectory { path: data_dir.into(), source })?;
         let node_files = NodeFiles::new(data_dir);
-        files::private_folder(&node_files.directory)?;
+        files::ensure_private_directory(&node_files.directory)?;
         Ok(node_files)
     }
 
@@ -201,17 +202,17 @@ impl NodeFiles {
     }
 
     /// Reads the node's identity; `None` if the machine has not joined a cluster.
-    pub fn node(&self) -> Result<Option<NodeFile>, NodeFilesError> {
+    pub fn read_node(&self) -> Result<Option<NodeIdentityFile>, NodeFilesError> {
         self.read("node")
     }
 
     /// Stores the node's identity.
-    pub fn save_node(&self, node: &NodeFile) -> Result<(), NodeFilesError> {
+    pub fn save_node(&self, node: &NodeIdentityFile) -> Result<(), NodeFilesError> {
         self.write("node", node)
     }
 
     /// Reads the pending join request.
-    pub fn join(&self) -> Result<Option<JoinFile>, NodeFilesError> {
+    pub fn read_join(&self) -> Result<Option<JoinFile>, NodeFilesError> {
         self.read("join")
     }
 
@@ -226,7 +227,7 @@ impl NodeFiles {
     }
 
     /// Reads the addresses of the coordinators.
-    pub fn members(&self) -> Result<Option<MembersFile>, NodeFilesError> {
+    pub fn read_members(&self) -> Result<Option<MembersFile>, NodeFilesError> {
         self.read("members")
     }
 
@@ -236,17 +237,17 @@ impl NodeFiles {
     }
 
     /// Reads which lease the node renews.
-    pub fn lease(&self) -> Result<Option<LeaseFile>, NodeFilesError> {
+    pub fn read_lease(&self) -> Result<Option<LeaseIdFile>, NodeFilesError> {
         self.read("lease")
     }
 
     /// Stores which lease the node renews.
-    pub fn save_lease(&self, lease: &LeaseFile) -> Result<(), NodeFilesError> {
+    pub fn save_lease(&self, lease: &LeaseIdFile) -> Result<(), NodeFilesError> {
         self.write("lease", lease)
     }
 
     /// Reads the last stored inventory.
-    pub fn inventory(&self) -> Result<Option<Inventory>, NodeFilesError> {
+    pub fn read_inventory(&self) -> Result<Option<Inventory>, NodeFilesError> {
         self.read("inventory")
     }
 
@@ -256,7 +257,7 @@ impl NodeFiles {
     }
 
     /// The number of the last self-check that was requested; 0 if there was none.
-    pub fn requested_check(&self) -> Result<u32, NodeFilesError> {
+    pub fn read_requested_check(&self) -> Result<u32, NodeFilesError> {
         Ok(self.read("check")?.unwrap_or(0))
     }
 
@@ -266,28 +267,31 @@ impl NodeFiles {
     }
 
     /// The boot id that replaces `kernel_boot` in reports to the cluster, if there is one.
-    pub fn boot(&self, kernel_boot: BootId) -> Result<Option<BootId>, NodeFilesError> {
+    pub fn read_replacement_boot(
+        &self,
+        kernel_boot: BootId,
+    ) -> Result<Option<BootId>, NodeFilesError> {
         let file: Option<BootFile> = self.read("boot")?;
-        Ok(file.filter(|file| file.boot == kernel_boot).map(|file| file.reported))
+        Ok(file.filter(|file| file.kernel_boot == kernel_boot).map(|file| file.reported_boot))
     }
 
     /// Stores the boot id that is reported to the cluster in place of the kernel's.
-    pub fn save_boot(&self, boot: &BootFile) -> Result<(), NodeFilesError> {
+    pub fn save_replacement_boot(&self, boot: &BootFile) -> Result<(), NodeFilesError> {
         self.write("boot", boot)
     }
 
     /// Whether the agent has yet to announce its return from maintenance.
-    pub fn is_away(&self) -> bool {
+    pub fn has_pending_return(&self) -> bool {
         self.directory.join("away").exists()
     }
 
     /// Records that the agent must announce its return from maintenance when it starts again.
-    pub fn save_away(&self) -> Result<(), NodeFilesError> {
-        Ok(files::write_durably(&self.directory.join("away"), b"", files::PRIVATE)?)
+    pub fn save_pending_return(&self) -> Result<(), NodeFilesError> {
+        Ok(files::write_durably(&self.directory.join("away"), b"", files::PRIVATE_MODE)?)
     }
 
     /// Records that the return was announced.
-    pub fn remove_away(&self) -> Result<(), NodeFilesError> {
+    pub fn clear_pending_return(&self) -> Result<(), NodeFilesError> {
         self.remove("away")
     }
 
@@ -315,13 +319,13 @@ impl NodeFiles {
         let body = minicbor::to_vec(value).expect("a value is encoded into memory");
         let mut bytes = crc32fast::hash(&body).to_le_bytes().to_vec();
         bytes.extend_from_slice(&body);
-        Ok(files::write_durably(&self.directory.join(name), &bytes, files::PRIVATE)?)
+        Ok(files::write_durably(&self.directory.join(name), &bytes, files::PRIVATE_MODE)?)
     }
 
     fn remove(&self, name: &str) -> Result<(), NodeFilesError> {
         let path = self.directory.join(name);
         match std::fs::remove_file(&path) {
-            Ok(()) => Ok(files::flush_folder(&self.directory)?),
+            Ok(()) => Ok(files::flush_directory(&self.directory)?),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             Err(source) => Err(NodeFilesError::Remove { path, source }),
         }
@@ -340,22 +344,22 @@ mod tests {
     fn a_file_is_read_back_and_damage_is_detected() {
         let directory = tempfile::tempdir().unwrap();
         let node_files = NodeFiles::create(&directory.path().join("agent")).unwrap();
-        assert_eq!(node_files.members().unwrap(), None);
-        let members = MembersFile { index: 7, members: vec![(3, "a:1".into())] };
+        assert_eq!(node_files.read_members().unwrap(), None);
+        let members = MembersFile { log_index: 7, members: vec![(3, "a:1".into())] };
         node_files.save_members(&members).unwrap();
-        assert_eq!(node_files.members().unwrap(), Some(members));
+        assert_eq!(node_files.read_members().unwrap(), Some(members));
         let path = node_files.directory().join("members");
         let mut bytes = std::fs::read(&path).unwrap();
         let last_index = bytes.len() - 1;
         bytes[last_index] ^= 1;
         std::fs::write(&path, bytes).unwrap();
-        assert!(matches!(node_files.members(), Err(NodeFilesError::Damaged(_))));
+        assert!(matches!(node_files.read_members(), Err(NodeFilesError::Damaged(_))));
         node_files.remove_join().unwrap();
     }
 
     #[test]
     fn a_new_lease_is_current_once_its_desired_set_is_applied() {
-        let file = LeaseFile { fence: fence(5), lease: LeaseId(3), previous: LeaseId(2) };
+        let file = LeaseIdFile { fence: fence(5), lease: LeaseId(3), previous_lease: LeaseId(2) };
         assert_eq!(file.lease_at(fence(4)), LeaseId(2));
         assert_eq!(file.lease_at(fence(5)), LeaseId(3));
         assert_eq!(file.lease_at(fence(9)), LeaseId(3));

@@ -1,6 +1,6 @@
 //! Measures the directories that hold a job's outputs.
 
-use crate::tree::{Entry, Root, WalkEvent, stat_at, walk};
+use crate::tree::{TreeEntry, WalkEvent, WalkRoot, stat_at, walk};
 use rustix::fs::{FileType, StatxFlags};
 use rustix::io::Errno;
 use std::ops::ControlFlow;
@@ -22,40 +22,44 @@ pub struct DirectorySize {
     /// The total size of its regular files.
     pub bytes: u64,
     /// The number of its entries that are not directories.
-    pub files: u32,
+    pub file_count: u32,
 }
 
 /// Whether a directory is known to hold nothing but empty directories, or does not exist.
-pub fn is_empty(path: &Path) -> bool {
-    let directory = match Root::of(path).and_then(|root| root.entry().enter()) {
+pub fn has_no_files(path: &Path) -> bool {
+    let directory = match WalkRoot::open(path).and_then(|root| root.entry().open_directory()) {
         Ok(directory) => directory,
         Err(errno) => return errno == Errno::NOENT,
     };
     let outcome = walk(directory, FILES_DEPTH_MAX, &mut |_, event| match event {
         WalkEvent::Directory | WalkEvent::DirectoryEnd => ControlFlow::Continue(()),
-        WalkEvent::Other | WalkEvent::TooDeep | WalkEvent::Unreadable(_) => ControlFlow::Break(()),
+        WalkEvent::NonDirectory | WalkEvent::TooDeep | WalkEvent::Unreadable(_) => {
+            ControlFlow::Break(())
+        }
     });
     outcome.is_continue()
 }
 
 /// The size of a directory's contents. Counting stops after `FILE_ENTRIES_SCAN_MAX` entries.
-pub fn size_of(path: &Path) -> DirectorySize {
+pub fn directory_size(path: &Path) -> DirectorySize {
     let mut bytes = 0u64;
     let mut file_count = 0u32;
-    visit_sizes(path, &mut |_, kind, size| {
+    visit_entry_sizes(path, &mut |_, kind, size| {
         bytes = bytes.saturating_add(size);
         file_count += u32::from(kind != EntryKind::Directory);
     });
-    DirectorySize { bytes, files: file_count }
+    DirectorySize { bytes, file_count }
 }
 
 /// Calls `visit` for each entry below a directory, depth first. The arguments are the entry's name
 /// (only for entries directly in that directory), its kind, and its size in bytes.
-pub fn visit_sizes(path: &Path, visit: &mut dyn FnMut(Option<String>, EntryKind, u64)) {
-    let Ok(directory) = Root::of(path).and_then(|root| root.entry().enter()) else { return };
+pub fn visit_entry_sizes(path: &Path, visit: &mut dyn FnMut(Option<String>, EntryKind, u64)) {
+    let Ok(directory) = WalkRoot::open(path).and_then(|root| root.entry().open_directory()) else {
+        return;
+    };
     let mut depth = 0usize;
     let mut entry_count = 0;
-    let _ = walk(directory, FILES_DEPTH_MAX, &mut |Entry { parent, name }, event| {
+    let _ = walk(directory, FILES_DEPTH_MAX, &mut |TreeEntry { parent, name }, event| {
         let top_level_name = (depth == 0).then(|| name.to_string_lossy().into_owned());
         match event {
             WalkEvent::Directory => {
@@ -63,7 +67,7 @@ pub fn visit_sizes(path: &Path, visit: &mut dyn FnMut(Option<String>, EntryKind,
                 depth += 1;
                 entry_count += 1;
             }
-            WalkEvent::Other => {
+            WalkEvent::NonDirectory => {
                 let stat = stat_at(parent, name, StatxFlags::TYPE | StatxFlags::SIZE).ok();
                 let regular_file = stat.filter(|stat| {
                     FileType::from_raw_mode(stat.stx_mode.into()) == FileType::RegularFile

@@ -51,43 +51,43 @@ impl Paths {
 
     /// The automaton's state log.
     #[must_use]
-    pub fn store(&self) -> PathBuf {
+    pub fn state_log(&self) -> PathBuf {
         self.root.join("store")
     }
 
     /// The lease file.
     #[must_use]
-    pub fn lease(&self) -> PathBuf {
+    pub fn lease_file(&self) -> PathBuf {
         self.root.join("lease")
     }
 
     /// The parent of all shim directories.
     #[must_use]
-    pub fn shims(&self) -> PathBuf {
+    pub fn shim_dirs_root(&self) -> PathBuf {
         self.root.join("shims")
     }
 
     /// The shim directory of one assignment.
     #[must_use]
-    pub fn shim(&self, id: AssignmentId) -> PathBuf {
-        self.shims().join(tag(id))
+    pub fn shim_dir(&self, id: AssignmentId) -> PathBuf {
+        self.shim_dirs_root().join(assignment_tag(id))
     }
 
     /// The parent of the scratch directories of all jobs.
     #[must_use]
-    pub fn jobs(&self) -> PathBuf {
+    pub fn scratch_root(&self) -> PathBuf {
         self.root.join("jobs")
     }
 
     /// The scratch directory of one assignment.
     #[must_use]
     pub fn scratch(&self, job: JobId, id: AssignmentId) -> PathBuf {
-        self.jobs().join(job.to_string()).join(tag(id))
+        self.scratch_root().join(job.to_string()).join(assignment_tag(id))
     }
 
     /// The parent of the log directories of all jobs.
     #[must_use]
-    pub fn logs(&self) -> PathBuf {
+    pub fn logs_root(&self) -> PathBuf {
         self.root.join("logs")
     }
 
@@ -111,7 +111,7 @@ impl Paths {
 
     /// The directory with a link named `yard`, which comes last on the `PATH` of jobs.
     #[must_use]
-    pub fn programs(&self) -> PathBuf {
+    pub fn bin_dir(&self) -> PathBuf {
         self.root.join("bin")
     }
 
@@ -165,7 +165,7 @@ impl Paths {
 
     /// The mount points of volumes. The directory is in memory, so a reboot clears it.
     #[must_use]
-    pub fn volumes(&self) -> PathBuf {
+    pub fn volume_mounts(&self) -> PathBuf {
         let mut hash = Sha256::default();
         hash.update(self.root.as_os_str().as_bytes());
         let root_hash: String =
@@ -176,35 +176,35 @@ impl Paths {
     /// The logs of one attempt on this node.
     #[must_use]
     pub fn attempt_logs(&self, job: JobId, task: TaskIndex, attempt: AttemptNumber) -> PathBuf {
-        self.logs().join(job.to_string()).join(format!("{task}.{attempt}"))
+        self.logs_root().join(job.to_string()).join(format!("{task}.{attempt}"))
     }
 
     /// The outputs of one attempt on this node, by name. They are kept as long as its logs.
     #[must_use]
     pub fn outputs(&self, job: JobId, task: TaskIndex, attempt: AttemptNumber) -> PathBuf {
-        self.attempt_logs(job, task, attempt).join(OUTPUTS)
+        self.attempt_logs(job, task, attempt).join(OUTPUTS_DIR)
     }
 }
 
 /// The name of the subdirectory for outputs in an attempt's log directory.
-pub const OUTPUTS: &str = "outputs";
+pub const OUTPUTS_DIR: &str = "outputs";
 
 /// An assignment's tag, `ALLOCATION-GROUP`, such as `57-0`. It names the assignment's directories
 /// and its cgroup.
 #[must_use]
-pub fn tag(id: AssignmentId) -> String {
+pub fn assignment_tag(id: AssignmentId) -> String {
     format!("{}-{}", id.allocation, id.group)
 }
 
 /// Parses a name that [`assignment_tag`] produced.
 #[must_use]
-pub fn from_tag(tag: &str) -> Option<AssignmentId> {
+pub fn parse_assignment_tag(tag: &str) -> Option<AssignmentId> {
     let (allocation, group) = tag.split_once('-')?;
     let id = AssignmentId {
         allocation: AllocationId(allocation.parse().ok()?),
         group: group.parse().ok()?,
     };
-    (self::tag(id) == tag).then_some(id)
+    (self::assignment_tag(id) == tag).then_some(id)
 }
 
 #[cfg(test)]
@@ -214,9 +214,9 @@ mod tests {
     #[test]
     fn only_canonical_tags_are_parsed() {
         let id = AssignmentId { allocation: AllocationId(57), group: 3 };
-        assert_eq!(from_tag(&tag(id)), Some(id));
+        assert_eq!(parse_assignment_tag(&assignment_tag(id)), Some(id));
         for invalid_tag in ["57", "057-0", "57-0x", "57-256", "-", "lost+found"] {
-            assert_eq!(from_tag(invalid_tag), None, "{invalid_tag}");
+            assert_eq!(parse_assignment_tag(invalid_tag), None, "{invalid_tag}");
         }
     }
 }

@@ -5,24 +5,26 @@ use std::path::PathBuf;
 use thiserror::Error;
 use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
-use yard_runtime::reserved_space::is_full;
+use yard_runtime::reserved_space::is_disk_full;
 
 /// Why an assignment cannot be prepared.
 #[derive(Debug, Error)]
 pub enum PrepareError {
     /// The shim's input for the assignment cannot be read from its file.
     #[error("cannot read the assignment details: {0}")]
-    Details(String),
+    UnreadableShimInput(String),
     /// This release cannot parse the job spec, probably because a newer one accepted it.
     #[error("this agent version cannot run the job: {0}; upgrade the agent on this node")]
-    Spec(String),
+    UnsupportedSpec(String),
     /// The assignment's node or group does not match the job spec.
-    #[error("the assignment (node {node} of {nodes}, group {group}) does not match the job spec")]
-    Shape {
+    #[error(
+        "the assignment (node {node_rank} of {node_count}, group {group}) does not match the job spec"
+    )]
+    AssignmentMismatch {
         /// The node's position in the gang.
-        node: u32,
+        node_rank: u32,
         /// The number of nodes in the gang.
-        nodes: usize,
+        node_count: usize,
         /// The assignment's group.
         group: u8,
     },
@@ -45,14 +47,14 @@ pub enum PrepareError {
     },
     /// The job needs another account, but the agent is not root.
     #[error(
-        "the agent on node {node} runs as {own} and cannot start processes as {login}; run \
-         the agent as root, or submit as {own}"
+        "the agent on node {node} runs as {agent_login} and cannot start processes as {login}; run \
+         the agent as root, or submit as {agent_login}"
     )]
-    OtherAccount {
+    CannotSwitchAccount {
         /// The requested login.
         login: String,
         /// The agent's login.
-        own: String,
+        agent_login: String,
         /// The node.
         node: String,
     },
@@ -61,7 +63,7 @@ pub enum PrepareError {
         "cannot run jobs as {login} on node {node}: the account has root privileges; give \
          the owner another login, or add this one to root_logins in the node's agent.toml"
     )]
-    Root {
+    RootAccount {
         /// The login.
         login: String,
         /// The node.
@@ -69,7 +71,7 @@ pub enum PrepareError {
     },
     /// The name service lookup failed.
     #[error("cannot look up account {login}: {errno}")]
-    Lookup {
+    AccountLookup {
         /// The login.
         login: String,
         /// The underlying OS error.
@@ -80,7 +82,7 @@ pub enum PrepareError {
         "the working directory {path} does not exist on node {node}; set workdir: to a \
          directory that every node has, or use a shared file system"
     )]
-    Workdir {
+    MissingWorkdir {
         /// The directory.
         path: PathBuf,
         /// The node.
@@ -91,7 +93,7 @@ pub enum PrepareError {
         "node {node} cannot mount volumes privately for a job; run its agent as root, with \
          permission to create mount namespaces"
     )]
-    NoMounts {
+    NoMountNamespace {
         /// The node.
         node: String,
     },
@@ -103,7 +105,7 @@ pub enum PrepareError {
     Secret(std::io::Error),
     /// A directory or file of the attempt cannot be created.
     #[error("cannot create {path}: {source}")]
-    Scratch {
+    CreatePath {
         /// The directory or file.
         path: PathBuf,
         /// The underlying OS error.
@@ -111,31 +113,31 @@ pub enum PrepareError {
     },
     /// The job's downloaded code is missing.
     #[error("the job's code is missing on the node: {0}")]
-    Code(std::io::Error),
+    MissingCode(std::io::Error),
     /// The job's downloaded or unpacked image is missing.
     #[error("the job's image is not ready on the node: {0}")]
-    Image(std::io::Error),
+    MissingImage(std::io::Error),
     /// An input is missing on this node; other nodes may have it.
-    #[error("{why}")]
-    Input {
+    #[error("{message}")]
+    MissingInput {
         /// The input's index in the job's list of inputs.
-        at: u16,
+        input_index: u16,
         /// A message that names the input and the problem.
-        why: String,
+        message: String,
     },
     /// A cgroup cannot be created or entered, or one of its limits cannot be set.
     #[error("{0}: {source}", source = std::error::Error::source(.0).map_or(String::new(),
         ToString::to_string))]
-    Limits(#[from] crate::cgroup::CgroupError),
+    Cgroup(#[from] crate::cgroup::CgroupError),
     /// An argument or environment variable contains a NUL byte.
     #[error("an argument or environment variable of the job contains a NUL byte: {0}")]
-    Nul(String),
+    NulByte(String),
     /// Another process listens on the rendezvous port.
     #[error(
         "rendezvous port {port} is in use on node {node}; the next attempt gets another \
          port, unless launch_options.port is set"
     )]
-    Port {
+    PortInUse {
         /// The port.
         port: u16,
         /// The node.
@@ -143,16 +145,16 @@ pub enum PrepareError {
     },
     /// Ranks cannot communicate over the interface that the job names.
     #[error(
-        "cannot use launch_options.interface {name} on node {node}: {why}; remove the option, \
+        "cannot use launch_options.interface {name} on node {node}: {reason}; remove the option, \
          or name an interface that connects all nodes of the job"
     )]
-    Interface {
+    UnusableInterface {
         /// The interface.
         name: String,
         /// The node.
         node: String,
         /// Why the interface is unusable on that node.
-        why: String,
+        reason: String,
     },
     /// The program uses a different MPI implementation than the one that its ranks are launched
     /// for.
@@ -160,27 +162,27 @@ pub enum PrepareError {
     Mpi(#[from] MpiError),
     /// The server through which Open MPI ranks find each other is unavailable.
     #[error(
-        "cannot launch Open MPI ranks on node {node}: {why}; the next attempt may run \
+        "cannot launch Open MPI ranks on node {node}: {reason}; the next attempt may run \
          elsewhere, or use launch: custom to run your own mpirun"
     )]
-    RankServer {
+    OpenMpiServer {
         /// The node.
         node: String,
         /// The cause.
-        why: String,
+        reason: String,
     },
     /// An agent of the gang does not accept connections from its peers.
     #[error(
         "node {node} does not accept connections from other nodes, which this launcher needs \
          for multi-node jobs; set listen in its agent.toml, or use nodes: 1"
     )]
-    Unlinked {
+    PeerNotListening {
         /// The node.
         node: String,
     },
     /// An agent of the gang is unreachable. The text names both nodes and the cause.
     #[error("{0}; allow agents to connect to each other's listen port")]
-    Unreached(String),
+    PeerUnreachable(String),
 }
 
 impl PrepareError {
@@ -190,30 +192,30 @@ impl PrepareError {
         match self {
             PrepareError::NoLogin => PrepareStep::Login,
             PrepareError::NoAccount { .. }
-            | PrepareError::OtherAccount { .. }
-            | PrepareError::Root { .. }
-            | PrepareError::Lookup { .. } => PrepareStep::Account,
-            PrepareError::Workdir { .. } => PrepareStep::Workdir,
-            PrepareError::NoMounts { .. } => PrepareStep::Mount,
+            | PrepareError::CannotSwitchAccount { .. }
+            | PrepareError::RootAccount { .. }
+            | PrepareError::AccountLookup { .. } => PrepareStep::Account,
+            PrepareError::MissingWorkdir { .. } => PrepareStep::Workdir,
+            PrepareError::NoMountNamespace { .. } => PrepareStep::Mount,
             PrepareError::Secret(_) => PrepareStep::Secret,
-            PrepareError::Image(_) => PrepareStep::Image,
-            PrepareError::Scratch { source, .. } if is_full(source) => PrepareStep::Disk,
-            PrepareError::Limits(_) | PrepareError::Egress(_) | PrepareError::Scratch { .. } => {
+            PrepareError::MissingImage(_) => PrepareStep::Image,
+            PrepareError::CreatePath { source, .. } if is_disk_full(source) => PrepareStep::Disk,
+            PrepareError::Cgroup(_) | PrepareError::Egress(_) | PrepareError::CreatePath { .. } => {
                 PrepareStep::Limits
             }
-            PrepareError::Details(_)
-            | PrepareError::Spec(_)
-            | PrepareError::Shape { .. }
-            | PrepareError::Code(_) => PrepareStep::Code,
-            PrepareError::Port { .. }
-            | PrepareError::Unreached(_)
-            | PrepareError::RankServer { .. } => PrepareStep::Barrier,
+            PrepareError::UnreadableShimInput(_)
+            | PrepareError::UnsupportedSpec(_)
+            | PrepareError::AssignmentMismatch { .. }
+            | PrepareError::MissingCode(_) => PrepareStep::Code,
+            PrepareError::PortInUse { .. }
+            | PrepareError::PeerUnreachable(_)
+            | PrepareError::OpenMpiServer { .. } => PrepareStep::Barrier,
             // A retry would fail in the same way on any node.
             PrepareError::Mpi(_)
-            | PrepareError::Interface { .. }
-            | PrepareError::Unlinked { .. }
-            | PrepareError::Nul(_)
-            | PrepareError::Input { .. } => PrepareStep::Setup,
+            | PrepareError::UnusableInterface { .. }
+            | PrepareError::PeerNotListening { .. }
+            | PrepareError::NulByte(_)
+            | PrepareError::MissingInput { .. } => PrepareStep::Setup,
         }
     }
 
@@ -221,7 +223,7 @@ impl PrepareError {
     #[must_use]
     pub fn cause(&self) -> ExitCause {
         match self {
-            PrepareError::Input { at: input_index, .. } => ExitCause::InputMissing(*input_index),
+            PrepareError::MissingInput { input_index, .. } => ExitCause::InputMissing(*input_index),
             error => ExitCause::PrepareFailed(error.step()),
         }
     }
@@ -232,34 +234,34 @@ impl PrepareError {
 pub enum MpiError {
     /// The job or its launcher uses a different MPI implementation than the program.
     #[error(
-        "{program} uses {built} ({library}), but its ranks are started for {started}: set \
-         launch_options.mpi: {word}"
+        "{program} uses {linked_mpi} ({library}), but its ranks are started for {launched_mpi}: set \
+         launch_options.mpi: {option_value}"
     )]
-    Other {
+    WrongImplementation {
         /// The program.
         program: PathBuf,
         /// The MPI library that the program is linked against.
         library: String,
         /// The display name of that library's MPI implementation.
-        built: &'static str,
+        linked_mpi: &'static str,
         /// The value of `launch_options.mpi` for that implementation.
-        word: &'static str,
+        option_value: &'static str,
         /// The MPI implementation that the ranks are launched for.
-        started: &'static str,
+        launched_mpi: &'static str,
     },
     /// A rank has loaded a different Open MPI installation than the detected one, so it cannot find
     /// its peers.
     #[error(
-        "{program} uses the Open MPI in {library}, but its ranks are started for the one in \
-         {known}: set PATH and LD_LIBRARY_PATH in env:, or run its mpirun with launch: custom"
+        "{program} uses the Open MPI in {loaded_library}, but its ranks are started for the one in \
+         {detected_library}: set PATH and LD_LIBRARY_PATH in env:, or run its mpirun with launch: custom"
     )]
-    Elsewhere {
+    WrongInstallation {
         /// The program.
         program: PathBuf,
         /// The library that the rank has loaded.
-        library: PathBuf,
+        loaded_library: PathBuf,
         /// The library that was detected before the launch.
-        known: PathBuf,
+        detected_library: PathBuf,
     },
 }
 

@@ -46,18 +46,18 @@ const ENVIRONMENT_END_FIELD: usize = 48;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ProcessStat {
     /// The parent's PID.
-    pub parent: i32,
+    pub parent_pid: i32,
     /// The session id.
     pub session: i32,
     /// The start time, in ticks since boot. Distinguishes the process from a later one with the
     /// same PID.
-    pub started: u64,
+    pub start_ticks: u64,
     /// Whether the process has exited and is not yet reaped.
-    pub zombie: bool,
+    pub is_zombie: bool,
     /// Whether the process was forked and has not called `exec` since.
-    pub is_fork: bool,
+    pub is_fork_without_exec: bool,
     /// The number of its threads. Listing `/proc/PID/task` misses some while threads exit.
-    pub threads: u32,
+    pub thread_count: u32,
 }
 
 /// Reads the status of a process; `None` if it does not exist.
@@ -68,12 +68,12 @@ pub fn stat(pid: i32) -> Option<ProcessStat> {
     let (_, after_name) = text.rsplit_once(") ")?;
     let fields: Vec<&str> = after_name.split(' ').collect();
     Some(ProcessStat {
-        zombie: matches!(*fields.get(STATE_FIELD)?, "Z" | "X"),
-        parent: fields.get(PARENT_FIELD)?.parse().ok()?,
+        is_zombie: matches!(*fields.get(STATE_FIELD)?, "Z" | "X"),
+        parent_pid: fields.get(PARENT_FIELD)?.parse().ok()?,
         session: fields.get(SESSION_FIELD)?.parse().ok()?,
-        is_fork: fields.get(FLAGS_FIELD)?.parse::<u64>().ok()? & PF_FORKNOEXEC != 0,
-        threads: fields.get(THREAD_COUNT_FIELD)?.parse().ok()?,
-        started: fields.get(START_TIME_FIELD)?.parse().ok()?,
+        is_fork_without_exec: fields.get(FLAGS_FIELD)?.parse::<u64>().ok()? & PF_FORKNOEXEC != 0,
+        thread_count: fields.get(THREAD_COUNT_FIELD)?.parse().ok()?,
+        start_ticks: fields.get(START_TIME_FIELD)?.parse().ok()?,
     })
 }
 
@@ -90,9 +90,9 @@ pub(crate) fn cpu_us(pid: i32) -> u64 {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ProcessUsage {
     /// The parent's PID.
-    pub parent: i32,
+    pub parent_pid: i32,
     /// The start time, in ticks since boot.
-    pub started: u64,
+    pub start_ticks: u64,
     /// CPU time in microseconds.
     pub cpu_us: u64,
     /// Bytes read and written through any descriptor; 0 if the kernel does not report them.
@@ -116,8 +116,8 @@ pub fn usage(pid: i32) -> Option<ProcessUsage> {
         value.and_then(|number| number.trim().parse::<u64>().ok()).unwrap_or(0)
     };
     Some(ProcessUsage {
-        parent: fields.get(PARENT_FIELD)?.parse().ok()?,
-        started: number(START_TIME_FIELD)?,
+        parent_pid: fields.get(PARENT_FIELD)?.parse().ok()?,
+        start_ticks: number(START_TIME_FIELD)?,
         cpu_us: ticks.saturating_mul(TICK_US),
         io_bytes: io_counter("rchar:").saturating_add(io_counter("wchar:")),
         read_bytes: io_counter("read_bytes:"),
@@ -126,8 +126,8 @@ pub fn usage(pid: i32) -> Option<ProcessUsage> {
 }
 
 /// The value of the first of these environment variables that a process was started with.
-pub fn variable(pid: i32, names: &[&str]) -> Option<String> {
-    let (_, bytes) = may_hang::read_each(&[pid], environment).pop()?;
+pub fn environment_variable(pid: i32, names: &[&str]) -> Option<String> {
+    let (_, bytes) = may_hang::read_each(&[pid], read_environment).pop()?;
     let bytes = bytes?;
     let entries = || bytes.split(|byte| *byte == 0).filter_map(|entry| str::from_utf8(entry).ok());
     let value_of = |name: &&str| {
@@ -137,7 +137,7 @@ pub fn variable(pid: i32, names: &[&str]) -> Option<String> {
 }
 
 /// The status of every process on the machine, by PID.
-pub fn all() -> BTreeMap<i32, ProcessStat> {
+pub fn all_processes() -> BTreeMap<i32, ProcessStat> {
     let Ok(entries) = std::fs::read_dir("/proc") else { return BTreeMap::new() };
     let pids = entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
     pids.filter_map(|pid: i32| Some((pid, stat(pid)?))).collect()
@@ -145,15 +145,15 @@ pub fn all() -> BTreeMap<i32, ProcessStat> {
 
 /// All descendants of a process, except zombies.
 pub fn descendants(root_pid: i32) -> Vec<i32> {
-    let processes = all();
+    let processes = all_processes();
     let is_descendant = |pid: i32| {
         let mut ancestor_pid = pid;
         // The limit prevents an endless loop: no chain of parents is longer than the list of
         // processes.
         for _ in 0..processes.len() {
             match processes.get(&ancestor_pid) {
-                Some(stat) if stat.parent == root_pid => return true,
-                Some(stat) => ancestor_pid = stat.parent,
+                Some(stat) if stat.parent_pid == root_pid => return true,
+                Some(stat) => ancestor_pid = stat.parent_pid,
                 None => return false,
             }
         }
@@ -161,7 +161,7 @@ pub fn descendants(root_pid: i32) -> Vec<i32> {
     };
     processes
         .iter()
-        .filter(|(_, stat)| !stat.zombie)
+        .filter(|(_, stat)| !stat.is_zombie)
         .map(|(pid, _)| *pid)
         .filter(|pid| is_descendant(*pid))
         .collect()
@@ -175,9 +175,9 @@ pub fn children(parent_pid: i32) -> Vec<i32> {
             children_text.split_whitespace().filter_map(|pid| pid.parse().ok()).collect()
         }
         // The kernel does not provide that file, so scan all processes.
-        Err(_) => all()
+        Err(_) => all_processes()
             .iter()
-            .filter(|(_, stat)| stat.parent == parent_pid)
+            .filter(|(_, stat)| stat.parent_pid == parent_pid)
             .map(|(pid, _)| *pid)
             .collect(),
     }
@@ -193,7 +193,7 @@ pub(crate) fn read_kernel_file(path: impl AsRef<Path>) -> std::io::Result<String
 }
 
 /// Sends a signal by its number, and ignores errors such as a process that has exited.
-pub fn send(pid: i32, signal: i32) {
+pub fn send_signal(pid: i32, signal: i32) {
     if let Ok(signal) = Signal::try_from(signal) {
         let _ = kill(Pid::from_raw(pid), signal);
     }
@@ -202,54 +202,58 @@ pub fn send(pid: i32, signal: i32) {
 /// Whether the process with this PID and start time is still running. The start time guards against
 /// PID reuse.
 pub fn is_running(pid: i32, start_ticks: u64) -> bool {
-    stat(pid).is_some_and(|stat| stat.started == start_ticks && !stat.zombie)
+    stat(pid).is_some_and(|stat| stat.start_ticks == start_ticks && !stat.is_zombie)
 }
 
 /// The result of a search for an environment marker. Each process is a PID with its start time.
 #[derive(Debug, Default)]
-pub struct Marked {
+pub struct MarkerSearchResult {
     /// The processes that have the marker.
-    pub found: Vec<(i32, u64)>,
+    pub marked: Vec<(i32, u64)>,
     /// The processes whose environment could not be read in time.
-    pub unknown: Vec<(i32, u64)>,
+    pub unreadable: Vec<(i32, u64)>,
 }
 
 /// Finds the live processes whose environment contains this `NAME=value` entry. A process that
 /// cleared its environment is not found.
-pub fn marked(marker: &str) -> Marked {
+pub fn find_marked(marker: &str) -> MarkerSearchResult {
     let marker = marker.to_string();
     find_by_environment(move |entry| entry == marker.as_bytes())
 }
 
 /// The PIDs of the live processes with an environment entry that starts with `prefix`.
-pub fn marked_with_prefix(prefix: &str) -> Vec<i32> {
+pub fn find_marked_with_prefix(prefix: &str) -> Vec<i32> {
     let prefix = prefix.to_string();
     let search_result = find_by_environment(move |entry| entry.starts_with(prefix.as_bytes()));
-    search_result.found.into_iter().map(|(pid, _)| pid).collect()
+    search_result.marked.into_iter().map(|(pid, _)| pid).collect()
 }
 
-fn find_by_environment(is_marker: impl Fn(&[u8]) -> bool + Clone + Send + 'static) -> Marked {
-    let mut unchecked = all();
-    unchecked.retain(|_, stat| !stat.zombie);
+fn find_by_environment(
+    is_marker: impl Fn(&[u8]) -> bool + Clone + Send + 'static,
+) -> MarkerSearchResult {
+    let mut unchecked = all_processes();
+    unchecked.retain(|_, stat| !stat.is_zombie);
     let has_marker = move |pid: i32| {
-        let bytes = environment(pid).unwrap_or_default();
+        let bytes = read_environment(pid).unwrap_or_default();
         bytes.split(|byte| *byte == 0).any(&is_marker)
     };
     let pids: Vec<i32> = unchecked.keys().copied().collect();
-    let mut search_result = Marked::default();
+    let mut search_result = MarkerSearchResult::default();
     for (pid, is_marked) in may_hang::read_each(&pids, has_marker) {
         if let Some(stat) = unchecked.remove(&pid)
             && is_marked
         {
-            search_result.found.push((pid, stat.started));
+            search_result.marked.push((pid, stat.start_ticks));
         }
     }
-    search_result.unknown.extend(unchecked.into_iter().map(|(pid, stat)| (pid, stat.started)));
+    search_result
+        .unreadable
+        .extend(unchecked.into_iter().map(|(pid, stat)| (pid, stat.start_ticks)));
     search_result
 }
 
 /// The UID that a process runs as; `None` if it is gone.
-pub fn user(pid: i32) -> Option<u32> {
+pub fn uid_of(pid: i32) -> Option<u32> {
     Some(std::fs::metadata(format!("/proc/{pid}")).ok()?.uid())
 }
 
@@ -273,7 +277,7 @@ pub fn has_subcommand(pid: i32, subcommand: &str) -> bool {
 }
 
 /// The raw initial environment of a process; `None` if it cannot be opened.
-fn environment(pid: i32) -> Option<Vec<u8>> {
+fn read_environment(pid: i32) -> Option<Vec<u8>> {
     let deadline = Instant::now() + EXEC_TIMEOUT;
     let mut is_exec_done = false;
     loop {
@@ -367,9 +371,9 @@ mod tests {
     fn stat_describes_this_process() {
         let own_pid = std::process::id() as i32;
         let stat = stat(own_pid).unwrap();
-        assert_eq!(stat.parent, nix::unistd::getppid().as_raw());
-        assert!(!stat.zombie && stat.started > 0);
-        assert!(descendants(stat.parent).contains(&own_pid));
+        assert_eq!(stat.parent_pid, nix::unistd::getppid().as_raw());
+        assert!(!stat.is_zombie && stat.start_ticks > 0);
+        assert!(descendants(stat.parent_pid).contains(&own_pid));
     }
 
     #[test]
@@ -377,7 +381,7 @@ mod tests {
         for _ in 0..50 {
             let mut command = std::process::Command::new("sleep");
             let mut child = command.arg("1000").env("YARD_TEST_MARK", "1").spawn().unwrap();
-            let value = variable(child.id() as i32, &["YARD_TEST_MARK"]);
+            let value = environment_variable(child.id() as i32, &["YARD_TEST_MARK"]);
             child.kill().unwrap();
             child.wait().unwrap();
             assert_eq!(value.as_deref(), Some("1"));
@@ -399,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn a_boot_has_an_id() {
+    fn the_boot_id_is_readable_and_nonzero() {
         assert_ne!(boot_id().unwrap().to_u128(), 0);
     }
 }

@@ -11,7 +11,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 /// The file with the list, in which each path ends with a NUL byte.
-const FILE: &str = ".result-paths";
+const FILE_NAME: &str = ".result-paths";
 
 /// Adds a path to the list in an attempt's directory, unless a listed directory contains it.
 pub fn add(attempt_dir: &Path, path: &Path) -> io::Result<()> {
@@ -20,12 +20,13 @@ pub fn add(attempt_dir: &Path, path: &Path) -> io::Result<()> {
     if is_covered || !path.is_absolute() || listed_paths.len() >= RESULT_PATHS_MAX {
         return Ok(());
     }
-    open_stream(&attempt_dir.join(FILE))?.write_all(&[path.as_os_str().as_bytes(), b"\0"].concat())
+    open_stream(&attempt_dir.join(FILE_NAME))?
+        .write_all(&[path.as_os_str().as_bytes(), b"\0"].concat())
 }
 
 /// Reads the list in an attempt's directory.
 pub fn read(attempt_dir: &Path) -> io::Result<Vec<PathBuf>> {
-    let bytes = match std::fs::read(attempt_dir.join(FILE)) {
+    let bytes = match std::fs::read(attempt_dir.join(FILE_NAME)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         bytes => bytes?,
     };

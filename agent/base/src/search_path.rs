@@ -4,7 +4,7 @@ use std::path::Path;
 
 /// The candidate paths of a program: the name itself if it contains a slash, or else the name in
 /// each absolute directory of `search_path`, a value of `PATH`.
-pub fn paths(program: &str, search_path: &str) -> Vec<String> {
+pub fn candidate_paths(program: &str, search_path: &str) -> Vec<String> {
     if program.contains('/') {
         return vec![program.to_string()];
     }
@@ -20,7 +20,7 @@ mod tests {
 
     #[test]
     fn only_absolute_directories_are_searched() {
-        assert_eq!(paths("./x", "/bin"), ["./x"]);
-        assert_eq!(paths("x", "/bin:.::/usr/bin"), ["/bin/x", "/usr/bin/x"]);
+        assert_eq!(candidate_paths("./x", "/bin"), ["./x"]);
+        assert_eq!(candidate_paths("x", "/bin:.::/usr/bin"), ["/bin/x", "/usr/bin/x"]);
     }
 }

@@ -12,8 +12,8 @@
 //!
 //! **Invariant:** no secret is written before `statfs` has confirmed an in-memory file system.
 
-use crate::paths::{from_tag, tag};
-use crate::tree::{self, Removed};
+use crate::paths::{assignment_tag, parse_assignment_tag};
+use crate::tree::{self, RemoveOutcome};
 use minicbor::{Decode, Encode};
 use rustix::fs::statfs;
 use std::fs::{self, DirBuilder, OpenOptions};
@@ -35,17 +35,17 @@ const IN_MEMORY_MAGICS: [u64; 2] = [0x0102_1994, 0x8584_58f6];
 /// The most tries to create a directory whose parent is removed concurrently.
 const CREATE_TRIES: u32 = 100;
 /// The file in which the agent stores all values.
-const VALUES: &str = "values";
+const VALUES_FILE: &str = "values";
 /// The directory in which the job finds its secrets.
-const FILES: &str = "files";
+const FILES_DIR: &str = "files";
 
 /// The secrets of one assignment.
 #[derive(Clone, PartialEq, Eq, Encode, Decode)]
-pub struct Values(#[n(0)] pub Vec<Value>);
+pub struct Secrets(#[n(0)] pub Vec<NamedSecret>);
 
 /// One secret.
 #[derive(Clone, PartialEq, Eq, Encode, Decode)]
-pub struct Value {
+pub struct NamedSecret {
     /// The name of the secret.
     #[n(0)]
     pub name: String,
@@ -76,18 +76,18 @@ fn agent_directories(data_dir: &Path) -> impl Iterator<Item = PathBuf> {
 }
 
 /// Whether a path is on an in-memory file system.
-fn is_memory(path: &Path) -> bool {
+fn is_in_memory(path: &Path) -> bool {
     statfs(path).is_ok_and(|stat| IN_MEMORY_MAGICS.contains(&(stat.f_type as u64)))
 }
 
 /// Whether this node can store secrets.
 pub fn is_supported() -> bool {
-    MOUNT_POINTS.iter().any(|mount_point| is_writable(Path::new(mount_point)))
+    MOUNT_POINTS.iter().any(|mount_point| is_writable_memory_mount(Path::new(mount_point)))
 }
 
-fn is_writable(mount_point: &Path) -> bool {
+fn is_writable_memory_mount(mount_point: &Path) -> bool {
     let access = rustix::fs::access(mount_point, rustix::fs::Access::WRITE_OK);
-    is_memory(mount_point) && access.is_ok()
+    is_in_memory(mount_point) && access.is_ok()
 }
 
 impl SecretDirectory {
@@ -95,36 +95,36 @@ impl SecretDirectory {
     pub fn of(data_dir: &Path, id: AssignmentId) -> Option<SecretDirectory> {
         let mut usable_directories = agent_directories(data_dir)
             .zip(MOUNT_POINTS)
-            .filter(|(_, mount_point)| is_writable(Path::new(mount_point)));
+            .filter(|(_, mount_point)| is_writable_memory_mount(Path::new(mount_point)));
         usable_directories
             .next()
-            .map(|(agent_directory, _)| SecretDirectory(agent_directory.join(tag(id))))
+            .map(|(agent_directory, _)| SecretDirectory(agent_directory.join(assignment_tag(id))))
     }
 
     /// The file in which the job finds a secret.
-    pub fn file(&self, name: &str) -> PathBuf {
-        self.files().join(name)
+    pub fn secret_path(&self, name: &str) -> PathBuf {
+        self.files_dir().join(name)
     }
 
     /// The directory in which the job finds all its secrets.
-    pub fn files(&self) -> PathBuf {
-        self.0.join(FILES)
+    pub fn files_dir(&self) -> PathBuf {
+        self.0.join(FILES_DIR)
     }
 
     /// Opens the stored values, as input for the program that writes the files.
-    pub fn open(&self) -> io::Result<fs::File> {
-        fs::File::open(self.0.join(VALUES))
+    pub fn open_values(&self) -> io::Result<fs::File> {
+        fs::File::open(self.0.join(VALUES_FILE))
     }
 
     /// Reads the stored values.
-    pub fn read(&self) -> io::Result<Values> {
-        minicbor::decode(&fs::read(self.0.join(VALUES))?).map_err(io::Error::other)
+    pub fn read_values(&self) -> io::Result<Secrets> {
+        minicbor::decode(&fs::read(self.0.join(VALUES_FILE))?).map_err(io::Error::other)
     }
 
     /// Stores the values. Replaces any that an agent wrote before it crashed.
-    pub fn write(&self, values: &Values) -> io::Result<()> {
+    pub fn write_values(&self, values: &Secrets) -> io::Result<()> {
         self.create_directory()?;
-        let path = self.0.join(VALUES);
+        let path = self.0.join(VALUES_FILE);
         let _ = fs::remove_file(&path);
         let bytes = minicbor::to_vec(values).map_err(io::Error::other)?;
         OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?.write_all(&bytes)
@@ -137,8 +137,8 @@ impl SecretDirectory {
     fn create_directory(&self) -> io::Result<()> {
         let mut create_result = Ok(());
         for _ in 0..CREATE_TRIES {
-            self.0.parent().map_or(Ok(()), create_private)?;
-            create_result = create_private(&self.0);
+            self.0.parent().map_or(Ok(()), create_protected_directory)?;
+            create_result = create_protected_directory(&self.0);
             if !create_result.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
                 break;
             }
@@ -149,12 +149,12 @@ impl SecretDirectory {
 
 /// Creates a directory that all users may traverse and only this account may change. Rejects one
 /// that another user created, since `/dev/shm` is world-writable.
-fn create_private(path: &Path) -> io::Result<()> {
+fn create_protected_directory(path: &Path) -> io::Result<()> {
     match DirBuilder::new().mode(0o711).create(path) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
         create_result => create_result?,
     }
-    if is_private(path)? {
+    if is_protected_directory(path)? {
         return Ok(());
     }
     Err(io::Error::other(format!(
@@ -164,7 +164,7 @@ fn create_private(path: &Path) -> io::Result<()> {
 }
 
 /// Whether a path is a directory that only this account may change.
-fn is_private(path: &Path) -> io::Result<bool> {
+fn is_protected_directory(path: &Path) -> io::Result<bool> {
     let metadata = fs::symlink_metadata(path)?;
     let is_owned = metadata.is_dir() && metadata.uid() == rustix::process::geteuid().as_raw();
     let is_writable_by_others = metadata.mode() & 0o022 != 0;
@@ -181,14 +181,14 @@ pub fn remove(data_dir: &Path, id: AssignmentId) {
 /// symlink.
 pub fn sweep(data_dir: &Path, should_keep: impl Fn(AssignmentId) -> bool) {
     for agent_directory in agent_directories(data_dir)
-        .filter(|agent_directory| is_private(agent_directory).unwrap_or(false))
+        .filter(|agent_directory| is_protected_directory(agent_directory).unwrap_or(false))
     {
         for entry in fs::read_dir(&agent_directory).into_iter().flatten().flatten() {
-            let id = entry.file_name().to_str().and_then(from_tag);
+            let id = entry.file_name().to_str().and_then(parse_assignment_tag);
             if id.is_some_and(&should_keep) {
                 continue;
             }
-            if let Removed::Failed(reason) = tree::remove(&entry.path(), &mut || true) {
+            if let RemoveOutcome::Failed(reason) = tree::remove(&entry.path(), &mut || true) {
                 let path = entry.path();
                 tracing::warn!(
                     target: LOG_TARGET,
@@ -224,12 +224,12 @@ pub fn main(arguments: impl Iterator<Item = String>) -> ExitCode {
 fn write_files(directory: &Path, names: &[String]) -> io::Result<()> {
     let mut bytes = Vec::new();
     io::stdin().lock().read_to_end(&mut bytes)?;
-    let Values(values) = minicbor::decode(&bytes).map_err(io::Error::other)?;
+    let Secrets(values) = minicbor::decode(&bytes).map_err(io::Error::other)?;
     DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
-    if !is_memory(directory) {
+    if !is_in_memory(directory) {
         return Err(io::Error::other(NO_TMPFS_MESSAGE));
     }
-    for Value { name, data } in values.iter().filter(|value| names.contains(&value.name)) {
+    for NamedSecret { name, data } in values.iter().filter(|value| names.contains(&value.name)) {
         let path = directory.join(Path::new(name).file_name().unwrap_or_default());
         let _ = fs::remove_file(&path);
         OpenOptions::new().write(true).create_new(true).mode(0o400).open(path)?.write_all(data)?;
@@ -251,21 +251,21 @@ mod tests {
         let Some(secret_dir) = SecretDirectory::of(data_dir.path(), id) else {
             return assert!(!is_supported());
         };
-        let values = Values(vec![Value { name: "hub".into(), data: vec![0, 255] }]);
-        secret_dir.write(&values).unwrap();
-        secret_dir.write(&values).unwrap();
-        assert!(secret_dir.read().unwrap() == values);
-        let mode = secret_dir.open().unwrap().metadata().unwrap().mode();
+        let values = Secrets(vec![NamedSecret { name: "hub".into(), data: vec![0, 255] }]);
+        secret_dir.write_values(&values).unwrap();
+        secret_dir.write_values(&values).unwrap();
+        assert!(secret_dir.read_values().unwrap() == values);
+        let mode = secret_dir.open_values().unwrap().metadata().unwrap().mode();
         assert_eq!(mode & 0o777, 0o600);
         // The job's user may create a deep tree in the directory.
-        fs::create_dir(secret_dir.files()).unwrap();
-        let mut directory = fs::File::open(secret_dir.files()).unwrap();
+        fs::create_dir(secret_dir.files_dir()).unwrap();
+        let mut directory = fs::File::open(secret_dir.files_dir()).unwrap();
         for _ in 0..5_000 {
             mkdirat(&directory, "d", Mode::RWXU).unwrap();
             directory = openat(&directory, "d", OFlags::DIRECTORY, Mode::empty()).unwrap().into();
         }
         let other_id = AssignmentId { group: 1, ..id };
-        SecretDirectory::of(data_dir.path(), other_id).unwrap().write(&values).unwrap();
+        SecretDirectory::of(data_dir.path(), other_id).unwrap().write_values(&values).unwrap();
         remove(data_dir.path(), id);
         assert!(!secret_dir.0.exists() && secret_dir.0.parent().unwrap().exists());
         sweep(data_dir.path(), |_| false);

@@ -3,19 +3,19 @@
 use std::io::Write;
 
 /// The file with the shim's input: the encoded details of the assignment.
-pub const DETAIL: &str = "detail";
+pub const SHIM_INPUT_FILE: &str = "detail";
 
 /// The shim's journal of starts and exits.
-pub const RECORD: &str = "record";
+pub const RECORD_FILE: &str = "record";
 
 /// The socket on which the shim accepts connections from its agent.
-pub const SOCKET: &str = "sock";
+pub const AGENT_SOCKET: &str = "sock";
 
 /// The socket for `yard exec` and similar requests.
 pub const EXEC_SOCKET: &str = "visit.sock";
 
 /// The socket through which the agent connects the shim with the other shims of its gang.
-pub const GANG: &str = "gang.sock";
+pub const GANG_SOCKET: &str = "gang.sock";
 
 /// The socket to which the job writes its metrics.
 pub const METRICS_SOCKET: &str = "metrics";
@@ -23,13 +23,13 @@ pub const METRICS_SOCKET: &str = "metrics";
 pub const WORK_SOCKET: &str = "work.sock";
 
 /// The file that is locked for as long as the shim runs.
-pub const LOCK: &str = "lock";
+pub const LOCK_FILE: &str = "lock";
 
 /// The shim's standard error.
-pub const LOG: &str = "shim.log";
+pub const LOG_FILE: &str = "shim.log";
 
 /// The file that lists the job's exclusive CPUs, as the agent has chosen them.
-pub const CPUS: &str = "cpus";
+pub const CPUS_FILE: &str = "cpus";
 
 /// The job's code bundle.
 pub const CODE_BUNDLE: &str = "code";
@@ -41,10 +41,10 @@ pub const STAGED_IMAGE: &str = "image";
 pub const WRITABLE_LAYER: &str = "top";
 
 /// The directory with one subdirectory per input that comes from another job's output.
-pub const JOB_INPUTS: &str = "job-inputs";
+pub const JOB_INPUTS_DIR: &str = "job-inputs";
 
 /// The file with the agent's notes on those inputs, which the shim copies to the preparation log.
-pub const JOB_INPUT_NOTES: &str = "job-input-notes";
+pub const JOB_INPUT_NOTES_FILE: &str = "job-input-notes";
 
 /// Writes a line to the shim's log. Unlike `eprintln!`, does not panic if the disk is full.
 pub fn log(text: std::fmt::Arguments<'_>) {

@@ -15,8 +15,8 @@
 //! its end is rejected: an agent must not continue under its old fence after losing state.
 
 use crate::disk::STAT_BLOCK_BYTES;
-use crate::frames::{self, Chain, End};
-use crate::limits::{AGENT_LOG_BYTES_MAX, AGENT_RESERVE_BYTES, RECORD_BYTES_MAX};
+use crate::frames::{self, ChecksumChain, FileEnd};
+use crate::limits::{RECORD_BYTES_MAX, STATE_LOG_GROWTH_BYTES_MAX, STATE_LOG_RESERVE_BYTES};
 use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
 use std::fs::{File, OpenOptions};
@@ -25,8 +25,8 @@ use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use thiserror::Error;
 use yard_common::id::Sequence;
-use yard_core::agent::{Change, PersistentState};
-use yard_runtime::reserved_space::{exchange, is_full, write_over};
+use yard_core::agent::{PersistentState, StateChange};
+use yard_runtime::reserved_space::{exchange_or_rename, is_disk_full, overwrite_in_place};
 
 /// The target of this module's log lines. Log filters select it by this name.
 const LOG_TARGET: &str = "yard_agent::store";
@@ -37,28 +37,28 @@ const BASE_FRAME: u16 = 1;
 const CONTINUED_FRAME: u16 = 2;
 const FINAL_FRAME: u16 = 3;
 /// The size above which a batch is split into several frames. A single change is far smaller.
-const FRAME_BYTES: usize = RECORD_BYTES_MAX / 4;
+const FRAME_SPLIT_BYTES: usize = RECORD_BYTES_MAX / 4;
 /// The growth after which a log without reserved space is compacted. Compaction tries to reserve
 /// space again.
-const LOW_SPACE_GROWTH_BYTES: u64 = AGENT_RESERVE_BYTES / 16;
+const LOW_SPACE_GROWTH_BYTES: u64 = STATE_LOG_RESERVE_BYTES / 16;
 
 /// Why the store cannot be used. Every such error is fatal for the agent.
 #[derive(Debug, Error)]
 pub enum StoreError {
     /// A file operation failed.
-    #[error("{path}: cannot {what}")]
+    #[error("{path}: cannot {operation}")]
     Io {
         /// The file.
         path: PathBuf,
         /// The operation that failed.
-        what: &'static str,
+        operation: &'static str,
         /// The underlying OS error.
         #[source]
         source: io::Error,
     },
     /// The file is not a state log, or was written by a newer release.
     #[error("cannot load {path}")]
-    Frame {
+    InvalidHeader {
         /// The file.
         path: PathBuf,
         /// The header error.
@@ -67,18 +67,18 @@ pub enum StoreError {
     },
     /// Data that had been written is corrupt or missing.
     #[error(
-        "{path} is damaged at byte {at}; move the file away and restart the agent: jobs on \
+        "{path} is damaged at byte {offset}; move the file away and restart the agent: jobs on \
          this node are then killed, and the node returns to service"
     )]
     Damaged {
         /// The file.
         path: PathBuf,
         /// The byte offset of the damage.
-        at: usize,
+        offset: usize,
     },
     /// A frame contains a record that this release cannot decode.
     #[error("{path} contains a record that this release does not support")]
-    Record {
+    UnsupportedRecord {
         /// The file.
         path: PathBuf,
         /// The decoding error.
@@ -92,17 +92,17 @@ pub enum StoreError {
 pub struct Store {
     path: PathBuf,
     file: File,
-    chain: Chain,
+    chain: ChecksumChain,
     /// The file offset of the next frame.
     end_offset: u64,
     /// The bytes appended since the last compaction.
-    grown: u64,
+    growth_bytes: u64,
     /// The growth at which the log is compacted again.
-    grown_max: u64,
+    growth_bytes_max: u64,
     /// Whether the log is a former spare file, which is padded with zeros and does not grow. A
     /// power loss could then keep a later frame and lose an earlier one, so each write is flushed
     /// immediately.
-    is_spare: bool,
+    is_former_spare: bool,
 }
 
 impl Store {
@@ -118,36 +118,36 @@ impl Store {
             Ok(bytes) => bytes,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let mut state = initial_state();
-                state.begin();
-                return Ok((Store::write(path, &state)?, state));
+                state.mark_unconfirmed();
+                return Ok((Store::compact(path, &state)?, state));
             }
             Err(source) => return Err(io_error(path, "read", source)),
         };
-        let parsed = frames::scan(&bytes, MAGIC, VERSION)
-            .map_err(|source| StoreError::Frame { path: path.into(), source })?;
-        if parsed.end == End::Damaged {
-            return Err(StoreError::Damaged { path: path.into(), at: parsed.len });
+        let parsed = frames::parse_file(&bytes, MAGIC, VERSION)
+            .map_err(|source| StoreError::InvalidHeader { path: path.into(), source })?;
+        if parsed.end == FileEnd::Damaged {
+            return Err(StoreError::Damaged { path: path.into(), offset: parsed.valid_len });
         }
         let missing_base_error =
-            || StoreError::Damaged { path: path.into(), at: frames::HEADER_LEN };
+            || StoreError::Damaged { path: path.into(), offset: frames::FILE_HEADER_LEN };
         let mut remaining_frames = parsed.frames.into_iter();
         let (kind, body) = remaining_frames.next().ok_or_else(missing_base_error)?;
         if kind != BASE_FRAME {
             return Err(missing_base_error());
         }
-        let decode_error = |source| StoreError::Record { path: path.into(), source };
+        let decode_error = |source| StoreError::UnsupportedRecord { path: path.into(), source };
         let mut state: PersistentState = minicbor::decode(&bytes[body]).map_err(decode_error)?;
-        let mut batch: Vec<Change> = Vec::new();
+        let mut batch: Vec<StateChange> = Vec::new();
         for (kind, body) in remaining_frames {
-            let changes: Vec<Change> = minicbor::decode(&bytes[body]).map_err(decode_error)?;
+            let changes: Vec<StateChange> = minicbor::decode(&bytes[body]).map_err(decode_error)?;
             batch.extend(changes);
             if kind == FINAL_FRAME {
                 batch.drain(..).for_each(|change| state.apply(change));
             }
         }
-        state.begin();
+        state.mark_unconfirmed();
         // Compact instead of truncating a torn tail: the result is small and known to be complete.
-        Ok((Store::write(path, &state)?, state))
+        Ok((Store::compact(path, &state)?, state))
     }
 
     /// Replaces the file on disk, even a damaged one, with this state.
@@ -155,7 +155,7 @@ impl Store {
     /// # Errors
     /// If an I/O operation fails. The old file then remains.
     pub fn replace(path: &Path, state: &PersistentState) -> Result<(), StoreError> {
-        Store::write(path, state).map(drop)
+        Store::compact(path, state).map(drop)
     }
 
     /// Writes changes atomically, and flushes them. `new_state` is the state with the changes
@@ -166,7 +166,7 @@ impl Store {
     /// exit.
     pub fn persist(
         &mut self,
-        changes: &[Change],
+        changes: &[StateChange],
         new_state: &PersistentState,
     ) -> Result<(), StoreError> {
         self.write_unflushed(changes, new_state)?;
@@ -181,47 +181,47 @@ impl Store {
     /// As for [`Store::persist`].
     pub fn write_unflushed(
         &mut self,
-        changes: &[Change],
+        changes: &[StateChange],
         new_state: &PersistentState,
     ) -> Result<(), StoreError> {
         let mut bytes = Vec::new();
         push_changes(changes, FINAL_FRAME, &mut self.chain, &mut bytes);
-        self.grown += bytes.len() as u64;
-        if self.grown <= self.grown_max {
+        self.growth_bytes += bytes.len() as u64;
+        if self.growth_bytes <= self.growth_bytes_max {
             match self.append(&bytes) {
-                Err(error) if is_full(&error) => {}
+                Err(error) if is_disk_full(&error) => {}
                 write_result => {
                     return write_result.map_err(|source| io_error(&self.path, "write", source));
                 }
             }
         }
         // The log has outgrown its reserve, or the disk is full.
-        *self = Store::write(&self.path, new_state)?;
+        *self = Store::compact(&self.path, new_state)?;
         Ok(())
     }
 
     fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.file.write_all_at(bytes, self.end_offset)?;
         self.end_offset += bytes.len() as u64;
-        if self.is_spare { self.file.sync_data() } else { Ok(()) }
+        if self.is_former_spare { self.file.sync_data() } else { Ok(()) }
     }
 
     /// Compacts the log: replaces it with a snapshot of the state.
-    fn write(path: &Path, state: &PersistentState) -> Result<Store, StoreError> {
+    fn compact(path: &Path, state: &PersistentState) -> Result<Store, StoreError> {
         let (bytes, chain) = encode_snapshot(state);
         let end_offset = bytes.len() as u64;
-        let (file, is_former_spare) = match write_new(path, &bytes, reserve_bytes(end_offset)) {
-            Err(StoreError::Io { source, .. }) if is_full(&source) => {
-                match write_spare(&spare(path), path, &bytes) {
+        let (file, is_former_spare) = match write_new_log(path, &bytes, reserve_bytes(end_offset)) {
+            Err(StoreError::Io { source, .. }) if is_disk_full(&source) => {
+                match swap_in_spare(&spare_path(path), path, &bytes) {
                     Ok(file) => (file, true),
                     // The spare file is missing or too small. There may still be space for the log
                     // without a reserve.
-                    Err(_) => (write_new(path, &bytes, 0)?, false),
+                    Err(_) => (write_new_log(path, &bytes, 0)?, false),
                 }
             }
             write_result => (write_result?, false),
         };
-        flush_directory(path)?;
+        flush_parent_directory(path)?;
         // Without a spare file, a full disk may be fatal later. Continue anyway, since stopping now
         // would be no better.
         let reserve_result = reserve_spare(path, end_offset);
@@ -242,34 +242,34 @@ impl Store {
             file,
             chain,
             end_offset,
-            grown: 0,
-            grown_max: growth_bytes_max,
-            is_spare: is_former_spare,
+            growth_bytes: 0,
+            growth_bytes_max,
+            is_former_spare,
         })
     }
 }
 
 /// Encodes a complete log file for a state. Also returns the checksum state for the next frame.
-fn encode_snapshot(state: &PersistentState) -> (Vec<u8>, Chain) {
-    let (header, mut chain) = frames::header(MAGIC, VERSION);
+fn encode_snapshot(state: &PersistentState) -> (Vec<u8>, ChecksumChain) {
+    let (header, mut chain) = frames::encode_header(MAGIC, VERSION);
     let mut bytes = header.to_vec();
-    let mut base_state = PersistentState::new(state.boot, state.fence, state.last);
+    let mut base_state = PersistentState::new(state.boot, state.fence, state.last_sequence);
     base_state.lease = state.lease;
-    base_state.unconfirmed = state.unconfirmed;
+    base_state.last_sequence_before_start = state.last_sequence_before_start;
     // The reports are replayed after the base state, so its sequence number must precede theirs.
     if let Some(first_report) = state.outbox.front() {
-        base_state.last = Sequence(first_report.sequence.0 - 1);
+        base_state.last_sequence = Sequence(first_report.sequence.0 - 1);
     }
-    chain.push(BASE_FRAME, &encoded(&base_state), &mut bytes);
-    let records = state.records.values().cloned().map(Change::Recorded);
-    let reports = state.outbox.iter().cloned().map(Change::Reported);
-    let changes: Vec<Change> = records.chain(reports).collect();
+    chain.append_frame(BASE_FRAME, &encode_cbor(&base_state), &mut bytes);
+    let records = state.records.values().cloned().map(StateChange::RecordUpdated);
+    let reports = state.outbox.iter().cloned().map(StateChange::ReportQueued);
+    let changes: Vec<StateChange> = records.chain(reports).collect();
     push_changes(&changes, FINAL_FRAME, &mut chain, &mut bytes);
     (bytes, chain)
 }
 
 /// Replaces the log with a new file, and preallocates `reserved_bytes` after its end.
-fn write_new(path: &Path, bytes: &[u8], reserved_bytes: u64) -> Result<File, StoreError> {
+fn write_new_log(path: &Path, bytes: &[u8], reserved_bytes: u64) -> Result<File, StoreError> {
     let temporary = path.with_extension("new");
     let write_and_rename = || {
         let step_error = |operation| {
@@ -298,9 +298,9 @@ fn write_new(path: &Path, bytes: &[u8], reserved_bytes: u64) -> Result<File, Sto
 }
 
 /// Overwrites the spare file, and swaps it with the log.
-fn write_spare(spare_file: &Path, path: &Path, bytes: &[u8]) -> io::Result<File> {
+fn swap_in_spare(spare_file: &Path, path: &Path, bytes: &[u8]) -> io::Result<File> {
     let metadata = std::fs::metadata(spare_file)?;
-    let mut file = write_over(spare_file, bytes)?;
+    let mut file = overwrite_in_place(spare_file, bytes)?;
     // Zero the old contents, so that they are not parsed as frames. Then extend the file over any
     // blocks that are preallocated after its end.
     let stale_bytes = metadata.len().saturating_sub(bytes.len() as u64) as usize;
@@ -309,18 +309,18 @@ fn write_spare(spare_file: &Path, path: &Path, bytes: &[u8]) -> io::Result<File>
         .saturating_sub(metadata.len().max(bytes.len() as u64))
         as usize;
     match file.write_all(&vec![0; preallocated_bytes]) {
-        Err(error) if !is_full(&error) => return Err(error),
+        Err(error) if !is_disk_full(&error) => return Err(error),
         Ok(()) | Err(_) => {}
     }
     file.sync_all()?;
-    exchange(spare_file, path)?;
+    exchange_or_rename(spare_file, path)?;
     Ok(file)
 }
 
 /// Creates the spare file, if it is missing or too small for a snapshot of `snapshot_bytes` and its
 /// reserve.
 fn reserve_spare(path: &Path, snapshot_bytes: u64) -> io::Result<()> {
-    let spare_file = spare(path);
+    let spare_file = spare_path(path);
     let required_bytes = snapshot_bytes + reserve_bytes(snapshot_bytes);
     match std::fs::metadata(&spare_file) {
         Ok(metadata)
@@ -328,43 +328,50 @@ fn reserve_spare(path: &Path, snapshot_bytes: u64) -> io::Result<()> {
         {
             Ok(())
         }
-        Ok(_) | Err(_) => write_over(&spare_file, &vec![0; required_bytes as usize]).map(drop),
+        Ok(_) | Err(_) => {
+            overwrite_in_place(&spare_file, &vec![0; required_bytes as usize]).map(drop)
+        }
     }
 }
 
-fn spare(path: &Path) -> PathBuf {
+fn spare_path(path: &Path) -> PathBuf {
     path.with_extension("spare")
 }
 
 /// The space to reserve for changes after a snapshot of `snapshot_bytes`: enough for the state to
 /// more than double.
 fn reserve_bytes(snapshot_bytes: u64) -> u64 {
-    (snapshot_bytes + AGENT_RESERVE_BYTES).min(AGENT_LOG_BYTES_MAX)
+    (snapshot_bytes + STATE_LOG_RESERVE_BYTES).min(STATE_LOG_GROWTH_BYTES_MAX)
 }
 
-fn flush_directory(path: &Path) -> Result<(), StoreError> {
+fn flush_parent_directory(path: &Path) -> Result<(), StoreError> {
     let Some(directory) = path.parent() else { return Ok(()) };
     let flush_result = File::open(directory).and_then(|directory| directory.sync_all());
     flush_result.map_err(|source| io_error(directory, "flush", source))
 }
 
 /// Appends changes as one or more frames, of which the last has the kind `last_kind`.
-fn push_changes(changes: &[Change], last_kind: u16, chain: &mut Chain, bytes: &mut Vec<u8>) {
-    let body = encoded(&changes);
-    if body.len() <= FRAME_BYTES || changes.len() < 2 {
-        return chain.push(last_kind, &body, bytes);
+fn push_changes(
+    changes: &[StateChange],
+    last_kind: u16,
+    chain: &mut ChecksumChain,
+    bytes: &mut Vec<u8>,
+) {
+    let body = encode_cbor(&changes);
+    if body.len() <= FRAME_SPLIT_BYTES || changes.len() < 2 {
+        return chain.append_frame(last_kind, &body, bytes);
     }
     let (first_half, second_half) = changes.split_at(changes.len() / 2);
     push_changes(first_half, CONTINUED_FRAME, chain, bytes);
     push_changes(second_half, last_kind, chain, bytes);
 }
 
-fn encoded(value: &impl minicbor::Encode<()>) -> Vec<u8> {
+fn encode_cbor(value: &impl minicbor::Encode<()>) -> Vec<u8> {
     minicbor::to_vec(value).expect("writing to memory does not fail")
 }
 
 fn io_error(path: &Path, operation: &'static str, source: io::Error) -> StoreError {
-    StoreError::Io { path: path.into(), what: operation, source }
+    StoreError::Io { path: path.into(), operation, source }
 }
 
 #[cfg(test)]
@@ -377,15 +384,15 @@ mod tests {
         PersistentState::new(BootId::from_u128(7), Fence::NONE, Sequence(0))
     }
 
-    fn obeyed(generation: u64) -> Change {
+    fn fence_change(generation: u64) -> StateChange {
         let fence = Fence { incarnation: Incarnation(1), generation: Generation(generation) };
-        Change::Obeyed { fence, lease: LeaseId(1) }
+        StateChange::SetAccepted { fence, lease: LeaseId(1) }
     }
 
-    fn reported(sequence: u64) -> Change {
+    fn report_change(sequence: u64) -> StateChange {
         let assignment = AssignmentId { allocation: AllocationId(3), group: 0 };
         let kind = ReportKind::Reaped;
-        Change::Reported(Report { sequence: Sequence(sequence), assignment, what: kind })
+        StateChange::ReportQueued(Report { sequence: Sequence(sequence), assignment, kind })
     }
 
     fn load_state(path: &Path) -> PersistentState {
@@ -393,7 +400,7 @@ mod tests {
         state
     }
 
-    fn persist(store: &mut Store, state: &mut PersistentState, changes: &[Change]) {
+    fn persist(store: &mut Store, state: &mut PersistentState, changes: &[StateChange]) {
         changes.iter().for_each(|change| state.apply(change.clone()));
         store.persist(changes, state).unwrap();
     }
@@ -404,14 +411,14 @@ mod tests {
         let path = directory.path().join("store");
         let (mut store, mut state) = Store::open(&path, initial_state).unwrap();
         for round in 1..20 {
-            persist(&mut store, &mut state, &[obeyed(round), reported(round)]);
+            persist(&mut store, &mut state, &[fence_change(round), report_change(round)]);
             let (reopened, loaded) = Store::open(&path, || panic!("the log must exist")).unwrap();
-            state.begin();
+            state.mark_unconfirmed();
             assert_eq!(loaded, state, "round {round}");
             store = reopened;
         }
-        persist(&mut store, &mut state, &[Change::Acknowledged(Sequence(19))]);
-        state.begin();
+        persist(&mut store, &mut state, &[StateChange::Acknowledged(Sequence(19))]);
+        state.mark_unconfirmed();
         assert_eq!(load_state(&path), state);
     }
 
@@ -420,10 +427,10 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("store");
         let (mut store, mut state) = Store::open(&path, initial_state).unwrap();
-        persist(&mut store, &mut state, &[obeyed(1), reported(1)]);
+        persist(&mut store, &mut state, &[fence_change(1), report_change(1)]);
         let first_state = state.clone();
         let first_batch_end = std::fs::read(&path).unwrap().len();
-        persist(&mut store, &mut state, &[obeyed(2), reported(2)]);
+        persist(&mut store, &mut state, &[fence_change(2), report_change(2)]);
         let bytes = std::fs::read(&path).unwrap();
         for truncated_len in first_batch_end..bytes.len() {
             std::fs::write(&path, &bytes[..truncated_len]).unwrap();
@@ -438,9 +445,9 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("store");
         let (mut store, mut state) = Store::open(&path, initial_state).unwrap();
-        persist(&mut store, &mut state, &[obeyed(1)]);
+        persist(&mut store, &mut state, &[fence_change(1)]);
         let offset = std::fs::read(&path).unwrap().len() - 1;
-        persist(&mut store, &mut state, &[obeyed(2)]);
+        persist(&mut store, &mut state, &[fence_change(2)]);
         let mut bytes = std::fs::read(&path).unwrap();
         bytes[offset] ^= 1;
         std::fs::write(&path, &bytes).unwrap();
@@ -458,34 +465,35 @@ mod tests {
         while !has_shrunk {
             let first_sequence = sequence + 1;
             sequence += 10_000;
-            let mut changes: Vec<Change> = (first_sequence..=sequence).map(reported).collect();
-            changes.push(Change::Acknowledged(Sequence(sequence)));
+            let mut changes: Vec<StateChange> =
+                (first_sequence..=sequence).map(report_change).collect();
+            changes.push(StateChange::Acknowledged(Sequence(sequence)));
             persist(&mut store, &mut state, &changes);
             let len = std::fs::metadata(&path).unwrap().len();
             has_shrunk = len < len_max;
             len_max = len_max.max(len);
-            assert!(len_max < 2 * AGENT_LOG_BYTES_MAX);
+            assert!(len_max < 2 * STATE_LOG_GROWTH_BYTES_MAX);
         }
         let (_, loaded) = Store::open(&path, initial_state).unwrap();
-        state.begin();
+        state.mark_unconfirmed();
         assert_eq!(loaded, state);
     }
 
     /// A 4 MiB tmpfs.
-    struct Disk(tempfile::TempDir);
+    struct SmallDisk(tempfile::TempDir);
 
-    impl Disk {
-        fn mount() -> Disk {
+    impl SmallDisk {
+        fn mount() -> SmallDisk {
             use nix::mount::{MsFlags, mount};
             let directory = tempfile::tempdir().unwrap();
             let fs_type = Some("tmpfs");
             let mount_result =
                 mount(fs_type, directory.path(), fs_type, MsFlags::empty(), Some("size=4m"));
             mount_result.expect("this test needs root: run it with sudo");
-            Disk(directory)
+            SmallDisk(directory)
         }
 
-        fn store(&self) -> PathBuf {
+        fn store_path(&self) -> PathBuf {
             self.0.path().join("store")
         }
 
@@ -494,12 +502,12 @@ mod tests {
             while filler.write_all(&[0; 4_096]).is_ok() {}
         }
 
-        fn clear(&self) {
+        fn remove_filler(&self) {
             std::fs::remove_file(self.0.path().join("filler")).unwrap();
         }
     }
 
-    impl Drop for Disk {
+    impl Drop for SmallDisk {
         fn drop(&mut self) {
             let _ = nix::mount::umount2(self.0.path(), nix::mount::MntFlags::MNT_DETACH);
         }
@@ -507,48 +515,53 @@ mod tests {
 
     #[test]
     fn changes_are_persisted_while_the_disk_stays_full_as_root() {
-        let disk = Disk::mount();
-        let path = disk.store();
+        let disk = SmallDisk::mount();
+        let path = disk.store_path();
         let (mut store, mut state) = Store::open(&path, initial_state).unwrap();
         disk.fill();
         let mut sequence = 0;
         // Write four times the reserve, with agent restarts in between.
         for round in 0..40 {
             for _ in 0..10 {
-                let changes: Vec<Change> = (sequence..sequence + 100)
-                    .map(|previous_sequence| reported(previous_sequence + 1))
+                let changes: Vec<StateChange> = (sequence..sequence + 100)
+                    .map(|previous_sequence| report_change(previous_sequence + 1))
                     .collect();
                 sequence += 100;
                 persist(&mut store, &mut state, &changes);
-                persist(&mut store, &mut state, &[Change::Acknowledged(Sequence(sequence - 10))]);
+                persist(
+                    &mut store,
+                    &mut state,
+                    &[StateChange::Acknowledged(Sequence(sequence - 10))],
+                );
             }
             let (reopened, loaded) = Store::open(&path, || panic!("the log must exist")).unwrap();
-            state.begin();
+            state.mark_unconfirmed();
             assert_eq!(loaded, state, "round {round}");
             store = reopened;
         }
-        assert!(store.is_spare);
-        disk.clear();
+        assert!(store.is_former_spare);
+        disk.remove_filler();
         // Once space is free, the store soon returns to a normal log, which flushes less often.
         for _ in 0..1_000 {
-            let changes = [reported(sequence + 1), Change::Acknowledged(Sequence(sequence + 1))];
+            let changes =
+                [report_change(sequence + 1), StateChange::Acknowledged(Sequence(sequence + 1))];
             sequence += 1;
             persist(&mut store, &mut state, &changes);
         }
-        assert!(!store.is_spare);
-        state.begin();
+        assert!(!store.is_former_spare);
+        state.mark_unconfirmed();
         assert_eq!(load_state(&path), state);
     }
 
     #[test]
     fn a_log_without_a_spare_opens_on_a_disk_that_is_nearly_full_as_root() {
-        let disk = Disk::mount();
-        let path = disk.store();
+        let disk = SmallDisk::mount();
+        let path = disk.store_path();
         let (mut store, mut state) = Store::open(&path, initial_state).unwrap();
-        persist(&mut store, &mut state, &[obeyed(1), reported(1)]);
+        persist(&mut store, &mut state, &[fence_change(1), report_change(1)]);
         // Recreate the files as an agent without reserved space would have left them.
         let bytes = std::fs::read(&path).unwrap();
-        std::fs::remove_file(spare(&path)).unwrap();
+        std::fs::remove_file(spare_path(&path)).unwrap();
         std::fs::remove_file(&path).unwrap();
         std::fs::write(&path, bytes).unwrap();
         let placeholder = disk.0.path().join("little");
@@ -556,40 +569,40 @@ mod tests {
         disk.fill();
         std::fs::remove_file(placeholder).unwrap();
         let (mut store, loaded) = Store::open(&path, initial_state).unwrap();
-        state.begin();
+        state.mark_unconfirmed();
         assert_eq!(loaded, state);
         for generation in 2..1_000 {
-            persist(&mut store, &mut state, &[obeyed(generation)]);
+            persist(&mut store, &mut state, &[fence_change(generation)]);
         }
         // The spare is created once space is free.
-        disk.clear();
+        disk.remove_filler();
         for generation in 1_000..2_000 {
-            persist(&mut store, &mut state, &[obeyed(generation)]);
+            persist(&mut store, &mut state, &[fence_change(generation)]);
         }
-        assert!(std::fs::metadata(spare(&path)).unwrap().len() >= AGENT_RESERVE_BYTES);
-        state.begin();
+        assert!(std::fs::metadata(spare_path(&path)).unwrap().len() >= STATE_LOG_RESERVE_BYTES);
+        state.mark_unconfirmed();
         assert_eq!(load_state(&path), state);
     }
 
     #[test]
     fn the_spare_file_grows_with_the_log_as_root() {
-        let disk = Disk::mount();
-        let path = disk.store();
+        let disk = SmallDisk::mount();
+        let path = disk.store_path();
         let (mut store, mut state) = Store::open(&path, initial_state).unwrap();
         let mut sequence = 0;
         let mut persist_reports = |count: u64| {
-            let changes: Vec<Change> =
-                (0..count).map(|index| reported(sequence + index + 1)).collect();
+            let changes: Vec<StateChange> =
+                (0..count).map(|index| report_change(sequence + index + 1)).collect();
             sequence += count;
             persist(&mut store, &mut state, &changes);
         };
         // Unacknowledged reports accumulate, far beyond the reserve of a new log.
-        while std::fs::metadata(&path).unwrap().len() < 2 * AGENT_RESERVE_BYTES {
+        while std::fs::metadata(&path).unwrap().len() < 2 * STATE_LOG_RESERVE_BYTES {
             persist_reports(100);
         }
         disk.fill();
         (0..100).for_each(|_| persist_reports(10));
-        state.begin();
+        state.mark_unconfirmed();
         assert_eq!(load_state(&path), state);
     }
 }

@@ -13,21 +13,25 @@ use yard_agent_sys as sys;
 
 /// The location of one task's logs.
 #[derive(Clone, Debug)]
-pub struct TaskFiles {
+pub struct TaskLogFiles {
     /// The directory of the attempt on this node.
     pub directory: PathBuf,
 }
 
 /// Creates a task's log directory. The job's user can list it through their primary group. That
 /// group may include all users, so each file is readable only by its owner.
-pub fn create_task_logs(directory: PathBuf, account: &Account) -> Result<TaskFiles, PrepareError> {
+pub fn create_task_logs(
+    directory: PathBuf,
+    account: &Account,
+) -> Result<TaskLogFiles, PrepareError> {
     create_log_directory(&directory)?;
     if nix::unistd::geteuid().is_root() {
         let share_result = std::os::unix::fs::lchown(&directory, None, Some(account.gid))
             .and_then(|()| fs::set_permissions(&directory, fs::Permissions::from_mode(0o750)));
-        share_result.map_err(|source| PrepareError::Scratch { path: directory.clone(), source })?;
+        share_result
+            .map_err(|source| PrepareError::CreatePath { path: directory.clone(), source })?;
     }
-    Ok(TaskFiles { directory })
+    Ok(TaskLogFiles { directory })
 }
 
 fn create_log_directory(directory: &Path) -> Result<(), PrepareError> {
@@ -36,9 +40,9 @@ fn create_log_directory(directory: &Path) -> Result<(), PrepareError> {
         return Ok(());
     }
     if let Some(parent) = directory.parent() {
-        make_dir(parent, 0o711)?;
+        create_directories(parent, 0o711)?;
     }
-    make_dir(directory, 0o700)
+    create_directories(directory, 0o700)
 }
 
 /// Writes to `prepare.err` why an attempt cannot start. Errors are ignored: the exit cause is
@@ -51,9 +55,9 @@ pub fn write_prepare_error(directory: &Path, reason: &str) {
     }
 }
 
-impl TaskFiles {
+impl TaskLogFiles {
     /// Appends notes for the user to `prepare.err`, about features that the task does not get.
-    pub fn note(&self, notes: &[String], account: &Account) {
+    pub fn append_notes(&self, notes: &[String], account: &Account) {
         if notes.is_empty() {
             return;
         }
@@ -65,7 +69,7 @@ impl TaskFiles {
 
     /// The paths of the stdout and stderr files of `writer`: a rank's number, `launcher` or
     /// `prepare`.
-    pub fn streams(&self, writer: &str) -> [PathBuf; 2] {
+    pub fn stream_paths(&self, writer: &str) -> [PathBuf; 2] {
         [self.directory.join(format!("{writer}.out")), self.directory.join(format!("{writer}.err"))]
     }
 }
@@ -89,9 +93,9 @@ pub fn open_owned_stream(path: &Path, (uid, gid): (u32, u32)) -> io::Result<File
 }
 
 /// Creates a directory and its missing parents.
-pub fn make_dir(path: &Path, mode: u32) -> Result<(), PrepareError> {
+pub fn create_directories(path: &Path, mode: u32) -> Result<(), PrepareError> {
     let create_result = fs::DirBuilder::new().recursive(true).mode(mode).create(path);
-    create_result.map_err(|source| PrepareError::Scratch { path: path.into(), source })
+    create_result.map_err(|source| PrepareError::CreatePath { path: path.into(), source })
 }
 
 #[cfg(test)]
@@ -106,8 +110,8 @@ mod tests {
         let account = Account::nobody();
         write_prepare_error(&directory, "no room");
         let files = create_task_logs(directory.clone(), &account).unwrap();
-        files.note(&["no environment".into()], &account);
-        let [stdout_path, stderr_path] = files.streams("0");
+        files.append_notes(&["no environment".into()], &account);
+        let [stdout_path, stderr_path] = files.stream_paths("0");
         for path in [&stdout_path, &stderr_path] {
             drop(open_owned_stream(path, (account.uid, account.gid)).unwrap());
         }

@@ -27,11 +27,11 @@ pub enum WireError {
     TooLong(usize),
     /// The send queue is full, because the peer does not read.
     #[error("the peer is not reading its messages")]
-    Backlog,
+    SendQueueFull,
 }
 
 /// Encodes a message with its length prefix.
-pub fn frame<T: Encode<()>>(message: &T) -> Vec<u8> {
+pub fn encode_frame<T: Encode<()>>(message: &T) -> Vec<u8> {
     let mut frame = vec![0; PREFIX_BYTES];
     minicbor::encode(message, &mut frame).expect("writing to memory does not fail");
     let len = (frame.len() - PREFIX_BYTES) as u32;
@@ -40,7 +40,10 @@ pub fn frame<T: Encode<()>>(message: &T) -> Vec<u8> {
 }
 
 /// Reads one message of at most `bytes_max` bytes from a blocking stream.
-pub fn read<T: for<'b> Decode<'b, ()>>(stream: &mut UnixStream, bytes_max: usize) -> io::Result<T> {
+pub fn read_message<T: for<'b> Decode<'b, ()>>(
+    stream: &mut UnixStream,
+    bytes_max: usize,
+) -> io::Result<T> {
     let mut prefix = [0; PREFIX_BYTES];
     stream.read_exact(&mut prefix)?;
     let len = u32::from_le_bytes(prefix) as usize;
@@ -57,7 +60,7 @@ pub fn read<T: for<'b> Decode<'b, ()>>(stream: &mut UnixStream, bytes_max: usize
 pub struct Wire {
     stream: UnixStream,
     /// The size limit of a received message.
-    bytes_max: usize,
+    receive_bytes_max: usize,
     /// The size limit of a sent message.
     send_bytes_max: usize,
     /// The size limit of the send queue, `output`.
@@ -77,7 +80,7 @@ impl Wire {
         stream.set_nonblocking(true)?;
         Ok(Wire {
             stream,
-            bytes_max,
+            receive_bytes_max: bytes_max,
             send_bytes_max: SHIM_MESSAGE_BYTES_MAX,
             send_queue_bytes_max: SHIM_BACKLOG_BYTES_MAX,
             input: Vec::new(),
@@ -117,12 +120,12 @@ impl Wire {
 
     /// Queues a message without sending it. The next `send` or `flush` sends it.
     pub fn queue<T: Encode<()>>(&mut self, message: &T) -> Result<(), WireError> {
-        let frame = frame(message);
+        let frame = encode_frame(message);
         if frame.len() > self.send_bytes_max + PREFIX_BYTES {
             return Err(WireError::TooLong(frame.len() - PREFIX_BYTES));
         }
         if self.output.len() + frame.len() > self.send_queue_bytes_max {
-            return Err(WireError::Backlog);
+            return Err(WireError::SendQueueFull);
         }
         self.output.extend_from_slice(&frame);
         Ok(())
@@ -154,7 +157,7 @@ impl Wire {
         let mut close_error = None;
         let mut chunk = [0; 16 * 1024];
         // Limit the read, so that a peer that never stops sending cannot starve the event loop.
-        while self.input.len() <= self.bytes_max + PREFIX_BYTES {
+        while self.input.len() <= self.receive_bytes_max + PREFIX_BYTES {
             match self.stream.read(&mut chunk) {
                 Ok(0) => {
                     close_error = Some(WireError::Closed);
@@ -173,7 +176,7 @@ impl Wire {
         let mut offset = 0;
         while let Some(prefix) = self.input.get(offset..offset + PREFIX_BYTES) {
             let len = u32::from_le_bytes([prefix[0], prefix[1], prefix[2], prefix[3]]) as usize;
-            if len > self.bytes_max {
+            if len > self.receive_bytes_max {
                 return Err(WireError::TooLong(len));
             }
             let body_start = offset + PREFIX_BYTES;
@@ -197,7 +200,7 @@ impl Wire {
 }
 
 /// Whether the peer of a socket is root, this process's user, or `trusted_uid`.
-pub fn is_trusted(stream: &UnixStream, trusted_uid: Option<u32>) -> bool {
+pub fn is_peer_trusted(stream: &UnixStream, trusted_uid: Option<u32>) -> bool {
     use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
     let own_uid = nix::unistd::geteuid().as_raw();
     match getsockopt(stream, PeerCredentials) {
@@ -218,7 +221,7 @@ pub fn accept(listener: &UnixListener) -> Option<UnixStream> {
 }
 
 /// A path to a socket that fits in a socket address, however long the directory's path is.
-pub fn short_path(directory: &impl AsFd, name: &str) -> String {
+pub fn short_socket_path(directory: &impl AsFd, name: &str) -> String {
     use std::os::fd::AsRawFd;
     format!("/proc/self/fd/{}/{name}", directory.as_fd().as_raw_fd())
 }
@@ -227,14 +230,14 @@ pub fn short_path(directory: &impl AsFd, name: &str) -> String {
 mod tests {
     use super::*;
 
-    fn pair() -> (Wire, Wire) {
+    fn connected_pair() -> (Wire, Wire) {
         let (first, second) = UnixStream::pair().unwrap();
         (Wire::new(first).unwrap(), Wire::new(second).unwrap())
     }
 
     #[test]
     fn messages_arrive_whole_and_in_order() {
-        let (mut sender, mut receiver) = pair();
+        let (mut sender, mut receiver) = connected_pair();
         for number in 0..1_000u32 {
             sender.send(&number).unwrap();
         }
@@ -250,7 +253,7 @@ mod tests {
 
     #[test]
     fn messages_sent_before_the_close_are_delivered() {
-        let (mut sender, mut receiver) = pair();
+        let (mut sender, mut receiver) = connected_pair();
         sender.send(&7u32).unwrap();
         drop(sender);
         assert_eq!(receiver.receive::<u32>().unwrap(), [7]);
@@ -258,18 +261,18 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_that_does_not_read_is_dropped() {
-        let (mut sender, _receiver) = pair();
+    fn send_fails_on_a_full_queue_or_an_oversized_message() {
+        let (mut sender, _receiver) = connected_pair();
         let long_message = "x".repeat(SHIM_MESSAGE_BYTES_MAX - 16);
         let send_error = (0..16).find_map(|_| sender.send(&long_message).err());
-        assert!(matches!(send_error, Some(WireError::Backlog)), "{send_error:?}");
+        assert!(matches!(send_error, Some(WireError::SendQueueFull)), "{send_error:?}");
         let oversized_message = "x".repeat(SHIM_MESSAGE_BYTES_MAX + 1);
         assert!(matches!(sender.send(&oversized_message), Err(WireError::TooLong(_))));
     }
 
     #[test]
     fn an_oversized_length_prefix_fails_the_connection() {
-        let (sender, mut receiver) = pair();
+        let (sender, mut receiver) = connected_pair();
         (&sender.stream).write_all(&u32::MAX.to_le_bytes()).unwrap();
         assert!(matches!(receiver.receive::<u32>(), Err(WireError::TooLong(_))));
     }

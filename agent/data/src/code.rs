@@ -12,13 +12,15 @@ use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::process::ExitCode;
-use yard_agent_base::account::helper_identity;
+use yard_agent_base::account::resolve_account_argument;
 use yard_agent_sys::become_user;
 use yard_common::limits::{
     CODE_BYTES_MAX, CODE_FILES_MAX, CODE_LIST_BYTES_MAX, EVACUATED_FILES_MAX,
 };
-use yard_runtime::archive::{Entry, Kind, Manifest, ManifestError, hash_file, list, unpack, write};
-use yard_runtime::download::relative_to_link;
+use yard_runtime::archive::{
+    Entry, Kind, Manifest, ManifestError, build_manifest, hash_file, unpack, write_contents,
+};
+use yard_runtime::download::make_target_relative;
 
 /// The exit code for invalid arguments: `EX_USAGE` of sysexits.h.
 const EXIT_USAGE: u8 = 64;
@@ -30,10 +32,10 @@ pub fn unpack_main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
         eprintln!("usage: unpack DIRECTORY");
         return ExitCode::from(EXIT_USAGE);
     };
-    report_outcome("cannot unpack the job's code", unpack_to(Path::new(&directory)))
+    report_outcome("cannot unpack the job's code", unpack_stdin_to(Path::new(&directory)))
 }
 
-fn unpack_to(directory: &Path) -> Result<(), Box<dyn Error>> {
+fn unpack_stdin_to(directory: &Path) -> Result<(), Box<dyn Error>> {
     // Bypasses the small buffer of `Stdin`.
     let stream = File::from(io::stdin().as_fd().try_clone_to_owned()?);
     unpack(stream, directory, CODE_LIST_BYTES_MAX)?;
@@ -54,22 +56,22 @@ pub fn pack_main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     };
     report_outcome(
         "the directory cannot be read",
-        pack(&login, Path::new(&directory), files_max, bytes_max),
+        pack_to_stdout(&login, Path::new(&directory), files_max, bytes_max),
     )
 }
 
-fn pack(
+fn pack_to_stdout(
     login: &str,
     directory: &Path,
     files_max: usize,
     bytes_max: u64,
 ) -> Result<(), Box<dyn Error>> {
-    if let Some(identity) = helper_identity(login)? {
+    if let Some(identity) = resolve_account_argument(login)? {
         become_user(&identity)?;
     }
     let mut stdout = File::from(io::stdout().as_fd().try_clone_to_owned()?);
     let mut total_bytes = 0u64;
-    let manifest = list(directory, files_max, |path| {
+    let manifest = build_manifest(directory, files_max, |path| {
         total_bytes = total_bytes.saturating_add(path.metadata()?.len());
         if total_bytes > bytes_max {
             let limit_mib = bytes_max >> 20;
@@ -80,9 +82,9 @@ fn pack(
         hash_file(path)
     })?;
     let manifest = with_relative_links(&manifest, directory)?;
-    stdout.write_all(&Manifest::head_of(&manifest.to_bytes()))?;
+    stdout.write_all(&Manifest::stream_prefix(&manifest.to_bytes()))?;
     let include_all = true;
-    write(directory, &manifest, |_| include_all, &mut stdout)?;
+    write_contents(directory, &manifest, |_| include_all, &mut stdout)?;
     Ok(())
 }
 
@@ -93,7 +95,7 @@ fn with_relative_links(manifest: &Manifest, root: &Path) -> Result<Manifest, Man
         let Kind::Link(target) = kind else { continue };
         let link_directory = Path::new(OsStr::from_bytes(path)).parent().unwrap_or(Path::new(""));
         if let Some(relative_target) =
-            relative_to_link(root, link_directory, OsStr::from_bytes(target).as_ref())
+            make_target_relative(root, link_directory, OsStr::from_bytes(target).as_ref())
         {
             *target = relative_target.as_os_str().as_bytes().to_vec();
         }

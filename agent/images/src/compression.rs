@@ -16,7 +16,9 @@ pub(crate) fn is_compressed(prefix: &[u8]) -> bool {
 
 /// Decompresses a stream according to its magic number, since media types in manifests are often
 /// wrong. An uncompressed stream is passed through.
-pub(crate) fn decompressed<'a>(mut reader: impl BufRead + 'a) -> io::Result<Box<dyn Read + 'a>> {
+pub(crate) fn decompressing_reader<'a>(
+    mut reader: impl BufRead + 'a,
+) -> io::Result<Box<dyn Read + 'a>> {
     let mut prefix = Vec::new();
     reader.by_ref().take(MAGIC_BYTES_MAX).read_to_end(&mut prefix)?;
     let is_gzip = prefix.starts_with(&GZIP_MAGIC);

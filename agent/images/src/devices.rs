@@ -10,7 +10,7 @@ use std::str::FromStr;
 pub(crate) const GPU_DEVICES: [&str; 3] =
     ["/dev/nvidia-caps-imex-channels", "/dev/gdrdrv", "/dev/nvidia-fs*"];
 /// The entries that every container already has in `/dev`.
-const STANDARD: [&str; 13] = [
+const STANDARD_DEVICES: [&str; 13] = [
     "fd", "full", "null", "ptmx", "pts", "random", "shm", "stderr", "stdin", "stdout", "tty",
     "urandom", "zero",
 ];
@@ -23,7 +23,11 @@ pub(crate) struct DevicePattern(String);
 
 /// The character devices and directories that the patterns match now. `dev` is the node's `/dev`.
 /// The device files of single GPUs never match: a job gets those of its own GPUs only.
-pub(crate) fn matching(patterns: &[DevicePattern], dev: &Path, has_gpus: bool) -> Vec<String> {
+pub(crate) fn matching_devices(
+    patterns: &[DevicePattern],
+    dev: &Path,
+    has_gpus: bool,
+) -> Vec<String> {
     let applies_to_job = |pattern: &&DevicePattern| has_gpus || !pattern.is_for_gpus();
     let is_device = |path: &PathBuf| {
         path.metadata()
@@ -43,7 +47,7 @@ fn is_reserved(path: &str) -> bool {
     let first_component = path.split('/').next().unwrap_or_default();
     let is_gpu =
         first_component.strip_prefix("nvidia").is_some_and(|minor| minor.parse::<u32>().is_ok());
-    is_gpu || STANDARD.contains(&first_component)
+    is_gpu || STANDARD_DEVICES.contains(&first_component)
 }
 
 impl DevicePattern {
@@ -103,7 +107,7 @@ mod tests {
         fs::write(dev.path().join("nvidia-fs.txt"), "").unwrap();
         let patterns: Vec<DevicePattern> =
             patterns.iter().map(|pattern| pattern.parse().unwrap()).collect();
-        matching(&patterns, dev.path(), has_gpus).join(" ").replace("/dev/", "")
+        matching_devices(&patterns, dev.path(), has_gpus).join(" ").replace("/dev/", "")
     }
 
     #[test]

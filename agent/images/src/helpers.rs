@@ -11,7 +11,7 @@
 use crate::limits::{
     HELPER_MESSAGE_WORDS_MAX, HELPER_OUTPUT_BYTES_MAX, HELPER_TIMEOUT_MS, HELPER_WORD_BYTES_MAX,
 };
-use crate::{Failure, Login};
+use crate::{ImageFailure, RegistryCredentials};
 use rustix::process::{Pid, Signal, kill_process_group};
 use serde_json::Value;
 use std::io;
@@ -26,11 +26,11 @@ use yard_common::image::{DOCKER_HUB, Remote, registry_host};
 use yard_runtime::config::Section;
 
 /// The length limit of a helper's `workspaces` and `env` lists.
-const LIST_MAX: usize = 64;
+const LIST_LEN_MAX: usize = 64;
 /// The entry of `workspaces` that stands for all of them.
 const ALL_WORKSPACES: &str = "*";
 /// The variables of the agent that a helper inherits.
-const INHERITED: [&str; 10] = [
+const INHERITED_VARIABLES: [&str; 10] = [
     "PATH",
     "HOME",
     "HTTPS_PROXY",
@@ -53,9 +53,9 @@ const SECRET_LABELS: [&str; 5] = ["password", "secret", "token", "key", "bearer"
 
 /// A credential helper, and the pulls that it serves.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Helper {
+pub struct CredentialHelper {
     name: String,
-    scope: Scope,
+    scope: RegistryScope,
     program: String,
     workspaces: Vec<String>,
     env: Vec<Variable>,
@@ -63,7 +63,7 @@ pub struct Helper {
 
 /// A registry, or the repositories below a path in it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Scope {
+struct RegistryScope {
     host: String,
     /// The path prefix of the repositories. If empty, all repositories match.
     path: String,
@@ -79,35 +79,43 @@ struct Variable {
 /// Selects the helper for an image and a workspace. Without a workspace, only helpers that serve
 /// all workspaces qualify. The longest matching path wins; on a tie, a helper that names the
 /// workspace.
-pub(crate) fn choose<'a>(
-    helpers: &'a [Helper],
+pub(crate) fn select_helper<'a>(
+    helpers: &'a [CredentialHelper],
     image: &Remote,
     workspace: Option<&str>,
-) -> Option<&'a Helper> {
-    let names_workspace =
-        |helper: &Helper| helper.workspaces.iter().any(|listed| Some(&**listed) == workspace);
+) -> Option<&'a CredentialHelper> {
+    let names_workspace = |helper: &CredentialHelper| {
+        helper.workspaces.iter().any(|listed| Some(&**listed) == workspace)
+    };
     let helpers = helpers.iter().filter(|helper| helper.covers(image));
-    let eligible = helpers.filter(|helper| names_workspace(helper) || helper.serves_all());
+    let eligible =
+        helpers.filter(|helper| names_workspace(helper) || helper.serves_all_workspaces());
     eligible.max_by_key(|helper| (helper.scope.path.len(), names_workspace(helper)))
 }
 
-impl Helper {
+impl CredentialHelper {
     /// Reads the table `[images.helpers.NAME]`.
-    pub(crate) fn read(name: &str, section: &mut Section<'_>) -> Option<Helper> {
+    pub(crate) fn read(name: &str, section: &mut Section<'_>) -> Option<CredentialHelper> {
         let scope =
             section.required("registry", "\"registry.example\" or \"registry.example/team\"");
         let program = section.required("program", "a program such as \"docker-credential-gcr\"");
-        let workspaces: Vec<String> = section.list("workspaces", LIST_MAX, "workspace names");
+        let workspaces: Vec<String> = section.list("workspaces", LIST_LEN_MAX, "workspace names");
         if workspaces.is_empty() {
             let fix = "list the workspaces whose jobs may use this helper, or write [\"*\"]";
-            section.refuse("workspaces", "[]", "the helper serves no workspace", fix);
+            section.report_conflict("workspaces", "[]", "the helper serves no workspace", fix);
         }
-        let env = section.list("env", LIST_MAX, "\"NAME=VALUE\"");
-        Some(Helper { name: name.into(), scope: scope?, program: program?, workspaces, env })
+        let env = section.list("env", LIST_LEN_MAX, "\"NAME=VALUE\"");
+        Some(CredentialHelper {
+            name: name.into(),
+            scope: scope?,
+            program: program?,
+            workspaces,
+            env,
+        })
     }
 
     /// Sets an environment variable for the helper, unless its own `env` sets it.
-    pub(crate) fn set_default(&mut self, name: &str, value: &str) {
+    pub(crate) fn set_default_variable(&mut self, name: &str, value: &str) {
         self.env.insert(0, Variable { name: name.into(), value: value.into() });
     }
 
@@ -116,14 +124,14 @@ impl Helper {
         self.scope.covers(image)
     }
 
-    fn serves_all(&self) -> bool {
+    fn serves_all_workspaces(&self) -> bool {
         self.workspaces.iter().any(|workspace| workspace == ALL_WORKSPACES)
     }
 
     /// The name under which the node's image records list the access that a registry granted to
     /// this helper.
     #[must_use]
-    pub fn login_name(&self) -> String {
+    pub fn grantee_name(&self) -> String {
         format!("helper {}", self.name)
     }
 
@@ -131,23 +139,25 @@ impl Helper {
     ///
     /// # Errors
     /// If the helper fails, times out or returns no credentials. These count as the node's fault.
-    pub async fn login(&self) -> Result<Login, Failure> {
+    pub async fn fetch_credentials(&self) -> Result<RegistryCredentials, ImageFailure> {
         let host = self.scope.host.as_str();
         let server = if host == DOCKER_HUB { DOCKER_HUB_SERVER } else { host };
         let time_limit = Duration::from_millis(HELPER_TIMEOUT_MS);
-        let credentials = match timeout(time_limit, run(self.command(), server)).await {
+        let credentials = match timeout(time_limit, run_helper(self.command(), server)).await {
             Err(_) => Err(format!("timed out after {}", format_duration(HELPER_TIMEOUT_MS))),
             Ok(Err(error)) => Err(format!("cannot be run ({error})")),
             Ok(Ok((status, output))) if !status.success() => {
-                Err(match error_message(&output, &self.env) {
+                Err(match masked_error_message(&output, &self.env) {
                     Some(message) => format!("failed ({status}) with \"{message}\""),
                     None => format!("failed ({status})"),
                 })
             }
-            Ok(Ok((_, output))) => parse(&output).ok_or_else(|| "returned no credentials".into()),
+            Ok(Ok((_, output))) => {
+                parse_credentials(&output).ok_or_else(|| "returned no credentials".into())
+            }
         };
         credentials.map_err(|reason| {
-            Failure::of_node(format!(
+            ImageFailure::node_error(format!(
                 "the credential helper images.helpers.{} {reason}; an operator can test it on the \
                  node with `echo {server} | {} get`",
                 self.name, self.program
@@ -156,7 +166,8 @@ impl Helper {
     }
 
     fn command(&self) -> Command {
-        let inherited = INHERITED.iter().filter_map(|name| Some((name, std::env::var_os(name)?)));
+        let inherited =
+            INHERITED_VARIABLES.iter().filter_map(|name| Some((name, std::env::var_os(name)?)));
         let mut command = Command::new(&self.program);
         command.arg("get").current_dir("/").env_clear().envs(inherited);
         command.envs(self.env.iter().map(|variable| (&variable.name, &variable.value)));
@@ -180,7 +191,7 @@ impl Drop for RunningHelper {
     }
 }
 
-async fn run(mut command: Command, server: &str) -> io::Result<(ExitStatus, Vec<u8>)> {
+async fn run_helper(mut command: Command, server: &str) -> io::Result<(ExitStatus, Vec<u8>)> {
     let mut helper = RunningHelper { child: command.spawn()? };
     if let Some(mut stdin) = helper.child.stdin.take() {
         // A helper for a single registry need not read its input.
@@ -193,7 +204,7 @@ async fn run(mut command: Command, server: &str) -> io::Result<(ExitStatus, Vec<
     Ok((helper.child.wait().await?, output))
 }
 
-fn parse(output: &[u8]) -> Option<Login> {
+fn parse_credentials(output: &[u8]) -> Option<RegistryCredentials> {
     let response: Value = serde_json::from_slice(output).ok()?;
     // Docker decodes the response with Go, which ignores the case of keys.
     let field = |name: &str| {
@@ -204,13 +215,13 @@ fn parse(output: &[u8]) -> Option<Login> {
     let user = field("Username")?;
     let password = field("Secret")?;
     let user = if user == TOKEN_USER { AZURE_TOKEN_USER } else { user };
-    Some(Login { user: user.into(), password: password.into() })
+    Some(RegistryCredentials { user: user.into(), password: password.into() })
 }
 
 /// The error message that a failed helper has printed, with everything but plain words masked. The
 /// message reaches the job's logs, and a helper may print a token or the value of one of its
 /// variables.
-fn error_message(output: &[u8], env: &[Variable]) -> Option<String> {
+fn masked_error_message(output: &[u8], env: &[Variable]) -> Option<String> {
     let text = std::str::from_utf8(output).ok()?;
     let line = text.lines().find(|line| !line.trim().is_empty())?;
     // JSON or a single word may be a credential rather than a message.
@@ -236,7 +247,7 @@ fn error_message(output: &[u8], env: &[Variable]) -> Option<String> {
     Some(words.join(" "))
 }
 
-impl Scope {
+impl RegistryScope {
     fn covers(&self, image: &Remote) -> bool {
         let rest = image.repository.strip_prefix(&self.path);
         let is_below = rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
@@ -244,10 +255,10 @@ impl Scope {
     }
 }
 
-impl FromStr for Scope {
+impl FromStr for RegistryScope {
     type Err = &'static str;
 
-    fn from_str(text: &str) -> Result<Scope, &'static str> {
+    fn from_str(text: &str) -> Result<RegistryScope, &'static str> {
         let (host, path) = text.split_once('/').unwrap_or((text, ""));
         let is_allowed =
             |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "._-/".contains(c);
@@ -255,7 +266,7 @@ impl FromStr for Scope {
             return Err("write HOST or HOST/PATH, without a scheme, a tag or a wildcard");
         }
         let host = registry_host(host).map_err(|error| error.message)?;
-        Ok(Scope { host, path: path.trim_matches('/').into() })
+        Ok(RegistryScope { host, path: path.trim_matches('/').into() })
     }
 }
 
@@ -274,16 +285,17 @@ mod tests {
     use super::*;
     use yard_common::image::Reference;
 
-    fn read(text: &str) -> Result<Vec<Helper>, String> {
+    fn read_helpers(text: &str) -> Result<Vec<CredentialHelper>, String> {
         let helpers_max = 8;
-        let read_section =
-            |section: &mut Section<'_>| Some(section.named("helpers", helpers_max, Helper::read));
+        let read_section = |section: &mut Section<'_>| {
+            Some(section.named_sections("helpers", helpers_max, CredentialHelper::read))
+        };
         let parsed = yard_runtime::config::parse(text, "agent.toml", read_section);
         let parsed = parsed.map_err(|error| format!("{:?}", error.problems()))?;
         Ok(parsed.into_iter().flatten().collect())
     }
 
-    fn table(name: &str, registry: &str, workspaces: &str) -> String {
+    fn helper_table(name: &str, registry: &str, workspaces: &str) -> String {
         format!(
             "[helpers.{name}]\nregistry = '{registry}'\nprogram = 'p'\nworkspaces = {workspaces}\n"
         )
@@ -292,14 +304,14 @@ mod tests {
     #[test]
     fn a_helper_serves_only_its_workspaces_and_repositories() {
         let tables = [
-            table("vision", "r.example/vision", "['vision']"),
-            table("speech", "r.example", "['speech']"),
-            table("base", "r.example/base/", "['*']"),
+            helper_table("vision", "r.example/vision", "['vision']"),
+            helper_table("speech", "r.example", "['speech']"),
+            helper_table("base", "r.example/base/", "['*']"),
         ];
-        let helpers = read(&tables.concat()).unwrap();
+        let helpers = read_helpers(&tables.concat()).unwrap();
         let selected_helper = |image: &str, workspace| {
             let Ok(Reference::Registry(image)) = image.parse() else { panic!("{image}") };
-            choose(&helpers, &image, workspace).map(|helper| helper.name.clone())
+            select_helper(&helpers, &image, workspace).map(|helper| helper.name.clone())
         };
         assert_eq!(selected_helper("r.example/vision/app:1", Some("vision")).unwrap(), "vision");
         assert_eq!(selected_helper("r.example/vision", Some("vision")).unwrap(), "vision");
@@ -314,7 +326,9 @@ mod tests {
 
     #[test]
     fn a_helper_must_name_its_workspaces_and_a_plain_registry() {
-        let problem = |registry, workspaces| read(&table("a", registry, workspaces)).unwrap_err();
+        let problem = |registry, workspaces| {
+            read_helpers(&helper_table("a", registry, workspaces)).unwrap_err()
+        };
         assert!(problem("r.example", "[]").contains("serves no workspace"));
         for registry in ["https://r.example", "r.example/team/*", "r.example/app:1"] {
             assert!(problem(registry, "['*']").contains("HOST/PATH"), "{registry}");
@@ -322,9 +336,10 @@ mod tests {
     }
 
     #[test]
-    fn the_answer_of_a_helper_becomes_a_login() {
-        let credentials =
-            |text: &str| parse(text.as_bytes()).map(|parsed| parsed.user + ":" + &parsed.password);
+    fn a_helpers_output_is_parsed_as_credentials() {
+        let credentials = |text: &str| {
+            parse_credentials(text.as_bytes()).map(|parsed| parsed.user + ":" + &parsed.password)
+        };
         let ecr = r#"{"ServerURL":"r.example","Username":"AWS","Secret":"p"}"#;
         assert_eq!(credentials(ecr).unwrap(), "AWS:p");
         let azure = r#"{"username":"<token>","secret":"t"}"#;
@@ -336,7 +351,7 @@ mod tests {
     #[test]
     fn the_error_of_a_helper_is_quoted_without_secrets() {
         let env = ["PASS=sesame".parse::<Variable>().unwrap()];
-        let message = |text: &str| error_message(text.as_bytes(), &env).unwrap_or_default();
+        let message = |text: &str| masked_error_message(text.as_bytes(), &env).unwrap_or_default();
         let plain_message = "credentials not found in native keychain";
         assert_eq!(message(&format!("\n{plain_message}\nmore")), plain_message);
         assert_eq!(message("401: ya29.a0Af and 'sesame' expired"), "401: *** and *** expired");

@@ -8,12 +8,12 @@
 //! All stages run concurrently. A partial download is kept if the source fails or the job is
 //! stopped, and the next pull of the layer resumes it.
 
-use crate::compression::decompressed;
+use crate::compression::decompressing_reader;
 use crate::manifest::Blob;
-use crate::source::{Part, RetryBudget, Source};
-use crate::store::Entry;
+use crate::source::{BlobRole, RetryBudget, Source};
+use crate::store::LockedEntry;
 use crate::unpack::unpack;
-use crate::{Blame, Failure, Images, blocking, lock};
+use crate::{Blame, ImageFailure, Images, lock, run_blocking};
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, BufReader, Read};
@@ -25,9 +25,9 @@ use std::sync::{Arc, Mutex, Weak};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, watch};
 use yard_agent_base::disk;
-use yard_agent_base::download::{Progress, SharedDownload};
+use yard_agent_base::download::{DownloadProgress, SharedDownload};
 use yard_common::image::Digest;
-use yard_common::limits::IMAGE_LAYERS_AT_ONCE_MAX;
+use yard_common::limits::CONCURRENT_IMAGE_LAYERS_MAX;
 use yard_runtime::digest::Sha256;
 
 /// The size of a chunk that the decompressor passes to the unpacker.
@@ -37,34 +37,38 @@ const QUEUED_CHUNKS_MAX: usize = 16;
 
 /// The shared state of the blobs that pulls are currently fetching or waiting for.
 #[derive(Debug, Default)]
-pub(crate) struct Slots {
-    by_key: Mutex<BTreeMap<String, Weak<Slot>>>,
+pub(crate) struct FetchStates {
+    by_key: Mutex<BTreeMap<String, Weak<FetchState>>>,
     /// Limits concurrent downloads per source, so that a slow source delays no other.
     semaphores: Mutex<BTreeMap<String, Weak<Semaphore>>>,
 }
 
 /// The state that concurrent pulls of one blob share.
 #[derive(Debug, Default)]
-pub(crate) struct Slot {
+pub(crate) struct FetchState {
     /// The holder of this lock fetches the blob. The other pulls then find it in the store.
     pub(crate) fetch_lock: tokio::sync::Mutex<()>,
     /// For a single-file image: its digest, once a pull has hashed the file.
     pub(crate) digest: tokio::sync::OnceCell<Digest>,
     /// How many bytes of the blob have been unpacked.
-    done: AtomicU64,
+    unpacked_bytes: AtomicU64,
     /// The blob while it is being downloaded.
-    incoming: Mutex<Option<SharedDownload>>,
+    download: Mutex<Option<SharedDownload>>,
 }
 
-impl Slots {
-    pub(crate) fn of(&self, key: &str) -> Arc<Slot> {
-        shared(&self.by_key, key, Slot::default)
+impl FetchStates {
+    pub(crate) fn get_or_create(&self, key: &str) -> Arc<FetchState> {
+        get_or_create_shared(&self.by_key, key, FetchState::default)
     }
 }
 
 /// Returns the value that concurrent users of `key` share, or creates it. The value is dropped with
 /// its last user.
-fn shared<T>(values: &Mutex<BTreeMap<String, Weak<T>>>, key: &str, create: fn() -> T) -> Arc<T> {
+fn get_or_create_shared<T>(
+    values: &Mutex<BTreeMap<String, Weak<T>>>,
+    key: &str,
+    create: fn() -> T,
+) -> Arc<T> {
     let mut values = lock(values);
     values.get(key).and_then(Weak::upgrade).unwrap_or_else(|| {
         let created = Arc::new(create());
@@ -86,20 +90,21 @@ struct TrackedLayers {
     /// The part of `total_bytes` that was already on the node.
     cached_bytes: u64,
     /// The layers that are being fetched.
-    missing: Vec<Arc<Slot>>,
+    missing: Vec<Arc<FetchState>>,
 }
 
 impl PullProgress {
     /// Starts tracking the `missing` layers. `cached_bytes` of the image's `total_bytes` are
     /// already present.
-    pub(crate) fn begin(&self, total_bytes: u64, cached_bytes: u64, missing: Vec<Arc<Slot>>) {
+    pub(crate) fn begin(&self, total_bytes: u64, cached_bytes: u64, missing: Vec<Arc<FetchState>>) {
         *lock(&self.layers) = TrackedLayers { total_bytes, cached_bytes, missing };
     }
 
     /// The completed and the total bytes.
     pub(crate) fn completed_and_total(&self) -> (u64, u64) {
         let TrackedLayers { total_bytes, cached_bytes, missing } = &*lock(&self.layers);
-        let unpacked_bytes = missing.iter().map(|layer| layer.done.load(Ordering::Relaxed));
+        let unpacked_bytes =
+            missing.iter().map(|layer| layer.unpacked_bytes.load(Ordering::Relaxed));
         let completed_bytes = unpacked_bytes.fold(*cached_bytes, u64::saturating_add);
         (completed_bytes.min(*total_bytes), *total_bytes)
     }
@@ -107,14 +112,15 @@ impl PullProgress {
 
 impl Images {
     /// Opens a blob to serve it to another node. Returns `None` if its download has not started.
-    pub fn open(&self, key: &str) -> Option<SharedDownload> {
-        let fetch_state = lock(&self.slots.by_key).get(key).and_then(Weak::upgrade);
-        let download = fetch_state.and_then(|fetch_state| lock(&fetch_state.incoming).clone());
+    pub fn open_blob(&self, key: &str) -> Option<SharedDownload> {
+        let fetch_state = lock(&self.fetch_states.by_key).get(key).and_then(Weak::upgrade);
+        let download = fetch_state.and_then(|fetch_state| lock(&fetch_state.download).clone());
         // An aborted download has dropped its progress sender.
         download.filter(|download| download.progress.has_changed().is_ok()).or_else(|| {
-            let file = self.store.blob(key)?;
+            let file = self.store.open_blob(key)?;
             let size = file.metadata().ok()?.len();
-            let (_, progress) = watch::channel(Progress { downloaded: size, size });
+            let (_, progress) =
+                watch::channel(DownloadProgress { downloaded_bytes: size, total_bytes: size });
             Some(SharedDownload { file: Arc::new(file), progress })
         })
     }
@@ -131,16 +137,18 @@ enum LayerOutcome {
 pub(crate) async fn fetch_layer(
     source: &Source<'_>,
     blob: &Blob,
-    fetch_state: &Arc<Slot>,
-) -> Result<(), Failure> {
+    fetch_state: &Arc<FetchState>,
+) -> Result<(), ImageFailure> {
     let images = source.images();
     let _fetch_guard = fetch_state.fetch_lock.lock().await;
-    let new_semaphore = || Semaphore::new(IMAGE_LAYERS_AT_ONCE_MAX);
+    let new_semaphore = || Semaphore::new(CONCURRENT_IMAGE_LAYERS_MAX);
     let _permit =
-        shared(&images.slots.semaphores, source.scope(), new_semaphore).acquire_owned().await;
+        get_or_create_shared(&images.fetch_states.semaphores, source.cache_scope(), new_semaphore)
+            .acquire_owned()
+            .await;
     let store = images.store.clone();
-    let key = source.key(Part::Layer, blob.digest);
-    let entry = Arc::new(blocking(move || Ok(store.take(&key)?)).await?);
+    let key = source.cache_key(BlobRole::Layer, blob.digest);
+    let entry = Arc::new(run_blocking(move || Ok(store.lock_entry(&key)?)).await?);
     if entry.is_complete() {
         return Ok(());
     }
@@ -157,7 +165,7 @@ pub(crate) async fn fetch_layer(
         Ok(LayerOutcome::Complete) => return Ok(()),
         Ok(LayerOutcome::DigestMismatch) => {
             let message = format!("layer {} does not match its digest", blob.digest);
-            (Failure { blame, why: message }, false)
+            (ImageFailure { blame, message }, false)
         }
         Err(failure) => {
             let is_temporary = matches!(failure.blame, Blame::Source | Blame::Credentials);
@@ -173,41 +181,44 @@ pub(crate) async fn fetch_layer(
         }
         Ok(())
     };
-    blocking(clean_up).await.and(Err(failure))
+    run_blocking(clean_up).await.and(Err(failure))
 }
 
 /// Downloads and unpacks a layer concurrently. With `should_resume`, continues a partial blob.
 async fn download_and_unpack(
     source: &Source<'_>,
     blob: &Blob,
-    fetch_state: &Arc<Slot>,
-    entry: &Arc<Entry>,
+    fetch_state: &Arc<FetchState>,
+    entry: &Arc<LockedEntry>,
     should_resume: bool,
-) -> Result<LayerOutcome, Failure> {
+) -> Result<LayerOutcome, ImageFailure> {
     let worker_entry = Arc::clone(entry);
     let prepare = move || {
         worker_entry.clear(should_resume)?;
-        let file = worker_entry.blob()?;
-        Ok((file.metadata()?.len(), Arc::new(file), worker_entry.part()?))
+        let file = worker_entry.open_blob()?;
+        Ok((file.metadata()?.len(), Arc::new(file), worker_entry.create_unpack_directory()?))
     };
-    let (existing_bytes, file, unpack_directory) = blocking(prepare).await?;
+    let (existing_bytes, file, unpack_directory) = run_blocking(prepare).await?;
     let size = blob.size.unwrap_or(0);
-    let progress = watch::Sender::new(Progress { downloaded: existing_bytes.min(size), size });
+    let progress = watch::Sender::new(DownloadProgress {
+        downloaded_bytes: existing_bytes.min(size),
+        total_bytes: size,
+    });
     let shared_download =
         SharedDownload { file: Arc::clone(&file), progress: progress.subscribe() };
-    *lock(&fetch_state.incoming) = Some(shared_download.clone());
+    *lock(&fetch_state.download) = Some(shared_download.clone());
     let tail_reader = TailReader {
-        incoming: shared_download,
+        download: shared_download,
         offset: 0,
         hash: Sha256::default(),
-        slot: Arc::clone(fetch_state),
+        fetch_state: Arc::clone(fetch_state),
     };
     let worker_entry = Arc::clone(entry);
     let destination = unpack_directory.clone();
     let digest = blob.digest;
     let should_keep_blob = source.is_remote();
-    let mut unpacking = std::pin::pin!(blocking(move || {
-        let outcome = unpack_checked(tail_reader, &destination, digest)?;
+    let mut unpacking = std::pin::pin!(run_blocking(move || {
+        let outcome = unpack_and_verify(tail_reader, &destination, digest)?;
         if matches!(outcome, LayerOutcome::Complete) {
             worker_entry.finish(Some(&destination), should_keep_blob)?;
         }
@@ -230,12 +241,12 @@ async fn download(
     blob: &Blob,
     file: &Arc<File>,
     directory: &Path,
-    progress: &watch::Sender<Progress>,
-) -> Result<(), Failure> {
+    progress: &watch::Sender<DownloadProgress>,
+) -> Result<(), ImageFailure> {
     let mut retries = RetryBudget::new();
     loop {
         let at_start = *progress.borrow();
-        if at_start.size > 0 && at_start.downloaded >= at_start.size {
+        if at_start.total_bytes > 0 && at_start.downloaded_bytes >= at_start.total_bytes {
             return Ok(());
         }
         let failure = match download_once(source, blob, file, directory, progress).await {
@@ -243,7 +254,7 @@ async fn download(
             Err(failure) if source.is_remote() => failure,
             Err(failure) => return Err(failure),
         };
-        if progress.borrow().downloaded > at_start.downloaded {
+        if progress.borrow().downloaded_bytes > at_start.downloaded_bytes {
             retries = RetryBudget::new();
         }
         retries.wait_or_fail(failure).await?;
@@ -255,11 +266,12 @@ async fn download_once(
     blob: &Blob,
     file: &Arc<File>,
     directory: &Path,
-    progress: &watch::Sender<Progress>,
-) -> Result<(), Failure> {
-    let Progress { mut downloaded, mut size } = *progress.borrow();
-    let mut stream = source.open(blob, Part::Layer, downloaded).await?;
-    while let Some(data) = source.next(&mut stream).await? {
+    progress: &watch::Sender<DownloadProgress>,
+) -> Result<(), ImageFailure> {
+    let DownloadProgress { downloaded_bytes: mut downloaded, total_bytes: mut size } =
+        *progress.borrow();
+    let mut stream = source.open(blob, BlobRole::Layer, downloaded).await?;
+    while let Some(data) = source.read_next(&mut stream).await? {
         if data.is_empty() {
             continue;
         }
@@ -269,7 +281,7 @@ async fn download_once(
         let offset = downloaded;
         downloaded += data.len() as u64;
         if downloaded > size {
-            return Err(Failure::of_job(format!(
+            return Err(ImageFailure::job_error(format!(
                 "layer {} is larger than its declared size",
                 blob.digest
             )));
@@ -278,45 +290,46 @@ async fn download_once(
             Some(_) => Err(io::Error::from_raw_os_error(nix::libc::ENOSPC).into()),
             None => Ok(file.write_all_at(&data, offset)?),
         };
-        blocking(write).await?;
-        progress.send_replace(Progress { downloaded, size });
+        run_blocking(write).await?;
+        progress.send_replace(DownloadProgress { downloaded_bytes: downloaded, total_bytes: size });
     }
     let truncated_message =
         || format!("layer {} is truncated: got {downloaded} of {size} bytes", blob.digest);
     if size > 0 && downloaded == size {
         Ok(())
     } else if source.is_remote() {
-        Err(Failure::of_source(truncated_message()))
+        Err(ImageFailure::source_error(truncated_message()))
     } else {
-        Err(Failure::of_job(truncated_message()))
+        Err(ImageFailure::job_error(truncated_message()))
     }
 }
 
 /// Reads and hashes a blob while it is being downloaded.
 struct TailReader {
-    incoming: SharedDownload,
+    download: SharedDownload,
     offset: u64,
     hash: Sha256,
-    slot: Arc<Slot>,
+    fetch_state: Arc<FetchState>,
 }
 
 impl TailReader {
     fn read(&mut self, runtime: &Handle, buffer: &mut [u8]) -> io::Result<usize> {
         let aborted = |_| io::Error::from(io::ErrorKind::ConnectionAborted);
         let offset = self.offset;
-        let progress = &mut self.incoming.progress;
+        let progress = &mut self.download.progress;
         progress.has_changed().map_err(aborted)?;
-        let is_readable = |current: &Progress| {
-            current.downloaded > offset || (current.size > 0 && offset >= current.size)
+        let is_readable = |current: &DownloadProgress| {
+            current.downloaded_bytes > offset
+                || (current.total_bytes > 0 && offset >= current.total_bytes)
         };
         let downloaded_bytes =
-            runtime.block_on(progress.wait_for(is_readable)).map_err(aborted)?.downloaded;
+            runtime.block_on(progress.wait_for(is_readable)).map_err(aborted)?.downloaded_bytes;
         let len =
             usize::try_from(downloaded_bytes - offset).unwrap_or(usize::MAX).min(buffer.len());
-        self.incoming.file.read_exact_at(&mut buffer[..len], offset)?;
+        self.download.file.read_exact_at(&mut buffer[..len], offset)?;
         self.hash.update(&buffer[..len]);
         self.offset += len as u64;
-        self.slot.done.store(self.offset, Ordering::Relaxed);
+        self.fetch_state.unpacked_bytes.store(self.offset, Ordering::Relaxed);
         Ok(len)
     }
 }
@@ -331,17 +344,17 @@ impl<F: FnMut(&mut [u8]) -> io::Result<usize>> Read for FnReader<F> {
 }
 
 /// Unpacks a blob and verifies its digest. One thread decompresses while another writes files.
-fn unpack_checked(
+fn unpack_and_verify(
     mut tail_reader: TailReader,
     destination: &Path,
     digest: Digest,
-) -> Result<LayerOutcome, Failure> {
+) -> Result<LayerOutcome, ImageFailure> {
     let runtime = Handle::current();
     let (sender, receiver) = sync_channel(QUEUED_CHUNKS_MAX);
     let unpack_result = std::thread::scope(|threads| {
         let reader = FnReader(|buffer: &mut [u8]| tail_reader.read(&runtime, buffer));
         let decompress = move || {
-            let reader = decompressed(BufReader::with_capacity(CHUNK_BYTES, reader));
+            let reader = decompressing_reader(BufReader::with_capacity(CHUNK_BYTES, reader));
             let decompress_result = reader.and_then(|mut reader| {
                 loop {
                     let mut chunk = Vec::with_capacity(CHUNK_BYTES);
@@ -357,7 +370,7 @@ fn unpack_checked(
         std::thread::Builder::new().name("yard-layer".into()).spawn_scoped(threads, decompress)?;
         unpack(chunk_reader(receiver), destination)
     });
-    if let Err(failure @ Failure { blame: Blame::Node, .. }) = unpack_result {
+    if let Err(failure @ ImageFailure { blame: Blame::Node, .. }) = unpack_result {
         return Err(failure);
     }
     // Hash the rest of the blob, past the end of the archive or an error. Only the digest shows

@@ -41,21 +41,23 @@ mod source;
 mod store;
 mod unpack;
 
-pub use helpers::Helper;
-pub use login::{Login, check_login};
-pub use manifest::Config;
-pub use operator::{ImageInfo, check_file, check_remote, list, pull_for_all, remove};
-pub use pull::Pull;
-pub(crate) use pulled::Pulled;
-pub use reader::{OnVolume, main as reader_main};
+pub use helpers::CredentialHelper;
+pub use login::{RegistryCredentials, check_credentials};
+pub use manifest::ImageConfig;
+pub use operator::{
+    ImageInfo, check_file, check_remote, list_images, pull_for_all_jobs, remove_image,
+};
+pub use pull::ImagePull;
+pub(crate) use pulled::PulledImage;
+pub use reader::{ImageVolume, main as reader_main};
 pub use root::main as root_main;
 pub use settings::Settings;
 pub use source::{BlobPiece, BlobStream, PeerSource, Requester};
 
-use layer::{PullProgress, Slots};
+use layer::{FetchStates, PullProgress};
 use minicbor::{Decode, Encode};
 use preload::PreloadList;
-use reader::Readers;
+use reader::ReaderPool;
 use records::Records;
 use std::collections::BTreeMap;
 use std::io;
@@ -67,7 +69,7 @@ use yard_agent_base::cgroup::CgroupSupport;
 use yard_agent_base::paths::Paths;
 use yard_common::cause::PrepareStep;
 use yard_core::agent::AssignmentId;
-use yard_runtime::reserved_space::is_full;
+use yard_runtime::reserved_space::is_disk_full;
 
 /// The images of a node.
 #[derive(Debug)]
@@ -77,15 +79,15 @@ pub struct Images {
     paths: Paths,
     store: Store,
     records: Records,
-    readers: Readers,
-    slots: Slots,
+    readers: ReaderPool,
+    fetch_states: FetchStates,
     /// The progress of each assignment's pull.
     pull_progress: Mutex<BTreeMap<AssignmentId, Weak<PullProgress>>>,
     /// For each running pull without an assignment, the keys of the cache entries that it uses.
-    held: Mutex<Vec<Weak<Mutex<Vec<String>>>>>,
-    wanted: PreloadList,
+    claimed_keys: Mutex<Vec<Weak<Mutex<Vec<String>>>>>,
+    preload_list: PreloadList,
     /// The default image of the pool, or empty if it has none.
-    default: watch::Sender<String>,
+    default_image: watch::Sender<String>,
 }
 
 impl Images {
@@ -104,37 +106,38 @@ impl Images {
             paths: paths.clone(),
             store,
             records: Records::new(paths),
-            readers: Readers::new(program, cgroups),
-            slots: Slots::default(),
+            readers: ReaderPool::new(program, cgroups),
+            fetch_states: FetchStates::default(),
             pull_progress: Mutex::default(),
-            held: Mutex::default(),
-            wanted: PreloadList::new(paths),
-            default: watch::Sender::default(),
+            claimed_keys: Mutex::default(),
+            preload_list: PreloadList::new(paths),
+            default_image: watch::Sender::default(),
         })
     }
 
     /// Replaces the pool's list of images to preload.
-    pub fn set_preloaded(&self, references: Vec<String>) {
-        self.wanted.set(references);
+    pub fn set_preload_list(&self, references: Vec<String>) {
+        self.preload_list.set(references);
     }
 
     /// Subscribes to the pool's preload list, which is `None` until this agent has received one.
     pub fn watch_preload_list(&self) -> watch::Receiver<Option<Vec<String>>> {
-        self.wanted.watch()
+        self.preload_list.watch()
     }
 
     /// Sets the default image of the pool. An empty string means none.
-    pub fn set_default(&self, image: String) {
-        self.default.send_if_modified(|current| std::mem::replace(current, image) != *current);
+    pub fn set_default_image(&self, image: String) {
+        self.default_image
+            .send_if_modified(|current| std::mem::replace(current, image) != *current);
     }
 
     /// Subscribes to the default image of the pool.
-    pub fn watch_default(&self) -> watch::Receiver<String> {
-        self.default.subscribe()
+    pub fn watch_default_image(&self) -> watch::Receiver<String> {
+        self.default_image.subscribe()
     }
 
     /// The completed and total bytes of an assignment's pull, or `None` if it is not pulling.
-    pub fn progress(&self, id: AssignmentId) -> Option<(u64, u64)> {
+    pub fn pull_progress(&self, id: AssignmentId) -> Option<(u64, u64)> {
         Some(lock(&self.pull_progress).get(&id)?.upgrade()?.completed_and_total())
     }
 }
@@ -146,16 +149,16 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// Why an image could not be pulled or mounted.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Failure {
+pub struct ImageFailure {
     /// Whose fault the failure is.
     #[n(0)]
     pub blame: Blame,
     /// A one-line message for the user, with the fix.
     #[n(1)]
-    pub why: String,
+    pub message: String,
 }
 
-/// The party that is responsible for a [`Failure`].
+/// The party that is responsible for a [`ImageFailure`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
 pub enum Blame {
@@ -181,24 +184,24 @@ impl Blame {
     }
 }
 
-impl Failure {
+impl ImageFailure {
     /// A failure that the job has caused.
-    pub fn of_job(message: impl Into<String>) -> Failure {
-        Failure { blame: Blame::Job, why: message.into() }
+    pub fn job_error(message: impl Into<String>) -> ImageFailure {
+        ImageFailure { blame: Blame::Job, message: message.into() }
     }
 
     /// A failure that other credentials may fix.
-    pub fn of_credentials(message: impl Into<String>) -> Failure {
-        Failure { blame: Blame::Credentials, why: message.into() }
+    pub fn credentials_error(message: impl Into<String>) -> ImageFailure {
+        ImageFailure { blame: Blame::Credentials, message: message.into() }
     }
 
-    fn of_source(message: impl Into<String>) -> Failure {
-        Failure { blame: Blame::Source, why: message.into() }
+    fn source_error(message: impl Into<String>) -> ImageFailure {
+        ImageFailure { blame: Blame::Source, message: message.into() }
     }
 
     /// A failure that this node has caused.
-    pub fn of_node(message: impl Into<String>) -> Failure {
-        Failure { blame: Blame::Node, why: message.into() }
+    pub fn node_error(message: impl Into<String>) -> ImageFailure {
+        ImageFailure { blame: Blame::Node, message: message.into() }
     }
 
     /// The failed step to report to the coordinator. A full disk is not reported as `Disk`, which
@@ -211,10 +214,10 @@ impl Failure {
     }
 }
 
-impl From<io::Error> for Failure {
+impl From<io::Error> for ImageFailure {
     /// Converts an error of the node's own disk.
-    fn from(error: io::Error) -> Failure {
-        Failure::of_node(if is_full(&error) {
+    fn from(error: io::Error) -> ImageFailure {
+        ImageFailure::node_error(if is_disk_full(&error) {
             "not enough disk space on the node; ask an operator to free some".to_string()
         } else {
             format!("cannot store the image on the node: {error}")
@@ -223,10 +226,11 @@ impl From<io::Error> for Failure {
 }
 
 /// Runs blocking work, such as disk I/O, on the runtime's blocking thread pool.
-async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
-) -> Result<T, Failure> {
+async fn run_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, ImageFailure> + Send + 'static,
+) -> Result<T, ImageFailure> {
     let join_result = tokio::task::spawn_blocking(work).await;
-    join_result
-        .unwrap_or_else(|error| Err(Failure::of_node(format!("a background task failed: {error}"))))
+    join_result.unwrap_or_else(|error| {
+        Err(ImageFailure::node_error(format!("a background task failed: {error}")))
+    })
 }

@@ -8,7 +8,7 @@ use yard_common::image::registry_host;
 
 /// A user and a password for a registry. The type has no `Debug`, so that no log shows them.
 #[derive(Clone, PartialEq, Eq, Encode, Decode)]
-pub struct Login {
+pub struct RegistryCredentials {
     #[n(0)]
     pub(crate) user: String,
     #[n(1)]
@@ -20,17 +20,18 @@ pub struct Login {
 /// # Errors
 /// A description of the problem without a subject, such as "is not valid JSON". It quotes no
 /// credentials from `bytes`.
-pub fn check_login(bytes: &[u8], host: &str) -> Result<(), String> {
-    Login::read(bytes, host).map(drop)
+pub fn check_credentials(bytes: &[u8], host: &str) -> Result<(), String> {
+    RegistryCredentials::parse(bytes, host).map(drop)
 }
 
-impl Login {
+impl RegistryCredentials {
     /// Parses the credentials for a registry. Fails as [`check_credentials`] does.
-    pub fn read(bytes: &[u8], host: &str) -> Result<Login, String> {
+    pub fn parse(bytes: &[u8], host: &str) -> Result<RegistryCredentials, String> {
         let text = decode::text(bytes).map_err(|_| "is not valid text")?;
         let text = text.trim();
         if !text.starts_with('{') {
-            return Login::of_pair(text).ok_or_else(|| "is not USER:PASSWORD".into());
+            return RegistryCredentials::from_pair(text)
+                .ok_or_else(|| "is not USER:PASSWORD".into());
         }
         let config: Value = serde_json::from_str(text).map_err(|_| "is not valid JSON")?;
         let entry_for_host = |section: &str| {
@@ -39,7 +40,7 @@ impl Login {
                 .find(|(name, _)| registry_host(name).is_ok_and(|name| name == host))
                 .map(|(_, entry)| entry)
         };
-        let credentials = entry_for_host("auths").and_then(Login::of_entry);
+        let credentials = entry_for_host("auths").and_then(RegistryCredentials::from_auth_entry);
         let helper = entry_for_host("credHelpers").unwrap_or(&config["credsStore"]).as_str();
         credentials.ok_or_else(|| match helper {
             Some(helper) => {
@@ -52,28 +53,28 @@ impl Login {
         })
     }
 
-    fn of_pair(text: &str) -> Option<Login> {
+    fn from_pair(text: &str) -> Option<RegistryCredentials> {
         let (user, password) = text.split_once(':')?;
         // Only the user is checked for whitespace: a Google service account key is a multi-line
         // password.
         let is_valid_user = !user.is_empty() && !user.contains(char::is_whitespace);
         (is_valid_user && !password.is_empty())
-            .then(|| Login { user: user.into(), password: password.into() })
+            .then(|| RegistryCredentials { user: user.into(), password: password.into() })
     }
 
     /// Parses an entry of `auths` in Docker's `config.json`.
-    fn of_entry(entry: &Value) -> Option<Login> {
+    fn from_auth_entry(entry: &Value) -> Option<RegistryCredentials> {
         if let (Some(user), Some(password)) =
             (entry["username"].as_str(), entry["password"].as_str())
         {
-            return Some(Login { user: user.into(), password: password.into() });
+            return Some(RegistryCredentials { user: user.into(), password: password.into() });
         }
         let pair = entry["auth"].as_str()?.trim_end_matches('=');
         let pair = String::from_utf8(BASE64_NOPAD.decode(pair.as_bytes()).ok()?).ok()?;
         // `az acr login` stores an identity token and an empty password. The token works as a
         // password.
         let token = entry["identitytoken"].as_str().filter(|_| pair.ends_with(':'));
-        Login::of_pair(&(pair + token.unwrap_or_default()))
+        RegistryCredentials::from_pair(&(pair + token.unwrap_or_default()))
     }
 }
 
@@ -81,24 +82,30 @@ impl Login {
 mod tests {
     use super::*;
 
-    fn read(text: &str, host: &str) -> Result<String, String> {
-        Login::read(text.as_bytes(), host)
+    fn parse_to_text(text: &str, host: &str) -> Result<String, String> {
+        RegistryCredentials::parse(text.as_bytes(), host)
             .map(|credentials| format!("{} {}", credentials.user, credentials.password))
     }
 
     #[test]
     fn credentials_are_parsed_from_a_pair_or_a_docker_config() {
-        assert_eq!(read("\u{feff}$oauthtoken:a:b\r\n", "nvcr.io").unwrap(), "$oauthtoken a:b");
+        assert_eq!(
+            parse_to_text("\u{feff}$oauthtoken:a:b\r\n", "nvcr.io").unwrap(),
+            "$oauthtoken a:b"
+        );
         let config = r#"{"auths": {
             "https://index.docker.io/v1/": {"auth": "YW5uOnB3ZA=="},
             "r.example:5000": {"username": "bob", "password": "x"},
             "a.azurecr.io": {"auth": "MDA6", "identitytoken": "t"},
             "ghcr.io": {}}, "credHelpers": {"ghcr.io": "gh"}}"#;
-        assert_eq!(read(config, "docker.io").unwrap(), "ann pwd");
-        assert_eq!(read(config, "r.example:5000").unwrap(), "bob x");
-        assert_eq!(read(config, "a.azurecr.io").unwrap(), "00 t");
-        assert!(read(config, "ghcr.io").unwrap_err().contains("docker-credential-gh"));
-        assert_eq!(read(config, "r.example").unwrap_err(), "has no password for r.example");
-        assert_eq!(read("a-token-alone", "ghcr.io").unwrap_err(), "is not USER:PASSWORD");
+        assert_eq!(parse_to_text(config, "docker.io").unwrap(), "ann pwd");
+        assert_eq!(parse_to_text(config, "r.example:5000").unwrap(), "bob x");
+        assert_eq!(parse_to_text(config, "a.azurecr.io").unwrap(), "00 t");
+        assert!(parse_to_text(config, "ghcr.io").unwrap_err().contains("docker-credential-gh"));
+        assert_eq!(
+            parse_to_text(config, "r.example").unwrap_err(),
+            "has no password for r.example"
+        );
+        assert_eq!(parse_to_text("a-token-alone", "ghcr.io").unwrap_err(), "is not USER:PASSWORD");
     }
 }

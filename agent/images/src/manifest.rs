@@ -1,7 +1,7 @@
 //! Parses image metadata in the formats of the OCI image specification and of `docker save`. This
 //! module does no I/O.
 
-use crate::Failure;
+use crate::ImageFailure;
 use crate::limits::IMAGE_LAYERS_MAX;
 use minicbor::{Decode, Encode};
 use serde::Deserialize;
@@ -27,12 +27,12 @@ pub(crate) struct Blob {
     /// The size in bytes, if it is known.
     pub(crate) size: Option<u64>,
     /// The blob's name in an archive. If `None`, it is located by its digest.
-    pub(crate) member: Option<String>,
+    pub(crate) archive_member: Option<String>,
 }
 
 impl Blob {
-    pub(crate) fn of(digest: Digest) -> Blob {
-        Blob { digest, size: None, member: None }
+    pub(crate) fn from_digest(digest: Digest) -> Blob {
+        Blob { digest, size: None, archive_member: None }
     }
 }
 
@@ -47,7 +47,7 @@ pub(crate) enum Document {
 
 /// The runtime configuration of an image.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Config {
+pub struct ImageConfig {
     /// Environment variables, as names and values.
     #[n(0)]
     pub env: Vec<(String, String)>,
@@ -122,7 +122,7 @@ pub(crate) struct ArchiveImage {
 }
 
 /// This node's CPU architecture, as OCI images name it.
-pub(crate) fn architecture() -> &'static str {
+pub(crate) fn node_architecture() -> &'static str {
     match std::env::consts::ARCH {
         "x86_64" => "amd64",
         "aarch64" => "arm64",
@@ -131,9 +131,9 @@ pub(crate) fn architecture() -> &'static str {
     }
 }
 
-fn parse<T: DeserializeOwned>(kind: &str, bytes: &[u8]) -> Result<T, Failure> {
+fn parse_json<T: DeserializeOwned>(kind: &str, bytes: &[u8]) -> Result<T, ImageFailure> {
     let invalid_json =
-        |_| Failure::of_job(format!("the image's {kind} is invalid; rebuild the image"));
+        |_| ImageFailure::job_error(format!("the image's {kind} is invalid; rebuild the image"));
     serde_json::from_slice(bytes).map_err(invalid_json)
 }
 
@@ -143,21 +143,23 @@ fn sanitize(text: &str) -> String {
 }
 
 impl Descriptor {
-    fn blob(&self) -> Result<Blob, Failure> {
+    fn to_blob(&self) -> Result<Blob, ImageFailure> {
         let digest = Digest::parse(&self.digest);
         let digest = digest.ok_or_else(|| {
-            Failure::of_job("the image uses digests other than SHA-256, which are not supported")
+            ImageFailure::job_error(
+                "the image uses digests other than SHA-256, which are not supported",
+            )
         })?;
-        Ok(Blob { digest, size: Some(self.size), member: None })
+        Ok(Blob { digest, size: Some(self.size), archive_member: None })
     }
 
     /// The blob of a layer. Rejects foreign layers: a registry does not verify their digests, so
     /// one could name a private layer that the node has cached.
-    fn layer(&self) -> Result<Blob, Failure> {
+    fn to_layer_blob(&self) -> Result<Blob, ImageFailure> {
         let media_type = self.media_type.as_deref().unwrap_or("tar");
         let is_foreign = media_type.contains("foreign") || media_type.contains("nondistributable");
         if is_foreign || self.urls.as_ref().is_some_and(|urls| !urls.is_empty()) {
-            return Err(Failure::of_job(
+            return Err(ImageFailure::job_error(
                 "the image has foreign layers, which are stored elsewhere; push it with all \
                  its layers",
             ));
@@ -168,16 +170,16 @@ impl Descriptor {
         {
             let message =
                 format!("not a container image: unsupported media type {}", sanitize(media_type));
-            return Err(Failure::of_job(message));
+            return Err(ImageFailure::job_error(message));
         }
-        self.blob()
+        self.to_blob()
     }
 }
 
 impl Platform {
     /// Whether an image runs on Linux with this architecture. An image that declares no platform is
     /// assumed to run anywhere.
-    fn fits(&self, architecture: &str) -> bool {
+    fn runs_on(&self, architecture: &str) -> bool {
         ["", "linux"].contains(&&*self.os) && ["", architecture].contains(&&*self.architecture)
     }
 }
@@ -185,13 +187,13 @@ impl Platform {
 fn platform_mismatch<'a>(
     platforms: impl Iterator<Item = &'a Platform>,
     architecture: &str,
-) -> Failure {
+) -> ImageFailure {
     // An index also lists attestations, with the platform `unknown`.
     let platforms = platforms.filter(|platform| platform.os != "unknown").take(LISTED_NAMES_MAX);
     let platforms: Vec<_> = platforms
         .map(|platform| sanitize(&format!("{}/{}", platform.os, platform.architecture)))
         .collect();
-    Failure::of_job(format!(
+    ImageFailure::job_error(format!(
         "the image is for {}, but the node is linux/{architecture}; build it with --platform \
          linux/{architecture}",
         platforms.join(", ")
@@ -199,49 +201,52 @@ fn platform_mismatch<'a>(
 }
 
 /// Parses an index or a manifest.
-pub(crate) fn document(bytes: &[u8], architecture: &str) -> Result<Document, Failure> {
-    match parse("manifest", bytes)? {
+pub(crate) fn parse_document(bytes: &[u8], architecture: &str) -> Result<Document, ImageFailure> {
+    match parse_json("manifest", bytes)? {
         IndexOrManifest { manifests: Some(manifests), .. } => {
-            choose(&manifests, architecture).map(Document::Index)
+            select_by_platform(&manifests, architecture).map(Document::Index)
         }
         IndexOrManifest { config: Some(config), layers, .. } => {
-            let layers =
-                layers.iter().flatten().filter(|layer| layer.size > 0).map(Descriptor::layer);
+            let layers = layers
+                .iter()
+                .flatten()
+                .filter(|layer| layer.size > 0)
+                .map(Descriptor::to_layer_blob);
             let layers = check_layer_count(layers.collect::<Result<_, _>>()?)?;
-            Ok(Document::Manifest { config: config.blob()?, layers })
+            Ok(Document::Manifest { config: config.to_blob()?, layers })
         }
-        IndexOrManifest { .. } => Err(Failure::of_job(
+        IndexOrManifest { .. } => Err(ImageFailure::job_error(
             "manifest schema 1 is not supported; push the image again with a current tool",
         )),
     }
 }
 
 /// Selects the image for an architecture. Of several, takes the lowest CPU variant.
-fn choose(manifests: &[Descriptor], architecture: &str) -> Result<Blob, Failure> {
+fn select_by_platform(manifests: &[Descriptor], architecture: &str) -> Result<Blob, ImageFailure> {
     let is_compatible = |manifest: &&Descriptor| {
-        manifest.platform.as_ref().is_none_or(|platform| platform.fits(architecture))
+        manifest.platform.as_ref().is_none_or(|platform| platform.runs_on(architecture))
     };
     let variant = |manifest: &&Descriptor| {
         manifest.platform.as_ref().map(|platform| platform.variant.clone())
     };
     let chosen = manifests.iter().filter(is_compatible).min_by_key(variant);
     let platforms = manifests.iter().filter_map(|manifest| manifest.platform.as_ref());
-    chosen.ok_or_else(|| platform_mismatch(platforms, architecture))?.blob()
+    chosen.ok_or_else(|| platform_mismatch(platforms, architecture))?.to_blob()
 }
 
-fn check_layer_count(layers: Vec<Blob>) -> Result<Vec<Blob>, Failure> {
+fn check_layer_count(layers: Vec<Blob>) -> Result<Vec<Blob>, ImageFailure> {
     match layers.len() {
         1..=IMAGE_LAYERS_MAX => Ok(layers),
-        count => Err(Failure::of_job(format!(
+        count => Err(ImageFailure::job_error(format!(
             "the image has {count} layers; expected 1 to {IMAGE_LAYERS_MAX}"
         ))),
     }
 }
 
 /// Parses the configuration of an image.
-pub(crate) fn config(bytes: &[u8], architecture: &str) -> Result<Config, Failure> {
-    let file: ConfigFile = parse("configuration", bytes)?;
-    if !file.platform.fits(architecture) {
+pub(crate) fn parse_config(bytes: &[u8], architecture: &str) -> Result<ImageConfig, ImageFailure> {
+    let file: ConfigFile = parse_json("configuration", bytes)?;
+    if !file.platform.runs_on(architecture) {
         return Err(platform_mismatch([&file.platform].into_iter(), architecture));
     }
     let RunConfig { env, working_dir, entrypoint, user } = file.config.unwrap_or_default();
@@ -253,11 +258,11 @@ pub(crate) fn config(bytes: &[u8], architecture: &str) -> Result<Config, Failure
             "the image's ENV, ENTRYPOINT and WORKDIR contain a NUL byte or exceed \
              {CONFIG_BYTES_MAX} bytes"
         );
-        return Err(Failure::of_job(message));
+        return Err(ImageFailure::job_error(message));
     }
     let env = env.iter().flatten().filter_map(|variable| variable.split_once('='));
     let workdir = working_dir.as_deref().map(|path| format!("/{}", path.trim_matches('/')));
-    Ok(Config {
+    Ok(ImageConfig {
         env: env.map(|(name, value)| (name.into(), value.into())).collect(),
         workdir: workdir.filter(|path| path != "/"),
         entrypoint: entrypoint.unwrap_or_default(),
@@ -271,7 +276,7 @@ fn select_by_name<T>(
     images: Vec<T>,
     name: Option<&str>,
     names_of: impl Fn(&T) -> Vec<String>,
-) -> Result<Vec<T>, Failure> {
+) -> Result<Vec<T>, ImageFailure> {
     let mut available_names: Vec<String> =
         images.iter().filter_map(|image| names_of(image).pop()).collect();
     available_names.dedup();
@@ -286,7 +291,7 @@ fn select_by_name<T>(
     let available_names: Vec<String> =
         available_names.iter().take(LISTED_NAMES_MAX).map(|name| sanitize(name)).collect();
     if selected.is_empty() {
-        Err(Failure::of_job(format!(
+        Err(ImageFailure::job_error(format!(
             "select an image by appending :NAME; available names: {}",
             if available_names.is_empty() { "none".into() } else { available_names.join(", ") }
         )))
@@ -296,53 +301,59 @@ fn select_by_name<T>(
 }
 
 /// Selects an image from the `index.json` of an OCI layout.
-pub(crate) fn in_layout(bytes: &[u8], name: Option<&str>) -> Result<Digest, Failure> {
-    let index: IndexOrManifest = parse("index.json", bytes)?;
+pub(crate) fn select_in_layout(bytes: &[u8], name: Option<&str>) -> Result<Digest, ImageFailure> {
+    let index: IndexOrManifest = parse_json("index.json", bytes)?;
     let names_of = |manifest: &Descriptor| {
         let annotation = |key: &&str| manifest.annotations.as_ref()?.get(*key).cloned();
         NAME_ANNOTATIONS.iter().filter_map(annotation).collect()
     };
     let selected = select_by_name(index.manifests.unwrap_or_default(), name, names_of)?;
-    Ok(choose(&selected, architecture())?.digest)
+    Ok(select_by_platform(&selected, node_architecture())?.digest)
 }
 
 /// Selects an image from the `manifest.json` of an archive.
-pub(crate) fn in_archive(bytes: &[u8], name: Option<&str>) -> Result<ArchiveImage, Failure> {
+pub(crate) fn select_in_archive(
+    bytes: &[u8],
+    name: Option<&str>,
+) -> Result<ArchiveImage, ImageFailure> {
     let names_of = |image: &ArchiveImage| image.repo_tags.clone().unwrap_or_default();
-    Ok(select_by_name(parse("manifest.json", bytes)?, name, names_of)?.swap_remove(0))
+    Ok(select_by_name(parse_json("manifest.json", bytes)?, name, names_of)?.swap_remove(0))
 }
 
 /// The digest in the name of an archive member, if the name has one.
-fn digest_in(member: &str) -> Option<Digest> {
+fn digest_in_name(member: &str) -> Option<Digest> {
     let name = member.rsplit(['/', ':']).next()?;
     Digest::of_hex(name.split('.').next()?)
 }
 
 impl ArchiveImage {
     /// The image's configuration, whose digest is Docker's image id.
-    pub(crate) fn config(&self) -> Result<Blob, Failure> {
-        let digest = digest_in(&self.config);
+    pub(crate) fn config_blob(&self) -> Result<Blob, ImageFailure> {
+        let digest = digest_in_name(&self.config);
         let digest = digest.ok_or_else(|| {
-            Failure::of_job(
+            ImageFailure::job_error(
                 "the Config file in the archive's manifest.json is not named after its SHA-256 \
                  digest; create the archive with `docker save` 1.10 or later",
             )
         })?;
-        Ok(Blob { digest, size: None, member: Some(self.config.clone()) })
+        Ok(Blob { digest, size: None, archive_member: Some(self.config.clone()) })
     }
 
     /// The image's layers. A layer that is not named after its digest is uncompressed, so its
     /// digest is the diff id in the configuration.
-    pub(crate) fn layers(&self, config: &[u8]) -> Result<Vec<Blob>, Failure> {
-        let file: ConfigFile = parse("configuration", config)?;
+    pub(crate) fn layer_blobs(&self, config: &[u8]) -> Result<Vec<Blob>, ImageFailure> {
+        let file: ConfigFile = parse_json("configuration", config)?;
         let diff_ids = file.rootfs.map_or(Vec::new(), |rootfs| rootfs.diff_ids);
         let layer_blob = |(position, member): (usize, &String)| {
-            let digest = digest_in(member).or_else(|| Digest::parse(diff_ids.get(position)?))?;
-            Some(Blob { digest, size: None, member: Some(member.clone()) })
+            let digest =
+                digest_in_name(member).or_else(|| Digest::parse(diff_ids.get(position)?))?;
+            Some(Blob { digest, size: None, archive_member: Some(member.clone()) })
         };
         let layers = self.layers.iter().enumerate().map(layer_blob).collect::<Option<_>>();
         check_layer_count(layers.ok_or_else(|| {
-            Failure::of_job("the archive has more layers than the image configuration lists")
+            ImageFailure::job_error(
+                "the archive has more layers than the image configuration lists",
+            )
         })?)
     }
 }
@@ -352,17 +363,17 @@ mod tests {
     use super::*;
     use serde_json::{Value, json};
 
-    fn digest(digest_byte: u8) -> Digest {
+    fn test_digest(digest_byte: u8) -> Digest {
         Digest([digest_byte; 32])
     }
 
     fn descriptor(digest_byte: u8, mut fields: Value) -> Value {
-        fields["digest"] = digest(digest_byte).to_string().into();
+        fields["digest"] = test_digest(digest_byte).to_string().into();
         fields["size"] = 5.into();
         fields
     }
 
-    fn bytes(value: &Value) -> Vec<u8> {
+    fn json_bytes(value: &Value) -> Vec<u8> {
         value.to_string().into_bytes()
     }
 
@@ -372,16 +383,16 @@ mod tests {
             let platform = json!({"os": os, "architecture": architecture, "variant": variant});
             descriptor(digest_byte, json!({"platform": platform}))
         };
-        let index = bytes(&json!({"manifests": [
+        let index = json_bytes(&json!({"manifests": [
             platform(1, "windows", "amd64", ""), platform(2, "linux", "amd64", "v4"),
             platform(3, "linux", "amd64", ""), platform(4, "linux", "arm64", "v8"),
             platform(5, "unknown", "unknown", ""),
         ]}));
         for (architecture, digest_byte) in [("amd64", 3), ("arm64", 4)] {
-            let Ok(Document::Index(blob)) = document(&index, architecture) else { panic!() };
-            assert_eq!(blob.digest, digest(digest_byte));
+            let Ok(Document::Index(blob)) = parse_document(&index, architecture) else { panic!() };
+            assert_eq!(blob.digest, test_digest(digest_byte));
         }
-        let message = document(&index, "riscv64").unwrap_err().why;
+        let message = parse_document(&index, "riscv64").unwrap_err().message;
         assert!(message.contains("linux/arm64, but the node is linux/riscv64"), "{message}");
     }
 
@@ -392,25 +403,30 @@ mod tests {
         for layer in layers {
             let manifest =
                 json!({"config": descriptor(1, json!({})), "layers": [descriptor(2, layer)]});
-            assert!(document(&bytes(&manifest), "amd64").unwrap_err().why.contains("elsewhere"));
+            assert!(
+                parse_document(&json_bytes(&manifest), "amd64")
+                    .unwrap_err()
+                    .message
+                    .contains("elsewhere")
+            );
         }
     }
 
     #[test]
     fn archives_are_read_as_old_docker_new_docker_and_crane_write_them() {
-        let config_hex = digest(1).hex();
-        let layer_hex = digest(2).hex();
-        let config = bytes(&json!({"rootfs": {"diff_ids": [digest(9).to_string()]}}));
+        let config_hex = test_digest(1).hex();
+        let layer_hex = test_digest(2).hex();
+        let config = json_bytes(&json!({"rootfs": {"diff_ids": [test_digest(9).to_string()]}}));
         for (config_name, layer, digest_byte) in [
             (format!("{config_hex}.json"), format!("{layer_hex}/layer.tar"), 9),
             (format!("blobs/sha256/{config_hex}"), format!("blobs/sha256/{layer_hex}"), 2),
             (format!("sha256:{config_hex}"), format!("{layer_hex}.tar.gz"), 2),
         ] {
             let manifest_json =
-                bytes(&json!([{"Config": config_name, "RepoTags": null, "Layers": [layer]}]));
-            let image = in_archive(&manifest_json, None).unwrap();
-            assert_eq!(image.config().unwrap().digest, digest(1));
-            assert_eq!(image.layers(&config).unwrap()[0].digest, digest(digest_byte));
+                json_bytes(&json!([{"Config": config_name, "RepoTags": null, "Layers": [layer]}]));
+            let image = select_in_archive(&manifest_json, None).unwrap();
+            assert_eq!(image.config_blob().unwrap().digest, test_digest(1));
+            assert_eq!(image.layer_blobs(&config).unwrap()[0].digest, test_digest(digest_byte));
         }
     }
 
@@ -418,13 +434,19 @@ mod tests {
     fn one_of_several_images_in_an_archive_is_selected_by_name() {
         let tagged_image = |tag: &str| json!({"Config": tag, "RepoTags": [tag], "Layers": []});
         let manifest_json =
-            bytes(&json!([tagged_image("docker.io/library/a:1"), tagged_image("b:2")]));
+            json_bytes(&json!([tagged_image("docker.io/library/a:1"), tagged_image("b:2")]));
         assert_eq!(
-            in_archive(&manifest_json, Some("a:1")).unwrap().config,
+            select_in_archive(&manifest_json, Some("a:1")).unwrap().config,
             "docker.io/library/a:1"
         );
         for name in [None, Some("c")] {
-            assert!(in_archive(&manifest_json, name).err().unwrap().why.ends_with("a:1, b:2"));
+            assert!(
+                select_in_archive(&manifest_json, name)
+                    .err()
+                    .unwrap()
+                    .message
+                    .ends_with("a:1, b:2")
+            );
         }
     }
 }

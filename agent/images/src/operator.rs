@@ -1,10 +1,10 @@
 //! Operator actions on a node's images: `yard image`, and preloading for the pool.
 
 use crate::limits::IMAGE_DOCUMENT_BYTES_MAX;
-use crate::reader::Request;
+use crate::reader::ReaderRequest;
 use crate::records::Record;
-use crate::source::{Source, as_user};
-use crate::{Failure, Images, Login, Pull, Requester, blocking, lock};
+use crate::source::{Source, file_reader_setup};
+use crate::{ImageFailure, ImagePull, Images, RegistryCredentials, Requester, lock, run_blocking};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
@@ -12,13 +12,13 @@ use std::time::{Duration, UNIX_EPOCH};
 use tokio::time::interval;
 use yard_agent_base::cache;
 use yard_common::image::{Digest, Local, Reference, Remote};
-use yard_core::launch::Pull as Policy;
+use yard_core::launch::PullPolicy as Policy;
 use yard_core::locality::LocalityKey;
 
 /// The interval between progress reports.
 const REPORT_INTERVAL: Duration = Duration::from_millis(250);
 /// The shortest digest prefix that may identify an image, in hex digits.
-const DIGITS_MIN: usize = 6;
+const DIGEST_PREFIX_DIGITS_MIN: usize = 6;
 
 /// An image on the node.
 #[derive(Debug)]
@@ -28,28 +28,28 @@ pub struct ImageInfo {
     /// The digest that the reference resolved to.
     pub digest: String,
     /// The number of its layers.
-    pub layers: u32,
+    pub layer_count: u32,
     /// Its size on disk, including layers that it shares with other images.
     pub size_bytes: u64,
     /// When it was last used, in milliseconds since 1970; 0 if unknown.
-    pub used_wall_ms: u64,
+    pub last_used_wall_ms: u64,
     /// Whether a job on the node uses it.
-    pub in_use: bool,
+    pub is_in_use: bool,
     /// Whether it is on the pool's preload list.
-    pub preloaded: bool,
+    pub is_preloaded: bool,
 }
 
 /// Pulls an image for all jobs, with the cluster's credentials for its registry. `report_progress`
 /// receives the completed and the total bytes.
-pub async fn pull_for_all(
+pub async fn pull_for_all_jobs(
     images: &Arc<Images>,
     remote: Remote,
-    credentials: Option<Login>,
+    credentials: Option<RegistryCredentials>,
     report_progress: impl Fn(u64, u64),
-) -> Result<Digest, Failure> {
+) -> Result<Digest, ImageFailure> {
     let requester = Requester::of_node(credentials, Policy::Always);
     let reference = Reference::Registry(remote);
-    let mut pull = Pull::new(images, reference.clone(), requester).of_node();
+    let mut pull = ImagePull::new(images, reference.clone(), requester).for_node();
     let progress = Arc::clone(&pull.progress);
     let mut ticks = interval(REPORT_INTERVAL);
     let mut pulling = std::pin::pin!(async {
@@ -65,7 +65,7 @@ pub async fn pull_for_all(
             }
         }
     };
-    let largest_layer_path = images.store.path(&image.largest);
+    let largest_layer_path = images.store.entry_path(&image.largest_layer_key);
     cache::record_locality_key(
         &images.paths,
         LocalityKey::of_image(&reference, ""),
@@ -81,12 +81,17 @@ pub async fn pull_for_all(
 pub async fn check_remote(
     images: &Arc<Images>,
     remote: &Remote,
-    credentials: Option<Login>,
-) -> Result<(), Failure> {
+    credentials: Option<RegistryCredentials>,
+) -> Result<(), ImageFailure> {
     let tag_or_digest = remote.digest.map_or(remote.tag.clone(), |digest| digest.to_string());
     let requester = Requester::of_node(credentials, Policy::Always);
     let source = Source::new(images, Reference::Registry(remote.clone()), requester);
-    let replies = source.ask(&Request::Digest(remote.repository.clone(), tag_or_digest)).await?;
+    let replies = source
+        .request_from_reader(&ReaderRequest::ResolveDigest(
+            remote.repository.clone(),
+            tag_or_digest,
+        ))
+        .await?;
     replies.read_to_end(IMAGE_DOCUMENT_BYTES_MAX).await.map(drop)
 }
 
@@ -94,16 +99,21 @@ pub async fn check_remote(
 ///
 /// # Errors
 /// If it is missing, or its storage fails.
-pub async fn check_file(images: &Images, file: &Local) -> Result<(), Failure> {
-    let replies = images.readers.ask(&as_user(None), &Request::Exists(file.path.clone())).await?;
+pub async fn check_file(images: &Images, file: &Local) -> Result<(), ImageFailure> {
+    let replies = images
+        .readers
+        .send_request(&file_reader_setup(None), &ReaderRequest::CheckFileExists(file.path.clone()))
+        .await?;
     replies.read_to_end(IMAGE_DOCUMENT_BYTES_MAX).await.map(drop)
 }
 
 impl Images {
     /// The records of the images that are completely cached.
     fn complete_records(&self) -> Vec<Record> {
-        let mut records = self.records.all();
-        records.retain(|record| record.image.keys().iter().all(|key| self.store.has(key)));
+        let mut records = self.records.read_all();
+        records.retain(|record| {
+            record.image.cache_keys().iter().all(|key| self.store.is_complete(key))
+        });
         records
     }
 
@@ -112,44 +122,47 @@ impl Images {
     pub fn protected_entries(&self) -> Vec<PathBuf> {
         // Read the pulls' keys before the records: a pull that finishes in between has written its
         // record.
-        let keys_by_pull: Vec<_> = lock(&self.held).iter().filter_map(Weak::upgrade).collect();
+        let keys_by_pull: Vec<_> =
+            lock(&self.claimed_keys).iter().filter_map(Weak::upgrade).collect();
         let mut keys: Vec<String> =
             keys_by_pull.iter().flat_map(|keys| lock(keys).clone()).collect();
-        let preloaded_references = self.wanted.references();
+        let preloaded_references = self.preload_list.qualified_references();
         if !preloaded_references.is_empty() {
-            let records = self.records.all().into_iter();
+            let records = self.records.read_all().into_iter();
             let records = records.filter(|record| preloaded_references.contains(&record.reference));
-            keys.extend(records.flat_map(|record| record.image.keys()));
+            keys.extend(records.flat_map(|record| record.image.cache_keys()));
         }
-        keys.iter().map(|key| self.store.path(key)).collect()
+        keys.iter().map(|key| self.store.entry_path(key)).collect()
     }
 
     fn is_preloaded(&self, record: &Record) -> bool {
-        self.wanted.references().contains(&record.reference)
+        self.preload_list.qualified_references().contains(&record.reference)
     }
 }
 
 /// The images that the node has.
-pub async fn list(
+pub async fn list_images(
     images: Arc<Images>,
     cache: Arc<cache::CacheManager>,
-) -> Result<Vec<ImageInfo>, Failure> {
-    blocking(move || {
-        let keys_in_use = cache::in_use(&images.paths)?;
-        let entry_bytes = |key: &String| cache.bytes_of(&images.store.path(key));
+) -> Result<Vec<ImageInfo>, ImageFailure> {
+    run_blocking(move || {
+        let keys_in_use = cache::keys_in_use(&images.paths)?;
+        let entry_bytes = |key: &String| cache.entry_bytes(&images.store.entry_path(key));
         let describe = |record: Record| {
-            let keys = record.image.keys();
+            let keys = record.image.cache_keys();
             // The first entry belongs to this image alone, whereas layers may be shared.
             let own_key = &keys[0];
-            let last_used =
-                images.store.used(own_key).and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+            let last_used = images
+                .store
+                .last_used_at(own_key)
+                .and_then(|time| time.duration_since(UNIX_EPOCH).ok());
             let image = ImageInfo {
                 digest: record.image.digest.to_string(),
-                layers: u32::try_from(record.image.layers.len()).unwrap_or(u32::MAX),
+                layer_count: u32::try_from(record.image.layer_keys.len()).unwrap_or(u32::MAX),
                 size_bytes: keys.iter().map(entry_bytes).sum(),
-                used_wall_ms: last_used.map_or(0, |since_epoch| since_epoch.as_secs() * 1_000),
-                in_use: keys_in_use.contains(own_key),
-                preloaded: images.is_preloaded(&record),
+                last_used_wall_ms: last_used.map_or(0, |since_epoch| since_epoch.as_secs() * 1_000),
+                is_in_use: keys_in_use.contains(own_key),
+                is_preloaded: images.is_preloaded(&record),
                 reference: record.reference,
             };
             // The map sorts the images, and merges the records of one image for different
@@ -164,16 +177,16 @@ pub async fn list(
 
 /// Removes an image from the node. `name` is a reference or a digest prefix. Returns the number of
 /// bytes freed.
-pub async fn remove(
+pub async fn remove_image(
     images: Arc<Images>,
     cache: Arc<cache::CacheManager>,
     node: String,
     name: String,
-) -> Result<u64, Failure> {
-    blocking(move || {
+) -> Result<u64, ImageFailure> {
+    run_blocking(move || {
         let full_reference = name.parse::<Reference>().ok().map(|reference| reference.to_string());
         let digest_prefix = Some(name.trim_start_matches("sha256:"))
-            .filter(|digest_prefix| digest_prefix.len() >= DIGITS_MIN);
+            .filter(|digest_prefix| digest_prefix.len() >= DIGEST_PREFIX_DIGITS_MIN);
         let matches_name = |record: &Record| {
             full_reference.as_ref() == Some(&record.reference)
                 || digest_prefix.is_some_and(|digest_prefix| {
@@ -182,33 +195,33 @@ pub async fn remove(
         };
         let (selected, other_records): (Vec<_>, Vec<_>) =
             images.complete_records().into_iter().partition(matches_name);
-        let keys_in_use = cache::in_use(&images.paths)?;
+        let keys_in_use = cache::keys_in_use(&images.paths)?;
         if selected.is_empty() {
             let message = format!("not cached on {node}; see `yard image ls --node {node}`");
-            return Err(Failure::of_job(message));
+            return Err(ImageFailure::job_error(message));
         }
         // An image's first cache entry belongs to it alone, whereas layers may be shared.
-        if selected.iter().any(|record| keys_in_use.contains(&record.image.keys()[0])) {
+        if selected.iter().any(|record| keys_in_use.contains(&record.image.cache_keys()[0])) {
             let message = format!("in use by a job on {node}; wait for the job to finish");
-            return Err(Failure::of_node(message));
+            return Err(ImageFailure::node_error(message));
         }
         if selected.iter().any(|record| images.is_preloaded(record)) {
             let message =
                 format!("preloaded by the pool of {node}; change the pool's --preload first");
-            return Err(Failure::of_node(message));
+            return Err(ImageFailure::node_error(message));
         }
         let keys_of = |records: &[Record]| -> BTreeSet<String> {
-            records.iter().flat_map(|record| record.image.keys()).collect()
+            records.iter().flat_map(|record| record.image.cache_keys()).collect()
         };
         selected
             .iter()
-            .for_each(|record| images.records.remove(&record.reference, &record.allowed));
+            .for_each(|record| images.records.remove(&record.reference, &record.grantee));
         let mut freed_bytes = 0;
         let should_continue = || true;
-        let _marker_guard = images.store.marking();
+        let _marker_guard = images.store.lock_marker_rewrites();
         for key in keys_of(&selected).difference(&keys_of(&other_records)) {
-            let path = images.store.path(key);
-            let bytes = cache.bytes_of(&path);
+            let path = images.store.entry_path(key);
+            let bytes = cache.entry_bytes(&path);
             freed_bytes += if cache.evict(&path, &should_continue)? { bytes } else { 0 };
         }
         Ok(freed_bytes)

@@ -57,7 +57,7 @@ impl PreloadList {
     }
 
     /// The fully qualified references, in the form that image records use.
-    pub(crate) fn references(&self) -> Vec<String> {
+    pub(crate) fn qualified_references(&self) -> Vec<String> {
         let qualify = |text: String| Some(text.parse::<Reference>().ok()?.to_string());
         self.current().into_iter().filter_map(qualify).collect()
     }

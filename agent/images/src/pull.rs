@@ -1,14 +1,14 @@
 //! Pulls an image: resolves its reference to a digest, and then fetches its documents and layers.
 
-use crate::layer::{self, PullProgress, Slot};
+use crate::layer::{self, FetchState, PullProgress};
 use crate::limits::IMAGE_DOCUMENT_BYTES_MAX;
-use crate::manifest::{self, Blob, Config, Document, architecture};
-use crate::pulled::Pulled;
-use crate::reader::Request;
+use crate::manifest::{self, Blob, Document, ImageConfig, node_architecture};
+use crate::pulled::PulledImage;
+use crate::reader::ReaderRequest;
 use crate::records::Record;
-use crate::source::{Part, Requester, RetryBudget, Source, as_user};
-use crate::unpack::{patch_keys, patch_layers};
-use crate::{Blame, Failure, Images, blocking, lock};
+use crate::source::{BlobRole, Requester, RetryBudget, Source, file_reader_setup};
+use crate::unpack::{create_patches, patch_keys};
+use crate::{Blame, ImageFailure, Images, lock, run_blocking};
 use futures_util::future::try_join_all;
 use std::collections::BTreeSet;
 use std::fs::OpenOptions;
@@ -20,35 +20,35 @@ use yard_agent_base::disk;
 use yard_agent_sys::Identity;
 use yard_common::image::{Digest, Format, Local, Reference, Remote};
 use yard_core::agent::AssignmentId;
-use yard_core::launch::Pull as Policy;
+use yard_core::launch::PullPolicy as Policy;
 use yard_runtime::digest::Sha256;
 
 /// How many nested indexes may lead to a manifest.
-const INDEXES_MAX: usize = 3;
+const NESTED_INDEXES_MAX: usize = 3;
 
 /// The pull of one image for one requester.
-pub struct Pull<'a> {
+pub struct ImagePull<'a> {
     source: Source<'a>,
     /// The file that lists the cache entries in use, which protects them from eviction. Only the
     /// pull of an assignment has one.
-    claims: Option<PathBuf>,
+    claims_file: Option<PathBuf>,
     /// The same list in memory, for a pull without an assignment.
-    held: Arc<Mutex<Vec<String>>>,
+    claimed_keys: Arc<Mutex<Vec<String>>>,
     pub(crate) progress: Arc<PullProgress>,
     /// For an image file: its size, inode and timestamps, by which changes are detected.
-    stamp: String,
+    file_stamp: String,
     /// Keeps the digest of the image file available to concurrent pulls until it is recorded.
-    hashed: Option<Arc<Slot>>,
+    hash_state: Option<Arc<FetchState>>,
     /// Whether peers must be bypassed: they are waiting for this node to resolve the image, so they
     /// have nothing to serve yet.
-    bypass_peers: bool,
+    should_bypass_peers: bool,
     /// The cache keys of the documents that were read so far.
-    documents: Vec<String>,
+    document_keys: Vec<String>,
     /// Whether the node's copy is used without the registry's confirmation. If so, no grant of
     /// access is recorded.
     is_unconfirmed: bool,
     /// Whether this node resolved the reference, rather than another node or an earlier attempt.
-    is_resolved: bool,
+    is_resolved_locally: bool,
     /// A note for the user on why the digest may differ from the registry's current one.
     pub note: Option<String>,
 }
@@ -64,60 +64,63 @@ struct PlatformManifest {
 
 impl Images {
     /// Reads a small file with the permissions of a user.
-    pub async fn read_as(
+    pub async fn read_file_as(
         &self,
         identity: Option<&Identity>,
         path: String,
-    ) -> Result<Vec<u8>, Failure> {
-        let replies = self.readers.ask(&as_user(identity), &Request::File(path, None)).await?;
+    ) -> Result<Vec<u8>, ImageFailure> {
+        let replies = self
+            .readers
+            .send_request(&file_reader_setup(identity), &ReaderRequest::ReadFile(path, None))
+            .await?;
         replies.read_to_end(IMAGE_DOCUMENT_BYTES_MAX).await
     }
 }
 
-impl<'a> Pull<'a> {
+impl<'a> ImagePull<'a> {
     /// The grantee names in image records whose access applies to all jobs: that of anonymous
     /// pulls, and that of the cluster's credentials.
-    pub const SHARED_LOGIN_NAMES: [&'static str; 2] = ["", "cluster"];
+    pub const SHARED_GRANTEE_NAMES: [&'static str; 2] = ["", "cluster"];
 
     /// Prepares a pull; nothing is fetched yet.
     pub fn new(
         images: &'a Arc<Images>,
         reference: Reference,
         requester: Requester<'a>,
-    ) -> Pull<'a> {
+    ) -> ImagePull<'a> {
         let source = Source::new(images, reference, requester);
         let progress = Arc::default();
-        Pull {
+        ImagePull {
             source,
-            claims: None,
-            held: Arc::default(),
+            claims_file: None,
+            claimed_keys: Arc::default(),
             progress,
-            stamp: String::new(),
-            hashed: None,
-            bypass_peers: false,
-            documents: Vec::new(),
+            file_stamp: String::new(),
+            hash_state: None,
+            should_bypass_peers: false,
+            document_keys: Vec::new(),
             is_unconfirmed: false,
-            is_resolved: false,
+            is_resolved_locally: false,
             note: None,
         }
     }
 
     /// Makes this the pull of an assignment, which lists the cache entries that it uses in
     /// `claims_file`.
-    pub fn for_assignment(self, id: AssignmentId, claims_file: PathBuf) -> Pull<'a> {
+    pub fn for_assignment(self, id: AssignmentId, claims_file: PathBuf) -> ImagePull<'a> {
         let mut pull_progress = lock(&self.source.images().pull_progress);
         pull_progress.retain(|_, progress| progress.strong_count() > 0);
         pull_progress.insert(id, Arc::downgrade(&self.progress));
         drop(pull_progress);
-        Pull { claims: Some(claims_file), ..self }
+        ImagePull { claims_file: Some(claims_file), ..self }
     }
 
     /// Makes this a pull for an operator or a pool. Its first layers are protected from eviction
     /// while the others download.
-    pub(crate) fn of_node(self) -> Pull<'a> {
-        let mut keys_by_pull = lock(&self.source.images().held);
+    pub(crate) fn for_node(self) -> ImagePull<'a> {
+        let mut keys_by_pull = lock(&self.source.images().claimed_keys);
         keys_by_pull.retain(|keys| keys.strong_count() > 0);
-        keys_by_pull.push(Arc::downgrade(&self.held));
+        keys_by_pull.push(Arc::downgrade(&self.claimed_keys));
         drop(keys_by_pull);
         self
     }
@@ -125,18 +128,18 @@ impl<'a> Pull<'a> {
     /// If the node's record for the tag has another digest, pins the reference to `digest`, which
     /// it resolved to earlier. The pull then does not overwrite that newer record.
     pub fn pin_digest(&mut self, digest: Digest) {
-        let has_tag_moved = self.record().is_some_and(|record| record.image.digest != digest);
+        let has_tag_moved = self.read_record().is_some_and(|record| record.image.digest != digest);
         if has_tag_moved && let Reference::Registry(remote) = &mut self.source.reference {
             remote.digest = Some(digest);
         }
     }
 
     /// The node's record of this reference for the requester, if there is one.
-    fn record(&self) -> Option<Record> {
+    fn read_record(&self) -> Option<Record> {
         let Source { reference, requester, .. } = &self.source;
         let records = &self.source.images().records;
         let reference = reference.to_string();
-        requester.names().find_map(|name| records.get(&reference, name))
+        requester.grantee_names().find_map(|name| records.get(&reference, name))
     }
 
     /// The name under which the grant of access is recorded. A digest from another node proves
@@ -144,24 +147,34 @@ impl<'a> Pull<'a> {
     /// that case, the grant is recorded only for the job's workspace.
     fn grantee(&self, previous_record: Option<&Record>) -> String {
         let requester = &self.source.requester;
-        let has_access = self.is_resolved
-            || previous_record.is_some_and(|record| record.allowed == requester.name);
-        requester.workspace.as_ref().filter(|_| !has_access).unwrap_or(&requester.name).clone()
+        let has_access = self.is_resolved_locally
+            || previous_record.is_some_and(|record| record.grantee == requester.grantee_name);
+        requester
+            .workspace_grantee_name
+            .as_ref()
+            .filter(|_| !has_access)
+            .unwrap_or(&requester.grantee_name)
+            .clone()
     }
 
-    async fn request_text(&self, request: &Request) -> Result<String, Failure> {
-        let bytes = self.source.ask(request).await?.read_to_end(IMAGE_DOCUMENT_BYTES_MAX).await?;
+    async fn request_text(&self, request: &ReaderRequest) -> Result<String, ImageFailure> {
+        let bytes = self
+            .source
+            .request_from_reader(request)
+            .await?
+            .read_to_end(IMAGE_DOCUMENT_BYTES_MAX)
+            .await?;
         Ok(String::from_utf8_lossy(&bytes).into_owned())
     }
 
-    async fn digest(&self, request: &Request) -> Result<Digest, Failure> {
+    async fn request_digest(&self, request: &ReaderRequest) -> Result<Digest, ImageFailure> {
         let digest = Digest::parse(&self.request_text(request).await?);
-        digest.ok_or_else(|| Failure::of_job("the image digest is not SHA-256"))
+        digest.ok_or_else(|| ImageFailure::job_error("the image digest is not SHA-256"))
     }
 
     /// Resolves the reference to its current digest, with the requester's credentials.
-    pub async fn resolve(&mut self) -> Result<Digest, Failure> {
-        self.is_resolved = true;
+    pub async fn resolve(&mut self) -> Result<Digest, ImageFailure> {
+        self.is_resolved_locally = true;
         match self.source.reference.clone() {
             Reference::Registry(remote) => self.resolve_remote(&remote).await,
             Reference::File(file) => self.resolve_file(&file).await,
@@ -171,17 +184,23 @@ impl<'a> Pull<'a> {
     /// The digest for a later attempt of a job, whose previous attempt was granted
     /// `previous_digest`. That grant remains valid: the registry is contacted only if the node
     /// lacks the image.
-    pub async fn resume(&mut self, previous_digest: Digest) -> Result<Digest, Failure> {
+    pub async fn resolve_for_later_attempt(
+        &mut self,
+        previous_digest: Digest,
+    ) -> Result<Digest, ImageFailure> {
         let Reference::Registry(remote) = self.source.reference.clone() else {
             return self.resolve().await;
         };
         if remote.digest.is_some() {
             return Ok(previous_digest);
         }
-        let request = Request::Digest(remote.repository, previous_digest.to_string());
+        let request = ReaderRequest::ResolveDigest(remote.repository, previous_digest.to_string());
         // Registries delete images that have lost their tag. Fetching reports other failures.
         let is_gone = !self.is_cached(previous_digest).await
-            && self.digest(&request).await.is_err_and(|failure| failure.blame == Blame::Job);
+            && self
+                .request_digest(&request)
+                .await
+                .is_err_and(|failure| failure.blame == Blame::Job);
         if is_gone {
             let digest = self.resolve().await?;
             self.note = Some(format!(
@@ -197,7 +216,7 @@ impl<'a> Pull<'a> {
 
     /// Prepares to fetch the digest of a previous attempt. If the image is cached, the registry
     /// does not confirm the access, so no grant is recorded for other jobs.
-    pub async fn keep_earlier(&mut self, digest: Digest) {
+    pub async fn reuse_previous_digest(&mut self, digest: Digest) {
         self.is_unconfirmed = self.is_cached(digest).await;
         self.pin_digest(digest);
     }
@@ -207,28 +226,30 @@ impl<'a> Pull<'a> {
         let images = self.source.images();
         let reference = self.source.reference.clone();
         let mut offline_pull =
-            Pull::new(images, reference, Requester::of_node(None, Policy::Never));
-        let Ok(PlatformManifest { config, layers, .. }) = offline_pull.manifest(digest).await
+            ImagePull::new(images, reference, Requester::of_node(None, Policy::Never));
+        let Ok(PlatformManifest { config, layers, .. }) = offline_pull.load_manifest(digest).await
         else {
             return false;
         };
-        let is_stored =
-            |role, blob: &Blob| images.store.has(&offline_pull.source.key(role, blob.digest));
-        is_stored(Part::Config, &config) && layers.iter().all(|layer| is_stored(Part::Layer, layer))
+        let is_stored = |role, blob: &Blob| {
+            images.store.is_complete(&offline_pull.source.cache_key(role, blob.digest))
+        };
+        is_stored(BlobRole::Config, &config)
+            && layers.iter().all(|layer| is_stored(BlobRole::Layer, layer))
     }
 
-    async fn resolve_remote(&mut self, remote: &Remote) -> Result<Digest, Failure> {
-        let policy = self.source.requester.pull;
+    async fn resolve_remote(&mut self, remote: &Remote) -> Result<Digest, ImageFailure> {
+        let policy = self.source.requester.pull_policy;
         if policy == Policy::Never
             && let Some(digest) = self.previously_granted(remote).await?
         {
             return Ok(digest);
         }
         let tag_or_digest = remote.digest.map_or(remote.tag.clone(), |digest| digest.to_string());
-        let request = Request::Digest(remote.repository.clone(), tag_or_digest);
+        let request = ReaderRequest::ResolveDigest(remote.repository.clone(), tag_or_digest);
         let mut retries = RetryBudget::new();
         loop {
-            let failure = match self.digest(&request).await {
+            let failure = match self.request_digest(&request).await {
                 Ok(digest) => {
                     return match self.verify_access(remote, remote.digest.unwrap_or(digest)).await {
                         // Docker Hub still resolves tags when its rate limit blocks pulls.
@@ -245,7 +266,7 @@ impl<'a> Pull<'a> {
                 let Source { reference, requester, .. } = &self.source;
                 let records = &self.source.images().records;
                 requester
-                    .names()
+                    .grantee_names()
                     .for_each(|grantee| records.remove(&reference.to_string(), grantee));
             } else if let Some(digest) = self.fall_back_to_cache(remote, &failure).await? {
                 return Ok(digest);
@@ -258,35 +279,43 @@ impl<'a> Pull<'a> {
     async fn fall_back_to_cache(
         &mut self,
         remote: &Remote,
-        failure: &Failure,
-    ) -> Result<Option<Digest>, Failure> {
-        if (failure.blame, self.source.requester.pull) != (Blame::Source, Policy::Missing) {
+        failure: &ImageFailure,
+    ) -> Result<Option<Digest>, ImageFailure> {
+        if (failure.blame, self.source.requester.pull_policy) != (Blame::Source, Policy::Missing) {
             return Ok(None);
         }
         let cached_digest = self.previously_granted(remote).await?;
         self.is_unconfirmed = cached_digest.is_some();
-        self.note = cached_digest.map(|_| format!("{}; using the node's copy", failure.why));
+        self.note = cached_digest.map(|_| format!("{}; using the node's copy", failure.message));
         Ok(cached_digest)
     }
 
     /// Verifies, once per set of credentials, that the repository grants access to every blob of an
     /// image. A registry may accept a manifest unchecked, which could then name private layers that
     /// nodes have cached.
-    async fn verify_access(&mut self, remote: &Remote, digest: Digest) -> Result<Digest, Failure> {
-        if self.record().is_some_and(|record| record.image.digest == digest) {
+    async fn verify_access(
+        &mut self,
+        remote: &Remote,
+        digest: Digest,
+    ) -> Result<Digest, ImageFailure> {
+        if self.read_record().is_some_and(|record| record.image.digest == digest) {
             return Ok(digest);
         }
-        self.bypass_peers = true;
-        let PlatformManifest { nested_digests, config, layers } = self.manifest(digest).await?;
-        self.bypass_peers = false;
+        self.should_bypass_peers = true;
+        let PlatformManifest { nested_digests, config, layers } =
+            self.load_manifest(digest).await?;
+        self.should_bypass_peers = false;
         let repository = || remote.repository.clone();
         let blob_digests =
             layers.iter().chain([&config]).map(|blob| blob.digest.to_string()).collect();
-        let manifest_requests =
-            nested_digests.iter().map(|child| Request::Digest(repository(), child.to_string()));
-        for request in
-            manifest_requests.chain([Request::Has(repository(), digest.to_string(), blob_digests)])
-        {
+        let manifest_requests = nested_digests
+            .iter()
+            .map(|child| ReaderRequest::ResolveDigest(repository(), child.to_string()));
+        for request in manifest_requests.chain([ReaderRequest::CheckBlobs(
+            repository(),
+            digest.to_string(),
+            blob_digests,
+        )]) {
             let mut retries = RetryBudget::new();
             while let Err(failure) = self.request_text(&request).await {
                 retries.wait_or_fail(failure).await?;
@@ -297,11 +326,11 @@ impl<'a> Pull<'a> {
 
     /// The digest of a fully cached image that the registry last granted to this requester, or to
     /// credentials that all jobs may use.
-    async fn previously_granted(&self, remote: &Remote) -> Result<Option<Digest>, Failure> {
+    async fn previously_granted(&self, remote: &Remote) -> Result<Option<Digest>, ImageFailure> {
         let images = Arc::clone(self.source.images());
         let remote = remote.clone();
-        let grantee_names: Vec<String> = self.source.requester.names().cloned().collect();
-        blocking(move || {
+        let grantee_names: Vec<String> = self.source.requester.grantee_names().cloned().collect();
+        run_blocking(move || {
             let is_granted = |record: &&Record| {
                 let Ok(Reference::Registry(recorded)) = record.reference.parse() else {
                     return false;
@@ -312,39 +341,44 @@ impl<'a> Pull<'a> {
                 };
                 matches_reference
                     && (&recorded.host, &recorded.repository) == (&remote.host, &remote.repository)
-                    && (grantee_names.contains(&record.allowed)
-                        || Pull::SHARED_LOGIN_NAMES.contains(&&*record.allowed))
-                    && record.image.keys().iter().all(|key| images.store.has(key))
+                    && (grantee_names.contains(&record.grantee)
+                        || ImagePull::SHARED_GRANTEE_NAMES.contains(&&*record.grantee))
+                    && record.image.cache_keys().iter().all(|key| images.store.is_complete(key))
             };
-            let records = images.records.all();
+            let records = images.records.read_all();
             // The first name is that of the requester's own credentials, whose record is preferred.
             let best_record = records
                 .iter()
                 .filter(is_granted)
-                .max_by_key(|record| record.allowed == grantee_names[0]);
+                .max_by_key(|record| record.grantee == grantee_names[0]);
             Ok(best_record.map(|record| record.image.digest))
         })
         .await
     }
 
-    async fn resolve_file(&mut self, file: &Local) -> Result<Digest, Failure> {
-        self.stamp = self.request_text(&Request::Stamp(file.path.clone())).await?;
-        if let Some(record) = self.record().filter(|record| record.stamp == self.stamp) {
+    async fn resolve_file(&mut self, file: &Local) -> Result<Digest, ImageFailure> {
+        self.file_stamp =
+            self.request_text(&ReaderRequest::ReadFileStamp(file.path.clone())).await?;
+        if let Some(record) =
+            self.read_record().filter(|record| record.file_stamp == self.file_stamp)
+        {
             return Ok(record.image.digest);
         }
         match file.format {
             Format::Squashfs => {
                 // The tasks of an array start concurrently, and the file is hashed only once.
-                let hash_key = format!("{} {} {}", self.source.scope(), self.stamp, file.path);
-                let fetch_state = self.source.images().slots.of(&hash_key);
-                self.hashed = Some(Arc::clone(&fetch_state));
-                let request = Request::Hash(file.path.clone());
-                fetch_state.digest.get_or_try_init(|| self.digest(&request)).await.copied()
+                let hash_key =
+                    format!("{} {} {}", self.source.cache_scope(), self.file_stamp, file.path);
+                let fetch_state = self.source.images().fetch_states.get_or_create(&hash_key);
+                self.hash_state = Some(Arc::clone(&fetch_state));
+                let request = ReaderRequest::HashFile(file.path.clone());
+                fetch_state.digest.get_or_try_init(|| self.request_digest(&request)).await.copied()
             }
-            Format::DockerArchive => Ok(self.saved(file).await?.config()?.digest),
+            Format::DockerArchive => Ok(self.read_archive_image(file).await?.config_blob()?.digest),
             Format::Oci => {
-                let index_request = Request::File(file.path.clone(), Some("index.json".into()));
-                manifest::in_layout(
+                let index_request =
+                    ReaderRequest::ReadFile(file.path.clone(), Some("index.json".into()));
+                manifest::select_in_layout(
                     self.request_text(&index_request).await?.as_bytes(),
                     file.name.as_deref(),
                 )
@@ -353,66 +387,78 @@ impl<'a> Pull<'a> {
     }
 
     /// Selects the requested image from the `manifest.json` of a `docker save` archive.
-    async fn saved(&self, file: &Local) -> Result<manifest::ArchiveImage, Failure> {
-        let request = Request::File(file.path.clone(), Some("manifest.json".into()));
-        manifest::in_archive(self.request_text(&request).await?.as_bytes(), file.name.as_deref())
+    async fn read_archive_image(
+        &self,
+        file: &Local,
+    ) -> Result<manifest::ArchiveImage, ImageFailure> {
+        let request = ReaderRequest::ReadFile(file.path.clone(), Some("manifest.json".into()));
+        manifest::select_in_archive(
+            self.request_text(&request).await?.as_bytes(),
+            file.name.as_deref(),
+        )
     }
 
     /// Fetches the missing parts of an image that the requester is allowed to use.
-    pub async fn fetch(&mut self, digest: Digest) -> Result<Pulled, Failure> {
-        let previous_record = self.record();
+    pub async fn fetch(&mut self, digest: Digest) -> Result<PulledImage, ImageFailure> {
+        let previous_record = self.read_record();
         let recorded_image = previous_record
             .clone()
             .map(|record| record.image)
             .filter(|image| image.digest == digest);
         let image = match recorded_image {
-            Some(image) if self.claim(image.keys()).await?.is_empty() => image,
+            Some(image) if self.claim_entries(image.cache_keys()).await?.is_empty() => image,
             _ => self.fetch_missing(digest).await?,
         };
         let Source { reference, requester, .. } = &self.source;
         let reference = reference.to_string();
         let grantee = self.grantee(previous_record.as_ref());
-        let record =
-            Record { reference, allowed: grantee, stamp: self.stamp.clone(), image: image.clone() };
+        let record = Record {
+            reference,
+            grantee,
+            file_stamp: self.file_stamp.clone(),
+            image: image.clone(),
+        };
         // Without contacting the registry, the node has learned no new grant to record.
-        let has_contacted_source = !self.source.is_remote() || requester.pull != Policy::Never;
+        let has_contacted_source =
+            !self.source.is_remote() || requester.pull_policy != Policy::Never;
         if previous_record.as_ref() != Some(&record) && has_contacted_source && !self.is_unconfirmed
         {
             let images = Arc::clone(self.source.images());
-            blocking(move || Ok(images.records.put(&record)?)).await?;
+            run_blocking(move || Ok(images.records.put(&record)?)).await?;
         }
         Ok(image)
     }
 
-    async fn fetch_missing(&mut self, digest: Digest) -> Result<Pulled, Failure> {
-        self.documents.clear();
+    async fn fetch_missing(&mut self, digest: Digest) -> Result<PulledImage, ImageFailure> {
+        self.document_keys.clear();
         let image = match self.source.reference.clone() {
             Reference::File(file) if file.format == Format::Squashfs => {
                 self.unsquash(&file, digest).await?
             }
             Reference::File(file) if file.format == Format::DockerArchive => {
-                let archive_image = self.saved(&file).await?;
-                let config = self.document(&archive_image.config()?, Part::Config).await?;
-                self.layers(digest, &config, archive_image.layers(&config)?).await?
+                let archive_image = self.read_archive_image(&file).await?;
+                let config =
+                    self.load_document(&archive_image.config_blob()?, BlobRole::Config).await?;
+                self.fetch_layers(digest, &config, archive_image.layer_blobs(&config)?).await?
             }
             Reference::File(_) | Reference::Registry(_) => {
-                let PlatformManifest { config, layers, .. } = self.manifest(digest).await?;
-                let config = self.document(&config, Part::Config).await?;
-                self.layers(digest, &config, layers).await?
+                let PlatformManifest { config, layers, .. } = self.load_manifest(digest).await?;
+                let config = self.load_document(&config, BlobRole::Config).await?;
+                self.fetch_layers(digest, &config, layers).await?
             }
         };
-        self.source.images().store.flush_in_background(image.keys());
+        self.source.images().store.flush_in_background(image.cache_keys());
         Ok(image)
     }
 
     /// Follows indexes to the manifest for this node's platform.
-    async fn manifest(&mut self, digest: Digest) -> Result<PlatformManifest, Failure> {
-        let mut next_document = Blob::of(digest);
+    async fn load_manifest(&mut self, digest: Digest) -> Result<PlatformManifest, ImageFailure> {
+        let mut next_document = Blob::from_digest(digest);
         let mut nested_digests = Vec::new();
-        for _ in 0..=INDEXES_MAX {
-            match manifest::document(
-                &self.document(&next_document, Part::Manifest).await?,
-                architecture(),
+        for _ in 0..=NESTED_INDEXES_MAX {
+            match manifest::parse_document(
+                &self.load_document(&next_document, BlobRole::Manifest).await?,
+                node_architecture(),
             )? {
                 Document::Index(platform_entry) => next_document = platform_entry,
                 Document::Manifest { config, layers } => {
@@ -421,16 +467,18 @@ impl<'a> Pull<'a> {
             }
             nested_digests.push(next_document.digest);
         }
-        Err(Failure::of_job(format!("the image has more than {INDEXES_MAX} nested indexes")))
+        Err(ImageFailure::job_error(format!(
+            "the image has more than {NESTED_INDEXES_MAX} nested indexes"
+        )))
     }
 
     /// Marks cache entries as in use, which protects them from eviction. Returns the keys of those
     /// that are missing.
-    async fn claim(&self, keys: Vec<String>) -> Result<BTreeSet<String>, Failure> {
+    async fn claim_entries(&self, keys: Vec<String>) -> Result<BTreeSet<String>, ImageFailure> {
         let store = self.source.images().store.clone();
-        let claims_file = self.claims.clone();
-        lock(&self.held).extend(keys.iter().cloned());
-        blocking(move || {
+        let claims_file = self.claims_file.clone();
+        lock(&self.claimed_keys).extend(keys.iter().cloned());
+        run_blocking(move || {
             if let Some(path) = claims_file {
                 let mut file =
                     OpenOptions::new().append(true).create(true).mode(0o600).open(path)?;
@@ -442,16 +490,20 @@ impl<'a> Pull<'a> {
     }
 
     /// Reads a document from the cache, or else fetches and caches it.
-    async fn document(&mut self, blob: &Blob, role: Part) -> Result<Vec<u8>, Failure> {
+    async fn load_document(
+        &mut self,
+        blob: &Blob,
+        role: BlobRole,
+    ) -> Result<Vec<u8>, ImageFailure> {
         let images = self.source.images();
-        let key = self.source.key(role, blob.digest);
-        self.documents.push(key.clone());
-        let fetch_state = images.slots.of(&key);
+        let key = self.source.cache_key(role, blob.digest);
+        self.document_keys.push(key.clone());
+        let fetch_state = images.fetch_states.get_or_create(&key);
         let _fetch_guard = fetch_state.fetch_lock.lock().await;
-        self.claim(vec![key.clone()]).await?;
-        if let Some(mut file) = images.store.blob(&key) {
+        self.claim_entries(vec![key.clone()]).await?;
+        if let Some(mut file) = images.store.open_blob(&key) {
             let mut bytes = Vec::new();
-            return blocking(move || Ok(file.read_to_end(&mut bytes).map(|_| bytes)?)).await;
+            return run_blocking(move || Ok(file.read_to_end(&mut bytes).map(|_| bytes)?)).await;
         }
         let mut retries = RetryBudget::new();
         let bytes = loop {
@@ -461,33 +513,33 @@ impl<'a> Pull<'a> {
             }
         };
         let store = images.store.clone();
-        blocking(move || {
-            let entry = store.take(&key)?;
+        run_blocking(move || {
+            let entry = store.lock_entry(&key)?;
             let keeps_old_blob = false;
             entry.clear(keeps_old_blob)?;
-            entry.blob()?.write_all(&bytes)?;
+            entry.open_blob()?.write_all(&bytes)?;
             let keeps_new_blob = true;
             Ok(entry.finish(None, keeps_new_blob).map(|()| bytes)?)
         })
         .await
     }
 
-    async fn fetch_document(&self, blob: &Blob, role: Part) -> Result<Vec<u8>, Failure> {
+    async fn fetch_document(&self, blob: &Blob, role: BlobRole) -> Result<Vec<u8>, ImageFailure> {
         let offset = 0;
-        let mut stream = if self.bypass_peers {
+        let mut stream = if self.should_bypass_peers {
             self.source.open_direct(blob, role, offset).await?
         } else {
             self.source.open(blob, role, offset).await?
         };
         let mut bytes = Vec::new();
-        while let Some(data) = self.source.next(&mut stream).await? {
+        while let Some(data) = self.source.read_next(&mut stream).await? {
             bytes.extend_from_slice(&data);
             if bytes.len() > IMAGE_DOCUMENT_BYTES_MAX {
                 let message = format!(
                     "{} exceeds the limit of {IMAGE_DOCUMENT_BYTES_MAX} bytes",
                     blob.digest
                 );
-                return Err(Failure::of_job(message));
+                return Err(ImageFailure::job_error(message));
             }
         }
         let mut hash = Sha256::default();
@@ -497,42 +549,43 @@ impl<'a> Pull<'a> {
         }
         let message = format!("the content of {} does not match its digest", blob.digest);
         self.source.disable_peers(&message);
-        Err(Failure {
+        Err(ImageFailure {
             blame: if self.source.is_remote() { Blame::Source } else { Blame::Job },
-            why: message,
+            message,
         })
     }
 
     /// Fetches the missing layers of an image, and creates their patch layers.
-    async fn layers(
+    async fn fetch_layers(
         &mut self,
         digest: Digest,
         config: &[u8],
         mut blobs: Vec<Blob>,
-    ) -> Result<Pulled, Failure> {
+    ) -> Result<PulledImage, ImageFailure> {
         let source = &self.source;
-        let config = manifest::config(config, architecture())?;
+        let config = manifest::parse_config(config, node_architecture())?;
         // overlayfs rejects duplicate directories. Of a repeated layer, keep only the highest copy,
         // which covers the others.
         let mut seen = BTreeSet::new();
         blobs.reverse();
         blobs.retain(|blob| seen.insert(blob.digest));
         blobs.reverse();
-        let key_of = |blob: &Blob| source.key(Part::Layer, blob.digest);
+        let key_of = |blob: &Blob| source.cache_key(BlobRole::Layer, blob.digest);
         let layer_keys: Vec<String> = blobs.iter().map(key_of).collect();
         let largest_layer = blobs.iter().zip(&layer_keys).rev().max_by_key(|(blob, _)| blob.size);
         let largest_layer_key = largest_layer.map(|(_, key)| key.clone()).unwrap_or_default();
-        let missing_keys = self.claim(layer_keys.clone()).await?;
+        let missing_keys = self.claim_entries(layer_keys.clone()).await?;
         let sum_sizes =
             |blobs: &[Blob]| blobs.iter().filter_map(|blob| blob.size).fold(0, u64::saturating_add);
         let total_bytes = sum_sizes(&blobs);
         blobs.retain(|blob| missing_keys.contains(&key_of(blob)));
         // Start with the largest layer, which determines when the pull finishes.
         blobs.sort_by_key(|blob| std::cmp::Reverse(blob.size));
-        let fetch_state_of = |blob: &Blob| source.images().slots.of(&key_of(blob));
+        let fetch_state_of =
+            |blob: &Blob| source.images().fetch_states.get_or_create(&key_of(blob));
         let fetch_states: Vec<_> = blobs.iter().map(fetch_state_of).collect();
         // An archive does not list the sizes of its layers, but its own size is a close estimate.
-        let file_size = self.stamp.split(' ').next().and_then(|size| size.parse().ok());
+        let file_size = self.file_stamp.split(' ').next().and_then(|size| size.parse().ok());
         let cached_bytes = total_bytes.saturating_sub(sum_sizes(&blobs));
         self.progress.begin(
             file_size.filter(|_| total_bytes == 0).unwrap_or(total_bytes),
@@ -544,30 +597,30 @@ impl<'a> Pull<'a> {
             .zip(&fetch_states)
             .map(|(blob, fetch_state)| layer::fetch_layer(source, blob, fetch_state));
         try_join_all(fetches).await?;
-        self.claim(patch_keys(&layer_keys)).await?;
+        self.claim_entries(patch_keys(&layer_keys)).await?;
         let store = source.images().store.clone();
         let keys = layer_keys.clone();
-        let mount_keys = Some(blocking(move || patch_layers(&store, &keys)).await?);
-        let document_keys = std::mem::take(&mut self.documents);
-        Ok(Pulled {
+        let mount_keys = Some(run_blocking(move || create_patches(&store, &keys)).await?);
+        let document_keys = std::mem::take(&mut self.document_keys);
+        Ok(PulledImage {
             digest,
-            layers: layer_keys,
-            documents: document_keys,
+            layer_keys,
+            document_keys,
             config,
-            is_squashed: false,
-            largest: largest_layer_key,
-            stack: mount_keys,
+            is_squashfs: false,
+            largest_layer_key,
+            mount_keys,
         })
     }
 
     /// Unpacks a squashfs as the job's user, so that neither the kernel nor root parses a user's
     /// file.
-    async fn unsquash(&self, file: &Local, digest: Digest) -> Result<Pulled, Failure> {
+    async fn unsquash(&self, file: &Local, digest: Digest) -> Result<PulledImage, ImageFailure> {
         let images = self.source.images();
-        let key = self.source.key(Part::Layer, digest);
-        let fetch_state = images.slots.of(&key);
+        let key = self.source.cache_key(BlobRole::Layer, digest);
+        let fetch_state = images.fetch_states.get_or_create(&key);
         let _fetch_guard = fetch_state.fetch_lock.lock().await;
-        self.claim(vec![key.clone()]).await?;
+        self.claim_entries(vec![key.clone()]).await?;
         let store = images.store.clone();
         let entry_key = key.clone();
         let (uid, gid) = self
@@ -580,15 +633,16 @@ impl<'a> Pull<'a> {
         let keeps_blob = false;
         let prepare = move || {
             // Check under the lock before clearing the entry: other jobs may be running in it.
-            let entry = store.take(&entry_key)?;
+            let entry = store.lock_entry(&entry_key)?;
             if entry.is_complete() {
                 return Ok(None);
             }
-            let unpack_directory = entry.clear(keeps_blob).and_then(|()| entry.part())?;
+            let unpack_directory =
+                entry.clear(keeps_blob).and_then(|()| entry.create_unpack_directory())?;
             std::os::unix::fs::chown(&unpack_directory, uid, gid)?;
             Ok(Some((entry, unpack_directory)))
         };
-        if let Some((entry, unpack_directory)) = blocking(prepare).await? {
+        if let Some((entry, unpack_directory)) = run_blocking(prepare).await? {
             let unpack_result = self.unsquash_into(file, &unpack_directory).await;
             let finish = move || match unpack_result {
                 Ok(()) => Ok(entry.finish(Some(&unpack_directory), keeps_blob)?),
@@ -597,16 +651,16 @@ impl<'a> Pull<'a> {
                     Err(failure)
                 }
             };
-            blocking(finish).await?;
+            run_blocking(finish).await?;
         }
-        Ok(Pulled {
+        Ok(PulledImage {
             digest,
-            layers: vec![key.clone()],
-            documents: Vec::new(),
-            config: Config::default(),
-            is_squashed: true,
-            largest: key,
-            stack: None,
+            layer_keys: vec![key.clone()],
+            document_keys: Vec::new(),
+            config: ImageConfig::default(),
+            is_squashfs: true,
+            largest_layer_key: key,
+            mount_keys: None,
         })
     }
 
@@ -614,21 +668,24 @@ impl<'a> Pull<'a> {
         &self,
         file: &Local,
         unpack_directory: &std::path::Path,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), ImageFailure> {
         let readers = &self.source.images().readers;
-        let request = Request::Unsquash(file.path.clone());
-        let mut replies =
-            readers.ask_in(unpack_directory, self.source.setup().await?, &request).await?;
+        let request = ReaderRequest::Unsquash(file.path.clone());
+        let mut replies = readers
+            .send_request_in(unpack_directory, self.source.reader_setup().await?, &request)
+            .await?;
         while replies.next().await?.is_some() {
             if disk::shortage(unpack_directory).is_some() {
                 return Err(io::Error::from_raw_os_error(nix::libc::ENOSPC).into());
             }
         }
         // A file that has changed would be cached under the wrong digest.
-        if self.request_text(&Request::Stamp(file.path.clone())).await? == self.stamp {
+        if self.request_text(&ReaderRequest::ReadFileStamp(file.path.clone())).await?
+            == self.file_stamp
+        {
             Ok(())
         } else {
-            Err(Failure::of_source("the image file changed while it was being read"))
+            Err(ImageFailure::source_error("the image file changed while it was being read"))
         }
     }
 }
@@ -641,33 +698,39 @@ mod tests {
     use yard_agent_base::cgroup::CgroupSupport;
     use yard_agent_base::paths::Paths;
 
-    const MANIFEST: Digest = Digest([1; 32]);
+    const MANIFEST_DIGEST: Digest = Digest([1; 32]);
 
     /// A pull for a job without credentials.
-    fn pull<'a>(images: &'a Arc<Images>, workspace: &str, policy: Policy) -> Pull<'a> {
-        let requester =
-            Requester { workspace: Some(workspace.into()), ..Requester::of_node(None, policy) };
-        Pull::new(images, "registry.example/app:1".parse().unwrap(), requester)
+    fn anonymous_pull<'a>(
+        images: &'a Arc<Images>,
+        workspace: &str,
+        policy: Policy,
+    ) -> ImagePull<'a> {
+        let requester = Requester {
+            workspace_grantee_name: Some(workspace.into()),
+            ..Requester::of_node(None, policy)
+        };
+        ImagePull::new(images, "registry.example/app:1".parse().unwrap(), requester)
     }
 
     /// Stores all parts of the image, as if another node of the gang had sent them.
-    fn receive(source: &Source<'_>) {
+    fn store_image_from_peer(source: &Source<'_>) {
         let config = Digest([2; 32]);
         let layer = Digest([3; 32]);
         let descriptor = |digest: Digest| json!({"digest": digest.to_string(), "size": 1});
         for (role, digest, content) in [
             (
-                Part::Manifest,
-                MANIFEST,
+                BlobRole::Manifest,
+                MANIFEST_DIGEST,
                 json!({"config": descriptor(config), "layers": [descriptor(layer)]}),
             ),
-            (Part::Config, config, json!({"os": "linux", "architecture": architecture()})),
-            (Part::Layer, layer, json!({})),
+            (BlobRole::Config, config, json!({"os": "linux", "architecture": node_architecture()})),
+            (BlobRole::Layer, layer, json!({})),
         ] {
-            let entry = source.images().store.take(&source.key(role, digest)).unwrap();
-            entry.blob().unwrap().write_all(content.to_string().as_bytes()).unwrap();
+            let entry = source.images().store.lock_entry(&source.cache_key(role, digest)).unwrap();
+            entry.open_blob().unwrap().write_all(content.to_string().as_bytes()).unwrap();
             let keeps_blob = true;
-            entry.finish(Some(&entry.part().unwrap()), keeps_blob).unwrap();
+            entry.finish(Some(&entry.create_unpack_directory().unwrap()), keeps_blob).unwrap();
         }
     }
 
@@ -677,11 +740,14 @@ mod tests {
         let paths = Paths::new(directory.path());
         let program = directory.path().join("absent");
         let images = Images::new(&paths, program, Settings::default(), CgroupSupport::none());
-        let mut gang_pull = pull(&images, "vision", Policy::Missing);
-        receive(&gang_pull.source);
-        gang_pull.fetch(MANIFEST).await.unwrap();
-        assert_eq!(pull(&images, "vision", Policy::Never).resolve().await.unwrap(), MANIFEST);
-        let failure = pull(&images, "speech", Policy::Never).resolve().await.unwrap_err();
-        assert!(failure.why.contains("image.pull is never"), "{}", failure.why);
+        let mut gang_pull = anonymous_pull(&images, "vision", Policy::Missing);
+        store_image_from_peer(&gang_pull.source);
+        gang_pull.fetch(MANIFEST_DIGEST).await.unwrap();
+        assert_eq!(
+            anonymous_pull(&images, "vision", Policy::Never).resolve().await.unwrap(),
+            MANIFEST_DIGEST
+        );
+        let failure = anonymous_pull(&images, "speech", Policy::Never).resolve().await.unwrap_err();
+        assert!(failure.message.contains("image.pull is never"), "{}", failure.message);
     }
 }

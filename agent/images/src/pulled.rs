@@ -1,45 +1,45 @@
 //! The description of an image whose layers are all on the node.
 
-use crate::manifest::Config;
+use crate::manifest::ImageConfig;
 use minicbor::{Decode, Encode};
 use yard_common::image::Digest;
 
 /// An image that is on the node.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Pulled {
+pub struct PulledImage {
     /// The digest that identifies the image.
     #[n(0)]
     pub digest: Digest,
     /// The cache keys of its layers, the lowest first.
     #[n(1)]
-    pub(crate) layers: Vec<String>,
+    pub(crate) layer_keys: Vec<String>,
     /// The cache keys of its indexes, manifest and configuration.
     #[n(2)]
-    pub(crate) documents: Vec<String>,
+    pub(crate) document_keys: Vec<String>,
     /// Its runtime configuration.
     #[n(3)]
-    pub config: Config,
+    pub config: ImageConfig,
     /// Whether it is a squashfs, whose files belong to the job's user.
     #[n(4)]
-    pub(crate) is_squashed: bool,
+    pub(crate) is_squashfs: bool,
     /// The cache key of its largest layer.
     #[n(5)]
-    pub largest: String,
+    pub largest_layer_key: String,
     /// The cache keys of the entries to mount, the lowest first: the visible layers and their patch
     /// layers. If `None`, the entries of `layer_keys` are mounted.
     #[n(6)]
-    pub(crate) stack: Option<Vec<String>>,
+    pub(crate) mount_keys: Option<Vec<String>>,
 }
 
-impl Pulled {
+impl PulledImage {
     /// The keys of all its cache entries.
-    pub fn keys(&self) -> Vec<String> {
-        let patches = self.mounted().iter().filter(|key| !self.layers.contains(key));
-        self.documents.iter().chain(&self.layers).chain(patches).cloned().collect()
+    pub fn cache_keys(&self) -> Vec<String> {
+        let patches = self.keys_to_mount().iter().filter(|key| !self.layer_keys.contains(key));
+        self.document_keys.iter().chain(&self.layer_keys).chain(patches).cloned().collect()
     }
 
     /// The cache keys of the entries that form its root file system, the lowest first.
-    pub(crate) fn mounted(&self) -> &[String] {
-        self.stack.as_ref().unwrap_or(&self.layers)
+    pub(crate) fn keys_to_mount(&self) -> &[String] {
+        self.mount_keys.as_ref().unwrap_or(&self.layer_keys)
     }
 }

@@ -3,7 +3,7 @@
 //! and even while its registry is unreachable.
 
 use crate::limits::IMAGE_RECORDS_MAX;
-use crate::pulled::Pulled;
+use crate::pulled::PulledImage;
 use minicbor::{Decode, Encode};
 use std::fs::{self, DirBuilder};
 use std::io;
@@ -27,12 +27,12 @@ pub(crate) struct Record {
     /// Who was granted access to the image: the name of the registry credentials, of the job's
     /// workspace, or of the account that read the image file. Never the credentials themselves.
     #[n(1)]
-    pub(crate) allowed: String,
+    pub(crate) grantee: String,
     /// For an image file: its size, inode and timestamps. Empty for an image from a registry.
     #[n(2)]
-    pub(crate) stamp: String,
+    pub(crate) file_stamp: String,
     #[n(3)]
-    pub(crate) image: Pulled,
+    pub(crate) image: PulledImage,
 }
 
 impl Records {
@@ -40,21 +40,21 @@ impl Records {
         Records { directory: paths.images().join("records") }
     }
 
-    fn path(&self, reference: &str, grantee: &str) -> PathBuf {
+    fn record_path(&self, reference: &str, grantee: &str) -> PathBuf {
         let mut hash = Sha256::default();
         hash.update(format!("{reference}\n{grantee}").as_bytes());
         self.directory.join(hex(&hash.finish()))
     }
 
     pub(crate) fn get(&self, reference: &str, grantee: &str) -> Option<Record> {
-        read(&self.path(reference, grantee))
+        read_record(&self.record_path(reference, grantee))
     }
 
-    pub(crate) fn all(&self) -> Vec<Record> {
-        self.files().filter_map(|path| read(&path)).collect()
+    pub(crate) fn read_all(&self) -> Vec<Record> {
+        self.record_paths().filter_map(|path| read_record(&path)).collect()
     }
 
-    fn files(&self) -> impl Iterator<Item = PathBuf> {
+    fn record_paths(&self) -> impl Iterator<Item = PathBuf> {
         fs::read_dir(&self.directory).into_iter().flatten().flatten().map(|entry| entry.path())
     }
 
@@ -62,13 +62,13 @@ impl Records {
     pub(crate) fn put(&self, record: &Record) -> io::Result<()> {
         DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
         let body = minicbor::to_vec(record).map_err(io::Error::other)?;
-        let path = self.path(&record.reference, &record.allowed);
+        let path = self.record_path(&record.reference, &record.grantee);
         // Use a unique temporary file, since two jobs may write the same record concurrently.
         let temporary_path = path.with_extension(format!("{:08x}", rand::random::<u32>()));
         fs::write(&temporary_path, [&crc32fast::hash(&body).to_le_bytes()[..], &body].concat())?;
         fs::rename(temporary_path, path)?;
         let with_mtime = |path: PathBuf| Some((path.metadata().ok()?.modified().ok()?, path));
-        let mut oldest_first: Vec<_> = self.files().filter_map(with_mtime).collect();
+        let mut oldest_first: Vec<_> = self.record_paths().filter_map(with_mtime).collect();
         oldest_first.sort();
         for (_, excess_path) in oldest_first.iter().rev().skip(IMAGE_RECORDS_MAX) {
             let _ = fs::remove_file(excess_path);
@@ -78,13 +78,13 @@ impl Records {
 
     pub(crate) fn remove(&self, reference: &str, grantee: &str) {
         // The record may not exist.
-        let _ = fs::remove_file(self.path(reference, grantee));
+        let _ = fs::remove_file(self.record_path(reference, grantee));
     }
 }
 
 /// Reads a record and verifies its checksum. Records are not flushed, so a power loss may corrupt
 /// them.
-fn read(path: &Path) -> Option<Record> {
+fn read_record(path: &Path) -> Option<Record> {
     let bytes = fs::read(path).ok()?;
     let (checksum, body) = bytes.split_first_chunk::<4>()?;
     let is_intact = u32::from_le_bytes(*checksum) == crc32fast::hash(body);

@@ -1,48 +1,48 @@
 //! The `[images]` section of an agent's configuration.
 
 use crate::devices::{self, DevicePattern, GPU_DEVICES};
-use crate::helpers::{self, Helper};
+use crate::helpers::{self, CredentialHelper};
 use std::path::{Path, PathBuf};
 use yard_common::image::{Remote, registry_host};
 use yard_common::spec::text::AbsPath;
 use yard_runtime::config::Section;
 
 /// The maximum number of entries in each list setting.
-const LIST_MAX: usize = 64;
+const LIST_LEN_MAX: usize = 64;
 /// The directories in which Docker and podman keep a registry's CA certificates, in a subdirectory
 /// per host.
-const CERTIFICATES: [&str; 2] = ["/etc/docker/certs.d", "/etc/containers/certs.d"];
+const CA_CERTIFICATE_DIRECTORIES: [&str; 2] = ["/etc/docker/certs.d", "/etc/containers/certs.d"];
 /// The default directories of CDI specs. The later one takes precedence.
-const CDI: [&str; 2] = ["/etc/cdi", "/run/cdi"];
+const DEFAULT_CDI_DIRECTORIES: [&str; 2] = ["/etc/cdi", "/run/cdi"];
 
 /// How a node pulls images, and which devices containers get.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
     /// A file with CA certificates for registries, in addition to the system's.
-    pub ca: Option<PathBuf>,
+    pub ca_file: Option<PathBuf>,
     /// The proxy for registries. If `None`, the agent's environment applies.
     pub proxy: Option<String>,
     /// The hosts that bypass the proxy, as in `NO_PROXY`.
     pub no_proxy: Option<String>,
     /// The registries that are accessed without TLS.
-    pub plain_http: Vec<String>,
+    pub plain_http_hosts: Vec<String>,
     /// Directories with specs of the Container Device Interface (CDI).
     pub cdi_dirs: Vec<String>,
     /// Additional devices that containers get if the node has them.
-    devices: Vec<DevicePattern>,
+    device_patterns: Vec<DevicePattern>,
     /// The credential helpers.
-    helpers: Vec<Helper>,
+    helpers: Vec<CredentialHelper>,
 }
 
 impl Default for Settings {
     fn default() -> Settings {
         Settings {
-            ca: None,
+            ca_file: None,
             proxy: None,
             no_proxy: None,
-            plain_http: Vec::new(),
-            cdi_dirs: CDI.map(String::from).into(),
-            devices: GPU_DEVICES.iter().filter_map(|path| path.parse().ok()).collect(),
+            plain_http_hosts: Vec::new(),
+            cdi_dirs: DEFAULT_CDI_DIRECTORIES.map(String::from).into(),
+            device_patterns: GPU_DEVICES.iter().filter_map(|path| path.parse().ok()).collect(),
             helpers: Vec::new(),
         }
     }
@@ -51,38 +51,40 @@ impl Default for Settings {
 impl Settings {
     /// Reads the section.
     pub fn read(section: &mut Section<'_>) -> Settings {
-        section.about("CA certificates for registries, in addition to the system's");
+        section.describe("CA certificates for registries, in addition to the system's");
         let ca_file = section.optional::<AbsPath>("ca", "an absolute path");
-        section.about("Proxy for registries; defaults to the agent's HTTPS_PROXY");
+        section.describe("Proxy for registries; defaults to the agent's HTTPS_PROXY");
         let proxy: Option<String> =
             section.optional("proxy", "a URL such as \"http://proxy.example:3128\"");
-        section.about("Hosts that bypass the proxy");
+        section.describe("Hosts that bypass the proxy");
         let no_proxy: Option<String> =
             section.optional("no_proxy", "hosts such as \".example.org,10.0.0.0/8\"");
-        section.about("Registries to access over plain HTTP, without TLS");
+        section.describe("Registries to access over plain HTTP, without TLS");
         let plain_http_hosts =
-            section.list::<Host>("plain_http", LIST_MAX, "\"registry.example:5000\"");
-        section.about("Directories with Container Device Interface (CDI) specs");
-        let default_cdi_dirs = CDI.iter().filter_map(|directory| directory.parse().ok()).collect();
+            section.list::<Host>("plain_http", LIST_LEN_MAX, "\"registry.example:5000\"");
+        section.describe("Directories with Container Device Interface (CDI) specs");
+        let default_cdi_dirs =
+            DEFAULT_CDI_DIRECTORIES.iter().filter_map(|directory| directory.parse().ok()).collect();
         let cdi_dirs =
-            section.list_or::<AbsPath>("cdi_dirs", default_cdi_dirs, LIST_MAX, "\"/etc/cdi\"");
-        section.about("Additional devices that containers get if the node has them");
-        let default_devices = Settings::default().devices;
-        let devices = section.list_or("devices", default_devices, LIST_MAX, "\"/dev/nvidia-fs*\"");
-        let helpers = section.named("helpers", LIST_MAX, Helper::read);
-        let mut helpers: Vec<Helper> = helpers.into_iter().flatten().collect();
+            section.list_or::<AbsPath>("cdi_dirs", default_cdi_dirs, LIST_LEN_MAX, "\"/etc/cdi\"");
+        section.describe("Additional devices that containers get if the node has them");
+        let default_devices = Settings::default().device_patterns;
+        let devices =
+            section.list_or("devices", default_devices, LIST_LEN_MAX, "\"/dev/nvidia-fs*\"");
+        let helpers = section.named_sections("helpers", LIST_LEN_MAX, CredentialHelper::read);
+        let mut helpers: Vec<CredentialHelper> = helpers.into_iter().flatten().collect();
         for (name, value) in [("HTTPS_PROXY", &proxy), ("NO_PROXY", &no_proxy)] {
             if let Some(value) = value {
-                helpers.iter_mut().for_each(|helper| helper.set_default(name, value));
+                helpers.iter_mut().for_each(|helper| helper.set_default_variable(name, value));
             }
         }
         Settings {
-            ca: ca_file.map(|path| path.as_str().into()),
+            ca_file: ca_file.map(|path| path.as_str().into()),
             proxy,
             no_proxy,
-            plain_http: plain_http_hosts.into_iter().map(|Host(host)| host).collect(),
+            plain_http_hosts: plain_http_hosts.into_iter().map(|Host(host)| host).collect(),
             cdi_dirs: cdi_dirs.iter().map(ToString::to_string).collect(),
-            devices,
+            device_patterns: devices,
             helpers,
         }
     }
@@ -90,8 +92,8 @@ impl Settings {
     /// The credential helper for an image and a workspace. If `workspace` is `None`, only a helper
     /// that serves all workspaces is returned.
     #[must_use]
-    pub fn helper(&self, image: &Remote, workspace: Option<&str>) -> Option<&Helper> {
-        helpers::choose(&self.helpers, image, workspace)
+    pub fn helper_for(&self, image: &Remote, workspace: Option<&str>) -> Option<&CredentialHelper> {
+        helpers::select_helper(&self.helpers, image, workspace)
     }
 
     /// Whether some workspace has a credential helper for an image.
@@ -103,21 +105,22 @@ impl Settings {
     /// The paths of the additional devices that a container gets, among those that the node has
     /// now.
     #[must_use]
-    pub fn devices(&self, has_gpus: bool) -> Vec<String> {
-        devices::matching(&self.devices, Path::new("/dev"), has_gpus)
+    pub fn matching_devices(&self, has_gpus: bool) -> Vec<String> {
+        devices::matching_devices(&self.device_patterns, Path::new("/dev"), has_gpus)
     }
 
     /// Reads the additional CA certificates for a registry, as PEM texts. Blocks.
-    pub(crate) fn authorities(&self, host: &str) -> Result<Vec<String>, String> {
-        let listings =
-            CERTIFICATES.iter().flat_map(|directory| Path::new(directory).join(host).read_dir());
+    pub(crate) fn read_ca_certificates(&self, host: &str) -> Result<Vec<String>, String> {
+        let listings = CA_CERTIFICATE_DIRECTORIES
+            .iter()
+            .flat_map(|directory| Path::new(directory).join(host).read_dir());
         let files = listings.flatten().flatten().map(|entry| entry.path());
         let files =
             files.filter(|path| path.extension().is_some_and(|extension| extension == "crt"));
         let read = |path: PathBuf| {
             std::fs::read_to_string(&path).map_err(|error| format!("{}: {error}", path.display()))
         };
-        self.ca.clone().into_iter().chain(files).map(read).collect()
+        self.ca_file.clone().into_iter().chain(files).map(read).collect()
     }
 }
 

@@ -1,8 +1,8 @@
 //! The sources of an image's bytes: a peer (another node of the gang), a registry, or a file.
 
 use crate::manifest::Blob;
-use crate::reader::{Answer, OnVolume, RegistryAccess, Request, Setup};
-use crate::{Blame, Failure, Images, Login, blocking, store};
+use crate::reader::{ImageVolume, ReaderRequest, ReaderSetup, RegistryAccess, ReplyStream};
+use crate::{Blame, ImageFailure, Images, RegistryCredentials, run_blocking, store};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
@@ -14,7 +14,7 @@ use tokio::sync::OnceCell;
 use tokio::time::{sleep, timeout};
 use yard_agent_sys::Identity;
 use yard_common::image::{Digest, Reference};
-use yard_core::launch::Pull;
+use yard_core::launch::PullPolicy;
 use yard_runtime::backoff::Backoff;
 
 /// The name by which log filters select this module.
@@ -22,7 +22,7 @@ const LOG_TARGET: &str = "yard_agent::images::source";
 
 /// The uid and gid of a reader process that accesses a registry: `nobody`, rather than any job's
 /// user.
-const NOBODY: u32 = 65_534;
+const NOBODY_ID: u32 = 65_534;
 /// How long to wait for a peer's next message. A peer sends at least one per second.
 const PEER_TIMEOUT: Duration = Duration::from_secs(10);
 /// How many consecutive tries may fail without progress. After that, the job's `retry` applies.
@@ -36,42 +36,49 @@ const BACKOFF_MAX_MS: u64 = 3_000;
 pub struct Requester<'a> {
     /// The name under which the node's image records list the requester: that of its registry
     /// credentials, or of its account.
-    pub name: String,
+    pub grantee_name: String,
     /// The name of the job's workspace in those records, if the job has no credentials of its own.
     /// Access that a peer obtained is recorded under this name, since the peer may have used a
     /// credential helper that serves only this workspace.
-    pub workspace: Option<String>,
+    pub workspace_grantee_name: Option<String>,
     /// Fetches the credentials. It is called only if the registry is contacted.
-    pub login: Box<dyn Fn() -> BoxFuture<'a, Result<Option<Login>, Failure>> + Send + Sync + 'a>,
+    pub fetch_credentials: Box<
+        dyn Fn() -> BoxFuture<'a, Result<Option<RegistryCredentials>, ImageFailure>>
+            + Send
+            + Sync
+            + 'a,
+    >,
     /// The user who reads image files. If `None`, the agent's user.
     pub identity: Option<Identity>,
     /// The volume that holds the image file, if the file is on one.
-    pub volume: Option<OnVolume>,
+    pub volume: Option<ImageVolume>,
     /// When the registry is contacted.
-    pub pull: Pull,
+    pub pull_policy: PullPolicy,
     /// The peer to download from before falling back to the registry.
     pub peer: Option<PeerSource>,
 }
 
 impl Requester<'_> {
     /// The node itself as a requester. `credentials`, if given, are ones that all jobs may use.
-    pub(crate) fn of_node(credentials: Option<Login>, pull: Pull) -> Self {
-        let [anonymous_name, shared_credentials_name] = crate::Pull::SHARED_LOGIN_NAMES;
+    pub(crate) fn of_node(credentials: Option<RegistryCredentials>, pull: PullPolicy) -> Self {
+        let [anonymous_name, shared_credentials_name] = crate::ImagePull::SHARED_GRANTEE_NAMES;
         let name = if credentials.is_some() { shared_credentials_name } else { anonymous_name };
         Requester {
-            name: name.to_string(),
-            workspace: None,
-            login: Box::new(move || Box::pin(std::future::ready(Ok(credentials.clone())))),
+            grantee_name: name.to_string(),
+            workspace_grantee_name: None,
+            fetch_credentials: Box::new(move || {
+                Box::pin(std::future::ready(Ok(credentials.clone())))
+            }),
             identity: None,
             volume: None,
-            pull,
+            pull_policy: pull,
             peer: None,
         }
     }
 
     /// The names under which the requester's access to images is recorded, `grantee_name` first.
-    pub(crate) fn names(&self) -> impl Iterator<Item = &String> {
-        std::iter::once(&self.name).chain(&self.workspace)
+    pub(crate) fn grantee_names(&self) -> impl Iterator<Item = &String> {
+        std::iter::once(&self.grantee_name).chain(&self.workspace_grantee_name)
     }
 }
 
@@ -97,7 +104,7 @@ pub(crate) struct Source<'a> {
     images: &'a Arc<Images>,
     pub(crate) reference: Reference,
     pub(crate) requester: Requester<'a>,
-    setup: OnceCell<Setup>,
+    reader_setup: OnceCell<ReaderSetup>,
     /// Whether peer downloads are off, because there is no peer, the peer has failed, or the image
     /// is a file.
     peers_disabled: AtomicBool,
@@ -105,7 +112,7 @@ pub(crate) struct Source<'a> {
 
 /// The role of a blob in an image.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Part {
+pub(crate) enum BlobRole {
     /// A manifest or an index.
     Manifest,
     Config,
@@ -113,11 +120,11 @@ pub(crate) enum Part {
 }
 
 /// An open blob.
-pub(crate) enum Stream {
+pub(crate) enum OpenBlob {
     /// From a peer, with the blob's total size once that is known.
-    Node(BlobStream, Option<u64>),
+    Peer(BlobStream, Option<u64>),
     /// From a reader process.
-    Reader(Box<Answer>),
+    Reader(Box<ReplyStream>),
 }
 
 /// A limited number of retries, with backoff.
@@ -131,19 +138,19 @@ impl RetryBudget {
     }
 
     /// Waits before the next try. Returns the failure if it is permanent, or no tries remain.
-    pub(crate) async fn wait_or_fail(&mut self, failure: Failure) -> Result<(), Failure> {
-        if failure.blame != Blame::Source || self.backoff.tries() + 1 >= TRIES_MAX {
+    pub(crate) async fn wait_or_fail(&mut self, failure: ImageFailure) -> Result<(), ImageFailure> {
+        if failure.blame != Blame::Source || self.backoff.retry_count() + 1 >= TRIES_MAX {
             return Err(failure);
         }
-        sleep(self.backoff.next(rand::random())).await;
+        sleep(self.backoff.next_delay(rand::random())).await;
         Ok(())
     }
 }
 
 /// The setup of a reader process that reads files as this user.
-pub(crate) fn as_user(identity: Option<&Identity>) -> Setup {
+pub(crate) fn file_reader_setup(identity: Option<&Identity>) -> ReaderSetup {
     let identity = identity.map(|user| (user.uid, user.gid, user.groups.clone()));
-    Setup { identity, registry: None, volume: None }
+    ReaderSetup { identity, registry: None, volume: None }
 }
 
 impl<'a> Source<'a> {
@@ -153,7 +160,7 @@ impl<'a> Source<'a> {
         requester: Requester<'a>,
     ) -> Self {
         let peers_disabled = AtomicBool::new(requester.peer.is_none() || !is_remote(&reference));
-        Source { images, reference, requester, setup: OnceCell::new(), peers_disabled }
+        Source { images, reference, requester, reader_setup: OnceCell::new(), peers_disabled }
     }
 
     pub(crate) fn images(&self) -> &'a Arc<Images> {
@@ -167,63 +174,73 @@ impl<'a> Source<'a> {
 
     /// The scope of the image's cache keys: the registry's host, or the account that reads the
     /// file.
-    pub(crate) fn scope(&self) -> &str {
+    pub(crate) fn cache_scope(&self) -> &str {
         match &self.reference {
             Reference::Registry(remote) => &remote.host,
-            Reference::File(_) => &self.requester.name,
+            Reference::File(_) => &self.requester.grantee_name,
         }
     }
 
     /// The cache key of a blob. Manifests and configurations have other keys than layers: otherwise
     /// an image that names a layer as its configuration would mark that layer complete, without its
     /// files.
-    pub(crate) fn key(&self, role: Part, digest: Digest) -> String {
+    pub(crate) fn cache_key(&self, role: BlobRole, digest: Digest) -> String {
         match role {
-            Part::Layer => store::key(self.scope(), digest),
-            Part::Manifest | Part::Config => store::key(&format!("{}\n", self.scope()), digest),
+            BlobRole::Layer => store::cache_key(self.cache_scope(), digest),
+            BlobRole::Manifest | BlobRole::Config => {
+                store::cache_key(&format!("{}\n", self.cache_scope()), digest)
+            }
         }
     }
 
     /// The setup of this source's reader processes, computed on first use.
-    pub(crate) async fn setup(&self) -> Result<&Setup, Failure> {
+    pub(crate) async fn reader_setup(&self) -> Result<&ReaderSetup, ImageFailure> {
         let create_setup = async || {
             let Reference::Registry(remote) = &self.reference else {
                 let volume = self.requester.volume.clone();
-                return Ok(Setup { volume, ..as_user(self.requester.identity.as_ref()) });
+                return Ok(ReaderSetup {
+                    volume,
+                    ..file_reader_setup(self.requester.identity.as_ref())
+                });
             };
-            if self.requester.pull == Pull::Never {
+            if self.requester.pull_policy == PullPolicy::Never {
                 let message = "the image is not cached on the node, and image.pull is never; \
                      run `yard image pull`, or add the image to the pool's --preload";
-                return Err(Failure::of_job(message));
+                return Err(ImageFailure::job_error(message));
             }
-            let credentials = (self.requester.login)().await?;
+            let credentials = (self.requester.fetch_credentials)().await?;
             let settings = self.images().settings.clone();
             let host = remote.host.clone();
             let load_registry_access = move || {
-                let ca_certificates = settings.authorities(&host).map_err(Failure::of_node)?;
-                let is_plain_http = settings.plain_http.contains(&host);
+                let ca_certificates =
+                    settings.read_ca_certificates(&host).map_err(ImageFailure::node_error)?;
+                let is_plain_http = settings.plain_http_hosts.contains(&host);
                 let proxy = (settings.proxy, settings.no_proxy);
                 Ok(RegistryAccess {
                     host,
-                    login: credentials,
-                    authorities: ca_certificates,
-                    proxy,
-                    is_plain: is_plain_http,
+                    credentials,
+                    ca_certificates,
+                    proxy_and_no_proxy: proxy,
+                    is_plain_http,
                 })
             };
-            let identity = nix::unistd::geteuid().is_root().then(|| (NOBODY, NOBODY, Vec::new()));
-            Ok(Setup {
+            let identity =
+                nix::unistd::geteuid().is_root().then(|| (NOBODY_ID, NOBODY_ID, Vec::new()));
+            Ok(ReaderSetup {
                 identity,
-                registry: Some(blocking(load_registry_access).await?),
+                registry: Some(run_blocking(load_registry_access).await?),
                 volume: None,
             })
         };
-        self.setup.get_or_try_init(create_setup).await
+        self.reader_setup.get_or_try_init(create_setup).await
     }
 
     /// Sends a request to a reader process.
-    pub(crate) async fn ask(&self, request: &Request) -> Result<Answer, Failure> {
-        self.images().readers.ask(self.setup().await?, request).await
+    pub(crate) async fn request_from_reader(
+        &self,
+        request: &ReaderRequest,
+    ) -> Result<ReplyStream, ImageFailure> {
+        self.images().readers.send_request(self.reader_setup().await?, request).await
     }
 
     /// Opens a blob at `offset`, from the peer if possible. The offset is 0 for files and
@@ -231,12 +248,12 @@ impl<'a> Source<'a> {
     pub(crate) async fn open(
         &self,
         blob: &Blob,
-        role: Part,
+        role: BlobRole,
         offset: u64,
-    ) -> Result<Stream, Failure> {
-        if let Some(open_on_peer) = self.parent() {
-            match open_on_peer(self.key(role, blob.digest), offset).await {
-                Ok(pieces) => return Ok(Stream::Node(pieces, None)),
+    ) -> Result<OpenBlob, ImageFailure> {
+        if let Some(open_on_peer) = self.usable_peer() {
+            match open_on_peer(self.cache_key(role, blob.digest), offset).await {
+                Ok(pieces) => return Ok(OpenBlob::Peer(pieces, None)),
                 Err(error) => self.disable_peers(&error),
             }
         }
@@ -247,26 +264,28 @@ impl<'a> Source<'a> {
     pub(crate) async fn open_direct(
         &self,
         blob: &Blob,
-        role: Part,
+        role: BlobRole,
         offset: u64,
-    ) -> Result<Stream, Failure> {
+    ) -> Result<OpenBlob, ImageFailure> {
         let digest = blob.digest.to_string();
         let request = match &self.reference {
-            Reference::Registry(remote) if role == Part::Manifest => {
-                Request::Manifest(remote.repository.clone(), digest)
+            Reference::Registry(remote) if role == BlobRole::Manifest => {
+                ReaderRequest::ReadManifest(remote.repository.clone(), digest)
             }
-            Reference::Registry(remote) => Request::Blob(remote.repository.clone(), digest, offset),
+            Reference::Registry(remote) => {
+                ReaderRequest::ReadBlob(remote.repository.clone(), digest, offset)
+            }
             Reference::File(file) => {
                 let layout_path = || format!("blobs/sha256/{}", blob.digest.hex());
-                let path_in_archive = blob.member.clone().unwrap_or_else(layout_path);
-                Request::File(file.path.clone(), Some(path_in_archive))
+                let path_in_archive = blob.archive_member.clone().unwrap_or_else(layout_path);
+                ReaderRequest::ReadFile(file.path.clone(), Some(path_in_archive))
             }
         };
-        Ok(Stream::Reader(Box::new(self.ask(&request).await?)))
+        Ok(OpenBlob::Reader(Box::new(self.request_from_reader(&request).await?)))
     }
 
     /// The peer to download from, unless peer downloads are off.
-    pub(crate) fn parent(&self) -> Option<&PeerSource> {
+    pub(crate) fn usable_peer(&self) -> Option<&PeerSource> {
         self.requester.peer.as_ref().filter(|_| !self.peers_disabled.load(Ordering::Relaxed))
     }
 
@@ -283,16 +302,21 @@ impl<'a> Source<'a> {
     }
 
     /// Reads the next bytes of a blob, which are empty for a keepalive. Returns `None` at its end.
-    pub(crate) async fn next(&self, stream: &mut Stream) -> Result<Option<Bytes>, Failure> {
+    pub(crate) async fn read_next(
+        &self,
+        stream: &mut OpenBlob,
+    ) -> Result<Option<Bytes>, ImageFailure> {
         match stream {
-            Stream::Reader(answer) => Ok(answer.next().await?.map(Bytes::from)),
-            Stream::Node(pieces, total_size) => {
+            OpenBlob::Reader(answer) => Ok(answer.next().await?.map(Bytes::from)),
+            OpenBlob::Peer(pieces, total_size) => {
                 let received = match timeout(PEER_TIMEOUT, pieces.next()).await {
                     Ok(message) => message.transpose(),
                     Err(_) => Err("timed out waiting for data from the peer node".to_string()),
                 };
                 let received = received.inspect_err(|error| self.disable_peers(error));
-                let Some(piece) = received.map_err(Failure::of_source)? else { return Ok(None) };
+                let Some(piece) = received.map_err(ImageFailure::source_error)? else {
+                    return Ok(None);
+                };
                 if piece.size_bytes > 0 {
                     *total_size = Some(piece.size_bytes);
                 }
@@ -302,13 +326,13 @@ impl<'a> Source<'a> {
     }
 }
 
-impl Stream {
+impl OpenBlob {
     /// The blob's total size in bytes, if the source has reported it. The size arrives with the
     /// first bytes.
     pub(crate) fn size(&self) -> Option<u64> {
         match self {
-            Stream::Node(_, size) => *size,
-            Stream::Reader(answer) => answer.size,
+            OpenBlob::Peer(_, size) => *size,
+            OpenBlob::Reader(answer) => answer.size,
         }
     }
 }

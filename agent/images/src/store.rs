@@ -19,40 +19,40 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::SystemTime;
-use yard_agent_base::cache::{COMPLETE_MARKER, Kind};
+use yard_agent_base::cache::{COMPLETE_MARKER, CacheKind};
 use yard_agent_base::paths::Paths;
 use yard_agent_base::process;
-use yard_agent_base::tree::{Removed, remove};
+use yard_agent_base::tree::{RemoveOutcome, remove};
 use yard_common::image::Digest;
 use yard_runtime::digest::{Sha256, hex};
 
 /// The file with the downloaded bytes, within its entry.
-const BLOB: &str = "blob";
+const BLOB_FILE: &str = "blob";
 /// The directory of the unpacked layer, within its entry.
-pub(crate) const ROOT: &str = "root";
+pub(crate) const LAYER_ROOT_DIRECTORY: &str = "root";
 /// The contents of the marker once the entry would survive a power loss.
-const FLUSHED: &str = "flushed";
+const FLUSHED_MARKER_TEXT: &str = "flushed";
 
 /// The node's store of layers and documents.
 #[derive(Clone, Debug)]
 pub(crate) struct Store {
     directory: PathBuf,
-    boot: String,
+    boot_id: String,
     /// Held while a flush rewrites completion markers.
-    marking: Arc<Mutex<()>>,
+    marker_rewrite_lock: Arc<Mutex<()>>,
 }
 
 /// A locked entry, which no other thread or process can fill or remove.
 #[derive(Debug)]
-pub(crate) struct Entry {
+pub(crate) struct LockedEntry {
     path: PathBuf,
-    boot: String,
+    boot_id: String,
     /// The entry's directory, on which the file lock is held.
     lock: File,
 }
 
 /// The cache key of a blob. `scope` identifies the blob's source, such as its registry.
-pub(crate) fn key(scope: &str, digest: Digest) -> String {
+pub(crate) fn cache_key(scope: &str, digest: Digest) -> String {
     let mut hash = Sha256::default();
     hash.update(&digest.0);
     hash.update(scope.as_bytes());
@@ -61,7 +61,7 @@ pub(crate) fn key(scope: &str, digest: Digest) -> String {
 
 /// The directory that contains all entries.
 pub(crate) fn directory(paths: &Paths) -> PathBuf {
-    paths.cache().join(Kind::Images.name()).join("0")
+    paths.cache().join(CacheKind::Images.name()).join("0")
 }
 
 impl Store {
@@ -69,42 +69,43 @@ impl Store {
         // The fallback is unused in practice: an agent that cannot read the boot id does not start.
         let boot_id =
             process::boot_id().map_or_else(|_| "boot".into(), |boot_id| boot_id.to_string());
-        Store { directory: directory(paths), boot: boot_id, marking: Arc::default() }
+        Store { directory: directory(paths), boot_id, marker_rewrite_lock: Arc::default() }
     }
 
-    pub(crate) fn path(&self, key: &str) -> PathBuf {
+    pub(crate) fn entry_path(&self, key: &str) -> PathBuf {
         self.directory.join(key)
     }
 
     /// Whether an entry is complete.
-    pub(crate) fn has(&self, key: &str) -> bool {
-        valid_marker(&self.path(key), &self.boot).is_some()
+    pub(crate) fn is_complete(&self, key: &str) -> bool {
+        open_valid_marker(&self.entry_path(key), &self.boot_id).is_some()
     }
 
     /// Returns whether an entry is complete, and if so updates its last-use time. An entry that an
     /// assignment claimed before this call is then safe from eviction.
     pub(crate) fn touch_if_complete(&self, key: &str) -> bool {
-        let path = self.path(key);
+        let path = self.entry_path(key);
         // Eviction locks the entry exclusively and then checks the claims. So with a shared lock,
         // either the entry is already gone, or a later eviction sees the claim.
         let Ok(lock) = File::open(&path) else { return false };
-        let marker = lock.try_lock_shared().ok().and_then(|()| valid_marker(&path, &self.boot));
+        let marker =
+            lock.try_lock_shared().ok().and_then(|()| open_valid_marker(&path, &self.boot_id));
         marker.is_some_and(|marker| marker.set_modified(SystemTime::now()).is_ok())
     }
 
     /// When an entry was last used.
-    pub(crate) fn used(&self, key: &str) -> Option<SystemTime> {
-        self.path(key).join(COMPLETE_MARKER).metadata().ok()?.modified().ok()
+    pub(crate) fn last_used_at(&self, key: &str) -> Option<SystemTime> {
+        self.entry_path(key).join(COMPLETE_MARKER).metadata().ok()?.modified().ok()
     }
 
     /// Opens the downloaded blob of a complete entry.
-    pub(crate) fn blob(&self, key: &str) -> Option<File> {
-        self.has(key).then(|| File::open(self.path(key).join(BLOB)).ok())?
+    pub(crate) fn open_blob(&self, key: &str) -> Option<File> {
+        self.is_complete(key).then(|| File::open(self.entry_path(key).join(BLOB_FILE)).ok())?
     }
 
     /// Locks an entry, and creates it if necessary. Blocks while the entry is locked elsewhere.
-    pub(crate) fn take(&self, key: &str) -> io::Result<Entry> {
-        let path = self.path(key);
+    pub(crate) fn lock_entry(&self, key: &str) -> io::Result<LockedEntry> {
+        let path = self.entry_path(key);
         let mut builder = DirBuilder::new();
         // Other users must be able to traverse the cache to reach their own entries.
         let parent = self.directory.parent().unwrap_or(&self.directory);
@@ -119,18 +120,18 @@ impl Store {
             // The entry may have been evicted while this thread waited for the lock.
             let locked_inode = lock.metadata()?.ino();
             if path.metadata().is_ok_and(|current| current.ino() == locked_inode) {
-                return Ok(Entry { path, boot: self.boot.clone(), lock });
+                return Ok(LockedEntry { path, boot_id: self.boot_id.clone(), lock });
             }
         }
     }
 }
 
 /// Opens the completion marker of an entry, if it is valid in this boot.
-fn valid_marker(entry_path: &Path, boot_id: &str) -> Option<File> {
+fn open_valid_marker(entry_path: &Path, boot_id: &str) -> Option<File> {
     let mut file = File::open(entry_path.join(COMPLETE_MARKER)).ok()?;
     let mut text = String::new();
     file.read_to_string(&mut text).ok()?;
-    (text == FLUSHED || text == boot_id).then_some(file)
+    (text == FLUSHED_MARKER_TEXT || text == boot_id).then_some(file)
 }
 
 /// Writes the completion marker of an entry atomically.
@@ -140,9 +141,9 @@ fn write_marker(entry_path: &Path, text: &str) -> io::Result<()> {
     fs::rename(temporary_path, entry_path.join(COMPLETE_MARKER))
 }
 
-impl Entry {
+impl LockedEntry {
     pub(crate) fn is_complete(&self) -> bool {
-        valid_marker(&self.path, &self.boot).is_some()
+        open_valid_marker(&self.path, &self.boot_id).is_some()
     }
 
     /// Removes the contents of the entry, except for the downloaded blob if `keeps_blob` is set.
@@ -151,8 +152,8 @@ impl Entry {
         let _ = fs::remove_file(self.path.join(COMPLETE_MARKER));
         for child in fs::read_dir(&self.path)? {
             let child = child?;
-            if !(keeps_blob && child.file_name() == BLOB)
-                && let Removed::Failed(message) = remove(&child.path(), &mut || true)
+            if !(keeps_blob && child.file_name() == BLOB_FILE)
+                && let RemoveOutcome::Failed(message) = remove(&child.path(), &mut || true)
             {
                 return Err(io::Error::other(message));
             }
@@ -167,14 +168,14 @@ impl Entry {
     }
 
     /// Opens or creates the file for the downloaded blob.
-    pub(crate) fn blob(&self) -> io::Result<File> {
+    pub(crate) fn open_blob(&self) -> io::Result<File> {
         let mut options = OpenOptions::new();
-        options.read(true).write(true).create(true).mode(0o600).open(self.path.join(BLOB))
+        options.read(true).write(true).create(true).mode(0o600).open(self.path.join(BLOB_FILE))
     }
 
     /// Creates a directory to unpack into. Its name is unique, because a child process of a killed
     /// agent may still be writing to an earlier one.
-    pub(crate) fn part(&self) -> io::Result<PathBuf> {
+    pub(crate) fn create_unpack_directory(&self) -> io::Result<PathBuf> {
         let path = self.path.join(format!("part-{:016x}", rand::random::<u64>()));
         fs::create_dir(&path).map(|()| path)
     }
@@ -187,12 +188,12 @@ impl Entry {
         keeps_blob: bool,
     ) -> io::Result<()> {
         if let Some(unpack_directory) = unpack_directory {
-            fs::rename(unpack_directory, self.path.join(ROOT))?;
+            fs::rename(unpack_directory, self.path.join(LAYER_ROOT_DIRECTORY))?;
         }
         if !keeps_blob {
-            let _ = fs::remove_file(self.path.join(BLOB));
+            let _ = fs::remove_file(self.path.join(BLOB_FILE));
         }
-        write_marker(&self.path, &self.boot)?;
+        write_marker(&self.path, &self.boot_id)?;
         self.lock.unlock()
     }
 }
@@ -201,8 +202,8 @@ impl Store {
     /// Keeps flushes from rewriting markers while the guard is held. Take it before removing
     /// entries: an entry whose marker is being rewritten appears to be in use, and would not be
     /// removed.
-    pub(crate) fn marking(&self) -> MutexGuard<'_, ()> {
-        self.marking.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(crate) fn lock_marker_rewrites(&self) -> MutexGuard<'_, ()> {
+        self.marker_rewrite_lock.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Flushes entries on a detached thread, which does not delay the agent's exit. If the flush
@@ -221,23 +222,25 @@ impl Store {
     /// Makes entries durable. Blocks until the whole file system is synced.
     fn flush(&self, keys: &[String]) -> io::Result<()> {
         let is_unflushed = |key: &&String| {
-            fs::read_to_string(self.path(key).join(COMPLETE_MARKER))
-                .is_ok_and(|text| text == self.boot)
+            fs::read_to_string(self.entry_path(key).join(COMPLETE_MARKER))
+                .is_ok_and(|text| text == self.boot_id)
         };
-        let unflushed =
-            keys.iter().filter(is_unflushed).map(|key| Ok((key, File::open(self.path(key))?)));
+        let unflushed = keys
+            .iter()
+            .filter(is_unflushed)
+            .map(|key| Ok((key, File::open(self.entry_path(key))?)));
         let unflushed: Vec<(&String, File)> = unflushed.collect::<io::Result<_>>()?;
         let Some((_, first_entry)) = unflushed.first() else { return Ok(()) };
         nix::unistd::syncfs(first_entry)?;
-        let _rewrite_guard = self.marking();
+        let _rewrite_guard = self.lock_marker_rewrites();
         for (key, entry) in unflushed {
             // Skip an entry that was removed and re-created in the meantime.
-            let path = self.path(key);
+            let path = self.entry_path(key);
             let flushed_inode = entry.metadata()?.ino();
             if entry.try_lock_shared().is_ok()
                 && path.metadata().is_ok_and(|metadata| metadata.ino() == flushed_inode)
             {
-                write_marker(&path, FLUSHED)?;
+                write_marker(&path, FLUSHED_MARKER_TEXT)?;
             }
         }
         Ok(())
@@ -252,13 +255,13 @@ mod tests {
     fn an_unflushed_entry_is_valid_only_in_its_own_boot() {
         let directory = tempfile::tempdir().unwrap();
         let store = Store::new(&Paths::new(directory.path()));
-        let next_boot_store = Store { boot: "another".into(), ..store.clone() };
-        let keys = [key("a", Digest([1; 32])), key("b", Digest([1; 32]))];
+        let next_boot_store = Store { boot_id: "another".into(), ..store.clone() };
+        let keys = [cache_key("a", Digest([1; 32])), cache_key("b", Digest([1; 32]))];
         for key in &keys {
-            let entry = store.take(key).unwrap();
+            let entry = store.lock_entry(key).unwrap();
             assert!(!entry.is_complete());
             let keeps_blob = true;
-            entry.finish(Some(&entry.part().unwrap()), keeps_blob).unwrap();
+            entry.finish(Some(&entry.create_unpack_directory().unwrap()), keeps_blob).unwrap();
         }
         store.flush(&keys[..1]).unwrap();
         assert!(store.touch_if_complete(&keys[0]) && store.touch_if_complete(&keys[1]));

@@ -11,7 +11,7 @@ use std::path::Path;
 use thiserror::Error;
 use tokio::io::AsyncReadExt;
 use yard_agent_base::shim_dir::EXEC_SOCKET;
-use yard_agent_base::wire::{frame, short_path};
+use yard_agent_base::wire::{encode_frame, short_socket_path};
 use yard_common::limits::SHIM_MESSAGE_BYTES_MAX;
 
 /// Why a request to a shim failed.
@@ -47,7 +47,7 @@ pub fn send_request(
     };
     let directory = File::open(shim_dir).map_err(classify_error)?;
     let mut stream =
-        UnixStream::connect(short_path(&directory, EXEC_SOCKET)).map_err(classify_error)?;
+        UnixStream::connect(short_socket_path(&directory, EXEC_SOCKET)).map_err(classify_error)?;
     let raw_fds: Vec<_> = descriptors.iter().map(AsRawFd::as_raw_fd).collect();
     let control_messages = [ControlMessage::ScmRights(&raw_fds)];
     let control_messages = if raw_fds.is_empty() { &[][..] } else { &control_messages[..] };
@@ -55,7 +55,7 @@ pub fn send_request(
     let payload = [IoSlice::new(&[0])];
     sendmsg::<()>(stream.as_raw_fd(), &payload, control_messages, MsgFlags::MSG_NOSIGNAL, None)
         .map_err(io::Error::from)?;
-    stream.write_all(&frame(request))?;
+    stream.write_all(&encode_frame(request))?;
     stream.set_nonblocking(true)?;
     Ok(stream)
 }

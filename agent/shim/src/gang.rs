@@ -7,7 +7,7 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::PathBuf;
-use yard_agent_base::wire::short_path;
+use yard_agent_base::wire::short_socket_path;
 use yard_common::id::AllocationId;
 
 /// The sockets of a gang whose nodes all run on this host.
@@ -37,8 +37,11 @@ impl LocalGang {
     ///
     /// # Errors
     /// If that shim is not listening.
-    pub fn dial(&self, node_rank: u32) -> io::Result<UnixStream> {
-        UnixStream::connect(short_path(&self.open_directory()?, &self.socket_name(node_rank)))
+    pub fn connect(&self, node_rank: u32) -> io::Result<UnixStream> {
+        UnixStream::connect(short_socket_path(
+            &self.open_directory()?,
+            &self.socket_name(node_rank),
+        ))
     }
 
     /// Listens for connections from other nodes to the node `node_rank`.
@@ -49,14 +52,14 @@ impl LocalGang {
         let directory = self.open_directory()?;
         let socket_name = self.socket_name(node_rank);
         let _ = std::fs::remove_file(self.directory.join(&socket_name));
-        let listener = UnixListener::bind(short_path(&directory, &socket_name))?;
+        let listener = UnixListener::bind(short_socket_path(&directory, &socket_name))?;
         std::fs::set_permissions(self.directory.join(&socket_name), Permissions::from_mode(0o600))?;
         listener.set_nonblocking(true)?;
         Ok(listener)
     }
 
     /// Removes the socket of a node.
-    pub fn close(&self, node_rank: u32) {
+    pub fn remove_socket(&self, node_rank: u32) {
         let _ = std::fs::remove_file(self.directory.join(self.socket_name(node_rank)));
     }
 }
@@ -73,14 +76,14 @@ mod tests {
         let long_path = directory.path().join("x".repeat(120)).join("gang");
         let gang = LocalGang::new(long_path.clone(), AllocationId(7));
         let listener = gang.listen(1).unwrap();
-        assert!(gang.dial(0).is_err());
-        assert!(LocalGang::new(long_path, AllocationId(8)).dial(1).is_err());
-        gang.dial(1).unwrap().write_all(b"hello").unwrap();
+        assert!(gang.connect(0).is_err());
+        assert!(LocalGang::new(long_path, AllocationId(8)).connect(1).is_err());
+        gang.connect(1).unwrap().write_all(b"hello").unwrap();
         let (mut stream, _) = listener.accept().unwrap();
         let mut text = String::new();
         stream.read_to_string(&mut text).unwrap();
         assert_eq!(text, "hello");
-        gang.close(1);
-        assert!(gang.dial(1).is_err());
+        gang.remove_socket(1);
+        assert!(gang.connect(1).is_err());
     }
 }

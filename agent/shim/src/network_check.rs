@@ -14,7 +14,7 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 /// The most connections that are opened concurrently.
-const CONCURRENT_CONNECTS: usize = 32;
+const CONCURRENT_CONNECTS_MAX: usize = 32;
 /// The timeout of a connect, read or write. It detects dropped packets.
 const IO_TIMEOUT: Duration = Duration::from_secs(3);
 /// How much later the check may start on another node.
@@ -28,7 +28,7 @@ const CHUNK_BYTES: usize = 256 * 1024;
 /// follows.
 const TAG_DATA: u32 = u32::MAX;
 /// After this tag, a measured bandwidth and the sender's node rank follow.
-const TAG_RATE: u32 = u32::MAX - 1;
+const TAG_BANDWIDTH: u32 = u32::MAX - 1;
 /// The most unreachable nodes that are listed by name. Further ones are only counted.
 const LISTED_NODES_MAX: usize = 20;
 /// The exit code for invalid arguments (`EX_USAGE`).
@@ -44,14 +44,14 @@ pub(crate) struct NodeEndpoint {
 }
 
 /// Formats the node table file: one line per node, in the order of node ranks.
-pub(crate) fn format_table(endpoints: &[NodeEndpoint]) -> String {
+pub(crate) fn format_node_table(endpoints: &[NodeEndpoint]) -> String {
     let format_line = |endpoint: &NodeEndpoint| {
         format!("{} {} {}\n", endpoint.name, endpoint.address, endpoint.port)
     };
     endpoints.iter().map(format_line).collect()
 }
 
-fn parse_table(table: &str) -> Option<Vec<NodeEndpoint>> {
+fn parse_node_table(table: &str) -> Option<Vec<NodeEndpoint>> {
     let parse_line = |line: &str| {
         let mut fields = line.split(' ');
         let name = fields.next()?.to_string();
@@ -69,7 +69,7 @@ pub fn main(arguments: impl Iterator<Item = String>) -> ExitCode {
         eprintln!("usage: network-check NODE_RANK TABLE");
         return ExitCode::from(EXIT_USAGE);
     };
-    let endpoints = std::fs::read_to_string(path).ok().and_then(|table| parse_table(&table));
+    let endpoints = std::fs::read_to_string(path).ok().and_then(|table| parse_node_table(&table));
     let own_node_rank = node_rank.parse::<usize>().ok();
     let Some((endpoints, own_node_rank)) =
         endpoints.zip(own_node_rank).filter(|(endpoints, rank)| *rank < endpoints.len())
@@ -78,11 +78,11 @@ pub fn main(arguments: impl Iterator<Item = String>) -> ExitCode {
         return ExitCode::FAILURE;
     };
     let own_endpoint = &endpoints[own_node_rank];
-    match listen(own_endpoint.port).map(PeerReports::new) {
+    match listen(own_endpoint.port).map(NodeCheck::start_accepting) {
         Ok(mut check) => {
             let unreachable_nodes = check.check_reachability(&endpoints, own_node_rank);
             if unreachable_nodes.is_empty() {
-                if let Some(summary) = check.measure(&endpoints, own_node_rank) {
+                if let Some(summary) = check.measure_bandwidth(&endpoints, own_node_rank) {
                     println!("{summary}");
                 }
                 return ExitCode::SUCCESS;
@@ -115,15 +115,15 @@ fn listen(port: u16) -> io::Result<TcpListener> {
 
 /// One node's side of the check, with the messages that it has received from other nodes.
 #[derive(Debug)]
-struct PeerReports {
+struct NodeCheck {
     messages: mpsc::Receiver<PeerMessage>,
     /// The node ranks of the nodes that have connected to this one.
     connected_peers: BTreeSet<usize>,
     /// Whether the previous node has sent its test data.
-    has_data: bool,
+    has_received_test_data: bool,
     /// The bandwidth from each node to the next in bytes per second, by the sender's node rank.
     /// Only the first node collects these.
-    rates: BTreeMap<usize, u64>,
+    bandwidths: BTreeMap<usize, u64>,
 }
 
 /// The content of one connection from another node.
@@ -132,14 +132,14 @@ enum PeerMessage {
     /// The node with this node rank has reached this node.
     Hello(usize),
     /// The previous node has sent all of its test data.
-    Data,
+    TestData,
     /// A node rank, and the bytes per second from that node to the next.
-    Rate(usize, u64),
+    Bandwidth(usize, u64),
 }
 
-impl PeerReports {
+impl NodeCheck {
     /// Accepts connections in the background until the process exits.
-    fn new(listener: TcpListener) -> PeerReports {
+    fn start_accepting(listener: TcpListener) -> NodeCheck {
         let (sender, messages) = mpsc::channel();
         std::thread::spawn(move || {
             while let Ok((stream, _)) = listener.accept() {
@@ -149,25 +149,25 @@ impl PeerReports {
                 });
             }
         });
-        PeerReports {
+        NodeCheck {
             messages,
             connected_peers: BTreeSet::new(),
-            has_data: false,
-            rates: BTreeMap::new(),
+            has_received_test_data: false,
+            bandwidths: BTreeMap::new(),
         }
     }
 
     /// Receives messages until `is_done` holds or the deadline passes.
-    fn wait(&mut self, deadline: Instant, is_done: impl Fn(&PeerReports) -> bool) {
+    fn receive_until(&mut self, deadline: Instant, is_done: impl Fn(&NodeCheck) -> bool) {
         while !is_done(self) {
             let timeout = deadline.saturating_duration_since(Instant::now());
             match self.messages.recv_timeout(timeout) {
                 Ok(PeerMessage::Hello(node_rank)) => {
                     self.connected_peers.insert(node_rank);
                 }
-                Ok(PeerMessage::Data) => self.has_data = true,
-                Ok(PeerMessage::Rate(node_rank, bytes_per_s)) => {
-                    self.rates.insert(node_rank, bytes_per_s);
+                Ok(PeerMessage::TestData) => self.has_received_test_data = true,
+                Ok(PeerMessage::Bandwidth(node_rank, bytes_per_s)) => {
+                    self.bandwidths.insert(node_rank, bytes_per_s);
                 }
                 Err(_) => return,
             }
@@ -181,19 +181,25 @@ impl PeerReports {
         own_node_rank: usize,
     ) -> Vec<String> {
         let deadline = Instant::now() + START_SKEW_MAX;
-        let unreachable_nodes = greet_all(endpoints, own_node_rank, deadline);
+        let unreachable_nodes = send_hello_to_all(endpoints, own_node_rank, deadline);
         // Keep listening until all other nodes have connected. A timeout is not an error here: a
         // node that fails to connect reports that itself.
         let peer_count = endpoints.len() - 1;
-        self.wait(deadline + IO_TIMEOUT, |check| check.connected_peers.len() >= peer_count);
+        self.receive_until(deadline + IO_TIMEOUT, |check| {
+            check.connected_peers.len() >= peer_count
+        });
         unreachable_nodes
     }
 
     /// Sends test data to the next node, while all other nodes do the same. On the first node,
     /// returns a summary that names the slowest link.
-    fn measure(&mut self, endpoints: &[NodeEndpoint], own_node_rank: usize) -> Option<String> {
+    fn measure_bandwidth(
+        &mut self,
+        endpoints: &[NodeEndpoint],
+        own_node_rank: usize,
+    ) -> Option<String> {
         let successor_of = |node_rank: usize| (node_rank + 1) % endpoints.len();
-        let own_bandwidth = send_data(&endpoints[successor_of(own_node_rank)]);
+        let own_bandwidth = send_test_data(&endpoints[successor_of(own_node_rank)]);
         let deadline = Instant::now() + IO_TIMEOUT;
         let node_count = endpoints.len();
         if own_node_rank > 0 {
@@ -201,17 +207,19 @@ impl PeerReports {
                 let body = [&bytes_per_s.to_le_bytes()[..], &(own_node_rank as u32).to_le_bytes()]
                     .concat();
                 let first_node = &endpoints[0];
-                connect(first_node)?.write_all(&[&TAG_RATE.to_le_bytes()[..], &body].concat())
+                connect(first_node)?.write_all(&[&TAG_BANDWIDTH.to_le_bytes()[..], &body].concat())
             });
             // The check passes even if the bandwidth was not delivered to the first node.
             drop(send_result);
-            self.wait(deadline, |check| check.has_data);
+            self.receive_until(deadline, |check| check.has_received_test_data);
             return None;
         }
-        self.rates.extend(own_bandwidth.ok().map(|bytes_per_s| (own_node_rank, bytes_per_s)));
-        self.wait(deadline, |check| check.has_data && check.rates.len() == node_count);
+        self.bandwidths.extend(own_bandwidth.ok().map(|bytes_per_s| (own_node_rank, bytes_per_s)));
+        self.receive_until(deadline, |check| {
+            check.has_received_test_data && check.bandwidths.len() == node_count
+        });
         let (slowest_node_rank, bytes_per_s) =
-            self.rates.iter().min_by_key(|(_, bytes_per_s)| **bytes_per_s)?;
+            self.bandwidths.iter().min_by_key(|(_, bytes_per_s)| **bytes_per_s)?;
         let gbit_per_s = *bytes_per_s as f64 * 8.0 / 1e9;
         let receiver = &endpoints.get(successor_of(*slowest_node_rank))?.name;
         let sender = &endpoints[*slowest_node_rank].name;
@@ -229,22 +237,22 @@ fn read_message(mut stream: TcpStream) -> Option<PeerMessage> {
     match u32::from_le_bytes(header) {
         TAG_DATA => {
             io::copy(&mut stream, &mut io::sink()).ok()?;
-            Some(PeerMessage::Data)
+            Some(PeerMessage::TestData)
         }
-        TAG_RATE => {
+        TAG_BANDWIDTH => {
             let mut bytes_per_s = [0; 8];
             stream.read_exact(&mut bytes_per_s).ok()?;
             let mut node_rank = [0; 4];
             stream.read_exact(&mut node_rank).ok()?;
             let node_rank = u32::from_le_bytes(node_rank) as usize;
-            Some(PeerMessage::Rate(node_rank, u64::from_le_bytes(bytes_per_s)))
+            Some(PeerMessage::Bandwidth(node_rank, u64::from_le_bytes(bytes_per_s)))
         }
         node_rank => Some(PeerMessage::Hello(node_rank as usize)),
     }
 }
 
 /// Sends as much data as possible for [`MEASURE_DURATION`]. Returns bytes per second.
-fn send_data(receiver: &NodeEndpoint) -> io::Result<u64> {
+fn send_test_data(receiver: &NodeEndpoint) -> io::Result<u64> {
     let mut stream = connect(receiver)?;
     stream.set_write_timeout(Some(IO_TIMEOUT))?;
     stream.set_read_timeout(Some(IO_TIMEOUT))?;
@@ -262,7 +270,11 @@ fn send_data(receiver: &NodeEndpoint) -> io::Result<u64> {
 }
 
 /// Sends a hello to every other node. Returns the unreachable ones, each with its error.
-fn greet_all(endpoints: &[NodeEndpoint], own_node_rank: usize, deadline: Instant) -> Vec<String> {
+fn send_hello_to_all(
+    endpoints: &[NodeEndpoint],
+    own_node_rank: usize,
+    deadline: Instant,
+) -> Vec<String> {
     let next_offset = AtomicUsize::new(1);
     let run_worker = || {
         let mut unreachable_nodes = Vec::new();
@@ -274,14 +286,14 @@ fn greet_all(endpoints: &[NodeEndpoint], own_node_rank: usize, deadline: Instant
             // Each node starts with its successor, so that no node gets all connections
             // simultaneously.
             let endpoint = &endpoints[(own_node_rank + offset) % endpoints.len()];
-            if let Err(error) = greet(endpoint, own_node_rank, deadline) {
+            if let Err(error) = send_hello(endpoint, own_node_rank, deadline) {
                 let NodeEndpoint { name, address, port } = endpoint;
                 unreachable_nodes.push(format!("{name} at {address}:{port}: {error}"));
             }
         }
     };
     std::thread::scope(|scope| {
-        let worker_count = CONCURRENT_CONNECTS.min(endpoints.len().saturating_sub(1));
+        let worker_count = CONCURRENT_CONNECTS_MAX.min(endpoints.len().saturating_sub(1));
         let threads: Vec<_> = (0..worker_count).map(|_| scope.spawn(run_worker)).collect();
         threads.into_iter().flat_map(|worker| worker.join().unwrap_or_default()).collect()
     })
@@ -289,7 +301,7 @@ fn greet_all(endpoints: &[NodeEndpoint], own_node_rank: usize, deadline: Instant
 
 /// Connects to a node and sends this node's rank. Retries a refused connection until the deadline,
 /// since the other node may not listen yet.
-fn greet(endpoint: &NodeEndpoint, own_node_rank: usize, deadline: Instant) -> io::Result<()> {
+fn send_hello(endpoint: &NodeEndpoint, own_node_rank: usize, deadline: Instant) -> io::Result<()> {
     loop {
         match connect(endpoint) {
             Ok(mut stream) => return stream.write_all(&(own_node_rank as u32).to_le_bytes()),
@@ -319,7 +331,7 @@ mod tests {
     use super::*;
 
     /// Creates nodes on the loopback interface, and their listeners.
-    fn places(count: usize) -> (Vec<NodeEndpoint>, Vec<TcpListener>) {
+    fn loopback_nodes(count: usize) -> (Vec<NodeEndpoint>, Vec<TcpListener>) {
         let listeners: Vec<TcpListener> =
             (0..count).map(|_| TcpListener::bind(("127.0.0.1", 0)).unwrap()).collect();
         let to_endpoint = |(index, listener): (usize, &TcpListener)| NodeEndpoint {
@@ -331,19 +343,22 @@ mod tests {
     }
 
     #[test]
-    fn a_table_is_read_as_it_was_written() {
-        let (endpoints, _) = places(3);
-        assert_eq!(parse_table(&format_table(&endpoints)), Some(endpoints));
-        assert_eq!(parse_table("n1 a\n"), None);
+    fn a_node_table_round_trips_and_a_line_without_a_port_is_rejected() {
+        let (endpoints, _) = loopback_nodes(3);
+        assert_eq!(parse_node_table(&format_node_table(&endpoints)), Some(endpoints));
+        assert_eq!(parse_node_table("n1 a\n"), None);
     }
 
     #[test]
     fn reachable_nodes_pass_and_only_the_first_prints_a_summary() {
-        let (endpoints, listeners) = places(5);
+        let (endpoints, listeners) = loopback_nodes(5);
         let started_at = Instant::now();
         let run_check = |node_rank: usize, listener: TcpListener| {
-            let mut check = PeerReports::new(listener);
-            (check.check_reachability(&endpoints, node_rank), check.measure(&endpoints, node_rank))
+            let mut check = NodeCheck::start_accepting(listener);
+            (
+                check.check_reachability(&endpoints, node_rank),
+                check.measure_bandwidth(&endpoints, node_rank),
+            )
         };
         let results: Vec<(Vec<String>, Option<String>)> = std::thread::scope(|scope| {
             let spawn_check =
@@ -365,10 +380,10 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_does_not_answer_is_named() {
-        let (endpoints, listeners) = places(2);
+    fn an_unreachable_node_is_reported_with_its_address_and_error() {
+        let (endpoints, listeners) = loopback_nodes(2);
         drop(listeners);
-        let unreachable_nodes = greet_all(&endpoints, 0, Instant::now());
+        let unreachable_nodes = send_hello_to_all(&endpoints, 0, Instant::now());
         assert_eq!(unreachable_nodes.len(), 1);
         let expected = format!("n1 at 127.0.0.1:{}: Connection refused", endpoints[1].port);
         assert!(unreachable_nodes[0].starts_with(&expected), "{unreachable_nodes:?}");

@@ -8,53 +8,53 @@
 mod processes;
 mod sockets;
 
-use crate::launch::{Orders, assignment_marker};
-use crate::limits::{DETAIL_BYTES_MAX, SAMPLED_MAX};
+use crate::launch::{ShimInput, assignment_marker};
+use crate::limits::{DETAIL_BYTES_MAX, SAMPLED_ASSIGNMENTS_MAX};
 use processes::ProcessRanks;
-use sockets::Traffic;
+use sockets::TrafficCounter;
 use std::collections::BTreeMap;
 use std::mem::take;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use yard_agent_base::cgroup::{Cgroup, Usage};
-use yard_agent_base::logs::{AttemptLogs, Writer};
-use yard_agent_base::paths::{Paths, tag};
+use yard_agent_base::cgroup::{Cgroup, CgroupUsage};
+use yard_agent_base::logs::{AttemptLogs, WriterId};
+use yard_agent_base::paths::{Paths, assignment_tag};
 use yard_agent_base::process;
-use yard_agent_base::shim_dir::DETAIL;
+use yard_agent_base::shim_dir::SHIM_INPUT_FILE;
 use yard_agent_sys::boot_ms;
 use yard_common::gpu::GPU_PARTS;
 use yard_common::id::{AttemptNumber, JobId, TaskIndex};
 use yard_core::agent::AssignmentId;
-use yard_core::stall::{Activity, IdleTimer, StallReport, StallReporter, StallThreshold};
+use yard_core::stall::{ActivityCounters, IdleTimer, NoiseScale, StallReport, StallReporter};
 use yard_runtime::files;
 
 /// The name by which log filters select this module.
 const LOG_TARGET: &str = "yard_agent::samples";
 
 /// The interval between samples.
-const INTERVAL_MS: u64 = 5_000;
+const SAMPLE_INTERVAL_MS: u64 = 5_000;
 /// The interval while a job's stall threshold is shorter than two normal intervals.
-const SHORT_INTERVAL_MS: u64 = 1_000;
+const SHORT_SAMPLE_INTERVAL_MS: u64 = 1_000;
 /// TCP traffic is sampled once an assignment has been idle for this long, or for half of its stall
 /// threshold if that is shorter.
 const TRAFFIC_AFTER_IDLE_MS: u64 = 30_000;
 /// TCP traffic is sampled for this long after a usage query.
 const TRAFFIC_AFTER_QUERY_MS: u64 = 15_000;
 /// The stall threshold that idle timers use if the job sets none.
-const DEFAULT_STALL_MS: u64 = 600_000;
+const DEFAULT_STALL_THRESHOLD_MS: u64 = 600_000;
 
 /// Samples the node's running assignments, and keeps their latest samples. Clones share the state.
 #[derive(Clone, Debug, Default)]
-pub struct Samples {
-    state: Arc<Inner>,
+pub struct UsageSampler {
+    state: Arc<SamplerState>,
 }
 
 #[derive(Debug, Default)]
-struct Inner {
+struct SamplerState {
     histories: Mutex<BTreeMap<AssignmentId, SampleHistory>>,
     /// The time of the last usage query, by the boot clock; 0 if there was none.
-    last_query_ms: AtomicU64,
+    last_query_at_ms: AtomicU64,
 }
 
 /// A running assignment to sample.
@@ -69,11 +69,11 @@ pub struct RunningAssignment {
 }
 
 /// The usage of each GPU, by UUID.
-pub type Gpus = BTreeMap<String, Gpu>;
+pub type GpuSamples = BTreeMap<String, GpuSample>;
 
 /// The usage of one GPU.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Gpu {
+pub struct GpuSample {
     /// The GPU's utilization.
     pub busy_percent: u32,
     /// The GPU memory in use.
@@ -95,14 +95,14 @@ pub struct SampleRound {
 #[derive(Clone, Debug)]
 struct SampleHistory {
     info: Arc<AssignmentInfo>,
-    processes: ProcessRanks,
-    traffic: Traffic,
+    process_ranks: ProcessRanks,
+    traffic: TrafficCounter,
     latest: Sample,
     previous: Option<Sample>,
     /// The idle time of the whole assignment.
     idle_timer: IdleTimer,
     /// The idle time of each rank that has a process.
-    ranks: BTreeMap<u32, IdleTimer>,
+    rank_idle_timers: BTreeMap<u32, IdleTimer>,
     stall_reporter: StallReporter,
 }
 
@@ -112,35 +112,35 @@ struct AssignmentInfo {
     job: JobId,
     /// The tasks of its chain, by position.
     tasks: Vec<(TaskIndex, AttemptNumber)>,
-    group: Cgroup,
+    cgroup: Cgroup,
     /// The `NAME=value` environment entry that identifies its processes if it has no cgroup.
-    mark: String,
+    environment_marker: String,
     first_rank: u32,
-    ranks: u32,
-    gpus: Vec<String>,
+    rank_count: u32,
+    gpu_uuids: Vec<String>,
     /// Whether it shares its GPUs with no other assignment.
-    has_whole_gpus: bool,
+    has_exclusive_gpus: bool,
     /// The idle time after which a stall is reported; `None` if stalls are not reported.
-    silence_ms: Option<u64>,
+    stall_threshold_ms: Option<u64>,
 }
 
 /// The usage of an assignment at one time.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Sample {
     /// When the sample was taken, by the boot clock.
-    at_ms: u64,
+    taken_at_ms: u64,
     /// The position of the running task in its chain.
     position: u32,
-    usage: Usage,
-    activity: Activity,
-    has_net: bool,
-    gpu: Option<GpuUse>,
-    ranks: BTreeMap<u32, Activity>,
+    usage: CgroupUsage,
+    activity: ActivityCounters,
+    is_traffic_sampled: bool,
+    gpu_usage: Option<GpuUsage>,
+    activity_by_rank: BTreeMap<u32, ActivityCounters>,
 }
 
 /// The combined usage of an assignment's GPUs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct GpuUse {
+pub struct GpuUsage {
     /// The number of GPUs.
     pub count: u32,
     /// The average utilization; `None` if one of the GPUs is a partition.
@@ -166,20 +166,20 @@ pub struct UsageReport {
     /// The age of the sample in milliseconds.
     pub age_ms: u64,
     /// The cumulative counters and the current memory use.
-    pub usage: Usage,
+    pub usage: CgroupUsage,
     /// The rates between the last two samples; `None` until the task has two.
-    pub rates: Option<Rates>,
+    pub rates: Option<UsageRates>,
     /// The GPU usage; `None` unless the attempt has exclusive GPUs.
-    pub gpu: Option<GpuUse>,
+    pub gpu_usage: Option<GpuUsage>,
     /// How long the attempt has shown no activity, in milliseconds.
     pub idle_ms: u64,
     /// Each rank that has a process, with its idle time in milliseconds.
-    pub ranks: Vec<(u32, u64)>,
+    pub idle_ms_by_rank: Vec<(u32, u64)>,
 }
 
 /// Usage rates between two samples.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Rates {
+pub struct UsageRates {
     /// CPU use in thousandths of a CPU.
     pub cpu_milli: u64,
     /// Bytes read per second.
@@ -192,25 +192,25 @@ pub struct Rates {
     pub net_bytes_per_s: Option<u64>,
 }
 
-impl Samples {
+impl UsageSampler {
     /// Samples the running task of each of these assignments, and forgets all other assignments.
     pub fn sample_all(
         &self,
         paths: &Paths,
         running: &[RunningAssignment],
-        gpus: &Gpus,
+        gpus: &GpuSamples,
     ) -> SampleRound {
-        let mut old_histories = take(&mut *self.lock());
+        let mut old_histories = take(&mut *self.lock_histories());
         let mut new_histories = BTreeMap::new();
-        let was_queried_recently = self.was_queried(boot_ms());
-        let mut node_sample = NodeSample { gpus, connections: None };
+        let was_queried_recently = self.was_queried_recently(boot_ms());
+        let mut node_sample = NodeSample { gpus, bytes_by_socket_inode: None };
         let mut round = SampleRound {
             stall_reports: Vec::new(),
-            next_delay: Duration::from_millis(INTERVAL_MS),
+            next_delay: Duration::from_millis(SAMPLE_INTERVAL_MS),
         };
         // The lock is not held while sampling: a concurrent query gets no sample instead of
         // blocking.
-        for assignment in running.iter().take(SAMPLED_MAX) {
+        for assignment in running.iter().take(SAMPLED_ASSIGNMENTS_MAX) {
             let old_history = old_histories.remove(&assignment.id);
             let known_info = old_history.as_ref().map(|history| history.info.clone());
             let Some(info) =
@@ -218,7 +218,7 @@ impl Samples {
             else {
                 continue;
             };
-            let mut history = SampleHistory::sample(
+            let mut history = SampleHistory::take_sample(
                 paths,
                 info,
                 assignment.position,
@@ -226,9 +226,9 @@ impl Samples {
                 &mut node_sample,
                 was_queried_recently,
             );
-            let taken_at_ms = history.latest.at_ms;
-            let stall_threshold_ms = history.info.silence_ms;
-            let stall_report = history.stall_reporter.news(
+            let taken_at_ms = history.latest.taken_at_ms;
+            let stall_threshold_ms = history.info.stall_threshold_ms;
+            let stall_report = history.stall_reporter.take_due_report(
                 &history.idle_timer,
                 taken_at_ms,
                 stall_threshold_ms,
@@ -237,46 +237,48 @@ impl Samples {
             round
                 .stall_reports
                 .extend(stall_report.map(|report| (assignment.id, assignment.position, report)));
-            if stall_threshold_ms.is_some_and(|threshold_ms| threshold_ms < 2 * INTERVAL_MS) {
-                round.next_delay = Duration::from_millis(SHORT_INTERVAL_MS);
+            if stall_threshold_ms.is_some_and(|threshold_ms| threshold_ms < 2 * SAMPLE_INTERVAL_MS)
+            {
+                round.next_delay = Duration::from_millis(SHORT_SAMPLE_INTERVAL_MS);
             }
             new_histories.insert(assignment.id, history);
         }
-        *self.lock() = new_histories;
+        *self.lock_histories() = new_histories;
         round
     }
 
     /// Returns the latest usage of an assignment. The query also enables the sampling of TCP
     /// traffic for a short time.
-    pub fn latest(&self, id: AssignmentId) -> Option<UsageReport> {
+    pub fn query_usage(&self, id: AssignmentId) -> Option<UsageReport> {
         let now_ms = boot_ms();
-        self.state.last_query_ms.store(now_ms, Ordering::Relaxed);
-        self.lock().get(&id)?.report(now_ms)
+        self.state.last_query_at_ms.store(now_ms, Ordering::Relaxed);
+        self.lock_histories().get(&id)?.usage_report(now_ms)
     }
 
     /// The latest usage of all assignments. Unlike a query, this does not enable the sampling of
     /// TCP traffic.
-    pub fn latest_of_all(&self, gpus: &Gpus) -> Vec<UsageReport> {
+    pub fn latest_reports(&self, gpus: &GpuSamples) -> Vec<UsageReport> {
         let now_ms = boot_ms();
         let is_idle = |uuid: &&String| {
             gpus.get(*uuid).is_some_and(|gpu| !gpu.is_partition && gpu.busy_percent == 0)
         };
         let build_report = |history: &SampleHistory| {
-            let exclusive_gpus = history.info.gpus.iter().filter(|_| history.info.has_whole_gpus);
+            let exclusive_gpus =
+                history.info.gpu_uuids.iter().filter(|_| history.info.has_exclusive_gpus);
             Some(UsageReport {
                 idle_gpus: exclusive_gpus.filter(is_idle).cloned().collect(),
-                ..history.report(now_ms)?
+                ..history.usage_report(now_ms)?
             })
         };
-        self.lock().values().filter_map(build_report).collect()
+        self.lock_histories().values().filter_map(build_report).collect()
     }
 
-    fn was_queried(&self, now_ms: u64) -> bool {
-        let last_query_at_ms = self.state.last_query_ms.load(Ordering::Relaxed);
+    fn was_queried_recently(&self, now_ms: u64) -> bool {
+        let last_query_at_ms = self.state.last_query_at_ms.load(Ordering::Relaxed);
         last_query_at_ms > 0 && now_ms.saturating_sub(last_query_at_ms) < TRAFFIC_AFTER_QUERY_MS
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<AssignmentId, SampleHistory>> {
+    fn lock_histories(&self) -> MutexGuard<'_, BTreeMap<AssignmentId, SampleHistory>> {
         // No code panics under the lock, or leaves the map half updated.
         self.state.histories.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -284,15 +286,15 @@ impl Samples {
 
 /// Node-wide data that all samples of one round share.
 struct NodeSample<'a> {
-    gpus: &'a Gpus,
+    gpus: &'a GpuSamples,
     /// The bytes that each TCP connection has transferred, by socket inode. Read on first use.
-    connections: Option<BTreeMap<u64, u64>>,
+    bytes_by_socket_inode: Option<BTreeMap<u64, u64>>,
 }
 
 impl NodeSample<'_> {
-    fn connections(&mut self) -> &BTreeMap<u64, u64> {
-        self.connections.get_or_insert_with(|| {
-            sockets::bytes_by_inode().unwrap_or_else(|error| {
+    fn bytes_by_socket_inode(&mut self) -> &BTreeMap<u64, u64> {
+        self.bytes_by_socket_inode.get_or_insert_with(|| {
+            sockets::read_bytes_by_inode().unwrap_or_else(|error| {
                 // Without kernel support, stall detection relies on the other kinds of activity.
                 tracing::debug!(target: LOG_TARGET, %error, "cannot read socket statistics");
                 BTreeMap::new()
@@ -303,7 +305,7 @@ impl NodeSample<'_> {
 
 impl SampleHistory {
     /// Takes a new sample, and appends it to `old_history` if there is one.
-    fn sample(
+    fn take_sample(
         paths: &Paths,
         info: Arc<AssignmentInfo>,
         position: u32,
@@ -314,38 +316,42 @@ impl SampleHistory {
         // A new task of the chain does not inherit the idle time of the previous one.
         let same_task_history =
             old_history.as_ref().filter(|history| history.latest.position == position);
-        let idle_ms = same_task_history.map_or(0, |history| history.idle_timer.silent_ms());
+        let idle_ms = same_task_history.map_or(0, |history| history.idle_timer.idle_ms());
         let take_trackers = |history: &mut SampleHistory| {
-            (take(&mut history.processes), take(&mut history.traffic))
+            (take(&mut history.process_ranks), take(&mut history.traffic))
         };
         let (mut process_ranks, mut traffic) =
             old_history.as_mut().map(take_trackers).unwrap_or_default();
-        let pids = if info.group.is_available() {
-            info.group.members()
+        let pids = if info.cgroup.is_available() {
+            info.cgroup.pids()
         } else {
-            process::marked(&info.mark).found.into_iter().map(|(pid, _)| pid).collect()
+            process::find_marked(&info.environment_marker)
+                .marked
+                .into_iter()
+                .map(|(pid, _)| pid)
+                .collect()
         };
         let process_sample = process_ranks.sample(&pids);
-        let half_threshold_ms = info.silence_ms.unwrap_or(DEFAULT_STALL_MS) / 2;
+        let half_threshold_ms = info.stall_threshold_ms.unwrap_or(DEFAULT_STALL_THRESHOLD_MS) / 2;
         if was_queried_recently || idle_ms >= half_threshold_ms.min(TRAFFIC_AFTER_IDLE_MS) {
-            traffic.sample(&process_sample.pids, node_sample.connections());
+            traffic.sample(&process_sample.pids_with_ranks, node_sample.bytes_by_socket_inode());
         } else {
             traffic.pause();
         }
-        let mut sample = Sample { at_ms: boot_ms(), position, ..Sample::default() };
-        sample.usage = info.group.usage(&pids);
-        sample.usage.processes = u32::try_from(pids.len()).unwrap_or(u32::MAX);
+        let mut sample = Sample { taken_at_ms: boot_ms(), position, ..Sample::default() };
+        sample.usage = info.cgroup.usage(&pids);
+        sample.usage.process_count = u32::try_from(pids.len()).unwrap_or(u32::MAX);
         // Without disk counters from the cgroup, use the sums of the processes.
         sample.usage.read_bytes = sample.usage.read_bytes.or(Some(process_sample.read_bytes));
         sample.usage.written_bytes =
             sample.usage.written_bytes.or(Some(process_sample.written_bytes));
-        (sample.gpu, sample.activity.gpu_busy) = gpu_use(&info, node_sample.gpus);
-        sample.has_net = traffic.is_sampling();
+        (sample.gpu_usage, sample.activity.is_gpu_busy) = summarize_gpus(&info, node_sample.gpus);
+        sample.is_traffic_sampled = traffic.is_sampling();
         sample.activity.cpu_us = sample.usage.cpu_us;
-        sample.activity.io_bytes = process_sample.total.io_bytes;
+        sample.activity.io_bytes = process_sample.total_activity.io_bytes;
         sample.activity.net_bytes = traffic.total_bytes();
-        sample.ranks = process_sample.ranks;
-        for (rank, activity) in &mut sample.ranks {
+        sample.activity_by_rank = process_sample.activity_by_rank;
+        for (rank, activity) in &mut sample.activity_by_rank {
             activity.net_bytes = traffic.rank_bytes(*rank);
         }
         add_log_bytes(paths, &info, &mut sample);
@@ -356,7 +362,7 @@ impl SampleHistory {
     /// starts with new timers.
     fn from_sample(
         info: Arc<AssignmentInfo>,
-        (process_ranks, traffic): (ProcessRanks, Traffic),
+        (process_ranks, traffic): (ProcessRanks, TrafficCounter),
         sample: Sample,
         old_history: Option<SampleHistory>,
     ) -> SampleHistory {
@@ -365,42 +371,45 @@ impl SampleHistory {
         let same_task_history =
             old_history.filter(|history| history.latest.position == sample.position);
         let (previous, idle_timer, mut old_rank_timers) = match same_task_history {
-            Some(history) => (Some(history.latest), Some(history.idle_timer), history.ranks),
+            Some(history) => {
+                (Some(history.latest), Some(history.idle_timer), history.rank_idle_timers)
+            }
             None => (None, None, BTreeMap::new()),
         };
-        let stall_threshold_ms = info.silence_ms.unwrap_or(DEFAULT_STALL_MS);
-        let update_timer = |idle_timer: Option<IdleTimer>, activity: Activity, rank_count: u32| {
-            let Some(mut idle_timer) = idle_timer else {
-                return IdleTimer::new(sample.at_ms, activity);
+        let stall_threshold_ms = info.stall_threshold_ms.unwrap_or(DEFAULT_STALL_THRESHOLD_MS);
+        let update_timer =
+            |idle_timer: Option<IdleTimer>, activity: ActivityCounters, rank_count: u32| {
+                let Some(mut idle_timer) = idle_timer else {
+                    return IdleTimer::new(sample.taken_at_ms, activity);
+                };
+                let noise_scale = NoiseScale { rank_count, stall_threshold_ms };
+                idle_timer.record_sample(sample.taken_at_ms, activity, noise_scale);
+                idle_timer
             };
-            let noise_scale = StallThreshold { ranks: rank_count, silence_ms: stall_threshold_ms };
-            idle_timer.look(sample.at_ms, activity, noise_scale);
-            idle_timer
-        };
-        let mut idle_timer = update_timer(idle_timer, sample.activity, info.ranks);
+        let mut idle_timer = update_timer(idle_timer, sample.activity, info.rank_count);
         let mut rank_idle_timers = BTreeMap::new();
-        for (rank, activity) in &sample.ranks {
+        for (rank, activity) in &sample.activity_by_rank {
             let rank_timer = update_timer(old_rank_timers.remove(rank), *activity, 1);
             // One active rank makes the assignment active, even if its activity is below the noise
             // threshold of all ranks together.
-            if rank_timer.moved() {
-                idle_timer.wake();
+            if rank_timer.was_active() {
+                idle_timer.mark_active();
             }
             rank_idle_timers.insert(*rank, rank_timer);
         }
         SampleHistory {
             info,
-            processes: process_ranks,
+            process_ranks,
             traffic,
             latest: sample,
             previous,
             idle_timer,
-            ranks: rank_idle_timers,
+            rank_idle_timers,
             stall_reporter,
         }
     }
 
-    fn report(&self, now_ms: u64) -> Option<UsageReport> {
+    fn usage_report(&self, now_ms: u64) -> Option<UsageReport> {
         let (task, attempt) = *self.info.tasks.get(self.latest.position as usize)?;
         Some(UsageReport {
             job: self.info.job,
@@ -408,22 +417,26 @@ impl SampleHistory {
             idle_gpus: Vec::new(),
             task,
             attempt,
-            age_ms: now_ms.saturating_sub(self.latest.at_ms),
+            age_ms: now_ms.saturating_sub(self.latest.taken_at_ms),
             usage: self.latest.usage,
-            rates: self.previous.as_ref().and_then(|previous| rates(previous, &self.latest)),
-            gpu: self.latest.gpu,
-            idle_ms: self.idle_timer.silent_ms(),
-            ranks: self
-                .ranks
+            rates: self
+                .previous
+                .as_ref()
+                .and_then(|previous| rates_between(previous, &self.latest)),
+            gpu_usage: self.latest.gpu_usage,
+            idle_ms: self.idle_timer.idle_ms(),
+            idle_ms_by_rank: self
+                .rank_idle_timers
                 .iter()
-                .map(|(rank, idle_timer)| (*rank, idle_timer.silent_ms()))
+                .map(|(rank, idle_timer)| (*rank, idle_timer.idle_ms()))
                 .collect(),
         })
     }
 }
 
-fn rates(earlier: &Sample, later: &Sample) -> Option<Rates> {
-    let elapsed_ms = later.at_ms.checked_sub(earlier.at_ms).filter(|elapsed_ms| *elapsed_ms > 0)?;
+fn rates_between(earlier: &Sample, later: &Sample) -> Option<UsageRates> {
+    let elapsed_ms =
+        later.taken_at_ms.checked_sub(earlier.taken_at_ms).filter(|elapsed_ms| *elapsed_ms > 0)?;
     // A counter decreases when a file is truncated or a process exits; that counts as zero.
     let per_s = |old_count: u64, new_count: u64| {
         new_count.saturating_sub(old_count).saturating_mul(1_000) / elapsed_ms
@@ -431,8 +444,8 @@ fn rates(earlier: &Sample, later: &Sample) -> Option<Rates> {
     let optional_per_s = |old_count: Option<u64>, new_count: Option<u64>| {
         old_count.zip(new_count).map_or(0, |(old_count, new_count)| per_s(old_count, new_count))
     };
-    let has_traffic_samples = earlier.has_net && later.has_net;
-    Some(Rates {
+    let has_traffic_samples = earlier.is_traffic_sampled && later.is_traffic_sampled;
+    Some(UsageRates {
         // CPU microseconds per millisecond are thousandths of a CPU.
         cpu_milli: later.usage.cpu_us.saturating_sub(earlier.usage.cpu_us) / elapsed_ms,
         read_bytes_per_s: optional_per_s(earlier.usage.read_bytes, later.usage.read_bytes),
@@ -444,29 +457,34 @@ fn rates(earlier: &Sample, later: &Sample) -> Option<Rates> {
 }
 
 fn read_assignment_info(paths: &Paths, id: AssignmentId) -> Option<AssignmentInfo> {
-    let bytes = files::read(&paths.shim(id).join(DETAIL), 2 * DETAIL_BYTES_MAX).ok()?;
-    let shim_input = Orders::from_bytes(&bytes).ok()?;
+    let bytes =
+        files::read(&paths.shim_dir(id).join(SHIM_INPUT_FILE), 2 * DETAIL_BYTES_MAX).ok()?;
+    let shim_input = ShimInput::from_bytes(&bytes).ok()?;
     let assignment = &shim_input.assignment;
     Some(AssignmentInfo {
         job: assignment.job,
         first_rank: assignment.first_rank(),
         tasks: shim_input.chain.tasks().collect(),
-        group: shim_input.settings.cgroups().find(&tag(id)),
-        mark: assignment_marker(&shim_input.settings, &tag(id)),
-        ranks: assignment.node().map_or(1, |node| node.ranks),
-        gpus: assignment.gpus.iter().map(|gpu| gpu.uuid.clone()).collect(),
-        has_whole_gpus: assignment.gpu_parts >= GPU_PARTS,
-        silence_ms: assignment.launch_spec().ok().and_then(|launch| launch.silence_ms),
+        cgroup: shim_input.settings.cgroups().cgroup_named(&assignment_tag(id)),
+        environment_marker: assignment_marker(&shim_input.settings, &assignment_tag(id)),
+        rank_count: assignment.this_node().map_or(1, |node| node.rank_count),
+        gpu_uuids: assignment.gpus.iter().map(|gpu| gpu.uuid.clone()).collect(),
+        has_exclusive_gpus: assignment.gpu_parts >= GPU_PARTS,
+        stall_threshold_ms: assignment
+            .launch_spec()
+            .ok()
+            .and_then(|launch| launch.stall_threshold_ms),
     })
 }
 
 /// The GPU usage of an assignment, and whether any of its GPUs is busy. The load of a shared GPU
 /// cannot be attributed, so it counts as activity of every assignment that uses the GPU.
-fn gpu_use(info: &AssignmentInfo, gpus: &Gpus) -> (Option<GpuUse>, bool) {
-    let assigned_gpus: Vec<&Gpu> = info.gpus.iter().filter_map(|uuid| gpus.get(uuid)).collect();
+fn summarize_gpus(info: &AssignmentInfo, gpus: &GpuSamples) -> (Option<GpuUsage>, bool) {
+    let assigned_gpus: Vec<&GpuSample> =
+        info.gpu_uuids.iter().filter_map(|uuid| gpus.get(uuid)).collect();
     let Ok(count @ 1..) = u32::try_from(assigned_gpus.len()) else { return (None, false) };
     let is_any_busy = assigned_gpus.iter().any(|gpu| gpu.busy_percent > 0);
-    if !info.has_whole_gpus {
+    if !info.has_exclusive_gpus {
         return (None, is_any_busy);
     }
     let busy_percent_sum =
@@ -474,7 +492,7 @@ fn gpu_use(info: &AssignmentInfo, gpus: &Gpus) -> (Option<GpuUse>, bool) {
     let has_utilization = !assigned_gpus.iter().any(|gpu| gpu.is_partition);
     let busy_percent = has_utilization.then_some(busy_percent_sum / count);
     let used_bytes = assigned_gpus.iter().fold(0u64, |sum, gpu| sum.saturating_add(gpu.used_bytes));
-    (Some(GpuUse { count, busy_percent, used_bytes }), is_any_busy)
+    (Some(GpuUsage { count, busy_percent, used_bytes }), is_any_busy)
 }
 
 /// Adds the sizes of the task's stdout and stderr logs to the sample.
@@ -485,8 +503,8 @@ fn add_log_bytes(paths: &Paths, info: &AssignmentInfo, sample: &mut Sample) {
         // A job can give a file any size, so the sums saturate.
         let total_bytes = &mut sample.activity.log_bytes;
         *total_bytes = total_bytes.saturating_add(stream.size);
-        if let Writer::Rank(rank) = stream.writer
-            && let Some(activity) = sample.ranks.get_mut(&rank)
+        if let WriterId::Rank(rank) = stream.writer
+            && let Some(activity) = sample.activity_by_rank.get_mut(&rank)
         {
             activity.log_bytes = activity.log_bytes.saturating_add(stream.size);
         }

@@ -11,7 +11,7 @@ use yard_core::notice::{NoticeKind, PlannedEvent};
 
 const EVENTS_PATH: &str = "/metadata/scheduledevents?api-version=2020-07-01";
 const VM_NAME_PATH: &str = "/metadata/instance/compute/name?api-version=2021-02-01&format=text";
-const HEADER: (&str, &str) = ("Metadata", "true");
+const METADATA_HEADER: (&str, &str) = ("Metadata", "true");
 /// The first request enables the service, which takes up to two minutes.
 const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(130);
 
@@ -25,22 +25,23 @@ pub(super) struct Azure {
 }
 
 impl Azure {
-    pub(super) async fn events(
+    pub(super) async fn fetch_events(
         &mut self,
         service: MetadataService,
     ) -> Result<Vec<PlannedEvent>, MetadataError> {
         if self.vm_name.is_empty() {
-            self.vm_name = service.send(MetadataRequest::get(VM_NAME_PATH, HEADER)).await?.text;
+            self.vm_name =
+                service.send(MetadataRequest::get(VM_NAME_PATH, METADATA_HEADER)).await?.text;
         }
         let timeout = if self.is_enabled { REQUEST_TIMEOUT } else { FIRST_REQUEST_TIMEOUT };
         let response = service
-            .send(MetadataRequest { timeout, ..MetadataRequest::get(EVENTS_PATH, HEADER) })
+            .send(MetadataRequest { timeout, ..MetadataRequest::get(EVENTS_PATH, METADATA_HEADER) })
             .await?;
         self.is_enabled = true;
         let document = response.json()?;
         let events = document["Events"]
             .as_array()
-            .ok_or(MetadataError::Format("the Events list is missing"))?;
+            .ok_or(MetadataError::InvalidResponse("the Events list is missing"))?;
         Ok(events.iter().filter_map(|event| self.parse_event(event, &response)).collect())
     }
 
@@ -73,18 +74,21 @@ impl Azure {
         Some(PlannedEvent {
             kind,
             name: format!("Azure {event_type} {id}"),
-            at_ms: response.to_boot_ms(start_wall_ms),
-            lasts_ms: duration_ms,
-            approval: can_approve.then(|| id.into()),
-            is_shared: !resources.iter().all(is_this_vm),
+            starts_at_ms: response.to_boot_ms(start_wall_ms),
+            duration_ms,
+            approval_id: can_approve.then(|| id.into()),
+            affects_other_machines: !resources.iter().all(is_this_vm),
         })
     }
 }
 
 /// Allows an event to start early, on all VMs that it affects.
-pub(super) async fn approve(service: MetadataService, id: &str) -> Result<(), MetadataError> {
+pub(super) async fn approve_event(service: MetadataService, id: &str) -> Result<(), MetadataError> {
     let body = json!({ "StartRequests": [{ "EventId": id }] }).to_string();
-    let request =
-        MetadataRequest { method: Method::POST, body, ..MetadataRequest::get(EVENTS_PATH, HEADER) };
+    let request = MetadataRequest {
+        method: Method::POST,
+        body,
+        ..MetadataRequest::get(EVENTS_PATH, METADATA_HEADER)
+    };
     service.send(request).await.map(drop)
 }

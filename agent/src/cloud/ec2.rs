@@ -9,12 +9,12 @@ use serde_json::Value;
 use yard_common::spec::time::read_rfc3339;
 use yard_core::notice::{NoticeKind, PlannedEvent};
 
-const TOKEN: &str = "/latest/api/token";
+const TOKEN_PATH: &str = "/latest/api/token";
 const TOKEN_TTL_HEADER: (&str, &str) = ("X-aws-ec2-metadata-token-ttl-seconds", "21600");
 const TOKEN_HEADER: &str = "X-aws-ec2-metadata-token";
-const SPOT: &str = "/latest/meta-data/spot/instance-action";
-const REBALANCE: &str = "/latest/meta-data/events/recommendations/rebalance";
-const SCHEDULED: &str = "/latest/meta-data/events/maintenance/scheduled";
+const SPOT_INTERRUPTION_PATH: &str = "/latest/meta-data/spot/instance-action";
+const REBALANCE_PATH: &str = "/latest/meta-data/events/recommendations/rebalance";
+const SCHEDULED_EVENTS_PATH: &str = "/latest/meta-data/events/maintenance/scheduled";
 /// How long an interruption or a recommendation stays in effect after its timestamp. EC2 need not
 /// withdraw either if nothing happens, and a billed VM must not stay idle forever.
 const NOTICE_EXPIRY_MS: u64 = 30 * 60_000;
@@ -25,32 +25,36 @@ pub(super) struct Ec2 {
 }
 
 impl Ec2 {
-    pub(super) async fn events(
+    pub(super) async fn fetch_events(
         &mut self,
         service: MetadataService,
     ) -> Result<Vec<PlannedEvent>, MetadataError> {
-        if let Some(response) = self.fetch_item(service, SPOT).await?
+        if let Some(response) = self.fetch_item(service, SPOT_INTERRUPTION_PATH).await?
             && let Some(event) = parse_interruption(&response)?
         {
             // An interruption overrides all other events, so do not delay it with more requests.
             return Ok(vec![event]);
         }
         let mut events = Vec::new();
-        if let Some(response) = self.fetch_item(service, REBALANCE).await? {
+        if let Some(response) = self.fetch_item(service, REBALANCE_PATH).await? {
             let notice_wall_ms = response.json()?["noticeTime"].as_str().and_then(read_rfc3339);
             if notice_wall_ms
                 .is_some_and(|notice_wall_ms| response.age_ms(notice_wall_ms) <= NOTICE_EXPIRY_MS)
             {
                 // A time in the past means that the event may start at any moment.
                 let starts_at_ms = 0;
-                events.push(event(NoticeKind::AtRisk, "rebalance recommendation", starts_at_ms));
+                events.push(planned_event(
+                    NoticeKind::AtRisk,
+                    "rebalance recommendation",
+                    starts_at_ms,
+                ));
             }
         }
-        if let Some(response) = self.fetch_item(service, SCHEDULED).await? {
+        if let Some(response) = self.fetch_item(service, SCHEDULED_EVENTS_PATH).await? {
             let document = response.json()?;
             let entries = document
                 .as_array()
-                .ok_or(MetadataError::Format("the scheduled events are not a list"))?;
+                .ok_or(MetadataError::InvalidResponse("the scheduled events are not a list"))?;
             events
                 .extend(entries.iter().filter_map(|entry| parse_scheduled_event(entry, &response)));
         }
@@ -68,7 +72,7 @@ impl Ec2 {
             None => {
                 let request = MetadataRequest {
                     method: Method::PUT,
-                    ..MetadataRequest::get(TOKEN, TOKEN_TTL_HEADER)
+                    ..MetadataRequest::get(TOKEN_PATH, TOKEN_TTL_HEADER)
                 };
                 service.send(request).await?.text
             }
@@ -87,8 +91,9 @@ impl Ec2 {
 
 fn parse_interruption(response: &MetadataResponse) -> Result<Option<PlannedEvent>, MetadataError> {
     let document = response.json()?;
-    let action =
-        document["action"].as_str().ok_or(MetadataError::Format("the action field is missing"))?;
+    let action = document["action"]
+        .as_str()
+        .ok_or(MetadataError::InvalidResponse("the action field is missing"))?;
     let start_wall_ms = document["time"].as_str().and_then(read_rfc3339);
     // A hibernated VM is not gone: its processes resume when it wakes. And without a time, an
     // unreachable VM must not be presumed dead.
@@ -96,8 +101,9 @@ fn parse_interruption(response: &MetadataResponse) -> Result<Option<PlannedEvent
     let kind = if is_gone { NoticeKind::Gone } else { NoticeKind::Down };
     let is_current = start_wall_ms
         .is_none_or(|start_wall_ms| response.age_ms(start_wall_ms) <= NOTICE_EXPIRY_MS);
-    Ok(is_current
-        .then(|| event(kind, &format!("spot {action}"), response.to_boot_ms(start_wall_ms))))
+    Ok(is_current.then(|| {
+        planned_event(kind, &format!("spot {action}"), response.to_boot_ms(start_wall_ms))
+    }))
 }
 
 /// Parses an active scheduled event. All kinds become `Down`, since each may stop or restart the VM
@@ -110,17 +116,17 @@ fn parse_scheduled_event(document: &Value, response: &MetadataResponse) -> Optio
         format!("{} {}", document["Code"].as_str()?, document["EventId"].as_str().unwrap_or(""));
     let starts_at_ms =
         response.to_boot_ms(document["NotBefore"].as_str().and_then(parse_http_date));
-    Some(event(NoticeKind::Down, name.trim_end(), starts_at_ms))
+    Some(planned_event(NoticeKind::Down, name.trim_end(), starts_at_ms))
 }
 
-fn event(kind: NoticeKind, name: &str, starts_at_ms: u64) -> PlannedEvent {
+fn planned_event(kind: NoticeKind, name: &str, starts_at_ms: u64) -> PlannedEvent {
     let name = format!("EC2 {name}");
     PlannedEvent {
         kind,
         name,
-        at_ms: starts_at_ms,
-        lasts_ms: None,
-        approval: None,
-        is_shared: false,
+        starts_at_ms,
+        duration_ms: None,
+        approval_id: None,
+        affects_other_machines: false,
     }
 }

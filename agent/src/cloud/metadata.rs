@@ -30,11 +30,11 @@ pub(super) enum MetadataError {
     #[error("the metadata request timed out")]
     TimedOut,
     #[error("cannot query the metadata service: {0}")]
-    Exchange(Box<dyn std::error::Error + Send + Sync>),
+    Transport(Box<dyn std::error::Error + Send + Sync>),
     #[error("the metadata service returned {0}")]
     Status(StatusCode),
     #[error("invalid response from the metadata service: {0}")]
-    Format(&'static str),
+    InvalidResponse(&'static str),
 }
 
 /// A metadata service, identified by its address.
@@ -69,25 +69,27 @@ impl<'a> MetadataRequest<'a> {
 pub(super) struct MetadataResponse {
     pub(super) text: String,
     /// When the response arrived, on the wall clock.
-    wall_ms: u64,
+    received_wall_ms: u64,
     /// When the response arrived, on the boot clock.
-    boot_ms: u64,
+    received_at_ms: u64,
 }
 
 impl MetadataResponse {
     pub(super) fn json(&self) -> Result<Value, MetadataError> {
-        serde_json::from_str(&self.text).map_err(|_| MetadataError::Format("not valid JSON"))
+        serde_json::from_str(&self.text)
+            .map_err(|_| MetadataError::InvalidResponse("not valid JSON"))
     }
 
     /// Converts a wall-clock time to the boot clock. A past or missing time becomes the arrival
     /// time of the response: acting too early is safer than acting too late.
     pub(super) fn to_boot_ms(&self, wall_ms: Option<u64>) -> u64 {
-        self.boot_ms.saturating_add(wall_ms.unwrap_or(0).saturating_sub(self.wall_ms))
+        self.received_at_ms
+            .saturating_add(wall_ms.unwrap_or(0).saturating_sub(self.received_wall_ms))
     }
 
     /// The time from `wall_ms` until the response arrived; 0 if `wall_ms` is later.
     pub(super) fn age_ms(&self, wall_ms: u64) -> u64 {
-        self.wall_ms.saturating_sub(wall_ms)
+        self.received_wall_ms.saturating_sub(wall_ms)
     }
 }
 
@@ -96,9 +98,9 @@ impl MetadataService {
         self,
         request: MetadataRequest<'_>,
     ) -> Result<MetadataResponse, MetadataError> {
-        let result = timeout(request.timeout, self.exchange(request)).await;
+        let result = timeout(request.timeout, self.round_trip(request)).await;
         let (status, server_wall_ms, body) =
-            result.map_err(|_| MetadataError::TimedOut)?.map_err(MetadataError::Exchange)?;
+            result.map_err(|_| MetadataError::TimedOut)?.map_err(MetadataError::Transport)?;
         if status != StatusCode::OK {
             return Err(MetadataError::Status(status));
         }
@@ -107,12 +109,12 @@ impl MetadataService {
             |server_wall_ms: &u64| server_wall_ms.abs_diff(local_wall_ms) >= CLOCK_SKEW_MIN_MS;
         let received_wall_ms = server_wall_ms.filter(is_skewed).unwrap_or(local_wall_ms);
         let text = String::from_utf8_lossy(&body).trim().to_string();
-        Ok(MetadataResponse { text, wall_ms: received_wall_ms, boot_ms: boot_ms() })
+        Ok(MetadataResponse { text, received_wall_ms, received_at_ms: boot_ms() })
     }
 
     /// Sends the request on a new connection. Returns the status, the time in the `Date` header and
     /// the body of the response.
-    async fn exchange(
+    async fn round_trip(
         self,
         MetadataRequest { method, path, header, body, .. }: MetadataRequest<'_>,
     ) -> Result<(StatusCode, Option<u64>, Bytes), Box<dyn std::error::Error + Send + Sync>> {

@@ -20,20 +20,20 @@ mod settings;
 #[cfg(test)]
 mod tests;
 
-pub use settings::{Provider, Settings};
+pub use settings::{CloudProvider, CloudSettings};
 
 use crate::cluster::Cluster;
 use crate::cluster::maintenance::{self, MaintenanceAction};
 use crate::driver;
 use crate::file_server::FileServer;
 use metadata::{MetadataError, MetadataService};
-use relay::Relay;
+use relay::NoticeRelay;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use yard_agent_sys::boot_ms;
-use yard_core::agent::Lease;
-use yard_core::notice::{NoticePlan, PlannedEvent, respond};
+use yard_core::agent::LeaseDeadlines;
+use yard_core::notice::{NoticeReport, PlannedEvent, respond};
 use yard_runtime::shutdown::CancellationToken;
 
 /// The polling interval. The shortest notice period is 30 seconds.
@@ -43,12 +43,12 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The parts of the agent that notices act on.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Node<'a> {
+pub(crate) struct NoticeContext<'a> {
     pub(crate) cluster: &'a Cluster,
-    pub(crate) driver: &'a driver::Handle,
+    pub(crate) driver: &'a driver::DriverHandle,
     pub(crate) file_server: &'a FileServer,
     /// The current deadlines of the node's lease.
-    pub(crate) lease: &'a watch::Receiver<Lease>,
+    pub(crate) lease: &'a watch::Receiver<LeaseDeadlines>,
 }
 
 /// The result of the last successful poll.
@@ -56,7 +56,7 @@ pub(crate) struct Node<'a> {
 struct EventSnapshot {
     events: Vec<PlannedEvent>,
     /// When the poll finished, on the boot clock.
-    at_ms: u64,
+    polled_at_ms: u64,
 }
 
 /// A cloud provider, with the state that is kept between polls.
@@ -68,46 +68,50 @@ enum EventSource {
 }
 
 impl EventSource {
-    fn new(provider: Provider) -> EventSource {
+    fn new(provider: CloudProvider) -> EventSource {
         match provider {
-            Provider::Azure => EventSource::Azure(azure::Azure::default()),
-            Provider::Ec2 => EventSource::Ec2(ec2::Ec2::default()),
-            Provider::Gcp => EventSource::Gcp(gcp::Gcp::default()),
+            CloudProvider::Azure => EventSource::Azure(azure::Azure::default()),
+            CloudProvider::Ec2 => EventSource::Ec2(ec2::Ec2::default()),
+            CloudProvider::Gcp => EventSource::Gcp(gcp::Gcp::default()),
         }
     }
 
     /// Fetches all events that are planned for this VM.
-    async fn events(
+    async fn fetch_events(
         &mut self,
         service: MetadataService,
     ) -> Result<Vec<PlannedEvent>, MetadataError> {
         match self {
-            EventSource::Azure(azure) => azure.events(service).await,
-            EventSource::Ec2(ec2) => ec2.events(service).await,
-            EventSource::Gcp(gcp) => gcp.events(service).await,
+            EventSource::Azure(azure) => azure.fetch_events(service).await,
+            EventSource::Ec2(ec2) => ec2.fetch_events(service).await,
+            EventSource::Gcp(gcp) => gcp.fetch_events(service).await,
         }
     }
 }
 
 /// Watches for the cloud's notices and acts on them, until `stop` is cancelled.
-pub(crate) async fn watch_notices(context: Node<'_>, settings: &Settings, stop: CancellationToken) {
+pub(crate) async fn watch_notices(
+    context: NoticeContext<'_>,
+    settings: &CloudSettings,
+    stop: CancellationToken,
+) {
     let (snapshot_tx, snapshot_rx) = watch::channel(None);
     tokio::select! {
         () = stop.cancelled() => {}
         () = poll_events(settings, snapshot_tx) => {}
-        () = Relay::new(context, settings).run(snapshot_rx) => {}
+        () = NoticeRelay::new(context, settings).run(snapshot_rx) => {}
     }
 }
 
 /// Polls the provider forever, and publishes each successful result.
-async fn poll_events(settings: &Settings, snapshot_tx: watch::Sender<Option<EventSnapshot>>) {
+async fn poll_events(settings: &CloudSettings, snapshot_tx: watch::Sender<Option<EventSnapshot>>) {
     let mut source = EventSource::new(settings.provider);
     let service = MetadataService(settings.endpoint);
     let cloud = settings.provider;
     let endpoint = settings.endpoint;
     let mut was_last_poll_ok = None;
     loop {
-        let poll_result = source.events(service).await;
+        let poll_result = source.fetch_events(service).await;
         let has_status_changed =
             was_last_poll_ok.replace(poll_result.is_ok()) != Some(poll_result.is_ok());
         match poll_result {
@@ -115,7 +119,7 @@ async fn poll_events(settings: &Settings, snapshot_tx: watch::Sender<Option<Even
                 if has_status_changed {
                     tracing::info!(%cloud, %endpoint, "watching for cloud maintenance notices");
                 }
-                snapshot_tx.send_replace(Some(EventSnapshot { events, at_ms: boot_ms() }));
+                snapshot_tx.send_replace(Some(EventSnapshot { events, polled_at_ms: boot_ms() }));
             }
             Err(error) if has_status_changed => {
                 tracing::warn!(%cloud, %endpoint, %error, "cannot fetch cloud maintenance notices");
@@ -129,19 +133,19 @@ async fn poll_events(settings: &Settings, snapshot_tx: watch::Sender<Option<Even
 /// Polls once more during a system shutdown, and reports the notice to the cluster if the provider
 /// caused the shutdown. Google starts to shut a VM down at the same moment that it publishes the
 /// notice.
-pub(crate) async fn report_shutdown_notice(cluster: &Cluster, settings: &Settings) {
+pub(crate) async fn report_shutdown_notice(cluster: &Cluster, settings: &CloudSettings) {
     let mut source = EventSource::new(settings.provider);
     let Ok(Ok(events)) =
-        timeout(SHUTDOWN_TIMEOUT, source.events(MetadataService(settings.endpoint))).await
+        timeout(SHUTDOWN_TIMEOUT, source.fetch_events(MetadataService(settings.endpoint))).await
     else {
         return;
     };
     let now_ms = boot_ms();
-    let notice = respond(&events, now_ms, settings.lead_ms, now_ms).notice;
-    if let Some(notice) = notice.filter(NoticePlan::stops_now)
+    let notice = respond(&events, now_ms, settings.drain_lead_ms, now_ms).notice;
+    if let Some(notice) = notice.filter(NoticeReport::stops_jobs_now)
         && let Err(error) = maintenance::request_maintenance(
             cluster,
-            MaintenanceAction::Notice(Some(&notice)),
+            MaintenanceAction::SetNotice(Some(&notice)),
             SHUTDOWN_TIMEOUT,
         )
         .await

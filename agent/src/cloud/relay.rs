@@ -2,15 +2,15 @@
 //! freeze, and approves events early once the node is empty.
 
 use super::metadata::MetadataService;
-use super::{EventSnapshot, Node, Settings, azure};
+use super::{CloudSettings, EventSnapshot, NoticeContext, azure};
 use crate::cluster::maintenance::{self, MaintenanceAction};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use yard_agent_sys::boot_ms;
-use yard_core::agent::Lease;
+use yard_core::agent::LeaseDeadlines;
 use yard_core::lease::times::maintenance_until_ms;
-use yard_core::notice::{NoticePlan, Response, is_news, respond};
+use yard_core::notice::{NoticeReport, NoticeResponse, needs_report, respond};
 
 /// How often events are re-evaluated without a new poll result, since their start times approach.
 const REEVALUATE_INTERVAL: Duration = Duration::from_secs(1);
@@ -24,63 +24,67 @@ const MAINTENANCE_MARGIN_MS: u64 = 30_000;
 /// The notice that was last sent to the cluster.
 #[derive(Debug)]
 struct SentNotice {
-    notice: Option<NoticePlan>,
+    notice: Option<NoticeReport>,
     /// When it was sent, on the boot clock.
-    at_ms: u64,
+    sent_at_ms: u64,
     /// Whether the cluster accepted it. Notices need feature level 8.
     is_accepted: bool,
 }
 
 /// Relays the polled events to the cluster and to the node's driver.
 #[derive(Debug)]
-pub(super) struct Relay<'a> {
-    node: Node<'a>,
-    settings: &'a Settings,
+pub(super) struct NoticeRelay<'a> {
+    context: NoticeContext<'a>,
+    settings: &'a CloudSettings,
     /// `None` if nothing has been sent since the agent started, or the last call failed.
-    sent: Option<SentNotice>,
+    last_sent: Option<SentNotice>,
     /// The end of the lease extension, on the boot clock.
     lease_extended_until_ms: u64,
     /// When the announced shutdown expires in the cluster, on the boot clock.
-    down_until_ms: u64,
+    shutdown_expires_at_ms: u64,
     /// The ids of the current events that have been approved.
-    approved: Vec<String>,
+    approved_ids: Vec<String>,
 }
 
-impl<'a> Relay<'a> {
-    pub(super) fn new(context: Node<'a>, settings: &'a Settings) -> Relay<'a> {
-        Relay {
-            node: context,
+impl<'a> NoticeRelay<'a> {
+    pub(super) fn new(context: NoticeContext<'a>, settings: &'a CloudSettings) -> NoticeRelay<'a> {
+        NoticeRelay {
+            context,
             settings,
-            sent: None,
+            last_sent: None,
             lease_extended_until_ms: 0,
-            down_until_ms: 0,
-            approved: Vec::new(),
+            shutdown_expires_at_ms: 0,
+            approved_ids: Vec::new(),
         }
     }
 
     pub(super) async fn run(mut self, mut snapshot_rx: watch::Receiver<Option<EventSnapshot>>) {
         while !matches!(timeout(REEVALUATE_INTERVAL, snapshot_rx.changed()).await, Ok(Err(_))) {
-            let Some(EventSnapshot { events, at_ms: polled_at_ms }) =
+            let Some(EventSnapshot { events, polled_at_ms }) =
                 snapshot_rx.borrow_and_update().clone()
             else {
                 continue;
             };
             let now_ms = boot_ms();
-            let Response { notice, freeze_ms, approvals: approval_ids } =
-                respond(&events, polled_at_ms, self.settings.lead_ms, now_ms);
+            let NoticeResponse { notice, freeze_duration_ms: freeze_ms, approval_ids } =
+                respond(&events, polled_at_ms, self.settings.drain_lead_ms, now_ms);
             if let Some(freeze_ms) = freeze_ms {
                 self.extend_lease(freeze_ms).await;
             }
-            let must_stop_jobs = notice.as_ref().is_some_and(NoticePlan::stops_now);
-            let age_ms = |last_sent: &SentNotice| now_ms.saturating_sub(last_sent.at_ms);
-            match &self.sent {
+            let must_stop_jobs = notice.as_ref().is_some_and(NoticeReport::stops_jobs_now);
+            let age_ms = |last_sent: &SentNotice| now_ms.saturating_sub(last_sent.sent_at_ms);
+            match &self.last_sent {
                 Some(last_sent)
-                    if !is_news(last_sent.notice.as_ref(), age_ms(last_sent), notice.as_ref()) =>
+                    if !needs_report(
+                        last_sent.notice.as_ref(),
+                        age_ms(last_sent),
+                        notice.as_ref(),
+                    ) =>
                 {
                     if last_sent.is_accepted {
                         // Approve only in an iteration after the one that sent the notice. By then,
                         // any assignments that were placed before the notice have arrived.
-                        self.approve(approval_ids).await;
+                        self.approve_events(approval_ids).await;
                     } else if must_stop_jobs {
                         self.announce_shutdown().await;
                     }
@@ -90,18 +94,18 @@ impl<'a> Relay<'a> {
         }
     }
 
-    async fn send_notice(&mut self, notice: Option<NoticePlan>, sent_at_ms: u64) {
+    async fn send_notice(&mut self, notice: Option<NoticeReport>, sent_at_ms: u64) {
         let result = maintenance::request_maintenance(
-            self.node.cluster,
-            MaintenanceAction::Notice(notice.as_ref()),
+            self.context.cluster,
+            MaintenanceAction::SetNotice(notice.as_ref()),
             CLUSTER_TIMEOUT,
         )
         .await;
         let name = notice.as_ref().map_or("none", |notice| &notice.name);
-        self.sent = match result {
-            Ok(()) => Some(SentNotice { notice, at_ms: sent_at_ms, is_accepted: true }),
+        self.last_sent = match result {
+            Ok(()) => Some(SentNotice { notice, sent_at_ms, is_accepted: true }),
             Err(error) if error.is_unsupported() => {
-                Some(SentNotice { notice, at_ms: sent_at_ms, is_accepted: false })
+                Some(SentNotice { notice, sent_at_ms, is_accepted: false })
             }
             Err(error) => {
                 tracing::warn!(
@@ -124,8 +128,8 @@ impl<'a> Relay<'a> {
             return;
         }
         if let Err(error) = maintenance::request_maintenance(
-            self.node.cluster,
-            MaintenanceAction::Leave { for_ms: window_ms },
+            self.context.cluster,
+            MaintenanceAction::OpenWindow { window_ms },
             CLUSTER_TIMEOUT,
         )
         .await
@@ -133,17 +137,22 @@ impl<'a> Relay<'a> {
             return tracing::warn!(%error, "cannot extend the lease for a VM freeze");
         }
         let window_end_at_ms = maintenance_until_ms(requested_at_ms, window_ms);
-        let lease = *self.node.lease.borrow();
+        let lease = *self.context.lease.borrow();
         // This fails only if the driver has stopped, and then the agent exits.
-        if self.node.driver.lease(Lease { maintenance_ms: window_end_at_ms, ..lease }).await.is_ok()
+        if self
+            .context
+            .driver
+            .apply_lease(LeaseDeadlines { maintenance_until_ms: window_end_at_ms, ..lease })
+            .await
+            .is_ok()
         {
             self.lease_extended_until_ms = window_end_at_ms;
         }
         // Resume accepting jobs during the window. If this call is lost, the node gets no jobs
         // until the window expires.
         let _ = maintenance::request_maintenance(
-            self.node.cluster,
-            MaintenanceAction::Back,
+            self.context.cluster,
+            MaintenanceAction::ResumeWork,
             CLUSTER_TIMEOUT,
         )
         .await;
@@ -153,33 +162,34 @@ impl<'a> Relay<'a> {
     /// The announcement expires automatically.
     async fn announce_shutdown(&mut self) {
         let requested_at_ms = boot_ms();
-        if requested_at_ms + MAINTENANCE_MARGIN_MS / 2 < self.down_until_ms {
+        if requested_at_ms + MAINTENANCE_MARGIN_MS / 2 < self.shutdown_expires_at_ms {
             return;
         }
         match maintenance::request_maintenance(
-            self.node.cluster,
-            MaintenanceAction::GoDown { for_ms: MAINTENANCE_MARGIN_MS },
+            self.context.cluster,
+            MaintenanceAction::AnnounceShutdown { window_ms: MAINTENANCE_MARGIN_MS },
             CLUSTER_TIMEOUT,
         )
         .await
         {
-            Ok(()) => self.down_until_ms = requested_at_ms + MAINTENANCE_MARGIN_MS,
+            Ok(()) => self.shutdown_expires_at_ms = requested_at_ms + MAINTENANCE_MARGIN_MS,
             Err(error) => tracing::warn!(%error, "cannot report a cloud notice to the coordinator"),
         }
     }
 
     /// Lets the events with these ids start early, if the settings allow it and the node is unused.
-    async fn approve(&mut self, mut approval_ids: Vec<String>) {
-        self.approved.retain(|id| approval_ids.contains(id));
-        approval_ids.retain(|id| !self.approved.contains(id));
-        if approval_ids.is_empty() || !self.settings.approves || !self.is_unused().await {
+    async fn approve_events(&mut self, mut approval_ids: Vec<String>) {
+        self.approved_ids.retain(|id| approval_ids.contains(id));
+        approval_ids.retain(|id| !self.approved_ids.contains(id));
+        if approval_ids.is_empty() || !self.settings.approves_early_start || !self.is_unused().await
+        {
             return;
         }
         for id in approval_ids {
-            match azure::approve(MetadataService(self.settings.endpoint), &id).await {
+            match azure::approve_event(MetadataService(self.settings.endpoint), &id).await {
                 Ok(()) => {
                     tracing::info!(?id, "approved a scheduled event: the node is empty");
-                    self.approved.push(id);
+                    self.approved_ids.push(id);
                 }
                 Err(error) => tracing::debug!(%error, ?id, "cannot approve a scheduled event"),
             }
@@ -188,8 +198,8 @@ impl<'a> Relay<'a> {
 
     /// Whether the node has no assignments and serves no files to other nodes.
     async fn is_unused(&self) -> bool {
-        let may_serve_files = self.node.file_server.may_serve();
+        let may_serve_files = self.context.file_server.may_have_exports();
         !may_serve_files
-            && self.node.driver.statuses().await.is_ok_and(|(_, statuses)| statuses.is_empty())
+            && self.context.driver.statuses().await.is_ok_and(|(_, statuses)| statuses.is_empty())
     }
 }

@@ -15,7 +15,7 @@ const LEAD_MS_RANGE: std::ops::RangeInclusive<u64> = 10_000..=24 * 60 * 60_000;
 
 /// The cloud that hosts the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Provider {
+pub enum CloudProvider {
     /// Microsoft Azure.
     Azure,
     /// Amazon EC2.
@@ -26,46 +26,47 @@ pub enum Provider {
 
 /// Settings for watching cloud maintenance notices.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Settings {
+pub struct CloudSettings {
     /// The cloud that publishes the notices.
-    pub provider: Provider,
+    pub provider: CloudProvider,
     /// The address of the metadata service.
     pub endpoint: SocketAddr,
     /// How long before an event the node is drained, in milliseconds.
-    pub lead_ms: u64,
+    pub drain_lead_ms: u64,
     /// Whether the agent lets an event begin early once the node is empty.
-    pub approves: bool,
+    pub approves_early_start: bool,
 }
 
-impl Settings {
+impl CloudSettings {
     /// Reads the settings. Returns `None` if `cloud` is not set.
-    pub(crate) fn read(root: &mut Section<'_>) -> Option<Settings> {
-        root.about(
+    pub(crate) fn read(root: &mut Section<'_>) -> Option<CloudSettings> {
+        root.describe(
             "Cloud provider to watch for maintenance notices: azure, ec2 or gcp; default: \
              none",
         );
         let provider = root.optional("cloud", "\"azure\", \"ec2\" or \"gcp\"");
-        root.about("Address of the cloud's metadata service");
+        root.describe("Address of the cloud's metadata service");
         let expected = "an address and port such as \"[fd00:ec2::254]:80\"";
-        let endpoint = root.value("cloud_endpoint", SocketAddr::from(DEFAULT_ENDPOINT), expected);
-        root.about("How long before an announced event jobs are stopped");
+        let endpoint =
+            root.value_or("cloud_endpoint", SocketAddr::from(DEFAULT_ENDPOINT), expected);
+        root.describe("How long before an announced event jobs are stopped");
         let drain_lead_ms = root.duration_ms("cloud_lead_ms", DEFAULT_LEAD_MS, LEAD_MS_RANGE);
-        root.about("Whether Azure may begin an event early once the node is empty");
+        root.describe("Whether Azure may begin an event early once the node is empty");
         let approves_early_start = root.flag("cloud_approve", true);
-        provider.map(|provider| Settings {
+        provider.map(|provider| CloudSettings {
             provider,
             endpoint,
-            lead_ms: drain_lead_ms,
-            approves: approves_early_start,
+            drain_lead_ms,
+            approves_early_start,
         })
     }
 }
 
-impl std::str::FromStr for Provider {
+impl std::str::FromStr for CloudProvider {
     type Err = &'static str;
 
-    fn from_str(text: &str) -> Result<Provider, &'static str> {
-        let providers = [Provider::Azure, Provider::Ec2, Provider::Gcp];
+    fn from_str(text: &str) -> Result<CloudProvider, &'static str> {
+        let providers = [CloudProvider::Azure, CloudProvider::Ec2, CloudProvider::Gcp];
         providers
             .into_iter()
             .find(|provider| provider.to_string() == text)
@@ -73,12 +74,12 @@ impl std::str::FromStr for Provider {
     }
 }
 
-impl fmt::Display for Provider {
+impl fmt::Display for CloudProvider {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Provider::Azure => "azure",
-            Provider::Ec2 => "ec2",
-            Provider::Gcp => "gcp",
+            CloudProvider::Azure => "azure",
+            CloudProvider::Ec2 => "ec2",
+            CloudProvider::Gcp => "gcp",
         })
     }
 }

@@ -6,7 +6,7 @@
 //! stream that congests the old one cannot delay it.
 
 use super::link::{self, Client};
-use super::pacing::Pacing;
+use super::pacing::ReconnectPacing;
 use super::roster::Roster;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -15,26 +15,26 @@ use tokio::sync::watch;
 use yard_common::heartbeat::INTERVAL_MS_MIN;
 use yard_common::id::MemberId;
 use yard_runtime::identity::PrincipalKind;
-use yard_runtime::tls::{ClientTls, ConnectError, Expect};
+use yard_runtime::tls::{ClientTls, ConnectError, ExpectedServer};
 
 /// The node's persistent connections, one for each coordinator.
 #[derive(Debug)]
 pub(crate) struct Connections {
     pub(crate) tls: Arc<ClientTls>,
     /// Increases each time that the node's certificate is replaced.
-    pub(crate) certificate: watch::Receiver<u64>,
+    pub(crate) certificate_generation: watch::Receiver<u64>,
     pub(crate) roster: watch::Receiver<Roster>,
-    pub(crate) pacing: Pacing,
+    pub(crate) pacing: ReconnectPacing,
     /// The heartbeat interval. It is published again at each lease renewal, so that the control
     /// stream's ping can share a packet with the renewal.
-    pub(crate) interval_ms: watch::Sender<u64>,
-    open: Mutex<BTreeMap<MemberId, CachedClient>>,
+    pub(crate) heartbeat_interval_ms: watch::Sender<u64>,
+    clients: Mutex<BTreeMap<MemberId, CachedClient>>,
 }
 
 #[derive(Debug)]
 struct CachedClient {
     address: String,
-    certificate: u64,
+    certificate_generation: u64,
     client: Client,
 }
 
@@ -46,40 +46,40 @@ impl Connections {
     ) -> Arc<Connections> {
         Arc::new(Connections {
             tls,
-            certificate: certificate_generation,
+            certificate_generation,
             roster,
-            pacing: Pacing::default(),
-            interval_ms: watch::Sender::new(INTERVAL_MS_MIN),
-            open: Mutex::default(),
+            pacing: ReconnectPacing::default(),
+            heartbeat_interval_ms: watch::Sender::new(INTERVAL_MS_MIN),
+            clients: Mutex::default(),
         })
     }
 
-    pub(crate) fn interval(&self) -> Duration {
-        Duration::from_millis(*self.interval_ms.borrow())
+    pub(crate) fn heartbeat_interval(&self) -> Duration {
+        Duration::from_millis(*self.heartbeat_interval_ms.borrow())
     }
 
     /// Whether the fleet is so large that the heartbeat interval is above its minimum.
     pub(crate) fn is_large_fleet(&self) -> bool {
-        *self.interval_ms.borrow() > INTERVAL_MS_MIN
+        *self.heartbeat_interval_ms.borrow() > INTERVAL_MS_MIN
     }
 
     /// A random delay that spreads the reconnections of a large fleet. Zero in a small one.
-    pub(crate) fn stagger(&self) -> Duration {
-        let max_ms = *self.interval_ms.borrow() - INTERVAL_MS_MIN;
+    pub(crate) fn random_stagger_delay(&self) -> Duration {
+        let max_ms = *self.heartbeat_interval_ms.borrow() - INTERVAL_MS_MIN;
         Duration::from_millis(rand::random_range(max_ms / 4..=max_ms))
     }
 
     /// Returns the persistent connection to a coordinator. Creates a new one if there is none, or
     /// if the address or the certificate has changed.
-    pub(crate) fn persistent(
+    pub(crate) fn persistent_client(
         &self,
         member: MemberId,
         address: &str,
     ) -> Result<Client, ConnectError> {
-        let mut clients = self.lock();
-        let certificate_generation = *self.certificate.borrow();
+        let mut clients = self.lock_clients();
+        let certificate_generation = *self.certificate_generation.borrow();
         let is_current = |cached: &&CachedClient| {
-            cached.address == address && cached.certificate == certificate_generation
+            cached.address == address && cached.certificate_generation == certificate_generation
         };
         if let Some(cached) = clients.get(&member).filter(is_current) {
             return Ok(cached.client.clone());
@@ -90,7 +90,7 @@ impl Connections {
             member,
             CachedClient {
                 address: address.into(),
-                certificate: certificate_generation,
+                certificate_generation,
                 client: client.clone(),
             },
         );
@@ -99,16 +99,18 @@ impl Connections {
 
     /// Returns the persistent connection to an address if its coordinator is reachable, or else a
     /// new connection.
-    pub(crate) fn to(&self, address: &str) -> Result<Client, ConnectError> {
-        match self.reached_at(address) {
-            Some(member) => self.persistent(member, address),
-            None => link::client(address, &self.tls, Expect::Any(PrincipalKind::Member)),
+    pub(crate) fn client_for_address(&self, address: &str) -> Result<Client, ConnectError> {
+        match self.reachable_member_at(address) {
+            Some(member) => self.persistent_client(member, address),
+            None => {
+                link::direct_client(address, &self.tls, ExpectedServer::Any(PrincipalKind::Member))
+            }
         }
     }
 
     /// The coordinator at an address, unless its last direct lease renewal failed.
-    pub(crate) fn reached_at(&self, address: &str) -> Option<MemberId> {
-        self.member_at(address).filter(|_| !self.pacing.unreached.borrow().contains(address))
+    pub(crate) fn reachable_member_at(&self, address: &str) -> Option<MemberId> {
+        self.member_at(address).filter(|_| !self.pacing.unreachable.borrow().contains(address))
     }
 
     pub(crate) fn member_at(&self, address: &str) -> Option<MemberId> {
@@ -121,11 +123,11 @@ impl Connections {
     }
 
     /// Removes a coordinator's connection from the cache.
-    pub(crate) fn discard(&self, member: MemberId) {
-        self.lock().remove(&member);
+    pub(crate) fn discard_client(&self, member: MemberId) {
+        self.lock_clients().remove(&member);
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<MemberId, CachedClient>> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_clients(&self) -> MutexGuard<'_, BTreeMap<MemberId, CachedClient>> {
+        self.clients.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

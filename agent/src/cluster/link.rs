@@ -21,7 +21,8 @@ use yard_proto::internal::agent_service_client::AgentServiceClient;
 use yard_runtime::backoff::Backoff;
 use yard_runtime::identity::{Principal, PrincipalKind};
 use yard_runtime::tls::{
-    ClientTls, ConnectError, Connector, Expect, Tunnel, channel, channel_over, dial, endpoint,
+    ClientTls, ConnectError, Connector, ExpectedServer, Tunnel, channel, channel_over, dial,
+    endpoint,
 };
 
 /// The name by which log filters select this module.
@@ -47,20 +48,22 @@ pub(crate) struct Route {
     /// The address of the destination.
     pub(crate) address: String,
     /// The address of the coordinator that relays the connection; `None` for a direct route.
-    pub(crate) through: Option<String>,
+    pub(crate) relay_address: Option<String>,
 }
 
 impl Route {
     /// The direct route to `address`.
-    pub(crate) fn to(address: String) -> Route {
-        Route { address, through: None }
+    pub(crate) fn direct(address: String) -> Route {
+        Route { address, relay_address: None }
     }
 }
 
 impl fmt::Display for Route {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.address)?;
-        self.through.as_ref().map_or(Ok(()), |relay_address| write!(f, " through {relay_address}"))
+        self.relay_address
+            .as_ref()
+            .map_or(Ok(()), |relay_address| write!(f, " through {relay_address}"))
     }
 }
 
@@ -69,27 +72,27 @@ impl fmt::Display for Route {
 pub(crate) struct LeaderRelay {
     pub(crate) leader: MemberId,
     /// The address of the coordinator that relays connections to the leader.
-    pub(crate) through: String,
+    pub(crate) relay_address: String,
 }
 
 /// Creates a client that connects on first use. It sends no request to a peer that does not match
 /// `expected_peer`.
-pub(crate) fn client(
+pub(crate) fn direct_client(
     address: &str,
     tls: &Arc<ClientTls>,
-    expected_peer: Expect,
+    expected_peer: ExpectedServer,
 ) -> Result<Client, ConnectError> {
     Ok(client_with_limits(channel(address, tls, expected_peer)?))
 }
 
 /// Creates a client whose connection is relayed to the coordinator `destination`, or to the leader
 /// if that is `None`. TLS runs end to end, so the peer is authenticated as on a direct connection.
-pub(crate) fn client_through(
+pub(crate) fn relayed_client(
     address: &str,
     relay_client: Client,
     destination: Option<MemberId>,
     tls: &Arc<ClientTls>,
-    expected_peer: Expect,
+    expected_peer: ExpectedServer,
 ) -> Result<Client, ConnectError> {
     let dial_relay = move |_host, _port| {
         let mut relay_client = relay_client.clone();
@@ -117,13 +120,14 @@ pub(crate) fn client_for_member(
     address: &str,
     tls: &Arc<ClientTls>,
 ) -> Result<Client, ConnectError> {
-    let expected_peer = Expect::Only(Principal::Member(member));
+    let expected_peer = ExpectedServer::Only(Principal::Member(member));
     match relay_address {
         Some(relay_address) => {
-            let relay_client = client(relay_address, tls, Expect::Any(PrincipalKind::Member))?;
-            client_through(address, relay_client, Some(member), tls, expected_peer)
+            let relay_client =
+                direct_client(relay_address, tls, ExpectedServer::Any(PrincipalKind::Member))?;
+            relayed_client(address, relay_client, Some(member), tls, expected_peer)
         }
-        None => client(address, tls, expected_peer),
+        None => direct_client(address, tls, expected_peer),
     }
 }
 
@@ -152,7 +156,11 @@ where
     let mut backoff = Backoff::new(RETRY_DELAY_MS_MIN, RETRY_DELAY_MS_MAX);
     loop {
         for address in cluster.rosters.addresses().iter().take(MEMBERS_MAX) {
-            let reason = match client(address, &cluster.tls, Expect::Any(PrincipalKind::Member)) {
+            let reason = match direct_client(
+                address,
+                &cluster.tls,
+                ExpectedServer::Any(PrincipalKind::Member),
+            ) {
                 Ok(client) => match timeout(RESPONSE_TIMEOUT, call(client)).await {
                     Ok(Ok(response)) => return Ok(response.into_inner()),
                     Ok(Err(status))
@@ -172,7 +180,7 @@ where
                 "cannot fetch job data from a coordinator"
             );
         }
-        sleep(backoff.next(rand::random())).await;
+        sleep(backoff.next_delay(rand::random())).await;
     }
 }
 
@@ -185,7 +193,7 @@ pub(crate) async fn call_on_control_connection<T, F>(
 where
     F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
 {
-    let control_client = cluster.control.borrow().clone();
+    let control_client = cluster.control_client.borrow().clone();
     if let Some(client) = control_client
         && let Ok(Ok(response)) = timeout(RESPONSE_TIMEOUT, call(client)).await
     {
@@ -196,14 +204,15 @@ where
 
 /// Waits until the destination of a relayed route is directly reachable. Never returns for a direct
 /// route.
-pub(crate) async fn reached(route: &Route, tls: &Arc<ClientTls>) {
-    if route.through.is_none() {
+pub(crate) async fn wait_for_direct_route(route: &Route, tls: &Arc<ClientTls>) {
+    if route.relay_address.is_none() {
         return std::future::pending().await;
     }
     loop {
         sleep(DIRECT_PROBE_INTERVAL).await;
         let Ok(endpoint) = endpoint(&route.address) else { continue };
-        let connector = Connector::new(tls.clone(), Expect::Any(PrincipalKind::Member), dial);
+        let connector =
+            Connector::new(tls.clone(), ExpectedServer::Any(PrincipalKind::Member), dial);
         if endpoint.connect_with_connector(connector).await.is_ok() {
             return;
         }

@@ -14,12 +14,12 @@ use yard_agent_sys::wall_ms;
 use yard_common::id::RequestId;
 use yard_common::limits::MEMBERS_MAX;
 use yard_convert::ToProto;
-use yard_core::notice::NoticePlan;
+use yard_core::notice::NoticeReport;
 use yard_proto::convert::request_id_bytes;
 use yard_proto::v1::node_service_client::NodeServiceClient;
 use yard_proto::v1::{MaintenanceRequest, SetNoticeRequest};
 use yard_runtime::identity::PrincipalKind;
-use yard_runtime::tls::{ConnectError, Expect, channel};
+use yard_runtime::tls::{ConnectError, ExpectedServer, channel};
 
 /// The name by which log filters select this module.
 const LOG_TARGET: &str = "yard_agent::session::maintenance";
@@ -37,7 +37,7 @@ pub(crate) enum MaintenanceError {
     NoCoordinator,
     /// The address is malformed.
     #[error("invalid coordinator address: {0}")]
-    Address(#[from] ConnectError),
+    InvalidAddress(#[from] ConnectError),
     /// The call timed out.
     #[error("the coordinator does not respond")]
     TimedOut,
@@ -58,21 +58,21 @@ impl MaintenanceError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MaintenanceAction<'a> {
     /// Opens a window in which the node is not marked `Lost`.
-    Leave {
+    OpenWindow {
         /// The length of the window, in milliseconds.
-        for_ms: u64,
+        window_ms: u64,
     },
     /// Like `OpenWindow`, for a node that shuts down: its jobs are stopped and rescheduled.
-    GoDown {
+    AnnounceShutdown {
         /// The length of the window, in milliseconds.
-        for_ms: u64,
+        window_ms: u64,
     },
     /// Accepts work again, and keeps the granted window.
-    Back,
+    ResumeWork,
     /// Cancels the window.
-    End,
+    CancelWindow,
     /// Reports a notice of the cloud provider; `None` clears it.
-    Notice(Option<&'a NoticePlan>),
+    SetNotice(Option<&'a NoticeReport>),
 }
 
 /// Retries a request until a coordinator commits it or `time_limit` expires.
@@ -87,7 +87,7 @@ pub(crate) async fn request_maintenance(
     let retry_loop = async {
         loop {
             for address in cluster.rosters.addresses().iter().take(MEMBERS_MAX) {
-                match ask_one(cluster, address, request_id, action).await {
+                match send_to_coordinator(cluster, address, request_id, action).await {
                     Ok(()) => return,
                     // An "unsupported" error is more informative than an unreachable coordinator.
                     Err(_) if last_error.is_unsupported() => {}
@@ -101,29 +101,29 @@ pub(crate) async fn request_maintenance(
     if is_committed { Ok(()) } else { Err(last_error) }
 }
 
-async fn ask_one(
+async fn send_to_coordinator(
     cluster: &Cluster,
     address: &str,
     request_id: RequestId,
     action: MaintenanceAction<'_>,
 ) -> Result<(), MaintenanceError> {
-    let channel = channel(address, &cluster.tls, Expect::Any(PrincipalKind::Member))?;
+    let channel = channel(address, &cluster.tls, ExpectedServer::Any(PrincipalKind::Member))?;
     let mut client = NodeServiceClient::new(channel);
     let request_id = request_id_bytes(request_id);
-    let node = cluster.node.clone();
+    let node = cluster.node_name.clone();
     let call = async {
         let defaults = MaintenanceRequest::default();
         let request = match action {
-            MaintenanceAction::Leave { for_ms: window_ms } => {
+            MaintenanceAction::OpenWindow { window_ms } => {
                 MaintenanceRequest { for_ms: window_ms, ..defaults }
             }
-            MaintenanceAction::GoDown { for_ms: window_ms } => {
+            MaintenanceAction::AnnounceShutdown { window_ms } => {
                 MaintenanceRequest { for_ms: window_ms, goes_down: true, ..defaults }
             }
-            MaintenanceAction::Back => MaintenanceRequest { back: true, ..defaults },
+            MaintenanceAction::ResumeWork => MaintenanceRequest { back: true, ..defaults },
             // A window of length 0 cancels the current one.
-            MaintenanceAction::End => MaintenanceRequest { for_ms: 0, ..defaults },
-            MaintenanceAction::Notice(notice) => {
+            MaintenanceAction::CancelWindow => MaintenanceRequest { for_ms: 0, ..defaults },
+            MaintenanceAction::SetNotice(notice) => {
                 let request = SetNoticeRequest { request_id, node, ..notice_request(notice) };
                 return client.set_notice(request).await;
             }
@@ -141,8 +141,10 @@ async fn ask_one(
     Ok(())
 }
 
-fn notice_request(notice: Option<&NoticePlan>) -> SetNoticeRequest {
-    let Some(NoticePlan { kind, name, in_ms, lead_ms }) = notice.cloned() else {
+fn notice_request(notice: Option<&NoticeReport>) -> SetNoticeRequest {
+    let Some(NoticeReport { kind, name, starts_in_ms: in_ms, drain_lead_ms: lead_ms }) =
+        notice.cloned()
+    else {
         return SetNoticeRequest::default();
     };
     let kind = kind.to_proto().into();

@@ -8,7 +8,7 @@ pub(crate) mod pacing;
 pub(crate) mod roster;
 
 use connections::Connections;
-use roster::Rosters;
+use roster::RosterStore;
 use std::sync::Arc;
 use tokio::sync::watch;
 use yard_runtime::tls::ClientTls;
@@ -17,47 +17,48 @@ use yard_runtime::tls::ClientTls;
 #[derive(Debug)]
 pub(crate) struct Cluster {
     /// The name of this node.
-    pub(crate) node: String,
+    pub(crate) node_name: String,
     pub(crate) tls: Arc<ClientTls>,
-    pub(crate) rosters: Rosters,
+    pub(crate) rosters: RosterStore,
     pub(crate) connections: Arc<Connections>,
     /// The lease duration of the node's pool, according to the leader; 0 until it is known.
-    pub(crate) lease_ms: watch::Sender<u64>,
+    pub(crate) lease_duration_ms: watch::Sender<u64>,
     /// The connection of the control stream, while that is open.
-    pub(crate) control: watch::Sender<Option<link::Client>>,
+    pub(crate) control_client: watch::Sender<Option<link::Client>>,
 }
 
 impl Cluster {
     pub(crate) fn new(
         node_name: String,
         tls: Arc<ClientTls>,
-        rosters: Rosters,
+        rosters: RosterStore,
         certificate_generation: watch::Receiver<u64>,
     ) -> Arc<Cluster> {
-        let connections = Connections::new(tls.clone(), certificate_generation, rosters.watch());
+        let connections =
+            Connections::new(tls.clone(), certificate_generation, rosters.subscribe());
         Arc::new(Cluster {
-            node: node_name,
+            node_name,
             tls,
             rosters,
             connections,
-            lease_ms: watch::Sender::new(0),
-            control: watch::Sender::new(None),
+            lease_duration_ms: watch::Sender::new(0),
+            control_client: watch::Sender::new(None),
         })
     }
 
     /// Records the pool's lease duration. Ignores 0, which coordinators before 0.9.0 send in reply
     /// to a ping.
-    pub(crate) fn learn_lease(&self, lease_duration_ms: u64) {
+    pub(crate) fn record_lease_duration(&self, lease_duration_ms: u64) {
         if lease_duration_ms > 0 {
-            self.lease_ms.send_replace(lease_duration_ms);
+            self.lease_duration_ms.send_replace(lease_duration_ms);
         }
     }
 
     /// The address of a coordinator that can relay connections to `address`. Returns `None` if
     /// `address` is directly reachable, or if no other coordinator is.
     pub(crate) fn relay_for(&self, address: &str) -> Option<String> {
-        let unreachable = self.connections.pacing.unreached.borrow();
-        let roster_rx = self.rosters.watch();
+        let unreachable = self.connections.pacing.unreachable.borrow();
+        let roster_rx = self.rosters.subscribe();
         // Seed addresses are not used: one may be another name for the same coordinator.
         let roster = roster_rx.borrow();
         let mut candidates = roster.members.iter().map(|(_, candidate)| candidate);

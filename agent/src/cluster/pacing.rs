@@ -8,14 +8,14 @@ use tokio::time::timeout;
 
 /// The addresses of the coordinators that are unreachable, or whose reconnection is paused.
 #[derive(Debug, Default)]
-pub(crate) struct Pacing {
+pub(crate) struct ReconnectPacing {
     /// Coordinators that did not answer their last direct lease renewal.
-    pub(crate) unreached: watch::Sender<BTreeSet<String>>,
+    pub(crate) unreachable: watch::Sender<BTreeSet<String>>,
     /// Coordinators whose next connection attempt is postponed.
     paused: watch::Sender<BTreeSet<String>>,
 }
 
-impl Pacing {
+impl ReconnectPacing {
     /// Waits for `delay` before the next connection attempt to `address`. Returns early if the
     /// pause is ended, or if no majority of `members` is reachable without this coordinator.
     pub(crate) async fn pause(&self, address: &str, members: &[String], delay: Duration) {
@@ -24,7 +24,7 @@ impl Pacing {
                 members.iter().filter(|other| *other != address && !unreachable.contains(*other));
             2 * reachable_others.count() <= members.len()
         };
-        let mut unreachable = self.unreached.subscribe();
+        let mut unreachable = self.unreachable.subscribe();
         let mut paused = self.paused.subscribe();
         self.paused.send_if_modified(|addresses| addresses.insert(address.into()));
         tokio::select! {
@@ -36,8 +36,8 @@ impl Pacing {
 
     /// Ends a pause, and waits up to `wait_timeout` for the outcome of the connection attempt that
     /// follows.
-    pub(crate) async fn resume(&self, address: &str, wait_timeout: Duration) {
-        let mut unreachable = self.unreached.subscribe();
+    pub(crate) async fn resume_and_wait(&self, address: &str, wait_timeout: Duration) {
+        let mut unreachable = self.unreachable.subscribe();
         let mut paused = self.paused.subscribe();
         if self.end_pause(address) {
             let is_reachable = |addresses: &BTreeSet<String>| !addresses.contains(address);
@@ -64,14 +64,14 @@ mod tests {
     use tokio::time::{Instant, sleep};
 
     /// How many seconds a 20 s pause of coordinator `a` lasts if `event` occurs after 3 s.
-    async fn pause_seconds(event: impl AsyncFnOnce(&Pacing)) -> u64 {
-        let pacing = Pacing::default();
+    async fn pause_seconds(event: impl AsyncFnOnce(&ReconnectPacing)) -> u64 {
+        let pacing = ReconnectPacing::default();
         let started_at = Instant::now();
-        pacing.unreached.send_replace(["a".into()].into());
+        pacing.unreachable.send_replace(["a".into()].into());
         let pause = async {
             pacing.pause("a", &["a", "b", "c"].map(String::from), Duration::from_secs(20)).await;
             assert!(!pacing.is_paused("a"));
-            pacing.unreached.send_replace(BTreeSet::new());
+            pacing.unreachable.send_replace(BTreeSet::new());
         };
         tokio::join!(pause, async {
             sleep(Duration::from_secs(3)).await;
@@ -86,12 +86,13 @@ mod tests {
         for (address, pause_if_unreachable_s, pause_if_resumed_s) in
             [("a", 20, 3), ("b", 3, 20), ("removed", 20, 20)]
         {
-            let mark_unreachable = async |pacing: &Pacing| {
-                pacing.unreached.send_if_modified(|addresses| addresses.insert(address.into()));
+            let mark_unreachable = async |pacing: &ReconnectPacing| {
+                pacing.unreachable.send_if_modified(|addresses| addresses.insert(address.into()));
             };
             assert_eq!(pause_seconds(mark_unreachable).await, pause_if_unreachable_s, "{address}");
-            let resume =
-                async |pacing: &Pacing| pacing.resume(address, Duration::from_secs(60)).await;
+            let resume = async |pacing: &ReconnectPacing| {
+                pacing.resume_and_wait(address, Duration::from_secs(60)).await
+            };
             assert_eq!(pause_seconds(resume).await, pause_if_resumed_s, "{address}");
         }
     }

@@ -18,14 +18,14 @@ const ADDRESS_BYTES_MAX: usize = LABEL_BYTES_MAX + 6;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Roster {
     /// The Raft log index of this version of the list.
-    pub(crate) index: u64,
+    pub(crate) log_index: u64,
     /// The id and address of each coordinator, sorted by id.
     pub(crate) members: Vec<(MemberId, String)>,
 }
 
 impl Roster {
     /// Parses a list. Returns `None` if it is empty or too long, or has an invalid address.
-    pub(crate) fn read(message: &Members) -> Option<Roster> {
+    pub(crate) fn from_message(message: &Members) -> Option<Roster> {
         let is_valid = |address: &str| !address.is_empty() && address.len() <= ADDRESS_BYTES_MAX;
         let entries = &message.members;
         if entries.is_empty()
@@ -40,22 +40,24 @@ impl Roster {
             .collect();
         members.sort();
         members.dedup_by_key(|(id, _)| *id);
-        Some(Roster { index: message.index, members })
+        Some(Roster { log_index: message.index, members })
     }
 
     pub(crate) fn to_file(&self) -> MembersFile {
         let members = self.members.iter().map(|(id, address)| (id.0, address.clone())).collect();
-        MembersFile { index: self.index, members }
+        MembersFile { log_index: self.log_index, members }
     }
 
     fn from_file(file: MembersFile) -> Roster {
         let members =
             file.members.into_iter().map(|(id, address)| (MemberId(id), address)).collect();
-        Roster { index: file.index, members }
+        Roster { log_index: file.log_index, members }
     }
 
-    fn reachable(mut self, seeds: &[String]) -> Roster {
-        self.members.iter_mut().for_each(|(_, address)| *address = reachable(address, seeds));
+    fn with_effective_addresses(mut self, seeds: &[String]) -> Roster {
+        self.members
+            .iter_mut()
+            .for_each(|(_, address)| *address = effective_address(address, seeds));
         self
     }
 }
@@ -65,7 +67,7 @@ impl Roster {
 ///
 /// A coordinator that advertises a loopback address may run on this VM's hypervisor. If only
 /// non-loopback seeds have that port, such as `10.0.2.2`, the first of them is used instead.
-fn reachable(advertised: &str, seeds: &[String]) -> String {
+fn effective_address(advertised: &str, seeds: &[String]) -> String {
     let is_loopback = |address: &str| match address.parse::<SocketAddr>() {
         Ok(address) => address.ip().is_loopback(),
         Err(_) => address.starts_with("localhost:"),
@@ -83,25 +85,29 @@ fn reachable(advertised: &str, seeds: &[String]) -> String {
 
 /// Stores the newest roster, for all Tokio tasks that call coordinators.
 #[derive(Debug)]
-pub(crate) struct Rosters {
+pub(crate) struct RosterStore {
     newest: watch::Sender<Roster>,
     node_files: NodeFiles,
     /// The configured addresses, which are tried when no listed coordinator responds.
     seeds: Vec<String>,
 }
 
-impl Rosters {
+impl RosterStore {
     /// Loads the list from disk.
     pub(crate) fn load(
         node_files: NodeFiles,
         seeds: Vec<String>,
-    ) -> Result<Rosters, NodeFilesError> {
-        let stored = node_files.members()?.map(Roster::from_file).unwrap_or_default();
-        Ok(Rosters { newest: watch::Sender::new(stored.reachable(&seeds)), node_files, seeds })
+    ) -> Result<RosterStore, NodeFilesError> {
+        let stored = node_files.read_members()?.map(Roster::from_file).unwrap_or_default();
+        Ok(RosterStore {
+            newest: watch::Sender::new(stored.with_effective_addresses(&seeds)),
+            node_files,
+            seeds,
+        })
     }
 
     /// Subscribes to the list.
-    pub(crate) fn watch(&self) -> watch::Receiver<Roster> {
+    pub(crate) fn subscribe(&self) -> watch::Receiver<Roster> {
         self.newest.subscribe()
     }
 
@@ -111,13 +117,13 @@ impl Rosters {
     }
 
     /// The address at which this node reaches a coordinator that advertises `advertised`.
-    pub(crate) fn reachable(&self, advertised: &str) -> String {
-        reachable(advertised, &self.seeds)
+    pub(crate) fn effective_address(&self, advertised: &str) -> String {
+        effective_address(advertised, &self.seeds)
     }
 
     /// Adopts and saves a list from a coordinator, if it is valid and newer than the current one.
-    pub(crate) async fn learn(&self, message: &Members) -> Result<(), NodeFilesError> {
-        let Some(received) = Roster::read(message) else {
+    pub(crate) async fn update_if_newer(&self, message: &Members) -> Result<(), NodeFilesError> {
+        let Some(received) = Roster::from_message(message) else {
             tracing::warn!(
                 target: LOG_TARGET,
                 count = message.members.len(),
@@ -126,19 +132,19 @@ impl Rosters {
             return Ok(());
         };
         let is_newer =
-            |current: &Roster| received.index > current.index || current.members.is_empty();
+            |current: &Roster| received.log_index > current.log_index || current.members.is_empty();
         if !is_newer(&self.newest.borrow()) {
             return Ok(());
         }
         tracing::info!(
             target: LOG_TARGET,
-            index = received.index,
+            index = received.log_index,
             members = received.members.len(),
             "coordinator list updated"
         );
         let node_files = self.node_files.clone();
         let file = received.to_file();
-        self.newest.send_replace(received.reachable(&self.seeds));
+        self.newest.send_replace(received.with_effective_addresses(&self.seeds));
         let save_task = tokio::task::spawn_blocking(move || node_files.save_members(&file));
         save_task.await.expect("writing a file does not panic")
     }
@@ -161,7 +167,7 @@ mod tests {
     use super::*;
     use yard_proto::internal::MemberAddress;
 
-    fn message(index: u64, members: &[(u64, &str)]) -> Members {
+    fn members_message(index: u64, members: &[(u64, &str)]) -> Members {
         let entry = |(member_id, address): &(u64, &str)| MemberAddress {
             member_id: *member_id,
             address: (*address).to_string(),
@@ -174,24 +180,24 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let node_files = NodeFiles::create(directory.path()).unwrap();
         let seeds = vec!["a:1".to_string(), "s:9".to_string()];
-        let rosters = Rosters::load(node_files.clone(), seeds.clone()).unwrap();
+        let rosters = RosterStore::load(node_files.clone(), seeds.clone()).unwrap();
         assert_eq!(rosters.addresses(), seeds);
-        rosters.learn(&message(5, &[(2, "b:1"), (1, "a:1")])).await.unwrap();
-        rosters.learn(&message(4, &[(9, "old:1")])).await.unwrap();
-        rosters.learn(&message(6, &[])).await.unwrap();
+        rosters.update_if_newer(&members_message(5, &[(2, "b:1"), (1, "a:1")])).await.unwrap();
+        rosters.update_if_newer(&members_message(4, &[(9, "old:1")])).await.unwrap();
+        rosters.update_if_newer(&members_message(6, &[])).await.unwrap();
         assert_eq!(rosters.addresses(), ["a:1", "b:1", "s:9"]);
-        let reloaded = Rosters::load(node_files, Vec::new()).unwrap();
+        let reloaded = RosterStore::load(node_files, Vec::new()).unwrap();
         assert_eq!(reloaded.addresses(), ["a:1", "b:1"]);
-        assert_eq!(reloaded.watch().borrow().index, 5);
+        assert_eq!(reloaded.subscribe().borrow().log_index, 5);
     }
 
     #[test]
     fn a_coordinator_on_the_hypervisors_loopback_is_reached_at_the_configured_address() {
         let seeds = ["10.0.2.2:1", "10.0.2.2:2", "127.0.0.1:2"].map(String::from);
-        assert_eq!(reachable("127.0.0.1:1", &seeds), "10.0.2.2:1");
-        assert_eq!(reachable("[::1]:1", &seeds), "10.0.2.2:1");
+        assert_eq!(effective_address("127.0.0.1:1", &seeds), "10.0.2.2:1");
+        assert_eq!(effective_address("[::1]:1", &seeds), "10.0.2.2:1");
         for unchanged in ["127.0.0.1:2", "127.0.0.1:3", "head:1", "10.0.0.5:1"] {
-            assert_eq!(reachable(unchanged, &seeds), unchanged);
+            assert_eq!(effective_address(unchanged, &seeds), unchanged);
         }
     }
 
@@ -201,8 +207,10 @@ mod tests {
         let too_many_members: Vec<(u64, &str)> =
             (0..=MEMBERS_MAX as u64).map(|id| (id, "a:1")).collect();
         for invalid_members in [&[][..], &[(1, "")], &[(1, &too_long_address)], &too_many_members] {
-            assert_eq!(Roster::read(&message(9, invalid_members)), None);
+            assert_eq!(Roster::from_message(&members_message(9, invalid_members)), None);
         }
-        assert!(Roster::read(&message(9, &too_many_members[..MEMBERS_MAX])).is_some());
+        assert!(
+            Roster::from_message(&members_message(9, &too_many_members[..MEMBERS_MAX])).is_some()
+        );
     }
 }

@@ -5,9 +5,9 @@
 //! Bundles are not flushed, so that no job waits for the disk. After a reboot they may therefore be
 //! damaged, and are removed.
 
-pub(crate) mod part;
+pub(crate) mod partial;
 
-use crate::limits::TREES_BYTES_MAX;
+use crate::limits::CODE_CACHE_BYTES_MAX;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
@@ -17,18 +17,18 @@ use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 use tokio::sync::{Mutex, OwnedMutexGuard, watch};
 use tokio::time::Instant;
-use yard_agent_base::download::{Progress, SharedDownload};
+use yard_agent_base::download::{DownloadProgress, SharedDownload};
 use yard_agent_base::paths::Paths;
 use yard_agent_base::{disk, process};
 use yard_runtime::digest::{Hash, hex};
-use yard_runtime::files::{FileError, private_folder};
+use yard_runtime::files::{FileError, ensure_private_directory};
 
 /// How long other nodes can still open a bundle after its download completes. Coordinators redirect
 /// nodes here for a few more seconds, and connecting takes some more.
-const SHARE_AFTER_COMPLETE: Duration = Duration::from_secs(30);
+const SHARING_GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// How long peers are avoided after one was unreachable. With a firewall between nodes, every job
 /// would otherwise wait for the timeout.
-const AVOID_PEERS_FOR: Duration = Duration::from_secs(600);
+const PEER_AVOIDANCE_PERIOD: Duration = Duration::from_secs(600);
 
 /// The cache of code bundles.
 #[derive(Debug)]
@@ -87,7 +87,7 @@ impl CodeCache {
     /// Creates the cache directory.
     pub(crate) fn create_directory(&self) -> Result<(), FileError> {
         // It holds the code of all users, so only the agent may read it.
-        private_folder(&self.directory)
+        ensure_private_directory(&self.directory)
     }
 
     /// Removes the caches of earlier boots. Blocks.
@@ -105,11 +105,11 @@ impl CodeCache {
 
     /// The path of a bundle during its download.
     pub(crate) fn partial_path(&self, bundle_hash: Hash) -> PathBuf {
-        self.path(bundle_hash).with_extension(&self.partial_extension)
+        self.bundle_path(bundle_hash).with_extension(&self.partial_extension)
     }
 
     /// The path of a complete bundle.
-    pub(crate) fn path(&self, bundle_hash: Hash) -> PathBuf {
+    pub(crate) fn bundle_path(&self, bundle_hash: Hash) -> PathBuf {
         self.directory.join(hex(&bundle_hash))
     }
 
@@ -119,7 +119,7 @@ impl CodeCache {
         shared_bundles.retain(|_, entry| match entry {
             SharedBundle::Partial(_) => true,
             SharedBundle::Complete(_, completed_at) => {
-                completed_at.elapsed() <= SHARE_AFTER_COMPLETE
+                completed_at.elapsed() <= SHARING_GRACE_PERIOD
             }
         });
         shared_bundles.insert(secret_name, SharedBundle::Partial(partial));
@@ -139,19 +139,20 @@ impl CodeCache {
     }
 
     /// Opens a bundle for another node; `None` if nothing is shared under this name.
-    pub(crate) fn open(&self, secret_name: Hash) -> Option<SharedDownload> {
+    pub(crate) fn open_shared(&self, secret_name: Hash) -> Option<SharedDownload> {
         let bundle_hash = match lock(&self.shared_bundles).get(&secret_name)? {
             SharedBundle::Partial(partial) => return Some(partial.clone()),
             SharedBundle::Complete(_, completed_at)
-                if completed_at.elapsed() > SHARE_AFTER_COMPLETE =>
+                if completed_at.elapsed() > SHARING_GRACE_PERIOD =>
             {
                 return None;
             }
             SharedBundle::Complete(bundle_hash, _) => *bundle_hash,
         };
-        let file = File::open(self.path(bundle_hash)).ok()?;
+        let file = File::open(self.bundle_path(bundle_hash)).ok()?;
         let size = file.metadata().ok()?.len();
-        let (_, progress) = watch::channel(Progress { downloaded: size, size });
+        let (_, progress) =
+            watch::channel(DownloadProgress { downloaded_bytes: size, total_bytes: size });
         Some(SharedDownload { file: Arc::new(file), progress })
     }
 
@@ -162,19 +163,19 @@ impl CodeCache {
 
     /// Stops using other nodes as sources for a while, after one was unreachable.
     pub(crate) fn avoid_peers(&self) {
-        *lock(&self.avoid_peers_until) = Some(Instant::now() + AVOID_PEERS_FOR);
+        *lock(&self.avoid_peers_until) = Some(Instant::now() + PEER_AVOIDANCE_PERIOD);
     }
 
     /// Hard-links a bundle to `destination`, so that eviction does not affect the assignment. Then
     /// evicts bundles over the size limit. Blocks.
     pub(crate) fn link_to(&self, bundle_hash: Hash, destination: &Path) -> io::Result<()> {
-        let path = self.path(bundle_hash);
+        let path = self.bundle_path(bundle_hash);
         // An earlier agent may have created the link already.
         let _ = std::fs::remove_file(destination);
         std::fs::hard_link(&path, destination)?;
         // Mark it as recently used. If that fails, it is merely evicted sooner.
         let _ = File::open(&path).and_then(|file| file.set_modified(SystemTime::now()));
-        self.evict(TREES_BYTES_MAX);
+        self.evict(CODE_CACHE_BYTES_MAX);
         Ok(())
     }
 
@@ -218,7 +219,7 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn eviction_is_least_recently_used_and_spares_linked_copies() {
+    fn eviction_removes_the_least_recently_used_bundles_and_keeps_hard_links() {
         let temp_dir = tempfile::tempdir().unwrap();
         let code_cache = CodeCache::new(&Paths::new(temp_dir.path()));
         let earlier_boot = temp_dir.path().join("trees/0123");
@@ -226,12 +227,12 @@ mod tests {
         code_cache.create_directory().unwrap();
         code_cache.remove_earlier_boots();
         assert!(!earlier_boot.exists(), "the cache of an earlier boot is removed");
-        let stale_partial = code_cache.path([4; 32]).with_extension("1.part");
+        let stale_partial = code_cache.bundle_path([4; 32]).with_extension("1.part");
         let own_partial = code_cache.partial_path([5; 32]);
         std::fs::write(&stale_partial, [0; 100]).unwrap();
         std::fs::write(&own_partial, [0; 100]).unwrap();
         for hash_byte in [1, 2, 3] {
-            let path = code_cache.path([hash_byte; 32]);
+            let path = code_cache.bundle_path([hash_byte; 32]);
             std::fs::write(&path, [0; 100]).unwrap();
             let age = Duration::from_secs(100 - u64::from(hash_byte));
             let file = File::open(&path).unwrap();
@@ -240,7 +241,7 @@ mod tests {
         let link = temp_dir.path().join("code");
         code_cache.link_to([1; 32], &link).unwrap();
         code_cache.evict(200);
-        let is_cached = |hash_byte| code_cache.path([hash_byte; 32]).exists();
+        let is_cached = |hash_byte| code_cache.bundle_path([hash_byte; 32]).exists();
         assert!(is_cached(1) && !is_cached(2) && is_cached(3));
         assert!(
             !stale_partial.exists() && own_partial.exists(),
@@ -248,7 +249,7 @@ mod tests {
         );
         code_cache.evict(0);
         assert!(is_cached(1) && !is_cached(3), "the most recently used bundle stays");
-        std::fs::remove_file(code_cache.path([1; 32])).unwrap();
+        std::fs::remove_file(code_cache.bundle_path([1; 32])).unwrap();
         assert_eq!(link.metadata().unwrap().len(), 100);
     }
 }

@@ -2,10 +2,10 @@
 
 use super::admission::Refusal;
 use super::event_loop::EventLoop;
-use super::handle::{DriverError, Released};
+use super::handle::{DriverError, ReleasedAssignment};
 use super::orphans::Orphans;
-use super::shims::{Shim, make_directory};
-use crate::limits::{DETAIL_BYTES_MAX, RELEASED_MAX};
+use super::shims::{ShimHandle, create_shim_directory};
+use crate::limits::{DETAIL_BYTES_MAX, RELEASED_ASSIGNMENTS_MAX};
 use std::collections::BTreeMap;
 use std::fs::OpenOptions;
 use std::io::Write;
@@ -13,37 +13,38 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::process::Child;
 use yard_agent_base::cgroup::Cgroup;
-use yard_agent_base::paths::tag;
-use yard_agent_base::shim_dir::{DETAIL, RECORD};
-use yard_agent_shim::launch::{Assignment, Orders};
-use yard_agent_shim::prepare::{Finished, undo};
-use yard_agent_shim::shim::message::{FromShim, State};
-use yard_agent_shim::shim::record::History;
+use yard_agent_base::paths::assignment_tag;
+use yard_agent_base::shim_dir::{RECORD_FILE, SHIM_INPUT_FILE};
+use yard_agent_shim::launch::{Assignment, ShimInput};
+use yard_agent_shim::prepare::{FinishedAssignment, undo_all_steps};
+use yard_agent_shim::shim::message::{FromShim, ShimState};
+use yard_agent_shim::shim::record::RecordedState;
 use yard_agent_shim::shim::{read_checkpoint, read_progress};
 use yard_agent_sys as sys;
 use yard_common::ExitCause;
 use yard_core::agent::{
-    Action, AssignmentId, Desired, DesiredAssignment, Ending, Input, ShimEvent,
+    Action, AssignmentId, DesiredAssignment, DesiredSet, Input, ObservedExit, ShimEvent,
 };
 
 impl EventLoop {
     /// Executes one action. A failure is reported to the automaton instead of being returned: only
     /// a failure of the agent's own storage stops the driver.
-    pub(super) fn act(&mut self, action: Action) {
+    pub(super) fn execute_action(&mut self, action: Action) {
         match action {
             // Already handled by `persist_and_execute`.
-            Action::Persist(_) | Action::Note(_) | Action::BeginAnew(_) => {}
-            Action::Prepare(id) => self.prepare(id),
-            Action::Start { id, len } => self.with_live_shim(id, |shim| shim.start(len)),
-            Action::Cut { id, len } => self.cut(id, len),
+            Action::Persist(_) | Action::WriteUnflushed(_) | Action::ResetState(_) => {}
+            Action::Prepare(id) => self.prepare_assignment(id),
+            Action::Start { id, len } => self.with_live_shim(id, |shim| shim.send_start(len)),
+            Action::Truncate { id, len } => self.truncate_chain(id, len),
             Action::SignalStop(id) => self.signal_stop(id),
-            Action::Kill(id) => self.kill(id),
-            Action::Release(id) => self.release(id),
+            Action::Kill(id) => self.kill_assignment(id),
+            Action::Release(id) => self.release_assignment(id),
             Action::Send(report) => {
-                let send_result = self.reports.as_ref().map(|report_tx| report_tx.try_send(report));
+                let send_result =
+                    self.report_tx.as_ref().map(|report_tx| report_tx.try_send(report));
                 if matches!(send_result, Some(Err(_))) {
                     // The control stream has closed, or its queue is full.
-                    self.reports = None;
+                    self.report_tx = None;
                 }
             }
             Action::SetTimer(at_ms) => {
@@ -52,7 +53,7 @@ impl EventLoop {
         }
     }
 
-    fn with_live_shim(&mut self, id: AssignmentId, send_command: impl FnOnce(&mut Shim)) {
+    fn with_live_shim(&mut self, id: AssignmentId, send_command: impl FnOnce(&mut ShimHandle)) {
         if let Some(shim) = self.shims.get_mut(&id).filter(|shim| !shim.is_dead) {
             send_command(shim);
         }
@@ -60,22 +61,22 @@ impl EventLoop {
 
     /// Shortens the assignment's chain to `len` tasks. If there is no shim process yet, the
     /// truncation is confirmed here, since none of the revoked tasks will start.
-    fn cut(&mut self, id: AssignmentId, len: u32) {
-        self.with_live_shim(id, |shim| shim.cut(len));
-        if self.is_waiting(id) {
-            self.on_shim_event(id, ShimEvent::Cut(len));
+    fn truncate_chain(&mut self, id: AssignmentId, len: u32) {
+        self.with_live_shim(id, |shim| shim.send_truncate(len));
+        if self.is_waiting_for_shim(id) {
+            self.on_shim_event(id, ShimEvent::Truncated(len));
         }
     }
 
     /// Starts the assignment's shim, unless its stages or its preflight check must run first.
-    fn prepare(&mut self, id: AssignmentId) {
+    fn prepare_assignment(&mut self, id: AssignmentId) {
         if self.shims.contains_key(&id) {
             return;
         }
         // An unreadable shim input is reported later, when the shim is started.
-        let shim_input = self.orders(id);
+        let shim_input = self.read_shim_input(id);
         let is_staging =
-            shim_input.as_ref().is_some_and(|shim_input| self.request_staging(id, shim_input));
+            shim_input.as_ref().is_some_and(|shim_input| self.request_fetch(id, shim_input));
         if !is_staging && !self.request_preflight(id, shim_input.as_ref()) {
             self.start_shim(id);
         }
@@ -85,15 +86,15 @@ impl EventLoop {
     /// buffered.
     pub(super) fn start_shim(&mut self, id: AssignmentId) {
         let placeholder = self.shims.remove(&id);
-        let directory = self.paths.shim(id);
+        let directory = self.paths.shim_dir(id);
         match self.admit(id, &directory) {
             Ok(mut shim) => {
-                shim.inherit_orders(placeholder);
+                shim.inherit_commands(placeholder);
                 self.shims.insert(id, shim);
             }
             Err(refusal) => {
-                tracing::error!(assignment = %id, error = refusal.text, "cannot start the shim");
-                self.shims.insert(id, Shim::dead(directory));
+                tracing::error!(assignment = %id, error = refusal.reason, "cannot start the shim");
+                self.shims.insert(id, ShimHandle::dead(directory));
                 self.on_shim_event(id, ShimEvent::Failed(ExitCause::PrepareFailed(refusal.step)));
             }
         }
@@ -102,53 +103,59 @@ impl EventLoop {
     fn signal_stop(&mut self, id: AssignmentId) {
         if self.cancel_wait(id) {
             // No task has started, and none will.
-            self.on_shim_event(id, ShimEvent::Cut(0));
+            self.on_shim_event(id, ShimEvent::Truncated(0));
         } else {
             self.log_prepare_timeout(id);
-            self.with_live_shim(id, Shim::signal_stop);
+            self.with_live_shim(id, ShimHandle::send_signal_stop);
         }
     }
 
-    fn kill(&mut self, id: AssignmentId) {
+    fn kill_assignment(&mut self, id: AssignmentId) {
         if !self.cancel_wait(id) {
             self.log_prepare_timeout(id);
         }
         match self.shims.get_mut(&id) {
-            Some(shim) if !shim.is_dead => shim.kill(),
+            Some(shim) if !shim.is_dead => shim.send_kill(),
             Some(shim) => {
                 let recorded_state =
-                    History::read(&shim.directory().join(RECORD)).unwrap_or_default();
-                self.watch_orphans(id, recorded_state);
+                    RecordedState::read(&shim.directory().join(RECORD_FILE)).unwrap_or_default();
+                self.kill_orphans(id, recorded_state);
             }
-            None => self.watch_orphans(id, History::default()),
+            None => self.kill_orphans(id, RecordedState::default()),
         }
     }
 
     /// Describes the assignment's processes that were killed but have not exited.
-    pub(super) fn stuck(&self, id: AssignmentId) -> Option<String> {
-        let reported_by_shim = self.shims.get(&id).and_then(|shim| shim.stuck.clone());
-        reported_by_shim.or_else(|| self.orphans.get(&id).and_then(Orphans::stuck))
+    pub(super) fn describe_stuck_processes(&self, id: AssignmentId) -> Option<String> {
+        let reported_by_shim = self.shims.get(&id).and_then(|shim| shim.stuck_processes.clone());
+        reported_by_shim.or_else(|| self.orphans.get(&id).and_then(Orphans::describe_stuck))
     }
 
     /// The assignment's cgroup, as recorded in its shim input. The agent may since have been
     /// reconfigured with other cgroups, or with none.
-    pub(super) fn group(&self, id: AssignmentId, shim_input: Option<&Orders>) -> Cgroup {
+    pub(super) fn assignment_cgroup(
+        &self,
+        id: AssignmentId,
+        shim_input: Option<&ShimInput>,
+    ) -> Cgroup {
         let recorded_cgroups = shim_input.map(|shim_input| shim_input.settings.cgroups());
-        recorded_cgroups.as_ref().unwrap_or(&self.options.cgroups).find(&tag(id))
+        recorded_cgroups.as_ref().unwrap_or(&self.options.cgroups).cgroup_named(&assignment_tag(id))
     }
 
     /// Kills the processes of an assignment that has no shim, and polls until all have exited.
-    fn watch_orphans(&mut self, id: AssignmentId, recorded_state: History) {
-        let shim_input = self.orders(id);
-        let cgroup = self.group(id, shim_input.as_ref());
-        let marker = yard_agent_shim::launch::assignment_marker(&self.settings, &tag(id));
-        let is_same_boot = recorded_state.boot == Some(self.settings.boot);
+    fn kill_orphans(&mut self, id: AssignmentId, recorded_state: RecordedState) {
+        let shim_input = self.read_shim_input(id);
+        let cgroup = self.assignment_cgroup(id, shim_input.as_ref());
+        let marker =
+            yard_agent_shim::launch::assignment_marker(&self.settings, &assignment_tag(id));
+        let is_same_boot = recorded_state.boot_id == Some(self.settings.boot_id);
         let main_processes = if is_same_boot { recorded_state.processes } else { Vec::new() };
         let mut orphans = Orphans::new(cgroup, marker, main_processes);
         if let Some(shim_input) = shim_input {
-            orphans = orphans.with_scratch(&self.paths.scratch(shim_input.assignment.job, id));
+            orphans =
+                orphans.with_uid_from_scratch(&self.paths.scratch(shim_input.assignment.job, id));
         }
-        let have_all_exited = orphans.kill();
+        let have_all_exited = orphans.kill_remaining();
         if have_all_exited {
             self.on_shim_event(id, ShimEvent::Reaped);
         } else {
@@ -157,32 +164,36 @@ impl EventLoop {
     }
 
     /// Removes an assignment's files and cgroup from the node, except its logs and outputs.
-    pub(super) fn release(&mut self, id: AssignmentId) {
+    pub(super) fn release_assignment(&mut self, id: AssignmentId) {
         self.cancel_wait(id);
-        self.refused.remove(&id);
-        let child = self.shims.remove(&id).and_then(Shim::leave);
-        self.cpus.forget(id);
-        self.staged.forget(id);
-        self.quota_monitor.forget(id);
-        let shim_input = self.orders(id);
-        self.exiting_shims.push((child, self.group(id, shim_input.as_ref())));
+        self.pending_refusals.remove(&id);
+        let child = self.shims.remove(&id).and_then(ShimHandle::request_exit);
+        self.cpu_allocator.free(id);
+        self.staging.forget(id);
+        self.quota_monitor.unwatch(id);
+        let shim_input = self.read_shim_input(id);
+        self.exiting_shims.push((child, self.assignment_cgroup(id, shim_input.as_ref())));
         if let Some(shim_input) = &shim_input {
             let remove = |path: &Path| self.cleaner.remove(path);
-            undo(&Finished { orders: shim_input, paths: &self.paths, remove: &remove });
+            undo_all_steps(&FinishedAssignment {
+                input: shim_input,
+                paths: &self.paths,
+                remove_directory: &remove,
+            });
             self.record_released(shim_input);
         }
         // The shim directory is removed last: while it exists, the next agent repeats this cleanup.
         if !self.request_stage_release(id, shim_input.as_ref()) {
-            self.cleaner.remove(&self.paths.shim(id));
+            self.cleaner.remove(&self.paths.shim_dir(id));
         }
     }
 
     /// Records a released assignment, whose final logs may not have been processed yet.
-    fn record_released(&mut self, shim_input: &Orders) {
-        if self.released.len() >= RELEASED_MAX {
-            self.released.pop_front();
+    fn record_released(&mut self, shim_input: &ShimInput) {
+        if self.released_assignments.len() >= RELEASED_ASSIGNMENTS_MAX {
+            self.released_assignments.pop_front();
         }
-        self.released.push_back(Released {
+        self.released_assignments.push_back(ReleasedAssignment {
             id: shim_input.id,
             job: shim_input.assignment.job,
             chain: shim_input.chain.clone(),
@@ -207,23 +218,24 @@ impl EventLoop {
                 self.set_preparing_step(id, None);
                 self.on_shim_event(id, ShimEvent::Prepared);
             }
-            FromShim::Failed(cause) => {
+            FromShim::PrepareFailed(cause) => {
                 self.set_preparing_step(id, None);
                 self.on_shim_event(id, ShimEvent::Failed(cause));
             }
-            FromShim::Preparing(step, started_wall_ms) => {
+            FromShim::SlowPrepareStep(step, started_wall_ms) => {
                 self.set_preparing_step(id, Some((step, started_wall_ms)));
             }
             FromShim::Started(count) => self.on_shim_event(id, ShimEvent::Started(count)),
-            FromShim::Ended(first_position, task_exits) => {
-                let exits: Vec<Ending> = task_exits.into_iter().map(Ending::from).collect();
+            FromShim::Exited(first_position, task_exits) => {
+                let exits: Vec<ObservedExit> =
+                    task_exits.into_iter().map(ObservedExit::from).collect();
                 self.request_check_after_failure(id, &exits);
-                self.on_shim_event(id, ShimEvent::Ended { first: first_position, endings: exits });
+                self.on_shim_event(id, ShimEvent::Exited { first_position, exits });
             }
             FromShim::Checkpoint(report) => self.inputs.push_back(Input::Checkpoint(id, report)),
             FromShim::CheckpointProgress => self.inputs.push_back(Input::CheckpointProgress(id)),
             FromShim::Progress(progress) => self.inputs.push_back(Input::Progress(id, progress)),
-            FromShim::ChainTruncated(len) => self.on_shim_event(id, ShimEvent::Cut(len)),
+            FromShim::ChainTruncated(len) => self.on_shim_event(id, ShimEvent::Truncated(len)),
             FromShim::Reaped => self.on_shim_event(id, ShimEvent::Reaped),
             FromShim::Stuck(description) => {
                 tracing::warn!(
@@ -232,7 +244,7 @@ impl EventLoop {
                     "killed processes have not exited"
                 );
                 if let Some(shim) = self.shims.get_mut(&id) {
-                    shim.stuck = Some(description);
+                    shim.stuck_processes = Some(description);
                 }
             }
             // The shim has already been given its assignment.
@@ -243,33 +255,33 @@ impl EventLoop {
     /// Records the slow prepare step in progress and its start time, or clears it.
     pub(super) fn set_preparing_step(&mut self, id: AssignmentId, step: Option<(String, u64)>) {
         if let Some(shim) = self.shims.get_mut(&id) {
-            shim.preparing = step;
+            shim.preparing_step = step;
         }
     }
 
     /// Replays a shim's full state as events, in the order in which they happened.
-    fn on_shim_state(&mut self, id: AssignmentId, state: State) {
+    fn on_shim_state(&mut self, id: AssignmentId, state: ShimState) {
         // If a slow step is still in progress, the shim reports it again after its state.
         self.set_preparing_step(id, None);
-        if state.prepared {
+        if state.is_prepared {
             self.on_shim_event(id, ShimEvent::Prepared);
         }
-        if let Some(cause) = state.failed {
+        if let Some(cause) = state.prepare_failure {
             self.on_shim_event(id, ShimEvent::Failed(cause));
         }
-        if state.started > 0 {
-            self.on_shim_event(id, ShimEvent::Started(state.started));
+        if state.started_count > 0 {
+            self.on_shim_event(id, ShimEvent::Started(state.started_count));
         }
         self.inputs.extend(state.checkpoint.map(|report| Input::Checkpoint(id, report)));
         self.inputs.extend(state.progress.map(|progress| Input::Progress(id, progress)));
-        let exits: Vec<Ending> = state.endings.into_iter().map(Ending::from).collect();
+        let exits: Vec<ObservedExit> = state.exits.into_iter().map(ObservedExit::from).collect();
         if !exits.is_empty() {
-            self.on_shim_event(id, ShimEvent::Ended { first: 0, endings: exits });
+            self.on_shim_event(id, ShimEvent::Exited { first_position: 0, exits });
         }
-        if state.start_given {
-            self.on_shim_event(id, ShimEvent::Cut(state.len));
+        if state.has_received_start {
+            self.on_shim_event(id, ShimEvent::Truncated(state.effective_len));
         }
-        if state.reaped {
+        if state.is_reaped {
             self.on_shim_event(id, ShimEvent::Reaped);
         }
     }
@@ -282,12 +294,12 @@ impl EventLoop {
             self.timers.retain(|at_ms| *at_ms > now_ms);
             self.inputs.push_back(Input::Tick);
         }
-        self.standby.refill();
+        self.standby_shims.refill();
         let is_running = |child: &mut Child| matches!(child.try_wait(), Ok(None));
         let exited_shims =
             self.exiting_shims.extract_if(.., |(child, _)| !child.as_mut().is_some_and(is_running));
-        exited_shims.for_each(|(_, cgroup)| self.cleaner.remove_group(cgroup));
-        let reaped_assignments = self.orphans.extract_if(.., |_, orphans| orphans.kill());
+        exited_shims.for_each(|(_, cgroup)| self.cleaner.remove_cgroup(cgroup));
+        let reaped_assignments = self.orphans.extract_if(.., |_, orphans| orphans.kill_remaining());
         for (id, _) in reaped_assignments.collect::<Vec<_>>() {
             self.on_shim_event(id, ShimEvent::Reaped);
         }
@@ -303,7 +315,7 @@ impl EventLoop {
     /// its state is recovered from its record.
     fn reconnect_or_recover(&mut self, id: AssignmentId) {
         let Some(shim) = self.shims.get_mut(&id) else { return };
-        if !shim.lock_is_free() {
+        if !shim.is_lock_free() {
             // The shim may be starting or exiting; the next poll tries again.
             let _ = shim.connect();
             return;
@@ -312,70 +324,75 @@ impl EventLoop {
         shim.is_disconnected = false;
         shim.is_dead = true;
         // Stuck processes are detected again, as orphans.
-        shim.stuck = None;
+        shim.stuck_processes = None;
         tracing::warn!(assignment = %id, "the shim died");
         let directory = shim.directory().to_path_buf();
-        let record_path = directory.join(RECORD);
+        let record_path = directory.join(RECORD_FILE);
         let chain_len = self.chain_len(id);
-        let recorded_state = match History::read(&record_path) {
+        let recorded_state = match RecordedState::read(&record_path) {
             Ok(recorded_state) => recorded_state,
             // The shim died before it wrote its record, so it has started nothing.
-            Err(_) if !record_path.exists() && directory.exists() => History::default(),
-            Err(_) => {
-                History { damaged: true, boot: Some(self.settings.boot), ..History::default() }
-            }
+            Err(_) if !record_path.exists() && directory.exists() => RecordedState::default(),
+            Err(_) => RecordedState {
+                is_damaged: true,
+                boot_id: Some(self.settings.boot_id),
+                ..RecordedState::default()
+            },
         };
-        let state = State {
-            prepared: recorded_state.prepared,
-            failed: recorded_state.failed,
-            start_given: recorded_state.start_given,
-            started: recorded_state.started,
-            len: recorded_state.len,
-            endings: recorded_state.endings.iter().map(|ending| (*ending).into()).collect(),
-            reaped: recorded_state.reaped,
+        let state = ShimState {
+            is_prepared: recorded_state.is_prepared,
+            prepare_failure: recorded_state.prepare_failure,
+            has_received_start: recorded_state.has_received_start,
+            started_count: recorded_state.started_count,
+            effective_len: recorded_state.effective_len,
+            exits: recorded_state.exits.iter().map(|ending| (*ending).into()).collect(),
+            is_reaped: recorded_state.is_reaped,
             checkpoint: read_checkpoint(&directory),
             progress: read_progress(&directory),
-            ..State::default()
+            ..ShimState::default()
         };
         self.on_shim_state(id, state);
-        if !recorded_state.reaped {
-            let started_count = if recorded_state.damaged {
+        if !recorded_state.is_reaped {
+            let started_count = if recorded_state.is_damaged {
                 chain_len
             } else {
-                recorded_state.starting.max(recorded_state.started)
+                recorded_state.starting_count.max(recorded_state.started_count)
             };
-            self.on_shim_event(id, ShimEvent::Died { started: started_count });
-            let is_kill_requested =
-                self.kept().records.get(&id).is_some_and(|record| record.killed);
+            self.on_shim_event(id, ShimEvent::Died { started_count });
+            let is_kill_requested = self
+                .persistent_state()
+                .records
+                .get(&id)
+                .is_some_and(|record| record.is_kill_requested);
             if is_kill_requested {
                 // The shim died before it could complete the kill.
-                self.watch_orphans(id, recorded_state);
+                self.kill_orphans(id, recorded_state);
             }
         }
     }
 
     fn chain_len(&self, id: AssignmentId) -> u32 {
-        self.kept().records.get(&id).map_or(0, |record| record.assignment.chain.len())
+        self.persistent_state().records.get(&id).map_or(0, |record| record.assignment.chain.len())
     }
 
     /// Writes the shim input of each new assignment, made from its `details`, into its shim
     /// directory. Returns the ids of those assignments. A write error fails only the affected
     /// assignment, when it is prepared.
-    pub(super) fn write_details(
+    pub(super) fn write_shim_inputs(
         &mut self,
-        desired: &Desired,
+        desired: &DesiredSet,
         details: Vec<(AssignmentId, Assignment)>,
     ) -> Vec<AssignmentId> {
         let mut written_ids = Vec::new();
         let mut details: BTreeMap<AssignmentId, Assignment> = details.into_iter().collect();
-        let known_records = &self.kept().records;
+        let known_records = &self.persistent_state().records;
         let is_new = |desired_assignment: &&DesiredAssignment| {
             !known_records.contains_key(&desired_assignment.id)
         };
         let mut refusals = Vec::new();
         for desired_assignment in desired.assignments.iter().filter(is_new) {
             let Some(assignment) = details.remove(&desired_assignment.id) else { continue };
-            let shim_input = Orders {
+            let shim_input = ShimInput {
                 id: desired_assignment.id,
                 chain: desired_assignment.chain.clone(),
                 isolation: desired_assignment.isolation,
@@ -383,30 +400,30 @@ impl EventLoop {
                 assignment,
                 settings: self.settings.clone(),
             };
-            let directory = self.paths.shim(desired_assignment.id);
-            if let Err(error) = write_orders(&directory, &shim_input) {
+            let directory = self.paths.shim_dir(desired_assignment.id);
+            if let Err(error) = write_shim_input(&directory, &shim_input) {
                 // A partial file must not be mistaken for a complete shim input.
                 let _ = std::fs::remove_dir_all(&directory);
                 refusals.push((desired_assignment.id, Refusal::from(error)));
             }
             written_ids.push(desired_assignment.id);
         }
-        self.refused.extend(refusals);
+        self.pending_refusals.extend(refusals);
         written_ids
     }
 
     /// Removes the shim inputs of assignments that the automaton did not accept.
-    pub(super) fn drop_unused_details(&mut self, written_ids: &[AssignmentId]) {
+    pub(super) fn remove_unused_shim_inputs(&mut self, written_ids: &[AssignmentId]) {
         for id in written_ids {
-            if !self.kept().records.contains_key(id) && !self.shims.contains_key(id) {
-                let _ = std::fs::remove_dir_all(self.paths.shim(*id));
-                self.refused.remove(id);
+            if !self.persistent_state().records.contains_key(id) && !self.shims.contains_key(id) {
+                let _ = std::fs::remove_dir_all(self.paths.shim_dir(*id));
+                self.pending_refusals.remove(id);
             }
         }
     }
 }
 
-fn write_orders(directory: &Path, shim_input: &Orders) -> std::io::Result<()> {
+fn write_shim_input(directory: &Path, shim_input: &ShimInput) -> std::io::Result<()> {
     let bytes = shim_input.to_bytes();
     if bytes.len() > DETAIL_BYTES_MAX {
         let message = format!(
@@ -415,11 +432,11 @@ fn write_orders(directory: &Path, shim_input: &Orders) -> std::io::Result<()> {
         );
         return Err(std::io::Error::other(message));
     }
-    make_directory(directory)?;
-    write_private(&directory.join(DETAIL), &bytes)
+    create_shim_directory(directory)?;
+    write_private_file(&directory.join(SHIM_INPUT_FILE), &bytes)
 }
 
-fn write_private(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
+fn write_private_file(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
     let mut options = OpenOptions::new();
     options.write(true).create(true).truncate(true).mode(0o600);
     options.open(path)?.write_all(bytes)

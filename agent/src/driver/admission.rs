@@ -3,45 +3,49 @@
 
 use super::disk_quota::DiskQuota;
 use super::event_loop::EventLoop;
-use super::shims::Shim;
+use super::shims::ShimHandle;
 use std::io;
 use std::path::Path;
 use yard_agent_base::disk;
-use yard_agent_base::shim_dir::{DETAIL, WRITABLE_LAYER};
+use yard_agent_base::shim_dir::{SHIM_INPUT_FILE, WRITABLE_LAYER};
 use yard_agent_base::task_files::write_prepare_error;
-use yard_agent_shim::launch::Orders;
+use yard_agent_shim::launch::ShimInput;
 use yard_common::cause::PrepareStep;
 use yard_common::limits::DISK_RESERVE_PERCENT;
 use yard_core::agent::{AssignmentId, Input};
-use yard_runtime::reserved_space::is_full;
+use yard_runtime::reserved_space::is_disk_full;
 
 /// Why an assignment is not admitted.
 pub(super) struct Refusal {
     pub(super) step: PrepareStep,
     /// The human-readable reason.
-    pub(super) text: String,
+    pub(super) reason: String,
 }
 
 impl From<io::Error> for Refusal {
     fn from(error: io::Error) -> Refusal {
-        let step = if is_full(&error) { PrepareStep::Disk } else { PrepareStep::Limits };
-        Refusal { step, text: error.to_string() }
+        let step = if is_disk_full(&error) { PrepareStep::Disk } else { PrepareStep::Limits };
+        Refusal { step, reason: error.to_string() }
     }
 }
 
 impl EventLoop {
     /// Checks disk space, allocates CPUs, and starts the shim of an assignment.
-    pub(super) fn admit(&mut self, id: AssignmentId, directory: &Path) -> Result<Shim, Refusal> {
-        if let Some(refusal) = self.refused.remove(&id) {
+    pub(super) fn admit(
+        &mut self,
+        id: AssignmentId,
+        directory: &Path,
+    ) -> Result<ShimHandle, Refusal> {
+        if let Some(refusal) = self.pending_refusals.remove(&id) {
             return Err(refusal);
         }
-        let shim_input = match read_orders(directory) {
+        let shim_input = match read_shim_input(directory) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 // The agent drops assignment details in a format that is too new for it. That is
                 // not the node's fault.
                 let reason = "this agent cannot read the assignment details from the coordinator: \
                      upgrade the agent";
-                return Err(Refusal { step: PrepareStep::Code, text: reason.into() });
+                return Err(Refusal { step: PrepareStep::Code, reason: reason.into() });
             }
             // The shim itself reports an input that cannot be decoded.
             result => result.ok(),
@@ -49,11 +53,11 @@ impl EventLoop {
         if let Some(shim_input) = &shim_input {
             self.check_free_space(shim_input)?;
             let cpu_milli = shim_input.assignment.amounts.cpu_milli;
-            if self.settings.cpus_bound && cpu_milli > 0 && self.options.cgroups.has_cpusets() {
-                self.cpus.choose(id, cpu_milli, directory)?;
+            if self.settings.has_cpu_quota && cpu_milli > 0 && self.options.cgroups.has_cpusets() {
+                self.cpu_allocator.allocate(id, cpu_milli, directory)?;
             }
         }
-        let shim = Shim::make(directory.to_path_buf(), id, &mut self.standby)?;
+        let shim = ShimHandle::launch(directory.to_path_buf(), id, &mut self.standby_shims)?;
         if let Some(shim_input) = &shim_input {
             self.watch_disk_quota(id, shim_input);
         }
@@ -61,17 +65,17 @@ impl EventLoop {
     }
 
     /// Refuses the assignment if the disk is low on free space.
-    fn check_free_space(&self, shim_input: &Orders) -> Result<(), Refusal> {
+    fn check_free_space(&self, shim_input: &ShimInput) -> Result<(), Refusal> {
         let data_directory = self.paths.root();
         let Some(shortage) = disk::shortage(data_directory) else { return Ok(()) };
         let reason = format!(
             "less than {DISK_RESERVE_PERCENT} % of the {shortage} of the disk of node {} are free; \
              no new jobs start there until you free space in {}",
-            self.settings.node,
+            self.settings.node_name,
             data_directory.display()
         );
         self.log_refusal(shim_input, &reason);
-        Err(Refusal { step: PrepareStep::Disk, text: reason })
+        Err(Refusal { step: PrepareStep::Disk, reason })
     }
 
     /// Restores the CPU allocations, disk quotas and stage tracking of adopted assignments.
@@ -79,8 +83,8 @@ impl EventLoop {
         let adopted: Vec<_> =
             self.shims.iter().map(|(id, shim)| (*id, shim.directory().to_path_buf())).collect();
         for (id, directory) in adopted {
-            self.cpus.restore(id, &directory);
-            if let Ok(shim_input) = read_orders(&directory) {
+            self.cpu_allocator.restore(id, &directory);
+            if let Ok(shim_input) = read_shim_input(&directory) {
                 self.watch_disk_quota(id, &shim_input);
                 self.track_stages(id, &shim_input);
             }
@@ -89,7 +93,7 @@ impl EventLoop {
     }
 
     /// Starts monitoring the assignment's disk usage, if it has a quota.
-    fn watch_disk_quota(&self, id: AssignmentId, shim_input: &Orders) {
+    fn watch_disk_quota(&self, id: AssignmentId, shim_input: &ShimInput) {
         let assignment = &shim_input.assignment;
         let bytes_max = assignment.amounts.disk_bytes;
         if bytes_max == 0 {
@@ -100,7 +104,7 @@ impl EventLoop {
             .tasks()
             .map(|(task, attempt)| self.paths.attempt_logs(assignment.job, task, attempt));
         let scratch = self.paths.scratch(assignment.job, id);
-        let directories = [scratch, self.paths.shim(id).join(WRITABLE_LAYER)]
+        let directories = [scratch, self.paths.shim_dir(id).join(WRITABLE_LAYER)]
             .into_iter()
             .chain(log_directories)
             .collect();
@@ -115,13 +119,13 @@ impl EventLoop {
                 shim.send_quota_exceeded();
                 // Also notify the automaton, since an unresponsive shim cannot report why its ranks
                 // were killed.
-                self.inputs.push_back(Input::Full(id));
+                self.inputs.push_back(Input::DiskFull(id));
             }
         }
     }
 
     /// Writes the reason for a refusal to the log directory of the assignment's first task.
-    fn log_refusal(&self, shim_input: &Orders, reason: &str) {
+    fn log_refusal(&self, shim_input: &ShimInput, reason: &str) {
         let Some((task, attempt)) = shim_input.chain.tasks().next() else { return };
         write_prepare_error(
             &self.paths.attempt_logs(shim_input.assignment.job, task, attempt),
@@ -134,9 +138,12 @@ impl EventLoop {
     fn remove_stale_scratch(&mut self) {
         let list_entries =
             |directory: &Path| std::fs::read_dir(directory).into_iter().flatten().flatten();
-        for job_directory in list_entries(&self.paths.jobs()).map(|entry| entry.path()) {
+        for job_directory in list_entries(&self.paths.scratch_root()).map(|entry| entry.path()) {
             for scratch in list_entries(&job_directory) {
-                let id = scratch.file_name().to_str().and_then(yard_agent_base::paths::from_tag);
+                let id = scratch
+                    .file_name()
+                    .to_str()
+                    .and_then(yard_agent_base::paths::parse_assignment_tag);
                 if id.is_some_and(|id| !self.shims.contains_key(&id)) {
                     self.cleaner.remove(&scratch.path());
                 }
@@ -147,7 +154,7 @@ impl EventLoop {
     }
 }
 
-fn read_orders(directory: &Path) -> io::Result<Orders> {
-    let bytes = std::fs::read(directory.join(DETAIL))?;
-    Orders::from_bytes(&bytes).map_err(io::Error::other)
+fn read_shim_input(directory: &Path) -> io::Result<ShimInput> {
+    let bytes = std::fs::read(directory.join(SHIM_INPUT_FILE))?;
+    ShimInput::from_bytes(&bytes).map_err(io::Error::other)
 }

@@ -1,20 +1,22 @@
 //! Adopts the shims that exist when the agent starts, and recovers what they did while no agent
 //! ran.
 
-use super::shims::Shim;
+use super::shims::ShimHandle;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use yard_agent_base::cgroup::{Cgroup, CgroupSupport};
-use yard_agent_base::paths::{Paths, from_tag};
+use yard_agent_base::paths::{Paths, parse_assignment_tag};
 use yard_agent_base::process;
-use yard_agent_base::shim_dir::RECORD;
-use yard_agent_shim::shim::message::{FromShim, State as ShimState};
-use yard_agent_shim::shim::record::History;
+use yard_agent_base::shim_dir::RECORD_FILE;
+use yard_agent_shim::shim::message::{FromShim, ShimState};
+use yard_agent_shim::shim::record::RecordedState;
 use yard_agent_shim::shim::{read_checkpoint, read_progress};
 use yard_common::id::BootId;
 use yard_common::state::AssignmentState;
-use yard_core::agent::{AssignmentId, Found, Order, PersistentState, Record};
+use yard_core::agent::{
+    AssignmentId, AssignmentRecord, ObservedShim, PersistentState, ShimInstruction,
+};
 
 /// How long a live shim may take to respond. After that, its state is read from its record, and the
 /// driver connects later.
@@ -24,29 +26,29 @@ const POLL_TIMEOUT_MS: u8 = 20;
 
 /// The assignments that earlier agents left on the node.
 #[derive(Debug, Default)]
-pub(super) struct Adopted {
+pub(super) struct AdoptedAssignments {
     /// The shims, live and dead.
-    pub(super) shims: BTreeMap<AssignmentId, Shim>,
+    pub(super) shims: BTreeMap<AssignmentId, ShimHandle>,
     /// Their state, for restoring the automaton.
-    pub(super) found: Vec<Found>,
+    pub(super) shim_states: Vec<ObservedShim>,
     /// Finished assignments that never had a shim, but may have staged data to release.
     pub(super) to_release: Vec<AssignmentId>,
 }
 
 /// Scans the shim directories, and connects to the live shims.
-pub(super) fn scan(
+pub(super) fn scan_shim_directories(
     paths: &Paths,
     agent_state: &PersistentState,
     boot_id: BootId,
-) -> std::io::Result<Adopted> {
-    let mut adopted = Adopted::default();
-    for entry in std::fs::read_dir(paths.shims())? {
+) -> std::io::Result<AdoptedAssignments> {
+    let mut adopted = AdoptedAssignments::default();
+    for entry in std::fs::read_dir(paths.shim_dirs_root())? {
         let entry = entry?;
-        let Some(id) = entry.file_name().to_str().and_then(from_tag) else { continue };
-        let mut shim = Shim::adopted(entry.path());
+        let Some(id) = entry.file_name().to_str().and_then(parse_assignment_tag) else { continue };
+        let mut shim = ShimHandle::adopted(entry.path());
         let mut live_state = ShimState::default();
-        let is_alive = !shim.lock_is_free() && probe_shim(&mut shim, &mut live_state);
-        let shim_record_path = entry.path().join(RECORD);
+        let is_alive = !shim.is_lock_free() && probe_shim(&mut shim, &mut live_state);
+        let shim_record_path = entry.path().join(RECORD_FILE);
         let agent_record = agent_state.records.get(&id);
         if !is_alive && !shim_record_path.exists() {
             // The shim never started, so it received no command.
@@ -57,25 +59,26 @@ pub(super) fn scan(
                 // before it started the shim, perhaps during the preflight check. The free lock and
                 // the missing record prove that nothing ran, so the assignment is prepared again
                 // from the beginning.
-                adopted.found.push(unprepared_shim(id, boot_id));
+                adopted.shim_states.push(unprepared_shim(id, boot_id));
             }
             continue;
         }
         let chain_len = agent_record.map_or(0, |record| record.assignment.chain.len());
-        let requested_starts =
-            agent_record.filter(|record| record.order == Order::Start).map(|record| record.len);
-        let durable_exits = agent_record.map_or(0, |record| record.ended);
+        let requested_starts = agent_record
+            .filter(|record| record.instruction == ShimInstruction::Start)
+            .map(|record| record.effective_len);
+        let durable_exits = agent_record.map_or(0, |record| record.exited_count);
         // If the record is unreadable, assume that every task may have started.
-        let recorded_state = History::read(&shim_record_path).unwrap_or(History {
-            damaged: true,
-            boot: Some(boot_id),
-            ..History::default()
+        let recorded_state = RecordedState::read(&shim_record_path).unwrap_or(RecordedState {
+            is_damaged: true,
+            boot_id: Some(boot_id),
+            ..RecordedState::default()
         });
         // Read the checkpoint after the record, so that no exit is reported without the checkpoint
         // that preceded it. On a full disk, only the shim knows the latest checkpoint.
         let checkpoints = read_checkpoint(&entry.path()).into_iter().chain(live_state.checkpoint);
         let checkpoint = checkpoints.max_by_key(|report| report.number);
-        let observed = recorded_state.recovered_state(
+        let observed = recorded_state.to_observed_shim(
             id,
             is_alive,
             boot_id,
@@ -84,9 +87,9 @@ pub(super) fn scan(
             durable_exits,
         );
         let progress = read_progress(&entry.path()).or(live_state.progress);
-        adopted.found.push(Found { checkpoint, progress, ..observed });
+        adopted.shim_states.push(ObservedShim { checkpoint, progress, ..observed });
         if !is_alive {
-            shim = Shim::dead(entry.path());
+            shim = ShimHandle::dead(entry.path());
         }
         adopted.shims.insert(id, shim);
     }
@@ -94,12 +97,12 @@ pub(super) fn scan(
 }
 
 /// The state of a live shim that has done nothing yet.
-fn unprepared_shim(id: AssignmentId, boot_id: BootId) -> Found {
+fn unprepared_shim(id: AssignmentId, boot_id: BootId) -> ObservedShim {
     let is_alive = true;
     let chain_len = 0;
     let requested_starts = None;
     let durable_exits = 0;
-    History::default().recovered_state(
+    RecordedState::default().to_observed_shim(
         id,
         is_alive,
         boot_id,
@@ -110,34 +113,35 @@ fn unprepared_shim(id: AssignmentId, boot_id: BootId) -> Found {
 }
 
 /// The cgroups of assignments that have neither a record in the agent's state nor a shim directory.
-pub(super) fn unrecorded(
+pub(super) fn unrecorded_cgroups(
     cgroups: &CgroupSupport,
     paths: &Paths,
     state: &PersistentState,
 ) -> Vec<Cgroup> {
-    let is_unrecorded = |id| !state.records.contains_key(&id) && !paths.shim(id).exists();
-    let names = cgroups.names().filter(|name| from_tag(name).is_some_and(is_unrecorded));
-    names.map(|name| cgroups.find(&name)).collect()
+    let is_unrecorded = |id| !state.records.contains_key(&id) && !paths.shim_dir(id).exists();
+    let names =
+        cgroups.cgroup_names().filter(|name| parse_assignment_tag(name).is_some_and(is_unrecorded));
+    names.map(|name| cgroups.cgroup_named(&name)).collect()
 }
 
 /// Whether a job's process is in the cgroup. Shims do not count, because a released one may still
 /// be exiting.
-pub(super) fn runs_job(cgroup: &Cgroup) -> bool {
-    cgroup.members().into_iter().any(|pid| !process::has_subcommand(pid, "shim"))
+pub(super) fn has_job_process(cgroup: &Cgroup) -> bool {
+    cgroup.pids().into_iter().any(|pid| !process::has_subcommand(pid, "shim"))
 }
 
 /// Whether the record calls for a shim: the automaton has decided to start one, and the assignment
 /// is neither finished nor stopping.
-fn needs_shim(record: &Record) -> bool {
-    record.order > Order::Nothing && record.is_live() && record.stop.is_none()
+fn needs_shim(record: &AssignmentRecord) -> bool {
+    record.instruction > ShimInstruction::Nothing && record.is_live() && record.stop.is_none()
 }
 
 /// Returns whether the shim is alive, and stores its state in `live_state` if it responds in time.
 /// The shim sends its state only after it has processed all commands of the previous agent.
-fn probe_shim(shim: &mut Shim, live_state: &mut ShimState) -> bool {
+fn probe_shim(shim: &mut ShimHandle, live_state: &mut ShimState) -> bool {
     let deadline = Instant::now() + RESPONSE_TIMEOUT;
     while Instant::now() < deadline {
-        if shim.lock_is_free() {
+        if shim.is_lock_free() {
             return false;
         }
         if shim.wire().is_none() && shim.connect().is_err() {
@@ -157,15 +161,15 @@ fn probe_shim(shim: &mut Shim, live_state: &mut ShimState) -> bool {
                 }
                 FromShim::Checkpoint(report) => live_state.checkpoint = Some(report),
                 FromShim::Progress(progress) => live_state.progress = Some(progress),
-                FromShim::Stuck(description) => shim.stuck = Some(description),
-                FromShim::Preparing(step, started_wall_ms) => {
-                    shim.preparing = Some((step, started_wall_ms));
+                FromShim::Stuck(description) => shim.stuck_processes = Some(description),
+                FromShim::SlowPrepareStep(step, started_wall_ms) => {
+                    shim.preparing_step = Some((step, started_wall_ms));
                 }
                 // These events are in the shim's record too.
                 FromShim::Prepared
-                | FromShim::Failed(_)
+                | FromShim::PrepareFailed(_)
                 | FromShim::Started(_)
-                | FromShim::Ended(..)
+                | FromShim::Exited(..)
                 | FromShim::ChainTruncated(_)
                 | FromShim::Reaped
                 | FromShim::CheckpointProgress

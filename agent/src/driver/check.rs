@@ -5,33 +5,35 @@
 //! only a placeholder that buffers the shim's commands, and a kill has no process to signal.
 
 use super::event_loop::EventLoop;
-use super::shims::Shim;
-use crate::limits::CHECK_VALID_MS;
+use super::shims::ShimHandle;
+use crate::limits::HEALTH_CHECK_TTL_MS;
 use std::io::Write;
 use tokio::sync::mpsc;
-use yard_agent_base::shim_dir::DETAIL;
+use yard_agent_base::shim_dir::SHIM_INPUT_FILE;
 use yard_agent_base::task_files::{open_stream, write_prepare_error};
-use yard_agent_shim::launch::Orders;
+use yard_agent_shim::launch::ShimInput;
 use yard_agent_sys::{boot_ms, wall_ms};
 use yard_common::ExitCause;
 use yard_common::cause::{Fault, PrepareStep};
 use yard_common::format_rounded_duration;
 use yard_common::gpu::GPU_PARTS;
-use yard_core::agent::{AssignmentId, Ending, Input, Order, ShimEvent, Stop};
+use yard_core::agent::{
+    AssignmentId, Input, ObservedExit, ScheduledStop, ShimEvent, ShimInstruction,
+};
 
 /// Which assignments are checked, and where the requests are sent.
 #[derive(Clone, Debug)]
-pub struct Checks {
+pub struct HealthCheckOptions {
     /// Whether all assignments are checked, rather than only those with GPUs.
     pub checks_all_jobs: bool,
     /// The queue of the Tokio task that runs the checks. It answers preflight checks with
     /// `DriverHandle::report_preflight_result`.
-    pub queue: mpsc::Sender<Check>,
+    pub queue: mpsc::Sender<HealthCheckRequest>,
 }
 
 /// A request for a health check.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Check {
+pub enum HealthCheckRequest {
     /// A preflight check. The assignment is not prepared until the result arrives.
     Preflight(PreflightRequest),
     /// A check of the node after a task of this assignment has failed. It has no reply.
@@ -44,34 +46,35 @@ pub struct PreflightRequest {
     /// The assignment.
     pub id: AssignmentId,
     /// UUIDs of its GPUs.
-    pub gpus: Vec<String>,
+    pub gpu_uuids: Vec<String>,
     /// Whether the assignment has exclusive use of these GPUs.
     pub is_exclusive: bool,
 }
 
 /// Why an assignment cannot start on this node: a stage or its preflight check has failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PreflightFailure {
+pub struct StartFailure {
     /// The step that failed.
     pub step: PrepareStep,
     /// The human-readable reason.
-    pub why: String,
+    pub reason: String,
 }
 
 impl EventLoop {
     /// Reads the assignment's shim input; `None` if it is missing or cannot be decoded.
-    pub(super) fn orders(&self, id: AssignmentId) -> Option<Orders> {
-        let bytes = std::fs::read(self.paths.shim(id).join(DETAIL)).ok()?;
-        Orders::from_bytes(&bytes).ok()
+    pub(super) fn read_shim_input(&self, id: AssignmentId) -> Option<ShimInput> {
+        let bytes = std::fs::read(self.paths.shim_dir(id).join(SHIM_INPUT_FILE)).ok()?;
+        ShimInput::from_bytes(&bytes).ok()
     }
 
     /// Requests a preflight check, if one applies. Returns whether the assignment must wait for it.
     pub(super) fn request_preflight(
         &mut self,
         id: AssignmentId,
-        shim_input: Option<&Orders>,
+        shim_input: Option<&ShimInput>,
     ) -> bool {
-        let (Some(check_options), Some(shim_input)) = (&self.options.checks, shim_input) else {
+        let (Some(check_options), Some(shim_input)) = (&self.options.health_checks, shim_input)
+        else {
             return false;
         };
         let assignment = &shim_input.assignment;
@@ -79,68 +82,69 @@ impl EventLoop {
             return false;
         }
         let gpu_uuids = assignment.gpus.iter().map(|gpu| gpu.uuid.clone()).collect();
-        let request = PreflightRequest {
-            id,
-            gpus: gpu_uuids,
-            is_exclusive: assignment.gpu_parts >= GPU_PARTS,
-        };
-        if check_options.queue.try_send(Check::Preflight(request)).is_err() {
+        let request =
+            PreflightRequest { id, gpu_uuids, is_exclusive: assignment.gpu_parts >= GPU_PARTS };
+        if check_options.queue.try_send(HealthCheckRequest::Preflight(request)).is_err() {
             tracing::warn!(
                 assignment = %id,
                 "skipping the preflight check: the check queue is full"
             );
             return false;
         }
-        let directory = self.paths.shim(id);
-        self.shims.entry(id).or_insert_with(|| Shim::waiting(directory));
-        self.checking.insert(id);
+        let directory = self.paths.shim_dir(id);
+        self.shims.entry(id).or_insert_with(|| ShimHandle::placeholder(directory));
+        self.awaiting_preflight.insert(id);
         true
     }
 
     /// Requests a health check if one of the tasks failed, since the node may be at fault. The exit
     /// is reported without waiting. Failures in quick succession share one check.
-    pub(super) fn request_check_after_failure(&mut self, id: AssignmentId, exits: &[Ending]) {
-        let Some(check_options) = &self.options.checks else { return };
-        let stop = self.kept().records.get(&id).and_then(|record| record.stop);
+    pub(super) fn request_check_after_failure(&mut self, id: AssignmentId, exits: &[ObservedExit]) {
+        let Some(check_options) = &self.options.health_checks else { return };
+        let stop = self.persistent_state().records.get(&id).and_then(|record| record.stop);
         if !exits.iter().any(|exit| is_failure(*exit, stop)) {
             return;
         }
         let now_ms = boot_ms();
         if self
-            .checked_after_ms
-            .is_some_and(|checked_at_ms| now_ms < checked_at_ms.saturating_add(CHECK_VALID_MS))
+            .last_failure_check_at_ms
+            .is_some_and(|checked_at_ms| now_ms < checked_at_ms.saturating_add(HEALTH_CHECK_TTL_MS))
         {
             return;
         }
-        let uses_gpus = |shim_input: Orders| !shim_input.assignment.gpus.is_empty();
-        if check_options.checks_all_jobs || self.orders(id).is_some_and(uses_gpus) {
-            self.checked_after_ms = Some(now_ms);
+        let uses_gpus = |shim_input: ShimInput| !shim_input.assignment.gpus.is_empty();
+        if check_options.checks_all_jobs || self.read_shim_input(id).is_some_and(uses_gpus) {
+            self.last_failure_check_at_ms = Some(now_ms);
             // If the queue is full, preflight checks are pending, and they check the same things.
-            let _ = check_options.queue.try_send(Check::AfterFailure(id));
+            let _ = check_options.queue.try_send(HealthCheckRequest::AfterFailure(id));
         }
     }
 
     /// Handles the result of a preflight check.
-    pub(super) fn on_checked(&mut self, id: AssignmentId, result: Result<(), PreflightFailure>) {
-        if !self.checking.remove(&id) {
+    pub(super) fn on_preflight_result(
+        &mut self,
+        id: AssignmentId,
+        result: Result<(), StartFailure>,
+    ) {
+        if !self.awaiting_preflight.remove(&id) {
             return;
         }
         match result {
             Ok(()) => self.start_shim(id),
-            Err(failure) => self.refuse(id, &failure),
+            Err(failure) => self.fail_without_shim(id, &failure),
         }
     }
 
     /// Fails an assignment without starting its shim.
-    pub(super) fn refuse(&mut self, id: AssignmentId, failure: &PreflightFailure) {
-        self.log_preflight_failure(id, &failure.why);
-        self.shims.insert(id, Shim::dead(self.paths.shim(id)));
+    pub(super) fn fail_without_shim(&mut self, id: AssignmentId, failure: &StartFailure) {
+        self.log_start_failure(id, &failure.reason);
+        self.shims.insert(id, ShimHandle::dead(self.paths.shim_dir(id)));
         self.on_shim_event(id, ShimEvent::Failed(ExitCause::PrepareFailed(failure.step)));
     }
 
     /// Writes the reason to the log directory of the assignment's first task.
-    fn log_preflight_failure(&self, id: AssignmentId, reason: &str) {
-        let Some(shim_input) = self.orders(id) else { return };
+    fn log_start_failure(&self, id: AssignmentId, reason: &str) {
+        let Some(shim_input) = self.read_shim_input(id) else { return };
         let Some((task, attempt)) = shim_input.chain.tasks().next() else { return };
         write_prepare_error(
             &self.paths.attempt_logs(shim_input.assignment.job, task, attempt),
@@ -149,17 +153,17 @@ impl EventLoop {
     }
 
     /// Whether the assignment is waiting for a stage or a preflight check, and so has no shim yet.
-    pub(super) fn is_waiting(&self, id: AssignmentId) -> bool {
-        self.checking.contains(&id) || self.staged.is_waiting(id)
+    pub(super) fn is_waiting_for_shim(&self, id: AssignmentId) -> bool {
+        self.awaiting_preflight.contains(&id) || self.staging.is_fetching(id)
     }
 
     /// Stops waiting for the assignment's stages or preflight check. Returns whether it was
     /// waiting, in which case it has no processes.
     pub(super) fn cancel_wait(&mut self, id: AssignmentId) -> bool {
-        let was_waiting = self.checking.remove(&id) | self.staged.cancel_wait(id);
+        let was_waiting = self.awaiting_preflight.remove(&id) | self.staging.cancel_wait(id);
         if was_waiting {
-            let placeholder = self.shims.insert(id, Shim::dead(self.paths.shim(id)));
-            self.log_stage_timeout(id, placeholder.and_then(|shim| shim.preparing));
+            let placeholder = self.shims.insert(id, ShimHandle::dead(self.paths.shim_dir(id)));
+            self.log_stage_timeout(id, placeholder.and_then(|shim| shim.preparing_step));
         }
         was_waiting
     }
@@ -167,16 +171,16 @@ impl EventLoop {
     /// After a prepare timeout, logs which stage was still in progress.
     fn log_stage_timeout(&self, id: AssignmentId, stage: Option<(String, u64)>) {
         if let Some(reason) = self.prepare_timeout_message(id, stage) {
-            self.log_preflight_failure(id, &reason);
+            self.log_start_failure(id, &reason);
         }
     }
 
     /// After a prepare timeout, appends the shim's unfinished step to `prepare.err`, once.
     pub(super) fn log_prepare_timeout(&mut self, id: AssignmentId) {
-        let step = self.shims.get(&id).and_then(|shim| shim.preparing.clone());
+        let step = self.shims.get(&id).and_then(|shim| shim.preparing_step.clone());
         let Some(reason) = self.prepare_timeout_message(id, step) else { return };
         self.set_preparing_step(id, None);
-        let Some(shim_input) = self.orders(id) else { return };
+        let Some(shim_input) = self.read_shim_input(id) else { return };
         let Some((task, attempt)) = shim_input.chain.tasks().next() else { return };
         let log_directory = self.paths.attempt_logs(shim_input.assignment.job, task, attempt);
         // Best effort: the exit cause is reported in any case.
@@ -191,7 +195,7 @@ impl EventLoop {
         id: AssignmentId,
         step: Option<(String, u64)>,
     ) -> Option<String> {
-        let stop = self.kept().records.get(&id).and_then(|record| record.stop);
+        let stop = self.persistent_state().records.get(&id).and_then(|record| record.stop);
         let timeout_cause = ExitCause::PrepareFailed(PrepareStep::Barrier);
         let (step, started_wall_ms) =
             step.filter(|_| stop.is_some_and(|stop| stop.cause == timeout_cause))?;
@@ -201,12 +205,13 @@ impl EventLoop {
 
     /// Reports a GPU fault to the automaton, for each assignment that uses one of the devices.
     pub(super) fn on_gpu_fault(&mut self, gpu_uuids: &[String], xid: u32, is_fatal: bool) {
-        let records = self.kept().records.values();
-        let active_records =
-            records.filter(|record| record.is_live() && record.order > Order::Nothing);
-        let ids: Vec<AssignmentId> = active_records.map(yard_core::agent::Record::id).collect();
+        let records = self.persistent_state().records.values();
+        let active_records = records
+            .filter(|record| record.is_live() && record.instruction > ShimInstruction::Nothing);
+        let ids: Vec<AssignmentId> =
+            active_records.map(yard_core::agent::AssignmentRecord::id).collect();
         for id in ids {
-            let Some(shim_input) = self.orders(id) else { continue };
+            let Some(shim_input) = self.read_shim_input(id) else { continue };
             if shim_input.assignment.gpus.iter().any(|gpu| gpu_uuids.contains(&gpu.uuid)) {
                 tracing::warn!(
                     assignment = %id,
@@ -214,16 +219,16 @@ impl EventLoop {
                     ends = is_fatal,
                     "a GPU assigned to the job failed"
                 );
-                self.inputs.push_back(Input::Fault { id, xid, ends: is_fatal });
+                self.inputs.push_back(Input::GpuFault { id, xid, is_fatal });
             }
         }
     }
 }
 
 /// Whether a task failed, as opposed to succeeding or being stopped on request.
-fn is_failure(exit: Ending, stop: Option<Stop>) -> bool {
+fn is_failure(exit: ObservedExit, stop: Option<ScheduledStop>) -> bool {
     let cause = match stop {
-        Some(stop) if exit.stopped => stop.cause,
+        Some(stop) if exit.was_stopped => stop.cause,
         _ => exit.status,
     };
     match cause.fault() {
@@ -239,9 +244,10 @@ mod tests {
 
     #[test]
     fn a_task_that_was_stopped_on_request_has_not_failed() {
-        let own_exit = |status| Ending { status, stopped: false, rank: None };
-        let stopped_exit = Ending { status: ExitCause::Signaled(15), stopped: true, rank: None };
-        let stop = |cause| Some(Stop { cause, kill_at_ms: 0, asked: true });
+        let own_exit = |status| ObservedExit { status, was_stopped: false, rank: None };
+        let stopped_exit =
+            ObservedExit { status: ExitCause::Signaled(15), was_stopped: true, rank: None };
+        let stop = |cause| Some(ScheduledStop { cause, kill_at_ms: 0, is_requested: true });
         let failed_exit = own_exit(ExitCause::Exited(1));
         assert!(is_failure(failed_exit, None));
         assert!(is_failure(failed_exit, stop(ExitCause::Cancelled)), "it failed before the stop");

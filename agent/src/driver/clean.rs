@@ -2,7 +2,7 @@
 //! Directories that are large or cannot be removed are handed to the [`Sweeper`].
 
 use super::trash::{CleanupFailure, Sweeper};
-use crate::limits::{CLEAN_ENTRIES_MAX, NODE_ASSIGNMENTS_MAX, SWEEP_RETRY_MS};
+use crate::limits::{IN_PROCESS_REMOVAL_ENTRIES_MAX, NODE_ASSIGNMENTS_MAX, SWEEP_RETRY_DELAY_MS};
 use std::collections::BTreeMap;
 use std::fs::rename;
 use std::io;
@@ -15,18 +15,18 @@ use std::thread::{JoinHandle, sleep};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use yard_agent_base::cgroup::Cgroup;
-use yard_agent_base::tree::{Removed, remove};
+use yard_agent_base::tree::{RemoveOutcome, remove};
 
 /// The interval between tries to remove the cgroup of an exiting shim.
 const CGROUP_RETRY_INTERVAL: Duration = Duration::from_millis(5);
 /// How often that removal is tried.
-const CGROUP_REMOVE_ATTEMPTS: u32 = 200;
+const CGROUP_REMOVAL_TRIES_MAX: u32 = 200;
 
 /// A request to the cleanup thread.
 #[derive(Debug)]
-enum Removal {
-    Directory(PathBuf),
-    Group(Cgroup),
+enum CleanupRequest {
+    RemoveDirectory(PathBuf),
+    RemoveCgroup(Cgroup),
     /// Retries all failed removals, including quarantined entries.
     RetryAll,
 }
@@ -35,8 +35,8 @@ enum Removal {
 /// can be reused immediately.
 #[derive(Debug)]
 pub(super) struct Cleaner {
-    trash: PathBuf,
-    queue: Option<SyncSender<Removal>>,
+    trash_directory: PathBuf,
+    request_tx: Option<SyncSender<CleanupRequest>>,
     thread: Option<JoinHandle<()>>,
     is_stopping: Arc<AtomicBool>,
 }
@@ -49,22 +49,22 @@ impl Cleaner {
         trash_directory: PathBuf,
         status_tx: watch::Sender<Option<CleanupFailure>>,
     ) -> io::Result<Cleaner> {
-        make_trash(&trash_directory)?;
+        create_trash_directory(&trash_directory)?;
         let sweeper = Sweeper::start(program, trash_directory.clone(), status_tx)?;
         let (request_tx, request_rx) = sync_channel(NODE_ASSIGNMENTS_MAX);
         let is_stopping = Arc::new(AtomicBool::new(false));
         let failed_removals = BTreeMap::new();
-        let mut worker = Worker {
-            trash: trash_directory.clone(),
+        let mut worker = CleanupWorker {
+            trash_directory: trash_directory.clone(),
             sweeper,
             is_stopping: is_stopping.clone(),
-            failed: failed_removals,
+            failed_removals,
         };
-        let run = move || worker.run(&request_rx, Duration::from_millis(SWEEP_RETRY_MS));
+        let run = move || worker.run(&request_rx, Duration::from_millis(SWEEP_RETRY_DELAY_MS));
         let thread = std::thread::Builder::new().name("yard-clean".into()).spawn(run)?;
         Ok(Cleaner {
-            trash: trash_directory,
-            queue: Some(request_tx),
+            trash_directory,
+            request_tx: Some(request_tx),
             thread: Some(thread),
             is_stopping,
         })
@@ -72,7 +72,7 @@ impl Cleaner {
 
     /// Removes a directory, if it exists.
     pub(super) fn remove(&self, path: &Path) {
-        let trash_path = trash_path(&self.trash);
+        let trash_path = random_trash_path(&self.trash_directory);
         let path_to_remove = match rename(path, &trash_path) {
             Ok(()) => trash_path,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return,
@@ -80,22 +80,22 @@ impl Cleaner {
             // directory may be on another file system or be a mount point.
             Err(_) => path.to_path_buf(),
         };
-        self.queue(Removal::Directory(path_to_remove));
+        self.send_request(CleanupRequest::RemoveDirectory(path_to_remove));
     }
 
     /// Removes the cgroup of a shim that has exited or is exiting.
-    pub(super) fn remove_group(&self, cgroup: Cgroup) {
-        self.queue(Removal::Group(cgroup));
+    pub(super) fn remove_cgroup(&self, cgroup: Cgroup) {
+        self.send_request(CleanupRequest::RemoveCgroup(cgroup));
     }
 
     /// Retries all failed removals, including quarantined entries.
     pub(super) fn retry_all(&self) {
-        self.queue(Removal::RetryAll);
+        self.send_request(CleanupRequest::RetryAll);
     }
 
-    fn queue(&self, request: Removal) {
+    fn send_request(&self, request: CleanupRequest) {
         // A full queue is harmless: the next agent finds the leftovers when it starts.
-        if let Some(request_tx) = &self.queue {
+        if let Some(request_tx) = &self.request_tx {
             let _ = request_tx.try_send(request);
         }
     }
@@ -104,7 +104,7 @@ impl Cleaner {
 impl Drop for Cleaner {
     fn drop(&mut self) {
         self.is_stopping.store(true, Ordering::Relaxed);
-        drop(self.queue.take());
+        drop(self.request_tx.take());
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
         }
@@ -113,36 +113,36 @@ impl Drop for Cleaner {
 
 /// Creates the trash directory, private to the agent: otherwise a job's user could modify files
 /// while they are being removed.
-fn make_trash(trash: &Path) -> io::Result<()> {
+fn create_trash_directory(trash: &Path) -> io::Result<()> {
     std::fs::DirBuilder::new().recursive(true).mode(0o700).create(trash)?;
     std::fs::set_permissions(trash, std::fs::Permissions::from_mode(0o700))
 }
 
 /// A random path in the trash, which does not collide with entries of earlier agents.
-fn trash_path(trash: &Path) -> PathBuf {
+fn random_trash_path(trash: &Path) -> PathBuf {
     trash.join(format!("{:016x}", rand::random::<u64>()))
 }
 
 /// The state of the cleanup thread.
 #[derive(Debug)]
-struct Worker {
-    trash: PathBuf,
+struct CleanupWorker {
+    trash_directory: PathBuf,
     sweeper: Sweeper,
     is_stopping: Arc<AtomicBool>,
     /// Directories that could be neither moved to the trash nor removed, with the reasons.
-    failed: BTreeMap<PathBuf, String>,
+    failed_removals: BTreeMap<PathBuf, String>,
 }
 
-impl Worker {
+impl CleanupWorker {
     /// Handles requests, and retries failed removals every `retry_interval`.
-    fn run(&mut self, request_rx: &Receiver<Removal>, retry_interval: Duration) {
+    fn run(&mut self, request_rx: &Receiver<CleanupRequest>, retry_interval: Duration) {
         let mut retry_at = Instant::now() + retry_interval;
         loop {
             match request_rx.recv_timeout(retry_at.saturating_duration_since(Instant::now())) {
-                Ok(request) => self.handle(request),
+                Ok(request) => self.handle_request(request),
                 Err(RecvTimeoutError::Timeout) => {
                     self.retry_failed();
-                    self.sweeper.set_external_failures(&self.failed);
+                    self.sweeper.set_external_failures(&self.failed_removals);
                     retry_at = Instant::now() + retry_interval;
                 }
                 Err(RecvTimeoutError::Disconnected) => return,
@@ -151,48 +151,52 @@ impl Worker {
     }
 
     fn retry_failed(&mut self) {
-        std::mem::take(&mut self.failed).into_keys().for_each(|path| self.remove(path));
+        std::mem::take(&mut self.failed_removals)
+            .into_keys()
+            .for_each(|path| self.remove_directory(path));
     }
 
-    fn handle(&mut self, request: Removal) {
+    fn handle_request(&mut self, request: CleanupRequest) {
         match request {
-            Removal::Directory(path) => self.remove(path),
-            Removal::Group(cgroup) => return remove_group(&cgroup),
-            Removal::RetryAll => {
+            CleanupRequest::RemoveDirectory(path) => self.remove_directory(path),
+            CleanupRequest::RemoveCgroup(cgroup) => return remove_cgroup_with_retries(&cgroup),
+            CleanupRequest::RetryAll => {
                 self.retry_failed();
                 self.sweeper.retry_all();
             }
         }
-        self.sweeper.set_external_failures(&self.failed);
+        self.sweeper.set_external_failures(&self.failed_removals);
     }
 
-    fn remove(&mut self, path: PathBuf) {
+    fn remove_directory(&mut self, path: PathBuf) {
         loop {
-            let mut remaining_entries = CLEAN_ENTRIES_MAX;
+            let mut remaining_entries = IN_PROCESS_REMOVAL_ENTRIES_MAX;
             let mut should_continue = || {
                 remaining_entries = remaining_entries.saturating_sub(1);
                 remaining_entries > 0 && !self.is_stopping.load(Ordering::Relaxed)
             };
             let outcome = remove(&path, &mut should_continue);
             // Shutdown must be quick; the next agent finds the leftovers.
-            if outcome == Removed::All || self.is_stopping.load(Ordering::Relaxed) {
+            if outcome == RemoveOutcome::Complete || self.is_stopping.load(Ordering::Relaxed) {
                 return;
             }
             // The partial removal may have freed enough space for the rename.
-            if path.starts_with(&self.trash) || rename(&path, trash_path(&self.trash)).is_ok() {
+            if path.starts_with(&self.trash_directory)
+                || rename(&path, random_trash_path(&self.trash_directory)).is_ok()
+            {
                 return self.sweeper.notify_new_entry();
             }
             // A directory that cannot be moved is removed here in batches, until an error.
-            if let Removed::Failed(reason) = outcome {
-                self.failed.insert(path, reason);
+            if let RemoveOutcome::Failed(reason) = outcome {
+                self.failed_removals.insert(path, reason);
                 return;
             }
         }
     }
 }
 
-fn remove_group(cgroup: &Cgroup) {
-    for _ in 0..CGROUP_REMOVE_ATTEMPTS {
+fn remove_cgroup_with_retries(cgroup: &Cgroup) {
+    for _ in 0..CGROUP_REMOVAL_TRIES_MAX {
         if cgroup.remove() {
             return;
         }
@@ -213,7 +217,7 @@ mod tests {
         let other_disk = tempfile::tempdir_in(tmpfs).unwrap();
         let path = other_disk.path().join("57-0");
         std::fs::create_dir(&path).unwrap();
-        for index in 0..3 * CLEAN_ENTRIES_MAX {
+        for index in 0..3 * IN_PROCESS_REMOVAL_ENTRIES_MAX {
             std::fs::write(path.join(index.to_string()), "").unwrap();
         }
         let (status_tx, status_rx) = watch::channel(None);
@@ -232,14 +236,18 @@ mod tests {
         let temp_dir = tempfile::tempdir().unwrap();
         let trash = temp_dir.path().join("trash");
         let leftover = temp_dir.path().join("left");
-        make_trash(&trash).unwrap();
+        create_trash_directory(&trash).unwrap();
         std::fs::create_dir(&leftover).unwrap();
         let (status_tx, _status_rx) = watch::channel(None);
         let sweeper = Sweeper::start("/bin/true".into(), trash.clone(), status_tx).unwrap();
         let failed_removals =
             BTreeMap::from([(leftover.clone(), "it contains a mount point".into())]);
-        let mut worker =
-            Worker { trash, sweeper, is_stopping: Arc::default(), failed: failed_removals };
+        let mut worker = CleanupWorker {
+            trash_directory: trash,
+            sweeper,
+            is_stopping: Arc::default(),
+            failed_removals,
+        };
         let (request_tx, request_rx) = sync_channel(1);
         let thread = std::thread::spawn(move || worker.run(&request_rx, Duration::from_millis(1)));
         let deadline = Instant::now() + Duration::from_secs(30);

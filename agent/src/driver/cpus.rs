@@ -6,30 +6,30 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
-use yard_agent_base::cgroup::{CpuList, Topology};
-use yard_agent_base::shim_dir::CPUS;
+use yard_agent_base::cgroup::{CpuList, CpuTopology};
+use yard_agent_base::shim_dir::CPUS_FILE;
 use yard_core::agent::AssignmentId;
 
 /// The node's CPU topology, and the CPUs allocated to each assignment.
 #[derive(Debug, Default)]
-pub(super) struct Cpus {
-    topology: Topology,
-    taken: BTreeMap<AssignmentId, CpuList>,
+pub(super) struct CpuAllocator {
+    topology: CpuTopology,
+    allocations: BTreeMap<AssignmentId, CpuList>,
 }
 
-impl Cpus {
+impl CpuAllocator {
     /// Reads the node's topology. No CPU is allocated yet.
-    pub(super) fn read() -> Cpus {
+    pub(super) fn for_this_node() -> CpuAllocator {
         let usable_cpus = CpuList::of_this_process();
-        let topology = Topology::read(Path::new("/sys/devices/system"), &usable_cpus);
-        Cpus { topology, taken: BTreeMap::new() }
+        let topology = CpuTopology::read(Path::new("/sys/devices/system"), &usable_cpus);
+        CpuAllocator { topology, allocations: BTreeMap::new() }
     }
 
     /// Restores the allocation of an adopted assignment from its shim directory.
     pub(super) fn restore(&mut self, id: AssignmentId, shim_dir: &Path) {
-        let text = std::fs::read_to_string(shim_dir.join(CPUS)).ok();
+        let text = std::fs::read_to_string(shim_dir.join(CPUS_FILE)).ok();
         if let Some(cpus) = text.and_then(|text| text.parse().ok()) {
-            self.taken.insert(id, cpus);
+            self.allocations.insert(id, cpus);
         }
     }
 
@@ -39,7 +39,7 @@ impl Cpus {
     ///
     /// # Errors
     /// If the allocation cannot be written.
-    pub(super) fn choose(
+    pub(super) fn allocate(
         &mut self,
         id: AssignmentId,
         cpu_milli: u64,
@@ -49,17 +49,17 @@ impl Cpus {
             return Ok(());
         }
         let mut allocated_cpus = CpuList::default();
-        self.taken.values().for_each(|cpus| allocated_cpus.add(cpus));
+        self.allocations.values().for_each(|cpus| allocated_cpus.extend_from(cpus));
         let count = usize::try_from(cpu_milli / 1_000).unwrap_or(usize::MAX);
         let Some(cpus) = self.topology.choose(&allocated_cpus, count) else { return Ok(()) };
-        std::fs::write(shim_dir.join(CPUS), cpus.to_string())?;
-        self.taken.insert(id, cpus);
+        std::fs::write(shim_dir.join(CPUS_FILE), cpus.to_string())?;
+        self.allocations.insert(id, cpus);
         Ok(())
     }
 
     /// Frees the CPUs of an assignment.
-    pub(super) fn forget(&mut self, id: AssignmentId) {
-        self.taken.remove(&id);
+    pub(super) fn free(&mut self, id: AssignmentId) {
+        self.allocations.remove(&id);
     }
 }
 
@@ -73,26 +73,31 @@ mod tests {
         let id = |number| AssignmentId { allocation: AllocationId(number), group: 0 };
         let first_dir = tempfile::tempdir().unwrap();
         let second_dir = tempfile::tempdir().unwrap();
-        let mut allocator = Cpus::read();
-        allocator.choose(id(1), 1_500, first_dir.path()).unwrap();
-        assert!(!first_dir.path().join(CPUS).exists(), "fractional CPUs are not exclusive");
-        allocator.choose(id(1), 1_000, first_dir.path()).unwrap();
-        let first_cpus = std::fs::read_to_string(first_dir.path().join(CPUS)).unwrap();
-        let mut restarted_allocator = Cpus::read();
+        let mut allocator = CpuAllocator::for_this_node();
+        allocator.allocate(id(1), 1_500, first_dir.path()).unwrap();
+        assert!(!first_dir.path().join(CPUS_FILE).exists(), "fractional CPUs are not exclusive");
+        allocator.allocate(id(1), 1_000, first_dir.path()).unwrap();
+        let first_cpus = std::fs::read_to_string(first_dir.path().join(CPUS_FILE)).unwrap();
+        let mut restarted_allocator = CpuAllocator::for_this_node();
         restarted_allocator.restore(id(1), first_dir.path());
         let cpu_count = CpuList::of_this_process().len() as u64;
-        restarted_allocator.choose(id(2), cpu_count * 1_000, second_dir.path()).unwrap();
-        assert!(!second_dir.path().join(CPUS).exists(), "one CPU is already allocated");
+        restarted_allocator.allocate(id(2), cpu_count * 1_000, second_dir.path()).unwrap();
+        assert!(!second_dir.path().join(CPUS_FILE).exists(), "one CPU is already allocated");
         if cpu_count > 1 {
-            restarted_allocator.choose(id(2), (cpu_count - 1) * 1_000, second_dir.path()).unwrap();
+            restarted_allocator
+                .allocate(id(2), (cpu_count - 1) * 1_000, second_dir.path())
+                .unwrap();
             let mut combined_cpus: CpuList =
-                std::fs::read_to_string(second_dir.path().join(CPUS)).unwrap().parse().unwrap();
+                std::fs::read_to_string(second_dir.path().join(CPUS_FILE))
+                    .unwrap()
+                    .parse()
+                    .unwrap();
             assert_eq!(combined_cpus.len() as u64, cpu_count - 1);
-            combined_cpus.add(&first_cpus.parse().unwrap());
+            combined_cpus.extend_from(&first_cpus.parse().unwrap());
             assert_eq!(combined_cpus, CpuList::of_this_process());
         }
-        restarted_allocator.forget(id(1));
-        restarted_allocator.choose(id(3), 1_000, first_dir.path()).unwrap();
-        assert_eq!(std::fs::read_to_string(first_dir.path().join(CPUS)).unwrap(), first_cpus);
+        restarted_allocator.free(id(1));
+        restarted_allocator.allocate(id(3), 1_000, first_dir.path()).unwrap();
+        assert_eq!(std::fs::read_to_string(first_dir.path().join(CPUS_FILE)).unwrap(), first_cpus);
     }
 }

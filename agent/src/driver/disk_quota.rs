@@ -29,15 +29,15 @@ pub(super) struct DiskQuota {
 
 /// A monitored assignment.
 #[derive(Debug)]
-struct Watched {
+struct WatchedAssignment {
     quota: DiskQuota,
     /// The time of the next measurement.
-    due: Instant,
+    due_at: Instant,
 }
 
 #[derive(Debug, Default)]
-struct State {
-    watched: BTreeMap<AssignmentId, Watched>,
+struct MonitorState {
+    watched: BTreeMap<AssignmentId, WatchedAssignment>,
     /// Assignments that have exceeded their quota.
     exceeded: Vec<AssignmentId>,
     /// Whether a measurement is in progress.
@@ -46,13 +46,13 @@ struct State {
 }
 
 #[derive(Debug, Default)]
-struct Shared {
-    state: Mutex<State>,
-    changed: Condvar,
+struct SharedState {
+    state: Mutex<MonitorState>,
+    state_changed: Condvar,
 }
 
-impl Shared {
-    fn state(&self) -> MutexGuard<'_, State> {
+impl SharedState {
+    fn lock_state(&self) -> MutexGuard<'_, MonitorState> {
         // No code panics under this lock, and the state would remain valid if it did.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -61,7 +61,7 @@ impl Shared {
 /// The handle of the measuring thread.
 #[derive(Debug)]
 pub(super) struct QuotaMonitor {
-    shared: Arc<Shared>,
+    shared: Arc<SharedState>,
     wake_rx: UnixStream,
     thread: Option<JoinHandle<()>>,
 }
@@ -71,10 +71,10 @@ impl QuotaMonitor {
         let (wake_rx, wake_tx) = UnixStream::pair()?;
         wake_rx.set_nonblocking(true)?;
         wake_tx.set_nonblocking(true)?;
-        let shared = Arc::new(Shared::default());
+        let shared = Arc::new(SharedState::default());
         let run = {
             let shared = shared.clone();
-            move || run(&shared, &wake_tx)
+            move || run_measurements(&shared, &wake_tx)
         };
         let thread = std::thread::Builder::new().name("yard-disk".into()).spawn(run)?;
         Ok(QuotaMonitor { shared, wake_rx, thread: Some(thread) })
@@ -82,19 +82,22 @@ impl QuotaMonitor {
 
     /// Starts monitoring an assignment.
     pub(super) fn watch(&self, id: AssignmentId, quota: DiskQuota) {
-        self.shared.state().watched.insert(id, Watched { quota, due: Instant::now() });
-        self.shared.changed.notify_one();
+        self.shared
+            .lock_state()
+            .watched
+            .insert(id, WatchedAssignment { quota, due_at: Instant::now() });
+        self.shared.state_changed.notify_one();
     }
 
     /// Stops monitoring an assignment.
-    pub(super) fn forget(&self, id: AssignmentId) {
-        let mut state = self.shared.state();
+    pub(super) fn unwatch(&self, id: AssignmentId) {
+        let mut state = self.shared.lock_state();
         state.watched.remove(&id);
         state.exceeded.retain(|other_id| *other_id != id);
     }
 
     /// A descriptor that becomes readable when an assignment has exceeded its quota.
-    pub(super) fn fd(&self) -> BorrowedFd<'_> {
+    pub(super) fn wake_fd(&self) -> BorrowedFd<'_> {
         self.wake_rx.as_fd()
     }
 
@@ -102,18 +105,18 @@ impl QuotaMonitor {
     pub(super) fn take_exceeded(&mut self) -> Vec<AssignmentId> {
         let mut wake_bytes = [0; 64];
         while self.wake_rx.read(&mut wake_bytes).is_ok_and(|count| count > 0) {}
-        std::mem::take(&mut self.shared.state().exceeded)
+        std::mem::take(&mut self.shared.lock_state().exceeded)
     }
 }
 
 impl Drop for QuotaMonitor {
     fn drop(&mut self) {
-        let mut state = self.shared.state();
+        let mut state = self.shared.lock_state();
         state.is_stopping = true;
-        self.shared.changed.notify_all();
+        self.shared.state_changed.notify_all();
         let wait_result =
             self.shared
-                .changed
+                .state_changed
                 .wait_timeout_while(state, SHUTDOWN_TIMEOUT, |state| state.is_measuring);
         let is_hung = wait_result.map_or(true, |(state, _)| state.is_measuring);
         // A hung disk must not block shutdown: the thread then exits with the process.
@@ -123,15 +126,15 @@ impl Drop for QuotaMonitor {
     }
 }
 
-fn run(shared: &Shared, wake_tx: &UnixStream) {
+fn run_measurements(shared: &SharedState, wake_tx: &UnixStream) {
     while let Some((id, quota)) = wait_until_due(shared) {
         let started_at = Instant::now();
-        let should_continue = measure(shared, id, &quota, wake_tx);
+        let should_continue = check_quota(shared, id, &quota, wake_tx);
         let duration = started_at.elapsed();
-        let mut state = shared.state();
+        let mut state = shared.lock_state();
         let interval = measurement_interval(duration, state.watched.len());
         if let Some(watched) = state.watched.get_mut(&id) {
-            watched.due = Instant::now() + interval;
+            watched.due_at = Instant::now() + interval;
         }
         drop(state);
         if !should_continue {
@@ -148,29 +151,34 @@ fn measurement_interval(duration: Duration, watched_count: usize) -> Duration {
 }
 
 /// Waits for the next measurement that is due. Returns `None` at shutdown.
-fn wait_until_due(shared: &Shared) -> Option<(AssignmentId, DiskQuota)> {
-    let mut state = shared.state();
+fn wait_until_due(shared: &SharedState) -> Option<(AssignmentId, DiskQuota)> {
+    let mut state = shared.lock_state();
     loop {
         if state.is_stopping {
             return None;
         }
-        let earliest = state.watched.iter().min_by_key(|(_, watched)| watched.due);
+        let earliest = state.watched.iter().min_by_key(|(_, watched)| watched.due_at);
         let remaining =
-            earliest.map(|(_, watched)| watched.due.saturating_duration_since(Instant::now()));
+            earliest.map(|(_, watched)| watched.due_at.saturating_duration_since(Instant::now()));
         if let (Some((id, watched)), Some(Duration::ZERO)) = (earliest, remaining) {
             return Some((*id, watched.quota.clone()));
         }
         let remaining = remaining.unwrap_or(Duration::MAX);
-        let wait_result = shared.changed.wait_timeout(state, remaining);
+        let wait_result = shared.state_changed.wait_timeout(state, remaining);
         (state, _) = wait_result.unwrap_or_else(PoisonError::into_inner);
     }
 }
 
 /// Measures one assignment, and wakes the driver if it exceeds its quota. Returns false at
 /// shutdown.
-fn measure(shared: &Shared, id: AssignmentId, quota: &DiskQuota, mut wake_tx: &UnixStream) -> bool {
+fn check_quota(
+    shared: &SharedState,
+    id: AssignmentId,
+    quota: &DiskQuota,
+    mut wake_tx: &UnixStream,
+) -> bool {
     {
-        let mut state = shared.state();
+        let mut state = shared.lock_state();
         if state.is_stopping {
             return false;
         }
@@ -183,9 +191,9 @@ fn measure(shared: &Shared, id: AssignmentId, quota: &DiskQuota, mut wake_tx: &U
         remaining_bytes = remaining_bytes.saturating_sub(used_bytes);
         is_exceeded
     });
-    let mut state = shared.state();
+    let mut state = shared.lock_state();
     state.is_measuring = false;
-    shared.changed.notify_all();
+    shared.state_changed.notify_all();
     // The assignment may have been released during the measurement.
     if is_over_quota && state.watched.contains_key(&id) && !state.exceeded.contains(&id) {
         state.exceeded.push(id);
@@ -231,10 +239,10 @@ mod tests {
         let mut quota_monitor = QuotaMonitor::start().unwrap();
         quota_monitor.watch(id(1), create_files_with_quota("a", 1 << 20));
         quota_monitor.watch(id(2), create_files_with_quota("b", 40_000));
-        let mut fds = [PollFd::new(quota_monitor.fd(), PollFlags::POLLIN)];
+        let mut fds = [PollFd::new(quota_monitor.wake_fd(), PollFlags::POLLIN)];
         assert_eq!(poll(&mut fds, PollTimeout::from(20_000u16)), Ok(1));
         assert_eq!(quota_monitor.take_exceeded(), [id(2)]);
-        quota_monitor.forget(id(2));
+        quota_monitor.unwatch(id(2));
         assert_eq!(quota_monitor.take_exceeded(), []);
     }
 }

@@ -4,12 +4,14 @@
 use super::admission::Refusal;
 use super::adopt;
 use super::clean::Cleaner;
-use super::cpus::Cpus;
+use super::cpus::CpuAllocator;
 use super::disk_quota::QuotaMonitor;
-use super::handle::{AssignmentStatus, DriverError, Options, Recovered, Released, Request};
+use super::handle::{
+    AssignmentStatus, DriverError, DriverOptions, RecoveredState, ReleasedAssignment, Request,
+};
 use super::orphans::Orphans;
-use super::shims::Shim;
-use super::stages::Staged;
+use super::shims::ShimHandle;
+use super::stages::StagingState;
 use super::standby::StandbyShims;
 use super::trash::CleanupFailure;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -24,13 +26,15 @@ use tokio::sync::mpsc::{self, Receiver};
 use tokio::sync::watch;
 use yard_agent_base::cgroup::Cgroup;
 use yard_agent_base::lease_file::LeaseFile;
-use yard_agent_base::paths::{Paths, from_tag};
+use yard_agent_base::paths::{Paths, parse_assignment_tag};
 use yard_agent_base::store::Store;
 use yard_agent_shim::launch::NodeSettings;
 use yard_agent_sys as sys;
 use yard_common::id::Sequence;
-use yard_core::agent::{Action, Agent, AssignmentId, Fence, Input, Lease, PersistentState, Report};
-use yard_runtime::reserved_space::is_full;
+use yard_core::agent::{
+    Action, Agent, AssignmentId, Fence, Input, LeaseDeadlines, PersistentState, Report,
+};
+use yard_runtime::reserved_space::is_disk_full;
 
 /// The polling interval for disconnected shims, orphans and exiting children, which have no file
 /// descriptor to wait on.
@@ -42,49 +46,49 @@ const POLL_TIMEOUT_MS: u64 = 60_000;
 
 /// The state of the driver's thread.
 pub(super) struct EventLoop {
-    pub(super) options: Options,
+    pub(super) options: DriverOptions,
     pub(super) settings: NodeSettings,
     pub(super) paths: Paths,
     /// The lock on the agent's data directory, which is held until the driver stops.
     _lock: File,
-    agent: Agent,
+    automaton: Agent,
     store: Store,
     pub(super) lease_file: LeaseFile,
-    pub(super) shims: BTreeMap<AssignmentId, Shim>,
+    pub(super) shims: BTreeMap<AssignmentId, ShimHandle>,
     /// Assignments whose shim input could not be written. They fail when they are prepared.
-    pub(super) refused: BTreeMap<AssignmentId, Refusal>,
+    pub(super) pending_refusals: BTreeMap<AssignmentId, Refusal>,
     /// The progress of assignments that have stages.
-    pub(super) staged: Staged,
+    pub(super) staging: StagingState,
     /// Assignments that are waiting for their preflight check.
-    pub(super) checking: BTreeSet<AssignmentId>,
+    pub(super) awaiting_preflight: BTreeSet<AssignmentId>,
     /// When the last check after a task failure was requested, by the boot clock.
-    pub(super) checked_after_ms: Option<u64>,
-    pub(super) standby: StandbyShims,
+    pub(super) last_failure_check_at_ms: Option<u64>,
+    pub(super) standby_shims: StandbyShims,
     pub(super) orphans: BTreeMap<AssignmentId, Orphans>,
     /// Cgroups of unknown assignments, from startup until the first connection.
-    unrecorded: Vec<Cgroup>,
+    unrecorded_cgroups: Vec<Cgroup>,
     /// Released shims that are still exiting: the child process (unless an earlier agent started
     /// it), and the cgroup to remove afterwards.
     pub(super) exiting_shims: Vec<(Option<Child>, Cgroup)>,
     /// Released assignments, until `DriverHandle::take_released` collects them to process their
     /// logs.
-    pub(super) released: VecDeque<Released>,
+    pub(super) released_assignments: VecDeque<ReleasedAssignment>,
     pub(super) cleaner: Cleaner,
-    pub(super) cpus: Cpus,
+    pub(super) cpu_allocator: CpuAllocator,
     pub(super) quota_monitor: QuotaMonitor,
     /// Pending inputs of the automaton.
     pub(super) inputs: VecDeque<Input>,
     /// The queue of the control stream, while that is open.
-    pub(super) reports: Option<mpsc::Sender<Report>>,
+    pub(super) report_tx: Option<mpsc::Sender<Report>>,
     /// When the automaton's timers are due, by the boot clock.
     pub(super) timers: BTreeSet<u64>,
-    requests: Receiver<Request>,
+    request_rx: Receiver<Request>,
     wake_rx: UnixStream,
 }
 
 /// Locks the agent's directory. If the previous agent was killed while it spawned a shim, the
 /// forked child holds the lock until it calls `exec`.
-fn lock(paths: &Paths) -> Result<File, DriverError> {
+fn lock_data_directory(paths: &Paths) -> Result<File, DriverError> {
     let io_error = |source| DriverError::Io { step: "lock the agent's directory", source };
     let lock = File::create(paths.root().join("lock")).map_err(io_error)?;
     let timeout_at_ms = sys::boot_ms() + LOCK_TIMEOUT_MS;
@@ -105,99 +109,106 @@ fn lock(paths: &Paths) -> Result<File, DriverError> {
 impl EventLoop {
     /// Loads the persistent state, and adopts the existing shims.
     pub(super) fn start(
-        options: Options,
+        options: DriverOptions,
         request_rx: Receiver<Request>,
         wake_rx: UnixStream,
         cleanup_status_tx: watch::Sender<Option<CleanupFailure>>,
     ) -> Result<EventLoop, DriverError> {
         let io_error = |step| move |source| DriverError::Io { step, source };
         let paths = options.paths();
-        super::shims::make_directory(&paths.shims())
+        super::shims::create_shim_directory(&paths.shim_dirs_root())
             .map_err(io_error("create the shim directory"))?;
-        let lock = lock(&paths)?;
-        let settings = options.settings()?;
-        let boot_id = settings.boot;
+        let lock = lock_data_directory(&paths)?;
+        let settings = options.node_settings()?;
+        let boot_id = settings.boot_id;
         let (fence, last_sequence) = options.initial_state;
-        let (store, persistent_state) =
-            Store::open(&paths.store(), || PersistentState::new(boot_id, fence, last_sequence))?;
-        let lease_file =
-            LeaseFile::create(&paths.lease(), boot_id).map_err(io_error("open the lease file"))?;
-        let cleaner = Cleaner::start(options.program.clone(), paths.trash(), cleanup_status_tx);
+        let (store, persistent_state) = Store::open(&paths.state_log(), || {
+            PersistentState::new(boot_id, fence, last_sequence)
+        })?;
+        let lease_file = LeaseFile::open_or_create(&paths.lease_file(), boot_id)
+            .map_err(io_error("open the lease file"))?;
+        let cleaner =
+            Cleaner::start(options.yard_executable.clone(), paths.trash(), cleanup_status_tx);
         let cleaner = cleaner.map_err(io_error("start the cleanup thread"))?;
         // Create the cgroup that the shims join.
-        let _ = options
-            .cgroups
-            .group(yard_agent_shim::shim::GROUP, &yard_agent_base::cgroup::GroupLimits::default());
-        let standby_shims = StandbyShims::new(&options.program, &options.cgroups);
-        let adopted = adopt::scan(&paths, &persistent_state, boot_id)
+        let _ = options.cgroups.create_cgroup(
+            yard_agent_shim::shim::SHIMS_CGROUP,
+            &yard_agent_base::cgroup::CgroupLimits::default(),
+        );
+        let standby_shims = StandbyShims::new(&options.yard_executable, &options.cgroups);
+        let adopted = adopt::scan_shim_directories(&paths, &persistent_state, boot_id)
             .map_err(io_error("scan for running shims"))?;
         // Remove the cgroups of shims that an earlier agent released.
         let is_known = |id| adopted.shims.contains_key(&id);
-        options.cgroups.remove_empty(|name| from_tag(name).is_some_and(|id| !is_known(id)));
-        let unrecorded_cgroups = adopt::unrecorded(&options.cgroups, &paths, &persistent_state);
+        options
+            .cgroups
+            .remove_empty(|name| parse_assignment_tag(name).is_some_and(|id| !is_known(id)));
+        let unrecorded_cgroups =
+            adopt::unrecorded_cgroups(&options.cgroups, &paths, &persistent_state);
         let quota_monitor =
             QuotaMonitor::start().map_err(io_error("start the disk quota monitor"))?;
         let lease = lease_file.read();
         let (automaton, actions) =
-            Agent::restore(persistent_state, boot_id, adopted.found, lease, sys::boot_ms());
+            Agent::restore(persistent_state, boot_id, adopted.shim_states, lease, sys::boot_ms());
         let mut event_loop = EventLoop {
             options,
             settings,
             paths,
             _lock: lock,
-            agent: automaton,
+            automaton,
             store,
             lease_file,
             shims: adopted.shims,
-            refused: BTreeMap::new(),
-            staged: Staged::default(),
-            checking: BTreeSet::new(),
-            checked_after_ms: None,
-            standby: standby_shims,
+            pending_refusals: BTreeMap::new(),
+            staging: StagingState::default(),
+            awaiting_preflight: BTreeSet::new(),
+            last_failure_check_at_ms: None,
+            standby_shims,
             orphans: BTreeMap::new(),
-            unrecorded: unrecorded_cgroups,
+            unrecorded_cgroups,
             exiting_shims: Vec::new(),
-            released: VecDeque::new(),
+            released_assignments: VecDeque::new(),
             cleaner,
-            cpus: Cpus::read(),
+            cpu_allocator: CpuAllocator::for_this_node(),
             quota_monitor,
             inputs: VecDeque::new(),
-            reports: None,
+            report_tx: None,
             timers: BTreeSet::new(),
-            requests: request_rx,
+            request_rx,
             wake_rx,
         };
         event_loop.restore_adopted();
-        adopted.to_release.into_iter().for_each(|id| event_loop.release(id));
+        adopted.to_release.into_iter().for_each(|id| event_loop.release_assignment(id));
         // The cgroups of the assignments just released were removed above. The coordinator may send
         // the same assignment again, and a removal in the background would then hit the cgroup of
         // its new shim.
         event_loop.exiting_shims.clear();
-        event_loop.perform(vec![actions])?;
+        event_loop.persist_and_execute(vec![actions])?;
         event_loop.process_inputs()?;
         Ok(event_loop)
     }
 
     /// The fence of the last desired set that was applied.
     fn fence(&self) -> Fence {
-        self.agent.kept().fence
+        self.automaton.persistent_state().fence
     }
 
     /// The fence and the maintenance window that were recovered from disk.
-    pub(super) fn recovered(&self) -> Recovered {
-        let maintenance_until_ms = self.lease_file.read().map_or(0, |lease| lease.maintenance_ms);
-        Recovered { fence: self.fence(), maintenance_ms: maintenance_until_ms }
+    pub(super) fn recovered_state(&self) -> RecoveredState {
+        let maintenance_until_ms =
+            self.lease_file.read().map_or(0, |lease| lease.maintenance_until_ms);
+        RecoveredState { fence: self.fence(), maintenance_until_ms }
     }
 
     /// The automaton's persistent state.
-    pub(super) fn kept(&self) -> &PersistentState {
-        self.agent.kept()
+    pub(super) fn persistent_state(&self) -> &PersistentState {
+        self.automaton.persistent_state()
     }
 
     /// Runs until shutdown is requested or an error occurs.
     pub(super) fn run(mut self) -> Result<(), DriverError> {
         loop {
-            self.wait()?;
+            self.wait_for_event()?;
             let mut wake_bytes = [0; 64];
             while self.wake_rx.read(&mut wake_bytes).is_ok_and(|count| count > 0) {}
             self.receive_from_shims();
@@ -218,15 +229,15 @@ impl EventLoop {
             let now_ms = sys::boot_ms();
             let inputs = std::mem::take(&mut self.inputs);
             let action_lists =
-                inputs.into_iter().map(|input| self.agent.step(input, now_ms)).collect();
-            self.perform(action_lists)?;
+                inputs.into_iter().map(|input| self.automaton.step(input, now_ms)).collect();
+            self.persist_and_execute(action_lists)?;
         }
         Ok(())
     }
 
     /// Executes the actions of several steps: first writes all state changes as one batch, then
     /// runs the other actions in order.
-    fn perform(&mut self, action_lists: Vec<Vec<Action>>) -> Result<(), DriverError> {
+    fn persist_and_execute(&mut self, action_lists: Vec<Vec<Action>>) -> Result<(), DriverError> {
         let mut changes = Vec::new();
         let mut actions = Vec::new();
         let mut must_flush = false;
@@ -236,30 +247,30 @@ impl EventLoop {
                     changes.extend(new_changes);
                     must_flush = true;
                 }
-                Action::Note(new_changes) => changes.extend(new_changes),
-                Action::BeginAnew(last_received) => {
+                Action::WriteUnflushed(new_changes) => changes.extend(new_changes),
+                Action::ResetState(last_received) => {
                     return Err(DriverError::StaleState { last_received });
                 }
                 other => actions.push(other),
             }
         }
         if must_flush {
-            self.store.persist(&changes, self.agent.kept())?;
-            self.send_saved();
+            self.store.persist(&changes, self.automaton.persistent_state())?;
+            self.send_durable_exit_counts();
         } else if !changes.is_empty() {
-            self.store.write_unflushed(&changes, self.agent.kept())?;
+            self.store.write_unflushed(&changes, self.automaton.persistent_state())?;
         }
         for action in actions {
-            self.act(action);
+            self.execute_action(action);
         }
-        self.send_limits();
-        self.send_checkpoint_orders();
+        self.send_time_limits_and_permits();
+        self.send_checkpoint_commands();
         Ok(())
     }
 
     /// Sends each shim its time limit and its permit, which it enforces without the agent.
-    fn send_limits(&mut self) {
-        for (id, record) in &self.agent.kept().records {
+    fn send_time_limits_and_permits(&mut self) {
+        for (id, record) in &self.automaton.persistent_state().records {
             if let Some(shim) = self.shims.get_mut(id) {
                 shim.send_time_limit(record.assignment.time_limit_ms);
                 record.assignment.permit.iter().for_each(|permit| shim.send_permit(permit));
@@ -268,39 +279,43 @@ impl EventLoop {
     }
 
     /// Notifies shims of stops that wait for a checkpoint, and of published checkpoints.
-    fn send_checkpoint_orders(&mut self) {
-        let persistent_state = self.agent.kept();
+    fn send_checkpoint_commands(&mut self) {
+        let persistent_state = self.automaton.persistent_state();
         for (id, record) in &persistent_state.records {
             let Some(shim) = self.shims.get_mut(id) else { continue };
             if let Some((stop, signal_at_ms)) = record.stop.zip(record.signal_at_ms) {
-                shim.ask_before_stop(stop.cause, signal_at_ms);
+                shim.send_checkpoint_before_stop(stop.cause, signal_at_ms);
             }
-            if let Some(number) = persistent_state.published(record) {
-                shim.send_published(number);
+            if let Some(number) = persistent_state.published_checkpoint(record) {
+                shim.send_published_checkpoint(number);
             }
         }
     }
 
     /// Sends each shim the number of its task exits that the agent has persisted.
-    fn send_saved(&mut self) {
-        for (id, record) in &self.agent.kept().records {
+    fn send_durable_exit_counts(&mut self) {
+        for (id, record) in &self.automaton.persistent_state().records {
             if let Some(shim) = self.shims.get_mut(id) {
-                shim.send_saved(record.ended);
+                shim.send_durable_exits(record.exited_count);
             }
         }
     }
 
     /// Blocks until a file descriptor is ready or a timer is due.
-    fn wait(&self) -> Result<(), DriverError> {
+    fn wait_for_event(&self) -> Result<(), DriverError> {
         let now_ms = sys::boot_ms();
         let needs_polling = !self.orphans.is_empty()
             || !self.exiting_shims.is_empty()
-            || self.standby.has_exiting()
+            || self.standby_shims.has_exiting()
             || self.shims.values().any(|shim| shim.is_disconnected);
         let poll_at_ms = needs_polling.then_some(now_ms + POLL_INTERVAL_MS);
-        let kill_check_at_ms = self.shims.values().filter_map(Shim::kill_check_due_ms).min();
-        let due_times =
-            [poll_at_ms, kill_check_at_ms, self.timers.first().copied(), self.standby.due_ms()];
+        let kill_check_at_ms = self.shims.values().filter_map(ShimHandle::kill_check_at_ms).min();
+        let due_times = [
+            poll_at_ms,
+            kill_check_at_ms,
+            self.timers.first().copied(),
+            self.standby_shims.start_due_at_ms(),
+        ];
         let wake_at_ms = due_times.into_iter().flatten().min();
         let timeout = wake_at_ms.map_or(PollTimeout::NONE, |at_ms| {
             let wait_ms = at_ms.saturating_sub(now_ms).min(POLL_TIMEOUT_MS);
@@ -308,9 +323,9 @@ impl EventLoop {
         });
         let mut fds = vec![
             PollFd::new(self.wake_rx.as_fd(), PollFlags::POLLIN),
-            PollFd::new(self.quota_monitor.fd(), PollFlags::POLLIN),
+            PollFd::new(self.quota_monitor.wake_fd(), PollFlags::POLLIN),
         ];
-        for wire in self.shims.values().filter_map(Shim::wire) {
+        for wire in self.shims.values().filter_map(ShimHandle::wire) {
             let write_flag =
                 if wire.has_pending_output() { PollFlags::POLLOUT } else { PollFlags::empty() };
             fds.push(PollFd::new(wire.fd(), PollFlags::POLLIN | write_flag));
@@ -329,11 +344,11 @@ impl EventLoop {
         // Detect a data directory that was restored from a backup. The sequence numbers of reports
         // reveal that only if a later report reached the leader. Without this check, the agent
         // could start a second copy of an attempt that is still running.
-        if std::mem::take(&mut self.unrecorded).iter().any(adopt::runs_job) {
+        if std::mem::take(&mut self.unrecorded_cgroups).iter().any(adopt::has_job_process) {
             return Err(DriverError::StaleState { last_received });
         }
         self.process_inputs()?;
-        self.reports = Some(report_tx);
+        self.report_tx = Some(report_tx);
         self.inputs.push_back(Input::Connected(last_received));
         Ok(())
     }
@@ -341,43 +356,43 @@ impl EventLoop {
     /// Handles all pending requests. Returns false at shutdown.
     fn handle_requests(&mut self) -> Result<bool, DriverError> {
         loop {
-            match self.requests.try_recv() {
-                Ok(Request::Desired(desired, details, reply)) => {
-                    let written_ids = self.write_details(&desired, details);
+            match self.request_rx.try_recv() {
+                Ok(Request::ApplyDesiredSet(desired, details, reply)) => {
+                    let written_ids = self.write_shim_inputs(&desired, details);
                     self.inputs.push_back(Input::Desired(desired));
                     // Apply and persist the set before replying.
                     self.process_inputs()?;
-                    self.shorten_save_deadlines();
-                    self.drop_unused_details(&written_ids);
+                    self.shorten_save_timeouts();
+                    self.remove_unused_shim_inputs(&written_ids);
                     let _ = reply.send(());
                 }
-                Ok(Request::Lease(lease)) => self.renew(lease)?,
+                Ok(Request::ApplyLease(lease)) => self.apply_lease(lease)?,
                 Ok(Request::Connected(last_received, report_tx)) => {
                     self.on_connected(last_received, report_tx)?;
                 }
-                Ok(Request::Disconnected) => self.reports = None,
+                Ok(Request::Disconnected) => self.report_tx = None,
                 Ok(Request::Acknowledged(up_to)) => {
                     self.inputs.push_back(Input::Acknowledged(up_to));
                 }
-                Ok(Request::Statuses(reply)) => {
+                Ok(Request::GetStatuses(reply)) => {
                     self.process_inputs()?;
                     drop(reply.send((self.fence(), self.statuses())));
                 }
-                Ok(Request::Released(reply)) => {
-                    drop(reply.send(std::mem::take(&mut self.released).into()));
+                Ok(Request::TakeReleased(reply)) => {
+                    drop(reply.send(std::mem::take(&mut self.released_assignments).into()));
                 }
-                Ok(Request::GpuFault { devices: gpu_uuids, xid, ends: is_fatal }) => {
+                Ok(Request::GpuFault { gpu_uuids, xid, is_fatal }) => {
                     self.on_gpu_fault(&gpu_uuids, xid, is_fatal);
                 }
                 Ok(Request::Stall(id, position, report)) => {
-                    self.inputs.push_back(Input::Silence { id, position, news: report });
+                    self.inputs.push_back(Input::Stall { id, position, report });
                 }
-                Ok(Request::Checked(id, result)) => self.on_checked(id, result),
+                Ok(Request::PreflightResult(id, result)) => self.on_preflight_result(id, result),
                 Ok(Request::StageSlow(id, stage, started_wall_ms)) => {
-                    self.on_stage_slow(id, stage, started_wall_ms);
+                    self.on_slow_stage(id, stage, started_wall_ms);
                 }
-                Ok(Request::Fetched(id, result)) => self.on_fetched(id, result),
-                Ok(Request::Saved(id, losses)) => self.on_saved(id, &losses),
+                Ok(Request::FetchResult(id, result)) => self.on_fetch_result(id, result),
+                Ok(Request::SaveResult(id, losses)) => self.on_save_result(id, &losses),
                 Ok(Request::StagesReleased(id)) => self.on_stages_released(id),
                 Ok(Request::RetryCleanup) => self.cleaner.retry_all(),
                 Ok(Request::Shutdown) | Err(mpsc::error::TryRecvError::Disconnected) => {
@@ -391,20 +406,20 @@ impl EventLoop {
 
     /// Applies new lease deadlines. They are written to the lease file first, because the shims
     /// enforce them.
-    fn renew(&mut self, lease: Lease) -> Result<(), DriverError> {
+    fn apply_lease(&mut self, lease: LeaseDeadlines) -> Result<(), DriverError> {
         let old_lease = self.lease_file.read();
-        let moves_earlier = |new_lease: Lease, old_lease: Lease| {
-            new_lease.fenced_ms < old_lease.fenced_ms
-                || new_lease.tolerant_ms < old_lease.tolerant_ms
+        let moves_earlier = |new_lease: LeaseDeadlines, old_lease: LeaseDeadlines| {
+            new_lease.fenced_until_ms < old_lease.fenced_until_ms
+                || new_lease.tolerant_until_ms < old_lease.tolerant_until_ms
         };
-        let lease = match self.lease_file.advance(lease) {
+        let lease = match self.lease_file.merge_and_write(lease) {
             Ok(lease) => lease,
             // Some file systems need free space even to overwrite. The ranks keep their earlier
             // deadlines, which is safe, and the next renewal tries again.
             Err(error)
-                if is_full(&error)
+                if is_disk_full(&error)
                     && old_lease.is_none_or(|old_lease| {
-                        !moves_earlier(lease.after(old_lease), old_lease)
+                        !moves_earlier(lease.merged_with(old_lease), old_lease)
                     }) =>
             {
                 tracing::warn!(%error, "cannot record the renewed lease: the disk is full");
@@ -415,10 +430,10 @@ impl EventLoop {
         // Shims reread the file only when the last deadline that they read expires. Notify them if
         // a deadline moved earlier, or if the old lease had already expired.
         let must_notify = old_lease.is_none_or(|old_lease| {
-            moves_earlier(lease, old_lease) || old_lease.strict_ms <= sys::boot_ms()
+            moves_earlier(lease, old_lease) || old_lease.strict_until_ms <= sys::boot_ms()
         });
         if must_notify {
-            self.shims.values_mut().for_each(Shim::send_lease_moved);
+            self.shims.values_mut().for_each(ShimHandle::send_lease_changed);
         }
         self.inputs.push_back(Input::Lease(lease));
         Ok(())
@@ -426,18 +441,18 @@ impl EventLoop {
 
     fn statuses(&self) -> Vec<AssignmentStatus> {
         let to_status =
-            |(id, record): (&AssignmentId, &yard_core::agent::Record)| AssignmentStatus {
+            |(id, record): (&AssignmentId, &yard_core::agent::AssignmentRecord)| AssignmentStatus {
                 id: *id,
                 job: record.assignment.job,
                 state: record.state,
-                started: record.started,
-                ended: record.ended,
-                connected: self.shims.get(id).is_some_and(|shim| shim.wire().is_some()),
+                started_count: record.started_count,
+                exited_count: record.exited_count,
+                is_shim_connected: self.shims.get(id).is_some_and(|shim| shim.wire().is_some()),
                 is_stopping: record.stop.is_some(),
-                is_stalled: record.silent,
-                stuck: self.stuck(*id),
-                preparing: self.shims.get(id).and_then(|shim| shim.preparing.clone()),
+                is_stalled: record.is_stalled,
+                stuck_processes: self.describe_stuck_processes(*id),
+                preparing_step: self.shims.get(id).and_then(|shim| shim.preparing_step.clone()),
             };
-        self.kept().records.iter().map(to_status).collect()
+        self.persistent_state().records.iter().map(to_status).collect()
     }
 }

@@ -1,8 +1,8 @@
 //! Starts the driver, and defines the handle through which the rest of the agent calls it.
 
-use super::check::{Checks, PreflightFailure};
+use super::check::{HealthCheckOptions, StartFailure};
 use super::event_loop::EventLoop;
-use super::stages::Stages;
+use super::stages::StagingOptions;
 use super::trash::CleanupFailure;
 use crate::limits::DRIVER_QUEUE_LEN_MAX;
 use std::io::{self, Write};
@@ -20,20 +20,22 @@ use yard_agent_data::packages;
 use yard_agent_shim::launch::{Assignment, NodeSettings};
 use yard_common::id::{JobId, Sequence};
 use yard_common::state::AssignmentState;
-use yard_core::agent::{AssignmentId, Chain, Desired, DesiredError, Fence, Lease, Report};
+use yard_core::agent::{
+    AssignmentId, Chain, DesiredSet, DesiredSetError, Fence, LeaseDeadlines, Report,
+};
 use yard_core::stall::StallReport;
 
 /// The settings of a driver.
 #[derive(Clone, Debug)]
-pub struct Options {
+pub struct DriverOptions {
     /// The absolute path of the agent's data directory.
-    pub root: PathBuf,
+    pub data_directory: PathBuf,
     /// The node's name.
-    pub node: String,
+    pub node_name: String,
     /// The `yard` executable, run as `PROGRAM shim GROUP...` and `PROGRAM shim-dial HOST WORD...`.
-    pub program: PathBuf,
+    pub yard_executable: PathBuf,
     /// `PATH` of jobs.
-    pub job_path: String,
+    pub job_search_path: String,
     /// Programs that mount volumes of the kind `custom`, by name.
     pub volume_programs: Vec<(String, String)>,
     /// The directory in which the shims of a gang find each other, if all nodes run on this host.
@@ -41,10 +43,10 @@ pub struct Options {
     /// The cgroup hierarchies to use.
     pub cgroups: CgroupSupport,
     /// Whether jobs whose owner has no login run as the agent's own account, even if that is root.
-    pub jobs_as_agent: bool,
+    pub runs_jobs_as_agent: bool,
     /// Whether a CPU request is a limit: whole CPUs are then exclusive to the job, and a fractional
     /// request becomes a CPU quota. Otherwise a CPU request is only a weight.
-    pub cpus_bound: bool,
+    pub has_cpu_quota: bool,
     /// Accounts with root privileges that jobs may run as.
     pub root_logins: Vec<String>,
     /// Names or GIDs of the Unix groups that are removed from the processes of jobs.
@@ -52,23 +54,23 @@ pub struct Options {
     /// Whether a managed pool has created the machine.
     pub is_managed: bool,
     /// Where to look up the device files of GPUs.
-    pub gpu_nodes: GpuDeviceFiles,
+    pub gpu_device_files: GpuDeviceFiles,
     /// The initial fence and report sequence number of an agent that has no stored state; see
     /// `yard_core::agent::PersistentState::new`.
     pub initial_state: (Fence, Sequence),
     /// Which assignments get health checks; `None` disables them.
-    pub checks: Option<Checks>,
+    pub health_checks: Option<HealthCheckOptions>,
     /// The connection to the Tokio task that runs stages; `None` skips all stages.
-    pub stages: Option<Stages>,
+    pub staging: Option<StagingOptions>,
     /// Where Python packages come from.
-    pub packages: packages::Settings,
+    pub packages: packages::PackageSettings,
     /// Disk space for cached packages and inputs; `None`: a fraction of the disk.
     pub cache_bytes: Option<u64>,
 }
 
-impl Options {
+impl DriverOptions {
     /// The default `PATH` of jobs.
-    pub const JOB_PATH: &'static str =
+    pub const DEFAULT_JOB_SEARCH_PATH: &'static str =
         "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 }
 
@@ -77,7 +79,7 @@ impl Options {
 pub enum DriverError {
     /// The desired set exceeds a limit.
     #[error("invalid set of assignments")]
-    Desired(#[from] DesiredError),
+    InvalidDesiredSet(#[from] DesiredSetError),
     /// The persistent state cannot be read or written.
     #[error("cannot access the agent's state store")]
     Store(#[from] StoreError),
@@ -105,7 +107,7 @@ pub enum DriverError {
     },
     /// The driver has stopped.
     #[error("the agent's event loop has stopped")]
-    Ended,
+    Stopped,
 }
 
 /// The status of one assignment.
@@ -118,25 +120,25 @@ pub struct AssignmentStatus {
     /// Its state.
     pub state: AssignmentState,
     /// The number of tasks that have started.
-    pub started: u32,
+    pub started_count: u32,
     /// The number of tasks that have exited.
-    pub ended: u32,
+    pub exited_count: u32,
     /// Whether its shim is connected.
-    pub connected: bool,
+    pub is_shim_connected: bool,
     /// Whether a stop has been requested for it.
     pub is_stopping: bool,
     /// Whether it has been reported to the coordinator as stalled.
     pub is_stalled: bool,
     /// A description of its processes that were killed but have not exited. Until they do, the
     /// assignment is not reaped and keeps its resources.
-    pub stuck: Option<String>,
+    pub stuck_processes: Option<String>,
     /// The slow prepare step in progress, and its start time in UTC milliseconds.
-    pub preparing: Option<(String, u64)>,
+    pub preparing_step: Option<(String, u64)>,
 }
 
 /// An assignment that has been released.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Released {
+pub struct ReleasedAssignment {
     /// The assignment.
     pub id: AssignmentId,
     /// Its job.
@@ -147,29 +149,29 @@ pub struct Released {
 
 /// A request to the driver's thread. The methods of [`DriverHandle`] describe the requests.
 pub(super) enum Request {
-    Desired(Desired, Vec<(AssignmentId, Assignment)>, oneshot::Sender<()>),
-    Lease(Lease),
+    ApplyDesiredSet(DesiredSet, Vec<(AssignmentId, Assignment)>, oneshot::Sender<()>),
+    ApplyLease(LeaseDeadlines),
     Connected(Sequence, mpsc::Sender<Report>),
     Disconnected,
     Acknowledged(Sequence),
-    Statuses(oneshot::Sender<(Fence, Vec<AssignmentStatus>)>),
-    Released(oneshot::Sender<Vec<Released>>),
+    GetStatuses(oneshot::Sender<(Fence, Vec<AssignmentStatus>)>),
+    TakeReleased(oneshot::Sender<Vec<ReleasedAssignment>>),
     /// See [`DriverHandle::report_gpu_fault`].
     GpuFault {
-        devices: Vec<String>,
+        gpu_uuids: Vec<String>,
         xid: u32,
-        ends: bool,
+        is_fatal: bool,
     },
     /// The ranks of the task at this chain position have stalled, or are active again.
     Stall(AssignmentId, u32, StallReport),
     /// The result of a preflight check.
-    Checked(AssignmentId, Result<(), PreflightFailure>),
+    PreflightResult(AssignmentId, Result<(), StartFailure>),
     /// The named stage is slow; it started at this time, in UTC milliseconds.
     StageSlow(AssignmentId, &'static str, u64),
     /// The stages have fetched everything that an assignment needs, or one has failed.
-    Fetched(AssignmentId, Result<(), PreflightFailure>),
+    FetchResult(AssignmentId, Result<(), StartFailure>),
     /// The stages have finished saving; the messages describe the data that could not be saved.
-    Saved(AssignmentId, Vec<String>),
+    SaveResult(AssignmentId, Vec<String>),
     /// The assignment's staged data has been released.
     StagesReleased(AssignmentId),
     /// Retries the removal of leftover job files.
@@ -183,22 +185,22 @@ pub struct Driver;
 
 /// The handle of a driver. Dropping it stops the driver; shims keep running.
 #[derive(Debug)]
-pub struct Handle {
-    requests: mpsc::Sender<Request>,
-    wake: UnixStream,
+pub struct DriverHandle {
+    request_tx: mpsc::Sender<Request>,
+    wake_tx: UnixStream,
     thread: Option<JoinHandle<()>>,
-    ended: Option<oneshot::Receiver<Result<(), DriverError>>>,
-    recovered: Recovered,
-    cleanup_failure: watch::Receiver<Option<CleanupFailure>>,
+    result_rx: Option<oneshot::Receiver<Result<(), DriverError>>>,
+    recovered: RecoveredState,
+    cleanup_failure_rx: watch::Receiver<Option<CleanupFailure>>,
 }
 
 /// State that was recovered from disk at startup.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Recovered {
+pub(super) struct RecoveredState {
     /// The fence of the last desired set that was applied.
     pub(super) fence: Fence,
     /// The end of the maintenance window, by the boot clock; 0 if there is none.
-    pub(super) maintenance_ms: u64,
+    pub(super) maintenance_until_ms: u64,
 }
 
 impl Driver {
@@ -206,7 +208,7 @@ impl Driver {
     ///
     /// # Errors
     /// If another agent uses the directory, or the persistent state cannot be read.
-    pub async fn start(options: Options) -> Result<Handle, DriverError> {
+    pub async fn start(options: DriverOptions) -> Result<DriverHandle, DriverError> {
         let (request_tx, request_rx) = mpsc::channel(DRIVER_QUEUE_LEN_MAX);
         let (wake_tx, wake_rx) = wake_socket_pair()?;
         let (ready_tx, ready_rx) = oneshot::channel();
@@ -215,7 +217,7 @@ impl Driver {
         let run = move || match EventLoop::start(options, request_rx, wake_rx, cleanup_status_tx) {
             Err(error) => drop(ready_tx.send(Err(error))),
             Ok(event_loop) => {
-                let recovered = event_loop.recovered();
+                let recovered = event_loop.recovered_state();
                 if ready_tx.send(Ok(recovered)).is_ok() {
                     drop(result_tx.send(event_loop.run()));
                 }
@@ -225,14 +227,14 @@ impl Driver {
         let thread = builder
             .spawn(run)
             .map_err(|source| DriverError::Io { step: "start the event loop thread", source })?;
-        let recovered = ready_rx.await.map_err(|_| DriverError::Ended)??;
-        Ok(Handle {
-            requests: request_tx,
-            wake: wake_tx,
+        let recovered = ready_rx.await.map_err(|_| DriverError::Stopped)??;
+        Ok(DriverHandle {
+            request_tx,
+            wake_tx,
             thread: Some(thread),
-            ended: Some(result_rx),
+            result_rx: Some(result_rx),
             recovered,
-            cleanup_failure: cleanup_failure_rx,
+            cleanup_failure_rx,
         })
     }
 }
@@ -245,7 +247,7 @@ fn wake_socket_pair() -> Result<(UnixStream, UnixStream), DriverError> {
     Ok((sender, receiver))
 }
 
-impl Handle {
+impl DriverHandle {
     /// The fence of the last desired set that was applied before this driver started.
     #[must_use]
     pub fn recovered_fence(&self) -> Fence {
@@ -254,14 +256,14 @@ impl Handle {
 
     /// The end of the maintenance window found at startup, by the boot clock; 0 if there was none.
     #[must_use]
-    pub fn recovered_maintenance_ms(&self) -> u64 {
-        self.recovered.maintenance_ms
+    pub fn recovered_maintenance_until_ms(&self) -> u64 {
+        self.recovered.maintenance_until_ms
     }
 
     async fn send(&self, request: Request) -> Result<(), DriverError> {
-        self.requests.send(request).await.map_err(|_| DriverError::Ended)?;
+        self.request_tx.send(request).await.map_err(|_| DriverError::Stopped)?;
         // A full socket buffer means that a wakeup is already pending.
-        let _ = (&self.wake).write(&[1]);
+        let _ = (&self.wake_tx).write(&[1]);
         Ok(())
     }
 
@@ -270,23 +272,23 @@ impl Handle {
     ///
     /// # Errors
     /// If the set exceeds a limit, or the driver has stopped.
-    pub async fn desired(
+    pub async fn apply_desired_set(
         &self,
-        desired: Desired,
+        desired: DesiredSet,
         details: Vec<(AssignmentId, Assignment)>,
     ) -> Result<(), DriverError> {
-        desired.check()?;
+        desired.validate()?;
         let (reply_tx, reply_rx) = oneshot::channel();
-        self.send(Request::Desired(desired, details, reply_tx)).await?;
-        reply_rx.await.map_err(|_| DriverError::Ended)
+        self.send(Request::ApplyDesiredSet(desired, details, reply_tx)).await?;
+        reply_rx.await.map_err(|_| DriverError::Stopped)
     }
 
     /// Applies the deadlines of a renewed lease.
     ///
     /// # Errors
     /// If the driver has stopped.
-    pub async fn lease(&self, lease: Lease) -> Result<(), DriverError> {
-        self.send(Request::Lease(lease)).await
+    pub async fn apply_lease(&self, lease: LeaseDeadlines) -> Result<(), DriverError> {
+        self.send(Request::ApplyLease(lease)).await
     }
 
     /// Reports that a control stream is open, and that the leader has received all reports up to
@@ -295,11 +297,11 @@ impl Handle {
     ///
     /// # Errors
     /// If the driver has stopped.
-    pub async fn connected(
+    pub async fn report_connected(
         &self,
         last_received: Sequence,
     ) -> Result<mpsc::Receiver<Report>, DriverError> {
-        let capacity = crate::limits::AGENT_SENDS_MAX as usize;
+        let capacity = crate::limits::UNACKNOWLEDGED_REPORTS_MAX as usize;
         let (report_tx, report_rx) = mpsc::channel(capacity);
         self.send(Request::Connected(last_received, report_tx)).await?;
         Ok(report_rx)
@@ -309,7 +311,7 @@ impl Handle {
     ///
     /// # Errors
     /// If the driver has stopped.
-    pub async fn disconnected(&self) -> Result<(), DriverError> {
+    pub async fn report_disconnected(&self) -> Result<(), DriverError> {
         self.send(Request::Disconnected).await
     }
 
@@ -317,7 +319,7 @@ impl Handle {
     ///
     /// # Errors
     /// If the driver has stopped.
-    pub async fn acknowledged(&self, up_to: Sequence) -> Result<(), DriverError> {
+    pub async fn report_acknowledged(&self, up_to: Sequence) -> Result<(), DriverError> {
         self.send(Request::Acknowledged(up_to)).await
     }
 
@@ -327,26 +329,26 @@ impl Handle {
     /// If the driver has stopped.
     pub async fn statuses(&self) -> Result<(Fence, Vec<AssignmentStatus>), DriverError> {
         let (reply_tx, reply_rx) = oneshot::channel();
-        self.send(Request::Statuses(reply_tx)).await?;
-        reply_rx.await.map_err(|_| DriverError::Ended)
+        self.send(Request::GetStatuses(reply_tx)).await?;
+        reply_rx.await.map_err(|_| DriverError::Stopped)
     }
 
     /// Takes the assignments that were released since the last call, at most the latest
-    /// `RELEASED_MAX`.
+    /// `RELEASED_ASSIGNMENTS_MAX`.
     ///
     /// # Errors
     /// If the driver has stopped.
-    pub async fn released(&self) -> Result<Vec<Released>, DriverError> {
+    pub async fn take_released(&self) -> Result<Vec<ReleasedAssignment>, DriverError> {
         let (reply_tx, reply_rx) = oneshot::channel();
-        self.send(Request::Released(reply_tx)).await?;
-        reply_rx.await.map_err(|_| DriverError::Ended)
+        self.send(Request::TakeReleased(reply_tx)).await?;
+        reply_rx.await.map_err(|_| DriverError::Stopped)
     }
 
     /// Reports a slow stage, which started at `started_wall_ms`, in UTC milliseconds.
     ///
     /// # Errors
     /// If the driver has stopped.
-    pub async fn stage_slow(
+    pub async fn report_slow_stage(
         &self,
         id: AssignmentId,
         stage: &'static str,
@@ -360,12 +362,12 @@ impl Handle {
     ///
     /// # Errors
     /// If the driver has stopped.
-    pub async fn fetched(
+    pub async fn report_fetch_result(
         &self,
         id: AssignmentId,
-        result: Result<(), PreflightFailure>,
+        result: Result<(), StartFailure>,
     ) -> Result<(), DriverError> {
-        self.send(Request::Fetched(id, result)).await
+        self.send(Request::FetchResult(id, result)).await
     }
 
     /// Reports that an assignment's data is saved, except as described in `losses`. The assignment
@@ -373,15 +375,19 @@ impl Handle {
     ///
     /// # Errors
     /// If the driver has stopped.
-    pub async fn saved(&self, id: AssignmentId, losses: Vec<String>) -> Result<(), DriverError> {
-        self.send(Request::Saved(id, losses)).await
+    pub async fn report_save_result(
+        &self,
+        id: AssignmentId,
+        losses: Vec<String>,
+    ) -> Result<(), DriverError> {
+        self.send(Request::SaveResult(id, losses)).await
     }
 
     /// Reports that an assignment's staged data has been released.
     ///
     /// # Errors
     /// If the driver has stopped.
-    pub async fn stages_released(&self, id: AssignmentId) -> Result<(), DriverError> {
+    pub async fn report_stages_released(&self, id: AssignmentId) -> Result<(), DriverError> {
         self.send(Request::StagesReleased(id)).await
     }
 
@@ -389,12 +395,12 @@ impl Handle {
     ///
     /// # Errors
     /// If the driver has stopped.
-    pub async fn checked(
+    pub async fn report_preflight_result(
         &self,
         id: AssignmentId,
-        result: Result<(), PreflightFailure>,
+        result: Result<(), StartFailure>,
     ) -> Result<(), DriverError> {
-        self.send(Request::Checked(id, result)).await
+        self.send(Request::PreflightResult(id, result)).await
     }
 
     /// Reports a fault of these GPUs. If it is fatal, their assignments are stopped; otherwise a
@@ -402,13 +408,13 @@ impl Handle {
     ///
     /// # Errors
     /// If the driver has stopped.
-    pub async fn gpu_fault(
+    pub async fn report_gpu_fault(
         &self,
         gpu_uuids: Vec<String>,
         xid: u32,
         is_fatal: bool,
     ) -> Result<(), DriverError> {
-        self.send(Request::GpuFault { devices: gpu_uuids, xid, ends: is_fatal }).await
+        self.send(Request::GpuFault { gpu_uuids, xid, is_fatal }).await
     }
 
     /// Reports that the ranks of the task at this position of the chain have stalled, or are active
@@ -427,8 +433,8 @@ impl Handle {
 
     /// Watches for leftover job files that cannot be removed.
     #[must_use]
-    pub fn cleanup_failure(&self) -> watch::Receiver<Option<CleanupFailure>> {
-        self.cleanup_failure.clone()
+    pub fn watch_cleanup_failure(&self) -> watch::Receiver<Option<CleanupFailure>> {
+        self.cleanup_failure_rx.clone()
     }
 
     /// Retries the removal of leftover job files, including those that were quarantined because
@@ -441,8 +447,8 @@ impl Handle {
     }
 
     /// Waits until the driver has stopped, for any reason.
-    pub async fn stopped(&self) {
-        self.requests.closed().await;
+    pub async fn wait_until_stopped(&self) {
+        self.request_tx.closed().await;
     }
 
     /// Waits until the driver stops, and takes its result. Without a shutdown request, only an
@@ -450,10 +456,10 @@ impl Handle {
     ///
     /// # Errors
     /// The error that stopped the driver.
-    pub async fn ended(&mut self) -> Result<(), DriverError> {
-        match self.ended.take() {
-            Some(result_rx) => result_rx.await.unwrap_or(Err(DriverError::Ended)),
-            None => Err(DriverError::Ended),
+    pub async fn wait_for_result(&mut self) -> Result<(), DriverError> {
+        match self.result_rx.take() {
+            Some(result_rx) => result_rx.await.unwrap_or(Err(DriverError::Stopped)),
+            None => Err(DriverError::Stopped),
         }
     }
 
@@ -464,7 +470,7 @@ impl Handle {
     pub async fn shutdown(mut self) -> Result<(), DriverError> {
         // If the driver has already stopped, its result gives the reason.
         let _ = self.send(Request::Shutdown).await;
-        let result = self.ended().await;
+        let result = self.wait_for_result().await;
         if let Some(thread) = self.thread.take() {
             // The thread has sent its result, so this does not block for long.
             let _ = thread.join();
@@ -473,32 +479,32 @@ impl Handle {
     }
 }
 
-impl Options {
+impl DriverOptions {
     /// The node settings that are passed to shims.
-    pub(super) fn settings(&self) -> Result<NodeSettings, DriverError> {
+    pub(super) fn node_settings(&self) -> Result<NodeSettings, DriverError> {
         let path_to_string = |path: &PathBuf| path.to_string_lossy().into_owned();
         let boot_id = process::boot_id()
             .map_err(|source| DriverError::Io { step: "read the boot id", source })?;
         let settings = NodeSettings {
-            node: self.node.clone(),
-            root: path_to_string(&self.root),
-            boot: boot_id,
-            path: self.job_path.clone(),
-            program: path_to_string(&self.program),
+            node_name: self.node_name.clone(),
+            data_directory: path_to_string(&self.data_directory),
+            boot_id,
+            job_search_path: self.job_search_path.clone(),
+            yard_executable: path_to_string(&self.yard_executable),
             gang_dir: self.gang_dir.as_ref().map(path_to_string),
             cgroup_v2: None,
             cgroup_controllers: Vec::new(),
             cgroup_v1: Vec::new(),
-            jobs_as_agent: self.jobs_as_agent,
-            cgroup_programs: false,
-            cpus_bound: self.cpus_bound,
+            runs_jobs_as_agent: self.runs_jobs_as_agent,
+            has_device_bpf: false,
+            has_cpu_quota: self.has_cpu_quota,
             root_logins: self.root_logins.clone(),
             dropped_groups: self.dropped_groups.clone(),
             is_managed: self.is_managed,
-            gpu_nodes: self.gpu_nodes.clone(),
+            gpu_device_files: self.gpu_device_files.clone(),
             // If the probe fails, assume that hole punching works. The first log file that needs it
             // shows whether that is true.
-            lacks_hole_punching: !supports_holes(&self.root).unwrap_or(true),
+            lacks_hole_punching: !supports_holes(&self.data_directory).unwrap_or(true),
             volume_programs: self.volume_programs.clone(),
             packages: self.packages.clone(),
             cache_bytes: self.cache_bytes,
@@ -507,6 +513,6 @@ impl Options {
     }
 
     pub(super) fn paths(&self) -> Paths {
-        Paths::new(&self.root)
+        Paths::new(&self.data_directory)
     }
 }

@@ -28,8 +28,10 @@ mod standby;
 mod trash;
 mod unresponsive;
 
-pub use check::{Check, Checks, PreflightFailure, PreflightRequest};
-pub use handle::{AssignmentStatus, Driver, DriverError, Handle, Options, Released};
+pub use check::{HealthCheckOptions, HealthCheckRequest, PreflightRequest, StartFailure};
+pub use handle::{
+    AssignmentStatus, Driver, DriverError, DriverHandle, DriverOptions, ReleasedAssignment,
+};
 pub(crate) use orphans::Orphans;
-pub use stages::{StageOrder, Stages};
+pub use stages::{StageRequest, StagingOptions};
 pub use trash::CleanupFailure;

@@ -7,10 +7,10 @@ use std::path::Path;
 use std::sync::mpsc::{Receiver, TryRecvError, sync_channel};
 use std::thread::Builder;
 use yard_agent_base::cgroup::Cgroup;
-use yard_agent_base::process::{self, Marked};
+use yard_agent_base::process::{self, MarkerSearchResult};
 use yard_agent_shim::shim::record::MainProcess;
 use yard_agent_sys as sys;
-use yard_common::limits::{KILL_LOOK_MS_MAX, STUCK_MS};
+use yard_common::limits::{KILL_POLL_INTERVAL_MS_MAX, STUCK_AFTER_KILL_MS};
 
 /// The initial interval between scans. A scan may visit every process on the node.
 const FIRST_SCAN_INTERVAL_MS: u64 = 5;
@@ -18,48 +18,48 @@ const FIRST_SCAN_INTERVAL_MS: u64 = 5;
 /// The processes of an assignment that has no shim.
 #[derive(Debug)]
 pub(crate) struct Orphans {
-    group: Cgroup,
+    cgroup: Cgroup,
     /// `None` if the assignment has a cgroup.
-    search: Option<Search>,
+    marker_search: Option<MarkerSearch>,
     main_processes: Vec<MainProcess>,
     /// The uid of the job's processes, unless it is unknown or root.
-    user: Option<u32>,
+    job_uid: Option<u32>,
     /// When the first kill was attempted, by the boot clock.
-    since_ms: u64,
+    first_kill_at_ms: u64,
     /// When the next scan is due, by the boot clock.
-    next_scan_ms: u64,
+    next_scan_at_ms: u64,
     scan_interval_ms: u64,
     /// The processes that the last scan to find any has killed or is waiting for.
-    remaining: Vec<i32>,
+    remaining_pids: Vec<i32>,
 }
 
 /// A search for processes that carry a marker. Reading the environment of every process is slow, so
 /// it runs on its own thread. A pid may be reused meanwhile, so results include the start time.
 #[derive(Debug)]
-struct Search {
-    mark: String,
+struct MarkerSearch {
+    marker: String,
     /// Receives the result of the search in progress.
-    pending: Option<Receiver<Marked>>,
+    result_rx: Option<Receiver<MarkerSearchResult>>,
 }
 
-impl Search {
+impl MarkerSearch {
     /// Returns the result, or `None` if it is not ready. Starts a search if none is in progress.
-    fn poll(&mut self) -> Option<Marked> {
-        if let Some(result_rx) = self.pending.take() {
+    fn poll(&mut self) -> Option<MarkerSearchResult> {
+        if let Some(result_rx) = self.result_rx.take() {
             match result_rx.try_recv() {
                 Ok(result) => return Some(result),
                 Err(TryRecvError::Empty) => {
-                    self.pending = Some(result_rx);
+                    self.result_rx = Some(result_rx);
                     return None;
                 }
                 Err(TryRecvError::Disconnected) => {}
             }
         }
         let (result_tx, result_rx) = sync_channel(1);
-        let marker = self.mark.clone();
-        let search = move || drop(result_tx.send(process::marked(&marker)));
+        let marker = self.marker.clone();
+        let search = move || drop(result_tx.send(process::find_marked(&marker)));
         // If the thread cannot be spawned, the next scan tries again.
-        self.pending =
+        self.result_rx =
             Builder::new().name("yard-marks".into()).spawn(search).ok().map(|_| result_rx);
         None
     }
@@ -69,38 +69,38 @@ impl Orphans {
     pub(crate) fn new(cgroup: Cgroup, marker: String, main_processes: Vec<MainProcess>) -> Orphans {
         let first_kill_at_ms = sys::boot_ms();
         let marker_search =
-            (!cgroup.is_available()).then_some(Search { mark: marker, pending: None });
+            (!cgroup.is_available()).then_some(MarkerSearch { marker, result_rx: None });
         Orphans {
-            group: cgroup,
-            search: marker_search,
+            cgroup,
+            marker_search,
             main_processes,
-            user: None,
-            since_ms: first_kill_at_ms,
-            next_scan_ms: 0,
+            job_uid: None,
+            first_kill_at_ms,
+            next_scan_at_ms: 0,
             scan_interval_ms: FIRST_SCAN_INTERVAL_MS,
-            remaining: Vec::new(),
+            remaining_pids: Vec::new(),
         }
     }
 
     /// Takes the job's uid from the owner of its scratch directory.
-    pub(crate) fn with_scratch(self, scratch: &Path) -> Orphans {
+    pub(crate) fn with_uid_from_scratch(self, scratch: &Path) -> Orphans {
         let owner = std::fs::metadata(scratch).ok().map(|metadata| metadata.uid());
         // Ignore root: most of its processes belong to no job.
-        Orphans { user: owner.filter(|uid| *uid != 0), ..self }
+        Orphans { job_uid: owner.filter(|uid| *uid != 0), ..self }
     }
 
     /// Selects, from the processes whose environment is unreadable, those that the job's user
     /// started after the assignment's main processes. They may belong to the assignment, so they
     /// are waited for, but not killed.
-    fn suspects(&self, unreadable: &[(i32, u64)]) -> Vec<i32> {
-        let Some(first_start_ticks) = self.main_processes.iter().map(|main| main.started).min()
+    fn possible_orphans(&self, unreadable: &[(i32, u64)]) -> Vec<i32> {
+        let Some(first_start_ticks) = self.main_processes.iter().map(|main| main.start_ticks).min()
         else {
             return Vec::new();
         };
         let may_be_orphan = |(pid, start_ticks): &&(i32, u64)| {
             *start_ticks >= first_start_ticks
-                && self.user.is_some()
-                && process::user(*pid) == self.user
+                && self.job_uid.is_some()
+                && process::uid_of(*pid) == self.job_uid
         };
         let running = unreadable
             .iter()
@@ -113,55 +113,55 @@ impl Orphans {
     ///
     /// Without a cgroup, a process that left its session and cleared its environment is not found.
     /// The node's inventory reports the lack of cgroups.
-    pub(crate) fn kill(&mut self) -> bool {
+    pub(crate) fn kill_remaining(&mut self) -> bool {
         let now_ms = sys::boot_ms();
-        if now_ms < self.next_scan_ms {
+        if now_ms < self.next_scan_at_ms {
             return false;
         }
-        let search_result = match &mut self.search {
+        let search_result = match &mut self.marker_search {
             Some(search) => search.poll(),
-            None => Some(Marked::default()),
+            None => Some(MarkerSearchResult::default()),
         };
-        self.next_scan_ms = now_ms + self.scan_interval_ms;
+        self.next_scan_at_ms = now_ms + self.scan_interval_ms;
         let is_search_empty =
-            search_result.as_ref().is_some_and(|search_result| search_result.found.is_empty());
+            search_result.as_ref().is_some_and(|search_result| search_result.marked.is_empty());
         if search_result.is_some() {
-            self.scan_interval_ms = (2 * self.scan_interval_ms).min(KILL_LOOK_MS_MAX);
+            self.scan_interval_ms = (2 * self.scan_interval_ms).min(KILL_POLL_INTERVAL_MS_MAX);
         }
-        let mut remaining_pids = self.group.members();
-        let main_processes = self.main_processes.iter().map(|main| (main.pid, main.started));
+        let mut remaining_pids = self.cgroup.pids();
+        let main_processes = self.main_processes.iter().map(|main| (main.pid, main.start_ticks));
         let search_result = search_result.unwrap_or_default();
-        let known_processes = search_result.found.into_iter().chain(main_processes);
+        let known_processes = search_result.marked.into_iter().chain(main_processes);
         remaining_pids.extend(
             known_processes
                 .filter(|(pid, start_ticks)| process::is_running(*pid, *start_ticks))
                 .map(|(pid, _)| pid),
         );
-        let possible_orphans = self.suspects(&search_result.unknown);
+        let possible_orphans = self.possible_orphans(&search_result.unreadable);
         if remaining_pids.is_empty() && possible_orphans.is_empty() {
             // A process with the marker may have forked before it exited, so only a search that
             // found none proves that all have exited.
             if is_search_empty {
-                self.group.remove();
+                self.cgroup.remove();
             }
             return is_search_empty;
         }
-        self.group.kill();
+        self.cgroup.kill();
         process::kill_all(&remaining_pids);
         remaining_pids.extend(possible_orphans);
-        self.remaining = remaining_pids;
+        self.remaining_pids = remaining_pids;
         false
     }
 
     /// Whether any scan has found a process.
-    pub(crate) fn has_killed(&self) -> bool {
-        !self.remaining.is_empty()
+    pub(crate) fn has_found_processes(&self) -> bool {
+        !self.remaining_pids.is_empty()
     }
 
-    /// Describes the processes that still exist `STUCK_MS` after the first kill.
-    pub(crate) fn stuck(&self) -> Option<String> {
-        let is_stuck = sys::boot_ms() >= self.since_ms + STUCK_MS;
-        is_stuck.then(|| process::describe(&self.remaining))
+    /// Describes the processes that still exist `STUCK_AFTER_KILL_MS` after the first kill.
+    pub(crate) fn describe_stuck(&self) -> Option<String> {
+        let is_stuck = sys::boot_ms() >= self.first_kill_at_ms + STUCK_AFTER_KILL_MS;
+        is_stuck.then(|| process::describe(&self.remaining_pids))
     }
 }
 
@@ -172,7 +172,7 @@ mod tests {
     use std::time::{Duration, Instant};
     use yard_agent_base::cgroup::CgroupSupport;
 
-    fn spawn_marked(marker: &str) -> Child {
+    fn spawn_with_marker(marker: &str) -> Child {
         let (name, value) = marker.split_once('=').unwrap();
         Command::new("sleep").arg("1000").env(name, value).spawn().unwrap()
     }
@@ -180,11 +180,12 @@ mod tests {
     #[test]
     fn a_marked_process_is_killed_without_cgroups() {
         let marker = format!("YARD_ASSIGNMENT=/of/a/test/{}-0", std::process::id());
-        let mut child = spawn_marked(&marker);
-        let mut orphans = Orphans::new(CgroupSupport::none().find("57-0"), marker, Vec::new());
-        assert!(!orphans.kill(), "the search has not finished");
+        let mut child = spawn_with_marker(&marker);
+        let mut orphans =
+            Orphans::new(CgroupSupport::none().cgroup_named("57-0"), marker, Vec::new());
+        assert!(!orphans.kill_remaining(), "the search has not finished");
         let deadline = Instant::now() + Duration::from_secs(60);
-        while !orphans.kill() {
+        while !orphans.kill_remaining() {
             assert!(Instant::now() < deadline);
             let _ = child.try_wait();
             std::thread::sleep(Duration::from_millis(2));
@@ -196,24 +197,26 @@ mod tests {
     #[test]
     fn an_unreadable_process_of_the_same_user_is_waited_for() {
         let marker = format!("YARD_ASSIGNMENT=/of/a/test/{}-2", std::process::id());
-        let mut child = spawn_marked(&marker);
+        let mut child = spawn_with_marker(&marker);
         let pid = child.id() as i32;
         let set_hanging = |is_hanging| process::simulate_hang(pid, is_hanging);
         set_hanging(true);
-        let start_ticks = process::stat(pid).unwrap().started;
-        let exited_main_process =
-            MainProcess { rank: Some(0), pid: i32::MAX, started: start_ticks };
-        let mut orphans =
-            Orphans::new(CgroupSupport::none().find("57-2"), marker, vec![exited_main_process]);
-        orphans.user = process::user(pid);
+        let start_ticks = process::stat(pid).unwrap().start_ticks;
+        let exited_main_process = MainProcess { rank: Some(0), pid: i32::MAX, start_ticks };
+        let mut orphans = Orphans::new(
+            CgroupSupport::none().cgroup_named("57-2"),
+            marker,
+            vec![exited_main_process],
+        );
+        orphans.job_uid = process::uid_of(pid);
         let deadline = Instant::now() + Duration::from_secs(60);
-        while !orphans.remaining.contains(&pid) {
-            assert!(!orphans.kill() && Instant::now() < deadline);
+        while !orphans.remaining_pids.contains(&pid) {
+            assert!(!orphans.kill_remaining() && Instant::now() < deadline);
             std::thread::sleep(Duration::from_millis(2));
         }
         assert!(matches!(child.try_wait(), Ok(None)), "an unidentified process is not killed");
         set_hanging(false);
-        while !orphans.kill() {
+        while !orphans.kill_remaining() {
             assert!(Instant::now() < deadline);
             let _ = child.try_wait();
             std::thread::sleep(Duration::from_millis(2));
@@ -223,12 +226,13 @@ mod tests {
 
     /// A process that forges the marker is not killed, and does not keep the assignment alive.
     #[test]
-    fn a_mark_is_ignored_with_cgroups() {
+    fn the_marker_is_ignored_with_cgroups() {
         let temp_dir = tempfile::tempdir().unwrap();
-        let support = CgroupSupport { v2: Some(temp_dir.path().into()), ..CgroupSupport::none() };
+        let support =
+            CgroupSupport { v2_root: Some(temp_dir.path().into()), ..CgroupSupport::none() };
         let marker = format!("YARD_ASSIGNMENT=/of/a/test/{}-1", std::process::id());
-        let mut child = spawn_marked(&marker);
-        assert!(Orphans::new(support.find("57-1"), marker, Vec::new()).kill());
+        let mut child = spawn_with_marker(&marker);
+        assert!(Orphans::new(support.cgroup_named("57-1"), marker, Vec::new()).kill_remaining());
         assert!(matches!(child.try_wait(), Ok(None)));
         child.kill().unwrap();
         child.wait().unwrap();

@@ -1,6 +1,6 @@
 //! The driver's view of one shim: its process, its connection, and the commands sent to it.
 
-use super::standby::{Process, StandbyShims};
+use super::standby::{ShimProcess, StandbyShims};
 use super::unresponsive::{KillProgress, KillTarget};
 use nix::sys::socket::getsockopt;
 use nix::sys::socket::sockopt::PeerCredentials;
@@ -10,8 +10,8 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::Child;
-use yard_agent_base::shim_dir::{LOCK, LOG, SOCKET};
-use yard_agent_base::wire::{Wire, WireError, short_path};
+use yard_agent_base::shim_dir::{AGENT_SOCKET, LOCK_FILE, LOG_FILE};
+use yard_agent_base::wire::{Wire, WireError, short_socket_path};
 use yard_agent_shim::shim::assign_standby;
 use yard_agent_shim::shim::message::{FromShim, ToShim};
 use yard_agent_sys::boot_ms;
@@ -20,7 +20,7 @@ use yard_core::agent::{AssignmentId, Permit};
 
 /// The driver's handle for one shim, which may be live, dead or not started yet.
 #[derive(Debug)]
-pub(super) struct Shim {
+pub(super) struct ShimHandle {
     directory: PathBuf,
     wire: Option<Wire>,
     child: Option<Child>,
@@ -30,59 +30,59 @@ pub(super) struct Shim {
     pub(super) is_dead: bool,
     /// The number of tasks to start. This field and the next seven hold the commands so far, which
     /// are resent after a reconnect.
-    start: Option<u32>,
-    cut: Option<u32>,
-    stop: bool,
-    kill: bool,
+    start_len: Option<u32>,
+    truncated_len: Option<u32>,
+    is_stop_requested: bool,
+    is_kill_requested: bool,
     time_limit_ms: Option<u64>,
     /// The cause of a stop that waits for a checkpoint, and the latest time of its signal.
-    ask_before_stop: Option<(ExitCause, u64)>,
-    published: Option<u64>,
+    checkpoint_before_stop: Option<(ExitCause, u64)>,
+    published_checkpoint: Option<u64>,
     permit: Option<Permit>,
     /// The progress of a kill; `None` if none was requested, or it is complete.
     kill_progress: Option<KillProgress>,
     /// Whether all processes of the assignment have exited, so that the shim only waits to be
     /// released.
-    is_done: bool,
+    is_reaped: bool,
     /// The number of task exits that the agent has persisted, as last sent to the shim.
-    pub(super) saved: u32,
+    pub(super) durable_exits: u32,
     /// A description of the processes that were killed but have not exited.
-    pub(super) stuck: Option<String>,
+    pub(super) stuck_processes: Option<String>,
     /// The slow prepare step in progress, and its start time in UTC milliseconds.
-    pub(super) preparing: Option<(String, u64)>,
+    pub(super) preparing_step: Option<(String, u64)>,
 }
 
-impl Shim {
-    fn new(directory: PathBuf) -> Shim {
-        Shim {
+impl ShimHandle {
+    fn new(directory: PathBuf) -> ShimHandle {
+        ShimHandle {
             directory,
             wire: None,
             child: None,
             is_disconnected: false,
             is_dead: false,
-            start: None,
-            cut: None,
-            stop: false,
-            kill: false,
+            start_len: None,
+            truncated_len: None,
+            is_stop_requested: false,
+            is_kill_requested: false,
             time_limit_ms: None,
-            ask_before_stop: None,
-            published: None,
+            checkpoint_before_stop: None,
+            published_checkpoint: None,
             permit: None,
             kill_progress: None,
-            is_done: false,
-            saved: 0,
-            stuck: None,
-            preparing: None,
+            is_reaped: false,
+            durable_exits: 0,
+            stuck_processes: None,
+            preparing_step: None,
         }
     }
 
     /// Hands an assignment to a standby shim or a new one. `directory` must hold the shim input,
     /// and no record.
-    pub(super) fn make(
+    pub(super) fn launch(
         directory: PathBuf,
         id: AssignmentId,
         standby_shims: &mut StandbyShims,
-    ) -> io::Result<Shim> {
+    ) -> io::Result<ShimHandle> {
         let lock = open_lock(&directory)?;
         match lock.try_lock() {
             Ok(()) => {}
@@ -93,9 +93,9 @@ impl Shim {
         }
         let mut options = OpenOptions::new();
         options.append(true).create(true).mode(0o600);
-        let log = options.open(directory.join(LOG))?;
-        let Process { wire, child, .. } = loop {
-            let process = standby_shims.take(id)?;
+        let log = options.open(directory.join(LOG_FILE))?;
+        let ShimProcess { wire, child, .. } = loop {
+            let process = standby_shims.take_or_spawn(id)?;
             match assign_standby(process.wire.fd(), &directory, &lock, &log) {
                 Ok(()) => break process,
                 // The standby shim has just exited; take another.
@@ -105,39 +105,41 @@ impl Shim {
                 Err(error) => return Err(error),
             }
         };
-        Ok(Shim { wire: Some(wire), child: Some(child), ..Shim::new(directory) })
+        Ok(ShimHandle { wire: Some(wire), child: Some(child), ..ShimHandle::new(directory) })
     }
 
     /// A shim that an earlier agent started. It is not connected yet.
-    pub(super) fn adopted(directory: PathBuf) -> Shim {
-        Shim { is_disconnected: true, ..Shim::new(directory) }
+    pub(super) fn adopted(directory: PathBuf) -> ShimHandle {
+        ShimHandle { is_disconnected: true, ..ShimHandle::new(directory) }
     }
 
     /// A shim that has died, or will never be started.
-    pub(super) fn dead(directory: PathBuf) -> Shim {
-        Shim { is_dead: true, ..Shim::new(directory) }
+    pub(super) fn dead(directory: PathBuf) -> ShimHandle {
+        ShimHandle { is_dead: true, ..ShimHandle::new(directory) }
     }
 
     /// A placeholder that buffers commands until the shim is started.
-    pub(super) fn waiting(directory: PathBuf) -> Shim {
-        Shim::new(directory)
+    pub(super) fn placeholder(directory: PathBuf) -> ShimHandle {
+        ShimHandle::new(directory)
     }
 
     /// Takes over the commands that a placeholder has buffered, and sends them.
-    pub(super) fn inherit_orders(&mut self, placeholder: Option<Shim>) {
+    pub(super) fn inherit_commands(&mut self, placeholder: Option<ShimHandle>) {
         let Some(placeholder) = placeholder else { return };
         // Tasks that were removed from the chain meanwhile have been returned to the scheduler, and
         // must not start.
-        let start_len = placeholder.start.map(|start_len| {
-            placeholder.cut.map_or(start_len, |truncated_len| start_len.min(truncated_len))
+        let start_len = placeholder.start_len.map(|start_len| {
+            placeholder
+                .truncated_len
+                .map_or(start_len, |truncated_len| start_len.min(truncated_len))
         });
-        self.start = start_len;
-        self.cut = placeholder.cut;
+        self.start_len = start_len;
+        self.truncated_len = placeholder.truncated_len;
         self.permit = placeholder.permit;
-        self.stop = placeholder.stop;
-        self.kill = placeholder.kill;
-        self.saved = placeholder.saved;
-        self.resend_orders();
+        self.is_stop_requested = placeholder.is_stop_requested;
+        self.is_kill_requested = placeholder.is_kill_requested;
+        self.durable_exits = placeholder.durable_exits;
+        self.resend_commands();
     }
 
     /// The shim's directory.
@@ -167,15 +169,15 @@ impl Shim {
     }
 
     /// When [`Self::poll_kill`] is next due.
-    pub(super) fn kill_check_due_ms(&self) -> Option<u64> {
-        self.kill_progress.as_ref().filter(|_| !self.is_dead).map(KillProgress::due_ms)
+    pub(super) fn kill_check_at_ms(&self) -> Option<u64> {
+        self.kill_progress.as_ref().filter(|_| !self.is_dead).map(KillProgress::due_at_ms)
     }
 
     /// Whether no process holds the shim's lock, which means that the shim is not running.
-    pub(super) fn lock_is_free(&self) -> bool {
+    pub(super) fn is_lock_free(&self) -> bool {
         // Do not create the file: that fails on a full disk, and a shim that never started would
         // then seem alive.
-        match OpenOptions::new().write(true).open(self.directory.join(LOCK)) {
+        match OpenOptions::new().write(true).open(self.directory.join(LOCK_FILE)) {
             Ok(lock) => lock.try_lock().is_ok(),
             // Without a lock file, the shim never started, or has lost its directory and cannot
             // continue.
@@ -186,10 +188,10 @@ impl Shim {
     /// Reconnects and resends the commands. The shim's first message is its full state.
     pub(super) fn connect(&mut self) -> io::Result<()> {
         let directory = File::open(&self.directory)?;
-        let stream = UnixStream::connect(short_path(&directory, SOCKET))?;
+        let stream = UnixStream::connect(short_socket_path(&directory, AGENT_SOCKET))?;
         self.wire = Some(Wire::new(stream)?);
         self.is_disconnected = false;
-        self.resend_orders();
+        self.resend_commands();
         Ok(())
     }
 
@@ -201,8 +203,8 @@ impl Shim {
             self.disconnect();
             return Vec::new();
         };
-        if messages.iter().any(is_done) {
-            self.is_done = true;
+        if messages.iter().any(reports_reaped) {
+            self.is_reaped = true;
             self.kill_progress = None;
         }
         if let Some(kill_progress) = self.kill_progress.as_mut().filter(|_| !messages.is_empty()) {
@@ -225,23 +227,23 @@ impl Shim {
         }
     }
 
-    pub(super) fn start(&mut self, len: u32) {
-        self.start = Some(len);
+    pub(super) fn send_start(&mut self, len: u32) {
+        self.start_len = Some(len);
         self.send(&ToShim::Start(len));
     }
 
-    pub(super) fn cut(&mut self, len: u32) {
-        self.cut = Some(self.cut.map_or(len, |old_len| old_len.min(len)));
+    pub(super) fn send_truncate(&mut self, len: u32) {
+        self.truncated_len = Some(self.truncated_len.map_or(len, |old_len| old_len.min(len)));
         self.send(&ToShim::TruncateChain(len));
     }
 
-    pub(super) fn signal_stop(&mut self) {
-        self.stop = true;
+    pub(super) fn send_signal_stop(&mut self) {
+        self.is_stop_requested = true;
         self.send(&ToShim::SignalStop);
     }
 
-    pub(super) fn kill(&mut self) {
-        self.kill = true;
+    pub(super) fn send_kill(&mut self) {
+        self.is_kill_requested = true;
         self.track_kill();
         self.send(&ToShim::Kill);
     }
@@ -256,15 +258,15 @@ impl Shim {
     /// Starts tracking a kill, unless the shim has reaped all processes and so would never confirm
     /// it.
     fn track_kill(&mut self) {
-        if !self.is_done {
+        if !self.is_reaped {
             self.kill_progress.get_or_insert_with(|| KillProgress::new(boot_ms()));
         }
     }
 
-    pub(super) fn send_saved(&mut self, durable_exits: u32) {
-        if durable_exits > self.saved {
-            self.saved = durable_exits;
-            self.send(&ToShim::Saved(durable_exits));
+    pub(super) fn send_durable_exits(&mut self, durable_exits: u32) {
+        if durable_exits > self.durable_exits {
+            self.durable_exits = durable_exits;
+            self.send(&ToShim::ExitsSaved(durable_exits));
         }
     }
 
@@ -275,16 +277,16 @@ impl Shim {
         }
     }
 
-    pub(super) fn ask_before_stop(&mut self, cause: ExitCause, signal_at_ms: u64) {
-        let previous = self.ask_before_stop.replace((cause, signal_at_ms));
-        if previous != self.ask_before_stop {
+    pub(super) fn send_checkpoint_before_stop(&mut self, cause: ExitCause, signal_at_ms: u64) {
+        let previous = self.checkpoint_before_stop.replace((cause, signal_at_ms));
+        if previous != self.checkpoint_before_stop {
             self.send(&ToShim::CheckpointBeforeStop(cause, signal_at_ms));
         }
     }
 
-    pub(super) fn send_published(&mut self, number: u64) {
-        if self.published.replace(number) != Some(number) {
-            self.send(&ToShim::Published(number));
+    pub(super) fn send_published_checkpoint(&mut self, number: u64) {
+        if self.published_checkpoint.replace(number) != Some(number) {
+            self.send(&ToShim::CheckpointPublished(number));
         }
     }
 
@@ -295,28 +297,28 @@ impl Shim {
         }
     }
 
-    pub(super) fn send_lease_moved(&mut self) {
+    pub(super) fn send_lease_changed(&mut self) {
         self.send(&ToShim::LeaseChanged);
     }
 
     /// Sends the exit command. The caller must reap the returned child.
-    pub(super) fn leave(mut self) -> Option<Child> {
+    pub(super) fn request_exit(mut self) -> Option<Child> {
         self.send(&ToShim::Exit);
         self.child
     }
 
     /// Resends the commands that may have been lost with a connection. All are idempotent.
-    fn resend_orders(&mut self) {
+    fn resend_commands(&mut self) {
         let commands = [
-            self.start.map(ToShim::Start),
-            self.cut.map(ToShim::TruncateChain),
-            self.ask_before_stop
+            self.start_len.map(ToShim::Start),
+            self.truncated_len.map(ToShim::TruncateChain),
+            self.checkpoint_before_stop
                 .map(|(cause, signal_at_ms)| ToShim::CheckpointBeforeStop(cause, signal_at_ms)),
-            self.published.map(ToShim::Published),
+            self.published_checkpoint.map(ToShim::CheckpointPublished),
             self.permit.clone().map(ToShim::Permit),
-            self.stop.then_some(ToShim::SignalStop),
-            self.kill.then_some(ToShim::Kill),
-            (self.saved > 0).then_some(ToShim::Saved(self.saved)),
+            self.is_stop_requested.then_some(ToShim::SignalStop),
+            self.is_kill_requested.then_some(ToShim::Kill),
+            (self.durable_exits > 0).then_some(ToShim::ExitsSaved(self.durable_exits)),
             self.time_limit_ms.map(|limit_ms| ToShim::TimeLimit(Some(limit_ms))),
             Some(ToShim::LeaseChanged),
         ];
@@ -336,10 +338,10 @@ impl Shim {
 }
 
 /// Whether a message reports that all processes of the assignment have exited.
-fn is_done(message: &FromShim) -> bool {
+fn reports_reaped(message: &FromShim) -> bool {
     match message {
         FromShim::Reaped => true,
-        FromShim::State(state) => state.reaped,
+        FromShim::State(state) => state.is_reaped,
         _ => false,
     }
 }
@@ -350,11 +352,11 @@ fn open_lock(directory: &Path) -> io::Result<File> {
         .create(true)
         .truncate(false)
         .mode(0o600)
-        .open(directory.join(LOCK))
+        .open(directory.join(LOCK_FILE))
 }
 
 /// Creates a shim directory. Other users may traverse it, to reach the job's socket.
-pub(super) fn make_directory(path: &Path) -> io::Result<()> {
+pub(super) fn create_shim_directory(path: &Path) -> io::Result<()> {
     std::fs::DirBuilder::new().recursive(true).mode(0o711).create(path)
 }
 
@@ -363,16 +365,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_shim_that_is_done_is_not_waited_for() {
+    fn no_kill_is_tracked_after_all_processes_are_reaped() {
         let (agent_socket, shim_socket) = UnixStream::pair().unwrap();
-        let mut shim =
-            Shim { wire: Some(Wire::new(agent_socket).unwrap()), ..Shim::new("/none".into()) };
+        let mut shim = ShimHandle {
+            wire: Some(Wire::new(agent_socket).unwrap()),
+            ..ShimHandle::new("/none".into())
+        };
         shim.send_quota_exceeded();
-        assert!(shim.kill_check_due_ms().is_some());
+        assert!(shim.kill_check_at_ms().is_some());
         Wire::new(shim_socket).unwrap().send(&FromShim::Reaped).unwrap();
         assert_eq!(shim.receive(), [FromShim::Reaped]);
         // The job's files still exceed the quota after its processes have exited.
         shim.send_quota_exceeded();
-        assert_eq!(shim.kill_check_due_ms(), None);
+        assert_eq!(shim.kill_check_at_ms(), None);
     }
 }

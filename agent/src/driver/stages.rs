@@ -6,35 +6,35 @@
 //! process to signal. Rank exits are reported immediately; consumers of the saved data wait for
 //! `Reaped`. None of this state is persisted: the shims replay their events to the next agent.
 
-use super::check::PreflightFailure;
+use super::check::StartFailure;
 use super::event_loop::EventLoop;
-use super::shims::Shim;
+use super::shims::ShimHandle;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TrySendError;
 use yard_agent_base::task_files::open_stream;
-use yard_agent_shim::launch::{Assignment, Orders};
+use yard_agent_shim::launch::{Assignment, ShimInput};
 use yard_common::cause::{Fault, PrepareStep};
 use yard_core::agent::{AssignmentId, DesiredPhase, Input, ShimEvent};
 
 /// The timeout for saving, in milliseconds. Data that is not saved in time is reported as lost.
-const SAVE_MS_MAX: u64 = 600_000;
+const SAVE_TIMEOUT_MS: u64 = 600_000;
 /// The timeout for saving if the assignment was stopped, in milliseconds.
-const STOPPED_SAVE_MS_MAX: u64 = 120_000;
+const SAVE_TIMEOUT_AFTER_STOP_MS: u64 = 120_000;
 
 /// Which assignments have stages, and where the requests are sent.
 #[derive(Clone, Debug)]
-pub struct Stages {
+pub struct StagingOptions {
     /// Whether an assignment has any stage.
-    pub applies: fn(&Assignment) -> bool,
+    pub has_stages: fn(&Assignment) -> bool,
     /// The queue of the staging task.
-    pub queue: mpsc::Sender<StageOrder>,
+    pub queue: mpsc::Sender<StageRequest>,
 }
 
 /// A request from the driver to the staging task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum StageOrder {
+pub enum StageRequest {
     /// Fetch the data that the assignment needs. The reply is `DriverHandle::report_fetch_result`.
     Fetch(AssignmentId),
     /// Save the data that the ranks wrote. The reply is `DriverHandle::report_save_result`. A
@@ -43,7 +43,7 @@ pub enum StageOrder {
         /// The assignment.
         id: AssignmentId,
         /// The timeout, in milliseconds.
-        within_ms: u64,
+        timeout_ms: u64,
     },
     /// Release the fetched data, even if it is incomplete. The reply is
     /// `DriverHandle::report_stages_released`.
@@ -52,7 +52,7 @@ pub enum StageOrder {
 
 /// The progress of assignments that have stages.
 #[derive(Debug, Default)]
-pub(super) struct Staged {
+pub(super) struct StagingState {
     /// Assignments whose data is being fetched.
     fetching: BTreeSet<AssignmentId>,
     /// Assignments whose save has not started.
@@ -62,8 +62,8 @@ pub(super) struct Staged {
     saving: BTreeMap<AssignmentId, u64>,
 }
 
-impl Staged {
-    pub(super) fn is_waiting(&self, id: AssignmentId) -> bool {
+impl StagingState {
+    pub(super) fn is_fetching(&self, id: AssignmentId) -> bool {
         self.fetching.contains(&id)
     }
 
@@ -84,15 +84,18 @@ impl Staged {
 }
 
 impl EventLoop {
-    fn has_stages(&self, shim_input: &Orders) -> bool {
-        self.options.stages.as_ref().is_some_and(|stages| (stages.applies)(&shim_input.assignment))
+    fn has_stages(&self, shim_input: &ShimInput) -> bool {
+        self.options
+            .staging
+            .as_ref()
+            .is_some_and(|stages| (stages.has_stages)(&shim_input.assignment))
     }
 
     /// Starts tracking an assignment if it has stages. Returns whether it has any.
-    pub(super) fn track_stages(&mut self, id: AssignmentId, shim_input: &Orders) -> bool {
+    pub(super) fn track_stages(&mut self, id: AssignmentId, shim_input: &ShimInput) -> bool {
         let has_stages = self.has_stages(shim_input);
         if has_stages {
-            self.staged.unsaved.insert(id);
+            self.staging.unsaved.insert(id);
         }
         has_stages
     }
@@ -100,46 +103,47 @@ impl EventLoop {
     /// Queues a request for the staging task. Returns false if the queue is full, or there is no
     /// staging task. A closed queue counts as success: the agent is stopping, and the next agent
     /// repeats the request.
-    fn send_stage_order(&self, request: StageOrder) -> bool {
-        let send_result = self.options.stages.as_ref().map(|stages| stages.queue.try_send(request));
+    fn send_stage_request(&self, request: StageRequest) -> bool {
+        let send_result =
+            self.options.staging.as_ref().map(|stages| stages.queue.try_send(request));
         !matches!(send_result, None | Some(Err(TrySendError::Full(_))))
     }
 
     /// Requests the fetch of an assignment's data. Returns false if it has no stages.
-    pub(super) fn request_staging(&mut self, id: AssignmentId, shim_input: &Orders) -> bool {
+    pub(super) fn request_fetch(&mut self, id: AssignmentId, shim_input: &ShimInput) -> bool {
         if !self.track_stages(id, shim_input) {
             return false;
         }
-        self.shims.insert(id, Shim::waiting(self.paths.shim(id)));
-        self.staged.fetching.insert(id);
-        if !self.send_stage_order(StageOrder::Fetch(id)) {
+        self.shims.insert(id, ShimHandle::placeholder(self.paths.shim_dir(id)));
+        self.staging.fetching.insert(id);
+        if !self.send_stage_request(StageRequest::Fetch(id)) {
             let reason = "too many jobs are waiting for their data on this node".into();
-            self.on_fetched(id, Err(PreflightFailure { step: PrepareStep::Limits, why: reason }));
+            self.on_fetch_result(id, Err(StartFailure { step: PrepareStep::Limits, reason }));
         }
         true
     }
 
     /// Records a slow stage, for status reports.
-    pub(super) fn on_stage_slow(&mut self, id: AssignmentId, stage: &str, started_wall_ms: u64) {
-        if self.staged.fetching.contains(&id) {
+    pub(super) fn on_slow_stage(&mut self, id: AssignmentId, stage: &str, started_wall_ms: u64) {
+        if self.staging.fetching.contains(&id) {
             self.set_preparing_step(id, Some((stage.into(), started_wall_ms)));
         }
     }
 
     /// Handles the result of a fetch.
-    pub(super) fn on_fetched(&mut self, id: AssignmentId, result: Result<(), PreflightFailure>) {
-        if !self.staged.fetching.remove(&id) {
+    pub(super) fn on_fetch_result(&mut self, id: AssignmentId, result: Result<(), StartFailure>) {
+        if !self.staging.fetching.remove(&id) {
             return;
         }
         self.set_preparing_step(id, None);
         match result {
             Ok(()) => {
-                let shim_input = self.orders(id);
+                let shim_input = self.read_shim_input(id);
                 if !self.request_preflight(id, shim_input.as_ref()) {
                     self.start_shim(id);
                 }
             }
-            Err(failure) => self.refuse(id, &failure),
+            Err(failure) => self.fail_without_shim(id, &failure),
         }
     }
 
@@ -148,9 +152,9 @@ impl EventLoop {
     pub(super) fn on_shim_event(&mut self, id: AssignmentId, event: ShimEvent) {
         match event {
             // No rank has started, so there is nothing to save.
-            ShimEvent::Failed(_) => drop(self.staged.unsaved.remove(&id)),
+            ShimEvent::Failed(_) => drop(self.staging.unsaved.remove(&id)),
             ShimEvent::Reaped => {
-                let is_saving = self.staged.saving.contains_key(&id) || self.request_save(id);
+                let is_saving = self.staging.saving.contains_key(&id) || self.request_save(id);
                 if is_saving {
                     return;
                 }
@@ -162,14 +166,16 @@ impl EventLoop {
 
     /// Requests the save of an assignment's data, if needed. Returns whether a save is now pending.
     fn request_save(&mut self, id: AssignmentId) -> bool {
-        if !self.staged.unsaved.remove(&id) || !self.has_started(id) {
+        if !self.staging.unsaved.remove(&id) || !self.may_have_started(id) {
             return false;
         }
-        let is_stopped = self.kept().records.get(&id).is_some_and(|record| record.stop.is_some());
-        let save_timeout_ms = if is_stopped { STOPPED_SAVE_MS_MAX } else { SAVE_MS_MAX };
-        let is_queued = self.send_stage_order(StageOrder::Save { id, within_ms: save_timeout_ms });
+        let is_stopped =
+            self.persistent_state().records.get(&id).is_some_and(|record| record.stop.is_some());
+        let save_timeout_ms = if is_stopped { SAVE_TIMEOUT_AFTER_STOP_MS } else { SAVE_TIMEOUT_MS };
+        let is_queued =
+            self.send_stage_request(StageRequest::Save { id, timeout_ms: save_timeout_ms });
         if is_queued {
-            self.staged.saving.insert(id, save_timeout_ms);
+            self.staging.saving.insert(id, save_timeout_ms);
         } else {
             tracing::warn!(
                 assignment = %id,
@@ -181,35 +187,42 @@ impl EventLoop {
 
     /// Shortens the timeout of pending saves whose jobs are cancelled, or whose nodes are
     /// reclaimed.
-    pub(super) fn shorten_save_deadlines(&mut self) {
+    pub(super) fn shorten_save_timeouts(&mut self) {
         let is_urgent = |id: &AssignmentId| {
-            let record = self.kept().records.get(id);
+            let record = self.persistent_state().records.get(id);
             let phase = record.map(|record| record.assignment.phase);
             let Some(DesiredPhase::Stop { cause, .. }) = phase else { return false };
             matches!(cause.fault(), Fault::Request | Fault::Reclaim)
         };
-        let long_saves =
-            self.staged.saving.iter().filter(|(_, timeout_ms)| **timeout_ms > STOPPED_SAVE_MS_MAX);
+        let long_saves = self
+            .staging
+            .saving
+            .iter()
+            .filter(|(_, timeout_ms)| **timeout_ms > SAVE_TIMEOUT_AFTER_STOP_MS);
         let urgent_ids: Vec<_> = long_saves.map(|(id, _)| *id).filter(is_urgent).collect();
         for id in urgent_ids {
-            if self.send_stage_order(StageOrder::Save { id, within_ms: STOPPED_SAVE_MS_MAX }) {
-                self.staged.saving.insert(id, STOPPED_SAVE_MS_MAX);
+            if self.send_stage_request(StageRequest::Save {
+                id,
+                timeout_ms: SAVE_TIMEOUT_AFTER_STOP_MS,
+            }) {
+                self.staging.saving.insert(id, SAVE_TIMEOUT_AFTER_STOP_MS);
             }
         }
     }
 
     /// Whether a rank may have run, counting events that the automaton has not processed yet.
-    fn has_started(&self, id: AssignmentId) -> bool {
+    fn may_have_started(&self, id: AssignmentId) -> bool {
         let implies_start = |event: &ShimEvent| match event {
-            ShimEvent::Started(count) | ShimEvent::Died { started: count } => *count > 0,
-            ShimEvent::Ended { .. } => true,
-            ShimEvent::Prepared | ShimEvent::Failed(_) | ShimEvent::Cut(_) | ShimEvent::Reaped => {
-                false
-            }
+            ShimEvent::Started(count) | ShimEvent::Died { started_count: count } => *count > 0,
+            ShimEvent::Exited { .. } => true,
+            ShimEvent::Prepared
+            | ShimEvent::Failed(_)
+            | ShimEvent::Truncated(_)
+            | ShimEvent::Reaped => false,
         };
         // Without a record, this is a leftover of an assignment that has already finished.
-        let Some(record) = self.kept().records.get(&id) else { return false };
-        record.started > 0
+        let Some(record) = self.persistent_state().records.get(&id) else { return false };
+        record.started_count > 0
             || self.inputs.iter().any(|input| match input {
                 Input::Shim(event_id, event) => *event_id == id && implies_start(event),
                 _ => false,
@@ -217,8 +230,8 @@ impl EventLoop {
     }
 
     /// Handles a finished save. `losses` describes the data that could not be saved.
-    pub(super) fn on_saved(&mut self, id: AssignmentId, losses: &[String]) {
-        if let Some(shim_input) = self.orders(id).filter(|_| !losses.is_empty())
+    pub(super) fn on_save_result(&mut self, id: AssignmentId, losses: &[String]) {
+        if let Some(shim_input) = self.read_shim_input(id).filter(|_| !losses.is_empty())
             && let Some((task, attempt)) = shim_input.chain.tasks().last()
         {
             let log_directory = self.paths.attempt_logs(shim_input.assignment.job, task, attempt);
@@ -226,7 +239,7 @@ impl EventLoop {
             let file = open_stream(&log_directory.join("prepare.err"));
             let _ = file.and_then(|mut file| writeln!(file, "{}", losses.join("\n")));
         }
-        if self.staged.saving.remove(&id).is_some() {
+        if self.staging.saving.remove(&id).is_some() {
             self.inputs.push_back(Input::Shim(id, ShimEvent::Reaped));
         }
     }
@@ -237,13 +250,13 @@ impl EventLoop {
     pub(super) fn request_stage_release(
         &self,
         id: AssignmentId,
-        shim_input: Option<&Orders>,
+        shim_input: Option<&ShimInput>,
     ) -> bool {
         let has_stages = shim_input.is_some_and(|shim_input| self.has_stages(shim_input));
         if !has_stages {
             return false;
         }
-        if !self.send_stage_order(StageOrder::Release(id)) {
+        if !self.send_stage_request(StageRequest::Release(id)) {
             tracing::warn!(
                 assignment = %id,
                 "the staging queue is full; a job's staged data remains until the agent restarts"
@@ -255,7 +268,7 @@ impl EventLoop {
     /// Removes the shim directory once the staged data has been released.
     pub(super) fn on_stages_released(&self, id: AssignmentId) {
         if !self.shims.contains_key(&id) {
-            self.cleaner.remove(&self.paths.shim(id));
+            self.cleaner.remove(&self.paths.shim_dir(id));
         }
     }
 }

@@ -4,16 +4,16 @@
 //! Each standby shim has its own v1 cgroups, which are renamed when it gets an assignment. Ranks
 //! are spawned directly into their v2 cgroup, so that cgroup need not exist in advance.
 
-use crate::limits::standby_shims;
+use crate::limits::standby_shim_count;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use yard_agent_base::cgroup::{Cgroup, CgroupSupport};
-use yard_agent_base::paths::tag;
+use yard_agent_base::paths::assignment_tag;
 use yard_agent_base::wire::{Wire, WireError};
-use yard_agent_shim::shim::GROUP;
+use yard_agent_shim::shim::SHIMS_CGROUP;
 use yard_agent_shim::shim::message::FromShim;
 use yard_agent_sys as sys;
 use yard_core::agent::AssignmentId;
@@ -28,7 +28,7 @@ const CGROUP_PREFIX: &str = "ready-";
 
 /// A shim process, which may still be starting.
 #[derive(Debug)]
-pub(super) struct Process {
+pub(super) struct ShimProcess {
     pub(super) wire: Wire,
     pub(super) child: Child,
     /// Whether it was started as a standby shim.
@@ -38,8 +38,8 @@ pub(super) struct Process {
 /// A standby shim.
 #[derive(Debug)]
 struct StandbyShim {
-    process: Process,
-    group: Cgroup,
+    process: ShimProcess,
+    cgroup: Cgroup,
     /// Whether it has joined its cgroups.
     is_ready: bool,
 }
@@ -47,7 +47,7 @@ struct StandbyShim {
 impl StandbyShim {
     /// Reads the pending messages, to learn whether the shim is ready. An error means that the shim
     /// has exited, even if it was ready.
-    fn receive(&mut self) -> Result<(), WireError> {
+    fn poll_readiness(&mut self) -> Result<(), WireError> {
         loop {
             let messages = self.process.wire.receive::<FromShim>()?;
             if messages.is_empty() {
@@ -63,11 +63,11 @@ impl StandbyShim {
 pub(super) struct StandbyShims {
     program: PathBuf,
     cgroups: CgroupSupport,
-    waiting: Vec<StandbyShim>,
+    idle: Vec<StandbyShim>,
     /// The number of standby shims to maintain.
     target_len: usize,
     /// The earliest time at which another may be started.
-    next_start_ms: u64,
+    next_start_at_ms: u64,
     /// A counter that makes cgroup names unique.
     name_counter: u64,
     /// Discarded shims that must still be reaped, with their cgroups.
@@ -81,9 +81,9 @@ impl StandbyShims {
         StandbyShims {
             program: program.to_path_buf(),
             cgroups: cgroups.clone(),
-            waiting: Vec::new(),
-            target_len: standby_shims(),
-            next_start_ms: 0,
+            idle: Vec::new(),
+            target_len: standby_shim_count(),
+            next_start_at_ms: 0,
             name_counter: 0,
             exiting: Vec::new(),
         }
@@ -95,8 +95,8 @@ impl StandbyShims {
     }
 
     /// When the next standby shim is due to start, if one is missing.
-    pub(super) fn due_ms(&self) -> Option<u64> {
-        (self.waiting.len() < self.target_len).then_some(self.next_start_ms)
+    pub(super) fn start_due_at_ms(&self) -> Option<u64> {
+        (self.idle.len() < self.target_len).then_some(self.next_start_at_ms)
     }
 
     /// Reaps discarded shims, and starts a new one if it is due.
@@ -108,60 +108,65 @@ impl StandbyShims {
             cgroup.remove();
         }
         let now_ms = sys::boot_ms();
-        if self.due_ms().is_none_or(|at_ms| at_ms > now_ms) {
+        if self.start_due_at_ms().is_none_or(|at_ms| at_ms > now_ms) {
             return;
         }
         self.name_counter += 1;
         let cgroup_name = format!("{CGROUP_PREFIX}{}-{}", std::process::id(), self.name_counter);
-        match self.start(&cgroup_name) {
+        match self.start_standby(&cgroup_name) {
             Ok(standby) => {
-                self.waiting.push(standby);
-                self.next_start_ms = now_ms + START_DELAY_MS;
+                self.idle.push(standby);
+                self.next_start_at_ms = now_ms + START_DELAY_MS;
             }
             Err(error) => {
                 // Each job then starts its own shim, and reports the error if that fails too.
                 tracing::warn!(%error, "cannot start a standby shim");
-                self.cgroups.find(&cgroup_name).remove();
-                self.next_start_ms = now_ms + RETRY_DELAY_MS;
+                self.cgroups.cgroup_named(&cgroup_name).remove();
+                self.next_start_at_ms = now_ms + RETRY_DELAY_MS;
             }
         }
     }
 
-    fn start(&self, cgroup_name: &str) -> io::Result<StandbyShim> {
-        let cgroup = self.cgroups.group_v1(cgroup_name).map_err(io::Error::other)?;
-        let shims_cgroup = self.cgroups.find(GROUP);
+    fn start_standby(&self, cgroup_name: &str) -> io::Result<StandbyShim> {
+        let cgroup = self.cgroups.create_v1_cgroup(cgroup_name).map_err(io::Error::other)?;
+        let shims_cgroup = self.cgroups.cgroup_named(SHIMS_CGROUP);
         let was_standby = true;
-        let process = start(&self.program, cgroup.v1().chain(shims_cgroup.v2()), was_standby)?;
-        Ok(StandbyShim { process, group: cgroup, is_ready: false })
+        let process = spawn_shim(
+            &self.program,
+            cgroup.v1_directories().chain(shims_cgroup.v2_directory()),
+            was_standby,
+        )?;
+        Ok(StandbyShim { process, cgroup, is_ready: false })
     }
 
     /// Returns a shim process for an assignment: a ready standby shim, whose cgroups are renamed
     /// for the assignment, or else a new process.
-    pub(super) fn take(&mut self, id: AssignmentId) -> io::Result<Process> {
-        self.next_start_ms = self.next_start_ms.max(sys::boot_ms() + START_DELAY_MS);
-        let assignment_cgroup = self.cgroups.find(&tag(id));
-        while let Some(index) = self.next_ready() {
-            let StandbyShim { process, group: cgroup, .. } = self.waiting.remove(index);
+    pub(super) fn take_or_spawn(&mut self, id: AssignmentId) -> io::Result<ShimProcess> {
+        self.next_start_at_ms = self.next_start_at_ms.max(sys::boot_ms() + START_DELAY_MS);
+        let assignment_cgroup = self.cgroups.cgroup_named(&assignment_tag(id));
+        while let Some(index) = self.poll_for_ready_shim() {
+            let StandbyShim { process, cgroup, .. } = self.idle.remove(index);
             match cgroup.rename_v1(&assignment_cgroup) {
                 Ok(()) => return Ok(process),
                 Err(error) => self.discard(process, cgroup, &error),
             }
         }
-        let assignment_cgroup = self.cgroups.group_v1(&tag(id)).map_err(io::Error::other)?;
+        let assignment_cgroup =
+            self.cgroups.create_v1_cgroup(&assignment_tag(id)).map_err(io::Error::other)?;
         let was_standby = false;
-        start(&self.program, assignment_cgroup.v1(), was_standby)
+        spawn_shim(&self.program, assignment_cgroup.v1_directories(), was_standby)
     }
 
     /// The index of the first ready shim. Discards those that have exited.
-    fn next_ready(&mut self) -> Option<usize> {
+    fn poll_for_ready_shim(&mut self) -> Option<usize> {
         let mut index = 0;
-        while let Some(standby) = self.waiting.get_mut(index) {
-            if let Err(error) = standby.receive() {
-                let StandbyShim { process, group: cgroup, .. } = self.waiting.remove(index);
+        while let Some(standby) = self.idle.get_mut(index) {
+            if let Err(error) = standby.poll_readiness() {
+                let StandbyShim { process, cgroup, .. } = self.idle.remove(index);
                 self.discard(process, cgroup, &error);
                 continue;
             }
-            if self.waiting[index].is_ready {
+            if self.idle[index].is_ready {
                 return Some(index);
             }
             index += 1;
@@ -171,14 +176,21 @@ impl StandbyShims {
 
     /// Discards a shim that exited after it was taken, and removes its cgroups so that the next one
     /// can use their names.
-    pub(super) fn discard_taken(&mut self, process: Process, id: AssignmentId, error: &io::Error) {
-        let assignment_cgroup = self.cgroups.find(&tag(id));
-        assignment_cgroup.v1().for_each(|directory| drop(std::fs::remove_dir(directory)));
+    pub(super) fn discard_taken(
+        &mut self,
+        process: ShimProcess,
+        id: AssignmentId,
+        error: &io::Error,
+    ) {
+        let assignment_cgroup = self.cgroups.cgroup_named(&assignment_tag(id));
+        assignment_cgroup
+            .v1_directories()
+            .for_each(|directory| drop(std::fs::remove_dir(directory)));
         self.discard(process, assignment_cgroup, error);
     }
 
     /// Discards a shim. It exits when its connection is closed.
-    fn discard(&mut self, process: Process, cgroup: Cgroup, error: &dyn std::fmt::Display) {
+    fn discard(&mut self, process: ShimProcess, cgroup: Cgroup, error: &dyn std::fmt::Display) {
         tracing::warn!(%error, "lost a standby shim");
         self.exiting.push((process.child, cgroup));
     }
@@ -187,7 +199,7 @@ impl StandbyShims {
 impl Drop for StandbyShims {
     /// Kills the standby shims, which have no work to lose.
     fn drop(&mut self) {
-        let idle_shims = self.waiting.drain(..).map(|shim| (shim.process.child, shim.group));
+        let idle_shims = self.idle.drain(..).map(|shim| (shim.process.child, shim.cgroup));
         for (mut child, cgroup) in idle_shims.chain(self.exiting.drain(..)) {
             // These calls fail only if the process has already exited.
             let _ = child.kill();
@@ -198,11 +210,11 @@ impl Drop for StandbyShims {
 }
 
 /// Spawns a shim that joins these cgroups.
-fn start<'a>(
+fn spawn_shim<'a>(
     program: &Path,
     cgroup_directories: impl Iterator<Item = &'a PathBuf>,
     was_standby: bool,
-) -> io::Result<Process> {
+) -> io::Result<ShimProcess> {
     let (agent_socket, shim_socket) = UnixStream::pair()?;
     let child = Command::new(program)
         .arg("shim")
@@ -212,5 +224,5 @@ fn start<'a>(
         .stdin(Stdio::from(OwnedFd::from(shim_socket)))
         .stdout(Stdio::null())
         .spawn()?;
-    Ok(Process { wire: Wire::new(agent_socket)?, child, was_standby })
+    Ok(ShimProcess { wire: Wire::new(agent_socket)?, child, was_standby })
 }

@@ -6,7 +6,7 @@
 //! hangs, or if the agent or the node has twice stopped abruptly during its removal. A quarantined
 //! entry is reported, and is not touched again until an operator requests a retry.
 
-use crate::limits::{CONDITION_BYTES_MAX, SWEEP_HANG_MS, SWEEP_RETRY_MS};
+use crate::limits::{CONDITION_BYTES_MAX, SWEEP_HANG_TIMEOUT_MS, SWEEP_RETRY_DELAY_MS};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::rename;
@@ -20,7 +20,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
-use yard_agent_base::tree::{IN_PROGRESS_SUFFIX, QUARANTINE_SUFFIX, RETRY_SUFFIX, is_pending};
+use yard_agent_base::tree::{
+    IN_PROGRESS_SUFFIX, QUARANTINE_SUFFIX, RETRY_SUFFIX, is_pending_removal,
+};
 use yard_agent_sys::wall_ms;
 use yard_common::format_duration;
 
@@ -31,9 +33,9 @@ const LINE_BYTES_MAX: usize = 1_024;
 /// The reason given for entries that an earlier agent was removing, or had quarantined.
 const INTERRUPTED_REASON: &str = "the agent or the node stopped during its removal";
 /// The command, on the wakeup socket, to sweep new entries.
-const SWEEP: u8 = b'm';
+const SWEEP_COMMAND: u8 = b'm';
 /// The command to retry quarantined entries too.
-const RETRY_ALL: u8 = b'a';
+const RETRY_ALL_COMMAND: u8 = b'a';
 
 /// A report of job files that could not be removed.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -68,14 +70,14 @@ impl Sweeper {
         let supervisor = Supervisor {
             external_failures: external_failures.clone(),
             program,
-            trash: trash_directory,
+            trash_directory,
             status_tx,
             wake_rx,
             quarantined: BTreeMap::new(),
-            failed: BTreeMap::new(),
-            sweep_pending: true,
+            failed_entries: BTreeMap::new(),
+            is_sweep_pending: true,
             retry_at: None,
-            running: None,
+            sweep_process: None,
         };
         let builder = std::thread::Builder::new().name("yard-sweep".into());
         let thread = builder.spawn(move || supervisor.run())?;
@@ -83,12 +85,12 @@ impl Sweeper {
     }
 
     pub(super) fn notify_new_entry(&self) {
-        self.send_command(SWEEP);
+        self.send_command(SWEEP_COMMAND);
     }
 
     /// Also retries quarantined entries, at an operator's request.
     pub(super) fn retry_all(&self) {
-        self.send_command(RETRY_ALL);
+        self.send_command(RETRY_ALL_COMMAND);
     }
 
     /// Replaces the list of failed removals outside the trash, which are reported with the others.
@@ -101,7 +103,7 @@ impl Sweeper {
         if *external_failures != failures {
             *external_failures = failures;
             drop(external_failures);
-            self.send_command(SWEEP);
+            self.send_command(SWEEP_COMMAND);
         }
     }
 
@@ -126,10 +128,10 @@ struct SweepProcess {
     child: Child,
     stdout: ChildStdout,
     /// The incomplete last line of its output.
-    line: Vec<u8>,
+    partial_line: Vec<u8>,
     last_output_at: Instant,
     /// The entries that it could not remove, with the reasons.
-    failed: BTreeMap<String, String>,
+    failed_entries: BTreeMap<String, String>,
 }
 
 /// The state of the thread that starts and watches the sweep process.
@@ -137,34 +139,35 @@ struct SweepProcess {
 struct Supervisor {
     external_failures: ExternalFailures,
     program: PathBuf,
-    trash: PathBuf,
+    trash_directory: PathBuf,
     status_tx: watch::Sender<Option<CleanupFailure>>,
     wake_rx: UnixStream,
     /// The quarantined entries, with the reasons.
     quarantined: BTreeMap<String, String>,
     /// The entries that the last sweep could not remove, with the reasons.
-    failed: BTreeMap<String, String>,
+    failed_entries: BTreeMap<String, String>,
     /// Whether the trash may have new entries.
-    sweep_pending: bool,
+    is_sweep_pending: bool,
     /// When failed removals are retried.
     retry_at: Option<Instant>,
-    running: Option<SweepProcess>,
+    sweep_process: Option<SweepProcess>,
 }
 
 impl Supervisor {
     fn run(mut self) {
-        for name in self.marked(QUARANTINE_SUFFIX) {
+        for name in self.names_with_suffix(QUARANTINE_SUFFIX) {
             self.quarantined.insert(name, INTERRUPTED_REASON.into());
         }
         self.mark_interrupted();
-        self.quarantine(INTERRUPTED_REASON);
+        self.quarantine_in_progress(INTERRUPTED_REASON);
         loop {
-            if self.running.is_none() && (self.sweep_pending || self.retry_at.is_some_and(is_past))
+            if self.sweep_process.is_none()
+                && (self.is_sweep_pending || self.retry_at.is_some_and(is_past))
             {
                 self.start_sweep();
             }
-            self.publish();
-            if !self.wait() {
+            self.publish_status();
+            if !self.handle_next_event() {
                 return self.shut_down();
             }
         }
@@ -172,20 +175,20 @@ impl Supervisor {
 
     /// Starts the sweep process, if there is an entry to remove.
     fn start_sweep(&mut self) {
-        self.sweep_pending = false;
+        self.is_sweep_pending = false;
         self.retry_at = None;
-        let names: BTreeSet<String> = self.names().collect();
+        let names: BTreeSet<String> = self.entry_names().collect();
         // An operator may have removed quarantined entries manually.
         self.quarantined.retain(|name, _| names.contains(name));
         if !self.quarantined.is_empty() {
             self.schedule_retry();
         }
-        if !names.iter().any(|name| is_pending(name)) {
-            self.failed.clear();
+        if !names.iter().any(|name| is_pending_removal(name)) {
+            self.failed_entries.clear();
             return;
         }
         let mut command = Command::new(&self.program);
-        command.arg("sweep").arg(&self.trash).env_clear().current_dir("/");
+        command.arg("sweep").arg(&self.trash_directory).env_clear().current_dir("/");
         command.stdin(Stdio::null()).stdout(Stdio::piped());
         // Keep the agent's terminal signals, such as Ctrl-C, from reaching the sweep process.
         command.process_group(0);
@@ -195,12 +198,12 @@ impl Supervisor {
         });
         match spawn_result {
             Ok((child, stdout)) => {
-                self.running = Some(SweepProcess {
+                self.sweep_process = Some(SweepProcess {
                     child,
                     stdout,
-                    line: Vec::new(),
+                    partial_line: Vec::new(),
                     last_output_at: Instant::now(),
-                    failed: BTreeMap::new(),
+                    failed_entries: BTreeMap::new(),
                 });
             }
             Err(error) => {
@@ -211,14 +214,14 @@ impl Supervisor {
     }
 
     fn schedule_retry(&mut self) {
-        self.retry_at = Some(Instant::now() + Duration::from_millis(SWEEP_RETRY_MS));
+        self.retry_at = Some(Instant::now() + Duration::from_millis(SWEEP_RETRY_DELAY_MS));
     }
 
     /// Waits for the next event, and handles it. Returns false at shutdown.
-    fn wait(&mut self) -> bool {
-        let hang_timeout = Duration::from_millis(SWEEP_HANG_MS);
+    fn handle_next_event(&mut self) -> bool {
+        let hang_timeout = Duration::from_millis(SWEEP_HANG_TIMEOUT_MS);
         let wake_at = self
-            .running
+            .sweep_process
             .as_ref()
             .map(|process| process.last_output_at + hang_timeout)
             .or(self.retry_at);
@@ -229,7 +232,7 @@ impl Supervisor {
         });
         let mut fds = vec![PollFd::new(self.wake_rx.as_fd(), PollFlags::POLLIN)];
         fds.extend(
-            self.running
+            self.sweep_process
                 .iter()
                 .map(|process| PollFd::new(process.stdout.as_fd(), PollFlags::POLLIN)),
         );
@@ -245,7 +248,7 @@ impl Supervisor {
         let is_hung = |process: &SweepProcess| is_past(process.last_output_at + hang_timeout);
         if has_output {
             self.read_output();
-        } else if self.running.as_ref().is_some_and(is_hung) {
+        } else if self.sweep_process.as_ref().is_some_and(is_hung) {
             self.kill_hung_process();
         }
         !has_commands || self.read_commands()
@@ -257,8 +260,8 @@ impl Supervisor {
         match self.wake_rx.read(&mut commands) {
             Ok(0) => return false,
             Ok(count) => {
-                self.sweep_pending = true;
-                if commands[..count].contains(&RETRY_ALL) {
+                self.is_sweep_pending = true;
+                if commands[..count].contains(&RETRY_ALL_COMMAND) {
                     self.clear_quarantine();
                 }
             }
@@ -270,7 +273,7 @@ impl Supervisor {
 
     /// Reads the output of the sweep process, and handles its exit.
     fn read_output(&mut self) {
-        let Some(process) = &mut self.running else { return };
+        let Some(process) = &mut self.sweep_process else { return };
         let mut bytes = [0; 4_096];
         match process.stdout.read(&mut bytes) {
             Ok(0) => {}
@@ -278,12 +281,12 @@ impl Supervisor {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => return,
             Err(_) => {}
         }
-        let Some(mut process) = self.running.take() else { return };
-        self.failed = process.failed;
+        let Some(mut process) = self.sweep_process.take() else { return };
+        self.failed_entries = process.failed_entries;
         match process.child.wait() {
             Ok(status) if status.success() => {}
             Ok(status) if was_terminated(status) => {
-                self.unmark();
+                self.clear_in_progress_marks();
                 self.schedule_retry();
             }
             Ok(status) => self.on_process_failure(&format!("the cleanup process exited: {status}")),
@@ -291,17 +294,17 @@ impl Supervisor {
                 self.on_process_failure(&format!("cannot wait for the cleanup process: {error}"));
             }
         }
-        if !self.failed.is_empty() {
+        if !self.failed_entries.is_empty() {
             self.schedule_retry();
         }
     }
 
     /// Kills a hung sweep process. It may not exit if it is blocked in the kernel.
     fn kill_hung_process(&mut self) {
-        let Some(mut process) = self.running.take() else { return };
+        let Some(mut process) = self.sweep_process.take() else { return };
         let _ = process.child.kill();
-        self.failed = process.failed;
-        let limit = format_duration(SWEEP_HANG_MS);
+        self.failed_entries = process.failed_entries;
+        let limit = format_duration(SWEEP_HANG_TIMEOUT_MS);
         self.on_process_failure(&format!("its removal has hung for {limit}"));
         // Reap it on another thread, since the wait may block forever.
         let builder = std::thread::Builder::new().name("yard-sweep-end".into());
@@ -310,36 +313,39 @@ impl Supervisor {
 
     /// Quarantines the entry that the failed process was removing, and sweeps the rest again.
     fn on_process_failure(&mut self, reason: &str) {
-        let quarantined_count = self.quarantine(reason);
+        let quarantined_count = self.quarantine_in_progress(reason);
         if quarantined_count == 0 {
             // The process failed before its first entry, and an immediate retry would too.
             tracing::warn!(why = reason, "cannot remove leftover job files");
             self.schedule_retry();
         } else {
-            self.sweep_pending = true;
+            self.is_sweep_pending = true;
         }
     }
 
     /// Marks the entries whose removal was interrupted for the first time, so that they get one
     /// more try.
     fn mark_interrupted(&self) {
-        for name in self.marked(IN_PROGRESS_SUFFIX) {
+        for name in self.names_with_suffix(IN_PROGRESS_SUFFIX) {
             let unmarked = name.strip_suffix(IN_PROGRESS_SUFFIX).unwrap_or(&name);
             if !unmarked.ends_with(RETRY_SUFFIX) {
                 let _ = rename(
-                    self.trash.join(&name),
-                    self.trash.join(format!("{unmarked}{RETRY_SUFFIX}")),
+                    self.trash_directory.join(&name),
+                    self.trash_directory.join(format!("{unmarked}{RETRY_SUFFIX}")),
                 );
             }
         }
     }
 
     /// Quarantines the entries that are marked as in progress. Returns their number.
-    fn quarantine(&mut self, reason: &str) -> usize {
+    fn quarantine_in_progress(&mut self, reason: &str) -> usize {
         let mut count = 0;
-        for name in &self.marked(IN_PROGRESS_SUFFIX) {
-            let quarantined_name = format!("{}{QUARANTINE_SUFFIX}", stem(name));
-            if let Err(error) = rename(self.trash.join(name), self.trash.join(&quarantined_name)) {
+        for name in &self.names_with_suffix(IN_PROGRESS_SUFFIX) {
+            let quarantined_name = format!("{}{QUARANTINE_SUFFIX}", name_without_suffixes(name));
+            if let Err(error) = rename(
+                self.trash_directory.join(name),
+                self.trash_directory.join(&quarantined_name),
+            ) {
                 tracing::warn!(
                     %error,
                     name,
@@ -359,43 +365,50 @@ impl Supervisor {
     }
 
     /// Clears the in-progress marks, so that those entries are swept normally.
-    fn unmark(&self) {
-        for name in self.marked(IN_PROGRESS_SUFFIX) {
-            let _ = rename(self.trash.join(&name), self.trash.join(stem(&name)));
+    fn clear_in_progress_marks(&self) {
+        for name in self.names_with_suffix(IN_PROGRESS_SUFFIX) {
+            let _ = rename(
+                self.trash_directory.join(&name),
+                self.trash_directory.join(name_without_suffixes(&name)),
+            );
         }
     }
 
     /// Returns the quarantined entries to the normal sweep.
     fn clear_quarantine(&mut self) {
         self.quarantined.clear();
-        for name in self.marked(QUARANTINE_SUFFIX) {
-            let _ = rename(self.trash.join(&name), self.trash.join(stem(&name)));
+        for name in self.names_with_suffix(QUARANTINE_SUFFIX) {
+            let _ = rename(
+                self.trash_directory.join(&name),
+                self.trash_directory.join(name_without_suffixes(&name)),
+            );
         }
     }
 
     /// The names of the entries in the trash. Only the agent creates them, so they are UTF-8.
-    fn names(&self) -> impl Iterator<Item = String> + use<> {
-        let entries = std::fs::read_dir(&self.trash).into_iter().flatten().flatten();
+    fn entry_names(&self) -> impl Iterator<Item = String> + use<> {
+        let entries = std::fs::read_dir(&self.trash_directory).into_iter().flatten().flatten();
         entries.filter_map(|entry| entry.file_name().into_string().ok())
     }
 
     /// The names of the entries that have this suffix.
-    fn marked(&self, suffix: &str) -> Vec<String> {
-        self.names().filter(|name| name.ends_with(suffix)).collect()
+    fn names_with_suffix(&self, suffix: &str) -> Vec<String> {
+        self.entry_names().filter(|name| name.ends_with(suffix)).collect()
     }
 
     /// Publishes the failed removals, if the report has changed.
-    fn publish(&self) {
+    fn publish_status(&self) {
         let external_failures =
             self.external_failures.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let failures = external_failures.iter().chain(&self.quarantined).chain(&self.failed);
+        let failures =
+            external_failures.iter().chain(&self.quarantined).chain(&self.failed_entries);
         let reason = failures.clone().next().map(|(name, reason)| {
             let others_note = match failures.count() {
                 1 => String::new(),
                 count => format!("; and {} more in that directory", count - 1),
             };
             // `join` leaves the absolute path of an external failure unchanged.
-            let path = self.trash.join(name);
+            let path = self.trash_directory.join(name);
             let message = format!(
                 "cannot remove leftover job files in {}: {reason}{others_note}",
                 path.display()
@@ -416,7 +429,7 @@ impl Supervisor {
     /// Kills the sweep process at shutdown, and clears its in-progress mark so that the next agent
     /// sweeps that entry normally. If the process does not exit in time, the entry keeps its mark.
     fn shut_down(mut self) {
-        let Some(mut process) = self.running.take() else { return };
+        let Some(mut process) = self.sweep_process.take() else { return };
         let _ = process.child.kill();
         let deadline = Instant::now() + EXIT_TIMEOUT;
         while matches!(process.child.try_wait(), Ok(None)) {
@@ -425,7 +438,7 @@ impl Supervisor {
             }
             std::thread::sleep(Duration::from_millis(1));
         }
-        self.unmark();
+        self.clear_in_progress_marks();
     }
 }
 
@@ -436,20 +449,21 @@ impl SweepProcess {
         self.last_output_at = Instant::now();
         for byte in bytes {
             if *byte != b'\n' {
-                self.line.push(*byte);
-                self.line.truncate(LINE_BYTES_MAX);
+                self.partial_line.push(*byte);
+                self.partial_line.truncate(LINE_BYTES_MAX);
                 continue;
             }
-            let line = String::from_utf8_lossy(&std::mem::take(&mut self.line)).into_owned();
+            let line =
+                String::from_utf8_lossy(&std::mem::take(&mut self.partial_line)).into_owned();
             if let Some((name, reason)) = line.split_once(' ') {
-                self.failed.insert(name.into(), reason.into());
+                self.failed_entries.insert(name.into(), reason.into());
             }
         }
     }
 }
 
 /// An entry's name without its state suffixes.
-fn stem(name: &str) -> &str {
+fn name_without_suffixes(name: &str) -> &str {
     let name = name
         .strip_suffix(IN_PROGRESS_SUFFIX)
         .or_else(|| name.strip_suffix(QUARANTINE_SUFFIX))
@@ -476,7 +490,7 @@ mod tests {
 
     /// A fake sweep program. The name of a file in an entry selects its behavior: see the constants
     /// below. The script also checks that it has its own process group.
-    const SCRIPT: &str = "#!/bin/sh
+    const FAKE_SWEEP_SCRIPT: &str = "#!/bin/sh
 read -r _ _ _ _ group _ </proc/$$/stat
 [ $group = $$ ] || exit 1
 cd \"$2\" || exit 1
@@ -514,7 +528,7 @@ done
         fn new() -> Fixture {
             let fixture = Fixture { root: tempfile::tempdir().unwrap() };
             fs::create_dir(fixture.trash()).unwrap();
-            fs::write(fixture.program(), SCRIPT).unwrap();
+            fs::write(fixture.program(), FAKE_SWEEP_SCRIPT).unwrap();
             fs::set_permissions(fixture.program(), fs::Permissions::from_mode(0o755)).unwrap();
             fixture
         }
@@ -535,7 +549,7 @@ done
             rename(new_entry, self.trash().join(name)).unwrap();
         }
 
-        fn names(&self) -> Vec<String> {
+        fn entry_names(&self) -> Vec<String> {
             let names = fs::read_dir(self.trash()).unwrap().flatten();
             let mut names: Vec<_> =
                 names.map(|entry| entry.file_name().into_string().unwrap()).collect();
@@ -544,18 +558,18 @@ done
         }
 
         /// Starts a sweeper, as a new agent would.
-        fn start(&self) -> (Sweeper, watch::Receiver<Option<CleanupFailure>>) {
+        fn start_sweeper(&self) -> (Sweeper, watch::Receiver<Option<CleanupFailure>>) {
             let (status_tx, status_rx) = watch::channel(None);
             (Sweeper::start(self.program(), self.trash(), status_tx).unwrap(), status_rx)
         }
 
         fn wait_for_entries(&self, expected_names: &[&str]) {
             let deadline = Instant::now() + Duration::from_secs(30);
-            while self.names() != expected_names {
+            while self.entry_names() != expected_names {
                 assert!(
                     Instant::now() < deadline,
                     "{:?}, and not {expected_names:?}",
-                    self.names()
+                    self.entry_names()
                 );
                 std::thread::sleep(Duration::from_millis(2));
             }
@@ -580,13 +594,13 @@ done
         let fixture = Fixture::new();
         fixture.add_entry("1", CRASH_TRIGGER);
         fixture.add_entry("2", PLAIN_FILE);
-        let (sweeper, mut status_rx) = fixture.start();
+        let (sweeper, mut status_rx) = fixture.start_sweeper();
         fixture.wait_for_entries(&["1.aside"]);
         wait_for_report(&mut status_rx, |reason| {
             reason.contains("trash/1.aside") && reason.contains("signal: 9")
         });
         drop(sweeper);
-        let (sweeper, mut status_rx) = fixture.start();
+        let (sweeper, mut status_rx) = fixture.start_sweeper();
         fixture.add_entry("3", PLAIN_FILE);
         sweeper.notify_new_entry();
         fixture.wait_for_entries(&["1.aside"]);
@@ -604,7 +618,7 @@ done
     fn an_entry_whose_removal_is_interrupted_twice_is_quarantined() {
         let fixture = Fixture::new();
         fixture.add_entry("1.now", HANG_TRIGGER);
-        let (sweeper, status_rx) = fixture.start();
+        let (sweeper, status_rx) = fixture.start_sweeper();
         fixture.wait_for_entries(&["1.again.now"]);
         assert_eq!(*status_rx.borrow(), None);
         drop(sweeper);
@@ -612,7 +626,7 @@ done
         fixture.add_entry("2.now", PLAIN_FILE);
         fixture.add_entry("3.again.now", PLAIN_FILE);
         fs::remove_dir_all(fixture.trash().join("1")).unwrap();
-        let (_sweeper, mut status_rx) = fixture.start();
+        let (_sweeper, mut status_rx) = fixture.start_sweeper();
         fixture.wait_for_entries(&["3.aside"]);
         wait_for_report(&mut status_rx, |reason| reason.contains(INTERRUPTED_REASON));
     }
@@ -621,7 +635,7 @@ done
     fn a_terminated_sweep_quarantines_nothing() {
         let fixture = Fixture::new();
         fixture.add_entry("1", SIGTERM_TRIGGER);
-        let (_sweeper, status_rx) = fixture.start();
+        let (_sweeper, status_rx) = fixture.start_sweeper();
         let deadline = Instant::now() + Duration::from_secs(30);
         while !fixture.root.path().join(TERMINATED_FLAG).exists() {
             assert!(Instant::now() < deadline, "the sweep has not started");
@@ -635,7 +649,7 @@ done
     fn a_manually_removed_entry_is_no_longer_reported() {
         let fixture = Fixture::new();
         fixture.add_entry("1.aside", PLAIN_FILE);
-        let (sweeper, mut status_rx) = fixture.start();
+        let (sweeper, mut status_rx) = fixture.start_sweeper();
         wait_for_report(&mut status_rx, |reason| reason.contains("trash/1.aside"));
         fs::remove_dir_all(fixture.trash().join("1.aside")).unwrap();
         sweeper.notify_new_entry();
@@ -646,10 +660,10 @@ done
     fn a_shutdown_leaves_unfinished_entries_for_the_next_agent() {
         let fixture = Fixture::new();
         fixture.add_entry("1", HANG_TRIGGER);
-        let (sweeper, _status_rx) = fixture.start();
+        let (sweeper, _status_rx) = fixture.start_sweeper();
         fixture.wait_for_entries(&["1.now"]);
         drop(sweeper);
-        assert_eq!(fixture.names(), ["1"]);
+        assert_eq!(fixture.entry_names(), ["1"]);
     }
 
     #[test]
@@ -657,7 +671,7 @@ done
         let fixture = Fixture::new();
         fixture.add_entry("1", FAILURE_TRIGGER);
         fixture.add_entry("2", PLAIN_FILE);
-        let (_sweeper, mut status_rx) = fixture.start();
+        let (_sweeper, mut status_rx) = fixture.start_sweeper();
         fixture.wait_for_entries(&["1"]);
         wait_for_report(&mut status_rx, |reason| reason.ends_with("trash/1: it is kept"));
     }

@@ -58,16 +58,16 @@ pub(super) enum ProbeError {
 
 /// A client of this node's NFS server, which reuses its connection.
 #[derive(Debug)]
-pub(super) struct Client {
+pub(super) struct NfsClient {
     port: u16,
     stream: Option<TcpStream>,
     /// The RPC transaction id of the last request.
     last_xid: u32,
 }
 
-impl Client {
-    pub(super) fn new(port: u16) -> Client {
-        Client { port, stream: None, last_xid: 0 }
+impl NfsClient {
+    pub(super) fn new(port: u16) -> NfsClient {
+        NfsClient { port, stream: None, last_xid: 0 }
     }
 
     /// Checks that the server has an export, and returns its disk space.
@@ -78,7 +78,7 @@ impl Client {
         // Retry once on a stale connection: the server closes idle ones, and may have restarted.
         for _ in 0..2 {
             let was_open = self.stream.is_some();
-            match timeout(REPLY_TIMEOUT, self.exchange(export_name)).await {
+            match timeout(REPLY_TIMEOUT, self.request_disk_space(export_name)).await {
                 Ok(Ok(reply)) => return parse_reply(&reply).ok_or(ProbeError::NoSuchExport),
                 Ok(Err(_)) if was_open => self.stream = None,
                 Ok(Err(_)) | Err(_) => break,
@@ -89,7 +89,7 @@ impl Client {
     }
 
     /// Sends the request for an export, and returns the reply without its record markers.
-    async fn exchange(&mut self, export_name: &str) -> io::Result<Vec<u8>> {
+    async fn request_disk_space(&mut self, export_name: &str) -> io::Result<Vec<u8>> {
         let stream = match &mut self.stream {
             Some(stream) => stream,
             empty_slot => empty_slot.insert(connect(self.port).await?),
@@ -201,7 +201,7 @@ fn parse_reply(reply: &[u8]) -> Option<DiskSpace> {
     let mut next_u64 = || Some(u64::from(next_word()?) << 32 | u64::from(next_word()?));
     let free_bytes = next_u64()?;
     let total_bytes = next_u64()?;
-    Some(DiskSpace { bytes: total_bytes, free_bytes })
+    Some(DiskSpace { total_bytes, free_bytes })
 }
 
 #[cfg(test)]
@@ -225,7 +225,7 @@ mod tests {
         // A bitmap of two words, and the values, each with its high word first.
         let attributes = [2, 0, SPACE_ATTRIBUTES, SPACE_VALUES_BYTES, 1, 5, 2, 9];
         let reply = encode(&[&rpc_header[..], &compound, &attributes].concat());
-        let space = DiskSpace { bytes: 2 << 32 | 9, free_bytes: 1 << 32 | 5 };
+        let space = DiskSpace { total_bytes: 2 << 32 | 9, free_bytes: 1 << 32 | 5 };
         assert_eq!(parse_reply(&reply), Some(space));
         assert_eq!(parse_reply(&reply[..reply.len() - 4]), None, "truncated");
         let failed_lookup = [NFS_NO_ENTRY, EMPTY, 2, OP_PUTROOTFH, NFS_OK, OP_LOOKUP, NFS_NO_ENTRY];

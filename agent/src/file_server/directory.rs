@@ -43,7 +43,7 @@ const SYSTEM_TREES: [&str; 14] = [
     "/var/lib/yard",
 ];
 /// Directories that must not be served, although their subdirectories may be.
-const SHARED_DIRS: [&str; 7] =
+const SYSTEM_DIRS: [&str; 7] =
     ["/tmp", "/var", "/var/cache", "/var/lib", "/var/log", "/var/spool", "/var/tmp"];
 
 /// Prepares a directory for serving. A missing directory is created with mode 1777, so that every
@@ -56,22 +56,22 @@ pub(crate) fn prepare_for_export(directory: &Path, data_dir: &Path) -> Result<()
     if !geteuid().is_root() {
         return Err("the agent must run as root to serve files".into());
     }
-    check_not_system(directory, data_dir)?;
+    check_not_system_directory(directory, data_dir)?;
     check_ancestors(directory)?;
-    create_if_missing(directory).map_err(io_message("make", directory))?;
+    create_if_missing(directory).map_err(io_error_formatter("make", directory))?;
     let marker_path = directory.join(MARKER_FILE);
     // `create_new` follows no symlink. An existing entry of any type counts as the marker.
     match OpenOptions::new().write(true).create_new(true).mode(0o444).open(&marker_path) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
-            Err(io_message("write to", directory)(error))
+            Err(io_error_formatter("write to", directory)(error))
         }
         _ => Ok(()),
     }
 }
 
 /// Checks that a directory is still the one that [`prepare_for_export`] prepared.
-pub(crate) fn check(directory: &Path, data_dir: &Path) -> Result<(), String> {
-    check_not_system(directory, data_dir)?;
+pub(crate) fn check_prepared(directory: &Path, data_dir: &Path) -> Result<(), String> {
+    check_not_system_directory(directory, data_dir)?;
     check_ancestors(directory)?;
     let display_path = directory.display();
     match fs::symlink_metadata(directory.join(MARKER_FILE)) {
@@ -101,8 +101,8 @@ pub(super) async fn check_with_timeout(
         let owned_directory = directory.to_path_buf();
         let data_dir = data_dir.to_path_buf();
         let run_check = move || {
-            let result =
-                check(&owned_directory, &data_dir).and_then(|()| disk_space(&owned_directory));
+            let result = check_prepared(&owned_directory, &data_dir)
+                .and_then(|()| read_disk_space(&owned_directory));
             with_pending_checks(|pending| pending.remove(&owned_directory));
             // The caller may have timed out.
             let _ = result_tx.send(result);
@@ -125,19 +125,20 @@ fn with_pending_checks<T>(action: impl FnOnce(&mut BTreeSet<PathBuf>) -> T) -> T
     action(&mut PENDING.lock().unwrap_or_else(PoisonError::into_inner))
 }
 
-fn disk_space(directory: &Path) -> Result<DiskSpace, String> {
-    let stats = statvfs(directory).map_err(|errno| io_message("read", directory)(errno.into()))?;
+fn read_disk_space(directory: &Path) -> Result<DiskSpace, String> {
+    let stats =
+        statvfs(directory).map_err(|errno| io_error_formatter("read", directory)(errno.into()))?;
     let to_bytes = |blocks: u64| blocks.saturating_mul(stats.fragment_size());
     Ok(DiskSpace {
-        bytes: to_bytes(stats.blocks()),
+        total_bytes: to_bytes(stats.blocks()),
         free_bytes: to_bytes(stats.blocks_available()),
     })
 }
 
-fn check_not_system(directory: &Path, data_dir: &Path) -> Result<(), String> {
+fn check_not_system_directory(directory: &Path, data_dir: &Path) -> Result<(), String> {
     let overlaps = |path: &Path| path.starts_with(directory) || directory.starts_with(path);
     let is_system = directory.parent().is_none()
-        || SHARED_DIRS.iter().any(|path| directory == Path::new(path))
+        || SYSTEM_DIRS.iter().any(|path| directory == Path::new(path))
         || SYSTEM_TREES.iter().any(|path| directory.starts_with(path));
     if is_system || overlaps(data_dir) {
         return Err(format!(
@@ -158,7 +159,7 @@ fn check_ancestors(directory: &Path) -> Result<(), String> {
         let metadata = match fs::symlink_metadata(component) {
             Ok(metadata) => metadata,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-            Err(error) => return Err(io_message("read", component)(error)),
+            Err(error) => return Err(io_error_formatter("read", component)(error)),
         };
         if metadata.is_symlink() {
             return Err(format!("{display_path} is a symlink: specify its target directory"));
@@ -193,7 +194,7 @@ fn create_if_missing(directory: &Path) -> io::Result<()> {
 }
 
 /// Returns a function that formats an I/O error as `cannot ACTION PATH: ERROR`.
-fn io_message(action: &'static str, path: &Path) -> impl Fn(io::Error) -> String {
+fn io_error_formatter(action: &'static str, path: &Path) -> impl Fn(io::Error) -> String {
     let path = path.to_path_buf();
     move |error| format!("cannot {action} {}: {error}", path.display())
 }
@@ -213,11 +214,11 @@ mod tests {
         prepare_for_export(&served_dir, data_dir).unwrap();
         assert_eq!(fs::metadata(&served_dir).unwrap().mode() & 0o7777, 0o1777);
         assert_eq!(fs::metadata(served_dir.parent().unwrap()).unwrap().mode() & 0o7777, 0o755);
-        assert_eq!(check(&served_dir, data_dir), Ok(()));
+        assert_eq!(check_prepared(&served_dir, data_dir), Ok(()));
         fs::remove_file(served_dir.join(MARKER_FILE)).unwrap();
-        assert!(check(&served_dir, data_dir).unwrap_err().contains("is its disk mounted"));
+        assert!(check_prepared(&served_dir, data_dir).unwrap_err().contains("is its disk mounted"));
         fs::remove_dir(&served_dir).unwrap();
-        assert!(check(&served_dir, data_dir).unwrap_err().contains("does not exist"));
+        assert!(check_prepared(&served_dir, data_dir).unwrap_err().contains("does not exist"));
         assert!(!served_dir.exists());
         // An existing directory keeps its mode.
         DirBuilder::new().mode(0o750).create(&served_dir).unwrap();

@@ -20,12 +20,12 @@ mod server;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use directory::{check, prepare_for_export};
-pub(crate) use server::kill;
+pub(crate) use directory::{check_prepared, prepare_for_export};
+pub(crate) use server::kill_server;
 
-use client::{Client, ProbeError};
+use client::{NfsClient, ProbeError};
 use nix::unistd::geteuid;
-use server::{Server, exit_reason, export_failure_reason, find_program};
+use server::{NfsServer, exit_reason, export_failure_reason, find_program};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::process::Child;
@@ -73,7 +73,7 @@ pub(crate) struct DesiredExports {
 #[derive(Debug)]
 pub(crate) struct FileServer {
     /// The desired exports; `None` until the leader first sends them.
-    pub(crate) desired: watch::Sender<Option<DesiredExports>>,
+    pub(crate) desired_tx: watch::Sender<Option<DesiredExports>>,
     /// The status of each export.
     pub(crate) status_rx: watch::Receiver<Vec<v1::ServedDirectory>>,
 }
@@ -81,22 +81,22 @@ pub(crate) struct FileServer {
 impl FileServer {
     /// Whether `directory` is one of the desired exports.
     pub(crate) fn serves(&self, directory: &str) -> bool {
-        let desired = self.desired.borrow();
+        let desired = self.desired_tx.borrow();
         let mut exports = desired.iter().flat_map(|desired| &desired.exports);
         exports.any(|export| *export.directory == *directory)
     }
 
     /// Whether the node has desired exports, or has not received them from the leader yet.
-    pub(crate) fn may_serve(&self) -> bool {
-        self.desired.borrow().as_ref().is_none_or(|desired| !desired.exports.is_empty())
+    pub(crate) fn may_have_exports(&self) -> bool {
+        self.desired_tx.borrow().as_ref().is_none_or(|desired| !desired.exports.is_empty())
     }
 
     /// Whether the node has desired exports, and so stores users' data. Until the leader sends
     /// them, a server configuration left by a previous agent counts as having exports.
-    pub(crate) fn may_have_data(&self, paths: &Paths) -> bool {
-        match &*self.desired.borrow() {
+    pub(crate) fn may_store_volume_data(&self, paths: &Paths) -> bool {
+        match &*self.desired_tx.borrow() {
             Some(desired) => !desired.exports.is_empty(),
-            None => !Server::new(paths, CgroupSupport::none()).settings().is_empty(),
+            None => !NfsServer::new(paths, CgroupSupport::none()).read_config().is_empty(),
         }
     }
 
@@ -106,7 +106,11 @@ impl FileServer {
     ///
     /// # Errors
     /// A message, if the directory is served but was replaced or does not respond.
-    pub(crate) async fn check(&self, directory: &str, data_dir: &Path) -> Result<(), String> {
+    pub(crate) async fn check_directory(
+        &self,
+        directory: &str,
+        data_dir: &Path,
+    ) -> Result<(), String> {
         if !self.serves(directory) {
             return Ok(());
         }
@@ -117,7 +121,7 @@ impl FileServer {
 /// The size of a file system and its free space.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct DiskSpace {
-    bytes: u64,
+    total_bytes: u64,
     free_bytes: u64,
 }
 
@@ -143,13 +147,13 @@ pub(crate) fn detect_capability(peer_port: &Result<u16, String>) -> Capability {
     let port = port_result.as_ref().ok().filter(|port| **port > 0);
     Capability {
         name: capability::SERVE.into(),
-        found: port.map(u16::to_string).unwrap_or_default().into(),
-        lacks: port_result.err().map(Into::into),
+        details: port.map(u16::to_string).unwrap_or_default().into(),
+        unavailable_reason: port_result.err().map(Into::into),
     }
 }
 
 /// Returns a health condition for each export that has a problem and is not merely starting.
-pub(crate) fn conditions(
+pub(crate) fn health_conditions(
     statuses: &[v1::ServedDirectory],
 ) -> impl Iterator<Item = v1::HealthCondition> {
     let kind = ConditionKind::Volume;
@@ -157,7 +161,7 @@ pub(crate) fn conditions(
         statuses.iter().filter(|status| !status.problem.is_empty() && !status.starts);
     failed_exports.map(move |status| v1::HealthCondition {
         kind: v1::ConditionKind::from(kind).into(),
-        bars: v1::Bars::from(kind.bars()).into(),
+        bars: v1::Bars::from(kind.block_scope()).into(),
         since_wall_ms: status.since_wall_ms,
         why: format!("{} is not served to other nodes: {}", status.directory, status.problem),
         ..v1::HealthCondition::default()
@@ -166,15 +170,15 @@ pub(crate) fn conditions(
 
 /// Supervises the NFS server, and keeps its exports equal to the desired ones.
 pub(crate) struct Supervisor {
-    server: Server,
+    server: NfsServer,
     /// The agent's data directory.
     data_dir: PathBuf,
     /// The NFS port; 0 if no server is needed, or if `port_error` is set.
     port: u16,
     /// Why the server has no port, if it has none.
     port_error: Option<String>,
-    client: Client,
-    wanted: watch::Receiver<Option<DesiredExports>>,
+    client: NfsClient,
+    desired_rx: watch::Receiver<Option<DesiredExports>>,
     status_tx: watch::Sender<Vec<v1::ServedDirectory>>,
     /// The desired exports as of the last reconciliation.
     exports: Vec<Export>,
@@ -184,7 +188,7 @@ pub(crate) struct Supervisor {
     /// Why the server last exited or failed to start.
     last_failure: Option<String>,
     /// The delays between restarts of the server.
-    backoff: Backoff,
+    restart_backoff: Backoff,
     /// The earliest time at which the server may be restarted.
     restart_at: Instant,
     /// When the server last read its configuration.
@@ -242,18 +246,18 @@ impl Supervisor {
         let now = Instant::now();
         let port_number = port_result.as_ref().copied().unwrap_or(0);
         Supervisor {
-            server: Server::new(paths, cgroups),
+            server: NfsServer::new(paths, cgroups),
             data_dir: paths.root().into(),
             port: port_number,
             port_error: port_result.err(),
-            client: Client::new(port_number),
-            wanted: desired_rx,
+            client: NfsClient::new(port_number),
+            desired_rx,
             status_tx,
             exports: Vec::new(),
             changed_at: now,
             server_process: ServerProcess::Stopped,
             last_failure: None,
-            backoff: Backoff::new(RESTART_DELAY_MS_MIN, RESTART_DELAY_MS_MAX),
+            restart_backoff: Backoff::new(RESTART_DELAY_MS_MIN, RESTART_DELAY_MS_MAX),
             restart_at: now,
             reloaded_at: now,
             is_restart_pending: false,
@@ -264,7 +268,7 @@ impl Supervisor {
     pub(crate) async fn run(mut self, stop: CancellationToken) {
         let mut delay = FIRST_CHECK_DELAY;
         loop {
-            let desired = self.wanted.borrow_and_update().clone();
+            let desired = self.desired_rx.borrow_and_update().clone();
             delay = match desired {
                 None => IDLE_INTERVAL,
                 Some(desired) if desired.exports.is_empty() => {
@@ -291,7 +295,7 @@ impl Supervisor {
             };
             tokio::select! {
                 () = stop.cancelled() => return,
-                change_result = self.wanted.changed() => {
+                change_result = self.desired_rx.changed() => {
                     if change_result.is_err() {
                         return;
                     }
@@ -311,12 +315,12 @@ impl Supervisor {
         tracing::warn!(why = reason, "the file server is not running");
         // A server that ran for a while is restarted quickly again.
         if self.restart_at.elapsed() > CHECK_INTERVAL {
-            self.backoff.reset();
+            self.restart_backoff.reset();
         }
         self.server_process = ServerProcess::Stopped;
         self.last_failure = Some(reason);
         self.is_restart_pending = true;
-        self.restart_at = Instant::now() + self.backoff.next(rand::random());
+        self.restart_at = Instant::now() + self.restart_backoff.next_delay(rand::random());
     }
 
     /// Stops the server, and forgets all exports.
@@ -346,9 +350,9 @@ impl Supervisor {
             self.exports.clone_from(&desired.exports);
             self.changed_at = Instant::now();
         }
-        let pid = self.server.find();
+        let pid = self.server.find_pid();
         if let (ServerProcess::Stopped, Some(pid)) = (&self.server_process, pid) {
-            let start_time = process::stat(pid).map_or(0, |stat| stat.started);
+            let start_time = process::stat(pid).map_or(0, |stat| stat.start_ticks);
             self.server_process = ServerProcess::Adopted { pid, start_time };
             self.last_failure = None;
         }
@@ -365,7 +369,7 @@ impl Supervisor {
             .exports
             .iter()
             .zip(&states)
-            .map(|(export, state)| self.describe(export, state))
+            .map(|(export, state)| self.export_status(export, state))
             .collect();
         let is_settled = statuses.iter().all(|status| !status.starts);
         self.publish(statuses);
@@ -402,16 +406,17 @@ impl Supervisor {
         states: &[ExportState],
         pid: Option<i32>,
     ) -> std::io::Result<()> {
-        let old_config = self.server.settings();
-        if pid.is_some() && !old_config.contains(&config::port(self.port)) {
+        let old_config = self.server.read_config();
+        if pid.is_some() && !old_config.contains(&config::port_line(self.port)) {
             // A running server cannot change its port.
             self.stop_server().await;
         }
         let pid = pid.filter(|_| !matches!(self.server_process, ServerProcess::Stopped));
         // A failed check never removes an export from a running server: clients would lose their
         // open files.
-        let is_configured =
-            |export: &Export| pid.is_some() && old_config.contains(&config::name(&export.name));
+        let is_configured = |export: &Export| {
+            pid.is_some() && old_config.contains(&config::export_name_line(&export.name))
+        };
         let servable: Vec<&Export> = desired
             .exports
             .iter()
@@ -422,8 +427,8 @@ impl Supervisor {
             .map(|(export, _)| export)
             .collect();
         let new_config =
-            config::settings(&servable, &desired.clients, self.server.state_dir(), self.port);
-        let has_config_changed = self.server.write_settings(&new_config)?;
+            config::generate(&servable, &desired.clients, self.server.state_dir(), self.port);
+        let has_config_changed = self.server.write_config(&new_config)?;
         self.server.rotate_log();
         let now = Instant::now();
         // Retry rejected exports: another file system may have been mounted there.
@@ -454,13 +459,15 @@ impl Supervisor {
         Ok(())
     }
 
-    fn describe(&self, export: &Export, state: &ExportState) -> v1::ServedDirectory {
+    fn export_status(&self, export: &Export, state: &ExportState) -> v1::ServedDirectory {
         let is_starting = matches!(state, ExportState::Pending(_))
             && self.last_failure.is_none()
             && self.changed_at.elapsed() < START_TIMEOUT;
         let (problem, space) = match state {
             ExportState::Served(space)
-                if space.bytes > 0 && space.free_bytes < FREE_BYTES_MIN && !export.read_only =>
+                if space.total_bytes > 0
+                    && space.free_bytes < FREE_BYTES_MIN
+                    && !export.read_only =>
             {
                 ("its disk is full".to_string(), *space)
             }
@@ -484,7 +491,7 @@ impl Supervisor {
             problem,
             starts: is_starting,
             since_wall_ms: wall_ms(),
-            bytes: space.bytes,
+            bytes: space.total_bytes,
             free_bytes: space.free_bytes,
         }
     }

@@ -12,10 +12,10 @@ use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep};
-use yard_agent_base::cgroup::{CgroupSupport, GroupLimits};
+use yard_agent_base::cgroup::{CgroupLimits, CgroupSupport};
 use yard_agent_base::paths::Paths;
 use yard_agent_base::process;
-use yard_agent_base::search_path::paths;
+use yard_agent_base::search_path::candidate_paths;
 
 /// The `PATH` in which the server program is searched for, and with which it runs.
 const SEARCH_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
@@ -38,7 +38,8 @@ const LOG_BYTES_MAX: u64 = 1 << 20;
 
 /// Returns the path of the server program, or the packages to install.
 pub(super) fn find_program() -> Result<String, &'static str> {
-    let program = paths(PROGRAM, SEARCH_PATH).into_iter().find(|path| Path::new(path).is_file());
+    let program =
+        candidate_paths(PROGRAM, SEARCH_PATH).into_iter().find(|path| Path::new(path).is_file());
     let has_module =
         LIBRARY_DIRS.iter().any(|library_dir| Path::new(library_dir).join(VFS_MODULE).is_file());
     match program.filter(|_| has_module) {
@@ -49,14 +50,14 @@ pub(super) fn find_program() -> Result<String, &'static str> {
 
 /// Controls the NFS server of one data directory. The process may or may not be running.
 #[derive(Debug)]
-pub(super) struct Server {
+pub(super) struct NfsServer {
     state_dir: PathBuf,
     cgroups: CgroupSupport,
 }
 
-impl Server {
-    pub(super) fn new(paths: &Paths, cgroups: CgroupSupport) -> Server {
-        Server { state_dir: paths.file_server(), cgroups }
+impl NfsServer {
+    pub(super) fn new(paths: &Paths, cgroups: CgroupSupport) -> NfsServer {
+        NfsServer { state_dir: paths.file_server(), cgroups }
     }
 
     /// The directory with the server's configuration, log and lock recovery records.
@@ -64,13 +65,13 @@ impl Server {
         &self.state_dir
     }
 
-    fn file(&self, name: &str) -> PathBuf {
+    fn state_file(&self, name: &str) -> PathBuf {
         self.state_dir.join(name)
     }
 
     /// Returns the pid of the server, if it is running.
-    pub(super) fn find(&self) -> Option<i32> {
-        let file = File::options().read(true).write(true).open(self.file("pid")).ok()?;
+    pub(super) fn find_pid(&self) -> Option<i32> {
+        let file = File::options().read(true).write(true).open(self.state_file("pid")).ok()?;
         let mut lock = libc::flock {
             l_type: i16::try_from(libc::F_WRLCK).ok()?,
             l_whence: i16::try_from(libc::SEEK_SET).ok()?,
@@ -83,14 +84,14 @@ impl Server {
     }
 
     /// The configuration that was last written; empty if there is none.
-    pub(super) fn settings(&self) -> String {
-        fs::read_to_string(self.file("settings")).unwrap_or_default()
+    pub(super) fn read_config(&self) -> String {
+        fs::read_to_string(self.state_file("settings")).unwrap_or_default()
     }
 
     /// Writes the configuration. Returns whether it changed.
-    pub(super) fn write_settings(&self, config: &str) -> io::Result<bool> {
-        let path = self.file("settings");
-        if self.settings() == config {
+    pub(super) fn write_config(&self, config: &str) -> io::Result<bool> {
+        let path = self.state_file("settings");
+        if self.read_config() == config {
             return Ok(false);
         }
         DirBuilder::new().recursive(true).mode(0o700).create(&self.state_dir)?;
@@ -102,17 +103,17 @@ impl Server {
 
     /// Makes the server reload its configuration, without disturbing clients.
     pub(super) fn reload(&self, pid: i32) {
-        process::send(pid, libc::SIGHUP);
+        process::send_signal(pid, libc::SIGHUP);
     }
 
     pub(super) async fn start(&self) -> io::Result<Child> {
         let program = find_program().map_err(io::Error::other)?;
         // Start a new log, so that old errors are not attributed to this process.
-        let _ = fs::rename(self.file("log"), self.file("log.old"));
+        let _ = fs::rename(self.state_file("log"), self.state_file("log.old"));
         let mut command = Command::new("/bin/sh");
         command.args(["-c", GATE_SCRIPT, "sh", &program, "-F", "-N", "EVENT"]);
         for (flag, file_name) in [("-f", "settings"), ("-L", "log"), ("-p", "pid")] {
-            command.arg(flag).arg(self.file(file_name));
+            command.arg(flag).arg(self.state_file(file_name));
         }
         command.env_clear().env("PATH", SEARCH_PATH).env("LANG", "C.UTF-8").current_dir("/");
         command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
@@ -128,11 +129,11 @@ impl Server {
 
     /// Moves the waiting process out of the agent's cgroup, so that it survives the agent.
     fn move_to_cgroup(&self, pid: u32) {
-        let cgroup = match self.cgroups.group(CGROUP_NAME, &GroupLimits::default()) {
+        let cgroup = match self.cgroups.create_cgroup(CGROUP_NAME, &CgroupLimits::default()) {
             Ok(cgroup) => cgroup,
             Err(error) => return tracing::warn!(%error, "cannot create the file server's cgroup"),
         };
-        for cgroup_dir in cgroup.v2().into_iter().chain(cgroup.v1()) {
+        for cgroup_dir in cgroup.v2_directory().into_iter().chain(cgroup.v1_directories()) {
             if let Err(error) = fs::write(cgroup_dir.join("cgroup.procs"), pid.to_string()) {
                 tracing::warn!(
                     %error,
@@ -147,8 +148,8 @@ impl Server {
     pub(super) async fn stop(&self) {
         let sigkill_at = Instant::now() + STOP_TIMEOUT;
         let mut signal = libc::SIGTERM;
-        while let Some(pid) = self.find() {
-            process::send(pid, signal);
+        while let Some(pid) = self.find_pid() {
+            process::send_signal(pid, signal);
             if Instant::now() > sigkill_at + STOP_TIMEOUT {
                 tracing::warn!(pid, "the file server has not exited after being killed");
                 return;
@@ -161,13 +162,13 @@ impl Server {
 
     /// Returns the server's current log.
     pub(super) fn read_log(&self) -> String {
-        let log = fs::read(self.file("log")).unwrap_or_default();
+        let log = fs::read(self.state_file("log")).unwrap_or_default();
         String::from_utf8_lossy(&log).into_owned()
     }
 
     /// Rotates a large log. Renaming suffices, since the server reopens the file for each line.
     pub(super) fn rotate_log(&self) {
-        let log = self.file("log");
+        let log = self.state_file("log");
         if fs::metadata(&log).is_ok_and(|metadata| metadata.len() > LOG_BYTES_MAX) {
             let _ = fs::rename(&log, log.with_extension("old"));
         }
@@ -198,8 +199,8 @@ pub(super) fn export_failure_reason(log: &str, directory: &str) -> String {
 }
 
 /// Kills the server that belongs to an agent's data directory, when the node leaves its cluster.
-pub(crate) fn kill(paths: &Paths) {
-    if let Some(pid) = Server::new(paths, CgroupSupport::none()).find() {
+pub(crate) fn kill_server(paths: &Paths) {
+    if let Some(pid) = NfsServer::new(paths, CgroupSupport::none()).find_pid() {
         process::kill_all(&[pid]);
     }
 }

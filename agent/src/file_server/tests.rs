@@ -15,16 +15,16 @@ struct TestNode {
     temp_dir: TempDir,
     port: u16,
     /// Reserves `port` for this test.
-    _reserved: TcpSocket,
-    agent: Option<Agent>,
+    _reserved_socket: TcpSocket,
+    agent: Option<TestAgent>,
 }
 
 /// A running `Supervisor`, which is the only part of an agent that these tests need.
-struct Agent {
-    wanted: watch::Sender<Option<DesiredExports>>,
+struct TestAgent {
+    desired_tx: watch::Sender<Option<DesiredExports>>,
     status_rx: watch::Receiver<Vec<v1::ServedDirectory>>,
     stop: CancellationToken,
-    task: JoinHandle<()>,
+    supervisor_task: JoinHandle<()>,
 }
 
 impl TestNode {
@@ -40,7 +40,7 @@ impl TestNode {
         TestNode {
             temp_dir: tempfile::tempdir().unwrap(),
             port,
-            _reserved: reserved_socket,
+            _reserved_socket: reserved_socket,
             agent: None,
         }
     }
@@ -63,13 +63,13 @@ impl TestNode {
         );
         let stop = CancellationToken::new();
         let supervisor_task = tokio::spawn(supervisor.run(stop.clone()));
-        self.agent = Some(Agent { wanted: desired_tx, status_rx, stop, task: supervisor_task });
+        self.agent = Some(TestAgent { desired_tx, status_rx, stop, supervisor_task });
     }
 
     async fn stop_agent(&mut self) {
         let agent = self.agent.take().unwrap();
         agent.stop.cancel();
-        agent.task.await.unwrap();
+        agent.supervisor_task.await.unwrap();
     }
 
     fn export(&self, number: u16, name: &str) -> Export {
@@ -80,7 +80,11 @@ impl TestNode {
     /// Sends the desired exports, as the leader would.
     fn set_exports(&self, exports: Vec<Export>, clients: &[&str]) {
         let clients = clients.iter().copied().map(String::from).collect();
-        self.agent.as_ref().unwrap().wanted.send_replace(Some(DesiredExports { exports, clients }));
+        self.agent
+            .as_ref()
+            .unwrap()
+            .desired_tx
+            .send_replace(Some(DesiredExports { exports, clients }));
     }
 
     /// Waits until each export reports the given problem. An empty string means that it is served.
@@ -97,14 +101,14 @@ impl TestNode {
         assert!(result.is_ok(), "expected {problems:?}, got {:?}", *status_rx.borrow());
     }
 
-    fn pid(&self) -> Option<i32> {
-        Server::new(&self.paths(), CgroupSupport::none()).find()
+    fn server_pid(&self) -> Option<i32> {
+        NfsServer::new(&self.paths(), CgroupSupport::none()).find_pid()
     }
 }
 
 impl Drop for TestNode {
     fn drop(&mut self) {
-        kill(&self.paths());
+        kill_server(&self.paths());
     }
 }
 
@@ -117,22 +121,22 @@ async fn exports_survive_agent_restarts_and_server_crashes_as_root() {
     node.start_agent();
     node.set_exports(vec![data_export.clone()], &["10.0.0.0/24"]);
     node.wait_for_problems(&[""]).await;
-    let first_pid = node.pid().unwrap();
+    let first_pid = node.server_pid().unwrap();
     // The second directory is missing, as on a replaced node. The agent must not create it.
     node.set_exports(vec![data_export.clone(), extra_export.clone()], &["10.0.0.0/24"]);
     node.wait_for_problems(&["", "is its disk mounted"]).await;
     prepare_for_export(Path::new(&*extra_export.directory), node.paths().root()).unwrap();
     node.set_exports(vec![data_export.clone(), extra_export.clone()], &["10.0.0.0/24", "10.0.1.7"]);
     node.wait_for_problems(&["", ""]).await;
-    assert_eq!(node.pid(), Some(first_pid), "the server keeps running");
+    assert_eq!(node.server_pid(), Some(first_pid), "the server keeps running");
     node.stop_agent().await;
-    assert_eq!(node.pid(), Some(first_pid), "the server outlives the agent");
+    assert_eq!(node.server_pid(), Some(first_pid), "the server outlives the agent");
     node.start_agent();
     // Nothing changes until the desired exports arrive.
     tokio::task::yield_now().await;
     node.set_exports(vec![data_export.clone(), extra_export], &["10.0.0.0/24"]);
     node.wait_for_problems(&["", ""]).await;
-    assert_eq!(node.pid(), Some(first_pid));
+    assert_eq!(node.server_pid(), Some(first_pid));
     // Kill the server that the previous agent started.
     process::kill_all(&[first_pid]);
     let status_rx = &mut node.agent.as_mut().unwrap().status_rx;
@@ -141,10 +145,10 @@ async fn exports_survive_agent_restarts_and_server_crashes_as_root() {
         .unwrap()
         .unwrap();
     node.wait_for_problems(&["", ""]).await;
-    assert!(node.pid().is_some_and(|pid| pid != first_pid));
+    assert!(node.server_pid().is_some_and(|pid| pid != first_pid));
     node.set_exports(Vec::new(), &[]);
     node.wait_for_problems(&[]).await;
-    assert_eq!(node.pid(), None);
+    assert_eq!(node.server_pid(), None);
     assert!(Path::new(&*data_export.directory).exists(), "the directory is not deleted");
     node.stop_agent().await;
 }
@@ -158,7 +162,8 @@ async fn a_port_conflict_is_reported_as_root() {
     node.start_agent();
     node.set_exports(vec![data_export], &[]);
     node.wait_for_problems(&[&format!("port {} is in use by another program", node.port)]).await;
-    let conditions: Vec<_> = conditions(&node.agent.as_ref().unwrap().status_rx.borrow()).collect();
+    let conditions: Vec<_> =
+        health_conditions(&node.agent.as_ref().unwrap().status_rx.borrow()).collect();
     assert!(conditions[0].why.contains("is not served to other nodes: port"), "{conditions:?}");
     drop(conflicting_listener);
     node.wait_for_problems(&[""]).await;

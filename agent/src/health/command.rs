@@ -4,7 +4,7 @@
 //! It runs as the agent's user, with an empty environment, in its own process group, and with a
 //! timeout. A check that times out has failed, and its whole process group is killed.
 
-use crate::limits::{CHECK_MS, CHECK_OUTPUT_BYTES_MAX, CHECK_VALID_MS};
+use crate::limits::{HEALTH_CHECK_STDOUT_BYTES_MAX, HEALTH_CHECK_TIMEOUT_MS, HEALTH_CHECK_TTL_MS};
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use std::process::Stdio;
@@ -16,20 +16,20 @@ use tokio::time::{Instant, timeout};
 use yard_common::format_duration;
 
 /// How long a success is cached, so that a burst of jobs does not run the check once per job.
-const SUCCESS_TTL: Duration = Duration::from_millis(CHECK_VALID_MS);
+const SUCCESS_TTL: Duration = Duration::from_millis(HEALTH_CHECK_TTL_MS);
 /// The length to which the reason for a failure is truncated.
 const REASON_CHARS_MAX: usize = 200;
 
 /// The custom health check. Only one instance runs at a time.
 #[derive(Debug)]
-pub(crate) struct Command {
+pub(crate) struct CustomCheck {
     argv: Vec<String>,
     last_success_at: Mutex<Option<Instant>>,
 }
 
-impl Command {
-    pub(crate) fn new(argv: Vec<String>) -> Command {
-        Command { argv, last_success_at: Mutex::new(None) }
+impl CustomCheck {
+    pub(crate) fn new(argv: Vec<String>) -> CustomCheck {
+        CustomCheck { argv, last_success_at: Mutex::new(None) }
     }
 
     /// Whether a check is configured.
@@ -61,7 +61,8 @@ impl Command {
         &self,
         mut last_success_at: MutexGuard<'_, Option<Instant>>,
     ) -> Result<(), String> {
-        let outcome = run_with_timeout(&self.argv, Duration::from_millis(CHECK_MS)).await;
+        let outcome =
+            run_with_timeout(&self.argv, Duration::from_millis(HEALTH_CHECK_TIMEOUT_MS)).await;
         *last_success_at = outcome.is_ok().then(Instant::now);
         outcome
     }
@@ -74,7 +75,7 @@ async fn run_with_timeout(argv: &[String], time_limit: Duration) -> Result<(), S
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
     let mut child = command.spawn().map_err(|error| format!("{program}: {error}"))?;
     let process_group = child.id().and_then(|pid| i32::try_from(pid).ok()).map(Pid::from_raw);
-    let result = timeout(time_limit, wait_for_verdict(&mut child)).await;
+    let result = timeout(time_limit, wait_for_result(&mut child)).await;
     // Always kill any processes that the check left behind.
     if let Some(process_group) = process_group {
         let _ = killpg(process_group, Signal::SIGKILL);
@@ -90,10 +91,10 @@ async fn run_with_timeout(argv: &[String], time_limit: Duration) -> Result<(), S
 }
 
 /// Waits for the check to exit. The error is the last line of its stdout, or else its exit status.
-async fn wait_for_verdict(child: &mut Child) -> Result<(), String> {
+async fn wait_for_result(child: &mut Child) -> Result<(), String> {
     let mut stdout = Vec::new();
     if let Some(pipe) = child.stdout.take() {
-        let mut pipe = pipe.take(CHECK_OUTPUT_BYTES_MAX as u64);
+        let mut pipe = pipe.take(HEALTH_CHECK_STDOUT_BYTES_MAX as u64);
         pipe.read_to_end(&mut stdout).await.map_err(|error| error.to_string())?;
         // Discard further output, so that a full pipe does not block the check.
         let mut unlimited_pipe = pipe.into_inner();
@@ -115,23 +116,24 @@ async fn wait_for_verdict(child: &mut Child) -> Result<(), String> {
 mod tests {
     use super::*;
 
-    async fn run(argv: Vec<String>) -> Result<(), String> {
-        Command::new(argv).run().await
+    async fn run_once(argv: Vec<String>) -> Result<(), String> {
+        CustomCheck::new(argv).run().await
     }
 
-    fn shell(script: &str) -> Vec<String> {
+    fn shell_argv(script: &str) -> Vec<String> {
         ["/bin/sh", "-c", script].map(String::from).into()
     }
 
     #[tokio::test]
     async fn a_failed_check_reports_its_last_line_or_exit_status() {
-        assert_eq!(run(Vec::new()).await, Ok(()));
-        assert_eq!(run(shell("echo fine")).await, Ok(()));
-        let reason = run(shell("echo a; echo 'no link on ib0'; exit 2")).await.unwrap_err();
+        assert_eq!(run_once(Vec::new()).await, Ok(()));
+        assert_eq!(run_once(shell_argv("echo fine")).await, Ok(()));
+        let reason =
+            run_once(shell_argv("echo a; echo 'no link on ib0'; exit 2")).await.unwrap_err();
         assert_eq!(reason, "/bin/sh: no link on ib0");
-        let reason = run(shell("exit 3")).await.unwrap_err();
+        let reason = run_once(shell_argv("exit 3")).await.unwrap_err();
         assert_eq!(reason, "/bin/sh: exit status: 3");
-        let reason = run(vec!["/does/not/exist".to_string()]).await.unwrap_err();
+        let reason = run_once(vec!["/does/not/exist".to_string()]).await.unwrap_err();
         assert!(reason.starts_with("/does/not/exist: "), "{reason}");
     }
 
@@ -141,8 +143,8 @@ mod tests {
         let runs_file = temp_dir.path().join("runs");
         let run_count = || std::fs::read_to_string(&runs_file).unwrap_or_default().len();
         let script_exiting_with =
-            |code| shell(&format!("printf x >> {}; exit {code}", runs_file.display()));
-        let passing_check = Command::new(script_exiting_with(0));
+            |code| shell_argv(&format!("printf x >> {}; exit {code}", runs_file.display()));
+        let passing_check = CustomCheck::new(script_exiting_with(0));
         assert_eq!(
             (passing_check.run().await, passing_check.run().await, run_count()),
             (Ok(()), Ok(()), 1)
@@ -151,7 +153,7 @@ mod tests {
             (passing_check.run_uncached().await, passing_check.run().await, run_count()),
             (Ok(()), Ok(()), 2)
         );
-        let failing_check = Command::new(script_exiting_with(1));
+        let failing_check = CustomCheck::new(script_exiting_with(1));
         assert!(failing_check.run().await.is_err() && failing_check.run().await.is_err());
         assert_eq!(run_count(), 4);
     }
@@ -159,7 +161,7 @@ mod tests {
     #[tokio::test]
     async fn a_check_has_no_environment_and_does_not_block_on_large_output() {
         let script = "[ -z \"$HOME$CARGO_MANIFEST_DIR\" ] || exit 9; yes | head -c 300000; exit 4";
-        assert_eq!(run(shell(script)).await.unwrap_err(), "/bin/sh: y");
+        assert_eq!(run_once(shell_argv(script)).await.unwrap_err(), "/bin/sh: y");
     }
 
     #[tokio::test]
@@ -168,7 +170,7 @@ mod tests {
         let pid_file = temp_dir.path().join("pid");
         let script = format!("sleep 1000 & echo $! > {}; wait", pid_file.display());
         let reason =
-            run_with_timeout(&shell(&script), Duration::from_millis(300)).await.unwrap_err();
+            run_with_timeout(&shell_argv(&script), Duration::from_millis(300)).await.unwrap_err();
         assert!(reason.ends_with("timed out after 300ms"), "{reason}");
         let pid = std::fs::read_to_string(&pid_file).unwrap();
         // The kill is asynchronous, and the orphan remains a zombie until its new parent reaps it.

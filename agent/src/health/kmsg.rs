@@ -22,7 +22,7 @@ const CURSOR_FILE: &str = "heard";
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(super) struct KmsgCursor {
     #[n(0)]
-    pub(super) boot: BootId,
+    pub(super) boot_id: BootId,
     /// The path of the kernel log.
     #[n(1)]
     pub(super) path: String,
@@ -44,7 +44,7 @@ impl KmsgCursor {
 
 /// A reader of the kernel log that skips messages that were already read.
 #[derive(Debug)]
-pub(super) struct Kmsg {
+pub(super) struct KmsgReader {
     file: File,
     /// True for the kernel's character device, false for a regular file.
     has_sequence_numbers: bool,
@@ -52,14 +52,15 @@ pub(super) struct Kmsg {
     position: u64,
 }
 
-impl Kmsg {
+impl KmsgReader {
     /// Opens the log, and resumes after `saved_position`. Without one, this is the node's first
     /// agent: it skips all existing messages, whose causes may have been fixed long ago.
-    pub(super) fn open(path: &Path, saved_position: Option<u64>) -> std::io::Result<Kmsg> {
+    pub(super) fn open(path: &Path, saved_position: Option<u64>) -> std::io::Result<KmsgReader> {
         let flags = nix::libc::O_NONBLOCK | nix::libc::O_CLOEXEC;
         let file = OpenOptions::new().read(true).custom_flags(flags).open(path)?;
         let has_sequence_numbers = file.metadata()?.file_type().is_char_device();
-        let mut kmsg = Kmsg { file, has_sequence_numbers, position: saved_position.unwrap_or(0) };
+        let mut kmsg =
+            KmsgReader { file, has_sequence_numbers, position: saved_position.unwrap_or(0) };
         match saved_position {
             Some(position) if !has_sequence_numbers => {
                 kmsg.file.seek(SeekFrom::Start(position))?;
@@ -130,7 +131,7 @@ fn parse_xid(line: &str) -> Option<(String, u32)> {
 
 /// Whether two PCI addresses name the same device. The kernel omits the function number, and NVML
 /// writes the domain with more digits.
-pub(super) fn same_device(kernel_address: &str, nvml_address: &str) -> bool {
+pub(super) fn is_same_device(kernel_address: &str, nvml_address: &str) -> bool {
     let parse = |address: &str| {
         let without_function = address.split('.').next().unwrap_or_default().to_ascii_lowercase();
         let mut parts = without_function.rsplit(':').map(|part| u32::from_str_radix(part, 16).ok());
@@ -172,10 +173,10 @@ mod tests {
 
     #[test]
     fn pci_addresses_are_compared_numerically() {
-        assert!(same_device("0000:17:00", "00000000:17:00.0"));
-        assert!(same_device("0001:3b:00", "00000001:3B:00.0"));
-        assert!(!same_device("0000:17:00", "00000001:17:00.0"));
-        assert!(!same_device("", ""));
+        assert!(is_same_device("0000:17:00", "00000000:17:00.0"));
+        assert!(is_same_device("0001:3b:00", "00000001:3B:00.0"));
+        assert!(!is_same_device("0000:17:00", "00000001:17:00.0"));
+        assert!(!is_same_device("", ""));
     }
 
     #[test]
@@ -183,23 +184,23 @@ mod tests {
         let mut file = tempfile::NamedTempFile::new().unwrap();
         let xid_line = |xid| format!("NVRM: Xid (PCI:0000:17:00): {xid}, x\n");
         file.write_all(xid_line(13).as_bytes()).unwrap();
-        let mut kmsg = Kmsg::open(file.path(), None).unwrap();
+        let mut kmsg = KmsgReader::open(file.path(), None).unwrap();
         assert_eq!(kmsg.read_new_xids(), []);
         file.write_all((xid_line(79) + &xid_line(45)).as_bytes()).unwrap();
-        let new_xids = |kmsg: &mut Kmsg| -> Vec<u32> {
+        let new_xids = |kmsg: &mut KmsgReader| -> Vec<u32> {
             kmsg.read_new_xids().into_iter().map(|(_, xid)| xid).collect()
         };
         assert_eq!(new_xids(&mut kmsg), [79, 45]);
         // The next agent reads the messages that were logged while no agent ran.
         let position = kmsg.position();
         file.write_all(xid_line(95).as_bytes()).unwrap();
-        assert_eq!(new_xids(&mut Kmsg::open(file.path(), Some(position)).unwrap()), [95]);
+        assert_eq!(new_xids(&mut KmsgReader::open(file.path(), Some(position)).unwrap()), [95]);
     }
 
     #[test]
     fn sequence_numbers_identify_new_messages() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        let mut kmsg = Kmsg::open(file.path(), Some(0)).unwrap();
+        let mut kmsg = KmsgReader::open(file.path(), Some(0)).unwrap();
         kmsg.has_sequence_numbers = true;
         kmsg.position = 7;
         for (text, is_new) in [("6,6,1,-;a", false), ("6,7,1,-;a", false), ("4,9,1,-;a", true)] {

@@ -14,29 +14,29 @@
 //! killed. While a GPU awaits a reset, NVML is loaded only for the duration of each round.
 
 pub(crate) mod command;
+mod job_processes;
 mod kmsg;
 mod nvml;
-mod own_processes;
 pub(crate) mod preflight;
 pub(crate) mod probe;
 mod uvm;
 pub(crate) mod xids;
 
-pub(crate) use nvml::Detail;
-pub(crate) use own_processes::OwnProcesses;
+pub(crate) use job_processes::JobProcessMatcher;
+pub(crate) use nvml::GpuDetail;
 
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use yard_health::Rules;
+use yard_health::XidOverrides;
 
 /// A shared flag: whether NVML must be unloaded between rounds. A GPU cannot be reset while any
 /// process has it open, and NVML keeps all GPUs open.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct NvmlReleaseFlag(Arc<AtomicBool>);
+pub(crate) struct NvmlUnloadFlag(Arc<AtomicBool>);
 
-impl NvmlReleaseFlag {
+impl NvmlUnloadFlag {
     /// Sets the flag. Returns whether it changed.
     fn set(&self, should_unload: bool) -> bool {
         self.0.swap(should_unload, Ordering::Relaxed) != should_unload
@@ -51,19 +51,19 @@ impl NvmlReleaseFlag {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
     /// The path of the NVML library; `None` uses the system's.
-    pub library: Option<PathBuf>,
+    pub nvml_path: Option<PathBuf>,
     /// The interval between GPU probes.
     pub probe_interval: Duration,
     /// How long NVML may take for one GPU before it counts as hung.
     pub hang_timeout: Duration,
     /// Whether GPUs are checked before each job that uses them.
-    pub before_jobs: bool,
+    pub checks_gpus_before_jobs: bool,
     /// Overrides of the built-in XID rules.
-    pub rules: Rules,
+    pub xid_rules: XidOverrides,
     /// The custom health check: a program and its arguments. Empty if there is none.
     pub command: Vec<String>,
     /// The path of the kernel log.
-    pub kmsg: PathBuf,
+    pub kmsg_path: PathBuf,
     /// The directory with the GPU driver's device files.
     pub dev_dir: PathBuf,
     /// The program that creates `nvidia-uvm` in that directory.
@@ -73,13 +73,13 @@ pub struct Options {
 impl Default for Options {
     fn default() -> Options {
         Options {
-            library: None,
+            nvml_path: None,
             probe_interval: Duration::from_secs(10),
-            hang_timeout: Duration::from_millis(crate::limits::GPU_PROBE_MS),
-            before_jobs: true,
-            rules: Rules::default(),
+            hang_timeout: Duration::from_millis(crate::limits::GPU_PROBE_TIMEOUT_MS),
+            checks_gpus_before_jobs: true,
+            xid_rules: XidOverrides::default(),
             command: Vec::new(),
-            kmsg: PathBuf::from("/dev/kmsg"),
+            kmsg_path: PathBuf::from("/dev/kmsg"),
             dev_dir: PathBuf::from("/dev"),
             nvidia_modprobe: PathBuf::from("nvidia-modprobe"),
         }

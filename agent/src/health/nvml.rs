@@ -3,9 +3,9 @@
 //! Each GPU is queried separately, so a failed one does not affect the others. Values that a GPU
 //! does not support are omitted.
 
-use super::own_processes::OwnProcesses;
-use super::probe::Progress;
-use crate::inventory::gpu::{model_name, profile};
+use super::job_processes::JobProcessMatcher;
+use super::probe::RoundProgress;
+use crate::inventory::gpu::{model_name, parse_mig_profile};
 use crate::limits::{GPU_PROCESSES_MAX, NODE_DEVICES_MAX};
 use nvml_wrapper::bitmasks::device::ThrottleReasons;
 use nvml_wrapper::enum_wrappers::device::{
@@ -19,10 +19,10 @@ use nvml_wrapper::sys_exports::field_id::{
 };
 use nvml_wrapper::{Device, Nvml};
 use std::collections::BTreeMap;
-use yard_agent_sys::gpu_memory_before_510;
+use yard_agent_sys::legacy_gpu_memory;
 use yard_common::Bytes;
 use yard_common::gpu::GpuDevice;
-use yard_health::{Answer, Link, Reading, Recovery};
+use yard_health::{DriverResponse, GpuReading, PciLink, RecoveryAction};
 
 /// The maximum number of NVLink connections per GPU.
 const NVLINKS_MAX: u32 = 18;
@@ -35,15 +35,15 @@ pub(crate) struct GpuScan {
     /// In NVML's order. A GPU in MIG mode is replaced by its instances.
     pub(crate) devices: Vec<GpuDevice>,
     /// Information that is only displayed; one entry per device, in the same order.
-    pub(crate) details: Vec<Detail>,
+    pub(crate) details: Vec<GpuDetail>,
     /// The measurements from which health conditions are derived. May include GPUs that are no
     /// longer in `devices`.
-    pub(crate) readings: Vec<Reading>,
+    pub(crate) readings: Vec<GpuReading>,
     /// A message for each GPU that NVML counts but that cannot be listed.
-    pub(crate) unreadable: Vec<String>,
+    pub(crate) unlisted_gpu_messages: Vec<String>,
     /// Why CUDA cannot use any of the GPUs, although NVML lists them.
-    pub(crate) unusable: Option<String>,
-    pub(crate) versions: Versions,
+    pub(crate) unusable_reason: Option<String>,
+    pub(crate) versions: DriverVersions,
     /// The multi-node NVLink domain of the GPUs.
     pub(crate) nvlink_domain: Option<String>,
 }
@@ -60,7 +60,7 @@ impl GpuScan {
 
 /// The versions of the driver and its libraries.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Versions {
+pub(crate) struct DriverVersions {
     pub(crate) driver: String,
     pub(crate) nvml: String,
     /// The newest CUDA version that the driver supports, such as 12.4.
@@ -70,19 +70,19 @@ pub(crate) struct Versions {
 /// Information about a device that is only displayed. Values that NVML does not report are 0 or
 /// empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Detail {
+pub(crate) struct GpuDetail {
     pub(crate) uuid: String,
     /// For a MIG instance, the UUID of its GPU; otherwise empty.
-    pub(crate) parent: String,
+    pub(crate) parent_uuid: String,
     /// The product name, as NVML reports it.
     pub(crate) name: String,
-    pub(crate) pci: String,
+    pub(crate) pci_address: String,
     /// The minor device number: `N` in `/dev/nvidiaN`.
     pub(crate) minor: Option<u32>,
     /// The NUMA node of the GPU's memory, on systems where the kernel manages that memory.
     pub(crate) numa_node: Option<u32>,
-    pub(crate) ecc: Option<bool>,
-    pub(crate) corrected: u64,
+    pub(crate) is_ecc_enabled: Option<bool>,
+    pub(crate) corrected_ecc_errors: u64,
     pub(crate) temperature_c: u32,
     pub(crate) power_mw: u32,
     pub(crate) power_limit_mw: u32,
@@ -91,47 +91,47 @@ pub(crate) struct Detail {
     pub(crate) sm_clock_max_mhz: u32,
     pub(crate) memory_clock_mhz: u32,
     /// The current clock throttle reasons, including harmless ones.
-    pub(crate) throttled_by: String,
+    pub(crate) throttle_reasons: String,
     /// The connections to the node's other GPUs.
-    pub(crate) peers: Vec<Peer>,
+    pub(crate) connections: Vec<GpuConnection>,
 }
 
 /// The connection from one GPU to another.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Peer {
+pub(crate) struct GpuConnection {
     /// The UUID of the other GPU.
     pub(crate) uuid: String,
     /// The closest common ancestor in the PCI topology.
-    pub(crate) path: &'static str,
+    pub(crate) pci_ancestor: &'static str,
     /// The number of active NVLink connections to the other GPU, direct or through a switch.
-    pub(crate) links: u32,
+    pub(crate) nvlink_count: u32,
 }
 
 /// State that is kept between scans.
 #[derive(Debug, Default)]
-pub(super) struct GpuHistory {
+pub(super) struct ScanCache {
     /// The UUID at each NVML index, from the last scan in which that GPU responded.
-    uuids: BTreeMap<u32, String>,
+    uuids_by_index: BTreeMap<u32, String>,
     /// The topology, which can change only when the library is reloaded.
-    peers: BTreeMap<String, Vec<Peer>>,
+    connections_by_uuid: BTreeMap<String, Vec<GpuConnection>>,
 }
 
-impl GpuHistory {
+impl ScanCache {
     /// Clears the cached topology, for a reload of the library.
-    pub(super) fn forget_peers(&mut self) {
-        self.peers.clear();
+    pub(super) fn clear_topology(&mut self) {
+        self.connections_by_uuid.clear();
     }
 }
 
 /// Scans all GPUs.
 pub(super) fn scan_gpus(
     nvml: &Nvml,
-    job_processes: &OwnProcesses,
-    cache: &mut GpuHistory,
-    progress: &Progress,
+    job_processes: &JobProcessMatcher,
+    cache: &mut ScanCache,
+    progress: &RoundProgress,
 ) -> Result<GpuScan, NvmlError> {
-    let uuids_by_index = &mut cache.uuids;
-    let mut scan = GpuScan { versions: versions(nvml), ..GpuScan::default() };
+    let uuids_by_index = &mut cache.uuids_by_index;
+    let mut scan = GpuScan { versions: read_versions(nvml), ..GpuScan::default() };
     let mut responsive_gpus = Vec::new();
     for index in 0..nvml.device_count()?.min(NODE_DEVICES_MAX as u32) {
         progress.begin_step(uuids_by_index.get(&index));
@@ -148,39 +148,45 @@ pub(super) fn scan_gpus(
             }
             Err(error) => match uuids_by_index.get(&index) {
                 Some(uuid) => {
-                    let query_status = error_to_answer(&error);
-                    scan.readings.push(Reading { answer: query_status, ..Reading::clean(uuid, 0) });
+                    let query_status = query_status_of(&error);
+                    scan.readings.push(GpuReading {
+                        response: query_status,
+                        ..GpuReading::healthy(uuid, 0)
+                    });
                 }
                 // A GPU that never responded has no known UUID, and was never allocated.
-                None => {
-                    scan.unreadable.push(unreadable_message(index, &error, &scan.versions.driver))
-                }
+                None => scan.unlisted_gpu_messages.push(unlisted_gpu_message(
+                    index,
+                    &error,
+                    &scan.versions.driver,
+                )),
             },
         }
     }
     progress.begin_step(None);
     scan.nvlink_domain =
         responsive_gpus.first().and_then(|(_, gpu)| yard_agent_sys::nvlink_domain(gpu));
-    if !responsive_gpus.iter().all(|(uuid, _)| cache.peers.contains_key(uuid)) {
-        cache.peers = topology(nvml, &responsive_gpus);
+    if !responsive_gpus.iter().all(|(uuid, _)| cache.connections_by_uuid.contains_key(uuid)) {
+        cache.connections_by_uuid = read_topology(nvml, &responsive_gpus);
     }
     for detail in &mut scan.details {
-        detail.peers = cache.peers.get(&detail.uuid).cloned().unwrap_or_default();
+        detail.connections =
+            cache.connections_by_uuid.get(&detail.uuid).cloned().unwrap_or_default();
     }
     scan.devices.truncate(NODE_DEVICES_MAX);
     scan.details.truncate(NODE_DEVICES_MAX);
     Ok(scan)
 }
 
-fn error_to_answer(error: &NvmlError) -> Answer {
+fn query_status_of(error: &NvmlError) -> DriverResponse {
     match error {
-        NvmlError::GpuLost => Answer::Lost,
-        other => Answer::Failed(other.to_string()),
+        NvmlError::GpuLost => DriverResponse::Lost,
+        other => DriverResponse::Failed(other.to_string()),
     }
 }
 
 /// Explains why a GPU cannot be listed.
-fn unreadable_message(index: u32, error: &NvmlError, driver_version: &str) -> String {
+fn unlisted_gpu_message(index: u32, error: &NvmlError, driver_version: &str) -> String {
     match error {
         NvmlError::FailedToLoadSymbol(_) => {
             format!(
@@ -192,11 +198,11 @@ fn unreadable_message(index: u32, error: &NvmlError, driver_version: &str) -> St
     }
 }
 
-fn versions(nvml: &Nvml) -> Versions {
+fn read_versions(nvml: &Nvml) -> DriverVersions {
     // NVML encodes the CUDA version as 1000 * major + 10 * minor.
     let cuda = nvml.sys_cuda_driver_version().ok();
     let cuda = cuda.map(|version| format!("{}.{}", version / 1_000, version % 1_000 / 10));
-    Versions {
+    DriverVersions {
         driver: nvml.sys_driver_version().unwrap_or_default(),
         nvml: nvml.sys_nvml_version().unwrap_or_default(),
         cuda: cuda.unwrap_or_default(),
@@ -206,17 +212,17 @@ fn versions(nvml: &Nvml) -> Versions {
 /// Adds a GPU, or its MIG instances, to `scan`. An error means that the whole GPU is unusable.
 fn scan_gpu(
     device: &Device<'_>,
-    job_processes: &OwnProcesses,
+    job_processes: &JobProcessMatcher,
     scan: &mut GpuScan,
 ) -> Result<(), NvmlError> {
     let name = device.name()?;
     let uuid = device.uuid()?;
     let is_mig_enabled = device.mig_mode().is_ok_and(|mode| mode.current != 0);
-    let detail = detail(device, uuid.clone(), &name);
+    let detail = read_detail(device, uuid.clone(), &name);
     if !is_mig_enabled {
-        let (total_bytes, _) = memory(device)?;
-        let gpu_reading = reading(device, &uuid, job_processes)?;
-        scan.readings.push(Reading { busy_percent: detail.gpu_busy_percent, ..gpu_reading });
+        let (total_bytes, _) = read_memory_bytes(device)?;
+        let gpu_reading = take_reading(device, &uuid, job_processes)?;
+        scan.readings.push(GpuReading { busy_percent: detail.gpu_busy_percent, ..gpu_reading });
         let memory = Bytes(total_bytes);
         let model = model_name(&name);
         scan.devices.push(GpuDevice { uuid, model, memory, mig: None, healthy: true });
@@ -228,23 +234,23 @@ fn scan_gpu(
         // Instance slots may be empty.
         let Ok(instance) = device.mig_device_by_index(slot) else { continue };
         let instance_uuid = instance.uuid()?;
-        let (total_bytes, _) = memory(&instance)?;
+        let (total_bytes, _) = read_memory_bytes(&instance)?;
         let memory = Bytes(total_bytes);
-        let mig_profile = instance.name().ok().and_then(|name| profile(&name));
-        let mut instance_reading = reading(&instance, &instance_uuid, job_processes)?;
+        let mig_profile = instance.name().ok().and_then(|name| parse_mig_profile(&name));
+        let mut instance_reading = take_reading(&instance, &instance_uuid, job_processes)?;
         // Errors, throttling and the PCIe link belong to the whole GPU.
-        let gpu_reading = reading(device, &uuid, job_processes)?;
-        instance_reading.uncorrected = gpu_reading.uncorrected;
-        instance_reading.reset_due = gpu_reading.reset_due;
-        instance_reading.repair_failed = gpu_reading.repair_failed;
+        let gpu_reading = take_reading(device, &uuid, job_processes)?;
+        instance_reading.uncorrected_errors = gpu_reading.uncorrected_errors;
+        instance_reading.is_repair_pending = gpu_reading.is_repair_pending;
+        instance_reading.has_repair_failed = gpu_reading.has_repair_failed;
         instance_reading.recovery = gpu_reading.recovery;
         instance_reading.link = gpu_reading.link;
-        instance_reading.slowed_by = gpu_reading.slowed_by;
+        instance_reading.throttle_reason = gpu_reading.throttle_reason;
         instance_reading.is_system_memory |= gpu_reading.is_system_memory;
         scan.readings.push(instance_reading);
-        scan.details.push(Detail {
+        scan.details.push(GpuDetail {
             uuid: instance_uuid.clone(),
-            parent: uuid.clone(),
+            parent_uuid: uuid.clone(),
             numa_node: instance.numa_node_id().ok().or(detail.numa_node),
             ..detail.clone()
         });
@@ -259,22 +265,22 @@ fn scan_gpu(
         });
     }
     if scan.devices.len() == device_count_before {
-        scan.unreadable.push(format!("GPU {uuid} has MIG enabled but no instances"));
+        scan.unlisted_gpu_messages.push(format!("GPU {uuid} has MIG enabled but no instances"));
     }
     Ok(())
 }
 
 /// Returns the total and the used memory, in bytes.
-fn memory(device: &Device<'_>) -> Result<(u64, u64), NvmlError> {
+fn read_memory_bytes(device: &Device<'_>) -> Result<(u64, u64), NvmlError> {
     match device.memory_info() {
         Ok(memory) => Ok((memory.total, memory.used)),
-        Err(NvmlError::FailedToLoadSymbol(_)) => gpu_memory_before_510(device),
+        Err(NvmlError::FailedToLoadSymbol(_)) => legacy_gpu_memory(device),
         Err(error) => Err(error),
     }
 }
 
 /// Returns the pids that use a GPU, or `None` if the driver does not list them.
-fn processes(device: &Device<'_>) -> Result<Option<Vec<u32>>, NvmlError> {
+fn read_pids(device: &Device<'_>) -> Result<Option<Vec<u32>>, NvmlError> {
     let compute = match device.running_compute_processes() {
         Err(NvmlError::FailedToLoadSymbol(_)) => device.running_compute_processes_v2(),
         result => result,
@@ -283,8 +289,8 @@ fn processes(device: &Device<'_>) -> Result<Option<Vec<u32>>, NvmlError> {
         Err(NvmlError::FailedToLoadSymbol(_)) => device.running_graphics_processes_v2(),
         result => result,
     };
-    let Some(compute) = unless_lost(compute)? else { return Ok(None) };
-    let graphics = unless_lost(graphics)?.unwrap_or_default();
+    let Some(compute) = ignore_error_unless_lost(compute)? else { return Ok(None) };
+    let graphics = ignore_error_unless_lost(graphics)?.unwrap_or_default();
     let mut pids: Vec<u32> = compute.iter().chain(&graphics).map(|process| process.pid).collect();
     pids.sort_unstable();
     pids.dedup();
@@ -294,22 +300,23 @@ fn processes(device: &Device<'_>) -> Result<Option<Vec<u32>>, NvmlError> {
 
 /// Reads the values from which health conditions are derived. Unsupported queries are ignored, but
 /// any query that finds the GPU lost fails the reading.
-fn reading(
+fn take_reading(
     device: &Device<'_>,
     uuid: &str,
-    job_processes: &OwnProcesses,
-) -> Result<Reading, NvmlError> {
-    let (total_bytes, used_bytes) = memory(device)?;
-    let mut reading = Reading::clean(uuid, total_bytes);
+    job_processes: &JobProcessMatcher,
+) -> Result<GpuReading, NvmlError> {
+    let (total_bytes, used_bytes) = read_memory_bytes(device)?;
+    let mut reading = GpuReading::healthy(uuid, total_bytes);
     reading.used_bytes = used_bytes;
     // This query succeeds only where GPU memory is a NUMA node.
     reading.is_system_memory = device.numa_node_id().is_ok();
     let uncorrected_errors =
         device.total_ecc_errors(MemoryError::Uncorrected, EccCounter::Volatile);
-    reading.uncorrected = unless_lost(uncorrected_errors)?.unwrap_or(0);
+    reading.uncorrected_errors = ignore_error_unless_lost(uncorrected_errors)?.unwrap_or(0);
     // GPUs before Ampere retire pages; later ones remap rows.
-    let has_pending_retirement = unless_lost(device.are_pages_pending_retired())?.unwrap_or(false);
-    let [pending_remaps, failed_remaps, recovery_action] = field_values(
+    let has_pending_retirement =
+        ignore_error_unless_lost(device.are_pages_pending_retired())?.unwrap_or(false);
+    let [pending_remaps, failed_remaps, recovery_action] = read_field_values(
         device,
         [
             NVML_FI_DEV_REMAPPED_PENDING,
@@ -317,35 +324,40 @@ fn reading(
             NVML_FI_DEV_GET_GPU_RECOVERY_ACTION,
         ],
     )?;
-    reading.reset_due = has_pending_retirement || pending_remaps > 0;
-    reading.repair_failed = failed_remaps > 0;
-    reading.recovery = Recovery::of_nvml(recovery_action);
-    let width = unless_lost(device.current_pcie_link_width())?;
-    let width_max = unless_lost(device.max_pcie_link_width())?;
+    reading.is_repair_pending = has_pending_retirement || pending_remaps > 0;
+    reading.has_repair_failed = failed_remaps > 0;
+    reading.recovery = RecoveryAction::from_nvml(recovery_action);
+    let width = ignore_error_unless_lost(device.current_pcie_link_width())?;
+    let width_max = ignore_error_unless_lost(device.max_pcie_link_width())?;
     if let (Some(width), Some(width_max)) = (width, width_max) {
-        reading.link = Some(Link {
+        reading.link = Some(PciLink {
             width,
             width_max,
-            generation: unless_lost(device.current_pcie_link_gen())?.unwrap_or(0),
-            generation_max: unless_lost(device.max_pcie_link_gen())?.unwrap_or(0),
+            generation: ignore_error_unless_lost(device.current_pcie_link_gen())?.unwrap_or(0),
+            generation_max: ignore_error_unless_lost(device.max_pcie_link_gen())?.unwrap_or(0),
         });
     }
-    let throttle_reasons = unless_lost(device.current_throttle_reasons())?;
-    reading.slowed_by = throttle_reasons.map(slowed_by).unwrap_or_default();
-    let pids = processes(device)?;
-    reading.lists_processes = pids.is_some();
+    let throttle_reasons = ignore_error_unless_lost(device.current_throttle_reasons())?;
+    reading.throttle_reason = throttle_reasons.map(describe_slowdown).unwrap_or_default();
+    let pids = read_pids(device)?;
+    reading.can_list_processes = pids.is_some();
     let pids = pids.unwrap_or_default();
-    reading.foreign = pids.iter().copied().filter(|pid| job_processes.is_foreign(*pid)).collect();
+    reading.foreign_processes =
+        pids.iter().copied().filter(|pid| job_processes.is_foreign(*pid)).collect();
     reading.processes = pids;
     Ok(reading)
 }
 
 /// Reads NVML field values. An unavailable field is 0.
-fn field_values<const N: usize>(device: &Device<'_>, ids: [u32; N]) -> Result<[u64; N], NvmlError> {
+fn read_field_values<const N: usize>(
+    device: &Device<'_>,
+    ids: [u32; N],
+) -> Result<[u64; N], NvmlError> {
     let mut numbers = [0; N];
-    let samples = unless_lost(device.field_values_for(&ids.map(FieldId)))?.unwrap_or_default();
+    let samples =
+        ignore_error_unless_lost(device.field_values_for(&ids.map(FieldId)))?.unwrap_or_default();
     for (number, sample) in numbers.iter_mut().zip(samples) {
-        *number = match unless_lost(sample.and_then(|sample| sample.value))? {
+        *number = match ignore_error_unless_lost(sample.and_then(|sample| sample.value))? {
             Some(SampleValue::U32(value)) => value.into(),
             Some(SampleValue::U64(value)) => value,
             Some(_) | None => 0,
@@ -355,7 +367,7 @@ fn field_values<const N: usize>(device: &Device<'_>, ids: [u32; N]) -> Result<[u
 }
 
 /// Turns every error into `None`, except the loss of the GPU. An unsupported query is thus ignored.
-fn unless_lost<T>(result: Result<T, NvmlError>) -> Result<Option<T>, NvmlError> {
+fn ignore_error_unless_lost<T>(result: Result<T, NvmlError>) -> Result<Option<T>, NvmlError> {
     match result {
         Ok(value) => Ok(Some(value)),
         Err(NvmlError::GpuLost) => Err(NvmlError::GpuLost),
@@ -364,7 +376,7 @@ fn unless_lost<T>(result: Result<T, NvmlError>) -> Result<Option<T>, NvmlError> 
 }
 
 /// Describes abnormal throttling, if any. A power limit is the operator's choice, so it is ignored.
-fn slowed_by(reasons: ThrottleReasons) -> String {
+fn describe_slowdown(reasons: ThrottleReasons) -> String {
     let abnormal_reasons = [
         (ThrottleReasons::HW_THERMAL_SLOWDOWN, "heat"),
         (ThrottleReasons::SW_THERMAL_SLOWDOWN, "heat"),
@@ -376,22 +388,22 @@ fn slowed_by(reasons: ThrottleReasons) -> String {
 }
 
 /// Lists all throttle reasons, for display.
-fn throttled_by(reasons: ThrottleReasons) -> String {
+fn format_throttle_reasons(reasons: ThrottleReasons) -> String {
     let names = reasons.iter_names().map(|(name, _)| name.to_ascii_lowercase());
     names.collect::<Vec<_>>().join(" ")
 }
 
-fn detail(device: &Device<'_>, uuid: String, name: &str) -> Detail {
+fn read_detail(device: &Device<'_>, uuid: String, name: &str) -> GpuDetail {
     let corrected_errors = device.total_ecc_errors(MemoryError::Corrected, EccCounter::Volatile);
-    Detail {
+    GpuDetail {
         uuid,
-        parent: String::new(),
+        parent_uuid: String::new(),
         name: name.to_string(),
-        pci: device.pci_info().map(|pci| pci.bus_id).unwrap_or_default(),
+        pci_address: device.pci_info().map(|pci| pci.bus_id).unwrap_or_default(),
         minor: device.minor_number().ok(),
         numa_node: device.numa_node_id().ok(),
-        ecc: device.is_ecc_enabled().ok().map(|ecc| ecc.currently_enabled),
-        corrected: corrected_errors.unwrap_or(0),
+        is_ecc_enabled: device.is_ecc_enabled().ok().map(|ecc| ecc.currently_enabled),
+        corrected_ecc_errors: corrected_errors.unwrap_or(0),
         temperature_c: device.temperature(TemperatureSensor::Gpu).unwrap_or(0),
         power_mw: device.power_usage().unwrap_or(0),
         power_limit_mw: device.enforced_power_limit().unwrap_or(0),
@@ -399,13 +411,19 @@ fn detail(device: &Device<'_>, uuid: String, name: &str) -> Detail {
         sm_clock_mhz: device.clock_info(Clock::SM).unwrap_or(0),
         sm_clock_max_mhz: device.max_clock_info(Clock::SM).unwrap_or(0),
         memory_clock_mhz: device.clock_info(Clock::Memory).unwrap_or(0),
-        throttled_by: device.current_throttle_reasons().map(throttled_by).unwrap_or_default(),
-        peers: Vec::new(),
+        throttle_reasons: device
+            .current_throttle_reasons()
+            .map(format_throttle_reasons)
+            .unwrap_or_default(),
+        connections: Vec::new(),
     }
 }
 
 /// Returns each GPU's connections to the other GPUs, by its UUID.
-fn topology(nvml: &Nvml, gpus: &[(String, Device<'_>)]) -> BTreeMap<String, Vec<Peer>> {
+fn read_topology(
+    nvml: &Nvml,
+    gpus: &[(String, Device<'_>)],
+) -> BTreeMap<String, Vec<GpuConnection>> {
     let pci_address_of = |device: &Device<'_>| device.pci_info().map(|pci| pci.bus_id).ok();
     let gpu_addresses: Vec<Option<String>> =
         gpus.iter().map(|(_, gpu)| pci_address_of(gpu)).collect();
@@ -427,14 +445,18 @@ fn topology(nvml: &Nvml, gpus: &[(String, Device<'_>)]) -> BTreeMap<String, Vec<
                 .filter(|remote| remote.is_some() && *remote == other_address)
                 .count();
             let nvlink_count = u32::try_from(direct_links + switch_links).unwrap_or(u32::MAX);
-            Peer { uuid: other_uuid.clone(), path: level.map_or("", path), links: nvlink_count }
+            GpuConnection {
+                uuid: other_uuid.clone(),
+                pci_ancestor: level.map_or("", topology_level_name),
+                nvlink_count,
+            }
         });
         connections_by_uuid.insert(uuid.clone(), connections.collect());
     }
     connections_by_uuid
 }
 
-fn path(level: TopologyLevel) -> &'static str {
+fn topology_level_name(level: TopologyLevel) -> &'static str {
     match level {
         TopologyLevel::Internal => "board",
         TopologyLevel::Single => "pci-switch",

@@ -1,8 +1,8 @@
 //! The thread that polls NVML, and its latest result. A *round* is one scan of all GPUs.
 
-use super::nvml::{self, GpuHistory, GpuScan};
-use super::uvm::Uvm;
-use super::{NvmlReleaseFlag, Options, OwnProcesses};
+use super::nvml::{self, GpuScan, ScanCache};
+use super::uvm::UvmDevice;
+use super::{JobProcessMatcher, NvmlUnloadFlag, Options};
 use crate::inventory::gpu::{self, GpuDetection};
 use nvml_wrapper::Nvml;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,11 +12,11 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tokio::time::timeout;
 use yard_common::gpu::GpuDevice;
-use yard_health::{Answer, Reading};
+use yard_health::{DriverResponse, GpuReading};
 
 /// The library is reloaded after this many rounds, since it lists only the GPUs that were present
 /// at load time.
-const ROUNDS_PER_LIBRARY: u32 = 30;
+const ROUNDS_PER_LIBRARY_LOAD: u32 = 30;
 /// Multiplies the probe interval while a GPU awaits a reset and all GPUs are idle, so that the
 /// reset is unlikely to collide with a round.
 const RESET_INTERVAL_FACTOR: u32 = 6;
@@ -28,22 +28,22 @@ const HANG_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) struct ProbeResult {
     /// The number of this round, from 1; 0 before the first round has finished.
     pub(crate) round_number: u64,
-    pub(crate) finding: GpuDetection,
+    pub(crate) detection: GpuDetection,
     pub(crate) scan: GpuScan,
 }
 
 /// The current step of the running round; `None` between rounds.
 #[derive(Debug, Default)]
-pub(crate) struct Progress(Mutex<Option<Step>>);
+pub(crate) struct RoundProgress(Mutex<Option<Step>>);
 
 #[derive(Clone, Debug)]
 struct Step {
-    since: Instant,
+    started_at: Instant,
     /// The UUID of the GPU being queried, if any.
-    gpu: Option<String>,
+    gpu_uuid: Option<String>,
 }
 
-impl Progress {
+impl RoundProgress {
     fn set(&self, step: Option<Step>) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = step;
     }
@@ -51,46 +51,48 @@ impl Progress {
     /// Starts a step: the query of one GPU, or other work. The hang timeout restarts with each
     /// step.
     pub(super) fn begin_step(&self, gpu_uuid: Option<&String>) {
-        self.set(Some(Step { since: Instant::now(), gpu: gpu_uuid.cloned() }));
+        self.set(Some(Step { started_at: Instant::now(), gpu_uuid: gpu_uuid.cloned() }));
     }
 
     /// Returns `Some` if the current step hangs, with the UUID of its GPU if it has one.
     fn hung_step(&self, hang_timeout: Duration) -> Option<Option<String>> {
         let step = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
-        (step.since.elapsed() >= hang_timeout).then_some(step.gpu)
+        (step.started_at.elapsed() >= hang_timeout).then_some(step.gpu_uuid)
     }
 }
 
 /// The handle of the probe thread.
 #[derive(Debug)]
-pub(crate) struct Probe {
-    rounds: watch::Receiver<Arc<ProbeResult>>,
+pub(crate) struct GpuProbe {
+    result_rx: watch::Receiver<Arc<ProbeResult>>,
     /// Requests an immediate round. `None` for fake GPUs.
     request_tx: Option<SyncSender<()>>,
-    progress: Arc<Progress>,
+    progress: Arc<RoundProgress>,
     hang_timeout: Duration,
-    release: NvmlReleaseFlag,
-    stop: Arc<AtomicBool>,
+    nvml_unload_flag: NvmlUnloadFlag,
+    stop_flag: Arc<AtomicBool>,
 }
 
-impl Probe {
+impl GpuProbe {
     /// A probe of fake GPUs, which are always healthy.
-    pub(crate) fn fake(devices: Vec<GpuDevice>) -> Probe {
-        let readings =
-            devices.iter().map(|device| Reading::clean(&device.uuid, device.memory.0)).collect();
+    pub(crate) fn fake(devices: Vec<GpuDevice>) -> GpuProbe {
+        let readings = devices
+            .iter()
+            .map(|device| GpuReading::healthy(&device.uuid, device.memory.0))
+            .collect();
         let scan = GpuScan { devices, readings, ..GpuScan::default() };
-        let round = ProbeResult { round_number: 1, finding: GpuDetection::Fake, scan };
+        let round = ProbeResult { round_number: 1, detection: GpuDetection::Fake, scan };
         let (_, result_rx) = watch::channel(Arc::new(round));
         let progress = Arc::default();
         let stop_flag = Arc::default();
-        let nvml_unload_flag = NvmlReleaseFlag::default();
-        Probe {
-            rounds: result_rx,
+        let nvml_unload_flag = NvmlUnloadFlag::default();
+        GpuProbe {
+            result_rx,
             request_tx: None,
             progress,
             hang_timeout: Duration::MAX,
-            release: nvml_unload_flag,
-            stop: stop_flag,
+            nvml_unload_flag,
+            stop_flag,
         }
     }
 
@@ -98,24 +100,27 @@ impl Probe {
     ///
     /// # Errors
     /// If the thread cannot be spawned.
-    pub(crate) fn start(options: &Options, job_processes: OwnProcesses) -> std::io::Result<Probe> {
+    pub(crate) fn start(
+        options: &Options,
+        job_processes: JobProcessMatcher,
+    ) -> std::io::Result<GpuProbe> {
         let initial_result = ProbeResult {
             round_number: 0,
-            finding: GpuDetection::TimedOut,
+            detection: GpuDetection::TimedOut,
             scan: GpuScan::default(),
         };
         let (result_tx, result_rx) = watch::channel(Arc::new(initial_result));
         let (request_tx, request_rx) = mpsc::sync_channel(1);
-        let progress = Arc::new(Progress::default());
+        let progress = Arc::new(RoundProgress::default());
         let stop_flag = Arc::new(AtomicBool::new(false));
-        let nvml_unload_flag = NvmlReleaseFlag::default();
+        let nvml_unload_flag = NvmlUnloadFlag::default();
         let thread_progress = progress.clone();
         let thread_stop_flag = stop_flag.clone();
         let thread_options = options.clone();
         let thread_unload_flag = nvml_unload_flag.clone();
         // The thread is never joined: if it hangs in the GPU driver, it cannot be stopped.
         std::thread::Builder::new().name("yard-nvml".into()).spawn(move || {
-            run(
+            run_probe_loop(
                 &thread_options,
                 &job_processes,
                 &thread_progress,
@@ -126,19 +131,19 @@ impl Probe {
             );
         })?;
         let hang_timeout = options.hang_timeout;
-        Ok(Probe {
-            rounds: result_rx,
+        Ok(GpuProbe {
+            result_rx,
             request_tx: Some(request_tx),
             progress,
             hang_timeout,
-            release: nvml_unload_flag,
-            stop: stop_flag,
+            nvml_unload_flag,
+            stop_flag,
         })
     }
 
     /// The result of the last round. If the running round hangs, the result shows that hang.
-    pub(crate) fn current(&self) -> Arc<ProbeResult> {
-        let last_round = self.rounds.borrow().clone();
+    pub(crate) fn latest_result(&self) -> Arc<ProbeResult> {
+        let last_round = self.result_rx.borrow().clone();
         match self.progress.hung_step(self.hang_timeout) {
             None => last_round,
             Some(hung_gpu) => Arc::new(with_hang(&last_round, hung_gpu.as_deref())),
@@ -153,23 +158,23 @@ impl Probe {
     }
 
     /// Sets whether NVML is unloaded between rounds, so that GPUs can be reset.
-    pub(crate) fn set_nvml_released(&self, should_unload: bool) {
-        if self.release.set(should_unload) {
+    pub(crate) fn set_nvml_unloading(&self, should_unload: bool) {
+        if self.nvml_unload_flag.set(should_unload) {
             // The next round unloads the library, or keeps it loaded again.
             self.request_round();
         }
     }
 
     /// Returns the flag that asks other users of NVML to unload it.
-    pub(crate) fn release(&self) -> NvmlReleaseFlag {
-        self.release.clone()
+    pub(crate) fn nvml_unload_flag(&self) -> NvmlUnloadFlag {
+        self.nvml_unload_flag.clone()
     }
 
     /// Waits until a round finishes, or a hang begins or clears. Cancel-safe.
     pub(crate) async fn changed(&mut self) {
         let initial_hang = self.progress.hung_step(self.hang_timeout);
         loop {
-            match timeout(HANG_CHECK_INTERVAL, self.rounds.changed()).await {
+            match timeout(HANG_CHECK_INTERVAL, self.result_rx.changed()).await {
                 Ok(Ok(())) => return,
                 // The GPUs are fake, or the thread has crashed, so the result never changes again.
                 Ok(Err(_)) => return std::future::pending().await,
@@ -180,9 +185,9 @@ impl Probe {
     }
 
     /// Returns another handle for requesting and awaiting rounds.
-    pub(crate) fn watch(&self) -> Watch {
-        Watch {
-            rounds: self.rounds.clone(),
+    pub(crate) fn client(&self) -> ProbeClient {
+        ProbeClient {
+            result_rx: self.result_rx.clone(),
             request_tx: self.request_tx.clone(),
             progress: self.progress.clone(),
             hang_timeout: self.hang_timeout,
@@ -190,46 +195,46 @@ impl Probe {
     }
 }
 
-impl Drop for Probe {
+impl Drop for GpuProbe {
     fn drop(&mut self) {
-        self.stop.store(true, Ordering::Relaxed);
+        self.stop_flag.store(true, Ordering::Relaxed);
         self.request_round();
     }
 }
 
 /// A handle for requesting and awaiting rounds. See [`GpuProbe::client`].
 #[derive(Clone, Debug)]
-pub(crate) struct Watch {
-    rounds: watch::Receiver<Arc<ProbeResult>>,
+pub(crate) struct ProbeClient {
+    result_rx: watch::Receiver<Arc<ProbeResult>>,
     request_tx: Option<SyncSender<()>>,
-    progress: Arc<Progress>,
+    progress: Arc<RoundProgress>,
     hang_timeout: Duration,
 }
 
-impl Watch {
+impl ProbeClient {
     /// Requests a round and returns its result. The round starts after this call. If the probe
     /// hangs, returns the last round with that hang marked.
     pub(crate) async fn fresh_round(&mut self) -> Arc<ProbeResult> {
-        let Some(request_tx) = &self.request_tx else { return self.rounds.borrow().clone() };
+        let Some(request_tx) = &self.request_tx else { return self.result_rx.borrow().clone() };
         // A round that is already running started too early to count.
         let required_round_number =
-            self.rounds.borrow().round_number + 1 + u64::from(self.is_busy());
+            self.result_rx.borrow().round_number + 1 + u64::from(self.is_round_running());
         loop {
             let _ = request_tx.try_send(());
-            let last_round = self.rounds.borrow_and_update().clone();
+            let last_round = self.result_rx.borrow_and_update().clone();
             if last_round.round_number >= required_round_number {
                 return last_round;
             }
             if let Some(hung_gpu) = self.progress.hung_step(self.hang_timeout) {
                 return Arc::new(with_hang(&last_round, hung_gpu.as_deref()));
             }
-            if let Ok(Err(_)) = timeout(HANG_CHECK_INTERVAL, self.rounds.changed()).await {
+            if let Ok(Err(_)) = timeout(HANG_CHECK_INTERVAL, self.result_rx.changed()).await {
                 return last_round;
             }
         }
     }
 
-    fn is_busy(&self) -> bool {
+    fn is_round_running(&self) -> bool {
         // With a zero timeout, every running step counts as hung.
         self.progress.hung_step(Duration::ZERO).is_some()
     }
@@ -242,12 +247,13 @@ fn with_hang(last_round: &ProbeResult, hung_gpu: Option<&str>) -> ProbeResult {
     match hung_gpu {
         Some(uuid) => {
             round.scan.readings.retain(|reading| reading.uuid != uuid);
-            let hung_reading = Reading { answer: Answer::Hung, ..Reading::clean(uuid, 0) };
+            let hung_reading =
+                GpuReading { response: DriverResponse::Hung, ..GpuReading::healthy(uuid, 0) };
             round.scan.readings.push(hung_reading);
         }
         None => {
             round.scan.readings.clear();
-            round.finding = GpuDetection::TimedOut;
+            round.detection = GpuDetection::TimedOut;
         }
     }
     round
@@ -260,28 +266,28 @@ struct LoadedLibrary {
 }
 
 /// The loop of the probe thread.
-fn run(
+fn run_probe_loop(
     options: &Options,
-    job_processes: &OwnProcesses,
-    progress: &Progress,
+    job_processes: &JobProcessMatcher,
+    progress: &RoundProgress,
     request_rx: &mpsc::Receiver<()>,
     result_tx: &watch::Sender<Arc<ProbeResult>>,
-    nvml_unload_flag: &NvmlReleaseFlag,
+    nvml_unload_flag: &NvmlUnloadFlag,
     stop_flag: &AtomicBool,
 ) {
     let mut library: Option<LoadedLibrary> = None;
-    let mut scan_cache = GpuHistory::default();
-    let mut uvm = Uvm::default();
+    let mut scan_cache = ScanCache::default();
+    let mut uvm = UvmDevice::default();
     let mut round_number = 0;
     while !stop_flag.load(Ordering::Relaxed) {
         progress.begin_step(None);
         let (detection, mut scan) =
-            round(options, job_processes, &mut library, &mut scan_cache, progress);
+            run_round(options, job_processes, &mut library, &mut scan_cache, progress);
         if !scan.devices.is_empty() {
             progress.begin_step(None);
-            scan.unusable = uvm.ensure(options);
+            scan.unusable_reason = uvm.ensure_present(options);
         }
-        if scan.unusable.is_some() {
+        if scan.unusable_reason.is_some() {
             scan.devices.iter_mut().for_each(|device| device.healthy = false);
         }
         let are_gpus_idle = scan.readings.iter().all(|reading| reading.processes.is_empty());
@@ -297,7 +303,7 @@ fn run(
         };
         progress.set(None);
         round_number += 1;
-        result_tx.send_replace(Arc::new(ProbeResult { round_number, finding: detection, scan }));
+        result_tx.send_replace(Arc::new(ProbeResult { round_number, detection, scan }));
         match request_rx.recv_timeout(interval) {
             Ok(()) | Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => return,
@@ -306,19 +312,19 @@ fn run(
 }
 
 /// Runs one round. Reuses the loaded library until it fails or is due for a reload.
-fn round(
+fn run_round(
     options: &Options,
-    job_processes: &OwnProcesses,
+    job_processes: &JobProcessMatcher,
     library: &mut Option<LoadedLibrary>,
-    scan_cache: &mut GpuHistory,
-    progress: &Progress,
+    scan_cache: &mut ScanCache,
+    progress: &RoundProgress,
 ) -> (GpuDetection, GpuScan) {
-    if library.as_ref().is_some_and(|loaded| loaded.rounds_since_load >= ROUNDS_PER_LIBRARY) {
+    if library.as_ref().is_some_and(|loaded| loaded.rounds_since_load >= ROUNDS_PER_LIBRARY_LOAD) {
         *library = None;
     }
     if library.is_none() {
-        scan_cache.forget_peers();
-        match gpu::load(options.library.as_deref()) {
+        scan_cache.clear_topology();
+        match gpu::load_nvml(options.nvml_path.as_deref()) {
             Ok(Some(nvml)) => *library = Some(LoadedLibrary { nvml, rounds_since_load: 0 }),
             Ok(None) => return (GpuDetection::NoLibrary, GpuScan::default()),
             Err(error) => return (GpuDetection::from_load_error(&error), GpuScan::default()),
@@ -341,33 +347,33 @@ fn round(
 mod tests {
     use super::*;
 
-    fn round_of(uuids: &[&str]) -> ProbeResult {
-        let readings = uuids.iter().map(|uuid| Reading::clean(uuid, 1)).collect();
+    fn round_with_healthy_gpus(uuids: &[&str]) -> ProbeResult {
+        let readings = uuids.iter().map(|uuid| GpuReading::healthy(uuid, 1)).collect();
         let scan = GpuScan { readings, ..GpuScan::default() };
-        ProbeResult { round_number: 3, finding: GpuDetection::Nvml, scan }
+        ProbeResult { round_number: 3, detection: GpuDetection::Nvml, scan }
     }
 
     #[test]
     fn a_hang_is_attributed_to_the_gpu_being_queried() {
-        let progress = Progress::default();
+        let progress = RoundProgress::default();
         assert_eq!(progress.hung_step(Duration::ZERO), None);
         progress.begin_step(Some(&"b".to_string()));
         assert_eq!(progress.hung_step(Duration::ZERO), Some(Some("b".into())));
         assert_eq!(progress.hung_step(Duration::from_secs(3_600)), None);
-        let round = with_hang(&round_of(&["a", "b"]), Some("b"));
+        let round = with_hang(&round_with_healthy_gpus(&["a", "b"]), Some("b"));
         let answers: Vec<_> = round
             .scan
             .readings
             .iter()
-            .map(|reading| (&*reading.uuid, reading.answer.clone()))
+            .map(|reading| (&*reading.uuid, reading.response.clone()))
             .collect();
-        assert_eq!(answers, [("a", Answer::Yes), ("b", Answer::Hung)]);
-        assert_eq!(round.finding, GpuDetection::Nvml);
+        assert_eq!(answers, [("a", DriverResponse::Success), ("b", DriverResponse::Hung)]);
+        assert_eq!(round.detection, GpuDetection::Nvml);
     }
 
     #[test]
     fn a_hang_outside_a_gpu_query_clears_all_readings() {
-        let round = with_hang(&round_of(&["a", "b"]), None);
-        assert_eq!((round.finding, round.scan.readings.len()), (GpuDetection::TimedOut, 0));
+        let round = with_hang(&round_with_healthy_gpus(&["a", "b"]), None);
+        assert_eq!((round.detection, round.scan.readings.len()), (GpuDetection::TimedOut, 0));
     }
 }

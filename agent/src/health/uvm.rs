@@ -11,21 +11,21 @@ use std::time::{Duration, Instant};
 
 /// How long a round of the GPU probe waits for `nvidia-modprobe`. If that takes longer, a later
 /// round finds the device.
-const WAIT: Duration = Duration::from_secs(3);
+const MODPROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The interval at which the exit of `nvidia-modprobe` is polled.
-const POLL: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Creates the device whenever it is missing.
 #[derive(Debug, Default)]
-pub(super) struct Uvm {
+pub(super) struct UvmDevice {
     /// The `nvidia-modprobe` process, until it is reaped.
-    running: Option<Child>,
+    modprobe: Option<Child>,
 }
 
-impl Uvm {
+impl UvmDevice {
     /// Creates the device if it is missing. Returns why CUDA cannot work, if it cannot. Blocks.
-    pub(super) fn ensure(&mut self, options: &Options) -> Option<String> {
-        self.has_exited();
+    pub(super) fn ensure_present(&mut self, options: &Options) -> Option<String> {
+        self.try_reap_modprobe();
         // Without `nvidiactl`, the node does not use the native Linux driver, and does not need the
         // device. That is the case on WSL.
         if !options.dev_dir.join("nvidiactl").exists() {
@@ -36,7 +36,7 @@ impl Uvm {
         let open_error = || File::options().read(true).write(true).open(&device).err();
         // Each `?` returns `None` if the device can be opened.
         open_error()?;
-        let spawn_result = self.create(options);
+        let spawn_result = self.run_modprobe(options);
         let error = open_error()?;
         let program = options.nvidia_modprobe.display();
         let fix = match spawn_result {
@@ -47,26 +47,26 @@ impl Uvm {
     }
 
     /// Runs `nvidia-modprobe`, which loads the module and creates the device.
-    fn create(&mut self, options: &Options) -> io::Result<()> {
-        if self.running.is_some() {
+    fn run_modprobe(&mut self, options: &Options) -> io::Result<()> {
+        if self.modprobe.is_some() {
             return Ok(());
         }
         let mut command = Command::new(&options.nvidia_modprobe);
         command.args(["-u", "-c", "0"]).current_dir("/");
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-        self.running = Some(command.spawn()?);
+        self.modprobe = Some(command.spawn()?);
         // A longer wait would be reported as a hung GPU driver.
-        let deadline = Instant::now() + WAIT.min(options.hang_timeout / 2);
-        while !self.has_exited() && Instant::now() < deadline {
-            std::thread::sleep(POLL);
+        let deadline = Instant::now() + MODPROBE_TIMEOUT.min(options.hang_timeout / 2);
+        while !self.try_reap_modprobe() && Instant::now() < deadline {
+            std::thread::sleep(POLL_INTERVAL);
         }
         Ok(())
     }
 
     /// Reaps `nvidia-modprobe` if it has exited. Returns false if it is still running.
-    fn has_exited(&mut self) -> bool {
-        self.running.take_if(|child| !matches!(child.try_wait(), Ok(None)));
-        self.running.is_none()
+    fn try_reap_modprobe(&mut self) -> bool {
+        self.modprobe.take_if(|child| !matches!(child.try_wait(), Ok(None)));
+        self.modprobe.is_none()
     }
 }
 
@@ -82,12 +82,12 @@ mod tests {
         let dev_dir = temp_dir.path().into();
         let nvidia_modprobe = temp_dir.path().join("absent");
         let options = Options { dev_dir, nvidia_modprobe, ..Options::default() };
-        let mut uvm = Uvm::default();
-        assert_eq!(uvm.ensure(&options), None);
+        let mut uvm = UvmDevice::default();
+        assert_eq!(uvm.ensure_present(&options), None);
         fs::write(temp_dir.path().join("nvidiactl"), "").unwrap();
-        let reason = uvm.ensure(&options).unwrap();
+        let reason = uvm.ensure_present(&options).unwrap();
         assert!(reason.contains("nvidia-uvm") && reason.contains("install "), "{reason}");
         fs::write(temp_dir.path().join("nvidia-uvm"), "").unwrap();
-        assert_eq!(uvm.ensure(&options), None);
+        assert_eq!(uvm.ensure_present(&options), None);
     }
 }

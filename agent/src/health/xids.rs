@@ -2,10 +2,10 @@
 //! the errors that occur while a listener is registered. The kernel log has all of them, but may
 //! not be readable.
 
-use super::kmsg::{Kmsg, KmsgCursor, same_device};
-use super::{NvmlReleaseFlag, Options};
+use super::kmsg::{KmsgCursor, KmsgReader, is_same_device};
+use super::{NvmlUnloadFlag, Options};
 use crate::inventory::gpu;
-use crate::limits::GPU_EVENTS_MAX;
+use crate::limits::XID_QUEUE_LEN_MAX;
 use nvml_wrapper::Nvml;
 use nvml_wrapper::bitmasks::event::EventTypes;
 use nvml_wrapper::enums::event::XidError;
@@ -36,22 +36,22 @@ const DUPLICATE_WINDOW: Duration = Duration::from_secs(5);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Xid {
     /// The UUID of the physical GPU, even in MIG mode.
-    pub(crate) gpu: String,
+    pub(crate) gpu_uuid: String,
     pub(crate) number: u32,
 }
 
 /// A stream of XID errors.
 #[derive(Debug)]
-pub(crate) struct Xids {
-    queue: mpsc::Receiver<Xid>,
-    stop: Arc<AtomicBool>,
+pub(crate) struct XidStream {
+    xid_rx: mpsc::Receiver<Xid>,
+    stop_flag: Arc<AtomicBool>,
 }
 
-impl Xids {
+impl XidStream {
     /// An empty stream, for a node without real GPUs.
-    pub(crate) fn none() -> Xids {
+    pub(crate) fn empty() -> XidStream {
         let (_, xid_rx) = mpsc::channel(1);
-        Xids { queue: xid_rx, stop: Arc::default() }
+        XidStream { xid_rx, stop_flag: Arc::default() }
     }
 
     /// Starts the thread. While `nvml_unload_flag` is set, it unloads NVML and reads only the
@@ -61,75 +61,78 @@ impl Xids {
     /// If the thread cannot be spawned.
     pub(crate) fn start(
         options: &Options,
-        nvml_unload_flag: NvmlReleaseFlag,
+        nvml_unload_flag: NvmlUnloadFlag,
         node_files: NodeFiles,
         boot_id: BootId,
-    ) -> std::io::Result<Xids> {
-        let (xid_tx, xid_rx) = mpsc::channel(GPU_EVENTS_MAX);
+    ) -> std::io::Result<XidStream> {
+        let (xid_tx, xid_rx) = mpsc::channel(XID_QUEUE_LEN_MAX);
         let stop_flag = Arc::new(AtomicBool::new(false));
-        let listener = Listener {
+        let listener = XidListener {
             options: options.clone(),
-            release: nvml_unload_flag,
+            nvml_unload_flag,
             node_files,
             boot_id,
-            sender: xid_tx,
-            stop: stop_flag.clone(),
+            xid_tx,
+            stop_flag: stop_flag.clone(),
         };
         // Like the probe thread, this one may hang in the GPU driver, so it is never joined.
         std::thread::Builder::new().name("yard-xids".into()).spawn(move || listener.run())?;
-        Ok(Xids { queue: xid_rx, stop: stop_flag })
+        Ok(XidStream { xid_rx, stop_flag })
     }
 
     /// Waits for the next error, or forever if the stream is closed. Cancel-safe.
     pub(crate) async fn next(&mut self) -> Xid {
-        match self.queue.recv().await {
+        match self.xid_rx.recv().await {
             Some(xid) => xid,
             None => std::future::pending().await,
         }
     }
 }
 
-impl Drop for Xids {
+impl Drop for XidStream {
     fn drop(&mut self) {
-        self.stop.store(true, Ordering::Relaxed);
+        self.stop_flag.store(true, Ordering::Relaxed);
     }
 }
 
 /// The thread's side of an [`XidStream`].
-struct Listener {
+struct XidListener {
     options: Options,
-    release: NvmlReleaseFlag,
+    nvml_unload_flag: NvmlUnloadFlag,
     /// Where the kernel log position is saved.
     node_files: NodeFiles,
     boot_id: BootId,
-    sender: mpsc::Sender<Xid>,
-    stop: Arc<AtomicBool>,
+    xid_tx: mpsc::Sender<Xid>,
+    stop_flag: Arc<AtomicBool>,
 }
 
 /// The listener's state that survives reloads of the library.
-struct XidState {
+struct ListenerState {
     /// `None` if the kernel log is not readable.
-    kmsg: Option<Kmsg>,
+    kmsg: Option<KmsgReader>,
     /// The UUIDs of the GPUs, by PCI address. They are cached because a lost GPU no longer reports
     /// its UUID.
-    gpus: BTreeMap<String, String>,
+    uuids_by_address: BTreeMap<String, String>,
     deduplicator: Deduplicator,
 }
 
-impl Listener {
+impl XidListener {
     fn run(&self) {
         // Open the log first, so that no error is missed while the library loads.
-        let kmsg = Kmsg::open(&self.options.kmsg, self.saved_position()).ok();
-        let mut state =
-            XidState { kmsg, gpus: BTreeMap::new(), deduplicator: Deduplicator::default() };
+        let kmsg = KmsgReader::open(&self.options.kmsg_path, self.saved_position()).ok();
+        let mut state = ListenerState {
+            kmsg,
+            uuids_by_address: BTreeMap::new(),
+            deduplicator: Deduplicator::default(),
+        };
         self.save_position(&state);
         while !self.should_stop() {
-            if self.release.is_set() {
+            if self.nvml_unload_flag.is_set() {
                 self.poll_kernel_log(&mut state);
                 sleep(KMSG_POLL_INTERVAL);
                 continue;
             }
-            let result = match gpu::load(self.options.library.as_deref()) {
+            let result = match gpu::load_nvml(self.options.nvml_path.as_deref()) {
                 Ok(Some(nvml)) => self.listen(&nvml, &mut state),
                 Ok(None) => Err(NvmlError::LibraryNotFound),
                 Err(error) => Err(error),
@@ -143,19 +146,19 @@ impl Listener {
 
     /// The kernel log position that a previous agent saved.
     fn saved_position(&self) -> Option<u64> {
-        let path = self.options.kmsg.to_string_lossy();
+        let path = self.options.kmsg_path.to_string_lossy();
         let cursor = KmsgCursor::load(&self.node_files)
             .ok()
             .flatten()
             .filter(|cursor| cursor.path == path)?;
         // After a reboot, the whole log is new.
-        Some(if cursor.boot == self.boot_id { cursor.position } else { 0 })
+        Some(if cursor.boot_id == self.boot_id { cursor.position } else { 0 })
     }
 
-    fn save_position(&self, state: &XidState) {
+    fn save_position(&self, state: &ListenerState) {
         let Some(kmsg) = &state.kmsg else { return };
-        let path = self.options.kmsg.to_string_lossy().into_owned();
-        let cursor = KmsgCursor { boot: self.boot_id, path, position: kmsg.position() };
+        let path = self.options.kmsg_path.to_string_lossy().into_owned();
+        let cursor = KmsgCursor { boot_id: self.boot_id, path, position: kmsg.position() };
         if let Err(error) = cursor.save(&self.node_files) {
             tracing::warn!(
                 %error,
@@ -166,14 +169,14 @@ impl Listener {
     }
 
     fn should_stop(&self) -> bool {
-        self.stop.load(Ordering::Relaxed) || self.sender.is_closed()
+        self.stop_flag.load(Ordering::Relaxed) || self.xid_tx.is_closed()
     }
 
     /// Listens for NVML events until the library must be reloaded or unloaded.
-    fn listen(&self, nvml: &Nvml, state: &mut XidState) -> Result<(), NvmlError> {
+    fn listen(&self, nvml: &Nvml, state: &mut ListenerState) -> Result<(), NvmlError> {
         let deadline = Instant::now() + RELOAD_INTERVAL;
-        state.gpus.extend(uuids_by_address(nvml)?);
-        let Some(event_set) = register(nvml)? else {
+        state.uuids_by_address.extend(read_uuids_by_address(nvml)?);
+        let Some(event_set) = register_for_xid_events(nvml)? else {
             self.poll_kernel_log_until(state, deadline);
             return Ok(());
         };
@@ -181,7 +184,7 @@ impl Listener {
             // Poll before the first wait too: only the kernel log has the errors that occurred
             // while no event set was registered.
             self.poll_kernel_log(state);
-            if self.should_stop() || self.release.is_set() || Instant::now() >= deadline {
+            if self.should_stop() || self.nvml_unload_flag.is_set() || Instant::now() >= deadline {
                 return Ok(());
             }
             match event_set.wait(EVENT_TIMEOUT_MS) {
@@ -193,36 +196,46 @@ impl Listener {
         }
     }
 
-    fn handle_event(&self, event: &EventData<'_>, state: &mut XidState) {
+    fn handle_event(&self, event: &EventData<'_>, state: &mut ListenerState) {
         let number = match event.event_data {
             Some(XidError::Value(number)) => u32::try_from(number).ok(),
             Some(XidError::Unknown) | None => None,
         };
         // A GPU that fell off the bus reports no UUID, so assume the node's only GPU. With several
         // GPUs, the error is left to the kernel log, which has the PCI address.
-        let only_gpu_uuid =
-            || state.gpus.values().next().filter(|_| state.gpus.len() == 1).cloned();
+        let only_gpu_uuid = || {
+            state
+                .uuids_by_address
+                .values()
+                .next()
+                .filter(|_| state.uuids_by_address.len() == 1)
+                .cloned()
+        };
         let gpu_uuid = event.device.uuid().ok().or_else(only_gpu_uuid);
         if let (Some(gpu_uuid), Some(number)) = (gpu_uuid, number) {
-            let xid = Xid { gpu: gpu_uuid, number };
-            if state.deduplicator.is_new(&xid, XidSource::Nvml, Instant::now()) {
+            let xid = Xid { gpu_uuid, number };
+            if state.deduplicator.record_if_new(&xid, XidSource::Nvml, Instant::now()) {
                 self.report(xid);
             }
         }
     }
 
     /// Reports the errors that the kernel has logged since the last poll.
-    fn poll_kernel_log(&self, state: &mut XidState) {
+    fn poll_kernel_log(&self, state: &mut ListenerState) {
         // Reading consumes the messages, so wait until they can be attributed to GPUs.
-        let Some(kmsg) = state.kmsg.as_mut().filter(|_| !state.gpus.is_empty()) else { return };
+        let Some(kmsg) = state.kmsg.as_mut().filter(|_| !state.uuids_by_address.is_empty()) else {
+            return;
+        };
         let logged_xids = kmsg.read_new_xids();
         let has_new_xids = !logged_xids.is_empty();
         for (address, number) in logged_xids {
-            let entry =
-                state.gpus.iter().find(|(nvml_address, _)| same_device(&address, nvml_address));
+            let entry = state
+                .uuids_by_address
+                .iter()
+                .find(|(nvml_address, _)| is_same_device(&address, nvml_address));
             let Some((_, gpu_uuid)) = entry else { continue };
-            let xid = Xid { gpu: gpu_uuid.clone(), number };
-            if state.deduplicator.is_new(&xid, XidSource::Kernel, Instant::now()) {
+            let xid = Xid { gpu_uuid: gpu_uuid.clone(), number };
+            if state.deduplicator.record_if_new(&xid, XidSource::KernelLog, Instant::now()) {
                 self.report(xid);
             }
         }
@@ -233,19 +246,23 @@ impl Listener {
 
     /// Polls only the kernel log, until `deadline`, or until the stop flag or the unload flag is
     /// set. Blocks.
-    fn poll_kernel_log_until(&self, state: &mut XidState, deadline: Instant) {
-        while !self.should_stop() && !self.release.is_set() && Instant::now() < deadline {
+    fn poll_kernel_log_until(&self, state: &mut ListenerState, deadline: Instant) {
+        while !self.should_stop() && !self.nvml_unload_flag.is_set() && Instant::now() < deadline {
             self.poll_kernel_log(state);
             // Wake up rarely on a node without GPUs.
-            sleep(if state.gpus.is_empty() { LOAD_RETRY_DELAY } else { KMSG_POLL_INTERVAL });
+            sleep(if state.uuids_by_address.is_empty() {
+                LOAD_RETRY_DELAY
+            } else {
+                KMSG_POLL_INTERVAL
+            });
         }
     }
 
     fn report(&self, xid: Xid) {
-        let gpu = xid.gpu.clone();
+        let gpu = xid.gpu_uuid.clone();
         let number = xid.number;
         tracing::warn!(gpu, xid = number, "the GPU driver reported an XID error");
-        if self.sender.try_send(xid).is_err() {
+        if self.xid_tx.try_send(xid).is_err() {
             tracing::error!(gpu, xid = number, "dropped an XID error: the queue is full");
         }
     }
@@ -255,7 +272,7 @@ impl Listener {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum XidSource {
     Nvml,
-    Kernel,
+    KernelLog,
 }
 
 /// The recently reported errors. NVML and the kernel log report the same errors; the log also has
@@ -266,18 +283,20 @@ struct Deduplicator(Vec<ReportedXid>);
 #[derive(Debug)]
 struct ReportedXid {
     xid: Xid,
-    at: Instant,
+    reported_at: Instant,
     /// Whether the kernel log reported the error first, and NVML's duplicate is still expected.
     awaits_nvml: bool,
 }
 
 impl Deduplicator {
     /// Records an error, unless it is a duplicate. Returns whether it is new.
-    fn is_new(&mut self, xid: &Xid, source: XidSource, now: Instant) -> bool {
-        self.0.retain(|reported| now.saturating_duration_since(reported.at) < DUPLICATE_WINDOW);
+    fn record_if_new(&mut self, xid: &Xid, source: XidSource, now: Instant) -> bool {
+        self.0.retain(|reported| {
+            now.saturating_duration_since(reported.reported_at) < DUPLICATE_WINDOW
+        });
         let mut duplicates = self.0.iter_mut().filter(|reported| reported.xid == *xid);
         let is_new = match source {
-            XidSource::Kernel => duplicates.next().is_none(),
+            XidSource::KernelLog => duplicates.next().is_none(),
             XidSource::Nvml => match duplicates.find(|reported| reported.awaits_nvml) {
                 Some(reported) => {
                     reported.awaits_nvml = false;
@@ -289,15 +308,15 @@ impl Deduplicator {
         if is_new {
             self.0.push(ReportedXid {
                 xid: xid.clone(),
-                at: now,
-                awaits_nvml: source == XidSource::Kernel,
+                reported_at: now,
+                awaits_nvml: source == XidSource::KernelLog,
             });
         }
         is_new
     }
 }
 
-fn uuids_by_address(nvml: &Nvml) -> Result<BTreeMap<String, String>, NvmlError> {
+fn read_uuids_by_address(nvml: &Nvml) -> Result<BTreeMap<String, String>, NvmlError> {
     let mut uuids = BTreeMap::new();
     for index in 0..nvml.device_count()? {
         let device = nvml.device_by_index(index);
@@ -310,7 +329,7 @@ fn uuids_by_address(nvml: &Nvml) -> Result<BTreeMap<String, String>, NvmlError> 
 }
 
 /// Registers an event set for the XID errors of all GPUs that support it; `None` if none does.
-fn register(nvml: &Nvml) -> Result<Option<nvml_wrapper::EventSet<'_>>, NvmlError> {
+fn register_for_xid_events(nvml: &Nvml) -> Result<Option<nvml_wrapper::EventSet<'_>>, NvmlError> {
     let mut supported_devices = Vec::new();
     for index in 0..nvml.device_count()? {
         let device = nvml.device_by_index(index);
@@ -344,17 +363,17 @@ mod tests {
         let started_at = Instant::now();
         let mut deduplicator = Deduplicator::default();
         let mut is_new = |number, source, after_ms| {
-            let xid = Xid { gpu: "a".into(), number };
-            deduplicator.is_new(&xid, source, started_at + Duration::from_millis(after_ms))
+            let xid = Xid { gpu_uuid: "a".into(), number };
+            deduplicator.record_if_new(&xid, source, started_at + Duration::from_millis(after_ms))
         };
-        assert!(is_new(79, XidSource::Kernel, 0));
+        assert!(is_new(79, XidSource::KernelLog, 0));
         assert!(!is_new(79, XidSource::Nvml, 300));
-        assert!(!is_new(79, XidSource::Kernel, 400), "another line of the same error");
+        assert!(!is_new(79, XidSource::KernelLog, 400), "another line of the same error");
         assert!(is_new(79, XidSource::Nvml, 500), "a second error");
         assert!(is_new(74, XidSource::Nvml, 600));
-        assert!(!is_new(74, XidSource::Kernel, 700));
+        assert!(!is_new(74, XidSource::KernelLog, 700));
         // An error that NVML missed, and a separate one later.
-        assert!(is_new(94, XidSource::Kernel, 1_000));
+        assert!(is_new(94, XidSource::KernelLog, 1_000));
         assert!(is_new(94, XidSource::Nvml, 9_000));
     }
 }

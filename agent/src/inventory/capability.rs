@@ -11,7 +11,7 @@ use std::sync::mpsc::{Receiver, TryRecvError, sync_channel};
 use std::sync::{LazyLock, Mutex, PoisonError};
 use std::thread::Builder;
 use std::time::Duration;
-use yard_agent_base::search_path::paths;
+use yard_agent_base::search_path::candidate_paths;
 use yard_agent_base::secret_files;
 use yard_agent_data::packages;
 use yard_agent_shim::prepare::namespaces_are_possible;
@@ -41,17 +41,18 @@ pub(super) fn detect(job_path: &str, extra_capabilities: Vec<Capability>) -> Box
     let built_in = AGENT_FEATURES.iter().filter(|feature| feature.support == Support::Always);
     let built_in = built_in.map(|feature| Capability {
         name: feature.name.into(),
-        found: "".into(),
-        lacks: None,
+        details: "".into(),
+        unavailable_reason: None,
     });
-    let program_paths = search_with_timeout(SEARCH_TIMEOUT, job_path, search).unwrap_or_default();
+    let program_paths =
+        search_with_timeout(SEARCH_TIMEOUT, job_path, find_programs).unwrap_or_default();
     let launcher_capabilities = launcher_programs().filter_map(|(launch, program)| {
         let (_, program_path) = program_paths.iter().find(|(name, _)| *name == program)?;
         let missing_message = format!("{program} not found in job_path of agent.toml: install it");
         Some(Capability {
             name: format!("{}.{launch}", capability::LAUNCH).into(),
-            lacks: program_path.is_none().then(|| missing_message.into()),
-            found: program_path.clone().unwrap_or_default().into(),
+            unavailable_reason: program_path.is_none().then(|| missing_message.into()),
+            details: program_path.clone().unwrap_or_default().into(),
         })
     });
     let package_capabilities = packages::capabilities(|name| {
@@ -61,7 +62,7 @@ pub(super) fn detect(job_path: &str, extra_capabilities: Vec<Capability>) -> Box
     let mut capabilities: Vec<Capability> = launcher_capabilities
         .chain(built_in)
         .chain(package_capabilities)
-        .chain([secrets()])
+        .chain([secrets_capability()])
         .chain(extra_capabilities)
         .collect();
     capabilities.sort_by(|left, right| left.name.cmp(&right.name));
@@ -70,42 +71,44 @@ pub(super) fn detect(job_path: &str, extra_capabilities: Vec<Capability>) -> Box
 
 /// The capability of a gang's shims to reach each other through the agent's peer port. Port 0 means
 /// that no port is needed, because all nodes are on this machine.
-pub(super) fn gang(port: &Result<u16, String>) -> Capability {
+pub(super) fn gang_capability(port: &Result<u16, String>) -> Capability {
     let port_text = port.as_ref().ok().filter(|port| **port > 0).map(u16::to_string);
     let explain =
         |reason: &String| format!("the agent does not listen for other nodes: {reason}").into();
     Capability {
         name: capability::GANG.into(),
-        found: port_text.unwrap_or_default().into(),
-        lacks: port.as_ref().err().map(explain),
+        details: port_text.unwrap_or_default().into(),
+        unavailable_reason: port.as_ref().err().map(explain),
     }
 }
 
 /// The capability to restrict which networks jobs can reach.
-pub(super) fn egress(has_cgroup_programs: bool) -> Capability {
-    static FILTER_LOADS: LazyLock<bool> =
+pub(super) fn egress_capability(has_cgroup_programs: bool) -> Capability {
+    static CAN_LOAD_FILTER: LazyLock<bool> =
         LazyLock::new(|| yard_agent_sys::EgressFilter::new(&[]).is_ok());
-    let unavailable_reason = (!(has_cgroup_programs && *FILTER_LOADS))
+    let unavailable_reason = (!(has_cgroup_programs && *CAN_LOAD_FILTER))
         .then(|| "the agent needs root, cgroup v2 and BPF".into());
-    Capability { name: capability::EGRESS.into(), found: "".into(), lacks: unavailable_reason }
+    Capability { name: capability::EGRESS.into(), details: "".into(), unavailable_reason }
 }
 
 /// The capability of having a directory that all nodes share. The directory is not accessed until a
 /// job needs it.
-pub(super) fn shared(directory: &Path) -> Capability {
+pub(super) fn shared_dir_capability(directory: &Path) -> Capability {
     let path_text = directory.to_string_lossy();
     let name = capability::SHARED.into();
     if path_text.len() <= LABEL_BYTES_MAX {
-        Capability { name, found: path_text.into(), lacks: None }
+        Capability { name, details: path_text.into(), unavailable_reason: None }
     } else {
         let reason = format!("shared_dir in agent.toml is longer than {LABEL_BYTES_MAX} bytes");
-        Capability { name, found: "".into(), lacks: Some(reason.into()) }
+        Capability { name, details: "".into(), unavailable_reason: Some(reason.into()) }
     }
 }
 
 /// Returns a capability per volume kind, with the reason if the node cannot mount it. Each of
 /// `custom_programs`, a name and a path, counts as a kind.
-pub(super) fn mounts(custom_programs: &[(String, String)]) -> impl Iterator<Item = Capability> {
+pub(super) fn mount_capabilities(
+    custom_programs: &[(String, String)],
+) -> impl Iterator<Item = Capability> {
     let node_problem = if !geteuid().is_root() {
         Some("the agent must run as root to mount volumes")
     } else if !*CAN_MOUNT {
@@ -116,13 +119,13 @@ pub(super) fn mounts(custom_programs: &[(String, String)]) -> impl Iterator<Item
     let detect_kind = move |kind: &str, find_program: &dyn Fn() -> Result<String, String>| {
         let program_result = node_problem.map_or_else(find_program, |reason| Err(reason.into()));
         Capability {
-            name: capability::of_mount(kind),
-            lacks: program_result.as_ref().err().map(|reason| reason.as_str().into()),
-            found: program_result.unwrap_or_default().into(),
+            name: capability::for_mount_kind(kind),
+            unavailable_reason: program_result.as_ref().err().map(|reason| reason.as_str().into()),
+            details: program_result.unwrap_or_default().into(),
         }
     };
-    let built_in = KINDS.iter().filter(|kind| kind.name != capability::CUSTOM);
-    let built_in = built_in.map(move |kind| detect_kind(kind.name, &|| kind.find()));
+    let built_in = KINDS.iter().filter(|kind| kind.name != capability::CUSTOM_VOLUME_KIND);
+    let built_in = built_in.map(move |kind| detect_kind(kind.name, &|| kind.find_client_path()));
     let custom = custom_programs.iter().map(move |(name, path)| {
         let find_program = || {
             if Path::new(path).is_file() {
@@ -131,32 +134,34 @@ pub(super) fn mounts(custom_programs: &[(String, String)]) -> impl Iterator<Item
                 Err(format!("{path} (volume_programs in agent.toml) does not exist"))
             }
         };
-        detect_kind(&format!("{}.{name}", capability::CUSTOM), &find_program)
+        detect_kind(&format!("{}.{name}", capability::CUSTOM_VOLUME_KIND), &find_program)
     });
     built_in.chain(custom)
 }
 
 /// The capability to give jobs secrets, which needs an in-memory file system.
-fn secrets() -> Capability {
+fn secrets_capability() -> Capability {
     let unavailable_reason =
         (!secret_files::is_supported()).then(|| secret_files::NO_TMPFS_MESSAGE.into());
-    Capability { name: capability::SECRETS.into(), found: "".into(), lacks: unavailable_reason }
+    Capability { name: capability::SECRETS.into(), details: "".into(), unavailable_reason }
 }
 
 /// The programs that launchers start, each with the first launcher that uses it.
 fn launcher_programs() -> impl Iterator<Item = (Launch, &'static str)> {
-    let by_program =
-        LAUNCHERS.chunk_by(|launcher, next_launcher| launcher.program == next_launcher.program);
-    by_program.filter_map(|launchers| Some((launchers[0].launch, launchers[0].program?)))
+    let by_program = LAUNCHERS.chunk_by(|launcher, next_launcher| {
+        launcher.starter_program == next_launcher.starter_program
+    });
+    by_program.filter_map(|launchers| Some((launchers[0].launch, launchers[0].starter_program?)))
 }
 
 /// Searches a `PATH` value for the programs of launchers and package installers.
-fn search(search_path: &str) -> ProgramPaths {
+fn find_programs(search_path: &str) -> ProgramPaths {
     let is_usable =
         |candidate: &String| candidate.len() <= LABEL_BYTES_MAX && Path::new(candidate).is_file();
-    let programs = launcher_programs().map(|(_, program)| program).chain(packages::PROGRAMS);
+    let programs =
+        launcher_programs().map(|(_, program)| program).chain(packages::ENVIRONMENT_PROGRAMS);
     programs
-        .map(|program| (program, paths(program, search_path).into_iter().find(is_usable)))
+        .map(|program| (program, candidate_paths(program, search_path).into_iter().find(is_usable)))
         .collect()
 }
 
@@ -202,10 +207,10 @@ mod tests {
         let job_path = format!("/nowhere:{}", tools_dir.path().display());
         let without_mpirun = detect(&job_path, Vec::new());
         assert!(without_mpirun.iter().any(|capability| {
-            capability.lacks.as_ref().is_some_and(|reason| reason.contains("mpirun"))
+            capability.unavailable_reason.as_ref().is_some_and(|reason| reason.contains("mpirun"))
         }));
         std::fs::write(tools_dir.path().join("mpirun"), "").unwrap();
-        let with_mpirun = detect(&job_path, vec![gang(&Ok(7_101))]);
+        let with_mpirun = detect(&job_path, vec![gang_capability(&Ok(7_101))]);
         assert_eq!(check_capabilities(&with_mpirun), Ok(()));
         let is_built_in = |name: &str| {
             AGENT_FEATURES
@@ -215,7 +220,7 @@ mod tests {
         assert!(with_mpirun.iter().any(|capability| *capability.name == *capability::LAUNCH));
         let detected = with_mpirun.iter().filter(|capability| !is_built_in(&capability.name));
         let reported: Vec<_> =
-            detected.map(|capability| (&*capability.name, &*capability.found)).collect();
+            detected.map(|capability| (&*capability.name, &*capability.details)).collect();
         let mpirun_path = tools_dir.path().join("mpirun").display().to_string();
         let expected = [
             ("gang", "7101"),
@@ -227,7 +232,8 @@ mod tests {
             ("secrets", ""),
         ];
         assert_eq!(reported, expected);
-        let unavailable = with_mpirun.iter().filter(|capability| capability.lacks.is_some());
+        let unavailable =
+            with_mpirun.iter().filter(|capability| capability.unavailable_reason.is_some());
         let unavailable: Vec<_> = unavailable.map(|capability| &*capability.name).collect();
         assert_eq!(unavailable, ["packages", "packages.conda", "packages.locked"]);
     }
@@ -235,10 +241,10 @@ mod tests {
     #[test]
     fn a_hung_search_does_not_block_the_caller() {
         // Holding this lock blocks the search, as an unresponsive share would.
-        static SHARE_LOCK: Mutex<()> = Mutex::new(());
-        let blocking_guard = SHARE_LOCK.lock().unwrap();
+        static HUNG_SHARE: Mutex<()> = Mutex::new(());
+        let blocking_guard = HUNG_SHARE.lock().unwrap();
         let search = |_: &str| {
-            drop(SHARE_LOCK.lock());
+            drop(HUNG_SHARE.lock());
             vec![("mpirun", None)]
         };
         let try_search = |time_limit_ms| {

@@ -12,7 +12,7 @@ use yard_common::gpu::{GpuDevice, MigProfile};
 use yard_common::limits::NODE_DEVICES_MAX;
 
 /// The file names of the library. The GPU driver installs the first.
-const LIBRARIES: [&str; 2] = ["libnvidia-ml.so.1", "libnvidia-ml.so"];
+const LIBRARY_NAMES: [&str; 2] = ["libnvidia-ml.so.1", "libnvidia-ml.so"];
 
 /// The outcome of GPU detection: the source of the list of GPUs, or the reason why it is empty.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -45,7 +45,7 @@ impl fmt::Display for GpuDetection {
 }
 
 /// Creates fake GPUs, named after the node.
-pub(crate) fn fake(count: u16, node_name: &str) -> Vec<GpuDevice> {
+pub(crate) fn fake_devices(count: u16, node_name: &str) -> Vec<GpuDevice> {
     let fake_device = |number| GpuDevice {
         uuid: format!("GPU-fake-{node_name}-{number}"),
         model: "fake".to_string(),
@@ -76,9 +76,9 @@ impl GpuDetection {
 ///
 /// # Errors
 /// If the library exists, but cannot be initialized.
-pub(crate) fn load(library_path: Option<&Path>) -> Result<Option<Nvml>, NvmlError> {
+pub(crate) fn load_nvml(library_path: Option<&Path>) -> Result<Option<Nvml>, NvmlError> {
     let configured_path = library_path.map(Path::as_os_str).into_iter();
-    let default_names = LIBRARIES.iter().map(OsStr::new).filter(|_| library_path.is_none());
+    let default_names = LIBRARY_NAMES.iter().map(OsStr::new).filter(|_| library_path.is_none());
     for library in configured_path.chain(default_names) {
         match Nvml::builder().lib_path(library).init() {
             Ok(nvml) => return Ok(Some(nvml)),
@@ -91,7 +91,7 @@ pub(crate) fn load(library_path: Option<&Path>) -> Result<Option<Nvml>, NvmlErro
 
 /// Parses the profile at the end of a MIG instance's name, such as `NVIDIA A100-SXM4-80GB MIG
 /// 1g.10gb`.
-pub(crate) fn profile(name: &str) -> Option<MigProfile> {
+pub(crate) fn parse_mig_profile(name: &str) -> Option<MigProfile> {
     name.split_whitespace().last()?.parse().ok()
 }
 
@@ -100,14 +100,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn profiles_are_read_from_names() {
-        let parsed = profile("NVIDIA A100-SXM4-80GB MIG 1g.10gb").unwrap();
+    fn mig_profiles_are_parsed_from_device_names() {
+        let parsed = parse_mig_profile("NVIDIA A100-SXM4-80GB MIG 1g.10gb").unwrap();
         assert_eq!(parsed.to_string(), "1g.10gb");
-        assert_eq!(profile("NVIDIA H100 80GB HBM3"), None);
+        assert_eq!(parse_mig_profile("NVIDIA H100 80GB HBM3"), None);
     }
 
     #[test]
     fn a_missing_library_is_not_an_error() {
-        assert!(load(Some(Path::new("/does/not/exist.so"))).unwrap().is_none());
+        assert!(load_nvml(Some(Path::new("/does/not/exist.so"))).unwrap().is_none());
     }
 }

@@ -1,7 +1,7 @@
 //! Detects the hardware that is only displayed, and that scheduling does not use: processors,
 //! network interfaces and disks.
 
-use crate::limits::{DISKS_MAX, LABEL_BYTES_MAX, NETWORKS_MAX};
+use crate::limits::{DISKS_MAX, LABEL_BYTES_MAX, NETWORK_INTERFACES_MAX};
 use std::fs;
 use std::path::Path;
 
@@ -11,18 +11,18 @@ pub(crate) struct Hardware {
     /// The processor, as the kernel names it.
     pub(crate) cpu_model: String,
     /// The CPU list of each NUMA node, such as `0-31,64-95`.
-    pub(crate) numa: Vec<String>,
-    pub(crate) networks: Vec<Network>,
+    pub(crate) numa_cpu_lists: Vec<String>,
+    pub(crate) interfaces: Vec<NetworkInterface>,
     pub(crate) disks: Vec<Disk>,
 }
 
 /// A network interface.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Network {
+pub(crate) struct NetworkInterface {
     pub(crate) name: String,
     /// Megabits per second; 0 if unknown.
     pub(crate) speed_mbit: u64,
-    pub(crate) up: bool,
+    pub(crate) is_up: bool,
     /// The RDMA device and the state of its port; empty if there is none.
     pub(crate) rdma: String,
 }
@@ -30,9 +30,9 @@ pub(crate) struct Network {
 /// A file system on a disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Disk {
-    pub(crate) mounted_at: String,
-    pub(crate) kind: String,
-    pub(crate) bytes: u64,
+    pub(crate) mount_point: String,
+    pub(crate) file_system_type: String,
+    pub(crate) total_bytes: u64,
     pub(crate) free_bytes: u64,
 }
 
@@ -41,14 +41,14 @@ pub(crate) fn detect() -> Hardware {
     let sysfs_root = Path::new("/sys");
     let cpuinfo = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     Hardware {
-        cpu_model: cpu_model(&cpuinfo),
-        numa: numa(sysfs_root),
-        networks: networks(sysfs_root),
-        disks: disks(),
+        cpu_model: parse_cpu_model(&cpuinfo),
+        numa_cpu_lists: read_numa_cpu_lists(sysfs_root),
+        interfaces: read_interfaces(sysfs_root),
+        disks: read_disks(),
     }
 }
 
-fn cpu_model(cpuinfo: &str) -> String {
+fn parse_cpu_model(cpuinfo: &str) -> String {
     let parse_model = |line: &str| {
         let (key, value) = line.split_once(':')?;
         let key = key.trim();
@@ -68,7 +68,7 @@ fn truncate_label(text: &str) -> String {
 }
 
 /// The sorted names in a directory; empty if it cannot be read.
-pub(super) fn sorted_entries(directory: &Path) -> Vec<String> {
+pub(super) fn sorted_file_names(directory: &Path) -> Vec<String> {
     let Ok(entries) = fs::read_dir(directory) else { return Vec::new() };
     let names = entries.flatten().filter_map(|entry| entry.file_name().into_string().ok());
     let mut names: Vec<String> = names.collect();
@@ -77,20 +77,20 @@ pub(super) fn sorted_entries(directory: &Path) -> Vec<String> {
 }
 
 /// Returns the CPU list of each NUMA node, in numerical order of the nodes.
-fn numa(sysfs_root: &Path) -> Vec<String> {
+fn read_numa_cpu_lists(sysfs_root: &Path) -> Vec<String> {
     let directory = sysfs_root.join("devices/system/node");
     let parse_node_number = |name: &String| name.strip_prefix("node")?.parse::<u32>().ok();
     let mut numa_nodes: Vec<u32> =
-        sorted_entries(&directory).iter().filter_map(parse_node_number).collect();
+        sorted_file_names(&directory).iter().filter_map(parse_node_number).collect();
     numa_nodes.sort_unstable();
     let read_cpu_list = |numa_node: &u32| {
         read_attribute(&directory.join(format!("node{numa_node}/cpulist"))).unwrap_or_default()
     };
-    numa_nodes.iter().take(NETWORKS_MAX).map(read_cpu_list).collect()
+    numa_nodes.iter().take(NETWORK_INTERFACES_MAX).map(read_cpu_list).collect()
 }
 
 /// Lists the physical interfaces. Virtual ones have no `device` entry.
-fn networks(sysfs_root: &Path) -> Vec<Network> {
+fn read_interfaces(sysfs_root: &Path) -> Vec<NetworkInterface> {
     let directory = sysfs_root.join("class/net");
     let describe_interface = |name: &String| {
         let interface_dir = directory.join(name);
@@ -102,28 +102,32 @@ fn networks(sysfs_root: &Path) -> Vec<Network> {
             read_attribute(&interface_dir.join("speed")).and_then(|text| text.parse().ok());
         let is_up =
             read_attribute(&interface_dir.join("operstate")).is_some_and(|state| state == "up");
-        let rdma_devices = sorted_entries(&device_dir.join("infiniband"));
+        let rdma_devices = sorted_file_names(&device_dir.join("infiniband"));
         let rdma = rdma_devices
             .first()
             .map(|device| describe_rdma_device(sysfs_root, device))
             .unwrap_or_default();
-        Some(Network {
+        Some(NetworkInterface {
             name: truncate_label(name),
             speed_mbit: speed_mbit.unwrap_or(0),
-            up: is_up,
+            is_up,
             rdma,
         })
     };
-    let mut interfaces: Vec<Network> =
-        sorted_entries(&directory).iter().filter_map(describe_interface).collect();
+    let mut interfaces: Vec<NetworkInterface> =
+        sorted_file_names(&directory).iter().filter_map(describe_interface).collect();
     // Add the RDMA devices that have no network interface.
-    for device in sorted_entries(&sysfs_root.join("class/infiniband")) {
+    for device in sorted_file_names(&sysfs_root.join("class/infiniband")) {
         let rdma = describe_rdma_device(sysfs_root, &device);
         if !interfaces.iter().any(|interface| interface.rdma == rdma) {
-            interfaces.push(Network { name: truncate_label(&device), rdma, ..Network::default() });
+            interfaces.push(NetworkInterface {
+                name: truncate_label(&device),
+                rdma,
+                ..NetworkInterface::default()
+            });
         }
     }
-    interfaces.truncate(NETWORKS_MAX);
+    interfaces.truncate(NETWORK_INTERFACES_MAX);
     interfaces
 }
 
@@ -131,7 +135,7 @@ fn networks(sysfs_root: &Path) -> Vec<Network> {
 /// Gb/sec (4X HDR))`.
 fn describe_rdma_device(sysfs_root: &Path, device: &str) -> String {
     let ports_dir = sysfs_root.join("class/infiniband").join(device).join("ports");
-    let first_port = sorted_entries(&ports_dir).into_iter().next();
+    let first_port = sorted_file_names(&ports_dir).into_iter().next();
     let read_port_attribute = |file: &str| {
         first_port.as_ref().and_then(|port| read_attribute(&ports_dir.join(port).join(file)))
     };
@@ -144,26 +148,27 @@ fn describe_rdma_device(sysfs_root: &Path, device: &str) -> String {
 
 /// Lists the file systems on local disks, and the root file system. Network file systems may
 /// hang, so they are never accessed.
-fn disks() -> Vec<Disk> {
+fn read_disks() -> Vec<Disk> {
     let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
-    let mut disks: Vec<Disk> = local_mounts(&mounts).into_iter().filter_map(disk).collect();
+    let mut disks: Vec<Disk> =
+        parse_local_mounts(&mounts).into_iter().filter_map(read_disk).collect();
     disks.truncate(DISKS_MAX);
     disks
 }
 
-fn disk((mount_point, file_system_type): (String, String)) -> Option<Disk> {
+fn read_disk((mount_point, file_system_type): (String, String)) -> Option<Disk> {
     let stats = nix::sys::statvfs::statvfs(mount_point.as_str()).ok()?;
     let to_bytes = |blocks: u64| blocks.saturating_mul(stats.fragment_size());
     Some(Disk {
-        mounted_at: truncate_label(&mount_point),
-        kind: truncate_label(&file_system_type),
-        bytes: to_bytes(stats.blocks()),
+        mount_point: truncate_label(&mount_point),
+        file_system_type: truncate_label(&file_system_type),
+        total_bytes: to_bytes(stats.blocks()),
         free_bytes: to_bytes(stats.blocks_available()),
     })
 }
 
 /// Returns the mount point and type of each local file system, once per device.
-fn local_mounts(mounts: &str) -> Vec<(String, String)> {
+fn parse_local_mounts(mounts: &str) -> Vec<(String, String)> {
     const LOCAL_FILE_SYSTEMS: [&str; 7] = ["ext2", "ext3", "ext4", "xfs", "btrfs", "zfs", "f2fs"];
     let mut seen_devices = Vec::new();
     let mut local_mounts = Vec::new();
@@ -189,7 +194,7 @@ fn local_mounts(mounts: &str) -> Vec<(String, String)> {
 mod tests {
     use super::*;
 
-    fn write(root: &Path, path: &str, text: &str) {
+    fn write_file(root: &Path, path: &str, text: &str) {
         let path = root.join(path);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(path, text).unwrap();
@@ -212,13 +217,13 @@ mod tests {
             ("class/infiniband/mlx5_0/ports/1/rate", "200 Gb/sec (4X HDR)\n"),
             ("class/infiniband/mlx5_7/ports/1/state", "1: DOWN\n"),
         ] {
-            write(root, path, text);
+            write_file(root, path, text);
         }
-        let interfaces = networks(root);
+        let interfaces = read_interfaces(root);
         let summary: Vec<_> = interfaces
             .iter()
             .map(|interface| {
-                (&*interface.name, interface.speed_mbit, interface.up, &*interface.rdma)
+                (&*interface.name, interface.speed_mbit, interface.is_up, &*interface.rdma)
             })
             .collect();
         assert_eq!(
@@ -236,7 +241,7 @@ mod tests {
         let mounts = "overlay / overlay rw 0 0\nproc /proc proc rw 0 0\n\
                       /dev/sda1 /data\\040one xfs rw 0 0\n/dev/sda1 /again xfs rw 0 0\n\
                       server:/home /home nfs4 rw 0 0\nbad\n";
-        let parsed_mounts = local_mounts(mounts);
+        let parsed_mounts = parse_local_mounts(mounts);
         let summary: Vec<_> = parsed_mounts
             .iter()
             .map(|(mount_point, file_system_type)| (&**mount_point, &**file_system_type))
@@ -247,11 +252,11 @@ mod tests {
     #[test]
     fn reads_the_cpu_model_and_numa_nodes() {
         let sysfs_dir = tempfile::tempdir().unwrap();
-        write(sysfs_dir.path(), "devices/system/node/node10/cpulist", "8-11\n");
-        write(sysfs_dir.path(), "devices/system/node/node2/cpulist", "0-7\n");
-        write(sysfs_dir.path(), "devices/system/node/possible", "0-10\n");
-        assert_eq!(numa(sysfs_dir.path()), ["0-7", "8-11"]);
-        assert_eq!(cpu_model("processor\t: 0\nmodel name\t: A B\n"), "A B");
-        assert_eq!(cpu_model(""), "");
+        write_file(sysfs_dir.path(), "devices/system/node/node10/cpulist", "8-11\n");
+        write_file(sysfs_dir.path(), "devices/system/node/node2/cpulist", "0-7\n");
+        write_file(sysfs_dir.path(), "devices/system/node/possible", "0-10\n");
+        assert_eq!(read_numa_cpu_lists(sysfs_dir.path()), ["0-7", "8-11"]);
+        assert_eq!(parse_cpu_model("processor\t: 0\nmodel name\t: A B\n"), "A B");
+        assert_eq!(parse_cpu_model(""), "");
     }
 }

@@ -11,24 +11,29 @@ const GIB: u64 = 1 << 30;
 
 /// The size of a node's memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Memory {
+pub(super) struct NodeMemory {
     /// The usable total.
-    pub(super) total: u64,
+    pub(super) total_bytes: u64,
     /// The part that is reserved for the system.
-    pub(super) reserved: u64,
+    pub(super) reserved_bytes: u64,
 }
 
-impl Memory {
+impl NodeMemory {
     /// The memory for jobs. It is never less than the `allocated_bytes` that running jobs already
     /// hold, unless the total is.
-    pub(super) fn for_jobs(self, allocated_bytes: u64) -> u64 {
-        self.total.saturating_sub(self.reserved).max(allocated_bytes.min(self.total))
+    pub(super) fn bytes_for_jobs(self, allocated_bytes: u64) -> u64 {
+        self.total_bytes
+            .saturating_sub(self.reserved_bytes)
+            .max(allocated_bytes.min(self.total_bytes))
     }
 }
 
 /// Detects this node's memory, or returns `None` if it cannot be read. `gpu_numa_nodes` are the
 /// NUMA nodes that represent GPU memory.
-pub(super) fn detect(configured_reserve: Option<Bytes>, gpu_numa_nodes: &[u32]) -> Option<Memory> {
+pub(super) fn detect(
+    configured_reserve: Option<Bytes>,
+    gpu_numa_nodes: &[u32],
+) -> Option<NodeMemory> {
     let mut system = System::new().ok()?;
     system.refresh_memory();
     if system.total_memory() == 0 {
@@ -41,13 +46,13 @@ pub(super) fn detect(configured_reserve: Option<Bytes>, gpu_numa_nodes: &[u32]) 
     let cgroup_bytes = cgroup_bytes.filter(|bytes| *bytes > 0);
     let total_bytes = cgroup_bytes.map_or(machine_bytes, |bytes| bytes.min(machine_bytes));
     let reserved_bytes = configured_reserve
-        .map_or_else(|| default_reserve(total_bytes), |bytes| bytes.0.min(total_bytes));
-    Some(Memory { total: total_bytes, reserved: reserved_bytes })
+        .map_or_else(|| default_reserve_bytes(total_bytes), |bytes| bytes.0.min(total_bytes));
+    Some(NodeMemory { total_bytes, reserved_bytes })
 }
 
 /// The reserve for the kernel, daemons and their caches: a sixteenth of the total, between 256 MiB
 /// and 8 GiB, but at most a quarter.
-fn default_reserve(total_bytes: u64) -> u64 {
+fn default_reserve_bytes(total_bytes: u64) -> u64 {
     (total_bytes / 16).clamp(256 * MIB, 8 * GIB).min(total_bytes / 4)
 }
 
@@ -76,17 +81,17 @@ mod tests {
             (64 * GIB, 4 * GIB),
             (2_048 * GIB, 8 * GIB),
         ] {
-            assert_eq!(default_reserve(total_bytes), reserved_bytes, "{total_bytes}");
+            assert_eq!(default_reserve_bytes(total_bytes), reserved_bytes, "{total_bytes}");
         }
     }
 
     #[test]
-    fn allocated_memory_is_not_taken_back() {
-        let memory = Memory { total: 64 * GIB, reserved: 4 * GIB };
-        assert_eq!(memory.for_jobs(0), 60 * GIB);
-        assert_eq!(memory.for_jobs(20 * GIB), 60 * GIB);
-        assert_eq!(memory.for_jobs(63 * GIB), 63 * GIB);
-        assert_eq!(memory.for_jobs(99 * GIB), 64 * GIB, "never more than the total");
+    fn the_reserve_yields_to_memory_that_jobs_already_hold() {
+        let memory = NodeMemory { total_bytes: 64 * GIB, reserved_bytes: 4 * GIB };
+        assert_eq!(memory.bytes_for_jobs(0), 60 * GIB);
+        assert_eq!(memory.bytes_for_jobs(20 * GIB), 60 * GIB);
+        assert_eq!(memory.bytes_for_jobs(63 * GIB), 63 * GIB);
+        assert_eq!(memory.bytes_for_jobs(99 * GIB), 64 * GIB, "never more than the total");
     }
 
     #[test]

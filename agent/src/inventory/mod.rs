@@ -26,7 +26,7 @@ use yard_core::command::Inventory;
 
 /// Resources that a node reports instead of those that it detects: for nodes that share a machine.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Offered {
+pub struct ResourceOverrides {
     /// The CPUs; `None` reports the detected ones.
     pub cpus: Option<Cpus>,
     /// The memory for jobs; `None` reports the detected amount.
@@ -37,7 +37,7 @@ pub struct Offered {
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The agent's data directory, whose disk holds scratch space and logs.
-    pub root: PathBuf,
+    pub data_dir: PathBuf,
     /// The `yard` executable, which tests whether images can be mounted; `None` skips that test.
     pub program: Option<PathBuf>,
     /// The address at which other nodes reach this one; `None` uses the host name.
@@ -45,17 +45,17 @@ pub struct Options {
     /// Labels from the configuration, sorted by key.
     pub labels: Vec<(String, String)>,
     /// The number of fake GPUs to report; only for `yard dev`.
-    pub gpus_fake: Option<u16>,
+    pub fake_gpu_count: Option<u16>,
     /// The node's name, which fake GPUs are named after.
-    pub node: String,
+    pub node_name: String,
     /// The version of `yard`.
     pub version: String,
     /// Memory reserved for the system; `None` derives it from the total.
     pub memory_reserve: Option<Bytes>,
     /// Resources to report instead of the detected ones.
-    pub offered: Offered,
+    pub resource_overrides: ResourceOverrides,
     /// Overrides the kernel's boot id.
-    pub boot: Option<BootId>,
+    pub boot_id_override: Option<BootId>,
     /// The `PATH` of jobs.
     pub job_path: String,
     /// The port on which the agent listens for other agents, or why it cannot; 0 if none is needed.
@@ -68,17 +68,17 @@ pub struct Options {
 
 /// The result of a scan of the node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Facts {
+pub struct NodeScan {
     /// The resources and capabilities that scheduling uses.
     pub inventory: Inventory,
     /// Host name.
     pub hostname: String,
     /// The kernel's release, as `uname -r` prints it.
-    pub kernel: String,
+    pub kernel_release: String,
     /// A description of the cgroup support that contains and limits ranks.
-    pub cgroups: String,
+    pub cgroup_description: String,
     /// Memory reserved for the system.
-    pub(crate) memory_reserved: u64,
+    pub(crate) memory_reserved_bytes: u64,
     /// Hardware that is only displayed.
     pub(crate) hardware: Hardware,
 }
@@ -89,7 +89,7 @@ pub struct Facts {
 pub enum InventoryError {
     /// The boot id cannot be read.
     #[error("cannot read the boot id")]
-    Boot(#[source] io::Error),
+    BootId(#[source] io::Error),
     /// The number of CPUs cannot be read.
     #[error("cannot read the number of CPUs")]
     Cpus(#[source] io::Error),
@@ -114,10 +114,10 @@ pub fn collect(
     cgroups: &CgroupSupport,
     gpu_devices: Vec<GpuDevice>,
     gpu_numa_nodes: &[u32],
-) -> Result<Facts, InventoryError> {
-    let boot_id = match options.boot {
+) -> Result<NodeScan, InventoryError> {
+    let boot_id = match options.boot_id_override {
         Some(boot_id) => boot_id,
-        None => process::boot_id().map_err(InventoryError::Boot)?,
+        None => process::boot_id().map_err(InventoryError::BootId)?,
     };
     let hostname = nix::unistd::gethostname().map_err(InventoryError::Hostname)?;
     let hostname = truncate_label(&hostname.to_string_lossy());
@@ -126,8 +126,8 @@ pub fn collect(
     let memory =
         memory::detect(options.memory_reserve, gpu_numa_nodes).ok_or(InventoryError::Memory)?;
     // Memory that was allocated before the reserve grew stays available until it is released.
-    let job_memory_bytes = memory.for_jobs(cgroups.granted_memory_bytes());
-    let overrides = options.offered;
+    let job_memory_bytes = memory.bytes_for_jobs(cgroups.granted_memory_bytes());
+    let overrides = options.resource_overrides;
     let amounts = Amounts {
         cpu_milli: overrides
             .cpus
@@ -137,38 +137,38 @@ pub fn collect(
             .memory
             .map_or(job_memory_bytes, |bytes| bytes.0)
             .min(NODE_BYTES_MAX),
-        disk_bytes: disk_bytes(&options.root)?.min(NODE_BYTES_MAX),
+        disk_bytes: disk_bytes(&options.data_dir)?.min(NODE_BYTES_MAX),
     };
     let mut extra_capabilities = network::detect(options.address.as_deref());
-    extra_capabilities.push(capability::gang(&options.peer_port));
-    extra_capabilities.push(capability::egress(cgroups.has_device_bpf));
+    extra_capabilities.push(capability::gang_capability(&options.peer_port));
+    extra_capabilities.push(capability::egress_capability(cgroups.has_device_bpf));
     extra_capabilities.push(file_server::detect_capability(&options.peer_port));
-    extra_capabilities.extend(capability::mounts(&options.volume_programs));
+    extra_capabilities.extend(capability::mount_capabilities(&options.volume_programs));
     if let Some(program) = &options.program {
-        extra_capabilities.extend(images::root::capabilities(&options.root, program));
+        extra_capabilities.extend(images::root::capabilities(&options.data_dir, program));
     }
-    extra_capabilities.extend(options.shared_dir.as_deref().map(capability::shared));
+    extra_capabilities.extend(options.shared_dir.as_deref().map(capability::shared_dir_capability));
     let inventory = Inventory {
-        boot: boot_id,
+        boot_id,
         amounts,
         devices: gpu_devices,
         labels: options.labels.clone(),
         address: options.address.clone().unwrap_or_else(|| hostname.clone()),
         version: options.version.clone(),
         conditions: Vec::new(),
-        checked: 0,
+        completed_health_check: 0,
         setup: None,
-        looked: None,
+        path_results: None,
         evacuation: None,
         capabilities: Some(capability::detect(&options.job_path, extra_capabilities)),
     };
     let kernel_release = System::kernel_version().unwrap_or_default();
-    Ok(Facts {
+    Ok(NodeScan {
         inventory,
         hostname,
-        kernel: kernel_release,
-        cgroups: cgroups.describe(),
-        memory_reserved: if overrides.memory.is_some() { 0 } else { memory.reserved },
+        kernel_release,
+        cgroup_description: cgroups.describe(),
+        memory_reserved_bytes: if overrides.memory.is_some() { 0 } else { memory.reserved_bytes },
         hardware: hardware::detect(),
     })
 }
@@ -176,7 +176,7 @@ pub fn collect(
 /// Returns the disk size to report: the previous one, unless the measured one differs by more than
 /// 1/64. On ZFS, the size varies with the usage of the storage pool, and each change would update
 /// the cluster's state.
-pub(crate) fn steady_size(previous_bytes: u64, measured_bytes: u64) -> u64 {
+pub(crate) fn disk_size_to_report(previous_bytes: u64, measured_bytes: u64) -> u64 {
     if previous_bytes.abs_diff(measured_bytes) <= previous_bytes / 64 {
         previous_bytes
     } else {
@@ -205,7 +205,7 @@ mod tests {
         for (measured_bytes, reported_bytes) in
             [(6_400, 6_400), (6_301, 6_400), (6_500, 6_400), (6_299, 6_299), (0, 0)]
         {
-            assert_eq!(steady_size(6_400, measured_bytes), reported_bytes);
+            assert_eq!(disk_size_to_report(6_400, measured_bytes), reported_bytes);
         }
     }
 
@@ -219,28 +219,28 @@ mod tests {
     fn the_local_machine_reports_cpus_memory_and_gpus() {
         let directory = tempfile::tempdir().unwrap();
         let options = Options {
-            root: directory.path().into(),
+            data_dir: directory.path().into(),
             program: None,
             address: None,
             labels: Vec::new(),
-            gpus_fake: Some(2),
-            node: "n1".into(),
+            fake_gpu_count: Some(2),
+            node_name: "n1".into(),
             version: "1".into(),
             memory_reserve: Some(Bytes(1 << 20)),
-            offered: Offered::default(),
-            boot: None,
+            resource_overrides: ResourceOverrides::default(),
+            boot_id_override: None,
             job_path: "/nowhere".into(),
             peer_port: Ok(0),
             shared_dir: None,
             volume_programs: Vec::new(),
         };
-        let devices = gpu::fake(2, "n1");
+        let devices = gpu::fake_devices(2, "n1");
         let scan = collect(&options, &CgroupSupport::none(), devices, &[]).unwrap();
         let amounts = scan.inventory.amounts;
         assert!(amounts.cpu_milli >= 1_000 && amounts.memory_bytes > 1 << 20, "{amounts:?}");
-        assert_eq!(scan.memory_reserved, 1 << 20);
+        assert_eq!(scan.memory_reserved_bytes, 1 << 20);
         assert_eq!(scan.inventory.address, scan.hostname);
         assert_eq!(scan.inventory.devices.len(), 2);
-        assert!(scan.cgroups.starts_with("none"));
+        assert!(scan.cgroup_description.starts_with("none"));
     }
 }

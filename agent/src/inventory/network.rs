@@ -1,6 +1,6 @@
 //! Detects the addresses at which ranks on other nodes can reach this node.
 
-use super::hardware::{read_attribute, sorted_entries};
+use super::hardware::{read_attribute, sorted_file_names};
 use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use nix::net::if_::InterfaceFlags;
 use std::cmp::Reverse;
@@ -31,34 +31,42 @@ pub(super) fn detect(agent_address: Option<&str>) -> Vec<Capability> {
     let ips: BTreeSet<IpAddr> = addresses.iter().map(|address| address.ip).collect();
     let mut capabilities =
         subnet_capabilities(addresses.iter().cloned(), agent_address, Path::new("/sys"));
-    let list_capabilities =
-        [other_addresses(ips, &capabilities), other_interfaces(&addresses, &capabilities)];
+    let list_capabilities = [
+        remaining_addresses_capability(ips, &capabilities),
+        remaining_interfaces_capability(&addresses, &capabilities),
+    ];
     capabilities.extend(list_capabilities.into_iter().flatten());
     capabilities
 }
 
 /// A capability that lists the interfaces that no subnet's capability names. A job may select one
 /// of them.
-fn other_interfaces(addresses: &[LocalAddress], subnets: &[Capability]) -> Option<Capability> {
+fn remaining_interfaces_capability(
+    addresses: &[LocalAddress],
+    subnets: &[Capability],
+) -> Option<Capability> {
     // The value of a subnet's capability is `ADDRESS INTERFACE SPEED`, and optionally an RDMA
     // device.
     let is_reported =
-        |name: &str| subnets.iter().any(|subnet| subnet.found.split(' ').nth(1) == Some(name));
+        |name: &str| subnets.iter().any(|subnet| subnet.details.split(' ').nth(1) == Some(name));
     let unreported = addresses.iter().filter(|address| !is_reported(&address.interface_name));
     list_capability(
-        capability::INTERFACES,
+        capability::EXTRA_INTERFACES,
         unreported.map(|address| format!("{}={}", address.interface_name, address.ip)),
     )
 }
 
 /// A capability that lists the addresses that no subnet's capability names. A file server must
 /// accept this node from each of them.
-fn other_addresses(ips: BTreeSet<IpAddr>, subnets: &[Capability]) -> Option<Capability> {
+fn remaining_addresses_capability(
+    ips: BTreeSet<IpAddr>,
+    subnets: &[Capability],
+) -> Option<Capability> {
     let is_reported = |address: &String| {
-        subnets.iter().any(|subnet| subnet.found.split(' ').next() == Some(address.as_str()))
+        subnets.iter().any(|subnet| subnet.details.split(' ').next() == Some(address.as_str()))
     };
     let unreported = ips.iter().map(IpAddr::to_string).filter(|address| !is_reported(address));
-    list_capability(capability::ADDRESSES, unreported)
+    list_capability(capability::EXTRA_ADDRESSES, unreported)
 }
 
 /// A capability that lists as many entries as fit into a label; `None` if there are none.
@@ -70,7 +78,11 @@ fn list_capability(name: &str, entries: impl Iterator<Item = String>) -> Option<
             list = list + separator + &entry;
         }
     }
-    (!list.is_empty()).then(|| Capability { name: name.into(), found: list.into(), lacks: None })
+    (!list.is_empty()).then(|| Capability {
+        name: name.into(),
+        details: list.into(),
+        unavailable_reason: None,
+    })
 }
 
 /// Converts an entry of `getifaddrs`. Returns `None` if other nodes cannot reach its address.
@@ -111,13 +123,13 @@ fn subnet_capabilities(
 ) -> Vec<Capability> {
     let describe_interface = |LocalAddress { interface_name, ip, prefix_len }| {
         let interface_dir = sysfs_root.join("class/net").join(&interface_name);
-        let rdma_devices = sorted_entries(&interface_dir.join("device/infiniband"));
+        let rdma_devices = sorted_file_names(&interface_dir.join("device/infiniband"));
         Interface {
-            speed_mbit: speed_mbit(&interface_dir),
-            rdma: rdma_devices.into_iter().next().map(Into::into),
+            speed_mbit: read_speed_mbit(&interface_dir),
+            rdma_device: rdma_devices.into_iter().next().map(Into::into),
             name: interface_name.into(),
             address: ip,
-            prefix: prefix_len,
+            prefix_len,
         }
     };
     let mut interfaces: Vec<Interface> = addresses.map(describe_interface).collect();
@@ -127,7 +139,8 @@ fn subnet_capabilities(
     interfaces.sort_by_key(|interface| {
         (Reverse(interface.speed_mbit), Some(interface.address) != agent_address)
     });
-    let mut capabilities: Vec<Capability> = interfaces.iter().map(Interface::capability).collect();
+    let mut capabilities: Vec<Capability> =
+        interfaces.iter().map(Interface::to_capability).collect();
     capabilities.sort_by(|left, right| left.name.cmp(&right.name));
     capabilities.dedup_by(|later, earlier| later.name == earlier.name);
     capabilities.truncate(CAPABILITIES_MAX / 2);
@@ -136,9 +149,9 @@ fn subnet_capabilities(
 
 /// Megabits per second; 0 if unknown. Virtual interfaces report arbitrary speeds, so only those
 /// with a device, or stacked on others like a bond, are trusted.
-fn speed_mbit(interface_dir: &Path) -> u32 {
+fn read_speed_mbit(interface_dir: &Path) -> u32 {
     let is_physical = interface_dir.join("device").exists()
-        || sorted_entries(interface_dir).iter().any(|name| name.starts_with("lower_"));
+        || sorted_file_names(interface_dir).iter().any(|name| name.starts_with("lower_"));
     let speed = read_attribute(&interface_dir.join("speed")).filter(|_| is_physical);
     speed.and_then(|speed| speed.parse().ok()).unwrap_or(0)
 }
@@ -158,22 +171,22 @@ mod tests {
             let on_eth0 = |ip: &&str| local_address("eth0", ip, 24);
             let parsed_ips = ips.iter().map(|ip| ip.parse().unwrap()).collect();
             let subnets = subnet_capabilities(ips.iter().map(on_eth0), None, Path::new("/nowhere"));
-            other_addresses(parsed_ips, &subnets)
+            remaining_addresses_capability(parsed_ips, &subnets)
         };
         let capability = extra_addresses(&["10.0.0.5", "10.0.0.17", "10.1.0.1"]).unwrap();
-        assert_eq!((&*capability.name, &*capability.found), ("network", "10.0.0.17"));
+        assert_eq!((&*capability.name, &*capability.details), ("network", "10.0.0.17"));
         assert_eq!(extra_addresses(&["10.0.0.5", "10.1.0.1"]), None);
     }
 
     #[test]
-    fn ties_go_to_the_interface_of_the_agent_or_else_the_first() {
+    fn among_equally_fast_interfaces_the_agents_is_preferred_and_then_the_first() {
         let reported_interface = |agent_address: Option<&str>| {
             let addresses = [("ens5", "10.9.0.200"), ("ens6", "10.9.0.17"), ("ens7", "10.9.0.90")];
             let addresses = addresses.map(|(name, ip)| local_address(name, ip, 24));
             let agent_address = agent_address.map(|text| text.parse().unwrap());
             let mut subnets =
                 subnet_capabilities(addresses.into_iter(), agent_address, Path::new("/nowhere"));
-            subnets.remove(0).found
+            subnets.remove(0).details
         };
         assert_eq!(&*reported_interface(Some("10.9.0.90")), "10.9.0.90 ens7 0");
         assert_eq!(&*reported_interface(None), "10.9.0.200 ens5 0");
@@ -205,7 +218,7 @@ mod tests {
         let addresses = addresses.map(|(name, ip, prefix_len)| local_address(name, ip, prefix_len));
         let subnets = subnet_capabilities(addresses.into_iter(), None, sysfs_dir.path());
         let summary: Vec<String> =
-            subnets.iter().map(|subnet| format!("{} {}", subnet.name, subnet.found)).collect();
+            subnets.iter().map(|subnet| format!("{} {}", subnet.name, subnet.details)).collect();
         assert_eq!(
             summary,
             [
@@ -222,7 +235,10 @@ mod tests {
         let addresses = [("ens5", "10.9.0.200"), ("ens5", "10.9.0.201"), ("ens6", "10.9.0.17")];
         let addresses = addresses.map(|(name, ip)| local_address(name, ip, 24));
         let subnets = subnet_capabilities(addresses.iter().cloned(), None, Path::new("/nowhere"));
-        assert_eq!(&*other_interfaces(&addresses, &subnets).unwrap().found, "ens6=10.9.0.17");
-        assert_eq!(other_interfaces(&addresses[..2], &subnets), None);
+        assert_eq!(
+            &*remaining_interfaces_capability(&addresses, &subnets).unwrap().details,
+            "ens6=10.9.0.17"
+        );
+        assert_eq!(remaining_interfaces_capability(&addresses[..2], &subnets), None);
     }
 }

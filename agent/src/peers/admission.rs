@@ -9,7 +9,7 @@ use yard_runtime::identity::{Peer, Principal};
 
 /// Why a caller is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-pub(super) enum Refused {
+pub(super) enum AdmissionError {
     /// The certificate has expired since the connection was opened.
     #[error("the certificate has expired")]
     Expired,
@@ -20,38 +20,38 @@ pub(super) enum Refused {
     #[error("{caller} is not at position {node_rank} of this gang")]
     WrongNode { caller: Principal, node_rank: u32 },
     /// The caller has a different parent in the gang's tree.
-    #[error("node rank {node_rank} of the gang is not a child of node rank {own}")]
-    NotAChild { node_rank: u32, own: u32 },
+    #[error("node rank {node_rank} of the gang is not a child of node rank {own_node_rank}")]
+    NotAChild { node_rank: u32, own_node_rank: u32 },
 }
 
 /// Returns the id of the calling node. That suffices to read a code bundle whose name the caller
 /// knows: the serving node keeps the names secret, and coordinators reveal one only to the nodes
 /// that they direct to it.
-pub(super) fn authenticate_node(caller: &Peer, now_wall_ms: u64) -> Result<NodeId, Refused> {
+pub(super) fn authenticate_node(caller: &Peer, now_wall_ms: u64) -> Result<NodeId, AdmissionError> {
     match caller.principal {
-        _ if !caller.is_current(now_wall_ms) => Err(Refused::Expired),
+        _ if !caller.is_unexpired(now_wall_ms) => Err(AdmissionError::Expired),
         Principal::Node(node) => Ok(node),
-        principal => Err(Refused::NotANode(principal)),
+        principal => Err(AdmissionError::NotANode(principal)),
     }
 }
 
 /// Checks that the caller is the gang's node at `node_rank`, and that this node is its parent in
 /// the gang's tree.
-pub(super) fn admit(
+pub(super) fn authorize_link(
     caller: &Peer,
     now_wall_ms: u64,
     node_rank: u32,
     assignment: &Assignment,
-) -> Result<(), Refused> {
+) -> Result<(), AdmissionError> {
     let caller_id = authenticate_node(caller, now_wall_ms)?;
     let claimed_node = assignment.nodes.get(node_rank as usize);
-    if claimed_node.is_none_or(|claimed_node| claimed_node.node != Some(caller_id)) {
-        return Err(Refused::WrongNode { caller: caller.principal, node_rank });
+    if claimed_node.is_none_or(|claimed_node| claimed_node.node_id != Some(caller_id)) {
+        return Err(AdmissionError::WrongNode { caller: caller.principal, node_rank });
     }
     let own_node_rank = assignment.node_rank;
     if parent(node_rank) == Some(own_node_rank) {
         Ok(())
     } else {
-        Err(Refused::NotAChild { node_rank, own: own_node_rank })
+        Err(AdmissionError::NotAChild { node_rank, own_node_rank })
     }
 }

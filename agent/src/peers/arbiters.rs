@@ -13,17 +13,17 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
-use yard_agent_base::lease_file::held_now;
+use yard_agent_base::lease_file::id_if_held_now;
 use yard_agent_base::node_files::{NodeFiles, NodeFilesError};
 use yard_agent_sys::boot_ms;
 use yard_common::id::{LeaseId, NodeId};
 use yard_convert::wire::Payload;
-use yard_core::agent::Lease;
-use yard_core::lease::{Contact, Poll, Question, Receipt, Terms};
+use yard_core::agent::LeaseDeadlines;
+use yard_core::lease::{ArbiterAddress, ArbiterPoll, ArbiterTerms, TermsAck, VouchQuery};
 use yard_proto::internal::VouchRequest;
 use yard_proto::internal::peer_service_client::PeerServiceClient;
 use yard_runtime::identity::Principal;
-use yard_runtime::tls::{ClientTls, Expect, channel};
+use yard_runtime::tls::{ClientTls, ExpectedServer, channel};
 
 /// The node file that stores the terms.
 const TERMS_FILE: &str = "arbiters";
@@ -35,8 +35,8 @@ const VOUCH_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Clone, Debug)]
 pub(crate) struct Arbiter {
     /// `None` until a leader has sent terms.
-    terms: watch::Sender<Option<Terms>>,
-    own_lease: watch::Receiver<Lease>,
+    terms_tx: watch::Sender<Option<ArbiterTerms>>,
+    own_lease_rx: watch::Receiver<LeaseDeadlines>,
     node_files: NodeFiles,
 }
 
@@ -44,29 +44,29 @@ impl Arbiter {
     /// Loads the stored terms.
     pub(crate) fn load(
         node_files: NodeFiles,
-        own_lease_rx: watch::Receiver<Lease>,
+        own_lease_rx: watch::Receiver<LeaseDeadlines>,
     ) -> Result<Arbiter, NodeFilesError> {
         Ok(Arbiter {
-            terms: watch::Sender::new(node_files.read(TERMS_FILE)?),
-            own_lease: own_lease_rx,
+            terms_tx: watch::Sender::new(node_files.read(TERMS_FILE)?),
+            own_lease_rx,
             node_files,
         })
     }
 
     /// Subscribes to the terms in effect.
-    pub(crate) fn watch(&self) -> watch::Receiver<Option<Terms>> {
-        self.terms.subscribe()
+    pub(crate) fn subscribe_to_terms(&self) -> watch::Receiver<Option<ArbiterTerms>> {
+        self.terms_tx.subscribe()
     }
 
     /// Applies and stores terms that a leader has sent, and returns the acknowledgment for them.
     pub(crate) async fn accept_terms(
         &self,
-        received_terms: &Terms,
-    ) -> Result<Receipt, NodeFilesError> {
-        let merged_terms = received_terms.after(self.terms.borrow().as_ref());
-        let ack = received_terms.receipt(&merged_terms);
-        if self.terms.borrow().as_ref() != Some(&merged_terms) {
-            self.terms.send_replace(Some(merged_terms.clone()));
+        received_terms: &ArbiterTerms,
+    ) -> Result<TermsAck, NodeFilesError> {
+        let merged_terms = received_terms.merged_with(self.terms_tx.borrow().as_ref());
+        let ack = received_terms.acknowledgment(&merged_terms);
+        if self.terms_tx.borrow().as_ref() != Some(&merged_terms) {
+            self.terms_tx.send_replace(Some(merged_terms.clone()));
             let node_files = self.node_files.clone();
             let write_task =
                 tokio::task::spawn_blocking(move || node_files.write(TERMS_FILE, &merged_terms));
@@ -76,28 +76,28 @@ impl Arbiter {
     }
 
     /// Whether this node vouches for `asking_node`.
-    pub(super) fn vouches(&self, asking_node: NodeId, query: Question) -> bool {
-        let holds_lease = held_now(&self.own_lease.borrow()).is_some();
-        let terms = self.terms.borrow();
-        terms.as_ref().is_some_and(|terms| terms.vouches(asking_node, query, holds_lease))
+    pub(super) fn vouches_for(&self, asking_node: NodeId, query: VouchQuery) -> bool {
+        let holds_lease = id_if_held_now(&self.own_lease_rx.borrow()).is_some();
+        let terms = self.terms_tx.borrow();
+        terms.as_ref().is_some_and(|terms| terms.vouches_for(asking_node, query, holds_lease))
     }
 }
 
 /// Asks all arbiters concurrently, and returns the poll as soon as it is won. Returns `None` if too
 /// few arbiters vouch in time.
-pub(crate) fn poll(
+pub(crate) fn poll_arbiters(
     tls: &Arc<ClientTls>,
-    terms: &Terms,
+    terms: &ArbiterTerms,
     lease_id: LeaseId,
-) -> impl Future<Output = Option<Poll>> + use<> {
+) -> impl Future<Output = Option<ArbiterPoll>> + use<> {
     // Read the time together with the terms, not when the future runs: by then, newer terms may be
     // in effect.
-    let mut poll = Poll::new(terms, lease_id, boot_ms());
+    let mut poll = ArbiterPoll::new(terms, lease_id, boot_ms());
     let mut vouch_requests = JoinSet::new();
     for contact in &terms.arbiters {
         vouch_requests.spawn(timeout(
             VOUCH_TIMEOUT,
-            request_vouch(Arc::clone(tls), contact.clone(), poll.question),
+            request_vouch(Arc::clone(tls), contact.clone(), poll.query),
         ));
     }
     async move {
@@ -113,10 +113,15 @@ pub(crate) fn poll(
 }
 
 /// Asks one arbiter, on a new connection. Returns its id if it vouches.
-async fn request_vouch(tls: Arc<ClientTls>, contact: Contact, query: Question) -> Option<NodeId> {
-    let Contact { node, host, port } = contact;
+async fn request_vouch(
+    tls: Arc<ClientTls>,
+    contact: ArbiterAddress,
+    query: VouchQuery,
+) -> Option<NodeId> {
+    let ArbiterAddress { node, host, port } = contact;
     let channel =
-        channel(&host_and_port(&host, port)?, &tls, Expect::Only(Principal::Node(node))).ok()?;
+        channel(&host_and_port(&host, port)?, &tls, ExpectedServer::Only(Principal::Node(node)))
+            .ok()?;
     let request = VouchRequest { question: query.to_payload().ok()? };
     let response = PeerServiceClient::new(channel).vouch(request).await;
     let log_failure = |status| tracing::debug!(%node, %status, "request to an arbiter failed");

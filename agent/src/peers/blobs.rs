@@ -2,7 +2,7 @@
 //! gang is available as soon as its download starts.
 
 use super::fetch::{ContentSender, KEEPALIVE_INTERVAL, READ_AHEAD_PIECES};
-use super::read_orders;
+use super::read_shim_input;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::{Instant, sleep};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
-use yard_agent_base::cache::{self, Kind};
+use yard_agent_base::cache::{self, CacheKind};
 use yard_agent_base::download::SharedDownload;
 use yard_agent_images::Images;
 use yard_common::id::NodeId;
@@ -32,25 +32,25 @@ pub(super) struct BlobRequest {
     /// The shim directory of this node's assignment in the gang.
     pub(super) shim_dir: PathBuf,
     /// Identifies the blob in the image store.
-    pub(super) key: String,
+    pub(super) blob_key: String,
     pub(super) offset: u64,
 }
 
 impl BlobRequest {
     /// Streams the blob from `offset`, until it is complete or `stop` is cancelled.
-    pub(super) fn pieces(
+    pub(super) fn into_stream(
         self,
         permit: OwnedSemaphorePermit,
         stop: CancellationToken,
     ) -> ReceiverStream<Result<TreePiece, Status>> {
         let (piece_tx, piece_rx) = mpsc::channel(READ_AHEAD_PIECES);
         let send_pieces = async move {
-            let content = match self.open(&piece_tx).await {
+            let content = match self.wait_for_download(&piece_tx).await {
                 Ok(content) => content,
                 Err(status) => return drop(piece_tx.send(Err(status)).await),
             };
             let mut sender = ContentSender { content, offset: self.offset, _permit: permit };
-            while let Some(piece) = sender.next().await {
+            while let Some(piece) = sender.next_piece().await {
                 let is_error = piece.is_err();
                 if piece_tx.send(piece).await.is_err() || is_error {
                     return;
@@ -63,23 +63,23 @@ impl BlobRequest {
 
     /// Checks that the caller is in the gang, and waits until this node's download of the blob has
     /// started. Meanwhile sends an empty piece every second as a keepalive.
-    async fn open(&self, piece_tx: &PieceSender) -> Result<SharedDownload, Status> {
+    async fn wait_for_download(&self, piece_tx: &PieceSender) -> Result<SharedDownload, Status> {
         let started_at = Instant::now();
         let mut last_keepalive_at = Instant::now();
         let mut is_admitted = false;
         loop {
-            if !is_admitted && let Some(input) = read_orders(&self.shim_dir).await {
+            if !is_admitted && let Some(input) = read_shim_input(&self.shim_dir).await {
                 is_admitted =
-                    input.assignment.nodes.iter().any(|peer| peer.node == Some(self.caller));
+                    input.assignment.nodes.iter().any(|peer| peer.node_id == Some(self.caller));
                 if !is_admitted {
                     return Err(Status::permission_denied("the caller is not part of this gang"));
                 }
             }
             // The shim's directory lists the blobs of the assignment's image.
             let is_gang_blob = is_admitted
-                && cache::read_response(&self.shim_dir, Kind::Images).contains(&self.key);
+                && cache::read_response(&self.shim_dir, CacheKind::Images).contains(&self.blob_key);
             if is_gang_blob {
-                if let Some(download) = self.images.open(&self.key) {
+                if let Some(download) = self.images.open_blob(&self.blob_key) {
                     return Ok(download);
                 }
             } else if started_at.elapsed() > DOWNLOAD_START_TIMEOUT {

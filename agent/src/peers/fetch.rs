@@ -16,14 +16,14 @@ use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Response, Status, Streaming};
-use yard_agent_base::download::{Progress, SharedDownload};
+use yard_agent_base::download::{DownloadProgress, SharedDownload};
 use yard_common::id::NodeId;
 use yard_common::limits::LOG_READ_BYTES_MAX;
 use yard_proto::internal::peer_service_client::PeerServiceClient;
 use yard_proto::internal::{FetchBlobRequest, FetchRequest, TreePiece, TreeSource};
 use yard_runtime::identity::Principal;
 use yard_runtime::shutdown::CancellationToken;
-use yard_runtime::tls::{ClientTls, Expect, channel_over, dial};
+use yard_runtime::tls::{ClientTls, ExpectedServer, channel_over, dial};
 
 /// How long the other node may take to accept the connection. It is short, because the content can
 /// be fetched elsewhere.
@@ -47,7 +47,7 @@ pub(crate) enum FetchError {
 }
 
 /// Fetches a code bundle, from `offset`, from the node that a coordinator has named as its source.
-pub(crate) async fn fetch(
+pub(crate) async fn fetch_code(
     tls: &Arc<ClientTls>,
     source: &TreeSource,
     offset: u64,
@@ -72,7 +72,7 @@ async fn open_stream<F: Future<Output = Result<Response<Streaming<TreePiece>>, S
 ) -> Result<Streaming<TreePiece>, FetchError> {
     let port = u16::try_from(source.port).unwrap_or(0);
     let address = host_and_port(&source.address, port).ok_or(FetchError::Unreachable)?;
-    let expected_peer = Expect::Only(Principal::Node(NodeId(source.node_id)));
+    let expected_peer = ExpectedServer::Only(Principal::Node(NodeId(source.node_id)));
     let is_connected = Arc::new(AtomicBool::new(false));
     let connected_flag = Arc::clone(&is_connected);
     let dial_and_set_flag = move |host, port| {
@@ -106,13 +106,13 @@ pub(super) struct ContentSender {
 
 impl ContentSender {
     /// Streams the content from `offset`, until it is complete or `stop` is cancelled.
-    pub(super) fn pieces(
+    pub(super) fn into_stream(
         mut self,
         stop: CancellationToken,
     ) -> ReceiverStream<Result<TreePiece, Status>> {
         let (piece_tx, piece_rx) = mpsc::channel(READ_AHEAD_PIECES);
         let send_pieces = async move {
-            while let Some(piece) = self.next().await {
+            while let Some(piece) = self.next_piece().await {
                 let is_error = piece.is_err();
                 // The reader may have disconnected.
                 if piece_tx.send(piece).await.is_err() || is_error {
@@ -130,12 +130,12 @@ impl ContentSender {
     }
 
     /// Returns the next piece, an empty one as a keepalive, or `None` at the end.
-    pub(super) async fn next(&mut self) -> Option<Result<TreePiece, Status>> {
+    pub(super) async fn next_piece(&mut self) -> Option<Result<TreePiece, Status>> {
         loop {
-            let Progress { downloaded: downloaded_bytes, size: total_bytes } =
+            let DownloadProgress { downloaded_bytes, total_bytes } =
                 *self.content.progress.borrow_and_update();
             if downloaded_bytes > self.offset {
-                let data = match self.read(downloaded_bytes).await {
+                let data = match self.read_piece(downloaded_bytes).await {
                     Ok(data) => data,
                     Err(error) => return Some(Err(Status::unavailable(error.to_string()))),
                 };
@@ -157,7 +157,7 @@ impl ContentSender {
     }
 
     /// Reads one piece at the current offset, without passing `downloaded_bytes`.
-    async fn read(&self, downloaded_bytes: u64) -> io::Result<Bytes> {
+    async fn read_piece(&self, downloaded_bytes: u64) -> io::Result<Bytes> {
         let file = Arc::clone(&self.content.file);
         let offset = self.offset;
         let len = usize::try_from(downloaded_bytes - offset)

@@ -1,8 +1,8 @@
 //! The gang link of one assignment: a connection to the agent of its parent node in the gang's
 //! tree, which carries the messages between the two shims.
 
-use super::{Links, connect_when_ready, read_orders, send_to_shim};
-use crate::cluster::link::{client, describe_status};
+use super::{GangLinks, connect_when_ready, read_shim_input, send_to_shim};
+use crate::cluster::link::{describe_status, direct_client};
 use bytes::Bytes;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, copy_bidirectional};
@@ -14,7 +14,7 @@ use tokio_stream::{Stream, StreamExt};
 use tonic::{Code, Request, Response, Status, Streaming};
 use yard_agent_shim::gang_tree::parent;
 use yard_agent_shim::launch::Assignment;
-use yard_agent_shim::shim::gang::Message;
+use yard_agent_shim::shim::gang::ChannelMessage;
 use yard_common::id::AllocationId;
 use yard_common::limits::STREAM_QUEUE_LEN_MAX;
 use yard_convert::LinkCall;
@@ -23,7 +23,7 @@ use yard_proto::internal::RelayPiece;
 use yard_proto::internal::peer_service_client::PeerServiceClient;
 use yard_runtime::backoff::Backoff;
 use yard_runtime::identity::{Principal, PrincipalKind};
-use yard_runtime::tls::{Expect, Tunnel, channel};
+use yard_runtime::tls::{ExpectedServer, Tunnel, channel};
 
 /// The shortest delay before a failed connection is retried.
 const RETRY_DELAY_MS_MIN: u64 = 50;
@@ -34,7 +34,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The node to which an assignment's link connects.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Parent {
+pub(super) struct ParentNode {
     /// The request that opens the link.
     pub(super) call: LinkCall,
     /// The parent's index among the gang's nodes.
@@ -44,27 +44,30 @@ pub(super) struct Parent {
     pub(super) address: String,
 }
 
-impl Parent {
+impl ParentNode {
     /// Returns an assignment's parent, or `None` if no link is needed or the parent has no address.
-    pub(super) fn of(allocation: AllocationId, assignment: &Assignment) -> Option<Parent> {
+    pub(super) fn for_assignment(
+        allocation: AllocationId,
+        assignment: &Assignment,
+    ) -> Option<ParentNode> {
         let are_all_nodes_local = false;
         let node_rank = parent(assignment.node_rank)
             .filter(|_| assignment.needs_gang_link(are_all_nodes_local))?;
         let parent_node = assignment.nodes.get(node_rank as usize)?;
-        let parent_assignment_id = AssignmentId { allocation, group: parent_node.group };
+        let parent_assignment_id = AssignmentId { allocation, group: parent_node.group_index };
         // Older coordinators send no agent address.
         let agent_address = Some(&parent_node.agent_address).filter(|address| !address.is_empty());
-        Some(Parent {
+        Some(ParentNode {
             call: LinkCall {
-                id: parent_assignment_id,
-                node: parent_node.node?,
+                assignment: parent_assignment_id,
+                node: parent_node.node_id?,
                 node_rank: assignment.node_rank,
             },
             node_rank,
             name: parent_node.name.clone(),
             address: host_and_port(
                 agent_address.unwrap_or(&parent_node.address),
-                parent_node.port,
+                parent_node.agent_port,
             )?,
         })
     }
@@ -79,18 +82,20 @@ pub(super) fn host_and_port(host: &str, port: u16) -> Option<String> {
 }
 
 /// Keeps an assignment's link open for as long as its shim exists.
-pub(super) async fn maintain(links: &Links, id: AssignmentId) {
-    let shim_dir = links.paths.shim(id);
+pub(super) async fn maintain_link(links: &GangLinks, id: AssignmentId) {
+    let shim_dir = links.paths.shim_dir(id);
     let mut backoff = Backoff::new(RETRY_DELAY_MS_MIN, RETRY_DELAY_MS_MAX);
-    while let Some(input) = read_orders(&shim_dir).await {
-        let Some(parent) = Parent::of(id.allocation, &input.assignment) else { return };
+    while let Some(input) = read_shim_input(&shim_dir).await {
+        let Some(parent) = ParentNode::for_assignment(id.allocation, &input.assignment) else {
+            return;
+        };
         if let Ok(mut shim_socket) = connect_when_ready(&shim_dir).await {
             match open_link(links, &parent).await {
                 Ok(mut tunnel) => {
                     backoff.reset();
                     tracing::debug!(assignment = %id, to = parent.name, "gang link established");
                     // The link closes when either side does. The shims resend lost messages.
-                    if send_to_shim(&mut shim_socket, &Message::Neighbour(parent.node_rank))
+                    if send_to_shim(&mut shim_socket, &ChannelMessage::Neighbour(parent.node_rank))
                         .await
                         .is_ok()
                     {
@@ -98,8 +103,8 @@ pub(super) async fn maintain(links: &Links, id: AssignmentId) {
                     }
                 }
                 Err(error) => {
-                    let node = &links.node;
-                    let Parent { name, address, .. } = &parent;
+                    let node = &links.node_name;
+                    let ParentNode { name, address, .. } = &parent;
                     let reason = match error {
                         LinkError::Unreachable(cause) => {
                             Some(format!("{node} cannot reach {name} at {address}: {cause}"))
@@ -112,11 +117,12 @@ pub(super) async fn maintain(links: &Links, id: AssignmentId) {
                         "gang link not established yet"
                     );
                     let _ =
-                        send_to_shim(&mut shim_socket, &Message::ParentUnreachable(reason)).await;
+                        send_to_shim(&mut shim_socket, &ChannelMessage::ParentUnreachable(reason))
+                            .await;
                 }
             }
         }
-        sleep(backoff.next(rand::random())).await;
+        sleep(backoff.next_delay(rand::random())).await;
     }
 }
 
@@ -133,8 +139,8 @@ enum LinkError {
 
 /// Opens the link, directly or else through a coordinator.
 async fn open_link(
-    links: &Links,
-    parent: &Parent,
+    links: &GangLinks,
+    parent: &ParentNode,
 ) -> Result<impl AsyncRead + AsyncWrite + Unpin, LinkError> {
     let (inbound, outbound) = match call_directly(links, parent).await {
         Err(LinkError::Unreachable(direct_error)) => {
@@ -154,12 +160,12 @@ async fn open_link(
 
 /// Builds a link request, and the queue that feeds its stream.
 fn link_request(
-    parent: &Parent,
+    parent: &ParentNode,
 ) -> (Request<impl Stream<Item = RelayPiece> + Send + use<>>, mpsc::Sender<Bytes>) {
     let (outbound, outbound_rx) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
     let mut request =
         Request::new(ReceiverStream::new(outbound_rx).map(|data| RelayPiece { data }));
-    parent.call.write(request.metadata_mut());
+    parent.call.write_metadata(request.metadata_mut());
     (request, outbound)
 }
 
@@ -178,14 +184,15 @@ fn into_streams(
 
 /// Opens the link through the first coordinator that can relay it.
 async fn call_through_coordinator(
-    links: &Links,
-    parent: &Parent,
+    links: &GangLinks,
+    parent: &ParentNode,
 ) -> Result<LinkStreams, LinkError> {
     let addresses: Vec<String> =
         links.coordinators.borrow().members.iter().map(|(_, address)| address.clone()).collect();
     let mut last_error = "no coordinator is known".to_string();
     for address in addresses {
-        let coordinator = client(&address, &links.tls, Expect::Any(PrincipalKind::Member));
+        let coordinator =
+            direct_client(&address, &links.tls, ExpectedServer::Any(PrincipalKind::Member));
         let mut coordinator =
             coordinator.map_err(|error| LinkError::Unreachable(error.to_string()))?;
         let (request, outbound) = link_request(parent);
@@ -197,8 +204,8 @@ async fn call_through_coordinator(
     Err(LinkError::Unreachable(last_error))
 }
 
-async fn call_directly(links: &Links, parent: &Parent) -> Result<LinkStreams, LinkError> {
-    let expected_peer = Expect::Only(Principal::Node(parent.call.node));
+async fn call_directly(links: &GangLinks, parent: &ParentNode) -> Result<LinkStreams, LinkError> {
+    let expected_peer = ExpectedServer::Only(Principal::Node(parent.call.node));
     let channel = channel(&parent.address, &links.tls, expected_peer);
     let channel = channel.map_err(|error| LinkError::Unreachable(error.to_string()))?;
     let (request, outbound) = link_request(parent);
@@ -213,7 +220,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn port_zero_yields_no_address() {
+    fn ipv6_hosts_get_brackets_and_port_zero_yields_no_address() {
         assert_eq!(host_and_port("n1.lan", 7101).as_deref(), Some("n1.lan:7101"));
         assert_eq!(host_and_port("fd00::1", 7101).as_deref(), Some("[fd00::1]:7101"));
         assert_eq!(host_and_port("n1.lan", 0), None);

@@ -1,14 +1,15 @@
 //! The agent's gRPC listener for other agents.
 
-use super::admission::{admit, authenticate_node};
+use super::admission::{authenticate_node, authorize_link};
 use super::blobs::BlobRequest;
 use super::fetch::ContentSender;
 use super::{
-    Arbiter, SHIM_POLL_INTERVAL, SHIM_START_TIMEOUT, connect_when_ready, read_orders, send_to_shim,
+    Arbiter, SHIM_POLL_INTERVAL, SHIM_START_TIMEOUT, connect_when_ready, read_shim_input,
+    send_to_shim,
 };
 use crate::code_cache::CodeCache;
 use crate::limits::{
-    IMAGE_LAYERS_AT_ONCE_MAX, PEER_READERS_MAX, STREAM_QUEUE_LEN_MAX, STREAMS_PER_CONNECTION_MAX,
+    CONCURRENT_IMAGE_LAYERS_MAX, PEER_READERS_MAX, STREAM_QUEUE_LEN_MAX, STREAMS_PER_CONNECTION_MAX,
 };
 use std::io;
 use std::net::SocketAddr;
@@ -26,13 +27,13 @@ use tonic::transport::Server;
 use tonic::{Request, Response, Status, Streaming};
 use yard_agent_base::paths::Paths;
 use yard_agent_images::Images;
-use yard_agent_shim::shim::gang::Message;
+use yard_agent_shim::shim::gang::ChannelMessage;
 use yard_agent_sys::wall_ms;
 use yard_common::id::{AllocationId, NodeId};
 use yard_convert::LinkCall;
 use yard_convert::wire::Payload;
 use yard_core::agent::AssignmentId;
-use yard_core::lease::Question;
+use yard_core::lease::VouchQuery;
 use yard_proto::internal::peer_service_server::{PeerService, PeerServiceServer};
 use yard_proto::internal::{
     FetchBlobRequest, FetchRequest, RelayPiece, TreePiece, VouchRequest, VouchResponse,
@@ -40,15 +41,17 @@ use yard_proto::internal::{
 use yard_runtime::digest::Hash;
 use yard_runtime::identity::{Identity, Peer, Principal};
 use yard_runtime::shutdown::CancellationToken;
-use yard_runtime::tls::{Admit, Caller, Incoming, ServerTls, Sockets, TlsError, Tunnel};
+use yard_runtime::tls::{
+    Caller, ClientPolicy, Incoming, ServerTls, TcpConnections, TlsError, Tunnel,
+};
 
 /// The interval and the timeout of HTTP/2 keepalive pings.
 const HTTP2_KEEPALIVE: Duration = Duration::from_secs(10);
 
 /// The port for other agents. It is bound, but not served until [`PeerListener::run`].
 #[derive(Debug)]
-pub(crate) struct Listener {
-    incoming: Incoming<Sockets, TcpStream>,
+pub(crate) struct PeerListener {
+    incoming: Incoming<TcpConnections, TcpStream>,
     tls: Arc<ServerTls>,
 }
 
@@ -63,15 +66,15 @@ pub(crate) enum ListenError {
     Bind(#[from] io::Error),
 }
 
-impl Listener {
+impl PeerListener {
     /// Binds the address, with the node's identity for TLS.
     pub(crate) async fn bind(
         address: SocketAddr,
         identity: &Identity,
-    ) -> Result<Listener, ListenError> {
-        let tls = ServerTls::new(identity, Admit::Known)?;
+    ) -> Result<PeerListener, ListenError> {
+        let tls = ServerTls::new(identity, ClientPolicy::AuthenticatedOnly)?;
         let incoming = Incoming::bind(address, tls.clone()).await?;
-        Ok(Listener { incoming, tls })
+        Ok(PeerListener { incoming, tls })
     }
 
     /// The bound port.
@@ -90,17 +93,17 @@ impl Listener {
         (identity_dir, certificate_changes): (PathBuf, watch::Receiver<u64>),
         stop: CancellationToken,
     ) {
-        let Listener { incoming, tls } = self;
+        let PeerListener { incoming, tls } = self;
         let code_reader_permits = Arc::new(Semaphore::new(PEER_READERS_MAX));
         let blob_reader_permits =
-            Arc::new(Semaphore::new(PEER_READERS_MAX * IMAGE_LAYERS_AT_ONCE_MAX));
+            Arc::new(Semaphore::new(PEER_READERS_MAX * CONCURRENT_IMAGE_LAYERS_MAX));
         let service = PeerServer {
             paths,
             code_cache,
             images,
             arbiter,
-            readers: code_reader_permits,
-            blob_readers: blob_reader_permits,
+            code_reader_permits,
+            blob_reader_permits,
             stop: stop.clone(),
         };
         let server = Server::builder()
@@ -146,9 +149,9 @@ struct PeerServer {
     images: Arc<Images>,
     arbiter: Arbiter,
     /// Limits the concurrent readers of code bundles.
-    readers: Arc<Semaphore>,
+    code_reader_permits: Arc<Semaphore>,
     /// Limits the concurrent readers of image blobs. Each node reads several blobs at a time.
-    blob_readers: Arc<Semaphore>,
+    blob_reader_permits: Arc<Semaphore>,
     stop: CancellationToken,
 }
 
@@ -156,18 +159,19 @@ impl PeerServer {
     /// Authorizes the caller and connects to the shim. Waits briefly for the shim, since the caller
     /// may have received its assignment before this node.
     async fn connect_to_shim(&self, call: &LinkCall, caller: &Peer) -> Result<UnixStream, Status> {
-        let shim_dir = self.paths.shim(call.id);
+        let shim_dir = self.paths.shim_dir(call.assignment);
         let deadline = Instant::now() + SHIM_START_TIMEOUT;
-        let not_running_error =
-            || Status::not_found(format!("assignment {} is not running on this node", call.id));
+        let not_running_error = || {
+            Status::not_found(format!("assignment {} is not running on this node", call.assignment))
+        };
         let input = loop {
-            match read_orders(&shim_dir).await {
+            match read_shim_input(&shim_dir).await {
                 Some(input) => break input,
                 None if Instant::now() >= deadline => return Err(not_running_error()),
                 None => sleep(SHIM_POLL_INTERVAL).await,
             }
         };
-        let authorization = admit(caller, wall_ms(), call.node_rank, &input.assignment);
+        let authorization = authorize_link(caller, wall_ms(), call.node_rank, &input.assignment);
         authorization.map_err(|error| Status::permission_denied(error.to_string()))?;
         connect_when_ready(&shim_dir).await.map_err(|_| not_running_error())
     }
@@ -181,7 +185,7 @@ fn acquire_permit(permits: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, Stat
 }
 
 /// The peer that sent a request, if it is a node.
-fn caller_of<T>(request: &Request<T>) -> Result<Arc<Peer>, Status> {
+fn calling_node<T>(request: &Request<T>) -> Result<Arc<Peer>, Status> {
     let caller = request.extensions().get::<Caller>().and_then(|caller| caller.peer.clone());
     // Users and coordinators also have valid certificates, so refuse them before anything else.
     let caller = caller.filter(|caller| matches!(caller.principal, Principal::Node(_)));
@@ -190,7 +194,7 @@ fn caller_of<T>(request: &Request<T>) -> Result<Arc<Peer>, Status> {
 
 /// Returns the id of the node that sent a request, if its certificate is still valid.
 fn authenticate_request<T>(request: &Request<T>) -> Result<NodeId, Status> {
-    authenticate_node(&*caller_of(request)?, wall_ms())
+    authenticate_node(&*calling_node(request)?, wall_ms())
         .map_err(|error| Status::permission_denied(error.to_string()))
 }
 
@@ -210,12 +214,13 @@ impl PeerService for PeerServer {
             .map_err(|_| Status::invalid_argument("a content hash must be 32 bytes long"))?;
         let content = self
             .code_cache
-            .open(name)
+            .open_shared(name)
             .ok_or_else(|| Status::not_found("the content is not on this node"))?;
-        let sender = ContentSender { content, offset, _permit: acquire_permit(&self.readers)? };
+        let sender =
+            ContentSender { content, offset, _permit: acquire_permit(&self.code_reader_permits)? };
         // Do not log the name: any node that knows it can read the code bundle.
         tracing::debug!(%node, offset, "serving content to another node");
-        Ok(Response::new(sender.pieces(self.stop.clone())))
+        Ok(Response::new(sender.into_stream(self.stop.clone())))
     }
 
     async fn fetch_blob(
@@ -226,11 +231,16 @@ impl PeerService for PeerServer {
         let FetchBlobRequest { allocation_id, group, key, offset } = request.into_inner();
         let group = u8::try_from(group).map_err(|_| Status::invalid_argument("no such group"))?;
         let shim_dir =
-            self.paths.shim(AssignmentId { allocation: AllocationId(allocation_id), group });
-        let blob_request =
-            BlobRequest { images: Arc::clone(&self.images), caller, shim_dir, key, offset };
+            self.paths.shim_dir(AssignmentId { allocation: AllocationId(allocation_id), group });
+        let blob_request = BlobRequest {
+            images: Arc::clone(&self.images),
+            caller,
+            shim_dir,
+            blob_key: key,
+            offset,
+        };
         Ok(Response::new(
-            blob_request.pieces(acquire_permit(&self.blob_readers)?, self.stop.clone()),
+            blob_request.into_stream(acquire_permit(&self.blob_reader_permits)?, self.stop.clone()),
         ))
     }
 
@@ -239,23 +249,23 @@ impl PeerService for PeerServer {
         request: Request<VouchRequest>,
     ) -> Result<Response<VouchResponse>, Status> {
         let node = authenticate_request(&request)?;
-        let query = Question::from_payload(&request.get_ref().question);
+        let query = VouchQuery::from_payload(&request.get_ref().question);
         let query = query.map_err(|error| Status::invalid_argument(error.to_string()))?;
-        Ok(Response::new(VouchResponse { vouches: self.arbiter.vouches(node, query) }))
+        Ok(Response::new(VouchResponse { vouches: self.arbiter.vouches_for(node, query) }))
     }
 
     async fn link(
         &self,
         request: Request<Streaming<RelayPiece>>,
     ) -> Result<Response<Self::LinkStream>, Status> {
-        let caller = caller_of(&request)?;
-        let call = LinkCall::read(request.metadata());
+        let caller = calling_node(&request)?;
+        let call = LinkCall::from_metadata(request.metadata());
         let call = call.ok_or_else(|| {
             Status::invalid_argument("the request does not specify an assignment")
         })?;
         let mut shim_socket = self.connect_to_shim(&call, &caller).await?;
         let unavailable_error = |error: io::Error| Status::unavailable(error.to_string());
-        send_to_shim(&mut shim_socket, &Message::Neighbour(call.node_rank))
+        send_to_shim(&mut shim_socket, &ChannelMessage::Neighbour(call.node_rank))
             .await
             .map_err(unavailable_error)?;
         let (outbound, outbound_rx) = mpsc::channel(STREAM_QUEUE_LEN_MAX);

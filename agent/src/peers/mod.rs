@@ -20,9 +20,9 @@ mod listener;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use arbiters::{Arbiter, poll};
-pub(crate) use fetch::{FetchError, fetch, fetch_blob};
-pub(crate) use listener::Listener;
+pub(crate) use arbiters::{Arbiter, poll_arbiters};
+pub(crate) use fetch::{FetchError, fetch_blob, fetch_code};
+pub(crate) use listener::PeerListener;
 
 use crate::cluster::roster::Roster;
 use std::collections::BTreeSet;
@@ -36,12 +36,12 @@ use tokio::net::UnixStream;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
-use yard_agent_base::paths::{Paths, from_tag};
-use yard_agent_base::shim_dir::{DETAIL, GANG};
-use yard_agent_base::wire::{frame, short_path};
+use yard_agent_base::paths::{Paths, parse_assignment_tag};
+use yard_agent_base::shim_dir::{GANG_SOCKET, SHIM_INPUT_FILE};
+use yard_agent_base::wire::{encode_frame, short_socket_path};
 use yard_agent_shim::gang_tree::parent;
-use yard_agent_shim::launch::Orders;
-use yard_agent_shim::shim::gang::Message;
+use yard_agent_shim::launch::ShimInput;
+use yard_agent_shim::shim::gang::ChannelMessage;
 use yard_core::agent::AssignmentId;
 use yard_runtime::shutdown::CancellationToken;
 use yard_runtime::tls::ClientTls;
@@ -53,15 +53,15 @@ const SHIM_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Maintains the gang links of this node's assignments.
 #[derive(Clone, Debug)]
-pub(crate) struct Links {
-    pub(crate) node: String,
+pub(crate) struct GangLinks {
+    pub(crate) node_name: String,
     pub(crate) paths: Paths,
     pub(crate) tls: Arc<ClientTls>,
     /// The coordinators, which relay a link if there is no direct connection.
     pub(crate) coordinators: watch::Receiver<Roster>,
 }
 
-impl Links {
+impl GangLinks {
     /// Maintains a link for each existing assignment that needs one, and for each that arrives on
     /// `new_assignments`, until `stop` is cancelled.
     pub(crate) async fn run(
@@ -75,14 +75,15 @@ impl Links {
             if linked_ids.insert(id) {
                 let links = self.clone();
                 tasks.spawn(async move {
-                    link::maintain(&links, id).await;
+                    link::maintain_link(&links, id).await;
                     id
                 });
             }
         };
         // Link the shims that a previous agent left running.
-        let entries = std::fs::read_dir(self.paths.shims()).into_iter().flatten().flatten();
-        for id in entries.filter_map(|entry| from_tag(entry.file_name().to_str()?)) {
+        let entries =
+            std::fs::read_dir(self.paths.shim_dirs_root()).into_iter().flatten().flatten();
+        for id in entries.filter_map(|entry| parse_assignment_tag(entry.file_name().to_str()?)) {
             start_link(&mut tasks, &mut linked_ids, id);
         }
         loop {
@@ -107,31 +108,31 @@ pub(crate) async fn connect_relayed_link(
     id: AssignmentId,
     node_rank: u32,
 ) -> Option<UnixStream> {
-    let shim_dir = paths.shim(id);
-    let input = read_orders(&shim_dir).await?;
+    let shim_dir = paths.shim_dir(id);
+    let input = read_shim_input(&shim_dir).await?;
     let is_child = parent(node_rank) == Some(input.assignment.node_rank);
-    let mut shim_socket = connect(&shim_dir).await.ok().filter(|_| is_child)?;
-    send_to_shim(&mut shim_socket, &Message::Neighbour(node_rank)).await.ok()?;
+    let mut shim_socket = connect_to_gang_socket(&shim_dir).await.ok().filter(|_| is_child)?;
+    send_to_shim(&mut shim_socket, &ChannelMessage::Neighbour(node_rank)).await.ok()?;
     Some(shim_socket)
 }
 
 /// Reads a shim's input file. Returns `None` if it is missing or invalid.
-async fn read_orders(shim_dir: &Path) -> Option<Orders> {
-    let bytes = tokio::fs::read(shim_dir.join(DETAIL)).await.ok()?;
-    Orders::from_bytes(&bytes).ok()
+async fn read_shim_input(shim_dir: &Path) -> Option<ShimInput> {
+    let bytes = tokio::fs::read(shim_dir.join(SHIM_INPUT_FILE)).await.ok()?;
+    ShimInput::from_bytes(&bytes).ok()
 }
 
 /// Connects to a shim's socket for gang messages.
-async fn connect(shim_dir: &Path) -> io::Result<UnixStream> {
+async fn connect_to_gang_socket(shim_dir: &Path) -> io::Result<UnixStream> {
     let directory = File::open(shim_dir)?;
-    UnixStream::connect(short_path(&directory, GANG)).await
+    UnixStream::connect(short_socket_path(&directory, GANG_SOCKET)).await
 }
 
 /// Like [`connect_to_gang_socket`], but waits for a shim that is about to start.
 async fn connect_when_ready(shim_dir: &Path) -> io::Result<UnixStream> {
     let deadline = Instant::now() + SHIM_START_TIMEOUT;
     loop {
-        match connect(shim_dir).await {
+        match connect_to_gang_socket(shim_dir).await {
             Err(_) if Instant::now() < deadline => sleep(SHIM_POLL_INTERVAL).await,
             result => return result,
         }
@@ -140,6 +141,6 @@ async fn connect_when_ready(shim_dir: &Path) -> io::Result<UnixStream> {
 
 /// Sends a message of the agent itself to its shim, such as which node is at the other end of the
 /// link. A shim does not accept such messages from other nodes.
-async fn send_to_shim(shim_socket: &mut UnixStream, message: &Message) -> io::Result<()> {
-    shim_socket.write_all(&frame(message)).await
+async fn send_to_shim(shim_socket: &mut UnixStream, message: &ChannelMessage) -> io::Result<()> {
+    shim_socket.write_all(&encode_frame(message)).await
 }

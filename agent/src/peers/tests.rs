@@ -1,8 +1,8 @@
 //! Tests several agents on loopback, with certificates of one cluster.
 
-use super::admission::{Refused, admit};
-use super::link::Parent;
-use super::{Arbiter, Links, Listener, fetch};
+use super::admission::{AdmissionError, authorize_link};
+use super::link::ParentNode;
+use super::{Arbiter, GangLinks, PeerListener, fetch};
 use crate::cluster::roster::Roster;
 use crate::code_cache::CodeCache;
 use crate::limits::PEER_READERS_MAX;
@@ -14,15 +14,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, watch};
 use yard_agent_base::cgroup::{CgroupSupport, GpuDeviceFiles};
-use yard_agent_base::download::{Progress, SharedDownload};
-use yard_agent_base::lease_file::not_held;
+use yard_agent_base::download::{DownloadProgress, SharedDownload};
+use yard_agent_base::lease_file::ungranted_lease;
 use yard_agent_base::node_files::NodeFiles;
 use yard_agent_base::paths::Paths;
-use yard_agent_base::shim_dir::{DETAIL, GANG};
+use yard_agent_base::shim_dir::{GANG_SOCKET, SHIM_INPUT_FILE};
 use yard_agent_images as images;
 use yard_agent_images::Images;
-use yard_agent_shim::launch::{Assignment, GangNode, NodeSettings, Orders};
-use yard_agent_shim::shim::gang::{Gang, GangEvent};
+use yard_agent_shim::launch::{Assignment, GangNode, NodeSettings, ShimInput};
+use yard_agent_shim::shim::gang::{GangEvent, GangNetwork};
 use yard_agent_sys::wall_ms;
 use yard_common::Amounts;
 use yard_common::id::{
@@ -40,34 +40,34 @@ use yard_runtime::tls::ClientTls;
 const CERTIFICATE_LIFETIME_MS: u64 = 3_600_000;
 /// The secret name of the code bundle that `start_content_server` serves.
 const CONTENT_NAME: [u8; 32] = [7; 32];
-const ID: AssignmentId = AssignmentId { allocation: AllocationId(7), group: 0 };
+const ASSIGNMENT_ID: AssignmentId = AssignmentId { allocation: AllocationId(7), group: 0 };
 
-fn identity(authority: &Authority, principal: Principal) -> Identity {
+fn issue_identity(authority: &Authority, principal: Principal) -> Identity {
     let key = KeyRequest::new().unwrap();
     let issued_certificate =
         authority.issue(key.der(), principal, &[], wall_ms(), CERTIFICATE_LIFETIME_MS).unwrap();
     key.complete(&issued_certificate.certificate, authority.trust().clone()).unwrap()
 }
 
-fn arbiter(paths: &Paths) -> Arbiter {
-    let lease = watch::Sender::new(not_held(LeaseId(1))).subscribe();
-    Arbiter::load(NodeFiles::new(&paths.shims()), lease).unwrap()
+fn arbiter_without_terms(paths: &Paths) -> Arbiter {
+    let lease = watch::Sender::new(ungranted_lease(LeaseId(1))).subscribe();
+    Arbiter::load(NodeFiles::new(&paths.shim_dirs_root()), lease).unwrap()
 }
 
-fn authority() -> Authority {
+fn create_authority() -> Authority {
     Authority::create(ClusterId::from_u128(7), wall_ms()).unwrap()
 }
 
 /// The assignment at `node_rank` in a gang with one node for each of the agents' `ports`. The nodes
 /// have the ids 10, 11 and so on.
-fn gang(node_rank: u32, ports: &[u16]) -> Assignment {
+fn gang_assignment(node_rank: u32, ports: &[u16]) -> Assignment {
     let gang_node = |(node_index, port): (u32, &u16)| GangNode {
-        group: 0,
+        group_index: 0,
         name: format!("n{node_index}"),
         address: "127.0.0.1".into(),
-        ranks: 1,
-        node: Some(NodeId(10 + node_index)),
-        port: *port,
+        rank_count: 1,
+        node_id: Some(NodeId(10 + node_index)),
+        agent_port: *port,
         agent_address: String::new(),
     };
     Assignment {
@@ -77,46 +77,46 @@ fn gang(node_rank: u32, ports: &[u16]) -> Assignment {
         experiment: None,
         owner: "ann".into(),
         login: None,
-        spec: JobSpec::from_yaml("nodes: 2\nlaunch: mpi\ncommand: a").unwrap().to_json(),
+        job_file_json: JobSpec::from_yaml("nodes: 2\nlaunch: mpi\ncommand: a").unwrap().to_json(),
         task_count: 1,
-        group: 0,
+        group_index: 0,
         group_name: "main".into(),
         node_rank,
         nodes: (0..).zip(ports).map(gang_node).collect(),
         gpus: Vec::new(),
         amounts: Amounts::ZERO,
         params: Vec::new(),
-        inherited: Vec::new(),
-        code_dir: None,
+        legacy_inherited_variables: Vec::new(),
+        legacy_code_dir: None,
         submit_dir: None,
-        last_cause: None,
+        last_exit_cause: None,
         display_indexes: Vec::new(),
         time_limit_ms: None,
         gpu_parts: 0,
-        level: FeatureLevel(0),
+        feature_level: FeatureLevel(0),
         launch: None,
         egress: None,
     }
 }
 
-fn orders(assignment: Assignment, paths: &Paths) -> Orders {
+fn shim_input(assignment: Assignment, paths: &Paths) -> ShimInput {
     let settings = NodeSettings {
-        node: "n".into(),
-        root: paths.root().display().to_string(),
-        boot: BootId::from_u128(1),
-        path: String::new(),
-        program: String::new(),
+        node_name: "n".into(),
+        data_directory: paths.root().display().to_string(),
+        boot_id: BootId::from_u128(1),
+        job_search_path: String::new(),
+        yard_executable: String::new(),
         gang_dir: None,
         cgroup_v2: None,
         cgroup_controllers: Vec::new(),
         cgroup_v1: Vec::new(),
-        jobs_as_agent: false,
-        cgroup_programs: false,
-        cpus_bound: false,
+        runs_jobs_as_agent: false,
+        has_device_bpf: false,
+        has_cpu_quota: false,
         root_logins: Vec::new(),
         dropped_groups: Vec::new(),
         is_managed: false,
-        gpu_nodes: GpuDeviceFiles::default(),
+        gpu_device_files: GpuDeviceFiles::default(),
         lacks_hole_punching: false,
         volume_programs: Vec::new(),
         packages: Default::default(),
@@ -124,81 +124,97 @@ fn orders(assignment: Assignment, paths: &Paths) -> Orders {
     };
     let task_index = 0;
     let chain = Chain::one(task_index, AttemptNumber(1));
-    Orders { id: ID, chain, isolation: Isolation::Fenced, lease_extra_ms: 0, assignment, settings }
+    ShimInput {
+        id: ASSIGNMENT_ID,
+        chain,
+        isolation: Isolation::Fenced,
+        lease_extra_ms: 0,
+        assignment,
+        settings,
+    }
 }
 
 #[test]
 fn only_children_in_the_same_gang_are_admitted() {
-    let authority = authority();
-    let peer = |principal| identity(&authority, principal).peer().clone();
+    let authority = create_authority();
+    let peer = |principal| issue_identity(&authority, principal).peer().clone();
     let node = |node_id| peer(Principal::Node(NodeId(node_id)));
     let now_wall_ms = wall_ms();
     let ports = [7101; 40];
     // The first of 40 nodes, which have the ids 10 to 49.
-    let assignment = gang(0, &ports);
-    assert_eq!(admit(&node(11), now_wall_ms, 1, &assignment), Ok(()));
-    let wrong_node =
-        |caller: &Peer, node_rank| Err(Refused::WrongNode { caller: caller.principal, node_rank });
+    let assignment = gang_assignment(0, &ports);
+    assert_eq!(authorize_link(&node(11), now_wall_ms, 1, &assignment), Ok(()));
+    let wrong_node = |caller: &Peer, node_rank| {
+        Err(AdmissionError::WrongNode { caller: caller.principal, node_rank })
+    };
     for (caller, node_rank) in [(node(99), 1), (node(12), 1), (node(10), 1), (node(11), 40)] {
         assert_eq!(
-            admit(&caller, now_wall_ms, node_rank, &assignment),
+            authorize_link(&caller, now_wall_ms, node_rank, &assignment),
             wrong_node(&caller, node_rank)
         );
     }
     // Node rank 33 is a child of node rank 1.
     assert_eq!(
-        admit(&node(43), now_wall_ms, 33, &assignment),
-        Err(Refused::NotAChild { node_rank: 33, own: 0 })
+        authorize_link(&node(43), now_wall_ms, 33, &assignment),
+        Err(AdmissionError::NotAChild { node_rank: 33, own_node_rank: 0 })
     );
     for non_node in [Principal::User(PrincipalId(11)), Principal::Member(MemberId(11))] {
         assert_eq!(
-            admit(&peer(non_node), now_wall_ms, 1, &assignment),
-            Err(Refused::NotANode(non_node))
+            authorize_link(&peer(non_node), now_wall_ms, 1, &assignment),
+            Err(AdmissionError::NotANode(non_node))
         );
     }
     assert_eq!(
-        admit(&node(11), wall_ms() + CERTIFICATE_LIFETIME_MS, 1, &assignment),
-        Err(Refused::Expired)
+        authorize_link(&node(11), wall_ms() + CERTIFICATE_LIFETIME_MS, 1, &assignment),
+        Err(AdmissionError::Expired)
     );
 }
 
 #[test]
 fn a_node_is_linked_to_its_parent_if_the_gang_needs_it() {
-    let assignment = gang(1, &[7101, 7102]);
-    let parent = Parent::of(ID.allocation, &assignment).unwrap();
-    assert_eq!(parent.call, LinkCall { id: ID, node: NodeId(10), node_rank: 1 });
+    let assignment = gang_assignment(1, &[7101, 7102]);
+    let parent = ParentNode::for_assignment(ASSIGNMENT_ID.allocation, &assignment).unwrap();
+    assert_eq!(parent.call, LinkCall { assignment: ASSIGNMENT_ID, node: NodeId(10), node_rank: 1 });
     assert_eq!(parent.address, "127.0.0.1:7101");
-    assert_eq!(Parent::of(ID.allocation, &gang(0, &[1, 1])), None, "the first node has no parent");
-    assert_eq!(Parent::of(ID.allocation, &gang(1, &[0, 1])), None, "the parent does not listen");
+    assert_eq!(
+        ParentNode::for_assignment(ASSIGNMENT_ID.allocation, &gang_assignment(0, &[1, 1])),
+        None,
+        "the first node has no parent"
+    );
+    assert_eq!(
+        ParentNode::for_assignment(ASSIGNMENT_ID.allocation, &gang_assignment(1, &[0, 1])),
+        None,
+        "the parent does not listen"
+    );
 }
 
 /// One node: its agent, and the shim's side of the gang.
-struct Node {
+struct TestNode {
     _directory: tempfile::TempDir,
     paths: Paths,
-    gang: Gang,
-    assigned: mpsc::Sender<AssignmentId>,
-    _replaced: watch::Sender<u64>,
+    gang: GangNetwork,
+    new_assignments_tx: mpsc::Sender<AssignmentId>,
+    _certificate_changes_tx: watch::Sender<u64>,
 }
 
 /// Starts agents that listen, and their shims.
-async fn start_nodes(authority: &Authority, count: u32, stop: &CancellationToken) -> Vec<Node> {
+async fn start_nodes(authority: &Authority, count: u32, stop: &CancellationToken) -> Vec<TestNode> {
     let mut listeners = Vec::new();
     let mut nodes = Vec::new();
     for node_rank in 0..count {
-        let node_identity = identity(authority, Principal::Node(NodeId(10 + node_rank)));
+        let node_identity = issue_identity(authority, Principal::Node(NodeId(10 + node_rank)));
         let address = (Ipv4Addr::LOCALHOST, 0).into();
-        listeners.push((Listener::bind(address, &node_identity).await.unwrap(), node_identity));
+        listeners.push((PeerListener::bind(address, &node_identity).await.unwrap(), node_identity));
     }
     let ports: Vec<u16> = listeners.iter().map(|(listener, _)| listener.port()).collect();
     for (node_rank, (listener, node_identity)) in (0..).zip(listeners) {
         let directory = tempfile::tempdir().unwrap();
         let paths = Paths::new(directory.path());
-        let shim_dir = paths.shim(ID);
+        let shim_dir = paths.shim_dir(ASSIGNMENT_ID);
         std::fs::create_dir_all(&shim_dir).unwrap();
-        let input = orders(gang(node_rank, &ports), &paths);
-        std::fs::write(shim_dir.join(DETAIL), input.to_bytes()).unwrap();
-        let gang_socket = UnixListener::bind(shim_dir.join(GANG)).unwrap();
+        let input = shim_input(gang_assignment(node_rank, &ports), &paths);
+        std::fs::write(shim_dir.join(SHIM_INPUT_FILE), input.to_bytes()).unwrap();
+        let gang_socket = UnixListener::bind(shim_dir.join(GANG_SOCKET)).unwrap();
         gang_socket.set_nonblocking(true).unwrap();
         let (new_assignments_tx, new_assignments_rx) = mpsc::channel(1);
         let certificate_changes_tx = watch::Sender::new(0);
@@ -208,23 +224,23 @@ async fn start_nodes(authority: &Authority, count: u32, stop: &CancellationToken
         tokio::spawn(listener.run(
             paths.clone(),
             code_cache,
-            images(&paths),
-            arbiter(&paths),
+            image_store(&paths),
+            arbiter_without_terms(&paths),
             certificate_source,
             stop.clone(),
         ));
         let node_name = format!("n{node_rank}");
         let tls = ClientTls::new(&node_identity).unwrap();
         let (_, coordinators) = watch::channel(Roster::default());
-        let links = Links { node: node_name, paths: paths.clone(), tls, coordinators };
+        let links = GangLinks { node_name, paths: paths.clone(), tls, coordinators };
         tokio::spawn(links.run(new_assignments_rx, stop.clone()));
-        let gang = Gang::new((node_rank, count), Some(gang_socket), None);
-        nodes.push(Node {
+        let gang = GangNetwork::new((node_rank, count), Some(gang_socket), None);
+        nodes.push(TestNode {
             _directory: directory,
             paths,
             gang,
-            assigned: new_assignments_tx,
-            _replaced: certificate_changes_tx,
+            new_assignments_tx,
+            _certificate_changes_tx: certificate_changes_tx,
         });
     }
     nodes
@@ -232,15 +248,15 @@ async fn start_nodes(authority: &Authority, count: u32, stop: &CancellationToken
 
 #[tokio::test(flavor = "multi_thread")]
 async fn shims_exchange_bytes_through_their_agents() {
-    let authority = authority();
+    let authority = create_authority();
     let stop = CancellationToken::new();
     let mut nodes = start_nodes(&authority, 3, &stop).await;
     let parts: Vec<Vec<u8>> = (0..3u8).map(|node_rank| vec![node_rank; 100_000]).collect();
     let round = 0;
     for (node, part) in nodes.iter_mut().zip(&parts) {
-        node.gang.share(round, part.clone());
+        node.gang.contribute(round, part.clone());
         // The startup scan finds the assignment too, but only one link is opened.
-        node.assigned.send(ID).await.unwrap();
+        node.new_assignments_tx.send(ASSIGNMENT_ID).await.unwrap();
     }
     let deadline = Instant::now() + Duration::from_secs(30);
     let mut events = vec![None; nodes.len()];
@@ -252,11 +268,11 @@ async fn shims_exchange_bytes_through_their_agents() {
         }
         tokio::task::yield_now().await;
     }
-    let expected = GangEvent::Shared { round, parts };
+    let expected = GangEvent::RoundComplete { round, parts };
     assert!(events.into_iter().all(|event| event.as_ref() == Some(&expected)));
     // Removing the shim's directory finishes the assignment, and closes its link.
     for node in &nodes {
-        std::fs::remove_dir_all(node.paths.shim(ID)).unwrap();
+        std::fs::remove_dir_all(node.paths.shim_dir(ASSIGNMENT_ID)).unwrap();
     }
     stop.cancel();
 }
@@ -266,9 +282,10 @@ async fn shims_exchange_bytes_through_their_agents() {
 async fn start_content_server(
     authority: &Authority,
     stop: &CancellationToken,
-) -> (TreeSource, std::fs::File, watch::Sender<Progress>) {
-    let node_identity = identity(authority, Principal::Node(NodeId(10)));
-    let listener = Listener::bind((Ipv4Addr::LOCALHOST, 0).into(), &node_identity).await.unwrap();
+) -> (TreeSource, std::fs::File, watch::Sender<DownloadProgress>) {
+    let node_identity = issue_identity(authority, Principal::Node(NodeId(10)));
+    let listener =
+        PeerListener::bind((Ipv4Addr::LOCALHOST, 0).into(), &node_identity).await.unwrap();
     let address = "127.0.0.1".into();
     let port = listener.port().into();
     let paths = Paths::new(Path::new("/nowhere"));
@@ -284,8 +301,8 @@ async fn start_content_server(
     tokio::spawn(listener.run(
         paths.clone(),
         code_cache,
-        images(&paths),
-        arbiter(&paths),
+        image_store(&paths),
+        arbiter_without_terms(&paths),
         certificate_source,
         stop.clone(),
     ));
@@ -295,19 +312,21 @@ async fn start_content_server(
 
 #[tokio::test]
 async fn content_is_served_while_it_is_still_downloading() {
-    let authority = authority();
+    let authority = create_authority();
     let stop = CancellationToken::new();
     let (source, file, progress_tx) = start_content_server(&authority, &stop).await;
     let content: Vec<u8> = (0..700_000u32).map(|index| (index % 251) as u8).collect();
     let total_bytes = content.len() as u64;
     let download_up_to = |downloaded_bytes: usize| {
         file.write_all_at(&content[..downloaded_bytes], 0).unwrap();
-        progress_tx
-            .send_replace(Progress { downloaded: downloaded_bytes as u64, size: total_bytes });
+        progress_tx.send_replace(DownloadProgress {
+            downloaded_bytes: downloaded_bytes as u64,
+            total_bytes,
+        });
     };
-    let tls = ClientTls::new(&identity(&authority, Principal::Node(NodeId(11)))).unwrap();
+    let tls = ClientTls::new(&issue_identity(&authority, Principal::Node(NodeId(11)))).unwrap();
     let offset = 5;
-    let mut pieces = fetch(&tls, &source, offset as u64).await.unwrap();
+    let mut pieces = fetch_code(&tls, &source, offset as u64).await.unwrap();
     download_up_to(300_000);
     let mut received = Vec::new();
     while received.len() < 300_000 - offset {
@@ -321,39 +340,39 @@ async fn content_is_served_while_it_is_still_downloading() {
     }
     assert!(received == content[offset..]);
 
-    let mut pieces = fetch(&tls, &source, total_bytes - 1).await.unwrap();
+    let mut pieces = fetch_code(&tls, &source, total_bytes - 1).await.unwrap();
     assert_eq!(pieces.message().await.unwrap().unwrap().data, content[content.len() - 1..]);
     // If the node aborts its own download, its readers get an error.
-    progress_tx.send_replace(Progress { downloaded: 1, size: total_bytes });
-    let mut pieces = fetch(&tls, &source, 1).await.unwrap();
+    progress_tx.send_replace(DownloadProgress { downloaded_bytes: 1, total_bytes });
+    let mut pieces = fetch_code(&tls, &source, 1).await.unwrap();
     drop(progress_tx);
     assert_eq!(pieces.message().await.unwrap_err().code(), tonic::Code::Aborted);
     stop.cancel();
 }
 
 #[tokio::test]
-async fn content_is_served_only_to_a_few_nodes_that_know_its_name() {
-    let authority = authority();
+async fn content_is_served_only_to_nodes_that_know_its_name_up_to_the_reader_limit() {
+    let authority = create_authority();
     let stop = CancellationToken::new();
     let (source, _file, _progress) = start_content_server(&authority, &stop).await;
-    let tls_as = |principal| ClientTls::new(&identity(&authority, principal)).unwrap();
+    let tls_as = |principal| ClientTls::new(&issue_identity(&authority, principal)).unwrap();
     for non_node in [Principal::User(PrincipalId(11)), Principal::Member(MemberId(11))] {
-        let error = fetch(&tls_as(non_node), &source, 0).await.unwrap_err().to_string();
+        let error = fetch_code(&tls_as(non_node), &source, 0).await.unwrap_err().to_string();
         assert!(error.contains("a node certificate is required"), "{error}");
     }
     let node_tls = tls_as(Principal::Node(NodeId(11)));
     let unknown_content = TreeSource { name: vec![8; 32].into(), ..source.clone() };
-    let error = fetch(&node_tls, &unknown_content, 0).await.unwrap_err().to_string();
+    let error = fetch_code(&node_tls, &unknown_content, 0).await.unwrap_err().to_string();
     assert!(error.contains("the content is not on this node"), "{error}");
     let mut readers = Vec::new();
     for _ in 0..PEER_READERS_MAX {
-        readers.push(fetch(&node_tls, &source, 0).await.unwrap());
+        readers.push(fetch_code(&node_tls, &source, 0).await.unwrap());
     }
-    let error = fetch(&node_tls, &source, 0).await.unwrap_err().to_string();
+    let error = fetch_code(&node_tls, &source, 0).await.unwrap_err().to_string();
     assert!(error.contains("too many nodes are already downloading"), "{error}");
     stop.cancel();
 }
 
-fn images(paths: &Paths) -> Arc<Images> {
+fn image_store(paths: &Paths) -> Arc<Images> {
     Images::new(paths, "yard".into(), images::Settings::default(), CgroupSupport::none())
 }

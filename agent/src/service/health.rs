@@ -1,23 +1,25 @@
 //! The section `[health]` of the configuration file.
 
-use crate::driver::{Check, Checks};
+use crate::driver::{HealthCheckOptions, HealthCheckRequest};
 use crate::health;
-use crate::limits::{CHECK_ARGUMENTS_MAX, GPU_PROBE_MS, NODE_ASSIGNMENTS_MAX, XID_RULES_MAX};
+use crate::limits::{
+    GPU_PROBE_TIMEOUT_MS, HEALTH_CHECK_ARGUMENTS_MAX, NODE_ASSIGNMENTS_MAX, XID_RULES_MAX,
+};
 use std::path::PathBuf;
 use std::time::Duration;
 use tokio::sync::mpsc;
-use yard_health::{Action, Rules};
+use yard_health::{XidAction, XidOverrides};
 use yard_runtime::config::Section;
 
 /// Allowed intervals between GPU probes, in milliseconds.
-const EVERY_MS: std::ops::RangeInclusive<u64> = 100..=600_000;
+const PROBE_INTERVAL_RANGE_MS: std::ops::RangeInclusive<u64> = 100..=600_000;
 /// Allowed timeouts of a GPU probe, in milliseconds.
-const TIMEOUT_MS: std::ops::RangeInclusive<u64> = 100..=60_000;
+const PROBE_TIMEOUT_RANGE_MS: std::ops::RangeInclusive<u64> = 100..=60_000;
 
 /// The action for one XID error of the GPU driver, written as `13=restart`.
 struct XidRule {
     xid: u32,
-    action: Action,
+    action: XidAction,
 }
 
 impl std::str::FromStr for XidRule {
@@ -34,44 +36,49 @@ impl std::str::FromStr for XidRule {
 pub(super) fn read(section: &mut Section<'_>) -> health::Options {
     let mut options = health::Options::default();
     let expected_form = "the path of libnvidia-ml.so.1";
-    section.about("Path of the NVML library; default: the system's library search path");
-    options.library = section.optional::<PathBuf>("nvml", expected_form);
-    section.about("Interval between GPU health checks");
+    section.describe("Path of the NVML library; default: the system's library search path");
+    options.nvml_path = section.optional::<PathBuf>("nvml", expected_form);
+    section.describe("Interval between GPU health checks");
     let default_interval_ms = u64::try_from(options.probe_interval.as_millis()).unwrap_or(u64::MAX);
-    options.probe_interval =
-        Duration::from_millis(section.duration_ms("every_ms", default_interval_ms, EVERY_MS));
-    section.about("Timeout for NVML calls");
-    let timeout_ms = section.duration_ms("timeout_ms", GPU_PROBE_MS, TIMEOUT_MS);
+    options.probe_interval = Duration::from_millis(section.duration_ms(
+        "every_ms",
+        default_interval_ms,
+        PROBE_INTERVAL_RANGE_MS,
+    ));
+    section.describe("Timeout for NVML calls");
+    let timeout_ms =
+        section.duration_ms("timeout_ms", GPU_PROBE_TIMEOUT_MS, PROBE_TIMEOUT_RANGE_MS);
     options.hang_timeout = Duration::from_millis(timeout_ms);
-    section.about("Whether GPUs are checked before each job that uses them");
-    options.before_jobs = section.flag("before_jobs", options.before_jobs);
-    section.about("Custom health check to run before each job: a program and its arguments");
-    options.command = section.list("command", CHECK_ARGUMENTS_MAX, "a program and its arguments");
-    section.about("Overrides of the default action for each XID error");
+    section.describe("Whether GPUs are checked before each job that uses them");
+    options.checks_gpus_before_jobs = section.flag("before_jobs", options.checks_gpus_before_jobs);
+    section.describe("Custom health check to run before each job: a program and its arguments");
+    options.command =
+        section.list("command", HEALTH_CHECK_ARGUMENTS_MAX, "a program and its arguments");
+    section.describe("Overrides of the default action for each XID error");
     let rules = section.list::<XidRule>("xids", XID_RULES_MAX, "\"13=restart\"");
-    section.about("Path from which kernel messages are read");
-    options.kmsg = section.path("kmsg", &options.kmsg);
-    section.about("Directory with the GPU driver's device files");
+    section.describe("Path from which kernel messages are read");
+    options.kmsg_path = section.path("kmsg", &options.kmsg_path);
+    section.describe("Directory with the GPU driver's device files");
     options.dev_dir = section.path("dev_dir", &options.dev_dir);
-    section.about("Program that creates /dev/nvidia-uvm if it is missing");
+    section.describe("Program that creates /dev/nvidia-uvm if it is missing");
     options.nvidia_modprobe = section.path("nvidia_modprobe", &options.nvidia_modprobe);
     let mut actions = std::collections::BTreeMap::new();
     // If two rules name the same XID, the last one wins.
     actions.extend(rules.into_iter().map(|rule| (rule.xid, rule.action)));
-    options.rules = Rules::new(actions).unwrap_or_default();
+    options.xid_rules = XidOverrides::new(actions).unwrap_or_default();
     options
 }
 
 /// Returns the driver's settings for health checks, or `None` if no assignment needs one, and the
 /// receiver of its check requests.
-pub(super) fn checks(
+pub(super) fn create_check_channel(
     options: &health::Options,
     has_fake_gpus: bool,
-) -> (Option<Checks>, mpsc::Receiver<Check>) {
+) -> (Option<HealthCheckOptions>, mpsc::Receiver<HealthCheckRequest>) {
     let (request_tx, request_rx) = mpsc::channel(NODE_ASSIGNMENTS_MAX);
     let checks_all_jobs = !options.command.is_empty();
-    let checks_gpu_jobs = options.before_jobs && !has_fake_gpus;
+    let checks_gpu_jobs = options.checks_gpus_before_jobs && !has_fake_gpus;
     let checks = (checks_all_jobs || checks_gpu_jobs)
-        .then_some(Checks { checks_all_jobs, queue: request_tx });
+        .then_some(HealthCheckOptions { checks_all_jobs, queue: request_tx });
     (checks, request_rx)
 }

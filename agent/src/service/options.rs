@@ -1,12 +1,12 @@
 //! The agent's settings, from its configuration file.
 
 use super::power_off;
-use crate::health::{self, OwnProcesses};
+use crate::health::{self, JobProcessMatcher};
 use crate::limits::{
     DROPPED_GROUPS_MAX, LABELS_MAX, MAINTENANCE_MS_MAX, MEMBERS_MAX, NODE_DEVICES_MAX,
-    REBOOT_ARGUMENTS_MAX, REFUSED_ADDRESSES_MAX, ROOT_LOGINS_MAX, VOLUME_PROGRAMS_MAX,
+    POWER_COMMAND_ARGUMENTS_MAX, REFUSED_ADDRESSES_MAX, ROOT_LOGINS_MAX, VOLUME_PROGRAMS_MAX,
 };
-use crate::peers::Listener;
+use crate::peers::PeerListener;
 use crate::session::TemporaryMounts;
 use crate::{accounts, cloud, driver, inventory, setup, staging};
 use std::net::{IpAddr, SocketAddr};
@@ -17,8 +17,8 @@ use tokio::sync::mpsc;
 use yard_agent_base::account::AccountPolicy;
 use yard_agent_base::cache;
 use yard_agent_base::cgroup::{CgroupSupport, GpuDeviceFiles};
-use yard_agent_base::dropped_groups::ROOT_EQUIVALENT;
-use yard_agent_base::node_files::NodeFile;
+use yard_agent_base::dropped_groups::ROOT_EQUIVALENT_GROUPS;
+use yard_agent_base::node_files::NodeIdentityFile;
 use yard_agent_base::paths::Paths;
 use yard_agent_data::packages;
 use yard_agent_images as images;
@@ -34,11 +34,11 @@ use yard_runtime::identity::Identity;
 /// The maximum length of a DNS host name.
 const HOST_BYTES_MAX: usize = 253;
 /// The default port for connections between agents.
-const PEER_PORT: u16 = 7_101;
+const DEFAULT_PEER_PORT: u16 = 7_101;
 /// The maximum length of a volume program's path, which is part of the node's inventory.
-const PROGRAM_BYTES_MAX: usize = 128;
+const VOLUME_PROGRAM_PATH_BYTES_MAX: usize = 128;
 /// The default maintenance window for a planned stop, in milliseconds.
-const MAINTENANCE_MS: u64 = 120_000;
+const DEFAULT_MAINTENANCE_WINDOW_MS: u64 = 120_000;
 
 /// The addresses of cloud metadata services, which hand out credentials. In order: Azure, AWS,
 /// Google Cloud and others; Azure's host agent; AWS containers; AWS over IPv6.
@@ -50,7 +50,7 @@ const METADATA_ADDRESSES: [&str; 4] =
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
     /// The agent's data directory; absolute.
-    pub directory: PathBuf,
+    pub data_dir: PathBuf,
     /// The `yard` executable, which also runs as the shim.
     pub program: PathBuf,
     /// The version of that executable.
@@ -60,15 +60,15 @@ pub struct Options {
     /// The address at which other nodes reach this one; `None`: its host name.
     pub address: Option<String>,
     /// The address to listen on for other agents; `None` disables the listener.
-    pub listen: Option<SocketAddr>,
+    pub listen_address: Option<SocketAddr>,
     /// Labels, sorted by key.
     pub labels: Vec<(String, String)>,
     /// Memory withheld from jobs; `None`: a default based on the node's size.
     pub memory_reserve: Option<Bytes>,
     /// Resources to report instead of the detected ones.
-    pub offered: inventory::Offered,
+    pub resource_overrides: inventory::ResourceOverrides,
     /// The number of fake GPUs to report, which may be zero; `None`: detect the real ones.
-    pub gpus_fake: Option<u16>,
+    pub fake_gpu_count: Option<u16>,
     /// `PATH` of jobs.
     pub job_path: String,
     /// The rendezvous directory of a gang's shims, if all nodes share this machine.
@@ -94,21 +94,21 @@ pub struct Options {
     /// When and how the node powers off if the coordinators are unreachable.
     pub power_off: power_off::Options,
     /// Whether, and with which uids, the accounts of jobs are created.
-    pub accounts: accounts::Options,
+    pub accounts: accounts::AccountOptions,
     /// Addresses that jobs may not reach, except for DNS queries.
     pub refused_addresses: Vec<IpAddr>,
     /// The maintenance window to request at a planned stop, in milliseconds.
-    pub maintenance_ms: u64,
+    pub maintenance_window_ms: u64,
     /// The cloud whose maintenance notices the agent handles, if any.
-    pub cloud: Option<cloud::Settings>,
+    pub cloud: Option<cloud::CloudSettings>,
     /// The settings of health checks.
     pub health: health::Options,
     /// The settings for running the pool's setup.
-    pub setup: setup::Options,
+    pub setup: setup::SetupOptions,
     /// Disk space for cached images, packages and inputs; `None`: a fraction of the disk.
     pub cache_size: Option<Bytes>,
     /// The package index from which jobs get Python packages.
-    pub packages: packages::Settings,
+    pub packages: packages::PackageSettings,
     /// The settings for pulling images.
     pub images: images::Settings,
     /// The HTTP proxy through which volumes reach their buckets.
@@ -117,23 +117,23 @@ pub struct Options {
 
 impl Options {
     /// The default data directory of an agent.
-    pub const DIRECTORY: &str = "/var/lib/yard/agent";
+    pub const DEFAULT_DATA_DIR: &str = "/var/lib/yard/agent";
 
     /// The default settings, with this data directory and executable.
     #[must_use]
     pub fn new(data_dir: PathBuf, program: PathBuf) -> Options {
         Options {
-            directory: data_dir,
+            data_dir,
             program,
             version: env!("CARGO_PKG_VERSION").into(),
             coordinators: Vec::new(),
             address: None,
-            listen: Some(SocketAddr::from(([0, 0, 0, 0], PEER_PORT))),
+            listen_address: Some(SocketAddr::from(([0, 0, 0, 0], DEFAULT_PEER_PORT))),
             labels: Vec::new(),
             memory_reserve: None,
-            offered: inventory::Offered::default(),
-            gpus_fake: None,
-            job_path: driver::Options::JOB_PATH.into(),
+            resource_overrides: inventory::ResourceOverrides::default(),
+            fake_gpu_count: None,
+            job_path: driver::DriverOptions::DEFAULT_JOB_SEARCH_PATH.into(),
             gang_dir: None,
             shared_dir: None,
             volume_programs: Vec::new(),
@@ -144,17 +144,17 @@ impl Options {
             root_logins: Vec::new(),
             dropped_groups: None,
             power_off: power_off::Options::default(),
-            accounts: accounts::Options::default(),
+            accounts: accounts::AccountOptions::default(),
             refused_addresses: METADATA_ADDRESSES
                 .iter()
                 .filter_map(|text| text.parse().ok())
                 .collect(),
-            maintenance_ms: MAINTENANCE_MS,
+            maintenance_window_ms: DEFAULT_MAINTENANCE_WINDOW_MS,
             cloud: None,
             health: health::Options::default(),
-            setup: setup::Options::default(),
+            setup: setup::SetupOptions::default(),
             cache_size: None,
-            packages: packages::Settings::default(),
+            packages: packages::PackageSettings::default(),
             images: images::Settings::default(),
         }
     }
@@ -164,7 +164,7 @@ impl Options {
     /// # Errors
     /// If the file cannot be read or is invalid. The error lists every problem.
     pub fn read(path: &Path, program: PathBuf) -> Result<Options, ConfigError> {
-        config::read(path, |root| Some(Options::build(root, program)))
+        config::read(path, |root| Some(Options::from_root_section(root, program)))
     }
 
     /// Parses the text of a configuration file. Messages refer to it as `file_name`.
@@ -172,70 +172,78 @@ impl Options {
     /// # Errors
     /// If it has invalid values or unknown keys.
     pub fn parse(text: &str, file_name: &str) -> Result<Options, ConfigError> {
-        config::parse(text, file_name, |root| Some(Options::build(root, PathBuf::new())))
+        config::parse(text, file_name, |root| {
+            Some(Options::from_root_section(root, PathBuf::new()))
+        })
     }
 
     /// Every setting of a configuration file.
     #[must_use]
     pub fn settings() -> Vec<Setting> {
-        config::settings(|root| Options::build(root, PathBuf::new()))
+        config::settings(|root| Options::from_root_section(root, PathBuf::new()))
     }
 
-    fn build(root: &mut Section<'_>, program: PathBuf) -> Options {
-        root.about("Directory for the node's identity, and for job scratch space and logs");
-        let data_dir = root.path("directory", Path::new(Options::DIRECTORY));
+    fn from_root_section(root: &mut Section<'_>, program: PathBuf) -> Options {
+        root.describe("Directory for the node's identity, and for job scratch space and logs");
+        let data_dir = root.path("directory", Path::new(Options::DEFAULT_DATA_DIR));
         let mut options = Options::new(data_dir, program);
-        root.about("Additional coordinators to try; those learned from the cluster are remembered");
+        root.describe(
+            "Additional coordinators to try; those learned from the cluster are remembered",
+        );
         let coordinators = root.list::<HostPort>("coordinators", MEMBERS_MAX, "\"host:port\"");
         options.coordinators = coordinators.into_iter().map(|HostPort(address)| address).collect();
-        root.about("Address at which other nodes of a gang reach this one; default: the host name");
+        root.describe(
+            "Address at which other nodes of a gang reach this one; default: the host name",
+        );
         let address = root.optional::<Host>("address", "a host name or address, without port");
         options.address = address.map(|Host(host)| host);
-        root.about("Address to listen on for the agents of other nodes");
-        let default_listen = Listen(options.listen);
-        let Listen(listen_address) =
-            root.value("listen", default_listen, "an address such as \"0.0.0.0:7101\"");
-        options.listen = listen_address;
-        root.about("Labels of the node, for place.labels of jobs");
+        root.describe("Address to listen on for the agents of other nodes");
+        let default_listen = ListenAddress(options.listen_address);
+        let ListenAddress(listen_address) =
+            root.value_or("listen", default_listen, "an address such as \"0.0.0.0:7101\"");
+        options.listen_address = listen_address;
+        root.describe("Labels of the node, for place.labels of jobs");
         let labels = root.list::<Label>("labels", LABELS_MAX, "\"key=value\"");
         options.labels = labels.into_iter().map(|label| (label.key, label.value)).collect();
         options.labels.sort();
-        root.about("Memory withheld from jobs; default: a sixteenth, from 256 MiB to 8 GiB");
+        root.describe("Memory withheld from jobs; default: a sixteenth, from 256 MiB to 8 GiB");
         options.memory_reserve = root.optional("memory_reserve", "an amount such as \"8GiB\"");
-        options.gpus_fake = read_fake_gpus(root);
-        root.about("PATH of jobs");
-        options.job_path = root.value("job_path", options.job_path, "\"/usr/bin:/bin\"");
-        root.about("Rendezvous directory for gangs whose nodes share this machine, for testing");
+        options.fake_gpu_count = read_fake_gpus(root);
+        root.describe("PATH of jobs");
+        options.job_path = root.value_or("job_path", options.job_path, "\"/usr/bin:/bin\"");
+        root.describe("Rendezvous directory for gangs whose nodes share this machine, for testing");
         options.gang_dir = root.optional("gang_dir", "a path");
-        root.about("A directory shared by all nodes, in which every user can create directories");
+        root.describe(
+            "A directory shared by all nodes, in which every user can create directories",
+        );
         options.shared_dir = root.optional("shared_dir", "a path");
         options.volume_programs = read_volume_programs(root);
-        root.about("The cgroup that the agent creates; default: named after the node");
+        root.describe("The cgroup that the agent creates; default: named after the node");
         options.cgroup = root.optional("cgroup", "a cgroup name, or \"none\"");
-        root.about("Whether jobs whose owner has no login run under the agent's account");
+        root.describe("Whether jobs whose owner has no login run under the agent's account");
         options.jobs_as_agent = root.flag("jobs_as_agent", false);
-        root.about("Whether jobs get exclusive use of the whole CPUs that they request");
+        root.describe("Whether jobs get exclusive use of the whole CPUs that they request");
         options.cpus_bound = root.flag("cpus_bound", true);
-        root.about("Accounts with root privileges that may run jobs on this node");
+        root.describe("Accounts with root privileges that may run jobs on this node");
         options.root_logins = root.list("root_logins", ROOT_LOGINS_MAX, "\"root\"");
-        root.about("Addresses that jobs may not reach, such as cloud metadata services");
+        root.describe("Addresses that jobs may not reach, such as cloud metadata services");
         options.refused_addresses = root.list_or(
             "refused_addresses",
             options.refused_addresses,
             REFUSED_ADDRESSES_MAX,
             "\"169.254.169.254\"",
         );
-        root.about("How long the agent may be down after a planned stop");
+        root.describe("How long the agent may be down after a planned stop");
         let window_range_ms = 1_000..=MAINTENANCE_MS_MAX;
-        options.maintenance_ms =
-            root.duration_ms("maintenance_ms", MAINTENANCE_MS, window_range_ms);
-        root.about("Disk space for cached images, packages and inputs; default: a quarter");
+        options.maintenance_window_ms =
+            root.duration_ms("maintenance_ms", DEFAULT_MAINTENANCE_WINDOW_MS, window_range_ms);
+        root.describe("Disk space for cached images, packages and inputs; default: a quarter");
         options.cache_size = root.optional("cache_size", "an amount such as \"200GiB\"");
-        options.offered = read_offered(root, options.cpus_bound);
+        options.resource_overrides = read_resource_overrides(root, options.cpus_bound);
         options.dropped_groups = read_dropped_groups(root);
-        options.accounts = accounts::Options::read(root);
+        options.accounts = accounts::AccountOptions::read(root);
         options.power_off = power_off::Options::read(root);
-        options.cloud = cloud::Settings::read(root);
+        options.cloud = cloud::CloudSettings::read(root);
         options.setup = read_setup(root);
         options.health = root.section("health", super::health::read);
         options.packages = root.section("packages", read_packages);
@@ -249,115 +257,121 @@ impl Options {
     pub(super) async fn listen_for_peers(
         &self,
         identity: &Identity,
-    ) -> Option<Result<Listener, String>> {
+    ) -> Option<Result<PeerListener, String>> {
         if self.gang_dir.is_some() {
             return None;
         }
-        let Some(address) = self.listen else { return Some(Err("listen is \"none\"".into())) };
-        Some(Listener::bind(address, identity).await.map_err(|error| {
+        let Some(address) = self.listen_address else {
+            return Some(Err("listen is \"none\"".into()));
+        };
+        Some(PeerListener::bind(address, identity).await.map_err(|error| {
             tracing::warn!(at = %address, %error, "cannot listen for the agents of other nodes");
             format!("{address}: {error}")
         }))
     }
 
-    pub(super) fn inventory(
+    pub(super) fn inventory_options(
         &self,
-        node_file: &NodeFile,
+        node_file: &NodeIdentityFile,
         boot_id_override: Option<BootId>,
         peer_port: Result<u16, String>,
     ) -> inventory::Options {
         inventory::Options {
             peer_port,
-            root: self.directory.clone(),
+            data_dir: self.data_dir.clone(),
             address: self.address.clone(),
             program: Some(self.program.clone()),
             labels: self.labels.clone(),
-            gpus_fake: self.gpus_fake,
-            node: node_file.name.clone(),
+            fake_gpu_count: self.fake_gpu_count,
+            node_name: node_file.name.clone(),
             version: self.version.clone(),
             memory_reserve: self.memory_reserve,
-            offered: self.offered,
-            boot: boot_id_override,
+            resource_overrides: self.resource_overrides,
+            boot_id_override,
             job_path: self.job_path.clone(),
             shared_dir: self.shared_dir.clone(),
             volume_programs: self.volume_programs.clone(),
         }
     }
 
-    pub(super) fn driver(
+    pub(super) fn driver_options(
         &self,
-        node_file: &NodeFile,
+        node_file: &NodeIdentityFile,
         cgroups: &CgroupSupport,
-        checks: Option<driver::Checks>,
-        stage_queue: mpsc::Sender<driver::StageOrder>,
-    ) -> driver::Options {
+        checks: Option<driver::HealthCheckOptions>,
+        stage_queue: mpsc::Sender<driver::StageRequest>,
+    ) -> driver::DriverOptions {
         // Staging also creates the job's account. So if this node creates accounts, every
         // assignment is staged.
         let needs_staging: fn(&Assignment) -> bool =
-            if self.accounts.create { |_| true } else { staging::needs_staging };
-        driver::Options {
-            root: self.directory.clone(),
-            node: node_file.name.clone(),
-            program: self.program.clone(),
-            job_path: self.job_path.clone(),
+            if self.accounts.creates_accounts { |_| true } else { staging::needs_staging };
+        driver::DriverOptions {
+            data_directory: self.data_dir.clone(),
+            node_name: node_file.name.clone(),
+            yard_executable: self.program.clone(),
+            job_search_path: self.job_path.clone(),
             volume_programs: self.volume_programs.clone(),
             gang_dir: self.gang_dir.clone(),
             cgroups: cgroups.clone(),
-            jobs_as_agent: self.jobs_as_agent,
-            cpus_bound: self.cpus_bound,
+            runs_jobs_as_agent: self.jobs_as_agent,
+            has_cpu_quota: self.cpus_bound,
             root_logins: self.root_logins.clone(),
-            dropped_groups: self.dropped_groups(node_file),
+            dropped_groups: self.effective_dropped_groups(node_file),
             is_managed: node_file.is_managed,
-            gpu_nodes: GpuDeviceFiles::default(),
-            initial_state: (node_file.fence(), Sequence(0)),
-            checks,
-            stages: Some(driver::Stages { applies: needs_staging, queue: stage_queue }),
+            gpu_device_files: GpuDeviceFiles::default(),
+            initial_state: (node_file.initial_fence(), Sequence(0)),
+            health_checks: checks,
+            staging: Some(driver::StagingOptions { has_stages: needs_staging, queue: stage_queue }),
             packages: self.packages.clone(),
             cache_bytes: self.cache_size.map(|Bytes(bytes)| bytes),
         }
     }
 
     /// Creates the manager of the node's cache.
-    pub(super) fn cache(&self) -> cache::CacheManager {
+    pub(super) fn create_cache_manager(&self) -> cache::CacheManager {
         cache::CacheManager::new(
-            &Paths::new(&self.directory),
+            &Paths::new(&self.data_dir),
             self.cache_size.map(|Bytes(bytes)| bytes),
         )
     }
 
-    pub(super) fn images(&self, cgroups: &CgroupSupport) -> Arc<Images> {
-        let paths = Paths::new(&self.directory);
+    pub(super) fn create_image_store(&self, cgroups: &CgroupSupport) -> Arc<Images> {
+        let paths = Paths::new(&self.data_dir);
         Images::new(&paths, self.program.clone(), self.images.clone(), cgroups.clone())
     }
 
     /// The groups that jobs do not get on this node.
-    fn dropped_groups(&self, node_file: &NodeFile) -> Vec<String> {
+    fn effective_dropped_groups(&self, node_file: &NodeIdentityFile) -> Vec<String> {
         match &self.dropped_groups {
             Some(groups) => groups.clone(),
-            None if node_file.is_managed => ROOT_EQUIVALENT.map(String::from).into(),
+            None if node_file.is_managed => ROOT_EQUIVALENT_GROUPS.map(String::from).into(),
             None => Vec::new(),
         }
     }
 
     /// Creates the manager of the temporary mounts through which users access volumes. The mounts
     /// use the same accounts as the users' jobs.
-    pub(super) fn temporary_mounts(
+    pub(super) fn create_temporary_mounts(
         &self,
-        node_file: &NodeFile,
+        node_file: &NodeIdentityFile,
         cgroups: &CgroupSupport,
     ) -> TemporaryMounts {
         let as_agent = self.jobs_as_agent;
         let root_logins = self.root_logins.clone();
-        let dropped_groups = self.dropped_groups(node_file);
-        let policy =
-            AccountPolicy { node: node_file.name.clone(), as_agent, root_logins, dropped_groups };
+        let dropped_groups = self.effective_dropped_groups(node_file);
+        let policy = AccountPolicy {
+            node: node_file.name.clone(),
+            allows_agent_account: as_agent,
+            root_logins,
+            dropped_groups,
+        };
         TemporaryMounts::new(policy, cgroups.clone(), self.volume_programs.clone())
     }
 
     /// Detects the cgroup hierarchies, and applies the settings for CPU binding and refused
     /// addresses.
-    pub(super) fn cgroups(&self, node_file: &NodeFile) -> CgroupSupport {
-        let mut cgroups = self.all_cgroups(Some(&node_file.name));
+    pub(super) fn configure_cgroups(&self, node_file: &NodeIdentityFile) -> CgroupSupport {
+        let mut cgroups = self.detect_all_cgroups(Some(&node_file.name));
         if !self.cpus_bound {
             cgroups.disable_cpusets();
         }
@@ -368,38 +382,38 @@ impl Options {
     /// Detects the cgroup hierarchies available to the agent of this node, including controllers
     /// that its settings leave unused.
     #[must_use]
-    pub fn all_cgroups(&self, node_name: Option<&str>) -> CgroupSupport {
-        self.group_name(node_name)
+    pub fn detect_all_cgroups(&self, node_name: Option<&str>) -> CgroupSupport {
+        self.cgroup_name(node_name)
             .map_or_else(CgroupSupport::none, |name| CgroupSupport::detect(&name))
     }
 
     /// The name of the agent's cgroup. `None` if cgroups are disabled, or if the name depends on
     /// the node's name and the machine has not joined yet.
-    fn group_name(&self, node_name: Option<&str>) -> Option<String> {
+    fn cgroup_name(&self, node_name: Option<&str>) -> Option<String> {
         match self.cgroup.as_deref() {
             Some("none") => None,
             Some(name) => Some(name.to_string()),
-            None if self.directory == Path::new(Options::DIRECTORY) => {
+            None if self.data_dir == Path::new(Options::DEFAULT_DATA_DIR) => {
                 node_name.map(|node_name| format!("yard-{node_name}"))
             }
             // A machine may run agents of several clusters, whose nodes can have the same name. In
             // a shared cgroup, each agent would kill the others' jobs.
             None => node_name.map(|node_name| {
-                let directory_hash = crc32fast::hash(self.directory.as_os_str().as_bytes());
+                let directory_hash = crc32fast::hash(self.data_dir.as_os_str().as_bytes());
                 format!("yard-{node_name}-{directory_hash:08x}")
             }),
         }
     }
 
     /// Creates the matcher that recognizes the processes of this agent's jobs.
-    pub(super) fn own_processes(&self, node_file: &NodeFile) -> OwnProcesses {
-        OwnProcesses::new(self.group_name(Some(&node_file.name)), self.program.clone())
+    pub(super) fn job_process_matcher(&self, node_file: &NodeIdentityFile) -> JobProcessMatcher {
+        JobProcessMatcher::new(self.cgroup_name(Some(&node_file.name)), self.program.clone())
     }
 }
 
 /// Reads `volume_programs`. Returns the name and path of each, sorted by name.
 fn read_volume_programs(root: &mut Section<'_>) -> Vec<(String, String)> {
-    root.about("Programs that mount volumes of the kind custom, as root");
+    root.describe("Programs that mount volumes of the kind custom, as root");
     let expected_form = "\"name=/path/of/program\"";
     let entries = root.list::<VolumeProgram>("volume_programs", VOLUME_PROGRAMS_MAX, expected_form);
     let mut programs: Vec<(String, String)> =
@@ -407,16 +421,21 @@ fn read_volume_programs(root: &mut Section<'_>) -> Vec<(String, String)> {
     programs.sort();
     let names: Vec<&String> = programs.iter().map(|(name, _)| name).collect();
     if let Some([duplicate_name, _]) = names.windows(2).find(|pair| pair[0] == pair[1]) {
-        root.refuse("volume_programs", duplicate_name, "two programs have this name", "rename one");
+        root.report_conflict(
+            "volume_programs",
+            duplicate_name,
+            "two programs have this name",
+            "rename one",
+        );
     }
     programs
 }
 
 /// Reads `gpus_fake` and `gpus`. Returns `None` if the node should detect its GPUs.
 fn read_fake_gpus(root: &mut Section<'_>) -> Option<u16> {
-    root.about("Number of fake GPUs, for testing");
+    root.describe("Number of fake GPUs, for testing");
     let fake_count = root.number("gpus_fake", 0, 0..=NODE_DEVICES_MAX as u64);
-    root.about("Whether to detect GPUs");
+    root.describe("Whether to detect GPUs");
     if !root.flag("gpus", true) {
         return Some(0);
     }
@@ -424,48 +443,58 @@ fn read_fake_gpus(root: &mut Section<'_>) -> Option<u16> {
 }
 
 /// Reads `offered_cpus` and `offered_memory`, the settings of a node that shares its machine.
-fn read_offered(root: &mut Section<'_>, cpus_bound: bool) -> inventory::Offered {
-    root.about("CPUs to offer instead of the detected ones; requires cpus_bound = false");
+fn read_resource_overrides(
+    root: &mut Section<'_>,
+    cpus_bound: bool,
+) -> inventory::ResourceOverrides {
+    root.describe("CPUs to offer instead of the detected ones; requires cpus_bound = false");
     let cpus = root.optional::<yard_common::Cpus>("offered_cpus", "a number such as \"4\"");
     if let Some(cpus) = cpus.filter(|_| cpus_bound) {
         let message = "jobs cannot be pinned to CPUs that may not exist";
-        root.refuse("offered_cpus", &cpus.to_string(), message, "add cpus_bound = false");
+        root.report_conflict("offered_cpus", &cpus.to_string(), message, "add cpus_bound = false");
     }
-    root.about("Memory to offer to jobs instead of the detected amount");
+    root.describe("Memory to offer to jobs instead of the detected amount");
     let memory = root.optional("offered_memory", "an amount such as \"8GiB\"");
-    inventory::Offered { cpus, memory }
+    inventory::ResourceOverrides { cpus, memory }
 }
 
 /// Reads `dropped_groups`. Returns `None` if the file does not have the setting.
 fn read_dropped_groups(root: &mut Section<'_>) -> Option<Vec<String>> {
-    root.about("Groups that jobs do not get; default: those equivalent to root, in managed pools");
+    root.describe(
+        "Groups that jobs do not get; default: those equivalent to root, in managed pools",
+    );
     let groups =
         root.optional_list::<GroupName>("dropped_groups", DROPPED_GROUPS_MAX, "\"docker\"");
     Some(groups?.into_iter().map(|GroupName(name)| name).collect())
 }
 
 /// Reads `reboot_command` and the section `[setup]`.
-fn read_setup(root: &mut Section<'_>) -> setup::Options {
-    let defaults = setup::Options::default();
-    root.about("Command that reboots the node when the pool's setup requests it; default: none");
-    let reboot_command = root.list("reboot_command", REBOOT_ARGUMENTS_MAX, "\"argument\"");
+fn read_setup(root: &mut Section<'_>) -> setup::SetupOptions {
+    let defaults = setup::SetupOptions::default();
+    root.describe("Command that reboots the node when the pool's setup requests it; default: none");
+    let reboot_command = root.list("reboot_command", POWER_COMMAND_ARGUMENTS_MAX, "\"argument\"");
     root.section("setup", |section| {
-        section.about("Whether the pool's setup may run on this node, under the agent's account");
-        let is_allowed = section.flag("allowed", defaults.allowed);
-        section.about("PATH of the pool's setup");
-        let path = section.value("path", defaults.path, "\"/usr/sbin:/usr/bin:/sbin:/bin\"");
-        setup::Options { allowed: is_allowed, path, reboot_command }
+        section
+            .describe("Whether the pool's setup may run on this node, under the agent's account");
+        let is_allowed = section.flag("allowed", defaults.is_allowed);
+        section.describe("PATH of the pool's setup");
+        let path =
+            section.value_or("path", defaults.search_path, "\"/usr/sbin:/usr/bin:/sbin:/bin\"");
+        setup::SetupOptions { is_allowed, search_path: path, reboot_command }
     })
 }
 
 /// Reads the section `[packages]`.
-fn read_packages(section: &mut Section<'_>) -> packages::Settings {
-    section.about("Python package index, or a directory of wheels; default: pip's configuration");
+fn read_packages(section: &mut Section<'_>) -> packages::PackageSettings {
+    section
+        .describe("Python package index, or a directory of wheels; default: pip's configuration");
     let expected_form = "a URL such as \"https://pypi.example.org/simple\", or an absolute path";
-    let index = section.optional::<Index>("index", expected_form).map(|Index(location)| location);
-    section.about("CA certificates for the index; default: the system's");
+    let index = section
+        .optional::<PackageIndex>("index", expected_form)
+        .map(|PackageIndex(location)| location);
+    section.describe("CA certificates for the index; default: the system's");
     let ca = section.optional::<AbsPath>("ca", "an absolute path");
-    packages::Settings { index, ca: ca.map(|path| path.to_string()) }
+    packages::PackageSettings { index, ca_file: ca.map(|path| path.to_string()) }
 }
 
 /// The name or the GID of a Unix group.
@@ -484,17 +513,17 @@ impl std::str::FromStr for GroupName {
 }
 
 /// A Python package index: a URL or an absolute path.
-struct Index(String);
+struct PackageIndex(String);
 
-impl std::str::FromStr for Index {
+impl std::str::FromStr for PackageIndex {
     type Err = &'static str;
 
-    fn from_str(text: &str) -> Result<Index, &'static str> {
+    fn from_str(text: &str) -> Result<PackageIndex, &'static str> {
         let text = text.trim();
         let is_url = ["https://", "http://"].iter().any(|scheme| text.starts_with(scheme));
         let is_single_word = !text.contains(char::is_whitespace);
         if is_single_word && (is_url || text.starts_with('/')) {
-            Ok(Index(text.into()))
+            Ok(PackageIndex(text.into()))
         } else {
             Err("expected a URL or an absolute path")
         }
@@ -529,23 +558,23 @@ impl std::str::FromStr for Host {
 }
 
 /// The `listen` setting: an address, or `none`.
-struct Listen(Option<SocketAddr>);
+struct ListenAddress(Option<SocketAddr>);
 
-impl std::str::FromStr for Listen {
+impl std::str::FromStr for ListenAddress {
     type Err = &'static str;
 
-    fn from_str(text: &str) -> Result<Listen, &'static str> {
+    fn from_str(text: &str) -> Result<ListenAddress, &'static str> {
         match text.trim() {
-            "none" => Ok(Listen(None)),
+            "none" => Ok(ListenAddress(None)),
             text => match text.parse() {
-                Ok(address) => Ok(Listen(Some(address))),
+                Ok(address) => Ok(ListenAddress(Some(address))),
                 Err(_) => Err("expected an address with a port, or \"none\""),
             },
         }
     }
 }
 
-impl std::fmt::Display for Listen {
+impl std::fmt::Display for ListenAddress {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match &self.0 {
             Some(address) => address.fmt(f),
@@ -615,8 +644,8 @@ impl std::str::FromStr for VolumeProgram {
         let (name, path) = text.split_once('=').ok_or("missing =")?;
         let name: Name = name.trim().parse()?;
         let path: AbsPath = path.trim().parse()?;
-        if path.as_str().len() > PROGRAM_BYTES_MAX {
-            return Err(format!("the path is longer than {PROGRAM_BYTES_MAX} bytes"));
+        if path.as_str().len() > VOLUME_PROGRAM_PATH_BYTES_MAX {
+            return Err(format!("the path is longer than {VOLUME_PROGRAM_PATH_BYTES_MAX} bytes"));
         }
         Ok(VolumeProgram { name: name.to_string(), path: path.to_string() })
     }
@@ -625,15 +654,15 @@ impl std::str::FromStr for VolumeProgram {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use yard_health::{Action, Rules};
+    use yard_health::{XidAction, XidOverrides};
 
     #[test]
     fn volume_programs_need_unique_names_and_valid_paths() {
-        let parse_programs = |text: &str| read(text).map(|options| options.volume_programs);
+        let parse_programs = |text: &str| read_config(text).map(|options| options.volume_programs);
         let programs = parse_programs("volume_programs = [\"b=/b\", \"a=/a\"]").unwrap();
         assert_eq!(programs, [("a".into(), "/a".into()), ("b".into(), "/b".into())]);
         let long_path_setting =
-            format!("volume_programs = [\"a=/{}\"]", "x".repeat(PROGRAM_BYTES_MAX));
+            format!("volume_programs = [\"a=/{}\"]", "x".repeat(VOLUME_PROGRAM_PATH_BYTES_MAX));
         for invalid_setting in [
             "volume_programs = [\"a=/a\", \"a=/b\"]",
             &long_path_setting,
@@ -643,7 +672,7 @@ mod tests {
         }
     }
 
-    fn read(text: &str) -> Result<Options, ConfigError> {
+    fn read_config(text: &str) -> Result<Options, ConfigError> {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("agent.toml");
         std::fs::write(&path, text).unwrap();
@@ -652,7 +681,7 @@ mod tests {
 
     #[test]
     fn agents_on_one_machine_get_distinct_cgroups() {
-        let cgroup_name_for = |text: &str| read(text).unwrap().group_name(Some("n1"));
+        let cgroup_name_for = |text: &str| read_config(text).unwrap().cgroup_name(Some("n1"));
         assert_eq!(cgroup_name_for("").as_deref(), Some("yard-n1"));
         let names =
             ["", "directory = \"/srv/a\"\n", "directory = \"/srv/b\"\n"].map(cgroup_name_for);
@@ -660,28 +689,28 @@ mod tests {
         assert_eq!(distinct_names.len(), names.len(), "{names:?}");
         assert_eq!(cgroup_name_for("cgroup = \"own\"\n").as_deref(), Some("own"));
         assert_eq!(cgroup_name_for("cgroup = \"none\"\n"), None);
-        assert_eq!(read("").unwrap().group_name(None), None, "the machine has not joined");
+        assert_eq!(read_config("").unwrap().cgroup_name(None), None, "the machine has not joined");
     }
 
     #[test]
-    fn a_file_is_read_and_an_empty_one_has_defaults() {
-        let defaults = read("").unwrap();
-        let directory = PathBuf::from(Options::DIRECTORY);
+    fn settings_are_parsed_and_an_empty_file_yields_the_defaults() {
+        let defaults = read_config("").unwrap();
+        let directory = PathBuf::from(Options::DEFAULT_DATA_DIR);
         assert_eq!(defaults, Options::new(directory, "/usr/bin/yard".into()));
         let text = "directory = \"/d\"\ncoordinators = [\"a:1\", \"b:2\"]\naddress = \"n\"\n\
                     labels = [\"rack=7\", \"disk = fast\"]\ngpus_fake = 2\ncgroup = \"none\"\n\
                     [health]\nevery_ms = 500\ncommand = [\"/c\", \"-x\"]\n\
                     xids = [\"13=restart\"]\n";
-        let options = read(text).unwrap();
+        let options = read_config(text).unwrap();
         assert_eq!(options.coordinators, ["a:1", "b:2"]);
         let labels =
             [("disk", "fast"), ("rack", "7")].map(|(key, value)| (key.into(), value.into()));
-        assert_eq!((options.labels, options.gpus_fake), (labels.into(), Some(2)));
+        assert_eq!((options.labels, options.fake_gpu_count), (labels.into(), Some(2)));
         assert_eq!(options.health.probe_interval.as_millis(), 500);
         assert_eq!(options.health.command, ["/c", "-x"]);
-        let rules = Rules::new([(13, Action::Restart)]).unwrap();
-        assert_eq!(options.health.rules, rules);
-        assert_eq!(read("gpus = false\n").unwrap().gpus_fake, Some(0));
+        let rules = XidOverrides::new([(13, XidAction::Restart)]).unwrap();
+        assert_eq!(options.health.xid_rules, rules);
+        assert_eq!(read_config("gpus = false\n").unwrap().fake_gpu_count, Some(0));
     }
 
     #[test]
@@ -706,8 +735,8 @@ mod tests {
             ("cloud_endpoint = \"[::1]:80\"", "cloud_endpoint = \"http://[::1]\""),
             ("packages.ca = \"/etc/ca.pem\"", "packages.ca = \"ca.pem\""),
         ] {
-            assert!(read(valid_line).is_ok(), "{valid_line}");
-            let error = read(invalid_line).unwrap_err();
+            assert!(read_config(valid_line).is_ok(), "{valid_line}");
+            let error = read_config(invalid_line).unwrap_err();
             assert_eq!(error.problems().len(), 1, "{invalid_line}: {error}");
             assert_eq!(error.problems()[0].at.line, 1, "{invalid_line}");
         }
@@ -715,8 +744,10 @@ mod tests {
 
     #[test]
     fn every_setting_has_a_description() {
-        let undocumented: Vec<_> =
-            Options::settings().into_iter().filter(|setting| setting.about.is_empty()).collect();
+        let undocumented: Vec<_> = Options::settings()
+            .into_iter()
+            .filter(|setting| setting.description.is_empty())
+            .collect();
         assert_eq!(undocumented, [], "describe them with Section::about");
     }
 
@@ -724,7 +755,7 @@ mod tests {
     fn every_problem_of_a_file_is_reported() {
         let text = "labels = [\"rack\"]\ngpus_fake = 999\nmaintenance_ms = 5\nadress = \"n\"\n\
                     [health]\nevery_ms = 1\nxids = [\"13=kill\"]\n";
-        let error = read(text).unwrap_err();
+        let error = read_config(text).unwrap_err();
         let fields: Vec<_> = error.problems().iter().map(|problem| &*problem.field).collect();
         assert_eq!(
             fields,

@@ -2,46 +2,46 @@
 //! During a *maintenance window*, the node is not marked `Lost`, and shims do not fence their
 //! ranks.
 
-use super::{GRACE, Handle, ServiceError};
+use super::{RunningAgent, ServiceError, TASK_STOP_TIMEOUT};
 use crate::cloud;
 use crate::cluster::maintenance::{MaintenanceAction, request_maintenance};
-use crate::fatal::Fatal;
+use crate::fatal::FatalError;
 use crate::session::Shared;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
-use yard_agent_base::lease_file::held_now;
+use yard_agent_base::lease_file::id_if_held_now;
 use yard_agent_sys::boot_ms;
 use yard_common::state::AssignmentState;
-use yard_core::agent::Lease;
+use yard_core::agent::LeaseDeadlines;
 use yard_core::lease::times::maintenance_until_ms;
-use yard_runtime::sd_notify::Manager;
+use yard_runtime::sd_notify::ServiceManager;
 use yard_runtime::shutdown::CancellationToken;
 
 /// The `tracing` target of this module. Log filters refer to it, so it is not the module's path.
 const LOG_TARGET: &str = "yard_agent::service::leaving";
 
 /// How long the coordinators may take to grant a maintenance window.
-const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
+const WINDOW_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the coordinators may take to end a maintenance window.
-const RETURN_TIMEOUT: Duration = Duration::from_secs(60);
+const WINDOW_END_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the cluster may take to start stopping the node's jobs when the machine shuts down.
-const STOP_ORDER_TIMEOUT: Duration = Duration::from_secs(2);
+const JOB_STOP_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often the assignments are polled while the machine shuts down.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-impl Handle {
+impl RunningAgent {
     /// Stops the agent, as for a restart or an upgrade, after requesting a maintenance window. Jobs
     /// keep running.
     ///
     /// # Errors
     /// If storage fails. It is not an error if no window is granted: the node's lease and the
     /// deadlines of its ranks then apply as usual.
-    pub async fn leave(mut self) -> Result<(), ServiceError> {
+    pub async fn stop_for_maintenance(mut self) -> Result<(), ServiceError> {
         // Stop this Tokio task first, or it could end the window that is requested next.
         self.stop_maintenance_task().await;
-        let request_result = self.announce_leave().await;
-        let stop_result = self.shut_down().await;
+        let request_result = self.request_maintenance_window().await;
+        let stop_result = self.stop_tasks_and_driver().await;
         request_result.and(stop_result)
     }
 
@@ -51,15 +51,15 @@ impl Handle {
     ///
     /// # Errors
     /// If storage fails.
-    pub async fn stop_for_shutdown(mut self, systemd: &Manager) -> Result<(), ServiceError> {
+    pub async fn stop_for_shutdown(mut self, systemd: &ServiceManager) -> Result<(), ServiceError> {
         self.stop_maintenance_task().await;
-        self.shared.node_files.save_away()?;
+        self.shared.node_files.save_pending_return()?;
         if let Some(cloud_settings) = &self.shared.cloud {
             cloud::report_shutdown_notice(&self.shared.cluster, cloud_settings).await;
         }
-        let action = MaintenanceAction::GoDown { for_ms: self.maintenance_ms };
+        let action = MaintenanceAction::AnnounceShutdown { window_ms: self.maintenance_window_ms };
         let drain_result =
-            match request_maintenance(&self.shared.cluster, action, LEAVE_TIMEOUT).await {
+            match request_maintenance(&self.shared.cluster, action, WINDOW_REQUEST_TIMEOUT).await {
                 Ok(()) => self.wait_until_idle(systemd).await,
                 Err(error) => {
                     tracing::warn!(
@@ -70,21 +70,22 @@ impl Handle {
                     Ok(())
                 }
             };
-        let stop_result = self.shut_down().await;
+        let stop_result = self.stop_tasks_and_driver().await;
         drain_result.and(stop_result)
     }
 
     /// Waits until the node has no assignments and the cluster has acknowledged their exits.
     /// Returns earlier if the cluster does not stop them, or when the maintenance window ends.
-    async fn wait_until_idle(&self, systemd: &Manager) -> Result<(), ServiceError> {
+    async fn wait_until_idle(&self, systemd: &ServiceManager) -> Result<(), ServiceError> {
         let started_at = Instant::now();
         loop {
             let (_, statuses) = self.driver.statuses().await?;
             // Do not wait for stop requests forever: coordinators of the previous version send
             // none.
             let may_be_stopping = statuses.iter().any(|status| status.is_stopping)
-                || started_at.elapsed() < STOP_ORDER_TIMEOUT;
-            let has_time_left = started_at.elapsed() < Duration::from_millis(self.maintenance_ms);
+                || started_at.elapsed() < JOB_STOP_REQUEST_TIMEOUT;
+            let has_time_left =
+                started_at.elapsed() < Duration::from_millis(self.maintenance_window_ms);
             if statuses.is_empty() || !may_be_stopping || !has_time_left {
                 tracing::info!(
                     target: LOG_TARGET,
@@ -94,13 +95,13 @@ impl Handle {
                 return Ok(());
             }
             // Extend systemd's stop timeout: enough for the next poll, and then to stop the agent.
-            systemd.needs(GRACE + POLL_INTERVAL * 10);
+            systemd.extend_timeout(TASK_STOP_TIMEOUT + POLL_INTERVAL * 10);
             sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Requests a maintenance window, and passes its end to the shims if they have ranks.
-    async fn announce_leave(&self) -> Result<(), ServiceError> {
+    async fn request_maintenance_window(&self) -> Result<(), ServiceError> {
         let (_, statuses) = self.driver.statuses().await?;
         let is_active = |state| match state {
             AssignmentState::Preparing | AssignmentState::Ready | AssignmentState::Running => true,
@@ -110,9 +111,11 @@ impl Handle {
         let requested_at_ms = boot_ms();
         // First record that the next agent must end the window: it may be granted even if the
         // response is lost.
-        self.shared.node_files.save_away()?;
-        let action = MaintenanceAction::Leave { for_ms: self.maintenance_ms };
-        if let Err(error) = request_maintenance(&self.shared.cluster, action, LEAVE_TIMEOUT).await {
+        self.shared.node_files.save_pending_return()?;
+        let action = MaintenanceAction::OpenWindow { window_ms: self.maintenance_window_ms };
+        if let Err(error) =
+            request_maintenance(&self.shared.cluster, action, WINDOW_REQUEST_TIMEOUT).await
+        {
             tracing::warn!(
                 target: LOG_TARGET,
                 %error,
@@ -121,9 +124,12 @@ impl Handle {
             return Ok(());
         }
         if has_ranks {
-            let window_ends_at_ms = maintenance_until_ms(requested_at_ms, self.maintenance_ms);
+            let window_ends_at_ms =
+                maintenance_until_ms(requested_at_ms, self.maintenance_window_ms);
             let lease = *self.shared.lease.borrow();
-            self.driver.lease(Lease { maintenance_ms: window_ends_at_ms, ..lease }).await?;
+            self.driver
+                .apply_lease(LeaseDeadlines { maintenance_until_ms: window_ends_at_ms, ..lease })
+                .await?;
         }
         Ok(())
     }
@@ -134,12 +140,12 @@ impl Handle {
 pub(super) async fn manage_maintenance(
     shared: Arc<Shared>,
     stop: CancellationToken,
-) -> Result<(), Fatal> {
-    if shared.node_files.is_away() {
+) -> Result<(), FatalError> {
+    if shared.node_files.has_pending_return() {
         announce_return(&shared, &stop).await?;
     }
     if let Some(cloud_settings) = &shared.cloud {
-        let node = cloud::Node {
+        let node = cloud::NoticeContext {
             cluster: &shared.cluster,
             driver: &shared.driver,
             file_server: &shared.file_server,
@@ -153,22 +159,26 @@ pub(super) async fn manage_maintenance(
 /// Reports that the agent has restarted, and ends the maintenance window unless ranks depend on it.
 /// Waits for a lease first, because the coordinators may meanwhile have promised not to renew it.
 /// After the report the node gets jobs immediately, and without a lease it would be marked `Lost`.
-async fn announce_return(shared: &Shared, stop: &CancellationToken) -> Result<(), Fatal> {
+async fn announce_return(shared: &Shared, stop: &CancellationToken) -> Result<(), FatalError> {
     let mut lease_rx = shared.lease.clone();
     tokio::select! {
         () = stop.cancelled() => return Ok(()),
         // An error means that the agent is stopping.
-        wait_result = lease_rx.wait_for(|lease| held_now(lease).is_some()) => {
+        wait_result = lease_rx.wait_for(|lease| id_if_held_now(lease).is_some()) => {
             if wait_result.is_err() {
                 return Ok(());
             }
         }
     }
-    let is_window_in_use = shared.driver.recovered_maintenance_ms() > boot_ms();
-    let action = if is_window_in_use { MaintenanceAction::Back } else { MaintenanceAction::End };
+    let is_window_in_use = shared.driver.recovered_maintenance_until_ms() > boot_ms();
+    let action = if is_window_in_use {
+        MaintenanceAction::ResumeWork
+    } else {
+        MaintenanceAction::CancelWindow
+    };
     let response = tokio::select! {
         () = stop.cancelled() => return Ok(()),
-        response = request_maintenance(&shared.cluster, action, RETURN_TIMEOUT) => response,
+        response = request_maintenance(&shared.cluster, action, WINDOW_END_TIMEOUT) => response,
     };
     if let Err(error) = response {
         tracing::warn!(
@@ -177,5 +187,5 @@ async fn announce_return(shared: &Shared, stop: &CancellationToken) -> Result<()
             "cannot end maintenance; it continues until it expires"
         );
     }
-    Ok(shared.node_files.remove_away()?)
+    Ok(shared.node_files.clear_pending_return()?)
 }

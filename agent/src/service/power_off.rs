@@ -4,28 +4,28 @@
 //! **Invariants.** Nothing here runs without `power_off_command`, which by default only a VM's
 //! first-boot script sets. If a condition cannot be checked, the node stays on.
 
-use crate::limits::{POWER_OFF_AFTER_MS_MAX, REBOOT_ARGUMENTS_MAX};
+use crate::limits::{POWER_COMMAND_ARGUMENTS_MAX, POWER_OFF_AFTER_MS_MAX};
 use crate::session::{Shared, output};
 use crate::setup;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::process::Command;
 use tokio::time::{Instant, sleep};
-use yard_agent_base::lease_file::{LeaseFile, held_now};
+use yard_agent_base::lease_file::{LeaseFile, id_if_held_now};
 use yard_agent_base::process;
 use yard_agent_sys::boot_ms;
 use yard_runtime::config::Section;
 use yard_runtime::shutdown::CancellationToken;
 
 /// The default of `power_off_after_ms`. The first-boot script uses the same value.
-const AFTER_MS: u64 = 3_600_000;
+const DEFAULT_OUTAGE_TIMEOUT_MS: u64 = 3_600_000;
 /// How long an agent tries to reach the coordinators after its start, or after a pause of the VM,
 /// before it may power off.
-const RECONNECT_MS: u64 = 60_000;
+const RECONNECT_GRACE_MS: u64 = 60_000;
 /// The longest interval between two checks.
-const CHECK_MS: u64 = 30_000;
+const CHECK_INTERVAL_MS_MAX: u64 = 30_000;
 /// The delay before the command is repeated, if the node is still on.
-const REPEAT: Duration = Duration::from_secs(5 * 60);
+const COMMAND_RETRY_DELAY: Duration = Duration::from_secs(5 * 60);
 
 /// The settings `power_off_command` and `power_off_after_ms`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,24 +33,27 @@ pub struct Options {
     /// The program and its arguments; empty: the node never powers off.
     pub command: Vec<String>,
     /// How long the coordinators must have been unreachable before the node powers off.
-    pub after_ms: u64,
+    pub outage_timeout_ms: u64,
 }
 
 impl Default for Options {
     fn default() -> Options {
-        Options { command: Vec::new(), after_ms: AFTER_MS }
+        Options { command: Vec::new(), outage_timeout_ms: DEFAULT_OUTAGE_TIMEOUT_MS }
     }
 }
 
 impl Options {
     pub(super) fn read(root: &mut Section<'_>) -> Options {
-        root.about("Command that powers off an idle node without coordinators; default: none");
-        let command = root.list("power_off_command", REBOOT_ARGUMENTS_MAX, "\"argument\"");
-        root.about("How long the coordinators must be unreachable before that, in milliseconds");
+        root.describe("Command that powers off an idle node without coordinators; default: none");
+        let command = root.list("power_off_command", POWER_COMMAND_ARGUMENTS_MAX, "\"argument\"");
+        root.describe("How long the coordinators must be unreachable before that, in milliseconds");
         // Only a number: the first-boot script of a VM reads this setting too, in Python.
-        let outage_timeout_ms =
-            root.number("power_off_after_ms", AFTER_MS, 1_000..=POWER_OFF_AFTER_MS_MAX);
-        Options { command, after_ms: outage_timeout_ms }
+        let outage_timeout_ms = root.number(
+            "power_off_after_ms",
+            DEFAULT_OUTAGE_TIMEOUT_MS,
+            1_000..=POWER_OFF_AFTER_MS_MAX,
+        );
+        Options { command, outage_timeout_ms }
     }
 
     pub(super) fn is_enabled(&self) -> bool {
@@ -69,11 +72,11 @@ struct Outage {
 
 /// The work and data that a power-off would lose.
 #[derive(Clone, Debug, Default)]
-struct Holdings {
+struct UnsavedWork {
     /// Assignments that run, or whose results the cluster has not acknowledged.
-    assignments: usize,
+    assignment_count: usize,
     /// A description of data that exists only on this node, if there is any.
-    only_copy: Option<String>,
+    unreplicated_data: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -87,17 +90,17 @@ enum Decision {
 
 impl Outage {
     /// Whether the outage has reached the timeout, and this agent has had time to reconnect.
-    fn exceeds(self, timeout_ms: u64) -> bool {
-        self.total_ms >= timeout_ms && self.observed_ms >= timeout_ms.min(RECONNECT_MS)
+    fn has_timed_out(self, timeout_ms: u64) -> bool {
+        self.total_ms >= timeout_ms && self.observed_ms >= timeout_ms.min(RECONNECT_GRACE_MS)
     }
 }
 
-fn decide(outage_timeout_ms: u64, outage: Outage, unsaved_work: Holdings) -> Decision {
-    if !outage.exceeds(outage_timeout_ms) {
+fn decide(outage_timeout_ms: u64, outage: Outage, unsaved_work: UnsavedWork) -> Decision {
+    if !outage.has_timed_out(outage_timeout_ms) {
         Decision::Wait
-    } else if unsaved_work.assignments > 0 {
+    } else if unsaved_work.assignment_count > 0 {
         Decision::StayOn("a job is running, or its exit has not been reported".into())
-    } else if let Some(data) = unsaved_work.only_copy {
+    } else if let Some(data) = unsaved_work.unreplicated_data {
         Decision::StayOn(format!("it has the only copy of {data}"))
     } else {
         Decision::PowerOff
@@ -110,32 +113,33 @@ pub(super) async fn run(shared: Arc<Shared>, options: Options, stop: Cancellatio
 }
 
 async fn monitor(shared: &Shared, options: &Options) {
-    let stored_expiry_at_ms = stored_lease_ms(shared);
+    let stored_expiry_at_ms = stored_lease_expiry_at_ms(shared);
     // Unlike the boot clock, `Instant` does not advance while the VM is suspended.
     let mut observed_since = Instant::now();
     let mut latest_expiry_at_ms = 0;
     let mut last_decision = Decision::Wait;
     let mut measure_outage = || {
         let lease = *shared.lease.borrow();
-        if held_now(&lease).is_some() || lease.strict_ms > latest_expiry_at_ms {
+        if id_if_held_now(&lease).is_some() || lease.strict_until_ms > latest_expiry_at_ms {
             observed_since = Instant::now();
         }
-        latest_expiry_at_ms = latest_expiry_at_ms.max(lease.strict_ms);
+        latest_expiry_at_ms = latest_expiry_at_ms.max(lease.strict_until_ms);
         Outage {
             total_ms: boot_ms().saturating_sub(latest_expiry_at_ms.max(stored_expiry_at_ms)),
             observed_ms: u64::try_from(observed_since.elapsed().as_millis()).unwrap_or(u64::MAX),
         }
     };
     loop {
-        sleep(Duration::from_millis(CHECK_MS.min(options.after_ms / 4))).await;
-        if !measure_outage().exceeds(options.after_ms) {
+        sleep(Duration::from_millis(CHECK_INTERVAL_MS_MAX.min(options.outage_timeout_ms / 4)))
+            .await;
+        if !measure_outage().has_timed_out(options.outage_timeout_ms) {
             last_decision = Decision::Wait;
             continue;
         }
-        let unsaved_work = holdings(shared).await;
+        let unsaved_work = find_unsaved_work(shared).await;
         // A coordinator may have become reachable while the disk was scanned.
         let outage = measure_outage();
-        let decision = decide(options.after_ms, outage, unsaved_work);
+        let decision = decide(options.outage_timeout_ms, outage, unsaved_work);
         let unreachable_s = outage.total_ms / 1_000;
         match &decision {
             Decision::StayOn(reason) if decision != last_decision => {
@@ -148,10 +152,10 @@ async fn monitor(shared: &Shared, options: &Options) {
             Decision::Wait | Decision::StayOn(_) => {}
             Decision::PowerOff => {
                 tracing::warn!(unreachable_s, "powering off: the coordinators are unreachable");
-                if let Err(reason) = power_off(&options.command).await {
+                if let Err(reason) = run_power_off_command(&options.command).await {
                     tracing::error!(why = reason, "cannot power off; check power_off_command");
                 }
-                sleep(REPEAT).await;
+                sleep(COMMAND_RETRY_DELAY).await;
             }
         }
         last_decision = decision;
@@ -159,24 +163,30 @@ async fn monitor(shared: &Shared, options: &Options) {
 }
 
 /// When the last lease of an earlier agent in this boot expired, by the boot clock; 0: unknown.
-fn stored_lease_ms(shared: &Shared) -> u64 {
-    let lease_file =
-        process::boot_id().and_then(|boot_id| LeaseFile::create(&shared.paths.lease(), boot_id));
-    lease_file.ok().and_then(|lease_file| lease_file.read()).map_or(0, |lease| lease.strict_ms)
+fn stored_lease_expiry_at_ms(shared: &Shared) -> u64 {
+    let lease_file = process::boot_id()
+        .and_then(|boot_id| LeaseFile::open_or_create(&shared.paths.lease_file(), boot_id));
+    lease_file
+        .ok()
+        .and_then(|lease_file| lease_file.read())
+        .map_or(0, |lease| lease.strict_until_ms)
 }
 
-async fn holdings(shared: &Shared) -> Holdings {
+async fn find_unsaved_work(shared: &Shared) -> UnsavedWork {
     match shared.driver.statuses().await {
-        Ok((_, statuses)) if statuses.is_empty() => {
-            Holdings { assignments: 0, only_copy: output::only_copy(shared).await }
+        Ok((_, statuses)) if statuses.is_empty() => UnsavedWork {
+            assignment_count: 0,
+            unreplicated_data: output::describe_uncopied_data(shared).await,
+        },
+        Ok((_, statuses)) => {
+            UnsavedWork { assignment_count: statuses.len(), unreplicated_data: None }
         }
-        Ok((_, statuses)) => Holdings { assignments: statuses.len(), only_copy: None },
         // The agent is exiting. Jobs may still be running, so assume that one is.
-        Err(_) => Holdings { assignments: 1, only_copy: None },
+        Err(_) => UnsavedWork { assignment_count: 1, unreplicated_data: None },
     }
 }
 
-async fn power_off(command: &[String]) -> Result<(), String> {
+async fn run_power_off_command(command: &[String]) -> Result<(), String> {
     let Some((program, arguments)) = command.split_first() else { return Ok(()) };
     setup::run_system_command(Command::new(program).args(arguments)).await.map(drop)
 }
@@ -185,8 +195,8 @@ async fn power_off(command: &[String]) -> Result<(), String> {
 mod tests {
     use super::*;
 
-    fn decide_after(total_ms: u64, observed_ms: u64, unsaved_work: Holdings) -> Decision {
-        decide(AFTER_MS, Outage { total_ms, observed_ms }, unsaved_work)
+    fn decide_for_outage(total_ms: u64, observed_ms: u64, unsaved_work: UnsavedWork) -> Decision {
+        decide(DEFAULT_OUTAGE_TIMEOUT_MS, Outage { total_ms, observed_ms }, unsaved_work)
     }
 
     #[test]
@@ -195,19 +205,29 @@ mod tests {
     }
 
     #[test]
-    fn a_restarted_agent_continues_the_count_but_tries_to_reconnect_first() {
-        let idle = Holdings::default;
-        assert_eq!(decide_after(AFTER_MS - 1, AFTER_MS - 1, idle()), Decision::Wait);
-        assert_eq!(decide_after(AFTER_MS, RECONNECT_MS, idle()), Decision::PowerOff);
-        assert_eq!(decide_after(9 * AFTER_MS, RECONNECT_MS - 1, idle()), Decision::Wait);
+    fn the_outage_spans_agent_restarts_but_each_agent_first_tries_to_reconnect() {
+        let idle = UnsavedWork::default;
+        assert_eq!(
+            decide_for_outage(DEFAULT_OUTAGE_TIMEOUT_MS - 1, DEFAULT_OUTAGE_TIMEOUT_MS - 1, idle()),
+            Decision::Wait
+        );
+        assert_eq!(
+            decide_for_outage(DEFAULT_OUTAGE_TIMEOUT_MS, RECONNECT_GRACE_MS, idle()),
+            Decision::PowerOff
+        );
+        assert_eq!(
+            decide_for_outage(9 * DEFAULT_OUTAGE_TIMEOUT_MS, RECONNECT_GRACE_MS - 1, idle()),
+            Decision::Wait
+        );
     }
 
     #[test]
-    fn a_job_or_an_only_copy_keeps_the_node_on() {
-        let busy = Holdings { assignments: 1, only_copy: None };
-        assert!(matches!(decide_after(u64::MAX, u64::MAX, busy), Decision::StayOn(_)));
-        let with_unreplicated_data = Holdings { assignments: 0, only_copy: Some("logs".into()) };
+    fn a_job_or_unreplicated_data_keeps_the_node_on() {
+        let busy = UnsavedWork { assignment_count: 1, unreplicated_data: None };
+        assert!(matches!(decide_for_outage(u64::MAX, u64::MAX, busy), Decision::StayOn(_)));
+        let with_unreplicated_data =
+            UnsavedWork { assignment_count: 0, unreplicated_data: Some("logs".into()) };
         let expected = Decision::StayOn("it has the only copy of logs".into());
-        assert_eq!(decide_after(u64::MAX, u64::MAX, with_unreplicated_data), expected);
+        assert_eq!(decide_for_outage(u64::MAX, u64::MAX, with_unreplicated_data), expected);
     }
 }

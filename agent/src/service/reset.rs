@@ -18,7 +18,7 @@ use yard_core::agent::PersistentState;
 /// `last_received`, the last one that the cluster has received.
 pub(super) async fn run(options: &Options, last_received: Sequence) -> Result<(), ServiceError> {
     let options = options.clone();
-    let data_dir = options.directory.clone();
+    let data_dir = options.data_dir.clone();
     tracing::error!(
         directory = %data_dir.display(),
         heard = %last_received,
@@ -27,20 +27,22 @@ pub(super) async fn run(options: &Options, last_received: Sequence) -> Result<()
     );
     let reset = move || {
         let node_files = NodeFiles::new(&data_dir);
-        let Some(node_file) = node_files.node()? else {
+        let Some(node_file) = node_files.read_node()? else {
             return Err(ServiceError::NotJoined(data_dir));
         };
-        let killed_count = kill_all(&data_dir, &options.all_cgroups(Some(&node_file.name)))?;
-        let boot_id = process::boot_id().map_err(ServiceError::Boot)?;
-        node_files
-            .save_boot(&BootFile { boot: boot_id, reported: boot_id.renamed(rand::random()) })?;
+        let killed_count = kill_all(&data_dir, &options.detect_all_cgroups(Some(&node_file.name)))?;
+        let boot_id = process::boot_id().map_err(ServiceError::BootId)?;
+        node_files.save_replacement_boot(&BootFile {
+            kernel_boot: boot_id,
+            reported_boot: boot_id.with_alias(rand::random()),
+        })?;
         // The agent may have requested a maintenance window after the backup, so the next agent
         // must end it.
-        node_files.save_away()?;
-        let store_path = Paths::new(&data_dir).store();
+        node_files.save_pending_return()?;
+        let store_path = Paths::new(&data_dir).state_log();
         Store::replace(
             &store_path,
-            &PersistentState::new(boot_id, node_file.fence(), last_received),
+            &PersistentState::new(boot_id, node_file.initial_fence(), last_received),
         )
         .map_err(crate::driver::DriverError::Store)?;
         tracing::warn!(ended = killed_count, "node state reset");

@@ -2,14 +2,14 @@
 //! a kill, or are slow to prepare.
 
 use crate::driver::AssignmentStatus;
-use crate::session::metrics::Sampled;
-use crate::session::{Delays, Shared};
+use crate::session::metrics::SampleRound;
+use crate::session::{AssignmentDelays, Shared};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
-use yard_agent_shim::samples::{Gpu, Gpus, RunningAssignment};
-use yard_common::limits::STUCK_TOLD_MAX;
+use yard_agent_shim::samples::{GpuSample, GpuSamples, RunningAssignment};
+use yard_common::limits::REPORTED_STUCK_ASSIGNMENTS_MAX;
 use yard_common::state::AssignmentState;
 use yard_core::agent::AssignmentId;
 use yard_core::stall::StallReport;
@@ -22,7 +22,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Samples in rounds until `stop` is cancelled, and sends each round to `samples_tx` for upload.
 pub(super) async fn run(
     shared: Arc<Shared>,
-    samples_tx: mpsc::Sender<Sampled>,
+    samples_tx: mpsc::Sender<SampleRound>,
     stop: CancellationToken,
 ) {
     let mut delay = RETRY_DELAY;
@@ -33,23 +33,23 @@ pub(super) async fn run(
         }
         // If the driver has stopped, another Tokio task reports that.
         let Ok((_, statuses)) = shared.driver.statuses().await else { return };
-        publish_delays(&shared, &statuses);
+        publish_assignment_delays(&shared, &statuses);
         let to_running_assignment = |status: &AssignmentStatus| {
             let is_running = status.state == AssignmentState::Running;
             is_running.then_some(RunningAssignment {
                 id: status.id,
                 // The running task's position in its chain is the number of tasks that have exited.
-                position: status.ended,
+                position: status.exited_count,
                 is_reported_stalled: status.is_stalled,
             })
         };
         let running: Vec<RunningAssignment> =
             statuses.iter().filter_map(to_running_assignment).collect();
-        let gpu_usage = gpus(&shared.facts.borrow());
+        let gpu_usage = gpu_usage_by_uuid(&shared.node_details.borrow());
         let paths = shared.paths.clone();
         let samples = shared.samples.clone();
         let sampling_task = tokio::task::spawn_blocking(move || {
-            (samples.sample_all(&paths, &running, &gpu_usage), samples.latest_of_all(&gpu_usage))
+            (samples.sample_all(&paths, &running, &gpu_usage), samples.latest_reports(&gpu_usage))
         });
         let (round, reports) = match sampling_task.await {
             Ok(results) => results,
@@ -60,10 +60,11 @@ pub(super) async fn run(
             }
         };
         // If the upload queue is full, this round is dropped.
-        let _ = samples_tx.try_send(Sampled { reports, wall_ms: yard_agent_sys::wall_ms() });
+        let _ = samples_tx
+            .try_send(SampleRound { reports, sampled_wall_ms: yard_agent_sys::wall_ms() });
         for (id, chain_position, report) in round.stall_reports {
             match report {
-                StallReport::Silent(inactive_ms) => {
+                StallReport::Stalled(inactive_ms) => {
                     tracing::info!(
                         assignment = %id,
                         for_ms = inactive_ms,
@@ -86,14 +87,14 @@ pub(super) async fn run(
 }
 
 /// Publishes the stuck processes and slow prepare steps of assignments, if they have changed.
-fn publish_delays(shared: &Shared, statuses: &[AssignmentStatus]) {
+fn publish_assignment_delays(shared: &Shared, statuses: &[AssignmentStatus]) {
     let identifiers_of = |status: &AssignmentStatus| {
         let AssignmentId { allocation, group } = status.id;
-        (status.job.0, allocation.0, group.into(), shared.name.clone())
+        (status.job.0, allocation.0, group.into(), shared.node_name.clone())
     };
     let stuck_processes_of = |status: &AssignmentStatus| {
         let (job_id, allocation_id, group, node_name) = identifiers_of(status);
-        let description = status.stuck.clone()?;
+        let description = status.stuck_processes.clone()?;
         Some(v1::StuckProcesses {
             job_id,
             allocation_id,
@@ -104,8 +105,8 @@ fn publish_delays(shared: &Shared, statuses: &[AssignmentStatus]) {
     };
     let slow_step_of = |status: &AssignmentStatus| {
         let (job_id, allocation_id, group, node_name) = identifiers_of(status);
-        let (step, since_wall_ms) = status.preparing.clone()?;
-        let (done_bytes, total_bytes) = shared.images.progress(status.id).unwrap_or_default();
+        let (step, since_wall_ms) = status.preparing_step.clone()?;
+        let (done_bytes, total_bytes) = shared.images.pull_progress(status.id).unwrap_or_default();
         Some(v1::PreparingStep {
             job_id,
             allocation_id,
@@ -117,9 +118,17 @@ fn publish_delays(shared: &Shared, statuses: &[AssignmentStatus]) {
             total_bytes,
         })
     };
-    let delays = Delays {
-        stuck: statuses.iter().filter_map(stuck_processes_of).take(STUCK_TOLD_MAX).collect(),
-        preparing: statuses.iter().filter_map(slow_step_of).take(STUCK_TOLD_MAX).collect(),
+    let delays = AssignmentDelays {
+        stuck_processes: statuses
+            .iter()
+            .filter_map(stuck_processes_of)
+            .take(REPORTED_STUCK_ASSIGNMENTS_MAX)
+            .collect(),
+        slow_prepare_steps: statuses
+            .iter()
+            .filter_map(slow_step_of)
+            .take(REPORTED_STUCK_ASSIGNMENTS_MAX)
+            .collect(),
     };
     shared.delays.send_if_modified(|published| {
         let has_changed = *published != delays;
@@ -129,9 +138,9 @@ fn publish_delays(shared: &Shared, statuses: &[AssignmentStatus]) {
 }
 
 /// The usage of the node's GPUs at the last probe.
-fn gpus(node_details: &v1::NodeFacts) -> Gpus {
+fn gpu_usage_by_uuid(node_details: &v1::NodeFacts) -> GpuSamples {
     let uuid_and_usage = |gpu: &v1::GpuFacts| {
-        let usage = Gpu {
+        let usage = GpuSample {
             busy_percent: gpu.busy_percent,
             used_bytes: gpu.memory_used_bytes,
             is_partition: !gpu.parent_uuid.is_empty(),

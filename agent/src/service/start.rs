@@ -1,29 +1,30 @@
 //! Starts the parts of an agent and connects them.
 
 use super::{
-    Handle, Options, Service, ServiceError, health, load_identity, planned_stop, power_off, samples,
+    Options, RunningAgent, Service, ServiceError, health, load_identity, planned_stop, power_off,
+    samples,
 };
-use crate::accounts::Accounts;
+use crate::accounts::AccountCreator;
 use crate::cluster::Cluster;
 use crate::cluster::link::LeaderRelay;
-use crate::cluster::roster::Rosters;
+use crate::cluster::roster::RosterStore;
 use crate::code_cache::CodeCache;
-use crate::driver::{self, Check, Driver, StageOrder};
-use crate::fatal::Fatal;
+use crate::driver::{self, Driver, HealthCheckRequest, StageRequest};
+use crate::fatal::FatalError;
 use crate::file_server::{self, FileServer};
-use crate::health::command::Command;
-use crate::health::xids::Xids;
+use crate::health::command::CustomCheck;
+use crate::health::xids::XidStream;
 use crate::limits::SAMPLE_ROUNDS_MAX;
-use crate::peers::{Arbiter, Links, Listener};
-use crate::pool_images::PoolImages;
-use crate::session::certificate::Renewer;
+use crate::peers::{Arbiter, GangLinks, PeerListener};
+use crate::pool_images::PoolImagePreloader;
+use crate::session::certificate::CertificateRenewer;
 use crate::session::health::{
-    Findings, HealthMonitor, add_setup_status, conditions_of, evaluate_health,
+    HealthMonitor, HealthProblems, add_setup_status, conditions_from_boot, evaluate_health,
 };
 use crate::session::lease::{LeaseRenewer, lease_times};
 use crate::session::metrics;
-use crate::session::node_facts::{self, MachineInfo};
-use crate::session::{Delays, Shared, control, disk_space, inventory_report, output};
+use crate::session::node_details::{self, HostInfo};
+use crate::session::{AssignmentDelays, Shared, control, disk_space, inventory_report, output};
 use crate::setup::{self, SetupFile, SetupRequest, SetupStatus};
 use crate::staging;
 use crate::volume_health::{self, VolumeStatus, Volumes, Watcher};
@@ -31,32 +32,32 @@ use std::sync::Arc;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use yard_agent_base::cgroup::CgroupSupport;
-use yard_agent_base::lease_file::not_held;
-use yard_agent_base::node_files::{NodeFile, NodeFiles};
+use yard_agent_base::lease_file::ungranted_lease;
+use yard_agent_base::node_files::{NodeFiles, NodeIdentityFile};
 use yard_agent_base::paths::Paths;
 use yard_agent_base::{cache, process};
 use yard_agent_data::path_checks::PathChecker;
-use yard_agent_shim::samples::Samples;
+use yard_agent_shim::samples::UsageSampler;
 use yard_common::id::LeaseId;
 use yard_common::limits::NODE_ASSIGNMENTS_MAX;
-use yard_core::agent::{AssignmentId, Lease};
+use yard_core::agent::{AssignmentId, LeaseDeadlines};
 use yard_core::command::PathResult;
 use yard_core::lease::LeaseHolder;
 use yard_health::ConditionTracker;
 use yard_proto::v1;
-use yard_runtime::files::FolderLock;
-use yard_runtime::shutdown::{CancellationToken, Tasks};
+use yard_runtime::files::DirectoryLock;
+use yard_runtime::shutdown::{CancellationToken, TokioTasks};
 use yard_runtime::tls::ClientTls;
 
 /// The `tracing` target of this module. Log filters refer to it, so it is not the module's path.
 const LOG_TARGET: &str = "yard_agent::service";
 /// Fatal errors that may be queued; the first one stops the agent.
-const FATALS_MAX: usize = 8;
+const FATAL_QUEUE_LEN_MAX: usize = 8;
 /// Queued requests for staging: each assignment may have one to fetch its data and one to release
 /// it.
-const STAGE_ORDERS_MAX: usize = 2 * NODE_ASSIGNMENTS_MAX;
+const STAGE_QUEUE_LEN_MAX: usize = 2 * NODE_ASSIGNMENTS_MAX;
 /// New assignments that wait for their gang link.
-const LINKED_MAX: usize = 64;
+const LINK_QUEUE_LEN_MAX: usize = 64;
 
 impl Service {
     /// Starts the agent.
@@ -64,48 +65,50 @@ impl Service {
     /// # Errors
     /// If the machine has not joined, another agent runs, or the agent's files cannot be read.
     #[expect(clippy::too_many_lines, reason = "it wires all parts together, in order")]
-    pub async fn start(options: Options) -> Result<Handle, ServiceError> {
-        let node_files = NodeFiles::new(&options.directory);
+    pub async fn start(options: Options) -> Result<RunningAgent, ServiceError> {
+        let node_files = NodeFiles::new(&options.data_dir);
         let node_file =
-            node_files.node()?.ok_or(ServiceError::NotJoined(options.directory.clone()))?;
-        let data_dir_lock =
-            FolderLock::take(node_files.directory()).map_err(ServiceError::InUse)?;
+            node_files.read_node()?.ok_or(ServiceError::NotJoined(options.data_dir.clone()))?;
+        let data_dir_lock = DirectoryLock::try_acquire(node_files.directory())
+            .map_err(ServiceError::DirectoryInUse)?;
         let identity = load_identity(&node_files, &node_file)?;
         let seed_addresses = [options.coordinators.clone(), node_file.addresses.clone()].concat();
-        let rosters = Rosters::load(node_files.clone(), seed_addresses)?;
-        let cgroups = options.cgroups(&node_file);
-        let (checks, check_requests) = health::checks(&options.health, options.gpus_fake.is_some());
-        let (stage_tx, stage_rx) = mpsc::channel(STAGE_ORDERS_MAX);
-        let driver = Driver::start(options.driver(&node_file, &cgroups, checks, stage_tx)).await?;
-        let (fatal_tx, fatal_rx) = mpsc::channel(FATALS_MAX);
+        let rosters = RosterStore::load(node_files.clone(), seed_addresses)?;
+        let cgroups = options.configure_cgroups(&node_file);
+        let (checks, check_requests) =
+            health::create_check_channel(&options.health, options.fake_gpu_count.is_some());
+        let (stage_tx, stage_rx) = mpsc::channel(STAGE_QUEUE_LEN_MAX);
+        let driver =
+            Driver::start(options.driver_options(&node_file, &cgroups, checks, stage_tx)).await?;
+        let (fatal_tx, fatal_rx) = mpsc::channel(FATAL_QUEUE_LEN_MAX);
         let mut startup = Startup {
             tls: ClientTls::new(&identity)?,
-            tasks: Tasks::new(CancellationToken::new()),
-            certificates: watch::Sender::new(0),
-            fatal: fatal_tx,
-            node: node_file,
+            tasks: TokioTasks::new(CancellationToken::new()),
+            certificate_generation: watch::Sender::new(0),
+            fatal_tx,
+            node_file,
             node_files,
             cgroups,
             driver: Arc::new(driver),
-            lock: data_dir_lock,
+            data_dir_lock,
             listener: options.listen_for_peers(&identity).await,
         };
 
         // Renew the lease before anything else: ranks may be in its last seconds.
         let leader_relay = watch::Sender::new(None);
         let cluster = Cluster::new(
-            startup.node.name.clone(),
+            startup.node_file.name.clone(),
             startup.tls.clone(),
             rosters,
-            startup.certificates.subscribe(),
+            startup.certificate_generation.subscribe(),
         );
         let lease_handles = startup.spawn_lease_renewal(&cluster, leader_relay.subscribe())?;
 
-        let requested_check_tx = watch::Sender::new(startup.node_files.requested_check()?);
+        let requested_check_tx = watch::Sender::new(startup.node_files.read_requested_check()?);
         let setup_file = SetupFile::load(&startup.node_files)?;
         let status_channels = StatusChannels::default();
-        let Inspection { monitor, setup_status } = startup
-            .inspect_machine(
+        let HealthMonitorParts { monitor, setup_status } = startup
+            .create_health_monitor(
                 &options,
                 &setup_file,
                 &status_channels,
@@ -113,63 +116,63 @@ impl Service {
                 requested_check_tx.subscribe(),
             )
             .await?;
-        let paths = Paths::new(&options.directory);
-        if let Err(error) = metrics::prepare(&paths, &options.program) {
+        let paths = Paths::new(&options.data_dir);
+        if let Err(error) = metrics::set_up_job_metrics(&paths, &options.program) {
             tracing::warn!(target: LOG_TARGET, %error, "cannot prepare the node for metrics");
         }
         let code_cache = Arc::new(CodeCache::new(&paths));
-        let (link_tx, link_rx) = mpsc::channel(LINKED_MAX);
+        let (link_tx, link_rx) = mpsc::channel(LINK_QUEUE_LEN_MAX);
         let shared = Arc::new(Shared {
-            name: startup.node.name.clone(),
+            node_name: startup.node_file.name.clone(),
             cluster,
             driver: startup.driver.clone(),
             paths,
-            program: options.program.clone(),
-            samples: Samples::default(),
-            cache: Arc::new(options.cache()),
-            images: options.images(&startup.cgroups),
-            accounts: Accounts::new(&options.accounts),
-            temporary_mounts: options.temporary_mounts(&startup.node, &startup.cgroups),
+            agent_executable: options.program.clone(),
+            samples: UsageSampler::default(),
+            cache: Arc::new(options.create_cache_manager()),
+            images: options.create_image_store(&startup.cgroups),
+            accounts: AccountCreator::new(&options.accounts),
+            temporary_mounts: options.create_temporary_mounts(&startup.node_file, &startup.cgroups),
             node_files: startup.node_files.clone(),
             inventory: monitor.inventory.subscribe(),
-            facts: monitor.facts.subscribe(),
-            findings: monitor.findings.clone(),
-            lease: lease_handles.held,
-            new_leases: lease_handles.new_leases,
+            node_details: monitor.node_details.subscribe(),
+            health_problems: monitor.health_problems.clone(),
+            lease: lease_handles.lease_rx,
+            new_leases: lease_handles.new_lease_tx,
             arbiter: lease_handles.arbiter,
-            certificate: startup.certificates.subscribe(),
+            certificate_generation: startup.certificate_generation.subscribe(),
             leader_relay,
             fence: watch::Sender::new(startup.driver.recovered_fence()),
-            setup: watch::Sender::new(SetupRequest {
+            setup_request: watch::Sender::new(SetupRequest {
                 desired: setup_file.desired.clone(),
                 is_confirmed: false,
             }),
-            delays: status_channels.delays,
-            late_exports: status_channels.late_output,
-            evacuation: output::Evacuations::new(options.power_off.is_enabled()),
+            delays: status_channels.assignment_delays,
+            export_problems: status_channels.late_log_exports,
+            evacuation: output::EvacuationState::new(options.power_off.is_enabled()),
             lost_logs: output::LostLogs::default(),
-            self_check: requested_check_tx,
+            requested_check_number: requested_check_tx,
             path_checks: watch::Sender::new(None),
             volumes: Arc::new(Volumes::new(status_channels.volumes, options.volume_proxy.clone())),
             file_server: Arc::new(FileServer {
-                desired: watch::Sender::new(None),
-                status_rx: status_channels.served.subscribe(),
+                desired_tx: watch::Sender::new(None),
+                status_rx: status_channels.served_directories.subscribe(),
             }),
             cloud: options.cloud.clone(),
-            linked: link_tx,
+            new_gang_assignments: link_tx,
         });
 
-        startup.spawn_file_server(&shared, status_channels.served);
-        startup.spawn_path_checks(&shared, &options, status_channels.paths);
+        startup.spawn_file_server(&shared, status_channels.served_directories);
+        startup.spawn_path_checks(&shared, &options, status_channels.path_results);
         startup.spawn_setup(&shared, &options, setup_file, setup_status);
         startup.spawn_peers(&shared, code_cache.clone(), link_rx);
         startup.spawn_staging(&shared, code_cache, stage_rx);
         startup.spawn_volume_watcher(&shared);
-        let stop = startup.tasks.token();
+        let stop = startup.tasks.stop_token();
         startup.spawn_fallible("control stream", control::run(shared.clone(), stop.clone()));
         startup.spawn_fallible("health", monitor.run(stop.clone()));
         startup.spawn_fallible("output", output::run(shared.clone(), stop.clone()));
-        startup.tasks.spawn("disk space", disk_space::watch(shared.clone(), stop.clone()));
+        startup.tasks.spawn("disk space", disk_space::run(shared.clone(), stop.clone()));
         startup.spawn_cache_tasks(&shared, status_channels.pool_images);
         let (samples_tx, samples_rx) = mpsc::channel(SAMPLE_ROUNDS_MAX);
         startup.tasks.spawn("samples", samples::run(shared.clone(), samples_tx, stop.clone()));
@@ -179,26 +182,27 @@ impl Service {
                 power_off::run(shared.clone(), options.power_off.clone(), stop.clone());
             startup.tasks.spawn("power off", power_off_monitor);
         }
-        let certificate_generation = startup.certificates.clone();
+        let certificate_generation = startup.certificate_generation.clone();
         let certificate_renewer =
-            Renewer { shared: shared.clone(), identity, generation: certificate_generation };
+            CertificateRenewer { shared: shared.clone(), identity, certificate_generation };
         startup.spawn_fallible("certificate", certificate_renewer.run(stop));
 
-        let mut maintenance_task = Tasks::default();
+        let mut maintenance_task = TokioTasks::default();
         let maintenance_manager =
-            planned_stop::manage_maintenance(shared.clone(), maintenance_task.token());
-        maintenance_task.spawn("return", report_fatal(startup.fatal.clone(), maintenance_manager));
+            planned_stop::manage_maintenance(shared.clone(), maintenance_task.stop_token());
+        maintenance_task
+            .spawn("return", report_fatal(startup.fatal_tx.clone(), maintenance_manager));
 
-        Ok(Handle {
-            node: startup.node,
+        Ok(RunningAgent {
+            node_file: startup.node_file,
             shared,
             driver: startup.driver,
             tasks: startup.tasks,
-            maintenance: maintenance_task,
-            fatal: fatal_rx,
-            certificates: startup.certificates,
-            maintenance_ms: options.maintenance_ms,
-            _lock: startup.lock,
+            maintenance_task,
+            fatal_rx,
+            certificate_generation: startup.certificate_generation,
+            maintenance_window_ms: options.maintenance_window_ms,
+            _data_dir_lock: startup.data_dir_lock,
         })
     }
 }
@@ -206,16 +210,16 @@ impl Service {
 /// The channels on which parts of the agent publish their status to the [`HealthMonitor`].
 #[derive(Default)]
 struct StatusChannels {
-    delays: watch::Sender<Delays>,
-    late_output: watch::Sender<Vec<v1::LateOutput>>,
-    paths: watch::Sender<Vec<PathResult>>,
+    assignment_delays: watch::Sender<AssignmentDelays>,
+    late_log_exports: watch::Sender<Vec<v1::LateOutput>>,
+    path_results: watch::Sender<Vec<PathResult>>,
     volumes: watch::Sender<Vec<VolumeStatus>>,
-    served: watch::Sender<Vec<v1::ServedDirectory>>,
+    served_directories: watch::Sender<Vec<v1::ServedDirectory>>,
     pool_images: watch::Sender<Vec<v1::PoolImageCheck>>,
 }
 
 /// The health monitor, and the channel on which it expects the status of the pool's setup.
-struct Inspection {
+struct HealthMonitorParts {
     monitor: HealthMonitor,
     setup_status: watch::Sender<SetupStatus>,
 }
@@ -223,26 +227,26 @@ struct Inspection {
 /// The handles through which other Tokio tasks reach the one that renews the lease.
 struct LeaseHandles {
     /// The current lease and its deadlines.
-    held: watch::Receiver<Lease>,
+    lease_rx: watch::Receiver<LeaseDeadlines>,
     /// Passes on the id of each new lease that the leader grants.
-    new_leases: mpsc::Sender<LeaseId>,
+    new_lease_tx: mpsc::Sender<LeaseId>,
     arbiter: Arbiter,
 }
 
 /// The parts of the agent that exist while it starts.
 struct Startup {
-    node: NodeFile,
+    node_file: NodeIdentityFile,
     node_files: NodeFiles,
     cgroups: CgroupSupport,
     tls: Arc<ClientTls>,
-    driver: Arc<driver::Handle>,
-    tasks: Tasks,
+    driver: Arc<driver::DriverHandle>,
+    tasks: TokioTasks,
     /// Incremented with each new certificate.
-    certificates: watch::Sender<u64>,
-    fatal: mpsc::Sender<Fatal>,
-    lock: FolderLock,
+    certificate_generation: watch::Sender<u64>,
+    fatal_tx: mpsc::Sender<FatalError>,
+    data_dir_lock: DirectoryLock,
     /// The listener for other agents, or the reason why there is none; `None` if no port is needed.
-    listener: Option<Result<Listener, String>>,
+    listener: Option<Result<PeerListener, String>>,
 }
 
 impl Startup {
@@ -250,9 +254,9 @@ impl Startup {
     fn spawn_fallible(
         &mut self,
         name: &'static str,
-        task: impl Future<Output = Result<(), Fatal>> + Send + 'static,
+        task: impl Future<Output = Result<(), FatalError>> + Send + 'static,
     ) {
-        self.tasks.spawn(name, report_fatal(self.fatal.clone(), task));
+        self.tasks.spawn(name, report_fatal(self.fatal_tx.clone(), task));
     }
 
     /// Renews the lease, and forwards its deadlines to the driver.
@@ -262,24 +266,28 @@ impl Startup {
         leader_relay: watch::Receiver<Option<LeaderRelay>>,
     ) -> Result<LeaseHandles, ServiceError> {
         let fence = self.driver.recovered_fence();
-        let stored_lease_id = self.node_files.lease()?.map(|file| file.lease_at(fence));
-        let lease_id = stored_lease_id.unwrap_or(self.node.lease);
-        let (lease_tx, lease_rx) = watch::channel(not_held(lease_id));
+        let stored_lease_id = self.node_files.read_lease()?.map(|file| file.lease_at(fence));
+        let lease_id = stored_lease_id.unwrap_or(self.node_file.lease);
+        let (lease_tx, lease_rx) = watch::channel(ungranted_lease(lease_id));
         let arbiter = Arbiter::load(self.node_files.clone(), lease_rx.clone())?;
         let (new_lease_tx, new_lease_rx) = mpsc::channel(1);
         let renewer = LeaseRenewer {
-            holder: LeaseHolder::new(self.node.node, lease_id, lease_times(self.node.lease_ms)),
+            holder: LeaseHolder::new(
+                self.node_file.node,
+                lease_id,
+                lease_times(self.node_file.lease_ms),
+            ),
             cluster: cluster.clone(),
-            terms: arbiter.watch(),
+            arbiter_terms: arbiter.subscribe_to_terms(),
             leader_relay,
             new_leases: new_lease_rx,
-            held: lease_tx,
+            current_lease: lease_tx,
         };
-        let stop = self.tasks.token();
+        let stop = self.tasks.stop_token();
         self.tasks.spawn("renewals", renewer.run(stop.clone()));
-        let forwarder = forward_deadlines(self.driver.clone(), lease_rx.clone(), stop);
+        let forwarder = forward_lease_deadlines(self.driver.clone(), lease_rx.clone(), stop);
         self.spawn_fallible("deadlines", forwarder);
-        Ok(LeaseHandles { held: lease_rx, new_leases: new_lease_tx, arbiter })
+        Ok(LeaseHandles { lease_rx, new_lease_tx, arbiter })
     }
 
     /// The port for other agents, or why there is none; 0: no port is needed.
@@ -294,59 +302,69 @@ impl Startup {
     /// Collects the first inventory of the node, which may be slow, and builds the health monitor
     /// from it.
     #[expect(clippy::too_many_lines, reason = "it wires the monitor to all of its inputs")]
-    async fn inspect_machine(
+    async fn create_health_monitor(
         &self,
         options: &Options,
         setup_file: &SetupFile,
         status_channels: &StatusChannels,
-        check_requests: mpsc::Receiver<Check>,
+        check_requests: mpsc::Receiver<HealthCheckRequest>,
         requested_check_rx: watch::Receiver<u32>,
-    ) -> Result<Inspection, ServiceError> {
-        let boot_id_override =
-            self.node_files.boot(process::boot_id().map_err(ServiceError::Boot)?)?;
-        let inventory_options = options.inventory(&self.node, boot_id_override, self.peer_port());
-        let probe = inventory_report::probe(
+    ) -> Result<HealthMonitorParts, ServiceError> {
+        let boot_id_override = self
+            .node_files
+            .read_replacement_boot(process::boot_id().map_err(ServiceError::BootId)?)?;
+        let inventory_options =
+            options.inventory_options(&self.node_file, boot_id_override, self.peer_port());
+        let probe = inventory_report::start_gpu_probe(
             &inventory_options,
             &options.health,
-            options.own_processes(&self.node),
+            options.job_process_matcher(&self.node_file),
         );
-        let probe = probe.map_err(ServiceError::Threads)?;
-        let round = probe.watch().fresh_round().await;
+        let probe = probe.map_err(ServiceError::SpawnThread)?;
+        let round = probe.client().fresh_round().await;
         let gpu_numa_nodes = round.scan.numa_nodes();
-        let scan =
-            inventory_report::scan(&inventory_options, &self.cgroups, Vec::new(), gpu_numa_nodes)
-                .await?;
-        let node = &self.node.name;
-        let gpus = round.finding.to_string();
+        let scan = inventory_report::scan_node(
+            &inventory_options,
+            &self.cgroups,
+            Vec::new(),
+            gpu_numa_nodes,
+        )
+        .await?;
+        let node = &self.node_file.name;
+        let gpus = round.detection.to_string();
         tracing::info!(
             target: LOG_TARGET,
             node,
-            kernel = scan.kernel,
-            cgroups = scan.cgroups,
+            kernel = scan.kernel_release,
+            cgroups = scan.cgroup_description,
             gpus,
             "hardware detected"
         );
-        let machine = MachineInfo {
+        let machine = HostInfo {
             hostname: scan.hostname,
-            kernel: scan.kernel,
-            cgroups: scan.cgroups,
+            kernel: scan.kernel_release,
+            cgroups: scan.cgroup_description,
             hardware: scan.hardware,
-            memory_reserved: scan.memory_reserved,
+            memory_reserved_bytes: scan.memory_reserved_bytes,
         };
         let mut base_inventory = scan.inventory;
-        let previous_inventory = self.node_files.inventory()?;
-        base_inventory.checked =
-            previous_inventory.as_ref().map_or(0, |inventory| inventory.checked);
+        let previous_inventory = self.node_files.read_inventory()?;
+        base_inventory.completed_health_check =
+            previous_inventory.as_ref().map_or(0, |inventory| inventory.completed_health_check);
         // Results of path checks from this boot remain valid until the paths are checked again.
-        let same_boot_inventory =
-            previous_inventory.as_ref().filter(|inventory| inventory.boot == base_inventory.boot);
-        base_inventory.looked = same_boot_inventory.and_then(|inventory| inventory.looked.clone());
-        status_channels.paths.send_replace(base_inventory.looked.clone().unwrap_or_default());
+        let same_boot_inventory = previous_inventory
+            .as_ref()
+            .filter(|inventory| inventory.boot_id == base_inventory.boot_id);
+        base_inventory.path_results =
+            same_boot_inventory.and_then(|inventory| inventory.path_results.clone());
+        status_channels
+            .path_results
+            .send_replace(base_inventory.path_results.clone().unwrap_or_default());
         let previous_inventory = previous_inventory.unwrap_or_else(|| base_inventory.clone());
-        let conditions = conditions_of(&previous_inventory, base_inventory.boot);
-        let mut tracker = ConditionTracker::new(options.health.rules.clone(), conditions);
-        let findings = Findings::new();
-        let setup_status = watch::Sender::new(setup_file.initial_status(base_inventory.boot));
+        let conditions = conditions_from_boot(&previous_inventory, base_inventory.boot_id);
+        let mut tracker = ConditionTracker::new(options.health.xid_rules.clone(), conditions);
+        let findings = HealthProblems::new();
+        let setup_status = watch::Sender::new(setup_file.stored_status(base_inventory.boot_id));
         add_setup_status(&mut base_inventory, &mut findings.clone(), &setup_status.borrow());
         let inventory = evaluate_health(
             &mut tracker,
@@ -360,45 +378,45 @@ impl Startup {
         if let Err(error) = self.node_files.save_inventory(&inventory) {
             tracing::warn!(target: LOG_TARGET, %error, "cannot save the inventory");
         }
-        let xids = match options.gpus_fake {
-            Some(_) => Xids::none(),
-            None => Xids::start(
+        let xids = match options.fake_gpu_count {
+            Some(_) => XidStream::empty(),
+            None => XidStream::start(
                 &options.health,
-                probe.release(),
+                probe.nvml_unload_flag(),
                 self.node_files.clone(),
-                base_inventory.boot,
+                base_inventory.boot_id,
             )
-            .map_err(ServiceError::Threads)?,
+            .map_err(ServiceError::SpawnThread)?,
         };
         let reported_setup_status = setup_status.borrow().clone();
         let monitor = HealthMonitor {
-            options: inventory_options,
+            inventory_options,
             cgroups: self.cgroups.clone(),
             node_files: self.node_files.clone(),
             driver: self.driver.clone(),
             probe,
-            xids,
-            tracker,
+            xid_events: xids,
+            condition_tracker: tracker,
             check_requests,
-            probes_before_jobs: options.health.before_jobs,
-            command: Arc::new(Command::new(options.health.command.clone())),
-            findings: watch::Sender::new(findings),
-            delays: status_channels.delays.subscribe(),
-            late_exports: status_channels.late_output.subscribe(),
-            setup: setup_status.subscribe(),
-            setup_reported: reported_setup_status,
-            path_results: status_channels.paths.subscribe(),
+            should_probe_before_jobs: options.health.checks_gpus_before_jobs,
+            custom_check: Arc::new(CustomCheck::new(options.health.command.clone())),
+            health_problems: watch::Sender::new(findings),
+            delays: status_channels.assignment_delays.subscribe(),
+            export_problems: status_channels.late_log_exports.subscribe(),
+            setup_status: setup_status.subscribe(),
+            published_setup_status: reported_setup_status,
+            path_results: status_channels.path_results.subscribe(),
             volumes: status_channels.volumes.subscribe(),
-            served: status_channels.served.subscribe(),
+            served_directories: status_channels.served_directories.subscribe(),
             pool_images: status_channels.pool_images.subscribe(),
-            requested_check: requested_check_rx,
-            base: base_inventory,
+            requested_check_number: requested_check_rx,
+            base_inventory,
             inventory: watch::Sender::new(inventory),
-            facts: watch::Sender::new(node_facts::facts(&machine, &round)),
-            machine,
-            checks: JoinSet::new(),
+            node_details: watch::Sender::new(node_details::build_node_details(&machine, &round)),
+            host_info: machine,
+            running_checks: JoinSet::new(),
         };
-        Ok(Inspection { monitor, setup_status })
+        Ok(HealthMonitorParts { monitor, setup_status })
     }
 
     /// Serves directories of this node to other nodes.
@@ -409,10 +427,10 @@ impl Startup {
     ) {
         let cgroups = self.cgroups.clone();
         let peer_port = self.peer_port();
-        let desired_rx = shared.file_server.desired.subscribe();
+        let desired_rx = shared.file_server.desired_tx.subscribe();
         let supervisor =
             file_server::Supervisor::new(&shared.paths, cgroups, &peer_port, desired_rx, status_tx);
-        self.tasks.spawn("file server", supervisor.run(self.tasks.token()));
+        self.tasks.spawn("file server", supervisor.run(self.tasks.stop_token()));
     }
 
     /// Checks the paths that the pool and its jobs require.
@@ -424,12 +442,12 @@ impl Startup {
     ) {
         let checker = PathChecker {
             program: options.program.clone(),
-            directories: options.job_path.clone(),
-            dropped_groups: shared.temporary_mounts.policy.dropped_groups.clone(),
-            requested: shared.path_checks.subscribe(),
+            search_path: options.job_path.clone(),
+            dropped_groups: shared.temporary_mounts.account_policy.dropped_groups.clone(),
+            requested_checks: shared.path_checks.subscribe(),
             results: results_tx,
         };
-        self.tasks.spawn("looks", checker.run(self.tasks.token()));
+        self.tasks.spawn("looks", checker.run(self.tasks.stop_token()));
     }
 
     /// Runs the pool's setup.
@@ -442,20 +460,20 @@ impl Startup {
     ) {
         let context = setup::SetupContext {
             options: options.setup.clone(),
-            node: self.node.name.clone(),
+            node_name: self.node_file.name.clone(),
             paths: shared.paths.clone(),
             cgroups: self.cgroups.clone(),
-            boot: shared.inventory.borrow().boot,
+            boot: shared.inventory.borrow().boot_id,
         };
-        let runner = setup::Runner {
+        let runner = setup::SetupRunner {
             context,
             node_files: self.node_files.clone(),
-            file: setup_file,
-            request_rx: shared.setup.subscribe(),
-            check_rx: shared.self_check.subscribe(),
+            state: setup_file,
+            request_rx: shared.setup_request.subscribe(),
+            health_check_rx: shared.requested_check_number.subscribe(),
             status_tx,
         };
-        self.spawn_fallible("setup", runner.run(self.tasks.token()));
+        self.spawn_fallible("setup", runner.run(self.tasks.stop_token()));
     }
 
     /// Accepts connections from other agents, and maintains the gang links of this node's shims.
@@ -465,23 +483,26 @@ impl Startup {
         code_cache: Arc<CodeCache>,
         link_rx: mpsc::Receiver<AssignmentId>,
     ) {
-        let stop = self.tasks.token();
+        let stop = self.tasks.stop_token();
         if let Some(Ok(listener)) = self.listener.take() {
             let server = listener.run(
                 shared.paths.clone(),
                 code_cache,
                 shared.images.clone(),
                 shared.arbiter.clone(),
-                (self.node_files.directory().to_path_buf(), self.certificates.subscribe()),
+                (
+                    self.node_files.directory().to_path_buf(),
+                    self.certificate_generation.subscribe(),
+                ),
                 stop.clone(),
             );
             self.tasks.spawn("peers", server);
         }
-        let links = Links {
-            node: shared.name.clone(),
+        let links = GangLinks {
+            node_name: shared.node_name.clone(),
             paths: shared.paths.clone(),
             tls: self.tls.clone(),
-            coordinators: shared.cluster.rosters.watch(),
+            coordinators: shared.cluster.rosters.subscribe(),
         };
         self.tasks.spawn("links", links.run(link_rx, stop));
     }
@@ -490,34 +511,34 @@ impl Startup {
         &mut self,
         shared: &Shared,
         code_cache: Arc<CodeCache>,
-        stage_rx: mpsc::Receiver<StageOrder>,
+        stage_rx: mpsc::Receiver<StageRequest>,
     ) {
-        let context = Arc::new(staging::Context {
-            name: shared.name.clone(),
+        let context = Arc::new(staging::StageContext {
+            node_name: shared.node_name.clone(),
             paths: shared.paths.clone(),
-            program: shared.program.clone(),
+            program: shared.agent_executable.clone(),
             cluster: shared.cluster.clone(),
             driver: shared.driver.clone(),
             code_cache,
             accounts: shared.accounts.clone(),
-            dropped_groups: shared.temporary_mounts.policy.dropped_groups.clone(),
+            dropped_groups: shared.temporary_mounts.account_policy.dropped_groups.clone(),
             images: shared.images.clone(),
             volumes: shared.volumes.clone(),
             file_server: shared.file_server.clone(),
         });
-        self.tasks.spawn("stages", staging::run(context, stage_rx, self.tasks.token()));
+        self.tasks.spawn("stages", staging::run(context, stage_rx, self.tasks.stop_token()));
     }
 
     fn spawn_volume_watcher(&mut self, shared: &Shared) {
-        let watcher = Watcher::new(volume_health::Context {
-            name: shared.name.clone(),
+        let watcher = Watcher::new(volume_health::WatcherContext {
+            node_name: shared.node_name.clone(),
             paths: shared.paths.clone(),
-            program: shared.program.clone(),
+            program: shared.agent_executable.clone(),
             driver: shared.driver.clone(),
             volumes: shared.volumes.clone(),
             cluster: shared.cluster.clone(),
         });
-        self.tasks.spawn("volumes", watcher.run(self.tasks.token()));
+        self.tasks.spawn("volumes", watcher.run(self.tasks.stop_token()));
     }
 
     /// Evicts old cache entries, and preloads the pool's images.
@@ -526,9 +547,9 @@ impl Startup {
         shared: &Shared,
         results_tx: watch::Sender<Vec<v1::PoolImageCheck>>,
     ) {
-        let stop = self.tasks.token();
+        let stop = self.tasks.stop_token();
         let images = shared.images.clone();
-        let eviction = cache::enforce_budget(
+        let eviction = cache::run_eviction_loop(
             shared.cache.clone(),
             move || images.protected_entries(),
             stop.clone(),
@@ -536,16 +557,16 @@ impl Startup {
         self.tasks.spawn("cache", eviction);
         let images = shared.images.clone();
         let cluster = shared.cluster.clone();
-        self.tasks.spawn("images", PoolImages { images, cluster, results: results_tx }.run(stop));
+        self.tasks.spawn("images", PoolImagePreloader { images, cluster, results_tx }.run(stop));
     }
 }
 
 /// Forwards the newest lease deadlines to the driver, and fails when the driver has stopped.
-async fn forward_deadlines(
-    driver: Arc<driver::Handle>,
-    mut lease_rx: watch::Receiver<Lease>,
+async fn forward_lease_deadlines(
+    driver: Arc<driver::DriverHandle>,
+    mut lease_rx: watch::Receiver<LeaseDeadlines>,
     stop: CancellationToken,
-) -> Result<(), Fatal> {
+) -> Result<(), FatalError> {
     loop {
         tokio::select! {
             () = stop.cancelled() => return Ok(()),
@@ -554,17 +575,17 @@ async fn forward_deadlines(
                     return Ok(());
                 }
                 let lease = *lease_rx.borrow_and_update();
-                driver.lease(lease).await.map_err(|_| Fatal::Driver)?;
+                driver.apply_lease(lease).await.map_err(|_| FatalError::DriverStopped)?;
             }
-            () = driver.stopped() => return Err(Fatal::Driver),
+            () = driver.wait_until_stopped() => return Err(FatalError::DriverStopped),
         }
     }
 }
 
 /// Runs a Tokio task, and sends its error to the [`RunningAgent`](super::RunningAgent).
 async fn report_fatal(
-    fatal_tx: mpsc::Sender<Fatal>,
-    task: impl Future<Output = Result<(), Fatal>>,
+    fatal_tx: mpsc::Sender<FatalError>,
+    task: impl Future<Output = Result<(), FatalError>>,
 ) {
     if let Err(error) = task.await {
         // Without a receiver, the agent is already stopping.

@@ -2,7 +2,7 @@
 
 use super::Shared;
 use crate::cluster::link;
-use crate::fatal::Fatal;
+use crate::fatal::FatalError;
 use std::sync::Arc;
 use std::time::Duration;
 use thiserror::Error;
@@ -17,14 +17,14 @@ use yard_runtime::identity::{
     Identity, IdentityError, KeyRequest, Principal, PrincipalKind, Trust,
 };
 use yard_runtime::shutdown::CancellationToken;
-use yard_runtime::tls::{ClientTls, ConnectError, Expect, TlsError};
+use yard_runtime::tls::{ClientTls, ConnectError, ExpectedServer, TlsError};
 
 /// How long a coordinator may take to respond.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY_MS_MIN: u64 = 1_000;
 const RETRY_DELAY_MS_MAX: u64 = 300_000;
 /// How often the wall clock is checked, since it may be changed while the renewer sleeps.
-const CLOCK_CHECK_MS: u64 = 600_000;
+const CLOCK_CHECK_INTERVAL_MS: u64 = 600_000;
 
 /// Why a certificate could not be obtained or installed.
 #[derive(Debug, Error)]
@@ -34,7 +34,7 @@ pub(crate) enum CertificateError {
     NoCoordinator,
     /// The address is malformed.
     #[error("invalid coordinator address: {0}")]
-    Address(#[from] ConnectError),
+    InvalidAddress(#[from] ConnectError),
     /// The call timed out.
     #[error("the coordinator does not respond")]
     TimedOut,
@@ -43,15 +43,15 @@ pub(crate) enum CertificateError {
     Status(Box<tonic::Status>),
     /// The response holds no valid certificate for this node's key.
     #[error("the new certificate is invalid: {0}")]
-    Identity(#[from] IdentityError),
+    InvalidIdentity(#[from] IdentityError),
     /// The response lacks a required field.
     #[error("the response has no {0}")]
-    Missing(&'static str),
+    MissingField(&'static str),
     /// The certificate names another principal.
-    #[error("the new certificate is for {found}, not for {expected}")]
+    #[error("the new certificate is for {actual}, not for {expected}")]
     WrongPrincipal {
         /// The principal in the new certificate.
-        found: Principal,
+        actual: Principal,
         /// This node.
         expected: Principal,
     },
@@ -74,7 +74,8 @@ pub(crate) fn build_identity(
     message: &AgentCertificate,
     trust: &Trust,
 ) -> Result<Identity, CertificateError> {
-    let leaf_der = message.chain_der.first().ok_or(CertificateError::Missing("certificate"))?;
+    let leaf_der =
+        message.chain_der.first().ok_or(CertificateError::MissingField("certificate"))?;
     let new_trust = if message.trust_der.is_empty() {
         trust.clone()
     } else {
@@ -90,62 +91,62 @@ pub(crate) fn build_identity(
 
 /// The Tokio task that renews the node's certificate.
 #[derive(Debug)]
-pub(crate) struct Renewer {
+pub(crate) struct CertificateRenewer {
     pub(crate) shared: Arc<Shared>,
     pub(crate) identity: Identity,
     /// Incremented with each new certificate.
-    pub(crate) generation: watch::Sender<u64>,
+    pub(crate) certificate_generation: watch::Sender<u64>,
 }
 
-impl Renewer {
+impl CertificateRenewer {
     /// Renews the certificate whenever it is due, until `stop` is cancelled.
     ///
     /// # Errors
     /// If a new certificate cannot be saved.
-    pub(crate) async fn run(mut self, stop: CancellationToken) -> Result<(), Fatal> {
+    pub(crate) async fn run(mut self, stop: CancellationToken) -> Result<(), FatalError> {
         tokio::select! {
             () = stop.cancelled() => Ok(()),
             fatal = self.renew_forever() => Err(fatal),
         }
     }
 
-    async fn renew_forever(&mut self) -> Fatal {
+    async fn renew_forever(&mut self) -> FatalError {
         let mut backoff = Backoff::new(RETRY_DELAY_MS_MIN, RETRY_DELAY_MS_MAX);
         let mut jitter = rand::random();
         loop {
             let now_wall_ms = wall_ms();
-            if !self.identity.peer().asks(now_wall_ms, jitter) {
+            if !self.identity.peer().should_request_renewal(now_wall_ms, jitter) {
                 let renew_at_wall_ms = self.identity.peer().renew_at_wall_ms(jitter);
                 let due_in_ms = renew_at_wall_ms.saturating_sub(now_wall_ms);
-                sleep(Duration::from_millis(due_in_ms.min(CLOCK_CHECK_MS))).await;
+                sleep(Duration::from_millis(due_in_ms.min(CLOCK_CHECK_INTERVAL_MS))).await;
                 continue;
             }
-            match self.renew().await {
+            match self.request_from_any_coordinator().await {
                 Ok(identity) => {
-                    if let Err(fatal) = self.install(identity).await {
+                    if let Err(fatal) = self.install_identity(identity).await {
                         return fatal;
                     }
                     jitter = rand::random();
-                    if !self.identity.peer().asks(wall_ms(), jitter) {
+                    if !self.identity.peer().should_request_renewal(wall_ms(), jitter) {
                         backoff.reset();
                     } else {
                         // The new certificate is already due, so a clock is wrong. Back off, since
                         // the next one would be due immediately too.
-                        sleep(backoff.next(rand::random())).await;
+                        sleep(backoff.next_delay(rand::random())).await;
                     }
                 }
                 Err(error) => {
                     let expires_in_ms =
                         self.identity.peer().not_after_wall_ms.saturating_sub(now_wall_ms);
                     tracing::warn!(%error, left_ms = expires_in_ms, "cannot renew the certificate");
-                    sleep(backoff.next(rand::random())).await;
+                    sleep(backoff.next_delay(rand::random())).await;
                 }
             }
         }
     }
 
     /// Requests a certificate from each coordinator in turn, until one issues it.
-    async fn renew(&self) -> Result<Identity, CertificateError> {
+    async fn request_from_any_coordinator(&self) -> Result<Identity, CertificateError> {
         let mut last_error = CertificateError::NoCoordinator;
         for address in self.shared.cluster.rosters.addresses().iter().take(MEMBERS_MAX) {
             match self.request_certificate(address).await {
@@ -158,8 +159,11 @@ impl Renewer {
 
     async fn request_certificate(&self, address: &str) -> Result<Identity, CertificateError> {
         let key = KeyRequest::new()?;
-        let mut client =
-            link::client(address, &self.shared.cluster.tls, Expect::Any(PrincipalKind::Member))?;
+        let mut client = link::direct_client(
+            address,
+            &self.shared.cluster.tls,
+            ExpectedServer::Any(PrincipalKind::Member),
+        )?;
         let request = RenewAgentCertificateRequest { csr_der: key.der().to_vec().into() };
         let response = timeout(RESPONSE_TIMEOUT, client.renew_certificate(request)).await;
         let response = response.map_err(|_| CertificateError::TimedOut)?;
@@ -168,9 +172,9 @@ impl Renewer {
         let actual = identity.peer().principal;
         let expected = self.identity.peer().principal;
         if actual != expected {
-            return Err(CertificateError::WrongPrincipal { found: actual, expected });
+            return Err(CertificateError::WrongPrincipal { actual, expected });
         }
-        if !identity.peer().may_follow(self.identity.peer(), wall_ms()) {
+        if !identity.peer().may_replace(self.identity.peer(), wall_ms()) {
             return Err(CertificateError::ClockMismatch);
         }
         Ok(identity)
@@ -178,9 +182,11 @@ impl Renewer {
 
     /// Saves the identity before using it, so that a crash cannot leave an older certificate on
     /// disk than the coordinators have seen.
-    async fn install(&mut self, identity: Identity) -> Result<(), Fatal> {
-        save(&self.shared.node_files, &identity).await?;
-        if let Err(error) = activate(&self.shared.cluster.tls, &self.generation, &identity) {
+    async fn install_identity(&mut self, identity: Identity) -> Result<(), FatalError> {
+        save_identity(&self.shared.node_files, &identity).await?;
+        if let Err(error) =
+            activate_identity(&self.shared.cluster.tls, &self.certificate_generation, &identity)
+        {
             tracing::warn!(%error, "cannot use the new certificate yet");
         }
         self.identity = identity;
@@ -189,7 +195,7 @@ impl Renewer {
 }
 
 /// Uses an identity for all new connections.
-pub(crate) fn activate(
+pub(crate) fn activate_identity(
     tls: &ClientTls,
     certificate_generation: &watch::Sender<u64>,
     identity: &Identity,
@@ -201,7 +207,7 @@ pub(crate) fn activate(
     Ok(())
 }
 
-async fn save(node_files: &NodeFiles, identity: &Identity) -> Result<(), Fatal> {
+async fn save_identity(node_files: &NodeFiles, identity: &Identity) -> Result<(), FatalError> {
     let directory = node_files.directory().to_path_buf();
     let identity = identity.clone();
     let save_result = tokio::task::spawn_blocking(move || identity.save(&directory)).await;

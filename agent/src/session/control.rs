@@ -2,11 +2,11 @@
 //! the leader is unreachable, the coordinator that named it relays the stream.
 
 use super::Shared;
-use super::data::DataCalls;
+use super::data::DataRequests;
 use super::stream::{self, StreamError};
 use crate::cluster::Cluster;
 use crate::cluster::link::Route;
-use crate::fatal::Fatal;
+use crate::fatal::FatalError;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,38 +18,42 @@ const RETRY_DELAY_MS_MIN: u64 = 50;
 const RETRY_DELAY_MS_MAX: u64 = 1_000;
 /// A stream that lasted this long resets the backoff. A leader that accepts streams and drops them
 /// immediately must not be called twenty times a second.
-const STABLE_AFTER: Duration = Duration::from_secs(5);
+const STABLE_STREAM_DURATION: Duration = Duration::from_secs(5);
 /// How many leader hints are followed in a row while no leader accepts a stream. Two coordinators
 /// may name each other as the leader.
-const HINTS_MAX: u32 = 3;
+const LEADER_HINTS_MAX: u32 = 3;
 
 /// Chooses the coordinator to try next.
 #[derive(Debug, Default)]
-struct Candidates {
+struct LeaderCandidates {
     /// The index in the address list at which the next search starts.
     next_index: usize,
     /// The route to the presumed leader, which is tried before the address list.
-    hint: Option<Route>,
+    leader_hint: Option<Route>,
     /// The coordinator that can relay a stream to the current candidate, if one is known.
-    relay: Option<String>,
+    relay_address: Option<String>,
     hints_followed: u32,
     /// Consecutive tries of reachable addresses that no coordinator answered.
-    misses: usize,
+    unanswered_tries: usize,
     /// Counts the tries of unreachable addresses, so that each address gets its turn.
-    probes: usize,
+    unreachable_tries: usize,
 }
 
 /// Addresses that do not answer lease renewals. They are usually skipped, since trying each would
 /// cost a second and a half.
-type Unreached = BTreeSet<String>;
+type UnreachableAddresses = BTreeSet<String>;
 
-impl Candidates {
+impl LeaderCandidates {
     /// Advances to the next route to try; `None` if there is no hint and no address.
-    fn next(&mut self, addresses: &[String], unreachable: &Unreached) -> Option<Route> {
-        if let Some(hint) = self.hint.take() {
+    fn next_route(
+        &mut self,
+        addresses: &[String],
+        unreachable: &UnreachableAddresses,
+    ) -> Option<Route> {
+        if let Some(hint) = self.leader_hint.take() {
             return Some(hint);
         }
-        self.relay = None;
+        self.relay_address = None;
         let start_index = self.next_index;
         let addresses_in_turn = || {
             (start_index..start_index + addresses.len())
@@ -63,16 +67,18 @@ impl Candidates {
             // address of a removed coordinator could hide it forever.
             let skipped: Vec<&String> =
                 addresses.iter().filter(|address| unreachable.contains(*address)).collect();
-            if self.misses >= addresses.len() && !skipped.is_empty() {
-                self.misses = 0;
-                self.probes = self.probes.wrapping_add(1);
-                return Some(Route::to(skipped[self.probes % skipped.len()].clone()));
+            if self.unanswered_tries >= addresses.len() && !skipped.is_empty() {
+                self.unanswered_tries = 0;
+                self.unreachable_tries = self.unreachable_tries.wrapping_add(1);
+                return Some(Route::direct(
+                    skipped[self.unreachable_tries % skipped.len()].clone(),
+                ));
             }
-            self.misses = self.misses.saturating_add(1);
+            self.unanswered_tries = self.unanswered_tries.saturating_add(1);
         }
         let (index, address) = first_reachable.or_else(|| addresses_in_turn().next())?;
         self.next_index = index.wrapping_add(1) % addresses.len();
-        Some(Route::to(address.clone()))
+        Some(Route::direct(address.clone()))
     }
 
     /// Records that the coordinator at `hint_source` named `address` as the leader. Returns whether
@@ -81,51 +87,52 @@ impl Candidates {
         &mut self,
         address: String,
         hint_source: Route,
-        unreachable: &Unreached,
+        unreachable: &UnreachableAddresses,
     ) -> bool {
         self.hints_followed += 1;
-        if self.hints_followed > HINTS_MAX || address.is_empty() {
+        if self.hints_followed > LEADER_HINTS_MAX || address.is_empty() {
             // Accept hints again after the backoff: one may be the only route to the leader.
             self.hints_followed = 0;
             return false;
         }
         let is_reachable = !unreachable.contains(&address);
-        let relay_address = hint_source.through.unwrap_or(hint_source.address);
-        self.hint =
-            Some(Route { address, through: (!is_reachable).then(|| relay_address.clone()) });
-        self.relay = is_reachable.then_some(relay_address);
+        let relay_address = hint_source.relay_address.unwrap_or(hint_source.address);
+        self.leader_hint =
+            Some(Route { address, relay_address: (!is_reachable).then(|| relay_address.clone()) });
+        self.relay_address = is_reachable.then_some(relay_address);
         true
     }
 
     /// Handles a route that did not respond. Returns whether a relay to its address is known.
     fn fall_back_to_relay(&mut self, route: Route) -> bool {
-        let relay_address = self.relay.take();
-        self.hint = relay_address.map(|address| Route { through: Some(address), ..route });
-        self.hint.is_some()
+        let relay_address = self.relay_address.take();
+        self.leader_hint =
+            relay_address.map(|address| Route { relay_address: Some(address), ..route });
+        self.leader_hint.is_some()
     }
 
     /// Records that a leader accepted the stream. That leader is tried first on reconnection,
     /// unless `should_try_last` is set.
     fn on_welcome(&mut self, route: &Route, addresses: &[String], should_try_last: bool) {
         self.hints_followed = 0;
-        self.misses = 0;
+        self.unanswered_tries = 0;
         if let Some(index) = addresses.iter().position(|address| *address == route.address) {
             self.next_index = index + usize::from(should_try_last);
         }
-        if route.through.is_some() && !should_try_last {
-            self.hint = Some(route.clone());
+        if route.relay_address.is_some() && !should_try_last {
+            self.leader_hint = Some(route.clone());
         }
     }
 
     /// Switches from a relayed route to the direct one, and keeps the relay as a fallback.
     fn on_directly_reachable(&mut self, route: Route) {
-        self.hint = Some(Route::to(route.address));
-        self.relay = route.through;
+        self.leader_hint = Some(Route::direct(route.address));
+        self.relay_address = route.relay_address;
     }
 }
 
 fn reset_backoff_if_stable(backoff: &mut Backoff, stream_duration: Duration) {
-    if stream_duration >= STABLE_AFTER {
+    if stream_duration >= STABLE_STREAM_DURATION {
         backoff.reset();
     }
 }
@@ -134,15 +141,16 @@ fn reset_backoff_if_stable(backoff: &mut Backoff, stream_duration: Duration) {
 ///
 /// # Errors
 /// If the agent must exit.
-pub(crate) async fn run(shared: Arc<Shared>, stop: CancellationToken) -> Result<(), Fatal> {
-    let mut handler = Node { calls: DataCalls::new(shared.clone()), shared: &shared };
+pub(crate) async fn run(shared: Arc<Shared>, stop: CancellationToken) -> Result<(), FatalError> {
+    let mut handler =
+        AgentStreamHandler { data_requests: DataRequests::new(shared.clone()), shared: &shared };
     let result = tokio::select! {
         () = stop.cancelled() => Ok(()),
         fatal = maintain_stream(&shared.cluster, &mut handler) => Err(fatal),
     };
-    handler.calls.stop().await;
+    handler.data_requests.stop().await;
     // The driver may already have exited.
-    let _ = shared.driver.disconnected().await;
+    let _ = shared.driver.report_disconnected().await;
     result
 }
 
@@ -153,28 +161,35 @@ pub(crate) trait StreamHandler {
 }
 
 /// The agent daemon's handler of control streams.
-struct Node<'a> {
+struct AgentStreamHandler<'a> {
     shared: &'a Arc<Shared>,
-    calls: DataCalls,
+    data_requests: DataRequests,
 }
 
-impl StreamHandler for Node<'_> {
+impl StreamHandler for AgentStreamHandler<'_> {
     async fn serve(&mut self, route: &Route, welcomed_at: &mut Option<Instant>) -> StreamError {
-        let error = stream::serve(self.shared, &mut self.calls, route, welcomed_at).await;
-        self.shared.driver.disconnected().await.map_or(Fatal::Driver.into(), |()| error)
+        let error = stream::serve(self.shared, &mut self.data_requests, route, welcomed_at).await;
+        self.shared
+            .driver
+            .report_disconnected()
+            .await
+            .map_or(FatalError::DriverStopped.into(), |()| error)
     }
 }
 
 /// Opens one stream after another, each to the coordinator that is most likely the leader.
-pub(crate) async fn maintain_stream(cluster: &Cluster, handler: &mut impl StreamHandler) -> Fatal {
+pub(crate) async fn maintain_stream(
+    cluster: &Cluster,
+    handler: &mut impl StreamHandler,
+) -> FatalError {
     let pacing = &cluster.connections.pacing;
-    let mut candidates = Candidates::default();
+    let mut candidates = LeaderCandidates::default();
     let mut backoff = Backoff::new(RETRY_DELAY_MS_MIN, RETRY_DELAY_MS_MAX);
     loop {
         let addresses = cluster.rosters.addresses();
-        let next_route = candidates.next(&addresses, &pacing.unreached.borrow());
+        let next_route = candidates.next_route(&addresses, &pacing.unreachable.borrow());
         let Some(route) = next_route else {
-            sleep(backoff.next(rand::random())).await;
+            sleep(backoff.next_delay(rand::random())).await;
             continue;
         };
         let mut welcomed_at = None;
@@ -191,28 +206,31 @@ pub(crate) async fn maintain_stream(cluster: &Cluster, handler: &mut impl Stream
         match error {
             StreamError::Fatal(fatal) => return fatal,
             StreamError::Goodbye(goodbye) => {
-                candidates.misses = 0;
+                candidates.unanswered_tries = 0;
                 tracing::info!(
                     address,
                     reason = goodbye.reason,
                     "the coordinator closed the control stream"
                 );
                 let rosters = &cluster.rosters;
-                let leader = goodbye.leader.map(|leader| rosters.reachable(&leader.address));
+                let leader =
+                    goodbye.leader.map(|leader| rosters.effective_address(&leader.address));
                 if let Some(leader) = &leader {
-                    pacing.resume(leader, 2 * cluster.connections.interval()).await;
+                    pacing
+                        .resume_and_wait(leader, 2 * cluster.connections.heartbeat_interval())
+                        .await;
                 }
-                let unreachable = pacing.unreached.borrow().clone();
+                let unreachable = pacing.unreachable.borrow().clone();
                 if leader.is_some_and(|leader| candidates.follow_hint(leader, route, &unreachable))
                 {
                     if welcomed_at.is_some() {
-                        sleep(cluster.connections.stagger()).await;
+                        sleep(cluster.connections.random_stagger_delay()).await;
                     }
                     continue;
                 }
             }
-            StreamError::Certificate => continue,
-            StreamError::Reached => {
+            StreamError::CertificateChanged => continue,
+            StreamError::DirectRouteRestored => {
                 tracing::info!(address = route.address, "the leader is directly reachable again");
                 candidates.on_directly_reachable(route);
                 continue;
@@ -232,7 +250,8 @@ pub(crate) async fn maintain_stream(cluster: &Cluster, handler: &mut impl Stream
                 }
             }
         }
-        sleep(backoff.next(rand::random()) + cluster.connections.stagger()).await;
+        sleep(backoff.next_delay(rand::random()) + cluster.connections.random_stagger_delay())
+            .await;
     }
 }
 
@@ -249,35 +268,35 @@ mod tests {
         let mut backoff = Backoff::new(RETRY_DELAY_MS_MIN, RETRY_DELAY_MS_MAX);
         let mut delay_ms_after = |stream_duration: Duration| {
             reset_backoff_if_stable(&mut backoff, stream_duration);
-            backoff.next(u64::MAX).as_millis()
+            backoff.next_delay(u64::MAX).as_millis()
         };
         let delays_ms: Vec<_> =
             (0..6).map(|_| delay_ms_after(Duration::from_millis(100))).collect();
         assert_eq!(delays_ms, [50, 100, 200, 400, 800, 1_000]);
-        assert_eq!(delay_ms_after(STABLE_AFTER), 50);
+        assert_eq!(delay_ms_after(STABLE_STREAM_DURATION), 50);
     }
 
-    fn list() -> Vec<String> {
+    fn three_addresses() -> Vec<String> {
         ["a", "b", "c"].map(String::from).into()
     }
 
-    fn unreached(addresses: &[&str]) -> Unreached {
+    fn unreachable_set(addresses: &[&str]) -> UnreachableAddresses {
         addresses.iter().copied().map(String::from).collect()
     }
 
-    fn relayed(address: &str, through: &str) -> Route {
-        Route { address: address.into(), through: Some(through.into()) }
+    fn relayed_route(address: &str, through: &str) -> Route {
+        Route { address: address.into(), relay_address: Some(through.into()) }
     }
 
     #[test]
     fn coordinators_are_tried_in_turn_and_hints_first() {
-        let addresses = list();
-        let none_unreachable = Unreached::new();
-        let mut candidates = Candidates::default();
-        let next_address = |candidates: &mut Candidates| {
-            candidates.next(&addresses, &Unreached::new()).unwrap().to_string()
+        let addresses = three_addresses();
+        let none_unreachable = UnreachableAddresses::new();
+        let mut candidates = LeaderCandidates::default();
+        let next_address = |candidates: &mut LeaderCandidates| {
+            candidates.next_route(&addresses, &UnreachableAddresses::new()).unwrap().to_string()
         };
-        let route_to_b = || Route::to("b".into());
+        let route_to_b = || Route::direct("b".into());
         assert_eq!(next_address(&mut candidates), "a");
         assert!(candidates.follow_hint("x".into(), route_to_b(), &none_unreachable));
         assert_eq!(next_address(&mut candidates), "x");
@@ -299,15 +318,15 @@ mod tests {
         candidates.on_welcome(&route_to_b(), &addresses, TRY_LAST);
         assert_eq!(next_address(&mut candidates), "c");
         assert!(candidates.follow_hint("x".into(), route_to_b(), &none_unreachable));
-        assert_eq!(Candidates::default().next(&[], &none_unreachable), None);
+        assert_eq!(LeaderCandidates::default().next_route(&[], &none_unreachable), None);
     }
 
     #[test]
     fn unreachable_coordinators_are_tried_if_all_are_unreachable() {
-        let addresses = list();
-        let mut candidates = Candidates::default();
+        let addresses = three_addresses();
+        let mut candidates = LeaderCandidates::default();
         let mut next_address = |unreachable: &[&str]| {
-            candidates.next(&addresses, &unreached(unreachable)).unwrap().to_string()
+            candidates.next_route(&addresses, &unreachable_set(unreachable)).unwrap().to_string()
         };
         assert_eq!(
             [next_address(&["a"]), next_address(&["a"]), next_address(&["a"])],
@@ -326,22 +345,23 @@ mod tests {
 
     #[test]
     fn a_dead_configured_address_does_not_hide_a_restored_coordinator() {
-        let addresses = list();
-        let unreachable = unreached(&["a", "b"]);
-        let mut candidates = Candidates::default();
+        let addresses = three_addresses();
+        let unreachable = unreachable_set(&["a", "b"]);
+        let mut candidates = LeaderCandidates::default();
         let tried_addresses: Vec<String> = (0..8)
-            .map(|_| candidates.next(&addresses, &unreachable).unwrap().to_string())
+            .map(|_| candidates.next_route(&addresses, &unreachable).unwrap().to_string())
             .collect();
         assert_eq!(tried_addresses, ["c", "c", "c", "b", "c", "c", "c", "a"]);
     }
 
     #[test]
     fn an_unreachable_leader_is_relayed_by_the_coordinator_that_named_it() {
-        let addresses = list();
-        let none_unreachable = Unreached::new();
-        let mut candidates = Candidates::default();
-        let next_route =
-            |candidates: &mut Candidates| candidates.next(&addresses, &none_unreachable).unwrap();
+        let addresses = three_addresses();
+        let none_unreachable = UnreachableAddresses::new();
+        let mut candidates = LeaderCandidates::default();
+        let next_route = |candidates: &mut LeaderCandidates| {
+            candidates.next_route(&addresses, &none_unreachable).unwrap()
+        };
         let first_route = next_route(&mut candidates);
         assert!(
             !candidates.fall_back_to_relay(first_route),
@@ -350,22 +370,26 @@ mod tests {
         let second_route = next_route(&mut candidates);
         assert!(candidates.follow_hint("a".into(), second_route, &none_unreachable));
         let direct_route = next_route(&mut candidates);
-        assert_eq!(direct_route, Route::to("a".into()));
+        assert_eq!(direct_route, Route::direct("a".into()));
         assert!(candidates.fall_back_to_relay(direct_route));
         let route = next_route(&mut candidates);
-        assert_eq!(route, relayed("a", "b"));
+        assert_eq!(route, relayed_route("a", "b"));
         // A relayed stream that breaks is reopened until the leader is directly reachable.
         candidates.on_welcome(&route, &addresses, TRY_FIRST);
         assert_eq!(next_route(&mut candidates), route);
         candidates.on_welcome(&route, &addresses, TRY_FIRST);
         candidates.on_directly_reachable(route.clone());
         let direct_route = next_route(&mut candidates);
-        assert_eq!(direct_route, Route::to("a".into()));
+        assert_eq!(direct_route, Route::direct("a".into()));
         assert!(candidates.fall_back_to_relay(direct_route), "the relay remains as a fallback");
         assert_eq!(next_route(&mut candidates), route);
         assert!(!candidates.fall_back_to_relay(route), "there is no third route");
         // A leader that answers no lease renewals is relayed from the start.
-        assert!(candidates.follow_hint("a".into(), Route::to("c".into()), &unreached(&["a"])));
-        assert_eq!(next_route(&mut candidates), relayed("a", "c"));
+        assert!(candidates.follow_hint(
+            "a".into(),
+            Route::direct("c".into()),
+            &unreachable_set(&["a"])
+        ));
+        assert_eq!(next_route(&mut candidates), relayed_route("a", "c"));
     }
 }

@@ -24,49 +24,52 @@ use yard_proto::internal::{Detail, DetailTask};
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub(crate) enum DetailError {
     /// A value exceeds its limit.
-    #[error("{field}: {found} exceeds the limit of {limit}")]
-    Bound { field: &'static str, found: u64, limit: u64 },
+    #[error("{field}: {actual} exceeds the limit of {limit}")]
+    LimitExceeded { field: &'static str, actual: u64, limit: u64 },
     /// A required value is missing.
     #[error("{0} is missing")]
     Missing(&'static str),
     /// `node_rank` is not the index of a gang node that belongs to the assignment's group.
-    #[error("node_rank: {node_rank} of {nodes} nodes is not a position in group {group}")]
-    NodeRank { node_rank: u32, nodes: usize, group: u8 },
+    #[error("node_rank: {node_rank} of {node_count} nodes is not a position in group {group}")]
+    InvalidNodeRank { node_rank: u32, node_count: usize, group: u8 },
     /// The ranks of the gang are not consecutive.
-    #[error("gang[{at}].first_rank: expected {expected}, found {found}")]
-    FirstRank { at: usize, found: u32, expected: u32 },
+    #[error("gang[{node_index}].first_rank: expected {expected}, found {actual}")]
+    InvalidFirstRank { node_index: usize, actual: u32, expected: u32 },
     /// The node does not have a granted GPU.
     #[error("gpu_uuids: this node has no GPU {0:?}")]
-    Gpu(String),
+    UnknownGpu(String),
     /// A field cannot be converted.
     #[error("{0}")]
     Convert(#[from] ConvertError),
     /// The launch spec cannot be decoded.
     #[error("{0}")]
-    Launch(#[from] PayloadError),
+    InvalidLaunchSpec(#[from] PayloadError),
     /// The list of nodes cannot be decoded.
     #[error("packed_gang: {0}")]
-    Gang(#[from] prost::DecodeError),
+    InvalidGang(#[from] prost::DecodeError),
 }
 
 type Result<T> = std::result::Result<T, DetailError>;
 
 /// The id of the assignment that the details describe.
-pub(crate) fn id(detail: &Detail) -> Result<AssignmentId> {
-    Ok(AssignmentId { allocation: AllocationId(detail.allocation_id), group: group(detail.group)? })
+pub(crate) fn assignment_id(detail: &Detail) -> Result<AssignmentId> {
+    Ok(AssignmentId {
+        allocation: AllocationId(detail.allocation_id),
+        group: parse_group(detail.group)?,
+    })
 }
 
 /// Validates and converts the details. GPUs get their index from the node's inventory.
-pub(crate) fn assignment(detail: Detail, inventory: &Inventory) -> Result<Assignment> {
-    let group = group(detail.group)?;
+pub(crate) fn to_assignment(detail: Detail, inventory: &Inventory) -> Result<Assignment> {
+    let group = parse_group(detail.group)?;
     check_limit("spec", detail.spec.len(), SPEC_BYTES_MAX)?;
     check_limit("task_count", detail.task_count as usize, ARRAY_TASKS_MAX as usize)?;
     check_limit("tasks", detail.tasks.len(), CHAIN_TASKS_MAX as usize)?;
-    let nodes = gang(&detail)?;
+    let nodes = parse_gang_nodes(&detail)?;
     let this_node = nodes.get(detail.node_rank as usize);
-    if this_node.is_none_or(|node| node.group != group) {
+    if this_node.is_none_or(|node| node.group_index != group) {
         let node_rank = detail.node_rank;
-        return Err(DetailError::NodeRank { node_rank, nodes: nodes.len(), group });
+        return Err(DetailError::InvalidNodeRank { node_rank, node_count: nodes.len(), group });
     }
     let payload = Some(&detail.launch).filter(|payload| !payload.is_empty());
     let launch = payload.map(|payload| LaunchSpec::from_payload(payload)).transpose()?;
@@ -74,11 +77,11 @@ pub(crate) fn assignment(detail: Detail, inventory: &Inventory) -> Result<Assign
     Ok(Assignment {
         job: JobId(detail.job_id),
         amounts: amounts.into(),
-        last_cause: last_cause(&detail.tasks)?,
-        display_indexes: shown(&detail.tasks)?,
-        params: params(detail.tasks)?,
-        gpus: gpus(detail.gpu_uuids, inventory)?,
-        group,
+        last_exit_cause: common_last_cause(&detail.tasks)?,
+        display_indexes: display_index_runs(&detail.tasks)?,
+        params: parse_task_params(detail.tasks)?,
+        gpus: resolve_gpus(detail.gpu_uuids, inventory)?,
+        group_index: group,
         node_rank: detail.node_rank,
         nodes,
         task_count: detail.task_count,
@@ -87,50 +90,56 @@ pub(crate) fn assignment(detail: Detail, inventory: &Inventory) -> Result<Assign
             .egress
             .map(|egress| (Policy { allow: egress.allow, deny: egress.deny }, egress.gang)),
         gpu_parts: u16::try_from(detail.gpu_parts_each).unwrap_or(GPU_PARTS).min(GPU_PARTS),
-        job_name: name("job_name", detail.job_name)?,
-        workspace: name("workspace", detail.workspace)?,
-        experiment: Some(name("experiment", detail.experiment)?).filter(|name| !name.is_empty()),
-        owner: label("owner", detail.owner)?,
-        login: Some(label("unix_login", detail.unix_login)?).filter(|login| !login.is_empty()),
-        group_name: name("group_name", detail.group_name)?,
-        spec: detail.spec,
+        job_name: validate_name("job_name", detail.job_name)?,
+        workspace: validate_name("workspace", detail.workspace)?,
+        experiment: Some(validate_name("experiment", detail.experiment)?)
+            .filter(|name| !name.is_empty()),
+        owner: validate_label("owner", detail.owner)?,
+        login: Some(validate_label("unix_login", detail.unix_login)?)
+            .filter(|login| !login.is_empty()),
+        group_name: validate_name("group_name", detail.group_name)?,
+        job_file_json: detail.spec,
         launch,
-        inherited: Vec::new(),
+        legacy_inherited_variables: Vec::new(),
         // The details do not set these directories.
-        code_dir: None,
+        legacy_code_dir: None,
         submit_dir: None,
         // The caller sets the feature level that the leader sent on the control stream.
-        level: FeatureLevel(0),
+        feature_level: FeatureLevel(0),
     })
 }
 
 fn check_limit(field: &'static str, actual: usize, limit: usize) -> Result<()> {
     if actual > limit {
-        return Err(DetailError::Bound { field, found: actual as u64, limit: limit as u64 });
+        return Err(DetailError::LimitExceeded {
+            field,
+            actual: actual as u64,
+            limit: limit as u64,
+        });
     }
     Ok(())
 }
 
-fn name(field: &'static str, text: String) -> Result<String> {
+fn validate_name(field: &'static str, text: String) -> Result<String> {
     check_limit(field, text.len(), NAME_BYTES_MAX)?;
     Ok(text)
 }
 
-fn label(field: &'static str, text: String) -> Result<String> {
+fn validate_label(field: &'static str, text: String) -> Result<String> {
     check_limit(field, text.len(), LABEL_BYTES_MAX)?;
     Ok(text)
 }
 
-fn group(group: u32) -> Result<u8> {
+fn parse_group(group: u32) -> Result<u8> {
     let limit = u64::from(u8::MAX);
-    u8::try_from(group).map_err(|_| DetailError::Bound {
+    u8::try_from(group).map_err(|_| DetailError::LimitExceeded {
         field: "group",
-        found: group.into(),
+        actual: group.into(),
         limit,
     })
 }
 
-fn gang(detail: &Detail) -> Result<Vec<GangNode>> {
+fn parse_gang_nodes(detail: &Detail) -> Result<Vec<GangNode>> {
     // The nodes arrive either as a separately encoded message, or as a plain list.
     let packed: wire::PackedGang = prost::Message::decode(&*detail.packed_gang)?;
     let wire_nodes = if packed.nodes.is_empty() { &detail.gang } else { &packed.nodes };
@@ -141,34 +150,34 @@ fn gang(detail: &Detail) -> Result<Vec<GangNode>> {
         let wire::GangNode { ranks, first_rank, .. } = *node;
         check_limit("gang.ranks", ranks as usize, RANKS_PER_NODE_MAX as usize)?;
         if first_rank != next_rank {
-            return Err(DetailError::FirstRank {
-                at: node_index,
-                found: first_rank,
+            return Err(DetailError::InvalidFirstRank {
+                node_index,
+                actual: first_rank,
                 expected: next_rank,
             });
         }
         // Cannot overflow: at most 10,000 nodes of 1,024 ranks.
         next_rank += ranks;
         nodes.push(GangNode {
-            group: group(node.group)?,
-            name: label("gang.name", node.name.clone())?,
-            address: label("gang.address", node.address.clone())?,
-            ranks,
-            node: Some(NodeId(node.node_id)),
-            port: u16::try_from(node.peer_port).unwrap_or(0),
-            agent_address: label("gang.agent_address", node.agent_address.clone())?,
+            group_index: parse_group(node.group)?,
+            name: validate_label("gang.name", node.name.clone())?,
+            address: validate_label("gang.address", node.address.clone())?,
+            rank_count: ranks,
+            node_id: Some(NodeId(node.node_id)),
+            agent_port: u16::try_from(node.peer_port).unwrap_or(0),
+            agent_address: validate_label("gang.agent_address", node.agent_address.clone())?,
         });
     }
     Ok(nodes)
 }
 
-fn gpus(uuids: Vec<String>, inventory: &Inventory) -> Result<Vec<GrantedGpu>> {
+fn resolve_gpus(uuids: Vec<String>, inventory: &Inventory) -> Result<Vec<GrantedGpu>> {
     check_limit("gpu_uuids", uuids.len(), NODE_DEVICES_MAX)?;
     let mut granted = Vec::with_capacity(uuids.len());
     for uuid in uuids {
         let position = inventory.devices.iter().position(|device| device.uuid == uuid);
         let Some(index) = position.and_then(|position| u32::try_from(position).ok()) else {
-            return Err(DetailError::Gpu(uuid.chars().take(LABEL_BYTES_MAX).collect()));
+            return Err(DetailError::UnknownGpu(uuid.chars().take(LABEL_BYTES_MAX).collect()));
         };
         granted.push(GrantedGpu { uuid, index });
     }
@@ -178,7 +187,7 @@ fn gpus(uuids: Vec<String>, inventory: &Inventory) -> Result<Vec<GrantedGpu>> {
 
 /// The exit cause of the tasks' previous attempts, if it is the same for all: ranks receive only
 /// one cause.
-fn last_cause(tasks: &[DetailTask]) -> Result<Option<ExitCause>> {
+fn common_last_cause(tasks: &[DetailTask]) -> Result<Option<ExitCause>> {
     let parse_cause =
         |task: &DetailTask| task.last_cause.as_ref().map(ExitCause::try_from).transpose();
     let mut causes = Vec::new();
@@ -191,30 +200,31 @@ fn last_cause(tasks: &[DetailTask]) -> Result<Option<ExitCause>> {
 
 /// The task ranges whose user-visible index differs from their position in the array. The
 /// difference is constant within a range.
-fn shown(tasks: &[DetailTask]) -> Result<Vec<TaskIndexRun>> {
+fn display_index_runs(tasks: &[DetailTask]) -> Result<Vec<TaskIndexRun>> {
     let mut renumbered = Vec::new();
     for task in tasks {
-        let range = range(task)?;
+        let range = parse_task_range(task)?;
         if task.shown_first != range.first {
-            renumbered.push(TaskIndexRun { tasks: range, first: task.shown_first });
+            renumbered
+                .push(TaskIndexRun { positions: range, first_display_index: task.shown_first });
         }
     }
     Ok(renumbered)
 }
 
-fn range(task: &DetailTask) -> Result<TaskRange> {
+fn parse_task_range(task: &DetailTask) -> Result<TaskRange> {
     let range = yard_proto::convert::range(task.tasks.as_ref())?;
     range.ok_or(DetailError::Missing("tasks.tasks"))
 }
 
-fn params(tasks: Vec<DetailTask>) -> Result<Vec<TaskParams>> {
+fn parse_task_params(tasks: Vec<DetailTask>) -> Result<Vec<TaskParams>> {
     let mut task_params = Vec::new();
     for task in tasks {
         if task.parameters.is_empty() {
             continue;
         }
         check_limit("parameters", task.parameters.len(), SPEC_ENTRIES_MAX)?;
-        let range = range(&task)?;
+        let range = parse_task_range(&task)?;
         let pairs = task.parameters.into_iter().map(|param| (param.key, param.value)).collect();
         task_params.push(TaskParams { task: range.first, params: pairs });
     }
@@ -229,7 +239,7 @@ mod tests {
     use yard_common::{Amounts, Bytes};
     use yard_proto::v1;
 
-    fn inventory() -> Inventory {
+    fn sample_inventory() -> Inventory {
         let device = |uuid: &str| GpuDevice {
             uuid: uuid.into(),
             model: "t4".into(),
@@ -238,26 +248,26 @@ mod tests {
             healthy: true,
         };
         Inventory {
-            boot: BootId::from_u128(1),
+            boot_id: BootId::from_u128(1),
             amounts: Amounts::ZERO,
             devices: vec![device("g0"), device("g1"), device("g2")],
             labels: Vec::new(),
             address: "a".into(),
             version: "1".into(),
             conditions: Vec::new(),
-            checked: 0,
+            completed_health_check: 0,
             setup: None,
-            looked: None,
+            path_results: None,
             evacuation: None,
             capabilities: None,
         }
     }
 
-    fn node(group: u32, ranks: u32, first_rank: u32) -> wire::GangNode {
+    fn gang_node(group: u32, ranks: u32, first_rank: u32) -> wire::GangNode {
         wire::GangNode { group, ranks, first_rank, name: "n".into(), ..Default::default() }
     }
 
-    fn detail() -> Detail {
+    fn sample_detail() -> Detail {
         let task = |first, kind: v1::ExitKind| DetailTask {
             tasks: Some(v1::TaskRange { first, len: 1 }),
             last_cause: Some(v1::ExitCause { kind: kind.into(), ..Default::default() }),
@@ -271,7 +281,7 @@ mod tests {
             job_name: "j".into(),
             spec: "{}".into(),
             node_rank: 1,
-            gang: vec![node(0, 2, 0), node(1, 3, 2)],
+            gang: vec![gang_node(0, 2, 0), gang_node(1, 3, 2)],
             gpu_uuids: vec!["g2".into(), "g1".into()],
             amounts: Some(v1::ResourceAmounts::default()),
             task_count: 9,
@@ -283,40 +293,41 @@ mod tests {
 
     #[test]
     fn details_become_an_assignment() {
-        let detail = detail();
-        let inventory = inventory();
-        assert_eq!(id(&detail).unwrap().to_string(), "57/1");
-        let parsed = assignment(detail, &inventory).unwrap();
+        let detail = sample_detail();
+        let inventory = sample_inventory();
+        assert_eq!(assignment_id(&detail).unwrap().to_string(), "57/1");
+        let parsed = to_assignment(detail, &inventory).unwrap();
         assert_eq!((parsed.first_rank(), parsed.world_size()), (2, 5));
         let gpus: Vec<_> = parsed.gpus.iter().map(|gpu| (gpu.index, &*gpu.uuid)).collect();
         assert_eq!(gpus, [(1, "g1"), (2, "g2")]);
         assert_eq!((parsed.login, parsed.experiment), (None, None));
         assert_eq!(parsed.time_limit_ms, Some(7_000));
-        assert_eq!(parsed.last_cause, Some(ExitCause::NodeLost));
+        assert_eq!(parsed.last_exit_cause, Some(ExitCause::NodeLost));
         let params: Vec<_> = parsed.params.iter().map(|param| param.task).collect();
         assert_eq!(params, [3, 5]);
     }
 
     #[test]
     fn a_packed_gang_equals_a_plain_one() {
-        let bytes = prost::Message::encode_to_vec(&wire::PackedGang { nodes: detail().gang });
-        let mut packed = Detail { gang: Vec::new(), packed_gang: bytes.into(), ..detail() };
-        assert_eq!(gang(&packed).unwrap(), gang(&detail()).unwrap());
+        let bytes =
+            prost::Message::encode_to_vec(&wire::PackedGang { nodes: sample_detail().gang });
+        let mut packed = Detail { gang: Vec::new(), packed_gang: bytes.into(), ..sample_detail() };
+        assert_eq!(parse_gang_nodes(&packed).unwrap(), parse_gang_nodes(&sample_detail()).unwrap());
         packed.packed_gang.truncate(3);
-        assert!(matches!(gang(&packed), Err(DetailError::Gang(_))));
+        assert!(matches!(parse_gang_nodes(&packed), Err(DetailError::InvalidGang(_))));
     }
 
     #[test]
     fn tasks_of_an_array_with_gaps_keep_their_index() {
         // `array: 0-3,8-9,12` from position 3 on.
-        let mut detail = detail();
+        let mut detail = sample_detail();
         let task = |first, len, first_display_index| DetailTask {
             tasks: Some(v1::TaskRange { first, len }),
             shown_first: first_display_index,
             ..Default::default()
         };
         detail.tasks = vec![task(3, 1, 3), task(4, 2, 8), task(6, 1, 12)];
-        let parsed = assignment(detail, &inventory()).unwrap();
+        let parsed = to_assignment(detail, &sample_inventory()).unwrap();
         let display_indexes: Vec<u32> = (3..7).map(|task| parsed.display_index(task)).collect();
         assert_eq!(display_indexes, [3, 8, 9, 12]);
         assert_eq!(
@@ -328,9 +339,9 @@ mod tests {
 
     #[test]
     fn differing_causes_yield_no_last_cause() {
-        let mut detail = detail();
+        let mut detail = sample_detail();
         detail.tasks[1].last_cause = None;
-        assert_eq!(assignment(detail, &inventory()).unwrap().last_cause, None);
+        assert_eq!(to_assignment(detail, &sample_inventory()).unwrap().last_exit_cause, None);
     }
 
     #[test]
@@ -351,9 +362,9 @@ mod tests {
             (|detail| detail.job_name = "x".repeat(NAME_BYTES_MAX + 1), "job_name: "),
         ];
         for (corrupt, expected_prefix) in cases {
-            let mut detail = detail();
+            let mut detail = sample_detail();
             corrupt(&mut detail);
-            let error = assignment(detail, &inventory()).unwrap_err().to_string();
+            let error = to_assignment(detail, &sample_inventory()).unwrap_err().to_string();
             assert!(error.starts_with(expected_prefix), "{error} is not {expected_prefix}");
         }
     }

@@ -22,7 +22,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Checks free space until `stop` is cancelled.
-pub(crate) async fn watch(shared: Arc<Shared>, stop: CancellationToken) {
+pub(crate) async fn run(shared: Arc<Shared>, stop: CancellationToken) {
     let mut ticks = interval(POLL_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut last_cleanup = None;
@@ -35,17 +35,17 @@ pub(crate) async fn watch(shared: Arc<Shared>, stop: CancellationToken) {
         let agent_dir = shared.node_files.directory().to_path_buf();
         let mut cleanup = last_cleanup.take();
         let check_disk = move || {
-            let shortage_message = check_space(&paths, &mut cleanup);
+            let shortage_message = reclaim_space(&paths, &mut cleanup);
             // Reserve space even on a nearly full disk, where it is needed most. A failure is
             // retried at the next check.
-            let _ = reserved_space::keep(&agent_dir);
+            let _ = reserved_space::refill_spares(&agent_dir);
             (shortage_message, cleanup)
         };
         match tokio::task::spawn_blocking(check_disk).await {
             Ok((shortage_message, cleanup)) => {
                 last_cleanup = cleanup;
-                health::set_finding(
-                    &shared.findings,
+                health::set_health_problem(
+                    &shared.health_problems,
                     ConditionKind::DiskPressure,
                     shortage_message,
                 );
@@ -64,7 +64,7 @@ struct Cleanup {
 
 /// Removes old logs if space is short. Describes the shortage that remains; `None` if there is
 /// enough space.
-fn check_space(paths: &Paths, last_cleanup: &mut Option<Cleanup>) -> Option<String> {
+fn reclaim_space(paths: &Paths, last_cleanup: &mut Option<Cleanup>) -> Option<String> {
     let root = paths.root();
     shortage(root)?;
     if last_cleanup.as_ref().is_none_or(|cleanup| cleanup.finished_at.elapsed() >= CLEANUP_INTERVAL)
@@ -81,7 +81,7 @@ fn check_space(paths: &Paths, last_cleanup: &mut Option<Cleanup>) -> Option<Stri
         }
         *last_cleanup = Some(Cleanup {
             finished_at: Instant::now(),
-            advice: advice(&retention.jobs_with_outputs()),
+            advice: cleanup_advice(&retention.jobs_with_outputs()),
         });
     }
     let shortage = shortage(root)?;
@@ -94,7 +94,7 @@ fn check_space(paths: &Paths, last_cleanup: &mut Option<Cleanup>) -> Option<Stri
 
 /// Advises users how to free the space that outputs take. `jobs` has the output bytes of each job,
 /// largest first.
-fn advice(jobs: &[(JobId, u64)]) -> String {
+fn cleanup_advice(jobs: &[(JobId, u64)]) -> String {
     if jobs.is_empty() {
         return String::new();
     }
@@ -123,17 +123,17 @@ mod tests {
     use yard_core::command::Setup;
 
     /// A tmpfs with 32 MiB and 1,000 inodes, which is unmounted on drop.
-    struct Disk<'a>(&'a Path);
+    struct SmallDisk<'a>(&'a Path);
 
-    impl<'a> Disk<'a> {
-        fn mount(mount_point: &'a Path) -> Disk<'a> {
+    impl<'a> SmallDisk<'a> {
+        fn mount(mount_point: &'a Path) -> SmallDisk<'a> {
             let options = Some("size=32m,nr_inodes=1000");
             mount(Some("tmpfs"), mount_point, Some("tmpfs"), MsFlags::empty(), options).unwrap();
-            Disk(mount_point)
+            SmallDisk(mount_point)
         }
     }
 
-    impl Drop for Disk<'_> {
+    impl Drop for SmallDisk<'_> {
         fn drop(&mut self) {
             let _ = umount2(self.0, MntFlags::MNT_DETACH);
         }
@@ -143,35 +143,35 @@ mod tests {
     fn old_logs_are_removed_before_a_shortage_is_reported_as_root() {
         assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
         let temp = tempfile::tempdir().unwrap();
-        let _disk = Disk::mount(temp.path());
+        let _disk = SmallDisk::mount(temp.path());
         let paths = Paths::new(temp.path());
         let write_mib = |name: &str, mib: usize| {
             std::fs::write(temp.path().join(name), vec![1; mib << 20]).unwrap();
         };
-        assert_eq!(check_space(&paths, &mut None), None);
+        assert_eq!(reclaim_space(&paths, &mut None), None);
         let log_dir = paths.attempt_logs(JobId(8), 0, AttemptNumber(1));
         std::fs::create_dir_all(&log_dir).unwrap();
         std::fs::write(log_dir.join("0.out"), vec![b'x'; 8 << 20]).unwrap();
         write_mib("others", 23);
         assert_eq!(shortage(temp.path()), Some(Shortage::Bytes));
-        assert_eq!(check_space(&paths, &mut None), None, "the cleanup frees enough space");
+        assert_eq!(reclaim_space(&paths, &mut None), None, "the cleanup frees enough space");
         assert!(!log_dir.exists());
         write_mib("more", 8);
-        let message = check_space(&paths, &mut None).unwrap();
+        let message = reclaim_space(&paths, &mut None).unwrap();
         assert!(message.starts_with("less than 5 % of the bytes of "), "{message}");
     }
 
     #[test]
-    fn a_full_disk_keeps_outputs_and_says_how_to_free_space_as_root() {
+    fn a_full_disk_keeps_outputs_and_reports_how_to_free_space_as_root() {
         assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
         let temp = tempfile::tempdir().unwrap();
-        let _disk = Disk::mount(temp.path());
+        let _disk = SmallDisk::mount(temp.path());
         let paths = Paths::new(temp.path());
         let model = paths.outputs(JobId(8), 0, AttemptNumber(1)).join("model/w");
         std::fs::create_dir_all(model.parent().unwrap()).unwrap();
         std::fs::write(&model, vec![b'x'; 8 << 20]).unwrap();
         std::fs::write(temp.path().join("dataset"), vec![1; 23 << 20]).unwrap();
-        let message = check_space(&paths, &mut None).unwrap();
+        let message = reclaim_space(&paths, &mut None).unwrap();
         assert!(message.ends_with("take 8 MiB: download the largest, then yard rm 8"), "{message}");
         assert!(model.exists());
     }
@@ -180,7 +180,7 @@ mod tests {
     fn an_inode_shortage_removes_the_oldest_logs_as_root() {
         assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
         let temp = tempfile::tempdir().unwrap();
-        let _disk = Disk::mount(temp.path());
+        let _disk = SmallDisk::mount(temp.path());
         let paths = Paths::new(temp.path());
         let mut oldest_log_dir = None;
         for job in 0.. {
@@ -193,22 +193,22 @@ mod tests {
             }
         }
         assert_eq!(shortage(temp.path()), Some(Shortage::Inodes));
-        assert_eq!(check_space(&paths, &mut None), None, "the cleanup frees enough inodes");
+        assert_eq!(reclaim_space(&paths, &mut None), None, "the cleanup frees enough inodes");
         let oldest_log_dir = oldest_log_dir.unwrap();
         assert!(!oldest_log_dir.parent().unwrap().exists(), "an empty job directory is removed");
-        let remaining_jobs = std::fs::read_dir(paths.logs()).unwrap().count();
+        let remaining_jobs = std::fs::read_dir(paths.logs_root()).unwrap().count();
         assert!(remaining_jobs > 200, "too many logs were removed: {remaining_jobs} remain");
     }
 
     #[test]
-    fn a_full_disk_saves_the_largest_setup_after_many_small_writes_as_root() {
+    fn reserved_space_holds_the_largest_setup_file_on_a_full_disk_as_root() {
         assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
         let temp = tempfile::tempdir().unwrap();
-        let _disk = Disk::mount(temp.path());
+        let _disk = SmallDisk::mount(temp.path());
         let node_files = NodeFiles::create(&temp.path().join("agent")).unwrap();
         node_files.save_requested_check(0).unwrap();
         SetupFile::default().save(&node_files).unwrap();
-        reserved_space::keep(node_files.directory()).unwrap();
+        reserved_space::refill_spares(node_files.directory()).unwrap();
         let mut filler = File::create(temp.path().join("filler")).unwrap();
         while filler.write_all(&[0; 4_096]).is_ok() {}
         for check_number in 1..20 {
@@ -220,9 +220,9 @@ mod tests {
             (0..SETUP_VARIABLES_MAX).map(|index| (variable_name(index), value.clone())).collect();
         let command = "x".repeat(SETUP_BYTES_MAX);
         let mut setup_file = SetupFile::default();
-        setup_file.desired.setup = Some(Setup { command, variables, timeout_ms: 1 });
+        setup_file.desired.setup = Some(Setup { script: command, variables, timeout_ms: 1 });
         for run_count in 1..20 {
-            setup_file.runs = run_count;
+            setup_file.last_run_number = run_count;
             setup_file.save(&node_files).unwrap();
             assert_eq!(SetupFile::load(&node_files).unwrap(), setup_file);
             node_files.save_requested_check(run_count).unwrap();

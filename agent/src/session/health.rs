@@ -4,18 +4,18 @@
 //! **Invariants:** the published inventory changes only when its content does. No GPU probe or
 //! health check delays the handling of the next Xid error.
 
-use super::Delays;
-use super::inventory_report::{merge_devices, scan};
-use super::node_facts::{self, MachineInfo};
-use crate::driver::{self, Check, DriverError, PreflightFailure, PreflightRequest};
-use crate::fatal::Fatal;
+use super::AssignmentDelays;
+use super::inventory_report::{merge_devices, scan_node};
+use super::node_details::{self, HostInfo};
+use crate::driver::{self, DriverError, HealthCheckRequest, PreflightRequest, StartFailure};
+use crate::fatal::FatalError;
 use crate::file_server;
-use crate::health::command::Command;
+use crate::health::command::CustomCheck;
 use crate::health::preflight;
-use crate::health::probe::{Probe, ProbeResult};
-use crate::health::xids::{Xid, Xids};
+use crate::health::probe::{GpuProbe, ProbeResult};
+use crate::health::xids::{Xid, XidStream};
 use crate::inventory::{self, GpuDetection};
-use crate::limits::CHECK_MS;
+use crate::limits::HEALTH_CHECK_TIMEOUT_MS;
 use crate::pool_images;
 use crate::setup::SetupStatus;
 use crate::volume_health::{self, VolumeStatus};
@@ -34,81 +34,81 @@ use yard_common::gpu::GpuDevice;
 use yard_common::id::BootId;
 use yard_core::agent::AssignmentId;
 use yard_core::command::{Condition, Inventory, PathResult, SetupStage};
-use yard_health::{ConditionTracker, Reading, Seen, waits_for_reset};
+use yard_health::{ConditionTracker, GpuReading, HealthObservation, needs_reset};
 use yard_proto::v1;
 use yard_runtime::shutdown::CancellationToken;
 
 /// How often the inventory other than GPUs is rescanned, and a failed custom check is retried.
 const RESCAN_INTERVAL: Duration = Duration::from_secs(60);
 /// The timeout of a requested run of the custom health check, including the wait for another run.
-const REQUESTED_CHECK_TIMEOUT: Duration = Duration::from_millis(2 * CHECK_MS);
+const REQUESTED_CHECK_TIMEOUT: Duration = Duration::from_millis(2 * HEALTH_CHECK_TIMEOUT_MS);
 
 /// The health problems that parts of the agent have found: at most one of each kind, with its
 /// reason.
-pub(crate) type Findings = BTreeMap<ConditionKind, String>;
+pub(crate) type HealthProblems = BTreeMap<ConditionKind, String>;
 
 /// The Tokio task that monitors the node's health.
 #[derive(Debug)]
 pub(crate) struct HealthMonitor {
-    pub(crate) options: inventory::Options,
+    pub(crate) inventory_options: inventory::Options,
     pub(crate) cgroups: CgroupSupport,
     pub(crate) node_files: NodeFiles,
-    pub(crate) driver: Arc<driver::Handle>,
-    pub(crate) probe: Probe,
-    pub(crate) xids: Xids,
-    pub(crate) tracker: ConditionTracker,
+    pub(crate) driver: Arc<driver::DriverHandle>,
+    pub(crate) probe: GpuProbe,
+    pub(crate) xid_events: XidStream,
+    pub(crate) condition_tracker: ConditionTracker,
     /// The driver's requests for checks before a job and after a failure.
-    pub(crate) check_requests: mpsc::Receiver<Check>,
+    pub(crate) check_requests: mpsc::Receiver<HealthCheckRequest>,
     /// Whether GPUs are probed before each job.
-    pub(crate) probes_before_jobs: bool,
+    pub(crate) should_probe_before_jobs: bool,
     /// The custom health check that the operator has configured.
-    pub(crate) command: Arc<Command>,
+    pub(crate) custom_check: Arc<CustomCheck>,
     /// The problems found by the custom health check and by other parts of the agent.
-    pub(crate) findings: watch::Sender<Findings>,
+    pub(crate) health_problems: watch::Sender<HealthProblems>,
     /// The stuck processes and slow prepare steps of assignments.
-    pub(crate) delays: watch::Receiver<Delays>,
+    pub(crate) delays: watch::Receiver<AssignmentDelays>,
     /// Log exports that are stalled or failing.
-    pub(crate) late_exports: watch::Receiver<Vec<v1::LateOutput>>,
+    pub(crate) export_problems: watch::Receiver<Vec<v1::LateOutput>>,
     /// The current status of the pool's setup.
-    pub(crate) setup: watch::Receiver<SetupStatus>,
+    pub(crate) setup_status: watch::Receiver<SetupStatus>,
     /// The published status of the setup. A success is published only after a new scan of the node:
     /// the script may have installed drivers and tools, and the cluster uses a ready node's
     /// inventory to describe all machines of its shape.
-    pub(crate) setup_reported: SetupStatus,
+    pub(crate) published_setup_status: SetupStatus,
     /// The results of the path checks.
     pub(crate) path_results: watch::Receiver<Vec<PathResult>>,
     /// The volumes of jobs, and whether they respond.
     pub(crate) volumes: watch::Receiver<Vec<VolumeStatus>>,
     /// The directories that this node exports to other nodes.
-    pub(crate) served: watch::Receiver<Vec<v1::ServedDirectory>>,
+    pub(crate) served_directories: watch::Receiver<Vec<v1::ServedDirectory>>,
     /// The check results for the images of the node's pool.
     pub(crate) pool_images: watch::Receiver<Vec<v1::PoolImageCheck>>,
     /// The number of the last self-check that the leader requested.
-    pub(crate) requested_check: watch::Receiver<u32>,
+    pub(crate) requested_check_number: watch::Receiver<u32>,
     /// The inventory without GPUs, as of the last scan.
-    pub(crate) base: Inventory,
+    pub(crate) base_inventory: Inventory,
     pub(crate) inventory: watch::Sender<Inventory>,
     /// Information about the node that is only displayed.
-    pub(crate) machine: MachineInfo,
+    pub(crate) host_info: HostInfo,
     /// Publishes the details of the node that are shown to users.
-    pub(crate) facts: watch::Sender<v1::NodeFacts>,
-    pub(crate) checks: JoinSet<CheckResult>,
+    pub(crate) node_details: watch::Sender<v1::NodeFacts>,
+    pub(crate) running_checks: JoinSet<CheckResult>,
 }
 
 /// The result of a background check.
 #[derive(Debug)]
 pub(crate) enum CheckResult {
     /// The preflight check of an assignment.
-    Before(AssignmentId, Result<(), PreflightFailure>),
+    Preflight(AssignmentId, Result<(), StartFailure>),
     /// The check after a task failure.
-    After(AssignmentId, Result<(), String>),
+    AfterFailure(AssignmentId, Result<(), String>),
     /// A retry of the custom health check.
     Retry(Result<(), String>),
     /// A self-check that the leader requested: its number, the GPU probe, and the outcome of the
     /// custom health check.
     Requested(u32, Arc<ProbeResult>, Result<(), String>),
     /// The GPUs were probed after the setup succeeded with this status.
-    Setup(SetupStatus),
+    ProbedAfterSetup(SetupStatus),
 }
 
 impl HealthMonitor {
@@ -116,26 +116,26 @@ impl HealthMonitor {
     ///
     /// # Errors
     /// If the driver has exited.
-    pub(crate) async fn run(mut self, stop: CancellationToken) -> Result<(), Fatal> {
+    pub(crate) async fn run(mut self, stop: CancellationToken) -> Result<(), FatalError> {
         let mut rescans = interval(RESCAN_INTERVAL);
         rescans.set_missed_tick_behavior(MissedTickBehavior::Delay);
         rescans.tick().await;
-        let mut health_problems = self.findings.subscribe();
-        let mut cleanup_failure = self.driver.cleanup_failure();
+        let mut health_problems = self.health_problems.subscribe();
+        let mut cleanup_failure = self.driver.watch_cleanup_failure();
         self.start_requested_check();
         loop {
             let result = tokio::select! {
                 () = stop.cancelled() => return Ok(()),
-                xid = self.xids.next() => self.on_xid(&xid).await,
+                xid = self.xid_events.next() => self.on_xid(&xid).await,
                 Some(check) = self.check_requests.recv() => {
                     match check {
-                        Check::Preflight(request) => self.check_before(request),
-                        Check::AfterFailure(id) => self.check_after(id),
+                        HealthCheckRequest::Preflight(request) => self.start_preflight_check(request),
+                        HealthCheckRequest::AfterFailure(id) => self.start_check_after_failure(id),
                     }
                     continue;
                 }
-                Some(result) = self.checks.join_next(),
-                    if !self.checks.is_empty() =>
+                Some(result) = self.running_checks.join_next(),
+                    if !self.running_checks.is_empty() =>
                 {
                     match result {
                         Ok(result) => self.on_check_result(result).await,
@@ -145,7 +145,7 @@ impl HealthMonitor {
                         },
                     }
                 }
-                changed = self.requested_check.changed() => {
+                changed = self.requested_check_number.changed() => {
                     if changed.is_err() {
                         return Ok(());
                     }
@@ -158,7 +158,7 @@ impl HealthMonitor {
                     Ok(()) => Ok(()),
                     Err(_) => return Ok(()),
                 },
-                changed = self.late_exports.changed() => match changed {
+                changed = self.export_problems.changed() => match changed {
                     Ok(()) => Ok(()),
                     Err(_) => return Ok(()),
                 },
@@ -167,11 +167,11 @@ impl HealthMonitor {
                     Err(_) => return Ok(()),
                 },
                 Ok(()) = self.volumes.changed() => Ok(()),
-                Ok(()) = self.served.changed() => Ok(()),
+                Ok(()) = self.served_directories.changed() => Ok(()),
                 Ok(()) = self.pool_images.changed() => Ok(()),
-                changed = self.setup.changed() => match changed {
+                changed = self.setup_status.changed() => match changed {
                     Ok(()) => {
-                        self.on_setup();
+                        self.on_setup_changed();
                         Ok(())
                     }
                     Err(_) => return Ok(()),
@@ -182,57 +182,58 @@ impl HealthMonitor {
                     Ok(())
                 }
             };
-            result.map_err(|_| Fatal::Driver)?;
+            result.map_err(|_| FatalError::DriverStopped)?;
             self.publish();
         }
     }
 
     /// Rescans the inventory other than GPUs, and retries the custom health check if it failed.
     async fn rescan(&mut self) {
-        let gpu_numa_nodes = self.probe.current().scan.numa_nodes();
-        match scan(&self.options, &self.cgroups, Vec::new(), gpu_numa_nodes).await {
+        let gpu_numa_nodes = self.probe.latest_result().scan.numa_nodes();
+        match scan_node(&self.inventory_options, &self.cgroups, Vec::new(), gpu_numa_nodes).await {
             Ok(scanned) => {
-                let last_check_number = self.base.checked;
-                let previous_disk_bytes = self.base.amounts.disk_bytes;
-                self.base = Inventory { checked: last_check_number, ..scanned.inventory };
-                let scanned_disk_bytes = &mut self.base.amounts.disk_bytes;
+                let last_check_number = self.base_inventory.completed_health_check;
+                let previous_disk_bytes = self.base_inventory.amounts.disk_bytes;
+                self.base_inventory =
+                    Inventory { completed_health_check: last_check_number, ..scanned.inventory };
+                let scanned_disk_bytes = &mut self.base_inventory.amounts.disk_bytes;
                 *scanned_disk_bytes =
-                    inventory::steady_size(previous_disk_bytes, *scanned_disk_bytes);
-                self.machine.hardware = scanned.hardware;
-                self.machine.memory_reserved = scanned.memory_reserved;
+                    inventory::disk_size_to_report(previous_disk_bytes, *scanned_disk_bytes);
+                self.host_info.hardware = scanned.hardware;
+                self.host_info.memory_reserved_bytes = scanned.memory_reserved_bytes;
             }
             Err(error) => tracing::warn!(%error, "cannot refresh the node's inventory"),
         }
-        if self.findings.borrow().contains_key(&ConditionKind::CheckFailed) {
-            let custom_check = self.command.clone();
-            self.checks.spawn(async move { CheckResult::Retry(custom_check.run().await) });
+        if self.health_problems.borrow().contains_key(&ConditionKind::CheckFailed) {
+            let custom_check = self.custom_check.clone();
+            self.running_checks.spawn(async move { CheckResult::Retry(custom_check.run().await) });
         }
     }
 
     /// Accepts a new status of the setup, or first probes the GPUs if it is a new success.
-    fn on_setup(&mut self) {
-        let status = self.setup.borrow_and_update().clone();
+    fn on_setup_changed(&mut self) {
+        let status = self.setup_status.borrow_and_update().clone();
         let is_done = status.report.is_some_and(|report| report.stage == SetupStage::Done);
-        if !is_done || status == self.setup_reported {
-            self.setup_reported = status;
+        if !is_done || status == self.published_setup_status {
+            self.published_setup_status = status;
             return;
         }
-        let mut probe_watcher = self.probe.watch();
-        self.checks.spawn(async move {
+        let mut probe_watcher = self.probe.client();
+        self.running_checks.spawn(async move {
             probe_watcher.fresh_round().await;
-            CheckResult::Setup(status)
+            CheckResult::ProbedAfterSetup(status)
         });
     }
 
     /// Starts the last self-check that the leader requested, unless it has completed.
     fn start_requested_check(&mut self) {
-        let check_number = *self.requested_check.borrow_and_update();
-        if check_number <= self.inventory.borrow().checked {
+        let check_number = *self.requested_check_number.borrow_and_update();
+        if check_number <= self.inventory.borrow().completed_health_check {
             return;
         }
-        let mut probe_watcher = self.probe.watch();
-        let custom_check = self.command.clone();
-        self.checks.spawn(async move {
+        let mut probe_watcher = self.probe.client();
+        let custom_check = self.custom_check.clone();
+        self.running_checks.spawn(async move {
             let probe_result = probe_watcher.fresh_round().await;
             let timeout_error =
                 || Err("the custom health check timed out waiting for another run".to_string());
@@ -245,34 +246,39 @@ impl HealthMonitor {
         });
     }
 
-    fn check_before(&mut self, request: PreflightRequest) {
-        let should_probe_gpus = self.probes_before_jobs;
-        let mut probe_watcher = self.probe.watch();
-        let custom_check = self.command.clone();
+    fn start_preflight_check(&mut self, request: PreflightRequest) {
+        let should_probe_gpus = self.should_probe_before_jobs;
+        let mut probe_watcher = self.probe.client();
+        let custom_check = self.custom_check.clone();
         let fault = self.known_gpu_fault(&request);
-        self.checks.spawn(async move {
+        self.running_checks.spawn(async move {
             let outcome = match fault {
                 None => {
-                    preflight::check(should_probe_gpus, &custom_check, &mut probe_watcher, &request)
-                        .await
+                    preflight::run_checks(
+                        should_probe_gpus,
+                        &custom_check,
+                        &mut probe_watcher,
+                        &request,
+                    )
+                    .await
                 }
-                Some(reason) => Err(PreflightFailure { step: PrepareStep::GpuCheck, why: reason }),
+                Some(reason) => Err(StartFailure { step: PrepareStep::GpuCheck, reason }),
             };
-            CheckResult::Before(request.id, outcome)
+            CheckResult::Preflight(request.id, outcome)
         });
     }
 
     /// Starts a check of the node after a job's task has failed. The GPU probe's result is
     /// published like that of any other probe.
-    fn check_after(&mut self, id: AssignmentId) {
-        let should_probe_gpus = self.probes_before_jobs;
-        let mut probe_watcher = self.probe.watch();
-        let custom_check = self.command.clone();
-        self.checks.spawn(async move {
+    fn start_check_after_failure(&mut self, id: AssignmentId) {
+        let should_probe_gpus = self.should_probe_before_jobs;
+        let mut probe_watcher = self.probe.client();
+        let custom_check = self.custom_check.clone();
+        self.running_checks.spawn(async move {
             if should_probe_gpus {
                 probe_watcher.fresh_round().await;
             }
-            CheckResult::After(id, custom_check.run_uncached().await)
+            CheckResult::AfterFailure(id, custom_check.run_uncached().await)
         });
     }
 
@@ -284,35 +290,35 @@ impl HealthMonitor {
             .iter()
             .filter(|condition| condition.kind == ConditionKind::GpuFault);
         let mut fault_messages = faults.filter_map(|condition| {
-            let device = inventory.devices.get(usize::from(condition.device?))?;
+            let device = inventory.devices.get(usize::from(condition.device_index?))?;
             request
-                .gpus
+                .gpu_uuids
                 .contains(&device.uuid)
-                .then(|| format!("GPU {}: {}", device.uuid, condition.why))
+                .then(|| format!("GPU {}: {}", device.uuid, condition.reason))
         });
         fault_messages.next()
     }
 
     async fn on_check_result(&mut self, result: CheckResult) -> Result<(), DriverError> {
         match result {
-            CheckResult::Before(id, outcome) => {
+            CheckResult::Preflight(id, outcome) => {
                 if let Err(failure) = &outcome {
                     tracing::warn!(
                         assignment = %id,
-                        why = failure.why,
+                        why = failure.reason,
                         "preflight check failed; the job is not started"
                     );
                 }
                 match &outcome {
-                    Err(PreflightFailure { step: PrepareStep::NodeCheck, why: reason }) => {
+                    Err(StartFailure { step: PrepareStep::NodeCheck, reason }) => {
                         self.record_custom_check(Err(reason))
                     }
                     Ok(()) => self.record_custom_check(Ok(&())),
                     Err(_) => {}
                 }
-                self.driver.checked(id, outcome).await?;
+                self.driver.report_preflight_result(id, outcome).await?;
             }
-            CheckResult::After(id, outcome) => {
+            CheckResult::AfterFailure(id, outcome) => {
                 if let Err(reason) = &outcome {
                     tracing::warn!(
                         assignment = %id,
@@ -322,20 +328,24 @@ impl HealthMonitor {
                 }
                 self.record_custom_check(outcome.as_ref());
             }
-            CheckResult::Setup(status) => {
+            CheckResult::ProbedAfterSetup(status) => {
                 self.rescan().await;
-                if status == *self.setup.borrow() {
-                    self.setup_reported = status;
+                if status == *self.setup_status.borrow() {
+                    self.published_setup_status = status;
                 }
             }
             CheckResult::Retry(outcome) => self.record_custom_check(outcome.as_ref()),
             CheckResult::Requested(check_number, probe_result, outcome) => {
                 self.record_custom_check(outcome.as_ref());
                 let devices = self.inventory.borrow().devices.clone();
-                if self.tracker.check(&devices, &probe_result.scan.readings) {
+                if self
+                    .condition_tracker
+                    .clear_recovered_faults(&devices, &probe_result.scan.readings)
+                {
                     tracing::info!("previously failed GPUs are healthy again");
                 }
-                self.base.checked = self.base.checked.max(check_number);
+                self.base_inventory.completed_health_check =
+                    self.base_inventory.completed_health_check.max(check_number);
                 // Publish the check first: retrying the deletion of quarantined job files may raise
                 // a condition that blocks the node again.
                 self.publish();
@@ -347,28 +357,33 @@ impl HealthMonitor {
 
     /// Raises or clears the problem of the custom health check, if one is configured.
     fn record_custom_check(&self, outcome: Result<&(), &String>) {
-        if !self.command.is_configured() {
+        if !self.custom_check.is_configured() {
             return;
         }
-        set_finding(&self.findings, ConditionKind::CheckFailed, outcome.err().cloned());
+        set_health_problem(
+            &self.health_problems,
+            ConditionKind::CheckFailed,
+            outcome.err().cloned(),
+        );
     }
 
     /// Handles an Xid error from the GPU driver.
     async fn on_xid(&mut self, xid: &Xid) -> Result<(), DriverError> {
-        let probe_result = self.probe.current();
-        let mig_uuids = probe_result.scan.details.iter().filter(|detail| detail.parent == xid.gpu);
+        let probe_result = self.probe.latest_result();
+        let mig_uuids =
+            probe_result.scan.details.iter().filter(|detail| detail.parent_uuid == xid.gpu_uuid);
         let mig_uuids: Vec<&str> = mig_uuids.map(|detail| detail.uuid.as_str()).collect();
         let devices = self.inventory.borrow().devices.clone();
         let is_affected = |device: &GpuDevice| {
-            device.uuid == xid.gpu || mig_uuids.contains(&device.uuid.as_str())
+            device.uuid == xid.gpu_uuid || mig_uuids.contains(&device.uuid.as_str())
         };
         let affected_devices: Vec<(u16, &GpuDevice)> =
             (0..).zip(&devices).filter(|(_, device)| is_affected(device)).collect();
         let mut should_stop_jobs = false;
         let mut blamed_uuids = Vec::new();
         for (position, device) in affected_devices {
-            let verdict = self.tracker.xid(position, xid.number, boot_ms());
-            should_stop_jobs |= verdict.ends;
+            let verdict = self.condition_tracker.record_xid(position, xid.number, boot_ms());
+            should_stop_jobs |= verdict.is_fatal;
             if verdict.blames_gpu {
                 blamed_uuids.push(device.uuid.clone());
             }
@@ -380,38 +395,44 @@ impl HealthMonitor {
         if blamed_uuids.is_empty() {
             return Ok(());
         }
-        self.driver.gpu_fault(blamed_uuids, xid.number, should_stop_jobs).await
+        self.driver.report_gpu_fault(blamed_uuids, xid.number, should_stop_jobs).await
     }
 
     /// Publishes the node's details and inventory, if they have changed.
     fn publish(&mut self) {
-        let probe_result = self.probe.current();
+        let probe_result = self.probe.latest_result();
         let volumes = self.volumes.borrow().clone();
         self.publish_node_details(&probe_result, &volumes);
         self.publish_inventory(&probe_result, &volumes);
     }
 
     fn publish_node_details(&self, probe_result: &ProbeResult, volumes: &[VolumeStatus]) {
-        let Delays { stuck, preparing } = self.delays.borrow().clone();
-        let export_problems = self.late_exports.borrow().clone();
-        let cleanup_condition =
-            self.driver.cleanup_failure().borrow().as_ref().map(node_facts::litter);
-        let served_directories = self.served.borrow().clone();
+        let AssignmentDelays { stuck_processes: stuck, slow_prepare_steps: preparing } =
+            self.delays.borrow().clone();
+        let export_problems = self.export_problems.borrow().clone();
+        let cleanup_condition = self
+            .driver
+            .watch_cleanup_failure()
+            .borrow()
+            .as_ref()
+            .map(node_details::cleanup_failure_condition);
+        let served_directories = self.served_directories.borrow().clone();
         let conditions = cleanup_condition.into_iter().chain(volume_health::conditions(volumes));
         let pool_images = self.pool_images.borrow().clone();
-        let conditions = conditions.chain(pool_images::conditions(&pool_images));
-        let conditions = conditions.chain(file_server::conditions(&served_directories)).collect();
+        let conditions = conditions.chain(pool_images::health_conditions(&pool_images));
+        let conditions =
+            conditions.chain(file_server::health_conditions(&served_directories)).collect();
         let details = v1::NodeFacts {
             stuck,
             preparing,
             late: export_problems,
             conditions,
-            mounts: volumes.iter().map(|volume| volume.facts.clone()).collect(),
+            mounts: volumes.iter().map(|volume| volume.details.clone()).collect(),
             served: served_directories,
             pool_images,
-            ..node_facts::facts(&self.machine, probe_result)
+            ..node_details::build_node_details(&self.host_info, probe_result)
         };
-        self.facts.send_if_modified(|published| {
+        self.node_details.send_if_modified(|published| {
             // A new timestamp alone is not a change.
             let is_unchanged =
                 v1::NodeFacts { told_wall_ms: details.told_wall_ms, ..published.clone() }
@@ -423,21 +444,28 @@ impl HealthMonitor {
 
     fn publish_inventory(&mut self, probe_result: &ProbeResult, volumes: &[VolumeStatus]) {
         let previous = self.inventory.borrow().clone();
-        let mut health_problems = self.findings.borrow().clone();
-        add_setup_status(&mut self.base, &mut health_problems, &self.setup_reported);
-        self.base.looked =
+        let mut health_problems = self.health_problems.borrow().clone();
+        add_setup_status(
+            &mut self.base_inventory,
+            &mut health_problems,
+            &self.published_setup_status,
+        );
+        self.base_inventory.path_results =
             Some(self.path_results.borrow().clone()).filter(|results| !results.is_empty());
-        let capabilities =
-            volume_health::with_unavailable_volumes(self.base.capabilities.clone(), volumes);
-        let base_inventory = Inventory { capabilities, ..self.base.clone() };
+        let capabilities = volume_health::with_unavailable_volumes(
+            self.base_inventory.capabilities.clone(),
+            volumes,
+        );
+        let base_inventory = Inventory { capabilities, ..self.base_inventory.clone() };
         let current = evaluate_health(
-            &mut self.tracker,
+            &mut self.condition_tracker,
             &previous,
             base_inventory,
             probe_result,
             &health_problems,
         );
-        self.probe.set_nvml_released(may_be_reset(&current, &probe_result.scan.readings));
+        self.probe
+            .set_nvml_unloading(has_idle_gpu_awaiting_reset(&current, &probe_result.scan.readings));
         if current == previous {
             return;
         }
@@ -446,8 +474,8 @@ impl HealthMonitor {
         {
             tracing::info!(
                 kind = %cleared.kind,
-                device = cleared.device,
-                why = cleared.why,
+                device = cleared.device_index,
+                why = cleared.reason,
                 "health condition cleared"
             );
         }
@@ -456,8 +484,8 @@ impl HealthMonitor {
         {
             tracing::warn!(
                 kind = %raised.kind,
-                device = raised.device,
-                why = raised.why,
+                device = raised.device_index,
+                why = raised.reason,
                 "health condition raised"
             );
         }
@@ -470,16 +498,17 @@ impl HealthMonitor {
 }
 
 /// Whether a GPU awaits a reset and has no processes.
-fn may_be_reset(inventory: &Inventory, readings: &[Reading]) -> bool {
+fn has_idle_gpu_awaiting_reset(inventory: &Inventory, readings: &[GpuReading]) -> bool {
     let is_idle = |uuid: &String| {
         readings.iter().all(|reading| reading.uuid != *uuid || reading.processes.is_empty())
     };
     let now_wall_ms = wall_ms();
     let mut awaiting_reset =
-        inventory.conditions.iter().filter(|condition| waits_for_reset(condition, now_wall_ms));
+        inventory.conditions.iter().filter(|condition| needs_reset(condition, now_wall_ms));
     awaiting_reset.any(|condition| {
-        let device =
-            condition.device.and_then(|position| inventory.devices.get(usize::from(position)));
+        let device = condition
+            .device_index
+            .and_then(|position| inventory.devices.get(usize::from(position)));
         device.is_some_and(|device| is_idle(&device.uuid))
     })
 }
@@ -487,16 +516,17 @@ fn may_be_reset(inventory: &Inventory, readings: &[Reading]) -> bool {
 /// Adds the status of the pool's setup to the inventory, and its failure to the health problems.
 pub(crate) fn add_setup_status(
     inventory: &mut Inventory,
-    health_problems: &mut Findings,
+    health_problems: &mut HealthProblems,
     status: &SetupStatus,
 ) {
     inventory.setup = status.report;
-    health_problems.extend(status.why.clone().map(|reason| (ConditionKind::Setup, reason)));
+    health_problems
+        .extend(status.unavailable_reason.clone().map(|reason| (ConditionKind::Setup, reason)));
 }
 
 /// Raises a health problem with its reason, or clears it if `reason` is `None`.
-pub(crate) fn set_finding(
-    health_problems: &watch::Sender<Findings>,
+pub(crate) fn set_health_problem(
+    health_problems: &watch::Sender<HealthProblems>,
     kind: ConditionKind,
     reason: Option<String>,
 ) {
@@ -512,7 +542,7 @@ pub(crate) fn evaluate_health(
     previous: &Inventory,
     base_inventory: Inventory,
     probe_result: &ProbeResult,
-    health_problems: &Findings,
+    health_problems: &HealthProblems,
 ) -> Inventory {
     let mut probed_inventory =
         Inventory { devices: probe_result.scan.devices.clone(), ..base_inventory };
@@ -524,8 +554,8 @@ pub(crate) fn evaluate_health(
     {
         probed_inventory.labels.insert(index, ("nvlink".into(), domain.clone()));
     }
-    let mut inventory = merge_devices(Some(previous), probed_inventory, &probe_result.finding);
-    let driver_error = match &probe_result.finding {
+    let mut inventory = merge_devices(Some(previous), probed_inventory, &probe_result.detection);
+    let driver_error = match &probe_result.detection {
         GpuDetection::Nvml | GpuDetection::Fake => None,
         // A node without a GPU driver is healthy if it never had GPUs.
         detection if detection.has_no_driver() && inventory.devices.is_empty() => None,
@@ -534,33 +564,36 @@ pub(crate) fn evaluate_health(
     let mut node_problems: Vec<_> =
         health_problems.iter().map(|(kind, reason)| (*kind, reason.clone())).collect();
     // A GPU that was never listed cannot be reported as missing, so report a driver problem.
-    if let Some(reason) =
-        probe_result.scan.unusable.as_ref().or(probe_result.scan.unreadable.first())
+    if let Some(reason) = probe_result
+        .scan
+        .unusable_reason
+        .as_ref()
+        .or(probe_result.scan.unlisted_gpu_messages.first())
     {
         node_problems.push((ConditionKind::Driver, reason.clone()));
     }
-    let observation = Seen {
+    let observation = HealthObservation {
         devices: &inventory.devices,
         readings: if driver_error.is_some() { &[] } else { probe_result.scan.readings.as_slice() },
-        driver: driver_error.as_deref(),
-        others: &node_problems,
-        before: conditions_of(previous, inventory.boot),
+        driver_error: driver_error.as_deref(),
+        node_problems: &node_problems,
+        previous_conditions: conditions_from_boot(previous, inventory.boot_id),
         wall_ms: wall_ms(),
         now_ms: boot_ms(),
     };
-    let assessment = tracker.look(&observation);
+    let assessment = tracker.record_poll(&observation);
     for (position, device) in (0..).zip(&mut inventory.devices) {
         // MIG instances of an unknown profile are unusable, whatever the conditions are.
         let probed_device =
             probe_result.scan.devices.iter().find(|probed| probed.uuid == device.uuid);
         let is_usable = probed_device.map_or(device.healthy, |probed| probed.healthy);
-        device.healthy = is_usable && !assessment.barred.contains(&position);
+        device.healthy = is_usable && !assessment.barred_devices.contains(&position);
     }
     inventory.conditions = assessment.conditions;
     inventory
 }
 
 /// The conditions of an earlier inventory, if it is from the same boot.
-pub(crate) fn conditions_of(previous: &Inventory, boot: BootId) -> &[Condition] {
-    if previous.boot == boot { &previous.conditions } else { &[] }
+pub(crate) fn conditions_from_boot(previous: &Inventory, boot: BootId) -> &[Condition] {
+    if previous.boot_id == boot { &previous.conditions } else { &[] }
 }

@@ -3,8 +3,8 @@
 //! **Invariant:** devices keep their positions until the next boot, even if the agent restarts. A
 //! device that disappears stays in the list, and is reported as a health condition.
 
-use crate::health::probe::Probe;
-use crate::health::{self, OwnProcesses};
+use crate::health::probe::GpuProbe;
+use crate::health::{self, JobProcessMatcher};
 use crate::inventory::{self, GpuDetection, gpu};
 use yard_agent_base::cgroup::CgroupSupport;
 use yard_common::gpu::GpuDevice;
@@ -15,14 +15,14 @@ use yard_core::command::Inventory;
 ///
 /// # Errors
 /// If the probe's thread cannot be started.
-pub(crate) fn probe(
+pub(crate) fn start_gpu_probe(
     options: &inventory::Options,
     health_options: &health::Options,
-    own_processes: OwnProcesses,
-) -> std::io::Result<Probe> {
-    match options.gpus_fake {
-        Some(count) => Ok(Probe::fake(gpu::fake(count, &options.node))),
-        None => Probe::start(health_options, own_processes),
+    own_processes: JobProcessMatcher,
+) -> std::io::Result<GpuProbe> {
+    match options.fake_gpu_count {
+        Some(count) => Ok(GpuProbe::fake(gpu::fake_devices(count, &options.node_name))),
+        None => GpuProbe::start(health_options, own_processes),
     }
 }
 
@@ -33,7 +33,7 @@ pub(crate) fn merge_devices(
     mut scanned: Inventory,
     detection: &GpuDetection,
 ) -> Inventory {
-    let Some(previous) = previous.filter(|previous| previous.boot == scanned.boot) else {
+    let Some(previous) = previous.filter(|previous| previous.boot_id == scanned.boot_id) else {
         return scanned;
     };
     let has_nvml_responded = matches!(detection, GpuDetection::Nvml | GpuDetection::Fake);
@@ -55,12 +55,12 @@ pub(crate) fn merge_devices(
 ///
 /// # Errors
 /// If the node's hardware cannot be read.
-pub(crate) async fn scan(
+pub(crate) async fn scan_node(
     options: &inventory::Options,
     cgroups: &CgroupSupport,
     devices: Vec<GpuDevice>,
     gpu_numa_nodes: Vec<u32>,
-) -> Result<inventory::Facts, inventory::InventoryError> {
+) -> Result<inventory::NodeScan, inventory::InventoryError> {
     let options = options.clone();
     let cgroups = cgroups.clone();
     let collect_inventory =
@@ -75,7 +75,7 @@ mod tests {
     use yard_common::id::BootId;
     use yard_common::{Amounts, Bytes};
 
-    fn inventory(boot: u128, uuids: &[&str]) -> Inventory {
+    fn inventory_with_gpus(boot: u128, uuids: &[&str]) -> Inventory {
         let device = |uuid: &&str| GpuDevice {
             uuid: (*uuid).to_string(),
             model: "t4".into(),
@@ -84,23 +84,23 @@ mod tests {
             healthy: true,
         };
         Inventory {
-            boot: BootId::from_u128(boot),
+            boot_id: BootId::from_u128(boot),
             amounts: Amounts::ZERO,
             devices: uuids.iter().map(device).collect(),
             labels: Vec::new(),
             address: "a".into(),
             version: "1".into(),
             conditions: Vec::new(),
-            checked: 0,
+            completed_health_check: 0,
             setup: None,
-            looked: None,
+            path_results: None,
             evacuation: None,
             capabilities: None,
         }
     }
 
     /// The UUIDs of the devices in order, with `!` after each unhealthy one.
-    fn describe(inventory: &Inventory) -> String {
+    fn describe_devices(inventory: &Inventory) -> String {
         let label = |device: &GpuDevice| {
             let mark = if device.healthy { "" } else { "!" };
             format!("{}{mark}", device.uuid)
@@ -110,7 +110,7 @@ mod tests {
 
     #[test]
     fn devices_keep_their_positions_until_the_next_boot() {
-        let previous = inventory(1, &["a", "b", "c"]);
+        let previous = inventory_with_gpus(1, &["a", "b", "c"]);
         for (boot, scanned_uuids, detection, expected) in [
             (1, &["c", "b", "a"][..], GpuDetection::Nvml, "a b c"),
             (1, &["c", "a"], GpuDetection::Nvml, "a b! c"),
@@ -120,22 +120,36 @@ mod tests {
             (1, &[], GpuDetection::Nvml, "a! b! c!"),
             (2, &["c", "a"], GpuDetection::Nvml, "c a"),
         ] {
-            let merged = merge_devices(Some(&previous), inventory(boot, scanned_uuids), &detection);
-            assert_eq!(describe(&merged), expected);
+            let merged = merge_devices(
+                Some(&previous),
+                inventory_with_gpus(boot, scanned_uuids),
+                &detection,
+            );
+            assert_eq!(describe_devices(&merged), expected);
         }
-        assert_eq!(describe(&merge_devices(None, inventory(1, &["z"]), &GpuDetection::Nvml)), "z");
+        assert_eq!(
+            describe_devices(&merge_devices(
+                None,
+                inventory_with_gpus(1, &["z"]),
+                &GpuDetection::Nvml
+            )),
+            "z"
+        );
     }
 
     #[test]
-    fn a_device_that_comes_back_is_healthy_again() {
+    fn a_device_that_reappears_is_healthy_again() {
         let previous = merge_devices(
-            Some(&inventory(1, &["a", "b"])),
-            inventory(1, &["b"]),
+            Some(&inventory_with_gpus(1, &["a", "b"])),
+            inventory_with_gpus(1, &["b"]),
             &GpuDetection::Nvml,
         );
-        assert_eq!(describe(&previous), "a! b");
-        let restored =
-            merge_devices(Some(&previous), inventory(1, &["a", "b"]), &GpuDetection::Nvml);
-        assert_eq!(describe(&restored), "a b");
+        assert_eq!(describe_devices(&previous), "a! b");
+        let restored = merge_devices(
+            Some(&previous),
+            inventory_with_gpus(1, &["a", "b"]),
+            &GpuDetection::Nvml,
+        );
+        assert_eq!(describe_devices(&restored), "a b");
     }
 }

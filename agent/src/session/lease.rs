@@ -23,22 +23,24 @@ use yard_agent_sys::boot_ms;
 use yard_common::heartbeat::{self, INTERVAL_MS_MIN};
 use yard_common::id::{LeaseId, MemberId};
 use yard_common::limits::STREAM_QUEUE_LEN_MAX;
-use yard_core::agent::Lease;
+use yard_core::agent::LeaseDeadlines;
 use yard_core::lease::LeaseHolder;
-use yard_core::lease::{Ack, LeaseTimes, Poll, Refusal, Renewal, Terms};
-use yard_runtime::shutdown::{CancellationToken, Tasks};
+use yard_core::lease::{
+    ArbiterPoll, ArbiterTerms, LeaseTimes, Renewal, RenewalAck, RenewalRefusal,
+};
+use yard_runtime::shutdown::{CancellationToken, TokioTasks};
 
 /// How long a kill may take to reach the last process, as in `LeaseTimes::DEFAULT`.
-const KILL_MS: u64 = 200;
+const KILL_DURATION_MS: u64 = 200;
 /// The delay before a lease duration that a coordinator refused as too long is tried again.
-const TOO_LONG_RETRY: Duration = Duration::from_secs(60);
+const TOO_LONG_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// How long the per-coordinator Tokio tasks may take to stop.
 const STOP_GRACE: Duration = Duration::from_secs(1);
 
 /// The lease times for a duration, or the defaults if the duration is invalid.
 pub(crate) fn lease_times(lease_ms: u64) -> LeaseTimes {
     // Six renewals per lease, as in `LeaseTimes::DEFAULT`: two may be lost.
-    LeaseTimes::new(lease_ms, lease_ms / 6, KILL_MS).unwrap_or_else(|error| {
+    LeaseTimes::new(lease_ms, lease_ms / 6, KILL_DURATION_MS).unwrap_or_else(|error| {
         tracing::warn!(%error, "invalid lease duration; using the default");
         LeaseTimes::DEFAULT
     })
@@ -46,11 +48,11 @@ pub(crate) fn lease_times(lease_ms: u64) -> LeaseTimes {
 
 /// A coordinator's response to a renewal.
 #[derive(Debug)]
-pub(super) struct RenewalAnswer {
+pub(super) struct RenewalResponse {
     pub(super) member: MemberId,
-    pub(super) answer: Result<Ack, Refusal>,
+    pub(super) result: Result<RenewalAck, RenewalRefusal>,
     /// The heartbeat interval that the coordinator proposes.
-    pub(super) interval_ms: u64,
+    pub(super) heartbeat_interval_ms: u64,
 }
 
 /// Renews the lease.
@@ -59,22 +61,22 @@ pub(crate) struct LeaseRenewer {
     pub(crate) holder: LeaseHolder,
     pub(crate) cluster: Arc<Cluster>,
     /// The node's arbiters and fence time.
-    pub(crate) terms: watch::Receiver<Option<Terms>>,
+    pub(crate) arbiter_terms: watch::Receiver<Option<ArbiterTerms>>,
     /// The relay to the leader, while the leader is not directly reachable.
     pub(crate) leader_relay: watch::Receiver<Option<link::LeaderRelay>>,
     /// The lease ids that the leader assigns to this node.
     pub(crate) new_leases: mpsc::Receiver<LeaseId>,
     /// Publishes the current lease and its deadlines.
-    pub(crate) held: watch::Sender<Lease>,
+    pub(crate) current_lease: watch::Sender<LeaseDeadlines>,
 }
 
 /// The state of the Tokio task that renews the lease with one coordinator.
 #[derive(Debug)]
-struct MemberTask {
+struct RenewalTask {
     address: String,
     stop: CancellationToken,
     /// The heartbeat interval that the coordinator last proposed.
-    interval_ms: Option<u64>,
+    heartbeat_interval_ms: Option<u64>,
     /// Set after the coordinator has refused a lease as too long.
     lease_limit: Option<LeaseLimit>,
 }
@@ -87,11 +89,11 @@ struct LeaseLimit {
     expires_at: Instant,
 }
 
-impl MemberTask {
-    fn on_answer(&mut self, response: &RenewalAnswer) {
-        self.interval_ms = Some(response.interval_ms);
-        if let Err(Refusal::TooLong { longest_ms }) = response.answer {
-            let expires_at = Instant::now() + TOO_LONG_RETRY;
+impl RenewalTask {
+    fn on_response(&mut self, response: &RenewalResponse) {
+        self.heartbeat_interval_ms = Some(response.heartbeat_interval_ms);
+        if let Err(RenewalRefusal::TooLong { lease_ms_max: longest_ms }) = response.result {
+            let expires_at = Instant::now() + TOO_LONG_RETRY_DELAY;
             self.lease_limit = Some(LeaseLimit { longest_ms, expires_at });
         }
     }
@@ -99,66 +101,69 @@ impl MemberTask {
 
 /// Polls of the node's arbiters.
 #[derive(Debug, Default)]
-struct Polls {
+struct ArbiterPolls {
     /// The polls in progress. A slow one does not delay the next.
-    open: JoinSet<Option<Poll>>,
+    in_progress: JoinSet<Option<ArbiterPoll>>,
     /// The earliest start of the next poll, on the boot clock.
-    next_ms: u64,
+    next_poll_at_ms: u64,
     /// Whether the last poll was won; `None` if none has finished since the lease was last held.
-    is_won: Option<bool>,
+    is_last_won: Option<bool>,
 }
 
 impl LeaseRenewer {
     /// Renews the lease until `stop` is cancelled.
     pub(crate) async fn run(mut self, stop: CancellationToken) {
-        let renewals = watch::Sender::new(self.holder.renewal(boot_ms()));
+        let renewals = watch::Sender::new(self.holder.create_renewal(boot_ms()));
         let (response_tx, mut response_rx) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
-        let mut tasks = Tasks::new(stop.child_token());
-        let mut members: BTreeMap<MemberId, MemberTask> = BTreeMap::new();
+        let mut tasks = TokioTasks::new(stop.child_token());
+        let mut members: BTreeMap<MemberId, RenewalTask> = BTreeMap::new();
         let mut next_renewal_at = Instant::now();
-        let mut roster = self.cluster.rosters.watch();
+        let mut roster = self.cluster.rosters.subscribe();
         // Delay the first poll: the coordinators usually answer the first renewal.
-        let mut polls = Polls { next_ms: boot_ms() + INTERVAL_MS_MIN, ..Polls::default() };
-        self.terms.mark_changed();
-        self.sync_members(&mut members, &mut tasks, &renewals, &response_tx);
+        let mut polls = ArbiterPolls {
+            next_poll_at_ms: boot_ms() + INTERVAL_MS_MIN,
+            ..ArbiterPolls::default()
+        };
+        self.arbiter_terms.mark_changed();
+        self.sync_renewal_tasks(&mut members, &mut tasks, &renewals, &response_tx);
         loop {
             tokio::select! {
                 biased;
                 () = stop.cancelled() => break,
                 () = sleep_until(next_renewal_at) => {
-                    self.holder.set_times(self.times(&members), boot_ms());
-                    next_renewal_at = Instant::now() + self.choose_interval(&members);
-                    renewals.send_replace(self.holder.renewal(boot_ms()));
-                    self.poll(&mut polls);
+                    self.holder.set_times(self.effective_lease_times(&members), boot_ms());
+                    next_renewal_at = Instant::now() + self.update_heartbeat_interval(&members);
+                    renewals.send_replace(self.holder.create_renewal(boot_ms()));
+                    self.poll_arbiters_if_due(&mut polls);
                 }
                 Some(new_lease) = self.new_leases.recv() => {
-                    self.holder.succeed(new_lease, self.times(&members));
-                    self.publish();
+                    self.holder.switch_lease(new_lease, self.effective_lease_times(&members));
+                    self.publish_deadlines();
                     if self.holder.lease() == new_lease {
                         next_renewal_at = Instant::now();
                     }
                 }
                 Some(response) = response_rx.recv() => {
                     let task = members.entry(response.member);
-                    task.and_modify(|task| task.on_answer(&response));
-                    self.on_answer(response);
+                    task.and_modify(|task| task.on_response(&response));
+                    self.on_response(response);
                 }
-                Some(Ok(won_poll)) = polls.open.join_next() => {
-                    self.on_poll(won_poll, &mut polls);
+                Some(Ok(won_poll)) = polls.in_progress.join_next() => {
+                    self.on_poll_finished(won_poll, &mut polls);
                 }
-                Ok(()) = self.terms.changed() => {
-                    if let Some(terms) = &*self.terms.borrow_and_update() {
+                Ok(()) = self.arbiter_terms.changed() => {
+                    if let Some(terms) = &*self.arbiter_terms.borrow_and_update() {
                         self.holder.on_terms(terms);
                     }
-                    self.publish();
+                    self.publish_deadlines();
                 }
                 changed = roster.changed() => {
                     if changed.is_err() {
                         break;
                     }
-                    self.sync_members(&mut members, &mut tasks, &renewals, &response_tx);
+                    self.sync_renewal_tasks(&mut members, &mut tasks, &renewals, &response_tx);
                 }
-                Some(exit) = tasks.next_ended() => {
+                Some(exit) = tasks.next_finished() => {
                     tracing::debug!(
                         task = exit.name,
                         outcome = ?exit.outcome,
@@ -177,8 +182,9 @@ impl LeaseRenewer {
     }
 
     /// The times of the pool's lease, shortened to the longest that all coordinators grant.
-    fn times(&self, members: &BTreeMap<MemberId, MemberTask>) -> LeaseTimes {
-        let pool_lease_ms = Some(*self.cluster.lease_ms.borrow()).filter(|lease_ms| *lease_ms > 0);
+    fn effective_lease_times(&self, members: &BTreeMap<MemberId, RenewalTask>) -> LeaseTimes {
+        let pool_lease_ms =
+            Some(*self.cluster.lease_duration_ms.borrow()).filter(|lease_ms| *lease_ms > 0);
         let desired_lease_ms = pool_lease_ms.unwrap_or(self.holder.times().lease_ms());
         let limits_ms = members
             .values()
@@ -189,14 +195,15 @@ impl LeaseRenewer {
     }
 
     /// Publishes the heartbeat interval, and returns the time until the next renewal.
-    fn choose_interval(&self, members: &BTreeMap<MemberId, MemberTask>) -> Duration {
+    fn update_heartbeat_interval(&self, members: &BTreeMap<MemberId, RenewalTask>) -> Duration {
         let times = self.holder.times();
         let proposed_interval_ms =
-            members.values().filter_map(|task| task.interval_ms).min().unwrap_or(0);
-        let interval_ms = heartbeat::within_lease_ms(proposed_interval_ms, times.lease_ms());
-        let previous_interval_ms = self.cluster.connections.interval_ms.send_replace(interval_ms);
+            members.values().filter_map(|task| task.heartbeat_interval_ms).min().unwrap_or(0);
+        let interval_ms = heartbeat::clamp_interval_ms(proposed_interval_ms, times.lease_ms());
+        let previous_interval_ms =
+            self.cluster.connections.heartbeat_interval_ms.send_replace(interval_ms);
         Duration::from_millis(match interval_ms {
-            INTERVAL_MS_MIN => times.renew_ms().min(INTERVAL_MS_MIN),
+            INTERVAL_MS_MIN => times.renew_interval_ms().min(INTERVAL_MS_MIN),
             // All nodes change their interval at about the same time. A random first delay spreads
             // their renewals.
             _ if interval_ms != previous_interval_ms => rand::random_range(0..=interval_ms),
@@ -205,12 +212,12 @@ impl LeaseRenewer {
     }
 
     /// Starts and stops renewal tasks so that exactly the coordinators in the roster have one.
-    fn sync_members(
+    fn sync_renewal_tasks(
         &mut self,
-        members: &mut BTreeMap<MemberId, MemberTask>,
-        tasks: &mut Tasks,
+        members: &mut BTreeMap<MemberId, RenewalTask>,
+        tasks: &mut TokioTasks,
         renewals: &watch::Sender<Renewal>,
-        response_tx: &mpsc::Sender<RenewalAnswer>,
+        response_tx: &mpsc::Sender<RenewalResponse>,
     ) {
         let roster = self.cluster.connections.roster.borrow().clone();
         members.retain(|id, task| {
@@ -220,7 +227,7 @@ impl LeaseRenewer {
                 .any(|(member, listed_address)| member == id && *listed_address == task.address);
             if !is_listed {
                 task.stop.cancel();
-                self.cluster.connections.discard(*id);
+                self.cluster.connections.discard_client(*id);
             }
             is_listed
         });
@@ -233,7 +240,7 @@ impl LeaseRenewer {
             if members.contains_key(&member) {
                 continue;
             }
-            let stop = tasks.token().child_token();
+            let stop = tasks.stop_token().child_token();
             let mut renewals = renewals.subscribe();
             // Make the new task send the current renewal.
             renewals.mark_changed();
@@ -242,13 +249,15 @@ impl LeaseRenewer {
                 LeaseConnection::new(self, member, member_address, renewals, response_tx.clone())
             };
             tasks.spawn("lease renewal", connection.run(stop.clone()));
-            members
-                .insert(member, MemberTask { address, stop, interval_ms: None, lease_limit: None });
+            members.insert(
+                member,
+                RenewalTask { address, stop, heartbeat_interval_ms: None, lease_limit: None },
+            );
         }
     }
 
-    fn on_answer(&mut self, response: RenewalAnswer) {
-        match response.answer {
+    fn on_response(&mut self, response: RenewalResponse) {
+        match response.result {
             Ok(ack) if ack.member != response.member => {
                 tracing::warn!(
                     member = %response.member,
@@ -257,11 +266,11 @@ impl LeaseRenewer {
             }
             Ok(ack) => {
                 if self.holder.on_ack(&ack, boot_ms()) {
-                    self.publish();
+                    self.publish_deadlines();
                 }
             }
             // The coordinator is in a membership change. Its renewal task retries automatically.
-            Err(Refusal::Unsettled) => {}
+            Err(RenewalRefusal::MembershipChanging) => {}
             Err(refusal) => {
                 tracing::debug!(member = %response.member, ?refusal, "lease renewal refused");
             }
@@ -269,27 +278,31 @@ impl LeaseRenewer {
     }
 
     /// Begins a poll of the arbiters, if the lease is not held and one is due.
-    fn poll(&self, polls: &mut Polls) {
+    fn poll_arbiters_if_due(&self, polls: &mut ArbiterPolls) {
         let now_ms = boot_ms();
         if self.holder.may_start(now_ms) {
-            *polls = Polls::default();
+            *polls = ArbiterPolls::default();
             return;
         }
-        let terms = self.terms.borrow();
+        let terms = self.arbiter_terms.borrow();
         let terms = terms.as_ref().filter(|terms| !terms.arbiters.is_empty());
-        if let Some(terms) = terms.filter(|_| now_ms >= polls.next_ms) {
-            polls.next_ms = now_ms + self.holder.times().poll_ms();
-            polls.open.spawn(peers::poll(&self.cluster.tls, terms, self.holder.lease()));
+        if let Some(terms) = terms.filter(|_| now_ms >= polls.next_poll_at_ms) {
+            polls.next_poll_at_ms = now_ms + self.holder.times().poll_interval_ms();
+            polls.in_progress.spawn(peers::poll_arbiters(
+                &self.cluster.tls,
+                terms,
+                self.holder.lease(),
+            ));
         }
     }
 
     /// Handles a finished poll. `won_poll` is `None` if the poll was not won.
-    fn on_poll(&mut self, won_poll: Option<Poll>, polls: &mut Polls) {
+    fn on_poll_finished(&mut self, won_poll: Option<ArbiterPoll>, polls: &mut ArbiterPolls) {
         if let Some(poll) = &won_poll {
             self.holder.on_poll_won(poll);
-            self.publish();
+            self.publish_deadlines();
         }
-        let was_previous_won = polls.is_won.replace(won_poll.is_some());
+        let was_previous_won = polls.is_last_won.replace(won_poll.is_some());
         match (was_previous_won, won_poll) {
             (None | Some(false), Some(_)) => {
                 tracing::warn!(
@@ -306,9 +319,9 @@ impl LeaseRenewer {
         }
     }
 
-    fn publish(&self) {
+    fn publish_deadlines(&self) {
         let deadlines = self.holder.deadlines();
-        self.held.send_if_modified(|published| {
+        self.current_lease.send_if_modified(|published| {
             let has_changed = *published != deadlines;
             *published = deadlines;
             has_changed

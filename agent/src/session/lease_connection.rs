@@ -1,7 +1,7 @@
 //! Lease renewals with one coordinator: on its persistent connection, or through another
 //! coordinator if it is not directly reachable.
 
-use super::lease::{LeaseRenewer, RenewalAnswer};
+use super::lease::{LeaseRenewer, RenewalResponse};
 use super::renewal_call::RenewalCall;
 use crate::cluster::connections::Connections;
 use crate::cluster::link::{self, LeaderRelay, Route};
@@ -13,21 +13,21 @@ use tokio::time::{Instant, sleep, timeout};
 use yard_common::format_duration;
 use yard_common::id::MemberId;
 use yard_convert::wire::{Payload, PayloadError};
-use yard_core::lease::{Ack, Refusal, Renewal};
+use yard_core::lease::{Renewal, RenewalAck, RenewalRefusal};
 use yard_proto::internal::RenewRequest;
 use yard_proto::internal::renew_response::Answer;
 use yard_runtime::backoff::Backoff;
 use yard_runtime::identity::Principal;
 use yard_runtime::shutdown::CancellationToken;
-use yard_runtime::tls::Expect;
+use yard_runtime::tls::ExpectedServer;
 
 /// The response timeout, in heartbeat intervals.
-const ANSWER_INTERVALS: u32 = 2;
+const RESPONSE_TIMEOUT_INTERVALS: u32 = 2;
 /// A large fleet spreads its reconnections to a coordinator over up to this many heartbeat
 /// intervals.
 const RECONNECT_INTERVALS: u32 = 8;
 /// The retry delay for a coordinator that is in the middle of a membership change.
-const UNSETTLED_RETRY: Duration = Duration::from_millis(50);
+const UNSETTLED_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// If a failure affects several coordinators, all of their connections detect it within this time.
 const FAILURE_SETTLE_TIME: Duration = Duration::from_millis(50);
 /// The initial delay before a failed relay is retried. The delay grows, since the coordinator may
@@ -40,7 +40,7 @@ const RELAY_DELAY_MS: u64 = 20_000;
 /// One renewal goes to a seed address each time that this many consecutive calls have failed.
 /// Trying seeds more often would disturb the other coordinators, since a seed may be another name
 /// for one of them.
-const SEED_EVERY: usize = 4;
+const FAILURES_PER_SEED_TRY: usize = 4;
 
 /// The addresses at which a coordinator is tried.
 #[derive(Debug)]
@@ -50,18 +50,18 @@ pub(super) struct MemberAddress {
     /// The addresses from the agent's configuration that are not in the roster.
     seeds: Vec<String>,
     /// Consecutive calls without a response.
-    failures: usize,
+    failure_count: usize,
 }
 
 impl MemberAddress {
     pub(super) fn new(address: String, seeds: Vec<String>) -> MemberAddress {
-        MemberAddress { address, seeds, failures: 0 }
+        MemberAddress { address, seeds, failure_count: 0 }
     }
 
     /// The address for the next connection.
     fn current(&self) -> &String {
-        let is_seed_turn = self.failures.is_multiple_of(SEED_EVERY);
-        let seed_tries = self.failures / SEED_EVERY;
+        let is_seed_turn = self.failure_count.is_multiple_of(FAILURES_PER_SEED_TRY);
+        let seed_tries = self.failure_count / FAILURES_PER_SEED_TRY;
         match seed_tries.checked_sub(1).filter(|_| is_seed_turn) {
             Some(index) if !self.seeds.is_empty() => &self.seeds[index % self.seeds.len()],
             Some(_) | None => &self.address,
@@ -75,15 +75,15 @@ pub(super) struct LeaseConnection {
     member_address: MemberAddress,
     connections: Arc<Connections>,
     renewals: watch::Receiver<Renewal>,
-    certificate: watch::Receiver<u64>,
+    certificate_generation: watch::Receiver<u64>,
     leader_relay: watch::Receiver<Option<LeaderRelay>>,
-    answers: mpsc::Sender<RenewalAnswer>,
+    response_tx: mpsc::Sender<RenewalResponse>,
     fallback: RelayFallback,
     /// The coordinator that relays the connection of `renewal_call`; `None` if it is direct.
     relay_address: Option<String>,
-    client: Option<RenewalCall>,
+    renewal_call: Option<RenewalCall>,
     /// Whether the last renewal was answered; `None` before the first.
-    answered: Option<bool>,
+    is_responding: Option<bool>,
 }
 
 /// Why a renewal has no valid response.
@@ -104,17 +104,17 @@ enum RenewError {
 /// Decides when renewals are relayed through another coordinator.
 struct RelayFallback {
     /// The address of the coordinator that currently relays renewals.
-    through: Option<String>,
+    relay_address: Option<String>,
     backoff: Backoff,
     /// The earliest times to try a relay: first for the case that the lease needs this coordinator
     /// for a majority, then for the case that it does not.
-    not_before: Option<(Instant, Instant)>,
+    earliest_relay_times: Option<(Instant, Instant)>,
 }
 
 impl RelayFallback {
     fn new() -> RelayFallback {
         let backoff = Backoff::new(RELAY_RETRY_DELAY_MS_MIN, RELAY_RETRY_DELAY_MS_MAX);
-        RelayFallback { through: None, backoff, not_before: None }
+        RelayFallback { relay_address: None, backoff, earliest_relay_times: None }
     }
 
     /// Handles an unanswered renewal. `reachable` has the addresses of the other coordinators that
@@ -126,20 +126,21 @@ impl RelayFallback {
         now: Instant,
         random: u64,
     ) {
-        if self.through.take().is_some() {
-            let retry_at = now + self.backoff.next(random);
-            self.not_before = Some((retry_at, retry_at));
+        if self.relay_address.take().is_some() {
+            let retry_at = now + self.backoff.next_delay(random);
+            self.earliest_relay_times = Some((retry_at, retry_at));
             return;
         }
-        let after_relay_delay = || now + Backoff::new(RELAY_DELAY_MS, RELAY_DELAY_MS).next(random);
+        let after_relay_delay =
+            || now + Backoff::new(RELAY_DELAY_MS, RELAY_DELAY_MS).next_delay(random);
         let (relay_at_if_needed, relay_at_if_optional) =
-            *self.not_before.get_or_insert_with(|| (now, after_relay_delay()));
+            *self.earliest_relay_times.get_or_insert_with(|| (now, after_relay_delay()));
         let is_needed = 2 * reachable.len() <= member_count;
         let relay_at = if is_needed { relay_at_if_needed } else { relay_at_if_optional };
         if now >= relay_at && !reachable.is_empty() {
             // Scale `random` to the range of indexes.
             let index = (u128::from(random) * reachable.len() as u128) >> 64;
-            self.through = Some(reachable[index as usize].clone());
+            self.relay_address = Some(reachable[index as usize].clone());
         }
     }
 
@@ -155,20 +156,20 @@ impl LeaseConnection {
         member: MemberId,
         member_address: MemberAddress,
         renewals: watch::Receiver<Renewal>,
-        response_tx: mpsc::Sender<RenewalAnswer>,
+        response_tx: mpsc::Sender<RenewalResponse>,
     ) -> LeaseConnection {
         LeaseConnection {
             member,
             member_address,
             connections: renewer.cluster.connections.clone(),
             renewals,
-            certificate: renewer.cluster.connections.certificate.clone(),
+            certificate_generation: renewer.cluster.connections.certificate_generation.clone(),
             leader_relay: renewer.leader_relay.clone(),
-            answers: response_tx,
+            response_tx,
             fallback: RelayFallback::new(),
             relay_address: None,
-            client: None,
-            answered: None,
+            renewal_call: None,
+            is_responding: None,
         }
     }
 
@@ -198,19 +199,20 @@ impl LeaseConnection {
             self.record_outcome(result.as_ref().err());
             let Ok(response) = result else {
                 // Whatever the error was, use a new connection next time.
-                self.client = None;
-                self.connections.discard(self.member);
-                self.member_address.failures = self.member_address.failures.wrapping_add(1);
+                self.renewal_call = None;
+                self.connections.discard_client(self.member);
+                self.member_address.failure_count =
+                    self.member_address.failure_count.wrapping_add(1);
                 // Wait until any other coordinators behind the same network partition are marked as
                 // unreachable, so that none of them is chosen as the relay.
                 sleep(FAILURE_SETTLE_TIME).await;
                 direct_route_restored = self.choose_route();
                 if self.connections.is_large_fleet() {
-                    self.pause(&stop).await;
+                    self.delay_reconnect(&stop).await;
                 }
                 continue;
             };
-            let is_too_long = matches!(response.answer, Err(Refusal::TooLong { .. }));
+            let is_too_long = matches!(response.result, Err(RenewalRefusal::TooLong { .. }));
             let has_become_too_long = is_too_long && !was_too_long;
             was_too_long = is_too_long;
             if has_become_too_long {
@@ -220,18 +222,18 @@ impl LeaseConnection {
                      set the same longest_lease_ms on all coordinators"
                 );
             }
-            if response.answer == Err(Refusal::Unsettled) {
+            if response.result == Err(RenewalRefusal::MembershipChanging) {
                 self.renewals.mark_changed();
-                sleep(UNSETTLED_RETRY + self.connections.stagger()).await;
+                sleep(UNSETTLED_RETRY_DELAY + self.connections.random_stagger_delay()).await;
             }
-            if self.answers.send(response).await.is_err() {
+            if self.response_tx.send(response).await.is_err() {
                 return;
             }
         }
     }
 
     /// Delays the reconnection, so that a large fleet does not reconnect all at the same time.
-    async fn pause(&mut self, stop: &CancellationToken) {
+    async fn delay_reconnect(&mut self, stop: &CancellationToken) {
         let pacing = &self.connections.pacing;
         let address = &self.member_address.address;
         let member_addresses: Vec<String> = self
@@ -242,45 +244,52 @@ impl LeaseConnection {
             .iter()
             .map(|(_, address)| address.clone())
             .collect();
-        let delay = RECONNECT_INTERVALS * self.connections.stagger();
+        let delay = RECONNECT_INTERVALS * self.connections.random_stagger_delay();
         stop.run_until_cancelled(pacing.pause(address, &member_addresses, delay)).await;
         pacing.end_pause(address);
     }
 
-    async fn renew(&mut self) -> Result<RenewalAnswer, RenewError> {
+    async fn renew(&mut self) -> Result<RenewalResponse, RenewError> {
         let leader_relay =
             self.leader_relay.borrow().clone().filter(|relay| relay.leader == self.member);
-        let relay_address =
-            leader_relay.map(|relay| relay.through).or_else(|| self.fallback.through.clone());
-        if self.certificate.has_changed().unwrap_or(false) || relay_address != self.relay_address {
-            self.certificate.mark_unchanged();
+        let relay_address = leader_relay
+            .map(|relay| relay.relay_address)
+            .or_else(|| self.fallback.relay_address.clone());
+        if self.certificate_generation.has_changed().unwrap_or(false)
+            || relay_address != self.relay_address
+        {
+            self.certificate_generation.mark_unchanged();
             self.relay_address = relay_address;
-            self.client = None;
+            self.renewal_call = None;
         }
-        let renewal_call = match self.client.take() {
+        let renewal_call = match self.renewal_call.take() {
             Some(renewal_call) => renewal_call,
             None => RenewalCall::new(self.connect()?),
         };
         let renewal = *self.renewals.borrow_and_update();
-        let interval = self.connections.interval();
+        let interval = self.connections.heartbeat_interval();
         let request = RenewRequest {
             renewal: renewal.to_payload()?,
             interval_ms: interval.as_millis() as u64,
         };
-        let response_timeout = ANSWER_INTERVALS * interval;
+        let response_timeout = RESPONSE_TIMEOUT_INTERVALS * interval;
         let should_reconnect = !self.connections.is_large_fleet();
         let result = timeout(
             response_timeout,
-            self.client.insert(renewal_call).renew(request, should_reconnect),
+            self.renewal_call.insert(renewal_call).renew(request, should_reconnect),
         )
         .await;
         let result = result.map_err(|_| RenewError::TimedOut(response_timeout))?;
         let response = result.map_err(|status| RenewError::Status(Box::new(status)))?;
         let answer = match response.answer.ok_or(RenewError::Empty)? {
-            Answer::Ack(bytes) => Ok(Ack::from_payload(&bytes)?),
-            Answer::Refusal(bytes) => Err(Refusal::from_payload(&bytes)?),
+            Answer::Ack(bytes) => Ok(RenewalAck::from_payload(&bytes)?),
+            Answer::Refusal(bytes) => Err(RenewalRefusal::from_payload(&bytes)?),
         };
-        Ok(RenewalAnswer { member: self.member, answer, interval_ms: response.interval_ms })
+        Ok(RenewalResponse {
+            member: self.member,
+            result: answer,
+            heartbeat_interval_ms: response.interval_ms,
+        })
     }
 
     fn connect(&self) -> Result<link::Client, RenewError> {
@@ -288,13 +297,13 @@ impl LeaseConnection {
         let member = self.member;
         let address = self.member_address.current();
         let Some(relay_address) = &self.relay_address else {
-            return Ok(connections.persistent(member, address)?);
+            return Ok(connections.persistent_client(member, address)?);
         };
-        connections.discard(member);
-        let expected_peer = Expect::Only(Principal::Member(member));
-        Ok(link::client_through(
+        connections.discard_client(member);
+        let expected_peer = ExpectedServer::Only(Principal::Member(member));
+        Ok(link::relayed_client(
             address,
-            connections.to(relay_address)?,
+            connections.client_for_address(relay_address)?,
             Some(member),
             &connections.tls,
             expected_peer,
@@ -305,7 +314,7 @@ impl LeaseConnection {
     /// when the coordinator is directly reachable again.
     fn choose_route(&mut self) -> Option<Pin<Box<dyn Future<Output = ()> + Send>>> {
         let roster = self.connections.roster.borrow().clone();
-        let unreachable = self.connections.pacing.unreached.borrow().clone();
+        let unreachable = self.connections.pacing.unreachable.borrow().clone();
         let addresses = roster.members.iter().map(|(_, address)| address);
         let reachable_others = addresses.filter(|address| {
             **address != self.member_address.address && !unreachable.contains(*address)
@@ -317,10 +326,10 @@ impl LeaseConnection {
             Instant::now(),
             rand::random(),
         );
-        let through = Some(self.fallback.through.clone()?);
-        let route = Route { address: self.member_address.address.clone(), through };
+        let through = Some(self.fallback.relay_address.clone()?);
+        let route = Route { address: self.member_address.address.clone(), relay_address: through };
         let tls = self.connections.tls.clone();
-        Some(Box::pin(async move { link::reached(&route, &tls).await }))
+        Some(Box::pin(async move { link::wait_for_direct_route(&route, &tls).await }))
     }
 
     /// Updates the coordinator's reachability, and logs when it starts or stops responding.
@@ -329,7 +338,7 @@ impl LeaseConnection {
         if self.relay_address.is_none() {
             let is_reachable =
                 has_answered && *self.member_address.current() == self.member_address.address;
-            self.connections.pacing.unreached.send_if_modified(|unreachable| {
+            self.connections.pacing.unreachable.send_if_modified(|unreachable| {
                 if is_reachable {
                     unreachable.remove(&self.member_address.address)
                 } else {
@@ -340,7 +349,7 @@ impl LeaseConnection {
         if has_answered && self.relay_address.is_none() {
             self.fallback.reset();
         }
-        if self.answered.replace(has_answered) == Some(has_answered) {
+        if self.is_responding.replace(has_answered) == Some(has_answered) {
             return;
         }
         let member = self.member;
@@ -371,13 +380,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn renewals_are_relayed_immediately_if_the_lease_needs_it() {
+    fn renewals_are_relayed_immediately_only_if_needed_for_a_majority() {
         let address_a = "a".to_string();
         let address_b = "b".to_string();
         let mut fallback = RelayFallback::new();
         let now = Instant::now();
         fallback.on_failure(&[&address_a], 3, now, 0);
-        assert_eq!(fallback.through, Some(address_a.clone()));
+        assert_eq!(fallback.relay_address, Some(address_a.clone()));
         // If the relay fails too, both routes are tried in turn, with backoff.
         let mut relay_times_ms = Vec::new();
         for elapsed_ms in (500..60_000).step_by(500) {
@@ -387,7 +396,7 @@ mod tests {
                 now + Duration::from_millis(elapsed_ms),
                 u64::MAX,
             );
-            if fallback.through.is_some() {
+            if fallback.relay_address.is_some() {
                 relay_times_ms.push(elapsed_ms);
             }
         }
@@ -401,7 +410,7 @@ mod tests {
                 now + Duration::from_millis(elapsed_ms),
                 u64::MAX,
             );
-            fallback.through.clone()
+            fallback.relay_address.clone()
         };
         assert_eq!(
             (relay_after(0), relay_after(19_500), relay_after(20_000)),
@@ -409,7 +418,7 @@ mod tests {
         );
         let mut without_relays = RelayFallback::new();
         without_relays.on_failure(&[], 3, now, 0);
-        assert_eq!(without_relays.through, None);
+        assert_eq!(without_relays.relay_address, None);
     }
 
     #[test]
@@ -419,7 +428,7 @@ mod tests {
         let mut called_addresses = Vec::new();
         for _ in 0..=12 {
             called_addresses.push(member_address.current().clone());
-            member_address.failures += 1;
+            member_address.failure_count += 1;
         }
         let address_after = |failures: usize| called_addresses[failures].as_str();
         assert_eq!(
@@ -428,10 +437,10 @@ mod tests {
         );
         assert_eq!((address_after(8), address_after(12)), ("new:2", "new:1"));
         // The address stays the same while the failure count does.
-        member_address.failures = 4;
+        member_address.failure_count = 4;
         assert_eq!(member_address.current(), "new:1");
         let without_seeds =
-            MemberAddress { failures: 4, ..MemberAddress::new("old:1".into(), Vec::new()) };
+            MemberAddress { failure_count: 4, ..MemberAddress::new("old:1".into(), Vec::new()) };
         assert_eq!(without_seeds.current(), "old:1");
     }
 }

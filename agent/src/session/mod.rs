@@ -27,7 +27,7 @@ pub(crate) mod inventory_report;
 pub(crate) mod lease;
 mod lease_connection;
 pub(crate) mod metrics;
-pub(crate) mod node_facts;
+pub(crate) mod node_details;
 pub(crate) mod output;
 mod renewal_call;
 mod report_queue;
@@ -36,7 +36,7 @@ pub(crate) mod stream;
 pub(crate) use data::TemporaryMounts;
 pub(crate) use data::file_access_main;
 
-use crate::accounts::Accounts;
+use crate::accounts::AccountCreator;
 use crate::cluster::{Cluster, link};
 use crate::file_server::FileServer;
 use crate::peers::Arbiter;
@@ -50,32 +50,32 @@ use yard_agent_base::cache;
 use yard_agent_base::node_files::NodeFiles;
 use yard_agent_base::paths::Paths;
 use yard_agent_images::Images;
-use yard_agent_shim::samples::Samples;
+use yard_agent_shim::samples::UsageSampler;
 use yard_common::id::LeaseId;
-use yard_core::agent::{AssignmentId, Fence, Lease};
+use yard_core::agent::{AssignmentId, Fence, LeaseDeadlines};
 use yard_core::command::{Inventory, PathCheck};
 use yard_proto::v1;
 
 /// The reasons for which assignments are delayed.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Delays {
+pub(crate) struct AssignmentDelays {
     /// Processes that were killed but have not exited.
-    pub(crate) stuck: Vec<v1::StuckProcesses>,
+    pub(crate) stuck_processes: Vec<v1::StuckProcesses>,
     /// Prepare steps that are taking long.
-    pub(crate) preparing: Vec<v1::PreparingStep>,
+    pub(crate) slow_prepare_steps: Vec<v1::PreparingStep>,
 }
 
 /// The state that the Tokio tasks of a session share.
 #[derive(Debug)]
 pub(crate) struct Shared {
-    pub(crate) name: String,
+    pub(crate) node_name: String,
     pub(crate) cluster: Arc<Cluster>,
-    pub(crate) driver: Arc<driver::Handle>,
+    pub(crate) driver: Arc<driver::DriverHandle>,
     pub(crate) paths: Paths,
     /// The path of the agent's own executable.
-    pub(crate) program: PathBuf,
+    pub(crate) agent_executable: PathBuf,
     /// The resource usage of assignments.
-    pub(crate) samples: Samples,
+    pub(crate) samples: UsageSampler,
     /// Images of jobs.
     pub(crate) images: Arc<Images>,
     /// The node's cache of data for later jobs of an account.
@@ -83,14 +83,14 @@ pub(crate) struct Shared {
     /// Temporary volume mounts for users' file requests.
     pub(crate) temporary_mounts: TemporaryMounts,
     /// Creates the accounts of jobs; `None` if this node creates no accounts.
-    pub(crate) accounts: Option<Arc<Accounts>>,
+    pub(crate) accounts: Option<Arc<AccountCreator>>,
     pub(crate) node_files: NodeFiles,
     /// The node's resources and health conditions.
     pub(crate) inventory: watch::Receiver<Inventory>,
     /// Current details of the node, for display.
-    pub(crate) facts: watch::Receiver<v1::NodeFacts>,
+    pub(crate) node_details: watch::Receiver<v1::NodeFacts>,
     /// The current lease and its deadlines.
-    pub(crate) lease: watch::Receiver<Lease>,
+    pub(crate) lease: watch::Receiver<LeaseDeadlines>,
     /// Passes the lease ids that the leader assigns to the lease renewer.
     pub(crate) new_leases: mpsc::Sender<LeaseId>,
     /// This node's promises as an arbiter of other nodes' leases.
@@ -98,23 +98,23 @@ pub(crate) struct Shared {
     /// The relay to the leader, while the leader is not directly reachable.
     pub(crate) leader_relay: watch::Sender<Option<link::LeaderRelay>>,
     /// Incremented with each new certificate.
-    pub(crate) certificate: watch::Receiver<u64>,
+    pub(crate) certificate_generation: watch::Receiver<u64>,
     /// The fence of the last desired set that was applied.
     pub(crate) fence: watch::Sender<Fence>,
     /// The health problems that parts of the agent have found.
-    pub(crate) findings: watch::Sender<health::Findings>,
-    pub(crate) delays: watch::Sender<Delays>,
+    pub(crate) health_problems: watch::Sender<health::HealthProblems>,
+    pub(crate) delays: watch::Sender<AssignmentDelays>,
     /// Log exports that are stalled or failing.
-    pub(crate) late_exports: watch::Sender<Vec<v1::LateOutput>>,
+    pub(crate) export_problems: watch::Sender<Vec<v1::LateOutput>>,
     /// The leader's request to copy outputs and logs to the coordinators, and the answer.
-    pub(crate) evacuation: output::Evacuations,
+    pub(crate) evacuation: output::EvacuationState,
     /// The finished attempts whose logs must be replicated again, because the coordinators have
     /// lost their replicas.
     pub(crate) lost_logs: output::LostLogs,
     /// The setup that the pool requires before the node takes work.
-    pub(crate) setup: watch::Sender<SetupRequest>,
+    pub(crate) setup_request: watch::Sender<SetupRequest>,
     /// The number of the last health self-check that the leader requested.
-    pub(crate) self_check: watch::Sender<u32>,
+    pub(crate) requested_check_number: watch::Sender<u32>,
     /// The paths to check; `None` until the leader has sent the list.
     pub(crate) path_checks: watch::Sender<Option<Vec<PathCheck>>>,
     /// The health of the volumes that are mounted for jobs.
@@ -122,7 +122,7 @@ pub(crate) struct Shared {
     /// Exports this node's directories to other nodes.
     pub(crate) file_server: Arc<FileServer>,
     /// The cloud whose notices the agent polls, if any.
-    pub(crate) cloud: Option<cloud::Settings>,
+    pub(crate) cloud: Option<cloud::CloudSettings>,
     /// New assignments whose shims communicate with those of other nodes.
-    pub(crate) linked: mpsc::Sender<AssignmentId>,
+    pub(crate) new_gang_assignments: mpsc::Sender<AssignmentId>,
 }

@@ -34,10 +34,10 @@ impl RenewalCall {
             return Ok(response);
         }
         if self.stream.is_some() && !should_reopen {
-            return Err(closed());
+            return Err(stream_closed_status());
         }
         if !self.is_unary {
-            match Box::pin(self.open(request.clone())).await {
+            match Box::pin(self.open_stream(request.clone())).await {
                 Err(status) if status.code() == Code::Unimplemented => self.is_unary = true,
                 response => return response,
             }
@@ -46,17 +46,17 @@ impl RenewalCall {
     }
 
     /// Opens the stream with its first renewal, and returns the response.
-    async fn open(&mut self, first_request: RenewRequest) -> Result<RenewResponse, Status> {
+    async fn open_stream(&mut self, first_request: RenewRequest) -> Result<RenewResponse, Status> {
         self.stream = None;
         let (request_tx, request_rx) = mpsc::channel(1);
         request_tx.try_send(first_request).expect("a new channel is open and empty");
         let responses =
             self.client.renew_stream(ReceiverStream::new(request_rx)).await?.into_inner();
         let (_, responses) = self.stream.insert((request_tx, responses));
-        responses.message().await?.ok_or_else(closed)
+        responses.message().await?.ok_or_else(stream_closed_status)
     }
 }
 
-fn closed() -> Status {
+fn stream_closed_status() -> Status {
     Status::unavailable("the stream was closed")
 }

@@ -11,10 +11,10 @@ use tokio::time::{Instant, timeout_at};
 use yard_core::agent::{Report, ReportKind};
 
 /// The longest delay of a report.
-const LINGER: Duration = Duration::from_millis(100);
+const REPORT_DELAY_MAX: Duration = Duration::from_millis(100);
 
 pub(super) struct ReportQueue {
-    reports: mpsc::Receiver<Report>,
+    report_rx: mpsc::Receiver<Report>,
     batch: Vec<Report>,
     /// When `batch` must be sent.
     deadline: Instant,
@@ -22,20 +22,20 @@ pub(super) struct ReportQueue {
 
 impl ReportQueue {
     pub(super) fn new(report_rx: mpsc::Receiver<Report>) -> ReportQueue {
-        ReportQueue { reports: report_rx, batch: Vec::new(), deadline: Instant::now() }
+        ReportQueue { report_rx, batch: Vec::new(), deadline: Instant::now() }
     }
 
     /// The next batch; `None` if the driver has closed the queue. Cancel-safe.
-    pub(super) async fn next(&mut self) -> Option<Vec<Report>> {
+    pub(super) async fn next_batch(&mut self) -> Option<Vec<Report>> {
         if self.batch.is_empty() {
-            self.batch.push(self.reports.recv().await?);
-            self.deadline = Instant::now() + LINGER;
+            self.batch.push(self.report_rx.recv().await?);
+            self.deadline = Instant::now() + REPORT_DELAY_MAX;
         }
         while self.batch.len() < REPORTS_PER_BATCH_MAX {
-            let next_report = if self.batch.iter().all(may_linger) {
-                timeout_at(self.deadline, self.reports.recv()).await.ok().flatten()
+            let next_report = if self.batch.iter().all(may_be_delayed) {
+                timeout_at(self.deadline, self.report_rx.recv()).await.ok().flatten()
             } else {
-                self.reports.try_recv().ok()
+                self.report_rx.try_recv().ok()
             };
             let Some(report) = next_report else { break };
             self.batch.push(report);
@@ -46,8 +46,8 @@ impl ReportQueue {
 
 /// Whether a report may wait for later ones: it covers several tasks of a chain that have started
 /// or succeeded, so the tasks are short and another report follows soon.
-fn may_linger(report: &Report) -> bool {
-    match &report.what {
+fn may_be_delayed(report: &Report) -> bool {
+    match &report.kind {
         ReportKind::Started(chain) => chain.len() > 1,
         ReportKind::Exited(exits) => {
             exits.iter().all(|exit| exit.cause.is_success() && exit.link.tasks.len > 1)
@@ -67,7 +67,7 @@ mod tests {
     fn exited(task_count: u32, cause: ExitCause) -> ReportKind {
         let link =
             ChainLink { tasks: TaskRange::between(0, task_count), attempt: AttemptNumber(1) };
-        ReportKind::Exited(vec![Exit { link, cause, status: None, rank: None }])
+        ReportKind::Exited(vec![Exit { link, cause, overridden_status: None, rank: None }])
     }
 
     #[tokio::test(start_paused = true)]
@@ -77,18 +77,18 @@ mod tests {
         let success = ExitCause::Exited(0);
         let assignment = AssignmentId { allocation: AllocationId(1), group: 0 };
         for (second_kind, expected_delay) in [
-            (exited(9, success), LINGER),
-            (exited(1, success), LINGER / 2),
-            (exited(9, ExitCause::Exited(1)), LINGER / 2),
-            (ReportKind::Reaped, LINGER / 2),
+            (exited(9, success), REPORT_DELAY_MAX),
+            (exited(1, success), REPORT_DELAY_MAX / 2),
+            (exited(9, ExitCause::Exited(1)), REPORT_DELAY_MAX / 2),
+            (ReportKind::Reaped, REPORT_DELAY_MAX / 2),
         ] {
-            let report = |kind| Report { sequence: Sequence(1), assignment, what: kind };
+            let report = |kind| Report { sequence: Sequence(1), assignment, kind };
             let started_at = Instant::now();
             let reports = [exited(5, success), second_kind].map(report);
             sender.try_send(reports[0].clone()).unwrap();
-            timeout(LINGER / 2, queue.next()).await.unwrap_err();
+            timeout(REPORT_DELAY_MAX / 2, queue.next_batch()).await.unwrap_err();
             sender.try_send(reports[1].clone()).unwrap();
-            assert_eq!(queue.next().await.unwrap(), reports);
+            assert_eq!(queue.next_batch().await.unwrap(), reports);
             assert_eq!(started_at.elapsed(), expected_delay);
         }
     }

@@ -4,17 +4,17 @@
 //! one at a time, and pings continue while one is written to disk. A message that cannot be decoded
 //! closes the stream and changes nothing.
 
-use super::data::{self, DataCalls};
+use super::data::{self, DataRequests};
 use super::report_queue::ReportQueue;
 use super::{Shared, detail, health};
 use crate::accounts::default_login;
 use crate::cluster::Cluster;
 use crate::cluster::link::{self, LeaderRelay, Route};
 use crate::driver::DriverError;
-use crate::fatal::Fatal;
+use crate::fatal::FatalError;
 use crate::file_server::DesiredExports;
 use crate::limits::{
-    CLOCK_SKEW_MS, DETAILS_AHEAD_BYTES_MAX, IMAGES_PRELOADED_MAX, NODE_ASSIGNMENTS_MAX,
+    CLOCK_SKEW_MS_MAX, DETAILS_AHEAD_BYTES_MAX, IMAGES_PRELOADED_MAX, NODE_ASSIGNMENTS_MAX,
     STREAM_QUEUE_LEN_MAX,
 };
 use crate::setup::SetupRequest;
@@ -28,8 +28,8 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
-use yard_agent_base::lease_file::held_now;
-use yard_agent_base::node_files::LeaseFile;
+use yard_agent_base::lease_file::id_if_held_now;
+use yard_agent_base::node_files::LeaseIdFile;
 use yard_agent_shim::launch::Assignment;
 use yard_agent_sys::wall_ms;
 use yard_common::ErrorCode;
@@ -37,11 +37,11 @@ use yard_common::condition::ConditionKind;
 use yard_common::format_rounded_duration;
 use yard_common::id::{FeatureLevel, Incarnation, MemberId, Sequence};
 use yard_convert::wire::{Payload, PayloadError};
-use yard_convert::{ToProto, file_server_told, setup_told};
-use yard_core::agent::{AssignmentId, Desired, Report};
+use yard_convert::{ToProto, file_server_from_proto, setup_from_proto};
+use yard_core::agent::{AssignmentId, DesiredSet, Report};
 use yard_core::command::{Inventory, PathCheck};
-use yard_core::lease::Terms;
-use yard_core::locality::Kept;
+use yard_core::lease::ArbiterTerms;
+use yard_core::locality::CacheEntry;
 use yard_core::provision::Evacuation;
 use yard_proto::convert::error::Refused;
 use yard_proto::internal::agent_message::What as Outbound;
@@ -51,24 +51,24 @@ use yard_proto::internal::{
 };
 use yard_proto::v1;
 use yard_runtime::identity::PrincipalKind;
-use yard_runtime::tls::Expect;
+use yard_runtime::tls::ExpectedServer;
 
 /// The minimum interval between two messages with the node details (`NodeFacts`).
-pub(crate) const FACTS_INTERVAL: Duration = Duration::from_secs(5);
+pub(crate) const NODE_DETAILS_INTERVAL: Duration = Duration::from_secs(5);
 /// After this many heartbeat intervals without a message, the leader counts as unreachable.
-pub(crate) const TIMEOUT_INTERVALS: u32 = 3;
+pub(crate) const LEADER_TIMEOUT_HEARTBEATS: u32 = 3;
 
 /// Why a stream ended.
 #[derive(Debug, Error)]
 pub(crate) enum StreamError {
     /// The address is malformed.
     #[error("invalid coordinator address: {0}")]
-    Address(#[from] yard_runtime::tls::ConnectError),
+    InvalidAddress(#[from] yard_runtime::tls::ConnectError),
     /// The call failed with a gRPC status.
     #[error("{}", link::describe_status(.0))]
     Status(Box<tonic::Status>),
     /// The coordinator closed the stream with a goodbye.
-    #[error("{}", goodbye(.0))]
+    #[error("{}", describe_goodbye(.0))]
     Goodbye(Goodbye),
     /// The leader sent no message within the timeout.
     #[error("the leader does not respond")]
@@ -78,14 +78,14 @@ pub(crate) enum StreamError {
     Closed,
     /// The coordinator belongs to an earlier incarnation: a backup has since been restored.
     #[error(
-        "the coordinator belongs to cluster incarnation {found}, but this node follows \
-         incarnation {obeyed}: a backup has since been restored"
+        "the coordinator belongs to cluster incarnation {coordinator_incarnation}, but this node follows \
+         incarnation {node_incarnation}: a backup has since been restored"
     )]
     OldIncarnation {
         /// The coordinator's incarnation.
-        found: Incarnation,
+        coordinator_incarnation: Incarnation,
         /// The incarnation that the node follows.
-        obeyed: Incarnation,
+        node_incarnation: Incarnation,
     },
     /// A message is empty, or arrived out of order.
     #[error("protocol violation by the leader: {0}")]
@@ -95,34 +95,34 @@ pub(crate) enum StreamError {
     Payload(#[from] PayloadError),
     /// The pool's setup exceeds a limit.
     #[error("the leader sent an invalid setup: {0}")]
-    Setup(String),
+    InvalidSetup(String),
     /// A file server export is not allowed.
     #[error("the leader sent an invalid file server export: {0}")]
-    FileServer(String),
+    InvalidExport(String),
     /// Too many assignment details arrived ahead of their desired set.
     #[error(
         "the pending assignment details take {0} bytes; the limit is \
          {DETAILS_AHEAD_BYTES_MAX}"
     )]
-    Details(usize),
+    TooManyPendingDetails(usize),
     /// The driver rejected a desired set.
     #[error("cannot apply the assignments: {0}")]
-    Refused(DriverError),
+    DesiredSetRejected(DriverError),
     /// The driver closed the report queue, because the stream did not keep up.
     #[error("the control stream is too slow to accept the node's reports")]
-    Slow,
+    ReportQueueOverflow,
     /// The stream is relayed, but the direct route works again.
     #[error("the leader is directly reachable again")]
-    Reached,
+    DirectRouteRestored,
     /// The certificate was replaced, so the stream must be reopened.
     #[error("the certificate has changed")]
-    Certificate,
+    CertificateChanged,
     /// The agent must exit.
     #[error(transparent)]
-    Fatal(#[from] Fatal),
+    Fatal(#[from] FatalError),
 }
 
-fn goodbye(goodbye: &Goodbye) -> String {
+fn describe_goodbye(goodbye: &Goodbye) -> String {
     let reason = if goodbye.reason.is_empty() { "no reason given" } else { &goodbye.reason };
     format!("the coordinator closed the stream: {reason}")
 }
@@ -130,9 +130,11 @@ fn goodbye(goodbye: &Goodbye) -> String {
 impl From<DriverError> for StreamError {
     fn from(error: DriverError) -> StreamError {
         match error {
-            DriverError::Ended | DriverError::Store(_) => StreamError::Fatal(Fatal::Driver),
+            DriverError::Stopped | DriverError::Store(_) => {
+                StreamError::Fatal(FatalError::DriverStopped)
+            }
             // No part of the set was applied, and the leader sends it again.
-            error => StreamError::Refused(error),
+            error => StreamError::DesiredSetRejected(error),
         }
     }
 }
@@ -141,22 +143,22 @@ impl From<DriverError> for StreamError {
 type PendingApply = Pin<Box<dyn Future<Output = Result<(), StreamError>> + Send>>;
 
 /// The state of one control stream.
-struct Stream<'a> {
+struct ControlStream<'a> {
     shared: &'a Arc<Shared>,
-    calls: &'a mut DataCalls,
+    data_requests: &'a mut DataRequests,
     route: &'a Route,
-    out: mpsc::Sender<AgentMessage>,
+    outbound_tx: mpsc::Sender<AgentMessage>,
     /// Opened by the first welcome.
-    reports: Option<ReportQueue>,
+    report_queue: Option<ReportQueue>,
     /// A batch that waits for space in `outbound_tx`.
-    batch: Option<Vec<Report>>,
-    sent: u64,
+    pending_batch: Option<Vec<Report>>,
+    sent_batch_count: u64,
     /// The coordinator's cluster incarnation.
     incarnation: Incarnation,
     /// The cluster's feature level, which determines the format of reports.
-    level: FeatureLevel,
+    feature_level: FeatureLevel,
     /// When the node details were last sent.
-    facts_sent_at: Option<Instant>,
+    node_details_sent_at: Option<Instant>,
     /// The details of assignments, such as their launch specs, that arrived ahead of their desired
     /// set.
     pending_details: BTreeMap<AssignmentId, Assignment>,
@@ -167,27 +169,27 @@ struct Stream<'a> {
 /// which the leader accepted the stream.
 pub(super) async fn serve(
     shared: &Arc<Shared>,
-    data_requests: &mut DataCalls,
+    data_requests: &mut DataRequests,
     route: &Route,
     welcomed_at: &mut Option<Instant>,
 ) -> StreamError {
     let (outbound_tx, outbound_rx) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
-    let mut stream = Stream {
+    let mut stream = ControlStream {
         shared,
-        calls: data_requests,
+        data_requests,
         route,
-        out: outbound_tx,
-        reports: None,
-        batch: None,
-        sent: 0,
+        outbound_tx,
+        report_queue: None,
+        pending_batch: None,
+        sent_batch_count: 0,
         incarnation: Incarnation(0),
-        level: FeatureLevel(0),
-        facts_sent_at: None,
+        feature_level: FeatureLevel(0),
+        node_details_sent_at: None,
         pending_details: BTreeMap::new(),
         pending_details_bytes: 0,
     };
     // Subscribe before the hello, so that every later change is reported or closes the stream.
-    let mut subscriptions = Subscriptions::of(shared);
+    let mut subscriptions = Subscriptions::new(shared);
     let error = match stream.open(outbound_rx).await {
         Ok(mut inbound) => match stream.run(&mut inbound, &mut subscriptions, welcomed_at).await {
             Ok(never) => match never {},
@@ -195,50 +197,50 @@ pub(super) async fn serve(
         },
         Err(error) => error,
     };
-    shared.cluster.control.send_replace(None);
+    shared.cluster.control_client.send_replace(None);
     error
 }
 
 /// The values that may change while a stream is open.
 struct Subscriptions {
     inventory: watch::Receiver<Inventory>,
-    certificate: watch::Receiver<u64>,
-    facts: watch::Receiver<v1::NodeFacts>,
-    kept: watch::Receiver<Vec<Kept>>,
+    certificate_generation: watch::Receiver<u64>,
+    node_details: watch::Receiver<v1::NodeFacts>,
+    cache_contents: watch::Receiver<Vec<CacheEntry>>,
     evacuation: watch::Receiver<Option<Evacuation>>,
 }
 
 impl Subscriptions {
-    fn of(shared: &Shared) -> Subscriptions {
+    fn new(shared: &Shared) -> Subscriptions {
         let mut inventory = shared.inventory.clone();
-        let mut certificate_generation = shared.certificate.clone();
+        let mut certificate_generation = shared.certificate_generation.clone();
         inventory.mark_unchanged();
         certificate_generation.mark_unchanged();
         // The node details and the cache contents are sent after the welcome.
-        let mut node_details = shared.facts.clone();
+        let mut node_details = shared.node_details.clone();
         node_details.mark_changed();
         let mut cache_contents = shared.cache.subscribe_contents();
         cache_contents.mark_changed();
         let evacuation = shared.evacuation.answer.subscribe();
         Subscriptions {
             inventory,
-            certificate: certificate_generation,
-            facts: node_details,
-            kept: cache_contents,
+            certificate_generation,
+            node_details,
+            cache_contents,
             evacuation,
         }
     }
 }
 
-impl Stream<'_> {
+impl ControlStream<'_> {
     /// Queues the hello, and opens the stream. Stops the file server if the node's certificate is
     /// revoked.
     async fn open(
         &mut self,
         outbound_rx: mpsc::Receiver<AgentMessage>,
     ) -> Result<Streaming<CoordinatorMessage>, StreamError> {
-        let hello = self.hello()?;
-        self.out.try_send(hello).map_err(|_| StreamError::Closed)?;
+        let hello = self.hello_message()?;
+        self.outbound_tx.try_send(hello).map_err(|_| StreamError::Closed)?;
         open(&self.shared.cluster, self.route, outbound_rx).await?.map_err(|status| {
             if Refused::read(&status).reason == ErrorCode::Revoked.to_string() {
                 self.stop_file_server();
@@ -254,16 +256,18 @@ impl Stream<'_> {
         changes: &mut Subscriptions,
         welcomed_at: &mut Option<Instant>,
     ) -> Result<std::convert::Infallible, StreamError> {
-        let mut heartbeats = self.shared.cluster.connections.interval_ms.subscribe();
+        let mut heartbeats = self.shared.cluster.connections.heartbeat_interval_ms.subscribe();
         let mut last_received_at = Instant::now();
         let mut longest_interval = Duration::ZERO;
         let mut pending_apply: Option<PendingApply> = None;
-        let outbound_tx = self.out.clone();
+        let outbound_tx = self.outbound_tx.clone();
         let route = self.route;
-        let mut direct_route_restored = pin!(link::reached(route, &self.shared.cluster.tls));
+        let mut direct_route_restored =
+            pin!(link::wait_for_direct_route(route, &self.shared.cluster.tls));
         loop {
             // A shrinking interval must not make the last pong look late.
-            longest_interval = longest_interval.max(self.shared.cluster.connections.interval());
+            longest_interval =
+                longest_interval.max(self.shared.cluster.connections.heartbeat_interval());
             tokio::select! {
                 result = async {
                     pending_apply.as_mut().expect("the branch guard checks it").await
@@ -283,41 +287,41 @@ impl Stream<'_> {
                     // Set after handling: a slow local disk must not look like a dead leader.
                     last_received_at = Instant::now();
                 }
-                () = sleep_until(last_received_at + TIMEOUT_INTERVALS * longest_interval),
+                () = sleep_until(last_received_at + LEADER_TIMEOUT_HEARTBEATS * longest_interval),
                     if pending_apply.is_none() => return Err(StreamError::TimedOut),
-                permit = outbound_tx.reserve(), if self.batch.is_some() => {
+                permit = outbound_tx.reserve(), if self.pending_batch.is_some() => {
                     self.send_pending_batch(permit.map_err(|_| StreamError::Closed)?)?;
                 }
-                batch = next_batch(&mut self.reports),
-                    if self.batch.is_none() => self.batch = Some(batch?),
-                Ok(()) = heartbeats.changed() => self.ping()?,
+                batch = next_report_batch(&mut self.report_queue),
+                    if self.pending_batch.is_none() => self.pending_batch = Some(batch?),
+                Ok(()) = heartbeats.changed() => self.send_ping()?,
                 () = &mut direct_route_restored, if pending_apply.is_none() => {
-                    return Err(StreamError::Reached);
+                    return Err(StreamError::DirectRouteRestored);
                 }
                 changed = either_changed(&mut changes.inventory, &mut changes.evacuation) => {
                     changed.map_err(|_| StreamError::Closed)?;
-                    let hello = self.hello()?;
+                    let hello = self.hello_message()?;
                     outbound_tx.send(hello).await.map_err(|_| StreamError::Closed)?;
                 }
-                changed = changes.facts.changed(),
-                    if welcomed_at.is_some() && self.facts_due() =>
+                changed = changes.node_details.changed(),
+                    if welcomed_at.is_some() && self.are_node_details_due() =>
                 {
-                    self.facts_sent_at = Some(Instant::now());
+                    self.node_details_sent_at = Some(Instant::now());
                     changed.map_err(|_| StreamError::Closed)?;
-                    let node_details = Some(changes.facts.borrow_and_update().clone());
+                    let node_details = Some(changes.node_details.borrow_and_update().clone());
                     let content = Outbound::Facts(internal::Facts { facts: node_details });
                     // If the queue is full, drop these details: later ones supersede them.
                     let _ = outbound_tx.try_send(agent_message(content));
                 }
-                changed = changes.kept.changed(), if welcomed_at.is_some() => {
+                changed = changes.cache_contents.changed(), if welcomed_at.is_some() => {
                     changed.map_err(|_| StreamError::Closed)?;
-                    let payload = changes.kept.borrow_and_update().to_payload()?;
+                    let payload = changes.cache_contents.borrow_and_update().to_payload()?;
                     let message = agent_message(Outbound::Kept(internal::KeptThings { payload }));
                     outbound_tx.send(message).await.map_err(|_| StreamError::Closed)?;
                 }
-                changed = changes.certificate.changed() => {
+                changed = changes.certificate_generation.changed() => {
                     changed.map_err(|_| StreamError::Closed)?;
-                    return Err(StreamError::Certificate);
+                    return Err(StreamError::CertificateChanged);
                 }
             }
         }
@@ -328,11 +332,11 @@ impl Stream<'_> {
         &mut self,
         permit: mpsc::Permit<'_, AgentMessage>,
     ) -> Result<(), StreamError> {
-        let Some(batch) = self.batch.take() else { return Ok(()) };
-        self.sent += 1;
+        let Some(batch) = self.pending_batch.take() else { return Ok(()) };
+        self.sent_batch_count += 1;
         let reports: Vec<Report> =
-            batch.into_iter().map(|report| report.at_level(self.level)).collect();
-        let message = Reports { nth: self.sent, payload: reports.to_payload()? };
+            batch.into_iter().map(|report| report.downgraded_to(self.feature_level)).collect();
+        let message = Reports { nth: self.sent_batch_count, payload: reports.to_payload()? };
         permit.send(agent_message(Outbound::Reports(message)));
         Ok(())
     }
@@ -345,7 +349,7 @@ impl Stream<'_> {
     ) -> Result<Option<PendingApply>, StreamError> {
         match message {
             Inbound::Welcome(welcome) => {
-                self.welcome(welcome).await?;
+                self.on_welcome(welcome).await?;
                 welcomed_at.get_or_insert_with(Instant::now);
             }
             Inbound::Goodbye(goodbye) => {
@@ -354,8 +358,8 @@ impl Stream<'_> {
                 }
                 return Err(StreamError::Goodbye(goodbye));
             }
-            Inbound::Members(members) => self.learn(&members).await?,
-            Inbound::Pong(pong) => self.shared.cluster.learn_lease(pong.lease_ms),
+            Inbound::Members(members) => self.store_coordinators(&members).await?,
+            Inbound::Pong(pong) => self.shared.cluster.record_lease_duration(pong.lease_ms),
             Inbound::Desired(_)
             | Inbound::Reported(_)
             | Inbound::DataCall(_)
@@ -368,35 +372,35 @@ impl Stream<'_> {
             {
                 return Err(StreamError::Protocol("message received before the welcome"));
             }
-            Inbound::Desired(desired) => return self.desired(desired),
+            Inbound::Desired(desired) => return self.on_desired_set(desired),
             Inbound::Reported(reported) => {
-                self.shared.driver.acknowledged(Sequence(reported.sequence)).await?;
+                self.shared.driver.report_acknowledged(Sequence(reported.sequence)).await?;
             }
-            Inbound::DataCall(call) => self.calls.answer(call),
-            Inbound::Evacuate(request) => self.shared.evacuation.request(request),
+            Inbound::DataCall(call) => self.data_requests.spawn_handler(call),
+            Inbound::Evacuate(request) => self.shared.evacuation.set_request(request),
             Inbound::Setup(setup) => {
-                self.level = self.level.max(FeatureLevel(setup.feature_level));
+                self.feature_level = self.feature_level.max(FeatureLevel(setup.feature_level));
                 self.on_setup(setup)?;
             }
             Inbound::Preload(mut images) => {
                 images.references.truncate(IMAGES_PRELOADED_MAX);
-                self.shared.images.set_preloaded(images.references);
+                self.shared.images.set_preload_list(images.references);
             }
             Inbound::Terms(terms) => {
-                let terms = Terms::from_payload(&terms.payload)?;
+                let terms = ArbiterTerms::from_payload(&terms.payload)?;
                 let receipt =
-                    self.shared.arbiter.accept_terms(&terms).await.map_err(Fatal::from)?;
+                    self.shared.arbiter.accept_terms(&terms).await.map_err(FatalError::from)?;
                 let receipt = internal::ArbiterReceipt { payload: receipt.to_payload()? };
-                self.out
+                self.outbound_tx
                     .send(agent_message(Outbound::Receipt(receipt)))
                     .await
                     .map_err(|_| StreamError::Closed)?;
             }
             Inbound::FileServer(message) => {
                 let (exports, clients) =
-                    file_server_told(message).map_err(StreamError::FileServer)?;
+                    file_server_from_proto(message).map_err(StreamError::InvalidExport)?;
                 let desired_exports = Some(DesiredExports { exports, clients });
-                self.shared.file_server.desired.send_if_modified(|current| {
+                self.shared.file_server.desired_tx.send_if_modified(|current| {
                     let has_changed = *current != desired_exports;
                     *current = desired_exports;
                     has_changed
@@ -406,56 +410,57 @@ impl Stream<'_> {
         Ok(None)
     }
 
-    async fn welcome(&mut self, welcome: Welcome) -> Result<(), StreamError> {
+    async fn on_welcome(&mut self, welcome: Welcome) -> Result<(), StreamError> {
         // A coordinator that sends no incarnation belongs to the first.
         let coordinator_incarnation = Incarnation(welcome.incarnation.max(1));
         let node_incarnation = self.shared.fence.borrow().incarnation;
         if coordinator_incarnation < node_incarnation {
-            return Err(StreamError::OldIncarnation {
-                found: coordinator_incarnation,
-                obeyed: node_incarnation,
-            });
+            return Err(StreamError::OldIncarnation { coordinator_incarnation, node_incarnation });
         }
-        self.compare_clocks(welcome.wall_ms);
+        self.report_clock_skew(welcome.wall_ms);
         let leader = MemberId(welcome.member_id);
-        if let Some(relay_address) = &self.route.through {
+        if let Some(relay_address) = &self.route.relay_address {
             tracing::info!(
                 %leader,
                 through = relay_address,
                 "relaying traffic to the leader through another coordinator"
             );
         }
-        let leader_relay =
-            self.route.through.clone().map(|through| LeaderRelay { leader, through });
+        let leader_relay = self
+            .route
+            .relay_address
+            .clone()
+            .map(|through| LeaderRelay { leader, relay_address: through });
         self.shared.leader_relay.send_if_modified(|current| {
             let has_changed = *current != leader_relay;
             *current = leader_relay;
             has_changed
         });
         self.incarnation = coordinator_incarnation;
-        self.level = FeatureLevel(welcome.feature_level);
-        self.shared.cluster.learn_lease(welcome.lease_ms);
+        self.feature_level = FeatureLevel(welcome.feature_level);
+        self.shared.cluster.record_lease_duration(welcome.lease_ms);
         if let Some(members) = &welcome.members {
-            self.learn(members).await?;
+            self.store_coordinators(members).await?;
         }
         // Connect once per stream: the driver then resends all unacknowledged reports.
-        if self.reports.is_none() {
+        if self.report_queue.is_none() {
             let acknowledged_sequence = Sequence(welcome.reported_sequence);
-            self.reports =
-                Some(ReportQueue::new(self.shared.driver.connected(acknowledged_sequence).await?));
+            self.report_queue = Some(ReportQueue::new(
+                self.shared.driver.report_connected(acknowledged_sequence).await?,
+            ));
         }
         Ok(())
     }
 
     /// Reports a health problem if this node's clock is far from the coordinator's. No decision
     /// depends on either clock.
-    fn compare_clocks(&self, coordinator_wall_ms: u64) {
+    fn report_clock_skew(&self, coordinator_wall_ms: u64) {
         let skew_ms = wall_ms().abs_diff(coordinator_wall_ms);
-        let is_skewed = coordinator_wall_ms > 0 && skew_ms > CLOCK_SKEW_MS;
+        let is_skewed = coordinator_wall_ms > 0 && skew_ms > CLOCK_SKEW_MS_MAX;
         let skew = format_rounded_duration(skew_ms);
         let reason = format!("the clock differs from the coordinator's by {skew}");
-        health::set_finding(
-            &self.shared.findings,
+        health::set_health_problem(
+            &self.shared.health_problems,
             ConditionKind::ClockOff,
             is_skewed.then_some(reason),
         );
@@ -475,14 +480,16 @@ impl Stream<'_> {
             *current = Some(path_checks);
             has_changed
         });
-        self.shared.images.set_default(message.default_image.clone());
+        self.shared.images.set_default_image(message.default_image.clone());
         let pool = message.pool.clone();
-        let (id, setup) = setup_told(message).map_err(StreamError::Setup)?;
-        let current_setup = self.shared.setup.borrow().desired.clone();
-        let updated_setup = current_setup.updated(self.incarnation, id, setup, pool);
+        let (id, setup) = setup_from_proto(message).map_err(StreamError::InvalidSetup)?;
+        let current_setup = self.shared.setup_request.borrow().desired.clone();
+        let updated_setup = current_setup.with_update(self.incarnation, id, setup, pool);
         match updated_setup.map_err(StreamError::Protocol)? {
             Some(desired) => {
-                self.shared.setup.send_replace(SetupRequest { desired, is_confirmed: true });
+                self.shared
+                    .setup_request
+                    .send_replace(SetupRequest { desired, is_confirmed: true });
             }
             None => tracing::debug!(%id, "ignoring an outdated setup"),
         }
@@ -492,21 +499,24 @@ impl Stream<'_> {
     /// Withdraws all exports. Called when the node no longer belongs to the cluster whose nodes it
     /// serves.
     fn stop_file_server(&self) {
-        self.shared.file_server.desired.send_replace(Some(DesiredExports::default()));
+        self.shared.file_server.desired_tx.send_replace(Some(DesiredExports::default()));
     }
 
     /// Stores the list of coordinators.
-    async fn learn(&self, members: &internal::Members) -> Result<(), StreamError> {
-        Ok(self.shared.cluster.rosters.learn(members).await.map_err(Fatal::from)?)
+    async fn store_coordinators(&self, members: &internal::Members) -> Result<(), StreamError> {
+        Ok(self.shared.cluster.rosters.update_if_newer(members).await.map_err(FatalError::from)?)
     }
 
     /// Decodes a desired set, or buffers the assignment details that precede it. Once the set has
     /// arrived, returns the future that applies it with all its details.
-    fn desired(&mut self, message: internal::Desired) -> Result<Option<PendingApply>, StreamError> {
+    fn on_desired_set(
+        &mut self,
+        message: internal::Desired,
+    ) -> Result<Option<PendingApply>, StreamError> {
         let desired_set = if message.payload.is_empty() {
             None
         } else {
-            Some(Desired::from_payload(&message.payload)?)
+            Some(DesiredSet::from_payload(&message.payload)?)
         };
         for detail_message in message.details {
             self.buffer_detail(detail_message)?;
@@ -524,19 +534,20 @@ impl Stream<'_> {
         if self.pending_details_bytes > DETAILS_AHEAD_BYTES_MAX
             || self.pending_details.len() >= NODE_ASSIGNMENTS_MAX
         {
-            return Err(StreamError::Details(self.pending_details_bytes));
+            return Err(StreamError::TooManyPendingDetails(self.pending_details_bytes));
         }
         let inventory = self.shared.inventory.borrow();
         let allocation = message.allocation_id;
-        let decoded =
-            detail::id(&message).and_then(|id| Ok((id, detail::assignment(message, &inventory)?)));
+        let decoded = detail::assignment_id(&message)
+            .and_then(|id| Ok((id, detail::to_assignment(message, &inventory)?)));
         drop(inventory);
         match decoded {
             Ok((id, mut assignment)) => {
                 if self.shared.accounts.is_some() && assignment.login.is_none() {
                     assignment.login = Some(default_login(&assignment.owner));
                 }
-                self.pending_details.insert(id, Assignment { level: self.level, ..assignment });
+                self.pending_details
+                    .insert(id, Assignment { feature_level: self.feature_level, ..assignment });
             }
             Err(error) => {
                 tracing::error!(allocation, %error, "rejected invalid assignment details")
@@ -546,37 +557,37 @@ impl Stream<'_> {
     }
 
     /// Whether `NODE_DETAILS_INTERVAL` has passed since the node details were last sent.
-    fn facts_due(&self) -> bool {
-        self.facts_sent_at.is_none_or(|sent_at| sent_at.elapsed() >= FACTS_INTERVAL)
+    fn are_node_details_due(&self) -> bool {
+        self.node_details_sent_at.is_none_or(|sent_at| sent_at.elapsed() >= NODE_DETAILS_INTERVAL)
     }
 
-    fn hello(&self) -> Result<AgentMessage, StreamError> {
+    fn hello_message(&self) -> Result<AgentMessage, StreamError> {
         let evacuation = self.shared.evacuation.answer.borrow().clone();
         let inventory = Inventory { evacuation, ..self.shared.inventory.borrow().clone() };
         Ok(agent_message(Outbound::Hello(Hello {
             reads_packed_gang: true,
             inventory: inventory.to_payload()?,
             fence: self.shared.fence.borrow().to_payload()?,
-            held_lease_id: held_now(&self.shared.lease.borrow()).map(|lease| lease.0),
-            sent: self.sent,
+            held_lease_id: id_if_held_now(&self.shared.lease.borrow()).map(|lease| lease.0),
+            sent: self.sent_batch_count,
             agent_version: inventory.version,
-            setup: Some(self.shared.setup.borrow().desired.id.to_proto()),
+            setup: Some(self.shared.setup_request.borrow().desired.id.to_proto()),
             through_member_id: self
                 .route
-                .through
+                .relay_address
                 .as_deref()
                 .and_then(|address| Some(self.shared.cluster.connections.member_at(address)?.0)),
         })))
     }
 
     /// Sends a heartbeat. If the queue is full, the queued messages serve as the heartbeat.
-    fn ping(&self) -> Result<(), StreamError> {
+    fn send_ping(&self) -> Result<(), StreamError> {
         let ping = Ping {
-            held_lease_id: held_now(&self.shared.lease.borrow()).map(|lease| lease.0),
-            sent: self.sent,
+            held_lease_id: id_if_held_now(&self.shared.lease.borrow()).map(|lease| lease.0),
+            sent: self.sent_batch_count,
             fence: self.shared.fence.borrow().to_payload()?,
         };
-        match self.out.try_send(agent_message(Outbound::Ping(ping))) {
+        match self.outbound_tx.try_send(agent_message(Outbound::Ping(ping))) {
             Ok(()) | Err(mpsc::error::TrySendError::Full(_)) => Ok(()),
             Err(mpsc::error::TrySendError::Closed(_)) => Err(StreamError::Closed),
         }
@@ -591,14 +602,14 @@ pub(crate) async fn open(
     outbound_rx: mpsc::Receiver<AgentMessage>,
 ) -> Result<Result<Streaming<CoordinatorMessage>, tonic::Status>, StreamError> {
     let connections = &cluster.connections;
-    let expected_peer = Expect::Any(PrincipalKind::Member);
-    let open_timeout = TIMEOUT_INTERVALS * connections.interval();
-    let (mut client, open_timeout) = match &route.through {
-        None => (connections.to(&route.address)?, open_timeout),
+    let expected_peer = ExpectedServer::Any(PrincipalKind::Member);
+    let open_timeout = LEADER_TIMEOUT_HEARTBEATS * connections.heartbeat_interval();
+    let (mut client, open_timeout) = match &route.relay_address {
+        None => (connections.client_for_address(&route.address)?, open_timeout),
         Some(relay_address) => {
-            let relay_client = connections.to(relay_address)?;
+            let relay_client = connections.client_for_address(relay_address)?;
             (
-                link::client_through(
+                link::relayed_client(
                     &route.address,
                     relay_client,
                     None,
@@ -611,7 +622,7 @@ pub(crate) async fn open(
     };
     let response = timeout(open_timeout, client.control(ReceiverStream::new(outbound_rx))).await;
     let response = response.map_err(|_| StreamError::TimedOut)?;
-    cluster.control.send_replace(response.is_ok().then_some(client));
+    cluster.control_client.send_replace(response.is_ok().then_some(client));
     Ok(response.map(tonic::Response::into_inner))
 }
 
@@ -631,20 +642,22 @@ async fn either_changed<A, B>(
 }
 
 /// The next batch of reports. Stays pending until the welcome. Cancel-safe.
-async fn next_batch(report_queue: &mut Option<ReportQueue>) -> Result<Vec<Report>, StreamError> {
+async fn next_report_batch(
+    report_queue: &mut Option<ReportQueue>,
+) -> Result<Vec<Report>, StreamError> {
     let Some(report_queue) = report_queue else { return std::future::pending().await };
-    report_queue.next().await.ok_or(StreamError::Slow)
+    report_queue.next_batch().await.ok_or(StreamError::ReportQueueOverflow)
 }
 
 /// Passes a desired set to the driver, and switches to its lease if that is new.
 async fn apply_desired(
     shared: Arc<Shared>,
-    desired_set: Desired,
+    desired_set: DesiredSet,
     details: Vec<(AssignmentId, Assignment)>,
 ) -> Result<(), StreamError> {
     let fence = desired_set.fence;
     let lease = desired_set.lease;
-    let check_number = desired_set.check;
+    let check_number = desired_set.health_check_number;
     let current_fence = *shared.fence.borrow();
     let is_newer = fence > current_fence;
     let previous_lease = shared.lease.borrow().id;
@@ -652,22 +665,22 @@ async fn apply_desired(
     if has_new_lease {
         // Save the lease first, so that after a crash it is known for the set that was applied.
         let node_files = shared.node_files.clone();
-        let file = LeaseFile { fence, lease, previous: previous_lease };
+        let file = LeaseIdFile { fence, lease, previous_lease };
         let save_result = tokio::task::spawn_blocking(move || node_files.save_lease(&file)).await;
-        save_result.expect("writing a file does not panic").map_err(Fatal::from)?;
+        save_result.expect("writing a file does not panic").map_err(FatalError::from)?;
     }
     let with_first_rank_file =
         details.iter().filter(|(_, assignment)| data::needs_first_rank_file(assignment));
     let first_ranks: Vec<_> = with_first_rank_file
         .map(|(id, assignment)| (*id, assignment.job, assignment.first_rank()))
         .collect();
-    if is_newer && check_number > *shared.self_check.borrow() {
+    if is_newer && check_number > *shared.requested_check_number.borrow() {
         // Save the request first: the leader does not resend a set that the agent has applied.
         let node_files = shared.node_files.clone();
         let save_result =
             tokio::task::spawn_blocking(move || node_files.save_requested_check(check_number))
                 .await;
-        save_result.expect("writing a file does not panic").map_err(Fatal::from)?;
+        save_result.expect("writing a file does not panic").map_err(FatalError::from)?;
     }
     let is_single_host = false;
     let gang_link_ids: Vec<AssignmentId> = details
@@ -675,9 +688,9 @@ async fn apply_desired(
         .filter(|(_, assignment)| assignment.needs_gang_link(is_single_host))
         .map(|(id, _)| *id)
         .collect();
-    shared.driver.desired(desired_set, details).await?;
+    shared.driver.apply_desired_set(desired_set, details).await?;
     for id in gang_link_ids {
-        shared.linked.send(id).await.map_err(|_| StreamError::Closed)?;
+        shared.new_gang_assignments.send(id).await.map_err(|_| StreamError::Closed)?;
     }
     for (id, job, first_rank) in first_ranks {
         if let Err(error) = data::save_first_rank(&shared.paths, id, job, first_rank) {
@@ -692,7 +705,7 @@ async fn apply_desired(
         return Ok(());
     }
     shared.fence.send_replace(fence);
-    shared.self_check.send_if_modified(|requested_number| {
+    shared.requested_check_number.send_if_modified(|requested_number| {
         let is_new_check = check_number > *requested_number;
         *requested_number = check_number.max(*requested_number);
         is_new_check

@@ -17,12 +17,14 @@ pub(crate) mod output;
 mod reboot;
 mod run;
 
-pub(crate) use reboot::run as run_system_command;
+pub(crate) use reboot::run_with_timeout as run_system_command;
 
-use crate::fatal::Fatal;
-use crate::limits::{SETUP_PAUSE_MS, SETUP_PAUSE_MS_MAX, SETUP_REBOOT_MS, SETUP_REBOOTS_MAX};
+use crate::fatal::FatalError;
+use crate::limits::{
+    SETUP_REBOOT_TIMEOUT_MS, SETUP_REBOOTS_MAX, SETUP_RETRY_DELAY_MS, SETUP_RETRY_DELAY_MS_MAX,
+};
 use minicbor::{Decode, Encode};
-use run::{Failure, Outcome, Run};
+use run::{RunFailure, RunOutcome, SetupRun};
 use std::time::{Duration, SystemTime};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
@@ -36,21 +38,21 @@ use yard_runtime::shutdown::CancellationToken;
 
 /// The node's own settings for pool setups.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Options {
+pub struct SetupOptions {
     /// Whether setup scripts may run on this node.
-    pub allowed: bool,
+    pub is_allowed: bool,
     /// The script's `PATH`.
-    pub path: String,
+    pub search_path: String,
     /// The command that reboots the node when the script requests it. If empty, such a request
     /// fails the setup.
     pub reboot_command: Vec<String>,
 }
 
-impl Default for Options {
-    fn default() -> Options {
+impl Default for SetupOptions {
+    fn default() -> SetupOptions {
         let search_path =
             "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin".to_string();
-        Options { allowed: true, path: search_path, reboot_command: Vec::new() }
+        SetupOptions { is_allowed: true, search_path, reboot_command: Vec::new() }
     }
 }
 
@@ -77,7 +79,7 @@ impl DesiredSetup {
     ///
     /// # Errors
     /// If the update names a new setup, but lacks its script.
-    pub(crate) fn updated(
+    pub(crate) fn with_update(
         &self,
         incarnation: Incarnation,
         id: SetupId,
@@ -89,7 +91,7 @@ impl DesiredSetup {
             return Ok(None);
         }
         let setup = match setup {
-            None if !id.is_some() => None,
+            None if !id.has_setup() => None,
             None if id == self.id => self.setup.clone(),
             None => return Err("the setup script is missing"),
             setup => setup,
@@ -107,13 +109,13 @@ pub(crate) struct SetupRequest {
 
 /// Records that a setup succeeded in one boot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct Done {
+pub(crate) struct SetupSuccess {
     #[n(0)]
     boot: BootId,
     #[n(1)]
     id: SetupId,
     #[n(2)]
-    at_wall_ms: u64,
+    finished_wall_ms: u64,
 }
 
 /// The setup state that survives agent restarts.
@@ -123,20 +125,20 @@ pub(crate) struct SetupFile {
     #[n(0)]
     pub(crate) desired: DesiredSetup,
     #[n(1)]
-    pub(crate) done: Option<Done>,
+    pub(crate) last_success: Option<SetupSuccess>,
     /// The number of the last run; 0 if there was none.
     #[n(2)]
-    pub(crate) runs: u32,
+    pub(crate) last_run_number: u32,
     /// Whether the last run started, and its exit has not been observed.
     #[n(3)]
     pub(crate) is_running: bool,
     /// The boot in which a run started that has neither succeeded nor failed.
     #[n(4)]
-    pub(crate) unfinished_in: Option<BootId>,
+    pub(crate) unfinished_run_boot: Option<BootId>,
     /// The number of reboots that interrupted the desired revision since its last success.
     #[n(5)]
     #[cbor(default)]
-    pub(crate) reboots: u32,
+    pub(crate) reboot_count: u32,
 }
 
 /// The setup status that the node reports.
@@ -144,7 +146,7 @@ pub(crate) struct SetupFile {
 pub(crate) struct SetupStatus {
     pub(crate) report: Option<SetupReport>,
     /// Why the node accepts no jobs, if the setup is the cause.
-    pub(crate) why: Option<String>,
+    pub(crate) unavailable_reason: Option<String>,
 }
 
 impl SetupFile {
@@ -158,22 +160,22 @@ impl SetupFile {
     }
 
     /// The status that follows from the stored state: the last success, if it was in this boot.
-    pub(crate) fn initial_status(&self, boot: BootId) -> SetupStatus {
-        let success = self.done.filter(|success| success.boot == boot);
+    pub(crate) fn stored_status(&self, boot: BootId) -> SetupStatus {
+        let success = self.last_success.filter(|success| success.boot == boot);
         let report = success.map(|success| SetupReport {
             id: success.id,
             stage: SetupStage::Done,
-            since_wall_ms: success.at_wall_ms,
+            since_wall_ms: success.finished_wall_ms,
         });
-        SetupStatus { report, why: None }
+        SetupStatus { report, unavailable_reason: None }
     }
 }
 
 /// The node on which setups run.
 #[derive(Clone, Debug)]
 pub(crate) struct SetupContext {
-    pub(crate) options: Options,
-    pub(crate) node: String,
+    pub(crate) options: SetupOptions,
+    pub(crate) node_name: String,
     pub(crate) paths: Paths,
     pub(crate) cgroups: CgroupSupport,
     pub(crate) boot: BootId,
@@ -181,73 +183,76 @@ pub(crate) struct SetupContext {
 
 /// Runs the desired setup, and retries it after failures.
 #[derive(Debug)]
-pub(crate) struct Runner {
+pub(crate) struct SetupRunner {
     pub(crate) context: SetupContext,
     pub(crate) node_files: NodeFiles,
-    pub(crate) file: SetupFile,
+    pub(crate) state: SetupFile,
     /// Receives the desired setup.
     pub(crate) request_rx: watch::Receiver<SetupRequest>,
     /// The number of the last health check that was requested. A new one retries a failed setup.
-    pub(crate) check_rx: watch::Receiver<u32>,
+    pub(crate) health_check_rx: watch::Receiver<u32>,
     /// Publishes the status.
     pub(crate) status_tx: watch::Sender<SetupStatus>,
 }
 
 /// The retry schedule after failures, with exponential backoff.
 #[derive(Clone, Copy, Debug, Default)]
-struct Retry {
-    at: Option<Instant>,
-    failures: u32,
+struct RetrySchedule {
+    retry_at: Option<Instant>,
+    failure_count: u32,
 }
 
-impl Retry {
-    fn after_failure(self) -> Retry {
+impl RetrySchedule {
+    fn after_failure(self) -> RetrySchedule {
         // The delay has reached its maximum by this count.
         const FAILURE_COUNT_MAX: u32 = 16;
-        let delay_ms = SETUP_PAUSE_MS.checked_shl(self.failures).unwrap_or(SETUP_PAUSE_MS_MAX);
-        let delay = Duration::from_millis(delay_ms.min(SETUP_PAUSE_MS_MAX));
-        Retry {
-            at: Some(Instant::now() + delay),
-            failures: (self.failures + 1).min(FAILURE_COUNT_MAX),
+        let delay_ms = SETUP_RETRY_DELAY_MS
+            .checked_shl(self.failure_count)
+            .unwrap_or(SETUP_RETRY_DELAY_MS_MAX);
+        let delay = Duration::from_millis(delay_ms.min(SETUP_RETRY_DELAY_MS_MAX));
+        RetrySchedule {
+            retry_at: Some(Instant::now() + delay),
+            failure_count: (self.failure_count + 1).min(FAILURE_COUNT_MAX),
         }
     }
 }
 
-impl Runner {
+impl SetupRunner {
     /// Runs until `stop` is cancelled.
     ///
     /// # Errors
     /// If the state cannot be saved.
-    pub(crate) async fn run(mut self, stop: CancellationToken) -> Result<(), Fatal> {
+    pub(crate) async fn run(mut self, stop: CancellationToken) -> Result<(), FatalError> {
         self.clean_up_interrupted_run().await?;
-        let interrupted_boot = self.file.unfinished_in.take_if(|boot| *boot != self.context.boot);
+        let interrupted_boot =
+            self.state.unfinished_run_boot.take_if(|boot| *boot != self.context.boot);
         if interrupted_boot.is_some() {
-            self.file.reboots = self.file.reboots.saturating_add(1);
+            self.state.reboot_count = self.state.reboot_count.saturating_add(1);
             self.save().await?;
         }
-        let mut retry = Retry::default();
+        let mut retry = RetrySchedule::default();
         loop {
             let has_setup_changed = self.apply_request().await?;
             if has_setup_changed {
-                retry = Retry::default();
+                retry = RetrySchedule::default();
             }
-            let needs_run = self.is_due();
-            let has_too_many_reboots = needs_run && self.file.reboots > SETUP_REBOOTS_MAX;
-            let retry_at = retry.at.filter(|_| needs_run && !has_too_many_reboots);
+            let needs_run = self.needs_run();
+            let has_too_many_reboots = needs_run && self.state.reboot_count > SETUP_REBOOTS_MAX;
+            let retry_at = retry.retry_at.filter(|_| needs_run && !has_too_many_reboots);
             if has_too_many_reboots {
-                let id = self.file.desired.id;
-                let failure = too_many_reboots();
+                let id = self.state.desired.id;
+                let failure = too_many_reboots_failure();
                 if !self.has_failed(id) {
-                    tracing::warn!(%id, how = failure.how, "pool setup failed");
+                    tracing::warn!(%id, how = failure.cause, "pool setup failed");
                 }
                 self.report_failure(id, &failure);
-            } else if needs_run && self.context.options.allowed && retry_at.is_none() {
-                self.check_rx.mark_unchanged();
+            } else if needs_run && self.context.options.is_allowed && retry_at.is_none() {
+                self.health_check_rx.mark_unchanged();
                 match self.run_once(&stop).await? {
-                    Outcome::Done => retry = Retry::default(),
-                    Outcome::Failed(_) => retry = retry.after_failure(),
-                    Outcome::Interrupted if stop.is_cancelled() => return Ok(()),
-                    Outcome::Interrupted => {}
+                    RunOutcome::Succeeded => retry = RetrySchedule::default(),
+                    RunOutcome::Failed(_) => retry = retry.after_failure(),
+                    RunOutcome::Interrupted if stop.is_cancelled() => return Ok(()),
+                    RunOutcome::Interrupted => {}
                 }
                 continue;
             }
@@ -259,109 +264,114 @@ impl Runner {
                     }
                 }
                 () = sleep_until(retry_at.unwrap_or_else(Instant::now)), if retry_at.is_some() => {
-                    retry.at = None;
+                    retry.retry_at = None;
                 }
-                changed = self.check_rx.changed(),
+                changed = self.health_check_rx.changed(),
                     if retry_at.is_some() || has_too_many_reboots =>
                 {
                     if changed.is_err() {
                         return Ok(());
                     }
-                    retry.at = None;
-                    self.file.reboots = 0;
+                    retry.retry_at = None;
+                    self.state.reboot_count = 0;
                 }
             }
         }
     }
 
     /// Kills the processes of a run whose exit the previous agent did not observe.
-    async fn clean_up_interrupted_run(&mut self) -> Result<(), Fatal> {
-        if !self.file.is_running {
+    async fn clean_up_interrupted_run(&mut self) -> Result<(), FatalError> {
+        if !self.state.is_running {
             return Ok(());
         }
-        tracing::warn!(run = self.file.runs, "pool setup was interrupted; running it again");
-        run::kill_leftovers(&self.context, self.file.runs).await;
-        self.file.is_running = false;
+        tracing::warn!(
+            run = self.state.last_run_number,
+            "pool setup was interrupted; running it again"
+        );
+        run::kill_leftovers(&self.context, self.state.last_run_number).await;
+        self.state.is_running = false;
         self.save().await
     }
 
     /// Stores the latest request, and publishes any status that needs no run. Returns whether the
     /// desired setup has changed.
-    async fn apply_request(&mut self) -> Result<bool, Fatal> {
+    async fn apply_request(&mut self) -> Result<bool, FatalError> {
         let request = self.request_rx.borrow_and_update().clone();
-        let has_setup_changed = request.desired.id != self.file.desired.id;
+        let has_setup_changed = request.desired.id != self.state.desired.id;
         if has_setup_changed {
-            self.file.unfinished_in = None;
-            self.file.reboots = 0;
+            self.state.unfinished_run_boot = None;
+            self.state.reboot_count = 0;
         }
-        if request.desired != self.file.desired {
-            self.file.desired = request.desired;
+        if request.desired != self.state.desired {
+            self.state.desired = request.desired;
             self.save().await?;
         }
         if !request.is_confirmed {
             return Ok(has_setup_changed);
         }
-        if !self.file.desired.id.is_some() {
+        if !self.state.desired.id.has_setup() {
             self.status_tx.send_replace(SetupStatus::default());
-        } else if self.is_done() {
-            self.status_tx.send_replace(self.file.initial_status(self.context.boot));
-        } else if !self.context.options.allowed {
+        } else if self.has_succeeded_in_this_boot() {
+            self.status_tx.send_replace(self.state.stored_status(self.context.boot));
+        } else if !self.context.options.is_allowed {
             let reason = "the node's agent.toml does not allow setups".to_string();
-            self.publish(SetupStage::Refused, Some(reason));
+            self.publish_status(SetupStage::Refused, Some(reason));
         }
         Ok(has_setup_changed)
     }
 
-    fn is_done(&self) -> bool {
-        let success = self.file.done.filter(|success| success.boot == self.context.boot);
-        success.is_some_and(|success| success.id == self.file.desired.id)
+    fn has_succeeded_in_this_boot(&self) -> bool {
+        let success = self.state.last_success.filter(|success| success.boot == self.context.boot);
+        success.is_some_and(|success| success.id == self.state.desired.id)
     }
 
-    fn is_due(&self) -> bool {
-        let is_desired = self.file.desired.id.is_some() && self.request_rx.borrow().is_confirmed;
-        is_desired && !self.is_done()
+    fn needs_run(&self) -> bool {
+        let is_desired = self.state.desired.id.has_setup() && self.request_rx.borrow().is_confirmed;
+        is_desired && !self.has_succeeded_in_this_boot()
     }
 
     /// Runs the script once, and records and reports the outcome.
-    async fn run_once(&mut self, stop: &CancellationToken) -> Result<Outcome, Fatal> {
-        let DesiredSetup { id, setup: Some(setup), pool, .. } = self.file.desired.clone() else {
-            return Ok(Outcome::Interrupted);
+    async fn run_once(&mut self, stop: &CancellationToken) -> Result<RunOutcome, FatalError> {
+        let DesiredSetup { id, setup: Some(setup), pool, .. } = self.state.desired.clone() else {
+            return Ok(RunOutcome::Interrupted);
         };
-        self.file.runs = self.file.runs.wrapping_add(1).max(1);
-        self.file.is_running = true;
-        self.file.unfinished_in = Some(self.context.boot);
+        self.state.last_run_number = self.state.last_run_number.wrapping_add(1).max(1);
+        self.state.is_running = true;
+        self.state.unfinished_run_boot = Some(self.context.boot);
         self.save().await?;
         // During a retry, keep reporting the previous failure.
         if !self.has_failed(id) {
-            self.publish(SetupStage::Running, Some(format!("{id} is running")));
+            self.publish_status(SetupStage::Running, Some(format!("{id} is running")));
         }
-        let run_number = self.file.runs;
+        let run_number = self.state.last_run_number;
         tracing::info!(%id, run = run_number, "pool setup started");
-        let run = Run { context: &self.context, number: run_number, setup: &setup, pool: &pool };
+        let run =
+            SetupRun { context: &self.context, number: run_number, setup: &setup, pool: &pool };
         let started_at = SystemTime::now();
-        let outcome = run.finish(interrupted(self.request_rx.clone(), id, stop)).await;
-        let outcome = self.follow_reboot(outcome, started_at, stop).await;
-        self.file.is_running = false;
-        if outcome != Outcome::Interrupted {
-            self.file.unfinished_in = None;
+        let outcome = run.execute(wait_for_interruption(self.request_rx.clone(), id, stop)).await;
+        let outcome = self.handle_reboot(outcome, started_at, stop).await;
+        self.state.is_running = false;
+        if outcome != RunOutcome::Interrupted {
+            self.state.unfinished_run_boot = None;
         }
-        if outcome == Outcome::Done {
-            self.file.done = Some(Done { boot: self.context.boot, id, at_wall_ms: wall_ms() });
-            self.file.reboots = 0;
+        if outcome == RunOutcome::Succeeded {
+            self.state.last_success =
+                Some(SetupSuccess { boot: self.context.boot, id, finished_wall_ms: wall_ms() });
+            self.state.reboot_count = 0;
         }
         self.save().await?;
         match &outcome {
-            Outcome::Done => {
+            RunOutcome::Succeeded => {
                 tracing::info!(%id, run = run_number, "pool setup succeeded");
-                self.status_tx.send_replace(self.file.initial_status(self.context.boot));
+                self.status_tx.send_replace(self.state.stored_status(self.context.boot));
             }
-            Outcome::Failed(failure) => {
-                let cause = failure.how.as_str();
-                let output = failure.tail.as_str();
+            RunOutcome::Failed(failure) => {
+                let cause = failure.cause.as_str();
+                let output = failure.log_tail.as_str();
                 tracing::warn!(%id, run = run_number, how = cause, output, "pool setup failed");
                 self.report_failure(id, failure);
             }
-            Outcome::Interrupted => {
+            RunOutcome::Interrupted => {
                 tracing::info!(%id, run = run_number, "pool setup was interrupted")
             }
         }
@@ -370,37 +380,39 @@ impl Runner {
 
     /// If the script has requested a reboot, starts it. If a reboot is then under way, waits for it
     /// instead of returning `outcome`.
-    async fn follow_reboot(
+    async fn handle_reboot(
         &mut self,
-        outcome: Outcome,
+        outcome: RunOutcome,
         started_at: SystemTime,
         stop: &CancellationToken,
-    ) -> Outcome {
+    ) -> RunOutcome {
         let is_reboot_requested = match &outcome {
-            Outcome::Interrupted => return outcome,
-            Outcome::Done => false,
-            Outcome::Failed(failure) => failure.code == Some(reboot::EXIT_CODE),
+            RunOutcome::Interrupted => return outcome,
+            RunOutcome::Succeeded => false,
+            RunOutcome::Failed(failure) => failure.exit_code == Some(reboot::REQUEST_EXIT_CODE),
         };
         if !reboot::is_pending(started_at).await {
             if !is_reboot_requested {
                 return outcome;
             }
-            if self.file.reboots >= SETUP_REBOOTS_MAX {
-                self.file.reboots += 1;
-                return Outcome::Failed(too_many_reboots());
+            if self.state.reboot_count >= SETUP_REBOOTS_MAX {
+                self.state.reboot_count += 1;
+                return RunOutcome::Failed(too_many_reboots_failure());
             }
-            let Options { reboot_command, path, .. } = &self.context.options;
+            let SetupOptions { reboot_command, search_path: path, .. } = &self.context.options;
             if let Err(cause) = reboot::start(reboot_command, path).await {
-                return Outcome::Failed(Failure::of(cause));
+                return RunOutcome::Failed(RunFailure::from_cause(cause));
             }
         }
-        let id = self.file.desired.id;
+        let id = self.state.desired.id;
         tracing::info!(%id, "pool setup is rebooting the node");
-        self.publish(SetupStage::Running, Some(format!("{id} is rebooting the node")));
-        let reboot_timeout = Duration::from_millis(SETUP_REBOOT_MS);
-        match timeout(reboot_timeout, interrupted(self.request_rx.clone(), id, stop)).await {
-            Ok(()) => Outcome::Interrupted,
-            Err(_) => Outcome::Failed(Failure::of("a reboot that did not happen")),
+        self.publish_status(SetupStage::Running, Some(format!("{id} is rebooting the node")));
+        let reboot_timeout = Duration::from_millis(SETUP_REBOOT_TIMEOUT_MS);
+        match timeout(reboot_timeout, wait_for_interruption(self.request_rx.clone(), id, stop))
+            .await
+        {
+            Ok(()) => RunOutcome::Interrupted,
+            Err(_) => RunOutcome::Failed(RunFailure::from_cause("a reboot that did not happen")),
         }
     }
 
@@ -411,10 +423,14 @@ impl Runner {
 
     /// Reports a failure, unless the last one had the same cause. The script's last line may
     /// contain a timestamp, and thousands of nodes would otherwise report every retry.
-    fn report_failure(&self, id: SetupId, failure: &Failure) {
-        let prefix = format!("{id} failed with {}", failure.how);
-        let is_reported =
-            self.status_tx.borrow().why.as_ref().is_some_and(|reason| reason.starts_with(&prefix));
+    fn report_failure(&self, id: SetupId, failure: &RunFailure) {
+        let prefix = format!("{id} failed with {}", failure.cause);
+        let is_reported = self
+            .status_tx
+            .borrow()
+            .unavailable_reason
+            .as_ref()
+            .is_some_and(|reason| reason.starts_with(&prefix));
         if self.has_failed(id) && is_reported {
             return;
         }
@@ -422,35 +438,35 @@ impl Runner {
             "" => prefix,
             line => format!("{prefix}: {line}"),
         };
-        self.publish(SetupStage::Failed, Some(reason));
+        self.publish_status(SetupStage::Failed, Some(reason));
     }
 
-    fn publish(&self, stage: SetupStage, reason: Option<String>) {
-        let id = self.file.desired.id;
+    fn publish_status(&self, stage: SetupStage, reason: Option<String>) {
+        let id = self.state.desired.id;
         self.status_tx.send_if_modified(|status| {
             let is_same_stage =
                 status.report.is_some_and(|report| (report.id, report.stage) == (id, stage));
-            if is_same_stage && status.why == reason {
+            if is_same_stage && status.unavailable_reason == reason {
                 return false;
             }
             *status = SetupStatus {
                 report: Some(SetupReport { id, stage, since_wall_ms: wall_ms() }),
-                why: reason,
+                unavailable_reason: reason,
             };
             true
         });
     }
 
-    async fn save(&self) -> Result<(), Fatal> {
+    async fn save(&self) -> Result<(), FatalError> {
         let node_files = self.node_files.clone();
-        let state = self.file.clone();
+        let state = self.state.clone();
         let save_result = tokio::task::spawn_blocking(move || state.save(&node_files)).await;
         Ok(save_result.expect("writing a file does not panic")?)
     }
 }
 
 /// Waits until the agent stops, or the desired revision is no longer `id`.
-async fn interrupted(
+async fn wait_for_interruption(
     mut request_rx: watch::Receiver<SetupRequest>,
     id: SetupId,
     stop: &CancellationToken,
@@ -461,8 +477,10 @@ async fn interrupted(
     }
 }
 
-fn too_many_reboots() -> Failure {
-    Failure::of(format!("more than {SETUP_REBOOTS_MAX} reboots; reboot only if something changed"))
+fn too_many_reboots_failure() -> RunFailure {
+    RunFailure::from_cause(format!(
+        "more than {SETUP_REBOOTS_MAX} reboots; reboot only if something changed"
+    ))
 }
 
 #[cfg(test)]

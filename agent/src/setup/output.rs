@@ -24,13 +24,13 @@ const DIRECTORY_ENTRIES_MAX: usize = 1_000;
 
 /// The log of a running setup script.
 #[derive(Debug)]
-pub(super) struct Output {
+pub(super) struct SetupLog {
     directory: PathBuf,
-    number: u32,
+    run_number: u32,
     /// `None` if the log cannot be written; later bytes are then discarded.
     file: Option<tokio::fs::File>,
     /// The size of `file`.
-    len: u64,
+    file_bytes: u64,
     /// The last `TAIL_BYTES` of the log.
     tail: Vec<u8>,
 }
@@ -43,9 +43,9 @@ fn rotated_path(directory: &Path, run_number: u32) -> PathBuf {
     directory.join(format!("{run_number}.old"))
 }
 
-impl Output {
+impl SetupLog {
     /// Creates the log of a run, and deletes those of old runs.
-    pub(super) async fn begin(paths: &Paths, run_number: u32) -> Output {
+    pub(super) async fn create(paths: &Paths, run_number: u32) -> SetupLog {
         let directory = paths.setup();
         let log_dir = directory.clone();
         let directory_result =
@@ -53,13 +53,13 @@ impl Output {
         let directory_result =
             directory_result.unwrap_or_else(|error| Err(io::Error::other(error)));
         let file = match directory_result {
-            Ok(()) => open(&directory, run_number).await,
+            Ok(()) => create_log_file(&directory, run_number).await,
             Err(error) => Err(error),
         };
         if let Err(error) = &file {
             tracing::warn!(%error, "cannot create the setup log");
         }
-        Output { directory, number: run_number, file: file.ok(), len: 0, tail: Vec::new() }
+        SetupLog { directory, run_number, file: file.ok(), file_bytes: 0, tail: Vec::new() }
     }
 
     /// Copies `reader` to the log, until all writers have closed it.
@@ -80,15 +80,15 @@ impl Output {
         let Some(file) = &mut self.file else { return Ok(()) };
         file.write_all(bytes).await?;
         file.flush().await?;
-        self.len += bytes.len() as u64;
-        if self.len < PART_BYTES_MAX {
+        self.file_bytes += bytes.len() as u64;
+        if self.file_bytes < PART_BYTES_MAX {
             return Ok(());
         }
-        let current = current_path(&self.directory, self.number);
-        let rotated = rotated_path(&self.directory, self.number);
+        let current = current_path(&self.directory, self.run_number);
+        let rotated = rotated_path(&self.directory, self.run_number);
         tokio::fs::rename(current, rotated).await?;
-        self.file = Some(open(&self.directory, self.number).await?);
-        self.len = 0;
+        self.file = Some(create_log_file(&self.directory, self.run_number).await?);
+        self.file_bytes = 0;
         Ok(())
     }
 
@@ -106,7 +106,7 @@ impl Output {
 }
 
 /// Creates or truncates the current log file of a run.
-async fn open(directory: &Path, run_number: u32) -> io::Result<tokio::fs::File> {
+async fn create_log_file(directory: &Path, run_number: u32) -> io::Result<tokio::fs::File> {
     let mut options = tokio::fs::OpenOptions::new();
     let options = options.create(true).write(true).truncate(true).mode(0o600);
     options.open(current_path(directory, run_number)).await
@@ -162,13 +162,13 @@ mod tests {
 
     /// Logs `text` as the output of a run, and returns its last line.
     async fn record_run(paths: &Paths, run_number: u32, mut text: &[u8]) -> String {
-        let mut log = Output::begin(paths, run_number).await;
+        let mut log = SetupLog::create(paths, run_number).await;
         log.copy_from(&mut text).await;
         log.last_line()
     }
 
     #[tokio::test]
-    async fn the_last_part_of_the_last_runs_is_kept() {
+    async fn only_the_tails_of_recent_runs_are_retained() {
         let directory = tempfile::tempdir().unwrap();
         let paths = Paths::new(directory.path());
         assert_eq!(read(&paths, 0).unwrap_err().kind(), io::ErrorKind::NotFound);

@@ -8,9 +8,9 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 /// The exit code with which a script requests a reboot, as in AWS Systems Manager.
-pub(super) const EXIT_CODE: i32 = 194;
+pub(super) const REQUEST_EXIT_CODE: i32 = 194;
 /// The file in which systemd records a shutdown that `shutdown -r` has scheduled.
-const SCHEDULED: &str = "/run/systemd/shutdown/scheduled";
+const SCHEDULED_SHUTDOWN_FILE: &str = "/run/systemd/shutdown/scheduled";
 /// Time limit of the reboot command and of a query to systemd.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -20,10 +20,10 @@ pub(super) async fn is_pending(since: SystemTime) -> bool {
     if !Path::new("/run/systemd/system").is_dir() {
         return false;
     }
-    let scheduled = Path::new(SCHEDULED).metadata().and_then(|file| file.modified());
+    let scheduled = Path::new(SCHEDULED_SHUTDOWN_FILE).metadata().and_then(|file| file.modified());
     // A shutdown is scheduled, delayed and in progress in this order, so the checks cannot miss it.
     scheduled.is_ok_and(|scheduled_at| scheduled_at >= since)
-        || is_delayed().await
+        || is_shutdown_delayed().await
         || shutdown::is_in_progress().await
 }
 
@@ -32,21 +32,22 @@ pub(super) async fn start(command: &[String], search_path: &str) -> Result<(), S
     let Some((program, arguments)) = command.split_first() else {
         return Err("a reboot request, but agent.toml has no reboot_command".into());
     };
-    let result = run(Command::new(program).args(arguments).env("PATH", search_path)).await;
+    let result =
+        run_with_timeout(Command::new(program).args(arguments).env("PATH", search_path)).await;
     result.map(drop).map_err(|reason| format!("a reboot request, and {program} failed: {reason}"))
 }
 
 /// Whether logind has accepted a shutdown, and waits for services that delay it.
-async fn is_delayed() -> bool {
+async fn is_shutdown_delayed() -> bool {
     let object = ["org.freedesktop.login1", "/org/freedesktop/login1"];
     let property = ["org.freedesktop.login1.Manager", "PreparingForShutdown"];
     let mut command = Command::new("busctl");
     command.arg("get-property").args(object).args(property);
-    run(&mut command).await.is_ok_and(|stdout| stdout.trim() == "b true")
+    run_with_timeout(&mut command).await.is_ok_and(|stdout| stdout.trim() == "b true")
 }
 
 /// Runs a command with a timeout. Returns its stdout, or why it failed.
-pub(crate) async fn run(command: &mut Command) -> Result<String, String> {
+pub(crate) async fn run_with_timeout(command: &mut Command) -> Result<String, String> {
     let output = timeout(COMMAND_TIMEOUT, command.stdin(Stdio::null()).kill_on_drop(true).output());
     let output = output.await.map_err(|_| "timed out")?.map_err(|error| error.to_string())?;
     let to_text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();

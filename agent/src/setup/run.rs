@@ -5,9 +5,9 @@
 //! killed too; after a success, a daemon that left the process group keeps running.
 
 use super::SetupContext;
-use super::output::Output;
+use super::output::SetupLog;
 use crate::driver::Orphans;
-use crate::limits::SETUP_KILL_MS;
+use crate::limits::SETUP_KILL_TIMEOUT_MS;
 use nix::errno::Errno;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::{Pid, User, geteuid};
@@ -34,7 +34,7 @@ const GATE_SCRIPT: &str = "read -r _ && exec /bin/bash -c \"$1\" setup </dev/nul
 
 /// The parameters of one run.
 #[derive(Debug)]
-pub(super) struct Run<'a> {
+pub(super) struct SetupRun<'a> {
     pub(super) context: &'a SetupContext,
     pub(super) number: u32,
     pub(super) setup: &'a Setup,
@@ -43,29 +43,29 @@ pub(super) struct Run<'a> {
 
 /// The outcome of a run.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Outcome {
-    Done,
-    Failed(Failure),
+pub(super) enum RunOutcome {
+    Succeeded,
+    Failed(RunFailure),
     /// The agent is stopping, or the desired setup has changed.
     Interrupted,
 }
 
 /// The details of a failed run.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Failure {
+pub(super) struct RunFailure {
     /// A phrase that follows "failed with", such as `exit code 3`.
-    pub(super) how: String,
+    pub(super) cause: String,
     /// The script's last line of output, if any.
     pub(super) last_line: String,
     /// The end of the script's output.
-    pub(super) tail: String,
+    pub(super) log_tail: String,
     /// The exit code, if the script exited normally.
-    pub(super) code: Option<i32>,
+    pub(super) exit_code: Option<i32>,
 }
 
-impl Failure {
-    pub(super) fn of(cause: impl Into<String>) -> Failure {
-        Failure { how: cause.into(), ..Failure::default() }
+impl RunFailure {
+    pub(super) fn from_cause(cause: impl Into<String>) -> RunFailure {
+        RunFailure { cause: cause.into(), ..RunFailure::default() }
     }
 }
 
@@ -88,13 +88,13 @@ fn cgroup_name(run_number: u32) -> String {
 
 /// Kills all remaining processes of a run, and waits for them to exit.
 pub(super) async fn kill_leftovers(context: &SetupContext, run_number: u32) {
-    let cgroup = context.cgroups.find(&cgroup_name(run_number));
+    let cgroup = context.cgroups.cgroup_named(&cgroup_name(run_number));
     let mut orphans = Orphans::new(cgroup, marker_entry(context, run_number), Vec::new());
-    let deadline = Instant::now() + Duration::from_millis(SETUP_KILL_MS);
+    let deadline = Instant::now() + Duration::from_millis(SETUP_KILL_TIMEOUT_MS);
     loop {
         // This blocks: it reads the environment of every process on the node.
         let kill_task = tokio::task::spawn_blocking(move || {
-            let have_all_exited = orphans.kill();
+            let have_all_exited = orphans.kill_remaining();
             (orphans, have_all_exited)
         });
         let (returned_orphans, have_all_exited) =
@@ -119,14 +119,16 @@ enum ScriptEnd {
     Interrupted,
 }
 
-impl Run<'_> {
+impl SetupRun<'_> {
     /// Runs the script until it exits or times out, or `interrupt` completes.
-    pub(super) async fn finish(self, interrupt: impl Future<Output = ()>) -> Outcome {
-        let mut log = Output::begin(&self.context.paths, self.number).await;
+    pub(super) async fn execute(self, interrupt: impl Future<Output = ()>) -> RunOutcome {
+        let mut log = SetupLog::create(&self.context.paths, self.number).await;
         let (mut child, mut pipe) = match self.start().await {
             Ok(child_and_pipe) => child_and_pipe,
             Err(error) => {
-                return Outcome::Failed(Failure::of(format!("an error at startup: {error}")));
+                return RunOutcome::Failed(RunFailure::from_cause(format!(
+                    "an error at startup: {error}"
+                )));
             }
         };
         let process_group = process_group_of(&child);
@@ -144,27 +146,27 @@ impl Run<'_> {
         // If the script has exited, its group was already killed, and the id may have been reused.
         let has_exited = matches!(end, ScriptEnd::Exited(_));
         if !has_exited && let Some(process_group) = process_group {
-            kill_group(process_group);
+            kill_process_group(process_group);
         }
-        let failure_with_log = |cause, exit_code| Failure {
-            how: cause,
+        let failure_with_log = |cause, exit_code| RunFailure {
+            cause,
             last_line: log.last_line(),
-            tail: log.tail(),
-            code: exit_code,
+            log_tail: log.tail(),
+            exit_code,
         };
         let outcome = match end {
-            ScriptEnd::Exited(status) if status.success() => return Outcome::Done,
+            ScriptEnd::Exited(status) if status.success() => return RunOutcome::Succeeded,
             ScriptEnd::Exited(status) => {
-                Outcome::Failed(failure_with_log(describe_exit(status), status.code()))
+                RunOutcome::Failed(failure_with_log(describe_exit(status), status.code()))
             }
-            ScriptEnd::WaitFailed(error) => {
-                Outcome::Failed(Failure::of(format!("an unknown exit status: {error}")))
-            }
+            ScriptEnd::WaitFailed(error) => RunOutcome::Failed(RunFailure::from_cause(format!(
+                "an unknown exit status: {error}"
+            ))),
             ScriptEnd::TimedOut => {
                 let cause = format!("a timeout after {}", format_duration(self.setup.timeout_ms));
-                Outcome::Failed(failure_with_log(cause, None))
+                RunOutcome::Failed(failure_with_log(cause, None))
             }
-            ScriptEnd::Interrupted => Outcome::Interrupted,
+            ScriptEnd::Interrupted => RunOutcome::Interrupted,
         };
         self.clean_up(&mut child).await;
         outcome
@@ -173,7 +175,7 @@ impl Run<'_> {
     /// Reaps the script, and kills all its remaining processes.
     async fn clean_up(&self, child: &mut Child) {
         // The script has exited or was killed, so this wait is short.
-        let _ = timeout(Duration::from_millis(SETUP_KILL_MS), child.wait()).await;
+        let _ = timeout(Duration::from_millis(SETUP_KILL_TIMEOUT_MS), child.wait()).await;
         kill_leftovers(self.context, self.number).await;
     }
 
@@ -182,13 +184,13 @@ impl Run<'_> {
         let (sender, receiver) = pipe::pipe()?;
         let write_end = sender.into_blocking_fd()?;
         let mut command = Command::new("/bin/bash");
-        command.args(["-c", GATE_SCRIPT, "setup", &*plain_text(&self.setup.command)]);
+        command.args(["-c", GATE_SCRIPT, "setup", &*plain_text(&self.setup.script)]);
         command.env_clear().envs(self.setup.variables.iter().map(|(name, value)| (name, value)));
         let defaults = [
             ("HOME", home_dir()),
-            ("PATH", self.context.options.path.clone()),
+            ("PATH", self.context.options.search_path.clone()),
             ("LANG", "C.UTF-8".into()),
-            ("YARD_NODE_NAME", self.context.node.clone()),
+            ("YARD_NODE_NAME", self.context.node_name.clone()),
             ("YARD_POOL", self.pool.to_string()),
             (MARKER_VARIABLE, marker_value(self.context, self.number)),
         ];
@@ -218,8 +220,10 @@ impl Run<'_> {
         // Reset the low OOM score that the process inherits from the agent.
         let _ = fs::write(format!("/proc/{pid}/oom_score_adj"), "0");
         self.context.cgroups.remove_empty(|name| name.starts_with("setup-"));
-        let cgroup = self.context.cgroups.find(&cgroup_name(self.number));
-        let Some(cgroup_dir) = cgroup.v2().or(cgroup.v1().next()) else { return };
+        let cgroup = self.context.cgroups.cgroup_named(&cgroup_name(self.number));
+        let Some(cgroup_dir) = cgroup.v2_directory().or(cgroup.v1_directories().next()) else {
+            return;
+        };
         let move_result = fs::create_dir_all(cgroup_dir)
             .and_then(|()| fs::write(cgroup_dir.join("cgroup.procs"), pid.to_string()));
         if let Err(error) = move_result {
@@ -239,7 +243,7 @@ fn home_dir() -> String {
 async fn supervise(
     child: &mut Child,
     pipe: &mut pipe::Receiver,
-    log: &mut Output,
+    log: &mut SetupLog,
 ) -> io::Result<ExitStatus> {
     let process_group = process_group_of(child);
     let mut log_copy = Box::pin(log.copy_from(pipe));
@@ -252,7 +256,7 @@ async fn supervise(
     };
     // Kill the rest of the process group, which also closes its ends of the pipe.
     if let Some(process_group) = process_group {
-        kill_group(process_group);
+        kill_process_group(process_group);
     }
     if !is_eof {
         let _ = timeout(DRAIN_TIMEOUT, log_copy).await;
@@ -265,7 +269,7 @@ fn process_group_of(child: &Child) -> Option<Pid> {
     child.id().and_then(|id| i32::try_from(id).ok()).map(Pid::from_raw)
 }
 
-fn kill_group(process_group: Pid) {
+fn kill_process_group(process_group: Pid) {
     if let Err(errno) = killpg(process_group, Signal::SIGKILL)
         && errno != Errno::ESRCH
     {

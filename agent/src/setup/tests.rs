@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use tempfile::TempDir;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
-use yard_common::limits::SETUP_MS;
+use yard_common::limits::SETUP_TIMEOUT_MS_DEFAULT;
 
 /// Generous, so that only a hang exceeds it.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -15,15 +15,15 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 struct TestNode {
     directory: TempDir,
     request_tx: watch::Sender<SetupRequest>,
-    check_tx: watch::Sender<u32>,
-    options: Options,
-    boot: u128,
-    agent: Option<Agent>,
+    health_check_tx: watch::Sender<u32>,
+    options: SetupOptions,
+    boot_number: u128,
+    agent: Option<TestAgent>,
 }
 
 /// A running setup runner, which stands for the agent.
-struct Agent {
-    task: JoinHandle<Result<(), Fatal>>,
+struct TestAgent {
+    task: JoinHandle<Result<(), FatalError>>,
     stop: CancellationToken,
     status_rx: watch::Receiver<SetupStatus>,
 }
@@ -33,9 +33,9 @@ impl TestNode {
         TestNode {
             directory: tempfile::tempdir().unwrap(),
             request_tx: watch::Sender::new(SetupRequest::default()),
-            check_tx: watch::Sender::new(0),
-            options: Options::default(),
-            boot: 1,
+            health_check_tx: watch::Sender::new(0),
+            options: SetupOptions::default(),
+            boot_number: 1,
             agent: None,
         }
     }
@@ -51,10 +51,10 @@ impl TestNode {
     fn context(&self) -> SetupContext {
         SetupContext {
             options: self.options.clone(),
-            node: "n1".into(),
+            node_name: "n1".into(),
             paths: Paths::new(self.path("agent")),
             cgroups: CgroupSupport::none(),
-            boot: BootId::from_u128(self.boot),
+            boot: BootId::from_u128(self.boot_number),
         }
     }
 
@@ -65,19 +65,19 @@ impl TestNode {
         let file = SetupFile::load(&node_files).unwrap();
         let request = SetupRequest { desired: file.desired.clone(), is_confirmed: false };
         self.request_tx.send_replace(request);
-        let status_tx = watch::Sender::new(file.initial_status(context.boot));
+        let status_tx = watch::Sender::new(file.stored_status(context.boot));
         let status_rx = status_tx.subscribe();
-        let runner = Runner {
+        let runner = SetupRunner {
             context,
             node_files,
-            file,
+            state: file,
             request_rx: self.request_tx.subscribe(),
-            check_rx: self.check_tx.subscribe(),
+            health_check_rx: self.health_check_tx.subscribe(),
             status_tx,
         };
         let stop = CancellationToken::new();
         let task = tokio::spawn(runner.run(stop.clone()));
-        self.agent = Some(Agent { task, stop, status_rx });
+        self.agent = Some(TestAgent { task, stop, status_rx });
     }
 
     async fn stop_agent(&mut self) {
@@ -89,9 +89,9 @@ impl TestNode {
     /// Sends the desired setup, as the coordinator would. An empty script removes the setup.
     fn set_setup(&self, revision: u32, script: &str) {
         let setup = Setup {
-            command: script.to_string(),
+            script: script.to_string(),
             variables: vec![("OWN".into(), "mine".into())],
-            timeout_ms: SETUP_MS,
+            timeout_ms: SETUP_TIMEOUT_MS_DEFAULT,
         };
         let setup = Some(setup).filter(|_| !script.is_empty());
         let previous_id = SetupId { revision: revision - 1, hash: 1 };
@@ -117,7 +117,7 @@ impl TestNode {
                 .report
                 .is_some_and(|report| report.id.revision == revision && report.stage == stage)
         };
-        self.wait_for_status(has_reached_stage).await.why.unwrap_or_default()
+        self.wait_for_status(has_reached_stage).await.unavailable_reason.unwrap_or_default()
     }
 
     fn line_count(&self, name: &str) -> usize {
@@ -143,7 +143,7 @@ fn has_complete_line(path: &Path) -> bool {
 
 fn is_alive(pid: &str) -> bool {
     let pid = pid.trim().parse().unwrap();
-    yard_agent_base::process::stat(pid).is_some_and(|stat| !stat.zombie)
+    yard_agent_base::process::stat(pid).is_some_and(|stat| !stat.is_zombie)
 }
 
 #[tokio::test]
@@ -169,7 +169,7 @@ async fn a_setup_runs_once_per_boot_and_revision() {
     assert_eq!((node.log().as_str(), node.line_count("count")), ("two\n", 2));
     node.stop_agent().await;
     // After a reboot, nothing is reported or run until the coordinator confirms the setup.
-    node.boot = 2;
+    node.boot_number = 2;
     node.start_agent();
     assert_eq!(*node.agent.as_ref().unwrap().status_rx.borrow(), SetupStatus::default());
     node.set_setup(2, &format!("{count_run}; echo two"));
@@ -194,12 +194,12 @@ async fn a_failure_reports_its_last_line_and_is_retried_on_request() {
     node.set_setup(1, &script);
     let reason = node.wait_for_stage(1, SetupStage::Failed).await;
     assert_eq!(reason, "revision 1 failed with exit code 3: no mirror");
-    node.check_tx.send_replace(1);
+    node.health_check_tx.send_replace(1);
     wait_until("the script was retried", || node.line_count("count") == 2).await;
     fs::write(success_file, "").unwrap();
     // The second run may still be active, so keep requesting retries.
     for check_number in 2.. {
-        node.check_tx.send_replace(check_number);
+        node.health_check_tx.send_replace(check_number);
         let status = node.agent.as_ref().unwrap().status_rx.borrow().clone();
         match status.report.unwrap().stage {
             SetupStage::Done => break,
@@ -227,12 +227,12 @@ async fn a_replaced_or_timed_out_run_is_killed_with_its_children() {
     assert!(!is_alive(&daemon_pid), "the old run is killed before the new one starts");
     node.stop_agent().await;
 
-    let setup = Setup { command: script, variables: Vec::new(), timeout_ms: 300 };
+    let setup = Setup { script, variables: Vec::new(), timeout_ms: 300 };
     let context = node.context();
-    let run = Run { context: &context, number: 9, setup: &setup, pool: "gpu" };
-    let outcome = run.finish(std::future::pending()).await;
-    let Outcome::Failed(failure) = outcome else { panic!("{outcome:?}") };
-    assert_eq!(failure.how, "a timeout after 300ms");
+    let run = SetupRun { context: &context, number: 9, setup: &setup, pool: "gpu" };
+    let outcome = run.execute(std::future::pending()).await;
+    let RunOutcome::Failed(failure) = outcome else { panic!("{outcome:?}") };
+    assert_eq!(failure.cause, "a timeout after 300ms");
     assert!(!is_alive(&fs::read_to_string(&pid_file).unwrap()));
 }
 
@@ -248,10 +248,11 @@ async fn a_success_kills_the_process_group_but_not_a_daemon() {
         child_pid_file.display(),
         daemon = daemon_pid_file.display(),
     );
-    let setup = Setup { command, variables: Vec::new(), timeout_ms: SETUP_MS };
+    let setup =
+        Setup { script: command, variables: Vec::new(), timeout_ms: SETUP_TIMEOUT_MS_DEFAULT };
     let context = node.context();
-    let run = Run { context: &context, number: 1, setup: &setup, pool: "gpu" };
-    assert_eq!(run.finish(std::future::pending()).await, Outcome::Done);
+    let run = SetupRun { context: &context, number: 1, setup: &setup, pool: "gpu" };
+    assert_eq!(run.execute(std::future::pending()).await, RunOutcome::Succeeded);
     let child_pid = fs::read_to_string(child_pid_file).unwrap();
     wait_until("the child has exited", || !is_alive(&child_pid)).await;
     assert!(is_alive(&fs::read_to_string(daemon_pid_file).unwrap()));
@@ -273,11 +274,11 @@ async fn a_run_of_a_crashed_agent_is_killed_and_repeated() {
     wait_until("the script runs", || has_complete_line(&pid_file)).await;
     // Simulate an agent crash: the file records an active run, and one of its processes survives.
     let file = SetupFile::load(&node.node_files()).unwrap();
-    assert!(file.is_running && file.done.is_none());
+    assert!(file.is_running && file.last_success.is_none());
     let agent = node.agent.take().unwrap();
     let orphan = std::process::Command::new("sleep")
         .arg("1000")
-        .env("YARD_SETUP_RUN", format!("{}:{}", node.path("agent").display(), file.runs))
+        .env("YARD_SETUP_RUN", format!("{}:{}", node.path("agent").display(), file.last_run_number))
         .spawn();
     let mut orphan = orphan.unwrap();
     agent.task.abort();
@@ -306,25 +307,25 @@ async fn a_script_may_request_a_limited_number_of_reboots() {
     node.options.reboot_command = vec!["sh".into(), "-c".into(), record_reboot];
     for reboot_count in 0..=SETUP_REBOOTS_MAX {
         node.stop_agent().await;
-        node.boot += 1;
+        node.boot_number += 1;
         node.start_agent();
         node.set_setup(1, &script);
         let expected =
             if reboot_count < SETUP_REBOOTS_MAX { "is rebooting" } else { "more than 3" };
         node.wait_for_status(|status| {
-            status.why.as_ref().is_some_and(|reason| reason.contains(expected))
+            status.unavailable_reason.as_ref().is_some_and(|reason| reason.contains(expected))
         })
         .await;
     }
     assert_eq!(node.line_count("reboots"), SETUP_REBOOTS_MAX as usize);
     fs::write(success_file, "").unwrap();
-    node.check_tx.send_replace(1);
+    node.health_check_tx.send_replace(1);
     node.wait_for_stage(1, SetupStage::Done).await;
     node.stop_agent().await;
 }
 
 #[tokio::test]
-async fn a_script_that_always_reboots_the_node_itself_is_not_run_for_ever() {
+async fn a_script_that_always_reboots_the_node_fails_at_the_reboot_limit() {
     let mut node = TestNode::new();
     let script = format!("echo >> {}; exec sleep 1000", node.path("count").display());
     for run_count in 1..=SETUP_REBOOTS_MAX as usize + 1 {
@@ -332,7 +333,7 @@ async fn a_script_that_always_reboots_the_node_itself_is_not_run_for_ever() {
         node.set_setup(1, &script);
         wait_until("the script runs", || node.line_count("count") == run_count).await;
         node.stop_agent().await;
-        node.boot += 1;
+        node.boot_number += 1;
     }
     node.start_agent();
     node.set_setup(1, &script);
@@ -346,23 +347,28 @@ async fn a_script_that_always_reboots_the_node_itself_is_not_run_for_ever() {
 #[tokio::test]
 async fn a_node_may_refuse_setups() {
     let mut node = TestNode::new();
-    node.options.allowed = false;
+    node.options.is_allowed = false;
     node.start_agent();
     node.set_setup(1, "true");
     let reason = node.wait_for_stage(1, SetupStage::Refused).await;
     assert!(reason.contains("does not allow setups"), "{reason}");
     node.stop_agent().await;
-    assert_eq!(SetupFile::load(&node.node_files()).unwrap().runs, 0);
+    assert_eq!(SetupFile::load(&node.node_files()).unwrap().last_run_number, 0);
 }
 
 #[test]
 fn stale_updates_are_ignored_and_a_new_incarnation_resets_revisions() {
-    let setup = || Setup { command: "true".into(), variables: Vec::new(), timeout_ms: SETUP_MS };
+    let setup = || Setup {
+        script: "true".into(),
+        variables: Vec::new(),
+        timeout_ms: SETUP_TIMEOUT_MS_DEFAULT,
+    };
     let id = |revision| SetupId { revision, hash: 7 };
     let current =
         DesiredSetup { incarnation: 2, id: id(5), setup: Some(setup()), pool: "a".into() };
-    let update =
-        |incarnation, id, setup| current.updated(Incarnation(incarnation), id, setup, "b".into());
+    let update = |incarnation, id, setup| {
+        current.with_update(Incarnation(incarnation), id, setup, "b".into())
+    };
     assert_eq!(update(2, id(4), Some(setup())).unwrap(), None, "from a former leader");
     let unchanged = update(2, id(5), None).unwrap().unwrap();
     assert_eq!((unchanged.setup, unchanged.pool.as_str()), (Some(setup()), "b"));

@@ -2,14 +2,14 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use tokio::sync::watch;
-use yard_agent_shim::samples::{GpuUse, Rates, UsageReport};
+use yard_agent_shim::samples::{GpuUsage, UsageRates, UsageReport};
 use yard_agent_sys::{boot_ms, wall_ms};
 use yard_common::gpu::GpuDevice;
 use yard_common::id::{BootId, Sequence};
 use yard_common::{Amounts, Bytes, ExitCause};
 use yard_core::agent::{
-    Action, Agent, AssignmentId, DesiredAssignment, Ending, Fence, Input, PersistentState, Report,
-    ShimEvent,
+    Action, Agent, AssignmentId, DesiredAssignment, Fence, Input, ObservedExit, PersistentState,
+    Report, ShimEvent,
 };
 use yard_core::command::{Capability, Inventory, capability};
 use yard_proto::{internal, v1};
@@ -18,7 +18,7 @@ use yard_proto::{internal, v1};
 const GANG_PORT: &str = "7101";
 
 /// The inventory of a node with 64 CPUs and 8 GPUs.
-pub(super) fn inventory(name: &str) -> Inventory {
+pub(super) fn fake_inventory(name: &str) -> Inventory {
     let device = |index| GpuDevice {
         uuid: format!("GPU-{name:0>34}-{index}"),
         model: "h100".into(),
@@ -31,20 +31,20 @@ pub(super) fn inventory(name: &str) -> Inventory {
     capabilities.sort_unstable();
     let capabilities = capabilities.map(|(name, detail)| Capability {
         name: name.into(),
-        found: detail.into(),
-        lacks: None,
+        details: detail.into(),
+        unavailable_reason: None,
     });
     Inventory {
-        boot: BootId::from_u128(rand::random()),
+        boot_id: BootId::from_u128(rand::random()),
         amounts: Amounts { cpu_milli: 64_000, memory_bytes: 1 << 40, disk_bytes: 1 << 40 },
         devices: (0..8).map(device).collect(),
         labels: Vec::new(),
         address: format!("{name}.invalid"),
         version: env!("CARGO_PKG_VERSION").into(),
         conditions: Vec::new(),
-        checked: 0,
+        completed_health_check: 0,
         setup: None,
-        looked: None,
+        path_results: None,
         evacuation: None,
         capabilities: Some(capabilities.into()),
     }
@@ -52,66 +52,70 @@ pub(super) fn inventory(name: &str) -> Inventory {
 
 /// The state of a simulated shim.
 struct Shim {
-    duration_ms: u64,
+    task_duration_ms: u64,
     usage: UsageReport,
     /// The number of tasks to run.
-    len: u32,
-    started: u32,
+    task_count: u32,
+    started_count: u32,
     /// When the running task exits, by the boot clock; `None` if no task runs.
-    exit_ms: Option<u64>,
+    exit_at_ms: Option<u64>,
 }
 
 impl Shim {
     /// Finishes the running task, and starts the next one unless `is_stopped`. Returns the events
     /// that a real shim would report.
     fn advance(&mut self, is_stopped: bool) -> Vec<ShimEvent> {
-        let exits = vec![Ending { status: ExitCause::Exited(0), stopped: is_stopped, rank: None }];
+        let exits = vec![ObservedExit {
+            status: ExitCause::Exited(0),
+            was_stopped: is_stopped,
+            rank: None,
+        }];
         let exit_event = self
-            .exit_ms
+            .exit_at_ms
             .take()
-            .map(|_| ShimEvent::Ended { first: self.started - 1, endings: exits });
+            .map(|_| ShimEvent::Exited { first_position: self.started_count - 1, exits });
         let mut events = Vec::from_iter(exit_event);
-        if is_stopped || self.started >= self.len {
-            events.extend([ShimEvent::Cut(self.started), ShimEvent::Reaped]);
+        if is_stopped || self.started_count >= self.task_count {
+            events.extend([ShimEvent::Truncated(self.started_count), ShimEvent::Reaped]);
         } else {
-            self.started += 1;
-            self.exit_ms = Some(boot_ms().saturating_add(self.duration_ms));
-            events.push(ShimEvent::Started(self.started));
+            self.started_count += 1;
+            self.exit_at_ms = Some(boot_ms().saturating_add(self.task_duration_ms));
+            events.push(ShimEvent::Started(self.started_count));
         }
         events
     }
 }
 
 /// The automaton and the simulated shims of one node.
-pub(super) struct Machine {
+pub(super) struct SimulatedMachine {
     pub(super) inventory: Inventory,
     pub(super) agent: Agent,
-    pub(super) unsent: Vec<Report>,
+    pub(super) unsent_reports: Vec<Report>,
     /// The samples of the running tasks.
-    pub(super) usage: watch::Sender<Vec<UsageReport>>,
+    pub(super) usage_tx: watch::Sender<Vec<UsageReport>>,
     shims: BTreeMap<AssignmentId, Shim>,
     /// When the automaton's timer fires, by the boot clock.
-    tick_ms: Option<u64>,
+    tick_at_ms: Option<u64>,
 }
 
-impl Machine {
-    pub(super) fn new(inventory: Inventory) -> Machine {
-        let persistent_state = PersistentState::new(inventory.boot, Fence::NONE, Sequence(0));
+impl SimulatedMachine {
+    pub(super) fn new(inventory: Inventory) -> SimulatedMachine {
+        let persistent_state = PersistentState::new(inventory.boot_id, Fence::NONE, Sequence(0));
         let (agent, _) =
-            Agent::restore(persistent_state, inventory.boot, Vec::new(), None, boot_ms());
-        Machine {
+            Agent::restore(persistent_state, inventory.boot_id, Vec::new(), None, boot_ms());
+        SimulatedMachine {
             inventory,
             agent,
-            unsent: Vec::new(),
-            usage: watch::Sender::default(),
+            unsent_reports: Vec::new(),
+            usage_tx: watch::Sender::default(),
             shims: BTreeMap::new(),
-            tick_ms: None,
+            tick_at_ms: None,
         }
     }
 
     /// The node details. Real GPU readings differ in every report; here only the
     /// timestamp does.
-    pub(super) fn facts(&self) -> v1::NodeFacts {
+    pub(super) fn node_details(&self) -> v1::NodeFacts {
         let gpus = self.inventory.devices.iter().map(|device| v1::GpuFacts {
             uuid: device.uuid.clone(),
             name: device.model.clone(),
@@ -121,7 +125,7 @@ impl Machine {
     }
 
     /// Creates the shim of an assignment, unless it exists.
-    pub(super) fn add(&mut self, assignment: &DesiredAssignment, detail: &internal::Detail) {
+    pub(super) fn add_shim(&mut self, assignment: &DesiredAssignment, detail: &internal::Detail) {
         let Some(first_link) = assignment.chain.0.first() else { return };
         let duration_ms = detail
             .job_name
@@ -137,32 +141,32 @@ impl Machine {
             attempt: first_link.attempt,
             age_ms: 0,
             usage: Default::default(),
-            rates: Some(Rates::default()),
-            gpu: Some(GpuUse { busy_percent: Some(90), ..GpuUse::default() }),
+            rates: Some(UsageRates::default()),
+            gpu_usage: Some(GpuUsage { busy_percent: Some(90), ..GpuUsage::default() }),
             idle_ms: 0,
-            ranks: Vec::new(),
+            idle_ms_by_rank: Vec::new(),
         };
         self.shims.entry(assignment.id).or_insert(Shim {
-            duration_ms,
+            task_duration_ms: duration_ms,
             usage,
-            len: 0,
-            started: 0,
-            exit_ms: None,
+            task_count: 0,
+            started_count: 0,
+            exit_at_ms: None,
         });
     }
 
-    /// When [`Machine::on_timer`] is due, by the boot clock.
-    pub(super) fn timer_ms(&self) -> Option<u64> {
-        self.shims.values().filter_map(|shim| shim.exit_ms).chain(self.tick_ms).min()
+    /// When [`SimulatedMachine::on_timer`] is due, by the boot clock.
+    pub(super) fn next_timer_at_ms(&self) -> Option<u64> {
+        self.shims.values().filter_map(|shim| shim.exit_at_ms).chain(self.tick_at_ms).min()
     }
 
     pub(super) fn on_timer(&mut self) {
         let now_ms = boot_ms();
-        let due_tick = self.tick_ms.take_if(|tick_at_ms| *tick_at_ms <= now_ms);
+        let due_tick = self.tick_at_ms.take_if(|tick_at_ms| *tick_at_ms <= now_ms);
         let mut inputs = Vec::from_iter(due_tick.map(|_| Input::Tick));
         let is_stopped = false;
         for (id, shim) in &mut self.shims {
-            if shim.exit_ms.is_some_and(|exit_at_ms| exit_at_ms <= now_ms) {
+            if shim.exit_at_ms.is_some_and(|exit_at_ms| exit_at_ms <= now_ms) {
                 inputs.extend(
                     shim.advance(is_stopped).into_iter().map(|event| Input::Shim(*id, event)),
                 );
@@ -180,8 +184,8 @@ impl Machine {
                 inputs.extend(events.into_iter().map(|event| Input::Shim(id, event)));
             }
         }
-        let running_shims = self.shims.values().filter(|shim| shim.exit_ms.is_some());
-        self.usage.send_replace(running_shims.map(|shim| shim.usage.clone()).collect());
+        let running_shims = self.shims.values().filter(|shim| shim.exit_at_ms.is_some());
+        self.usage_tx.send_replace(running_shims.map(|shim| shim.usage.clone()).collect());
     }
 
     /// Carries out an action of the automaton. Returns the shim events that it causes, if any.
@@ -189,15 +193,15 @@ impl Machine {
         match action {
             Action::Prepare(id) => return Some((id, vec![ShimEvent::Prepared])),
             Action::Start { id, len } => {
-                let shim = self.shims.get_mut(&id).filter(|shim| shim.started == 0)?;
-                shim.len = len;
+                let shim = self.shims.get_mut(&id).filter(|shim| shim.started_count == 0)?;
+                shim.task_count = len;
                 let is_stopped = false;
                 return Some((id, shim.advance(is_stopped)));
             }
-            Action::Cut { id, len } => {
+            Action::Truncate { id, len } => {
                 let shim = self.shims.get_mut(&id)?;
-                shim.len = shim.len.min(len).max(shim.started);
-                return Some((id, vec![ShimEvent::Cut(shim.len)]));
+                shim.task_count = shim.task_count.min(len).max(shim.started_count);
+                return Some((id, vec![ShimEvent::Truncated(shim.task_count)]));
             }
             Action::SignalStop(id) | Action::Kill(id) => {
                 let is_stopped = true;
@@ -206,9 +210,9 @@ impl Machine {
                 return Some((id, events));
             }
             Action::Release(id) => drop(self.shims.remove(&id)),
-            Action::Send(report) => self.unsent.push(report),
-            Action::SetTimer(at_ms) => self.tick_ms = Some(at_ms),
-            Action::Persist(_) | Action::Note(_) | Action::BeginAnew(_) => {}
+            Action::Send(report) => self.unsent_reports.push(report),
+            Action::SetTimer(at_ms) => self.tick_at_ms = Some(at_ms),
+            Action::Persist(_) | Action::WriteUnflushed(_) | Action::ResetState(_) => {}
         }
         None
     }

@@ -7,19 +7,19 @@
 mod machine;
 mod stream;
 
-use crate::cluster::roster::Rosters;
+use crate::cluster::roster::RosterStore;
 use crate::cluster::{Cluster, link};
 use crate::session::lease::{LeaseRenewer, lease_times};
-use crate::session::metrics::{sample_delay, system::SystemSeries, upload::Uploader};
+use crate::session::metrics::{sample_upload_delay, system::SystemSeries, upload::Uploader};
 use crate::session::{certificate, control};
-use machine::Machine;
+use machine::SimulatedMachine;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
-use stream::Node;
+use stream::SimulatedStreamHandler;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
-use yard_agent_base::lease_file::not_held;
+use yard_agent_base::lease_file::ungranted_lease;
 use yard_agent_base::node_files::NodeFiles;
 use yard_agent_shim::samples::UsageReport;
 use yard_common::id::{LeaseId, NodeId, RequestId};
@@ -30,11 +30,11 @@ use yard_proto::convert;
 use yard_proto::internal::{JoinRequest, PutMetricsRequest};
 use yard_runtime::identity::{KeyRequest, Token};
 use yard_runtime::shutdown::CancellationToken;
-use yard_runtime::tls::{ClientTls, first_contact};
+use yard_runtime::tls::{ClientTls, connect_pinned};
 
 /// Joins are retried, because a busy coordinator refuses clients that have no certificate yet.
 const JOIN_RETRIES: u32 = 50;
-const JOIN_PAUSE: Duration = Duration::from_millis(200);
+const JOIN_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// How often running jobs are sampled.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -47,7 +47,7 @@ pub type Error = Box<dyn std::error::Error + Send + Sync>;
 #[derive(Debug)]
 pub struct SimulatedAgent {
     cluster: Arc<Cluster>,
-    holder: LeaseHolder,
+    lease_holder: LeaseHolder,
     inventory: Inventory,
 }
 
@@ -63,7 +63,7 @@ impl SimulatedAgent {
         directory: &Path,
     ) -> Result<SimulatedAgent, Error> {
         let key = KeyRequest::new()?;
-        let inventory = machine::inventory(name);
+        let inventory = machine::fake_inventory(name);
         let request = JoinRequest {
             request_id: convert::request_id_bytes(RequestId::from_u128(rand::random())),
             token_id: convert::token_id_bytes(token.id),
@@ -75,20 +75,22 @@ impl SimulatedAgent {
         let mut retries = 0..JOIN_RETRIES;
         let (response, pinned_authority) = loop {
             let try_join = async {
-                let (channel, pinned_authority) = first_contact(address, token.fingerprint).await?;
+                let (channel, pinned_authority) =
+                    connect_pinned(address, token.fingerprint).await?;
                 let response = link::client_with_limits(channel).join(request.clone()).await?;
                 Ok::<_, Error>((response.into_inner(), pinned_authority))
             };
             match try_join.await {
-                Err(_) if retries.next().is_some() => tokio::time::sleep(JOIN_PAUSE).await,
+                Err(_) if retries.next().is_some() => tokio::time::sleep(JOIN_RETRY_DELAY).await,
                 result => break result?,
             }
         };
-        let trust = pinned_authority.learned().ok_or("the coordinator presented no authority")?;
+        let trust =
+            pinned_authority.pinned_trust().ok_or("the coordinator presented no authority")?;
         let identity =
             certificate::build_identity(key, &response.certificate.unwrap_or_default(), &trust)?;
-        let rosters = Rosters::load(NodeFiles::create(directory)?, Vec::new())?;
-        rosters.learn(&response.members.unwrap_or_default()).await?;
+        let rosters = RosterStore::load(NodeFiles::create(directory)?, Vec::new())?;
+        rosters.update_if_newer(&response.members.unwrap_or_default()).await?;
         let (_, certificate_generation_rx) = watch::channel(0);
         let cluster = Cluster::new(
             name.into(),
@@ -101,22 +103,22 @@ impl SimulatedAgent {
             LeaseId(response.lease_id),
             lease_times(response.lease_ms),
         );
-        Ok(SimulatedAgent { cluster, holder: lease_holder, inventory })
+        Ok(SimulatedAgent { cluster, lease_holder, inventory })
     }
 
     /// Runs until an error that would stop a real agent.
     pub async fn run(self) -> Error {
-        let SimulatedAgent { cluster, holder: lease_holder, inventory } = self;
-        let lease_tx = watch::Sender::new(not_held(lease_holder.lease()));
+        let SimulatedAgent { cluster, lease_holder, inventory } = self;
+        let lease_tx = watch::Sender::new(ungranted_lease(lease_holder.lease()));
         let (new_lease_tx, new_lease_rx) = mpsc::channel(1);
-        let machine = Machine::new(inventory);
-        let usage_rx = machine.usage.subscribe();
-        let mut stream_handler = Node {
+        let machine = SimulatedMachine::new(inventory);
+        let usage_rx = machine.usage_tx.subscribe();
+        let mut stream_handler = SimulatedStreamHandler {
             cluster: &cluster,
             machine,
-            held: lease_tx.subscribe(),
-            new_leases: new_lease_tx,
-            terms: None,
+            lease_rx: lease_tx.subscribe(),
+            new_lease_tx,
+            arbiter_terms: None,
         };
         // A simulated node has no arbiters and uses no relay, so these values never change.
         let (_, terms) = watch::channel(None);
@@ -124,10 +126,10 @@ impl SimulatedAgent {
         let renewer = LeaseRenewer {
             holder: lease_holder,
             cluster: cluster.clone(),
-            terms,
+            arbiter_terms: terms,
             leader_relay,
             new_leases: new_lease_rx,
-            held: lease_tx,
+            current_lease: lease_tx,
         };
         let mut tasks = tokio::task::JoinSet::new();
         tasks.spawn(renewer.run(CancellationToken::new()));
@@ -142,8 +144,8 @@ async fn upload_samples(cluster: Arc<Cluster>, usage_rx: watch::Receiver<Vec<Usa
     let mut upload_at: Option<Instant> = None;
     loop {
         tokio::time::sleep(SAMPLE_INTERVAL).await;
-        series.add(&usage_rx.borrow(), yard_agent_sys::wall_ms());
-        let latest_upload_at = Instant::now() + sample_delay(&cluster);
+        series.add_samples(&usage_rx.borrow(), yard_agent_sys::wall_ms());
+        let latest_upload_at = Instant::now() + sample_upload_delay(&cluster);
         upload_at = upload_at.into_iter().chain([latest_upload_at]).min();
         // Upload now if the next sample would come too late.
         let next_sample_at = Instant::now() + SAMPLE_INTERVAL;
@@ -151,7 +153,7 @@ async fn upload_samples(cluster: Arc<Cluster>, usage_rx: watch::Receiver<Vec<Usa
             continue;
         }
         let mut request = PutMetricsRequest::default();
-        series.add_to(&mut request);
+        series.add_unsent_to(&mut request);
         if !request.batches.is_empty() && uploader.send(&cluster, &request).await.is_ok() {
             series.mark_sent();
         }

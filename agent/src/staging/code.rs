@@ -1,10 +1,10 @@
 //! The stage that fetches a job's code bundle, once per node, from any coordinator that has it or
 //! from a node that the coordinator names. An interrupted download resumes from another source.
 
-use super::{Context, Stage, StageFuture, StagedAssignment};
+use super::{Stage, StageContext, StageFuture, StagedAssignment};
 use crate::cluster::link;
-use crate::code_cache::part::Part;
-use crate::driver::PreflightFailure;
+use crate::code_cache::partial::PartialBundle;
+use crate::driver::StartFailure;
 use crate::peers::{self, FetchError};
 use bytes::Bytes;
 use std::path::Path;
@@ -22,28 +22,28 @@ use yard_runtime::digest::Hash;
 /// How long a download may make no progress, across all sources.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a coordinator may take to send a piece.
-const PIECE_TIMEOUT: Duration = Duration::from_secs(20);
+const COORDINATOR_PIECE_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long another node may take to send a piece; it sends a keepalive every second.
 const NODE_PIECE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The delay after all coordinators have been tried.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// Why a download failed.
-enum Failure {
+enum DownloadFailure {
     /// No coordinator has the code, so a retry cannot help.
-    Lost(String),
+    BundleLost(String),
     Other(String),
 }
 
-impl From<String> for Failure {
-    fn from(reason: String) -> Failure {
-        Failure::Other(reason)
+impl From<String> for DownloadFailure {
+    fn from(reason: String) -> DownloadFailure {
+        DownloadFailure::Other(reason)
     }
 }
 
-pub(super) struct Code;
+pub(super) struct CodeStage;
 
-impl Stage for Code {
+impl Stage for CodeStage {
     fn name(&self) -> &'static str {
         "code"
     }
@@ -55,31 +55,36 @@ impl Stage for Code {
     fn fetch<'a>(
         &'a self,
         staged: &'a StagedAssignment,
-    ) -> StageFuture<'a, Result<(), PreflightFailure>> {
+    ) -> StageFuture<'a, Result<(), StartFailure>> {
         Box::pin(async move {
             let Some(code) = &staged.launch.code else { return Ok(()) };
-            let job = staged.orders.assignment.job;
-            let destination = staged.shim_path.join(CODE_BUNDLE);
-            provide_code(&staged.context, job, code.tree, &destination).await.map_err(|failure| {
-                let (step, reason) = match failure {
-                    Failure::Lost(reason) => (PrepareStep::CodeLost, reason),
-                    Failure::Other(reason) => (PrepareStep::Code, reason),
-                };
-                PreflightFailure { step, why: format!("cannot download the job's code: {reason}") }
-            })
+            let job = staged.shim_input.assignment.job;
+            let destination = staged.shim_dir.join(CODE_BUNDLE);
+            download_and_link(&staged.context, job, code.manifest_sha256, &destination)
+                .await
+                .map_err(|failure| {
+                    let (step, reason) = match failure {
+                        DownloadFailure::BundleLost(reason) => (PrepareStep::CodeLost, reason),
+                        DownloadFailure::Other(reason) => (PrepareStep::Code, reason),
+                    };
+                    StartFailure {
+                        step,
+                        reason: format!("cannot download the job's code: {reason}"),
+                    }
+                })
         })
     }
 }
 
 /// Downloads a bundle unless the node has cached it, and links it to `destination`.
-async fn provide_code(
-    context: &Arc<Context>,
+async fn download_and_link(
+    context: &Arc<StageContext>,
     job: JobId,
     bundle_hash: Hash,
     destination: &Path,
-) -> Result<(), Failure> {
+) -> Result<(), DownloadFailure> {
     let _guard = context.code_cache.lock_download(bundle_hash).await;
-    if !context.code_cache.path(bundle_hash).exists() {
+    if !context.code_cache.bundle_path(bundle_hash).exists() {
         download_to_cache(context, job, bundle_hash).await?;
     }
     let context = Arc::clone(context);
@@ -92,45 +97,47 @@ async fn provide_code(
 
 /// Downloads a bundle into the cache. Fails if it makes no progress for `PROGRESS_TIMEOUT`.
 async fn download_to_cache(
-    context: &Context,
+    context: &StageContext,
     job: JobId,
     bundle_hash: Hash,
-) -> Result<(), Failure> {
+) -> Result<(), DownloadFailure> {
     context.code_cache.create_directory().map_err(|error| error.to_string())?;
     // Removing the bundles of earlier boots can be slow, so it runs in the background.
     let code_cache = Arc::clone(&context.code_cache);
     tokio::task::spawn_blocking(move || code_cache.remove_earlier_boots());
-    let partial_bundle =
-        Part::begin(&context.code_cache, bundle_hash).map_err(|error| error.to_string())?;
+    let partial_bundle = PartialBundle::begin(&context.code_cache, bundle_hash)
+        .map_err(|error| error.to_string())?;
     let may_use_peers = context.code_cache.may_use_peers();
     // If this node cannot reach its peers, they presumably cannot reach it, so it offers no
     // download.
-    let secret_name =
-        if may_use_peers { Bytes::copy_from_slice(&partial_bundle.name()) } else { Bytes::new() };
-    let mut download = Download {
-        context,
-        job,
-        part: partial_bundle,
-        name: secret_name,
-        from_nodes: may_use_peers,
+    let secret_name = if may_use_peers {
+        Bytes::copy_from_slice(&partial_bundle.secret_name())
+    } else {
+        Bytes::new()
     };
+    let mut download = Download { context, job, partial_bundle, secret_name, may_use_peers };
     let mut received_bytes_max = 0;
     let mut deadline = Instant::now() + PROGRESS_TIMEOUT;
     // Many nodes start together; spread them over the coordinators.
     let mut coordinator_index = rand::random::<u32>() as usize;
     let mut last_error = "no coordinator is known".to_string();
     while Instant::now() < deadline {
-        let coordinators = context.cluster.rosters.watch().borrow().members.clone();
+        let coordinators = context.cluster.rosters.subscribe().borrow().members.clone();
         for _ in 0..coordinators.len() {
             coordinator_index = coordinator_index.wrapping_add(1);
             let (coordinator, address) = &coordinators[coordinator_index % coordinators.len()];
-            match download.read_via(*coordinator, address).await {
-                Ok(()) => return Ok(download.part.finish().map_err(|error| error.to_string())?),
-                Err(Failure::Other(error)) => last_error = error,
-                Err(lost @ Failure::Lost(_)) => return Err(lost),
+            match download.download_via_coordinator(*coordinator, address).await {
+                Ok(()) => {
+                    return Ok(download
+                        .partial_bundle
+                        .finish()
+                        .map_err(|error| error.to_string())?);
+                }
+                Err(DownloadFailure::Other(error)) => last_error = error,
+                Err(lost @ DownloadFailure::BundleLost(_)) => return Err(lost),
             }
-            if download.part.held() > received_bytes_max {
-                received_bytes_max = download.part.held();
+            if download.partial_bundle.received_bytes() > received_bytes_max {
+                received_bytes_max = download.partial_bundle.received_bytes();
                 deadline = Instant::now() + PROGRESS_TIMEOUT;
             }
         }
@@ -141,23 +148,27 @@ async fn download_to_cache(
 
 /// A download in progress.
 struct Download<'a> {
-    context: &'a Context,
+    context: &'a StageContext,
     job: JobId,
-    part: Part<'a>,
+    partial_bundle: PartialBundle<'a>,
     /// The secret name under which other nodes can read this download; empty if they should not.
-    name: Bytes,
+    secret_name: Bytes,
     /// Whether another node may be the source. True only until a coordinator accepts the first
     /// request: after that, other nodes may be reading from this one, and two nodes could end up
     /// waiting for each other.
-    from_nodes: bool,
+    may_use_peers: bool,
 }
 
 impl Download<'_> {
     /// Downloads the rest of the bundle from a coordinator, or from the node that it names.
-    async fn read_via(&mut self, coordinator: MemberId, address: &str) -> Result<(), Failure> {
+    async fn download_via_coordinator(
+        &mut self,
+        coordinator: MemberId,
+        address: &str,
+    ) -> Result<(), DownloadFailure> {
         let (mut piece, mut pieces) = self.open_stream(coordinator, address).await?;
         if let Some(source) = piece.source.take() {
-            let Err(reason) = self.read_from_node(&source, &mut pieces).await else {
+            let Err(reason) = self.download_from_node(&source, &mut pieces).await else {
                 return Ok(());
             };
             tracing::info!(
@@ -172,12 +183,14 @@ impl Download<'_> {
         }
         let timeout_message = |_| format!("coordinator {address} does not respond");
         loop {
-            self.part.append(piece).await?;
-            if self.part.is_whole() {
+            self.partial_bundle.append(piece).await?;
+            if self.partial_bundle.is_complete() {
                 return Ok(());
             }
-            piece = expect_piece(
-                timeout(PIECE_TIMEOUT, pieces.message()).await.map_err(timeout_message)?,
+            piece = require_piece(
+                timeout(COORDINATOR_PIECE_TIMEOUT, pieces.message())
+                    .await
+                    .map_err(timeout_message)?,
             )?;
         }
     }
@@ -187,7 +200,7 @@ impl Download<'_> {
         &mut self,
         coordinator: MemberId,
         address: &str,
-    ) -> Result<(TreePiece, Streaming<TreePiece>), Failure> {
+    ) -> Result<(TreePiece, Streaming<TreePiece>), DownloadFailure> {
         let relay = self.context.cluster.relay_for(address);
         let client = link::client_for_member(
             relay.as_deref(),
@@ -198,46 +211,51 @@ impl Download<'_> {
         let mut client = client.map_err(|error| error.to_string())?;
         let request = FetchTreeRequest {
             job_id: self.job.0,
-            offset: self.part.held(),
-            from_nodes: self.from_nodes,
-            name: self.name.clone(),
+            offset: self.partial_bundle.received_bytes(),
+            from_nodes: self.may_use_peers,
+            name: self.secret_name.clone(),
         };
-        let response = timeout(PIECE_TIMEOUT, client.fetch_tree(request)).await;
+        let response = timeout(COORDINATOR_PIECE_TIMEOUT, client.fetch_tree(request)).await;
         let response = response.map_err(|_| format!("coordinator {address} does not respond"))?;
         let to_failure = |status: Status| match status.code() {
-            tonic::Code::DataLoss => Failure::Lost(status.message().into()),
-            _ => Failure::Other(link::describe_status(&status)),
+            tonic::Code::DataLoss => DownloadFailure::BundleLost(status.message().into()),
+            _ => DownloadFailure::Other(link::describe_status(&status)),
         };
         let mut pieces = response.map_err(to_failure)?.into_inner();
-        self.from_nodes = false;
+        self.may_use_peers = false;
         // No timeout: the coordinator serves a few nodes at a time, and sends the first piece when
         // a slot is free. Keepalive pings detect a dead coordinator.
-        Ok((expect_piece(pieces.message().await)?, pieces))
+        Ok((require_piece(pieces.message().await)?, pieces))
     }
 
     /// Downloads the rest of the bundle from another node. Stops early, with an error, when the
     /// coordinator has a free download slot.
-    async fn read_from_node(
+    async fn download_from_node(
         &mut self,
         source: &TreeSource,
         coordinator_stream: &mut Streaming<TreePiece>,
     ) -> Result<(), String> {
-        let response = peers::fetch(&self.context.cluster.tls, source, self.part.held()).await;
+        let response = peers::fetch_code(
+            &self.context.cluster.tls,
+            source,
+            self.partial_bundle.received_bytes(),
+        )
+        .await;
         if let Err(FetchError::Unreachable) = response {
             self.context.code_cache.avoid_peers();
         }
         let mut pieces = response.map_err(|error| error.to_string())?;
         let mut deadline = Instant::now() + PROGRESS_TIMEOUT;
-        while !self.part.is_whole() {
+        while !self.partial_bundle.is_complete() {
             let piece = tokio::select! {
                 piece = timeout(NODE_PIECE_TIMEOUT, pieces.message()) => piece,
-                () = wait_for_slot(coordinator_stream) => {
+                () = wait_for_download_slot(coordinator_stream) => {
                     return Err("the coordinator has capacity again".into());
                 }
             };
-            let piece = expect_piece(piece.map_err(|_| "the download stalled")?)?;
+            let piece = require_piece(piece.map_err(|_| "the download stalled")?)?;
             if !piece.data.is_empty() {
-                self.part.append(piece).await?;
+                self.partial_bundle.append(piece).await?;
                 deadline = Instant::now() + PROGRESS_TIMEOUT;
             } else if Instant::now() > deadline {
                 return Err("the source node is not receiving any data".into());
@@ -248,7 +266,7 @@ impl Download<'_> {
 }
 
 /// Unwraps the next piece; the end of the stream is an error.
-fn expect_piece(piece: Result<Option<TreePiece>, Status>) -> Result<TreePiece, String> {
+fn require_piece(piece: Result<Option<TreePiece>, Status>) -> Result<TreePiece, String> {
     piece
         .map_err(|status| link::describe_status(&status))?
         .ok_or_else(|| "the stream closed early".into())
@@ -256,7 +274,7 @@ fn expect_piece(piece: Result<Option<TreePiece>, Status>) -> Result<TreePiece, S
 
 /// Waits until the coordinator that redirected this node has a free slot. Never returns if its
 /// stream fails.
-async fn wait_for_slot(coordinator_stream: &mut Streaming<TreePiece>) {
+async fn wait_for_download_slot(coordinator_stream: &mut Streaming<TreePiece>) {
     if !matches!(coordinator_stream.message().await, Ok(Some(_))) {
         std::future::pending().await
     }

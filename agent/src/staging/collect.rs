@@ -2,23 +2,28 @@
 //! long the node keeps them, and queues the outputs for copying.
 
 use super::{Stage, StageFuture, StagedAssignment, copy_queue};
-use crate::limits::{ENDED_LIFE_MS, OUTPUT_NOTE_BYTES_MAX, UNDECLARED_KEPT_MS};
+use crate::limits::{
+    FINISHED_JOB_RETENTION_MS, OUTPUT_NOTE_BYTES_MAX, UNDECLARED_OUTPUT_RETENTION_MS,
+};
 use std::os::unix::fs::{PermissionsExt, lchown};
 use std::path::Path;
 use std::process::Stdio;
 use std::{fs, io};
 use tokio::process::Command;
 use tokio::task::spawn_blocking;
-use yard_agent_base::output_record::{KeptOutput, Record, Undeclared};
-use yard_agent_base::output_size::is_empty;
-use yard_agent_base::task_files::make_dir;
-use yard_agent_data::outputs::{Notes, PLAN, Plan, has_work, kept_outputs, needs_collection};
+use yard_agent_base::output_record::{DeclaredOutput, OutputRecord, UndeclaredFiles};
+use yard_agent_base::output_size::has_no_files;
+use yard_agent_base::task_files::create_directories;
+use yard_agent_data::outputs::{
+    COLLECTION_PLAN_FILE, CollectionPlan, CollectionWarnings, has_files_to_collect, kept_outputs,
+    needs_collection,
+};
 use yard_agent_sys::wall_ms;
 use yard_core::launch::{LaunchSpec, OutputSpec};
 
-pub(super) struct Collect;
+pub(super) struct CollectStage;
 
-impl Stage for Collect {
+impl Stage for CollectStage {
     fn name(&self) -> &'static str {
         "outputs"
     }
@@ -29,7 +34,7 @@ impl Stage for Collect {
 
     fn save<'a>(&'a self, staged: &'a StagedAssignment) -> StageFuture<'a, Vec<String>> {
         Box::pin(async move {
-            collect(staged).await;
+            collect_outputs(staged).await;
             Vec::new()
         })
     }
@@ -38,8 +43,8 @@ impl Stage for Collect {
     /// or was skipped after a reboot.
     fn release<'a>(&'a self, staged: &'a StagedAssignment) -> StageFuture<'a, ()> {
         Box::pin(async move {
-            if staged.shim_path.join(PLAN).exists() {
-                collect(staged).await;
+            if staged.shim_dir.join(COLLECTION_PLAN_FILE).exists() {
+                collect_outputs(staged).await;
             }
         })
     }
@@ -47,33 +52,35 @@ impl Stage for Collect {
 
 /// Runs the collector if there are files to collect, stores the attempt's output record, and
 /// deletes the collection plan.
-async fn collect(staged: &StagedAssignment) {
-    let Some(attempt) = copy_queue::Key::of(staged) else { return };
+async fn collect_outputs(staged: &StagedAssignment) {
+    let Some(attempt) = copy_queue::AttemptKey::for_assignment(staged) else { return };
     let mut record = new_record(staged);
-    let shim_dir = staged.shim_path.clone();
+    let shim_dir = staged.shim_dir.clone();
     let collection_plan = spawn_blocking(move || {
-        Plan::read(&shim_dir).filter(|collection_plan| has_work(collection_plan, &shim_dir))
+        CollectionPlan::read(&shim_dir)
+            .filter(|collection_plan| has_files_to_collect(collection_plan, &shim_dir))
     })
     .await;
     if let Ok(Some(collection_plan)) = collection_plan {
         let undeclared_dir =
-            Path::new(&collection_plan.destination).join(&collection_plan.undeclared_name);
+            Path::new(&collection_plan.destination).join(&collection_plan.undeclared_output_name);
         let collector_result = run_collector(staged, &collection_plan, &undeclared_dir).await;
         let mut notes =
             collector_result.unwrap_or_else(|error| failure_notes(&collection_plan, &error));
         let mut take_note = |name: &str| truncate_note(&notes.remove(name).unwrap_or_default());
         for output in &mut record.outputs {
-            output.note = take_note(&output.name);
+            output.collection_error = take_note(&output.name);
         }
-        let undeclared_note = take_note(&collection_plan.undeclared_name);
-        if is_empty(&undeclared_dir) && undeclared_note.is_empty() {
+        let undeclared_note = take_note(&collection_plan.undeclared_output_name);
+        if has_no_files(&undeclared_dir) && undeclared_note.is_empty() {
             let _ = fs::remove_dir(&undeclared_dir);
         } else {
-            let expiry_wall_ms = record.until_wall_ms.min(wall_ms() + UNDECLARED_KEPT_MS);
-            record.undeclared = Some(Undeclared {
-                name: collection_plan.undeclared_name,
-                note: undeclared_note,
-                until_wall_ms: expiry_wall_ms,
+            let expiry_wall_ms =
+                record.guaranteed_until_wall_ms.min(wall_ms() + UNDECLARED_OUTPUT_RETENTION_MS);
+            record.undeclared = Some(UndeclaredFiles {
+                name: collection_plan.undeclared_output_name,
+                collection_error: undeclared_note,
+                expiry_wall_ms,
             });
         }
     }
@@ -81,8 +88,8 @@ async fn collect(staged: &StagedAssignment) {
         let paths = staged.context.paths.clone();
         let store_record = move || {
             let has_outputs = !record.outputs.is_empty();
-            Record::update(&attempt.directory(&paths), |stored_record| {
-                merged(record, stored_record)
+            OutputRecord::update(&attempt.directory(&paths), |stored_record| {
+                merge_with_stored(record, stored_record)
             })?;
             if has_outputs { attempt.enqueue(&paths) } else { Ok(()) }
         };
@@ -91,26 +98,27 @@ async fn collect(staged: &StagedAssignment) {
             tracing::warn!(%job, %error, "cannot write the record of a job's outputs");
         }
     }
-    let _ = fs::remove_file(staged.shim_path.join(PLAN));
+    let _ = fs::remove_file(staged.shim_dir.join(COLLECTION_PLAN_FILE));
 }
 
 /// The same note for each output and for the undeclared files, after the collector has failed.
-fn failure_notes(collection_plan: &Plan, error: &io::Error) -> Notes {
+fn failure_notes(collection_plan: &CollectionPlan, error: &io::Error) -> CollectionWarnings {
     let output_names = collection_plan.outputs.iter().map(|output| &output.name);
     let undeclared_name =
-        collection_plan.search_root.as_ref().map(|_| &collection_plan.undeclared_name);
+        collection_plan.search_root.as_ref().map(|_| &collection_plan.undeclared_output_name);
     let names = output_names.chain(undeclared_name);
     names.map(|name| (name.clone(), format!("cannot collect the files: {error}"))).collect()
 }
 
 /// A new record for an attempt that has just finished, without notes or copies.
-pub(super) fn new_record(staged: &StagedAssignment) -> Record {
+pub(super) fn new_record(staged: &StagedAssignment) -> OutputRecord {
     let to_output =
-        |spec: &OutputSpec| KeptOutput { name: spec.id.to_string(), ..Default::default() };
-    Record {
-        until_wall_ms: wall_ms().saturating_add(staged.launch.output.keep_ms.min(ENDED_LIFE_MS)),
-        assignment: staged.orders.id,
-        login: staged.orders.assignment.login.clone(),
+        |spec: &OutputSpec| DeclaredOutput { name: spec.id.to_string(), ..Default::default() };
+    OutputRecord {
+        guaranteed_until_wall_ms: wall_ms()
+            .saturating_add(staged.launch.logs.keep_ms.min(FINISHED_JOB_RETENTION_MS)),
+        assignment: staged.shim_input.id,
+        login: staged.shim_input.assignment.login.clone(),
         outputs: kept_outputs(&staged.launch).map(to_output).collect(),
         undeclared: None,
     }
@@ -118,12 +126,12 @@ pub(super) fn new_record(staged: &StagedAssignment) -> Record {
 
 /// Adds the notes of the stored record, which an earlier agent or another assignment of the gang
 /// wrote. The stored list of copies is dropped, since files may have been added.
-fn merged(mut record: Record, stored: Option<Record>) -> Record {
+fn merge_with_stored(mut record: OutputRecord, stored: Option<OutputRecord>) -> OutputRecord {
     let Some(stored) = stored else { return record };
-    for output in record.outputs.iter_mut().filter(|output| output.note.is_empty()) {
-        output.note = stored
+    for output in record.outputs.iter_mut().filter(|output| output.collection_error.is_empty()) {
+        output.collection_error = stored
             .output(&output.name)
-            .map(|stored_output| stored_output.note.clone())
+            .map(|stored_output| stored_output.collection_error.clone())
             .unwrap_or_default();
     }
     record.undeclared = record.undeclared.or(stored.undeclared);
@@ -139,19 +147,19 @@ pub(super) fn truncate_note(text: &str) -> String {
 /// warnings by output name.
 async fn run_collector(
     staged: &StagedAssignment,
-    collection_plan: &Plan,
+    collection_plan: &CollectionPlan,
     undeclared_dir: &Path,
-) -> io::Result<Notes> {
+) -> io::Result<CollectionWarnings> {
     // Only the agent can create entries in the destination. If `undeclared_dir` cannot be created,
     // declared outputs are still collected, and the collector reports the files that it could not
     // keep.
-    let create_result = make_dir(undeclared_dir, 0o700);
+    let create_result = create_directories(undeclared_dir, 0o700);
     let _ = fs::set_permissions(&collection_plan.destination, fs::Permissions::from_mode(0o711));
     if let (Ok(()), Some((uid, gid, _))) = (create_result, &collection_plan.identity) {
         lchown(undeclared_dir, Some(*uid), Some(*gid))?;
     }
     let mut command = Command::new(&staged.context.program);
-    command.arg("collect-outputs").arg(&staged.shim_path).current_dir("/").env_clear();
+    command.arg("collect-outputs").arg(&staged.shim_dir).current_dir("/").env_clear();
     let output = command.stdin(Stdio::null()).kill_on_drop(true).output().await?;
     if !output.status.success() {
         let cause = String::from_utf8_lossy(&output.stderr);

@@ -3,14 +3,14 @@
 //! The queue is a directory with one empty file per attempt, so it survives restarts. An attempt
 //! leaves it when all copies exist, or when the node no longer has its outputs.
 
-use super::outputs::{Outcome, copy_missing};
-use super::{Context, StagedAssignment};
+use super::outputs::{CopyOutcome, copy_missing};
+use super::{StageContext, StagedAssignment};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 use tokio::time::{Instant, sleep};
-use yard_agent_base::output_record::Record;
+use yard_agent_base::output_record::OutputRecord;
 use yard_agent_base::paths::Paths;
 use yard_common::id::{AttemptNumber, JobId, TaskIndex};
 use yard_runtime::backoff::Backoff;
@@ -24,27 +24,27 @@ const RETRY_DELAY_MS_MAX: u64 = 300_000;
 
 /// An attempt with outputs on this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Key {
+pub(super) struct AttemptKey {
     pub(super) job: JobId,
     pub(super) task: TaskIndex,
     pub(super) attempt: AttemptNumber,
 }
 
-impl Key {
+impl AttemptKey {
     /// The attempt of an assignment's first task. An assignment of a job with outputs has only one
     /// task.
-    pub(super) fn of(staged: &StagedAssignment) -> Option<Key> {
-        let (task, attempt) = staged.orders.chain.tasks().next()?;
-        Some(Key { job: staged.orders.assignment.job, task, attempt })
+    pub(super) fn for_assignment(staged: &StagedAssignment) -> Option<AttemptKey> {
+        let (task, attempt) = staged.shim_input.chain.tasks().next()?;
+        Some(AttemptKey { job: staged.shim_input.assignment.job, task, attempt })
     }
 
     /// Parses the file name of a queue entry.
-    fn parse(file_name: &str) -> Option<Key> {
+    fn parse(file_name: &str) -> Option<AttemptKey> {
         let (job, rest) = file_name.split_once('.')?;
         let (task, attempt) = rest.split_once('.')?;
         let job = JobId(job.parse().ok()?);
         let attempt = AttemptNumber(attempt.parse().ok()?);
-        Some(Key { job, task: task.parse().ok()?, attempt })
+        Some(AttemptKey { job, task: task.parse().ok()?, attempt })
     }
 
     /// The directory with the attempt's logs and output record.
@@ -52,34 +52,34 @@ impl Key {
         paths.attempt_logs(self.job, self.task, self.attempt)
     }
 
-    fn entry(self, paths: &Paths) -> PathBuf {
+    fn queue_entry_path(self, paths: &Paths) -> PathBuf {
         paths.copy_queue().join(format!("{}.{}.{}", self.job, self.task, self.attempt))
     }
 
     pub(super) fn enqueue(self, paths: &Paths) -> io::Result<()> {
         fs::create_dir_all(paths.copy_queue())?;
-        fs::File::create(self.entry(paths))?;
-        files::flush_folder(&paths.copy_queue()).map_err(io::Error::other)
+        fs::File::create(self.queue_entry_path(paths))?;
+        files::flush_directory(&paths.copy_queue()).map_err(io::Error::other)
     }
 
     pub(super) fn dequeue(self, paths: &Paths) {
-        let _ = fs::remove_file(self.entry(paths));
+        let _ = fs::remove_file(self.queue_entry_path(paths));
     }
 }
 
 /// Queues an output whose copies the coordinators have lost. `fallback_record` is used if its
 /// attempt has no stored record. Blocks.
-pub(crate) fn copy_again(
+pub(crate) fn requeue_output(
     paths: &Paths,
     (job, task, attempt): (JobId, TaskIndex, AttemptNumber),
-    fallback_record: Record,
+    fallback_record: OutputRecord,
     output_name: &str,
 ) -> io::Result<()> {
-    let key = Key { job, task, attempt };
-    Record::update(&key.directory(paths), |stored| {
+    let key = AttemptKey { job, task, attempt };
+    OutputRecord::update(&key.directory(paths), |stored| {
         let mut record = stored.unwrap_or(fallback_record);
         for output in record.outputs.iter_mut().filter(|output| output.name == output_name) {
-            output.holders.clear();
+            output.coordinators_with_copy.clear();
         }
         record
     })?;
@@ -87,20 +87,20 @@ pub(crate) fn copy_again(
 }
 
 /// Works through the queue, one attempt at a time, until its Tokio task is aborted.
-pub(super) async fn run(context: Arc<Context>) {
-    let mut retries = std::collections::BTreeMap::<Key, (Instant, Backoff)>::new();
+pub(super) async fn run(context: Arc<StageContext>) {
+    let mut retries = std::collections::BTreeMap::<AttemptKey, (Instant, Backoff)>::new();
     loop {
         sleep(POLL_INTERVAL).await;
         let paths = context.paths.clone();
         let queued_keys =
-            tokio::task::spawn_blocking(move || queued(&paths)).await.unwrap_or_default();
+            tokio::task::spawn_blocking(move || read_queue(&paths)).await.unwrap_or_default();
         retries.retain(|key, _| queued_keys.binary_search(key).is_ok());
         for key in queued_keys {
             let first_retry =
                 || (Instant::now(), Backoff::new(FIRST_RETRY_DELAY_MS, RETRY_DELAY_MS_MAX));
             let (retry_at, backoff) = retries.entry(key).or_insert_with(first_retry);
-            if *retry_at <= Instant::now() && retry(&context, key).await {
-                *retry_at = Instant::now() + backoff.next(rand::random());
+            if *retry_at <= Instant::now() && retry_unless_active(&context, key).await {
+                *retry_at = Instant::now() + backoff.next_delay(rand::random());
             }
         }
     }
@@ -108,25 +108,25 @@ pub(super) async fn run(context: Arc<Context>) {
 
 /// Retries an attempt's missing copies. Returns false, without trying, if the attempt's assignment
 /// still exists: its output stage makes the copies.
-async fn retry(context: &Context, key: Key) -> bool {
-    let Some(mut record) = Record::read(&key.directory(&context.paths)) else {
+async fn retry_unless_active(context: &StageContext, key: AttemptKey) -> bool {
+    let Some(mut record) = OutputRecord::read(&key.directory(&context.paths)) else {
         key.dequeue(&context.paths);
         return true;
     };
-    if context.paths.shim(record.assignment).exists() {
+    if context.paths.shim_dir(record.assignment).exists() {
         return false;
     }
-    if copy_missing(context, key, &mut record).await == Outcome::Done {
+    if copy_missing(context, key, &mut record).await == CopyOutcome::Done {
         tracing::info!(job = %key.job, task = key.task, "copied a job's outputs");
     }
     true
 }
 
 /// The attempts in the queue, sorted.
-fn queued(paths: &Paths) -> Vec<Key> {
+fn read_queue(paths: &Paths) -> Vec<AttemptKey> {
     let entries = fs::read_dir(paths.copy_queue()).into_iter().flatten().flatten();
-    let keys = entries.filter_map(|entry| Key::parse(entry.file_name().to_str()?));
-    let mut keys: Vec<Key> = keys.collect();
+    let keys = entries.filter_map(|entry| AttemptKey::parse(entry.file_name().to_str()?));
+    let mut keys: Vec<AttemptKey> = keys.collect();
     keys.sort_unstable();
     keys
 }

@@ -2,30 +2,32 @@
 
 use super::{Stage, StageFuture, StagedAssignment, mounts, secrets};
 use crate::cluster::link;
-use crate::driver::PreflightFailure;
+use crate::driver::StartFailure;
 use crate::node_images;
 use yard_agent_base::account::{Account, AccountPolicy, account_of};
-use yard_agent_base::cache::Kind;
-use yard_agent_base::secret_files::Values;
+use yard_agent_base::cache::CacheKind;
+use yard_agent_base::secret_files::Secrets;
 use yard_agent_base::shim_dir::STAGED_IMAGE;
 use yard_agent_images::root::StagedImage;
-use yard_agent_images::{Blame, Failure, Helper, Login, PeerSource, Pull, Requester};
+use yard_agent_images::{
+    Blame, CredentialHelper, ImageFailure, ImagePull, PeerSource, RegistryCredentials, Requester,
+};
 use yard_agent_shim::launch::Assignment;
 use yard_common::cause::PrepareStep;
 use yard_common::id::FeatureLevel;
 use yard_common::image::{Digest, Reference};
 use yard_core::agent::AssignmentId;
 use yard_core::feature;
-use yard_core::launch::{ImageLogin, ImageSpec, LaunchSpec, Pull as PullPolicy};
+use yard_core::launch::{ImageLogin, ImageSpec, LaunchSpec, PullPolicy};
 use yard_proto::internal::{PinImageRequest, TreeSource};
 
 /// How many times a node waits at a coordinator for another node to resolve the tag, before it
 /// queries the registry itself.
-const PIN_WAITS: u32 = 6;
+const PIN_REQUESTS_MAX: u32 = 6;
 
-pub(super) struct Image;
+pub(super) struct ImageStage;
 
-impl Stage for Image {
+impl Stage for ImageStage {
     fn name(&self) -> &'static str {
         "image"
     }
@@ -37,19 +39,19 @@ impl Stage for Image {
     fn fetch<'a>(
         &'a self,
         staged: &'a StagedAssignment,
-    ) -> StageFuture<'a, Result<(), PreflightFailure>> {
+    ) -> StageFuture<'a, Result<(), StartFailure>> {
         Box::pin(async move {
             let Some(image) = &staged.launch.image else { return Ok(()) };
-            let account = account(staged).await?;
+            let account = look_up_account(staged).await?;
             // Show the full reference, so that the user sees the default registry and tag.
             let full_reference =
                 image.reference.parse::<Reference>().map(|reference| reference.to_string());
             let display_name = full_reference.unwrap_or_else(|_| image.reference.to_string());
-            let feature_level = staged.orders.assignment.level;
-            let mut had_access = image.digest.or(image.earlier).is_some();
+            let feature_level = staged.shim_input.assignment.feature_level;
+            let mut had_access = image.digest.or(image.previous_digest).is_some();
             let pull_result = pull_image(staged, image, &account, &mut had_access).await;
             pull_result.map_err(|failure| {
-                to_prepare_failure(&display_name, &failure, had_access, feature_level)
+                to_start_failure(&display_name, &failure, had_access, feature_level)
             })
         })
     }
@@ -58,15 +60,15 @@ impl Stage for Image {
 /// Converts a pull failure into a start failure. If a job's credentials are rejected although it
 /// had access to its image, it waits for renewed credentials: it may have run for days, while the
 /// passwords of cloud registries expire within hours.
-fn to_prepare_failure(
+fn to_start_failure(
     image_name: &str,
-    failure: &Failure,
+    failure: &ImageFailure,
     had_access: bool,
     feature_level: FeatureLevel,
-) -> PreflightFailure {
-    let reason = format!("image {image_name}: {}", failure.why);
+) -> StartFailure {
+    let reason = format!("image {image_name}: {}", failure.message);
     if failure.blame != Blame::Credentials || !had_access {
-        return PreflightFailure { step: failure.step(), why: reason };
+        return StartFailure { step: failure.step(), reason };
     }
     let reason = format!(
         "{reason}; the job had access before, so its credentials may have expired: renew them with \
@@ -76,27 +78,27 @@ fn to_prepare_failure(
     // Before `OPERATIONS`, agents cannot decode `ImageCredentials` in the attempt's record.
     let is_step_supported = feature_level >= feature::OPERATIONS;
     let step = if is_step_supported { PrepareStep::ImageCredentials } else { PrepareStep::Image };
-    PreflightFailure { step, why: reason }
+    StartFailure { step, reason }
 }
 
-async fn account(staged: &StagedAssignment) -> Result<Account, PreflightFailure> {
-    let settings = &staged.orders.settings;
-    let login = staged.orders.assignment.login.clone();
-    let node_name = settings.node.clone();
+async fn look_up_account(staged: &StagedAssignment) -> Result<Account, StartFailure> {
+    let settings = &staged.shim_input.settings;
+    let login = staged.shim_input.assignment.login.clone();
+    let node_name = settings.node_name.clone();
     let root_logins = settings.root_logins.clone();
     let dropped_groups = settings.dropped_groups.clone();
     let policy = AccountPolicy {
         node: node_name,
-        as_agent: settings.jobs_as_agent,
+        allows_agent_account: settings.runs_jobs_as_agent,
         root_logins,
         dropped_groups,
     };
     // The account lookup can block.
     match tokio::task::spawn_blocking(move || account_of(login.as_deref(), &policy)).await {
         Ok(account) => {
-            account.map_err(|error| PreflightFailure { step: error.step(), why: error.to_string() })
+            account.map_err(|error| StartFailure { step: error.step(), reason: error.to_string() })
         }
-        Err(error) => Err(PreflightFailure { step: PrepareStep::Account, why: error.to_string() }),
+        Err(error) => Err(StartFailure { step: PrepareStep::Account, reason: error.to_string() }),
     }
 }
 
@@ -107,11 +109,11 @@ async fn pull_image(
     image: &ImageSpec,
     account: &Account,
     had_access: &mut bool,
-) -> Result<(), Failure> {
+) -> Result<(), ImageFailure> {
     let reference = image.reference.parse::<Reference>();
-    let reference = reference.map_err(|error| Failure::of_job(error.to_string()))?;
-    let id = staged.orders.id;
-    let assignment = &staged.orders.assignment;
+    let reference = reference.map_err(|error| ImageFailure::job_error(error.to_string()))?;
+    let id = staged.shim_input.id;
+    let assignment = &staged.shim_input.assignment;
     let settings = &staged.context.images.settings;
     // A job's own credentials take precedence over the node's credential helper.
     let uses_shared_credentials = matches!(image.login, None | Some(ImageLogin::Cluster));
@@ -119,25 +121,27 @@ async fn pull_image(
         Reference::File(_) => (None, None, format!("account {}", account.uid)),
         Reference::Registry(remote) => {
             let helper = settings
-                .helper(remote, Some(&assignment.workspace))
+                .helper_for(remote, Some(&assignment.workspace))
                 .filter(|_| uses_shared_credentials);
-            let job_grantee_name = || login_name(image.login.as_ref(), assignment, account);
+            let job_grantee_name = || grantee_name_of(image.login.as_ref(), assignment, account);
             (
                 Some(remote.host.clone()),
                 helper,
-                helper.map_or_else(job_grantee_name, Helper::login_name),
+                helper.map_or_else(job_grantee_name, CredentialHelper::grantee_name),
             )
         }
     };
     let host = host.as_deref();
     let fetch_credentials = move || -> StageFuture<'_, _> {
         match helper {
-            Some(helper) => Box::pin(async move { helper.login().await.map(Some) }),
-            None => Box::pin(login(staged, image, account, host.unwrap_or_default())),
+            Some(helper) => Box::pin(async move { helper.fetch_credentials().await.map(Some) }),
+            None => {
+                Box::pin(fetch_job_credentials(staged, image, account, host.unwrap_or_default()))
+            }
         }
     };
     let identity = account.identity.clone();
-    let peer = parent(staged);
+    let peer = parent_peer(staged);
     let volume = match &reference {
         Reference::File(file) => mounts::volume_of(staged, &file.path),
         Reference::Registry(_) => None,
@@ -145,51 +149,53 @@ async fn pull_image(
     let workspace = uses_shared_credentials.then(|| format!("workspace {}", assignment.workspace));
     let login = Box::new(fetch_credentials);
     let requester = Requester {
-        name: grantee_name,
-        workspace,
-        login,
+        grantee_name,
+        workspace_grantee_name: workspace,
+        fetch_credentials: login,
         identity,
         volume,
-        pull: image.pull,
+        pull_policy: image.pull_policy,
         peer,
     };
-    let claims_file = staged.shim_path.join(Kind::Images.name());
-    let mut pull =
-        Pull::new(&staged.context.images, reference, requester).for_assignment(id, claims_file);
+    let claims_file = staged.shim_dir.join(CacheKind::Images.name());
+    let mut pull = ImagePull::new(&staged.context.images, reference, requester)
+        .for_assignment(id, claims_file);
     let is_file = host.is_none();
-    let digest = digest(staged, image, &mut pull, is_file).await?;
+    let digest = agree_on_digest(staged, image, &mut pull, is_file).await?;
     *had_access = true;
-    if !is_file && kept_digest(image) == Some(digest) {
-        pull.keep_earlier(digest).await;
+    if !is_file && reusable_digest(image) == Some(digest) {
+        pull.reuse_previous_digest(digest).await;
     }
     let pulled_image = pull.fetch(digest).await?;
     let cdi_dirs = settings.cdi_dirs.clone();
     let has_gpus = !assignment.gpus.is_empty();
-    let devices = settings.devices(has_gpus);
+    let devices = settings.matching_devices(has_gpus);
     let staged_image =
         StagedImage { image: pulled_image, note: pull.note.take(), cdi_dirs, devices };
     let bytes = minicbor::to_vec(staged_image).expect("writing to memory does not fail");
-    Ok(std::fs::write(staged.shim_path.join(STAGED_IMAGE), bytes)?)
+    Ok(std::fs::write(staged.shim_dir.join(STAGED_IMAGE), bytes)?)
 }
 
 /// The digest of the previous attempt, unless the job's pull policy resolves the tag for each
 /// attempt.
-fn kept_digest(image: &ImageSpec) -> Option<Digest> {
-    image.earlier.filter(|_| image.pull != PullPolicy::Always)
+fn reusable_digest(image: &ImageSpec) -> Option<Digest> {
+    image.previous_digest.filter(|_| image.pull_policy != PullPolicy::Always)
 }
 
 /// Determines the digest that all nodes of the attempt run. One node resolves a registry tag for
 /// all of them, while each node reads an image file itself.
-async fn digest(
+async fn agree_on_digest(
     staged: &StagedAssignment,
     image: &ImageSpec,
-    pull: &mut Pull<'_>,
+    pull: &mut ImagePull<'_>,
     is_file: bool,
-) -> Result<Digest, Failure> {
-    let assignment = &staged.orders.assignment;
+) -> Result<Digest, ImageFailure> {
+    let assignment = &staged.shim_input.assignment;
     let should_resolve_without_waiting = assignment.node_rank == 0 && assignment.task_count == 1;
     let known_digest = match image.digest {
-        None if !should_resolve_without_waiting && !is_file => pin(staged, None).await?,
+        None if !should_resolve_without_waiting && !is_file => {
+            pin_at_coordinator(staged, None).await?
+        }
         known_digest => known_digest,
     };
     if let Some(digest) = known_digest.filter(|_| !is_file) {
@@ -198,19 +204,19 @@ async fn digest(
         }
         return Ok(digest);
     }
-    let resolved_digest = match kept_digest(image) {
-        Some(previous_digest) => pull.resume(previous_digest).await?,
+    let resolved_digest = match reusable_digest(image) {
+        Some(previous_digest) => pull.resolve_for_later_attempt(previous_digest).await?,
         None => pull.resolve().await?,
     };
     let pinned_digest = match known_digest {
-        None => pin(staged, Some(resolved_digest)).await?.unwrap_or(resolved_digest),
+        None => pin_at_coordinator(staged, Some(resolved_digest)).await?.unwrap_or(resolved_digest),
         Some(known_digest) => known_digest,
     };
     if is_file && pinned_digest != resolved_digest {
-        return Err(Failure::of_job(format!(
+        return Err(ImageFailure::job_error(format!(
             "the image on {} differs from the one that the job started with; give a new \
              image a new name",
-            staged.context.name
+            staged.context.node_name
         )));
     }
     Ok(pinned_digest)
@@ -218,20 +224,20 @@ async fn digest(
 
 /// Proposes `resolved_digest` as the attempt's digest, or only queries if it is `None`. Returns the
 /// pinned digest, if there is one yet.
-async fn pin(
+async fn pin_at_coordinator(
     staged: &StagedAssignment,
     resolved_digest: Option<Digest>,
-) -> Result<Option<Digest>, Failure> {
+) -> Result<Option<Digest>, ImageFailure> {
     let digest = resolved_digest.map(|digest| digest.0.to_vec().into()).unwrap_or_default();
-    let request = PinImageRequest { allocation_id: staged.orders.id.allocation.0, digest };
+    let request = PinImageRequest { allocation_id: staged.shim_input.id.allocation.0, digest };
     let call = |mut client: link::Client| {
         let request = request.clone();
         async move { client.pin_image(request).await }
     };
-    for _ in 0..PIN_WAITS {
+    for _ in 0..PIN_REQUESTS_MAX {
         let response = link::call_on_control_connection(&staged.context.cluster, &call)
             .await
-            .map_err(Failure::of_node)?;
+            .map_err(ImageFailure::node_error)?;
         if !response.is_awaited {
             return Ok(<[u8; 32]>::try_from(&*response.digest).ok().map(Digest));
         }
@@ -241,8 +247,12 @@ async fn pin(
 
 /// The name under which the node's image records grant access to these credentials. It is stable
 /// across password changes.
-fn login_name(login: Option<&ImageLogin>, assignment: &Assignment, account: &Account) -> String {
-    let [anonymous_name, cluster_name] = Pull::SHARED_LOGIN_NAMES;
+fn grantee_name_of(
+    login: Option<&ImageLogin>,
+    assignment: &Assignment,
+    account: &Account,
+) -> String {
+    let [anonymous_name, cluster_name] = ImagePull::SHARED_GRANTEE_NAMES;
     match login {
         None => anonymous_name.into(),
         Some(ImageLogin::Cluster) => cluster_name.into(),
@@ -252,21 +262,21 @@ fn login_name(login: Option<&ImageLogin>, assignment: &Assignment, account: &Acc
 }
 
 /// Fetches the registry credentials that the job names; `None` for anonymous access.
-async fn login(
+async fn fetch_job_credentials(
     staged: &StagedAssignment,
     image: &ImageSpec,
     account: &Account,
     host: &str,
-) -> Result<Option<Login>, Failure> {
+) -> Result<Option<RegistryCredentials>, ImageFailure> {
     let (origin, bytes) = match &image.login {
         None => return Ok(None),
         Some(ImageLogin::Cluster) => {
-            return node_images::cluster_login(&staged.context.cluster, host).await;
+            return node_images::fetch_cluster_credentials(&staged.context.cluster, host).await;
         }
         Some(ImageLogin::Secret(name)) => {
             let fetch_result = secrets::fetch_all(staged, PrepareStep::Image).await;
-            let Values(job_secrets) =
-                fetch_result.map_err(|failure| Failure::of_credentials(failure.why))?;
+            let Secrets(job_secrets) =
+                fetch_result.map_err(|failure| ImageFailure::credentials_error(failure.reason))?;
             let secret_value = job_secrets.into_iter().find(|secret| *secret.name == **name);
             (
                 format!("the secret {name}"),
@@ -276,10 +286,10 @@ async fn login(
         Some(ImageLogin::DockerConfig) => {
             let path = format!("{}/.docker/config.json", account.home);
             let read_config =
-                staged.context.images.read_as(account.identity.as_ref(), path.clone());
-            let blame_credentials = |failure: Failure| {
+                staged.context.images.read_file_as(account.identity.as_ref(), path.clone());
+            let blame_credentials = |failure: ImageFailure| {
                 if failure.blame.is_refusal() {
-                    Failure::of_credentials(failure.why)
+                    ImageFailure::credentials_error(failure.message)
                 } else {
                     failure
                 }
@@ -288,24 +298,28 @@ async fn login(
         }
     };
     let invalid_credentials = |reason| {
-        Failure::of_credentials(format!("{origin} {reason}; put USER:PASSWORD into a secret"))
+        ImageFailure::credentials_error(format!(
+            "{origin} {reason}; put USER:PASSWORD into a secret"
+        ))
     };
-    Login::read(&bytes, host).map(Some).map_err(invalid_credentials)
+    RegistryCredentials::parse(&bytes, host).map(Some).map_err(invalid_credentials)
 }
 
 /// The node from which this one downloads layers. A gang's nodes form a binary tree ordered by node
 /// id, not by rank, so no two nodes wait for each other even if they share several gangs.
-fn parent(staged: &StagedAssignment) -> Option<PeerSource> {
-    let assignment = &staged.orders.assignment;
-    let own_id = assignment.node()?.node?;
-    let mut nodes: Vec<_> = assignment.nodes.iter().filter(|node| node.port > 0).collect();
-    nodes.sort_by_key(|node| node.node);
-    nodes.dedup_by_key(|node| node.node);
-    let own_index = nodes.iter().take_while(|node| node.node < Some(own_id)).count();
+fn parent_peer(staged: &StagedAssignment) -> Option<PeerSource> {
+    let assignment = &staged.shim_input.assignment;
+    let own_id = assignment.this_node()?.node_id?;
+    let mut nodes: Vec<_> = assignment.nodes.iter().filter(|node| node.agent_port > 0).collect();
+    nodes.sort_by_key(|node| node.node_id);
+    nodes.dedup_by_key(|node| node.node_id);
+    let own_index = nodes.iter().take_while(|node| node.node_id < Some(own_id)).count();
     let parent = nodes.get(own_index.checked_sub(1)? / 2)?;
-    let node_id = parent.node?.0;
+    let node_id = parent.node_id?.0;
     let address = parent.agent_address.clone();
-    let source = TreeSource { node_id, address, port: parent.port.into(), ..TreeSource::default() };
-    let id = AssignmentId { allocation: staged.orders.id.allocation, group: parent.group };
-    Some(node_images::parent(staged.context.cluster.tls.clone(), source, id))
+    let source =
+        TreeSource { node_id, address, port: parent.agent_port.into(), ..TreeSource::default() };
+    let id =
+        AssignmentId { allocation: staged.shim_input.id.allocation, group: parent.group_index };
+    Some(node_images::peer_blob_source(staged.context.cluster.tls.clone(), source, id))
 }

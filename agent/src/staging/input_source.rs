@@ -2,7 +2,7 @@
 //! the producing job or from the coordinators' copies. A failed call is retried at the next
 //! coordinator.
 
-use super::Context;
+use super::StageContext;
 use crate::cluster::link;
 use bytes::Bytes;
 use futures_util::StreamExt;
@@ -13,27 +13,27 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Response, Status, Streaming};
 use yard_proto::internal::{InputPlace, InputSources, ListInputRequest, ReadInputRequest};
 use yard_proto::v1;
-use yard_runtime::download::{Kind, Page, Remote, RemoteError};
+use yard_runtime::download::{Kind, ListingPage, RemoteDirectory, RemoteError};
 
 /// How long a call is retried while it makes no progress.
-const RETRY_FOR: Duration = Duration::from_secs(60);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long one response, or one piece of a file, may take.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The delay before a call is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// A connection to one coordinator, which fails over to the next.
-pub(super) struct Coordinators<'a> {
-    context: &'a Context,
-    index: Cell<usize>,
+pub(super) struct FailoverClient<'a> {
+    context: &'a StageContext,
+    coordinator_index: Cell<usize>,
     client: RefCell<Option<link::Client>>,
 }
 
 /// The output of one task of the producing job.
 pub(super) struct TaskOutput<'a> {
-    pub(super) coordinators: &'a Coordinators<'a>,
+    pub(super) client: &'a FailoverClient<'a>,
     /// Identifies the input and the task in requests.
-    pub(super) place: InputPlace,
+    pub(super) location: InputPlace,
     /// The names of the nodes that ran the task.
     pub(super) nodes: Vec<String>,
 }
@@ -45,39 +45,45 @@ pub(super) struct CallError {
     message: String,
 }
 
-impl<'a> Coordinators<'a> {
-    pub(super) fn new(context: &'a Context) -> Coordinators<'a> {
+impl<'a> FailoverClient<'a> {
+    pub(super) fn new(context: &'a StageContext) -> FailoverClient<'a> {
         // Nodes that start together spread over the coordinators.
         let coordinator_index = Cell::new(usize::from(rand::random::<u16>()));
-        Coordinators { context, index: coordinator_index, client: RefCell::new(None) }
+        FailoverClient { context, coordinator_index, client: RefCell::new(None) }
     }
 
     /// The tasks or nodes that have an input.
-    pub(super) async fn sources(&self, location: &InputPlace) -> Result<InputSources, CallError> {
-        let deadline = Instant::now() + RETRY_FOR;
-        self.call(deadline, async |mut client| client.describe_input(location.clone()).await).await
+    pub(super) async fn describe_input(
+        &self,
+        location: &InputPlace,
+    ) -> Result<InputSources, CallError> {
+        let deadline = Instant::now() + RETRY_TIMEOUT;
+        self.call_with_retries(deadline, async |mut client| {
+            client.describe_input(location.clone()).await
+        })
+        .await
     }
 
-    async fn call<T>(
+    async fn call_with_retries<T>(
         &self,
         deadline: Instant,
         call: impl AsyncFn(link::Client) -> Result<Response<T>, Status>,
     ) -> Result<T, CallError> {
         loop {
-            let response = async { call(self.client()?).await };
+            let response = async { call(self.get_or_connect()?).await };
             match with_timeout(response).await {
                 Ok(response) => return Ok(response.into_inner()),
-                Err(status) => self.before_retry(&status, deadline).await?,
+                Err(status) => self.prepare_retry(&status, deadline).await?,
             }
         }
     }
 
     /// Drops the connection and waits, so that the retry goes to the next coordinator. Fails if the
     /// error is permanent or the deadline has passed.
-    async fn before_retry(&self, status: &Status, deadline: Instant) -> Result<(), CallError> {
+    async fn prepare_retry(&self, status: &Status, deadline: Instant) -> Result<(), CallError> {
         let code = status.code();
         let message = status.message().to_string();
-        if is_final(code) || Instant::now() >= deadline {
+        if is_permanent(code) || Instant::now() >= deadline {
             return Err(CallError { code, message });
         }
         self.client.take();
@@ -86,13 +92,14 @@ impl<'a> Coordinators<'a> {
     }
 
     /// The current connection, or else a new one to the next coordinator.
-    fn client(&self) -> Result<link::Client, Status> {
+    fn get_or_connect(&self) -> Result<link::Client, Status> {
         if let Some(client) = self.client.borrow().clone() {
             return Ok(client);
         }
-        let coordinators = self.context.cluster.rosters.watch().borrow().members.clone();
-        self.index.set(self.index.get() + 1);
-        let coordinator = coordinators.get(self.index.get() % coordinators.len().max(1));
+        let coordinators = self.context.cluster.rosters.subscribe().borrow().members.clone();
+        self.coordinator_index.set(self.coordinator_index.get() + 1);
+        let coordinator =
+            coordinators.get(self.coordinator_index.get() % coordinators.len().max(1));
         let (id, address) =
             coordinator.ok_or_else(|| Status::unavailable("no coordinator is known"))?;
         let relay = self.context.cluster.relay_for(address);
@@ -109,29 +116,29 @@ async fn with_timeout<T>(call: impl Future<Output = Result<T, Status>>) -> Resul
 }
 
 /// Whether every coordinator would give the same answer, now and later.
-fn is_final(code: Code) -> bool {
+fn is_permanent(code: Code) -> bool {
     use Code::{InvalidArgument, NotFound, PermissionDenied, ResourceExhausted};
     matches!(code, NotFound | PermissionDenied | InvalidArgument | ResourceExhausted)
 }
 
 impl TaskOutput<'_> {
-    fn place(&self, node_index: usize, path: &str) -> Option<InputPlace> {
+    fn location_of(&self, node_index: usize, path: &str) -> Option<InputPlace> {
         Some(InputPlace {
             node: self.nodes[node_index].clone(),
             path: path.into(),
-            ..self.place.clone()
+            ..self.location.clone()
         })
     }
 
     /// Reads the next piece of a file. A broken stream is reopened at the same offset.
     async fn next_piece(&self, file: &mut FileStream) -> Result<Option<Bytes>, CallError> {
-        let deadline = Instant::now() + RETRY_FOR;
+        let deadline = Instant::now() + RETRY_TIMEOUT;
         loop {
             let Some(pieces) = &mut file.pieces else {
                 let request = &file.request;
                 let open =
                     async |mut client: link::Client| client.read_input(request.clone()).await;
-                file.pieces = Some(self.coordinators.call(deadline, open).await?);
+                file.pieces = Some(self.client.call_with_retries(deadline, open).await?);
                 continue;
             };
             match with_timeout(pieces.message()).await {
@@ -140,7 +147,7 @@ impl TaskOutput<'_> {
                     file.request.offset += data.as_ref().map_or(0, |data| data.len() as u64);
                     return Ok(data);
                 }
-                Err(status) => self.coordinators.before_retry(&status, deadline).await?,
+                Err(status) => self.client.prepare_retry(&status, deadline).await?,
             }
             file.pieces = None;
         }
@@ -153,10 +160,10 @@ struct FileStream {
     pieces: Option<Streaming<v1::ReadFileResponse>>,
 }
 
-impl Remote for TaskOutput<'_> {
+impl RemoteDirectory for TaskOutput<'_> {
     type Error = CallError;
 
-    fn nodes(&self) -> &[String] {
+    fn node_names(&self) -> &[String] {
         &self.nodes
     }
 
@@ -166,14 +173,17 @@ impl Remote for TaskOutput<'_> {
         path: &str,
         after_name: &str,
         entries_max: u32,
-    ) -> Result<Page, CallError> {
-        let location = self.place(node_index, path);
+    ) -> Result<ListingPage, CallError> {
+        let location = self.location_of(node_index, path);
         let request =
             ListInputRequest { place: location, after_name: after_name.into(), entries_max };
         let list = async |mut client: link::Client| client.list_input(request.clone()).await;
-        let response = self.coordinators.call(Instant::now() + RETRY_FOR, list).await?;
+        let response = self.client.call_with_retries(Instant::now() + RETRY_TIMEOUT, list).await?;
         let has_more = response.page.is_some_and(|page| !page.next_key.is_empty());
-        Ok(Page { entries: response.entries.into_iter().map(named_kind).collect(), more: has_more })
+        Ok(ListingPage {
+            entries: response.entries.into_iter().map(name_and_kind).collect(),
+            has_more,
+        })
     }
 
     fn read(
@@ -182,7 +192,7 @@ impl Remote for TaskOutput<'_> {
         path: &str,
         offset: u64,
     ) -> LocalBoxStream<'_, Result<Bytes, CallError>> {
-        let request = ReadInputRequest { place: self.place(node_index, path), offset };
+        let request = ReadInputRequest { place: self.location_of(node_index, path), offset };
         let read_piece = move |mut file: FileStream| async move {
             Ok::<_, CallError>(self.next_piece(&mut file).await?.map(|data| (data, file)))
         };
@@ -190,7 +200,7 @@ impl Remote for TaskOutput<'_> {
     }
 }
 
-fn named_kind(entry: v1::FileEntry) -> (String, Kind) {
+fn name_and_kind(entry: v1::FileEntry) -> (String, Kind) {
     let kind = match entry.kind() {
         _ if entry.not_utf8 => Kind::NotUtf8,
         v1::FileKind::Directory => Kind::Directory,
@@ -207,7 +217,7 @@ impl RemoteError for CallError {
     }
 
     fn is_unreachable(&self) -> bool {
-        !is_final(self.code)
+        !is_permanent(self.code)
     }
 
     fn cause(&self) -> &str {

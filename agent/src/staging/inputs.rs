@@ -5,16 +5,16 @@
 //! `yard_agent_shim::prepare` later gives it to the job's user. The ranks start with a complete
 //! input, or not at all.
 
-use super::input_source::{CallError, Coordinators, TaskOutput};
-use super::{Context, Stage, StageFuture, StagedAssignment};
-use crate::driver::PreflightFailure;
+use super::input_source::{CallError, FailoverClient, TaskOutput};
+use super::{Stage, StageContext, StageFuture, StagedAssignment};
+use crate::driver::StartFailure;
 use nix::unistd::geteuid;
 use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::Path;
 use yard_agent_base::disk;
-use yard_agent_base::shim_dir::{JOB_INPUT_NOTES, JOB_INPUTS};
+use yard_agent_base::shim_dir::{JOB_INPUT_NOTES_FILE, JOB_INPUTS_DIR};
 use yard_agent_data::inputs::job_input_path;
 use yard_common::cause::PrepareStep;
 use yard_common::id::JobId;
@@ -23,32 +23,32 @@ use yard_common::spec::producer::output_and_path;
 use yard_core::launch::{InputSpec, LaunchSpec};
 use yard_proto::internal::InputPlace;
 use yard_runtime::download::{
-    DownloadError, Kind, Options, RemoteError, Report, download, download_file, locate,
+    DownloadError, DownloadOptions, Kind, RemoteError, Report, download, download_file, locate,
 };
 use yard_runtime::shutdown::CancellationToken;
 
 /// The limit on the missing files that a failure names, and on the notes that are logged for one
 /// input.
-const LINES_MAX: usize = 10;
+const LISTED_ITEMS_MAX: usize = 10;
 
-pub(super) struct Inputs;
+pub(super) struct InputsStage;
 
-impl Stage for Inputs {
+impl Stage for InputsStage {
     fn name(&self) -> &'static str {
         "outputs of other jobs"
     }
 
     fn applies_to(&self, launch: &LaunchSpec) -> bool {
-        launch.inputs.iter().any(|input| input.job.is_some())
+        launch.inputs.iter().any(|input| input.producer_job.is_some())
     }
 
     fn fetch<'a>(
         &'a self,
         staged: &'a StagedAssignment,
-    ) -> StageFuture<'a, Result<(), PreflightFailure>> {
+    ) -> StageFuture<'a, Result<(), StartFailure>> {
         let context = staged.context.clone();
-        let shim_dir = staged.shim_path.clone();
-        let job = staged.orders.assignment.job;
+        let shim_dir = staged.shim_dir.clone();
+        let job = staged.shim_input.assignment.job;
         let inputs = staged.launch.inputs.clone();
         Box::pin(async move {
             let runtime = tokio::runtime::Handle::current();
@@ -61,62 +61,66 @@ impl Stage for Inputs {
                 )
             };
             let result = tokio::task::spawn_blocking(download_all).await.ok().flatten();
-            result.unwrap_or_else(|| Err(transient("the download was interrupted".into())))
+            result.unwrap_or_else(|| Err(transient_failure("the download was interrupted".into())))
         })
     }
 }
 
 async fn download_inputs(
-    context: &Context,
+    context: &StageContext,
     job: JobId,
     inputs: &[InputSpec],
     shim_dir: &Path,
-) -> Result<(), PreflightFailure> {
+) -> Result<(), StartFailure> {
     let storage_error =
-        |error: io::Error| transient(format!("cannot store the job's inputs: {error}"));
-    make_private(&shim_dir.join(JOB_INPUTS)).map_err(storage_error)?;
-    let client = Coordinators::new(context);
+        |error: io::Error| transient_failure(format!("cannot store the job's inputs: {error}"));
+    create_private_directory(&shim_dir.join(JOB_INPUTS_DIR)).map_err(storage_error)?;
+    let client = FailoverClient::new(context);
     let mut notes = Vec::new();
     for input in inputs {
-        let Some(producer) = input.job else { continue };
+        let Some(producer) = input.producer_job else { continue };
         let label = format!("inputs.{}: {} of job {producer}", input.id, input.path);
         let location =
             InputPlace { job_id: job.0, input: input.id.to_string(), ..Default::default() };
         let destination = job_input_path(shim_dir, input);
-        destination.parent().map_or(Ok(()), make_readable).map_err(storage_error)?;
+        destination.parent().map_or(Ok(()), create_readable_directory).map_err(storage_error)?;
         let (_, path_in_output) = output_and_path(&input.path);
-        let source = Source { coordinators: &client, path: path_in_output };
-        match source.all_tasks(location, &destination).await {
+        let source = OutputPath { client: &client, path: path_in_output };
+        match source.download_all_tasks(location, &destination).await {
             Ok(report) => {
                 notes.push(format!("{label}: downloaded {} files", report.files));
                 notes.extend(
-                    report.notes.iter().take(LINES_MAX).map(|note| format!("{label}: {note}")),
+                    report
+                        .notes
+                        .iter()
+                        .take(LISTED_ITEMS_MAX)
+                        .map(|note| format!("{label}: {note}")),
                 );
             }
-            Err(Problem::Absent(reason)) if input.optional => {
+            Err(InputProblem::Absent(reason)) if input.is_optional => {
                 // For an array job, some tasks may already have been downloaded.
                 let _ = fs::remove_dir_all(&destination);
                 notes.push(format!("{label} is optional, and skipped: {reason}"));
             }
-            Err(Problem::Absent(reason) | Problem::Incomplete(reason)) => {
+            Err(InputProblem::Absent(reason) | InputProblem::Incomplete(reason)) => {
                 let reason = format!("{label} cannot be used: {reason}");
-                return Err(PreflightFailure { step: PrepareStep::Setup, why: reason });
+                return Err(StartFailure { step: PrepareStep::Setup, reason });
             }
-            Err(Problem::Transient(reason)) => {
-                return Err(transient(format!("{label} cannot be downloaded: {reason}")));
+            Err(InputProblem::Transient(reason)) => {
+                return Err(transient_failure(format!("{label} cannot be downloaded: {reason}")));
             }
         }
     }
-    fs::write(shim_dir.join(JOB_INPUT_NOTES), notes.join("\n")).map_err(storage_error)
+    fs::write(shim_dir.join(JOB_INPUT_NOTES_FILE), notes.join("\n")).map_err(storage_error)
 }
 
 /// A failure that a retry, perhaps on another node, may avoid.
-fn transient(reason: String) -> PreflightFailure {
-    PreflightFailure { step: PrepareStep::Mount, why: reason }
+fn transient_failure(reason: String) -> StartFailure {
+    StartFailure { step: PrepareStep::Mount, reason }
 }
 
 /// Why an input was not downloaded.
-enum Problem {
+enum InputProblem {
     /// The input does not exist, or is empty.
     Absent(String),
     /// All or part of the input is lost, or access is denied.
@@ -125,101 +129,118 @@ enum Problem {
     Transient(String),
 }
 
-impl From<DownloadError<CallError>> for Problem {
-    fn from(error: DownloadError<CallError>) -> Problem {
+impl From<DownloadError<CallError>> for InputProblem {
+    fn from(error: DownloadError<CallError>) -> InputProblem {
         match error {
             DownloadError::Remote(error) => error.into(),
             DownloadError::NotFound(reason)
             | DownloadError::NotAllowed(reason)
-            | DownloadError::TooMany(reason) => Problem::Incomplete(reason),
-            DownloadError::NoSpace(reason) => Problem::Transient(reason),
+            | DownloadError::TooMany(reason) => InputProblem::Incomplete(reason),
+            DownloadError::NoSpace(reason) => InputProblem::Transient(reason),
             DownloadError::Local(path, error) => {
-                Problem::Transient(format!("cannot write {}: {error}", path.display()))
+                InputProblem::Transient(format!("cannot write {}: {error}", path.display()))
             }
         }
     }
 }
 
-impl From<CallError> for Problem {
-    fn from(error: CallError) -> Problem {
+impl From<CallError> for InputProblem {
+    fn from(error: CallError) -> InputProblem {
         match error.cause().to_string() {
-            reason if error.is_unreachable() => Problem::Transient(reason),
-            reason => Problem::Incomplete(reason),
+            reason if error.is_unreachable() => InputProblem::Transient(reason),
+            reason => InputProblem::Incomplete(reason),
         }
     }
 }
 
 /// A path below an output of the producing job.
-struct Source<'a> {
-    coordinators: &'a Coordinators<'a>,
+struct OutputPath<'a> {
+    client: &'a FailoverClient<'a>,
     path: &'a str,
 }
 
-impl Source<'_> {
+impl OutputPath<'_> {
     /// Downloads the output of a single task to `destination`, or those of an array to
     /// `destination/INDEX`.
-    async fn all_tasks(&self, location: InputPlace, destination: &Path) -> Result<Report, Problem> {
-        let sources = self.coordinators.sources(&location).await?;
+    async fn download_all_tasks(
+        &self,
+        location: InputPlace,
+        destination: &Path,
+    ) -> Result<Report, InputProblem> {
+        let sources = self.client.describe_input(&location).await?;
         let mut total = Report::default();
         if sources.tasks.is_empty() {
             let should_create_directory = false;
             total = self
-                .task(location.clone(), sources.nodes, destination, should_create_directory)
+                .download_task(
+                    location.clone(),
+                    sources.nodes,
+                    destination,
+                    should_create_directory,
+                )
                 .await?;
         } else {
-            make_readable(destination).map_err(|error| Problem::Transient(error.to_string()))?;
+            create_readable_directory(destination)
+                .map_err(|error| InputProblem::Transient(error.to_string()))?;
         }
         for task in sources.tasks {
             let location = InputPlace { task: Some(task), ..location.clone() };
             let task_download = async {
-                let nodes = self.coordinators.sources(&location).await?.nodes;
+                let nodes = self.client.describe_input(&location).await?.nodes;
                 let task_dir = destination.join(task.to_string());
                 let should_create_directory = true;
-                self.task(location.clone(), nodes, &task_dir, should_create_directory).await
+                self.download_task(location.clone(), nodes, &task_dir, should_create_directory)
+                    .await
             };
             let prefix_with_task = |reason: String| format!("task {task}: {reason}");
             let report = task_download.await.map_err(|problem| match problem {
-                Problem::Absent(reason) => Problem::Absent(prefix_with_task(reason)),
-                Problem::Incomplete(reason) => Problem::Incomplete(prefix_with_task(reason)),
-                Problem::Transient(reason) => Problem::Transient(prefix_with_task(reason)),
+                InputProblem::Absent(reason) => InputProblem::Absent(prefix_with_task(reason)),
+                InputProblem::Incomplete(reason) => {
+                    InputProblem::Incomplete(prefix_with_task(reason))
+                }
+                InputProblem::Transient(reason) => {
+                    InputProblem::Transient(prefix_with_task(reason))
+                }
             })?;
             total.files += report.files;
-            total.notes.extend(report.notes.into_iter().take(LINES_MAX).map(prefix_with_task));
+            total
+                .notes
+                .extend(report.notes.into_iter().take(LISTED_ITEMS_MAX).map(prefix_with_task));
         }
         Ok(total)
     }
 
     /// Downloads one task's output. If that is a single file, it is stored as `destination`, or
     /// inside it with `should_create_directory`.
-    async fn task(
+    async fn download_task(
         &self,
         location: InputPlace,
         nodes: Vec<String>,
         destination: &Path,
         should_create_directory: bool,
-    ) -> Result<Report, Problem> {
+    ) -> Result<Report, InputProblem> {
         if nodes.is_empty() {
-            return Err(Problem::Absent("it never ran on a node".into()));
+            return Err(InputProblem::Absent("it never ran on a node".into()));
         }
-        let output = TaskOutput { coordinators: self.coordinators, place: location, nodes };
+        let output = TaskOutput { client: self.client, location, nodes };
         // Every node creates the output's root directory, so a missing root means that the output
         // is lost.
         let root = locate(&output, "").await?;
         let entry = match locate(&output, self.path).await {
             Err(DownloadError::NotFound(reason)) if root.missing.is_empty() => {
-                return Err(Problem::Absent(reason));
+                return Err(InputProblem::Absent(reason));
             }
             entry => entry?,
         };
         let free_bytes = destination
             .parent()
             .map(|parent| disk::free_above_reserve(parent, DISK_RESERVE_PERCENT));
-        let options = Options { for_job: true, bytes_max: free_bytes };
+        let options = DownloadOptions { is_job_input: true, free_bytes };
         if entry.kind != Kind::Directory {
             let mut destination = destination.to_path_buf();
             if should_create_directory {
-                make_readable(&destination)
-                    .map_err(|error| Problem::Transient(error.to_string()))?;
+                create_readable_directory(&destination)
+                    .map_err(|error| InputProblem::Transient(error.to_string()))?;
                 destination.push(Path::new(self.path).file_name().unwrap_or_default());
             }
             download_file(&output, &entry, &destination, options).await?;
@@ -227,19 +248,21 @@ impl Source<'_> {
         }
         let report = download(&output, &entry, destination, options).await?;
         match report.missing.len() {
-            0 if report.files == 0 => Err(Problem::Absent("it is empty".into())),
+            0 if report.files == 0 => Err(InputProblem::Absent("it is empty".into())),
             0 => Ok(report),
             missing_count => {
-                let missing = report.missing[..missing_count.min(LINES_MAX)].join("; ");
-                let suffix = if missing_count > LINES_MAX { "; and more" } else { "" };
-                Err(Problem::Incomplete(format!("it is incomplete; missing: {missing}{suffix}")))
+                let missing = report.missing[..missing_count.min(LISTED_ITEMS_MAX)].join("; ");
+                let suffix = if missing_count > LISTED_ITEMS_MAX { "; and more" } else { "" };
+                Err(InputProblem::Incomplete(format!(
+                    "it is incomplete; missing: {missing}{suffix}"
+                )))
             }
         }
     }
 }
 
 /// Creates the parent directory of all inputs. After an agent restart, it may already exist.
-fn make_private(path: &Path) -> io::Result<()> {
+fn create_private_directory(path: &Path) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(path)?;
     if path.symlink_metadata()?.uid() == geteuid().as_raw() {
         Ok(())
@@ -249,7 +272,7 @@ fn make_private(path: &Path) -> io::Result<()> {
 }
 
 /// Creates a directory that all users can read, unless it exists.
-fn make_readable(path: &Path) -> io::Result<()> {
+fn create_readable_directory(path: &Path) -> io::Result<()> {
     match fs::create_dir(path) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
         _ => fs::set_permissions(path, Permissions::from_mode(0o755)),

@@ -18,13 +18,13 @@ mod outputs;
 mod run;
 mod secrets;
 
-pub(crate) use copy_queue::copy_again;
+pub(crate) use copy_queue::requeue_output;
 pub(crate) use run::run;
 
-use crate::accounts::Accounts;
+use crate::accounts::AccountCreator;
 use crate::cluster::Cluster;
 use crate::code_cache::CodeCache;
-use crate::driver::{self, PreflightFailure};
+use crate::driver::{self, StartFailure};
 use crate::file_server::FileServer;
 use crate::volume_health::Volumes;
 use std::path::PathBuf;
@@ -32,7 +32,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use yard_agent_base::paths::Paths;
 use yard_agent_images::Images;
-use yard_agent_shim::launch::{Assignment, Orders};
+use yard_agent_shim::launch::{Assignment, ShimInput};
 use yard_core::launch::LaunchSpec;
 
 /// The stages in fetch order; they save and release in reverse order. Secrets are fetched before
@@ -40,13 +40,13 @@ use yard_core::launch::LaunchSpec;
 /// these, since other nodes wait for its layers. On saving, outputs are collected first and copied
 /// last, since copying may wait for a coordinator until the deadline.
 pub(crate) static STAGES: &[&dyn Stage] = &[
-    &outputs::Outputs,
-    &secrets::Secrets,
-    &mounts::Mounts,
-    &image::Image,
-    &code::Code,
-    &inputs::Inputs,
-    &collect::Collect,
+    &outputs::OutputCopyStage,
+    &secrets::SecretsStage,
+    &mounts::MountsStage,
+    &image::ImageStage,
+    &code::CodeStage,
+    &inputs::InputsStage,
+    &collect::CollectStage,
 ];
 
 /// The stages that apply to an assignment.
@@ -65,16 +65,16 @@ pub fn needs_staging(assignment: &Assignment) -> bool {
 pub(crate) type StageFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// The parts of the agent that stages use.
-pub(crate) struct Context {
-    pub(crate) name: String,
+pub(crate) struct StageContext {
+    pub(crate) node_name: String,
     pub(crate) paths: Paths,
     /// The `yard` executable.
     pub(crate) program: PathBuf,
     pub(crate) cluster: Arc<Cluster>,
-    pub(crate) driver: Arc<driver::Handle>,
+    pub(crate) driver: Arc<driver::DriverHandle>,
     pub(crate) code_cache: Arc<CodeCache>,
     /// `None` if this node creates no accounts.
-    pub(crate) accounts: Option<Arc<Accounts>>,
+    pub(crate) accounts: Option<Arc<AccountCreator>>,
     /// The supplementary groups that are removed from the processes of jobs.
     pub(crate) dropped_groups: Vec<String>,
     pub(crate) images: Arc<Images>,
@@ -84,11 +84,11 @@ pub(crate) struct Context {
 
 /// The assignment that a stage works on.
 pub(crate) struct StagedAssignment {
-    pub(crate) orders: Orders,
+    pub(crate) shim_input: ShimInput,
     pub(crate) launch: LaunchSpec,
     /// The directory of its shim, where prepare steps find the fetched data.
-    pub(crate) shim_path: PathBuf,
-    pub(crate) context: Arc<Context>,
+    pub(crate) shim_dir: PathBuf,
+    pub(crate) context: Arc<StageContext>,
 }
 
 /// One kind of data that is fetched for an assignment, or saved after it.
@@ -101,10 +101,7 @@ pub(crate) trait Stage: Send + Sync {
 
     /// Fetches the data, before the shim starts. The future is dropped if the assignment is
     /// released first.
-    fn fetch<'a>(
-        &'a self,
-        _: &'a StagedAssignment,
-    ) -> StageFuture<'a, Result<(), PreflightFailure>> {
+    fn fetch<'a>(&'a self, _: &'a StagedAssignment) -> StageFuture<'a, Result<(), StartFailure>> {
         Box::pin(async { Ok(()) })
     }
 
@@ -115,7 +112,7 @@ pub(crate) trait Stage: Send + Sync {
     }
 
     /// Called when [`Stage::save`] was cancelled at its deadline.
-    fn save_timed_out(&self, _: &StagedAssignment) {}
+    fn on_save_timeout(&self, _: &StagedAssignment) {}
 
     /// Releases the data, after all processes have exited. Must tolerate data that is incomplete or
     /// already gone, since it also runs after a crash or an interrupted fetch.

@@ -2,28 +2,29 @@
 //! step of the same name then binds them into the job's mount namespace.
 
 use super::{Stage, StageFuture, StagedAssignment, secrets};
-use crate::driver::PreflightFailure;
+use crate::driver::StartFailure;
 use crate::volume_health::{JobLog, describe_error};
 use std::path::Path;
 use yard_agent_base::account::identity_of;
-use yard_agent_base::cgroup::GroupLimits;
-use yard_agent_base::paths::tag;
-use yard_agent_base::secret_files::Values;
-use yard_agent_images::OnVolume;
+use yard_agent_base::cgroup::CgroupLimits;
+use yard_agent_base::paths::assignment_tag;
+use yard_agent_base::secret_files::Secrets;
+use yard_agent_images::ImageVolume;
 use yard_agent_volumes::mounts::{
-    BINDS, Bind, Binds, CLIENT_CGROUP, Failure, HelperRequest, MountRequest, Operation, ROOT,
-    Source, client_errors, flush, kind_of, limitation, mount_key, pending_files, release,
+    BIND_LIST_FILE, Bind, BindList, BindSource, CLIENT_CGROUP, HelperRequest, JOB_MOUNT_ROOT_DIR,
+    MountFailure, MountRequest, Operation, client_errors, client_limitation, find_kind, flush,
+    mount_key, pending_files, release,
 };
 use yard_common::cause::PrepareStep;
 use yard_common::spec::JobSpec;
 use yard_core::launch::{LaunchSpec, MountSpec};
 
 /// The maximum number of files that a message about failed uploads names.
-const LOST_FILES_SHOWN: usize = 10;
+const LISTED_FILES_MAX: usize = 10;
 
-pub(super) struct Mounts;
+pub(super) struct MountsStage;
 
-impl Stage for Mounts {
+impl Stage for MountsStage {
     fn name(&self) -> &'static str {
         "mounts"
     }
@@ -35,7 +36,7 @@ impl Stage for Mounts {
     fn fetch<'a>(
         &'a self,
         staged: &'a StagedAssignment,
-    ) -> StageFuture<'a, Result<(), PreflightFailure>> {
+    ) -> StageFuture<'a, Result<(), StartFailure>> {
         Box::pin(async move {
             let data_dir = staged.context.paths.root();
             // Mount points contain no symlinks, but the path of the data directory may, so check
@@ -54,17 +55,17 @@ impl Stage for Mounts {
                      mount it elsewhere",
                     spec.target
                 );
-                return Err(PreflightFailure { step: PrepareStep::Setup, why: reason });
+                return Err(StartFailure { step: PrepareStep::Setup, reason });
             }
             let secrets = if staged.launch.mounts.iter().any(|spec| spec.secret.is_some()) {
                 secrets::fetch_all(staged, PrepareStep::Mount).await?
             } else {
-                Values(Vec::new())
+                Secrets(Vec::new())
             };
             let result = mount_volumes(staged, secrets).await;
-            result.map_err(|Failure { why: reason, is_job_fault }| {
+            result.map_err(|MountFailure { reason, is_job_fault }| {
                 let step = if is_job_fault { PrepareStep::Setup } else { PrepareStep::Mount };
-                PreflightFailure { step, why: reason }
+                StartFailure { step, reason }
             })
         })
     }
@@ -74,9 +75,9 @@ impl Stage for Mounts {
     fn save<'a>(&'a self, staged: &'a StagedAssignment) -> StageFuture<'a, Vec<String>> {
         Box::pin(async move {
             let mut all_losses = Vec::new();
-            let job_log = last_log(staged);
-            for (bind, directory) in mounted(staged) {
-                let losses = if bind.read_only {
+            let job_log = last_task_log(staged);
+            for (bind, directory) in volume_binds(staged) {
+                let losses = if bind.is_read_only {
                     Vec::new()
                 } else {
                     flush_volume(staged, &directory).await
@@ -85,7 +86,7 @@ impl Stage for Mounts {
                 let losses: Vec<_> =
                     losses.iter().map(|loss| format!("mounts: {target_path}: {loss}")).collect();
                 if let Some(job_log) = &job_log {
-                    if let Some(note) = limitation(&directory)
+                    if let Some(note) = client_limitation(&directory)
                         && job_log.tail_contains("Input/output error")
                     {
                         job_log.append(&format!("mounts: {target_path}: note: {note}"));
@@ -98,14 +99,14 @@ impl Stage for Mounts {
         })
     }
 
-    fn save_timed_out(&self, staged: &StagedAssignment) {
-        let Some(job_log) = last_log(staged) else { return };
-        for (bind, directory) in mounted(staged).filter(|(bind, _)| !bind.read_only) {
+    fn on_save_timeout(&self, staged: &StagedAssignment) {
+        let Some(job_log) = last_task_log(staged) else { return };
+        for (bind, directory) in volume_binds(staged).filter(|(bind, _)| !bind.is_read_only) {
             let target_path = display_path(&bind);
             job_log.append(&format!(
                 "mounts: {target_path}: the flush timed out; recent writes may be lost"
             ));
-            if let Some(message) = lost_files(&directory) {
+            if let Some(message) = describe_lost_files(&directory) {
                 job_log.append(&format!("mounts: {target_path}: {message}"));
             }
         }
@@ -114,10 +115,10 @@ impl Stage for Mounts {
     fn release<'a>(&'a self, staged: &'a StagedAssignment) -> StageFuture<'a, ()> {
         Box::pin(async move {
             // Without the record of binds, nothing was mounted.
-            let Some(binds) = read_binds(&staged.shim_path) else { return };
-            let assignment_tag = tag(staged.orders.id);
+            let Some(binds) = read_binds(&staged.shim_dir) else { return };
+            let assignment_tag = assignment_tag(staged.shim_input.id);
             for bind in binds.mounts.iter().rev() {
-                if let Source::Volume(directory) = &bind.source {
+                if let BindSource::Volume(directory) = &bind.source {
                     let is_unresponsive = staged.context.volumes.is_unresponsive(directory);
                     release(&staged.context.program, directory, &assignment_tag, is_unresponsive)
                         .await;
@@ -131,53 +132,54 @@ impl Stage for Mounts {
 /// server.
 async fn flush_volume(staged: &StagedAssignment, directory: &str) -> Vec<String> {
     let flush_result = flush(&staged.context.program, directory).await;
-    let mut errors = client_errors(directory, &tag(staged.orders.id));
+    let mut errors = client_errors(directory, &assignment_tag(staged.shim_input.id));
     errors.retain(|error| !error.is_retried() || flush_result.is_err());
     let mut losses: Vec<String> = errors.iter().map(describe_error).collect();
     let Err(reason) = flush_result else { return losses };
     losses.push(format!("{reason}; the most recent writes may be lost"));
-    losses.extend(lost_files(directory));
+    losses.extend(describe_lost_files(directory));
     losses
 }
 
 /// A message that names the files of a volume that were not uploaded, if there are any.
-fn lost_files(directory: &str) -> Option<String> {
+fn describe_lost_files(directory: &str) -> Option<String> {
     let pending_names = pending_files(directory);
     let names =
-        pending_names.iter().take(LOST_FILES_SHOWN).map(|name| name.escape_debug().to_string());
+        pending_names.iter().take(LISTED_FILES_MAX).map(|name| name.escape_debug().to_string());
     let names = names.collect::<Vec<String>>().join(", ");
     let count = pending_names.len();
-    let suffix = if count > LOST_FILES_SHOWN { ", ..." } else { "" };
+    let suffix = if count > LISTED_FILES_MAX { ", ..." } else { "" };
     (count > 0).then(|| format!("files that were not uploaded ({count}): {names}{suffix}"))
 }
 
 /// The assignment's binds of volumes that the node mounts, each with its volume's directory.
-fn mounted(staged: &StagedAssignment) -> impl Iterator<Item = (Bind, String)> + use<> {
-    let binds = read_binds(&staged.shim_path).into_iter().flat_map(|binds| binds.mounts);
+fn volume_binds(staged: &StagedAssignment) -> impl Iterator<Item = (Bind, String)> + use<> {
+    let binds = read_binds(&staged.shim_dir).into_iter().flat_map(|binds| binds.mounts);
     binds.filter_map(|bind| match &bind.source {
-        Source::Volume(directory) => {
+        BindSource::Volume(directory) => {
             let directory = directory.clone();
             Some((bind, directory))
         }
-        Source::Local(_) | Source::Memory(_) => None,
+        BindSource::Local(_) | BindSource::Tmpfs(_) => None,
     })
 }
 
 /// The path of a mount as it appears in the job file.
 fn display_path(bind: &Bind) -> &str {
-    let relative = bind.target.strip_prefix(ROOT).and_then(|rest| rest.strip_prefix('/'));
+    let relative =
+        bind.target.strip_prefix(JOB_MOUNT_ROOT_DIR).and_then(|rest| rest.strip_prefix('/'));
     relative.unwrap_or(&bind.target)
 }
 
 /// The log of an assignment's last task.
-fn last_log(staged: &StagedAssignment) -> Option<JobLog> {
-    let last_position = staged.orders.chain.tasks().count().checked_sub(1)?;
-    JobLog::of(&staged.context.paths, &staged.orders, last_position)
+fn last_task_log(staged: &StagedAssignment) -> Option<JobLog> {
+    let last_position = staged.shim_input.chain.tasks().count().checked_sub(1)?;
+    JobLog::for_task(&staged.context.paths, &staged.shim_input, last_position)
 }
 
-async fn mount_volumes(staged: &StagedAssignment, secrets: Values) -> Result<(), Failure> {
-    let login = staged.orders.assignment.login.clone();
-    let dropped_groups = staged.orders.settings.dropped_groups.clone();
+async fn mount_volumes(staged: &StagedAssignment, secrets: Secrets) -> Result<(), MountFailure> {
+    let login = staged.shim_input.assignment.login.clone();
+    let dropped_groups = staged.shim_input.settings.dropped_groups.clone();
     // The account lookup can block.
     let look_up_identity =
         move || login.map_or(Ok(None), |login| identity_of(&login, &dropped_groups));
@@ -189,118 +191,136 @@ async fn mount_volumes(staged: &StagedAssignment, secrets: Values) -> Result<(),
     let owner =
         identity.as_ref().map_or((agent_uid, agent_gid), |identity| (identity.uid, identity.gid));
     let groups = identity.map_or_else(|| vec![agent_gid], |identity| identity.groups);
-    let scratch = staged.context.paths.scratch(staged.orders.assignment.job, staged.orders.id);
+    let scratch =
+        staged.context.paths.scratch(staged.shim_input.assignment.job, staged.shim_input.id);
     // Mounts that the job did not request come from its pool.
-    let job_spec = JobSpec::from_json(&staged.orders.assignment.spec).ok();
+    let job_spec = JobSpec::from_json(&staged.shim_input.assignment.job_file_json).ok();
     let requested_mounts = job_spec.iter().flat_map(|job_spec| &job_spec.mounts);
     let requested_paths: Vec<&str> = requested_mounts.map(|mount| mount.path.as_str()).collect();
     let mut mount_requests = Vec::new();
-    let mut binds =
-        Binds { owner, groups, scratch: scratch.to_string_lossy().into(), mounts: Vec::new() };
+    let mut binds = BindList {
+        owner,
+        groups,
+        scratch_dir: scratch.to_string_lossy().into(),
+        mounts: Vec::new(),
+    };
     for spec in &staged.launch.mounts {
         let with_target = |reason| format!("mounts: {}: {reason}", spec.target);
-        let (source, request) = source_of(staged, spec, owner, &secrets).map_err(with_target)?;
-        if let Source::Local(directory) = &source {
+        let (source, request) =
+            source_and_request(staged, spec, owner, &secrets).map_err(with_target)?;
+        if let BindSource::Local(directory) = &source {
             let context = &staged.context;
             context
                 .file_server
-                .check(directory, context.paths.root())
+                .check_directory(directory, context.paths.root())
                 .await
                 .map_err(with_target)?;
         }
         mount_requests.extend(request.map(|request| (&spec.target, request)));
         let is_required = requested_paths.contains(&&*spec.target);
-        binds.mounts.push(bind(spec, source, is_required));
+        binds.mounts.push(build_bind(spec, source, is_required));
     }
     // Record the binds before mounting, so that `release` can find every mount.
     let bytes = minicbor::to_vec(&binds).expect("writing to memory does not fail");
-    let write_result = std::fs::write(staged.shim_path.join(BINDS), bytes);
+    let write_result = std::fs::write(staged.shim_dir.join(BIND_LIST_FILE), bytes);
     write_result.map_err(|error| format!("cannot record the job's mounts: {error}"))?;
     for (target, request) in mount_requests {
         let mount_result = staged.context.volumes.mount(&staged.context.program, &request).await;
         mount_result.map_err(|failure| {
-            let reason = format!("mounts: {target}: {}", failure.why);
-            Failure { why: reason, ..failure }
+            let reason = format!("mounts: {target}: {}", failure.reason);
+            MountFailure { reason, ..failure }
         })?;
     }
     Ok(())
 }
 
 /// The bind source of a mount, and the request that mounts its volume on the node, if it needs one.
-fn source_of(
+fn source_and_request(
     staged: &StagedAssignment,
     spec: &MountSpec,
     owner: (u32, u32),
-    secrets: &Values,
-) -> Result<(Source, Option<HelperRequest>), String> {
-    let kind = kind_of(&spec.kind)?;
+    secrets: &Secrets,
+) -> Result<(BindSource, Option<HelperRequest>), String> {
+    let kind = find_kind(&spec.kind)?;
     if !kind.is_node_wide() {
         let size = spec.options.iter().find(|(name, _)| **name == *"size");
         let source = match kind.name {
-            "tmpfs" => Source::Memory(size.map(|(_, value)| value.to_string())),
-            _ => Source::Local(spec.source.to_string()),
+            "tmpfs" => BindSource::Tmpfs(size.map(|(_, value)| value.to_string())),
+            _ => BindSource::Local(spec.source.to_string()),
         };
         return Ok((source, None));
     }
-    let credentials = credentials(spec, secrets)?;
+    let credentials = volume_credentials(spec, secrets)?;
     let exclusive_owner = kind.is_per_user.then_some(owner);
-    let exclusive_assignment = kind.is_write_back(spec).then(|| tag(staged.orders.id));
+    let exclusive_assignment =
+        kind.is_write_back(spec).then(|| assignment_tag(staged.shim_input.id));
     let key = mount_key(spec, credentials.as_deref(), (exclusive_owner, exclusive_assignment));
     let paths = &staged.context.paths;
-    let directory = paths.volumes().join(&key).to_string_lossy().into_owned();
+    let directory = paths.volume_mounts().join(&key).to_string_lossy().into_owned();
     let cache = paths.volume_caches().join(&key).to_string_lossy().into_owned();
-    let mut programs = staged.orders.settings.volume_programs.iter();
+    let mut programs = staged.shim_input.settings.volume_programs.iter();
     let program = programs.find(|(name, _)| spec.kind.strip_prefix("custom.") == Some(name));
     let program = program.map(|(_, path)| path.clone());
-    let cgroups = staged.orders.settings.cgroups().group(CLIENT_CGROUP, &GroupLimits::default());
+    let cgroups =
+        staged.shim_input.settings.cgroups().create_cgroup(CLIENT_CGROUP, &CgroupLimits::default());
     let cgroups = cgroups.map_err(|error| error.to_string())?;
-    let cgroups = cgroups.v2().into_iter().chain(cgroups.v1());
+    let cgroups = cgroups.v2_directory().into_iter().chain(cgroups.v1_directories());
     let cgroups = cgroups.map(|path| path.to_string_lossy().into_owned()).collect();
     let spec = spec.clone();
-    let mount_request =
-        MountRequest { spec, owner, credentials, cgroups, cache, program, proxy: None };
+    let mount_request = MountRequest {
+        spec,
+        owner,
+        credentials,
+        cgroups,
+        cache_prefix: cache,
+        custom_program: program,
+        proxy: None,
+    };
     let operation = Operation::Mount(Box::new(mount_request));
     let request = HelperRequest {
         directory: directory.clone(),
-        user: tag(staged.orders.id),
-        task: operation,
+        consumer: assignment_tag(staged.shim_input.id),
+        operation,
     };
-    Ok((Source::Volume(directory), Some(request)))
+    Ok((BindSource::Volume(directory), Some(request)))
 }
 
 /// The credentials in a volume's secret, if it has one.
-fn credentials(spec: &MountSpec, Values(secrets): &Values) -> Result<Option<String>, String> {
+fn volume_credentials(
+    spec: &MountSpec,
+    Secrets(secrets): &Secrets,
+) -> Result<Option<String>, String> {
     let Some(name) = &spec.secret else { return Ok(None) };
     let value = secrets.iter().find(|secret| *secret.name == **name);
     let text = value.and_then(|secret| String::from_utf8(secret.data.clone()).ok());
     text.map(Some).ok_or_else(|| format!("its secret {name} is missing or not valid UTF-8"))
 }
 
-fn bind(spec: &MountSpec, source: Source, is_required: bool) -> Bind {
+fn build_bind(spec: &MountSpec, source: BindSource, is_required: bool) -> Bind {
     let target = if spec.target.starts_with('/') {
         spec.target.to_string()
     } else {
-        format!("{ROOT}/{}", spec.target)
+        format!("{JOB_MOUNT_ROOT_DIR}/{}", spec.target)
     };
-    let subdirectory = spec.sub.as_deref().map(str::to_string);
-    Bind { source, sub: subdirectory, target, read_only: spec.read_only, is_required }
+    let subdirectory = spec.subdirectory.as_deref().map(str::to_string);
+    Bind { source, subdirectory, target, is_read_only: spec.read_only, is_required }
 }
 
 /// The volume that holds `path`, which is a path in the job's mount namespace; `None` if no mount
 /// covers it, or a tmpfs does.
-pub(super) fn volume_of(staged: &StagedAssignment, path: &str) -> Option<OnVolume> {
-    let mut binds = read_binds(&staged.shim_path)?.mounts.into_iter();
-    let Bind { source, sub: subdirectory, target, .. } =
+pub(super) fn volume_of(staged: &StagedAssignment, path: &str) -> Option<ImageVolume> {
+    let mut binds = read_binds(&staged.shim_dir)?.mounts.into_iter();
+    let Bind { source, subdirectory, target, .. } =
         binds.rfind(|bind| Path::new(path).starts_with(&bind.target))?;
     let subdirectory = subdirectory.as_deref().unwrap_or(".");
     let (mount_point, path) = match source {
-        Source::Volume(directory) => (Some(format!("{directory}/at")), subdirectory.into()),
-        Source::Local(directory) => (None, format!("{directory}/{subdirectory}")),
-        Source::Memory(_) => return None,
+        BindSource::Volume(directory) => (Some(format!("{directory}/at")), subdirectory.into()),
+        BindSource::Local(directory) => (None, format!("{directory}/{subdirectory}")),
+        BindSource::Tmpfs(_) => return None,
     };
-    Some(OnVolume { target, mount: mount_point, path })
+    Some(ImageVolume { job_path: target, mount_point, source_path: path })
 }
 
-fn read_binds(shim_dir: &Path) -> Option<Binds> {
-    minicbor::decode(&std::fs::read(shim_dir.join(BINDS)).ok()?).ok()
+fn read_binds(shim_dir: &Path) -> Option<BindList> {
+    minicbor::decode(&std::fs::read(shim_dir.join(BIND_LIST_FILE)).ok()?).ok()
 }

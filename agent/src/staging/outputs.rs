@@ -5,11 +5,11 @@
 //! [`super::copy_queue`] retries the copies that are still missing then.
 
 use super::collect::{new_record, truncate_note};
-use super::copy_queue::Key;
-use super::{Context, Stage, StageFuture, StagedAssignment};
+use super::copy_queue::AttemptKey;
+use super::{Stage, StageContext, StageFuture, StagedAssignment};
 use crate::cluster::link;
 use crate::limits::{
-    CODE_BYTES_MAX, CODE_FILES_MAX, LOG_READ_BYTES_MAX, LOG_REPLICAS, STREAM_QUEUE_LEN_MAX,
+    CODE_BYTES_MAX, CODE_FILES_MAX, LOG_READ_BYTES_MAX, REPLICA_COUNT, STREAM_QUEUE_LEN_MAX,
 };
 use rustix::fs::{Mode, OFlags};
 use std::fs::File;
@@ -24,43 +24,43 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
-use yard_agent_base::account::helper_argument;
-use yard_agent_base::output_record::{KeptOutput, Record};
-use yard_agent_base::output_size::{DirectorySize, size_of};
+use yard_agent_base::account::encode_account_argument;
+use yard_agent_base::output_record::{DeclaredOutput, OutputRecord};
+use yard_agent_base::output_size::{DirectorySize, directory_size};
 use yard_agent_data::outputs::kept_outputs;
 use yard_common::id::MemberId;
-use yard_core::agent::log_replica_members;
+use yard_core::agent::coordinators_by_log_replica_preference;
 use yard_core::launch::LaunchSpec;
 use yard_proto::internal::put_output_request::What;
 use yard_proto::internal::{AssignmentRef, OutputHead, PutOutputRequest};
 use yard_runtime::backoff::Backoff;
 
 /// The timeout for archiving one output, and separately for sending it to one coordinator.
-const TIMEOUT: Duration = Duration::from_secs(5 * 60);
+const COPY_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 /// How long a restarted coordinator may need to apply the log up to an attempt.
-const CATCH_UP: Duration = Duration::from_secs(5);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The first delay between two rounds of copies.
 const FIRST_RETRY_DELAY_MS: u64 = 100;
 const RETRY_DELAY_MS_MAX: u64 = 2_000;
 
-pub(super) struct Outputs;
+pub(super) struct OutputCopyStage;
 
 /// The result of one round of copies, from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Outcome {
+pub(super) enum CopyOutcome {
     /// Every copy that can be made exists.
     Done,
     /// Some copies are missing, but not worth waiting for: the failure will persist, or one copy
     /// already exists.
-    Later,
+    RetryLater,
     /// An output has no copy, and a coordinator does not know the attempt.
-    Unknown,
+    AttemptUnknown,
     /// An output has no copy, and no coordinator is reachable.
     Unreachable,
 }
 
-impl Stage for Outputs {
+impl Stage for OutputCopyStage {
     fn name(&self) -> &'static str {
         "copies of outputs"
     }
@@ -72,46 +72,55 @@ impl Stage for Outputs {
     /// The caller drops this future at the save deadline.
     fn save<'a>(&'a self, staged: &'a StagedAssignment) -> StageFuture<'a, Vec<String>> {
         Box::pin(async move {
-            let Some(key) = Key::of(staged) else { return Vec::new() };
-            let stored_record = Record::read(&key.directory(&staged.context.paths));
+            let Some(key) = AttemptKey::for_assignment(staged) else { return Vec::new() };
+            let stored_record = OutputRecord::read(&key.directory(&staged.context.paths));
             let mut record = stored_record.unwrap_or_else(|| new_record(staged));
             let mut backoff = Backoff::new(FIRST_RETRY_DELAY_MS, RETRY_DELAY_MS_MAX);
             let mut last_unreachable_at = Instant::now();
             loop {
                 match copy_missing(&staged.context, key, &mut record).await {
-                    Outcome::Unreachable => last_unreachable_at = Instant::now(),
-                    Outcome::Unknown if last_unreachable_at.elapsed() < CATCH_UP => {}
-                    Outcome::Done | Outcome::Later | Outcome::Unknown => return Vec::new(),
+                    CopyOutcome::Unreachable => last_unreachable_at = Instant::now(),
+                    CopyOutcome::AttemptUnknown
+                        if last_unreachable_at.elapsed() < CATCH_UP_TIMEOUT => {}
+                    CopyOutcome::Done | CopyOutcome::RetryLater | CopyOutcome::AttemptUnknown => {
+                        return Vec::new();
+                    }
                 }
-                sleep(backoff.next(rand::random())).await;
+                sleep(backoff.next_delay(rand::random())).await;
             }
         })
     }
 }
 
 /// Tries once to make each copy that an attempt lacks, and records the results.
-pub(super) async fn copy_missing(context: &Context, key: Key, record: &mut Record) -> Outcome {
-    let mut outcome = Outcome::Done;
+pub(super) async fn copy_missing(
+    context: &StageContext,
+    key: AttemptKey,
+    record: &mut OutputRecord,
+) -> CopyOutcome {
+    let mut outcome = CopyOutcome::Done;
     for position in 0..record.outputs.len() {
         let mut output = record.outputs[position].clone();
-        outcome = outcome.max(copy(context, key, record, &mut output).await);
+        outcome = outcome.max(copy_output(context, key, record, &mut output).await);
         record.outputs[position] = output;
     }
     let paths = context.paths.clone();
     let updated_record = record.clone();
     let store_results = move || {
-        let update_result = Record::update(&key.directory(&paths), |stored_record| {
+        let update_result = OutputRecord::update(&key.directory(&paths), |stored_record| {
             let Some(mut stored_record) = stored_record else { return updated_record };
             for (stored, updated) in stored_record.outputs.iter_mut().zip(updated_record.outputs) {
-                stored.holders = updated.holders;
-                stored.copy_problem = updated.copy_problem;
+                stored.coordinators_with_copy = updated.coordinators_with_copy;
+                stored.copy_error = updated.copy_error;
             }
             stored_record
         });
         match outcome {
-            Outcome::Done => key.dequeue(&paths),
+            CopyOutcome::Done => key.dequeue(&paths),
             // Enqueue the attempt again: the first try may have failed on a full disk.
-            Outcome::Later | Outcome::Unknown | Outcome::Unreachable => key.enqueue(&paths)?,
+            CopyOutcome::RetryLater | CopyOutcome::AttemptUnknown | CopyOutcome::Unreachable => {
+                key.enqueue(&paths)?
+            }
         }
         update_result
     };
@@ -122,20 +131,28 @@ pub(super) async fn copy_missing(context: &Context, key: Key, record: &mut Recor
 }
 
 /// Sends one output to coordinators that lack it, until enough of them have it.
-async fn copy(context: &Context, key: Key, record: &Record, output: &mut KeptOutput) -> Outcome {
-    let coordinators = context.cluster.rosters.watch().borrow().members.clone();
-    let required_copies = coordinators.len().clamp(1, LOG_REPLICAS);
-    output.holders.retain(|id_with_copy| coordinators.iter().any(|(id, _)| id == id_with_copy));
+async fn copy_output(
+    context: &StageContext,
+    key: AttemptKey,
+    record: &OutputRecord,
+    output: &mut DeclaredOutput,
+) -> CopyOutcome {
+    let coordinators = context.cluster.rosters.subscribe().borrow().members.clone();
+    let required_copies = coordinators.len().clamp(1, REPLICA_COUNT);
+    output
+        .coordinators_with_copy
+        .retain(|id_with_copy| coordinators.iter().any(|(id, _)| id == id_with_copy));
     let directory = context.paths.outputs(key.job, key.task, key.attempt).join(&output.name);
-    if output.holders.len() >= required_copies || !should_copy(&directory).await {
-        return Outcome::Done;
+    if output.coordinators_with_copy.len() >= required_copies || !should_copy(&directory).await {
+        return CopyOutcome::Done;
     }
-    let archive_result = timeout(TIMEOUT, pack(context, record.login.as_deref(), &directory)).await;
+    let archive_result =
+        timeout(COPY_TIMEOUT, write_archive(context, record.login.as_deref(), &directory)).await;
     let archive = match archive_result.unwrap_or_else(|_| Err("reading it took too long".into())) {
         Ok(archive) => Arc::new(archive),
         Err(cause) => {
-            output.copy_problem = truncate_note(&cause);
-            return Outcome::Later;
+            output.copy_error = truncate_note(&cause);
+            return CopyOutcome::RetryLater;
         }
     };
     let header = OutputHead {
@@ -151,61 +168,74 @@ async fn copy(context: &Context, key: Key, record: &Record, output: &mut KeptOut
     };
     // Keep the best outcome: once one coordinator has refused, there is no need to wait for
     // unreachable ones.
-    let mut outcome = Outcome::Unreachable;
-    for coordinator in log_replica_members(key.job, coordinators.iter().map(|(id, _)| *id)) {
-        let lacks_copy =
-            |(id, _): &&(MemberId, _)| *id == coordinator && !output.holders.contains(id);
+    let mut outcome = CopyOutcome::Unreachable;
+    for coordinator in
+        coordinators_by_log_replica_preference(key.job, coordinators.iter().map(|(id, _)| *id))
+    {
+        let lacks_copy = |(id, _): &&(MemberId, _)| {
+            *id == coordinator && !output.coordinators_with_copy.contains(id)
+        };
         let Some((_, address)) = coordinators.iter().find(lacks_copy) else { continue };
-        let send_result =
-            timeout(TIMEOUT, send(context, (coordinator, address), header.clone(), &archive)).await;
+        let send_result = timeout(
+            COPY_TIMEOUT,
+            upload_archive(context, (coordinator, address), header.clone(), &archive),
+        )
+        .await;
         match send_result
             .unwrap_or_else(|_| Err(Status::deadline_exceeded("the request timed out")))
         {
-            Ok(()) => output.holders.push(coordinator),
+            Ok(()) => output.coordinators_with_copy.push(coordinator),
             Err(status) => {
                 let (failure_outcome, problem) = classify_failure(&status);
                 if failure_outcome <= outcome {
                     outcome = failure_outcome;
-                    output.copy_problem = truncate_note(&problem);
+                    output.copy_error = truncate_note(&problem);
                 }
             }
         }
-        if output.holders.len() >= required_copies {
-            output.copy_problem.clear();
-            return Outcome::Done;
+        if output.coordinators_with_copy.len() >= required_copies {
+            output.copy_error.clear();
+            return CopyOutcome::Done;
         }
     }
-    if output.holders.is_empty() { outcome } else { Outcome::Later }
+    if output.coordinators_with_copy.is_empty() { outcome } else { CopyOutcome::RetryLater }
 }
 
 /// Whether an output has files, and is within the limits for copies.
 async fn should_copy(directory: &Path) -> bool {
     let directory = directory.to_path_buf();
-    let size = spawn_blocking(move || size_of(&directory)).await;
+    let size = spawn_blocking(move || directory_size(&directory)).await;
     // If the size is unknown, try to copy the output.
-    let DirectorySize { bytes, files } = size.unwrap_or(DirectorySize { bytes: 0, files: 1 });
+    let DirectorySize { bytes, file_count: files } =
+        size.unwrap_or(DirectorySize { bytes: 0, file_count: 1 });
     bytes <= CODE_BYTES_MAX && (1..=CODE_FILES_MAX).contains(&(files as usize))
 }
 
 /// The outcome of a failed upload, and its description for users.
-fn classify_failure(status: &Status) -> (Outcome, String) {
+fn classify_failure(status: &Status) -> (CopyOutcome, String) {
     let description = link::describe_status(status);
     match status.code() {
         Code::ResourceExhausted => {
             let description =
                 "the coordinators have no space for a copy; free some with yard rm JOB";
-            (Outcome::Later, description.into())
+            (CopyOutcome::RetryLater, description.into())
         }
-        Code::NotFound => (Outcome::Unknown, format!("the copy was refused: {description}")),
+        Code::NotFound => {
+            (CopyOutcome::AttemptUnknown, format!("the copy was refused: {description}"))
+        }
         Code::Unavailable | Code::Unknown | Code::Cancelled | Code::DeadlineExceeded => {
-            (Outcome::Unreachable, format!("cannot reach a coordinator: {description}"))
+            (CopyOutcome::Unreachable, format!("cannot reach a coordinator: {description}"))
         }
-        _ => (Outcome::Later, format!("the copy failed: {description}")),
+        _ => (CopyOutcome::RetryLater, format!("the copy failed: {description}")),
     }
 }
 
 /// Writes the archive of an output to an unlinked file. The output is read as the job's user.
-async fn pack(context: &Context, login: Option<&str>, directory: &Path) -> Result<File, String> {
+async fn write_archive(
+    context: &StageContext,
+    login: Option<&str>,
+    directory: &Path,
+) -> Result<File, String> {
     let describe_error = |error: std::io::Error| format!("cannot write its archive: {error}");
     let path = context.paths.trash().join(format!("output-{:016x}", rand::random::<u64>()));
     let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
@@ -213,7 +243,7 @@ async fn pack(context: &Context, login: Option<&str>, directory: &Path) -> Resul
     let file = File::from(file.map_err(|errno| describe_error(errno.into()))?);
     let _ = std::fs::remove_file(&path);
     let mut command = Command::new(&context.program);
-    let account = helper_argument(login.unwrap_or_default(), &context.dropped_groups);
+    let account = encode_account_argument(login.unwrap_or_default(), &context.dropped_groups);
     command.arg("pack").arg(account).arg(directory).current_dir("/").env_clear();
     command
         .stdin(Stdio::null())
@@ -229,8 +259,8 @@ async fn pack(context: &Context, login: Option<&str>, directory: &Path) -> Resul
 }
 
 /// Uploads the archive of an output to one coordinator.
-async fn send(
-    context: &Context,
+async fn upload_archive(
+    context: &StageContext,
     (coordinator, address): (MemberId, &str),
     header: OutputHead,
     archive: &Arc<File>,

@@ -5,16 +5,18 @@
 
 use super::{Stage, StageFuture, StagedAssignment};
 use crate::cluster::link;
-use crate::driver::PreflightFailure;
-use yard_agent_base::secret_files::{self, NO_TMPFS_MESSAGE, SecretDirectory, Value, Values};
+use crate::driver::StartFailure;
+use yard_agent_base::secret_files::{
+    self, NO_TMPFS_MESSAGE, NamedSecret, SecretDirectory, Secrets,
+};
 use yard_common::cause::PrepareStep;
 use yard_core::feature;
 use yard_core::launch::LaunchSpec;
 use yard_proto::internal::SecretsRequest;
 
-pub(super) struct Secrets;
+pub(super) struct SecretsStage;
 
-impl Stage for Secrets {
+impl Stage for SecretsStage {
     fn name(&self) -> &'static str {
         "secrets"
     }
@@ -26,13 +28,13 @@ impl Stage for Secrets {
     fn fetch<'a>(
         &'a self,
         staged: &'a StagedAssignment,
-    ) -> StageFuture<'a, Result<(), PreflightFailure>> {
+    ) -> StageFuture<'a, Result<(), StartFailure>> {
         Box::pin(store_secrets(staged))
     }
 
     fn release<'a>(&'a self, staged: &'a StagedAssignment) -> StageFuture<'a, ()> {
         let data_dir = staged.context.paths.root().to_path_buf();
-        let id = staged.orders.id;
+        let id = staged.shim_input.id;
         Box::pin(async move {
             // Use a blocking thread: a job may have left any number of files in the secret
             // directory.
@@ -44,18 +46,17 @@ impl Stage for Secrets {
     }
 }
 
-async fn store_secrets(staged: &StagedAssignment) -> Result<(), PreflightFailure> {
-    let secret_failure =
-        |reason: String| PreflightFailure { step: PrepareStep::Secret, why: reason };
-    let directory = SecretDirectory::of(staged.context.paths.root(), staged.orders.id);
+async fn store_secrets(staged: &StagedAssignment) -> Result<(), StartFailure> {
+    let secret_failure = |reason: String| StartFailure { step: PrepareStep::Secret, reason };
+    let directory = SecretDirectory::of(staged.context.paths.root(), staged.shim_input.id);
     let directory = directory.ok_or_else(|| secret_failure(NO_TMPFS_MESSAGE.into()))?;
-    let Values(mut secrets) = fetch_all(staged, PrepareStep::Secret).await?;
+    let Secrets(mut secrets) = fetch_all(staged, PrepareStep::Secret).await?;
     // The job must not see the credentials of its volumes or its image.
     let requested_secrets = &staged.launch.secrets;
     secrets
         .retain(|secret| requested_secrets.iter().any(|requested| *requested.name == *secret.name));
     directory
-        .write(&Values(secrets))
+        .write_values(&Secrets(secrets))
         .map_err(|error| secret_failure(format!("cannot store the job's secrets: {error}")))
 }
 
@@ -64,8 +65,8 @@ async fn store_secrets(staged: &StagedAssignment) -> Result<(), PreflightFailure
 pub(super) async fn fetch_all(
     staged: &StagedAssignment,
     step: PrepareStep,
-) -> Result<Values, PreflightFailure> {
-    let id = staged.orders.id;
+) -> Result<Secrets, StartFailure> {
+    let id = staged.shim_input.id;
     let allocation_id = id.allocation.0;
     let group = id.group.into();
     let request = SecretsRequest { allocation_id, group, volumes_only: false };
@@ -74,14 +75,15 @@ pub(super) async fn fetch_all(
         link::call_any_with_status(&staged.context.cluster, call).await.map_err(|status| {
             // Before `OPERATIONS`, agents cannot decode `SecretKey` in the attempt's record, so
             // keep `step`.
-            let is_step_supported = staged.orders.assignment.level >= feature::OPERATIONS;
+            let is_step_supported =
+                staged.shim_input.assignment.feature_level >= feature::OPERATIONS;
             let is_key_lost = is_step_supported && status.code() == tonic::Code::DataLoss;
             let step = if is_key_lost { PrepareStep::SecretKey } else { step };
-            PreflightFailure { step, why: status.message().into() }
+            StartFailure { step, reason: status.message().into() }
         })?;
-    let secrets = response.secrets.into_iter().map(|secret| Value {
+    let secrets = response.secrets.into_iter().map(|secret| NamedSecret {
         name: secret.name,
         data: secret.value.unwrap_or_default().data.into(),
     });
-    Ok(Values(secrets.collect()))
+    Ok(Secrets(secrets.collect()))
 }

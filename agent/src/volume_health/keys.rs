@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 use tokio::time::timeout;
-use yard_agent_volumes::mounts::{Rotation, rotate};
+use yard_agent_volumes::mounts::{RotationOutcome, rotate_secret};
 use yard_core::agent::AssignmentId;
 use yard_proto::internal::{NamedSecret, SecretsRequest};
 
@@ -13,12 +13,12 @@ use yard_proto::internal::{NamedSecret, SecretsRequest};
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A mount with a secret.
-pub(super) struct KeyedMount {
+pub(super) struct MountWithSecret {
     pub(super) directory: String,
-    pub(super) secret: Box<str>,
+    pub(super) secret_name: Box<str>,
     /// An assignment that uses the mount. Coordinators give a node only the secrets of its
     /// assignments.
-    pub(super) user: AssignmentId,
+    pub(super) assignment: AssignmentId,
 }
 
 /// Updates the keys of mounts. Returns the outcomes by directory, except for mounts whose secret
@@ -26,15 +26,15 @@ pub(super) struct KeyedMount {
 pub(super) async fn refresh(
     cluster: &Cluster,
     program: &Path,
-    mounts: Vec<KeyedMount>,
-) -> Vec<(String, Rotation)> {
+    mounts: Vec<MountWithSecret>,
+) -> Vec<(String, RotationOutcome)> {
     let mut secrets_by_assignment: BTreeMap<AssignmentId, Option<Vec<NamedSecret>>> =
         BTreeMap::new();
     let mut outcomes = Vec::new();
-    for KeyedMount { directory, secret: secret_name, user: assignment } in mounts {
+    for MountWithSecret { directory, secret_name, assignment } in mounts {
         let secrets = match secrets_by_assignment.remove(&assignment) {
             Some(cached) => cached,
-            None => match timeout(FETCH_TIMEOUT, fetch(cluster, assignment)).await {
+            None => match timeout(FETCH_TIMEOUT, fetch_secrets(cluster, assignment)).await {
                 Ok(secrets) => secrets,
                 Err(_) => break,
             },
@@ -42,7 +42,7 @@ pub(super) async fn refresh(
         if let Some(secrets) = &secrets {
             let entry = secrets.iter().find(|entry| *entry.name == *secret_name);
             let value = entry.and_then(|entry| entry.value.as_ref()).map(|value| &value.data[..]);
-            let outcome = rotate(program, &directory, value).await;
+            let outcome = rotate_secret(program, &directory, value).await;
             outcomes.push((directory, outcome));
         }
         secrets_by_assignment.insert(assignment, secrets);
@@ -52,7 +52,7 @@ pub(super) async fn refresh(
 
 /// Fetches the secrets of an assignment's volumes; `None` if the call fails, as it does once the
 /// assignment has finished.
-async fn fetch(cluster: &Cluster, id: AssignmentId) -> Option<Vec<NamedSecret>> {
+async fn fetch_secrets(cluster: &Cluster, id: AssignmentId) -> Option<Vec<NamedSecret>> {
     let allocation_id = id.allocation.0;
     let group = id.group.into();
     let request = SecretsRequest { allocation_id, group, volumes_only: true };

@@ -12,4 +12,4 @@ mod watcher;
 
 pub(crate) use notices::{JobLog, describe_error};
 pub(crate) use report::{VolumeStatus, conditions, with_unavailable_volumes};
-pub(crate) use watcher::{Context, Volumes, Watcher};
+pub(crate) use watcher::{Volumes, Watcher, WatcherContext};

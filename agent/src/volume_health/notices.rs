@@ -6,83 +6,88 @@ use std::fs::OpenOptions;
 use std::io::Write;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::PathBuf;
-use yard_agent_base::logs::{AttemptLogs, Kind, Writer};
+use yard_agent_base::logs::{AttemptLogs, StreamKind, WriterId};
 use yard_agent_base::paths::Paths;
-use yard_agent_base::shim_dir::DETAIL;
+use yard_agent_base::shim_dir::SHIM_INPUT_FILE;
 use yard_agent_base::task_files::open_stream;
-use yard_agent_shim::launch::Orders;
-use yard_agent_volumes::mounts::{ClientError, Rotation};
+use yard_agent_shim::launch::ShimInput;
+use yard_agent_volumes::mounts::{ClientError, RotationOutcome};
 use yard_common::id::JobId;
 use yard_core::agent::AssignmentId;
 
 /// How much of the end of a log is searched for an error message.
 const TAIL_BYTES: usize = 4 * 1024;
 /// The problem of a mount that could not switch to the new value of its secret.
-const OLD_KEY: &str = "still uses its previous key";
+const OLD_KEY_PROBLEM: &str = "still uses its previous key";
 
 /// Messages by topic. A job's log gets one message per topic, until its cause clears and recurs.
-type Messages = BTreeMap<&'static str, String>;
+type MessagesByTopic = BTreeMap<&'static str, String>;
 
 /// The state of a mount's key, and the messages that each assignment has received.
 #[derive(Debug, Default)]
-pub(super) struct Notices {
+pub(super) struct VolumeNotices {
     /// Why the mount could not switch to the new value of its secret.
-    kept_key: Option<String>,
+    rotation_failure: Option<String>,
     /// The effect of the last key rotation, and the assignments that have not been notified of it
     /// yet.
-    switched: Option<(&'static str, Vec<AssignmentId>)>,
+    last_rotation: Option<(&'static str, Vec<AssignmentId>)>,
     /// The topics that each assignment has been notified of, and whose causes persist.
-    written: BTreeMap<AssignmentId, Vec<&'static str>>,
+    notified_topics: BTreeMap<AssignmentId, Vec<&'static str>>,
 }
 
-impl Notices {
+impl VolumeNotices {
     /// Records the outcome of a key refresh for the `assignments` that use the mount. Returns
     /// whether its key problem has changed.
-    pub(super) fn record(&mut self, rotation: Rotation, assignments: Vec<AssignmentId>) -> bool {
-        let previous_problem = self.problem();
-        self.kept_key = match rotation {
-            Rotation::Unchanged => None,
-            Rotation::Switched(effect) => {
-                self.switched = Some((effect, assignments));
+    pub(super) fn record_rotation(
+        &mut self,
+        rotation: RotationOutcome,
+        assignments: Vec<AssignmentId>,
+    ) -> bool {
+        let previous_problem = self.key_problem();
+        self.rotation_failure = match rotation {
+            RotationOutcome::Unchanged => None,
+            RotationOutcome::Switched(effect) => {
+                self.last_rotation = Some((effect, assignments));
                 None
             }
-            Rotation::Kept(reason) => Some(reason),
+            RotationOutcome::NotApplied(reason) => Some(reason),
         };
-        self.problem() != previous_problem
+        self.key_problem() != previous_problem
     }
 
     /// The problem that the node reports for the key.
-    pub(super) fn problem(&self) -> Option<&'static str> {
-        self.kept_key.as_ref().map(|_| OLD_KEY)
+    pub(super) fn key_problem(&self) -> Option<&'static str> {
+        self.rotation_failure.as_ref().map(|_| OLD_KEY_PROBLEM)
     }
 
     /// Returns the messages that an assignment has not received yet, and marks them as received.
     /// `fault` is the problem of a failing mount, and `errors` are those that its client has
     /// logged.
-    pub(super) fn take(
+    pub(super) fn take_new_messages(
         &mut self,
         id: AssignmentId,
         fault: Option<&str>,
         errors: &[ClientError],
     ) -> Vec<String> {
-        let mut current_messages: Messages =
+        let mut current_messages: MessagesByTopic =
             errors.iter().map(|error| (error.cause, describe_error(error))).collect();
         if let Some(fault) = fault {
             current_messages
                 .insert("fault", format!("the volume {fault}; reads and writes may fail"));
         }
-        if let Some(reason) = &self.kept_key {
+        if let Some(reason) = &self.rotation_failure {
             let message = format!(
-                "the volume's secret has changed, but the mount {OLD_KEY}: {reason}. Writes are \
+                "the volume's secret has changed, but the mount {OLD_KEY_PROBLEM}: {reason}. Writes are \
                  lost if that key is revoked; a new attempt uses the current secret: yard requeue"
             );
             current_messages.insert("key", message);
         }
-        let notified_topics = self.written.insert(id, current_messages.keys().copied().collect());
+        let notified_topics =
+            self.notified_topics.insert(id, current_messages.keys().copied().collect());
         current_messages
             .retain(|topic, _| !notified_topics.iter().flatten().any(|notified| notified == topic));
         let mut messages: Vec<String> = current_messages.into_values().collect();
-        if let Some((effect, unnotified)) = &mut self.switched
+        if let Some((effect, unnotified)) = &mut self.last_rotation
             && unnotified.contains(&id)
         {
             unnotified.retain(|other_id| *other_id != id);
@@ -92,8 +97,8 @@ impl Notices {
     }
 
     /// Forgets the assignments that no longer use the mount.
-    pub(super) fn retain(&mut self, uses_mount: impl Fn(AssignmentId) -> bool) {
-        self.written.retain(|id, _| uses_mount(*id));
+    pub(super) fn retain_assignments(&mut self, uses_mount: impl Fn(AssignmentId) -> bool) {
+        self.notified_topics.retain(|id, _| uses_mount(*id));
     }
 }
 
@@ -103,11 +108,17 @@ pub(crate) fn describe_error(error: &ClientError) -> String {
 }
 
 /// Appends a message to the logs of the task that an assignment started last.
-pub(super) fn write(paths: &Paths, assignment: &AssignmentStatus, target: &str, message: &str) {
-    let bytes = std::fs::read(paths.shim(assignment.id).join(DETAIL)).unwrap_or_default();
-    let Ok(shim_input) = Orders::from_bytes(&bytes) else { return };
-    let position = usize::try_from(assignment.started.saturating_sub(1)).unwrap_or(0);
-    if let Some(log) = JobLog::of(paths, &shim_input, position) {
+pub(super) fn append_to_job_log(
+    paths: &Paths,
+    assignment: &AssignmentStatus,
+    target: &str,
+    message: &str,
+) {
+    let bytes =
+        std::fs::read(paths.shim_dir(assignment.id).join(SHIM_INPUT_FILE)).unwrap_or_default();
+    let Ok(shim_input) = ShimInput::from_bytes(&bytes) else { return };
+    let position = usize::try_from(assignment.started_count.saturating_sub(1)).unwrap_or(0);
+    if let Some(log) = JobLog::for_task(paths, &shim_input, position) {
         log.append(&format!("mounts: {target}: {message}"));
     }
 }
@@ -120,13 +131,17 @@ pub(crate) struct JobLog {
 
 impl JobLog {
     /// The log of the task at a position in the chain of an assignment.
-    pub(crate) fn of(paths: &Paths, shim_input: &Orders, position: usize) -> Option<JobLog> {
+    pub(crate) fn for_task(
+        paths: &Paths,
+        shim_input: &ShimInput,
+        position: usize,
+    ) -> Option<JobLog> {
         let job = shim_input.assignment.job;
         let (task, attempt) = shim_input.chain.tasks().nth(position)?;
-        let rank = Writer::Rank(shim_input.assignment.first_rank());
+        let rank = WriterId::Rank(shim_input.assignment.first_rank());
         Some(JobLog {
             job,
-            path: AttemptLogs::new(paths, job, task, attempt).path(rank, Kind::Err),
+            path: AttemptLogs::new(paths, job, task, attempt).path(rank, StreamKind::Stderr),
         })
     }
 
@@ -158,25 +173,44 @@ mod tests {
     use super::*;
     use yard_common::id::AllocationId;
 
-    const FIRST: AssignmentId = AssignmentId { allocation: AllocationId(1), group: 0 };
-    const LATER: AssignmentId = AssignmentId { allocation: AllocationId(2), group: 0 };
+    const EXISTING_ASSIGNMENT: AssignmentId =
+        AssignmentId { allocation: AllocationId(1), group: 0 };
+    const NEW_ASSIGNMENT: AssignmentId = AssignmentId { allocation: AllocationId(2), group: 0 };
 
     #[test]
     fn each_job_gets_a_message_once_while_its_cause_lasts() {
-        let mut notices = Notices::default();
-        assert!(notices.record(Rotation::Kept("s3fs cannot reload it".into()), vec![FIRST]));
-        assert!(notices.take(FIRST, None, &[])[0].contains("previous key: s3fs cannot"));
-        assert!(!notices.record(Rotation::Kept("another reason".into()), vec![FIRST]));
+        let mut notices = VolumeNotices::default();
+        assert!(notices.record_rotation(
+            RotationOutcome::NotApplied("s3fs cannot reload it".into()),
+            vec![EXISTING_ASSIGNMENT]
+        ));
+        assert!(
+            notices.take_new_messages(EXISTING_ASSIGNMENT, None, &[])[0]
+                .contains("previous key: s3fs cannot")
+        );
+        assert!(!notices.record_rotation(
+            RotationOutcome::NotApplied("another reason".into()),
+            vec![EXISTING_ASSIGNMENT]
+        ));
         let errors = [ClientError { cause: "denied", quote: "403".into() }];
-        assert_eq!(notices.take(FIRST, None, &errors), ["writes may be lost: denied (403)"]);
-        assert_eq!(notices.take(FIRST, None, &errors), [""; 0]);
+        assert_eq!(
+            notices.take_new_messages(EXISTING_ASSIGNMENT, None, &errors),
+            ["writes may be lost: denied (403)"]
+        );
+        assert_eq!(notices.take_new_messages(EXISTING_ASSIGNMENT, None, &errors), [""; 0]);
 
-        assert!(notices.record(Rotation::Switched("done"), vec![FIRST]));
-        assert_eq!(notices.problem(), None);
-        assert_eq!(notices.take(FIRST, None, &[]), ["the volume's secret has changed; done"]);
-        assert_eq!(notices.take(LATER, None, &[]), [""; 0]);
+        assert!(
+            notices.record_rotation(RotationOutcome::Switched("done"), vec![EXISTING_ASSIGNMENT])
+        );
+        assert_eq!(notices.key_problem(), None);
+        assert_eq!(
+            notices.take_new_messages(EXISTING_ASSIGNMENT, None, &[]),
+            ["the volume's secret has changed; done"]
+        );
+        assert_eq!(notices.take_new_messages(NEW_ASSIGNMENT, None, &[]), [""; 0]);
         let faults = [Some("fails"), Some("fails"), None, Some("fails")];
-        let message_counts = faults.map(|fault| notices.take(FIRST, fault, &[]).len());
+        let message_counts =
+            faults.map(|fault| notices.take_new_messages(EXISTING_ASSIGNMENT, fault, &[]).len());
         assert_eq!(message_counts, [1, 0, 0, 1]);
     }
 }

@@ -1,7 +1,7 @@
 //! Reports the node's volumes: as details for display, as health conditions, and as capabilities
 //! that the node lacks while a server is unresponsive.
 
-use super::server::Server;
+use super::server::VolumeServer;
 use crate::limits::{
     CAPABILITIES_MAX, LABEL_BYTES_MAX, MOUNT_USES_BYTES_MAX, MOUNTS_REPORTED_MAX,
     VOLUMES_UNREACHABLE_MAX,
@@ -9,17 +9,17 @@ use crate::limits::{
 use yard_common::condition::ConditionKind;
 use yard_core::agent::AssignmentId;
 use yard_core::command::Capability;
-use yard_core::command::capability::CUSTOM;
+use yard_core::command::capability::CUSTOM_VOLUME_KIND;
 use yard_core::launch::MountSpec;
 use yard_proto::v1;
 
 /// The estimated size of a `MountUse` in a report, excluding its path.
-const USE_BYTES: usize = 32;
+const MOUNT_USE_BYTES: usize = 32;
 
 /// The last known status of a volume.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct VolumeStatus {
-    pub(crate) facts: v1::MountFacts,
+    pub(crate) details: v1::MountFacts,
     pub(super) directory: String,
     /// The name of the capability that the node lacks while the volume's server blocks jobs.
     pub(super) capability: Option<Box<str>>,
@@ -30,14 +30,14 @@ pub(crate) struct VolumeStatus {
 }
 
 /// The assignments that use a volume, each with the path at which its job sees the volume.
-pub(super) type Uses = Vec<(AssignmentId, String)>;
+pub(super) type VolumeUses = Vec<(AssignmentId, String)>;
 
 /// Builds the details that users see for a volume. `since_wall_ms` is when its problem started or
 /// cleared.
-pub(super) fn facts(
+pub(super) fn build_mount_details(
     spec: &MountSpec,
-    uses: &Uses,
-    server: &Server,
+    uses: &VolumeUses,
+    server: &VolumeServer,
     since_wall_ms: u64,
     node_name: &str,
     job_id_of: impl Fn(AssignmentId) -> u64,
@@ -52,8 +52,8 @@ pub(super) fn facts(
         kind: spec.kind.to_string(),
         source: spec.source.to_string(),
         uses: uses.iter().map(to_mount_use).collect(),
-        bytes: server.capacity().bytes,
-        free_bytes: server.capacity().free,
+        bytes: server.capacity().total_bytes,
+        free_bytes: server.capacity().free_bytes,
         problem: server.problem().unwrap_or_default().into(),
         since_wall_ms,
         node: node_name.into(),
@@ -62,12 +62,13 @@ pub(super) fn facts(
 
 /// Truncates the report to its size limits. Healthy volumes and their uses are dropped first.
 pub(super) fn truncate_report(volumes: &mut Vec<VolumeStatus>) {
-    volumes.sort_by_key(|volume| volume.facts.problem.is_empty());
+    volumes.sort_by_key(|volume| volume.details.problem.is_empty());
     volumes.truncate(MOUNTS_REPORTED_MAX);
     let mut remaining_bytes = MOUNT_USES_BYTES_MAX;
     for volume in volumes {
-        volume.facts.uses.retain(|mount_use| {
-            let remaining_after_use = remaining_bytes.checked_sub(USE_BYTES + mount_use.path.len());
+        volume.details.uses.retain(|mount_use| {
+            let remaining_after_use =
+                remaining_bytes.checked_sub(MOUNT_USE_BYTES + mount_use.path.len());
             remaining_bytes = remaining_after_use.unwrap_or(remaining_bytes);
             remaining_after_use.is_some()
         });
@@ -76,9 +77,9 @@ pub(super) fn truncate_report(volumes: &mut Vec<VolumeStatus>) {
 
 /// Why a volume is unavailable, as shown to the owners of jobs that need it.
 fn unavailable_reason(volume: &VolumeStatus) -> String {
-    let v1::MountFacts { kind, source, problem, .. } = &volume.facts;
+    let v1::MountFacts { kind, source, problem, .. } = &volume.details;
     // The source of a custom volume is opaque, and may contain a secret.
-    let source = if kind.starts_with(CUSTOM) { kind } else { source };
+    let source = if kind.starts_with(CUSTOM_VOLUME_KIND) { kind } else { source };
     let mut text = format!("{source} {problem}");
     text.truncate(text.floor_char_boundary(LABEL_BYTES_MAX));
     text
@@ -88,12 +89,12 @@ fn unavailable_reason(volume: &VolumeStatus) -> String {
 /// they omit the volume's source.
 pub(crate) fn conditions(volumes: &[VolumeStatus]) -> impl Iterator<Item = v1::HealthCondition> {
     let kind = ConditionKind::Volume;
-    let unhealthy_volumes = volumes.iter().filter(|volume| !volume.facts.problem.is_empty());
+    let unhealthy_volumes = volumes.iter().filter(|volume| !volume.details.problem.is_empty());
     unhealthy_volumes.map(move |volume| v1::HealthCondition {
         kind: v1::ConditionKind::from(kind).into(),
-        bars: v1::Bars::from(kind.bars()).into(),
-        since_wall_ms: volume.facts.since_wall_ms,
-        why: format!("a volume of kind {} {}", volume.facts.kind, volume.facts.problem),
+        bars: v1::Bars::from(kind.block_scope()).into(),
+        since_wall_ms: volume.details.since_wall_ms,
+        why: format!("a volume of kind {} {}", volume.details.kind, volume.details.problem),
         ..v1::HealthCondition::default()
     })
 }
@@ -107,7 +108,7 @@ pub(crate) fn with_unavailable_volumes(
     let to_missing_capability = |volume: &VolumeStatus| {
         let name = volume.capability.clone()?;
         let reason = unavailable_reason(volume).into();
-        Some(Capability { name, found: "".into(), lacks: Some(reason) })
+        Some(Capability { name, details: "".into(), unavailable_reason: Some(reason) })
     };
     let blocking_volumes = volumes.iter().filter(|volume| volume.blocks_jobs);
     let mut missing_capabilities: Vec<Capability> =
@@ -126,7 +127,7 @@ pub(crate) fn with_unavailable_volumes(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use yard_agent_volumes::mounts::UNRESPONSIVE;
+    use yard_agent_volumes::mounts::PROBLEM_UNRESPONSIVE;
     use yard_common::id::AllocationId;
     use yard_core::command::check_capabilities;
 
@@ -140,7 +141,7 @@ mod tests {
         };
         let capability = Some(format!("volume.{source}").into());
         VolumeStatus {
-            facts: details,
+            details,
             directory: source.into(),
             capability,
             is_unresponsive: false,
@@ -150,21 +151,21 @@ mod tests {
 
     fn unresponsive_volume(source: &str, use_count: usize) -> VolumeStatus {
         let mut volume = healthy_volume(source, use_count);
-        volume.facts.problem = UNRESPONSIVE.into();
+        volume.details.problem = PROBLEM_UNRESPONSIVE.into();
         VolumeStatus { is_unresponsive: true, blocks_jobs: true, ..volume }
     }
 
     fn agent_capabilities(count: usize) -> Option<Box<[Capability]>> {
         let capability = |index| Capability {
             name: format!("a{index:02}").into(),
-            found: "".into(),
-            lacks: None,
+            details: "".into(),
+            unavailable_reason: None,
         };
         Some((0..count).map(capability).collect())
     }
 
     #[test]
-    fn facts_list_the_users_and_the_problem() {
+    fn mount_details_list_the_uses_and_the_problem() {
         let id = AssignmentId { allocation: AllocationId(57), group: 0 };
         let spec = MountSpec {
             kind: "nfs".into(),
@@ -172,15 +173,18 @@ mod tests {
             options: Vec::new(),
             secret: None,
             target: "/data".into(),
-            sub: None,
+            subdirectory: None,
             read_only: false,
-            answers: None,
-            public: false,
+            reachability_capability: None,
+            is_public: false,
         };
         let uses = vec![(id, "/data".to_string())];
         let since_wall_ms = 3;
         let job_id = 8;
-        let details = facts(&spec, &uses, &Server::new(), since_wall_ms, "n1", |_| job_id);
+        let details =
+            build_mount_details(&spec, &uses, &VolumeServer::new(), since_wall_ms, "n1", |_| {
+                job_id
+            });
         assert_eq!(
             (&*details.source, &*details.problem, details.since_wall_ms),
             ("nas:/a", "", since_wall_ms)
@@ -205,7 +209,7 @@ mod tests {
                 .unwrap();
         assert_eq!(capabilities.len(), 2);
         assert_eq!(&*capabilities[1].name, "volume.nas:/b");
-        assert_eq!(capabilities[1].lacks.as_deref(), Some("nas:/b does not answer"));
+        assert_eq!(capabilities[1].unavailable_reason.as_deref(), Some("nas:/b does not answer"));
     }
 
     #[test]
@@ -223,8 +227,8 @@ mod tests {
     fn truncation_keeps_the_uses_of_unresponsive_volumes() {
         let mut volumes = vec![healthy_volume("nas:/a", 5_000), unresponsive_volume("nas:/b", 200)];
         truncate_report(&mut volumes);
-        assert_eq!(volumes[0].facts.uses.len(), 200);
-        let remaining_uses = MOUNT_USES_BYTES_MAX / (USE_BYTES + "/data".len()) - 200;
-        assert_eq!(volumes[1].facts.uses.len(), remaining_uses);
+        assert_eq!(volumes[0].details.uses.len(), 200);
+        let remaining_uses = MOUNT_USES_BYTES_MAX / (MOUNT_USE_BYTES + "/data".len()) - 200;
+        assert_eq!(volumes[1].details.uses.len(), remaining_uses);
     }
 }

@@ -8,12 +8,12 @@
 use std::mem::discriminant;
 use std::time::Duration;
 use tokio::time::Instant;
-use yard_agent_volumes::mounts::{Capacity, UNRESPONSIVE};
+use yard_agent_volumes::mounts::{Capacity, PROBLEM_UNRESPONSIVE};
 
 /// How long a server must stay unresponsive, after the probe timeout, before it blocks jobs. The
 /// period doubles each time that a server recovers after it has blocked jobs, so that an
 /// occasionally slow server does not keep making nodes unavailable.
-const GRACE_PERIOD: Duration = Duration::from_secs(20);
+const INITIAL_GRACE_PERIOD: Duration = Duration::from_secs(20);
 const GRACE_PERIOD_MAX: Duration = Duration::from_secs(120);
 
 /// The result of a probe.
@@ -31,7 +31,7 @@ pub(super) enum ProbeOutcome {
 
 /// The last known state of a server.
 #[derive(Debug)]
-enum State {
+enum ServerState {
     Healthy,
     /// The server has not responded since this time.
     Unresponsive(Instant),
@@ -41,30 +41,39 @@ enum State {
 
 /// The node's view of a volume's server.
 #[derive(Debug)]
-pub(super) struct Server {
-    state: State,
+pub(super) struct VolumeServer {
+    state: ServerState,
     capacity: Capacity,
     grace_period: Duration,
 }
 
-impl Server {
+impl VolumeServer {
     /// A server that is assumed to be healthy.
-    pub(super) fn new() -> Server {
-        Server { state: State::Healthy, capacity: Capacity::default(), grace_period: GRACE_PERIOD }
+    pub(super) fn new() -> VolumeServer {
+        VolumeServer {
+            state: ServerState::Healthy,
+            capacity: Capacity::default(),
+            grace_period: INITIAL_GRACE_PERIOD,
+        }
     }
 
     /// Records a probe result. Returns whether the kind of state changed; the text of a problem may
     /// vary between probes. Errors are ignored unless `is_used`, since an unused volume is being
     /// unmounted.
     #[must_use]
-    pub(super) fn record(&mut self, outcome: ProbeOutcome, is_used: bool, now: Instant) -> bool {
+    pub(super) fn record_probe(
+        &mut self,
+        outcome: ProbeOutcome,
+        is_used: bool,
+        now: Instant,
+    ) -> bool {
         let state = match outcome {
             ProbeOutcome::Responsive(capacity) => {
                 self.capacity = capacity;
-                State::Healthy
+                ServerState::Healthy
             }
-            ProbeOutcome::NoResponse => State::Unresponsive(now),
-            ProbeOutcome::Problem(reason) if is_used => State::Broken(reason),
+            ProbeOutcome::NoResponse => ServerState::Unresponsive(now),
+            ProbeOutcome::Problem(reason) if is_used => ServerState::Broken(reason),
             ProbeOutcome::Problem(_) | ProbeOutcome::NotMounted => return false,
         };
         if discriminant(&state) == discriminant(&self.state) {
@@ -78,28 +87,28 @@ impl Server {
     }
 
     pub(super) fn is_unresponsive(&self) -> bool {
-        matches!(self.state, State::Unresponsive(_))
+        matches!(self.state, ServerState::Unresponsive(_))
     }
 
     /// How long the server has been unresponsive, if it is.
-    pub(super) fn unresponsive_for(&self, now: Instant) -> Option<Duration> {
+    pub(super) fn unresponsive_duration(&self, now: Instant) -> Option<Duration> {
         match self.state {
-            State::Unresponsive(since) => Some(now.duration_since(since)),
-            State::Healthy | State::Broken(_) => None,
+            ServerState::Unresponsive(since) => Some(now.duration_since(since)),
+            ServerState::Healthy | ServerState::Broken(_) => None,
         }
     }
 
     /// Whether jobs that need this server must not be placed on the node.
     pub(super) fn blocks_jobs(&self, now: Instant) -> bool {
-        self.unresponsive_for(now).is_some_and(|elapsed| elapsed >= self.grace_period)
+        self.unresponsive_duration(now).is_some_and(|elapsed| elapsed >= self.grace_period)
     }
 
     /// Why the volume cannot be used.
     pub(super) fn problem(&self) -> Option<&str> {
         match &self.state {
-            State::Healthy => None,
-            State::Unresponsive(_) => Some(UNRESPONSIVE),
-            State::Broken(reason) => Some(reason),
+            ServerState::Healthy => None,
+            ServerState::Unresponsive(_) => Some(PROBLEM_UNRESPONSIVE),
+            ServerState::Broken(reason) => Some(reason),
         }
     }
 
@@ -113,73 +122,81 @@ impl Server {
 mod tests {
     use super::*;
 
-    const CAPACITY: Capacity = Capacity { bytes: 9, free: 4 };
+    const CAPACITY: Capacity = Capacity { total_bytes: 9, free_bytes: 4 };
     /// The values of `is_used`.
     const USED: bool = true;
     const UNUSED: bool = false;
 
-    fn broken(reason: &str) -> ProbeOutcome {
+    fn problem_outcome(reason: &str) -> ProbeOutcome {
         ProbeOutcome::Problem(reason.into())
     }
 
     #[test]
     fn a_problem_is_reported_once_and_only_unresponsiveness_blocks_jobs() {
-        let mut server = Server::new();
+        let mut server = VolumeServer::new();
         let start = Instant::now();
         let at_second = |seconds| start + Duration::from_secs(seconds);
-        assert!(!server.record(ProbeOutcome::Responsive(CAPACITY), USED, at_second(0)));
-        assert!(server.record(broken("has lost its client"), USED, at_second(1)));
-        assert!(!server.record(broken("fails: Input/output error"), USED, at_second(2)));
+        assert!(!server.record_probe(ProbeOutcome::Responsive(CAPACITY), USED, at_second(0)));
+        assert!(server.record_probe(problem_outcome("has lost its client"), USED, at_second(1)));
+        assert!(!server.record_probe(
+            problem_outcome("fails: Input/output error"),
+            USED,
+            at_second(2)
+        ));
         assert_eq!((server.problem(), server.capacity()), (Some("has lost its client"), CAPACITY));
         // The next job mounts the volume again.
         assert!(!server.blocks_jobs(at_second(1_000)));
-        assert!(server.record(ProbeOutcome::NoResponse, USED, at_second(3)));
-        assert!(!server.record(ProbeOutcome::NoResponse, USED, at_second(20)));
+        assert!(server.record_probe(ProbeOutcome::NoResponse, USED, at_second(3)));
+        assert!(!server.record_probe(ProbeOutcome::NoResponse, USED, at_second(20)));
         assert!(
             server.is_unresponsive()
                 && !server.blocks_jobs(at_second(22))
                 && server.blocks_jobs(at_second(23))
         );
-        assert_eq!(server.unresponsive_for(at_second(23)), Some(Duration::from_secs(20)));
-        assert!(server.record(broken("refuses its credentials"), USED, at_second(30)));
+        assert_eq!(server.unresponsive_duration(at_second(23)), Some(Duration::from_secs(20)));
+        assert!(server.record_probe(
+            problem_outcome("refuses its credentials"),
+            USED,
+            at_second(30)
+        ));
         assert!(!server.is_unresponsive() && !server.blocks_jobs(at_second(1_000)));
-        assert_eq!(server.unresponsive_for(at_second(1_000)), None);
-        assert!(server.record(ProbeOutcome::Responsive(CAPACITY), USED, at_second(31)));
+        assert_eq!(server.unresponsive_duration(at_second(1_000)), None);
+        assert!(server.record_probe(ProbeOutcome::Responsive(CAPACITY), USED, at_second(31)));
         assert_eq!(server.problem(), None);
     }
 
     #[test]
     fn probe_errors_during_an_unmount_are_ignored() {
-        let mut server = Server::new();
+        let mut server = VolumeServer::new();
         let now = Instant::now();
-        assert!(!server.record(ProbeOutcome::NotMounted, USED, now));
-        assert!(!server.record(broken("has lost its client"), UNUSED, now));
+        assert!(!server.record_probe(ProbeOutcome::NotMounted, USED, now));
+        assert!(!server.record_probe(problem_outcome("has lost its client"), UNUSED, now));
         assert_eq!(server.problem(), None);
         // The volume's last job was killed, and the connection was aborted to release it.
-        assert!(server.record(ProbeOutcome::NoResponse, USED, now));
-        assert!(!server.record(ProbeOutcome::NotMounted, UNUSED, now));
-        assert!(!server.record(broken("has lost its client"), UNUSED, now));
-        assert!(server.blocks_jobs(now + GRACE_PERIOD));
+        assert!(server.record_probe(ProbeOutcome::NoResponse, USED, now));
+        assert!(!server.record_probe(ProbeOutcome::NotMounted, UNUSED, now));
+        assert!(!server.record_probe(problem_outcome("has lost its client"), UNUSED, now));
+        assert!(server.blocks_jobs(now + INITIAL_GRACE_PERIOD));
     }
 
     #[test]
     fn the_grace_period_doubles_for_a_flapping_server() {
-        let mut server = Server::new();
+        let mut server = VolumeServer::new();
         let mut now = Instant::now();
         for grace_period in [20, 40, 80, 120, 120].map(Duration::from_secs) {
-            assert!(server.record(ProbeOutcome::NoResponse, USED, now));
+            assert!(server.record_probe(ProbeOutcome::NoResponse, USED, now));
             assert!(!server.blocks_jobs(now + grace_period - Duration::from_secs(1)));
             now += grace_period;
             assert!(server.blocks_jobs(now));
-            assert!(server.record(ProbeOutcome::Responsive(CAPACITY), USED, now));
+            assert!(server.record_probe(ProbeOutcome::Responsive(CAPACITY), USED, now));
         }
         // The period does not grow if the server recovers within it.
-        let mut server = Server::new();
+        let mut server = VolumeServer::new();
         for _ in 0..3 {
-            assert!(server.record(ProbeOutcome::NoResponse, USED, now));
-            now += GRACE_PERIOD / 2;
-            assert!(server.record(ProbeOutcome::Responsive(CAPACITY), USED, now));
+            assert!(server.record_probe(ProbeOutcome::NoResponse, USED, now));
+            now += INITIAL_GRACE_PERIOD / 2;
+            assert!(server.record_probe(ProbeOutcome::Responsive(CAPACITY), USED, now));
         }
-        assert_eq!(server.grace_period, GRACE_PERIOD);
+        assert_eq!(server.grace_period, INITIAL_GRACE_PERIOD);
     }
 }

@@ -8,10 +8,10 @@
 //! watcher probes it by mounting and releasing it, so that jobs return to the node only once the
 //! server responds.
 
-use super::keys::{self, KeyedMount};
-use super::notices::{self, Notices};
-use super::report::{Uses, VolumeStatus, facts, truncate_report};
-use super::server::{ProbeOutcome, Server};
+use super::keys::{self, MountWithSecret};
+use super::notices::{self, VolumeNotices};
+use super::report::{VolumeStatus, VolumeUses, build_mount_details, truncate_report};
+use super::server::{ProbeOutcome, VolumeServer};
 use crate::cluster::Cluster;
 use crate::driver::{self, AssignmentStatus};
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,11 +22,12 @@ use std::{fmt, fs};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval};
-use yard_agent_base::paths::{Paths, from_tag, tag};
+use yard_agent_base::paths::{Paths, assignment_tag, parse_assignment_tag};
 use yard_agent_sys::wall_ms;
 use yard_agent_volumes::mounts::{
-    Capacity, Failure, HelperRequest, MOUNT_TIMEOUT, Operation, PROBE_TIMEOUT, Rotation, SPEC_FILE,
-    UNRESPONSIVE, client_errors, mount, release, run_helper_with, table,
+    Capacity, HelperRequest, MOUNT_TIMEOUT, MountFailure, Operation, PROBE_TIMEOUT,
+    PROBLEM_UNRESPONSIVE, RotationOutcome, SPEC_FILE, client_errors, mount, mount_table, release,
+    run_helper_process,
 };
 use yard_agent_volumes::proxy::Proxy;
 use yard_common::format_duration;
@@ -41,7 +42,7 @@ const UNHEALTHY_PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// The interval between requests for the current secrets of mounted volumes.
 const KEY_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 /// How long an unresponsive volume is still probed after its last job.
-const UNUSED_RETRY_PERIOD: Duration = Duration::from_secs(3_600);
+const UNUSED_PROBE_PERIOD: Duration = Duration::from_secs(3_600);
 /// The interval between scans of the volumes directory.
 const SCAN_INTERVAL: Duration = Duration::from_secs(2);
 /// The minimum interval between probes or key refreshes is this duration times the number of
@@ -57,16 +58,16 @@ const PROBE_KILL_TIMEOUT: Duration = Duration::from_secs(600);
 const NFS_ABORT_DELAY: Duration = Duration::from_secs(300);
 /// The tag with which the watcher registers its use of a volume. It collides with no assignment's
 /// tag.
-const WATCHER_USER: &str = "watcher";
+const WATCHER_TAG: &str = "watcher";
 
 /// The last mount request for a volume. It contains credentials, so it is never written to disk.
 struct LastMount {
-    order: HelperRequest,
-    since: Instant,
+    request: HelperRequest,
+    requested_at: Instant,
     /// Whether a mount of this volume has succeeded or timed out.
-    is_done: bool,
+    is_first_mount_over: bool,
     /// Whether the mount timed out, and the watcher has not processed that yet.
-    timed_out: bool,
+    has_unprocessed_timeout: bool,
 }
 
 /// The volume state that the watcher shares with the Tokio tasks that mount volumes.
@@ -74,23 +75,23 @@ pub(crate) struct Volumes {
     /// Keyed by the volume's directory.
     last_mounts: Mutex<BTreeMap<String, LastMount>>,
     /// The published status of each volume.
-    seen: watch::Sender<Vec<VolumeStatus>>,
+    status_tx: watch::Sender<Vec<VolumeStatus>>,
     proxy: Proxy,
 }
 
 impl fmt::Debug for Volumes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Volumes").field("seen", &self.seen).finish_non_exhaustive()
+        f.debug_struct("Volumes").field("seen", &self.status_tx).finish_non_exhaustive()
     }
 }
 
 impl Volumes {
     pub(crate) fn new(status_tx: watch::Sender<Vec<VolumeStatus>>, proxy: Proxy) -> Volumes {
         let proxy = proxy.or_environment(|name| std::env::var(name).ok());
-        Volumes { last_mounts: Mutex::default(), seen: status_tx, proxy }
+        Volumes { last_mounts: Mutex::default(), status_tx, proxy }
     }
 
-    fn last_mounts(&self) -> MutexGuard<'_, BTreeMap<String, LastMount>> {
+    fn lock_last_mounts(&self) -> MutexGuard<'_, BTreeMap<String, LastMount>> {
         // No code panics while it holds the lock.
         self.last_mounts.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -103,30 +104,31 @@ impl Volumes {
         &self,
         program: &Path,
         request: &HelperRequest,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), MountFailure> {
         let mut request = request.clone();
-        if let Operation::Mount(mount_request) = &mut request.task {
+        if let Operation::Mount(mount_request) = &mut request.operation {
             mount_request.proxy = Some(self.proxy.clone());
         }
         let requested_at = Instant::now();
         {
-            let mut last_mounts = self.last_mounts();
+            let mut last_mounts = self.lock_last_mounts();
             let previous = last_mounts.get(&request.directory);
             let last_mount = LastMount {
-                order: request.clone(),
-                since: requested_at,
-                is_done: previous.is_some_and(|previous| previous.is_done),
-                timed_out: previous.is_some_and(|previous| previous.timed_out),
+                request: request.clone(),
+                requested_at,
+                is_first_mount_over: previous.is_some_and(|previous| previous.is_first_mount_over),
+                has_unprocessed_timeout: previous
+                    .is_some_and(|previous| previous.has_unprocessed_timeout),
             };
             last_mounts.insert(request.directory.clone(), last_mount);
         }
         // The result is `None` after a timeout.
         let mount_result = mount(program, &request).await;
         if !matches!(mount_result, Some(Err(_)))
-            && let Some(last_mount) = self.last_mounts().get_mut(&request.directory)
+            && let Some(last_mount) = self.lock_last_mounts().get_mut(&request.directory)
         {
-            last_mount.is_done = true;
-            last_mount.timed_out = mount_result.is_none();
+            last_mount.is_first_mount_over = true;
+            last_mount.has_unprocessed_timeout = mount_result.is_none();
         }
         let timeout_error = || {
             Err(format!("no answer within {}", format_duration(MOUNT_TIMEOUT.as_millis())).into())
@@ -136,7 +138,7 @@ impl Volumes {
 
     /// Whether the server of a volume is unresponsive.
     pub(crate) fn is_unresponsive(&self, directory: &str) -> bool {
-        self.seen
+        self.status_tx
             .borrow()
             .iter()
             .any(|volume| volume.directory == directory && volume.is_unresponsive)
@@ -144,54 +146,54 @@ impl Volumes {
 }
 
 /// A watched volume.
-struct Volume {
+struct WatchedVolume {
     spec: MountSpec,
-    uses: Uses,
-    server: Server,
+    uses: VolumeUses,
+    server: VolumeServer,
     /// When the volume's problem last started or cleared.
     since_wall_ms: u64,
     /// When the next probe is due; during a probe, when that probe times out.
-    due: Instant,
+    probe_due_at: Instant,
     is_probing: bool,
     /// Since when no assignment has used the volume.
     unused_since: Option<Instant>,
-    notices: Notices,
+    notices: VolumeNotices,
 }
 
 /// The parts of the agent that the watcher uses.
-pub(crate) struct Context {
-    pub(crate) name: String,
+pub(crate) struct WatcherContext {
+    pub(crate) node_name: String,
     pub(crate) paths: Paths,
     /// The `yard` executable.
     pub(crate) program: PathBuf,
-    pub(crate) driver: Arc<driver::Handle>,
+    pub(crate) driver: Arc<driver::DriverHandle>,
     pub(crate) volumes: Arc<Volumes>,
     pub(crate) cluster: Arc<Cluster>,
 }
 
 /// The Tokio task that probes volumes, refreshes their keys, and publishes their status.
 pub(crate) struct Watcher {
-    context: Context,
-    volumes: BTreeMap<String, Volume>,
+    context: WatcherContext,
+    volumes: BTreeMap<String, WatchedVolume>,
     probes: JoinSet<(String, ProbeOutcome)>,
     /// The mounts that were aborted, each with the killed assignment that was stuck on it.
-    aborted: BTreeSet<(String, AssignmentId)>,
+    aborted_mounts: BTreeSet<(String, AssignmentId)>,
     abort_tasks: JoinSet<()>,
     /// The running key refresh, if there is one.
-    refresh: JoinSet<Vec<(String, Rotation)>>,
-    refresh_due: Instant,
+    key_refresh_task: JoinSet<Vec<(String, RotationOutcome)>>,
+    key_refresh_due_at: Instant,
 }
 
 impl Watcher {
-    pub(crate) fn new(context: Context) -> Watcher {
+    pub(crate) fn new(context: WatcherContext) -> Watcher {
         Watcher {
             context,
             volumes: BTreeMap::new(),
             probes: JoinSet::new(),
-            aborted: BTreeSet::new(),
+            aborted_mounts: BTreeSet::new(),
             abort_tasks: JoinSet::new(),
-            refresh: JoinSet::new(),
-            refresh_due: Instant::now(),
+            key_refresh_task: JoinSet::new(),
+            key_refresh_due_at: Instant::now(),
         }
     }
 
@@ -206,52 +208,52 @@ impl Watcher {
                     let (directory, outcome) = probe_result;
                     let volume_count = u32::try_from(self.volumes.len()).unwrap_or(u32::MAX);
                     let interval_min = INTERVAL_PER_VOLUME.saturating_mul(volume_count);
-                    let is_first_mount = self.is_first_mount(&directory);
+                    let is_first_mount = self.is_first_mount_in_progress(&directory);
                     if let Some(volume) = self.volumes.get_mut(&directory) {
-                        volume.uses = uses_of(Path::new(&directory));
+                        volume.uses = read_uses(Path::new(&directory));
                         volume.on_probe_result(outcome, is_first_mount, interval_min);
                     }
                 }
                 Some(_) = self.abort_tasks.join_next(), if !self.abort_tasks.is_empty() => {}
-                Some(outcomes) = self.refresh.join_next(), if !self.refresh.is_empty() => {
-                    self.record_keys(outcomes.unwrap_or_default());
+                Some(outcomes) = self.key_refresh_task.join_next(), if !self.key_refresh_task.is_empty() => {
+                    self.record_key_rotations(outcomes.unwrap_or_default());
                 }
             }
             self.start_due_probes();
-            self.refresh_keys();
-            if self.volumes.is_empty() && self.context.volumes.seen.borrow().is_empty() {
+            self.start_key_refresh_if_due();
+            if self.volumes.is_empty() && self.context.volumes.status_tx.borrow().is_empty() {
                 continue;
             }
             // If the driver has stopped, the agent's supervisor reports that.
             let Ok((_, assignments)) = self.context.driver.statuses().await else { continue };
             self.abort_mounts_of_killed_jobs(&assignments);
             self.notify_jobs(&assignments);
-            self.publish(&assignments);
+            self.publish_statuses(&assignments);
         }
     }
 
     /// Whether a volume's first mount is still in progress. Probes are ignored during it, because
     /// [`Volumes::mount`] reports its own timeout.
-    fn is_first_mount(&self, directory: &str) -> bool {
+    fn is_first_mount_in_progress(&self, directory: &str) -> bool {
         self.context
             .volumes
-            .last_mounts()
+            .lock_last_mounts()
             .get(directory)
-            .is_some_and(|last_mount| !last_mount.is_done)
+            .is_some_and(|last_mount| !last_mount.is_first_mount_over)
     }
 
     /// Updates the set of watched volumes from the volumes directory.
     fn scan(&mut self) {
-        let mut volumes_on_disk = read_volumes(&self.context.paths.volumes());
-        let mut last_mounts = self.context.volumes.last_mounts();
+        let mut volumes_on_disk = read_volumes(&self.context.paths.volume_mounts());
+        let mut last_mounts = self.context.volumes.lock_last_mounts();
         for (directory, last_mount) in
-            last_mounts.iter_mut().filter(|(_, last_mount)| last_mount.timed_out)
+            last_mounts.iter_mut().filter(|(_, last_mount)| last_mount.has_unprocessed_timeout)
         {
-            last_mount.timed_out = false;
-            let Operation::Mount(request) = &last_mount.order.task else { continue };
-            let new_volume = || Volume::new(request.spec.clone(), Vec::new());
+            last_mount.has_unprocessed_timeout = false;
+            let Operation::Mount(request) = &last_mount.request.operation else { continue };
+            let new_volume = || WatchedVolume::new(request.spec.clone(), Vec::new());
             let volume = self.volumes.entry(directory.clone()).or_insert_with(new_volume);
-            volume.record(ProbeOutcome::NoResponse, last_mount.since);
+            volume.record_probe(ProbeOutcome::NoResponse, last_mount.requested_at);
         }
         self.volumes.retain(|directory, volume| {
             let entry = volumes_on_disk.remove(directory);
@@ -264,7 +266,7 @@ impl Watcher {
             let is_awaiting_probe = volume.is_probing && volume.server.problem().is_none();
             let is_awaiting_recovery = volume.server.is_unresponsive()
                 && last_mounts.contains_key(directory)
-                && unused_since.elapsed() < UNUSED_RETRY_PERIOD;
+                && unused_since.elapsed() < UNUSED_PROBE_PERIOD;
             let should_keep = is_awaiting_probe || is_awaiting_recovery;
             if !should_keep {
                 last_mounts.remove(directory);
@@ -273,15 +275,17 @@ impl Watcher {
         });
         let new_volumes = volumes_on_disk.into_iter().filter(|(_, (_, uses))| !uses.is_empty());
         self.volumes.extend(
-            new_volumes.map(|(directory, (spec, uses))| (directory, Volume::new(spec, uses))),
+            new_volumes
+                .map(|(directory, (spec, uses))| (directory, WatchedVolume::new(spec, uses))),
         );
         let volumes = &self.volumes;
         // Keep recent requests, whose volumes may not have been scanned yet, and drop the others.
-        let is_recent = |last_mount: &LastMount| last_mount.since.elapsed() < 2 * MOUNT_TIMEOUT;
+        let is_recent =
+            |last_mount: &LastMount| last_mount.requested_at.elapsed() < 2 * MOUNT_TIMEOUT;
         last_mounts.retain(|directory, last_mount| {
             volumes.contains_key(directory) || is_recent(last_mount)
         });
-        self.aborted.retain(|(directory, _)| volumes.contains_key(directory));
+        self.aborted_mounts.retain(|(directory, _)| volumes.contains_key(directory));
     }
 
     /// Starts the probes that are due, and handles those that have timed out.
@@ -291,31 +295,36 @@ impl Watcher {
         let mut hung_probes_by_server = BTreeMap::<Option<Box<str>>, usize>::new();
         for volume in self.volumes.values().filter(|volume| volume.is_probing) {
             if volume.server.is_unresponsive() {
-                *hung_probes_by_server.entry(volume.spec.answers.clone()).or_default() += 1;
+                *hung_probes_by_server
+                    .entry(volume.spec.reachability_capability.clone())
+                    .or_default() += 1;
             } else {
                 active_probes += 1;
             }
         }
-        let last_mounts = self.context.volumes.last_mounts();
-        for (directory, volume) in self.volumes.iter_mut().filter(|(_, volume)| volume.due <= now) {
+        let last_mounts = self.context.volumes.lock_last_mounts();
+        for (directory, volume) in
+            self.volumes.iter_mut().filter(|(_, volume)| volume.probe_due_at <= now)
+        {
             let last_mount = last_mounts.get(directory);
             if volume.is_probing {
-                let is_first_mount = last_mount.is_some_and(|last_mount| !last_mount.is_done);
+                let is_first_mount =
+                    last_mount.is_some_and(|last_mount| !last_mount.is_first_mount_over);
                 volume.on_probe_timeout(is_first_mount);
                 continue;
             }
             let has_too_many_hung_probes = hung_probes_by_server
-                .get(&volume.spec.answers)
+                .get(&volume.spec.reachability_capability)
                 .is_some_and(|count| *count >= CONCURRENT_PROBES_MAX);
             if active_probes >= CONCURRENT_PROBES_MAX || has_too_many_hung_probes {
                 continue;
             }
             active_probes += 1;
             volume.is_probing = true;
-            volume.due = now + PROBE_TIMEOUT;
+            volume.probe_due_at = now + PROBE_TIMEOUT;
             let program = self.context.program.clone();
             let directory = directory.clone();
-            let request = last_mount.map(|last_mount| last_mount.order.clone());
+            let request = last_mount.map(|last_mount| last_mount.request.clone());
             match request.filter(|_| volume.uses.is_empty()) {
                 None => self.probes.spawn(async move {
                     let outcome = probe(&program, &directory).await;
@@ -330,32 +339,35 @@ impl Watcher {
     }
 
     /// Starts a refresh of the keys of all mounts, if one is due.
-    fn refresh_keys(&mut self) {
+    fn start_key_refresh_if_due(&mut self) {
         let now = Instant::now();
-        if now < self.refresh_due || !self.refresh.is_empty() {
+        if now < self.key_refresh_due_at || !self.key_refresh_task.is_empty() {
             return;
         }
         let with_secret = self.volumes.iter().filter_map(|(directory, volume)| {
             let secret_name = volume.spec.secret.clone()?;
             let &(assignment, _) = volume.uses.first()?;
-            Some(KeyedMount { directory: directory.clone(), secret: secret_name, user: assignment })
+            Some(MountWithSecret { directory: directory.clone(), secret_name, assignment })
         });
-        let mounts: Vec<KeyedMount> = with_secret.collect();
+        let mounts: Vec<MountWithSecret> = with_secret.collect();
         let interval_min =
             INTERVAL_PER_VOLUME.saturating_mul(u32::try_from(mounts.len()).unwrap_or(u32::MAX));
-        self.refresh_due = now + KEY_REFRESH_INTERVAL.max(interval_min);
+        self.key_refresh_due_at = now + KEY_REFRESH_INTERVAL.max(interval_min);
         if !mounts.is_empty() {
             let cluster = self.context.cluster.clone();
             let program = self.context.program.clone();
-            self.refresh.spawn(async move { keys::refresh(&cluster, &program, mounts).await });
+            self.key_refresh_task
+                .spawn(async move { keys::refresh(&cluster, &program, mounts).await });
         }
     }
 
-    fn record_keys(&mut self, outcomes: Vec<(String, Rotation)>) {
+    fn record_key_rotations(&mut self, outcomes: Vec<(String, RotationOutcome)>) {
         for (directory, rotation) in outcomes {
             let Some(volume) = self.volumes.get_mut(&directory) else { continue };
             let assignments = volume.uses.iter().map(|(id, _)| *id).collect();
-            if volume.notices.record(rotation, assignments) && volume.server.problem().is_none() {
+            if volume.notices.record_rotation(rotation, assignments)
+                && volume.server.problem().is_none()
+            {
                 volume.since_wall_ms = wall_ms();
             }
         }
@@ -364,8 +376,8 @@ impl Watcher {
     /// Writes new faults and key changes to the logs of the jobs that they affect.
     fn notify_jobs(&mut self, assignments: &[AssignmentStatus]) {
         for (directory, volume) in &mut self.volumes {
-            let Volume { spec, uses, server, notices, .. } = volume;
-            notices.retain(|id| uses.iter().any(|(using_id, _)| *using_id == id));
+            let WatchedVolume { spec, uses, server, notices, .. } = volume;
+            notices.retain_assignments(|id| uses.iter().any(|(using_id, _)| *using_id == id));
             // An unresponsive server is not reported as a fault: calls to it block, and may still
             // succeed.
             let fault = server.problem().filter(|_| !server.is_unresponsive());
@@ -374,12 +386,15 @@ impl Watcher {
                 // uploads.
                 let assignment = assignments
                     .iter()
-                    .find(|assignment| assignment.id == *id && assignment.started > 0);
+                    .find(|assignment| assignment.id == *id && assignment.started_count > 0);
                 let Some(assignment) = assignment else { continue };
-                let errors =
-                    if spec.read_only { Vec::new() } else { client_errors(directory, &tag(*id)) };
-                for message in notices.take(*id, fault, &errors) {
-                    notices::write(&self.context.paths, assignment, target, &message);
+                let errors = if spec.read_only {
+                    Vec::new()
+                } else {
+                    client_errors(directory, &assignment_tag(*id))
+                };
+                for message in notices.take_new_messages(*id, fault, &errors) {
+                    notices::append_to_job_log(&self.context.paths, assignment, target, &message);
                 }
             }
         }
@@ -395,7 +410,7 @@ impl Watcher {
             // throttled read for a minute, and aborting a read loses nothing.
             let read_only_fallback = volume.spec.read_only.then_some(Duration::ZERO);
             let Some(unresponsive_duration) =
-                volume.server.unresponsive_for(now).or(read_only_fallback)
+                volume.server.unresponsive_duration(now).or(read_only_fallback)
             else {
                 continue;
             };
@@ -404,15 +419,15 @@ impl Watcher {
                     .iter()
                     .any(|assignment| assignment.id == *id && is_stuck_stopping(assignment));
                 if !is_stuck
-                    || self.aborted.contains(&(directory.clone(), *id))
+                    || self.aborted_mounts.contains(&(directory.clone(), *id))
                     || !can_abort_mount(directory, unresponsive_duration)
                 {
                     continue;
                 }
-                self.aborted.insert((directory.clone(), *id));
+                self.aborted_mounts.insert((directory.clone(), *id));
                 let program = self.context.program.clone();
                 let directory = directory.clone();
-                let assignment_tag = tag(*id);
+                let assignment_tag = assignment_tag(*id);
                 let is_unresponsive = true;
                 self.abort_tasks.spawn(async move {
                     release(&program, &directory, &assignment_tag, is_unresponsive).await
@@ -422,19 +437,19 @@ impl Watcher {
     }
 
     /// Publishes the status of all volumes, if it has changed.
-    fn publish(&self, assignments: &[AssignmentStatus]) {
+    fn publish_statuses(&self, assignments: &[AssignmentStatus]) {
         let job_id_of = |id: AssignmentId| {
             assignments
                 .iter()
                 .find(|assignment| assignment.id == id)
                 .map_or(0, |assignment| assignment.job.0)
         };
-        let to_status = |(directory, volume): (&String, &Volume)| {
-            volume.status(directory, &self.context.name, job_id_of)
+        let to_status = |(directory, volume): (&String, &WatchedVolume)| {
+            volume.status(directory, &self.context.node_name, job_id_of)
         };
         let mut statuses: Vec<VolumeStatus> = self.volumes.iter().map(to_status).collect();
         truncate_report(&mut statuses);
-        self.context.volumes.seen.send_if_modified(|published| {
+        self.context.volumes.status_tx.send_if_modified(|published| {
             let has_changed = *published != statuses;
             *published = statuses;
             has_changed
@@ -442,17 +457,17 @@ impl Watcher {
     }
 }
 
-impl Volume {
-    fn new(spec: MountSpec, uses: Uses) -> Volume {
-        Volume {
+impl WatchedVolume {
+    fn new(spec: MountSpec, uses: VolumeUses) -> WatchedVolume {
+        WatchedVolume {
             spec,
             uses,
-            server: Server::new(),
+            server: VolumeServer::new(),
             since_wall_ms: wall_ms(),
-            due: Instant::now() + SCAN_INTERVAL,
+            probe_due_at: Instant::now() + SCAN_INTERVAL,
             is_probing: false,
             unused_since: None,
-            notices: Notices::default(),
+            notices: VolumeNotices::default(),
         }
     }
 
@@ -470,26 +485,26 @@ impl Volume {
             if is_healthy { HEALTHY_PROBE_INTERVAL } else { UNHEALTHY_PROBE_INTERVAL };
         let now = Instant::now();
         if !is_first_mount || is_healthy {
-            self.record(outcome, now);
+            self.record_probe(outcome, now);
         }
-        self.due = now + probe_interval.max(interval_min);
+        self.probe_due_at = now + probe_interval.max(interval_min);
     }
 
     /// Marks the server unresponsive because a probe timed out, except during the first mount.
     fn on_probe_timeout(&mut self, is_first_mount: bool) {
         let now = Instant::now();
         if is_first_mount {
-            self.due = now + SCAN_INTERVAL;
+            self.probe_due_at = now + SCAN_INTERVAL;
             return;
         }
-        self.record(ProbeOutcome::NoResponse, now);
+        self.record_probe(ProbeOutcome::NoResponse, now);
         // The probe is killed before this time, and its result then schedules the next one.
-        self.due = now + 2 * PROBE_KILL_TIMEOUT;
+        self.probe_due_at = now + 2 * PROBE_KILL_TIMEOUT;
     }
 
-    fn record(&mut self, outcome: ProbeOutcome, now: Instant) {
+    fn record_probe(&mut self, outcome: ProbeOutcome, now: Instant) {
         let is_used = !self.uses.is_empty();
-        if self.server.record(outcome, is_used, now) {
+        if self.server.record_probe(outcome, is_used, now) {
             self.since_wall_ms = wall_ms();
         }
     }
@@ -500,15 +515,21 @@ impl Volume {
         node_name: &str,
         job_id_of: impl Fn(AssignmentId) -> u64,
     ) -> VolumeStatus {
-        let mut details =
-            facts(&self.spec, &self.uses, &self.server, self.since_wall_ms, node_name, job_id_of);
-        if let Some(problem) = self.notices.problem().filter(|_| details.problem.is_empty()) {
+        let mut details = build_mount_details(
+            &self.spec,
+            &self.uses,
+            &self.server,
+            self.since_wall_ms,
+            node_name,
+            job_id_of,
+        );
+        if let Some(problem) = self.notices.key_problem().filter(|_| details.problem.is_empty()) {
             details.problem = problem.into();
         }
         VolumeStatus {
-            facts: details,
+            details,
             directory: directory.into(),
-            capability: self.spec.answers.clone(),
+            capability: self.spec.reachability_capability.clone(),
             is_unresponsive: self.server.is_unresponsive(),
             blocks_jobs: self.server.blocks_jobs(Instant::now()),
         }
@@ -519,32 +540,32 @@ impl Volume {
 /// are not enough: an earlier task of a chain may have left them, while the current task still
 /// needs the volume.
 fn is_stuck_stopping(assignment: &AssignmentStatus) -> bool {
-    assignment.is_stopping && assignment.stuck.is_some()
+    assignment.is_stopping && assignment.stuck_processes.is_some()
 }
 
 /// Whether a killed job's mount may be aborted after the server was unresponsive for this long.
 fn can_abort_mount(directory: &str, unresponsive_duration: Duration) -> bool {
     let mount_point = Path::new(directory).join("at");
-    let Some(entry) = table::find(&mount_point).ok().flatten() else { return false };
+    let Some(entry) = mount_table::find(&mount_point).ok().flatten() else { return false };
     // If in doubt, assume that another mount shares the connection.
-    let is_shared = table::is_shared(&entry, &mount_point).unwrap_or(true);
-    may_abort(&entry.kind, unresponsive_duration, is_shared)
+    let is_shared = mount_table::is_mounted_elsewhere(&entry, &mount_point).unwrap_or(true);
+    is_abortable(&entry.fs_type, unresponsive_duration, is_shared)
 }
 
 /// Whether a mount of this file system type may be aborted. Only FUSE and NFS qualify: with other
 /// types, an abort would not wake the waiting processes.
-fn may_abort(fs_type: &str, unresponsive_duration: Duration, is_shared: bool) -> bool {
+fn is_abortable(fs_type: &str, unresponsive_duration: Duration, is_shared: bool) -> bool {
     // Each FUSE mount has its own connection, so `is_shared` matters only for NFS.
     fs_type.starts_with("fuse")
         || fs_type.starts_with("nfs") && unresponsive_duration >= NFS_ABORT_DELAY && !is_shared
 }
 
 /// Reads the agent's volumes and their uses from disk, without accessing any mount.
-fn read_volumes(volumes_dir: &Path) -> BTreeMap<String, (MountSpec, Uses)> {
+fn read_volumes(volumes_dir: &Path) -> BTreeMap<String, (MountSpec, VolumeUses)> {
     let entries = |path: &Path| fs::read_dir(path).into_iter().flatten().flatten();
     let read_volume = |directory: &Path| {
         let spec = minicbor::decode(&fs::read(directory.join(SPEC_FILE)).ok()?).ok()?;
-        Some((spec, uses_of(directory)))
+        Some((spec, read_uses(directory)))
     };
     let volumes = entries(volumes_dir).filter_map(|entry| {
         let directory = entry.path();
@@ -555,10 +576,10 @@ fn read_volumes(volumes_dir: &Path) -> BTreeMap<String, (MountSpec, Uses)> {
 
 /// Reads the current uses of a volume. The record of a use is removed before the volume is
 /// unmounted.
-fn uses_of(directory: &Path) -> Uses {
+fn read_uses(directory: &Path) -> VolumeUses {
     let entries = fs::read_dir(directory.join("uses")).into_iter().flatten().flatten();
     let uses = entries.filter_map(|entry| {
-        let id = from_tag(entry.file_name().to_str()?)?;
+        let id = parse_assignment_tag(entry.file_name().to_str()?)?;
         Some((id, fs::read_to_string(entry.path()).unwrap_or_default()))
     });
     uses.collect()
@@ -566,13 +587,16 @@ fn uses_of(directory: &Path) -> Uses {
 
 /// Probes a volume's server, and waits until the probe process exits.
 async fn probe(program: &Path, directory: &str) -> ProbeOutcome {
-    let request =
-        HelperRequest { directory: directory.into(), user: String::new(), task: Operation::Probe };
+    let request = HelperRequest {
+        directory: directory.into(),
+        consumer: String::new(),
+        operation: Operation::Probe,
+    };
     let should_await_exit = true;
-    match run_helper_with(program, &request, PROBE_KILL_TIMEOUT, should_await_exit).await {
+    match run_helper_process(program, &request, PROBE_KILL_TIMEOUT, should_await_exit).await {
         Some(Ok(Some(capacity))) => ProbeOutcome::Responsive(capacity),
         Some(Ok(None)) => ProbeOutcome::NotMounted,
-        Some(Err(Failure { why: reason, .. })) if reason != UNRESPONSIVE => {
+        Some(Err(MountFailure { reason, .. })) if reason != PROBLEM_UNRESPONSIVE => {
             ProbeOutcome::Problem(reason)
         }
         Some(Err(_)) | None => ProbeOutcome::NoResponse,
@@ -581,7 +605,7 @@ async fn probe(program: &Path, directory: &str) -> ProbeOutcome {
 
 /// Probes an unused volume by mounting it, and then releases it.
 async fn probe_by_mounting(program: &Path, request: HelperRequest) -> ProbeOutcome {
-    let request = HelperRequest { user: WATCHER_USER.into(), ..request };
+    let request = HelperRequest { consumer: WATCHER_TAG.into(), ..request };
     let outcome = match mount(program, &request).await {
         Some(Ok(())) => match probe(program, &request.directory).await {
             ProbeOutcome::Problem(_) => ProbeOutcome::Responsive(Capacity::default()),
@@ -592,7 +616,7 @@ async fn probe_by_mounting(program: &Path, request: HelperRequest) -> ProbeOutco
         Some(Err(_)) | None => ProbeOutcome::NoResponse,
     };
     let is_unresponsive = outcome == ProbeOutcome::NoResponse;
-    release(program, &request.directory, WATCHER_USER, is_unresponsive).await;
+    release(program, &request.directory, WATCHER_TAG, is_unresponsive).await;
     outcome
 }
 
@@ -602,26 +626,26 @@ mod tests {
     use yard_common::id::{AllocationId, JobId};
     use yard_common::state::AssignmentState;
 
-    const ID: AssignmentId = AssignmentId { allocation: AllocationId(57), group: 0 };
+    const ASSIGNMENT: AssignmentId = AssignmentId { allocation: AllocationId(57), group: 0 };
 
-    fn volume() -> Volume {
+    fn nfs_volume() -> WatchedVolume {
         let spec = MountSpec {
             kind: "nfs".into(),
             source: "nas:/a".into(),
             options: Vec::new(),
             secret: None,
             target: "/data".into(),
-            sub: None,
+            subdirectory: None,
             read_only: false,
-            answers: None,
-            public: false,
+            reachability_capability: None,
+            is_public: false,
         };
-        Volume::new(spec, vec![(ID, "/data".into())])
+        WatchedVolume::new(spec, vec![(ASSIGNMENT, "/data".into())])
     }
 
     #[test]
     fn a_volume_is_healthy_during_its_first_mount() {
-        let mut volume = volume();
+        let mut volume = nfs_volume();
         let is_first_mount = true;
         volume.on_probe_result(ProbeOutcome::NotMounted, is_first_mount, INTERVAL_PER_VOLUME);
         volume.on_probe_timeout(is_first_mount);
@@ -631,7 +655,7 @@ mod tests {
         volume.on_probe_result(ProbeOutcome::NotMounted, is_first_mount, INTERVAL_PER_VOLUME);
         assert_eq!(volume.server.problem(), None);
         volume.on_probe_timeout(is_first_mount);
-        assert_eq!(volume.server.problem(), Some(UNRESPONSIVE));
+        assert_eq!(volume.server.problem(), Some(PROBLEM_UNRESPONSIVE));
     }
 
     #[test]
@@ -640,27 +664,27 @@ mod tests {
         const EXCLUSIVE: bool = false;
         let before_delay = Duration::from_secs(299);
         let after_delay = Duration::from_secs(300);
-        assert!(may_abort("fuse.sshfs", Duration::ZERO, SHARED));
-        assert!(may_abort("nfs", after_delay, EXCLUSIVE));
-        assert!(may_abort("nfs4", after_delay, EXCLUSIVE));
-        assert!(!may_abort("nfs4", before_delay, EXCLUSIVE));
-        assert!(!may_abort("nfs4", after_delay, SHARED));
-        assert!(!may_abort("cifs", after_delay, EXCLUSIVE));
+        assert!(is_abortable("fuse.sshfs", Duration::ZERO, SHARED));
+        assert!(is_abortable("nfs", after_delay, EXCLUSIVE));
+        assert!(is_abortable("nfs4", after_delay, EXCLUSIVE));
+        assert!(!is_abortable("nfs4", before_delay, EXCLUSIVE));
+        assert!(!is_abortable("nfs4", after_delay, SHARED));
+        assert!(!is_abortable("cifs", after_delay, EXCLUSIVE));
     }
 
     #[test]
-    fn only_a_stopping_assignment_loses_its_volume() {
+    fn stuck_processes_count_only_while_the_assignment_is_stopping() {
         let assignment = |is_stopping, stuck_processes: Option<&str>| AssignmentStatus {
-            id: ID,
+            id: ASSIGNMENT,
             job: JobId(8),
             state: AssignmentState::Running,
-            started: 2,
-            ended: 1,
-            connected: true,
+            started_count: 2,
+            exited_count: 1,
+            is_shim_connected: true,
             is_stopping,
             is_stalled: false,
-            stuck: stuck_processes.map(String::from),
-            preparing: None,
+            stuck_processes: stuck_processes.map(String::from),
+            preparing_step: None,
         };
         let stopping = |stuck_processes| assignment(true, stuck_processes);
         let running = |stuck_processes| assignment(false, stuck_processes);

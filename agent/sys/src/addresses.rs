@@ -2,7 +2,7 @@
 //! or sends without a connection. They stay attached for the lifetime of the cgroup.
 
 use crate::bpf::{
-    self, Instruction, Kind, R2, VERDICT_LEN, Verdict, answer, load_word, skip_unless,
+    self, Hook, Instruction, R2, VERDICT_LEN, Verdict, exit_with, load_word, skip_unless,
 };
 use std::io;
 use std::net::{IpAddr, Ipv6Addr};
@@ -17,19 +17,19 @@ pub(crate) const V6_OFFSET: i16 = 8;
 const PORT_OFFSET: i16 = 24;
 
 /// Splits an address into 32-bit words, keeping the network byte order.
-fn words(bytes: &[u8]) -> Vec<u32> {
+fn to_words(bytes: &[u8]) -> Vec<u32> {
     let to_word = |chunk: &[u8]| u32::from_ne_bytes([chunk[0], chunk[1], chunk[2], chunk[3]]);
     bytes.chunks_exact(4).map(to_word).collect()
 }
 
 /// A program that denies these addresses, each given as its words, and compares them with the field
 /// at `offset`. It allows all other addresses, and the DNS port.
-fn program(offset: i16, addresses: &[Vec<u32>]) -> Vec<Instruction> {
+fn blocklist_program(offset: i16, addresses: &[Vec<u32>]) -> Vec<Instruction> {
     /// Each word is compared with a load and a conditional skip.
     const COMPARISON_LEN: i16 = 2;
     let dns_port = u32::from(DNS_PORT.to_be());
     let mut code = vec![load_word(R2, PORT_OFFSET), skip_unless(R2, dns_port, VERDICT_LEN)];
-    code.extend(answer(Verdict::Allow));
+    code.extend(exit_with(Verdict::Allow));
     for address in addresses {
         let word_count = address.len() as i16;
         for (index, word) in address.iter().enumerate() {
@@ -39,17 +39,17 @@ fn program(offset: i16, addresses: &[Vec<u32>]) -> Vec<Instruction> {
             code.push(load_word(R2, offset + 4 * index));
             code.push(skip_unless(R2, *word, skip_count));
         }
-        code.extend(answer(Verdict::Deny));
+        code.extend(exit_with(Verdict::Deny));
     }
-    code.extend(answer(Verdict::Allow));
+    code.extend(exit_with(Verdict::Allow));
     code
 }
 
 /// The program for each hook.
-fn programs(addresses: &[IpAddr]) -> [(Kind, Vec<Instruction>); 4] {
+fn programs_by_hook(addresses: &[IpAddr]) -> [(Hook, Vec<Instruction>); 4] {
     let v4_words = |address: &IpAddr| match address {
-        IpAddr::V4(address) => Some(words(&address.octets())),
-        IpAddr::V6(address) => address.to_ipv4_mapped().map(|address| words(&address.octets())),
+        IpAddr::V4(address) => Some(to_words(&address.octets())),
+        IpAddr::V6(address) => address.to_ipv4_mapped().map(|address| to_words(&address.octets())),
     };
     let to_v6 = |address: &IpAddr| -> Ipv6Addr {
         match address {
@@ -59,21 +59,21 @@ fn programs(addresses: &[IpAddr]) -> [(Kind, Vec<Instruction>); 4] {
         }
     };
     let v4_addresses: Vec<_> = addresses.iter().filter_map(v4_words).collect();
-    let v4_program = program(V4_OFFSET, &v4_addresses);
+    let v4_program = blocklist_program(V4_OFFSET, &v4_addresses);
     let v6_addresses: Vec<_> =
-        addresses.iter().map(|address| words(&to_v6(address).octets())).collect();
-    let v6_program = program(V6_OFFSET, &v6_addresses);
+        addresses.iter().map(|address| to_words(&to_v6(address).octets())).collect();
+    let v6_program = blocklist_program(V6_OFFSET, &v6_addresses);
     [
-        (Kind::Connect4, v4_program.clone()),
-        (Kind::Connect6, v6_program.clone()),
-        (Kind::Send4, v4_program),
-        (Kind::Send6, v6_program),
+        (Hook::Connect4, v4_program.clone()),
+        (Hook::Connect6, v6_program.clone()),
+        (Hook::Send4, v4_program),
+        (Hook::Send6, v6_program),
     ]
 }
 
 /// Blocks these addresses for a v2 cgroup and its descendants. Replaces any earlier blocklist.
 pub fn block_addresses(cgroup: BorrowedFd<'_>, addresses: &[IpAddr]) -> io::Result<()> {
-    for (hook, code) in programs(addresses) {
+    for (hook, code) in programs_by_hook(addresses) {
         let program = (!addresses.is_empty()).then(|| bpf::load(hook, &code)).transpose()?;
         bpf::replace(cgroup, program.as_ref(), hook)?;
     }
@@ -85,25 +85,25 @@ mod tests {
     use super::*;
 
     /// Whether the interpreted programs allow an address and port.
-    fn reaches(blocklist: &[IpAddr], address: &str, port: u16) -> bool {
+    fn is_reachable(blocklist: &[IpAddr], address: &str, port: u16) -> bool {
         let address: IpAddr = address.parse().unwrap();
         let word_index = |offset: i16| offset as usize / 4;
         let mut sock_addr = [0u32; 7];
         sock_addr[word_index(PORT_OFFSET)] = u32::from(port.to_be());
         let (offset, address_words, hooks) = match address {
             IpAddr::V4(address) => {
-                (V4_OFFSET, words(&address.octets()), [Kind::Connect4, Kind::Send4])
+                (V4_OFFSET, to_words(&address.octets()), [Hook::Connect4, Hook::Send4])
             }
             IpAddr::V6(address) => {
-                (V6_OFFSET, words(&address.octets()), [Kind::Connect6, Kind::Send6])
+                (V6_OFFSET, to_words(&address.octets()), [Hook::Connect6, Hook::Send6])
             }
         };
         sock_addr[word_index(offset)..][..address_words.len()].copy_from_slice(&address_words);
-        let all_programs = programs(blocklist);
+        let all_programs = programs_by_hook(blocklist);
         let [may_connect, may_send] = hooks.map(|hook| {
             let (_, code) =
                 all_programs.iter().find(|(other_hook, _)| *other_hook == hook).unwrap();
-            bpf::run(code, &sock_addr)
+            bpf::interpret(code, &sock_addr)
         });
         assert_eq!(may_connect, may_send);
         may_connect
@@ -126,9 +126,9 @@ mod tests {
             ("10.0.0.4", true),
         ];
         for (address, is_allowed) in cases {
-            assert_eq!(reaches(&blocklist, address, 80), is_allowed, "{address}");
-            assert!(reaches(&blocklist, address, DNS_PORT), "{address}");
-            assert!(reaches(&[], address, 80), "{address}");
+            assert_eq!(is_reachable(&blocklist, address, 80), is_allowed, "{address}");
+            assert!(is_reachable(&blocklist, address, DNS_PORT), "{address}");
+            assert!(is_reachable(&[], address, 80), "{address}");
         }
     }
 }

@@ -13,7 +13,7 @@ pub(crate) type Instruction = [u8; 8];
 const LOAD_WORD: u8 = 0x61;
 /// Compares 32 bits, since the 64-bit comparison would sign-extend the value.
 const SKIP_UNLESS_EQUAL: u8 = 0x56;
-const SET: u8 = 0xb7;
+const MOVE_VALUE: u8 = 0xb7;
 const EXIT: u8 = 0x95;
 
 /// The register that holds the result of a call, and the program's verdict.
@@ -54,14 +54,14 @@ pub(crate) fn skip_unless(register: u8, value: u32, count: i16) -> Instruction {
 }
 
 /// Exits the program with a verdict.
-pub(crate) fn answer(verdict: Verdict) -> [Instruction; VERDICT_LEN as usize] {
-    [instruction(SET, R0, 0, verdict as u32), instruction(EXIT, 0, 0, 0)]
+pub(crate) fn exit_with(verdict: Verdict) -> [Instruction; VERDICT_LEN as usize] {
+    [instruction(MOVE_VALUE, R0, 0, verdict as u32), instruction(EXIT, 0, 0, 0)]
 }
 
 /// The operation to which a program is attached, and which it allows or denies. All programs of a
 /// cgroup and its ancestors must allow an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum Hook {
     /// Opening a device.
     Device,
     /// Connecting to an IPv4 address.
@@ -76,28 +76,28 @@ pub(crate) enum Kind {
     Egress,
 }
 
-impl Kind {
+impl Hook {
     /// The kernel's `bpf_prog_type`.
     fn program_type(self) -> u32 {
         const CGROUP_SKB: u32 = 8;
         const CGROUP_DEVICE: u32 = 15;
         const CGROUP_SOCK_ADDR: u32 = 18;
         match self {
-            Kind::Device => CGROUP_DEVICE,
-            Kind::Connect4 | Kind::Connect6 | Kind::Send4 | Kind::Send6 => CGROUP_SOCK_ADDR,
-            Kind::Egress => CGROUP_SKB,
+            Hook::Device => CGROUP_DEVICE,
+            Hook::Connect4 | Hook::Connect6 | Hook::Send4 | Hook::Send6 => CGROUP_SOCK_ADDR,
+            Hook::Egress => CGROUP_SKB,
         }
     }
 
     /// The kernel's `bpf_attach_type`.
     fn attach_type(self) -> u32 {
         match self {
-            Kind::Device => 6,
-            Kind::Connect4 => 10,
-            Kind::Connect6 => 11,
-            Kind::Send4 => 14,
-            Kind::Send6 => 15,
-            Kind::Egress => 1,
+            Hook::Device => 6,
+            Hook::Connect4 => 10,
+            Hook::Connect6 => 11,
+            Hook::Send4 => 14,
+            Hook::Send6 => 15,
+            Hook::Egress => 1,
         }
     }
 }
@@ -105,24 +105,24 @@ impl Kind {
 /// The arguments of `BPF_PROG_LOAD`.
 #[repr(C)]
 struct LoadArgs {
-    kind: u32,
-    instructions: u32,
-    code: u64,
-    license: u64,
+    program_type: u32,
+    instruction_count: u32,
+    instructions_ptr: u64,
+    license_ptr: u64,
     log: [u64; 2],
-    version: u32,
+    kernel_version: u32,
     flags: u32,
     name: [u8; 16],
-    interface: u32,
+    interface_index: u32,
     attach_type: u32,
 }
 
 /// The arguments of `BPF_PROG_ATTACH` and `BPF_PROG_DETACH`.
 #[repr(C)]
 struct AttachArgs {
-    target: u32,
-    program: u32,
-    kind: u32,
+    cgroup_fd: u32,
+    program_fd: u32,
+    attach_type: u32,
     flags: u32,
 }
 
@@ -141,19 +141,19 @@ unsafe fn bpf<T>(command: libc::c_int, argument: &mut T) -> io::Result<RawFd> {
 }
 
 /// Loads a program into the kernel.
-pub(crate) fn load(hook: Kind, code: &[Instruction]) -> io::Result<OwnedFd> {
+pub(crate) fn load(hook: Hook, code: &[Instruction]) -> io::Result<OwnedFd> {
     const PROG_LOAD: libc::c_int = 5;
     const LICENSE: &CStr = c"Apache-2.0";
     let mut argument = LoadArgs {
-        kind: hook.program_type(),
-        instructions: code.len() as u32,
-        code: code.as_ptr() as u64,
-        license: LICENSE.as_ptr() as u64,
+        program_type: hook.program_type(),
+        instruction_count: code.len() as u32,
+        instructions_ptr: code.as_ptr() as u64,
+        license_ptr: LICENSE.as_ptr() as u64,
         log: [0; 2],
-        version: 0,
+        kernel_version: 0,
         flags: 0,
         name: [0; 16],
-        interface: 0,
+        interface_index: 0,
         attach_type: hook.attach_type(),
     };
     // SAFETY: the code and the license outlive the call.
@@ -163,13 +163,13 @@ pub(crate) fn load(hook: Kind, code: &[Instruction]) -> io::Result<OwnedFd> {
 }
 
 /// Attaches a program to a cgroup, which also applies it to the cgroup's descendants.
-pub(crate) fn attach(cgroup: BorrowedFd<'_>, program: &OwnedFd, hook: Kind) -> io::Result<()> {
+pub(crate) fn attach(cgroup: BorrowedFd<'_>, program: &OwnedFd, hook: Hook) -> io::Result<()> {
     const PROG_ATTACH: libc::c_int = 8;
     const ALLOW_MULTI: u32 = 2;
     let mut argument = AttachArgs {
-        target: cgroup.as_raw_fd() as u32,
-        program: program.as_raw_fd() as u32,
-        kind: hook.attach_type(),
+        cgroup_fd: cgroup.as_raw_fd() as u32,
+        program_fd: program.as_raw_fd() as u32,
+        attach_type: hook.attach_type(),
         flags: ALLOW_MULTI,
     };
     // SAFETY: the argument contains no pointers.
@@ -180,18 +180,18 @@ pub(crate) fn attach(cgroup: BorrowedFd<'_>, program: &OwnedFd, hook: Kind) -> i
 pub(crate) fn replace(
     cgroup: BorrowedFd<'_>,
     new_program: Option<&OwnedFd>,
-    hook: Kind,
+    hook: Hook,
 ) -> io::Result<()> {
     const PROG_DETACH: libc::c_int = 9;
-    let old_programs = attached(cgroup, hook)?;
+    let old_programs = attached_programs(cgroup, hook)?;
     // Attaching fails next to an exclusive program, which agents before 0.8.0 used. It is then
     // retried after the old programs are detached.
     let unattached_program = new_program.filter(|program| attach(cgroup, program, hook).is_err());
     for program in old_programs {
         let mut argument = AttachArgs {
-            target: cgroup.as_raw_fd() as u32,
-            program: program.as_raw_fd() as u32,
-            kind: hook.attach_type(),
+            cgroup_fd: cgroup.as_raw_fd() as u32,
+            program_fd: program.as_raw_fd() as u32,
+            attach_type: hook.attach_type(),
             flags: 0,
         };
         // SAFETY: the argument contains no pointers.
@@ -200,29 +200,29 @@ pub(crate) fn replace(
     unattached_program.map_or(Ok(()), |program| attach(cgroup, program, hook))
 }
 
-fn attached(cgroup: BorrowedFd<'_>, hook: Kind) -> io::Result<Vec<OwnedFd>> {
+fn attached_programs(cgroup: BorrowedFd<'_>, hook: Hook) -> io::Result<Vec<OwnedFd>> {
     const PROG_GET_FD_BY_ID: libc::c_int = 13;
     const PROG_QUERY: libc::c_int = 16;
     /// The kernel's limit.
     const PROGRAMS_MAX: usize = 64;
     #[repr(C)]
     #[derive(Default)]
-    struct Query {
-        target: u32,
-        kind: u32,
+    struct QueryArgs {
+        cgroup_fd: u32,
+        attach_type: u32,
         flags: [u32; 2],
-        ids: u64,
+        ids_ptr: u64,
         count: u32,
         /// Newer kernels write further fields, whatever size they are given.
-        rest: [u32; 9],
+        reserved: [u32; 9],
     }
     let mut ids = [0_u32; PROGRAMS_MAX];
-    let mut query = Query {
-        target: cgroup.as_raw_fd() as u32,
-        kind: hook.attach_type(),
-        ids: ids.as_mut_ptr() as u64,
+    let mut query = QueryArgs {
+        cgroup_fd: cgroup.as_raw_fd() as u32,
+        attach_type: hook.attach_type(),
+        ids_ptr: ids.as_mut_ptr() as u64,
         count: PROGRAMS_MAX as u32,
-        ..Query::default()
+        ..QueryArgs::default()
     };
     // SAFETY: `ids` outlives the call, and has space for `count` entries.
     unsafe { bpf(PROG_QUERY, &mut query)? };
@@ -235,17 +235,17 @@ fn attached(cgroup: BorrowedFd<'_>, hook: Kind) -> io::Result<Vec<OwnedFd>> {
 
 /// Creates a longest-prefix map from IPv6 networks, each an address and a prefix length, to 32-bit
 /// booleans.
-pub(crate) fn prefix_map(entries: &[(Ipv6Addr, u8, bool)]) -> io::Result<OwnedFd> {
+pub(crate) fn create_prefix_map(entries: &[(Ipv6Addr, u8, bool)]) -> io::Result<OwnedFd> {
     const MAP_CREATE: libc::c_int = 0;
     const MAP_UPDATE_ELEM: libc::c_int = 2;
     const LPM_TRIE: u32 = 11;
     const NO_PREALLOC: u32 = 1;
     #[repr(C)]
-    struct Update {
-        map: u32,
+    struct UpdateArgs {
+        map_fd: u32,
         padding: u32,
-        key: u64,
-        value: u64,
+        key_ptr: u64,
+        value_ptr: u64,
     }
     // A key is a prefix length of 4 bytes and an address of 16.
     let key_bytes = 20;
@@ -257,11 +257,11 @@ pub(crate) fn prefix_map(entries: &[(Ipv6Addr, u8, bool)]) -> io::Result<OwnedFd
     for &(address, prefix_len, value) in entries {
         let key = [&u32::from(prefix_len).to_ne_bytes()[..], &address.octets()].concat();
         let value = u32::from(value);
-        let mut update = Update {
-            map: map.as_raw_fd() as u32,
+        let mut update = UpdateArgs {
+            map_fd: map.as_raw_fd() as u32,
             padding: 0,
-            key: key.as_ptr() as u64,
-            value: &raw const value as u64,
+            key_ptr: key.as_ptr() as u64,
+            value_ptr: &raw const value as u64,
         };
         // SAFETY: the key and the value have the map's sizes, and outlive the call.
         unsafe { bpf(MAP_UPDATE_ELEM, &mut update)? };
@@ -272,7 +272,7 @@ pub(crate) fn prefix_map(entries: &[(Ipv6Addr, u8, bool)]) -> io::Result<OwnedFd
 /// Interprets a program, for the few instructions that tests need. `context` is the structure that
 /// `R1` points to. Returns whether the program allows the operation.
 #[cfg(test)]
-pub(crate) fn run(code: &[Instruction], context: &[u32]) -> bool {
+pub(crate) fn interpret(code: &[Instruction], context: &[u32]) -> bool {
     let mut registers = [0u32; 6];
     let mut program_counter = 0;
     loop {
@@ -285,7 +285,7 @@ pub(crate) fn run(code: &[Instruction], context: &[u32]) -> bool {
             LOAD_WORD => registers[register] = context[offset as usize / 4],
             SKIP_UNLESS_EQUAL if registers[register] != value => program_counter += offset as usize,
             SKIP_UNLESS_EQUAL => {}
-            SET => registers[register] = value,
+            MOVE_VALUE => registers[register] = value,
             EXIT => return registers[usize::from(R0)] == Verdict::Allow as u32,
             opcode => panic!("{opcode:x}"),
         }

@@ -16,7 +16,7 @@ use std::os::fd::{AsFd, AsRawFd, RawFd};
 use std::ptr;
 
 /// How many bytes of each command line are read. A pipe delivers a write of this size atomically.
-const LINE_BYTES: usize = 4_096;
+const RECORD_BYTES: usize = 4_096;
 /// How long all reads together may take, in milliseconds.
 const TIMEOUT_MS: u64 = 1_000;
 
@@ -34,7 +34,7 @@ pub fn command_lines(pids: &[i32]) -> Vec<Vec<String>> {
     drop(write_end);
     let mut pipe = File::from(read_end);
     let mut lines = Vec::new();
-    let mut record = [0; LINE_BYTES];
+    let mut record = [0; RECORD_BYTES];
     let deadline_at_ms = boot_ms() + TIMEOUT_MS;
     while lines.len() < pids.len() {
         let poll_timeout = PollTimeout::try_from(deadline_at_ms.saturating_sub(boot_ms()));
@@ -63,14 +63,14 @@ pub fn command_lines(pids: &[i32]) -> Vec<Vec<String>> {
 /// Runs in the child: writes one record, padded with zeros, for each file.
 fn copy_and_exit(paths: &[CString], pipe: RawFd) -> ! {
     for path in paths {
-        let mut record = [0u8; LINE_BYTES];
+        let mut record = [0u8; RECORD_BYTES];
         // SAFETY: the path ends with NUL, and the lengths are those of the buffer. If the file
         // cannot be opened, the calls on it fail and the record stays empty.
         unsafe {
             let file = libc::open(path.as_ptr(), libc::O_RDONLY);
-            libc::read(file, record.as_mut_ptr().cast(), LINE_BYTES);
+            libc::read(file, record.as_mut_ptr().cast(), RECORD_BYTES);
             libc::close(file);
-            libc::write(pipe, record.as_ptr().cast(), LINE_BYTES);
+            libc::write(pipe, record.as_ptr().cast(), RECORD_BYTES);
         }
     }
     // SAFETY: `_exit` never returns and runs no exit handlers.

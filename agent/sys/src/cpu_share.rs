@@ -6,9 +6,9 @@ use nix::libc;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CpuShare {
     /// The index of this share, from 0.
-    pub part: u32,
+    pub index: u32,
     /// The number of shares.
-    pub parts: u32,
+    pub count: u32,
     /// Groups of CPU numbers, such as NUMA nodes. The process also gets the whole group that
     /// contains the first CPU of its share. If empty, it gets only its share.
     pub groups: Vec<Vec<u32>>,
@@ -28,7 +28,7 @@ pub(crate) fn cpu_set(numbers: &[u32]) -> libc::cpu_set_t {
 /// Selects the CPUs of share `share_index`. `None` if there are fewer CPUs than shares and no
 /// groups; the process then keeps all CPUs. Does not allocate, since it runs in a child that uses
 /// the parent's memory.
-pub(crate) fn choose(
+pub(crate) fn select_cpus(
     allowed: &libc::cpu_set_t,
     (share_index, share_count): (usize, usize),
     groups: &[libc::cpu_set_t],
@@ -65,7 +65,7 @@ mod tests {
         let allowed = [1, 2, 3, 4, 5, 6, 7, 8];
         let numa_nodes = [cpu_set(&[0, 1, 2, 3, 4]), cpu_set(&[5, 6, 7, 8, 9])];
         let select = |share_index, share_count, groups: &[libc::cpu_set_t]| {
-            choose(&cpu_set(&allowed), (share_index, share_count), groups)
+            select_cpus(&cpu_set(&allowed), (share_index, share_count), groups)
         };
         for (share_index, share_count, share_cpus, numa_node_cpus) in [
             (0, 2, &allowed[..4], &allowed[..4]),

@@ -2,7 +2,7 @@
 //! opened. It stays attached for the lifetime of the cgroup.
 
 use crate::bpf::{
-    self, Instruction, Kind, R2, R3, VERDICT_LEN, Verdict, answer, load_word, skip_unless,
+    self, Hook, Instruction, R2, R3, VERDICT_LEN, Verdict, exit_with, load_word, skip_unless,
 };
 use std::io;
 use std::os::fd::BorrowedFd;
@@ -14,58 +14,58 @@ pub struct DeviceRule {
     /// The major number.
     pub major: u32,
     /// The minor numbers that may be opened.
-    pub allowed: Vec<u32>,
+    pub allowed_minors: Vec<u32>,
     /// All minor numbers that exist on the node.
-    pub present: Vec<u32>,
+    pub present_minors: Vec<u32>,
 }
 
 /// The filter for a rule. Its context is a `struct bpf_cgroup_dev_ctx`.
-fn program(rule: &DeviceRule) -> Vec<Instruction> {
+fn filter_program(rule: &DeviceRule) -> Vec<Instruction> {
     const MAJOR_OFFSET: i16 = 4;
     const MINOR_OFFSET: i16 = 8;
     // Another major number skips the load of the minor number, its comparisons, and the denial.
-    let comparisons_len = (1 + VERDICT_LEN) * rule.allowed.len() as i16;
+    let comparisons_len = (1 + VERDICT_LEN) * rule.allowed_minors.len() as i16;
     let skip_to_allow = 1 + comparisons_len + VERDICT_LEN;
     let mut code = vec![load_word(R2, MAJOR_OFFSET), skip_unless(R2, rule.major, skip_to_allow)];
     code.push(load_word(R3, MINOR_OFFSET));
-    for minor in &rule.allowed {
+    for minor in &rule.allowed_minors {
         code.push(skip_unless(R3, *minor, VERDICT_LEN));
-        code.extend(answer(Verdict::Allow));
+        code.extend(exit_with(Verdict::Allow));
     }
-    code.extend(answer(Verdict::Deny));
-    code.extend(answer(Verdict::Allow));
+    code.extend(exit_with(Verdict::Deny));
+    code.extend(exit_with(Verdict::Allow));
     code
 }
 
 /// Whether this process may load device filters.
 pub fn can_filter_devices() -> bool {
-    let rule = DeviceRule { major: 0, allowed: Vec::new(), present: Vec::new() };
-    bpf::load(Kind::Device, &program(&rule)).is_ok()
+    let rule = DeviceRule { major: 0, allowed_minors: Vec::new(), present_minors: Vec::new() };
+    bpf::load(Hook::Device, &filter_program(&rule)).is_ok()
 }
 
 /// Applies a rule to a v2 cgroup, in addition to its existing filters.
 pub fn filter_devices(cgroup: BorrowedFd<'_>, rule: &DeviceRule) -> io::Result<()> {
-    let program = bpf::load(Kind::Device, &program(rule))?;
-    bpf::attach(cgroup, &program, Kind::Device)
+    let program = bpf::load(Hook::Device, &filter_program(rule))?;
+    bpf::attach(cgroup, &program, Hook::Device)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::bpf::run;
+    use crate::bpf::interpret;
 
     fn allows(code: &[Instruction], major: u32, minor: u32) -> bool {
         let access_type = 0;
-        run(code, &[access_type, major, minor])
+        interpret(code, &[access_type, major, minor])
     }
 
     #[test]
     fn only_the_granted_minors_of_a_major_are_allowed() {
         for allowed_minors in [vec![], vec![3], vec![0, 3, 255]] {
-            let code = program(&DeviceRule {
+            let code = filter_program(&DeviceRule {
                 major: 195,
-                allowed: allowed_minors.clone(),
-                present: vec![],
+                allowed_minors: allowed_minors.clone(),
+                present_minors: vec![],
             });
             for minor in [0, 1, 3, 255] {
                 assert_eq!(allows(&code, 195, minor), allowed_minors.contains(&minor), "{minor}");

@@ -6,7 +6,7 @@
 
 use crate::addresses::{V4_OFFSET, V6_OFFSET};
 use crate::bpf::{
-    self, Instruction, Kind, R0, R1, R2, R3, R4, VERDICT_LEN, Verdict, answer, instruction,
+    self, Hook, Instruction, R0, R1, R2, R3, R4, VERDICT_LEN, Verdict, exit_with, instruction,
     load_word, skip_unless,
 };
 use nix::libc;
@@ -24,7 +24,7 @@ const LOAD_WIDE: u8 = 0x18;
 const SKIP_IF_EQUAL: u8 = 0x15;
 const CALL: u8 = 0x85;
 /// The register that points to the end of the stack.
-const FRAME: u8 = 10;
+const FRAME_POINTER: u8 = 10;
 
 /// The offset of the map's key from the frame pointer. The key is a prefix length of 4 bytes and an
 /// IPv6 address, which ends at the frame pointer.
@@ -33,25 +33,25 @@ const V4_ADDRESS_BYTES: i16 = 4;
 const V6_ADDRESS_BYTES: i16 = 16;
 
 /// Initializes the key as the IPv4-mapped address 0.0.0.0, with a prefix length of 128.
-fn new_key() -> Vec<Instruction> {
+fn init_key() -> Vec<Instruction> {
     let words = [128, 0, 0, 0xffff_u32.to_be(), 0];
     (KEY_OFFSET..)
         .step_by(4)
         .zip(words)
-        .map(|(offset, word)| instruction(STORE_VALUE, FRAME, offset, word))
+        .map(|(offset, word)| instruction(STORE_VALUE, FRAME_POINTER, offset, word))
         .collect()
 }
 
 /// Points a register to `offset` bytes from the frame pointer.
 fn point_to_stack(register: u8, offset: i16) -> [Instruction; 2] {
     [
-        instruction(MOVE_REGISTER, register | FRAME << 4, 0, 0),
+        instruction(MOVE_REGISTER, register | FRAME_POINTER << 4, 0, 0),
         instruction(ADD, register, 0, i32::from(offset) as u32),
     ]
 }
 
 /// Ends the program with the map's verdict on the key.
-fn verdict(map: &OwnedFd) -> Vec<Instruction> {
+fn exit_with_map_verdict(map: &OwnedFd) -> Vec<Instruction> {
     const MAP_LOOKUP_ELEM: u32 = 1;
     const PSEUDO_MAP_FD: u8 = 1;
     // A wide load takes two instructions. The second holds the value's high half.
@@ -67,37 +67,40 @@ fn verdict(map: &OwnedFd) -> Vec<Instruction> {
         load_word(R2, 0),
         skip_unless(R2, u32::from(true), VERDICT_LEN),
     ]);
-    code.extend([answer(Verdict::Allow), answer(Verdict::Deny)].concat());
+    code.extend([exit_with(Verdict::Allow), exit_with(Verdict::Deny)].concat());
     code
 }
 
 /// Runs `body` if the word at `offset` of the program's context equals `value`.
-fn when(offset: i16, value: u32, body: &[Instruction]) -> Vec<Instruction> {
+fn if_word_equals(offset: i16, value: u32, body: &[Instruction]) -> Vec<Instruction> {
     [&[load_word(R2, offset), skip_unless(R2, value, body.len() as i16)], body].concat()
 }
 
 /// The program for `struct bpf_sock_addr`, whose address has `address_bytes` at `address_offset`.
 fn connect_program(map: &OwnedFd, address_offset: i16, address_bytes: i16) -> Vec<Instruction> {
     const SOCKET_TYPE_OFFSET: i16 = 32;
-    let mut body = new_key();
+    let mut body = init_key();
     for word_offset in (0..address_bytes).step_by(4) {
         body.extend([
             load_word(R2, address_offset + word_offset),
-            instruction(STORE_REGISTER, FRAME | R2 << 4, word_offset - address_bytes, 0),
+            instruction(STORE_REGISTER, FRAME_POINTER | R2 << 4, word_offset - address_bytes, 0),
         ]);
     }
-    body.extend(verdict(map));
+    body.extend(exit_with_map_verdict(map));
     // Check only TCP: applications connect a UDP socket to a public address just to find their own
     // address.
-    [when(SOCKET_TYPE_OFFSET, libc::SOCK_STREAM as u32, &body), answer(Verdict::Allow).into()]
-        .concat()
+    [
+        if_word_equals(SOCKET_TYPE_OFFSET, libc::SOCK_STREAM as u32, &body),
+        exit_with(Verdict::Allow).into(),
+    ]
+    .concat()
 }
 
 /// The program for `struct __sk_buff`, whose data begins with the IP header.
 fn packet_program(map: &OwnedFd) -> Vec<Instruction> {
     const PROTOCOL_OFFSET: i16 = 16;
     const SKB_LOAD_BYTES: u32 = 26;
-    let mut code = new_key();
+    let mut code = init_key();
     for (protocol, destination_offset, address_bytes) in
         [(libc::ETH_P_IP, 16, 4), (libc::ETH_P_IPV6, 24, 16)]
     {
@@ -111,31 +114,31 @@ fn packet_program(map: &OwnedFd) -> Vec<Instruction> {
             instruction(CALL, 0, 0, SKB_LOAD_BYTES),
             instruction(SKIP_IF_EQUAL, R0, VERDICT_LEN, 0),
         ]);
-        body.extend(answer(Verdict::Deny));
-        body.extend(verdict(map));
-        code.extend(when(PROTOCOL_OFFSET, (protocol as u16).to_be().into(), &body));
+        body.extend(exit_with(Verdict::Deny));
+        body.extend(exit_with_map_verdict(map));
+        code.extend(if_word_equals(PROTOCOL_OFFSET, (protocol as u16).to_be().into(), &body));
     }
-    code.extend(answer(Verdict::Deny));
+    code.extend(exit_with(Verdict::Deny));
     code
 }
 
 /// A filter that the kernel has accepted.
 #[derive(Debug)]
 pub struct EgressFilter {
-    programs: [(Kind, OwnedFd); 3],
+    programs: [(Hook, OwnedFd); 3],
 }
 
 impl EgressFilter {
     /// Loads a filter. Each rule is a network, the length of its prefix, and whether it is allowed.
     /// IPv4 networks are IPv4-mapped. An address that matches no rule is denied.
     pub fn new(rules: &[(Ipv6Addr, u8, bool)]) -> io::Result<EgressFilter> {
-        let map = bpf::prefix_map(rules)?;
+        let map = bpf::create_prefix_map(rules)?;
         let load =
             |hook, code: Vec<Instruction>| bpf::load(hook, &code).map(|program| (hook, program));
         let programs = [
-            load(Kind::Egress, packet_program(&map))?,
-            load(Kind::Connect4, connect_program(&map, V4_OFFSET, V4_ADDRESS_BYTES))?,
-            load(Kind::Connect6, connect_program(&map, V6_OFFSET, V6_ADDRESS_BYTES))?,
+            load(Hook::Egress, packet_program(&map))?,
+            load(Hook::Connect4, connect_program(&map, V4_OFFSET, V4_ADDRESS_BYTES))?,
+            load(Hook::Connect6, connect_program(&map, V6_OFFSET, V6_ADDRESS_BYTES))?,
         ];
         Ok(EgressFilter { programs })
     }

@@ -9,8 +9,8 @@ use std::path::Path;
 /// A guard that makes this thread access files as another user until it is dropped. An agent that
 /// runs as root then cannot open files that the job's user could not.
 pub struct FsIdentityGuard {
-    uid: Uid,
-    gid: Gid,
+    previous_uid: Uid,
+    previous_gid: Gid,
 }
 
 impl FsIdentityGuard {
@@ -20,15 +20,15 @@ impl FsIdentityGuard {
             // Change the group first, since the new user may not be allowed to.
             let previous_gid = setfsgid(Gid::from_raw(gid));
             let previous_uid = setfsuid(Uid::from_raw(uid));
-            FsIdentityGuard { uid: previous_uid, gid: previous_gid }
+            FsIdentityGuard { previous_uid, previous_gid }
         })
     }
 }
 
 impl Drop for FsIdentityGuard {
     fn drop(&mut self) {
-        setfsuid(self.uid);
-        setfsgid(self.gid);
+        setfsuid(self.previous_uid);
+        setfsgid(self.previous_gid);
     }
 }
 

@@ -18,14 +18,14 @@ pub struct JobMounts {
 impl JobMounts {
     /// Takes ownership of the descriptor [`EXTRA_FD`], so that this process's children do not
     /// inherit it.
-    pub fn take() -> io::Result<JobMounts> {
+    pub fn take_inherited() -> io::Result<JobMounts> {
         let namespace = File::open(format!("/proc/self/fd/{EXTRA_FD}"))?;
         nix::unistd::close(EXTRA_FD)?;
         Ok(JobMounts { namespace })
     }
 
     /// Runs `work` in a thread that is in the namespace. The rest of the process stays outside.
-    pub fn within<T: Send>(&self, work: impl FnOnce() -> T + Send) -> io::Result<T> {
+    pub fn run_inside<T: Send>(&self, work: impl FnOnce() -> T + Send) -> io::Result<T> {
         let enter_and_work = || {
             // A thread that shares its root directory with others cannot change its namespace.
             unshare(CloneFlags::CLONE_FS)?;

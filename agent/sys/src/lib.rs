@@ -28,8 +28,8 @@ pub use egress::EgressFilter;
 pub use fs_identity::{FsIdentityGuard, open_as_root_or_owner};
 pub use job_mounts::JobMounts;
 pub use mounts::{make_read_only, map_ids};
-pub use nvml::{gpu_memory_before_510, nvlink_domain};
-pub use pmix::{Event, Namespace, PmixError, Reply, Server, is_known_pmix};
+pub use nvml::{legacy_gpu_memory, nvlink_domain};
+pub use pmix::{Namespace, PmixError, PmixEvent, PmixLibraryServer, PmixReply, is_supported_pmix};
 pub use start::{
     CgroupHandle, EXTRA_FD, Identity, ProcessLimit, Program, SessionKind, StartError, StartStep,
     start,
@@ -79,7 +79,7 @@ pub enum WaitResult {
 
 /// Polls one child, or any child if `pid` is `None`, without blocking. With `should_reap`, the
 /// child is reaped, so its status is returned only once.
-pub fn wait(pid: Option<i32>, should_reap: bool) -> io::Result<WaitResult> {
+pub fn poll_child(pid: Option<i32>, should_reap: bool) -> io::Result<WaitResult> {
     // SAFETY: all zeros is a valid `siginfo_t`. The kernel leaves it zeroed if no child has
     // terminated.
     let mut info: libc::siginfo_t = unsafe { std::mem::zeroed() };
@@ -123,7 +123,7 @@ pub fn become_user(identity: &Identity) -> io::Result<()> {
 }
 
 /// Makes this process ignore a signal. Programs launched with [`start()`] get the default action.
-pub fn ignore(signal: nix::sys::signal::Signal) -> nix::Result<()> {
+pub fn ignore_signal(signal: nix::sys::signal::Signal) -> nix::Result<()> {
     use nix::sys::signal::SigHandler;
     // SAFETY: no handler is installed, and none is replaced: this process has none.
     unsafe { nix::sys::signal::signal(signal, SigHandler::SigIgn) }.map(|_| ())
@@ -195,7 +195,7 @@ pub fn receive_files(
 
 /// Gives this process and its future children a new, empty session keyring, since the agent's may
 /// hold keys. Failure is ignored: a kernel without keyrings has no keys to leak.
-pub fn leave_keyring() {
+pub fn join_new_session_keyring() {
     const JOIN_SESSION_KEYRING: libc::c_long = 1;
     // SAFETY: without a name the call takes no pointer.
     unsafe { libc::syscall(libc::SYS_keyctl, JOIN_SESSION_KEYRING, ptr::null::<libc::c_char>()) };

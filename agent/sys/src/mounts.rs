@@ -7,15 +7,15 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 
 /// Makes a mount and its submounts read-only.
 pub fn make_read_only(mount: BorrowedFd<'_>) -> io::Result<()> {
-    set(mount, libc::MOUNT_ATTR_RDONLY, 0)
+    mount_setattr(mount, libc::MOUNT_ATTR_RDONLY, 0)
 }
 
 /// Makes a mount ID-mapped: file ownership is translated through the user namespace.
 pub fn map_ids(mount: BorrowedFd<'_>, user_namespace: BorrowedFd<'_>) -> io::Result<()> {
-    set(mount, libc::MOUNT_ATTR_IDMAP, user_namespace.as_raw_fd() as u64)
+    mount_setattr(mount, libc::MOUNT_ATTR_IDMAP, user_namespace.as_raw_fd() as u64)
 }
 
-fn set(mount: BorrowedFd<'_>, attr_set: u64, userns_fd: u64) -> io::Result<()> {
+fn mount_setattr(mount: BorrowedFd<'_>, attr_set: u64, userns_fd: u64) -> io::Result<()> {
     let attributes = libc::mount_attr { attr_set, attr_clr: 0, propagation: 0, userns_fd };
     let flags = libc::AT_EMPTY_PATH | libc::AT_RECURSIVE;
     let size = size_of_val(&attributes);

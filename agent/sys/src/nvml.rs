@@ -5,7 +5,7 @@ use nvml_wrapper::error::{NvmlError, nvml_sym, nvml_try};
 use std::mem::MaybeUninit;
 
 /// The total and the used memory of a GPU, in bytes, for drivers older than version 510.
-pub fn gpu_memory_before_510(device: &Device<'_>) -> Result<(u64, u64), NvmlError> {
+pub fn legacy_gpu_memory(device: &Device<'_>) -> Result<(u64, u64), NvmlError> {
     let get_memory_info = nvml_sym(device.nvml().lib().nvmlDeviceGetMemoryInfo.as_ref())?;
     let mut memory = MaybeUninit::zeroed();
     // SAFETY: the handle belongs to this library, which stays loaded while the device lives, and
@@ -20,7 +20,7 @@ pub fn gpu_memory_before_510(device: &Device<'_>) -> Result<(u64, u64), NvmlErro
 /// The multi-node NVLink domain of a GPU, as `CLUSTER.CLIQUE`; `None` if the GPU is not in one.
 #[must_use]
 pub fn nvlink_domain(device: &Device<'_>) -> Option<String> {
-    const REGISTERED: u8 = 3;
+    const FABRIC_STATE_COMPLETED: u8 = 3;
     let get_fabric_info = device.nvml().lib().nvmlDeviceGetGpuFabricInfo.as_ref().ok()?;
     let mut fabric = MaybeUninit::zeroed();
     // SAFETY: the handle belongs to this library, which stays loaded while the device lives, and
@@ -30,6 +30,7 @@ pub fn nvlink_domain(device: &Device<'_>) -> Option<String> {
     let fabric = unsafe { fabric.assume_init() };
     // A fabric within one node has a zero cluster UUID.
     let cluster_uuid = u128::from_be_bytes(fabric.clusterUuid);
-    let is_in_domain = fabric.state == REGISTERED && fabric.status == 0 && cluster_uuid != 0;
+    let is_in_domain =
+        fabric.state == FABRIC_STATE_COMPLETED && fabric.status == 0 && cluster_uuid != 0;
     is_in_domain.then(|| format!("{cluster_uuid:032x}.{}", fabric.cliqueId))
 }

@@ -19,18 +19,18 @@ impl Stack {
         Stack(Vec::with_capacity(STACK_UNITS))
     }
 
-    fn begin(&mut self) -> *mut libc::c_void {
+    fn lowest_address(&mut self) -> *mut libc::c_void {
         self.0.as_mut_ptr().cast()
     }
 
-    fn end(&mut self) -> *mut libc::c_void {
+    fn end_address(&mut self) -> *mut libc::c_void {
         // SAFETY: the offset is the end of the allocation.
         unsafe { self.0.as_mut_ptr().add(STACK_UNITS).cast() }
     }
 }
 
 /// The function that the child runs.
-type Child<T> = extern "C" fn(&T) -> !;
+type ChildEntry<T> = extern "C" fn(&T) -> !;
 
 /// Starts a child, in the v2 cgroup with the directory `cgroup` if one is given. Returns once the
 /// child has called `exec` or exited.
@@ -42,7 +42,7 @@ type Child<T> = extern "C" fn(&T) -> !;
 pub(crate) unsafe fn spawn<T>(
     cgroup: Option<RawFd>,
     stack: &mut Stack,
-    child: Child<T>,
+    child: ChildEntry<T>,
     argument: &T,
 ) -> Result<libc::pid_t, Errno> {
     match cgroup {
@@ -58,11 +58,11 @@ pub(crate) unsafe fn spawn<T>(
 // SAFETY: callers must meet the requirements above.
 unsafe fn in_current_cgroup<T>(
     stack: &mut Stack,
-    child: Child<T>,
+    child: ChildEntry<T>,
     argument: &T,
 ) -> Result<libc::pid_t, Errno> {
-    struct Call<'a, T>(Child<T>, &'a T);
-    extern "C" fn run<T>(call: *mut libc::c_void) -> libc::c_int {
+    struct Call<'a, T>(ChildEntry<T>, &'a T);
+    extern "C" fn trampoline<T>(call: *mut libc::c_void) -> libc::c_int {
         // SAFETY: the pointer is to the `Call` below, whose owner is suspended.
         let Call(child, argument) = unsafe { &*call.cast::<Call<'_, T>>() };
         child(argument)
@@ -70,7 +70,8 @@ unsafe fn in_current_cgroup<T>(
     let mut call = Call(child, argument);
     let flags = libc::CLONE_VM | libc::CLONE_VFORK | libc::SIGCHLD;
     // SAFETY: the stack grows down from its end. The caller guarantees the rest.
-    let pid = unsafe { libc::clone(run::<T>, stack.end(), flags, (&raw mut call).cast()) };
+    let pid =
+        unsafe { libc::clone(trampoline::<T>, stack.end_address(), flags, (&raw mut call).cast()) };
     Errno::result(pid)
 }
 
@@ -81,14 +82,14 @@ unsafe fn in_current_cgroup<T>(
 unsafe fn in_cgroup<T>(
     cgroup: RawFd,
     stack: &mut Stack,
-    child: Child<T>,
+    child: ChildEntry<T>,
     argument: &T,
 ) -> Result<libc::pid_t, Errno> {
     // SAFETY: all zeros is a valid `clone_args` with no options set.
     let mut args: libc::clone_args = unsafe { std::mem::zeroed() };
     args.flags = CLONE_INTO_CGROUP | (libc::CLONE_VM | libc::CLONE_VFORK) as u64;
     args.exit_signal = libc::SIGCHLD as u64;
-    args.stack = stack.begin() as u64;
+    args.stack = stack.lowest_address() as u64;
     args.stack_size = (STACK_UNITS * 16) as u64;
     args.cgroup = cgroup as u64;
     let result: isize;
@@ -143,6 +144,11 @@ unsafe fn in_cgroup<T>(
 /// See [`spawn`].
 #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
 // SAFETY: callers must meet the requirements above.
-unsafe fn in_cgroup<T>(_: RawFd, _: &mut Stack, _: Child<T>, _: &T) -> Result<libc::pid_t, Errno> {
+unsafe fn in_cgroup<T>(
+    _: RawFd,
+    _: &mut Stack,
+    _: ChildEntry<T>,
+    _: &T,
+) -> Result<libc::pid_t, Errno> {
     Err(Errno::ENOSYS)
 }

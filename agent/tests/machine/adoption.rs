@@ -2,34 +2,34 @@
 //! cannot be known is reported as lost.
 
 use crate::machine::harness::{
-    Agent, HOST, JOB_ID, LONG_MS, Node, ReportLog, Root, assignment, desired_entry, desired_set,
-    eventually, group_name, id, is_alive, need_cgroups, options, output, shim_directory,
-    single_task,
+    AgentProcess, DataDirectory, JOB_ID, ONE_HOUR_MS, ReportLog, TEST_EXECUTABLE, TestNode,
+    assignment_from_yaml, assignment_id, desired_entry, desired_set, driver_options, eventually,
+    is_alive, read_log, require_cgroups, shim_directory, single_task, test_cgroup_name,
 };
 use std::path::Path;
 use std::process::Command;
 use yard_agent::driver::{Driver, DriverError};
 use yard_agent_base::cgroup::CgroupSupport;
-use yard_agent_base::logs::{Kind, Writer};
+use yard_agent_base::logs::{StreamKind, WriterId};
 use yard_agent_base::paths::Paths;
-use yard_agent_shim::shim::record::History;
+use yard_agent_shim::shim::record::RecordedState;
 use yard_common::ExitCause;
 use yard_common::cause::LostReason;
 use yard_common::id::{AttemptNumber, Sequence, TaskRange};
 use yard_core::agent::{Chain, ChainLink, DesiredPhase};
 
-fn chain(len: u32) -> Chain {
+fn chain_of_length(len: u32) -> Chain {
     Chain(vec![ChainLink { tasks: TaskRange { first: 0, len }, attempt: AttemptNumber(1) }])
 }
 
 /// The pid of an assignment's shim, found by its working directory.
-pub(crate) fn shim_of(data_dir: &Path, allocation: u64) -> i32 {
+pub(crate) fn find_shim_pid(data_dir: &Path, allocation: u64) -> i32 {
     let directory = shim_directory(data_dir, allocation);
     let is_shim = |pid: &i32| {
         let cwd = std::fs::read_link(format!("/proc/{pid}/cwd"));
         let executable = std::fs::read_link(format!("/proc/{pid}/exe"));
         cwd.is_ok_and(|cwd| cwd == directory)
-            && executable.is_ok_and(|executable| executable == Path::new(HOST))
+            && executable.is_ok_and(|executable| executable == Path::new(TEST_EXECUTABLE))
     };
     let mut shim_pid = None;
     eventually("the shim runs", || {
@@ -44,7 +44,7 @@ pub(crate) fn shim_of(data_dir: &Path, allocation: u64) -> i32 {
 /// The agent is killed during each task of a chain, and its successor continues the chain.
 #[test]
 fn agents_may_die_after_any_report() {
-    let data_dir = Root::new();
+    let data_dir = DataDirectory::new();
     // Each task waits until a file with this prefix and its index exists.
     let gate_prefix = data_dir.path().join("gate");
     let yaml = format!(
@@ -52,17 +52,19 @@ fn agents_may_die_after_any_report() {
          exit $((YARD_TASK_INDEX * 50))'\narray: 0-5",
         gate_prefix.display()
     );
-    let desired = desired_set(1, vec![desired_entry(1, chain(6), DesiredPhase::Run)]);
-    let details = [(id(1), assignment(&yaml))];
+    let desired = desired_set(1, vec![desired_entry(1, chain_of_length(6), DesiredPhase::Run)]);
+    let details = [(assignment_id(1), assignment_from_yaml(&yaml))];
     let mut reports = ReportLog::default();
-    let mut agent = Agent::start(data_dir.path());
-    agent.lease(LONG_MS);
+    let mut agent = AgentProcess::start(data_dir.path());
+    agent.grant_lease(ONE_HOUR_MS);
     agent.send_desired(&desired, &details);
     for task in 0..6u32 {
-        agent.wait_until(&mut reports, |reports| reports.started(id(1)) == task + 1);
+        agent.wait_until(&mut reports, |reports| {
+            reports.started_count(assignment_id(1)) == task + 1
+        });
         agent.kill();
         // Until the next agent starts, only the shim observes the rank.
-        let read_stdout = || output(data_dir.path(), task, Writer::Rank(0), Kind::Out);
+        let read_stdout = || read_log(data_dir.path(), task, WriterId::Rank(0), StreamKind::Stdout);
         eventually("the rank runs", || read_stdout().ends_with('\n'));
         let pid: i32 = read_stdout().trim().parse().unwrap();
         assert!(is_alive(pid), "the rank did not outlive its agent");
@@ -71,22 +73,24 @@ fn agents_may_die_after_any_report() {
             std::fs::write(format!("{}.{task}", gate_prefix.display()), "").unwrap();
             eventually("the rank is gone", || !is_alive(pid));
         }
-        agent = Agent::start(data_dir.path());
+        agent = AgentProcess::start(data_dir.path());
         // Send the same state again, as a coordinator does after a reconnect.
-        agent.lease(LONG_MS);
+        agent.grant_lease(ONE_HOUR_MS);
         agent.send_desired(&desired, &details);
         if !exits_before_restart {
             assert!(is_alive(pid), "the rank did not outlive the adoption");
             std::fs::write(format!("{}.{task}", gate_prefix.display()), "").unwrap();
         }
-        agent.wait_until(&mut reports, |reports| reports.causes(id(1)).len() as u32 > task);
+        agent.wait_until(&mut reports, |reports| {
+            reports.exit_causes(assignment_id(1)).len() as u32 > task
+        });
     }
-    agent.wait_until(&mut reports, |reports| reports.is_reaped(id(1)));
+    agent.wait_until(&mut reports, |reports| reports.is_reaped(assignment_id(1)));
     let exit_codes = [0, 50, 100, 150, 200, 250];
-    assert_eq!(reports.causes(id(1)), exit_codes.map(ExitCause::Exited));
-    assert_eq!(reports.started(id(1)), 6);
+    assert_eq!(reports.exit_causes(assignment_id(1)), exit_codes.map(ExitCause::Exited));
+    assert_eq!(reports.started_count(assignment_id(1)), 6);
     for task in 0..6 {
-        let stdout = output(data_dir.path(), task, Writer::Rank(0), Kind::Out);
+        let stdout = read_log(data_dir.path(), task, WriterId::Rank(0), StreamKind::Stdout);
         assert_eq!(stdout.lines().count(), 1, "task {task} ran more than once");
     }
 }
@@ -94,16 +98,16 @@ fn agents_may_die_after_any_report() {
 /// The agent is killed right after it receives a desired set, at various stages of the start.
 #[test]
 fn agents_may_die_in_the_middle_of_a_start() {
-    let data_dir = Root::new();
+    let data_dir = DataDirectory::new();
     let mut reports = ReportLog::default();
     for round in 1..=20u64 {
         let run_log = data_dir.path().join(format!("ran.{round}"));
         let yaml = format!("command: 'echo x >>{}; exit 3'", run_log.display());
         let desired =
             desired_set(round, vec![desired_entry(round, single_task(), DesiredPhase::Run)]);
-        let details = [(id(round), assignment(&yaml))];
-        let mut agent = Agent::start(data_dir.path());
-        agent.lease(LONG_MS);
+        let details = [(assignment_id(round), assignment_from_yaml(&yaml))];
+        let mut agent = AgentProcess::start(data_dir.path());
+        agent.grant_lease(ONE_HOUR_MS);
         agent.send_desired(&desired, &details);
         for _ in 0..round * 2_000 {
             std::hint::spin_loop();
@@ -121,11 +125,15 @@ fn agents_may_die_in_the_middle_of_a_start() {
             _ => eventually("the job has run", || run_log.exists()),
         }
         agent.kill();
-        let mut agent = Agent::start(data_dir.path());
-        agent.lease(LONG_MS);
+        let mut agent = AgentProcess::start(data_dir.path());
+        agent.grant_lease(ONE_HOUR_MS);
         agent.send_desired(&desired, &details);
-        agent.wait_until(&mut reports, |reports| reports.is_reaped(id(round)));
-        assert_eq!(reports.causes(id(round)), [ExitCause::Exited(3)], "round {round}");
+        agent.wait_until(&mut reports, |reports| reports.is_reaped(assignment_id(round)));
+        assert_eq!(
+            reports.exit_causes(assignment_id(round)),
+            [ExitCause::Exited(3)],
+            "round {round}"
+        );
         assert_eq!(std::fs::read_to_string(&run_log).unwrap(), "x\n", "round {round}");
         agent.kill();
     }
@@ -134,107 +142,114 @@ fn agents_may_die_in_the_middle_of_a_start() {
 /// The agent and the shim die when only the scratch directory has been prepared. The next shim
 /// re-creates it.
 #[test]
-fn an_interrupted_preparation_starts_from_scratch() {
-    let data_dir = Root::new();
+fn an_interrupted_preparation_is_redone_in_a_clean_scratch_directory() {
+    let data_dir = DataDirectory::new();
     let mut reports = ReportLog::default();
-    let mut agent = Agent::start(data_dir.path());
-    agent.lease(LONG_MS);
-    let details = [(id(1), assignment("command: ls $YARD_JOB_TEMP"))];
+    let mut agent = AgentProcess::start(data_dir.path());
+    agent.grant_lease(ONE_HOUR_MS);
+    let details = [(assignment_id(1), assignment_from_yaml("command: ls $YARD_JOB_TEMP"))];
     agent.send_desired(
         &desired_set(1, vec![desired_entry(1, single_task(), DesiredPhase::Prepare)]),
         &details,
     );
-    agent.wait_until(&mut reports, |reports| reports.is_ready(id(1)));
-    let shim_pid = shim_of(data_dir.path(), 1);
+    agent.wait_until(&mut reports, |reports| reports.is_ready(assignment_id(1)));
+    let shim_pid = find_shim_pid(data_dir.path(), 1);
     agent.kill();
     nix::sys::signal::kill(nix::unistd::Pid::from_raw(shim_pid), nix::sys::signal::SIGKILL)
         .unwrap();
     eventually("the shim is gone", || !is_alive(shim_pid));
-    let scratch_dir = Paths::new(data_dir.path()).scratch(JOB_ID, id(1));
+    let scratch_dir = Paths::new(data_dir.path()).scratch(JOB_ID, assignment_id(1));
     std::fs::write(scratch_dir.join("old"), "").unwrap();
     for file in std::fs::read_dir(shim_directory(data_dir.path(), 1)).unwrap().flatten() {
         if file.file_name() != "detail" {
             std::fs::remove_file(file.path()).unwrap();
         }
     }
-    let mut agent = Agent::start(data_dir.path());
-    agent.lease(LONG_MS);
+    let mut agent = AgentProcess::start(data_dir.path());
+    agent.grant_lease(ONE_HOUR_MS);
     agent.send_desired(
         &desired_set(2, vec![desired_entry(1, single_task(), DesiredPhase::Run)]),
         &details,
     );
-    agent.wait_until(&mut reports, |reports| reports.is_reaped(id(1)));
-    assert_eq!(reports.causes(id(1)), [ExitCause::Exited(0)]);
-    assert_eq!(output(data_dir.path(), 0, Writer::Rank(0), Kind::Out), "tmp\n");
+    agent.wait_until(&mut reports, |reports| reports.is_reaped(assignment_id(1)));
+    assert_eq!(reports.exit_causes(assignment_id(1)), [ExitCause::Exited(0)]);
+    assert_eq!(read_log(data_dir.path(), 0, WriterId::Rank(0), StreamKind::Stdout), "tmp\n");
     agent.kill();
 }
 
 #[tokio::test]
-async fn a_planned_stop_touches_no_rank() {
-    let mut node = Node::start().await;
-    node.run(1, "command: echo $$; exec sleep 1000").await;
-    node.wait_until(|reports| reports.started(id(1)) == 1).await;
-    eventually("the rank runs", || node.output(0, Writer::Rank(0), Kind::Out).ends_with('\n'));
-    let pid: i32 = node.output(0, Writer::Rank(0), Kind::Out).trim().parse().unwrap();
-    let Node { root: data_dir, handle: driver, .. } = node;
+async fn ranks_survive_a_graceful_agent_shutdown() {
+    let mut node = TestNode::start().await;
+    node.start_job(1, "command: echo $$; exec sleep 1000").await;
+    node.wait_until(|reports| reports.started_count(assignment_id(1)) == 1).await;
+    eventually("the rank runs", || {
+        node.read_log(0, WriterId::Rank(0), StreamKind::Stdout).ends_with('\n')
+    });
+    let pid: i32 = node.read_log(0, WriterId::Rank(0), StreamKind::Stdout).trim().parse().unwrap();
+    let TestNode { data_dir, driver, .. } = node;
     driver.shutdown().await.unwrap();
     assert!(is_alive(pid));
-    let mut agent = Agent::start(data_dir.path());
+    let mut agent = AgentProcess::start(data_dir.path());
     agent.send_desired(&desired_set(2, Vec::new()), &[]);
     let mut reports = ReportLog::default();
-    agent.wait_until(&mut reports, |reports| reports.is_reaped(id(1)));
+    agent.wait_until(&mut reports, |reports| reports.is_reaped(assignment_id(1)));
     assert!(!is_alive(pid));
 }
 
 /// Runs with and without cgroups.
 #[test]
-fn a_shim_that_dies_leaves_nothing_behind_as_root() {
+fn the_processes_of_a_killed_shim_are_killed_as_root() {
     for cgroup_override in [None, Some("none")] {
-        let data_dir = Root::new();
-        need_cgroups(data_dir.path(), &[]);
-        let cgroup_name = group_name(data_dir.path());
-        let mut agent =
-            Agent::with_cgroup(data_dir.path(), cgroup_override.unwrap_or(&cgroup_name));
+        let data_dir = DataDirectory::new();
+        require_cgroups(data_dir.path(), &[]);
+        let cgroup_name = test_cgroup_name(data_dir.path());
+        let mut agent = AgentProcess::start_with_cgroup(
+            data_dir.path(),
+            cgroup_override.unwrap_or(&cgroup_name),
+        );
         let yaml = "command: 'setsid sleep 1000 & echo $!; sleep 1000'\narray: 0-2";
-        let desired = desired_set(1, vec![desired_entry(1, chain(3), DesiredPhase::Run)]);
-        agent.lease(LONG_MS);
-        agent.send_desired(&desired, &[(id(1), assignment(yaml))]);
+        let desired = desired_set(1, vec![desired_entry(1, chain_of_length(3), DesiredPhase::Run)]);
+        agent.grant_lease(ONE_HOUR_MS);
+        agent.send_desired(&desired, &[(assignment_id(1), assignment_from_yaml(yaml))]);
         let mut reports = ReportLog::default();
-        agent.wait_until(&mut reports, |reports| reports.started(id(1)) == 1);
-        let read_stdout = || output(data_dir.path(), 0, Writer::Rank(0), Kind::Out);
+        agent.wait_until(&mut reports, |reports| reports.started_count(assignment_id(1)) == 1);
+        let read_stdout = || read_log(data_dir.path(), 0, WriterId::Rank(0), StreamKind::Stdout);
         eventually("the daemon runs", || read_stdout().ends_with('\n'));
         let daemon_pid = read_stdout().trim().parse().unwrap();
-        let shim_pid = nix::unistd::Pid::from_raw(shim_of(data_dir.path(), 1));
+        let shim_pid = nix::unistd::Pid::from_raw(find_shim_pid(data_dir.path(), 1));
         nix::sys::signal::kill(shim_pid, nix::sys::signal::Signal::SIGKILL).unwrap();
-        agent.wait_until(&mut reports, |reports| reports.is_reaped(id(1)));
+        agent.wait_until(&mut reports, |reports| reports.is_reaped(assignment_id(1)));
         assert!(!is_alive(daemon_pid), "the daemon outlived the shim and the report");
-        assert_eq!(reports.causes(id(1)), [ExitCause::Lost(LostReason::Shim)]);
+        assert_eq!(reports.exit_causes(assignment_id(1)), [ExitCause::Lost(LostReason::Shim)]);
         agent.kill();
     }
 }
 
 /// The agent and the shim die together, and the next agent cleans up their processes.
 #[test]
-fn a_shim_that_died_while_no_agent_ran_is_found() {
-    let data_dir = Root::new();
-    let mut agent = Agent::start(data_dir.path());
+fn a_shim_that_died_while_no_agent_ran_is_reported_as_lost() {
+    let data_dir = DataDirectory::new();
+    let mut agent = AgentProcess::start(data_dir.path());
     let desired = desired_set(1, vec![desired_entry(1, single_task(), DesiredPhase::Run)]);
-    agent.lease(LONG_MS);
+    agent.grant_lease(ONE_HOUR_MS);
     agent.send_desired(
         &desired,
-        &[(id(1), assignment("command: setsid sleep 1000 & echo $!; sleep 1000"))],
+        &[(
+            assignment_id(1),
+            assignment_from_yaml("command: setsid sleep 1000 & echo $!; sleep 1000"),
+        )],
     );
     let mut reports = ReportLog::default();
-    agent.wait_until(&mut reports, |reports| reports.started(id(1)) == 1);
-    let read_stdout = || output(data_dir.path(), 0, Writer::Rank(0), Kind::Out);
+    agent.wait_until(&mut reports, |reports| reports.started_count(assignment_id(1)) == 1);
+    let read_stdout = || read_log(data_dir.path(), 0, WriterId::Rank(0), StreamKind::Stdout);
     eventually("the daemon runs", || read_stdout().ends_with('\n'));
     let daemon_pid = read_stdout().trim().parse().unwrap();
-    let shim_pid = nix::unistd::Pid::from_raw(shim_of(data_dir.path(), 1));
+    let shim_pid = nix::unistd::Pid::from_raw(find_shim_pid(data_dir.path(), 1));
     agent.kill();
     nix::sys::signal::kill(shim_pid, nix::sys::signal::Signal::SIGKILL).unwrap();
-    let mut agent = Agent::start(data_dir.path());
-    agent.wait_until(&mut reports, |reports| reports.is_reaped(id(1)));
-    assert_eq!(reports.causes(id(1)), [ExitCause::Lost(LostReason::Shim)]);
+    let mut agent = AgentProcess::start(data_dir.path());
+    agent.wait_until(&mut reports, |reports| reports.is_reaped(assignment_id(1)));
+    assert_eq!(reports.exit_causes(assignment_id(1)), [ExitCause::Lost(LostReason::Shim)]);
     assert!(!is_alive(daemon_pid));
     agent.kill();
 }
@@ -243,26 +258,29 @@ fn a_shim_that_died_while_no_agent_ran_is_found() {
 /// are found by their cgroup. The `YARD_ASSIGNMENT` variable is used only without cgroups, since
 /// any process can set it.
 #[test]
-fn kill_all_finds_processes_that_the_directory_does_not_know_as_root() {
+fn kill_all_finds_processes_that_the_data_directory_does_not_record_as_root() {
     let no_cgroups = CgroupSupport::none();
     for (has_cgroups, command) in [(true, "exec env -i sleep 1000"), (false, "exec sleep 1000")] {
-        let data_dir = Root::new();
-        let cgroup_name = group_name(data_dir.path());
+        let data_dir = DataDirectory::new();
+        let cgroup_name = test_cgroup_name(data_dir.path());
         let cgroups =
-            if has_cgroups { need_cgroups(data_dir.path(), &[]) } else { no_cgroups.clone() };
-        let mut agent =
-            Agent::with_cgroup(data_dir.path(), if has_cgroups { &cgroup_name } else { "none" });
-        agent.lease(LONG_MS);
-        let job_assignment = assignment(&format!("command: '{command}'"));
+            if has_cgroups { require_cgroups(data_dir.path(), &[]) } else { no_cgroups.clone() };
+        let mut agent = AgentProcess::start_with_cgroup(
+            data_dir.path(),
+            if has_cgroups { &cgroup_name } else { "none" },
+        );
+        agent.grant_lease(ONE_HOUR_MS);
+        let job_assignment = assignment_from_yaml(&format!("command: '{command}'"));
         agent.send_desired(
             &desired_set(1, vec![desired_entry(1, single_task(), DesiredPhase::Run)]),
-            &[(id(1), job_assignment)],
+            &[(assignment_id(1), job_assignment)],
         );
         let mut reports = ReportLog::default();
-        agent.wait_until(&mut reports, |reports| reports.started(id(1)) == 1);
+        agent.wait_until(&mut reports, |reports| reports.started_count(assignment_id(1)) == 1);
         agent.kill();
-        let shim_pid = shim_of(data_dir.path(), 1);
-        let history = History::read(&shim_directory(data_dir.path(), 1).join("record")).unwrap();
+        let shim_pid = find_shim_pid(data_dir.path(), 1);
+        let history =
+            RecordedState::read(&shim_directory(data_dir.path(), 1).join("record")).unwrap();
         let rank_pid = history.processes[0].pid;
         std::fs::remove_dir_all(shim_directory(data_dir.path(), 1)).unwrap();
         let marker = format!("{}/7-0", data_dir.path().display());
@@ -280,25 +298,28 @@ fn kill_all_finds_processes_that_the_directory_does_not_know_as_root() {
 }
 
 #[tokio::test]
-async fn an_unreported_job_reveals_a_restored_directory_as_root() {
-    let data_dir = Root::new();
-    let cgroups = need_cgroups(data_dir.path(), &[]);
-    let cgroup_name = group_name(data_dir.path());
-    let mut agent = Agent::with_cgroup(data_dir.path(), &cgroup_name);
-    agent.lease(LONG_MS);
-    let job_assignment = assignment("command: sleep 1000");
+async fn an_unrecorded_running_job_marks_the_data_directory_as_stale_as_root() {
+    let data_dir = DataDirectory::new();
+    let cgroups = require_cgroups(data_dir.path(), &[]);
+    let cgroup_name = test_cgroup_name(data_dir.path());
+    let mut agent = AgentProcess::start_with_cgroup(data_dir.path(), &cgroup_name);
+    agent.grant_lease(ONE_HOUR_MS);
+    let job_assignment = assignment_from_yaml("command: sleep 1000");
     agent.send_desired(
         &desired_set(1, vec![desired_entry(1, single_task(), DesiredPhase::Run)]),
-        &[(id(1), job_assignment)],
+        &[(assignment_id(1), job_assignment)],
     );
-    agent.wait_until(&mut ReportLog::default(), |reports| reports.started(id(1)) == 1);
+    agent.wait_until(&mut ReportLog::default(), |reports| {
+        reports.started_count(assignment_id(1)) == 1
+    });
     agent.kill();
     std::fs::remove_dir_all(shim_directory(data_dir.path(), 1)).unwrap();
-    std::fs::remove_file(Paths::new(data_dir.path()).store()).unwrap();
+    std::fs::remove_file(Paths::new(data_dir.path()).state_log()).unwrap();
 
     let start_and_stop_driver = async || {
-        let driver = Driver::start(options(data_dir.path(), "n1", cgroups.clone())).await.unwrap();
-        let _report_rx = driver.connected(Sequence(0)).await.unwrap();
+        let driver =
+            Driver::start(driver_options(data_dir.path(), "n1", cgroups.clone())).await.unwrap();
+        let _report_rx = driver.report_connected(Sequence(0)).await.unwrap();
         driver.shutdown().await
     };
     let result = start_and_stop_driver().await;
@@ -312,30 +333,30 @@ async fn an_unreported_job_reveals_a_restored_directory_as_root() {
 
 #[test]
 fn the_shim_record_lists_the_started_processes() {
-    let data_dir = Root::new();
-    let mut agent = Agent::start(data_dir.path());
+    let data_dir = DataDirectory::new();
+    let mut agent = AgentProcess::start(data_dir.path());
     let desired = desired_set(1, vec![desired_entry(1, single_task(), DesiredPhase::Run)]);
-    agent.lease(LONG_MS);
+    agent.grant_lease(ONE_HOUR_MS);
     agent.send_desired(
         &desired,
-        &[(id(1), assignment("ranks_per_node: 2\ncommand: exec sleep 1000"))],
+        &[(assignment_id(1), assignment_from_yaml("ranks_per_node: 2\ncommand: exec sleep 1000"))],
     );
     let mut reports = ReportLog::default();
-    agent.wait_until(&mut reports, |reports| reports.started(id(1)) == 1);
-    let history = History::read(&shim_directory(data_dir.path(), 1).join("record")).unwrap();
-    assert_eq!((history.starting, history.started, history.len), (1, 1, 1));
+    agent.wait_until(&mut reports, |reports| reports.started_count(assignment_id(1)) == 1);
+    let history = RecordedState::read(&shim_directory(data_dir.path(), 1).join("record")).unwrap();
+    assert_eq!((history.starting_count, history.started_count, history.effective_len), (1, 1, 1));
     assert_eq!(history.processes.len(), 2);
     assert!(history.processes.iter().all(|process| is_alive(process.pid)));
     agent.send_desired(&desired_set(2, Vec::new()), &[]);
-    agent.wait_until(&mut reports, |reports| reports.is_reaped(id(1)));
+    agent.wait_until(&mut reports, |reports| reports.is_reaped(assignment_id(1)));
     agent.kill();
 }
 
 /// Two agents would control the same shims.
 #[tokio::test]
-async fn a_directory_has_one_agent() {
-    let node = Node::start().await;
-    let second_options = options(node.root.path(), "n2", CgroupSupport::none());
+async fn a_second_agent_cannot_use_the_same_data_directory() {
+    let node = TestNode::start().await;
+    let second_options = driver_options(node.data_dir.path(), "n2", CgroupSupport::none());
     let result = Driver::start(second_options).await;
     assert!(matches!(result, Err(DriverError::InUse { .. })), "{result:?}");
 }

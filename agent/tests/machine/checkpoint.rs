@@ -1,37 +1,39 @@
 //! A checkpoint is requested before the time limit expires.
 
-use crate::machine::harness::{Node, assignment, desired_entry, id, output};
-use yard_agent_base::logs::{Kind, Writer};
+use crate::machine::harness::{
+    TestNode, assignment_from_yaml, assignment_id, desired_entry, read_log,
+};
+use yard_agent_base::logs::{StreamKind, WriterId};
 use yard_common::ExitCause;
 use yard_common::id::{AttemptNumber, TaskRange};
 use yard_core::agent::{Chain, ChainLink, DesiredPhase};
 
 /// Waits for the request file, and prints its content and mode, and the checkpoint directory. Every
 /// task but task 0 removes the file.
-const WAITS: &str = "until [ -e $YARD_CHECKPOINT_REQUEST ]; do sleep 0.1; done; \
+const WAIT_FOR_REQUEST_SCRIPT: &str = "until [ -e $YARD_CHECKPOINT_REQUEST ]; do sleep 0.1; done; \
                      cat $YARD_CHECKPOINT_REQUEST; stat -c %a $YARD_CHECKPOINT_REQUEST; \
                      [ $YARD_TASK_INDEX = 0 ] || rm $YARD_CHECKPOINT_REQUEST; \
                      echo $YARD_CHECKPOINT_DIR";
 
 #[tokio::test]
 async fn each_task_of_a_chain_gets_a_checkpoint_request_before_its_time_limit() {
-    let mut node = Node::start().await;
-    let yaml = format!("command: {WAITS}\ncheckpoint: {{ dir: /c, notice: 1m }}");
-    let mut job_assignment = assignment(&yaml);
+    let mut node = TestNode::start().await;
+    let yaml = format!("command: {WAIT_FOR_REQUEST_SCRIPT}\ncheckpoint: {{ dir: /c, notice: 1m }}");
+    let mut job_assignment = assignment_from_yaml(&yaml);
     // With a notice of one minute, the request is due 50 ms after the start.
     job_assignment.time_limit_ms = Some(60_050);
     let chain =
         Chain(vec![ChainLink { tasks: TaskRange::between(0, 2), attempt: AttemptNumber(1) }]);
     node.send_desired(
         vec![desired_entry(1, chain, DesiredPhase::Run)],
-        vec![(id(1), job_assignment)],
+        vec![(assignment_id(1), job_assignment)],
     )
     .await;
-    node.wait_until(|reports| reports.is_reaped(id(1))).await;
-    assert_eq!(node.received.causes(id(1)), [ExitCause::Exited(0); 2]);
+    node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
+    assert_eq!(node.report_log.exit_causes(assignment_id(1)), [ExitCause::Exited(0); 2]);
     for task in 0..2 {
         // Task 1 must get its own request: the file that task 0 left does not count.
-        let stdout = output(node.root.path(), task, Writer::Rank(0), Kind::Out);
+        let stdout = read_log(node.data_dir.path(), task, WriterId::Rank(0), StreamKind::Stdout);
         assert_eq!(stdout, "time limit\n600\n/c\n");
     }
 }

@@ -1,12 +1,12 @@
 //! Files that jobs leave on a node's disk cannot crash or block its agent.
 
-use crate::machine::harness::{Agent, Node, Root, eventually, id};
+use crate::machine::harness::{AgentProcess, DataDirectory, TestNode, assignment_id, eventually};
 use std::path::Path;
 use std::time::{Duration, Instant};
 use yard_common::ExitCause;
 
 /// Creates 16,000 nested directories. A recursive removal would overflow the stack.
-const DEEP: &str = "import os\nos.chdir(os.environ['YARD_JOB_TEMP'])\n\
+const DEEP_TREE_SCRIPT: &str = "import os\nos.chdir(os.environ['YARD_JOB_TEMP'])\n\
                     for _ in range(16000):\n  os.mkdir('d')\n  os.chdir('d')";
 
 fn is_empty(directory: &Path) -> bool {
@@ -14,37 +14,37 @@ fn is_empty(directory: &Path) -> bool {
 }
 
 /// A data directory in memory, if possible: some disks take milliseconds to remove a directory.
-fn quick_root() -> Root {
+fn fast_data_directory() -> DataDirectory {
     let shm = Path::new("/dev/shm");
-    if shm.is_dir() { Root::below(shm) } else { Root::new() }
+    if shm.is_dir() { DataDirectory::new_in(shm) } else { DataDirectory::new() }
 }
 
 #[tokio::test]
 async fn an_agent_survives_a_very_deep_directory_tree() {
-    let mut node = Node::with(quick_root(), "n1", |_| {}).await;
+    let mut node = TestNode::start_with(fast_data_directory(), "n1", |_| {}).await;
     assert_eq!(
-        node.run_to_exit(1, &format!("command: [python3, -c, {DEEP:?}]")).await,
+        node.run_to_exit(1, &format!("command: [python3, -c, {DEEP_TREE_SCRIPT:?}]")).await,
         ExitCause::Exited(0)
     );
     node.send_desired(Vec::new(), Vec::new()).await;
-    let jobs_dir = node.root.path().join("jobs");
-    let trash = node.root.path().join("trash");
+    let jobs_dir = node.data_dir.path().join("jobs");
+    let trash = node.data_dir.path().join("trash");
     eventually("the job's files are removed", || is_empty(&jobs_dir) && is_empty(&trash));
     assert_eq!(node.run_to_exit(2, "command: 'true'").await, ExitCause::Exited(0));
-    assert!(node.handle.cleanup_failure().borrow().is_none());
-    node.handle.shutdown().await.unwrap();
+    assert!(node.driver.watch_cleanup_failure().borrow().is_none());
+    node.driver.shutdown().await.unwrap();
 }
 
 /// If such a tree crashed the agent, it would do so at every restart.
 #[test]
 fn an_agent_starts_with_a_very_deep_tree_in_its_trash() {
-    let data_dir = quick_root();
+    let data_dir = fast_data_directory();
     let trash = data_dir.path().join("trash");
     std::fs::create_dir_all(trash.join("1")).unwrap();
     let mut create_tree = std::process::Command::new("python3");
-    create_tree.args(["-c", DEEP]).env("YARD_JOB_TEMP", trash.join("1"));
+    create_tree.args(["-c", DEEP_TREE_SCRIPT]).env("YARD_JOB_TEMP", trash.join("1"));
     assert!(create_tree.status().unwrap().success());
-    let agent = Agent::start(data_dir.path());
+    let agent = AgentProcess::start(data_dir.path());
     eventually("the trash is empty", || is_empty(&trash));
     agent.shutdown();
 }
@@ -55,13 +55,13 @@ fn an_agent_starts_with_a_very_deep_tree_in_its_trash() {
 async fn other_jobs_run_while_many_files_are_removed() {
     let is_full_scale = std::env::var_os("YARD_ALL_MOMENTS").is_some();
     let file_count = if is_full_scale { 1_000_000 } else { 5_000 };
-    let data_dir = if is_full_scale { Root::new() } else { quick_root() };
-    let mut node = Node::with(data_dir, "n1", |_| {}).await;
+    let data_dir = if is_full_scale { DataDirectory::new() } else { fast_data_directory() };
+    let mut node = TestNode::start_with(data_dir, "n1", |_| {}).await;
     let script = format!("import os\nfor n in range({file_count}):\n  os.mknod(str(n))");
     let yaml = format!("command: [python3, -c, {script:?}]");
     assert_eq!(node.run_to_exit(1, &yaml).await, ExitCause::Exited(0));
     let removal_started_at = Instant::now();
-    let trash = node.root.path().join("trash");
+    let trash = node.data_dir.path().join("trash");
     let mut job_count = 1;
     let mut longest_run = Duration::ZERO;
     while job_count == 1 || !is_empty(&trash) {
@@ -72,8 +72,8 @@ async fn other_jobs_run_while_many_files_are_removed() {
     }
     let removal_time = removal_started_at.elapsed();
     println!("{file_count} files: {removal_time:?}, {job_count} jobs, the longest {longest_run:?}");
-    assert!(node.handle.cleanup_failure().borrow().is_none());
-    node.handle.shutdown().await.unwrap();
+    assert!(node.driver.watch_cleanup_failure().borrow().is_none());
+    node.driver.shutdown().await.unwrap();
 }
 
 /// The agent does not remove a mount that a job left behind; only an operator may. If the mount
@@ -82,12 +82,14 @@ async fn other_jobs_run_while_many_files_are_removed() {
 async fn a_leftover_mount_is_reported_and_its_contents_are_kept_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     for relative_path in ["jobs/812/1-0/m", "jobs/812/1-0"] {
-        let mut node = Node::start().await;
-        let target = node.root.path().join(relative_path);
-        let gate_file = node.root.path().join("gate");
+        let mut node = TestNode::start().await;
+        let target = node.data_dir.path().join(relative_path);
+        let gate_file = node.data_dir.path().join("gate");
         let wait_for_gate = format!("until test -e {}; do sleep 0.1; done", gate_file.display());
-        node.run(1, &format!("command: 'mkdir $YARD_JOB_TEMP/m; {wait_for_gate}'")).await;
-        eventually("the directory is there", || node.root.path().join("jobs/812/1-0/m").is_dir());
+        node.start_job(1, &format!("command: 'mkdir $YARD_JOB_TEMP/m; {wait_for_gate}'")).await;
+        eventually("the directory is there", || {
+            node.data_dir.path().join("jobs/812/1-0/m").is_dir()
+        });
         let mount_source = tempfile::tempdir().unwrap();
         std::fs::write(mount_source.path().join("kept"), "").unwrap();
         let bind_flag = nix::mount::MsFlags::MS_BIND;
@@ -100,22 +102,22 @@ async fn a_leftover_mount_is_reported_and_its_contents_are_kept_as_root() {
         )
         .unwrap();
         std::fs::write(&gate_file, "").unwrap();
-        node.wait_until(|reports| reports.is_reaped(id(1))).await;
-        let mut cleanup_failure_rx = node.handle.cleanup_failure();
+        node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
+        let mut cleanup_failure_rx = node.driver.watch_cleanup_failure();
         let failure = cleanup_failure_rx.wait_for(Option::is_some).await.unwrap().clone().unwrap();
         assert!(failure.reason.ends_with(": it contains a mount point"), "{failure:?}");
         assert!(mount_source.path().join("kept").exists());
         let mounts = std::fs::read_to_string("/proc/self/mounts").unwrap();
-        let data_dir = node.root.path().display().to_string();
+        let data_dir = node.data_dir.path().display().to_string();
         let mut mount_points = mounts.lines().filter_map(|line| line.split(' ').nth(1));
         let mount_point = mount_points.find(|path| path.starts_with(&data_dir)).unwrap();
         let job_directory = mount_point.strip_suffix("/m").unwrap_or(mount_point);
         assert!(failure.reason.contains(job_directory), "{failure:?}, {mount_point}");
         nix::mount::umount(mount_point).unwrap();
-        node.handle.retry_cleanup().await.unwrap();
+        node.driver.retry_cleanup().await.unwrap();
         cleanup_failure_rx.wait_for(Option::is_none).await.unwrap();
-        assert!(is_empty(&node.root.path().join("trash")));
+        assert!(is_empty(&node.data_dir.path().join("trash")));
         assert!(!target.exists());
-        node.handle.shutdown().await.unwrap();
+        node.driver.shutdown().await.unwrap();
     }
 }

@@ -1,18 +1,20 @@
 //! The forms of a job's command: argument lists, shell lines and script files.
 
-use crate::machine::harness::{LONG_MS, Node, desired_entry, eventually, id, output, single_task};
+use crate::machine::harness::{
+    ONE_HOUR_MS, TestNode, assignment_id, desired_entry, eventually, read_log, single_task,
+};
 use std::os::unix::fs::PermissionsExt;
-use yard_agent_base::logs::{Kind, Writer};
+use yard_agent_base::logs::{StreamKind, WriterId};
 use yard_common::ExitCause;
 use yard_core::agent::DesiredPhase;
 
 /// Runs a job that must succeed, and returns the stdout of rank 0.
 async fn stdout_of(yaml: &str) -> String {
-    let mut node = Node::start().await;
+    let mut node = TestNode::start().await;
     let cause = node.run_to_exit(1, yaml).await;
-    let stderr = node.output(0, Writer::Rank(0), Kind::Err);
+    let stderr = node.read_log(0, WriterId::Rank(0), StreamKind::Stderr);
     assert_eq!(cause, ExitCause::Exited(0), "{stderr}");
-    node.output(0, Writer::Rank(0), Kind::Out)
+    node.read_log(0, WriterId::Rank(0), StreamKind::Stdout)
 }
 
 #[tokio::test]
@@ -34,7 +36,7 @@ async fn a_parameter_value_is_never_executed() {
 }
 
 /// A script whose `multiprocessing` workers re-import it, and import a module from the workdir.
-const SPAWNS: &str = r#"shell: [/usr/bin/env, python3, -c]
+const MULTIPROCESSING_JOB: &str = r#"shell: [/usr/bin/env, python3, -c]
 command: |
   #!/usr/bin/env python3
   import multiprocessing, os, sys
@@ -53,7 +55,7 @@ async fn a_python_script_runs_from_a_file_and_imports_from_the_workdir() {
     let directory = tempfile::tempdir().unwrap();
     std::fs::write(directory.path().join("beside.py"), "def twice(x):\n  return 2 * x\n").unwrap();
     let workdir = directory.path().display();
-    let yaml = format!("name: train\nworkdir: {workdir}\nargs: [--lr, '3']\n{SPAWNS}");
+    let yaml = format!("name: train\nworkdir: {workdir}\nargs: [--lr, '3']\n{MULTIPROCESSING_JOB}");
     assert_eq!(stdout_of(&yaml).await, "[2, 4] train.py ['--lr', '3']\n");
 }
 
@@ -87,7 +89,7 @@ async fn a_script_may_exceed_the_size_limit_of_an_argument() {
 }
 
 /// A job whose script waits for a long-running child, which saves its state on SIGTERM.
-const SAVES: &str = "command: |\n  #!/bin/bash\n  cd /\n  /usr/bin/python3 -u -c '\n  \
+const JOB_THAT_SAVES_ON_SIGTERM: &str = "command: |\n  #!/bin/bash\n  cd /\n  /usr/bin/python3 -u -c '\n  \
                      import signal\n  signals = [signal.SIGTERM]\n  \
                      signal.pthread_sigmask(signal.SIG_BLOCK, signals)\n  print(\"on\")\n  \
                      signal.sigwait(signals)\n  print(\"saved\")\n  \
@@ -97,15 +99,15 @@ const SAVES: &str = "command: |\n  #!/bin/bash\n  cd /\n  /usr/bin/python3 -u -c
 /// have time to save.
 #[tokio::test]
 async fn the_child_of_a_script_gets_the_grace_period() {
-    let mut node = Node::start().await;
-    node.run(1, SAVES).await;
-    node.wait_until(|reports| reports.started(id(1)) == 1).await;
-    let data_dir = node.root.path().to_path_buf();
-    let read_stdout = || output(&data_dir, 0, Writer::Rank(0), Kind::Out);
+    let mut node = TestNode::start().await;
+    node.start_job(1, JOB_THAT_SAVES_ON_SIGTERM).await;
+    node.wait_until(|reports| reports.started_count(assignment_id(1)) == 1).await;
+    let data_dir = node.data_dir.path().to_path_buf();
+    let read_stdout = || read_log(&data_dir, 0, WriterId::Rank(0), StreamKind::Stdout);
     eventually("the child runs", || read_stdout() == "on\n");
-    let stop = DesiredPhase::Stop { cause: ExitCause::Preempted, grace_ms: LONG_MS };
+    let stop = DesiredPhase::Stop { cause: ExitCause::Preempted, grace_ms: ONE_HOUR_MS };
     node.send_desired(vec![desired_entry(1, single_task(), stop)], Vec::new()).await;
-    node.wait_until(|reports| reports.is_reaped(id(1))).await;
+    node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
     assert_eq!(read_stdout(), "on\nsaved\n");
 }
 

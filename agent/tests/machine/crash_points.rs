@@ -2,8 +2,8 @@
 //! them right before a call, so that each test case stops after exactly one more step.
 
 use crate::machine::harness::{
-    Agent, LONG_MS, ReportLog, Root, assignment, desired_entry, desired_set, eventually, id,
-    is_alive, need_cgroups, single_task,
+    AgentProcess, DataDirectory, ONE_HOUR_MS, ReportLog, assignment_from_yaml, assignment_id,
+    desired_entry, desired_set, eventually, is_alive, require_cgroups, single_task,
 };
 use std::process::{Child, Command, Stdio};
 use yard_common::ExitCause;
@@ -57,7 +57,7 @@ impl Drop for Tracer {
 }
 
 /// The ids of a process's threads that have this name.
-fn threads(pid: u32, name: &str) -> Vec<i32> {
+fn thread_ids_by_name(pid: u32, name: &str) -> Vec<i32> {
     let entries = std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
     let tids = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok());
     tids.filter(|tid| {
@@ -68,11 +68,11 @@ fn threads(pid: u32, name: &str) -> Vec<i32> {
 }
 
 /// The pids of the shims that an agent's driver thread has started.
-fn children(pid: u32) -> Vec<i32> {
+fn shim_pids(pid: u32) -> Vec<i32> {
     let children_of =
         |tid: i32| std::fs::read_to_string(format!("/proc/{pid}/task/{tid}/children"));
     let child_lists =
-        threads(pid, "yard-driver").into_iter().filter_map(|tid| children_of(tid).ok());
+        thread_ids_by_name(pid, "yard-driver").into_iter().filter_map(|tid| children_of(tid).ok());
     let child_lists: Vec<String> = child_lists.collect();
     child_lists
         .iter()
@@ -83,37 +83,38 @@ fn children(pid: u32) -> Vec<i32> {
 
 /// Runs a job under a tracer, and restarts the agent if it dies. Returns the exit cause, and how
 /// many times the command ran.
-fn run(
+fn run_with_injected_kill(
     command: &str,
-    traced_threads: impl Fn(&Agent) -> Vec<i32>,
+    traced_threads: impl Fn(&AgentProcess) -> Vec<i32>,
     syscall: &str,
     nth: u32,
 ) -> (ExitCause, usize) {
-    let data_dir = Root::new();
-    need_cgroups(data_dir.path(), &["memory"]);
+    let data_dir = DataDirectory::new();
+    require_cgroups(data_dir.path(), &["memory"]);
     let run_log = data_dir.path().join("ran");
     let mut job_assignment =
-        assignment(&format!("command: 'echo $$ >>{}; {command}'", run_log.display()));
+        assignment_from_yaml(&format!("command: 'echo $$ >>{}; {command}'", run_log.display()));
     job_assignment.amounts.memory_bytes = 32 << 20;
     let desired = desired_set(1, vec![desired_entry(1, single_task(), DesiredPhase::Run)]);
-    let details = [(id(1), job_assignment)];
+    let details = [(assignment_id(1), job_assignment)];
     let mut reports = ReportLog::default();
-    let mut agent = Agent::start(data_dir.path());
+    let mut agent = AgentProcess::start(data_dir.path());
     eventually("the agent has started", || {
-        let standby_shims = children(agent.pid());
+        let standby_shims = shim_pids(agent.pid());
         // Standby shims have entered their cgroups by the time they wait for the agent.
-        !threads(agent.pid(), "yard-driver").is_empty() && standby_shims.len() >= STANDBY_SHIM_COUNT
+        !thread_ids_by_name(agent.pid(), "yard-driver").is_empty()
+            && standby_shims.len() >= STANDBY_SHIM_COUNT
     });
     {
         let _tracer = Tracer::attach(&traced_threads(&agent), syscall, nth);
-        agent.lease(LONG_MS);
+        agent.grant_lease(ONE_HOUR_MS);
         agent.send_desired(&desired, &details);
-        if !agent.wait_until_or_death(&mut reports, |reports| reports.is_reaped(id(1))) {
+        if !agent.wait_until_or_death(&mut reports, |reports| reports.is_reaped(assignment_id(1))) {
             agent.kill();
-            agent = Agent::start(data_dir.path());
-            agent.lease(LONG_MS);
+            agent = AgentProcess::start(data_dir.path());
+            agent.grant_lease(ONE_HOUR_MS);
             agent.send_desired(&desired, &details);
-            agent.wait_until(&mut reports, |reports| reports.is_reaped(id(1)));
+            agent.wait_until(&mut reports, |reports| reports.is_reaped(assignment_id(1)));
         }
     }
     agent.kill();
@@ -121,7 +122,7 @@ fn run(
     for pid in logged_pids.lines() {
         assert!(!is_alive(pid.parse().unwrap()), "{syscall} {nth}: {pid} was left behind");
     }
-    let causes = reports.causes(id(1));
+    let causes = reports.exit_causes(assignment_id(1));
     assert_eq!(causes.len(), 1, "{syscall} {nth}: {causes:?}");
     (causes[0], logged_pids.lines().count())
 }
@@ -141,8 +142,8 @@ fn agents_may_die_between_any_two_steps_as_root() {
     for ((syscall, nth), (command, expected_cause)) in
         kill_points(&syscall_counts).into_iter().zip(EXIT_CASES.iter().cycle())
     {
-        let driver_threads = |agent: &Agent| threads(agent.pid(), "yard-driver");
-        let (cause, run_count) = run(command, driver_threads, syscall, nth);
+        let driver_threads = |agent: &AgentProcess| thread_ids_by_name(agent.pid(), "yard-driver");
+        let (cause, run_count) = run_with_injected_kill(command, driver_threads, syscall, nth);
         assert_eq!((cause, run_count), (*expected_cause, 1), "before {syscall} {nth}: {command}");
     }
 }
@@ -161,7 +162,8 @@ fn shims_may_die_between_any_two_steps_as_root() {
     for ((syscall, nth), (command, expected_cause)) in
         kill_points(&syscall_counts).into_iter().zip(EXIT_CASES.iter().cycle())
     {
-        let (cause, run_count) = run(command, |agent| children(agent.pid()), syscall, nth);
+        let (cause, run_count) =
+            run_with_injected_kill(command, |agent| shim_pids(agent.pid()), syscall, nth);
         let is_lost = cause == ExitCause::Lost(LostReason::Shim);
         assert!(
             is_lost || (cause, run_count) == (*expected_cause, 1),

@@ -1,11 +1,12 @@
 //! A node's disk: per-job quotas, and the reserve of free space.
 
 use crate::machine::harness::{
-    JOB_ID, Node, Root, assignment, desired_entry, id, is_alive, single_task,
+    DataDirectory, JOB_ID, TestNode, assignment_from_yaml, assignment_id, desired_entry, is_alive,
+    single_task,
 };
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use std::path::Path;
-use yard_agent_base::logs::{AttemptLogs, Kind, Piece, Writer};
+use yard_agent_base::logs::{AttemptLogs, LogPiece, StreamKind, WriterId};
 use yard_agent_base::paths::Paths;
 use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
@@ -14,61 +15,65 @@ use yard_core::agent::DesiredPhase;
 
 #[tokio::test]
 async fn only_the_job_that_exceeds_its_disk_quota_is_killed() {
-    let mut node = Node::start().await;
+    let mut node = TestNode::start().await;
     let run_entry = |allocation| desired_entry(allocation, single_task(), DesiredPhase::Run);
     let mut over_quota =
-        assignment("command: head -c 20000000 /dev/zero >$YARD_JOB_TEMP/x; sleep 1000");
+        assignment_from_yaml("command: head -c 20000000 /dev/zero >$YARD_JOB_TEMP/x; sleep 1000");
     over_quota.amounts.disk_bytes = 10_000_000;
     let mut within_quota =
-        assignment("command: echo $$; head -c 5000000 /dev/zero >x; exec sleep 1000");
+        assignment_from_yaml("command: echo $$; head -c 5000000 /dev/zero >x; exec sleep 1000");
     within_quota.job = JobId(2);
     within_quota.amounts.disk_bytes = 10_000_000;
     node.send_desired(
         vec![run_entry(1), run_entry(2)],
-        vec![(id(1), over_quota), (id(2), within_quota)],
+        vec![(assignment_id(1), over_quota), (assignment_id(2), within_quota)],
     )
     .await;
-    node.wait_until(|reports| reports.is_reaped(id(1))).await;
-    assert_eq!(node.received.causes(id(1)), [ExitCause::DiskFull]);
-    let stdout = std::fs::read_to_string(node.root.path().join("logs/2/0.1/0.out")).unwrap();
+    node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
+    assert_eq!(node.report_log.exit_causes(assignment_id(1)), [ExitCause::DiskFull]);
+    let stdout = std::fs::read_to_string(node.data_dir.path().join("logs/2/0.1/0.out")).unwrap();
     assert!(is_alive(stdout.trim().parse().unwrap()), "the other job was killed too");
-    assert_eq!(node.received.causes(id(2)), []);
+    assert_eq!(node.report_log.exit_causes(assignment_id(2)), []);
     node.send_desired(Vec::new(), Vec::new()).await;
-    node.wait_until(|reports| reports.is_reaped(id(2))).await;
+    node.wait_until(|reports| reports.is_reaped(assignment_id(2))).await;
 }
 
 #[tokio::test]
 async fn logs_count_towards_the_disk_quota() {
-    let mut node = Node::start().await;
-    let mut verbose_job = assignment("command: head -c 20000000 /dev/zero; sleep 1000");
+    let mut node = TestNode::start().await;
+    let mut verbose_job = assignment_from_yaml("command: head -c 20000000 /dev/zero; sleep 1000");
     verbose_job.amounts.disk_bytes = 10_000_000;
     node.start_assignment(1, verbose_job).await;
-    node.wait_until(|reports| reports.is_reaped(id(1))).await;
-    assert_eq!(node.received.causes(id(1)), [ExitCause::DiskFull]);
+    node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
+    assert_eq!(node.report_log.exit_causes(assignment_id(1)), [ExitCause::DiskFull]);
 }
 
 /// A small file system, which is unmounted on drop.
-pub(crate) struct Disk<'a> {
+pub(crate) struct SmallDisk<'a> {
     mount_point: &'a Path,
 }
 
-impl<'a> Disk<'a> {
-    pub(crate) fn with(path: &'a Path, fs_type: &str, options: &str) -> Disk<'a> {
+impl<'a> SmallDisk<'a> {
+    pub(crate) fn mount_with_options(
+        path: &'a Path,
+        fs_type: &str,
+        options: &str,
+    ) -> SmallDisk<'a> {
         mount(Some(fs_type), path, Some(fs_type), MsFlags::empty(), Some(options)).unwrap();
-        Disk { mount_point: path }
+        SmallDisk { mount_point: path }
     }
 
     /// A file system that cannot punch holes in files.
-    fn without_holes(path: &'a Path) -> Disk<'a> {
-        Disk::with(path, "ramfs", "mode=755")
+    fn mount_without_holes(path: &'a Path) -> SmallDisk<'a> {
+        SmallDisk::mount_with_options(path, "ramfs", "mode=755")
     }
 
-    fn mount(path: &'a Path) -> Disk<'a> {
-        Disk::with(path, "tmpfs", "size=32m,mode=755")
+    fn mount_32_mib(path: &'a Path) -> SmallDisk<'a> {
+        SmallDisk::mount_with_options(path, "tmpfs", "size=32m,mode=755")
     }
 }
 
-impl Drop for Disk<'_> {
+impl Drop for SmallDisk<'_> {
     fn drop(&mut self) {
         let _ = umount2(self.mount_point, MntFlags::MNT_DETACH);
     }
@@ -78,48 +83,49 @@ impl Drop for Disk<'_> {
 async fn nothing_new_starts_on_a_disk_that_is_nearly_full_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     let mount_point = tempfile::tempdir().unwrap();
-    let _disk = Disk::mount(mount_point.path());
-    let data_dir = Root::below(mount_point.path());
+    let _disk = SmallDisk::mount_32_mib(mount_point.path());
+    let data_dir = DataDirectory::new_in(mount_point.path());
     let filler = mount_point.path().join("filler");
     std::fs::write(&filler, vec![1; 31 << 20]).unwrap();
-    let mut node = Node::with(data_dir, "n1", |_| {}).await;
+    let mut node = TestNode::start_with(data_dir, "n1", |_| {}).await;
     let cause = node.run_to_exit(1, "command: 'true'").await;
     assert_eq!(cause, ExitCause::PrepareFailed(PrepareStep::Disk));
-    let stderr = node.output(0, Writer::Prepare, Kind::Err);
+    let stderr = node.read_log(0, WriterId::Prepare, StreamKind::Stderr);
     assert!(
         stderr.starts_with("less than 5 % of the bytes of the disk of node n1 are free"),
         "{stderr}"
     );
     std::fs::remove_file(&filler).unwrap();
     assert_eq!(node.run_to_exit(2, "command: 'true'").await, ExitCause::Exited(0));
-    node.handle.shutdown().await.unwrap();
+    node.driver.shutdown().await.unwrap();
 }
 
 #[tokio::test]
 async fn orphaned_scratch_directories_are_removed() {
-    let data_dir = Root::new();
+    let data_dir = DataDirectory::new();
     let orphaned_dirs = ["jobs/7/1-0/tmp", "jobs/7/2-0"];
     for path in orphaned_dirs {
         std::fs::create_dir_all(data_dir.path().join(path)).unwrap();
     }
-    let node = Node::with(data_dir, "n1", |_| {}).await;
+    let node = TestNode::start_with(data_dir, "n1", |_| {}).await;
     for path in orphaned_dirs {
-        assert!(!node.root.path().join(path).exists(), "{path}");
+        assert!(!node.data_dir.path().join(path).exists(), "{path}");
     }
-    node.handle.shutdown().await.unwrap();
+    node.driver.shutdown().await.unwrap();
 }
 
 #[tokio::test]
 async fn logs_are_limited_on_a_file_system_without_holes_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     let mount_point = tempfile::tempdir().unwrap();
-    let _disk = Disk::without_holes(mount_point.path());
-    let mut node = Node::with(Root::below(mount_point.path()), "n1", |_| {}).await;
+    let _disk = SmallDisk::mount_without_holes(mount_point.path());
+    let mut node =
+        TestNode::start_with(DataDirectory::new_in(mount_point.path()), "n1", |_| {}).await;
     // 500,000 lines have 3.4 MB.
     let yaml = "command: seq 500000; echo said >&2; exit 3\nlogs: {max_per_rank: 1MiB}";
     assert_eq!(node.run_to_exit(1, yaml).await, ExitCause::Exited(3));
-    let logs = AttemptLogs::new(&Paths::new(node.root.path()), JOB_ID, 0, AttemptNumber(1));
-    let reader = logs.open(Writer::Rank(0), Kind::Out).unwrap();
+    let logs = AttemptLogs::new(&Paths::new(node.data_dir.path()), JOB_ID, 0, AttemptNumber(1));
+    let reader = logs.open(WriterId::Rank(0), StreamKind::Stdout).unwrap();
     let expected_log: String = (1..=500_000).map(|line| format!("{line}\n")).collect();
     assert_eq!(
         reader.size().unwrap(),
@@ -131,7 +137,7 @@ async fn logs_are_limited_on_a_file_system_without_holes_as_root() {
     let mut gap_count = 0;
     while offset < expected_log.len() {
         match reader.read(offset as u64, 100_000).unwrap() {
-            Piece::Bytes(bytes) => {
+            LogPiece::Bytes(bytes) => {
                 assert_eq!(
                     bytes,
                     &expected_log.as_bytes()[offset..offset + bytes.len()],
@@ -141,7 +147,7 @@ async fn logs_are_limited_on_a_file_system_without_holes_as_root() {
                 offset += bytes.len();
                 retained_bytes += bytes.len();
             }
-            Piece::Gap { upto, .. } => {
+            LogPiece::Gap { resume_offset: upto, .. } => {
                 offset = upto as usize;
                 gap_count += 1;
             }
@@ -149,5 +155,5 @@ async fn logs_are_limited_on_a_file_system_without_holes_as_root() {
     }
     assert_eq!(gap_count, 1);
     assert!((256 << 10..=1 << 20).contains(&retained_bytes), "{retained_bytes}");
-    assert_eq!(node.output(0, Writer::Rank(0), Kind::Err), "said\n");
+    assert_eq!(node.read_log(0, WriterId::Rank(0), StreamKind::Stderr), "said\n");
 }

@@ -1,9 +1,10 @@
 //! A disk that is out of bytes or inodes: running jobs finish even if the agent restarts, and new
 //! jobs fail with the disk as their cause.
 
-use crate::machine::disk::Disk;
+use crate::machine::disk::SmallDisk;
 use crate::machine::harness::{
-    Agent, LONG_MS, Node, ReportLog, Root, assignment, desired_entry, desired_set, id, single_task,
+    AgentProcess, DataDirectory, ONE_HOUR_MS, ReportLog, TestNode, assignment_from_yaml,
+    assignment_id, desired_entry, desired_set, single_task,
 };
 use std::fs::File;
 use std::io::Write;
@@ -15,15 +16,15 @@ use yard_core::agent::{AssignmentId, Chain, ChainLink, DesiredAssignment, Desire
 
 /// The resource of the disk that is used up.
 #[derive(Clone, Copy, Debug)]
-enum Exhausted {
+enum DiskResource {
     Bytes,
-    Files,
+    Inodes,
 }
 
 /// Uses up the resource with files in a new directory.
-fn fill(directory: &Path, resource: Exhausted) {
+fn exhaust(directory: &Path, resource: DiskResource) {
     std::fs::create_dir(directory).unwrap();
-    if let Exhausted::Files = resource {
+    if let DiskResource::Inodes = resource {
         let mut paths = (0..).map(|index: u32| directory.join(index.to_string()));
         while paths.next().is_some_and(|path| File::create(path).is_ok()) {}
         return;
@@ -36,19 +37,22 @@ fn fill(directory: &Path, resource: Exhausted) {
 
 /// The details of a job that waits until its gate file exists, and then exits with its allocation
 /// number.
-fn job(allocation: u64, gate_dir: &Path) -> (AssignmentId, yard_agent_shim::launch::Assignment) {
+fn gated_job(
+    allocation: u64,
+    gate_dir: &Path,
+) -> (AssignmentId, yard_agent_shim::launch::Assignment) {
     let gate_file = gate_dir.join(allocation.to_string());
     let gate_file = gate_file.display();
     let yaml = format!(
         "command: 'while [ ! -e {gate_file} ]; do sleep 0.1; done; exit {allocation}'\n\
          array: 0-3\nstop: {{grace: 10s}}"
     );
-    let mut assignment = assignment(&yaml);
+    let mut assignment = assignment_from_yaml(&yaml);
     assignment.job = JobId(allocation);
-    (id(allocation), assignment)
+    (assignment_id(allocation), assignment)
 }
 
-fn run(allocation: u64, chain: Chain) -> DesiredAssignment {
+fn run_entry(allocation: u64, chain: Chain) -> DesiredAssignment {
     DesiredAssignment {
         job: JobId(allocation),
         ..desired_entry(allocation, chain, DesiredPhase::Run)
@@ -60,107 +64,115 @@ fn open_gate(gate_dir: &Path, allocation: u64) {
     File::create(gate_dir.join(allocation.to_string())).unwrap();
 }
 
-fn check_full_disk(resource: Exhausted) {
+fn check_full_disk(resource: DiskResource) {
     let mount_point = tempfile::tempdir().unwrap();
     let gate_dir = tempfile::tempdir().unwrap();
     let gate_dir = gate_dir.path();
-    let _disk = Disk::with(mount_point.path(), "tmpfs", "size=32m,nr_inodes=1000,mode=755");
-    let data_dir = Root::below(mount_point.path());
+    let _disk = SmallDisk::mount_with_options(
+        mount_point.path(),
+        "tmpfs",
+        "size=32m,nr_inodes=1000,mode=755",
+    );
+    let data_dir = DataDirectory::new_in(mount_point.path());
     let mut reports = ReportLog::default();
-    let mut agent = Agent::start(data_dir.path());
-    agent.lease(LONG_MS);
+    let mut agent = AgentProcess::start(data_dir.path());
+    agent.grant_lease(ONE_HOUR_MS);
     let three_tasks =
         Chain(vec![ChainLink { tasks: TaskRange { first: 0, len: 3 }, attempt: AttemptNumber(1) }]);
     let mut entries = vec![
-        run(1, single_task()),
-        run(2, single_task()),
-        run(3, single_task()),
-        run(4, three_tasks),
+        run_entry(1, single_task()),
+        run_entry(2, single_task()),
+        run_entry(3, single_task()),
+        run_entry(4, three_tasks),
     ];
     agent.send_desired(
         &desired_set(1, entries.clone()),
-        &[1, 2, 3, 4].map(|allocation| job(allocation, gate_dir)),
+        &[1, 2, 3, 4].map(|allocation| gated_job(allocation, gate_dir)),
     );
     agent.wait_until(&mut reports, |reports| {
-        (1..=4).all(|allocation| reports.started(id(allocation)) == 1)
+        (1..=4).all(|allocation| reports.started_count(assignment_id(allocation)) == 1)
     });
 
     let filler = mount_point.path().join("filler");
-    fill(&filler, resource);
+    exhaust(&filler, resource);
     // Job 1 exits while no agent runs, and the next agent reports it.
     agent.kill();
     open_gate(gate_dir, 1);
-    let mut agent = Agent::start(data_dir.path());
-    agent.lease(LONG_MS);
-    agent.wait_until(&mut reports, |reports| reports.is_reaped(id(1)));
-    assert_eq!(reports.causes(id(1)), [ExitCause::Exited(1)], "{resource:?}");
+    let mut agent = AgentProcess::start(data_dir.path());
+    agent.grant_lease(ONE_HOUR_MS);
+    agent.wait_until(&mut reports, |reports| reports.is_reaped(assignment_id(1)));
+    assert_eq!(reports.exit_causes(assignment_id(1)), [ExitCause::Exited(1)], "{resource:?}");
     // One desired set cancels job 2 and adds job 5.
     entries[1].phase = DesiredPhase::Stop { cause: ExitCause::Cancelled, grace_ms: 10_000 };
-    entries.push(run(5, single_task()));
-    agent.send_desired(&desired_set(2, entries.clone()), &[job(5, gate_dir)]);
-    agent.wait_until(&mut reports, |reports| reports.is_reaped(id(2)) && reports.is_reaped(id(5)));
-    assert_eq!(reports.causes(id(2)), [ExitCause::Cancelled], "{resource:?}");
+    entries.push(run_entry(5, single_task()));
+    agent.send_desired(&desired_set(2, entries.clone()), &[gated_job(5, gate_dir)]);
+    agent.wait_until(&mut reports, |reports| {
+        reports.is_reaped(assignment_id(2)) && reports.is_reaped(assignment_id(5))
+    });
+    assert_eq!(reports.exit_causes(assignment_id(2)), [ExitCause::Cancelled], "{resource:?}");
     let disk_failure = ExitCause::PrepareFailed(PrepareStep::Disk);
-    assert_eq!(reports.causes(id(5)), [disk_failure], "{resource:?}");
+    assert_eq!(reports.exit_causes(assignment_id(5)), [disk_failure], "{resource:?}");
     // The running task of a chain finishes. Later tasks either run, or fail because of the disk.
     open_gate(gate_dir, 4);
-    agent.wait_until(&mut reports, |reports| reports.is_reaped(id(4)));
-    let causes = reports.causes(id(4));
+    agent.wait_until(&mut reports, |reports| reports.is_reaped(assignment_id(4)));
+    let causes = reports.exit_causes(assignment_id(4));
     let is_expected = |cause: &ExitCause| [ExitCause::Exited(4), disk_failure].contains(cause);
     assert!(causes[0] == ExitCause::Exited(4) && causes.iter().all(is_expected), "{causes:?}");
     assert_eq!(causes.len(), 3, "{resource:?}");
 
     std::fs::remove_dir_all(&filler).unwrap();
-    entries.push(run(6, single_task()));
-    agent.send_desired(&desired_set(3, entries), &[job(6, gate_dir)]);
+    entries.push(run_entry(6, single_task()));
+    agent.send_desired(&desired_set(3, entries), &[gated_job(6, gate_dir)]);
     open_gate(gate_dir, 6);
     open_gate(gate_dir, 3);
-    agent.wait_until(&mut reports, |reports| reports.is_reaped(id(3)) && reports.is_reaped(id(6)));
-    assert_eq!(reports.causes(id(3)), [ExitCause::Exited(3)], "{resource:?}");
-    assert_eq!(reports.causes(id(6)), [ExitCause::Exited(6)], "{resource:?}");
+    agent.wait_until(&mut reports, |reports| {
+        reports.is_reaped(assignment_id(3)) && reports.is_reaped(assignment_id(6))
+    });
+    assert_eq!(reports.exit_causes(assignment_id(3)), [ExitCause::Exited(3)], "{resource:?}");
+    assert_eq!(reports.exit_causes(assignment_id(6)), [ExitCause::Exited(6)], "{resource:?}");
     agent.shutdown();
 }
 
 #[test]
 fn running_jobs_survive_a_disk_without_free_bytes_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
-    check_full_disk(Exhausted::Bytes);
+    check_full_disk(DiskResource::Bytes);
 }
 
 #[test]
 fn running_jobs_survive_a_disk_without_free_inodes_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
-    check_full_disk(Exhausted::Files);
+    check_full_disk(DiskResource::Inodes);
 }
 
 /// Some file systems need free space even to overwrite a file.
 #[test]
 fn an_agent_survives_a_failed_write_of_its_lease_file() {
-    let data_dir = Root::new();
+    let data_dir = DataDirectory::new();
     std::os::unix::fs::symlink("/dev/full", data_dir.path().join("lease")).unwrap();
-    let mut agent = Agent::start(data_dir.path());
-    agent.lease(LONG_MS);
-    let mut entry = run(1, single_task());
+    let mut agent = AgentProcess::start(data_dir.path());
+    agent.grant_lease(ONE_HOUR_MS);
+    let mut entry = run_entry(1, single_task());
     agent.send_desired(
         &desired_set(1, vec![entry.clone()]),
-        &[(id(1), assignment("command: 'true'"))],
+        &[(assignment_id(1), assignment_from_yaml("command: 'true'"))],
     );
-    agent.lease(LONG_MS);
+    agent.grant_lease(ONE_HOUR_MS);
     entry.phase = DesiredPhase::Stop { cause: ExitCause::Cancelled, grace_ms: 0 };
     agent.send_desired(&desired_set(2, vec![entry]), &[]);
     let mut reports = ReportLog::default();
-    agent.wait_until(&mut reports, |reports| reports.is_reaped(id(1)));
-    assert_eq!(reports.started(id(1)), 0, "nothing starts without a lease");
+    agent.wait_until(&mut reports, |reports| reports.is_reaped(assignment_id(1)));
+    assert_eq!(reports.started_count(assignment_id(1)), 0, "nothing starts without a lease");
     agent.shutdown();
 }
 
 /// A small disk has few inodes, and arrays have many tasks, so each task must use few files.
 #[tokio::test]
-async fn a_tiny_task_leaves_only_one_log_file() {
-    let mut node = Node::start().await;
+async fn a_task_that_prints_nothing_leaves_only_one_log_file() {
+    let mut node = TestNode::start().await;
     assert_eq!(node.run_to_exit(1, "command: 'true'").await, ExitCause::Exited(0));
-    let entries = std::fs::read_dir(node.root.path().join("logs/812/0.1")).unwrap().flatten();
+    let entries = std::fs::read_dir(node.data_dir.path().join("logs/812/0.1")).unwrap().flatten();
     let files: Vec<_> = entries.map(|entry| entry.file_name()).collect();
     assert_eq!(files, ["0.out"]);
-    node.handle.shutdown().await.unwrap();
+    node.driver.shutdown().await.unwrap();
 }

@@ -4,17 +4,19 @@
 //!
 //! `UPDATE=1` rewrites the file, so that you can review the diff.
 
-use crate::machine::harness::{Node, Root, assignment, id, variables};
+use crate::machine::harness::{
+    DataDirectory, TestNode, assignment_from_yaml, assignment_id, parse_variables,
+};
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
-use yard_agent::driver::Options;
+use yard_agent::driver::DriverOptions;
 use yard_agent_base::cgroup::GrantedGpu;
-use yard_agent_base::logs::{Kind, Writer};
+use yard_agent_base::logs::{StreamKind, WriterId};
 use yard_agent_shim::launch::TaskParams;
 
 /// Variables that differ between machines.
-const MACHINE_SPECIFIC: [&str; 5] = ["HOME", "LOGNAME", "SHELL", "USER", "OMPI_MCA_mtl"];
+const HOST_SPECIFIC_VARIABLES: [&str; 5] = ["HOME", "LOGNAME", "SHELL", "USER", "OMPI_MCA_mtl"];
 
 /// A fake launcher: prints its arguments and its environment, and starts nothing.
 const FAKE_LAUNCHER: &str = "#!/bin/sh\n\
@@ -23,16 +25,20 @@ const FAKE_LAUNCHER: &str = "#!/bin/sh\n\
 
 /// Runs a job with a launcher. Returns the environments of its command, whose log is that of
 /// `writer`, and of its `prepare`.
-async fn environments(launcher: &str, writer: Writer) -> [BTreeMap<String, String>; 2] {
+async fn capture_environments(launcher: &str, writer: WriterId) -> [BTreeMap<String, String>; 2] {
     // A custom launcher starts further ranks itself.
     let rank_count = if launcher == "custom" { 1 } else { 2 };
     let tools_dir = tempfile::tempdir().unwrap();
     let program = tools_dir.path().join("mpirun");
     std::fs::write(&program, FAKE_LAUNCHER).unwrap();
     std::fs::set_permissions(&program, PermissionsExt::from_mode(0o755)).unwrap();
-    let search_path = format!("{}:{}", tools_dir.path().display(), Options::JOB_PATH);
-    let mut node = Node::with(Root::new(), "n1", |options| options.job_path = search_path).await;
-    let mut job_assignment = assignment(&format!(
+    let search_path =
+        format!("{}:{}", tools_dir.path().display(), DriverOptions::DEFAULT_JOB_SEARCH_PATH);
+    let mut node = TestNode::start_with(DataDirectory::new(), "n1", |options| {
+        options.job_search_path = search_path
+    })
+    .await;
+    let mut job_assignment = assignment_from_yaml(&format!(
         "command: [env]\nprepare: [env]\nlaunch: {launcher}\nranks_per_node: {rank_count}\n\
          env: {{OWN: '${{HOME}}'}}\ncheckpoint: {{dir: /share/checkpoints}}\n\
          resources: {{gpus: {{count: 2, visible: rank}}}}"
@@ -41,10 +47,10 @@ async fn environments(launcher: &str, writer: Writer) -> [BTreeMap<String, Strin
     job_assignment.gpus = (0..2).map(gpu).collect();
     job_assignment.params = vec![TaskParams { task: 0, params: vec![("lr".into(), "0.1".into())] }];
     node.start_assignment(1, job_assignment).await;
-    node.wait_until(|reports| reports.is_reaped(id(1))).await;
-    let placeholders = [(tools_dir.path(), "<TOOLS>"), (node.root.path(), "<ROOT>")];
-    [writer, Writer::Prepare]
-        .map(|writer| normalize(&node.output(0, writer, Kind::Out), &placeholders))
+    node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
+    let placeholders = [(tools_dir.path(), "<TOOLS>"), (node.data_dir.path(), "<ROOT>")];
+    [writer, WriterId::Prepare]
+        .map(|writer| normalize(&node.read_log(0, writer, StreamKind::Stdout), &placeholders))
 }
 
 /// Parses the variables, and removes or masks everything that varies between runs.
@@ -53,8 +59,8 @@ fn normalize(stdout: &str, placeholders: &[(&Path, &str)]) -> BTreeMap<String, S
     for (path, placeholder) in placeholders {
         stdout = stdout.replace(&path.display().to_string(), placeholder);
     }
-    let mut env = variables(&stdout);
-    env.retain(|name, _| !MACHINE_SPECIFIC.contains(&name.as_str()));
+    let mut env = parse_variables(&stdout);
+    env.retain(|name, _| !HOST_SPECIFIC_VARIABLES.contains(&name.as_str()));
     // The port differs if another program holds the usual one.
     if let Some(port) = env.get("MASTER_PORT").cloned() {
         env.values_mut().for_each(|value| *value = value.replace(&port, "<PORT>"));
@@ -67,13 +73,13 @@ async fn job_environments_match_the_recorded_file() {
     let mut actual = String::new();
     let mut baseline = BTreeMap::new();
     for (launcher, writer) in [
-        ("plain", Writer::Rank(1)),
-        ("torch", Writer::Rank(1)),
-        ("mpi", Writer::Launcher),
-        ("custom", Writer::Rank(0)),
+        ("plain", WriterId::Rank(1)),
+        ("torch", WriterId::Rank(1)),
+        ("mpi", WriterId::Launcher),
+        ("custom", WriterId::Rank(0)),
     ] {
         for (process, env) in
-            ["command", "prepare"].into_iter().zip(environments(launcher, writer).await)
+            ["command", "prepare"].into_iter().zip(capture_environments(launcher, writer).await)
         {
             assert!(!env.is_empty(), "{launcher}, {process}: the log is empty");
             actual += &format!("{launcher}, {process}\n");

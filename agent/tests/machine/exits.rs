@@ -1,17 +1,17 @@
 //! Every way in which ranks exit is reported exactly.
 
 use crate::machine::harness::{
-    JOB_ID, Node, assignment, desired_entry, id, is_alive, need_cgroups,
+    JOB_ID, TestNode, assignment_from_yaml, assignment_id, desired_entry, is_alive, require_cgroups,
 };
-use yard_agent_base::logs::{Kind, Writer};
+use yard_agent_base::logs::{StreamKind, WriterId};
 use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
 use yard_common::id::{AttemptNumber, TaskRange};
 use yard_core::agent::{Chain, ChainLink, DesiredPhase};
 
 #[tokio::test]
-async fn every_way_to_exit_is_reported_as_it_was() {
-    let mut node = Node::start().await;
+async fn exit_codes_and_signals_are_reported_exactly() {
+    let mut node = TestNode::start().await;
     let cases = [
         ("exit 0", ExitCause::Exited(0)),
         ("exit 1", ExitCause::Exited(1)),
@@ -24,55 +24,55 @@ async fn every_way_to_exit_is_reported_as_it_was() {
     for (allocation, (command, cause)) in (1..).zip(cases) {
         assert_eq!(node.run_to_exit(allocation, &format!("command: {command}")).await, cause);
     }
-    node.handle.shutdown().await.unwrap();
+    node.driver.shutdown().await.unwrap();
 }
 
 #[tokio::test]
 async fn a_missing_or_non_executable_program_fails_to_start() {
-    let mut node = Node::start().await;
+    let mut node = TestNode::start().await;
     let cause = node.run_to_exit(1, "command: [no-such-program]").await;
     assert_eq!(cause, ExitCause::StartFailed(nix::libc::ENOENT));
     let cause = node.run_to_exit(2, "command: [/etc/passwd]").await;
     assert_eq!(cause, ExitCause::StartFailed(nix::libc::EACCES));
     // Both jobs ran as the first attempt of the same task, so they share a log.
     assert_eq!(
-        node.output(0, Writer::Rank(0), Kind::Err),
+        node.read_log(0, WriterId::Rank(0), StreamKind::Stderr),
         "yard: no-such-program did not start: not found\nyard: /etc/passwd did not start: not \
          executable\n"
     );
-    assert_eq!(node.received.started(id(1)), 0);
+    assert_eq!(node.report_log.started_count(assignment_id(1)), 0);
 }
 
 #[tokio::test]
 async fn each_task_of_a_chain_has_its_own_index_attempt_and_exit_code() {
-    let mut node = Node::start().await;
+    let mut node = TestNode::start().await;
     let chain = Chain(vec![
         ChainLink { tasks: TaskRange { first: 0, len: 15 }, attempt: AttemptNumber(1) },
         ChainLink { tasks: TaskRange { first: 40, len: 5 }, attempt: AttemptNumber(3) },
     ]);
-    let job_assignment = assignment(
+    let job_assignment = assignment_from_yaml(
         "command: echo $YARD_TASK_INDEX $YARD_ATTEMPT; exit $((YARD_TASK_INDEX % 3))\n\
          array: 0-99",
     );
     node.send_desired(
         vec![desired_entry(1, chain.clone(), DesiredPhase::Run)],
-        vec![(id(1), job_assignment)],
+        vec![(assignment_id(1), job_assignment)],
     )
     .await;
-    node.wait_until(|reports| reports.is_reaped(id(1))).await;
+    node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
     let expected: Vec<ExitCause> =
         chain.tasks().map(|(task, _)| ExitCause::Exited(task as i32 % 3)).collect();
-    assert_eq!(node.received.causes(id(1)), expected);
-    assert_eq!(node.received.started(id(1)), 20);
-    assert_eq!(node.output(7, Writer::Rank(0), Kind::Out), "7 1\n");
-    let paths = yard_agent_base::paths::Paths::new(node.root.path());
+    assert_eq!(node.report_log.exit_causes(assignment_id(1)), expected);
+    assert_eq!(node.report_log.started_count(assignment_id(1)), 20);
+    assert_eq!(node.read_log(7, WriterId::Rank(0), StreamKind::Stdout), "7 1\n");
+    let paths = yard_agent_base::paths::Paths::new(node.data_dir.path());
     let log_dir = paths.attempt_logs(JOB_ID, 43, AttemptNumber(3));
     assert_eq!(std::fs::read_to_string(log_dir.join("0.out")).unwrap(), "43 3\n");
 }
 
 #[tokio::test]
 async fn the_tail_of_a_chain_is_recalled() {
-    let mut node = Node::start().await;
+    let mut node = TestNode::start().await;
     let directory = tempfile::tempdir().unwrap();
     let gate_file = directory.path().join("gate");
     let chain =
@@ -81,31 +81,35 @@ async fn the_tail_of_a_chain_is_recalled() {
         // Each task waits until the gate file exists.
         format!("command: while [ ! -e {} ]; do sleep 0.1; done\narray: 0-3", gate_file.display());
     let mut entry = desired_entry(1, chain, DesiredPhase::Run);
-    node.send_desired(vec![entry.clone()], vec![(id(1), assignment(&yaml))]).await;
-    node.wait_until(|reports| reports.started(id(1)) == 1).await;
-    entry.keep = 2;
+    node.send_desired(vec![entry.clone()], vec![(assignment_id(1), assignment_from_yaml(&yaml))])
+        .await;
+    node.wait_until(|reports| reports.started_count(assignment_id(1)) == 1).await;
+    entry.startable_tasks = 2;
     node.send_desired(vec![entry], Vec::new()).await;
-    node.wait_until(|reports| reports.recalled(id(1)) == 2).await;
+    node.wait_until(|reports| reports.recalled_count(assignment_id(1)) == 2).await;
     std::fs::write(&gate_file, "").unwrap();
-    node.wait_until(|reports| reports.is_reaped(id(1))).await;
-    assert_eq!(node.received.causes(id(1)), [ExitCause::Exited(0); 2]);
+    node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
+    assert_eq!(node.report_log.exit_causes(assignment_id(1)), [ExitCause::Exited(0); 2]);
 }
 
 #[tokio::test]
 async fn the_first_failing_rank_is_blamed_and_the_others_are_killed() {
-    let mut node = Node::start().await;
+    let mut node = TestNode::start().await;
     let yaml = "ranks_per_node: 3\ncommand: if [ $YARD_RANK = 1 ]; then exit 7; fi; sleep 1000";
     assert_eq!(node.run_to_exit(1, yaml).await, ExitCause::Exited(7));
     let blamed_rank = Some(1);
-    assert_eq!(node.received.exits(id(1)), [(ExitCause::Exited(7), None, blamed_rank)]);
+    assert_eq!(
+        node.report_log.exits(assignment_id(1)),
+        [(ExitCause::Exited(7), None, blamed_rank)]
+    );
 }
 
 #[tokio::test]
 async fn orphans_are_killed_when_their_rank_exits() {
-    let mut node = Node::start().await;
+    let mut node = TestNode::start().await;
     let yaml = "command: (setsid sleep 1000 & echo $!; setsid sh -c 'sleep 1000 & sleep 1000' &)";
     assert_eq!(node.run_to_exit(1, yaml).await, ExitCause::Exited(0));
-    let pid = node.output(0, Writer::Rank(0), Kind::Out).trim().parse().unwrap();
+    let pid = node.read_log(0, WriterId::Rank(0), StreamKind::Stdout).trim().parse().unwrap();
     assert!(!is_alive(pid), "process {pid} was left behind");
 }
 
@@ -113,20 +117,20 @@ async fn orphans_are_killed_when_their_rank_exits() {
 /// lines.
 #[tokio::test]
 async fn the_last_lines_arrive_through_a_child_that_outlives_the_rank() {
-    let mut node = Node::start().await;
+    let mut node = TestNode::start().await;
     let yaml =
         "command: 'exec > >(sleep 0.3; cat; sleep 0.2; echo copied) 2>&1; echo error; exit 3'";
     assert_eq!(node.run_to_exit(1, yaml).await, ExitCause::Exited(3));
-    assert_eq!(node.output(0, Writer::Rank(0), Kind::Out), "error\ncopied\n");
-    assert_eq!(node.output(0, Writer::Rank(0), Kind::Err), "");
+    assert_eq!(node.read_log(0, WriterId::Rank(0), StreamKind::Stdout), "error\ncopied\n");
+    assert_eq!(node.read_log(0, WriterId::Rank(0), StreamKind::Stderr), "");
 }
 
 #[tokio::test]
 async fn killed_orphans_are_named_in_the_log() {
-    let mut node = Node::start().await;
+    let mut node = TestNode::start().await;
     let yaml = "command: 'nohup sleep 1000 & (trap \"\" TERM; tail -f /dev/null) &'";
     assert_eq!(node.run_to_exit(1, yaml).await, ExitCause::Exited(0));
-    let stderr = node.output(0, Writer::Rank(0), Kind::Err);
+    let stderr = node.read_log(0, WriterId::Rank(0), StreamKind::Stderr);
     let warning = stderr.lines().last().unwrap_or_default();
     assert!(warning.contains("the command exited: sleep, tail. A job lasts"), "{warning}");
     assert!(warning.ends_with("or end the script with `wait`"), "{warning}");
@@ -134,31 +138,31 @@ async fn killed_orphans_are_named_in_the_log() {
 
 #[tokio::test]
 async fn orphans_of_a_task_do_not_affect_the_next_task() {
-    let mut node = Node::start().await;
+    let mut node = TestNode::start().await;
     let chain =
         Chain(vec![ChainLink { tasks: TaskRange { first: 0, len: 4 }, attempt: AttemptNumber(1) }]);
     let job_assignment =
-        assignment("command: setsid sleep 1000 & exit $YARD_TASK_INDEX\narray: 0-3");
+        assignment_from_yaml("command: setsid sleep 1000 & exit $YARD_TASK_INDEX\narray: 0-3");
     node.send_desired(
         vec![desired_entry(1, chain, DesiredPhase::Run)],
-        vec![(id(1), job_assignment)],
+        vec![(assignment_id(1), job_assignment)],
     )
     .await;
-    node.wait_until(|reports| reports.is_reaped(id(1))).await;
+    node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
     let expected: Vec<ExitCause> = (0..4).map(ExitCause::Exited).collect();
-    assert_eq!(node.received.causes(id(1)), expected);
+    assert_eq!(node.report_log.exit_causes(assignment_id(1)), expected);
 }
 
 #[tokio::test]
-async fn a_missing_working_directory_says_what_to_do() {
-    let mut node = Node::start().await;
-    let mut job_assignment = assignment("command: 'true'");
+async fn a_missing_working_directory_is_named_in_the_log() {
+    let mut node = TestNode::start().await;
+    let mut job_assignment = assignment_from_yaml("command: 'true'");
     job_assignment.submit_dir = Some("/no/such/directory".into());
     node.start_assignment(1, job_assignment).await;
-    node.wait_until(|reports| reports.is_reaped(id(1))).await;
+    node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
     let cause = ExitCause::PrepareFailed(PrepareStep::Workdir);
-    assert_eq!(node.received.causes(id(1)), [cause]);
-    let stderr = node.output(0, Writer::Prepare, Kind::Err);
+    assert_eq!(node.report_log.exit_causes(assignment_id(1)), [cause]);
+    let stderr = node.read_log(0, WriterId::Prepare, StreamKind::Stderr);
     assert!(
         stderr.starts_with("the working directory /no/such/directory does not exist on node n1;")
     );
@@ -166,36 +170,39 @@ async fn a_missing_working_directory_says_what_to_do() {
 
 #[tokio::test]
 async fn an_oom_kill_is_distinguished_from_sigkill_as_root() {
-    let mut node = Node::start().await;
-    need_cgroups(node.root.path(), &["memory"]);
-    let mut job_assignment = assignment("command: 'head -c 200m /dev/zero | tail; kill -KILL $$'");
+    let mut node = TestNode::start().await;
+    require_cgroups(node.data_dir.path(), &["memory"]);
+    let mut job_assignment =
+        assignment_from_yaml("command: 'head -c 200m /dev/zero | tail; kill -KILL $$'");
     job_assignment.amounts.memory_bytes = 32 << 20;
     node.start_assignment(1, job_assignment).await;
-    node.wait_until(|reports| reports.is_reaped(id(1))).await;
-    assert_eq!(node.received.causes(id(1)), [ExitCause::OutOfMemory]);
+    node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
+    assert_eq!(node.report_log.exit_causes(assignment_id(1)), [ExitCause::OutOfMemory]);
     assert_eq!(node.run_to_exit(2, "command: kill -KILL $$").await, ExitCause::Signaled(9));
     // As with PyTorch's data loaders: the worker is killed, and its parent exits with an error.
-    let mut job_assignment = assignment("command: 'head -c 200m /dev/zero | tail || exit 1'");
+    let mut job_assignment =
+        assignment_from_yaml("command: 'head -c 200m /dev/zero | tail || exit 1'");
     job_assignment.amounts.memory_bytes = 32 << 20;
     node.start_assignment(3, job_assignment).await;
-    node.wait_until(|reports| reports.is_reaped(id(3))).await;
-    assert_eq!(node.received.causes(id(3)), [ExitCause::OutOfMemory]);
+    node.wait_until(|reports| reports.is_reaped(assignment_id(3))).await;
+    assert_eq!(node.report_log.exit_causes(assignment_id(3)), [ExitCause::OutOfMemory]);
 }
 
 #[tokio::test]
 async fn node_memory_exhaustion_is_not_blamed_on_the_job_as_root() {
-    let mut node = Node::start().await;
-    let cgroups = need_cgroups(node.root.path(), &["memory"]);
+    let mut node = TestNode::start().await;
+    let cgroups = require_cgroups(node.data_dir.path(), &["memory"]);
     // A limit on the parent cgroup simulates a full node. The job is far below its own limit.
-    let v1_memory = cgroups.v1.iter().find(|(name, _)| name == "memory");
+    let v1_memory = cgroups.v1_roots.iter().find(|(name, _)| name == "memory");
     let limit_file = match v1_memory {
         Some((_, path)) => path.join("memory.limit_in_bytes"),
-        None => cgroups.v2.as_ref().unwrap().join("memory.max"),
+        None => cgroups.v2_root.as_ref().unwrap().join("memory.max"),
     };
     std::fs::write(&limit_file, (48 << 20).to_string()).unwrap();
-    let mut job_assignment = assignment("command: head -c 200m /dev/zero | tail; kill -KILL $$");
+    let mut job_assignment =
+        assignment_from_yaml("command: head -c 200m /dev/zero | tail; kill -KILL $$");
     job_assignment.amounts.memory_bytes = 1 << 30;
     node.start_assignment(1, job_assignment).await;
-    node.wait_until(|reports| reports.is_reaped(id(1))).await;
-    assert_eq!(node.received.causes(id(1)), [ExitCause::NodeOutOfMemory]);
+    node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
+    assert_eq!(node.report_log.exit_causes(assignment_id(1)), [ExitCause::NodeOutOfMemory]);
 }

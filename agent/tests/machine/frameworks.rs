@@ -1,18 +1,21 @@
 //! How frameworks are started on the second node of a gang. Fakes of their programs print their
 //! arguments.
 
-use crate::machine::harness::{Node, Root, assignment, desired_entry, eventually, id, single_task};
+use crate::machine::harness::{
+    DataDirectory, TestNode, assignment_from_yaml, assignment_id, desired_entry, eventually,
+    single_task,
+};
 use std::os::unix::fs::PermissionsExt;
-use yard_agent::driver::Options;
+use yard_agent::driver::DriverOptions;
 use yard_agent_base::cgroup::GrantedGpu;
-use yard_agent_base::logs::{Kind, Writer};
+use yard_agent_base::logs::{StreamKind, WriterId};
 use yard_agent_shim::launch::{Assignment, GangNode};
 use yard_common::spec::JobSpec;
 use yard_core::agent::DesiredPhase;
 use yard_core::launch;
 
 /// Prints its arguments without their directories, and the content of a hostfile.
-const PROGRAM: &str = "#!/bin/sh\n\
+const FAKE_FRAMEWORK_SCRIPT: &str = "#!/bin/sh\n\
     for word; do printf '%s ' \"${word##*/}\"; done; echo\n\
     if [ \"$1\" = --hostfile ]; then cat \"$2\"; fi\n";
 
@@ -23,24 +26,27 @@ async fn logs_of(yaml: &str) -> String {
     let tools_path = tools_dir.path().display().to_string();
     for name in ["accelerate", "deepspeed"] {
         let path = tools_dir.path().join(name);
-        std::fs::write(&path, PROGRAM).unwrap();
+        std::fs::write(&path, FAKE_FRAMEWORK_SCRIPT).unwrap();
         std::fs::set_permissions(&path, PermissionsExt::from_mode(0o755)).unwrap();
     }
     std::fs::write(tools_dir.path().join("activate"), format!("PATH={tools_path}:$PATH")).unwrap();
-    let search_path = format!("{tools_path}:{}", Options::JOB_PATH);
-    let mut node = Node::with(Root::new(), "n1", |options| options.job_path = search_path).await;
-    let mut job_assignment = assignment(&yaml.replace("TOOLS", &tools_path));
+    let search_path = format!("{tools_path}:{}", DriverOptions::DEFAULT_JOB_SEARCH_PATH);
+    let mut node = TestNode::start_with(DataDirectory::new(), "n1", |options| {
+        options.job_search_path = search_path
+    })
+    .await;
+    let mut job_assignment = assignment_from_yaml(&yaml.replace("TOOLS", &tools_path));
     let this_node = job_assignment.nodes[0].clone();
     let first_node =
-        GangNode { name: "n0".into(), address: "10.0.0.1".into(), ranks: 1, ..this_node };
+        GangNode { name: "n0".into(), address: "10.0.0.1".into(), rank_count: 1, ..this_node };
     job_assignment.nodes.insert(0, first_node);
     job_assignment.node_rank = 1;
     let gpu = |index: u32| GrantedGpu { uuid: format!("GPU-{index}"), index };
     job_assignment.gpus = (0..2).map(gpu).collect();
     node.start_assignment(1, job_assignment).await;
-    node.wait_until(|reports| reports.is_reaped(id(1))).await;
-    let writer = Writer::Rank(1);
-    node.output(0, writer, Kind::Out) + &node.output(0, writer, Kind::Err)
+    node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
+    let writer = WriterId::Rank(1);
+    node.read_log(0, writer, StreamKind::Stdout) + &node.read_log(0, writer, StreamKind::Stderr)
 }
 
 #[tokio::test]
@@ -93,20 +99,21 @@ async fn the_shared_directory_is_removed_with_the_job() {
     let shared_dir = tempfile::tempdir().unwrap();
     let shared_path = shared_dir.path().display().to_string();
     let yaml = "command: cd $YARD_SHARED_TEMP && touch a && ls $AZ_BATCHAI_SHARED_JOB_TEMP";
-    let job_assignment = assignment(yaml);
-    let nodes = [launch::GangNode { group: 0, address: "127.0.0.1", ranks: 1 }];
+    let job_assignment = assignment_from_yaml(yaml);
+    let nodes = [launch::GangNode { group_index: 0, address: "127.0.0.1", rank_count: 1 }];
     let gang = launch::Gang {
-        shared: Some(&shared_path),
+        shared_directory: Some(&shared_path),
         ..launch::Gang::new(&nodes, 0, job_assignment.amounts)
     };
     let spec = JobSpec::from_yaml(yaml).unwrap();
-    let launch = launch::compile(&spec, &gang, &launch::Sources::NONE).unwrap();
-    let job_assignment = Assignment { launch: Some(launch), spec: String::new(), ..job_assignment };
-    let mut node = Node::with(Root::new(), "n1", |_| ()).await;
+    let launch = launch::compile(&spec, &gang, &launch::DataSources::NONE).unwrap();
+    let job_assignment =
+        Assignment { launch: Some(launch), job_file_json: String::new(), ..job_assignment };
+    let mut node = TestNode::start_with(DataDirectory::new(), "n1", |_| ()).await;
     let entries = vec![desired_entry(1, single_task(), DesiredPhase::Run)];
-    node.send_desired_uncompiled(entries, vec![(id(1), job_assignment)]).await;
-    node.wait_until(|reports| reports.is_reaped(id(1))).await;
-    assert_eq!(node.output(0, Writer::Rank(0), Kind::Out), "a\n");
+    node.send_desired_uncompiled(entries, vec![(assignment_id(1), job_assignment)]).await;
+    node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
+    assert_eq!(node.read_log(0, WriterId::Rank(0), StreamKind::Stdout), "a\n");
     eventually("the job's shared directory is removed", || {
         !shared_dir.path().join("yard-0").exists()
     });

@@ -1,50 +1,52 @@
 //! Gangs of several nodes, all on this machine.
 
 use crate::machine::harness::{
-    Node, Root, assignment, desired_entry, eventually, id, is_alive, single_task, variables,
+    DataDirectory, TestNode, assignment_from_yaml, assignment_id, desired_entry, eventually,
+    is_alive, parse_variables, single_task,
 };
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
-use yard_agent::driver::Options;
-use yard_agent_base::logs::{Kind, Writer};
+use yard_agent::driver::DriverOptions;
+use yard_agent_base::logs::{StreamKind, WriterId};
 use yard_agent_shim::launch::{Assignment, GangNode};
 use yard_common::ExitCause;
 use yard_common::cause::{Fault, PrepareStep};
 use yard_core::agent::DesiredPhase;
 
 /// Starts nodes whose shims communicate through a shared directory.
-pub(crate) async fn nodes(count: u32) -> (tempfile::TempDir, Vec<Node>) {
-    nodes_with(count, |_, _| ()).await
+pub(crate) async fn start_nodes(count: u32) -> (tempfile::TempDir, Vec<TestNode>) {
+    start_nodes_with(count, |_, _| ()).await
 }
 
 /// Starts nodes with an `mpirun` that has no PMIx library, so that it must start the ranks itself.
-async fn nodes_with_mpirun(count: u32) -> (tempfile::TempDir, Vec<Node>) {
-    need_mpi();
-    nodes_with(count, |shared_dir, options| {
+async fn start_nodes_with_mpirun(count: u32) -> (tempfile::TempDir, Vec<TestNode>) {
+    require_mpi();
+    start_nodes_with(count, |shared_dir, options| {
         let program = shared_dir.join("bin/mpirun");
         if !program.exists() {
             std::fs::create_dir_all(shared_dir.join("bin")).unwrap();
             std::fs::write(&program, "#!/bin/sh\nexec /usr/bin/mpirun \"$@\"\n").unwrap();
             std::fs::set_permissions(&program, PermissionsExt::from_mode(0o755)).unwrap();
         }
-        options.job_path = format!("{}/bin:{}", shared_dir.display(), Options::JOB_PATH);
+        options.job_search_path =
+            format!("{}/bin:{}", shared_dir.display(), DriverOptions::DEFAULT_JOB_SEARCH_PATH);
     })
     .await
 }
 
 /// Starts nodes, after `configure` has adjusted the options of each. It also receives the shared
 /// directory.
-async fn nodes_with(
+async fn start_nodes_with(
     count: u32,
-    configure: impl Fn(&Path, &mut Options),
-) -> (tempfile::TempDir, Vec<Node>) {
+    configure: impl Fn(&Path, &mut DriverOptions),
+) -> (tempfile::TempDir, Vec<TestNode>) {
     let shared_dir = tempfile::tempdir().unwrap();
     let mut nodes = Vec::new();
     for node_rank in 0..count {
         let gang_dir = shared_dir.path().join("gang");
-        let data_dir = Root::new();
+        let data_dir = DataDirectory::new();
         nodes.push(
-            Node::with(data_dir, &format!("yard-node-{node_rank}"), |options| {
+            TestNode::start_with(data_dir, &format!("yard-node-{node_rank}"), |options| {
                 options.gang_dir = Some(gang_dir);
                 configure(shared_dir.path(), options);
             })
@@ -57,15 +59,19 @@ async fn nodes_with(
 /// The assignment of one node of a gang.
 fn gang_assignment(yaml: &str, node_rank: u32, node_count: u32, ranks_per_node: u32) -> Assignment {
     let gang_node = |index: u32| GangNode {
-        group: 0,
+        group_index: 0,
         name: format!("yard-node-{index}"),
         address: "127.0.0.1".into(),
-        ranks: ranks_per_node,
-        node: None,
-        port: 0,
+        rank_count: ranks_per_node,
+        node_id: None,
+        agent_port: 0,
         agent_address: String::new(),
     };
-    Assignment { node_rank, nodes: (0..node_count).map(gang_node).collect(), ..assignment(yaml) }
+    Assignment {
+        node_rank,
+        nodes: (0..node_count).map(gang_node).collect(),
+        ..assignment_from_yaml(yaml)
+    }
 }
 
 /// The assignment of the first node in a gang of two, with one rank on each.
@@ -77,18 +83,18 @@ fn first_of_two_nodes(yaml: &str) -> Assignment {
 }
 
 /// Prepares a gang on all nodes, and starts it once all are ready.
-pub(crate) async fn start(nodes: &mut [Node], yaml: &str, ranks_per_node: u32) {
+pub(crate) async fn start_gang(nodes: &mut [TestNode], yaml: &str, ranks_per_node: u32) {
     let node_count = nodes.len() as u32;
     for (node_rank, node) in (0..).zip(nodes.iter_mut()) {
         let job_assignment = gang_assignment(yaml, node_rank, node_count, ranks_per_node);
         node.send_desired(
             vec![desired_entry(1, single_task(), DesiredPhase::Prepare)],
-            vec![(id(1), job_assignment)],
+            vec![(assignment_id(1), job_assignment)],
         )
         .await;
     }
     for node in nodes.iter_mut() {
-        node.wait_until(|reports| reports.is_ready(id(1))).await;
+        node.wait_until(|reports| reports.is_ready(assignment_id(1))).await;
     }
     for node in nodes.iter_mut() {
         node.send_desired(vec![desired_entry(1, single_task(), DesiredPhase::Start)], Vec::new())
@@ -97,19 +103,19 @@ pub(crate) async fn start(nodes: &mut [Node], yaml: &str, ranks_per_node: u32) {
 }
 
 #[tokio::test]
-async fn ranks_of_torch_find_each_other() {
-    let (_shared_dir, mut nodes) = nodes(2).await;
+async fn torch_ranks_get_the_same_rendezvous_address() {
+    let (_shared_dir, mut nodes) = start_nodes(2).await;
     let yaml = "nodes: 2\nranks_per_node: 2\nlaunch: torch\ncommand: env; cat $YARD_HOSTFILE";
-    start(&mut nodes, yaml, 2).await;
+    start_gang(&mut nodes, yaml, 2).await;
     let mut ports = Vec::new();
     for (node_rank, node) in (0..).zip(&mut nodes) {
-        node.wait_until(|reports| reports.is_reaped(id(1))).await;
-        assert_eq!(node.received.causes(id(1)), [ExitCause::Exited(0)]);
+        node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
+        assert_eq!(node.report_log.exit_causes(assignment_id(1)), [ExitCause::Exited(0)]);
         for local_rank in 0..2 {
             let rank = node_rank * 2 + local_rank;
-            let stdout = node.output(0, Writer::Rank(rank), Kind::Out);
+            let stdout = node.read_log(0, WriterId::Rank(rank), StreamKind::Stdout);
             assert!(stdout.ends_with("\nyard-node-0 slots=2\nyard-node-1 slots=2\n"), "{stdout}");
-            let env = variables(&stdout);
+            let env = parse_variables(&stdout);
             let expected = [
                 ("RANK", rank.to_string()),
                 ("LOCAL_RANK", local_rank.to_string()),
@@ -138,30 +144,32 @@ const BLOCKED_ALLOCATION: u64 = 7_777;
 #[tokio::test]
 async fn a_port_in_use_is_not_blamed_on_the_job() {
     let port_blocker = std::net::TcpListener::bind(("127.0.0.1", 27_777)).unwrap();
-    let mut node = Node::start().await;
+    let mut node = TestNode::start().await;
     // A single-node gang switches to another port.
     let yaml = "launch: torch\ncommand: echo $MASTER_PORT";
     assert_eq!(node.run_to_exit(BLOCKED_ALLOCATION, yaml).await, ExitCause::Exited(0));
-    let port: u16 = node.output(0, Writer::Rank(0), Kind::Out).trim().parse().unwrap();
+    let port: u16 = node.read_log(0, WriterId::Rank(0), StreamKind::Stdout).trim().parse().unwrap();
     assert!(port > 27_777, "{port}");
     // The nodes of a larger gang derive the port independently, so they cannot switch.
-    let (_shared_dir, mut nodes) = nodes(2).await;
+    let (_shared_dir, mut nodes) = start_nodes(2).await;
     let yaml = "nodes: 2\nlaunch: torch\ncommand: 'true'";
     let job_assignment = first_of_two_nodes(yaml);
     let entry = desired_entry(BLOCKED_ALLOCATION, single_task(), DesiredPhase::Run);
-    nodes[0].send_desired(vec![entry], vec![(id(BLOCKED_ALLOCATION), job_assignment)]).await;
-    nodes[0].wait_until(|reports| reports.is_reaped(id(BLOCKED_ALLOCATION))).await;
+    nodes[0]
+        .send_desired(vec![entry], vec![(assignment_id(BLOCKED_ALLOCATION), job_assignment)])
+        .await;
+    nodes[0].wait_until(|reports| reports.is_reaped(assignment_id(BLOCKED_ALLOCATION))).await;
     let cause = ExitCause::PrepareFailed(PrepareStep::Barrier);
-    assert_eq!(nodes[0].received.causes(id(BLOCKED_ALLOCATION)), [cause]);
+    assert_eq!(nodes[0].report_log.exit_causes(assignment_id(BLOCKED_ALLOCATION)), [cause]);
     assert_eq!(cause.fault(), Fault::Infra);
-    let stderr = nodes[0].output(0, Writer::Prepare, Kind::Err);
+    let stderr = nodes[0].read_log(0, WriterId::Prepare, StreamKind::Stderr);
     assert!(stderr.starts_with("rendezvous port 27777 is in use"), "{stderr}");
     drop(port_blocker);
 }
 
 #[tokio::test]
-async fn a_port_that_is_taken_after_the_start_is_no_fault_of_the_job() {
-    let mut node = Node::start().await;
+async fn a_port_that_is_taken_after_the_start_is_not_blamed_on_the_job() {
+    let mut node = TestNode::start().await;
     let directory = tempfile::tempdir().unwrap();
     // A Python program fails with an exit code, and a C++ program aborts.
     for (case_number, exit_command) in [(1, "exit 1"), (2, "kill -ABRT $$")] {
@@ -172,14 +180,18 @@ async fn a_port_that_is_taken_after_the_start_is_no_fault_of_the_job() {
             gate_file.display()
         );
         let allocation = BLOCKED_ALLOCATION + case_number;
-        node.run(allocation, &yaml).await;
-        node.wait_until(|reports| reports.started(id(allocation)) == 1).await;
+        node.start_job(allocation, &yaml).await;
+        node.wait_until(|reports| reports.started_count(assignment_id(allocation)) == 1).await;
         let port = RENDEZVOUS_PORT_BASE + u16::try_from(allocation).unwrap();
         let port_blocker = std::net::TcpListener::bind(("127.0.0.1", port)).unwrap();
         std::fs::write(&gate_file, "").unwrap();
-        node.wait_until(|reports| reports.is_reaped(id(allocation))).await;
+        node.wait_until(|reports| reports.is_reaped(assignment_id(allocation))).await;
         let cause = ExitCause::PrepareFailed(PrepareStep::Barrier);
-        assert_eq!(node.received.causes(id(allocation)), [cause], "{exit_command}");
+        assert_eq!(
+            node.report_log.exit_causes(assignment_id(allocation)),
+            [cause],
+            "{exit_command}"
+        );
         drop(port_blocker);
     }
     // If the port is free, the failing rank is to blame.
@@ -190,32 +202,36 @@ async fn a_port_that_is_taken_after_the_start_is_no_fault_of_the_job() {
 }
 
 #[tokio::test]
-async fn custom_runs_once_and_other_nodes_wait_for_their_stop() {
-    let (_shared_dir, mut nodes) = nodes(2).await;
-    start(&mut nodes, "nodes: 2\nlaunch: custom\ncommand: echo $YARD_NODE_RANK", 1).await;
-    nodes[0].wait_until(|reports| reports.is_reaped(id(1))).await;
-    assert_eq!(nodes[0].output(0, Writer::Rank(0), Kind::Out), "0\n");
-    nodes[1].wait_until(|reports| reports.started(id(1)) == 1).await;
-    assert_eq!(nodes[1].received.causes(id(1)), []);
+async fn a_custom_launcher_runs_on_the_first_node_and_the_others_wait_to_be_stopped() {
+    let (_shared_dir, mut nodes) = start_nodes(2).await;
+    start_gang(&mut nodes, "nodes: 2\nlaunch: custom\ncommand: echo $YARD_NODE_RANK", 1).await;
+    nodes[0].wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
+    assert_eq!(nodes[0].read_log(0, WriterId::Rank(0), StreamKind::Stdout), "0\n");
+    nodes[1].wait_until(|reports| reports.started_count(assignment_id(1)) == 1).await;
+    assert_eq!(nodes[1].report_log.exit_causes(assignment_id(1)), []);
     let cause = ExitCause::Exited(0);
     let stop = DesiredPhase::Stop { cause, grace_ms: 1_000 };
     nodes[1].send_desired(vec![desired_entry(1, single_task(), stop)], Vec::new()).await;
-    nodes[1].wait_until(|reports| reports.is_reaped(id(1))).await;
-    assert_eq!(nodes[1].received.causes(id(1)), [ExitCause::Exited(0)]);
+    nodes[1].wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
+    assert_eq!(nodes[1].report_log.exit_causes(assignment_id(1)), [ExitCause::Exited(0)]);
 }
 
 #[tokio::test]
 async fn a_custom_job_runs_mpirun_on_all_nodes_repeatedly() {
-    need_mpi();
-    let (_shared_dir, mut nodes) = nodes(2).await;
+    require_mpi();
+    let (_shared_dir, mut nodes) = start_nodes(2).await;
     let yaml = "nodes: 2\nlaunch: custom\ncommand: |\n  \
                 for run in 1 2; do\n    \
                 mpirun -np 2 sh -c \"echo $run on \\$YARD_NODE_NAME\"\n  done";
-    start(&mut nodes, yaml, 1).await;
-    nodes[0].wait_until(|reports| reports.is_reaped(id(1))).await;
-    let stderr = nodes[0].output(0, Writer::Rank(0), Kind::Err);
-    assert_eq!(nodes[0].received.causes(id(1)), [ExitCause::Exited(0)], "{stderr}");
-    let stdout = nodes[0].output(0, Writer::Rank(0), Kind::Out);
+    start_gang(&mut nodes, yaml, 1).await;
+    nodes[0].wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
+    let stderr = nodes[0].read_log(0, WriterId::Rank(0), StreamKind::Stderr);
+    assert_eq!(
+        nodes[0].report_log.exit_causes(assignment_id(1)),
+        [ExitCause::Exited(0)],
+        "{stderr}"
+    );
+    let stdout = nodes[0].read_log(0, WriterId::Rank(0), StreamKind::Stdout);
     let mut lines: Vec<&str> = stdout.lines().collect();
     lines.sort_unstable();
     let expected = ["1 on yard-node-0", "1 on yard-node-1", "2 on yard-node-0", "2 on yard-node-1"];
@@ -223,25 +239,35 @@ async fn a_custom_job_runs_mpirun_on_all_nodes_repeatedly() {
 }
 
 /// Fails with instructions if MPI is missing, since a skipped test would prove nothing.
-fn need_mpi() {
-    let has_mpirun =
-        Options::JOB_PATH.split(':').any(|directory| Path::new(directory).join("mpirun").exists());
-    assert!(has_mpirun, "no mpirun in {}; as root: apt-get install openmpi-bin", Options::JOB_PATH);
+fn require_mpi() {
+    let has_mpirun = DriverOptions::DEFAULT_JOB_SEARCH_PATH
+        .split(':')
+        .any(|directory| Path::new(directory).join("mpirun").exists());
+    assert!(
+        has_mpirun,
+        "no mpirun in {}; as root: apt-get install openmpi-bin",
+        DriverOptions::DEFAULT_JOB_SEARCH_PATH
+    );
 }
 
 #[tokio::test]
 async fn mpi_reaches_the_other_nodes_through_their_shims() {
-    let (_shared_dir, mut nodes) = nodes_with_mpirun(2).await;
+    let (_shared_dir, mut nodes) = start_nodes_with_mpirun(2).await;
     let yaml = "nodes: 2\nranks_per_node: 2\nlaunch: mpi\n\
                 command: 'echo rank $YARD_RANK of $OMPI_COMM_WORLD_SIZE on $YARD_NODE_NAME'";
-    start(&mut nodes, yaml, 2).await;
+    start_gang(&mut nodes, yaml, 2).await;
     for (node_rank, node) in (0..).zip(&mut nodes) {
-        node.wait_until(|reports| reports.is_reaped(id(1))).await;
-        let launcher_stderr = || node.output(0, Writer::Launcher, Kind::Err);
-        assert_eq!(node.received.causes(id(1)), [ExitCause::Exited(0)], "{}", launcher_stderr());
+        node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
+        let launcher_stderr = || node.read_log(0, WriterId::Launcher, StreamKind::Stderr);
+        assert_eq!(
+            node.report_log.exit_causes(assignment_id(1)),
+            [ExitCause::Exited(0)],
+            "{}",
+            launcher_stderr()
+        );
         for local_rank in 0..2 {
             let rank = node_rank * 2 + local_rank;
-            let stdout = node.output(0, Writer::Rank(rank), Kind::Out);
+            let stdout = node.read_log(0, WriterId::Rank(rank), StreamKind::Stdout);
             assert_eq!(stdout, format!("rank {rank} of 4 on yard-node-{node_rank}\n"));
         }
     }
@@ -250,8 +276,8 @@ async fn mpi_reaches_the_other_nodes_through_their_shims() {
 /// Mimics an old MPICH, in which one rank enters the final barrier while the other ranks wait for
 /// it.
 #[tokio::test]
-async fn a_rank_is_released_from_a_barrier_though_nothing_else_wakes_its_shim() {
-    let (shared_dir, mut nodes) = nodes(2).await;
+async fn a_rank_is_released_from_a_barrier_even_if_its_shim_is_idle() {
+    let (shared_dir, mut nodes) = start_nodes(2).await;
     // The sleep outlasts the timers that the shim sets at the start.
     let yaml = format!(
         "nodes: 2\nranks_per_node: 2\nlaunch: mpi\nlaunch_options: {{mpi: mpich}}\ncommand: |\n  \
@@ -260,26 +286,29 @@ async fn a_rank_is_released_from_a_barrier_though_nothing_else_wakes_its_shim() 
          fi\n  while [ ! -e {gate} ]; do sleep 0.1; done\n",
         gate = shared_dir.path().join("gate").display()
     );
-    start(&mut nodes, &yaml, 2).await;
+    start_gang(&mut nodes, &yaml, 2).await;
     for node in &mut nodes {
-        node.wait_until(|reports| reports.is_reaped(id(1))).await;
-        assert_eq!(node.received.causes(id(1)), [ExitCause::Exited(0)]);
+        node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
+        assert_eq!(node.report_log.exit_causes(assignment_id(1)), [ExitCause::Exited(0)]);
     }
-    assert_eq!(nodes[0].output(0, Writer::Rank(0), Kind::Out), "cmd=barrier_out rc=0\n");
+    assert_eq!(
+        nodes[0].read_log(0, WriterId::Rank(0), StreamKind::Stdout),
+        "cmd=barrier_out rc=0\n"
+    );
 }
 
 #[tokio::test]
 async fn mpi_without_agent_links_fails_as_a_user_fault() {
-    let mut node = Node::start().await;
+    let mut node = TestNode::start().await;
     let job_assignment = first_of_two_nodes("nodes: 2\nlaunch: mpi\ncommand: 'true'");
     node.send_desired(
         vec![desired_entry(1, single_task(), DesiredPhase::Prepare)],
-        vec![(id(1), job_assignment)],
+        vec![(assignment_id(1), job_assignment)],
     )
     .await;
-    node.wait_until(|reports| reports.is_reaped(id(1))).await;
+    node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
     let cause = ExitCause::PrepareFailed(PrepareStep::Setup);
-    assert_eq!(node.received.causes(id(1)), [cause]);
+    assert_eq!(node.report_log.exit_causes(assignment_id(1)), [cause]);
     // A retry would fail again, so this must not count as a node fault, which is retried many
     // times.
     assert_eq!(cause.fault(), Fault::User);
@@ -287,7 +316,7 @@ async fn mpi_without_agent_links_fails_as_a_user_fault() {
 
 #[tokio::test]
 async fn the_exit_code_of_a_failing_mpi_rank_becomes_the_cause_of_the_gang() {
-    let (shared_dir, mut nodes) = nodes_with_mpirun(2).await;
+    let (shared_dir, mut nodes) = start_nodes_with_mpirun(2).await;
     let gate_file = shared_dir.path().join("gate");
     let yaml = format!(
         "nodes: 2\nranks_per_node: 1\nlaunch: mpi\n\
@@ -295,14 +324,14 @@ async fn the_exit_code_of_a_failing_mpi_rank_becomes_the_cause_of_the_gang() {
          while [ ! -e {gate} ]; do sleep 0.1; done; exit 7'",
         gate = gate_file.display()
     );
-    start(&mut nodes, &yaml, 1).await;
-    nodes[1].wait_until(|reports| reports.is_reaped(id(1))).await;
-    let (cause, _, blamed_local_rank) = nodes[1].received.exits(id(1))[0];
+    start_gang(&mut nodes, &yaml, 1).await;
+    nodes[1].wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
+    let (cause, _, blamed_local_rank) = nodes[1].report_log.exits(assignment_id(1))[0];
     assert_eq!((cause, blamed_local_rank), (ExitCause::Exited(7), Some(0)));
     // Stop the other node, as the coordinator would.
     let stop = DesiredPhase::Stop { cause, grace_ms: 1_000 };
     nodes[0].send_desired(vec![desired_entry(1, single_task(), stop)], Vec::new()).await;
-    nodes[0].wait_until(|reports| reports.is_reaped(id(1))).await;
-    let pid = nodes[0].output(0, Writer::Rank(0), Kind::Out).trim().parse().unwrap();
+    nodes[0].wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
+    let pid = nodes[0].read_log(0, WriterId::Rank(0), StreamKind::Stdout).trim().parse().unwrap();
     eventually("rank 0 is gone", || !is_alive(pid));
 }

@@ -1,10 +1,11 @@
 //! Unkillable processes, which wait in the kernel for an unresponsive file system, and shims that
 //! are hung or stopped.
 
-use crate::machine::adoption::shim_of;
+use crate::machine::adoption::find_shim_pid;
 use crate::machine::harness::{
-    Agent, LONG_MS, Node, ReportLog, Root, TIMEOUT, assignment, desired_entry, desired_set,
-    eventually, group_name, id, is_alive, lease, need_cgroups, shim_directory, single_task,
+    AgentProcess, DataDirectory, ONE_HOUR_MS, ReportLog, TestNode, WAIT_TIMEOUT,
+    assignment_from_yaml, assignment_id, desired_entry, desired_set, eventually, is_alive,
+    lease_valid_for, require_cgroups, shim_directory, single_task, test_cgroup_name,
 };
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -20,7 +21,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use tempfile::TempDir;
 use yard_agent_base::cgroup::CgroupSupport;
-use yard_agent_shim::shim::record::History;
+use yard_agent_shim::shim::record::RecordedState;
 use yard_common::ExitCause;
 use yard_common::cause::LostReason;
 use yard_common::id::JobId;
@@ -128,24 +129,24 @@ fn serve(mut device: File, hang: Hang, should_stop: &AtomicBool, has_request: &A
 #[tokio::test]
 async fn an_unkillable_process_is_reported_and_keeps_its_resources_as_root() {
     let mut hung_fs = HungFileSystem::mount(Hang::Unkillable);
-    let mut node = Node::start().await;
+    let mut node = TestNode::start().await;
     let yaml = format!("command: [cat, {}/x]", hung_fs.path().display());
-    node.run(1, &yaml).await;
-    node.wait_until(|reports| reports.started(id(1)) == 1).await;
+    node.start_job(1, &yaml).await;
+    node.wait_until(|reports| reports.started_count(assignment_id(1)) == 1).await;
     // Until the server has read its request, the process can still be killed.
     eventually("the process hangs", || hung_fs.has_request.load(Ordering::Relaxed));
     let stop = DesiredPhase::Stop { cause: ExitCause::Cancelled, grace_ms: 100 };
     node.send_desired(vec![desired_entry(1, single_task(), stop)], Vec::new()).await;
     let wait_for_stuck = async {
         loop {
-            let (_, statuses) = node.handle.statuses().await.unwrap();
-            match statuses.iter().find_map(|status| status.stuck.clone()) {
+            let (_, statuses) = node.driver.statuses().await.unwrap();
+            match statuses.iter().find_map(|status| status.stuck_processes.clone()) {
                 Some(stuck_processes) => break stuck_processes,
                 None => tokio::time::sleep(std::time::Duration::from_millis(2)).await,
             }
         }
     };
-    let stuck_processes = tokio::time::timeout(TIMEOUT, wait_for_stuck)
+    let stuck_processes = tokio::time::timeout(WAIT_TIMEOUT, wait_for_stuck)
         .await
         .expect("the node reports the stuck process");
     assert!(
@@ -153,26 +154,29 @@ async fn an_unkillable_process_is_reported_and_keeps_its_resources_as_root() {
         "{stuck_processes}"
     );
     // Other jobs still run.
-    let mut other_job = assignment("command: 'true'");
+    let mut other_job = assignment_from_yaml("command: 'true'");
     other_job.job = JobId(2);
     let entries = vec![
         desired_entry(1, single_task(), stop),
         desired_entry(2, single_task(), DesiredPhase::Run),
     ];
-    node.send_desired(entries, vec![(id(2), other_job)]).await;
-    node.wait_until(|reports| reports.is_reaped(id(2))).await;
-    assert!(!node.received.is_reaped(id(1)), "the stuck job keeps its resources until it exits");
+    node.send_desired(entries, vec![(assignment_id(2), other_job)]).await;
+    node.wait_until(|reports| reports.is_reaped(assignment_id(2))).await;
+    assert!(
+        !node.report_log.is_reaped(assignment_id(1)),
+        "the stuck job keeps its resources until it exits"
+    );
     hung_fs.disconnect();
-    node.wait_until(|reports| reports.is_reaped(id(1))).await;
-    assert_eq!(node.received.causes(id(1)), [ExitCause::Cancelled]);
-    node.handle.shutdown().await.unwrap();
+    node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
+    assert_eq!(node.report_log.exit_causes(assignment_id(1)), [ExitCause::Cancelled]);
+    node.driver.shutdown().await.unwrap();
 }
 
 /// Covers each reason to stop: a cancellation, a time limit and an expired lease.
 #[tokio::test]
 async fn ranks_of_a_frozen_shim_are_still_killed() {
     const ALLOCATIONS: [u64; 3] = [1, 2, 3];
-    let mut node = Node::start().await;
+    let mut node = TestNode::start().await;
     let entries_with = |phases: [DesiredPhase; 3]| -> Vec<DesiredAssignment> {
         ALLOCATIONS
             .into_iter()
@@ -181,136 +185,142 @@ async fn ranks_of_a_frozen_shim_are_still_killed() {
             .collect()
     };
     let details_of = |allocation| {
-        let mut job_assignment = assignment("command: exec sleep 1000");
+        let mut job_assignment = assignment_from_yaml("command: exec sleep 1000");
         job_assignment.job = JobId(allocation);
-        (id(allocation), job_assignment)
+        (assignment_id(allocation), job_assignment)
     };
     let run_phase = DesiredPhase::Run;
     node.send_desired(entries_with([run_phase; 3]), ALLOCATIONS.map(details_of).into()).await;
     node.wait_until(|reports| {
-        ALLOCATIONS.iter().all(|allocation| reports.started(id(*allocation)) == 1)
+        ALLOCATIONS.iter().all(|allocation| reports.started_count(assignment_id(*allocation)) == 1)
     })
     .await;
     let mut rank_pids = Vec::new();
     for allocation in ALLOCATIONS {
-        let shim_pid = shim_of(node.root.path(), allocation);
+        let shim_pid = find_shim_pid(node.data_dir.path(), allocation);
         kill(Pid::from_raw(shim_pid), Signal::SIGSTOP).unwrap();
-        let record = shim_directory(node.root.path(), allocation).join("record");
-        rank_pids
-            .extend(History::read(&record).unwrap().processes.iter().map(|process| process.pid));
+        let record = shim_directory(node.data_dir.path(), allocation).join("record");
+        rank_pids.extend(
+            RecordedState::read(&record).unwrap().processes.iter().map(|process| process.pid),
+        );
     }
     assert!(rank_pids.len() == 3 && rank_pids.iter().all(|pid| is_alive(*pid)));
     let stop = |cause| DesiredPhase::Stop { cause, grace_ms: 0 };
     let phases = [stop(ExitCause::Cancelled), stop(ExitCause::TimedOut), run_phase];
     node.send_desired(entries_with(phases), Vec::new()).await;
-    let mut expired_lease = lease(2 * LONG_MS);
-    expired_lease.fenced_ms = yard_agent_sys::boot_ms();
-    node.handle.lease(expired_lease).await.unwrap();
+    let mut expired_lease = lease_valid_for(2 * ONE_HOUR_MS);
+    expired_lease.fenced_until_ms = yard_agent_sys::boot_ms();
+    node.driver.apply_lease(expired_lease).await.unwrap();
     node.wait_until(|reports| {
-        ALLOCATIONS.iter().all(|allocation| reports.is_reaped(id(*allocation)))
+        ALLOCATIONS.iter().all(|allocation| reports.is_reaped(assignment_id(*allocation)))
     })
     .await;
     assert!(!rank_pids.iter().any(|pid| is_alive(*pid)));
     let lease_expired = ExitCause::Lost(LostReason::LeaseExpired);
-    let causes = ALLOCATIONS.map(|allocation| node.received.causes(id(allocation)));
+    let causes =
+        ALLOCATIONS.map(|allocation| node.report_log.exit_causes(assignment_id(allocation)));
     assert_eq!(causes, [[ExitCause::Cancelled], [ExitCause::TimedOut], [lease_expired]]);
-    node.handle.shutdown().await.unwrap();
+    node.driver.shutdown().await.unwrap();
 }
 
 /// An agent that did not start the shim knows it only by its socket.
 #[test]
 fn ranks_of_a_frozen_shim_of_an_earlier_agent_are_killed() {
-    let data_dir = Root::new();
+    let data_dir = DataDirectory::new();
     let mut reports = ReportLog::default();
-    let mut agent = Agent::start(data_dir.path());
-    agent.lease(LONG_MS);
-    let job_assignment = assignment("command: exec sleep 1000");
+    let mut agent = AgentProcess::start(data_dir.path());
+    agent.grant_lease(ONE_HOUR_MS);
+    let job_assignment = assignment_from_yaml("command: exec sleep 1000");
     agent.send_desired(
         &desired_set(1, vec![desired_entry(1, single_task(), DesiredPhase::Run)]),
-        &[(id(1), job_assignment)],
+        &[(assignment_id(1), job_assignment)],
     );
-    agent.wait_until(&mut reports, |reports| reports.started(id(1)) == 1);
-    let shim_pid = shim_of(data_dir.path(), 1);
+    agent.wait_until(&mut reports, |reports| reports.started_count(assignment_id(1)) == 1);
+    let shim_pid = find_shim_pid(data_dir.path(), 1);
     let record = shim_directory(data_dir.path(), 1).join("record");
-    let rank_pid = History::read(&record).unwrap().processes[0].pid;
+    let rank_pid = RecordedState::read(&record).unwrap().processes[0].pid;
     kill(Pid::from_raw(shim_pid), Signal::SIGSTOP).unwrap();
     agent.kill();
-    let mut agent = Agent::start(data_dir.path());
-    agent.lease(LONG_MS);
+    let mut agent = AgentProcess::start(data_dir.path());
+    agent.grant_lease(ONE_HOUR_MS);
     agent.send_desired(&desired_set(2, Vec::new()), &[]);
-    agent.wait_until(&mut reports, |reports| reports.is_reaped(id(1)));
+    agent.wait_until(&mut reports, |reports| reports.is_reaped(assignment_id(1)));
     assert!(!is_alive(rank_pid) && !is_alive(shim_pid));
     agent.kill();
 }
 
 /// The shim hangs when it checks the job's working directory.
 #[tokio::test]
-async fn a_shim_that_hangs_ends_when_its_job_is_cancelled_as_root() {
+async fn a_hung_shim_is_killed_when_its_job_is_cancelled_as_root() {
     let hung_fs = HungFileSystem::mount(Hang::Killable);
-    let mut node = Node::start().await;
-    let mut job_assignment = assignment("command: 'true'");
+    let mut node = TestNode::start().await;
+    let mut job_assignment = assignment_from_yaml("command: 'true'");
     job_assignment.submit_dir = Some(hung_fs.path().display().to_string());
     node.start_assignment(1, job_assignment).await;
     let stop = DesiredPhase::Stop { cause: ExitCause::Cancelled, grace_ms: 0 };
     node.send_desired(vec![desired_entry(1, single_task(), stop)], Vec::new()).await;
-    node.wait_until(|reports| reports.is_reaped(id(1))).await;
-    node.handle.shutdown().await.unwrap();
+    node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
+    node.driver.shutdown().await.unwrap();
 }
 
 /// A shim that receives the stop only after its ranks were killed must not blame them.
 #[tokio::test]
 async fn a_rank_killed_while_its_shim_was_frozen_has_the_cause_of_the_stop() {
-    let mut node = Node::start().await;
-    node.run(1, "command: exec sleep 1000").await;
-    node.wait_until(|reports| reports.started(id(1)) == 1).await;
-    let shim_pid = shim_of(node.root.path(), 1);
-    let record = shim_directory(node.root.path(), 1).join("record");
-    let rank_pid = History::read(&record).unwrap().processes[0].pid;
+    let mut node = TestNode::start().await;
+    node.start_job(1, "command: exec sleep 1000").await;
+    node.wait_until(|reports| reports.started_count(assignment_id(1)) == 1).await;
+    let shim_pid = find_shim_pid(node.data_dir.path(), 1);
+    let record = shim_directory(node.data_dir.path(), 1).join("record");
+    let rank_pid = RecordedState::read(&record).unwrap().processes[0].pid;
     kill(Pid::from_raw(shim_pid), Signal::SIGSTOP).unwrap();
     let stop = DesiredPhase::Stop { cause: ExitCause::Preempted, grace_ms: 0 };
     node.send_desired(vec![desired_entry(1, single_task(), stop)], Vec::new()).await;
     eventually("the agent kills the rank", || !is_alive(rank_pid));
     kill(Pid::from_raw(shim_pid), Signal::SIGCONT).unwrap();
-    node.wait_until(|reports| reports.is_reaped(id(1))).await;
-    assert_eq!(node.received.causes(id(1)), [ExitCause::Preempted]);
-    node.handle.shutdown().await.unwrap();
+    node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
+    assert_eq!(node.report_log.exit_causes(assignment_id(1)), [ExitCause::Preempted]);
+    node.driver.shutdown().await.unwrap();
 }
 
 /// A job that started before the agent's cgroup setting changed is in none of its new cgroups.
 #[test]
 fn jobs_outside_the_current_cgroups_are_cleaned_up_as_root() {
-    let data_dir = Root::new();
-    need_cgroups(data_dir.path(), &[]);
+    let data_dir = DataDirectory::new();
+    require_cgroups(data_dir.path(), &[]);
     check_cleanup_after_cgroup_change(&data_dir, "none");
-    let data_dir = Root::new();
-    let old_cgroup = format!("{}-before", group_name(data_dir.path()));
+    let data_dir = DataDirectory::new();
+    let old_cgroup = format!("{}-before", test_cgroup_name(data_dir.path()));
     check_cleanup_after_cgroup_change(&data_dir, &old_cgroup);
     eventually("the old cgroups are removed", || {
         let cgroups = CgroupSupport::detect(&old_cgroup);
         cgroups.remove();
-        cgroups.v2.iter().chain(cgroups.v1.iter().map(|(_, path)| path)).all(|path| !path.exists())
+        cgroups
+            .v2_root
+            .iter()
+            .chain(cgroups.v1_roots.iter().map(|(_, path)| path))
+            .all(|path| !path.exists())
     });
 }
 
 /// Starts a job under `old_cgroup`, and checks that an agent with another cgroup kills it.
-fn check_cleanup_after_cgroup_change(data_dir: &Root, old_cgroup: &str) {
+fn check_cleanup_after_cgroup_change(data_dir: &DataDirectory, old_cgroup: &str) {
     let mut reports = ReportLog::default();
-    let mut agent = Agent::with_cgroup(data_dir.path(), old_cgroup);
-    agent.lease(LONG_MS);
-    let mut job_assignment = assignment("command: sleep 1000 & echo $!; wait");
+    let mut agent = AgentProcess::start_with_cgroup(data_dir.path(), old_cgroup);
+    agent.grant_lease(ONE_HOUR_MS);
+    let mut job_assignment = assignment_from_yaml("command: sleep 1000 & echo $!; wait");
     job_assignment.job = JobId(1);
     let run_entries = || vec![desired_entry(1, single_task(), DesiredPhase::Run)];
-    agent.send_desired(&desired_set(1, run_entries()), &[(id(1), job_assignment)]);
-    agent.wait_until(&mut reports, |reports| reports.started(id(1)) == 1);
+    agent.send_desired(&desired_set(1, run_entries()), &[(assignment_id(1), job_assignment)]);
+    agent.wait_until(&mut reports, |reports| reports.started_count(assignment_id(1)) == 1);
     let stdout_path = data_dir.path().join("logs/1/0.1/0.out");
     let child_pid = || std::fs::read_to_string(&stdout_path).ok()?.trim().parse::<i32>().ok();
     eventually("the rank prints its child's pid", || child_pid().is_some());
     agent.kill();
-    let mut agent = Agent::start(data_dir.path());
-    agent.lease(LONG_MS);
+    let mut agent = AgentProcess::start(data_dir.path());
+    agent.grant_lease(ONE_HOUR_MS);
     agent.send_desired(&desired_set(2, run_entries()), &[]);
-    kill(Pid::from_raw(shim_of(data_dir.path(), 1)), Signal::SIGKILL).unwrap();
-    agent.wait_until(&mut reports, |reports| reports.is_reaped(id(1)));
+    kill(Pid::from_raw(find_shim_pid(data_dir.path(), 1)), Signal::SIGKILL).unwrap();
+    agent.wait_until(&mut reports, |reports| reports.is_reaped(assignment_id(1)));
     assert!(!is_alive(child_pid().unwrap()));
     agent.kill();
 }

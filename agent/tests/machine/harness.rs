@@ -7,9 +7,9 @@ use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::mpsc;
 use std::time::Duration;
 use tempfile::TempDir;
-use yard_agent::driver::{Driver, Handle, Options};
+use yard_agent::driver::{Driver, DriverHandle, DriverOptions};
 use yard_agent_base::cgroup::{CgroupSupport, GpuDeviceFiles, GrantedGpu};
-use yard_agent_base::logs::{AttemptLogs, Kind, LogError, Piece, Writer};
+use yard_agent_base::logs::{AttemptLogs, LogError, LogPiece, StreamKind, WriterId};
 use yard_agent_base::paths::Paths;
 use yard_agent_shim::launch::{Assignment, GangNode, TaskParams};
 use yard_common::id::{
@@ -18,27 +18,27 @@ use yard_common::id::{
 use yard_common::spec::JobSpec;
 use yard_common::{Amounts, ExitCause};
 use yard_core::agent::{
-    AssignmentId, Chain, Desired, DesiredAssignment, DesiredPhase, Exit, Fence, Isolation, Lease,
-    Report, ReportKind,
+    AssignmentId, Chain, DesiredAssignment, DesiredPhase, DesiredSet, Exit, Fence, Isolation,
+    LeaseDeadlines, Report, ReportKind,
 };
 use yard_core::launch;
 
 /// The test executable, which runs as the shim and as a killable agent.
-pub(crate) const HOST: &str = env!("CARGO_BIN_EXE_yard-agent-host");
+pub(crate) const TEST_EXECUTABLE: &str = env!("CARGO_BIN_EXE_yard-agent-host");
 /// The timeout of every wait. It only detects hangs.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// A lease or grace period that outlasts every test.
-pub(crate) const LONG_MS: u64 = 3_600_000;
+pub(crate) const ONE_HOUR_MS: u64 = 3_600_000;
 /// The job that assignments belong to by default.
 pub(crate) const JOB_ID: JobId = JobId(812);
 
 /// The id of an allocation's assignment in node group 0.
-pub(crate) fn id(allocation: u64) -> AssignmentId {
+pub(crate) fn assignment_id(allocation: u64) -> AssignmentId {
     AssignmentId { allocation: AllocationId(allocation), group: 0 }
 }
 
 /// The assignment of a single-node job with this job file.
-pub(crate) fn assignment(yaml: &str) -> Assignment {
+pub(crate) fn assignment_from_yaml(yaml: &str) -> Assignment {
     let spec = JobSpec::from_yaml(yaml).unwrap_or_else(|problems| panic!("{problems}"));
     let rank_count = spec.ranks_per_node.fixed().map_or(1, |rank_count| rank_count.get());
     let user = nix::unistd::User::from_uid(nix::unistd::geteuid()).unwrap().unwrap();
@@ -58,51 +58,52 @@ pub(crate) fn assignment(yaml: &str) -> Assignment {
         experiment: None,
         owner: "ann".into(),
         login: Some(user.name),
-        spec: spec.to_json(),
+        job_file_json: spec.to_json(),
         task_count: spec.task_count().unwrap_or(1),
-        group: 0,
+        group_index: 0,
         group_name: "main".into(),
         node_rank: 0,
         nodes: vec![GangNode {
-            group: 0,
+            group_index: 0,
             name: "n1".into(),
             address: "127.0.0.1".into(),
-            ranks: rank_count,
-            node: None,
-            port: 0,
+            rank_count,
+            node_id: None,
+            agent_port: 0,
             agent_address: String::new(),
         }],
         gpus: Vec::<GrantedGpu>::new(),
         amounts: Amounts { cpu_milli: 2_000, memory_bytes: 0, disk_bytes: 0 },
         params,
-        inherited: Vec::new(),
-        code_dir: None,
+        legacy_inherited_variables: Vec::new(),
+        legacy_code_dir: None,
         submit_dir: None,
-        last_cause: None,
+        last_exit_cause: None,
         display_indexes: Vec::new(),
         time_limit_ms: None,
         gpu_parts: 0,
-        level: yard_core::command::FEATURE_LEVEL_MAX,
+        feature_level: yard_core::command::FEATURE_LEVEL_MAX,
         launch: None,
         egress: None,
     }
 }
 
 /// Replaces the job file with a launch spec, as a current coordinator does.
-fn compiled(assignment: Assignment) -> Assignment {
+fn with_launch_spec(assignment: Assignment) -> Assignment {
     let nodes = assignment.nodes.iter();
     let nodes: Vec<_> = nodes
         .map(|node| launch::GangNode {
-            group: node.group,
+            group_index: node.group_index,
             address: &node.address,
-            ranks: node.ranks,
+            rank_count: node.rank_count,
         })
         .collect();
     let node_rank = assignment.node_rank as usize;
     let gang = launch::Gang::new(&nodes, node_rank, assignment.amounts);
-    let spec = JobSpec::from_json(&assignment.spec).unwrap_or_else(|problems| panic!("{problems}"));
-    let launch = Some(launch::compile(&spec, &gang, &launch::Sources::NONE).unwrap());
-    Assignment { launch, spec: String::new(), ..assignment }
+    let spec = JobSpec::from_json(&assignment.job_file_json)
+        .unwrap_or_else(|problems| panic!("{problems}"));
+    let launch = Some(launch::compile(&spec, &gang, &launch::DataSources::NONE).unwrap());
+    Assignment { launch, job_file_json: String::new(), ..assignment }
 }
 
 /// The desired set's entry for one assignment.
@@ -112,15 +113,15 @@ pub(crate) fn desired_entry(
     phase: DesiredPhase,
 ) -> DesiredAssignment {
     DesiredAssignment {
-        id: id(allocation),
+        id: assignment_id(allocation),
         job: JOB_ID,
-        keep: chain.len(),
+        startable_tasks: chain.len(),
         chain,
         phase,
         isolation: Isolation::Fenced,
         time_limit_ms: None,
         lease_extra_ms: None,
-        checkpoint_ms: None,
+        checkpoint_timeout_ms: None,
         permit: None,
     }
 }
@@ -131,61 +132,66 @@ pub(crate) fn single_task() -> Chain {
 }
 
 /// A desired set of the given generation.
-pub(crate) fn desired_set(generation: u64, assignments: Vec<DesiredAssignment>) -> Desired {
+pub(crate) fn desired_set(generation: u64, assignments: Vec<DesiredAssignment>) -> DesiredSet {
     let fence = Fence { incarnation: Incarnation(1), generation: Generation(generation) };
-    Desired { fence, lease: LeaseId(1), assignments, check: 0 }
+    DesiredSet { fence, lease: LeaseId(1), assignments, health_check_number: 0 }
 }
 
 /// A lease whose deadlines are all `duration_ms` from now.
-pub(crate) fn lease(duration_ms: u64) -> Lease {
+pub(crate) fn lease_valid_for(duration_ms: u64) -> LeaseDeadlines {
     let expires_at_ms = yard_agent_sys::boot_ms() + duration_ms;
-    Lease {
+    LeaseDeadlines {
         id: LeaseId(1),
-        strict_ms: expires_at_ms,
-        fenced_ms: expires_at_ms,
-        tolerant_ms: expires_at_ms,
-        maintenance_ms: 0,
-        grace_ms: 0,
+        strict_until_ms: expires_at_ms,
+        fenced_until_ms: expires_at_ms,
+        tolerant_until_ms: expires_at_ms,
+        maintenance_until_ms: 0,
+        grace_ms_max: 0,
     }
 }
 
 /// The options of a driver with this data directory.
-pub(crate) fn options(data_dir: &Path, node_name: &str, cgroups: CgroupSupport) -> Options {
-    Options {
-        root: data_dir.into(),
-        node: node_name.into(),
-        program: HOST.into(),
-        job_path: Options::JOB_PATH.into(),
+pub(crate) fn driver_options(
+    data_dir: &Path,
+    node_name: &str,
+    cgroups: CgroupSupport,
+) -> DriverOptions {
+    DriverOptions {
+        data_directory: data_dir.into(),
+        node_name: node_name.into(),
+        yard_executable: TEST_EXECUTABLE.into(),
+        job_search_path: DriverOptions::DEFAULT_JOB_SEARCH_PATH.into(),
         volume_programs: Vec::new(),
         gang_dir: None,
         cgroups,
-        jobs_as_agent: false,
-        cpus_bound: true,
+        runs_jobs_as_agent: false,
+        has_cpu_quota: true,
         // Jobs run as the user who runs the tests.
         root_logins: vec!["root".into()],
         dropped_groups: Vec::new(),
         is_managed: false,
-        gpu_nodes: GpuDeviceFiles::default(),
+        gpu_device_files: GpuDeviceFiles::default(),
         initial_state: (Fence::NONE, Sequence(0)),
-        checks: None,
-        stages: None,
+        health_checks: None,
+        staging: None,
         packages: Default::default(),
         cache_bytes: None,
     }
 }
 
 /// This machine's cgroup support, under a cgroup name that is unique to the test.
-pub(crate) fn cgroups(data_dir: &Path) -> CgroupSupport {
-    CgroupSupport::detect(&group_name(data_dir))
+pub(crate) fn detect_cgroups(data_dir: &Path) -> CgroupSupport {
+    CgroupSupport::detect(&test_cgroup_name(data_dir))
 }
 
 /// Like [`cgroups`], but fails unless these controllers are available, in cgroup v1 or v2.
-pub(crate) fn need_cgroups(data_dir: &Path, controllers: &[&str]) -> CgroupSupport {
+pub(crate) fn require_cgroups(data_dir: &Path, controllers: &[&str]) -> CgroupSupport {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
-    let support = cgroups(data_dir);
+    let support = detect_cgroups(data_dir);
     assert_ne!(support, CgroupSupport::none(), "this test needs a writable /sys/fs/cgroup");
     for controller in controllers {
-        let mut available = support.v1.iter().map(|(name, _)| name).chain(&support.controllers);
+        let mut available =
+            support.v1_roots.iter().map(|(name, _)| name).chain(&support.v2_controllers);
         let is_enabled = available.any(|name| name == controller);
         assert!(is_enabled, "this test needs the cgroup controller {controller}: enable it");
     }
@@ -193,32 +199,32 @@ pub(crate) fn need_cgroups(data_dir: &Path, controllers: &[&str]) -> CgroupSuppo
 }
 
 /// The name of a test's parent cgroup, derived from its data directory.
-pub(crate) fn group_name(data_dir: &Path) -> String {
+pub(crate) fn test_cgroup_name(data_dir: &Path) -> String {
     let name = data_dir.file_name().unwrap().to_string_lossy();
     format!("yard-test-{}", name.trim_start_matches('.'))
 }
 
 /// An agent's data directory. Dropping it removes the test's processes and cgroups, even after a
 /// failure.
-pub(crate) struct Root(TempDir);
+pub(crate) struct DataDirectory(TempDir);
 
-impl Root {
-    pub(crate) fn new() -> Root {
-        Root(tempfile::tempdir().unwrap())
+impl DataDirectory {
+    pub(crate) fn new() -> DataDirectory {
+        DataDirectory(tempfile::tempdir().unwrap())
     }
 
     /// A data directory below `directory`.
-    pub(crate) fn below(directory: &Path) -> Root {
-        Root(tempfile::tempdir_in(directory).unwrap())
+    pub(crate) fn new_in(directory: &Path) -> DataDirectory {
+        DataDirectory(tempfile::tempdir_in(directory).unwrap())
     }
 
     /// A data directory that other users can traverse, outside the jobs' private temporary
     /// directories. Requires root.
-    pub(crate) fn open_to_all() -> Root {
+    pub(crate) fn new_traversable() -> DataDirectory {
         let directory = tempfile::tempdir_in("/var/lib").unwrap();
         let mode = std::os::unix::fs::PermissionsExt::from_mode(0o711);
         std::fs::set_permissions(directory.path(), mode).unwrap();
-        Root(directory)
+        DataDirectory(directory)
     }
 
     pub(crate) fn path(&self) -> &Path {
@@ -226,11 +232,12 @@ impl Root {
     }
 }
 
-impl Drop for Root {
+impl Drop for DataDirectory {
     fn drop(&mut self) {
         crate::leftovers::kill_below(self.path());
-        let support = cgroups(self.path());
-        let parent_cgroups = support.v2.iter().chain(support.v1.iter().map(|(_, path)| path));
+        let support = detect_cgroups(self.path());
+        let parent_cgroups =
+            support.v2_root.iter().chain(support.v1_roots.iter().map(|(_, path)| path));
         for parent_cgroup in parent_cgroups {
             let entries = std::fs::read_dir(parent_cgroup).into_iter().flatten().flatten();
             for child_cgroup in entries.map(|entry| entry.path()).filter(|path| path.is_dir()) {
@@ -262,11 +269,11 @@ fn kill_and_remove_cgroup(cgroup: &Path) {
 }
 
 /// A node whose driver runs in this process.
-pub(crate) struct Node {
-    pub(crate) root: Root,
-    pub(crate) handle: Handle,
-    pub(crate) received: ReportLog,
-    reports: tokio::sync::mpsc::Receiver<Report>,
+pub(crate) struct TestNode {
+    pub(crate) data_dir: DataDirectory,
+    pub(crate) driver: DriverHandle,
+    pub(crate) report_log: ReportLog,
+    report_rx: tokio::sync::mpsc::Receiver<Report>,
     /// The generation of the last desired set.
     generation: u64,
 }
@@ -285,28 +292,28 @@ impl ReportLog {
     ) -> Vec<(ExitCause, Option<ExitCause>, Option<u32>)> {
         let assignment_reports =
             self.reports.iter().filter(|report| report.assignment == assignment);
-        let exits = assignment_reports.filter_map(|report| match &report.what {
+        let exits = assignment_reports.filter_map(|report| match &report.kind {
             ReportKind::Exited(exits) => Some(exits),
             _ => None,
         });
         let outcome_per_task = |exit: &Exit| {
-            let outcome = (exit.cause, exit.status, exit.rank);
+            let outcome = (exit.cause, exit.overridden_status, exit.rank);
             vec![outcome; exit.link.tasks.len as usize]
         };
         exits.flatten().flat_map(outcome_per_task).collect()
     }
 
     /// The exit cause of each task, in order.
-    pub(crate) fn causes(&self, assignment: AssignmentId) -> Vec<ExitCause> {
+    pub(crate) fn exit_causes(&self, assignment: AssignmentId) -> Vec<ExitCause> {
         self.exits(assignment).into_iter().map(|(cause, _, _)| cause).collect()
     }
 
     /// The number of tasks that were reported as started.
-    pub(crate) fn started(&self, assignment: AssignmentId) -> u32 {
+    pub(crate) fn started_count(&self, assignment: AssignmentId) -> u32 {
         let assignment_reports =
             self.reports.iter().filter(|report| report.assignment == assignment);
         assignment_reports
-            .map(|report| match &report.what {
+            .map(|report| match &report.kind {
                 ReportKind::Started(chain) => chain.len(),
                 _ => 0,
             })
@@ -314,11 +321,11 @@ impl ReportLog {
     }
 
     /// The number of tasks that were reported as recalled.
-    pub(crate) fn recalled(&self, assignment: AssignmentId) -> u32 {
+    pub(crate) fn recalled_count(&self, assignment: AssignmentId) -> u32 {
         let assignment_reports =
             self.reports.iter().filter(|report| report.assignment == assignment);
         assignment_reports
-            .map(|report| match &report.what {
+            .map(|report| match &report.kind {
                 ReportKind::Recalled(tail) => tail.len(),
                 _ => 0,
             })
@@ -328,13 +335,13 @@ impl ReportLog {
     pub(crate) fn is_reaped(&self, assignment: AssignmentId) -> bool {
         self.reports
             .iter()
-            .any(|report| report.assignment == assignment && report.what == ReportKind::Reaped)
+            .any(|report| report.assignment == assignment && report.kind == ReportKind::Reaped)
     }
 
     pub(crate) fn is_ready(&self, assignment: AssignmentId) -> bool {
         self.reports
             .iter()
-            .any(|report| report.assignment == assignment && report.what == ReportKind::Ready)
+            .any(|report| report.assignment == assignment && report.kind == ReportKind::Ready)
     }
 
     /// Records a report, unless it is a duplicate.
@@ -345,30 +352,24 @@ impl ReportLog {
     }
 }
 
-impl Node {
+impl TestNode {
     /// Starts a node with default options and a long lease.
-    pub(crate) async fn start() -> Node {
-        Node::with(Root::new(), "n1", |_| {}).await
+    pub(crate) async fn start() -> TestNode {
+        TestNode::start_with(DataDirectory::new(), "n1", |_| {}).await
     }
 
     /// Starts a node with a long lease, after `configure` has adjusted its options.
-    pub(crate) async fn with(
-        data_dir: Root,
+    pub(crate) async fn start_with(
+        data_dir: DataDirectory,
         name: &str,
-        configure: impl FnOnce(&mut Options),
-    ) -> Node {
-        let mut options = options(data_dir.path(), name, cgroups(data_dir.path()));
+        configure: impl FnOnce(&mut DriverOptions),
+    ) -> TestNode {
+        let mut options = driver_options(data_dir.path(), name, detect_cgroups(data_dir.path()));
         configure(&mut options);
         let driver = Driver::start(options).await.unwrap();
-        let report_rx = driver.connected(Sequence(0)).await.unwrap();
-        driver.lease(lease(LONG_MS)).await.unwrap();
-        Node {
-            root: data_dir,
-            handle: driver,
-            reports: report_rx,
-            received: ReportLog::default(),
-            generation: 0,
-        }
+        let report_rx = driver.report_connected(Sequence(0)).await.unwrap();
+        driver.apply_lease(lease_valid_for(ONE_HOUR_MS)).await.unwrap();
+        TestNode { data_dir, driver, report_rx, report_log: ReportLog::default(), generation: 0 }
     }
 
     /// Sends the next desired set, with the details of its new assignments.
@@ -377,8 +378,10 @@ impl Node {
         assignments: Vec<DesiredAssignment>,
         details: Vec<(AssignmentId, Assignment)>,
     ) {
-        let details =
-            details.into_iter().map(|(id, assignment)| (id, compiled(assignment))).collect();
+        let details = details
+            .into_iter()
+            .map(|(id, assignment)| (id, with_launch_spec(assignment)))
+            .collect();
         self.send_desired_uncompiled(assignments, details).await;
     }
 
@@ -389,60 +392,63 @@ impl Node {
         details: Vec<(AssignmentId, Assignment)>,
     ) {
         self.generation += 1;
-        self.handle.desired(desired_set(self.generation, assignments), details).await.unwrap();
+        self.driver
+            .apply_desired_set(desired_set(self.generation, assignments), details)
+            .await
+            .unwrap();
     }
 
     /// Starts a single-node job, as the only assignment of the desired set.
-    pub(crate) async fn run(&mut self, allocation: u64, yaml: &str) {
-        self.start_assignment(allocation, assignment(yaml)).await;
+    pub(crate) async fn start_job(&mut self, allocation: u64, yaml: &str) {
+        self.start_assignment(allocation, assignment_from_yaml(yaml)).await;
     }
 
     /// Starts one task of an assignment, as the only assignment of the desired set.
     pub(crate) async fn start_assignment(&mut self, allocation: u64, assignment: Assignment) {
         let entry = desired_entry(allocation, single_task(), DesiredPhase::Run);
-        self.send_desired(vec![entry], vec![(id(allocation), assignment)]).await;
+        self.send_desired(vec![entry], vec![(assignment_id(allocation), assignment)]).await;
     }
 
     /// Receives and acknowledges reports until the condition holds.
     pub(crate) async fn wait_until(&mut self, condition: impl Fn(&ReportLog) -> bool) {
-        while !condition(&self.received) {
-            let next_report = tokio::time::timeout(TIMEOUT, self.reports.recv()).await;
+        while !condition(&self.report_log) {
+            let next_report = tokio::time::timeout(WAIT_TIMEOUT, self.report_rx.recv()).await;
             let report =
-                next_report.unwrap_or_else(|_| panic!("received only {:#?}", self.received));
+                next_report.unwrap_or_else(|_| panic!("received only {:#?}", self.report_log));
             let report = report.expect("the driver is running");
-            self.handle.acknowledged(report.sequence).await.unwrap();
-            self.received.record(report);
+            self.driver.report_acknowledged(report.sequence).await.unwrap();
+            self.report_log.record(report);
         }
     }
 
     /// Runs a job until it is reaped, and returns its exit cause.
     pub(crate) async fn run_to_exit(&mut self, allocation: u64, yaml: &str) -> ExitCause {
-        self.run(allocation, yaml).await;
-        self.wait_until(|received| received.is_reaped(id(allocation))).await;
-        self.received.causes(id(allocation))[0]
+        self.start_job(allocation, yaml).await;
+        self.wait_until(|received| received.is_reaped(assignment_id(allocation))).await;
+        self.report_log.exit_causes(assignment_id(allocation))[0]
     }
 
-    pub(crate) fn output(&self, task: u32, writer: Writer, kind: Kind) -> String {
-        output(self.root.path(), task, writer, kind)
+    pub(crate) fn read_log(&self, task: u32, writer: WriterId, kind: StreamKind) -> String {
+        read_log(self.data_dir.path(), task, writer, kind)
     }
 }
 
 /// Reads the first 64 KiB of a log of a task's first attempt.
-pub(crate) fn output(data_dir: &Path, task: u32, writer: Writer, kind: Kind) -> String {
+pub(crate) fn read_log(data_dir: &Path, task: u32, writer: WriterId, kind: StreamKind) -> String {
     let logs = AttemptLogs::new(&Paths::new(data_dir), JOB_ID, task, AttemptNumber(1));
     let reader = match logs.open(writer, kind) {
         // The stderr file is created with its first byte.
-        Err(LogError::Missing) if kind == Kind::Err => return String::new(),
+        Err(LogError::Missing) if kind == StreamKind::Stderr => return String::new(),
         reader => reader.unwrap(),
     };
     let piece = reader.read(0, 65_536).unwrap();
-    let Piece::Bytes(bytes) = piece else { panic!("{piece:?}") };
+    let LogPiece::Bytes(bytes) = piece else { panic!("{piece:?}") };
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
 /// Polls for a condition that no report announces, such as a file.
 pub(crate) fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = std::time::Instant::now() + TIMEOUT;
+    let deadline = std::time::Instant::now() + WAIT_TIMEOUT;
     while !condition() {
         assert!(std::time::Instant::now() < deadline, "timed out waiting until: {description}");
         std::thread::sleep(Duration::from_millis(2));
@@ -457,30 +463,30 @@ pub(crate) fn is_alive(pid: i32) -> bool {
 }
 
 /// Parses lines of `NAME=value` into a map.
-pub(crate) fn variables(text: &str) -> BTreeMap<String, String> {
+pub(crate) fn parse_variables(text: &str) -> BTreeMap<String, String> {
     let lines = text.lines().filter_map(|line| line.split_once('='));
     lines.map(|(name, value)| (name.to_string(), value.to_string())).collect()
 }
 
 /// An agent in its own process, so that a test can kill it.
-pub(crate) struct Agent {
+pub(crate) struct AgentProcess {
     child: Child,
-    input: ChildStdin,
+    stdin: ChildStdin,
     /// The lines of the agent's stdout, each an encoded report.
-    lines: mpsc::Receiver<String>,
+    line_rx: mpsc::Receiver<String>,
 }
 
-impl Agent {
-    pub(crate) fn start(data_dir: &Path) -> Agent {
-        Agent::with_cgroup(data_dir, &group_name(data_dir))
+impl AgentProcess {
+    pub(crate) fn start(data_dir: &Path) -> AgentProcess {
+        AgentProcess::start_with_cgroup(data_dir, &test_cgroup_name(data_dir))
     }
 
-    pub(crate) fn with_cgroup(data_dir: &Path, cgroup: &str) -> Agent {
-        Agent::run(Command::new(HOST).arg("agent").arg(data_dir).arg(cgroup))
+    pub(crate) fn start_with_cgroup(data_dir: &Path, cgroup: &str) -> AgentProcess {
+        AgentProcess::spawn(Command::new(TEST_EXECUTABLE).arg("agent").arg(data_dir).arg(cgroup))
     }
 
     /// Starts an agent with a command that execs it.
-    pub(crate) fn run(command: &mut Command) -> Agent {
+    pub(crate) fn spawn(command: &mut Command) -> AgentProcess {
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let stdin = child.stdin.take().unwrap();
         let stdout = BufReader::new(child.stdout.take().unwrap());
@@ -492,20 +498,24 @@ impl Agent {
                 }
             }
         });
-        Agent { child, input: stdin, lines: line_rx }
+        AgentProcess { child, stdin, line_rx }
     }
 
     fn send_line(&mut self, line: &str) {
         // Ignore errors: the agent may have been killed.
-        let _ = writeln!(self.input, "{line}");
+        let _ = writeln!(self.stdin, "{line}");
     }
 
-    pub(crate) fn lease(&mut self, duration_ms: u64) {
+    pub(crate) fn grant_lease(&mut self, duration_ms: u64) {
         self.send_line(&format!("lease {duration_ms} {duration_ms}"));
     }
 
     /// Grants a lease with a separate deadline for `fenced` ranks.
-    pub(crate) fn lease_fenced(&mut self, duration_ms: u64, fenced_duration_ms: u64) {
+    pub(crate) fn grant_lease_with_fence_time(
+        &mut self,
+        duration_ms: u64,
+        fenced_duration_ms: u64,
+    ) {
         self.send_line(&format!("lease {duration_ms} {fenced_duration_ms}"));
     }
 
@@ -515,7 +525,7 @@ impl Agent {
 
     pub(crate) fn send_desired(
         &mut self,
-        desired: &Desired,
+        desired: &DesiredSet,
         details: &[(AssignmentId, Assignment)],
     ) {
         let to_hex =
@@ -526,8 +536,8 @@ impl Agent {
     }
 
     /// Waits for the next report.
-    pub(crate) fn report(&mut self) -> Report {
-        decode(&self.lines.recv_timeout(TIMEOUT).expect("the agent reports"))
+    pub(crate) fn next_report(&mut self) -> Report {
+        decode_report(&self.line_rx.recv_timeout(WAIT_TIMEOUT).expect("the agent reports"))
     }
 
     /// Receives and acknowledges reports until the condition holds.
@@ -537,21 +547,21 @@ impl Agent {
         condition: impl Fn(&ReportLog) -> bool,
     ) {
         while !condition(report_log) {
-            let report = self.report();
+            let report = self.next_report();
             self.acknowledge(report.sequence);
             report_log.record(report);
         }
     }
 
-    /// Like [`Agent::wait_until`], but returns false if the agent dies first.
+    /// Like [`AgentProcess::wait_until`], but returns false if the agent dies first.
     pub(crate) fn wait_until_or_death(
         &mut self,
         report_log: &mut ReportLog,
         condition: impl Fn(&ReportLog) -> bool,
     ) -> bool {
         while !condition(report_log) {
-            let report = match self.lines.recv_timeout(TIMEOUT) {
-                Ok(line) => decode(&line),
+            let report = match self.line_rx.recv_timeout(WAIT_TIMEOUT) {
+                Ok(line) => decode_report(&line),
                 Err(mpsc::RecvTimeoutError::Disconnected) => return false,
                 Err(mpsc::RecvTimeoutError::Timeout) => panic!("received only {report_log:#?}"),
             };
@@ -568,7 +578,7 @@ impl Agent {
 
     /// Stops the agent gracefully, by closing its standard input.
     pub(crate) fn shutdown(self) {
-        let Agent { mut child, input: stdin, .. } = self;
+        let AgentProcess { mut child, stdin, .. } = self;
         drop(stdin);
         assert!(child.wait().unwrap().success());
     }
@@ -581,7 +591,7 @@ impl Agent {
 }
 
 /// Decodes a report from hexadecimal CBOR.
-fn decode(line: &str) -> Report {
+fn decode_report(line: &str) -> Report {
     let byte_at = |offset: usize| u8::from_str_radix(&line[offset..offset + 2], 16).unwrap();
     let bytes: Vec<u8> = (0..line.len()).step_by(2).map(byte_at).collect();
     minicbor::decode(&bytes).unwrap()
@@ -589,5 +599,5 @@ fn decode(line: &str) -> Report {
 
 /// The directory of the shim of an assignment.
 pub(crate) fn shim_directory(data_dir: &Path, allocation: u64) -> PathBuf {
-    Paths::new(data_dir).shim(id(allocation))
+    Paths::new(data_dir).shim_dir(assignment_id(allocation))
 }

@@ -1,11 +1,12 @@
 //! Ranks inherit nothing from the agent's process, and are isolated from other attempts.
 
 use crate::machine::harness::{
-    Agent, HOST, LONG_MS, Node, ReportLog, Root, assignment, desired_entry, desired_set,
-    eventually, group_name, id, output, single_task,
+    AgentProcess, DataDirectory, ONE_HOUR_MS, ReportLog, TEST_EXECUTABLE, TestNode,
+    assignment_from_yaml, assignment_id, desired_entry, desired_set, eventually, read_log,
+    single_task, test_cgroup_name,
 };
 use std::process::Command;
-use yard_agent_base::logs::{Kind, Writer};
+use yard_agent_base::logs::{StreamKind, WriterId};
 use yard_common::ExitCause;
 use yard_core::agent::DesiredPhase;
 
@@ -24,29 +25,31 @@ const PRINT_INHERITED_STATE: &str = "\
     echo sched $(cut -d' ' -f41 /proc/self/stat)";
 
 #[test]
-fn a_rank_inherits_nothing_as_root() {
+fn a_rank_inherits_no_process_state_from_the_agent_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
-    let data_dir = Root::open_to_all();
-    let cgroup_name = group_name(data_dir.path());
+    let data_dir = DataDirectory::new_traversable();
+    let cgroup_name = test_cgroup_name(data_dir.path());
     let mut command = Command::new("/bin/sh");
     command
-        .args(["-c", UNUSUAL_AGENT_SETUP, "sh", HOST, "agent"])
+        .args(["-c", UNUSUAL_AGENT_SETUP, "sh", TEST_EXECUTABLE, "agent"])
         .arg(data_dir.path())
         .arg(cgroup_name);
-    let mut agent = Agent::run(&mut command);
-    let mut job_assignment =
-        assignment(&format!("command: \"{}\"", PRINT_INHERITED_STATE.replace('"', "\\\"")));
+    let mut agent = AgentProcess::spawn(&mut command);
+    let mut job_assignment = assignment_from_yaml(&format!(
+        "command: \"{}\"",
+        PRINT_INHERITED_STATE.replace('"', "\\\"")
+    ));
     job_assignment.login = Some("nobody".into());
-    agent.lease(LONG_MS);
+    agent.grant_lease(ONE_HOUR_MS);
     agent.send_desired(
         &desired_set(1, vec![desired_entry(1, single_task(), DesiredPhase::Run)]),
-        &[(id(1), job_assignment)],
+        &[(assignment_id(1), job_assignment)],
     );
     let mut reports = ReportLog::default();
-    agent.wait_until(&mut reports, |reports| reports.is_reaped(id(1)));
-    let stdout = output(data_dir.path(), 0, Writer::Rank(0), Kind::Out);
-    let stderr = output(data_dir.path(), 0, Writer::Rank(0), Kind::Err);
-    assert_eq!(reports.causes(id(1)), [ExitCause::Exited(0)], "{stdout}{stderr}");
+    agent.wait_until(&mut reports, |reports| reports.is_reaped(assignment_id(1)));
+    let stdout = read_log(data_dir.path(), 0, WriterId::Rank(0), StreamKind::Stdout);
+    let stderr = read_log(data_dir.path(), 0, WriterId::Rank(0), StreamKind::Stderr);
+    assert_eq!(reports.exit_causes(assignment_id(1)), [ExitCause::Exited(0)], "{stdout}{stderr}");
     let printed_value = |name: &str| {
         let line = stdout.lines().find_map(|line| line.strip_prefix(name));
         line.unwrap_or_else(|| panic!("no {name} in {stdout}")).trim().replace('\t', " ")
@@ -88,7 +91,7 @@ fn a_rank_inherits_nothing_as_root() {
 
 /// Jobs must not have access to the agent's keyring.
 #[tokio::test]
-async fn a_rank_has_a_keyring_of_its_own() {
+async fn a_rank_has_its_own_session_keyring() {
     let keyctl_syscall = nix::libc::SYS_keyctl;
     // This prints the id of the session keyring: 0 is `KEYCTL_GET_KEYRING_ID`, and -3 is
     // `KEY_SPEC_SESSION_KEYRING`.
@@ -96,10 +99,10 @@ async fn a_rank_has_a_keyring_of_its_own() {
         format!("import ctypes; print(ctypes.CDLL(None).syscall({keyctl_syscall}, 0, -3, 0))");
     let script_output = Command::new("python3").args(["-c", &script]).output().unwrap();
     let agent_keyring = String::from_utf8(script_output.stdout).unwrap();
-    let mut node = Node::start().await;
+    let mut node = TestNode::start().await;
     let yaml = format!("command: [python3, -c, '{script}']");
     assert_eq!(node.run_to_exit(1, &yaml).await, ExitCause::Exited(0));
-    let rank_keyring = node.output(0, Writer::Rank(0), Kind::Out);
+    let rank_keyring = node.read_log(0, WriterId::Rank(0), StreamKind::Stdout);
     assert_ne!(
         agent_keyring.trim(),
         "-1",
@@ -110,14 +113,15 @@ async fn a_rank_has_a_keyring_of_its_own() {
 
 /// An attempt's temporary files are deleted with it, and invisible to other attempts.
 #[tokio::test]
-async fn temporary_files_are_the_attempts_own_as_root() {
+async fn temporary_files_are_private_to_each_attempt_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     // Copy the executable out of the checkout: if it were below /tmp, the job would use the node's
     // /tmp instead of a private one.
-    let data_dir = Root::open_to_all();
+    let data_dir = DataDirectory::new_traversable();
     let program = data_dir.path().join("program");
-    std::fs::copy(HOST, &program).unwrap();
-    let mut node = Node::with(data_dir, "n1", |options| options.program = program).await;
+    std::fs::copy(TEST_EXECUTABLE, &program).unwrap();
+    let mut node =
+        TestNode::start_with(data_dir, "n1", |options| options.yard_executable = program).await;
     let file_name = format!("yard-private-{}", std::process::id());
     let yaml = format!(
         "command: 'cd /; ls -A /tmp /dev/shm | grep -c {file_name}; touch /tmp/{file_name} \
@@ -125,11 +129,11 @@ async fn temporary_files_are_the_attempts_own_as_root() {
          stat -c %a /tmp /dev/shm'"
     );
     for allocation in [1, 2] {
-        let mut job_assignment = assignment(&yaml);
+        let mut job_assignment = assignment_from_yaml(&yaml);
         job_assignment.login = Some("nobody".into());
         node.start_assignment(allocation, job_assignment).await;
-        node.wait_until(|reports| reports.is_reaped(id(allocation))).await;
-        let stdout = node.output(0, Writer::Rank(0), Kind::Out);
+        node.wait_until(|reports| reports.is_reaped(assignment_id(allocation))).await;
+        let stdout = node.read_log(0, WriterId::Rank(0), StreamKind::Stdout);
         let expected = format!("0\n{file_name}\n/tmp\n1777\n1777\n");
         // Both allocations run the same task, so they append to the same log.
         assert_eq!(stdout, expected.repeat(allocation as usize));
@@ -137,28 +141,29 @@ async fn temporary_files_are_the_attempts_own_as_root() {
             assert!(!std::path::Path::new(directory).join(&file_name).exists(), "{directory}");
         }
     }
-    node.handle.shutdown().await.unwrap();
+    node.driver.shutdown().await.unwrap();
 }
 
 /// The shim stays outside the job's mount namespace, so the job cannot redirect root's paths.
 #[tokio::test]
 async fn only_the_job_enters_its_mount_namespace_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
-    let data_dir = Root::open_to_all();
+    let data_dir = DataDirectory::new_traversable();
     let program = data_dir.path().join("program");
-    std::fs::copy(HOST, &program).unwrap();
-    let mut node = Node::with(data_dir, "n1", |options| options.program = program).await;
+    std::fs::copy(TEST_EXECUTABLE, &program).unwrap();
+    let mut node =
+        TestNode::start_with(data_dir, "n1", |options| options.yard_executable = program).await;
     // The shim finds the environment that `prepare` creates in the attempt's private /tmp.
     let yaml = "prepare: 'mkdir -p /tmp/venv/bin; ln -s /bin/true /tmp/venv/bin/python'\n\
                 env: {VIRTUAL_ENV: /tmp/venv}\n\
                 command: 'echo $PATH | cut -d: -f1; echo $$ $PPID; exec sleep 1000'";
-    let mut job_assignment = assignment(yaml);
+    let mut job_assignment = assignment_from_yaml(yaml);
     job_assignment.login = Some("nobody".into());
     node.start_assignment(1, job_assignment).await;
-    node.wait_until(|reports| reports.started(id(1)) == 1).await;
+    node.wait_until(|reports| reports.started_count(assignment_id(1)) == 1).await;
     let mut stdout = String::new();
     eventually("the rank has printed both lines", || {
-        stdout = node.output(0, Writer::Rank(0), Kind::Out);
+        stdout = node.read_log(0, WriterId::Rank(0), StreamKind::Stdout);
         stdout.lines().count() == 2
     });
     let (first_path_entry, pids) = stdout.trim_end().split_once('\n').unwrap();
@@ -168,13 +173,13 @@ async fn only_the_job_enters_its_mount_namespace_as_root() {
     assert_eq!(mount_namespace(shim_pid), mount_namespace("self"));
     assert_ne!(mount_namespace(rank_pid), mount_namespace("self"));
     node.send_desired(Vec::new(), Vec::new()).await;
-    node.wait_until(|reports| reports.is_reaped(id(1))).await;
-    node.handle.shutdown().await.unwrap();
+    node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
+    node.driver.shutdown().await.unwrap();
 }
 
 /// A Python script in which the first rank creates a new System V shared memory segment, and the
 /// second rank waits until it finds that segment.
-const SEGMENT: &str = "
+const SHARED_MEMORY_SCRIPT: &str = "
 import ctypes, os, sys, time
 get = ctypes.CDLL(None).shmget
 if os.environ['YARD_RANK'] == '0':
@@ -185,37 +190,43 @@ while get(KEY, 0, 0) < 0:
 
 /// The ranks of an attempt share an IPC namespace, which is destroyed with the attempt.
 #[tokio::test]
-async fn shared_memory_is_the_attempts_own_as_root() {
+async fn shared_memory_is_private_to_each_attempt_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
-    let mut node = Node::start().await;
+    let mut node = TestNode::start().await;
     // Let other users traverse the directory.
     let mode = std::os::unix::fs::PermissionsExt::from_mode(0o711);
-    std::fs::set_permissions(node.root.path(), mode).unwrap();
+    std::fs::set_permissions(node.data_dir.path(), mode).unwrap();
     let segment_key = std::process::id().to_string();
     let yaml = format!(
         "ranks_per_node: 2\ncommand: [python3, -c, {:?}]",
-        SEGMENT.replace("KEY", &segment_key)
+        SHARED_MEMORY_SCRIPT.replace("KEY", &segment_key)
     );
     for allocation in [1, 2] {
-        let mut job_assignment = assignment(&yaml);
+        let mut job_assignment = assignment_from_yaml(&yaml);
         job_assignment.login = Some("nobody".into());
         node.start_assignment(allocation, job_assignment).await;
-        node.wait_until(|reports| reports.is_reaped(id(allocation))).await;
-        assert_eq!(node.received.causes(id(allocation)), [ExitCause::Exited(0)], "{allocation}");
+        node.wait_until(|reports| reports.is_reaped(assignment_id(allocation))).await;
+        assert_eq!(
+            node.report_log.exit_causes(assignment_id(allocation)),
+            [ExitCause::Exited(0)],
+            "{allocation}"
+        );
     }
     let segments = std::fs::read_to_string("/proc/sysvipc/shm").unwrap();
     let has_key = |line: &str| line.split_whitespace().next() == Some(segment_key.as_str());
     assert!(!segments.lines().any(has_key), "{segments}");
-    node.handle.shutdown().await.unwrap();
+    node.driver.shutdown().await.unwrap();
 }
 
 #[tokio::test]
-async fn jobs_run_as_root_only_if_the_node_allows_it_as_root() {
+async fn a_job_with_the_root_login_fails_unless_the_node_allows_it_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
-    let mut node = Node::with(Root::new(), "n1", |options| options.root_logins.clear()).await;
+    let mut node =
+        TestNode::start_with(DataDirectory::new(), "n1", |options| options.root_logins.clear())
+            .await;
     let cause = node.run_to_exit(1, "command: id").await;
     let step = yard_common::cause::PrepareStep::Account;
     assert_eq!(cause, ExitCause::PrepareFailed(step));
-    let prepare_log = node.output(0, Writer::Prepare, Kind::Err);
+    let prepare_log = node.read_log(0, WriterId::Prepare, StreamKind::Stderr);
     assert!(prepare_log.starts_with("cannot run jobs as root on node n1"), "{prepare_log}");
 }

@@ -1,16 +1,18 @@
 //! The checkpoint signal and the stop signal reach the training program, wherever it runs below
 //! the main process.
 
-use crate::machine::harness::{LONG_MS, Node, desired_entry, eventually, id, single_task};
+use crate::machine::harness::{
+    ONE_HOUR_MS, TestNode, assignment_id, desired_entry, eventually, single_task,
+};
 use tempfile::TempDir;
-use yard_agent_base::logs::{Kind, Writer};
+use yard_agent_base::logs::{StreamKind, WriterId};
 use yard_common::ExitCause;
 use yard_core::agent::DesiredPhase;
 
 /// Behaves like `torchrun` without a grace period: USR1 terminates it, and on TERM it kills its
 /// workers. If `BARRIER` is set, it hangs after its workers have exited, as if it waited for other
 /// nodes.
-const LAUNCHER: &str = r#"
+const FAKE_TORCHRUN_SCRIPT: &str = r#"
 import os, signal, subprocess, sys
 workers = [subprocess.Popen([sys.executable] + sys.argv[1:]) for _ in range(2)]
 signal.signal(signal.SIGTERM, lambda *_: [worker.kill() for worker in workers] and sys.exit(1))
@@ -21,14 +23,14 @@ sys.exit(code)
 "#;
 
 /// Starts the fake `torchrun`, and exits on any signal, as DeepSpeed's runner does.
-const RUNNER: &str = r#"
+const FAKE_DEEPSPEED_SCRIPT: &str = r#"
 import subprocess, sys
 sys.exit(subprocess.call([sys.executable, "torchrun"] + sys.argv[1:]))
 "#;
 
 /// A training script that installs its USR1 handler only after the checkpoint request, and forks a
 /// data loader that inherits the handler.
-const CHECKPOINTS: &str = r#"
+const SAVE_ON_USR1_SCRIPT: &str = r#"
 import os, signal, time
 while not os.path.exists(os.environ["YARD_CHECKPOINT_REQUEST"]):
     time.sleep(0.01)
@@ -48,7 +50,7 @@ os.wait()
 
 /// A training script that takes a while to save on TERM. Like a real script, it fails if its stdout
 /// has been closed.
-const STOPS: &str = r#"
+const SAVE_ON_TERM_SCRIPT: &str = r#"
 import os, signal, sys, time
 def save(*_):
     time.sleep(0.3)
@@ -60,21 +62,21 @@ time.sleep(1000)
 "#;
 
 /// A running job whose working directory contains the scripts above.
-struct Job {
-    node: Node,
-    _scripts: TempDir,
+struct RunningJob {
+    node: TestNode,
+    _scripts_dir: TempDir,
 }
 
-impl Job {
+impl RunningJob {
     /// Starts `command`. `extra_yaml` has further fields of the job file.
-    async fn start(command: &str, extra_yaml: &str) -> Job {
+    async fn start(command: &str, extra_yaml: &str) -> RunningJob {
         // The scripts cannot be in `/tmp`, since each job has a private one.
         let scripts_dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
         let files = [
-            ("torchrun", LAUNCHER),
-            ("deepspeed", RUNNER),
-            ("checkpoints.py", CHECKPOINTS),
-            ("stops.py", STOPS),
+            ("torchrun", FAKE_TORCHRUN_SCRIPT),
+            ("deepspeed", FAKE_DEEPSPEED_SCRIPT),
+            ("checkpoints.py", SAVE_ON_USR1_SCRIPT),
+            ("stops.py", SAVE_ON_TERM_SCRIPT),
         ];
         for (name, text) in files {
             std::fs::write(scripts_dir.path().join(name), text).unwrap();
@@ -83,27 +85,27 @@ impl Job {
             "workdir: {}\ncommand: |\n  {command}\n{extra_yaml}",
             scripts_dir.path().display()
         );
-        let mut node = Node::start().await;
-        let mut job_assignment = crate::machine::harness::assignment(&yaml);
+        let mut node = TestNode::start().await;
+        let mut job_assignment = crate::machine::harness::assignment_from_yaml(&yaml);
         // The time limit equals `checkpoint.notice`, so a checkpoint is requested as soon as the
         // job starts.
         job_assignment.time_limit_ms = Some(600_000);
         node.start_assignment(1, job_assignment).await;
-        node.wait_until(|reports| reports.started(id(1)) == 1).await;
-        Job { node, _scripts: scripts_dir }
+        node.wait_until(|reports| reports.started_count(assignment_id(1)) == 1).await;
+        RunningJob { node, _scripts_dir: scripts_dir }
     }
 
-    fn output(&self, kind: Kind) -> String {
-        self.node.output(0, Writer::Rank(0), kind)
+    fn output(&self, kind: StreamKind) -> String {
+        self.node.read_log(0, WriterId::Rank(0), kind)
     }
 
     async fn wait_for_exit(&mut self) -> ExitCause {
-        self.node.wait_until(|reports| reports.is_reaped(id(1))).await;
-        self.node.received.causes(id(1))[0]
+        self.node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
+        self.node.report_log.exit_causes(assignment_id(1))[0]
     }
 }
 
-const CHECKPOINT: &str = "checkpoint: { dir: /c, signal: USR1, notice: 10m }";
+const CHECKPOINT_YAML: &str = "checkpoint: { dir: /c, signal: USR1, notice: 10m }";
 
 #[tokio::test]
 async fn a_checkpoint_signal_waits_for_the_handler_and_reaches_only_the_program() {
@@ -116,10 +118,10 @@ async fn a_checkpoint_signal_waits_for_the_handler_and_reaches_only_the_program(
         ("trap 'echo trap' EXIT USR1; python3 checkpoints.py", "saved\ntrap\ntrap\n"),
     ];
     let run_case = async |(command, expected_stdout): (&str, &str)| {
-        let mut job = Job::start(command, CHECKPOINT).await;
+        let mut job = RunningJob::start(command, CHECKPOINT_YAML).await;
         assert_eq!(job.wait_for_exit().await, ExitCause::Exited(0), "{command}");
-        assert_eq!(job.output(Kind::Out), expected_stdout, "{command}");
-        assert!(!job.output(Kind::Err).contains("terminated"), "{command}");
+        assert_eq!(job.output(StreamKind::Stdout), expected_stdout, "{command}");
+        assert!(!job.output(StreamKind::Stderr).contains("terminated"), "{command}");
     };
     futures_util::future::join_all(cases.map(run_case)).await;
 }
@@ -127,23 +129,24 @@ async fn a_checkpoint_signal_waits_for_the_handler_and_reaches_only_the_program(
 #[tokio::test]
 async fn a_checkpoint_signal_without_a_handler_is_reported_and_kills_nothing() {
     let command = "until [ -e $YARD_CHECKPOINT_REQUEST ]; do sleep 0.1; done; sleep 0.3; true";
-    let mut job = Job::start(command, CHECKPOINT).await;
+    let mut job = RunningJob::start(command, CHECKPOINT_YAML).await;
     assert_eq!(job.wait_for_exit().await, ExitCause::Exited(0));
     let warning = "no process of the job handles checkpoint.signal (USR1)";
-    assert!(job.output(Kind::Err).contains(&format!("yard: {warning}")));
+    assert!(job.output(StreamKind::Stderr).contains(&format!("yard: {warning}")));
 }
 
 #[tokio::test]
 async fn a_trap_that_forwards_a_fatal_checkpoint_signal_is_reported() {
-    let mut job = Job::start("sleep 1000 & trap 'kill -USR1 $!' USR1; wait $!", CHECKPOINT).await;
+    let mut job =
+        RunningJob::start("sleep 1000 & trap 'kill -USR1 $!' USR1; wait $!", CHECKPOINT_YAML).await;
     // A shell reports a child that a signal killed as 128 plus the signal's number.
     assert_eq!(job.wait_for_exit().await, ExitCause::Exited(128 + nix::libc::SIGUSR1));
-    let stderr = job.output(Kind::Err);
+    let stderr = job.output(StreamKind::Stderr);
     assert!(stderr.contains("yard: the checkpoint request terminated the job"), "{stderr}");
 }
 
 #[tokio::test]
-async fn workers_get_the_stop_signal_and_the_time_to_save() {
+async fn workers_receive_the_stop_signal_and_have_time_to_save() {
     let cases = [
         ("python3 stops.py | cat; echo never", "", 1),
         ("trap true EXIT; python3 stops.py & wait", "", 1),
@@ -154,14 +157,16 @@ async fn workers_get_the_stop_signal_and_the_time_to_save() {
         ("python3 deepspeed stops.py; echo never", "", 2),
     ];
     let run_case = async |(command, extra_yaml, worker_count): (&str, &str, usize)| {
-        let mut job = Job::start(command, extra_yaml).await;
+        let mut job = RunningJob::start(command, extra_yaml).await;
         let startup_output = "on\n".repeat(worker_count);
-        eventually("the handlers are installed", || job.output(Kind::Out) == startup_output);
-        let stop = DesiredPhase::Stop { cause: ExitCause::Cancelled, grace_ms: LONG_MS };
+        eventually("the handlers are installed", || {
+            job.output(StreamKind::Stdout) == startup_output
+        });
+        let stop = DesiredPhase::Stop { cause: ExitCause::Cancelled, grace_ms: ONE_HOUR_MS };
         job.node.send_desired(vec![desired_entry(1, single_task(), stop)], Vec::new()).await;
         assert_eq!(job.wait_for_exit().await, ExitCause::Cancelled, "{command}");
         assert_eq!(
-            job.output(Kind::Out),
+            job.output(StreamKind::Stdout),
             startup_output + &"saved\n".repeat(worker_count),
             "{command} {extra_yaml}"
         );

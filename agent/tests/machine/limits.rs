@@ -1,11 +1,12 @@
 //! Resource limits of a job, and its isolation from other jobs.
 
 use crate::machine::harness::{
-    JOB_ID, Node, Root, assignment, desired_entry, eventually, id, need_cgroups, single_task,
+    DataDirectory, JOB_ID, TestNode, assignment_from_yaml, assignment_id, desired_entry,
+    eventually, require_cgroups, single_task,
 };
 use std::net::{TcpListener, TcpStream, UdpSocket};
 use yard_agent_base::cgroup::{CgroupSupport, GpuDeviceFiles, GrantedGpu};
-use yard_agent_base::logs::{Kind, Writer};
+use yard_agent_base::logs::{StreamKind, WriterId};
 use yard_agent_shim::launch::Assignment;
 use yard_common::ExitCause;
 use yard_common::id::JobId;
@@ -13,21 +14,26 @@ use yard_core::agent::{DesiredAssignment, DesiredPhase};
 
 /// Reads a controller file in the cgroup of allocation 1, which is named `1-0`. `v2_file` and
 /// `v1_file` are the file's names in the two cgroup versions.
-fn read(support: &CgroupSupport, controller: &str, v2_file: &str, v1_file: &str) -> String {
-    let v1_root = support.v1.iter().find(|(name, _)| name == controller);
+fn read_cgroup_file(
+    support: &CgroupSupport,
+    controller: &str,
+    v2_file: &str,
+    v1_file: &str,
+) -> String {
+    let v1_root = support.v1_roots.iter().find(|(name, _)| name == controller);
     let path = match v1_root {
         Some((_, root_path)) => root_path.join("1-0").join(v1_file),
-        None => support.v2.clone().unwrap().join("1-0").join(v2_file),
+        None => support.v2_root.clone().unwrap().join("1-0").join(v2_file),
     };
     std::fs::read_to_string(path).unwrap().trim().to_string()
 }
 
-fn run(allocation: u64) -> DesiredAssignment {
+fn running_entry(allocation: u64) -> DesiredAssignment {
     desired_entry(allocation, single_task(), DesiredPhase::Run)
 }
 
-fn job(yaml: &str, job_id: u64, cpu_milli: u64) -> Assignment {
-    let mut job_assignment = assignment(yaml);
+fn assignment_with_cpus(yaml: &str, job_id: u64, cpu_milli: u64) -> Assignment {
+    let mut job_assignment = assignment_from_yaml(yaml);
     job_assignment.job = JobId(job_id);
     job_assignment.amounts.cpu_milli = cpu_milli;
     job_assignment
@@ -35,16 +41,22 @@ fn job(yaml: &str, job_id: u64, cpu_milli: u64) -> Assignment {
 
 #[tokio::test]
 async fn whole_cpus_are_exclusive_as_root() {
-    let mut node = Node::start().await;
-    need_cgroups(node.root.path(), &["cpuset"]);
+    let mut node = TestNode::start().await;
+    require_cgroups(node.data_dir.path(), &["cpuset"]);
     let cpu_count = std::thread::available_parallelism().unwrap().get();
     assert!(cpu_count >= 2, "this test needs two CPUs");
     let yaml = "command: grep Cpus_allowed_list /proc/self/status; exec sleep 1000";
-    let details =
-        (1..=2).map(|allocation| (id(allocation), job(yaml, allocation, 1_000))).collect();
-    node.send_desired(vec![run(1), run(2)], details).await;
-    node.wait_until(|reports| reports.started(id(1)) + reports.started(id(2)) == 2).await;
-    let data_dir = node.root.path().to_path_buf();
+    let details = (1..=2)
+        .map(|allocation| {
+            (assignment_id(allocation), assignment_with_cpus(yaml, allocation, 1_000))
+        })
+        .collect();
+    node.send_desired(vec![running_entry(1), running_entry(2)], details).await;
+    node.wait_until(|reports| {
+        reports.started_count(assignment_id(1)) + reports.started_count(assignment_id(2)) == 2
+    })
+    .await;
+    let data_dir = node.data_dir.path().to_path_buf();
     // The only CPU of a job; `None` until the job has printed it.
     let printed_cpu = |job_id: u64| -> Option<u32> {
         let stdout =
@@ -56,73 +68,86 @@ async fn whole_cpus_are_exclusive_as_root() {
     });
     assert_ne!(printed_cpu(1), printed_cpu(2));
     node.send_desired(Vec::new(), Vec::new()).await;
-    node.wait_until(|reports| reports.is_reaped(id(1)) && reports.is_reaped(id(2))).await;
+    node.wait_until(|reports| {
+        reports.is_reaped(assignment_id(1)) && reports.is_reaped(assignment_id(2))
+    })
+    .await;
     // The CPUs are free again, so a job that requests all of them is not limited to one.
-    let all_cpus_job =
-        job("command: grep Cpus_allowed_list /proc/self/status", 3, cpu_count as u64 * 1_000);
-    node.send_desired(vec![run(3)], vec![(id(3), all_cpus_job)]).await;
-    node.wait_until(|reports| reports.is_reaped(id(3))).await;
+    let all_cpus_job = assignment_with_cpus(
+        "command: grep Cpus_allowed_list /proc/self/status",
+        3,
+        cpu_count as u64 * 1_000,
+    );
+    node.send_desired(vec![running_entry(3)], vec![(assignment_id(3), all_cpus_job)]).await;
+    node.wait_until(|reports| reports.is_reaped(assignment_id(3))).await;
     let stdout = std::fs::read_to_string(data_dir.join("logs/3/0.1/0.out")).unwrap();
     assert!(!stdout.trim().ends_with(&format!("\t{}", printed_cpu(1).unwrap_or(0))), "{stdout}");
 }
 
 #[tokio::test]
 async fn a_fraction_of_a_cpu_becomes_a_quota_as_root() {
-    let mut node = Node::start().await;
-    let support = need_cgroups(node.root.path(), &["cpu"]);
+    let mut node = TestNode::start().await;
+    let support = require_cgroups(node.data_dir.path(), &["cpu"]);
     let JobId(job_id) = JOB_ID;
     let cpu_milli = 500;
-    let job_assignment = job("command: sleep 1000", job_id, cpu_milli);
-    node.send_desired(vec![run(1)], vec![(id(1), job_assignment)]).await;
-    node.wait_until(|reports| reports.started(id(1)) == 1).await;
-    let quota_us = read(&support, "cpu", "cpu.max", "cpu.cfs_quota_us");
+    let job_assignment = assignment_with_cpus("command: sleep 1000", job_id, cpu_milli);
+    node.send_desired(vec![running_entry(1)], vec![(assignment_id(1), job_assignment)]).await;
+    node.wait_until(|reports| reports.started_count(assignment_id(1)) == 1).await;
+    let quota_us = read_cgroup_file(&support, "cpu", "cpu.max", "cpu.cfs_quota_us");
     assert!(quota_us.starts_with("50000"), "{quota_us}");
     node.send_desired(Vec::new(), Vec::new()).await;
-    node.wait_until(|reports| reports.is_reaped(id(1))).await;
+    node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
 }
 
 #[tokio::test]
-async fn memory_does_not_go_to_swap_as_root() {
-    let mut node = Node::start().await;
-    let support = need_cgroups(node.root.path(), &["memory"]);
-    let mut job_assignment = assignment("command: sleep 1000");
+async fn a_job_cannot_exceed_its_memory_limit_by_swapping_as_root() {
+    let mut node = TestNode::start().await;
+    let support = require_cgroups(node.data_dir.path(), &["memory"]);
+    let mut job_assignment = assignment_from_yaml("command: sleep 1000");
     job_assignment.amounts.memory_bytes = 64 << 20;
-    node.send_desired(vec![run(1)], vec![(id(1), job_assignment)]).await;
-    node.wait_until(|reports| reports.started(id(1)) == 1).await;
-    let memory_limit = read(&support, "memory", "memory.max", "memory.limit_in_bytes");
+    node.send_desired(vec![running_entry(1)], vec![(assignment_id(1), job_assignment)]).await;
+    node.wait_until(|reports| reports.started_count(assignment_id(1)) == 1).await;
+    let memory_limit = read_cgroup_file(&support, "memory", "memory.max", "memory.limit_in_bytes");
     assert_eq!(memory_limit, (64 << 20).to_string());
-    let v1_root = support.v1.iter().find(|(name, _)| name == "memory");
+    let v1_root = support.v1_roots.iter().find(|(name, _)| name == "memory");
     let has_swap_accounting =
         v1_root.is_none_or(|(_, root_path)| root_path.join("memory.memsw.limit_in_bytes").exists());
     assert!(has_swap_accounting, "this test needs swap accounting: boot with swapaccount=1");
-    let swap_limit = read(&support, "memory", "memory.swap.max", "memory.memsw.limit_in_bytes");
+    let swap_limit =
+        read_cgroup_file(&support, "memory", "memory.swap.max", "memory.memsw.limit_in_bytes");
     // The limit of cgroup v1 covers memory plus swap; that of v2 covers only swap.
     let expected_swap_limit = if v1_root.is_some() { memory_limit } else { "0".into() };
     assert_eq!(swap_limit, expected_swap_limit);
     node.send_desired(Vec::new(), Vec::new()).await;
-    node.wait_until(|reports| reports.is_reaped(id(1))).await;
+    node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
 }
 
 #[tokio::test]
-async fn a_fork_bomb_ends_with_its_job_as_root() {
-    let mut node = Node::start().await;
-    let support = need_cgroups(node.root.path(), &["pids"]);
+async fn a_fork_bomb_is_limited_and_killed_with_its_job_as_root() {
+    let mut node = TestNode::start().await;
+    let support = require_cgroups(node.data_dir.path(), &["pids"]);
     let yaml = "command: 'b() { b | b & }; echo on; b 2>/dev/null; while :; do sleep 1; done'\n\
                 limits: { pids: 64 }";
-    node.send_desired(vec![run(1)], vec![(id(1), assignment(yaml))]).await;
-    node.wait_until(|reports| reports.started(id(1)) == 1).await;
-    let process_count =
-        || read(&support, "pids", "pids.current", "pids.current").parse::<u32>().unwrap();
+    node.send_desired(vec![running_entry(1)], vec![(assignment_id(1), assignment_from_yaml(yaml))])
+        .await;
+    node.wait_until(|reports| reports.started_count(assignment_id(1)) == 1).await;
+    let process_count = || {
+        read_cgroup_file(&support, "pids", "pids.current", "pids.current").parse::<u32>().unwrap()
+    };
     eventually("the job has forked many processes", || process_count() > 40);
     assert!(process_count() <= 65);
     // Another job still starts.
-    node.send_desired(vec![run(1), run(2)], vec![(id(2), job("command: 'true'", 2, 0))]).await;
-    node.wait_until(|reports| reports.is_reaped(id(2))).await;
-    assert_eq!(node.received.causes(id(2)), [ExitCause::Exited(0)]);
+    node.send_desired(
+        vec![running_entry(1), running_entry(2)],
+        vec![(assignment_id(2), assignment_with_cpus("command: 'true'", 2, 0))],
+    )
+    .await;
+    node.wait_until(|reports| reports.is_reaped(assignment_id(2))).await;
+    assert_eq!(node.report_log.exit_causes(assignment_id(2)), [ExitCause::Exited(0)]);
     let stop = DesiredPhase::Stop { cause: ExitCause::Cancelled, grace_ms: 100 };
     node.send_desired(vec![desired_entry(1, single_task(), stop)], Vec::new()).await;
-    node.wait_until(|reports| reports.is_reaped(id(1))).await;
-    assert_eq!(support.find("1-0").members(), Vec::<i32>::new());
+    node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
+    assert_eq!(support.cgroup_named("1-0").pids(), Vec::<i32>::new());
 }
 
 /// Two devices that every machine has, /dev/zero and /dev/full, act as two GPUs.
@@ -138,8 +163,12 @@ async fn a_job_opens_its_own_gpus_and_no_others_as_root() {
     // Major 1 is the kernel's memory devices. Of these, null (3), random (8) and urandom (9) act as
     // the driver's control devices, which all jobs may open.
     let device_files = GpuDeviceFiles { directory, major: 1, control_minors: vec![3, 8, 9] };
-    let mut node = Node::with(Root::new(), "n1", |options| options.gpu_nodes = device_files).await;
-    let is_isolated = !need_cgroups(node.root.path(), &[]).describe().contains("GPUs not isolated");
+    let mut node = TestNode::start_with(DataDirectory::new(), "n1", |options| {
+        options.gpu_device_files = device_files
+    })
+    .await;
+    let is_isolated =
+        !require_cgroups(node.data_dir.path(), &[]).describe().contains("GPUs not isolated");
     assert!(is_isolated, "this test needs the cgroup controller devices, or cgroup BPF programs");
     let yaml = "command: 'for d in zero full; do head -c 1 /dev/$d >/dev/null && echo $d; done; \
                 head -c 1 /dev/urandom >/dev/null && echo done'";
@@ -149,25 +178,29 @@ async fn a_job_opens_its_own_gpus_and_no_others_as_root() {
         (3, vec!["GPU-full", "GPU-zero"], "zero\nfull\ndone\n"),
         (4, vec![], "done\n"),
     ] {
-        let mut job_assignment = job(yaml, allocation, 0);
+        let mut job_assignment = assignment_with_cpus(yaml, allocation, 0);
         let gpus = granted_uuids.into_iter().zip(0..);
         job_assignment.gpus =
             gpus.map(|(uuid, index)| GrantedGpu { uuid: uuid.into(), index }).collect();
-        node.send_desired(vec![run(allocation)], vec![(id(allocation), job_assignment)]).await;
-        node.wait_until(|reports| reports.is_reaped(id(allocation))).await;
-        let log_dir = node.root.path().join(format!("logs/{allocation}/0.1"));
+        node.send_desired(
+            vec![running_entry(allocation)],
+            vec![(assignment_id(allocation), job_assignment)],
+        )
+        .await;
+        node.wait_until(|reports| reports.is_reaped(assignment_id(allocation))).await;
+        let log_dir = node.data_dir.path().join(format!("logs/{allocation}/0.1"));
         let stdout = std::fs::read_to_string(log_dir.join("0.out")).unwrap();
         let stderr = std::fs::read_to_string(log_dir.join("0.err")).unwrap_or_default();
         assert_eq!(stdout, expected_stdout, "{stderr}");
     }
-    node.handle.shutdown().await.unwrap();
+    node.driver.shutdown().await.unwrap();
 }
 
 /// Loopback addresses act as cloud metadata services. The job connects only to this test's sockets.
 #[tokio::test]
 async fn a_job_cannot_reach_blocked_addresses_as_root() {
-    let data_dir = Root::new();
-    let mut support = need_cgroups(data_dir.path(), &[]);
+    let data_dir = DataDirectory::new();
+    let mut support = require_cgroups(data_dir.path(), &[]);
     let allowed_listener = TcpListener::bind("127.0.0.78:0").unwrap();
     let blocked_listener = TcpListener::bind("127.0.0.77:0").unwrap();
     let blocked_udp_socket = UdpSocket::bind("127.0.0.77:0").unwrap();
@@ -191,10 +224,10 @@ async fn a_job_cannot_reach_blocked_addresses_as_root() {
     support.block_addresses(&[blocked_listener.local_addr().unwrap().ip()]);
     assert_eq!(initial_support, support);
     assert!(support.blocks_addresses, "this test needs cgroup v2 with BPF programs");
-    let mut node = Node::with(data_dir, "n1", |options| options.cgroups = support).await;
+    let mut node = TestNode::start_with(data_dir, "n1", |options| options.cgroups = support).await;
     assert_eq!(node.run_to_exit(1, &yaml).await, ExitCause::Exited(0));
-    let stdout = node.output(0, Writer::Rank(0), Kind::Out);
-    let stderr = node.output(0, Writer::Rank(0), Kind::Err);
+    let stdout = node.read_log(0, WriterId::Rank(0), StreamKind::Stdout);
+    let stderr = node.read_log(0, WriterId::Rank(0), StreamKind::Stderr);
     // On the blocked address, only DNS (UDP port 53) is reachable.
     assert_eq!(stdout, "tcp 127.0.0.78\nudp 127.0.0.77\ndone\n", "{stderr}");
     assert!(stderr.contains("Operation not permitted"), "{stderr}");
@@ -204,15 +237,16 @@ async fn a_job_cannot_reach_blocked_addresses_as_root() {
 
 #[tokio::test]
 async fn a_limit_that_the_node_does_not_allow_is_reported() {
-    let mut node = Node::start().await;
+    let mut node = TestNode::start().await;
     let yaml = "command: ulimit -n\nlimits: { nofile: 4000000000 }";
     assert_eq!(node.run_to_exit(1, yaml).await, ExitCause::Exited(0));
-    let prepare_log = node.output(0, Writer::Prepare, Kind::Err);
+    let prepare_log = node.read_log(0, WriterId::Prepare, StreamKind::Stderr);
     assert!(
         prepare_log.starts_with("limits.nofile: 4000000000 was requested, but this node"),
         "{prepare_log}"
     );
-    let actual_limit: u64 = node.output(0, Writer::Rank(0), Kind::Out).trim().parse().unwrap();
+    let actual_limit: u64 =
+        node.read_log(0, WriterId::Rank(0), StreamKind::Stdout).trim().parse().unwrap();
     assert!(
         prepare_log.contains(&format!("allows {actual_limit}")),
         "{prepare_log}, and the rank's limit is {actual_limit}"

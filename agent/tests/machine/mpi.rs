@@ -1,11 +1,11 @@
 //! MPI ranks with real MPI libraries. These tests need both MPICH and Open MPI, which Debian can
 //! install side by side.
 
-use crate::machine::gangs::{nodes, start};
-use crate::machine::harness::{Node, desired_entry, id, single_task};
+use crate::machine::gangs::{start_gang, start_nodes};
+use crate::machine::harness::{TestNode, assignment_id, desired_entry, single_task};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use yard_agent_base::logs::{Kind, Writer};
+use yard_agent_base::logs::{StreamKind, WriterId};
 use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
 use yard_core::agent::DesiredPhase;
@@ -13,9 +13,9 @@ use yard_core::agent::DesiredPhase;
 /// Builds `ring.c` with the MPI implementation `mpi`. `test_name` keeps the executables of
 /// concurrent tests apart.
 ///
-/// With the arguments `RANK WAY`, that rank ends early, by `exit` (code 9), `kill` (SIGKILL),
+/// With the arguments `RANK TEST_LINK`, that rank ends early, by `exit` (code 9), `kill` (SIGKILL),
 /// `abort` (code 7) or `leave` (code 0).
-fn ring(mpi: &str, test_name: &str) -> PathBuf {
+fn build_ring_program(mpi: &str, test_name: &str) -> PathBuf {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/support/ring.c");
     let program = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("ring-{test_name}-{mpi}"));
     let compiler_output =
@@ -29,40 +29,41 @@ fn ring(mpi: &str, test_name: &str) -> PathBuf {
 
 /// Runs a program with three ranks on a new node. `yaml_tail` has its arguments, and may continue
 /// with further lines of the job file. Returns the exit cause, the blamed rank and the node.
-async fn run(program: &Path, yaml_tail: &str) -> (ExitCause, Option<u32>, Node) {
-    let mut node = Node::start().await;
+async fn run_three_ranks(program: &Path, yaml_tail: &str) -> (ExitCause, Option<u32>, TestNode) {
+    let mut node = TestNode::start().await;
     let program = program.display();
     let yaml = format!("ranks_per_node: 3\nlaunch: mpi\ncommand: {program} {yaml_tail}");
-    node.run(1, &yaml).await;
-    node.wait_until(|reports| reports.is_reaped(id(1))).await;
-    let (cause, _, blamed_rank) = node.received.exits(id(1))[0];
+    node.start_job(1, &yaml).await;
+    node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
+    let (cause, _, blamed_rank) = node.report_log.exits(assignment_id(1))[0];
     (cause, blamed_rank, node)
 }
 
 #[tokio::test]
-async fn ranks_find_each_other_whichever_mpi_they_are_built_with() {
+async fn ranks_communicate_with_either_mpi_implementation() {
     for mpi in ["mpich", "openmpi"] {
-        let (cause, _, node) = run(&ring(mpi, "whichever"), "").await;
-        let stderr = node.output(0, Writer::Rank(0), Kind::Err);
+        let (cause, _, node) = run_three_ranks(&build_ring_program(mpi, "whichever"), "").await;
+        let stderr = node.read_log(0, WriterId::Rank(0), StreamKind::Stderr);
         assert_eq!(cause, ExitCause::Exited(0), "{mpi}: {stderr}");
         for rank in 0..3 {
-            let stdout = node.output(0, Writer::Rank(rank), Kind::Out);
+            let stdout = node.read_log(0, WriterId::Rank(rank), StreamKind::Stdout);
             assert_eq!(stdout, format!("rank {rank} of 3: ring 6, all 6\n"), "{mpi}");
         }
     }
 }
 
 #[tokio::test]
-async fn the_first_failing_rank_stops_all_and_is_named() {
+async fn the_first_failing_rank_stops_the_others_and_is_blamed() {
     for mpi in ["mpich", "openmpi"] {
-        let program = ring(mpi, "fails");
+        let program = build_ring_program(mpi, "fails");
         for (failure_mode, expected_cause) in [
             ("exit", ExitCause::Exited(9)),
             ("kill", ExitCause::Signaled(9)),
             ("abort", ExitCause::Exited(7)),
         ] {
             // The shell execs its only command, so a signal is reported as a signal.
-            let (cause, blamed_rank, _) = run(&program, &format!("1 {failure_mode}")).await;
+            let (cause, blamed_rank, _) =
+                run_three_ranks(&program, &format!("1 {failure_mode}")).await;
             assert_eq!((cause, blamed_rank), (expected_cause, Some(1)), "{mpi}: {failure_mode}");
         }
     }
@@ -71,28 +72,28 @@ async fn the_first_failing_rank_stops_all_and_is_named() {
 #[tokio::test]
 async fn ranks_do_not_wait_for_a_rank_that_exits_without_finalizing() {
     for mpi in ["mpich", "openmpi"] {
-        let (cause, _, _) = run(&ring(mpi, "left"), "2 leave").await;
+        let (cause, _, _) = run_three_ranks(&build_ring_program(mpi, "left"), "2 leave").await;
         assert!(!cause.is_success(), "{mpi}: the job fails if a rank leaves the ring");
     }
 }
 
 #[tokio::test]
-async fn ranks_do_not_wait_for_the_exited_only_rank_of_another_node() {
+async fn ranks_do_not_wait_for_a_node_whose_only_rank_has_exited() {
     for mpi in ["mpich", "openmpi"] {
-        let program = ring(mpi, "only").display().to_string();
+        let program = build_ring_program(mpi, "only").display().to_string();
         let yaml = format!("nodes: 2\nranks_per_node: 1\nlaunch: mpi\ncommand: {program} 0 leave");
-        let (_shared_dir, mut gang) = nodes(2).await;
+        let (_shared_dir, mut gang) = start_nodes(2).await;
         let ranks_per_node = 1;
-        start(&mut gang, &yaml, ranks_per_node).await;
-        gang[0].wait_until(|reports| reports.is_reaped(id(1))).await;
-        if gang[0].received.causes(id(1)) == [ExitCause::Exited(1)] {
+        start_gang(&mut gang, &yaml, ranks_per_node).await;
+        gang[0].wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
+        if gang[0].report_log.exit_causes(assignment_id(1)) == [ExitCause::Exited(1)] {
             // Stop the other node, as the coordinator would.
             let stop = DesiredPhase::Stop { cause: ExitCause::Exited(1), grace_ms: 1_000 };
             gang[1].send_desired(vec![desired_entry(1, single_task(), stop)], Vec::new()).await;
         }
         // Without that stop, the other rank exits because it has noticed that its peer is gone.
-        gang[1].wait_until(|reports| reports.is_reaped(id(1))).await;
-        let causes = [&gang[0], &gang[1]].map(|node| node.received.causes(id(1)));
+        gang[1].wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
+        let causes = [&gang[0], &gang[1]].map(|node| node.report_log.exit_causes(assignment_id(1)));
         assert!(causes.iter().flatten().any(|cause| !cause.is_success()), "{mpi}: {causes:?}");
     }
 }
@@ -101,15 +102,18 @@ async fn ranks_do_not_wait_for_the_exited_only_rank_of_another_node() {
 async fn a_rank_may_run_several_mpi_programs_in_turn() {
     // Only Open MPI supports this: with MPICH, the first program closes the PMI socket that later
     // programs need.
-    let program = ring("openmpi", "twice").display().to_string();
+    let program = build_ring_program("openmpi", "twice").display().to_string();
     let yaml = format!("nodes: 2\nranks_per_node: 2\nlaunch: mpi\ncommand: {program} && {program}");
-    let (_shared_dir, mut gang) = nodes(2).await;
+    let (_shared_dir, mut gang) = start_nodes(2).await;
     let ranks_per_node = 2;
-    start(&mut gang, &yaml, ranks_per_node).await;
-    gang[1].wait_until(|reports| reports.is_reaped(id(1))).await;
-    let stderr = gang[1].output(0, Writer::Rank(2), Kind::Err);
-    assert_eq!((gang[1].received.causes(id(1)), &*stderr), (vec![ExitCause::Exited(0)], ""));
-    let stdout = gang[1].output(0, Writer::Rank(2), Kind::Out);
+    start_gang(&mut gang, &yaml, ranks_per_node).await;
+    gang[1].wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
+    let stderr = gang[1].read_log(0, WriterId::Rank(2), StreamKind::Stderr);
+    assert_eq!(
+        (gang[1].report_log.exit_causes(assignment_id(1)), &*stderr),
+        (vec![ExitCause::Exited(0)], "")
+    );
+    let stdout = gang[1].read_log(0, WriterId::Rank(2), StreamKind::Stdout);
     assert_eq!(stdout, "rank 2 of 4: ring 10, all 10\n".repeat(2));
 }
 
@@ -118,23 +122,25 @@ async fn ranks_are_bound_to_cpus_as_requested() {
     // With one rank per CPU, binding to cores gives each rank one CPU.
     let cpu_count = std::thread::available_parallelism().unwrap().get();
     for (bind, cpus_per_rank) in [("core", 1), ("numa", cpu_count), ("unbound", cpu_count)] {
-        let mut node = Node::start().await;
+        let mut node = TestNode::start().await;
         let yaml = format!(
             "ranks_per_node: {cpu_count}\nlaunch: mpi\n\
              launch_options: {{mpi: mpich, bind: {bind}}}\n\
              command: env -u OMP_NUM_THREADS nproc"
         );
         assert_eq!(node.run_to_exit(1, &yaml).await, ExitCause::Exited(0));
-        let stdout = node.output(0, Writer::Rank(0), Kind::Out);
+        let stdout = node.read_log(0, WriterId::Rank(0), StreamKind::Stdout);
         assert_eq!(stdout, format!("{cpus_per_rank}\n"), "{bind}");
     }
 }
 
 #[tokio::test]
 async fn a_program_linked_against_another_mpi_is_rejected() {
-    let (cause, _, node) = run(&ring("mpich", "other"), "\nlaunch_options: {mpi: openmpi}").await;
+    let (cause, _, node) =
+        run_three_ranks(&build_ring_program("mpich", "other"), "\nlaunch_options: {mpi: openmpi}")
+            .await;
     assert_eq!(cause, ExitCause::PrepareFailed(PrepareStep::Setup));
-    let prepare_log = node.output(0, Writer::Prepare, Kind::Err);
+    let prepare_log = node.read_log(0, WriterId::Prepare, StreamKind::Stderr);
     let expected_message = "uses MPICH (libmpich.so.12), but its ranks are started for Open MPI: \
                             set launch_options.mpi: mpich";
     assert!(prepare_log.contains(expected_message), "{prepare_log}");
@@ -145,45 +151,49 @@ async fn ranks_that_load_another_mpi_at_run_time_fail() {
     // Mimics a Python whose mpi4py was built for Open MPI.
     let python_args = "-c \"import ctypes, time; ctypes.CDLL('libmpi.so.40'); time.sleep(100)\"";
     let yaml_tail = format!("{python_args}\nlaunch_options: {{mpi: mpich}}");
-    let (cause, _, node) = run(Path::new("/usr/bin/python3"), &yaml_tail).await;
+    let (cause, _, node) = run_three_ranks(Path::new("/usr/bin/python3"), &yaml_tail).await;
     assert_eq!(cause, ExitCause::PrepareFailed(PrepareStep::Setup));
-    let prepare_log = node.output(0, Writer::Prepare, Kind::Err);
+    let prepare_log = node.read_log(0, WriterId::Prepare, StreamKind::Stderr);
     assert!(prepare_log.contains(" uses Open MPI (libmpi.so.40"), "{prepare_log}");
 }
 
 #[tokio::test]
-async fn ranks_of_several_nodes_find_each_other_and_end_together() {
-    find_each_other(&ring("mpich", "nodes")).await;
+async fn mpich_ranks_communicate_across_nodes() {
+    assert_ring_works_on_two_nodes(&build_ring_program("mpich", "nodes")).await;
 }
 
 #[tokio::test]
-async fn ranks_of_open_mpi_on_several_nodes_need_no_mpirun() {
-    find_each_other(&ring("openmpi", "nodes")).await;
+async fn open_mpi_ranks_communicate_across_nodes_without_mpirun() {
+    assert_ring_works_on_two_nodes(&build_ring_program("openmpi", "nodes")).await;
 }
 
 /// Runs the ring on two nodes: once successfully, and once with a failing rank.
-async fn find_each_other(program: &Path) {
+async fn assert_ring_works_on_two_nodes(program: &Path) {
     let yaml_with_args = |args: &str| {
         let program = program.display();
         format!("nodes: 2\nranks_per_node: 2\nlaunch: mpi\ncommand: {program} {args}")
     };
-    let (_shared_dir, mut gang) = nodes(2).await;
+    let (_shared_dir, mut gang) = start_nodes(2).await;
     let ranks_per_node = 2;
-    start(&mut gang, &yaml_with_args(""), ranks_per_node).await;
+    start_gang(&mut gang, &yaml_with_args(""), ranks_per_node).await;
     for (first_rank, node) in (0..).step_by(2).zip(&mut gang) {
-        node.wait_until(|reports| reports.is_reaped(id(1))).await;
-        let stderr = node.output(0, Writer::Rank(first_rank), Kind::Err);
-        assert_eq!(node.received.causes(id(1)), [ExitCause::Exited(0)], "{stderr}");
+        node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
+        let stderr = node.read_log(0, WriterId::Rank(first_rank), StreamKind::Stderr);
+        assert_eq!(
+            node.report_log.exit_causes(assignment_id(1)),
+            [ExitCause::Exited(0)],
+            "{stderr}"
+        );
         for rank in first_rank..first_rank + 2 {
-            let stdout = node.output(0, Writer::Rank(rank), Kind::Out);
+            let stdout = node.read_log(0, WriterId::Rank(rank), StreamKind::Stdout);
             assert_eq!(stdout, format!("rank {rank} of 4: ring 10, all 10\n"));
         }
     }
     // Rank 3 is local rank 1 of the second node. That node blames it, regardless of the other
     // node's reports.
-    let (_shared_dir, mut gang) = nodes(2).await;
-    start(&mut gang, &yaml_with_args("3 exit"), ranks_per_node).await;
-    gang[1].wait_until(|reports| reports.is_reaped(id(1))).await;
-    let (cause, _, blamed_local_rank) = gang[1].received.exits(id(1))[0];
+    let (_shared_dir, mut gang) = start_nodes(2).await;
+    start_gang(&mut gang, &yaml_with_args("3 exit"), ranks_per_node).await;
+    gang[1].wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
+    let (cause, _, blamed_local_rank) = gang[1].report_log.exits(assignment_id(1))[0];
     assert_eq!((cause, blamed_local_rank), (ExitCause::Exited(9), Some(1)));
 }

@@ -1,107 +1,111 @@
 //! Prepare steps and the job's `prepare` command, which run before the ranks, and their cleanup.
 
 use crate::machine::harness::{
-    Agent, JOB_ID, LONG_MS, Node, ReportLog, Root, TIMEOUT, assignment, desired_entry, desired_set,
-    eventually, id, is_alive, need_cgroups, shim_directory, single_task,
+    AgentProcess, DataDirectory, JOB_ID, ONE_HOUR_MS, ReportLog, TestNode, WAIT_TIMEOUT,
+    assignment_from_yaml, assignment_id, desired_entry, desired_set, eventually, is_alive,
+    require_cgroups, shim_directory, single_task,
 };
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
-use yard_agent_base::logs::{Kind, Writer};
+use yard_agent_base::logs::{StreamKind, WriterId};
 use yard_agent_base::paths::Paths;
 use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
 use yard_common::id::{AttemptNumber, TaskRange};
 use yard_core::agent::{Chain, ChainLink, DesiredPhase};
 
-const FAILED: ExitCause = ExitCause::PrepareFailed(PrepareStep::Setup);
+const PREPARE_COMMAND_FAILED: ExitCause = ExitCause::PrepareFailed(PrepareStep::Setup);
 
 /// The stdout of task 0's `prepare` command; empty while that log does not exist yet.
-fn read_prepare_stdout(node: &Node) -> String {
-    let log_dir = Paths::new(node.root.path()).attempt_logs(JOB_ID, 0, AttemptNumber(1));
+fn read_prepare_stdout(node: &TestNode) -> String {
+    let log_dir = Paths::new(node.data_dir.path()).attempt_logs(JOB_ID, 0, AttemptNumber(1));
     std::fs::read_to_string(log_dir.join("prepare.out")).unwrap_or_default()
 }
 
 /// Waits until the node reports a slow prepare step, and returns the step's name.
-async fn wait_for_slow_step(node: &Node) -> String {
+async fn wait_for_slow_step(node: &TestNode) -> String {
     let poll_step = async {
         loop {
-            let (_, statuses) = node.handle.statuses().await.unwrap();
-            match statuses.iter().find_map(|status| status.preparing.clone()) {
+            let (_, statuses) = node.driver.statuses().await.unwrap();
+            match statuses.iter().find_map(|status| status.preparing_step.clone()) {
                 Some((step_name, _)) => break step_name,
                 None => tokio::time::sleep(std::time::Duration::from_millis(2)).await,
             }
         }
     };
-    tokio::time::timeout(TIMEOUT, poll_step).await.expect("the node reports its step")
+    tokio::time::timeout(WAIT_TIMEOUT, poll_step).await.expect("the node reports its step")
 }
 
 #[tokio::test]
 async fn prepare_runs_once_before_all_tasks_of_a_chain() {
-    let mut node = Node::start().await;
+    let mut node = TestNode::start().await;
     let chain =
         Chain(vec![ChainLink { tasks: TaskRange { first: 0, len: 3 }, attempt: AttemptNumber(1) }]);
     let yaml = "command: echo $SEED; cat \"$YARD_JOB_TEMP/made\"\nargs: []\n\
                 prepare: 'echo made for ${YARD_RANK-nobody} in $PWD by $SEED | tee -a \
                           \"$YARD_JOB_TEMP/made\"'\nenv: {SEED: \"7\"}\narray: 0-2";
-    let job_assignment = assignment(yaml);
+    let job_assignment = assignment_from_yaml(yaml);
     node.send_desired(
         vec![desired_entry(1, chain, DesiredPhase::Run)],
-        vec![(id(1), job_assignment)],
+        vec![(assignment_id(1), job_assignment)],
     )
     .await;
-    node.wait_until(|reports| reports.is_reaped(id(1))).await;
-    assert_eq!(node.received.causes(id(1)), [ExitCause::Exited(0); 3]);
-    let prepare_stdout = node.output(0, Writer::Prepare, Kind::Out);
+    node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
+    assert_eq!(node.report_log.exit_causes(assignment_id(1)), [ExitCause::Exited(0); 3]);
+    let prepare_stdout = node.read_log(0, WriterId::Prepare, StreamKind::Stdout);
     assert!(
         prepare_stdout.starts_with("made for nobody in /") && prepare_stdout.ends_with(" by 7\n"),
         "{prepare_stdout}"
     );
     for task in 0..3 {
-        assert_eq!(node.output(task, Writer::Rank(0), Kind::Out), format!("7\n{prepare_stdout}"));
+        assert_eq!(
+            node.read_log(task, WriterId::Rank(0), StreamKind::Stdout),
+            format!("7\n{prepare_stdout}")
+        );
     }
 }
 
 #[tokio::test]
 async fn a_gang_is_ready_once_prepare_has_succeeded() {
-    let mut node = Node::start().await;
+    let mut node = TestNode::start().await;
     let gate_dir = tempfile::tempdir().unwrap();
     let gate = gate_dir.path().join("gate");
     let yaml = format!(
         "command: echo ran\nprepare: 'echo $$; while [ ! -e {} ]; do sleep 0.1; done'",
         gate.display()
     );
-    let job_assignment = assignment(&yaml);
+    let job_assignment = assignment_from_yaml(&yaml);
     node.send_desired(
         vec![desired_entry(1, single_task(), DesiredPhase::Prepare)],
-        vec![(id(1), job_assignment)],
+        vec![(assignment_id(1), job_assignment)],
     )
     .await;
     eventually("prepare has printed its pid", || read_prepare_stdout(&node).ends_with('\n'));
-    assert!(!node.received.is_ready(id(1)));
+    assert!(!node.report_log.is_ready(assignment_id(1)));
     std::fs::write(&gate, "").unwrap();
-    node.wait_until(|reports| reports.is_ready(id(1))).await;
+    node.wait_until(|reports| reports.is_ready(assignment_id(1))).await;
     let pid: i32 = read_prepare_stdout(&node).trim().parse().unwrap();
     assert!(!is_alive(pid), "prepare has exited");
     node.send_desired(vec![desired_entry(1, single_task(), DesiredPhase::Run)], Vec::new()).await;
-    node.wait_until(|reports| reports.is_reaped(id(1))).await;
-    assert_eq!(node.output(0, Writer::Rank(0), Kind::Out), "ran\n");
+    node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
+    assert_eq!(node.read_log(0, WriterId::Rank(0), StreamKind::Stdout), "ran\n");
 }
 
 #[tokio::test]
 async fn a_failed_prepare_logs_its_output_and_exit_code() {
-    let mut node = Node::start().await;
+    let mut node = TestNode::start().await;
     let yaml = "command: echo ran\nprepare: 'echo no such package >&2; exit 3'";
-    assert_eq!(node.run_to_exit(1, yaml).await, FAILED);
-    assert_eq!(node.received.started(id(1)), 0);
-    let prepare_log = node.output(0, Writer::Prepare, Kind::Err);
+    assert_eq!(node.run_to_exit(1, yaml).await, PREPARE_COMMAND_FAILED);
+    assert_eq!(node.report_log.started_count(assignment_id(1)), 0);
+    let prepare_log = node.read_log(0, WriterId::Prepare, StreamKind::Stderr);
     assert_eq!(prepare_log, "no such package\nthe prepare command failed: Exited(3)\n");
 }
 
 #[tokio::test]
 async fn a_prepare_that_cannot_start_logs_the_reason() {
-    let mut node = Node::start().await;
+    let mut node = TestNode::start().await;
     let yaml = "command: echo ran\nprepare: [no-such-program]";
-    assert_eq!(node.run_to_exit(1, yaml).await, FAILED);
-    let prepare_log = node.output(0, Writer::Prepare, Kind::Err);
+    assert_eq!(node.run_to_exit(1, yaml).await, PREPARE_COMMAND_FAILED);
+    let prepare_log = node.read_log(0, WriterId::Prepare, StreamKind::Stderr);
     assert!(
         prepare_log.starts_with("the prepare command did not start: No such file"),
         "{prepare_log}"
@@ -110,42 +114,43 @@ async fn a_prepare_that_cannot_start_logs_the_reason() {
 
 #[tokio::test]
 async fn a_prepare_that_times_out_is_killed_with_its_children() {
-    let mut node = Node::start().await;
+    let mut node = TestNode::start().await;
     let yaml = "command: echo ran\nprepare: 'setsid sleep 1000 & echo $!; sleep 1000'\n\
                 prepare_timeout: 1s";
-    assert_eq!(node.run_to_exit(1, yaml).await, FAILED);
-    let prepare_log = node.output(0, Writer::Prepare, Kind::Err);
+    assert_eq!(node.run_to_exit(1, yaml).await, PREPARE_COMMAND_FAILED);
+    let prepare_log = node.read_log(0, WriterId::Prepare, StreamKind::Stderr);
     assert_eq!(prepare_log, "the prepare command took longer than its prepare_timeout of 1s\n");
-    let orphan_pid = node.output(0, Writer::Prepare, Kind::Out).trim().parse().unwrap();
+    let orphan_pid =
+        node.read_log(0, WriterId::Prepare, StreamKind::Stdout).trim().parse().unwrap();
     assert!(!is_alive(orphan_pid), "process {orphan_pid} was left behind");
 }
 
 #[tokio::test]
 async fn orphans_of_prepare_are_killed_before_the_first_rank() {
-    let mut node = Node::start().await;
+    let mut node = TestNode::start().await;
     let yaml = "command: 'kill -0 $(cat $YARD_JOB_TEMP/pid) 2>/dev/null; echo $?'\n\
                 prepare: 'setsid sleep 1000 & echo $! >$YARD_JOB_TEMP/pid'";
     assert_eq!(node.run_to_exit(1, yaml).await, ExitCause::Exited(0));
-    assert_eq!(node.output(0, Writer::Rank(0), Kind::Out), "1\n");
+    assert_eq!(node.read_log(0, WriterId::Rank(0), StreamKind::Stdout), "1\n");
 }
 
 #[tokio::test]
 async fn a_job_can_be_stopped_during_prepare() {
-    let mut node = Node::start().await;
+    let mut node = TestNode::start().await;
     let yaml =
         "command: echo ran\nprepare: 'trap \"\" TERM; echo $$; sleep 1000 & wait; sleep 1000'";
-    node.run(1, yaml).await;
+    node.start_job(1, yaml).await;
     eventually("prepare has printed its pid", || read_prepare_stdout(&node).ends_with('\n'));
     let phase = DesiredPhase::Stop { cause: ExitCause::Cancelled, grace_ms: 600_000 };
     node.send_desired(vec![desired_entry(1, single_task(), phase)], Vec::new()).await;
-    node.wait_until(|reports| reports.is_reaped(id(1))).await;
-    assert_eq!(node.received.started(id(1)), 0);
+    node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
+    assert_eq!(node.report_log.started_count(assignment_id(1)), 0);
     assert!(!is_alive(read_prepare_stdout(&node).trim().parse().unwrap()));
 }
 
 #[tokio::test]
 async fn the_log_export_directory_is_created_before_prepare() {
-    let mut node = Node::start().await;
+    let mut node = TestNode::start().await;
     let temp_dir = tempfile::tempdir().unwrap();
     let export_dir = temp_dir.path().join("new/share").display().to_string();
     let yaml = format!(
@@ -153,24 +158,24 @@ async fn the_log_export_directory_is_created_before_prepare() {
          logs: {{dir: {export_dir}}}"
     );
     assert_eq!(node.run_to_exit(1, &yaml).await, ExitCause::Exited(0));
-    assert_eq!(node.output(0, Writer::Prepare, Kind::Out), "./attempt-1\n");
+    assert_eq!(node.read_log(0, WriterId::Prepare, StreamKind::Stdout), "./attempt-1\n");
     let yaml = format!("{yaml}\narray: 4-5");
     assert_eq!(node.run_to_exit(2, &yaml).await, ExitCause::Exited(0));
-    let prepare_stdout = node.output(0, Writer::Prepare, Kind::Out);
+    let prepare_stdout = node.read_log(0, WriterId::Prepare, StreamKind::Stdout);
     assert!(prepare_stdout.ends_with("./task-0\n./task-0/attempt-1\n"), "{prepare_stdout}");
 }
 
 #[tokio::test]
-async fn a_log_export_directory_that_cannot_be_created_is_named_with_its_node() {
-    let mut node = Node::start().await;
+async fn a_failure_to_create_the_log_export_directory_logs_the_path_and_node() {
+    let mut node = TestNode::start().await;
     let temp_dir = tempfile::tempdir().unwrap();
     std::fs::write(temp_dir.path().join("file"), "").unwrap();
     let export_dir = temp_dir.path().join("file/logs").display().to_string();
     let yaml = format!("command: echo ran\nlogs: {{dir: {export_dir}}}");
     let log_dir_failed = ExitCause::PrepareFailed(PrepareStep::LogDir);
     assert_eq!(node.run_to_exit(1, &yaml).await, log_dir_failed);
-    assert_eq!(node.received.started(id(1)), 0);
-    let prepare_log = node.output(0, Writer::Prepare, Kind::Err);
+    assert_eq!(node.report_log.started_count(assignment_id(1)), 0);
+    let prepare_log = node.read_log(0, WriterId::Prepare, StreamKind::Stderr);
     let expected_message = format!(
         "logs.dir: cannot create {export_dir}/{JOB_ID}/attempt-1 on node n1: Not a directory\n"
     );
@@ -179,11 +184,11 @@ async fn a_log_export_directory_that_cannot_be_created_is_named_with_its_node() 
 }
 
 #[tokio::test]
-async fn the_log_export_directory_is_created_as_the_job_user_as_root() {
+async fn the_job_user_creates_the_log_export_directory_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     let nobody = nix::unistd::User::from_name("nobody").unwrap().unwrap();
-    let mut node = Node::with(Root::open_to_all(), "n1", |_| {}).await;
-    let export_dir = Root::open_to_all();
+    let mut node = TestNode::start_with(DataDirectory::new_traversable(), "n1", |_| {}).await;
+    let export_dir = DataDirectory::new_traversable();
     let log_dir_failed = ExitCause::PrepareFailed(PrepareStep::LogDir);
     for (allocation, mode, expected_cause) in
         [(1, 0o755, log_dir_failed), (2, 0o777, ExitCause::Exited(0))]
@@ -191,63 +196,63 @@ async fn the_log_export_directory_is_created_as_the_job_user_as_root() {
         let mode = std::fs::Permissions::from_mode(mode);
         std::fs::set_permissions(export_dir.path(), mode).unwrap();
         let yaml = format!("command: echo ran\nlogs: {{dir: {}}}", export_dir.path().display());
-        let mut job_assignment = assignment(&yaml);
+        let mut job_assignment = assignment_from_yaml(&yaml);
         job_assignment.login = Some("nobody".into());
         node.start_assignment(allocation, job_assignment).await;
-        node.wait_until(|reports| reports.is_reaped(id(allocation))).await;
-        assert_eq!(node.received.causes(id(allocation)), [expected_cause]);
+        node.wait_until(|reports| reports.is_reaped(assignment_id(allocation))).await;
+        assert_eq!(node.report_log.exit_causes(assignment_id(allocation)), [expected_cause]);
     }
     let metadata = export_dir.path().join(format!("{JOB_ID}/attempt-1")).metadata().unwrap();
     assert_eq!((metadata.uid(), metadata.gid()), (nobody.uid.as_raw(), nobody.gid.as_raw()));
-    let prepare_log = node.output(0, Writer::Prepare, Kind::Err);
+    let prepare_log = node.read_log(0, WriterId::Prepare, StreamKind::Stderr);
     assert!(prepare_log.contains("on node n1: Permission denied\n"), "{prepare_log}");
 }
 
 #[tokio::test]
-async fn a_slow_step_is_reported() {
-    let mut node = Node::start().await;
-    node.run(1, "command: 'true'\nprepare: sleep 1000").await;
+async fn a_slow_prepare_step_appears_in_the_status() {
+    let mut node = TestNode::start().await;
+    node.start_job(1, "command: 'true'\nprepare: sleep 1000").await;
     assert_eq!(wait_for_slow_step(&node).await, "prepare");
     node.send_desired(Vec::new(), Vec::new()).await;
-    node.wait_until(|reports| reports.is_reaped(id(1))).await;
+    node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
 }
 
 #[tokio::test]
-async fn a_step_that_takes_too_long_is_named() {
-    let mut node = Node::start().await;
-    node.run(1, "command: 'true'\nprepare: echo begun >&2; sleep 1000").await;
+async fn a_readiness_timeout_logs_the_slow_step() {
+    let mut node = TestNode::start().await;
+    node.start_job(1, "command: 'true'\nprepare: echo begun >&2; sleep 1000").await;
     wait_for_slow_step(&node).await;
     // The coordinator stops a gang with this cause if it is not ready in time.
     let cause = ExitCause::PrepareFailed(PrepareStep::Barrier);
     let phase = DesiredPhase::Stop { cause, grace_ms: 0 };
     node.send_desired(vec![desired_entry(1, single_task(), phase)], Vec::new()).await;
-    node.wait_until(|reports| reports.is_reaped(id(1))).await;
-    let prepare_log = node.output(0, Writer::Prepare, Kind::Err);
+    node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
+    let prepare_log = node.read_log(0, WriterId::Prepare, StreamKind::Stderr);
     assert!(prepare_log.starts_with("begun\nprepare: not ready after "), "{prepare_log}");
 }
 
 /// The next agent undoes the prepare steps that a killed agent left behind.
 #[test]
-fn nothing_is_left_of_steps_whose_agent_was_killed_as_root() {
-    let data_dir = Root::new();
-    let mut agent = Agent::start(data_dir.path());
-    agent.lease(LONG_MS);
+fn prepare_steps_are_cleaned_up_after_an_agent_restart_as_root() {
+    let data_dir = DataDirectory::new();
+    let mut agent = AgentProcess::start(data_dir.path());
+    agent.grant_lease(ONE_HOUR_MS);
     let job_assignment =
-        assignment("command: 'true'\nprepare: touch $YARD_JOB_TEMP/begun; sleep 1000");
+        assignment_from_yaml("command: 'true'\nprepare: touch $YARD_JOB_TEMP/begun; sleep 1000");
     agent.send_desired(
         &desired_set(1, vec![desired_entry(1, single_task(), DesiredPhase::Run)]),
-        &[(id(1), job_assignment)],
+        &[(assignment_id(1), job_assignment)],
     );
     let job_dir = data_dir.path().join(format!("jobs/{JOB_ID}"));
     // `1-0` is the tag of the assignment, which names its scratch directory and its cgroups.
     eventually("prepare is running", || job_dir.join("1-0/begun").exists());
     agent.kill();
-    let mut agent = Agent::start(data_dir.path());
-    agent.lease(LONG_MS);
+    let mut agent = AgentProcess::start(data_dir.path());
+    agent.grant_lease(ONE_HOUR_MS);
     agent.send_desired(&desired_set(2, Vec::new()), &[]);
-    agent.wait_until(&mut ReportLog::default(), |reports| reports.is_reaped(id(1)));
-    let support = need_cgroups(data_dir.path(), &[]);
-    let cgroup_roots = support.v2.iter().chain(support.v1.iter().map(|(_, path)| path));
+    agent.wait_until(&mut ReportLog::default(), |reports| reports.is_reaped(assignment_id(1)));
+    let support = require_cgroups(data_dir.path(), &[]);
+    let cgroup_roots = support.v2_root.iter().chain(support.v1_roots.iter().map(|(_, path)| path));
     let mut removed_paths: Vec<_> =
         cgroup_roots.map(|cgroup_root| cgroup_root.join("1-0")).collect();
     removed_paths.extend([job_dir, shim_directory(data_dir.path(), 1)]);

@@ -1,10 +1,12 @@
 //! A rank's execution context: its environment variables, user, limits and open files.
 
-use crate::machine::harness::{Node, assignment, desired_entry, id, single_task, variables};
+use crate::machine::harness::{
+    TestNode, assignment_from_yaml, assignment_id, desired_entry, parse_variables, single_task,
+};
 use std::fs::Permissions;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use yard_agent_base::cgroup::GrantedGpu;
-use yard_agent_base::logs::{Kind, Writer};
+use yard_agent_base::logs::{StreamKind, WriterId};
 use yard_agent_shim::launch::TaskIndexRun;
 use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
@@ -12,9 +14,9 @@ use yard_common::id::{AttemptNumber, TaskRange};
 use yard_core::agent::{Chain, ChainLink, DesiredPhase};
 
 #[tokio::test]
-async fn a_rank_finds_its_variables_and_nothing_of_the_agent() {
-    let mut node = Node::start().await;
-    let mut job_assignment = assignment(
+async fn a_rank_has_its_job_variables_and_none_of_the_agent() {
+    let mut node = TestNode::start().await;
+    let mut job_assignment = assignment_from_yaml(
         "name: digits\nranks_per_node: 2\ncommand: [env]\nenv: {LR: '0.1', LANG: de}\n\
          time_limit: 100d",
     );
@@ -23,14 +25,14 @@ async fn a_rank_finds_its_variables_and_nothing_of_the_agent() {
         .zip(0..)
         .map(|(uuid, index)| GrantedGpu { uuid: uuid.into(), index })
         .collect();
-    job_assignment.last_cause = Some(ExitCause::NodeLost);
+    job_assignment.last_exit_cause = Some(ExitCause::NodeLost);
     // The job's queue allows a shorter time limit than the job requests.
     job_assignment.time_limit_ms = Some(60_000);
-    let started_wall_s = wall_s();
+    let started_wall_s = now_wall_s();
     node.start_assignment(1, job_assignment).await;
-    node.wait_until(|reports| reports.is_reaped(id(1))).await;
-    assert_eq!(node.received.causes(id(1)), [ExitCause::Exited(0)]);
-    let env = variables(&node.output(0, Writer::Rank(1), Kind::Out));
+    node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
+    assert_eq!(node.report_log.exit_causes(assignment_id(1)), [ExitCause::Exited(0)]);
+    let env = parse_variables(&node.read_log(0, WriterId::Rank(1), StreamKind::Stdout));
     for (name, value) in [
         ("YARD_JOB_ID", "812"),
         ("YARD_JOB_NAME", "digits"),
@@ -54,7 +56,7 @@ async fn a_rank_finds_its_variables_and_nothing_of_the_agent() {
     }
     let end_wall_s: u64 = env["YARD_END_TIME"].parse().unwrap();
     assert!(
-        (started_wall_s + 60..=wall_s() + 60).contains(&end_wall_s),
+        (started_wall_s + 60..=now_wall_s() + 60).contains(&end_wall_s),
         "{end_wall_s}, for a start at {started_wall_s}"
     );
     assert!(std::path::Path::new(&env["YARD_LOG_DIR"]).ends_with("logs/812/0.1"));
@@ -68,16 +70,16 @@ async fn a_virtual_environment_comes_first_on_the_path_or_causes_a_warning() {
     std::fs::write(bin_dir.join("train"), "#!/bin/sh\necho $VIRTUAL_ENV\n").unwrap();
     let mode = Permissions::from_mode(0o755);
     std::fs::set_permissions(bin_dir.join("train"), mode).unwrap();
-    let mut node = Node::start().await;
+    let mut node = TestNode::start().await;
     let venv_path = venv_dir.path().display().to_string();
     let yaml = format!("command: [train]\nenv: {{ VIRTUAL_ENV: {venv_path} }}");
     assert_eq!(node.run_to_exit(1, &yaml).await, ExitCause::Exited(0));
-    assert_eq!(node.output(0, Writer::Rank(0), Kind::Out), format!("{venv_path}\n"));
-    assert_eq!(node.output(0, Writer::Rank(0), Kind::Err), "");
+    assert_eq!(node.read_log(0, WriterId::Rank(0), StreamKind::Stdout), format!("{venv_path}\n"));
+    assert_eq!(node.read_log(0, WriterId::Rank(0), StreamKind::Stderr), "");
     // The warning is repeated at the end, since a failure report shows only the last lines.
     let yaml = "command: seq 1000 >&2; exit 3\nenv: { VIRTUAL_ENV: /nowhere/venv }";
     assert_eq!(node.run_to_exit(2, yaml).await, ExitCause::Exited(3));
-    let stderr = node.output(0, Writer::Rank(0), Kind::Err);
+    let stderr = node.read_log(0, WriterId::Rank(0), StreamKind::Stderr);
     let warning = "yard: the virtual environment /nowhere/venv was active";
     let first_line = stderr.lines().next().unwrap();
     let last_line = stderr.lines().last().unwrap();
@@ -87,41 +89,41 @@ async fn a_virtual_environment_comes_first_on_the_path_or_causes_a_warning() {
     );
 }
 
-fn wall_s() -> u64 {
+fn now_wall_s() -> u64 {
     std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_secs()
 }
 
 #[tokio::test]
-async fn a_task_of_an_array_with_gaps_finds_its_index() {
-    let mut node = Node::start().await;
+async fn a_task_of_an_array_with_gaps_receives_its_user_visible_index() {
+    let mut node = TestNode::start().await;
     let command = "['/bin/sh', -c, 'echo $0 $YARD_TASK_INDEX', '${YARD_TASK_INDEX}']";
-    let mut job_assignment = assignment(&format!("array: 5,10\ncommand: {command}"));
+    let mut job_assignment = assignment_from_yaml(&format!("array: 5,10\ncommand: {command}"));
     let index_run = |position, display_index| TaskIndexRun {
-        tasks: TaskRange::one(position),
-        first: display_index,
+        positions: TaskRange::one(position),
+        first_display_index: display_index,
     };
     job_assignment.display_indexes = vec![index_run(0, 5), index_run(1, 10)];
     let tasks = TaskRange { first: 0, len: 2 };
     let chain = Chain(vec![ChainLink { tasks, attempt: AttemptNumber(1) }]);
     node.send_desired(
         vec![desired_entry(1, chain, DesiredPhase::Run)],
-        vec![(id(1), job_assignment)],
+        vec![(assignment_id(1), job_assignment)],
     )
     .await;
-    node.wait_until(|reports| reports.is_reaped(id(1))).await;
+    node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
     for (position, expected) in [(0, "5 5\n"), (1, "10 10\n")] {
         // Log files are named by position, as in all messages between coordinator and agent.
-        assert_eq!(node.output(position, Writer::Rank(0), Kind::Out), expected);
+        assert_eq!(node.read_log(position, WriterId::Rank(0), StreamKind::Stdout), expected);
     }
 }
 
 #[tokio::test]
 async fn a_rank_inherits_no_file_and_no_blocked_signal() {
-    let mut node = Node::start().await;
+    let mut node = TestNode::start().await;
     let yaml = "command: ls /proc/self/fd | wc -l; grep -E 'Sig(Blk|Ign)' /proc/self/status; \
                 umask; ulimit -c";
     assert_eq!(node.run_to_exit(1, yaml).await, ExitCause::Exited(0));
-    let stdout = node.output(0, Writer::Rank(0), Kind::Out);
+    let stdout = node.read_log(0, WriterId::Rank(0), StreamKind::Stdout);
     let words: Vec<&str> = stdout.split_whitespace().collect();
     // The rank has stdin, stdout and stderr, and `ls` also opens the directory that it lists.
     let [fd_count, signal_masks @ .., umask, core_limit] = words.as_slice() else {
@@ -135,26 +137,26 @@ async fn a_rank_inherits_no_file_and_no_blocked_signal() {
 #[tokio::test]
 async fn a_job_runs_as_its_owner_or_not_at_all() {
     if nix::unistd::geteuid().is_root() {
-        switches_user().await;
+        assert_job_runs_as_its_owner().await;
     } else {
-        cannot_switch_user().await;
+        assert_job_of_another_user_fails().await;
     }
 }
 
-async fn switches_user() {
-    let mut node = Node::start().await;
+async fn assert_job_runs_as_its_owner() {
+    let mut node = TestNode::start().await;
     // Let other users traverse the directory.
     let mode = Permissions::from_mode(0o711);
-    std::fs::set_permissions(node.root.path(), mode).unwrap();
-    let mut job_assignment = assignment(
+    std::fs::set_permissions(node.data_dir.path(), mode).unwrap();
+    let mut job_assignment = assignment_from_yaml(
         "command: id -un; id -u; touch $TMPDIR/x; grep -E '^(Uid|Gid|CapEff)' /proc/self/status; \
          touch $YARD_LOG_DIR/x && echo bad; for i in $(seq 1000); do \
          grep -qs CapEff $YARD_LOG_DIR/*.out && echo read && break; sleep 0.01; done",
     );
     job_assignment.login = Some("nobody".into());
     node.start_assignment(1, job_assignment).await;
-    node.wait_until(|reports| reports.is_reaped(id(1))).await;
-    let stdout = node.output(0, Writer::Rank(0), Kind::Out);
+    node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
+    let stdout = node.read_log(0, WriterId::Rank(0), StreamKind::Stdout);
     let nobody = nix::unistd::User::from_name("nobody").unwrap().unwrap();
     let uid = nobody.uid;
     let gid = nobody.gid;
@@ -164,36 +166,38 @@ async fn switches_user() {
     assert!(stdout.contains("CapEff:\t0000000000000000\n") && !stdout.contains("bad"), "{stdout}");
     assert!(stdout.ends_with("read\n"), "the job cannot read its own log: {stdout}");
     // The log is not group-readable, since other users may be in the job's groups.
-    let log_metadata = node.root.path().join("logs/812/0.1/0.out").metadata().unwrap();
+    let log_metadata = node.data_dir.path().join("logs/812/0.1/0.out").metadata().unwrap();
     let owner_and_mode = (log_metadata.uid(), log_metadata.permissions().mode() & 0o777);
     assert_eq!(owner_and_mode, (uid.as_raw(), 0o600));
 }
 
-async fn cannot_switch_user() {
-    let mut node = Node::start().await;
-    let mut job_assignment = assignment("command: 'true'");
+async fn assert_job_of_another_user_fails() {
+    let mut node = TestNode::start().await;
+    let mut job_assignment = assignment_from_yaml("command: 'true'");
     job_assignment.login = Some("root".into());
     node.start_assignment(1, job_assignment).await;
-    node.wait_until(|reports| reports.is_reaped(id(1))).await;
+    node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
     let cause = ExitCause::PrepareFailed(PrepareStep::Account);
-    assert_eq!(node.received.causes(id(1)), [cause]);
+    assert_eq!(node.report_log.exit_causes(assignment_id(1)), [cause]);
 }
 
 #[tokio::test]
-async fn a_job_file_from_an_older_coordinator_runs() {
-    let mut node = Node::start().await;
-    let mut job_assignment = assignment("command: [echo, '${YARD_RANK}']");
+async fn an_uncompiled_job_file_from_an_older_coordinator_runs() {
+    let mut node = TestNode::start().await;
+    let mut job_assignment = assignment_from_yaml("command: [echo, '${YARD_RANK}']");
     let entries_for =
         |allocation| vec![desired_entry(allocation, single_task(), DesiredPhase::Run)];
-    node.send_desired_uncompiled(entries_for(1), vec![(id(1), job_assignment.clone())]).await;
-    node.wait_until(|reports| reports.is_reaped(id(1))).await;
-    assert_eq!(node.output(0, Writer::Rank(0), Kind::Out), "0\n");
+    node.send_desired_uncompiled(entries_for(1), vec![(assignment_id(1), job_assignment.clone())])
+        .await;
+    node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
+    assert_eq!(node.read_log(0, WriterId::Rank(0), StreamKind::Stdout), "0\n");
     // A job file with a field from a newer version fails without blaming the job.
-    job_assignment.spec = job_assignment.spec.replacen('{', "{\"of_later\": 1,", 1);
-    node.send_desired_uncompiled(entries_for(2), vec![(id(2), job_assignment)]).await;
-    node.wait_until(|reports| reports.is_reaped(id(2))).await;
+    job_assignment.job_file_json =
+        job_assignment.job_file_json.replacen('{', "{\"of_later\": 1,", 1);
+    node.send_desired_uncompiled(entries_for(2), vec![(assignment_id(2), job_assignment)]).await;
+    node.wait_until(|reports| reports.is_reaped(assignment_id(2))).await;
     let cause = ExitCause::PrepareFailed(PrepareStep::Code);
-    assert_eq!(node.received.causes(id(2)), [cause]);
-    let prepare_log = node.output(0, Writer::Prepare, Kind::Err);
+    assert_eq!(node.report_log.exit_causes(assignment_id(2)), [cause]);
+    let prepare_log = node.read_log(0, WriterId::Prepare, StreamKind::Stderr);
     assert!(prepare_log.contains("upgrade the agent on this node"), "{prepare_log}");
 }

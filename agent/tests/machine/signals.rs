@@ -1,12 +1,14 @@
 //! Which processes receive the stop signal: the main processes, or all.
 
-use crate::machine::harness::{LONG_MS, Node, desired_entry, eventually, id, output, single_task};
-use yard_agent_base::logs::{Kind, Writer};
+use crate::machine::harness::{
+    ONE_HOUR_MS, TestNode, assignment_id, desired_entry, eventually, read_log, single_task,
+};
+use yard_agent_base::logs::{StreamKind, WriterId};
 use yard_common::ExitCause;
 use yard_core::agent::DesiredPhase;
 
 /// A job whose command is a shell script, with a worker that runs as a child of the shell.
-const SHELL_SCRIPT: &str = r#"command: |
+const SHELL_JOB_YAML: &str = r#"command: |
   W='trap "echo worker; exit 3" TERM; echo on; while :; do sleep 0.01; done'
   sh -c "$W"
   echo after
@@ -14,7 +16,7 @@ const SHELL_SCRIPT: &str = r#"command: |
 
 /// A job whose program has two workers, which it stops with SIGUSR1 before it exits. The variable
 /// `ASKED` means that the shim signals the workers too, so the program only waits for them.
-const WORKERS: &str = r#"command: |
+const TWO_WORKERS_JOB_YAML: &str = r#"command: |
   exec /usr/bin/python3 -u -c '
   import os, signal
   out = lambda text: os.write(1, (text + "\n").encode())
@@ -42,18 +44,18 @@ const WORKERS: &str = r#"command: |
 /// exit status of its main process, and the sorted lines that the job printed after the stop
 /// signal.
 async fn run_and_stop(yaml: &str, worker_count: usize) -> (ExitCause, Vec<String>) {
-    let mut node = Node::start().await;
-    node.run(1, yaml).await;
-    node.wait_until(|reports| reports.started(id(1)) == 1).await;
-    let data_dir = node.root.path().to_path_buf();
-    let read_stdout = || output(&data_dir, 0, Writer::Rank(0), Kind::Out);
+    let mut node = TestNode::start().await;
+    node.start_job(1, yaml).await;
+    node.wait_until(|reports| reports.started_count(assignment_id(1)) == 1).await;
+    let data_dir = node.data_dir.path().to_path_buf();
+    let read_stdout = || read_log(&data_dir, 0, WriterId::Rank(0), StreamKind::Stdout);
     eventually("all workers have started", || {
         read_stdout().lines().filter(|line| *line == "on").count() == worker_count
     });
-    let stop = DesiredPhase::Stop { cause: ExitCause::Preempted, grace_ms: LONG_MS };
+    let stop = DesiredPhase::Stop { cause: ExitCause::Preempted, grace_ms: ONE_HOUR_MS };
     node.send_desired(vec![desired_entry(1, single_task(), stop)], Vec::new()).await;
-    node.wait_until(|reports| reports.is_reaped(id(1))).await;
-    let (cause, status, _) = node.received.exits(id(1))[0];
+    node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
+    let (cause, status, _) = node.report_log.exits(assignment_id(1))[0];
     assert_eq!(cause, ExitCause::Preempted);
     let mut lines: Vec<String> =
         read_stdout().lines().skip(worker_count).map(String::from).collect();
@@ -62,14 +64,14 @@ async fn run_and_stop(yaml: &str, worker_count: usize) -> (ExitCause, Vec<String
 }
 
 #[tokio::test]
-async fn a_shell_exits_and_the_program_that_it_waits_for_gets_the_signal() {
-    let (status, lines) = run_and_stop(SHELL_SCRIPT, 1).await;
+async fn the_stop_signal_terminates_a_shell_and_reaches_its_foreground_child() {
+    let (status, lines) = run_and_stop(SHELL_JOB_YAML, 1).await;
     assert_eq!((status, lines), (ExitCause::Signaled(15), vec!["worker".to_string()]));
 }
 
 #[tokio::test]
-async fn with_stop_to_all_every_process_gets_the_signal() {
-    let yaml = format!("{SHELL_SCRIPT}stop: {{ to: all }}\n");
+async fn signaling_all_processes_reaches_the_shell_and_its_child() {
+    let yaml = format!("{SHELL_JOB_YAML}stop: {{ to: all }}\n");
     let (status, lines) = run_and_stop(&yaml, 1).await;
     // The shell exits immediately, and its child still gets the grace period.
     assert_eq!((status, lines), (ExitCause::Signaled(15), vec!["worker".to_string()]));
@@ -77,14 +79,14 @@ async fn with_stop_to_all_every_process_gets_the_signal() {
 
 #[tokio::test]
 async fn a_program_has_time_to_stop_its_workers() {
-    let (status, lines) = run_and_stop(WORKERS, 2).await;
+    let (status, lines) = run_and_stop(TWO_WORKERS_JOB_YAML, 2).await;
     assert_eq!(status, ExitCause::Exited(0));
     assert_eq!(lines, ["saved", "worker SIGUSR1", "worker SIGUSR1"]);
 }
 
 #[tokio::test]
-async fn with_stop_to_all_workers_exit_before_their_parent() {
-    let yaml = format!("{WORKERS}stop: {{ to: all }}\nenv: {{ ASKED: '1' }}\n");
+async fn signaling_all_processes_stops_workers_without_their_parent() {
+    let yaml = format!("{TWO_WORKERS_JOB_YAML}stop: {{ to: all }}\nenv: {{ ASKED: '1' }}\n");
     let (status, lines) = run_and_stop(&yaml, 2).await;
     assert_eq!(status, ExitCause::Exited(0));
     assert_eq!(lines, ["saved", "worker SIGTERM", "worker SIGTERM"]);

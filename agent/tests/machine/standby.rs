@@ -2,17 +2,18 @@
 //! of jobs' cgroups.
 
 use crate::machine::harness::{
-    Agent, LONG_MS, ReportLog, Root, assignment, cgroups, desired_entry, desired_set, eventually,
-    id, is_alive, need_cgroups, shim_directory, single_task,
+    AgentProcess, DataDirectory, ONE_HOUR_MS, ReportLog, assignment_from_yaml, assignment_id,
+    desired_entry, desired_set, detect_cgroups, eventually, is_alive, require_cgroups,
+    shim_directory, single_task,
 };
 use std::path::{Path, PathBuf};
-use yard_agent::limits::standby_shims;
-use yard_agent_base::cgroup::GroupLimits;
+use yard_agent::limits::standby_shim_count;
+use yard_agent_base::cgroup::CgroupLimits;
 use yard_common::ExitCause;
 use yard_core::agent::DesiredPhase;
 
 /// The pids of a process's children.
-fn children(pid: u32) -> Vec<i32> {
+fn child_pids(pid: u32) -> Vec<i32> {
     let mut pids = Vec::new();
     for thread in std::fs::read_dir(format!("/proc/{pid}/task")).unwrap().flatten() {
         let text = std::fs::read_to_string(thread.path().join("children")).unwrap_or_default();
@@ -22,56 +23,62 @@ fn children(pid: u32) -> Vec<i32> {
 }
 
 /// Waits until all standby shims run, and returns their pids.
-fn wait_for_standbys(agent: &Agent) -> Vec<i32> {
+fn wait_for_standbys(agent: &AgentProcess) -> Vec<i32> {
     let mut pids = Vec::new();
     eventually("all standby shims are running", || {
-        pids = children(agent.pid());
+        pids = child_pids(agent.pid());
         pids.retain(|pid| is_alive(*pid));
-        pids.len() == standby_shims()
+        pids.len() == standby_shim_count()
     });
     pids
 }
 
 /// The number of v1 cgroups of standby shims.
 fn count_standby_cgroups(data_dir: &Path) -> usize {
-    let v1_roots = cgroups(data_dir).v1;
+    let v1_roots = detect_cgroups(data_dir).v1_roots;
     let entries = v1_roots.iter().flat_map(|(_, path)| std::fs::read_dir(path).unwrap().flatten());
     entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("ready-")).count()
 }
 
 /// Runs one job until it exits, and returns its shim's pid.
-fn run(agent: &mut Agent, reports: &mut ReportLog, data_dir: &Path, allocation: u64) -> i32 {
+fn run_job(
+    agent: &mut AgentProcess,
+    reports: &mut ReportLog,
+    data_dir: &Path,
+    allocation: u64,
+) -> i32 {
     let gate = data_dir.join(format!("gate-{allocation}"));
     let yaml = format!("command: 'while [ ! -e {} ]; do sleep 0.1; done'", gate.display());
     let entry = desired_entry(allocation, single_task(), DesiredPhase::Run);
     let generation = allocation;
     agent.send_desired(
         &desired_set(generation, vec![entry]),
-        &[(id(allocation), assignment(&yaml))],
+        &[(assignment_id(allocation), assignment_from_yaml(&yaml))],
     );
-    agent.wait_until(reports, |reports| reports.started(id(allocation)) == 1);
+    agent.wait_until(reports, |reports| reports.started_count(assignment_id(allocation)) == 1);
     let shim_dir = shim_directory(data_dir, allocation);
     let cwd_of = |pid: i32| std::fs::read_link(format!("/proc/{pid}/cwd"));
-    let shim_pid =
-        children(agent.pid()).into_iter().find(|pid| cwd_of(*pid).is_ok_and(|cwd| cwd == shim_dir));
+    let shim_pid = child_pids(agent.pid())
+        .into_iter()
+        .find(|pid| cwd_of(*pid).is_ok_and(|cwd| cwd == shim_dir));
     std::fs::write(gate, "").unwrap();
-    agent.wait_until(reports, |reports| reports.is_reaped(id(allocation)));
-    assert_eq!(reports.causes(id(allocation)), [ExitCause::Exited(0)]);
+    agent.wait_until(reports, |reports| reports.is_reaped(assignment_id(allocation)));
+    assert_eq!(reports.exit_causes(assignment_id(allocation)), [ExitCause::Exited(0)]);
     shim_pid.expect("the shim is a child of the agent")
 }
 
 #[test]
 fn a_job_gets_a_standby_shim() {
-    let data_dir = Root::new();
-    let mut agent = Agent::start(data_dir.path());
-    agent.lease(LONG_MS);
+    let data_dir = DataDirectory::new();
+    let mut agent = AgentProcess::start(data_dir.path());
+    agent.grant_lease(ONE_HOUR_MS);
     let mut reports = ReportLog::default();
     let mut allocation = 0;
     // Retry, since the agent does not wait for a standby shim that is still starting.
     eventually("a job gets a standby shim", || {
         allocation += 1;
         let standby_pids = wait_for_standbys(&agent);
-        let shim_pid = run(&mut agent, &mut reports, data_dir.path(), allocation);
+        let shim_pid = run_job(&mut agent, &mut reports, data_dir.path(), allocation);
         standby_pids.contains(&shim_pid)
     });
     agent.kill();
@@ -79,9 +86,9 @@ fn a_job_gets_a_standby_shim() {
 
 #[test]
 fn jobs_run_after_the_standby_shims_were_killed() {
-    let data_dir = Root::new();
-    let mut agent = Agent::start(data_dir.path());
-    agent.lease(LONG_MS);
+    let data_dir = DataDirectory::new();
+    let mut agent = AgentProcess::start(data_dir.path());
+    agent.grant_lease(ONE_HOUR_MS);
     let mut reports = ReportLog::default();
     for allocation in 1..=3 {
         for pid in wait_for_standbys(&agent) {
@@ -89,7 +96,7 @@ fn jobs_run_after_the_standby_shims_were_killed() {
             nix::sys::signal::kill(standby_pid, nix::sys::signal::Signal::SIGKILL).unwrap();
             eventually("the standby shim has exited", || !is_alive(pid));
         }
-        run(&mut agent, &mut reports, data_dir.path(), allocation);
+        run_job(&mut agent, &mut reports, data_dir.path(), allocation);
     }
     wait_for_standbys(&agent);
     agent.kill();
@@ -97,17 +104,17 @@ fn jobs_run_after_the_standby_shims_were_killed() {
 
 #[test]
 fn standby_shims_exit_with_their_agent_as_root() {
-    let data_dir = Root::new();
-    let agent = Agent::start(data_dir.path());
+    let data_dir = DataDirectory::new();
+    let agent = AgentProcess::start(data_dir.path());
     let standby_pids = wait_for_standbys(&agent);
     agent.kill();
     eventually("the standby shims have exited", || !standby_pids.iter().any(|pid| is_alive(*pid)));
-    let agent = Agent::start(data_dir.path());
+    let agent = AgentProcess::start(data_dir.path());
     wait_for_standbys(&agent);
-    let hierarchy_count = need_cgroups(data_dir.path(), &[]).v1.len();
+    let hierarchy_count = require_cgroups(data_dir.path(), &[]).v1_roots.len();
     assert_eq!(
         count_standby_cgroups(data_dir.path()),
-        standby_shims() * hierarchy_count,
+        standby_shim_count() * hierarchy_count,
         "the standby cgroups of the first agent are removed"
     );
     agent.shutdown();
@@ -116,8 +123,8 @@ fn standby_shims_exit_with_their_agent_as_root() {
 
 /// The cgroups of assignments, whose names begin with a digit.
 fn job_cgroups(data_dir: &Path) -> Vec<PathBuf> {
-    let support = cgroups(data_dir);
-    let cgroup_roots = support.v2.iter().chain(support.v1.iter().map(|(_, path)| path));
+    let support = detect_cgroups(data_dir);
+    let cgroup_roots = support.v2_root.iter().chain(support.v1_roots.iter().map(|(_, path)| path));
     let entries = cgroup_roots
         .flat_map(|path| std::fs::read_dir(path).unwrap().flatten().map(|entry| entry.path()));
     let is_job_cgroup =
@@ -127,33 +134,36 @@ fn job_cgroups(data_dir: &Path) -> Vec<PathBuf> {
 
 #[test]
 fn job_cgroups_are_removed_after_the_shim_exits_as_root() {
-    let data_dir = Root::new();
-    let mut agent = Agent::start(data_dir.path());
-    agent.lease(LONG_MS);
+    let data_dir = DataDirectory::new();
+    let mut agent = AgentProcess::start(data_dir.path());
+    agent.grant_lease(ONE_HOUR_MS);
     let mut reports = ReportLog::default();
-    let support = need_cgroups(data_dir.path(), &[]);
-    run(&mut agent, &mut reports, data_dir.path(), 1);
+    let support = require_cgroups(data_dir.path(), &[]);
+    run_job(&mut agent, &mut reports, data_dir.path(), 1);
     agent.send_desired(&desired_set(2, Vec::new()), &[]);
     eventually("the job cgroups are removed", || job_cgroups(data_dir.path()).is_empty());
     // The cgroups of a job that an earlier agent started are removed too.
     let gate = data_dir.path().join("gate");
     let yaml = format!("command: 'while [ ! -e {} ]; do sleep 0.1; done'", gate.display());
     let entry = desired_entry(3, single_task(), DesiredPhase::Run);
-    agent.send_desired(&desired_set(3, vec![entry]), &[(id(3), assignment(&yaml))]);
-    agent.wait_until(&mut reports, |reports| reports.started(id(3)) == 1);
-    let hierarchy_count = usize::from(support.v2.is_some()) + support.v1.len();
+    agent.send_desired(
+        &desired_set(3, vec![entry]),
+        &[(assignment_id(3), assignment_from_yaml(&yaml))],
+    );
+    agent.wait_until(&mut reports, |reports| reports.started_count(assignment_id(3)) == 1);
+    let hierarchy_count = usize::from(support.v2_root.is_some()) + support.v1_roots.len();
     assert_eq!(job_cgroups(data_dir.path()).len(), hierarchy_count);
     agent.kill();
-    let mut agent = Agent::start(data_dir.path());
+    let mut agent = AgentProcess::start(data_dir.path());
     std::fs::write(gate, "").unwrap();
-    agent.wait_until(&mut reports, |reports| reports.is_reaped(id(3)));
+    agent.wait_until(&mut reports, |reports| reports.is_reaped(assignment_id(3)));
     agent.send_desired(&desired_set(4, Vec::new()), &[]);
     eventually("the job cgroups are removed", || job_cgroups(data_dir.path()).is_empty());
     agent.shutdown();
     // So is a cgroup that a dead agent left behind.
-    let leftover_cgroup = support.group("9-0", &GroupLimits::default()).unwrap();
+    let leftover_cgroup = support.create_cgroup("9-0", &CgroupLimits::default()).unwrap();
     assert_eq!(job_cgroups(data_dir.path()).len(), hierarchy_count);
-    let agent = Agent::start(data_dir.path());
+    let agent = AgentProcess::start(data_dir.path());
     eventually("the job cgroups are removed", || job_cgroups(data_dir.path()).is_empty());
     assert!(leftover_cgroup.remove(), "no directory of the cgroup remains");
     agent.shutdown();

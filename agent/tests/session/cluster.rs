@@ -19,19 +19,19 @@ use yard_proto::internal::member_data::What as DataRequest;
 use yard_proto::internal::{AgentData, DataCall, Hello, Reported};
 use yard_proto::v1::node_service_server::NodeServiceServer;
 use yard_runtime::identity::{Authority, KeyRequest, Principal, Token, TokenKind};
-use yard_runtime::tls::{Admit, Incoming, ServerTls};
+use yard_runtime::tls::{ClientPolicy, Incoming, ServerTls};
 
 /// The timeout of every wait. It only detects hangs.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// A certificate lifetime that outlasts every test.
-pub(crate) const LONG_MS: u64 = 30 * 24 * 3_600_000;
+pub(crate) const LONG_CERTIFICATE_LIFETIME_MS: u64 = 30 * 24 * 3_600_000;
 
-pub(crate) fn wall_ms() -> u64 {
+pub(crate) fn now_wall_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis() as u64
 }
 
 /// The fake coordinators, and the events that they record.
-pub(crate) struct Cluster {
+pub(crate) struct FakeCluster {
     pub(crate) shared: Arc<Mutex<SharedState>>,
     /// The behavior of each coordinator, by its id.
     pub(crate) behaviors: BTreeMap<u64, Arc<Mutex<Behavior>>>,
@@ -39,19 +39,20 @@ pub(crate) struct Cluster {
     _servers: JoinSet<()>,
 }
 
-impl Cluster {
+impl FakeCluster {
     /// Starts coordinators with the ids 1 to `coordinator_count`.
-    pub(crate) async fn start(coordinator_count: u64) -> Cluster {
-        let authority = Authority::create(ClusterId::from_u128(rand::random()), wall_ms()).unwrap();
+    pub(crate) async fn start(coordinator_count: u64) -> FakeCluster {
+        let authority =
+            Authority::create(ClusterId::from_u128(rand::random()), now_wall_ms()).unwrap();
         let trust = authority.trust().clone();
         let shared = SharedState {
             authority,
             members: Vec::new(),
-            tokens: BTreeMap::new(),
-            nodes: BTreeMap::new(),
-            maintenance: Vec::new(),
+            unused_tokens: BTreeMap::new(),
+            node_ids: BTreeMap::new(),
+            maintenance_calls: Vec::new(),
             join_replies_to_drop: 0,
-            certificate_lifetime_ms: LONG_MS,
+            certificate_lifetime_ms: LONG_CERTIFICATE_LIFETIME_MS,
             clock_ahead_ms: 0,
             members_in_join_reply: usize::MAX,
         };
@@ -67,34 +68,38 @@ impl Cluster {
                 key_request.der(),
                 principal,
                 &dns_names,
-                wall_ms(),
-                LONG_MS,
+                now_wall_ms(),
+                LONG_CERTIFICATE_LIFETIME_MS,
             );
             let identity =
                 key_request.complete(&issue_result.unwrap().certificate, trust.clone()).unwrap();
-            let tls = ServerTls::new(&identity, Admit::Anyone).unwrap();
+            let tls = ServerTls::new(&identity, ClientPolicy::AllowUnauthenticated).unwrap();
             let any_port = SocketAddr::from(([127, 0, 0, 1], 0));
             let incoming = Incoming::bind(any_port, tls).await.unwrap();
             let address = incoming.local_addr().unwrap().to_string();
             shared.lock().unwrap().members.push((id, address));
             let behavior = Arc::new(Mutex::new(Behavior::default()));
             behaviors.insert(id, behavior.clone());
-            let coordinator =
-                FakeCoordinator { id, shared: shared.clone(), behavior, events: events_tx.clone() };
+            let coordinator = FakeCoordinator {
+                id,
+                shared: shared.clone(),
+                behavior,
+                events_tx: events_tx.clone(),
+            };
             let server = Server::builder()
                 .add_service(AgentServiceServer::new(coordinator.clone()))
                 .add_service(NodeServiceServer::new(coordinator))
                 .serve_with_incoming(incoming);
             servers.spawn(async move { server.await.unwrap() });
         }
-        Cluster { shared, behaviors, events, _servers: servers }
+        FakeCluster { shared, behaviors, events, _servers: servers }
     }
 
     /// Creates a single-use join token.
-    pub(crate) fn token(&self) -> Token {
+    pub(crate) fn create_join_token(&self) -> Token {
         let mut shared = self.shared.lock().unwrap();
         let token = Token::mint(TokenKind::Join, shared.authority.trust().fingerprint());
-        shared.tokens.insert(token.id, token.secret.sha256());
+        shared.unused_tokens.insert(token.id, token.secret.sha256());
         token
     }
 
@@ -105,7 +110,10 @@ impl Cluster {
     }
 
     /// Waits for the next event for which `extract` returns a value, and discards earlier events.
-    pub(crate) async fn next<T>(&mut self, mut extract: impl FnMut(Event) -> Option<T>) -> T {
+    pub(crate) async fn wait_for_event<T>(
+        &mut self,
+        mut extract: impl FnMut(Event) -> Option<T>,
+    ) -> T {
         let first_match = async {
             loop {
                 if let Some(value) = extract(self.events.recv().await.unwrap()) {
@@ -113,13 +121,13 @@ impl Cluster {
                 }
             }
         };
-        timeout(TIMEOUT, first_match).await.expect("the event occurs in time")
+        timeout(WAIT_TIMEOUT, first_match).await.expect("the event occurs in time")
     }
 
     /// Waits for the next `Hello` of an agent. Returns it with the id of the coordinator that
     /// received it.
-    pub(crate) async fn hello(&mut self) -> (u64, Hello) {
-        self.next(|event| match event {
+    pub(crate) async fn wait_for_hello(&mut self) -> (u64, Hello) {
+        self.wait_for_event(|event| match event {
             Event::Hello { coordinator_id, hello, .. } => Some((coordinator_id, *hello)),
             _ => None,
         })
@@ -128,19 +136,20 @@ impl Cluster {
 
     /// Waits until an agent opens a control stream, and returns the id of that coordinator.
     pub(crate) async fn wait_for_connection(&mut self) -> u64 {
-        let (coordinator_id, _) = self.hello().await;
+        let (coordinator_id, _) = self.wait_for_hello().await;
         coordinator_id
     }
 
     /// Sends a message on a coordinator's current control stream.
     pub(crate) async fn send(&self, coordinator_id: u64, message: ToAgent) {
-        let control_tx = self.behaviors[&coordinator_id].lock().unwrap().out.clone().unwrap();
+        let control_tx =
+            self.behaviors[&coordinator_id].lock().unwrap().control_tx.clone().unwrap();
         control_tx.send(Ok(coordinator_message(message))).await.unwrap();
     }
 
     /// Breaks a coordinator's current control stream without a `Goodbye`.
     pub(crate) async fn drop_stream(&self, coordinator_id: u64) {
-        let control_tx = self.behaviors[&coordinator_id].lock().unwrap().out.take().unwrap();
+        let control_tx = self.behaviors[&coordinator_id].lock().unwrap().control_tx.take().unwrap();
         control_tx.send(Err(tonic::Status::unavailable("cut"))).await.unwrap();
     }
 
@@ -150,13 +159,13 @@ impl Cluster {
         is_last: impl FnMut(&Report) -> bool,
     ) -> Vec<Report> {
         let should_acknowledge = true;
-        let numbered_reports = self.reports(should_acknowledge, is_last).await;
+        let numbered_reports = self.receive_reports_until(should_acknowledge, is_last).await;
         numbered_reports.into_iter().map(|(_, report)| report).collect()
     }
 
     /// Receives batches of reports until `is_last` matches a report. Returns each report with the
     /// number of its batch.
-    pub(crate) async fn reports(
+    pub(crate) async fn receive_reports_until(
         &mut self,
         should_acknowledge: bool,
         mut is_last: impl FnMut(&Report) -> bool,
@@ -164,7 +173,7 @@ impl Cluster {
         let mut numbered_reports: Vec<(u64, Report)> = Vec::new();
         loop {
             let (coordinator_id, batch_number, batch) = self
-                .next(|event| match event {
+                .wait_for_event(|event| match event {
                     Event::Reports { coordinator_id, batch_number, batch } => {
                         Some((coordinator_id, batch_number, batch))
                     }
@@ -191,7 +200,7 @@ impl Cluster {
         request: DataRequest,
     ) -> Vec<AgentData> {
         self.start_data_call(coordinator_id, request).await;
-        self.data_responses().await
+        self.collect_data_responses().await
     }
 
     /// Starts a data call for user 1. [`FakeCluster::collect_data_responses`] collects the
@@ -208,7 +217,7 @@ impl Cluster {
         coordinator_id: u64,
         request: DataRequest,
     ) {
-        self.behaviors[&coordinator_id].lock().unwrap().want = Some(request);
+        self.behaviors[&coordinator_id].lock().unwrap().next_data_request = Some(request);
         let ticket = b"ticket".as_slice().into();
         let address = self.address(coordinator_id);
         let call = DataCall {
@@ -222,12 +231,12 @@ impl Cluster {
     }
 
     /// Collects the agent's next data messages, up to the end of the call.
-    pub(crate) async fn data_responses(&mut self) -> Vec<AgentData> {
+    pub(crate) async fn collect_data_responses(&mut self) -> Vec<AgentData> {
         let mut responses = Vec::new();
         loop {
             use yard_proto::internal::agent_data::What;
             let data = self
-                .next(|event| match event {
+                .wait_for_event(|event| match event {
                     Event::Data(data) => Some(*data),
                     _ => None,
                 })

@@ -1,11 +1,11 @@
 //! Data calls, with which a coordinator reads logs and files from an agent, or starts an exec
 //! session.
 
-use crate::session::cluster::Cluster;
+use crate::session::cluster::FakeCluster;
 use crate::session::fake_coordinator::Event;
 use crate::session::node::{
-    ALLOCATION, JOB, Root, assignment_ref, desired_message, desired_set, detail, join_cluster,
-    release_job, start_agent, start_job,
+    ALLOCATION, DataDirectory, JOB_ID, assignment_detail, assignment_ref, desired_message,
+    desired_set, join_cluster, release_job, start_agent, start_job,
 };
 use yard_agent::limits::{DATA_CALLS_USER_MAX, EXEC_CHUNK_BYTES_MAX, EXEC_WINDOW_BYTES};
 use yard_common::id::Generation;
@@ -30,7 +30,7 @@ fn follow_stdout_request() -> DataRequest {
 }
 
 /// The text and the end marker of a log stream. Its chunks must be contiguous from `start_offset`.
-fn text(responses: &[AgentData], start_offset: u64) -> (String, LogEnd) {
+fn assemble_log(responses: &[AgentData], start_offset: u64) -> (String, LogEnd) {
     assert_eq!(responses[0].what, Some(What::Ticket(b"ticket".as_slice().into())));
     let mut bytes = Vec::new();
     let mut end = None;
@@ -48,7 +48,7 @@ fn text(responses: &[AgentData], start_offset: u64) -> (String, LogEnd) {
     (String::from_utf8(bytes).unwrap(), end.unwrap())
 }
 
-fn error(responses: &[AgentData]) -> DataErrorKind {
+fn final_error_kind(responses: &[AgentData]) -> DataErrorKind {
     match responses.last().unwrap().what.clone().unwrap() {
         What::Error(error) => error.kind(),
         other => panic!("{other:?}"),
@@ -57,15 +57,15 @@ fn error(responses: &[AgentData]) -> DataErrorKind {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn logs_are_followed_to_the_end_and_read_again_later() {
-    let data_dir = Root::new();
-    let mut cluster = Cluster::start(1).await;
+    let data_dir = DataDirectory::new();
+    let mut cluster = FakeCluster::start(1).await;
     join_cluster(&data_dir, &cluster).await;
     let agent = start_agent(&data_dir).await;
     let leader_id = cluster.wait_for_connection().await;
     let command = "for i in 1 2 3; do echo line $i; sleep 0.05; done";
     start_job(&cluster, leader_id, command).await;
     let responses = cluster.request_data(leader_id, follow_stdout_request()).await;
-    let (log, end) = text(&responses, 0);
+    let (log, end) = assemble_log(&responses, 0);
     assert_eq!(log, "line 1\nline 2\nline 3\n");
     let line_len = "line 1\n".len() as u64;
     assert!(end.complete && end.offset == 3 * line_len, "{end:?}");
@@ -77,17 +77,17 @@ async fn logs_are_followed_to_the_end_and_read_again_later() {
     }
     let responses =
         cluster.request_data(leader_id, DataRequest::Log(stdout_request(line_len))).await;
-    let (log, end) = text(&responses, line_len);
+    let (log, end) = assemble_log(&responses, line_len);
     assert_eq!(log, "line 2\nline 3\n");
     assert!(end.complete, "{end:?}");
     let last_line_request = LogWant { tail_lines: 1, ..stdout_request(0) };
     let responses = cluster.request_data(leader_id, DataRequest::Log(last_line_request)).await;
-    let (log, _) = text(&responses, 2 * line_len);
+    let (log, _) = assemble_log(&responses, 2 * line_len);
     assert_eq!(log, "line 3\n");
     let unknown_allocation = 99;
     let request = LogWant { assignment: assignment_ref(unknown_allocation), ..stdout_request(0) };
     let responses = cluster.request_data(leader_id, DataRequest::Log(request)).await;
-    assert_eq!(error(&responses), DataErrorKind::NotFound);
+    assert_eq!(final_error_kind(&responses), DataErrorKind::NotFound);
     agent.stop().await.unwrap();
 }
 
@@ -95,8 +95,8 @@ async fn logs_are_followed_to_the_end_and_read_again_later() {
 /// exits.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn following_the_tail_includes_a_stderr_file_that_appears_later() {
-    let data_dir = Root::new();
-    let mut cluster = Cluster::start(1).await;
+    let data_dir = DataDirectory::new();
+    let mut cluster = FakeCluster::start(1).await;
     join_cluster(&data_dir, &cluster).await;
     let agent = start_agent(&data_dir).await;
     let leader_id = cluster.wait_for_connection().await;
@@ -115,10 +115,10 @@ async fn following_the_tail_includes_a_stderr_file_that_appears_later() {
         Event::Data(data) => matches!(data.what, Some(What::Log(_))).then_some(()),
         _ => None,
     };
-    cluster.next(match_log_chunk).await;
+    cluster.wait_for_event(match_log_chunk).await;
     std::fs::write(gate, "").unwrap();
     let mut stderr = Vec::new();
-    for data in cluster.data_responses().await {
+    for data in cluster.collect_data_responses().await {
         if let Some(What::Log(log)) = data.what
             && log.stream() == LogStream::Stderr
         {
@@ -131,15 +131,15 @@ async fn following_the_tail_includes_a_stderr_file_that_appears_later() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_assignments_of_a_gang_on_one_node_keep_their_ranks() {
-    let data_dir = Root::new();
-    let mut cluster = Cluster::start(1).await;
+    let data_dir = DataDirectory::new();
+    let mut cluster = FakeCluster::start(1).await;
     join_cluster(&data_dir, &cluster).await;
     let agent = start_agent(&data_dir).await;
     let leader_id = cluster.wait_for_connection().await;
     let mut desired = desired_set(Generation(2), &[ALLOCATION, ALLOCATION]);
     desired.assignments[1].id.group = 1;
     let detail_for = |group: u32| {
-        let mut group_detail = detail(ALLOCATION, "echo group $YARD_RANK");
+        let mut group_detail = assignment_detail(ALLOCATION, "echo group $YARD_RANK");
         let node = group_detail.gang[0].clone();
         group_detail.gang.push(GangNode { group: 1, first_rank: 1, ..node });
         group_detail.group = group;
@@ -150,7 +150,7 @@ async fn two_assignments_of_a_gang_on_one_node_keep_their_ranks() {
     let mut reaped_count = 0;
     cluster
         .acknowledge_reports_until(|report| {
-            reaped_count += u32::from(report.what == ReportKind::Reaped);
+            reaped_count += u32::from(report.kind == ReportKind::Reaped);
             reaped_count == 2
         })
         .await;
@@ -163,7 +163,7 @@ async fn two_assignments_of_a_gang_on_one_node_keep_their_ranks() {
         let mut request = stdout_request(0);
         request.assignment.as_mut().unwrap().group = group;
         let responses = cluster.request_data(leader_id, DataRequest::Log(request)).await;
-        let (log, _) = text(&responses, 0);
+        let (log, _) = assemble_log(&responses, 0);
         assert_eq!(log, expected);
     }
     agent.stop().await.unwrap();
@@ -171,20 +171,20 @@ async fn two_assignments_of_a_gang_on_one_node_keep_their_ranks() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn logs_of_a_short_job_are_replicated_to_two_coordinators() {
-    let data_dir = Root::new();
-    let mut cluster = Cluster::start(3).await;
+    let data_dir = DataDirectory::new();
+    let mut cluster = FakeCluster::start(3).await;
     join_cluster(&data_dir, &cluster).await;
     let agent = start_agent(&data_dir).await;
     let leader_id = cluster.wait_for_connection().await;
     start_job(&cluster, leader_id, "echo quick; echo bad >&2").await;
-    cluster.acknowledge_reports_until(|report| report.what == ReportKind::Reaped).await;
+    cluster.acknowledge_reports_until(|report| report.kind == ReportKind::Reaped).await;
     // Release the assignment before its logs were read.
     release_job(&cluster, leader_id).await;
     // Expect stdout and stderr on each of two coordinators.
     let mut replicas = Vec::new();
     while replicas.len() < 4 {
-        let received_replicas = cluster.next(|event| match event {
-            Event::Copies(batch) => Some(batch),
+        let received_replicas = cluster.wait_for_event(|event| match event {
+            Event::LogReplicas(batch) => Some(batch),
             _ => None,
         });
         replicas.extend(received_replicas.await.into_iter().filter(|replica| !replica.is_end));
@@ -203,8 +203,8 @@ async fn logs_of_a_short_job_are_replicated_to_two_coordinators() {
             )
         })
         .collect();
-    let stdout_replica = (JOB, 1, 0, i32::from(LogStream::Stdout), 0, &b"quick\n"[..]);
-    let stderr_replica = (JOB, 1, 0, i32::from(LogStream::Stderr), 0, &b"bad\n"[..]);
+    let stdout_replica = (JOB_ID, 1, 0, i32::from(LogStream::Stdout), 0, &b"quick\n"[..]);
+    let stderr_replica = (JOB_ID, 1, 0, i32::from(LogStream::Stderr), 0, &b"bad\n"[..]);
     assert_eq!(
         actual,
         [stdout_replica, stdout_replica, stderr_replica, stderr_replica],
@@ -215,8 +215,8 @@ async fn logs_of_a_short_job_are_replicated_to_two_coordinators() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn files_are_read_and_no_path_escapes_their_root_as_root() {
-    let data_dir = Root::new();
-    let mut cluster = Cluster::start(1).await;
+    let data_dir = DataDirectory::new();
+    let mut cluster = FakeCluster::start(1).await;
     join_cluster(&data_dir, &cluster).await;
     let agent = start_agent(&data_dir).await;
     let leader_id = cluster.wait_for_connection().await;
@@ -227,7 +227,7 @@ async fn files_are_read_and_no_path_escapes_their_root_as_root() {
         gate.display()
     );
     start_job(&cluster, leader_id, &command).await;
-    cluster.acknowledge_reports_until(|report| matches!(report.what, ReportKind::Started(_))).await;
+    cluster.acknowledge_reports_until(|report| matches!(report.kind, ReportKind::Started(_))).await;
     let scratch_dir = data_dir.path().join("jobs/812/57-0");
     while !scratch_dir.join("ready").exists() {
         tokio::time::sleep(std::time::Duration::from_millis(2)).await;
@@ -270,10 +270,10 @@ async fn files_are_read_and_no_path_escapes_their_root_as_root() {
         ("f", FileRoot::Unspecified.into(), DataErrorKind::NotAllowed),
     ] {
         let responses = cluster.request_data(leader_id, read_request(path, file_root, 0, 0)).await;
-        assert_eq!(error(&responses), expected_kind, "{path}");
+        assert_eq!(final_error_kind(&responses), expected_kind, "{path}");
     }
     std::fs::write(&gate, "").unwrap();
-    cluster.acknowledge_reports_until(|report| report.what == ReportKind::Reaped).await;
+    cluster.acknowledge_reports_until(|report| report.kind == ReportKind::Reaped).await;
     // A log file is readable even if the job's user owns it: MPI ranks create their own log files,
     // although root owns the directory.
     let stdout_path = data_dir.path().join("logs/812/57.1/0.out");
@@ -288,31 +288,31 @@ async fn files_are_read_and_no_path_escapes_their_root_as_root() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_that_exceeds_its_window_is_disconnected() {
-    let data_dir = Root::new();
-    let mut cluster = Cluster::start(1).await;
+async fn an_exec_client_that_exceeds_its_flow_control_window_is_disconnected() {
+    let data_dir = DataDirectory::new();
+    let mut cluster = FakeCluster::start(1).await;
     join_cluster(&data_dir, &cluster).await;
     let agent = start_agent(&data_dir).await;
     let leader_id = cluster.wait_for_connection().await;
     start_job(&cluster, leader_id, "exec sleep 1000").await;
-    cluster.acknowledge_reports_until(|report| matches!(report.what, ReportKind::Started(_))).await;
+    cluster.acknowledge_reports_until(|report| matches!(report.kind, ReportKind::Started(_))).await;
     let command = ["sleep", "1000"].map(String::from).to_vec();
     let start = Some(ExecStart { words: command, ..ExecStart::default() });
     let bytes = bytes::Bytes::from(vec![b'x'; EXEC_CHUNK_BYTES_MAX]);
     let input = DataRequest::ExecInput(ExecInput { what: Some(exec_input::What::Stdin(bytes)) });
     let chunk_count = 4 * EXEC_WINDOW_BYTES / EXEC_CHUNK_BYTES_MAX;
-    cluster.behaviors[&leader_id].lock().unwrap().follow_ups = vec![input; chunk_count];
+    cluster.behaviors[&leader_id].lock().unwrap().follow_up_requests = vec![input; chunk_count];
     let request = ExecWant { assignment: assignment_ref(ALLOCATION), local_rank: 0, start };
     let responses = cluster.request_data(leader_id, DataRequest::Exec(request)).await;
-    assert_eq!(error(&responses), DataErrorKind::Limit, "{:?}", responses.last());
+    assert_eq!(final_error_kind(&responses), DataErrorKind::Limit, "{:?}", responses.last());
     agent.stop().await.unwrap();
 }
 
 /// A call that follows a log occupies a slot for as long as the job runs.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_data_call_limit_applies_per_user() {
-    let data_dir = Root::new();
-    let mut cluster = Cluster::start(1).await;
+    let data_dir = DataDirectory::new();
+    let mut cluster = FakeCluster::start(1).await;
     join_cluster(&data_dir, &cluster).await;
     let agent = start_agent(&data_dir).await;
     let leader_id = cluster.wait_for_connection().await;
@@ -323,7 +323,7 @@ async fn the_data_call_limit_applies_per_user() {
         let is_ticket = |data: &AgentData| matches!(data.what, Some(What::Ticket(_)));
         let match_ticket =
             |event| matches!(event, Event::Data(data) if is_ticket(&data)).then_some(());
-        cluster.next(match_ticket).await;
+        cluster.wait_for_event(match_ticket).await;
     }
     let responses = cluster.request_data(leader_id, follow_stdout_request()).await;
     let Some(What::Error(error)) = &responses.last().unwrap().what else { panic!("{responses:?}") };
@@ -336,7 +336,7 @@ async fn the_data_call_limit_applies_per_user() {
     };
     let other_user_id = 2;
     cluster.start_data_call_as(other_user_id, leader_id, DataRequest::Files(list_request)).await;
-    let responses = cluster.data_responses().await;
+    let responses = cluster.collect_data_responses().await;
     // Other errors are acceptable, since the job's directory may not exist yet.
     let is_busy_error = |response: &AgentData| match &response.what {
         Some(What::Error(error)) => error.kind() == DataErrorKind::Busy,

@@ -12,7 +12,7 @@ use yard_common::ErrorCode;
 use yard_common::id::{LogIndex, MemberId, NodeId, RequestId, TokenId};
 use yard_convert::wire::Payload;
 use yard_core::agent::Report;
-use yard_core::lease::{Ack, Membership, MembershipId, Renewal};
+use yard_core::lease::{Membership, MembershipId, Renewal, RenewalAck};
 use yard_proto::convert;
 use yard_proto::convert::error::Refused;
 use yard_proto::internal::agent_message::What as FromAgent;
@@ -30,7 +30,7 @@ use yard_proto::internal::{
 use yard_proto::internal::{PutMetricsRequest, PutMetricsResponse};
 use yard_proto::v1;
 use yard_proto::v1::node_service_server::NodeService;
-use yard_runtime::identity::{Authority, Principal, Secret, key_sha256};
+use yard_runtime::identity::{Authority, Principal, TokenSecret, csr_key_sha256};
 use yard_runtime::tls::Caller;
 
 /// The id of the first node that joins.
@@ -45,7 +45,7 @@ pub(crate) enum Event {
         request_id: RequestId,
         key_sha256: [u8; 32],
     },
-    Renewed {
+    LeaseRenewal {
         coordinator_id: u64,
         renewal: Renewal,
     },
@@ -60,10 +60,10 @@ pub(crate) enum Event {
         batch_number: u64,
         batch: Vec<Report>,
     },
-    Closed,
+    ControlStreamClosed,
     Data(Box<AgentData>),
-    Certificate,
-    Copies(Vec<LogCopy>),
+    CertificateRenewed,
+    LogReplicas(Vec<LogCopy>),
 }
 
 /// An agent's request that opens or ends a maintenance window.
@@ -82,11 +82,11 @@ pub(crate) struct SharedState {
     /// The coordinators' ids and addresses.
     pub(crate) members: Vec<(u64, String)>,
     /// The SHA-256 of the secret of each unused join token.
-    pub(crate) tokens: BTreeMap<TokenId, [u8; 32]>,
+    pub(crate) unused_tokens: BTreeMap<TokenId, [u8; 32]>,
     /// Node ids, by the join request that created them.
-    pub(crate) nodes: BTreeMap<RequestId, u32>,
+    pub(crate) node_ids: BTreeMap<RequestId, u32>,
     /// The maintenance requests of agents, in order of arrival.
-    pub(crate) maintenance: Vec<MaintenanceCall>,
+    pub(crate) maintenance_calls: Vec<MaintenanceCall>,
     /// How many more successful join requests lose their reply.
     pub(crate) join_replies_to_drop: u32,
     /// The lifetime of issued certificates.
@@ -107,17 +107,17 @@ pub(crate) struct Behavior {
     /// The reply to a return from maintenance is delayed until the agent requests its next window.
     pub(crate) delays_maintenance_reply: bool,
     /// The leader to redirect agents to; `None` if this coordinator leads.
-    pub(crate) leader: Option<u64>,
+    pub(crate) leader_id: Option<u64>,
     /// The sequence number of the node's last report that the cluster has received.
     pub(crate) reported_sequence: u64,
     /// The cluster incarnation that this coordinator reports; 0 for none.
     pub(crate) incarnation: u32,
     /// The sender of the current control stream.
-    pub(crate) out: Option<mpsc::Sender<Result<CoordinatorMessage, Status>>>,
+    pub(crate) control_tx: Option<mpsc::Sender<Result<CoordinatorMessage, Status>>>,
     /// The request for the next data stream.
-    pub(crate) want: Option<DataRequest>,
+    pub(crate) next_data_request: Option<DataRequest>,
     /// Messages to send after that request, regardless of the agent's responses.
-    pub(crate) follow_ups: Vec<DataRequest>,
+    pub(crate) follow_up_requests: Vec<DataRequest>,
 }
 
 /// The gRPC services of one fake coordinator.
@@ -126,7 +126,7 @@ pub(crate) struct FakeCoordinator {
     pub(crate) id: u64,
     pub(crate) shared: Arc<Mutex<SharedState>>,
     pub(crate) behavior: Arc<Mutex<Behavior>>,
-    pub(crate) events: mpsc::UnboundedSender<Event>,
+    pub(crate) events_tx: mpsc::UnboundedSender<Event>,
 }
 
 pub(crate) fn coordinator_message(message: ToAgent) -> CoordinatorMessage {
@@ -136,7 +136,7 @@ pub(crate) fn coordinator_message(message: ToAgent) -> CoordinatorMessage {
 impl FakeCoordinator {
     fn emit(&self, event: Event) {
         // The receiver is gone if the test has finished.
-        let _ = self.events.send(event);
+        let _ = self.events_tx.send(event);
     }
 
     /// The first `count` coordinators, as the membership at `log_index`.
@@ -152,9 +152,9 @@ impl FakeCoordinator {
         }
     }
 
-    fn issue(&self, csr: &[u8], node_id: u32) -> Result<AgentCertificate, Status> {
+    fn issue_certificate(&self, csr: &[u8], node_id: u32) -> Result<AgentCertificate, Status> {
         let shared = self.shared.lock().unwrap();
-        let now_wall_ms = crate::session::cluster::wall_ms() + shared.clock_ahead_ms;
+        let now_wall_ms = crate::session::cluster::now_wall_ms() + shared.clock_ahead_ms;
         let principal = Principal::Node(NodeId(node_id));
         let issued = shared.authority.issue(
             csr,
@@ -175,11 +175,11 @@ impl FakeCoordinator {
     /// Delays the reply to a maintenance request, so that replies arrive in an unfavorable order.
     /// The reply to a return waits for the agent's next request. The reply to that request waits
     /// long enough for the agent to receive the earlier reply first.
-    async fn answer_late(&self, call: MaintenanceCall) {
+    async fn delay_maintenance_reply(&self, call: MaintenanceCall) {
         let poll_interval = std::time::Duration::from_millis(20);
         let is_return = call.window_ms == 0;
         if is_return {
-            while self.shared.lock().unwrap().maintenance.last() == Some(&call) {
+            while self.shared.lock().unwrap().maintenance_calls.last() == Some(&call) {
                 tokio::time::sleep(poll_interval).await;
             }
         } else {
@@ -188,7 +188,7 @@ impl FakeCoordinator {
     }
 
     /// Redeems a join token, and returns the id of the new or existing node.
-    fn redeem(&self, request: &JoinRequest) -> Result<u32, Status> {
+    fn redeem_join_token(&self, request: &JoinRequest) -> Result<u32, Status> {
         let invalid_token_error = || {
             let code = ErrorCode::BadToken;
             Status::from(Refused::new(
@@ -201,24 +201,24 @@ impl FakeCoordinator {
             convert::request_id(&request.request_id).map_err(|_| invalid_token_error())?;
         let token_id = convert::token_id(&request.token_id).map_err(|_| invalid_token_error())?;
         let secret =
-            request.token_secret.as_ref().and_then(|secret| Secret::from_text(&secret.text));
+            request.token_secret.as_ref().and_then(|secret| TokenSecret::from_text(&secret.text));
         let secret = secret.ok_or_else(invalid_token_error)?;
         let mut shared = self.shared.lock().unwrap();
-        if let Some(node_id) = shared.nodes.get(&request_id) {
+        if let Some(node_id) = shared.node_ids.get(&request_id) {
             return Ok(*node_id);
         }
-        if shared.tokens.get(&token_id) != Some(&secret.sha256()) {
+        if shared.unused_tokens.get(&token_id) != Some(&secret.sha256()) {
             return Err(invalid_token_error());
         }
-        shared.tokens.remove(&token_id);
-        let node_id = shared.nodes.len() as u32 + FIRST_NODE_ID;
-        shared.nodes.insert(request_id, node_id);
+        shared.unused_tokens.remove(&token_id);
+        let node_id = shared.node_ids.len() as u32 + FIRST_NODE_ID;
+        shared.node_ids.insert(request_id, node_id);
         Ok(node_id)
     }
 }
 
 /// The id of the calling node, and the serial number of its certificate.
-fn node_of<T>(request: &Request<T>) -> Result<(u32, Vec<u8>), Status> {
+fn authenticate_node<T>(request: &Request<T>) -> Result<(u32, Vec<u8>), Status> {
     let caller = request.extensions().get::<Caller>().cloned();
     let peer = caller.and_then(|caller| caller.peer);
     match peer.as_ref().map(|peer| peer.principal) {
@@ -227,11 +227,11 @@ fn node_of<T>(request: &Request<T>) -> Result<(u32, Vec<u8>), Status> {
     }
 }
 
-type Out<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 #[tonic::async_trait]
 impl AgentService for FakeCoordinator {
-    type RelayStream = Out<RelayPiece>;
+    type RelayStream = ResponseStream<RelayPiece>;
 
     async fn relay(
         &self,
@@ -240,7 +240,7 @@ impl AgentService for FakeCoordinator {
         Err(Status::unimplemented("a member of before"))
     }
 
-    type ReachStream = Out<RelayPiece>;
+    type ReachStream = ResponseStream<RelayPiece>;
 
     async fn reach(
         &self,
@@ -249,7 +249,7 @@ impl AgentService for FakeCoordinator {
         Err(Status::unimplemented("a member of before"))
     }
 
-    type ReadInputStream = Out<yard_proto::v1::ReadFileResponse>;
+    type ReadInputStream = ResponseStream<yard_proto::v1::ReadFileResponse>;
 
     async fn describe_input(
         &self,
@@ -272,7 +272,7 @@ impl AgentService for FakeCoordinator {
         Err(Status::unimplemented("an older coordinator"))
     }
 
-    type FetchTreeStream = Out<TreePiece>;
+    type FetchTreeStream = ResponseStream<TreePiece>;
 
     async fn fetch_tree(
         &self,
@@ -291,8 +291,11 @@ impl AgentService for FakeCoordinator {
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinResponse>, Status> {
         let request = request.into_inner();
         let request_id = convert::request_id(&request.request_id).unwrap();
-        self.emit(Event::Join { request_id, key_sha256: key_sha256(&request.csr_der).unwrap() });
-        let node_id = self.redeem(&request)?;
+        self.emit(Event::Join {
+            request_id,
+            key_sha256: csr_key_sha256(&request.csr_der).unwrap(),
+        });
+        let node_id = self.redeem_join_token(&request)?;
         {
             let mut shared = self.shared.lock().unwrap();
             if shared.join_replies_to_drop > 0 {
@@ -303,7 +306,7 @@ impl AgentService for FakeCoordinator {
         let member_count = self.shared.lock().unwrap().members_in_join_reply;
         let cluster_id = self.shared.lock().unwrap().authority.trust().cluster();
         Ok(Response::new(JoinResponse {
-            certificate: Some(self.issue(&request.csr_der, node_id)?),
+            certificate: Some(self.issue_certificate(&request.csr_der, node_id)?),
             node_id,
             lease_id: 1,
             generation: 1,
@@ -319,27 +322,27 @@ impl AgentService for FakeCoordinator {
         &self,
         request: Request<RenewRequest>,
     ) -> Result<Response<RenewResponse>, Status> {
-        let (node_id, _) = node_of(&request)?;
+        let (node_id, _) = authenticate_node(&request)?;
         let renewal = Renewal::from_payload(&request.into_inner().renewal).unwrap();
         assert_eq!(renewal.node, NodeId(node_id));
-        self.emit(Event::Renewed { coordinator_id: self.id, renewal });
+        self.emit(Event::LeaseRenewal { coordinator_id: self.id, renewal });
         if self.behavior.lock().unwrap().ignores_renewals {
             return std::future::pending().await;
         }
         let members = self.shared.lock().unwrap().members.clone();
         let voters = members.iter().map(|(id, _)| MemberId(*id));
-        let ack = Ack {
+        let ack = RenewalAck {
             member: MemberId(self.id),
             node: renewal.node,
             lease: renewal.lease,
-            sent_ms: renewal.sent_ms,
-            membership: Membership::of(MembershipId(LogIndex(1)), voters),
+            sent_at_ms: renewal.sent_at_ms,
+            membership: Membership::new(MembershipId(LogIndex(1)), voters),
         };
         let answer = renew_response::Answer::Ack(ack.to_payload().unwrap());
         Ok(Response::new(RenewResponse { answer: Some(answer), interval_ms: 0 }))
     }
 
-    type RenewStreamStream = Out<RenewResponse>;
+    type RenewStreamStream = ResponseStream<RenewResponse>;
 
     /// Unimplemented, as in coordinators before 0.9.0, so the agent uses `renew`. The end-to-end
     /// tests cover the stream.
@@ -350,16 +353,16 @@ impl AgentService for FakeCoordinator {
         Err(Status::unimplemented("unknown RPC method"))
     }
 
-    type ControlStream = Out<CoordinatorMessage>;
+    type ControlStream = ResponseStream<CoordinatorMessage>;
 
     async fn control(
         &self,
         request: Request<Streaming<AgentMessage>>,
     ) -> Result<Response<Self::ControlStream>, Status> {
-        let (_, certificate_serial) = node_of(&request)?;
+        let (_, certificate_serial) = authenticate_node(&request)?;
         let mut inbound = request.into_inner();
         let (control_tx, control_rx) = mpsc::channel(64);
-        let leader_id = self.behavior.lock().unwrap().leader;
+        let leader_id = self.behavior.lock().unwrap().leader_id;
         if let Some(leader_id) = leader_id {
             let members = self.shared.lock().unwrap().members.clone();
             let (member_id, address) =
@@ -383,7 +386,7 @@ impl AgentService for FakeCoordinator {
             incarnation,
             wall_ms: 0,
         };
-        self.behavior.lock().unwrap().out = Some(control_tx.clone());
+        self.behavior.lock().unwrap().control_tx = Some(control_tx.clone());
         let coordinator = self.clone();
         tokio::spawn(async move {
             let mut welcome = Some(welcome);
@@ -418,23 +421,23 @@ impl AgentService for FakeCoordinator {
                     }
                 }
             }
-            coordinator.emit(Event::Closed);
+            coordinator.emit(Event::ControlStreamClosed);
         });
         Ok(Response::new(Box::pin(ReceiverStream::new(control_rx))))
     }
 
-    type DataStream = Out<MemberData>;
+    type DataStream = ResponseStream<MemberData>;
 
     async fn data(
         &self,
         request: Request<Streaming<AgentData>>,
     ) -> Result<Response<Self::DataStream>, Status> {
-        node_of(&request)?;
+        authenticate_node(&request)?;
         let mut inbound = request.into_inner();
         let (request_tx, request_rx) = mpsc::channel(1);
         let (first_request, follow_up_requests) = {
             let mut behavior = self.behavior.lock().unwrap();
-            (behavior.want.take(), std::mem::take(&mut behavior.follow_ups))
+            (behavior.next_data_request.take(), std::mem::take(&mut behavior.follow_up_requests))
         };
         let coordinator = self.clone();
         tokio::spawn(async move {
@@ -460,10 +463,11 @@ impl AgentService for FakeCoordinator {
         &self,
         request: Request<RenewAgentCertificateRequest>,
     ) -> Result<Response<AgentCertificate>, Status> {
-        let (node_id, _) = node_of(&request)?;
-        self.shared.lock().unwrap().certificate_lifetime_ms = crate::session::cluster::LONG_MS;
-        let certificate = self.issue(&request.into_inner().csr_der, node_id)?;
-        self.emit(Event::Certificate);
+        let (node_id, _) = authenticate_node(&request)?;
+        self.shared.lock().unwrap().certificate_lifetime_ms =
+            crate::session::cluster::LONG_CERTIFICATE_LIFETIME_MS;
+        let certificate = self.issue_certificate(&request.into_inner().csr_der, node_id)?;
+        self.emit(Event::CertificateRenewed);
         Ok(Response::new(certificate))
     }
 
@@ -471,7 +475,7 @@ impl AgentService for FakeCoordinator {
         &self,
         request: Request<SecretsRequest>,
     ) -> Result<Response<SecretsResponse>, Status> {
-        node_of(&request)?;
+        authenticate_node(&request)?;
         Ok(Response::new(SecretsResponse::default()))
     }
 
@@ -500,8 +504,8 @@ impl AgentService for FakeCoordinator {
         &self,
         request: Request<CopyLogsRequest>,
     ) -> Result<Response<CopyLogsResponse>, Status> {
-        node_of(&request)?;
-        self.emit(Event::Copies(request.into_inner().copies));
+        authenticate_node(&request)?;
+        self.emit(Event::LogReplicas(request.into_inner().copies));
         Ok(Response::new(CopyLogsResponse::default()))
     }
 }
@@ -514,17 +518,17 @@ macro_rules! node_service {
             async fn maintenance(
                 &self,
                 request: Request<v1::MaintenanceRequest>,
-            ) -> Result<Response<v1::Changed>, Status> {
-                node_of(&request)?;
+            ) -> Result<NoticeResponse<v1::Changed>, Status> {
+                authenticate_node(&request)?;
                 let request = request.into_inner();
-                assert_eq!(request.node, crate::session::node::NAME);
+                assert_eq!(request.node, crate::session::node::NODE_NAME);
                 let call =
                     MaintenanceCall { window_ms: request.for_ms, keeps_window: request.back };
-                self.shared.lock().unwrap().maintenance.push(call);
+                self.shared.lock().unwrap().maintenance_calls.push(call);
                 if self.behavior.lock().unwrap().delays_maintenance_reply {
                     self.answer_late(call).await;
                 }
-                Ok(Response::new(v1::Changed { applied_index: 3 }))
+                Ok(NoticeResponse::new(v1::Changed { applied_index: 3 }))
             }
 
             type SetupLogStream = tokio_stream::Empty<Result<v1::SetupLogResponse, Status>>;
@@ -532,14 +536,14 @@ macro_rules! node_service {
             async fn setup_log(
                 &self,
                 _request: Request<v1::SetupLogRequest>,
-            ) -> Result<Response<Self::SetupLogStream>, Status> {
+            ) -> Result<NoticeResponse<Self::SetupLogStream>, Status> {
                 Err(Status::unimplemented("no agent asks for this"))
             }
 
             $(async fn $name(
                 &self,
                 _request: Request<v1::$request>,
-            ) -> Result<Response<v1::$response>, Status> {
+            ) -> Result<NoticeResponse<v1::$response>, Status> {
                 Err(Status::unimplemented("no agent asks for this"))
             })+
         }

@@ -1,8 +1,8 @@
 //! A machine joins the cluster as a node, exactly once.
 
-use crate::session::cluster::Cluster;
+use crate::session::cluster::FakeCluster;
 use crate::session::fake_coordinator::{Event, FIRST_NODE_ID};
-use crate::session::node::{Root, join_cluster, join_options, options, start_job};
+use crate::session::node::{DataDirectory, agent_options, join_cluster, join_options, start_job};
 use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 use yard_agent::join::{JoinError, join};
@@ -15,7 +15,7 @@ use yard_proto::internal::Hello;
 use yard_runtime::identity::{Identity, Principal, Token, TokenKind};
 
 /// Drains the events so far, which are all join requests.
-fn join_requests(cluster: &mut Cluster) -> Vec<Event> {
+fn drain_join_requests(cluster: &mut FakeCluster) -> Vec<Event> {
     let mut events = Vec::new();
     while let Ok(event) = cluster.events.try_recv() {
         events.push(event);
@@ -25,9 +25,9 @@ fn join_requests(cluster: &mut Cluster) -> Vec<Event> {
 
 #[tokio::test]
 async fn a_valid_token_creates_a_node() {
-    let data_dir = Root::new();
-    let mut cluster = Cluster::start(1).await;
-    let token = cluster.token();
+    let data_dir = DataDirectory::new();
+    let mut cluster = FakeCluster::start(1).await;
+    let token = cluster.create_join_token();
     let options = join_options(&data_dir, token.clone(), vec![cluster.address(1)]);
     let joined = join(options.clone()).await.unwrap();
     assert_eq!((joined.node, &*joined.name), (NodeId(FIRST_NODE_ID), "n1"));
@@ -39,16 +39,17 @@ async fn a_valid_token_creates_a_node() {
     assert_eq!((file_mode("identity.pem"), file_mode("node")), (0o600, 0o600));
     assert!(!identity_dir.join("join").exists());
     // Joining again with the same token sends no request.
-    assert_eq!(join_requests(&mut cluster).len(), 1);
+    assert_eq!(drain_join_requests(&mut cluster).len(), 1);
     assert_eq!(join(options).await.unwrap(), joined);
-    assert!(join_requests(&mut cluster).is_empty());
+    assert!(drain_join_requests(&mut cluster).is_empty());
 }
 
 #[tokio::test]
 async fn a_retry_repeats_the_same_join_request() {
-    let data_dir = Root::new();
-    let mut cluster = Cluster::start(1).await;
-    let mut options = join_options(&data_dir, cluster.token(), vec![cluster.address(1)]);
+    let data_dir = DataDirectory::new();
+    let mut cluster = FakeCluster::start(1).await;
+    let mut options =
+        join_options(&data_dir, cluster.create_join_token(), vec![cluster.address(1)]);
     // The first `join` times out, because the reply to its successful request is lost.
     cluster.shared.lock().unwrap().join_replies_to_drop = 1;
     options.retry_timeout = Duration::ZERO;
@@ -57,10 +58,10 @@ async fn a_retry_repeats_the_same_join_request() {
     // The second `join`, with another node name, receives the reply on its second try.
     cluster.shared.lock().unwrap().join_replies_to_drop = 1;
     options.retry_timeout = Duration::from_secs(30);
-    options.name = "other".into();
+    options.node_name = "other".into();
     let joined = join(options).await.unwrap();
     assert_eq!((joined.node, &*joined.name), (NodeId(FIRST_NODE_ID), "n1"));
-    let request_keys: Vec<_> = join_requests(&mut cluster)
+    let request_keys: Vec<_> = drain_join_requests(&mut cluster)
         .into_iter()
         .map(|event| match event {
             Event::Join { request_id, key_sha256 } => (request_id, key_sha256),
@@ -75,10 +76,10 @@ async fn a_retry_repeats_the_same_join_request() {
 
 #[tokio::test]
 async fn a_used_token_is_refused_and_leaves_no_node() {
-    let first_root = Root::new();
-    let second_root = Root::new();
-    let cluster = Cluster::start(1).await;
-    let token = cluster.token();
+    let first_root = DataDirectory::new();
+    let second_root = DataDirectory::new();
+    let cluster = FakeCluster::start(1).await;
+    let token = cluster.create_join_token();
     let addresses = vec![cluster.address(1)];
     join(join_options(&first_root, token.clone(), addresses.clone())).await.unwrap();
     let error =
@@ -88,9 +89,10 @@ async fn a_used_token_is_refused_and_leaves_no_node() {
         "the cluster refused the join request: the token is not valid (Y2012)"
     );
     // The first directory already belongs to a node, so even a new token is refused.
-    let error = join(join_options(&first_root, cluster.token(), addresses)).await.unwrap_err();
+    let error =
+        join(join_options(&first_root, cluster.create_join_token(), addresses)).await.unwrap_err();
     assert!(matches!(error, JoinError::AlreadyJoined { .. }), "{error}");
-    let error = Service::start(options(&second_root)).await.unwrap_err();
+    let error = Service::start(agent_options(&second_root)).await.unwrap_err();
     assert!(matches!(error, ServiceError::NotJoined(_)), "{error}");
     let error_text = format!("{error:?}{error}");
     assert!(!error_text.contains(&token.secret.reveal()[..8]));
@@ -98,58 +100,60 @@ async fn a_used_token_is_refused_and_leaves_no_node() {
 
 #[tokio::test]
 async fn a_foreign_cluster_never_receives_the_secret() {
-    let data_dir = Root::new();
-    let cluster = Cluster::start(1).await;
-    let mut foreign_cluster = Cluster::start(1).await;
-    let token = cluster.token();
+    let data_dir = DataDirectory::new();
+    let cluster = FakeCluster::start(1).await;
+    let mut foreign_cluster = FakeCluster::start(1).await;
+    let token = cluster.create_join_token();
     // The foreign cluster would accept the token: only the CAs differ.
-    foreign_cluster.shared.lock().unwrap().tokens.insert(token.id, token.secret.sha256());
+    foreign_cluster.shared.lock().unwrap().unused_tokens.insert(token.id, token.secret.sha256());
     let options = join_options(&data_dir, token, vec![foreign_cluster.address(1)]);
     let error = join(options).await.unwrap_err();
-    assert!(matches!(error, JoinError::Foreign { .. }), "{error}");
+    assert!(matches!(error, JoinError::ForeignCluster { .. }), "{error}");
     assert!(error.to_string().contains("the secret was not sent"), "{error}");
-    assert!(join_requests(&mut foreign_cluster).is_empty());
+    assert!(drain_join_requests(&mut foreign_cluster).is_empty());
     assert!(!data_dir.path().join("identity/node").exists());
 }
 
 #[tokio::test]
 async fn invalid_options_are_rejected_before_any_request() {
-    let data_dir = Root::new();
-    let cluster = Cluster::start(1).await;
-    let valid_options = join_options(&data_dir, cluster.token(), vec![cluster.address(1)]);
+    let data_dir = DataDirectory::new();
+    let cluster = FakeCluster::start(1).await;
+    let valid_options =
+        join_options(&data_dir, cluster.create_join_token(), vec![cluster.address(1)]);
     let login_token = Token::mint(TokenKind::Login, valid_options.token.fingerprint);
     let error = join(yard_agent::join::Options { token: login_token, ..valid_options.clone() })
         .await
         .unwrap_err();
     assert!(matches!(error, JoinError::WrongTokenKind), "{error}");
-    let error = join(yard_agent::join::Options { addresses: Vec::new(), ..valid_options })
-        .await
-        .unwrap_err();
-    assert!(matches!(error, JoinError::Addresses(0)), "{error}");
+    let error =
+        join(yard_agent::join::Options { coordinator_addresses: Vec::new(), ..valid_options })
+            .await
+            .unwrap_err();
+    assert!(matches!(error, JoinError::InvalidAddresses(0)), "{error}");
 }
 
 #[tokio::test]
-async fn a_directory_has_one_agent() {
-    let data_dir = Root::new();
-    let cluster = Cluster::start(1).await;
+async fn a_second_agent_on_the_same_data_directory_is_refused() {
+    let data_dir = DataDirectory::new();
+    let cluster = FakeCluster::start(1).await;
     join_cluster(&data_dir, &cluster).await;
-    let agent = Service::start(options(&data_dir)).await.unwrap();
-    let error = Service::start(options(&data_dir)).await.unwrap_err();
-    assert!(matches!(error, ServiceError::InUse(_)), "{error}");
+    let agent = Service::start(agent_options(&data_dir)).await.unwrap();
+    let error = Service::start(agent_options(&data_dir)).await.unwrap_err();
+    assert!(matches!(error, ServiceError::DirectoryInUse(_)), "{error}");
     agent.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_agent_that_is_behind_the_cluster_starts_with_a_new_boot_id() {
-    let data_dir = Root::new();
-    let mut cluster = Cluster::start(1).await;
+async fn an_agent_that_lost_its_report_history_restarts_with_a_new_boot_id() {
+    let data_dir = DataDirectory::new();
+    let mut cluster = FakeCluster::start(1).await;
     join_cluster(&data_dir, &cluster).await;
     // The cluster has received more reports from this node than the agent has on record.
     cluster.behaviors[&1].lock().unwrap().reported_sequence = 7;
-    let agent_task = tokio::spawn(yard_agent::service::run(options(&data_dir)));
-    let boot_id_of = |hello: Hello| Inventory::from_payload(&hello.inventory).unwrap().boot;
-    let (_, first_hello) = cluster.hello().await;
-    let (leader_id, hello) = cluster.hello().await;
+    let agent_task = tokio::spawn(yard_agent::service::run(agent_options(&data_dir)));
+    let boot_id_of = |hello: Hello| Inventory::from_payload(&hello.inventory).unwrap().boot_id;
+    let (_, first_hello) = cluster.wait_for_hello().await;
+    let (leader_id, hello) = cluster.wait_for_hello().await;
     assert_ne!(
         boot_id_of(first_hello),
         boot_id_of(hello),
@@ -158,7 +162,7 @@ async fn an_agent_that_is_behind_the_cluster_starts_with_a_new_boot_id() {
     // The agent numbers its reports after the last one that the cluster received.
     start_job(&cluster, leader_id, "true").await;
     let reports =
-        cluster.acknowledge_reports_until(|report| report.what == ReportKind::Reaped).await;
+        cluster.acknowledge_reports_until(|report| report.kind == ReportKind::Reaped).await;
     assert_eq!(reports[0].sequence, Sequence(8));
     agent_task.abort();
 }

@@ -1,9 +1,10 @@
 //! Lease renewals, certificate rotation and planned agent restarts.
 
-use crate::session::cluster::{Cluster, TIMEOUT};
+use crate::session::cluster::{FakeCluster, WAIT_TIMEOUT};
 use crate::session::fake_coordinator::{Event, FIRST_NODE_ID, LEASE_MS, MaintenanceCall};
 use crate::session::node::{
-    ALLOCATION, Root, id, join_cluster, options, release_job, start_agent, start_job,
+    ALLOCATION, DataDirectory, agent_options, assignment_id, join_cluster, release_job,
+    start_agent, start_job,
 };
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,7 +12,7 @@ use tokio::time::{sleep, timeout};
 use yard_agent::service::Service;
 use yard_agent_base::lease_file::LeaseFile;
 use yard_common::id::{BootId, LeaseId, NodeId};
-use yard_core::agent::{Lease, ReportKind};
+use yard_core::agent::{LeaseDeadlines, ReportKind};
 use yard_core::lease::Renewal;
 use yard_proto::internal::Pong;
 use yard_proto::internal::coordinator_message::What as ToAgent;
@@ -25,26 +26,27 @@ const KEEP_WINDOW: MaintenanceCall = MaintenanceCall { window_ms: 0, keeps_windo
 const END_WINDOW: MaintenanceCall = MaintenanceCall { window_ms: 0, keeps_window: false };
 
 /// The lease renewal in an event, with the id of the coordinator that received it.
-fn renewed(event: Event) -> Option<(u64, Renewal)> {
+fn extract_renewal(event: Event) -> Option<(u64, Renewal)> {
     match event {
-        Event::Renewed { coordinator_id, renewal } => Some((coordinator_id, renewal)),
+        Event::LeaseRenewal { coordinator_id, renewal } => Some((coordinator_id, renewal)),
         _ => None,
     }
 }
 
 /// Reads the lease file, from which shims get their deadlines.
-fn deadlines(data_dir: &Root) -> Lease {
+fn read_lease_file(data_dir: &DataDirectory) -> LeaseDeadlines {
     let boot_id_text = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap();
     let boot_id = u128::from_str_radix(&boot_id_text.trim().replace('-', ""), 16).unwrap();
     let file =
-        LeaseFile::create(&data_dir.path().join("lease"), BootId::from_u128(boot_id)).unwrap();
+        LeaseFile::open_or_create(&data_dir.path().join("lease"), BootId::from_u128(boot_id))
+            .unwrap();
     file.read().unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn renewals_reach_every_coordinator_and_a_stuck_one_delays_no_other() {
-    let data_dir = Root::new();
-    let mut cluster = Cluster::start(3).await;
+    let data_dir = DataDirectory::new();
+    let mut cluster = FakeCluster::start(3).await;
     // The join reply names one coordinator, and the leader announces the others.
     cluster.shared.lock().unwrap().members_in_join_reply = 1;
     cluster.behaviors[&2].lock().unwrap().ignores_renewals = true;
@@ -52,7 +54,7 @@ async fn renewals_reach_every_coordinator_and_a_stuck_one_delays_no_other() {
     let agent = start_agent(&data_dir).await;
     let mut reached_ids = BTreeSet::new();
     while reached_ids.len() < 3 {
-        let (coordinator_id, renewal) = cluster.next(renewed).await;
+        let (coordinator_id, renewal) = cluster.wait_for_event(extract_renewal).await;
         assert_eq!((renewal.node, renewal.lease), (NodeId(FIRST_NODE_ID), LeaseId(1)));
         assert_eq!(renewal.lease_ms, LEASE_MS);
         reached_ids.insert(coordinator_id);
@@ -62,29 +64,32 @@ async fn renewals_reach_every_coordinator_and_a_stuck_one_delays_no_other() {
     for (index, coordinator_id) in [1u64, 3].into_iter().enumerate() {
         for _ in 0..4 {
             let (_, renewal) = cluster
-                .next(|event| {
-                    renewed(event).filter(|(receiver_id, _)| *receiver_id == coordinator_id)
+                .wait_for_event(|event| {
+                    extract_renewal(event).filter(|(receiver_id, _)| *receiver_id == coordinator_id)
                 })
                 .await;
             assert!(
-                renewal.sent_ms > last_sent_at_ms[index],
+                renewal.sent_at_ms > last_sent_at_ms[index],
                 "no coordinator receives a renewal twice"
             );
-            last_sent_at_ms[index] = renewal.sent_ms;
+            last_sent_at_ms[index] = renewal.sent_at_ms;
         }
     }
     assert!(agent.holds_lease());
-    let lease = deadlines(&data_dir);
+    let lease = read_lease_file(&data_dir);
     assert_eq!(lease.id, LeaseId(1));
-    assert!(lease.strict_ms >= last_sent_at_ms[0], "{lease:?}");
-    assert_eq!(lease.fenced_ms - lease.strict_ms, yard_common::limits::FENCE_MS - LEASE_MS);
+    assert!(lease.strict_until_ms >= last_sent_at_ms[0], "{lease:?}");
+    assert_eq!(
+        lease.fenced_until_ms - lease.strict_until_ms,
+        yard_common::limits::FENCE_MS_DEFAULT - LEASE_MS
+    );
     agent.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_minority_of_coordinators_grants_no_lease() {
-    let data_dir = Root::new();
-    let mut cluster = Cluster::start(3).await;
+    let data_dir = DataDirectory::new();
+    let mut cluster = FakeCluster::start(3).await;
     for coordinator_id in [2, 3] {
         cluster.behaviors[&coordinator_id].lock().unwrap().ignores_renewals = true;
     }
@@ -92,31 +97,33 @@ async fn a_minority_of_coordinators_grants_no_lease() {
     let agent = start_agent(&data_dir).await;
     for _ in 0..3 {
         cluster
-            .next(|event| renewed(event).filter(|(coordinator_id, _)| *coordinator_id == 1))
+            .wait_for_event(|event| {
+                extract_renewal(event).filter(|(coordinator_id, _)| *coordinator_id == 1)
+            })
             .await;
     }
     assert!(!agent.holds_lease());
     cluster.behaviors[&3].lock().unwrap().ignores_renewals = false;
     while !agent.holds_lease() {
-        cluster.next(renewed).await;
+        cluster.wait_for_event(extract_renewal).await;
     }
     agent.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_certificate_is_replaced_in_place() {
-    let data_dir = Root::new();
-    let mut cluster = Cluster::start(1).await;
+    let data_dir = DataDirectory::new();
+    let mut cluster = FakeCluster::start(1).await;
     // The certificate's validity starts an hour in the past, so it is already due for renewal.
     cluster.shared.lock().unwrap().certificate_lifetime_ms = 10 * 60_000;
     join_cluster(&data_dir, &cluster).await;
     let identity_dir = data_dir.path().join("identity");
     let old_serial = Identity::load(&identity_dir).unwrap().peer().serial.clone();
     let agent = start_agent(&data_dir).await;
-    cluster.next(|event| matches!(event, Event::Certificate).then_some(())).await;
+    cluster.wait_for_event(|event| matches!(event, Event::CertificateRenewed).then_some(())).await;
     // The agent reconnects with the new certificate.
     let new_serial = cluster
-        .next(|event| match event {
+        .wait_for_event(|event| match event {
             Event::Hello { certificate_serial, .. } if certificate_serial != old_serial => {
                 Some(certificate_serial)
             }
@@ -125,15 +132,15 @@ async fn a_certificate_is_replaced_in_place() {
         .await;
     let new_peer = Identity::load(&identity_dir).unwrap().peer().clone();
     assert_eq!(new_peer.serial, new_serial);
-    assert_eq!(new_peer.principal.number(), u64::from(FIRST_NODE_ID));
-    agent.reload().unwrap();
+    assert_eq!(new_peer.principal.numeric_id(), u64::from(FIRST_NODE_ID));
+    agent.reload_certificate().unwrap();
     agent.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_certificate_that_is_not_yet_valid_is_discarded() {
-    let data_dir = Root::new();
-    let mut cluster = Cluster::start(1).await;
+    let data_dir = DataDirectory::new();
+    let mut cluster = FakeCluster::start(1).await;
     cluster.shared.lock().unwrap().certificate_lifetime_ms = 10 * 60_000;
     join_cluster(&data_dir, &cluster).await;
     let stored_serial =
@@ -141,10 +148,11 @@ async fn a_certificate_that_is_not_yet_valid_is_discarded() {
     let old_serial = stored_serial();
     cluster.shared.lock().unwrap().clock_ahead_ms = 10 * 24 * 3_600_000;
     let agent = start_agent(&data_dir).await;
-    let match_certificate_renewal = |event| matches!(event, Event::Certificate).then_some(());
-    cluster.next(match_certificate_renewal).await;
+    let match_certificate_renewal =
+        |event| matches!(event, Event::CertificateRenewed).then_some(());
+    cluster.wait_for_event(match_certificate_renewal).await;
     // A second request shows that the agent discarded the first certificate.
-    cluster.next(match_certificate_renewal).await;
+    cluster.wait_for_event(match_certificate_renewal).await;
     assert_eq!(stored_serial(), old_serial);
     cluster.shared.lock().unwrap().clock_ahead_ms = 0;
     let match_new_serial = |event| match event {
@@ -153,27 +161,27 @@ async fn a_certificate_that_is_not_yet_valid_is_discarded() {
         }
         _ => None,
     };
-    assert_eq!(cluster.next(match_new_serial).await, stored_serial());
+    assert_eq!(cluster.wait_for_event(match_new_serial).await, stored_serial());
     agent.stop().await.unwrap();
 }
 
 /// Waits for the agent's maintenance request at `index`, counted from 0.
-async fn maintenance_request(cluster: &Cluster, index: usize) -> MaintenanceCall {
+async fn wait_for_maintenance_call(cluster: &FakeCluster, index: usize) -> MaintenanceCall {
     let poll_for_call = async {
         loop {
-            if let Some(call) = cluster.shared.lock().unwrap().maintenance.get(index) {
+            if let Some(call) = cluster.shared.lock().unwrap().maintenance_calls.get(index) {
                 return *call;
             }
             sleep(Duration::from_millis(5)).await;
         }
     };
-    timeout(TIMEOUT, poll_for_call).await.expect("the request arrives in time")
+    timeout(WAIT_TIMEOUT, poll_for_call).await.expect("the request arrives in time")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn jobs_keep_running_during_a_planned_agent_restart() {
-    let data_dir = Root::new();
-    let mut cluster = Cluster::start(1).await;
+    let data_dir = DataDirectory::new();
+    let mut cluster = FakeCluster::start(1).await;
     join_cluster(&data_dir, &cluster).await;
     let agent = start_agent(&data_dir).await;
     let leader_id = cluster.wait_for_connection().await;
@@ -181,72 +189,74 @@ async fn jobs_keep_running_during_a_planned_agent_restart() {
     let command = format!("until test -e {}; do sleep 0.1; done; exit 3", gate.display());
     start_job(&cluster, leader_id, &command).await;
     let start_reports = cluster
-        .acknowledge_reports_until(|report| matches!(report.what, ReportKind::Started(_)))
+        .acknowledge_reports_until(|report| matches!(report.kind, ReportKind::Started(_)))
         .await;
-    assert_eq!(start_reports[0].assignment, id(ALLOCATION));
-    agent.leave().await.unwrap();
-    assert_eq!(maintenance_request(&cluster, 0).await, OPEN_WINDOW);
-    let lease = deadlines(&data_dir);
-    let remaining_ms = lease.maintenance_ms - yard_agent_sys::boot_ms();
+    assert_eq!(start_reports[0].assignment, assignment_id(ALLOCATION));
+    agent.stop_for_maintenance().await.unwrap();
+    assert_eq!(wait_for_maintenance_call(&cluster, 0).await, OPEN_WINDOW);
+    let lease = read_lease_file(&data_dir);
+    let remaining_ms = lease.maintenance_until_ms - yard_agent_sys::boot_ms();
     assert!((60_000..120_000).contains(&remaining_ms), "{lease:?}");
     // The job exits meanwhile, and the next agent reports its status.
     std::fs::write(&gate, "").unwrap();
-    let agent = Service::start(options(&data_dir)).await.unwrap();
-    let (_, hello) = cluster.hello().await;
+    let agent = Service::start(agent_options(&data_dir)).await.unwrap();
+    let (_, hello) = cluster.wait_for_hello().await;
     assert_eq!(hello.sent, 0);
     let exit_reports =
-        cluster.acknowledge_reports_until(|report| matches!(report.what, ReportKind::Reaped)).await;
-    let exits = exit_reports.iter().find_map(|report| match &report.what {
+        cluster.acknowledge_reports_until(|report| matches!(report.kind, ReportKind::Reaped)).await;
+    let exits = exit_reports.iter().find_map(|report| match &report.kind {
         ReportKind::Exited(exits) => Some(exits.clone()),
         _ => None,
     });
     assert_eq!(exits.unwrap()[0].cause, yard_common::ExitCause::Exited(3));
     // Ranks rely on the granted window, so the agent keeps it, and only reports that it is back.
-    assert_eq!(maintenance_request(&cluster, 1).await, KEEP_WINDOW);
+    assert_eq!(wait_for_maintenance_call(&cluster, 1).await, KEEP_WINDOW);
     release_job(&cluster, leader_id).await;
     // The window is kept even without a job: shims that start from now on also read its deadline
     // from the lease file.
-    agent.leave().await.unwrap();
-    assert_eq!(maintenance_request(&cluster, 2).await, OPEN_WINDOW);
+    agent.stop_for_maintenance().await.unwrap();
+    assert_eq!(wait_for_maintenance_call(&cluster, 2).await, OPEN_WINDOW);
     let agent = start_agent(&data_dir).await;
-    assert_eq!(maintenance_request(&cluster, 3).await, KEEP_WINDOW);
+    assert_eq!(wait_for_maintenance_call(&cluster, 3).await, KEEP_WINDOW);
     // Without the lease file no shim can rely on the deadline, so the agent ends the window.
-    agent.leave().await.unwrap();
-    assert_eq!(maintenance_request(&cluster, 4).await, OPEN_WINDOW);
+    agent.stop_for_maintenance().await.unwrap();
+    assert_eq!(wait_for_maintenance_call(&cluster, 4).await, OPEN_WINDOW);
     std::fs::remove_file(data_dir.path().join("lease")).unwrap();
     let agent = start_agent(&data_dir).await;
-    assert_eq!(maintenance_request(&cluster, 5).await, END_WINDOW);
+    assert_eq!(wait_for_maintenance_call(&cluster, 5).await, END_WINDOW);
     agent.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_return_from_maintenance_that_is_interrupted_is_sent_again() {
-    let data_dir = Root::new();
-    let cluster = Cluster::start(1).await;
+    let data_dir = DataDirectory::new();
+    let cluster = FakeCluster::start(1).await;
     join_cluster(&data_dir, &cluster).await;
-    start_agent(&data_dir).await.leave().await.unwrap();
-    assert_eq!(maintenance_request(&cluster, 0).await, OPEN_WINDOW);
+    start_agent(&data_dir).await.stop_for_maintenance().await.unwrap();
+    assert_eq!(wait_for_maintenance_call(&cluster, 0).await, OPEN_WINDOW);
     cluster.behaviors[&1].lock().unwrap().delays_maintenance_reply = true;
     let agent = start_agent(&data_dir).await;
-    assert_eq!(maintenance_request(&cluster, 1).await, END_WINDOW);
-    agent.leave().await.unwrap();
-    assert_eq!(maintenance_request(&cluster, 2).await, OPEN_WINDOW);
+    assert_eq!(wait_for_maintenance_call(&cluster, 1).await, END_WINDOW);
+    agent.stop_for_maintenance().await.unwrap();
+    assert_eq!(wait_for_maintenance_call(&cluster, 2).await, OPEN_WINDOW);
     let agent = start_agent(&data_dir).await;
-    assert_eq!(maintenance_request(&cluster, 3).await, END_WINDOW);
+    assert_eq!(wait_for_maintenance_call(&cluster, 3).await, END_WINDOW);
     agent.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_running_agent_adopts_a_changed_lease_duration() {
-    let data_dir = Root::new();
-    let mut cluster = Cluster::start(1).await;
+    let data_dir = DataDirectory::new();
+    let mut cluster = FakeCluster::start(1).await;
     join_cluster(&data_dir, &cluster).await;
     let agent = start_agent(&data_dir).await;
     let leader_id = cluster.wait_for_connection().await;
     for lease_ms in [30_000, 2_000] {
         cluster.send(leader_id, ToAgent::Pong(Pong { lease_ms })).await;
         cluster
-            .next(|event| renewed(event).filter(|(_, renewal)| renewal.lease_ms == lease_ms))
+            .wait_for_event(|event| {
+                extract_renewal(event).filter(|(_, renewal)| renewal.lease_ms == lease_ms)
+            })
             .await;
     }
     agent.stop().await.unwrap();

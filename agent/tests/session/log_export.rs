@@ -1,8 +1,9 @@
 //! Log export: the identity and privileges of the process that writes to the user's directory.
 
-use crate::session::cluster::{Cluster, TIMEOUT};
+use crate::session::cluster::{FakeCluster, WAIT_TIMEOUT};
 use crate::session::node::{
-    ALLOCATION, JOB, Root, desired_message, desired_set, detail, join_cluster, start_agent,
+    ALLOCATION, DataDirectory, JOB_ID, assignment_detail, desired_message, desired_set,
+    join_cluster, start_agent,
 };
 use std::collections::BTreeMap;
 use std::ffi::CString;
@@ -41,8 +42,8 @@ async fn the_exporter_runs_as_the_user_without_privileges_as_root() {
     let nobody = nix::unistd::User::from_name("nobody").unwrap().unwrap();
     let uid = nobody.uid.as_raw();
     let gid = nobody.gid.as_raw();
-    let data_dir = Root::new();
-    let mut cluster = Cluster::start(1).await;
+    let data_dir = DataDirectory::new();
+    let mut cluster = FakeCluster::start(1).await;
     fs::set_permissions(data_dir.path(), fs::Permissions::from_mode(0o711)).unwrap();
     // The export directory must be outside the jobs' private temporary directories.
     let export_dir = tempfile::tempdir_in("/var/lib").unwrap();
@@ -50,7 +51,7 @@ async fn the_exporter_runs_as_the_user_without_privileges_as_root() {
     join_cluster(&data_dir, &cluster).await;
     let agent = start_agent(&data_dir).await;
     let leader_id = cluster.wait_for_connection().await;
-    let mut detail = detail(ALLOCATION, "true");
+    let mut detail = assignment_detail(ALLOCATION, "true");
     let yaml = format!(
         "name: j\ncommand: echo told; sleep 600\nworkdir: /\numask: '027'\n\
          logs: {{dir: {}}}\n",
@@ -60,14 +61,14 @@ async fn the_exporter_runs_as_the_user_without_privileges_as_root() {
     detail.unix_login = "nobody".into();
     let desired = desired_set(Generation(2), &[ALLOCATION]);
     cluster.send(leader_id, desired_message(&desired, vec![detail])).await;
-    cluster.acknowledge_reports_until(|report| matches!(report.what, ReportKind::Started(_))).await;
-    let exported_log = export_dir.path().join(format!("{JOB}/attempt-1/0.out"));
+    cluster.acknowledge_reports_until(|report| matches!(report.kind, ReportKind::Started(_))).await;
+    let exported_log = export_dir.path().join(format!("{JOB_ID}/attempt-1/0.out"));
     let wait_for_export = async {
         while !fs::read(&exported_log).is_ok_and(|text| text == b"told\n") {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(TIMEOUT, wait_for_export).await.expect("the log is exported");
+    tokio::time::timeout(WAIT_TIMEOUT, wait_for_export).await.expect("the log is exported");
     let metadata = exported_log.metadata().unwrap();
     assert_eq!((metadata.uid(), metadata.gid(), metadata.mode() & 0o7777), (uid, gid, 0o640));
     let status = exporter_status().expect("the exporter is running");

@@ -1,18 +1,18 @@
 //! Helpers that join a node to the fake cluster, start its agent, and build the messages that give
 //! it jobs.
 
-use crate::session::cluster::Cluster;
+use crate::session::cluster::FakeCluster;
 use crate::session::fake_coordinator::FIRST_NODE_ID;
 use std::path::Path;
 use std::time::Duration;
 use tempfile::TempDir;
-use yard_agent::join::{self, Joined};
-use yard_agent::service::{Handle, Options, Service};
+use yard_agent::join::{self, JoinedNode};
+use yard_agent::service::{Options, RunningAgent, Service};
 use yard_common::id::{AllocationId, AttemptNumber, Generation, Incarnation, JobId, LeaseId};
 use yard_common::spec::JobSpec;
 use yard_convert::wire::Payload;
 use yard_core::agent::{
-    AssignmentId, Chain, Desired, DesiredAssignment, DesiredPhase, Fence, Isolation,
+    AssignmentId, Chain, DesiredAssignment, DesiredPhase, DesiredSet, Fence, Isolation,
 };
 use yard_proto::internal::coordinator_message::What as ToAgent;
 use yard_proto::internal::{self, AssignmentRef, Detail, DetailTask, GangNode};
@@ -20,28 +20,28 @@ use yard_proto::v1;
 use yard_runtime::identity::Token;
 
 /// The test executable, which acts as the shim.
-const HOST: &str = env!("CARGO_BIN_EXE_yard-agent-host");
-pub(crate) const NAME: &str = "n1";
-pub(crate) const JOB: u64 = 812;
+const TEST_EXECUTABLE: &str = env!("CARGO_BIN_EXE_yard-agent-host");
+pub(crate) const NODE_NAME: &str = "n1";
+pub(crate) const JOB_ID: u64 = 812;
 /// The allocation of a test's first job, which is also its task index. So its assignment has the
 /// tag `57-0`, and its logs are in `logs/812/57.1`.
 pub(crate) const ALLOCATION: u64 = 57;
 
 /// An agent's data directory. Dropping it kills the test's remaining processes.
-pub(crate) struct Root(TempDir);
+pub(crate) struct DataDirectory(TempDir);
 
-impl Root {
-    pub(crate) fn new() -> Root {
-        Root(tempfile::tempdir().unwrap())
+impl DataDirectory {
+    pub(crate) fn new() -> DataDirectory {
+        DataDirectory(tempfile::tempdir().unwrap())
     }
 
     /// A data directory that other users can traverse, outside the jobs' private temporary
     /// directories.
-    pub(crate) fn open_to_all() -> Root {
+    pub(crate) fn new_traversable() -> DataDirectory {
         let directory = tempfile::tempdir_in("/var/lib").unwrap();
         let mode = std::os::unix::fs::PermissionsExt::from_mode(0o711);
         std::fs::set_permissions(directory.path(), mode).unwrap();
-        Root(directory)
+        DataDirectory(directory)
     }
 
     pub(crate) fn path(&self) -> &Path {
@@ -49,74 +49,78 @@ impl Root {
     }
 }
 
-impl Drop for Root {
+impl Drop for DataDirectory {
     fn drop(&mut self) {
         crate::leftovers::kill_below(self.path());
     }
 }
 
-pub(crate) fn join_options(data_dir: &Root, token: Token, addresses: Vec<String>) -> join::Options {
+pub(crate) fn join_options(
+    data_dir: &DataDirectory,
+    token: Token,
+    addresses: Vec<String>,
+) -> join::Options {
     join::Options {
-        directory: data_dir.path().into(),
+        data_dir: data_dir.path().into(),
         token,
-        addresses,
-        name: NAME.into(),
-        address: Some("127.0.0.1".into()),
+        coordinator_addresses: addresses,
+        node_name: NODE_NAME.into(),
+        node_address: Some("127.0.0.1".into()),
         labels: Vec::new(),
-        gpus_fake: Some(2),
-        offered: yard_agent::inventory::Offered::default(),
+        fake_gpu_count: Some(2),
+        resource_overrides: yard_agent::inventory::ResourceOverrides::default(),
         health: yard_agent::health::Options::default(),
         retry_timeout: Duration::from_secs(30),
     }
 }
 
 /// Joins through the first coordinator.
-pub(crate) async fn join_cluster(data_dir: &Root, cluster: &Cluster) -> Joined {
-    let options = join_options(data_dir, cluster.token(), vec![cluster.address(1)]);
+pub(crate) async fn join_cluster(data_dir: &DataDirectory, cluster: &FakeCluster) -> JoinedNode {
+    let options = join_options(data_dir, cluster.create_join_token(), vec![cluster.address(1)]);
     join::join(options).await.unwrap()
 }
 
-pub(crate) fn options(data_dir: &Root) -> Options {
-    let mut options = Options::new(data_dir.path().into(), HOST.into());
-    options.gpus_fake = Some(2);
+pub(crate) fn agent_options(data_dir: &DataDirectory) -> Options {
+    let mut options = Options::new(data_dir.path().into(), TEST_EXECUTABLE.into());
+    options.fake_gpu_count = Some(2);
     options.address = Some("127.0.0.1".into());
     options.cgroup = Some("none".into());
-    options.listen = None;
+    options.listen_address = None;
     // Jobs run as the user who runs the tests.
     options.root_logins = vec!["root".into()];
     options
 }
 
-pub(crate) async fn start_agent(data_dir: &Root) -> Handle {
-    Service::start(options(data_dir)).await.unwrap()
+pub(crate) async fn start_agent(data_dir: &DataDirectory) -> RunningAgent {
+    Service::start(agent_options(data_dir)).await.unwrap()
 }
 
-pub(crate) fn id(allocation: u64) -> AssignmentId {
+pub(crate) fn assignment_id(allocation: u64) -> AssignmentId {
     AssignmentId { allocation: AllocationId(allocation), group: 0 }
 }
 
 /// A desired set of running assignments, each with one task.
-pub(crate) fn desired_set(generation: Generation, allocations: &[u64]) -> Desired {
+pub(crate) fn desired_set(generation: Generation, allocations: &[u64]) -> DesiredSet {
     let fence = Fence { incarnation: Incarnation(1), generation };
     let to_assignment = |allocation: &u64| DesiredAssignment {
-        id: id(*allocation),
-        job: JobId(JOB),
+        id: assignment_id(*allocation),
+        job: JobId(JOB_ID),
         // Use a different task for each allocation, since only a task's highest attempt runs.
         chain: Chain::one(*allocation as u32, AttemptNumber(1)),
-        keep: 1,
+        startable_tasks: 1,
         phase: DesiredPhase::Run,
         isolation: Isolation::Fenced,
         time_limit_ms: None,
         lease_extra_ms: None,
-        checkpoint_ms: None,
+        checkpoint_timeout_ms: None,
         permit: None,
     };
     let assignments = allocations.iter().map(to_assignment).collect();
-    Desired { fence, lease: LeaseId(1), assignments, check: 0 }
+    DesiredSet { fence, lease: LeaseId(1), assignments, health_check_number: 0 }
 }
 
 /// The details that the leader sends for the assignment of a single-node job with this command.
-pub(crate) fn detail(allocation: u64, command: &str) -> Detail {
+pub(crate) fn assignment_detail(allocation: u64, command: &str) -> Detail {
     let yaml = format!("name: j\ncommand: {command:?}\n");
     let spec = JobSpec::from_yaml(&yaml).unwrap_or_else(|problems| panic!("{problems}"));
     let user = nix::unistd::User::from_uid(nix::unistd::geteuid()).unwrap().unwrap();
@@ -124,7 +128,7 @@ pub(crate) fn detail(allocation: u64, command: &str) -> Detail {
         group: 0,
         group_name: "main".into(),
         node_id: FIRST_NODE_ID,
-        name: NAME.into(),
+        name: NODE_NAME.into(),
         address: "127.0.0.1".into(),
         ranks: 1,
         first_rank: 0,
@@ -134,7 +138,7 @@ pub(crate) fn detail(allocation: u64, command: &str) -> Detail {
     };
     Detail {
         allocation_id: allocation,
-        job_id: JOB,
+        job_id: JOB_ID,
         job_name: "j".into(),
         workspace: "default".into(),
         owner: "ann".into(),
@@ -153,18 +157,20 @@ pub(crate) fn detail(allocation: u64, command: &str) -> Detail {
 }
 
 /// The message in which the leader sends a desired set.
-pub(crate) fn desired_message(desired: &Desired, details: Vec<Detail>) -> ToAgent {
+pub(crate) fn desired_message(desired: &DesiredSet, details: Vec<Detail>) -> ToAgent {
     ToAgent::Desired(internal::Desired { payload: desired.to_payload().unwrap(), details })
 }
 
 /// Sends the first desired set after the join, which runs `command` as [`ALLOCATION`].
-pub(crate) async fn start_job(cluster: &Cluster, leader_id: u64, command: &str) {
+pub(crate) async fn start_job(cluster: &FakeCluster, leader_id: u64, command: &str) {
     let desired = desired_set(Generation(2), &[ALLOCATION]);
-    cluster.send(leader_id, desired_message(&desired, vec![detail(ALLOCATION, command)])).await;
+    cluster
+        .send(leader_id, desired_message(&desired, vec![assignment_detail(ALLOCATION, command)]))
+        .await;
 }
 
 /// Sends the empty desired set that follows the one of [`start_job`].
-pub(crate) async fn release_job(cluster: &Cluster, leader_id: u64) {
+pub(crate) async fn release_job(cluster: &FakeCluster, leader_id: u64) {
     cluster.send(leader_id, desired_message(&desired_set(Generation(3), &[]), Vec::new())).await;
 }
 
@@ -173,7 +179,7 @@ pub(crate) fn assignment_ref(allocation: u64) -> Option<AssignmentRef> {
     Some(AssignmentRef {
         allocation_id: allocation,
         group: 0,
-        job_id: JOB,
+        job_id: JOB_ID,
         task_index: allocation as u32,
         attempt: 1,
     })

@@ -1,8 +1,9 @@
 //! The volumes of jobs. Mounting requires root.
 
-use crate::session::cluster::Cluster;
+use crate::session::cluster::FakeCluster;
 use crate::session::node::{
-    Root, desired_message, desired_set, detail, id, join_cluster, start_agent,
+    DataDirectory, assignment_detail, assignment_id, desired_message, desired_set, join_cluster,
+    start_agent,
 };
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
@@ -13,46 +14,50 @@ use yard_common::spec::JobSpec;
 use yard_common::{Amounts, ExitCause};
 use yard_convert::wire::Payload;
 use yard_core::agent::{Report, ReportKind};
-use yard_core::launch::{self, MountSpec, Sources};
+use yard_core::launch::{self, DataSources, MountSpec};
 use yard_proto::internal::Detail;
 
 /// Creates a directory that other users can traverse.
-fn open_directory() -> tempfile::TempDir {
+fn create_traversable_directory() -> tempfile::TempDir {
     let directory = tempfile::tempdir_in("/var/lib").unwrap();
     fs::set_permissions(directory.path(), Permissions::from_mode(0o755)).unwrap();
     directory
 }
 
-fn volume(kind: &str, source: &str, options: &[(&str, &str)]) -> MountSpec {
+fn mount_spec(kind: &str, source: &str, options: &[(&str, &str)]) -> MountSpec {
     MountSpec {
         kind: kind.into(),
         source: source.into(),
         options: options.iter().map(|(name, value)| ((*name).into(), (*value).into())).collect(),
         secret: None,
         target: "".into(),
-        sub: None,
+        subdirectory: None,
         read_only: false,
-        answers: None,
-        public: false,
+        reachability_capability: None,
+        is_public: false,
     }
 }
 
 /// The assignment details of a job of the user `nobody`, whose volumes `find_volume` resolves.
-fn job(allocation: u64, yaml: &str, find_volume: &dyn Fn(&str) -> Option<MountSpec>) -> Detail {
+fn job_detail(
+    allocation: u64,
+    yaml: &str,
+    find_volume: &dyn Fn(&str) -> Option<MountSpec>,
+) -> Detail {
     let spec = JobSpec::from_yaml(yaml).unwrap_or_else(|problems| panic!("{problems}"));
-    let nodes = [launch::GangNode { group: 0, address: "127.0.0.1", ranks: 1 }];
+    let nodes = [launch::GangNode { group_index: 0, address: "127.0.0.1", rank_count: 1 }];
     let amounts = Amounts { cpu_milli: 1_000, memory_bytes: 0, disk_bytes: 0 };
     let gang = launch::Gang::new(&nodes, 0, amounts);
-    let sources = Sources { volume: find_volume, ..Sources::NONE };
+    let sources = DataSources { find_volume, ..DataSources::NONE };
     let launch = launch::compile(&spec, &gang, &sources).unwrap().to_payload().unwrap();
-    Detail { launch, unix_login: "nobody".into(), ..detail(allocation, "true") }
+    Detail { launch, unix_login: "nobody".into(), ..assignment_detail(allocation, "true") }
 }
 
 /// Runs a job until its shim's directory is removed. Returns its exit cause, its stdout and its
 /// prepare log. `generation` is that of the desired set, and must rise with each call.
-async fn run(
-    data_dir: &Root,
-    cluster: &mut Cluster,
+async fn run_job(
+    data_dir: &DataDirectory,
+    cluster: &mut FakeCluster,
     leader_id: u64,
     generation: Generation,
     job: Detail,
@@ -60,10 +65,10 @@ async fn run(
     let allocation = job.allocation_id;
     let desired = desired_set(generation, &[allocation]);
     cluster.send(leader_id, desired_message(&desired, vec![job])).await;
-    let is_of_job = |report: &Report| report.assignment == id(allocation);
-    let is_last = |report: &Report| is_of_job(report) && report.what == ReportKind::Reaped;
+    let is_of_job = |report: &Report| report.assignment == assignment_id(allocation);
+    let is_last = |report: &Report| is_of_job(report) && report.kind == ReportKind::Reaped;
     let reports = cluster.acknowledge_reports_until(is_last).await;
-    let cause = reports.iter().find_map(|report| match &report.what {
+    let cause = reports.iter().find_map(|report| match &report.kind {
         ReportKind::Exited(exits) if is_of_job(report) => Some(exits[0].cause),
         _ => None,
     });
@@ -78,8 +83,8 @@ async fn run(
 }
 
 /// The mounts below the node's directories, in this process's mount namespace.
-fn mounted(data_dir: &Root) -> Vec<String> {
-    let directories = [data_dir.path(), &Paths::new(data_dir.path()).volumes()]
+fn list_node_mounts(data_dir: &DataDirectory) -> Vec<String> {
+    let directories = [data_dir.path(), &Paths::new(data_dir.path()).volume_mounts()]
         .map(|path| path.display().to_string());
     let table = fs::read_to_string("/proc/self/mountinfo").unwrap();
     let mounts = table.lines().filter(|line| directories.iter().any(|path| line.contains(path)));
@@ -89,9 +94,9 @@ fn mounted(data_dir: &Root) -> Vec<String> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn volumes_are_mounted_only_for_their_job_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
-    let data_dir = Root::open_to_all();
-    let mut cluster = Cluster::start(1).await;
-    let source_dir = open_directory();
+    let data_dir = DataDirectory::new_traversable();
+    let mut cluster = FakeCluster::start(1).await;
+    let source_dir = create_traversable_directory();
     join_cluster(&data_dir, &cluster).await;
     let agent = start_agent(&data_dir).await;
     let leader_id = cluster.wait_for_connection().await;
@@ -104,9 +109,9 @@ async fn volumes_are_mounted_only_for_their_job_as_root() {
     fs::set_permissions(&private_dir, Permissions::from_mode(0o700)).unwrap();
     let source_path = source_dir.path().display().to_string();
     let find_volume = |name: &str| match name {
-        "data" => Some(volume("local", &source_path, &[])),
-        "private" => Some(volume("local", &format!("{source_path}/private/open"), &[])),
-        "fast" => Some(volume("tmpfs", "", &[("size", "1m")])),
+        "data" => Some(mount_spec("local", &source_path, &[])),
+        "private" => Some(mount_spec("local", &format!("{source_path}/private/open"), &[])),
+        "fast" => Some(mount_spec("tmpfs", "", &[("size", "1m")])),
         _ => None,
     };
     let yaml = "command: 'cd $YARD_JOB_MOUNT_ROOT; cat in/one; touch in/two || echo read-only; \
@@ -114,19 +119,31 @@ async fn volumes_are_mounted_only_for_their_job_as_root() {
                 grep \" $PWD/\" /proc/self/mountinfo | cut -d\" \" -f6'\n\
                 mounts: [{name: data, sub: sets/a, path: in, read_only: true}, \
                          {name: fast, path: fast}]";
-    let (cause, stdout, prepare_log) =
-        run(&data_dir, &mut cluster, leader_id, Generation(2), job(57, yaml, &find_volume)).await;
+    let (cause, stdout, prepare_log) = run_job(
+        &data_dir,
+        &mut cluster,
+        leader_id,
+        Generation(2),
+        job_detail(57, yaml, &find_volume),
+    )
+    .await;
     assert_eq!((cause, &*prepare_log), (ExitCause::Exited(0), ""));
     let (messages, mount_flags) = stdout.split_at(stdout.find("full\n").unwrap() + "full\n".len());
     assert_eq!(messages, "1\nread-only\nfull\n");
     assert_eq!(mount_flags.lines().count(), 2, "{mount_flags}");
     assert!(mount_flags.lines().all(|line| line.contains("nosuid,nodev")), "{mount_flags}");
-    assert_eq!(mounted(&data_dir), Vec::<String>::new());
+    assert_eq!(list_node_mounts(&data_dir), Vec::<String>::new());
     // The mount point is accessible regardless of the job's umask.
     let yaml = "umask: \"0077\"\ncommand: 'cat $YARD_JOB_MOUNT_ROOT/in/one'\n\
                 mounts: [{name: data, sub: sets/a, path: in}]";
-    let (cause, stdout, _) =
-        run(&data_dir, &mut cluster, leader_id, Generation(3), job(56, yaml, &find_volume)).await;
+    let (cause, stdout, _) = run_job(
+        &data_dir,
+        &mut cluster,
+        leader_id,
+        Generation(3),
+        job_detail(56, yaml, &find_volume),
+    )
+    .await;
     assert_eq!((cause, &*stdout), (ExitCause::Exited(0), "1\n"));
     // Mounts do not bypass the user's permissions, and `sub` cannot escape its volume.
     for (allocation, mount, expected_reason) in [
@@ -136,16 +153,16 @@ async fn volumes_are_mounted_only_for_their_job_as_root() {
         (61, "{name: data, path: /yard-test/none}", "this node has no such directory"),
     ] {
         let yaml = format!("command: 'true'\nmounts: [{mount}]");
-        let job = job(allocation, &yaml, &find_volume);
+        let job = job_detail(allocation, &yaml, &find_volume);
         let generation = Generation(allocation);
         let (cause, _, prepare_log) =
-            run(&data_dir, &mut cluster, leader_id, generation, job).await;
+            run_job(&data_dir, &mut cluster, leader_id, generation, job).await;
         assert_eq!(cause, ExitCause::PrepareFailed(PrepareStep::Setup), "{prepare_log}");
         assert!(
             prepare_log.starts_with("mounts: ") && prepare_log.contains(expected_reason),
             "{prepare_log}"
         );
     }
-    assert_eq!(mounted(&data_dir), Vec::<String>::new());
+    assert_eq!(list_node_mounts(&data_dir), Vec::<String>::new());
     agent.stop().await.unwrap();
 }

@@ -7,42 +7,44 @@
 
 use std::io::{BufRead, Write};
 use std::process::ExitCode;
-use yard_agent::driver::{Driver, Options};
+use yard_agent::driver::{Driver, DriverOptions};
 use yard_agent_base::cgroup::{CgroupSupport, GpuDeviceFiles};
 use yard_agent_shim::launch::Assignment;
 use yard_common::id::{LeaseId, Sequence};
-use yard_core::agent::{AssignmentId, Desired, Fence, Lease};
+use yard_core::agent::{AssignmentId, DesiredSet, Fence, LeaseDeadlines};
 
 fn main() -> ExitCode {
     let mut arguments = std::env::args_os().skip(1);
     let Some(subcommand) = arguments.next() else { return ExitCode::FAILURE };
     if subcommand == "agent" {
-        return agent(arguments.map(|argument| argument.to_string_lossy().into_owned()).collect());
+        return run_agent(
+            arguments.map(|argument| argument.to_string_lossy().into_owned()).collect(),
+        );
     }
     yard_agent::run_subprogram(&subcommand, arguments).unwrap_or(ExitCode::FAILURE)
 }
 
 /// Runs an agent's driver, for which the test acts as the coordinator.
-fn agent(arguments: Vec<String>) -> ExitCode {
+fn run_agent(arguments: Vec<String>) -> ExitCode {
     let [data_dir, cgroup_name] = arguments.as_slice() else { return ExitCode::FAILURE };
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
     let Ok(runtime) = runtime else { return ExitCode::FAILURE };
-    let handle = match runtime.block_on(Driver::start(options(data_dir, cgroup_name))) {
+    let handle = match runtime.block_on(Driver::start(driver_options(data_dir, cgroup_name))) {
         Ok(handle) => handle,
         Err(error) => {
             eprintln!("the agent does not start: {error}");
             return ExitCode::FAILURE;
         }
     };
-    let Ok(mut reports) = runtime.block_on(handle.connected(Sequence(0))) else {
+    let Ok(mut reports) = runtime.block_on(handle.report_connected(Sequence(0))) else {
         return ExitCode::FAILURE;
     };
     let report_printer = runtime.spawn(async move {
         while let Some(report) = reports.recv().await {
             let bytes = minicbor::to_vec(&report).unwrap_or_default();
             let mut stdout = std::io::stdout().lock();
-            let _ = writeln!(stdout, "{}", hex(&bytes));
+            let _ = writeln!(stdout, "{}", encode_hex(&bytes));
             let _ = stdout.flush();
         }
     });
@@ -50,32 +52,32 @@ fn agent(arguments: Vec<String>) -> ExitCode {
         let words: Vec<&str> = line.split(' ').collect();
         let has_succeeded = match words.as_slice() {
             ["desired", desired_hex, details_hex] => {
-                let desired: Option<Desired> = minicbor::decode(&unhex(desired_hex)).ok();
+                let desired: Option<DesiredSet> = minicbor::decode(&decode_hex(desired_hex)).ok();
                 let details: Option<Vec<(AssignmentId, Assignment)>> =
-                    minicbor::decode(&unhex(details_hex)).ok();
+                    minicbor::decode(&decode_hex(details_hex)).ok();
                 let (Some(desired), Some(details)) = (desired, details) else {
                     return ExitCode::FAILURE;
                 };
-                runtime.block_on(handle.desired(desired, details)).is_ok()
+                runtime.block_on(handle.apply_desired_set(desired, details)).is_ok()
             }
             ["lease", expires_in_ms, fenced_in_ms] => {
                 let to_deadline =
                     |delay_ms: &str| yard_agent_sys::boot_ms() + delay_ms.parse().unwrap_or(0);
                 let expires_at_ms = to_deadline(expires_in_ms);
                 let fenced_at_ms = to_deadline(fenced_in_ms);
-                let lease = Lease {
+                let lease = LeaseDeadlines {
                     id: LeaseId(1),
-                    strict_ms: expires_at_ms,
-                    fenced_ms: fenced_at_ms,
-                    tolerant_ms: expires_at_ms,
-                    maintenance_ms: 0,
-                    grace_ms: 0,
+                    strict_until_ms: expires_at_ms,
+                    fenced_until_ms: fenced_at_ms,
+                    tolerant_until_ms: expires_at_ms,
+                    maintenance_until_ms: 0,
+                    grace_ms_max: 0,
                 };
-                runtime.block_on(handle.lease(lease)).is_ok()
+                runtime.block_on(handle.apply_lease(lease)).is_ok()
             }
             ["acknowledged", last_sequence] => {
                 let last_sequence = Sequence(last_sequence.parse().unwrap_or(0));
-                runtime.block_on(handle.acknowledged(last_sequence)).is_ok()
+                runtime.block_on(handle.report_acknowledged(last_sequence)).is_ok()
             }
             _ => false,
         };
@@ -88,12 +90,12 @@ fn agent(arguments: Vec<String>) -> ExitCode {
     if has_stopped_cleanly { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-fn options(data_dir: &str, cgroup_name: &str) -> Options {
-    Options {
-        root: data_dir.into(),
-        node: "n1".into(),
-        program: std::env::current_exe().unwrap_or_default(),
-        job_path: Options::JOB_PATH.into(),
+fn driver_options(data_dir: &str, cgroup_name: &str) -> DriverOptions {
+    DriverOptions {
+        data_directory: data_dir.into(),
+        node_name: "n1".into(),
+        yard_executable: std::env::current_exe().unwrap_or_default(),
+        job_search_path: DriverOptions::DEFAULT_JOB_SEARCH_PATH.into(),
         volume_programs: Vec::new(),
         gang_dir: None,
         cgroups: if cgroup_name == "none" {
@@ -101,25 +103,25 @@ fn options(data_dir: &str, cgroup_name: &str) -> Options {
         } else {
             CgroupSupport::detect(cgroup_name)
         },
-        jobs_as_agent: false,
-        cpus_bound: true,
+        runs_jobs_as_agent: false,
+        has_cpu_quota: true,
         root_logins: vec!["root".into()],
         dropped_groups: Vec::new(),
         is_managed: false,
-        gpu_nodes: GpuDeviceFiles::default(),
+        gpu_device_files: GpuDeviceFiles::default(),
         initial_state: (Fence::NONE, Sequence(0)),
-        checks: None,
-        stages: None,
+        health_checks: None,
+        staging: None,
         packages: Default::default(),
         cache_bytes: None,
     }
 }
 
-fn hex(bytes: &[u8]) -> String {
+fn encode_hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-fn unhex(text: &str) -> Vec<u8> {
+fn decode_hex(text: &str) -> Vec<u8> {
     let byte_at =
         |offset: usize| u8::from_str_radix(text.get(offset..offset + 2).unwrap_or("0"), 16);
     (0..text.len()).step_by(2).map(|offset| byte_at(offset).unwrap_or(0)).collect()

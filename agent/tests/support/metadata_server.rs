@@ -6,16 +6,16 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
 
-pub(crate) const AZURE_NAME: &str = "/metadata/instance/compute/name";
-pub(crate) const AZURE_EVENTS: &str = "/metadata/scheduledevents";
-pub(crate) const EC2_TOKEN: &str = "/latest/api/token";
-pub(crate) const EC2_SPOT: &str = "/latest/meta-data/spot/instance-action";
-pub(crate) const GCP_PREEMPTED: &str = "/computeMetadata/v1/instance/preempted";
-pub(crate) const GCP_MAINTENANCE: &str = "/computeMetadata/v1/instance/maintenance-event";
+pub(crate) const AZURE_NAME_PATH: &str = "/metadata/instance/compute/name";
+pub(crate) const AZURE_EVENTS_PATH: &str = "/metadata/scheduledevents";
+pub(crate) const EC2_TOKEN_PATH: &str = "/latest/api/token";
+pub(crate) const EC2_SPOT_PATH: &str = "/latest/meta-data/spot/instance-action";
+pub(crate) const GCP_PREEMPTED_PATH: &str = "/computeMetadata/v1/instance/preempted";
+pub(crate) const GCP_MAINTENANCE_PATH: &str = "/computeMetadata/v1/instance/maintenance-event";
 /// The server's fixed clock, which is years behind the real time.
-pub(crate) const DATE: &str = "Mon, 11 Apr 2022 22:00:00 GMT";
+pub(crate) const SERVER_DATE: &str = "Mon, 11 Apr 2022 22:00:00 GMT";
 /// A special value of an item: requests for that item never get a response.
-pub(crate) const HANGS: &str = "hangs";
+pub(crate) const NEVER_RESPOND: &str = "hangs";
 
 #[derive(Default)]
 struct ServerState {
@@ -24,7 +24,7 @@ struct ServerState {
     /// Method, path and body of each request.
     requests: Vec<String>,
     /// The connections that get no response. They are held so that they stay open.
-    hanging: Vec<TcpStream>,
+    unanswered_streams: Vec<TcpStream>,
 }
 
 /// The server, which runs until the test process exits.
@@ -40,30 +40,30 @@ impl MetadataServer {
         let address = listener.local_addr().expect("the listener is bound");
         let server = MetadataServer { address, state: Arc::default() };
         for (path, text) in items {
-            server.put(path, text);
+            server.set_item(path, text);
         }
         let state = server.state.clone();
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
                 // The client may have disconnected.
-                let _ = answer(stream, &state);
+                let _ = serve_request(stream, &state);
             }
         });
         server
     }
 
-    pub(crate) fn put(&self, path: &str, text: &str) {
+    pub(crate) fn set_item(&self, path: &str, text: &str) {
         self.state.lock().expect("the lock is not poisoned").items.insert(path.into(), text.into());
     }
 
     /// The requests so far that start with `prefix`. Each has the form `METHOD PATH BODY`.
-    pub(crate) fn requests(&self, prefix: &str) -> Vec<String> {
+    pub(crate) fn requests_with_prefix(&self, prefix: &str) -> Vec<String> {
         let state = self.state.lock().expect("the lock is not poisoned");
         state.requests.iter().filter(|request| request.starts_with(prefix)).cloned().collect()
     }
 }
 
-fn answer(mut stream: TcpStream, state: &Mutex<ServerState>) -> std::io::Result<()> {
+fn serve_request(mut stream: TcpStream, state: &Mutex<ServerState>) -> std::io::Result<()> {
     let mut reader = BufReader::new(stream.try_clone()?);
     let head_lines: Vec<String> =
         reader.by_ref().lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
@@ -85,19 +85,19 @@ fn answer(mut stream: TcpStream, state: &Mutex<ServerState>) -> std::io::Result<
             400,
         ),
         Some("computeMetadata") => (find_header("Metadata-Flavor") == Some("Google"), 403),
-        _ if path == EC2_TOKEN => {
+        _ if path == EC2_TOKEN_PATH => {
             (method == "PUT" && find_header("X-aws-ec2-metadata-token-ttl-seconds").is_some(), 400)
         }
         _ => (
             find_header("X-aws-ec2-metadata-token")
-                == state.items.get(EC2_TOKEN).map(|token| &**token),
+                == state.items.get(EC2_TOKEN_PATH).map(|token| &**token),
             401,
         ),
     };
     let (status, text) = match state.items.get(path).cloned() {
         _ if !is_allowed => (refusal_status, String::new()),
-        Some(text) if text == HANGS => {
-            state.hanging.push(stream);
+        Some(text) if text == NEVER_RESPOND => {
+            state.unanswered_streams.push(stream);
             return Ok(());
         }
         Some(text) => (200, text),
@@ -106,7 +106,7 @@ fn answer(mut stream: TcpStream, state: &Mutex<ServerState>) -> std::io::Result<
     drop(state);
     let content_length = text.len();
     let response = format!(
-        "HTTP/1.1 {status} -\r\nDate: {DATE}\r\nContent-Length: {content_length}\r\n\r\n{text}"
+        "HTTP/1.1 {status} -\r\nDate: {SERVER_DATE}\r\nContent-Length: {content_length}\r\n\r\n{text}"
     );
     stream.write_all(response.as_bytes())
 }
@@ -121,7 +121,7 @@ pub(crate) fn azure_event(
 ) -> String {
     let (status, not_before) = match start_time {
         "" => ("Started", String::new()),
-        start_time => ("Scheduled", DATE.replace("22:00:00", start_time)),
+        start_time => ("Scheduled", SERVER_DATE.replace("22:00:00", start_time)),
     };
     format!(
         r#"{{"EventId": "id-{kind}", "EventType": "{kind}", "ResourceType": "VirtualMachine",
@@ -131,6 +131,6 @@ pub(crate) fn azure_event(
 }
 
 /// Azure's response with these events.
-pub(crate) fn azure_events(events: &[String]) -> String {
+pub(crate) fn azure_events_response(events: &[String]) -> String {
     format!(r#"{{"DocumentIncarnation": 2, "Events": [{}]}}"#, events.join(","))
 }

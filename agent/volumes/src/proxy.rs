@@ -30,15 +30,16 @@ impl fmt::Debug for Proxy {
 impl Proxy {
     /// Reads the settings from the section `[volumes]`.
     pub fn read(section: &mut Section<'_>) -> Proxy {
-        section.about("Proxy for buckets; defaults to the agent's HTTPS_PROXY, and \"\" uses none");
+        section
+            .describe("Proxy for buckets; defaults to the agent's HTTPS_PROXY, and \"\" uses none");
         let url: Option<String> =
             section.optional("proxy", "a URL such as \"http://proxy.example:3128\"");
-        if url.as_deref().is_some_and(|url| !url.is_empty() && !is_url(url)) {
+        if url.as_deref().is_some_and(|url| !url.is_empty() && !is_http_url(url)) {
             let fix = "write a URL such as \"http://proxy.example:3128\"";
             // Mask the value in the error, since it may contain a password.
-            section.refuse("proxy", "***", "this is not an HTTP or HTTPS URL", fix);
+            section.report_conflict("proxy", "***", "this is not an HTTP or HTTPS URL", fix);
         }
-        section.about("Hosts that bypass the proxy; defaults to the agent's NO_PROXY");
+        section.describe("Hosts that bypass the proxy; defaults to the agent's NO_PROXY");
         let bypass = section.optional("no_proxy", "hosts such as \"minio,.example.org\"");
         Proxy { https: url.clone(), http: url, bypass }
     }
@@ -70,7 +71,7 @@ impl Proxy {
     }
 }
 
-fn is_url(text: &str) -> bool {
+fn is_http_url(text: &str) -> bool {
     let after_scheme = text.strip_prefix("http://").or_else(|| text.strip_prefix("https://"));
     let is_invalid_char = |c: char| c.is_whitespace() || c.is_control();
     after_scheme.is_some_and(|after_scheme| {
@@ -103,6 +104,10 @@ mod tests {
             variable_names(&disabled_proxy.or_environment(environment)),
             ["NO_PROXY", "no_proxy"]
         );
-        assert!(is_url("http://proxy:3128") && !is_url("proxy:3128") && !is_url("http://a b"));
+        assert!(
+            is_http_url("http://proxy:3128")
+                && !is_http_url("proxy:3128")
+                && !is_http_url("http://a b")
+        );
     }
 }

@@ -1,8 +1,8 @@
 //! Temporary mounts, through which a user accesses a volume without running a job on this node. A
 //! temporary mount reuses a job's mount if the settings allow that.
 
-use crate::mounts::{CLIENT_CGROUP, HelperRequest, MountRequest, Operation, kind_of, mount_key};
-use yard_agent_base::cgroup::{CgroupSupport, GroupLimits};
+use crate::mounts::{CLIENT_CGROUP, HelperRequest, MountRequest, Operation, find_kind, mount_key};
+use yard_agent_base::cgroup::{CgroupLimits, CgroupSupport};
 use yard_agent_base::paths::Paths;
 use yard_core::launch::MountSpec;
 
@@ -11,7 +11,7 @@ pub enum VolumeSource {
     /// A directory of the node.
     Local(String),
     /// A volume that this request mounts. The caller must fill in the request's `consumer`.
-    Mounted(HelperRequest),
+    NeedsMount(HelperRequest),
 }
 
 /// Resolves a volume for the uid and gid `owner`. `custom_programs` has the name and path of each
@@ -19,7 +19,7 @@ pub enum VolumeSource {
 ///
 /// # Errors
 /// Why this node cannot provide the volume.
-pub fn volume_for(
+pub fn resolve_volume(
     paths: &Paths,
     cgroups: &CgroupSupport,
     custom_programs: &[(String, String)],
@@ -27,7 +27,7 @@ pub fn volume_for(
     owner: (u32, u32),
     credentials: Option<String>,
 ) -> Result<VolumeSource, String> {
-    let kind = kind_of(&spec.kind)?;
+    let kind = find_kind(&spec.kind)?;
     if !kind.is_node_wide() {
         if kind.name == "local" {
             return Ok(VolumeSource::Local(spec.source.to_string()));
@@ -41,24 +41,26 @@ pub fn volume_for(
     // job.
     let exclusive_consumer = kind.is_write_back(spec).then(|| "visits".into());
     let key = mount_key(spec, credentials.as_deref(), (exclusive_owner, exclusive_consumer));
-    let directory = paths.volumes().join(&key).to_string_lossy().into_owned();
+    let directory = paths.volume_mounts().join(&key).to_string_lossy().into_owned();
     let cache_prefix = paths.volume_caches().join(&key).to_string_lossy().into_owned();
     let custom_program = custom_programs
         .iter()
         .find(|(name, _)| spec.kind.strip_prefix("custom.") == Some(name))
         .map(|(_, path)| path.clone());
-    let client_cgroup =
-        cgroups.group(CLIENT_CGROUP, &GroupLimits::default()).map_err(|error| error.to_string())?;
-    let cgroup_dirs = client_cgroup.v2().into_iter().chain(client_cgroup.v1());
+    let client_cgroup = cgroups
+        .create_cgroup(CLIENT_CGROUP, &CgroupLimits::default())
+        .map_err(|error| error.to_string())?;
+    let cgroup_dirs =
+        client_cgroup.v2_directory().into_iter().chain(client_cgroup.v1_directories());
     let request = MountRequest {
         spec: spec.clone(),
         owner,
         credentials,
         cgroups: cgroup_dirs.map(|path| path.to_string_lossy().into_owned()).collect(),
-        cache: cache_prefix,
-        program: custom_program,
+        cache_prefix,
+        custom_program,
         proxy: None,
     };
     let operation = Operation::Mount(Box::new(request));
-    Ok(VolumeSource::Mounted(HelperRequest { directory, user: String::new(), task: operation }))
+    Ok(VolumeSource::NeedsMount(HelperRequest { directory, consumer: String::new(), operation }))
 }

@@ -79,6 +79,6 @@ mod tests {
             let text = page(&code.to_string().to_lowercase()).unwrap();
             assert!(text.starts_with(&format!("# {code}: ")), "{code}");
         }
-        assert_eq!(page("Y0001").unwrap_err().exit, exit::NOT_FOUND);
+        assert_eq!(page("Y0001").unwrap_err().exit_code, exit::NOT_FOUND);
     }
 }

@@ -34,7 +34,7 @@ pub mod exit {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
     /// The exit code.
-    pub exit: u8,
+    pub exit_code: u8,
     /// The description of the problem; may have several lines.
     pub message: String,
     /// The suggested fix; empty if there is none.
@@ -49,7 +49,7 @@ impl Failure {
     /// A failure without a stable error code.
     pub fn new(exit_code: u8, message: impl Into<String>, hint: impl Into<String>) -> Failure {
         Failure {
-            exit: exit_code,
+            exit_code,
             message: message.into(),
             hint: hint.into(),
             code: None,
@@ -113,7 +113,7 @@ impl From<Error> for Failure {
             | ErrorKind::JobFailed => exit::REFUSED,
         };
         Failure {
-            exit: exit_code,
+            exit_code,
             message: error.message,
             hint: error.fix,
             code: error.code,
@@ -169,21 +169,21 @@ mod tests {
     use yard_client::Refusal;
 
     #[test]
-    fn a_failure_says_what_and_what_next() {
+    fn rendered_failure_has_the_message_and_the_next_step() {
         let refusal = Refusal {
             status: yard_client::NOT_FOUND,
             code: Some("Y2001".into()),
             message: "there is no job 812".into(),
         };
         let failure = Failure::from(ClientError::Refused(refusal));
-        assert_eq!(failure.exit, 66);
+        assert_eq!(failure.exit_code, 66);
         assert_eq!(
             failure.render(),
             "error[Y2001]: there is no job 812\n  more: yard explain Y2001\n"
         );
         let connection_errors = vec![("10.0.0.1:7100".into(), "Connection refused".into())];
         let failure = Failure::from(ClientError::Unreachable(connection_errors));
-        assert_eq!(failure.exit, 69);
+        assert_eq!(failure.exit_code, 69);
         assert_eq!(
             failure.render(),
             "error: no coordinator is reachable: 10.0.0.1:7100: Connection refused\n  \
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_is_out_and_whoever_invites_them_get_their_own_advice() {
+    fn disabled_user_and_inviting_admin_get_different_hints() {
         let hint_for = |status| {
             let code = Some("Y2015".into());
             let message = "user ann is disabled".into();

@@ -1,8 +1,8 @@
 //! Reads files and standard input, and prompts for passphrases and confirmations.
 
 use crate::failure::{Failure, exit};
-use crate::output::say;
-use crate::terminal::Silent;
+use crate::output::print_message;
+use crate::terminal::EchoGuard;
 use std::io::{self, BufRead, IsTerminal, Read};
 use std::path::Path;
 use yard_common::limits::JOB_FILE_BYTES_MAX;
@@ -13,17 +13,17 @@ use zeroize::Zeroizing;
 /// The minimum length of a new passphrase.
 const PASSPHRASE_BYTES_MIN: usize = 8;
 /// A change to more jobs than this needs confirmation.
-pub(crate) const ASK_ABOVE: usize = 10;
+pub(crate) const UNCONFIRMED_JOBS_MAX: usize = 10;
 
 /// Reads all of standard input, and decodes it like a text file.
 ///
 /// # Errors
 /// If it cannot be read, is too large, or is not text.
-pub fn all_of_standard_input() -> Result<String, Error> {
-    text(&standard_input()?, "standard input")
+pub fn read_stdin_text() -> Result<String, Error> {
+    text(&read_stdin_bytes()?, "standard input")
 }
 
-fn standard_input() -> Result<Vec<u8>, Error> {
+fn read_stdin_bytes() -> Result<Vec<u8>, Error> {
     let mut bytes = Vec::new();
     let mut limited_stdin = io::stdin().lock().take(JOB_FILE_BYTES_MAX as u64 + 1);
     limited_stdin.read_to_end(&mut bytes).map_err(|error| Error::local(&error, ""))?;
@@ -36,9 +36,9 @@ fn standard_input() -> Result<Vec<u8>, Error> {
 
 /// Reads a file of at most `bytes_max` bytes. The path `-` means standard input, whose limit is
 /// [`JOB_FILE_BYTES_MAX`] instead.
-pub(crate) fn read(path: &Path, bytes_max: usize) -> Result<Vec<u8>, Error> {
+pub(crate) fn read_file_or_stdin(path: &Path, bytes_max: usize) -> Result<Vec<u8>, Error> {
     if path == Path::new("-") {
-        return standard_input();
+        return read_stdin_bytes();
     }
     yard_sdk::input::read(path, bytes_max)
 }
@@ -47,13 +47,13 @@ pub(crate) fn read(path: &Path, bytes_max: usize) -> Result<Vec<u8>, Error> {
 ///
 /// # Errors
 /// If it cannot be read, is too short, or the two entries differ.
-pub fn new_passphrase(file: Option<&Path>) -> Result<Zeroizing<Vec<u8>>, Failure> {
-    let first_entry = passphrase(file, "a passphrase for the secret encryption keys")?;
+pub fn read_new_passphrase(file: Option<&Path>) -> Result<Zeroizing<Vec<u8>>, Failure> {
+    let first_entry = read_passphrase(file, "a passphrase for the secret encryption keys")?;
     if first_entry.len() < PASSPHRASE_BYTES_MIN {
         let message = format!("the passphrase must have at least {PASSPHRASE_BYTES_MIN} bytes");
         return Err(Failure::usage(message, "use several words"));
     }
-    if file.is_none() && passphrase(None, "the passphrase again")? != first_entry {
+    if file.is_none() && read_passphrase(None, "the passphrase again")? != first_entry {
         return Err(Failure::usage(
             "the passphrases do not match",
             "run the command again; nothing was written",
@@ -67,7 +67,10 @@ pub fn new_passphrase(file: Option<&Path>) -> Result<Zeroizing<Vec<u8>>, Failure
 ///
 /// # Errors
 /// If it cannot be read, or there is neither a file nor a terminal.
-pub fn passphrase(file: Option<&Path>, description: &str) -> Result<Zeroizing<Vec<u8>>, Failure> {
+pub fn read_passphrase(
+    file: Option<&Path>,
+    description: &str,
+) -> Result<Zeroizing<Vec<u8>>, Failure> {
     let mut line = match file {
         // Never consume piped standard input unless the user asked for that.
         None if !io::stdin().is_terminal() => {
@@ -76,14 +79,14 @@ pub fn passphrase(file: Option<&Path>, description: &str) -> Result<Zeroizing<Ve
             return Err(Failure::usage(message, "pass it in a file: --passphrase-file FILE"));
         }
         None => {
-            say(&format!("enter {description} (input is hidden):"));
-            let _echo_guard = Silent::take();
+            print_message(&format!("enter {description} (input is hidden):"));
+            let _echo_guard = EchoGuard::disable_echo();
             let mut line = Zeroizing::new(Vec::new());
             let result = io::stdin().lock().read_until(b'\n', &mut line);
             result.map_err(|error| Failure::local(&error, ""))?;
             line
         }
-        Some(file) => Zeroizing::new(read(file, JOB_FILE_BYTES_MAX)?),
+        Some(file) => Zeroizing::new(read_file_or_stdin(file, JOB_FILE_BYTES_MAX)?),
     };
     let line_end = line.iter().position(|byte| *byte == b'\n').unwrap_or(line.len());
     line.truncate(line_end);
@@ -94,12 +97,12 @@ pub fn passphrase(file: Option<&Path>, description: &str) -> Result<Zeroizing<Ve
 }
 
 /// Asks for confirmation before `verb` is applied to more than [`UNCONFIRMED_JOBS_MAX`] jobs.
-pub(crate) fn confirm_many(
+pub(crate) fn confirm_if_many_jobs(
     verb: &str,
     job_count: usize,
     skip_confirmation: bool,
 ) -> Result<(), Failure> {
-    if skip_confirmation || job_count <= ASK_ABOVE {
+    if skip_confirmation || job_count <= UNCONFIRMED_JOBS_MAX {
         return Ok(());
     }
     confirm(&format!("{verb} {job_count} jobs?"), skip_confirmation)
@@ -110,7 +113,11 @@ pub(crate) fn confirm_many(
 ///
 /// # Errors
 /// If the user declines, or there is no terminal.
-pub fn confirm_word(question: &str, word: &str, skip_confirmation: bool) -> Result<(), Failure> {
+pub fn confirm_by_typing(
+    question: &str,
+    word: &str,
+    skip_confirmation: bool,
+) -> Result<(), Failure> {
     if skip_confirmation {
         return Ok(());
     }
@@ -120,7 +127,7 @@ pub fn confirm_word(question: &str, word: &str, skip_confirmation: bool) -> Resu
             "add --yes",
         ));
     }
-    say(&format!("{question} Type {word} to continue:"));
+    print_message(&format!("{question} Type {word} to continue:"));
     let mut answer = String::new();
     let result = io::stdin().lock().read_line(&mut answer);
     if result.is_ok() && answer.trim() == word {
@@ -144,7 +151,7 @@ pub fn confirm(question: &str, skip_confirmation: bool) -> Result<(), Failure> {
             "add --yes",
         ));
     }
-    say(&format!("{question} [y/N]"));
+    print_message(&format!("{question} [y/N]"));
     let mut answer = String::new();
     let result = io::stdin().lock().read_line(&mut answer);
     if result.is_ok() && matches!(answer.trim(), "y" | "Y" | "yes") {

@@ -24,5 +24,5 @@ pub mod session;
 mod start;
 mod terminal;
 
-pub use command::{Program, run};
+pub use command::{ProgramHooks, run};
 pub use start::start;

@@ -9,26 +9,26 @@ use std::io::Write;
 use yard_present::json::to_value;
 use yard_present::text::harmless;
 
-const VARIABLE: &str = "YARD_MESSAGE_FILE";
+const PATH_VARIABLE: &str = "YARD_MESSAGE_FILE";
 
 /// Whether the environment names a message file.
 pub(crate) fn is_set() -> bool {
-    std::env::var_os(VARIABLE).is_some_and(|path| !path.is_empty())
+    std::env::var_os(PATH_VARIABLE).is_some_and(|path| !path.is_empty())
 }
 
 /// Appends the messages in `text` to the file. Returns false if the caller must print them instead.
-pub(crate) fn send(text: &str) -> bool {
+pub(crate) fn append_messages(text: &str) -> bool {
     if !is_set() {
         return false;
     }
     let to_json_line = |yard_message| format!("{}\n", to_value(MessageLine { yard_message }));
-    let lines: String = messages(&harmless(text)).into_iter().map(to_json_line).collect();
-    append(&lines)
+    let lines: String = split_messages(&harmless(text)).into_iter().map(to_json_line).collect();
+    append_json_lines(&lines)
 }
 
 /// Appends JSON lines. Returns false if there is no file, or it cannot be written.
-pub(crate) fn append(lines: &str) -> bool {
-    let Some(path) = std::env::var_os(VARIABLE) else { return false };
+pub(crate) fn append_json_lines(lines: &str) -> bool {
+    let Some(path) = std::env::var_os(PATH_VARIABLE) else { return false };
     let file = File::options().append(true).create(true).open(path);
     file.and_then(|mut file| file.write_all(lines.as_bytes())).is_ok()
 }
@@ -63,7 +63,7 @@ enum Level {
 
 /// Splits `text` into messages. Each unindented line starts one, and its label, such as `note:`,
 /// gives the level. Indented lines continue the previous message.
-fn messages(text: &str) -> Vec<Message> {
+fn split_messages(text: &str) -> Vec<Message> {
     let mut messages: Vec<Message> = Vec::new();
     for line in text.lines() {
         if let Some(last) = messages.last_mut().filter(|_| line.starts_with(' ')) {
@@ -86,7 +86,7 @@ mod tests {
 
     #[test]
     fn indented_lines_belong_to_the_preceding_message() {
-        let actual = messages("job 8:\nwarning: lost\n  fix: retry\nnote: a warning: none");
+        let actual = split_messages("job 8:\nwarning: lost\n  fix: retry\nnote: a warning: none");
         let actual: Vec<_> = actual.iter().map(|message| (message.level, &*message.text)).collect();
         let expected = [
             (Level::Info, "job 8:"),

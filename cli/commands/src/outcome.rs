@@ -41,7 +41,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_gives_its_own_code() {
+    fn exit_code_follows_the_exit_cause_of_the_job() {
         use v1::{ExitKind, JobState};
         for (state, kind, status_or_signal, expected) in [
             (JobState::Succeeded, ExitKind::Exited, 0, 0),

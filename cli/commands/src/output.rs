@@ -9,7 +9,7 @@ use yard_present::text::harmless;
 ///
 /// # Errors
 /// If the write fails. A closed pipe, as with `| head`, is not an error.
-pub fn put(text: &str) -> Result<(), Failure> {
+pub fn print_to_stdout(text: &str) -> Result<(), Failure> {
     let mut stdout = anstream::stdout().lock();
     match stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()) {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
@@ -21,13 +21,13 @@ pub fn put(text: &str) -> Result<(), Failure> {
 
 /// Prints a message for the user on standard error, or appends it to `YARD_MESSAGE_FILE`. Write
 /// errors are ignored: a closed standard error must not fail the command.
-pub fn say(text: &str) {
-    if !message_file::send(text) {
+pub fn print_message(text: &str) {
+    if !message_file::append_messages(text) {
         let _ = writeln!(anstream::stderr().lock(), "{}", harmless(text));
     }
 }
 
 /// Prints each text as a warning.
-pub(crate) fn warn<'a>(texts: impl IntoIterator<Item = &'a String>) {
-    texts.into_iter().for_each(|text| say(&format!("warning: {text}")));
+pub(crate) fn print_warnings<'a>(texts: impl IntoIterator<Item = &'a String>) {
+    texts.into_iter().for_each(|text| print_message(&format!("warning: {text}")));
 }

@@ -16,7 +16,7 @@ use tokio::sync::watch;
 /// The number of queued bytes at which [`OutputWriter::ready`] starts to wait.
 const QUEUE_BYTES_MAX: u64 = 1 << 20;
 /// The pause before a write to a full pipe is retried, if another program made it non-blocking.
-const FULL: Duration = Duration::from_millis(10);
+const WOULD_BLOCK_RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// Selects standard output or standard error, whether that is a pipe, a file or a terminal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,11 +29,11 @@ pub(crate) enum Pipe {
 
 /// The progress of the writer thread.
 #[derive(Clone, Debug, Default)]
-struct Written {
+struct WriteProgress {
     /// The bytes that were written, or discarded because their stream is closed.
-    bytes: u64,
+    processed_bytes: u64,
     /// For each [`Pipe`], whether its reader has exited or a write has failed.
-    closed: [bool; 2],
+    is_closed: [bool; 2],
     /// The last write error. A reader that has exited is not an error.
     failure: Option<Failure>,
 }
@@ -43,8 +43,8 @@ struct Written {
 pub(crate) struct OutputWriter {
     queue: mpsc::Sender<(Pipe, Bytes)>,
     /// The total number of bytes queued so far.
-    sent: u64,
-    written: watch::Receiver<Written>,
+    pushed_bytes: u64,
+    progress_rx: watch::Receiver<WriteProgress>,
 }
 
 impl OutputWriter {
@@ -56,25 +56,25 @@ impl OutputWriter {
         let duplicate = |fd: BorrowedFd<'_>| fd.try_clone_to_owned().map(File::from);
         let files = duplicate(io::stdout().as_fd())
             .and_then(|stdout| Ok([stdout, duplicate(io::stderr().as_fd())?]));
-        files.and_then(OutputWriter::to).map_err(|error| Failure::local(&error, ""))
+        files.and_then(OutputWriter::with_files).map_err(|error| Failure::local(&error, ""))
     }
 
     /// Starts a writer for `files`, which are indexed by [`Pipe`].
-    fn to(files: [File; 2]) -> io::Result<OutputWriter> {
+    fn with_files(files: [File; 2]) -> io::Result<OutputWriter> {
         let (queue, queue_rx) = mpsc::channel();
-        let (progress_tx, progress_rx) = watch::channel(Written::default());
+        let (progress_tx, progress_rx) = watch::channel(WriteProgress::default());
         // The thread is never joined: only the exit of the process can abort a blocked write.
         std::thread::Builder::new()
             .name("outlet".into())
-            .spawn(move || write(&files, &queue_rx, &progress_tx))?;
-        Ok(OutputWriter { queue, sent: 0, written: progress_rx })
+            .spawn(move || run_writer_thread(&files, &queue_rx, &progress_tx))?;
+        Ok(OutputWriter { queue, pushed_bytes: 0, progress_rx })
     }
 
     /// Queues bytes without blocking. Call [`OutputWriter::ready`] to limit the queue's size.
     pub(crate) fn push(&mut self, pipe: Pipe, bytes: impl Into<Bytes>) {
         let bytes = bytes.into();
         if !bytes.is_empty() {
-            self.sent += bytes.len() as u64;
+            self.pushed_bytes += bytes.len() as u64;
             // The send cannot fail: the thread runs until this sender is dropped.
             let _ = self.queue.send((pipe, bytes));
         }
@@ -82,9 +82,10 @@ impl OutputWriter {
 
     /// Waits until the queue has space for more bytes. Cancel-safe.
     pub(crate) async fn ready(&mut self) {
-        let pushed_bytes = self.sent;
-        let has_space = |progress: &Written| pushed_bytes - progress.bytes < QUEUE_BYTES_MAX;
-        let _ = self.written.wait_for(has_space).await;
+        let pushed_bytes = self.pushed_bytes;
+        let has_space =
+            |progress: &WriteProgress| pushed_bytes - progress.processed_bytes < QUEUE_BYTES_MAX;
+        let _ = self.progress_rx.wait_for(has_space).await;
     }
 
     /// Waits until all queued bytes are written. Cancel-safe.
@@ -92,40 +93,41 @@ impl OutputWriter {
     /// # Errors
     /// If a write has failed.
     pub(crate) async fn flush(&mut self) -> Result<(), Failure> {
-        let pushed_bytes = self.sent;
-        let _ = self.written.wait_for(|progress| progress.bytes == pushed_bytes).await;
-        self.check()
+        let pushed_bytes = self.pushed_bytes;
+        let _ =
+            self.progress_rx.wait_for(|progress| progress.processed_bytes == pushed_bytes).await;
+        self.check_write_errors()
     }
 
     /// Checks for write errors so far, without waiting.
     ///
     /// # Errors
     /// If a write has failed.
-    pub(crate) fn check(&self) -> Result<(), Failure> {
-        self.written.borrow().failure.clone().map_or(Ok(()), Err)
+    pub(crate) fn check_write_errors(&self) -> Result<(), Failure> {
+        self.progress_rx.borrow().failure.clone().map_or(Ok(()), Err)
     }
 
     /// Whether a stream's reader has exited, or a write to it has failed.
     pub(crate) fn is_closed(&self, pipe: Pipe) -> bool {
-        self.written.borrow().closed[pipe as usize]
+        self.progress_rx.borrow().is_closed[pipe as usize]
     }
 }
 
 /// The writer thread: writes queued bytes until the [`OutputWriter`] is dropped.
-fn write(
+fn run_writer_thread(
     files: &[File; 2],
     queue_rx: &mpsc::Receiver<(Pipe, Bytes)>,
-    progress_tx: &watch::Sender<Written>,
+    progress_tx: &watch::Sender<WriteProgress>,
 ) {
     for (pipe, bytes) in queue_rx {
         let pipe_index = pipe as usize;
         // Copy the flag, so that the watch channel's lock is not held during a blocking write.
-        let is_closed = progress_tx.borrow().closed[pipe_index];
+        let is_closed = progress_tx.borrow().is_closed[pipe_index];
         let result = if is_closed { Ok(()) } else { write_all(&files[pipe_index], &bytes) };
         progress_tx.send_modify(|progress| {
-            progress.bytes += bytes.len() as u64;
+            progress.processed_bytes += bytes.len() as u64;
             if let Err(error) = result {
-                progress.closed[pipe_index] = true;
+                progress.is_closed[pipe_index] = true;
                 if error.kind() != io::ErrorKind::BrokenPipe {
                     progress.failure = Some(Failure::local(&error, "is the disk full?"));
                 }
@@ -141,7 +143,9 @@ fn write_all(mut file: &File, mut bytes: &[u8]) -> io::Result<()> {
             Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
             Ok(count) => bytes = &bytes[count..],
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => std::thread::sleep(FULL),
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                std::thread::sleep(WOULD_BLOCK_RETRY_DELAY)
+            }
             Err(error) => return Err(error),
         }
     }
@@ -160,10 +164,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_reader_that_takes_its_time_holds_up_nothing_but_its_bytes() {
+    async fn slow_reader_causes_backpressure_and_loses_no_bytes() {
         let (mut stdout_reader, stdout_file) = pipe();
         let (mut stderr_reader, stderr_file) = pipe();
-        let mut writer = OutputWriter::to([stdout_file, stderr_file]).unwrap();
+        let mut writer = OutputWriter::with_files([stdout_file, stderr_file]).unwrap();
         let large_payload = vec![7; 3 << 20];
         writer.push(Pipe::Err, "first");
         writer.push(Pipe::Out, large_payload.clone());
@@ -184,11 +188,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_reader_that_has_gone_is_no_failure_and_a_full_disk_is_one() {
+    async fn closed_pipe_is_ignored_and_full_disk_is_an_error() {
         let (stdout_reader, stdout_file) = pipe();
         let full_device = File::options().write(true).open("/dev/full").unwrap();
         drop(stdout_reader);
-        let mut writer = OutputWriter::to([stdout_file, full_device]).unwrap();
+        let mut writer = OutputWriter::with_files([stdout_file, full_device]).unwrap();
         writer.push(Pipe::Out, "x");
         writer.flush().await.unwrap();
         assert!(writer.is_closed(Pipe::Out) && !writer.is_closed(Pipe::Err));

@@ -3,19 +3,19 @@
 use yard_common::decode;
 
 /// Invisible characters that are not white space: zero-width space and byte-order mark.
-const INVISIBLE: [char; 2] = ['\u{200b}', '\u{feff}'];
+const INVISIBLE_CHARS: [char; 2] = ['\u{200b}', '\u{feff}'];
 
 /// A cleaned value, with notes for the user on changes and likely mistakes. Notes never quote the
 /// value.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Cleaned {
+pub(crate) struct CleanedValue {
     pub(crate) value: Vec<u8>,
     pub(crate) notes: Vec<&'static str>,
 }
 
 /// Decodes text, and trims it if it has one line. Binary data is returned unchanged, and text of
 /// several lines keeps its line endings: SSH keys need the last one.
-pub(crate) fn clean(bytes: Vec<u8>) -> Cleaned {
+pub(crate) fn clean(bytes: Vec<u8>) -> CleanedValue {
     let mut notes = Vec::new();
     let text = match (std::str::from_utf8(&bytes), decode::text(&bytes)) {
         (Ok(text), _) => text.to_string(),
@@ -24,13 +24,13 @@ pub(crate) fn clean(bytes: Vec<u8>) -> Cleaned {
             notes.push("converted the value from UTF-16 to UTF-8");
             text.into_owned()
         }
-        (Err(_), _) => return Cleaned { value: bytes, notes },
+        (Err(_), _) => return CleanedValue { value: bytes, notes },
     };
     let mut value = text.strip_prefix('\u{feff}').unwrap_or(&text);
     if value.len() < text.len() {
         notes.push("removed a byte-order mark from the value");
     }
-    let trimmed = value.trim_matches(|c: char| c.is_whitespace() || INVISIBLE.contains(&c));
+    let trimmed = value.trim_matches(|c: char| c.is_whitespace() || INVISIBLE_CHARS.contains(&c));
     if trimmed.contains('\n') {
         if value.contains("\r\n") {
             notes.push("the value has Windows line endings (CRLF), which OpenSSH rejects in keys");
@@ -48,7 +48,7 @@ pub(crate) fn clean(bytes: Vec<u8>) -> Cleaned {
         notes.push("the value contains control characters");
         value = line.strip_suffix('\r').unwrap_or(line);
     }
-    Cleaned { value: value.into(), notes }
+    CleanedValue { value: value.into(), notes }
 }
 
 #[cfg(test)]
@@ -56,7 +56,7 @@ mod tests {
     use super::clean;
 
     #[test]
-    fn a_token_is_the_same_however_it_was_saved_and_each_change_is_reported() {
+    fn single_line_value_is_normalized_and_changes_are_noted() {
         let cases: [(&[u8], &str); 8] = [
             (b"tok", ""),
             (b"tok\n", ""),

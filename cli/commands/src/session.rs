@@ -1,9 +1,9 @@
 //! The connection of a command to its cluster, with the output format and the SDK's callbacks.
 
-use crate::args::Global;
+use crate::args::GlobalArgs;
 use crate::failure::Failure;
-use crate::input::all_of_standard_input;
-use crate::output::{put, say};
+use crate::input::read_stdin_text;
+use crate::output::{print_message, print_to_stdout};
 use std::io::IsTerminal;
 use std::ops::Deref;
 use std::sync::Arc;
@@ -36,34 +36,39 @@ impl Session {
     ///
     /// # Errors
     /// If no context is configured, or its certificate cannot be read.
-    pub async fn open(global: &Global) -> Result<Session, Failure> {
+    pub async fn open(global: &GlobalArgs) -> Result<Session, Failure> {
         Ok(Session { cluster: connect(global).await?, format: global.output.unwrap_or_default() })
     }
 
     /// Prints a list.
-    pub(crate) fn list(&self, listing: &Listing) -> Result<(), Failure> {
-        put(&listing.render(self.format))
+    pub(crate) fn print_list(&self, listing: &Listing) -> Result<(), Failure> {
+        print_to_stdout(&listing.render(self.format))
     }
 
     /// Prints one object.
-    pub(crate) fn show(&self, item: &Item) -> Result<(), Failure> {
-        put(&item.render(self.format))
+    pub(crate) fn print_item(&self, item: &Item) -> Result<(), Failure> {
+        print_to_stdout(&item.render(self.format))
     }
 
     /// Prints one row of a list as an object. The table formats print `text` instead.
-    pub(crate) fn one(&self, kind: &'static str, row: &Row, text: &str) -> Result<(), Failure> {
-        put(&render_one(kind, row, text, self.format))
+    pub(crate) fn print_row(
+        &self,
+        kind: &'static str,
+        row: &Row,
+        text: &str,
+    ) -> Result<(), Failure> {
+        print_to_stdout(&render_one(kind, row, text, self.format))
     }
 }
 
 /// Connects with callbacks that use the standard streams.
-pub(crate) async fn connect(global: &Global) -> Result<Cluster, Error> {
+pub(crate) async fn connect(global: &GlobalArgs) -> Result<Cluster, Error> {
     let options = ConnectOptions {
         context: global.context.clone(),
         address: global.address.clone(),
         on_notice: Arc::new(print_notice),
         on_wait,
-        job_list: all_of_standard_input,
+        job_list: read_stdin_text,
     };
     Cluster::connect_with(options).await
 }
@@ -71,21 +76,21 @@ pub(crate) async fn connect(global: &Global) -> Result<Cluster, Error> {
 /// Prints a notice of the SDK on standard error.
 pub(crate) fn print_notice(notice: Notice) {
     if !matches!(notice, Notice::Uploading { bytes, .. } if bytes < UPLOAD_NOTE_BYTES_MIN) {
-        say(&notice.to_string());
+        print_message(&notice.to_string());
     }
 }
 
 /// Notes that no coordinator has answered yet, if standard error is a terminal.
 pub fn on_wait(reason: &str) {
     if std::io::stderr().is_terminal() {
-        say(&format!("note: waiting for a coordinator ({reason})"));
+        print_message(&format!("note: waiting for a coordinator ({reason})"));
     }
 }
 
 /// Notes why a stream of logs or file contents is stalled. A stall may be long, so the note is
 /// printed even without a terminal.
 pub(crate) fn on_stream_wait(reason: &str) {
-    say(&format!("note: waiting: {}", yard_present::text::harmless(reason)));
+    print_message(&format!("note: waiting: {}", yard_present::text::harmless(reason)));
 }
 
 /// Fetches all pages of a list. Prints a note if the list is truncated.

@@ -16,20 +16,20 @@ pub fn start(
     let arguments: Vec<String> =
         std::env::args_os().map(|argument| argument.to_string_lossy().into_owned()).collect();
     if let Err(failure) = typos::check_dashes(&arguments) {
-        return report(&failure);
+        return report_failure(&failure);
     }
-    let cli = match Cli::of(version, long_version, std::env::args_os()) {
+    let cli = match Cli::parse_arguments(version, long_version, std::env::args_os()) {
         Ok(cli) => cli,
         Err(error) => {
             if let Some(failure) =
-                typos::advice(&arguments, &error, |file| Path::new(file).is_file())
+                typos::suggest_correction(&arguments, &error, |file| Path::new(file).is_file())
             {
-                return report(&failure);
+                return report_failure(&failure);
             }
-            if error.use_stderr() && (wants_json() || message_file::is_set()) {
+            if error.use_stderr() && (is_json_error_format() || message_file::is_set()) {
                 let text = error.to_string();
                 let message = text.split("\n\nUsage:").next().unwrap_or_default();
-                return report(&Failure::usage(message.trim_start_matches("error: "), ""));
+                return report_failure(&Failure::usage(message.trim_start_matches("error: "), ""));
             }
             let _ = error.print();
             return if error.use_stderr() { exit::USAGE.into() } else { ExitCode::SUCCESS };
@@ -42,7 +42,7 @@ pub fn start(
     };
     let runtime = match builder.enable_all().build() {
         Ok(runtime) => runtime,
-        Err(error) => return report(&Failure::local(&error, "")),
+        Err(error) => return report_failure(&Failure::local(&error, "")),
     };
     let is_daemon = cli.command.is_daemon();
     let result = runtime.block_on(run(cli));
@@ -52,20 +52,20 @@ pub fn start(
     }
     match result {
         Ok(code) => code.into(),
-        Err(failure) => report(&failure),
+        Err(failure) => report_failure(&failure),
     }
 }
 
-fn wants_json() -> bool {
+fn is_json_error_format() -> bool {
     std::env::var_os("YARD_ERROR_FORMAT").is_some_and(|format| format == "json")
 }
 
 /// Writes a failure to the message file or to standard error, and returns its exit code.
-fn report(failure: &Failure) -> ExitCode {
-    if message_file::append(&failure.to_json()) {
-        return failure.exit.into();
+fn report_failure(failure: &Failure) -> ExitCode {
+    if message_file::append_json_lines(&failure.to_json()) {
+        return failure.exit_code.into();
     }
-    let text = if wants_json() { failure.to_json() } else { failure.render() };
+    let text = if is_json_error_format() { failure.to_json() } else { failure.render() };
     let _ = anstream::stderr().lock().write_all(text.as_bytes());
-    failure.exit.into()
+    failure.exit_code.into()
 }

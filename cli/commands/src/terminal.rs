@@ -17,12 +17,12 @@ use yard_proto::v1::TerminalSize;
 /// The most bytes that are read from standard input at a time.
 const CHUNK_BYTES: usize = 32 * 1024;
 /// The pause before the next check, while terminal input belongs to another process.
-const TAKEN: Duration = Duration::from_millis(50);
+const INPUT_OWNER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The most chunks that may be read but not yet sent. Reading pauses while the queue is full.
 const QUEUE_LEN_MAX: usize = 8;
 
 /// Whether both standard input and standard output are terminals.
-pub(crate) fn is_there() -> bool {
+pub(crate) fn is_interactive() -> bool {
     io::stdin().is_terminal() && io::stdout().is_terminal()
 }
 
@@ -38,22 +38,22 @@ pub(crate) fn size() -> TerminalSize {
 
 /// Keeps typed input hidden. Holds the original terminal modes, and restores them when dropped.
 #[derive(Debug)]
-pub(crate) struct Silent(Option<Termios>);
+pub(crate) struct EchoGuard(Option<Termios>);
 
-impl Silent {
+impl EchoGuard {
     /// Disables echo, if standard input is a terminal.
-    pub(crate) fn take() -> Silent {
+    pub(crate) fn disable_echo() -> EchoGuard {
         let original_modes = tcgetattr(io::stdin()).ok();
         if let Some(original_modes) = &original_modes {
             let mut modes = original_modes.clone();
             modes.local_modes.remove(LocalModes::ECHO);
             let _ = tcsetattr(io::stdin(), OptionalActions::Flush, &modes);
         }
-        Silent(original_modes)
+        EchoGuard(original_modes)
     }
 }
 
-impl Drop for Silent {
+impl Drop for EchoGuard {
     fn drop(&mut self) {
         if let Some(original_modes) = &self.0 {
             let _ = tcsetattr(io::stdin(), OptionalActions::Flush, original_modes);
@@ -64,24 +64,24 @@ impl Drop for Silent {
 /// Keeps the terminal in raw mode, so that keys reach the remote program unprocessed. Holds the
 /// original terminal modes, and restores them when dropped.
 #[derive(Debug)]
-pub(crate) struct Raw(Option<Termios>);
+pub(crate) struct RawModeGuard(Option<Termios>);
 
-impl Raw {
+impl RawModeGuard {
     /// Enables raw mode, if standard input is a terminal.
-    pub(crate) fn take() -> Raw {
-        let guard = Raw(tcgetattr(io::stdin()).ok());
-        guard.take_again();
+    pub(crate) fn enable() -> RawModeGuard {
+        let guard = RawModeGuard(tcgetattr(io::stdin()).ok());
+        guard.set_raw_mode();
         guard
     }
 
     /// A guard that does not change the terminal.
-    pub(crate) fn none() -> Raw {
-        Raw(None)
+    pub(crate) fn inactive() -> RawModeGuard {
+        RawModeGuard(None)
     }
 
     /// Sets raw mode. Needed again after a suspension, because the shell resets the terminal's
     /// modes.
-    pub(crate) fn take_again(&self) {
+    pub(crate) fn set_raw_mode(&self) {
         if let Some(original_modes) = &self.0 {
             let mut modes = original_modes.clone();
             modes.make_raw();
@@ -91,16 +91,16 @@ impl Raw {
     }
 
     /// Restores the original modes, for example before this process is suspended.
-    pub(crate) fn give_back(&self) {
+    pub(crate) fn restore_modes(&self) {
         if let Some(original_modes) = &self.0 {
             let _ = tcsetattr(io::stdin(), OptionalActions::Now, original_modes);
         }
     }
 }
 
-impl Drop for Raw {
+impl Drop for RawModeGuard {
     fn drop(&mut self) {
-        self.give_back();
+        self.restore_modes();
     }
 }
 
@@ -110,25 +110,25 @@ pub(crate) enum TerminalSignal {
     /// `SIGWINCH`: the terminal's size has changed.
     Resize,
     /// `SIGTSTP`: suspend this process.
-    Stop,
+    Suspend,
     /// `SIGCONT`: this process was resumed.
-    GoOn,
+    Resume,
     /// Exit because of the signal with this number.
-    End(u8),
+    Terminate(u8),
 }
 
 /// Listeners for the signals after which the terminal must be resized, restored or set to raw mode.
 #[derive(Debug)]
-pub(crate) struct Signals(Vec<(Signal, TerminalSignal)>);
+pub(crate) struct SignalListener(Vec<(Signal, TerminalSignal)>);
 
-impl Signals {
+impl SignalListener {
     /// Starts to listen for the signals.
     ///
     /// # Errors
     /// If a signal handler cannot be installed.
-    pub(crate) fn new() -> Result<Signals, Failure> {
+    pub(crate) fn new() -> Result<SignalListener, Failure> {
         let terminating = |kind: SignalKind| {
-            (kind, TerminalSignal::End(kind.as_raw_value().cast_unsigned() as u8))
+            (kind, TerminalSignal::Terminate(kind.as_raw_value().cast_unsigned() as u8))
         };
         let actions = [
             terminating(SignalKind::hangup()),
@@ -136,12 +136,12 @@ impl Signals {
             terminating(SignalKind::quit()),
             terminating(SignalKind::terminate()),
             (SignalKind::window_change(), TerminalSignal::Resize),
-            (SignalKind::from_raw(SystemSignal::TSTP.as_raw()), TerminalSignal::Stop),
-            (SignalKind::from_raw(SystemSignal::CONT.as_raw()), TerminalSignal::GoOn),
+            (SignalKind::from_raw(SystemSignal::TSTP.as_raw()), TerminalSignal::Suspend),
+            (SignalKind::from_raw(SystemSignal::CONT.as_raw()), TerminalSignal::Resume),
         ];
         let listeners = actions.into_iter().map(|(kind, action)| Ok((signal(kind)?, action)));
         let listeners: io::Result<Vec<_>> = listeners.collect();
-        listeners.map(Signals).map_err(|error| Failure::local(&error, ""))
+        listeners.map(SignalListener).map_err(|error| Failure::local(&error, ""))
     }
 
     /// Waits for the next signal. Cancel-safe.
@@ -157,7 +157,7 @@ impl Signals {
 }
 
 /// Suspends this process until it receives `SIGCONT`.
-pub(crate) fn stop() {
+pub(crate) fn suspend_process() {
     // This cannot fail: a process may always signal itself.
     let _ = kill_process(getpid(), SystemSignal::STOP);
 }
@@ -165,21 +165,23 @@ pub(crate) fn stop() {
 /// Starts a thread that sends chunks of standard input to the returned channel, until end of file.
 ///
 /// The thread is never joined: only the exit of the process can abort a blocked terminal read.
-pub(crate) fn typed(is_raw: bool) -> mpsc::Receiver<Vec<u8>> {
+pub(crate) fn spawn_stdin_reader(is_raw: bool) -> mpsc::Receiver<Vec<u8>> {
     let (chunk_tx, chunk_rx) = mpsc::channel(QUEUE_LEN_MAX);
-    std::thread::spawn(move || read_typed(is_raw, |bytes| chunk_tx.blocking_send(bytes).is_ok()));
+    std::thread::spawn(move || {
+        read_stdin_chunks(is_raw, |bytes| chunk_tx.blocking_send(bytes).is_ok())
+    });
     chunk_rx
 }
 
 /// Passes chunks of standard input to `on_chunk`, until end of file or until it returns false.
 /// Unless this process has set raw mode (`is_raw`), another process may be using the terminal, and
 /// its input is left unread.
-pub(crate) fn read_typed(is_raw: bool, mut on_chunk: impl FnMut(Vec<u8>) -> bool) {
+pub(crate) fn read_stdin_chunks(is_raw: bool, mut on_chunk: impl FnMut(Vec<u8>) -> bool) {
     let is_shared_terminal = io::stdin().is_terminal() && !is_raw;
     let mut buffer = [0; CHUNK_BYTES];
     loop {
-        if is_shared_terminal && !is_ours() {
-            std::thread::sleep(TAKEN);
+        if is_shared_terminal && !wait_and_check_input_is_ours() {
+            std::thread::sleep(INPUT_OWNER_POLL_INTERVAL);
             continue;
         }
         match io::stdin().lock().read(&mut buffer) {
@@ -196,7 +198,7 @@ pub(crate) fn read_typed(is_raw: bool, mut on_chunk: impl FnMut(Vec<u8>) -> bool
 
 /// Waits for terminal input, and returns whether this process may read it. It may not while it is
 /// in the background, or while a pager such as `less` has left line mode to read single keys.
-fn is_ours() -> bool {
+fn wait_and_check_input_is_ours() -> bool {
     let stdin = io::stdin();
     let mut fds = [PollFd::new(&stdin, PollFlags::IN)];
     let _ = poll(&mut fds, None);

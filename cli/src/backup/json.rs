@@ -74,30 +74,30 @@ impl Backup {
         Backup {
             cluster_id: head.cluster.to_string(),
             incarnation: head.incarnation.0,
-            made: text::moment(head.wall_ms),
-            index: head.last.index.0,
-            jobs: head.jobs,
-            jobs_live: head.jobs_live,
-            nodes: head.nodes,
-            has_secret_keys: head.has_secret_keys,
+            made: text::moment(head.created_wall_ms),
+            index: head.last_applied.index.0,
+            jobs: head.job_count,
+            jobs_live: head.unfinished_job_count,
+            nodes: head.node_count,
+            has_secret_keys: head.has_sealing_keys,
             members: members.map(|(id, address)| Coordinator { id: id.0, address }).collect(),
             version: head.version.clone(),
             feature_level: head.feature_level.0,
             format: report.format,
             complete: report.is_complete(),
-            secrets: report.secrets,
-            code_uploads: report.code,
-            output_copies: report.outputs,
-            log_copies: report.logs,
-            missing: absent(&report.missing),
-            omitted: absent(&report.omitted),
+            secrets: report.secret_count,
+            code_uploads: report.code_count,
+            output_copies: report.output_count,
+            log_copies: report.log_count,
+            missing: absent_data_list(&report.missing),
+            omitted: absent_data_list(&report.omitted),
         }
     }
 }
 
-fn absent(losses: &Losses) -> Vec<AbsentData> {
-    let to_absent_data = |Loss { data, why, jobs }: Loss<'_>| AbsentData {
-        data: data.name(),
+fn absent_data_list(losses: &Losses) -> Vec<AbsentData> {
+    let to_absent_data = |Loss { kind: data, cause: why, jobs }: Loss<'_>| AbsentData {
+        data: data.json_name(),
         job_ids: jobs.iter().map(|job| job.0).collect(),
         why: why.into(),
     };

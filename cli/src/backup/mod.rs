@@ -8,22 +8,23 @@ pub(crate) mod view;
 use progress::Progress;
 use std::fs::File;
 use std::path::Path;
-use yard_cli::args::{Global, SnapshotCommand};
+use yard_cli::args::{GlobalArgs, SnapshotCommand};
 use yard_cli::failure::{Failure, exit};
-use yard_cli::input::new_passphrase;
-use yard_cli::output::{put, say};
+use yard_cli::input::read_new_passphrase;
+use yard_cli::output::{print_message, print_to_stdout};
 use yard_cli::session::Session;
 use yard_coordinator::Build;
 use yard_coordinator::backup::{self, BackupError};
 use yard_sdk::error::chain;
 
 /// Runs a subcommand of `yard cluster snapshot`.
-pub(crate) async fn run(global: &Global, command: &SnapshotCommand) -> Result<u8, Failure> {
+pub(crate) async fn run(global: &GlobalArgs, command: &SnapshotCommand) -> Result<u8, Failure> {
     match command {
         SnapshotCommand::Show { file } => show(global, file).await,
         SnapshotCommand::Save(args) => {
             let session = Session::open(global).await?;
-            let passphrase = args.keys.then(|| new_passphrase(args.passphrase_file.as_deref()));
+            let passphrase =
+                args.keys.then(|| read_new_passphrase(args.passphrase_file.as_deref()));
             let passphrase = passphrase.transpose()?;
             let result = save::save(&session, args, passphrase.as_deref().map(Vec::as_slice)).await;
             session.remember_members();
@@ -33,33 +34,36 @@ pub(crate) async fn run(global: &Global, command: &SnapshotCommand) -> Result<u8
 }
 
 /// Verifies a backup, and prints its description. Then fails if it is damaged or incomplete.
-async fn show(global: &Global, path: &Path) -> Result<u8, Failure> {
-    let open_failure = |error| refused(&BackupError::Io(path.into(), "open", error));
+async fn show(global: &GlobalArgs, path: &Path) -> Result<u8, Failure> {
+    let open_failure =
+        |error| unusable_backup_failure(&BackupError::Io(path.into(), "open", error));
     let file = File::open(path).map_err(open_failure)?;
     let size_bytes = file.metadata().map_or(0, |metadata| metadata.len());
     let mut progress = Progress::start();
-    let mut on_read = |bytes| progress.read("verifying", bytes, size_bytes);
+    let mut on_read = |bytes| progress.show_bytes_read("verifying", bytes, size_bytes);
     let result = backup::verify((file, path), Build::CURRENT.feature_level_max, &mut on_read).await;
     drop(progress);
-    let (head, report) = result.map_err(|error| refused(&error))?;
-    put(&view::verified(&head, &report).render(global.output.unwrap_or_default()))?;
-    view::warnings(&head, &report).iter().for_each(|line| say(line));
+    let (head, report) = result.map_err(|error| unusable_backup_failure(&error))?;
+    print_to_stdout(
+        &view::verified_backup_item(&head, &report).render(global.output.unwrap_or_default()),
+    )?;
+    view::warnings(&head, &report).iter().for_each(|line| print_message(line));
     let hint = "save another backup; `yard coordinator restore` can restore the rest of this one";
-    if let Some(offset) = report.damage {
+    if let Some(offset) = report.first_damage_offset {
         let error = BackupError::Damaged { part: format!("the stored files, at byte {offset}") };
-        let message = view::missing(&error.to_string(), &report);
-        return Err(Failure { message, hint: hint.into(), ..refused(&error) });
+        let message = view::with_missing_data(&error.to_string(), &report);
+        return Err(Failure { message, hint: hint.into(), ..unusable_backup_failure(&error) });
     }
     if !report.is_intact() {
-        let failure = view::incomplete("the backup is incomplete", &report, hint);
-        return Err(Failure { exit: exit::INCOMPLETE, ..failure });
+        let failure = view::incomplete_failure("the backup is incomplete", &report, hint);
+        return Err(Failure { exit_code: exit::INCOMPLETE, ..failure });
     }
     Ok(0)
 }
 
 /// The failure for a backup that cannot be used.
-pub(crate) fn refused(error: &BackupError) -> Failure {
-    let hint = if error.spares_the_state() {
+pub(crate) fn unusable_backup_failure(error: &BackupError) -> Failure {
+    let hint = if error.is_state_intact() {
         "use another backup, or restore the intact part with `yard coordinator restore \
              --allow-truncated`; nothing was changed"
     } else {

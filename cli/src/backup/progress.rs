@@ -2,14 +2,14 @@
 
 use std::io::{IsTerminal, Write, stderr};
 use std::time::{Duration, Instant};
-use yard_cli::output::say;
+use yard_cli::output::print_message;
 
 /// The time between updates on a terminal, where each replaces the previous one.
-const ON_TERMINAL: Duration = Duration::from_millis(200);
+const TERMINAL_UPDATE_INTERVAL: Duration = Duration::from_millis(200);
 /// The time between updates without a terminal, where each adds a line.
-const IN_LOG: Duration = Duration::from_secs(10);
+const LOG_UPDATE_INTERVAL: Duration = Duration::from_secs(10);
 /// The escape sequence that erases the terminal's current line.
-const CLEAR: &str = "\r\x1b[K";
+const CLEAR_LINE: &str = "\r\x1b[K";
 
 /// A progress line, which first appears after one update interval. Dropping it erases the line from
 /// a terminal.
@@ -17,32 +17,37 @@ pub(crate) struct Progress {
     is_terminal: bool,
     /// Whether the terminal currently shows the line.
     is_drawn: bool,
-    shown: Instant,
+    last_update_at: Instant,
 }
 
 impl Progress {
     pub(crate) fn start() -> Progress {
-        Progress { is_terminal: stderr().is_terminal(), is_drawn: false, shown: Instant::now() }
+        Progress {
+            is_terminal: stderr().is_terminal(),
+            is_drawn: false,
+            last_update_at: Instant::now(),
+        }
     }
 
     /// Shows the text from `make_text`, unless the update interval has not passed yet.
     pub(crate) fn update(&mut self, make_text: impl FnOnce() -> String) {
-        let interval = if self.is_terminal { ON_TERMINAL } else { IN_LOG };
-        if self.shown.elapsed() < interval {
+        let interval =
+            if self.is_terminal { TERMINAL_UPDATE_INTERVAL } else { LOG_UPDATE_INTERVAL };
+        if self.last_update_at.elapsed() < interval {
             return;
         }
-        self.shown = Instant::now();
+        self.last_update_at = Instant::now();
         self.is_drawn = self.is_terminal;
         if self.is_terminal {
-            let _ = write!(stderr(), "{CLEAR}{}", make_text());
+            let _ = write!(stderr(), "{CLEAR_LINE}{}", make_text());
         } else {
-            say(&make_text());
+            print_message(&make_text());
         }
     }
 
     /// Shows how much of a file has been read. `total_bytes` is 0 if the size is unknown, as for a
     /// pipe.
-    pub(crate) fn read(&mut self, verb: &str, read_bytes: u64, total_bytes: u64) {
+    pub(crate) fn show_bytes_read(&mut self, verb: &str, read_bytes: u64, total_bytes: u64) {
         let format_bytes = yard_present::text::bytes;
         self.update(|| match total_bytes {
             0 => format!("{verb}: {}", format_bytes(read_bytes)),
@@ -54,7 +59,7 @@ impl Progress {
 impl Drop for Progress {
     fn drop(&mut self) {
         if self.is_drawn {
-            let _ = write!(stderr(), "{CLEAR}");
+            let _ = write!(stderr(), "{CLEAR_LINE}");
         }
     }
 }

@@ -12,7 +12,7 @@ use std::io::{Seek, Write};
 use std::path::Path;
 use yard_cli::args::SnapshotSaveArgs;
 use yard_cli::failure::{Failure, exit};
-use yard_cli::output::say;
+use yard_cli::output::print_message;
 use yard_cli::session::Session;
 use yard_client::ClientError;
 use yard_common::ErrorCode;
@@ -22,11 +22,11 @@ use yard_present::text;
 use yard_proto::v1;
 use yard_runtime::atomic_file::AtomicFile;
 use yard_runtime::files;
-use yard_runtime::passphrase::Recipe;
+use yard_runtime::passphrase::KdfParams;
 use yard_runtime::shutdown::{Signal, Signals};
 
-const RETRY: &str = "no backup was saved; run the command again";
-const INCOMPLETE: &str = "no backup was saved. Start any coordinator that is down, submit lost \
+const RETRY_HINT: &str = "no backup was saved; run the command again";
+const INCOMPLETE_HINT: &str = "no backup was saved. Start any coordinator that is down, submit lost \
                           code again, `yard rm` jobs with lost outputs, or pass --allow-incomplete";
 
 /// Saves a backup, and reports any data that is missing from it.
@@ -46,32 +46,45 @@ pub(super) async fn save(
         return Err(Failure::new(exit::REFUSED, message, hint));
     }
     let directory = path.parent().filter(|directory| !directory.as_os_str().is_empty());
-    let request = request(args, passphrase)?;
-    let temp_file = AtomicFile::create(directory.unwrap_or(Path::new(".")), files::PRIVATE);
+    let request = build_request(args, passphrase)?;
+    let temp_file = AtomicFile::create(directory.unwrap_or(Path::new(".")), files::PRIVATE_MODE);
     let mut temp_file = temp_file.map_err(to_failure)?;
-    let has_temp_name = temp_file.has_a_name();
+    let has_temp_name = temp_file.has_temporary_name();
     let (head, report, size_bytes) = tokio::select! {
             biased;
             // The temporary file contains keys, so a signal must not leave it behind.
-    failure = stopped(), if has_temp_name => return Err(failure),
-            result = download(session, (temp_file.file(), path), request) => result?,
+    failure = wait_for_stop_signal(), if has_temp_name => return Err(failure),
+            result = download_and_verify(session, (temp_file.file(), path), request) => result?,
         };
     if !report.missing.is_empty() && !args.allow_incomplete {
-        return Err(view::incomplete("the backup would be incomplete", &report, INCOMPLETE));
+        return Err(view::incomplete_failure(
+            "the backup would be incomplete",
+            &report,
+            INCOMPLETE_HINT,
+        ));
     }
-    temp_file.put(path).map_err(to_failure)?;
-    say(&view::line(&head, path));
-    say(&format!("verified {}: {}", text::bytes(size_bytes), view::stored(&report)));
-    say("the backup contains the cluster's CA keys: anyone who can read it can impersonate \
-         any user or node");
+    temp_file.commit(path).map_err(to_failure)?;
+    print_message(&view::summary_line(&head, path));
+    print_message(&format!(
+        "verified {}: {}",
+        text::bytes(size_bytes),
+        view::stored_item_counts(&report)
+    ));
+    print_message(
+        "the backup contains the cluster's CA keys: anyone who can read it can impersonate \
+         any user or node",
+    );
     if report.format < Some(FORMAT) {
-        say("note: the coordinator is too old to include outputs and logs; upgrade it");
+        print_message("note: the coordinator is too old to include outputs and logs; upgrade it");
     }
-    view::warnings(&head, &report).iter().for_each(|line| say(line));
+    view::warnings(&head, &report).iter().for_each(|line| print_message(line));
     if !report.missing.is_empty() {
-        say(&format!("warning: {}", view::missing("the backup is incomplete", &report)));
+        print_message(&format!(
+            "warning: {}",
+            view::with_missing_data("the backup is incomplete", &report)
+        ));
     }
-    if passphrase.is_some() && !head.has_secret_keys {
+    if passphrase.is_some() && !head.has_sealing_keys {
         let hint =
             "upgrade the coordinators; until then, copy their keys manually: docs/secrets.md";
         let message = "the backup was saved without the secret encryption keys: this cluster \
@@ -82,7 +95,7 @@ pub(super) async fn save(
 }
 
 /// Builds the request. It contains a key derived from the passphrase, never the passphrase itself.
-fn request(
+fn build_request(
     args: &SnapshotSaveArgs,
     passphrase: Option<&[u8]>,
 ) -> Result<v1::SaveBackupRequest, Failure> {
@@ -93,25 +106,25 @@ fn request(
         ..v1::SaveBackupRequest::default()
     };
     let Some(passphrase) = passphrase else { return Ok(request) };
-    let kdf_params = Recipe::generate();
-    let key = kdf_params.key(passphrase).map_err(|error| Failure::local(&error, ""))?;
+    let kdf_params = KdfParams::generate();
+    let key = kdf_params.derive_key(passphrase).map_err(|error| Failure::local(&error, ""))?;
     let seal_keys_with = Some(v1::Secret::from(key.to_text().to_string()));
     Ok(v1::SaveBackupRequest { seal_keys_with, seal_recipe: kdf_params.to_string(), ..request })
 }
 
 /// Waits for a signal that would kill the process, and returns the failure to report for it.
-async fn stopped() -> Failure {
+async fn wait_for_stop_signal() -> Failure {
     let mut signals = match Signals::install() {
         Ok(signals) => signals,
-        Err(error) => return Failure::local(&error, RETRY),
+        Err(error) => return Failure::local(&error, RETRY_HINT),
     };
     while signals.next().await != Signal::Stop {}
-    Failure::new(exit::REFUSED, "the backup was interrupted by a signal", RETRY)
+    Failure::new(exit::REFUSED, "the backup was interrupted by a signal", RETRY_HINT)
 }
 
 /// Writes the backup to `file`, and verifies the bytes that reached the disk. Returns the backup's
 /// header, the verification report, and the size in bytes.
-async fn download(
+async fn download_and_verify(
     session: &Session,
     (file, path): (&mut File, &Path),
     request: v1::SaveBackupRequest,
@@ -121,10 +134,10 @@ async fn download(
         let hint = "no backup was saved; if the disk is full, free space or pass --no-copies";
         Failure::new(exit::REFUSED, message, hint)
     };
-    let mut chunks = open(session, request).await?;
+    let mut chunks = open_backup_stream(session, request).await?;
     let mut progress = Progress::start();
     let mut size_bytes = 0;
-    while let Some(chunk) = chunks.try_next().await.map_err(interrupted)? {
+    while let Some(chunk) = chunks.try_next().await.map_err(stream_failure)? {
         let v1::BackupPiece { data, items_done, items_total } = chunk;
         file.write_all(&data).map_err(write_failure)?;
         size_bytes += data.len() as u64;
@@ -138,11 +151,11 @@ async fn download(
     file.sync_all().and_then(|()| file.rewind()).map_err(write_failure)?;
     // Drop the cached pages, so that the verification reads from the disk.
     let _ = fadvise(&*file, 0, None, Advice::DontNeed);
-    let mut on_read = |bytes| progress.read("verifying", bytes, size_bytes);
+    let mut on_read = |bytes| progress.show_bytes_read("verifying", bytes, size_bytes);
     let result =
         backup::verify((&*file, path), Build::CURRENT.feature_level_max, &mut on_read).await;
-    let (head, report) = result.map_err(|error| Failure::local(&error, RETRY))?;
-    if let Some(offset) = report.damage {
+    let (head, report) = result.map_err(|error| Failure::local(&error, RETRY_HINT))?;
+    if let Some(offset) = report.first_damage_offset {
         let message = format!("{} is damaged at byte {offset} after writing it", path.display());
         return Err(Failure::new(exit::REFUSED, message, "no backup was saved; check the disk"));
     }
@@ -151,7 +164,7 @@ async fn download(
 
 /// Requests the backup stream. Falls back to the RPC of earlier versions, so that a cluster can be
 /// backed up before its upgrade.
-async fn open(
+async fn open_backup_stream(
     session: &Session,
     request: v1::SaveBackupRequest,
 ) -> Result<BoxStream<'static, Result<v1::BackupPiece, ClientError>>, Failure> {
@@ -166,8 +179,8 @@ async fn open(
 }
 
 /// The failure for an error in the middle of the backup stream.
-fn interrupted(error: ClientError) -> Failure {
+fn stream_failure(error: ClientError) -> Failure {
     let failure = Failure::from(error);
     let is_incomplete = failure.code == Some(ErrorCode::IncompleteBackup.to_string());
-    Failure { hint: if is_incomplete { INCOMPLETE } else { RETRY }.into(), ..failure }
+    Failure { hint: if is_incomplete { INCOMPLETE_HINT } else { RETRY_HINT }.into(), ..failure }
 }

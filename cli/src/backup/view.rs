@@ -11,9 +11,9 @@ use yard_present::text;
 use yard_present::view::facts;
 
 /// Summarizes a saved backup in one line.
-pub(crate) fn line(head: &BackupHead, file: &Path) -> String {
-    let job_count = head.jobs;
-    let unfinished_count = head.jobs_live;
+pub(crate) fn summary_line(head: &BackupHead, file: &Path) -> String {
+    let job_count = head.job_count;
+    let unfinished_count = head.unfinished_job_count;
     let noun = if job_count == 1 { "job" } else { "jobs" };
     let cluster = head.cluster;
     let file = file.display();
@@ -21,14 +21,14 @@ pub(crate) fn line(head: &BackupHead, file: &Path) -> String {
 }
 
 /// Formats a backup's header, which a restore shows before it reads the stored files.
-pub(crate) fn head(head: &BackupHead, secret_count: u64) -> String {
-    facts(&head_facts(head, secret_count))
+pub(crate) fn format_header(head: &BackupHead, secret_count: u64) -> String {
+    facts(&header_rows(head, secret_count))
 }
 
-fn head_facts(head: &BackupHead, secret_count: u64) -> Vec<(&'static str, String)> {
+fn header_rows(head: &BackupHead, secret_count: u64) -> Vec<(&'static str, String)> {
     let coordinators: Vec<String> =
         head.members.iter().map(|(id, address)| format!("{id} at {address}")).collect();
-    let secrets = match (head.has_secret_keys, secret_count) {
+    let secrets = match (head.has_sealing_keys, secret_count) {
         (true, _) => "with their keys, encrypted with a passphrase".into(),
         (false, 0) => String::new(),
         (false, count) => format!("{count}, without their keys"),
@@ -36,10 +36,10 @@ fn head_facts(head: &BackupHead, secret_count: u64) -> Vec<(&'static str, String
     vec![
         ("cluster", head.cluster.to_string()),
         ("life", head.incarnation.to_string()),
-        ("made", text::moment(head.wall_ms)),
-        ("log", head.last.index.to_string()),
-        ("jobs", format!("{} live of {} known", head.jobs_live, head.jobs)),
-        ("nodes", head.nodes.to_string()),
+        ("made", text::moment(head.created_wall_ms)),
+        ("log", head.last_applied.index.to_string()),
+        ("jobs", format!("{} live of {} known", head.unfinished_job_count, head.job_count)),
+        ("nodes", head.node_count.to_string()),
         ("members", coordinators.join(", ")),
         ("secrets", secrets),
         ("version", format!("{}, feature level {}", head.version, head.feature_level)),
@@ -47,56 +47,56 @@ fn head_facts(head: &BackupHead, secret_count: u64) -> Vec<(&'static str, String
 }
 
 /// Describes a backup that was read completely, as text and as JSON.
-pub(crate) fn verified(head: &BackupHead, report: &Report) -> Item {
+pub(crate) fn verified_backup_item(head: &BackupHead, report: &Report) -> Item {
     let id = head.cluster.to_string();
-    let mut rows = head_facts(head, report.secrets);
-    rows.push(("stored", stored(report)));
+    let mut rows = header_rows(head, report.secret_count);
+    rows.push(("stored", stored_item_counts(report)));
     rows.push(("complete", if report.is_complete() { "yes" } else { "no" }.into()));
     let value = to_value(Backup::new(head, report));
     Item::new("Backup", id, value, facts(&rows))
 }
 
 /// Formats the numbers of code uploads, output copies and log copies.
-pub(crate) fn stored(report: &Report) -> String {
+pub(crate) fn stored_item_counts(report: &Report) -> String {
     let count_copies = |count: u64, kind: &str| match count {
         1 => format!("1 {kind} copy"),
         _ => format!("{count} {kind} copies"),
     };
-    let code_uploads = text::count(report.code, "code upload");
+    let code_uploads = text::count(report.code_count, "code upload");
     format!(
         "{code_uploads}, {}, {}",
-        count_copies(report.outputs, "output"),
-        count_copies(report.logs, "log")
+        count_copies(report.output_count, "output"),
+        count_copies(report.log_count, "log")
     )
 }
 
 /// A warning for each kind of data that was left out on purpose.
-pub(crate) fn omitted(report: &Report) -> Vec<String> {
+pub(crate) fn omission_warnings(report: &Report) -> Vec<String> {
     let source = if report.format.is_some() { "backup" } else { "data directory" };
     report.omitted.iter().map(|loss| format!("warning: not in the {source}: {loss}")).collect()
 }
 
 /// The [`omission_warnings`], and a warning if the backup has secrets without their keys.
 pub(crate) fn warnings(head: &BackupHead, report: &Report) -> Vec<String> {
-    let mut lines = omitted(report);
-    if report.secrets > 0 && !head.has_secret_keys {
+    let mut lines = omission_warnings(report);
+    if report.secret_count > 0 && !head.has_sealing_keys {
         lines.push(format!(
             "warning: the backup has {} without the encryption keys, so it cannot restore \
              secrets. Save it with --keys, or keep a copy of the coordinator's key directory",
-            text::count(report.secrets, "secret")
+            text::count(report.secret_count, "secret")
         ));
     }
     lines
 }
 
 /// Appends the list of missing data, if any, to `sentence`.
-pub(crate) fn missing(sentence: &str, report: &Report) -> String {
+pub(crate) fn with_missing_data(sentence: &str, report: &Report) -> String {
     let list: String = report.missing.iter().map(|loss| format!("\n  {loss}")).collect();
     if list.is_empty() { sentence.into() } else { format!("{sentence}. These are missing:{list}") }
 }
 
 /// The failure for an incomplete backup: `sentence`, followed by the list of missing data.
-pub(crate) fn incomplete(sentence: &str, report: &Report, hint: &str) -> Failure {
-    let failure = Failure::new(exit::REFUSED, missing(sentence, report), hint);
+pub(crate) fn incomplete_failure(sentence: &str, report: &Report, hint: &str) -> Failure {
+    let failure = Failure::new(exit::REFUSED, with_missing_data(sentence, report), hint);
     Failure { code: Some(ErrorCode::IncompleteBackup.to_string()), ..failure }
 }

@@ -1,13 +1,13 @@
 //! `yard coordinator address`: records new coordinator addresses offline, for when the coordinators
 //! have moved and can no longer reach each other.
 
-use super::coordinator::{UNIT, options};
+use super::coordinator::{UNIT, load_options};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use yard_cli::args::CoordinatorAddressArgs;
 use yard_cli::failure::{Failure, exit};
-use yard_cli::output::say;
+use yard_cli::output::print_message;
 use yard_common::id::MemberId;
 use yard_coordinator::env::SystemEnv;
 use yard_coordinator::{Build, OfflineError};
@@ -15,7 +15,7 @@ use yard_sdk::error::chain;
 
 /// Records the new addresses in `args`, if any, and prints the addresses of all coordinators.
 pub(crate) async fn address(args: &CoordinatorAddressArgs, build: Build) -> Result<u8, Failure> {
-    let options = options(&args.settings)?;
+    let options = load_options(&args.settings)?;
     let new_addresses =
         args.addresses.iter().map(|(id, address)| (id.map(MemberId), address.clone()));
     let new_addresses: BTreeMap<Option<MemberId>, String> = new_addresses.collect();
@@ -23,11 +23,11 @@ pub(crate) async fn address(args: &CoordinatorAddressArgs, build: Build) -> Resu
         return Err(Failure::usage("a coordinator is listed twice", "list each coordinator once"));
     }
     let result =
-        yard_coordinator::readdress(&options.folder, &new_addresses, Arc::new(SystemEnv), build)
+        yard_coordinator::readdress(&options.data_dir, &new_addresses, Arc::new(SystemEnv), build)
             .await;
     let addresses = result.map_err(|error| {
         let hint = match &error {
-            OfflineError::Runs => {
+            OfflineError::Running => {
                 "stop the coordinator first; while there is a leader, `yard cluster status` \
                  shows the addresses"
             }
@@ -36,27 +36,27 @@ pub(crate) async fn address(args: &CoordinatorAddressArgs, build: Build) -> Resu
         };
         Failure::new(exit::REFUSED, chain(&error), hint)
     })?;
-    for (id, address) in &addresses.members {
-        let marker = if *id == addresses.own { " (this one)" } else { "" };
-        match addresses.moved.get(id) {
-            Some(new_address) => {
-                say(&format!("coordinator {id}{marker} moved from {address} to {new_address}"))
-            }
-            None => say(&format!("coordinator {id}{marker} is at {address}")),
+    for (id, address) in &addresses.logged_addresses {
+        let marker = if *id == addresses.own_id { " (this one)" } else { "" };
+        match addresses.overrides.get(id) {
+            Some(new_address) => print_message(&format!(
+                "coordinator {id}{marker} moved from {address} to {new_address}"
+            )),
+            None => print_message(&format!("coordinator {id}{marker} is at {address}")),
         }
     }
-    if let Some(own_address) = addresses.moved.get(&addresses.own)
-        && is_deaf(options.listen, own_address)
+    if let Some(own_address) = addresses.overrides.get(&addresses.own_id)
+        && is_listening_on_other_ip(options.listen, own_address)
     {
-        say(&format!(
+        print_message(&format!(
             "note: this coordinator is configured to listen on {}; update `listen` in its \
              configuration file",
             options.listen
         ));
     }
     if !new_addresses.is_empty() {
-        let start_command = super::next(UNIT, "yard coordinator run");
-        say(&format!(
+        let start_command = super::command_to_start(UNIT, "yard coordinator run");
+        print_message(&format!(
             "next: {start_command}, and start the other coordinators; the cluster then adopts \
              the new addresses"
         ));
@@ -66,7 +66,7 @@ pub(crate) async fn address(args: &CoordinatorAddressArgs, build: Build) -> Resu
 
 /// Whether a server that listens on `listen` certainly cannot be reached at `address`. Only IP
 /// addresses are compared, not host names or ports.
-fn is_deaf(listen: SocketAddr, address: &str) -> bool {
+fn is_listening_on_other_ip(listen: SocketAddr, address: &str) -> bool {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     let host = host.trim_start_matches('[').trim_end_matches(']');
     let advertised_ip: Option<IpAddr> = host.parse().ok();
@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_is_surely_wrong_is_warned_of() {
+    fn only_a_different_specific_ip_is_a_mismatch() {
         for (listen, address, expected) in [
             ("0.0.0.0:7100", "10.0.0.1:7100", false),
             ("10.0.0.1:7100", "10.0.0.1:7200", false),
@@ -87,7 +87,11 @@ mod tests {
             ("10.0.0.1:7100", "10.9.0.1:7100", true),
             ("[fd00::1]:7100", "[fd00::2]:7100", true),
         ] {
-            assert_eq!(is_deaf(listen.parse().unwrap(), address), expected, "{listen} {address}");
+            assert_eq!(
+                is_listening_on_other_ip(listen.parse().unwrap(), address),
+                expected,
+                "{listen} {address}"
+            );
         }
     }
 }

@@ -1,52 +1,58 @@
 //! `yard agent`: joins this machine to a cluster as a node, and runs its agent.
 
-use super::{absolute, log, settings};
+use super::{absolute_path, find_config_file, init_logging};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use yard_agent::{join, service};
 use yard_cli::args::{AgentJoinArgs, AgentRunArgs};
 use yard_cli::failure::{Failure, exit};
-use yard_cli::input::all_of_standard_input;
-use yard_cli::output::say;
+use yard_cli::input::read_stdin_text;
+use yard_cli::output::print_message;
 use yard_coordinator::Build;
 use yard_runtime::identity::{Token, TokenKind};
 use yard_sdk::error::chain;
 
 /// The default path of the configuration file.
-pub(crate) const SETTINGS: &str = "/etc/yard/agent.toml";
+pub(crate) const DEFAULT_CONFIG_PATH: &str = "/etc/yard/agent.toml";
 
 /// The path of this executable, which also runs as shims and daemons.
-pub(crate) fn program() -> Result<PathBuf, Failure> {
+pub(crate) fn current_executable() -> Result<PathBuf, Failure> {
     std::env::current_exe().map_err(|error| Failure::local(&error, ""))
 }
 
 /// Loads the agent's configuration. `directory` overrides its data directory.
-fn options(config: Option<&Path>, directory: Option<&Path>) -> Result<service::Options, Failure> {
-    let mut options = match settings(config, SETTINGS) {
-        Some(file) => service::Options::read(&file, program()?)
+fn load_options(
+    config: Option<&Path>,
+    directory: Option<&Path>,
+) -> Result<service::Options, Failure> {
+    let mut options = match find_config_file(config, DEFAULT_CONFIG_PATH) {
+        Some(file) => service::Options::read(&file, current_executable()?)
             .map_err(|error| Failure::new(exit::USAGE, chain(&error), ""))?,
-        None => service::Options::new(PathBuf::from(service::Options::DIRECTORY), program()?),
+        None => service::Options::new(
+            PathBuf::from(service::Options::DEFAULT_DATA_DIR),
+            current_executable()?,
+        ),
     };
     if let Some(directory) = directory {
-        options.directory = absolute(directory)?;
+        options.data_dir = absolute_path(directory)?;
     }
     Ok(options)
 }
 
 /// Loads the configuration file at `config_path`, or returns the defaults if it does not exist.
-pub(crate) fn options_at(config_path: &Path) -> Result<service::Options, Failure> {
+pub(crate) fn load_options_or_defaults(config_path: &Path) -> Result<service::Options, Failure> {
     if config_path.exists() {
-        options(Some(config_path), None)
+        load_options(Some(config_path), None)
     } else {
-        Ok(service::Options::new(service::Options::DIRECTORY.into(), program()?))
+        Ok(service::Options::new(service::Options::DEFAULT_DATA_DIR.into(), current_executable()?))
     }
 }
 
 /// Runs `yard agent join`, which makes this machine a node.
 pub(crate) async fn join(args: &AgentJoinArgs) -> Result<u8, Failure> {
-    let options = options(args.config.as_deref(), args.directory.as_deref())?;
+    let options = load_options(args.config.as_deref(), args.directory.as_deref())?;
     let token = match args.token.as_str() {
-        "-" => all_of_standard_input()?.trim().to_string(),
+        "-" => read_stdin_text()?.trim().to_string(),
         token => token.to_string(),
     };
     let name = match &args.name {
@@ -54,32 +60,32 @@ pub(crate) async fn join(args: &AgentJoinArgs) -> Result<u8, Failure> {
         None => host_name()?,
     };
     let retry_timeout = Duration::from_millis(args.patience.ms());
-    let node = enter(&options, &token, args.addresses.clone(), name, retry_timeout).await?;
-    say(&format!("this machine is node {} of cluster {}", node.name, node.cluster));
-    say(&format!("next: {}", super::next("yard-agent", "yard agent run")));
+    let node = join_cluster(&options, &token, args.addresses.clone(), name, retry_timeout).await?;
+    print_message(&format!("this machine is node {} of cluster {}", node.name, node.cluster));
+    print_message(&format!("next: {}", super::command_to_start("yard-agent", "yard agent run")));
     Ok(0)
 }
 
 /// Joins the cluster as the node `name`, with the agent configuration `options`.
-pub(crate) async fn enter(
+pub(crate) async fn join_cluster(
     options: &service::Options,
     token: &str,
     addresses: Vec<String>,
     name: String,
     retry_timeout: Duration,
-) -> Result<join::Joined, Failure> {
+) -> Result<join::JoinedNode, Failure> {
     let hint = "ask an operator for a new token: yard node invite";
     let token = Token::parse_for(TokenKind::Join, token);
     let token = token.map_err(|error| Failure::usage(chain(&error), hint))?;
     let options = join::Options {
-        directory: options.directory.clone(),
+        data_dir: options.data_dir.clone(),
         token,
-        addresses,
-        name,
-        address: options.address.clone(),
+        coordinator_addresses: addresses,
+        node_name: name,
+        node_address: options.address.clone(),
         labels: options.labels.clone(),
-        gpus_fake: options.gpus_fake,
-        offered: options.offered,
+        fake_gpu_count: options.fake_gpu_count,
+        resource_overrides: options.resource_overrides,
         health: options.health.clone(),
         retry_timeout,
     };
@@ -96,8 +102,8 @@ pub(crate) fn host_name() -> Result<String, Failure> {
 
 /// Runs the agent until a stop signal or a fatal error. The node's jobs keep running afterwards.
 pub(crate) async fn run(args: &AgentRunArgs, build: Build) -> Result<u8, Failure> {
-    log(args.log_json)?;
-    let mut options = options(args.config.as_deref(), args.directory.as_deref())?;
+    init_logging(args.log_json)?;
+    let mut options = load_options(args.config.as_deref(), args.directory.as_deref())?;
     options.version = build.version.into();
     match service::run(options).await {
         Ok(()) => Ok(0),

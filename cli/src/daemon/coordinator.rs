@@ -1,50 +1,50 @@
 //! `yard coordinator`: creates or joins a cluster, and runs or resets a coordinator.
 
-use super::{absolute, log, settings};
+use super::{absolute_path, find_config_file, init_logging};
 use crate::install::account::{self, Account};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use yard_cli::args::{
-    CoordinatorInitArgs, CoordinatorJoinArgs, CoordinatorResetArgs, CoordinatorRunArgs, PlaceArgs,
-    SettingsArgs,
+    CoordinatorInitArgs, CoordinatorJoinArgs, CoordinatorPathArgs, CoordinatorResetArgs,
+    CoordinatorRunArgs, NewCoordinatorArgs,
 };
 use yard_cli::failure::{Failure, exit};
-use yard_cli::input::{all_of_standard_input, confirm};
-use yard_cli::output::say;
+use yard_cli::input::{confirm, read_stdin_text};
+use yard_cli::output::print_message;
 use yard_common::ErrorCode;
 use yard_coordinator::env::SystemEnv;
 use yard_coordinator::{
-    Build, EXIT_CODE, EXIT_FOLDER, EXIT_VERSION, InitOptions, JoinError, JoinOptions, Joined,
-    Options, ServeError, Service,
+    Build, EXIT_BAD_DATA_DIR, EXIT_FATAL, EXIT_VERSION_TOO_OLD, InitOptions, JoinError,
+    JoinOptions, JoinOutcome, Options, ServeError, Service,
 };
 use yard_runtime::identity::{Token, TokenKind};
-use yard_runtime::sd_notify::Manager;
+use yard_runtime::sd_notify::ServiceManager;
 use yard_runtime::shutdown::{Signal, Signals};
 use yard_sdk::context::{Contexts, Environment, check_name};
 use yard_sdk::error::chain;
 
 /// The default path of the configuration file.
-pub(crate) const SETTINGS: &str = "/etc/yard/coordinator.toml";
+pub(crate) const DEFAULT_CONFIG_PATH: &str = "/etc/yard/coordinator.toml";
 /// The name of the coordinator's systemd unit.
 pub(super) const UNIT: &str = "yard-coordinator";
 
 /// Loads the coordinator's configuration, and applies the flag that overrides its data directory.
-pub(super) fn options(args: &SettingsArgs) -> Result<Options, Failure> {
-    let options = match settings(args.config.as_deref(), SETTINGS) {
+pub(super) fn load_options(args: &CoordinatorPathArgs) -> Result<Options, Failure> {
+    let options = match find_config_file(args.config.as_deref(), DEFAULT_CONFIG_PATH) {
         Some(file) => Options::read(&file)
             .map_err(|error| Failure::new(exit::USAGE, yard_sdk::error::chain(&error), ""))?,
-        None => Options::new(PathBuf::from(Options::FOLDER), Options::LISTEN),
+        None => Options::new(PathBuf::from(Options::DEFAULT_DATA_DIR), Options::DEFAULT_LISTEN),
     };
     match &args.folder {
-        Some(data_dir) => Ok(options.in_folder(absolute(data_dir)?)),
+        Some(data_dir) => Ok(options.with_data_dir(absolute_path(data_dir)?)),
         None => Ok(options),
     }
 }
 
 /// The configuration of a new coordinator, and the address that it advertises.
-pub(super) fn place(args: &PlaceArgs) -> Result<(Options, String), Failure> {
-    let options = options(&args.settings)?;
+pub(super) fn options_and_address(args: &NewCoordinatorArgs) -> Result<(Options, String), Failure> {
+    let options = load_options(&args.settings)?;
     let address = match &args.address {
         Some(address) => address.clone(),
         None => format!("{}:{}", super::agent::host_name()?, options.listen.port()),
@@ -53,18 +53,18 @@ pub(super) fn place(args: &PlaceArgs) -> Result<(Options, String), Failure> {
 }
 
 /// Loads the configuration file at `config_path`, or returns the defaults if it does not exist.
-pub(crate) fn options_at(config_path: &Path) -> Result<Options, Failure> {
+pub(crate) fn load_options_or_defaults(config_path: &Path) -> Result<Options, Failure> {
     if config_path.exists() {
-        options(&SettingsArgs { config: Some(config_path.into()), folder: None })
+        load_options(&CoordinatorPathArgs { config: Some(config_path.into()), folder: None })
     } else {
-        Ok(Options::new(PathBuf::from(Options::FOLDER), Options::LISTEN))
+        Ok(Options::new(PathBuf::from(Options::DEFAULT_DATA_DIR), Options::DEFAULT_LISTEN))
     }
 }
 
 /// Creates a cluster, and a context for its first administrator.
 pub(crate) async fn init(args: &CoordinatorInitArgs) -> Result<u8, Failure> {
     check_name(&args.name)?;
-    let options = options(&args.settings)?;
+    let options = load_options(&args.settings)?;
     let contexts_dir = Environment::of_process().folder()?;
     let mut contexts = Contexts::load(&contexts_dir)?;
     if contexts.contexts.contains_key(&args.name) {
@@ -72,65 +72,80 @@ pub(crate) async fn init(args: &CoordinatorInitArgs) -> Result<u8, Failure> {
         let hint = "give the cluster another name: --name NAME";
         return Err(Failure::new(exit::REFUSED, message, hint));
     }
-    let owner = heir(&options)?;
-    make(&options.folder, &args.address, &args.admin, args.unix.clone(), &mut |cluster| {
-        remember(&mut contexts, &contexts_dir, &args.name, cluster)
-    })
+    let owner = owner_for_new_files(&options)?;
+    create_cluster(
+        &options.data_dir,
+        &args.address,
+        &args.admin,
+        args.unix.clone(),
+        &mut |cluster| save_admin_context(&mut contexts, &contexts_dir, &args.name, cluster),
+    )
     .await?;
-    hand_over(&options.folder, owner)?;
-    say(&format!("created the cluster in {}", options.folder.display()));
-    say(&format!("you are its administrator {}; the context is {}", args.admin, args.name));
+    chown_directory(&options.data_dir, owner)?;
+    print_message(&format!("created the cluster in {}", options.data_dir.display()));
+    print_message(&format!(
+        "you are its administrator {}; the context is {}",
+        args.admin, args.name
+    ));
     if args.unix.is_none() {
         let user = &args.admin;
-        say(&format!(
+        print_message(&format!(
             "note: {user} has no Unix account; set one with `yard user set {user} --unix \
              LOGIN`"
         ));
     }
-    let start_command = super::next(UNIT, "yard coordinator run");
-    say(&format!("next: {start_command}; then `yard node invite` for each machine"));
+    let start_command = super::command_to_start(UNIT, "yard coordinator run");
+    print_message(&format!("next: {start_command}; then `yard node invite` for each machine"));
     Ok(0)
 }
 
 /// Creates a cluster in `data_dir`, and passes its administrator's identity to `on_created`.
-pub(crate) async fn make(
+pub(crate) async fn create_cluster(
     data_dir: &Path,
     address: &str,
     admin: &str,
     unix_login: Option<String>,
-    on_created: &mut dyn FnMut(&yard_coordinator::Initialised) -> Result<(), Failure>,
+    on_created: &mut dyn FnMut(&yard_coordinator::NewCluster) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     let options = InitOptions {
-        folder: data_dir.to_path_buf(),
+        data_dir: data_dir.to_path_buf(),
         address: address.to_string(),
         admin: admin.to_string(),
         admin_unix: unix_login,
         build: Build::CURRENT,
     };
-    above(data_dir)?;
+    create_parent_directory(data_dir)?;
     let result = yard_coordinator::init(options, Arc::new(SystemEnv)).await;
     on_created(&result.map_err(|error| Failure::local(&error, ""))?)
 }
 
 /// Runs `yard coordinator join`, which adds this machine to a cluster as a coordinator.
 pub(crate) async fn join(args: &CoordinatorJoinArgs, build: Build) -> Result<u8, Failure> {
-    let (options, address) = place(&args.place)?;
+    let (options, address) = options_and_address(&args.place)?;
     let token = match args.token.as_str() {
-        "-" => all_of_standard_input()?.trim().to_string(),
+        "-" => read_stdin_text()?.trim().to_string(),
         token => token.to_string(),
     };
     let retry_timeout = Duration::from_millis(args.patience.ms());
     let coordinator_addresses = args.members.clone();
-    let owner = heir(&options)?;
-    let outcome =
-        enter(&options.folder, &token, coordinator_addresses, &address, retry_timeout, build)
-            .await?;
-    hand_over(&options.folder, owner)?;
+    let owner = owner_for_new_files(&options)?;
+    let outcome = join_cluster(
+        &options.data_dir,
+        &token,
+        coordinator_addresses,
+        &address,
+        retry_timeout,
+        build,
+    )
+    .await?;
+    chown_directory(&options.data_dir, owner)?;
     let member = outcome.member;
     let cluster = outcome.cluster;
-    say(&format!("this machine is coordinator {member} of cluster {cluster}, at {address}"));
-    let start_command = super::next(UNIT, "yard coordinator run");
-    say(&format!(
+    print_message(&format!(
+        "this machine is coordinator {member} of cluster {cluster}, at {address}"
+    ));
+    let start_command = super::command_to_start(UNIT, "yard coordinator run");
+    print_message(&format!(
         "next: {start_command}; it becomes a voter once it has caught up, if the number of \
          voters is then odd"
     ));
@@ -138,26 +153,26 @@ pub(crate) async fn join(args: &CoordinatorJoinArgs, build: Build) -> Result<u8,
 }
 
 /// Joins the cluster, and creates the new coordinator's data directory.
-pub(crate) async fn enter(
+pub(crate) async fn join_cluster(
     data_dir: &Path,
     token: &str,
     coordinator_addresses: Vec<String>,
     address: &str,
     retry_timeout: Duration,
     build: Build,
-) -> Result<Joined, Failure> {
+) -> Result<JoinOutcome, Failure> {
     let hint = "ask an administrator for a new token: yard cluster token";
     let token = Token::parse_for(TokenKind::Member, token);
     let token = token.map_err(|error| Failure::usage(chain(&error), hint))?;
-    above(data_dir)?;
+    create_parent_directory(data_dir)?;
     let address = address.to_string();
     let data_dir = data_dir.to_path_buf();
     let options = JoinOptions {
-        folder: data_dir,
+        data_dir,
         token,
         members: coordinator_addresses,
         address,
-        patience: retry_timeout,
+        timeout: retry_timeout,
         build,
     };
     let result = yard_coordinator::join(options).await;
@@ -178,7 +193,7 @@ pub(crate) async fn enter(
                 exit::DENIED,
                 "check the address: a token is valid only for the cluster that issued it",
             ),
-            JoinError::Nobody { .. } => (
+            JoinError::TimedOut { .. } => (
                 exit::UNREACHABLE,
                 "give the addresses of running coordinators, or wait longer with \
                      `--patience`",
@@ -191,44 +206,51 @@ pub(crate) async fn enter(
 
 /// Deletes the coordinator's data directory and sealing keys, after confirmation.
 pub(crate) fn reset(args: &CoordinatorResetArgs) -> Result<u8, Failure> {
-    let options = options(&args.settings)?;
-    let data_dir = &options.folder;
+    let options = load_options(&args.settings)?;
+    let data_dir = &options.data_dir;
     let to_failure = |error: yard_coordinator::ResetError| Failure::local(&error, "");
-    let summary = yard_coordinator::resident(data_dir).map_err(to_failure)?;
+    let summary = yard_coordinator::inspect_data_dir(data_dir).map_err(to_failure)?;
     let description = match (summary.member, summary.cluster) {
         (Some(member), Some(cluster)) => format!("coordinator {member} of cluster {cluster}"),
         _ => "a coordinator whose certificate cannot be read".into(),
     };
-    say(&format!(
+    print_message(&format!(
         "{} is the data directory of {description}. A reset deletes:",
         data_dir.display()
     ));
-    say("  its certificate: it can rejoin only with `yard coordinator join`, under a new id");
-    say("  its copy of the Raft log: if no other voter has one, all jobs are lost permanently");
-    say("  its copy of the cluster's CA keys");
-    say(&format!("  its copy of the secret encryption keys, in {}", options.keys.display()));
+    print_message(
+        "  its certificate: it can rejoin only with `yard coordinator join`, under a new id",
+    );
+    print_message(
+        "  its copy of the Raft log: if no other voter has one, all jobs are lost permanently",
+    );
+    print_message("  its copy of the cluster's CA keys");
+    print_message(&format!(
+        "  its copy of the secret encryption keys, in {}",
+        options.keys_dir.display()
+    ));
     if summary.has_job_data {
-        say(
+        print_message(
             "  its uploaded code and its copies of outputs and logs: these may be the last copies, \
              unless `yard cluster remove` has moved them",
         );
     }
-    say("if you plan to restore a backup here, copy the secret encryption keys first");
+    print_message("if you plan to restore a backup here, copy the secret encryption keys first");
     if let Some(member) = summary.member {
-        say(&format!(
+        print_message(&format!(
             "unless you are deleting the cluster, remove this coordinator first, while it is \
              running: yard cluster remove {member}"
         ));
     }
     confirm("Delete this data?", args.yes)?;
-    yard_coordinator::reset(data_dir, &options.keys).map_err(to_failure)?;
-    say(&format!("{} removed", data_dir.display()));
+    yard_coordinator::reset(data_dir, &options.keys_dir).map_err(to_failure)?;
+    print_message(&format!("{} removed", data_dir.display()));
     Ok(0)
 }
 
 /// The account that must own the files that this process creates: the configured `user` if this
 /// process runs as root, and otherwise `None`.
-pub(super) fn heir(options: &Options) -> Result<Option<Account>, Failure> {
+pub(super) fn owner_for_new_files(options: &Options) -> Result<Option<Account>, Failure> {
     let Some(name) = options.user.as_deref() else { return Ok(None) };
     if !rustix::process::geteuid().is_root() {
         return Ok(None);
@@ -242,18 +264,19 @@ pub(super) fn heir(options: &Options) -> Result<Option<Account>, Failure> {
 }
 
 /// Changes the owner of a directory and its contents to `owner`, if there is one.
-pub(super) fn hand_over(directory: &Path, owner: Option<Account>) -> Result<(), Failure> {
+pub(super) fn chown_directory(directory: &Path, owner: Option<Account>) -> Result<(), Failure> {
     let Some(account) = owner else { return Ok(()) };
     let hint = format!("run: chown -R {}:{} {}", account.uid, account.gid, directory.display());
-    account::hand_over(directory, account).map_err(|error| Failure::local(&error, hint))
+    account::chown_private_directory(directory, account)
+        .map_err(|error| Failure::local(&error, hint))
 }
 
 /// Changes the owner of the key directory, and of the sealing keys that root restored into it.
-pub(super) fn hand_over_keys(keys_dir: &Path, owner: Option<Account>) -> Result<(), Failure> {
+pub(super) fn chown_keys(keys_dir: &Path, owner: Option<Account>) -> Result<(), Failure> {
     let Some(account) = owner.filter(|_| keys_dir.exists()) else { return Ok(()) };
-    hand_over(keys_dir, owner)?;
+    chown_directory(keys_dir, owner)?;
     let hint = format!("run: chown {}:{} {}/*.key", account.uid, account.gid, keys_dir.display());
-    account::hand_over_files(keys_dir, account).map_err(|error| Failure::local(&error, hint))
+    account::chown_files(keys_dir, account).map_err(|error| Failure::local(&error, hint))
 }
 
 /// Refuses to run as any account but the configured one, because the service could not read the
@@ -273,7 +296,7 @@ fn check_account(user: Option<&str>) -> Result<(), Failure> {
 }
 
 /// Creates the parent directory of `directory`.
-pub(super) fn above(directory: &Path) -> Result<(), Failure> {
+pub(super) fn create_parent_directory(directory: &Path) -> Result<(), Failure> {
     let hint = "create the parent directory, or run as root";
     match directory.parent() {
         Some(parent) => {
@@ -284,11 +307,11 @@ pub(super) fn above(directory: &Path) -> Result<(), Failure> {
 }
 
 /// Saves a context for a new cluster, with its administrator's identity.
-pub(crate) fn remember(
+pub(crate) fn save_admin_context(
     contexts: &mut Contexts,
     contexts_dir: &Path,
     name: &str,
-    cluster: &yard_coordinator::Initialised,
+    cluster: &yard_coordinator::NewCluster,
 ) -> Result<(), Failure> {
     let identity_path = contexts.add(contexts_dir, name, vec![cluster.address.clone()]);
     cluster.admin.save(&identity_path).map_err(|error| Failure::local(&error, ""))?;
@@ -298,38 +321,38 @@ pub(crate) fn remember(
 /// Runs the coordinator until a stop signal or a fatal error.
 pub(crate) async fn run(args: &CoordinatorRunArgs, build: Build) -> Result<u8, Failure> {
     yard_allocator::use_mimalloc();
-    log(args.log_json)?;
-    let mut options = options(&args.settings)?;
+    init_logging(args.log_json)?;
+    let mut options = load_options(&args.settings)?;
     if let Some(listen) = args.listen {
         options.listen = listen;
     }
     options.build = build;
     check_account(options.user.as_deref())?;
-    let service_manager = Manager::of_process();
+    let service_manager = ServiceManager::from_environment();
     let mut signals = Signals::install().map_err(|error| Failure::local(&error, ""))?;
     let service = match Service::start(options, Arc::new(SystemEnv)).await {
         Ok(service) => service,
-        Err(error) => return Err(failure(&error)),
+        Err(error) => return Err(serve_failure(&error)),
     };
     let handle = service.handle();
     let service_exit = service.wait();
     tokio::pin!(service_exit);
     // Ready means listening. Whether there is a leader also depends on other machines.
-    service_manager.ready();
-    let mut watchdog = service_manager.pulse();
+    service_manager.notify_ready();
+    let mut watchdog = service_manager.watchdog_timer();
     loop {
         tokio::select! {
             outcome = &mut service_exit => {
-                return outcome.map(|()| 0).map_err(|error| failure(&error));
+                return outcome.map(|()| 0).map_err(|error| serve_failure(&error));
             }
-            () = watchdog.beat() => service_manager.alive(),
+            () = watchdog.tick() => service_manager.ping_watchdog(),
             signal = signals.next() => match signal {
                 Signal::Stop => {
-                    service_manager.stopping();
+                    service_manager.notify_stopping();
                     handle.shutdown();
                 }
                 Signal::Reload => {
-                    if let Err(error) = handle.reload() {
+                    if let Err(error) = handle.reload_certificate() {
                         tracing::warn!(%error, "cannot reload the certificate");
                     }
                 }
@@ -339,11 +362,11 @@ pub(crate) async fn run(args: &CoordinatorRunArgs, build: Build) -> Result<u8, F
 }
 
 /// Converts a fatal error to a failure, with the exit code that the systemd unit relies on.
-fn failure(error: &ServeError) -> Failure {
+fn serve_failure(error: &ServeError) -> Failure {
     let exit_code = match error {
-        _ if error.is_of_folder() => EXIT_FOLDER,
-        _ if error.is_of_version() => EXIT_VERSION,
-        ServeError::Fatal(_) | ServeError::Part(_) => EXIT_CODE,
+        _ if error.is_bad_data_dir() => EXIT_BAD_DATA_DIR,
+        _ if error.is_version_too_old() => EXIT_VERSION_TOO_OLD,
+        ServeError::Fatal(_) | ServeError::TaskExited(_) => EXIT_FATAL,
         _ => exit::REFUSED,
     };
     let hint = match error {
@@ -354,11 +377,11 @@ fn failure(error: &ServeError) -> Failure {
         ServeError::Listen(..) => {
             "choose another address with --listen, or stop the process that uses this one"
         }
-        _ if error.is_of_version() => {
+        _ if error.is_version_too_old() => {
             "install that version on this machine and restart the coordinator; its data \
              directory is intact, and nothing is lost"
         }
-        _ if error.is_of_folder() => {
+        _ if error.is_bad_data_dir() => {
             "remove this coordinator with `yard cluster remove ID` on another one, run `yard \
              coordinator reset` here, and join under a new id; if it was the only one, \
              restore a backup: `yard coordinator restore FILE`"

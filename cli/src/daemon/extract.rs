@@ -3,9 +3,9 @@
 use std::os::unix::fs::DirBuilderExt;
 use yard_cli::args::CoordinatorExtractArgs;
 use yard_cli::failure::{Failure, exit};
-use yard_cli::output::say;
+use yard_cli::output::print_message;
 use yard_common::id::JobId;
-use yard_coordinator::backup::{Data, Extracted, job_list};
+use yard_coordinator::backup::{DataKind, ExtractionReport, format_job_list};
 
 /// Extracts the files into a new directory.
 pub(crate) fn extract(args: &CoordinatorExtractArgs) -> Result<u8, Failure> {
@@ -22,8 +22,12 @@ pub(crate) fn extract(args: &CoordinatorExtractArgs) -> Result<u8, Failure> {
     let absent_jobs = args.job.iter().copied().map(JobId).filter(|job| !stored_jobs.contains(job));
     let absent_jobs: std::collections::BTreeSet<JobId> = absent_jobs.collect();
     if !absent_jobs.is_empty() || (stored_jobs.is_empty() && stored_files.unreadable.is_empty()) {
-        stored_files.unreadable.iter().for_each(|reason| say(&format!("warning: {reason}")));
-        let jobs = if absent_jobs.is_empty() { "any job".into() } else { job_list(&absent_jobs) };
+        stored_files
+            .unreadable
+            .iter()
+            .for_each(|reason| print_message(&format!("warning: {reason}")));
+        let jobs =
+            if absent_jobs.is_empty() { "any job".into() } else { format_job_list(&absent_jobs) };
         let message = format!("{source} has no output copies or logs of {jobs}");
         let hint = "each coordinator has only some of the copies: try the other directories";
         return Err(Failure::new(exit::NOT_FOUND, message, hint));
@@ -34,10 +38,13 @@ pub(crate) fn extract(args: &CoordinatorExtractArgs) -> Result<u8, Failure> {
         Failure::new(exit::REFUSED, format!("cannot create {destination}: {error}"), hint)
     })?;
     let is_selected = |job: JobId| args.job.is_empty() || args.job.contains(&job.0);
-    let Extracted { jobs, mut missing } = stored_files.extract(&args.to, is_selected);
-    stored_files.unreadable.iter().for_each(|reason| missing.add(Data::Unknown, reason, []));
+    let ExtractionReport { jobs, mut missing } = stored_files.extract(&args.to, is_selected);
+    stored_files.unreadable.iter().for_each(|reason| missing.add(DataKind::Unknown, reason, []));
     if !jobs.is_empty() {
-        say(&format!("extracted the files of {} to {destination}", job_list(&jobs)));
+        print_message(&format!(
+            "extracted the files of {} to {destination}",
+            format_job_list(&jobs)
+        ));
     }
     if missing.is_empty() {
         return Ok(0);

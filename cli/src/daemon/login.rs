@@ -1,12 +1,12 @@
 //! `yard coordinator login`: restores administrator access from a coordinator's machine, for when
 //! no administrator has valid credentials.
 
-use super::coordinator::options;
+use super::coordinator::load_options;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 use yard_cli::args::CoordinatorLoginArgs;
 use yard_cli::failure::{Failure, exit};
-use yard_cli::output::say;
+use yard_cli::output::print_message;
 use yard_client::{Client, ClientError};
 use yard_common::id::PrincipalId;
 use yard_coordinator::env::SystemEnv;
@@ -14,53 +14,58 @@ use yard_proto::convert::error::{Refused, VALID_FROM};
 use yard_proto::v1;
 use yard_proto::v1::user_service_client::UserServiceClient;
 use yard_runtime::identity::{Identity, PrincipalKind};
-use yard_runtime::tls::{ClientTls, Expect, channel};
+use yard_runtime::tls::{ClientTls, ExpectedServer, channel};
 use yard_sdk::context::{Contexts, Environment, check_name};
 use yard_sdk::error::chain;
 
 /// How many user ids are tried. Administrators are usually among the first users.
-const USERS_MAX: u32 = 256;
+const USER_IDS_TRIED_MAX: u32 = 256;
 /// A `from_wall_ms` that leaves a certificate dated at the current time.
 const NO_EARLIEST_TIME: u64 = 0;
 
 /// Logs in as an administrator, with a certificate signed by the CA key of the local coordinator.
 pub(crate) async fn login(args: &CoordinatorLoginArgs) -> Result<u8, Failure> {
     check_name(&args.name)?;
-    let options = options(&args.settings)?;
-    let address = args.address.clone().unwrap_or_else(|| near(options.listen).to_string());
+    let options = load_options(&args.settings)?;
+    let address = args.address.clone().unwrap_or_else(|| local_address(options.listen).to_string());
     let contexts_dir = Environment::of_process().folder()?;
     let mut contexts = Contexts::load(&contexts_dir)?;
-    let (identity, user) = match find(&options.folder, &address, args.user.as_deref()).await? {
-        Some((identity, user)) => (identity, Some(user)),
-        None if args.user.is_some() => {
-            let message = format!("cannot look up the user: no leader responds at {address}");
-            let hint = "omit --user to log in as the first administrator, or wait for a leader";
-            return Err(Failure::new(exit::UNREACHABLE, message, hint));
-        }
-        // Without a leader, roles cannot be looked up. Use user 0, who created the cluster.
-        None => (certify(&options.folder, PrincipalId(0), NO_EARLIEST_TIME)?, None),
-    };
+    let (identity, user) =
+        match find_administrator(&options.data_dir, &address, args.user.as_deref()).await? {
+            Some((identity, user)) => (identity, Some(user)),
+            None if args.user.is_some() => {
+                let message = format!("cannot look up the user: no leader responds at {address}");
+                let hint = "omit --user to log in as the first administrator, or wait for a leader";
+                return Err(Failure::new(exit::UNREACHABLE, message, hint));
+            }
+            // Without a leader, roles cannot be looked up. Use user 0, who created the cluster.
+            None => (issue_identity(&options.data_dir, PrincipalId(0), NO_EARLIEST_TIME)?, None),
+        };
     let identity_path = contexts.add(&contexts_dir, &args.name, vec![address.clone()]);
     identity.save(&identity_path).map_err(|error| Failure::local(&error, ""))?;
     contexts.save(&contexts_dir)?;
     match user {
-        Some(user) => say(&format!(
+        Some(user) => print_message(&format!(
             "logged in as the administrator {user} at {address}; the context is {}",
             args.name
         )),
-        None => say(&format!(
+        None => print_message(&format!(
             "no leader responds at {address}; the context {} belongs to the first \
              administrator, and works once there is a leader",
             args.name
         )),
     }
-    say("next: to let another user log in, run yard user invite NAME");
+    print_message("next: to let another user log in, run yard user invite NAME");
     Ok(0)
 }
 
 /// Issues a user certificate with the CA key in `data_dir`. It is valid from now, or from
 /// `from_wall_ms` if that is later.
-fn certify(data_dir: &Path, user: PrincipalId, from_wall_ms: u64) -> Result<Identity, Failure> {
+fn issue_identity(
+    data_dir: &Path,
+    user: PrincipalId,
+    from_wall_ms: u64,
+) -> Result<Identity, Failure> {
     let hint = "run this command as root, on a machine whose coordinator has created or joined the \
          cluster";
     yard_coordinator::user_identity(data_dir, user, from_wall_ms, &SystemEnv)
@@ -69,21 +74,21 @@ fn certify(data_dir: &Path, user: PrincipalId, from_wall_ms: u64) -> Result<Iden
 
 /// Finds the first enabled administrator, or the one called `name`, by trying a certificate for
 /// each user id. Returns the identity and the user's name; `None` if no leader responds.
-async fn find(
+async fn find_administrator(
     data_dir: &Path,
     address: &str,
     name: Option<&str>,
 ) -> Result<Option<(Identity, String)>, Failure> {
-    for user_id in (0..USERS_MAX).map(PrincipalId) {
-        let mut identity = certify(data_dir, user_id, NO_EARLIEST_TIME)?;
-        let mut result = who_is(address, &identity).await;
+    for user_id in (0..USER_IDS_TRIED_MAX).map(PrincipalId) {
+        let mut identity = issue_identity(data_dir, user_id, NO_EARLIEST_TIME)?;
+        let mut result = call_who_am_i(address, &identity).await;
         // If the user's certificates were revoked while a clock was ahead, new ones are rejected
         // too. Issue one that is dated after that revocation.
         if matches!(result, Err(ClientError::Denied(_)))
-            && let Some(from_wall_ms) = valid_from(address, &identity).await
+            && let Some(from_wall_ms) = fetch_valid_from_wall_ms(address, &identity).await
         {
-            identity = certify(data_dir, user_id, from_wall_ms)?;
-            result = who_is(address, &identity).await;
+            identity = issue_identity(data_dir, user_id, from_wall_ms)?;
+            result = call_who_am_i(address, &identity).await;
         }
         let user = match result {
             Ok(response) => response.user.unwrap_or_default(),
@@ -103,26 +108,29 @@ async fn find(
     let description = name.map_or("no enabled administrator".into(), |name| {
         format!("no enabled administrator {name}")
     });
-    let message = format!("there is {description} among the first {USERS_MAX} users");
+    let message = format!("there is {description} among the first {USER_IDS_TRIED_MAX} users");
     Err(Failure::new(exit::REFUSED, message, "omit --user"))
 }
 
-async fn who_is(address: &str, identity: &Identity) -> Result<v1::WhoAmIResponse, ClientError> {
+async fn call_who_am_i(
+    address: &str,
+    identity: &Identity,
+) -> Result<v1::WhoAmIResponse, ClientError> {
     let options = yard_client::Options::new(vec![address.to_string()], identity.clone());
     Client::connect(&options)?.who_am_i(v1::WhoAmIRequest {}).await
 }
 
 /// The earliest issue time that the cluster accepts for this user's certificates, if that is why it
 /// rejects `identity`.
-async fn valid_from(address: &str, identity: &Identity) -> Option<u64> {
+async fn fetch_valid_from_wall_ms(address: &str, identity: &Identity) -> Option<u64> {
     let tls = ClientTls::new(identity).ok()?;
-    let channel = channel(address, &tls, Expect::Any(PrincipalKind::Member)).ok()?;
+    let channel = channel(address, &tls, ExpectedServer::Any(PrincipalKind::Member)).ok()?;
     let status = UserServiceClient::new(channel).who_am_i(v1::WhoAmIRequest {}).await.err()?;
     Refused::read(&status).metadata.get(VALID_FROM)?.parse().ok()
 }
 
 /// The address at which a server that listens on `listen` is reached from the same machine.
-fn near(listen: SocketAddr) -> SocketAddr {
+fn local_address(listen: SocketAddr) -> SocketAddr {
     let ip = match listen.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
         IpAddr::V6(ip) if ip.is_unspecified() => Ipv6Addr::LOCALHOST.into(),
@@ -136,13 +144,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_server_is_near_wherever_it_listens() {
+    fn wildcard_listen_address_maps_to_loopback() {
         for (listen, expected) in [
             ("0.0.0.0:7100", "127.0.0.1:7100"),
             ("[::]:7100", "[::1]:7100"),
             ("10.0.0.5:1", "10.0.0.5:1"),
         ] {
-            assert_eq!(near(listen.parse().unwrap()).to_string(), expected);
+            assert_eq!(local_address(listen.parse().unwrap()).to_string(), expected);
         }
     }
 }

@@ -11,24 +11,24 @@ pub(crate) mod restore;
 
 use std::path::{Path, PathBuf};
 use yard_cli::failure::Failure;
-use yard_runtime::telemetry::{self, Format, Telemetry};
+use yard_runtime::telemetry::{self, LogFormat, Telemetry};
 
 /// Starts logging for this process, as JSON or as text.
-fn log(use_json: bool) -> Result<(), Failure> {
-    let format = if use_json { Format::Json } else { Format::Text };
-    let options = telemetry::Options { format, filter: None };
+fn init_logging(use_json: bool) -> Result<(), Failure> {
+    let format = if use_json { LogFormat::Json } else { LogFormat::Text };
+    let options = telemetry::TelemetryOptions { format, filter: None };
     let hint = format!("set {} to a filter such as info", telemetry::FILTER_VARIABLE);
     Telemetry::start(&options).map(drop).map_err(|error| Failure::local(&error, hint))
 }
 
 /// The configuration file to read: `explicit_path`, or else `default_path` if that file exists.
-fn settings(explicit_path: Option<&Path>, default_path: &str) -> Option<PathBuf> {
+fn find_config_file(explicit_path: Option<&Path>, default_path: &str) -> Option<PathBuf> {
     let default_path = Path::new(default_path);
     explicit_path.or_else(|| default_path.exists().then_some(default_path)).map(Path::to_path_buf)
 }
 
 /// The command that starts a daemon: `systemctl start` if its unit is installed, or else `command`.
-fn next(unit: &str, command: &str) -> String {
+fn command_to_start(unit: &str, command: &str) -> String {
     if Path::new("/etc/systemd/system").join(format!("{unit}.service")).exists() {
         format!("systemctl start {unit}")
     } else {
@@ -37,6 +37,6 @@ fn next(unit: &str, command: &str) -> String {
 }
 
 /// Makes a path absolute, so that it does not depend on the working directory.
-fn absolute(path: &Path) -> Result<PathBuf, Failure> {
+fn absolute_path(path: &Path) -> Result<PathBuf, Failure> {
     std::path::absolute(path).map_err(|error| Failure::local(&error, "give an absolute path"))
 }

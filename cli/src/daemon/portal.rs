@@ -1,6 +1,6 @@
 //! `yard portal`: the shared web portal.
 
-use super::{absolute, log, settings};
+use super::{absolute_path, find_config_file, init_logging};
 use std::path::Path;
 use yard_cli::args::PortalArgs;
 use yard_cli::failure::Failure;
@@ -9,26 +9,27 @@ use yard_portal::config::Config;
 use yard_sdk::error::chain;
 
 /// The default path of the configuration file.
-pub(crate) const SETTINGS: &str = "/etc/yard/portal.toml";
+pub(crate) const DEFAULT_CONFIG_PATH: &str = "/etc/yard/portal.toml";
 
 /// Runs the portal until it is stopped, or the cluster rejects its identity.
 pub(crate) async fn run(args: &PortalArgs, build: Build) -> Result<u8, Failure> {
-    log(args.log_json)?;
-    let file = settings(args.config.as_deref(), SETTINGS).ok_or_else(|| {
+    init_logging(args.log_json)?;
+    let file = find_config_file(args.config.as_deref(), DEFAULT_CONFIG_PATH).ok_or_else(|| {
         let hint = "pass --config FILE, or run `yard portal install`; `yard ui` needs no setup";
-        Failure::usage(format!("the configuration file {SETTINGS} does not exist"), hint)
+        Failure::usage(format!("the configuration file {DEFAULT_CONFIG_PATH} does not exist"), hint)
     })?;
-    let mut config = read(&file)?;
+    let mut config = read_config(&file)?;
     if !args.server.is_empty() {
         config.coordinators.clone_from(&args.server);
     }
-    config.token_file = args.token_file.as_deref().map(absolute).transpose()?.or(config.token_file);
-    yard_runtime::fd_limit::raise();
+    config.token_file =
+        args.token_file.as_deref().map(absolute_path).transpose()?.or(config.token_file);
+    yard_runtime::fd_limit::raise_soft_limit();
     let result = yard_portal::service::run(config, build.version).await;
     result.map(|()| 0).map_err(|error| Failure::new(error.exit_code(), error.to_string(), ""))
 }
 
 /// Reads the portal's configuration file.
-pub(crate) fn read(file: &Path) -> Result<Config, Failure> {
+pub(crate) fn read_config(file: &Path) -> Result<Config, Failure> {
     Config::read(file).map_err(|error| Failure::usage(chain(&error), ""))
 }

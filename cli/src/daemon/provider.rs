@@ -1,36 +1,36 @@
 //! `yard provider`: the service that creates and deletes the VMs of managed pools.
 
-use super::{absolute, agent, log, settings};
+use super::{absolute_path, agent, find_config_file, init_logging};
 use std::path::{Path, PathBuf};
 use yard_agent::service::Options;
 use yard_cli::args::{ProviderArgs, ProviderTestArgs};
 use yard_cli::failure::{Failure, exit};
-use yard_cli::output::say;
+use yard_cli::output::print_message;
 use yard_coordinator::Build;
-use yard_provider::config::{Config, Context};
+use yard_provider::config::{Config, DriverContext};
 use yard_provider::conformance;
 use yard_provider::error::ProviderError;
 use yard_runtime::shutdown::Signals;
 use yard_sdk::error::chain;
 
 /// The default path of the configuration file.
-pub(crate) const SETTINGS: &str = "/etc/yard/provider.toml";
+pub(crate) const DEFAULT_CONFIG_PATH: &str = "/etc/yard/provider.toml";
 
 /// Runs the provider until it is stopped, or the cluster rejects its identity.
 pub(crate) async fn run(args: &ProviderArgs, build: Build) -> Result<u8, Failure> {
-    log(args.log_json)?;
-    let file = settings(args.config.as_deref(), SETTINGS).ok_or_else(|| {
+    init_logging(args.log_json)?;
+    let file = find_config_file(args.config.as_deref(), DEFAULT_CONFIG_PATH).ok_or_else(|| {
         let hint = "pass --config FILE, or create it: yard provider install --driver NAME";
-        Failure::usage(format!("the configuration file {SETTINGS} does not exist"), hint)
+        Failure::usage(format!("the configuration file {DEFAULT_CONFIG_PATH} does not exist"), hint)
     })?;
-    let mut config = read(&file)?;
+    let mut config = read_config(&file)?;
     if !args.server.is_empty() {
         config.coordinators.clone_from(&args.server);
     }
     if let Some(file) = &args.token_file {
-        config.token_file = Some(absolute(file)?);
+        config.token_file = Some(absolute_path(file)?);
     }
-    let context = context(&config.directory)?;
+    let context = driver_context(&config.directory)?;
     match yard_provider::run(config, &context, build.version).await {
         Ok(()) => Ok(0),
         Err(error) => Err(Failure::new(error.exit_code(), error.to_string(), "")),
@@ -38,40 +38,46 @@ pub(crate) async fn run(args: &ProviderArgs, build: Build) -> Result<u8, Failure
 }
 
 /// Runs `yard provider test`: checks that the configured driver can create and delete a real VM.
-pub(crate) async fn test(args: &ProviderTestArgs) -> Result<u8, Failure> {
-    let config = read(&args.config)?;
+pub(crate) async fn run_conformance_test(args: &ProviderTestArgs) -> Result<u8, Failure> {
+    let config = read_config(&args.config)?;
     if let Some(pool) = &args.pool {
-        conformance::check_pool(&config, pool).map_err(|problem| Failure::usage(problem, ""))?;
+        conformance::validate_pool_name(&config, pool)
+            .map_err(|problem| Failure::usage(problem, ""))?;
     }
     let options = conformance::Options {
         pool: args.pool.clone(),
         shape: args.shape.clone(),
         zone: args.zone.clone(),
         image: args.vm_image.clone(),
-        spot: args.spot,
-        checks_boot: !args.no_boot_check,
-        timeout: std::time::Duration::from_millis(args.timeout.ms()),
+        is_spot: args.spot,
+        should_check_boot: !args.no_boot_check,
+        step_timeout: std::time::Duration::from_millis(args.timeout.ms()),
     };
     let to_failure = |message: &str| Failure::new(exit::REFUSED, message, "");
-    yard_runtime::files::private_folder(&config.directory)
+    yard_runtime::files::ensure_private_directory(&config.directory)
         .map_err(|error| to_failure(&chain(&error)))?;
-    let test = conformance::Test::new(&config, &context(&config.directory)?, options, say);
+    let test = conformance::ConformanceTest::new(
+        &config,
+        &driver_context(&config.directory)?,
+        options,
+        print_message,
+    );
     let test = test.map_err(|error| to_failure(&error.message))?;
-    test.prepare().await.map_err(|error| to_failure(&error.message))?;
+    test.run_preflight().await.map_err(|error| to_failure(&error.message))?;
     let mut signals = Signals::install().map_err(|error| to_failure(&chain(&error)))?;
-    let result = interruptible(&mut signals, test.run()).await;
+    let result = run_until_signal(&mut signals, test.run()).await;
     if let Err(error) = &result {
-        say(&format!("error: {}\ncleaning up", error.message));
+        print_message(&format!("error: {}\ncleaning up", error.message));
     }
-    if let Err(error) = interruptible(&mut signals, test.finish(result.is_err())).await {
-        let fix = format!("the VM {} may still exist; delete it by hand", test.name());
+    if let Err(error) = run_until_signal(&mut signals, test.delete_vm(result.is_err())).await {
+        let fix = format!("the VM {} may still exist; delete it by hand", test.vm_name());
         return Err(Failure::new(exit::REFUSED, &*error.message, fix));
     }
     result.map(|()| 0).map_err(|_| to_failure("the test failed; no VM is left"))
 }
 
 /// Runs `steps`, and aborts them with an error if a signal arrives.
-async fn interruptible(
+async fn run_until_signal(
     signals: &mut Signals,
     steps: impl Future<Output = Result<(), ProviderError>>,
 ) -> Result<(), ProviderError> {
@@ -82,7 +88,7 @@ async fn interruptible(
 }
 
 /// Reads and validates the provider's configuration file.
-pub(crate) fn read(file: &Path) -> Result<Config, Failure> {
+pub(crate) fn read_config(file: &Path) -> Result<Config, Failure> {
     let config =
         Config::read(file).map_err(|error| Failure::new(exit::USAGE, chain(&error), ""))?;
     // The provider crate does not depend on the agent, so `agent_toml` can be validated only here.
@@ -98,17 +104,22 @@ pub(crate) fn read(file: &Path) -> Result<Config, Failure> {
 }
 
 /// The paths and callbacks that drivers need, for a provider with this data directory.
-pub(crate) fn context(directory: &Path) -> Result<Context, Failure> {
-    Ok(Context { directory: directory.into(), program: agent::program()?, kill_jobs, remove_agent })
+pub(crate) fn driver_context(directory: &Path) -> Result<DriverContext, Failure> {
+    Ok(DriverContext {
+        directory: directory.into(),
+        program: agent::current_executable()?,
+        kill_jobs,
+        remove_agent,
+    })
 }
 
 /// Kills the shims and ranks of the stopped agent whose configuration file is `config_path`.
 pub(crate) fn kill_jobs(config_path: &Path) -> Result<(), String> {
     let options = agent_options(config_path)?;
-    if !options.directory.exists() {
+    if !options.data_dir.exists() {
         return Ok(());
     }
-    let result = yard_agent::kill_all(&options.directory, &options.all_cgroups(None));
+    let result = yard_agent::kill_all(&options.data_dir, &options.detect_all_cgroups(None));
     result.map(drop).map_err(|error| chain(&error))
 }
 
@@ -116,8 +127,8 @@ pub(crate) fn kill_jobs(config_path: &Path) -> Result<(), String> {
 /// `config_path`.
 pub(crate) fn remove_agent(config_path: &Path) -> Result<(), String> {
     let options = agent_options(config_path)?;
-    options.all_cgroups(None).remove();
-    yard_agent_base::tree::remove_data_directory(&options.directory).map_err(|error| chain(&error))
+    options.detect_all_cgroups(None).remove();
+    yard_agent_base::tree::remove_data_directory(&options.data_dir).map_err(|error| chain(&error))
 }
 
 fn agent_options(config_path: &Path) -> Result<Options, String> {

@@ -1,15 +1,17 @@
 //! `yard coordinator restore`: restores a cluster from a backup or from a data directory.
 
-use super::coordinator::{above, hand_over, hand_over_keys, heir, place};
+use super::coordinator::{
+    chown_directory, chown_keys, create_parent_directory, options_and_address, owner_for_new_files,
+};
 use crate::backup::progress::Progress;
-use crate::backup::{refused, view};
+use crate::backup::{unusable_backup_failure, view};
 use std::path::Path;
 use std::sync::Arc;
 use yard_cli::args::CoordinatorRestoreArgs;
 use yard_cli::failure::{Failure, exit};
-use yard_cli::input::{confirm_word, passphrase};
-use yard_cli::output::say;
-use yard_coordinator::backup::{self, Contents, job_list, unreadable_secrets};
+use yard_cli::input::{confirm_by_typing, read_passphrase};
+use yard_cli::output::print_message;
+use yard_coordinator::backup::{self, RestoreContents, format_job_list, unreadable_secrets};
 use yard_coordinator::env::SystemEnv;
 use yard_coordinator::{Build, RestoreError, RestoreOptions, Restored};
 use yard_present::text;
@@ -18,30 +20,31 @@ use yard_sdk::error::chain;
 use yard_sdk::now_wall_ms;
 
 /// The most running jobs that are listed by name.
-const JOBS_SHOWN: usize = 10;
+const LISTED_JOBS_MAX: usize = 10;
 
 /// Creates the data directory of a coordinator from a backup.
 pub(crate) async fn restore(args: &CoordinatorRestoreArgs, build: Build) -> Result<u8, Failure> {
-    let (options, address) = place(&args.place)?;
+    let (options, address) = options_and_address(&args.place)?;
     let backup = if args.file.is_dir() {
-        left_by_a_member(&args.file, build).await?
+        read_data_directory(&args.file, build).await?
     } else {
-        backup::open(&args.file, build.feature_level_max).map_err(|error| refused(&error))?
+        backup::open(&args.file, build.feature_level_max)
+            .map_err(|error| unusable_backup_failure(&error))?
     };
-    let owner = heir(&options)?;
-    let data_dir = options.folder;
-    let keys_dir = options.keys;
-    explain(&backup, args, &address);
-    if !backup.head.has_secret_keys || args.no_keys {
-        explain_secrets(&backup, &keys_dir);
+    let owner = owner_for_new_files(&options)?;
+    let data_dir = options.data_dir;
+    let keys_dir = options.keys_dir;
+    print_consequences(&backup, args, &address);
+    if !backup.head.has_sealing_keys || args.no_keys {
+        report_missing_keys(&backup, &keys_dir);
     }
     let cluster = backup.head.cluster.to_string();
-    confirm_word("Restore this cluster from the backup?", &cluster, args.yes)?;
-    let sealing_keys = secret_keys(&backup, args)?;
+    confirm_by_typing("Restore this cluster from the backup?", &cluster, args.yes)?;
+    let sealing_keys = decrypt_sealing_keys(&backup, args)?;
     let unreadable_names = unreadable_secrets(&backup, &sealing_keys, &keys_dir);
-    above(&data_dir)?;
+    create_parent_directory(&data_dir)?;
     let options = RestoreOptions {
-        folder: data_dir.clone(),
+        data_dir: data_dir.clone(),
         address: address.clone(),
         build,
         copies_from: args.copies_from.clone(),
@@ -49,75 +52,77 @@ pub(crate) async fn restore(args: &CoordinatorRestoreArgs, build: Build) -> Resu
     };
     let size_bytes = args.file.metadata().map_or(0, |metadata| metadata.len());
     let mut progress = Progress::start();
-    let mut on_read = |bytes| progress.read("restoring", bytes, size_bytes);
+    let mut on_read = |bytes| progress.show_bytes_read("restoring", bytes, size_bytes);
     let restoring = yard_coordinator::restore(options, backup, Arc::new(SystemEnv), &mut on_read);
-    let restored = restoring.await.map_err(|error| failure(&error))?;
+    let restored = restoring.await.map_err(|error| restore_failure(&error))?;
     drop(progress);
     if !sealing_keys.is_empty() {
         let hint = "the cluster is restored; restore the secret encryption keys manually: \
              docs/secrets.md";
-        let result = yard_coordinator::put_keys(&keys_dir, &sealing_keys);
+        let result = yard_coordinator::write_keys(&keys_dir, &sealing_keys);
         result.map_err(|error| Failure::local(&error, hint))?;
-        say(&format!("the secret encryption keys are in {}", keys_dir.display()));
+        print_message(&format!("the secret encryption keys are in {}", keys_dir.display()));
     }
-    hand_over(&data_dir, owner)?;
-    hand_over_keys(&keys_dir, owner)?;
+    chown_directory(&data_dir, owner)?;
+    chown_keys(&keys_dir, owner)?;
     if !unreadable_names.is_empty() {
-        say(&format!(
+        print_message(&format!(
             "warning: jobs cannot use these secrets until you copy their keys to {} or set them \
              again: {}",
             keys_dir.display(),
             unreadable_names.join(", ")
         ));
     }
-    conclude(&restored, &data_dir, &address)
+    report_outcome(&restored, &data_dir, &address)
 }
 
 /// Reports the outcome. If data is missing, the cluster is usable, but the command fails.
-fn conclude(restored: &Restored, data_dir: &Path, address: &str) -> Result<u8, Failure> {
+fn report_outcome(restored: &Restored, data_dir: &Path, address: &str) -> Result<u8, Failure> {
     let Restored { member, incarnation, report, newer_jobs, .. } = restored;
     let directory = data_dir.display();
-    view::omitted(report).iter().for_each(|line| say(line));
+    view::omission_warnings(report).iter().for_each(|line| print_message(line));
     if !newer_jobs.is_empty() {
-        say(&format!(
+        print_message(&format!(
             "note: kept the copies of {} until they expire. These jobs are newer than the backup, \
              so read their files with `yard coordinator extract {directory} --to DIR`",
-            job_list(newer_jobs)
+            format_job_list(newer_jobs)
         ));
     }
     let description =
         format!("{directory}: incarnation {incarnation}, coordinator {member}, at {address}");
-    let start_command = super::next("yard-coordinator", "yard coordinator run");
+    let start_command = super::command_to_start("yard-coordinator", "yard coordinator run");
     if report.missing.is_empty() {
-        if let Some(offset) = report.damage {
-            say(&format!("warning: the backup is damaged at byte {offset}, but nothing is lost"));
+        if let Some(offset) = report.first_damage_offset {
+            print_message(&format!(
+                "warning: the backup is damaged at byte {offset}, but nothing is lost"
+            ));
         }
-        say(&format!("restored in {description}"));
-        say(&format!("with {}", view::stored(report)));
-        say(&format!(
+        print_message(&format!("restored in {description}"));
+        print_message(&format!("with {}", view::stored_item_counts(report)));
+        print_message(&format!(
             "next: {start_command}; then `yard cluster token` for each additional coordinator"
         ));
         return Ok(0);
     }
-    say(&format!("partly restored in {description}"));
-    say(&format!("with {}", view::stored(report)));
+    print_message(&format!("partly restored in {description}"));
+    print_message(&format!("with {}", view::stored_item_counts(report)));
     let hint = format!(
         "to use the cluster as it is: {start_command}, then cancel and resubmit the jobs without \
          code. Or delete {directory}, and restore another backup or add --copies-from"
     );
-    let failure = view::incomplete("the restored cluster is incomplete", report, &hint);
-    Err(Failure { exit: exit::INCOMPLETE, ..failure })
+    let failure = view::incomplete_failure("the restored cluster is incomplete", report, &hint);
+    Err(Failure { exit_code: exit::INCOMPLETE, ..failure })
 }
 
 /// For a restore without sealing keys, reports whether those in `keys_dir` can decrypt the secrets.
-fn explain_secrets(backup: &Contents, keys_dir: &Path) {
-    if backup.secrets() == 0 {
+fn report_missing_keys(backup: &RestoreContents, keys_dir: &Path) {
+    if backup.secret_count() == 0 {
         return;
     }
-    let secrets = text::count(backup.secrets(), "secret");
+    let secrets = text::count(backup.secret_count(), "secret");
     let directory = keys_dir.display();
     let situation = format!("restoring {secrets} without the encryption keys");
-    say(&match unreadable_secrets(backup, &[], keys_dir).len() {
+    print_message(&match unreadable_secrets(backup, &[], keys_dir).len() {
         0 => format!(
             "note: {situation}; {directory} has them. To include them in a backup, save it \
              with --keys"
@@ -131,24 +136,25 @@ fn explain_secrets(backup: &Contents, keys_dir: &Path) {
 
 /// Decrypts the sealing keys in a backup with its passphrase. Returns none if it has none, or with
 /// `--no-keys`.
-fn secret_keys(
-    backup: &Contents,
+fn decrypt_sealing_keys(
+    backup: &RestoreContents,
     args: &CoordinatorRestoreArgs,
 ) -> Result<Vec<SealingKey>, Failure> {
-    if !backup.head.has_secret_keys || args.no_keys {
+    if !backup.head.has_sealing_keys || args.no_keys {
         return Ok(Vec::new());
     }
     let hint = "--no-keys restores everything except the secret encryption keys";
     let description = "the passphrase of the backup";
-    let passphrase = passphrase(args.passphrase_file.as_deref(), description)
+    let passphrase = read_passphrase(args.passphrase_file.as_deref(), description)
         .map_err(|failure| Failure { hint: format!("{}; {hint}", failure.hint), ..failure })?;
-    let keys = backup.secret_keys(&passphrase);
+    let keys = backup.decrypt_sealing_keys(&passphrase);
     keys.map_err(|error| Failure::new(exit::REFUSED, chain(&error), hint))
 }
 
 /// Reads the data directory of a stopped coordinator as a backup, without changing it.
-async fn left_by_a_member(data_dir: &Path, build: Build) -> Result<Contents, Failure> {
-    let result = yard_coordinator::contents_of(data_dir, Arc::new(SystemEnv), build).await;
+async fn read_data_directory(data_dir: &Path, build: Build) -> Result<RestoreContents, Failure> {
+    let result =
+        yard_coordinator::read_offline_contents(data_dir, Arc::new(SystemEnv), build).await;
     result.map_err(|error| {
         let hint = "give a backup file, or the data directory of a stopped coordinator";
         Failure::new(exit::REFUSED, chain(&error), hint)
@@ -156,42 +162,50 @@ async fn left_by_a_member(data_dir: &Path, build: Build) -> Result<Contents, Fai
 }
 
 /// Prints the backup's header, and the consequences of restoring it.
-fn explain(backup: &Contents, args: &CoordinatorRestoreArgs, address: &str) {
+fn print_consequences(backup: &RestoreContents, args: &CoordinatorRestoreArgs, address: &str) {
     let head = &backup.head;
-    let header = view::head(head, backup.secrets());
-    say(header.trim_end());
-    let age_ms = now_wall_ms().saturating_sub(head.wall_ms);
-    let listed_jobs: Vec<String> =
-        backup.running().take(JOBS_SHOWN).map(|(id, name)| format!("{id} ({name})")).collect();
-    let running_count = backup.running().count();
+    let header = view::format_header(head, backup.secret_count());
+    print_message(header.trim_end());
+    let age_ms = now_wall_ms().saturating_sub(head.created_wall_ms);
+    let listed_jobs: Vec<String> = backup
+        .running_jobs()
+        .take(LISTED_JOBS_MAX)
+        .map(|(id, name)| format!("{id} ({name})"))
+        .collect();
+    let running_count = backup.running_jobs().count();
     if running_count > 0 {
         let others_suffix = if running_count > listed_jobs.len() { ", and others" } else { "" };
         let noun = if running_count == 1 { "job" } else { "jobs" };
-        say(&format!(
+        print_message(&format!(
             "{running_count} {noun} had running tasks: {}{others_suffix}",
             listed_jobs.join(", ")
         ));
     }
-    say(&format!("all changes since the backup, {} ago, will be lost", text::duration(age_ms)));
-    say("running jobs will be stopped, and unfinished tasks will run again");
-    say("the previous coordinators must not run again: stop and reset them");
+    print_message(&format!(
+        "all changes since the backup, {} ago, will be lost",
+        text::duration(age_ms)
+    ));
+    print_message("running jobs will be stopped, and unfinished tasks will run again");
+    print_message("the previous coordinators must not run again: stop and reset them");
     // Each item is stored on two coordinators, so all directories but one are needed to have every
     // item.
     if args.file.is_dir() && head.members.len() > args.copies_from.len() + 2 {
-        say("warning: each coordinator has only some of the code, output copies and logs. If \
-             other data directories have survived, add --copies-from DIR for each");
+        print_message(
+            "warning: each coordinator has only some of the code, output copies and logs. If \
+             other data directories have survived, add --copies-from DIR for each",
+        );
     }
     if !head.members.iter().any(|(_, previous_address)| previous_address == address) {
-        say(&format!(
+        print_message(&format!(
             "note: no previous coordinator was at {address}; agents connect only to the \
              previous addresses"
         ));
     }
 }
 
-fn failure(error: &RestoreError) -> Failure {
+fn restore_failure(error: &RestoreError) -> Failure {
     let hint = match error {
-        RestoreError::Backup(error) => return refused(error),
+        RestoreError::Backup(error) => return unusable_backup_failure(error),
         RestoreError::OtherCluster(..) => "give --copies-from a previous data directory",
         RestoreError::Address(_) => "write --address HOST:PORT",
         RestoreError::AtomicDir(_) => "give an empty or new directory with `--folder`",

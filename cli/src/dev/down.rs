@@ -1,35 +1,35 @@
 //! Stops and removes a development cluster.
 
 use super::layout::Layout;
-use super::{CONTEXT, process, providers};
+use super::{CONTEXT_NAME, process, providers};
 use futures_util::future::try_join_all;
 use std::path::PathBuf;
 use std::time::Duration;
 use yard_agent_base::cgroup::CgroupSupport;
 use yard_cli::failure::Failure;
-use yard_cli::output::say;
-use yard_runtime::files::FolderLock;
+use yard_cli::output::print_message;
+use yard_runtime::files::DirectoryLock;
 use yard_sdk::context::{Contexts, Environment};
 
 /// How long a process may take to exit after each signal.
-const PATIENCE: Duration = Duration::from_secs(10);
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Stops every process: first providers and their machines, then agents and their jobs, and last
 /// the coordinators.
 pub(super) async fn stop(layout: &Layout) -> Result<(), Failure> {
-    let machine_count = providers::stop(layout, PATIENCE).await?;
+    let machine_count = providers::stop(layout, STOP_TIMEOUT).await?;
     if machine_count > 0 {
         let noun = if machine_count == 1 { "machine" } else { "machines" };
-        say(&format!("stopped {machine_count} {noun} of managed pools"));
+        print_message(&format!("stopped {machine_count} {noun} of managed pools"));
     }
     let mut killed_count = 0;
     let nodes = layout.nodes();
     // Stop the agents while the coordinators still run, because an agent contacts them on shutdown.
-    let agents = nodes.iter().filter_map(|node| process::find(&layout.pid(node)));
-    try_join_all(agents.map(|daemon| async move { daemon.stop(PATIENCE).await })).await?;
+    let agents = nodes.iter().filter_map(|node| process::find(&layout.pid_file(node)));
+    try_join_all(agents.map(|daemon| async move { daemon.stop(STOP_TIMEOUT).await })).await?;
     for node in &nodes {
-        let directory = layout.folder(node);
-        let node_cgroups = groups(layout, node);
+        let directory = layout.data_dir(node);
+        let node_cgroups = cgroups_of_node(layout, node);
         let kill_jobs = move || yard_agent::kill_all(&directory, &node_cgroups);
         let join_result = tokio::task::spawn_blocking(kill_jobs).await;
         let kill_result = join_result.map_err(|error| Failure::local(&error, ""))?;
@@ -38,34 +38,34 @@ pub(super) async fn stop(layout: &Layout) -> Result<(), Failure> {
     // Stop the coordinators concurrently, since none remains to take over the leadership.
     let components = layout.coordinators();
     let coordinators =
-        components.iter().filter_map(|component| process::find(&layout.pid(component)));
-    try_join_all(coordinators.map(|daemon| async move { daemon.stop(PATIENCE).await })).await?;
+        components.iter().filter_map(|component| process::find(&layout.pid_file(component)));
+    try_join_all(coordinators.map(|daemon| async move { daemon.stop(STOP_TIMEOUT).await })).await?;
     if killed_count > 0 {
         let attempts = yard_present::text::count(killed_count as u64, "running attempt");
-        say(&format!("stopped {attempts}; interrupted jobs remain queued"));
+        print_message(&format!("stopped {attempts}; interrupted jobs remain queued"));
     }
-    say("the development cluster is stopped");
+    print_message("the development cluster is stopped");
     Ok(())
 }
 
 /// The cgroups of a node; none if its configuration cannot be read.
-fn groups(layout: &Layout, node: &str) -> CgroupSupport {
-    let options = yard_agent::service::Options::read(&layout.settings(node), PathBuf::new());
-    options.map_or_else(|_| CgroupSupport::none(), |options| options.all_cgroups(Some(node)))
+fn cgroups_of_node(layout: &Layout, node: &str) -> CgroupSupport {
+    let options = yard_agent::service::Options::read(&layout.config_file(node), PathBuf::new());
+    options.map_or_else(|_| CgroupSupport::none(), |options| options.detect_all_cgroups(Some(node)))
 }
 
 /// Removes the cgroups, the directory and the context of a stopped cluster.
-pub(super) fn remove(layout: &Layout, lock: FolderLock) -> Result<(), Failure> {
+pub(super) fn remove(layout: &Layout, lock: DirectoryLock) -> Result<(), Failure> {
     let hint = "remove the directory as the user who owns it";
     for node in layout.nodes() {
-        groups(layout, &node).remove();
+        cgroups_of_node(layout, &node).remove();
     }
     drop(lock);
     let result = yard_agent_base::tree::remove_data_directory(layout.root());
     result.map_err(|error| Failure::local(&error, hint))?;
     let contexts_dir = Environment::of_process().folder()?;
     let mut contexts = Contexts::load(&contexts_dir)?;
-    if let Some(context) = contexts.remove(CONTEXT) {
+    if let Some(context) = contexts.remove(CONTEXT_NAME) {
         contexts.save(&contexts_dir)?;
         let identity_dir = context.identity.parent().filter(|path| path.starts_with(&contexts_dir));
         if let Some(identity_dir) = identity_dir {
@@ -73,6 +73,6 @@ pub(super) fn remove(layout: &Layout, lock: FolderLock) -> Result<(), Failure> {
             let _ = std::fs::remove_dir_all(identity_dir);
         }
     }
-    say("the development cluster is removed");
+    print_message("the development cluster is removed");
     Ok(())
 }

@@ -18,13 +18,13 @@ use yard_runtime::files;
 use yard_sdk::context::Environment;
 
 /// The component name of the first coordinator.
-pub(super) const COORDINATOR: &str = "coordinator";
+pub(super) const FIRST_COORDINATOR: &str = "coordinator";
 
 /// The component name of a coordinator. Numbers start at 1.
-pub(super) fn coordinator(number: u16) -> String {
+pub(super) fn coordinator_name(number: u16) -> String {
     match number {
-        1 => COORDINATOR.into(),
-        number => format!("{COORDINATOR}-{number}"),
+        1 => FIRST_COORDINATOR.into(),
+        number => format!("{FIRST_COORDINATOR}-{number}"),
     }
 }
 
@@ -48,65 +48,69 @@ impl Layout {
     }
 
     /// A hash of the root directory, which distinguishes this cluster from others on this machine.
-    pub(super) fn hash(&self) -> u64 {
+    pub(super) fn root_hash(&self) -> u64 {
         let mut hasher = DefaultHasher::new();
         self.0.hash(&mut hasher);
         hasher.finish()
     }
 
     /// The data directory of a component.
-    pub(super) fn folder(&self, component: &str) -> PathBuf {
+    pub(super) fn data_dir(&self, component: &str) -> PathBuf {
         self.0.join(component)
     }
 
-    pub(super) fn settings(&self, component: &str) -> PathBuf {
+    pub(super) fn config_file(&self, component: &str) -> PathBuf {
         self.0.join(format!("{component}.toml"))
     }
 
-    pub(super) fn log(&self, component: &str) -> PathBuf {
+    pub(super) fn log_file(&self, component: &str) -> PathBuf {
         self.0.join(format!("{component}.log"))
     }
 
-    pub(super) fn pid(&self, component: &str) -> PathBuf {
+    pub(super) fn pid_file(&self, component: &str) -> PathBuf {
         self.0.join(format!("{component}.pid"))
     }
 
-    pub(super) fn gang(&self) -> PathBuf {
+    pub(super) fn gang_dir(&self) -> PathBuf {
         self.0.join("gang")
     }
 
     /// Whether the cluster has been created.
     pub(super) fn exists(&self) -> bool {
-        self.folder(COORDINATOR).exists()
+        self.data_dir(FIRST_COORDINATOR).exists()
     }
 
     /// The component names of the existing coordinators, in numeric order.
     pub(super) fn coordinators(&self) -> Vec<String> {
-        let exists = |name: &String| self.folder(name).exists();
-        (1..=u16::MAX).map(coordinator).take_while(exists).collect()
+        let exists = |name: &String| self.data_dir(name).exists();
+        (1..=u16::MAX).map(coordinator_name).take_while(exists).collect()
     }
 
     /// The names of the existing nodes, in numeric order.
     pub(super) fn nodes(&self) -> Vec<String> {
         let node_name = |number: u16| format!("n{number}");
-        (1..=u16::MAX).map(node_name).take_while(|node| self.settings(node).exists()).collect()
+        (1..=u16::MAX).map(node_name).take_while(|node| self.config_file(node).exists()).collect()
     }
 
     /// The component names of the providers that have been started at least once.
     pub(super) fn providers(&self) -> Vec<String> {
-        let components = super::providers::NAMES.into_iter().map(super::providers::part);
-        components.filter(|component| self.pid(component).exists()).collect()
+        let components =
+            super::providers::PROVIDER_NAMES.into_iter().map(super::providers::component_name);
+        components.filter(|component| self.pid_file(component).exists()).collect()
     }
 
     /// The listen address of a coordinator. It must not change, since the Raft log records it.
     pub(super) fn address(&self, component: &str) -> Result<String, Failure> {
-        Ok(self.options(component)?.listen.to_string())
+        Ok(self.coordinator_options(component)?.listen.to_string())
     }
 
     /// The configuration of a coordinator.
-    pub(super) fn options(&self, component: &str) -> Result<yard_coordinator::Options, Failure> {
+    pub(super) fn coordinator_options(
+        &self,
+        component: &str,
+    ) -> Result<yard_coordinator::Options, Failure> {
         let hint = "yard dev reset removes the cluster";
-        let options = yard_coordinator::Options::read(&self.settings(component));
+        let options = yard_coordinator::Options::read(&self.config_file(component));
         options.map_err(|error| Failure::local(&error, hint))
     }
 
@@ -116,8 +120,8 @@ impl Layout {
     }
 
     /// The last `count` lines of a component's log, indented.
-    pub(super) fn last_lines(&self, component: &str, count: usize) -> String {
-        let bytes = std::fs::read(self.log(component)).unwrap_or_default();
+    pub(super) fn log_tail(&self, component: &str, count: usize) -> String {
+        let bytes = std::fs::read(self.log_file(component)).unwrap_or_default();
         let start = bytes.len().saturating_sub(CONFIG_FILE_BYTES_MAX);
         let text = String::from_utf8_lossy(&bytes[start..]).into_owned();
         let lines: Vec<&str> = text.lines().collect();
@@ -127,8 +131,8 @@ impl Layout {
 }
 
 /// Writes a configuration file as TOML.
-pub(super) fn write_settings(path: &Path, config: &impl serde::Serialize) -> Result<(), Failure> {
+pub(super) fn write_config(path: &Path, config: &impl serde::Serialize) -> Result<(), Failure> {
     let text = toml::to_string(config).map_err(|error| Failure::local(&error, ""))?;
-    files::write_durably(path, text.as_bytes(), files::PRIVATE)
+    files::write_durably(path, text.as_bytes(), files::PRIVATE_MODE)
         .map_err(|error| Failure::local(&error, ""))
 }

@@ -9,47 +9,47 @@ mod up;
 
 pub(crate) use providers::start_for_pool;
 
-use layout::{COORDINATOR, Layout};
+use layout::{FIRST_COORDINATOR, Layout};
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::time::Duration;
 use tokio::time::sleep;
-use yard_cli::args::{DevArgs, DevCommand, Global};
+use yard_cli::args::{DevArgs, DevCommand, GlobalArgs};
 use yard_cli::failure::{Failure, exit};
 use yard_cli::input::confirm;
-use yard_cli::output::{put, say};
+use yard_cli::output::{print_message, print_to_stdout};
 use yard_coordinator::Build;
 use yard_present::json::to_value;
 use yard_present::output::{Listing, Row, column};
-use yard_runtime::files::{self, FolderLock};
+use yard_runtime::files::{self, DirectoryLock};
 use yard_runtime::shutdown::{Signal, Signals};
 use yard_sdk::context::Environment;
 
 /// The name of the client context for the development cluster.
-const CONTEXT: &str = "dev";
+const CONTEXT_NAME: &str = "dev";
 /// How often `yard dev` checks the daemons while it runs in the foreground.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs `yard dev`, or one of its subcommands.
-pub(crate) async fn dev(args: &DevArgs, global: &Global, build: Build) -> Result<u8, Failure> {
+pub(crate) async fn dev(args: &DevArgs, global: &GlobalArgs, build: Build) -> Result<u8, Failure> {
     let layout = Layout::of_user(&Environment::of_process())?;
     match &args.command {
         None => run(&layout, args, build).await,
         Some(DevCommand::Status) => status(&layout, global),
         Some(DevCommand::Stop) => {
-            let _lock = lock(&layout)?;
+            let _lock = lock_cluster(&layout)?;
             down::stop(&layout).await?;
             Ok(0)
         }
         Some(DevCommand::Reset { yes }) => {
             if !layout.root().exists() {
-                say("there is no development cluster");
+                print_message("there is no development cluster");
                 return Ok(0);
             }
             confirm("Stop the development cluster, and remove it with all of its jobs?", *yes)?;
-            let lock = lock(&layout)?;
+            let lock = lock_cluster(&layout)?;
             down::stop(&layout).await?;
-            providers::remove(&layout).await?;
+            providers::remove_machine_cgroups(&layout).await?;
             down::remove(&layout, lock)?;
             Ok(0)
         }
@@ -57,50 +57,54 @@ pub(crate) async fn dev(args: &DevArgs, global: &Global, build: Build) -> Result
 }
 
 /// Locks the cluster's directory, so that only one command at a time starts or stops daemons.
-fn lock(layout: &Layout) -> Result<FolderLock, Failure> {
-    files::private_folder(layout.root()).map_err(|error| Failure::local(&error, ""))?;
+fn lock_cluster(layout: &Layout) -> Result<DirectoryLock, Failure> {
+    files::ensure_private_directory(layout.root()).map_err(|error| Failure::local(&error, ""))?;
     let hint = "wait until the other `yard dev` has started or stopped the cluster";
-    FolderLock::take(layout.root()).map_err(|error| Failure::local(&error, hint))
+    DirectoryLock::try_acquire(layout.root()).map_err(|error| Failure::local(&error, hint))
 }
 
 /// Starts the cluster. Without `--detach`, then monitors it until Ctrl-C, and stops it.
 async fn run(layout: &Layout, args: &DevArgs, build: Build) -> Result<u8, Failure> {
-    let startup_lock = lock(layout)?;
+    let startup_lock = lock_cluster(layout)?;
     let start_result = up::start(layout, args, build).await;
     drop(startup_lock);
     start_result?;
     if args.detach {
-        say("try: yard run -- hostname; open the web portal: yard ui; stop it with: yard dev stop");
+        print_message(
+            "try: yard run -- hostname; open the web portal: yard ui; stop it with: yard dev stop",
+        );
         return Ok(0);
     }
-    say("try in another terminal: yard run -- hostname, or yard ui; Ctrl-C stops the cluster");
+    print_message(
+        "try in another terminal: yard run -- hostname, or yard ui; Ctrl-C stops the cluster",
+    );
     let mut signals = Signals::install().map_err(|error| Failure::local(&error, ""))?;
     let mut reported_exits = Vec::new();
     loop {
         tokio::select! {
             signal = signals.next() => if signal == Signal::Stop { break },
-            () = sleep(LOOK) => tell_ended(layout, &mut reported_exits),
+            () = sleep(POLL_INTERVAL) => report_exited_daemons(layout, &mut reported_exits),
         }
-        if !layout.exists() || parts(layout).iter().all(|(_, daemon)| daemon.is_none()) {
-            say("the cluster was stopped");
+        if !layout.exists() || list_components(layout).iter().all(|(_, daemon)| daemon.is_none()) {
+            print_message("the cluster was stopped");
             return Ok(0);
         }
     }
-    let _lock = lock(layout)?;
+    let _lock = lock_cluster(layout)?;
     down::stop(layout).await?;
     Ok(0)
 }
 
 /// Reports each daemon that has exited. `reported_exits` lists those already reported.
-fn tell_ended(layout: &Layout, reported_exits: &mut Vec<String>) {
-    for (component, daemon) in parts(layout) {
+fn report_exited_daemons(layout: &Layout, reported_exits: &mut Vec<String>) {
+    for (component, daemon) in list_components(layout) {
         match daemon {
             Some(_) => reported_exits.retain(|reported| *reported != component),
             None if reported_exits.contains(&component) => {}
             None => {
-                let log_path = layout.log(&component);
+                let log_path = layout.log_file(&component);
                 let fix = format!("see {}; `yard dev` starts it again", log_path.display());
-                say(&format!("the {component} process exited: {fix}"));
+                print_message(&format!("the {component} process exited: {fix}"));
                 reported_exits.push(component);
             }
         }
@@ -108,10 +112,10 @@ fn tell_ended(layout: &Layout, reported_exits: &mut Vec<String>) {
 }
 
 /// The name of every component, with its process if it is running.
-fn parts(layout: &Layout) -> Vec<(String, Option<process::Running>)> {
+fn list_components(layout: &Layout) -> Vec<(String, Option<process::DaemonProcess>)> {
     let names = layout.coordinators().into_iter().chain(layout.nodes()).chain(layout.providers());
     let components = names.map(|name| {
-        let daemon = process::find(&layout.pid(&name));
+        let daemon = process::find(&layout.pid_file(&name));
         (name, daemon)
     });
     components.collect()
@@ -133,19 +137,19 @@ struct DevProcess {
 }
 
 /// Prints the state of each daemon. The exit code is 1 if any of them is stopped.
-fn status(layout: &Layout, global: &Global) -> Result<u8, Failure> {
+fn status(layout: &Layout, global: &GlobalArgs) -> Result<u8, Failure> {
     if !layout.exists() {
         let hint = "start one: yard dev";
         return Err(Failure::new(exit::NOT_FOUND, "there is no development cluster", hint));
     }
-    let components = parts(layout);
+    let components = list_components(layout);
     let rows = components.iter().map(|(name, daemon)| {
         let state = if daemon.is_some() { "running" } else { "stopped" };
         let pid = daemon.as_ref().map(|daemon| daemon.pid);
-        let log = layout.log(name).display().to_string();
+        let log = layout.log_file(name).display().to_string();
         // Only coordinators have an address. List the process even if its configuration is
         // unreadable.
-        let address = if name.starts_with(COORDINATOR) {
+        let address = if name.starts_with(FIRST_COORDINATOR) {
             layout.address(name).unwrap_or_default()
         } else {
             String::new()
@@ -169,7 +173,7 @@ fn status(layout: &Layout, global: &Global) -> Result<u8, Failure> {
         column("LOG"),
     ];
     let listing = Listing { kind: "DevProcess", columns, rows: rows.collect() };
-    put(&listing.render(global.output.unwrap_or_default()))?;
+    print_to_stdout(&listing.render(global.output.unwrap_or_default()))?;
     let is_any_stopped = components.iter().any(|(_, daemon)| daemon.is_none());
     Ok(u8::from(is_any_stopped))
 }

@@ -2,7 +2,7 @@
 //! file identifies each by its PID, its start time and the machine's boot id.
 
 use super::layout::Layout;
-use crate::daemon::agent::program;
+use crate::daemon::agent::current_executable;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use std::fs::OpenOptions;
 use std::io;
@@ -17,18 +17,18 @@ use yard_cli::failure::Failure;
 use yard_runtime::files;
 
 /// The size limit of a PID file.
-const PID_BYTES_MAX: usize = 256;
+const PID_FILE_BYTES_MAX: usize = 256;
 /// A larger log is truncated when its daemon starts.
 const LOG_BYTES_MAX: u64 = 16 * 1024 * 1024;
 /// The time between two checks of whether a process has exited.
-const LOOK: Duration = Duration::from_millis(5);
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A daemon process that was running when it was started or found.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Running {
+pub(super) struct DaemonProcess {
     pub(super) pid: i32,
     /// The start time in clock ticks since boot, which detects the reuse of a PID.
-    started: u64,
+    start_ticks: u64,
 }
 
 /// Starts `yard` with `arguments` as a component's daemon, in the background, and writes its PID
@@ -37,9 +37,9 @@ pub(super) fn start(
     layout: &Layout,
     component: &str,
     arguments: &[&str],
-) -> Result<Running, Failure> {
+) -> Result<DaemonProcess, Failure> {
     let to_failure = |error: io::Error| Failure::local(&error, "");
-    let log_path = layout.log(component);
+    let log_path = layout.log_file(component);
     let is_log_too_large =
         std::fs::metadata(&log_path).is_ok_and(|metadata| metadata.len() > LOG_BYTES_MAX);
     let mut options = OpenOptions::new();
@@ -48,10 +48,10 @@ pub(super) fn start(
         .append(!is_log_too_large)
         .write(true)
         .truncate(is_log_too_large)
-        .mode(files::PRIVATE);
+        .mode(files::PRIVATE_MODE);
     let log_file = options.open(log_path).map_err(to_failure)?;
-    let mut command = Command::new(program()?);
-    command.args(arguments).arg("--config").arg(layout.settings(component));
+    let mut command = Command::new(current_executable()?);
+    command.args(arguments).arg("--config").arg(layout.config_file(component));
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::from(log_file));
     // Use a new process group, so that Ctrl-C reaches only `yard dev` itself.
     command.process_group(0).current_dir("/");
@@ -60,34 +60,36 @@ pub(super) fn start(
     let exited_failure =
         || Failure::local(&io::Error::other(format!("{component} exited immediately")), "");
     let pid = pid.ok_or_else(exited_failure)?;
-    let start_ticks = stat(pid).ok_or_else(exited_failure)?.started;
+    let start_ticks = stat(pid).ok_or_else(exited_failure)?.start_ticks;
     let current_boot_id = boot_id().map_err(to_failure)?;
     let text = format!("{pid} {start_ticks} {current_boot_id}\n");
-    files::write_durably(&layout.pid(component), text.as_bytes(), files::PRIVATE)
+    files::write_durably(&layout.pid_file(component), text.as_bytes(), files::PRIVATE_MODE)
         .map_err(|error| Failure::local(&error, ""))?;
-    Ok(Running { pid, started: start_ticks })
+    Ok(DaemonProcess { pid, start_ticks })
 }
 
 /// The process that a PID file names, if it is still running.
-pub(super) fn find(pid_file: &Path) -> Option<Running> {
-    let text = files::read_text(pid_file, PID_BYTES_MAX).ok()?;
+pub(super) fn find(pid_file: &Path) -> Option<DaemonProcess> {
+    let text = files::read_text(pid_file, PID_FILE_BYTES_MAX).ok()?;
     let fields: Vec<&str> = text.split_whitespace().collect();
     let [pid, start_ticks, recorded_boot_id] = fields.as_slice() else { return None };
     // A PID from before a reboot may belong to any process now.
     if boot_id().ok()?.to_string() != *recorded_boot_id {
         return None;
     }
-    let daemon = Running { pid: pid.parse().ok()?, started: start_ticks.parse().ok()? };
-    daemon.lives().then_some(daemon)
+    let daemon = DaemonProcess { pid: pid.parse().ok()?, start_ticks: start_ticks.parse().ok()? };
+    daemon.is_alive().then_some(daemon)
 }
 
-impl Running {
+impl DaemonProcess {
     /// Whether the process is still running.
-    pub(super) fn lives(&self) -> bool {
+    pub(super) fn is_alive(&self) -> bool {
         // A killed process is shown as a zombie once its main thread has exited, while other
         // threads may still hold its sockets and locks.
-        let is_same_process = |stat: &ProcessStat| stat.started == self.started;
-        stat(self.pid).filter(is_same_process).is_some_and(|stat| !stat.zombie || stat.threads > 1)
+        let is_same_process = |stat: &ProcessStat| stat.start_ticks == self.start_ticks;
+        stat(self.pid)
+            .filter(is_same_process)
+            .is_some_and(|stat| !stat.is_zombie || stat.thread_count > 1)
     }
 
     /// Whether the process has received `SIGKILL`, which stays pending until it is reaped.
@@ -103,24 +105,24 @@ impl Running {
 
     /// Sends `SIGTERM`, and waits for the process to exit. Sends `SIGKILL` after `timeout`.
     pub(super) async fn stop(&self, timeout: Duration) -> Result<(), Failure> {
-        self.signal(Signal::TERM)?;
-        if self.ends_within(timeout).await {
+        self.send_signal(Signal::TERM)?;
+        if self.exits_within(timeout).await {
             return Ok(());
         }
-        self.signal(Signal::KILL)?;
-        if self.ends_within(timeout).await {
+        self.send_signal(Signal::KILL)?;
+        if self.exits_within(timeout).await {
             return Ok(());
         }
         let error = io::Error::other(format!("process {} did not exit after SIGKILL", self.pid));
         Err(Failure::local(&error, "check whether it is blocked on a file system"))
     }
 
-    fn signal(&self, signal: Signal) -> Result<(), Failure> {
+    fn send_signal(&self, signal: Signal) -> Result<(), Failure> {
         let Some(pid) = Pid::from_raw(self.pid) else { return Ok(()) };
         // The PID may have been reused. Checking the start time after `pidfd_open` proves that the
         // descriptor refers to the right process.
         let Ok(pidfd) = pidfd_open(pid, PidfdFlags::empty()) else { return Ok(()) };
-        if !self.lives() {
+        if !self.is_alive() {
             return Ok(());
         }
         match pidfd_send_signal(pidfd, signal) {
@@ -129,13 +131,13 @@ impl Running {
         }
     }
 
-    async fn ends_within(&self, timeout: Duration) -> bool {
+    async fn exits_within(&self, timeout: Duration) -> bool {
         let deadline = Instant::now() + timeout;
-        while self.lives() {
+        while self.is_alive() {
             if Instant::now() > deadline {
                 return false;
             }
-            sleep(LOOK).await;
+            sleep(EXIT_POLL_INTERVAL).await;
         }
         true
     }
@@ -146,27 +148,27 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_process_counts_as_killed_from_the_signal_until_it_is_gone() {
+    async fn process_counts_as_killed_from_sigkill_until_it_is_reaped() {
         let child = Command::new("sleep").arg("60").kill_on_drop(true).spawn().unwrap();
         let pid = child.id().unwrap() as i32;
-        let daemon = Running { pid, started: stat(pid).unwrap().started };
+        let daemon = DaemonProcess { pid, start_ticks: stat(pid).unwrap().start_ticks };
         assert!(!daemon.is_killed());
-        daemon.signal(Signal::KILL).unwrap();
+        daemon.send_signal(Signal::KILL).unwrap();
         assert!(daemon.is_killed());
-        assert!(daemon.ends_within(Duration::from_secs(30)).await);
+        assert!(daemon.exits_within(Duration::from_secs(30)).await);
         assert!(daemon.is_killed());
     }
 
     #[test]
-    fn a_number_alone_is_no_process() {
+    fn pid_file_must_match_start_time_and_boot_id() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("x.pid");
         assert_eq!(find(&path), None);
         let own_pid = std::process::id() as i32;
-        let start_ticks = stat(own_pid).unwrap().started;
+        let start_ticks = stat(own_pid).unwrap().start_ticks;
         let current_boot_id = boot_id().unwrap();
         std::fs::write(&path, format!("{own_pid} {start_ticks} {current_boot_id}\n")).unwrap();
-        assert_eq!(find(&path), Some(Running { pid: own_pid, started: start_ticks }));
+        assert_eq!(find(&path), Some(DaemonProcess { pid: own_pid, start_ticks }));
         std::fs::write(&path, format!("{own_pid} {} {current_boot_id}\n", start_ticks + 1))
             .unwrap();
         assert_eq!(find(&path), None, "the PID was reused");

@@ -1,56 +1,56 @@
 //! The providers `local` and `qemu` of a development cluster. Each is registered and started when
 //! a pool first names it.
 
-use super::layout::{Layout, write_settings};
-use super::{CONTEXT, process, up};
+use super::layout::{Layout, write_config};
+use super::{CONTEXT_NAME, process, up};
 use crate::daemon::provider;
 use serde::Serialize;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
-use yard_cli::args::Global;
+use yard_cli::args::GlobalArgs;
 use yard_cli::failure::{Failure, exit};
-use yard_cli::output::say;
+use yard_cli::output::print_message;
 use yard_cli::session::Session;
 use yard_client::Client;
 use yard_proto::v1;
 use yard_provider::driver::{VmKey, VmState};
-use yard_provider::host::Vms;
-use yard_provider::local::AGENT_CONFIG;
-use yard_runtime::files::{self, FolderLock};
+use yard_provider::host::VmStore;
+use yard_provider::local::AGENT_CONFIG_FILE;
+use yard_runtime::files::{self, DirectoryLock};
 use yard_sdk::context::{Contexts, Environment};
 use yard_service::{TOKEN_FILE, has_identity};
 
 /// The names of the provider services, which are also the names of their drivers.
-pub(super) const NAMES: [&str; 2] = ["local", "qemu"];
+pub(super) const PROVIDER_NAMES: [&str; 2] = ["local", "qemu"];
 /// How long a provider may take to become active.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The configuration file of a provider.
 #[derive(Serialize)]
-struct Settings {
+struct ProviderConfig {
     driver: &'static str,
     directory: PathBuf,
     coordinators: Vec<String>,
-    local: Option<LocalSettings>,
+    local: Option<LocalDriverConfig>,
 }
 
 /// The settings of the `local` driver in that file.
 #[derive(Serialize)]
-struct LocalSettings {
+struct LocalDriverConfig {
     gang_dir: PathBuf,
 }
 
 /// The component name of a provider.
-pub(super) fn part(name: &str) -> String {
+pub(super) fn component_name(name: &str) -> String {
     format!("provider-{name}")
 }
 
 /// Starts the provider `name` for a new or changed pool. Does nothing unless the command targets
 /// the development cluster, and `name` is one of [`PROVIDER_NAMES`].
-pub(crate) async fn start_for_pool(global: &Global, name: &str) -> Result<(), Failure> {
-    let Some(name) = NAMES.into_iter().find(|known_name| *known_name == name) else {
+pub(crate) async fn start_for_pool(global: &GlobalArgs, name: &str) -> Result<(), Failure> {
+    let Some(name) = PROVIDER_NAMES.into_iter().find(|known_name| *known_name == name) else {
         return Ok(());
     };
     let environment = Environment::of_process();
@@ -62,14 +62,17 @@ pub(crate) async fn start_for_pool(global: &Global, name: &str) -> Result<(), Fa
     let is_targeted = |dev_addresses: Vec<String>| {
         selected.context.addresses.iter().any(|address| dev_addresses.contains(address))
     };
-    if selected.name != CONTEXT || !layout.exists() || !layout.addresses().is_ok_and(is_targeted) {
+    if selected.name != CONTEXT_NAME
+        || !layout.exists()
+        || !layout.addresses().is_ok_and(is_targeted)
+    {
         return Ok(());
     }
     let session = Session::open(global).await?;
     let _lock = wait_for_lock(&layout).await?;
-    let service = find(&session.client, name).await?;
+    let service = find_service(&session.client, name).await?;
     // The user may run a service of this name without `yard dev`.
-    let is_managed_here = service.is_none() || layout.settings(&part(name)).exists();
+    let is_managed_here = service.is_none() || layout.config_file(&component_name(name)).exists();
     if is_managed_here && service.as_ref().is_none_or(|service| service.active.is_none()) {
         let should_register = service.is_none();
         start(&layout, &session.client, name, should_register).await?;
@@ -79,12 +82,12 @@ pub(crate) async fn start_for_pool(global: &Global, name: &str) -> Result<(), Fa
 
 /// Restarts the providers that ran before, and the machines that `yard dev stop` stopped.
 pub(super) async fn resume(layout: &Layout, client: &Client) -> Result<(), Failure> {
-    for name in NAMES {
-        let pid_file = layout.pid(&part(name));
+    for name in PROVIDER_NAMES {
+        let pid_file = layout.pid_file(&component_name(name));
         if !pid_file.exists() || process::find(&pid_file).is_some() {
             continue;
         }
-        if find(client, name).await?.is_some() {
+        if find_service(client, name).await?.is_some() {
             let should_register = false;
             start(layout, client, name, should_register).await?;
         } else {
@@ -99,27 +102,27 @@ pub(super) async fn resume(layout: &Layout, client: &Client) -> Result<(), Failu
 /// machines that were running.
 pub(super) async fn stop(layout: &Layout, timeout: Duration) -> Result<usize, Failure> {
     let mut stopped_count = 0;
-    for name in NAMES {
-        if let Some(daemon) = process::find(&layout.pid(&part(name))) {
+    for name in PROVIDER_NAMES {
+        if let Some(daemon) = process::find(&layout.pid_file(&component_name(name))) {
             daemon.stop(timeout).await?;
         }
-        let Some((vms, keys)) = machines(layout, name)? else { continue };
+        let Some((vms, keys)) = open_vms(layout, name)? else { continue };
         for key in keys {
-            let vm = vms.lock(&key).await.map_err(|error| refused(&error.message))?;
+            let vm = vms.lock(&key).await.map_err(|error| provider_failure(&error.message))?;
             stopped_count += usize::from(vm.state() == Ok(VmState::Running));
-            vm.kill().await.map_err(|error| refused(&error.message))?;
-            clean_up(vm.directory(), provider::kill_jobs)?;
+            vm.kill().await.map_err(|error| provider_failure(&error.message))?;
+            clean_up_local_agent(vm.directory(), provider::kill_jobs)?;
         }
     }
     Ok(stopped_count)
 }
 
 /// Removes the cgroups of stopped machines, which are outside the cluster's directory.
-pub(super) async fn remove(layout: &Layout) -> Result<(), Failure> {
-    let Some((vms, keys)) = machines(layout, "local")? else { return Ok(()) };
+pub(super) async fn remove_machine_cgroups(layout: &Layout) -> Result<(), Failure> {
+    let Some((vms, keys)) = open_vms(layout, "local")? else { return Ok(()) };
     for key in keys {
-        let vm = vms.lock(&key).await.map_err(|error| refused(&error.message))?;
-        clean_up(vm.directory(), provider::remove_agent)?;
+        let vm = vms.lock(&key).await.map_err(|error| provider_failure(&error.message))?;
+        clean_up_local_agent(vm.directory(), provider::remove_agent)?;
     }
     Ok(())
 }
@@ -132,45 +135,51 @@ async fn start(
     name: &'static str,
     should_register: bool,
 ) -> Result<(), Failure> {
-    let component = part(name);
+    let component = component_name(name);
     let deadline = Instant::now() + START_TIMEOUT;
-    let directory = layout.folder(&component);
-    let config_path = layout.settings(&component);
+    let directory = layout.data_dir(&component);
+    let config_path = layout.config_file(&component);
     if !config_path.exists() {
-        let local = (name == "local").then(|| LocalSettings { gang_dir: layout.gang() });
+        let local = (name == "local").then(|| LocalDriverConfig { gang_dir: layout.gang_dir() });
         let directory = directory.clone();
         let coordinators = layout.addresses()?;
-        write_settings(&config_path, &Settings { driver: name, directory, coordinators, local })?;
+        write_config(
+            &config_path,
+            &ProviderConfig { driver: name, directory, coordinators, local },
+        )?;
     }
-    let config = provider::read(&config_path)?;
-    if config.directory != directory || config.driver != name {
+    let config = provider::read_config(&config_path)?;
+    if config.directory != directory || config.driver_name != name {
         let message = format!("{} sets another driver or directory", config_path.display());
         let hint = format!("write driver = {name:?} and directory = {directory:?}");
         return Err(Failure::usage(message, hint));
     }
-    files::private_folder(&directory).map_err(|error| Failure::local(&error, ""))?;
+    files::ensure_private_directory(&directory).map_err(|error| Failure::local(&error, ""))?;
     // Open the driver first, so that a missing prerequisite is reported before registration.
-    let driver = config.settings.open(&provider::context(&directory)?);
-    let driver = driver.map_err(|error| refused(&error.message))?;
+    let driver = config.driver_settings.open(&provider::driver_context(&directory)?);
+    let driver = driver.map_err(|error| provider_failure(&error.message))?;
     if should_register {
-        if let Some(stale_daemon) = process::find(&layout.pid(&component)) {
+        if let Some(stale_daemon) = process::find(&layout.pid_file(&component)) {
             stale_daemon.stop(START_TIMEOUT).await?;
         }
         let kind = v1::ServiceKind::Provider.into();
         let request = v1::AddServiceRequest { service: name.into(), kind, ..Default::default() };
         client.add_service(request).await?;
     }
-    if process::find(&layout.pid(&component)).is_none() {
+    if process::find(&layout.pid_file(&component)).is_none() {
         if should_register || !has_identity(&directory) {
             write_token(client, name, &directory).await?;
         }
         // Reboot stopped machines before the provider starts. Otherwise it would report them as
         // stopped, and they would be deleted with their outputs.
-        for key in machines(layout, name)?.into_iter().flat_map(|(_, keys)| keys) {
+        for key in open_vms(layout, name)?.into_iter().flat_map(|(_, keys)| keys) {
             if matches!(driver.get(&key).await, Ok(VmState::Stopped { .. }))
                 && let Err(error) = driver.reboot(&key).await
             {
-                say(&format!("warning: cannot restart machine {}: {}", key.name, error.message));
+                print_message(&format!(
+                    "warning: cannot restart machine {}: {}",
+                    key.name, error.message
+                ));
             }
         }
         process::start(
@@ -179,15 +188,15 @@ async fn start(
             &["provider", "--server", &layout.addresses()?.join(",")],
         )?;
     }
-    while find(client, name).await?.is_none_or(|service| service.active.is_none()) {
-        up::check(layout, &component, deadline)?;
+    while find_service(client, name).await?.is_none_or(|service| service.active.is_none()) {
+        up::check_startup(layout, &component, deadline)?;
         sleep(POLL_INTERVAL).await;
     }
-    say(&format!("provider {name} is up"));
+    print_message(&format!("provider {name} is up"));
     Ok(())
 }
 
-async fn find(client: &Client, name: &str) -> Result<Option<v1::Service>, Failure> {
+async fn find_service(client: &Client, name: &str) -> Result<Option<v1::Service>, Failure> {
     let services = client.services(v1::ListServicesRequest {}).await?.services;
     Ok(services.into_iter().find(|service| service.name == name))
 }
@@ -195,26 +204,32 @@ async fn find(client: &Client, name: &str) -> Result<Option<v1::Service>, Failur
 /// Creates a service token, and writes it to the provider's data directory for its first login.
 async fn write_token(client: &Client, name: &str, directory: &Path) -> Result<(), Failure> {
     let service = name.into();
-    let request =
-        v1::CreateServiceTokenRequest { service, life_ms: up::TOKEN_MS, ..Default::default() };
+    let request = v1::CreateServiceTokenRequest {
+        service,
+        life_ms: up::TOKEN_LIFETIME_MS,
+        ..Default::default()
+    };
     let token = client.service_token(request).await?.token.unwrap_or_default().text;
-    files::write_durably(&directory.join(TOKEN_FILE), token.as_bytes(), files::PRIVATE)
+    files::write_durably(&directory.join(TOKEN_FILE), token.as_bytes(), files::PRIVATE_MODE)
         .map_err(|error| Failure::local(&error, ""))
 }
 
 /// Opens the VM store of a provider, and lists its keys; `None` if the provider was never used.
-fn machines(layout: &Layout, name: &str) -> Result<Option<(Vms, Vec<VmKey>)>, Failure> {
-    let directory = layout.folder(&part(name));
-    let open = || Vms::open(&directory).and_then(|vms| vms.keys().map(|keys| (vms, keys)));
-    directory.exists().then(open).transpose().map_err(|error| refused(&error.message))
+fn open_vms(layout: &Layout, name: &str) -> Result<Option<(VmStore, Vec<VmKey>)>, Failure> {
+    let directory = layout.data_dir(&component_name(name));
+    let open = || VmStore::open(&directory).and_then(|vms| vms.keys().map(|keys| (vms, keys)));
+    directory.exists().then(open).transpose().map_err(|error| provider_failure(&error.message))
 }
 
 /// Calls `cleanup` with the agent configuration of a machine that is a local agent process. Does
 /// nothing for other machines.
-fn clean_up(machine_dir: &Path, cleanup: fn(&Path) -> Result<(), String>) -> Result<(), Failure> {
-    let config_path = machine_dir.join(AGENT_CONFIG);
+fn clean_up_local_agent(
+    machine_dir: &Path,
+    cleanup: fn(&Path) -> Result<(), String>,
+) -> Result<(), Failure> {
+    let config_path = machine_dir.join(AGENT_CONFIG_FILE);
     if config_path.exists() {
-        cleanup(&config_path).map_err(|reason| refused(&reason))
+        cleanup(&config_path).map_err(|reason| provider_failure(&reason))
     } else {
         Ok(())
     }
@@ -222,16 +237,16 @@ fn clean_up(machine_dir: &Path, cleanup: fn(&Path) -> Result<(), String>) -> Res
 
 /// Waits for the cluster's lock. Pools may be created concurrently, and only the first command
 /// starts the provider.
-async fn wait_for_lock(layout: &Layout) -> Result<FolderLock, Failure> {
+async fn wait_for_lock(layout: &Layout) -> Result<DirectoryLock, Failure> {
     let deadline = Instant::now() + START_TIMEOUT;
     loop {
-        match super::lock(layout) {
+        match super::lock_cluster(layout) {
             Err(_) if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
             result => return result,
         }
     }
 }
 
-fn refused(message: &str) -> Failure {
+fn provider_failure(message: &str) -> Failure {
     Failure::new(exit::REFUSED, message, "")
 }

@@ -1,7 +1,7 @@
 //! Starts a development cluster: creates its missing components, and starts the stopped ones.
 
-use super::layout::{COORDINATOR, Layout, coordinator, write_settings};
-use super::{CONTEXT, process, providers};
+use super::layout::{FIRST_COORDINATOR, Layout, coordinator_name, write_config};
+use super::{CONTEXT_NAME, process, providers};
 use crate::daemon::{agent, coordinator as daemon};
 use serde::Serialize;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
@@ -10,11 +10,11 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use yard_cli::args::DevArgs;
 use yard_cli::failure::{Failure, exit};
-use yard_cli::output::say;
+use yard_cli::output::print_message;
 use yard_cli::session::on_wait;
 use yard_client::Client;
 use yard_common::format_duration;
-use yard_common::limits::LEASE_MS;
+use yard_common::limits::LEASE_MS_DEFAULT;
 use yard_common::name::is_user_name;
 use yard_coordinator::Build;
 use yard_present::text;
@@ -22,26 +22,26 @@ use yard_proto::v1;
 use yard_sdk::context::{Contexts, Environment};
 
 /// The number of nodes in a new cluster.
-const NODES: u16 = 2;
+const DEFAULT_NODE_COUNT: u16 = 2;
 /// The time limit for each startup step, such as electing a leader or waiting for the nodes.
-const PATIENCE: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// A node counts as up only if its last heartbeat is more recent than this.
-const HEARD_MS: u64 = 1_000;
+const HEARTBEAT_AGE_MAX_MS: u64 = 1_000;
 /// How long to wait for the capabilities of nodes that are up. At early feature levels the cluster
 /// does not store them, so they never appear.
-const TELLS: Duration = Duration::from_secs(2);
+const CAPABILITIES_TIMEOUT: Duration = Duration::from_secs(2);
 /// The node that gets the real GPUs of this machine.
-const FIRST: &str = "n1";
+const GPU_NODE: &str = "n1";
 /// The time between two polls during startup.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The lifetime of the tokens that `yard dev` creates and uses immediately.
-pub(super) const TOKEN_MS: u64 = 60_000;
+pub(super) const TOKEN_LIFETIME_MS: u64 = 60_000;
 
 /// The configuration file of a coordinator.
 #[derive(Serialize)]
-struct CoordinatorSettings {
+struct CoordinatorConfig {
     #[serde(rename = "folder")]
-    folder: PathBuf,
+    data_dir: PathBuf,
     listen: String,
     /// The longest lease duration, which must be the same on all coordinators; `None`: the default.
     longest_lease_ms: Option<u64>,
@@ -49,7 +49,7 @@ struct CoordinatorSettings {
 
 /// The configuration file of a node's agent.
 #[derive(Serialize)]
-struct NodeSettings {
+struct AgentConfig {
     directory: PathBuf,
     coordinators: Vec<String>,
     address: String,
@@ -66,106 +66,119 @@ pub(super) async fn start(layout: &Layout, args: &DevArgs, build: Build) -> Resu
     let environment = Environment::of_process();
     let contexts_dir = environment.folder()?;
     if !layout.exists() {
-        make(layout, &contexts_dir).await?;
+        create_cluster(layout, &contexts_dir).await?;
     }
     // A process can take a while to exit after `kill -9`, and must not be mistaken for running.
-    let daemons = super::parts(layout).into_iter().filter_map(|(_, daemon)| daemon);
-    for killed in daemons.filter(process::Running::is_killed) {
-        killed.stop(PATIENCE).await?;
+    let daemons = super::list_components(layout).into_iter().filter_map(|(_, daemon)| daemon);
+    for killed in daemons.filter(process::DaemonProcess::is_killed) {
+        killed.stop(START_TIMEOUT).await?;
     }
     for component in layout.coordinators() {
-        start_part(layout, &component, &["coordinator", "run"])?;
+        ensure_running(layout, &component, &["coordinator", "run"])?;
     }
     let mut contexts = Contexts::load(&contexts_dir)?;
-    if contexts.current.as_deref() != Some(CONTEXT) {
-        contexts.switch(CONTEXT)?;
+    if contexts.current.as_deref() != Some(CONTEXT_NAME) {
+        contexts.switch(CONTEXT_NAME)?;
         contexts.save(&contexts_dir)?;
     }
-    let context = contexts.contexts[CONTEXT].clone();
+    let context = contexts.contexts[CONTEXT_NAME].clone();
     let addresses_only = false;
     let client_options = context.options(context.load_identity()?, addresses_only, on_wait);
     let client = Client::connect(&client_options)?;
-    lead(layout, &client).await?;
-    grow(layout, args.coordinators.unwrap_or(1), &client, build).await?;
+    await_leader(layout, &client).await?;
+    add_coordinators(layout, args.coordinators.unwrap_or(1), &client, build).await?;
     let addresses = layout.addresses()?;
     if addresses != context.addresses {
-        if let Some(stored_context) = contexts.contexts.get_mut(CONTEXT) {
+        if let Some(stored_context) = contexts.contexts.get_mut(CONTEXT_NAME) {
             stored_context.addresses.clone_from(&addresses);
         }
         contexts.save(&contexts_dir)?;
     }
     let existing_nodes = layout.nodes();
-    let node_count = args.nodes.unwrap_or(if existing_nodes.is_empty() { NODES } else { 0 });
+    let node_count =
+        args.nodes.unwrap_or(if existing_nodes.is_empty() { DEFAULT_NODE_COUNT } else { 0 });
     let names = (1..=node_count).map(|number| format!("n{number}"));
     let new_nodes: Vec<String> = names.filter(|name| !existing_nodes.contains(name)).collect();
     let mut already_running_count = 0;
     for node in existing_nodes.iter().chain(&new_nodes) {
-        let is_running = process::find(&layout.pid(node)).is_some();
+        let is_running = process::find(&layout.pid_file(node)).is_some();
         if is_running {
             already_running_count += 1;
         } else {
-            settle(layout, node, &addresses, args.gpus_fake)?;
-            join(layout, node, &client).await?;
+            write_node_config(layout, node, &addresses, args.gpus_fake)?;
+            ensure_joined(layout, node, &client).await?;
         }
-        start_part(layout, node, &["agent", "run"])?;
+        ensure_running(layout, node, &["agent", "run"])?;
     }
     let nodes: Vec<String> = existing_nodes.into_iter().chain(new_nodes).collect();
     await_nodes(layout, &client, &nodes).await?;
     providers::resume(layout, &client).await?;
-    tell_unchanged(args, nodes.len(), already_running_count);
+    note_ignored_flags(args, nodes.len(), already_running_count);
     let address_list = addresses.join(", ");
     let root = layout.root().display();
-    say(&format!("coordinator at {address_list}, context {CONTEXT}, files in {root}"));
+    print_message(&format!(
+        "coordinator at {address_list}, context {CONTEXT_NAME}, files in {root}"
+    ));
     Ok(())
 }
 
 /// Prints a note for each flag that cannot be applied to the existing cluster.
-fn tell_unchanged(args: &DevArgs, node_count: usize, running_count: usize) {
+fn note_ignored_flags(args: &DevArgs, node_count: usize, running_count: usize) {
     if args.nodes.is_some_and(|requested| usize::from(requested) < node_count) {
-        say(&format!(
+        print_message(&format!(
             "note: the cluster already has {node_count} nodes; to have fewer, run `yard dev \
              reset` first"
         ));
     }
     if args.gpus_fake.is_some() && running_count > 0 {
-        say("note: running nodes keep their GPUs; to change them, run `yard dev stop` first");
+        print_message(
+            "note: running nodes keep their GPUs; to change them, run `yard dev stop` first",
+        );
     }
 }
 
 /// Adds coordinators until there are `count` of them, and waits until all of them are voters.
-async fn grow(layout: &Layout, count: u16, client: &Client, build: Build) -> Result<(), Failure> {
+async fn add_coordinators(
+    layout: &Layout,
+    count: u16,
+    client: &Client,
+    build: Build,
+) -> Result<(), Failure> {
     let existing = layout.coordinators();
-    for component in (1..=count).map(coordinator).filter(|component| !existing.contains(component))
+    for component in
+        (1..=count).map(coordinator_name).filter(|component| !existing.contains(component))
     {
-        let listen = if layout.settings(&component).exists() {
+        let listen = if layout.config_file(&component).exists() {
             // An earlier start was interrupted after it wrote the configuration.
             layout.address(&component)?
         } else {
-            free_port(layout.hash(), &layout.addresses()?)?.to_string()
+            reserve_free_port(layout.root_hash(), &layout.addresses()?)?.to_string()
         };
-        take_back(client, &listen).await?;
-        let request = v1::CreateMemberTokenRequest { life_ms: TOKEN_MS, ..Default::default() };
+        remove_incomplete_joins(client, &listen).await?;
+        let request =
+            v1::CreateMemberTokenRequest { life_ms: TOKEN_LIFETIME_MS, ..Default::default() };
         let token = client.member_token(request).await?.token.unwrap_or_default().text;
-        let data_dir = layout.folder(&component);
-        let lease_ms = layout.options(COORDINATOR)?.lease.lease_ms();
-        let longest_lease_ms = (lease_ms != LEASE_MS).then_some(lease_ms);
-        let config = CoordinatorSettings {
-            folder: data_dir.clone(),
+        let data_dir = layout.data_dir(&component);
+        let lease_ms = layout.coordinator_options(FIRST_COORDINATOR)?.longest_lease.lease_ms();
+        let longest_lease_ms = (lease_ms != LEASE_MS_DEFAULT).then_some(lease_ms);
+        let config = CoordinatorConfig {
+            data_dir: data_dir.clone(),
             listen: listen.clone(),
             longest_lease_ms,
         };
-        if !layout.settings(&component).exists() {
-            write_settings(&layout.settings(&component), &config)?;
+        if !layout.config_file(&component).exists() {
+            write_config(&layout.config_file(&component), &config)?;
         }
-        daemon::enter(&data_dir, &token, layout.addresses()?, &listen, PATIENCE, build).await?;
-        start_part(layout, &component, &["coordinator", "run"])?;
+        daemon::join_cluster(&data_dir, &token, layout.addresses()?, &listen, START_TIMEOUT, build)
+            .await?;
+        ensure_running(layout, &component, &["coordinator", "run"])?;
     }
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + START_TIMEOUT;
     for component in layout.coordinators() {
         let address = layout.address(&component)?;
-        while !votes(client, &address).await? {
-            check(layout, &component, deadline)?;
-            sleep(LOOK).await;
+        while !is_voter(client, &address).await? {
+            check_startup(layout, &component, deadline)?;
+            sleep(POLL_INTERVAL).await;
         }
     }
     Ok(())
@@ -173,7 +186,7 @@ async fn grow(layout: &Layout, count: u16, client: &Client, build: Build) -> Res
 
 /// Removes the coordinators at `address`. One remains if the cluster accepted an earlier join whose
 /// response was lost. It has no data directory, so it can never run.
-async fn take_back(client: &Client, address: &str) -> Result<(), Failure> {
+async fn remove_incomplete_joins(client: &Client, address: &str) -> Result<(), Failure> {
     let status = client.status(v1::StatusRequest { brief: true }).await?;
     for stale_member in status.members.iter().filter(|member| member.address == address) {
         let request = v1::RemoveMemberRequest { member_id: stale_member.id };
@@ -183,7 +196,7 @@ async fn take_back(client: &Client, address: &str) -> Result<(), Failure> {
 }
 
 /// Whether the coordinator at this address is a voter.
-async fn votes(client: &Client, address: &str) -> Result<bool, Failure> {
+async fn is_voter(client: &Client, address: &str) -> Result<bool, Failure> {
     let status = client.status(v1::StatusRequest { brief: true }).await?;
     let coordinator_status = status.members.iter().find(|member| member.address == address);
     let role = coordinator_status.map(v1::Member::role);
@@ -191,54 +204,62 @@ async fn votes(client: &Client, address: &str) -> Result<bool, Failure> {
 }
 
 /// Creates the cluster, its administrator, and the client context.
-async fn make(layout: &Layout, contexts_dir: &Path) -> Result<(), Failure> {
-    let listen = free_port(layout.hash(), &[])?.to_string();
+async fn create_cluster(layout: &Layout, contexts_dir: &Path) -> Result<(), Failure> {
+    let listen = reserve_free_port(layout.root_hash(), &[])?.to_string();
     let admin = yard_agent_base::account::own_login().filter(|login| is_user_name(login));
     let admin = admin.unwrap_or_else(|| "admin".into());
-    let config = CoordinatorSettings {
-        folder: layout.folder(COORDINATOR),
+    let config = CoordinatorConfig {
+        data_dir: layout.data_dir(FIRST_COORDINATOR),
         listen: listen.clone(),
         longest_lease_ms: None,
     };
-    write_settings(&layout.settings(COORDINATOR), &config)?;
+    write_config(&layout.config_file(FIRST_COORDINATOR), &config)?;
     let mut contexts = Contexts::load(contexts_dir)?;
-    let mut save_context =
-        |cluster: &_| daemon::remember(&mut contexts, contexts_dir, CONTEXT, cluster);
-    daemon::make(&layout.folder(COORDINATOR), &listen, &admin, None, &mut save_context).await
+    let mut save_context = |cluster: &_| {
+        daemon::save_admin_context(&mut contexts, contexts_dir, CONTEXT_NAME, cluster)
+    };
+    daemon::create_cluster(
+        &layout.data_dir(FIRST_COORDINATOR),
+        &listen,
+        &admin,
+        None,
+        &mut save_context,
+    )
+    .await
 }
 
 /// Starts a component's daemon, unless it is running.
-fn start_part(layout: &Layout, component: &str, arguments: &[&str]) -> Result<(), Failure> {
-    if process::find(&layout.pid(component)).is_none() {
+fn ensure_running(layout: &Layout, component: &str, arguments: &[&str]) -> Result<(), Failure> {
+    if process::find(&layout.pid_file(component)).is_none() {
         process::start(layout, component, arguments)?;
     }
     Ok(())
 }
 
 /// Writes the configuration of a node. An existing one is kept unless `gpus_fake` is given.
-fn settle(
+fn write_node_config(
     layout: &Layout,
     node: &str,
     addresses: &[String],
     gpus_fake: Option<u16>,
 ) -> Result<(), Failure> {
-    let config_path = layout.settings(node);
+    let config_path = layout.config_file(node);
     if gpus_fake.is_none() && config_path.exists() {
         return Ok(());
     }
     // Cgroup names are global, and other development clusters may run on this machine.
-    let cluster_hash = layout.hash();
-    write_settings(
+    let cluster_hash = layout.root_hash();
+    write_config(
         &config_path,
-        &NodeSettings {
-            directory: layout.folder(node),
+        &AgentConfig {
+            directory: layout.data_dir(node),
             coordinators: addresses.to_vec(),
             address: "127.0.0.1".into(),
-            gang_dir: layout.gang(),
+            gang_dir: layout.gang_dir(),
             cgroup: format!("yard-dev-{cluster_hash:016x}-{node}"),
             gpus_fake: gpus_fake.unwrap_or(0),
             // All nodes share this machine, so only one of them may offer its real GPUs.
-            gpus: node == FIRST || gpus_fake.is_some_and(|count| count > 0),
+            gpus: node == GPU_NODE || gpus_fake.is_some_and(|count| count > 0),
             // The cluster has one user, and without root the agent could not switch accounts
             // anyway.
             jobs_as_agent: true,
@@ -249,52 +270,53 @@ fn settle(
 }
 
 /// Joins a node to the cluster, unless it has already joined.
-async fn join(layout: &Layout, node: &str, client: &Client) -> Result<(), Failure> {
-    let program = agent::program()?;
-    let options = yard_agent::service::Options::read(&layout.settings(node), program);
+async fn ensure_joined(layout: &Layout, node: &str, client: &Client) -> Result<(), Failure> {
+    let program = agent::current_executable()?;
+    let options = yard_agent::service::Options::read(&layout.config_file(node), program);
     let options = options.map_err(|error| Failure::local(&error, ""))?;
-    let joined = yard_agent::join::joined(&options.directory);
+    let joined = yard_agent::join::read_joined_node(&options.data_dir);
     if joined.map_err(|error| Failure::local(&error, ""))?.is_some() {
         return Ok(());
     }
     let request = v1::CreateJoinTokenRequest {
         pool: "default".into(),
-        life_ms: TOKEN_MS,
+        life_ms: TOKEN_LIFETIME_MS,
         ..Default::default()
     };
     let token = client.join_token(request).await?.token.unwrap_or_default().text;
     let addresses = options.coordinators.clone();
-    agent::enter(&options, &token, addresses, node.to_string(), PATIENCE).await?;
+    agent::join_cluster(&options, &token, addresses, node.to_string(), START_TIMEOUT).await?;
     Ok(())
 }
 
 /// Waits until the cluster has a leader.
-async fn lead(layout: &Layout, client: &Client) -> Result<(), Failure> {
-    let deadline = Instant::now() + PATIENCE;
+async fn await_leader(layout: &Layout, client: &Client) -> Result<(), Failure> {
+    let deadline = Instant::now() + START_TIMEOUT;
     loop {
         let status = client.status(v1::StatusRequest { brief: true }).await;
         if status.is_ok_and(|status| status.leader.is_some()) {
             return Ok(());
         }
-        check(layout, COORDINATOR, deadline)?;
-        sleep(LOOK).await;
+        check_startup(layout, FIRST_COORDINATOR, deadline)?;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Waits until the nodes are up, and prints the resources of each.
 async fn await_nodes(layout: &Layout, client: &Client, nodes: &[String]) -> Result<(), Failure> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + START_TIMEOUT;
     let mut first_up_at = None;
     for name in nodes {
         loop {
             let request = v1::GetNodeRequest { node: name.clone() };
             let node = client.node(request).await?.node.unwrap_or_default();
-            check(layout, name, deadline)?;
-            let has_recent_heartbeat =
-                node.silent_ms.is_some_and(|heartbeat_age_ms| heartbeat_age_ms < HEARD_MS);
+            check_startup(layout, name, deadline)?;
+            let has_recent_heartbeat = node
+                .silent_ms
+                .is_some_and(|heartbeat_age_ms| heartbeat_age_ms < HEARTBEAT_AGE_MAX_MS);
             let is_up = node.state() == v1::NodeState::Up && has_recent_heartbeat;
-            let has_waited_enough =
-                is_up && first_up_at.get_or_insert_with(Instant::now).elapsed() > TELLS;
+            let has_waited_enough = is_up
+                && first_up_at.get_or_insert_with(Instant::now).elapsed() > CAPABILITIES_TIMEOUT;
             if is_up && (has_waited_enough || !node.capabilities.is_empty()) {
                 let gpus = match node.gpus.first() {
                     None => String::new(),
@@ -303,36 +325,44 @@ async fn await_nodes(layout: &Layout, client: &Client, nodes: &[String]) -> Resu
                 let amounts = node.amounts.unwrap_or_default();
                 let cpus = text::cpus(amounts.cpu_milli);
                 let memory = text::bytes(amounts.memory_bytes);
-                say(&format!("{name} is up: {cpus} CPUs, {memory}{gpus}"));
+                print_message(&format!("{name} is up: {cpus} CPUs, {memory}{gpus}"));
                 break;
             }
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
     Ok(())
 }
 
 /// Fails with the end of a component's log if its daemon has exited, or if `deadline` has passed.
-pub(super) fn check(layout: &Layout, component: &str, deadline: Instant) -> Result<(), Failure> {
-    let has_exited = process::find(&layout.pid(component)).is_none();
+pub(super) fn check_startup(
+    layout: &Layout,
+    component: &str,
+    deadline: Instant,
+) -> Result<(), Failure> {
+    let has_exited = process::find(&layout.pid_file(component)).is_none();
     if !has_exited && Instant::now() < deadline {
         return Ok(());
     }
     let problem = if has_exited {
         format!("{component} exited during startup")
     } else {
-        format!("{component} is not up after {}", format_duration(PATIENCE.as_millis()))
+        format!("{component} is not up after {}", format_duration(START_TIMEOUT.as_millis()))
     };
     let line_count = 8;
     let message =
-        format!("{problem}; its log ends with\n{}", layout.last_lines(component, line_count));
-    Err(Failure::new(exit::REFUSED, message, format!("see {}", layout.log(component).display())))
+        format!("{problem}; its log ends with\n{}", layout.log_tail(component, line_count));
+    Err(Failure::new(
+        exit::REFUSED,
+        message,
+        format!("see {}", layout.log_file(component).display()),
+    ))
 }
 
 /// Finds a free loopback port that is not in `reserved_addresses`. The search starts at an offset
 /// given by `seed`, so that different clusters rarely choose the same port, even while one is
 /// stopped.
-fn free_port(seed: u64, reserved_addresses: &[String]) -> Result<SocketAddr, Failure> {
+fn reserve_free_port(seed: u64, reserved_addresses: &[String]) -> Result<SocketAddr, Failure> {
     const PORTS: std::ops::Range<u16> = 7_100..8_100;
     let port_count = u64::from(PORTS.end - PORTS.start);
     let nth_port = |step: u64| PORTS.start + (seed.wrapping_add(step) % port_count) as u16;
@@ -354,6 +384,9 @@ mod tests {
     #[test]
     fn a_port_is_not_chosen_again_before_its_daemon_listens() {
         let seed = 7;
-        assert_ne!(super::free_port(seed, &[]).unwrap(), super::free_port(seed, &[]).unwrap());
+        assert_ne!(
+            super::reserve_free_port(seed, &[]).unwrap(),
+            super::reserve_free_port(seed, &[]).unwrap()
+        );
     }
 }

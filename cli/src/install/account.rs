@@ -34,12 +34,12 @@ pub(super) fn check_name(name: &str) -> Result<(), Failure> {
 /// Looks up an account of this machine with `getent`, which also covers sources such as LDAP.
 pub(crate) fn find(name: &str) -> Result<Option<Account>, Failure> {
     let result = Command::new("getent").args(["passwd", name]).stdin(Stdio::null()).output();
-    let output = result.map_err(|error| missing("getent", &error))?;
-    Ok(read(&String::from_utf8_lossy(&output.stdout), name))
+    let output = result.map_err(|error| spawn_failure("getent", &error))?;
+    Ok(find_in_passwd(&String::from_utf8_lossy(&output.stdout), name))
 }
 
 /// Finds the account `name` in text that has the format of `/etc/passwd`.
-fn read(passwd: &str, name: &str) -> Option<Account> {
+fn find_in_passwd(passwd: &str, name: &str) -> Option<Account> {
     let parse_line = |line: &str| {
         let mut fields = line.split(':');
         let is_match = fields.next()? == name;
@@ -52,16 +52,16 @@ fn read(passwd: &str, name: &str) -> Option<Account> {
 }
 
 /// Creates a system account, unless it exists. `root` is `/`, or the root of a machine image.
-pub(super) fn make(root: &Path, name: &str, home: &Path) -> Result<StepOutcome, Failure> {
+pub(super) fn create(root: &Path, name: &str, home: &Path) -> Result<StepOutcome, Failure> {
     let is_this_machine = root == Path::new("/");
     let exists = if is_this_machine {
         find(name)?.is_some()
     } else {
         let passwd = std::fs::read_to_string(root.join("etc/passwd")).unwrap_or_default();
-        read(&passwd, name).is_some()
+        find_in_passwd(&passwd, name).is_some()
     };
     if exists {
-        return Ok(StepOutcome::Same);
+        return Ok(StepOutcome::Unchanged);
     }
     let mut command = Command::new("useradd");
     if !is_this_machine {
@@ -69,7 +69,7 @@ pub(super) fn make(root: &Path, name: &str, home: &Path) -> Result<StepOutcome, 
     }
     command.args(["--system", "--user-group", "--no-create-home", "--shell", "/usr/sbin/nologin"]);
     command.arg("--home-dir").arg(home).arg(name).stdin(Stdio::null());
-    let output = command.output().map_err(|error| missing("useradd", &error))?;
+    let output = command.output().map_err(|error| spawn_failure("useradd", &error))?;
     if output.status.success() {
         return Ok(StepOutcome::Changed);
     }
@@ -78,7 +78,7 @@ pub(super) fn make(root: &Path, name: &str, home: &Path) -> Result<StepOutcome, 
     Err(Failure::new(exit::REFUSED, format!("cannot create the account {name}: {stderr}"), hint))
 }
 
-fn missing(program: &str, error: &io::Error) -> Failure {
+fn spawn_failure(program: &str, error: &io::Error) -> Failure {
     let hint = "install the program, or add its directory to PATH";
     Failure::new(exit::REFUSED, format!("cannot run {program}: {error}"), hint)
 }
@@ -88,7 +88,7 @@ fn missing(program: &str, error: &io::Error) -> Failure {
 /// The directory itself changes owner last. Until then only root can enter it, so no entry can be
 /// replaced between its check and its `chown`. A directory that `owner` already owns is not
 /// changed.
-pub(crate) fn hand_over(directory: &Path, owner: Account) -> io::Result<()> {
+pub(crate) fn chown_private_directory(directory: &Path, owner: Account) -> io::Result<()> {
     let metadata = std::fs::symlink_metadata(directory)?;
     if metadata.uid() == owner.uid {
         return Ok(());
@@ -97,14 +97,14 @@ pub(crate) fn hand_over(directory: &Path, owner: Account) -> io::Result<()> {
         let message = format!("{} is accessible to other users", directory.display());
         return Err(io::Error::other(message));
     }
-    below(directory, owner)
+    chown_recursively(directory, owner)
 }
 
 /// Makes `owner` the owner of the files that root has put into a directory of that account.
 ///
 /// The account can change the directory concurrently. So each file is checked and changed through
 /// its open descriptor. A file with a second hard link is skipped: it could be any file of root.
-pub(crate) fn hand_over_files(directory: &Path, owner: Account) -> io::Result<()> {
+pub(crate) fn chown_files(directory: &Path, owner: Account) -> io::Result<()> {
     for entry in std::fs::read_dir(directory)? {
         let mut options = OpenOptions::new();
         let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits();
@@ -120,10 +120,10 @@ pub(crate) fn hand_over_files(directory: &Path, owner: Account) -> io::Result<()
 }
 
 /// Changes the owner of a tree from the leaves up, without following symlinks.
-fn below(path: &Path, owner: Account) -> io::Result<()> {
+fn chown_recursively(path: &Path, owner: Account) -> io::Result<()> {
     if std::fs::symlink_metadata(path)?.is_dir() {
         for entry in std::fs::read_dir(path)? {
-            below(&entry?.path(), owner)?;
+            chown_recursively(&entry?.path(), owner)?;
         }
     }
     lchown(path, Some(owner.uid), Some(owner.gid))
@@ -138,15 +138,15 @@ mod tests {
     fn accounts_are_found_by_their_whole_name() {
         let passwd =
             "root:x:0:0:root:/root:/bin/bash\nyard:x:998:997::/nonexistent:/sbin/nologin\n";
-        assert_eq!(read(passwd, "yard"), Some(Account { uid: 998, gid: 997 }));
-        assert_eq!(read(passwd, "yar"), None);
-        assert_eq!(read("yard:x:many:1::/:", "yard"), None);
+        assert_eq!(find_in_passwd(passwd, "yard"), Some(Account { uid: 998, gid: 997 }));
+        assert_eq!(find_in_passwd(passwd, "yar"), None);
+        assert_eq!(find_in_passwd("yard:x:many:1::/:", "yard"), None);
         assert_eq!(find("root").unwrap(), Some(Account { uid: 0, gid: 0 }));
         assert_eq!(find("no-such-account").unwrap(), None);
     }
 
     #[test]
-    fn what_is_no_name_is_refused() {
+    fn invalid_account_names_are_rejected() {
         for name in ["yard", "_yard-2"] {
             check_name(name).unwrap();
         }
@@ -156,20 +156,20 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_that_is_open_is_not_handed_over() {
+    fn directory_that_others_can_access_keeps_its_owner() {
         let directory = tempfile::tempdir().unwrap();
         let metadata = std::fs::metadata(directory.path()).unwrap();
         let uid = metadata.uid();
         let gid = metadata.gid();
-        hand_over(directory.path(), Account { uid, gid }).unwrap();
+        chown_private_directory(directory.path(), Account { uid, gid }).unwrap();
         let world_readable = std::fs::Permissions::from_mode(0o755);
         std::fs::set_permissions(directory.path(), world_readable).unwrap();
         let other_account = Account { uid: uid + 1, gid };
-        assert!(hand_over(directory.path(), other_account).is_err());
+        assert!(chown_private_directory(directory.path(), other_account).is_err());
     }
 
     #[test]
-    fn files_of_root_are_handed_over_and_nothing_that_lies_elsewhere_as_root() {
+    fn chown_files_skips_hard_links_and_symlinks_as_root() {
         let directory = tempfile::tempdir().unwrap();
         assert!(rustix::process::geteuid().is_root(), "this test needs root: run it with sudo");
         let path_of = |name: &str| directory.path().join(name);
@@ -181,14 +181,14 @@ mod tests {
         std::fs::rename(path_of("key"), keys_dir.join("key")).unwrap();
         std::fs::hard_link(path_of("elsewhere"), keys_dir.join("name")).unwrap();
         std::os::unix::fs::symlink(path_of("elsewhere"), keys_dir.join("link")).unwrap();
-        hand_over_files(&keys_dir, Account { uid: 1, gid: 1 }).unwrap();
+        chown_files(&keys_dir, Account { uid: 1, gid: 1 }).unwrap();
         let owner_uid = |path: &Path| std::fs::metadata(path).unwrap().uid();
         assert_eq!(owner_uid(&keys_dir.join("key")), 1);
         assert_eq!(owner_uid(&path_of("elsewhere")), 0);
     }
 
     #[test]
-    fn all_of_a_directory_is_handed_over_and_links_are_not_followed_as_root() {
+    fn whole_tree_changes_owner_without_following_symlinks_as_root() {
         let directory = tempfile::tempdir().unwrap();
         assert!(rustix::process::geteuid().is_root(), "this test needs root: run it with sudo");
         let owner_only = std::fs::Permissions::from_mode(0o700);
@@ -197,7 +197,7 @@ mod tests {
         std::fs::create_dir(directory.path().join("a")).unwrap();
         std::fs::write(directory.path().join("a/b"), "").unwrap();
         std::os::unix::fs::symlink(outside_file.path(), directory.path().join("a/c")).unwrap();
-        hand_over(directory.path(), Account { uid: 1, gid: 1 }).unwrap();
+        chown_private_directory(directory.path(), Account { uid: 1, gid: 1 }).unwrap();
         for path in ["", "a", "a/b", "a/c"] {
             let metadata = std::fs::symlink_metadata(directory.path().join(path)).unwrap();
             assert_eq!((metadata.uid(), metadata.gid()), (1, 1), "{path}");

@@ -4,31 +4,31 @@
 //! The rule has a unit of its own, because the identity exists even while the provider is stopped.
 
 use super::plan::Step;
-use super::{UNITS, WANTED, systemd};
+use super::{UNITS_DIR, WANTS_DIR_NAME, systemd};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::Path;
 use yard_cli::args::InstallArgs;
 use yard_cli::failure::{Failure, exit};
-use yard_cli::output::say;
+use yard_cli::output::print_message;
 
 /// Printed by an installation without the rule.
-pub(super) const WARNING: &str = "warning: every account on this host can use the provider's cloud \
+pub(super) const UNRESTRICTED_WARNING: &str = "warning: every account on this host can use the provider's cloud \
     identity to create and delete VMs; to prevent that, add --restrict-metadata";
 /// Printed by `yard provider uninstall`, which does not remove the rule.
-pub(super) const KEPT: &str = "yard-metadata.service is kept, because this VM still has its cloud \
+pub(super) const RULE_KEPT_NOTE: &str = "yard-metadata.service is kept, because this VM still has its cloud \
     identity; to remove it, see \"Protect the provider's identity\" in the manual";
 
-const UNIT: &str = "yard-metadata.service";
-const RULES: &str = "/etc/yard/metadata.nft";
-const NFT: &str = "/usr/sbin/nft";
+const UNIT_NAME: &str = "yard-metadata.service";
+const RULES_PATH: &str = "/etc/yard/metadata.nft";
+const NFT_PATH: &str = "/usr/sbin/nft";
 /// The metadata service's IPv4 address on Azure, AWS and Google Cloud, and its IPv6 addresses on
 /// AWS and Google Cloud.
-const ADDRESSES: [&str; 3] = ["169.254.169.254", "fd00:ec2::254", "fd20:ce::254"];
+const METADATA_ADDRESSES: [&str; 3] = ["169.254.169.254", "fd00:ec2::254", "fd20:ce::254"];
 
 /// Whether an earlier installation has added the rule.
 pub(super) fn is_installed(root: &Path) -> bool {
-    root.join(UNITS.trim_start_matches('/')).join(UNIT).exists()
+    root.join(UNITS_DIR.trim_start_matches('/')).join(UNIT_NAME).exists()
 }
 
 /// The steps that install the rule. `host` is the host of the configured metadata endpoint, and
@@ -38,37 +38,40 @@ pub(super) fn steps(
     host: Option<&str>,
     user: &str,
 ) -> Result<Vec<Step>, Failure> {
-    if is_live(args) && !Path::new(NFT).exists() {
-        let message = format!("cannot restrict the metadata service: {NFT} does not exist");
+    if changes_this_machine(args) && !Path::new(NFT_PATH).exists() {
+        let message = format!("cannot restrict the metadata service: {NFT_PATH} does not exist");
         return Err(Failure::new(exit::REFUSED, message, "install the package nftables"));
     }
-    let unit_path = Path::new(UNITS).join(UNIT);
+    let unit_path = Path::new(UNITS_DIR).join(UNIT_NAME);
     Ok(vec![
-        Step::File { path: RULES.into(), text: rules(host, user), keeps: false },
-        Step::File { path: unit_path.clone(), text: unit_text(), keeps: false },
-        Step::Link { path: Path::new(UNITS).join(WANTED).join(UNIT), to: unit_path },
+        Step::File { path: RULES_PATH.into(), text: rules_text(host, user), keep_existing: false },
+        Step::File { path: unit_path.clone(), text: unit_text(), keep_existing: false },
+        Step::Link {
+            path: Path::new(UNITS_DIR).join(WANTS_DIR_NAME).join(UNIT_NAME),
+            target: unit_path,
+        },
     ])
 }
 
 /// Loads the rule, if the installation is for this machine.
 pub(super) fn activate(args: &InstallArgs) -> Result<(), Failure> {
-    if is_live(args) {
-        systemd::ask(&["reload-or-restart", UNIT])?;
-        say("only root and the provider can now reach the metadata service");
+    if changes_this_machine(args) {
+        systemd::systemctl(&["reload-or-restart", UNIT_NAME])?;
+        print_message("only root and the provider can now reach the metadata service");
     }
     Ok(())
 }
 
 /// Whether the installation changes this machine: it is neither a dry run nor for an image.
-fn is_live(args: &InstallArgs) -> bool {
+fn changes_this_machine(args: &InstallArgs) -> bool {
     args.root == Path::new("/") && !args.dry_run
 }
 
 /// The text of the nftables rule file.
-fn rules(host: Option<&str>, user: &str) -> String {
+fn rules_text(host: Option<&str>, user: &str) -> String {
     // Skip a configured host name, which resolves to one of the standard addresses, and a loopback
     // address, which belongs to a mock or a proxy.
-    let addresses = ADDRESSES.into_iter().chain(host).filter_map(|text| text.parse().ok());
+    let addresses = METADATA_ADDRESSES.into_iter().chain(host).filter_map(|text| text.parse().ok());
     let addresses: BTreeSet<IpAddr> =
         addresses.filter(|address: &IpAddr| !address.is_loopback()).collect();
     let reject_rule = |address: &IpAddr| {
@@ -116,8 +119,8 @@ ReloadPropagatedFrom=nftables.service
 [Service]
 Type=oneshot
 RemainAfterExit=yes
-ExecStart={NFT} -f {RULES}
-ExecReload={NFT} -f {RULES}
+ExecStart={NFT_PATH} -f {RULES_PATH}
+ExecReload={NFT_PATH} -f {RULES_PATH}
 
 [Install]
 WantedBy=multi-user.target

@@ -27,24 +27,24 @@ pub(crate) use provider::{install_provider, uninstall_provider};
 pub(crate) use remove::{uninstall_agent, uninstall_coordinator};
 
 use crate::daemon::{agent, coordinator};
-use plan::{Plan, Step, StepOutcome};
+use plan::{InstallPlan, Step, StepOutcome};
 use std::path::{Path, PathBuf};
 use unit::UnitPaths;
 use yard_cli::args::InstallArgs;
 use yard_cli::failure::{Failure, exit};
-use yard_cli::output::{put, say};
+use yard_cli::output::{print_message, print_to_stdout};
 use yard_runtime::config::template;
 
 /// The path at which the executable is installed.
-const PROGRAM: &str = "/usr/local/bin/yard";
+const PROGRAM_PATH: &str = "/usr/local/bin/yard";
 /// The directory of locally installed systemd units.
-const UNITS: &str = "/etc/systemd/system";
+const UNITS_DIR: &str = "/etc/systemd/system";
 /// The subdirectory with links to the units that start at boot.
-const WANTED: &str = "multi-user.target.wants";
+const WANTS_DIR_NAME: &str = "multi-user.target.wants";
 /// The drop-in configuration file for `systemd-logind`.
-const LOGIN: &str = "/etc/systemd/logind.conf.d/50-yard.conf";
+const LOGIND_CONFIG_PATH: &str = "/etc/systemd/logind.conf.d/50-yard.conf";
 /// The default Unix account of a coordinator.
-const USER: &str = "yard";
+const DEFAULT_COORDINATOR_USER: &str = "yard";
 
 /// A daemon that can be installed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,7 +56,7 @@ enum Daemon {
 }
 
 impl Daemon {
-    fn unit(self) -> &'static str {
+    fn unit_name(self) -> &'static str {
         match self {
             Daemon::Agent => "yard-agent",
             Daemon::Coordinator => "yard-coordinator",
@@ -66,16 +66,16 @@ impl Daemon {
     }
 
     fn unit_file(self) -> PathBuf {
-        Path::new(UNITS).join(format!("{}.service", self.unit()))
+        Path::new(UNITS_DIR).join(format!("{}.service", self.unit_name()))
     }
 
     /// The path of the symlink that enables the unit.
-    fn link(self) -> PathBuf {
-        Path::new(UNITS).join(WANTED).join(format!("{}.service", self.unit()))
+    fn enable_link_path(self) -> PathBuf {
+        Path::new(UNITS_DIR).join(WANTS_DIR_NAME).join(format!("{}.service", self.unit_name()))
     }
 
     /// The command that gives the daemon its identity in a cluster, without which it cannot start.
-    fn first(self) -> &'static str {
+    fn join_command(self) -> &'static str {
         match self {
             Daemon::Agent => "yard agent join HOST:PORT -",
             Daemon::Coordinator => "yard coordinator init HOST:PORT, or yard coordinator join",
@@ -94,14 +94,14 @@ struct InstallPaths {
 }
 
 /// The paths of `explicit_path`, or else of `default_path`, in an installation below `root`.
-fn settings_in(root: &Path, explicit_path: Option<&PathBuf>, default_path: &str) -> InstallPaths {
+fn install_paths(root: &Path, explicit_path: Option<&PathBuf>, default_path: &str) -> InstallPaths {
     let target = explicit_path.map_or(Path::new(default_path), PathBuf::as_path).to_path_buf();
     let local = root.join(target.strip_prefix("/").unwrap_or(&target));
     InstallPaths { target, local }
 }
 
 /// Requires root privileges to change this machine. Any user may install into an image.
-fn check_root(root: &Path) -> Result<(), Failure> {
+fn check_privileges(root: &Path) -> Result<(), Failure> {
     if root != Path::new("/") || rustix::process::geteuid().is_root() {
         Ok(())
     } else {
@@ -114,34 +114,47 @@ fn check_root(root: &Path) -> Result<(), Failure> {
 }
 
 /// Installs an agent.
-pub(crate) fn agent(args: &InstallArgs) -> Result<u8, Failure> {
+pub(crate) fn install_agent(args: &InstallArgs) -> Result<u8, Failure> {
     let InstallPaths { target: config_path, local: local_config_path } =
-        settings_in(&args.root, args.config.as_ref(), agent::SETTINGS);
-    let options = agent::options_at(&local_config_path)?;
-    let program = Path::new(PROGRAM);
-    let paths =
-        UnitPaths { program, settings: &config_path, directory: &options.directory, keys: None };
+        install_paths(&args.root, args.config.as_ref(), agent::DEFAULT_CONFIG_PATH);
+    let options = agent::load_options_or_defaults(&local_config_path)?;
+    let program = Path::new(PROGRAM_PATH);
+    let paths = UnitPaths {
+        program,
+        config_path: &config_path,
+        directory: &options.data_dir,
+        keys_dir: None,
+    };
     let header = "Agent configuration. Each setting is shown with its default. To change one, \
          uncomment it and run: systemctl restart yard-agent";
     let text = template(header, &yard_agent::service::Options::settings(), &[]);
     let steps = vec![
         Step::Program(program.into()),
-        Step::File { path: config_path.clone(), text, keeps: true },
-        Step::Directory { path: options.directory.clone(), mode: 0o711 },
-        Step::File { path: LOGIN.into(), text: unit::LOGIN.into(), keeps: true },
-        Step::File { path: Daemon::Agent.unit_file(), text: unit::agent(paths), keeps: false },
-        link(Daemon::Agent),
+        Step::File { path: config_path.clone(), text, keep_existing: true },
+        Step::Directory { path: options.data_dir.clone(), mode: 0o711 },
+        Step::File {
+            path: LOGIND_CONFIG_PATH.into(),
+            text: unit::LOGIND_CONFIG.into(),
+            keep_existing: true,
+        },
+        Step::File {
+            path: Daemon::Agent.unit_file(),
+            text: unit::agent(paths),
+            keep_existing: false,
+        },
+        enable_step(Daemon::Agent),
     ];
-    let has_joined = yard_agent::join::joined(&options.directory).is_ok_and(|node| node.is_some());
+    let has_joined =
+        yard_agent::join::read_joined_node(&options.data_dir).is_ok_and(|node| node.is_some());
     install(args, Daemon::Agent, paths, steps, has_joined)
 }
 
 /// Installs a coordinator.
-pub(crate) fn coordinator(args: &InstallArgs, user: Option<&str>) -> Result<u8, Failure> {
+pub(crate) fn install_coordinator(args: &InstallArgs, user: Option<&str>) -> Result<u8, Failure> {
     let InstallPaths { target: config_path, local: local_config_path } =
-        settings_in(&args.root, args.config.as_ref(), coordinator::SETTINGS);
+        install_paths(&args.root, args.config.as_ref(), coordinator::DEFAULT_CONFIG_PATH);
     let is_new_config = !local_config_path.exists();
-    let options = coordinator::options_at(&local_config_path)?;
+    let options = coordinator::load_options_or_defaults(&local_config_path)?;
     let user = match (user, &options.user) {
         (Some(flag_user), Some(configured_user)) if flag_user != configured_user => {
             let message = format!(
@@ -151,36 +164,36 @@ pub(crate) fn coordinator(args: &InstallArgs, user: Option<&str>) -> Result<u8, 
             return Err(Failure::usage(message, "omit --user, or change the setting in that file"));
         }
         (flag_user, configured_user) => {
-            flag_user.or(configured_user.as_deref()).unwrap_or(USER).to_string()
+            flag_user.or(configured_user.as_deref()).unwrap_or(DEFAULT_COORDINATOR_USER).to_string()
         }
     };
     account::check_name(&user)?;
-    let program = Path::new(PROGRAM);
-    let directory = &options.folder;
-    let keys = Some(options.keys.as_path());
-    let paths = UnitPaths { program, settings: &config_path, directory, keys };
+    let program = Path::new(PROGRAM_PATH);
+    let directory = &options.data_dir;
+    let keys = Some(options.keys_dir.as_path());
+    let paths = UnitPaths { program, config_path: &config_path, directory, keys_dir: keys };
     let header = "Coordinator configuration. Each setting is shown with its default. To change \
                   one, uncomment it and run: systemctl restart yard-coordinator";
     let overrides = [("user", user.as_str())];
     let text = template(header, &yard_coordinator::Options::settings(), &overrides);
-    let parent_dir = options.folder.parent().unwrap_or(Path::new("/")).to_path_buf();
+    let parent_dir = options.data_dir.parent().unwrap_or(Path::new("/")).to_path_buf();
     let unit = unit::coordinator(paths, &user, options.listen.port());
     let steps = vec![
-        Step::Account { name: user.clone(), home: options.folder.clone() },
+        Step::Account { name: user.clone(), home: options.data_dir.clone() },
         Step::Program(program.into()),
-        Step::File { path: config_path.clone(), text, keeps: true },
+        Step::File { path: config_path.clone(), text, keep_existing: true },
         Step::Directory { path: parent_dir, mode: 0o755 },
-        Step::Owner { path: options.folder.clone(), name: user.clone() },
-        Step::Directory { path: options.keys.clone(), mode: 0o700 },
-        Step::Owner { path: options.keys.clone(), name: user.clone() },
-        Step::File { path: Daemon::Coordinator.unit_file(), text: unit, keeps: false },
-        link(Daemon::Coordinator),
+        Step::Owner { path: options.data_dir.clone(), name: user.clone() },
+        Step::Directory { path: options.keys_dir.clone(), mode: 0o700 },
+        Step::Owner { path: options.keys_dir.clone(), name: user.clone() },
+        Step::File { path: Daemon::Coordinator.unit_file(), text: unit, keep_existing: false },
+        enable_step(Daemon::Coordinator),
     ];
-    let has_joined = options.folder.join("data").exists();
+    let has_joined = options.data_dir.join("data").exists();
     let exit_code = install(args, Daemon::Coordinator, paths, steps, has_joined)?;
     if !is_new_config && options.user.is_none() {
         let config_path = config_path.display();
-        say(&format!(
+        print_message(&format!(
             "note: add user = {user:?} to {config_path}, so that this account owns the files \
              that root creates"
         ));
@@ -189,33 +202,33 @@ pub(crate) fn coordinator(args: &InstallArgs, user: Option<&str>) -> Result<u8, 
 }
 
 /// The step that enables a daemon's unit, so that it starts at boot.
-fn link(daemon: Daemon) -> Step {
-    Step::Link { path: daemon.link(), to: daemon.unit_file() }
+fn enable_step(daemon: Daemon) -> Step {
+    Step::Link { path: daemon.enable_link_path(), target: daemon.unit_file() }
 }
 
 /// Applies the steps, or only prints them in a dry run. Returns whether they changed this machine;
 /// `None` for a dry run or an image.
-fn carry_out(
+fn apply_steps(
     args: &InstallArgs,
     paths: UnitPaths<'_>,
     steps: Vec<Step>,
 ) -> Result<Option<bool>, Failure> {
-    unit::check_path(paths.settings)?;
+    unit::check_path(paths.config_path)?;
     unit::check_path(paths.directory)?;
-    paths.keys.map_or(Ok(()), unit::check_path)?;
-    let plan = Plan { root: args.root.clone(), steps };
+    paths.keys_dir.map_or(Ok(()), unit::check_path)?;
+    let plan = InstallPlan { root: args.root.clone(), steps };
     if args.dry_run {
-        put(&plan.show())?;
+        print_to_stdout(&plan.describe())?;
         return Ok(None);
     }
-    check_root(&args.root)?;
+    check_privileges(&args.root)?;
     let is_this_machine = args.root == Path::new("/");
     if is_this_machine {
-        systemd::check()?;
+        systemd::check_running()?;
     }
-    let has_changed = plan.carry_out()?.contains(&StepOutcome::Changed);
+    let has_changed = plan.apply()?.contains(&StepOutcome::Changed);
     if is_this_machine && has_changed {
-        systemd::ask(&["daemon-reload"])?;
+        systemd::systemctl(&["daemon-reload"])?;
     }
     Ok(is_this_machine.then_some(has_changed))
 }
@@ -229,21 +242,26 @@ fn install(
     steps: Vec<Step>,
     has_joined: bool,
 ) -> Result<u8, Failure> {
-    let Some(has_changed) = carry_out(args, paths, steps)? else { return Ok(0) };
-    let unit = daemon.unit();
+    let Some(has_changed) = apply_steps(args, paths, steps)? else { return Ok(0) };
+    let unit = daemon.unit_name();
     if !has_joined {
-        say(&format!("next: {}; then systemctl start {unit}", daemon.first()));
+        print_message(&format!("next: {}; then systemctl start {unit}", daemon.join_command()));
         return Ok(0);
     }
     let is_running = systemd::is_active(unit);
     match (args.start, is_running) {
-        (true, true) if !has_changed => say(&format!("{unit} is running")),
+        (true, true) if !has_changed => print_message(&format!("{unit} is running")),
         (true, _) => {
-            systemd::ask(&["restart", unit])?;
-            say(&format!("{unit} is {}", if is_running { "restarted" } else { "started" }));
+            systemd::systemctl(&["restart", unit])?;
+            print_message(&format!(
+                "{unit} is {}",
+                if is_running { "restarted" } else { "started" }
+            ));
         }
-        (false, true) => say(&format!("next: systemctl restart {unit}, to apply any changes")),
-        (false, false) => say(&format!("next: systemctl start {unit}")),
+        (false, true) => {
+            print_message(&format!("next: systemctl restart {unit}, to apply any changes"))
+        }
+        (false, false) => print_message(&format!("next: systemctl start {unit}")),
     }
     Ok(0)
 }
@@ -254,16 +272,16 @@ mod tests {
     use std::fs;
     use std::os::unix::fs::PermissionsExt;
 
-    fn args(root: &Path) -> InstallArgs {
+    fn install_args(root: &Path) -> InstallArgs {
         InstallArgs { config: None, root: root.into(), dry_run: false, start: false }
     }
 
-    fn read(root: &Path, path: &str) -> String {
+    fn read_file(root: &Path, path: &str) -> String {
         fs::read_to_string(root.join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
     }
 
     /// The path and contents of every regular file below `root`, sorted by path.
-    fn all(root: &Path) -> Vec<(PathBuf, Vec<u8>)> {
+    fn all_files(root: &Path) -> Vec<(PathBuf, Vec<u8>)> {
         let mut files = Vec::new();
         let mut pending_directories = vec![root.to_path_buf()];
         while let Some(directory) = pending_directories.pop() {
@@ -282,11 +300,11 @@ mod tests {
     }
 
     #[test]
-    fn an_image_gets_an_agent_and_twice_is_once() {
+    fn installing_an_agent_into_an_image_is_idempotent() {
         let root = tempfile::tempdir().unwrap();
         let root = root.path();
-        agent(&args(root)).unwrap();
-        let unit = read(root, "etc/systemd/system/yard-agent.service");
+        install_agent(&install_args(root)).unwrap();
+        let unit = read_file(root, "etc/systemd/system/yard-agent.service");
         assert!(unit.contains("ExecStart=/usr/local/bin/yard agent run --config /etc/yard/agent"));
         let link = root.join("etc/systemd/system/multi-user.target.wants/yard-agent.service");
         let unit_file = Path::new("/etc/systemd/system/yard-agent.service");
@@ -294,59 +312,59 @@ mod tests {
         let mode = |path: &str| fs::metadata(root.join(path)).unwrap().permissions().mode() & 0o777;
         assert_eq!((mode("usr/local/bin/yard"), mode("var/lib/yard/agent")), (0o755, 0o711));
         assert_eq!(mode("etc/yard/agent.toml"), 0o644);
-        assert!(read(root, "etc/yard/agent.toml").contains("\n#maintenance_ms = 120000\n"));
-        let files_before = all(root);
-        agent(&args(root)).unwrap();
-        assert_eq!(all(root), files_before);
+        assert!(read_file(root, "etc/yard/agent.toml").contains("\n#maintenance_ms = 120000\n"));
+        let files_before = all_files(root);
+        install_agent(&install_args(root)).unwrap();
+        assert_eq!(all_files(root), files_before);
     }
 
     #[test]
-    fn settings_that_were_edited_stay_and_count() {
+    fn edited_configuration_is_kept_and_applied_to_the_unit() {
         let root = tempfile::tempdir().unwrap();
         let root = root.path();
-        agent(&args(root)).unwrap();
+        install_agent(&install_args(root)).unwrap();
         let config_path = root.join("etc/yard/agent.toml");
-        let text = read(root, "etc/yard/agent.toml");
+        let text = read_file(root, "etc/yard/agent.toml");
         let text =
             text.replace("#directory = \"/var/lib/yard/agent\"", "directory = \"/srv/yard\"");
         fs::write(&config_path, &text).unwrap();
         fs::write(root.join("etc/systemd/system/yard-agent.service"), "old").unwrap();
-        agent(&args(root)).unwrap();
-        assert_eq!(read(root, "etc/yard/agent.toml"), text);
-        let unit = read(root, "etc/systemd/system/yard-agent.service");
+        install_agent(&install_args(root)).unwrap();
+        assert_eq!(read_file(root, "etc/yard/agent.toml"), text);
+        let unit = read_file(root, "etc/systemd/system/yard-agent.service");
         assert!(unit.contains("ConditionPathExists=/srv/yard/identity/node"), "{unit}");
         fs::write(&config_path, "directory = \"/srv/a b\"\n").unwrap();
-        let failure = agent(&args(root)).unwrap_err();
+        let failure = install_agent(&install_args(root)).unwrap_err();
         assert!(failure.message.contains("in a systemd unit"), "{failure:?}");
     }
 
     #[test]
     fn a_dry_run_writes_nothing() {
         let root = tempfile::tempdir().unwrap();
-        let dry_run_args = InstallArgs { dry_run: true, ..args(root.path()) };
-        agent(&dry_run_args).unwrap();
-        coordinator(&dry_run_args, None).unwrap();
+        let dry_run_args = InstallArgs { dry_run: true, ..install_args(root.path()) };
+        install_agent(&dry_run_args).unwrap();
+        install_coordinator(&dry_run_args, None).unwrap();
         assert_eq!(fs::read_dir(root.path()).unwrap().count(), 0);
     }
 
     #[test]
-    fn a_coordinator_runs_as_the_account_of_its_settings() {
+    fn coordinator_runs_as_the_configured_account() {
         let root = tempfile::tempdir().unwrap();
         let root = root.path();
         fs::create_dir_all(root.join("etc/yard")).unwrap();
         // Both accounts already exist, so `useradd` is not run.
         fs::write(root.join("etc/passwd"), "yard:x:998:997::/:/\nother:x:1:1::/:/\n").unwrap();
-        coordinator(&args(root), None).unwrap();
-        let unit = read(root, "etc/systemd/system/yard-coordinator.service");
+        install_coordinator(&install_args(root), None).unwrap();
+        let unit = read_file(root, "etc/systemd/system/yard-coordinator.service");
         assert!(unit.contains("\nUser=yard\n"), "{unit}");
-        assert!(read(root, "etc/yard/coordinator.toml").contains("\nuser = \"yard\"\n"));
-        let failure = coordinator(&args(root), Some("other")).unwrap_err();
+        assert!(read_file(root, "etc/yard/coordinator.toml").contains("\nuser = \"yard\"\n"));
+        let failure = install_coordinator(&install_args(root), Some("other")).unwrap_err();
         assert!(failure.message.contains("sets user = \"yard\""), "{failure:?}");
-        assert!(coordinator(&args(root), Some("invalid account name")).is_err());
+        assert!(install_coordinator(&install_args(root), Some("invalid account name")).is_err());
     }
 
     #[test]
-    fn what_is_written_can_be_read() {
+    fn configuration_templates_can_be_parsed() {
         let root = tempfile::tempdir().unwrap();
         let path = root.path().join("x.toml");
         let settings = yard_agent::service::Options::settings();

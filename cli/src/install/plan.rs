@@ -10,14 +10,14 @@ use std::io::{self, Read};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use yard_cli::failure::Failure;
-use yard_cli::output::say;
+use yard_cli::output::print_message;
 use yard_runtime::files;
 use zeroize::Zeroizing;
 
 /// The mode of the installed executable.
-const RUN: u32 = 0o755;
+const EXECUTABLE_MODE: u32 = 0o755;
 /// The number of bytes that are compared at a time.
-const PIECE_BYTES: usize = 64 * 1024;
+const CHUNK_BYTES: usize = 64 * 1024;
 
 /// One step of an installation. Its paths are those on the target machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -52,7 +52,7 @@ pub(super) enum Step {
         /// The file's contents.
         text: String,
         /// Whether an existing file is kept instead of overwritten.
-        keeps: bool,
+        keep_existing: bool,
     },
     /// Adds a setting to an existing file, which keeps its owner and mode.
     Setting {
@@ -77,7 +77,7 @@ pub(super) enum Step {
         /// The symlink's path.
         path: PathBuf,
         /// The symlink's target.
-        to: PathBuf,
+        target: PathBuf,
     },
 }
 
@@ -85,7 +85,7 @@ pub(super) enum Step {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum StepOutcome {
     /// No change was needed.
-    Same,
+    Unchanged,
     /// The object was created or modified.
     Changed,
     /// The file differs, but was not overwritten, because a user may have edited it.
@@ -94,19 +94,19 @@ pub(super) enum StepOutcome {
 
 /// The steps of an installation below `root`, which is `/` or the root of a machine image.
 #[derive(Debug)]
-pub(super) struct Plan {
+pub(super) struct InstallPlan {
     pub(super) root: PathBuf,
     pub(super) steps: Vec<Step>,
 }
 
-impl Plan {
+impl InstallPlan {
     /// Converts a path on the target machine to the path at which this process accesses it.
-    pub(super) fn at(&self, path: &Path) -> PathBuf {
+    pub(super) fn local_path(&self, path: &Path) -> PathBuf {
         self.root.join(path.strip_prefix("/").unwrap_or(path))
     }
 
     /// Describes all steps for a dry run, with the contents of the files that would be written.
-    pub(super) fn show(&self) -> String {
+    pub(super) fn describe(&self) -> String {
         let mut text = String::new();
         for step in &self.steps {
             // Writing to a `String` cannot fail.
@@ -129,11 +129,11 @@ impl Plan {
                 Step::Setting { path, line, .. } => {
                     writeln!(text, "file {}: already exists, and gets {line}", path.display())
                 }
-                Step::Link { path, to: target } => {
+                Step::Link { path, target } => {
                     writeln!(text, "link {} to {}", path.display(), target.display())
                 }
-                Step::File { path, text: contents, keeps: keep_existing } => {
-                    let is_kept = *keep_existing && self.at(path).exists();
+                Step::File { path, text: contents, keep_existing } => {
+                    let is_kept = *keep_existing && self.local_path(path).exists();
                     let suffix = if is_kept { ": already exists, and is kept" } else { "" };
                     let _ = writeln!(text, "file {}{suffix}", path.display());
                     let shown_contents = if is_kept { "" } else { contents.as_str() };
@@ -145,37 +145,40 @@ impl Plan {
     }
 
     /// Applies all steps, and prints and returns the outcome of each.
-    pub(super) fn carry_out(&self) -> Result<Vec<StepOutcome>, Failure> {
-        self.steps.iter().map(|step| self.step(step)).collect()
+    pub(super) fn apply(&self) -> Result<Vec<StepOutcome>, Failure> {
+        self.steps.iter().map(|step| self.apply_step(step)).collect()
     }
 
-    fn step(&self, step: &Step) -> Result<StepOutcome, Failure> {
+    fn apply_step(&self, step: &Step) -> Result<StepOutcome, Failure> {
         let (outcome, description) = match step {
             Step::Account { name, home } => {
-                (account::make(&self.root, name, home)?, format!("account {name}"))
+                (account::create(&self.root, name, home)?, format!("account {name}"))
             }
             Step::Directory { path, mode } => {
-                (directory(&self.at(path), *mode)?, path.display().to_string())
+                (ensure_directory(&self.local_path(path), *mode)?, path.display().to_string())
             }
             Step::Owner { path, name } => {
-                (self.give(path, name)?, format!("owner of {}", path.display()))
+                (self.ensure_owner(path, name)?, format!("owner of {}", path.display()))
             }
-            Step::Program(path) => (program(&self.at(path))?, path.display().to_string()),
-            Step::File { path, text, keeps: keep_existing } => {
-                (file(&self.at(path), text, *keep_existing)?, path.display().to_string())
+            Step::Program(path) => {
+                (install_executable(&self.local_path(path))?, path.display().to_string())
             }
+            Step::File { path, text, keep_existing } => (
+                ensure_file(&self.local_path(path), text, *keep_existing)?,
+                path.display().to_string(),
+            ),
             Step::Secret { path, text, owner } => {
-                (secret(&self.at(path), text, owner)?, path.display().to_string())
+                (write_secret(&self.local_path(path), text, owner)?, path.display().to_string())
             }
             Step::Setting { path, line, text } => {
-                (rewrite(&self.at(path), text)?, format!("{}: {line}", path.display()))
+                (rewrite_file(&self.local_path(path), text)?, format!("{}: {line}", path.display()))
             }
-            Step::Link { path, to: target } => {
-                (link(&self.at(path), target)?, path.display().to_string())
+            Step::Link { path, target } => {
+                (ensure_symlink(&self.local_path(path), target)?, path.display().to_string())
             }
         };
-        say(&match outcome {
-            StepOutcome::Same => format!("  unchanged  {description}"),
+        print_message(&match outcome {
+            StepOutcome::Unchanged => format!("  unchanged  {description}"),
             StepOutcome::Changed => format!("  done       {description}"),
             StepOutcome::Kept => format!("  kept       {description}, which may have local edits"),
         });
@@ -184,22 +187,23 @@ impl Plan {
 
     /// Makes the account `name` the owner of a directory. Skipped for an image, whose accounts
     /// cannot be looked up on this machine.
-    fn give(&self, path: &Path, name: &str) -> Result<StepOutcome, Failure> {
+    fn ensure_owner(&self, path: &Path, name: &str) -> Result<StepOutcome, Failure> {
         if self.root != Path::new("/") || !path.exists() {
-            return Ok(StepOutcome::Same);
+            return Ok(StepOutcome::Unchanged);
         }
-        let Some(account) = account::find(name)? else { return Ok(StepOutcome::Same) };
-        let owner_uid = fs::metadata(path).map_err(|error| failed("inspect", path, &error))?.uid();
+        let Some(account) = account::find(name)? else { return Ok(StepOutcome::Unchanged) };
+        let owner_uid =
+            fs::metadata(path).map_err(|error| io_failure("inspect", path, &error))?.uid();
         if owner_uid == account.uid {
-            return Ok(StepOutcome::Same);
+            return Ok(StepOutcome::Unchanged);
         }
-        let result = account::hand_over(path, account);
-        result.map_err(|error| failed("change the owner of", path, &error))?;
+        let result = account::chown_private_directory(path, account);
+        result.map_err(|error| io_failure("change the owner of", path, &error))?;
         Ok(StepOutcome::Changed)
     }
 }
 
-fn failed(action: &str, path: &Path, error: &io::Error) -> Failure {
+fn io_failure(action: &str, path: &Path, error: &io::Error) -> Failure {
     let hint = match error.kind() {
         io::ErrorKind::PermissionDenied => "run the command as root",
         _ => "",
@@ -207,97 +211,99 @@ fn failed(action: &str, path: &Path, error: &io::Error) -> Failure {
     Failure::local(&io::Error::other(format!("cannot {action} {}: {error}", path.display())), hint)
 }
 
-fn directory(path: &Path, mode: u32) -> Result<StepOutcome, Failure> {
+fn ensure_directory(path: &Path, mode: u32) -> Result<StepOutcome, Failure> {
     if path.is_dir() {
         // Keep the mode of an existing directory: an administrator may have chosen it.
-        return Ok(StepOutcome::Same);
+        return Ok(StepOutcome::Unchanged);
     }
     if let Some(parent) = path.parent() {
-        fs::create_dir_all(parent).map_err(|error| failed("create", parent, &error))?;
+        fs::create_dir_all(parent).map_err(|error| io_failure("create", parent, &error))?;
     }
     fs::DirBuilder::new()
         .mode(mode)
         .create(path)
-        .map_err(|error| failed("create", path, &error))?;
+        .map_err(|error| io_failure("create", path, &error))?;
     // The umask may have cleared some of the requested bits.
     fs::set_permissions(path, fs::Permissions::from_mode(mode))
-        .map_err(|error| failed("set the mode of", path, &error))?;
+        .map_err(|error| io_failure("set the mode of", path, &error))?;
     Ok(StepOutcome::Changed)
 }
 
-fn file(path: &Path, text: &str, keep_existing: bool) -> Result<StepOutcome, Failure> {
+fn ensure_file(path: &Path, text: &str, keep_existing: bool) -> Result<StepOutcome, Failure> {
     if let Some(parent) = path.parent() {
-        fs::create_dir_all(parent).map_err(|error| failed("create", parent, &error))?;
+        fs::create_dir_all(parent).map_err(|error| io_failure("create", parent, &error))?;
     }
     match fs::read(path) {
-        Ok(existing) if existing == text.as_bytes() => return Ok(StepOutcome::Same),
+        Ok(existing) if existing == text.as_bytes() => return Ok(StepOutcome::Unchanged),
         Ok(_) if keep_existing => return Ok(StepOutcome::Kept),
         Ok(_) => {}
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        Err(error) => return Err(failed("read", path, &error)),
+        Err(error) => return Err(io_failure("read", path, &error)),
     }
-    let result = files::write_durably(path, text.as_bytes(), files::PUBLIC);
+    let result = files::write_durably(path, text.as_bytes(), files::PUBLIC_MODE);
     result.map_err(|error| Failure::local(&error, ""))?;
     Ok(StepOutcome::Changed)
 }
 
 /// Replaces the contents of an existing file, and keeps its owner and mode. Follows symlinks.
-fn rewrite(path: &Path, text: &str) -> Result<StepOutcome, Failure> {
-    let path = &fs::canonicalize(path).map_err(|error| failed("inspect", path, &error))?;
-    let metadata = fs::metadata(path).map_err(|error| failed("inspect", path, &error))?;
+fn rewrite_file(path: &Path, text: &str) -> Result<StepOutcome, Failure> {
+    let path = &fs::canonicalize(path).map_err(|error| io_failure("inspect", path, &error))?;
+    let metadata = fs::metadata(path).map_err(|error| io_failure("inspect", path, &error))?;
     let write_result = files::write_durably(path, text.as_bytes(), metadata.mode() & 0o777);
     write_result.map_err(|error| Failure::local(&error, ""))?;
     let chown_result = std::os::unix::fs::chown(path, Some(metadata.uid()), Some(metadata.gid()));
-    chown_result.map_err(|error| failed("keep the owner of", path, &error))?;
+    chown_result.map_err(|error| io_failure("keep the owner of", path, &error))?;
     Ok(StepOutcome::Changed)
 }
 
-fn secret(path: &Path, text: &str, owner: &str) -> Result<StepOutcome, Failure> {
-    let write_result = files::write_durably(path, text.as_bytes(), files::PRIVATE);
+fn write_secret(path: &Path, text: &str, owner: &str) -> Result<StepOutcome, Failure> {
+    let write_result = files::write_durably(path, text.as_bytes(), files::PRIVATE_MODE);
     write_result.map_err(|error| Failure::local(&error, ""))?;
     if let (Some(directory), Some(owner)) = (path.parent(), account::find(owner)?) {
-        let chown_result = account::hand_over_files(directory, owner);
-        chown_result.map_err(|error| failed("change the owner of", path, &error))?;
+        let chown_result = account::chown_files(directory, owner);
+        chown_result.map_err(|error| io_failure("change the owner of", path, &error))?;
     }
     Ok(StepOutcome::Changed)
 }
 
-fn link(path: &Path, target: &Path) -> Result<StepOutcome, Failure> {
+fn ensure_symlink(path: &Path, target: &Path) -> Result<StepOutcome, Failure> {
     if fs::read_link(path).is_ok_and(|existing_target| existing_target == target) {
-        return Ok(StepOutcome::Same);
+        return Ok(StepOutcome::Unchanged);
     }
     if let Some(parent) = path.parent() {
-        fs::create_dir_all(parent).map_err(|error| failed("create", parent, &error))?;
+        fs::create_dir_all(parent).map_err(|error| io_failure("create", parent, &error))?;
     }
-    std::os::unix::fs::symlink(target, path).map_err(|error| failed("create", path, &error))?;
+    std::os::unix::fs::symlink(target, path).map_err(|error| io_failure("create", path, &error))?;
     Ok(StepOutcome::Changed)
 }
 
 /// Installs the running executable at `path`. The copy is renamed into place, so that processes
 /// that run the previous version are not affected.
-fn program(path: &Path) -> Result<StepOutcome, Failure> {
+fn install_executable(path: &Path) -> Result<StepOutcome, Failure> {
     // This link opens the running executable even if its path has been replaced since.
     let self_exe = Path::new("/proc/self/exe");
-    let source = File::open(self_exe).map_err(|error| failed("read", self_exe, &error))?;
-    if is_same(&source, path).map_err(|error| failed("read", path, &error))? {
-        return Ok(StepOutcome::Same);
+    let source = File::open(self_exe).map_err(|error| io_failure("read", self_exe, &error))?;
+    if matches_running_executable(&source, path)
+        .map_err(|error| io_failure("read", path, &error))?
+    {
+        return Ok(StepOutcome::Unchanged);
     }
     let parent = path.parent().unwrap_or(Path::new("/"));
-    fs::create_dir_all(parent).map_err(|error| failed("create", parent, &error))?;
+    fs::create_dir_all(parent).map_err(|error| io_failure("create", parent, &error))?;
     let temp_path = parent.join(format!(".yard.{}", std::process::id()));
-    let result = copy(&source, &temp_path).and_then(|()| fs::rename(&temp_path, path));
+    let result = copy_executable(&source, &temp_path).and_then(|()| fs::rename(&temp_path, path));
     if let Err(error) = result {
         // Remove the partial copy.
         let _ = fs::remove_file(&temp_path);
-        return Err(failed("write", path, &error));
+        return Err(io_failure("write", path, &error));
     }
-    files::flush_folder(parent).map_err(|error| Failure::local(&error, ""))?;
+    files::flush_directory(parent).map_err(|error| Failure::local(&error, ""))?;
     Ok(StepOutcome::Changed)
 }
 
 /// Whether the file at `path` has the same contents as `source`, which must be the running
 /// executable.
-fn is_same(source: &File, path: &Path) -> io::Result<bool> {
+fn matches_running_executable(source: &File, path: &Path) -> io::Result<bool> {
     let mut installed = match File::open(path) {
         Ok(installed) => installed,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
@@ -315,8 +321,8 @@ fn is_same(source: &File, path: &Path) -> io::Result<bool> {
     }
     // Open it again, so that the read position of `source` stays at the start for the copy.
     let mut source = File::open("/proc/self/exe")?;
-    let mut source_chunk = vec![0; PIECE_BYTES];
-    let mut installed_chunk = vec![0; PIECE_BYTES];
+    let mut source_chunk = vec![0; CHUNK_BYTES];
+    let mut installed_chunk = vec![0; CHUNK_BYTES];
     loop {
         let read_len = source.read(&mut source_chunk)?;
         if read_len == 0 {
@@ -329,9 +335,9 @@ fn is_same(source: &File, path: &Path) -> io::Result<bool> {
     }
 }
 
-fn copy(mut source: &File, target_path: &Path) -> io::Result<()> {
+fn copy_executable(mut source: &File, target_path: &Path) -> io::Result<()> {
     let mut target = File::create(target_path)?;
     io::copy(&mut source, &mut target)?;
-    target.set_permissions(fs::Permissions::from_mode(RUN))?;
+    target.set_permissions(fs::Permissions::from_mode(EXECUTABLE_MODE))?;
     target.sync_all()
 }

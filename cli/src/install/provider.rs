@@ -1,23 +1,23 @@
 //! `yard provider install`, `yard provider uninstall`.
 
-use super::service::{self, Service};
-use super::{Daemon, InstallPaths, check_root, metadata, remove, settings_in};
-use crate::daemon::provider::{SETTINGS, read};
+use super::service::{self, ServiceDescription};
+use super::{Daemon, InstallPaths, check_privileges, install_paths, metadata, remove};
+use crate::daemon::provider::{DEFAULT_CONFIG_PATH, read_config};
 use std::path::{Path, PathBuf};
 use yard_cli::args::{ProviderInstallArgs, UninstallArgs};
 use yard_cli::failure::{Failure, exit};
-use yard_cli::output::say;
-use yard_provider::config::{Config, DIRECTORY, drivers};
+use yard_cli::output::print_message;
+use yard_provider::config::{Config, DEFAULT_DIRECTORY, driver_names};
 use yard_runtime::config::template;
 
 /// Installs a provider service.
 pub(crate) fn install_provider(args: &ProviderInstallArgs) -> Result<u8, Failure> {
     let install = &args.service.install;
     let InstallPaths { target: config_path, local: local_config_path } =
-        settings_in(&install.root, install.config.as_ref(), SETTINGS);
+        install_paths(&install.root, install.config.as_ref(), DEFAULT_CONFIG_PATH);
     let (new_config_text, config) = if local_config_path.exists() {
-        let config = read(&local_config_path)?;
-        if args.driver.as_ref().is_some_and(|driver| driver != config.driver) {
+        let config = read_config(&local_config_path)?;
+        if args.driver.as_ref().is_some_and(|driver| driver != config.driver_name) {
             let message = format!("--driver conflicts with {}", config_path.display());
             return Err(Failure::usage(message, "omit --driver, or change that file"));
         }
@@ -25,26 +25,28 @@ pub(crate) fn install_provider(args: &ProviderInstallArgs) -> Result<u8, Failure
     } else {
         let text = new_configuration(args)?;
         // Parsing fails if the driver has required settings, which the template leaves unset.
-        let config = Config::parse(&text, SETTINGS).ok();
+        let config = Config::parse(&text, DEFAULT_CONFIG_PATH).ok();
         (Some(text), config)
     };
-    let metadata_host = config.as_ref().and_then(|config| config.settings.metadata_host());
+    let metadata_host = config.as_ref().and_then(|config| config.driver_settings.metadata_host());
     let is_restricted = args.restrict_metadata || metadata::is_installed(&install.root);
     let mut firewall_steps = Vec::new();
     if is_restricted {
-        let user = service::user(&args.service, Daemon::Provider)?;
+        let user = service::account_name(&args.service, Daemon::Provider)?;
         firewall_steps = metadata::steps(install, metadata_host, &user)?;
     } else if metadata_host.is_some() {
-        say(metadata::WARNING);
+        print_message(metadata::UNRESTRICTED_WARNING);
     }
-    let service = Service {
+    let service = ServiceDescription {
         daemon: Daemon::Provider,
-        settings: config_path,
-        template: new_config_text,
+        config_path,
+        new_config_text,
         coordinators: config.as_ref().map_or(Vec::new(), |config| config.coordinators.clone()),
         is_configured: config.is_some(),
-        runs_machines: config.as_ref().is_some_and(|config| config.settings.runs_machines_here()),
-        directory: config.map_or(DIRECTORY.into(), |config| config.directory),
+        runs_machines: config
+            .as_ref()
+            .is_some_and(|config| config.driver_settings.runs_machines_on_this_host()),
+        directory: config.map_or(DEFAULT_DIRECTORY.into(), |config| config.directory),
     };
     let exit_code = service::install(&args.service, service, firewall_steps)?;
     if is_restricted {
@@ -55,7 +57,7 @@ pub(crate) fn install_provider(args: &ProviderInstallArgs) -> Result<u8, Failure
 
 /// The text of a new configuration file for the driver that `--driver` names.
 fn new_configuration(args: &ProviderInstallArgs) -> Result<String, Failure> {
-    let driver_names: Vec<&str> = drivers().collect();
+    let driver_names: Vec<&str> = driver_names().collect();
     let Some(driver) = args.driver.as_deref().filter(|driver| driver_names.contains(driver)) else {
         let message = match &args.driver {
             Some(driver) => format!("there is no driver {driver:?}"),
@@ -65,15 +67,16 @@ fn new_configuration(args: &ProviderInstallArgs) -> Result<String, Failure> {
     };
     let header = "Provider configuration. Each setting is shown with its default. To change one, \
          uncomment it and run: systemctl restart yard-provider";
-    Ok(template(header, &Config::settings(driver), &[("driver", driver)]))
+    Ok(template(header, &Config::describe_settings(driver), &[("driver", driver)]))
 }
 
 /// Removes the provider service from this machine.
 pub(crate) fn uninstall_provider(args: &UninstallArgs) -> Result<u8, Failure> {
-    check_root(Path::new("/"))?;
-    let config_path = settings_in(Path::new("/"), args.config.as_ref(), SETTINGS).target;
-    let directory = directory_of(&config_path)?;
-    let machine_count = yard_provider::host::count(&directory);
+    check_privileges(Path::new("/"))?;
+    let config_path =
+        install_paths(Path::new("/"), args.config.as_ref(), DEFAULT_CONFIG_PATH).target;
+    let directory = configured_data_dir(&config_path)?;
+    let machine_count = yard_provider::host::count_machines(&directory);
     let machine_count =
         machine_count.map_err(|error| Failure::new(exit::REFUSED, error.message, ""))?;
     if machine_count > 0 {
@@ -87,16 +90,16 @@ pub(crate) fn uninstall_provider(args: &UninstallArgs) -> Result<u8, Failure> {
         return Err(Failure::new(exit::REFUSED, message, hint));
     }
     if metadata::is_installed(Path::new("/")) {
-        say(metadata::KEPT);
+        print_message(metadata::RULE_KEPT_NOTE);
     }
     let consequence = "unless another instance runs, its pools can no longer create or delete VMs";
     remove::uninstall_service(args, Daemon::Provider, &config_path, &directory, consequence)
 }
 
 /// The data directory according to a configuration file, which may be missing or incomplete.
-fn directory_of(config_path: &Path) -> Result<PathBuf, Failure> {
+fn configured_data_dir(config_path: &Path) -> Result<PathBuf, Failure> {
     if !config_path.exists() {
-        return Ok(DIRECTORY.into());
+        return Ok(DEFAULT_DIRECTORY.into());
     }
     let hint = format!("fix {}", config_path.display());
     let text =
@@ -104,9 +107,9 @@ fn directory_of(config_path: &Path) -> Result<PathBuf, Failure> {
     let table: toml::Table = text.parse().map_err(|error| Failure::local(&error, &hint))?;
     if table.contains_key("directory") {
         // `--purge` deletes this directory, so trust the path only if the whole file is valid.
-        Ok(read(config_path)?.directory)
+        Ok(read_config(config_path)?.directory)
     } else {
-        Ok(DIRECTORY.into())
+        Ok(DEFAULT_DIRECTORY.into())
     }
 }
 
@@ -117,7 +120,7 @@ mod tests {
     use yard_cli::args::{InstallArgs, ServiceInstallArgs};
 
     /// Installs a provider into an image at `root`, and returns the text of its unit.
-    fn install(root: &Path, driver: Option<&str>) -> Result<String, Failure> {
+    fn install_into_image(root: &Path, driver: Option<&str>) -> Result<String, Failure> {
         fs::create_dir_all(root.join("etc")).unwrap();
         fs::write(root.join("etc/passwd"), "yard-provider:x:998:997::/:/\n").unwrap();
         let install = InstallArgs { config: None, root: root.into(), dry_run: false, start: false };
@@ -132,20 +135,22 @@ mod tests {
     }
 
     #[test]
-    fn the_unit_fits_the_driver() {
+    fn unit_sandbox_depends_on_the_driver() {
         let root = tempfile::tempdir().unwrap();
         let root = root.path();
         let config_path = root.join("etc/yard/provider.toml");
-        assert!(install(root, None).unwrap_err().hint.contains("local|command|qemu"));
-        let unit = install(root, Some("qemu")).unwrap();
+        assert!(install_into_image(root, None).unwrap_err().hint.contains("local|command|qemu"));
+        let unit = install_into_image(root, Some("qemu")).unwrap();
         assert!(unit.contains("\nKillMode=process\n") && unit.contains("\nUser=yard-provider\n"));
-        assert_eq!(read(&config_path).unwrap().coordinators, ["head:7100"]);
-        assert!(install(root, Some("command")).unwrap_err().message.contains("conflicts"));
+        assert_eq!(read_config(&config_path).unwrap().coordinators, ["head:7100"]);
+        assert!(
+            install_into_image(root, Some("command")).unwrap_err().message.contains("conflicts")
+        );
 
         fs::remove_file(&config_path).unwrap();
-        let unit = install(root, Some("command")).unwrap();
+        let unit = install_into_image(root, Some("command")).unwrap();
         assert!(unit.contains("\nNoNewPrivileges=yes\n") && !unit.contains("KillMode"));
-        assert!(install(root, None).unwrap_err().message.contains("add program ="));
-        assert_eq!(directory_of(&config_path).unwrap(), Path::new(DIRECTORY));
+        assert!(install_into_image(root, None).unwrap_err().message.contains("add program ="));
+        assert_eq!(configured_data_dir(&config_path).unwrap(), Path::new(DEFAULT_DIRECTORY));
     }
 }

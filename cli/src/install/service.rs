@@ -2,12 +2,12 @@
 
 use super::plan::Step;
 use super::unit::{self, UnitPaths};
-use super::{Daemon, PROGRAM, account, link};
+use super::{Daemon, PROGRAM_PATH, account, enable_step};
 use std::path::{Path, PathBuf};
 use toml::de::DeTable;
 use yard_cli::args::{InstallArgs, ServiceInstallArgs};
 use yard_cli::failure::Failure;
-use yard_cli::output::say;
+use yard_cli::output::print_message;
 use yard_runtime::files;
 use yard_runtime::identity::{Token, TokenKind};
 use yard_runtime::tls;
@@ -18,12 +18,12 @@ use zeroize::Zeroizing;
 const TOKEN_BYTES_MAX: usize = 1_024;
 
 /// The properties of the service to install.
-pub(super) struct Service {
+pub(super) struct ServiceDescription {
     pub(super) daemon: Daemon,
     /// The path of its configuration file on the target machine.
-    pub(super) settings: PathBuf,
+    pub(super) config_path: PathBuf,
     /// The text for a new configuration file; `None` if the file already exists.
-    pub(super) template: Option<String>,
+    pub(super) new_config_text: Option<String>,
     /// The coordinator addresses in the configuration.
     pub(super) coordinators: Vec<String>,
     /// Whether the configuration is complete, so that the service can start.
@@ -36,12 +36,12 @@ pub(super) struct Service {
 
 /// The Unix account of a service: `--user`, or else the account in its installed unit, or else the
 /// unit's name.
-pub(super) fn user(args: &ServiceInstallArgs, daemon: Daemon) -> Result<String, Failure> {
+pub(super) fn account_name(args: &ServiceInstallArgs, daemon: Daemon) -> Result<String, Failure> {
     let installed_unit_path =
-        super::settings_in(&args.install.root, None, &unit_path(daemon)).local;
+        super::install_paths(&args.install.root, None, &unit_path(daemon)).local;
     let installed_unit = std::fs::read_to_string(installed_unit_path).unwrap_or_default();
     let installed_user = installed_unit.lines().find_map(|line| line.strip_prefix("User="));
-    let user = args.user.as_deref().or(installed_user).unwrap_or(daemon.unit()).to_string();
+    let user = args.user.as_deref().or(installed_user).unwrap_or(daemon.unit_name()).to_string();
     account::check_name(&user)?;
     Ok(user)
 }
@@ -49,13 +49,13 @@ pub(super) fn user(args: &ServiceInstallArgs, daemon: Daemon) -> Result<String, 
 /// Installs a service. `extra_steps` run last, so they can use the service's account.
 pub(super) fn install(
     args: &ServiceInstallArgs,
-    service: Service,
+    service: ServiceDescription,
     extra_steps: Vec<Step>,
 ) -> Result<u8, Failure> {
     let config_step = configuration_step(args, &service)?;
-    let Service { daemon, settings: config_path, is_configured, directory, runs_machines, .. } =
+    let ServiceDescription { daemon, config_path, is_configured, directory, runs_machines, .. } =
         service;
-    let user = user(args, daemon)?;
+    let user = account_name(args, daemon)?;
     let needs_server = args.server.is_empty() && service.coordinators.is_empty();
     if needs_server && args.token_file.is_some() && !has_identity(&directory) {
         let message =
@@ -64,11 +64,12 @@ pub(super) fn install(
         if args.install.start {
             return Err(Failure::usage(message, fix));
         }
-        say(&format!("warning: {message}; {fix}"));
+        print_message(&format!("warning: {message}; {fix}"));
     }
-    let program = Path::new(PROGRAM);
-    let paths = UnitPaths { program, settings: &config_path, directory: &directory, keys: None };
-    let unit = unit::service(paths, daemon.unit(), &user, runs_machines);
+    let program = Path::new(PROGRAM_PATH);
+    let paths =
+        UnitPaths { program, config_path: &config_path, directory: &directory, keys_dir: None };
+    let unit = unit::service(paths, daemon.unit_name(), &user, runs_machines);
     let mut steps = vec![
         Step::Account { name: user.clone(), home: directory.clone() },
         Step::Program(program.into()),
@@ -83,33 +84,43 @@ pub(super) fn install(
         let text = read_token(&args.install, file)?;
         steps.push(Step::Secret { path: token_path, text, owner: user });
     }
-    steps.extend([Step::File { path: daemon.unit_file(), text: unit, keeps: false }, link(daemon)]);
+    steps.extend([
+        Step::File { path: daemon.unit_file(), text: unit, keep_existing: false },
+        enable_step(daemon),
+    ]);
     steps.extend(extra_steps);
     if is_configured {
         return super::install(&args.install, daemon, paths, steps, can_log_in);
     }
-    super::carry_out(&args.install, paths, steps)?;
-    say(&format!("next: complete {}, and run this command again", config_path.display()));
+    super::apply_steps(&args.install, paths, steps)?;
+    print_message(&format!("next: complete {}, and run this command again", config_path.display()));
     Ok(0)
 }
 
 /// The step that creates the configuration file, adds the `--server` addresses to one that lists no
 /// coordinators, or keeps it unchanged.
-fn configuration_step(args: &ServiceInstallArgs, service: &Service) -> Result<Step, Failure> {
+fn configuration_step(
+    args: &ServiceInstallArgs,
+    service: &ServiceDescription,
+) -> Result<Step, Failure> {
     let servers = &args.server;
-    let path = service.settings.clone();
+    let path = service.config_path.clone();
     for server in servers {
         tls::endpoint(server).map_err(|error| Failure::usage(chain(&error), ""))?;
     }
-    if let Some(template) = &service.template {
-        return Ok(Step::File { path, text: with_coordinators(template, servers), keeps: true });
+    if let Some(template) = &service.new_config_text {
+        return Ok(Step::File {
+            path,
+            text: with_coordinators(template, servers),
+            keep_existing: true,
+        });
     }
-    let local_path = super::settings_in(&args.install.root, Some(&path), "").local;
+    let local_path = super::install_paths(&args.install.root, Some(&path), "").local;
     let bytes = std::fs::read(local_path).map_err(|error| Failure::local(&error, ""))?;
     let text = yard_common::decode::text(&bytes)
         .map_err(|error| Failure::usage(format!("{}: {}", path.display(), error.message), ""))?;
     if servers.iter().all(|server| service.coordinators.contains(server)) {
-        return Ok(Step::File { path, text: text.into(), keeps: true });
+        return Ok(Step::File { path, text: text.into(), keep_existing: true });
     }
     if !service.coordinators.is_empty() {
         let listed = service.coordinators.join(",");

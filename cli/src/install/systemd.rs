@@ -5,11 +5,11 @@ use std::process::{Command, Stdio};
 use yard_cli::failure::{Failure, exit};
 
 /// This directory exists only if the machine was booted with systemd.
-const RUNS: &str = "/run/systemd/system";
+const SYSTEMD_RUNTIME_DIR: &str = "/run/systemd/system";
 
 /// Fails unless systemd is running on this machine.
-pub(super) fn check() -> Result<(), Failure> {
-    if Path::new(RUNS).is_dir() {
+pub(super) fn check_running() -> Result<(), Failure> {
+    if Path::new(SYSTEMD_RUNTIME_DIR).is_dir() {
         Ok(())
     } else {
         let hint = "start `yard coordinator run` or `yard agent run` with this machine's \
@@ -28,7 +28,7 @@ pub(super) fn is_active(unit: &str) -> bool {
 }
 
 /// Runs `systemctl` with these arguments, and fails if it does.
-pub(super) fn ask(arguments: &[&str]) -> Result<(), Failure> {
+pub(super) fn systemctl(arguments: &[&str]) -> Result<(), Failure> {
     let command_line = format!("systemctl {}", arguments.join(" "));
     let result = Command::new("systemctl").args(arguments).stdin(Stdio::null()).output();
     let output = result.map_err(|error| {

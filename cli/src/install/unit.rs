@@ -4,7 +4,7 @@ use std::path::Path;
 use yard_cli::failure::{Failure, exit};
 
 /// Binding a lower port requires `CAP_NET_BIND_SERVICE`.
-const PORT_FREE: u16 = 1024;
+const UNPRIVILEGED_PORT_MIN: u16 = 1024;
 
 /// The paths that a unit refers to.
 #[derive(Clone, Copy, Debug)]
@@ -12,15 +12,15 @@ pub(super) struct UnitPaths<'a> {
     /// The executable.
     pub(super) program: &'a Path,
     /// The daemon's configuration file.
-    pub(super) settings: &'a Path,
+    pub(super) config_path: &'a Path,
     /// The daemon's data directory.
     pub(super) directory: &'a Path,
     /// The directory of a coordinator's sealing keys; `None` for other daemons.
-    pub(super) keys: Option<&'a Path>,
+    pub(super) keys_dir: Option<&'a Path>,
 }
 
 /// The comment at the top of each unit. The unit's name must follow it.
-const HEAD: &str = "\
+const HEADER: &str = "\
 # Written by yard, and overwritten by the next install. To change a setting on this machine, use a
 # drop-in file: systemctl edit ";
 
@@ -41,14 +41,14 @@ pub(super) fn check_path(path: &Path) -> Result<(), Failure> {
 /// The unit of an agent. The agent runs as root, because it starts processes for all users. The
 /// unit has no sandbox options, because jobs would inherit them.
 pub(super) fn agent(paths: UnitPaths<'_>) -> String {
-    let UnitPaths { program, settings: config_path, directory, .. } = paths;
+    let UnitPaths { program, config_path, directory, .. } = paths;
     let program = program.display();
     let config_path = config_path.display();
     let node_file = directory.join("identity/node");
     let node_file = node_file.display();
     format!(
         "\
-{HEAD}yard-agent
+{HEADER}yard-agent
 [Unit]
 Description=Trainyard agent: runs jobs on this machine
 Wants=network-online.target
@@ -92,7 +92,7 @@ WantedBy=multi-user.target
 
 /// The unit of a coordinator, which is sandboxed to its directories and the network.
 pub(super) fn coordinator(paths: UnitPaths<'_>, user: &str, port: u16) -> String {
-    let UnitPaths { program, settings: config_path, directory, keys: keys_dir } = paths;
+    let UnitPaths { program, config_path, directory, keys_dir } = paths;
     let program = program.display();
     let config_path = config_path.display();
     let data_dir = directory.display();
@@ -100,7 +100,7 @@ pub(super) fn coordinator(paths: UnitPaths<'_>, user: &str, port: u16) -> String
     let keys_entry = keys_dir.map_or(String::new(), |keys_dir| format!(" -{}", keys_dir.display()));
     let state_dir = directory.join("data");
     let state_dir = state_dir.display();
-    let capabilities = if port < PORT_FREE {
+    let capabilities = if port < UNPRIVILEGED_PORT_MIN {
         "AmbientCapabilities=CAP_NET_BIND_SERVICE\n\
                  CapabilityBoundingSet=CAP_NET_BIND_SERVICE"
     } else {
@@ -111,7 +111,7 @@ pub(super) fn coordinator(paths: UnitPaths<'_>, user: &str, port: u16) -> String
         if home_roots.iter().any(|home| directory.starts_with(home)) { "read-only" } else { "yes" };
     format!(
         "\
-{HEAD}yard-coordinator
+{HEADER}yard-coordinator
 [Unit]
 Description=Trainyard coordinator: queues and places jobs
 Wants=network-online.target
@@ -168,7 +168,7 @@ WantedBy=multi-user.target
 
 /// The unit of a service. The unit `yard-COMMAND` runs `yard COMMAND`.
 pub(super) fn service(paths: UnitPaths<'_>, unit: &str, user: &str, runs_machines: bool) -> String {
-    let UnitPaths { program, settings: config_path, directory, .. } = paths;
+    let UnitPaths { program, config_path, directory, .. } = paths;
     let command = unit.trim_start_matches("yard-");
     // `StateDirectory=` makes systemd set the directory's owner, which cannot be done in an image.
     let state_settings =
@@ -180,12 +180,12 @@ pub(super) fn service(paths: UnitPaths<'_>, unit: &str, user: &str, runs_machine
     let program = program.display();
     let config_path = config_path.display();
     let directory = directory.display();
-    let sandbox = if runs_machines { MACHINE_HOST } else { SERVICE_SANDBOX };
+    let sandbox = if runs_machines { MACHINE_HOST_SANDBOX } else { SERVICE_SANDBOX };
     let usage_exit_code = exit::USAGE;
     let refused_exit_code = yard_service::EXIT_REFUSED;
     format!(
         "\
-{HEAD}{unit}
+{HEADER}{unit}
 [Unit]
 Description=Trainyard {command} service
 Wants=network-online.target
@@ -240,7 +240,7 @@ SystemCallFilter=@system-service
 
 /// The sandbox of a service that runs machines as child processes. It is minimal, because most
 /// options imply `NoNewPrivileges`, which would disable QEMU's setuid bridge helper.
-const MACHINE_HOST: &str = "\
+const MACHINE_HOST_SANDBOX: &str = "\
 ProtectSystem=full
 # Machines outlive the service.
 KillMode=process
@@ -250,7 +250,7 @@ LimitNOFILE=1048576
 ";
 
 /// Keeps `systemd-logind` from removing the shared memory of jobs when their user logs out.
-pub(super) const LOGIN: &str = "\
+pub(super) const LOGIND_CONFIG: &str = "\
 # Written by yard: jobs of a user go on when the user logs out, and so must their shared memory.
 [Login]
 RemoveIPC=no
@@ -260,12 +260,12 @@ RemoveIPC=no
 mod tests {
     use super::*;
 
-    fn words() -> UnitPaths<'static> {
+    fn example_paths() -> UnitPaths<'static> {
         UnitPaths {
             program: Path::new("/usr/local/bin/yard"),
-            settings: Path::new("/etc/yard/x.toml"),
+            config_path: Path::new("/etc/yard/x.toml"),
             directory: Path::new("/var/lib/yard/x"),
-            keys: None,
+            keys_dir: None,
         }
     }
 
@@ -277,7 +277,7 @@ mod tests {
 
     #[test]
     fn jobs_outlive_the_agent() {
-        let unit = agent(words());
+        let unit = agent(example_paths());
         assert_eq!(values(&unit, "KillMode"), ["process"]);
         assert_eq!(values(&unit, "OOMPolicy"), ["continue"]);
         assert_eq!(values(&unit, "TasksMax"), ["infinity"]);
@@ -296,32 +296,32 @@ mod tests {
     }
 
     #[test]
-    fn a_coordinator_gets_no_more_than_it_needs() {
-        let unit = coordinator(words(), "yard", 7100);
+    fn coordinator_unit_has_minimal_privileges() {
+        let unit = coordinator(example_paths(), "yard", 7100);
         assert_eq!(values(&unit, "User"), ["yard"]);
         assert_eq!(values(&unit, "CapabilityBoundingSet"), [""]);
         assert_eq!(values(&unit, "ReadWritePaths"), ["/var/lib/yard/x"]);
         assert_eq!(values(&unit, "RestartPreventExitStatus"), ["65 78"]);
         assert_eq!(values(&unit, "ProtectHome"), ["yes"]);
-        let low_port_unit = coordinator(words(), "yard", 443);
+        let low_port_unit = coordinator(example_paths(), "yard", 443);
         assert_eq!(values(&low_port_unit, "AmbientCapabilities"), ["CAP_NET_BIND_SERVICE"]);
-        let paths_in_home = UnitPaths { directory: Path::new("/home/ann/c"), ..words() };
+        let paths_in_home = UnitPaths { directory: Path::new("/home/ann/c"), ..example_paths() };
         assert_eq!(values(&coordinator(paths_in_home, "yard", 7100), "ProtectHome"), ["read-only"]);
     }
 
     #[test]
-    fn codes_that_a_restart_does_not_mend_are_those_of_the_processes() {
-        let data_dir_code = yard_coordinator::EXIT_FOLDER;
-        let version_code = yard_coordinator::EXIT_VERSION;
-        let unit = coordinator(words(), "yard", 7100);
+    fn restart_prevent_statuses_match_the_exit_codes_of_the_daemons() {
+        let data_dir_code = yard_coordinator::EXIT_BAD_DATA_DIR;
+        let version_code = yard_coordinator::EXIT_VERSION_TOO_OLD;
+        let unit = coordinator(example_paths(), "yard", 7100);
         let coordinator_codes = values(&unit, "RestartPreventExitStatus");
         assert_eq!(coordinator_codes, [format!("{data_dir_code} {version_code}")]);
-        let agent_codes = [yard_agent::service::EXIT_DIRECTORY.to_string()];
-        assert_eq!(values(&agent(words()), "RestartPreventExitStatus"), agent_codes);
+        let agent_codes = [yard_agent::service::EXIT_INVALID_DATA_DIR.to_string()];
+        assert_eq!(values(&agent(example_paths()), "RestartPreventExitStatus"), agent_codes);
     }
 
     #[test]
-    fn paths_that_systemd_would_read_as_something_else_are_refused() {
+    fn relative_paths_and_special_characters_are_rejected() {
         check_path(Path::new("/srv/yard/agent-1.d")).unwrap();
         for path in ["/a b", "/a%n", "relative", "/a$b", "/a\"b", "/a\\b", "/a\nb"] {
             assert!(check_path(Path::new(path)).is_err(), "{path}");

@@ -8,11 +8,11 @@ const FORMULA_STARTS: [char; 8] =
 
 /// Formats one RFC 4180 record, with a trailing newline.
 pub(crate) fn csv_line(cells: &[String]) -> String {
-    cells.iter().map(|text| cell(text)).collect::<Vec<String>>().join(",") + "\n"
+    cells.iter().map(|text| escape_cell(text)).collect::<Vec<String>>().join(",") + "\n"
 }
 
 /// Escapes one cell. A leading apostrophe makes a spreadsheet treat a formula as text.
-fn cell(text: &str) -> String {
+fn escape_cell(text: &str) -> String {
     let is_unsafe = is_formula(text) || text.starts_with(['\t', '\r', '\n']);
     let prefix = if is_unsafe { "'" } else { "" };
     // Import dialogs also split cells at semicolons and tabs, unless the cell is quoted. A formula
@@ -40,17 +40,17 @@ mod tests {
     #[test]
     fn formulas_become_text_and_numbers_are_unchanged() {
         for text in ["=1+1", "+a1", "-2+3", "@sum(a1)", "--lr", " =1", "\tx", "\u{ff1d}1"] {
-            assert_eq!(cell(text), format!("'{text}"));
+            assert_eq!(escape_cell(text), format!("'{text}"));
         }
         for text in ["", "-", "-1", "+0.5", "-1e-5", "-Infinity", "a=b", "a; b", "'a"] {
-            assert_eq!(cell(text), text);
+            assert_eq!(escape_cell(text), text);
         }
-        assert_eq!(cell("=f(\"a\",1)"), "\"'=f(\"\"a\"\",1)\"");
-        assert_eq!(cell("a;=1+1"), "\"a;=1+1\"");
+        assert_eq!(escape_cell("=f(\"a\",1)"), "\"'=f(\"\"a\"\",1)\"");
+        assert_eq!(escape_cell("a;=1+1"), "\"a;=1+1\"");
     }
 
     #[test]
-    fn headers_and_single_objects_are_protected_and_json_is_exact() {
+    fn headers_and_single_objects_are_escaped_in_csv_but_not_in_json() {
         let value = json!({"=a": "=b"});
         let row = Row { cells: vec!["=b".into()], value: value.clone(), ..Row::default() };
         let listing = Listing { kind: "Result", columns: vec![column("=a")], rows: vec![row] };

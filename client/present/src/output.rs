@@ -48,7 +48,7 @@ pub enum Tone {
 
 impl Tone {
     /// The ANSI escape sequence that starts the color; empty for [`Tone::Plain`].
-    fn code(self) -> &'static str {
+    fn ansi_sequence(self) -> &'static str {
         match self {
             Tone::Plain => "",
             Tone::Good => "\x1b[32m",
@@ -63,30 +63,35 @@ impl Tone {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Column {
     pub(crate) title: Cow<'static, str>,
-    wide: bool,
-    right: bool,
-    cause: bool,
+    is_wide_only: bool,
+    is_right_aligned: bool,
+    has_exit_causes: bool,
 }
 
 /// Creates a left-aligned column that every table shows.
 pub fn column(title: impl Into<Cow<'static, str>>) -> Column {
-    Column { title: title.into(), wide: false, right: false, cause: false }
+    Column {
+        title: title.into(),
+        is_wide_only: false,
+        is_right_aligned: false,
+        has_exit_causes: false,
+    }
 }
 
 impl Column {
     /// Hides the column in tables, except with `-o wide`.
     pub fn wide(self) -> Column {
-        Column { wide: true, ..self }
+        Column { is_wide_only: true, ..self }
     }
 
     /// Aligns the column to the right, for numbers.
     pub fn right(self) -> Column {
-        Column { right: true, ..self }
+        Column { is_right_aligned: true, ..self }
     }
 
     /// Marks the cells as exit causes: tables show signals by name, while CSV keeps their numbers.
     pub fn cause(self) -> Column {
-        Column { cause: true, ..self }
+        Column { has_exit_causes: true, ..self }
     }
 
     /// The column's heading.
@@ -96,17 +101,21 @@ impl Column {
 
     /// Whether the column is hidden in tables, except with `-o wide`.
     pub fn is_wide(&self) -> bool {
-        self.wide
+        self.is_wide_only
     }
 
     /// Whether the column is aligned to the right.
     pub fn is_right(&self) -> bool {
-        self.right
+        self.is_right_aligned
     }
 
     /// Formats a cell of this column for a table: on one line, and without control characters.
     pub fn display(&self, cell: &str) -> String {
-        if self.cause { one_line(&crate::text::with_signal_name(cell)) } else { one_line(cell) }
+        if self.has_exit_causes {
+            to_single_line(&crate::text::with_signal_name(cell))
+        } else {
+            to_single_line(cell)
+        }
     }
 }
 
@@ -144,25 +153,28 @@ impl Listing {
     /// Renders the listing. Tables contain ANSI colors, which the caller strips if necessary.
     pub fn render(&self, format: Format) -> String {
         match format {
-            Format::Table | Format::Wide => self.table(format == Format::Wide),
-            Format::Json => pretty(&self.to_json()),
+            Format::Table | Format::Wide => self.render_table(format == Format::Wide),
+            Format::Json => pretty_json(&self.to_json()),
             Format::Yaml => yaml(&self.to_json()),
-            Format::Jsonl => {
-                self.rows.iter().map(|row| format!("{}\n", marked(self.kind, &row.value))).collect()
-            }
-            Format::Csv => self.csv(),
+            Format::Jsonl => self
+                .rows
+                .iter()
+                .map(|row| format!("{}\n", with_version_and_kind(self.kind, &row.value)))
+                .collect(),
+            Format::Csv => self.render_csv(),
             Format::Name => self.rows.iter().map(|row| format!("{}\n", row.name)).collect(),
         }
     }
 
-    fn table(&self, is_wide: bool) -> String {
-        let visible_indices: Vec<usize> =
-            (0..self.columns.len()).filter(|index| is_wide || !self.columns[*index].wide).collect();
+    fn render_table(&self, is_wide: bool) -> String {
+        let visible_indices: Vec<usize> = (0..self.columns.len())
+            .filter(|index| is_wide || !self.columns[*index].is_wide_only)
+            .collect();
         let widths: Vec<usize> =
             visible_indices.iter().map(|index| self.column_width(*index)).collect();
         let mut out = String::new();
-        let header_cell = |index: usize| (one_line(&self.columns[index].title), Tone::Dim);
-        self.line(&mut out, &visible_indices, &widths, header_cell);
+        let header_cell = |index: usize| (to_single_line(&self.columns[index].title), Tone::Dim);
+        self.write_table_line(&mut out, &visible_indices, &widths, header_cell);
         for row in &self.rows {
             let row_cell = |index: usize| {
                 let tone_entry = row.tones.iter().find(|(column_index, _)| *column_index == index);
@@ -172,7 +184,7 @@ impl Listing {
                     .map_or(String::new(), |text| self.columns[index].display(text));
                 (text, tone_entry.map_or(Tone::Plain, |(_, tone)| *tone))
             };
-            self.line(&mut out, &visible_indices, &widths, row_cell);
+            self.write_table_line(&mut out, &visible_indices, &widths, row_cell);
         }
         out
     }
@@ -183,11 +195,11 @@ impl Listing {
         let cells = self.rows.iter().filter_map(|row| row.cells.get(column_index));
         let cell_width_max =
             cells.map(|cell| column.display(cell).chars().count()).max().unwrap_or(0);
-        cell_width_max.max(one_line(&column.title).chars().count())
+        cell_width_max.max(to_single_line(&column.title).chars().count())
     }
 
     /// Appends one line of a table. `cell_at` returns the text and the tone for a column index.
-    fn line(
+    fn write_table_line(
         &self,
         out: &mut String,
         visible_indices: &[usize],
@@ -198,14 +210,14 @@ impl Listing {
             let (text, tone) = cell_at(*column_index);
             let is_last = position + 1 == visible_indices.len();
             let padding = " ".repeat(width.saturating_sub(text.chars().count()));
-            let (left_padding, right_padding) = if self.columns[*column_index].right {
+            let (left_padding, right_padding) = if self.columns[*column_index].is_right_aligned {
                 (padding.as_str(), "")
             } else if is_last {
                 ("", "")
             } else {
                 ("", padding.as_str())
             };
-            let (color_start, color_reset) = match tone.code() {
+            let (color_start, color_reset) = match tone.ansi_sequence() {
                 "" => ("", ""),
                 sequence => (sequence, "\x1b[0m"),
             };
@@ -217,7 +229,7 @@ impl Listing {
         out.push('\n');
     }
 
-    fn csv(&self) -> String {
+    fn render_csv(&self) -> String {
         let mut titles: Vec<String> = Vec::new();
         for column in &self.columns {
             // A user's parameter or metric may have the same name as another column. CSV parsers
@@ -237,7 +249,7 @@ impl Listing {
 }
 
 /// Makes text safe for a table cell: one line, without control characters.
-fn one_line(text: &str) -> String {
+fn to_single_line(text: &str) -> String {
     harmless(text).replace(['\n', '\t'], " ")
 }
 
@@ -255,7 +267,7 @@ pub struct Item {
 impl Item {
     /// The value that `-o json` prints.
     pub fn to_json(&self) -> Value {
-        marked(self.kind, &self.row.value)
+        with_version_and_kind(self.kind, &self.row.value)
     }
 
     /// Creates an item with this name, JSON value and text.
@@ -273,9 +285,9 @@ impl Item {
 pub fn render_one(kind: &'static str, row: &Row, text: &str, format: Format) -> String {
     match format {
         Format::Table | Format::Wide => text.to_string(),
-        Format::Json => pretty(&marked(kind, &row.value)),
-        Format::Yaml => yaml(&marked(kind, &row.value)),
-        Format::Jsonl => format!("{}\n", marked(kind, &row.value)),
+        Format::Json => pretty_json(&with_version_and_kind(kind, &row.value)),
+        Format::Yaml => yaml(&with_version_and_kind(kind, &row.value)),
+        Format::Jsonl => format!("{}\n", with_version_and_kind(kind, &row.value)),
         Format::Name => format!("{}\n", row.name),
         Format::Csv => {
             let empty = Map::new();
@@ -292,11 +304,11 @@ pub fn render_one(kind: &'static str, row: &Row, text: &str, format: Format) -> 
 }
 
 /// Adds `api_version` and `kind` to a JSON object. Other values are returned unchanged.
-fn marked(kind: &str, value: &Value) -> Value {
+fn with_version_and_kind(kind: &str, value: &Value) -> Value {
     if value.is_object() { json::to_value(json::Object::new(kind, value)) } else { value.clone() }
 }
 
-fn pretty(value: &Value) -> String {
+fn pretty_json(value: &Value) -> String {
     format!("{value:#}\n")
 }
 
@@ -304,22 +316,22 @@ fn pretty(value: &Value) -> String {
 /// type, such as the string `"no"` for a boolean.
 pub fn yaml(value: &Value) -> String {
     let mut out = String::new();
-    yaml_into(&mut out, value, 0);
+    write_yaml(&mut out, value, 0);
     out
 }
 
-fn yaml_into(out: &mut String, value: &Value, indent: usize) {
+fn write_yaml(out: &mut String, value: &Value, indent: usize) {
     match value {
         Value::Object(fields) if !fields.is_empty() => {
             for (key, value) in fields {
                 let _ = write!(out, "{:indent$}{key}:", "");
-                yaml_below(out, value, indent + 2);
+                write_yaml_field_value(out, value, indent + 2);
             }
         }
         Value::Array(items) if !items.is_empty() => {
             for item in items {
                 let mut text = String::new();
-                yaml_into(&mut text, item, indent + 2);
+                write_yaml(&mut text, item, indent + 2);
                 let _ = write!(out, "{:indent$}- {}", "", text.trim_start());
             }
         }
@@ -331,7 +343,7 @@ fn yaml_into(out: &mut String, value: &Value, indent: usize) {
 
 /// Writes the value of a key: indented below the key if it has elements, and otherwise on the key's
 /// line.
-fn yaml_below(out: &mut String, value: &Value, indent: usize) {
+fn write_yaml_field_value(out: &mut String, value: &Value, indent: usize) {
     let has_elements = match value {
         Value::Object(fields) => !fields.is_empty(),
         Value::Array(items) => !items.is_empty(),
@@ -339,7 +351,7 @@ fn yaml_below(out: &mut String, value: &Value, indent: usize) {
     };
     if has_elements {
         out.push('\n');
-        yaml_into(out, value, indent);
+        write_yaml(out, value, indent);
     } else {
         let _ = writeln!(out, " {value}");
     }
@@ -347,7 +359,7 @@ fn yaml_below(out: &mut String, value: &Value, indent: usize) {
 
 /// Removes the ANSI colors from a table.
 #[cfg(test)]
-pub(crate) fn plain(text: &str) -> String {
+pub(crate) fn strip_colors(text: &str) -> String {
     let mut parts = text.split("\x1b[");
     let mut stripped = parts.next().unwrap_or_default().to_string();
     for part in parts {
@@ -370,7 +382,7 @@ mod tests {
         assert_eq!(listing.render(Format::Csv).lines().nth(1), Some("Signaled(9),Signaled(9)"));
     }
 
-    fn listing() -> Listing {
+    fn sample_listing() -> Listing {
         let row = |id: u64, name: &str, state: &str, tone| Row {
             cells: vec![id.to_string(), name.into(), state.into(), "x,\"y\"".into()],
             value: json!({ "id": id, "name": name, "tags": ["a", { "b": 1 }], "none": [] }),
@@ -395,29 +407,29 @@ mod tests {
     #[test]
     fn tables_are_aligned() {
         assert_eq!(
-            plain(&listing().render(Format::Table)),
+            strip_colors(&sample_listing().render(Format::Table)),
             " ID  NAME      STATE\n  8  a         Running\n812  llama-ft  Failed\n"
         );
-        assert!(listing().render(Format::Table).contains("\x1b[31mFailed\x1b[0m"));
-        let wide_table = plain(&listing().render(Format::Wide));
+        assert!(sample_listing().render(Format::Table).contains("\x1b[31mFailed\x1b[0m"));
+        let wide_table = strip_colors(&sample_listing().render(Format::Wide));
         assert!(wide_table.starts_with(" ID  NAME      STATE    NOTE\n"), "{wide_table}");
     }
 
     #[test]
-    fn a_cell_cannot_move_the_cursor() {
-        let mut listing = listing();
+    fn control_characters_in_a_cell_are_replaced() {
+        let mut listing = sample_listing();
         listing.rows[0].cells[1] = "a\x1b[2J\nb".into();
-        let text = plain(&listing.render(Format::Table));
+        let text = strip_colors(&listing.render(Format::Table));
         assert!(text.contains("a\u{fffd}[2J b "), "{text:?}");
     }
 
     #[test]
-    fn machines_get_a_version_and_all_fields() {
-        let document: Value = serde_json::from_str(&listing().render(Format::Json)).unwrap();
+    fn formats_for_programs_have_all_fields_and_json_has_a_version() {
+        let document: Value = serde_json::from_str(&sample_listing().render(Format::Json)).unwrap();
         assert_eq!(document["api_version"], "yard/v1");
         assert_eq!(document["kind"], "JobList");
         assert_eq!(document["items"][1]["id"], 812);
-        let jsonl = listing().render(Format::Jsonl);
+        let jsonl = sample_listing().render(Format::Jsonl);
         for line in jsonl.lines() {
             let object: Value = serde_json::from_str(line).unwrap();
             assert_eq!(
@@ -426,21 +438,21 @@ mod tests {
             );
         }
         assert_eq!(jsonl.lines().count(), 2);
-        assert_eq!(listing().render(Format::Name), "8\n812\n");
+        assert_eq!(sample_listing().render(Format::Name), "8\n812\n");
         assert_eq!(
-            listing().render(Format::Csv),
+            sample_listing().render(Format::Csv),
             "id,name,state,note\n8,a,Running,\"x,\"\"y\"\"\"\n812,llama-ft,Failed,\"x,\"\"y\"\"\"\n"
         );
     }
 
     #[test]
-    fn yaml_has_one_reading() {
+    fn yaml_quotes_strings_and_indents_nested_values() {
         let value = json!({ "a": "no", "b": [1, { "c": null, "d": [] }, [2, 3]], "e": {} });
         assert_eq!(
             yaml(&value),
             "a: \"no\"\nb:\n  - 1\n  - c: null\n    d: []\n  - - 2\n    - 3\ne: {}\n"
         );
-        let job_yaml = render_one("Job", &listing().rows[0], "", Format::Yaml);
+        let job_yaml = render_one("Job", &sample_listing().rows[0], "", Format::Yaml);
         assert!(
             job_yaml.starts_with("api_version: \"yard/v1\"\nid: 8\nkind: \"Job\"\n"),
             "{job_yaml}"

@@ -83,12 +83,12 @@ pub fn render(problems: &[Problem], file: Option<&str>, source: Option<&str>) ->
         if !out.is_empty() {
             out.push('\n');
         }
-        one(&mut out, problem, file, source);
+        write_problem(&mut out, problem, file, source);
     }
     out
 }
 
-fn one(out: &mut String, problem: &Problem, file: Option<&str>, source: Option<&str>) {
+fn write_problem(out: &mut String, problem: &Problem, file: Option<&str>, source: Option<&str>) {
     let mut heading_parts = Vec::new();
     match (&problem.flag, file) {
         (Some(flag), _) => heading_parts.push(flag.clone()),
@@ -110,7 +110,7 @@ fn one(out: &mut String, problem: &Problem, file: Option<&str>, source: Option<&
     let _ = writeln!(out, "{}", heading_parts.join("  "));
     // Line 0 means "no line": it wraps to an index that no source has.
     if let Some(line) = source.and_then(|text| text.lines().nth(problem.line.wrapping_sub(1))) {
-        caret(out, problem, line);
+        write_line_with_caret(out, problem, line);
     }
     let _ = writeln!(out, "  {}", problem.message);
     if let Some(nearest) = &problem.nearest {
@@ -120,7 +120,7 @@ fn one(out: &mut String, problem: &Problem, file: Option<&str>, source: Option<&
 }
 
 /// Writes the source line, and below it a caret at the problem's column.
-fn caret(out: &mut String, problem: &Problem, line: &str) {
+fn write_line_with_caret(out: &mut String, problem: &Problem, line: &str) {
     // Control characters could move the cursor. Each becomes one space, so the caret stays aligned.
     let control_to_space = |c: char| if c.is_control() { ' ' } else { c };
     let text: String = line.chars().take(LINE_CHARS_MAX).map(control_to_space).collect();
@@ -158,14 +158,14 @@ mod tests {
     }
 
     #[test]
-    fn a_line_cannot_move_the_cursor() {
+    fn control_characters_in_a_source_line_become_spaces() {
         let problem = Problem { line: 1, column: 2, ..Problem::default() };
         let text = render(&[problem], None, Some("a\x1b[2Jb"));
         assert!(text.contains("  1 | a [2Jb\n    |  ^\n"), "{text:?}");
     }
 
     #[test]
-    fn problems_of_the_server_have_no_lines() {
+    fn coordinator_problems_have_no_line_numbers() {
         let problem = v1::Problem {
             code: "Y1014".into(),
             line: 1,

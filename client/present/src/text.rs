@@ -1,14 +1,14 @@
 //! Formats amounts, times, enum values and exit causes for people.
 
 use yard_common::ExitCause;
-use yard_common::cause::{PrepareStep, start_words};
+use yard_common::cause::{PrepareStep, start_error_text};
 use yard_common::spec::time::format_rfc3339;
 use yard_proto::v1;
 
 /// The API counts CPUs in thousandths.
-const MILLI: u64 = 1_000;
+const MILLI_PER_CPU: u64 = 1_000;
 /// The API counts GPUs in ten-thousandths, called parts.
-const PARTS: u64 = yard_common::gpu::GPU_PARTS as u64;
+const PARTS_PER_GPU: u64 = yard_common::gpu::GPU_PARTS as u64;
 
 /// The placeholder for an absent value.
 pub const NONE: &str = "-";
@@ -68,12 +68,12 @@ pub fn bytes(size_bytes: u64) -> String {
 
 /// Formats thousandths of a CPU as a number of CPUs: `8`, `0.5`.
 pub fn cpus(cpu_milli: u64) -> String {
-    fraction(cpu_milli, MILLI, 3)
+    format_fixed_point(cpu_milli, MILLI_PER_CPU, 3)
 }
 
 /// Formats ten-thousandths of a GPU as a number of GPUs: `8`, `0.5`.
 pub fn gpus(gpu_parts: u64) -> String {
-    fraction(gpu_parts, PARTS, 4)
+    format_fixed_point(gpu_parts, PARTS_PER_GPU, 4)
 }
 
 /// Formats a price in millionths of the currency, with at least two decimal places: `3.06`,
@@ -90,7 +90,7 @@ pub fn cost(micros: u64) -> String {
 }
 
 /// Formats `value / scale` without trailing zeros. `scale` must be 10 to the power of `places`.
-fn fraction(value: u64, scale: u64, places: usize) -> String {
+fn format_fixed_point(value: u64, scale: u64, places: usize) -> String {
     let remainder = value % scale;
     if remainder == 0 {
         return (value / scale).to_string();
@@ -187,7 +187,7 @@ enum_name_functions! {
 }
 
 /// The names of Linux signals 1 to 31, without `SIG`.
-const SIGNALS: [&str; 31] = [
+const SIGNAL_NAMES: [&str; 31] = [
     "HUP", "INT", "QUIT", "ILL", "TRAP", "ABRT", "BUS", "FPE", "KILL", "USR1", "SEGV", "USR2",
     "PIPE", "ALRM", "TERM", "STKFLT", "CHLD", "CONT", "STOP", "TSTP", "TTIN", "TTOU", "URG",
     "XCPU", "XFSZ", "VTALRM", "PROF", "WINCH", "IO", "PWR", "SYS",
@@ -200,7 +200,7 @@ pub fn count(number: u64, noun: &str) -> String {
 
 /// The name of a Linux signal, such as `SIGSEGV`. Real-time signals have none.
 pub fn signal_name(number: u8) -> Option<String> {
-    let name = SIGNALS.get(usize::from(number).checked_sub(1)?)?;
+    let name = SIGNAL_NAMES.get(usize::from(number).checked_sub(1)?)?;
     Some(format!("SIG{name}"))
 }
 
@@ -228,7 +228,7 @@ pub fn cause_code(cause: &v1::ExitCause) -> String {
             format!("{kind}({})", cause.number)
         }
         Ok(v1::ExitKind::StartFailed) => {
-            match i32::try_from(cause.number).ok().and_then(start_words) {
+            match i32::try_from(cause.number).ok().and_then(start_error_text) {
                 Some(description) => format!("{kind}({description})"),
                 None => format!("{kind}(errno {})", cause.number),
             }
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn short_spans_have_fractions() {
+    fn short_durations_have_fractions_of_a_second() {
         for (duration_ms, expected) in [
             (0, "0.00s"),
             (47, "0.04s"),
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn amounts_are_short_and_never_too_large() {
+    fn amounts_are_compact_and_rounded_down() {
         assert_eq!(bytes(0), "0B");
         assert_eq!(bytes(1_023), "1023B");
         assert_eq!(bytes(64 << 30), "64GiB");
@@ -320,11 +320,11 @@ mod tests {
         assert_eq!(cpus(8_000), "8");
         assert_eq!(cpus(500), "0.5");
         assert_eq!(cpus(8_001), "8.001");
-        assert_eq!(gpus(PARTS / 2), "0.5");
+        assert_eq!(gpus(PARTS_PER_GPU / 2), "0.5");
     }
 
     #[test]
-    fn enums_keep_what_they_do_not_know() {
+    fn known_enum_values_are_named_and_unknown_ones_keep_their_number() {
         assert_eq!(job_state(v1::JobState::Running.into()), "Running");
         assert_eq!(reason(v1::PendingReason::NodesInDoubt.into()), "NodesInDoubt");
         assert_eq!(job_state(99), "Unknown(99)");
@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn causes_carry_their_number() {
+    fn causes_include_their_exit_code_step_or_error() {
         let exited =
             v1::ExitCause { kind: v1::ExitKind::Exited.into(), number: 3, ..Default::default() };
         assert_eq!(cause(&exited), "Exited(3)");

@@ -68,7 +68,7 @@ pub struct Cluster {
     /// The directory in which the list of coordinators is cached. The list includes coordinators
     /// that were found through an address override: when all of them have moved, that is how the
     /// context finds them again.
-    members: Option<PathBuf>,
+    coordinator_cache_dir: Option<PathBuf>,
     /// The Tokio task that renews the certificate. It is aborted when the last clone is dropped.
     _renewal: Arc<JoinSet<()>>,
 }
@@ -110,7 +110,7 @@ impl Cluster {
         let client =
             Client::connect(&context.options(identity.clone(), addresses_only, options.on_wait))?;
         let cache_dir = context.identity.parent().map(Path::to_path_buf);
-        let mut renewer = Login { client: client.clone(), context, identity };
+        let mut renewer = CertificateRenewer { client: client.clone(), context, identity };
         if let Err(error) = renewer.renew_if_due().await {
             // This is only a note: either the old certificate is still valid, or the next call
             // reports that it has expired.
@@ -127,13 +127,18 @@ impl Cluster {
                 let _ = renewer.renew_if_due().await;
             }
         });
-        Ok(Cluster { client, options, members: cache_dir, _renewal: Arc::new(renewal) })
+        Ok(Cluster {
+            client,
+            options,
+            coordinator_cache_dir: cache_dir,
+            _renewal: Arc::new(renewal),
+        })
     }
 
     /// A connection through a client whose certificate the caller manages.
     #[must_use]
     pub fn with_client(client: Client, options: ConnectOptions) -> Cluster {
-        Cluster { client, options, members: None, _renewal: Arc::default() }
+        Cluster { client, options, coordinator_cache_dir: None, _renewal: Arc::default() }
     }
 
     /// The workspace with the given name, or else the user's default: `default` if the user can
@@ -159,7 +164,9 @@ impl Cluster {
 
     /// Caches the coordinators that the client has discovered, for the next connection.
     pub fn remember_members(&self) {
-        let (Some(directory), Some(coordinators)) = (&self.members, self.client.learnt()) else {
+        let (Some(directory), Some(coordinators)) =
+            (&self.coordinator_cache_dir, self.client.learnt())
+        else {
             return;
         };
         if let Err(error) = members::save(directory, &coordinators) {
@@ -181,19 +188,19 @@ impl Cluster {
 }
 
 /// Renews the user's client certificate.
-struct Login {
+struct CertificateRenewer {
     client: Client,
     context: Context,
     identity: Identity,
 }
 
-impl Login {
+impl CertificateRenewer {
     /// If the certificate is due for renewal, replaces it: by one that another process has already
     /// renewed and saved, or else by a new one.
     async fn renew_if_due(&mut self) -> Result<(), Error> {
         let now_ms = now_wall_ms();
         let jitter = 0;
-        let is_due = |identity: &Identity| identity.peer().asks(now_ms, jitter);
+        let is_due = |identity: &Identity| identity.peer().should_request_renewal(now_ms, jitter);
         if !is_due(&self.identity) || !self.identity.peer().is_renewable() {
             return Ok(());
         }
@@ -218,7 +225,7 @@ impl Login {
         let leaf = response.chain_der.first().ok_or(ClientError::Incomplete("certificate"))?;
         let trust = self.identity.trust().clone();
         let renewed = key.complete(leaf, trust).map_err(|error| local_error(&error))?;
-        if !renewed.peer().may_follow(self.identity.peer(), now_wall_ms()) {
+        if !renewed.peer().may_replace(self.identity.peer(), now_wall_ms()) {
             let message = "the new certificate is not valid now: the clock is wrong here \
                            or on the coordinator";
             return Err(Error::invalid(message, "compare `date` here and on the coordinators"));

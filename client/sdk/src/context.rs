@@ -91,7 +91,7 @@ impl Context {
         let incarnation = roster.as_ref().map_or(0, |roster| roster.life);
         let members_index = roster.as_ref().map_or(0, |roster| roster.index);
         let roster = roster.filter(|_| !addresses_only);
-        let addresses = crate::members::merged(roster.as_ref(), &self.addresses);
+        let addresses = crate::members::merge_addresses(roster.as_ref(), &self.addresses);
         Options { members_index, life: incarnation, on_wait, ..Options::new(addresses, identity) }
     }
 }
@@ -130,12 +130,14 @@ impl Contexts {
         }
         let parse_contexts = |root_section: &mut config::Section<'_>| {
             let current = root_section.optional("current", "the name of a context, in quotes");
-            let contexts = root_section.named("contexts", CONTEXTS_MAX, |name, section| {
-                let addresses = section.list("addresses", VOTERS_MAX, "\"HOST:PORT\"");
-                let ca = section.required("ca", "the path of the CA certificates");
-                let identity = section.required("identity", "the path of the certificate and key");
-                Some((name.to_string(), Context { addresses, ca: ca?, identity: identity? }))
-            });
+            let contexts =
+                root_section.named_sections("contexts", CONTEXTS_MAX, |name, section| {
+                    let addresses = section.list("addresses", VOTERS_MAX, "\"HOST:PORT\"");
+                    let ca = section.required("ca", "the path of the CA certificates");
+                    let identity =
+                        section.required("identity", "the path of the certificate and key");
+                    Some((name.to_string(), Context { addresses, ca: ca?, identity: identity? }))
+                });
             let contexts: Option<BTreeMap<String, Context>> = contexts.into_iter().collect();
             Some(Contexts { current, contexts: contexts? })
         };
@@ -154,10 +156,10 @@ impl Contexts {
     /// If the file cannot be written.
     pub fn save(&self, directory: &Path) -> Result<(), Error> {
         let local_error = |error: &dyn std::error::Error| Error::local(error, "");
-        files::private_folder(directory).map_err(|error| local_error(&error))?;
+        files::ensure_private_directory(directory).map_err(|error| local_error(&error))?;
         let text = toml::to_string(self).map_err(|error| local_error(&error))?;
         let path = directory.join("config.toml");
-        files::write_durably(&path, text.as_bytes(), files::PRIVATE)
+        files::write_durably(&path, text.as_bytes(), files::PRIVATE_MODE)
             .map_err(|error| local_error(&error))
     }
 
@@ -178,7 +180,8 @@ impl Contexts {
         let not_configured =
             || Error::new(ErrorKind::Unreachable, "no cluster is configured on this machine", fix);
         let name = name.ok_or_else(not_configured)?;
-        let mut context = self.contexts.get(name).cloned().ok_or_else(|| self.unknown(name))?;
+        let mut context =
+            self.contexts.get(name).cloned().ok_or_else(|| self.unknown_context_error(name))?;
         let address_override = address_flag.or(environment.address.as_deref());
         if let Some(address_override) = address_override {
             context.addresses = split_addresses(address_override);
@@ -194,7 +197,7 @@ impl Contexts {
     /// addresses. Returns the context's directory, in which the caller must store the identity.
     pub fn add(&mut self, config_directory: &Path, name: &str, addresses: Vec<String>) -> PathBuf {
         let context_directory = config_directory.join("contexts").join(name);
-        crate::members::forget(&context_directory);
+        crate::members::delete(&context_directory);
         let ca = context_directory.join(TRUST_FILE);
         let identity = context_directory.join(IDENTITY_FILE);
         self.contexts.insert(name.to_string(), Context { addresses, ca, identity });
@@ -216,13 +219,13 @@ impl Contexts {
     /// If there is no such context.
     pub fn switch(&mut self, name: &str) -> Result<(), Error> {
         if !self.contexts.contains_key(name) {
-            return Err(self.unknown(name));
+            return Err(self.unknown_context_error(name));
         }
         self.current = Some(name.to_string());
         Ok(())
     }
 
-    fn unknown(&self, name: &str) -> Error {
+    fn unknown_context_error(&self, name: &str) -> Error {
         let known_names: Vec<&str> = self.contexts.keys().map(String::as_str).collect();
         let nearest = yard_common::spec::nearest(name, known_names.iter().copied());
         let fix = match (nearest, known_names.is_empty()) {
@@ -255,11 +258,11 @@ pub fn check_name(name: &str) -> Result<(), Error> {
 mod tests {
     use super::*;
 
-    fn environment(home: &Path) -> Environment {
+    fn environment_with_home(home: &Path) -> Environment {
         Environment { home: Some(home.to_path_buf()), ..Environment::default() }
     }
 
-    fn contexts(directory: &Path) -> Contexts {
+    fn prod_and_dev_contexts(directory: &Path) -> Contexts {
         let mut contexts = Contexts::default();
         contexts.add(directory, "prod", vec!["10.0.0.1:7100".into(), "10.0.0.2:7100".into()]);
         contexts.add(directory, "dev", vec!["127.0.0.1:7100".into()]);
@@ -267,11 +270,11 @@ mod tests {
     }
 
     #[test]
-    fn contexts_read_back_and_are_private() {
+    fn contexts_round_trip_through_a_private_file() {
         let home = tempfile::tempdir().unwrap();
-        let directory = environment(home.path()).folder().unwrap();
+        let directory = environment_with_home(home.path()).folder().unwrap();
         assert_eq!(Contexts::load(&directory).unwrap(), Contexts::default());
-        let saved_contexts = contexts(&directory);
+        let saved_contexts = prod_and_dev_contexts(&directory);
         saved_contexts.save(&directory).unwrap();
         assert_eq!(Contexts::load(&directory).unwrap(), saved_contexts);
         use std::os::unix::fs::PermissionsExt;
@@ -280,9 +283,9 @@ mod tests {
     }
 
     #[test]
-    fn flags_go_before_environment_and_file() {
+    fn flags_override_environment_which_overrides_file() {
         let directory = Path::new("/x");
-        let contexts = contexts(directory);
+        let contexts = prod_and_dev_contexts(directory);
         let mut environment = Environment::default();
         let selected_name = |flag, environment: &Environment| {
             contexts.choose(flag, None, environment).unwrap().name
@@ -300,8 +303,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_there_gets_a_fix() {
-        let contexts = contexts(Path::new("/x"));
+    fn errors_about_missing_contexts_suggest_a_fix() {
+        let contexts = prod_and_dev_contexts(Path::new("/x"));
         let error = contexts.choose(Some("prd"), None, &Environment::default()).unwrap_err();
         assert_eq!((error.kind, error.fix.as_str()), (ErrorKind::NotFound, "did you mean prod?"));
         let not_configured =
@@ -312,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slip_in_the_file_is_told() {
+    fn misspelled_and_missing_keys_are_reported() {
         let home = tempfile::tempdir().unwrap();
         let text = "curent = \"a\"\n[contexts.a]\naddresses = [\"h:1\"]\nca = \"/c\"\n";
         std::fs::write(home.path().join("config.toml"), text).unwrap();

@@ -11,17 +11,17 @@ use yard_present::text;
 use yard_runtime::identity::{Credential, Peer};
 
 /// The environment variable that holds a credential.
-const TEXT: &str = "YARD_CREDENTIAL";
+const TEXT_VARIABLE: &str = "YARD_CREDENTIAL";
 /// The environment variable that holds the path of a credential file.
-const FILE: &str = "YARD_CREDENTIAL_FILE";
+const FILE_VARIABLE: &str = "YARD_CREDENTIAL_FILE";
 /// The fix for a credential that has expired or expires soon.
-const REPLACE: &str = "an admin creates a new one with `yard user credential NAME`";
+const EXPIRY_FIX: &str = "an admin creates a new one with `yard user credential NAME`";
 /// The fix if no coordinator is reachable with a credential.
 pub(crate) const UNREACHABLE_FIX: &str = "a credential has only the addresses of the coordinators \
     at its creation; if they were replaced, set YARD_ADDR=HOST:PORT, or have an admin create a new \
     one with `yard user credential NAME`; otherwise, check that they are running";
 /// The note about a credential's expiry appears at most this long before the expiry: 14 days.
-const EXPIRY_NOTE_MS: u64 = 14 * 24 * 3_600_000;
+const EXPIRY_NOTE_PERIOD_MAX_MS: u64 = 14 * 24 * 3_600_000;
 
 /// The client options for the credential in the environment, or `None` if there is no credential.
 /// `address` replaces the credential's addresses. For `on_wait`, see [`Options::on_wait`].
@@ -29,13 +29,15 @@ const EXPIRY_NOTE_MS: u64 = 14 * 24 * 3_600_000;
 /// # Errors
 /// If both variables are set, or the credential is empty, unreadable, damaged or expired.
 pub fn options(address: Option<&str>, on_wait: fn(&str)) -> Result<Option<Options>, Error> {
-    let Some(credential) = read(std::env::var_os(TEXT), std::env::var_os(FILE))? else {
+    let Some(credential) =
+        load_credential(std::env::var_os(TEXT_VARIABLE), std::env::var_os(FILE_VARIABLE))?
+    else {
         return Ok(None);
     };
     let peer = credential.identity.peer();
-    if !peer.is_current(now_wall_ms()) {
+    if !peer.is_unexpired(now_wall_ms()) {
         let message = format!("the credential expired at {}", text::moment(peer.not_after_wall_ms));
-        return Err(Error::new(ErrorKind::Denied, message, REPLACE));
+        return Err(Error::new(ErrorKind::Denied, message, EXPIRY_FIX));
     }
     let addresses = address.map_or(credential.addresses, split_addresses);
     Ok(Some(Options { on_wait, ..Options::new(addresses, credential.identity) }))
@@ -43,7 +45,7 @@ pub fn options(address: Option<&str>, on_wait: fn(&str)) -> Result<Option<Option
 
 /// Whether the environment has a credential.
 pub(crate) fn is_set() -> bool {
-    [TEXT, FILE].into_iter().any(|variable| std::env::var_os(variable).is_some())
+    [TEXT_VARIABLE, FILE_VARIABLE].into_iter().any(|variable| std::env::var_os(variable).is_some())
 }
 
 /// A note about the upcoming expiry, if the credential is both in the last quarter of its lifetime
@@ -51,18 +53,25 @@ pub(crate) fn is_set() -> bool {
 pub(crate) fn expiry_note(peer: &Peer, now_wall_ms: u64) -> Option<String> {
     let lifetime_ms = peer.not_after_wall_ms.saturating_sub(peer.issued_wall_ms());
     let remaining_ms = peer.not_after_wall_ms.saturating_sub(now_wall_ms);
-    (remaining_ms < EXPIRY_NOTE_MS.min(lifetime_ms / 4))
-        .then(|| format!("the credential expires in {}; {REPLACE}", text::duration(remaining_ms)))
+    (remaining_ms < EXPIRY_NOTE_PERIOD_MAX_MS.min(lifetime_ms / 4)).then(|| {
+        format!("the credential expires in {}; {EXPIRY_FIX}", text::duration(remaining_ms))
+    })
 }
 
 /// Loads the credential, given the values of the two environment variables.
-fn read(text: Option<OsString>, file: Option<OsString>) -> Result<Option<Credential>, Error> {
+fn load_credential(
+    text: Option<OsString>,
+    file: Option<OsString>,
+) -> Result<Option<Credential>, Error> {
     let (variable, value) = match (text, file) {
         (None, None) => return Ok(None),
-        (Some(text), None) => (TEXT, text),
-        (None, Some(file)) => (FILE, file),
+        (Some(text), None) => (TEXT_VARIABLE, text),
+        (None, Some(file)) => (FILE_VARIABLE, file),
         (Some(_), Some(_)) => {
-            return Err(Error::invalid(format!("both {TEXT} and {FILE} are set"), "unset one"));
+            return Err(Error::invalid(
+                format!("both {TEXT_VARIABLE} and {FILE_VARIABLE} are set"),
+                "unset one",
+            ));
         }
     };
     // CI systems pass a missing secret as an empty variable. Do not fall back to a context, which
@@ -74,16 +83,18 @@ fn read(text: Option<OsString>, file: Option<OsString>) -> Result<Option<Credent
     let has_credential_prefix =
         value.as_encoded_bytes().trim_ascii_start().starts_with(b"yard-credential-");
     let credential = match variable {
-        TEXT => Credential::parse(&value.to_string_lossy()),
+        TEXT_VARIABLE => Credential::parse(&value.to_string_lossy()),
         // The value is a credential, not a path: a "cannot open" error would print its key.
         _ if has_credential_prefix && value.len() > usize::from(u8::MAX) => {
-            let message = format!("{FILE} contains a credential instead of a path");
-            return Err(Error::invalid(message, format!("set {TEXT} instead")));
+            let message = format!("{FILE_VARIABLE} contains a credential instead of a path");
+            return Err(Error::invalid(message, format!("set {TEXT_VARIABLE} instead")));
         }
         _ => Credential::load(Path::new(&value)),
     };
     credential.map(Some).map_err(|error| {
-        let fix = format!("{TEXT} takes the whole credential, and {FILE} the path of its file");
+        let fix = format!(
+            "{TEXT_VARIABLE} takes the whole credential, and {FILE_VARIABLE} the path of its file"
+        );
         Error::invalid(format!("cannot use {variable}: {}", chain(&error)), fix)
     })
 }
@@ -95,7 +106,7 @@ mod tests {
     use yard_runtime::identity::Principal;
 
     #[test]
-    fn a_bad_variable_is_named_and_never_quoted() {
+    fn errors_describe_a_bad_variable_without_printing_the_secret() {
         let secret = format!("yard-credential-{}", "hunter2".repeat(50));
         for (text, file, expected) in [
             (Some(""), None, "YARD_CREDENTIAL is empty"),
@@ -105,15 +116,15 @@ mod tests {
             (None, Some(secret.as_str()), "instead of a path"),
             (None, Some("/nonexistent/ci.credential"), "/nonexistent/ci.credential"),
         ] {
-            let error = read(text.map(Into::into), file.map(Into::into)).unwrap_err();
+            let error = load_credential(text.map(Into::into), file.map(Into::into)).unwrap_err();
             assert!(error.message.contains(expected), "{error}");
             assert!(!error.message.contains("hunter2"), "{error}");
         }
-        assert!(read(None, None).unwrap().is_none());
+        assert!(load_credential(None, None).unwrap().is_none());
     }
 
     #[test]
-    fn a_credential_announces_its_expiry() {
+    fn expiry_note_appears_only_shortly_before_expiry() {
         const DAY_MS: u64 = 24 * 3_600_000;
         let has_note = |lifetime_days: u64, age_days: u64| {
             let peer = Peer {

@@ -9,8 +9,8 @@ use crate::code::GeneratedFiles;
 use crate::error::Error;
 use crate::input;
 use crate::submit_context::SubmitContext;
-use flags::{apply_flags, split};
-use inherit::Inherited;
+use flags::{apply_flags, split_assignment};
+use inherit::InheritedVariables;
 use std::borrow::Cow;
 use std::path::{Path, PathBuf};
 use yard_common::decode;
@@ -35,10 +35,10 @@ pub use rows::ROWS_DIRECTORY;
 pub use source::{JobFields, JobSource};
 
 /// The origin that is shown for field values taken from the submitter's directory or environment.
-const HERE: &str = "where it is submitted";
+const SUBMIT_CONTEXT_ORIGIN: &str = "where it is submitted";
 /// Variables that hold paths on the submitter's machine. A job with an image does not inherit them
 /// through `inherit_env: all`.
-const OF_MACHINE: [&str; 8] = [
+const HOST_PATH_VARIABLES: [&str; 8] = [
     "PATH",
     "LD_LIBRARY_PATH",
     "LD_PRELOAD",
@@ -54,7 +54,7 @@ const OF_MACHINE: [&str; 8] = [
 pub struct UncheckedJob {
     draft: Draft,
     /// The content of the job file or script, for quoting its lines in errors.
-    text: Option<String>,
+    file_text: Option<String>,
     is_script: bool,
     file_name: String,
     context: SubmitContext,
@@ -62,12 +62,12 @@ pub struct UncheckedJob {
     submit_dir: String,
     /// Whether `code` was set on the command line. Its path is then relative to the current
     /// directory instead of the job file.
-    is_code_from_here: bool,
+    is_code_from_command_line: bool,
     /// The files that `--rows-per-task` and `--attach` add to the upload.
-    grouped: rows::Grouped,
+    extra_files: rows::ExtraFiles,
     /// With `--pty`: the command that keeps the job running while the job's original command runs
     /// in an exec session.
-    holder: Option<Vec<String>>,
+    keepalive_command: Option<Vec<String>>,
 }
 
 /// A job that is ready to be sent.
@@ -95,13 +95,17 @@ pub struct PreparedJob {
     /// The job before validation, so that it can be checked again.
     pub unchecked: UncheckedJob,
     /// Whether the job sets its isolation class explicitly.
-    names_isolation: bool,
+    has_explicit_isolation: bool,
 }
 
 impl PreparedJob {
     /// The canonical JSON that is sent to the coordinator.
     pub fn text(&self) -> String {
-        if self.names_isolation { self.spec.to_json_with_class() } else { self.spec.to_json() }
+        if self.has_explicit_isolation {
+            self.spec.to_json_with_class()
+        } else {
+            self.spec.to_json()
+        }
     }
 
     /// The workspace, if the job names one. Otherwise the coordinator uses the user's default.
@@ -139,7 +143,7 @@ pub fn read_with(
     let content = source.file.as_deref().map(&load).transpose()?;
     assemble(source, content.as_deref(), load)?
         .attach(&source.attach)?
-        .within(SubmitContext::here())
+        .with_submit_context(SubmitContext::of_process())
 }
 
 /// Builds the draft without direct file access. `content` is the content of the job file, and
@@ -150,7 +154,7 @@ fn assemble(
     load_rows: impl Fn(&Path) -> Result<Vec<u8>, Error>,
 ) -> Result<UncheckedJob, Error> {
     let file_name = source.file.as_ref().map(|path| path.display().to_string()).unwrap_or_default();
-    let display_name = name_of(&file_name);
+    let display_name = display_file_name(&file_name);
     // Convert the content to UTF-8. Bytes that are not text are passed on unchanged, so that the
     // parser reports the position of the first invalid one.
     let decoded = content.map(|bytes| match decode::text(bytes) {
@@ -163,7 +167,7 @@ fn assemble(
         None => Draft::empty(),
         Some(bytes) if is_script => {
             let mut draft = Draft::read_script(bytes, display_name);
-            script::add_script(&mut draft, display_name, bytes)?;
+            script::set_script_as_command(&mut draft, display_name, bytes)?;
             draft
         }
         Some(bytes) => Draft::read(bytes, display_name),
@@ -177,17 +181,17 @@ fn assemble(
         draft.set_array(array, "--array");
     }
     for assignment in &source.set {
-        let (path, value) = split(assignment, "--set")?;
+        let (path, value) = split_assignment(assignment, "--set")?;
         draft.set(path, value, "--set");
     }
-    if let Some(path) = rows_of(source, &draft)? {
+    if let Some(path) = parameter_file_path(source, &draft)? {
         draft.set_rows(&load_rows(&path)?, &path.display().to_string());
     }
     if source.rows_per_task.is_some() && !draft.has_path("array.each") {
-        let message = format!("{} needs rows to group", rows::FLAG);
+        let message = format!("{} needs rows to group", rows::ROWS_PER_TASK_FLAG);
         return Err(Error::invalid(message, "add --each FILE"));
     }
-    let row_files = source.rows_per_task.map(|count| rows::group(&mut draft, count));
+    let row_files = source.rows_per_task.map(|count| rows::group_rows(&mut draft, count));
     let arguments: Vec<&str> = source.words.iter().map(String::as_str).collect();
     if !arguments.is_empty() {
         if content.is_some() {
@@ -201,14 +205,14 @@ fn assemble(
         || source.set.iter().any(|assignment| assignment.starts_with("code="));
     Ok(UncheckedJob {
         draft,
-        text,
+        file_text: text,
         is_script,
         file_name,
         context: SubmitContext::default(),
         submit_dir: String::new(),
-        is_code_from_here: is_code_from_command_line,
-        grouped: row_files.unwrap_or_default(),
-        holder: None,
+        is_code_from_command_line,
+        extra_files: row_files.unwrap_or_default(),
+        keepalive_command: None,
     })
 }
 
@@ -223,7 +227,7 @@ fn set_command(draft: &mut Draft, arguments: &[&str]) {
 
 /// The path of the parameter file: the one from `--each`, or else the one in the job file, which is
 /// relative to the job file.
-fn rows_of(source: &JobSource, draft: &Draft) -> Result<Option<PathBuf>, Error> {
+fn parameter_file_path(source: &JobSource, draft: &Draft) -> Result<Option<PathBuf>, Error> {
     let is_stdin = |path: &Option<PathBuf>| path.as_deref() == Some(Path::new("-"));
     if is_stdin(&source.file) && is_stdin(&source.each) {
         let message = "the job and its parameters cannot both come from standard input";
@@ -240,7 +244,7 @@ fn rows_of(source: &JobSource, draft: &Draft) -> Result<Option<PathBuf>, Error> 
 impl UncheckedJob {
     /// Applies the context of the submission: makes the job's relative paths absolute, and records
     /// the directory in which the job starts.
-    fn within(mut self, context: SubmitContext) -> Result<UncheckedJob, Error> {
+    fn with_submit_context(mut self, context: SubmitContext) -> Result<UncheckedJob, Error> {
         // With `code`, `workdir` is relative to the root of the code, so it stays as it is.
         let path_fields = if self.draft.has("code") {
             &["checkpoint.dir", "logs.dir", "batch.output"][..]
@@ -255,30 +259,35 @@ impl UncheckedJob {
                 !path.is_empty() && !path.starts_with(['/', '~', '$']) && !is_windows
             };
             if let Some(path) = self.draft.text(field).filter(is_relative) {
-                let absolute_path = context.absolute(path)?;
-                self.draft.set_text(field, &absolute_path, HERE);
+                let absolute_path = context.absolute_path(path)?;
+                self.draft.set_text(field, &absolute_path, SUBMIT_CONTEXT_ORIGIN);
             }
         }
         let image = self.draft.text("image").or(self.draft.text("image.ref"));
         if let Some(Ok(Reference::File(file))) = image.map(str::parse)
             && !file.path.starts_with('/')
         {
-            let path = context.absolute(&with_home(&file.path))?;
+            let path = context.absolute_path(&expand_tilde(&file.path))?;
             let reference = Reference::File(Local { path, ..file });
-            self.draft.set_text("image.ref", &reference.to_string(), HERE);
+            self.draft.set_text("image.ref", &reference.to_string(), SUBMIT_CONTEXT_ORIGIN);
         }
         if self.draft.text("workdir").is_none() && !self.draft.has("code") {
             self.submit_dir = context.directory()?.to_string();
         }
-        if self.grouped.tasks > 0 && !self.draft.has("code") {
-            self.upload_rows_alone();
+        if self.extra_files.row_file_count > 0 && !self.draft.has("code") {
+            self.use_row_files_as_code();
         }
         self.context = context;
         Ok(self)
     }
 
     /// Reads a shell script that the job's command refers to, if it exists on this machine.
-    fn script(&self, spec: &JobSpec, code_root: Option<&Path>, path: &str) -> Option<String> {
+    fn read_referenced_script(
+        &self,
+        spec: &JobSpec,
+        code_root: Option<&Path>,
+        path: &str,
+    ) -> Option<String> {
         let workdir = spec.workdir.as_ref().map_or("", |workdir| workdir.as_str());
         let path = code_root.unwrap_or(Path::new(&self.submit_dir)).join(workdir).join(path);
         let bytes = path.is_file().then(|| input::read(&path, JOB_FILE_BYTES_MAX).ok())??;
@@ -287,25 +296,29 @@ impl UncheckedJob {
 
     /// The absolute path of the directory that is uploaded as the job's code. A relative path in a
     /// job file is relative to that file.
-    fn code(&self, spec: &JobSpec) -> Result<Option<PathBuf>, Error> {
+    fn code_root(&self, spec: &JobSpec) -> Result<Option<PathBuf>, Error> {
         let path = spec.code.as_ref().map(|path| path.as_str());
         let Some(path) = path.filter(|path| *path != ROWS_DIRECTORY) else { return Ok(None) };
-        if let Cow::Owned(path) = with_home(path) {
+        if let Cow::Owned(path) = expand_tilde(path) {
             return Ok(Some(path.into()));
         }
         let job_file_directory =
-            Path::new(&self.file_name).parent().filter(|_| !self.is_code_from_here);
+            Path::new(&self.file_name).parent().filter(|_| !self.is_code_from_command_line);
         let path = job_file_directory.unwrap_or(Path::new("")).join(path);
-        self.context.absolute(&path.to_string_lossy()).map(|path| Some(path.into()))
+        self.context.absolute_path(&path.to_string_lossy()).map(|path| Some(path.into()))
     }
 
     /// If the job is a Python script inside its uploaded code, the command that runs the uploaded
     /// file instead of an inline copy. Many scripts open files relative to their own path.
-    fn in_place(&self, spec: &JobSpec, code_root: Option<&Path>) -> Option<Vec<String>> {
+    fn uploaded_script_command(
+        &self,
+        spec: &JobSpec,
+        code_root: Option<&Path>,
+    ) -> Option<Vec<String>> {
         if !self.is_script || !self.file_name.ends_with(".py") {
             return None;
         }
-        let path = self.context.absolute(&self.file_name).ok()?;
+        let path = self.context.absolute_path(&self.file_name).ok()?;
         let relative_path = Path::new(&path).strip_prefix(code_root?).ok()?.to_str()?;
         let (_, interpreter) = spec.shell.split_last()?;
         let interpreter_words = interpreter.iter().map(|word| word.as_str().to_string());
@@ -316,11 +329,11 @@ impl UncheckedJob {
     /// The variables to add to the job's `env`: inherited variables, active virtual environments,
     /// and a `PYTHONPATH` with the directory of a Python script. Variables that the job sets are
     /// omitted.
-    fn variables(
+    fn extra_variables(
         &self,
         spec: &JobSpec,
         code_root: Option<&Path>,
-        inherited: &Inherited,
+        inherited: &InheritedVariables,
         has_image: bool,
     ) -> Vec<(String, String)> {
         let is_set_by_job =
@@ -333,16 +346,18 @@ impl UncheckedJob {
         if has_image {
             // These variables refer to programs on this machine, and would hide those of the image.
             let is_explicit_list = spec.inherit_env != InheritEnv::All;
-            variables.retain(|(name, _)| is_explicit_list || !OF_MACHINE.contains(&name.as_str()));
+            variables.retain(|(name, _)| {
+                is_explicit_list || !HOST_PATH_VARIABLES.contains(&name.as_str())
+            });
         } else if !is_set_by_job("PATH") && inherited_value("PATH").is_none() {
-            let environments = self.context.environments.iter();
+            let environments = self.context.virtual_envs.iter();
             variables.extend(environments.map(|(name, path)| ((*name).to_string(), path.clone())));
         }
         let script_directory = Path::new(&self.file_name).parent().and_then(Path::to_str);
         if let Some(script_directory) = script_directory.filter(|_| self.is_script)
             && self.file_name.ends_with(".py")
-            && let Ok(script_directory) = self.context.absolute(script_directory)
-            && let Some(module_path) = self.modules(code_root, script_directory)
+            && let Ok(script_directory) = self.context.absolute_path(script_directory)
+            && let Some(module_path) = self.module_search_path(code_root, script_directory)
         {
             let path = match inherited_value("PYTHONPATH").filter(|path| !path.is_empty()) {
                 Some(inherited_path) => format!("{module_path}:{inherited_path}"),
@@ -356,7 +371,11 @@ impl UncheckedJob {
 
     /// The `PYTHONPATH` entry for the modules next to a script. Returns `None` if the ranks start
     /// in the script's directory, or if that directory is outside the uploaded code.
-    fn modules(&self, code_root: Option<&Path>, script_directory: String) -> Option<String> {
+    fn module_search_path(
+        &self,
+        code_root: Option<&Path>,
+        script_directory: String,
+    ) -> Option<String> {
         match code_root {
             None => Some(script_directory)
                 .filter(|script_directory| *script_directory != self.submit_dir),
@@ -378,28 +397,28 @@ impl UncheckedJob {
         // feature.
         let features = &features.with(Feature::InheritEnv);
         let mut draft = self.draft.clone();
-        let mut spec = match self.validated(&draft, features) {
+        let mut spec = match self.validate_draft(&draft, features) {
             // As with `sbatch`, a script runs on the first node and starts the rest of its gang
             // itself. A single-node job needs no launcher for that.
             Ok(spec) if self.is_script && spec.nodes != Nodes::ONE && !draft.has("launch") => {
                 draft.set("launch", "custom", "script");
-                self.validated(&draft, features)?
+                self.validate_draft(&draft, features)?
             }
             result => result?,
         };
-        let inherited = inherit::inherited(&spec.inherit_env, &self.context.variables);
-        let code_root = self.code(&spec)?;
-        if let Some(words) = self.in_place(&spec, code_root.as_deref()) {
+        let inherited = inherit::select_variables(&spec.inherit_env, &self.context.variables);
+        let code_root = self.code_root(&spec)?;
+        if let Some(words) = self.uploaded_script_command(&spec, code_root.as_deref()) {
             draft.set_words("shell", &["/bin/bash", "-c"], "script");
             draft.set_words(
                 "command",
                 &words.iter().map(String::as_str).collect::<Vec<_>>(),
                 "script",
             );
-            spec = self.validated(&draft, features)?;
+            spec = self.validate_draft(&draft, features)?;
         }
         let extra_variables =
-            |has_image| self.variables(&spec, code_root.as_deref(), &inherited, has_image);
+            |has_image| self.extra_variables(&spec, code_root.as_deref(), &inherited, has_image);
         // The job may get its pool's image, so also find the variables that an image would exclude.
         let variables_with_image = extra_variables(true);
         let variables = extra_variables(spec.container().is_some());
@@ -411,20 +430,20 @@ impl UncheckedJob {
         let has_inherit_env = spec.inherit_env != InheritEnv::NONE;
         if has_inherit_env || !variables.is_empty() {
             for (name, value) in variables {
-                draft.set_text(&format!("env.{name}"), &value, HERE);
+                draft.set_text(&format!("env.{name}"), &value, SUBMIT_CONTEXT_ORIGIN);
             }
             if has_inherit_env {
-                draft.set_words("inherit_env", &[], HERE);
+                draft.set_words("inherit_env", &[], SUBMIT_CONTEXT_ORIGIN);
             }
-            spec = self.validated(&draft, features)?;
+            spec = self.validate_draft(&draft, features)?;
         }
-        let advice = advice::advice(&spec, self.is_script)?;
-        self.check_groups(&spec)?;
-        let draft_warnings =
-            draft.warnings_with(&|path| self.script(&spec, code_root.as_deref(), path));
-        let terminal_command = self.swap_command(&mut draft, &spec)?;
+        let advice = advice::command_warnings(&spec, self.is_script)?;
+        self.check_indices_have_rows(&spec)?;
+        let draft_warnings = draft
+            .warnings_with(&|path| self.read_referenced_script(&spec, code_root.as_deref(), path));
+        let terminal_command = self.swap_in_keepalive_command(&mut draft, &spec)?;
         if !terminal_command.is_empty() {
-            spec = self.validated(&draft, features)?;
+            spec = self.validate_draft(&draft, features)?;
         }
         let warnings = draft_warnings.iter().map(ToString::to_string);
         // A warning begins with the flag that set the value. For a command that is `--`, which
@@ -436,12 +455,12 @@ impl UncheckedJob {
             file_name: self.file_name.clone(),
             submit_dir: self.submit_dir.clone(),
             code: code_root,
-            generated: self.grouped.files.clone(),
+            generated: self.extra_files.files.clone(),
             on_terminal: terminal_command,
             env_of_machine,
             warnings: warnings.chain(inherited.warning).chain(advice).collect(),
             unchecked: self.clone(),
-            names_isolation: draft.names_isolation(),
+            has_explicit_isolation: draft.names_isolation(),
         })
     }
 
@@ -453,20 +472,21 @@ impl UncheckedJob {
     /// Notes on how the files were interpreted.
     pub fn notes(&self) -> impl Iterator<Item = &String> {
         // With groups, no task has a parameter.
-        let applies = |note: &&String| self.grouped.tasks == 0 || !note.contains(PARAM_PREFIX);
-        self.draft.notes().iter().filter(applies).chain(&self.grouped.note)
+        let applies =
+            |note: &&String| self.extra_files.row_file_count == 0 || !note.contains(PARAM_PREFIX);
+        self.draft.notes().iter().filter(applies).chain(&self.extra_files.note)
     }
 
-    fn validated(&self, draft: &Draft, features: &Features) -> Result<JobSpec, Error> {
-        let file = name_of(&self.file_name);
+    fn validate_draft(&self, draft: &Draft, features: &Features) -> Result<JobSpec, Error> {
+        let file = display_file_name(&self.file_name);
         draft
             .validate(features)
-            .map_err(|problems| invalid_job(&problems, file, self.text.as_deref()))
+            .map_err(|problems| invalid_job_error(&problems, file, self.file_text.as_deref()))
     }
 }
 
 /// Replaces a leading `~` with the user's home directory. The result is owned only in that case.
-fn with_home(path: &str) -> Cow<'_, str> {
+fn expand_tilde(path: &str) -> Cow<'_, str> {
     match path.strip_prefix('~').filter(|rest| rest.is_empty() || rest.starts_with('/')) {
         Some(rest) => Cow::Owned(std::env::var("HOME").unwrap_or_default() + rest),
         None => Cow::Borrowed(path),
@@ -474,12 +494,12 @@ fn with_home(path: &str) -> Cow<'_, str> {
 }
 
 /// The file name for messages, or `None` for standard input and for a job without a file.
-fn name_of(file: &str) -> Option<&str> {
+fn display_file_name(file: &str) -> Option<&str> {
     (!file.is_empty() && file != "-").then_some(file)
 }
 
 /// The error that lists all problems of a job, with their source lines.
-fn invalid_job(parser_problems: &Problems, file: Option<&str>, text: Option<&str>) -> Error {
+fn invalid_job_error(parser_problems: &Problems, file: Option<&str>, text: Option<&str>) -> Error {
     let count = parser_problems.list().len() + parser_problems.left_out();
     let noun = if count == 1 { "problem" } else { "problems" };
     let problems = problems::from_parser(parser_problems);

@@ -15,7 +15,7 @@ use yard_proto::v1;
 /// The number of lines at the end of standard error that are searched.
 const LINES_MAX: usize = 10;
 /// Phrases with which programs report a missing file, in lower case.
-const MISSING: [&str; 7] = [
+const MISSING_FILE_PHRASES: [&str; 7] = [
     "no such file",
     "not found",
     "notfounderror",
@@ -35,12 +35,12 @@ struct Hint {
 }
 
 /// The information about a failed job from which hints are derived.
-struct Failed<'a> {
+struct FailedJob<'a> {
     spec: &'a JobSpec,
     /// The local record of the job's code upload, if it was made from this machine.
     upload: Option<&'a UploadRecord>,
     /// The last lines of the failure report and of standard error, newest first.
-    lines: Vec<&'a str>,
+    error_lines: Vec<&'a str>,
 }
 
 /// Adds a hint to the response's failure report, if one applies. For a job that waits or runs,
@@ -58,12 +58,14 @@ pub async fn add(cluster: &Cluster, response: &mut v1::ExplainResponse) -> Optio
         let upload = job.code.as_ref().and_then(UploadRecord::load);
         let error_text =
             failure.facts.join("\n") + "\n" + &String::from_utf8_lossy(&failure.stderr_tail);
-        if let Some(Hint { cause, fix }) = Failed::new(&spec, upload.as_ref(), &error_text).hint() {
+        if let Some(Hint { cause, fix }) =
+            FailedJob::new(&spec, upload.as_ref(), &error_text).find_hint()
+        {
             failure.facts.push(cause);
             failure.hint = fix;
         }
     }
-    about_files(&spec, explanation, response.job.as_ref()?)
+    file_version_note(&spec, explanation, response.job.as_ref()?)
 }
 
 /// Whether the job has uploaded a local directory, and not only generated files.
@@ -71,7 +73,11 @@ fn has_code(spec: &JobSpec) -> bool {
     spec.code.as_ref().is_some_and(|code| code.as_str() != ROWS_DIRECTORY)
 }
 
-fn about_files(spec: &JobSpec, explanation: &v1::Explanation, job: &v1::Job) -> Option<String> {
+fn file_version_note(
+    spec: &JobSpec,
+    explanation: &v1::Explanation,
+    job: &v1::Job,
+) -> Option<String> {
     let is_waiting = explanation.outlook() == v1::Outlook::Waits;
     let is_running = explanation.state() == v1::TaskState::Running;
     if is_waiting && has_code(spec) {
@@ -90,25 +96,29 @@ pub fn edit_command(job_id: u64) -> String {
     format!("yard files put FILE {job_id}:scratch/code/")
 }
 
-fn hint(cause: impl Into<String>, fix: impl Into<String>) -> Option<Hint> {
+fn some_hint(cause: impl Into<String>, fix: impl Into<String>) -> Option<Hint> {
     Some(Hint { cause: cause.into(), fix: fix.into() })
 }
 
-impl<'a> Failed<'a> {
-    fn new(spec: &'a JobSpec, upload: Option<&'a UploadRecord>, error_text: &'a str) -> Failed<'a> {
-        Failed { spec, upload, lines: error_text.lines().rev().take(LINES_MAX).collect() }
+impl<'a> FailedJob<'a> {
+    fn new(
+        spec: &'a JobSpec,
+        upload: Option<&'a UploadRecord>,
+        error_text: &'a str,
+    ) -> FailedJob<'a> {
+        FailedJob { spec, upload, error_lines: error_text.lines().rev().take(LINES_MAX).collect() }
     }
 
-    fn hint(&self) -> Option<Hint> {
-        self.lines.iter().find_map(|line| {
-            debugger(line)
-                .or_else(|| self.module(line))
-                .or_else(|| program(line))
-                .or_else(|| self.missing_file(line))
+    fn find_hint(&self) -> Option<Hint> {
+        self.error_lines.iter().find_map(|line| {
+            interactive_input_hint(line)
+                .or_else(|| self.missing_module_hint(line))
+                .or_else(|| missing_program_hint(line))
+                .or_else(|| self.missing_file_hint(line))
         })
     }
 
-    fn module(&self, line: &str) -> Option<Hint> {
+    fn missing_module_hint(&self, line: &str) -> Option<Hint> {
         let (_, rest) = line.split_once("No module named ")?;
         let module = rest.split([' ', ';']).next()?.trim_matches('\'');
         let module_path = module.replace('.', "/");
@@ -116,22 +126,22 @@ impl<'a> Failed<'a> {
             |base: &str| ["", ".py"].map(|extension| format!("{base}{module_path}{extension}"));
         let mut candidate_paths = ["", "src/"].into_iter().flat_map(candidates_in);
         if let Some(exclusion_hint) =
-            candidate_paths.find_map(|path| self.excluded(Path::new(&path)))
+            candidate_paths.find_map(|path| self.excluded_path_hint(Path::new(&path)))
         {
             return Some(exclusion_hint);
         }
         let cause = format!("the Python module {module} is not installed for the job");
         if module == "yardwork" {
-            return hint(
+            return some_hint(
                 cause,
                 "agents provide it from 0.7.0 on, unless the command replaces $PYTHONPATH",
             );
         }
         if self.spec.python.is_some() {
-            return hint(cause, "add its package to the file that --python or `python` names");
+            return some_hint(cause, "add its package to the file that --python or `python` names");
         }
         if self.spec.container().is_some() {
-            return hint(
+            return some_hint(
                 cause,
                 "use an image that has it, or add prepare: pip install --user NAME",
             );
@@ -142,7 +152,7 @@ impl<'a> Failed<'a> {
         let package_list =
             PACKAGE_LISTS.into_iter().find(exists_locally).unwrap_or(PACKAGE_LISTS[0]);
         let code_flag = if has_code(self.spec) { "" } else { "--code . " };
-        hint(
+        some_hint(
             cause,
             format!(
                 "add {code_flag}--python {package_list}, or python: {package_list} in the job file"
@@ -150,44 +160,49 @@ impl<'a> Failed<'a> {
         )
     }
 
-    fn missing_file(&self, line: &str) -> Option<Hint> {
+    fn missing_file_hint(&self, line: &str) -> Option<Hint> {
         let lowercase_line = line.to_lowercase();
-        if !has_code(self.spec) || !MISSING.iter().any(|phrase| lowercase_line.contains(phrase)) {
+        if !has_code(self.spec)
+            || !MISSING_FILE_PHRASES.iter().any(|phrase| lowercase_line.contains(phrase))
+        {
             return None;
         }
         // Quoted paths may contain spaces.
         let quoted_words = line.split(['\'', '"', '‘', '’']).skip(1).step_by(2);
         let bare_words = line.split(|c: char| c.is_whitespace() || "'\"‘’:,()".contains(c));
         let bare_words = bare_words.map(|word| word.trim_end_matches('.'));
-        let mut paths = quoted_words.chain(bare_words).filter_map(in_code);
+        let mut paths = quoted_words.chain(bare_words).filter_map(path_in_code);
         match self.upload {
-            Some(_) => paths.find_map(|path| self.excluded(&path)),
+            Some(_) => paths.find_map(|path| self.excluded_path_hint(&path)),
             None => paths.find(|path| path.extension().is_some()).and_then(|path| {
                 let cause = format!("an ignore file may have excluded {}", path.display());
-                hint(cause, "submit with --dry-run, which lists the uploaded and excluded files")
+                some_hint(
+                    cause,
+                    "submit with --dry-run, which lists the uploaded and excluded files",
+                )
             }),
         }
     }
 
     /// The hint for a path that exists on this machine, and was not uploaded.
-    fn excluded(&self, path: &Path) -> Option<Hint> {
+    fn excluded_path_hint(&self, path: &Path) -> Option<Hint> {
         let upload = self.upload?;
         let workdir = self.spec.workdir.as_ref().map_or("", |workdir| workdir.as_str());
         [Path::new(workdir).join(path), path.to_path_buf()].into_iter().find_map(|path| {
-            let path = in_code(path.to_str()?)?;
+            let path = path_in_code(path.to_str()?)?;
             let exists = |_: &_| upload.root.join(&path).exists();
             let exclusion = upload.exclusion_of(&path).filter(exists)?;
             let path = path.display();
             let reason = &exclusion.reason;
             let cause = format!("{path} was not uploaded: {reason} excludes {}", exclusion.path);
-            hint(cause, format!("add the line !/{path} to .yardignore, and submit again"))
+            some_hint(cause, format!("add the line !/{path} to .yardignore, and submit again"))
         })
     }
 }
 
 /// Converts a path from a job's output to a normalized path relative to the root of its code.
 /// Returns `None` for the root itself, and for an absolute path outside the code.
-fn in_code(path: &str) -> Option<PathBuf> {
+fn path_in_code(path: &str) -> Option<PathBuf> {
     let relative = if path.starts_with('/') { path.split_once("/code/")?.1 } else { path };
     let mut normalized = PathBuf::new();
     for part in relative.split('/').filter(|part| !matches!(*part, "" | ".")) {
@@ -198,24 +213,26 @@ fn in_code(path: &str) -> Option<PathBuf> {
     normalized.components().next().is_some().then_some(normalized)
 }
 
-fn debugger(line: &str) -> Option<Hint> {
+fn interactive_input_hint(line: &str) -> Option<Hint> {
     let waited_for_input =
         line.ends_with("BdbQuit") || line.starts_with("EOFError: EOF when reading a line");
     let cause = "the program waited for input at a breakpoint or prompt, and it has no terminal";
-    hint(cause, "run it on your terminal: yard run --pty SCRIPT").filter(|_| waited_for_input)
+    some_hint(cause, "run it on your terminal: yard run --pty SCRIPT").filter(|_| waited_for_input)
 }
 
 /// The hint for a program that was not found, as the coordinator, a shell or `env` reports it.
-fn program(line: &str) -> Option<Hint> {
+fn missing_program_hint(line: &str) -> Option<Hint> {
     let endings = [": command not found", ": not found", ": No such file or directory"];
     let line_start = endings.iter().find_map(|ending| line.strip_suffix(ending))?;
     let name = line_start.rsplit(' ').next()?.trim_matches(['\'', '‘', '’']);
     match name {
-        "python" => hint("the node has no program named python", "write python3 instead"),
-        "pip" => hint("the node has no program named pip", "write python3 -m pip, or use --python"),
+        "python" => some_hint("the node has no program named python", "write python3 instead"),
+        "pip" => {
+            some_hint("the node has no program named pip", "write python3 -m pip, or use --python")
+        }
         _ if name.contains('=') && line.starts_with("the program ") => {
             let fix = format!("set the variable with --env {}", quoted(name));
-            hint("an argument list cannot begin with a variable assignment", fix)
+            some_hint("an argument list cannot begin with a variable assignment", fix)
         }
         _ => None,
     }
@@ -226,9 +243,9 @@ mod tests {
     use super::*;
     use crate::code::Excluded;
 
-    fn fix(yaml: &str, upload: Option<&UploadRecord>, stderr: &str) -> String {
+    fn suggested_fix(yaml: &str, upload: Option<&UploadRecord>, stderr: &str) -> String {
         let spec = JobSpec::from_yaml(&format!("command: a\n{yaml}")).unwrap();
-        Failed::new(&spec, upload, stderr).hint().map(|hint| hint.fix).unwrap_or_default()
+        FailedJob::new(&spec, upload, stderr).find_hint().map(|hint| hint.fix).unwrap_or_default()
     }
 
     #[test]
@@ -246,15 +263,15 @@ mod tests {
             ("", "    if self.quitting: raise BdbQuit\n  ^^^\nbdb.BdbQuit\n", "--pty"),
             ("code: .", "cat: data/a.csv: No such file or directory", "--dry-run"),
         ] {
-            assert!(fix(yaml, None, stderr).contains(part), "{stderr}");
+            assert!(suggested_fix(yaml, None, stderr).contains(part), "{stderr}");
         }
         for stderr in ["ValueError: bad", "cat: /data/a.csv: No such file or directory"] {
-            assert_eq!(fix("code: .", None, stderr), "", "{stderr}");
+            assert_eq!(suggested_fix("code: .", None, stderr), "", "{stderr}");
         }
     }
 
     #[test]
-    fn a_failure_on_an_excluded_file_names_the_line_that_includes_it() {
+    fn hint_for_an_excluded_file_gives_the_yardignore_line_to_add() {
         let root = tempfile::tempdir().unwrap();
         for name in ["data/my set.csv", "data/a.csv", "src/lib/env/a.py", "uv.lock"] {
             std::fs::create_dir_all(root.path().join(name).parent().unwrap()).unwrap();
@@ -270,9 +287,9 @@ mod tests {
             ("", "ModuleNotFoundError: No module named 'lib.env'", "!/src/lib/env "),
             ("", "ModuleNotFoundError: No module named 'six'", "--python uv.lock"),
         ] {
-            let actual_fix = fix(&format!("code: .\n{yaml}"), Some(&upload), stderr);
+            let actual_fix = suggested_fix(&format!("code: .\n{yaml}"), Some(&upload), stderr);
             assert!(actual_fix.contains(part), "{stderr}: {actual_fix}");
         }
-        assert_eq!(fix("code: .", Some(&upload), "cat: data/typo.csv: No such file"), "");
+        assert_eq!(suggested_fix("code: .", Some(&upload), "cat: data/typo.csv: No such file"), "");
     }
 }

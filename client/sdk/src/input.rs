@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn standard_input_is_read_as_files_are() {
+    fn utf8_and_utf16_are_decoded_and_invalid_bytes_are_located() {
         assert_eq!(text("\u{feff}812\r\n".as_bytes(), "x").unwrap(), "812\r\n");
         assert_eq!(text(b"\xff\xfe8\x001\x00", "x").unwrap(), "81");
         let error = text(b"a\ngr\xfc", "standard input").unwrap_err();

@@ -16,21 +16,15 @@ use yard_present::view::{self, diff::Side, history::Run, state::has_ended};
 use yard_proto::v1;
 
 /// How long [`details`] waits for nodes that are still collecting the files of a finished job.
-const COLLECTION_WAIT: Duration = Duration::from_secs(1);
+const COLLECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A job as `yard show` prints it.
 ///
 /// # Errors
 /// If the job is unknown, or no coordinator answers.
 pub async fn details(cluster: &Cluster, job_id: u64) -> Result<Item, Error> {
-    let JobData {
-        answer: job_response,
-        latest: latest_attempts,
-        outputs,
-        task: task_metrics,
-        warnings,
-        series,
-    } = read_job(cluster, job_id).await?;
+    let JobData { job_response, latest_attempts, outputs, task_metrics, warnings, series } =
+        read_job(cluster, job_id).await?;
     let mut item = view::job_details::item(
         job_response,
         &latest_attempts,
@@ -49,14 +43,8 @@ pub async fn details(cluster: &Cluster, job_id: u64) -> Result<Item, Error> {
 /// # Errors
 /// If the job is unknown, or no coordinator answers.
 pub async fn typed_details(cluster: &Cluster, job_id: u64) -> Result<JobDetails, Error> {
-    let JobData {
-        answer: job_response,
-        latest: latest_attempts,
-        outputs,
-        task: task_metrics,
-        warnings,
-        series,
-    } = read_job(cluster, job_id).await?;
+    let JobData { job_response, latest_attempts, outputs, task_metrics, warnings, series } =
+        read_job(cluster, job_id).await?;
     let measure_utilization = |attempt| view::utilization::measure(attempt, &series);
     Ok(JobDetails {
         utilization: last_attempt(&latest_attempts).and_then(measure_utilization),
@@ -72,10 +60,10 @@ pub async fn typed_details(cluster: &Cluster, job_id: u64) -> Result<JobDetails,
 
 /// The responses from which the details of a job are built.
 struct JobData {
-    answer: v1::GetJobResponse,
-    latest: v1::AttemptsResponse,
+    job_response: v1::GetJobResponse,
+    latest_attempts: v1::AttemptsResponse,
     outputs: v1::ListOutputsResponse,
-    task: Option<v1::TaskMetrics>,
+    task_metrics: Option<v1::TaskMetrics>,
     warnings: Vec<String>,
     /// The resource metrics of the last attempt.
     series: Vec<v1::MetricSeries>,
@@ -100,7 +88,7 @@ async fn read_job(cluster: &Cluster, job_id: u64) -> Result<JobData, Error> {
     let outputs = if job.archived {
         v1::ListOutputsResponse::default()
     } else {
-        outputs(cluster, &job, &job_response.spec, COLLECTION_WAIT).await
+        outputs(cluster, &job, &job_response.spec, COLLECTION_TIMEOUT).await
     };
     let mut warnings = match JobSpec::from_json(&job_response.spec) {
         Ok(spec) if job.attempt > 0 || job.is_array => warnings(cluster, job_id, &spec).await,
@@ -124,14 +112,7 @@ async fn read_job(cluster: &Cluster, job_id: u64) -> Result<JobData, Error> {
         // Coordinators before 0.6.0 record no metrics.
         series = cluster.client.metrics(request).await.unwrap_or_default().series;
     }
-    Ok(JobData {
-        answer: job_response,
-        latest: latest_attempts,
-        outputs,
-        task: task_metrics,
-        warnings,
-        series,
-    })
+    Ok(JobData { job_response, latest_attempts, outputs, task_metrics, warnings, series })
 }
 
 /// Parses the name of a job state, ignoring case. Returns its `v1::JobState` number.
@@ -341,7 +322,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn states_are_read_in_any_case() {
+    fn state_names_are_case_insensitive() {
         assert_eq!(state("running").unwrap(), i32::from(v1::JobState::Running));
         assert_eq!(state(" Failed ").unwrap(), i32::from(v1::JobState::Failed));
         for invalid_name in ["", "unspecified", "done"] {

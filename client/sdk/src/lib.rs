@@ -66,7 +66,7 @@ pub fn block_on<T, E: From<Error>>(future: impl Future<Output = Result<T, E>>) -
 #[cfg(test)]
 mod tests {
     #[test]
-    fn the_guide_shows_the_example_which_fits_in_20_lines() {
+    fn guide_contains_the_example_and_the_example_fits_in_20_lines() {
         let example = include_str!("../examples/submit.rs");
         let guide = include_str!("../../../docs/rust-sdk.md");
         assert!(guide.contains(&format!("```rust\n{example}```")), "copy the example to the guide");

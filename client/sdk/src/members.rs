@@ -10,11 +10,11 @@ use yard_common::limits::MEMBERS_MAX;
 use yard_runtime::{config, files};
 
 /// The name of the cache file in the directory of a context.
-const FILE: &str = "members.toml";
+const CACHE_FILE_NAME: &str = "members.toml";
 
 /// Reads the cached coordinator list. Returns `None` if it is missing, unreadable or empty.
 pub(crate) fn load(directory: &Path) -> Option<Roster> {
-    let path = directory.join(FILE);
+    let path = directory.join(CACHE_FILE_NAME);
     if !path.exists() {
         return None;
     }
@@ -38,18 +38,21 @@ pub(crate) fn save(directory: &Path, roster: &Roster) -> Result<(), Error> {
         "index = {index}\nlife = {incarnation}\naddresses = [{}]\n",
         quoted_addresses.join(", ")
     );
-    files::write_durably(&directory.join(FILE), text.as_bytes(), files::PRIVATE)
+    files::write_durably(&directory.join(CACHE_FILE_NAME), text.as_bytes(), files::PRIVATE_MODE)
         .map_err(|error| Error::local(&error, ""))
 }
 
 /// Deletes the cache, since the context may now refer to another cluster.
-pub(crate) fn forget(directory: &Path) {
+pub(crate) fn delete(directory: &Path) {
     // If the file cannot be removed, the first newer coordinator list replaces it.
-    let _ = std::fs::remove_file(directory.join(FILE));
+    let _ = std::fs::remove_file(directory.join(CACHE_FILE_NAME));
 }
 
 /// The cached addresses, followed by the context's addresses that are not among them.
-pub(crate) fn merged(roster: Option<&Roster>, context_addresses: &[String]) -> Vec<String> {
+pub(crate) fn merge_addresses(
+    roster: Option<&Roster>,
+    context_addresses: &[String],
+) -> Vec<String> {
     let mut addresses = roster.map(|roster| roster.addresses.clone()).unwrap_or_default();
     for address in context_addresses {
         if !addresses.contains(address) {
@@ -64,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_list_reads_back_and_goes_before_what_was_named() {
+    fn cached_addresses_round_trip_and_precede_those_of_the_context() {
         let directory = tempfile::tempdir().unwrap();
         assert_eq!(load(directory.path()), None);
         let addresses = vec!["b:1".to_string(), "[::1]:2".to_string()];
@@ -72,11 +75,11 @@ mod tests {
         save(directory.path(), &roster).unwrap();
         assert_eq!(load(directory.path()), Some(roster.clone()));
         let context_addresses = vec!["a:1".to_string(), "b:1".to_string()];
-        assert_eq!(merged(Some(&roster), &context_addresses), ["b:1", "[::1]:2", "a:1"]);
-        assert_eq!(merged(None, &context_addresses), context_addresses);
-        std::fs::write(directory.path().join(FILE), "rubbish").unwrap();
+        assert_eq!(merge_addresses(Some(&roster), &context_addresses), ["b:1", "[::1]:2", "a:1"]);
+        assert_eq!(merge_addresses(None, &context_addresses), context_addresses);
+        std::fs::write(directory.path().join(CACHE_FILE_NAME), "rubbish").unwrap();
         assert_eq!(load(directory.path()), None);
-        forget(directory.path());
-        assert!(!directory.path().join(FILE).exists());
+        delete(directory.path());
+        assert!(!directory.path().join(CACHE_FILE_NAME).exists());
     }
 }

@@ -17,9 +17,9 @@ pub struct MetricReader {
     job: SelectedJob,
     request: v1::ReadMetricsRequest,
     /// The first response of the current pass. Its cursor is where the next pass starts.
-    first: Option<v1::ReadMetricsResponse>,
+    first_response_of_pass: Option<v1::ReadMetricsResponse>,
     /// For each series, the index of the last point that was returned.
-    returned: BTreeMap<SeriesId, u64>,
+    last_returned_index: BTreeMap<SeriesId, u64>,
     is_finished: bool,
     /// Explanations of values that are missing.
     pub warnings: BTreeSet<String>,
@@ -50,8 +50,8 @@ impl MetricReader {
             cluster: cluster.clone(),
             job,
             request,
-            first: None,
-            returned: BTreeMap::new(),
+            first_response_of_pass: None,
+            last_returned_index: BTreeMap::new(),
             is_finished: false,
             warnings: BTreeSet::new(),
         }
@@ -64,22 +64,22 @@ impl MetricReader {
     /// If the job is unknown, or no coordinator answers.
     pub async fn next_page(&mut self) -> Result<Option<Vec<v1::MetricSeries>>, Error> {
         let was_last_page = self.request.page.is_none();
-        if let Some(first_response) = self.first.take_if(|_| was_last_page) {
+        if let Some(first_response) = self.first_response_of_pass.take_if(|_| was_last_page) {
             self.request.cursor = first_response.cursor;
             self.is_finished = first_response.job_finished;
             return Ok(None);
         }
         let mut response = self.cluster.client.metrics(self.request.clone()).await?;
-        self.request.page = next_page(response.page.take());
+        self.request.page = following_page(response.page.take());
         self.warnings.extend(response.warnings.drain(..));
         let mut page_series = std::mem::take(&mut response.series);
-        self.first.get_or_insert(response);
+        self.first_response_of_pass.get_or_insert(response);
         page_series.retain_mut(|series| {
             let v1::MetricSeries { task, attempt, rank, .. } = *series;
             let id = SeriesId { task, attempt, rank, name: series.name.clone() };
-            let last_index = self.returned.get(&id).copied();
+            let last_index = self.last_returned_index.get(&id).copied();
             series.points.retain(|point| Some(point.index) > last_index);
-            self.returned.extend(series.points.last().map(|point| (id, point.index)));
+            self.last_returned_index.extend(series.points.last().map(|point| (id, point.index)));
             let is_selected = self.job.tasks.is_empty()
                 || self.job.tasks.iter().any(|range| range.contains(task));
             is_selected && !series.points.is_empty()
@@ -118,7 +118,7 @@ pub async fn latest(
             };
             combined.tasks.extend(response.tasks);
             combined.warnings.extend(response.warnings);
-            page = next_page(response.page);
+            page = following_page(response.page);
         }
     }
     combined.warnings.sort();
@@ -134,7 +134,7 @@ pub async fn latest_or_warn(cluster: &Cluster, job_ids: &[u64]) -> Vec<v1::TaskM
     response.tasks
 }
 
-fn next_page(info: Option<v1::PageInfo>) -> Option<v1::Page> {
+fn following_page(info: Option<v1::PageInfo>) -> Option<v1::Page> {
     let info = info.filter(|info| !info.next_key.is_empty())?;
     Some(v1::Page { after_key: info.next_key, applied_index: info.applied_index, size: 0 })
 }

@@ -7,7 +7,7 @@ use yard_runtime::download::Report;
 
 /// The maximum number of notes, missing files or tasks that one notice lists. The rest are only
 /// counted.
-const LINES_MAX: usize = 100;
+const LISTED_ITEMS_MAX: usize = 100;
 
 /// An informational message for the user. Its `Display` form is the text that `yard` prints. That
 /// text may come from a job: pass it through [`text::harmless`] before it reaches a terminal.
@@ -64,12 +64,12 @@ impl fmt::Display for Notice {
                 write!(f, "{}: {}", path.display(), text::bytes(*bytes))
             }
             Notice::DirectoryDownloaded { path, report } => {
-                f.write_str(&lines(path, report).join("\n"))
+                f.write_str(&report_lines(path, report).join("\n"))
             }
             Notice::Missing(text) => write!(f, "missing: {text}"),
             Notice::TasksIncomplete { path, incomplete, tasks: task_count } => {
                 let listed_indices: Vec<_> =
-                    incomplete.iter().take(LINES_MAX).map(u32::to_string).collect();
+                    incomplete.iter().take(LISTED_ITEMS_MAX).map(u32::to_string).collect();
                 write!(
                     f,
                     "error: {} is incomplete for {} of {task_count} tasks: {}",
@@ -82,7 +82,7 @@ impl fmt::Display for Notice {
     }
 }
 
-fn lines(destination: &Path, report: &Report) -> Vec<String> {
+fn report_lines(destination: &Path, report: &Report) -> Vec<String> {
     let destination = destination.display();
     let file_count = report.files;
     let noun = if file_count == 1 { "file" } else { "files" };
@@ -95,9 +95,9 @@ fn lines(destination: &Path, report: &Report) -> Vec<String> {
     }
     let mut lines = vec![summary];
     for (label, entries) in [("note", &report.notes), ("missing", &report.missing)] {
-        lines.extend(entries.iter().take(LINES_MAX).map(|line| format!("{label}: {line}")));
-        if entries.len() > LINES_MAX {
-            lines.push(format!("{label}: and {} more", entries.len() - LINES_MAX));
+        lines.extend(entries.iter().take(LISTED_ITEMS_MAX).map(|line| format!("{label}: {line}")));
+        if entries.len() > LISTED_ITEMS_MAX {
+            lines.push(format!("{label}: and {} more", entries.len() - LISTED_ITEMS_MAX));
         }
     }
     if !report.missing.is_empty() {
@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_incomplete_download_names_what_is_missing() {
+    fn incomplete_download_lists_missing_files_and_tasks() {
         let missing = vec!["b: n2 is down".into()];
         let report = Report { files: 1, bytes: 3, missing, ..Report::default() };
         assert_eq!(

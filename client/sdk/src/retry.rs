@@ -71,10 +71,10 @@ pub async fn retry(
         }
         return Err(Error::new(ErrorKind::Refused, message, fix));
     }
-    check_hidden(&response.spec, &job)?;
-    let dependency_ids = dependencies(cluster, args, &job).await?;
+    check_no_hidden_values(&response.spec, &job)?;
+    let dependency_ids = resolve_dependencies(cluster, args, &job).await?;
     let tasks = if args.failed && job.is_array {
-        failed(cluster, job_id, &selected_job.tasks).await?
+        failed_tasks(cluster, job_id, &selected_job.tasks).await?
     } else {
         selected_job.tasks
     };
@@ -101,11 +101,17 @@ pub async fn retry(
     let spec = JobSpec::from_json(&response.spec).ok();
     let spec = spec.filter(|_| job.isolation() == v1::IsolationClass::Fenced);
     let spec = spec.map_or(response.spec.clone(), |spec| spec.to_json_with_class());
-    let spec = args.trials.map_or(Ok(spec.clone()), |count| extended(&spec, job_id, count))?;
-    let specs: Result<Vec<String>, Error> =
-        task_batches.iter().map(|task_batch| again(&spec, task_batch, &dependency_ids)).collect();
-    let new_bundle =
-        args.code.as_deref().map(|root| new_code(cluster, &spec, root, &tasks)).transpose()?;
+    let spec =
+        args.trials.map_or(Ok(spec.clone()), |count| extended_search_spec(&spec, job_id, count))?;
+    let specs: Result<Vec<String>, Error> = task_batches
+        .iter()
+        .map(|task_batch| retry_spec(&spec, task_batch, &dependency_ids))
+        .collect();
+    let new_bundle = args
+        .code
+        .as_deref()
+        .map(|root| scan_replacement_code(cluster, &spec, root, &tasks))
+        .transpose()?;
     if new_bundle.is_none() && response.code.is_some() {
         cluster
             .note(format!("this runs the code of job {job_id}; --code DIR uploads current files"));
@@ -121,8 +127,15 @@ pub async fn retry(
     }
     for (spec, task_batch) in specs?.into_iter().zip(task_batches) {
         on_submitted(
-            submit(cluster, spec, response.code.clone(), new_bundle.as_ref(), &job, task_batch)
-                .await?,
+            submit_retry(
+                cluster,
+                spec,
+                response.code.clone(),
+                new_bundle.as_ref(),
+                &job,
+                task_batch,
+            )
+            .await?,
         );
     }
     Ok(())
@@ -130,7 +143,11 @@ pub async fn retry(
 
 /// The ids of the `--after` jobs. Fails if there are none and the old job never ran because of a
 /// failed dependency.
-async fn dependencies(cluster: &Cluster, args: &Retry, job: &v1::Job) -> Result<Vec<u64>, Error> {
+async fn resolve_dependencies(
+    cluster: &Cluster,
+    args: &Retry,
+    job: &v1::Job,
+) -> Result<Vec<u64>, Error> {
     let job_id = job.id;
     let mut dependency_ids = Vec::new();
     for selected_job in resolve(cluster, &args.after).await? {
@@ -148,7 +165,7 @@ async fn dependencies(cluster: &Cluster, args: &Retry, job: &v1::Job) -> Result<
 }
 
 /// Scans the directory that replaces the code of a job.
-fn new_code(
+fn scan_replacement_code(
     cluster: &Cluster,
     spec: &str,
     root: &Path,
@@ -165,7 +182,7 @@ fn new_code(
         let array_flag = if tasks.is_empty() {
             String::new()
         } else {
-            format!(" with --array {}", listed(tasks))
+            format!(" with --array {}", format_ranges(tasks))
         };
         return Err(Error::invalid(message, format!("repeat the original submission{array_flag}")));
     }
@@ -178,7 +195,7 @@ fn new_code(
 
 /// Fails if the spec has values that are hidden from this user, since the job belongs to another.
 /// The new job would run with the placeholder instead of the real values.
-fn check_hidden(spec: &str, job: &v1::Job) -> Result<(), Error> {
+fn check_no_hidden_values(spec: &str, job: &v1::Job) -> Result<(), Error> {
     let Ok(spec) = JobSpec::from_json(spec) else { return Ok(()) };
     let is_hidden = |name: &&str| {
         spec.env.iter().any(|(key, value)| key.as_str() == *name && value.as_str() == HIDDEN)
@@ -194,7 +211,7 @@ fn check_hidden(spec: &str, job: &v1::Job) -> Result<(), Error> {
 }
 
 /// Submits one new job as a retry of `original_job`.
-async fn submit(
+async fn submit_retry(
     cluster: &Cluster,
     spec: String,
     code: Option<v1::CodeRef>,
@@ -214,7 +231,7 @@ async fn submit(
     }
     let tasks_suffix = match tasks {
         [] => String::new(),
-        tasks => format!(": tasks {}", listed(tasks)),
+        tasks => format!(": tasks {}", format_ranges(tasks)),
     };
     let new_job_id = response.job_id;
     let summary = format!(
@@ -225,7 +242,7 @@ async fn submit(
 }
 
 /// The failed tasks among `selected_tasks`, or among all tasks if that list is empty.
-async fn failed(
+async fn failed_tasks(
     cluster: &Cluster,
     job_id: u64,
     selected_tasks: &[TaskRange],
@@ -250,13 +267,13 @@ async fn failed(
     Ok(ranges)
 }
 
-fn listed(tasks: &[TaskRange]) -> String {
+fn format_ranges(tasks: &[TaskRange]) -> String {
     tasks.iter().map(TaskRange::to_string).collect::<Vec<_>>().join(",")
 }
 
 /// The spec of the new job, limited to `tasks` unless that list is empty. Tasks keep their indices
 /// and parameters. The old job's start conditions are replaced by `dependency_ids`.
-fn again(spec: &str, tasks: &[TaskRange], dependency_ids: &[u64]) -> Result<String, Error> {
+fn retry_spec(spec: &str, tasks: &[TaskRange], dependency_ids: &[u64]) -> Result<String, Error> {
     let parsed: Result<Value, _> = serde_json::from_str(spec);
     let Ok(Value::Object(mut fields)) = parsed else {
         return Err(Error::new(ErrorKind::Refused, "cannot read the job's spec", ""));
@@ -279,19 +296,19 @@ fn again(spec: &str, tasks: &[TaskRange], dependency_ids: &[u64]) -> Result<Stri
     if !tasks.is_empty() {
         // A sweep cannot omit tasks. An array of its combinations has the same tasks, and can.
         if fields.remove("sweep").is_some() {
-            fields.insert("array".into(), json!({ "each": combinations(spec) }));
+            fields.insert("array".into(), json!({ "each": parameter_rows(spec) }));
         }
         let Some(Value::Object(array)) = fields.get_mut("array") else {
             let fix = "give the job without task indices";
             return Err(Error::invalid("the job is not an array", fix));
         };
-        array.insert("indices".into(), listed(tasks).into());
+        array.insert("indices".into(), format_ranges(tasks).into());
     }
     Ok(Value::Object(fields).to_string())
 }
 
 /// The spec of a search that adds trials to a finished one.
-fn extended(spec: &str, job_id: u64, trial_count: u32) -> Result<String, Error> {
+fn extended_search_spec(spec: &str, job_id: u64, trial_count: u32) -> Result<String, Error> {
     let mut spec: Value = serde_json::from_str(spec).unwrap_or_default();
     let Some(search) = spec.get_mut("search").filter(|search| search.get("samples").is_some())
     else {
@@ -304,7 +321,7 @@ fn extended(spec: &str, job_id: u64, trial_count: u32) -> Result<String, Error> 
 }
 
 /// The parameters of every task.
-fn combinations(spec: &str) -> Vec<Map<String, Value>> {
+fn parameter_rows(spec: &str) -> Vec<Map<String, Value>> {
     let Ok(spec) = JobSpec::from_json(spec) else { return Vec::new() };
     let row = |task: u32| {
         let parameters = spec.parameters(task).into_iter();
@@ -317,18 +334,19 @@ fn combinations(spec: &str) -> Vec<Map<String, Value>> {
 mod tests {
     use super::*;
 
-    fn spec(yaml: &str, tasks: &[TaskRange], dependency_ids: &[u64]) -> JobSpec {
+    fn retried_spec(yaml: &str, tasks: &[TaskRange], dependency_ids: &[u64]) -> JobSpec {
         let old_spec = JobSpec::from_yaml(yaml).unwrap();
-        JobSpec::from_json(&again(&old_spec.to_json(), tasks, dependency_ids).unwrap()).unwrap()
+        JobSpec::from_json(&retry_spec(&old_spec.to_json(), tasks, dependency_ids).unwrap())
+            .unwrap()
     }
 
     #[test]
-    fn a_job_is_the_same_but_for_what_it_waited_for() {
+    fn retry_replaces_only_the_start_conditions() {
         let old_yaml =
             "command: x\nworkdir: /srv\nhold: true\nnot_before: +2h\nafter: { ok: [7] }\n";
         let without_conditions = JobSpec::from_yaml("command: x\nworkdir: /srv\n").unwrap();
-        assert_eq!(spec(old_yaml, &[], &[]), without_conditions);
-        let with_dependency = spec(old_yaml, &[], &[9]);
+        assert_eq!(retried_spec(old_yaml, &[], &[]), without_conditions);
+        let with_dependency = retried_spec(old_yaml, &[], &[9]);
         let dependencies: Vec<_> = with_dependency.after.jobs().collect();
         assert_eq!(dependencies, [yard_common::id::JobId(9)]);
     }
@@ -336,7 +354,7 @@ mod tests {
     #[test]
     fn tasks_keep_their_index_and_their_parameters() {
         let tasks = [TaskRange::between(1, 2), TaskRange::between(3, 5)];
-        let array = spec("command: x\narray: 0-9%2\n", &tasks, &[]);
+        let array = retried_spec("command: x\narray: 0-9%2\n", &tasks, &[]);
         assert_eq!(array.task_count(), Some(3));
         assert!(array.to_json().contains(r#""indices":"1,3-4","max_running":2"#));
         for yaml in [
@@ -344,11 +362,14 @@ mod tests {
             "command: x\narray: { each: [{lr: 1, seed: 0}, {lr: 1, seed: 1}, {lr: 1, seed: 2}, \
              {lr: 2, seed: 0}, {lr: 2, seed: 1}] }\n",
         ] {
-            let retried = spec(yaml, &tasks, &[]);
+            let retried = retried_spec(yaml, &tasks, &[]);
             assert_eq!(retried.task_count(), Some(3), "{yaml}");
             assert_eq!(retried.parameters(3), [("lr", "2".into()), ("seed", "0".into())], "{yaml}");
         }
         let single_task_spec = JobSpec::from_yaml("command: x\n").unwrap().to_json();
-        assert_eq!(again(&single_task_spec, &tasks, &[]).unwrap_err().kind, ErrorKind::Invalid);
+        assert_eq!(
+            retry_spec(&single_task_spec, &tasks, &[]).unwrap_err().kind,
+            ErrorKind::Invalid
+        );
     }
 }

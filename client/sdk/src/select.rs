@@ -106,7 +106,7 @@ pub fn parse(text: &str) -> Result<Selector, Error> {
     let (job_text, tasks) = match text.split_once('[').filter(|_| !is_best) {
         Some((job_text, rest)) => {
             let list = rest.strip_suffix(']').ok_or_else(invalid_selector)?;
-            (job_text, ranges(list).ok_or_else(invalid_tasks)?)
+            (job_text, parse_ranges(list).ok_or_else(invalid_tasks)?)
         }
         None => (text, Vec::new()),
     };
@@ -127,7 +127,7 @@ pub fn parse(text: &str) -> Result<Selector, Error> {
 }
 
 /// Parses task ranges such as `3`, `3-7` and `0,3-7`.
-fn ranges(text: &str) -> Option<Vec<TaskRange>> {
+fn parse_ranges(text: &str) -> Option<Vec<TaskRange>> {
     let parse_range = |part: &str| {
         let (first, last) = part.split_once('-').unwrap_or((part, part));
         let parse_index = |text: &str| {
@@ -158,7 +158,7 @@ pub fn parse_all(
             // A blank argument is an error, not an empty list.
             parse(text)?;
         }
-        for selector_text in names(if text == "-" { &dash_list } else { text }) {
+        for selector_text in split_selectors(if text == "-" { &dash_list } else { text }) {
             selectors.push(parse(selector_text)?);
         }
     }
@@ -172,7 +172,7 @@ pub fn parse_all(
 }
 
 /// Splits a list of selectors at white space and commas, except for the commas in task ranges.
-fn names(list: &str) -> Vec<&str> {
+fn split_selectors(list: &str) -> Vec<&str> {
     let mut is_in_brackets = false;
     let is_separator = |c: char| {
         is_in_brackets = (is_in_brackets || c == '[') && c != ']' && c != '\n';
@@ -191,8 +191,8 @@ pub async fn resolve(cluster: &Cluster, texts: &[String]) -> Result<Vec<Selected
     for selector in selectors {
         let job = match &selector.job {
             JobRef::Id(id) => *id,
-            JobRef::Recent(position) => recent(cluster, *position).await?,
-            JobRef::Name(name) => newest_named(cluster, name).await?,
+            JobRef::Recent(position) => recent_job_id(cluster, *position).await?,
+            JobRef::Name(name) => newest_job_id_by_name(cluster, name).await?,
         };
         selected_jobs.push(if selector.is_best {
             best_trial(cluster, job).await?
@@ -239,7 +239,7 @@ async fn best_trial(cluster: &Cluster, job_id: u64) -> Result<SelectedJob, Error
 }
 
 /// The id of one of the user's recent jobs; `position` 1 is the newest.
-async fn recent(cluster: &Cluster, position: u32) -> Result<u64, Error> {
+async fn recent_job_id(cluster: &Cluster, position: u32) -> Result<u64, Error> {
     let request = v1::ListJobsRequest {
         page: Some(v1::Page { size: position, ..v1::Page::default() }),
         mine: true,
@@ -255,7 +255,7 @@ async fn recent(cluster: &Cluster, position: u32) -> Result<u64, Error> {
     job.map(|job| job.id).ok_or_else(not_found_error)
 }
 
-async fn newest_named(cluster: &Cluster, name: &str) -> Result<u64, Error> {
+async fn newest_job_id_by_name(cluster: &Cluster, name: &str) -> Result<u64, Error> {
     let mut warnings = Vec::new();
     // Search current jobs before archived ones, and in each group the user's own jobs first.
     for (include_history, only_mine) in [(false, true), (false, false), (true, true), (true, false)]
@@ -282,7 +282,7 @@ async fn newest_named(cluster: &Cluster, name: &str) -> Result<u64, Error> {
 mod tests {
     use super::*;
 
-    fn shown(text: &str) -> String {
+    fn parse_and_describe(text: &str) -> String {
         match parse(text) {
             Ok(Selector { job, tasks, .. }) => {
                 let tasks: Vec<String> = tasks.iter().map(TaskRange::to_string).collect();
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn selectors_read_as_they_are_written() {
+    fn valid_selectors_are_parsed_and_invalid_ones_are_rejected() {
         for (text, expected) in [
             ("812", "Id(812) "),
             ("812[3]", "Id(812) 3"),
@@ -310,18 +310,18 @@ mod tests {
             ("llama-ft", "Name(\"llama-ft\") "),
             ("7b", "Name(\"7b\") "),
         ] {
-            assert_eq!(shown(text), expected, "{text}");
+            assert_eq!(parse_and_describe(text), expected, "{text}");
         }
         for invalid_text in
             ["", "@0", "@x", "812[", "812[]", "812[7-3]", "812[-3]", "812]", "A b", "[3]", "-1"]
         {
             assert!(
-                shown(invalid_text).starts_with("Invalid "),
+                parse_and_describe(invalid_text).starts_with("Invalid "),
                 "{invalid_text}: {}",
-                shown(invalid_text)
+                parse_and_describe(invalid_text)
             );
         }
-        assert!(shown(&"9".repeat(30)).starts_with("Invalid "), "too large for an id");
+        assert!(parse_and_describe(&"9".repeat(30)).starts_with("Invalid "), "too large for an id");
     }
 
     #[test]
@@ -341,11 +341,11 @@ mod tests {
     }
 
     #[test]
-    fn a_choice_displays_as_it_is_written() {
-        let several_tasks = SelectedJob { job: 8, tasks: ranges("0,3-7").unwrap() };
+    fn selected_job_displays_in_selector_syntax() {
+        let several_tasks = SelectedJob { job: 8, tasks: parse_ranges("0,3-7").unwrap() };
         assert_eq!(several_tasks.to_string(), "8[0,3-7]");
         assert!(several_tasks.only_task().is_err());
-        let single_task = SelectedJob { job: 8, tasks: ranges("3").unwrap() };
+        let single_task = SelectedJob { job: 8, tasks: parse_ranges("3").unwrap() };
         assert_eq!(single_task.only_task(), Ok(Some(3)));
     }
 }

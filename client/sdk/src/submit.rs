@@ -20,7 +20,7 @@ use yard_proto::v1;
 use yard_runtime::archive::{Entry, Kind};
 
 /// How long to wait for the features of a cluster before problems are reported without them.
-const FEATURES_PATIENCE: Duration = Duration::from_secs(1);
+const FEATURES_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Resolves the dependencies of a job and checks it. `connect` is called only in two cases: to
 /// resolve a dependency that is not an id, and to add the features that the cluster lacks to the
@@ -47,8 +47,8 @@ where
         Ok(prepared) => return Ok(prepared),
         Err(error) => error,
     };
-    let fetch_cluster_features = async { features(&connect().await.ok()?).await };
-    match tokio::time::timeout(FEATURES_PATIENCE, fetch_cluster_features).await {
+    let fetch_cluster_features = async { fetch_features(&connect().await.ok()?).await };
+    match tokio::time::timeout(FEATURES_TIMEOUT, fetch_cluster_features).await {
         Ok(Some(features)) => job.check(&features),
         Ok(None) | Err(_) => Err(error),
     }
@@ -69,7 +69,7 @@ async fn resolve_dependencies(cluster: &Cluster, selectors: Vec<&mut String>) ->
 
 /// Fetches the job features that the cluster supports. Returns `None` if the call fails, or the
 /// cluster reports none.
-async fn features(cluster: &Cluster) -> Option<Features> {
+async fn fetch_features(cluster: &Cluster) -> Option<Features> {
     let names = cluster.client.status(v1::StatusRequest { brief: true }).await.ok()?.features;
     // Ignore unknown features, since no job that this client accepts can need them.
     let known_features = names.iter().filter_map(|name| Feature::find(name));
@@ -124,12 +124,12 @@ pub fn scan(prepared: &PreparedJob) -> Result<Option<Arc<CodeBundle>>, Error> {
         None => code::build_bundle(PathBuf::new(), Vec::new(), &prepared.generated)?,
     };
     check_python(&prepared.spec, &code)?;
-    code.warnings.extend(stale_outputs(&prepared.spec, &code));
+    code.warnings.extend(stale_output_warnings(&prepared.spec, &code));
     Ok(Some(Arc::new(code)))
 }
 
 /// Warnings about uploaded files at the path of an output, usually the download of an earlier run.
-fn stale_outputs(spec: &JobSpec, code: &CodeBundle) -> Vec<String> {
+fn stale_output_warnings(spec: &JobSpec, code: &CodeBundle) -> Vec<String> {
     let workdir = Path::new(spec.workdir.as_ref().map_or("", |path| path.as_str()));
     let warnings = spec.outputs.0.iter().filter_map(|(name, output)| {
         let Output::Workdir(path) = output else { return None };
@@ -165,14 +165,14 @@ pub async fn send_request(
     code: Option<&Arc<CodeBundle>>,
     dry_run: bool,
 ) -> Result<v1::SubmitResponse, Error> {
-    let error = match code::submit(cluster, request(prepared, dry_run), code).await {
+    let error = match code::submit(cluster, build_request(prepared, dry_run), code).await {
         Ok(response) => return Ok(response),
         Err(error) => error,
     };
     // The coordinator's line numbers refer to the canonical spec. Check the job locally with the
     // cluster's features, to report the same problems with the lines of the user's file.
     if error.kind == ErrorKind::Invalid
-        && let Some(features) = features(cluster).await
+        && let Some(features) = fetch_features(cluster).await
     {
         prepared.unchecked.check(&features)?;
     }
@@ -208,7 +208,7 @@ pub fn check_python(spec: &JobSpec, code: &CodeBundle) -> Result<(), Error> {
     Err(Error::invalid(format!("python: {file} is not among the uploaded files"), fix))
 }
 
-fn request(prepared: &PreparedJob, dry_run: bool) -> v1::SubmitRequest {
+fn build_request(prepared: &PreparedJob, dry_run: bool) -> v1::SubmitRequest {
     v1::SubmitRequest {
         // `code::submit` reuses this id when it repeats the request after an upload.
         request_id: request_id_bytes(new_request_id()),

@@ -8,23 +8,23 @@ use std::io;
 use std::path::{Component, Path, PathBuf};
 
 /// The variables that name an active Python environment, in order of precedence.
-pub(crate) const ENVIRONMENTS: [&str; 2] = ["VIRTUAL_ENV", "CONDA_PREFIX"];
+pub(crate) const VIRTUAL_ENV_VARIABLES: [&str; 2] = ["VIRTUAL_ENV", "CONDA_PREFIX"];
 
 /// The directory and the environment of the submitting process.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SubmitContext {
     directory: PathBuf,
     /// Why the directory is unusable, as a phrase such as "was removed".
-    lacks: Option<&'static str>,
+    directory_problem: Option<&'static str>,
     /// The active Python environments, each as the name of its variable and its path.
-    pub(crate) environments: Vec<(&'static str, String)>,
+    pub(crate) virtual_envs: Vec<(&'static str, String)>,
     /// All environment variables that are valid UTF-8, sorted by name.
     pub(crate) variables: Vec<(String, String)>,
 }
 
 impl SubmitContext {
     /// The context of this process.
-    pub(crate) fn here() -> SubmitContext {
+    pub(crate) fn of_process() -> SubmitContext {
         let current_dir = std::env::current_dir();
         let directory_problem = match &current_dir {
             Ok(path) if path.to_str().is_none() => Some("has a name that is not UTF-8"),
@@ -33,7 +33,7 @@ impl SubmitContext {
             Err(_) => Some("cannot be read"),
         };
         let search_path = std::env::var("PATH").unwrap_or_default();
-        let active_envs = ENVIRONMENTS.map(|name| Some((name, std::env::var(name).ok()?)));
+        let active_envs = VIRTUAL_ENV_VARIABLES.map(|name| Some((name, std::env::var(name).ok()?)));
         let virtual_envs = active_envs.into_iter().flatten().collect();
         let directory = current_dir.unwrap_or_default();
         let to_utf8 = |(name, value): (OsString, OsString)| {
@@ -43,21 +43,21 @@ impl SubmitContext {
         variables.sort();
         SubmitContext {
             directory,
-            lacks: directory_problem,
-            environments: in_order(virtual_envs, &search_path),
+            directory_problem,
+            virtual_envs: effective_environments(virtual_envs, &search_path),
             variables,
         }
     }
 
     #[cfg(test)]
-    pub(crate) fn at(directory: &str) -> SubmitContext {
+    pub(crate) fn in_directory(directory: &str) -> SubmitContext {
         SubmitContext { directory: directory.into(), ..SubmitContext::default() }
     }
 
     /// The directory of submission. Fails if it is unreadable, was removed, or has a name that is
     /// not UTF-8.
     pub(crate) fn directory(&self) -> Result<&str, Error> {
-        match (self.lacks, self.directory.to_str()) {
+        match (self.directory_problem, self.directory.to_str()) {
             (None, Some(directory)) => Ok(directory),
             (problem, _) => {
                 let problem = problem.unwrap_or("has a name that is not UTF-8");
@@ -70,18 +70,18 @@ impl SubmitContext {
     }
 
     /// Resolves a path against the directory of submission.
-    pub(crate) fn absolute(&self, path: &str) -> Result<String, Error> {
+    pub(crate) fn absolute_path(&self, path: &str) -> Result<String, Error> {
         let joined = Path::new(self.directory()?).join(path);
         let has_parent_component = joined.components().any(|part| part == Component::ParentDir);
         // After a symlink, `..` does not cancel the previous component, so ask the file system.
         let canonical = if has_parent_component { joined.canonicalize().ok() } else { None };
-        let resolved = canonical.unwrap_or_else(|| plain(&joined));
+        let resolved = canonical.unwrap_or_else(|| normalize_lexically(&joined));
         Ok(resolved.to_string_lossy().into_owned())
     }
 }
 
 /// Removes `.` and resolves `..` lexically, without access to the file system.
-fn plain(path: &Path) -> PathBuf {
+fn normalize_lexically(path: &Path) -> PathBuf {
     let mut normalized = PathBuf::new();
     for part in path.components() {
         match part {
@@ -95,7 +95,7 @@ fn plain(path: &Path) -> PathBuf {
 
 /// The environments that are in effect. `VIRTUAL_ENV` normally takes precedence, so it is dropped
 /// if the Conda environment precedes it in `search_path`, and was thus activated later.
-fn in_order(
+fn effective_environments(
     mut environments: Vec<(&'static str, String)>,
     search_path: &str,
 ) -> Vec<(&'static str, String)> {
@@ -119,8 +119,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_count_from_the_directory_of_submission() {
-        let context = SubmitContext::at("/nowhere/ann/exp");
+    fn paths_are_resolved_against_the_directory_of_submission() {
+        let context = SubmitContext::in_directory("/nowhere/ann/exp");
         for (path, expected) in [
             ("data", "/nowhere/ann/exp/data"),
             (".", "/nowhere/ann/exp"),
@@ -128,16 +128,16 @@ mod tests {
             ("../x", "/nowhere/ann/x"),
             ("/srv", "/srv"),
         ] {
-            assert_eq!(context.absolute(path).unwrap(), expected, "{path}");
+            assert_eq!(context.absolute_path(path).unwrap(), expected, "{path}");
         }
     }
 
     #[test]
-    fn an_environment_that_was_activated_over_another_goes_first() {
+    fn conda_environment_that_precedes_a_venv_in_path_replaces_it() {
         let both = || vec![("VIRTUAL_ENV", "/v".to_string()), ("CONDA_PREFIX", "/c".to_string())];
-        assert_eq!(in_order(both(), "/v/bin:/c/bin:/bin"), both());
-        assert_eq!(in_order(both(), "/bin"), both());
+        assert_eq!(effective_environments(both(), "/v/bin:/c/bin:/bin"), both());
+        assert_eq!(effective_environments(both(), "/bin"), both());
         let only_conda = [("CONDA_PREFIX", "/c".to_string())];
-        assert_eq!(in_order(both(), "/c/bin:/v/bin:/bin"), only_conda);
+        assert_eq!(effective_environments(both(), "/c/bin:/v/bin:/bin"), only_conda);
     }
 }

@@ -25,7 +25,7 @@ pub struct Task {
 pub async fn selected(cluster: &Cluster, selected_job: &SelectedJob) -> Result<Vec<Task>, Error> {
     let request = v1::ListTasksRequest {
         job_id: selected_job.job,
-        tasks: span(selected_job),
+        tasks: covering_range(selected_job),
         ..Default::default()
     };
     let Rows { rows: task_runs, .. } = all_pages(
@@ -70,7 +70,7 @@ pub async fn selected(cluster: &Cluster, selected_job: &SelectedJob) -> Result<V
 
 /// The nodes of each attempt of `tasks`, keyed by task index and attempt number. The nodes are in
 /// rank order, without duplicates. `tasks` must be sorted by index.
-pub(crate) async fn nodes(
+pub(crate) async fn attempt_nodes(
     cluster: &Cluster,
     job_id: u64,
     tasks: &[Task],
@@ -114,7 +114,7 @@ fn indices(range: Option<v1::TaskRange>) -> std::ops::Range<u32> {
 }
 
 /// The smallest range that holds all selected tasks.
-fn span(selected_job: &SelectedJob) -> Option<v1::TaskRange> {
+fn covering_range(selected_job: &SelectedJob) -> Option<v1::TaskRange> {
     let first = selected_job.tasks.iter().map(|range| range.first).min()?;
     let end = selected_job.tasks.iter().map(|range| range.end()).max()?;
     Some(v1::TaskRange { first, len: end - first })

@@ -20,7 +20,7 @@ pub async fn until_ended(
 ) -> Result<Vec<v1::Job>, Error> {
     let mut finished: BTreeMap<u64, v1::Job> = BTreeMap::new();
     loop {
-        let from_index = refresh(cluster, job_ids, &mut finished).await?;
+        let from_index = collect_finished(cluster, job_ids, &mut finished).await?;
         if is_done(job_ids, &finished, return_on_any) {
             return Ok(job_ids.iter().filter_map(|job_id| finished.get(job_id).cloned()).collect());
         }
@@ -34,7 +34,7 @@ pub async fn until_ended(
         let mut watch = cluster.client.watch_jobs(request);
         // Wait until one of the jobs finishes, and then read all unfinished jobs again.
         while let Some(item) = watch.next().await? {
-            if is_end(&item) {
+            if may_have_finished(&item) {
                 break;
             }
         }
@@ -42,7 +42,7 @@ pub async fn until_ended(
 }
 
 /// Whether a job may have finished: the item reports a final state, a removed job, or lost events.
-fn is_end(item: &WatchItem) -> bool {
+fn may_have_finished(item: &WatchItem) -> bool {
     match item {
         WatchItem::Event(event) => match &event.what {
             Some(What::Job(transition)) => {
@@ -58,7 +58,7 @@ fn is_end(item: &WatchItem) -> bool {
 
 /// Reads the jobs that are not in `finished` yet, and adds those that have finished. Returns the
 /// Raft log index to watch from.
-async fn refresh(
+async fn collect_finished(
     cluster: &Cluster,
     job_ids: &[u64],
     finished: &mut BTreeMap<u64, v1::Job>,
@@ -100,14 +100,14 @@ mod tests {
     }
 
     #[test]
-    fn only_ends_wake_up() {
+    fn only_final_states_and_lost_events_end_the_watch() {
         let state_event = |state: v1::JobState| {
             let payload = What::Job(v1::JobMoved { job_id: 1, state: state.into() });
             WatchItem::Event(v1::Event { what: Some(payload), ..v1::Event::default() })
         };
-        assert!(is_end(&state_event(v1::JobState::Failed)));
-        assert!(!is_end(&state_event(v1::JobState::Running)));
-        assert!(is_end(&WatchItem::Compacted { first_index: 3 }));
-        assert!(!is_end(&WatchItem::Progress(3)));
+        assert!(may_have_finished(&state_event(v1::JobState::Failed)));
+        assert!(!may_have_finished(&state_event(v1::JobState::Running)));
+        assert!(may_have_finished(&WatchItem::Compacted { first_index: 3 }));
+        assert!(!may_have_finished(&WatchItem::Progress(3)));
     }
 }

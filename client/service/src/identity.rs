@@ -2,7 +2,7 @@
 
 use super::roster::Roster;
 use super::{Options, ServiceError, TOKEN_FILE, has_identity};
-use crate::chain;
+use crate::format_error_chain;
 use std::cell::RefCell;
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -15,19 +15,19 @@ use yard_runtime::identity::{Identity, KeyRequest, Token, TokenKind};
 use zeroize::Zeroizing;
 
 /// The fix for a missing, expired or revoked certificate.
-pub(super) const NEW_TOKEN: &str = "create a token with `yard service token NAME --token-file \
+pub(super) const NEW_TOKEN_FIX: &str = "create a token with `yard service token NAME --token-file \
     FILE`, and start the service with --token-file FILE";
 /// The name of the file that holds the id of the last redeemed token.
-const REDEEMED: &str = "token-id";
+const REDEEMED_TOKEN_ID_FILE: &str = "token-id";
 const TOKEN_BYTES_MAX: usize = 1_024;
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(35);
 /// How often the wall clock is checked while waiting for a renewal, since it may be changed during
 /// a sleep.
-const CLOCK_CHECK_MS: u64 = 600_000;
+const CLOCK_CHECK_INTERVAL_MS: u64 = 600_000;
 
 /// Returns the stored identity, or redeems a token for a new one if the token is unused. The
 /// default token file takes precedence over `options.token_file`, and is deleted after use.
-pub(super) async fn obtain(
+pub(super) async fn load_or_redeem(
     options: &Options,
     identity_directory: &Path,
     roster: &RefCell<Roster>,
@@ -35,7 +35,8 @@ pub(super) async fn obtain(
     let refused = ServiceError::Refused;
     let stored_identity =
         has_identity(&options.directory).then(|| Identity::load(identity_directory));
-    let stored_identity = stored_identity.transpose().map_err(|error| refused(chain(&error)))?;
+    let stored_identity =
+        stored_identity.transpose().map_err(|error| refused(format_error_chain(&error)))?;
     let default_token_file = options.directory.join(TOKEN_FILE);
     let configured_token_file =
         options.token_file.as_ref().filter(|_| !default_token_file.exists());
@@ -43,17 +44,17 @@ pub(super) async fn obtain(
     if !token_file.exists() {
         let message =
             format!("the service has no certificate, and {} is missing", token_file.display());
-        return stored_identity.ok_or_else(|| refused(format!("{message}; {NEW_TOKEN}")));
+        return stored_identity.ok_or_else(|| refused(format!("{message}; {NEW_TOKEN_FIX}")));
     }
     let unusable_token =
         |reason| refused(format!("cannot use the token in {}: {reason}", token_file.display()));
     let text = files::read_private(token_file, TOKEN_BYTES_MAX)
-        .map_err(|error| unusable_token(chain(&error)))?;
+        .map_err(|error| unusable_token(format_error_chain(&error)))?;
     let text = Zeroizing::new(text);
     let token = Token::parse_for(TokenKind::Login, text.trim());
-    let token = token.map_err(|error| unusable_token(chain(&error)))?;
+    let token = token.map_err(|error| unusable_token(format_error_chain(&error)))?;
     let token_id = token.id.to_string();
-    let token_id_file = identity_directory.join(REDEEMED);
+    let token_id_file = identity_directory.join(REDEEMED_TOKEN_ID_FILE);
     let is_redeemed =
         files::read_text(&token_id_file, TOKEN_BYTES_MAX).is_ok_and(|last_id| last_id == token_id);
     let identity = match stored_identity {
@@ -70,7 +71,7 @@ pub(super) async fn obtain(
             (Ok(identity), _) => {
                 save(&identity, identity_directory)?;
                 roster.borrow_mut().save()?;
-                files::write_durably(&token_id_file, token_id.as_bytes(), files::PRIVATE)?;
+                files::write_durably(&token_id_file, token_id.as_bytes(), files::PRIVATE_MODE)?;
                 identity
             }
             (Err(reason), Some(stored_identity)) => {
@@ -78,16 +79,16 @@ pub(super) async fn obtain(
                 stored_identity
             }
             (Err(reason), None) => {
-                remove_spent(&default_token_file);
-                return Err(unusable_token(format!("{reason}; {NEW_TOKEN}")));
+                remove_used_token(&default_token_file);
+                return Err(unusable_token(format!("{reason}; {NEW_TOKEN_FIX}")));
             }
         },
     };
-    remove_spent(&default_token_file);
+    remove_used_token(&default_token_file);
     Ok(identity)
 }
 
-fn remove_spent(token_file: &Path) {
+fn remove_used_token(token_file: &Path) {
     // Ignore errors: the file may not exist, and a used token grants no access.
     let _ = std::fs::remove_file(token_file);
 }
@@ -103,13 +104,13 @@ async fn log_in(token: &str, roster: &RefCell<Roster>) -> Result<Identity, Strin
                     tracing::info!(service = login.name, "token redeemed");
                     return Ok(login.identity);
                 }
-                Ok(Err(error)) if is_temporary(&error) => chain(&error),
-                Ok(Err(error)) => return Err(chain(&error)),
+                Ok(Err(error)) if is_temporary(&error) => format_error_chain(&error),
+                Ok(Err(error)) => return Err(format_error_chain(&error)),
                 Err(_) => "no response".into(),
             };
             tracing::warn!(address, why = reason, "cannot redeem the token; retrying");
         }
-        sleep(backoff.next(rand::random())).await;
+        sleep(backoff.next_delay(rand::random())).await;
     }
 }
 
@@ -131,29 +132,29 @@ pub(super) async fn renew_when_due(
     roster: &RefCell<Roster>,
 ) -> Result<Identity, ServiceError> {
     let renew_at_wall_ms = identity.peer().renew_at_wall_ms(rand::random());
-    while wall_ms() < renew_at_wall_ms {
-        let remaining_ms = renew_at_wall_ms.saturating_sub(wall_ms());
-        sleep(Duration::from_millis(remaining_ms.min(CLOCK_CHECK_MS))).await;
+    while current_wall_ms() < renew_at_wall_ms {
+        let remaining_ms = renew_at_wall_ms.saturating_sub(current_wall_ms());
+        sleep(Duration::from_millis(remaining_ms.min(CLOCK_CHECK_INTERVAL_MS))).await;
     }
     let mut backoff = Backoff::new(1_000, 300_000);
     loop {
-        let options = roster.borrow().client(identity.clone());
+        let options = roster.borrow().client_options(identity.clone());
         let reason = match renew(&options).await {
-            Ok(renewed) if is_successor(&renewed, identity) => {
+            Ok(renewed) if is_valid_successor(&renewed, identity) => {
                 save(&renewed, directory)?;
                 let until_wall_ms = renewed.peer().not_after_wall_ms;
                 tracing::info!(until_wall_ms, "certificate renewed");
                 return Ok(renewed);
             }
             Ok(_) => "the clock of this host or of the coordinator is wrong".into(),
-            Err(error) => chain(&error),
+            Err(error) => format_error_chain(&error),
         };
-        if !identity.peer().is_current(wall_ms()) {
-            let message = format!("the certificate has expired: {reason}; {NEW_TOKEN}");
+        if !identity.peer().is_unexpired(current_wall_ms()) {
+            let message = format!("the certificate has expired: {reason}; {NEW_TOKEN_FIX}");
             return Err(ServiceError::Refused(message));
         }
         tracing::warn!(why = reason, "cannot renew the certificate; retrying");
-        sleep(backoff.next(rand::random())).await;
+        sleep(backoff.next_delay(rand::random())).await;
     }
 }
 
@@ -167,18 +168,19 @@ async fn renew(options: &yard_client::Options) -> Result<Identity, ClientError> 
 
 /// Whether `new` may replace `old`. A certificate that is already due for renewal may not, since it
 /// would be renewed in a tight loop.
-fn is_successor(new: &Identity, old: &Identity) -> bool {
-    let now_wall_ms = wall_ms();
+fn is_valid_successor(new: &Identity, old: &Identity) -> bool {
+    let now_wall_ms = current_wall_ms();
     // Without jitter, the renewal time is the earliest possible one.
     let no_jitter = 0;
-    new.peer().may_follow(old.peer(), now_wall_ms) && !new.peer().asks(now_wall_ms, no_jitter)
+    new.peer().may_replace(old.peer(), now_wall_ms)
+        && !new.peer().should_request_renewal(now_wall_ms, no_jitter)
 }
 
 fn save(identity: &Identity, directory: &Path) -> Result<(), ServiceError> {
-    identity.save(directory).map_err(|error| ServiceError::Failed(chain(&error)))
+    identity.save(directory).map_err(|error| ServiceError::Failed(format_error_chain(&error)))
 }
 
-fn wall_ms() -> u64 {
+fn current_wall_ms() -> u64 {
     let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
 }

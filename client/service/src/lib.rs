@@ -19,7 +19,7 @@ mod session;
 
 use bytes::Bytes;
 use roster::Roster;
-use session::{End, Session};
+use session::{CloseReason, Session};
 use std::cell::RefCell;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -29,9 +29,9 @@ use tokio::time::{Instant, sleep};
 use yard_proto::instance::QUERIES_MAX;
 use yard_proto::internal::{InstanceMessage, InstanceQuery, instance_message};
 use yard_runtime::backoff::Backoff;
-use yard_runtime::files::{self, FileError, FolderLock};
+use yard_runtime::files::{self, DirectoryLock, FileError};
 use yard_runtime::identity::{IDENTITY_FILE, Identity};
-use yard_runtime::sd_notify::Manager;
+use yard_runtime::sd_notify::ServiceManager;
 use yard_runtime::shutdown::{Signal, Signals};
 use yard_runtime::tls::ClientTls;
 
@@ -40,9 +40,9 @@ pub const EXIT_REFUSED: u8 = 78;
 /// The name of the default token file in the data directory.
 pub const TOKEN_FILE: &str = "token";
 /// The subdirectory of the data directory that holds the certificate and the known coordinators.
-const IDENTITY: &str = "identity";
+const IDENTITY_DIRECTORY: &str = "identity";
 /// Delays between rounds over all coordinators.
-const RECONNECT: Backoff = Backoff::new(50, 2_000);
+const RECONNECT_BACKOFF: Backoff = Backoff::new(50, 2_000);
 /// How long the certificate must be rejected before the service exits. A single rejection may come
 /// from a coordinator that lags behind, or that is left over from before a restore.
 const DENIAL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -65,11 +65,11 @@ impl Options {
     ///
     /// # Errors
     /// If the service has not redeemed its token yet.
-    pub fn client(&self) -> Result<yard_client::Options, ServiceError> {
-        let directory = self.directory.join(IDENTITY);
-        let identity =
-            Identity::load(&directory).map_err(|error| ServiceError::Failed(chain(&error)))?;
-        Ok(Roster::load(&directory, &self.coordinators)?.client(identity))
+    pub fn client_options(&self) -> Result<yard_client::Options, ServiceError> {
+        let directory = self.directory.join(IDENTITY_DIRECTORY);
+        let identity = Identity::load(&directory)
+            .map_err(|error| ServiceError::Failed(format_error_chain(&error)))?;
+        Ok(Roster::load(&directory, &self.coordinators)?.client_options(identity))
     }
 }
 
@@ -97,30 +97,30 @@ impl ServiceError {
 
 impl From<FileError> for ServiceError {
     fn from(error: FileError) -> ServiceError {
-        ServiceError::Failed(chain(&error))
+        ServiceError::Failed(format_error_chain(&error))
     }
 }
 
 /// The current work of the active instance. It is withdrawn when the stream to the leader closes.
 #[derive(Clone, Debug)]
-pub struct Active {
+pub struct ActiveWork {
     /// The latest work that the leader has sent.
     pub work: Bytes,
-    stream: mpsc::Sender<InstanceMessage>,
+    sender: mpsc::Sender<InstanceMessage>,
 }
 
-impl Active {
+impl ActiveWork {
     /// Whether both values came from the same stream. If not, the instance was disconnected in
     /// between.
     #[must_use]
-    pub fn is_same_session(&self, other: &Active) -> bool {
-        self.stream.same_channel(&other.stream)
+    pub fn is_same_session(&self, other: &ActiveWork) -> bool {
+        self.sender.same_channel(&other.sender)
     }
 
     /// Sends a report to the leader. Reports arrive in order, but may be lost.
     pub fn report(&self, report: Bytes) {
         let message = InstanceMessage { what: Some(instance_message::What::Report(report)) };
-        if let Err(mpsc::error::TrySendError::Full(_)) = self.stream.try_send(message) {
+        if let Err(mpsc::error::TrySendError::Full(_)) = self.sender.try_send(message) {
             tracing::warn!("report dropped: the leader does not keep up");
         }
     }
@@ -132,14 +132,14 @@ pub struct Query {
     /// The content of the query, whose format depends on the service.
     pub payload: Bytes,
     id: u64,
-    stream: mpsc::Sender<InstanceMessage>,
+    sender: mpsc::Sender<InstanceMessage>,
 }
 
 impl Query {
     /// Sends the answer, which may be lost.
     pub fn answer(&self, payload: Bytes) {
         session::send(
-            &self.stream,
+            &self.sender,
             instance_message::What::Answer(InstanceQuery { id: self.id, payload }),
         );
     }
@@ -149,7 +149,7 @@ impl Query {
 #[derive(Debug)]
 pub struct Service {
     options: Options,
-    _lock: FolderLock,
+    _lock: DirectoryLock,
     queries: broadcast::Sender<Query>,
 }
 
@@ -161,11 +161,11 @@ impl Service {
     pub fn open(options: Options) -> Result<Service, ServiceError> {
         for address in &options.coordinators {
             yard_runtime::tls::endpoint(address)
-                .map_err(|error| ServiceError::Refused(chain(&error)))?;
+                .map_err(|error| ServiceError::Refused(format_error_chain(&error)))?;
         }
-        files::private_folder(&options.directory)?;
+        files::ensure_private_directory(&options.directory)?;
         Ok(Service {
-            _lock: FolderLock::take(&options.directory)?,
+            _lock: DirectoryLock::try_acquire(&options.directory)?,
             options,
             queries: broadcast::Sender::new(QUERIES_MAX),
         })
@@ -173,7 +173,7 @@ impl Service {
 
     /// Subscribes to the leader's queries.
     #[must_use]
-    pub fn queries(&self) -> broadcast::Receiver<Query> {
+    pub fn subscribe_to_queries(&self) -> broadcast::Receiver<Query> {
         self.queries.subscribe()
     }
 
@@ -185,22 +185,22 @@ impl Service {
     pub async fn run(
         &self,
         hello: Bytes,
-        active: &watch::Sender<Option<Active>>,
+        active: &watch::Sender<Option<ActiveWork>>,
     ) -> Result<(), ServiceError> {
         let mut signals = Signals::install().map_err(|error| {
             ServiceError::Failed(format!("cannot install signal handlers: {error}"))
         })?;
-        let systemd = Manager::of_process();
-        let mut watchdog = systemd.pulse();
+        let systemd = ServiceManager::from_environment();
+        let mut watchdog = systemd.watchdog_timer();
         let mut serving = std::pin::pin!(self.serve(hello, active, &systemd));
         loop {
             tokio::select! {
                 result = &mut serving => return result,
-                () = watchdog.beat() => systemd.alive(),
+                () = watchdog.tick() => systemd.ping_watchdog(),
                 signal = signals.next() => if signal == Signal::Stop { break },
             }
         }
-        systemd.stopping();
+        systemd.notify_stopping();
         tracing::info!("service stopping");
         Ok(())
     }
@@ -208,16 +208,20 @@ impl Service {
     async fn serve(
         &self,
         hello: Bytes,
-        active: &watch::Sender<Option<Active>>,
-        systemd: &Manager,
+        active: &watch::Sender<Option<ActiveWork>>,
+        systemd: &ServiceManager,
     ) -> Result<(), ServiceError> {
-        let directory = self.options.directory.join(IDENTITY);
+        let directory = self.options.directory.join(IDENTITY_DIRECTORY);
         let roster = RefCell::new(Roster::load(&directory, &self.options.coordinators)?);
-        let mut identity = identity::obtain(&self.options, &directory, &roster).await?;
-        systemd.ready();
+        let mut identity = identity::load_or_redeem(&self.options, &directory, &roster).await?;
+        systemd.notify_ready();
         loop {
             let tls: Arc<ClientTls> = ClientTls::new(&identity).map_err(|error| {
-                ServiceError::Refused(format!("{}; {}", chain(&error), identity::NEW_TOKEN))
+                ServiceError::Refused(format!(
+                    "{}; {}",
+                    format_error_chain(&error),
+                    identity::NEW_TOKEN_FIX
+                ))
             })?;
             let session = Session {
                 tls,
@@ -239,12 +243,12 @@ impl Service {
 /// Whether a token has been redeemed in this data directory.
 #[must_use]
 pub fn has_identity(directory: &std::path::Path) -> bool {
-    directory.join(IDENTITY).join(IDENTITY_FILE).exists()
+    directory.join(IDENTITY_DIRECTORY).join(IDENTITY_FILE).exists()
 }
 
 /// Connects to one coordinator after another, until the cluster refuses this instance.
 async fn follow_leader(session: &Session<'_>) -> ServiceError {
-    let mut backoff = RECONNECT;
+    let mut backoff = RECONNECT_BACKOFF;
     let mut tries_in_round = 0;
     let mut leader_hint = None;
     let mut first_denied_at: Option<Instant> = None;
@@ -267,25 +271,25 @@ async fn follow_leader(session: &Session<'_>) -> ServiceError {
             // Reset the backoff only after a lasting connection, so that a leader that closes each
             // stream immediately is not retried in a tight loop.
             if try_started_at.elapsed() > yard_proto::instance::HEARTBEAT {
-                backoff = RECONNECT;
+                backoff = RECONNECT_BACKOFF;
                 tries_in_round = 0;
             }
         }
         let reason = match close_reason {
-            End::Fatal(error) => return error,
-            End::Denied(reason) => {
+            CloseReason::Fatal(error) => return error,
+            CloseReason::Denied(reason) => {
                 if first_denied_at.get_or_insert_with(Instant::now).elapsed() > DENIAL_TIMEOUT {
-                    let fix = identity::NEW_TOKEN;
+                    let fix = identity::NEW_TOKEN_FIX;
                     let message = format!("the cluster rejects this service: {reason}; {fix}");
                     return ServiceError::Refused(message);
                 }
                 reason
             }
-            End::Redirected(leader_address, reason) => {
+            CloseReason::Redirected(leader_address, reason) => {
                 leader_hint = leader_address;
                 reason
             }
-            End::Lost(reason) => reason,
+            CloseReason::ConnectionLost(reason) => reason,
         };
         let is_warning_due =
             last_warned_at.is_none_or(|warned_at| warned_at.elapsed() > WARNING_INTERVAL);
@@ -296,14 +300,14 @@ async fn follow_leader(session: &Session<'_>) -> ServiceError {
         tries_in_round += 1;
         if tries_in_round > addresses.len() {
             tries_in_round = 0;
-            sleep(backoff.next(rand::random())).await;
+            sleep(backoff.next_delay(rand::random())).await;
         }
     }
 }
 
 /// Formats an error and all of its causes, separated by colons.
 #[must_use]
-pub fn chain(error: &dyn std::error::Error) -> String {
+pub fn format_error_chain(error: &dyn std::error::Error) -> String {
     let causes = std::iter::successors(Some(error), |error| (*error).source());
     causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
 }

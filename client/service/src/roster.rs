@@ -9,30 +9,30 @@ use yard_proto::internal::Members;
 use yard_runtime::files;
 use yard_runtime::identity::Identity;
 
-const FILE: &str = "coordinators.json";
+const ROSTER_FILE_NAME: &str = "coordinators.json";
 
 /// The known coordinators. There is always at least one address.
 #[derive(Debug)]
 pub(super) struct Roster {
     path: PathBuf,
     /// The content of the file, so that it is written only after a change.
-    saved: Saved,
-    current: Saved,
+    saved: RosterState,
+    current: RosterState,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Saved {
+struct RosterState {
     /// The highest incarnation seen.
     incarnation: u32,
     /// The Raft log index of the coordinator list in that incarnation.
     #[serde(rename = "index")]
-    index: u64,
+    members_index: u64,
     /// The coordinator addresses that the cluster has reported.
     members: Vec<String>,
     /// The addresses that the operator configured last. They may be the only ones that are
     /// reachable from this host.
     #[serde(rename = "given")]
-    given: Vec<String>,
+    configured_addresses: Vec<String>,
 }
 
 impl Roster {
@@ -42,19 +42,19 @@ impl Roster {
         directory: &Path,
         configured_addresses: &[String],
     ) -> Result<Roster, ServiceError> {
-        let path = directory.join(FILE);
+        let path = directory.join(ROSTER_FILE_NAME);
         let saved = if path.exists() {
             serde_json::from_slice(&files::read(&path, CONFIG_FILE_BYTES_MAX)?).map_err(
                 |error| ServiceError::Refused(format!("cannot read {}: {error}", path.display())),
             )?
         } else {
-            Saved::default()
+            RosterState::default()
         };
         let mut current = saved.clone();
         if !configured_addresses.is_empty() {
-            current.given = configured_addresses.to_vec();
+            current.configured_addresses = configured_addresses.to_vec();
         }
-        if current.given.is_empty() && current.members.is_empty() {
+        if current.configured_addresses.is_empty() && current.members.is_empty() {
             let message = "no coordinator is known; pass --server HOST:PORT, or set `coordinators`";
             return Err(ServiceError::Refused(message.into()));
         }
@@ -63,12 +63,12 @@ impl Roster {
 
     /// The addresses to try: first those that the cluster has reported, then the configured ones.
     pub(super) fn addresses(&self) -> Vec<String> {
-        let Saved { members, given: configured_addresses, .. } = &self.current;
+        let RosterState { members, configured_addresses, .. } = &self.current;
         let additional = configured_addresses.iter().filter(|address| !members.contains(address));
         members.iter().chain(additional).cloned().collect()
     }
 
-    pub(super) fn client(&self, identity: Identity) -> Options {
+    pub(super) fn client_options(&self, identity: Identity) -> Options {
         // A service may not call `Status`. The maximum index keeps the client from doing so to
         // refresh its coordinator list.
         Options {
@@ -83,7 +83,7 @@ impl Roster {
     }
 
     /// Records and saves an incarnation and its coordinator list, unless newer ones are known.
-    pub(super) fn learn(
+    pub(super) fn update(
         &mut self,
         incarnation: u32,
         list: Option<Members>,
@@ -92,16 +92,16 @@ impl Roster {
         if incarnation > state.incarnation {
             // Log indexes of different incarnations cannot be compared.
             state.incarnation = incarnation;
-            state.index = 0;
+            state.members_index = 0;
         }
         let is_up_to_date = |list: &Members| {
             incarnation == state.incarnation
-                && list.index >= state.index
+                && list.index >= state.members_index
                 && !list.members.is_empty()
         };
         if let Some(list) = list.filter(is_up_to_date) {
             let addresses = list.members.into_iter().map(|member| member.address);
-            state.index = list.index;
+            state.members_index = list.index;
             state.members = addresses.take(MEMBERS_MAX).collect();
         }
         self.save()
@@ -111,7 +111,7 @@ impl Roster {
     pub(super) fn save(&mut self) -> Result<(), ServiceError> {
         if self.current != self.saved {
             let text = serde_json::to_vec(&self.current).expect("numbers and strings are JSON");
-            files::write_durably(&self.path, &text, files::PRIVATE)?;
+            files::write_durably(&self.path, &text, files::PRIVATE_MODE)?;
             self.saved = self.current.clone();
         }
         Ok(())
@@ -123,7 +123,7 @@ mod tests {
     use super::*;
     use yard_proto::internal::MemberAddress;
 
-    fn list(index: u64, address: &str) -> Option<Members> {
+    fn single_member_list(index: u64, address: &str) -> Option<Members> {
         let members = vec![MemberAddress { member_id: 1, address: address.into() }];
         Some(Members { members, index })
     }
@@ -139,7 +139,7 @@ mod tests {
             (2, 3, "restored:1", "restored:1"),
             (1, 90, "before-the-restore:1", "restored:1"),
         ] {
-            roster.learn(incarnation, list(index, address)).unwrap();
+            roster.update(incarnation, single_member_list(index, address)).unwrap();
             let restarted = Roster::load(directory.path(), &[]).unwrap();
             assert_eq!(restarted.addresses(), [expected, "given:1"]);
         }

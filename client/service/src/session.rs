@@ -1,8 +1,8 @@
 //! One stream between an instance of a service and a coordinator.
 
 use super::roster::Roster;
-use super::{Active, Query, ServiceError};
-use crate::chain;
+use super::{ActiveWork, Query, ServiceError};
+use crate::format_error_chain;
 use bytes::Bytes;
 use std::cell::RefCell;
 use std::convert::Infallible;
@@ -19,15 +19,15 @@ use yard_proto::internal::{
     Heartbeat, InstanceHello, InstanceMessage, InstanceReply, instance_message, instance_reply,
 };
 use yard_runtime::identity::PrincipalKind;
-use yard_runtime::tls::{self, ClientTls, Expect};
+use yard_runtime::tls::{self, ClientTls, ExpectedServer};
 
 /// The capacity of the send queue. While it is full, further messages are dropped.
 const QUEUE_LEN_MAX: usize = 1_024;
 
 /// Why a stream closed.
-pub(super) enum End {
+pub(super) enum CloseReason {
     /// The coordinator is unreachable or failed.
-    Lost(String),
+    ConnectionLost(String),
     /// The coordinator is not the leader. Holds the leader's address, if known, and the reason.
     Redirected(Option<String>, String),
     /// The coordinator does not accept the certificate.
@@ -41,17 +41,18 @@ pub(super) struct Session<'a> {
     pub(super) tls: Arc<ClientTls>,
     pub(super) hello: Bytes,
     pub(super) roster: &'a RefCell<Roster>,
-    pub(super) active: &'a watch::Sender<Option<Active>>,
+    pub(super) active: &'a watch::Sender<Option<ActiveWork>>,
     pub(super) queries: &'a broadcast::Sender<Query>,
 }
 
 impl Session<'_> {
     /// Runs a stream until it closes. Sets `was_accepted` once a leader has accepted this instance.
-    pub(super) async fn run(&self, address: &str, was_accepted: &mut bool) -> End {
-        let channel = match tls::channel(address, &self.tls, Expect::Any(PrincipalKind::Member)) {
-            Ok(channel) => channel,
-            Err(error) => return End::Lost(chain(&error)),
-        };
+    pub(super) async fn run(&self, address: &str, was_accepted: &mut bool) -> CloseReason {
+        let channel =
+            match tls::channel(address, &self.tls, ExpectedServer::Any(PrincipalKind::Member)) {
+                Ok(channel) => channel,
+                Err(error) => return CloseReason::ConnectionLost(format_error_chain(&error)),
+            };
         let mut client =
             InstanceServiceClient::new(channel).max_decoding_message_size(INTERNAL_FRAME_BYTES_MAX);
         let (sender, receiver) = mpsc::channel(QUEUE_LEN_MAX);
@@ -60,8 +61,8 @@ impl Session<'_> {
         send(&sender, instance_message::What::Hello(hello));
         let replies = match timeout(TIMEOUT, client.attach(ReceiverStream::new(receiver))).await {
             Ok(Ok(response)) => response.into_inner(),
-            Ok(Err(status)) => return failed(&status),
-            Err(_) => return timed_out(),
+            Ok(Err(status)) => return close_reason_for(&status),
+            Err(_) => return timeout_close_reason(),
         };
         tokio::select! {
             Err(reason) = self.receive(address, replies, &sender, was_accepted) => reason,
@@ -75,17 +76,19 @@ impl Session<'_> {
         mut replies: Streaming<InstanceReply>,
         sender: &mpsc::Sender<InstanceMessage>,
         was_accepted: &mut bool,
-    ) -> Result<Infallible, End> {
+    ) -> Result<Infallible, CloseReason> {
         use instance_reply::What;
         loop {
-            let reply = timeout(TIMEOUT, replies.message()).await.map_err(|_| timed_out())?;
-            let reply = reply.map_err(|status| failed(&status))?;
             let reply =
-                reply.ok_or_else(|| End::Lost("the coordinator closed the stream".into()))?;
+                timeout(TIMEOUT, replies.message()).await.map_err(|_| timeout_close_reason())?;
+            let reply = reply.map_err(|status| close_reason_for(&status))?;
+            let reply = reply.ok_or_else(|| {
+                CloseReason::ConnectionLost("the coordinator closed the stream".into())
+            })?;
             let known_incarnation = self.roster.borrow().incarnation();
             match reply.what {
                 Some(What::Welcome(welcome)) if welcome.incarnation < known_incarnation => {
-                    return Err(End::Lost(format!(
+                    return Err(CloseReason::ConnectionLost(format!(
                         "the coordinator belongs to incarnation {} of the cluster, which has since \
                          been restored",
                         welcome.incarnation
@@ -94,8 +97,8 @@ impl Session<'_> {
                 Some(What::Welcome(welcome)) => {
                     self.roster
                         .borrow_mut()
-                        .learn(welcome.incarnation, welcome.members)
-                        .map_err(End::Fatal)?;
+                        .update(welcome.incarnation, welcome.members)
+                        .map_err(CloseReason::Fatal)?;
                     *was_accepted = true;
                     tracing::info!(service = welcome.service, address, "connected to the leader");
                     for problem in welcome.warnings {
@@ -105,11 +108,11 @@ impl Session<'_> {
                 Some(What::Members(members)) if *was_accepted => {
                     self.roster
                         .borrow_mut()
-                        .learn(known_incarnation, Some(members))
-                        .map_err(End::Fatal)?;
+                        .update(known_incarnation, Some(members))
+                        .map_err(CloseReason::Fatal)?;
                 }
                 Some(What::Work(work)) if *was_accepted => {
-                    let active = Active { work, stream: sender.clone() };
+                    let active = ActiveWork { work, sender: sender.clone() };
                     if self.active.send_replace(Some(active)).is_none() {
                         tracing::info!("this instance is active");
                     }
@@ -120,7 +123,7 @@ impl Session<'_> {
                     let _ = self.queries.send(Query {
                         id: query.id,
                         payload: query.payload,
-                        stream: sender.clone(),
+                        sender: sender.clone(),
                     });
                 }
                 Some(What::Standby(standby)) => {
@@ -128,11 +131,11 @@ impl Session<'_> {
                 }
                 Some(What::Redirect(redirect)) => {
                     let leader = redirect.leader.map(|leader| leader.address);
-                    return Err(End::Redirected(leader, redirect.reason));
+                    return Err(CloseReason::Redirected(leader, redirect.reason));
                 }
                 Some(What::Refusal(refusal)) => {
                     let message = format!("the cluster refuses this instance: {}", refusal.reason);
-                    return Err(End::Fatal(ServiceError::Refused(message)));
+                    return Err(CloseReason::Fatal(ServiceError::Refused(message)));
                 }
                 // `None` is a message type that this version does not know.
                 Some(What::Heartbeat(_) | What::Members(_) | What::Work(_)) | None => {}
@@ -156,14 +159,15 @@ pub(super) fn send(sender: &mpsc::Sender<InstanceMessage>, payload: instance_mes
     let _ = sender.try_send(InstanceMessage { what: Some(payload) });
 }
 
-fn timed_out() -> End {
-    End::Lost(format!("no message for {}", format_duration(TIMEOUT.as_millis())))
+fn timeout_close_reason() -> CloseReason {
+    CloseReason::ConnectionLost(format!("no message for {}", format_duration(TIMEOUT.as_millis())))
 }
 
-fn failed(status: &Status) -> End {
-    let reason = std::error::Error::source(status).map_or_else(|| status.message().into(), chain);
+fn close_reason_for(status: &Status) -> CloseReason {
+    let reason = std::error::Error::source(status)
+        .map_or_else(|| status.message().into(), format_error_chain);
     match status.code() {
-        Code::Unauthenticated | Code::PermissionDenied => End::Denied(reason),
-        _ => End::Lost(reason),
+        Code::Unauthenticated | Code::PermissionDenied => CloseReason::Denied(reason),
+        _ => CloseReason::ConnectionLost(reason),
     }
 }

@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 /// Parses log lines with regular expressions. A named group captures a metric, `step` or
 /// `total_steps`.
 #[derive(Debug)]
-pub struct Patterns {
+pub struct PatternParser {
     patterns: Vec<Regex>,
     /// The most recently captured `step`, which also applies to later lines.
     step: Option<u64>,
@@ -16,12 +16,12 @@ pub struct Patterns {
     total_steps: Option<u64>,
 }
 
-impl Patterns {
+impl PatternParser {
     /// Compiles patterns that were validated with the job.
     #[must_use]
-    pub fn new(patterns: &[String]) -> Patterns {
+    pub fn new(patterns: &[String]) -> PatternParser {
         let patterns = patterns.iter().filter_map(|pattern| Regex::new(pattern).ok()).collect();
-        Patterns { patterns, step: None, total_steps: None }
+        PatternParser { patterns, step: None, total_steps: None }
     }
 
     /// Combines the named groups of all patterns that match `line` into one report. Returns `None`
@@ -53,95 +53,103 @@ impl Patterns {
 ///
 /// Scripts also print the results of evaluations before and after the training, without a bar.
 #[derive(Debug, Default)]
-pub struct HuggingFace {
+pub struct HuggingFaceParser {
     /// Evaluations before the first step.
-    initial: Vec<Report>,
+    initial_evaluations: Vec<Report>,
     /// The last step, once the summary of the training has been printed.
-    finished: Option<Progress>,
+    final_progress: Option<Progress>,
     /// Metrics lines that wait for the step of their redrawn bar, oldest first.
-    unpaired: VecDeque<Report>,
+    unpaired_reports: VecDeque<Report>,
     /// Redrawn bars that wait for their metrics line, oldest first.
-    redrawn: VecDeque<Progress>,
-    latest: Option<Progress>,
+    redrawn_bars: VecDeque<Progress>,
+    latest_progress: Option<Progress>,
     /// Whether the bar has been blanked, so that the next bar is a redraw.
-    is_blanked: bool,
+    is_bar_blanked: bool,
     /// How many of `unpaired_reports` were already waiting at the end of the previous read round.
-    overdue: usize,
+    overdue_count: usize,
 }
 
 /// The position that a progress bar shows.
 #[derive(Clone, Copy, Debug)]
 struct Progress {
     step: u64,
-    total: u64,
+    total_steps: u64,
 }
 
-impl HuggingFace {
+impl HuggingFaceParser {
     /// Parses one log line. Each read round must pass the lines of stderr before those of stdout.
-    pub fn line(&mut self, line: &str) {
+    pub fn push_line(&mut self, line: &str) {
         // tqdm blanks the bar by overwriting it with spaces.
         if line.len() >= BLANKED_BAR_BYTES_MIN && line.bytes().all(|byte| byte == b' ') {
-            self.is_blanked = true;
+            self.is_bar_blanked = true;
         } else if let Some(start) = line.find("{'").filter(|_| line.contains("'epoch': ")) {
             let report = Report::parse(&line[start..]);
             if line.contains("'epoch': 0}") || line.contains("'epoch': '0'}") {
-                self.initial.push(Report { step: Some(0), ..report })
+                self.initial_evaluations.push(Report { step: Some(0), ..report })
             } else {
-                self.unpaired.push_back(report)
+                self.unpaired_reports.push_back(report)
             }
         } else {
-            self.progress_bar(line);
+            self.push_progress_bar(line);
         }
     }
 
     /// Parses a line that may be the progress bar. The line may be unterminated, as the bar is for
     /// a whole step.
-    pub fn progress_bar(&mut self, line: &str) {
-        let Some(progress) = training_progress(line) else { return };
-        self.latest = Some(progress);
-        if std::mem::take(&mut self.is_blanked)
+    pub fn push_progress_bar(&mut self, line: &str) {
+        let Some(progress) = parse_training_bar(line) else { return };
+        self.latest_progress = Some(progress);
+        if std::mem::take(&mut self.is_bar_blanked)
             && progress.step > 0
-            && self.redrawn.len() < UNPAIRED_LINES_MAX
+            && self.redrawn_bars.len() < UNPAIRED_LINES_MAX
         {
-            self.redrawn.push_back(progress);
+            self.redrawn_bars.push_back(progress);
         }
     }
 
     /// Removes and returns the reports whose step is known, or will never be known. `is_round_over`
     /// means that the current read round has reached the end of both streams.
-    pub fn reports(&mut self, is_round_over: bool) -> Vec<Report> {
+    pub fn take_reports(&mut self, is_round_over: bool) -> Vec<Report> {
         let expired_count = if is_round_over {
-            self.overdue
+            self.overdue_count
         } else {
-            self.unpaired.len().saturating_sub(UNPAIRED_LINES_MAX)
+            self.unpaired_reports.len().saturating_sub(UNPAIRED_LINES_MAX)
         };
-        let ready_count = self.redrawn.len().max(expired_count).min(self.unpaired.len());
+        let ready_count =
+            self.redrawn_bars.len().max(expired_count).min(self.unpaired_reports.len());
         let with_step = |mut report: Report| {
-            let paired_bar = self.redrawn.pop_front();
+            let paired_bar = self.redrawn_bars.pop_front();
             if paired_bar.is_some() {
                 let is_summary = report.values.iter().any(|(name, _)| name == "train_runtime");
-                self.finished = paired_bar.filter(|_| is_summary);
+                self.final_progress = paired_bar.filter(|_| is_summary);
             }
-            let exact_progress = paired_bar.or(self.finished);
+            let exact_progress = paired_bar.or(self.final_progress);
             if exact_progress.is_none() && report.step.is_none() {
-                report.problems.push(if self.latest.is_some() { UNPAIRED } else { NO_BAR }.into());
+                report.problems.push(
+                    if self.latest_progress.is_some() {
+                        UNPAIRED_LINE_WARNING
+                    } else {
+                        NO_BAR_WARNING
+                    }
+                    .into(),
+                );
             }
-            if let Some(progress) = exact_progress.or(self.latest) {
+            if let Some(progress) = exact_progress.or(self.latest_progress) {
                 report.step = report.step.or(Some(progress.step));
-                report.total_steps = Some(progress.total);
+                report.total_steps = Some(progress.total_steps);
             }
             report
         };
         let reports = self
-            .initial
+            .initial_evaluations
             .drain(..)
-            .chain(self.unpaired.drain(..ready_count).map(with_step))
+            .chain(self.unpaired_reports.drain(..ready_count).map(with_step))
             .collect();
-        self.overdue = self.overdue.saturating_sub(ready_count);
+        self.overdue_count = self.overdue_count.saturating_sub(ready_count);
         if is_round_over {
             // The remaining bars were redrawn for messages that are not metrics lines.
-            self.redrawn.clear();
-            self.overdue = self.unpaired.len();
+            self.redrawn_bars.clear();
+            self.overdue_count = self.unpaired_reports.len();
         }
         reports
     }
@@ -150,31 +158,31 @@ impl HuggingFace {
 /// The shortest run of spaces that counts as a blanked progress bar.
 const BLANKED_BAR_BYTES_MIN: usize = 10;
 
-const UNPAIRED: &str = "a line of metrics matches no update of the Trainer's progress bar, so \
+const UNPAIRED_LINE_WARNING: &str = "a line of metrics matches no update of the Trainer's progress bar, so \
                         steps may be wrong; use metrics.tensorboard";
-const NO_BAR: &str = "the Trainer shows no progress bar, so its log lines are numbered instead of \
+const NO_BAR_WARNING: &str = "the Trainer shows no progress bar, so its log lines are numbered instead of \
                       its steps; set disable_tqdm=False, or use metrics.tensorboard";
 
 /// Parses the training bar, such as ` 10%|#   | 10/100 [00:01<00:09, 9.9it/s]`. Returns `None` for
 /// other bars, which start with a description, or are nested and end with a cursor movement.
-fn training_progress(line: &str) -> Option<Progress> {
+fn parse_training_bar(line: &str) -> Option<Progress> {
     let (percent, rest) = line.trim().strip_suffix(']')?.split_once("%|")?;
     percent.parse::<u8>().ok()?;
     let (_bar, after_bar) = rest.split_once("| ")?;
     let (counter, _timing) = after_bar.split_once(" [")?;
     let (step, total) = counter.split_once('/')?;
-    Some(Progress { step: step.parse().ok()?, total: total.parse().ok()? })
+    Some(Progress { step: step.parse().ok()?, total_steps: total.parse().ok()? })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::report::Lines;
+    use crate::report::LineSplitter;
 
     #[test]
     fn a_step_applies_to_its_line_and_to_later_ones() {
         let patterns = [r"iter (?P<step>\d+)", r"loss (?P<loss>\S+)(, acc (?P<acc>\S+))?"];
-        let mut patterns = Patterns::new(&patterns.map(String::from));
+        let mut patterns = PatternParser::new(&patterns.map(String::from));
         let report = patterns.parse("iter 30: loss 2.5").unwrap();
         assert_eq!((report.step, report.values), (Some(30), vec![("loss".into(), 2.5)]));
         assert_eq!(patterns.parse("loading"), None);
@@ -185,18 +193,19 @@ mod tests {
 
     #[test]
     fn printed_evaluations_get_the_first_and_the_last_step() {
-        let mut trainer = HuggingFace::default();
+        let mut trainer = HuggingFaceParser::default();
         let blank = " ".repeat(20);
         let [halfway_bar, final_bar, evaluation_bar] =
             ["15/30", "30/30", "8/8"].map(|counter| format!("9%|#| {counter} [00:01]"));
         let stderr = [&evaluation_bar, &blank, &halfway_bar, &blank, &final_bar, &evaluation_bar];
-        stderr.iter().for_each(|line| trainer.line(line));
+        stderr.iter().for_each(|line| trainer.push_line(line));
         for (name, epoch) in [("eval_loss", 0), ("loss", 1), ("train_runtime", 2), ("eval_loss", 2)]
         {
-            trainer.line(&format!("{{'{name}': 1, 'epoch': {epoch}}}"));
+            trainer.push_line(&format!("{{'{name}': 1, 'epoch': {epoch}}}"));
         }
         let is_round_over = true;
-        let reports = [trainer.reports(is_round_over), trainer.reports(is_round_over)].concat();
+        let reports =
+            [trainer.take_reports(is_round_over), trainer.take_reports(is_round_over)].concat();
         assert!(
             reports.iter().map(|report| report.step.unwrap()).eq([0, 15, 30, 30]),
             "{reports:?}"
@@ -214,16 +223,20 @@ mod tests {
         let stdout = "{'loss': '0.5', 'epoch': '0.1'}\n{'lr': 3}\n\
                       {'eval_loss': 0.4, 'epoch': 0.2}\n\
                       {'loss': 0.3, 'epoch': 0.3}\n";
-        let mut trainer = HuggingFace::default();
-        Lines::default()
+        let mut trainer = HuggingFaceParser::default();
+        LineSplitter::default()
             .push((stderr.concat() + stdout).as_bytes())
             .iter()
-            .for_each(|line| trainer.line(line));
+            .for_each(|line| trainer.push_line(line));
         let step_and_problem_count =
             |report: &Report| (report.step.unwrap(), report.problems.len());
         let is_round_over = true;
         let mut finish_round = || {
-            trainer.reports(is_round_over).iter().map(step_and_problem_count).collect::<Vec<_>>()
+            trainer
+                .take_reports(is_round_over)
+                .iter()
+                .map(step_and_problem_count)
+                .collect::<Vec<_>>()
         };
         assert_eq!([finish_round(), finish_round()], [vec![(10, 0), (20, 0)], vec![(25, 1)]]);
     }

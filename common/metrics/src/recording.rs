@@ -87,7 +87,7 @@ impl Recording {
                 self.series.entry(key).or_default().merge(series);
             }
         }
-        other.warnings.iter().for_each(|warning| _ = self.warn(warning));
+        other.warnings.iter().for_each(|warning| _ = self.add_warning(warning));
         if self.packages.is_empty() {
             self.packages = other.packages;
             self.packages.truncate(PACKAGE_NAMES_MAX);
@@ -124,7 +124,7 @@ impl Recording {
     }
 
     /// Keeps only the last point of each series.
-    pub fn keep_last(&mut self) {
+    pub fn keep_last_points(&mut self) {
         for series in self.series.values_mut() {
             series.points.drain(..series.points.len().saturating_sub(1));
         }
@@ -132,7 +132,7 @@ impl Recording {
 
     /// Adds a warning, unless it is a duplicate or the limit is reached. Returns whether it was
     /// added.
-    fn warn(&mut self, text: &str) -> bool {
+    fn add_warning(&mut self, text: &str) -> bool {
         let text = text[..text.floor_char_boundary(WARNING_BYTES_MAX)].to_string();
         let should_add = self.warnings.len() < WARNINGS_MAX && !self.warnings.contains(&text);
         self.warnings.extend(should_add.then_some(text));
@@ -145,7 +145,7 @@ impl Recording {
 pub struct Recorder {
     default_rank: u32,
     first_step: u64,
-    last: BTreeMap<SeriesKey, Point>,
+    last_points: BTreeMap<SeriesKey, Point>,
     /// The batch that is being filled. Every batch repeats all earlier warnings.
     batch: Recording,
     batch_number: u64,
@@ -174,9 +174,9 @@ impl Recorder {
         self.has_changes |= !report.values.is_empty() || report.total_steps.is_some();
         for (name, value) in report.values {
             let key = SeriesKey { name, rank };
-            let last_point = self.last.get(&key);
+            let last_point = self.last_points.get(&key);
             if last_point.is_none()
-                && let Some(problem) = self.check_new(&key.name)
+                && let Some(problem) = self.new_series_problem(&key.name)
             {
                 problems.push(problem);
                 continue;
@@ -185,7 +185,7 @@ impl Recorder {
                 last_point.map_or(self.first_step, |last_point| last_point.step.saturating_add(1));
             let index = last_point.map_or(0, |last_point| last_point.index + 1);
             let point = Point { index, step: report.step.unwrap_or(next_step), wall_ms, value };
-            self.last.insert(key.clone(), point);
+            self.last_points.insert(key.clone(), point);
             self.batch.series.entry(key).or_default().points.push(point);
             self.batch_points += 1;
         }
@@ -198,16 +198,16 @@ impl Recorder {
 
     /// Records a warning, unless it is a duplicate or the limit is reached. Returns whether it was
     /// added.
-    pub fn warn(&mut self, text: &str) -> bool {
-        let was_added = self.batch.warn(text);
+    pub fn add_warning(&mut self, text: &str) -> bool {
+        let was_added = self.batch.add_warning(text);
         self.has_changes |= was_added;
         was_added
     }
 
     /// The last point that `rank` has reported for the metric `name`.
     #[must_use]
-    pub fn latest(&self, name: &str, rank: u32) -> Option<Point> {
-        self.last.get(&SeriesKey { name: name.into(), rank }).copied()
+    pub fn last_point(&self, name: &str, rank: u32) -> Option<Point> {
+        self.last_points.get(&SeriesKey { name: name.into(), rank }).copied()
     }
 
     /// Whether anything has been recorded since the last [`Recorder::take_batch`].
@@ -229,7 +229,7 @@ impl Recorder {
     }
 
     /// Why a new series with this name cannot be added; `None` if it can.
-    fn check_new(&self, name: &str) -> Option<String> {
+    fn new_series_problem(&self, name: &str) -> Option<String> {
         let fix = if name.is_empty() || name.len() > METRIC_NAME_BYTES_MAX {
             format!("use a name of 1 to {METRIC_NAME_BYTES_MAX} bytes")
         } else if name.contains(char::is_control)
@@ -239,7 +239,7 @@ impl Recorder {
             "use a name without control characters that does not start with =, +, - or @".into()
         } else if name.starts_with(SYSTEM_PREFIX) {
             format!("the prefix {SYSTEM_PREFIX} is reserved; use another name")
-        } else if self.last.len() >= SERIES_MAX {
+        } else if self.last_points.len() >= SERIES_MAX {
             format!(
                 "the attempt already has {SERIES_MAX} series on this node; report fewer metrics"
             )

@@ -8,7 +8,7 @@ use serde_json::{Map, Value};
 
 /// The keys under which programs write the step, in the order of precedence.
 const STEP_KEYS: [&str; 5] = ["step", "global_step", "_step", "iteration", "iter"];
-const EXAMPLE: &str = r#"write one JSON object per line, such as {"step": 400, "loss": 0.31}"#;
+const FORMAT_HINT: &str = r#"write one JSON object per line, such as {"step": 400, "loss": 0.31}"#;
 
 /// The values that a job reports for one step.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -29,7 +29,7 @@ pub struct Report {
 
 impl Report {
     /// A report with one problem and no values.
-    pub fn problem(text: impl Into<String>) -> Report {
+    pub fn from_problem(text: impl Into<String>) -> Report {
         Report { problems: vec![text.into()], ..Report::default() }
     }
 
@@ -37,7 +37,7 @@ impl Report {
     #[must_use]
     pub fn parse(line: &str) -> Report {
         if line.len() > REPORT_BYTES_MAX {
-            return Report::problem(format!(
+            return Report::from_problem(format!(
                 "a report exceeds {REPORT_BYTES_MAX} bytes; split it into several lines"
             ));
         }
@@ -45,13 +45,15 @@ impl Report {
         match serde_json::from_str(&quote_scalars(line)) {
             Ok(fields) => Report::from_fields(fields),
             Err(_) if line.is_empty() => Report::default(),
-            Err(_) => Report::problem(format!("cannot parse {}; {EXAMPLE}", excerpt(line))),
+            Err(_) => {
+                Report::from_problem(format!("cannot parse {}; {FORMAT_HINT}", excerpt(line)))
+            }
         }
     }
 
     /// Interprets an object whose scalars are all strings.
     pub(crate) fn from_fields(fields: Map<String, Value>) -> Report {
-        Report::try_from_fields(fields).unwrap_or_else(Report::problem)
+        Report::try_from_fields(fields).unwrap_or_else(Report::from_problem)
     }
 
     fn try_from_fields(mut fields: Map<String, Value>) -> Result<Report, String> {
@@ -64,7 +66,7 @@ impl Report {
         }
         let step_key = STEP_KEYS.into_iter().find(|key| fields.contains_key(*key));
         let mut take_integer =
-            |key: &str| fields.remove(key).map(|value| integer(key, &value)).transpose();
+            |key: &str| fields.remove(key).map(|value| parse_integer(key, &value)).transpose();
         let mut report = Report {
             step: take_integer(step_key.unwrap_or("step"))?,
             total_steps: take_integer("total_steps")?,
@@ -121,11 +123,11 @@ impl Report {
 /// Splits a byte stream into lines. A line that is too long for a report is truncated to one byte
 /// more than the limit, so that [`Report::parse`] rejects it.
 #[derive(Debug, Default)]
-pub struct Lines {
+pub struct LineSplitter {
     unfinished: Vec<u8>,
 }
 
-impl Lines {
+impl LineSplitter {
     /// Appends `bytes`, and returns the non-empty lines that they complete. A carriage return also
     /// ends a line, because progress bars use it.
     pub fn push(&mut self, bytes: &[u8]) -> Vec<String> {
@@ -159,7 +161,7 @@ fn is_null(value: &Value) -> bool {
     matches!(value.as_str(), Some("null" | "None"))
 }
 
-fn integer(key: &str, value: &Value) -> Result<u64, String> {
+fn parse_integer(key: &str, value: &Value) -> Result<u64, String> {
     let text = value.as_str().map_or_else(|| value.to_string(), |text| text.trim().into());
     let number = text.strip_suffix(".0").unwrap_or(&text).parse();
     number.map_err(|_| format!("{key} is {}; use a non-negative integer", excerpt(&text)))
@@ -218,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_report_names_its_problem() {
+    fn an_invalid_report_names_its_problem() {
         for (line, problem, value_count) in [
             ("loss=1", "cannot parse \"loss=1\"", 0),
             ("{\"a\": \"1", "cannot parse", 0),
@@ -237,7 +239,7 @@ mod tests {
 
     #[test]
     fn an_oversized_line_does_not_affect_the_next() {
-        let mut lines = Lines::default();
+        let mut lines = LineSplitter::default();
         (0..3).for_each(|_| assert!(lines.push(&[b'x'; REPORT_BYTES_MAX]).is_empty()));
         let [oversized_line, next_line] = &lines.push(b"\r\n{\"a\":1}\n{")[..] else {
             panic!("two lines")

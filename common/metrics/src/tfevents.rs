@@ -107,19 +107,21 @@ impl EventReader {
             rest = &rest[skipped_bytes as usize..];
             self.skip_bytes -= skipped_bytes;
             let Some((header, body)) = rest.split_at_checked(HEADER_BYTES) else { break };
-            let Some(len_field) = verified(header).and_then(|len_field| len_field.try_into().ok())
+            let Some(len_field) =
+                verify_checksum(header).and_then(|len_field| len_field.try_into().ok())
             else {
                 self.is_damaged = true;
-                reports.push(Report::problem("the rest of the file is damaged, and is not read"));
+                reports
+                    .push(Report::from_problem("the rest of the file is damaged, and is not read"));
                 break;
             };
             let body_bytes = u64::from_le_bytes(len_field).saturating_add(CHECKSUM_BYTES as u64);
             if body_bytes <= EVENT_BYTES_MAX {
                 let Some(record) = body.get(..body_bytes as usize) else { break };
-                let event = verified(record).and_then(|data| Event::decode(data).ok());
+                let event = verify_checksum(record).and_then(|data| Event::decode(data).ok());
                 reports.push(event.map_or_else(
-                    || Report::problem("skipped a damaged event"),
-                    |event| self.report(event),
+                    || Report::from_problem("skipped a damaged event"),
+                    |event| self.event_to_report(event),
                 ));
             }
             rest = body;
@@ -131,7 +133,7 @@ impl EventReader {
         reports
     }
 
-    fn report(&mut self, event: Event) -> Report {
+    fn event_to_report(&mut self, event: Event) -> Report {
         let step = event.step.max(0) as u64;
         let wall_ms = (event.wall_time * 1e3) as u64;
         let mut report = Report { step: Some(step), wall_ms: Some(wall_ms), ..Report::default() };
@@ -158,13 +160,13 @@ impl EventReader {
 /// Directory names that differ in every run are omitted, so that all attempts continue one series.
 #[must_use]
 pub fn name_prefix(directory: &str) -> String {
-    let is_generated = |name: &str| name.starts_with("version_") || has_time(name);
+    let is_generated = |name: &str| name.starts_with("version_") || has_timestamp(name);
     let names = directory.split('/').filter(|name| !name.is_empty() && !is_generated(name));
     names.map(|name| format!("{name}/")).collect()
 }
 
 /// Whether a name has a date or a time, such as `Dec27_11-34-41_host` or `20261227-113441`.
-fn has_time(name: &str) -> bool {
+fn has_timestamp(name: &str) -> bool {
     let digit_pattern: String =
         name.chars().map(|c| if c.is_ascii_digit() { '0' } else { c }).collect();
     ["00-00-00", "00:00:00", "00_00_00", "00000000"]
@@ -175,14 +177,14 @@ fn has_time(name: &str) -> bool {
 /// The first record of an event file.
 #[must_use]
 pub fn file_header() -> Vec<u8> {
-    record(&Event { file_version: Some("brain.Event:2".into()), ..Event::default() })
+    encode_record(&Event { file_version: Some("brain.Event:2".into()), ..Event::default() })
 }
 
 /// Encodes one value as a record. The value is rounded to the 32-bit float that TensorBoard shows.
 #[must_use]
 pub fn scalar_record(name: &str, step: u64, wall_ms: u64, value: f64) -> Vec<u8> {
     let value = Value { tag: name.into(), simple_value: Some(value as f32), ..Value::default() };
-    record(&Event {
+    encode_record(&Event {
         wall_time: wall_ms as f64 / 1e3,
         step: i64::try_from(step).unwrap_or(i64::MAX),
         file_version: None,
@@ -190,7 +192,7 @@ pub fn scalar_record(name: &str, step: u64, wall_ms: u64, value: f64) -> Vec<u8>
     })
 }
 
-fn record(event: &Event) -> Vec<u8> {
+fn encode_record(event: &Event) -> Vec<u8> {
     let data = event.encode_to_vec();
     let len = (data.len() as u64).to_le_bytes();
     [&len[..], &checksum(&len), &data, &checksum(&data)].concat()
@@ -202,7 +204,7 @@ fn checksum(data: &[u8]) -> [u8; CHECKSUM_BYTES] {
 }
 
 /// Returns `bytes` without their trailing checksum; `None` if the checksum does not match.
-fn verified(bytes: &[u8]) -> Option<&[u8]> {
+fn verify_checksum(bytes: &[u8]) -> Option<&[u8]> {
     let (data, stored_checksum) = bytes.split_last_chunk()?;
     (checksum(data) == *stored_checksum).then_some(data)
 }
@@ -212,7 +214,7 @@ mod tests {
     use super::*;
 
     /// Parses `file` in chunks. Returns the values, and the number of problems.
-    fn read(file: &[u8], chunk_bytes: usize) -> (Vec<f64>, usize) {
+    fn read_in_chunks(file: &[u8], chunk_bytes: usize) -> (Vec<f64>, usize) {
         let mut reader = EventReader::default();
         let reports: Vec<Report> =
             file.chunks(chunk_bytes).flat_map(|chunk| reader.push(chunk)).collect();
@@ -224,11 +226,11 @@ mod tests {
     fn any_damage_is_reported_and_gives_no_wrong_value() {
         let file =
             [file_header(), scalar_record("a", 1, 0, 0.0), scalar_record("a", 2, 0, 2.0)].concat();
-        assert_eq!(read(&file, 1), (vec![0.0, 2.0], 0));
+        assert_eq!(read_in_chunks(&file, 1), (vec![0.0, 2.0], 0));
         for offset in 0..file.len() {
             let mut damaged = file.clone();
             damaged[offset] ^= 4;
-            let (values, problem_count) = read(&damaged, 7);
+            let (values, problem_count) = read_in_chunks(&damaged, 7);
             assert!(
                 problem_count == 1 && values.iter().all(|value| [0.0, 2.0].contains(value)),
                 "{offset}"
@@ -239,7 +241,10 @@ mod tests {
     #[test]
     fn a_large_event_is_skipped() {
         let large = scalar_record(&"x".repeat(EVENT_BYTES_MAX as usize), 1, 0, 1.0);
-        assert_eq!(read(&[large, scalar_record("a", 2, 0, 2.0)].concat(), 1 << 20), (vec![2.0], 0));
+        assert_eq!(
+            read_in_chunks(&[large, scalar_record("a", 2, 0, 2.0)].concat(), 1 << 20),
+            (vec![2.0], 0)
+        );
     }
 
     #[test]

@@ -13,14 +13,14 @@ pub(super) enum Defect<'a> {
     UnknownFormat,
     Scheme(&'a str),
     Command(&'a str),
-    NamedNone,
+    LiteralNone,
     DockerDaemon,
-    User,
-    Digest,
+    Credentials,
+    InvalidDigest,
     RegistryOnly(&'a str),
-    Tag,
+    InvalidTag,
     Uppercase(&'a str),
-    Host,
+    InvalidHost,
 }
 
 impl Defect<'_> {
@@ -43,24 +43,26 @@ impl Defect<'_> {
                 .into(),
             Defect::Scheme(rest) => ["a scheme stands in front of it; write ", rest].concat(),
             Defect::Command(rest) => ["this is a command; write ", rest].concat(),
-            Defect::NamedNone => {
+            Defect::LiteralNone => {
                 "this would be an image of Docker Hub; for no image, write host".into()
             }
             Defect::DockerDaemon => "nodes cannot ask the Docker of this machine; \
                 push it, or name the file of: docker save IMAGE -o FILE.tar"
                 .into(),
-            Defect::User => "a user stands in front of it; name a secret in image.login".into(),
-            Defect::Digest => "this is no digest; write @sha256: and all 64 digits".into(),
+            Defect::Credentials => {
+                "a user stands in front of it; name a secret in image.login".into()
+            }
+            Defect::InvalidDigest => "this is no digest; write @sha256: and all 64 digits".into(),
             Defect::RegistryOnly(name) => {
                 ["this is a registry, and no image of it; write ", name, "/TEAM/IMAGE"].concat()
             }
-            Defect::Tag => {
+            Defect::InvalidTag => {
                 "this is no tag; write letters, digits, _, . and - behind one colon".into()
             }
             Defect::Uppercase(lowercase) => {
                 ["names of images are in lower case; write ", lowercase].concat()
             }
-            Defect::Host => {
+            Defect::InvalidHost => {
                 "this is no host of a registry; write for instance registry.example:5000".into()
             }
         }

@@ -9,7 +9,9 @@ use super::problem::Issue;
 use super::scalar::{Count, parse_integer};
 use super::text::{Ident, Text};
 use super::tree::{Node, Style, Value};
-use super::walk::{Detail, MapView, Outline, Part, Reading, Scalar, UserKey, Walk, wrong_type};
+use super::walk::{
+    Detail, MapView, Outline, Reading, Scalar, SpecValue, UserKey, Walk, wrong_type,
+};
 use crate::ErrorCode;
 use crate::id::{TaskIndex, TaskRange};
 use crate::limits::{ARRAY_TASKS_MAX, SPEC_ENTRIES_MAX};
@@ -41,7 +43,7 @@ impl Scalar for Indices {
     fn parse(text: &str) -> Result<Indices, Issue> {
         let mut ranges: Vec<TaskRange> = Vec::new();
         for part in text.split(',') {
-            add_part(part.trim(), &mut ranges)?;
+            parse_index_part(part.trim(), &mut ranges)?;
         }
         ranges.sort_unstable();
         let mut merged: Vec<TaskRange> = Vec::new();
@@ -57,14 +59,14 @@ impl Scalar for Indices {
         Ok(Indices(merged))
     }
 
-    fn print(&self) -> Json {
+    fn to_json(&self) -> Json {
         let ranges: Vec<String> = self.0.iter().map(TaskRange::to_string).collect();
         Json::Text(ranges.join(","))
     }
 }
 
 /// Parses one comma-separated part, `first[-last][:step]`, and appends its ranges.
-fn add_part(part: &str, ranges: &mut Vec<TaskRange>) -> Result<(), Issue> {
+fn parse_index_part(part: &str, ranges: &mut Vec<TaskRange>) -> Result<(), Issue> {
     let parse_index = |text: &str| match parse_integer(text, 0, i64::from(ARRAY_TASKS_MAX) - 1) {
         Ok(index) => Ok(index as TaskIndex),
         Err(issue) if issue.code == ErrorCode::WrongType => {
@@ -86,7 +88,7 @@ fn add_part(part: &str, ranges: &mut Vec<TaskRange>) -> Result<(), Issue> {
         let suggestion = format!("{}-{}", first.min(step), first.max(step));
         let message = "a step is only allowed after a range";
         let issue = Issue::new(ErrorCode::OutOfRange, message, format!("write {suggestion}"));
-        return Err(issue.nearest(Some(suggestion)));
+        return Err(issue.with_nearest(Some(suggestion)));
     }
     let (first, last) = match bounds {
         Some((first, last)) => (parse_index(first)?, parse_index(last)?),
@@ -96,7 +98,7 @@ fn add_part(part: &str, ranges: &mut Vec<TaskRange>) -> Result<(), Issue> {
         let swapped = format!("{last}-{first}");
         let fix = format!("write {swapped}");
         let issue = Issue::new(ErrorCode::OutOfRange, "the range ends before it starts", fix);
-        return Err(issue.nearest(Some(swapped)));
+        return Err(issue.with_nearest(Some(swapped)));
     }
     if step == 1 {
         ranges.push(TaskRange::between(first, last + 1));
@@ -143,7 +145,7 @@ fn check_array(array: &Array, map: &MapView<'_>, walk: &mut Walk<'_>) {
     {
         let message = format!("each has {row_count} rows, which are 0 to {}", row_count - 1);
         let issue = Issue::new(ErrorCode::OutOfRange, message, "use indices of existing rows");
-        walk.within("indices", |walk| walk.refuse(node, issue));
+        walk.within("indices", |walk| walk.reject(node, issue));
     }
 }
 
@@ -155,20 +157,22 @@ impl Array {
     }
 }
 
-impl Part for Array {
+impl SpecValue for Array {
     fn read(node: &Node, walk: &mut Walk<'_>) -> Option<Array> {
         let text = match &node.value {
             Value::Map(_) => return Array::read_record(node, walk),
             Value::List(_) => node.joined().unwrap_or_default().into(),
-            Value::Scalar(..) => walk.text(node, "an array such as 0-199%16", Reading::Form)?,
+            Value::Scalar(..) => {
+                walk.read_text(node, "an array such as 0-199%16", Reading::Structured)?
+            }
         };
         let (indices_text, max_running_text) = match text.split_once('%') {
             Some((indices, max_running)) => (indices, Some(max_running)),
             None => (&*text, None),
         };
         let max_running =
-            max_running_text.and_then(|text| walk.settle(node, TaskCount::parse(text)));
-        let indices = walk.settle(node, Indices::parse(indices_text))?;
+            max_running_text.and_then(|text| walk.ok_or_reject(node, TaskCount::parse(text)));
+        let indices = walk.ok_or_reject(node, Indices::parse(indices_text))?;
         Some(Array { indices: Some(indices), max_running, max_failures: None, each: None })
     }
 
@@ -222,7 +226,7 @@ impl ParamValues {
 
 /// The bounds of a text that looks like an ascending integer range in any notation: `0-9`, `0:9`,
 /// `0...9`.
-fn range_like(text: &str) -> Option<(&str, &str)> {
+fn range_like_bounds(text: &str) -> Option<(&str, &str)> {
     let is_number =
         |text: &&str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     let (first, last) = ["...", "..", "-", ":"]
@@ -235,7 +239,8 @@ fn range_like(text: &str) -> Option<(&str, &str)> {
 impl ParamValues {
     /// Reads a single value. A text that could also mean several values is rejected with a fix.
     fn read_single(node: &Node, text: &str, walk: &mut Walk<'_>) -> Option<ParamValues> {
-        let range_fix = range_like(text).map(|(first, last)| format!("write {first}..{last}"));
+        let range_fix =
+            range_like_bounds(text).map(|(first, last)| format!("write {first}..{last}"));
         // Python's `range(10)` excludes its upper bound.
         let python_arguments = text.strip_prefix("range(").and_then(|rest| rest.strip_suffix(')'));
         let python_bounds: Option<Vec<u32>> = python_arguments.and_then(|arguments| {
@@ -260,12 +265,12 @@ impl ParamValues {
             let value = Text::read(node, walk)?;
             return Some(ParamValues::List(vec![value]));
         };
-        walk.refuse(node, wrong_type(node, "a list or a range", &fix));
+        walk.reject(node, wrong_type(node, "a list or a range", &fix));
         None
     }
 }
 
-impl Part for ParamValues {
+impl SpecValue for ParamValues {
     fn read(node: &Node, walk: &mut Walk<'_>) -> Option<ParamValues> {
         if let Value::List(items) = &node.value {
             if items.is_empty() {
@@ -274,11 +279,11 @@ impl Part for ParamValues {
                     "the parameter has no values",
                     "add at least one value",
                 );
-                walk.refuse(node, issue);
+                walk.reject(node, issue);
                 return None;
             }
             if let [Node { value: Value::Scalar(text, Style::Plain), at }] = items.as_slice()
-                && let Some((first, last)) = range_like(text)
+                && let Some((first, last)) = range_like_bounds(text)
             {
                 let message = format!("this is one value, the text {text}");
                 let fix = format!("write {first}..{last} without brackets for a range");
@@ -286,20 +291,20 @@ impl Part for ParamValues {
             }
             return Vec::read(node, walk).map(ParamValues::List);
         }
-        let text = walk.text(node, "a list, or a range such as 0..9", Reading::Form)?;
+        let text = walk.read_text(node, "a list, or a range such as 0..9", Reading::Structured)?;
         let Some((first, last)) = text.split_once("..").filter(|(_, last)| !last.starts_with('.'))
         else {
             return ParamValues::read_single(node, &text, walk);
         };
         // The limit is far inside the range of `i64`, so that counts and values cannot overflow.
         let magnitude_max = i64::MAX / 4;
-        let first = walk.settle(node, parse_integer(first, -magnitude_max, magnitude_max))?;
-        let last = walk.settle(node, parse_integer(last, -magnitude_max, magnitude_max))?;
+        let first = walk.ok_or_reject(node, parse_integer(first, -magnitude_max, magnitude_max))?;
+        let last = walk.ok_or_reject(node, parse_integer(last, -magnitude_max, magnitude_max))?;
         if first > last {
             let swapped = format!("{last}..{first}");
             let fix = format!("write {swapped}");
             let issue = Issue::new(ErrorCode::OutOfRange, "the range ends before it starts", fix);
-            walk.refuse(node, issue.nearest(Some(swapped)));
+            walk.reject(node, issue.with_nearest(Some(swapped)));
             return None;
         }
         Some(ParamValues::Range(first, last))
@@ -346,7 +351,7 @@ impl Sweep {
     }
 }
 
-impl Part for Sweep {
+impl SpecValue for Sweep {
     fn read(node: &Node, walk: &mut Walk<'_>) -> Option<Sweep> {
         let params: Vec<(Ident, ParamValues)> = read_params(node, walk)?;
         let mut count = Some(1u64);
@@ -356,7 +361,7 @@ impl Part for Sweep {
         if count.is_none_or(|count| count > ARRAY_TASKS_MAX.into()) {
             let message = format!("more than {ARRAY_TASKS_MAX} combinations");
             let issue = Issue::new(ErrorCode::OutOfRange, message, "sweep over fewer values");
-            walk.refuse(node, issue);
+            walk.reject(node, issue);
             return None;
         }
         check_names(node, params.iter().map(|(name, _)| name), "lr: [1e-4, 3e-4]", walk);
@@ -393,7 +398,7 @@ mod tests {
             ("0-90/30", "0,30,60,90", 4),
         ] {
             let indices = Indices::parse(text).unwrap();
-            assert_eq!(indices.print(), Json::Text(printed.into()), "{text}");
+            assert_eq!(indices.to_json(), Json::Text(printed.into()), "{text}");
             assert_eq!(indices.count(), count);
         }
         for (text, code) in [

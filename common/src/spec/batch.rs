@@ -2,12 +2,12 @@
 
 use super::declare::record;
 use super::json::Json;
-use super::policy::not_zero;
+use super::policy::check_not_zero;
 use super::scalar::Count;
 use super::text::{AbsPath, Word};
 use super::time::DurationMs;
 use super::tree::Node;
-use super::walk::{Detail, MapView, Part, Walk};
+use super::walk::{Detail, MapView, SpecValue, Walk};
 use crate::limits::{BATCH_SIZE_MAX, BATCH_WORKERS_MAX};
 
 record! {
@@ -31,5 +31,5 @@ record! {
 }
 
 fn check_batch(batch: &Batch, map: &MapView<'_>, walk: &mut Walk<'_>) {
-    not_zero("timeout", Some(batch.timeout), map, walk);
+    check_not_zero("timeout", Some(batch.timeout), map, walk);
 }

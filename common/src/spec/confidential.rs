@@ -9,20 +9,21 @@ use super::text::Text;
 pub const HIDDEN: &str = "***";
 
 /// Suffixes of the names of secrets.
-const ENDS: [&str; 8] =
+const SECRET_SUFFIXES: [&str; 8] =
     ["TOKEN", "_KEY", "APIKEY", "_PAT", "_PASS", "_PASSPHRASE", "_AUTH", "_CREDENTIALS"];
 /// Substrings that mark a secret anywhere in a name.
-const PARTS: [&str; 4] = ["PASSWORD", "PASSWD", "SECRET", "PRIVATE_KEY"];
+const SECRET_SUBSTRINGS: [&str; 4] = ["PASSWORD", "PASSWD", "SECRET", "PRIVATE_KEY"];
 /// Suffixes of variables that hold the location of a secret, not its value.
-const PLACES: [&str; 4] = ["_PATH", "_FILE", "_DIR", "_URL"];
+const LOCATION_SUFFIXES: [&str; 4] = ["_PATH", "_FILE", "_DIR", "_URL"];
 
 /// Whether a variable with this name usually holds a secret.
 #[must_use]
 pub fn is_confidential(name: &str) -> bool {
     let name = name.to_ascii_uppercase();
-    let is_location = PLACES.iter().any(|suffix| name.ends_with(suffix));
-    let has_secret_suffix = ENDS.iter().any(|suffix| name.ends_with(suffix));
-    !is_location && (has_secret_suffix || PARTS.iter().any(|substring| name.contains(substring)))
+    let is_location = LOCATION_SUFFIXES.iter().any(|suffix| name.ends_with(suffix));
+    let has_secret_suffix = SECRET_SUFFIXES.iter().any(|suffix| name.ends_with(suffix));
+    !is_location
+        && (has_secret_suffix || SECRET_SUBSTRINGS.iter().any(|substring| name.contains(substring)))
 }
 
 impl JobSpec {
@@ -47,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_tell_what_is_a_secret() {
+    fn secrets_are_recognized_by_their_names() {
         for name in
             ["HF_TOKEN", "WANDB_API_KEY", "token", "DB_PASSWORD", "MY_SECRET_1", "GITHUB_PAT"]
         {
@@ -61,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_hidden_is_a_job_all_the_same() {
+    fn a_job_with_masked_values_is_still_valid() {
         let yaml = "command: x\nenv: {HF_TOKEN: hf_1, LR: '3', EMPTY_KEY: ''}";
         let mut spec = JobSpec::from_yaml(yaml).unwrap();
         assert_eq!(spec.confidential().collect::<Vec<_>>(), ["HF_TOKEN"]);

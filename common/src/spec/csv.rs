@@ -11,13 +11,13 @@ pub(super) struct Field {
     /// the record's first line.
     pub(super) column: u32,
     /// Whether the field was in quotes, which preserve its surrounding spaces.
-    pub(super) quoted: bool,
+    pub(super) is_quoted: bool,
 }
 
 impl Field {
     /// Whether the field is empty and unquoted, like those with which spreadsheets pad their rows.
     pub(super) fn is_blank(&self) -> bool {
-        self.text.is_empty() && !self.quoted
+        self.text.is_empty() && !self.is_quoted
     }
 }
 
@@ -27,7 +27,7 @@ pub(super) type Record = (u32, Vec<Field>);
 /// Iterates over the records of a text, and skips those whose fields are all blank.
 pub(super) struct Records<'a> {
     /// The input that has not been parsed yet.
-    pub(super) text: &'a str,
+    pub(super) remaining: &'a str,
     /// The number of the line at which `remaining` starts, from 1.
     pub(super) line: u32,
     pub(super) separator: char,
@@ -38,12 +38,12 @@ impl Iterator for Records<'_> {
     type Item = Result<Record, (u32, &'static str)>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        while !self.text.is_empty() {
-            match self.record() {
+        while !self.remaining.is_empty() {
+            match self.parse_record() {
                 Ok((_, fields)) if fields.iter().all(Field::is_blank) => {}
                 Ok(record) => return Some(Ok(record)),
                 Err(message) => {
-                    self.text = "";
+                    self.remaining = "";
                     return Some(Err((self.line, message)));
                 }
             }
@@ -55,40 +55,41 @@ impl Iterator for Records<'_> {
 impl<'a> Records<'a> {
     /// The remaining input up to the end of the current line.
     pub(super) fn rest_of_line(&self) -> &'a str {
-        self.text.split(['\r', '\n']).next().unwrap_or_default()
+        self.remaining.split(['\r', '\n']).next().unwrap_or_default()
     }
 
     pub(super) fn skip_line(&mut self) {
-        self.text = &self.text[self.rest_of_line().len()..];
-        self.end_line();
+        self.remaining = &self.remaining[self.rest_of_line().len()..];
+        self.skip_line_break();
     }
 
-    fn end_line(&mut self) {
+    fn skip_line_break(&mut self) {
         let line_breaks = ["\r\n", "\n", "\r"];
         if let Some(rest) =
-            line_breaks.iter().find_map(|line_break| self.text.strip_prefix(line_break))
+            line_breaks.iter().find_map(|line_break| self.remaining.strip_prefix(line_break))
         {
-            self.text = rest;
+            self.remaining = rest;
             self.line += 1;
         }
     }
 
-    fn record(&mut self) -> Result<Record, &'static str> {
+    fn parse_record(&mut self) -> Result<Record, &'static str> {
         let line = self.line;
-        let record_start = self.text;
+        let record_start = self.remaining;
         let mut fields = Vec::new();
         loop {
             self.skip_spaces();
-            let consumed = &record_start[..record_start.len() - self.text.len()];
+            let consumed = &record_start[..record_start.len() - self.remaining.len()];
             let column = consumed.chars().count() as u32 + 1;
-            let is_quoted = self.text.starts_with('"');
-            let text = if is_quoted { self.quoted()? } else { self.plain()? };
-            fields.push(Field { text, column, quoted: is_quoted });
-            if let Some(rest) = self.text.strip_prefix(self.separator) {
-                self.text = rest;
+            let is_quoted = self.remaining.starts_with('"');
+            let text =
+                if is_quoted { self.parse_quoted_field()? } else { self.parse_unquoted_field()? };
+            fields.push(Field { text, column, is_quoted });
+            if let Some(rest) = self.remaining.strip_prefix(self.separator) {
+                self.remaining = rest;
                 continue;
             }
-            self.end_line();
+            self.skip_line_break();
             return Ok((line, fields));
         }
     }
@@ -97,28 +98,28 @@ impl<'a> Records<'a> {
     fn skip_spaces(&mut self) {
         let separator = self.separator;
         let is_space = |c: char| c.is_whitespace() && c != separator && !matches!(c, '\r' | '\n');
-        self.text = self.text.trim_start_matches(is_space);
+        self.remaining = self.remaining.trim_start_matches(is_space);
     }
 
-    fn plain(&mut self) -> Result<String, &'static str> {
-        let end = self.text.find([self.separator, '\n', '\r']).unwrap_or(self.text.len());
-        let (field, rest) = self.text.split_at(end);
+    fn parse_unquoted_field(&mut self) -> Result<String, &'static str> {
+        let end = self.remaining.find([self.separator, '\n', '\r']).unwrap_or(self.remaining.len());
+        let (field, rest) = self.remaining.split_at(end);
         if field.contains('"') {
             return Err("an unquoted value contains a quote");
         }
-        self.text = rest;
+        self.remaining = rest;
         Ok(field.trim_end().to_string())
     }
 
-    fn quoted(&mut self) -> Result<String, &'static str> {
+    fn parse_quoted_field(&mut self) -> Result<String, &'static str> {
         let mut value = String::new();
-        let mut rest = &self.text[1..];
+        let mut rest = &self.remaining[1..];
         loop {
             let (part, after_quote) = rest.split_once('"').ok_or("the quote is not closed")?;
             value.push_str(part);
             // A doubled quote is a literal quote; a single one closes the field.
             let Some(after_quote) = after_quote.strip_prefix('"') else {
-                self.text = after_quote;
+                self.remaining = after_quote;
                 break;
             };
             value.push('"');
@@ -129,7 +130,7 @@ impl<'a> Records<'a> {
         let start_line = self.line;
         self.line += value.matches('\n').count() as u32;
         self.skip_spaces();
-        if self.text.is_empty() || self.text.starts_with([self.separator, '\n', '\r']) {
+        if self.remaining.is_empty() || self.remaining.starts_with([self.separator, '\n', '\r']) {
             Ok(value)
         } else {
             self.line = start_line;

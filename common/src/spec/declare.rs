@@ -20,7 +20,7 @@ macro_rules! record {
     };
     ($(#[$doc:meta])* pub struct $name:ident short $short:literal $($rest:tt)*) => {
         record! { @items $(#[$doc])* pub struct $name $($rest)* }
-        impl Part for $name {
+        impl SpecValue for $name {
             fn read(node: &Node, walk: &mut Walk<'_>) -> Option<$name> {
                 match &node.value {
                     Value::Scalar(..) if !node.is_null() => {
@@ -55,7 +55,7 @@ macro_rules! record {
     };
     ($(#[$doc:meta])* pub struct $name:ident reads $short:literal $($rest:tt)*) => {
         record! { @items $(#[$doc])* pub struct $name $($rest)* }
-        impl Part for $name {
+        impl SpecValue for $name {
             fn read(node: &Node, walk: &mut Walk<'_>) -> Option<$name> {
                 match &node.value {
                     Value::Scalar(..) if !node.is_null() => {
@@ -99,12 +99,12 @@ macro_rules! record {
 
         impl $name {
             pub(crate) fn read_record(node: &Node, walk: &mut Walk<'_>) -> Option<$name> {
-                let mut map = walk.map(node)?;
+                let mut map = walk.read_mapping(node)?;
                 $(
                     let $field: Option<$type> =
                         record!(@read map walk [$field $($key)?] $($default)?);
                 )*
-                map.finish(walk);
+                map.report_unknown_keys(walk);
                 let value = $name { $($field: $field?,)* };
                 $($check(&value, &map, walk);)?
                 Some(value)
@@ -119,11 +119,11 @@ macro_rules! record {
             pub(crate) fn fields() -> Vec<$crate::spec::walk::Outline> {
                 vec![$($crate::spec::walk::Outline {
                     key: record!(@key [$field $($key)?]),
-                    type_name: <$type as Part>::type_name(),
+                    type_name: <$type as SpecValue>::type_name(),
                     default: record!(@default $type $(, $default)?),
-                    about: concat!($($description),*).trim().to_string(),
-                    inner: <$type as Part>::outline(),
-                    schema: <$type as Part>::schema,
+                    description: concat!($($description),*).trim().to_string(),
+                    subfields: <$type as SpecValue>::outline(),
+                    schema: <$type as SpecValue>::schema,
                 }),*]
             }
         }
@@ -131,13 +131,13 @@ macro_rules! record {
     (@default $type:ty) => { None };
     (@default $type:ty, $default:expr) => {{
         let default: $type = $default;
-        Some(default.write(Detail::Whole))
+        Some(default.write(Detail::AllFields))
     }};
     (@read $map:ident $walk:ident $key:tt) => {
-        $map.required($walk, record!(@key $key))
+        $map.read_required($walk, record!(@key $key))
     };
     (@read $map:ident $walk:ident $key:tt $default:expr) => {
-        Some($map.field($walk, record!(@key $key), $default))
+        Some($map.read_or_default($walk, record!(@key $key), $default))
     };
     (@write $self:ident $detail:ident [$field:ident $($key:literal)?] $type:ty) => {
         Some((record!(@key [$field $($key)?]).into(), $self.$field.write($detail)))
@@ -146,14 +146,14 @@ macro_rules! record {
         @write $self:ident $detail:ident [$field:ident $($key:literal)?] $type:ty, $default:expr
     ) => {{
         let default: $type = $default;
-        ($detail == Detail::Whole || $self.$field != default)
+        ($detail == Detail::AllFields || $self.$field != default)
             .then(|| (record!(@key [$field $($key)?]).into(), $self.$field.write($detail)))
     }};
     (@key [$field:ident $key:literal]) => { $key };
     (@key [$field:ident]) => { stringify!($field) };
     ($(#[$doc:meta])* pub struct $name:ident $($rest:tt)*) => {
         record! { @items $(#[$doc])* pub struct $name $($rest)* }
-        impl Part for $name {
+        impl SpecValue for $name {
             fn read(node: &Node, walk: &mut Walk<'_>) -> Option<$name> {
                 $name::read_record(node, walk)
             }
@@ -202,13 +202,13 @@ macro_rules! words {
         }
 
         impl $crate::spec::walk::Scalar for $name {
-            const WHAT: &'static str = $description;
+            const EXPECTED: &'static str = $description;
 
             fn parse(text: &str) -> Result<$name, $crate::spec::problem::Issue> {
                 $crate::spec::scalar::parse_word(text, $name::ALL, |word| word.as_str())
             }
 
-            fn print(&self) -> $crate::spec::json::Json {
+            fn to_json(&self) -> $crate::spec::json::Json {
                 $crate::spec::json::Json::Text(self.as_str().to_string())
             }
 

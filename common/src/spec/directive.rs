@@ -1,8 +1,8 @@
 //! `#YARD` directives: comment lines at the top of a script that set job fields.
 
 use super::problem::{Issue, shown};
-use super::typography::plain;
-use super::walk::INNER_FIELDS;
+use super::typography::normalize_typography;
+use super::walk::MISPLACED_FIELDS;
 use crate::ErrorCode;
 use std::borrow::Cow;
 
@@ -12,9 +12,9 @@ pub(super) enum Line<'a> {
     /// A directive, with the path of its field and the value.
     Set(String, Cow<'a, str>),
     /// A line that starts with `#YARD`, but is not a valid directive.
-    Bad(Issue),
+    Invalid(Issue),
     /// A comment that may be meant as a directive, with the suggested fix.
-    Comment(String),
+    SuspectedDirective(String),
     /// A directive of another scheduler, with its prefix, such as `#SBATCH`.
     Foreign(&'static str),
     /// Anything else.
@@ -23,36 +23,39 @@ pub(super) enum Line<'a> {
 
 /// The directive prefixes of other schedulers. `#$` counts only if an option follows, because
 /// `#$HOME` is a comment.
-const FOREIGN: [&str; 6] = ["#SBATCH", "#PBS", "#BSUB", "#$ -", "#COBALT", "#FLUX:"];
+const FOREIGN_PREFIXES: [&str; 6] = ["#SBATCH", "#PBS", "#BSUB", "#$ -", "#COBALT", "#FLUX:"];
 
 /// Whether the field's value is free text, which is never parsed as YAML.
-pub(super) fn is_text(path: &str) -> bool {
+pub(super) fn is_free_text_field(path: &str) -> bool {
     path.starts_with("env.") || path.starts_with("labels.")
 }
 
-pub(super) fn read(line: &str) -> Line<'_> {
+pub(super) fn classify_line(line: &str) -> Line<'_> {
     if let Some(rest) = line.strip_prefix("#YARD") {
-        return match assignment(rest) {
+        return match parse_assignment(rest) {
             Ok((path, value)) => Line::Set(path, value),
-            Err(issue) => Line::Bad(issue),
+            Err(issue) => Line::Invalid(issue),
         };
     }
-    if let Some(foreign_prefix) = FOREIGN.iter().find(|prefix| line.starts_with(**prefix)) {
+    if let Some(foreign_prefix) = FOREIGN_PREFIXES.iter().find(|prefix| line.starts_with(**prefix))
+    {
         return Line::Foreign(foreign_prefix.trim_end_matches([' ', '-', ':']));
     }
     let comment = line.trim_start().strip_prefix('#').map(str::trim_start).unwrap_or_default();
     let keyword = "yard";
     let starts_with_yard =
         comment.get(..keyword.len()).is_some_and(|word| word.eq_ignore_ascii_case(keyword));
-    match starts_with_yard.then(|| assignment(&comment[keyword.len()..])) {
-        Some(Ok((path, value))) => Line::Comment(format!("write #YARD {path}={}", shown(&value))),
+    match starts_with_yard.then(|| parse_assignment(&comment[keyword.len()..])) {
+        Some(Ok((path, value))) => {
+            Line::SuspectedDirective(format!("write #YARD {path}={}", shown(&value)))
+        }
         Some(Err(_)) | None => Line::Other,
     }
 }
 
 /// Parses the text after `#YARD` into a field path and a value. Accepts ` nodes=2`, ` nodes: 2`, `
 /// --nodes 2` and ` --nodes=2`, each with an optional trailing comment.
-fn assignment(rest: &str) -> Result<(String, Cow<'_, str>), Issue> {
+fn parse_assignment(rest: &str) -> Result<(String, Cow<'_, str>), Issue> {
     let invalid_directive = || {
         let fix = "write #YARD key=value, such as #YARD nodes=2";
         Issue::new(ErrorCode::Syntax, "this line is not a valid directive", fix)
@@ -61,7 +64,7 @@ fn assignment(rest: &str) -> Result<(String, Cow<'_, str>), Issue> {
     if after_colon.len() == rest.len() && !rest.starts_with(char::is_whitespace) {
         return Err(invalid_directive());
     }
-    let text = without_remark(after_colon).trim();
+    let text = without_comment(after_colon).trim();
     let is_key_char = |c: char| c.is_ascii_alphanumeric() || "_-.[]".contains(c);
     let key_end = text.find(|c: char| !is_key_char(c)).unwrap_or(text.len());
     let (key, tail) = text.split_at(key_end);
@@ -76,11 +79,11 @@ fn assignment(rest: &str) -> Result<(String, Cow<'_, str>), Issue> {
     };
     let path = match flag {
         // In `--env LR=3` and `--set nodes=2`, the flag's value names the field.
-        Some("env") => return named("env.", value).ok_or_else(invalid_directive),
-        Some("set") => return named("", value).ok_or_else(invalid_directive),
+        Some("env") => return parse_name_and_value("env.", value).ok_or_else(invalid_directive),
+        Some("set") => return parse_name_and_value("", value).ok_or_else(invalid_directive),
         Some(flag) => {
             let field = flag.replace('-', "_");
-            let nested_field = INNER_FIELDS.iter().find(|(name, _)| *name == field);
+            let nested_field = MISPLACED_FIELDS.iter().find(|(name, _)| *name == field);
             nested_field.map_or(field, |(_, path)| (*path).to_string())
         }
         None => key.to_string(),
@@ -93,23 +96,23 @@ fn assignment(rest: &str) -> Result<(String, Cow<'_, str>), Issue> {
         word.starts_with("--")
             || (word.contains('=') && !name.is_empty() && name.chars().all(is_key_char))
     };
-    let may_contain_spaces = is_text(&path) || value.starts_with(['"', '\'', '[', '{']);
+    let may_contain_spaces = is_free_text_field(&path) || value.starts_with(['"', '\'', '[', '{']);
     if !may_contain_spaces && value.split_whitespace().skip(1).any(is_another_assignment) {
         let fix = "write a #YARD line for each field";
         return Err(Issue::new(ErrorCode::Syntax, "this line sets two fields", fix));
     }
-    let value = if is_text(&path) { without_quotes(value) } else { value.into() };
+    let value = if is_free_text_field(&path) { without_quotes(value) } else { value.into() };
     Ok((path, value))
 }
 
 /// Parses `NAME=VALUE` into the field path `{prefix}NAME` and the unquoted value.
-fn named<'a>(prefix: &str, assignment: &'a str) -> Option<(String, Cow<'a, str>)> {
+fn parse_name_and_value<'a>(prefix: &str, assignment: &'a str) -> Option<(String, Cow<'a, str>)> {
     let (name, value) = assignment.split_once('=')?;
-    Some((format!("{prefix}{}", plain(name)), without_quotes(value.trim())))
+    Some((format!("{prefix}{}", normalize_typography(name)), without_quotes(value.trim())))
 }
 
 /// Strips a trailing comment. As in shells and YAML, it starts at an unquoted `#` after whitespace.
-fn without_remark(text: &str) -> &str {
+fn without_comment(text: &str) -> &str {
     let mut previous_char = ' ';
     let mut open_quote = None;
     for (offset, c) in text.char_indices() {
@@ -148,15 +151,15 @@ mod tests {
     use super::*;
 
     /// The path and value that a line sets, separated by a space.
-    fn set(line: &str) -> Option<String> {
-        match read(line) {
+    fn path_and_value(line: &str) -> Option<String> {
+        match classify_line(line) {
             Line::Set(path, value) => Some(format!("{path} {value}")),
             _ => None,
         }
     }
 
     #[test]
-    fn fields_are_set_in_the_forms_that_people_know() {
+    fn all_directive_notations_set_their_field() {
         for (line, expected) in [
             ("#YARD nodes=2", "nodes 2"),
             ("#YARD nodes = 2", "nodes 2"),
@@ -180,26 +183,30 @@ mod tests {
             ("#YARD workdir=/tmp # scratch", "workdir /tmp"),
             ("#YARD sweep.lr=[1, 2]", "sweep.lr [1, 2]"),
         ] {
-            assert_eq!(set(line).as_deref(), Some(expected), "{line}");
+            assert_eq!(path_and_value(line).as_deref(), Some(expected), "{line}");
         }
     }
 
     #[test]
-    fn what_is_no_directive_is_told_where_it_may_be_meant_so() {
+    fn lines_that_resemble_directives_are_classified() {
         for line in ["#YARDnodes=4", "#YARD nodes 2", "#YARD", "#YARD nodes=2 resources.cpus=4"] {
-            assert!(matches!(read(line), Line::Bad(_)), "{line}");
+            assert!(matches!(classify_line(line), Line::Invalid(_)), "{line}");
         }
         for line in ["# YARD nodes=2", "#yard nodes=2", "  #YARD nodes=2", "# yard: nodes=2"] {
-            assert_eq!(read(line), Line::Comment("write #YARD nodes=2".into()), "{line}");
+            assert_eq!(
+                classify_line(line),
+                Line::SuspectedDirective("write #YARD nodes=2".into()),
+                "{line}"
+            );
         }
         for (line, prefix) in
             [("#PBS -l x", "#PBS"), ("#$ -l gpu=1", "#$"), ("#BSUB -n 4", "#BSUB")]
         {
-            assert_eq!(read(line), Line::Foreign(prefix));
+            assert_eq!(classify_line(line), Line::Foreign(prefix));
         }
         for line in ["", "# a yard is long", "##YARD nodes=2", "#$HOME", "echo #YARD", "# yards=3"]
         {
-            assert_eq!(read(line), Line::Other, "{line}");
+            assert_eq!(classify_line(line), Line::Other, "{line}");
         }
     }
 }

@@ -8,13 +8,13 @@ mod flags;
 use super::directive::{self, Line};
 use super::each;
 use super::job::JobFields;
-use super::json::{parse_job_json, parse_json, without_comments};
+use super::json::{parse_json, parse_lenient_json, skip_leading_comments};
 use super::problem::{Issue, Problem, Problems, Warning, shown};
 use super::rows::{self, Rows};
 use super::run::Command;
 use super::text::Name;
-use super::tree::{At, Key, Node, Origin, Style, Value, decode, parse_yaml, place};
-use super::walk::{Detail, Part, Walk, long_form};
+use super::tree::{At, Key, Node, Origin, Style, Value, decode_text, issue_to_problem, parse_yaml};
+use super::walk::{Detail, SpecValue, Walk, long_form};
 use super::{Features, JobSpec, lints, print, syntax};
 use crate::ErrorCode;
 use crate::limits::{JOB_FILE_DEPTH_MAX, SPEC_BYTES_MAX};
@@ -25,19 +25,19 @@ pub struct Draft {
     root: Node,
     problems: Problems,
     /// Warnings about the directives of a script.
-    warnings: Vec<Warning>,
+    directive_warnings: Vec<Warning>,
     /// Notes on how ambiguous content of the parameter file was interpreted.
     notes: Vec<String>,
     file: Option<String>,
     /// Whether the file could be parsed. If not, validation reports only the problems found so far.
-    readable: bool,
+    is_parsed: bool,
     /// Whether the draft was read from the stored canonical form of a job.
     is_stored: bool,
 }
 
 /// Mappings with user-chosen keys. In a path, everything after such a mapping is one key, even if
 /// it contains dots.
-const USER_KEYED: [&str; 8] =
+const USER_KEYED_MAPPINGS: [&str; 8] =
     ["search.params", "env", "labels", "secrets", "inputs", "outputs", "sweep", "place.labels"];
 
 impl Draft {
@@ -47,10 +47,10 @@ impl Draft {
         Draft {
             root: Node::empty_map(),
             problems: Problems::default(),
-            warnings: Vec::new(),
+            directive_warnings: Vec::new(),
             notes: Vec::new(),
             file: None,
-            readable: true,
+            is_parsed: true,
             is_stored: false,
         }
     }
@@ -60,12 +60,12 @@ impl Draft {
     #[must_use]
     pub fn read(bytes: &[u8], file: Option<&str>) -> Draft {
         let mut problems = Problems::default();
-        let root = decode(bytes, &mut problems).and_then(|text| parse(&text, &mut problems));
+        let root = decode_text(bytes, &mut problems).and_then(|text| parse(&text, &mut problems));
         Draft {
-            readable: root.is_some(),
+            is_parsed: root.is_some(),
             root: root.unwrap_or_else(Node::empty_map),
             problems,
-            warnings: Vec::new(),
+            directive_warnings: Vec::new(),
             notes: Vec::new(),
             file: file.map(str::to_string),
             is_stored: false,
@@ -75,13 +75,13 @@ impl Draft {
     /// Reads the canonical form, which must be strict JSON.
     pub(crate) fn read_json(text: &str) -> Draft {
         let mut problems = Problems::default();
-        let root = decode(text.as_bytes(), &mut problems)
+        let root = decode_text(text.as_bytes(), &mut problems)
             .and_then(|text| parse_json(&text, &mut problems));
         Draft {
-            readable: root.is_some(),
+            is_parsed: root.is_some(),
             root: root.unwrap_or_else(Node::empty_map),
             problems,
-            warnings: Vec::new(),
+            directive_warnings: Vec::new(),
             notes: Vec::new(),
             file: None,
             is_stored: true,
@@ -93,8 +93,8 @@ impl Draft {
     #[must_use]
     pub fn read_script(bytes: &[u8], file: Option<&str>) -> Draft {
         let mut draft = Draft { file: file.map(str::to_string), ..Draft::empty() };
-        let Some(text) = decode(bytes, &mut draft.problems) else {
-            draft.readable = false;
+        let Some(text) = decode_text(bytes, &mut draft.problems) else {
+            draft.is_parsed = false;
             return draft;
         };
         let mut is_in_header = true;
@@ -103,9 +103,9 @@ impl Draft {
         for (index, line) in text.lines().enumerate() {
             is_in_header &= line.trim().is_empty() || line.trim_start().starts_with('#');
             let at = At { line: index as u32 + 1, column: 1, origin: Origin::Directive };
-            let issue = match directive::read(line) {
+            let issue = match directive::classify_line(line) {
                 Line::Set(path, value) if is_in_header => {
-                    draft.set_at(&path, &value, at);
+                    draft.set_with_origin(&path, &value, at);
                     continue;
                 }
                 Line::Set(..) => {
@@ -113,11 +113,16 @@ impl Draft {
                     let fix = "move #YARD lines to the top of the script";
                     Issue::new(ErrorCode::Syntax, message, fix)
                 }
-                Line::Bad(issue) => issue,
-                Line::Comment(fix) => {
+                Line::Invalid(issue) => issue,
+                Line::SuspectedDirective(fix) => {
                     let field = String::new();
                     let message = "this line is a comment, and sets nothing";
-                    draft.warnings.push(Warning { at, field, message: message.into(), fix });
+                    draft.directive_warnings.push(Warning {
+                        at,
+                        field,
+                        message: message.into(),
+                        fix,
+                    });
                     continue;
                 }
                 Line::Foreign(prefix) => {
@@ -132,13 +137,13 @@ impl Draft {
                 }
                 Line::Other => continue,
             };
-            draft.problems.push(place(issue, at, String::new(), shown(line)));
+            draft.problems.push(issue_to_problem(issue, at, String::new(), shown(line)));
         }
         for (prefix, at, count) in foreign_directives {
             let subject = if count == 1 { "line is" } else { "lines are" };
             let message = format!("{count} {prefix} {subject} ignored");
             let fix = "write #YARD key=value lines".to_string();
-            draft.warnings.push(Warning { at, field: String::new(), message, fix });
+            draft.directive_warnings.push(Warning { at, field: String::new(), message, fix });
         }
         draft
     }
@@ -150,7 +155,7 @@ impl Draft {
         self.warnings_with(&|_| None)
     }
 
-    /// Like [`Draft::warnings`], and also checks the shell scripts that the job's commands run.
+    /// Like [`Draft::directive_warnings`], and also checks the shell scripts that the job's commands run.
     /// `read_script` returns the text of a script, given its path in the command.
     #[must_use]
     pub fn warnings_with(&self, read_script: &dyn Fn(&str) -> Option<String>) -> Vec<Warning> {
@@ -159,9 +164,9 @@ impl Draft {
         if let Some(job) = JobFields::read_record(&self.root, &mut walk) {
             lints::commands::check(&job, &self.root, read_script, &mut walk);
         }
-        let mut warnings = self.warnings.clone();
+        let mut warnings = self.directive_warnings.clone();
         warnings.append(&mut walk.warnings);
-        warnings.sort_by_key(|warning| warning.at.order());
+        warnings.sort_by_key(|warning| warning.at.sort_key());
         warnings
     }
 
@@ -172,30 +177,30 @@ impl Draft {
     pub fn set(&mut self, path: &str, value: &str, flag: &str) {
         // In `nodes = 2`, the space after the `=` is not part of the value.
         let value = if path.ends_with(char::is_whitespace) { value.trim() } else { value };
-        self.set_at(path.trim(), value, flag_at(flag));
+        self.set_with_origin(path.trim(), value, flag_location(flag));
     }
 
     /// Sets a field to a literal text, such as a whole script.
     pub fn set_text(&mut self, path: &str, text: &str, flag: &str) {
         let value = Value::Scalar(text.to_string(), Style::Quoted);
-        self.put(path, Node { value, at: flag_at(flag) });
+        self.set_node(path, Node { value, at: flag_location(flag) });
     }
 
     /// Sets a field to a list of literal texts, such as a command's arguments.
     pub fn set_words(&mut self, path: &str, words: &[&str], flag: &str) {
-        let at = flag_at(flag);
+        let at = flag_location(flag);
         let to_node = |word: &&str| Node {
             value: Value::Scalar((*word).to_string(), Style::Bare),
             at: at.clone(),
         };
         let node = Node { value: Value::List(words.iter().map(to_node).collect()), at: at.clone() };
-        self.put(path, node);
+        self.set_node(path, node);
     }
 
     /// The references in `after` to the jobs that must finish first. A valid spec needs job ids, so
     /// the submitting client can resolve other references and overwrite them here.
     pub fn jobs_before(&mut self) -> Vec<&mut String> {
-        self.lengthen("after", "ok");
+        self.expand_short_form("after", "ok");
         let Value::Map(fields) = &mut self.root.value else { return Vec::new() };
         let after = fields.iter_mut().find(|(key, _)| key.text == "after");
         let Some(Node { value: Value::Map(lists), .. }) = after.map(|(_, node)| node) else {
@@ -224,7 +229,7 @@ impl Draft {
     #[must_use]
     pub fn text(&self, path: &str) -> Option<&str> {
         let mut node = &self.root;
-        for segment in steps(path) {
+        for segment in path_segments(path) {
             node = node.get(&segment)?;
         }
         match &node.value {
@@ -244,8 +249,8 @@ impl Draft {
     /// Lines), for one task per row. Existing `array` settings remain: the indices select rows, and
     /// `max_running` (`%16` in the short form) limits the concurrent tasks.
     pub fn set_rows(&mut self, bytes: &[u8], file: &str) {
-        let Rows { list: row_nodes, notes, names_one: single_column_note, .. } =
-            rows::read(bytes, file, &mut self.problems);
+        let Rows { list: row_nodes, notes, single_column_note, .. } =
+            rows::read_rows(bytes, file, &mut self.problems);
         self.notes = notes;
         let at = At { line: 0, column: 0, origin: Origin::Rows(shown(file).into()) };
         let value = if row_nodes.is_empty() {
@@ -255,7 +260,7 @@ impl Draft {
         } else {
             Value::List(row_nodes)
         };
-        self.put("array.each", Node { value, at });
+        self.set_node("array.each", Node { value, at });
         // The note for a single-column file applies only if every row becomes a task.
         let has_indices =
             self.root.get("array").is_some_and(|array| array.get("indices").is_some());
@@ -275,7 +280,7 @@ impl Draft {
         if !self.root.get("array").is_some_and(is_mapping) {
             return self.set("array", text, flag);
         }
-        let (indices, max_running) = short_form(text);
+        let (indices, max_running) = split_array_short_form(text);
         if let Some(indices) = indices {
             self.set("array.indices", indices, flag);
         }
@@ -285,7 +290,7 @@ impl Draft {
     }
 
     /// Rewrites the short form of `array` as a mapping.
-    fn lengthen_array(&mut self) {
+    fn expand_array_short_form(&mut self) {
         let Value::Map(entries) = &mut self.root.value else { return };
         let array = entries.iter_mut().find(|(key, _)| key.text == "array");
         let Some((_, node)) = array.filter(|(_, node)| !node.is_null()) else { return };
@@ -293,7 +298,7 @@ impl Draft {
             *node = long_form(node, "indices");
         }
         let Value::Scalar(text, style) = &node.value else { return };
-        let (indices, max_running) = short_form(text);
+        let (indices, max_running) = split_array_short_form(text);
         let to_entry = |name: &str, text: &str| {
             let value = Node { value: Value::Scalar(text.into(), *style), at: node.at.clone() };
             (Key { text: name.into(), at: node.at.clone() }, value)
@@ -305,7 +310,7 @@ impl Draft {
 
     /// Rewrites a short form as a mapping with the single key `subfield`: `after: 812` becomes
     /// `after: {ok: 812}`.
-    fn lengthen(&mut self, field: &str, subfield: &str) {
+    fn expand_short_form(&mut self, field: &str, subfield: &str) {
         let Value::Map(entries) = &mut self.root.value else { return };
         let entry = entries.iter_mut().find(|(key, _)| key.text == field);
         if let Some((_, node)) = entry.filter(|(_, node)| !node.is_null())
@@ -321,19 +326,21 @@ impl Draft {
         self.root.get(key).is_some()
     }
 
-    fn set_at(&mut self, path: &str, value: &str, at: At) {
+    fn set_with_origin(&mut self, path: &str, value: &str, at: At) {
         let is_yaml = value.starts_with(['[', '{', '"', '\'']);
         match path {
             // `#YARD --secret` and `#YARD --outputs` behave like the command-line flags.
-            "secret" if at.origin == Origin::Directive => return self.add_secret_at(value, at),
+            "secret" if at.origin == Origin::Directive => {
+                return self.add_secret_with_origin(value, at);
+            }
             "outputs" if at.origin == Origin::Directive && !is_yaml && !value.is_empty() => {
                 return value
                     .split(',')
-                    .for_each(|output| self.add_output_at(output.trim(), at.clone()));
+                    .for_each(|output| self.add_output_with_origin(output.trim(), at.clone()));
             }
             _ => {}
         }
-        let is_free_text = directive::is_text(path);
+        let is_free_text = directive::is_free_text_field(path);
         let node = if !is_free_text && is_yaml {
             parse_yaml(value, &at.origin, &mut self.problems).map(|node| Node { at, ..node })
         } else {
@@ -341,31 +348,31 @@ impl Draft {
             Some(Node { value: Value::Scalar(value.to_string(), style), at })
         };
         if let Some(node) = node {
-            self.put(path, node);
+            self.set_node(path, node);
         }
     }
 
     /// Stores `node` at `path`. A parent field in its short form is first rewritten as a mapping.
-    fn put(&mut self, path: &str, node: Node) {
+    fn set_node(&mut self, path: &str, node: Node) {
         if path.starts_with("array.") {
-            self.lengthen_array();
+            self.expand_array_short_form();
         }
         if path.starts_with("after.") {
-            self.lengthen("after", "ok");
+            self.expand_short_form("after", "ok");
         }
         if path.starts_with("outputs.") {
-            self.lengthen_outputs();
+            self.expand_outputs_short_form();
         }
         if path.starts_with("python.") {
-            self.lengthen("python", "file");
+            self.expand_short_form("python", "file");
         }
         if path.starts_with("image.") {
-            self.lengthen("image", "ref");
+            self.expand_short_form("image", "ref");
         }
         let at = node.at.clone();
         let shown_value = node.shown();
-        if let Err(issue) = put(&mut self.root, &steps(path), node) {
-            self.problems.push(place(issue, at, shown(path), shown_value));
+        if let Err(issue) = insert_at_path(&mut self.root, &path_segments(path), node) {
+            self.problems.push(issue_to_problem(issue, at, shown(path), shown_value));
         }
     }
 
@@ -375,9 +382,9 @@ impl Draft {
     /// All problems of the draft, in line order.
     pub fn validate(&self, features: &Features) -> Result<JobSpec, Problems> {
         let mut walk = Walk::new(features, self.problems.clone());
-        walk.was_taken = self.is_stored;
+        walk.is_stored_job = self.is_stored;
         let fields =
-            if self.readable { JobFields::read_record(&self.root, &mut walk) } else { None };
+            if self.is_parsed { JobFields::read_record(&self.root, &mut walk) } else { None };
         let mut problems = walk.problems;
         if problems.is_empty() {
             let mut fields = fields.expect("a walk reports a problem when it makes no value");
@@ -387,16 +394,16 @@ impl Draft {
             if size_bytes <= SPEC_BYTES_MAX {
                 return Ok(spec);
             }
-            problems.push(too_large(&spec, size_bytes));
+            problems.push(too_large_problem(&spec, size_bytes));
         }
-        Err(problems.finish(self.file.as_deref()))
+        Err(problems.into_sorted(self.file.as_deref()))
     }
 
     /// The job as YAML with all its fields, each with a comment that names its source. Reading the
     /// text gives the same job.
     #[must_use]
     pub fn print_resolved(&self, spec: &JobSpec) -> String {
-        print::whole(spec, &self.root)
+        print::resolved_yaml(spec, &self.root)
     }
 
     /// The name of a job that sets none: the name of its file, or else of its program.
@@ -404,14 +411,16 @@ impl Draft {
         let name_from_path = |path: &str| {
             let file = path.rsplit('/').next().unwrap_or(path);
             let stem = file.rsplit_once('.').map_or(file, |(stem, _)| stem);
-            Name::from_any(if stem.is_empty() { file } else { stem })
+            Name::sanitized(if stem.is_empty() { file } else { stem })
         };
         let name_from_command = || match fields.command.as_ref()? {
-            Command::Shell(line) => name_from_path(program(&mut line.as_str().split_whitespace())?),
+            Command::Shell(line) => {
+                name_from_path(script_or_program(&mut line.as_str().split_whitespace())?)
+            }
             // Split each argument too, because in `bash -c 'LINE'` the program is inside one.
             Command::Exec(words) => {
                 let mut words = words.iter().flat_map(|word| word.as_str().split_whitespace());
-                name_from_path(program(&mut words)?)
+                name_from_path(script_or_program(&mut words)?)
             }
         };
         let name = self.file.as_deref().and_then(name_from_path).or_else(name_from_command);
@@ -420,7 +429,7 @@ impl Draft {
 }
 
 /// Splits the short form of an array, `0-99%16`, into its indices and its concurrency limit.
-fn short_form(text: &str) -> (Option<&str>, Option<&str>) {
+fn split_array_short_form(text: &str) -> (Option<&str>, Option<&str>) {
     let (indices, max_running) = match text.split_once('%') {
         Some((indices, max_running)) => (indices, Some(max_running)),
         None => (text, None),
@@ -428,41 +437,42 @@ fn short_form(text: &str) -> (Option<&str>, Option<&str>) {
     (Some(indices).filter(|indices| !indices.is_empty()), max_running)
 }
 
-fn too_large(spec: &JobSpec, size_bytes: usize) -> Problem {
+fn too_large_problem(spec: &JobSpec, size_bytes: usize) -> Problem {
     let mut message =
         format!("the job takes {size_bytes} bytes, and the limit is {SPEC_BYTES_MAX}");
     let rows_bytes = spec.array.as_ref().and_then(|array| array.each.as_ref()).map(|each| {
-        let bytes = each.write(Detail::Changed).to_string().len();
+        let bytes = each.write(Detail::NonDefaultFields).to_string().len();
         message.push_str(&format!("; {bytes} of them are the rows of each"));
         bytes
     });
     let is_mostly_rows = rows_bytes.is_some_and(|bytes| bytes > size_bytes / 2);
-    let fix = if is_mostly_rows { each::TOO_LARGE } else { "move the data into separate files" };
+    let fix =
+        if is_mostly_rows { each::ROWS_TOO_LARGE_FIX } else { "move the data into separate files" };
     let field = if is_mostly_rows { "array.each" } else { "" };
     let issue = Issue::new(ErrorCode::FileTooLarge, message, fix);
-    place(issue, At::NOWHERE, field.into(), String::new())
+    issue_to_problem(issue, At::WHOLE_FILE, field.into(), String::new())
 }
 
 /// The location of a value that a flag has set.
-fn flag_at(flag: &str) -> At {
+fn flag_location(flag: &str) -> At {
     At { line: 0, column: 0, origin: Origin::Flag(flag.into()) }
 }
 
 /// Parses a job file as JSON if possible, and otherwise as YAML. A file that looks like JSON but is
 /// invalid gets the JSON parser's error.
 fn parse(text: &str, problems: &mut Problems) -> Option<Node> {
-    let text = &*syntax::without_fence(text);
-    if let Some(after_brace) = without_comments(text).strip_prefix('{') {
+    let text = &*syntax::strip_code_fence(text);
+    if let Some(after_brace) = skip_leading_comments(text).strip_prefix('{') {
         let mut json_problems = problems.clone();
-        let root = parse_job_json(text, &mut json_problems);
-        let looks_like_json = without_comments(after_brace).starts_with('"');
+        let root = parse_lenient_json(text, &mut json_problems);
+        let looks_like_json = skip_leading_comments(after_brace).starts_with('"');
         if root.is_some() || looks_like_json {
             *problems = json_problems;
             return root;
         }
     }
     let root = parse_yaml(text, &Origin::File, problems)?;
-    if let Some(problem) = syntax::of_root(&root, text) {
+    if let Some(problem) = syntax::scalar_root_problem(&root, text) {
         problems.push(problem);
         return None;
     }
@@ -471,7 +481,7 @@ fn parse(text: &str, problems: &mut Problems) -> Option<Node> {
 
 /// The most descriptive word of a command: the script if the program is an interpreter, and
 /// otherwise the program.
-fn program<'a>(words: &mut dyn Iterator<Item = &'a str>) -> Option<&'a str> {
+fn script_or_program<'a>(words: &mut dyn Iterator<Item = &'a str>) -> Option<&'a str> {
     let is_assignment = |word: &str| word.contains('=') && !word.starts_with('/');
     let mut words = words.skip_while(|word| is_assignment(word));
     let program = words.next()?;
@@ -485,8 +495,8 @@ fn program<'a>(words: &mut dyn Iterator<Item = &'a str>) -> Option<&'a str> {
 }
 
 /// Splits a field path into its segments: `roles[0].nodes` becomes `roles`, `0`, `nodes`.
-fn steps(path: &str) -> Vec<String> {
-    for prefix in USER_KEYED {
+fn path_segments(path: &str) -> Vec<String> {
+    for prefix in USER_KEYED_MAPPINGS {
         if let Some(key) = path.strip_prefix(prefix).and_then(|rest| rest.strip_prefix('.')) {
             let keys = prefix.split('.').map(str::to_string);
             return keys.chain([key.to_string()]).collect();
@@ -497,7 +507,7 @@ fn steps(path: &str) -> Vec<String> {
 }
 
 /// Stores `node` at the path `segments` below `root`, and creates missing mappings on the way.
-fn put(root: &mut Node, segments: &[String], node: Node) -> Result<(), Issue> {
+fn insert_at_path(root: &mut Node, segments: &[String], node: Node) -> Result<(), Issue> {
     let invalid_path = |message: &str| {
         let fix = "write the path of a field, such as resources.gpus";
         Issue::new(ErrorCode::UnknownField, message, fix)

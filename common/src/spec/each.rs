@@ -4,7 +4,7 @@ use super::json::Json;
 use super::problem::Issue;
 use super::text::{Ident, LocalPath, Text};
 use super::tree::{Node, Value};
-use super::walk::{Detail, Part, Reading, Scalar, UserKey, Walk, read_entries};
+use super::walk::{Detail, Reading, Scalar, SpecValue, UserKey, Walk, read_user_entries};
 use crate::ErrorCode;
 use crate::id::TaskIndex;
 use crate::limits::EACH_ROWS_MAX;
@@ -37,8 +37,8 @@ impl Scalar for ParamName {
         Ident::parse(&text.replace('.', "_")).map(ParamName)
     }
 
-    fn print(&self) -> Json {
-        self.0.print()
+    fn to_json(&self) -> Json {
+        self.0.to_json()
     }
 }
 
@@ -49,8 +49,11 @@ impl UserKey for ParamName {
 }
 
 /// Reads a mapping from parameter names to their values.
-pub(super) fn read_params<V: Part>(node: &Node, walk: &mut Walk<'_>) -> Option<Vec<(Ident, V)>> {
-    let params = read_entries::<ParamName, V>(node, walk)?;
+pub(super) fn read_params<V: SpecValue>(
+    node: &Node,
+    walk: &mut Walk<'_>,
+) -> Option<Vec<(Ident, V)>> {
+    let params = read_user_entries::<ParamName, V>(node, walk)?;
     Some(params.into_iter().map(|(ParamName(name), value)| (name, value)).collect())
 }
 
@@ -65,8 +68,8 @@ impl Each {
     }
 
     /// A placeholder for rows that were removed from a spec.
-    pub(super) fn left_out() -> Each {
-        Each::File(LocalPath::rows())
+    pub(super) fn placeholder() -> Each {
+        Each::File(LocalPath::rows_placeholder())
     }
 
     /// The row of the task `index`; `None` if there is no such row, or the rows are still in a
@@ -88,31 +91,32 @@ impl Row {
     }
 
     /// Whether `other` has the same parameter names, in any order.
-    fn is_like(&self, other: &Row) -> bool {
+    fn has_same_names(&self, other: &Row) -> bool {
         let other_has = |name: &Ident| other.0.iter().any(|(other_name, _)| other_name == name);
         self.0.len() == other.0.len() && self.0.iter().all(|(name, _)| other_has(name))
     }
 
-    fn names(&self) -> String {
+    fn joined_names(&self) -> String {
         self.0.iter().map(|(name, _)| name.as_str()).collect::<Vec<_>>().join(", ")
     }
 }
 
-impl Part for Row {
+impl SpecValue for Row {
     const LIST_MAX: usize = EACH_ROWS_MAX;
 
     fn read(node: &Node, walk: &mut Walk<'_>) -> Option<Row> {
         // All rows must have the same parameters, so null cannot be used to omit one.
-        let entries = walk.entries(node)?;
+        let entries = walk.read_entries(node)?;
         if let Some((key, value)) = entries.iter().find(|(_, value)| value.is_null()) {
             let fix = "write \"\" for an empty value";
             let issue = Issue::new(ErrorCode::WrongType, "this is null, not a string", fix);
-            walk.within(&key.text, |walk| walk.refuse(value, issue));
+            walk.within(&key.text, |walk| walk.reject(value, issue));
             return None;
         }
         let params: Vec<(Ident, Text)> = read_params(node, walk)?;
         check_names(node, params.iter().map(|(name, _)| name), "lr: 1e-4", walk);
-        let is_complete = walk.entries(node).is_some_and(|entries| entries.len() == params.len());
+        let is_complete =
+            walk.read_entries(node).is_some_and(|entries| entries.len() == params.len());
         is_complete.then_some(Row(params))
     }
 
@@ -124,8 +128,12 @@ impl Part for Row {
     }
 }
 
-fn unlike(row: &Row, first_row: &Row) -> Issue {
-    let message = format!("it has {}, and the first row has {}", row.names(), first_row.names());
+fn different_names_issue(row: &Row, first_row: &Row) -> Issue {
+    let message = format!(
+        "it has {}, and the first row has {}",
+        row.joined_names(),
+        first_row.joined_names()
+    );
     let fix = "give every row the same parameters; \"\" is an empty one";
     Issue::new(ErrorCode::Conflict, message, fix)
 }
@@ -142,7 +150,7 @@ pub(super) fn check_names<'a>(
     uppercase_names.sort_unstable();
     if uppercase_names.windows(2).any(|pair| pair[0] == pair[1]) {
         let message = "two parameters differ only in case or in . and _, and would be one variable";
-        walk.refuse(node, Issue::new(ErrorCode::Conflict, message, "rename one"));
+        walk.reject(node, Issue::new(ErrorCode::Conflict, message, "rename one"));
     }
     let is_empty = match &node.value {
         Value::Map(entries) => entries.is_empty(),
@@ -151,28 +159,28 @@ pub(super) fn check_names<'a>(
     };
     if is_empty {
         let fix = format!("add a parameter, such as {example}");
-        walk.refuse(node, Issue::new(ErrorCode::FieldMissing, "the row has no parameters", fix));
+        walk.reject(node, Issue::new(ErrorCode::FieldMissing, "the row has no parameters", fix));
     }
 }
 
-impl Part for Each {
+impl SpecValue for Each {
     fn read(node: &Node, walk: &mut Walk<'_>) -> Option<Each> {
         let Value::List(items) = &node.value else {
             if matches!(node.value, Value::Map(_)) {
                 // Called for its error, which explains how to write a list.
-                walk.items(node, EACH_ROWS_MAX);
+                walk.read_items(node, EACH_ROWS_MAX);
                 return None;
             }
             return LocalPath::read(node, walk).map(Each::File);
         };
         if items.is_empty() {
             let fix = "add rows such as {lr: 1e-4}, or leave each out";
-            walk.refuse(node, Issue::new(ErrorCode::OutOfRange, "the list has no rows", fix));
+            walk.reject(node, Issue::new(ErrorCode::OutOfRange, "the list has no rows", fix));
             return None;
         }
         if items.len() > EACH_ROWS_MAX {
             let message = format!("{} rows, at most {EACH_ROWS_MAX} are allowed", items.len());
-            walk.refuse(node, Issue::new(ErrorCode::OutOfRange, message, TOO_LARGE));
+            walk.reject(node, Issue::new(ErrorCode::OutOfRange, message, ROWS_TOO_LARGE_FIX));
             return None;
         }
         let mut reported_problems = BTreeSet::new();
@@ -182,8 +190,10 @@ impl Part for Each {
             let earlier_problems = std::mem::take(&mut walk.problems);
             let row = walk.within_item(index, |walk| {
                 let row = Row::read(item, walk)?;
-                if let Some(first_row) = rows.first().filter(|first_row| !row.is_like(first_row)) {
-                    walk.refuse(item, unlike(&row, first_row));
+                if let Some(first_row) =
+                    rows.first().filter(|first_row| !row.has_same_names(first_row))
+                {
+                    walk.reject(item, different_names_issue(&row, first_row));
                 }
                 Some(row)
             });
@@ -214,6 +224,6 @@ impl Part for Each {
 }
 
 /// The fix for rows that are too many or too large.
-pub(crate) const TOO_LARGE: &str = "up to 20,000 rows can be uploaded as files with \
+pub(crate) const ROWS_TOO_LARGE_FIX: &str = "up to 20,000 rows can be uploaded as files with \
     --rows-per-task N; for more, put them into a file that every node can read, use array: 0-N, \
     and let each task pick its lines by YARD_TASK_INDEX";

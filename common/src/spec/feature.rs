@@ -241,7 +241,7 @@ impl Features {
 
     /// The first feature that the field at `path` needs with this value, and that the set lacks.
     /// `path` contains no list indices.
-    pub(crate) fn missing_for(self, path: &str, value: &dyn Fn() -> Json) -> Option<Feature> {
+    pub(crate) fn missing_for_field(self, path: &str, value: &dyn Fn() -> Json) -> Option<Feature> {
         let path = ["roles.", "any_of."]
             .iter()
             .find_map(|prefix| path.strip_prefix(prefix))
@@ -265,7 +265,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sets_hold_what_was_put_in() {
+    fn features_are_added_removed_and_found_by_name() {
         let set = Features::NONE.with(Feature::Mig);
         assert!(set.has(Feature::Mig) && !set.has(Feature::Arrays));
         assert_eq!(set.without(Feature::Mig), Features::NONE);
@@ -277,9 +277,9 @@ mod tests {
     }
 
     #[test]
-    fn fields_need_features_by_path_and_word() {
+    fn fields_need_features_by_path_and_value() {
         let needed_feature = |path: &str, value: &str| {
-            Features::NONE.missing_for(path, &|| Json::Text(value.into()))
+            Features::NONE.missing_for_field(path, &|| Json::Text(value.into()))
         };
         assert_eq!(needed_feature("launch", "mpi"), Some(Feature::LaunchMpi));
         assert_eq!(needed_feature("launch", "plain"), None);

@@ -9,7 +9,7 @@ use super::run::{Command, Launch};
 use super::scalar::{Auto, Count, parse_integer};
 use super::text::{LabelKey, LabelValue, Name, NodeName};
 use super::tree::Node;
-use super::walk::{Detail, MapView, Outline, Part, Scalar, Walk};
+use super::walk::{Detail, MapView, Outline, Scalar, SpecValue, Walk};
 use crate::gpu::{GpuCount, GpuRequest, MigProfile};
 use crate::limits::{GANG_NODES_MAX, GROUPS_MAX, NODE_DEVICES_MAX, RANKS_PER_NODE_MAX};
 use crate::{Bytes, Cpus, ErrorCode};
@@ -67,12 +67,12 @@ impl Scalar for Nodes {
         if min > max {
             let fix = format!("write {max}..{min}");
             let issue = Issue::new(ErrorCode::OutOfRange, "the range ends before it starts", fix);
-            return Err(issue.nearest(Some(format!("{max}..{min}"))));
+            return Err(issue.with_nearest(Some(format!("{max}..{min}"))));
         }
         Ok(Nodes { min: min as u32, max: max as u32 })
     }
 
-    fn print(&self) -> Json {
+    fn to_json(&self) -> Json {
         if self.is_elastic() {
             Json::Text(format!("{}..{}", self.min, self.max))
         } else {
@@ -80,7 +80,7 @@ impl Scalar for Nodes {
         }
     }
 
-    fn feature(&self) -> Option<Feature> {
+    fn required_feature(&self) -> Option<Feature> {
         self.is_elastic().then_some(Feature::Elastic)
     }
 }
@@ -190,7 +190,7 @@ impl Scalar for Mig {
         Ok(Mig { profile, count })
     }
 
-    fn print(&self) -> Json {
+    fn to_json(&self) -> Json {
         Json::Text(format!("{}:{}", self.profile, self.count))
     }
 }
@@ -247,7 +247,7 @@ record! {
     }
 }
 
-impl Part for Alternative {
+impl SpecValue for Alternative {
     const LIST_MAX: usize = GROUPS_MAX;
 
     fn read(node: &Node, walk: &mut Walk<'_>) -> Option<Alternative> {
@@ -282,7 +282,7 @@ record! {
     }
 }
 
-impl Part for Role {
+impl SpecValue for Role {
     const LIST_MAX: usize = GROUPS_MAX;
 
     fn read(node: &Node, walk: &mut Walk<'_>) -> Option<Role> {

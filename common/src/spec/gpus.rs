@@ -9,9 +9,9 @@ use super::feature::Feature;
 use super::json::Json;
 use super::json_schema::Schema;
 use super::problem::Issue;
-use super::scalar::{is_all, parse_integer, without_exponent};
+use super::scalar::{is_whole_node_keyword, parse_integer, without_exponent};
 use super::tree::{Key, Node, Value};
-use super::walk::{Detail, Outline, Part, Reading, Scalar, Walk};
+use super::walk::{Detail, Outline, Reading, Scalar, SpecValue, Walk};
 use crate::gpu::{GPU_PARTS, GpuCount, MigProfile, model_name, model_words};
 use crate::limits::{GPU_MODELS_MAX, NODE_DEVICES_MAX};
 use crate::name::is_name;
@@ -56,12 +56,12 @@ impl Scalar for GpuMemory {
         Scalar::parse(with_decimal_unit.as_deref().unwrap_or(text)).map(GpuMemory)
     }
 
-    fn print(&self) -> Json {
+    fn to_json(&self) -> Json {
         const GB: u64 = 1_000_000_000;
         let GpuMemory(Bytes(bytes)) = *self;
         match bytes / GB {
             gigabytes @ 1.. if bytes.is_multiple_of(GB) => Json::Text(format!("{gigabytes}GB")),
-            _ => Scalar::print(&self.0),
+            _ => Scalar::to_json(&self.0),
         }
     }
 }
@@ -98,7 +98,7 @@ impl Scalar for Model {
         Err(Issue::new(ErrorCode::BadName, message, "write for example h100 or a100"))
     }
 
-    fn print(&self) -> Json {
+    fn to_json(&self) -> Json {
         Json::Text(self.0.clone())
     }
 }
@@ -132,26 +132,28 @@ impl Gpus {
 
     /// Reads the items of a short form. Each is a count, a model, or both. All counts must agree,
     /// and any of the models is acceptable.
-    fn read_short(items: &[(String, &Node)], walk: &mut Walk<'_>) -> Option<Gpus> {
+    fn read_short_form(items: &[(String, &Node)], walk: &mut Walk<'_>) -> Option<Gpus> {
         let mut models = Vec::new();
         let mut counts = Vec::new();
         for (text, node) in items {
-            let (model, count) = walk.settle(node, parse_short(text))?;
+            let (model, count) = walk.ok_or_reject(node, parse_short_form_item(text))?;
             models.extend(model);
             counts.push(count);
         }
         let count: Option<GpuCount> = counts.iter().flatten().next().copied();
         let mismatch_index = counts.iter().position(|item_count| *item_count != count);
         if let (Some(count), Some(mismatch_index)) = (count, mismatch_index) {
-            let corrected_items: Vec<String> =
-                models.iter().map(|model: &Model| format!("{model}:{}", shown(count))).collect();
+            let corrected_items: Vec<String> = models
+                .iter()
+                .map(|model: &Model| format!("{model}:{}", format_count(count)))
+                .collect();
             let fix = if corrected_items.is_empty() {
                 "write one number, such as 8".into()
             } else {
                 format!("write [{}]", corrected_items.join(", "))
             };
             let (_, mismatched_node) = items[mismatch_index];
-            walk.refuse(
+            walk.reject(
                 mismatched_node,
                 Issue::new(ErrorCode::Conflict, "all models must have the same count", fix),
             );
@@ -163,10 +165,10 @@ impl Gpus {
 
     /// Normalizes the model names. Unless `memory` is set, requires the largest memory size that a
     /// name includes, as in `a100-80gb`.
-    fn settle_names(&mut self) {
+    fn normalize_models(&mut self) {
         let mut memory = None;
         let models = std::mem::take(&mut self.model);
-        for (model, bytes) in models.into_iter().filter_map(as_agents_say) {
+        for (model, bytes) in models.into_iter().filter_map(normalize_model) {
             memory = memory.max(bytes);
             if !self.model.contains(&model) {
                 self.model.push(model);
@@ -179,8 +181,8 @@ impl Gpus {
 }
 
 /// Formats a count as it is written in a short form.
-fn shown(count: GpuCount) -> String {
-    match count.print() {
+fn format_count(count: GpuCount) -> String {
+    match count.to_json() {
         Json::Text(text) => text,
         other => other.to_string(),
     }
@@ -188,7 +190,7 @@ fn shown(count: GpuCount) -> String {
 
 /// The items of a scalar short form or of a mapping such as `{a100: 2}`, each with its syntax node.
 /// Returns `None` for a list, and for the long form.
-fn short_items(node: &Node) -> Option<Vec<(String, &Node)>> {
+fn short_form_items(node: &Node) -> Option<Vec<(String, &Node)>> {
     match &node.value {
         Value::Scalar(text, _) => {
             Some(text.split(',').map(|item| (item.trim().to_string(), node)).collect())
@@ -196,7 +198,8 @@ fn short_items(node: &Node) -> Option<Vec<(String, &Node)>> {
         Value::List(_) => None,
         Value::Map(entries) => {
             // Do not mistake a misspelled field for a model.
-            let is_model = |key: &str| Model::parse(key).is_ok_and(|model| is_certain(&model));
+            let is_model =
+                |key: &str| Model::parse(key).is_ok_and(|model| is_certainly_a_gpu(&model));
             let to_item = |(key, count): &(Key, Node)| match &count.value {
                 Value::Scalar(count, _) if is_model(&key.text) => {
                     Some((format!("{}:{count}", key.text), node))
@@ -209,38 +212,44 @@ fn short_items(node: &Node) -> Option<Vec<(String, &Node)>> {
     }
 }
 
-impl Part for Gpus {
+impl SpecValue for Gpus {
     fn read(node: &Node, walk: &mut Walk<'_>) -> Option<Gpus> {
-        let mut gpus = match (&node.value, short_items(node)) {
+        let mut gpus = match (&node.value, short_form_items(node)) {
             (Value::List(_), _) => {
                 let mut items = Vec::new();
-                for item in walk.items(node, GPU_MODELS_MAX)? {
-                    let text =
-                        walk.text(item, "a model and a count such as h100:8", Reading::Form)?;
+                for item in walk.read_items(node, GPU_MODELS_MAX)? {
+                    let text = walk.read_text(
+                        item,
+                        "a model and a count such as h100:8",
+                        Reading::Structured,
+                    )?;
                     items.push((text.into_owned(), item));
                 }
-                Gpus::read_short(&items, walk)
+                Gpus::read_short_form(&items, walk)
             }
             (Value::Scalar(_, style), Some(_)) => {
-                let text =
-                    walk.text(node, "a number of GPUs such as 8 or h100:8", Reading::Form)?;
+                let text = walk.read_text(
+                    node,
+                    "a number of GPUs such as 8 or h100:8",
+                    Reading::Structured,
+                )?;
                 let text = without_exponent(&text).into_owned();
                 let normalized_node = Node { value: Value::Scalar(text, *style), ..node.clone() };
-                Gpus::read_short(&short_items(&normalized_node)?, walk)
+                Gpus::read_short_form(&short_form_items(&normalized_node)?, walk)
             }
-            (_, Some(items)) => Gpus::read_short(&items, walk),
+            (_, Some(items)) => Gpus::read_short_form(&items, walk),
             (_, None) => Gpus::read_record(node, walk),
         }?;
-        gpus.settle_names();
+        gpus.normalize_models();
         if matches!(gpus.count, GpuCount::Part(_)) && !matches!(node.value, Value::Map(_)) {
-            walk.require(Feature::GpuShares, &node.at);
+            walk.require_feature(Feature::GpuShares, &node.at);
         }
         Some(gpus)
     }
 
     fn write(&self, detail: Detail) -> Json {
         let has_only_count = *self == Gpus { count: self.count, ..Gpus::NONE };
-        if has_only_count { self.count.print() } else { self.write_record(detail) }
+        if has_only_count { self.count.to_json() } else { self.write_record(detail) }
     }
 
     fn outline() -> Vec<Outline> {
@@ -257,13 +266,13 @@ impl Part for Gpus {
 }
 
 /// Parses a model, a count, or both, in either order and with any common separator.
-fn parse_short(text: &str) -> Result<(Option<Model>, Option<GpuCount>), Issue> {
+fn parse_short_form_item(text: &str) -> Result<(Option<Model>, Option<GpuCount>), Issue> {
     let lowercase = text.to_ascii_lowercase();
     if lowercase == "none" {
         return Ok((None, Some(GpuCount::None)));
     }
     let last_part = lowercase.rsplit(':').next().unwrap_or_default();
-    if is_all(last_part) || last_part == "auto" {
+    if is_whole_node_keyword(last_part) || last_part == "auto" {
         let fix = "write a count, such as 8; for all GPUs of a node, write gpus: 1 and exclusive: \
              true";
         return Err(Issue::new(ErrorCode::WrongType, "this is not a number of GPUs", fix));
@@ -280,7 +289,7 @@ fn parse_short(text: &str) -> Result<(Option<Model>, Option<GpuCount>), Issue> {
     let (model, count) = match lowercase.rsplit_once(':') {
         Some((model, count)) if is_count(count.trim()) => (model, Some(count.trim())),
         _ if is_count(&lowercase) => ("", Some(lowercase.as_str())),
-        _ => times(&lowercase),
+        _ => split_multiplier(&lowercase),
     };
     // Slurm's GRES start like `gpu:a100`, and Kubernetes resources like `nvidia.com/gpu`.
     let model = model.rsplit('/').next().unwrap_or(model).replace(':', "-");
@@ -290,13 +299,13 @@ fn parse_short(text: &str) -> Result<(Option<Model>, Option<GpuCount>), Issue> {
         (None, Some(number))
             if number.len() == 4 && number.bytes().all(|byte| byte.is_ascii_digit()) =>
         {
-            let nearest = format!("{}:1", name_of_number(number));
+            let nearest = format!("{}:1", model_name_from_number(number));
             let fix = format!("write {nearest}");
             let issue = Issue::new(ErrorCode::OutOfRange, "no node has that many GPUs", fix);
-            Err(issue.nearest(Some(nearest)))
+            Err(issue.with_nearest(Some(nearest)))
         }
         (_, Some(count)) => Ok((model, Some(GpuCount::parse(count)?))),
-        (Some(name), None) if !is_certain(name) => {
+        (Some(name), None) if !is_certainly_a_gpu(name) => {
             let fix = "write for example 8 or h100:8";
             Err(Issue::new(ErrorCode::WrongType, "this is not a number of GPUs", fix))
         }
@@ -306,15 +315,15 @@ fn parse_short(text: &str) -> Result<(Option<Model>, Option<GpuCount>), Issue> {
 
 /// Whether a word without a count is certainly a GPU model or a generic word such as `gpu`. Other
 /// words must not request a GPU by accident.
-fn is_certain(model: &Model) -> bool {
-    as_agents_say(model.clone()).is_none_or(|(Model(name), _memory)| {
+fn is_certainly_a_gpu(model: &Model) -> bool {
+    normalize_model(model.clone()).is_none_or(|(Model(name), _memory)| {
         !name.contains('-') && name.bytes().any(|byte| byte.is_ascii_digit())
     })
 }
 
 /// Splits `2xa100`, `2 a100`, `2*a100`, `a100x2` or `a100 x 2` into the model and the count, if
 /// there is a count.
-fn times(text: &str) -> (&str, Option<&str>) {
+fn split_multiplier(text: &str) -> (&str, Option<&str>) {
     let digit_count = text.bytes().take_while(u8::is_ascii_digit).count();
     let (count, rest) = text.split_at(digit_count);
     let after_operator = rest.trim_start().strip_prefix(['x', '*']);
@@ -334,16 +343,16 @@ fn times(text: &str) -> (&str, Option<&str>) {
 }
 
 /// The full name of a model that users call by its number alone: `4090` is `rtx4090`.
-fn name_of_number(number: &str) -> String {
+fn model_name_from_number(number: &str) -> String {
     let family = if number.starts_with('1') { "gtx" } else { "rtx" };
     format!("{family}{number}")
 }
 
 /// The name under which agents report a model, and the memory size that the given name includes.
 /// Returns `None` for a name without a model, such as `gpu`.
-fn as_agents_say(model: Model) -> Option<(Model, Option<Bytes>)> {
+fn normalize_model(model: Model) -> Option<(Model, Option<Bytes>)> {
     /// Generic words, and words for variants that agents report as the same model.
-    const VARIANTS: [&str; 20] = [
+    const IGNORED_WORDS: [&str; 20] = [
         "any",
         "gpu",
         "gpus",
@@ -366,13 +375,15 @@ fn as_agents_say(model: Model) -> Option<(Model, Option<Bytes>)> {
         "laptop",
     ];
     /// A larger size is not GPU memory: that of a GH200 480GB belongs to its CPU.
-    const GB_MAX: u64 = 400;
+    const GPU_MEMORY_GB_MAX: u64 = 400;
     let mut memory = None;
     let mut words = Vec::new();
-    for word in model.0.split('-').filter(|word| !VARIANTS.contains(word)) {
+    for word in model.0.split('-').filter(|word| !IGNORED_WORDS.contains(word)) {
         let size_gb = word.strip_suffix("gb").or_else(|| word.strip_suffix('g'));
         match size_gb.and_then(|size_gb| size_gb.parse::<u64>().ok()) {
-            Some(size_gb) => memory = (size_gb <= GB_MAX).then_some(Bytes(size_gb * 1_000_000_000)),
+            Some(size_gb) => {
+                memory = (size_gb <= GPU_MEMORY_GB_MAX).then_some(Bytes(size_gb * 1_000_000_000))
+            }
             None => words.push(word),
         }
     }
@@ -391,7 +402,7 @@ fn as_agents_say(model: Model) -> Option<(Model, Option<Bytes>)> {
         (Some(rest), name) if rest.get(..4).is_some_and(is_number) => {
             name[.."rtx0000".len()].to_string()
         }
-        (None, name) if is_number(name) => name_of_number(name),
+        (None, name) if is_number(name) => model_name_from_number(name),
         // `a6000` is the workstation card RTX A6000.
         (None, name) if name.strip_prefix('a').is_some_and(is_number) => format!("rtx{name}"),
         (_, name) => name.clone(),
@@ -429,7 +440,7 @@ impl Scalar for GpuCount {
         }
     }
 
-    fn print(&self) -> Json {
+    fn to_json(&self) -> Json {
         match self {
             GpuCount::None => Json::Int(0),
             GpuCount::Whole(count) => Json::Int((*count).into()),
@@ -441,7 +452,7 @@ impl Scalar for GpuCount {
         }
     }
 
-    fn feature(&self) -> Option<Feature> {
+    fn required_feature(&self) -> Option<Feature> {
         matches!(self, GpuCount::Part(_)).then_some(Feature::GpuShares)
     }
 }
@@ -452,21 +463,21 @@ mod tests {
     use crate::spec::JobSpec;
 
     /// The stored form of `resources.gpus`, without quotes; or the fix of the first problem.
-    fn stored(yaml: &str) -> Result<String, String> {
+    fn stored_gpus(yaml: &str) -> Result<String, String> {
         let job = JobSpec::from_yaml(&format!("command: a\nresources: {{ gpus: {yaml} }}"));
         let job = job.map_err(|problems| problems.list()[0].fix.clone())?;
-        Ok(job.resources.gpus.write(Detail::Changed).to_string().replace('"', ""))
+        Ok(job.resources.gpus.write(Detail::NonDefaultFields).to_string().replace('"', ""))
     }
 
     #[test]
     fn a_fraction_needs_no_leading_zero() {
         for (short, full) in [(".5", "0.5"), ("'h100:.25'", "'h100:0.25'")] {
-            assert_eq!(stored(short).unwrap(), stored(full).unwrap());
+            assert_eq!(stored_gpus(short).unwrap(), stored_gpus(full).unwrap());
         }
     }
 
     #[test]
-    fn gpus_are_read_as_people_write_them() {
+    fn common_gpu_notations_are_accepted() {
         let a100 = |count| format!("{{count:{count},model:[a100]}}");
         for (input, expected) in [
             ("2", "2".to_string()),
@@ -511,12 +522,12 @@ mod tests {
             ("8xMI300X", "{count:8,model:[mi300x]}".into()),
             ("my-own:2", "{count:2,model:[my-own]}".into()),
         ] {
-            assert_eq!(stored(input), Ok(expected), "{input}");
+            assert_eq!(stored_gpus(input), Ok(expected), "{input}");
         }
     }
 
     #[test]
-    fn what_is_no_request_for_gpus_says_what_to_write() {
+    fn invalid_gpu_requests_are_rejected_with_a_fix() {
         for (input, expected_fix) in [
             ("all", "exclusive: true"),
             ("h100:all", "exclusive: true"),
@@ -529,7 +540,7 @@ mod tests {
             ("'h100:8,a100:4'", "[h100:8, a100:8]"),
             ("1.5", "less than 1"),
         ] {
-            let actual_fix = stored(input).unwrap_err();
+            let actual_fix = stored_gpus(input).unwrap_err();
             assert!(actual_fix.contains(expected_fix), "{input}: {actual_fix}");
         }
     }

@@ -13,37 +13,39 @@ pub struct Interpreter {
     /// The program's name, without a version.
     name: &'static str,
     /// Where the inline code is among the arguments.
-    text: TextAt,
+    code_position: CodePosition,
     /// The letters of the short options that introduce inline code, such as `c` for `-c`.
-    code: &'static str,
+    code_options: &'static str,
     /// The letters of the options with a value: the rest of the argument, or else the next
     /// argument.
-    value: &'static str,
+    value_options: &'static str,
     /// The letters of the options whose value, if any, is the rest of the argument.
-    rest: &'static str,
+    attached_value_options: &'static str,
     /// The file extension of its scripts; empty if it runs no script files.
     extension: &'static str,
 }
 
 /// Where an interpreter expects inline code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum TextAt {
+enum CodePosition {
     /// In the first non-option argument, if a code option precedes it. Shells work this way.
-    Operand,
+    OperandAfterOption,
     /// In the value of a code option; all further arguments are passed to the code.
     LastOption,
     /// In the value of a code option, which may be repeated.
-    Option,
+    RepeatableOption,
     /// In the value of a code option, which may also follow non-option arguments: `su ann -c CODE`.
-    Anywhere,
+    OptionAnywhere,
     /// In the first non-option argument, unless an option names a program file. `awk` works this
     /// way.
-    First,
+    FirstOperand,
     /// In all arguments after the host name, which are joined for a shell on that host.
     Remote,
 }
 
-use TextAt::{Anywhere, First, LastOption, Operand, Option as RepeatableOption, Remote};
+use CodePosition::{
+    FirstOperand, LastOption, OperandAfterOption, OptionAnywhere, Remote, RepeatableOption,
+};
 
 macro_rules! interpreters {
     ($(
@@ -52,29 +54,29 @@ macro_rules! interpreters {
     )*) => {
         &[$(Interpreter {
             name: $name,
-            text: $position,
-            code: $code_options,
-            value: $value_options,
-            rest: $attached_value_options,
+            code_position: $position,
+            code_options: $code_options,
+            value_options: $value_options,
+            attached_value_options: $attached_value_options,
             extension: $extension,
         }),*]
     };
 }
 
 /// The known interpreters, with the options that their manuals describe.
-const KNOWN: &[Interpreter] = interpreters! {
+const INTERPRETERS: &[Interpreter] = interpreters! {
     // name: code position, code options, options with a value, with an attached value, extension
-    "bash": Operand, "c", "oO", "", "sh";
-    "sh": Operand, "c", "o", "", "sh";
-    "dash": Operand, "c", "o", "", "sh";
-    "zsh": Operand, "c", "o", "", "zsh";
-    "ksh": Operand, "c", "o", "", "ksh";
-    "mksh": Operand, "c", "o", "", "ksh";
-    "ash": Operand, "c", "o", "", "sh";
-    "rbash": Operand, "c", "oO", "", "sh";
-    "csh": Operand, "c", "", "", "csh";
-    "tcsh": Operand, "c", "", "", "csh";
-    "fish": Operand, "c", "C", "", "fish";
+    "bash": OperandAfterOption, "c", "oO", "", "sh";
+    "sh": OperandAfterOption, "c", "o", "", "sh";
+    "dash": OperandAfterOption, "c", "o", "", "sh";
+    "zsh": OperandAfterOption, "c", "o", "", "zsh";
+    "ksh": OperandAfterOption, "c", "o", "", "ksh";
+    "mksh": OperandAfterOption, "c", "o", "", "ksh";
+    "ash": OperandAfterOption, "c", "o", "", "sh";
+    "rbash": OperandAfterOption, "c", "oO", "", "sh";
+    "csh": OperandAfterOption, "c", "", "", "csh";
+    "tcsh": OperandAfterOption, "c", "", "", "csh";
+    "fish": OperandAfterOption, "c", "C", "", "fish";
     "python": LastOption, "c", "WX", "", "py";
     "pypy": LastOption, "c", "WX", "", "py";
     "ipython": LastOption, "c", "", "", "py";
@@ -88,15 +90,15 @@ const KNOWN: &[Interpreter] = interpreters! {
     "php": RepeatableOption, "rBRE", "dcfz", "", "php";
     "lua": RepeatableOption, "e", "l", "", "lua";
     "luajit": RepeatableOption, "e", "lj", "", "lua";
-    "awk": First, "e", "vF", "", "";
-    "gawk": First, "e", "vFil", "", "";
-    "mawk": First, "e", "vFW", "", "";
-    "nawk": First, "e", "vF", "", "";
+    "awk": FirstOperand, "e", "vF", "", "";
+    "gawk": FirstOperand, "e", "vFil", "", "";
+    "mawk": FirstOperand, "e", "vFW", "", "";
+    "nawk": FirstOperand, "e", "vF", "", "";
     "env": RepeatableOption, "S", "uC", "", "";
-    "su": Anywhere, "c", "sgGw", "", "";
-    "runuser": Anywhere, "c", "sgGwu", "", "";
-    "script": Anywhere, "c", "OIBTEom", "", "";
-    "flock": Anywhere, "c", "wE", "", "";
+    "su": OptionAnywhere, "c", "sgGw", "", "";
+    "runuser": OptionAnywhere, "c", "sgGwu", "", "";
+    "script": OptionAnywhere, "c", "OIBTEom", "", "";
+    "flock": OptionAnywhere, "c", "wE", "", "";
     "ssh": Remote, "", "bcDEeFIiJLlmOopQRSWwB", "", "";
     "slogin": Remote, "", "bcDEeFIiJLlmOopQRSWwB", "", "";
     "autossh": Remote, "", "MbcDEeFIiJLlmOopQRSWwB", "", "";
@@ -104,10 +106,10 @@ const KNOWN: &[Interpreter] = interpreters! {
 };
 
 /// Long options that introduce inline code, for any interpreter.
-const LONG_CODE: [&str; 6] =
+const LONG_CODE_OPTIONS: [&str; 6] =
     ["command", "eval", "print", "source", "split-string", "session-command"];
 /// Long options of shells whose value is the next argument.
-const LONG_VALUE: [&str; 3] = ["rcfile", "init-file", "init-command"];
+const LONG_VALUE_OPTIONS: [&str; 3] = ["rcfile", "init-file", "init-command"];
 
 /// An argument of a command that an interpreter runs as inline code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -130,7 +132,8 @@ pub fn code(words: &[&str]) -> Vec<Code> {
         // The arguments after a script belong to that script: `train.py --kind node -e 3`. A shell
         // is recognized even there.
         if !is_after_script || interpreter.is_shell() {
-            is_after_script |= interpreter.find(words, index + 1, &mut code_arguments);
+            is_after_script |=
+                interpreter.collect_code_arguments(words, index + 1, &mut code_arguments);
         }
     }
     code_arguments.retain(|code| code.at < words.len());
@@ -144,13 +147,13 @@ impl Interpreter {
         let name = word.rsplit('/').next().unwrap_or(word);
         let unversioned_name =
             name.trim_end_matches(|c: char| c.is_ascii_digit() || c == '.' || c == '-');
-        KNOWN.iter().find(|interpreter| interpreter.name == unversioned_name)
+        INTERPRETERS.iter().find(|interpreter| interpreter.name == unversioned_name)
     }
 
     /// Whether this is a shell: a POSIX shell, or a similar one such as `csh` or `fish`.
     #[must_use]
     pub fn is_shell(&self) -> bool {
-        self.text == Operand
+        self.code_position == OperandAfterOption
     }
 
     /// Whether this interpreter runs Python.
@@ -175,32 +178,34 @@ impl Interpreter {
     /// not.
     #[must_use]
     pub fn has_environment(&self) -> bool {
-        self.text != Remote
+        self.code_position != Remote
     }
 
     /// Scans this interpreter's arguments, which start at `first_index`, and appends those that are
     /// inline code to `code_arguments`. Returns whether it runs a script instead, to which all
     /// further arguments belong.
-    fn find(
+    fn collect_code_arguments(
         &'static self,
         words: &[&str],
         first_index: usize,
         code_arguments: &mut Vec<Code>,
     ) -> bool {
         let mut mark_as_code = |index| code_arguments.push(Code { at: index, by: self });
-        let mut operand_is_code = self.text == First;
+        let mut operand_is_code = self.code_position == FirstOperand;
         let mut has_seen_operand = false;
         let mut next_index = first_index;
         while let Some(word) = words.get(next_index) {
             next_index += 1;
             let option = word.strip_prefix(['-', '+']).filter(|letters| !letters.is_empty());
             let Some(letters) = option else {
-                match self.text {
-                    Operand | First if operand_is_code => mark_as_code(next_index - 1),
+                match self.code_position {
+                    OperandAfterOption | FirstOperand if operand_is_code => {
+                        mark_as_code(next_index - 1)
+                    }
                     Remote if has_seen_operand => {
                         (next_index - 1..words.len()).for_each(&mut mark_as_code)
                     }
-                    Remote | Anywhere => {
+                    Remote | OptionAnywhere => {
                         has_seen_operand = true;
                         continue;
                     }
@@ -214,95 +219,100 @@ impl Interpreter {
                     None => (long_option, None),
                 };
                 // If awk gets its program from an option, its first operand is data.
-                operand_is_code &= self.text != First || !LONG_CODE.contains(&name);
-                match (LONG_CODE.contains(&name), value) {
+                operand_is_code &=
+                    self.code_position != FirstOperand || !LONG_CODE_OPTIONS.contains(&name);
+                match (LONG_CODE_OPTIONS.contains(&name), value) {
                     (true, Some(_)) => mark_as_code(next_index - 1),
                     (true, None) => {
                         mark_as_code(next_index);
                         next_index += 1;
                     }
-                    (false, None) if LONG_VALUE.contains(&name) => next_index += 1,
+                    (false, None) if LONG_VALUE_OPTIONS.contains(&name) => next_index += 1,
                     (false, _) => {}
                 }
                 continue;
             }
-            match self.look(letters) {
-                Letters::Text if self.text == Operand => operand_is_code = true,
-                Letters::TextThenValue => {
+            match self.classify_options(letters) {
+                OptionGroup::CodeFollows if self.code_position == OperandAfterOption => {
+                    operand_is_code = true
+                }
+                OptionGroup::ValueThenCodeFollow => {
                     operand_is_code = true;
                     next_index += 1;
                 }
-                Letters::Text => {
+                OptionGroup::CodeFollows => {
                     mark_as_code(next_index);
                     operand_is_code = false;
                     next_index += 1;
-                    if self.text == LastOption {
+                    if self.code_position == LastOption {
                         return false;
                     }
                 }
-                Letters::Attached => {
+                OptionGroup::CodeAttached => {
                     mark_as_code(next_index - 1);
-                    if self.text == LastOption {
+                    if self.code_position == LastOption {
                         return false;
                     }
                 }
-                Letters::Value => next_index += 1,
-                Letters::File => return true,
-                Letters::Plain => {}
+                OptionGroup::ValueFollows => next_index += 1,
+                OptionGroup::RunsFile => return true,
+                OptionGroup::Irrelevant => {}
             }
         }
         false
     }
 
     /// Classifies a group of short options: the letters after one `-`.
-    fn look(&self, letters: &str) -> Letters {
+    fn classify_options(&self, letters: &str) -> OptionGroup {
         let mut has_code_option = false;
         for (offset, letter) in letters.char_indices() {
             let rest = &letters[offset + letter.len_utf8()..];
             let is_last = rest.is_empty();
-            if self.code.contains(letter) {
-                match self.text {
-                    Operand => has_code_option = true,
-                    _ if is_last => return Letters::Text,
+            if self.code_options.contains(letter) {
+                match self.code_position {
+                    OperandAfterOption => has_code_option = true,
+                    _ if is_last => return OptionGroup::CodeFollows,
                     // Several code options in one group: `node -pe CODE`.
-                    _ if rest.chars().all(|c| self.code.contains(c)) => return Letters::Text,
-                    _ => return Letters::Attached,
+                    _ if rest.chars().all(|c| self.code_options.contains(c)) => {
+                        return OptionGroup::CodeFollows;
+                    }
+                    _ => return OptionGroup::CodeAttached,
                 }
-            } else if self.value.contains(letter) {
+            } else if self.value_options.contains(letter) {
                 return match (is_last, has_code_option) {
-                    (true, true) => Letters::TextThenValue,
-                    (true, false) => Letters::Value,
-                    (false, true) => Letters::Text,
-                    (false, false) => Letters::Plain,
+                    (true, true) => OptionGroup::ValueThenCodeFollow,
+                    (true, false) => OptionGroup::ValueFollows,
+                    (false, true) => OptionGroup::CodeFollows,
+                    (false, false) => OptionGroup::Irrelevant,
                 };
-            } else if self.rest.contains(letter) {
-                return Letters::Plain;
-            } else if letter == 'm' && self.text == LastOption
-                || letter == 'f' && self.text == First
+            } else if self.attached_value_options.contains(letter) {
+                return OptionGroup::Irrelevant;
+            } else if letter == 'm' && self.code_position == LastOption
+                || letter == 'f' && self.code_position == FirstOperand
             {
-                // `python -m MODULE` or `awk -f FILE`.
-                return Letters::File;
+                // `python -m CALLBACKS` or `awk -f FILE`.
+                return OptionGroup::RunsFile;
             }
         }
-        if has_code_option { Letters::Text } else { Letters::Plain }
+        if has_code_option { OptionGroup::CodeFollows } else { OptionGroup::Irrelevant }
     }
 }
 
 /// What a group of short options implies about the following arguments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Letters {
+enum OptionGroup {
     /// The options do not affect where code is.
-    Plain,
+    Irrelevant,
     /// The next argument is an option's value.
-    Value,
+    ValueFollows,
     /// Inline code follows.
-    Text,
+    CodeFollows,
     /// An option's value follows, and then inline code.
-    TextThenValue,
+    ValueThenCodeFollow,
     /// The inline code is the rest of this argument.
-    Attached,
+    CodeAttached,
     /// The program is in a file or module.
-    File,
+    RunsFile,
 }
 
 /// Normalizes a script for interpreters on Linux: strips a byte-order mark, and converts `\r\n` to
@@ -335,15 +345,15 @@ pub fn with_file(shell: &[&str]) -> Option<(&'static Interpreter, Vec<String>)> 
     let interpreter = Interpreter::of(leading_words.get(program_index)?)
         .filter(|interpreter| !interpreter.extension.is_empty())?;
     let letters = last_word.strip_prefix('-').filter(|letters| !letters.starts_with('-'))?;
-    let code_follows = interpreter.look(letters) == Letters::Text;
+    let code_follows = interpreter.classify_options(letters) == OptionGroup::CodeFollows;
     let code_option_count =
-        letters.chars().filter(|letter| interpreter.code.contains(*letter)).count();
+        letters.chars().filter(|letter| interpreter.code_options.contains(*letter)).count();
     if !code_follows || code_option_count != 1 {
         return None;
     }
     let mut words: Vec<String> = leading_words.iter().map(|word| (*word).to_string()).collect();
     let other_options: String =
-        letters.chars().filter(|letter| !interpreter.code.contains(*letter)).collect();
+        letters.chars().filter(|letter| !interpreter.code_options.contains(*letter)).collect();
     words.extend((!other_options.is_empty()).then(|| format!("-{other_options}")));
     Some((interpreter, words))
 }
@@ -353,14 +363,14 @@ mod tests {
     use super::*;
 
     /// The inline code of a space-separated command line, joined by `|`.
-    fn texts(line: &str) -> String {
+    fn inline_code(line: &str) -> String {
         let words: Vec<&str> = line.split(' ').collect();
         let code_arguments = code(&words);
         code_arguments.iter().map(|code| words[code.at]).collect::<Vec<_>>().join("|")
     }
 
     #[test]
-    fn text_is_found_wherever_an_interpreter_expects_it() {
+    fn inline_code_is_found_wherever_an_interpreter_expects_it() {
         for (line, expected_code) in [
             ("bash -c X a b", "X"),
             ("/bin/sh -ec X", "X"),
@@ -395,12 +405,12 @@ mod tests {
             ("docker run image bash -c X", "X"),
             ("bash wrap.sh sh -c X", "X"),
         ] {
-            assert_eq!(texts(line), expected_code, "{line}");
+            assert_eq!(inline_code(line), expected_code, "{line}");
         }
     }
 
     #[test]
-    fn data_is_no_text() {
+    fn data_arguments_are_not_inline_code() {
         for line in [
             "python3 train.py -c X --eval X",
             "python3 train.py --kind node -e X",
@@ -417,12 +427,12 @@ mod tests {
             "ssh host",
             "",
         ] {
-            assert_eq!(texts(line), "", "{line}");
+            assert_eq!(inline_code(line), "", "{line}");
         }
     }
 
     #[test]
-    fn what_editors_on_windows_add_is_no_part_of_a_program() {
+    fn byte_order_marks_and_crlf_are_stripped() {
         assert_eq!(plain_text("\u{feff}a\r\nb\r\n"), "a\nb\n");
         assert_eq!(plain_text("a\r\nb\r"), "a\nb");
         assert_eq!(plain_text("printf 'a\rb'\n"), "printf 'a\rb'\n");

@@ -21,12 +21,12 @@ use super::text::Word;
 use super::text::{AnyPath, EnvName, Ident, LabelKey, LabelValue, LocalPath, Name, Text, Umask};
 use super::time::{DurationMs, NotBefore};
 use super::tree::Node;
-use super::walk::{Detail, Part, Walk};
+use super::walk::{Detail, SpecValue, Walk};
 use crate::limits::GANG_NODES_MAX;
 use std::collections::BTreeMap;
 
 /// The default of `regrow_after`.
-pub(crate) const REGROW_AFTER: DurationMs = DurationMs::minutes(10);
+pub(crate) const REGROW_AFTER_DEFAULT: DurationMs = DurationMs::minutes(10);
 
 record! {
     /// The fields of a job. Plain data: only a [`super::JobSpec`] is known to be valid.
@@ -38,13 +38,13 @@ record! {
         name: Option<Name> = None,
         /// Workspace that owns the job. Workspaces separate teams. If you cannot submit to
         /// `default`, the default is your only workspace.
-        workspace: Name = Name::of_default(),
+        workspace: Name = Name::default_name(),
         /// Experiment that groups related jobs. It is created on first use.
         experiment: Option<Name> = None,
         /// Up to 64 labels that are stored with the job.
         labels: BTreeMap<LabelKey, LabelValue> = BTreeMap::new(),
         /// Queue in which the job waits.
-        queue: Name = Name::of_default(),
+        queue: Name = Name::default_name(),
         /// Pool in which the job runs. Defaults to any pool that the queue allows.
         pool: Option<Name> = None,
         /// Order within the queue; higher runs first. `low` is -500, `normal` is 0 and `high` is
@@ -81,7 +81,7 @@ record! {
         spares: Count<0, GANG_NODES_MAX> = Count::LEAST,
         /// How long an elastic job waits for a replacement node before it shrinks, and how long an
         /// attempt runs before it may restart to grow. At most `1h`.
-        regrow_after: DurationMs = REGROW_AFTER,
+        regrow_after: DurationMs = REGROW_AFTER_DEFAULT,
         /// Alternatives to `nodes` and `resources`, in order of preference.
         any_of: Vec<Alternative> = Vec::new(),
         /// Launcher that starts the ranks and sets the framework's environment variables.

@@ -5,7 +5,7 @@
 //! a job must not depend on that, so JSON has its own parser.
 
 use super::problem::{Issue, Problems};
-use super::tree::{At, Key, Node, Origin, Style, Value, duplicate_key, place};
+use super::tree::{At, Key, Node, Origin, Style, Value, duplicate_key_problem, issue_to_problem};
 use crate::ErrorCode;
 use crate::limits::{JOB_FILE_DEPTH_MAX, JOB_FILE_NODES_MAX};
 use std::collections::BTreeSet;
@@ -29,7 +29,7 @@ impl fmt::Display for Json {
             Json::Null => f.write_str("null"),
             Json::Bool(value) => write!(f, "{value}"),
             Json::Int(value) => write!(f, "{value}"),
-            Json::Text(text) => write_text(f, text),
+            Json::Text(text) => write_string(f, text),
             Json::List(items) => {
                 f.write_str("[")?;
                 for (index, item) in items.iter().enumerate() {
@@ -42,7 +42,7 @@ impl fmt::Display for Json {
                 f.write_str("{")?;
                 for (index, (key, value)) in entries.iter().enumerate() {
                     f.write_str(if index > 0 { "," } else { "" })?;
-                    write_text(f, key)?;
+                    write_string(f, key)?;
                     write!(f, ":{value}")?;
                 }
                 f.write_str("}")
@@ -52,7 +52,7 @@ impl fmt::Display for Json {
 }
 
 /// Writes a JSON string, which is also a valid double-quoted YAML string.
-fn write_text(f: &mut fmt::Formatter<'_>, text: &str) -> fmt::Result {
+fn write_string(f: &mut fmt::Formatter<'_>, text: &str) -> fmt::Result {
     f.write_str("\"")?;
     for c in text.chars() {
         match c {
@@ -78,7 +78,7 @@ pub(crate) fn parse_json(text: &str, problems: &mut Problems) -> Option<Node> {
 }
 
 /// Skips the leading whitespace and comments.
-pub(crate) fn without_comments(text: &str) -> &str {
+pub(crate) fn skip_leading_comments(text: &str) -> &str {
     let mut rest = text.trim_start();
     while let Some(length) = comment_length(rest).filter(|length| *length > 0) {
         rest = rest[length..].trim_start();
@@ -95,24 +95,24 @@ fn comment_length(text: &str) -> Option<usize> {
 }
 
 /// Parses hand-written JSON, which may have comments and trailing commas.
-pub(crate) fn parse_job_json(text: &str, problems: &mut Problems) -> Option<Node> {
+pub(crate) fn parse_lenient_json(text: &str, problems: &mut Problems) -> Option<Node> {
     let is_lenient = true;
     parse(text, is_lenient, problems)
 }
 
 fn parse(text: &str, is_lenient: bool, problems: &mut Problems) -> Option<Node> {
-    let mut reader = Reader {
+    let mut reader = Parser {
         text,
-        by_hand: is_lenient,
+        is_lenient,
         position: 0,
         line: 1,
-        counted: (0, 0),
-        nodes: 0,
+        column_cache: (0, 0),
+        node_count: 0,
         problems,
     };
     let root_depth = 0;
-    let result = reader.value(root_depth).and_then(|node| {
-        reader.skip_space();
+    let result = reader.parse_value(root_depth).and_then(|node| {
+        reader.skip_space_and_comments();
         if reader.position == text.len() {
             Ok(node)
         } else {
@@ -121,47 +121,47 @@ fn parse(text: &str, is_lenient: bool, problems: &mut Problems) -> Option<Node> 
     });
     match result {
         Ok(node) => Some(node),
-        Err(Failure { code, message }) => {
-            let at = reader.at();
+        Err(ParseError { code, message }) => {
+            let at = reader.location();
             let issue = Issue::new(code, message, "correct the JSON at this position");
-            reader.problems.push(place(issue, at, String::new(), String::new()));
+            reader.problems.push(issue_to_problem(issue, at, String::new(), String::new()));
             None
         }
     }
 }
 
-struct Failure {
+struct ParseError {
     code: ErrorCode,
     message: String,
 }
 
-impl From<&str> for Failure {
-    fn from(message: &str) -> Failure {
-        Failure { code: ErrorCode::Syntax, message: message.into() }
+impl From<&str> for ParseError {
+    fn from(message: &str) -> ParseError {
+        ParseError { code: ErrorCode::Syntax, message: message.into() }
     }
 }
 
-struct Reader<'a> {
+struct Parser<'a> {
     text: &'a str,
     /// Whether comments and trailing commas are allowed.
-    by_hand: bool,
+    is_lenient: bool,
     /// The byte offset of the next input.
     position: usize,
     line: u32,
     /// A byte offset on the current line, and the number of characters before it on that line.
-    counted: (usize, u32),
-    nodes: usize,
+    column_cache: (usize, u32),
+    node_count: usize,
     problems: &'a mut Problems,
 }
 
-impl Reader<'_> {
+impl Parser<'_> {
     /// The location of the next byte. The column is counted from the last cached location, so that
     /// a file with one long line takes linear time.
-    fn at(&mut self) -> At {
-        let (cached_position, cached_chars) = self.counted;
+    fn location(&mut self) -> At {
+        let (cached_position, cached_chars) = self.column_cache;
         let preceding_chars =
             cached_chars + self.text[cached_position..self.position].chars().count() as u32;
-        self.counted = (self.position, preceding_chars);
+        self.column_cache = (self.position, preceding_chars);
         At { line: self.line, column: preceding_chars + 1, origin: Origin::File }
     }
 
@@ -169,11 +169,11 @@ impl Reader<'_> {
         self.text.as_bytes().get(self.position).copied()
     }
 
-    fn skip_space(&mut self) {
+    fn skip_space_and_comments(&mut self) {
         loop {
             let end = match self.peek() {
                 Some(b' ' | b'\t' | b'\r' | b'\n') => self.position + 1,
-                _ if self.by_hand => self.comment_end(),
+                _ if self.is_lenient => self.comment_end(),
                 _ => return,
             };
             if end == self.position {
@@ -182,7 +182,7 @@ impl Reader<'_> {
             for position in self.position..end {
                 if self.text.as_bytes()[position] == b'\n' {
                     self.line += 1;
-                    self.counted = (position + 1, 0);
+                    self.column_cache = (position + 1, 0);
                 }
             }
             self.position = end;
@@ -199,93 +199,93 @@ impl Reader<'_> {
     }
 
     /// Skips whitespace, and consumes the next byte if it is `byte`. Returns whether it did.
-    fn take(&mut self, byte: u8) -> bool {
-        self.skip_space();
+    fn consume(&mut self, byte: u8) -> bool {
+        self.skip_space_and_comments();
         let is_match = self.peek() == Some(byte);
         self.position += usize::from(is_match);
         is_match
     }
 
     /// Parses a value recursively, at most [`JOB_FILE_DEPTH_MAX`] levels deep.
-    fn value(&mut self, depth: usize) -> Result<Node, Failure> {
-        self.skip_space();
-        let at = self.at();
-        self.nodes += 1;
-        if self.nodes > JOB_FILE_NODES_MAX || depth > JOB_FILE_DEPTH_MAX {
+    fn parse_value(&mut self, depth: usize) -> Result<Node, ParseError> {
+        self.skip_space_and_comments();
+        let at = self.location();
+        self.node_count += 1;
+        if self.node_count > JOB_FILE_NODES_MAX || depth > JOB_FILE_DEPTH_MAX {
             let message =
                 format!("more than {JOB_FILE_NODES_MAX} values or {JOB_FILE_DEPTH_MAX} levels");
-            return Err(Failure { code: ErrorCode::FileTooLarge, message });
+            return Err(ParseError { code: ErrorCode::FileTooLarge, message });
         }
         let value = match self.peek() {
-            Some(b'{') => self.map(depth)?,
-            Some(b'[') => self.list(depth)?,
-            Some(b'"') => Value::Scalar(self.string()?, Style::Quoted),
+            Some(b'{') => self.parse_map(depth)?,
+            Some(b'[') => self.parse_list(depth)?,
+            Some(b'"') => Value::Scalar(self.parse_string()?, Style::Quoted),
             Some(b'-' | b'0'..=b'9' | b'a'..=b'z' | b'A'..=b'Z') => {
-                Value::Scalar(self.word()?, Style::Plain)
+                Value::Scalar(self.parse_literal()?, Style::Plain)
             }
             _ => return Err("a value is expected here".into()),
         };
         Ok(Node { value, at })
     }
 
-    fn list(&mut self, depth: usize) -> Result<Value, Failure> {
+    fn parse_list(&mut self, depth: usize) -> Result<Value, ParseError> {
         self.position += 1;
         let mut items = Vec::new();
-        if self.take(b']') {
+        if self.consume(b']') {
             return Ok(Value::List(items));
         }
         loop {
-            if self.by_hand && !items.is_empty() && self.take(b']') {
+            if self.is_lenient && !items.is_empty() && self.consume(b']') {
                 return Ok(Value::List(items));
             }
-            items.push(self.value(depth + 1)?);
-            if self.take(b']') {
+            items.push(self.parse_value(depth + 1)?);
+            if self.consume(b']') {
                 return Ok(Value::List(items));
             }
-            if !self.take(b',') {
+            if !self.consume(b',') {
                 return Err("a comma or ] is expected here".into());
             }
         }
     }
 
-    fn map(&mut self, depth: usize) -> Result<Value, Failure> {
+    fn parse_map(&mut self, depth: usize) -> Result<Value, ParseError> {
         self.position += 1;
         let mut entries = Vec::new();
         let mut seen_keys = BTreeSet::new();
-        if self.take(b'}') {
+        if self.consume(b'}') {
             return Ok(Value::Map(entries));
         }
         loop {
-            if self.by_hand && !entries.is_empty() && self.take(b'}') {
+            if self.is_lenient && !entries.is_empty() && self.consume(b'}') {
                 return Ok(Value::Map(entries));
             }
-            self.skip_space();
-            let at = self.at();
+            self.skip_space_and_comments();
+            let at = self.location();
             if self.peek() != Some(b'"') {
                 return Err("a key in double quotes is expected here".into());
             }
-            let key = Key { text: self.string()?, at };
-            if !self.take(b':') {
+            let key = Key { text: self.parse_string()?, at };
+            if !self.consume(b':') {
                 return Err("a colon is expected here".into());
             }
-            let node = self.value(depth + 1)?;
+            let node = self.parse_value(depth + 1)?;
             if seen_keys.insert(key.text.clone()) {
                 entries.push((key, node));
             } else {
                 let field = super::problem::shown(&key.text);
-                self.problems.push(duplicate_key(key.at, field, &node));
+                self.problems.push(duplicate_key_problem(key.at, field, &node));
             }
-            if self.take(b'}') {
+            if self.consume(b'}') {
                 return Ok(Value::Map(entries));
             }
-            if !self.take(b',') {
+            if !self.consume(b',') {
                 return Err("a comma or } is expected here".into());
             }
         }
     }
 
     /// Parses a number, `true`, `false` or `null`.
-    fn word(&mut self) -> Result<String, Failure> {
+    fn parse_literal(&mut self) -> Result<String, ParseError> {
         let rest = &self.text[self.position..];
         let end = rest
             .find(|c: char| !c.is_ascii_alphanumeric() && !matches!(c, '-' | '+' | '.'))
@@ -295,7 +295,7 @@ impl Reader<'_> {
         if matches!(word, "NaN" | "Infinity" | "-Infinity") {
             let text = word.to_lowercase().replace("infinity", "inf");
             let message = format!("{word} is not valid JSON; write \"{text}\"");
-            return Err(Failure { code: ErrorCode::Syntax, message });
+            return Err(ParseError { code: ErrorCode::Syntax, message });
         }
         if !matches!(word, "true" | "false" | "null") && !is_number(word) {
             return Err("this is not a number, true, false or null; a string needs quotes".into());
@@ -304,7 +304,7 @@ impl Reader<'_> {
         Ok(word.to_string())
     }
 
-    fn string(&mut self) -> Result<String, Failure> {
+    fn parse_string(&mut self) -> Result<String, ParseError> {
         self.position += 1;
         let mut string = String::new();
         loop {
@@ -317,13 +317,13 @@ impl Reader<'_> {
                     self.position += 1;
                     return Ok(string);
                 }
-                b'\\' => string.push(self.escape()?),
+                b'\\' => string.push(self.parse_escape()?),
                 _ => return Err("the string has no closing quote on its line".into()),
             }
         }
     }
 
-    fn escape(&mut self) -> Result<char, Failure> {
+    fn parse_escape(&mut self) -> Result<char, ParseError> {
         let escape_letter = self.text.as_bytes().get(self.position + 1).copied();
         let unescaped = match escape_letter {
             Some(b'n') => '\n',
@@ -332,7 +332,7 @@ impl Reader<'_> {
             Some(b'b') => '\u{8}',
             Some(b'f') => '\u{c}',
             Some(byte @ (b'"' | b'\\' | b'/')) => byte.into(),
-            Some(b'u') => return self.unicode_escape(),
+            Some(b'u') => return self.parse_unicode_escape(),
             _ => return Err("invalid escape sequence".into()),
         };
         self.position += 2;
@@ -340,8 +340,8 @@ impl Reader<'_> {
     }
 
     /// Parses `\uXXXX`, or a surrogate pair of two such escapes.
-    fn unicode_escape(&mut self) -> Result<char, Failure> {
-        let mut parse_code_unit = || -> Result<u32, Failure> {
+    fn parse_unicode_escape(&mut self) -> Result<char, ParseError> {
+        let mut parse_code_unit = || -> Result<u32, ParseError> {
             let digits = self.text.get(self.position + 2..self.position + 6);
             let is_hex = |text: &&str| text.bytes().all(|byte| byte.is_ascii_hexdigit());
             let is_escape = self.text[self.position..].starts_with("\\u");
@@ -380,14 +380,14 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn json(text: &str) -> Result<Node, String> {
+    fn parse_strict(text: &str) -> Result<Node, String> {
         let mut problems = Problems::default();
         parse_json(text, &mut problems).ok_or_else(|| problems.to_string())
     }
 
     #[test]
-    fn json_is_read_as_it_is_written() {
-        let node = json(r#" {"a": [1, -2.5e3, "x\ud83d\ude00\/"], "b": null} "#).unwrap();
+    fn scalars_keep_their_text_and_style() {
+        let node = parse_strict(r#" {"a": [1, -2.5e3, "x\ud83d\ude00\/"], "b": null} "#).unwrap();
         let Value::List(items) = &node.get("a").unwrap().value else { panic!("{node:?}") };
         assert_eq!(items[1].value, Value::Scalar("-2.5e3".into(), Style::Plain));
         assert_eq!(items[2].value, Value::Scalar("x😀/".into(), Style::Quoted));
@@ -395,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn what_json_does_not_allow_is_refused() {
+    fn invalid_json_is_rejected() {
         for text in [
             "",
             "{",
@@ -413,16 +413,16 @@ mod tests {
             "[1.]",
             "\"\\u+123\"",
         ] {
-            assert!(json(text).is_err(), "{text}");
+            assert!(parse_strict(text).is_err(), "{text}");
         }
-        assert!(json(&"[".repeat(100_000)).unwrap_err().contains("Y1013"));
+        assert!(parse_strict(&"[".repeat(100_000)).unwrap_err().contains("Y1013"));
     }
 
     proptest! {
         #[test]
         fn every_string_round_trips(text in any::<String>()) {
             let written = Json::Text(text.clone()).to_string();
-            let node = json(&written).unwrap();
+            let node = parse_strict(&written).unwrap();
             prop_assert_eq!(&node.value, &Value::Scalar(text.clone(), Style::Quoted));
             // The written string must mean the same in YAML.
             let mut problems = Problems::default();
@@ -432,7 +432,7 @@ mod tests {
 
         #[test]
         fn parsing_never_panics(text in "[\\[\\]{}\",:\\\\u0-9a-f \n.e-]{0,40}") {
-            let _ = json(&text);
+            let _ = parse_strict(&text);
         }
     }
 }

@@ -113,7 +113,7 @@ impl Schema {
 }
 
 fn property(field: Outline) -> (String, Json) {
-    let description = format!("{}\n\nType: {}", field.about, field.type_name);
+    let description = format!("{}\n\nType: {}", field.description, field.type_name);
     let schema = (field.schema)().with("description", Json::Text(description));
     let schema = match field.default {
         // The fields of a mapping have their own defaults.

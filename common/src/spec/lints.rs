@@ -14,22 +14,22 @@ use super::typography::is_typographic_quote;
 use super::walk::{MapView, Walk};
 
 /// Warns about likely mistakes in `env`, `command`, `prepare`, `args` and `shell`.
-pub(super) fn tell(job: &JobFields, map: &MapView<'_>, walk: &mut Walk<'_>) {
+pub(super) fn lint_job(job: &JobFields, map: &MapView<'_>, walk: &mut Walk<'_>) {
     if let Some(env) = map.get("env") {
-        walk.within("env", |walk| variables(env, walk));
+        walk.within("env", |walk| lint_env(env, walk));
     }
     for (key, command) in [("command", &job.command), ("prepare", &job.prepare)] {
         let (Some(node), Some(command)) = (map.get(key), command) else { continue };
         walk.within(key, |walk| match command {
-            Command::Shell(line) => of_line(node, line.as_str(), walk),
+            Command::Shell(line) => lint_shell_command(node, line.as_str(), walk),
             Command::Exec(_) => {
-                program(node, walk);
-                words(node, walk);
+                lint_program(node, walk);
+                lint_arguments(node, walk);
             }
         });
     }
     if let Some(args) = map.get("args") {
-        walk.within("args", |walk| words(args, walk));
+        walk.within("args", |walk| lint_arguments(args, walk));
     }
     if let (Some(node), [shell]) = (map.get("shell"), job.shell.as_slice()) {
         let message = format!("{shell} will treat the command as a file name");
@@ -38,7 +38,7 @@ pub(super) fn tell(job: &JobFields, map: &MapView<'_>, walk: &mut Walk<'_>) {
 }
 
 /// Warns about `env` values that rely on shell expansion, or that start with a typographic quote.
-fn variables(env: &Node, walk: &mut Walk<'_>) {
+fn lint_env(env: &Node, walk: &mut Walk<'_>) {
     let Value::Map(entries) = &env.value else { return };
     let text_of = |node: &Node| match &node.value {
         Value::Scalar(text, _) => text.clone(),
@@ -56,7 +56,7 @@ fn variables(env: &Node, walk: &mut Walk<'_>) {
         let fix = if value.contains(['"', '`', '\\', '\n']) {
             "set it in the command, where a shell replaces them".into()
         } else {
-            format!("set it in the command: export {first_name}={}", for_shell(&value))
+            format!("set it in the command: export {first_name}={}", quote_for_shell(&value))
         };
         walk.warn(&first_node.at, message, fix);
     }
@@ -69,7 +69,7 @@ fn variables(env: &Node, walk: &mut Walk<'_>) {
 }
 
 /// Quotes a value for a shell. A leading `~/` stays outside the quotes, where it is expanded.
-fn for_shell(value: &str) -> String {
+fn quote_for_shell(value: &str) -> String {
     match value.strip_prefix("~/") {
         Some(rest) => format!("~/\"{rest}\""),
         None => format!("\"{value}\""),
@@ -91,7 +91,7 @@ fn expects_shell(value: &str) -> bool {
 
 /// The message and the fix for the first unquoted character in a shell line that only looks like a
 /// space, a quote or a dash.
-fn look_alike(line: &str) -> Option<(&'static str, &'static str)> {
+fn look_alike_warning(line: &str) -> Option<(&'static str, &'static str)> {
     let mut previous_char = ' ';
     let mut open_quote = None;
     let mut chars = line.chars().peekable();
@@ -129,8 +129,8 @@ fn look_alike(line: &str) -> Option<(&'static str, &'static str)> {
     None
 }
 
-fn of_line(node: &Node, text: &str, walk: &mut Walk<'_>) {
-    if let Some((message, fix)) = text.lines().find_map(look_alike) {
+fn lint_shell_command(node: &Node, text: &str, walk: &mut Walk<'_>) {
+    if let Some((message, fix)) = text.lines().find_map(look_alike_warning) {
         walk.warn(&node.at, message, fix);
     }
     // When YAML folds lines into one, their continuation backslashes remain.
@@ -146,7 +146,7 @@ fn of_line(node: &Node, text: &str, walk: &mut Walk<'_>) {
 }
 
 /// The scalar items of a list, each with its text and style.
-fn texts(node: &Node) -> impl Iterator<Item = (&Node, &str, Style)> {
+fn scalar_items(node: &Node) -> impl Iterator<Item = (&Node, &str, Style)> {
     let items = match &node.value {
         Value::List(items) => items.as_slice(),
         Value::Scalar(..) | Value::Map(_) => &[],
@@ -158,15 +158,15 @@ fn texts(node: &Node) -> impl Iterator<Item = (&Node, &str, Style)> {
 }
 
 /// Warns if the first item of an argument list seems to contain arguments as well as the program.
-fn program(node: &Node, walk: &mut Walk<'_>) {
-    let Some((first_item, text, _)) = texts(node).next() else { return };
+fn lint_program(node: &Node, walk: &mut Walk<'_>) {
+    let Some((first_item, text, _)) = scalar_items(node).next() else { return };
     let Some((name, rest)) = text.trim().split_once(char::is_whitespace) else { return };
     // A path may have spaces.
     if name.contains('/') && !rest.trim_start().starts_with('-') {
         return;
     }
     let items_look_like_lines =
-        texts(node).count() > 1 && texts(node).all(|(_, text, _)| text.contains(' '));
+        scalar_items(node).count() > 1 && scalar_items(node).all(|(_, text, _)| text.contains(' '));
     let fix = if items_look_like_lines {
         "write the lines below command: |, each on its own".to_string()
     } else {
@@ -179,8 +179,8 @@ fn program(node: &Node, walk: &mut Walk<'_>) {
 
 /// Warns about the first argument that looks like two arguments, or starts with a typographic quote
 /// or dash.
-fn words(node: &Node, walk: &mut Walk<'_>) {
-    for (item, text, style) in texts(node) {
+fn lint_arguments(node: &Node, walk: &mut Walk<'_>) {
+    for (item, text, style) in scalar_items(node) {
         let option_and_value = text.split_once(' ').filter(|(option, _)| !option.contains('='));
         if let Some((option, value)) =
             option_and_value.filter(|_| text.starts_with('-') && style == Style::Plain)
@@ -204,14 +204,14 @@ mod tests {
     use crate::spec::{Draft, Features};
 
     /// The warnings of a job, which must be valid.
-    fn told(yaml: &str) -> Vec<String> {
+    fn warnings_of(yaml: &str) -> Vec<String> {
         let draft = Draft::read(yaml.as_bytes(), None);
         draft.validate(&Features::all()).unwrap_or_else(|problems| panic!("{yaml}\n{problems}"));
         draft.warnings().iter().map(ToString::to_string).collect()
     }
 
     #[test]
-    fn what_may_be_meant_otherwise_is_told_with_its_place_and_fix() {
+    fn likely_mistakes_get_a_warning_with_location_and_fix() {
         for (yaml, location, fix) in [
             ("command: a\nenv: { DATA: ~/data }", "line 2: env: ", "export DATA=~/\"data\""),
             ("command: a\nenv: { PATH: '/x:$PATH' }", "line 2: env: ", "export PATH=\"/x:$PATH\""),
@@ -228,7 +228,7 @@ mod tests {
             ("command: a\nshell: [/bin/zsh]", "line 2: shell: ", "[/bin/zsh, -c]"),
             ("command: a\nsweep: { seed: [0-9] }", "line 2: sweep.seed: ", "write 0..9"),
         ] {
-            let warnings = told(yaml);
+            let warnings = warnings_of(yaml);
             assert_eq!(warnings.len(), 1, "{yaml}: {warnings:?}");
             assert!(
                 warnings[0].starts_with(location) && warnings[0].contains(fix),
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn ordinary_jobs_are_told_nothing() {
+    fn ordinary_jobs_get_no_spurious_warnings() {
         for yaml in [
             "command: python3 train.py --name \"it’s – mine\"",
             "command: |\n  set -e\n  make \\\n    all\n  echo “done”x # –x",
@@ -247,7 +247,7 @@ mod tests {
             "command: a\nenv: { A: 'pa$word', B: 'a$', C: '$1', D: a~b }",
             "command: a\nsweep: { seed: 0..9, opt: [adam, sgd], day: [2024-05] }",
         ] {
-            let warnings = told(yaml);
+            let warnings = warnings_of(yaml);
             // Only the job with typographic quotes at the start of a word deserves a warning.
             let expected_count = usize::from(yaml.contains("“done”"));
             assert_eq!(warnings.len(), expected_count, "{yaml}: {warnings:?}");

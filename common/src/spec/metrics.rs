@@ -6,7 +6,7 @@ use super::problem::Issue;
 use super::scalar::Count;
 use super::text::Word;
 use super::tree::{Node, Value};
-use super::walk::{Detail, Part, Scalar, Walk, long_form};
+use super::walk::{Detail, Scalar, SpecValue, Walk, long_form};
 use crate::ErrorCode;
 use regex_lite::RegexBuilder;
 
@@ -77,7 +77,7 @@ impl Scalar for LogPattern {
         Err(Issue::new(ErrorCode::UnknownValue, problem, fix))
     }
 
-    fn print(&self) -> Json {
+    fn to_json(&self) -> Json {
         Json::Text(self.0.clone())
     }
 }

@@ -117,24 +117,24 @@ impl JobSpec {
     /// # Errors
     /// All problems. They refer to no line of a job file.
     pub fn from_fields(fields: &JobFields) -> Result<JobSpec, Problems> {
-        JobSpec::from_json(&fields.write_record(Detail::Changed).to_string())
+        JobSpec::from_json(&fields.write_record(Detail::NonDefaultFields).to_string())
     }
 
     /// The canonical form: compact JSON of the fields that differ from their defaults, in the
     /// order of their declaration. At most [`crate::limits::SPEC_BYTES_MAX`] bytes.
     #[must_use]
     pub fn to_json(&self) -> String {
-        self.fields.write_record(Detail::Changed).to_string()
+        self.fields.write_record(Detail::NonDefaultFields).to_string()
     }
 
     /// Like [`JobSpec::to_json`], but includes the isolation class even if it is the default, so
     /// that the pool's class does not replace it.
     #[must_use]
     pub fn to_json_with_class(&self) -> String {
-        let mut json = self.fields.write_record(Detail::Changed);
+        let mut json = self.fields.write_record(Detail::NonDefaultFields);
         if let Json::Map(fields) = &mut json {
             fields.retain(|(key, _)| key != "isolation");
-            fields.push(("isolation".into(), self.isolation.write_record(Detail::Whole)));
+            fields.push(("isolation".into(), self.isolation.write_record(Detail::AllFields)));
         }
         json.to_string()
     }
@@ -181,7 +181,7 @@ impl JobSpec {
     /// would reject the job if these had a key or a name that it does not know.
     #[must_use]
     pub fn to_json_for_agents(&self) -> String {
-        const SCHEDULING: [&str; 9] = [
+        const COORDINATOR_ONLY_FIELDS: [&str; 9] = [
             "name",
             "workspace",
             "experiment",
@@ -194,16 +194,16 @@ impl JobSpec {
         ];
         let mut fields = self.fields.clone();
         if let Some(Array { each: Some(each), .. }) = &mut fields.array {
-            *each = Each::left_out();
+            *each = Each::placeholder();
         }
-        let mut json = fields.write_record(Detail::Changed);
+        let mut json = fields.write_record(Detail::NonDefaultFields);
         if let Json::Map(fields) = &mut json {
             fields.retain_mut(|(key, value)| match (key.as_str(), value) {
                 ("retry", Json::Map(retry)) => {
                     retry.retain(|(key, _)| key == "on");
                     !retry.is_empty()
                 }
-                (key, _) => !SCHEDULING.contains(&key),
+                (key, _) => !COORDINATOR_ONLY_FIELDS.contains(&key),
             });
         }
         json.to_string()

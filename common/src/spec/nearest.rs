@@ -51,9 +51,9 @@ pub fn nearest<'a>(word: &str, known: impl Iterator<Item = &'a str>) -> Option<&
     if word.is_empty() || word.len() > WORD_BYTES_MAX {
         return None;
     }
-    let word = plain(word);
+    let word = normalize(word);
     let is_alias = |candidate: &str| {
-        ALIASES.iter().any(|(alias, term)| *term == candidate && plain(alias) == word)
+        ALIASES.iter().any(|(alias, term)| *term == candidate && normalize(alias) == word)
     };
     let distance_max = (word.len() / 3).clamp(1, 3);
     let mut best: Option<(usize, &str)> = None;
@@ -61,9 +61,9 @@ pub fn nearest<'a>(word: &str, known: impl Iterator<Item = &'a str>) -> Option<&
         if is_alias(candidate) {
             return Some(candidate);
         }
-        let normalized_candidate = plain(candidate);
+        let normalized_candidate = normalize(candidate);
         let is_prefix = word.len() >= 3 && normalized_candidate.starts_with(&word);
-        let distance = if is_prefix { 1 } else { distance(&word, &normalized_candidate) };
+        let distance = if is_prefix { 1 } else { edit_distance(&word, &normalized_candidate) };
         let is_near = distance <= distance_max && distance < normalized_candidate.len();
         if is_near && best.is_none_or(|(best_distance, _)| distance < best_distance) {
             best = Some((distance, candidate));
@@ -74,13 +74,13 @@ pub fn nearest<'a>(word: &str, known: impl Iterator<Item = &'a str>) -> Option<&
 
 /// Lowercases a word and removes its separators, so that `timeLimit`, `time-limit` and `time_limit`
 /// compare equal.
-fn plain(word: &str) -> String {
+fn normalize(word: &str) -> String {
     word.chars().filter(|c| !matches!(c, '_' | '-' | ' ')).flat_map(char::to_lowercase).collect()
 }
 
 /// The minimum number of insertions, deletions, substitutions and swaps of adjacent characters that
 /// turn one word into the other (optimal string alignment; Damerau 1964).
-fn distance(a: &str, b: &str) -> usize {
+fn edit_distance(a: &str, b: &str) -> usize {
     let a: Vec<char> = a.chars().collect();
     let b: Vec<char> = b.chars().collect();
     let mut second_previous_row = vec![0; b.len() + 1];
@@ -104,10 +104,10 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    const KNOWN: [&str; 6] = ["time_limit", "nodes", "memory", "gpus", "command", "env"];
+    const KNOWN_WORDS: [&str; 6] = ["time_limit", "nodes", "memory", "gpus", "command", "env"];
 
     #[test]
-    fn slips_are_recognised() {
+    fn typos_and_aliases_get_a_suggestion() {
         for (word, expected) in [
             ("ndoes", Some("nodes")),
             ("node", Some("nodes")),
@@ -119,22 +119,22 @@ mod tests {
             ("xyz", None),
             ("", None),
         ] {
-            assert_eq!(nearest(word, KNOWN.into_iter()), expected, "{word}");
+            assert_eq!(nearest(word, KNOWN_WORDS.into_iter()), expected, "{word}");
         }
     }
 
     proptest! {
         #[test]
         fn only_known_words_are_suggested(word in "\\PC{0,80}") {
-            if let Some(suggestion) = nearest(&word, KNOWN.into_iter()) {
-                prop_assert!(KNOWN.contains(&suggestion));
+            if let Some(suggestion) = nearest(&word, KNOWN_WORDS.into_iter()) {
+                prop_assert!(KNOWN_WORDS.contains(&suggestion));
             }
         }
 
         #[test]
         fn distance_is_symmetric_and_zero_only_for_equals(a in "[ab]{0,6}", b in "[ab]{0,6}") {
-            prop_assert_eq!(distance(&a, &b), distance(&b, &a));
-            prop_assert_eq!(distance(&a, &b) == 0, a == b);
+            prop_assert_eq!(edit_distance(&a, &b), edit_distance(&b, &a));
+            prop_assert_eq!(edit_distance(&a, &b) == 0, a == b);
         }
     }
 }

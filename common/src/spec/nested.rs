@@ -17,36 +17,36 @@ use crate::ErrorCode;
 
 /// A program that starts ranks itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Starter {
+struct LauncherProgram {
     /// The program's name, followed by its subcommand if it needs one.
     name: &'static str,
     /// The `launch` value that is meant for this program; `None` if any launcher can replace it.
     launch: Option<Launch>,
     /// Whether that launcher runs the program. Otherwise the launcher replaces the program, and
     /// starts the ranks itself.
-    stays: bool,
+    stays_in_command: bool,
 }
 
-impl Starter {
+impl LauncherProgram {
     /// A program that the launcher `launch` runs once on each node.
-    const fn run_by(name: &'static str, launch: Launch) -> Starter {
-        Starter { name, launch: Some(launch), stays: true }
+    const fn run_by(name: &'static str, launch: Launch) -> LauncherProgram {
+        LauncherProgram { name, launch: Some(launch), stays_in_command: true }
     }
 
     /// A program that the launcher `launch` replaces.
-    const fn replaced_by(name: &'static str, launch: Launch) -> Starter {
-        Starter { name, launch: Some(launch), stays: false }
+    const fn replaced_by(name: &'static str, launch: Launch) -> LauncherProgram {
+        LauncherProgram { name, launch: Some(launch), stays_in_command: false }
     }
 }
 
-const STARTERS: &[Starter] = &[
-    Starter::run_by("torchrun", Launch::Torchrun),
-    Starter::run_by("accelerate launch", Launch::Accelerate),
-    Starter::run_by("deepspeed", Launch::Deepspeed),
-    Starter::replaced_by("horovodrun", Launch::Horovod),
-    Starter::replaced_by("mpirun", Launch::Mpi),
-    Starter::replaced_by("mpiexec", Launch::Mpi),
-    Starter { name: "srun", launch: None, stays: false },
+const LAUNCHER_PROGRAMS: &[LauncherProgram] = &[
+    LauncherProgram::run_by("torchrun", Launch::Torchrun),
+    LauncherProgram::run_by("accelerate launch", Launch::Accelerate),
+    LauncherProgram::run_by("deepspeed", Launch::Deepspeed),
+    LauncherProgram::replaced_by("horovodrun", Launch::Horovod),
+    LauncherProgram::replaced_by("mpirun", Launch::Mpi),
+    LauncherProgram::replaced_by("mpiexec", Launch::Mpi),
+    LauncherProgram { name: "srun", launch: None, stays_in_command: false },
 ];
 
 /// Other names and Python modules of the launcher programs, each with the program's usual name.
@@ -64,23 +64,23 @@ const ALIASES: &[(&str, &str)] = &[
 ];
 
 /// Commands that run the rest of their command line unchanged.
-pub(super) const FRONT: [&str; 5] = ["exec", "env", "nohup", "time", "command"];
+pub(super) const WRAPPER_COMMANDS: [&str; 5] = ["exec", "env", "nohup", "time", "command"];
 /// Commands that only set up the environment for later commands.
-pub(super) const STAGE: [&str; 13] = [
+pub(super) const SETUP_COMMANDS: [&str; 13] = [
     "cd", "source", ".", "export", "set", "module", "ml", "conda", "ulimit", "umask", "unset",
     "mkdir", "exit",
 ];
 
 /// The fix for a job whose nodes run independent copies of its command.
-const KNOWN_TO_EACH_OTHER: &str = "write the launcher of your framework, such as launch: torch or \
+const INDEPENDENT_COPIES_FIX: &str = "write the launcher of your framework, such as launch: torch or \
     mpi; or let the command select its work by YARD_RANK";
 
 /// A command of the job, and how many copies of it are started.
 #[derive(Clone, Copy, Debug)]
-struct Started<'a> {
+struct CommandCopies<'a> {
     command: &'a Command,
-    times: u32,
-    nodes: u32,
+    copies_per_node: u32,
+    node_count: u32,
 }
 
 pub(super) fn check(job: &JobFields, map: &MapView<'_>, walk: &mut Walk<'_>) {
@@ -90,15 +90,18 @@ pub(super) fn check(job: &JobFields, map: &MapView<'_>, walk: &mut Walk<'_>) {
     }
     if let (Some(command), Some(node)) = (&job.command, map.get("command")) {
         let copies_per_node = ranks_per_node(job.ranks_per_node, &job.resources, job.launch);
-        let copies = Started { command, times: copies_per_node, nodes: job.nodes.max() };
+        let copies = CommandCopies { command, copies_per_node, node_count: job.nodes.max() };
         walk.within("command", |walk| {
-            let launcher_program = judge(job, copies, node, walk);
-            let needs_no_launcher = copies.nodes == 1 || job.launch != Launch::Plain;
-            if launcher_program.is_none() && !needs_no_launcher && !names_variables(job, command) {
-                let node_count = copies.nodes;
+            let launcher_program = check_launcher_program(job, copies, node, walk);
+            let needs_no_launcher = copies.node_count == 1 || job.launch != Launch::Plain;
+            if launcher_program.is_none()
+                && !needs_no_launcher
+                && !mentions_yard_variables(job, command)
+            {
+                let node_count = copies.node_count;
                 let message =
                     format!("each of {node_count} nodes runs an independent copy of this command");
-                walk.warn(&node.at, message, KNOWN_TO_EACH_OTHER);
+                walk.warn(&node.at, message, INDEPENDENT_COPIES_FIX);
             }
         });
     }
@@ -107,28 +110,29 @@ pub(super) fn check(job: &JobFields, map: &MapView<'_>, walk: &mut Walk<'_>) {
         let Some(node) = node.and_then(|role| role.get("command")) else { continue };
         let copies_per_node = ranks_per_node(role.ranks_per_node, &role.resources, job.launch);
         let copies =
-            Started { command: &role.command, times: copies_per_node, nodes: role.nodes.max() };
+            CommandCopies { command: &role.command, copies_per_node, node_count: role.nodes.max() };
         let field = format!("roles[{index}].command");
-        walk.within(&field, |walk| judge(job, copies, node, walk));
+        walk.within(&field, |walk| check_launcher_program(job, copies, node, walk));
     }
 }
 
 /// Reports a problem or a warning if the command's launcher program conflicts with the job's
 /// `launch`. Returns that program, if the command has one.
-fn judge(
+fn check_launcher_program(
     job: &JobFields,
-    Started { command, times: copies_per_node, nodes: node_count }: Started<'_>,
+    CommandCopies { command, copies_per_node, node_count }: CommandCopies<'_>,
     node: &Node,
     walk: &mut Walk<'_>,
-) -> Option<&'static Starter> {
-    let program = find(command)?;
+) -> Option<&'static LauncherProgram> {
+    let program = find_launcher_program(command)?;
     let launch = job.launch;
     let name = program.name;
-    let has_matching_launch = program.stays && program.launch == Some(launch);
+    let has_matching_launch = program.stays_in_command && program.launch == Some(launch);
     let message = match launch {
         // Such a program needs no `launch` on one node, or if it is passed the job's variables.
         Launch::Plain
-            if copies_per_node == 1 && (node_count == 1 || names_variables(job, command)) =>
+            if copies_per_node == 1
+                && (node_count == 1 || mentions_yard_variables(job, command)) =>
         {
             return Some(program);
         }
@@ -144,8 +148,8 @@ fn judge(
     };
     let fix = program.fix(launch, walk);
     // The ranks of `plain` are independent, so several copies of the program may be intended.
-    if copies_per_node > 1 && launch != Launch::Plain && !walk.was_taken {
-        walk.refuse(node, Issue::new(ErrorCode::Conflict, message, fix));
+    if copies_per_node > 1 && launch != Launch::Plain && !walk.is_stored_job {
+        walk.reject(node, Issue::new(ErrorCode::Conflict, message, fix));
     } else {
         walk.warn(&node.at, message, fix);
     }
@@ -154,7 +158,7 @@ fn judge(
 
 /// Whether the command, `args` or `env` mention a `YARD_` variable, from which ranks could find
 /// each other.
-fn names_variables(job: &JobFields, command: &Command) -> bool {
+fn mentions_yard_variables(job: &JobFields, command: &Command) -> bool {
     let words = match command {
         Command::Exec(words) => words.as_slice(),
         Command::Shell(line) if line.as_str().contains("YARD_") => return true,
@@ -164,21 +168,22 @@ fn names_variables(job: &JobFields, command: &Command) -> bool {
     texts.any(|text| text.as_str().contains("YARD_"))
 }
 
-impl Starter {
+impl LauncherProgram {
     /// The suggested fix, which names only launchers that are available.
     fn fix(&self, launch: Launch, walk: &Walk<'_>) -> String {
         let is_available = |launch: &Launch| {
-            Feature::of_launch(*launch).is_none_or(|feature| walk.lack(feature).is_none())
+            Feature::of_launch(*launch)
+                .is_none_or(|feature| walk.missing_feature_issue(feature).is_none())
         };
         let name = self.name;
         match self.launch.filter(is_available) {
-            Some(matching_launch) if self.stays && matching_launch == launch => {
+            Some(matching_launch) if self.stays_in_command && matching_launch == launch => {
                 format!("leave ranks_per_node out: launch: {launch} starts it once on each node")
             }
-            Some(matching_launch) if self.stays => {
+            Some(matching_launch) if self.stays_in_command => {
                 format!("write launch: {matching_launch}, which starts it once on each node")
             }
-            None if self.stays => "write ranks_per_node: 1".into(),
+            None if self.stays_in_command => "write ranks_per_node: 1".into(),
             Some(matching_launch) if !launch.is_over_mpi() => {
                 format!("write launch: {matching_launch}, and the command without {name}")
             }
@@ -191,9 +196,9 @@ impl Starter {
 }
 
 /// The launcher program that a command starts with, ignoring setup commands.
-fn find(command: &Command) -> Option<&'static Starter> {
+fn find_launcher_program(command: &Command) -> Option<&'static LauncherProgram> {
     match command {
-        Command::Exec(words) => of_words(words.iter().map(|word| word.as_str())),
+        Command::Exec(words) => launcher_program_of(words.iter().map(|word| word.as_str())),
         Command::Shell(text) => {
             let text = plain_text(text.as_str()).replace("\\\n", " ");
             let lines = text.lines().filter(|line| !line.trim_start().starts_with('#'));
@@ -202,19 +207,22 @@ fn find(command: &Command) -> Option<&'static Starter> {
                 let has_balanced_quotes = part.matches(['"', '\'']).count() % 2 == 0;
                 let mut words = part.split_whitespace();
                 let is_setup = words.next().is_none_or(|word| {
-                    STAGE.contains(&word) || is_assignment(word) && words.all(is_assignment)
+                    SETUP_COMMANDS.contains(&word)
+                        || is_assignment(word) && words.all(is_assignment)
                 });
                 // Stop at unbalanced quotes: the following parts are quoted text, not commands.
                 !is_setup || !has_balanced_quotes
             });
-            of_words(main_command?.split_whitespace())
+            launcher_program_of(main_command?.split_whitespace())
         }
     }
 }
 
 /// The launcher program that a simple command runs, directly or with `python -m`.
-fn of_words<'a>(words: impl Iterator<Item = &'a str>) -> Option<&'static Starter> {
-    let mut words = words.skip_while(|word| FRONT.contains(word) || is_assignment(word));
+fn launcher_program_of<'a>(
+    words: impl Iterator<Item = &'a str>,
+) -> Option<&'static LauncherProgram> {
+    let mut words = words.skip_while(|word| WRAPPER_COMMANDS.contains(word) || is_assignment(word));
     let program = words.next()?;
     let program = match Interpreter::of(program) {
         Some(interpreter) if interpreter.is_python() => {
@@ -228,12 +236,12 @@ fn of_words<'a>(words: impl Iterator<Item = &'a str>) -> Option<&'static Starter
     };
     let alias = ALIASES.iter().find(|(alias, _)| *alias == program);
     let subcommand = words.next().unwrap_or_default();
-    let is_match = |candidate: &&Starter| match candidate.name.split_once(' ') {
+    let is_match = |candidate: &&LauncherProgram| match candidate.name.split_once(' ') {
         _ if alias.is_some_and(|(_, name)| *name == candidate.name) => true,
         Some((name, required_subcommand)) => name == program && required_subcommand == subcommand,
         None => candidate.name == program,
     };
-    STARTERS.iter().find(is_match)
+    LAUNCHER_PROGRAMS.iter().find(is_match)
 }
 
 /// Whether a word is a variable assignment, `NAME=value`.
@@ -250,16 +258,16 @@ mod tests {
     use crate::spec::{Draft, Features, JobSpec};
 
     /// The warnings of a valid job, or else its problems.
-    fn told(yaml: &str, features: &Features) -> Result<Vec<String>, String> {
+    fn warnings_or_problems(yaml: &str, features: &Features) -> Result<Vec<String>, String> {
         let draft = Draft::read(yaml.as_bytes(), None);
         draft.validate(features).map_err(|problems| problems.to_string())?;
         Ok(draft.warnings().iter().map(ToString::to_string).collect())
     }
 
-    const GPUS: &str = "resources: {gpus: 8}";
+    const EIGHT_GPUS: &str = "resources: {gpus: 8}";
 
     #[test]
-    fn a_launcher_that_would_be_started_for_each_gpu_is_refused_with_the_right_one() {
+    fn a_launcher_program_per_gpu_is_rejected_with_a_fix() {
         for (launch, command, fix) in [
             ("torch", "torchrun train.py", "write launch: torchrun, which"),
             ("torch", "|\n  A=4 torchrun \\\n    train.py", "write launch: torchrun, which"),
@@ -276,27 +284,29 @@ mod tests {
             ("mpi", "srun ./a", "leave srun out: launch: mpi starts the ranks"),
             ("mpi", "horovodrun -np 8 python3 a.py", "leave horovodrun out"),
         ] {
-            let yaml = format!("command: {command}\nlaunch: {launch}\n{GPUS}");
-            let problems = told(&yaml, &Features::all()).expect_err(&yaml);
+            let yaml = format!("command: {command}\nlaunch: {launch}\n{EIGHT_GPUS}");
+            let problems = warnings_or_problems(&yaml, &Features::all()).expect_err(&yaml);
             assert!(problems.contains("command") && problems.contains(fix), "{yaml}\n{problems}");
         }
     }
 
     #[test]
-    fn a_fix_names_what_this_version_has() {
+    fn a_fix_suggests_only_available_launchers() {
         let features = Features::all().without(Feature::LaunchTorchrun);
-        let yaml = format!("command: torchrun a.py\nlaunch: torch\n{GPUS}");
-        assert!(told(&yaml, &features).unwrap_err().contains("write ranks_per_node: 1"));
+        let yaml = format!("command: torchrun a.py\nlaunch: torch\n{EIGHT_GPUS}");
+        assert!(
+            warnings_or_problems(&yaml, &features).unwrap_err().contains("write ranks_per_node: 1")
+        );
     }
 
     #[test]
-    fn a_job_that_was_taken_before_can_still_be_read() {
+    fn a_stored_job_with_nested_launchers_can_still_be_read() {
         let json = r#"{"command":"torchrun a.py","launch":"torch","resources":{"gpus":8}}"#;
         assert!(JobSpec::from_json(json).is_ok());
     }
 
     #[test]
-    fn what_runs_and_may_not_be_meant_is_told() {
+    fn doubtful_launcher_combinations_get_a_warning() {
         for (yaml, fix) in [
             ("command: torchrun a.py\nlaunch: torch", "write launch: torchrun"),
             ("command: mpirun ./a\nlaunch: mpi\nnodes: 2", "leave mpirun out"),
@@ -305,7 +315,7 @@ mod tests {
             ("command: srun ./a\nnodes: 2", "the launcher of your framework"),
             ("command: python3 a.py\nnodes: 2", "by YARD_RANK"),
         ] {
-            let warnings = told(yaml, &Features::all()).unwrap();
+            let warnings = warnings_or_problems(yaml, &Features::all()).unwrap();
             assert_eq!(warnings.len(), 1, "{yaml}: {warnings:?}");
             assert!(
                 warnings[0].contains("command: ") && warnings[0].contains(fix),
@@ -315,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn ordinary_jobs_are_told_nothing() {
+    fn ordinary_jobs_get_no_warning() {
         for yaml in [
             "command: torchrun --standalone --nproc_per_node 8 a.py",
             "command: mpirun -n 4 ./a",
@@ -330,7 +340,7 @@ mod tests {
             "command: export A=\"x; torchrun y\"; ./a\nlaunch: torch\nresources: {gpus: 8}",
             "command: ./a\nlaunch: mpi\nnodes: 2\nresources: {gpus: 8}",
         ] {
-            assert_eq!(told(yaml, &Features::all()), Ok(Vec::new()), "{yaml}");
+            assert_eq!(warnings_or_problems(yaml, &Features::all()), Ok(Vec::new()), "{yaml}");
         }
     }
 }

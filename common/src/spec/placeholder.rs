@@ -121,7 +121,7 @@ pub(crate) fn check(word: &str, is_declared: &dyn Fn(&str) -> bool) -> Result<()
                 return Err(Issue::new(ErrorCode::BadPlaceholder, message, fix));
             }
             Piece::Placeholder(name) if !PLACEHOLDERS.contains(&name) && !is_declared(name) => {
-                return Err(unknown(name));
+                return Err(unknown_placeholder_issue(name));
             }
             Piece::Text(_) | Piece::Placeholder(_) => {}
         }
@@ -129,7 +129,7 @@ pub(crate) fn check(word: &str, is_declared: &dyn Fn(&str) -> bool) -> Result<()
     Ok(())
 }
 
-fn unknown(name: &str) -> Issue {
+fn unknown_placeholder_issue(name: &str) -> Issue {
     let has_job_prefix =
         [PARAM_PREFIX, INPUT_PREFIX, OUTPUT_PREFIX].iter().any(|prefix| name.starts_with(prefix));
     let shown_name = super::problem::shown(name);
@@ -150,7 +150,7 @@ fn unknown(name: &str) -> Issue {
         None => "use the string form of command, where a shell replaces variables".into(),
     };
     let issue = Issue::new(ErrorCode::BadPlaceholder, message, fix);
-    issue.nearest(suggestion.map(|name| format!("${{{name}}}")))
+    issue.with_nearest(suggestion.map(|name| format!("${{{name}}}")))
 }
 
 #[cfg(test)]
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_placeholders_are_refused() {
+    fn unknown_placeholders_are_rejected() {
         let nothing_declared = |_: &str| false;
         assert_eq!(check("x${YARD_RANK}", &nothing_declared), Ok(()));
         assert_eq!(check("$HOME", &nothing_declared), Ok(()));
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn an_interpolation_for_the_program_is_refused_with_its_escape() {
+    fn the_fix_for_a_hydra_interpolation_shows_how_to_escape_it() {
         let fix = check("dir=${now:%H}", &|_| false).unwrap_err().fix;
         assert!(fix.ends_with("name=\\${now:%H}'"), "{fix}");
     }

@@ -13,7 +13,7 @@ use super::scalar::parse_integer;
 use super::text::{AbsPath, Name, Word};
 use super::time::DurationMs;
 use super::tree::{At, Node, Value};
-use super::walk::{Detail, MapView, Outline, Part, Scalar, Walk, long_form};
+use super::walk::{Detail, MapView, Outline, Scalar, SpecValue, Walk, long_form};
 use crate::ErrorCode;
 use crate::id::JobId;
 use crate::limits::{DEPENDENCIES_MAX, PRIORITY_ABS_MAX};
@@ -55,7 +55,7 @@ impl Scalar for Priority {
             .map(|(_, value)| Priority(value))
     }
 
-    fn print(&self) -> Json {
+    fn to_json(&self) -> Json {
         Json::Int(self.0.into())
     }
 }
@@ -74,7 +74,7 @@ impl Scalar for JobId {
         Ok(items.map(str::to_string).collect())
     }
 
-    fn print(&self) -> Json {
+    fn to_json(&self) -> Json {
         Json::Int(self.0 as i64)
     }
 }
@@ -106,10 +106,10 @@ impl After {
 }
 
 /// Slurm's dependency types, each with the equivalent field of [`After`].
-const DEPENDENCIES: [(&str, &str); 4] =
+const SLURM_DEPENDENCY_TYPES: [(&str, &str); 4] =
     [("afterok", "ok"), ("afterany", "any"), ("afternotok", "failed"), ("aftercorr", "each")];
 
-impl Part for After {
+impl SpecValue for After {
     /// A single job or a list of jobs is short for `after.ok`.
     fn read(node: &Node, walk: &mut Walk<'_>) -> Option<After> {
         match &node.value {
@@ -118,8 +118,9 @@ impl Part for After {
             Value::List(_) => After::read_record(&long_form(node, "ok"), walk),
             Value::Scalar(text, style) => {
                 let slurm_form = text.split_once(':').and_then(|(dependency_type, jobs)| {
-                    let entry =
-                        DEPENDENCIES.iter().find(|(slurm_type, _)| *slurm_type == dependency_type);
+                    let entry = SLURM_DEPENDENCY_TYPES
+                        .iter()
+                        .find(|(slurm_type, _)| *slurm_type == dependency_type);
                     entry.map(|(_, key)| (*key, jobs))
                 });
                 let (key, jobs) = slurm_form.unwrap_or(("ok", text));
@@ -192,8 +193,8 @@ impl Scalar for Signal {
         SignalName::parse(uppercase.strip_prefix("SIG").unwrap_or(&uppercase)).map(Signal)
     }
 
-    fn print(&self) -> Json {
-        self.0.print()
+    fn to_json(&self) -> Json {
+        self.0.to_json()
     }
 }
 
@@ -220,11 +221,11 @@ record! {
         signal: Option<Signal> = None,
         /// How long a stop waits for a checkpoint, and how long before the time limit one is
         /// requested. With `format`, stops do not wait by default.
-        notice: DurationMs = Checkpoint::NOTICE,
+        notice: DurationMs = Checkpoint::NOTICE_DEFAULT,
         /// Interval between periodic checkpoint requests, at least one second.
         every: Option<DurationMs> = None,
         /// Maximum time that a stop waits while the job reports checkpoint progress.
-        max_grace: DurationMs = Checkpoint::MAX_GRACE,
+        max_grace: DurationMs = Checkpoint::MAX_GRACE_DEFAULT,
         /// Layout by which nodes find and verify the checkpoints of an unmodified script. Only in
         /// `simple` mode.
         format: Option<CheckpointFormat> = None,
@@ -238,8 +239,8 @@ record! {
 }
 
 impl Checkpoint {
-    const MAX_GRACE: DurationMs = DurationMs::minutes(10);
-    const NOTICE: DurationMs = DurationMs::seconds(120);
+    const MAX_GRACE_DEFAULT: DurationMs = DurationMs::minutes(10);
+    const NOTICE_DEFAULT: DurationMs = DurationMs::seconds(120);
 
     /// How long a stop waits for a checkpoint, in milliseconds. An unmodified program with a
     /// `format` saves on its own schedule, so by default a stop does not wait for it.
@@ -247,7 +248,11 @@ impl Checkpoint {
     pub fn notice_ms(&self) -> u64 {
         let ignores_requests =
             self.format.is_some() && self.signal.is_none() && self.every.is_none();
-        if ignores_requests && self.notice == Checkpoint::NOTICE { 0 } else { self.notice.ms() }
+        if ignores_requests && self.notice == Checkpoint::NOTICE_DEFAULT {
+            0
+        } else {
+            self.notice.ms()
+        }
     }
 
     /// Whether a field is set that agents and coordinators below feature level 10 do not know.
@@ -261,12 +266,12 @@ impl Checkpoint {
     pub fn needs_reports(&self) -> bool {
         self.mode == CheckpointMode::Published
             || self.every.is_some()
-            || self.max_grace != Checkpoint::MAX_GRACE
+            || self.max_grace != Checkpoint::MAX_GRACE_DEFAULT
     }
 }
 
 fn check_checkpoint(checkpoint: &Checkpoint, map: &MapView<'_>, walk: &mut Walk<'_>) {
-    not_zero("every", checkpoint.every, map, walk);
+    check_not_zero("every", checkpoint.every, map, walk);
     let conflicts = [
         ("format", checkpoint.format.is_some(), "the program would not find its checkpoints"),
         ("per_task", checkpoint.per_task == Some(false), "tasks cannot share one"),
@@ -277,12 +282,12 @@ fn check_checkpoint(checkpoint: &Checkpoint, map: &MapView<'_>, walk: &mut Walk<
         let message =
             format!("mode: published gives each attempt its own directory, so {consequence}");
         let issue = Issue::new(ErrorCode::Conflict, message, "remove checkpoint.mode");
-        walk.within(key, |walk| walk.refuse(node, issue));
+        walk.within(key, |walk| walk.reject(node, issue));
     }
 }
 
 /// Reports a problem if the duration in the field `key` is zero.
-pub(crate) fn not_zero(
+pub(crate) fn check_not_zero(
     key: &'static str,
     duration: Option<DurationMs>,
     map: &MapView<'_>,
@@ -327,7 +332,7 @@ impl Isolation {
 }
 
 fn check_isolation(isolation: &Isolation, map: &MapView<'_>, walk: &mut Walk<'_>) {
-    not_zero("lease", isolation.lease, map, walk);
+    check_not_zero("lease", isolation.lease, map, walk);
 }
 
 words! {
@@ -376,8 +381,8 @@ impl Stall {
 }
 
 fn check_stall(stall: &Stall, map: &MapView<'_>, walk: &mut Walk<'_>) {
-    not_zero("warn", stall.warn, map, walk);
-    not_zero("kill", stall.kill, map, walk);
+    check_not_zero("warn", stall.warn, map, walk);
+    check_not_zero("kill", stall.kill, map, walk);
     if let (Some(warn), Some(kill)) = (stall.warn, stall.kill)
         && kill < warn
     {

@@ -5,7 +5,7 @@ use super::JobSpec;
 use super::feature::Features;
 use super::job::JobFields;
 use super::json::Json;
-use super::scalar::check_ambiguous;
+use super::scalar::check_unambiguous;
 use super::tree::{Node, Origin, Value};
 use super::walk::{Detail, Outline};
 use std::fmt::Write;
@@ -19,9 +19,9 @@ const FLOW_CHARS_MAX: usize = 70;
 
 /// Prints every field of `spec`, each with a comment that says where its value came from. `source`
 /// is the tree from which `spec` was read.
-pub(crate) fn whole(spec: &JobSpec, source: &Node) -> String {
+pub(crate) fn resolved_yaml(spec: &JobSpec, source: &Node) -> String {
     let mut out = String::new();
-    if let Json::Map(fields) = spec.fields.write_record(Detail::Whole) {
+    if let Json::Map(fields) = spec.fields.write_record(Detail::AllFields) {
         print_fields(&fields, Some(source), 0, &mut out);
     }
     out
@@ -30,7 +30,7 @@ pub(crate) fn whole(spec: &JobSpec, source: &Node) -> String {
 fn print_fields(fields: &[(String, Json)], source: Option<&Node>, indent: usize, out: &mut String) {
     for (key, value) in fields {
         let source_node = source.and_then(|source| source.get(key));
-        let key_prefix = format!("{:indent$}{}:", "", scalar(key));
+        let key_prefix = format!("{:indent$}{}:", "", quote_if_needed(key));
         match (value, source_node.map(|node| &node.value)) {
             // The user wrote this mapping, so each of its fields gets its own origin comment.
             (Json::Map(subfields), Some(Value::Map(_))) if !subfields.is_empty() => {
@@ -38,14 +38,18 @@ fn print_fields(fields: &[(String, Json)], source: Option<&Node>, indent: usize,
                 out.push('\n');
                 print_fields(subfields, source_node, indent + 2, out);
             }
-            (Json::List(items), Some(_)) if flow(value).len() > FLOW_CHARS_MAX => {
-                line(out, &key_prefix, &origin(source_node));
+            (Json::List(items), Some(_)) if to_flow_style(value).len() > FLOW_CHARS_MAX => {
+                write_commented_line(out, &key_prefix, &origin_comment(source_node));
                 for item in items {
                     // Writing to a `String` cannot fail.
-                    let _ = writeln!(out, "{:indent$}  - {}", "", flow(item));
+                    let _ = writeln!(out, "{:indent$}  - {}", "", to_flow_style(item));
                 }
             }
-            _ => line(out, &format!("{key_prefix} {}", flow(value)), &origin(source_node)),
+            _ => write_commented_line(
+                out,
+                &format!("{key_prefix} {}", to_flow_style(value)),
+                &origin_comment(source_node),
+            ),
         }
     }
 }
@@ -56,65 +60,76 @@ fn print_fields(fields: &[(String, Json)], source: Option<&Node>, indent: usize,
 pub fn schema(features: &Features) -> String {
     let mut out = String::new();
     let Ok(example) = JobSpec::from_yaml("command: python3 train.py") else { return out };
-    let Json::Map(values) = example.fields.write_record(Detail::Whole) else { return out };
-    let mut writer = Schema { features, out: &mut out };
+    let Json::Map(values) = example.fields.write_record(Detail::AllFields) else { return out };
+    let mut writer = SchemaWriter { features, out: &mut out };
     for (field, (_, value)) in JobFields::fields().iter().zip(&values) {
-        writer.field(field, Some(value), "", String::new());
+        writer.write_field(field, Some(value), "", String::new());
     }
     out
 }
 
 /// Writes the lines of [`schema`].
-struct Schema<'a> {
+struct SchemaWriter<'a> {
     features: &'a Features,
     out: &'a mut String,
 }
 
-impl Schema<'_> {
+impl SchemaWriter<'_> {
     /// Writes `field` and its subfields. `value` is `None` for a required field. `margin` is the
     /// text before the key: indentation, and possibly a `#` or the dash of a list item.
-    fn field(&mut self, field: &Outline, value: Option<&Json>, parent_path: &str, margin: String) {
+    fn write_field(
+        &mut self,
+        field: &Outline,
+        value: Option<&Json>,
+        parent_path: &str,
+        margin: String,
+    ) {
         let path = if parent_path.is_empty() {
             field.key.into()
         } else {
             format!("{parent_path}.{}", field.key)
         };
-        let mut description = field.about.clone();
-        if self.features.missing_for(&path, &|| Json::Text(String::new())).is_some() {
+        let mut description = field.description.clone();
+        if self.features.missing_for_field(&path, &|| Json::Text(String::new())).is_some() {
             description.insert_str(0, "Not in this version. ");
-            let value = value.map_or(String::new(), |value| format!(" {}", flow(value)));
-            return self.line(&format!("{margin}{}:{value}", scalar(field.key)), &description);
+            let value = value.map_or(String::new(), |value| format!(" {}", to_flow_style(value)));
+            return self.write_wrapped_line(
+                &format!("{margin}{}:{value}", quote_if_needed(field.key)),
+                &description,
+            );
         }
-        let key = format!("{margin}{}:", scalar(field.key));
+        let key = format!("{margin}{}:", quote_if_needed(field.key));
         let subfield_margin: String = margin.replace('-', " ");
         if let Some(Json::Map(values)) = value
-            && !field.inner.is_empty()
-            && values.len() == field.inner.len()
+            && !field.subfields.is_empty()
+            && values.len() == field.subfields.len()
         {
-            self.line(&key, &description);
-            for (subfield, (_, value)) in field.inner.iter().zip(values) {
-                self.field(subfield, Some(value), &path, format!("{subfield_margin}  "));
+            self.write_wrapped_line(&key, &description);
+            for (subfield, (_, value)) in field.subfields.iter().zip(values) {
+                self.write_field(subfield, Some(value), &path, format!("{subfield_margin}  "));
             }
             return;
         }
         match value {
-            Some(value) => self.line(&format!("{key} {}", flow(value)), &description),
-            None => self.line(&key, &format!("Required. {description}")),
+            Some(value) => {
+                self.write_wrapped_line(&format!("{key} {}", to_flow_style(value)), &description)
+            }
+            None => self.write_wrapped_line(&key, &format!("Required. {description}")),
         }
         let comment_prefix = if margin.contains('#') { "  " } else { "#   " };
-        for (index, subfield) in field.inner.iter().enumerate() {
+        for (index, subfield) in field.subfields.iter().enumerate() {
             let dash = match value {
                 Some(Json::List(_)) if index == 0 => "- ",
                 Some(Json::List(_)) => "  ",
                 _ => "",
             };
             let margin = format!("{subfield_margin}{comment_prefix}{dash}");
-            self.field(subfield, subfield.default.as_ref(), &path, margin);
+            self.write_field(subfield, subfield.default.as_ref(), &path, margin);
         }
     }
 
     /// Writes `text` and its comment. A long comment continues on the following lines.
-    fn line(&mut self, text: &str, comment: &str) {
+    fn write_wrapped_line(&mut self, text: &str, comment: &str) {
         let mut text = text;
         let mut remaining_comment = comment;
         loop {
@@ -123,7 +138,7 @@ impl Schema<'_> {
                 Some((limit, _)) => remaining_comment[..limit].rfind(' ').unwrap_or(limit),
                 None => remaining_comment.len(),
             };
-            line(self.out, text, &remaining_comment[..end]);
+            write_commented_line(self.out, text, &remaining_comment[..end]);
             text = "";
             remaining_comment = remaining_comment[end..].trim_start();
             if remaining_comment.is_empty() {
@@ -133,12 +148,12 @@ impl Schema<'_> {
     }
 }
 
-fn line(out: &mut String, text: &str, comment: &str) {
+fn write_commented_line(out: &mut String, text: &str, comment: &str) {
     let _ = writeln!(out, "{text:<COMMENT_COLUMN$}  # {comment}");
 }
 
 /// Describes where a value came from. A value without a source node is a default.
-fn origin(source_node: Option<&Node>) -> String {
+fn origin_comment(source_node: Option<&Node>) -> String {
     let Some(node) = source_node else { return "default".into() };
     match &node.at.origin {
         Origin::File => format!("line {}", node.at.line),
@@ -149,17 +164,18 @@ fn origin(source_node: Option<&Node>) -> String {
 }
 
 /// Formats a value on one line, in YAML's flow style.
-pub(super) fn flow(value: &Json) -> String {
+pub(super) fn to_flow_style(value: &Json) -> String {
     match value {
-        Json::Text(text) => scalar(text),
+        Json::Text(text) => quote_if_needed(text),
         Json::List(items) => {
-            let items: Vec<String> = items.iter().map(flow).collect();
+            let items: Vec<String> = items.iter().map(to_flow_style).collect();
             format!("[{}]", items.join(", "))
         }
         Json::Map(fields) if fields.is_empty() => "{}".into(),
         Json::Map(fields) => {
-            let format_field =
-                |(key, value): &(String, Json)| format!("{}: {}", scalar(key), flow(value));
+            let format_field = |(key, value): &(String, Json)| {
+                format!("{}: {}", quote_if_needed(key), to_flow_style(value))
+            };
             let fields: Vec<String> = fields.iter().map(format_field).collect();
             format!("{{{}}}", fields.join(", "))
         }
@@ -168,13 +184,13 @@ pub(super) fn flow(value: &Json) -> String {
 }
 
 /// Quotes `text`, unless every YAML parser would read the unquoted form as the same string.
-fn scalar(text: &str) -> String {
+fn quote_if_needed(text: &str) -> String {
     let is_safe_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"_-./@%+ ".contains(&byte);
     let has_safe_start = text.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '/');
     let is_keyword = matches!(text, "null" | "none" | "true" | "false");
     let is_plain =
         has_safe_start && !is_keyword && !text.ends_with(' ') && text.bytes().all(is_safe_byte);
-    if is_plain && check_ambiguous(text).is_ok() {
+    if is_plain && check_unambiguous(text).is_ok() {
         text.to_string()
     } else {
         Json::Text(text.to_string()).to_string()

@@ -79,7 +79,7 @@ impl Issue {
         Issue { code, message: message.into(), nearest: None, fix: fix.into() }
     }
 
-    pub(crate) fn nearest(mut self, nearest: Option<String>) -> Issue {
+    pub(crate) fn with_nearest(mut self, nearest: Option<String>) -> Issue {
         self.nearest = nearest;
         self
     }
@@ -116,14 +116,14 @@ impl Problems {
 
     pub(crate) fn push(&mut self, problem: Problem) {
         if self.is_full() {
-            self.count_more();
+            self.increment_left_out();
         } else {
             self.list.push(problem);
         }
     }
 
     /// The numbers of listed and of left-out problems so far, to pass to [`Problems::rewind`].
-    pub(crate) fn mark(&self) -> (usize, usize) {
+    pub(crate) fn savepoint(&self) -> (usize, usize) {
         (self.list.len(), self.left_out)
     }
 
@@ -139,13 +139,13 @@ impl Problems {
     }
 
     /// Counts one problem without listing it.
-    pub(crate) fn count_more(&mut self) {
+    pub(crate) fn increment_left_out(&mut self) {
         self.left_out += 1;
     }
 
     /// Sorts the problems by location, and records the file name for display.
-    pub(crate) fn finish(mut self, file: Option<&str>) -> Problems {
-        self.list.sort_by_key(|problem| problem.at.order());
+    pub(crate) fn into_sorted(mut self, file: Option<&str>) -> Problems {
+        self.list.sort_by_key(|problem| problem.at.sort_key());
         self.file = file.map(shown);
         self
     }
@@ -218,7 +218,7 @@ pub fn shown(text: &str) -> String {
 mod tests {
     use super::*;
 
-    fn problem(line: u32, field: &str) -> Problem {
+    fn unknown_field_problem(line: u32, field: &str) -> Problem {
         Problem {
             code: ErrorCode::UnknownField,
             at: At { line, column: 1, origin: Origin::File },
@@ -231,11 +231,11 @@ mod tests {
     }
 
     #[test]
-    fn problems_come_in_the_order_of_lines() {
+    fn problems_are_sorted_by_line() {
         let mut problems = Problems::default();
-        problems.push(problem(7, "b"));
-        problems.push(problem(2, "a"));
-        let problems = problems.finish(Some("job.yaml"));
+        problems.push(unknown_field_problem(7, "b"));
+        problems.push(unknown_field_problem(2, "a"));
+        let problems = problems.into_sorted(Some("job.yaml"));
         assert_eq!(
             problems.to_string(),
             "2 problems in job.yaml\n\n\
@@ -247,17 +247,17 @@ mod tests {
     }
 
     #[test]
-    fn the_rest_is_counted() {
+    fn problems_beyond_the_limit_are_only_counted() {
         let mut problems = Problems::default();
         for line in 0..JOB_FILE_PROBLEMS_MAX as u32 + 5 {
-            problems.push(problem(line + 1, "a"));
+            problems.push(unknown_field_problem(line + 1, "a"));
         }
         assert_eq!((problems.list().len(), problems.left_out()), (JOB_FILE_PROBLEMS_MAX, 5));
-        assert!(problems.finish(None).to_string().ends_with("and 5 more, not shown\n"));
+        assert!(problems.into_sorted(None).to_string().ends_with("and 5 more, not shown\n"));
     }
 
     #[test]
-    fn nothing_shown_moves_the_cursor() {
+    fn shown_text_is_escaped_and_truncated() {
         assert_eq!(shown("a\x1b[2J\u{202e}b\n\"q\""), "a\\u{1b}[2J\\u{202e}b\\n\"q\"");
         assert_eq!(shown(&"x".repeat(100)).len(), SHOWN_CHARS_MAX + "...".len());
     }

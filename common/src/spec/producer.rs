@@ -11,7 +11,7 @@ use crate::name::is_name;
 use std::fmt;
 
 /// The suffix that selects the best trial of a search: `tune:best`.
-const BEST: &str = ":best";
+const BEST_SUFFIX: &str = ":best";
 
 /// A job, or one task of it, as the command line names it: `812`, `train`, `last`, `sweep[3]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,7 +37,7 @@ pub enum ProducerJob {
 }
 
 impl Producer {
-    fn read(text: &str) -> Option<Producer> {
+    fn parse_reference(text: &str) -> Option<Producer> {
         let is_number =
             |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
         let parse_number = |text: &str| text.parse::<u32>().ok().filter(|_| is_number(text));
@@ -76,7 +76,7 @@ impl fmt::Display for Producer {
             ProducerJob::Name(name) => f.write_str(name)?,
         }
         if self.is_best {
-            return f.write_str(BEST);
+            return f.write_str(BEST_SUFFIX);
         }
         self.task.map_or(Ok(()), |task| write!(f, "[{task}]"))
     }
@@ -87,11 +87,11 @@ impl Scalar for Producer {
 
     fn parse(text: &str) -> Result<Producer, Issue> {
         let fix = "write a job id, a job name or last, with [INDEX] for one task";
-        Producer::read(text)
+        Producer::parse_reference(text)
             .ok_or_else(|| Issue::new(ErrorCode::BadName, "this is not a job id or name", fix))
     }
 
-    fn print(&self) -> Json {
+    fn to_json(&self) -> Json {
         Json::Text(self.to_string())
     }
 }
@@ -105,9 +105,8 @@ impl Input {
         let path = self.path.as_str();
         let (producer, path) = match &self.job {
             Some(producer) => (producer.clone(), path),
-            None => {
-                job_and_path(path).and_then(|(job, path)| Some((Producer::read(job)?, path)))?
-            }
+            None => job_and_path(path)
+                .and_then(|(job, path)| Some((Producer::parse_reference(job)?, path)))?,
         };
         let (output_name, _) = output_and_path(path);
         Ident::parse(output_name).is_ok().then_some((producer, path))
@@ -118,7 +117,7 @@ impl Input {
 /// a suffix.
 #[must_use]
 pub fn strip_best(text: &str) -> (&str, bool) {
-    match text.strip_suffix(BEST).or(text.strip_suffix("[best]")) {
+    match text.strip_suffix(BEST_SUFFIX).or(text.strip_suffix("[best]")) {
         Some(job) => (job, true),
         None => (text, false),
     }
@@ -129,7 +128,7 @@ pub fn strip_best(text: &str) -> (&str, bool) {
 pub fn job_and_path(text: &str) -> Option<(&str, &str)> {
     let (job, path) = text.split_once(':')?;
     match path.strip_prefix("best:") {
-        Some(path) => Some((&text[..job.len() + BEST.len()], path)),
+        Some(path) => Some((&text[..job.len() + BEST_SUFFIX.len()], path)),
         None => Some((job, path)),
     }
 }
@@ -154,7 +153,7 @@ mod tests {
     use crate::spec::JobSpec;
 
     /// Parses `input` as a job's input, and formats its producer and path.
-    fn producer(input: &str) -> Option<String> {
+    fn producer_and_path(input: &str) -> Option<String> {
         let spec = JobSpec::from_yaml(&format!("command: x\ninputs: {{m: {input}}}")).ok()?;
         assert_eq!(JobSpec::from_json(&spec.to_json()).ok().as_ref(), Some(&spec));
         let (producer, path) = spec.inputs.values().next()?.producer()?;
@@ -162,19 +161,19 @@ mod tests {
     }
 
     #[test]
-    fn an_input_names_a_job_and_its_output() {
+    fn input_is_split_into_producer_and_output_path() {
         for (input, expected) in [
             ("'train:model'", "train model"),
             ("'812[3]:run/best.pt'", "812[3] run/best.pt"),
             ("'@1:model'", "last model"),
             ("{job: 812, path: model}", "812 model"),
         ] {
-            assert_eq!(producer(input).as_deref(), Some(expected), "{input}");
+            assert_eq!(producer_and_path(input).as_deref(), Some(expected), "{input}");
         }
         for input in
             ["/data/a:b", "'s3://bucket/a'", "'8[1-2]:run'", "'train:'", "{job: 8, path: /model}"]
         {
-            assert_eq!(producer(input), None, "{input}");
+            assert_eq!(producer_and_path(input), None, "{input}");
         }
     }
 }

@@ -6,7 +6,7 @@ use super::json_schema::Schema;
 use super::problem::{Issue, Problems};
 use super::text::RelPath;
 use super::tree::{Key, Node, Origin, Style, Value, parse_yaml};
-use super::walk::{Detail, MapView, Outline, Part, Reading, Scalar, Walk, long_form};
+use super::walk::{Detail, MapView, Outline, Reading, Scalar, SpecValue, Walk, long_form};
 use crate::ErrorCode;
 use crate::limits::NAME_BYTES_MAX;
 use minicbor::{Decode, Encode};
@@ -120,13 +120,13 @@ pub fn parse_conda_file(text: &str) -> Result<Node, String> {
     }
 }
 
-impl Part for Python {
+impl SpecValue for Python {
     fn read(node: &Node, walk: &mut Walk<'_>) -> Option<Python> {
         let mut mapping = match &node.value {
             Value::Scalar(..) if !node.is_null() => long_form(node, "file"),
             Value::Scalar(..) | Value::List(_) | Value::Map(_) => node.clone(),
         };
-        split_extras(&mut mapping);
+        move_extras_to_own_field(&mut mapping);
         Python::read_record(&mapping, walk)
     }
 
@@ -150,14 +150,14 @@ impl Part for Python {
 }
 
 /// Rewrites `file: pyproject.toml[a,b]` to `file: pyproject.toml` and `extras: [a, b]`.
-fn split_extras(mapping: &mut Node) {
+fn move_extras_to_own_field(mapping: &mut Node) {
     if mapping.get("extras").is_some() {
         return;
     }
     let Value::Map(entries) = &mut mapping.value else { return };
     let Some((key, node)) = entries.iter_mut().find(|(key, _)| key.text == "file") else { return };
     let Value::Scalar(text, _) = &mut node.value else { return };
-    let Some((file, extras)) = with_extras(text) else { return };
+    let Some((file, extras)) = split_file_and_extras(text) else { return };
     let extras = Value::Scalar(extras.to_string(), Style::Bare);
     *text = file.to_string();
     let extras_key = Key { text: "extras".into(), at: key.at.clone() };
@@ -166,13 +166,13 @@ fn split_extras(mapping: &mut Node) {
 }
 
 /// Splits `pyproject.toml[a,b]` into the file and `a,b`. Only project files can have extras.
-fn with_extras(text: &str) -> Option<(&str, &str)> {
+fn split_file_and_extras(text: &str) -> Option<(&str, &str)> {
     let (file, extras) = text.strip_suffix(']')?.rsplit_once('[')?;
     PackageFile::of(file).is_project().then_some((file, extras))
 }
 
 fn check_python(python: &Python, map: &MapView<'_>, walk: &mut Walk<'_>) {
-    if with_extras(python.file.as_str()).is_some() {
+    if split_file_and_extras(python.file.as_str()).is_some() {
         let issue =
             Issue::new(ErrorCode::Conflict, "extras is set too", "list all of them in extras");
         walk.within("file", |walk| walk.report(map.at, python.file.to_string(), issue));
@@ -203,7 +203,7 @@ impl Scalar for ExtraName {
         Err(Issue::new(ErrorCode::BadName, message, "write it as it is in pyproject.toml"))
     }
 
-    fn print(&self) -> Json {
+    fn to_json(&self) -> Json {
         Json::Text(self.0.clone())
     }
 }
@@ -222,7 +222,7 @@ impl Scalar for Requirement {
         Ok(Requirement(text.into()))
     }
 
-    fn print(&self) -> Json {
+    fn to_json(&self) -> Json {
         Json::Text(self.0.clone())
     }
 
@@ -250,7 +250,7 @@ mod tests {
 
     /// Parses a job with this `python` field, and returns the field's canonical JSON without
     /// quotes.
-    fn read(python: &str) -> Result<String, String> {
+    fn canonical_python_field(python: &str) -> Result<String, String> {
         let spec = JobSpec::from_yaml(&format!("name: a\ncommand: a\ncode: .\npython: {python}"));
         let spec = spec.map_err(|problems| problems.to_string())?;
         let json = spec.to_json();
@@ -261,17 +261,20 @@ mod tests {
     }
 
     #[test]
-    fn a_file_without_options_is_stored_as_earlier_versions_read_it() {
-        assert_eq!(read("requirements.txt").unwrap(), "requirements.txt");
-        assert_eq!(read("{file: environment.yml}").unwrap(), "environment.yml");
-        assert_eq!(read("r[1]").unwrap(), "r[1]");
+    fn file_without_options_is_stored_in_the_short_form() {
+        assert_eq!(canonical_python_field("requirements.txt").unwrap(), "requirements.txt");
+        assert_eq!(canonical_python_field("{file: environment.yml}").unwrap(), "environment.yml");
+        assert_eq!(canonical_python_field("r[1]").unwrap(), "r[1]");
     }
 
     #[test]
     fn extras_can_follow_the_name_of_a_project_file() {
         let expected = "{file:a/uv.lock,extras:[gpu,train]}";
-        assert_eq!(read("a/uv.lock[gpu, train]").unwrap(), expected);
-        assert_eq!(read("{file: a/uv.lock, extras: [gpu, train]}").unwrap(), expected);
+        assert_eq!(canonical_python_field("a/uv.lock[gpu, train]").unwrap(), expected);
+        assert_eq!(
+            canonical_python_field("{file: a/uv.lock, extras: [gpu, train]}").unwrap(),
+            expected
+        );
     }
 
     #[test]
@@ -284,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn options_that_cannot_apply_are_refused() {
+    fn invalid_options_are_rejected() {
         for (python, expected_message) in [
             ("{file: r.txt, extras: [a]}", "r.txt has no extras"),
             ("{file: environment.yml, groups: [a]}", "environment.yml has no groups"),
@@ -292,7 +295,7 @@ mod tests {
             ("{file: uv.lock, extras: [--all]}", "starts with a letter or digit"),
             ("{file: r.txt, preinstall: [torch>=2,<3]}", "in quotes if it has a comma"),
         ] {
-            let error = read(python).unwrap_err();
+            let error = canonical_python_field(python).unwrap_err();
             assert!(error.contains(expected_message), "{error}");
         }
     }

@@ -2,7 +2,7 @@
 
 use super::job::JobFields;
 use super::json::Json;
-use super::print::flow;
+use super::print::to_flow_style;
 use super::walk::Outline;
 
 const INTRODUCTION: &str = "\
@@ -24,39 +24,39 @@ pub fn reference_page() -> String {
     let fields = JobFields::fields();
     let mut lines = vec![format!("{INTRODUCTION}\n## Top-level fields\n{TABLE_HEADER}")];
     for field in &fields {
-        let name = if field.inner.is_empty() {
+        let name = if field.subfields.is_empty() {
             format!("`{}`", field.key)
         } else {
             format!("[`{0}`](#{0})", field.key)
         };
-        lines.push(row(&name, field));
+        lines.push(table_row(&name, field));
     }
-    for field in fields.iter().filter(|field| !field.inner.is_empty()) {
-        lines.push(format!("\n## {}\n\n{}\n{TABLE_HEADER}", field.key, field.about));
-        nested_rows(field.key, field, &mut lines);
+    for field in fields.iter().filter(|field| !field.subfields.is_empty()) {
+        lines.push(format!("\n## {}\n\n{}\n{TABLE_HEADER}", field.key, field.description));
+        push_nested_rows(field.key, field, &mut lines);
     }
     lines.concat()
 }
 
 /// Adds a row for every field below `parent`, at any depth.
-fn nested_rows(path: &str, parent: &Outline, lines: &mut Vec<String>) {
+fn push_nested_rows(path: &str, parent: &Outline, lines: &mut Vec<String>) {
     let list_suffix = if matches!(parent.default, Some(Json::List(_))) { "[]" } else { "" };
-    for field in &parent.inner {
+    for field in &parent.subfields {
         let path = format!("{path}{list_suffix}.{}", field.key);
         // The parent's type already describes its `NAME` entries.
         if field.key != "NAME" {
-            lines.push(row(&format!("`{path}`"), field));
+            lines.push(table_row(&format!("`{path}`"), field));
         }
-        nested_rows(&path, field, lines);
+        push_nested_rows(&path, field, lines);
     }
 }
 
-fn row(name: &str, field: &Outline) -> String {
+fn table_row(name: &str, field: &Outline) -> String {
     let default = match &field.default {
         None => "required".to_string(),
         Some(Json::Null) => "not set".to_string(),
         Some(Json::Map(fields)) if !fields.is_empty() => "see its fields".to_string(),
-        Some(value) => format!("`{}`", flow(value)),
+        Some(value) => format!("`{}`", to_flow_style(value)),
     };
-    format!("| {name} | {} | {default} | {} |\n", field.type_name, field.about)
+    format!("| {name} | {} | {default} | {} |\n", field.type_name, field.description)
 }

@@ -8,7 +8,7 @@ use super::problem::Issue;
 use super::scalar::{Count, is_unlimited, parse_integer};
 use super::time::DurationMs;
 use super::tree::{Node, Value};
-use super::walk::{Detail, Outline, Part, Scalar, Walk, long_form};
+use super::walk::{Detail, Outline, Scalar, SpecValue, Walk, long_form};
 use crate::ErrorCode;
 use crate::cause::ExitCause;
 use crate::limits::{RETRIES_MAX, RETRY_RULES_MAX};
@@ -32,7 +32,7 @@ impl Scalar for Budget {
         parse_integer(text, 0, RETRIES_MAX.into()).map(|count| Budget::Times(count as u16))
     }
 
-    fn print(&self) -> Json {
+    fn to_json(&self) -> Json {
         match self {
             Budget::Unlimited => Json::Text("unlimited".into()),
             Budget::Times(count) => Json::Int((*count).into()),
@@ -60,12 +60,12 @@ impl Scalar for Backoff {
             let swapped = format!("{max}..{min}");
             let fix = format!("write {swapped}");
             let issue = Issue::new(ErrorCode::OutOfRange, "the range ends before it starts", fix);
-            return Err(issue.nearest(Some(swapped)));
+            return Err(issue.with_nearest(Some(swapped)));
         }
         Ok(Backoff { min, max })
     }
 
-    fn print(&self) -> Json {
+    fn to_json(&self) -> Json {
         Json::Text(format!("{}..{}", self.min, self.max))
     }
 }
@@ -99,10 +99,10 @@ pub enum RetryCause {
 }
 
 /// The lowest and the highest number to which a cause can be narrowed.
-type Range = (u32, u32);
+type NumberBounds = (u32, u32);
 
 /// Each cause with its name in a job file and, if it accepts a number, the bounds of that number.
-const RETRY_CAUSES: [(&str, RetryCause, Option<Range>); 11] = [
+const RETRY_CAUSES: [(&str, RetryCause, Option<NumberBounds>); 11] = [
     ("exited", RetryCause::Exited(None), Some((1, 255))),
     ("signaled", RetryCause::Signaled(None), Some((1, 64))),
     ("gpu_fault", RetryCause::GpuFault(None), Some((1, 1_000))),
@@ -201,14 +201,14 @@ impl RetryRules {
     }
 
     /// Adds a rule for each entry of a mapping from numbers to retries, such as `{75: 5}`.
-    fn read_cause(
+    fn read_numbered_rules(
         &mut self,
         cause: RetryCause,
-        (min, max): Range,
+        (min, max): NumberBounds,
         node: &Node,
         walk: &mut Walk<'_>,
     ) {
-        for (key, node) in walk.entries(node).unwrap_or_default() {
+        for (key, node) in walk.read_entries(node).unwrap_or_default() {
             walk.within(&key.text, |walk| {
                 let number = parse_integer(&key.text, min.into(), max.into());
                 let number =
@@ -223,10 +223,10 @@ impl RetryRules {
     }
 }
 
-impl Part for RetryRules {
+impl SpecValue for RetryRules {
     fn read(node: &Node, walk: &mut Walk<'_>) -> Option<RetryRules> {
         let mut rules = RetryRules::default();
-        for (key, value) in walk.entries(node)? {
+        for (key, value) in walk.read_entries(node)? {
             walk.within(&key.text, |walk| {
                 let indexed_names: Vec<(&'static str, usize)> = RETRY_CAUSES
                     .iter()
@@ -240,7 +240,9 @@ impl Part for RetryRules {
                 };
                 let (_, cause, bounds) = RETRY_CAUSES[index];
                 match (&value.value, bounds) {
-                    (Value::Map(_), Some(bounds)) => rules.read_cause(cause, bounds, value, walk),
+                    (Value::Map(_), Some(bounds)) => {
+                        rules.read_numbered_rules(cause, bounds, value, walk)
+                    }
                     _ => {
                         if let Some(retries) = Retries::read(value, walk) {
                             rules.0.push(RetryRule { cause, retries: retries.get() as u16 });
@@ -251,7 +253,7 @@ impl Part for RetryRules {
         }
         if rules.0.len() > RETRY_RULES_MAX {
             let message = format!("{} rules, at most {RETRY_RULES_MAX} are allowed", rules.0.len());
-            walk.refuse(node, Issue::new(ErrorCode::OutOfRange, message, "remove some"));
+            walk.reject(node, Issue::new(ErrorCode::OutOfRange, message, "remove some"));
         }
         // Sort by cause, and within a cause put the rules with a number before the general rule.
         rules.0.sort_by_key(|rule| (rule.cause.name(), rule.cause.number().is_none(), *rule));
@@ -290,7 +292,7 @@ record! {
         preempted: Budget = Budget::Unlimited,
         /// Delay before a retry, which doubles from the first value up to the second. There is no
         /// delay after a lost node.
-        backoff: Backoff = Retry::BACKOFF,
+        backoff: Backoff = Retry::DEFAULT_BACKOFF,
         /// Run time after which an attempt resets the `retry.infra` count and the delay.
         healthy: DurationMs = DurationMs::minutes(60),
         /// Up to 8 separate retry budgets by cause, such as `{exited: {75: 5}, out_of_memory: 0}`.
@@ -299,7 +301,8 @@ record! {
 }
 
 impl Retry {
-    const BACKOFF: Backoff = Backoff { min: DurationMs::seconds(10), max: DurationMs::minutes(5) };
+    const DEFAULT_BACKOFF: Backoff =
+        Backoff { min: DurationMs::seconds(10), max: DurationMs::minutes(5) };
 
     /// The defaults: 20 retries after infrastructure failures, none after the job's own failures,
     /// and unlimited retries after preemption.
@@ -309,7 +312,7 @@ impl Retry {
             infra: Retries::constant(20),
             user: Retries::constant(0),
             preempted: Budget::Unlimited,
-            backoff: Retry::BACKOFF,
+            backoff: Retry::DEFAULT_BACKOFF,
             healthy: DurationMs::minutes(60),
             on: RetryRules::default(),
         }
@@ -323,7 +326,7 @@ impl Retry {
     }
 }
 
-impl Part for Retry {
+impl SpecValue for Retry {
     fn read(node: &Node, walk: &mut Walk<'_>) -> Option<Retry> {
         match &node.value {
             Value::Scalar(text, _) if text == "none" => Some(Retry::never()),
@@ -358,7 +361,7 @@ mod tests {
     use crate::spec::JobSpec;
 
     #[test]
-    fn the_narrower_rule_counts() {
+    fn rules_match_by_cause_and_number() {
         let yaml = "{command: a, retry: {on: {exited: {75: 5}, out_of_memory: 1, signaled: 2}}}";
         let spec = JobSpec::from_yaml(yaml).unwrap();
         let retries_for = |cause| spec.retry.on.find(cause).map(|rule| rule.retries);
@@ -371,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn every_cause_has_a_name_of_its_own() {
+    fn cause_table_agrees_with_names_and_numbers() {
         for (name, cause, bounds) in RETRY_CAUSES {
             assert_eq!(cause.name(), name);
             assert_eq!(cause.with_number(7).number().is_some(), bounds.is_some(), "{name}");

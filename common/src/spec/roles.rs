@@ -9,20 +9,22 @@ use super::walk::{MapView, Walk};
 use crate::ErrorCode;
 
 /// The role names that TensorFlow accepts, which it calls task types.
-const TENSORFLOW: [&str; 5] = ["chief", "master", "worker", "ps", "evaluator"];
+const TENSORFLOW_TASK_TYPES: [&str; 5] = ["chief", "master", "worker", "ps", "evaluator"];
 /// Names of roles that serve other roles, and that usually never exit on their own.
-const SERVERS: [&str; 3] = ["ps", "server", "evaluator"];
+const SERVER_ROLE_NAMES: [&str; 3] = ["ps", "server", "evaluator"];
 
-pub(super) fn check(job: &JobFields, map: &MapView<'_>, walk: &mut Walk<'_>) {
+pub(super) fn check_roles(job: &JobFields, map: &MapView<'_>, walk: &mut Walk<'_>) {
     let Some(node) = map.get("roles") else { return };
     if job.roles.is_empty() {
         return;
     }
     walk.within("roles", |walk| {
-        let issue = one_command(job).or_else(|| names(job)).or_else(|| end(job));
+        let issue = unsupported_launcher_issue(job)
+            .or_else(|| tensorflow_name_issue(job))
+            .or_else(|| deciding_roles_issue(job));
         match issue {
-            Some(issue) => walk.refuse(node, issue),
-            None => servers(job, node, walk),
+            Some(issue) => walk.reject(node, issue),
+            None => warn_if_waiting_for_server(job, node, walk),
         }
     });
 }
@@ -33,7 +35,7 @@ fn conflict(message: impl Into<String>, fix: &str) -> Option<Issue> {
 
 /// Rejects launchers that run a single command to start the ranks of all nodes, because each role
 /// has its own command.
-fn one_command(job: &JobFields) -> Option<Issue> {
+fn unsupported_launcher_issue(job: &JobFields) -> Option<Issue> {
     let launch = job.launch;
     let runs_single_command =
         launch.is_over_mpi() || matches!(launch, Launch::Custom | Launch::Ray);
@@ -43,18 +45,19 @@ fn one_command(job: &JobFields) -> Option<Issue> {
     conflict(format!("launch {launch} does not support roles"), "write nodes instead of roles")
 }
 
-fn names(job: &JobFields) -> Option<Issue> {
+fn tensorflow_name_issue(job: &JobFields) -> Option<Issue> {
     if job.launch != Launch::Tensorflow {
         return None;
     }
-    let role = job.roles.iter().find(|role| !TENSORFLOW.contains(&role.name.as_str()))?;
+    let role =
+        job.roles.iter().find(|role| !TENSORFLOW_TASK_TYPES.contains(&role.name.as_str()))?;
     let message = format!("TensorFlow has no task type {}", role.name);
     conflict(message, "write chief, master, worker, ps or evaluator")
 }
 
 /// Requires that either all roles decide when the job finishes, or only the first one, on a single
 /// node. Finishing when any one of several nodes exits is not supported.
-fn end(job: &JobFields) -> Option<Issue> {
+fn deciding_roles_issue(job: &JobFields) -> Option<Issue> {
     let (first, others) = job.roles.split_first()?;
     let all_decide = job.roles.iter().all(|role| role.decides);
     let only_first_decides = first.decides && others.iter().all(|role| !role.decides);
@@ -69,8 +72,8 @@ fn end(job: &JobFields) -> Option<Issue> {
 }
 
 /// Warns if the job would wait for a server role, which may never exit.
-fn servers(job: &JobFields, node: &Node, walk: &mut Walk<'_>) {
-    let is_server = |name: &str| SERVERS.contains(&name);
+fn warn_if_waiting_for_server(job: &JobFields, node: &Node, walk: &mut Walk<'_>) {
+    let is_server = |name: &str| SERVER_ROLE_NAMES.contains(&name);
     let server = job.roles.iter().find(|role| role.decides && is_server(role.name.as_str()));
     if let Some(role) = server.filter(|_| job.roles.iter().all(|role| role.decides)) {
         let message =
@@ -85,7 +88,7 @@ mod tests {
     use crate::spec::{Draft, Features};
 
     /// The messages of the problems, or else of the warnings, of a job with these roles.
-    fn told(launch: &str, roles: &str) -> String {
+    fn validation_messages(launch: &str, roles: &str) -> String {
         let yaml = format!("launch: {launch}\nroles: [{roles}]");
         let draft = Draft::read(yaml.as_bytes(), None);
         match draft.validate(&Features::all()) {
@@ -97,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn who_decides_the_end_is_said_and_not_guessed() {
+    fn invalid_roles_are_rejected_and_deciding_servers_cause_a_warning() {
         let chief = "{name: chief, command: a}";
         let worker = "{name: worker, nodes: 2, command: a}";
         let non_deciding = "{name: ps, nodes: 2, command: a, decides: false}";
@@ -112,7 +115,7 @@ mod tests {
             ("mpi", format!("{chief}, {worker}"), "launch mpi does not support roles"),
             ("tensorflow", "{name: boss, command: a}".into(), "TensorFlow has no task"),
         ] {
-            let messages = told(launch, &roles);
+            let messages = validation_messages(launch, &roles);
             assert!(messages.starts_with(expected), "{launch}, {roles}: {messages}");
             assert_eq!(messages.is_empty(), expected.is_empty(), "{launch}, {roles}: {messages}");
         }

@@ -1,38 +1,42 @@
 //! Reads a parameter file into the rows of `array.each`. The file is JSON Lines, a JSON list, or a
 //! table such as CSV.
 
-use super::json::{parse_job_json, without_comments};
+use super::json::{parse_lenient_json, skip_leading_comments};
 use super::problem::{Issue, Problem, Problems, shown};
-use super::syntax::without_fence;
+use super::syntax::strip_code_fence;
 use super::table;
-use super::tree::{At, Key, Node, Origin, Value, decode, place};
+use super::tree::{At, Key, Node, Origin, Value, decode_text, issue_to_problem};
 use crate::ErrorCode;
 use crate::limits::EACH_ROWS_MAX;
 use std::sync::Arc;
 
 /// Reads as many rows as possible from the parameter file named `file`. Adds each error to
 /// `problems`, with its location in that file.
-pub(crate) fn read(bytes: &[u8], file: &str, problems: &mut Problems) -> Rows {
-    let mut rows =
-        Rows { file: shown(file).into(), list: Vec::new(), notes: Vec::new(), names_one: None };
+pub(crate) fn read_rows(bytes: &[u8], file: &str, problems: &mut Problems) -> Rows {
+    let mut rows = Rows {
+        file: shown(file).into(),
+        list: Vec::new(),
+        notes: Vec::new(),
+        single_column_note: None,
+    };
     let mut file_problems = Problems::default();
-    if let Some(text) = decode(bytes, &mut file_problems) {
-        let text = without_fence(&text);
+    if let Some(text) = decode_text(bytes, &mut file_problems) {
+        let text = strip_code_fence(&text);
         if is_json(file, &text) {
-            rows.json(&text, &mut file_problems)
+            rows.read_json(&text, &mut file_problems)
         } else {
             table::read(&text, &mut rows, &mut file_problems)
         }
         if rows.list.is_empty() && file_problems.is_empty() {
             let fix = "write a row of parameters for each task";
-            file_problems.push(problem(0, 0, "the file has no rows", fix));
+            file_problems.push(syntax_problem(0, 0, "the file has no rows", fix));
         }
     }
     for file_problem in file_problems.list() {
         let At { line, column, .. } = file_problem.at;
-        problems.push(Problem { at: rows.at(line, column), ..file_problem.clone() });
+        problems.push(Problem { at: rows.location(line, column), ..file_problem.clone() });
     }
-    (0..file_problems.left_out()).for_each(|_| problems.count_more());
+    (0..file_problems.left_out()).for_each(|_| problems.increment_left_out());
     rows
 }
 
@@ -40,14 +44,14 @@ pub(crate) fn read(bytes: &[u8], file: &str, problems: &mut Problems) -> Rows {
 /// extension.
 fn is_json(file: &str, text: &str) -> bool {
     let extension = file.rsplit_once('.').map(|(_, extension)| extension);
-    without_comments(text).starts_with(['{', '['])
+    skip_leading_comments(text).starts_with(['{', '['])
         || matches!(extension, Some("jsonl" | "ndjson" | "json"))
 }
 
 /// A syntax error at a position in the parameter file. [`read_rows`] fills in the file name.
-pub(super) fn problem(line: u32, column: u32, message: &str, fix: &str) -> Problem {
+pub(super) fn syntax_problem(line: u32, column: u32, message: &str, fix: &str) -> Problem {
     let at = At { line, column, origin: Origin::File };
-    place(Issue::new(ErrorCode::Syntax, message, fix), at, String::new(), String::new())
+    issue_to_problem(Issue::new(ErrorCode::Syntax, message, fix), at, String::new(), String::new())
 }
 
 /// The rows of a parameter file.
@@ -59,78 +63,80 @@ pub(crate) struct Rows {
     pub(crate) notes: Vec<String>,
     /// A note for a table with a single column, which names its parameter. Such a file may really
     /// be a list without a header, whose first value was read as the name.
-    pub(crate) names_one: Option<String>,
+    pub(crate) single_column_note: Option<String>,
 }
 
 impl Rows {
-    pub(super) fn at(&self, line: u32, column: u32) -> At {
+    pub(super) fn location(&self, line: u32, column: u32) -> At {
         At { line, column, origin: Origin::Rows(self.file.clone()) }
     }
 
     /// Adds a row, and returns whether the limit allows reading more. The first row beyond the
     /// limit is kept, so that validation later rejects the file as too long.
-    pub(super) fn add(&mut self, row: Node) -> bool {
+    pub(super) fn push_row(&mut self, row: Node) -> bool {
         self.list.push(row);
         self.list.len() <= EACH_ROWS_MAX
     }
 
     /// Reads JSON Lines with one mapping per line, or a single JSON value that is a mapping or a
     /// list of mappings.
-    fn json(&mut self, text: &str, problems: &mut Problems) {
-        let has_content = |line: &&str| !without_comments(line).is_empty();
-        let Some(first_line) = without_comments(text).lines().find(has_content) else { return };
+    fn read_json(&mut self, text: &str, problems: &mut Problems) {
+        let has_content = |line: &&str| !skip_leading_comments(line).is_empty();
+        let Some(first_line) = skip_leading_comments(text).lines().find(has_content) else {
+            return;
+        };
         if first_line.starts_with('[') || !first_line.trim_end().ends_with('}') {
-            let Some(node) = parse_job_json(text, problems) else { return };
+            let Some(node) = parse_lenient_json(text, problems) else { return };
             let items = match node.value {
                 Value::List(items) => items,
                 value @ (Value::Map(_) | Value::Scalar(..)) => vec![Node { value, ..node }],
             };
             for item in items {
-                let row = self.placed(item, 0);
-                if !self.add(row) {
+                let row = self.relocate(item, 0);
+                if !self.push_row(row) {
                     break;
                 }
             }
-            return self.refuse_columns(problems);
+            return self.reject_column_layout(problems);
         }
         for (line_offset, line) in (0..).zip(text.lines()).filter(|(_, line)| has_content(line)) {
             let mut line_problems = Problems::default();
-            let node = parse_job_json(line, &mut line_problems);
+            let node = parse_lenient_json(line, &mut line_problems);
             for line_problem in line_problems.list() {
                 let at = At { line: line_problem.at.line + line_offset, ..line_problem.at.clone() };
                 problems.push(Problem { at, ..line_problem.clone() });
             }
             if let Some(node) = node {
-                let row = self.placed(node, line_offset);
-                if !self.add(row) {
+                let row = self.relocate(node, line_offset);
+                if !self.push_row(row) {
                     break;
                 }
             }
         }
-        self.refuse_columns(problems);
+        self.reject_column_layout(problems);
     }
 
     /// Rejects a table that is stored column by column, which is the default of pandas.
-    fn refuse_columns(&mut self, problems: &mut Problems) {
+    fn reject_column_layout(&mut self, problems: &mut Problems) {
         let [Node { value: Value::Map(columns), at }] = self.list.as_slice() else { return };
         let is_column = |(_, node): &(Key, Node)| matches!(node.value, Value::Map(_));
         if !columns.is_empty() && columns.iter().all(is_column) {
             let message = "this table is stored by columns, but each task needs a row";
             let fix = "write a list of rows; in pandas: to_json(..., orient=\"records\")";
-            problems.push(problem(at.line, at.column, message, fix));
+            problems.push(syntax_problem(at.line, at.column, message, fix));
             self.list.clear();
         }
     }
 
     /// Moves the locations of `node` and its entries into this file, `line_offset` lines further
     /// down.
-    fn placed(&self, node: Node, line_offset: u32) -> Node {
-        let at = self.at(node.at.line + line_offset, node.at.column);
+    fn relocate(&self, node: Node, line_offset: u32) -> Node {
+        let at = self.location(node.at.line + line_offset, node.at.column);
         let value = match node.value {
             Value::Map(entries) => {
                 let relocate_entry = |(key, value): (Key, Node)| {
-                    let at = self.at(key.at.line + line_offset, key.at.column);
-                    (Key { text: key.text, at }, self.placed(value, line_offset))
+                    let at = self.location(key.at.line + line_offset, key.at.column);
+                    (Key { text: key.text, at }, self.relocate(value, line_offset))
                 };
                 Value::Map(entries.into_iter().map(relocate_entry).collect())
             }

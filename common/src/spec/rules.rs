@@ -7,18 +7,18 @@
 use super::feature::Feature;
 use super::gang::{Nodes, Resources};
 use super::interpreter;
-use super::job::{JobFields, REGROW_AFTER};
+use super::job::{JobFields, REGROW_AFTER_DEFAULT};
 use super::lints;
 use super::nested;
 use super::placeholder::{
     INPUT_PREFIX, OUTPUT_PREFIX, PARAM_PREFIX, Piece, check as check_placeholders, pieces,
 };
-use super::policy::not_zero;
+use super::policy::check_not_zero;
 use super::problem::Issue;
 use super::roles;
 use super::run::{Command, Launch, default_shell};
 use super::scalar::Auto;
-use super::storage::{is_below, normal};
+use super::storage::{is_at_or_below, normalize_path};
 use super::text::{Ident, Text};
 use super::tree::{At, Node, Value};
 use super::walk::{MapView, Walk};
@@ -27,14 +27,14 @@ use crate::gpu::GpuCount;
 use crate::limits::GANG_NODES_MAX;
 
 /// Package files of tools other than pip and uv, each with the fix to suggest.
-const OF_OTHER_TOOLS: [(&str, &str); 3] = [
+const UNSUPPORTED_PACKAGE_FILES: [(&str, &str); 3] = [
     ("poetry.lock", "use pyproject.toml, or the output of `poetry export -o requirements.txt`"),
     ("Pipfile", "use the output of `pipenv requirements > requirements.txt`"),
     ("Pipfile.lock", "use the output of `pipenv requirements > requirements.txt`"),
 ];
 
 /// Checks the rules for one job, and reports their problems to `walk`.
-struct Rules<'r, 'w, 'n> {
+struct RuleChecker<'r, 'w, 'n> {
     job: &'r JobFields,
     /// The top-level mapping from which `job` was read.
     map: &'r MapView<'n>,
@@ -42,54 +42,54 @@ struct Rules<'r, 'w, 'n> {
 }
 
 pub(crate) fn check_job(job: &JobFields, map: &MapView<'_>, walk: &mut Walk<'_>) {
-    let mut checker = Rules { job, map, walk };
-    checker.something_to_run();
-    checker.one_shape();
-    checker.gang();
-    checker.shares();
-    checker.launcher();
-    checker.words();
+    let mut checker = RuleChecker { job, map, walk };
+    checker.check_has_command();
+    checker.check_roles_and_alternatives();
+    checker.check_gang_size();
+    checker.check_fractional_gpus();
+    checker.check_launcher();
+    checker.check_command_placeholders();
     checker.check_shell();
-    checker.tasks();
-    checker.search();
-    checker.batch();
-    checker.environment();
-    checker.paths();
-    checker.mounts();
-    checker.inputs();
-    checker.times();
-    roles::check(job, map, walk);
+    checker.check_array_and_sweep();
+    checker.check_search();
+    checker.check_batch();
+    checker.check_variable_names();
+    checker.check_code_paths();
+    checker.check_mounts_do_not_overlap();
+    checker.check_relative_inputs();
+    checker.check_durations();
+    roles::check_roles(job, map, walk);
     nested::check(job, map, walk);
-    lints::tell(job, map, walk);
+    lints::lint_job(job, map, walk);
 }
 
-impl<'n> Rules<'_, '_, 'n> {
+impl<'n> RuleChecker<'_, '_, 'n> {
     /// The location of a top-level field, or of the whole job if the field is absent.
-    fn at(&self, key: &str) -> &'n At {
+    fn field_location(&self, key: &str) -> &'n At {
         self.map.get(key).map_or(self.map.at, |node| &node.at)
     }
 
     /// Reports a conflict at a top-level field.
-    fn conflict(&mut self, key: &str, message: impl Into<String>, fix: impl Into<String>) {
+    fn report_conflict(&mut self, key: &str, message: impl Into<String>, fix: impl Into<String>) {
         self.report(key, Issue::new(ErrorCode::Conflict, message, fix));
     }
 
     fn report(&mut self, key: &str, issue: Issue) {
-        let at = self.at(key);
+        let at = self.field_location(key);
         let value = self.map.get(key).map_or(String::new(), Node::shown);
         self.walk.within(key, |walk| walk.report(at, value, issue));
     }
 
     /// Whether no problem was reported for this top-level field or its subfields. An invalid field
     /// holds its default, so rules must not draw conclusions from its value.
-    fn is_clean(&self, key: &str) -> bool {
+    fn has_no_problems(&self, key: &str) -> bool {
         self.walk.problems.list().iter().all(|problem| {
             let suffix = problem.field.strip_prefix(key);
             !suffix.is_some_and(|suffix| suffix.is_empty() || suffix.starts_with(['.', '[']))
         })
     }
 
-    fn something_to_run(&mut self) {
+    fn check_has_command(&mut self) {
         let has_no_command = self.job.command.is_none() && self.job.roles.is_empty();
         // A misnamed command, such as `run: python3 train.py`, was already reported as an unknown
         // field.
@@ -98,8 +98,8 @@ impl<'n> Rules<'_, '_, 'n> {
         });
         if has_no_command
             && !is_command_misnamed
-            && self.is_clean("command")
-            && self.is_clean("roles")
+            && self.has_no_problems("command")
+            && self.has_no_problems("roles")
         {
             let fix = "add command: python3 train.py";
             let issue = Issue::new(ErrorCode::FieldMissing, "the job has nothing to run", fix);
@@ -109,7 +109,7 @@ impl<'n> Rules<'_, '_, 'n> {
 
     /// `roles` replaces the top-level fields that describe the gang, whereas `any_of` lists
     /// alternatives to them.
-    fn one_shape(&mut self) {
+    fn check_roles_and_alternatives(&mut self) {
         let job = self.job;
         let has_nodes = job.nodes != Nodes::ONE;
         let has_resources = job.resources != Resources::defaults();
@@ -124,10 +124,10 @@ impl<'n> Rules<'_, '_, 'n> {
             gang_fields.into_iter().filter(|(_, is_set)| *is_set && !job.roles.is_empty())
         {
             let fix = format!("put {key} into the roles, or drop them");
-            self.conflict(key, format!("{key} cannot be combined with roles"), fix);
+            self.report_conflict(key, format!("{key} cannot be combined with roles"), fix);
         }
         // Without a first choice, the job would start with the defaults: one node and no GPU.
-        let is_written = |key: &str, is_set: bool| is_set || !self.is_clean(key);
+        let is_written = |key: &str, is_set: bool| is_set || !self.has_no_problems(key);
         let has_first_choice =
             is_written("nodes", has_nodes) || is_written("resources", has_resources);
         if !job.any_of.is_empty() && job.roles.is_empty() && !has_first_choice {
@@ -140,15 +140,15 @@ impl<'n> Rules<'_, '_, 'n> {
         names.sort_unstable();
         if let Some(pair) = names.windows(2).find(|pair| pair[0] == pair[1]) {
             let message = format!("two roles are named {}", pair[0]);
-            self.conflict("roles", message, "give each its own name");
+            self.report_conflict("roles", message, "give each its own name");
         }
     }
 
-    fn gang(&mut self) {
+    fn check_gang_size(&mut self) {
         let job = self.job;
         if job.roles.iter().any(|role| role.nodes.is_elastic()) {
             let fix = "write a fixed number of nodes in every role";
-            self.conflict("roles", "a gang of several roles cannot change its size", fix);
+            self.report_conflict("roles", "a gang of several roles cannot change its size", fix);
         }
         let role_nodes: u64 = job.roles.iter().map(|role| u64::from(role.nodes.max())).sum();
         let node_ranges = || {
@@ -170,11 +170,15 @@ impl<'n> Rules<'_, '_, 'n> {
             || job.any_of.iter().any(|alternative| alternative.nodes.is_elastic());
         if !job.any_of.is_empty() && (is_elastic || job.spares.get() > 0) {
             let fix = "write a fixed number of nodes in each alternative, and no spares";
-            self.conflict("any_of", "any_of cannot be combined with node ranges or spares", fix);
+            self.report_conflict(
+                "any_of",
+                "any_of cannot be combined with node ranges or spares",
+                fix,
+            );
         }
-        if job.regrow_after != REGROW_AFTER && !is_elastic {
+        if job.regrow_after != REGROW_AFTER_DEFAULT && !is_elastic {
             let fix = "write nodes as a range such as 4..16, or leave regrow_after out";
-            self.conflict("regrow_after", "regrow_after applies only to elastic jobs", fix);
+            self.report_conflict("regrow_after", "regrow_after applies only to elastic jobs", fix);
         }
         if job.regrow_after.ms() > crate::limits::REGROW_AFTER_MS_MAX {
             let message = format!("{}, at most 1h is allowed", job.regrow_after);
@@ -187,12 +191,12 @@ impl<'n> Rules<'_, '_, 'n> {
         if allowed_nodes > 0 && allowed_nodes < nodes_needed {
             let message =
                 format!("the job needs {nodes_needed} nodes, and only {allowed_nodes} may be used");
-            self.conflict("place", message, "name more nodes in only_nodes");
+            self.report_conflict("place", message, "name more nodes in only_nodes");
         }
     }
 
     /// A fractional GPU is part of one device, so it requires a single-node job without roles.
-    fn shares(&mut self) {
+    fn check_fractional_gpus(&mut self) {
         let job = self.job;
         let is_fractional =
             |resources: &Resources| matches!(resources.gpus.count, GpuCount::Part(_));
@@ -201,25 +205,25 @@ impl<'n> Rules<'_, '_, 'n> {
         let message = "a fractional GPU requires a single-node job";
         let fix = "write nodes: 1, or whole GPUs";
         if is_invalid(job.nodes, &job.resources) {
-            self.conflict("resources", message, fix);
+            self.report_conflict("resources", message, fix);
         }
         if job
             .any_of
             .iter()
             .any(|alternative| is_invalid(alternative.nodes, &alternative.resources))
         {
-            self.conflict("any_of", message, fix);
+            self.report_conflict("any_of", message, fix);
         }
         if job.roles.iter().any(|role| is_fractional(&role.resources)) {
             let fix = "write whole GPUs in roles";
-            self.conflict("roles", "a fractional GPU requires a single-node job", fix);
+            self.report_conflict("roles", "a fractional GPU requires a single-node job", fix);
         }
     }
 
-    fn launcher(&mut self) {
+    fn check_launcher(&mut self) {
         let job = self.job;
         let supported_options = job.launch.options();
-        for option in job.launch_options.set() {
+        for option in job.launch_options.specified_names() {
             if supported_options.contains(&option) {
                 continue;
             }
@@ -228,8 +232,8 @@ impl<'n> Rules<'_, '_, 'n> {
                 [] => "leave launch_options out, or choose another launcher".to_string(),
                 _ => format!("use one of its options: {}", supported_options.join(", ")),
             };
-            if self.is_clean("launch") {
-                self.conflict("launch_options", message, fix);
+            if self.has_no_problems("launch") {
+                self.report_conflict("launch_options", message, fix);
             }
         }
         if matches!(job.launch, Launch::Custom | Launch::Ray)
@@ -237,17 +241,21 @@ impl<'n> Rules<'_, '_, 'n> {
         {
             let message =
                 format!("launch {} starts the command once, on the first node", job.launch);
-            self.conflict("ranks_per_node", message, "leave ranks_per_node out, or use plain");
+            self.report_conflict(
+                "ranks_per_node",
+                message,
+                "leave ranks_per_node out, or use plain",
+            );
         }
     }
 
     /// Checks the placeholders in every command that is a list of arguments.
-    fn words(&mut self) {
+    fn check_command_placeholders(&mut self) {
         /// Arguments, each with its index in the list in which the user wrote it.
         type IndexedArgs = Vec<(usize, Text)>;
 
         let job = self.job;
-        let is_declared = |name: &str| self.declares(name);
+        let is_declared = |name: &str| self.declares_variable(name);
         // Placeholders are not replaced in inline scripts, such as the argument of `python -c`.
         let expandable_args = |args: &[Text], start: usize| -> IndexedArgs {
             let texts: Vec<&str> = args.iter().map(|arg| arg.as_str()).collect();
@@ -277,7 +285,9 @@ impl<'n> Rules<'_, '_, 'n> {
         for (key, role_index, args) in arg_lists {
             for (index, arg) in args {
                 let result = check_placeholders(arg.as_str(), &is_declared);
-                if let Some(issue) = result.err().or_else(|| self.no_value(key, arg.as_str())) {
+                if let Some(issue) =
+                    result.err().or_else(|| self.first_unset_placeholder_issue(key, arg.as_str()))
+                {
                     issues.push((key, role_index, index, issue));
                 }
             }
@@ -308,7 +318,11 @@ impl<'n> Rules<'_, '_, 'n> {
         let is_list = job.command.as_ref().is_some_and(is_exec);
         if job.shell != default_shell() && is_list && job.prepare.as_ref().is_none_or(is_exec) {
             let message = "a command that is a list runs without a shell";
-            self.conflict("shell", message, "leave shell out, or write the command as a line");
+            self.report_conflict(
+                "shell",
+                message,
+                "leave shell out, or write the command as a line",
+            );
         }
         match job.shell.first() {
             Some(shell) if shell.as_str().starts_with('/') => {}
@@ -322,15 +336,15 @@ impl<'n> Rules<'_, '_, 'n> {
     }
 
     /// The issue of the first placeholder in `arg` that can never have a value in the field `key`.
-    fn no_value(&self, key: &str, arg: &str) -> Option<Issue> {
+    fn first_unset_placeholder_issue(&self, key: &str, arg: &str) -> Option<Issue> {
         pieces(arg).find_map(|piece| match piece {
-            Piece::Placeholder(name) => self.why_empty(key, name),
+            Piece::Placeholder(name) => self.unset_placeholder_issue(key, name),
             Piece::Text(_) => None,
         })
     }
 
     /// The issue of the placeholder `name`, if it can never have a value in the field `key`.
-    fn why_empty(&self, key: &str, name: &str) -> Option<Issue> {
+    fn unset_placeholder_issue(&self, key: &str, name: &str) -> Option<Issue> {
         let job = self.job;
         let unset_issue = |reason: &str, fix: &str| {
             let message = format!("{name} has no value here: {reason}");
@@ -344,7 +358,7 @@ impl<'n> Rules<'_, '_, 'n> {
                 &format!("launch {} has one command for all ranks", job.launch),
                 "write the command as a line, where the shell of each rank replaces it",
             ),
-            "YARD_CODE_DIR" if job.code.is_none() && self.is_clean("code") => {
+            "YARD_CODE_DIR" if job.code.is_none() && self.has_no_problems("code") => {
                 unset_issue("the job uploads no code", "add code: .")
             }
             "YARD_CHECKPOINT_DIR"
@@ -353,11 +367,13 @@ impl<'n> Rules<'_, '_, 'n> {
             | "YARD_RESUME_PREVIOUS"
             | "YARD_RESUME_PREVIOUS_STEP"
             | "YARD_CHECKPOINT_REQUEST"
-                if job.checkpoint.is_none() && self.is_clean("checkpoint") =>
+                if job.checkpoint.is_none() && self.has_no_problems("checkpoint") =>
             {
                 unset_issue("the job has no checkpoints", "add checkpoint: { dir: /path }")
             }
-            "YARD_MOUNT_ROOT" | "YARD_JOB_MOUNT_ROOT" => self.walk.lack(Feature::Mounts),
+            "YARD_MOUNT_ROOT" | "YARD_JOB_MOUNT_ROOT" => {
+                self.walk.missing_feature_issue(Feature::Mounts)
+            }
             _ => None,
         }
     }
@@ -365,17 +381,19 @@ impl<'n> Rules<'_, '_, 'n> {
     /// Whether `name` is the environment variable of one of the job's parameters, inputs or
     /// outputs. Uses the source tree and not the parsed job, so that an invalid input is not also
     /// reported as an unknown placeholder.
-    fn declares(&self, name: &str) -> bool {
+    fn declares_variable(&self, name: &str) -> bool {
         let field_has_id =
             |key: &str, upper_id: &str| match self.map.get(key).map(|node| &node.value) {
                 Some(Value::Map(entries)) => {
-                    entries.iter().any(|(key, _)| is_id(&key.text, upper_id))
+                    entries.iter().any(|(key, _)| id_matches(&key.text, upper_id))
                 }
                 Some(Value::List(items)) => items.iter().any(|item| match &item.value {
                     Value::Scalar(text, _) => text.eq_ignore_ascii_case(upper_id),
                     Value::List(_) | Value::Map(_) => false,
                 }),
-                Some(Value::Scalar(ids, _)) => ids.split(',').any(|id| is_id(id.trim(), upper_id)),
+                Some(Value::Scalar(ids, _)) => {
+                    ids.split(',').any(|id| id_matches(id.trim(), upper_id))
+                }
                 None => false,
             };
         let is_upper = !name.bytes().any(|byte| byte.is_ascii_lowercase());
@@ -383,7 +401,9 @@ impl<'n> Rules<'_, '_, 'n> {
             let each = self.map.get("array").and_then(|array| array.get("each"));
             // A parameter file may define any parameter. Inline rows all have the same keys.
             let is_in_rows = match each.map(|each| &each.value) {
-                Some(Value::List(rows)) => rows.first().is_some_and(|row| has_key(row, param)),
+                Some(Value::List(rows)) => {
+                    rows.first().is_some_and(|row| has_matching_key(row, param))
+                }
                 Some(Value::Scalar(..)) => true,
                 Some(Value::Map(_)) | None => false,
             };
@@ -391,7 +411,7 @@ impl<'n> Rules<'_, '_, 'n> {
             is_in_rows
                 || field_has_id("sweep", param)
                 || search_params.any(|search_param| search_param.variable.upper() == param)
-                || !self.is_clean("search")
+                || !self.has_no_problems("search")
         } else if let Some(input) = name.strip_prefix(INPUT_PREFIX) {
             field_has_id("inputs", input)
         } else {
@@ -400,43 +420,51 @@ impl<'n> Rules<'_, '_, 'n> {
         is_declared && is_upper
     }
 
-    fn tasks(&mut self) {
+    fn check_array_and_sweep(&mut self) {
         let job = self.job;
         if job.array.is_some() && job.sweep.is_some() {
             let fix = "keep one; array.each takes the parameters of each task from a file";
-            self.conflict("sweep", "array and sweep cannot be combined", fix);
+            self.report_conflict("sweep", "array and sweep cannot be combined", fix);
         }
         let is_single_task = job.array.is_none() && job.sweep.is_none();
-        let are_fields_valid = self.is_clean("array") && self.is_clean("sweep");
+        let are_fields_valid = self.has_no_problems("array") && self.has_no_problems("sweep");
         if !job.after.each.is_empty() && is_single_task && are_fields_valid {
             let message = "after.each waits index by index, and this job has no array";
-            self.conflict("after", message, "use after.ok, or add an array");
+            self.report_conflict("after", message, "use after.ok, or add an array");
         }
     }
 
-    fn search(&mut self) {
+    fn check_search(&mut self) {
         let job = self.job;
         let Some(search) = &job.search else { return };
         if job.array.is_some() || job.sweep.is_some() || job.batch.is_some() {
             let fix = "keep one; search.max_running limits the concurrent trials";
-            self.conflict("search", "search cannot be combined with array, sweep or batch", fix);
+            self.report_conflict(
+                "search",
+                "search cannot be combined with array, sweep or batch",
+                fix,
+            );
         }
         let pauses_trials = search.early_stop.as_ref().is_some_and(|early_stop| early_stop.pause);
-        if pauses_trials && job.checkpoint.is_none() && self.is_clean("checkpoint") {
+        if pauses_trials && job.checkpoint.is_none() && self.has_no_problems("checkpoint") {
             let fix = "add checkpoint: {dir: /shared/path, mode: published}, or remove pause";
-            self.conflict("search", "a paused trial needs a checkpoint to resume from", fix);
+            self.report_conflict("search", "a paused trial needs a checkpoint to resume from", fix);
         }
         let mut all_resources =
             job.roles.iter().map(|role| &role.resources).chain([&job.resources]);
         let has_gpus =
             all_resources.any(|resources| resources.gpu_request().count != GpuCount::None);
-        if search.max_gpu_hours.is_some() && !has_gpus && self.is_clean("resources") {
+        if search.max_gpu_hours.is_some() && !has_gpus && self.has_no_problems("resources") {
             let fix = "add resources.gpus, or limit the trials by samples and time_limit";
-            self.conflict("search", "max_gpu_hours has no effect on a job without GPUs", fix);
+            self.report_conflict(
+                "search",
+                "max_gpu_hours has no effect on a job without GPUs",
+                fix,
+            );
         }
     }
 
-    fn batch(&mut self) {
+    fn check_batch(&mut self) {
         let job = self.job;
         let incompatible_fields = [
             ("array", job.array.is_some()),
@@ -450,15 +478,19 @@ impl<'n> Rules<'_, '_, 'n> {
             incompatible_fields.into_iter().filter(|(_, is_set)| *is_set && job.batch.is_some())
         {
             let fix = format!("remove {key}, and set batch.workers");
-            self.conflict(key, "each worker of a batch scoring job is one task with one rank", fix);
+            self.report_conflict(
+                key,
+                "each worker of a batch scoring job is one task with one rank",
+                fix,
+            );
         }
     }
 
-    fn environment(&mut self) {
+    fn check_variable_names(&mut self) {
         let job = self.job;
         if let Some(name) = job.secrets.keys().find(|name| job.env.contains_key(*name)) {
             let message = format!("env also sets {name}");
-            self.conflict("secrets", message, "set it in one of the two");
+            self.report_conflict("secrets", message, "set it in one of the two");
         }
         let find_duplicate = |ids: &mut dyn Iterator<Item = &Ident>| {
             let mut upper_ids: Vec<String> = ids.map(Ident::upper).collect();
@@ -470,14 +502,14 @@ impl<'n> Rules<'_, '_, 'n> {
         for (key, id) in [("inputs", duplicate_input), ("outputs", duplicate_output)] {
             if let Some(id) = id {
                 let message = format!("two ids map to the same variable name, {id}");
-                self.conflict(key, message, "rename one");
+                self.report_conflict(key, message, "rename one");
             }
         }
     }
 
     /// Checks `python` and `workdir`, whose relative paths refer to the job's code.
-    fn paths(&mut self) {
-        let has_code = self.job.code.is_some() || !self.is_clean("code");
+    fn check_code_paths(&mut self) {
+        let has_code = self.job.code.is_some() || !self.has_no_problems("code");
         if self.job.python.is_some() && !has_code {
             let message = "this file must be in the job's code, but the job uploads no code";
             let issue = Issue::new(ErrorCode::FieldMissing, message, "add code: .");
@@ -491,7 +523,7 @@ impl<'n> Rules<'_, '_, 'n> {
         let package_path = self.job.python.as_ref().map_or("", |python| python.file.as_str());
         let file_name = package_path.rsplit('/').next().unwrap_or(package_path);
         if let Some((_, fix)) =
-            OF_OTHER_TOOLS.iter().find(|(unsupported, _)| *unsupported == file_name)
+            UNSUPPORTED_PACKAGE_FILES.iter().find(|(unsupported, _)| *unsupported == file_name)
         {
             let message = format!("neither pip nor uv can read {file_name}");
             self.report("python", Issue::new(ErrorCode::BadPath, message, *fix));
@@ -508,16 +540,16 @@ impl<'n> Rules<'_, '_, 'n> {
         }
     }
 
-    fn mounts(&mut self) {
+    fn check_mounts_do_not_overlap(&mut self) {
         let mounts = self.job.mounts.iter().enumerate();
         let mut paths: Vec<(String, usize)> =
-            mounts.map(|(index, mount)| (normal(mount.path.as_str()), index)).collect();
+            mounts.map(|(index, mount)| (normalize_path(mount.path.as_str()), index)).collect();
         // Sorting by path components puts a directory immediately before its descendants.
         paths.sort_by(|(left, _), (right, _)| left.split('/').cmp(right.split('/')));
         for pair in paths.windows(2) {
             let (previous_path, _) = &pair[0];
             let (path, index) = &pair[1];
-            if is_below(path, previous_path) {
+            if is_at_or_below(path, previous_path) {
                 let mount = self.map.get("mounts").and_then(|list| list.item(*index));
                 let at =
                     mount.and_then(|mount| mount.get("path")).map_or(self.map.at, |node| &node.at);
@@ -531,8 +563,11 @@ impl<'n> Rules<'_, '_, 'n> {
     }
 
     /// A relative input path must be on a mount, in the job's code, or in another job's output.
-    fn inputs(&mut self) {
-        if self.job.code.is_some() || !self.is_clean("code") || !self.is_clean("mounts") {
+    fn check_relative_inputs(&mut self) {
+        if self.job.code.is_some()
+            || !self.has_no_problems("code")
+            || !self.has_no_problems("mounts")
+        {
             return;
         }
         for (id, input) in &self.job.inputs {
@@ -555,10 +590,10 @@ impl<'n> Rules<'_, '_, 'n> {
         }
     }
 
-    fn times(&mut self) {
+    fn check_durations(&mut self) {
         let job = self.job;
-        not_zero("time_limit", job.time_limit, self.map, self.walk);
-        not_zero("prepare_timeout", Some(job.prepare_timeout), self.map, self.walk);
+        check_not_zero("time_limit", job.time_limit, self.map, self.walk);
+        check_not_zero("prepare_timeout", Some(job.prepare_timeout), self.map, self.walk);
         let checkpoint_with_notice =
             job.checkpoint.as_ref().filter(|checkpoint| checkpoint.notice_ms() > 0);
         let notice = checkpoint_with_notice.map(|checkpoint| checkpoint.notice);
@@ -569,21 +604,21 @@ impl<'n> Rules<'_, '_, 'n> {
                 "a checkpoint would be requested {notice} before the time limit of {limit}, \
                  that is, immediately"
             );
-            self.conflict("checkpoint", message, "write a shorter checkpoint.notice");
+            self.report_conflict("checkpoint", message, "write a shorter checkpoint.notice");
         }
     }
 }
 
 /// Whether `node` is a mapping with a key that matches `upper_id`. See [`id_matches`].
-fn has_key(node: &Node, upper_id: &str) -> bool {
+fn has_matching_key(node: &Node, upper_id: &str) -> bool {
     match &node.value {
-        Value::Map(entries) => entries.iter().any(|(key, _)| is_id(&key.text, upper_id)),
+        Value::Map(entries) => entries.iter().any(|(key, _)| id_matches(&key.text, upper_id)),
         Value::Scalar(..) | Value::List(_) => false,
     }
 }
 
 /// Whether an id in the job file becomes `upper_id` in the name of an environment variable.
-fn is_id(id: &str, upper_id: &str) -> bool {
+fn id_matches(id: &str, upper_id: &str) -> bool {
     id.replace('.', "_").eq_ignore_ascii_case(upper_id)
 }
 

@@ -8,7 +8,7 @@ use super::problem::Issue;
 use super::scalar::{Count, Limit};
 use super::text::{EnvPattern, ImageRef, Interface, Name, Text, Word};
 use super::tree::{Node, Value};
-use super::walk::{Detail, MapView, Part, Walk, long_form};
+use super::walk::{Detail, MapView, SpecValue, Walk, long_form};
 use crate::image::HOST;
 use crate::{Bytes, ErrorCode};
 
@@ -114,7 +114,7 @@ impl LaunchOptions {
         LaunchOptions { mpi: None, bind: None, interface: None, backend: None, port: None };
 
     /// The names of the options that are set.
-    pub(crate) fn set(&self) -> Vec<&'static str> {
+    pub(crate) fn specified_names(&self) -> Vec<&'static str> {
         let options = [
             ("mpi", self.mpi.is_some()),
             ("bind", self.bind.is_some()),
@@ -191,20 +191,20 @@ pub enum Command {
     Exec(Vec<Text>),
 }
 
-impl Part for Command {
+impl SpecValue for Command {
     fn read(node: &Node, walk: &mut Walk<'_>) -> Option<Command> {
         match &node.value {
             Value::Scalar(..) => Word::read(node, walk).map(Command::Shell),
             Value::List(items) if items.is_empty() => {
                 let issue =
                     Issue::new(ErrorCode::OutOfRange, "the list is empty", "name a program");
-                walk.refuse(node, issue);
+                walk.reject(node, issue);
                 None
             }
             Value::List(_) => Vec::read(node, walk).map(Command::Exec),
             Value::Map(_) => {
                 let fix = "write a shell command line, or a list of arguments";
-                walk.refuse(node, super::walk::wrong_type(node, "a command", fix));
+                walk.reject(node, super::walk::wrong_type(node, "a command", fix));
                 None
             }
         }
@@ -245,7 +245,7 @@ impl InheritEnv {
     pub const NONE: InheritEnv = InheritEnv::Names(Vec::new());
 }
 
-impl Part for InheritEnv {
+impl SpecValue for InheritEnv {
     fn read(node: &Node, walk: &mut Walk<'_>) -> Option<InheritEnv> {
         let is_all = |item: &Node| matches!(&item.value, Value::Scalar(text, _) if text == "all");
         // Both `all` and `[all]` are accepted.

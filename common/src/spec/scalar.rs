@@ -5,8 +5,8 @@ use super::json::Json;
 use super::nearest::nearest;
 use super::problem::Issue;
 use super::tree::{Node, Value};
-use super::typography::plain;
-use super::walk::{Detail, Part, Scalar, Walk};
+use super::typography::normalize_typography;
+use super::walk::{Detail, Scalar, SpecValue, Walk};
 use crate::amount::AmountError;
 use crate::{Bytes, Cpus, ErrorCode};
 use std::borrow::Cow;
@@ -14,7 +14,7 @@ use std::str::FromStr;
 
 /// Rejects an unquoted scalar that some YAML parsers would read as a boolean or as a number in an
 /// unusual notation.
-pub(crate) fn check_ambiguous(text: &str) -> Result<(), Issue> {
+pub(crate) fn check_unambiguous(text: &str) -> Result<(), Issue> {
     const BOOLEANS: [&str; 6] = ["y", "n", "yes", "no", "on", "off"];
     let lower = text.to_ascii_lowercase();
     let is_capitalized_boolean = matches!(lower.as_str(), "true" | "false") && lower != text;
@@ -22,9 +22,9 @@ pub(crate) fn check_ambiguous(text: &str) -> Result<(), Issue> {
         "a boolean"
     } else if is_sexagesimal(&lower) {
         "a base-60 number"
-    } else if is_other_base(&lower) {
+    } else if is_non_decimal(&lower) {
         "a number in another base"
-    } else if is_separated(&lower) {
+    } else if has_digit_separators(&lower) {
         "a number with separators"
     } else if is_special_float(&lower) {
         "infinity or NaN"
@@ -42,8 +42,8 @@ pub(crate) fn check_ambiguous(text: &str) -> Result<(), Issue> {
 }
 
 /// Rejects a number whose value depends on the YAML parser: `010` is 8 for some, and 10 for others.
-pub(crate) fn check_base(text: &str) -> Result<(), Issue> {
-    if !is_other_base(&text.to_ascii_lowercase()) {
+pub(crate) fn check_decimal(text: &str) -> Result<(), Issue> {
+    if !is_non_decimal(&text.to_ascii_lowercase()) {
         return Ok(());
     }
     let message = "some YAML parsers read this as a number in another base";
@@ -56,13 +56,13 @@ pub(crate) fn check_base(text: &str) -> Result<(), Issue> {
     Err(Issue::new(ErrorCode::AmbiguousScalar, message, fix))
 }
 
-fn unsigned(text: &str) -> &str {
+fn strip_sign(text: &str) -> &str {
     text.strip_prefix(['+', '-']).unwrap_or(text)
 }
 
 /// Whether `text` is a base-60 number of YAML 1.1, such as `190:20:30` or `22:22`.
 fn is_sexagesimal(text: &str) -> bool {
-    let mut parts = unsigned(text).split(':');
+    let mut parts = strip_sign(text).split(':');
     let is_digits = |part: &str| {
         !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit() || byte == b'_')
     };
@@ -78,8 +78,8 @@ fn is_sexagesimal(text: &str) -> bool {
 
 /// Whether `text` is a non-decimal number, such as `0o17`, `0x1f` or `0b101`. This includes `0123`,
 /// which only some parsers read as octal.
-fn is_other_base(text: &str) -> bool {
-    let text = unsigned(text);
+fn is_non_decimal(text: &str) -> bool {
+    let text = strip_sign(text);
     let has_base_prefix = ["0o", "0x", "0b"].iter().any(|prefix| {
         text.strip_prefix(prefix).is_some_and(|digits| {
             !digits.is_empty()
@@ -92,15 +92,15 @@ fn is_other_base(text: &str) -> bool {
 }
 
 /// Whether `text` is a number with digit separators, such as `1_000`.
-fn is_separated(text: &str) -> bool {
-    let text = unsigned(text);
+fn has_digit_separators(text: &str) -> bool {
+    let text = strip_sign(text);
     text.contains('_')
         && text.starts_with(|c: char| c.is_ascii_digit())
         && text.bytes().all(|byte| byte.is_ascii_digit() || matches!(byte, b'_' | b'.'))
 }
 
 fn is_special_float(text: &str) -> bool {
-    matches!(unsigned(text), ".inf" | ".nan")
+    matches!(strip_sign(text), ".inf" | ".nan")
 }
 
 /// Parses one of the keywords in `choices`, ignoring case.
@@ -119,7 +119,8 @@ pub(crate) fn parse_word<T: Copy>(
         Some(word) => format!("write {word}"),
         None => "write one of the valid values".into(),
     };
-    Err(Issue::new(ErrorCode::UnknownValue, message, fix).nearest(suggestion.map(str::to_string)))
+    Err(Issue::new(ErrorCode::UnknownValue, message, fix)
+        .with_nearest(suggestion.map(str::to_string)))
 }
 
 impl Scalar for bool {
@@ -133,12 +134,12 @@ impl Scalar for bool {
                 let suggestion = nearest(text, ["true", "false"].into_iter());
                 let fix = format!("write {}", suggestion.unwrap_or("true or false"));
                 let issue = Issue::new(ErrorCode::WrongType, "this is not true or false", fix);
-                Err(issue.nearest(suggestion.map(str::to_string)))
+                Err(issue.with_nearest(suggestion.map(str::to_string)))
             }
         }
     }
 
-    fn print(&self) -> Json {
+    fn to_json(&self) -> Json {
         Json::Bool(*self)
     }
 }
@@ -178,7 +179,7 @@ impl<const MIN: u32, const MAX: u32> Scalar for Count<MIN, MAX> {
         parse_integer(text, MIN.into(), MAX.into()).map(|value| Count(value as u32))
     }
 
-    fn print(&self) -> Json {
+    fn to_json(&self) -> Json {
         Json::Int(self.0.into())
     }
 
@@ -202,7 +203,7 @@ pub(crate) fn is_unlimited(text: &str) -> bool {
 
 /// Replaces a decimal comma by a point, for use in a fix: `1,5TB` becomes `1.5TB`. Returns `None`
 /// unless one or two digits follow the comma, since it may otherwise separate thousands.
-pub(crate) fn with_point(text: &str) -> Option<String> {
+pub(crate) fn with_decimal_point(text: &str) -> Option<String> {
     let (whole, rest) = text.split_once(',')?;
     let decimal_count = rest.bytes().take_while(u8::is_ascii_digit).count();
     let is_number = whole.bytes().all(|byte| byte.is_ascii_digit()) && !whole.is_empty();
@@ -257,7 +258,7 @@ pub(crate) fn parse_integer(text: &str, min: i64, max: i64) -> Result<i64, Issue
     let nearest = value.clamp(min, max);
     let message = format!("from {min} to {max} is allowed");
     let issue = Issue::new(ErrorCode::OutOfRange, message, "write a number in this range");
-    Err(issue.nearest(Some(nearest.to_string())))
+    Err(issue.with_nearest(Some(nearest.to_string())))
 }
 
 fn parse_amount<T: FromStr<Err = AmountError>>(text: &str, example: &str) -> Result<T, Issue> {
@@ -279,24 +280,24 @@ fn parse_amount<T: FromStr<Err = AmountError>>(text: &str, example: &str) -> Res
             AmountError::NotANumber => (ErrorCode::WrongType, None),
             AmountError::TooFine(_) | AmountError::TooLarge => (ErrorCode::OutOfRange, None),
         };
-        let nearest = nearest.or_else(|| with_point(text)).filter(is_amount);
+        let nearest = nearest.or_else(|| with_decimal_point(text)).filter(is_amount);
         let fix = match (&nearest, &error) {
             (Some(nearest), _) => fix_for(nearest),
             (None, AmountError::TooFine(_)) => "round it".into(),
             (None, AmountError::TooLarge) => "write a smaller amount".into(),
             (None, _) => format!("write for example {example}"),
         };
-        Issue::new(code, error.to_string(), fix).nearest(nearest)
+        Issue::new(code, error.to_string(), fix).with_nearest(nearest)
     })
 }
 
 /// Whether `text` is a keyword for "all that the node has", which users write in place of an
 /// amount.
-pub(crate) fn is_all(text: &str) -> bool {
+pub(crate) fn is_whole_node_keyword(text: &str) -> bool {
     matches!(text.to_ascii_lowercase().as_str(), "all" | "max" | "full" | "*" | "unlimited")
 }
 
-fn whole_machine() -> Issue {
+fn whole_node_issue() -> Issue {
     let fix = "leave it out, and write exclusive: true for whole nodes";
     Issue::new(ErrorCode::WrongType, "this is not an amount", fix)
 }
@@ -305,10 +306,14 @@ impl Scalar for Bytes {
     const WHAT: &'static str = "an amount such as 64GiB";
 
     fn parse(text: &str) -> Result<Bytes, Issue> {
-        if is_all(text) { Err(whole_machine()) } else { parse_amount(text, "64GiB") }
+        if is_whole_node_keyword(text) {
+            Err(whole_node_issue())
+        } else {
+            parse_amount(text, "64GiB")
+        }
     }
 
-    fn print(&self) -> Json {
+    fn to_json(&self) -> Json {
         Json::Text(self.to_string())
     }
 
@@ -330,7 +335,7 @@ fn parse_cpus(text: &str) -> Result<Cpus, Issue> {
             let millicores = parse_integer(number, 1, u32::MAX.into())?;
             Ok(Cpus(u32::try_from(millicores).unwrap_or(u32::MAX)))
         }
-        _ if is_all(text) => Err(whole_machine()),
+        _ if is_whole_node_keyword(text) => Err(whole_node_issue()),
         _ => parse_amount(text, "8 or 0.5"),
     }
 }
@@ -349,7 +354,7 @@ impl Scalar for Cpus {
         }
     }
 
-    fn print(&self) -> Json {
+    fn to_json(&self) -> Json {
         let Cpus(millicores) = *self;
         if millicores.is_multiple_of(1000) {
             Json::Int(i64::from(millicores / 1000))
@@ -395,11 +400,11 @@ macro_rules! keyword_or_value {
         $name:ident, $keyword:literal, $is_synonym:path,
         $keyword_variant:ident, $value_variant:ident
     ) => {
-        impl<T: Part> Part for $name<T> {
+        impl<T: SpecValue> SpecValue for $name<T> {
             fn read(node: &Node, walk: &mut Walk<'_>) -> Option<$name<T>> {
                 let lower = match &node.value {
-                    Value::Scalar(text, _) => plain(text).to_ascii_lowercase(),
-                    Value::List(_) | Value::Map(_) => String::new(),
+                    Value::Scalar(text, _) => normalize_typography(text).to_ascii_lowercase(),
+                    Value::CommandList(_) | Value::Map(_) => String::new(),
                 };
                 if lower == $keyword || $is_synonym(&lower) {
                     Some($name::$keyword_variant)
@@ -434,12 +439,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn scalars_that_readers_disagree_on_are_refused() {
+    fn ambiguous_yaml_scalars_are_rejected() {
         for text in [
             "yes", "No", "on", "OFF", "y", "True", "FALSE", "0123", "0o17", "0x1F", "12:30:45",
             "22:22", "-1:30", "1_000", ".inf", "-.NaN", "0022", "1:30.5",
         ] {
-            let issue = check_ambiguous(text).unwrap_err();
+            let issue = check_unambiguous(text).unwrap_err();
             assert_eq!(issue.code, ErrorCode::AmbiguousScalar, "{text}");
             assert!(issue.fix.contains(&format!("\"{text}\"")), "{}", issue.fix);
         }
@@ -464,7 +469,7 @@ mod tests {
             "0..9",
             "_1",
         ] {
-            assert_eq!(check_ambiguous(text), Ok(()), "{text}");
+            assert_eq!(check_unambiguous(text), Ok(()), "{text}");
         }
     }
 
@@ -484,7 +489,7 @@ mod tests {
     }
 
     #[test]
-    fn integers_name_their_range_and_the_nearest() {
+    fn integers_are_range_checked_and_the_nearest_bound_is_suggested() {
         assert_eq!(parse_integer("-5", -10, 10), Ok(-5));
         assert_eq!(parse_integer("2.0", -10, 10), Ok(2));
         for (text, nearest) in [("11", "10"), ("-99999999999999999999", "-10")] {
@@ -498,7 +503,7 @@ mod tests {
     }
 
     #[test]
-    fn amounts_say_what_to_write() {
+    fn invalid_amounts_get_a_specific_fix() {
         for (text, code, fix) in [
             ("64", ErrorCode::BadUnit, "write 64GiB or 64MiB"),
             ("1,5TB", ErrorCode::BadUnit, "write 1.5TB"),
@@ -516,19 +521,19 @@ mod tests {
     }
 
     #[test]
-    fn cpus_may_have_their_name_behind_them() {
+    fn cpu_counts_accept_a_unit_suffix() {
         for (text, millicores) in
             [("0.5", 500), ("8 cores", 8000), ("4c", 4000), ("500m", 500), ("2 vCPUs", 2000)]
         {
             assert_eq!(<Cpus as Scalar>::parse(text), Ok(Cpus(millicores)), "{text}");
         }
         assert_eq!(<Cpus as Scalar>::parse("4,5").unwrap_err().fix, "write 4.5");
-        assert_eq!(<Cpus as Scalar>::parse("0.5").unwrap().print(), Json::Text("0.5".into()));
+        assert_eq!(<Cpus as Scalar>::parse("0.5").unwrap().to_json(), Json::Text("0.5".into()));
         assert_eq!(<Cpus as Scalar>::parse("0").unwrap_err().code, ErrorCode::OutOfRange);
     }
 
     #[test]
-    fn booleans_are_true_or_false() {
+    fn booleans_accept_yaml_keywords_but_not_numbers() {
         for (text, value) in [("true", true), ("True", true), ("yes", true), ("OFF", false)] {
             assert_eq!(bool::parse(text), Ok(value), "{text}");
         }

@@ -9,7 +9,7 @@ use super::scalar::Count;
 use super::text::{AbsPath, AnyPath, Ident, Name, RelPath};
 use super::time::DurationMs;
 use super::tree::{Node, Value};
-use super::walk::{Detail, MapView, Outline, Part, Scalar, Walk, long_form};
+use super::walk::{Detail, MapView, Outline, Scalar, SpecValue, Walk, long_form};
 use crate::{Bytes, ErrorCode};
 use std::collections::BTreeMap;
 
@@ -35,7 +35,7 @@ impl Mount {
     /// Whether `path` is the mount point or is below it.
     #[must_use]
     pub fn covers(&self, path: &str) -> bool {
-        is_below(&normal(path), &normal(self.path.as_str()))
+        is_at_or_below(&normalize_path(path), &normalize_path(self.path.as_str()))
     }
 }
 
@@ -66,9 +66,9 @@ fn check_mount(mount: &Mount, map: &MapView<'_>, walk: &mut Walk<'_>) {
     if let Some(issue) = issue {
         walk.report(map.at, String::new(), issue);
     }
-    let path = normal(mount.path.as_str());
-    let hides_system_directory =
-        path == "/" || SYSTEM_DIRECTORIES.iter().any(|dir| is_below(&path, dir) && !is_data(&path));
+    let path = normalize_path(mount.path.as_str());
+    let hides_system_directory = path == "/"
+        || SYSTEM_DIRECTORIES.iter().any(|dir| is_at_or_below(&path, dir) && !is_data_path(&path));
     if hides_system_directory {
         let message = "this would hide a system directory";
         let issue = Issue::new(ErrorCode::BadPath, message, "mount below /mnt, or /data");
@@ -77,14 +77,14 @@ fn check_mount(mount: &Mount, map: &MapView<'_>, walk: &mut Walk<'_>) {
 }
 
 /// Whether `path` is inside a system directory but in a conventional location for data.
-fn is_data(path: &str) -> bool {
+fn is_data_path(path: &str) -> bool {
     ["/run/media/", "/tmp/", "/var/lib/", "/var/data/"]
         .iter()
         .any(|prefix| path.starts_with(prefix))
 }
 
 /// Removes empty and `.` components from a path.
-pub(crate) fn normal(path: &str) -> String {
+pub(crate) fn normalize_path(path: &str) -> String {
     let parts: Vec<&str> =
         path.split('/').filter(|part| !part.is_empty() && *part != ".").collect();
     let root = if path.starts_with('/') { "/" } else { "" };
@@ -92,7 +92,7 @@ pub(crate) fn normal(path: &str) -> String {
 }
 
 /// Whether `path` equals `directory` or is below it. Both must be normalized.
-pub(crate) fn is_below(path: &str, directory: &str) -> bool {
+pub(crate) fn is_at_or_below(path: &str, directory: &str) -> bool {
     path.strip_prefix(directory).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
@@ -132,7 +132,7 @@ impl Scalar for NfsExport {
         Ok(NfsExport { server: server.into(), path: AbsPath::parse(&format!("/{path}"))? })
     }
 
-    fn print(&self) -> Json {
+    fn to_json(&self) -> Json {
         Json::Text(format!("{}:{}", self.server, self.path))
     }
 }
@@ -222,7 +222,7 @@ record! {
     }
 }
 
-impl Part for Output {
+impl SpecValue for Output {
     fn read(node: &Node, walk: &mut Walk<'_>) -> Option<Output> {
         if matches!(node.value, Value::Scalar(..)) && !node.is_null() {
             let under = AnyPath::read(node, walk)?;
@@ -245,7 +245,7 @@ impl Part for Output {
                 Issue::new(ErrorCode::Conflict, "path cannot be combined with under or suffix", fix)
             }
         };
-        walk.refuse(node, issue);
+        walk.reject(node, issue);
         None
     }
 
@@ -254,7 +254,7 @@ impl Part for Output {
             |under: Option<&AnyPath>, suffix: &Option<RelPath>, path: Option<&AnyPath>| {
                 let under = under.cloned();
                 let path = path.cloned();
-                OutputForm { under, suffix: suffix.clone(), path }.write(Detail::Changed)
+                OutputForm { under, suffix: suffix.clone(), path }.write(Detail::NonDefaultFields)
             };
         match self {
             Output::Default => write_mapping(None, &None, None),
@@ -269,7 +269,7 @@ impl Part for Output {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Outputs(pub BTreeMap<Ident, Output>);
 
-impl Part for Outputs {
+impl SpecValue for Outputs {
     fn read(node: &Node, walk: &mut Walk<'_>) -> Option<Outputs> {
         if node.is_null() || matches!(node.value, Value::Map(_)) {
             return BTreeMap::read(node, walk).map(Outputs);

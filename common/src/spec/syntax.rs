@@ -5,16 +5,16 @@
 //! gets a generic message.
 
 use super::problem::{Issue, Problem};
-use super::tree::{At, Node, Origin, Style, Value, place};
+use super::tree::{At, Node, Origin, Style, Value, issue_to_problem};
 use crate::ErrorCode;
 use std::borrow::Cow;
 
 /// The maximum length of user text that is quoted in a fix.
-const TEXT_CHARS_MAX: usize = 60;
+const FIX_TEXT_CHARS_MAX: usize = 60;
 
 /// The likely cause of a syntax error, with its position and fix.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Slip {
+pub(super) struct Diagnosis {
     /// Counted from 1.
     pub(super) line: usize,
     /// Counted in characters, from 1.
@@ -24,7 +24,7 @@ pub(super) struct Slip {
 }
 
 /// Removes the Markdown code fence around a text that was pasted from a chat or a web page.
-pub(super) fn without_fence(text: &str) -> Cow<'_, str> {
+pub(super) fn strip_code_fence(text: &str) -> Cow<'_, str> {
     let is_fence = |line: &str| line.trim_start().starts_with("```");
     if !text.lines().find(|line| !line.trim().is_empty()).is_some_and(is_fence) {
         return text.into();
@@ -35,22 +35,22 @@ pub(super) fn without_fence(text: &str) -> Cow<'_, str> {
 }
 
 /// Finds the likely cause of an error that the YAML parser reported at `line` and `column`.
-pub(super) fn explain(text: &str, line: usize, column: usize) -> Slip {
+pub(super) fn diagnose(text: &str, line: usize, column: usize) -> Diagnosis {
     /// How many fields, at or before the error's line, are checked for a mistake.
     const SUSPECT_FIELDS_MAX: usize = 3;
 
     let lines: Vec<&str> = text.lines().collect();
-    let diagnosis = |line, column, message: &str, fix: &str| Slip {
+    let diagnosis = |line, column, message: &str, fix: &str| Diagnosis {
         line,
         column,
         message: message.into(),
         fix: fix.into(),
     };
-    if let Some(line) = toml_line(&lines) {
+    if let Some(line) = toml_line_number(&lines) {
         return diagnosis(line, 1, "this is TOML; a job file is YAML or JSON", "write key: value");
     }
     for (index, line) in lines.iter().enumerate().take(line) {
-        if let Some((column, c)) = odd_space(line) {
+        if let Some((column, c)) = find_invalid_whitespace(line) {
             let (message, fix) = match c {
                 '\t' => ("the indentation contains a tab", "indent with spaces"),
                 _ => ("this line contains a no-break space", "write a plain space"),
@@ -58,12 +58,12 @@ pub(super) fn explain(text: &str, line: usize, column: usize) -> Slip {
             return diagnosis(index + 1, column, message, fix);
         }
     }
-    let fields = fields(&lines);
+    let fields = find_field_lines(&lines);
     let suspect_fields =
         fields.iter().rev().filter(|field| field.line <= line).take(SUSPECT_FIELDS_MAX);
     for field in suspect_fields {
-        if let Some((message, fix)) = field.slip() {
-            return Slip { line: field.line, column: field.column, message, fix };
+        if let Some((message, fix)) = field.find_mistake() {
+            return Diagnosis { line: field.line, column: field.column, message, fix };
         }
     }
     let fix =
@@ -73,13 +73,13 @@ pub(super) fn explain(text: &str, line: usize, column: usize) -> Slip {
 
 /// Explains why a file that parses as one unquoted scalar, and not as a mapping, is not a job.
 /// Returns `None` for any other `root`.
-pub(super) fn of_root(root: &Node, text: &str) -> Option<Problem> {
+pub(super) fn scalar_root_problem(root: &Node, text: &str) -> Option<Problem> {
     let Value::Scalar(root_text, Style::Plain) = &root.value else { return None };
     if root.is_null() {
         return None;
     }
     let lines: Vec<&str> = text.lines().collect();
-    let (line, message, fix) = match toml_line(&lines) {
+    let (line, message, fix) = match toml_line_number(&lines) {
         Some(line) => (
             line,
             "this is TOML; a job file is YAML or JSON".to_string(),
@@ -92,27 +92,27 @@ pub(super) fn of_root(root: &Node, text: &str) -> Option<Problem> {
                 first_line.split_once([':', '=']).map(|(key, value)| (key.trim(), value.trim()));
             let (key, value) =
                 key_and_value.filter(|(key, _)| is_key(key)).unwrap_or(("command", first_line));
-            let fix = format!("write {key}: {}", shortened(value));
+            let fix = format!("write {key}: {}", truncate_for_fix(value));
             (root.at.line as usize, "a field is a key, a colon, a space and a value".into(), fix)
         }
     };
     let at = At { line: line as u32, column: 1, origin: Origin::File };
     let issue = Issue::new(ErrorCode::WrongType, message, fix);
-    Some(place(issue, at, String::new(), String::new()))
+    Some(issue_to_problem(issue, at, String::new(), String::new()))
 }
 
 fn is_key_char(c: char) -> bool {
     c.is_ascii_alphanumeric() || matches!(c, '_' | '-' | '.' | '$')
 }
 
-fn shortened(text: &str) -> String {
-    let truncated: String = text.chars().take(TEXT_CHARS_MAX).collect();
+fn truncate_for_fix(text: &str) -> String {
+    let truncated: String = text.chars().take(FIX_TEXT_CHARS_MAX).collect();
     if truncated.len() < text.len() { format!("{truncated}...") } else { truncated }
 }
 
 /// The number of the first line that is neither empty nor a comment, if that line looks like TOML:
 /// `[section]` or `key = "text"`.
-fn toml_line(lines: &[&str]) -> Option<usize> {
+fn toml_line_number(lines: &[&str]) -> Option<usize> {
     let has_content = |line: &&str| !line.is_empty() && !line.starts_with('#');
     let (index, first_line) =
         lines.iter().map(|line| line.trim()).enumerate().find(|(_, line)| has_content(line))?;
@@ -131,7 +131,7 @@ fn toml_line(lines: &[&str]) -> Option<usize> {
 
 /// Finds a tab or a non-ASCII space in the indentation, or a non-ASCII space after `:` or `-`. YAML
 /// does not accept these as separators there. Returns the column and the character.
-fn odd_space(line: &str) -> Option<(usize, char)> {
+fn find_invalid_whitespace(line: &str) -> Option<(usize, char)> {
     let mut prefix = String::new();
     for (index, c) in line.chars().enumerate() {
         let is_indentation = prefix.trim().is_empty();
@@ -148,7 +148,7 @@ fn odd_space(line: &str) -> Option<(usize, char)> {
 }
 
 /// A line that looks like `key: value`, found without a YAML parser.
-struct Field<'a> {
+struct FieldLine<'a> {
     line: usize,
     /// The column at which the value begins.
     column: usize,
@@ -157,7 +157,7 @@ struct Field<'a> {
 }
 
 /// Finds the `key: value` lines of a text. Skips block scalars, which may contain anything.
-fn fields<'a>(lines: &[&'a str]) -> Vec<Field<'a>> {
+fn find_field_lines<'a>(lines: &[&'a str]) -> Vec<FieldLine<'a>> {
     let mut fields = Vec::new();
     let mut block_key_indent = None;
     for (index, line) in lines.iter().enumerate() {
@@ -178,22 +178,22 @@ fn fields<'a>(lines: &[&'a str]) -> Vec<Field<'a>> {
             continue;
         }
         let column = line.trim_end().chars().count() - value.chars().count() + 1;
-        fields.push(Field { line: index + 1, column, key, value });
+        fields.push(FieldLine { line: index + 1, column, key, value });
     }
     fields
 }
 
-impl Field<'_> {
+impl FieldLine<'_> {
     /// Checks the value for common quoting mistakes. Returns the message and the fix.
-    fn slip(&self) -> Option<(String, String)> {
+    fn find_mistake(&self) -> Option<(String, String)> {
         let value = self.value;
         let first_char = value.chars().next()?;
         let message = match first_char {
             '*' | '&' | '!' | '%' | '@' | '`' => {
                 format!("a string that begins with {first_char} needs quotes")
             }
-            '"' | '\'' => match end_of_quote(value) {
-                End::Escape(c) => {
+            '"' | '\'' => match scan_quoted_string(value) {
+                QuoteEnd::InvalidEscape(c) => {
                     // The user meant `\$` as a shell escape, so drop its backslash. Keep a
                     // backslash before a letter or digit, as in `C:\data`.
                     let quoted_text = value.trim_matches('"');
@@ -201,16 +201,16 @@ impl Field<'_> {
                     let unescaped =
                         quoted_text.replace(&format!("\\{c}"), &format!("{backslash}{c}"));
                     let message = format!("\\{c} is not a valid escape in double quotes");
-                    return Some((message, self.in_quotes(&unescaped)));
+                    return Some((message, self.quoting_fix(&unescaped)));
                 }
-                End::Behind => "unexpected text after the closing quote".into(),
-                End::Missing => {
+                QuoteEnd::TrailingText => "unexpected text after the closing quote".into(),
+                QuoteEnd::Unclosed => {
                     return Some((
                         "the quote is not closed".into(),
                         format!("close it with {first_char}"),
                     ));
                 }
-                End::Whole => return None,
+                QuoteEnd::Closed => return None,
             },
             '[' | '{' => {
                 let closing_bracket = if first_char == '[' { ']' } else { '}' };
@@ -230,12 +230,12 @@ impl Field<'_> {
             }
             _ => return None,
         };
-        Some((message, self.in_quotes(value)))
+        Some((message, self.quoting_fix(value)))
     }
 
     /// The fix that puts `text` in single quotes.
-    fn in_quotes(&self, text: &str) -> String {
-        if text.chars().count() > TEXT_CHARS_MAX {
+    fn quoting_fix(&self, text: &str) -> String {
+        if text.chars().count() > FIX_TEXT_CHARS_MAX {
             let key = self.key;
             return format!("put it into single quotes, or on a line of its own below {key}: |");
         }
@@ -244,24 +244,24 @@ impl Field<'_> {
 }
 
 /// The result of scanning a quoted string for its closing quote.
-enum End {
+enum QuoteEnd {
     /// The quote is closed, and at most a comment follows.
-    Whole,
-    Missing,
+    Closed,
+    Unclosed,
     /// More text follows the closing quote.
-    Behind,
+    TrailingText,
     /// A backslash is followed by this character, which is not a valid escape.
-    Escape(char),
+    InvalidEscape(char),
 }
 
-fn end_of_quote(value: &str) -> End {
+fn scan_quoted_string(value: &str) -> QuoteEnd {
     let mut chars = value.chars();
     let quote = chars.next();
     while let Some(c) = chars.next() {
         if c == '\\' && quote == Some('"') {
             match chars.next() {
                 Some(escape) if !"0abtnvfre \"/\\N_LPxuU\t".contains(escape) => {
-                    return End::Escape(escape);
+                    return QuoteEnd::InvalidEscape(escape);
                 }
                 _ => continue,
             }
@@ -273,10 +273,10 @@ fn end_of_quote(value: &str) -> End {
                 continue;
             }
             let is_end = rest.is_empty() || rest.trim_start().starts_with('#');
-            return if is_end { End::Whole } else { End::Behind };
+            return if is_end { QuoteEnd::Closed } else { QuoteEnd::TrailingText };
         }
     }
-    End::Missing
+    QuoteEnd::Unclosed
 }
 
 #[cfg(test)]
@@ -284,7 +284,7 @@ mod tests {
     use crate::spec::{Draft, Features, JobSpec};
 
     #[test]
-    fn what_is_no_yaml_is_told_at_its_place_with_what_to_write() {
+    fn syntax_errors_report_their_location_and_a_valid_fix() {
         for (text, location, message, fix) in [
             ("command: echo \"loss: 3\"", "1:10", "colon", "write command: 'echo \"loss: 3\"'"),
             ("a: 1\ncommand: *.sh\n", "2:10", "begins with *", "write command: '*.sh'"),
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn fences_of_markdown_are_left_out_and_lines_keep_their_numbers() {
+    fn markdown_fences_are_stripped_and_line_numbers_are_kept() {
         let parse_job = |text: &str| Draft::read(text.as_bytes(), None).validate(&Features::all());
         assert_eq!(parse_job("```yaml\ncommand: a\n```\n").unwrap().name(), "a");
         let problems = parse_job("\n```\nnodes: x\ncommand: a\n```").unwrap_err();
@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn json_may_have_comments_and_a_last_comma() {
+    fn json_files_may_have_comments_and_trailing_commas() {
         let text = "{\n  // how many\n  \"nodes\": 2, /* so\n many */\n  \
             \"args\": [\"//\", \"#\",],\n  # x\n  \"command\": \"a\",\n}";
         let job = JobSpec::from_yaml(text).unwrap_or_else(|problems| panic!("{problems}"));

@@ -8,7 +8,7 @@
 use super::csv::{Field, Record, Records};
 use super::each::ParamName;
 use super::problem::{Issue, Problem, Problems, shown};
-use super::rows::{Rows, problem};
+use super::rows::{Rows, syntax_problem};
 use super::text::Ident;
 use super::tree::{Key, Node, Style, Value};
 use super::walk::Scalar;
@@ -19,21 +19,21 @@ const SEPARATORS: [char; 3] = [',', ';', '\t'];
 
 /// Adds the rows of the table in `text` to `rows`. After a fatal problem, `rows` is empty.
 pub(super) fn read(text: &str, rows: &mut Rows, problems: &mut Problems) {
-    if let Err(problem) = read_table(text, rows, problems) {
+    if let Err(problem) = try_read(text, rows, problems) {
         rows.list.clear();
         problems.push(*problem);
     }
 }
 
 /// A problem that stops the reading of the table.
-type Refused = Box<Problem>;
+type FatalProblem = Box<Problem>;
 
-fn refusal(line: u32, column: u32, message: &str, fix: &str) -> Refused {
-    Box::new(problem(line, column, message, fix))
+fn fatal_problem(line: u32, column: u32, message: &str, fix: &str) -> FatalProblem {
+    Box::new(syntax_problem(line, column, message, fix))
 }
 
-fn read_table(text: &str, rows: &mut Rows, problems: &mut Problems) -> Result<(), Refused> {
-    let mut records = begin(text)?;
+fn try_read(text: &str, rows: &mut Rows, problems: &mut Problems) -> Result<(), FatalProblem> {
+    let mut records = records_from_header(text)?;
     let separator = records.separator;
     let mut table: Vec<Record> = Vec::new();
     // Read the header, the allowed rows and one more row, so that validation later rejects a table
@@ -42,49 +42,50 @@ fn read_table(text: &str, rows: &mut Rows, problems: &mut Problems) -> Result<()
         table.push(record.map_err(|(line, message)| {
             let fix = "put a value with a separator, quote or line break in double quotes, and \
                  double any quote inside it";
-            refusal(line, 0, message, fix)
+            fatal_problem(line, 0, message, fix)
         })?);
     }
     let Some(((header_line, header), table)) = table.split_first_mut() else { return Ok(()) };
-    let columns = columns(*header_line, header, table, problems)?;
+    let columns = validate_columns(*header_line, header, table, problems)?;
     if !problems.is_empty() {
         return Ok(());
     }
     if separator != ',' {
-        points_for_commas(table, separator, &mut rows.notes)?;
+        convert_decimal_commas(table, separator, &mut rows.notes)?;
     }
     let looks_like_comment =
-        |(_, fields): &&Record| fields[0].text.starts_with('#') && !fields[0].quoted;
+        |(_, fields): &&Record| fields[0].text.starts_with('#') && !fields[0].is_quoted;
     if let Some((line, _)) = table.iter().find(looks_like_comment) {
         rows.notes.push(format!("line {line} begins with #, but is read as a row, not a comment"));
     }
-    rows.notes.extend(header_like(header, &columns, table));
+    rows.notes.extend(header_like_row_note(header, &columns, table));
     if let ([column], [_, ..]) = (columns.as_slice(), &*table) {
         let count = table.len();
         let name = header[*column].text.to_ascii_uppercase();
         let tasks = if count == 1 { "1 task with" } else { &format!("{count} tasks, each with") };
-        rows.names_one = Some(format!("{tasks} YARD_PARAM_{name}, as the first line names it"));
+        rows.single_column_note =
+            Some(format!("{tasks} YARD_PARAM_{name}, as the first line names it"));
     }
     for (line, fields) in table {
         let column_entry = |column: &usize| {
             let name = &header[*column];
             let field = &fields[*column];
-            let at = rows.at(*line, field.column);
+            let at = rows.location(*line, field.column);
             let value = Value::Scalar(field.text.clone(), Style::Quoted);
             (Key { text: name.text.clone(), at: at.clone() }, Node { value, at })
         };
         let value = Value::Map(columns.iter().map(column_entry).collect());
-        rows.add(Node { value, at: rows.at(*line, 1) });
+        rows.push_row(Node { value, at: rows.location(*line, 1) });
     }
     Ok(())
 }
 
 /// Skips to the header, and detects the separator.
-fn begin(text: &str) -> Result<Records<'_>, Refused> {
-    let mut records = Records { text, line: 1, separator: ',' };
+fn records_from_header(text: &str) -> Result<Records<'_>, FatalProblem> {
+    let mut records = Records { remaining: text, line: 1, separator: ',' };
     // Skip comments above the header. No column name starts with `#`.
     let is_comment_or_blank = |line: &str| line.starts_with('#') || line.trim().is_empty();
-    while !records.text.is_empty() && is_comment_or_blank(records.rest_of_line()) {
+    while !records.remaining.is_empty() && is_comment_or_blank(records.rest_of_line()) {
         records.skip_line();
     }
     // Excel accepts a line such as `sep=;` that declares the separator.
@@ -98,7 +99,7 @@ fn begin(text: &str) -> Result<Records<'_>, Refused> {
     }
     let mut is_in_quotes = false;
     let mut separators: Vec<char> = Vec::new();
-    for c in records.text.trim_start().chars() {
+    for c in records.remaining.trim_start().chars() {
         match c {
             '"' => is_in_quotes = !is_in_quotes,
             '\n' | '\r' if !is_in_quotes => break,
@@ -114,7 +115,7 @@ fn begin(text: &str) -> Result<Records<'_>, Refused> {
         [first, second, ..] => {
             let message = format!("the header uses both {first:?} and {second:?} as separators");
             let fix = "separate all columns by commas";
-            return Err(refusal(records.line, 1, &message, fix));
+            return Err(fatal_problem(records.line, 1, &message, fix));
         }
     }
     Ok(records)
@@ -122,12 +123,12 @@ fn begin(text: &str) -> Result<Records<'_>, Refused> {
 
 /// Validates the header against the rows, and returns the indexes of the named columns. On success,
 /// every row has a field at each of these indexes.
-fn columns(
+fn validate_columns(
     header_line: u32,
     header: &[Field],
     table: &mut [Record],
     problems: &mut Problems,
-) -> Result<Vec<usize>, Refused> {
+) -> Result<Vec<usize>, FatalProblem> {
     check_first_line(header_line, header, table)?;
     let named_indexes: Vec<usize> =
         (0..header.len()).filter(|index| !header[*index].is_blank()).collect();
@@ -142,7 +143,7 @@ fn columns(
                 format!("the row has {} values, but the header has {required_len}", fields.len());
             let fix = "write a value for each column; quote values that contain a separator, and \
                  use a decimal point in numbers";
-            return Err(refusal(*row_line, 0, &message, fix));
+            return Err(fatal_problem(*row_line, 0, &message, fix));
         }
         if let Some(index) =
             (0..used_len).find(|index| header[*index].is_blank() && !fields[*index].is_blank())
@@ -154,7 +155,7 @@ fn columns(
             );
             let fix = "name it in the first line, or leave it out; in pandas: to_csv(..., \
                 index=False)";
-            return Err(refusal(header_line, header[index].column, &message, fix));
+            return Err(fatal_problem(header_line, header[index].column, &message, fix));
         }
     }
     for (position, index) in named_indexes.iter().enumerate() {
@@ -175,7 +176,7 @@ fn columns(
         if let Some(Issue { code, message, nearest, fix }) = name_issue {
             let message = format!("{} is not a valid parameter name: {message}", shown(text));
             let name_problem =
-                problem(header_line, *column, &message, &format!("{fix} in this line"));
+                syntax_problem(header_line, *column, &message, &format!("{fix} in this line"));
             problems.push(Problem { code, nearest, ..name_problem });
         } else if let Some(earlier_index) = named_indexes[..position].iter().find(has_same_name) {
             let message = if header[*earlier_index].text == *text {
@@ -183,7 +184,7 @@ fn columns(
             } else {
                 format!("{} and {text} would be one variable", header[*earlier_index].text)
             };
-            problems.push(problem(header_line, *column, &message, "rename one"));
+            problems.push(syntax_problem(header_line, *column, &message, "rename one"));
         }
     }
     Ok(named_indexes)
@@ -191,11 +192,11 @@ fn columns(
 
 /// Rejects a first line that is not a header: a title, a row of values, or names that are separated
 /// by spaces.
-fn check_first_line(line: u32, header: &[Field], table: &[Record]) -> Result<(), Refused> {
+fn check_first_line(line: u32, header: &[Field], table: &[Record]) -> Result<(), FatalProblem> {
     let count_filled = |fields: &[Field]| fields.iter().filter(|field| !field.is_blank()).count();
     let first_field = header.iter().find(|field| !field.is_blank());
     let Some(Field { text, column, .. }) = first_field else { return Ok(()) };
-    let reject = |message: &str, fix: &str| Err(refusal(line, *column, message, fix));
+    let reject = |message: &str, fix: &str| Err(fatal_problem(line, *column, message, fix));
     let is_name = Ident::parse(text).is_ok();
     let word_count = text.split_whitespace().count();
     let second_line = table.first().map(|(_, fields)| fields.as_slice()).unwrap_or_default();
@@ -227,9 +228,9 @@ fn check_first_line(line: u32, header: &[Field], table: &[Record]) -> Result<(),
 
 /// A note for a row that is probably part of a header: a row of units below the names, or the
 /// names again, as in tables that were concatenated.
-fn header_like(header: &[Field], columns: &[usize], table: &[Record]) -> Option<String> {
+fn header_like_row_note(header: &[Field], columns: &[usize], table: &[Record]) -> Option<String> {
     /// Keywords that are valid values in a numeric column.
-    const SPECIAL: [&str; 7] = ["", "none", "null", "auto", "default", "true", "false"];
+    const NUMERIC_KEYWORDS: [&str; 7] = ["", "none", "null", "auto", "default", "true", "false"];
     let repeats_header = |(_, fields): &&Record| {
         columns.iter().all(|index| fields[*index].text == header[*index].text)
     };
@@ -238,7 +239,8 @@ fn header_like(header: &[Field], columns: &[usize], table: &[Record]) -> Option<
     }
     let ((line, first_row), other_rows) = table.split_first()?;
     let is_number = |field: &Field| field.text.parse::<f64>().is_ok();
-    let is_keyword = |field: &Field| SPECIAL.contains(&field.text.to_ascii_lowercase().as_str());
+    let is_keyword =
+        |field: &Field| NUMERIC_KEYWORDS.contains(&field.text.to_ascii_lowercase().as_str());
     let numeric_columns = columns.iter().copied().filter(|index| {
         let other_values = || other_rows.iter().map(|(_, fields)| &fields[*index]);
         other_values().any(is_number)
@@ -262,7 +264,7 @@ fn header_like(header: &[Field], columns: &[usize], table: &[Record]) -> Option<
 
 /// The notation of a decimal number.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Numeral {
+enum DecimalNotation {
     /// `0,5`
     Comma,
     /// `0.5`
@@ -271,7 +273,7 @@ enum Numeral {
     Grouped,
 }
 
-fn numeral(text: &str) -> Option<Numeral> {
+fn decimal_notation(text: &str) -> Option<DecimalNotation> {
     let unsigned = text.strip_prefix(['-', '+']).unwrap_or(text);
     let (digits, exponent) = unsigned.split_once(['e', 'E']).unwrap_or((unsigned, "0"));
     let exponent = exponent.strip_prefix(['-', '+']).unwrap_or(exponent);
@@ -291,9 +293,9 @@ fn numeral(text: &str) -> Option<Numeral> {
         !exponent.is_empty() && exponent.bytes().all(|byte| byte.is_ascii_digit());
     match (commas, points, spaces) {
         _ if !is_valid_exponent || !digits.contains(|c: char| c.is_ascii_digit()) => None,
-        (1, 0, 0) => Some(Numeral::Comma),
-        (0, 1, 0) => Some(Numeral::Point),
-        (1, 1.., _) | (1, _, 1..) | (1.., 1, _) => Some(Numeral::Grouped),
+        (1, 0, 0) => Some(DecimalNotation::Comma),
+        (0, 1, 0) => Some(DecimalNotation::Point),
+        (1, 1.., _) | (1, _, 1..) | (1.., 1, _) => Some(DecimalNotation::Grouped),
         // An integer, a list, a version or an address.
         _ => None,
     }
@@ -302,30 +304,31 @@ fn numeral(text: &str) -> Option<Numeral> {
 /// Replaces decimal commas by points. Spreadsheets in locales with a decimal comma separate columns
 /// by semicolons, but the tasks' programs expect points. Quoted values are not changed, and
 /// ambiguous values are rejected.
-fn points_for_commas(
+fn convert_decimal_commas(
     table: &mut [Record],
     separator: char,
     notes: &mut Vec<String>,
-) -> Result<(), Refused> {
+) -> Result<(), FatalProblem> {
     let fields =
         table.iter().flat_map(|(line, fields)| fields.iter().map(move |field| (line, field)));
-    let unquoted_fields: Vec<_> = fields.filter(|(_, field)| !field.quoted).collect();
-    let find_first =
-        |notation| unquoted_fields.iter().find(|(_, field)| numeral(&field.text) == Some(notation));
-    let comma_field = find_first(Numeral::Comma);
-    let is_comma_ambiguous = separator != ';' || find_first(Numeral::Point).is_some();
+    let unquoted_fields: Vec<_> = fields.filter(|(_, field)| !field.is_quoted).collect();
+    let find_first = |notation| {
+        unquoted_fields.iter().find(|(_, field)| decimal_notation(&field.text) == Some(notation))
+    };
+    let comma_field = find_first(DecimalNotation::Comma);
+    let is_comma_ambiguous = separator != ';' || find_first(DecimalNotation::Point).is_some();
     let ambiguous_field =
-        comma_field.filter(|_| is_comma_ambiguous).or(find_first(Numeral::Grouped));
+        comma_field.filter(|_| is_comma_ambiguous).or(find_first(DecimalNotation::Grouped));
     if let Some((line, Field { text, column, .. })) = ambiguous_field {
         let message = format!("{text} may be a number or a text");
         let fix = format!("write the number with a decimal point alone, or the text as \"{text}\"");
-        return Err(refusal(**line, *column, &message, &fix));
+        return Err(fatal_problem(**line, *column, &message, &fix));
     }
     let Some((line, Field { text, .. })) = comma_field else { return Ok(()) };
     let with_point = text.replace(',', ".");
     notes.push(format!("decimal commas are read as points: {text} in line {line} is {with_point}"));
     for field in table.iter_mut().flat_map(|(_, fields)| fields) {
-        if !field.quoted && numeral(&field.text) == Some(Numeral::Comma) {
+        if !field.is_quoted && decimal_notation(&field.text) == Some(DecimalNotation::Comma) {
             field.text = field.text.replace(',', ".");
         }
     }

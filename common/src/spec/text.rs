@@ -3,7 +3,7 @@
 
 use super::json::Json;
 use super::problem::Issue;
-use super::typography::words;
+use super::typography::split_shell_words;
 use super::walk::{Reading, Scalar, UserKey};
 use crate::ErrorCode;
 use crate::image::Reference;
@@ -54,7 +54,7 @@ macro_rules! checked_text {
         }
 
         impl Scalar for $name {
-            const WHAT: &'static str = $description;
+            const EXPECTED: &'static str = $description;
             const READING: Reading = Reading::$reading;
             $(const LIST_MAX: usize = $max;)?
 
@@ -62,7 +62,7 @@ macro_rules! checked_text {
                 $check(text).map(|()| $name(text.to_string()))
             }
 
-            fn print(&self) -> Json {
+            fn to_json(&self) -> Json {
                 Json::Text(self.0.clone())
             }
 
@@ -77,7 +77,7 @@ checked_text! {
     /// A name: `[a-z0-9][a-z0-9_-]{0,62}`, without `__`.
     Name Name: "a name", check_name;
     /// Any text without a NUL.
-    Text Text: "a string", check_text, split by split_line;
+    Text Text: "a string", check_text, split by split_arguments;
     /// A text that is not blank and has no NUL. Despite the name, it may contain spaces.
     Text Word: "a string", check_word, split by split_shell;
     /// The name of an environment variable that the user sets.
@@ -109,7 +109,7 @@ checked_text! {
 
 impl Name {
     /// `default`, the name of the queue and of the workspace that a new cluster has.
-    pub(crate) fn of_default() -> Name {
+    pub(crate) fn default_name() -> Name {
         Name("default".into())
     }
 
@@ -120,7 +120,7 @@ impl Name {
 
     /// Derives a valid name from arbitrary text: `Llama_FT v2` becomes `llama-ft-v2`. Returns
     /// `None` if the text has no ASCII letter or digit.
-    pub(crate) fn from_any(text: &str) -> Option<Name> {
+    pub(crate) fn sanitized(text: &str) -> Option<Name> {
         let mut name = String::new();
         for c in text.chars().flat_map(char::to_lowercase) {
             match c {
@@ -146,7 +146,7 @@ impl Word {
 
 impl LocalPath {
     /// The placeholder for `array.each` in a spec from which the rows were removed.
-    pub(super) fn rows() -> LocalPath {
+    pub(super) fn rows_placeholder() -> LocalPath {
         LocalPath("rows".into())
     }
 }
@@ -189,12 +189,12 @@ fn check_name(text: &str) -> Result<(), Issue> {
     }
     let message =
         "a name has 1 to 63 of a-z, 0-9, - and single _, and starts with a letter or digit";
-    let nearest = Name::from_any(text).map(|name| name.0);
+    let nearest = Name::sanitized(text).map(|name| name.0);
     let fix = match &nearest {
         Some(name) => format!("write {name}"),
         None => "write a name of lower-case letters and digits".into(),
     };
-    Err(bad_name(message, fix).nearest(nearest))
+    Err(bad_name(message, fix).with_nearest(nearest))
 }
 
 fn check_text(text: &str) -> Result<(), Issue> {
@@ -245,7 +245,7 @@ fn check_ident(text: &str) -> Result<(), Issue> {
     let message = "an id has 1 to 63 letters, digits and _, and does not start with a digit";
     let nearest = text.replace(['-', '.', ' '], "_");
     let nearest = (is_identifier(&nearest) && nearest.len() <= NAME_BYTES_MAX).then_some(nearest);
-    Err(bad_name(message, "rename it").nearest(nearest))
+    Err(bad_name(message, "rename it").with_nearest(nearest))
 }
 
 fn check_label_key(text: &str) -> Result<(), Issue> {
@@ -282,18 +282,18 @@ fn check_node_name(text: &str) -> Result<(), Issue> {
     let lower = text.to_ascii_lowercase();
     let nearest = (lower != text && check_node_name(&lower).is_ok()).then_some(lower);
     let message = "a node name has only a-z, 0-9, - and .";
-    Err(bad_name(message, "write it as `yard node ls` shows it").nearest(nearest))
+    Err(bad_name(message, "write it as `yard node ls` shows it").with_nearest(nearest))
 }
 
 /// Splits a line into arguments, as in `args: --epochs 10`.
-fn split_line(line: &str) -> Result<Vec<String>, String> {
-    words(line).ok_or_else(|| "write a list of arguments: [--epochs, \"10\"]".into())
+fn split_arguments(line: &str) -> Result<Vec<String>, String> {
+    split_shell_words(line).ok_or_else(|| "write a list of arguments: [--epochs, \"10\"]".into())
 }
 
 /// Splits a shell from its options. A shell without options is rejected, because without `-c` it
 /// would treat the command as a file name.
 fn split_shell(line: &str) -> Result<Vec<String>, String> {
-    match words(line) {
+    match split_shell_words(line) {
         Some(words) if words.len() > 1 => Ok(words),
         Some(words) if words.len() == 1 => Err(format!("write [{}, -c]", words[0])),
         _ => Err("write for example [/bin/bash, -c]".into()),
@@ -375,7 +375,7 @@ fn check_absolute(text: &str) -> Result<(), Issue> {
         return Ok(());
     }
     let nearest = format!("/{}", text.trim_start_matches("./"));
-    Err(bad_path("the path must be absolute", "start it with /").nearest(Some(nearest)))
+    Err(bad_path("the path must be absolute", "start it with /").with_nearest(Some(nearest)))
 }
 
 fn check_relative(text: &str) -> Result<(), Issue> {
@@ -385,7 +385,7 @@ fn check_relative(text: &str) -> Result<(), Issue> {
         return Ok(());
     }
     let nearest = (!relative.is_empty()).then(|| relative.to_string());
-    Err(bad_path("the path must be relative", "remove the / at its start").nearest(nearest))
+    Err(bad_path("the path must be relative", "remove the / at its start").with_nearest(nearest))
 }
 
 fn check_image(text: &str) -> Result<(), Issue> {
@@ -430,7 +430,7 @@ impl Scalar for Umask {
         })
     }
 
-    fn print(&self) -> Json {
+    fn to_json(&self) -> Json {
         Json::Text(format!("{:04o}", self.0))
     }
 }
@@ -439,45 +439,45 @@ impl Scalar for Umask {
 mod tests {
     use super::*;
 
-    fn code<T: Scalar>(text: &str) -> Option<ErrorCode> {
+    fn parse_error_code<T: Scalar>(text: &str) -> Option<ErrorCode> {
         T::parse(text).err().map(|issue| issue.code)
     }
 
     #[test]
-    fn variables_of_ours_are_reserved() {
-        assert_eq!(code::<EnvName>("LR"), None);
-        assert_eq!(code::<EnvName>("YARD_RANK"), Some(ErrorCode::ReservedName));
-        assert_eq!(code::<EnvName>("AZ_BATCHAI_X"), Some(ErrorCode::ReservedName));
+    fn invalid_and_reserved_variable_names_are_rejected() {
+        assert_eq!(parse_error_code::<EnvName>("LR"), None);
+        assert_eq!(parse_error_code::<EnvName>("YARD_RANK"), Some(ErrorCode::ReservedName));
+        assert_eq!(parse_error_code::<EnvName>("AZ_BATCHAI_X"), Some(ErrorCode::ReservedName));
         for invalid in ["", "1A", "A-B", "A=B", "A B", "Ä"] {
-            assert_eq!(code::<EnvName>(invalid), Some(ErrorCode::BadName), "{invalid}");
+            assert_eq!(parse_error_code::<EnvName>(invalid), Some(ErrorCode::BadName), "{invalid}");
         }
-        assert_eq!(code::<Text>("a\0b"), Some(ErrorCode::UnknownValue));
+        assert_eq!(parse_error_code::<Text>("a\0b"), Some(ErrorCode::UnknownValue));
     }
 
     #[test]
     fn paths_stay_below_their_root() {
-        assert_eq!(code::<AbsPath>("/ckpt/run7"), None);
-        assert_eq!(code::<RelPath>("a/b..c"), None);
-        assert_eq!(code::<LocalPath>("../src"), None);
+        assert_eq!(parse_error_code::<AbsPath>("/ckpt/run7"), None);
+        assert_eq!(parse_error_code::<RelPath>("a/b..c"), None);
+        assert_eq!(parse_error_code::<LocalPath>("../src"), None);
         for invalid in
             ["ckpt", "/a/../b", "/..", "", "~/x", "$HOME/x", "/a\nb", &"/x".repeat(3_000)]
         {
-            assert_eq!(code::<AbsPath>(invalid), Some(ErrorCode::BadPath), "{invalid}");
+            assert_eq!(parse_error_code::<AbsPath>(invalid), Some(ErrorCode::BadPath), "{invalid}");
         }
-        assert_eq!(code::<RelPath>("/a"), Some(ErrorCode::BadPath));
+        assert_eq!(parse_error_code::<RelPath>("/a"), Some(ErrorCode::BadPath));
         assert_eq!(AbsPath::parse("./ckpt").unwrap_err().nearest.as_deref(), Some("/ckpt"));
     }
 
     #[test]
-    fn names_suggest_what_is_near() {
+    fn invalid_names_get_a_suggestion() {
         assert_eq!(Name::parse("Llama_FT v2").unwrap_err().nearest.as_deref(), Some("llama-ft-v2"));
         assert_eq!(Ident::parse("train-set").unwrap_err().nearest.as_deref(), Some("train_set"));
         assert_eq!(NodeName::parse("GPU-1").unwrap_err().nearest.as_deref(), Some("gpu-1"));
-        assert_eq!(Name::from_any("---"), None);
+        assert_eq!(Name::sanitized("---"), None);
     }
 
     #[test]
-    fn nodes_are_listed_as_slurm_does() {
+    fn node_lists_accept_slurm_hostlist_syntax() {
         let expand = |text| split_nodes(text).map(|names| names.join(" "));
         assert_eq!(expand("n1"), Ok("n1".into()));
         assert_eq!(expand("n1, n2"), Ok("n1 n2".into()));
@@ -491,9 +491,13 @@ mod tests {
     #[test]
     fn umasks_are_octal() {
         assert_eq!(Umask::parse("0022"), Ok(Umask::DEFAULT));
-        assert_eq!(Umask::parse("077").unwrap().print(), Json::Text("0077".into()));
+        assert_eq!(Umask::parse("077").unwrap().to_json(), Json::Text("0077".into()));
         for invalid in ["22", "0888", "7777", "+022", "00022", ""] {
-            assert_eq!(code::<Umask>(invalid), Some(ErrorCode::OutOfRange), "{invalid}");
+            assert_eq!(
+                parse_error_code::<Umask>(invalid),
+                Some(ErrorCode::OutOfRange),
+                "{invalid}"
+            );
         }
     }
 }

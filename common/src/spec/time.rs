@@ -9,8 +9,8 @@ pub use point::{Day, Direction, Time};
 
 use super::json::Json;
 use super::problem::Issue;
-use super::scalar::{is_unlimited, with_point};
-use super::typography::plain;
+use super::scalar::{is_unlimited, with_decimal_point};
+use super::typography::normalize_typography;
 use super::walk::Scalar;
 use crate::ErrorCode;
 use crate::limits::DURATION_MS_MAX;
@@ -30,7 +30,7 @@ const UNITS: [(&str, u64); 5] =
     [("d", DAY_MS), ("h", HOUR_MS), ("m", MINUTE_MS), ("s", SECOND_MS), ("ms", 1)];
 
 /// Further unit names that are accepted, without the plural `s`.
-const UNIT_NAMES: [(&str, u64); 12] = [
+const UNIT_ALIASES: [(&str, u64); 12] = [
     ("w", 7 * DAY_MS),
     ("wk", 7 * DAY_MS),
     ("week", 7 * DAY_MS),
@@ -47,12 +47,12 @@ const UNIT_NAMES: [(&str, u64); 12] = [
 
 /// The length of a unit in milliseconds. Case is ignored, except that `M` is rejected because it
 /// could mean months.
-fn unit_size(unit: &str) -> Option<u64> {
+fn unit_length_ms(unit: &str) -> Option<u64> {
     let lower = unit.to_ascii_lowercase();
     let displayed_unit = UNITS.iter().find(|(name, _)| *name == lower && unit != "M");
     let find_alias = || {
         let singular = lower.strip_suffix('s').filter(|rest| rest.len() > 1).unwrap_or(&lower);
-        UNIT_NAMES.iter().find(|(name, _)| *name == singular)
+        UNIT_ALIASES.iter().find(|(name, _)| *name == singular)
     };
     displayed_unit.or_else(find_alias).map(|(_, unit_ms)| *unit_ms)
 }
@@ -135,7 +135,7 @@ impl std::str::FromStr for DurationMs {
 
     /// Parses any form that a job file accepts: `90m`, `1h30m`, `1-12:00:00`, `P7D`.
     fn from_str(text: &str) -> Result<DurationMs, String> {
-        Scalar::parse(&plain(text))
+        Scalar::parse(&normalize_typography(text))
             .map_err(|issue: Issue| format!("{}; {}", issue.message, issue.fix))
     }
 }
@@ -163,7 +163,7 @@ impl Scalar for DurationMs {
         DurationMs::new(ms).ok_or_else(too_long)
     }
 
-    fn print(&self) -> Json {
+    fn to_json(&self) -> Json {
         Json::Text(self.to_string())
     }
 
@@ -179,12 +179,12 @@ fn not_a_duration() -> Issue {
 
 fn too_long() -> Issue {
     Issue::new(ErrorCode::OutOfRange, "longer than 400 days", "write 400d")
-        .nearest(Some("400d".into()))
+        .with_nearest(Some("400d".into()))
 }
 
 /// Multiplies the decimal number `count`, which may have up to nine decimal places, by `unit_ms`.
 /// Fails unless the product is a whole number of milliseconds.
-fn scaled(count: &str, unit_ms: u64) -> Result<u64, Issue> {
+fn count_to_ms(count: &str, unit_ms: u64) -> Result<u64, Issue> {
     let (whole, fraction) = count.split_once('.').unwrap_or((count, ""));
     let is_digits = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
     if count.is_empty() || !is_digits(whole) || !is_digits(fraction) || count.ends_with('.') {
@@ -212,7 +212,7 @@ fn scaled(count: &str, unit_ms: u64) -> Result<u64, Issue> {
 
 /// The issue for a trailing `number` without a unit. The unit is not guessed, because a wrong guess
 /// could kill a job after two minutes instead of two hours.
-fn unit_missing(text: &str, number: &str, previous_unit_ms: u64) -> Issue {
+fn missing_unit_issue(text: &str, number: &str, previous_unit_ms: u64) -> Issue {
     let prefix = text.strip_suffix(number).unwrap_or_default();
     // Suggest the next smaller unit: `2h30` probably means `2h30m`.
     let next_smaller_unit = UNITS.iter().find(|(_, unit_ms)| *unit_ms < previous_unit_ms);
@@ -223,7 +223,7 @@ fn unit_missing(text: &str, number: &str, previous_unit_ms: u64) -> Issue {
     Issue::new(ErrorCode::BadUnit, "the unit is missing", fix)
 }
 
-fn unit_unknown(number: &str, unit: &str) -> Issue {
+fn unknown_unit_issue(number: &str, unit: &str) -> Issue {
     let lower = unit.to_ascii_lowercase();
     let (message, fix) = match lower.strip_suffix('s').unwrap_or(&lower) {
         "m" => (
@@ -253,7 +253,7 @@ fn parse_units(text: &str) -> Result<u64, Issue> {
         let Some(number_end) = number_end else {
             let is_number = rest.starts_with(|c: char| c.is_ascii_digit());
             return Err(if is_number {
-                unit_missing(text, rest, previous_unit_ms)
+                missing_unit_issue(text, rest, previous_unit_ms)
             } else {
                 not_a_duration()
             });
@@ -264,17 +264,17 @@ fn parse_units(text: &str) -> Result<u64, Issue> {
         let (unit, tail) = tail.split_at(unit_end);
         if unit.is_empty() {
             let issue = not_a_duration();
-            return Err(match with_point(text) {
+            return Err(match with_decimal_point(text) {
                 Some(text) => Issue { fix: format!("write {text}"), ..issue },
                 None => issue,
             });
         }
-        let unit_ms = unit_size(unit).ok_or_else(|| unit_unknown(number, unit))?;
+        let unit_ms = unit_length_ms(unit).ok_or_else(|| unknown_unit_issue(number, unit))?;
         if unit_ms >= previous_unit_ms {
             return Err(not_a_duration());
         }
         previous_unit_ms = unit_ms;
-        total_ms = total_ms.checked_add(scaled(number, unit_ms)?).ok_or_else(too_long)?;
+        total_ms = total_ms.checked_add(count_to_ms(number, unit_ms)?).ok_or_else(too_long)?;
         // Skip the separators in `1 day, 2 hours and 3 minutes`.
         rest = tail.trim_start_matches([' ', ',']);
         rest = rest.strip_prefix("and ").unwrap_or(rest).trim_start_matches(' ');
@@ -355,8 +355,9 @@ fn parse_iso(text: &str) -> Result<u64, Issue> {
                 'M' => MINUTE_MS,
                 _ => SECOND_MS,
             };
-            total_ms =
-                total_ms.checked_add(scaled(&rest[..number_end], unit_ms)?).ok_or_else(too_long)?;
+            total_ms = total_ms
+                .checked_add(count_to_ms(&rest[..number_end], unit_ms)?)
+                .ok_or_else(too_long)?;
             allowed_units = &allowed_units[unit_index + 1..];
             rest = &rest[number_end + 1..];
         }
@@ -388,7 +389,7 @@ impl Scalar for NotBefore {
         }
     }
 
-    fn print(&self) -> Json {
+    fn to_json(&self) -> Json {
         Json::Text(match self {
             NotBefore::At(wall_ms) => format_rfc3339(*wall_ms),
             NotBefore::After(delay) => format!("+{delay}"),
@@ -482,7 +483,7 @@ fn parse_rfc3339(text: &str) -> Result<u64, Issue> {
         fraction_ms = (nanos + 999_999) / 1_000_000;
         rest = &fraction[digits_end..];
     }
-    let offset_minutes = parse_offset(rest.trim_start()).ok_or_else(|| {
+    let offset_minutes = parse_offset_minutes(rest.trim_start()).ok_or_else(|| {
         let message = "the offset from UTC is missing or not valid";
         let time = text[.."YYYY-MM-DDTHH:MM".len()].replace(' ', "T");
         let time = format!("{time}:{second:02}");
@@ -510,7 +511,7 @@ fn parse_rfc3339(text: &str) -> Result<u64, Issue> {
 }
 
 /// Parses a UTC offset into minutes east of UTC: `Z`, `UTC`, `+01:00`, `+0100` or `+01`.
-fn parse_offset(text: &str) -> Option<i64> {
+fn parse_offset_minutes(text: &str) -> Option<i64> {
     if ["Z", "UTC", "GMT"].iter().any(|utc| utc.eq_ignore_ascii_case(text)) {
         return Some(0);
     }

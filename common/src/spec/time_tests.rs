@@ -30,7 +30,7 @@ fn durations_are_read_in_every_form() {
 }
 
 #[test]
-fn bad_durations_say_why() {
+fn invalid_durations_get_a_specific_error_code() {
     for (text, code) in [
         ("90", ErrorCode::BadUnit),
         ("1h30", ErrorCode::BadUnit),
@@ -60,7 +60,7 @@ fn bad_durations_say_why() {
 }
 
 #[test]
-fn points_in_time_are_exact() {
+fn timestamps_are_parsed_exactly_or_rejected() {
     for (text, wall_ms) in [
         ("1970-01-01T00:00:00Z", 0),
         ("2000-02-29T12:00:00Z", 951_825_600_000),
@@ -138,18 +138,18 @@ const LAST_DAY: i64 = 2_932_896;
 
 proptest! {
     #[test]
-    fn durations_read_back(ms in 0..=DURATION_MS_MAX) {
+    fn durations_round_trip(ms in 0..=DURATION_MS_MAX) {
         let duration = DurationMs::new(ms).unwrap();
         prop_assert_eq!(DurationMs::parse(&duration.to_string()), Ok(duration));
     }
 
     #[test]
-    fn points_in_time_read_back(wall_ms in 0..YEAR_10000_WALL_MS) {
+    fn timestamps_round_trip(wall_ms in 0..YEAR_10000_WALL_MS) {
         prop_assert_eq!(parse_rfc3339(&format_rfc3339(wall_ms)), Ok(wall_ms));
     }
 
     #[test]
-    fn days_follow_each_other(days in FIRST_DAY..LAST_DAY) {
+    fn dates_round_trip_and_increase_with_the_day(days in FIRST_DAY..LAST_DAY) {
         let (year, month, day) = civil_from_days(days);
         prop_assert_eq!(days_from_civil(year, month, day), days);
         prop_assert!(civil_from_days(days + 1) > (year, month, day));

@@ -42,10 +42,10 @@ pub struct At {
 
 impl At {
     /// The location of the job file as a whole.
-    pub(crate) const NOWHERE: At = At { line: 0, column: 0, origin: Origin::File };
+    pub(crate) const WHOLE_FILE: At = At { line: 0, column: 0, origin: Origin::File };
 
     /// The key that sorts locations by input, line and column.
-    pub(crate) fn order(&self) -> (Origin, u32, u32) {
+    pub(crate) fn sort_key(&self) -> (Origin, u32, u32) {
         (self.origin.clone(), self.line, self.column)
     }
 }
@@ -107,7 +107,7 @@ impl Node {
     /// A mapping without entries.
     #[must_use]
     pub fn empty_map() -> Node {
-        Node { value: Value::Map(Vec::new()), at: At::NOWHERE }
+        Node { value: Value::Map(Vec::new()), at: At::WHOLE_FILE }
     }
 
     /// Whether this is YAML's null: an empty value, `~` or `null`, without quotes.
@@ -168,27 +168,28 @@ impl Node {
 /// Parses YAML into a tree, and adds any errors to `problems`. Returns `None` after an error that
 /// leaves no usable tree. A file without any value is an empty mapping.
 pub(crate) fn parse_yaml(text: &str, origin: &Origin, problems: &mut Problems) -> Option<Node> {
-    let mut builder = Builder { origin, problems, open: Vec::new(), root: None, nodes: 0 };
+    let mut builder =
+        TreeBuilder { origin, problems, open_collections: Vec::new(), root: None, node_count: 0 };
     let mut document_count = 0;
     for event in Parser::new_from_str(text) {
         let (event, span) = match event {
             Ok(event) => event,
             Err(error) => {
                 let marker = error.marker();
-                let diagnosis = syntax::explain(text, marker.line(), marker.col() + 1);
-                let mut at = builder.at(&Span::empty(*marker));
+                let diagnosis = syntax::diagnose(text, marker.line(), marker.col() + 1);
+                let mut at = builder.location(&Span::empty(*marker));
                 if at.line > 0 {
                     at.line = diagnosis.line as u32;
                     at.column = diagnosis.column as u32;
                 }
-                builder.problem(ErrorCode::Syntax, at, &diagnosis.message, &diagnosis.fix);
+                builder.report(ErrorCode::Syntax, at, &diagnosis.message, &diagnosis.fix);
                 return None;
             }
         };
-        match builder.event(event, &span, &mut document_count) {
-            Step::Next => {}
-            Step::Done => break,
-            Step::Hopeless => return None,
+        match builder.handle_event(event, &span, &mut document_count) {
+            ParseFlow::Continue => {}
+            ParseFlow::Finish => break,
+            ParseFlow::Abort => return None,
         }
     }
     Some(builder.root.unwrap_or_else(Node::empty_map))
@@ -196,10 +197,15 @@ pub(crate) fn parse_yaml(text: &str, origin: &Origin, problems: &mut Problems) -
 
 /// Decodes a file as text. Reports a problem and returns `None` if the file is too large, is not
 /// text, or contains control characters.
-pub(crate) fn decode<'a>(bytes: &'a [u8], problems: &mut Problems) -> Option<Cow<'a, str>> {
+pub(crate) fn decode_text<'a>(bytes: &'a [u8], problems: &mut Problems) -> Option<Cow<'a, str>> {
     let mut report = |code, (line, column), message: String, fix: &str| {
         let at = At { line, column, origin: Origin::File };
-        problems.push(place(Issue::new(code, message, fix), at, String::new(), String::new()));
+        problems.push(issue_to_problem(
+            Issue::new(code, message, fix),
+            at,
+            String::new(),
+            String::new(),
+        ));
     };
     if bytes.len() > JOB_FILE_BYTES_MAX {
         let message =
@@ -227,43 +233,43 @@ pub(crate) fn decode<'a>(bytes: &'a [u8], problems: &mut Problems) -> Option<Cow
 }
 
 /// Turns an issue into a problem, by adding its location, field and value.
-pub(crate) fn place(issue: Issue, at: At, field: String, value: String) -> Problem {
+pub(crate) fn issue_to_problem(issue: Issue, at: At, field: String, value: String) -> Problem {
     let Issue { code, message, nearest, fix } = issue;
     Problem { code, at, field, value, message, nearest, fix }
 }
 
 /// A list or mapping that is still being parsed.
-enum Open {
+enum OpenCollection {
     List(Vec<Node>),
     Map {
         entries: Vec<(Key, Node)>,
-        seen: BTreeSet<String>,
+        seen_keys: BTreeSet<String>,
         /// The key that was just parsed, and whose value comes next.
-        key: Option<Key>,
+        pending_key: Option<Key>,
     },
 }
 
 /// How parsing proceeds after an event.
-enum Step {
-    Next,
+enum ParseFlow {
+    Continue,
     /// Stop, and return the tree that was built so far.
-    Done,
+    Finish,
     /// Stop without a tree.
-    Hopeless,
+    Abort,
 }
 
 /// Builds the tree from the YAML parser's events.
-struct Builder<'a> {
+struct TreeBuilder<'a> {
     origin: &'a Origin,
     problems: &'a mut Problems,
     /// The enclosing lists and mappings with their locations, innermost last.
-    open: Vec<(Open, At)>,
+    open_collections: Vec<(OpenCollection, At)>,
     root: Option<Node>,
-    nodes: usize,
+    node_count: usize,
 }
 
-impl Builder<'_> {
-    fn at(&self, span: &Span) -> At {
+impl TreeBuilder<'_> {
+    fn location(&self, span: &Span) -> At {
         match self.origin {
             Origin::File | Origin::Directive => At {
                 line: span.start.line() as u32,
@@ -277,46 +283,56 @@ impl Builder<'_> {
     }
 
     /// The field that is being read, as `a.b[2].c`.
-    fn path(&self) -> String {
+    fn field_path(&self) -> String {
         let mut path = String::new();
-        for (collection, _) in &self.open {
+        for (collection, _) in &self.open_collections {
             match collection {
-                Open::List(items) => path.push_str(&format!("[{}]", items.len())),
-                Open::Map { key: Some(key), .. } => {
+                OpenCollection::List(items) => path.push_str(&format!("[{}]", items.len())),
+                OpenCollection::Map { pending_key: Some(key), .. } => {
                     let dot = if path.is_empty() { "" } else { "." };
                     path.push_str(&format!("{dot}{}", shown(&key.text)));
                 }
-                Open::Map { key: None, .. } => {}
+                OpenCollection::Map { pending_key: None, .. } => {}
             }
         }
         path
     }
 
-    fn problem(&mut self, code: ErrorCode, at: At, message: &str, fix: &str) {
-        let field = self.path();
-        self.problems.push(place(Issue::new(code, message, fix), at, field, String::new()));
+    fn report(&mut self, code: ErrorCode, at: At, message: &str, fix: &str) {
+        let field = self.field_path();
+        self.problems.push(issue_to_problem(
+            Issue::new(code, message, fix),
+            at,
+            field,
+            String::new(),
+        ));
     }
 
-    fn event(&mut self, event: Event<'_>, span: &Span, document_count: &mut u32) -> Step {
-        let at = self.at(span);
+    fn handle_event(
+        &mut self,
+        event: Event<'_>,
+        span: &Span,
+        document_count: &mut u32,
+    ) -> ParseFlow {
+        let at = self.location(span);
         match event {
             Event::Nothing | Event::StreamStart | Event::StreamEnd | Event::DocumentEnd => {}
             Event::DocumentStart(_) => {
                 *document_count += 1;
                 if *document_count > 1 {
                     let fix = "one job per file: split it at the line ---";
-                    self.problem(ErrorCode::Syntax, at, "a second document starts here", fix);
-                    return Step::Done;
+                    self.report(ErrorCode::Syntax, at, "a second document starts here", fix);
+                    return ParseFlow::Finish;
                 }
             }
             Event::Alias(_) => {
                 let fix = "write the value out again";
-                self.problem(ErrorCode::Syntax, at.clone(), "YAML aliases are not supported", fix);
+                self.report(ErrorCode::Syntax, at.clone(), "YAML aliases are not supported", fix);
                 let value = Value::Scalar(String::new(), Style::Plain);
-                return self.value(Node { value, at });
+                return self.add_node(Node { value, at });
             }
             Event::Scalar(text, style, anchor_id, tag) => {
-                self.refuse_marks(anchor_id, tag.is_some(), &at);
+                self.reject_anchor_and_tag(anchor_id, tag.is_some(), &at);
                 let style = match style {
                     ScalarStyle::Plain => Style::Plain,
                     ScalarStyle::SingleQuoted
@@ -324,82 +340,91 @@ impl Builder<'_> {
                     | ScalarStyle::Literal
                     | ScalarStyle::Folded => Style::Quoted,
                 };
-                return self.value(Node { value: Value::Scalar(text.into_owned(), style), at });
+                return self.add_node(Node { value: Value::Scalar(text.into_owned(), style), at });
             }
             Event::SequenceStart(anchor_id, tag) => {
-                self.refuse_marks(anchor_id, tag.is_some(), &at);
-                return self.open(Open::List(Vec::new()), at);
+                self.reject_anchor_and_tag(anchor_id, tag.is_some(), &at);
+                return self.open_collection(OpenCollection::List(Vec::new()), at);
             }
             Event::MappingStart(anchor_id, tag) => {
-                self.refuse_marks(anchor_id, tag.is_some(), &at);
-                let map = Open::Map { entries: Vec::new(), seen: BTreeSet::new(), key: None };
-                return self.open(map, at);
+                self.reject_anchor_and_tag(anchor_id, tag.is_some(), &at);
+                let map = OpenCollection::Map {
+                    entries: Vec::new(),
+                    seen_keys: BTreeSet::new(),
+                    pending_key: None,
+                };
+                return self.open_collection(map, at);
             }
-            Event::SequenceEnd | Event::MappingEnd => return self.close(),
+            Event::SequenceEnd | Event::MappingEnd => return self.close_collection(),
         }
-        Step::Next
+        ParseFlow::Continue
     }
 
     /// The YAML parser sets `anchor_id` to 0 for a value without an anchor.
-    fn refuse_marks(&mut self, anchor_id: usize, has_tag: bool, at: &At) {
+    fn reject_anchor_and_tag(&mut self, anchor_id: usize, has_tag: bool, at: &At) {
         if anchor_id != 0 {
             let fix = "write the value out where it is needed";
-            self.problem(ErrorCode::Syntax, at.clone(), "YAML anchors are not supported", fix);
+            self.report(ErrorCode::Syntax, at.clone(), "YAML anchors are not supported", fix);
         }
         if has_tag {
             let fix = "remove the tag; use quotes for a string";
-            self.problem(ErrorCode::Syntax, at.clone(), "YAML tags are not supported", fix);
+            self.report(ErrorCode::Syntax, at.clone(), "YAML tags are not supported", fix);
         }
     }
 
-    fn open(&mut self, collection: Open, at: At) -> Step {
-        if let Some((Open::Map { key: None, .. }, _)) = self.open.last() {
+    fn open_collection(&mut self, collection: OpenCollection, at: At) -> ParseFlow {
+        if let Some((OpenCollection::Map { pending_key: None, .. }, _)) =
+            self.open_collections.last()
+        {
             let message = "a key cannot be a list or a mapping";
-            self.problem(ErrorCode::Syntax, at, message, "write a plain word as the key");
-            return Step::Hopeless;
+            self.report(ErrorCode::Syntax, at, message, "write a plain word as the key");
+            return ParseFlow::Abort;
         }
-        if self.open.len() == JOB_FILE_DEPTH_MAX {
+        if self.open_collections.len() == JOB_FILE_DEPTH_MAX {
             let message = format!("deeper than {JOB_FILE_DEPTH_MAX} levels");
             let fix = "no field is that deep; check the brackets and the indentation";
-            self.problem(ErrorCode::FileTooLarge, at, &message, fix);
-            return Step::Hopeless;
+            self.report(ErrorCode::FileTooLarge, at, &message, fix);
+            return ParseFlow::Abort;
         }
-        self.open.push((collection, at));
-        Step::Next
+        self.open_collections.push((collection, at));
+        ParseFlow::Continue
     }
 
-    fn close(&mut self) -> Step {
-        let Some((collection, at)) = self.open.pop() else { return Step::Hopeless };
+    fn close_collection(&mut self) -> ParseFlow {
+        let Some((collection, at)) = self.open_collections.pop() else { return ParseFlow::Abort };
         let value = match collection {
-            Open::List(items) => Value::List(items),
-            Open::Map { entries, .. } => Value::Map(entries),
+            OpenCollection::List(items) => Value::List(items),
+            OpenCollection::Map { entries, .. } => Value::Map(entries),
         };
-        self.value(Node { value, at })
+        self.add_node(Node { value, at })
     }
 
     /// Adds a complete node to the tree: as a key, a mapping's value, a list item or the root.
-    fn value(&mut self, node: Node) -> Step {
-        self.nodes += 1;
-        if self.nodes > JOB_FILE_NODES_MAX {
+    fn add_node(&mut self, node: Node) -> ParseFlow {
+        self.node_count += 1;
+        if self.node_count > JOB_FILE_NODES_MAX {
             let message = format!("more than {JOB_FILE_NODES_MAX} values");
             let fix = "move the data into separate files, for example with array.each";
-            self.problem(ErrorCode::FileTooLarge, node.at, &message, fix);
-            return Step::Hopeless;
+            self.report(ErrorCode::FileTooLarge, node.at, &message, fix);
+            return ParseFlow::Abort;
         }
-        match self.open.last_mut() {
+        match self.open_collections.last_mut() {
             None => self.root = Some(node),
-            Some((Open::List(items), _)) => items.push(node),
-            Some((Open::Map { key: key @ None, .. }, _)) => {
+            Some((OpenCollection::List(items), _)) => items.push(node),
+            Some((OpenCollection::Map { pending_key: key @ None, .. }, _)) => {
                 if let Value::Scalar(text, _) = node.value {
                     *key = Some(Key { text, at: node.at });
                 }
             }
-            Some((Open::Map { entries, seen, key: key @ Some(_) }, _)) => {
+            Some((
+                OpenCollection::Map { entries, seen_keys: seen, pending_key: key @ Some(_) },
+                _,
+            )) => {
                 // The pattern guarantees a key. Taking it prepares the mapping for the next entry.
-                let Some(key) = key.take() else { return Step::Hopeless };
+                let Some(key) = key.take() else { return ParseFlow::Abort };
                 if key.text == "<<" {
                     let fix = "write the merged fields out";
-                    self.problem(
+                    self.report(
                         ErrorCode::Syntax,
                         key.at,
                         "YAML merge keys are not supported",
@@ -408,40 +433,40 @@ impl Builder<'_> {
                 } else if seen.insert(key.text.clone()) {
                     entries.push((key, node));
                 } else {
-                    self.duplicate(key, &node);
+                    self.report_duplicate_key(key, &node);
                 }
             }
         }
-        Step::Next
+        ParseFlow::Continue
     }
 
-    fn duplicate(&mut self, key: Key, second_value: &Node) {
-        let path = self.path();
+    fn report_duplicate_key(&mut self, key: Key, second_value: &Node) {
+        let path = self.field_path();
         let dot = if path.is_empty() { "" } else { "." };
         let field = format!("{path}{dot}{}", shown(&key.text));
-        self.problems.push(duplicate_key(key.at, field, second_value));
+        self.problems.push(duplicate_key_problem(key.at, field, second_value));
     }
 }
 
 /// The problem for a key that occurs twice in a mapping.
-pub(crate) fn duplicate_key(at: At, field: String, second_value: &Node) -> Problem {
+pub(crate) fn duplicate_key_problem(at: At, field: String, second_value: &Node) -> Problem {
     let issue = Issue::new(ErrorCode::DuplicateKey, "duplicate key", "keep one of the two");
-    place(issue, at, field, second_value.shown())
+    issue_to_problem(issue, at, field, second_value.shown())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn yaml(text: &str) -> (Option<Node>, Problems) {
+    fn parse(text: &str) -> (Option<Node>, Problems) {
         let mut problems = Problems::default();
         let node = parse_yaml(text, &Origin::File, &mut problems);
         (node, problems)
     }
 
     #[test]
-    fn values_keep_their_place_and_style() {
-        let (node, problems) = yaml("a: 1\nb:\n  - 'x'\n  - {c: y}\n");
+    fn values_keep_their_location_and_style() {
+        let (node, problems) = parse("a: 1\nb:\n  - 'x'\n  - {c: y}\n");
         assert!(problems.is_empty());
         let node = node.unwrap();
         let list = node.get("b").unwrap();
@@ -452,7 +477,7 @@ mod tests {
     }
 
     #[test]
-    fn what_hides_meaning_is_refused() {
+    fn unsupported_yaml_features_are_rejected() {
         for (text, message) in [
             ("a: &x 1\nb: *x", "YAML anchors are not supported"),
             ("a: &x 1\nb: *x", "YAML aliases are not supported"),
@@ -462,7 +487,7 @@ mod tests {
             ("{[a]: 1}", "a key cannot be a list or a mapping"),
             ("a: 1\na: 2", "duplicate key"),
         ] {
-            let (_, problems) = yaml(text);
+            let (_, problems) = parse(text);
             assert!(
                 problems.list().iter().any(|problem| problem.message == message),
                 "{text}: {problems}"
@@ -471,34 +496,34 @@ mod tests {
     }
 
     #[test]
-    fn depth_and_nodes_are_bounded() {
+    fn depth_and_node_count_are_limited() {
         for text in [
             "[".repeat(100),
             "- ".repeat(10_000),
             "{a: ".repeat(50),
             format!("[{}]", "1,".repeat(JOB_FILE_NODES_MAX + 1)),
         ] {
-            let (node, problems) = yaml(&text);
+            let (node, problems) = parse(&text);
             assert!(node.is_none());
             assert_eq!(problems.list().last().unwrap().code, ErrorCode::FileTooLarge);
         }
     }
 
     #[test]
-    fn a_duplicate_names_its_field() {
-        let (_, problems) = yaml("r:\n  gpus: 1\n  gpus: 2\n");
+    fn duplicate_key_problem_has_the_field_path() {
+        let (_, problems) = parse("r:\n  gpus: 1\n  gpus: 2\n");
         let problem = &problems.list()[0];
         assert_eq!((problem.field.as_str(), problem.at.line), ("r.gpus", 3));
     }
 
     #[test]
-    fn bytes_that_are_no_text_name_their_line() {
+    fn decoding_errors_report_their_line() {
         let mut problems = Problems::default();
-        assert!(decode(b"a: 1\nb: \xff", &mut problems).is_none());
-        assert!(decode(b"a: 1\nb: \x1b", &mut problems).is_none());
-        assert!(decode(&vec![b' '; JOB_FILE_BYTES_MAX + 1], &mut problems).is_none());
+        assert!(decode_text(b"a: 1\nb: \xff", &mut problems).is_none());
+        assert!(decode_text(b"a: 1\nb: \x1b", &mut problems).is_none());
+        assert!(decode_text(&vec![b' '; JOB_FILE_BYTES_MAX + 1], &mut problems).is_none());
         let lines: Vec<_> = problems.list().iter().map(|problem| problem.at.line).collect();
         assert_eq!(lines, [2, 2, 0]);
-        assert_eq!(decode("\u{feff}a: 1".as_bytes(), &mut problems).as_deref(), Some("a: 1"));
+        assert_eq!(decode_text("\u{feff}a: 1".as_bytes(), &mut problems).as_deref(), Some("a: 1"));
     }
 }

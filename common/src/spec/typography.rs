@@ -5,7 +5,7 @@ use std::borrow::Cow;
 
 /// Maps a typographic space, dash or quote, or a fullwidth character, to ASCII. Returns `None` for
 /// an invisible character, and any other character unchanged.
-fn meant(c: char) -> Option<char> {
+fn to_ascii_equivalent(c: char) -> Option<char> {
     Some(match c {
         '\u{ad}' | '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}' => return None,
         c if c.is_whitespace() => ' ',
@@ -22,12 +22,12 @@ fn meant(c: char) -> Option<char> {
 /// Trims `text`. If it is not ASCII, also converts its typographic characters and removes the
 /// quotes around it. Use this only for names and structured values: text for the user's own program
 /// must stay unchanged.
-pub(crate) fn plain(text: &str) -> Cow<'_, str> {
+pub(crate) fn normalize_typography(text: &str) -> Cow<'_, str> {
     let text = text.trim();
     if text.is_ascii() {
         return text.into();
     }
-    let text: String = text.chars().filter_map(meant).collect();
+    let text: String = text.chars().filter_map(to_ascii_equivalent).collect();
     let text = text.trim();
     let unquoted =
         ['"', '\''].iter().find_map(|quote| text.strip_prefix(*quote)?.strip_suffix(*quote));
@@ -41,7 +41,7 @@ pub(crate) fn is_typographic_quote(c: char) -> bool {
 
 /// Splits a line into words, as a shell does. Returns `None` for an unclosed quote, and for a
 /// backslash or backtick that a shell would interpret.
-pub(crate) fn words(line: &str) -> Option<Vec<String>> {
+pub(crate) fn split_shell_words(line: &str) -> Option<Vec<String>> {
     let mut words = Vec::new();
     let mut word = None::<String>;
     let mut open_quote = None;
@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_only_looks_plain_is_plain() {
+    fn typographic_characters_become_ascii() {
         for (typed, expected) in [
             ("“2h”", "2h"),
             ("‘a’", "a"),
@@ -81,13 +81,13 @@ mod tests {
             ("\"8\"", "\"8\""),
             ("größe", "größe"),
         ] {
-            assert_eq!(plain(typed), expected, "{typed}");
+            assert_eq!(normalize_typography(typed), expected, "{typed}");
         }
     }
 
     #[test]
     fn lines_become_words_as_in_a_shell() {
-        let split = |line| words(line).map(|words| words.join("|"));
+        let split = |line| split_shell_words(line).map(|words| words.join("|"));
         assert_eq!(split("--epochs 10"), Some("--epochs|10".into()));
         assert_eq!(
             split(" --name 'my run'  --x=\"a b\"c '' "),

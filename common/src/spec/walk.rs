@@ -14,16 +14,16 @@ use super::json::Json;
 use super::json_schema::Schema;
 use super::nearest::nearest;
 use super::problem::{Issue, Problems, Warning, shown};
-use super::scalar::{check_ambiguous, check_base};
-use super::tree::{At, Key, Node, Style, Value, place};
-use super::typography::plain;
+use super::scalar::{check_decimal, check_unambiguous};
+use super::tree::{At, Key, Node, Style, Value, issue_to_problem};
+use super::typography::normalize_typography;
 use crate::ErrorCode;
 use crate::limits::SPEC_ENTRIES_MAX;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 /// A type that can be the value of a field in a job file.
-pub(crate) trait Part: Sized + Clone + PartialEq {
+pub(crate) trait SpecValue: Sized + Clone + PartialEq {
     /// The maximum length of a list of this type.
     const LIST_MAX: usize = SPEC_ENTRIES_MAX;
 
@@ -72,10 +72,10 @@ pub(crate) struct Outline {
     /// `None` for a required field.
     pub(crate) default: Option<Json>,
     /// The field's documentation for users.
-    pub(crate) about: String,
+    pub(crate) description: String,
     /// The subfields, if the field is a mapping or a list of mappings.
-    pub(crate) inner: Vec<Outline>,
-    /// See [`Part::schema`].
+    pub(crate) subfields: Vec<Outline>,
+    /// See [`SpecValue::schema`].
     pub(crate) schema: fn() -> Schema,
 }
 
@@ -85,7 +85,7 @@ pub(crate) enum Reading {
     /// A value with a fixed syntax, such as a number, a duration or a keyword. Typographic
     /// characters are converted to ASCII. Quotes are needed only for a number that YAML could read
     /// in another base.
-    Form,
+    Structured,
     /// Like `Structured`, but a leading zero needs no quotes.
     Octal,
     /// A name. Typographic characters are converted to ASCII. Text that YAML could read as another
@@ -102,14 +102,14 @@ pub(crate) trait Scalar: Sized + Clone + PartialEq {
     /// The maximum length of a list of this type.
     const LIST_MAX: usize = SPEC_ENTRIES_MAX;
     /// How the text is checked and normalized before [`Scalar::parse`] receives it.
-    const READING: Reading = Reading::Form;
+    const READING: Reading = Reading::Structured;
     /// Whether a YAML list is also accepted, and parsed as its items joined by commas.
     const IS_LIST: bool = false;
 
     fn parse(text: &str) -> Result<Self, Issue>;
 
     /// Converts the value to its canonical JSON form.
-    fn print(&self) -> Json;
+    fn to_json(&self) -> Json;
 
     /// See [`SpecValue::type_name`]. Defaults to [`Scalar::WHAT`] without its article.
     fn scalar_name() -> String {
@@ -122,7 +122,7 @@ pub(crate) trait Scalar: Sized + Clone + PartialEq {
         if Self::IS_LIST { Schema::scalar().or_list() } else { Schema::scalar() }
     }
 
-    /// See [`Part::split`]. The default splits at commas, which names and structured values do
+    /// See [`SpecValue::split`]. The default splits at commas, which names and structured values do
     /// not contain.
     fn split(text: &str) -> Result<Vec<String>, String> {
         Ok(text.split(',').map(|item| item.trim().to_string()).collect())
@@ -134,29 +134,29 @@ pub(crate) trait Scalar: Sized + Clone + PartialEq {
     }
 
     /// The feature that this value requires, in addition to the features of its field.
-    fn feature(&self) -> Option<Feature> {
+    fn required_feature(&self) -> Option<Feature> {
         None
     }
 }
 
-impl<T: Scalar> Part for T {
+impl<T: Scalar> SpecValue for T {
     const LIST_MAX: usize = <T as Scalar>::LIST_MAX;
 
     fn read(node: &Node, walk: &mut Walk<'_>) -> Option<T> {
         let joined = if T::IS_LIST { node.joined() } else { None };
         let text = match joined {
             Some(text) => text.into(),
-            None => walk.text(node, T::WHAT, T::READING)?,
+            None => walk.read_text(node, T::WHAT, T::READING)?,
         };
-        let value = walk.settle(node, T::parse(&text))?;
-        if let Some(feature) = value.feature() {
-            walk.require(feature, &node.at);
+        let value = walk.ok_or_reject(node, T::parse(&text))?;
+        if let Some(feature) = value.required_feature() {
+            walk.require_feature(feature, &node.at);
         }
         Some(value)
     }
 
     fn write(&self, _: Detail) -> Json {
-        self.print()
+        self.to_json()
     }
 
     fn split(text: &str) -> Result<Vec<String>, String> {
@@ -180,13 +180,13 @@ impl<T: Scalar> Part for T {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Detail {
     /// Only the fields that differ from their defaults.
-    Changed,
-    Whole,
+    NonDefaultFields,
+    AllFields,
 }
 
 /// A segment of a field's path.
 #[derive(Clone, Debug)]
-enum Step {
+enum PathSegment {
     Key(String),
     Index(usize),
 }
@@ -198,43 +198,43 @@ pub(crate) struct Walk<'a> {
     pub(crate) warnings: Vec<Warning>,
     /// Whether the job was already accepted and stored. Rules that were added since then must not
     /// make it unreadable.
-    pub(crate) was_taken: bool,
+    pub(crate) is_stored_job: bool,
     features: &'a Features,
-    path: Vec<Step>,
+    path: Vec<PathSegment>,
 }
 
 impl Walk<'_> {
     pub(crate) fn new(features: &Features, problems: Problems) -> Walk<'_> {
-        Walk { problems, warnings: Vec::new(), was_taken: false, features, path: Vec::new() }
+        Walk { problems, warnings: Vec::new(), is_stored_job: false, features, path: Vec::new() }
     }
 
     /// The field that is being read, as `a.b[2].c`.
-    fn field(&self) -> String {
+    fn field_path(&self) -> String {
         let mut path = String::new();
         for segment in &self.path {
             match segment {
-                Step::Key(key) => {
+                PathSegment::Key(key) => {
                     let dot = if path.is_empty() { "" } else { "." };
                     path.push_str(&format!("{dot}{}", shown(key)));
                 }
-                Step::Index(index) => path.push_str(&format!("[{index}]")),
+                PathSegment::Index(index) => path.push_str(&format!("[{index}]")),
             }
         }
         path
     }
 
     /// The current path without list indexes, as the table of features spells it.
-    fn pattern(&self) -> String {
+    fn feature_path(&self) -> String {
         let keys = self.path.iter().filter_map(|segment| match segment {
-            Step::Key(key) => Some(key.as_str()),
-            Step::Index(_) => None,
+            PathSegment::Key(key) => Some(key.as_str()),
+            PathSegment::Index(_) => None,
         });
         keys.collect::<Vec<_>>().join(".")
     }
 
     /// Runs `visit` with `key` appended to the current path.
     pub(crate) fn within<T>(&mut self, key: &str, visit: impl FnOnce(&mut Self) -> T) -> T {
-        self.path.push(Step::Key(key.to_string()));
+        self.path.push(PathSegment::Key(key.to_string()));
         let result = visit(self);
         self.path.pop();
         result
@@ -242,7 +242,7 @@ impl Walk<'_> {
 
     /// Runs `visit` with the list index appended to the current path.
     pub(crate) fn within_item<T>(&mut self, index: usize, visit: impl FnOnce(&mut Self) -> T) -> T {
-        self.path.push(Step::Index(index));
+        self.path.push(PathSegment::Index(index));
         let result = visit(self);
         self.path.pop();
         result
@@ -250,37 +250,37 @@ impl Walk<'_> {
 
     /// Reports a problem in the current field. `value` is the invalid value as it is shown.
     pub(crate) fn report(&mut self, at: &At, value: String, issue: Issue) {
-        let field = self.field();
-        self.problems.push(place(issue, at.clone(), field, value));
+        let field = self.field_path();
+        self.problems.push(issue_to_problem(issue, at.clone(), field, value));
     }
 
     /// Adds a warning for the current field.
     pub(crate) fn warn(&mut self, at: &At, message: impl Into<String>, fix: impl Into<String>) {
-        let field = self.field();
+        let field = self.field_path();
         let message = message.into();
         let fix = fix.into();
         self.warnings.push(Warning { at: at.clone(), field, message, fix });
     }
 
     /// Reports `node` as the invalid value of the current field.
-    pub(crate) fn refuse(&mut self, node: &Node, issue: Issue) {
+    pub(crate) fn reject(&mut self, node: &Node, issue: Issue) {
         self.report(&node.at, node.shown(), issue);
     }
 
     /// Returns the parsed value, or reports the issue at `node` and returns `None`.
-    pub(crate) fn settle<T>(&mut self, node: &Node, result: Result<T, Issue>) -> Option<T> {
-        result.map_err(|issue| self.refuse(node, issue)).ok()
+    pub(crate) fn ok_or_reject<T>(&mut self, node: &Node, result: Result<T, Issue>) -> Option<T> {
+        result.map_err(|issue| self.reject(node, issue)).ok()
     }
 
     /// Reports a problem in the current field if this version lacks `feature`.
-    pub(crate) fn require(&mut self, feature: Feature, at: &At) {
-        if let Some(issue) = self.lack(feature) {
+    pub(crate) fn require_feature(&mut self, feature: Feature, at: &At) {
+        if let Some(issue) = self.missing_feature_issue(feature) {
             self.report(at, String::new(), issue);
         }
     }
 
     /// The issue to report if this version lacks `feature`.
-    pub(crate) fn lack(&self, feature: Feature) -> Option<Issue> {
+    pub(crate) fn missing_feature_issue(&self, feature: Feature) -> Option<Issue> {
         let message = format!("{} are not in this version", feature.name());
         let issue = Issue::new(ErrorCode::NotInThisVersion, message, feature.meanwhile());
         (!self.features.has(feature)).then_some(issue)
@@ -288,7 +288,7 @@ impl Walk<'_> {
 
     /// Returns the text of a scalar, checked and normalized as `reading` specifies. Reports a
     /// problem if `node` is not such a scalar; `expected` describes the value for that message.
-    pub(crate) fn text<'n>(
+    pub(crate) fn read_text<'n>(
         &mut self,
         node: &'n Node,
         expected: &str,
@@ -304,62 +304,66 @@ impl Walk<'_> {
             Value::Scalar(text, style) => {
                 let ambiguity_check = match (style, reading) {
                     (Style::Quoted | Style::Bare, _) | (_, Reading::Octal) => Ok(()),
-                    (Style::Plain, Reading::Form) => check_base(text),
-                    (Style::Plain, Reading::Name | Reading::Text) => check_ambiguous(text),
+                    (Style::Plain, Reading::Structured) => check_decimal(text),
+                    (Style::Plain, Reading::Name | Reading::Text) => check_unambiguous(text),
                 };
                 match ambiguity_check {
                     Err(issue) => issue,
                     Ok(()) if reading == Reading::Text => return Some(text.into()),
-                    Ok(()) => return Some(plain(text)),
+                    Ok(()) => return Some(normalize_typography(text)),
                 }
             }
             Value::List(_) | Value::Map(_) => wrong_type(node, expected, "write a single value"),
         };
-        self.refuse(node, issue);
+        self.reject(node, issue);
         None
     }
 
     /// Returns the items of a list, or reports a problem. Null is an empty list.
-    pub(crate) fn items<'n>(&mut self, node: &'n Node, count_max: usize) -> Option<&'n [Node]> {
+    pub(crate) fn read_items<'n>(
+        &mut self,
+        node: &'n Node,
+        count_max: usize,
+    ) -> Option<&'n [Node]> {
         match &node.value {
             Value::List(items) if items.len() <= count_max => Some(items),
             Value::List(items) => {
                 let message = format!("{} items, at most {count_max} are allowed", items.len());
                 let issue = Issue::new(ErrorCode::OutOfRange, message, "shorten the list");
-                self.refuse(node, issue);
+                self.reject(node, issue);
                 None
             }
             _ if node.is_null() => Some(&[]),
             Value::Scalar(..) => {
-                self.refuse(
+                self.reject(
                     node,
                     wrong_type(node, "a list", "write its items in brackets: [a, b]"),
                 );
                 None
             }
             Value::Map(_) => {
-                self.refuse(node, wrong_type(node, "a list", "start each item with a dash"));
+                self.reject(node, wrong_type(node, "a list", "start each item with a dash"));
                 None
             }
         }
     }
 
     /// Returns the entries of a mapping, or reports a problem. Null is an empty mapping.
-    pub(crate) fn entries<'n>(&mut self, node: &'n Node) -> Option<&'n [(Key, Node)]> {
+    pub(crate) fn read_entries<'n>(&mut self, node: &'n Node) -> Option<&'n [(Key, Node)]> {
         match &node.value {
             Value::Map(entries) => Some(entries),
             _ if node.is_null() => Some(&[]),
             Value::Scalar(..) | Value::List(_) => {
                 let fix = "write key: value pairs, indented below, or {key: value}";
-                self.refuse(node, wrong_type(node, "a mapping", fix));
+                self.reject(node, wrong_type(node, "a mapping", fix));
                 None
             }
         }
     }
 
-    pub(crate) fn map<'n>(&mut self, node: &'n Node) -> Option<MapView<'n>> {
-        let entries = self.entries(node)?;
-        Some(MapView { at: &node.at, entries, known: Vec::new() })
+    pub(crate) fn read_mapping<'n>(&mut self, node: &'n Node) -> Option<MapView<'n>> {
+        let entries = self.read_entries(node)?;
+        Some(MapView { at: &node.at, entries, known_keys: Vec::new() })
     }
 }
 
@@ -372,7 +376,7 @@ pub(crate) fn wrong_type(node: &Node, expected: &str, fix: &str) -> Issue {
 pub(crate) struct MapView<'n> {
     pub(crate) at: &'n At,
     entries: &'n [(Key, Node)],
-    known: Vec<&'static str>,
+    known_keys: Vec<&'static str>,
 }
 
 impl<'n> MapView<'n> {
@@ -388,30 +392,30 @@ impl<'n> MapView<'n> {
     /// Reads an optional field. Returns `default` if the field is absent, is invalid, or needs a
     /// feature that this version lacks.
     #[inline(never)]
-    pub(crate) fn field<T: Part>(
+    pub(crate) fn read_or_default<T: SpecValue>(
         &mut self,
         walk: &mut Walk<'_>,
         key: &'static str,
         default: T,
     ) -> T {
-        self.known.push(key);
+        self.known_keys.push(key);
         let Some(node) = self.get(key) else { return default };
         walk.within(key, |walk| {
-            let savepoint = walk.problems.mark();
+            let savepoint = walk.problems.savepoint();
             let value = T::read(node, walk);
             if value.as_ref() != Some(&default) {
                 // An invalid value still counts as a use of the field, so it needs the field's
                 // feature.
                 let value_as_json = || match &value {
-                    Some(value) => value.write(Detail::Changed),
+                    Some(value) => value.write(Detail::NonDefaultFields),
                     None => Json::Text(String::new()),
                 };
                 if let Some(missing_feature) =
-                    walk.features.missing_for(&walk.pattern(), &value_as_json)
+                    walk.features.missing_for_field(&walk.feature_path(), &value_as_json)
                 {
                     // Discard the field's other problems: fixing them would not make it usable.
                     walk.problems.rewind(savepoint);
-                    walk.require(missing_feature, &node.at);
+                    walk.require_feature(missing_feature, &node.at);
                     return default;
                 }
             }
@@ -420,12 +424,12 @@ impl<'n> MapView<'n> {
     }
 
     /// Reads a required field, and reports a problem if it is absent.
-    pub(crate) fn required<T: Part>(
+    pub(crate) fn read_required<T: SpecValue>(
         &mut self,
         walk: &mut Walk<'_>,
         key: &'static str,
     ) -> Option<T> {
-        self.known.push(key);
+        self.known_keys.push(key);
         walk.within(key, |walk| match self.get(key) {
             Some(node) => T::read(node, walk),
             None => {
@@ -439,33 +443,34 @@ impl<'n> MapView<'n> {
 
     /// Reports the keys that were not read as fields. `$schema` and `x-...` are allowed at the top
     /// level.
-    pub(crate) fn finish(&self, walk: &mut Walk<'_>) {
+    pub(crate) fn report_unknown_keys(&self, walk: &mut Walk<'_>) {
         let is_top_level = walk.path.is_empty();
         for (key, node) in self.entries {
             let key_text = key.text.as_str();
             let is_extension =
                 is_top_level && (key_text == "$schema" || key_text.starts_with("x-"));
-            if self.known.contains(&key_text) || is_extension {
+            if self.known_keys.contains(&key_text) || is_extension {
                 continue;
             }
             // Skip the search for a suggestion: it is slow, and a file can have a million unknown
             // keys.
             if walk.problems.is_full() {
-                walk.problems.count_more();
+                walk.problems.increment_left_out();
                 continue;
             }
-            let issue = self.unknown(key_text, node, is_top_level);
+            let issue = self.unknown_key_issue(key_text, node, is_top_level);
             walk.within(key_text, |walk| walk.report(&key.at, node.shown(), issue));
         }
     }
 
-    fn unknown(&self, key: &str, node: &Node, is_top_level: bool) -> Issue {
+    fn unknown_key_issue(&self, key: &str, node: &Node, is_top_level: bool) -> Issue {
         /// A fix lists the valid fields only if there are at most this many.
         const LISTED_KEYS_MAX: usize = 12;
 
-        let misplaced_field = INNER_FIELDS.iter().find(|(name, _)| is_top_level && *name == key);
+        let misplaced_field =
+            MISPLACED_FIELDS.iter().find(|(name, _)| is_top_level && *name == key);
         let nested_path = misplaced_field.map(|(_, path)| *path);
-        let suggestion = nested_path.or_else(|| nearest(key, self.known.iter().copied()));
+        let suggestion = nested_path.or_else(|| nearest(key, self.known_keys.iter().copied()));
         let has_space =
             |item: &Node| matches!(&item.value, Value::Scalar(text, _) if text.contains(' '));
         let fix = match (suggestion, &node.value) {
@@ -475,18 +480,18 @@ impl<'n> MapView<'n> {
                 "write command: | with these lines below it, indented and without dashes".into()
             }
             (Some(suggestion), _) => format!("write {suggestion}"),
-            (None, _) if self.known.len() <= LISTED_KEYS_MAX => {
-                format!("remove it; valid fields are {}", self.known.join(", "))
+            (None, _) if self.known_keys.len() <= LISTED_KEYS_MAX => {
+                format!("remove it; valid fields are {}", self.known_keys.join(", "))
             }
             (None, _) => "remove it; `yard schema` lists all fields".into(),
         };
         Issue::new(ErrorCode::UnknownField, "there is no such field", fix)
-            .nearest(suggestion.map(str::to_string))
+            .with_nearest(suggestion.map(str::to_string))
     }
 }
 
 /// Keys that users mistakenly write at the top level, each with the path of the nested field.
-pub(crate) const INNER_FIELDS: [(&str, &str); 12] = [
+pub(crate) const MISPLACED_FIELDS: [(&str, &str); 12] = [
     ("gpus", "resources.gpus"),
     ("gpu", "resources.gpus"),
     ("cpus", "resources.cpus"),
@@ -501,11 +506,15 @@ pub(crate) const INNER_FIELDS: [(&str, &str); 12] = [
     ("backoff", "retry.backoff"),
 ];
 
-impl<T: Part> Part for Option<T> {
+impl<T: SpecValue> SpecValue for Option<T> {
     /// Null, `none` and the keywords for "no limit" are all read as `None`.
     fn read(node: &Node, walk: &mut Walk<'_>) -> Option<Option<T>> {
         let is_none_keyword = match &node.value {
-            Value::Scalar(text, _) if T::is_unlimited(&plain(text).to_ascii_lowercase()) => true,
+            Value::Scalar(text, _)
+                if T::is_unlimited(&normalize_typography(text).to_ascii_lowercase()) =>
+            {
+                true
+            }
             Value::Scalar(text, Style::Plain | Style::Bare) => text == "none",
             Value::Scalar(..) | Value::List(_) | Value::Map(_) => false,
         };
@@ -529,7 +538,7 @@ impl<T: Part> Part for Option<T> {
     }
 }
 
-impl<T: Part> Part for Vec<T> {
+impl<T: SpecValue> SpecValue for Vec<T> {
     fn read(node: &Node, walk: &mut Walk<'_>) -> Option<Vec<T>> {
         let split_node;
         let node = match &node.value {
@@ -537,7 +546,7 @@ impl<T: Part> Part for Vec<T> {
                 let items = match T::split(text) {
                     Ok(items) => items,
                     Err(fix) => {
-                        walk.refuse(node, wrong_type(node, "a list", &fix));
+                        walk.reject(node, wrong_type(node, "a list", &fix));
                         return None;
                     }
                 };
@@ -551,7 +560,7 @@ impl<T: Part> Part for Vec<T> {
             }
             Value::Scalar(..) | Value::List(_) | Value::Map(_) => node,
         };
-        let items = walk.items(node, T::LIST_MAX)?;
+        let items = walk.read_items(node, T::LIST_MAX)?;
         let mut list = Vec::with_capacity(items.len());
         for (index, item) in items.iter().enumerate() {
             list.extend(walk.within_item(index, |walk| T::read(item, walk)));
@@ -587,21 +596,21 @@ pub(crate) trait UserKey: Scalar + Ord {
 }
 
 /// Reads a mapping whose keys the user chooses. Invalid entries are reported and skipped.
-pub(crate) fn read_entries<K: UserKey, V: Part>(
+pub(crate) fn read_user_entries<K: UserKey, V: SpecValue>(
     node: &Node,
     walk: &mut Walk<'_>,
 ) -> Option<Vec<(K, V)>> {
-    let entries = walk.entries(node)?;
+    let entries = walk.read_entries(node)?;
     if entries.len() > K::MAP_MAX {
         let message = format!("{} entries, at most {} are allowed", entries.len(), K::MAP_MAX);
         let issue = Issue::new(ErrorCode::OutOfRange, message, "remove some");
-        walk.refuse(node, issue);
+        walk.reject(node, issue);
         return None;
     }
     let mut list = Vec::with_capacity(entries.len());
     for (key, node) in entries {
         walk.within(&key.text, |walk| {
-            let name = K::parse(&plain(&key.text));
+            let name = K::parse(&normalize_typography(&key.text));
             let name = name.map_err(|issue| walk.report(&key.at, shown(&key.text), issue)).ok();
             let value = V::read(node, walk);
             list.extend(name.zip(value));
@@ -610,9 +619,9 @@ pub(crate) fn read_entries<K: UserKey, V: Part>(
     Some(list)
 }
 
-impl<K: UserKey, V: Part> Part for BTreeMap<K, V> {
+impl<K: UserKey, V: SpecValue> SpecValue for BTreeMap<K, V> {
     fn read(node: &Node, walk: &mut Walk<'_>) -> Option<BTreeMap<K, V>> {
-        read_entries(node, walk).map(|entries| entries.into_iter().collect())
+        read_user_entries(node, walk).map(|entries| entries.into_iter().collect())
     }
 
     fn write(&self, detail: Detail) -> Json {
@@ -625,11 +634,11 @@ impl<K: UserKey, V: Part> Part for BTreeMap<K, V> {
             key: "NAME",
             type_name: V::type_name(),
             default: None,
-            about: "One entry per name.".to_string(),
-            inner: V::outline(),
+            description: "One entry per name.".to_string(),
+            subfields: V::outline(),
             schema: V::schema,
         };
-        if entry.inner.is_empty() { Vec::new() } else { vec![entry] }
+        if entry.subfields.is_empty() { Vec::new() } else { vec![entry] }
     }
 
     fn type_name() -> String {

@@ -1,12 +1,12 @@
 //! Tests that suggested fixes are valid and have the intended meaning, and that alternative
 //! spellings are accepted.
 
-use crate::good;
+use crate::parse_valid;
 use yard_common::spec::JobSpec;
 
 /// Each case has a field, an invalid value, and the values to which its suggestions must be
 /// equivalent, in order.
-const TYPED: &[(&str, &str, &[&str])] = &[
+const FIX_CASES: &[(&str, &str, &[&str])] = &[
     ("time_limit", "120", &["2m", "2h"]),
     ("time_limit", "7200", &["2h", "5d"]),
     ("time_limit", "2h30", &["2h30m"]),
@@ -47,7 +47,7 @@ const TYPED: &[(&str, &str, &[&str])] = &[
 ];
 
 /// A job file that sets the field at `path`, which has one or two keys.
-fn file(path: &str, value: &str) -> String {
+fn job_with_field(path: &str, value: &str) -> String {
     match path.split_once('.') {
         Some((outer, inner)) => format!("command: a\n{outer}:\n  {inner}: {value}\n"),
         None => format!("command: a\n{path}: {value}\n"),
@@ -56,7 +56,7 @@ fn file(path: &str, value: &str) -> String {
 
 /// Extracts the suggested values from a fix such as `write 2m or 2h` or `write [5] for this value
 /// alone, or 0..4 for more`.
-fn named(fix: &str) -> Vec<&str> {
+fn suggested_values(fix: &str) -> Vec<&str> {
     let text = fix.strip_prefix("write ").unwrap_or_else(|| panic!("{fix}"));
     let values = text.split(", or ").flat_map(|part| part.split(" or "));
     let explanation_starts = [" for ", " with ", ", or leave", ": "];
@@ -69,24 +69,24 @@ fn named(fix: &str) -> Vec<&str> {
 }
 
 #[test]
-fn what_a_fix_says_is_taken_and_means_what_was_meant() {
-    for (path, input, expected_values) in TYPED {
-        let text = file(path, input);
+fn suggested_fixes_are_valid_and_have_the_intended_meaning() {
+    for (path, input, expected_values) in FIX_CASES {
+        let text = job_with_field(path, input);
         let problems = JobSpec::from_yaml(&text).expect_err(&text);
         assert_eq!(problems.list().len(), 1, "{text}\n{problems}");
         let fix = &problems.list()[0].fix;
-        let suggestions = named(fix);
+        let suggestions = suggested_values(fix);
         assert_eq!(suggestions.len(), expected_values.len(), "{path}: {input}: {fix}");
         for (suggestion, expected_value) in suggestions.iter().zip(*expected_values) {
-            let fixed_spec = good(&file(path, suggestion));
-            let expected_spec = good(&file(path, expected_value));
+            let fixed_spec = parse_valid(&job_with_field(path, suggestion));
+            let expected_spec = parse_valid(&job_with_field(path, expected_value));
             assert_eq!(fixed_spec, expected_spec, "{path}: {input}: {fix}");
         }
     }
 }
 
 #[test]
-fn what_can_mean_one_thing_only_is_taken() {
+fn unambiguous_alternative_spellings_are_accepted() {
     for (path, input, equivalent) in [
         ("time_limit", "1 week", "7d"),
         ("time_limit", "1minute", "1m"),
@@ -137,12 +137,16 @@ fn what_can_mean_one_thing_only_is_taken() {
         ("not_before", "2027-01-31T08:00:00+0100", "2027-01-31T07:00:00Z"),
         ("not_before", "2027-01-31T08:00:00−05", "2027-01-31T13:00:00Z"),
     ] {
-        assert_eq!(good(&file(path, input)), good(&file(path, equivalent)), "{path}: {input}");
+        assert_eq!(
+            parse_valid(&job_with_field(path, input)),
+            parse_valid(&job_with_field(path, equivalent)),
+            "{path}: {input}"
+        );
     }
 }
 
 #[test]
-fn older_versions_read_what_is_stored() {
+fn alternative_spellings_are_stored_in_canonical_form() {
     // Agents of the previous version cannot parse short forms or new spellings, so these must not
     // be stored.
     for (path, input, stored_json) in [
@@ -158,7 +162,7 @@ fn older_versions_read_what_is_stored() {
         ("hold", "yes", r#""hold":true"#),
         ("nodes", "2-4", r#""nodes":"2..4""#),
     ] {
-        let json = good(&file(path, input)).to_json();
+        let json = parse_valid(&job_with_field(path, input)).to_json();
         assert!(json.contains(stored_json), "{path}: {input}: {json}");
     }
 }

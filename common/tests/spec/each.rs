@@ -4,7 +4,7 @@ use yard_common::ErrorCode;
 use yard_common::limits::{EACH_ROWS_MAX, SPEC_BYTES_MAX};
 use yard_common::spec::{Draft, Features, JobSpec, Problem};
 
-fn draft(array: Option<&str>, file: &str, bytes: &[u8]) -> Draft {
+fn draft_with_rows(array: Option<&str>, file: &str, bytes: &[u8]) -> Draft {
     let mut draft = Draft::empty();
     draft.set("command", "a", "--command");
     if let Some(array) = array {
@@ -14,17 +14,17 @@ fn draft(array: Option<&str>, file: &str, bytes: &[u8]) -> Draft {
     draft
 }
 
-fn rows(file: &str, text: &str) -> JobSpec {
-    let spec = draft(None, file, text.as_bytes()).validate(&Features::all());
+fn spec_with_rows(file: &str, text: &str) -> JobSpec {
+    let spec = draft_with_rows(None, file, text.as_bytes()).validate(&Features::all());
     spec.unwrap_or_else(|problems| panic!("{text}\n{problems}"))
 }
 
-fn problems(file: &str, bytes: &[u8]) -> Vec<Problem> {
-    draft(None, file, bytes).validate(&Features::all()).unwrap_err().list().to_vec()
+fn problems_of_rows(file: &str, bytes: &[u8]) -> Vec<Problem> {
+    draft_with_rows(None, file, bytes).validate(&Features::all()).unwrap_err().list().to_vec()
 }
 
 /// Formats each problem as `LOCATION FIELD`.
-fn told(problems: &[Problem]) -> Vec<String> {
+fn locations_and_fields(problems: &[Problem]) -> Vec<String> {
     problems.iter().map(|problem| format!("{} {}", problem.at, problem.field)).collect()
 }
 
@@ -34,7 +34,7 @@ fn rows_keep_their_values_as_they_are_written() {
         "{\"lr\": 1e-4, \"ok\": true, \"s\": \"a b\"}\r\n\n{\"s\":\"\",\"ok\":false,\"lr\":2}\n";
     let csv = "lr,ok,s\r\n1e-4,true,a b\r\n\r\n2,false,\r\n";
     for (file, text) in [("p.jsonl", json_lines), ("-", json_lines), ("p.csv", csv), ("-", csv)] {
-        let spec = rows(file, text);
+        let spec = spec_with_rows(file, text);
         assert_eq!(spec.task_count(), Some(2), "{file}");
         let first_row = [("lr", "1e-4"), ("ok", "true"), ("s", "a b")];
         assert_eq!(spec.parameters(0), first_row.map(|(name, value)| (name, value.to_string())));
@@ -47,7 +47,7 @@ fn rows_keep_their_values_as_they_are_written() {
 
 #[test]
 fn csv_is_read_with_its_quotes() {
-    let spec = rows("p.csv", "\"a\",b\n\"x, \"\"y\"\"\",\"two\nlines\"\n\"\",last");
+    let spec = spec_with_rows("p.csv", "\"a\",b\n\"x, \"\"y\"\"\",\"two\nlines\"\n\"\",last");
     let expected = [("a", "x, \"y\"".to_string()), ("b", "two\nlines".to_string())];
     assert_eq!(spec.parameters(0), expected);
     assert_eq!(spec.parameters(1), [("a", String::new()), ("b", "last".to_string())]);
@@ -60,15 +60,19 @@ fn csv_is_read_with_its_quotes() {
         ("a,b\n", "p.csv "),
         ("", "p.csv "),
     ] {
-        assert_eq!(told(&problems("p.csv", text.as_bytes())), [location], "{text:?}");
+        assert_eq!(
+            locations_and_fields(&problems_of_rows("p.csv", text.as_bytes())),
+            [location],
+            "{text:?}"
+        );
     }
 }
 
 #[test]
-fn every_problem_of_a_file_has_its_line() {
+fn every_problem_in_a_parameter_file_has_its_line() {
     let text =
         "{\"lr\": 1}\n{\"lr\": [1]}\n{\"l r\": 1}\n\n{\"lr\" 1}\n[1]\n{\"lr\": 1, \"lr\": 2}\n";
-    let mut draft = draft(None, "p.jsonl", text.as_bytes());
+    let mut draft = draft_with_rows(None, "p.jsonl", text.as_bytes());
     draft.set("nodes", "x", "--nodes");
     let reported_problems = draft.validate(&Features::all()).unwrap_err();
     let expected = [
@@ -79,19 +83,20 @@ fn every_problem_of_a_file_has_its_line() {
         "p.jsonl:6:1 array.each[3]",
         "p.jsonl:7:11 lr",
     ];
-    assert_eq!(told(reported_problems.list()), expected);
+    assert_eq!(locations_and_fields(reported_problems.list()), expected);
     assert!(
         reported_problems.list().iter().all(|problem| !problem.fix.is_empty()),
         "{reported_problems}"
     );
-    let reported_problems = problems("p.jsonl", b"{\"a\": 1}\n\xff\n");
-    assert_eq!(told(&reported_problems), ["p.jsonl:2:1 "]);
+    let reported_problems = problems_of_rows("p.jsonl", b"{\"a\": 1}\n\xff\n");
+    assert_eq!(locations_and_fields(&reported_problems), ["p.jsonl:2:1 "]);
 }
 
 #[test]
-fn an_array_picks_rows_and_a_throttle_stays() {
+fn array_flag_selects_rows_and_keeps_its_concurrency_limit() {
     let csv = b"lr\n1\n2\n3\n";
-    let validate_with = |array| draft(Some(array), "p.csv", csv).validate(&Features::all());
+    let validate_with =
+        |array| draft_with_rows(Some(array), "p.csv", csv).validate(&Features::all());
     let two_rows = validate_with("1-2%1").unwrap();
     assert_eq!(two_rows.task_count(), Some(2));
     assert_eq!(two_rows.array.as_ref().unwrap().max_running.unwrap().get(), 1);
@@ -104,7 +109,7 @@ fn an_array_picks_rows_and_a_throttle_stays() {
 }
 
 #[test]
-fn rows_end_at_what_a_spec_holds_and_the_fix_says_what_to_do() {
+fn rows_beyond_the_spec_limits_are_rejected_with_a_fix() {
     let too_many_rows: String = std::iter::once("a\n".to_string())
         .chain((0..=EACH_ROWS_MAX).map(|row| format!("{row}\n")))
         .collect();
@@ -112,7 +117,7 @@ fn rows_end_at_what_a_spec_holds_and_the_fix_says_what_to_do() {
     let too_many_bytes: String =
         too_many_rows.lines().take(EACH_ROWS_MAX + 1).map(|line| format!("{line}\n")).collect();
     for text in [too_many_rows, one_huge_row, too_many_bytes] {
-        let reported_problems = problems("p.csv", text.as_bytes());
+        let reported_problems = problems_of_rows("p.csv", text.as_bytes());
         assert_eq!(reported_problems.len(), 1, "{reported_problems:?}");
         assert_eq!(reported_problems[0].field, "array.each");
         assert!(
@@ -123,6 +128,6 @@ fn rows_end_at_what_a_spec_holds_and_the_fix_says_what_to_do() {
     }
     // With the shortest possible rows, a file at the row limit fits into a spec and round-trips.
     let empty_rows = format!("a{}", "\n\"\"".repeat(EACH_ROWS_MAX));
-    let spec = rows("p.csv", &empty_rows);
+    let spec = spec_with_rows("p.csv", &empty_rows);
     assert_eq!(JobSpec::from_json(&spec.to_json()).unwrap().task_count(), Some(20_000));
 }

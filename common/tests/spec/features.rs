@@ -1,12 +1,12 @@
 //! Tests that a field is rejected, and never ignored, if this version lacks its feature.
 
-use crate::good;
+use crate::parse_valid;
 use yard_common::ErrorCode;
 use yard_common::spec::{Draft, Feature, Features};
 
 /// Returns job fields that need `feature`, and the path of the field that is rejected without it.
 /// They need no other feature, except for the [`prerequisites`].
-fn job(feature: Feature) -> (&'static str, &'static str) {
+fn example_for(feature: Feature) -> (&'static str, &'static str) {
     match feature {
         Feature::Searches => ("search: {a: [1], metric: m, goal: min}", "search"),
         Feature::Batches => ("batch: {items: /a, output: /b}", "batch"),
@@ -57,7 +57,7 @@ fn job(feature: Feature) -> (&'static str, &'static str) {
 }
 
 /// The other features that the example for `feature` needs.
-fn base(feature: Feature) -> Features {
+fn prerequisites(feature: Feature) -> Features {
     match feature {
         Feature::MpiKinds => Features::NONE.with(Feature::LaunchMpi),
         Feature::Packages => Features::NONE.with(Feature::Code),
@@ -65,28 +65,28 @@ fn base(feature: Feature) -> Features {
     }
 }
 
-fn text(feature: Feature) -> String {
+fn job_file_for(feature: Feature) -> String {
     let command = if feature == Feature::Roles { "" } else { "command: a\n" };
-    let (fields, _) = job(feature);
+    let (fields, _) = example_for(feature);
     format!("{command}{fields}\n")
 }
 
 #[test]
-fn a_field_without_its_feature_is_refused() {
+fn field_without_its_feature_is_rejected() {
     for feature in Feature::ALL.iter().copied() {
-        let text = text(feature);
+        let text = job_file_for(feature);
         let draft = Draft::read(text.as_bytes(), None);
         let problems = draft.validate(&Features::all().without(feature)).unwrap_err();
         let reported: Vec<_> =
             problems.list().iter().map(|problem| (problem.code, problem.field.as_str())).collect();
-        let (_, rejected_field) = job(feature);
+        let (_, rejected_field) = example_for(feature);
         assert_eq!(reported, [(ErrorCode::NotInThisVersion, rejected_field)], "{problems}");
-        assert!(draft.validate(&base(feature).with(feature)).is_ok(), "{text}");
+        assert!(draft.validate(&prerequisites(feature).with(feature)).is_ok(), "{text}");
     }
 }
 
 #[test]
-fn a_field_without_its_feature_is_refused_once_whatever_it_says() {
+fn invalid_field_without_its_feature_has_only_one_problem() {
     for (text, field) in [
         ("code: ~/src", "code"),
         ("code: ~/src\nworkdir: src", "code"),
@@ -109,9 +109,9 @@ fn a_field_without_its_feature_is_refused_once_whatever_it_says() {
 }
 
 #[test]
-fn every_feature_says_what_to_do_without_it() {
+fn every_missing_feature_suggests_a_workaround() {
     for feature in Feature::ALL.iter().copied() {
-        let text = text(feature);
+        let text = job_file_for(feature);
         let draft = Draft::read(text.as_bytes(), None);
         let problems = draft.validate(&Features::all().without(feature)).unwrap_err();
         assert_eq!(problems.list()[0].fix, feature.meanwhile());
@@ -123,13 +123,13 @@ fn every_feature_says_what_to_do_without_it() {
 
 #[test]
 fn the_default_of_a_field_needs_no_feature() {
-    let text = std::fs::read(crate::directory().join("defaults.yaml")).unwrap();
+    let text = std::fs::read(crate::fixture_directory().join("defaults.yaml")).unwrap();
     let spec = Draft::read(&text, None).validate(&Features::NONE).unwrap();
-    assert_eq!(spec, good("command: python3 train.py"));
+    assert_eq!(spec, parse_valid("command: python3 train.py"));
 }
 
 #[test]
-fn a_placeholder_without_its_feature_is_refused() {
+fn placeholder_without_its_feature_is_rejected() {
     for name in ["YARD_MOUNT_ROOT", "YARD_JOB_MOUNT_ROOT"] {
         let text = format!("command: [a, '${{{name}}}/x']");
         let draft = Draft::read(text.as_bytes(), None);
@@ -147,7 +147,7 @@ fn a_placeholder_without_its_feature_is_refused() {
 }
 
 #[test]
-fn what_would_have_no_effect_needs_a_feature_as_well() {
+fn settings_need_their_feature_unless_they_match_the_default_behavior() {
     let mpi_only = Features::NONE.with(Feature::LaunchMpi);
     for (text, is_rejected) in [
         ("stall: {warn: 1h}", true),

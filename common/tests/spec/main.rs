@@ -21,17 +21,17 @@ use yard_common::gpu::GpuCount;
 use yard_common::limits::SPEC_BYTES_MAX;
 use yard_common::spec::{Draft, Feature, Features, JobFields, JobSpec, Problem, schema};
 
-fn directory() -> PathBuf {
+fn fixture_directory() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/spec")
 }
 
 /// Parses a job file that must be valid.
-fn good(text: &str) -> JobSpec {
+fn parse_valid(text: &str) -> JobSpec {
     JobSpec::from_yaml(text).unwrap_or_else(|problems| panic!("{text}\n{problems}"))
 }
 
 /// Returns the problems of a job file that must be invalid.
-fn bad(text: &str) -> Vec<Problem> {
+fn parse_invalid(text: &str) -> Vec<Problem> {
     match JobSpec::from_yaml(text) {
         Ok(_) => panic!("unexpectedly valid: {text}"),
         Err(problems) => problems.list().to_vec(),
@@ -39,7 +39,7 @@ fn bad(text: &str) -> Vec<Problem> {
 }
 
 fn assert_golden(name: &str, actual: &str) {
-    let path = directory().join(name);
+    let path = fixture_directory().join(name);
     if std::env::var_os("YARD_BLESS").is_some() {
         std::fs::write(&path, actual).unwrap();
     }
@@ -49,7 +49,7 @@ fn assert_golden(name: &str, actual: &str) {
 
 /// The recipes, as (name, text), in the order of their names.
 fn recipes() -> Vec<(String, String)> {
-    let entries = std::fs::read_dir(directory().join("recipes")).unwrap();
+    let entries = std::fs::read_dir(fixture_directory().join("recipes")).unwrap();
     let mut paths: Vec<PathBuf> = entries.map(|entry| entry.unwrap().path()).collect();
     paths.retain(|path| path.extension().is_some_and(|extension| extension == "yaml"));
     paths.sort();
@@ -59,30 +59,30 @@ fn recipes() -> Vec<(String, String)> {
 }
 
 #[test]
-fn every_mistake_is_told_at_once() {
-    let bytes = std::fs::read(directory().join("bad.yaml")).unwrap();
+fn all_mistakes_are_reported_together() {
+    let bytes = std::fs::read(fixture_directory().join("bad.yaml")).unwrap();
     let problems = Draft::read(&bytes, Some("bad.yaml")).validate(&Features::all()).unwrap_err();
     assert!(problems.list().len() >= 40, "{problems}");
     assert_golden("bad.txt", &problems.to_string());
 }
 
 #[test]
-fn recipes_are_stored_as_they_are_expected() {
+fn recipes_match_their_stored_form_and_round_trip() {
     for (name, text) in recipes() {
         let file = format!("{name}.yaml");
         let draft = Draft::read(text.as_bytes(), Some(&file));
         let spec = draft.validate(&Features::all()).unwrap_or_else(|problems| panic!("{problems}"));
         assert_golden(&format!("recipes/{name}.json"), &format!("{}\n", spec.to_json()));
         assert_eq!(JobSpec::from_json(&spec.to_json()).unwrap(), spec, "{name}");
-        assert_eq!(good(&draft.print_resolved(&spec)), spec, "{name}");
+        assert_eq!(parse_valid(&draft.print_resolved(&spec)), spec, "{name}");
     }
 }
 
 #[test]
-fn a_file_of_all_defaults_is_the_file_of_one_line() {
-    let text = std::fs::read_to_string(directory().join("defaults.yaml")).unwrap();
-    let with_defaults = good(&text);
-    let minimal = good("command: python3 train.py");
+fn spelling_out_every_default_gives_the_minimal_job() {
+    let text = std::fs::read_to_string(fixture_directory().join("defaults.yaml")).unwrap();
+    let with_defaults = parse_valid(&text);
+    let minimal = parse_valid("command: python3 train.py");
     assert_eq!(with_defaults, minimal);
     assert_eq!(minimal.to_json(), r#"{"name":"train","command":"python3 train.py"}"#);
     // Check that `defaults.yaml` has every field, so that this test covers every default.
@@ -95,9 +95,9 @@ fn a_file_of_all_defaults_is_the_file_of_one_line() {
 }
 
 #[test]
-fn the_schema_is_a_job_and_has_every_field_with_its_meaning() {
+fn schema_is_a_valid_job_and_describes_every_field() {
     let schema = schema(&Features::all().without(Feature::Code));
-    assert_eq!(good(&schema), good("command: python3 train.py"));
+    assert_eq!(parse_valid(&schema), parse_valid("command: python3 train.py"));
     // The subfields of unset mappings appear in comments.
     for (field, subfields) in [
         (
@@ -137,7 +137,7 @@ fn the_schema_is_a_job_and_has_every_field_with_its_meaning() {
 }
 
 #[test]
-fn the_resolved_job_says_where_each_value_came_from() {
+fn resolved_job_shows_the_origin_of_each_value() {
     let (_, text) = recipes().into_iter().find(|(name, _)| name == "container").unwrap();
     let mut draft = Draft::read(text.as_bytes(), None);
     draft.set("nodes", "2", "--nodes");
@@ -146,14 +146,14 @@ fn the_resolved_job_says_where_each_value_came_from() {
     let spec = draft.validate(&Features::all()).unwrap();
     let printed = draft.print_resolved(&spec);
     assert_golden("resolved.txt", &printed);
-    assert_eq!(good(&printed), spec);
+    assert_eq!(parse_valid(&printed), spec);
 }
 
 #[test]
-fn fields_are_read_as_what_they_mean() {
+fn recipes_parse_to_the_expected_values() {
     let recipe = |recipe_name: &str| {
         let (_, text) = recipes().into_iter().find(|(name, _)| name == recipe_name).unwrap();
-        good(&text)
+        parse_valid(&text)
     };
     let torch = recipe("torch");
     assert_eq!((torch.name(), torch.nodes.max()), ("llama-ft", 4));
@@ -174,7 +174,7 @@ fn fields_are_read_as_what_they_mean() {
 }
 
 #[test]
-fn a_job_without_a_name_is_called_after_its_file_or_program() {
+fn unnamed_job_is_named_after_its_file_or_program() {
     for (file, command, name) in [
         (Some("jobs/Digits_DDP.v2.yaml"), "python3 train.py", "digits-ddp-v2"),
         (Some(".yaml"), "python3 train.py", "yaml"),
@@ -196,7 +196,7 @@ fn a_job_without_a_name_is_called_after_its_file_or_program() {
 }
 
 #[test]
-fn flags_go_over_the_file_and_errors_name_them() {
+fn flags_override_the_file_and_errors_name_the_flag() {
     let mut draft = Draft::read(b"nodes: nonsense\ncommand: a\nisolation: strict", Some("j.yaml"));
     draft.set("nodes", "8", "--nodes");
     draft.set("resources.gpus", "h100:8", "--gpus");
@@ -224,7 +224,7 @@ fn flags_go_over_the_file_and_errors_name_them() {
 }
 
 #[test]
-fn directives_stand_at_the_head_of_a_script() {
+fn directives_must_be_at_the_top_of_a_script() {
     let script = "#!/bin/bash\n#YARD nodes=4\n#YARD resources.gpus = h100:8\n# talk\n\necho\n";
     let mut draft = Draft::read_script(script.as_bytes(), Some("train.sh"));
     draft.set("command", "./train.sh", "script");
@@ -239,8 +239,8 @@ fn directives_stand_at_the_head_of_a_script() {
 }
 
 #[test]
-fn fields_can_be_changed_by_a_program_and_are_checked_again() {
-    let spec = good("{command: a, nodes: 4}");
+fn modified_fields_are_validated_again() {
+    let spec = parse_valid("{command: a, nodes: 4}");
     let mut fields: JobFields = (*spec).clone();
     fields.hold = true;
     assert!(JobSpec::from_fields(&fields).unwrap().hold);
@@ -249,7 +249,7 @@ fn fields_can_be_changed_by_a_program_and_are_checked_again() {
 }
 
 #[test]
-fn a_job_that_is_too_large_to_store_is_refused() {
+fn job_that_is_too_large_to_store_is_rejected() {
     let mut draft = Draft::read(b"command: a", None);
     for name in ["env.A", "env.B"] {
         draft.set(name, &"x".repeat(SPEC_BYTES_MAX / 2), "--env");

@@ -12,7 +12,7 @@ fn examples(page: &str) -> Vec<String> {
 }
 
 /// The error codes of an example's problems. An example may omit `command`.
-fn codes(example: &str, features: &Features) -> Vec<ErrorCode> {
+fn error_codes(example: &str, features: &Features) -> Vec<ErrorCode> {
     let has_command = example.contains("command") || example.contains("roles:");
     let text = if has_command { example.to_string() } else { format!("command: a\n{example}") };
     match Draft::read(text.as_bytes(), None).validate(features) {
@@ -25,7 +25,7 @@ fn codes(example: &str, features: &Features) -> Vec<ErrorCode> {
 const JOB_FILE_CODES_END: u16 = 2000;
 
 #[test]
-fn each_page_shows_its_mistake_and_its_remedy() {
+fn each_page_has_an_invalid_and_a_fixed_example() {
     let pages_directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/errors");
     for code in ErrorCode::ALL.iter().copied().filter(|code| code.number() < JOB_FILE_CODES_END) {
         let page = std::fs::read_to_string(pages_directory.join(format!("{code}.md"))).unwrap();
@@ -37,10 +37,10 @@ fn each_page_shows_its_mistake_and_its_remedy() {
         };
         if code != ErrorCode::FileTooLarge {
             assert!(
-                codes(&invalid_example, &features).contains(&code),
+                error_codes(&invalid_example, &features).contains(&code),
                 "{code}: {invalid_example}"
             );
         }
-        assert_eq!(codes(&fixed_example, &features), [], "{code}: {fixed_example}");
+        assert_eq!(error_codes(&fixed_example, &features), [], "{code}: {fixed_example}");
     }
 }

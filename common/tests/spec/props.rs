@@ -1,6 +1,6 @@
 //! Property tests: no input panics, stored jobs round-trip, and suggested fields exist.
 
-use crate::{directory, good, recipes};
+use crate::{fixture_directory, parse_valid, recipes};
 use proptest::prelude::*;
 use yard_common::ErrorCode;
 use yard_common::limits::{JOB_FILE_PROBLEMS_MAX, SPEC_BYTES_MAX};
@@ -8,7 +8,7 @@ use yard_common::spec::{Draft, Features, JobSpec};
 
 /// Field paths with valid values. Any combination of them is a valid job, or has a conflict between
 /// fields.
-const FIELDS: &[(&str, &[&str])] = &[
+const VALID_VALUES: &[(&str, &[&str])] = &[
     ("name", &["a", "llama-ft"]),
     ("workspace", &["team"]),
     ("experiment", &["e1", "null"]),
@@ -76,29 +76,29 @@ const FIELDS: &[(&str, &[&str])] = &[
 /// Generates pairs of an index into [`VALID_VALUES`] and an index into that field's values. The
 /// second index wraps around.
 fn settings() -> impl Strategy<Value = Vec<(usize, usize)>> {
-    proptest::collection::vec((0..FIELDS.len(), 0..8usize), 0..12)
+    proptest::collection::vec((0..VALID_VALUES.len(), 0..8usize), 0..12)
 }
 
-fn draft(settings: &[(usize, usize)]) -> Draft {
+fn draft_with_settings(settings: &[(usize, usize)]) -> Draft {
     let mut draft = Draft::empty();
     draft.set("command", "a", "--command");
     for (field_index, value_index) in settings {
-        let (path, values) = FIELDS[*field_index];
+        let (path, values) = VALID_VALUES[*field_index];
         draft.set(path, values[value_index % values.len()], "--set");
     }
     draft
 }
 
 /// The text of `defaults.yaml`, which contains every field.
-fn known_fields() -> String {
-    std::fs::read_to_string(directory().join("defaults.yaml")).unwrap()
+fn defaults_file() -> String {
+    std::fs::read_to_string(fixture_directory().join("defaults.yaml")).unwrap()
 }
 
 #[test]
-fn each_good_value_is_good_and_reads_back() {
-    for (field_index, (path, values)) in FIELDS.iter().enumerate() {
+fn each_valid_value_is_accepted_and_round_trips() {
+    for (field_index, (path, values)) in VALID_VALUES.iter().enumerate() {
         for (value_index, value) in values.iter().enumerate() {
-            let mut draft = draft(&[(field_index, value_index)]);
+            let mut draft = draft_with_settings(&[(field_index, value_index)]);
             // Some fields are valid only in combination with another.
             match *path {
                 "regrow_after" => draft.set("nodes", "1..2", "--nodes"),
@@ -117,34 +117,34 @@ fn each_good_value_is_good_and_reads_back() {
                 spec,
                 "{path}: {value}"
             );
-            assert_eq!(good(&draft.print_resolved(&spec)), spec, "{path}: {value}");
+            assert_eq!(parse_valid(&draft.print_resolved(&spec)), spec, "{path}: {value}");
         }
     }
 }
 
 proptest! {
     #[test]
-    fn what_is_written_reads_back(settings in settings()) {
-        let draft = draft(&settings);
+    fn valid_jobs_round_trip(settings in settings()) {
+        let draft = draft_with_settings(&settings);
         if let Ok(spec) = draft.validate(&Features::all()) {
             let json = spec.to_json();
             prop_assert!(json.len() <= SPEC_BYTES_MAX);
             let reparsed = JobSpec::from_json(&json).unwrap();
             prop_assert_eq!(reparsed.to_json(), json);
             prop_assert_eq!(&reparsed, &spec);
-            prop_assert_eq!(&good(&draft.print_resolved(&spec)), &spec);
+            prop_assert_eq!(&parse_valid(&draft.print_resolved(&spec)), &spec);
             prop_assert_eq!(&JobSpec::from_fields(&spec).unwrap(), &spec);
         }
     }
 
     #[test]
-    fn any_bytes_are_refused_or_read(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+    fn arbitrary_bytes_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
         let _ = Draft::read(&bytes, Some("job.yaml")).validate(&Features::all());
         let _ = Draft::read_script(&bytes, Some("job.sh")).validate(&Features::all());
     }
 
     #[test]
-    fn any_yaml_is_refused_or_read(
+    fn arbitrary_yaml_is_accepted_or_has_a_limited_number_of_problems(
         text in "([a-c\"'\\[\\]{}:,&*!|>%@`#?~\\\\<.0-9-]|: |- |\n|  |command|env|\t|é){0,60}",
     ) {
         if let Err(problems) = Draft::read(text.as_bytes(), None).validate(&Features::all()) {
@@ -154,7 +154,7 @@ proptest! {
     }
 
     #[test]
-    fn a_damaged_recipe_is_refused_or_read(
+    fn damaged_recipe_round_trips_or_has_fixes(
         recipe in any::<prop::sample::Index>(),
         edits in proptest::collection::vec(
             (any::<prop::sample::Index>(), 0..3u8, "[ -~\n]"), 1..6,
@@ -182,7 +182,7 @@ proptest! {
     }
 
     #[test]
-    fn any_flag_is_refused_or_taken(
+    fn arbitrary_flags_never_panic(
         path in "([a-z]{0,4}|env|nodes|mounts|resources|[.\\[\\]0-9]){0,5}", value in "\\PC{0,20}",
     ) {
         let mut draft = Draft::read(b"{command: a, mounts: [{name: a, path: /a}]}", None);
@@ -202,7 +202,7 @@ proptest! {
                 problems.list().iter().filter(|problem| problem.code == ErrorCode::UnknownField);
             for nearest in unknown_fields.filter_map(|problem| problem.nearest.as_deref()) {
                 let last_key = nearest.rsplit('.').next().unwrap();
-                prop_assert!(known_fields().contains(&format!("{last_key}:")), "{nearest}");
+                prop_assert!(defaults_file().contains(&format!("{last_key}:")), "{nearest}");
             }
         }
     }

@@ -5,18 +5,18 @@ use std::path::{Path, PathBuf};
 use yard_common::{environment, spec};
 
 /// The top-level directories with product code.
-const PRODUCT: [&str; 8] =
+const PRODUCT_DIRECTORIES: [&str; 8] =
     ["agent", "cli", "client", "common", "coordinator", "core", "proto", "runtime"];
 
 /// Variables that job files may mention, but that no code sets or reads.
-const UNUSED: [&str; 2] = ["YARD_MOUNT_ROOT", "YARD_SERVER"];
+const UNUSED_VARIABLES: [&str; 2] = ["YARD_MOUNT_ROOT", "YARD_SERVER"];
 
-fn root() -> PathBuf {
+fn repository_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
 fn assert_current(name: &str, generated: &str) {
-    let path = root().join("docs/reference").join(name);
+    let path = repository_root().join("docs/reference").join(name);
     if std::env::var_os("UPDATE").is_some() {
         fs::write(&path, generated).unwrap();
     }
@@ -25,7 +25,7 @@ fn assert_current(name: &str, generated: &str) {
 }
 
 /// Adds the Rust files below `directory`, except for tests, benchmarks and examples.
-fn product_sources(directory: &Path, sources: &mut Vec<PathBuf>) {
+fn collect_product_sources(directory: &Path, sources: &mut Vec<PathBuf>) {
     for entry in fs::read_dir(directory).unwrap() {
         let path = entry.unwrap().path();
         let stem = path.file_stem().unwrap().to_string_lossy().into_owned();
@@ -33,7 +33,7 @@ fn product_sources(directory: &Path, sources: &mut Vec<PathBuf>) {
             continue;
         }
         if path.is_dir() {
-            product_sources(&path, sources);
+            collect_product_sources(&path, sources);
         } else if path.extension().is_some_and(|extension| extension == "rs") {
             sources.push(path);
         }
@@ -53,9 +53,9 @@ fn variables_in(source: &str) -> Vec<&str> {
 }
 
 fn is_documented(name: &str) -> bool {
-    let groups = environment::JOB.iter().chain(environment::TOOLS);
+    let groups = environment::JOB_VARIABLES.iter().chain(environment::TOOL_VARIABLES);
     // A name that ends in `_` is a prefix, to which the code appends an id.
-    let mut documented_names = groups.flat_map(environment::Group::names);
+    let mut documented_names = groups.flat_map(environment::VariableGroup::names);
     documented_names.any(|documented| {
         documented == name || (name.ends_with('_') && documented.starts_with(name))
     })
@@ -78,8 +78,8 @@ fn the_environment_page_is_current() {
 #[test]
 fn every_variable_in_the_code_is_documented() {
     let mut paths = Vec::new();
-    for directory in PRODUCT {
-        product_sources(&root().join(directory), &mut paths);
+    for directory in PRODUCT_DIRECTORIES {
+        collect_product_sources(&repository_root().join(directory), &mut paths);
     }
     // Skip the table of variables, which would match itself, and the launcher lint, which contains
     // partial names that it searches for in scripts.
@@ -92,7 +92,7 @@ fn every_variable_in_the_code_is_documented() {
         let source = fs::read_to_string(&path).unwrap();
         for name in variables_in(&source) {
             use_count += 1;
-            if !is_documented(name) && !UNUSED.contains(&name) {
+            if !is_documented(name) && !UNUSED_VARIABLES.contains(&name) {
                 undocumented.push(format!("{name} in {}", path.display()));
             }
         }

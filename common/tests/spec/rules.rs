@@ -1,7 +1,7 @@
 //! Tests that each mistake causes exactly one problem, with the right code and field, and that
 //! equivalent forms give the same job.
 
-use crate::{bad, good};
+use crate::{parse_invalid, parse_valid};
 use std::collections::BTreeSet;
 use yard_common::ErrorCode::{self, *};
 
@@ -139,9 +139,9 @@ const MISTAKES: &[(&str, ErrorCode, &str)] = &[
 ];
 
 #[test]
-fn each_mistake_is_one_problem_of_its_field() {
+fn each_mistake_causes_one_problem_in_its_field() {
     for (text, code, field) in MISTAKES {
-        let problems = bad(text);
+        let problems = parse_invalid(text);
         let reported: Vec<_> =
             problems.iter().map(|problem| (problem.code, problem.field.as_str())).collect();
         if *code == FileTooLarge {
@@ -157,7 +157,7 @@ fn each_mistake_is_one_problem_of_its_field() {
 }
 
 #[test]
-fn every_code_of_job_files_is_tested() {
+fn every_job_file_error_code_is_tested() {
     let tested: BTreeSet<ErrorCode> = MISTAKES.iter().map(|(_, code, _)| *code).collect();
     // Codes below 2000 are errors in job files.
     for code in ErrorCode::ALL.iter().filter(|code| code.number() < 2000) {
@@ -167,7 +167,7 @@ fn every_code_of_job_files_is_tested() {
 }
 
 #[test]
-fn a_mistake_does_not_make_others() {
+fn mistake_causes_no_follow_up_problems() {
     // For example, an invalid command must not also be reported as missing, and an invalid input
     // must not also make its placeholder unknown.
     for text in [
@@ -183,12 +183,12 @@ fn a_mistake_does_not_make_others() {
         "{command: a, workdir: src, code: ~}",
         "{command: a, workdir: src, code: ~/src}",
     ] {
-        assert_eq!(bad(text).len(), 1, "{text}: {:#?}", bad(text));
+        assert_eq!(parse_invalid(text).len(), 1, "{text}: {:#?}", parse_invalid(text));
     }
 }
 
 #[test]
-fn forms_of_one_value_are_one_job() {
+fn equivalent_forms_give_the_same_job() {
     for forms in [
         &["resources: {gpus: 'h100:8'}", "resources: {gpus: {count: 8, model: [h100]}}"][..],
         &["resources: {gpus: 0.50}", "resources: {gpus: {count: '0.5'}}"],
@@ -208,7 +208,7 @@ fn forms_of_one_value_are_one_job() {
         &["sweep: {a: 0..1}", "sweep: {a: 0..1}\narray: none"],
         &["array: 0-1", "array: 0-1\nsweep: null"],
     ] {
-        let job = |form: &str| good(&format!("command: a\n{form}\n"));
+        let job = |form: &str| parse_valid(&format!("command: a\n{form}\n"));
         for form in forms {
             assert_eq!(job(form), job(forms[0]), "{form}");
         }

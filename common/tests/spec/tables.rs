@@ -3,7 +3,7 @@
 use yard_common::spec::{Draft, Features, JobSpec, Problem};
 
 /// Returns the job for a parameter file, and the notes on how the file was interpreted.
-fn read(file: &str, bytes: &[u8]) -> Result<(JobSpec, Vec<String>), Vec<Problem>> {
+fn read_parameter_file(file: &str, bytes: &[u8]) -> Result<(JobSpec, Vec<String>), Vec<Problem>> {
     let mut draft = Draft::empty();
     draft.set("command", "a", "--command");
     draft.set_rows(bytes, file);
@@ -12,8 +12,8 @@ fn read(file: &str, bytes: &[u8]) -> Result<(JobSpec, Vec<String>), Vec<Problem>
 }
 
 /// The parameters of each task, formatted as `lr=1e-4 layers=12`.
-fn rows(file: &str, bytes: &[u8]) -> Vec<String> {
-    let (spec, _) = read(file, bytes)
+fn formatted_rows(file: &str, bytes: &[u8]) -> Vec<String> {
+    let (spec, _) = read_parameter_file(file, bytes)
         .unwrap_or_else(|problems| panic!("{}\n{problems:?}", String::from_utf8_lossy(bytes)));
     let format_row = |task| {
         let values = spec.parameters(task).into_iter();
@@ -23,15 +23,16 @@ fn rows(file: &str, bytes: &[u8]) -> Vec<String> {
 }
 
 /// The only problem of a file: its location, and its message, suggestion and fix in one string.
-fn problem(text: &str) -> (String, String) {
-    let problems = read("p.csv", text.as_bytes()).map(|(spec, _)| spec.to_json()).unwrap_err();
+fn only_problem(text: &str) -> (String, String) {
+    let problems =
+        read_parameter_file("p.csv", text.as_bytes()).map(|(spec, _)| spec.to_json()).unwrap_err();
     assert_eq!(problems.len(), 1, "{text:?}: {problems:?}");
     let Problem { at, message, nearest, fix, .. } = &problems[0];
     (at.to_string(), format!("{message} / {} / {fix}", nearest.as_deref().unwrap_or_default()))
 }
 
 #[test]
-fn one_table_comes_out_however_it_was_saved() {
+fn all_csv_dialects_give_the_same_rows() {
     let expected_rows = ["lr=1e-4 layers=12", "lr=3e-4 layers=24"];
     for text in [
         "lr,layers\n1e-4,12\n3e-4,24\n",
@@ -50,16 +51,16 @@ fn one_table_comes_out_however_it_was_saved() {
         "```csv\nlr,layers\n1e-4,12\n3e-4,24\n```\n",
     ] {
         for file in ["p.csv", "p.txt", "-"] {
-            assert_eq!(rows(file, text.as_bytes()), expected_rows, "{text:?}");
+            assert_eq!(formatted_rows(file, text.as_bytes()), expected_rows, "{text:?}");
         }
         // Excel's "Unicode Text" format is UTF-16.
         let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
-        assert_eq!(rows("p.txt", &utf16), expected_rows, "{text:?}");
+        assert_eq!(formatted_rows("p.txt", &utf16), expected_rows, "{text:?}");
     }
 }
 
 #[test]
-fn json_is_read_over_one_line_or_many() {
+fn json_lists_and_json_lines_give_the_same_rows() {
     let expected_rows = ["lr=1e-4 layers=12", "lr=3e-4 layers=24"];
     for text in [
         "{\"lr\":1e-4,\"layers\":12}\n{\"lr\":3e-4,\"layers\":24}\n",
@@ -71,10 +72,10 @@ fn json_is_read_over_one_line_or_many() {
         "// sweep 3\n{\"lr\":1e-4,\"layers\":12,}\n\n// best\n{\"lr\":3e-4,\"layers\":24}\n",
     ] {
         for file in ["p.json", "p.jsonl", "p", "-"] {
-            assert_eq!(rows(file, text.as_bytes()), expected_rows, "{text}");
+            assert_eq!(formatted_rows(file, text.as_bytes()), expected_rows, "{text}");
         }
     }
-    assert_eq!(rows("p.json", b"{\n  \"lr\": 1\n}\n"), ["lr=1"]);
+    assert_eq!(formatted_rows("p.json", b"{\n  \"lr\": 1\n}\n"), ["lr=1"]);
     for (text, expected_location, expected_text) in [
         ("{\"lr\":NaN}", "p.csv:1:7", "NaN is not valid JSON; write \"nan\""),
         ("{\"a\":null}\n{\"a\":null}\n", "p.csv:1:6", "write \"\" for an empty value"),
@@ -82,7 +83,7 @@ fn json_is_read_over_one_line_or_many() {
         ("[{\"l r\":1},\n{\"l r\":2}]", "p.csv:1:3", "l_r"),
         ("[{\"a\":1},\n{\"a\":[2]}]", "p.csv:2:6", "write a single value"),
     ] {
-        let (location, message) = problem(text);
+        let (location, message) = only_problem(text);
         assert!(
             location == expected_location && message.contains(expected_text),
             "{text}: {location} {message}"
@@ -91,29 +92,30 @@ fn json_is_read_over_one_line_or_many() {
 }
 
 #[test]
-fn quotes_keep_what_a_value_is() {
+fn quoted_values_are_kept_verbatim() {
     let text = "a,b\r\n\" x, \"\"y\"\"\",\"two\r\nlines\"\r\n\"\",\"\"\r\n";
-    assert_eq!(rows("p.csv", text.as_bytes()), ["a= x, \"y\" b=two\nlines", "a= b="]);
+    assert_eq!(formatted_rows("p.csv", text.as_bytes()), ["a= x, \"y\" b=two\nlines", "a= b="]);
     // In a table with one column, an empty line is skipped, but `""` is a row.
-    assert_eq!(rows("p.csv", b"a\n1\n\n\"\"\n"), ["a=1", "a="]);
+    assert_eq!(formatted_rows("p.csv", b"a\n1\n\n\"\"\n"), ["a=1", "a="]);
 }
 
 #[test]
-fn a_decimal_comma_is_a_point_where_nothing_else_is_meant() {
-    let (spec, notes) = read("p.csv", b"lr;n\r\n0,0001;12\r\n-1,5e3;\"64,32\"\r\n").unwrap();
+fn decimal_commas_become_points_unless_ambiguous() {
+    let (spec, notes) =
+        read_parameter_file("p.csv", b"lr;n\r\n0,0001;12\r\n-1,5e3;\"64,32\"\r\n").unwrap();
     assert_eq!(spec.parameters(0), [("lr", "0.0001".into()), ("n", "12".into())]);
     assert_eq!(spec.parameters(1), [("lr", "-1.5e3".into()), ("n", "64,32".into())]);
     assert!(notes[0].contains("0,0001 in line 2 is 0.0001"), "{notes:?}");
     // Lists, versions and addresses are not decimal numbers.
     let text = b"a;b;c\n64,32,16;1.2.3;10.0.0.1\n";
-    assert_eq!(rows("p.csv", text), ["a=64,32,16 b=1.2.3 c=10.0.0.1"]);
+    assert_eq!(formatted_rows("p.csv", text), ["a=64,32,16 b=1.2.3 c=10.0.0.1"]);
     for (text, expected_location) in [
         ("lr;layers\n0.1;64,32\n", "p.csv:2:5"),
         ("lr\tn\n0,1\t12\n", "p.csv:2:1"),
         ("lr;n\n1.234,5;12\n", "p.csv:2:1"),
         ("lr;n\n1\u{a0}234,5;12\n", "p.csv:2:1"),
     ] {
-        let (location, message) = problem(text);
+        let (location, message) = only_problem(text);
         assert!(
             location == expected_location && message.contains("decimal point"),
             "{text}: {location} {message}"
@@ -122,7 +124,7 @@ fn a_decimal_comma_is_a_point_where_nothing_else_is_meant() {
 }
 
 #[test]
-fn what_is_wrong_with_a_table_is_told_once_and_at_its_place() {
+fn table_errors_are_reported_once_with_their_location() {
     for (text, expected_location, expected_text) in [
         ("Batch Size\n1\n2\n3\n", "p.csv:1:1", "Batch_Size"),
         (",lr,layers\n0,1e-4,12\n1,3e-4,12\n", "p.csv:1:1", "index=False"),
@@ -139,22 +141,22 @@ fn what_is_wrong_with_a_table_is_told_once_and_at_its_place() {
         ("PK\u{3}\u{4}xl/workbook.xml", "p.csv", "workbook"),
         ("", "p.csv", "no row"),
     ] {
-        let (location, message) = problem(text);
+        let (location, message) = only_problem(text);
         assert!(
             location == expected_location && message.contains(expected_text),
             "{text}: {location} {message}"
         );
     }
-    let empty_file_problems = read("p.jsonl", b"\n").unwrap_err();
+    let empty_file_problems = read_parameter_file("p.jsonl", b"\n").unwrap_err();
     assert_eq!(empty_file_problems[0].message, "the file has no rows");
 }
 
 #[test]
-fn a_list_without_a_header_says_what_became_of_its_first_line() {
-    let (spec, notes) = read("p.txt", b"alpha\nbeta\ngamma\n").unwrap();
+fn headerless_lists_and_comment_like_rows_cause_notes() {
+    let (spec, notes) = read_parameter_file("p.txt", b"alpha\nbeta\ngamma\n").unwrap();
     assert_eq!(spec.task_count(), Some(2));
     assert!(notes[0].starts_with("2 tasks, each with YARD_PARAM_ALPHA"), "{notes:?}");
-    let (_, notes) = read("p.csv", b"lr,n\n1,2\n#3,4\n").unwrap();
+    let (_, notes) = read_parameter_file("p.csv", b"lr,n\n1,2\n#3,4\n").unwrap();
     assert_eq!(notes, ["line 3 begins with #, but is read as a row, not a comment"]);
 }
 
@@ -171,7 +173,7 @@ fn a_row_of_units_or_a_repeated_header_does_not_silently_become_a_task() {
         ("size,n\nlarge,1\n3,2\n", None),
         ("model,data\na,b\nc,d\n", None),
     ] {
-        let (_, notes) = read("p.csv", text.as_bytes()).unwrap();
+        let (_, notes) = read_parameter_file("p.csv", text.as_bytes()).unwrap();
         let task_note = notes.iter().find(|note| note.contains("becomes a task"));
         assert_eq!(task_note.is_some(), expected.is_some(), "{text:?}: {notes:?}");
         assert!(

@@ -23,22 +23,22 @@ pub const LOG_RESERVE_BYTES: u64 = 16 << 20;
 pub const LOG_SNAPSHOT_BYTES: u64 = 64 << 20;
 /// How much the log may grow while a snapshot waits for the history recorder. Beyond this limit,
 /// the log is compacted anyway, which leaves a gap in the history.
-pub const LOG_HELD_BYTES_MAX: u64 = 256 << 20;
+pub const LOG_GROWTH_DURING_HOLD_BYTES_MAX: u64 = 256 << 20;
 /// Entries that stay in the log although a snapshot covers them, so that a slightly lagging member
 /// can catch up without the snapshot.
-pub const LOG_KEPT_ENTRIES: u64 = 1_000;
+pub const LOG_RETAINED_ENTRIES: u64 = 1_000;
 /// Total size of the entries in one read or one message, unless a single entry is larger.
 pub const ENTRIES_READ_BYTES_MAX: usize = 1 << 20;
 /// Size of one message between members.
 pub const MEMBER_MESSAGE_BYTES_MAX: usize = 16 << 20;
 /// Recent entries whose state hashes a member retains for the consistency check.
-pub const OPINIONS_KEPT_MAX: usize = 16_384;
+pub const RECENT_STATE_HASHES_MAX: usize = 16_384;
 /// Slices (fixed parts) of the state that one consistency scan hashes. Later scans cover the rest.
 pub const SLICES_PER_SCAN_MAX: u16 = 4;
 /// Scan results that a member retains for the consistency check.
-pub const SCANS_KEPT_MAX: usize = 4;
+pub const RECENT_SCANS_MAX: usize = 4;
 /// Entries by which a subscriber may lag. A slower subscriber must read the state again.
-pub const OUTCOMES_MAX: usize = 4_096;
+pub const SUBSCRIBER_LAG_ENTRIES_MAX: usize = 4_096;
 /// Entries by which a member may lag and still count as caught up, which it must be to become a
 /// voter or the leader.
 pub const MEMBER_LAG_ENTRIES_MAX: u64 = 1_000;

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 /// The heartbeat interval on a fast network.
-const HEARTBEAT_MS: u64 = 50;
+const HEARTBEAT_INTERVAL_MS_MIN: u64 = 50;
 
 /// The timeouts for one round-trip time.
 #[derive(Clone, Copy, Debug)]
@@ -21,36 +21,36 @@ impl Timeouts {
     }
 
     /// The time of `round_trips` round trips, but at least `minimum_ms`.
-    fn wait(self, minimum_ms: u64, round_trips: u64) -> Duration {
+    fn scaled(self, minimum_ms: u64, round_trips: u64) -> Duration {
         Duration::from_millis(minimum_ms.max(round_trips * self.round_trip_ms))
     }
 
     /// The heartbeat interval. A reply that takes longer than this counts as lost.
-    pub fn heartbeat_ms(self) -> u64 {
-        (self.round_trip_ms * 5 / 4).max(HEARTBEAT_MS)
+    pub fn heartbeat_interval_ms(self) -> u64 {
+        (self.round_trip_ms * 5 / 4).max(HEARTBEAT_INTERVAL_MS_MIN)
     }
 
     /// The timeout for a request that is cheap to handle. It allows for opening a connection first,
     /// which together with the request takes three round trips.
-    pub fn answer(self) -> Duration {
-        self.wait(400, 4)
+    pub fn quick_request(self) -> Duration {
+        self.scaled(400, 4)
     }
 
     /// How long a connection may leave all requests unanswered before the next request opens a new
     /// one.
-    pub fn silent(self) -> Duration {
-        self.wait(1_000, 8)
+    pub fn unresponsive_connection(self) -> Duration {
+        self.scaled(1_000, 8)
     }
 
     /// How long to try to reach a leader and get its reply. It is longer than a failover takes.
     /// After that the request fails, since the client may reach a leader that this member cannot.
-    pub fn search(self) -> Duration {
-        self.wait(2_000, 25)
+    pub fn leader_search(self) -> Duration {
+        self.scaled(2_000, 25)
     }
 
     /// How long another member may take to become the leader after a transfer was requested.
-    pub fn hand_over(self) -> Duration {
-        self.wait(1_000, 6)
+    pub fn leadership_transfer(self) -> Duration {
+        self.scaled(1_000, 6)
     }
 }
 
@@ -59,11 +59,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slow_links_stretch_every_wait() {
+    fn slow_links_increase_every_timeout() {
         let timeouts_ms = |round_trip_ms| {
             let timeouts = Timeouts::new(round_trip_ms);
-            let durations =
-                [timeouts.answer(), timeouts.silent(), timeouts.hand_over(), timeouts.search()];
+            let durations = [
+                timeouts.quick_request(),
+                timeouts.unresponsive_connection(),
+                timeouts.leadership_transfer(),
+                timeouts.leader_search(),
+            ];
             durations.map(|duration| duration.as_millis())
         };
         assert_eq!(timeouts_ms(40), [400, 1_000, 1_000, 2_000]);
@@ -71,12 +75,15 @@ mod tests {
         for round_trip_ms in 40..=300 {
             let timeouts = Timeouts::new(round_trip_ms);
             let to_ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap();
-            assert!(to_ms(timeouts.answer()) > 3 * round_trip_ms);
-            assert!(timeouts.silent() >= 2 * timeouts.answer());
+            assert!(to_ms(timeouts.quick_request()) > 3 * round_trip_ms);
+            assert!(timeouts.unresponsive_connection() >= 2 * timeouts.quick_request());
             // Followers trust a leader for eight heartbeat intervals after its last message. A
             // candidate waits at most eight more, and then needs a pre-vote and a vote.
-            let failover_ms = 16 * timeouts.heartbeat_ms() + 2 * round_trip_ms;
-            assert!(to_ms(timeouts.search()) > failover_ms, "{round_trip_ms}: {failover_ms}");
+            let failover_ms = 16 * timeouts.heartbeat_interval_ms() + 2 * round_trip_ms;
+            assert!(
+                to_ms(timeouts.leader_search()) > failover_ms,
+                "{round_trip_ms}: {failover_ms}"
+            );
         }
     }
 }

@@ -3,7 +3,7 @@
 
 use minicbor::decode::Error as DecodeError;
 use yard_common::id::FeatureLevel;
-use yard_core::command::{Command, Envelope, requires};
+use yard_core::command::{Command, Envelope, required_level};
 use yard_core::feature::{FEATURE_LEVEL_MAX, data_format};
 
 /// Describes one version of the program.
@@ -14,18 +14,18 @@ pub struct Build {
     /// The highest feature level that this version supports. It supports all lower levels too.
     pub feature_level_max: FeatureLevel,
     /// Encodes and decodes the commands that this version supports.
-    pub commands: Vocabulary,
+    pub codec: CommandCodec,
 }
 
 /// The functions that encode, decode and classify the commands that a version supports.
 #[derive(Clone, Copy, Debug)]
-pub struct Vocabulary {
+pub struct CommandCodec {
     /// The feature level that a command needs.
-    pub requires: fn(&Command) -> FeatureLevel,
+    pub required_level: fn(&Command) -> FeatureLevel,
     /// Encodes one command.
-    pub write: fn(&Command) -> Vec<u8>,
+    pub encode_command: fn(&Command) -> Vec<u8>,
     /// Decodes the commands of an entry. An unknown command is an error.
-    pub read: fn(&[u8]) -> Result<Commands, DecodeError>,
+    pub decode_entry: fn(&[u8]) -> Result<Commands, DecodeError>,
 }
 
 /// The commands of an entry, in order, each with its envelope.
@@ -36,7 +36,11 @@ impl Build {
     pub const CURRENT: Build = Build {
         version: env!("CARGO_PKG_VERSION"),
         feature_level_max: FEATURE_LEVEL_MAX,
-        commands: Vocabulary { requires: self::requires, write: self::write, read: self::read },
+        codec: CommandCodec {
+            required_level: self::required_level,
+            encode_command: self::encode_command,
+            decode_entry: self::decode_entry,
+        },
     };
 
     /// What `yard --version` prints after the program name.
@@ -48,10 +52,10 @@ impl Build {
     }
 }
 
-fn write(command: &Command) -> Vec<u8> {
+fn encode_command(command: &Command) -> Vec<u8> {
     minicbor::to_vec(command).expect("writing to memory does not fail")
 }
 
-fn read(bytes: &[u8]) -> Result<Commands, DecodeError> {
+fn decode_entry(bytes: &[u8]) -> Result<Commands, DecodeError> {
     minicbor::decode(bytes)
 }

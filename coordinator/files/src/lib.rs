@@ -11,8 +11,8 @@
 
 pub mod attempts;
 pub mod backup;
+pub mod bundles;
 pub mod limits;
 pub mod log_replicas;
-pub mod packs;
 
 use yard_coordinator_storage::env;

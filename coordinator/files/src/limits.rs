@@ -12,27 +12,27 @@ pub const LOG_REPLICAS_BYTES_MAX: u64 = 4 << 30;
 /// Number of log streams that a coordinator replicates. Beyond this, replicas are evicted.
 pub const LOG_REPLICAS_STREAMS_MAX: usize = 50_000;
 /// Free disk space below which a coordinator evicts log replicas, and refuses new ones.
-pub const LOG_REPLICAS_SPARED_BYTES: u64 = 1 << 30;
+pub const LOG_REPLICAS_FREE_BYTES_MIN: u64 = 1 << 30;
 /// How long a log replica is kept after its last write, in milliseconds: 14 days.
-pub const LOG_REPLICAS_LIFE_MS: u64 = 14 * 24 * 3_600 * 1_000;
+pub const LOG_REPLICAS_RETENTION_MS: u64 = 14 * 24 * 3_600 * 1_000;
 
 // --- Attempt journal -------------------------------------------------------------------------
 
 /// Number of records in the attempt journal, one per allocation. The oldest are evicted first.
-pub const ATTEMPTS_KEPT_MAX: usize = 50_000;
+pub const ATTEMPT_RECORDS_MAX: usize = 50_000;
 /// Size of the attempt journal's file. When the file is rewritten, the oldest records are dropped
 /// to stay within half of this.
-pub const ATTEMPTS_BOOK_BYTES_MAX: u64 = 64 << 20;
+pub const ATTEMPT_JOURNAL_BYTES_MAX: u64 = 64 << 20;
 /// Bytes in one page of attempt records sent to another coordinator. The last record of a page may
 /// exceed this.
 pub const ATTEMPTS_PAGE_BYTES: usize = 1 << 20;
 /// Free disk space below which the attempt journal is not written.
-pub const ATTEMPTS_SPARED_BYTES: u64 = 256 << 20;
+pub const ATTEMPT_JOURNAL_FREE_BYTES_MIN: u64 = 256 << 20;
 /// Number of attempts without a log replica that are checked per node. Older ones are skipped.
 pub const UNCOPIED_LOGS_MAX: usize = 10_000;
 /// How long after an attempt finishes its logs may still be uploading, in milliseconds. Until then,
 /// a missing replica is not reported.
-pub const LOG_ARRIVAL_MS: u64 = 60_000;
+pub const LOG_ARRIVAL_GRACE_MS: u64 = 60_000;
 
 // --- Code ------------------------------------------------------------------------------------
 
@@ -40,26 +40,26 @@ pub const LOG_ARRIVAL_MS: u64 = 60_000;
 pub const CODE_READERS_MAX: usize = 8;
 /// Number of nodes that read the same code directly from a coordinator. Further nodes are
 /// redirected to other nodes where possible.
-pub const CODE_FIRST_READERS_MAX: usize = 2;
+pub const CODE_DIRECT_READERS_MAX: usize = 2;
 /// Number of nodes that are redirected to one node for the same code.
-pub const CODE_NODE_READERS_MAX: usize = 2;
+pub const CODE_READERS_PER_NODE_MAX: usize = 2;
 /// Bytes of code on a coordinator, and separately of output copies. Beyond this, unused bundles are
 /// evicted, starting with the user who stores the most; then uploads are refused.
-pub const PACKS_BYTES_MAX: u64 = 16 << 30;
+pub const BUNDLES_BYTES_MAX: u64 = 16 << 30;
 /// One owner's quota: a quarter of [`BUNDLES_BYTES_MAX`].
-pub const PACKS_OWNER_BYTES_MAX: u64 = PACKS_BYTES_MAX / 4;
+pub const BUNDLES_OWNER_BYTES_MAX: u64 = BUNDLES_BYTES_MAX / 4;
 /// Number of bundles. Enforced like [`BUNDLES_BYTES_MAX`].
-pub const PACKS_MAX: usize = 40_000;
+pub const BUNDLES_MAX: usize = 40_000;
 /// One owner's quota: a quarter of [`BUNDLES_MAX`].
-pub const PACKS_OWNER_MAX: usize = PACKS_MAX / 4;
+pub const BUNDLES_PER_OWNER_MAX: usize = BUNDLES_MAX / 4;
 /// Number of files in all bundles, limited because each code file has an index entry in memory.
 /// Enforced like [`BUNDLES_BYTES_MAX`].
-pub const PACKED_MAX: usize = 4_000_000;
+pub const BUNDLED_FILES_MAX: usize = 4_000_000;
 /// One owner's quota: a quarter of [`BUNDLED_FILES_MAX`].
-pub const PACKED_OWNER_MAX: usize = PACKED_MAX / 4;
+pub const BUNDLED_FILES_PER_OWNER_MAX: usize = BUNDLED_FILES_MAX / 4;
 /// The fallback target of eviction: free disk space that it restores for the Raft log if it cannot
 /// reach the normal minimum, such as [`BUNDLES_FREE_BYTES_MIN`].
-pub const PACKS_URGENT_BYTES: u64 = 256 << 20;
+pub const FALLBACK_FREE_BYTES_MIN: u64 = 256 << 20;
 /// Size up to which a file without block checksums is hashed before any part of it is served.
 /// Larger files exist only in evacuated copies from before data format 13, and only the background
 /// scrub verifies them.
@@ -68,24 +68,24 @@ pub const HASHED_ON_READ_BYTES_MAX: u64 = CODE_BYTES_MAX;
 /// bundle stays valid for [`VERIFICATION_TTL_MS`], unless its file changes.
 pub const ALWAYS_VERIFIED_BYTES_MAX: u64 = 1 << 20;
 /// How long the verification of a large code bundle stays valid, in milliseconds.
-pub const VERIFIED_MS: u64 = 10 * 60 * 1_000;
+pub const VERIFICATION_TTL_MS: u64 = 10 * 60 * 1_000;
 /// Read rate of each background scrub, which verifies code, output copies or log replicas.
 pub const SCRUB_BYTES_PER_SECOND: u64 = 16 << 20;
 /// Disk space that bundles leave free for the Raft log and for log replicas.
-pub const PACKS_SPARED_BYTES: u64 = 2 * LOG_REPLICAS_SPARED_BYTES;
+pub const BUNDLES_FREE_BYTES_MIN: u64 = 2 * LOG_REPLICAS_FREE_BYTES_MIN;
 /// How long code is protected from eviction after an upload or a lookup, in milliseconds: one hour.
 /// The job that needs the code may not have been submitted yet.
-pub const PACK_KEPT_MS: u64 = 3_600 * 1_000;
+pub const BUNDLE_EVICTION_GRACE_MS: u64 = 3_600 * 1_000;
 /// How long an unused bundle is kept, in milliseconds: 14 days.
-pub const PACK_LIFE_MS: u64 = 14 * 24 * 3_600 * 1_000;
+pub const BUNDLE_RETENTION_MS: u64 = 14 * 24 * 3_600 * 1_000;
 
 // --- Evacuated outputs and logs ------------------------------------------------------------
 
 /// Number of evacuated copies. Each attempt has, per node, one for each output and one for its
 /// logs. Further copies are refused.
-pub const EVACUATED_PACKS_MAX: usize = 200_000;
+pub const EVACUATED_COPIES_MAX: usize = 200_000;
 /// Disk space that evacuated copies leave free, so that code can still be uploaded.
-pub const EVACUATED_SPARED_BYTES: u64 = 2 * PACKS_SPARED_BYTES;
+pub const EVACUATED_FREE_BYTES_MIN: u64 = 2 * BUNDLES_FREE_BYTES_MIN;
 /// Size of the file list of one evacuated copy. A longer list is refused.
 pub const EVACUATED_LIST_BYTES_MAX: usize = 48 << 20;
 /// Bytes in one page when a coordinator lists its evacuated copies for another coordinator.
@@ -96,4 +96,4 @@ pub const EVACUATED_WRITERS_MAX: usize = 2;
 pub const LISTING_BYTES_MAX: usize = 256 << 10;
 /// Number of file trees whose parsed file list or stream layout is cached in memory. The oldest
 /// entry is dropped first.
-pub const OPEN_TREES_MAX: usize = 8;
+pub const CACHED_TREES_MAX: usize = 8;

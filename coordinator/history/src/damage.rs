@@ -4,9 +4,9 @@
 //! records that no query reads, and their index entries. A damaged row is kept until an intact copy
 //! replaces it, because its key identifies the record to fetch from another coordinator.
 
-use crate::database::{Reader, Result, Writer, clamp, lock};
+use crate::database::{Reader, Result, Writer, lock, saturating_i64};
 use crate::limits::{CHANGE_PAGE_BYTES_MAX, DAMAGED_RECORDS_MAX, SCRUB_STEP_BYTES_MAX};
-use crate::records::decode;
+use crate::records::decode_record;
 use crate::{audit, jobs, usage};
 use prost::Message;
 use rusqlite::{Params, Row, params};
@@ -35,7 +35,7 @@ impl DamagedRows {
         lock(&self.0).len()
     }
 
-    fn all(&self) -> BTreeSet<i64> {
+    fn snapshot(&self) -> BTreeSet<i64> {
         lock(&self.0).clone()
     }
 }
@@ -51,8 +51,8 @@ impl Reader<'_> {
         let mut scanned_bytes = 0;
         while let Some(row) = rows.next()? {
             let seq = row.get(1)?;
-            if !self.is_sound(row)? {
-                self.damaged.insert(seq);
+            if !self.verify_row(row)? {
+                self.damaged_rows.insert(seq);
             }
             // Column 3 is the size of the body.
             scanned_bytes += row.get::<_, usize>(3)?;
@@ -65,19 +65,19 @@ impl Reader<'_> {
 
     /// Builds the request that fetches the damaged records from a peer. Also stops tracking rows
     /// that were repaired or deleted.
-    pub fn damaged_records(&self) -> Result<FetchHistoryRequest> {
+    pub fn repair_request(&self) -> Result<FetchHistoryRequest> {
         let mut request = FetchHistoryRequest::default();
-        for seq in self.damaged.all() {
+        for seq in self.damaged_rows.snapshot() {
             let sql = "SELECT body, seq, key FROM records WHERE seq = ?";
             let inspect_row =
-                |row: &Row<'_>| Ok((self.is_sound(row)?, row.get::<_, String>(2).ok()));
-            match self.rows(sql, [seq], inspect_row)?.pop() {
+                |row: &Row<'_>| Ok((self.verify_row(row)?, row.get::<_, String>(2).ok()));
+            match self.query_rows(sql, [seq], inspect_row)?.pop() {
                 Some((is_valid, key)) if !is_valid => match key {
                     Some(key) => request.keys.push(key),
                     // A batch of metrics has no key, so request its whole recording.
-                    None => request.recordings.extend(self.recording_at(seq)?),
+                    None => request.recordings.extend(self.recording_identity(seq)?),
                 },
-                None | Some(_) => _ = lock(&self.damaged.0).remove(&seq),
+                None | Some(_) => _ = lock(&self.damaged_rows.0).remove(&seq),
             }
         }
         request.recordings.dedup();
@@ -87,7 +87,7 @@ impl Reader<'_> {
     /// Returns intact copies of the records that a peer requests, up to the size of a page.
     pub fn fetch(&self, request: &FetchHistoryRequest) -> Result<Vec<HistoryRecord>> {
         let keyed_records = request.keys.iter().map(|key| self.record(key));
-        let recordings = request.recordings.iter().map(|identity| self.whole_recording(identity));
+        let recordings = request.recordings.iter().map(|identity| self.merged_recording(identity));
         let mut records = Vec::new();
         let mut page_bytes = 0;
         for record in keyed_records.chain(recordings) {
@@ -105,9 +105,9 @@ impl Reader<'_> {
     /// entries are wrong. Returns (sequence number, record) pairs.
     pub fn misindexed_records(&self) -> Result<Vec<(i64, HistoryRecord)>> {
         let mut misindexed = Vec::new();
-        for seq in self.damaged.all() {
+        for seq in self.damaged_rows.snapshot() {
             let sql = "SELECT body FROM records WHERE seq = ? AND recording IS NULL";
-            let record = self.rows(sql, [seq], |row| Ok(decode(row)))?.pop().flatten();
+            let record = self.query_rows(sql, [seq], |row| Ok(decode_record(row)))?.pop().flatten();
             let Some(record) = record.filter(|record| !record.key.is_empty()) else { continue };
             // If another row has this key, the body was copied over a different record, which is
             // lost.
@@ -121,14 +121,14 @@ impl Reader<'_> {
 
     /// Whether the record in a row of `body, seq, key` is intact, and matches the columns by which
     /// queries find it.
-    fn is_sound(&self, row: &Row<'_>) -> Result<bool> {
-        let Some(record) = self.intact(row)? else { return Ok(false) };
+    fn verify_row(&self, row: &Row<'_>) -> Result<bool> {
+        let Some(record) = self.decode_or_mark_damaged(row)? else { return Ok(false) };
         let seq: i64 = row.get(1)?;
         let is_indexed = match &record.what {
             Some(What::Metrics(_)) => return Ok(true),
             Some(What::Audit(entry)) => self.exists(
                 "SELECT 1 FROM audit WHERE (seq, position, user, object) = (?, ?, ?, ?)",
-                params![seq, audit::position(entry.wall_ms, &record.key), entry.user, entry.object],
+                params![seq, audit::page_key(entry.wall_ms, &record.key), entry.user, entry.object],
             )?,
             Some(What::Job(job_record)) => {
                 let Some(job) = jobs::summary(job_record) else { return Ok(true) };
@@ -151,11 +151,12 @@ impl Reader<'_> {
             _ => true,
         };
         let sql = "SELECT 1 FROM records WHERE (seq, version, cluster_ms) = (?, ?, ?)";
-        Ok(is_indexed && self.exists(sql, [seq, record.version, clamp(record.cluster_ms)])?)
+        Ok(is_indexed
+            && self.exists(sql, [seq, record.version, saturating_i64(record.cluster_ms)])?)
     }
 
     fn exists(&self, sql: &str, params: impl Params) -> Result<bool> {
-        Ok(self.value::<bool>(sql, params)?.is_some())
+        Ok(self.query_value::<bool>(sql, params)?.is_some())
     }
 }
 
@@ -183,14 +184,14 @@ impl Writer<'_> {
         damaged_version: i64,
         copy: &HistoryRecord,
     ) -> Result<()> {
-        self.run("DELETE FROM records WHERE seq = ?", [seq])?;
+        self.execute("DELETE FROM records WHERE seq = ?", [seq])?;
         match &copy.what {
             // The daily sums still include the damaged record, so subtract it.
             Some(What::Usage(record)) if damaged_version == copy.version => {
-                self.sum_usage(record, -1)
+                self.update_usage_sums(record, -1)
             }
             Some(What::Usage(record)) => {
-                self.sum_usage(&usage::at_version(record, damaged_version), -1)
+                self.update_usage_sums(&usage::at_version(record, damaged_version), -1)
             }
             _ => Ok(()),
         }

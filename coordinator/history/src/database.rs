@@ -11,7 +11,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-const FILE: &str = "history.db";
+const FILE_NAME: &str = "history.db";
 const SCHEMA_VERSION: i64 = 1;
 
 pub(crate) type Result<T> = std::result::Result<T, HistoryError>;
@@ -27,7 +27,7 @@ pub enum HistoryError {
     Io(#[from] io::Error),
     /// A later version of the coordinator wrote the database, with this schema version.
     #[error("its schema is {0}, and this version supports only {SCHEMA_VERSION}")]
-    Schema(i64),
+    UnsupportedSchema(i64),
 }
 
 impl HistoryError {
@@ -60,15 +60,15 @@ pub struct Database {
     /// The file that readers open. If `None`, the writer's connection also serves reads.
     path: Option<PathBuf>,
     writer: Mutex<Connection>,
-    readers: Mutex<Vec<Connection>>,
+    idle_readers: Mutex<Vec<Connection>>,
     quotas: Quotas,
-    damaged: DamagedRows,
+    damaged_rows: DamagedRows,
 }
 
 /// A read transaction, which sees a consistent snapshot of the database.
 pub struct Reader<'a> {
     pub(crate) connection: &'a Connection,
-    pub(crate) damaged: &'a DamagedRows,
+    pub(crate) damaged_rows: &'a DamagedRows,
 }
 
 /// A transaction that can also write.
@@ -89,7 +89,7 @@ impl Database {
     /// Opens the database in an existing directory, or in memory if `directory` is `None`. A new
     /// database is identified by `id`, which must be random.
     pub fn open(directory: Option<&Path>, id: u64, quotas: Quotas) -> Result<Database> {
-        let path = directory.map(|directory| directory.join(FILE));
+        let path = directory.map(|directory| directory.join(FILE_NAME));
         if let Some(path) = path.as_ref().filter(|path| !path.exists()) {
             // Create the file here to restrict its mode. SQLite gives its other files the same
             // mode.
@@ -104,7 +104,7 @@ impl Database {
         )?;
         let database = Database::new(path, writer, quotas);
         // Write only if needed, so that a database locked by another process can still be opened.
-        if !database.reader(&lock(&database.writer)).is_current()? {
+        if !database.reader(&lock(&database.writer)).is_schema_current()? {
             database.write(|db| db.migrate(id))?;
         }
         Ok(database)
@@ -112,7 +112,7 @@ impl Database {
 
     /// Opens the database of a stopped coordinator read-only. Returns `None` if there is none.
     pub fn open_existing(directory: &Path) -> Result<Option<Database>> {
-        let path = directory.join(FILE);
+        let path = directory.join(FILE_NAME);
         if !path.try_exists()? {
             return Ok(None);
         }
@@ -123,8 +123,8 @@ impl Database {
     }
 
     /// The number of damaged records that were found, and are not known to be repaired.
-    pub fn damaged_records(&self) -> usize {
-        self.damaged.len()
+    pub fn damaged_record_count(&self) -> usize {
+        self.damaged_rows.len()
     }
 
     /// Runs `work` in a write transaction, which is durable when this returns. Rolls it back if
@@ -140,11 +140,11 @@ impl Database {
     /// Runs `work` in a read transaction.
     pub fn read<T>(&self, work: impl FnOnce(&Reader<'_>) -> Result<T>) -> Result<T> {
         let Some(path) = &self.path else { return work(&self.reader(&lock(&self.writer))) };
-        let idle_connection = lock(&self.readers).pop();
+        let idle_connection = lock(&self.idle_readers).pop();
         let mut connection =
             idle_connection.map_or_else(|| connect(path, OpenFlags::default()), Ok)?;
         let value = work(&self.reader(&*connection.transaction()?))?;
-        let mut idle_readers = lock(&self.readers);
+        let mut idle_readers = lock(&self.idle_readers);
         if idle_readers.len() < IDLE_READERS_MAX {
             idle_readers.push(connection);
         }
@@ -156,46 +156,51 @@ impl Database {
         Database {
             path,
             writer: writer.into(),
-            readers: Mutex::default(),
+            idle_readers: Mutex::default(),
             quotas,
-            damaged: damaged_rows,
+            damaged_rows,
         }
     }
 
     fn reader<'a>(&'a self, connection: &'a Connection) -> Reader<'a> {
-        Reader { connection, damaged: &self.damaged }
+        Reader { connection, damaged_rows: &self.damaged_rows }
     }
 }
 
 impl Reader<'_> {
     /// The size of the data. The file does not shrink, but reuses the space of deleted records.
     pub fn used_bytes(&self) -> Result<u64> {
-        let read_pragma = |sql| self.value::<u64>(sql, []).map(Option::unwrap_or_default);
+        let read_pragma = |sql| self.query_value::<u64>(sql, []).map(Option::unwrap_or_default);
         Ok((read_pragma("PRAGMA page_count")? - read_pragma("PRAGMA freelist_count")?)
             * read_pragma("PRAGMA page_size")?)
     }
 
     /// The size of the file, including the space of deleted records.
     pub fn file_bytes(&self) -> Result<u64> {
-        let read_pragma = |sql| self.value::<u64>(sql, []).map(Option::unwrap_or_default);
+        let read_pragma = |sql| self.query_value::<u64>(sql, []).map(Option::unwrap_or_default);
         Ok(read_pragma("PRAGMA page_count")? * read_pragma("PRAGMA page_size")?)
     }
 
-    fn is_current(&self) -> Result<bool> {
+    fn is_schema_current(&self) -> Result<bool> {
         // `extension.sql` creates the table `gaps`, and does not change the schema version.
         let find_extension_sql = "SELECT 1 FROM sqlite_schema WHERE name = 'gaps'";
-        Ok(self.schema_version()? > 0 && self.value::<bool>(find_extension_sql, [])?.is_some())
+        Ok(self.schema_version()? > 0
+            && self.query_value::<bool>(find_extension_sql, [])?.is_some())
     }
 
     fn schema_version(&self) -> Result<i64> {
-        match self.value("PRAGMA user_version", [])?.unwrap_or(0) {
+        match self.query_value("PRAGMA user_version", [])?.unwrap_or(0) {
             version @ 0..=SCHEMA_VERSION => Ok(version),
-            version => Err(HistoryError::Schema(version)),
+            version => Err(HistoryError::UnsupportedSchema(version)),
         }
     }
 
     /// The first column of a query's first row. Returns `None` if there is no row, or it is NULL.
-    pub(crate) fn value<T: FromSql>(&self, sql: &str, params: impl Params) -> Result<Option<T>> {
+    pub(crate) fn query_value<T: FromSql>(
+        &self,
+        sql: &str,
+        params: impl Params,
+    ) -> Result<Option<T>> {
         Ok(self
             .connection
             .prepare_cached(sql)?
@@ -204,7 +209,7 @@ impl Reader<'_> {
             .flatten())
     }
 
-    pub(crate) fn rows<T>(
+    pub(crate) fn query_rows<T>(
         &self,
         sql: &str,
         params: impl Params,
@@ -221,17 +226,17 @@ impl Writer<'_> {
         }
         self.connection.execute_batch(include_str!("extension.sql"))?;
         // The cursor of member 0 stores the id of this database.
-        self.run("INSERT OR IGNORE INTO cursors VALUES (0, ?, 0)", [id.cast_signed()])
+        self.execute("INSERT OR IGNORE INTO cursors VALUES (0, ?, 0)", [id.cast_signed()])
     }
 
-    pub(crate) fn run(&self, sql: &str, params: impl Params) -> Result<()> {
+    pub(crate) fn execute(&self, sql: &str, params: impl Params) -> Result<()> {
         self.connection.prepare_cached(sql)?.execute(params)?;
         Ok(())
     }
 }
 
 /// Converts a number to an SQLite integer, saturating at `i64::MAX`.
-pub(crate) fn clamp(number: u64) -> i64 {
+pub(crate) fn saturating_i64(number: u64) -> i64 {
     i64::try_from(number).unwrap_or(i64::MAX)
 }
 

@@ -6,7 +6,7 @@
 //! are replicated like other records, but delete nothing: a coordinator with too low a limit does
 //! not destroy the copies of the others.
 
-use crate::database::{Reader, Result, Writer, clamp};
+use crate::database::{Reader, Result, Writer, saturating_i64};
 use crate::jobs::{self, Scopes};
 use crate::limits::EVICTIONS_MAX;
 use rusqlite::{Row, params};
@@ -23,12 +23,12 @@ const GUARANTEED_SHARE_DIVISOR: u64 = 4;
 /// A subquery for the bytes of each owner's job records and metrics, in separate rows. The column
 /// `quotas.holder` has both job ids and owner names; `>= ''` selects the names, because SQLite
 /// sorts text after integers.
-const EVICTABLE: &str = "(SELECT owner, bytes FROM job_bytes
+const EVICTABLE_BYTES_SQL: &str = "(SELECT owner, bytes FROM job_bytes
                           UNION ALL SELECT holder, bytes FROM quotas WHERE holder >= '')";
 
 /// Counts of evicted data.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Evicted {
+pub struct EvictionCounts {
     /// The number of evicted job records.
     pub jobs: u64,
     /// The number of jobs whose metrics were evicted.
@@ -39,23 +39,23 @@ pub struct Evicted {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EvictionTotals {
     /// The total counts.
-    pub evicted: Evicted,
+    pub counts: EvictionCounts,
     /// The cluster time of the last eviction.
-    pub last_ms: u64,
+    pub last_eviction_at_ms: u64,
     /// The size limit at that time.
     pub bytes_max: u64,
 }
 
-fn job_key(job: JobId) -> String {
+fn job_tombstone_key(job: JobId) -> String {
     format!("evicted/job/{job}")
 }
 
-fn metrics_key(job: JobId) -> String {
+fn metrics_tombstone_key(job: JobId) -> String {
     format!("evicted/metrics/{job}")
 }
 
 fn tombstone(key: String, payload: What, cluster_ms: u64) -> HistoryRecord {
-    HistoryRecord { key, version: clamp(cluster_ms), cluster_ms, what: Some(payload) }
+    HistoryRecord { key, version: saturating_i64(cluster_ms), cluster_ms, what: Some(payload) }
 }
 
 impl Reader<'_> {
@@ -64,22 +64,23 @@ impl Reader<'_> {
         if self.used_bytes()? <= bytes_max {
             return Ok(false);
         }
-        let evictable_bytes = self.value(&format!("SELECT sum(bytes) FROM {EVICTABLE}"), [])?;
-        Ok(evictable_bytes > Some(clamp(bytes_max / GUARANTEED_SHARE_DIVISOR)))
+        let evictable_bytes =
+            self.query_value(&format!("SELECT sum(bytes) FROM {EVICTABLE_BYTES_SQL}"), [])?;
+        Ok(evictable_bytes > Some(saturating_i64(bytes_max / GUARANTEED_SHARE_DIVISOR)))
     }
 
     /// The evictions over the lifetime of this database.
     pub fn eviction_totals(&self) -> Result<EvictionTotals> {
         let parse_row = |row: &Row<'_>| {
-            let counts = Evicted { jobs: row.get(0)?, metrics: row.get(1)? };
-            Ok(EvictionTotals { evicted: counts, last_ms: row.get(2)?, bytes_max: row.get(3)? })
+            let counts = EvictionCounts { jobs: row.get(0)?, metrics: row.get(1)? };
+            Ok(EvictionTotals { counts, last_eviction_at_ms: row.get(2)?, bytes_max: row.get(3)? })
         };
-        Ok(self.rows("SELECT * FROM evictions", [], parse_row)?.pop().unwrap_or_default())
+        Ok(self.query_rows("SELECT * FROM evictions", [], parse_row)?.pop().unwrap_or_default())
     }
 
     /// The latest finish time, in milliseconds since 1970, among the evicted jobs that a search
     /// with these filters might have found. An empty `owner` matches all owners.
-    pub fn last_evicted_end(
+    pub fn last_evicted_job_end(
         &self,
         scopes: &Scopes,
         owner: &str,
@@ -87,16 +88,17 @@ impl Reader<'_> {
     ) -> Result<Option<u64>> {
         let sql = "SELECT scope, last_ended_ms FROM evicted_periods
                    WHERE ? IN ('', owner) AND last_ended_ms >= ? AND first_ended_ms < ?";
-        let values = params![owner, clamp(ended_wall_ms.start), clamp(ended_wall_ms.end)];
+        let values =
+            params![owner, saturating_i64(ended_wall_ms.start), saturating_i64(ended_wall_ms.end)];
         let periods: Vec<(String, u64)> =
-            self.rows(sql, values, |row| Ok((row.get(0)?, row.get(1)?)))?;
+            self.query_rows(sql, values, |row| Ok((row.get(0)?, row.get(1)?)))?;
         let visible = periods.iter().filter(|(scope, _)| scopes.contains(scope));
         Ok(visible.map(|(_, last_ended_wall_ms)| *last_ended_wall_ms).max())
     }
 
     /// The tombstone of a job's record, if the record was evicted.
-    pub(crate) fn evicted_job(&self, job: JobId) -> Result<Option<EvictedJob>> {
-        match self.record(&job_key(job))?.and_then(|record| record.what) {
+    pub(crate) fn job_tombstone(&self, job: JobId) -> Result<Option<EvictedJob>> {
+        match self.record(&job_tombstone_key(job))?.and_then(|record| record.what) {
             Some(What::EvictedJob(job)) => Ok(Some(job)),
             _ => Ok(None),
         }
@@ -106,45 +108,48 @@ impl Reader<'_> {
     pub(crate) fn is_evicted_job(&self, record: &HistoryRecord) -> Result<bool> {
         let Some(What::Job(job)) = &record.what else { return Ok(false) };
         let Some(job) = jobs::summary(job) else { return Ok(false) };
-        Ok(self.version(&job_key(JobId(job.id)))? >= Some(clamp(record.cluster_ms)))
+        Ok(self.record_version(&job_tombstone_key(JobId(job.id)))?
+            >= Some(saturating_i64(record.cluster_ms)))
     }
 
     /// Whether a job's metrics from this cluster time were evicted. Later ones are stored again.
     pub(crate) fn are_evicted_metrics(&self, job: JobId, cluster_ms: u64) -> Result<bool> {
-        Ok(self.version(&metrics_key(job))? >= Some(clamp(cluster_ms)))
+        Ok(self.record_version(&metrics_tombstone_key(job))? >= Some(saturating_i64(cluster_ms)))
     }
 
     /// Whether a job's metrics were evicted, and this database has none from before the eviction.
     pub(crate) fn lacks_evicted_metrics(&self, job: JobId) -> Result<bool> {
-        let Some(evicted_at_ms) = self.version(&metrics_key(job))? else { return Ok(false) };
+        let Some(evicted_at_ms) = self.record_version(&metrics_tombstone_key(job))? else {
+            return Ok(false);
+        };
         let sql = "SELECT 1 FROM recordings WHERE job = ? AND +cluster_ms <= ?";
-        Ok(self.value::<bool>(sql, [clamp(job.0), evicted_at_ms])?.is_none())
+        Ok(self.query_value::<bool>(sql, [saturating_i64(job.0), evicted_at_ms])?.is_none())
     }
 }
 
 impl Writer<'_> {
     /// Evicts until the database fits in `bytes_max`, or [`EVICTIONS_MAX`] is reached. Returns the
     /// eviction counts by owner.
-    pub fn evict(&self, bytes_max: u64, now_ms: u64) -> Result<BTreeMap<String, Evicted>> {
+    pub fn evict(&self, bytes_max: u64, now_ms: u64) -> Result<BTreeMap<String, EvictionCounts>> {
         let largest_owner_sql =
-            format!("SELECT owner FROM {EVICTABLE} GROUP BY 1 ORDER BY sum(bytes) DESC");
-        let mut counts_by_owner: BTreeMap<String, Evicted> = BTreeMap::new();
+            format!("SELECT owner FROM {EVICTABLE_BYTES_SQL} GROUP BY 1 ORDER BY sum(bytes) DESC");
+        let mut counts_by_owner: BTreeMap<String, EvictionCounts> = BTreeMap::new();
         for _ in 0..EVICTIONS_MAX {
             if !self.needs_eviction(bytes_max)? {
                 break;
             }
-            let Some(owner) = self.value::<String>(&largest_owner_sql, [])? else { break };
+            let Some(owner) = self.query_value::<String>(&largest_owner_sql, [])? else { break };
             let Some(evicted) = self.evict_oldest(&owner, now_ms)? else {
                 // The owner has nothing left, so its byte sums are wrong: damage changed the length
                 // of a record. Reset the sums.
-                self.run("DELETE FROM job_bytes WHERE owner = ?", [&owner])?;
-                self.run("UPDATE quotas SET bytes = 0 WHERE holder = ?", [&owner])?;
+                self.execute("DELETE FROM job_bytes WHERE owner = ?", [&owner])?;
+                self.execute("UPDATE quotas SET bytes = 0 WHERE holder = ?", [&owner])?;
                 continue;
             };
-            self.run(
+            self.execute(
                 "UPDATE evictions
                  SET jobs = jobs + ?, metrics = metrics + ?, cluster_ms = ?, bytes_max = ?",
-                [evicted.jobs, evicted.metrics, now_ms, bytes_max].map(clamp),
+                [evicted.jobs, evicted.metrics, now_ms, bytes_max].map(saturating_i64),
             )?;
             let owner_counts = counts_by_owner.entry(owner).or_default();
             owner_counts.jobs += evicted.jobs;
@@ -155,44 +160,63 @@ impl Writer<'_> {
 
     /// Evicts the metrics of an owner's oldest finished job or, if that job has none, its record.
     /// The metrics of unfinished jobs are evicted last. Returns `None` if the owner has no data.
-    fn evict_oldest(&self, owner: &str, now_ms: u64) -> Result<Option<Evicted>> {
-        let oldest_job_id = match self.value("SELECT min(id) FROM jobs WHERE owner = ?", [owner])? {
-            None => self.value("SELECT min(job) FROM recordings WHERE owner = ?", [owner])?,
+    fn evict_oldest(&self, owner: &str, now_ms: u64) -> Result<Option<EvictionCounts>> {
+        let oldest_job_id = match self
+            .query_value("SELECT min(id) FROM jobs WHERE owner = ?", [owner])?
+        {
+            None => self.query_value("SELECT min(job) FROM recordings WHERE owner = ?", [owner])?,
             finished_job_id => finished_job_id,
         };
         let Some(job) = oldest_job_id.map(JobId) else { return Ok(None) };
         // The tombstone must not predate the data, even if the clock of the coordinator that
         // received the data was slightly ahead.
         let sql = "SELECT max(+cluster_ms) FROM recordings WHERE job = ?";
-        if let Some(recorded_at_ms) = self.value::<u64>(sql, [job.0])? {
+        if let Some(recorded_at_ms) = self.query_value::<u64>(sql, [job.0])? {
             self.delete_metrics(job)?;
             let payload = What::EvictedMetricsJobId(job.0);
-            self.put_one(&tombstone(metrics_key(job), payload, now_ms.max(recorded_at_ms)))?;
-            return Ok(Some(Evicted { jobs: 0, metrics: 1 }));
+            self.put_one(&tombstone(
+                metrics_tombstone_key(job),
+                payload,
+                now_ms.max(recorded_at_ms),
+            ))?;
+            return Ok(Some(EvictionCounts { jobs: 0, metrics: 1 }));
         }
         let sql = "SELECT scope, ended_ms, cluster_ms, seq FROM jobs JOIN records USING (seq)
                    WHERE id = ?";
         let parse_row = |row: &Row<'_>| Ok((row.get(0)?, row.get(1)?, row.get(2)?, row.get(3)?));
-        let job_row: Option<(String, u64, u64, i64)> = self.rows(sql, [job.0], parse_row)?.pop();
+        let job_row: Option<(String, u64, u64, i64)> =
+            self.query_rows(sql, [job.0], parse_row)?.pop();
         let Some((scope, ended_wall_ms, ended_at_ms, seq)) = job_row else { return Ok(None) };
-        self.run("DELETE FROM records WHERE seq = ?", [seq])?;
+        self.execute("DELETE FROM records WHERE seq = ?", [seq])?;
         let evicted = EvictedJob { job_id: job.0, scope, owner: owner.into(), ended_wall_ms };
         // Index here too: `put_one` does nothing if another coordinator's tombstone is already
         // stored.
         self.index_evicted_job(&evicted, now_ms)?;
-        self.put_one(&tombstone(job_key(job), What::EvictedJob(evicted), now_ms.max(ended_at_ms)))?;
-        Ok(Some(Evicted { jobs: 1, metrics: 0 }))
+        self.put_one(&tombstone(
+            job_tombstone_key(job),
+            What::EvictedJob(evicted),
+            now_ms.max(ended_at_ms),
+        ))?;
+        Ok(Some(EvictionCounts { jobs: 1, metrics: 0 }))
     }
 
     /// Extends the period in which the owner's evicted jobs finished, unless this database still
     /// has a record for the job.
     pub(crate) fn index_evicted_job(&self, job: &EvictedJob, cluster_ms: u64) -> Result<()> {
-        if self.version(&jobs::key(JobId(job.job_id)))?.is_some() {
+        if self.record_version(&jobs::record_key(JobId(job.job_id)))?.is_some() {
             return Ok(());
         }
         let sql = "INSERT INTO evicted_periods VALUES (?1, ?2, ?3, ?3, ?4) ON CONFLICT DO UPDATE
                    SET first_ended_ms = min(first_ended_ms, ?3),
                    last_ended_ms = max(last_ended_ms, ?3), cluster_ms = max(cluster_ms, ?4)";
-        self.run(sql, params![job.scope, job.owner, clamp(job.ended_wall_ms), clamp(cluster_ms)])
+        self.execute(
+            sql,
+            params![
+                job.scope,
+                job.owner,
+                saturating_i64(job.ended_wall_ms),
+                saturating_i64(cluster_ms)
+            ],
+        )
     }
 }

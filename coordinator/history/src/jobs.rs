@@ -1,7 +1,7 @@
 //! Stores and searches the records of finished jobs, and summarizes their experiments.
 
 use crate::DAY_MS;
-use crate::database::{Reader, Result, Writer, clamp};
+use crate::database::{Reader, Result, Writer, saturating_i64};
 use rusqlite::types::Value;
 use rusqlite::{params, params_from_iter};
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,7 +13,7 @@ use yard_proto::internal::{HistoryRecord, JobRecord};
 use yard_proto::v1;
 
 /// The version of a removal record. It is the highest, so it replaces any record of its job.
-pub(crate) const REMOVED: i64 = i64::MAX;
+pub(crate) const REMOVAL_VERSION: i64 = i64::MAX;
 
 /// The workspaces that a query covers, as named by [`workspace_scope`]. `None` covers all
 /// workspaces, even deleted ones.
@@ -30,7 +30,7 @@ impl Scopes {
 
 /// A search for jobs.
 #[derive(Clone, Debug)]
-pub struct Search {
+pub struct JobSearch {
     /// The filters. `workspace`, `mine` and `ended_within_ms` are ignored here.
     pub request: v1::ListJobsRequest,
     /// The workspaces to search.
@@ -43,7 +43,7 @@ pub struct Search {
 
 /// Why the history does not have the record of a job that once existed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Absence {
+pub enum AbsenceReason {
     /// The record was evicted to free space.
     Evicted,
     /// The copy in this database is damaged.
@@ -56,7 +56,7 @@ pub type Experiments = BTreeMap<(String, String), v1::ExperimentSummary>;
 /// Returns a *scope*, which identifies a workspace permanently by its id and name. Neither suffices
 /// alone: names are reused, and after a restore so are ids.
 #[must_use]
-pub fn scope(state: &State, id: WorkspaceId) -> String {
+pub fn workspace_scope(state: &State, id: WorkspaceId) -> String {
     format!("{id}/{}", state.workspaces.get(id).map_or("", |workspace| &workspace.name))
 }
 
@@ -68,19 +68,19 @@ pub fn workspace_name(scope: &str) -> &str {
 
 /// The key of a job's record.
 #[must_use]
-pub fn key(job: JobId) -> String {
+pub fn record_key(job: JobId) -> String {
     format!("job/{job}")
 }
 
 /// Builds the history record of a finished job. If a restore makes the job run again, the record
 /// with the later finish time wins.
 #[must_use]
-pub fn finished(job: JobRecord) -> HistoryRecord {
+pub fn finished_record(job: JobRecord) -> HistoryRecord {
     let (id, ended_at) =
         summary(&job).map(|job| (job.id, job.ended.unwrap_or_default())).unwrap_or_default();
     HistoryRecord {
-        key: key(JobId(id)),
-        version: clamp(ended_at.wall_ms),
+        key: record_key(JobId(id)),
+        version: saturating_i64(ended_at.wall_ms),
         cluster_ms: ended_at.cluster_ms,
         what: Some(What::Job(job)),
     }
@@ -88,10 +88,10 @@ pub fn finished(job: JobRecord) -> HistoryRecord {
 
 /// The record that deletes a job and its metrics on all coordinators.
 #[must_use]
-pub fn removed(job: JobId, cluster_ms: u64) -> HistoryRecord {
+pub fn removal_record(job: JobId, cluster_ms: u64) -> HistoryRecord {
     HistoryRecord {
-        key: key(job),
-        version: REMOVED,
+        key: record_key(job),
+        version: REMOVAL_VERSION,
         cluster_ms,
         what: Some(What::RemovedJobId(job.0)),
     }
@@ -108,7 +108,7 @@ impl Writer<'_> {
         let Some(job) = summary(record) else { return Ok(()) };
         let id = job.id;
         let ended_wall_ms = job.ended.unwrap_or_default().wall_ms;
-        self.run(
+        self.execute(
             "INSERT INTO jobs VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)",
             params![
                 id,
@@ -119,66 +119,66 @@ impl Writer<'_> {
                 job.experiment,
                 job.name,
                 job.state,
-                clamp(ended_wall_ms)
+                saturating_i64(ended_wall_ms)
             ],
         )?;
         for label in &record.labels {
-            self.run("INSERT OR IGNORE INTO labels VALUES (?, ?)", params![label, id])?;
+            self.execute("INSERT OR IGNORE INTO labels VALUES (?, ?)", params![label, id])?;
         }
         let sql = "INSERT INTO job_days VALUES (?1, ?2, ?2) ON CONFLICT
                    DO UPDATE SET first_job = min(first_job, ?2), last_job = max(last_job, ?2)";
-        self.run(sql, [ended_wall_ms / DAY_MS, id])
+        self.execute(sql, [ended_wall_ms / DAY_MS, id])
     }
 }
 
 impl Reader<'_> {
     /// The record of a job, if it is in one of these workspaces.
     pub fn job(&self, id: JobId, scopes: &Scopes) -> Result<Option<JobRecord>> {
-        let job = self.record(&key(id))?.and_then(job_in);
+        let job = self.record(&record_key(id))?.and_then(into_job_record);
         Ok(job.filter(|job| scopes.contains(&job.scope)))
     }
 
     /// Why [`Reader::job`] found no record. Returns `None` if the job is unknown, was removed, or
     /// is in another workspace.
-    pub fn absence(&self, id: JobId, scopes: &Scopes) -> Result<Option<Absence>> {
+    pub fn absence_reason(&self, id: JobId, scopes: &Scopes) -> Result<Option<AbsenceReason>> {
         let scope: Option<String> =
-            self.value("SELECT scope FROM jobs WHERE id = ?", [clamp(id.0)])?;
+            self.query_value("SELECT scope FROM jobs WHERE id = ?", [saturating_i64(id.0)])?;
         if let Some(scope) = scope {
-            return Ok(scopes.contains(&scope).then_some(Absence::Damaged));
+            return Ok(scopes.contains(&scope).then_some(AbsenceReason::Damaged));
         }
-        if self.version(&key(id))?.is_some() {
+        if self.record_version(&record_key(id))?.is_some() {
             return Ok(None);
         }
         Ok(self
-            .evicted_job(id)?
+            .job_tombstone(id)?
             .filter(|job| scopes.contains(&job.scope))
-            .map(|_| Absence::Evicted))
+            .map(|_| AbsenceReason::Evicted))
     }
 
     /// Whether a finished job that is still in the cluster's state must be recorded again: its
     /// record is damaged, or is missing without having been evicted.
     pub fn lacks_job(&self, id: JobId) -> Result<bool> {
-        match self.value("SELECT seq FROM records WHERE key = ?", [key(id)])? {
-            Some(seq) => Ok(self.damaged.contains(seq)),
-            None => Ok(self.evicted_job(id)?.is_none()),
+        match self.query_value("SELECT seq FROM records WHERE key = ?", [record_key(id)])? {
+            Some(seq) => Ok(self.damaged_rows.contains(seq)),
+            None => Ok(self.job_tombstone(id)?.is_none()),
         }
     }
 
     /// Returns one page of the jobs that match a search.
-    pub fn search(&self, search: &Search) -> Result<Vec<v1::Job>> {
-        let Search { request, ids, rows_max, .. } = search;
+    pub fn search_jobs(&self, search: &JobSearch) -> Result<Vec<v1::Job>> {
+        let JobSearch { request, ids, rows_max, .. } = search;
         let since_wall_ms = request.ended_since_wall_ms;
         let until_wall_ms = request.ended_until_wall_ms.unwrap_or(u64::MAX);
         // Narrow the ids to those of the jobs that finished on these days.
         let days = [since_wall_ms / DAY_MS, until_wall_ms / DAY_MS];
-        let query_id = |sql| self.value::<u64>(sql, days).map(Option::unwrap_or_default);
+        let query_id = |sql| self.query_value::<u64>(sql, days).map(Option::unwrap_or_default);
         let first_id = query_id("SELECT min(first_job) FROM job_days WHERE day BETWEEN ? AND ?")?;
         let end_id = query_id("SELECT max(last_job) + 1 FROM job_days WHERE day BETWEEN ? AND ?")?;
         let bounds = [first_id.max(ids.start), end_id.min(ids.end), since_wall_ms, until_wall_ms];
-        let mut values = bounds.map(|number| Value::from(clamp(number))).to_vec();
+        let mut values = bounds.map(|number| Value::from(saturating_i64(number))).to_vec();
         let sql = search_sql(search, &mut values);
-        let records = self.records(&sql, params_from_iter(values), *rows_max)?;
-        Ok(records.into_iter().filter_map(|record| job_in(record)?.details?.job).collect())
+        let records = self.query_records(&sql, params_from_iter(values), *rows_max)?;
+        Ok(records.into_iter().filter_map(|record| into_job_record(record)?.details?.job).collect())
     }
 
     /// Summarizes the experiments whose names sort after `after_name`. Once there are more than
@@ -218,7 +218,7 @@ impl Reader<'_> {
 ///
 /// The filter that is usually the most selective chooses the index. Each index is ordered by id
 /// within a value, so a page needs no sorting.
-fn search_sql(Search { request, scopes, .. }: &Search, values: &mut Vec<Value>) -> String {
+fn search_sql(JobSearch { request, scopes, .. }: &JobSearch, values: &mut Vec<Value>) -> String {
     let text_filter = |text: &String| (!text.is_empty()).then(|| vec![Value::from(text.clone())]);
     let states: BTreeSet<i32> = request.states.iter().copied().collect();
     let filters = [
@@ -259,7 +259,7 @@ fn search_sql(Search { request, scopes, .. }: &Search, values: &mut Vec<Value>) 
     )
 }
 
-fn job_in(record: HistoryRecord) -> Option<JobRecord> {
+fn into_job_record(record: HistoryRecord) -> Option<JobRecord> {
     match record.what {
         Some(What::Job(job)) => Some(job),
         _ => None,

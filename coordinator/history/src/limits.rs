@@ -5,7 +5,7 @@ pub const HISTORY_DAYS: u64 = 366;
 /// The default size at which the history database evicts metrics and job records.
 pub const HISTORY_BYTES_MAX: u64 = 64 << 30;
 /// Free disk space below which the history database evicts instead of growing.
-pub const HISTORY_SPARED_BYTES: u64 = 256 << 20;
+pub const HISTORY_EVICT_BELOW_FREE_BYTES: u64 = 256 << 20;
 /// The size to which the history database may grow even when disk space is that low.
 pub const HISTORY_LOW_DISK_BYTES: u64 = 16 << 20;
 /// Free disk space below which the history database refuses to grow. The cluster refuses new work

@@ -4,7 +4,7 @@
 //! **Invariant:** each entry up to the checkpoint is recorded, or is in a gap. A gap shrinks only
 //! by entries whose records were copied from another coordinator.
 
-use crate::database::{Reader, Result, Writer, clamp};
+use crate::database::{Reader, Result, Writer, saturating_i64};
 use rusqlite::{Row, params};
 use yard_common::id::{Incarnation, LogIndex};
 use yard_core::command::Stamp;
@@ -19,7 +19,7 @@ pub struct Gap {
     /// The range of entries.
     pub entries: LogRange,
     /// The time of the last entry.
-    pub until: Stamp,
+    pub last_entry_at: Stamp,
 }
 
 impl Reader<'_> {
@@ -28,7 +28,7 @@ impl Reader<'_> {
     pub fn checkpoint(&self, incarnation: Incarnation) -> Result<LogIndex> {
         // The row of member -1 stores the checkpoint, with its incarnation in `database_id`.
         let sql = "SELECT seq FROM cursors WHERE member = -1 AND database_id = ?";
-        Ok(LogIndex(self.value(sql, [incarnation.0])?.unwrap_or(0)))
+        Ok(LogIndex(self.query_value(sql, [incarnation.0])?.unwrap_or(0)))
     }
 
     /// The gaps in the log of an incarnation, oldest first.
@@ -38,23 +38,23 @@ impl Reader<'_> {
         let parse_row = |row: &Row<'_>| {
             Ok(Gap {
                 entries: LogRange { after: row.get(0)?, through: row.get(1)? },
-                until: Stamp { cluster_ms: row.get(2)?, wall_ms: row.get(3)? },
+                last_entry_at: Stamp { cluster_ms: row.get(2)?, wall_ms: row.get(3)? },
             })
         };
-        self.rows(sql, [incarnation.0], parse_row)
+        self.query_rows(sql, [incarnation.0], parse_row)
     }
 
     /// The ranges of entries whose audit and usage records a peer has once it has copied all
     /// changes of this database.
-    pub fn recorded(&self, incarnation: Incarnation) -> Result<Vec<LogRange>> {
+    pub fn recorded_ranges(&self, incarnation: Incarnation) -> Result<Vec<LogRange>> {
         // A damaged record cannot be traced to its log entry, so no range is known to be complete.
         let is_from_log = |key: &String| key.starts_with("audit/") || key.starts_with("usage/");
-        if self.damaged_records()?.keys.iter().any(is_from_log) {
+        if self.repair_request()?.keys.iter().any(is_from_log) {
             return Ok(Vec::new());
         }
         let processed = LogRange { after: 0, through: self.checkpoint(incarnation)?.0 };
         let gaps: Vec<LogRange> = self.gaps(incarnation)?.iter().map(|gap| gap.entries).collect();
-        Ok(subtract(processed, &gaps))
+        Ok(subtract_ranges(processed, &gaps))
     }
 }
 
@@ -62,8 +62,8 @@ impl Writer<'_> {
     /// Sets [`Reader::checkpoint`].
     pub fn set_checkpoint(&self, incarnation: Incarnation, index: LogIndex) -> Result<()> {
         // The row of member -2 marks the checkpoint of an earlier version, which this one replaces.
-        self.run("DELETE FROM cursors WHERE member = -2", [])?;
-        self.run("REPLACE INTO cursors VALUES (-1, ?, ?)", params![incarnation.0, index.0])
+        self.execute("DELETE FROM cursors WHERE member = -2", [])?;
+        self.execute("REPLACE INTO cursors VALUES (-1, ?, ?)", params![incarnation.0, index.0])
     }
 
     /// Stores a gap. Call this before the checkpoint passes the gap.
@@ -72,7 +72,7 @@ impl Writer<'_> {
         // Earlier versions stored records without advancing their checkpoint, or had no checkpoint,
         // so an apparent gap after such a version is not a real one.
         let has_legacy_checkpoint =
-            self.value::<bool>("SELECT 1 FROM cursors WHERE member = -2", [])?.is_some();
+            self.query_value::<bool>("SELECT 1 FROM cursors WHERE member = -2", [])?.is_some();
         if has_legacy_checkpoint && (after == 0 || through - after <= LEGACY_CHECKPOINT_LAG) {
             return Ok(());
         }
@@ -82,9 +82,9 @@ impl Writer<'_> {
     /// Removes the `recorded` ranges from the gaps, after their records were copied from a peer.
     pub fn fill_gaps(&self, incarnation: Incarnation, recorded: &[LogRange]) -> Result<()> {
         let gaps = self.gaps(incarnation)?;
-        self.run("DELETE FROM gaps WHERE incarnation = ?", [incarnation.0])?;
+        self.execute("DELETE FROM gaps WHERE incarnation = ?", [incarnation.0])?;
         for gap in gaps {
-            for entries in subtract(gap.entries, recorded) {
+            for entries in subtract_ranges(gap.entries, recorded) {
                 self.insert_gap(incarnation, Gap { entries, ..gap })?;
             }
         }
@@ -94,7 +94,7 @@ impl Writer<'_> {
     fn insert_gap(
         &self,
         incarnation: Incarnation,
-        Gap { entries, until: last_entry_at }: Gap,
+        Gap { entries, last_entry_at }: Gap,
     ) -> Result<()> {
         let values = [
             incarnation.0.into(),
@@ -103,13 +103,13 @@ impl Writer<'_> {
             last_entry_at.cluster_ms,
             last_entry_at.wall_ms,
         ];
-        self.run("INSERT INTO gaps VALUES (?, ?, ?, ?, ?)", values.map(clamp))
+        self.execute("INSERT INTO gaps VALUES (?, ?, ?, ?, ?)", values.map(saturating_i64))
     }
 }
 
 /// The parts of `range` that are not covered by any of `others`.
 #[must_use]
-pub fn subtract(range: LogRange, others: &[LogRange]) -> Vec<LogRange> {
+pub fn subtract_ranges(range: LogRange, others: &[LogRange]) -> Vec<LogRange> {
     let mut parts = vec![range];
     for other in others {
         let split = |part: LogRange| {

@@ -3,7 +3,7 @@
 //! **Invariant:** a record that adds nothing gets no sequence number, so coordinators that copy
 //! each other's changes converge and stop sending.
 
-use crate::database::{Reader, Result, Writer, clamp};
+use crate::database::{Reader, Result, Writer, saturating_i64};
 use crate::limits::{CHANGE_PAGE_BYTES_MAX, EXPIRED_RECORDS_MAX};
 use prost::Message;
 use rusqlite::{Params, Row, params};
@@ -12,37 +12,37 @@ use yard_proto::internal::history_record::What;
 use yard_proto::internal::{HistoryCursor, HistoryPage, HistoryRecord};
 
 /// Appends a CRC-32, because SQLite does not checksum its data.
-pub(crate) fn seal(mut bytes: Vec<u8>) -> Vec<u8> {
+pub(crate) fn append_checksum(mut bytes: Vec<u8>) -> Vec<u8> {
     bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
     bytes
 }
 
 /// The blob in a row's first column, without its checksum. Returns `None` if the checksum is wrong.
-pub(crate) fn unseal<'a>(row: &'a Row<'_>) -> Option<&'a [u8]> {
+pub(crate) fn verified_blob<'a>(row: &'a Row<'_>) -> Option<&'a [u8]> {
     let (bytes, checksum) = row.get_ref(0).ok()?.as_blob().ok()?.split_last_chunk()?;
     (crc32fast::hash(bytes).to_le_bytes() == *checksum).then_some(bytes)
 }
 
 /// Decodes the record in a row's first column. Returns `None` if it is damaged.
-pub(crate) fn decode(row: &Row<'_>) -> Option<HistoryRecord> {
-    HistoryRecord::decode(unseal(row)?).ok()
+pub(crate) fn decode_record(row: &Row<'_>) -> Option<HistoryRecord> {
+    HistoryRecord::decode(verified_blob(row)?).ok()
 }
 
 impl Reader<'_> {
     /// Decodes the record in a row that starts with `body, seq, key`. If the record is damaged,
     /// registers the row for repair and returns `None`.
-    pub(crate) fn intact(&self, row: &Row<'_>) -> Result<Option<HistoryRecord>> {
+    pub(crate) fn decode_or_mark_damaged(&self, row: &Row<'_>) -> Result<Option<HistoryRecord>> {
         let key = row.get_ref(2)?.as_str().unwrap_or_default();
-        let record = decode(row).filter(|record| record.key == key);
+        let record = decode_record(row).filter(|record| record.key == key);
         if record.is_none() {
-            self.damaged.insert(row.get(1)?);
+            self.damaged_rows.insert(row.get(1)?);
         }
         Ok(record)
     }
 
     /// The first `rows_max` intact records of a query for `body, seq, key`. An SQL `LIMIT` would
     /// count damaged rows too, and the shorter page would then look like the last one.
-    pub(crate) fn records(
+    pub(crate) fn query_records(
         &self,
         sql: &str,
         params: impl Params,
@@ -54,42 +54,42 @@ impl Reader<'_> {
         while records.len() < rows_max
             && let Some(row) = rows.next()?
         {
-            records.extend(self.intact(row)?);
+            records.extend(self.decode_or_mark_damaged(row)?);
         }
         Ok(records)
     }
 
     /// The record with this key, if it is intact.
     pub(crate) fn record(&self, key: &str) -> Result<Option<HistoryRecord>> {
-        Ok(self.records("SELECT body, seq, key FROM records WHERE key = ?", [key], 1)?.pop())
+        Ok(self.query_records("SELECT body, seq, key FROM records WHERE key = ?", [key], 1)?.pop())
     }
 
     /// The cursor after the last change in this database.
-    pub fn head(&self) -> Result<HistoryCursor> {
-        let sequence = self.value("SELECT seq FROM sqlite_sequence", [])?.unwrap_or(0);
+    pub fn head_cursor(&self) -> Result<HistoryCursor> {
+        let sequence = self.query_value("SELECT seq FROM sqlite_sequence", [])?.unwrap_or(0);
         // The cursor of member 0 stores the id of this database.
-        Ok(HistoryCursor { sequence, ..self.cursor(MemberId(0))? })
+        Ok(HistoryCursor { sequence, ..self.peer_cursor(MemberId(0))? })
     }
 
     /// How far the changes of another coordinator have been copied.
-    pub fn cursor(&self, member: MemberId) -> Result<HistoryCursor> {
+    pub fn peer_cursor(&self, member: MemberId) -> Result<HistoryCursor> {
         let parse_row =
             |row: &Row<'_>| Ok(HistoryCursor { database_id: row.get(0)?, sequence: row.get(1)? });
         let sql = "SELECT database_id, seq FROM cursors WHERE member = ?";
-        Ok(self.rows(sql, [member.0], parse_row)?.pop().unwrap_or_default())
+        Ok(self.query_rows(sql, [member.0], parse_row)?.pop().unwrap_or_default())
     }
 
     /// Returns `cursor` if it is valid for this database, and otherwise a cursor before the first
     /// change.
-    pub(crate) fn resolve(&self, cursor: HistoryCursor) -> Result<HistoryCursor> {
-        let head = self.head()?;
+    pub(crate) fn resolve_cursor(&self, cursor: HistoryCursor) -> Result<HistoryCursor> {
+        let head = self.head_cursor()?;
         let is_valid = cursor.database_id == head.database_id && cursor.sequence <= head.sequence;
         Ok(if is_valid { cursor } else { HistoryCursor { sequence: 0, ..head } })
     }
 
     /// One page of the records that were added or changed after a cursor.
     pub fn changes(&self, after_cursor: HistoryCursor) -> Result<HistoryPage> {
-        let mut next_cursor = self.resolve(after_cursor)?;
+        let mut next_cursor = self.resolve_cursor(after_cursor)?;
         let mut page = HistoryPage::default();
         let mut page_bytes = 0;
         let mut query = self.connection.prepare_cached(
@@ -99,7 +99,7 @@ impl Reader<'_> {
         while !page.has_more
             && let Some(row) = rows.next()?
         {
-            match self.intact(row)? {
+            match self.decode_or_mark_damaged(row)? {
                 Some(record) => page.records.push(record),
                 None => page.damaged += 1,
             }
@@ -112,8 +112,8 @@ impl Reader<'_> {
     }
 
     /// The version of the record with this key.
-    pub fn version(&self, key: &str) -> Result<Option<i64>> {
-        self.value("SELECT version FROM records WHERE key = ?", [key])
+    pub fn record_version(&self, key: &str) -> Result<Option<i64>> {
+        self.query_value("SELECT version FROM records WHERE key = ?", [key])
     }
 }
 
@@ -133,35 +133,43 @@ impl Writer<'_> {
         }
         let sql = "SELECT seq, version FROM records WHERE key = ?";
         let parse_row = |row: &Row<'_>| Ok((row.get(0)?, row.get(1).unwrap_or(0)));
-        let existing: Option<(i64, i64)> = self.rows(sql, [key], parse_row)?.pop();
+        let existing: Option<(i64, i64)> = self.query_rows(sql, [key], parse_row)?.pop();
         match existing {
             Some((_, stored_version)) if stored_version > *version => return Ok(()),
             Some((seq, stored_version))
-                if stored_version == *version && !self.damaged.contains(seq) =>
+                if stored_version == *version && !self.damaged_rows.contains(seq) =>
             {
                 return Ok(());
             }
-            Some(_) if self.record(key)?.is_some() => self.delete(key)?,
+            Some(_) if self.record(key)?.is_some() => self.delete_record(key)?,
             Some((seq, stored_version)) => self.delete_damaged(seq, stored_version, record)?,
             None if self.is_evicted_job(record)? => return Ok(()),
             None => {}
         }
         let sql = "INSERT INTO records (key, version, cluster_ms, body) VALUES (?, ?, ?, ?)";
-        self.run(sql, params![key, version, clamp(*cluster_ms), seal(record.encode_to_vec())])?;
+        self.execute(
+            sql,
+            params![
+                key,
+                version,
+                saturating_i64(*cluster_ms),
+                append_checksum(record.encode_to_vec())
+            ],
+        )?;
         let seq = self.connection.last_insert_rowid();
         match payload {
             What::Job(job) => self.index_job(seq, job),
             What::RemovedJobId(job) => self.delete_metrics(JobId(*job)),
             What::Audit(audit) => self.index_audit(seq, key, audit),
-            What::Usage(usage) => self.sum_usage(usage, 1),
+            What::Usage(usage) => self.update_usage_sums(usage, 1),
             What::EvictedJob(job) => self.index_evicted_job(job, *cluster_ms),
             What::Metrics(_) | What::EvictedMetricsJobId(_) => Ok(()),
         }
     }
 
     /// Records how far the changes of another coordinator have been copied.
-    pub fn set_cursor(&self, member: MemberId, cursor: HistoryCursor) -> Result<()> {
-        self.run(
+    pub fn set_peer_cursor(&self, member: MemberId, cursor: HistoryCursor) -> Result<()> {
+        self.execute(
             "REPLACE INTO cursors VALUES (?, ?, ?)",
             params![member.0, cursor.database_id, cursor.sequence],
         )
@@ -170,28 +178,38 @@ impl Writer<'_> {
     /// Deletes one batch of the records from before a cluster time. Metrics are kept while their
     /// job is in the history, or `is_in_state` returns true for it. Returns whether more records
     /// may have expired.
-    pub fn expire(&self, cutoff_at_ms: u64, is_in_state: impl Fn(JobId) -> bool) -> Result<bool> {
-        let cutoff_and_limit = params![clamp(cutoff_at_ms), EXPIRED_RECORDS_MAX];
-        let keys: Vec<String> = self.rows(
+    pub fn delete_expired(
+        &self,
+        cutoff_at_ms: u64,
+        is_in_state: impl Fn(JobId) -> bool,
+    ) -> Result<bool> {
+        let cutoff_and_limit = params![saturating_i64(cutoff_at_ms), EXPIRED_RECORDS_MAX];
+        let keys: Vec<String> = self.query_rows(
             "SELECT key FROM records WHERE cluster_ms < ? LIMIT ?",
             cutoff_and_limit,
             |row| Ok(row.get(0)?),
         )?;
-        keys.iter().try_for_each(|key| self.delete(key))?;
+        keys.iter().try_for_each(|key| self.delete_record(key))?;
         let sql = "SELECT DISTINCT job FROM recordings INDEXED BY recordings_age
                    WHERE cluster_ms < ? AND job NOT IN (SELECT id FROM jobs) LIMIT ?";
-        let mut jobs = self.rows(sql, cutoff_and_limit, |row| Ok(JobId(row.get(0)?)))?;
+        let mut jobs = self.query_rows(sql, cutoff_and_limit, |row| Ok(JobId(row.get(0)?)))?;
         jobs.retain(|job| !is_in_state(*job));
         jobs.iter().try_for_each(|job| self.delete_metrics(*job))?;
-        self.run("DELETE FROM gaps WHERE cluster_ms < ?", [clamp(cutoff_at_ms)])?;
-        self.run("DELETE FROM evicted_periods WHERE cluster_ms < ?", [clamp(cutoff_at_ms)])?;
+        self.execute("DELETE FROM gaps WHERE cluster_ms < ?", [saturating_i64(cutoff_at_ms)])?;
+        self.execute(
+            "DELETE FROM evicted_periods WHERE cluster_ms < ?",
+            [saturating_i64(cutoff_at_ms)],
+        )?;
         Ok(!keys.is_empty() || !jobs.is_empty())
     }
 
-    fn delete(&self, key: &str) -> Result<()> {
+    fn delete_record(&self, key: &str) -> Result<()> {
         let sql = "DELETE FROM records WHERE key = ? RETURNING body";
-        match self.rows(sql, [key], |row| Ok(decode(row).unwrap_or_default().what))?.pop() {
-            Some(Some(What::Usage(usage))) => self.sum_usage(&usage, -1),
+        match self
+            .query_rows(sql, [key], |row| Ok(decode_record(row).unwrap_or_default().what))?
+            .pop()
+        {
+            Some(Some(What::Usage(usage))) => self.update_usage_sums(&usage, -1),
             _ => Ok(()),
         }
     }

@@ -4,7 +4,7 @@ mod damage;
 mod eviction;
 mod progress;
 
-use crate::jobs::{self, Scopes, Search};
+use crate::jobs::{self, JobSearch, Scopes};
 use crate::limits::EXPIRED_RECORDS_MAX;
 use crate::{DAY_MS, Database, HistoryError, Quotas};
 use yard_common::id::{JobId, MemberId};
@@ -14,13 +14,13 @@ use yard_proto::internal::history_record::What;
 use yard_proto::internal::{HistoryRecord, JobRecord, MetricBatch, UsageLine, UsageRecord};
 use yard_proto::v1::{self, JobState};
 
-fn database(id: u64, records: &[HistoryRecord]) -> Database {
+fn database_with(id: u64, records: &[HistoryRecord]) -> Database {
     let database = Database::open(None, id, Quotas::default()).unwrap();
     database.write(|db| db.put(records)).unwrap();
     database
 }
 
-fn job(id: u64) -> HistoryRecord {
+fn job_record(id: u64) -> HistoryRecord {
     let job = v1::Job {
         id,
         owner: format!("u'{}", id % 2),
@@ -30,7 +30,7 @@ fn job(id: u64) -> HistoryRecord {
         ended: Some(v1::Stamp { cluster_ms: id, wall_ms: (id ^ 9) * DAY_MS / 4 }),
         ..v1::Job::default()
     };
-    jobs::finished(JobRecord {
+    jobs::finished_record(JobRecord {
         scope: format!("{}/w", id % 11),
         labels: vec![format!("a={}", id % 7), format!("b={}", id % 4)],
         details: Some(v1::GetJobResponse { job: Some(job), ..Default::default() }.into()),
@@ -39,7 +39,7 @@ fn job(id: u64) -> HistoryRecord {
 }
 
 /// Metric batches with ten consecutive steps each. Step 77 has the maximum value.
-fn batches(job_id: u64, task: u32, count: u64) -> Vec<HistoryRecord> {
+fn metric_batches(job_id: u64, task: u32, count: u64) -> Vec<HistoryRecord> {
     let mut recorder = Recorder::default();
     let batch = |batch_index: u64| {
         for step in 10 * batch_index..10 * batch_index + 10 {
@@ -55,53 +55,54 @@ fn batches(job_id: u64, task: u32, count: u64) -> Vec<HistoryRecord> {
     (0..count).map(batch).collect()
 }
 
-fn usage(key: &str, version: i64, gpu_hours: f64) -> HistoryRecord {
+fn usage_record(key: &str, version: i64, gpu_hours: f64) -> HistoryRecord {
     let amounts = Some(v1::UsageAmounts { gpu_hours, ..Default::default() });
     let lines = vec![UsageLine { day: 3, amounts, ..UsageLine::default() }];
     let what = Some(What::Usage(UsageRecord { lines, ..UsageRecord::default() }));
     HistoryRecord { key: key.into(), version, cluster_ms: 1, what }
 }
 
-fn audit(number: u64) -> HistoryRecord {
+fn audit_record(number: u64) -> HistoryRecord {
     let record = v1::AuditRecord { wall_ms: number, user: "ann".into(), ..Default::default() };
     let key = format!("audit/{number}");
     HistoryRecord { key, version: 0, cluster_ms: number, what: Some(What::Audit(record)) }
 }
 
 /// The numbers of the newest audit records, newest first.
-fn audited(database: &Database, rows_max: usize) -> Vec<u64> {
+fn audit_numbers(database: &Database, rows_max: usize) -> Vec<u64> {
     let request = v1::AuditRequest { user: "ann".into(), ..Default::default() };
-    let records = database.read(|db| db.audit(&request, rows_max)).unwrap();
+    let records = database.read(|db| db.list_audit(&request, rows_max)).unwrap();
     records.iter().map(|(_, record)| record.wall_ms).collect()
 }
 
-fn execute(database: &Database, sql: &str) {
+fn execute_sql(database: &Database, sql: &str) {
     database.write(|db| Ok(db.connection.execute_batch(sql)?)).unwrap();
 }
 
-fn read(database: &Database, job_id: u64, cursor: &str) -> v1::ReadMetricsResponse {
+fn read_metrics(database: &Database, job_id: u64, cursor: &str) -> v1::ReadMetricsResponse {
     let request = v1::ReadMetricsRequest { job_id, cursor: cursor.into(), ..Default::default() };
-    let (response, _) = database.read(|db| db.series(&request, 0, 1_000)).unwrap();
+    let (response, _) = database.read(|db| db.read_series(&request, 0, 1_000)).unwrap();
     response
 }
 
 fn gpu_hours(database: &Database, running: &[HistoryRecord]) -> Vec<f64> {
-    let rows = database.read(|db| db.usage(v1::UsageGroup::Pool, 3..4, &Scopes(None), running));
+    let rows =
+        database.read(|db| db.usage_report(v1::UsageGroup::Pool, 3..4, &Scopes(None), running));
     rows.unwrap().iter().map(|row| row.amounts.unwrap().gpu_hours).collect()
 }
 
 /// Copies one page of changes, and returns how many records were sent.
-fn copy(from: &Database, to: &Database) -> usize {
-    let cursor = to.read(|db| db.cursor(MemberId(1))).unwrap();
+fn copy_changes(from: &Database, to: &Database) -> usize {
+    let cursor = to.read(|db| db.peer_cursor(MemberId(1))).unwrap();
     let page = from.read(|db| db.changes(cursor)).unwrap();
-    to.write(|db| db.put(&page.records).and(db.set_cursor(MemberId(1), page.next.unwrap())))
+    to.write(|db| db.put(&page.records).and(db.set_peer_cursor(MemberId(1), page.next.unwrap())))
         .unwrap();
     page.records.len()
 }
 
 #[test]
 fn every_combination_of_filters_finds_what_a_scan_finds() {
-    let database = database(1, &(0..500).map(job).collect::<Vec<_>>());
+    let database = database_with(1, &(0..500).map(job_record).collect::<Vec<_>>());
     // Each bit enables one option: owner, experiment, state, label `a`, label `b`, period,
     // workspaces, and newest first.
     for bits in 0..256 {
@@ -129,8 +130,8 @@ fn every_combination_of_filters_finds_what_a_scan_finds() {
         let mut expected: Vec<u64> = (3..490).filter(passes_filters).collect();
         expected.sort_by_key(|id| if has_bit(7) { !id } else { *id });
         expected.truncate(9);
-        let matching_jobs =
-            database.read(|db| db.search(&Search { request, scopes, ids: 3..490, rows_max: 9 }));
+        let matching_jobs = database
+            .read(|db| db.search_jobs(&JobSearch { request, scopes, ids: 3..490, rows_max: 9 }));
         assert_eq!(
             matching_jobs.unwrap().iter().map(|job| job.id).collect::<Vec<_>>(),
             expected,
@@ -140,43 +141,60 @@ fn every_combination_of_filters_finds_what_a_scan_finds() {
 }
 
 #[test]
-fn databases_with_different_gaps_converge_and_come_to_rest() {
-    let all_batches = batches(1, 0, 200);
-    let first = database(
+fn databases_with_different_records_converge_and_stop_sending() {
+    let all_batches = metric_batches(1, 0, 200);
+    let first = database_with(
         1,
-        &[&all_batches[..90], &batches(2, 0, 1), &[job(2), usage("u", 1, 1.0)]].concat(),
+        &[
+            &all_batches[..90],
+            &metric_batches(2, 0, 1),
+            &[job_record(2), usage_record("u", 1, 1.0)],
+        ]
+        .concat(),
     );
-    let second = database(
+    let second = database_with(
         2,
-        &[&all_batches[80..], &[jobs::removed(JobId(2), 0), usage("u", 2, 3.0)]].concat(),
+        &[&all_batches[80..], &[jobs::removal_record(JobId(2), 0), usage_record("u", 2, 3.0)]]
+            .concat(),
     );
-    let sent_per_round = [(); 3].map(|()| copy(&first, &second) + copy(&second, &first));
+    let sent_per_round =
+        [(); 3].map(|()| copy_changes(&first, &second) + copy_changes(&second, &first));
     assert!(sent_per_round[0] > 0 && sent_per_round[2] == 0, "{sent_per_round:?}");
     for replica in [first, second] {
-        assert!(read(&replica, 1, "").series[0].points.iter().map(|point| point.step).eq(0..2_000));
-        assert!(read(&replica, 2, "").series.is_empty());
+        assert!(
+            read_metrics(&replica, 1, "").series[0]
+                .points
+                .iter()
+                .map(|point| point.step)
+                .eq(0..2_000)
+        );
+        assert!(read_metrics(&replica, 2, "").series.is_empty());
         assert_eq!(replica.read(|db| db.job(JobId(2), &Scopes(None))).unwrap(), None);
-        assert_eq!(gpu_hours(&replica, &[usage("u", 0, 50.0), usage("running", 0, 0.5)]), [3.5]);
+        assert_eq!(
+            gpu_hours(&replica, &[usage_record("u", 0, 50.0), usage_record("running", 0, 0.5)]),
+            [3.5]
+        );
     }
 }
 
 #[test]
-fn a_cursor_gives_the_new_points_or_in_another_database_all() {
-    let all_batches = batches(1, 0, 3);
-    let first = database(1, &all_batches[..2]);
-    let cursor = read(&first, 1, "").cursor;
+fn cursor_returns_only_new_points_but_all_in_another_database() {
+    let all_batches = metric_batches(1, 0, 3);
+    let first = database_with(1, &all_batches[..2]);
+    let cursor = read_metrics(&first, 1, "").cursor;
     first.write(|db| db.put(&all_batches)).unwrap();
-    let point_count = |database| read(database, 1, &cursor).series[0].points.len();
-    assert_eq!([point_count(&first), point_count(&database(2, &all_batches))], [10, 30]);
+    let point_count = |database| read_metrics(database, 1, &cursor).series[0].points.len();
+    assert_eq!([point_count(&first), point_count(&database_with(2, &all_batches))], [10, 30]);
 }
 
 #[test]
 fn a_quota_downsamples_first_and_reports_what_it_drops() {
     for (job_bytes, user_bytes) in [(8_000, u64::MAX), (u64::MAX, 8_000)] {
         let database = Database::open(None, 1, Quotas { job_bytes, user_bytes }).unwrap();
-        let add_metrics = |job, task| database.write(|db| db.put(&batches(job, task, 9))).unwrap();
+        let add_metrics =
+            |job, task| database.write(|db| db.put(&metric_batches(job, task, 9))).unwrap();
         (0..6).for_each(|task| add_metrics(1, task));
-        let response = read(&database, 1, "");
+        let response = read_metrics(&database, 1, "");
         assert!(
             response.series.len() == 6
                 && response.warnings.is_empty()
@@ -187,36 +205,39 @@ fn a_quota_downsamples_first_and_reports_what_it_drops() {
             [0, 77, 89]
         );
         (6..40).for_each(|task| add_metrics(1, task));
-        let response = read(&database, 1, "");
+        let response = read_metrics(&database, 1, "");
         assert!(response.series.len() < 40 && response.warnings[0].contains("quota"));
-        database.write(|db| db.put(&[jobs::removed(JobId(1), 0)])).unwrap();
+        database.write(|db| db.put(&[jobs::removal_record(JobId(1), 0)])).unwrap();
         add_metrics(2, 0);
-        assert_eq!(read(&database, 2, "").series[0].points.len(), 90);
+        assert_eq!(read_metrics(&database, 2, "").series[0].points.len(), 90);
     }
 }
 
 #[test]
 fn metrics_expire_with_their_job() {
-    let metrics = [4, 5, 6].map(|job| batches(job, 0, 1)).concat();
-    let database = database(1, &[&metrics[..], &[job(4), job(5), usage("u", 0, 1.0)]].concat());
-    while database.write(|db| db.expire(5, |job| job == JobId(6))).unwrap() {}
-    assert_eq!([4, 5, 6].map(|job| read(&database, job, "").series.len()), [0, 1, 1]);
+    let metrics = [4, 5, 6].map(|job| metric_batches(job, 0, 1)).concat();
+    let database = database_with(
+        1,
+        &[&metrics[..], &[job_record(4), job_record(5), usage_record("u", 0, 1.0)]].concat(),
+    );
+    while database.write(|db| db.delete_expired(5, |job| job == JobId(6))).unwrap() {}
+    assert_eq!([4, 5, 6].map(|job| read_metrics(&database, job, "").series.len()), [0, 1, 1]);
     assert!(gpu_hours(&database, &[]).is_empty());
 }
 
 #[test]
 fn jobs_in_the_state_do_not_delay_the_expiry_of_other_metrics() {
     let expired_job = EXPIRED_RECORDS_MAX as u64 + 1;
-    let metrics: Vec<_> = (1..=expired_job).flat_map(|job| batches(job, 0, 1)).collect();
-    let database = database(1, &metrics);
-    while database.write(|db| db.expire(5, |job| job != JobId(expired_job))).unwrap() {}
-    assert_eq!([1, expired_job].map(|job| read(&database, job, "").series.len()), [1, 0]);
+    let metrics: Vec<_> = (1..=expired_job).flat_map(|job| metric_batches(job, 0, 1)).collect();
+    let database = database_with(1, &metrics);
+    while database.write(|db| db.delete_expired(5, |job| job != JobId(expired_job))).unwrap() {}
+    assert_eq!([1, expired_job].map(|job| read_metrics(&database, job, "").series.len()), [1, 0]);
 }
 
 #[test]
 fn a_later_schema_is_refused() {
     let directory = tempfile::tempdir().unwrap();
     let open = || Database::open(Some(directory.path()), 1, Quotas::default());
-    open().unwrap().write(|db| db.run("PRAGMA user_version = 2", [])).unwrap();
-    assert!(matches!(open(), Err(HistoryError::Schema(2))));
+    open().unwrap().write(|db| db.execute("PRAGMA user_version = 2", [])).unwrap();
+    assert!(matches!(open(), Err(HistoryError::UnsupportedSchema(2))));
 }

@@ -9,8 +9,8 @@ mod agents;
 mod auth;
 mod cluster;
 mod code;
+mod config;
 mod history;
-mod holders;
 mod images;
 mod interactive;
 mod jobs;
@@ -27,7 +27,7 @@ mod volumes;
 
 pub(crate) use auth::AuthLayer;
 
-use crate::limits::{INTERNAL_FRAME_BYTES_MAX, MEMBER_FRAME_BYTES_MAX, PUBLIC_BYTES_MAX};
+use crate::limits::{INTERNAL_FRAME_BYTES_MAX, MEMBER_FRAME_BYTES_MAX, PUBLIC_REQUEST_BYTES_MAX};
 use crate::member::Member;
 use std::ops::Deref;
 use std::sync::Arc;
@@ -71,7 +71,7 @@ pub(crate) fn routes(member: &Arc<Member>) -> Routes {
     // need no limit here.
     macro_rules! public_service {
         ($server:ident) => {
-            $server::new(api.clone()).max_decoding_message_size(PUBLIC_BYTES_MAX)
+            $server::new(api.clone()).max_decoding_message_size(PUBLIC_REQUEST_BYTES_MAX)
         };
     }
     let agent_service = AgentServiceServer::new(api.clone());

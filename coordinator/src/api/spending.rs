@@ -8,7 +8,7 @@ use crate::api::shared::serve::serve;
 use yard_core::command::{Command, Rejection, Role};
 use yard_core::feature::BUDGETS;
 use yard_core::provision::{
-    BudgetKey, BudgetScope, BudgetSettings, CostKey, ProvisionCommand, UNDATED,
+    BudgetKey, BudgetScope, BudgetSettings, CostKey, ProvisionCommand, UNDATED_DAY,
 };
 use yard_core::state::State;
 use yard_proto::v1;
@@ -21,7 +21,7 @@ const SHOWN_NAME_CHARS_MAX: usize = 100;
 
 serve!(SpendingService [] {
     get_costs: v1::GetCostsRequest => v1::GetCostsResponse = cost_report;
-    list_budgets: v1::ListBudgetsRequest => v1::ListBudgetsResponse = budgets;
+    list_budgets: v1::ListBudgetsRequest => v1::ListBudgetsResponse = visible_budgets;
     set_budget: v1::SetBudgetRequest => v1::Changed = change_budget;
 });
 
@@ -32,15 +32,20 @@ impl Api {
         request: v1::GetCostsRequest,
     ) -> Result<v1::GetCostsResponse, Refusal> {
         let view = self.view(caller, None).await?;
-        check_level(&view.state)?;
-        let is_partial = !view.has_everywhere(Role::Viewer);
+        check_budgets_enabled(&view.state)?;
+        let is_partial = !view.has_cluster_role(Role::Viewer);
         let is_visible = |key: &CostKey| {
             !is_partial
-                || view.state.workspaces.find(&key.workspace).is_some_and(|id| view.sees(id))
+                || view
+                    .state
+                    .workspaces
+                    .find(&key.workspace)
+                    .is_some_and(|id| view.can_see_workspace(id))
         };
         // A name must exist, unless it has recorded costs: those of a removed pool or workspace can
         // still be queried.
-        let rows = || view.state.spending.costs.since(UNDATED).filter(|(key, _)| is_visible(key));
+        let rows =
+            || view.state.spending.costs.rows_since(UNDATED_DAY).filter(|(key, _)| is_visible(key));
         if !request.pool.is_empty() && !rows().any(|(key, _)| *key.pool == *request.pool) {
             yard_convert::pool_id(&view.state, &request.pool)?;
         }
@@ -52,7 +57,7 @@ impl Api {
         Ok(v1::GetCostsResponse { partial: is_partial, ..report })
     }
 
-    async fn budgets(
+    async fn visible_budgets(
         &self,
         caller: &ApiCaller,
         _: v1::ListBudgetsRequest,
@@ -60,9 +65,9 @@ impl Api {
         let view = self.view(caller, None).await?;
         let is_visible = |scope| match scope {
             BudgetScope::Pool(_) => true,
-            BudgetScope::Workspace(id) => view.sees(id),
+            BudgetScope::Workspace(id) => view.can_see_workspace(id),
         };
-        let budgets = yard_convert::budgets(&view.state, view.stamp(), is_visible);
+        let budgets = yard_convert::budgets_with_spending(&view.state, view.stamp(), is_visible);
         Ok(v1::ListBudgetsResponse { budgets, now: view.now() })
     }
 
@@ -72,26 +77,28 @@ impl Api {
         request: v1::SetBudgetRequest,
     ) -> Result<v1::Changed, Refusal> {
         let view = self.view(caller, None).await?;
-        check_level(&view.state)?;
-        let key = budget_key(&view, &request.key.unwrap_or_default())?;
+        check_budgets_enabled(&view.state)?;
+        let key = resolve_budget_key(&view, &request.key.unwrap_or_default())?;
         let settings =
             request.settings.map(|requested| budget_settings(&view.state, key, &requested));
         let command = ProvisionCommand::SetBudget(key, settings.transpose()?);
-        self.changed(caller, &request.request_id, Command::Provision(command)).await
+        self.write_and_acknowledge(caller, &request.request_id, Command::Provision(command)).await
     }
 }
 
 /// Refuses the call below the feature level of budgets. Nothing is metered there, and an empty
 /// report would mislead.
-fn check_level(state: &State) -> Result<(), Refusal> {
+fn check_budgets_enabled(state: &State) -> Result<(), Refusal> {
     let current_level = state.feature_level;
     if current_level < BUDGETS {
-        return Err(Rejection::FeatureLevelTooLow { needed: BUDGETS, have: current_level }.into());
+        return Err(
+            Rejection::FeatureLevelTooLow { required: BUDGETS, current: current_level }.into()
+        );
     }
     Ok(())
 }
 
-fn budget_key(view: &View, key: &v1::BudgetKey) -> Result<BudgetKey, Refusal> {
+fn resolve_budget_key(view: &View, key: &v1::BudgetKey) -> Result<BudgetKey, Refusal> {
     let scope = match (key.pool.as_str(), key.workspace.as_str()) {
         ("", "") => return Err(Refusal::invalid("key", "required; name a pool or a workspace")),
         (pool, "") => BudgetScope::Pool(yard_convert::pool_id(&view.state, pool)?),

@@ -14,7 +14,7 @@ use yard_runtime::seal::SealingKey;
 /// The names of the backup's secrets whose sealing key is neither in `keys` nor in `key_directory`.
 #[must_use]
 pub fn unreadable_secrets(
-    backup: &Contents,
+    backup: &RestoreContents,
     keys: &[SealingKey],
     key_directory: &Path,
 ) -> Vec<String> {
@@ -26,5 +26,5 @@ pub fn unreadable_secrets(
             || stored_keys.get(id).is_some()
             || key_directory.join(format!("{id:016x}.key")).is_file()
     };
-    secrets_without(&backup.state, has_key)
+    undecryptable_secrets(&backup.state, has_key)
 }

@@ -1,22 +1,22 @@
 //! Decides which stored items go into a backup, and reads them from any coordinator.
 
-use super::{Plan, code_of, secrets_without};
+use super::{BackupPlan, code_bundles_by_priority, undecryptable_secrets};
 use crate::member::Member;
 use crate::member::attempts::Page;
-use crate::replication::{self, Chunk, EVACUATED, Item, Pins, ReplicationError, Row, Survey};
+use crate::replication::{self, Chunk, EVACUATED, Item, PinCache, ReplicationError, Row, Survey};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 use yard_common::id::{AllocationId, MemberId};
 use yard_coordinator_files::backup::{
-    Data, FORMAT, FORMAT_PLAIN, FORMAT_WITH_CODE, FORMAT_WITH_KEYS, Fetched, Key, Summary, Unread,
-    Wanted,
+    DataKind, FORMAT, FORMAT_PLAIN, FORMAT_WITH_CODE, FORMAT_WITH_KEYS, FetchError, FetchedChunk,
+    ItemKey, PlannedItem, Summary,
 };
 use yard_core::state::State;
 
 /// How many times a call to another coordinator is tried before that coordinator counts as
 /// unreachable.
-const TRIES: usize = 3;
+const READ_TRIES_MAX: usize = 3;
 
 /// The data that a client has requested in a backup.
 #[derive(Clone, Debug, Default)]
@@ -24,9 +24,9 @@ pub(crate) struct Scope {
     /// The client reads only formats 1 to 3, so it gets no stored items except the code of
     /// unfinished jobs.
     pub(crate) is_legacy: bool,
-    pub(crate) code: bool,
+    pub(crate) includes_code: bool,
     /// Whether to include the copies of outputs and logs.
-    pub(crate) copies: bool,
+    pub(crate) includes_copies: bool,
     pub(crate) allows_incomplete: bool,
     /// The ids of the sealing keys in the backup; `None` if the client did not request keys.
     pub(crate) key_ids: Option<BTreeSet<u64>>,
@@ -38,15 +38,18 @@ pub(crate) async fn plan(
     member: &Arc<Member>,
     state: &State,
     scope: &Scope,
-) -> Result<Plan, ReplicationError> {
+) -> Result<BackupPlan, ReplicationError> {
     let survey = replication::survey(member).await?;
     let unreachable: BTreeSet<MemberId> = survey.unreachable().map(|(id, _)| id).collect();
     let mut coordinators: Vec<MemberId> = member.raft.peers().into_keys().collect();
     coordinators.sort_by_key(|id| *id != member.id);
-    let mut plan =
-        Plan { allows_incomplete: scope.allows_incomplete, unreachable, ..Plan::default() };
-    if scope.code {
-        plan.code = code(state, &survey.rows, &coordinators, scope.is_legacy);
+    let mut plan = BackupPlan {
+        allows_incomplete: scope.allows_incomplete,
+        unreachable_coordinators: unreachable,
+        ..BackupPlan::default()
+    };
+    if scope.includes_code {
+        plan.code = code_items(state, &survey.rows, &coordinators, scope.is_legacy);
     }
     plan.format = if !scope.is_legacy {
         FORMAT
@@ -60,15 +63,18 @@ pub(crate) async fn plan(
     if scope.is_legacy {
         return Ok(plan);
     }
-    plan.summary.omits_code = !scope.code;
+    plan.summary.omits_code = !scope.includes_code;
     if let Some(key_ids) = &scope.key_ids {
-        let secret_names = secrets_without(state, |id| key_ids.contains(&id));
+        let secret_names = undecryptable_secrets(state, |id| key_ids.contains(&id));
         if !secret_names.is_empty() {
             let reason = format!("no coordinator has the key of {}", secret_names.join(", "));
-            plan.summary.missing.add(Data::Keys, &reason, []);
+            plan.summary.missing.add(DataKind::Keys, &reason, []);
         }
     }
-    for id in coordinators.iter().filter(|id| **id != member.id && !plan.unreachable.contains(id)) {
+    for id in coordinators
+        .iter()
+        .filter(|id| **id != member.id && !plan.unreachable_coordinators.contains(id))
+    {
         // Failures are harmless: a coordinator has the whole history, unless it has only just
         // started.
         if let Err(error) = replication::merge_attempts(member, *id).await {
@@ -78,17 +84,17 @@ pub(crate) async fn plan(
             tracing::debug!(%id, error, "cannot fetch the job history for a backup");
         }
     }
-    plan.history = history(member, state);
+    plan.history = attempt_pages(member, state);
     let backlog_warning = member.history.flush().await;
     plan.database = Some(crate::history::backup::pages(&member.history));
     let health = member.history.health();
-    for reason in health.failures().chain(health.gap(0)).chain(backlog_warning) {
-        plan.summary.omitted.add(Data::Unknown, &reason, []);
+    for reason in health.failures().chain(health.gap_warning(0)).chain(backlog_warning) {
+        plan.summary.omitted.add(DataKind::Unknown, &reason, []);
     }
-    if scope.copies {
+    if scope.includes_copies {
         add_copies(&mut plan, member, state, &survey).await?
     } else {
-        omit_copies(&mut plan.summary, state, &survey.rows)
+        record_omitted_copies(&mut plan.summary, state, &survey.rows)
     }
     for mut uncopied in replication::uncopied_outputs(member, &survey).await? {
         let reason = if uncopied.is_confirmed {
@@ -99,71 +105,76 @@ pub(crate) async fn plan(
         };
         uncopied.outputs.retain(|job| state.jobs.contains(*job));
         if !uncopied.outputs.is_empty() {
-            plan.summary.omitted.add(Data::Outputs, reason, uncopied.outputs);
+            plan.summary.omitted.add(DataKind::Outputs, reason, uncopied.outputs);
         }
     }
     Ok(plan)
 }
 
 /// The code bundles to back up. `coordinators` lists every coordinator, this one first.
-fn code(state: &State, rows: &[Row], coordinators: &[MemberId], is_legacy: bool) -> Vec<Wanted> {
+fn code_items(
+    state: &State,
+    rows: &[Row],
+    coordinators: &[MemberId],
+    is_legacy: bool,
+) -> Vec<PlannedItem> {
     let rows: BTreeMap<&Item, &Row> = rows.iter().map(|row| (&row.item, row)).collect();
     let own_id = coordinators.first().copied().unwrap_or(MemberId(0));
     let mut items = Vec::new();
-    for ((owner, tree), code_users) in code_of(state) {
+    for ((owner, tree), code_users) in code_bundles_by_priority(state) {
         let row = rows.get(&Item::Code(owner, tree));
         let is_required = !code_users.unfinished.is_empty();
         // A finished job whose code has expired can no longer be retried.
         if !is_required && (is_legacy || row.is_none()) {
             continue;
         }
-        let mut sources = row.map(|row| holders_of(row, own_id)).unwrap_or_default();
+        let mut sources = row.map(|row| sources_of(row, own_id)).unwrap_or_default();
         if is_required {
             // The survey is newer than the state, so it may omit the code of a job that was removed
             // since. Try the other coordinators too.
             let others: Vec<_> = coordinators.iter().filter(|id| !sources.contains(id)).collect();
             sources.extend(others);
         }
-        let key = Key::Code(owner, tree);
+        let key = ItemKey::Code(owner, tree);
         let jobs = [code_users.unfinished, code_users.finished].concat();
-        items.push(Wanted { key, owner, pin: None, jobs, holders: sources, is_required });
+        items.push(PlannedItem { key, owner, pin: None, jobs, sources, is_required });
     }
     items
 }
 
 /// The coordinators to read an item from, `own_id` first. Unreachable ones are listed only if no
 /// reachable one has the item.
-fn holders_of(row: &Row, own_id: MemberId) -> Vec<MemberId> {
+fn sources_of(row: &Row, own_id: MemberId) -> Vec<MemberId> {
     let mut sources = if row.holders.is_empty() { &row.unreachable } else { &row.holders }.clone();
     sources.sort_by_key(|id| *id != own_id);
     sources
 }
 
 /// The attempt journal, without the records that are newer than `state` or whose job it lacks.
-fn history(member: &Member, state: &State) -> Vec<Page> {
+fn attempt_pages(member: &Member, state: &State) -> Vec<Page> {
     let mut pages = Vec::new();
     let mut next_id = AllocationId(0);
     loop {
-        let Page { noted: mut records, has_more } = member.attempts.page(next_id);
+        let Page { entries: mut records, has_more } = member.attempts.page(next_id);
         let last_id = records.last().map(|(id, _)| *id).filter(|_| has_more);
         records.retain(|(id, record)| {
             *id < state.allocations.next_id() && state.jobs.contains(record.job)
         });
         for (_, record) in &mut records {
-            record.ends.retain(|end| end.at.cluster_ms <= state.clock.cluster_ms);
+            record.ends.retain(|end| end.ended_at.cluster_ms <= state.clock.cluster_ms);
         }
         if !records.is_empty() {
-            pages.push(Page { noted: records, has_more });
+            pages.push(Page { entries: records, has_more });
         }
         let Some(last_id) = last_id else { return pages };
         next_id = AllocationId(last_id.0 + 1);
     }
 }
 
-fn key_of(item: &Item) -> Option<Key> {
+fn backup_key(item: &Item) -> Option<ItemKey> {
     match item {
-        Item::Output(label) => Some(Key::Copy(label.clone())),
-        Item::Log(stream) => Some(Key::Log(stream.job, stream.to_string())),
+        Item::Output(label) => Some(ItemKey::Copy(label.clone())),
+        Item::Log(stream) => Some(ItemKey::Log(stream.job, stream.to_string())),
         Item::Key(_) | Item::Attempt(..) | Item::Code(..) => None,
     }
 }
@@ -179,80 +190,81 @@ fn is_only_copy(row: &Row, state: &State) -> bool {
 
 /// Adds the copies of outputs and logs to the plan, and records in its summary which are missing.
 async fn add_copies(
-    plan: &mut Plan,
+    plan: &mut BackupPlan,
     member: &Member,
     state: &State,
     survey: &Survey,
 ) -> Result<(), ReplicationError> {
-    let mut pins = Pins::default();
+    let mut pins = PinCache::default();
     for row in &survey.rows {
-        let Some(key) = key_of(&row.item) else { continue };
+        let Some(key) = backup_key(&row.item) else { continue };
         let Some((id, job)) = key.job().and_then(|id| Some((id, state.jobs.get(id)?))) else {
             continue;
         };
-        let sources = holders_of(row, member.id);
+        let sources = sources_of(row, member.id);
         let mut pin = None;
         if let Some(damaged_on) = row.damaged.first().filter(|_| sources.is_empty()) {
             plan.summary.missing.add(
-                key.data(),
+                key.data_kind(),
                 &format!("damaged on coordinator {damaged_on}"),
                 [id],
             );
             plan.summary.missing_items.insert(key);
             continue;
         }
-        if let Key::Copy(label) = &key
+        if let ItemKey::Copy(label) = &key
             && row.version == EVACUATED
         {
             for source in sources.iter().filter(|id| row.holders.contains(id)) {
                 if pin.is_none() {
-                    pin = pins.get(member, *source, label).await?;
+                    pin = pins.get_or_fetch(member, *source, label).await?;
                 }
             }
         }
         let owner = job.owner;
         let is_required = is_only_copy(row, state);
-        plan.copies.push(Wanted { key, owner, pin, jobs: vec![id], holders: sources, is_required });
+        plan.copies.push(PlannedItem { key, owner, pin, jobs: vec![id], sources, is_required });
     }
-    for row in &survey.excess {
+    for row in &survey.excess_logs {
         let reason = "the oldest ones exceed the limits of one coordinator";
-        plan.summary.omitted.add(Data::Logs, reason, row.need.jobs.iter().copied());
+        plan.summary.omitted.add(DataKind::Logs, reason, row.requirement.jobs.iter().copied());
     }
     // Sort the only copies first, and then the latest jobs, in case a restore runs out of space.
     plan.copies.sort_by_key(|item| (!item.is_required, std::cmp::Reverse(item.key.job())));
-    let names: Vec<String> = plan.unreachable.iter().map(MemberId::to_string).collect();
+    let names: Vec<String> =
+        plan.unreachable_coordinators.iter().map(MemberId::to_string).collect();
     match &names[..] {
         [] => {}
         // One unreachable coordinator is tolerated, since every copy is normally on two.
-        [only_name] if !plan.unreachable.contains(&member.id) => {
+        [only_name] if !plan.unreachable_coordinators.contains(&member.id) => {
             let reason =
                 format!("those that only the unreachable coordinator {only_name} has, if any");
-            plan.summary.omitted.add(Data::Unknown, &reason, []);
+            plan.summary.omitted.add(DataKind::Unknown, &reason, []);
         }
         _ => {
             let causes = survey.unreachable().map(|(id, reason)| format!("{id} ({reason})"));
             let causes = causes.collect::<Vec<String>>().join(", ");
             let reason = format!("those of the coordinators that cannot list them: {causes}");
-            plan.summary.missing.add(Data::Unknown, &reason, []);
+            plan.summary.missing.add(DataKind::Unknown, &reason, []);
         }
     }
-    for id in survey.unlisted() {
+    for id in survey.legacy_coordinators() {
         let reason = format!("coordinator {id} is too old to list its ordinary copies; upgrade it");
-        plan.summary.omitted.add(Data::Unknown, &reason, []);
+        plan.summary.omitted.add(DataKind::Unknown, &reason, []);
         plan.summary.is_partly_listed = true;
     }
     Ok(())
 }
 
 /// Records in the summary which data `--no-copies` omits.
-fn omit_copies(summary: &mut Summary, state: &State, rows: &[Row]) {
+fn record_omitted_copies(summary: &mut Summary, state: &State, rows: &[Row]) {
     let reason =
         "--no-copies leaves out outputs and logs. After a restore, only the nodes have them";
-    summary.omitted.add(Data::Unknown, reason, []);
+    summary.omitted.add(DataKind::Unknown, reason, []);
     let reason = "left out with --no-copies. Their nodes are gone, so a restore LOSES these files";
     let only_copies = rows.iter().filter(|row| is_only_copy(row, state));
-    for key in only_copies.filter_map(|row| key_of(&row.item)) {
-        summary.omitted.add(key.data(), reason, key.job());
+    for key in only_copies.filter_map(|row| backup_key(&row.item)) {
+        summary.omitted.add(key.data_kind(), reason, key.job());
     }
 }
 
@@ -260,32 +272,32 @@ fn omit_copies(summary: &mut Summary, state: &State, rows: &[Row]) {
 /// `unreachable`, and is not tried again.
 pub(crate) async fn fetch(
     member: &Member,
-    key: &Key,
+    key: &ItemKey,
     from: MemberId,
     offset: u64,
     unreachable: &mut BTreeSet<MemberId>,
-) -> Result<Fetched, Unread> {
+) -> Result<FetchedChunk, FetchError> {
     let item = match key {
-        Key::Code(owner, tree) => Item::Code(*owner, *tree),
-        Key::Copy(label) => Item::Output(label.clone()),
-        Key::Log(_, stream) => Item::Log(stream.parse().map_err(|_| Unread::Absent)?),
+        ItemKey::Code(owner, tree) => Item::Code(*owner, *tree),
+        ItemKey::Copy(label) => Item::Output(label.clone()),
+        ItemKey::Log(_, stream) => Item::Log(stream.parse().map_err(|_| FetchError::Absent)?),
     };
-    let tries = if unreachable.contains(&from) { 0 } else { TRIES };
+    let tries = if unreachable.contains(&from) { 0 } else { READ_TRIES_MAX };
     for _ in 0..tries {
-        match replication::read(member, from, &item, offset).await {
-            Ok(chunk) if !chunk.is_found => return Err(Unread::Absent),
-            Ok(Chunk { offset, data, end, .. }) => return Ok(Fetched { offset, data, end }),
+        match replication::read_chunk(member, from, &item, offset).await {
+            Ok(chunk) if !chunk.is_found => return Err(FetchError::Absent),
+            Ok(Chunk { offset, data, end, .. }) => return Ok(FetchedChunk { offset, data, end }),
             Err(ReplicationError::Disk(error)) if error.kind() == io::ErrorKind::NotFound => {
-                return Err(Unread::Absent);
+                return Err(FetchError::Absent);
             }
             Err(error) => {
                 tracing::warn!(%from, %error, "cannot read a stored item for a backup");
                 if from == member.id {
-                    return Err(Unread::Damaged);
+                    return Err(FetchError::Damaged);
                 }
             }
         }
     }
     unreachable.insert(from);
-    Err(Unread::Unreachable)
+    Err(FetchError::Unreachable)
 }

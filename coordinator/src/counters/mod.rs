@@ -17,7 +17,7 @@ pub(crate) struct Metrics {
     /// Rounds of the scheduler.
     pub(crate) plans: Counter,
     /// Scheduler rounds that panicked.
-    pub(crate) plans_broken: Counter,
+    pub(crate) plan_panics: Counter,
     /// The total time of scheduler rounds, in microseconds.
     pub(crate) plan_us: Counter,
     /// Requests of nodes for job code, by the source that they were directed to.
@@ -28,18 +28,18 @@ pub(crate) struct Metrics {
 
 impl Metrics {
     /// Counts a call.
-    pub(crate) fn call(&self, code: tonic::Code) {
-        self.calls.get_or_create(&[("code", word(code))]).inc();
+    pub(crate) fn count_call(&self, code: tonic::Code) {
+        self.calls.get_or_create(&[("code", status_label(code))]).inc();
     }
 
     /// Counts a node's request for job code. `source` is `coordinator` or `node`.
-    pub(crate) fn code_read(&self, source: &'static str) {
+    pub(crate) fn count_code_read(&self, source: &'static str) {
         self.code_reads.get_or_create(&[("from", source)]).inc();
     }
 }
 
 /// The label value for a gRPC status code.
-fn word(code: tonic::Code) -> &'static str {
+fn status_label(code: tonic::Code) -> &'static str {
     use tonic::Code;
     match code {
         Code::Ok => "ok",
@@ -65,7 +65,7 @@ fn word(code: tonic::Code) -> &'static str {
 pub(crate) fn register_counters(metrics: &Metrics, registry: &mut Registry) {
     registry.register("calls", "RPC calls by status code", metrics.calls.clone());
     registry.register("plans", "Scheduler rounds", metrics.plans.clone());
-    let panics = metrics.plans_broken.clone();
+    let panics = metrics.plan_panics.clone();
     registry.register("plans_broken", "Scheduler rounds that panicked", panics);
     let plan_us = metrics.plan_us.clone();
     registry.register("plan_microseconds", "Time spent in the scheduler", plan_us);

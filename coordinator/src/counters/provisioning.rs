@@ -4,7 +4,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
 use std::time::Duration;
-use yard_core::provision::{ErrorKind, Observation};
+use yard_core::provision::{Observation, ProviderFailureKind};
 
 /// The counters of managed pools. Except for `downloads`, only the leader increases them.
 #[derive(Default)]
@@ -12,7 +12,7 @@ pub(crate) struct Metrics {
     rounds: Counter,
     round_us: Counter,
     /// Rounds in which the autoscaler panicked.
-    pub(crate) failures: Counter,
+    pub(crate) panics: Counter,
     /// Decisions that were rejected or not committed.
     pub(crate) rejections: Counter,
     orders: Counter,
@@ -24,19 +24,19 @@ pub(crate) struct Metrics {
 
 impl Metrics {
     /// Counts a round of the autoscaler.
-    pub(crate) fn round(&self, elapsed: Duration) {
+    pub(crate) fn count_round(&self, elapsed: Duration) {
         self.rounds.inc();
         self.round_us.inc_by(u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX));
     }
 
     /// Counts a committed order.
-    pub(crate) fn order(&self, machine_count: u32) {
+    pub(crate) fn count_order(&self, machine_count: u32) {
         self.orders.inc();
         self.machines_ordered.inc_by(machine_count.into());
     }
 
     /// Counts the error in a provider's observation, if it has one.
-    pub(crate) fn observation(&self, observation: &Observation) {
+    pub(crate) fn count_provider_error(&self, observation: &Observation) {
         let (Observation::CreateFailed(_, error)
         | Observation::Retrying(_, Some(error))
         | Observation::Shape(_, Err(error))) = observation
@@ -44,11 +44,11 @@ impl Metrics {
             return;
         };
         let kind = match error.kind {
-            ErrorKind::Capacity => "capacity",
-            ErrorKind::Quota => "quota",
-            ErrorKind::Invalid => "invalid",
-            ErrorKind::Throttled => "throttled",
-            ErrorKind::Transient => "transient",
+            ProviderFailureKind::Capacity => "capacity",
+            ProviderFailureKind::Quota => "quota",
+            ProviderFailureKind::Invalid => "invalid",
+            ProviderFailureKind::Throttled => "throttled",
+            ProviderFailureKind::Transient => "transient",
         };
         self.provider_errors.get_or_create(&[("kind", kind)]).inc();
     }
@@ -58,7 +58,7 @@ impl Metrics {
         for (name, help, counter) in [
             ("autoscaler_rounds", "Autoscaler rounds", &self.rounds),
             ("autoscaler_microseconds", "Time spent in the autoscaler", &self.round_us),
-            ("autoscaler_failures", "Autoscaler rounds that panicked", &self.failures),
+            ("autoscaler_failures", "Autoscaler rounds that panicked", &self.panics),
             ("autoscaler_rejections", "Decisions that were not accepted", &self.rejections),
             ("machine_orders", "Orders of machines", &self.orders),
             ("machines_ordered", "Machines of those orders", &self.machines_ordered),

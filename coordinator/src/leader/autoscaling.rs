@@ -6,14 +6,14 @@
 use crate::env::run_blocking;
 use crate::limits::BATCH_COMMANDS_MAX;
 use crate::member::Member;
-use crate::provisioning::order::complete;
+use crate::provisioning::order::build_order;
 use futures_util::future::join_all;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
-use yard_autoscaler::{Decisions, Request, decide};
+use yard_autoscaler::{Decisions, OrderRequest, decide};
 use yard_common::id::MachineId;
 use yard_core::command::{Actor, Command};
 use yard_core::provision::ProvisionCommand;
@@ -22,18 +22,18 @@ use yard_runtime::backoff::Backoff;
 
 /// The pause after a round, as a multiple of the autoscaler's run time. This limits the autoscaler
 /// to a fifth of one core.
-const REST: u32 = 4;
+const PAUSE_FACTOR: u32 = 4;
 /// The shortest pause between two rounds.
-const REST_MIN: Duration = Duration::from_millis(50);
+const PAUSE_MIN: Duration = Duration::from_millis(50);
 /// Delays before a decision that had no effect is proposed again.
-const RETRY: Backoff = Backoff::new(200, 30_000);
+const RETRY_BACKOFF: Backoff = Backoff::new(200, 30_000);
 
 /// One decision of the autoscaler.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Decision {
     Command(ProvisionCommand),
     /// A request for machines, which becomes an order.
-    Request(Request),
+    Request(OrderRequest),
 }
 
 /// Decisions that must not be repeated yet. Each has its own delay, so one that is always rejected
@@ -46,7 +46,7 @@ struct Delays {
 struct Delay {
     decision: Decision,
     backoff: Backoff,
-    until: Instant,
+    expires_at: Instant,
 }
 
 /// Runs until `stop` is cancelled.
@@ -55,7 +55,7 @@ pub(super) async fn run(member: Arc<Member>, stop: CancellationToken) {
 }
 
 async fn autoscale(member: &Member) {
-    let mut applied_index = member.raft.applied();
+    let mut applied_index = member.raft.watch_applied_index();
     let mut delays = Delays::default();
     let mut failure_backoff = Backoff::new(1_000, 60_000);
     loop {
@@ -64,7 +64,7 @@ async fn autoscale(member: &Member) {
             !state.managed_pools.is_empty()
         };
         if !has_managed_pools {
-            member.provisioning.notified().await;
+            member.autoscaler_wakeup.notified().await;
             continue;
         }
         // Hash the `yard` binary that machines download, before the first order needs the hash. An
@@ -72,7 +72,7 @@ async fn autoscale(member: &Member) {
         let _ = member.program.open(&*member.env).await;
         applied_index.borrow_and_update();
         let (_, state) = member.raft.state();
-        let now_ms = member.raft.time_ms().max(state.now_ms());
+        let now_ms = member.raft.local_cluster_ms().max(state.now_ms());
         let started_at = Instant::now();
         let state_snapshot = state.clone();
         let work = move || io::Result::Ok(decide(&state_snapshot, now_ms));
@@ -80,22 +80,23 @@ async fn autoscale(member: &Member) {
             Ok(decisions) => decisions,
             Err(error) => {
                 tracing::error!(%error, "the autoscaler failed");
-                member.metrics.provisioning.failures.inc();
-                sleep(failure_backoff.next(member.env.random())).await;
+                member.metrics.provisioning.panics.inc();
+                sleep(failure_backoff.next_delay(member.env.random())).await;
                 continue;
             }
         };
         failure_backoff.reset();
         let run_time = started_at.elapsed();
-        member.metrics.provisioning.round(run_time);
+        member.metrics.provisioning.count_round(run_time);
         // Add a millisecond, since the cluster time is rounded down.
         let time_until =
             |next_at_ms: u64| Duration::from_millis(next_at_ms.saturating_sub(now_ms) + 1);
-        let next_round_at =
-            decisions.next_ms.and_then(|next_at_ms| started_at.checked_add(time_until(next_at_ms)));
+        let next_round_at = decisions
+            .wake_at_ms
+            .and_then(|next_at_ms| started_at.checked_add(time_until(next_at_ms)));
         propose_all(member, &state, decisions, &mut delays).await;
-        let wake_at = next_round_at.into_iter().chain(delays.next()).min();
-        sleep_until(started_at + run_time + REST_MIN.max(run_time * REST)).await;
+        let wake_at = next_round_at.into_iter().chain(delays.earliest_expiry()).min();
+        sleep_until(started_at + run_time + PAUSE_MIN.max(run_time * PAUSE_FACTOR)).await;
         tokio::select! {
             Ok(()) = applied_index.changed() => {}
             () = sleep_until(wake_at.unwrap_or(started_at)), if wake_at.is_some() => {}
@@ -113,7 +114,7 @@ async fn propose_all(member: &Member, state: &State, decisions: Decisions, delay
     let mut requests = Vec::new();
     // Decisions beyond the limit are made again in the next round.
     for decision in
-        delays.filter(all_decisions, Instant::now()).into_iter().take(BATCH_COMMANDS_MAX)
+        delays.select_ready(all_decisions, Instant::now()).into_iter().take(BATCH_COMMANDS_MAX)
     {
         match &decision {
             Decision::Request(request) => requests.push(request.clone()),
@@ -121,14 +122,14 @@ async fn propose_all(member: &Member, state: &State, decisions: Decisions, delay
                 proposals.push(propose(member, command.clone()));
                 // Delay it even if it is accepted: if the autoscaler makes the same decision again,
                 // the command had no effect.
-                delays.add(decision, Instant::now(), member.env.random());
+                delays.delay(decision, Instant::now(), member.env.random());
             }
         }
     }
     join_all(proposals).await;
     let mut last_machine = MachineId(state.machine_last);
     for request in requests {
-        let is_accepted = match complete(member, state, &request, last_machine).await {
+        let is_accepted = match build_order(member, state, &request, last_machine).await {
             Ok(order) => propose(member, ProvisionCommand::Order(Box::new(order))).await,
             Err(error) => {
                 tracing::error!(%error, "cannot order machines");
@@ -141,11 +142,11 @@ async fn propose_all(member: &Member, state: &State, decisions: Decisions, delay
             let count = request.count;
             let shape = &*request.offering.shape;
             tracing::info!(pool, count, shape, "machines ordered");
-            member.metrics.provisioning.order(count);
+            member.metrics.provisioning.count_order(count);
             last_machine = MachineId(last_machine.0 + u64::from(count));
             delays.entries.retain(|delay| delay.decision != decision);
         } else {
-            delays.add(decision, Instant::now(), member.env.random());
+            delays.delay(decision, Instant::now(), member.env.random());
         }
     }
 }
@@ -169,26 +170,26 @@ async fn propose(member: &Member, command: ProvisionCommand) -> bool {
 impl Delays {
     /// Returns the decisions that may be proposed now. Drops the delays of decisions that the
     /// autoscaler no longer makes.
-    fn filter(&mut self, mut decisions: Vec<Decision>, now: Instant) -> Vec<Decision> {
+    fn select_ready(&mut self, mut decisions: Vec<Decision>, now: Instant) -> Vec<Decision> {
         self.entries.retain(|delay| decisions.contains(&delay.decision));
         decisions.retain(|decision| {
-            !self.entries.iter().any(|delay| delay.until > now && delay.decision == *decision)
+            !self.entries.iter().any(|delay| delay.expires_at > now && delay.decision == *decision)
         });
         decisions
     }
 
     /// Starts or lengthens the delay of a decision.
-    fn add(&mut self, decision: Decision, now: Instant, random: u64) {
+    fn delay(&mut self, decision: Decision, now: Instant, random: u64) {
         let existing_index = self.entries.iter().position(|delay| delay.decision == decision);
         let mut backoff =
-            existing_index.map_or(RETRY, |index| self.entries.swap_remove(index).backoff);
-        let expires_at = now + backoff.next(random);
-        self.entries.push(Delay { decision, backoff, until: expires_at });
+            existing_index.map_or(RETRY_BACKOFF, |index| self.entries.swap_remove(index).backoff);
+        let expires_at = now + backoff.next_delay(random);
+        self.entries.push(Delay { decision, backoff, expires_at });
     }
 
     /// When the first delay expires.
-    fn next(&self) -> Option<Instant> {
-        self.entries.iter().map(|delay| delay.until).min()
+    fn earliest_expiry(&self) -> Option<Instant> {
+        self.entries.iter().map(|delay| delay.expires_at).min()
     }
 }
 
@@ -198,19 +199,21 @@ mod tests {
 
     #[tokio::test]
     async fn a_decision_without_effect_is_delayed_and_delays_no_other() {
-        let keep_machine = |id| Decision::Command(ProvisionCommand::Keep(MachineId(id)));
+        let keep_machine = |id| Decision::Command(ProvisionCommand::CancelDrain(MachineId(id)));
         let mut delays = Delays::default();
         let mut now = Instant::now();
         for delay_ms in [200, 400, 800] {
-            assert_eq!(delays.filter(vec![keep_machine(1)], now), [keep_machine(1)]);
-            delays.add(keep_machine(1), now, u64::MAX);
+            assert_eq!(delays.select_ready(vec![keep_machine(1)], now), [keep_machine(1)]);
+            delays.delay(keep_machine(1), now, u64::MAX);
             assert_eq!(
-                delays.filter(vec![keep_machine(1), keep_machine(2)], now),
+                delays.select_ready(vec![keep_machine(1), keep_machine(2)], now),
                 [keep_machine(2)]
             );
             now += Duration::from_millis(delay_ms);
-            assert_eq!(delays.next(), Some(now));
+            assert_eq!(delays.earliest_expiry(), Some(now));
         }
-        assert!(delays.filter(Vec::new(), now).is_empty() && delays.next().is_none());
+        assert!(
+            delays.select_ready(Vec::new(), now).is_empty() && delays.earliest_expiry().is_none()
+        );
     }
 }

@@ -8,39 +8,39 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
-use yard_core::command::{Actor, Cluster, Command};
+use yard_core::command::{Actor, ClusterCommand, Command};
 
 /// Pause after a tick that was not committed.
-const AGAIN: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The longest time between two log entries. At most this much cluster time is lost if all
 /// coordinators crash together.
-const QUIET_MS: u64 = 10_000;
+const IDLE_TICK_INTERVAL_MS: u64 = 10_000;
 /// The longest sleep. While the machine is suspended, the cluster time advances but a sleep does
 /// not.
-const LOOK: Duration = Duration::from_secs(1);
+const SLEEP_MAX: Duration = Duration::from_secs(1);
 
 /// Runs until `stop` is cancelled.
 pub(super) async fn run(member: Arc<Member>, stop: CancellationToken) {
-    let tick = Command::Cluster(Cluster::Tick);
-    let mut applied_index = member.raft.applied();
+    let tick = Command::Cluster(ClusterCommand::Tick);
+    let mut applied_index = member.raft.watch_applied_index();
     loop {
         applied_index.borrow_and_update();
         let (_, state) = member.raft.state();
-        let idle_tick_at_ms = state.now_ms().saturating_add(QUIET_MS);
+        let idle_tick_at_ms = state.now_ms().saturating_add(IDLE_TICK_INTERVAL_MS);
         let tick_at_ms = state
             .timers
-            .next_ms()
+            .next_due_at_ms()
             .map_or(idle_tick_at_ms, |timer_at_ms| timer_at_ms.min(idle_tick_at_ms));
-        let delay = match member.raft.cluster_ms() {
+        let delay = match member.raft.leader_cluster_ms() {
             Some(now_ms) if tick_at_ms <= now_ms => {
                 match member.raft.propose(Actor::Leader, None, &tick).await {
                     Ok(_) => continue,
                     Err(ProposeError::Stopped) => return,
-                    Err(_) => AGAIN,
+                    Err(_) => RETRY_DELAY,
                 }
             }
-            Some(now_ms) => Duration::from_millis(tick_at_ms - now_ms).min(LOOK),
-            None => LOOK,
+            Some(now_ms) => Duration::from_millis(tick_at_ms - now_ms).min(SLEEP_MAX),
+            None => SLEEP_MAX,
         };
         tokio::select! {
             () = stop.cancelled() => return,

@@ -2,7 +2,7 @@
 //! each node's last heartbeat and for their promises not to renew leases, and commits the resulting
 //! changes.
 
-use super::Beat;
+use super::Ticker;
 use crate::member::Member;
 use futures_util::StreamExt;
 use futures_util::future::Either;
@@ -13,78 +13,88 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use yard_common::id::{LeaderId, MemberId};
 use yard_convert::node_name;
-use yard_convert::wire::{Sweep, Swept};
+use yard_convert::wire::{LeaseSweep, LeaseSweepReply};
 use yard_core::command::{Actor, Command, NodeCommand};
-use yard_core::lease::{FailureDetector, Verdict};
+use yard_core::lease::{DetectorVerdict, FailureDetector};
 use yard_core::state::State;
 
 /// The normal time between two sweeps.
-const PERIOD: Duration = Duration::from_millis(500);
+const SWEEP_PERIOD: Duration = Duration::from_millis(500);
 /// The base time between two sweeps while a node is about to be marked `Lost`.
 const FAST_SWEEP_PAUSE: Duration = Duration::from_millis(30);
 /// Added to that time for each node of the cluster, since a sweep covers all of them.
 const FAST_SWEEP_PAUSE_PER_NODE: Duration = Duration::from_micros(25);
 
 /// The state of failure detection during one leader's term.
-struct Watch {
+struct Sweeper {
     member: Arc<Member>,
     leader: LeaderId,
     detector: FailureDetector,
     /// Whether a node with jobs is about to be marked `Lost`.
-    is_near: bool,
+    is_loss_imminent: bool,
     /// The previous number of nodes that cannot be marked `Lost` because too few of their arbiters
     /// are reachable. A warning is logged when it grows.
-    undecided: usize,
+    undecided_count: usize,
 }
 
 /// Runs until `stop` is cancelled.
 pub(super) async fn run(member: Arc<Member>, leader: LeaderId, stop: CancellationToken) {
-    let mut ticker = Beat::every(PERIOD, stop);
+    let mut ticker = Ticker::every(SWEEP_PERIOD, stop);
     let detector = FailureDetector::default();
-    let mut sweeper = Watch { member, leader, detector, is_near: false, undecided: 0 };
-    while ticker.next().await && ticker.work(sweeper.sweep()).await {
-        if sweeper.is_near {
+    let mut sweeper =
+        Sweeper { member, leader, detector, is_loss_imminent: false, undecided_count: 0 };
+    while ticker.tick().await && ticker.run_unless_stopped(sweeper.sweep()).await {
+        if sweeper.is_loss_imminent {
             let (_, state) = sweeper.member.raft.state();
             let node_count = u32::try_from(state.nodes.len()).unwrap_or(u32::MAX);
-            ticker.hasten(PERIOD.min(FAST_SWEEP_PAUSE + FAST_SWEEP_PAUSE_PER_NODE * node_count));
+            ticker.reset_after(
+                SWEEP_PERIOD.min(FAST_SWEEP_PAUSE + FAST_SWEEP_PAUSE_PER_NODE * node_count),
+            );
         }
     }
 }
 
-impl Watch {
+impl Sweeper {
     /// Queries the coordinators once, and proposes the detector's verdict.
     async fn sweep(&mut self) {
         let (_, state) = self.member.raft.state();
-        self.detector.prepare(&state);
-        for response in self.ask(&state).await {
+        self.detector.sync_with_state(&state);
+        for response in self.collect_responses(&state).await {
             let now_ms = self.member.env.boot_ms();
-            self.detector.count(response.member, &response.silent_ms, &response.said, now_ms);
+            self.detector.record_reply(
+                response.member,
+                &response.heartbeat_ages_ms,
+                &response.votes,
+                now_ms,
+            );
         }
         let member = &self.member;
         let sessions = &self.member.sessions;
         for (arbiter_id, receipt) in sessions.arbiters.take_receipts() {
-            self.detector.on_receipt(arbiter_id, receipt);
+            self.detector.on_terms_ack(arbiter_id, receipt);
         }
         let (_, state) = member.raft.state();
-        let verdict = self.detector.judge(&state, |node| sessions.held(node), member.env.boot_ms());
-        let Verdict {
+        let verdict =
+            self.detector.evaluate(&state, |node| sessions.held_lease(node), member.env.boot_ms());
+        let DetectorVerdict {
             commands,
-            held_back: delayed_nodes,
-            undecided: undecided_nodes,
-            given_up: promise_requests,
-            roll: arbiter_set_change,
-            is_near: is_loss_imminent,
+            deferred_by_eviction_limit: delayed_nodes,
+            awaiting_arbiters: undecided_nodes,
+            arbiter_requests: promise_requests,
+            next_arbiter_set: arbiter_set_change,
+            is_loss_imminent,
         } = verdict;
-        for arbiter in sessions.arbiters.ask(promise_requests) {
+        for arbiter in sessions.arbiters.set_requested_promises(promise_requests) {
             sessions.wake(arbiter);
         }
-        self.is_near = is_loss_imminent;
+        self.is_loss_imminent = is_loss_imminent;
         if !delayed_nodes.is_empty() {
             tracing::debug!(nodes = ?delayed_nodes, "the eviction limit delays marking nodes Lost");
         }
         // Do not warn while a loss is imminent, since arbiters may still be answering.
         if !is_loss_imminent
-            && std::mem::replace(&mut self.undecided, undecided_nodes.len()) < undecided_nodes.len()
+            && std::mem::replace(&mut self.undecided_count, undecided_nodes.len())
+                < undecided_nodes.len()
         {
             let advice = "their jobs are not rescheduled until they reconnect or you run \
                           `yard node confirm-dead` for those that are powered off";
@@ -112,10 +122,13 @@ impl Watch {
     /// Collects the responses of all coordinators; one that times out is queried again in the next
     /// sweep. While a loss is imminent, a majority is enough, since a coordinator may have failed
     /// together with the node.
-    async fn ask(&self, state: &State) -> Vec<Swept> {
+    async fn collect_responses(&self, state: &State) -> Vec<LeaseSweepReply> {
         let member = &self.member;
         let peers = self.member.raft.peers();
-        let request_for = |id| Sweep { leader: self.leader, asks: self.detector.asks(id) };
+        let request_for = |id| LeaseSweep {
+            leader: self.leader,
+            promise_requests: self.detector.promise_requests(id),
+        };
         let remote_calls = peers.iter().filter(|(id, _)| **id != member.id).map(|(id, peer)| {
             let request = request_for(*id);
             Either::Left(async move {
@@ -127,16 +140,18 @@ impl Watch {
         });
         // A slow local disk must not delay the responses of the other coordinators.
         let local_request = request_for(member.id);
-        let local_sweep =
-            timeout(member.timeouts.answer(), member.leases.sweep(state, &local_request));
+        let local_sweep = timeout(
+            member.timeouts.quick_request(),
+            member.leases.answer_sweep(state, &local_request),
+        );
         let local_call = Either::Right(async { local_sweep.await.ok() });
         let mut calls: FuturesUnordered<_> = remote_calls.chain([local_call]).collect();
-        let mut responses: Vec<Swept> = Vec::new();
+        let mut responses: Vec<LeaseSweepReply> = Vec::new();
         while let Some(answer) = calls.next().await {
             responses.extend(answer);
             let has_responded =
                 |id: MemberId| responses.iter().any(|response| response.member == id);
-            if self.is_near && state.membership.is_majority(has_responded) {
+            if self.is_loss_imminent && state.membership.is_majority(has_responded) {
                 // Wait briefly for the others: any of them may still get the node's heartbeats.
                 let late_answers: Vec<_> =
                     calls.take_until(sleep(FAST_SWEEP_PAUSE)).collect().await;
@@ -152,7 +167,9 @@ impl Watch {
 fn log_committed(state: &State, command: &Command) {
     let (id, event) = match command {
         Command::Node(NodeCommand::Suspect { node, .. }) => (*node, "node is missing heartbeats"),
-        Command::Node(NodeCommand::Returned { node, .. }) => (*node, "node is reachable again"),
+        Command::Node(NodeCommand::ReachableAgain { node, .. }) => {
+            (*node, "node is reachable again")
+        }
         Command::Node(NodeCommand::Lost(lost)) => (lost.node, "node is unreachable; marked Lost"),
         _ => return tracing::debug!(?command, "lease change committed"),
     };

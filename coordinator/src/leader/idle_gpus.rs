@@ -1,7 +1,7 @@
 //! Polls the GPU utilization of jobs whose queue has a rule for idle GPUs. Only warnings and stops
 //! are committed, not samples. An attempt whose utilization is unknown counts as busy.
 
-use super::Beat;
+use super::Ticker;
 use crate::api::samples::gpu_utilization;
 use crate::member::Member;
 use std::collections::BTreeMap;
@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use yard_common::id::AllocationId;
 use yard_core::command::{Actor, Command};
-use yard_core::sharing::{IdleGpus, SharingCommand};
+use yard_core::sharing::{IdleGpuPolicy, SharingCommand};
 use yard_core::state::{Allocation, State};
 
 /// The pause between two polls is a tenth of the shortest idle time in any rule, within these
@@ -20,13 +20,13 @@ const PAUSE_MS_MAX: u64 = 30_000;
 
 /// Runs until `stop` is cancelled.
 pub(super) async fn run(member: Arc<Member>, stop: CancellationToken) {
-    let mut ticker = Beat::every(Duration::from_millis(PAUSE_MS_MIN), stop);
+    let mut ticker = Ticker::every(Duration::from_millis(PAUSE_MS_MIN), stop);
     let mut idle_since_by_attempt = BTreeMap::new();
     let mut polled_at_ms = 0;
-    while ticker.next().await {
+    while ticker.tick().await {
         let (_, state) = member.raft.state();
-        let Some(now_ms) = member.raft.cluster_ms() else { continue };
-        let policies = state.queues.iter().filter_map(|(_, queue)| queue.set.policy);
+        let Some(now_ms) = member.raft.leader_cluster_ms() else { continue };
+        let policies = state.queues.iter().filter_map(|(_, queue)| queue.settings.policy);
         let pauses_ms = policies.map(|policy| {
             policy
                 .idle_gpus
@@ -38,7 +38,9 @@ pub(super) async fn run(member: Arc<Member>, stop: CancellationToken) {
             .is_some_and(|pause_ms| polled_at_ms + pause_ms.min(PAUSE_MS_MAX) <= now_ms)
         {
             polled_at_ms = now_ms;
-            ticker.work(poll(&member, &state, now_ms, &mut idle_since_by_attempt)).await;
+            ticker
+                .run_unless_stopped(poll(&member, &state, now_ms, &mut idle_since_by_attempt))
+                .await;
         }
     }
 }
@@ -51,12 +53,14 @@ async fn poll(
     now_ms: u64,
     idle_since_by_attempt: &mut BTreeMap<AllocationId, u64>,
 ) {
-    let rule_of =
-        |attempt: &Allocation| state.queues[state.jobs[attempt.job].queue].set.policy().idle_gpus;
+    let rule_of = |attempt: &Allocation| {
+        state.queues[state.jobs[attempt.job].queue].settings.policy().idle_gpus
+    };
     let monitored = state.allocations.iter().filter(|(_, attempt)| {
         let has_rule_or_warning =
-            rule_of(attempt).warn_after_ms().is_some() || attempt.idle_since_ms.is_some();
-        let is_running = attempt.cause.is_none() && attempt.started > attempt.ended;
+            rule_of(attempt).warn_after_ms().is_some() || attempt.gpus_idle_since_ms.is_some();
+        let is_running =
+            attempt.stop_cause.is_none() && attempt.started_tasks > attempt.ended_tasks;
         has_rule_or_warning && is_running
     });
     let monitored_ids: Vec<AllocationId> = monitored.map(|(id, _)| id).collect();
@@ -65,15 +69,17 @@ async fn poll(
     for id in monitored_ids {
         let attempt = &state.allocations[id];
         let rule = rule_of(attempt);
-        let is_idle = utilization.get(&id).is_some_and(|percent| *percent < rule.below_percent);
+        let is_idle = utilization.get(&id).is_some_and(|percent| *percent < rule.threshold_percent);
         let idle_since_ms =
-            previous_idle_since.get(&id).copied().or(attempt.idle_since_ms).unwrap_or(now_ms);
+            previous_idle_since.get(&id).copied().or(attempt.gpus_idle_since_ms).unwrap_or(now_ms);
         let idle_since_ms = is_idle.then_some(idle_since_ms);
         if let Some(idle_since_ms) = idle_since_ms {
             idle_since_by_attempt.insert(id, idle_since_ms);
         }
-        let is_warned = attempt.idle_since_ms.is_some();
-        let Some(command) = decide(id, rule, is_warned, idle_since_ms, now_ms) else { continue };
+        let is_warned = attempt.gpus_idle_since_ms.is_some();
+        let Some(command) = next_command(id, rule, is_warned, idle_since_ms, now_ms) else {
+            continue;
+        };
         if let Err(error) =
             member.raft.propose(Actor::Leader, None, &Command::Sharing(command)).await
         {
@@ -84,9 +90,9 @@ async fn poll(
 
 /// The command that sets or clears an attempt's idle warning, or that stops the attempt. A stop
 /// always follows a committed warning.
-fn decide(
+fn next_command(
     id: AllocationId,
-    rule: IdleGpus,
+    rule: IdleGpuPolicy,
     is_warned: bool,
     idle_since_ms: Option<u64>,
     now_ms: u64,
@@ -99,7 +105,7 @@ fn decide(
     if should_warn != is_warned {
         return Some(SharingCommand::MarkIdle(id, idle_since_ms.filter(|_| should_warn)));
     }
-    is_idle_for(rule.stop_ms).then_some(SharingCommand::StopIdle(id))
+    is_idle_for(rule.stop_timeout_ms).then_some(SharingCommand::StopIdle(id))
 }
 
 #[cfg(test)]
@@ -107,18 +113,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_warning_precedes_the_stop_and_work_withdraws_it() {
+    fn warning_precedes_the_stop_and_is_cleared_by_gpu_activity() {
         let id = AllocationId(1);
-        let rule = IdleGpus { below_percent: 5, warn_ms: 0, stop_ms: 100 };
-        let before_warning = |idle_since_ms, now_ms| decide(id, rule, false, idle_since_ms, now_ms);
-        let after_warning = |idle_since_ms, now_ms| decide(id, rule, true, idle_since_ms, now_ms);
+        let rule = IdleGpuPolicy { threshold_percent: 5, warn_timeout_ms: 0, stop_timeout_ms: 100 };
+        let before_warning =
+            |idle_since_ms, now_ms| next_command(id, rule, false, idle_since_ms, now_ms);
+        let after_warning =
+            |idle_since_ms, now_ms| next_command(id, rule, true, idle_since_ms, now_ms);
         assert_eq!(before_warning(Some(0), 49), None);
         assert_eq!(before_warning(Some(0), 500), Some(SharingCommand::MarkIdle(id, Some(0))));
         assert_eq!(after_warning(Some(0), 99), None);
         assert_eq!(after_warning(Some(0), 100), Some(SharingCommand::StopIdle(id)));
         assert_eq!(after_warning(None, 100), Some(SharingCommand::MarkIdle(id, None)));
-        let warn_only_rule = IdleGpus { warn_ms: 9, stop_ms: 0, ..rule };
+        let warn_only_rule = IdleGpuPolicy { warn_timeout_ms: 9, stop_timeout_ms: 0, ..rule };
         let is_warned = true;
-        assert_eq!(decide(id, warn_only_rule, is_warned, Some(0), 500), None);
+        assert_eq!(next_command(id, warn_only_rule, is_warned, Some(0), 500), None);
     }
 }

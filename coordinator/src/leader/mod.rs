@@ -21,12 +21,12 @@ use tokio::sync::watch;
 use tokio::time::{Interval, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 use yard_common::id::LeaderId;
-use yard_runtime::shutdown::Tasks;
+use yard_runtime::shutdown::TokioTasks;
 
 /// How long the leader's Tokio tasks may take to stop.
-const GRACE: Duration = Duration::from_secs(5);
+const STOP_GRACE: Duration = Duration::from_secs(5);
 /// The delay before the leader's Tokio tasks are restarted, after one has exited unexpectedly.
-const AGAIN: Duration = Duration::from_secs(1);
+const RESTART_DELAY: Duration = Duration::from_secs(1);
 
 /// Performs the leader's duties whenever this coordinator leads, until `stop` is cancelled.
 pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
@@ -51,10 +51,10 @@ pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
 async fn lead(member: &Arc<Member>, id: LeaderId, stop: &CancellationToken) {
     let mut leadership = member.raft.leadership();
     member.sessions.open(id);
-    member.instances.set_open(true);
+    member.instances.set_accepting(true);
     loop {
         let tasks_stop = stop.child_token();
-        let mut tasks = Tasks::new(tasks_stop.clone());
+        let mut tasks = TokioTasks::new(tasks_stop.clone());
         tasks.spawn("planner", planner::run(Arc::clone(member), tasks_stop.clone()));
         tasks.spawn("clock", clock::run(Arc::clone(member), tasks_stop.clone()));
         tasks.spawn("members", membership::run(Arc::clone(member), tasks_stop.clone()));
@@ -66,14 +66,14 @@ async fn lead(member: &Arc<Member>, id: LeaderId, stop: &CancellationToken) {
         let has_task_failed = tokio::select! {
             // Check this first: `stop` also ends the Tokio tasks, and that is not a failure.
             biased;
-            () = over(&mut leadership, id, stop) => false,
-            task_exit = tasks.next_ended() => {
+            () = wait_for_leadership_end(&mut leadership, id, stop) => false,
+            task_exit = tasks.next_finished() => {
                 tracing::error!(ended = ?task_exit, "a leader task exited unexpectedly");
                 true
             }
         };
         let stop_tasks = async {
-            for task_exit in tasks.stop(GRACE).await {
+            for task_exit in tasks.stop(STOP_GRACE).await {
                 tracing::warn!(ended = ?task_exit, "a leader task did not stop cleanly");
             }
         };
@@ -81,37 +81,37 @@ async fn lead(member: &Arc<Member>, id: LeaderId, stop: &CancellationToken) {
         if has_task_failed {
             let restart = async {
                 stop_tasks.as_mut().await;
-                tokio::time::sleep(AGAIN).await;
+                tokio::time::sleep(RESTART_DELAY).await;
             };
             tokio::select! {
                 // Leadership may be lost while the Tokio tasks are stopping.
-                () = over(&mut leadership, id, stop) => {}
+                () = wait_for_leadership_end(&mut leadership, id, stop) => {}
                 () = restart => continue,
             }
         }
         // Close the streams first, so that agents find the new leader immediately, however long the
         // Tokio tasks take to stop.
         member.sessions.close();
-        member.instances.set_open(false);
+        member.instances.set_accepting(false);
         return stop_tasks.await;
     }
 }
 
 /// Paces a periodic loop, until its token is cancelled.
-struct Beat {
+struct Ticker {
     ticks: Interval,
     stop: CancellationToken,
 }
 
-impl Beat {
-    fn every(period: Duration, stop: CancellationToken) -> Beat {
+impl Ticker {
+    fn every(period: Duration, stop: CancellationToken) -> Ticker {
         let mut ticks = interval(period);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        Beat { ticks, stop }
+        Ticker { ticks, stop }
     }
 
     /// Waits for the next tick. Returns false if the token is cancelled first.
-    async fn next(&mut self) -> bool {
+    async fn tick(&mut self) -> bool {
         tokio::select! {
             () = self.stop.cancelled() => false,
             _ = self.ticks.tick() => true,
@@ -119,12 +119,12 @@ impl Beat {
     }
 
     /// Reschedules the next tick to occur after `pause`.
-    fn hasten(&mut self, pause: Duration) {
+    fn reset_after(&mut self, pause: Duration) {
         self.ticks.reset_after(pause);
     }
 
     /// Runs `work` to completion. Returns false if the token is cancelled first.
-    async fn work(&self, work: impl Future<Output = ()>) -> bool {
+    async fn run_unless_stopped(&self, work: impl Future<Output = ()>) -> bool {
         tokio::select! {
             () = self.stop.cancelled() => false,
             () = work => true,
@@ -133,7 +133,7 @@ impl Beat {
 }
 
 /// Waits until the coordinator stops, or no longer leads under `id`.
-async fn over(
+async fn wait_for_leadership_end(
     leadership: &mut watch::Receiver<Leadership>,
     id: LeaderId,
     stop: &CancellationToken,

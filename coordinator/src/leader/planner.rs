@@ -16,28 +16,28 @@ use tokio_util::sync::CancellationToken;
 use yard_core::command::{Actor, Command, Reply};
 use yard_core::state::State;
 use yard_runtime::backoff::Backoff;
-use yard_scheduler::{Budget, Cache, Cursor, Planned, Policy, plan};
+use yard_scheduler::{Cache, Cursor, RoundResult, SchedulerInputs, WorkBudget, plan};
 
 /// The minimum pause after a round, as a multiple of the round's duration. Changes during the pause
 /// are planned together, and the leader of a busy cluster has time for other work.
-const REST: u32 = 2;
+const PAUSE_FACTOR: u32 = 2;
 /// The pause after a plan that was not committed, or of which apply accepted nothing.
-const AGAIN: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The longest pause while jobs wait, since fair share changes their order over time.
-const REORDER: Duration = Duration::from_secs(30);
+const REORDER_INTERVAL: Duration = Duration::from_secs(30);
 /// The longest pause after a round that skipped jobs.
-const REVISIT: Duration = Duration::from_secs(5);
+const REVISIT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The outcome of a scheduling round.
-enum Round {
+enum RoundOutcome {
     /// There is nothing to do until the state changes, or until this much time has passed.
     Idle(Option<Duration>),
     /// A plan was committed, and another round may place more.
-    More,
+    Progress,
     /// The round made no confirmed progress; retry after a delay.
-    Futile,
+    NoProgress,
     /// The scheduler panicked.
-    Broken,
+    Panicked,
     /// The coordinator has stopped.
     Stopped,
 }
@@ -46,30 +46,30 @@ enum Round {
 pub(super) async fn run(member: Arc<Member>, stop: CancellationToken) {
     let mut cache = Cache::default();
     let mut cursor = Cursor::default();
-    let mut applied_index = member.raft.applied();
+    let mut applied_index = member.raft.watch_applied_index();
     let mut panic_backoff = Backoff::new(1_000, 60_000);
     loop {
         applied_index.borrow_and_update();
         let started_at = Instant::now();
         let outcome = tokio::select! {
             () = stop.cancelled() => return,
-            outcome = round(&member, &mut cache, &mut cursor) => outcome,
+            outcome = run_round(&member, &mut cache, &mut cursor) => outcome,
         };
-        let paused_until = Instant::now() + started_at.elapsed() * REST;
+        let paused_until = Instant::now() + started_at.elapsed() * PAUSE_FACTOR;
         let mut idle_timeout = None;
         let retry_delay = match outcome {
-            Round::Stopped => return,
-            Round::More => {
+            RoundOutcome::Stopped => return,
+            RoundOutcome::Progress => {
                 panic_backoff.reset();
                 continue;
             }
-            Round::Idle(timeout) => {
+            RoundOutcome::Idle(timeout) => {
                 idle_timeout = timeout;
                 panic_backoff.reset();
                 None
             }
-            Round::Futile => Some(AGAIN),
-            Round::Broken => Some(panic_backoff.next(member.env.random())),
+            RoundOutcome::NoProgress => Some(RETRY_DELAY),
+            RoundOutcome::Panicked => Some(panic_backoff.next_delay(member.env.random())),
         };
         if let Some(retry_delay) = retry_delay {
             tokio::select! {
@@ -94,82 +94,87 @@ pub(super) async fn run(member: Arc<Member>, stop: CancellationToken) {
     }
 }
 
-async fn round(member: &Member, cache: &mut Cache, cursor: &mut Cursor) -> Round {
+async fn run_round(member: &Member, cache: &mut Cache, cursor: &mut Cursor) -> RoundOutcome {
     let (_, state) = member.raft.state();
-    if !state.wants_nodes(state.now_ms()) {
-        return Round::Idle(None);
+    if !state.has_scheduling_work(state.now_ms()) {
+        return RoundOutcome::Idle(None);
     }
-    let Some(now_ms) = member.raft.cluster_ms() else { return Round::Futile };
-    if !member.raft.has_room() {
+    let Some(now_ms) = member.raft.leader_cluster_ms() else { return RoundOutcome::NoProgress };
+    if !member.raft.has_space_for_new_work() {
         // Start nothing while disk space is low: an attempt causes log writes for as long as it
         // runs.
-        return Round::Futile;
+        return RoundOutcome::NoProgress;
     }
     let now_ms = now_ms.max(state.now_ms());
     let started_at = Instant::now();
     let has_resumed = *cursor != Cursor::default();
-    let Some(round_result) = decide(member, cache, std::mem::take(cursor), state, now_ms).await
+    let Some(round_result) =
+        run_scheduler(member, cache, std::mem::take(cursor), state, now_ms).await
     else {
-        member.metrics.plans_broken.inc();
-        return Round::Broken;
+        member.metrics.plan_panics.inc();
+        return RoundOutcome::Panicked;
     };
     member.metrics.plans.inc();
     let run_time_us = u64::try_from(started_at.elapsed().as_micros()).unwrap_or(u64::MAX);
     member.metrics.plan_us.inc_by(run_time_us);
-    let Planned { plan, complete: is_complete, wake_ms: wake_at_ms, .. } = round_result;
+    let RoundResult { plan, is_complete, wake_at_ms, .. } = round_result;
     *cursor = round_result.cursor;
     // A resumed round skips the jobs before its cursor, and the state may have changed for them. So
     // run the next round sooner.
-    let timeout_max = if has_resumed { REVISIT } else { REORDER };
+    let timeout_max = if has_resumed { REVISIT_INTERVAL } else { REORDER_INTERVAL };
     let idle_timeout = wake_at_ms
         .map_or(timeout_max, |at_ms| Duration::from_millis(at_ms - now_ms).min(timeout_max));
     if plan.is_empty() {
-        return if is_complete { Round::Idle(Some(idle_timeout)) } else { Round::Futile };
+        return if is_complete {
+            RoundOutcome::Idle(Some(idle_timeout))
+        } else {
+            RoundOutcome::NoProgress
+        };
     }
     // A plan with only holds (`promises`) needs no further round, since every round renews them.
     let changes_attempts = !plan.placements.is_empty() || !plan.stops.is_empty();
-    let has_unconfirmed_parts = plan.more_nodes.is_some() || plan.decisions.is_some();
+    let has_unconfirmed_parts = plan.node_additions.is_some() || plan.policy_decisions.is_some();
     match member.raft.propose(Actor::Leader, None, &Command::Plan(plan)).await {
         Ok(Ok(Reply::Planned { placements })) => {
             // If apply disagrees with the scheduler, do not retry in a tight loop.
             let are_all_rejected = !placements.is_empty() && placements.iter().all(Result::is_err);
             if are_all_rejected {
-                Round::Futile
+                RoundOutcome::NoProgress
             } else if changes_attempts {
-                Round::More
+                RoundOutcome::Progress
             } else if has_unconfirmed_parts {
                 // The reply does not show whether these parts were applied.
-                Round::Futile
+                RoundOutcome::NoProgress
             } else {
-                Round::Idle(Some(idle_timeout))
+                RoundOutcome::Idle(Some(idle_timeout))
             }
         }
-        Ok(Ok(_)) => Round::More,
+        Ok(Ok(_)) => RoundOutcome::Progress,
         Ok(Err(rejection)) => {
             tracing::warn!(%rejection, "scheduling plan rejected");
-            Round::Futile
+            RoundOutcome::NoProgress
         }
-        Err(ProposeError::Stopped) => Round::Stopped,
+        Err(ProposeError::Stopped) => RoundOutcome::Stopped,
         Err(error) => {
             tracing::debug!(%error, "scheduling plan not committed");
-            Round::Futile
+            RoundOutcome::NoProgress
         }
     }
 }
 
 /// Runs the scheduler on a blocking thread. Returns `None` if it panicked.
-async fn decide(
+async fn run_scheduler(
     member: &Member,
     cache: &mut Cache,
     cursor: Cursor,
     state: Arc<State>,
     now_ms: u64,
-) -> Option<Planned> {
+) -> Option<RoundResult> {
     let mut owned_cache = std::mem::take(cache);
     let locality = member.sessions.locality();
-    let work = move || -> io::Result<(Cache, Planned)> {
-        let policy = Policy { locality, cursor, ..Policy::default() };
-        let budget = Budget(PLAN_WORK_MAX);
+    let work = move || -> io::Result<(Cache, RoundResult)> {
+        let policy = SchedulerInputs { locality, cursor, ..SchedulerInputs::default() };
+        let budget = WorkBudget(PLAN_WORK_MAX);
         let round_result = plan(&mut owned_cache, &state, now_ms, &policy, budget);
         Ok((owned_cache, round_result))
     };

@@ -4,7 +4,7 @@
 //! A new leader's first entry clears all active instances, so an instance that does not reconnect
 //! is no longer active.
 
-use crate::instances::{Candidate, Close};
+use crate::instances::{Candidate, CloseReason};
 use crate::member::Member;
 use crate::proposer::ProposeError;
 use crate::provisioning::provider::check_account;
@@ -15,11 +15,11 @@ use tokio_util::sync::CancellationToken;
 use yard_common::ErrorCode;
 use yard_common::id::PrincipalId;
 use yard_core::command::{Actor, Command, Rejection};
-use yard_core::provision::{Instance, ProvisionCommand, Service};
+use yard_core::provision::{ProvisionCommand, Service, ServiceInstance};
 use yard_core::state::State;
 
 /// Pause after a change that was not committed.
-const RETRY: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Runs until `stop` is cancelled.
 pub(super) async fn run(member: Arc<Member>, stop: CancellationToken) {
@@ -31,9 +31,9 @@ async fn supervise(member: &Member) {
         let mut wake_at = member.instances.expire();
         let (_, state) = member.raft.state();
         for (id, service) in state.services.iter() {
-            if let Err(error) = settle(member, &state, *id, service).await {
+            if let Err(error) = reconcile_active_instance(member, &state, *id, service).await {
                 tracing::debug!(%error, "the active instance of a service was not committed");
-                wake_at = Some(Instant::now() + RETRY);
+                wake_at = Some(Instant::now() + RETRY_DELAY);
             }
         }
         tokio::select! {
@@ -45,17 +45,19 @@ async fn supervise(member: &Member) {
 
 /// Commits the oldest connected instance of a service as the active one, and then activates it.
 /// Commits that there is none if no instance is connected.
-async fn settle(
+async fn reconcile_active_instance(
     member: &Member,
     state: &State,
     id: PrincipalId,
     service: &Service,
 ) -> Result<(), ProposeError> {
     let name = &*state.principals[id].name;
-    let Some(Candidate { serial, instance, activated: activation }) = member.instances.first(id)
+    let Some(Candidate { serial, instance, activated: activation }) = member.instances.oldest(id)
     else {
         // Rejected only if the service was removed meanwhile.
-        if service.active.is_some() && commit(member, id, None).await?.is_ok() {
+        if service.active_instance.is_some()
+            && commit_active_instance(member, id, None).await?.is_ok()
+        {
             tracing::warn!(service = name, "a service has no instance");
         }
         return Ok(());
@@ -68,9 +70,9 @@ async fn settle(
     // Check the cloud account again: the service may have created machines while this instance was
     // on standby.
     let mut acceptance = check_account(state, id, &instance);
-    if acceptance.is_ok() && service.active.as_ref() != Some(&instance) {
-        let outcome = commit(member, id, Some(instance.clone())).await?;
-        acceptance = outcome.map_err(|rejection| Close::Refuse(rejection.describe(state)));
+    if acceptance.is_ok() && service.active_instance.as_ref() != Some(&instance) {
+        let outcome = commit_active_instance(member, id, Some(instance.clone())).await?;
+        acceptance = outcome.map_err(|rejection| CloseReason::Refuse(rejection.describe(state)));
     }
     match acceptance {
         Ok(()) => {
@@ -82,10 +84,10 @@ async fn settle(
     Ok(())
 }
 
-async fn commit(
+async fn commit_active_instance(
     member: &Member,
     service: PrincipalId,
-    instance: Option<Instance>,
+    instance: Option<ServiceInstance>,
 ) -> Result<Result<(), Rejection>, ProposeError> {
     let command = Command::Provision(ProvisionCommand::SetInstance(service, instance));
     match member.raft.propose(Actor::Leader, None, &command).await? {

@@ -2,7 +2,7 @@
 //! them. See [`crate::address_changes`] for the invariants.
 
 use super::certificate_renewal;
-use crate::address_changes::{Known, Peers};
+use crate::address_changes::{Peers, TrackedChange};
 use crate::member::Member;
 use crate::storage::Peer;
 use futures_util::future::join_all;
@@ -13,19 +13,19 @@ use tokio_util::sync::CancellationToken;
 use yard_proto::internal::MemberMove;
 
 /// The interval between probes of the coordinators that have moved.
-const LOOK: Duration = Duration::from_secs(1);
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long to wait for new addresses to be committed before probing them again.
-const WRITE: Duration = Duration::from_secs(5);
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Until `stop` is cancelled: probes the coordinators that have moved, reports the changes to all
 /// others, and commits them when this coordinator is the leader.
 pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
-    let mut changes_rx = member.peers.moves().subscribe();
+    let mut changes_rx = member.peers.address_changes().subscribe();
     let mut previous_address = member.own_address();
     let work = async {
         while changes_rx.wait_for(|changes| !changes.is_empty()).await.is_ok() {
-            look(&member).await;
+            probe_and_commit(&member).await;
             let current_address = member.own_address();
             if current_address != previous_address {
                 // The certificate must list the new address, for third-party clients that verify
@@ -39,7 +39,7 @@ pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
                 );
                 previous_address = current_address;
             }
-            sleep(LOOK).await;
+            sleep(PROBE_INTERVAL).await;
         }
     };
     tokio::select! {
@@ -49,16 +49,16 @@ pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
 }
 
 /// Runs one round: probes the coordinators, and commits the verified changes if this one leads.
-async fn look(member: &Member) {
-    let changes = member.peers.moves();
+async fn probe_and_commit(member: &Member) {
+    let changes = member.peers.address_changes();
     let peers = member.raft.peers();
-    let pending = changes.open(&peers);
+    let pending = changes.refresh_pending(&peers);
     if pending.is_empty() {
-        return changes.forget_file();
+        return changes.remove_file();
     }
     let reports: Vec<MemberMove> = pending
         .iter()
-        .map(|(id, Known { step: change, .. })| MemberMove {
+        .map(|(id, TrackedChange { change, .. })| MemberMove {
             member_id: id.0,
             from: change.from.clone(),
             to: change.to.clone(),
@@ -66,29 +66,30 @@ async fn look(member: &Member) {
         .collect();
     // Probe this coordinator's own new address too: no other coordinator may be running to do so.
     let should_skip =
-        |id| id == member.id && pending.get(&id).is_none_or(|tracked| tracked.is_there);
+        |id| id == member.id && pending.get(&id).is_none_or(|tracked| tracked.is_verified);
     let targets = peers.iter().filter(|(id, _)| !should_skip(**id));
     join_all(targets.map(async |(id, peer)| {
-        let address = pending.get(id).map_or(&peer.address, |tracked| &tracked.step.to);
-        match member.peers.search(*id, address, reports.clone()).await {
-            Ok(()) => changes.found(*id, address),
+        let address = pending.get(id).map_or(&peer.address, |tracked| &tracked.change.to);
+        match member.peers.probe_address(*id, address, reports.clone()).await {
+            Ok(()) => changes.mark_verified(*id, address),
             Err(error) => {
                 tracing::debug!(member = %id, at = address, %error, "address probe failed")
             }
         }
     }))
     .await;
-    if !member.leads() {
+    if !member.is_leader() {
         return;
     }
-    let verified = changes.open(&peers).into_iter().filter(|(_, tracked)| tracked.is_there);
+    let verified =
+        changes.refresh_pending(&peers).into_iter().filter(|(_, tracked)| tracked.is_verified);
     let verified: Peers =
-        verified.map(|(id, tracked)| (id, Peer { address: tracked.step.to })).collect();
+        verified.map(|(id, tracked)| (id, Peer { address: tracked.change.to })).collect();
     if verified.is_empty() {
         return;
     }
     tracing::info!(there = ?verified, "recording new coordinator addresses");
-    match timeout(WRITE, member.raft.relocate(verified)).await {
+    match timeout(COMMIT_TIMEOUT, member.raft.update_addresses(verified)).await {
         Ok(Ok(())) => {}
         // This coordinator or the next leader retries in a later round.
         Ok(Err(error)) => tracing::debug!(%error, "cannot commit the new addresses yet; retrying"),

@@ -10,20 +10,21 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 /// How often changes are written. A record that changes several times in between is written once.
-const PAUSE: Duration = Duration::from_secs(1);
+const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Writes changed records until `stop` is cancelled, and then one last time.
 pub(crate) async fn run(member: Arc<Member>, mut journal: AttemptJournal, stop: CancellationToken) {
     loop {
         let is_stopping = tokio::select! {
             () = stop.cancelled() => true,
-            () = sleep(PAUSE) => false,
+            () = sleep(WRITE_INTERVAL) => false,
         };
-        let changed_records = member.attempts.changed();
+        let changed_records = member.attempts.take_changed();
         if !changed_records.is_empty() {
             let shared_member = Arc::clone(&member);
             let write_records = move || {
-                let result = journal.note(&changed_records, || shared_member.attempts.all());
+                let result = journal
+                    .write_changes(&changed_records, || shared_member.attempts.all_entries());
                 Ok::<_, io::Error>((journal, result))
             };
             let Ok((returned_journal, result)) = run_blocking(&*member.env, write_records).await

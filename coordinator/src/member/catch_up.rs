@@ -29,7 +29,7 @@ impl CatchUp {
     }
 
     /// A receiver whose value becomes true when the coordinator has caught up.
-    pub(crate) fn changes(&self) -> watch::Receiver<bool> {
+    pub(crate) fn subscribe(&self) -> watch::Receiver<bool> {
         self.done_tx.subscribe()
     }
 }
@@ -40,10 +40,10 @@ pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
     let catch_up = async {
         let mut backoff = Backoff::new(10, 500);
         loop {
-            match member.read_index.index().await {
+            match member.read_index.fetch().await {
                 Ok(index) => {
                     // Consumers of the state, such as the lease grantor, must reach the index too.
-                    let mut dispatched_index = member.recent.seen();
+                    let mut dispatched_index = member.recent_events.subscribe();
                     let result = dispatched_index.wait_for(|dispatched| *dispatched >= index).await;
                     return result.is_ok();
                 }
@@ -51,7 +51,7 @@ pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
                     tracing::debug!(%error, "cannot determine the cluster's commit index yet")
                 }
             }
-            tokio::time::sleep(backoff.next(member.env.random())).await;
+            tokio::time::sleep(backoff.next_delay(member.env.random())).await;
         }
     };
     let is_caught_up = tokio::select! {
@@ -60,7 +60,7 @@ pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
     };
     if is_caught_up {
         tracing::info!(member = %member.id, "coordinator is up to date");
-        member.caught_up.done_tx.send_replace(true);
+        member.catch_up.done_tx.send_replace(true);
     }
     // Returning early would stop the coordinator, which treats a finished Tokio task as a failure.
     stop.cancelled().await;

@@ -1,18 +1,18 @@
 //! Renews the coordinator's certificate before it expires, without a restart.
 
 use crate::certificate::ReplaceError;
-use crate::data_dir::certify;
+use crate::data_dir::issue_identity;
 use crate::member::Member;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 /// How often to check whether a renewal is due. Polling notices a correction of the wall clock.
-const LOOK: Duration = Duration::from_secs(60);
+const CHECK_PERIOD: Duration = Duration::from_secs(60);
 
 /// The outcome of a renewal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Renewed {
+pub(crate) enum RenewalOutcome {
     /// The certificate was replaced.
     Done,
     /// This coordinator does not have the CA keys.
@@ -27,16 +27,16 @@ pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
     // Drawn once. With a new value for each check, the earliest of many random times would win.
     let jitter = member.env.random();
     loop {
-        if certificate.is_due(member.env.wall_ms(), jitter) {
+        if certificate.is_renewal_due(member.env.wall_ms(), jitter) {
             match renew(&member) {
-                Ok(Renewed::Done) => tracing::info!("coordinator certificate renewed"),
-                Ok(Renewed::NoAuthority) => {
+                Ok(RenewalOutcome::Done) => tracing::info!("coordinator certificate renewed"),
+                Ok(RenewalOutcome::NoAuthority) => {
                     tracing::warn!(
                         "the coordinator certificate expires soon, and cannot be renewed \
                          without the certificate authority's keys"
                     );
                 }
-                Ok(Renewed::Removed) => {
+                Ok(RenewalOutcome::Removed) => {
                     tracing::warn!("certificate not renewed: this coordinator was removed");
                 }
                 Err(error) => {
@@ -47,21 +47,22 @@ pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
         }
         tokio::select! {
             () = stop.cancelled() => return,
-            () = tokio::time::sleep(LOOK) => (),
+            () = tokio::time::sleep(CHECK_PERIOD) => (),
         }
     }
 }
 
 /// Issues a new certificate with this coordinator's copy of the CA keys, saves it, and starts
 /// using it.
-pub(crate) fn renew(member: &Member) -> Result<Renewed, ReplaceError> {
+pub(crate) fn renew(member: &Member) -> Result<RenewalOutcome, ReplaceError> {
     let (_, state) = member.raft.state();
     if state.has_left(member.id) {
-        return Ok(Renewed::Removed);
+        return Ok(RenewalOutcome::Removed);
     }
-    let Some(authority) = &member.authority else { return Ok(Renewed::NoAuthority) };
+    let Some(authority) = &member.authority else { return Ok(RenewalOutcome::NoAuthority) };
     let principal = yard_runtime::identity::Principal::Member(member.id);
-    let identity = certify(authority, principal, &member.own_address(), member.env.wall_ms())?;
+    let identity =
+        issue_identity(authority, principal, &member.own_address(), member.env.wall_ms())?;
     member.certificate.save_and_replace(identity)?;
-    Ok(Renewed::Done)
+    Ok(RenewalOutcome::Done)
 }

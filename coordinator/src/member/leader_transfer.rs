@@ -7,7 +7,7 @@ use tokio::time::timeout;
 use yard_common::id::MemberId;
 
 /// How long a candidate may take to report its applied index. Writes continue during this wait.
-const WAIT: Duration = Duration::from_millis(200);
+const STATUS_TIMEOUT: Duration = Duration::from_millis(200);
 
 impl Member {
     /// The other voter that is best placed to take over; `None` unless this coordinator is the
@@ -15,14 +15,15 @@ impl Member {
     ///
     /// A coordinator that has just started receives the whole log quickly, but needs a while to
     /// apply it, and could not work as a leader until then. So the highest applied index wins.
-    pub(crate) async fn successor(&self) -> Option<MemberId> {
+    pub(crate) async fn choose_successor(&self) -> Option<MemberId> {
         let candidates = self.raft.successors();
         if candidates.len() < 2 {
             return candidates.first().copied();
         }
         let status_calls = candidates.into_iter().enumerate().map(|(position, id)| async move {
             let address = self.address_of(id)?.address;
-            let status = timeout(WAIT, self.peers.about(id, &address)).await.ok()?.ok()?;
+            let status =
+                timeout(STATUS_TIMEOUT, self.peers.fetch_status(id, &address)).await.ok()?.ok()?;
             Some((status.applied_index, std::cmp::Reverse(position), id))
         });
         let best_candidate = join_all(status_calls).await.into_iter().flatten().max();

@@ -4,24 +4,25 @@ pub(crate) mod address_propagation;
 pub(crate) mod attempt_journal;
 pub(crate) mod catch_up;
 pub(crate) mod certificate_renewal;
+pub(crate) mod dispatch;
 pub(crate) mod dry_runs;
-pub(crate) mod follow;
-pub(crate) mod forgotten;
 mod leader_transfer;
 pub(crate) mod leases;
 pub(crate) mod read_index;
 pub(crate) mod recent_events;
+pub(crate) mod removed_jobs;
 pub(crate) mod user_limits;
 
 pub(crate) use yard_coordinator_files::attempts;
 
-use self::attempts::Attempts;
+use self::attempts::AttemptHistory;
 use self::catch_up::CatchUp;
-use self::dry_runs::DryRuns;
+use self::dry_runs::DryRunLimiter;
 use self::leases::Leases;
 use self::read_index::ReadIndex;
-use self::recent_events::Recent;
+use self::recent_events::RecentEvents;
 use self::user_limits::UserLimits;
+use crate::bundles::BundleStore;
 use crate::certificate::Certificate;
 use crate::counters::Metrics;
 use crate::env::Env;
@@ -29,7 +30,6 @@ use crate::executable::Program;
 use crate::history::History;
 use crate::instances::Instances;
 use crate::log_replicas::LogReplicas;
-use crate::packs::Packs;
 use crate::peers::Peers;
 use crate::proposer::{Handle, Leadership};
 use crate::replication::Replication;
@@ -69,29 +69,29 @@ pub(crate) struct Member {
     /// The lease grantor.
     pub(crate) leases: Leases,
     /// The latest events, for watches.
-    pub(crate) recent: Recent,
+    pub(crate) recent_events: RecentEvents,
     /// The attempt history: where attempts ran, and how they finished.
-    pub(crate) attempts: Attempts,
+    pub(crate) attempts: AttemptHistory,
     /// Finished jobs, metrics, usage and audit records.
     pub(crate) history: History,
     /// Limits concurrent dry runs of the scheduler.
-    pub(crate) dry_runs: DryRuns,
+    pub(crate) dry_runs: DryRunLimiter,
     /// Per-user concurrency and rate limits.
     pub(crate) user_limits: UserLimits,
     /// Limits the number of backups that are written concurrently.
-    pub(crate) backups: Arc<Semaphore>,
+    pub(crate) backup_permits: Arc<Semaphore>,
     /// Provides the read index for linearizable reads.
     pub(crate) read_index: ReadIndex,
     /// Whether this coordinator has caught up with the cluster since it started.
-    pub(crate) caught_up: CatchUp,
+    pub(crate) catch_up: CatchUp,
     /// The control streams of agents. Only the leader has any.
     pub(crate) sessions: Sessions,
     /// The connected instances of services. Only the leader has any.
     pub(crate) instances: Instances,
     /// Wakes the autoscaler when a pool may have become managed.
-    pub(crate) provisioning: Notify,
+    pub(crate) autoscaler_wakeup: Notify,
     /// Wakes the sampler of trial parameters when a search may have been submitted.
-    pub(crate) searches: Notify,
+    pub(crate) sampler_wakeup: Notify,
     /// This coordinator's executable, which new machines download.
     pub(crate) program: Program,
     /// Requests that wait for an agent to open a data stream.
@@ -103,13 +103,13 @@ pub(crate) struct Member {
     /// The keys that encrypt secrets.
     pub(crate) sealing_keys: SealingKeys,
     /// The uploaded code of jobs.
-    pub(crate) packs: Packs,
+    pub(crate) code_bundles: BundleStore,
     /// Copies of the outputs of jobs.
-    pub(crate) outputs: Packs,
+    pub(crate) outputs: BundleStore,
     /// Keeps enough copies of keys, code, outputs, logs and attempt records on the coordinators.
     pub(crate) replication: Replication,
     /// Notified whenever a job is removed from the state.
-    pub(crate) forgotten: Notify,
+    pub(crate) job_removed: Notify,
     /// Connections to the other coordinators.
     pub(crate) peers: Arc<Peers>,
     /// The keys that sign certificates, if this coordinator has them.
@@ -132,13 +132,13 @@ impl Member {
     }
 
     /// Whether this coordinator is the leader, and is ready to act as one.
-    pub(crate) fn leads(&self) -> bool {
+    pub(crate) fn is_leader(&self) -> bool {
         matches!(*self.raft.leadership().borrow(), Leadership::Leader { .. })
     }
 
     /// Whether this coordinator can serve calls: it knows a leader, and has caught up.
     pub(crate) fn is_ready(&self) -> bool {
-        self.leader().is_some() && self.caught_up.is_done()
+        self.leader().is_some() && self.catch_up.is_done()
     }
 
     /// The address of a coordinator; `None` if it is not in the Raft membership.
@@ -154,8 +154,8 @@ impl Member {
     }
 
     /// The addresses of all coordinators.
-    pub(crate) fn members(&self) -> Members {
-        let (index, peers) = self.raft.roster();
+    pub(crate) fn member_addresses(&self) -> Members {
+        let (index, peers) = self.raft.membership();
         let to_address = |(id, peer): (&MemberId, &crate::storage::Peer)| MemberAddress {
             member_id: id.0,
             address: peer.address.clone(),
@@ -164,7 +164,7 @@ impl Member {
     }
 
     /// Waits until this coordinator has applied `index`. Returns false if it stops first.
-    pub(crate) async fn applied(&self, index: LogIndex) -> bool {
-        self.raft.applied().wait_for(|applied| *applied >= index).await.is_ok()
+    pub(crate) async fn wait_until_applied(&self, index: LogIndex) -> bool {
+        self.raft.watch_applied_index().wait_for(|applied| *applied >= index).await.is_ok()
     }
 }

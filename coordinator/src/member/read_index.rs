@@ -2,7 +2,7 @@
 
 use crate::env::Env;
 use crate::limits::READS_WAITING_MAX;
-use crate::peers::{Asked, Peers};
+use crate::peers::{LeaderReply, Peers};
 use crate::proposer::{Handle, Leadership, ReadError};
 use crate::timeouts::Timeouts;
 use std::sync::Arc;
@@ -29,19 +29,19 @@ pub(crate) enum ReadIndexError {
 }
 
 /// The channel on which one waiting read receives its read index.
-type Reader = oneshot::Sender<Result<LogIndex, ReadIndexError>>;
+type ReplySender = oneshot::Sender<Result<LogIndex, ReadIndexError>>;
 
 /// The handle through which reads request a read index.
-pub(crate) struct ReadIndex(mpsc::Sender<Reader>);
+pub(crate) struct ReadIndex(mpsc::Sender<ReplySender>);
 
 /// Obtains one read index from the leader for each batch of waiting reads.
-pub(crate) struct Confirmer {
-    queue: mpsc::Receiver<Reader>,
+pub(crate) struct ReadConfirmer {
+    queue: mpsc::Receiver<ReplySender>,
     raft: Handle,
     peers: Arc<Peers>,
     env: Arc<dyn Env>,
     /// How long a read waits for a leader.
-    patience: Duration,
+    leader_timeout: Duration,
 }
 
 impl ReadIndex {
@@ -50,15 +50,15 @@ impl ReadIndex {
         peers: Arc<Peers>,
         env: Arc<dyn Env>,
         timeouts: Timeouts,
-    ) -> (ReadIndex, Confirmer) {
+    ) -> (ReadIndex, ReadConfirmer) {
         let (queue_tx, queue) = mpsc::channel(READS_WAITING_MAX);
-        let leader_timeout = timeouts.search();
-        (ReadIndex(queue_tx), Confirmer { queue, raft, peers, env, patience: leader_timeout })
+        let leader_timeout = timeouts.leader_search();
+        (ReadIndex(queue_tx), ReadConfirmer { queue, raft, peers, env, leader_timeout })
     }
 
     /// Requests a read index: a state that has applied it contains every write that was
     /// acknowledged before this call.
-    pub(crate) async fn index(&self) -> Result<LogIndex, ReadIndexError> {
+    pub(crate) async fn fetch(&self) -> Result<LogIndex, ReadIndexError> {
         let (reply_tx, reply_rx) = oneshot::channel();
         self.0.try_send(reply_tx).map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => ReadIndexError::Overloaded,
@@ -68,7 +68,7 @@ impl ReadIndex {
     }
 }
 
-impl Confirmer {
+impl ReadConfirmer {
     /// Serves waiting reads until `stop` is cancelled.
     pub(crate) async fn run(mut self, stop: CancellationToken) {
         loop {
@@ -85,7 +85,7 @@ impl Confirmer {
             // them.
             let result = tokio::select! {
                 () = stop.cancelled() => return,
-                result = timeout(self.patience, self.confirm()) => {
+                result = timeout(self.leader_timeout, self.confirm()) => {
                     result.unwrap_or(Err(ReadIndexError::NoLeader))
                 }
             };
@@ -111,8 +111,8 @@ impl Confirmer {
                 },
                 // Stop waiting for the old leader as soon as there is a new one.
                 Leadership::Follower { leader: Some(leader) } => tokio::select! {
-                    read_index = self.ask(leader) => read_index,
-                    _ = leader_change_rx.wait_for(|current| current.is_past(leader)) => None,
+                    read_index = self.request_from_leader(leader) => read_index,
+                    _ = leader_change_rx.wait_for(|current| current.has_replaced(leader)) => None,
                 },
                 Leadership::Follower { leader: None } => None,
             };
@@ -120,17 +120,17 @@ impl Confirmer {
                 return Ok(index);
             }
             // Retry after the delay, or as soon as the leadership changes.
-            let delay = backoff.next(self.env.random());
+            let delay = backoff.next_delay(self.env.random());
             let _ = timeout(delay, leadership_rx.changed()).await;
         }
     }
 
-    async fn ask(&self, leader: MemberId) -> Option<LogIndex> {
+    async fn request_from_leader(&self, leader: MemberId) -> Option<LogIndex> {
         let peers = self.raft.peers();
         let address = &peers.get(&leader)?.address;
         match self.peers.read_index(leader, address).await {
-            Ok(Asked::Answer(index)) => Some(index),
-            Ok(Asked::NotLeader) => None,
+            Ok(LeaderReply::Answer(index)) => Some(index),
+            Ok(LeaderReply::NotLeader) => None,
             Err(error) => {
                 tracing::debug!(%leader, %error, "the leader did not confirm a read");
                 None

@@ -12,27 +12,27 @@ use yard_core::event::Event;
 
 /// The events of one log entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Happened {
+pub(crate) struct EntryEvents {
     /// The log index of the entry.
     pub(crate) index: LogIndex,
     /// The time of the entry.
-    pub(crate) at: Stamp,
+    pub(crate) stamp: Stamp,
     /// Its events, in order.
     pub(crate) events: Vec<Event>,
 }
 
 /// The latest events. One Tokio task writes them, and all watches read them.
-pub(crate) struct Recent {
+pub(crate) struct RecentEvents {
     ring: Mutex<Ring>,
-    seen: watch::Sender<LogIndex>,
+    last_index_tx: watch::Sender<LogIndex>,
 }
 
 struct Ring {
     /// The first log index from which no event is missing.
-    first: u64,
-    kept: VecDeque<Happened>,
+    first_index: u64,
+    entries: VecDeque<EntryEvents>,
     /// The total number of events in `entries`.
-    count: usize,
+    event_count: usize,
 }
 
 /// The result of reading from a log index.
@@ -40,16 +40,16 @@ struct Ring {
 pub(crate) enum Page {
     /// The entries, oldest first, and the log index from which to continue. All events before that
     /// index have been delivered.
-    Some(Vec<Happened>, u64),
+    Entries(Vec<EntryEvents>, u64),
     /// The requested events were evicted. The value is the first index that is still available.
     Compacted(u64),
 }
 
-impl Recent {
+impl RecentEvents {
     /// An empty buffer, for the events after the index `applied`.
-    pub(crate) fn new(applied: LogIndex) -> Recent {
-        let ring = Ring { first: applied.0 + 1, kept: VecDeque::new(), count: 0 };
-        Recent { ring: Mutex::new(ring), seen: watch::Sender::new(applied) }
+    pub(crate) fn new(applied: LogIndex) -> RecentEvents {
+        let ring = Ring { first_index: applied.0 + 1, entries: VecDeque::new(), event_count: 0 };
+        RecentEvents { ring: Mutex::new(ring), last_index_tx: watch::Sender::new(applied) }
     }
 
     fn lock(&self) -> MutexGuard<'_, Ring> {
@@ -57,56 +57,57 @@ impl Recent {
     }
 
     /// Appends the events of the next applied entry, and wakes the watches.
-    pub(crate) fn push(&self, entry: Happened) {
+    pub(crate) fn push(&self, entry: EntryEvents) {
         let index = entry.index;
         let mut ring = self.lock();
         if !entry.events.is_empty() {
-            ring.count += entry.events.len();
-            ring.kept.push_back(entry);
+            ring.event_count += entry.events.len();
+            ring.entries.push_back(entry);
         }
-        while ring.count > EVENTS_KEPT_MAX && ring.kept.len() > 1 {
-            if let Some(oldest) = ring.kept.pop_front() {
-                ring.count -= oldest.events.len();
-                ring.first = oldest.index.0 + 1;
+        while ring.event_count > EVENTS_KEPT_MAX && ring.entries.len() > 1 {
+            if let Some(oldest) = ring.entries.pop_front() {
+                ring.event_count -= oldest.events.len();
+                ring.first_index = oldest.index.0 + 1;
             }
         }
         drop(ring);
-        self.seen.send_replace(index);
+        self.last_index_tx.send_replace(index);
     }
 
     /// Empties the buffer after log entries were missed. Watching clients must then list again.
-    pub(crate) fn restart(&self, applied: LogIndex) {
-        *self.lock() = Ring { first: applied.0 + 1, kept: VecDeque::new(), count: 0 };
-        self.seen.send_replace(applied);
+    pub(crate) fn reset(&self, applied: LogIndex) {
+        *self.lock() =
+            Ring { first_index: applied.0 + 1, entries: VecDeque::new(), event_count: 0 };
+        self.last_index_tx.send_replace(applied);
     }
 
     /// A receiver for the last log index that was dispatched to this buffer.
-    pub(crate) fn seen(&self) -> watch::Receiver<LogIndex> {
-        self.seen.subscribe()
+    pub(crate) fn subscribe(&self) -> watch::Receiver<LogIndex> {
+        self.last_index_tx.subscribe()
     }
 
     /// The events from a log index on. A page ends with the entry that reaches `events_max`, so it
     /// may exceed that number, and has at least one entry if any exists.
-    pub(crate) fn from(&self, index: u64, events_max: usize) -> Page {
+    pub(crate) fn read_from(&self, index: u64, events_max: usize) -> Page {
         let ring = self.lock();
-        if index < ring.first {
-            return Page::Compacted(ring.first);
+        if index < ring.first_index {
+            return Page::Compacted(ring.first_index);
         }
-        let start = ring.kept.partition_point(|entry| entry.index.0 < index);
+        let start = ring.entries.partition_point(|entry| entry.index.0 < index);
         let mut entries = Vec::new();
         let mut event_count = 0;
-        for entry in ring.kept.iter().skip(start) {
+        for entry in ring.entries.iter().skip(start) {
             if event_count >= events_max {
                 let next_index = entry.index.0;
-                return Page::Some(entries, next_index);
+                return Page::Entries(entries, next_index);
             }
             event_count += entry.events.len();
             entries.push(entry.clone());
         }
-        let after_page = entries.last().map_or(index, |last: &Happened| last.index.0 + 1);
+        let after_page = entries.last().map_or(index, |last: &EntryEvents| last.index.0 + 1);
         // Read under the lock of the ring, so that any entry pushed later has a higher index.
-        let after_dispatched = self.seen.borrow().0.min(u64::MAX - 1) + 1;
-        Page::Some(entries, after_page.max(after_dispatched).max(index))
+        let after_dispatched = self.last_index_tx.borrow().0.min(u64::MAX - 1) + 1;
+        Page::Entries(entries, after_page.max(after_dispatched).max(index))
     }
 }
 
@@ -115,15 +116,15 @@ mod tests {
     use super::*;
     use yard_common::id::AllocationId;
 
-    fn happened(index: u64, event_count: usize) -> Happened {
-        let events = vec![Event::Freed(AllocationId(index)); event_count];
-        Happened { index: LogIndex(index), at: Stamp::default(), events }
+    fn entry_events(index: u64, event_count: usize) -> EntryEvents {
+        let events = vec![Event::AllocationReleased(AllocationId(index)); event_count];
+        EntryEvents { index: LogIndex(index), stamp: Stamp::default(), events }
     }
 
     /// The log indices of a page's entries, and the index from which to continue.
     fn indices(page: Page) -> (Vec<u64>, u64) {
         match page {
-            Page::Some(entries, next_index) => {
+            Page::Entries(entries, next_index) => {
                 (entries.iter().map(|entry| entry.index.0).collect(), next_index)
             }
             Page::Compacted(first_index) => panic!("compacted to {first_index}"),
@@ -132,28 +133,28 @@ mod tests {
 
     #[test]
     fn a_watch_gets_everything_once_and_in_order() {
-        let recent = Recent::new(LogIndex(4));
+        let recent = RecentEvents::new(LogIndex(4));
         for index in 5..9 {
-            recent.push(happened(index, usize::from(index != 6)));
+            recent.push(entry_events(index, usize::from(index != 6)));
         }
-        assert_eq!(indices(recent.from(5, 100)), (vec![5, 7, 8], 9));
-        assert_eq!(indices(recent.from(5, 1)), (vec![5], 7));
-        assert_eq!(indices(recent.from(7, 1)), (vec![7], 8));
-        assert_eq!(indices(recent.from(9, 1)), (vec![], 9));
-        assert_eq!(indices(recent.from(50, 1)), (vec![], 50));
-        assert_eq!(recent.from(4, 1), Page::Compacted(5));
+        assert_eq!(indices(recent.read_from(5, 100)), (vec![5, 7, 8], 9));
+        assert_eq!(indices(recent.read_from(5, 1)), (vec![5], 7));
+        assert_eq!(indices(recent.read_from(7, 1)), (vec![7], 8));
+        assert_eq!(indices(recent.read_from(9, 1)), (vec![], 9));
+        assert_eq!(indices(recent.read_from(50, 1)), (vec![], 50));
+        assert_eq!(recent.read_from(4, 1), Page::Compacted(5));
     }
 
     #[test]
-    fn what_is_too_old_is_compacted() {
-        let recent = Recent::new(LogIndex(0));
+    fn evicted_events_are_reported_as_compacted() {
+        let recent = RecentEvents::new(LogIndex(0));
         let over_half_capacity = EVENTS_KEPT_MAX / 2 + 1;
-        recent.push(happened(1, over_half_capacity));
-        recent.push(happened(2, over_half_capacity));
-        assert_eq!(recent.from(1, 1), Page::Compacted(2));
-        assert_eq!(indices(recent.from(2, 1)), (vec![2], 3));
-        recent.restart(LogIndex(9));
-        assert_eq!(recent.from(9, 1), Page::Compacted(10));
-        assert_eq!(indices(recent.from(10, 1)), (vec![], 10));
+        recent.push(entry_events(1, over_half_capacity));
+        recent.push(entry_events(2, over_half_capacity));
+        assert_eq!(recent.read_from(1, 1), Page::Compacted(2));
+        assert_eq!(indices(recent.read_from(2, 1)), (vec![2], 3));
+        recent.reset(LogIndex(9));
+        assert_eq!(recent.read_from(9, 1), Page::Compacted(10));
+        assert_eq!(indices(recent.read_from(10, 1)), (vec![], 10));
     }
 }

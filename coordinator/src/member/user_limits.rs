@@ -6,8 +6,8 @@
 //! The buffered bytes are limited too.
 
 use crate::limits::{
-    JOB_FILES_READ_MAX, LONG_FILES_BURST, LONG_FILES_PER_SECOND, USER_CALLS_MAX,
-    USER_WAITING_BYTES_MAX, USER_WATCHES_MAX, WAITING_CALL_BYTES,
+    JOB_FILE_PARSES_MAX, LARGE_FILE_BURST_BYTES, LARGE_FILE_BYTES_PER_SECOND, USER_CALLS_MAX,
+    USER_WAITING_BYTES_MAX, USER_WATCHES_MAX, WAITING_CALL_OVERHEAD_BYTES,
 };
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -20,8 +20,8 @@ use yard_common::id::PrincipalId;
 const WATCH_BURST: Duration = Duration::from_millis(2);
 
 /// The time that job files of this size take at the per-user rate.
-fn time_of_files(bytes: usize) -> Duration {
-    Duration::from_secs(bytes as u64) / LONG_FILES_PER_SECOND
+fn job_file_cost(bytes: usize) -> Duration {
+    Duration::from_secs(bytes as u64) / LARGE_FILE_BYTES_PER_SECOND
 }
 
 /// The limits that apply to each user.
@@ -29,29 +29,29 @@ pub(crate) struct UserLimits {
     /// Calls in progress.
     pub(crate) calls: PerUserLimit,
     /// Bytes of buffered requests that wait for a permit of `calls`.
-    waiting: PerUserLimit,
+    buffered_bytes: PerUserLimit,
     /// Open watches.
     pub(crate) watches: PerUserLimit,
     /// The time that a user's watches spend on scanning and sending events.
     pub(crate) watch_rate: RateLimit,
     /// Large job files that are being submitted: one at a time for each user.
-    files: PerUserLimit,
+    large_job_files: PerUserLimit,
     /// The rate at which a user may submit large job files.
-    file_rate: RateLimit,
+    job_file_rate: RateLimit,
     /// Large job files that are being parsed, for all users together.
-    readers: Arc<Semaphore>,
+    parser_permits: Arc<Semaphore>,
 }
 
 impl Default for UserLimits {
     fn default() -> UserLimits {
         UserLimits {
             calls: PerUserLimit::new(USER_CALLS_MAX),
-            waiting: PerUserLimit::new(USER_WAITING_BYTES_MAX),
+            buffered_bytes: PerUserLimit::new(USER_WAITING_BYTES_MAX),
             watches: PerUserLimit::new(USER_WATCHES_MAX),
-            files: PerUserLimit::new(1),
-            file_rate: RateLimit::new(time_of_files(LONG_FILES_BURST)),
+            large_job_files: PerUserLimit::new(1),
+            job_file_rate: RateLimit::new(job_file_cost(LARGE_FILE_BURST_BYTES)),
             watch_rate: RateLimit::new(WATCH_BURST),
-            readers: Arc::new(Semaphore::new(JOB_FILES_READ_MAX)),
+            parser_permits: Arc::new(Semaphore::new(JOB_FILE_PARSES_MAX)),
         }
     }
 }
@@ -59,21 +59,21 @@ impl Default for UserLimits {
 impl UserLimits {
     /// Reserves buffer space for a request that is about to be read; `None` if the user has none
     /// left. The caller grows the permit as the body arrives.
-    pub(crate) fn room(&self, user: PrincipalId) -> Option<UserPermit> {
-        let mut permit = self.waiting.try_enter(user)?;
-        permit.grow(WAITING_CALL_BYTES).then_some(permit)
+    pub(crate) fn try_reserve_buffer(&self, user: PrincipalId) -> Option<UserPermit> {
+        let mut permit = self.buffered_bytes.try_acquire(user)?;
+        permit.try_grow(WAITING_CALL_OVERHEAD_BYTES).then_some(permit)
     }
 
     /// Waits until a user may submit a large job file. It queues only behind that user's own files.
-    pub(crate) async fn long_file(&self, user: PrincipalId, bytes: usize) -> UserPermit {
-        let permit = self.files.enter(user).await;
-        self.file_rate.pass(user, time_of_files(bytes)).await;
+    pub(crate) async fn admit_large_job_file(&self, user: PrincipalId, bytes: usize) -> UserPermit {
+        let permit = self.large_job_files.acquire(user).await;
+        self.job_file_rate.throttle(user, job_file_cost(bytes)).await;
         permit
     }
 
     /// Waits for a permit to parse a large job file. At most one file of each other user is ahead.
-    pub(crate) async fn reader(&self) -> OwnedSemaphorePermit {
-        let permit = Arc::clone(&self.readers).acquire_owned().await;
+    pub(crate) async fn acquire_parser_permit(&self) -> OwnedSemaphorePermit {
+        let permit = Arc::clone(&self.parser_permits).acquire_owned().await;
         permit.expect("the semaphore is never closed")
     }
 }
@@ -83,18 +83,18 @@ impl UserLimits {
 pub(crate) struct RateLimit {
     burst: Duration,
     /// For each user, the instant at which the cost of all admitted operations has elapsed.
-    users: Mutex<BTreeMap<PrincipalId, Instant>>,
+    busy_until: Mutex<BTreeMap<PrincipalId, Instant>>,
 }
 
 impl RateLimit {
     fn new(burst: Duration) -> RateLimit {
-        RateLimit { burst, users: Mutex::default() }
+        RateLimit { burst, busy_until: Mutex::default() }
     }
 
     /// Waits until the user may start an operation, and charges its `cost`.
-    pub(crate) async fn pass(&self, user: PrincipalId, cost: Duration) {
+    pub(crate) async fn throttle(&self, user: PrincipalId, cost: Duration) {
         let now = Instant::now();
-        let start_at = self.next(user, cost, now);
+        let start_at = self.reserve(user, cost, now);
         // Skip the timer if there is no delay: timers round up.
         if start_at > now {
             sleep_until(start_at).await;
@@ -102,8 +102,8 @@ impl RateLimit {
     }
 
     /// Charges `cost` to the user, and returns the instant at which the operation may start.
-    fn next(&self, user: PrincipalId, cost: Duration, now: Instant) -> Instant {
-        let mut busy_until = self.users.lock().unwrap_or_else(PoisonError::into_inner);
+    fn reserve(&self, user: PrincipalId, cost: Duration, now: Instant) -> Instant {
+        let mut busy_until = self.busy_until.lock().unwrap_or_else(PoisonError::into_inner);
         // Drop the entries of idle users.
         busy_until.retain(|_, until| *until > now);
         let until = busy_until.entry(user).or_insert(now);
@@ -116,8 +116,8 @@ impl RateLimit {
 /// A semaphore for each user, all with the same number of permits.
 #[derive(Clone)]
 pub(crate) struct PerUserLimit {
-    each: usize,
-    users: Arc<Mutex<BTreeMap<PrincipalId, Arc<Semaphore>>>>,
+    permits_per_user: usize,
+    semaphores: Arc<Mutex<BTreeMap<PrincipalId, Arc<Semaphore>>>>,
 }
 
 /// One or more permits of a user, released on drop.
@@ -125,50 +125,51 @@ pub(crate) struct UserPermit {
     limit: PerUserLimit,
     user: PrincipalId,
     /// `None` while the permit is being acquired, and during `drop`.
-    place: Option<OwnedSemaphorePermit>,
+    permit: Option<OwnedSemaphorePermit>,
 }
 
 impl PerUserLimit {
     pub(crate) fn new(permits_per_user: usize) -> PerUserLimit {
-        PerUserLimit { each: permits_per_user, users: Arc::default() }
+        PerUserLimit { permits_per_user, semaphores: Arc::default() }
     }
 
-    fn places(&self, user: PrincipalId) -> Arc<Semaphore> {
-        let mut semaphores = self.users.lock().unwrap_or_else(PoisonError::into_inner);
-        let semaphore =
-            semaphores.entry(user).or_insert_with(|| Arc::new(Semaphore::new(self.each)));
+    fn semaphore_for(&self, user: PrincipalId) -> Arc<Semaphore> {
+        let mut semaphores = self.semaphores.lock().unwrap_or_else(PoisonError::into_inner);
+        let semaphore = semaphores
+            .entry(user)
+            .or_insert_with(|| Arc::new(Semaphore::new(self.permits_per_user)));
         Arc::clone(semaphore)
     }
 
     /// Waits for a permit. Callers are served in order.
-    pub(crate) async fn enter(&self, user: PrincipalId) -> UserPermit {
+    pub(crate) async fn acquire(&self, user: PrincipalId) -> UserPermit {
         // Create the guard first, so that its `drop` removes the user's entry even if this wait is
         // cancelled.
-        let mut guard = UserPermit { limit: self.clone(), user, place: None };
-        let permit = self.places(user).acquire_owned().await;
-        guard.place = Some(permit.expect("the semaphore is never closed"));
+        let mut guard = UserPermit { limit: self.clone(), user, permit: None };
+        let permit = self.semaphore_for(user).acquire_owned().await;
+        guard.permit = Some(permit.expect("the semaphore is never closed"));
         guard
     }
 
     /// Takes a permit, if one is available.
-    pub(crate) fn try_enter(&self, user: PrincipalId) -> Option<UserPermit> {
-        let permit = self.places(user).try_acquire_owned().ok()?;
-        Some(UserPermit { limit: self.clone(), user, place: Some(permit) })
+    pub(crate) fn try_acquire(&self, user: PrincipalId) -> Option<UserPermit> {
+        let permit = self.semaphore_for(user).try_acquire_owned().ok()?;
+        Some(UserPermit { limit: self.clone(), user, permit: Some(permit) })
     }
 }
 
 impl UserPermit {
     /// How many permits the user holds in addition to this one.
-    pub(crate) fn others(&self) -> usize {
-        let available = self.limit.places(self.user).available_permits();
-        (self.limit.each - available).saturating_sub(1)
+    pub(crate) fn other_permit_count(&self) -> usize {
+        let available = self.limit.semaphore_for(self.user).available_permits();
+        (self.limit.permits_per_user - available).saturating_sub(1)
     }
 
     /// Adds `count` permits to this one. Returns false if they are not available.
-    pub(crate) fn grow(&mut self, count: usize) -> bool {
+    pub(crate) fn try_grow(&mut self, count: usize) -> bool {
         let Ok(count) = u32::try_from(count) else { return false };
-        let extra = self.limit.places(self.user).try_acquire_many_owned(count);
-        match (&mut self.place, extra) {
+        let extra = self.limit.semaphore_for(self.user).try_acquire_many_owned(count);
+        match (&mut self.permit, extra) {
             (Some(permit), Ok(extra)) => permit.merge(extra),
             (None, _) | (_, Err(_)) => return false,
         }
@@ -178,11 +179,12 @@ impl UserPermit {
 
 impl Drop for UserPermit {
     fn drop(&mut self) {
-        let mut semaphores = self.limit.users.lock().unwrap_or_else(PoisonError::into_inner);
-        drop(self.place.take());
+        let mut semaphores = self.limit.semaphores.lock().unwrap_or_else(PoisonError::into_inner);
+        drop(self.permit.take());
         // Drop the entry of an idle user. A waiting caller holds a clone of the `Arc`.
         let is_idle = |semaphore: &Arc<Semaphore>| {
-            Arc::strong_count(semaphore) == 1 && semaphore.available_permits() == self.limit.each
+            Arc::strong_count(semaphore) == 1
+                && semaphore.available_permits() == self.limit.permits_per_user
         };
         if semaphores.get(&self.user).is_some_and(is_idle) {
             semaphores.remove(&self.user);
@@ -200,41 +202,42 @@ mod tests {
     const CAS: PrincipalId = PrincipalId(3);
 
     #[tokio::test]
-    async fn a_user_waits_for_its_own_work_alone() {
+    async fn user_waits_only_for_their_own_permits() {
         let limit = PerUserLimit::new(2);
-        let first = limit.enter(ANN).await;
-        let second = limit.enter(ANN).await;
-        let mut third = Box::pin(limit.enter(ANN));
+        let first = limit.acquire(ANN).await;
+        let second = limit.acquire(ANN).await;
+        let mut third = Box::pin(limit.acquire(ANN));
         assert!((&mut third).now_or_never().is_none());
-        assert!(limit.try_enter(ANN).is_none() && limit.try_enter(BOB).is_some());
+        assert!(limit.try_acquire(ANN).is_none() && limit.try_acquire(BOB).is_some());
         drop(first);
         let third = third.now_or_never().expect("a permit was released");
-        let cancelled_acquire = limit.enter(ANN).now_or_never();
+        let cancelled_acquire = limit.acquire(ANN).now_or_never();
         assert!(cancelled_acquire.is_none());
         drop((second, third));
-        assert!(limit.users.lock().unwrap().is_empty(), "idle users have no entry");
+        assert!(limit.semaphores.lock().unwrap().is_empty(), "idle users have no entry");
     }
 
     #[tokio::test]
-    async fn files_of_one_user_are_no_queue_for_others() {
+    async fn queued_job_files_do_not_delay_other_users() {
         let limits = UserLimits::default();
-        let _permit = limits.long_file(ANN, 1).await;
-        let mut waiting: Vec<_> = (0..100).map(|_| Box::pin(limits.long_file(ANN, 1))).collect();
+        let _permit = limits.admit_large_job_file(ANN, 1).await;
+        let mut waiting: Vec<_> =
+            (0..100).map(|_| Box::pin(limits.admit_large_job_file(ANN, 1))).collect();
         assert!(waiting.iter_mut().all(|file| file.now_or_never().is_none()));
-        assert!(limits.long_file(BOB, 1).now_or_never().is_some());
+        assert!(limits.admit_large_job_file(BOB, 1).now_or_never().is_some());
     }
 
     #[test]
-    fn a_user_waits_after_a_burst_at_the_rate_of_all() {
+    fn rate_limit_delays_a_user_only_after_their_burst() {
         let cost = Duration::from_secs(1);
         let rate = RateLimit::new(4 * cost);
         let now = Instant::now();
-        let delay = |user, now| rate.next(user, cost, now).duration_since(now);
+        let delay = |user, now| rate.reserve(user, cost, now).duration_since(now);
         assert!((0..5).all(|_| delay(ANN, now).is_zero()), "a burst is not delayed");
         assert_eq!([delay(ANN, now), delay(ANN, now)], [cost, 2 * cost]);
         assert!(delay(BOB, now).is_zero());
         assert_eq!(delay(ANN, now + 3 * cost), Duration::ZERO);
         assert!(delay(CAS, now + 20 * cost).is_zero());
-        assert_eq!(rate.users.lock().unwrap().len(), 1, "idle users have no entry");
+        assert_eq!(rate.busy_until.lock().unwrap().len(), 1, "idle users have no entry");
     }
 }

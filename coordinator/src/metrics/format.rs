@@ -4,7 +4,7 @@ use std::fmt::Write;
 
 /// Released metrics whose names break the Prometheus conventions, as (old name, conforming name,
 /// divisor that converts a value to the base unit). These metrics have no labels.
-const RENAMED: [(&str, &str, f64); 6] = [
+const RENAMED_METRICS: [(&str, &str, f64); 6] = [
     ("yard_plan_microseconds", "yard_plan_seconds", 1e6),
     ("yard_autoscaler_microseconds", "yard_autoscaler_seconds", 1e6),
     ("yard_log_flush_p99_microseconds", "yard_log_flush_p99_seconds", 1e6),
@@ -19,19 +19,19 @@ pub(crate) struct Format {
     /// OpenMetrics, rather than the Prometheus text format, which `promtool` reads.
     is_open_metrics: bool,
     /// Whether the old names of renamed metrics are included.
-    has_deprecated: bool,
+    includes_deprecated: bool,
 }
 
 impl Format {
-    /// Reads the format from the `Accept` header and the query parameter `deprecated=false`.
-    pub(crate) fn of<B>(request: &http::Request<B>) -> Format {
+    /// Reads the format from the `AcceptFuture` header and the query parameter `deprecated=false`.
+    pub(crate) fn from_request<B>(request: &http::Request<B>) -> Format {
         let accept_headers = request.headers().get_all(http::header::ACCEPT);
         let mut accept_headers = accept_headers.iter().filter_map(|value| value.to_str().ok());
         let mut parameters = request.uri().query().unwrap_or_default().split('&');
         Format {
             is_open_metrics: accept_headers
                 .any(|media_types| media_types.contains("application/openmetrics-text")),
-            has_deprecated: !parameters.any(|parameter| parameter == "deprecated=false"),
+            includes_deprecated: !parameters.any(|parameter| parameter == "deprecated=false"),
         }
     }
 
@@ -50,18 +50,18 @@ impl Format {
         // Each family is its name and help, its type, and its samples.
         for family in families.split("\n# HELP ").skip(1) {
             let name = family.split(' ').next().unwrap_or_default();
-            let renamed = RENAMED.iter().find(|(old_name, ..)| *old_name == name);
+            let renamed = RENAMED_METRICS.iter().find(|(old_name, ..)| *old_name == name);
             if let Some((_, new_name, divisor)) = renamed {
                 let Some((before_value, value)) = family.rsplit_once(' ') else { continue };
                 let value = value.parse::<f64>().unwrap_or(f64::NAN) / divisor;
-                self.push(
+                self.append_family(
                     &mut text,
                     new_name,
                     &format!("{} {value}", before_value.replace(name, new_name)),
                 );
             }
-            if renamed.is_none() || self.has_deprecated {
-                self.push(&mut text, name, family);
+            if renamed.is_none() || self.includes_deprecated {
+                self.append_family(&mut text, name, family);
             }
         }
         // OpenMetrics requires this terminator, and the Prometheus text format reads it as a
@@ -69,7 +69,7 @@ impl Format {
         text + "# EOF\n"
     }
 
-    fn push(self, text: &mut String, name: &str, family: &str) {
+    fn append_family(self, text: &mut String, name: &str, family: &str) {
         let counter_type_line = format!("\n# TYPE {name} counter");
         // Writing to memory does not fail.
         let _ = if self.is_open_metrics || !family.contains(&counter_type_line) {
@@ -98,7 +98,7 @@ mod tests {
 
     fn render(uri: &str, accept: &str) -> String {
         let request = http::Request::get(uri).header("accept", accept).body(()).unwrap();
-        Format::of(&request).render(&format!("{COUNTER}{GAUGE}# EOF\n"))
+        Format::from_request(&request).render(&format!("{COUNTER}{GAUGE}# EOF\n"))
     }
 
     #[test]

@@ -17,7 +17,7 @@ use yard_common::state::NodeState;
 use yard_core::state::State;
 
 /// Renders the response to a scrape.
-pub(crate) fn text(member: &Member, format: Format) -> String {
+pub(crate) fn render(member: &Member, format: Format) -> String {
     let metrics = &member.metrics;
     let mut registry = Registry::with_prefix("yard");
     register_counters(metrics, &mut registry);
@@ -29,7 +29,7 @@ pub(crate) fn text(member: &Member, format: Format) -> String {
         registry.register(name, help, gauge);
     };
     add_gauge("applied_index", "Index of the last applied Raft log entry", applied_index.0);
-    add_gauge("leads", "Whether this coordinator is the leader", u64::from(member.leads()));
+    add_gauge("leads", "Whether this coordinator is the leader", u64::from(member.is_leader()));
     add_gauge(
         "members",
         "Coordinators that replicate the Raft log",
@@ -37,7 +37,7 @@ pub(crate) fn text(member: &Member, format: Format) -> String {
     );
     let flush_help = "99th percentile of recent Raft log flush latency";
     add_gauge("log_flush_p99_microseconds", flush_help, member.raft.flush_p99_us().unwrap_or(0));
-    let disk = member.raft.disks().get(&member.id).copied();
+    let disk = member.raft.disk_reports().get(&member.id).copied();
     let (is_full, free_bytes) = disk.map_or((false, 0), |disk| (disk.is_full, disk.free_bytes));
     add_gauge(
         "disk_full",
@@ -45,7 +45,7 @@ pub(crate) fn text(member: &Member, format: Format) -> String {
         u64::from(is_full),
     );
     add_gauge("disk_free_bytes", "Free disk space in bytes", free_bytes);
-    let (matching_slices, mismatches) = member.raft.compared();
+    let (matching_slices, mismatches) = member.raft.consistency_counts();
     add_gauge("slices_equal", "State slices that matched another coordinator's", matching_slices);
     add_gauge("members_differ", "Differences from other coordinators", mismatches);
     for (name, help, value) in member.history.health().gauges() {
@@ -61,10 +61,10 @@ pub(crate) fn text(member: &Member, format: Format) -> String {
     add_gauge("allocations", "Allocations that hold resources", state.allocations.len() as u64);
     let allocations = state.allocations.iter().map(|(_, allocation)| allocation);
     let stalled_count =
-        allocations.filter_map(|allocation| allocation.silent_since_ms()).count() as u64;
+        allocations.filter_map(|allocation| allocation.stalled_since_ms()).count() as u64;
     let help = "Running attempts whose ranks are all stalled";
     add_gauge("attempts_stalled", help, stalled_count);
-    let nodes = zeros("state", ["up", "suspect", "lost", "removed"]);
+    let nodes = zeroed_gauges("state", ["up", "suspect", "lost", "removed"]);
     for (_, node) in state.nodes.iter() {
         let label = match node.state {
             NodeState::Up => "up",
@@ -75,7 +75,7 @@ pub(crate) fn text(member: &Member, format: Format) -> String {
         nodes.get_or_create(&[("state", label)]).inc();
     }
     registry.register("nodes", "Nodes by their state", nodes);
-    health(member, &state, &mut registry);
+    register_health_gauges(member, &state, &mut registry);
     metrics.provisioning.register(&mut registry);
     crate::provisioning::metrics::register_gauges(&state, &mut registry);
     let mut text = String::new();
@@ -85,7 +85,7 @@ pub(crate) fn text(member: &Member, format: Format) -> String {
 }
 
 /// Gauges with a zero series for each label value, so that alerts get 0 rather than no data.
-fn zeros(
+fn zeroed_gauges(
     label: &'static str,
     values: impl IntoIterator<Item = &'static str>,
 ) -> Family<Label, Gauge> {
@@ -98,17 +98,18 @@ fn zeros(
 
 /// Registers the health gauges. Series are per kind, never per node: there may be thousands of
 /// nodes.
-fn health(member: &Member, state: &State, registry: &mut Registry) {
-    let conditions = zeros("kind", ConditionKind::ALL.into_iter().map(|kind| kind.name()));
-    let gpus = zeros("state", ["free", "used", "bad", "held_back"]);
+fn register_health_gauges(member: &Member, state: &State, registry: &mut Registry) {
+    let conditions = zeroed_gauges("kind", ConditionKind::ALL.into_iter().map(|kind| kind.name()));
+    let gpus = zeroed_gauges("state", ["free", "used", "bad", "held_back"]);
     let mut cordoned = 0;
     let mut unhealthy = 0;
     let mut setup_due = 0;
     for (_, node) in state.nodes.iter() {
-        for condition in &node.facts.conditions {
+        for condition in &node.inventory.conditions {
             conditions.get_or_create(&[("kind", condition.kind.name())]).inc();
         }
-        for (device, used_parts) in node.facts.devices.iter().zip(node.device_parts.iter()) {
+        for (device, used_parts) in node.inventory.devices.iter().zip(node.used_device_parts.iter())
+        {
             let label = match (device.healthy, node.may_grant(device), *used_parts) {
                 (false, _, _) => "bad",
                 (true, false, _) => "held_back",
@@ -117,9 +118,9 @@ fn health(member: &Member, state: &State, registry: &mut Registry) {
             };
             gpus.get_or_create(&[("state", label)]).inc();
         }
-        cordoned += i64::from(node.cordoned);
-        unhealthy += i64::from(node.unwell);
-        setup_due += i64::from(node.setup_due);
+        cordoned += i64::from(node.is_cordoned);
+        unhealthy += i64::from(node.is_unhealthy);
+        setup_due += i64::from(node.is_setup_due);
     }
     registry.register("conditions", "Health conditions of nodes and GPUs", conditions);
     registry.register("gpus", "GPUs and MIG instances by their state", gpus);
@@ -136,7 +137,7 @@ fn health(member: &Member, state: &State, registry: &mut Registry) {
     let mut power_mw = 0_u64;
     let mut used_bytes = 0_u64;
     let mut reported_gpus = 0;
-    member.sessions.each_facts(|_, details| {
+    member.sessions.for_each_node_details(|_, details| {
         for gpu in &details.gpus {
             reported_gpus += 1;
             busy_percent += u64::from(gpu.busy_percent);

@@ -45,44 +45,44 @@ pub(super) struct Streams {
     pub(super) forwards: StreamPool<ForwardRequest, ForwardResponse>,
 }
 
-struct Known {
+struct CachedConnection {
     address: String,
     channel: Channel,
     streams: Arc<Streams>,
     /// When the first call since the last response was made; `None` if there was no such call.
-    silent_since: Option<Instant>,
+    unanswered_since: Option<Instant>,
 }
 
 /// The cache of connections, by peer and purpose. Clones share it.
 #[derive(Clone)]
 pub(super) struct Connections {
-    all: Arc<Mutex<BTreeMap<ConnectionKey, Known>>>,
+    cache: Arc<Mutex<BTreeMap<ConnectionKey, CachedConnection>>>,
     /// How long calls may remain unanswered before the connection is replaced.
-    silent: Duration,
+    unresponsive_timeout: Duration,
 }
 
 impl Connections {
     pub(super) fn new(unresponsive_timeout: Duration) -> Connections {
-        Connections { all: Arc::default(), silent: unresponsive_timeout }
+        Connections { cache: Arc::default(), unresponsive_timeout }
     }
 
-    fn all(&self) -> MutexGuard<'_, BTreeMap<ConnectionKey, Known>> {
-        self.all.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_cache(&self) -> MutexGuard<'_, BTreeMap<ConnectionKey, CachedConnection>> {
+        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Drops all cached connections, so that later calls open new ones.
     pub(super) fn clear(&self) {
-        self.all().clear();
+        self.lock_cache().clear();
     }
 
     /// Returns the cached connection, or calls `open` if there is none to this address.
-    pub(super) fn channel(
+    pub(super) fn get_or_open(
         &self,
         key: ConnectionKey,
         address: &str,
         open: impl FnOnce() -> Result<Channel, ConnectError>,
     ) -> Result<(Channel, Arc<Streams>), ConnectError> {
-        let mut cache = self.all();
+        let mut cache = self.lock_cache();
         if let Some(cached) = cache.get(&key).filter(|cached| cached.address == address) {
             return Ok((cached.channel.clone(), Arc::clone(&cached.streams)));
         }
@@ -94,49 +94,51 @@ impl Connections {
         let address = address.to_string();
         let streams = Arc::default();
         let connection = (channel.clone(), Arc::clone(&streams));
-        cache.insert(key, Known { address, channel, streams, silent_since: None });
+        cache.insert(key, CachedConnection { address, channel, streams, unanswered_since: None });
         Ok(connection)
     }
 
     /// Records the start of a call on a connection.
-    pub(super) fn ask(&self, key: ConnectionKey) -> Question {
-        if let Some(cached) = self.all().get_mut(&key) {
-            cached.silent_since.get_or_insert_with(Instant::now);
+    pub(super) fn begin_call(&self, key: ConnectionKey) -> PendingCall {
+        if let Some(cached) = self.lock_cache().get_mut(&key) {
+            cached.unanswered_since.get_or_insert_with(Instant::now);
         }
-        Question { connections: self.clone(), end: key }
+        PendingCall { connections: self.clone(), key }
     }
 }
 
 /// A call in progress. Dropping it without [`PendingCall::mark_answered`] counts as a timeout.
 #[must_use]
-pub(super) struct Question {
+pub(super) struct PendingCall {
     connections: Connections,
-    end: ConnectionKey,
+    key: ConnectionKey,
 }
 
-impl Question {
+impl PendingCall {
     /// Records that the peer responded, or that the connection failed visibly, in which case it
     /// reconnects automatically.
-    pub(super) fn heard(self) {
-        if let Some(cached) = self.connections.all().get_mut(&self.end) {
-            cached.silent_since = None;
+    pub(super) fn mark_answered(self) {
+        if let Some(cached) = self.connections.lock_cache().get_mut(&self.key) {
+            cached.unanswered_since = None;
         }
     }
 }
 
-impl Drop for Question {
+impl Drop for PendingCall {
     fn drop(&mut self) {
-        let mut cache = self.connections.all();
-        let unanswered_since = cache.get(&self.end).and_then(|cached| cached.silent_since);
-        if unanswered_since.is_some_and(|since| since.elapsed() >= self.connections.silent) {
-            let (member, purpose) = self.end;
+        let mut cache = self.connections.lock_cache();
+        let unanswered_since = cache.get(&self.key).and_then(|cached| cached.unanswered_since);
+        if unanswered_since
+            .is_some_and(|since| since.elapsed() >= self.connections.unresponsive_timeout)
+        {
+            let (member, purpose) = self.key;
             tracing::debug!(
                 %member,
                 line = ?purpose,
                 "coordinator connection is unresponsive; reconnecting"
             );
             // Calls that still wait on the connection keep their clones of it.
-            cache.remove(&self.end);
+            cache.remove(&self.key);
         }
     }
 }
@@ -147,13 +149,13 @@ mod tests {
     use tokio::time::advance;
     use tonic::transport::Endpoint;
 
-    const SILENT: Duration = Duration::from_secs(1);
-    const END: ConnectionKey = (MemberId(2), Purpose::Log);
+    const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(1);
+    const KEY: ConnectionKey = (MemberId(2), Purpose::Log);
 
     /// Requests the connection, and returns whether a new one was opened.
-    fn connects_anew(connections: &Connections) -> bool {
+    fn opens_new_connection(connections: &Connections) -> bool {
         let mut was_opened = false;
-        let channel = connections.channel(END, "a:1", || {
+        let channel = connections.get_or_open(KEY, "a:1", || {
             was_opened = true;
             Ok(Endpoint::from_static("http://a:1").connect_lazy())
         });
@@ -162,35 +164,35 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_connection_is_given_up_when_nothing_comes_back_for_long() {
-        let connections = Connections::new(SILENT);
-        assert!(connects_anew(&connections) && !connects_anew(&connections));
-        let call = connections.ask(END);
-        advance(SILENT / 2).await;
+    async fn unresponsive_connection_is_replaced() {
+        let connections = Connections::new(UNRESPONSIVE_TIMEOUT);
+        assert!(opens_new_connection(&connections) && !opens_new_connection(&connections));
+        let call = connections.begin_call(KEY);
+        advance(UNRESPONSIVE_TIMEOUT / 2).await;
         drop(call);
-        assert!(!connects_anew(&connections), "one late response is tolerated");
-        let call = connections.ask(END);
-        advance(SILENT / 2).await;
+        assert!(!opens_new_connection(&connections), "one late response is tolerated");
+        let call = connections.begin_call(KEY);
+        advance(UNRESPONSIVE_TIMEOUT / 2).await;
         drop(call);
-        assert!(connects_anew(&connections));
-        let call = connections.ask(END);
-        advance(SILENT / 2).await;
-        call.heard();
-        advance(SILENT).await;
-        let call = connections.ask(END);
-        advance(SILENT / 2).await;
+        assert!(opens_new_connection(&connections));
+        let call = connections.begin_call(KEY);
+        advance(UNRESPONSIVE_TIMEOUT / 2).await;
+        call.mark_answered();
+        advance(UNRESPONSIVE_TIMEOUT).await;
+        let call = connections.begin_call(KEY);
+        advance(UNRESPONSIVE_TIMEOUT / 2).await;
         drop(call);
-        assert!(!connects_anew(&connections), "idle time does not count");
+        assert!(!opens_new_connection(&connections), "idle time does not count");
     }
 
     #[tokio::test]
-    async fn another_address_is_another_connection() {
-        let connections = Connections::new(SILENT);
-        assert!(connects_anew(&connections));
+    async fn changed_address_opens_a_new_connection() {
+        let connections = Connections::new(UNRESPONSIVE_TIMEOUT);
+        assert!(opens_new_connection(&connections));
         let open = || Ok(Endpoint::from_static("http://b:1").connect_lazy());
-        connections.channel(END, "b:1", open).unwrap();
-        assert!(connects_anew(&connections), "only the latest address is cached");
+        connections.get_or_open(KEY, "b:1", open).unwrap();
+        assert!(opens_new_connection(&connections), "only the latest address is cached");
         connections.clear();
-        assert!(connects_anew(&connections));
+        assert!(opens_new_connection(&connections));
     }
 }

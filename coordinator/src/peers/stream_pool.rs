@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use tonic::{Code, Response, Status};
 
 /// How long to wait before checking whether a peer without the streaming method was upgraded.
-const RECHECK: Duration = Duration::from_secs(60);
+const UPGRADE_RECHECK_DELAY: Duration = Duration::from_secs(60);
 
 /// The idle streams of one method on one connection. `Q` is the request type, `A` the response
 /// type.
@@ -68,7 +68,7 @@ impl<Q: Message + Clone, A> StreamPool<Q, A> {
                 Some(response.map(|message| Response::from_parts(headers, message, extensions)))
             }
             Err(status) if status.code() == Code::Unimplemented => {
-                self.lock().unsupported_until = Some(Instant::now() + RECHECK);
+                self.lock().unsupported_until = Some(Instant::now() + UPGRADE_RECHECK_DELAY);
                 None
             }
             Err(status) => Some(Err(status)),
@@ -99,17 +99,17 @@ mod tests {
 
     /// A fake peer that echoes after a second, and closes each stream after three calls.
     #[derive(Default)]
-    struct Peer {
+    struct FakePeer {
         pool: StreamPool<String, String>,
-        opened: Cell<usize>,
-        is_old: Cell<bool>,
+        streams_opened: Cell<usize>,
+        lacks_streaming: Cell<bool>,
     }
 
-    impl Peer {
+    impl FakePeer {
         async fn call(&self, text: &str) -> Option<String> {
             let open = |requests: Requests<String>| async {
-                self.opened.update(|count| count + 1);
-                if self.is_old.get() {
+                self.streams_opened.update(|count| count + 1);
+                if self.lacks_streaming.get() {
                     return Err(Status::unimplemented(""));
                 }
                 Ok(Response::new(requests.take(3).then(|request| async {
@@ -123,18 +123,18 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_stream_is_reused_until_it_closes() {
-        let peer = Peer::default();
+        let peer = FakePeer::default();
         for (text, expected_streams) in [("a", 1), ("b", 1), ("c", 1), ("d", 2)] {
             assert_eq!(
-                (peer.call(text).await.unwrap(), peer.opened.get()),
+                (peer.call(text).await.unwrap(), peer.streams_opened.get()),
                 (text.into(), expected_streams)
             );
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_response_to_a_cancelled_call_reaches_no_other() {
-        let peer = Peer::default();
+    async fn response_to_a_cancelled_call_reaches_no_other_caller() {
+        let peer = FakePeer::default();
         peer.call("first").await.unwrap();
         timeout(Duration::from_millis(1), peer.call("cancelled")).await.unwrap_err();
         assert_eq!(peer.call("next").await.unwrap(), "next");
@@ -142,17 +142,17 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_old_peer_gets_unary_calls_until_it_is_upgraded() {
-        let peer = Peer { is_old: true.into(), ..Peer::default() };
+        let peer = FakePeer { lacks_streaming: true.into(), ..FakePeer::default() };
         assert_eq!(peer.call("a").await, None);
-        peer.is_old.set(false);
+        peer.lacks_streaming.set(false);
         assert_eq!(peer.call("b").await, None);
-        sleep(RECHECK).await;
+        sleep(UPGRADE_RECHECK_DELAY).await;
         assert_eq!(peer.call("c").await.unwrap(), "c");
     }
 
     #[tokio::test(start_paused = true)]
     async fn idle_streams_and_their_buffers_are_limited() {
-        let peer = Peer::default();
+        let peer = FakePeer::default();
         assert_eq!(peer.call(&"x".repeat(REUSED_STREAM_BYTES_MAX)).await, None);
         join_all((0..=IDLE_STREAMS_MAX).map(|_| peer.call("a"))).await;
         assert_eq!(peer.pool.lock().idle.len(), IDLE_STREAMS_MAX);

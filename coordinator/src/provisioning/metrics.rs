@@ -1,6 +1,6 @@
 //! The metrics and alarms of managed pools and services.
 
-use super::provider::machines;
+use super::provider::live_machines;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
@@ -36,14 +36,14 @@ pub(crate) fn register_gauges(state: &State, registry: &mut Registry) {
                 .set(count as i64);
         }
         let labels = vec![pool_label];
-        failures.get_or_create(&labels).set(pool.failures.into());
+        failures.get_or_create(&labels).set(pool.consecutive_failures.into());
         paused.get_or_create(&labels).set(pool.is_paused(state.now_ms()).into());
     }
     register_budgets(state, registry);
     for (id, service) in state.services.iter() {
         let labels = vec![("service", state.principals[*id].name.to_string())];
-        active.get_or_create(&labels).set(service.active.is_some().into());
-        unknown.get_or_create(&labels).set(service.unknown_machines.len() as i64);
+        active.get_or_create(&labels).set(service.active_instance.is_some().into());
+        unknown.get_or_create(&labels).set(service.unknown_vms.len() as i64);
     }
     registry.register("machines", "Machines of managed pools by phase", phases);
     registry.register("pool_machine_failures", "Machines that failed in a row", failures);
@@ -71,7 +71,7 @@ fn register_budgets(state: &State, registry: &mut Registry) {
 }
 
 /// The names of the pools that a service provides machines for.
-pub(crate) fn pools_of(state: &State, service: PrincipalId) -> Vec<String> {
+pub(crate) fn pool_names_of_provider(state: &State, service: PrincipalId) -> Vec<String> {
     let pools = state.managed_pools.iter().filter(|(_, pool)| pool.settings.provider == service);
     pools.map(|(id, _)| state.pools[*id].name.to_string()).collect()
 }
@@ -84,14 +84,16 @@ pub(crate) fn alarms(state: &State) -> Vec<v1::Alarm> {
         let mut add_alarm = |code: ErrorCode, message| {
             alarms.push(v1::Alarm { member_id: 0, code: code.to_string(), message });
         };
-        let is_needed =
-            || !pools_of(state, *id).is_empty() || machines(state, *id).next().is_some();
-        if service.active.is_none() && is_needed() {
+        let is_needed = || {
+            !pool_names_of_provider(state, *id).is_empty()
+                || live_machines(state, *id).next().is_some()
+        };
+        if service.active_instance.is_none() && is_needed() {
             let effect = "so its machines are neither created nor deleted; start `yard provider`";
             add_alarm(ErrorCode::ProviderDown, format!("{name} has no running instance, {effect}"));
         }
-        if !service.unknown_machines.is_empty() {
-            let vms = yard_present::text::count(service.unknown_machines.len() as u64, "VM");
+        if !service.unknown_vms.is_empty() {
+            let vms = yard_present::text::count(service.unknown_vms.len() as u64, "VM");
             let message = format!(
                 "{name} found {vms} with this cluster's tag that the cluster has no record of and \
                  does not delete automatically; `yard service ls` has the names"

@@ -3,9 +3,9 @@
 use crate::member::Member;
 use std::io;
 use thiserror::Error;
-use yard_autoscaler::Request;
+use yard_autoscaler::OrderRequest;
 use yard_common::id::MachineId;
-use yard_core::provision::{Bootstrap, NewMachine, Order, machine_name};
+use yard_core::provision::{Bootstrap, NewMachine, Order, generate_machine_name};
 use yard_core::state::State;
 use yard_runtime::identity::{Authority, Token, TokenKind};
 
@@ -17,36 +17,40 @@ pub(crate) enum OrderError {
     #[error("cannot read this coordinator's program: {0}")]
     Program(#[from] io::Error),
     #[error("the pool is not managed")]
-    NoPool,
+    UnmanagedPool,
 }
 
 /// The join token of a machine. It is an HMAC of the name with a key that all coordinators and
 /// backups have, so every leader sends the same token and the log holds no secret.
 pub(crate) fn join_token(authority: &Authority, machine_name: &str) -> Token {
     // The seeds of tokens that users request begin with a digit, so this one cannot collide.
-    authority.token(TokenKind::Join, format!("machine.{machine_name}").as_bytes())
+    authority.derive_token(TokenKind::Join, format!("machine.{machine_name}").as_bytes())
 }
 
 /// Builds the order for a request. `previous_machine` is the last machine ordered before it.
-pub(crate) async fn complete(
+pub(crate) async fn build_order(
     member: &Member,
     state: &State,
-    request: &Request,
+    request: &OrderRequest,
     previous_machine: MachineId,
 ) -> Result<Order, OrderError> {
     let authority = member.authority.as_ref().ok_or(OrderError::NoAuthority)?;
     let program_sha256 = member.program.open(&*member.env).await?.sha256;
-    let settings = &state.managed_pools.get(&request.pool).ok_or(OrderError::NoPool)?.settings;
+    let settings =
+        &state.managed_pools.get(&request.pool).ok_or(OrderError::UnmanagedPool)?.settings;
     let new_machine = |_| {
-        let name = machine_name(&state.pools[request.pool].name, member.env.random());
+        let name = generate_machine_name(&state.pools[request.pool].name, member.env.random());
         let token = join_token(authority, &name);
         NewMachine { name, token: token.id, secret_sha256: token.secret.sha256() }
     };
     // List the leader first: during an upgrade, it may be the only one with this executable.
-    let mut coordinators = member.members().members;
+    let mut coordinators = member.member_addresses().members;
     coordinators.sort_by_key(|coordinator| coordinator.member_id != member.id.0);
     let bootstrap = Bootstrap {
-        servers: coordinators.into_iter().map(|coordinator| coordinator.address.into()).collect(),
+        coordinator_addresses: coordinators
+            .into_iter()
+            .map(|coordinator| coordinator.address.into())
+            .collect(),
         program_sha256,
         vm_image: settings.vm_image.clone(),
         create_accounts: settings.create_accounts,
@@ -54,10 +58,10 @@ pub(crate) async fn complete(
     Ok(Order {
         pool: request.pool,
         offering: request.offering.clone(),
-        gang: request.gang,
+        gang_job: request.gang,
         workspace: request.workspace,
         bootstrap,
         machines: (0..request.count).map(new_machine).collect(),
-        after: previous_machine,
+        last_machine_id: previous_machine,
     })
 }

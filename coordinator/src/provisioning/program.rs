@@ -9,7 +9,7 @@
 
 use crate::env::run_blocking;
 use crate::executable::Executable;
-use crate::limits::{PROGRAM_DOWNLOAD_MS, UNAUTHENTICATED_MS};
+use crate::limits::{PROGRAM_DOWNLOAD_TIMEOUT_MS, UNAUTHENTICATED_CONNECTION_TIMEOUT_MS};
 use crate::member::Member;
 use bytes::Bytes;
 use futures_util::stream;
@@ -45,11 +45,11 @@ type Denial = (StatusCode, &'static str);
 /// Answers a `GET` whose path begins with [`PATH_PREFIX`].
 pub(crate) async fn serve(member: Arc<Member>, path: String, caller: Caller) -> Response<Body> {
     let response = Response::builder();
-    let response = match admit(member, &path, caller).await {
+    let response = match admit_download(member, &path, caller).await {
         Ok(download) => response
             .header(header::CONTENT_TYPE, "application/octet-stream")
-            .header(header::CONTENT_LENGTH, download.executable.bytes)
-            .body(Body::new(StreamBody::new(stream::try_unfold(download, Download::next)))),
+            .header(header::CONTENT_LENGTH, download.executable.size_bytes)
+            .body(Body::new(StreamBody::new(stream::try_unfold(download, Download::next_frame)))),
         Err((status, text)) => response
             .status(status)
             .header(header::CONTENT_TYPE, "text/plain")
@@ -59,13 +59,17 @@ pub(crate) async fn serve(member: Arc<Member>, path: String, caller: Caller) -> 
     response.expect("the headers above are valid")
 }
 
-async fn admit(member: Arc<Member>, path: &str, caller: Caller) -> Result<Download, Denial> {
+async fn admit_download(
+    member: Arc<Member>,
+    path: &str,
+    caller: Caller,
+) -> Result<Download, Denial> {
     let unavailable = |text| (StatusCode::SERVICE_UNAVAILABLE, text);
     if caller.peer.is_some() {
         // An authenticated connection has no time limit, so it could hold a download slot forever.
         return Err((StatusCode::FORBIDDEN, "download the program without a client certificate"));
     }
-    if !member.caught_up.is_done() {
+    if !member.catch_up.is_done() {
         return Err(unavailable("this coordinator has not caught up yet"));
     }
     let (machine, expected_sha256) = booting_machine(&member, path)
@@ -78,11 +82,11 @@ async fn admit(member: Arc<Member>, path: &str, caller: Caller) -> Result<Downlo
         let text = "this coordinator runs another program than the one that the machine expects";
         return Err((StatusCode::CONFLICT, text));
     }
-    if !member.program.begin(machine) {
+    if !member.program.try_begin_download(machine) {
         return Err(unavailable("too many downloads are in progress"));
     }
     member.metrics.provisioning.downloads.inc();
-    let deadline = Instant::now() + Duration::from_millis(PROGRAM_DOWNLOAD_MS);
+    let deadline = Instant::now() + Duration::from_millis(PROGRAM_DOWNLOAD_TIMEOUT_MS);
     Ok(Download { member, machine, caller, executable, offset: 0, deadline })
 }
 
@@ -97,19 +101,20 @@ fn booting_machine(member: &Member, path: &str) -> Option<(MachineId, Hash)> {
 }
 
 impl Download {
-    async fn next(mut self) -> io::Result<Option<(Frame<Bytes>, Download)>> {
-        if self.offset == self.executable.bytes {
+    async fn next_frame(mut self) -> io::Result<Option<(Frame<Bytes>, Download)>> {
+        if self.offset == self.executable.size_bytes {
             return Ok(None);
         }
         if self.member.stop.is_cancelled() {
             return Err(io::ErrorKind::ConnectionAborted.into());
         }
         // Only progress keeps the connection open, so a stalled download soon frees its slot.
-        let stall_deadline = Instant::now() + Duration::from_millis(UNAUTHENTICATED_MS);
-        self.caller.extend(stall_deadline.min(self.deadline));
+        let stall_deadline =
+            Instant::now() + Duration::from_millis(UNAUTHENTICATED_CONNECTION_TIMEOUT_MS);
+        self.caller.extend_deadline(stall_deadline.min(self.deadline));
         let executable = self.executable.clone();
         let offset = self.offset;
-        let chunk = run_blocking(&*self.member.env, move || executable.chunk(offset)).await?;
+        let chunk = run_blocking(&*self.member.env, move || executable.read_chunk(offset)).await?;
         self.offset += chunk.len() as u64;
         Ok(Some((Frame::data(chunk), self)))
     }
@@ -117,6 +122,6 @@ impl Download {
 
 impl Drop for Download {
     fn drop(&mut self) {
-        self.member.program.finish(self.machine);
+        self.member.program.finish_download(self.machine);
     }
 }

@@ -2,7 +2,7 @@
 //! create and delete), and the observations that it reports.
 
 use super::order::join_token;
-use crate::instances::Close;
+use crate::instances::CloseReason;
 use crate::member::Member;
 use bytes::Bytes;
 use yard_common::id::PrincipalId;
@@ -10,17 +10,17 @@ use yard_convert::wire::{Payload, PayloadError};
 use yard_core::command::{Actor, Command};
 use yard_core::limits::OBSERVATIONS_MAX;
 use yard_core::provision::{
-    Instance, Machine, Observation, ProviderHello, ProvisionCommand, work_for,
+    Machine, Observation, ProviderHello, ProvisionCommand, ServiceInstance, provider_work,
 };
 use yard_core::state::State;
 
 /// Decodes a hello into the instance that it describes.
-pub(crate) fn instance(hello: &[u8]) -> Result<Instance, Close> {
-    Ok(ProviderHello::from_payload(hello).map_err(unreadable)?.instance)
+pub(crate) fn decode_hello(hello: &[u8]) -> Result<ServiceInstance, CloseReason> {
+    Ok(ProviderHello::from_payload(hello).map_err(refuse_unreadable_message)?.instance)
 }
 
 /// The machines of a service that are not deleted.
-pub(crate) fn machines(state: &State, service: PrincipalId) -> impl Iterator<Item = &Machine> {
+pub(crate) fn live_machines(state: &State, service: PrincipalId) -> impl Iterator<Item = &Machine> {
     let machines_of_all_services =
         state.machine_index.live.iter().filter_map(|((_, id), ())| state.machines.get(id));
     machines_of_all_services.filter(move |machine| machine.provider == service)
@@ -31,22 +31,22 @@ pub(crate) fn machines(state: &State, service: PrincipalId) -> impl Iterator<Ite
 pub(crate) fn check_account(
     state: &State,
     service: PrincipalId,
-    instance: &Instance,
-) -> Result<(), Close> {
+    instance: &ServiceInstance,
+) -> Result<(), CloseReason> {
     let Some(record) = state.services.get(&service) else { return Ok(()) };
     let Some(account) =
         record.account.as_deref().filter(|recorded| **recorded != *instance.account)
     else {
         return Ok(());
     };
-    let resources = if machines(state, service).next().is_some() {
+    let resources = if live_machines(state, service).next().is_some() {
         "machines"
-    } else if !record.unknown_machines.is_empty() {
+    } else if !record.unknown_vms.is_empty() {
         "unknown VMs"
     } else {
         return Ok(());
     };
-    Err(Close::Refuse(format!(
+    Err(CloseReason::Refuse(format!(
         "this instance uses the account {:?}, but the service has {resources} in the account \
          {account:?}; configure that account, or add another service for this one",
         instance.account
@@ -54,32 +54,37 @@ pub(crate) fn check_account(
 }
 
 /// Encodes the work of a service: its machines, with their join tokens.
-pub(crate) fn work(member: &Member, state: &State, service: PrincipalId) -> Result<Bytes, Close> {
+pub(crate) fn encode_work(
+    member: &Member,
+    state: &State,
+    service: PrincipalId,
+) -> Result<Bytes, CloseReason> {
     let no_keys_message = "this coordinator does not have the certificate authority's keys";
     let authority =
-        member.authority.as_ref().ok_or_else(|| Close::Redirect(no_keys_message.into()))?;
+        member.authority.as_ref().ok_or_else(|| CloseReason::Redirect(no_keys_message.into()))?;
     let token_for =
         |machine: &Machine| join_token(authority, &machine.name).reveal().as_str().into();
-    work_for(state, service, token_for).to_payload().map_err(|error| {
+    provider_work(state, service, token_for).to_payload().map_err(|error| {
         tracing::error!(%error, "cannot send a provider its work");
-        Close::Redirect(error.to_string())
+        CloseReason::Redirect(error.to_string())
     })
 }
 
 /// Commits the observations of a report, in order.
-pub(crate) async fn record(
+pub(crate) async fn commit_observations(
     member: &Member,
     service: PrincipalId,
     report: &[u8],
-) -> Result<(), Close> {
-    let observations = Vec::<Observation>::from_payload(report).map_err(unreadable)?;
+) -> Result<(), CloseReason> {
+    let observations =
+        Vec::<Observation>::from_payload(report).map_err(refuse_unreadable_message)?;
     for chunk in observations.chunks(OBSERVATIONS_MAX) {
         let command = Command::Provision(ProvisionCommand::Observe(chunk.to_vec()));
         let reason = match member.raft.propose(Actor::User(service), None, &command).await {
             Ok(Ok(_)) => {
-                chunk
-                    .iter()
-                    .for_each(|observation| member.metrics.provisioning.observation(observation));
+                chunk.iter().for_each(|observation| {
+                    member.metrics.provisioning.count_provider_error(observation)
+                });
                 continue;
             }
             Ok(Err(rejection)) => {
@@ -89,11 +94,11 @@ pub(crate) async fn record(
             Err(error) => error.to_string(),
         };
         // Nothing is lost: on its next stream, the instance reports all observations again.
-        return Err(Close::Redirect(format!("observations were not committed: {reason}")));
+        return Err(CloseReason::Redirect(format!("observations were not committed: {reason}")));
     }
     Ok(())
 }
 
-fn unreadable(error: PayloadError) -> Close {
-    Close::Refuse(format!("the coordinator cannot use a message of this instance: {error}"))
+fn refuse_unreadable_message(error: PayloadError) -> CloseReason {
+    CloseReason::Refuse(format!("the coordinator cannot use a message of this instance: {error}"))
 }

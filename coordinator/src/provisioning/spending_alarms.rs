@@ -21,7 +21,9 @@ pub(crate) fn alarms(state: &State, now: Stamp, user: Option<PrincipalId>) -> Ve
         }));
     };
     for (id, _) in state.managed_pools.iter() {
-        let Some(pool) = yard_convert::managed_pool(state, *id, now.cluster_ms) else { continue };
+        let Some(pool) = yard_convert::managed_pool_to_proto(state, *id, now.cluster_ms) else {
+            continue;
+        };
         let name = &state.pools[*id].name;
         let subject = format!("pool {name}: ");
         add_alarms(ErrorCode::PoolFailing, &subject, pool_waste::findings(name, &pool));
@@ -30,9 +32,11 @@ pub(crate) fn alarms(state: &State, now: Stamp, user: Option<PrincipalId>) -> Ve
     let user = user.and_then(|id| state.principals.get(id));
     let is_visible = |scope| match scope {
         BudgetScope::Pool(_) => true,
-        BudgetScope::Workspace(id) => user.is_some_and(|user| user.has(Role::Viewer, Some(id))),
+        BudgetScope::Workspace(id) => {
+            user.is_some_and(|user| user.has_role(Role::Viewer, Some(id)))
+        }
     };
-    for budget_status in yard_convert::budgets(state, now, is_visible) {
+    for budget_status in yard_convert::budgets_with_spending(state, now, is_visible) {
         add_alarms(ErrorCode::Budget, "", budget::findings(&budget_status, now.wall_ms));
     }
     alarms

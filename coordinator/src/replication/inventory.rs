@@ -1,20 +1,20 @@
 //! Lists the stored items of one coordinator (its *inventory*), and exchanges inventories between
 //! coordinators.
 
-use super::item::{self, EVACUATED, Item, Need};
+use super::item::{self, EVACUATED, Item, Requirement};
 use super::source::address;
 use super::survey::Scope;
 use super::{ReplicationError, legacy, lock};
 use crate::env::run_blocking;
 use crate::limits::{
-    INVENTORY_ITEMS_MAX, INVENTORY_PAGE_ITEMS, LOG_REPLICA_HEAD_BYTES, LOG_REPLICAS_LIFE_MS,
-    PACK_LIFE_MS,
+    BUNDLE_RETENTION_MS, INVENTORY_ITEMS_MAX, INVENTORY_PAGE_ITEMS, LOG_REPLICA_HEAD_BYTES,
+    LOG_REPLICAS_RETENTION_MS,
 };
 use crate::member::Member;
-use crate::member::attempts::Kept;
+use crate::member::attempts::AllocationRecord;
 use crate::peers::PeerError;
 use crate::secrets;
-use crate::sessions::Answers;
+use crate::sessions::ResponseStream;
 use futures_util::{StreamExt, stream};
 use minicbor::bytes::ByteVec;
 use minicbor::{Decode, Encode};
@@ -28,11 +28,11 @@ use yard_common::id::{AllocationId, LogIndex, MemberId};
 use yard_proto::internal::{InventoryPage, InventoryRequest, RepairProblem};
 
 /// How long a coordinator may take to list and send all of its items.
-const LIST: Duration = Duration::from_secs(20);
+const LIST_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// One coordinator's copy of an item.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub(super) struct Entry {
+pub(super) struct InventoryEntry {
     #[n(0)]
     pub(super) item: Item,
     /// A copy with a higher version has more data, and replaces the others. Pulling a copy raises
@@ -43,7 +43,7 @@ pub(super) struct Entry {
     #[n(2)]
     pub(super) bytes: u64,
     #[n(3)]
-    pub(super) used_wall_ms: u64,
+    pub(super) last_used_wall_ms: u64,
     #[n(4)]
     pub(super) expires_wall_ms: u64,
     /// A damaged copy cannot be pulled; it only shows that the item should exist.
@@ -52,12 +52,12 @@ pub(super) struct Entry {
 }
 
 /// Prefixes the keys of [`Inventory::problems`] that concern the history database.
-pub(super) const HISTORY_KIND: &str = "history";
+pub(super) const HISTORY_PROBLEM_PREFIX: &str = "history";
 
 /// All copies of one coordinator.
 #[derive(Default)]
 pub(super) struct Inventory {
-    pub(super) entries: Vec<Entry>,
+    pub(super) entries: Vec<InventoryEntry>,
     /// Why the coordinator's last repair failed, by the name of the item kind; also the problems of
     /// its history database.
     pub(super) problems: BTreeMap<String, String>,
@@ -68,22 +68,22 @@ pub(super) struct Inventory {
 /// The parameters with which a survey requests each coordinator's inventory.
 pub(super) struct Query<'a> {
     /// The log index of the survey's state.
-    pub(super) index: LogIndex,
+    pub(super) applied_index: LogIndex,
     pub(super) scope: Scope,
     /// How long the coordinator may take to begin its answer.
-    pub(super) wait: Duration,
+    pub(super) response_timeout: Duration,
     /// The keys and code that the survey's state references.
-    pub(super) named: &'a BTreeMap<Item, Need>,
+    pub(super) referenced_items: &'a BTreeMap<Item, Requirement>,
 }
 
-impl Entry {
+impl InventoryEntry {
     /// An entry with version 0 that never expires.
-    pub(super) fn new(item: Item) -> Entry {
-        Entry {
+    pub(super) fn new(item: Item) -> InventoryEntry {
+        InventoryEntry {
             item,
             version: 0,
             bytes: 0,
-            used_wall_ms: 0,
+            last_used_wall_ms: 0,
             expires_wall_ms: u64::MAX,
             is_damaged: false,
         }
@@ -92,10 +92,14 @@ impl Entry {
     /// The entry for an attempt record. Records only grow by merging, so the version is the number
     /// of facts in the record. The store evicts records in id order, so the id serves as the time
     /// of last use.
-    pub(super) fn of_attempt(id: AllocationId, record: &Kept) -> Entry {
+    pub(super) fn for_attempt(id: AllocationId, record: &AllocationRecord) -> InventoryEntry {
         let fact_count = record.links.len() + record.starts.len() + record.ends.len();
-        let version = (fact_count + record.faults.len()) as u64;
-        Entry { version, used_wall_ms: id.0, ..Entry::new(Item::Attempt(record.job, id)) }
+        let version = (fact_count + record.failures.len()) as u64;
+        InventoryEntry {
+            version,
+            last_used_wall_ms: id.0,
+            ..InventoryEntry::new(Item::Attempt(record.job, id))
+        }
     }
 }
 
@@ -104,47 +108,55 @@ impl Entry {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct LogExtent {
     pub(super) head_len: u64,
-    pub(super) end: u64,
+    pub(super) end_offset: u64,
 }
 
 impl LogExtent {
     /// The number of values that `head_len` can have.
-    const HEADS: u64 = LOG_REPLICA_HEAD_BYTES + 1;
+    const HEAD_LEN_RADIX: u64 = LOG_REPLICA_HEAD_BYTES + 1;
 
     fn version(self) -> u64 {
-        self.end.min(u64::MAX / Self::HEADS - 1) * Self::HEADS + self.head_len
+        self.end_offset.min(u64::MAX / Self::HEAD_LEN_RADIX - 1) * Self::HEAD_LEN_RADIX
+            + self.head_len
     }
 
-    pub(super) fn of_version(version: u64) -> LogExtent {
-        LogExtent { head_len: version % Self::HEADS, end: version / Self::HEADS }
+    pub(super) fn from_version(version: u64) -> LogExtent {
+        LogExtent {
+            head_len: version % Self::HEAD_LEN_RADIX,
+            end_offset: version / Self::HEAD_LEN_RADIX,
+        }
     }
 }
 
 /// Fetches the inventory of coordinator `id`, which may be this one.
-pub(super) async fn of(
+pub(super) async fn fetch(
     member: &Arc<Member>,
     id: MemberId,
     query: &Query<'_>,
 ) -> Result<Inventory, ReplicationError> {
     if id == member.id {
-        return list(member, query.named.keys().cloned().collect(), query.scope).await;
+        return list_local(member, query.referenced_items.keys().cloned().collect(), query.scope)
+            .await;
     }
     let required_only = query.scope == Scope::Required;
-    let request = InventoryRequest { applied_index: query.index.0, required_only };
-    let inventory =
-        match member.peers.inventory(id, &address(member, id)?, request, query.wait).await {
-            Ok(pages) => {
-                timeout(LIST, receive(member, pages)).await.unwrap_or(Err(PeerError::Late))
-            }
-            Err(error) if error.is_unimplemented() => {
-                return legacy::inventory(member, id, query).await;
-            }
-            Err(error) => Err(error),
-        };
+    let request = InventoryRequest { applied_index: query.applied_index.0, required_only };
+    let inventory = match member
+        .peers
+        .open_inventory(id, &address(member, id)?, request, query.response_timeout)
+        .await
+    {
+        Ok(pages) => timeout(LIST_TIMEOUT, receive_pages(member, pages))
+            .await
+            .unwrap_or(Err(PeerError::Timeout)),
+        Err(error) if error.is_unimplemented() => {
+            return legacy::inventory(member, id, query).await;
+        }
+        Err(error) => Err(error),
+    };
     inventory.map_err(|error| ReplicationError::Peer(id, error))
 }
 
-async fn receive(
+async fn receive_pages(
     member: &Member,
     mut pages: Streaming<InventoryPage>,
 ) -> Result<Inventory, PeerError> {
@@ -154,9 +166,9 @@ async fn receive(
             .problems
             .extend(page.problems.into_iter().map(|problem| (problem.kind, problem.message)));
         let entries = run_blocking(&*member.env, move || decode(&page.entries)).await;
-        inventory.entries.extend(entries.map_err(|_| PeerError::Unknown)?);
+        inventory.entries.extend(entries.map_err(|_| PeerError::UnknownResponse)?);
         if inventory.entries.len() > INVENTORY_ITEMS_MAX {
-            return Err(PeerError::Unknown);
+            return Err(PeerError::UnknownResponse);
         }
     }
     Ok(inventory)
@@ -166,10 +178,11 @@ async fn receive(
 pub(crate) fn serve_inventory(
     member: &Arc<Member>,
     request: InventoryRequest,
-) -> Answers<InventoryPage> {
+) -> ResponseStream<InventoryPage> {
     let member = Arc::clone(member);
     let page_stream = async move {
-        let results: Vec<Result<InventoryPage, Status>> = match pages(&member, request).await {
+        let results: Vec<Result<InventoryPage, Status>> = match build_pages(&member, request).await
+        {
             Ok(pages) => pages.into_iter().map(Ok).collect(),
             Err(error) => vec![Err(Status::unavailable(error.to_string()))],
         };
@@ -178,16 +191,16 @@ pub(crate) fn serve_inventory(
     Box::pin(stream::once(page_stream).flatten())
 }
 
-async fn pages(
+async fn build_pages(
     member: &Arc<Member>,
     request: InventoryRequest,
 ) -> Result<Vec<InventoryPage>, ReplicationError> {
     wait_for_index(member, LogIndex(request.applied_index)).await?;
     let scope = if request.required_only { Scope::Required } else { Scope::All };
     let (_, state) = member.raft.state();
-    let referenced_items = item::scan(member, state, scope).await?;
+    let referenced_items = item::scan_referenced_items(member, state, scope).await?;
     let Inventory { entries, problems, .. } =
-        list(member, referenced_items.into_keys().collect(), scope).await?;
+        list_local(member, referenced_items.into_keys().collect(), scope).await?;
     let problems = problems.into_iter().map(|(kind, message)| RepairProblem { kind, message });
     let first_page = InventoryPage { entries: encode(&[])?.into(), problems: problems.collect() };
     let paginate = move || {
@@ -205,7 +218,7 @@ pub(super) async fn wait_for_index(
     member: &Member,
     index: LogIndex,
 ) -> Result<(), ReplicationError> {
-    match timeout(member.timeouts.search(), member.applied(index)).await {
+    match timeout(member.timeouts.leader_search(), member.wait_until_applied(index)).await {
         Ok(true) => Ok(()),
         Ok(false) | Err(_) => Err(ReplicationError::Behind(member.id)),
     }
@@ -213,7 +226,7 @@ pub(super) async fn wait_for_index(
 
 /// Lists the local copies, sorted by item. Keys and code are listed only if they are in
 /// `referenced_items`.
-async fn list(
+async fn list_local(
     member: &Arc<Member>,
     referenced_items: Vec<Item>,
     scope: Scope,
@@ -223,44 +236,47 @@ async fn list(
     for item in referenced_items {
         match item {
             Item::Key(id) => {
-                let is_stored = secrets::is_stored(member, id).await;
-                entries.extend(is_stored.then(|| Entry::new(Item::Key(id))));
+                let is_stored = secrets::ensure_stored(member, id).await;
+                entries.extend(is_stored.then(|| InventoryEntry::new(Item::Key(id))));
             }
             Item::Code(owner, tree) => drop(code_trees.insert((owner, tree))),
             Item::Attempt(..) | Item::Output(_) | Item::Log(_) => {}
         }
     }
-    let code = member.packs.whole_trees(code_trees).await?;
+    let code = member.code_bundles.complete_trees(code_trees).await?;
     let (outputs, logs) = match scope {
         Scope::All => (member.outputs.inventory().await?, member.log_replicas.inventory().await?),
         Scope::Required => (Vec::new(), Vec::new()),
     };
-    let damaged = if scope == Scope::All { member.outputs.damaged().await? } else { Vec::new() };
+    let damaged =
+        if scope == Scope::All { member.outputs.damaged_copies().await? } else { Vec::new() };
     let shared_member = Arc::clone(member);
     let build_entries = move || {
         if scope == Scope::All {
-            entries.extend(shared_member.attempts.map(Entry::of_attempt));
+            entries.extend(shared_member.attempts.map_records(InventoryEntry::for_attempt));
         }
-        entries.extend(code.into_iter().map(|((owner, tree), used_wall_ms)| Entry {
-            used_wall_ms,
-            expires_wall_ms: used_wall_ms.saturating_add(PACK_LIFE_MS),
-            ..Entry::new(Item::Code(owner, tree))
+        entries.extend(code.into_iter().map(|((owner, tree), used_wall_ms)| InventoryEntry {
+            last_used_wall_ms: used_wall_ms,
+            expires_wall_ms: used_wall_ms.saturating_add(BUNDLE_RETENTION_MS),
+            ..InventoryEntry::new(Item::Code(owner, tree))
         }));
-        entries.extend(outputs.into_iter().map(|copy| Entry {
-            version: if copy.is_pinned { EVACUATED } else { 0 },
+        entries.extend(outputs.into_iter().map(|copy| InventoryEntry {
+            version: if copy.is_evacuated { EVACUATED } else { 0 },
             bytes: copy.bytes,
-            used_wall_ms: copy.used_wall_ms,
+            last_used_wall_ms: copy.stored_wall_ms,
             expires_wall_ms: copy.expires_wall_ms,
-            ..Entry::new(Item::Output(copy.label))
+            ..InventoryEntry::new(Item::Output(copy.label))
         }));
-        let damaged = damaged.into_iter().map(|label| Entry::new(Item::Output(label)));
-        entries.extend(damaged.map(|entry| Entry { is_damaged: true, ..entry }));
-        entries.extend(logs.into_iter().filter(|log| log.end_offset > 0).map(|log| Entry {
-            version: LogExtent { head_len: log.head_len, end: log.end_offset }.version(),
-            bytes: log.bytes,
-            used_wall_ms: log.written_wall_ms,
-            expires_wall_ms: log.written_wall_ms.saturating_add(LOG_REPLICAS_LIFE_MS),
-            ..Entry::new(Item::Log(log.stream))
+        let damaged = damaged.into_iter().map(|label| InventoryEntry::new(Item::Output(label)));
+        entries.extend(damaged.map(|entry| InventoryEntry { is_damaged: true, ..entry }));
+        entries.extend(logs.into_iter().filter(|log| log.end_offset > 0).map(|log| {
+            InventoryEntry {
+                version: LogExtent { head_len: log.head_len, end_offset: log.end_offset }.version(),
+                bytes: log.disk_bytes,
+                last_used_wall_ms: log.written_wall_ms,
+                expires_wall_ms: log.written_wall_ms.saturating_add(LOG_REPLICAS_RETENTION_MS),
+                ..InventoryEntry::new(Item::Log(log.stream))
+            }
         }));
         entries.sort_by(|a, b| a.item.cmp(&b.item));
         Ok::<_, io::Error>(entries)
@@ -268,10 +284,11 @@ async fn list(
     let entries = run_blocking(&*member.env, build_entries).await?;
     let problems = lock(&member.replication.problems).clone();
     let problems = problems.into_iter().map(|(kind, message)| (kind.name().to_string(), message));
-    let history_problems = member.history.health().problems(member.raft.time_ms()).into_iter();
+    let history_problems =
+        member.history.health().problems(member.raft.local_cluster_ms()).into_iter();
     let history_problems = history_problems
         .enumerate()
-        .map(|(position, message)| (format!("{HISTORY_KIND}.{position}"), message));
+        .map(|(position, message)| (format!("{HISTORY_PROBLEM_PREFIX}.{position}"), message));
     Ok(Inventory {
         entries,
         problems: problems.chain(history_problems).collect(),
@@ -280,16 +297,19 @@ async fn list(
 }
 
 /// Encodes each entry separately, so that an older version can skip entries of unknown kinds.
-fn encode(entries: &[Entry]) -> io::Result<Vec<u8>> {
+fn encode(entries: &[InventoryEntry]) -> io::Result<Vec<u8>> {
     let encoded_entries = entries.iter().map(|entry| minicbor::to_vec(entry).map(ByteVec::from));
     let encoded_entries: Vec<ByteVec> =
         encoded_entries.collect::<Result<_, _>>().map_err(io::Error::other)?;
     minicbor::to_vec(encoded_entries).map_err(io::Error::other)
 }
 
-fn decode(bytes: &[u8]) -> io::Result<Vec<Entry>> {
+fn decode(bytes: &[u8]) -> io::Result<Vec<InventoryEntry>> {
     let encoded_entries: Vec<ByteVec> = minicbor::decode(bytes).map_err(io::Error::other)?;
-    Ok(encoded_entries.iter().filter_map(|entry| minicbor::decode::<Entry>(entry).ok()).collect())
+    Ok(encoded_entries
+        .iter()
+        .filter_map(|entry| minicbor::decode::<InventoryEntry>(entry).ok())
+        .collect())
 }
 
 #[cfg(test)]
@@ -298,7 +318,7 @@ mod tests {
 
     #[test]
     fn entries_of_an_unknown_kind_are_skipped() {
-        let entries = [Entry::new(Item::Key(1)), Entry::new(Item::Key(2))];
+        let entries = [InventoryEntry::new(Item::Key(1)), InventoryEntry::new(Item::Key(2))];
         let mut encoded_entries: Vec<ByteVec> =
             minicbor::decode(&encode(&entries).unwrap()).unwrap();
         let unknown_entry = minicbor::to_vec(((99, [7]), 0, 0, 0, 0, false)).unwrap();
@@ -316,9 +336,12 @@ mod tests {
             (full_head, full_head + 1),
             (0, 1 << 40),
         ];
-        let extents = extents.map(|(head_len, end)| LogExtent { head_len, end });
+        let extents = extents.map(|(head_len, end)| LogExtent { head_len, end_offset: end });
         assert!(extents.windows(2).all(|pair| pair[0].version() < pair[1].version()));
-        assert_eq!(extents.map(|extent| LogExtent::of_version(extent.version())), extents);
-        assert!(LogExtent { head_len: full_head, end: u64::MAX }.version() > extents[4].version());
+        assert_eq!(extents.map(|extent| LogExtent::from_version(extent.version())), extents);
+        assert!(
+            LogExtent { head_len: full_head, end_offset: u64::MAX }.version()
+                > extents[4].version()
+        );
     }
 }

@@ -1,11 +1,11 @@
 //! The kinds of stored items, and the replication requirements that the state gives each item.
 
 use super::survey::Scope;
+use crate::bundles::{CopyLabel, TreeId};
 use crate::env::run_blocking;
 use crate::limits::REPLICATION_COPIES;
 use crate::log_replicas::StreamId;
 use crate::member::Member;
-use crate::packs::{Label, TreeId};
 use minicbor::{Decode, Encode};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -14,7 +14,7 @@ use yard_common::id::{AllocationId, AttemptNumber, JobId, NodeId, PrincipalId, T
 use yard_common::state::NodeState;
 use yard_core::state::{SecretName, State};
 use yard_runtime::digest::Hash;
-use yard_runtime::seal::sealing_key_of;
+use yard_runtime::seal::sealing_key_id_of;
 
 /// The version of an evacuated output copy. It replaces an ordinary copy, whose version is 0.
 pub(crate) const EVACUATED: u64 = 1;
@@ -70,7 +70,7 @@ pub(crate) enum Item {
     Code(#[n(0)] PrincipalId, #[cbor(n(1), with = "minicbor::bytes")] Hash),
     /// The copy of an output, or of the evacuated logs of an attempt.
     #[n(3)]
-    Output(#[n(0)] Label),
+    Output(#[n(0)] CopyLabel),
     /// The replica of a rank's stdout or stderr.
     #[n(4)]
     Log(#[n(0)] StreamId),
@@ -90,7 +90,7 @@ impl Item {
 
 /// Who uses an item, and how important it is, according to the state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Need {
+pub(crate) struct Requirement {
     /// The user whose quota the item counts toward. Keys and attempt records have none.
     pub(crate) owner: Option<PrincipalId>,
     /// The jobs that the item belongs to, in id order.
@@ -107,7 +107,7 @@ pub(crate) struct Need {
 }
 
 /// How many coordinators must have an item; `None` means all of them.
-pub(super) fn copies(kind: Kind, requirement: &Need) -> Option<usize> {
+pub(super) fn required_copies(kind: Kind, requirement: &Requirement) -> Option<usize> {
     match kind {
         Kind::Key | Kind::Attempt => None,
         Kind::Code if requirement.is_required => None,
@@ -117,41 +117,41 @@ pub(super) fn copies(kind: Kind, requirement: &Need) -> Option<usize> {
 
 /// The items that the state references directly: keys and code. This scans all jobs, on a blocking
 /// thread.
-pub(super) async fn scan(
+pub(super) async fn scan_referenced_items(
     member: &Member,
     state: Arc<State>,
     scope: Scope,
-) -> io::Result<BTreeMap<Item, Need>> {
+) -> io::Result<BTreeMap<Item, Requirement>> {
     let scan_state = move || {
-        let mut items = named(&state);
+        let mut items = referenced_items(&state);
         items.retain(|_, requirement| scope == Scope::All || requirement.is_required);
         Ok::<_, io::Error>(items)
     };
     run_blocking(&*member.env, scan_state).await
 }
 
-fn named(state: &State) -> BTreeMap<Item, Need> {
-    let mut items: BTreeMap<Item, Need> = BTreeMap::new();
+fn referenced_items(state: &State) -> BTreeMap<Item, Requirement> {
+    let mut items: BTreeMap<Item, Requirement> = BTreeMap::new();
     for (name, secret) in state.secrets.iter() {
-        let Ok(id) = sealing_key_of(&secret.ciphertext) else { continue };
+        let Ok(id) = sealing_key_id_of(&secret.ciphertext) else { continue };
         let requirement = items.entry(Item::Key(id)).or_default();
-        requirement.secrets.push(secret_name(state, name));
+        requirement.secrets.push(qualified_secret_name(state, name));
         requirement.is_required = true;
     }
     for (id, job) in state.jobs.iter() {
-        let Some(code) = &job.plan.code else { continue };
-        let requirement = items.entry(Item::Code(job.owner, code.tree)).or_default();
+        let Some(code) = &job.compiled.code else { continue };
+        let requirement = items.entry(Item::Code(job.owner, code.manifest_sha256)).or_default();
         requirement.owner = Some(job.owner);
         requirement.jobs.push(id);
         requirement.is_required |= !job.state.is_terminal();
-        requirement.bytes = code.bytes;
+        requirement.bytes = code.total_bytes;
     }
     items
 }
 
 /// The requirement for an item that [`scan_referenced_items`] does not list, derived from the
 /// item's job. `None` if the state has no use for the item.
-pub(super) fn derived(state: &State, item: &Item) -> Option<Need> {
+pub(super) fn derive_requirement(state: &State, item: &Item) -> Option<Requirement> {
     let (job, is_changing) = match item {
         Item::Key(_) | Item::Code(..) => return None,
         Item::Attempt(job, id) => {
@@ -163,7 +163,7 @@ pub(super) fn derived(state: &State, item: &Item) -> Option<Need> {
         }
     };
     let owner = Some(state.jobs.get(job)?.owner).filter(|_| item.kind() != Kind::Attempt);
-    Some(Need { owner, jobs: vec![job], is_changing, ..Need::default() })
+    Some(Requirement { owner, jobs: vec![job], is_changing, ..Requirement::default() })
 }
 
 fn is_running(state: &State, job: JobId, task: TaskIndex, attempt: AttemptNumber) -> bool {
@@ -171,7 +171,7 @@ fn is_running(state: &State, job: JobId, task: TaskIndex, attempt: AttemptNumber
     status.is_some_and(|status| status.attempt == attempt && status.phase.allocation().is_some())
 }
 
-fn secret_name(state: &State, secret: &SecretName) -> String {
+fn qualified_secret_name(state: &State, secret: &SecretName) -> String {
     match state.workspaces.get(secret.workspace) {
         Some(workspace) => format!("{}/{}", workspace.name, secret.name),
         None => secret.name.to_string(),
@@ -179,13 +179,15 @@ fn secret_name(state: &State, secret: &SecretName) -> String {
 }
 
 /// The code bundles of all unfinished jobs.
-pub(crate) fn live_code(state: &State) -> BTreeSet<TreeId> {
+pub(crate) fn code_of_unfinished_jobs(state: &State) -> BTreeSet<TreeId> {
     let unfinished_jobs = state.jobs.iter().filter(|(_, job)| !job.state.is_terminal());
-    unfinished_jobs.filter_map(|(_, job)| Some((job.owner, job.plan.code.as_ref()?.tree))).collect()
+    unfinished_jobs
+        .filter_map(|(_, job)| Some((job.owner, job.compiled.code.as_ref()?.manifest_sha256)))
+        .collect()
 }
 
 /// The nodes from which outputs can be downloaded.
-pub(crate) fn serving(state: &State) -> BTreeSet<NodeId> {
+pub(crate) fn serving_nodes(state: &State) -> BTreeSet<NodeId> {
     let nodes = state.nodes.iter().filter(|(_, node)| node.state == NodeState::Up);
     nodes.map(|(id, _)| id).collect()
 }

@@ -1,9 +1,9 @@
 //! Assembles the inventory of a coordinator of version 0.4.0, which has no inventory RPC. Its other
 //! RPCs reveal keys, attempt records, evacuated copies and the code of unfinished jobs.
 
-use super::inventory::{Entry, Inventory, Query};
+use super::inventory::{Inventory, InventoryEntry, Query};
 use super::item::{EVACUATED, Item};
-use super::source::{address, evacuated};
+use super::source::{address, fetch_evacuated_page};
 use super::survey::Scope;
 use super::{ReplicationError, pull, quorum};
 use crate::member::Member;
@@ -18,38 +18,41 @@ pub(super) async fn inventory(
     query: &Query<'_>,
 ) -> Result<Inventory, ReplicationError> {
     let mut entries = Vec::new();
-    for (item, requirement) in query.named {
-        if requirement.is_required && has(member, id, item).await? {
-            entries.push(Entry::new(item.clone()));
+    for (item, requirement) in query.referenced_items {
+        if requirement.is_required && has_item(member, id, item).await? {
+            entries.push(InventoryEntry::new(item.clone()));
         }
     }
     if query.scope == Scope::All {
         let mut next_page = Some(AllocationId(0));
         while let Some(page_start) = next_page {
-            let (records, following_page) = pull::attempt_page(member, id, page_start).await?;
-            entries.extend(records.iter().map(|(id, record)| Entry::of_attempt(*id, record)));
+            let (records, following_page) =
+                pull::fetch_attempt_page(member, id, page_start).await?;
+            entries.extend(
+                records.iter().map(|(id, record)| InventoryEntry::for_attempt(*id, record)),
+            );
             next_page = following_page;
         }
         let mut after_label = None;
         loop {
-            let page = evacuated(member, id, after_label.clone()).await?;
+            let page = fetch_evacuated_page(member, id, after_label.clone()).await?;
             let last_label = page.last().map(|copy| copy.label.clone());
             if last_label <= after_label {
                 break;
             }
             after_label = last_label;
-            entries.extend(page.into_iter().map(|copy| Entry {
+            entries.extend(page.into_iter().map(|copy| InventoryEntry {
                 version: EVACUATED,
-                used_wall_ms: member.env.wall_ms(),
-                expires_wall_ms: copy.pin.until_wall_ms,
-                ..Entry::new(Item::Output(copy.label))
+                last_used_wall_ms: member.env.wall_ms(),
+                expires_wall_ms: copy.pin.expires_wall_ms,
+                ..InventoryEntry::new(Item::Output(copy.label))
             }));
         }
     }
     Ok(Inventory { entries, is_legacy: true, ..Inventory::default() })
 }
 
-async fn has(member: &Member, id: MemberId, item: &Item) -> Result<bool, ReplicationError> {
+async fn has_item(member: &Member, id: MemberId, item: &Item) -> Result<bool, ReplicationError> {
     match item {
         Item::Key(key_id) => {
             let request = SealingKeyRequest { id: *key_id, key: None };

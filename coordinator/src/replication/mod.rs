@@ -38,18 +38,18 @@ mod survey;
 mod uncopied;
 
 pub(crate) use inventory::serve_inventory;
-pub(crate) use item::{EVACUATED, Item, Kind, live_code, serving};
-pub(crate) use promotion::Promotions;
+pub(crate) use item::{EVACUATED, Item, Kind, code_of_unfinished_jobs, serving_nodes};
+pub(crate) use promotion::PromotionChecks;
 pub(crate) use pull::merge_attempts;
-pub(crate) use quorum::{Spread, spread, spread_key};
-pub(crate) use removal::{Drained, Outcome};
+pub(crate) use quorum::{QuorumOutcome, replicate_code, replicate_key};
+pub(crate) use removal::{DrainStatus, Outcome};
 pub(crate) use repair::{run, serve_repair};
 pub(crate) use report::{affected_jobs, status};
-pub(crate) use source::{Chunk, Pins, read};
+pub(crate) use source::{Chunk, PinCache, read_chunk};
 pub(crate) use survey::{Row, Survey, survey};
-pub(crate) use uncopied::{uncopied_on, uncopied_outputs};
+pub(crate) use uncopied::{uncopied_on_node, uncopied_outputs};
 
-use crate::packs::PacksError;
+use crate::bundles::BundleError;
 use crate::peers::PeerError;
 use crate::secrets::SecretError;
 use std::collections::BTreeMap;
@@ -64,7 +64,7 @@ use yard_common::id::MemberId;
 pub(crate) enum ReplicationError {
     /// The local store of code or outputs failed.
     #[error(transparent)]
-    Store(#[from] PacksError),
+    Store(#[from] BundleError),
     /// A sealing key cannot be fetched or stored.
     #[error(transparent)]
     Key(#[from] SecretError),
@@ -88,23 +88,23 @@ pub(crate) enum ReplicationError {
     NoQuorum,
     /// An earlier step, or the repair on another coordinator, failed with this message.
     #[error("{0}")]
-    Remote(String),
+    Other(String),
 }
 
 /// The replication state of one coordinator. All of it is derived, and lost at a restart.
 #[derive(Default)]
 pub(crate) struct Replication {
     /// Starts a background repair.
-    wake: Notify,
+    repair_requested: Notify,
     /// Signals to [`recopy`] that an output copy was found damaged.
-    damage: Notify,
+    damage_found: Notify,
     /// One lock per item kind, held while an item of that kind is pulled.
-    lanes: [tokio::sync::Mutex<()>; Kind::ALL.len()],
+    pull_locks: [tokio::sync::Mutex<()>; Kind::ALL.len()],
     /// Why this coordinator's last repair of each kind failed.
     problems: Mutex<BTreeMap<Kind, String>>,
-    memory: Mutex<survey::Memory>,
-    pushes: quorum::Pushes,
-    status: report::Cache,
+    survey_cache: Mutex<survey::SurveyCache>,
+    push_locks: quorum::PushLocks,
+    status_cache: report::StatusCache,
     /// The removal of a coordinator that this leader is preparing.
     pub(crate) removal: tokio::sync::Mutex<removal::Removal>,
 }

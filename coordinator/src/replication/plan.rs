@@ -1,11 +1,11 @@
 //! Decides which copies to add, and which items are at risk. Every coordinator computes the same
 //! replication plan from the same survey, so they need no further agreement.
 
-use super::item::{Kind, copies};
-use super::survey::{Presence, Row, Site, Sites};
+use super::item::{Kind, required_copies};
+use super::survey::{InventoryStatus, Row, Site, Sites};
 use std::collections::BTreeSet;
 use yard_common::id::{JobId, MemberId};
-use yard_core::agent::log_replica_members;
+use yard_core::agent::coordinators_by_log_replica_preference;
 
 /// How well an item is replicated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,31 +25,34 @@ pub(super) enum Health {
 /// candidate that is restarting, or whose version cannot list the item, counts as having a copy,
 /// because it probably does; during a removal it does not count. A candidate whose last repair
 /// failed is a target but does not count, so the next candidate becomes a target too.
-pub(super) fn targets(row: &Row, sites: &Sites, leaving: Option<MemberId>) -> Vec<MemberId> {
+pub(super) fn pull_targets(row: &Row, sites: &Sites, leaving: Option<MemberId>) -> Vec<MemberId> {
     // An outdated log replica of a running attempt needs no repair: the node is still sending to
     // it.
-    let is_arriving = row.item.kind() == Kind::Log && row.need.is_changing && leaving.is_none();
+    let is_arriving =
+        row.item.kind() == Kind::Log && row.requirement.is_changing && leaving.is_none();
     if row.holders.is_empty() || (is_arriving && !row.outdated.is_empty()) {
         return Vec::new();
     }
     let stays =
-        |id: &MemberId| Some(*id) != leaving && sites.get(id).is_some_and(|site| !site.leaves);
+        |id: &MemberId| Some(*id) != leaving && sites.get(id).is_some_and(|site| !site.is_leaving);
     let kind = row.item.kind();
-    let required_count = copies(kind, &row.need).unwrap_or(usize::MAX);
+    let required_count = required_copies(kind, &row.requirement).unwrap_or(usize::MAX);
     let mut missing_count =
         required_count.saturating_sub(row.holders.iter().filter(|id| stays(id)).count());
     if missing_count == 0 {
         return Vec::new();
     }
     let candidates = sites.keys().copied().filter(|id| stays(id) && !row.holders.contains(id));
-    let job = row.need.jobs.first().copied().unwrap_or(JobId(0));
+    let job = row.requirement.jobs.first().copied().unwrap_or(JobId(0));
     let mut targets = Vec::new();
-    for id in log_replica_members(job, candidates) {
+    for id in coordinators_by_log_replica_preference(job, candidates) {
         let Some(site) = sites.get(&id).filter(|_| missing_count > 0) else { break };
-        let (should_pull, counts_as_copy) = match site.presence {
-            Presence::Listed => (true, !site.problems.contains_key(kind.name())),
-            Presence::Legacy => (row.need.is_required, leaving.is_none()),
-            Presence::Unreachable { is_overdue, .. } => (false, leaving.is_none() && !is_overdue),
+        let (should_pull, counts_as_copy) = match site.inventory_status {
+            InventoryStatus::Listed => (true, !site.problems.contains_key(kind.name())),
+            InventoryStatus::Legacy => (row.requirement.is_required, leaving.is_none()),
+            InventoryStatus::Unreachable { is_overdue, .. } => {
+                (false, leaving.is_none() && !is_overdue)
+            }
         };
         if should_pull {
             targets.push(id);
@@ -67,10 +70,10 @@ pub(super) fn health(row: &Row, sites: &Sites) -> Health {
         let are_all_reachable = sites.values().all(Site::is_reachable);
         return if are_all_reachable { Health::Lost } else { Health::Unavailable };
     }
-    let stays = |id: &&MemberId| sites.get(*id).is_some_and(|site| !site.leaves);
-    let required_count = copies(row.item.kind(), &row.need).unwrap_or(usize::MAX);
+    let stays = |id: &&MemberId| sites.get(*id).is_some_and(|site| !site.is_leaving);
+    let required_count = required_copies(row.item.kind(), &row.requirement).unwrap_or(usize::MAX);
     let required_count = required_count.min(sites.keys().filter(stays).count());
-    if row.need.is_changing || row.holders.iter().filter(stays).count() >= required_count {
+    if row.requirement.is_changing || row.holders.iter().filter(stays).count() >= required_count {
         Health::Replicated
     } else {
         Health::UnderReplicated
@@ -90,7 +93,7 @@ pub(super) struct Departure {
 pub(super) fn is_last_copy(row: &Row, departure: &Departure) -> bool {
     let may_have_copy = row.holders.contains(&departure.id)
         || row.unreachable.contains(&departure.id)
-        || (departure.may_have_required && row.need.is_required);
+        || (departure.may_have_required && row.requirement.is_required);
     // A damaged copy counts if there is no other, because parts of it are readable.
     let has_only_damaged_copy = row.holders.is_empty() && row.damaged == [departure.id];
     (may_have_copy || has_only_damaged_copy)
@@ -99,7 +102,7 @@ pub(super) fn is_last_copy(row: &Row, departure: &Departure) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::super::item::{Item, Need};
+    use super::super::item::{Item, Requirement};
     use super::*;
     use yard_common::id::PrincipalId;
 
@@ -112,20 +115,20 @@ mod tests {
     }
 
     /// The code of a finished job, which needs two copies.
-    fn row(job: u64, holders: &[u64]) -> Row {
-        let requirement = Need { jobs: vec![JobId(job)], ..Need::default() };
+    fn code_row(job: u64, holders: &[u64]) -> Row {
+        let requirement = Requirement { jobs: vec![JobId(job)], ..Requirement::default() };
         Row { holders: ids(holders), ..Row::new(Item::Code(PrincipalId(0), [0; 32]), requirement) }
     }
 
     /// A sealing key, which every coordinator needs.
-    fn key(holders: &[u64]) -> Row {
-        let requirement = Need { is_required: true, ..Need::default() };
+    fn key_row(holders: &[u64]) -> Row {
+        let requirement = Requirement { is_required: true, ..Requirement::default() };
         Row { holders: ids(holders), ..Row::new(Item::Key(7), requirement) }
     }
 
-    fn unreachable(is_overdue: bool) -> Site {
-        let presence = Presence::Unreachable { why: String::new(), is_overdue };
-        Site { presence, ..Site::default() }
+    fn unreachable_site(is_overdue: bool) -> Site {
+        let presence = InventoryStatus::Unreachable { reason: String::new(), is_overdue };
+        Site { inventory_status: presence, ..Site::default() }
     }
 
     fn sorted(mut ids: Vec<MemberId>) -> Vec<MemberId> {
@@ -145,9 +148,9 @@ mod tests {
                 .map(|bit| member_ids[bit])
                 .collect();
             for leaving in [None, Some(MemberId(3))] {
-                let mut row = row(job, &holders);
+                let mut row = code_row(job, &holders);
                 let staying_holders = row.holders.iter().filter(|id| Some(**id) != leaving).count();
-                let added = targets(&row, &sites, leaving);
+                let added = pull_targets(&row, &sites, leaving);
                 assert_eq!(
                     added.len(),
                     2usize.saturating_sub(staying_holders),
@@ -155,7 +158,7 @@ mod tests {
                 );
                 assert!(added.iter().all(|id| Some(*id) != leaving && !row.holders.contains(id)));
                 row.holders.extend(added);
-                assert_eq!(targets(&row, &sites, leaving), []);
+                assert_eq!(pull_targets(&row, &sites, leaving), []);
                 assert_eq!(health(&row, &sites), Health::Replicated);
             }
         }
@@ -164,71 +167,77 @@ mod tests {
     #[test]
     fn required_items_go_to_every_reachable_coordinator() {
         let mut sites = sites(&[1, 2, 3, 4, 5]);
-        sites.insert(MemberId(4), unreachable(false));
-        sites.insert(MemberId(5), Site { presence: Presence::Legacy, ..Site::default() });
-        assert_eq!(sorted(targets(&key(&[2]), &sites, None)), ids(&[1, 3, 5]));
-        assert_eq!(targets(&key(&[]), &sites, None), [], "there is no source");
+        sites.insert(MemberId(4), unreachable_site(false));
+        sites.insert(
+            MemberId(5),
+            Site { inventory_status: InventoryStatus::Legacy, ..Site::default() },
+        );
+        assert_eq!(sorted(pull_targets(&key_row(&[2]), &sites, None)), ids(&[1, 3, 5]));
+        assert_eq!(pull_targets(&key_row(&[]), &sites, None), [], "there is no source");
     }
 
     #[test]
     fn a_restart_moves_no_data_but_a_long_outage_and_a_removal_do() {
-        let row = row(5, &[1]);
+        let row = code_row(5, &[1]);
         let mut sites = sites(&[1, 2, 3]);
-        let first_target = targets(&row, &sites, None)[0];
+        let first_target = pull_targets(&row, &sites, None)[0];
         // Whichever of the coordinators 2 and 3 is not the first target.
         let second_target = [if first_target == MemberId(2) { MemberId(3) } else { MemberId(2) }];
-        for site in [unreachable(false), Site { presence: Presence::Legacy, ..Site::default() }] {
+        for site in [
+            unreachable_site(false),
+            Site { inventory_status: InventoryStatus::Legacy, ..Site::default() },
+        ] {
             sites.insert(first_target, site);
-            assert_eq!(targets(&row, &sites, None), []);
-            assert_eq!(targets(&row, &sites, Some(MemberId(1))), second_target);
+            assert_eq!(pull_targets(&row, &sites, None), []);
+            assert_eq!(pull_targets(&row, &sites, Some(MemberId(1))), second_target);
         }
-        sites.insert(first_target, unreachable(true));
-        assert_eq!(targets(&row, &sites, None), second_target);
+        sites.insert(first_target, unreachable_site(true));
+        assert_eq!(pull_targets(&row, &sites, None), second_target);
     }
 
     #[test]
     fn the_next_coordinator_steps_in_for_one_that_cannot_store() {
-        let row = row(5, &[1]);
+        let row = code_row(5, &[1]);
         let mut sites = sites(&[1, 2, 3]);
-        let first_target = targets(&row, &sites, None)[0];
+        let first_target = pull_targets(&row, &sites, None)[0];
         let site_with_full_store = |kind: &str| Site {
             problems: [(kind.to_string(), "full".to_string())].into(),
             ..Site::default()
         };
         sites.insert(first_target, site_with_full_store("logs"));
-        assert_eq!(targets(&row, &sites, None), [first_target]);
+        assert_eq!(pull_targets(&row, &sites, None), [first_target]);
         sites.insert(first_target, site_with_full_store("code"));
-        assert_eq!(sorted(targets(&row, &sites, None)), ids(&[2, 3]));
+        assert_eq!(sorted(pull_targets(&row, &sites, None)), ids(&[2, 3]));
     }
 
     #[test]
     fn health_counts_only_reachable_coordinators_that_stay() {
         let mut sites = sites(&[1, 2, 3]);
-        assert_eq!(health(&row(1, &[1]), &self::sites(&[1])), Health::Replicated);
-        assert_eq!(health(&row(1, &[1]), &sites), Health::UnderReplicated);
-        assert_eq!(health(&key(&[1, 2]), &sites), Health::UnderReplicated);
-        assert_eq!(health(&key(&[]), &sites), Health::Lost);
-        sites.insert(MemberId(3), Site { leaves: true, ..Site::default() });
-        assert_eq!(health(&key(&[1, 2]), &sites), Health::Replicated);
-        assert_eq!(health(&row(1, &[1, 3]), &sites), Health::UnderReplicated);
-        sites.insert(MemberId(3), unreachable(false));
-        assert_eq!(health(&key(&[]), &sites), Health::Unavailable);
+        assert_eq!(health(&code_row(1, &[1]), &self::sites(&[1])), Health::Replicated);
+        assert_eq!(health(&code_row(1, &[1]), &sites), Health::UnderReplicated);
+        assert_eq!(health(&key_row(&[1, 2]), &sites), Health::UnderReplicated);
+        assert_eq!(health(&key_row(&[]), &sites), Health::Lost);
+        sites.insert(MemberId(3), Site { is_leaving: true, ..Site::default() });
+        assert_eq!(health(&key_row(&[1, 2]), &sites), Health::Replicated);
+        assert_eq!(health(&code_row(1, &[1, 3]), &sites), Health::UnderReplicated);
+        sites.insert(MemberId(3), unreachable_site(false));
+        assert_eq!(health(&key_row(&[]), &sites), Health::Unavailable);
     }
 
     #[test]
     fn a_copy_is_the_last_one_unless_a_trusted_coordinator_has_its_version() {
         let trusted = [MemberId(2)].into();
         let mut departure = Departure { id: MemberId(1), may_have_required: false, trusted };
-        assert!(is_last_copy(&row(1, &[1]), &departure));
-        assert!(is_last_copy(&row(1, &[1, 3]), &departure), "3 has not verified its copy");
-        assert!(is_last_copy(&Row { outdated: ids(&[2]), ..row(1, &[1]) }, &departure));
-        assert!(is_last_copy(&Row { unreachable: ids(&[1]), ..row(1, &[]) }, &departure));
-        assert!(is_last_copy(&Row { damaged: ids(&[1]), ..row(1, &[]) }, &departure));
-        assert!(!is_last_copy(&Row { damaged: ids(&[1]), ..row(1, &[2]) }, &departure));
-        assert!(!is_last_copy(&row(1, &[1, 2]), &departure));
-        assert!(!is_last_copy(&key(&[]), &departure), "it is lost already");
+        assert!(is_last_copy(&code_row(1, &[1]), &departure));
+        assert!(is_last_copy(&code_row(1, &[1, 3]), &departure), "3 has not verified its copy");
+        assert!(is_last_copy(&Row { outdated: ids(&[2]), ..code_row(1, &[1]) }, &departure));
+        assert!(is_last_copy(&Row { unreachable: ids(&[1]), ..code_row(1, &[]) }, &departure));
+        assert!(is_last_copy(&Row { damaged: ids(&[1]), ..code_row(1, &[]) }, &departure));
+        assert!(!is_last_copy(&Row { damaged: ids(&[1]), ..code_row(1, &[2]) }, &departure));
+        assert!(!is_last_copy(&code_row(1, &[1, 2]), &departure));
+        assert!(!is_last_copy(&key_row(&[]), &departure), "it is lost already");
         departure.may_have_required = true;
-        assert!(is_last_copy(&key(&[]), &departure));
-        assert!(!is_last_copy(&key(&[2]), &departure));
+        assert!(is_last_copy(&key_row(&[]), &departure));
+        assert!(!is_last_copy(&key_row(&[2]), &departure));
     }
 }

@@ -2,7 +2,7 @@
 //! Otherwise a later majority that includes it might have no copy of such an item.
 
 use super::repair::request_repair;
-use super::{ReplicationError, live_code};
+use super::{ReplicationError, code_of_unfinished_jobs};
 use crate::member::Member;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,73 +14,72 @@ use yard_common::id::MemberId;
 use yard_proto::internal::RepairRequest;
 
 /// How long a successful check is valid. Learners that are promoted together need one each.
-const VALID: Duration = Duration::from_secs(5);
+const PASSED_CHECK_LIFETIME: Duration = Duration::from_secs(5);
 /// The delay before a failed check is repeated.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The leader's checks of its learners. They run in the background, so that a slow learner delays
 /// no other membership change.
 #[derive(Default)]
-pub(crate) struct Promotions {
+pub(crate) struct PromotionChecks {
     checks: BTreeMap<MemberId, Check>,
     /// The last problem that was logged for each learner.
-    logged: BTreeMap<MemberId, String>,
+    logged_problems: BTreeMap<MemberId, String>,
 }
 
 enum Check {
     /// The receiver gets the result, and the time at which the check finished.
     Running {
-        outcome: oneshot::Receiver<(Result<(), String>, Instant)>,
+        result_rx: oneshot::Receiver<(Result<(), String>, Instant)>,
         _cancel: DropGuard,
     },
     Done {
-        is_passed: bool,
-        until: Instant,
+        has_passed: bool,
+        valid_until: Instant,
     },
 }
 
-impl Promotions {
+impl PromotionChecks {
     /// Returns whether a learner may vote now. If no result is valid, starts a check that makes the
     /// learner pull the items that it lacks; call this again for the result.
-    pub(crate) fn may_vote(&mut self, member: &Arc<Member>, id: MemberId) -> bool {
-        if let Some(Check::Running { outcome: result_rx, .. }) = self.checks.get_mut(&id) {
+    pub(crate) fn poll_may_vote(&mut self, member: &Arc<Member>, id: MemberId) -> bool {
+        if let Some(Check::Running { result_rx, .. }) = self.checks.get_mut(&id) {
             let Ok((result, finished_at)) = result_rx.try_recv() else { return false };
             let has_passed = result.is_ok();
-            let lifetime = if has_passed { VALID } else { RETRY };
-            self.checks
-                .insert(id, Check::Done { is_passed: has_passed, until: finished_at + lifetime });
+            let lifetime = if has_passed { PASSED_CHECK_LIFETIME } else { RETRY_DELAY };
+            self.checks.insert(id, Check::Done { has_passed, valid_until: finished_at + lifetime });
             if let Err(problem) = result
-                && self.logged.insert(id, problem.clone()).as_ref() != Some(&problem)
+                && self.logged_problems.insert(id, problem.clone()).as_ref() != Some(&problem)
             {
                 tracing::warn!(%id, problem, "a learner cannot vote: it lacks keys or code");
             }
         }
-        if let Some(Check::Done { is_passed: has_passed, until: valid_until }) =
-            self.checks.get(&id)
+        if let Some(Check::Done { has_passed, valid_until }) = self.checks.get(&id)
             && Instant::now() < *valid_until
         {
             return *has_passed;
         }
         let (_, state) = member.raft.state();
-        if state.secrets.is_empty() && live_code(&state).is_empty() {
+        if state.secrets.is_empty() && code_of_unfinished_jobs(&state).is_empty() {
             return true;
         }
         self.checks.retain(|id, _| state.members.contains(id));
-        self.logged.retain(|id, _| state.members.contains(id));
+        self.logged_problems.retain(|id, _| state.members.contains(id));
         let member = Arc::clone(member);
         let cancel = CancellationToken::new();
         let (result_tx, result_rx) = oneshot::channel();
         tokio::spawn(cancel.clone().run_until_cancelled_owned(async move {
-            let result = check(&member, id).await.map_err(|error| error.to_string());
+            let result =
+                repair_required_items(&member, id).await.map_err(|error| error.to_string());
             let _ = result_tx.send((result, Instant::now()));
         }));
-        self.checks.insert(id, Check::Running { outcome: result_rx, _cancel: cancel.drop_guard() });
+        self.checks.insert(id, Check::Running { result_rx, _cancel: cancel.drop_guard() });
         false
     }
 }
 
-async fn check(member: &Arc<Member>, id: MemberId) -> Result<(), ReplicationError> {
+async fn repair_required_items(member: &Arc<Member>, id: MemberId) -> Result<(), ReplicationError> {
     let request = RepairRequest { required_only: true, ..RepairRequest::default() };
     let problem = request_repair(member, id, request).await?.problem;
-    if problem.is_empty() { Ok(()) } else { Err(ReplicationError::Remote(problem)) }
+    if problem.is_empty() { Ok(()) } else { Err(ReplicationError::Other(problem)) }
 }

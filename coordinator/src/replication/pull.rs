@@ -4,15 +4,15 @@
 //! missing: files that several code bundles share are transferred only once.
 
 use super::ReplicationError;
-use super::inventory::{Entry, LogExtent};
+use super::inventory::{InventoryEntry, LogExtent};
 use super::item::{EVACUATED, Item, Kind};
-use super::source::{self, Archive, Head, Pins, address};
-use super::survey::{Presence, Row, Survey};
+use super::source::{self, ArchiveHeader, ArchiveReader, PinCache, address};
+use super::survey::{InventoryStatus, Row, Survey};
+use crate::bundles::{CopyLabel, TreeId};
 use crate::limits::REPAIR_CALL_FAILURES_MAX;
 use crate::log_replicas::{Piece, StreamId};
 use crate::member::Member;
-use crate::member::attempts::Noted;
-use crate::packs::{Label, TreeId};
+use crate::member::attempts::AllocationEntry;
 use crate::peers::PeerError;
 use crate::secrets;
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,53 +21,57 @@ use yard_common::id::{AllocationId, MemberId};
 
 /// The state that one repair keeps about the coordinators that it pulls from.
 #[derive(Default)]
-pub(super) struct Pass {
-    pins: Pins,
+pub(super) struct SourceState {
+    pins: PinCache,
     /// The coordinators whose attempt records were merged.
-    merged: BTreeSet<MemberId>,
+    merged_sources: BTreeSet<MemberId>,
     /// Consecutive failed calls to each source. A hung source must not cost a timeout for every
     /// item.
-    failures: BTreeMap<MemberId, usize>,
+    consecutive_failures: BTreeMap<MemberId, usize>,
 }
 
-impl Pass {
+impl SourceState {
     fn is_down(&self, id: MemberId) -> bool {
-        self.failures.get(&id).is_some_and(|count| *count >= REPAIR_CALL_FAILURES_MAX)
+        self.consecutive_failures.get(&id).is_some_and(|count| *count >= REPAIR_CALL_FAILURES_MAX)
     }
 
-    fn record(&mut self, id: MemberId, outcome: &Result<(), ReplicationError>) {
-        let count = self.failures.entry(id).or_default();
+    fn record_outcome(&mut self, id: MemberId, outcome: &Result<(), ReplicationError>) {
+        let count = self.consecutive_failures.entry(id).or_default();
         *count = if matches!(outcome, Err(ReplicationError::Peer(..))) { *count + 1 } else { 0 };
     }
 }
 
 /// Pulls an item from the first of its holders that delivers it.
-pub(super) async fn item(
+pub(super) async fn pull_item(
     member: &Member,
     survey: &Survey,
     row: &Row,
-    sources: &mut Pass,
+    sources: &mut SourceState,
 ) -> Result<(), ReplicationError> {
-    let _pull_lock = member.replication.lanes[row.item.kind() as usize].lock().await;
+    let _pull_lock = member.replication.pull_locks[row.item.kind() as usize].lock().await;
     let mut outcome = Ok(());
     for holder in row.holders.iter().copied() {
         if sources.is_down(holder) {
-            outcome = Err(ReplicationError::Peer(holder, PeerError::Late));
+            outcome = Err(ReplicationError::Peer(holder, PeerError::Timeout));
             continue;
         }
         outcome = match &row.item {
-            Item::Key(id) => secrets::fetch(member, *id).await.map(drop).map_err(Into::into),
-            Item::Attempt(_, id) => attempt(member, holder, (*id, row.version), sources).await,
+            Item::Key(id) => {
+                secrets::fetch_and_store_key(member, *id).await.map(drop).map_err(Into::into)
+            }
+            Item::Attempt(_, id) => pull_attempt(member, holder, (*id, row.version), sources).await,
             Item::Code(owner, tree) => {
-                let used_wall_ms = (!row.need.is_required).then_some(row.used_wall_ms);
-                code(member, holder, (*owner, *tree), used_wall_ms).await
+                let used_wall_ms = (!row.requirement.is_required).then_some(row.last_used_wall_ms);
+                pull_code(member, holder, (*owner, *tree), used_wall_ms).await
             }
             Item::Output(label) => {
-                output(member, holder, survey, (row, label), &mut sources.pins).await
+                pull_output(member, holder, survey, (row, label), &mut sources.pins).await
             }
-            Item::Log(stream) => log(member, holder, (row, *stream), survey.own_version(row)).await,
+            Item::Log(stream) => {
+                pull_log(member, holder, (row, *stream), survey.local_version(row)).await
+            }
         };
-        sources.record(holder, &outcome);
+        sources.record_outcome(holder, &outcome);
         if outcome.is_ok() {
             break;
         }
@@ -76,15 +80,15 @@ pub(super) async fn item(
 }
 
 /// Pulls the code of a job that is being submitted.
-pub(super) async fn required_code(
+pub(super) async fn pull_required_code(
     member: &Member,
     tree: TreeId,
     holders: &[MemberId],
 ) -> Result<(), ReplicationError> {
-    let _pull_lock = member.replication.lanes[Kind::Code as usize].lock().await;
+    let _pull_lock = member.replication.pull_locks[Kind::Code as usize].lock().await;
     let mut outcome = Ok(());
     for holder in holders {
-        outcome = code(member, *holder, tree, None).await;
+        outcome = pull_code(member, *holder, tree, None).await;
         if outcome.is_ok() {
             break;
         }
@@ -94,22 +98,22 @@ pub(super) async fn required_code(
 
 /// Pulls a code bundle. `used_wall_ms` is given for the code of finished jobs: the copy then keeps
 /// that time of last use, and evicts no other bundle.
-async fn code(
+async fn pull_code(
     member: &Member,
     from: MemberId,
     (owner, tree): TreeId,
     used_wall_ms: Option<u64>,
 ) -> Result<(), ReplicationError> {
-    let bundles = &member.packs;
-    if !bundles.whole_trees([(owner, tree)].into()).await?.is_empty() {
+    let bundles = &member.code_bundles;
+    if !bundles.complete_trees([(owner, tree)].into()).await?.is_empty() {
         return Ok(());
     }
     let item = Item::Code(owner, tree);
-    let mut archive = Archive::new(member, from, &item);
-    let Head { list: file_list, contents, ranges } = archive.head().await?;
+    let mut archive = ArchiveReader::new(member, from, &item);
+    let ArchiveHeader { file_list, contents, ranges } = archive.read_header().await?;
     let missing_positions = match used_wall_ms {
-        Some(_) => bundles.absent(owner, contents.clone()).await?,
-        None => bundles.missing(owner, contents.clone()).await?,
+        Some(_) => bundles.find_missing(owner, contents.clone()).await?,
+        None => bundles.verify_and_find_missing(owner, contents.clone()).await?,
     };
     let mut missing_contents = Vec::new();
     let mut missing_ranges = Vec::new();
@@ -123,20 +127,20 @@ async fn code(
                 .begin_replica(owner, file_list, missing_contents, None, None, last_used_wall_ms)
                 .await?
         }
-        None => bundles.begin(owner, file_list, missing_contents, None).await?,
+        None => bundles.begin_upload(owner, file_list, missing_contents, None).await?,
     };
-    archive.copy(missing_ranges, upload).await
+    archive.copy_ranges(missing_ranges, upload).await
 }
 
-async fn output(
+async fn pull_output(
     member: &Member,
     from: MemberId,
     survey: &Survey,
-    (row, label): (&Row, &Label),
-    pins: &mut Pins,
+    (row, label): (&Row, &CopyLabel),
+    pins: &mut PinCache,
 ) -> Result<(), ReplicationError> {
     let is_evacuated = row.version == EVACUATED;
-    let local_copy = member.outputs.describe(label.clone()).await?;
+    let local_copy = member.outputs.describe_copy(label.clone()).await?;
     if local_copy.is_some_and(|(_, pin, _)| pin.is_some() || !is_evacuated) {
         return Ok(());
     }
@@ -148,44 +152,45 @@ async fn output(
     let owner = survey.state.jobs.get(label.job).map(|job| job.owner);
     let Some(owner) = owner.filter(|_| job_exists) else { return Ok(()) };
     let pin = if is_evacuated {
-        Some(pins.get(member, from, label).await?.ok_or(ReplicationError::NoCopy(from))?)
+        Some(pins.get_or_fetch(member, from, label).await?.ok_or(ReplicationError::NoCopy(from))?)
     } else {
         None
     };
-    let mut archive = Archive::new(member, from, &row.item);
-    let Head { list: file_list, contents, ranges } = archive.head().await?;
+    let mut archive = ArchiveReader::new(member, from, &row.item);
+    let ArchiveHeader { file_list, contents, ranges } = archive.read_header().await?;
     let label = Some(label.clone());
-    let last_used_wall_ms = row.used_wall_ms;
+    let last_used_wall_ms = row.last_used_wall_ms;
     let upload = member
         .outputs
         .begin_replica(owner, file_list, contents, label, pin, last_used_wall_ms)
         .await?;
-    archive.copy(ranges, upload).await
+    archive.copy_ranges(ranges, upload).await
 }
 
 /// Extends the local replica of a log stream up to the end offset that the survey found.
-async fn log(
+async fn pull_log(
     member: &Member,
     from: MemberId,
     (row, stream): (&Row, StreamId),
     local_version: u64,
 ) -> Result<(), ReplicationError> {
-    let local = LogExtent::of_version(local_version);
-    let target = LogExtent::of_version(row.version);
-    let mut offset = if local.head_len < target.head_len { local.head_len } else { local.end };
-    while offset < target.end {
-        let chunk = source::read(member, from, &row.item, offset).await?;
+    let local = LogExtent::from_version(local_version);
+    let target = LogExtent::from_version(row.version);
+    let mut offset =
+        if local.head_len < target.head_len { local.head_len } else { local.end_offset };
+    while offset < target.end_offset {
+        let chunk = source::read_chunk(member, from, &row.item, offset).await?;
         if chunk.data.is_empty() || chunk.offset < offset {
             return Err(ReplicationError::NoCopy(from));
         }
         offset = chunk.offset.saturating_add(chunk.data.len() as u64);
         let piece = Piece { stream, offset: chunk.offset, data: chunk.data };
-        if !member.log_replicas.take_replica(piece, row.used_wall_ms).await {
+        if !member.log_replicas.store_from_peer(piece, row.last_used_wall_ms).await {
             return Err(io::Error::other("the disk for log copies is full or has failed").into());
         }
     }
-    if let Some(end) = source::read(member, from, &row.item, offset).await?.end {
-        member.log_replicas.finish(vec![(stream, end)]).await;
+    if let Some(end) = source::read_chunk(member, from, &row.item, offset).await?.end {
+        member.log_replicas.record_ends(vec![(stream, end)]).await;
     }
     Ok(())
 }
@@ -193,34 +198,34 @@ async fn log(
 /// Pulls an attempt record by merging all records of the source, including those that are too old
 /// for the survey. Each source is merged only once per repair, because the record stays absent if
 /// its job was removed.
-async fn attempt(
+async fn pull_attempt(
     member: &Member,
     from: MemberId,
     (id, version): (AllocationId, u64),
-    sources: &mut Pass,
+    sources: &mut SourceState,
 ) -> Result<(), ReplicationError> {
     let local_version =
-        member.attempts.record(id).map(|record| Entry::of_attempt(id, &record).version);
+        member.attempts.record(id).map(|record| InventoryEntry::for_attempt(id, &record).version);
     if local_version.is_none_or(|local_version| local_version < version)
-        && !sources.merged.contains(&from)
+        && !sources.merged_sources.contains(&from)
     {
         merge_attempts(member, from).await?;
-        sources.merged.insert(from);
+        sources.merged_sources.insert(from);
     }
     Ok(())
 }
 
 /// Fetches the names of removed nodes that the local attempt records lack. The version of a record
 /// cannot reveal missing names, because coordinators of all releases must compute the same version.
-pub(super) async fn node_names(member: &Member, survey: &Survey) {
-    let Some(last_unnamed_allocation) = member.attempts.unnamed() else { return };
+pub(super) async fn pull_node_names(member: &Member, survey: &Survey) {
+    let Some(last_unnamed_allocation) = member.attempts.latest_missing_names() else { return };
     let mut is_complete = true;
     for (id, site) in survey.sites.iter().filter(|(id, _)| **id != member.id) {
-        let is_reachable = !matches!(site.presence, Presence::Unreachable { .. });
+        let is_reachable = !matches!(site.inventory_status, InventoryStatus::Unreachable { .. });
         is_complete &= is_reachable && merge_attempts(member, *id).await.is_ok();
     }
     if is_complete {
-        member.attempts.names_were_fetched(last_unnamed_allocation);
+        member.attempts.mark_names_fetched(last_unnamed_allocation);
     }
 }
 
@@ -232,29 +237,29 @@ pub(crate) async fn merge_attempts(
     let mut next_page = Some(AllocationId(0));
     while let Some(page_start) = next_page {
         let mut records;
-        (records, next_page) = attempt_page(member, from, page_start).await?;
+        (records, next_page) = fetch_attempt_page(member, from, page_start).await?;
         // Do not resurrect the records of a removed job.
         let (_, state) = member.raft.state();
         records.retain(|(_, record)| state.jobs.contains(record.job));
-        member.attempts.told(records);
+        member.attempts.merge_entries(records);
     }
     Ok(())
 }
 
 /// Fetches one page of another coordinator's attempt records, and the start of the next page.
-pub(super) async fn attempt_page(
+pub(super) async fn fetch_attempt_page(
     member: &Member,
     from: MemberId,
     page_start: AllocationId,
-) -> Result<(Vec<Noted>, Option<AllocationId>), ReplicationError> {
-    let page = member.peers.recall(from, &address(member, from)?, page_start).await;
+) -> Result<(Vec<AllocationEntry>, Option<AllocationId>), ReplicationError> {
+    let page = member.peers.read_attempt_records(from, &address(member, from)?, page_start).await;
     let page = page.map_err(|error| ReplicationError::Peer(from, error))?;
     let last_id = page
-        .noted
+        .entries
         .last()
         .map(|(id, _)| *id)
         .filter(|last_id| page.has_more && *last_id >= page_start);
-    Ok((page.noted, last_id.map(|last_id| AllocationId(last_id.0 + 1))))
+    Ok((page.entries, last_id.map(|last_id| AllocationId(last_id.0 + 1))))
 }
 
 #[cfg(test)]
@@ -263,15 +268,15 @@ mod tests {
 
     #[test]
     fn only_consecutive_failed_calls_rule_out_a_source() {
-        let mut sources = Pass::default();
+        let mut sources = SourceState::default();
         let id = MemberId(2);
-        let timed_out = Err(ReplicationError::Peer(id, PeerError::Late));
+        let timed_out = Err(ReplicationError::Peer(id, PeerError::Timeout));
         for answer in [Ok(()), Err(ReplicationError::NoCopy(id))] {
-            (1..REPAIR_CALL_FAILURES_MAX).for_each(|_| sources.record(id, &timed_out));
-            sources.record(id, &answer);
+            (1..REPAIR_CALL_FAILURES_MAX).for_each(|_| sources.record_outcome(id, &timed_out));
+            sources.record_outcome(id, &answer);
             assert!(!sources.is_down(id));
         }
-        (0..REPAIR_CALL_FAILURES_MAX).for_each(|_| sources.record(id, &timed_out));
+        (0..REPAIR_CALL_FAILURES_MAX).for_each(|_| sources.record_outcome(id, &timed_out));
         assert!(sources.is_down(id) && !sources.is_down(MemberId(3)));
     }
 }

@@ -4,9 +4,9 @@
 
 use super::source::address;
 use super::{Item, ReplicationError, lock, pull};
+use crate::bundles::{BundleError, ContentReader, TreeId};
 use crate::env::Env;
 use crate::member::Member;
-use crate::packs::{PacksError, Reader, TreeId};
 use crate::secrets::{self, SecretError};
 use bytes::Bytes;
 use futures_util::stream::FuturesUnordered;
@@ -20,24 +20,24 @@ use yard_runtime::archive::{Content, Manifest};
 
 /// The result of replicating a job's code.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Spread {
+pub(crate) enum QuorumOutcome {
     /// A majority of the voters has the code.
-    Held,
+    OnMajority,
     /// No reachable coordinator has the code.
     Missing,
     /// Only a minority has the code. The text is the error of the last coordinator that failed.
-    TooFew(String),
+    OnMinority(String),
 }
 
-type Turn = tokio::sync::Mutex<()>;
+type PushLock = tokio::sync::Mutex<()>;
 
 /// One lock per destination and code owner. Only the bundles of one user share files, so those are
 /// pushed one at a time: each push then skips the files that the previous one has sent.
 #[derive(Default)]
-pub(super) struct Pushes(Mutex<BTreeMap<(MemberId, PrincipalId), Weak<Turn>>>);
+pub(super) struct PushLocks(Mutex<BTreeMap<(MemberId, PrincipalId), Weak<PushLock>>>);
 
-impl Pushes {
-    fn turn(&self, to: MemberId, owner: PrincipalId) -> Arc<Turn> {
+impl PushLocks {
+    fn get_or_create(&self, to: MemberId, owner: PrincipalId) -> Arc<PushLock> {
         let mut locks = lock(&self.0);
         locks.retain(|_, push_lock| push_lock.strong_count() > 0);
         let push_lock = locks.get(&(to, owner)).and_then(Weak::upgrade).unwrap_or_default();
@@ -49,41 +49,46 @@ impl Pushes {
 /// The outcome of pushes that did not reach a majority.
 struct Minority {
     holders: BTreeSet<MemberId>,
-    why: String,
+    last_error: String,
 }
 
 /// Sends code to all coordinators that lack it, and waits for a majority of the voters.
-pub(crate) async fn spread(member: &Arc<Member>, tree: TreeId) -> Result<Spread, PacksError> {
+pub(crate) async fn replicate_code(
+    member: &Arc<Member>,
+    tree: TreeId,
+) -> Result<QuorumOutcome, BundleError> {
     let (owner, tree_hash) = tree;
     let item = Item::Code(owner, tree_hash);
-    let is_stored_locally = member.packs.list(tree).await?.is_some();
-    let Err(Minority { holders, why: last_error }) =
-        push_to_all(member, &item, is_stored_locally).await
+    let is_stored_locally = member.code_bundles.touch_and_read_list(tree).await?.is_some();
+    let Err(Minority { holders, last_error }) = push_to_all(member, &item, is_stored_locally).await
     else {
-        return Ok(Spread::Held);
+        return Ok(QuorumOutcome::OnMajority);
     };
     if is_stored_locally {
-        return Ok(Spread::TooFew(last_error));
+        return Ok(QuorumOutcome::OnMinority(last_error));
     }
     if holders.is_empty() {
-        return Ok(Spread::Missing);
+        return Ok(QuorumOutcome::Missing);
     }
     // This happens when a finished job is retried: its code may be on a minority only. Pull it from
     // there, and push again.
     let holders: Vec<MemberId> = holders.into_iter().collect();
-    if let Err(error) = pull::required_code(member, tree, &holders).await {
-        return Ok(Spread::TooFew(error.to_string()));
+    if let Err(error) = pull::pull_required_code(member, tree, &holders).await {
+        return Ok(QuorumOutcome::OnMinority(error.to_string()));
     }
     let is_stored_locally = true;
     let push_result = push_to_all(member, &item, is_stored_locally).await;
-    Ok(push_result.map_or_else(|minority| Spread::TooFew(minority.why), |()| Spread::Held))
+    Ok(push_result.map_or_else(
+        |minority| QuorumOutcome::OnMinority(minority.last_error),
+        |()| QuorumOutcome::OnMajority,
+    ))
 }
 
 /// Sends a key to all coordinators, and waits for a majority of the current voters.
-pub(crate) async fn spread_key(member: &Arc<Member>, id: u64) -> Result<(), SecretError> {
-    let is_stored_locally = secrets::is_stored(member, id).await;
+pub(crate) async fn replicate_key(member: &Arc<Member>, id: u64) -> Result<(), SecretError> {
+    let is_stored_locally = secrets::ensure_stored(member, id).await;
     let push_result = push_to_all(member, &Item::Key(id), is_stored_locally).await;
-    push_result.map_err(|minority| SecretError::Spread(minority.why))
+    push_result.map_err(|minority| SecretError::NoQuorum(minority.last_error))
 }
 
 /// Pushes an item to all other coordinators, and returns as soon as a majority of the voters has
@@ -109,7 +114,7 @@ async fn push_to_all(
             Some((id, Ok(true))) => drop(holders.insert(id)),
             Some((_, Ok(false))) => {}
             Some((_, Err(error))) => last_error = error.to_string(),
-            None => return Err(Minority { holders, why: last_error }),
+            None => return Err(Minority { holders, last_error }),
         }
     }
     // The caller does not wait for the minority. A repair covers the pushes that fail.
@@ -146,7 +151,7 @@ pub(super) async fn holds_code(
     tree: TreeId,
 ) -> Result<bool, ReplicationError> {
     let request = hold_request(tree, Bytes::new());
-    let response = member.peers.hold_tree(id, &address(member, id)?, request).await;
+    let response = member.peers.query_missing_code(id, &address(member, id)?, request).await;
     Ok(response.map_err(|error| ReplicationError::Peer(id, error))?.is_whole)
 }
 
@@ -160,13 +165,15 @@ async fn push_code(member: &Member, to: MemberId, tree: TreeId) -> Result<bool, 
         return Ok(true);
     }
     let (owner, _) = tree;
-    let push_lock = member.replication.pushes.turn(to, owner);
+    let push_lock = member.replication.push_locks.get_or_create(to, owner);
     let _guard = push_lock.lock().await;
-    let Some(file_list) = member.packs.list(tree).await? else { return Ok(false) };
+    let Some(file_list) = member.code_bundles.touch_and_read_list(tree).await? else {
+        return Ok(false);
+    };
     let address = address(member, to)?;
     let peer_error = |error| ReplicationError::Peer(to, error);
     let response =
-        member.peers.hold_tree(to, &address, hold_request(tree, file_list.clone())).await;
+        member.peers.query_missing_code(to, &address, hold_request(tree, file_list.clone())).await;
     let response = response.map_err(peer_error)?;
     if response.is_whole {
         return Ok(true);
@@ -176,22 +183,26 @@ async fn push_code(member: &Member, to: MemberId, tree: TreeId) -> Result<bool, 
     let missing_contents =
         response.missing.iter().filter_map(|position| contents.get(*position as usize).copied());
     let missing_contents: Vec<Content> = missing_contents.collect();
-    let reader = member.packs.contents(owner, missing_contents).await?.ok_or_else(no_local_copy)?;
+    let reader = member
+        .code_bundles
+        .open_contents(owner, missing_contents)
+        .await?
+        .ok_or_else(no_local_copy)?;
     let head = PackHead { owner_id: owner.0, list: file_list, positions: response.missing };
-    let messages = pieces(Arc::clone(&member.env), reader, head);
-    member.peers.put_pack(to, &address, messages).await.map_err(peer_error)?;
+    let messages = push_messages(Arc::clone(&member.env), reader, head);
+    member.peers.put_bundle(to, &address, messages).await.map_err(peer_error)?;
     Ok(true)
 }
 
 /// The messages of a push. After a read error they end early, and the receiver rejects them.
-fn pieces(
+fn push_messages(
     env: Arc<dyn Env>,
-    reader: Reader,
+    reader: ContentReader,
     head: PackHead,
 ) -> impl Stream<Item = PutPackRequest> + Send + 'static {
     let head = PutPackRequest { what: Some(What::Head(head)) };
     let data = stream::unfold((env, Arc::new(reader), 0), |(env, reader, offset)| async move {
-        let data = reader.piece(&*env, offset).await.unwrap_or_default();
+        let data = reader.read_piece(&*env, offset).await.unwrap_or_default();
         let next_offset = offset + data.len() as u64;
         let message = PutPackRequest { what: Some(What::Data(data)) };
         (next_offset > offset).then_some((message, (env, reader, next_offset)))

@@ -5,13 +5,13 @@
 //! Otherwise copies would evict each other forever.
 
 use super::ReplicationError;
-use super::item::serving;
-use super::repair::{PERIOD_MS, RETRY};
+use super::item::serving_nodes;
+use super::repair::{REPAIR_INTERVAL_MS, RETRY_BACKOFF};
 use super::survey::survey;
-use super::uncopied::{find, query};
-use crate::limits::ENDED_LIFE_MS;
+use super::uncopied::{find_candidates, query_node};
+use crate::limits::FINISHED_JOB_RETENTION_MS;
 use crate::member::Member;
-use crate::member::attempts::Search;
+use crate::member::attempts::UncopiedScope;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,8 +22,8 @@ use yard_core::state::State;
 
 /// Requests copies after a start, after damage, and periodically. Never returns.
 pub(super) async fn run(member: &Arc<Member>) {
-    let mut pending_nodes = restored_nodes(member);
-    let mut backoff = RETRY;
+    let mut pending_nodes = nodes_to_query_after_restore(member);
+    let mut backoff = RETRY_BACKOFF;
     loop {
         let is_complete =
             request_copies(member, &mut pending_nodes).await.unwrap_or_else(|error| {
@@ -31,28 +31,28 @@ pub(super) async fn run(member: &Arc<Member>) {
                 false
             });
         let delay = if is_complete {
-            Duration::from_millis(PERIOD_MS)
+            Duration::from_millis(REPAIR_INTERVAL_MS)
         } else {
-            backoff.next(member.env.random())
+            backoff.next_delay(member.env.random())
         };
-        if timeout(delay, member.replication.damage.notified()).await.is_ok() || is_complete {
-            backoff = RETRY;
+        if timeout(delay, member.replication.damage_found.notified()).await.is_ok() || is_complete {
+            backoff = RETRY_BACKOFF;
         }
     }
 }
 
 /// All nodes, if the cluster was restored so recently that jobs from before the restore can still
 /// exist. Otherwise no node.
-fn restored_nodes(member: &Member) -> BTreeSet<NodeId> {
+fn nodes_to_query_after_restore(member: &Member) -> BTreeSet<NodeId> {
     let (_, state) = member.raft.state();
     // Every incarnation after the first is the Unix time of its restore, in seconds.
     let restored_wall_ms = u64::from(state.incarnation.0) * 1_000;
-    let is_recent =
-        state.incarnation.0 > 1 && member.env.wall_ms() < restored_wall_ms + ENDED_LIFE_MS;
+    let is_recent = state.incarnation.0 > 1
+        && member.env.wall_ms() < restored_wall_ms + FINISHED_JOB_RETENTION_MS;
     state.nodes.iter().filter(|_| is_recent).map(|(id, _)| id).collect()
 }
 
-fn exists(state: &State, node: NodeId) -> bool {
+fn node_exists(state: &State, node: NodeId) -> bool {
     state.nodes.get(node).is_some_and(|node| node.state != NodeState::Removed)
 }
 
@@ -63,13 +63,13 @@ async fn request_copies(
     pending_nodes: &mut BTreeSet<NodeId>,
 ) -> Result<bool, ReplicationError> {
     let (_, state) = member.raft.state();
-    pending_nodes.retain(|node| exists(&state, *node));
+    pending_nodes.retain(|node| node_exists(&state, *node));
     let nodes_of_damaged_copies =
-        member.outputs.damaged().await?.into_iter().map(|label| label.node);
+        member.outputs.damaged_copies().await?.into_iter().map(|label| label.node);
     let mut nodes: BTreeSet<NodeId> =
-        nodes_of_damaged_copies.filter(|node| exists(&state, *node)).collect();
+        nodes_of_damaged_copies.filter(|node| node_exists(&state, *node)).collect();
     nodes.extend(pending_nodes.iter().copied());
-    let up_nodes: Vec<NodeId> = nodes.intersection(&serving(&state)).copied().collect();
+    let up_nodes: Vec<NodeId> = nodes.intersection(&serving_nodes(&state)).copied().collect();
     drop(state);
     let mut is_complete = up_nodes.len() == nodes.len();
     if up_nodes.is_empty() {
@@ -78,16 +78,16 @@ async fn request_copies(
     let survey = survey(member).await?;
     // If the survey is incomplete, a coordinator may have the copies that seem to be missing.
     let is_survey_complete =
-        survey.unreachable().next().is_none() && survey.unlisted().next().is_none();
-    let search = Search { node: None, with_logs: !pending_nodes.is_empty() };
-    let mut uncopied_by_node = find(member, &survey, search).await?;
+        survey.unreachable().next().is_none() && survey.legacy_coordinators().next().is_none();
+    let search = UncopiedScope { node: None, includes_logs: !pending_nodes.is_empty() };
+    let mut uncopied_by_node = find_candidates(member, &survey, search).await?;
     drop(survey);
     for node in up_nodes {
         let needs_restore_query = is_survey_complete && pending_nodes.contains(&node);
         let mut items = uncopied_by_node.remove(&node).unwrap_or_default();
-        items.retain(|item| item.is_damaged || (needs_restore_query && item.is_restored));
+        items.retain(|item| item.is_damaged || (needs_restore_query && item.predates_restore));
         let copy_again = true;
-        let Some(present_items) = query(member, node, &items, copy_again).await else {
+        let Some(present_items) = query_node(member, node, &items, copy_again).await else {
             is_complete = false;
             continue;
         };

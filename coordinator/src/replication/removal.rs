@@ -2,9 +2,9 @@
 //! then determines what would be lost with it.
 
 use super::item::Kind;
-use super::plan::{Departure, is_last_copy, targets};
+use super::plan::{Departure, is_last_copy, pull_targets};
 use super::repair::{SURVEY_PAUSE_FACTOR, request_repair};
-use super::report::affected;
+use super::report::affected_by_rows;
 use super::survey::{Row, Survey, survey};
 use super::{ReplicationError, lock};
 use crate::member::Member;
@@ -22,16 +22,16 @@ use yard_proto::internal::RepairRequest;
 
 /// The most repair rounds of one drain. In later rounds, other coordinators take over from those
 /// that failed.
-const ROUNDS: usize = 3;
+const ROUNDS_MAX: usize = 3;
 /// How long a call waits for the drain before it reports the progress.
-const REPORT: Duration = Duration::from_secs(1);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a drain's outcome stays valid, and how long a drain that no client polls still blocks
 /// other removals.
-const VALID: Duration = Duration::from_secs(5);
+const STALE_AFTER: Duration = Duration::from_secs(5);
 /// How long to retry the inventory of a leaving coordinator that still answers heartbeats.
-const LIST: Duration = Duration::from_secs(10);
+const INVENTORY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The delay between those retries.
-const LIST_AGAIN: Duration = Duration::from_millis(200);
+const INVENTORY_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// The drain that is in progress. There is only one: two leaving coordinators must not rely on
 /// each other's copies. The caller holds the lock on it until the removal is committed.
@@ -42,10 +42,10 @@ pub(crate) struct Removal {
 
 struct Drain {
     leaving: MemberId,
-    polled: Instant,
+    last_polled_at: Instant,
     progress: Arc<Mutex<Progress>>,
     /// Receives the outcome, and the time at which the drain finished.
-    outcome: oneshot::Receiver<(Result<Outcome, ReplicationError>, Instant)>,
+    outcome_rx: oneshot::Receiver<(Result<Outcome, ReplicationError>, Instant)>,
     _cancel: DropGuard,
 }
 
@@ -57,7 +57,7 @@ struct Progress {
 }
 
 /// The status of a drain.
-pub(crate) enum Drained {
+pub(crate) enum DrainStatus {
     /// The drain is in progress; the fields count the copies that remain to be made.
     Moving { items: u64, bytes: u64 },
     /// Another coordinator is being drained.
@@ -81,29 +81,29 @@ impl Removal {
         &mut self,
         member: &Arc<Member>,
         leaving: MemberId,
-    ) -> Result<Drained, ReplicationError> {
+    ) -> Result<DrainStatus, ReplicationError> {
         if let Some(other) = self.drain.as_ref().filter(|drain| drain.leaving != leaving) {
-            if other.polled.elapsed() < VALID {
-                return Ok(Drained::Busy(other.leaving));
+            if other.last_polled_at.elapsed() < STALE_AFTER {
+                return Ok(DrainStatus::Busy(other.leaving));
             }
             self.drain = None;
         }
         loop {
             let drain = self.drain.get_or_insert_with(|| Drain::start(member, leaving));
-            let Ok(outcome) = timeout(REPORT, &mut drain.outcome).await else {
-                drain.polled = Instant::now();
+            let Ok(outcome) = timeout(PROGRESS_INTERVAL, &mut drain.outcome_rx).await else {
+                drain.last_polled_at = Instant::now();
                 let Progress { items, bytes } = *lock(&drain.progress);
-                return Ok(Drained::Moving { items, bytes });
+                return Ok(DrainStatus::Moving { items, bytes });
             };
             self.drain = None;
             match outcome {
-                Ok((outcome, finished_at)) if finished_at.elapsed() < VALID => {
-                    return outcome.map(Drained::Done);
+                Ok((outcome, finished_at)) if finished_at.elapsed() < STALE_AFTER => {
+                    return outcome.map(DrainStatus::Done);
                 }
                 // The outcome is stale, left by an interrupted command. Start a new drain.
                 Ok(_) => {}
                 Err(_) => {
-                    return Err(ReplicationError::Remote("the coordinator is stopping".into()));
+                    return Err(ReplicationError::Other("the coordinator is stopping".into()));
                 }
             }
         }
@@ -118,49 +118,54 @@ impl Drain {
         let member = Arc::clone(member);
         let shared_progress = Arc::clone(&progress);
         tokio::spawn(cancel.clone().run_until_cancelled_owned(async move {
-            let outcome = drain(&member, leaving, &shared_progress).await;
+            let outcome = run_drain(&member, leaving, &shared_progress).await;
             let _ = outcome_tx.send((outcome, Instant::now()));
         }));
         Drain {
             leaving,
-            polled: Instant::now(),
+            last_polled_at: Instant::now(),
             progress,
-            outcome: outcome_rx,
+            outcome_rx,
             _cancel: cancel.drop_guard(),
         }
     }
 }
 
-async fn drain(
+async fn run_drain(
     member: &Arc<Member>,
     leaving: MemberId,
     progress: &Mutex<Progress>,
 ) -> Result<Outcome, ReplicationError> {
-    let mut current_survey = survey_with(member, leaving).await?;
+    let mut current_survey = survey_including(member, leaving).await?;
     if !is_reachable(&current_survey, leaving) {
         // Nothing can be moved from an unreachable coordinator, and replacing it must not wait for
         // a repair.
-        let departure = departure(&current_survey, leaving, remaining(&current_survey, leaving));
+        let departure =
+            departure(&current_survey, leaving, remaining_coordinators(&current_survey, leaving));
         let lost_rows: Vec<&Row> =
             current_survey.rows.iter().filter(|row| is_last_copy(row, &departure)).collect();
-        return Ok(outcome(member, &current_survey, leaving, &lost_rows, BTreeMap::new()));
+        return Ok(build_outcome(member, &current_survey, leaving, &lost_rows, BTreeMap::new()));
     }
     let mut verified = BTreeSet::new();
     let mut round = 1;
     loop {
-        *lock(progress) = left(&current_survey, leaving);
+        *lock(progress) = remaining_copies(&current_survey, leaving);
         let problems = tokio::select! {
             problems = repair_all(member, &current_survey, leaving, &mut verified) => problems,
-            () = track(member, leaving, progress) => BTreeMap::new(),
+            () = track_progress(member, leaving, progress) => BTreeMap::new(),
         };
         let previous_survey =
-            std::mem::replace(&mut current_survey, survey_with(member, leaving).await?);
-        let trusted =
-            remaining(&current_survey, leaving).intersection(&verified).copied().collect();
+            std::mem::replace(&mut current_survey, survey_including(member, leaving).await?);
+        let trusted = remaining_coordinators(&current_survey, leaving)
+            .intersection(&verified)
+            .copied()
+            .collect();
         let departure = departure(&current_survey, leaving, trusted);
         let mut lost_rows: Vec<&Row> =
             current_survey.rows.iter().filter(|row| is_last_copy(row, &departure)).collect();
-        if round == ROUNDS || (lost_rows.is_empty() && left(&current_survey, leaving).items == 0) {
+        if round == ROUNDS_MAX
+            || (lost_rows.is_empty() && remaining_copies(&current_survey, leaving).items == 0)
+        {
             // An item that changed during this round is not lost: its node is still sending it to a
             // second coordinator.
             lost_rows.retain(|row| {
@@ -169,7 +174,7 @@ async fn drain(
                     previous_row.version >= row.version || !previous_row.unreachable.is_empty()
                 })
             });
-            return Ok(outcome(member, &current_survey, leaving, &lost_rows, problems));
+            return Ok(build_outcome(member, &current_survey, leaving, &lost_rows, problems));
         }
         round += 1;
     }
@@ -177,8 +182,11 @@ async fn drain(
 
 /// Runs a survey, and repeats it while the leaving coordinator is alive but has not listed its
 /// items.
-async fn survey_with(member: &Arc<Member>, leaving: MemberId) -> Result<Survey, ReplicationError> {
-    let deadline = Instant::now() + LIST;
+async fn survey_including(
+    member: &Arc<Member>,
+    leaving: MemberId,
+) -> Result<Survey, ReplicationError> {
+    let deadline = Instant::now() + INVENTORY_TIMEOUT;
     loop {
         let survey = survey(member).await?;
         if is_reachable(&survey, leaving)
@@ -187,7 +195,7 @@ async fn survey_with(member: &Arc<Member>, leaving: MemberId) -> Result<Survey, 
         {
             return Ok(survey);
         }
-        sleep(LIST_AGAIN).await;
+        sleep(INVENTORY_RETRY_DELAY).await;
     }
 }
 
@@ -199,7 +207,7 @@ async fn repair_all(
     leaving: MemberId,
     verified: &mut BTreeSet<MemberId>,
 ) -> BTreeMap<MemberId, String> {
-    let ids = remaining(survey, leaving);
+    let ids = remaining_coordinators(survey, leaving);
     let mut repairs = Vec::new();
     for id in &ids {
         let leaving_member_id = leaving.0;
@@ -222,22 +230,22 @@ async fn repair_all(
 }
 
 /// Updates `progress` periodically. Never returns; drop the future to stop it.
-async fn track(member: &Arc<Member>, leaving: MemberId, progress: &Mutex<Progress>) {
-    let mut delay = REPORT;
+async fn track_progress(member: &Arc<Member>, leaving: MemberId, progress: &Mutex<Progress>) {
+    let mut delay = PROGRESS_INTERVAL;
     loop {
         sleep(delay).await;
         let started_at = Instant::now();
         if let Ok(survey) = survey(member).await {
-            *lock(progress) = left(&survey, leaving);
+            *lock(progress) = remaining_copies(&survey, leaving);
         }
-        delay = REPORT.max(started_at.elapsed() * SURVEY_PAUSE_FACTOR);
+        delay = PROGRESS_INTERVAL.max(started_at.elapsed() * SURVEY_PAUSE_FACTOR);
     }
 }
 
-fn left(survey: &Survey, leaving: MemberId) -> Progress {
+fn remaining_copies(survey: &Survey, leaving: MemberId) -> Progress {
     let mut progress = Progress::default();
-    for row in survey.rows.iter().filter(|row| !row.need.is_changing) {
-        let copy_count = targets(row, &survey.sites, Some(leaving)).len() as u64;
+    for row in survey.rows.iter().filter(|row| !row.requirement.is_changing) {
+        let copy_count = pull_targets(row, &survey.sites, Some(leaving)).len() as u64;
         progress.items += copy_count;
         progress.bytes = progress.bytes.saturating_add(row.bytes.saturating_mul(copy_count));
     }
@@ -246,7 +254,7 @@ fn left(survey: &Survey, leaving: MemberId) -> Progress {
 
 /// Whether a coordinator answers the leader's heartbeats.
 fn is_alive(member: &Member, id: MemberId) -> bool {
-    member.raft.view().is_some_and(|view| view.standing.answers.contains(&id))
+    member.raft.leader_view().is_some_and(|view| view.membership.responsive.contains(&id))
 }
 
 /// Whether a coordinator has responded to the survey.
@@ -255,9 +263,9 @@ fn is_reachable(survey: &Survey, id: MemberId) -> bool {
 }
 
 /// The reachable coordinators that stay.
-fn remaining(survey: &Survey, leaving: MemberId) -> BTreeSet<MemberId> {
+fn remaining_coordinators(survey: &Survey, leaving: MemberId) -> BTreeSet<MemberId> {
     let others = survey.sites.iter().filter(|(id, _)| **id != leaving);
-    others.filter(|(_, site)| site.is_reachable() && !site.leaves).map(|(id, _)| *id).collect()
+    others.filter(|(_, site)| site.is_reachable() && !site.is_leaving).map(|(id, _)| *id).collect()
 }
 
 fn departure(survey: &Survey, id: MemberId, trusted: BTreeSet<MemberId>) -> Departure {
@@ -265,7 +273,7 @@ fn departure(survey: &Survey, id: MemberId, trusted: BTreeSet<MemberId>) -> Depa
     Departure { id, may_have_required, trusted }
 }
 
-fn outcome(
+fn build_outcome(
     member: &Member,
     survey: &Survey,
     leaving: MemberId,
@@ -278,16 +286,17 @@ fn outcome(
             lost_rows.iter().copied().filter(|row| row.item.kind() == kind).collect();
         if !rows.is_empty() {
             let item_count = count(rows.len() as u64, kind.noun());
-            let affected_data = affected(&rows);
+            let affected_data = affected_by_rows(&rows);
             outcome
                 .losses
                 .push(format!("the last copy of {item_count} ({})", affected_text(&affected_data)));
         }
     }
     let mut warnings: Vec<String> = Vec::new();
-    let excess: Vec<&Row> = survey.excess.iter().filter(|row| row.holders == [leaving]).collect();
+    let excess: Vec<&Row> =
+        survey.excess_logs.iter().filter(|row| row.holders == [leaving]).collect();
     if !excess.is_empty() {
-        let affected_names = affected_text(&affected(&excess));
+        let affected_names = affected_text(&affected_by_rows(&excess));
         warnings.push(format!(
             "the oldest log copies exceed the limits, and are not moved ({affected_names})"
         ));
@@ -295,7 +304,7 @@ fn outcome(
     for (id, problem) in problems {
         warnings.push(format!("coordinator {id} cannot store its copies: {problem}"));
     }
-    for id in survey.unlisted() {
+    for id in survey.legacy_coordinators() {
         if id != leaving {
             warnings.push(format!("coordinator {id} cannot take over copies until it is upgraded"));
         } else if !survey.state.jobs.is_empty() {

@@ -1,9 +1,9 @@
 //! Executes this coordinator's part of the replication plan: in the background, and on request.
 
 use super::inventory::wait_for_index;
-use super::item::{Item, Kind, live_code, scan, serving};
-use super::plan::targets;
-use super::pull::Pass;
+use super::item::{Item, Kind, code_of_unfinished_jobs, scan_referenced_items, serving_nodes};
+use super::plan::pull_targets;
+use super::pull::SourceState;
 use super::source::address;
 use super::survey::{Row, Scope, Survey, survey, survey_within};
 use super::{ReplicationError, lock, pull, quorum, recopy};
@@ -22,11 +22,11 @@ use yard_proto::internal::{RepairRequest, RepairResponse};
 use yard_runtime::backoff::Backoff;
 
 /// The time between two repairs when nothing triggers one, in milliseconds.
-pub(super) const PERIOD_MS: u64 = 5 * 60 * 1_000;
+pub(super) const REPAIR_INTERVAL_MS: u64 = 5 * 60 * 1_000;
 /// The delays after repairs that failed, or that could not reach a coordinator.
-pub(super) const RETRY: Backoff = Backoff::new(1_000, PERIOD_MS);
+pub(super) const RETRY_BACKOFF: Backoff = Backoff::new(1_000, REPAIR_INTERVAL_MS);
 /// How often the set of coordinators is compared with that of the last repair.
-const POLL: Duration = Duration::from_secs(1);
+const MEMBERSHIP_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A repeated survey first waits this many times as long as the previous one took.
 pub(super) const SURVEY_PAUSE_FACTOR: u32 = 4;
 
@@ -34,7 +34,7 @@ pub(super) const SURVEY_PAUSE_FACTOR: u32 = 4;
 pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
     let work = async {
         // Before the coordinator has caught up, its state may lack items that are needed.
-        if member.caught_up.changes().wait_for(|is_done| *is_done).await.is_err() {
+        if member.catch_up.subscribe().wait_for(|is_done| *is_done).await.is_err() {
             return;
         }
         let retention = async {
@@ -42,7 +42,7 @@ pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
                 if let Err(error) = apply_retention(&member).await {
                     tracing::warn!(%error, "cannot delete expired code and output copies");
                 }
-                sleep(Duration::from_millis(PERIOD_MS)).await;
+                sleep(Duration::from_millis(REPAIR_INTERVAL_MS)).await;
             }
         };
         let ((), (), ()) = join3(retention, repair_on_changes(&member), recopy::run(&member)).await;
@@ -56,39 +56,40 @@ pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
 /// Passes the items that must be retained to the stores, which then delete their expired ones.
 async fn apply_retention(member: &Member) -> Result<(), ReplicationError> {
     let (_, state) = member.raft.state();
-    let find_in_use = move || Ok::<_, io::Error>((live_code(&state), serving(&state)));
+    let find_in_use =
+        move || Ok::<_, io::Error>((code_of_unfinished_jobs(&state), serving_nodes(&state)));
     let (needed_code, up_nodes) = run_blocking(&*member.env, find_in_use).await?;
-    member.packs.keep(needed_code).await?;
-    member.outputs.set_serving(up_nodes).await?;
-    Ok(member.outputs.keep(BTreeSet::new()).await?)
+    member.code_bundles.collect_garbage(needed_code).await?;
+    member.outputs.set_serving_nodes(up_nodes).await?;
+    Ok(member.outputs.collect_garbage(BTreeSet::new()).await?)
 }
 
 async fn repair_on_changes(member: &Arc<Member>) {
-    let code_discarded = member.packs.discarded();
-    let output_discarded = member.outputs.discarded();
-    let log_discarded = member.log_replicas.discarded();
-    let mut attempt_gaps = member.attempts.gaps();
-    let mut backoff = RETRY;
+    let code_discarded = member.code_bundles.damage_signal();
+    let output_discarded = member.outputs.damage_signal();
+    let log_discarded = member.log_replicas.damage_signal();
+    let mut attempt_gaps = member.attempts.watch_gaps();
+    let mut backoff = RETRY_BACKOFF;
     let mut should_wake_others = true;
     loop {
-        let membership_index = member.raft.roster_index();
+        let membership_index = member.raft.membership_index();
         let is_complete = repair_in_background(member, should_wake_others).await;
         let delay = if is_complete {
-            backoff = RETRY;
-            Duration::from_millis(PERIOD_MS)
+            backoff = RETRY_BACKOFF;
+            Duration::from_millis(REPAIR_INTERVAL_MS)
         } else {
-            backoff.next(member.env.random())
+            backoff.next_delay(member.env.random())
         };
         let membership_changed = async {
-            while member.raft.roster_index() == membership_index {
-                sleep(POLL).await;
+            while member.raft.membership_index() == membership_index {
+                sleep(MEMBERSHIP_POLL_INTERVAL).await;
             }
         };
         should_wake_others = tokio::select! {
             biased;
             () = code_discarded.notified() => true,
             () = output_discarded.notified() => {
-                member.replication.damage.notify_one();
+                member.replication.damage_found.notify_one();
                 true
             }
             () = log_discarded.notified() => true,
@@ -97,7 +98,7 @@ async fn repair_on_changes(member: &Arc<Member>) {
             () = sleep(delay) => true,
             // A requested repair wakes no others. Otherwise two coordinators that cannot store an
             // item would wake each other forever.
-            () = member.replication.wake.notified() => false,
+            () = member.replication.repair_requested.notified() => false,
         };
     }
 }
@@ -122,18 +123,19 @@ async fn repair_in_background(member: &Arc<Member>, should_wake_others: bool) ->
             wake_others(member, &survey).await;
         }
     };
-    let (pull_result, ()) = join(pull_share(member, &survey, None), wake_if_requested).await;
+    let (pull_result, ()) =
+        join(pull_assigned_items(member, &survey, None), wake_if_requested).await;
     let is_complete = pull_result.is_ok() && survey.unreachable().next().is_none();
     drop(survey);
-    sleep(pause.min(Duration::from_millis(PERIOD_MS))).await;
+    sleep(pause.min(Duration::from_millis(REPAIR_INTERVAL_MS))).await;
     is_complete
 }
 
 /// Starts a repair on each other coordinator that has copies to pull.
 async fn wake_others(member: &Arc<Member>, survey: &Survey) {
     let mut target_ids = BTreeSet::new();
-    for row in survey.rows.iter().filter(|row| !row.need.is_changing) {
-        target_ids.extend(targets(row, &survey.sites, None));
+    for row in survey.rows.iter().filter(|row| !row.requirement.is_changing) {
+        target_ids.extend(pull_targets(row, &survey.sites, None));
     }
     target_ids.remove(&member.id);
     for id in target_ids {
@@ -145,13 +147,13 @@ async fn wake_others(member: &Arc<Member>, survey: &Survey) {
 }
 
 /// Pulls the items that the plan assigns to this coordinator. Returns the first failure.
-async fn pull_share(
+async fn pull_assigned_items(
     member: &Member,
     survey: &Survey,
     leaving: Option<MemberId>,
 ) -> Result<(), ReplicationError> {
     let pulls_by_kind = Kind::ALL.map(|kind| pull_kind(member, survey, leaving, kind));
-    let (results, ()) = join(join_all(pulls_by_kind), pull::node_names(member, survey)).await;
+    let (results, ()) = join(join_all(pulls_by_kind), pull::pull_node_names(member, survey)).await;
     results.into_iter().collect()
 }
 
@@ -163,26 +165,27 @@ async fn pull_kind(
 ) -> Result<(), ReplicationError> {
     let mut assigned_rows: Vec<&Row> = Vec::new();
     for row in &survey.rows {
-        if row.item.kind() == kind && targets(row, &survey.sites, leaving).contains(&member.id) {
+        if row.item.kind() == kind && pull_targets(row, &survey.sites, leaving).contains(&member.id)
+        {
             assigned_rows.push(row);
         }
     }
     // Pull the most important items first, in case space runs out: required ones, then last copies.
     assigned_rows.sort_by_key(|row| {
         let has_other_copy = row.holders.iter().any(|id| Some(*id) != leaving);
-        (!row.need.is_required, has_other_copy)
+        (!row.requirement.is_required, has_other_copy)
     });
-    let mut sources = Pass::default();
+    let mut sources = SourceState::default();
     let mut pulled_count = 0;
     let mut first_error = None;
     // Count failures per owner, so that one user's full quota does not block the items of others.
     let mut failures_by_owner: BTreeMap<_, usize> = BTreeMap::new();
     for row in assigned_rows {
-        let failures = failures_by_owner.entry(row.need.owner).or_default();
+        let failures = failures_by_owner.entry(row.requirement.owner).or_default();
         if *failures >= REPAIR_FAILURES_MAX {
             continue;
         }
-        match pull::item(member, survey, row, &mut sources).await {
+        match pull::pull_item(member, survey, row, &mut sources).await {
             Ok(()) => {
                 pulled_count += 1;
                 *failures = 0;
@@ -221,7 +224,8 @@ pub(super) async fn request_repair(
     }
     match member.peers.repair(id, &address(member, id)?, request).await {
         Err(error) if error.is_unimplemented() => {
-            let problem = supply(member, id).await.err().map(|error| error.to_string());
+            let problem =
+                push_required_items(member, id).await.err().map(|error| error.to_string());
             // Version 0.4.0 cannot verify its copies, so they have to be trusted.
             Ok(RepairResponse { problem: problem.unwrap_or_default(), is_verified: true })
         }
@@ -230,9 +234,9 @@ pub(super) async fn request_repair(
 }
 
 /// Pushes the required items to a coordinator of version 0.4.0, which does not pull them.
-async fn supply(member: &Member, id: MemberId) -> Result<(), ReplicationError> {
+async fn push_required_items(member: &Member, id: MemberId) -> Result<(), ReplicationError> {
     let (_, state) = member.raft.state();
-    for item in scan(member, state, Scope::Required).await?.into_keys() {
+    for item in scan_referenced_items(member, state, Scope::Required).await?.into_keys() {
         quorum::push(member, id, &item).await?;
     }
     Ok(())
@@ -242,7 +246,7 @@ async fn supply(member: &Member, id: MemberId) -> Result<(), ReplicationError> {
 pub(crate) async fn serve_repair(member: &Arc<Member>, request: RepairRequest) -> RepairResponse {
     let mut response = RepairResponse::default();
     if request.in_background {
-        member.replication.wake.notify_one();
+        member.replication.repair_requested.notify_one();
     } else if let Err(error) = repair(member, &request, &mut response.is_verified).await {
         response.problem = error.to_string();
     }
@@ -259,25 +263,25 @@ async fn repair(
     wait_for_index(member, LogIndex(request.applied_index)).await?;
     let leaving = (request.leaving_member_id != 0).then_some(MemberId(request.leaving_member_id));
     let scope = if request.required_only { Scope::Required } else { Scope::All };
-    let mut survey = survey_within(member, scope, member.timeouts.search()).await?;
+    let mut survey = survey_within(member, scope, member.timeouts.leader_search()).await?;
     if let Some(leaving) = leaving.filter(|_| request.verify) {
-        crate::history::pull(member.as_ref(), leaving).await.map_err(ReplicationError::Remote)?;
-        let is_intact = verify(member, &survey, leaving).await?;
+        crate::history::pull(member.as_ref(), leaving).await.map_err(ReplicationError::Other)?;
+        let is_intact = verify_shared_copies(member, &survey, leaving).await?;
         *is_verified = true;
         if !is_intact {
-            survey = survey_within(member, scope, member.timeouts.search()).await?;
+            survey = survey_within(member, scope, member.timeouts.leader_search()).await?;
         }
     }
     // Fail if the local inventory could not be listed. The plan would then assign nothing to this
     // coordinator, although it may lack every item.
     if let Some((_, reason)) = survey.unreachable().find(|(id, _)| *id == member.id) {
-        return Err(ReplicationError::Remote(reason.into()));
+        return Err(ReplicationError::Other(reason.into()));
     }
-    pull_share(member, &survey, leaving).await?;
+    pull_assigned_items(member, &survey, leaving).await?;
     // A required item was stored on a majority, so it takes a majority to prove that it is lost.
     let has_responded = |id| survey.sites.get(&id).is_some_and(|site| site.is_reachable());
     let is_required_item_missing =
-        survey.rows.iter().any(|row| row.need.is_required && row.holders.is_empty());
+        survey.rows.iter().any(|row| row.requirement.is_required && row.holders.is_empty());
     if is_required_item_missing && !survey.state.membership.is_majority(has_responded) {
         Err(ReplicationError::NoQuorum)
     } else {
@@ -287,7 +291,7 @@ async fn repair(
 
 /// Verifies the local copies of the items that a leaving coordinator also has, because they may
 /// become the only ones. Damaged copies then count as missing. Returns whether all were intact.
-async fn verify(
+async fn verify_shared_copies(
     member: &Member,
     survey: &Survey,
     leaving: MemberId,
@@ -301,7 +305,7 @@ async fn verify(
             continue;
         }
         is_intact &= match &row.item {
-            Item::Code(owner, tree) => member.packs.verify_tree((*owner, *tree)).await?,
+            Item::Code(owner, tree) => member.code_bundles.verify_tree((*owner, *tree)).await?,
             Item::Output(label) => member.outputs.verify_copy(label.clone()).await?,
             Item::Log(stream) => member.log_replicas.verify(*stream).await,
             // Listing the inventory has already read the keys, and attempt records are in memory.

@@ -1,10 +1,10 @@
 //! Summarizes a survey for `yard cluster status`.
 
-use super::inventory::HISTORY_KIND;
+use super::inventory::HISTORY_PROBLEM_PREFIX;
 use super::item::Kind;
 use super::plan::{Health, health};
 use super::repair::SURVEY_PAUSE_FACTOR;
-use super::survey::{Presence, Row, Scope, Site, Survey, survey_within};
+use super::survey::{InventoryStatus, Row, Scope, Site, Survey, survey_within};
 use super::{ReplicationError, uncopied};
 use crate::env::run_blocking;
 use crate::limits::AFFECTED_NAMES_MAX;
@@ -19,31 +19,31 @@ use yard_proto::v1;
 /// A survey of fewer items is cheap enough to be repeated for every call.
 const CACHED_ROWS_MIN: usize = 5_000;
 /// The longest time for which a summary is reused.
-const CACHED_MAX: Duration = Duration::from_secs(30);
+const CACHE_LIFETIME_MAX: Duration = Duration::from_secs(30);
 
 /// The expiry time of the last summary, and the summary. Caching limits the fraction of time that a
 /// polling client can make a large cluster spend on surveys.
 #[derive(Default)]
-pub(super) struct Cache(tokio::sync::Mutex<Option<(Instant, v1::ReplicationStatusResponse)>>);
+pub(super) struct StatusCache(tokio::sync::Mutex<Option<(Instant, v1::ReplicationStatusResponse)>>);
 
 /// Reports how well the stored data is replicated.
 pub(crate) async fn status(
     member: &Arc<Member>,
 ) -> Result<v1::ReplicationStatusResponse, ReplicationError> {
     let requested_at = Instant::now();
-    let mut cache = member.replication.status.0.lock().await;
+    let mut cache = member.replication.status_cache.0.lock().await;
     if let Some((_, status)) = cache.as_ref().filter(|(expires_at, _)| requested_at < *expires_at) {
         return Ok(status.clone());
     }
     let started_at = Instant::now();
-    let survey = survey_within(member, Scope::All, member.timeouts.answer()).await?;
+    let survey = survey_within(member, Scope::All, member.timeouts.quick_request()).await?;
     let is_large = survey.rows.len() >= CACHED_ROWS_MIN;
-    let uncopied_jobs = uncopied::suspected(member, &survey).await?;
+    let uncopied_jobs = uncopied::jobs_likely_uncopied(member, &survey).await?;
     let summarize = move || Ok::<_, ReplicationError>(summary(&survey, &uncopied_jobs));
     let status = run_blocking(&*member.env, summarize).await?;
     let cache_lifetime =
         if is_large { started_at.elapsed() * SURVEY_PAUSE_FACTOR } else { Duration::ZERO };
-    *cache = Some((Instant::now() + cache_lifetime.min(CACHED_MAX), status.clone()));
+    *cache = Some((Instant::now() + cache_lifetime.min(CACHE_LIFETIME_MAX), status.clone()));
     Ok(status)
 }
 
@@ -66,12 +66,12 @@ fn summary(survey: &Survey, uncopied_jobs: &BTreeSet<JobId>) -> v1::ReplicationS
             name: kind.name().into(),
             noun: kind.noun().into(),
             items: item_count,
-            under_replicated: Some(affected(&under_replicated)),
-            unavailable: Some(affected(&unavailable)),
-            lost: Some(affected(&lost)),
+            under_replicated: Some(affected_by_rows(&under_replicated)),
+            unavailable: Some(affected_by_rows(&unavailable)),
+            lost: Some(affected_by_rows(&lost)),
         }
     };
-    let members = survey.sites.iter().map(|(id, site)| storage(survey, *id, site));
+    let members = survey.sites.iter().map(|(id, site)| coordinator_summary(survey, *id, site));
     v1::ReplicationStatusResponse {
         kinds: Kind::ALL.map(summarize_kind).into(),
         members: members.collect(),
@@ -80,21 +80,22 @@ fn summary(survey: &Survey, uncopied_jobs: &BTreeSet<JobId>) -> v1::ReplicationS
     }
 }
 
-fn storage(survey: &Survey, id: MemberId, site: &Site) -> v1::MemberStorage {
+fn coordinator_summary(survey: &Survey, id: MemberId, site: &Site) -> v1::MemberStorage {
     let is_missing = |row: &&Row| {
-        let is_required_and_available = row.need.is_required && !row.holders.is_empty();
+        let is_required_and_available = row.requirement.is_required && !row.holders.is_empty();
         is_required_and_available && site.is_reachable() && !row.holders.contains(&id)
     };
     let missing_rows: Vec<&Row> = survey.rows.iter().filter(is_missing).collect();
-    let history_problems = site.problems.iter().filter(|(kind, _)| kind.starts_with(HISTORY_KIND));
+    let history_problems =
+        site.problems.iter().filter(|(kind, _)| kind.starts_with(HISTORY_PROBLEM_PREFIX));
     v1::MemberStorage {
         member_id: id.0,
-        unreachable: match &site.presence {
-            Presence::Unreachable { why: reason, .. } => reason.clone(),
-            Presence::Listed | Presence::Legacy => String::new(),
+        unreachable: match &site.inventory_status {
+            InventoryStatus::Unreachable { reason, .. } => reason.clone(),
+            InventoryStatus::Listed | InventoryStatus::Legacy => String::new(),
         },
-        is_partly_listed: site.presence == Presence::Legacy,
-        lacks_required: Some(affected(&missing_rows)),
+        is_partly_listed: site.inventory_status == InventoryStatus::Legacy,
+        lacks_required: Some(affected_by_rows(&missing_rows)),
         problems: site.problems.values().cloned().collect(),
         history_problems: history_problems.map(|(_, problem)| problem.clone()).collect(),
     }
@@ -110,9 +111,10 @@ pub(crate) fn affected_jobs(jobs: &BTreeSet<JobId>) -> v1::AffectedData {
 }
 
 /// Counts items with their jobs and secrets, and lists the first [`AFFECTED_NAMES_MAX`] of both.
-pub(super) fn affected(rows: &[&Row]) -> v1::AffectedData {
-    let jobs: BTreeSet<u64> = rows.iter().flat_map(|row| &row.need.jobs).map(|id| id.0).collect();
-    let secrets: BTreeSet<&String> = rows.iter().flat_map(|row| &row.need.secrets).collect();
+pub(super) fn affected_by_rows(rows: &[&Row]) -> v1::AffectedData {
+    let jobs: BTreeSet<u64> =
+        rows.iter().flat_map(|row| &row.requirement.jobs).map(|id| id.0).collect();
+    let secrets: BTreeSet<&String> = rows.iter().flat_map(|row| &row.requirement.secrets).collect();
     v1::AffectedData {
         items: rows.len() as u64,
         jobs: jobs.len() as u64,

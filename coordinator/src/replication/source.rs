@@ -2,11 +2,11 @@
 //! these calls.
 
 use super::{Item, ReplicationError};
+use crate::bundles::{CopyLabel, EvacuatedCopy, EvacuationPin, Upload};
 use crate::env::run_blocking;
 use crate::limits::EVACUATED_LIST_BYTES_MAX;
-use crate::log_replicas::End;
+use crate::log_replicas::StreamEnd;
 use crate::member::Member;
-use crate::packs::{Evacuated, Label, Pin, Upload};
 use crate::peers::PeerError;
 use bytes::{Bytes, BytesMut};
 use std::collections::BTreeMap;
@@ -16,7 +16,7 @@ use std::sync::Arc;
 use yard_common::id::MemberId;
 use yard_proto::internal::{ReadLogCopyRequest, ReadOutputRequest};
 use yard_proto::v1::LogStream;
-use yard_runtime::archive::{Content, Manifest, list_range};
+use yard_runtime::archive::{Content, Manifest, manifest_byte_range};
 
 /// A piece of an item.
 #[derive(Default)]
@@ -31,7 +31,7 @@ pub(crate) struct Chunk {
     /// For code and outputs: the hash of the file list.
     pub(crate) tree: Bytes,
     /// After the last byte of a log: the end of the stream, if it is known.
-    pub(crate) end: Option<End>,
+    pub(crate) end: Option<StreamEnd>,
 }
 
 /// The address of a coordinator.
@@ -41,14 +41,14 @@ pub(super) fn address(member: &Member, id: MemberId) -> Result<String, Replicati
 
 /// Reads one chunk of a log, or of the archive stream of code or an output. Other kinds return an
 /// empty chunk.
-pub(crate) async fn read(
+pub(crate) async fn read_chunk(
     member: &Member,
     from: MemberId,
     item: &Item,
     offset: u64,
 ) -> Result<Chunk, ReplicationError> {
     if from == member.id {
-        return read_own(member, item, offset).await;
+        return read_local_chunk(member, item, offset).await;
     }
     let address = address(member, from)?;
     let peer_error = |error| ReplicationError::Peer(from, error);
@@ -72,12 +72,16 @@ pub(crate) async fn read(
                 task_index: stream_id.task,
                 attempt: stream_id.attempt.0,
                 rank: stream_id.rank,
-                stream: if stream_id.is_err { LogStream::Stderr } else { LogStream::Stdout }.into(),
+                stream: if stream_id.is_stderr { LogStream::Stderr } else { LogStream::Stdout }
+                    .into(),
                 offset,
             };
             let response =
-                member.peers.log_copy(from, &address, request).await.map_err(peer_error)?;
-            let end = End { size: response.final_size, other_is_empty: response.other_is_empty };
+                member.peers.read_log_replica(from, &address, request).await.map_err(peer_error)?;
+            let end = StreamEnd {
+                size: response.final_size,
+                is_other_stream_empty: response.other_is_empty,
+            };
             let end = Some(end).filter(|end| end.size > 0);
             let is_found = response.found;
             let offset = response.offset;
@@ -90,67 +94,74 @@ pub(crate) async fn read(
     Ok(Chunk { is_found, offset, data: response.data, tree: response.tree, end: None })
 }
 
-async fn read_own(member: &Member, item: &Item, offset: u64) -> Result<Chunk, ReplicationError> {
+async fn read_local_chunk(
+    member: &Member,
+    item: &Item,
+    offset: u64,
+) -> Result<Chunk, ReplicationError> {
     let archive = match item {
         Item::Key(_) | Item::Attempt(..) => None,
-        Item::Code(owner, tree) => {
-            member.packs.tree((*owner, *tree)).await?.map(|reader| (*tree, Arc::new(reader)))
-        }
-        Item::Output(label) => member.outputs.labelled(label.clone()).await?,
+        Item::Code(owner, tree) => member
+            .code_bundles
+            .open_tree((*owner, *tree))
+            .await?
+            .map(|reader| (*tree, Arc::new(reader))),
+        Item::Output(label) => member.outputs.open_copy(label.clone()).await?,
         Item::Log(stream) => {
             let piece = member.log_replicas.read(*stream, offset).await;
             let is_found = piece.is_some();
             let (offset, data) = piece.unwrap_or_default();
-            let end = if data.is_empty() { member.log_replicas.end(*stream).await } else { None };
+            let end =
+                if data.is_empty() { member.log_replicas.stream_end(*stream).await } else { None };
             return Ok(Chunk { is_found, offset, data, tree: Bytes::new(), end });
         }
     };
     let Some((tree, reader)) = archive else { return Ok(Chunk::default()) };
-    let data = reader.piece(&*member.env, offset).await?;
+    let data = reader.read_piece(&*member.env, offset).await?;
     Ok(Chunk { is_found: true, offset, data, tree: tree.to_vec().into(), end: None })
 }
 
 /// Reads the archive stream of code or an output from a coordinator.
-pub(super) struct Archive<'a> {
+pub(super) struct ArchiveReader<'a> {
     member: &'a Member,
     from: MemberId,
     item: &'a Item,
     /// The last chunk that was read. It often contains the next small file too.
-    chunk: Chunk,
+    buffered_chunk: Chunk,
 }
 
 /// The parsed header of an archive stream.
-pub(super) struct Head {
+pub(super) struct ArchiveHeader {
     /// The encoded file list.
-    pub(super) list: Bytes,
+    pub(super) file_list: Bytes,
     /// The hash and length of each distinct file content.
     pub(super) contents: Vec<Content>,
     /// The byte range of each of `contents` in the stream.
     pub(super) ranges: Vec<Range<u64>>,
 }
 
-impl<'a> Archive<'a> {
-    pub(super) fn new(member: &'a Member, from: MemberId, item: &'a Item) -> Archive<'a> {
-        Archive { member, from, item, chunk: Chunk::default() }
+impl<'a> ArchiveReader<'a> {
+    pub(super) fn new(member: &'a Member, from: MemberId, item: &'a Item) -> ArchiveReader<'a> {
+        ArchiveReader { member, from, item, buffered_chunk: Chunk::default() }
     }
 
     /// Reads the file list, and checks its hash.
-    pub(super) async fn head(&mut self) -> Result<Head, ReplicationError> {
+    pub(super) async fn read_header(&mut self) -> Result<ArchiveHeader, ReplicationError> {
         let from = self.from;
         let mut bytes = BytesMut::new();
         let range = loop {
-            let range = list_range(&bytes, EVACUATED_LIST_BYTES_MAX);
+            let range = manifest_byte_range(&bytes, EVACUATED_LIST_BYTES_MAX);
             match range.map_err(|_| ReplicationError::NoCopy(from))? {
                 Some(range) if range.end <= bytes.len() => break range,
                 Some(_) | None => {}
             }
-            let data = self.next(bytes.len() as u64..u64::MAX).await?;
+            let data = self.read_prefix(bytes.len() as u64..u64::MAX).await?;
             bytes.extend_from_slice(&data);
         };
         let mut offset = range.end as u64;
         let file_list = bytes.freeze().slice(range);
         let list_to_parse = file_list.clone();
-        let expected_hash = self.chunk.tree.clone();
+        let expected_hash = self.buffered_chunk.tree.clone();
         let parse = move || {
             let is_intact = Manifest::hash_of(&list_to_parse)[..] == expected_hash[..];
             let manifest = Manifest::from_bytes(&list_to_parse).ok().filter(|_| is_intact);
@@ -163,18 +174,18 @@ impl<'a> Archive<'a> {
             ranges.push(offset..offset.saturating_add(content.len));
             offset = offset.saturating_add(content.len);
         }
-        Ok(Head { list: file_list, contents, ranges })
+        Ok(ArchiveHeader { file_list, contents, ranges })
     }
 
     /// Writes these ranges of the stream to an upload, which checks their hashes.
-    pub(super) async fn copy(
+    pub(super) async fn copy_ranges(
         &mut self,
         ranges: Vec<Range<u64>>,
         mut upload: Upload,
     ) -> Result<(), ReplicationError> {
         for mut range in join_adjacent(ranges) {
             while !range.is_empty() {
-                let data = self.next(range.clone()).await?;
+                let data = self.read_prefix(range.clone()).await?;
                 range.start += data.len() as u64;
                 upload.write(data).await?;
             }
@@ -183,12 +194,14 @@ impl<'a> Archive<'a> {
     }
 
     /// Reads the first bytes of a range: at least one, and at most one chunk.
-    async fn next(&mut self, range: Range<u64>) -> Result<Bytes, ReplicationError> {
-        let buffered = self.chunk.offset..self.chunk.offset + self.chunk.data.len() as u64;
+    async fn read_prefix(&mut self, range: Range<u64>) -> Result<Bytes, ReplicationError> {
+        let buffered = self.buffered_chunk.offset
+            ..self.buffered_chunk.offset + self.buffered_chunk.data.len() as u64;
         if !buffered.contains(&range.start) {
-            self.chunk = read(self.member, self.from, self.item, range.start).await?;
+            self.buffered_chunk =
+                read_chunk(self.member, self.from, self.item, range.start).await?;
         }
-        let Chunk { offset, data, .. } = &self.chunk;
+        let Chunk { offset, data, .. } = &self.buffered_chunk;
         if data.is_empty() {
             return Err(ReplicationError::NoCopy(self.from));
         }
@@ -212,22 +225,22 @@ fn join_adjacent(ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
 /// Inventories omit pins, because a pin can be large. Lookups in label order need one call per
 /// page.
 #[derive(Default)]
-pub(crate) struct Pins {
+pub(crate) struct PinCache {
     /// The last page that was fetched from each coordinator.
-    pages: BTreeMap<MemberId, Vec<Evacuated>>,
+    pages: BTreeMap<MemberId, Vec<EvacuatedCopy>>,
 }
 
-impl Pins {
+impl PinCache {
     /// The pin of a coordinator's copy; `None` if it has no evacuated copy with this label.
-    pub(crate) async fn get(
+    pub(crate) async fn get_or_fetch(
         &mut self,
         member: &Member,
         from: MemberId,
-        label: &Label,
-    ) -> Result<Option<Pin>, ReplicationError> {
+        label: &CopyLabel,
+    ) -> Result<Option<EvacuationPin>, ReplicationError> {
         // No output has an empty name, so this label sorts just before all of the same attempt and
         // node.
-        let mut cursor = Label { name: String::new(), ..label.clone() };
+        let mut cursor = CopyLabel { name: String::new(), ..label.clone() };
         let page = self.pages.entry(from).or_default();
         loop {
             if let Ok(position) = page.binary_search_by(|copy| copy.label.cmp(label)) {
@@ -236,7 +249,7 @@ impl Pins {
             if cursor >= *label {
                 return Ok(None);
             }
-            *page = evacuated(member, from, Some(cursor.clone())).await?;
+            *page = fetch_evacuated_page(member, from, Some(cursor.clone())).await?;
             match page.last() {
                 Some(last) if last.label > cursor => cursor = last.label.clone(),
                 Some(_) | None => return Ok(None),
@@ -247,19 +260,20 @@ impl Pins {
 
 /// Fetches the page of a coordinator's evacuated copies that follows the label `after`. An empty
 /// page marks the end.
-pub(super) async fn evacuated(
+pub(super) async fn fetch_evacuated_page(
     member: &Member,
     from: MemberId,
-    after: Option<Label>,
-) -> Result<Vec<Evacuated>, ReplicationError> {
+    after: Option<CopyLabel>,
+) -> Result<Vec<EvacuatedCopy>, ReplicationError> {
     if from == member.id {
-        return Ok(member.outputs.evacuated(after).await?);
+        return Ok(member.outputs.list_evacuated(after).await?);
     }
     let evacuated_after = minicbor::to_vec(after).map_err(io::Error::other)?.into();
     let request = ReadOutputRequest { evacuated_after, ..ReadOutputRequest::default() };
     let response = member.peers.pull_output(from, &address(member, from)?, request).await;
     let page = response.and_then(|response| {
-        minicbor::decode::<Vec<Evacuated>>(&response.data).map_err(|_| PeerError::Unknown)
+        minicbor::decode::<Vec<EvacuatedCopy>>(&response.data)
+            .map_err(|_| PeerError::UnknownResponse)
     });
     page.map_err(|error| ReplicationError::Peer(from, error))
 }

@@ -1,11 +1,11 @@
 //! Combines the inventories of all coordinators into one table.
 
-use super::inventory::{self, Entry, Inventory};
-use super::item::{self, Item, Kind, Need};
+use super::inventory::{self, Inventory, InventoryEntry};
+use super::item::{self, Item, Kind, Requirement};
 use super::{ReplicationError, lock};
 use crate::env::run_blocking;
 use crate::limits::{
-    ATTEMPTS_KEPT_MAX, LOG_REPLICAS_BYTES_MAX, LOG_REPLICAS_STREAMS_MAX, REPLICATION_GRACE_MS,
+    ATTEMPT_RECORDS_MAX, LOG_REPLICAS_BYTES_MAX, LOG_REPLICAS_STREAMS_MAX, REPLICATION_GRACE_MS,
 };
 use crate::member::Member;
 use futures_util::future::join_all;
@@ -24,22 +24,22 @@ pub(crate) struct Survey {
     pub(crate) rows: Vec<Row>,
     /// The log streams that are omitted from `rows`, because they exceed the limits of one
     /// coordinator's store.
-    pub(crate) excess: Vec<Row>,
+    pub(crate) excess_logs: Vec<Row>,
     pub(super) sites: Sites,
     /// The inventory of this coordinator, sorted by item.
-    own: Arc<Vec<Entry>>,
+    local_entries: Arc<Vec<InventoryEntry>>,
 }
 
 /// One item, and the coordinators that have copies of it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Row {
     pub(crate) item: Item,
-    pub(crate) need: Need,
+    pub(crate) requirement: Requirement,
     /// The newest version on a reachable coordinator; see [`InventoryEntry::version`].
     pub(crate) version: u64,
     pub(crate) bytes: u64,
     /// When the item was last written or used.
-    pub(crate) used_wall_ms: u64,
+    pub(crate) last_used_wall_ms: u64,
     /// The reachable coordinators that have the newest version.
     pub(crate) holders: Vec<MemberId>,
     /// The reachable coordinators that have an older version.
@@ -55,17 +55,17 @@ pub(super) type Sites = BTreeMap<MemberId, Site>;
 /// The status of one coordinator as a storage site.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Site {
-    pub(super) presence: Presence,
+    pub(super) inventory_status: InventoryStatus,
     /// Whether the coordinator is being removed. Its copies can then be pulled, but do not count
     /// toward the required number.
-    pub(super) leaves: bool,
+    pub(super) is_leaving: bool,
     /// See [`Inventory::problems`].
     pub(super) problems: BTreeMap<String, String>,
 }
 
 /// How completely a coordinator has listed its items.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) enum Presence {
+pub(super) enum InventoryStatus {
     /// The coordinator has listed all its items.
     #[default]
     Listed,
@@ -73,7 +73,7 @@ pub(super) enum Presence {
     Legacy,
     /// The coordinator has not responded.
     Unreachable {
-        why: String,
+        reason: String,
         /// Whether it has been unreachable for so long that others must replace its copies.
         is_overdue: bool,
     },
@@ -81,7 +81,7 @@ pub(super) enum Presence {
 
 impl Site {
     pub(super) fn is_reachable(&self) -> bool {
-        !matches!(self.presence, Presence::Unreachable { .. })
+        !matches!(self.inventory_status, InventoryStatus::Unreachable { .. })
     }
 }
 
@@ -94,30 +94,33 @@ pub(super) enum Scope {
 
 /// The results of earlier surveys, which stand in for coordinators that become unreachable.
 #[derive(Default)]
-pub(super) struct Memory {
-    entries: BTreeMap<MemberId, Arc<Vec<Entry>>>,
+pub(super) struct SurveyCache {
+    last_known_entries: BTreeMap<MemberId, Arc<Vec<InventoryEntry>>>,
     unreachable_since_ms: BTreeMap<MemberId, u64>,
 }
 
 impl Survey {
     /// The coordinators that have not responded, each with the reason.
     pub(crate) fn unreachable(&self) -> impl Iterator<Item = (MemberId, &str)> {
-        self.sites.iter().filter_map(|(id, site)| match &site.presence {
-            Presence::Unreachable { why: reason, .. } => Some((*id, reason.as_str())),
-            Presence::Listed | Presence::Legacy => None,
+        self.sites.iter().filter_map(|(id, site)| match &site.inventory_status {
+            InventoryStatus::Unreachable { reason, .. } => Some((*id, reason.as_str())),
+            InventoryStatus::Listed | InventoryStatus::Legacy => None,
         })
     }
 
     /// The coordinators whose version lists only keys, evacuated copies, attempt records and the
     /// code of unfinished jobs.
-    pub(crate) fn unlisted(&self) -> impl Iterator<Item = MemberId> {
-        self.sites.iter().filter(|(_, site)| site.presence == Presence::Legacy).map(|(id, _)| *id)
+    pub(crate) fn legacy_coordinators(&self) -> impl Iterator<Item = MemberId> {
+        self.sites
+            .iter()
+            .filter(|(_, site)| site.inventory_status == InventoryStatus::Legacy)
+            .map(|(id, _)| *id)
     }
 
     /// The version of this coordinator's copy; 0 if it has none.
-    pub(super) fn own_version(&self, row: &Row) -> u64 {
-        let search_result = self.own.binary_search_by(|entry| entry.item.cmp(&row.item));
-        search_result.map_or(0, |position| self.own[position].version)
+    pub(super) fn local_version(&self, row: &Row) -> u64 {
+        let search_result = self.local_entries.binary_search_by(|entry| entry.item.cmp(&row.item));
+        search_result.map_or(0, |position| self.local_entries[position].version)
     }
 
     pub(super) fn row(&self, item: &Item) -> Option<&Row> {
@@ -126,14 +129,14 @@ impl Survey {
 }
 
 impl Row {
-    pub(super) fn new(item: Item, requirement: Need) -> Row {
+    pub(super) fn new(item: Item, requirement: Requirement) -> Row {
         let bytes = requirement.bytes;
         Row {
             item,
-            need: requirement,
+            requirement,
             version: 0,
             bytes,
-            used_wall_ms: 0,
+            last_used_wall_ms: 0,
             holders: Vec::new(),
             outdated: Vec::new(),
             unreachable: Vec::new(),
@@ -141,9 +144,9 @@ impl Row {
         }
     }
 
-    fn add(&mut self, id: MemberId, is_reachable: bool, entry: &Entry) {
+    fn add_copy(&mut self, id: MemberId, is_reachable: bool, entry: &InventoryEntry) {
         self.bytes = self.bytes.max(entry.bytes);
-        self.used_wall_ms = self.used_wall_ms.max(entry.used_wall_ms);
+        self.last_used_wall_ms = self.last_used_wall_ms.max(entry.last_used_wall_ms);
         if entry.is_damaged {
             return self.damaged.push(id);
         }
@@ -164,7 +167,7 @@ impl Row {
 
 /// Surveys all items on all coordinators.
 pub(crate) async fn survey(member: &Arc<Member>) -> Result<Survey, ReplicationError> {
-    survey_within(member, Scope::All, member.timeouts.search()).await
+    survey_within(member, Scope::All, member.timeouts.leader_search()).await
 }
 
 /// Surveys the items in `scope`. A coordinator that does not begin to respond within
@@ -175,45 +178,48 @@ pub(super) async fn survey_within(
     response_timeout: Duration,
 ) -> Result<Survey, ReplicationError> {
     let (applied_index, state) = member.raft.state();
-    let referenced_items = item::scan(member, state.clone(), scope).await?;
+    let referenced_items = item::scan_referenced_items(member, state.clone(), scope).await?;
     let ids: Vec<MemberId> = member.raft.peers().into_keys().collect();
     let query = inventory::Query {
-        index: applied_index,
+        applied_index,
         scope,
-        wait: response_timeout,
-        named: &referenced_items,
+        response_timeout,
+        referenced_items: &referenced_items,
     };
-    let inventories = join_all(ids.iter().map(|id| inventory::of(member, *id, &query))).await;
+    let inventories = join_all(ids.iter().map(|id| inventory::fetch(member, *id, &query))).await;
     let inventories = ids.into_iter().zip(inventories).collect();
     let (mut sites, entries) =
-        lock(&member.replication.memory).update(inventories, scope, member.env.boot_ms());
+        lock(&member.replication.survey_cache).update(inventories, scope, member.env.boot_ms());
     for (id, site) in &mut sites {
-        site.leaves = state.members.get(id).is_some_and(|record| record.leaves);
+        site.is_leaving = state.members.get(id).is_some_and(|record| record.is_leaving);
     }
     let wall_ms = member.env.wall_ms();
     let local_entries = entries.get(&member.id).cloned();
     let combine = move || {
-        let mut rows =
-            rows(referenced_items, |item| item::derived(&state, item), &sites, &entries, wall_ms);
+        let mut rows = build_rows(
+            referenced_items,
+            |item| item::derive_requirement(&state, item),
+            &sites,
+            &entries,
+            wall_ms,
+        );
         // Stores evict old attempt records and logs, so replicating those would never finish.
-        keep_newest(&mut rows, Kind::Attempt, ATTEMPTS_KEPT_MAX / 2, u64::MAX);
-        let excess_logs =
-            keep_newest(&mut rows, Kind::Log, LOG_REPLICAS_STREAMS_MAX, LOG_REPLICAS_BYTES_MAX);
+        remove_excess_rows(&mut rows, Kind::Attempt, ATTEMPT_RECORDS_MAX / 2, u64::MAX);
+        let excess_logs = remove_excess_rows(
+            &mut rows,
+            Kind::Log,
+            LOG_REPLICAS_STREAMS_MAX,
+            LOG_REPLICAS_BYTES_MAX,
+        );
         let local_entries = local_entries.unwrap_or_default();
-        Ok::<_, ReplicationError>(Survey {
-            state,
-            rows,
-            excess: excess_logs,
-            sites,
-            own: local_entries,
-        })
+        Ok::<_, ReplicationError>(Survey { state, rows, excess_logs, sites, local_entries })
     };
     run_blocking(&*member.env, combine).await
 }
 
-type Entries = BTreeMap<MemberId, Arc<Vec<Entry>>>;
+type Entries = BTreeMap<MemberId, Arc<Vec<InventoryEntry>>>;
 
-impl Memory {
+impl SurveyCache {
     /// Records the results of a survey. Returns the status and the entries of each coordinator; for
     /// an unreachable one, its last known entries.
     fn update(
@@ -222,7 +228,7 @@ impl Memory {
         scope: Scope,
         now_ms: u64,
     ) -> (Sites, Entries) {
-        self.entries.retain(|id, _| inventories.contains_key(id));
+        self.last_known_entries.retain(|id, _| inventories.contains_key(id));
         self.unreachable_since_ms.retain(|id, _| inventories.get(id).is_some_and(Result::is_err));
         let mut sites = Sites::new();
         let mut entries = Entries::new();
@@ -232,36 +238,39 @@ impl Memory {
                 Ok(inventory) => {
                     site.problems = inventory.problems;
                     if inventory.is_legacy {
-                        site.presence = Presence::Legacy;
+                        site.inventory_status = InventoryStatus::Legacy;
                     }
                     entries.insert(id, Arc::new(inventory.entries));
                 }
                 Err(error) => {
                     let since_ms = *self.unreachable_since_ms.entry(id).or_insert(now_ms);
                     let is_overdue = now_ms.saturating_sub(since_ms) >= REPLICATION_GRACE_MS;
-                    site.presence = Presence::Unreachable { why: error.to_string(), is_overdue };
-                    let last_known = self.entries.get(&id).filter(|_| scope == Scope::All);
+                    site.inventory_status =
+                        InventoryStatus::Unreachable { reason: error.to_string(), is_overdue };
+                    let last_known =
+                        self.last_known_entries.get(&id).filter(|_| scope == Scope::All);
                     entries.extend(last_known.map(|last_known| (id, Arc::clone(last_known))));
                 }
             }
             sites.insert(id, site);
         }
         if scope == Scope::All {
-            self.entries.clone_from(&entries);
+            self.last_known_entries.clone_from(&entries);
         }
         (sites, entries)
     }
 }
 
 /// Builds the survey's rows. Omits expired items, and those that the state has no use for.
-fn rows(
-    referenced_items: BTreeMap<Item, Need>,
-    derive_requirement: impl Fn(&Item) -> Option<Need>,
+fn build_rows(
+    referenced_items: BTreeMap<Item, Requirement>,
+    derive_requirement: impl Fn(&Item) -> Option<Requirement>,
     sites: &Sites,
     entries: &Entries,
     wall_ms: u64,
 ) -> Vec<Row> {
-    let keyed_row = |(item, requirement): (Item, Need)| (item.clone(), Row::new(item, requirement));
+    let keyed_row =
+        |(item, requirement): (Item, Requirement)| (item.clone(), Row::new(item, requirement));
     let mut rows: BTreeMap<Item, Row> = referenced_items.into_iter().map(keyed_row).collect();
     for (id, entries) in entries {
         let is_reachable = sites.get(id).is_some_and(Site::is_reachable);
@@ -273,27 +282,32 @@ fn rows(
                 );
             }
             if let Some(row) = rows.get_mut(&entry.item)
-                && (row.need.is_required || entry.expires_wall_ms >= wall_ms)
+                && (row.requirement.is_required || entry.expires_wall_ms >= wall_ms)
             {
-                row.add(*id, is_reachable, entry);
+                row.add_copy(*id, is_reachable, entry);
             }
         }
     }
     let has_any_copy =
         |row: &Row| row.holders.len() + row.unreachable.len() + row.damaged.len() > 0;
-    rows.into_values().filter(|row| row.need.is_required || has_any_copy(row)).collect()
+    rows.into_values().filter(|row| row.requirement.is_required || has_any_copy(row)).collect()
 }
 
 /// Removes and returns the rows of a kind that a store with these limits would evict as soon as it
 /// had them: the oldest ones of the owners who store the most.
-fn keep_newest(rows: &mut Vec<Row>, kind: Kind, count_max: usize, bytes_max: u64) -> Vec<Row> {
+fn remove_excess_rows(
+    rows: &mut Vec<Row>,
+    kind: Kind,
+    count_max: usize,
+    bytes_max: u64,
+) -> Vec<Row> {
     let mut newest_first: Vec<usize> =
         (0..rows.len()).filter(|index| rows[*index].item.kind() == kind).collect();
-    newest_first.sort_unstable_by_key(|index| Reverse((rows[*index].used_wall_ms, *index)));
+    newest_first.sort_unstable_by_key(|index| Reverse((rows[*index].last_used_wall_ms, *index)));
     let mut usage_by_owner = BTreeMap::<_, (u128, u128)>::new();
     let mut by_load = Vec::new();
     for index in newest_first {
-        let (count, bytes) = usage_by_owner.entry(rows[index].need.owner).or_default();
+        let (count, bytes) = usage_by_owner.entry(rows[index].requirement.owner).or_default();
         *count += 1;
         *bytes += u128::from(rows[index].bytes);
         // The owner's load with this row and its newer ones: the larger of `count / count_max` and
@@ -324,15 +338,15 @@ mod tests {
         Item::Attempt(JobId(id), AllocationId(id))
     }
 
-    fn entry(item: Item, version: u64) -> Entry {
-        Entry { version, ..Entry::new(item) }
+    fn entry(item: Item, version: u64) -> InventoryEntry {
+        InventoryEntry { version, ..InventoryEntry::new(item) }
     }
 
     /// The inventories of coordinators 1, 2, and so on. `None` stands for an unreachable one.
-    fn answers(
-        entry_lists: Vec<Option<Vec<Entry>>>,
+    fn inventories(
+        entry_lists: Vec<Option<Vec<InventoryEntry>>>,
     ) -> BTreeMap<MemberId, Result<Inventory, ReplicationError>> {
-        let to_result = |entries: Option<Vec<Entry>>| {
+        let to_result = |entries: Option<Vec<InventoryEntry>>| {
             let inventory = entries.map(|entries| Inventory { entries, ..Inventory::default() });
             inventory.ok_or(ReplicationError::NoQuorum)
         };
@@ -340,12 +354,13 @@ mod tests {
     }
 
     #[test]
-    fn the_table_has_what_is_required_and_what_exists_and_is_still_needed() {
-        let required = Need { is_required: true, ..Need::default() };
-        let referenced_items = [(Item::Key(1), required), (Item::Key(2), Need::default())].into();
-        let expired = Entry { expires_wall_ms: 99, ..Entry::new(attempt(2)) };
-        let (sites, entries) = Memory::default().update(
-            answers(vec![
+    fn rows_cover_required_items_and_unexpired_needed_copies() {
+        let required = Requirement { is_required: true, ..Requirement::default() };
+        let referenced_items =
+            [(Item::Key(1), required), (Item::Key(2), Requirement::default())].into();
+        let expired = InventoryEntry { expires_wall_ms: 99, ..InventoryEntry::new(attempt(2)) };
+        let (sites, entries) = SurveyCache::default().update(
+            inventories(vec![
                 Some(vec![entry(attempt(1), 3), expired]),
                 Some(vec![entry(attempt(1), 5), entry(attempt(9), 1)]),
                 Some(vec![entry(attempt(1), 4)]),
@@ -353,8 +368,8 @@ mod tests {
             Scope::All,
             0,
         );
-        let derive_requirement = |item: &Item| (*item != attempt(9)).then(Need::default);
-        let rows = rows(referenced_items, derive_requirement, &sites, &entries, 100);
+        let derive_requirement = |item: &Item| (*item != attempt(9)).then(Requirement::default);
+        let rows = build_rows(referenced_items, derive_requirement, &sites, &entries, 100);
         let items: Vec<Item> = rows.iter().map(|row| row.item.clone()).collect();
         assert_eq!(items, [Item::Key(1), attempt(1)]);
         assert!(rows[0].holders.is_empty());
@@ -364,15 +379,16 @@ mod tests {
 
     #[test]
     fn the_items_of_an_unreachable_coordinator_are_remembered() {
-        let mut cache = Memory::default();
-        cache.update(answers(vec![Some(vec![entry(attempt(1), 1)])]), Scope::All, 0);
-        cache.update(answers(vec![Some(Vec::new())]), Scope::Required, 0);
+        let mut cache = SurveyCache::default();
+        cache.update(inventories(vec![Some(vec![entry(attempt(1), 1)])]), Scope::All, 0);
+        cache.update(inventories(vec![Some(Vec::new())]), Scope::Required, 0);
         for (now_ms, is_overdue) in [(5, false), (5 + REPLICATION_GRACE_MS, true)] {
-            let (sites, entries) = cache.update(answers(vec![None]), Scope::All, now_ms);
+            let (sites, entries) = cache.update(inventories(vec![None]), Scope::All, now_ms);
             let reason = ReplicationError::NoQuorum.to_string();
-            let expected_status = Presence::Unreachable { why: reason, is_overdue };
-            assert_eq!(sites[&MemberId(1)].presence, expected_status);
-            let rows = rows(BTreeMap::new(), |_| Some(Need::default()), &sites, &entries, 0);
+            let expected_status = InventoryStatus::Unreachable { reason, is_overdue };
+            assert_eq!(sites[&MemberId(1)].inventory_status, expected_status);
+            let rows =
+                build_rows(BTreeMap::new(), |_| Some(Requirement::default()), &sites, &entries, 0);
             assert_eq!((rows[0].holders.len(), &rows[0].unreachable), (0, &vec![MemberId(1)]));
         }
     }
@@ -380,15 +396,15 @@ mod tests {
     #[test]
     fn items_beyond_the_limits_of_a_store_are_not_replicated() {
         let row = |(id, used_wall_ms)| Row {
-            used_wall_ms,
+            last_used_wall_ms: used_wall_ms,
             bytes: 10,
-            ..Row::new(attempt(id), Need::default())
+            ..Row::new(attempt(id), Requirement::default())
         };
-        let key_row = Row::new(Item::Key(1), Need::default());
+        let key_row = Row::new(Item::Key(1), Requirement::default());
         let all_rows = [vec![key_row], [(1, 30), (2, 10), (3, 20)].map(row).into()].concat();
         for (count_max, bytes_max) in [(2, u64::MAX), (9, 29)] {
             let mut rows = all_rows.clone();
-            keep_newest(&mut rows, Kind::Attempt, count_max, bytes_max);
+            remove_excess_rows(&mut rows, Kind::Attempt, count_max, bytes_max);
             let items: Vec<Item> = rows.into_iter().map(|row| row.item).collect();
             assert_eq!(items, [Item::Key(1), attempt(1), attempt(3)]);
         }
@@ -397,13 +413,15 @@ mod tests {
     #[test]
     fn one_users_array_does_not_displace_the_older_items_of_another() {
         let row = |id: u64| {
-            let requirement =
-                Need { owner: Some(PrincipalId(u32::from(id > 1))), ..Need::default() };
-            Row { used_wall_ms: id, bytes: 10, ..Row::new(attempt(id), requirement) }
+            let requirement = Requirement {
+                owner: Some(PrincipalId(u32::from(id > 1))),
+                ..Requirement::default()
+            };
+            Row { last_used_wall_ms: id, bytes: 10, ..Row::new(attempt(id), requirement) }
         };
         for (count_max, bytes_max) in [(3, u64::MAX), (9, 30)] {
             let mut rows: Vec<Row> = (1..=5).map(row).collect();
-            let excess = keep_newest(&mut rows, Kind::Attempt, count_max, bytes_max);
+            let excess = remove_excess_rows(&mut rows, Kind::Attempt, count_max, bytes_max);
             assert_eq!(rows, [1, 4, 5].map(row));
             assert_eq!(excess, [2, 3].map(row));
         }
@@ -411,10 +429,11 @@ mod tests {
 
     #[test]
     fn an_item_whose_only_copy_is_damaged_is_listed_without_holders() {
-        let damaged = Entry { is_damaged: true, ..entry(attempt(1), 1) };
-        let results = answers(vec![Some(Vec::new()), Some(vec![damaged])]);
-        let (sites, entries) = Memory::default().update(results, Scope::All, 0);
-        let rows = rows(BTreeMap::new(), |_| Some(Need::default()), &sites, &entries, 0);
+        let damaged = InventoryEntry { is_damaged: true, ..entry(attempt(1), 1) };
+        let results = inventories(vec![Some(Vec::new()), Some(vec![damaged])]);
+        let (sites, entries) = SurveyCache::default().update(results, Scope::All, 0);
+        let rows =
+            build_rows(BTreeMap::new(), |_| Some(Requirement::default()), &sites, &entries, 0);
         assert_eq!((rows[0].holders.len(), &rows[0].damaged), (0, &vec![MemberId(2)]));
     }
 }

@@ -7,8 +7,8 @@ use super::survey::{Survey, survey};
 use crate::env::run_blocking;
 use crate::limits::{SAMPLE_NODES_MAX, UNCOPIED_REQUEST_ITEMS_MAX};
 use crate::member::Member;
-use crate::member::attempts::{Copies, Search, Uncopied};
-use crate::sessions::ask;
+use crate::member::attempts::{Copies, UncopiedData, UncopiedScope};
+use crate::sessions::call_agent;
 use futures_util::{StreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,11 +19,11 @@ use yard_common::state::NodeState;
 use yard_proto::internal::{UncopiedItem, UncopiedWant, agent_data, member_data};
 
 /// How long a node may take to answer one request.
-const ANSWER: Duration = Duration::from_secs(3);
+const NODE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The jobs that have files on one node of which no coordinator has a copy.
 #[derive(Default)]
-pub(crate) struct NodeOnly {
+pub(crate) struct UncopiedJobs {
     pub(crate) outputs: BTreeSet<JobId>,
     pub(crate) logs: BTreeSet<JobId>,
     /// Whether the node has confirmed the files. If not, some of them may not exist.
@@ -31,14 +31,14 @@ pub(crate) struct NodeOnly {
 }
 
 /// The jobs whose files would be lost with a node.
-pub(crate) async fn uncopied_on(
+pub(crate) async fn uncopied_on_node(
     member: &Arc<Member>,
     node: NodeId,
-) -> Result<NodeOnly, ReplicationError> {
+) -> Result<UncopiedJobs, ReplicationError> {
     let survey = survey(member).await?;
-    let search = Search { node: Some(node), with_logs: true };
-    let items = find(member, &survey, search).await?.remove(&node).unwrap_or_default();
-    Ok(confirm(member, node, items, Uncopied::is_possible).await)
+    let search = UncopiedScope { node: Some(node), includes_logs: true };
+    let items = find_candidates(member, &survey, search).await?.remove(&node).unwrap_or_default();
+    Ok(confirm_with_node(member, node, items, UncopiedData::may_have_files).await)
 }
 
 /// For each node, the jobs whose outputs a backup would lack because no coordinator has a copy.
@@ -46,40 +46,42 @@ pub(crate) async fn uncopied_on(
 pub(crate) async fn uncopied_outputs(
     member: &Arc<Member>,
     survey: &Survey,
-) -> Result<Vec<NodeOnly>, ReplicationError> {
+) -> Result<Vec<UncopiedJobs>, ReplicationError> {
     let mut calls = Vec::new();
-    for (node, mut items) in find(member, survey, Search::default()).await? {
+    for (node, mut items) in find_candidates(member, survey, UncopiedScope::default()).await? {
         items.retain(|item| !item.is_damaged);
         // A node that is merely unreachable may have its own part of an output, such as a shard.
         let node_exists =
             survey.state.nodes.get(node).is_some_and(|record| record.state != NodeState::Removed);
-        let fallback_filter = if node_exists { Uncopied::is_possible } else { Uncopied::is_likely };
-        calls.push(confirm(member, node, items, fallback_filter));
+        let fallback_filter =
+            if node_exists { UncopiedData::may_have_files } else { UncopiedData::likely_has_files };
+        calls.push(confirm_with_node(member, node, items, fallback_filter));
     }
     Ok(stream::iter(calls).buffer_unordered(SAMPLE_NODES_MAX).collect().await)
 }
 
 /// The jobs that probably have outputs without a copy. This queries no node.
-pub(super) async fn suspected(
+pub(super) async fn jobs_likely_uncopied(
     member: &Arc<Member>,
     survey: &Survey,
 ) -> Result<BTreeSet<JobId>, ReplicationError> {
-    let candidates = find(member, survey, Search::default()).await?.into_values().flatten();
+    let candidates =
+        find_candidates(member, survey, UncopiedScope::default()).await?.into_values().flatten();
     Ok(candidates
-        .filter(|item| item.is_likely() && !item.is_damaged)
+        .filter(|item| item.likely_has_files() && !item.is_damaged)
         .map(|item| item.label.job)
         .collect())
 }
 
 /// Finds, for each node, the outputs and logs in the attempt history for which a survey has no
 /// intact copy.
-pub(super) async fn find(
+pub(super) async fn find_candidates(
     member: &Arc<Member>,
     survey: &Survey,
-    search: Search,
-) -> Result<BTreeMap<NodeId, Vec<Uncopied>>, ReplicationError> {
+    search: UncopiedScope,
+) -> Result<BTreeMap<NodeId, Vec<UncopiedData>>, ReplicationError> {
     let mut copies = Copies::default();
-    for row in survey.rows.iter().chain(&survey.excess) {
+    for row in survey.rows.iter().chain(&survey.excess_logs) {
         let is_damaged = row.holders.is_empty() && row.unreachable.is_empty();
         match &row.item {
             Item::Output(label) if is_damaged => copies.damaged.insert(label.clone()),
@@ -92,23 +94,25 @@ pub(super) async fn find(
     let state = survey.state.clone();
     let wall_ms = member.env.wall_ms();
     let search_history = move || {
-        Ok::<_, ReplicationError>(shared_member.attempts.uncopied(&state, &copies, search, wall_ms))
+        Ok::<_, ReplicationError>(
+            shared_member.attempts.find_uncopied(&state, &copies, search, wall_ms),
+        )
     };
     run_blocking(&*member.env, search_history).await
 }
 
 /// Returns the jobs of those `items` that the node has. If it does not respond, `fallback_filter`
 /// selects the items instead.
-async fn confirm(
+async fn confirm_with_node(
     member: &Member,
     node: NodeId,
-    items: Vec<Uncopied>,
-    fallback_filter: fn(&Uncopied) -> bool,
-) -> NodeOnly {
+    items: Vec<UncopiedData>,
+    fallback_filter: fn(&UncopiedData) -> bool,
+) -> UncopiedJobs {
     let copy_again = false;
-    let present_positions = query(member, node, &items, copy_again).await;
+    let present_positions = query_node(member, node, &items, copy_again).await;
     let mut uncopied =
-        NodeOnly { is_confirmed: present_positions.is_some(), ..NodeOnly::default() };
+        UncopiedJobs { is_confirmed: present_positions.is_some(), ..UncopiedJobs::default() };
     for (position, item) in items.iter().enumerate() {
         let is_on_node = match &present_positions {
             Some(positions) => positions.contains(&position),
@@ -125,10 +129,10 @@ async fn confirm(
 /// Asks a node which of `items` it has files for, and returns their positions. With `copy_again`,
 /// the node also sends them to the coordinators. `None` if the node is down, does not respond, or
 /// has an agent that is too old.
-pub(super) async fn query(
+pub(super) async fn query_node(
     member: &Member,
     node: NodeId,
-    items: &[Uncopied],
+    items: &[UncopiedData],
     copy_again: bool,
 ) -> Option<BTreeSet<usize>> {
     let is_up = {
@@ -143,11 +147,13 @@ pub(super) async fn query(
         let batch = items[batch_start..].iter().take(UNCOPIED_REQUEST_ITEMS_MAX);
         let request = UncopiedWant { items: batch.map(to_wire).collect(), copy_again };
         let call = async {
-            let result = ask(member, node, None, member_data::What::Uncopied(request)).await;
+            let result = call_agent(member, node, None, member_data::What::Uncopied(request)).await;
             let mut answer = result.ok()?;
             answer.next().await.ok()?
         };
-        let Ok(Some(agent_data::What::Uncopied(answer))) = timeout(ANSWER, call).await else {
+        let Ok(Some(agent_data::What::Uncopied(answer))) =
+            timeout(NODE_RESPONSE_TIMEOUT, call).await
+        else {
             return None;
         };
         present_positions
@@ -156,7 +162,7 @@ pub(super) async fn query(
     Some(present_positions)
 }
 
-fn to_wire(Uncopied { label, .. }: &Uncopied) -> UncopiedItem {
+fn to_wire(UncopiedData { label, .. }: &UncopiedData) -> UncopiedItem {
     let job_id = label.job.0;
     let task_index = label.task;
     let attempt = label.attempt.0;

@@ -11,13 +11,13 @@ mod stored;
 pub use stored::stored_files;
 
 use crate::atomic_dir::{AtomicDir, AtomicDirError};
-use crate::backup::{BackupError, BackupHead, Contents, Report, Source};
-use crate::data_dir::{DataDir, FIRST_INCARNATION, certify, write_incarnation};
+use crate::backup::{BackupError, BackupHead, Report, RestoreContents, RestoreSource};
+use crate::data_dir::{DataDir, FIRST_INCARNATION, issue_identity, write_incarnation};
 use crate::env::Env;
-use crate::member::forgotten::LostJobs;
+use crate::member::removed_jobs::LostJobs;
 use crate::peers::Peers;
 use crate::proposer::{self, DiskOptions, StartError};
-use crate::raft::{FatalError, MembersError};
+use crate::raft::{FatalError, MembershipError};
 use crate::storage::{self, Members, Peer, Position, StorageError};
 use crate::timeouts::Timeouts;
 use crate::version::Build;
@@ -27,20 +27,20 @@ use std::sync::Arc;
 use thiserror::Error;
 use yard_common::format_rounded_duration;
 use yard_common::id::{ClusterId, Incarnation, JobId, LogIndex, MemberId};
-use yard_core::command::{Cluster, Command, Rejection};
+use yard_core::command::{ClusterCommand, Command, Rejection};
 use yard_core::state::State;
 use yard_runtime::files::FileError;
 use yard_runtime::identity::{Authority, Identity, IdentityError, Principal};
 use yard_runtime::tls::{self, ClientTls, ConnectError, TlsError};
 
 /// How far this host's clock may be behind the time of the backup, in milliseconds.
-const BEHIND_MS_MAX: u64 = 10 * 60 * 1_000;
+const CLOCK_BEHIND_MS_MAX: u64 = 10 * 60 * 1_000;
 
 /// The options of a restore.
 #[derive(Clone, Debug)]
 pub struct RestoreOptions {
     /// The data directory of the new coordinator. It must not exist, or must be empty.
-    pub folder: PathBuf,
+    pub data_dir: PathBuf,
     /// The `host:port` at which clients and agents reach the new coordinator.
     pub address: String,
     /// The version and feature level of this program.
@@ -87,13 +87,13 @@ pub enum RestoreError {
          new cluster incarnation is derived from it",
         format_rounded_duration(.behind_s.saturating_mul(1_000))
     )]
-    Clock {
+    ClockBehind {
         /// The difference, in seconds.
         behind_s: u64,
     },
     /// The system clock, or the clock of an earlier restore, is too far in the future.
     #[error("the system clock is, or once was, too far in the future; check `date`")]
-    Far,
+    ClockTooFarAhead,
     /// A file in the data directory cannot be written.
     #[error("cannot access a file in the data directory")]
     File(#[from] FileError),
@@ -111,10 +111,10 @@ pub enum RestoreError {
     Start(#[from] StartError),
     /// The first command cannot be committed.
     #[error("cannot bootstrap the cluster")]
-    Begin(#[from] MembersError),
+    Bootstrap(#[from] MembershipError),
     /// The state rejected the command that starts the incarnation.
     #[error("cannot start the new cluster incarnation: {0}")]
-    Refused(Rejection),
+    Rejected(Rejection),
     /// Raft stopped after a fatal error, such as a disk failure.
     #[error("the coordinator stopped")]
     Fatal(#[source] Arc<FatalError>),
@@ -122,41 +122,48 @@ pub enum RestoreError {
 
 /// The ids and positions with which the new incarnation starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Plan {
+struct RestoreParams {
     incarnation: Incarnation,
     member: MemberId,
     /// The log position assigned to the restored snapshot. The new log continues after it.
-    last: Position,
+    snapshot_position: Position,
     /// The wall-clock time between the backup and the restore.
-    after_ms: u64,
+    backup_age_ms: u64,
 }
 
-fn plan(head: &BackupHead, state: &State, now_wall_ms: u64) -> Result<Plan, RestoreError> {
-    let behind_ms = head.wall_ms.saturating_sub(now_wall_ms);
-    if behind_ms > BEHIND_MS_MAX {
-        return Err(RestoreError::Clock { behind_s: behind_ms / 1_000 });
+fn choose_params(
+    head: &BackupHead,
+    state: &State,
+    now_wall_ms: u64,
+) -> Result<RestoreParams, RestoreError> {
+    let behind_ms = head.created_wall_ms.saturating_sub(now_wall_ms);
+    if behind_ms > CLOCK_BEHIND_MS_MAX {
+        return Err(RestoreError::ClockBehind { behind_s: behind_ms / 1_000 });
     }
-    let now_s = u32::try_from(now_wall_ms / 1_000).map_err(|_| RestoreError::Far)?;
+    let now_s = u32::try_from(now_wall_ms / 1_000).map_err(|_| RestoreError::ClockTooFarAhead)?;
     let backup_incarnation = head.incarnation.0;
     // An incarnation from an earlier restore is a Unix time, so the clock must be past it. Adding
     // one to it instead could reuse the id of a coordinator that joined that incarnation.
     if head.incarnation > FIRST_INCARNATION && now_s <= backup_incarnation {
-        return Err(RestoreError::Clock { behind_s: u64::from(backup_incarnation - now_s) + 1 });
+        return Err(RestoreError::ClockBehind {
+            behind_s: u64::from(backup_incarnation - now_s) + 1,
+        });
     }
-    let min_incarnation = backup_incarnation.checked_add(1).ok_or(RestoreError::Far)?;
+    let min_incarnation =
+        backup_incarnation.checked_add(1).ok_or(RestoreError::ClockTooFarAhead)?;
     let incarnation = Incarnation(now_s.max(min_incarnation));
     let first_index = incarnation.first_number();
-    if head.last.index.0 >= first_index {
-        return Err(RestoreError::Far);
+    if head.last_applied.index.0 >= first_index {
+        return Err(RestoreError::ClockTooFarAhead);
     }
     let used_ids = head.members.iter().map(|(id, _)| id.0);
-    let voters = state.membership.voters.iter().chain(state.membership.joint.iter().flatten());
+    let voters = state.membership.voters.iter().chain(state.membership.new_voters.iter().flatten());
     let used_ids = used_ids.chain(voters.map(|id| id.0)).chain([state.member_last]);
     let highest_id = used_ids.max().unwrap_or(0);
     let member = MemberId(u64::from(incarnation.0).max(highest_id.saturating_add(1)));
-    let snapshot_position = Position { index: LogIndex(first_index), ..head.last };
-    let backup_age_ms = now_wall_ms.saturating_sub(head.wall_ms);
-    Ok(Plan { incarnation, member, last: snapshot_position, after_ms: backup_age_ms })
+    let snapshot_position = Position { index: LogIndex(first_index), ..head.last_applied };
+    let backup_age_ms = now_wall_ms.saturating_sub(head.created_wall_ms);
+    Ok(RestoreParams { incarnation, member, snapshot_position, backup_age_ms })
 }
 
 /// Restores a cluster with one new coordinator. A failure leaves no files behind. `progress`
@@ -167,15 +174,15 @@ fn plan(head: &BackupHead, state: &State, now_wall_ms: u64) -> Result<Plan, Rest
 /// [`Restored::report`].
 pub async fn restore(
     options: RestoreOptions,
-    backup: Contents,
+    backup: RestoreContents,
     env: Arc<dyn Env>,
     progress: &mut dyn FnMut(u64),
 ) -> Result<Restored, RestoreError> {
     tls::endpoint(&options.address).map_err(RestoreError::Address)?;
-    let params = plan(&backup.head, &backup.state, env.wall_ms())?;
+    let params = choose_params(&backup.head, &backup.state, env.wall_ms())?;
     let cluster = backup.head.cluster;
     for source_dir in &options.copies_from {
-        let identity = Identity::load(&DataDir::of(source_dir).identity);
+        let identity = Identity::load(&DataDir::new(source_dir).identity);
         // A damaged certificate is no reason to reject the directory's files.
         let is_of_this_cluster = identity
             .map_or(is_data_directory(source_dir), |identity| identity.peer().cluster == cluster);
@@ -183,43 +190,45 @@ pub async fn restore(
             return Err(RestoreError::OtherCluster(source_dir.clone(), cluster));
         }
     }
-    let target = AtomicDir::of(&options.folder, "restore")?;
-    target.check()?;
-    let _lock = target.begin_anew()?;
-    let result = fill(target.beside(), &options, params, backup, &env, progress).await;
+    let target = AtomicDir::new(&options.data_dir, "restore")?;
+    target.check_target()?;
+    let _lock = target.begin_empty()?;
+    let result =
+        populate_data_dir(target.staging_dir(), &options, params, backup, &env, progress).await;
     // Ignore a cleanup error: the original error is more useful.
-    let restored = result.inspect_err(|_| drop(target.clear()))?;
-    target.put()?;
+    let restored = result.inspect_err(|_| drop(target.remove_staging_dir()))?;
+    target.commit()?;
     Ok(restored)
 }
 
 /// Whether a directory has any of the subdirectories in which a coordinator stores files.
 #[must_use]
 pub fn is_data_directory(directory: &Path) -> bool {
-    let DataDir { data, packs, outputs, copies, attempts, .. } = DataDir::of(directory);
+    let DataDir { data, bundles: packs, outputs, log_replicas: copies, attempts, .. } =
+        DataDir::new(directory);
     [data, packs, outputs, copies, attempts].iter().any(|path| path.is_dir())
 }
 
 /// Fills the staging directory, which then becomes the data directory.
-async fn fill(
+async fn populate_data_dir(
     staging_dir: &Path,
     options: &RestoreOptions,
-    params: Plan,
-    backup: Contents,
+    params: RestoreParams,
+    backup: RestoreContents,
     env: &Arc<dyn Env>,
     progress: &mut dyn FnMut(u64),
 ) -> Result<Restored, RestoreError> {
-    let Contents { head, authority, state, state_bytes, source, .. } = backup;
-    let dir = &DataDir::of(staging_dir);
+    let RestoreContents { head, authority, state, state_bytes, source, .. } = backup;
+    let dir = &DataDir::new(staging_dir);
     let cluster = head.cluster;
     let next_job = bootstrap(dir, options, params, (&authority, state_bytes), env).await?;
     let source_dir =
-        if let Source::Directory(source_dir) = &source { Some(source_dir) } else { None };
+        if let RestoreSource::Directory(source_dir) = &source { Some(source_dir) } else { None };
     let sources = source_dir.into_iter().chain(&options.copies_from);
-    let lost_jobs = LostJobs::after(state.jobs.next_id()..next_job, sources);
+    let lost_jobs = LostJobs::after_restore(state.jobs.next_id()..next_job, sources);
     lost_jobs.write(staging_dir)?;
     // Restore the stored files last, so that they cannot take the disk space that the log needs.
-    let target = stored::Target { dir, env, state: &state, lost: &lost_jobs };
+    let target = stored::Target { dir, env, state: &state, lost_jobs: &lost_jobs };
     let (report, newer_jobs) = stored::restore(&target, source, options, progress).await?;
     Ok(Restored {
         cluster,
@@ -234,14 +243,14 @@ async fn fill(
 async fn bootstrap(
     dir: &DataDir,
     options: &RestoreOptions,
-    params: Plan,
+    params: RestoreParams,
     (authority, state_bytes): (&Authority, Vec<u8>),
     env: &Arc<dyn Env>,
 ) -> Result<JobId, RestoreError> {
     let RestoreOptions { address, build, .. } = options;
-    let Plan { incarnation, member, last: snapshot_position, after_ms: backup_age_ms } = params;
+    let RestoreParams { incarnation, member, snapshot_position, backup_age_ms } = params;
     authority.save(&dir.authority)?;
-    let identity = certify(authority, Principal::Member(member), address, env.wall_ms())?;
+    let identity = issue_identity(authority, Principal::Member(member), address, env.wall_ms())?;
     identity.save(&dir.identity)?;
     write_incarnation(dir, incarnation)?;
     let storage_identity =
@@ -254,27 +263,27 @@ async fn bootstrap(
     storage::seed(env, &dir.data, storage_identity, (snapshot_position, state_bytes), members)
         .await?;
     let tls = ClientTls::new(&identity)?;
-    let timeouts = Timeouts::new(proposer::ROUND_TRIP_MS);
+    let timeouts = Timeouts::new(proposer::DEFAULT_ROUND_TRIP_MS);
     let peers = Arc::new(Peers::new(tls, Arc::clone(env), incarnation, timeouts));
     // Require no free disk space here: that is a setting of the coordinator that runs later.
     let disk = DiskOptions { floor_bytes: 0, reserve_bytes: 0, ..DiskOptions::DEFAULT };
     let raft_dir = dir.data.clone();
-    let round_trip_ms = proposer::ROUND_TRIP_MS;
+    let round_trip_ms = proposer::DEFAULT_ROUND_TRIP_MS;
     let raft_options = proposer::Options {
         identity: storage_identity,
-        folder: raft_dir,
+        directory: raft_dir,
         disk,
         round_trip_ms,
         build: *build,
     };
     let service = proposer::Service::start(raft_options, Arc::clone(env), peers).await?;
     let handle = service.handle();
-    let restored = Cluster::Restored { incarnation, after_ms: backup_age_ms };
-    let propose_result = handle.propose_first(&Command::Cluster(restored)).await;
+    let restored = ClusterCommand::Restored { incarnation, backup_age_ms };
+    let propose_result = handle.propose_once_leader(&Command::Cluster(restored)).await;
     let next_job = handle.state().1.jobs.next_id();
     handle.shutdown();
     service.wait().await.map_err(RestoreError::Fatal)?;
-    propose_result?.map_err(RestoreError::Refused)?;
+    propose_result?.map_err(RestoreError::Rejected)?;
     Ok(next_job)
 }
 
@@ -291,47 +300,59 @@ mod tests {
         BackupHead {
             cluster: ClusterId::from_u128(5),
             incarnation: Incarnation(1),
-            last: Position { leader, index: LogIndex(900) },
-            wall_ms,
+            last_applied: Position { leader, index: LogIndex(900) },
+            created_wall_ms: wall_ms,
             version: "0.1.0".into(),
             feature_level: feature::INITIAL,
             members: vec![(MemberId(1), "a:1".into()), (MemberId(4), "b:1".into())],
-            jobs: 0,
-            jobs_live: 0,
-            nodes: 0,
-            has_secret_keys: false,
+            job_count: 0,
+            unfinished_job_count: 0,
+            node_count: 0,
+            has_sealing_keys: false,
         }
     }
 
     #[test]
-    fn one_backup_restored_twice_is_two_lives_that_share_no_number() {
+    fn restoring_one_backup_twice_gives_incarnations_that_share_no_ids() {
         let head = head(NOW_MS - 3_600_000);
         let state = State::default();
-        let first = plan(&head, &state, NOW_MS).unwrap();
-        assert_eq!((first.incarnation, first.after_ms), (Incarnation(1_795_000_000), 3_600_000));
+        let first = choose_params(&head, &state, NOW_MS).unwrap();
+        assert_eq!(
+            (first.incarnation, first.backup_age_ms),
+            (Incarnation(1_795_000_000), 3_600_000)
+        );
         assert_eq!(first.member, MemberId(1_795_000_000));
-        assert_eq!(first.last.leader, head.last.leader);
-        let second = plan(&head, &state, NOW_MS + 1_000).unwrap();
+        assert_eq!(first.snapshot_position.leader, head.last_applied.leader);
+        let second = choose_params(&head, &state, NOW_MS + 1_000).unwrap();
         assert!(second.incarnation > first.incarnation && second.member > first.member);
-        assert_eq!(second.last.index.0 - first.last.index.0, 1 << 20);
-        let later_head = BackupHead { incarnation: second.incarnation, last: second.last, ..head };
-        let third = plan(&later_head, &state, NOW_MS + 2_000).unwrap();
-        assert!(third.incarnation > second.incarnation && third.last > second.last);
+        assert_eq!(second.snapshot_position.index.0 - first.snapshot_position.index.0, 1 << 20);
+        let later_head = BackupHead {
+            incarnation: second.incarnation,
+            last_applied: second.snapshot_position,
+            ..head
+        };
+        let third = choose_params(&later_head, &state, NOW_MS + 2_000).unwrap();
+        assert!(
+            third.incarnation > second.incarnation
+                && third.snapshot_position > second.snapshot_position
+        );
         // With a clock behind the incarnation, adding one could reuse the id of a coordinator.
-        let result = plan(&later_head, &state, NOW_MS - 60_000);
-        assert!(matches!(result, Err(RestoreError::Clock { behind_s: 62 })), "{result:?}");
+        let result = choose_params(&later_head, &state, NOW_MS - 60_000);
+        assert!(matches!(result, Err(RestoreError::ClockBehind { behind_s: 62 })), "{result:?}");
     }
 
     #[test]
-    fn a_clock_that_is_wrong_is_refused() {
+    fn wrong_clock_is_refused() {
         let state = State::default();
-        let clock_behind = plan(&head(NOW_MS), &state, NOW_MS - BEHIND_MS_MAX - 1_000);
-        assert!(matches!(clock_behind, Err(RestoreError::Clock { behind_s: 601 })));
-        assert!(plan(&head(NOW_MS), &state, NOW_MS - BEHIND_MS_MAX).is_ok());
-        let clock_ahead = plan(&head(NOW_MS), &state, u64::MAX);
-        assert!(matches!(clock_ahead, Err(RestoreError::Far)));
-        let last = Position { index: LogIndex(u64::MAX), ..head(0).last };
-        let clock_ahead = plan(&BackupHead { last, ..head(NOW_MS) }, &state, NOW_MS);
-        assert!(matches!(clock_ahead, Err(RestoreError::Far)));
+        let clock_behind =
+            choose_params(&head(NOW_MS), &state, NOW_MS - CLOCK_BEHIND_MS_MAX - 1_000);
+        assert!(matches!(clock_behind, Err(RestoreError::ClockBehind { behind_s: 601 })));
+        assert!(choose_params(&head(NOW_MS), &state, NOW_MS - CLOCK_BEHIND_MS_MAX).is_ok());
+        let clock_ahead = choose_params(&head(NOW_MS), &state, u64::MAX);
+        assert!(matches!(clock_ahead, Err(RestoreError::ClockTooFarAhead)));
+        let last = Position { index: LogIndex(u64::MAX), ..head(0).last_applied };
+        let clock_ahead =
+            choose_params(&BackupHead { last_applied: last, ..head(NOW_MS) }, &state, NOW_MS);
+        assert!(matches!(clock_ahead, Err(RestoreError::ClockTooFarAhead)));
     }
 }

@@ -3,26 +3,29 @@
 //! **Invariant.** An item that cannot be restored never fails the restore. The report lists it.
 
 use super::RestoreOptions;
-use crate::backup::{BackupError, Data, Directory, Evidence, Report, Source, code_of};
+use crate::backup::{
+    BackupError, DataKind, Report, RestoreSource, ScannedDirectory, SourceFindings,
+    code_bundles_by_priority,
+};
+use crate::bundles::{self, BundleStore};
 use crate::data_dir::DataDir;
 use crate::env::Env;
 use crate::history::backup::{offline_pages, sink};
 use crate::log_replicas::LogReplicas;
 use crate::member::attempts::journal::{self, AttemptJournal};
-use crate::member::forgotten::LostJobs;
-use crate::packs::{self, Packs};
+use crate::member::removed_jobs::LostJobs;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use yard_common::id::JobId;
-use yard_coordinator_files::backup::{Receiver, Stores};
+use yard_coordinator_files::backup::{ItemReceiver, Stores};
 use yard_core::state::State;
 
 /// Scans the stored files in a coordinator's data directory. Performs blocking I/O.
 #[must_use]
-pub fn stored_files(data_dir: &Path) -> Directory {
-    let DataDir { packs, outputs, copies, .. } = DataDir::of(data_dir);
-    Directory::scan(&packs, &outputs, &copies)
+pub fn stored_files(data_dir: &Path) -> ScannedDirectory {
+    let DataDir { bundles: packs, outputs, log_replicas: copies, .. } = DataDir::new(data_dir);
+    ScannedDirectory::scan(&packs, &outputs, &copies)
 }
 
 /// The destination of the data.
@@ -32,68 +35,73 @@ pub(super) struct Target<'a> {
     /// The state in the backup.
     pub(super) state: &'a State,
     /// The ids that jobs newer than that state can have.
-    pub(super) lost: &'a LostJobs,
+    pub(super) lost_jobs: &'a LostJobs,
 }
 
 /// Fills the stores from `source`, and then from the directories in `options.copies_from`. Returns
 /// the report, and the jobs that are newer than the backup and have copies.
 pub(super) async fn restore(
     target: &Target<'_>,
-    source: Source,
+    source: RestoreSource,
     options: &RestoreOptions,
     progress: &mut dyn FnMut(u64),
 ) -> Result<(Report, BTreeSet<JobId>), BackupError> {
-    let Target { dir, env, state, lost: lost_jobs } = *target;
-    let open_store = |path: &PathBuf, limits| Packs::new(path.clone(), Arc::clone(env), limits);
-    let mut receiver = Receiver::storing(Stores {
-        code: open_store(&dir.packs, packs::CODE),
+    let Target { dir, env, state, lost_jobs } = *target;
+    let open_store =
+        |path: &PathBuf, limits| BundleStore::new(path.clone(), Arc::clone(env), limits);
+    let mut receiver = ItemReceiver::with_stores(Stores {
+        code: open_store(&dir.bundles, bundles::CODE_LIMITS),
         // These are the only copies, so only the disk limits them.
-        outputs: open_store(&dir.outputs, packs::OUTPUTS.with_evacuated(u64::MAX)),
-        logs: LogReplicas::new(dir.copies.clone(), Arc::clone(env)),
-        wall_ms: env.wall_ms(),
+        outputs: open_store(
+            &dir.outputs,
+            bundles::OUTPUT_LIMITS.with_evacuated_bytes_max(u64::MAX),
+        ),
+        logs: LogReplicas::new(dir.log_replicas.clone(), Arc::clone(env)),
+        restored_wall_ms: env.wall_ms(),
     });
-    receiver.database = Some(sink(dir.history.clone(), &**env));
+    receiver.database_sink = Some(sink(dir.history.clone(), &**env));
     let mut source_dirs = options.copies_from.clone();
     let evidence = match source {
-        Source::File(items) => {
-            items.read(&mut receiver, options.allows_truncated, progress).await?
+        RestoreSource::File(items) => {
+            items.read_into(&mut receiver, options.allows_truncated, progress).await?
         }
-        Source::Directory(source_dir) => {
+        RestoreSource::Directory(source_dir) => {
             source_dirs.insert(0, source_dir);
-            Evidence::default()
+            SourceFindings::default()
         }
     };
-    let code_trees: Vec<_> = code_of(state).into_iter().map(|(tree, _)| tree).collect();
+    let code_trees: Vec<_> =
+        code_bundles_by_priority(state).into_iter().map(|(tree, _)| tree).collect();
     let mut read_errors = Vec::new();
     for source_dir in &source_dirs {
         let directory = stored_files(source_dir);
         directory.send_code(&mut receiver, &code_trees).await;
         let is_wanted = |job| state.jobs.contains(job) || lost_jobs.contains(job);
         directory.send_copies(&mut receiver, is_wanted).await;
-        offline_pages(&DataDir::of(source_dir).history)
-            .for_each(|page| receiver.database_page(page));
-        let path = DataDir::of(source_dir).attempts;
+        offline_pages(&DataDir::new(source_dir).history)
+            .for_each(|page| receiver.receive_database_page(page));
+        let path = DataDir::new(source_dir).attempts;
         match journal::read_offline(&path) {
-            Ok(records) => evidence.history.told(records),
+            Ok(records) => evidence.history.merge_entries(records),
             Err(error) => read_errors.push(format!("cannot read {}: {error}", path.display())),
         }
     }
-    let mut attempt_records = evidence.history.all();
+    let mut attempt_records = evidence.history.all_entries();
     attempt_records.retain(|(id, record)| {
         *id < state.allocations.next_id() && state.jobs.contains(record.job)
     });
-    let mut report = Report::of(Some(state), &evidence, &receiver.found);
-    read_errors.iter().for_each(|message| report.missing.add(Data::History, message, []));
+    let mut report = Report::new(Some(state), &evidence, &receiver.outcomes);
+    read_errors.iter().for_each(|message| report.missing.add(DataKind::History, message, []));
     if let Err(error) =
         AttemptJournal::create(dir.attempts.clone(), Arc::clone(env), &attempt_records)
     {
         let message = format!("cannot write to the data directory: {error}");
         report.missing.add(
-            Data::History,
+            DataKind::History,
             &message,
             attempt_records.iter().map(|(_, record)| record.job),
         );
     }
-    let jobs_with_copies = receiver.found.items.iter().filter_map(|key| key.job());
+    let jobs_with_copies = receiver.outcomes.intact_items.iter().filter_map(|key| key.job());
     Ok((report, jobs_with_copies.filter(|job| !state.jobs.contains(*job)).collect()))
 }

@@ -8,7 +8,7 @@
 
 use crate::env::run_blocking;
 use crate::member::Member;
-use crate::replication::spread_key;
+use crate::replication::replicate_key;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -19,13 +19,13 @@ use yard_common::limits::CONFIG_FILE_BYTES_MAX;
 use yard_core::state::{Secret, SecretName, State};
 use yard_proto::internal::{SealingKeyRequest, SealingKeyResponse};
 use yard_runtime::files;
-use yard_runtime::seal::{SealError, SealingKey, sealing_key_of};
+use yard_runtime::seal::{SealError, SealingKey, sealing_key_id_of};
 use zeroize::Zeroizing;
 
 /// The file name suffix of key files.
 const SUFFIX: &str = ".key";
 /// The length of a key as text, including the newline.
-const LINE_BYTES: usize = 65;
+const KEY_LINE_BYTES: usize = 65;
 /// In a lookup, this id selects any available key.
 const ANY_KEY_ID: u64 = 0;
 
@@ -38,10 +38,10 @@ pub(crate) enum SecretError {
          install` there again, or set `keys` in coordinator.toml to a directory that its \
          account owns"
     )]
-    Keep(MemberId, io::Error),
+    Store(MemberId, io::Error),
     /// The key could not be stored on a majority of the voters.
     #[error("cannot store the key of the secret on a majority of the coordinators: {0}")]
-    Spread(String),
+    NoQuorum(String),
     /// No coordinator has the key.
     #[error(
         "no coordinator has the key that the secret was encrypted with: copy the key file into a \
@@ -54,14 +54,14 @@ pub(crate) enum SecretError {
         "this coordinator lacks the key of a secret, and {0} coordinators that may have it \
          do not answer: `yard cluster status` shows which are unreachable"
     )]
-    Away(usize),
+    PeersUnreachable(usize),
     /// The key or the ciphertext is invalid.
     #[error(transparent)]
     Seal(#[from] SealError),
 }
 
 /// The default key directory: next to the data directory, with the suffix `-keys`.
-pub(crate) fn keys_beside(data_dir: &Path) -> PathBuf {
+pub(crate) fn default_keys_dir(data_dir: &Path) -> PathBuf {
     let mut name = data_dir.file_name().unwrap_or_default().to_os_string();
     name.push("-keys");
     data_dir.with_file_name(name)
@@ -89,21 +89,21 @@ pub(crate) fn remove_keys(keys_dir: &Path) -> io::Result<()> {
 
 /// The sealing keys of this coordinator.
 pub(crate) struct SealingKeys {
-    folder: PathBuf,
+    directory: PathBuf,
     /// The keys in memory, by id.
-    known: Mutex<BTreeMap<u64, Arc<SealingKey>>>,
+    loaded: Mutex<BTreeMap<u64, Arc<SealingKey>>>,
 }
 
 impl SealingKeys {
     /// Loads the keys from `directory`.
     pub(crate) fn new(directory: PathBuf) -> SealingKeys {
         let loaded = Mutex::new(read_all(&directory));
-        SealingKeys { folder: directory, known: loaded }
+        SealingKeys { directory, loaded }
     }
 
     /// The loaded key with this id. For [`ANY_KEY_ID`], the one with the lowest id.
     pub(crate) fn get(&self, id: u64) -> Option<Arc<SealingKey>> {
-        let loaded = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let loaded = self.loaded.lock().unwrap_or_else(PoisonError::into_inner);
         if id == ANY_KEY_ID { loaded.values().next().cloned() } else { loaded.get(&id).cloned() }
     }
 }
@@ -131,51 +131,51 @@ fn read_key_file(path: &Path) -> Result<SealingKey, String> {
 /// The local key with this id, as [`SealingKeys::get`] selects it. If it is not loaded, the
 /// directory is read again: an operator may have copied the file there since the coordinator
 /// started.
-pub(crate) async fn find(member: &Member, id: u64) -> Option<Arc<SealingKey>> {
+pub(crate) async fn find_local_key(member: &Member, id: u64) -> Option<Arc<SealingKey>> {
     let keys = &member.sealing_keys;
     if let Some(key) = keys.get(id) {
         return Some(key);
     }
-    let directory = keys.folder.clone();
+    let directory = keys.directory.clone();
     let read = move || Ok::<_, io::Error>(read_all(&directory));
     let keys_on_disk = run_blocking(&*member.env, read).await.ok()?;
-    keys.known.lock().unwrap_or_else(PoisonError::into_inner).extend(keys_on_disk);
+    keys.loaded.lock().unwrap_or_else(PoisonError::into_inner).extend(keys_on_disk);
     keys.get(id)
 }
 
 /// The associated data that binds a ciphertext to its cluster, name and version, so that one
 /// secret's value cannot be substituted for another's.
-fn label(cluster: ClusterId, secret_name: &SecretName, version: u32) -> Vec<u8> {
+fn associated_data(cluster: ClusterId, secret_name: &SecretName, version: u32) -> Vec<u8> {
     format!("{cluster}/{}/{}/{version}", secret_name.workspace, secret_name.name).into_bytes()
 }
 
 /// Stores a key on this coordinator's disk, unless its file is there and intact.
-pub(crate) async fn keep(member: &Member, text: &str) -> Result<Arc<SealingKey>, SecretError> {
+pub(crate) async fn store_key(member: &Member, text: &str) -> Result<Arc<SealingKey>, SecretError> {
     let key = Arc::new(SealingKey::from_text(text)?);
-    let directory = member.sealing_keys.folder.clone();
+    let directory = member.sealing_keys.directory.clone();
     let key_to_write = SealingKey::from_text(text)?;
     let write = move || {
         let stored =
-            files::read_private(&file_of(&directory, &key_to_write), CONFIG_FILE_BYTES_MAX);
+            files::read_private(&key_file_path(&directory, &key_to_write), CONFIG_FILE_BYTES_MAX);
         let stored = stored.map(Zeroizing::new);
         if stored.is_ok_and(|stored| stored.trim() == key_to_write.to_text().as_str()) {
             Ok(())
         } else {
-            put_keys(&directory, &[key_to_write])
+            write_keys(&directory, &[key_to_write])
         }
     };
     let write_result = run_blocking(&*member.env, write).await;
-    write_result.map_err(|error| SecretError::Keep(member.id, error))?;
-    let mut loaded = member.sealing_keys.known.lock().unwrap_or_else(PoisonError::into_inner);
+    write_result.map_err(|error| SecretError::Store(member.id, error))?;
+    let mut loaded = member.sealing_keys.loaded.lock().unwrap_or_else(PoisonError::into_inner);
     loaded.insert(key.id(), Arc::clone(&key));
     Ok(key)
 }
 
 /// Returns whether this coordinator has a key on disk, after rewriting a missing or damaged file
 /// from memory.
-pub(crate) async fn is_stored(member: &Member, id: u64) -> bool {
-    let Some(key) = find(member, id).await else { return false };
-    let store_result = keep(member, &key.to_text()).await;
+pub(crate) async fn ensure_stored(member: &Member, id: u64) -> bool {
+    let Some(key) = find_local_key(member, id).await else { return false };
+    let store_result = store_key(member, &key.to_text()).await;
     store_result
         .inspect_err(|error| tracing::warn!(%error, "cannot restore a sealing key file"))
         .is_ok()
@@ -188,20 +188,20 @@ pub(crate) async fn seal(
     version: u32,
     value: &[u8],
 ) -> Result<Vec<u8>, SecretError> {
-    let key = match find(member, ANY_KEY_ID).await {
+    let key = match find_local_key(member, ANY_KEY_ID).await {
         Some(key) => key,
-        None => match fetch(member, ANY_KEY_ID).await {
+        None => match fetch_and_store_key(member, ANY_KEY_ID).await {
             Ok(key) => key,
             // Generate a key: a second one is harmless, and an unreachable coordinator may never
             // return.
-            Err(SecretError::NoKey | SecretError::Away(_)) => {
-                keep(member, &SealingKey::generate().to_text()).await?
+            Err(SecretError::NoKey | SecretError::PeersUnreachable(_)) => {
+                store_key(member, &SealingKey::generate().to_text()).await?
             }
             Err(error) => return Err(error),
         },
     };
-    spread_key(member, key.id()).await?;
-    Ok(key.seal(value, &label(member.cluster, secret_name, version)))
+    replicate_key(member, key.id()).await?;
+    Ok(key.seal(value, &associated_data(member.cluster, secret_name, version)))
 }
 
 /// Decrypts a secret's value. Fetches the key from another coordinator if necessary.
@@ -210,11 +210,11 @@ pub(crate) async fn open(
     secret_name: &SecretName,
     secret: &Secret,
 ) -> Result<Zeroizing<Vec<u8>>, SecretError> {
-    let id = sealing_key_of(&secret.ciphertext)?;
-    let key = match find(member, id).await {
+    let id = sealing_key_id_of(&secret.ciphertext)?;
+    let key = match find_local_key(member, id).await {
         Some(key) => key,
-        None => match ask(member, id).await {
-            Ok(text) => keep(member, &text).await.or_else(|error| {
+        None => match request_key_from_peers(member, id).await {
+            Ok(text) => store_key(member, &text).await.or_else(|error| {
                 // Jobs need not fail because the key cannot be stored. The next call fetches it
                 // again.
                 tracing::warn!(%error, "cannot store a sealing key; using it from memory");
@@ -223,20 +223,23 @@ pub(crate) async fn open(
             Err(error) => return Err(error),
         },
     };
-    Ok(key.open(&secret.ciphertext, &label(member.cluster, secret_name, secret.version))?)
+    Ok(key.unseal(
+        &secret.ciphertext,
+        &associated_data(member.cluster, secret_name, secret.version),
+    )?)
 }
 
 /// Exports the keys for a backup, one per line: all that the state's secrets need, and any others
 /// that this coordinator has. Keys that no coordinator has are omitted.
-pub(crate) async fn all_keys(
+pub(crate) async fn export_keys(
     member: &Member,
     state: &State,
 ) -> Result<Zeroizing<String>, SecretError> {
     let needed_ids =
-        state.secrets.iter().filter_map(|(_, secret)| sealing_key_of(&secret.ciphertext).ok());
+        state.secrets.iter().filter_map(|(_, secret)| sealing_key_id_of(&secret.ciphertext).ok());
     for id in needed_ids.collect::<BTreeSet<u64>>() {
-        if find(member, id).await.is_none() {
-            match fetch(member, id).await {
+        if find_local_key(member, id).await.is_none() {
+            match fetch_and_store_key(member, id).await {
                 Ok(_) => {}
                 Err(SecretError::NoKey) => tracing::warn!(
                     "the backup lacks the key of some secrets, because no coordinator has \
@@ -246,8 +249,8 @@ pub(crate) async fn all_keys(
             }
         }
     }
-    let loaded = member.sealing_keys.known.lock().unwrap_or_else(PoisonError::into_inner);
-    let mut lines = Zeroizing::new(String::with_capacity(loaded.len() * LINE_BYTES));
+    let loaded = member.sealing_keys.loaded.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut lines = Zeroizing::new(String::with_capacity(loaded.len() * KEY_LINE_BYTES));
     for key in loaded.values() {
         lines.push_str(&key.to_text());
         lines.push('\n');
@@ -259,26 +262,32 @@ pub(crate) async fn all_keys(
 ///
 /// # Errors
 /// If the directory or a file cannot be written.
-pub fn put_keys(keys_dir: &Path, keys: &[SealingKey]) -> io::Result<()> {
-    files::private_folder(keys_dir).map_err(io::Error::other)?;
+pub fn write_keys(keys_dir: &Path, keys: &[SealingKey]) -> io::Result<()> {
+    files::ensure_private_directory(keys_dir).map_err(io::Error::other)?;
     keys.iter().try_for_each(|key| {
-        let path = file_of(keys_dir, key);
+        let path = key_file_path(keys_dir, key);
         let text = key.to_text();
-        files::write_durably(&path, text.as_bytes(), files::PRIVATE).map_err(io::Error::other)
+        files::write_durably(&path, text.as_bytes(), files::PRIVATE_MODE).map_err(io::Error::other)
     })
 }
 
-fn file_of(keys_dir: &Path, key: &SealingKey) -> PathBuf {
+fn key_file_path(keys_dir: &Path, key: &SealingKey) -> PathBuf {
     keys_dir.join(format!("{:016x}{SUFFIX}", key.id()))
 }
 
 /// Fetches a key from another coordinator, and stores it locally.
-pub(crate) async fn fetch(member: &Member, id: u64) -> Result<Arc<SealingKey>, SecretError> {
-    keep(member, &ask(member, id).await?).await
+pub(crate) async fn fetch_and_store_key(
+    member: &Member,
+    id: u64,
+) -> Result<Arc<SealingKey>, SecretError> {
+    store_key(member, &request_key_from_peers(member, id).await?).await
 }
 
 /// Requests a key from each other coordinator in turn, and returns its text.
-async fn ask(member: &Member, id: u64) -> Result<Zeroizing<String>, SecretError> {
+async fn request_key_from_peers(
+    member: &Member,
+    id: u64,
+) -> Result<Zeroizing<String>, SecretError> {
     let mut unreachable_count = 0;
     for (other, peer) in member.raft.peers().iter().filter(|(other, _)| **other != member.id) {
         let request = SealingKeyRequest { id, key: None };
@@ -292,7 +301,7 @@ async fn ask(member: &Member, id: u64) -> Result<Zeroizing<String>, SecretError>
         }
     }
     Err(if unreachable_count > 0 {
-        SecretError::Away(unreachable_count)
+        SecretError::PeersUnreachable(unreachable_count)
     } else {
         SecretError::NoKey
     })

@@ -4,30 +4,30 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use yard_common::id::{AllocationId, JobId, NodeId};
-use yard_convert::detail::{GangLayout, JobText, detail};
+use yard_convert::detail::{GangLayout, ParsedSpec, build_detail};
 use yard_core::agent::AssignmentId;
 use yard_core::state::State;
 use yard_proto::internal::Detail;
 
 /// The number of entries in each cache.
-const KEPT: usize = 64;
+const CACHE_ENTRIES_MAX: usize = 64;
 /// The layout of a gang with fewer nodes is not cached, but computed for each node.
-const CACHED_FROM_NODES: usize = 32;
+const CACHED_GANG_NODES_MIN: usize = 32;
 /// A cached layout expires within this time, because the addresses of nodes can change.
-const LAYOUT_MS: u64 = 1_000;
+const LAYOUT_LIFETIME_MS: u64 = 1_000;
 
 #[derive(Default)]
-pub(super) struct Details {
+pub(super) struct DetailCache {
     /// Keyed by job and revision.
-    texts: Recent<(JobId, u32), JobText>,
+    job_texts: FifoCache<(JobId, u32), ParsedSpec>,
     /// Keyed by allocation and by the current time divided by [`LAYOUT_LIFETIME_MS`].
-    layouts: Recent<(AllocationId, u64), GangLayout>,
+    layouts: FifoCache<(AllocationId, u64), GangLayout>,
 }
 
-impl Details {
+impl DetailCache {
     /// Builds the detail of one assignment. `reads_packed_gang` says whether the agent understands
     /// the compact encoding of the gang's layout.
-    pub(super) fn of(
+    pub(super) fn build_detail(
         &self,
         state: &State,
         node: NodeId,
@@ -37,36 +37,36 @@ impl Details {
     ) -> Option<Detail> {
         let allocation = state.allocations.get(id.allocation)?;
         let job = state.jobs.get(allocation.job)?;
-        let text = self.texts.entry((allocation.job, job.revision));
-        let text = text.get_or_init(|| JobText::read(job));
-        let layout = if allocation.shares.len() >= CACHED_FROM_NODES {
-            self.layouts.entry((id.allocation, now_ms / LAYOUT_MS))
+        let text = self.job_texts.entry((allocation.job, job.revision));
+        let text = text.get_or_init(|| ParsedSpec::parse(job));
+        let layout = if allocation.assignments.len() >= CACHED_GANG_NODES_MIN {
+            self.layouts.entry((id.allocation, now_ms / LAYOUT_LIFETIME_MS))
         } else {
             Arc::default()
         };
-        let layout = layout.get_or_init(|| GangLayout::of(state, allocation, text));
-        let packed = detail(state, node, id, text, layout)?;
-        Some(if reads_packed_gang { packed } else { layout.unpack(packed) })
+        let layout = layout.get_or_init(|| GangLayout::new(state, allocation, text));
+        let packed = build_detail(state, node, id, text, layout)?;
+        Some(if reads_packed_gang { packed } else { layout.with_unpacked_gang(packed) })
     }
 }
 
 /// A cache of the most recently added entries. Each value is computed once, outside the lock.
-struct Recent<K, V>(Mutex<VecDeque<(K, Arc<OnceLock<V>>)>>);
+struct FifoCache<K, V>(Mutex<VecDeque<(K, Arc<OnceLock<V>>)>>);
 
-impl<K, V> Default for Recent<K, V> {
+impl<K, V> Default for FifoCache<K, V> {
     fn default() -> Self {
-        Recent(Mutex::default())
+        FifoCache(Mutex::default())
     }
 }
 
-impl<K: PartialEq, V> Recent<K, V> {
+impl<K: PartialEq, V> FifoCache<K, V> {
     fn entry(&self, key: K) -> Arc<OnceLock<V>> {
         let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((_, entry)) = entries.iter().find(|(entry_key, _)| *entry_key == key) {
             return Arc::clone(entry);
         }
         let entry = Arc::default();
-        entries.truncate(KEPT - 1);
+        entries.truncate(CACHE_ENTRIES_MAX - 1);
         entries.push_front((key, Arc::clone(&entry)));
         entry
     }

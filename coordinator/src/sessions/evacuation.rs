@@ -5,34 +5,34 @@ use std::time::Duration;
 use tokio::time::Instant;
 use yard_common::id::NodeId;
 use yard_core::provision::{Capacity, Machine, MachinePhase};
-use yard_core::state::{Phase, State};
+use yard_core::state::{State, TaskPhase};
 use yard_proto::internal::{Evacuate, NeededCheckpoint};
 
 /// How often the jobs are scanned again while a request names checkpoints.
-const RESCAN: Duration = Duration::from_secs(5);
+const RESCAN_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The last request that one control stream has sent, and when it was computed.
 #[derive(Default)]
-pub(super) struct EvacuateSent(Option<(Evacuate, Instant)>);
+pub(super) struct SentEvacuation(Option<(Evacuate, Instant)>);
 
-impl EvacuateSent {
+impl SentEvacuation {
     /// Returns the current request, and records it as sent. `None` if the agent already has it, or
     /// if the node is not a managed machine.
-    pub(super) fn next(&mut self, state: &State, id: NodeId) -> Option<Evacuate> {
+    pub(super) fn take_if_changed(&mut self, state: &State, id: NodeId) -> Option<Evacuate> {
         let node = state.nodes.get(id)?;
         let machine = state.machine_of(node)?;
         let has_unsaved_data = machine.unsaved.is_some();
         let drain_number = must_evacuate(machine.phase, has_unsaved_data, node.is_idle())
-            .then_some(machine.drains);
+            .then_some(machine.evacuation_number);
         if let Some((sent, computed_at)) = &self.0
             && sent.drain == drain_number
-            && (sent.checkpoints.is_empty() || computed_at.elapsed() < RESCAN)
+            && (sent.checkpoints.is_empty() || computed_at.elapsed() < RESCAN_INTERVAL)
         {
             return None;
         }
         let checkpoints =
             drain_number.map(|_| needed_checkpoints(state, id, machine)).unwrap_or_default();
-        let after_each_attempt = machine.capacity == Capacity::Spot;
+        let after_each_attempt = machine.capacity_type == Capacity::Spot;
         let request = Evacuate { drain: drain_number, after_each_attempt, checkpoints };
         let previous = self.0.replace((request.clone(), Instant::now()));
         previous.is_none_or(|(sent, _)| sent != request).then_some(request)
@@ -54,7 +54,7 @@ fn must_evacuate(phase: MachinePhase, has_unsaved_data: bool, is_idle: bool) -> 
 fn needed_checkpoints(state: &State, node: NodeId, machine: &Machine) -> Vec<NeededCheckpoint> {
     // The `local` driver's machines are processes on one host, whose disk outlives them.
     let instance =
-        state.services.get(&machine.provider).and_then(|service| service.active.as_ref());
+        state.services.get(&machine.provider).and_then(|service| service.active_instance.as_ref());
     if instance.is_some_and(|instance| &*instance.driver == "local") {
         return Vec::new();
     }
@@ -63,8 +63,10 @@ fn needed_checkpoints(state: &State, node: NodeId, machine: &Machine) -> Vec<Nee
         let checkpoints = job.checkpoints.iter().flat_map(|checkpoints| checkpoints.iter());
         let needed_here = checkpoints.filter(move |(task, checkpoint)| {
             let phase = job.tasks.get(**task).map(|task| task.phase);
-            let is_waiting =
-                matches!(phase, Some(Phase::Blocked | Phase::Queued | Phase::Backoff(_)));
+            let is_waiting = matches!(
+                phase,
+                Some(TaskPhase::Blocked | TaskPhase::Queued | TaskPhase::Backoff(_))
+            );
             checkpoint.node == Some(node) && checkpoint.uri.starts_with('/') && is_waiting
         });
         needed_here.map(move |(_, checkpoint)| NeededCheckpoint {
@@ -83,7 +85,7 @@ mod tests {
     const ALL_SAVED: bool = false;
 
     #[test]
-    fn only_an_idle_machine_on_its_way_out_evacuates() {
+    fn machine_evacuates_only_if_idle_and_draining_or_unsaved() {
         let idle = |phase, has_unsaved_data| must_evacuate(phase, has_unsaved_data, true);
         let busy = |phase, has_unsaved_data| must_evacuate(phase, has_unsaved_data, false);
         assert!(idle(MachinePhase::Draining, ALL_SAVED));

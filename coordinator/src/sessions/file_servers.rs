@@ -4,52 +4,52 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use yard_common::id::NodeId;
-use yard_core::launch::{Export, exports};
+use yard_core::launch::{Export, exports_by_node};
 use yard_core::state::State;
 
 /// The exports of each node.
 #[derive(Default)]
-pub(crate) struct FileServers(Mutex<Known>);
+pub(crate) struct FileServers(Mutex<ExportTable>);
 
 #[derive(Default)]
-struct Known {
+struct ExportTable {
     /// Increases with each change; 0 until the exports are first computed.
-    changes: u64,
+    revision: u64,
     exports: BTreeMap<NodeId, Vec<Export>>,
 }
 
 impl FileServers {
-    fn known(&self) -> MutexGuard<'_, Known> {
+    fn lock(&self) -> MutexGuard<'_, ExportTable> {
         // No code panics while it holds the lock.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Recomputes the exports after volumes or the set of nodes have changed. Returns the previous
     /// and the current file servers, whose control streams must be woken.
-    pub(crate) fn learn(&self, state: &State) -> BTreeSet<NodeId> {
-        let exports = exports(state);
-        let mut table = self.known();
-        table.changes += 1;
+    pub(crate) fn recompute(&self, state: &State) -> BTreeSet<NodeId> {
+        let exports = exports_by_node(state);
+        let mut table = self.lock();
+        table.revision += 1;
         let previous = std::mem::replace(&mut table.exports, exports);
         previous.into_keys().chain(table.exports.keys().copied()).collect()
     }
 
     /// Records that a node's address may have changed. Returns the file servers, whose client lists
     /// must be updated.
-    pub(crate) fn moved(&self) -> BTreeSet<NodeId> {
-        let mut table = self.known();
+    pub(crate) fn on_address_change(&self) -> BTreeSet<NodeId> {
+        let mut table = self.lock();
         if !table.exports.is_empty() {
-            table.changes += 1;
+            table.revision += 1;
         }
         table.exports.keys().copied().collect()
     }
 
     /// The current revision, and the exports of a node. Computes the exports on first use.
-    pub(crate) fn of(&self, node: NodeId, state: &State) -> (u64, Vec<Export>) {
-        if self.known().changes == 0 {
-            self.learn(state);
+    pub(crate) fn exports_of(&self, node: NodeId, state: &State) -> (u64, Vec<Export>) {
+        if self.lock().revision == 0 {
+            self.recompute(state);
         }
-        let table = self.known();
-        (table.changes, table.exports.get(&node).cloned().unwrap_or_default())
+        let table = self.lock();
+        (table.revision, table.exports.get(&node).cloned().unwrap_or_default())
     }
 }

@@ -10,18 +10,21 @@ mod control;
 mod details;
 mod evacuation;
 mod file_servers;
-mod reach;
+mod gang_relay;
 mod relay;
 mod report_batches;
 mod ticket;
 
-pub(crate) use control::control;
-pub(crate) use reach::{ReachError, reach};
+pub(crate) use control::serve_control_stream;
+pub(crate) use gang_relay::{GangRelayError, relay_gang_link};
 pub(crate) use relay::{RelayError, Relays, relay};
-pub(crate) use ticket::{Answer, AskError, Tickets, ask, ask_on, ask_small, dial_back};
+pub(crate) use ticket::{
+    AgentRequestError, AgentResponse, Tickets, call_agent, call_agent_small, call_agent_streaming,
+    serve_data_stream,
+};
 
-use arbiters::Arbiters;
-use details::Details;
+use arbiters::ArbiterExchange;
+use details::DetailCache;
 use file_servers::FileServers;
 use futures_util::Stream;
 use std::collections::BTreeMap;
@@ -32,48 +35,48 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use yard_common::id::{LeaderId, LeaseId, MemberId, NodeId};
 use yard_common::limits::DATA_CALLS_MAX;
-use yard_core::locality::{Kept, Locality};
+use yard_core::locality::{CacheEntry, Locality};
 use yard_proto::internal::DataCall;
 use yard_proto::v1::{HealthCondition, NodeFacts};
 
 /// The response stream of a streaming RPC.
-pub(crate) type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+pub(crate) type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 /// The control streams of this coordinator.
 #[derive(Default)]
 pub(crate) struct Sessions {
     registry: Arc<Mutex<StreamRegistry>>,
     /// Caches parts of the assignment details that were sent recently.
-    details: Details,
+    details: DetailCache,
     /// The directories that nodes export to each other.
     pub(crate) file_servers: FileServers,
     /// The promises that are requested from arbiters, and their receipts.
-    pub(crate) arbiters: Arbiters,
+    pub(crate) arbiters: ArbiterExchange,
 }
 
 #[derive(Default)]
 struct StreamRegistry {
     /// This coordinator's leader id. While it is `None`, streams are refused.
-    leads: Option<LeaderId>,
-    streams: BTreeMap<NodeId, Entry>,
+    leader: Option<LeaderId>,
+    streams: BTreeMap<NodeId, StreamEntry>,
     /// Numbers the streams, so that one that is dropped late does not unregister its successor.
-    serial: u64,
+    last_serial: u64,
     /// The lease that each agent reported holding, and the boot-clock time of that report. This
     /// outlives the stream, because each report of a `Lost` node closes its stream.
-    held: BTreeMap<NodeId, (LeaseId, u64)>,
+    held_leases: BTreeMap<NodeId, (LeaseId, u64)>,
     /// The latest details that each connected node has reported, such as GPU readings.
-    facts: BTreeMap<NodeId, NodeFacts>,
+    node_details: BTreeMap<NodeId, NodeFacts>,
     /// The data that connected nodes have cached, and that jobs would otherwise copy there.
     locality: Locality,
 }
 
-struct Entry {
+struct StreamEntry {
     serial: u64,
     /// The coordinator that relays the stream, according to the agent.
-    through: Option<MemberId>,
+    relay: Option<MemberId>,
     wake: Arc<Notify>,
     calls: mpsc::Sender<DataCall>,
-    over: CancellationToken,
+    closed: CancellationToken,
 }
 
 /// The session's side of a registered stream. Dropping it unregisters the stream.
@@ -88,7 +91,7 @@ pub(crate) struct StreamHandle {
     /// Requests from coordinators that the agent must open a data stream for.
     pub(crate) calls: mpsc::Receiver<DataCall>,
     /// Cancelled when the stream must close.
-    pub(crate) over: CancellationToken,
+    pub(crate) closed: CancellationToken,
 }
 
 fn lock(registry: &Mutex<StreamRegistry>) -> MutexGuard<'_, StreamRegistry> {
@@ -99,8 +102,8 @@ impl Sessions {
     /// Starts accepting control streams, because this coordinator has become the leader.
     pub(crate) fn open(&self, leader: LeaderId) {
         let mut registry = lock(&self.registry);
-        registry.leads = Some(leader);
-        registry.held.clear();
+        registry.leader = Some(leader);
+        registry.held_leases.clear();
         drop(registry);
         self.arbiters.clear();
     }
@@ -108,34 +111,34 @@ impl Sessions {
     /// Closes all control streams, because this coordinator is no longer the leader.
     pub(crate) fn close(&self) {
         let mut registry = lock(&self.registry);
-        registry.leads = None;
-        registry.facts.clear();
+        registry.leader = None;
+        registry.node_details.clear();
         registry.locality = Locality::default();
         for entry in std::mem::take(&mut registry.streams).into_values() {
-            entry.over.cancel();
+            entry.closed.cancel();
         }
     }
 
     /// Registers a node's stream, and closes its previous one. `None` unless this coordinator is
     /// the leader.
-    pub(crate) fn enter(&self, node: NodeId) -> Option<StreamHandle> {
+    pub(crate) fn register(&self, node: NodeId) -> Option<StreamHandle> {
         let mut registry = lock(&self.registry);
-        let leader = registry.leads?;
-        registry.serial += 1;
+        let leader = registry.leader?;
+        registry.last_serial += 1;
         let (calls_tx, calls_rx) = mpsc::channel(DATA_CALLS_MAX);
-        let serial = registry.serial;
+        let serial = registry.last_serial;
         let wake = Arc::new(Notify::new());
         let closed = CancellationToken::new();
         let entry_wake = Arc::clone(&wake);
-        let entry = Entry {
+        let entry = StreamEntry {
             serial,
-            through: None,
+            relay: None,
             wake: entry_wake,
             calls: calls_tx,
-            over: closed.clone(),
+            closed: closed.clone(),
         };
         if let Some(previous) = registry.streams.insert(node, entry) {
-            previous.over.cancel();
+            previous.closed.cancel();
         }
         drop(registry);
         Some(StreamHandle {
@@ -145,7 +148,7 @@ impl Sessions {
             leader,
             wake,
             calls: calls_rx,
-            over: closed,
+            closed,
         })
     }
 
@@ -163,14 +166,14 @@ impl Sessions {
 
     /// Queues a data call on a node's stream. Returns false if there is no stream, or its queue is
     /// full.
-    pub(crate) fn call(&self, node: NodeId, call: DataCall) -> bool {
+    pub(crate) fn try_send_data_call(&self, node: NodeId, call: DataCall) -> bool {
         let registry = lock(&self.registry);
         registry.streams.get(&node).is_some_and(|entry| entry.calls.try_send(call).is_ok())
     }
 
     /// Records the lease that an agent reports holding.
-    pub(crate) fn hold(&self, node: NodeId, lease: Option<LeaseId>, now_ms: u64) {
-        let held_leases = &mut lock(&self.registry).held;
+    pub(crate) fn set_held_lease(&self, node: NodeId, lease: Option<LeaseId>, now_ms: u64) {
+        let held_leases = &mut lock(&self.registry).held_leases;
         match lease {
             Some(lease) => held_leases.insert(node, (lease, now_ms)),
             None => held_leases.remove(&node),
@@ -178,35 +181,35 @@ impl Sessions {
     }
 
     /// The lease that an agent reported holding, and the boot-clock time of that report.
-    pub(crate) fn held(&self, node: NodeId) -> Option<(LeaseId, u64)> {
-        lock(&self.registry).held.get(&node).copied()
+    pub(crate) fn held_lease(&self, node: NodeId) -> Option<(LeaseId, u64)> {
+        lock(&self.registry).held_leases.get(&node).copied()
     }
 
     /// Records which coordinator relays a node's stream, if any.
-    pub(crate) fn comes_through(&self, node: NodeId, relay: Option<MemberId>) {
+    pub(crate) fn set_relay(&self, node: NodeId, relay: Option<MemberId>) {
         if let Some(entry) = lock(&self.registry).streams.get_mut(&node) {
-            entry.through = relay;
+            entry.relay = relay;
         }
     }
 
     /// The coordinator that relays a node's stream, if any.
-    pub(crate) fn through(&self, node: NodeId) -> Option<MemberId> {
-        lock(&self.registry).streams.get(&node)?.through
+    pub(crate) fn relay_of(&self, node: NodeId) -> Option<MemberId> {
+        lock(&self.registry).streams.get(&node)?.relay
     }
 
     /// Records the details that a node has reported, if it has a stream.
-    pub(crate) fn learn(&self, node: NodeId, details: NodeFacts) {
+    pub(crate) fn set_node_details(&self, node: NodeId, details: NodeFacts) {
         let mut registry = lock(&self.registry);
         if registry.streams.contains_key(&node) {
-            registry.facts.insert(node, details);
+            registry.node_details.insert(node, details);
         }
     }
 
     /// Replaces the list of data that a node has cached, if it has a stream.
-    pub(crate) fn learn_kept(&self, node: NodeId, cached: Vec<Kept>) {
+    pub(crate) fn set_cached_data(&self, node: NodeId, cached: Vec<CacheEntry>) {
         let mut registry = lock(&self.registry);
         if registry.streams.contains_key(&node) {
-            registry.locality.tell(node, cached);
+            registry.locality.set_node_entries(node, cached);
         }
     }
 
@@ -216,22 +219,22 @@ impl Sessions {
     }
 
     /// The details that a node reported last.
-    pub(crate) fn facts(&self, node: NodeId) -> Option<NodeFacts> {
-        lock(&self.registry).facts.get(&node).cloned()
+    pub(crate) fn node_details(&self, node: NodeId) -> Option<NodeFacts> {
+        lock(&self.registry).node_details.get(&node).cloned()
     }
 
     /// The health conditions in a node's last details, which supplement those in the state.
     pub(crate) fn conditions(&self, node: NodeId) -> Vec<HealthCondition> {
         lock(&self.registry)
-            .facts
+            .node_details
             .get(&node)
             .map(|details| details.conditions.clone())
             .unwrap_or_default()
     }
 
     /// Calls `visit` with the details of each node, while the registry is locked.
-    pub(crate) fn each_facts(&self, mut visit: impl FnMut(NodeId, &NodeFacts)) {
-        for (node, details) in &lock(&self.registry).facts {
+    pub(crate) fn for_each_node_details(&self, mut visit: impl FnMut(NodeId, &NodeFacts)) {
+        for (node, details) in &lock(&self.registry).node_details {
             visit(*node, details);
         }
     }
@@ -247,8 +250,8 @@ impl Drop for StreamHandle {
         let mut registry = lock(&self.registry);
         if registry.streams.get(&self.node).is_some_and(|entry| entry.serial == self.serial) {
             registry.streams.remove(&self.node);
-            registry.facts.remove(&self.node);
-            registry.locality.tell(self.node, Vec::new());
+            registry.node_details.remove(&self.node);
+            registry.locality.set_node_entries(self.node, Vec::new());
         }
     }
 }
@@ -263,42 +266,45 @@ mod tests {
     const LEADER: LeaderId = LeaderId { term: 3, member: MemberId(1) };
 
     #[test]
-    fn a_newer_stream_ends_the_one_before_and_not_the_other_way_round() {
+    fn newer_stream_replaces_the_older_one_and_survives_its_drop() {
         let sessions = Sessions::default();
-        assert!(sessions.enter(NODE).is_none(), "this coordinator is not the leader");
+        assert!(sessions.register(NODE).is_none(), "this coordinator is not the leader");
         sessions.open(LEADER);
-        let first = sessions.enter(NODE).unwrap();
-        let second = sessions.enter(NODE).unwrap();
-        assert!(first.over.is_cancelled() && !second.over.is_cancelled());
+        let first = sessions.register(NODE).unwrap();
+        let second = sessions.register(NODE).unwrap();
+        assert!(first.closed.is_cancelled() && !second.closed.is_cancelled());
         drop(first);
-        assert!(sessions.call(NODE, DataCall::default()), "the second stream is still open");
+        assert!(
+            sessions.try_send_data_call(NODE, DataCall::default()),
+            "the second stream is still open"
+        );
         drop(second);
-        assert!(!sessions.call(NODE, DataCall::default()));
+        assert!(!sessions.try_send_data_call(NODE, DataCall::default()));
     }
 
     #[test]
     fn all_streams_end_with_the_leadership() {
         let sessions = Sessions::default();
         sessions.open(LEADER);
-        let stream = sessions.enter(NODE).unwrap();
-        sessions.hold(NODE, Some(LeaseId(2)), 77);
-        assert_eq!(sessions.held(NODE), Some((LeaseId(2), 77)));
+        let stream = sessions.register(NODE).unwrap();
+        sessions.set_held_lease(NODE, Some(LeaseId(2)), 77);
+        assert_eq!(sessions.held_lease(NODE), Some((LeaseId(2), 77)));
         sessions.close();
-        assert!(stream.over.is_cancelled() && sessions.enter(NODE).is_none());
+        assert!(stream.closed.is_cancelled() && sessions.register(NODE).is_none());
         sessions.open(LEADER);
-        assert_eq!(sessions.held(NODE), None, "reports from an earlier term are discarded");
+        assert_eq!(sessions.held_lease(NODE), None, "reports from an earlier term are discarded");
     }
 
     #[test]
-    fn what_a_node_keeps_counts_for_as_long_as_its_stream() {
+    fn cached_data_counts_only_while_the_node_has_a_stream() {
         let sessions = Sessions::default();
         sessions.open(LEADER);
-        let cached = || vec![Kept { key: LocalityKey(7), bytes: 1 }];
-        sessions.learn_kept(NODE, cached());
+        let cached = || vec![CacheEntry { key: LocalityKey(7), bytes: 1 }];
+        sessions.set_cached_data(NODE, cached());
         assert!(sessions.locality().is_empty(), "there is no stream");
-        let first = sessions.enter(NODE).unwrap();
-        sessions.learn_kept(NODE, cached());
-        let second = sessions.enter(NODE).unwrap();
+        let first = sessions.register(NODE).unwrap();
+        sessions.set_cached_data(NODE, cached());
+        let second = sessions.register(NODE).unwrap();
         drop(first);
         assert!(!sessions.locality().is_empty());
         drop(second);
@@ -306,14 +312,14 @@ mod tests {
     }
 
     #[test]
-    fn questions_are_bounded() {
+    fn queued_data_calls_are_limited() {
         let sessions = Sessions::default();
         sessions.open(LEADER);
-        let stream = sessions.enter(NODE).unwrap();
+        let stream = sessions.register(NODE).unwrap();
         for _ in 0..DATA_CALLS_MAX {
-            assert!(sessions.call(NODE, DataCall::default()));
+            assert!(sessions.try_send_data_call(NODE, DataCall::default()));
         }
-        assert!(!sessions.call(NODE, DataCall::default()));
+        assert!(!sessions.try_send_data_call(NODE, DataCall::default()));
         drop(stream);
     }
 }

@@ -6,8 +6,10 @@
 //! change them, and need not be trusted. The number of connections is limited, per node and in
 //! total. A connection is closed when either direction is idle for too long.
 
-use super::Answers;
-use crate::limits::{RELAYS_MAX, RELAYS_PER_NODE_MAX, SESSION_SILENT_MS, STREAM_QUEUE_LEN_MAX};
+use super::ResponseStream;
+use crate::limits::{
+    RELAYS_MAX, RELAYS_PER_NODE_MAX, SESSION_IDLE_TIMEOUT_MS, STREAM_QUEUE_LEN_MAX,
+};
 use crate::member::Member;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
@@ -26,7 +28,7 @@ use yard_proto::internal::RelayPiece;
 use yard_runtime::tls::Tunnel;
 
 /// Closes a relayed connection. Agents and leaders send pings several times within this time.
-const SILENT: Duration = Duration::from_millis(SESSION_SILENT_MS);
+const IDLE_TIMEOUT: Duration = Duration::from_millis(SESSION_IDLE_TIMEOUT_MS);
 /// Bytes that are read at a time.
 const PIECE_BYTES: usize = 16 * 1024;
 
@@ -45,13 +47,13 @@ pub(super) struct RelayPermit {
 pub(crate) enum RelayError {
     /// The target is this coordinator, so the agent should connect directly.
     #[error("cannot relay to this coordinator itself: connect to it directly")]
-    Itself,
+    TargetIsSelf,
     /// The target is the leader, but none is known.
     #[error("no leader is known at present; try again")]
     NoLeader,
     /// No coordinator has this id.
     #[error("there is no coordinator {0}; `yard cluster status` lists them")]
-    NoMember(MemberId),
+    UnknownMember(MemberId),
     /// The limit on relayed connections is reached.
     #[error("too many relayed connections; try again later, or ask another coordinator")]
     TooMany,
@@ -65,7 +67,7 @@ impl Relays {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn enter(&self, node: NodeId) -> Option<RelayPermit> {
+    pub(super) fn try_acquire(&self, node: NodeId) -> Option<RelayPermit> {
         let mut counts = self.lock();
         let total = counts.values().sum::<usize>();
         let node_connections = counts.get(&node).copied().unwrap_or(0);
@@ -88,13 +90,13 @@ impl Drop for RelayPermit {
 }
 
 /// The host and port of coordinator `to`, or of the leader if `to` is `None`.
-fn target(member: &Member, to: Option<MemberId>) -> Result<(String, u16), RelayError> {
+fn target_address(member: &Member, to: Option<MemberId>) -> Result<(String, u16), RelayError> {
     let id = to.or_else(|| member.leader()).ok_or(RelayError::NoLeader)?;
     if id == member.id {
-        return Err(RelayError::Itself);
+        return Err(RelayError::TargetIsSelf);
     }
     let address = member.address_of(id).and_then(|entry| host_and_port(&entry.address));
-    address.ok_or(RelayError::NoMember(id))
+    address.ok_or(RelayError::UnknownMember(id))
 }
 
 /// Opens a connection to another coordinator for a node's agent, and relays it until it closes.
@@ -103,9 +105,9 @@ pub(crate) async fn relay(
     node: NodeId,
     to: Option<MemberId>,
     inbound: Streaming<RelayPiece>,
-) -> Result<Answers<RelayPiece>, RelayError> {
-    let (host, port) = target(member, to)?;
-    let permit = member.relays.enter(node).ok_or(RelayError::TooMany)?;
+) -> Result<ResponseStream<RelayPiece>, RelayError> {
+    let (host, port) = target_address(member, to)?;
+    let permit = member.relays.try_acquire(node).ok_or(RelayError::TooMany)?;
     tracing::debug!(%node, host, port, "relaying a connection to another coordinator");
     let coordinator_side = member.env.dial(host, port).await.map_err(RelayError::Unreachable)?;
     let (outbound_tx, outbound_rx) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
@@ -117,7 +119,7 @@ pub(crate) async fn relay(
     relay_task.spawn(async move {
         tokio::select! {
             () = stop.cancelled() => {}
-            () = carry(agent_side, coordinator_side) => {}
+            () = copy_both_ways(agent_side, coordinator_side) => {}
         }
         drop(permit);
     });
@@ -136,28 +138,30 @@ fn host_and_port(address: &str) -> Option<(String, u16)> {
 }
 
 /// Copies both directions until one fails or both have reached their end.
-async fn carry(
+async fn copy_both_ways(
     agent_side: impl AsyncRead + AsyncWrite,
     coordinator_side: impl AsyncRead + AsyncWrite,
 ) {
     let (from_agent, to_agent) = split(agent_side);
     let (from_coordinator, to_coordinator) = split(coordinator_side);
     // An error needs no handling: both sides see their connection close.
-    let _ =
-        tokio::try_join!(one_way(from_agent, to_coordinator), one_way(from_coordinator, to_agent));
+    let _ = tokio::try_join!(
+        copy_one_way(from_agent, to_coordinator),
+        copy_one_way(from_coordinator, to_agent)
+    );
 }
 
-async fn one_way(
+async fn copy_one_way(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
 ) -> io::Result<()> {
     let mut buffer = vec![0; PIECE_BYTES];
     loop {
-        let len = timeout(SILENT, from.read(&mut buffer)).await??;
+        let len = timeout(IDLE_TIMEOUT, from.read(&mut buffer)).await??;
         if len == 0 {
             return to.shutdown().await;
         }
-        timeout(SILENT, to.write_all(&buffer[..len])).await??;
+        timeout(IDLE_TIMEOUT, to.write_all(&buffer[..len])).await??;
         to.flush().await?;
     }
 }
@@ -168,9 +172,9 @@ mod tests {
     use tokio::io::duplex;
 
     #[test]
-    fn a_node_has_few_places_and_gives_them_back() {
+    fn permits_are_limited_per_node_and_in_total() {
         let relays = Relays::default();
-        let acquire = |node| relays.enter(NodeId(node));
+        let acquire = |node| relays.try_acquire(NodeId(node));
         let mut permits: Vec<_> = (0..RELAYS_PER_NODE_MAX).map(|_| acquire(1).unwrap()).collect();
         assert!(acquire(1).is_none() && acquire(2).is_some());
         permits.pop();
@@ -184,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_of_members_can_be_dialled() {
+    fn addresses_are_split_into_host_and_port() {
         let parse = |address| host_and_port(address).map(|(host, port)| format!("{host} {port}"));
         assert_eq!(parse("m1.lan:7100").as_deref(), Some("m1.lan 7100"));
         assert_eq!(parse("[fd00::1]:7100").as_deref(), Some("fd00::1 7100"));
@@ -192,10 +196,10 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_connection_is_carried_until_it_ends_or_is_silent() {
+    async fn connection_is_relayed_until_it_is_idle() {
         let (mut agent, agent_side) = duplex(64);
         let (coordinator_side, mut leader) = duplex(64);
-        let relay_task = tokio::spawn(carry(agent_side, coordinator_side));
+        let relay_task = tokio::spawn(copy_both_ways(agent_side, coordinator_side));
         let mut buffer = [0; 5];
         agent.write_all(b"hello").await.unwrap();
         leader.read_exact(&mut buffer).await.unwrap();
@@ -204,7 +208,7 @@ mod tests {
         assert_eq!(&buffer, b"world");
         let started_at = tokio::time::Instant::now();
         relay_task.await.unwrap();
-        assert_eq!(started_at.elapsed(), SILENT);
+        assert_eq!(started_at.elapsed(), IDLE_TIMEOUT);
         assert_eq!(leader.read(&mut buffer).await.unwrap(), 0);
     }
 }

@@ -3,7 +3,7 @@
 //! Only a few batches are in flight at a time. Reports that arrive meanwhile join the next batch,
 //! so that a node with many short tasks does not wait for one disk flush per task.
 
-use crate::limits::{AGENT_SENDS_MAX, REPORT_BATCHES_MAX, REPORT_RANGES_MAX};
+use crate::limits::{REPORT_BATCHES_MAX, REPORT_RANGES_MAX, UNACKNOWLEDGED_REPORTS_MAX};
 use crate::proposer::{Handle, ProposeError};
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesOrdered;
@@ -13,7 +13,7 @@ use yard_common::id::{NodeId, Sequence};
 use yard_core::agent::Report;
 use yard_core::command::{Actor, Command, NodeReport, Rejection, Reply};
 
-type Outcome = Result<Result<Reply, Rejection>, ProposeError>;
+type ProposalResult = Result<Result<Reply, Rejection>, ProposeError>;
 
 /// Why reports were not accepted. The control stream then closes, and the agent sends them again on
 /// the next one.
@@ -21,78 +21,78 @@ type Outcome = Result<Result<Reply, Rejection>, ProposeError>;
 pub(crate) enum BatchError {
     /// The state rejected the reports.
     #[error("reports were rejected: {0}")]
-    Refused(Rejection),
+    Rejected(Rejection),
     /// The reports were not committed.
     #[error("reports were not committed: {0}")]
     NotCommitted(ProposeError),
     /// The agent exceeded the limit on unacknowledged reports.
-    #[error("more than {AGENT_SENDS_MAX} unacknowledged reports")]
+    #[error("more than {UNACKNOWLEDGED_REPORTS_MAX} unacknowledged reports")]
     TooMany,
 }
 
 /// The uncommitted reports of one control stream.
-pub(crate) struct Batches {
+pub(crate) struct ReportBatcher {
     node: NodeId,
     raft: Handle,
-    waiting: Vec<Report>,
-    on_the_way: FuturesOrdered<BoxFuture<'static, Outcome>>,
+    queued: Vec<Report>,
+    in_flight: FuturesOrdered<BoxFuture<'static, ProposalResult>>,
     /// The number of reports in each batch of `in_flight`, oldest first.
-    unanswered: Vec<usize>,
+    in_flight_sizes: Vec<usize>,
 }
 
-impl Batches {
-    pub(crate) fn new(node: NodeId, raft: Handle) -> Batches {
-        Batches {
+impl ReportBatcher {
+    pub(crate) fn new(node: NodeId, raft: Handle) -> ReportBatcher {
+        ReportBatcher {
             node,
             raft,
-            waiting: Vec::new(),
-            on_the_way: FuturesOrdered::new(),
-            unanswered: Vec::new(),
+            queued: Vec::new(),
+            in_flight: FuturesOrdered::new(),
+            in_flight_sizes: Vec::new(),
         }
     }
 
     /// Queues received reports, and proposes them as soon as another batch may be in flight.
-    pub(crate) async fn take(&mut self, reports: Vec<Report>) -> Result<(), BatchError> {
-        let in_flight_count: usize = self.unanswered.iter().sum();
-        let unacknowledged_count = in_flight_count + self.waiting.len() + reports.len();
-        if unacknowledged_count as u64 > AGENT_SENDS_MAX {
+    pub(crate) async fn enqueue(&mut self, reports: Vec<Report>) -> Result<(), BatchError> {
+        let in_flight_count: usize = self.in_flight_sizes.iter().sum();
+        let unacknowledged_count = in_flight_count + self.queued.len() + reports.len();
+        if unacknowledged_count as u64 > UNACKNOWLEDGED_REPORTS_MAX {
             return Err(BatchError::TooMany);
         }
-        self.waiting.extend(reports);
-        self.send().await;
+        self.queued.extend(reports);
+        self.propose_queued().await;
         Ok(())
     }
 
     /// Whether any batch is in flight.
-    pub(crate) fn is_busy(&self) -> bool {
-        !self.on_the_way.is_empty()
+    pub(crate) fn has_in_flight(&self) -> bool {
+        !self.in_flight.is_empty()
     }
 
     /// Waits for the oldest batch, and returns the sequence number up to which reports are
     /// committed. Never completes while no batch is in flight. Cancellation-safe.
-    pub(crate) async fn next(&mut self) -> Result<Option<Sequence>, BatchError> {
-        let Some(outcome) = self.on_the_way.next().await else {
+    pub(crate) async fn next_committed(&mut self) -> Result<Option<Sequence>, BatchError> {
+        let Some(outcome) = self.in_flight.next().await else {
             return std::future::pending().await;
         };
-        self.unanswered.remove(0);
+        self.in_flight_sizes.remove(0);
         let result = match outcome {
             Ok(Ok(Reply::Reported(sequence))) => Ok(Some(sequence)),
             Ok(Ok(_)) => Ok(None),
-            Ok(Err(rejection)) => Err(BatchError::Refused(rejection)),
+            Ok(Err(rejection)) => Err(BatchError::Rejected(rejection)),
             Err(error) => Err(BatchError::NotCommitted(error)),
         };
         if result.is_ok() {
-            self.send().await;
+            self.propose_queued().await;
         }
         result
     }
 
-    async fn send(&mut self) {
-        while !self.waiting.is_empty() && self.on_the_way.len() < REPORT_BATCHES_MAX {
-            let count = fitting(&self.waiting);
+    async fn propose_queued(&mut self) {
+        while !self.queued.is_empty() && self.in_flight.len() < REPORT_BATCHES_MAX {
+            let count = next_batch_len(&self.queued);
             let node = self.node;
-            let reports = self.waiting.drain(..count).collect::<Vec<_>>();
-            self.unanswered.push(reports.len());
+            let reports = self.queued.drain(..count).collect::<Vec<_>>();
+            self.in_flight_sizes.push(reports.len());
             let raft = self.raft.clone();
             let propose = async move {
                 let command = Command::Report(NodeReport { node, reports });
@@ -102,7 +102,7 @@ impl Batches {
             // Poll once now, which puts the command into the proposer's queue. So batches keep
             // their order, however the executor polls them later.
             let first_poll = std::future::poll_fn(|cx| Poll::Ready(propose.poll_unpin(cx))).await;
-            self.on_the_way.push_back(match first_poll {
+            self.in_flight.push_back(match first_poll {
                 Poll::Ready(outcome) => std::future::ready(outcome).boxed(),
                 Poll::Pending => propose,
             });
@@ -111,10 +111,10 @@ impl Batches {
 }
 
 /// How many of the first reports fit into one command; at least one.
-fn fitting(reports: &[Report]) -> usize {
+fn next_batch_len(reports: &[Report]) -> usize {
     let mut range_count = 0usize;
     let reports_within_limit = reports.iter().take_while(|report| {
-        range_count = range_count.saturating_add(report.ranges());
+        range_count = range_count.saturating_add(report.range_count());
         range_count <= REPORT_RANGES_MAX
     });
     reports_within_limit.count().max(1)
@@ -127,21 +127,34 @@ mod tests {
     use yard_common::id::{AllocationId, AttemptNumber, TaskRange};
     use yard_core::agent::{AssignmentId, ChainLink, Exit, ReportKind};
 
-    fn report(range_count: usize) -> Report {
+    fn report_with_ranges(range_count: usize) -> Report {
         let link = ChainLink { tasks: TaskRange::one(0), attempt: AttemptNumber(1) };
-        let exit = Exit { link, cause: ExitCause::Exited(1), status: None, rank: None };
+        let exit = Exit { link, cause: ExitCause::Exited(1), overridden_status: None, rank: None };
         let assignment = AssignmentId { allocation: AllocationId(1), group: 0 };
         let kind = ReportKind::Exited(vec![exit; range_count]);
-        Report { sequence: Sequence(1), assignment, what: kind }
+        Report { sequence: Sequence(1), assignment, kind }
     }
 
     #[test]
-    fn a_command_has_as_many_ranges_as_the_state_takes() {
-        assert_eq!(fitting(&[report(REPORT_RANGES_MAX), report(1)]), 1);
-        assert_eq!(fitting(&[report(REPORT_RANGES_MAX - 1), report(1), report(1)]), 2);
-        assert_eq!(fitting(&[report(1), report(1)]), 2);
+    fn batch_stays_within_the_range_limit() {
+        assert_eq!(
+            next_batch_len(&[report_with_ranges(REPORT_RANGES_MAX), report_with_ranges(1)]),
+            1
+        );
+        assert_eq!(
+            next_batch_len(&[
+                report_with_ranges(REPORT_RANGES_MAX - 1),
+                report_with_ranges(1),
+                report_with_ranges(1)
+            ]),
+            2
+        );
+        assert_eq!(next_batch_len(&[report_with_ranges(1), report_with_ranges(1)]), 2);
         // An oversized report is proposed alone, so that the state rejects it and the queue is not
         // stuck.
-        assert_eq!(fitting(&[report(REPORT_RANGES_MAX + 1), report(1)]), 1);
+        assert_eq!(
+            next_batch_len(&[report_with_ranges(REPORT_RANGES_MAX + 1), report_with_ranges(1)]),
+            1
+        );
     }
 }

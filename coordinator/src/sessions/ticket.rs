@@ -2,10 +2,10 @@
 //! agent then opens a data stream to that coordinator, presents the ticket, and receives the
 //! request.
 
-use super::Answers;
-use crate::limits::{TICKET_LIFE_MS, TICKETS_MAX, TICKETS_USER_MAX};
+use super::ResponseStream;
+use crate::limits::{TICKET_LIFETIME_MS, TICKETS_MAX, TICKETS_USER_MAX};
 use crate::member::Member;
-use crate::peers::Asked;
+use crate::peers::LeaderReply;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use std::collections::BTreeMap;
@@ -23,42 +23,42 @@ use yard_proto::internal::{AgentData, DataCall, MemberData, member_data};
 
 /// How long to wait for the agent's data stream before the call is sent again. A call is lost if
 /// the agent dies, or if its control stream has broken unnoticed.
-const TELL_AGAIN: Duration = Duration::from_secs(3);
+const RESEND_INTERVAL: Duration = Duration::from_secs(3);
 
 /// A ticket: 128 random bits.
 type Ticket = [u8; 16];
 
 /// The tickets that have not been redeemed yet.
 #[derive(Default)]
-pub(crate) struct Tickets(Mutex<BTreeMap<Ticket, Waiting>>);
+pub(crate) struct Tickets(Mutex<BTreeMap<Ticket, PendingRequest>>);
 
 /// A request that waits for its agent's data stream.
-struct Waiting {
+struct PendingRequest {
     node: NodeId,
     /// The requesting user; `None` for the cluster's own requests.
     user: Option<PrincipalId>,
-    ends_ms: u64,
-    question: member_data::What,
+    expires_at_ms: u64,
+    request: member_data::What,
     /// The messages that follow the request. The end of this stream cancels the request.
-    more: Answers<MemberData>,
-    opened: oneshot::Sender<Answer>,
+    follow_up: ResponseStream<MemberData>,
+    response_tx: oneshot::Sender<AgentResponse>,
 }
 
 /// An agent's streamed response to one request. Dropping it cancels the request.
-pub(crate) struct Answer {
+pub(crate) struct AgentResponse {
     inbound: Streaming<AgentData>,
-    _wanted: DropGuard,
+    _cancel_on_drop: DropGuard,
 }
 
 /// Why a request to an agent failed.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub(crate) enum AskError {
+pub(crate) enum AgentRequestError {
     /// The node's agent has no control stream at present.
     #[error("node {name} {condition}: its agent is not connected")]
-    NotInTouch { name: String, condition: &'static str },
+    NotConnected { name: String, condition: &'static str },
     /// The agent of the named node was called, but did not open a data stream.
     #[error("the agent of node {0} did not open a data stream; can it reach this coordinator?")]
-    NoDial(String),
+    NoDataStream(String),
     /// No leader is reachable.
     #[error("no leader is reachable; try again")]
     NoLeader,
@@ -67,19 +67,19 @@ pub(crate) enum AskError {
     TooMany,
     /// This user has too many pending requests.
     #[error("you have {0} pending requests to agents, which is the per-user limit; try again")]
-    TooManyOfOne(usize),
+    TooManyForUser(usize),
 }
 
-impl AskError {
+impl AgentRequestError {
     /// The error for a node whose agent is not connected.
-    pub(crate) fn not_in_touch(member: &Member, node: NodeId) -> AskError {
+    pub(crate) fn not_connected(member: &Member, node: NodeId) -> AgentRequestError {
         let (name, state) = name_and_state(member, node);
         let condition = match state {
             NodeState::Up | NodeState::Suspect => "is unreachable",
             NodeState::Lost => "is lost",
             NodeState::Removed => "was removed",
         };
-        AskError::NotInTouch { name, condition }
+        AgentRequestError::NotConnected { name, condition }
     }
 }
 
@@ -97,14 +97,15 @@ impl Tickets {
         node: NodeId,
         user: Option<PrincipalId>,
         request: member_data::What,
-        follow_up: Answers<MemberData>,
-    ) -> Result<(Ticket, oneshot::Receiver<Answer>), AskError> {
+        follow_up: ResponseStream<MemberData>,
+    ) -> Result<(Ticket, oneshot::Receiver<AgentResponse>), AgentRequestError> {
         let mut pending_requests = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let now_ms = member.env.boot_ms();
-        pending_requests
-            .retain(|_, pending| pending.ends_ms > now_ms && !pending.opened.is_closed());
+        pending_requests.retain(|_, pending| {
+            pending.expires_at_ms > now_ms && !pending.response_tx.is_closed()
+        });
         if pending_requests.len() >= TICKETS_MAX {
-            return Err(AskError::TooMany);
+            return Err(AgentRequestError::TooMany);
         }
         // Limit each user, so that requests to unresponsive agents cannot use up other users'
         // tickets.
@@ -113,80 +114,73 @@ impl Tickets {
             .filter(|pending| user.is_some() && pending.user == user)
             .count();
         if user_requests >= TICKETS_USER_MAX {
-            return Err(AskError::TooManyOfOne(user_requests));
+            return Err(AgentRequestError::TooManyForUser(user_requests));
         }
         let high_bits = member.env.random();
         let low_bits = member.env.random();
         let ticket = (u128::from(high_bits) << 64 | u128::from(low_bits)).to_be_bytes();
         let (response_tx, response_rx) = oneshot::channel();
-        let expires_at_ms = now_ms + TICKET_LIFE_MS;
+        let expires_at_ms = now_ms + TICKET_LIFETIME_MS;
         pending_requests.insert(
             ticket,
-            Waiting {
-                node,
-                user,
-                ends_ms: expires_at_ms,
-                question: request,
-                more: follow_up,
-                opened: response_tx,
-            },
+            PendingRequest { node, user, expires_at_ms, request, follow_up, response_tx },
         );
         Ok((ticket, response_rx))
     }
 
     /// Redeems a ticket that a node presents. The ticket is consumed even if it is refused.
-    fn redeem(&self, presented: &[u8], node: NodeId, now_ms: u64) -> Option<Waiting> {
+    fn redeem(&self, presented: &[u8], node: NodeId, now_ms: u64) -> Option<PendingRequest> {
         let ticket = Ticket::try_from(presented).ok()?;
         let mut pending_requests = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let pending = pending_requests.remove(&ticket)?;
-        (pending.node == node && pending.ends_ms > now_ms).then_some(pending)
+        (pending.node == node && pending.expires_at_ms > now_ms).then_some(pending)
     }
 }
 
 /// Sends a request to a node's agent, and waits until it opens the data stream. `user` is `None`
 /// for the cluster's own requests.
-pub(crate) async fn ask(
+pub(crate) async fn call_agent(
     member: &Member,
     node: NodeId,
     user: Option<PrincipalId>,
     body: member_data::What,
-) -> Result<Answer, AskError> {
-    ask_on(member, node, user, body, Box::pin(stream::pending())).await
+) -> Result<AgentResponse, AgentRequestError> {
+    call_agent_streaming(member, node, user, body, Box::pin(stream::pending())).await
 }
 
 /// Like [`call_agent`], with further messages after the request. The end of `follow_up` cancels the
 /// request.
-pub(crate) async fn ask_on(
+pub(crate) async fn call_agent_streaming(
     member: &Member,
     node: NodeId,
     user: Option<PrincipalId>,
     body: member_data::What,
-    follow_up: Answers<MemberData>,
-) -> Result<Answer, AskError> {
+    follow_up: ResponseStream<MemberData>,
+) -> Result<AgentResponse, AgentRequestError> {
     let is_small = false;
-    request(member, node, user, body, follow_up, is_small).await
+    open_data_stream(member, node, user, body, follow_up, is_small).await
 }
 
 /// Like [`call_agent`], for a short response that the caller reads immediately. The agent may then
 /// reuse a connection, which saves a TLS handshake.
-pub(crate) async fn ask_small(
+pub(crate) async fn call_agent_small(
     member: &Member,
     node: NodeId,
     user: Option<PrincipalId>,
     body: member_data::What,
-) -> Result<Answer, AskError> {
+) -> Result<AgentResponse, AgentRequestError> {
     let is_small = true;
-    request(member, node, user, body, Box::pin(stream::pending()), is_small).await
+    open_data_stream(member, node, user, body, Box::pin(stream::pending()), is_small).await
 }
 
-async fn request(
+async fn open_data_stream(
     member: &Member,
     node: NodeId,
     user: Option<PrincipalId>,
     body: member_data::What,
-    follow_up: Answers<MemberData>,
+    follow_up: ResponseStream<MemberData>,
     is_small: bool,
-) -> Result<Answer, AskError> {
+) -> Result<AgentResponse, AgentRequestError> {
     let (ticket, mut response_rx) = member.tickets.issue(member, node, user, body, follow_up)?;
     let call = DataCall {
         ticket: Bytes::copy_from_slice(&ticket),
@@ -197,22 +191,22 @@ async fn request(
     };
     let no_data_stream = || {
         let (name, _) = name_and_state(member, node);
-        AskError::NoDial(name)
+        AgentRequestError::NoDataStream(name)
     };
-    let deadline = Instant::now() + Duration::from_millis(TICKET_LIFE_MS);
+    let deadline = Instant::now() + Duration::from_millis(TICKET_LIFETIME_MS);
     while Instant::now() < deadline {
-        if !tell(member, node, call.clone()).await? {
-            return Err(AskError::not_in_touch(member, node));
+        if !send_data_call(member, node, call.clone()).await? {
+            return Err(AgentRequestError::not_connected(member, node));
         }
         // A slow agent may open two streams, which is harmless: the ticket is valid only once.
-        if let Ok(response) = timeout(TELL_AGAIN, &mut response_rx).await {
+        if let Ok(response) = timeout(RESEND_INTERVAL, &mut response_rx).await {
             return response.map_err(|_| no_data_stream());
         }
         // The control stream of a node that has lost power looks open for a long time, so check the
         // node's state too.
         let (_, node_state) = name_and_state(member, node);
         if node_state != NodeState::Up {
-            return Err(AskError::not_in_touch(member, node));
+            return Err(AgentRequestError::not_connected(member, node));
         }
     }
     Err(no_data_stream())
@@ -220,19 +214,23 @@ async fn request(
 
 /// Passes the call to the agent's control stream, which is on the leader. Returns whether the
 /// stream accepted it.
-async fn tell(member: &Member, node: NodeId, call: DataCall) -> Result<bool, AskError> {
-    if member.leads() {
-        return Ok(member.sessions.call(node, call));
+async fn send_data_call(
+    member: &Member,
+    node: NodeId,
+    call: DataCall,
+) -> Result<bool, AgentRequestError> {
+    if member.is_leader() {
+        return Ok(member.sessions.try_send_data_call(node, call));
     }
     let leader = member.leader().and_then(|leader| member.address_of(leader));
-    let leader = leader.ok_or(AskError::NoLeader)?;
+    let leader = leader.ok_or(AgentRequestError::NoLeader)?;
     let leader_id = yard_common::id::MemberId(leader.member_id);
     match member.peers.call_agent(leader_id, &leader.address, node, call).await {
-        Ok(Asked::Answer(is_accepted)) => Ok(is_accepted),
-        Ok(Asked::NotLeader) => Err(AskError::NoLeader),
+        Ok(LeaderReply::Answer(is_accepted)) => Ok(is_accepted),
+        Ok(LeaderReply::NotLeader) => Err(AgentRequestError::NoLeader),
         Err(error) => {
             tracing::debug!(to = %leader_id, %error, "cannot call an agent through the leader");
-            Err(AskError::NoLeader)
+            Err(AgentRequestError::NoLeader)
         }
     }
 }
@@ -241,14 +239,14 @@ async fn tell(member: &Member, node: NodeId, call: DataCall) -> Result<bool, Ask
 ///
 /// # Errors
 /// If the agent does not present a valid ticket in time, or the request was cancelled.
-pub(crate) async fn dial_back(
+pub(crate) async fn serve_data_stream(
     member: &Member,
     node: NodeId,
     mut inbound: Streaming<AgentData>,
-) -> Result<Answers<MemberData>, Status> {
+) -> Result<ResponseStream<MemberData>, Status> {
     let invalid_ticket =
         || Status::permission_denied("the ticket is unknown, already used, or expired");
-    let first_message = timeout(Duration::from_millis(TICKET_LIFE_MS), inbound.message()).await;
+    let first_message = timeout(Duration::from_millis(TICKET_LIFETIME_MS), inbound.message()).await;
     let first_message = first_message
         .map_err(|_| Status::deadline_exceeded("timed out waiting for the ticket"))??;
     let Some(What::Ticket(presented)) = first_message.and_then(|data| data.what) else {
@@ -257,10 +255,13 @@ pub(crate) async fn dial_back(
     let now_ms = member.env.boot_ms();
     let pending = member.tickets.redeem(&presented, node, now_ms).ok_or_else(invalid_ticket)?;
     let cancelled = CancellationToken::new();
-    let response = Answer { inbound, _wanted: cancelled.clone().drop_guard() };
+    let response = AgentResponse { inbound, _cancel_on_drop: cancelled.clone().drop_guard() };
     // This fails if the requester has stopped waiting.
-    pending.opened.send(response).map_err(|_| Status::cancelled("the request was cancelled"))?;
-    let request_message = MemberData { what: Some(pending.question) };
+    pending
+        .response_tx
+        .send(response)
+        .map_err(|_| Status::cancelled("the request was cancelled"))?;
+    let request_message = MemberData { what: Some(pending.request) };
     let stop = member.stop.clone();
     let finished = async move {
         tokio::select! {
@@ -269,11 +270,11 @@ pub(crate) async fn dial_back(
         }
     };
     // The end of this stream signals to the agent that the request is cancelled.
-    let follow_up = pending.more.take_until(Box::pin(finished));
+    let follow_up = pending.follow_up.take_until(Box::pin(finished));
     Ok(Box::pin(stream::iter([Ok(request_message)]).chain(follow_up)))
 }
 
-impl Answer {
+impl AgentResponse {
     /// The next message of the response; `None` at its end.
     ///
     /// # Errors

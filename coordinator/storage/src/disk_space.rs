@@ -1,7 +1,7 @@
 //! Tracks the free space of a coordinator's disk, for the Raft code and the proposer.
 
-use crate::limits::LOG_LAST_BYTES;
-use crate::storage::{Gauge, Reserve, StorageError};
+use crate::limits::LOG_VOTE_HEADROOM_BYTES;
+use crate::storage::{LogView, Reserve, StorageError};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 pub struct DiskSpace(Arc<Inner>);
 
 struct Inner {
-    log: Gauge,
+    log: LogView,
     reserve: Reserve,
     /// Space is low if fewer bytes than this remain after writing a snapshot.
     floor_bytes: u64,
@@ -23,7 +23,7 @@ struct Inner {
 impl DiskSpace {
     /// Space is low below `floor_bytes` plus the size of a snapshot. `reserve_bytes` is the
     /// intended size of the reserve file.
-    pub fn new(log: Gauge, reserve: Reserve, floor_bytes: u64, reserve_bytes: u64) -> DiskSpace {
+    pub fn new(log: LogView, reserve: Reserve, floor_bytes: u64, reserve_bytes: u64) -> DiskSpace {
         let free_bytes = AtomicU64::new(u64::MAX);
         let is_low = AtomicBool::new(false);
         DiskSpace(Arc::new(Inner { log, reserve, floor_bytes, reserve_bytes, free_bytes, is_low }))
@@ -40,10 +40,11 @@ impl DiskSpace {
     }
 
     /// Whether the log can take `bytes` more, and still has space for votes afterwards.
-    pub fn fits(&self, bytes: u64) -> bool {
+    pub fn log_can_take(&self, bytes: u64) -> bool {
         let Inner { log, reserve, .. } = &*self.0;
-        let needed_bytes = bytes.saturating_add(log.queued()).saturating_add(LOG_LAST_BYTES);
-        !self.is_low() || needed_bytes <= log.left().max(reserve.bytes())
+        let needed_bytes =
+            bytes.saturating_add(log.queued_bytes()).saturating_add(LOG_VOTE_HEADROOM_BYTES);
+        !self.is_low() || needed_bytes <= log.preallocated_bytes().max(reserve.size_bytes())
     }
 
     /// Measures the free space, and creates the reserve file if it is missing and fits.
@@ -53,17 +54,17 @@ impl DiskSpace {
     ///
     /// # Errors
     /// File system errors, except for a full disk.
-    pub fn look(&self, snapshot_bytes: u64) -> Result<Option<bool>, StorageError> {
+    pub fn refresh(&self, snapshot_bytes: u64) -> Result<Option<bool>, StorageError> {
         let Inner { reserve, floor_bytes, reserve_bytes, .. } = &*self.0;
-        let mut free_bytes = reserve.free_bytes()?;
-        let is_reserve_ready = reserve.bytes() > 0 || *reserve_bytes == 0;
+        let mut free_bytes = reserve.disk_free_bytes()?;
+        let is_reserve_ready = reserve.size_bytes() > 0 || *reserve_bytes == 0;
         let needed_bytes = floor_bytes.saturating_add(snapshot_bytes);
         if !is_reserve_ready && free_bytes > needed_bytes.saturating_add(*reserve_bytes) {
-            match reserve.make(*reserve_bytes) {
-                Err(error) if error.is_full() => {}
+            match reserve.create_if_missing(*reserve_bytes) {
+                Err(error) if error.is_disk_full() => {}
                 result => result?,
             }
-            free_bytes = reserve.free_bytes()?;
+            free_bytes = reserve.disk_free_bytes()?;
         }
         self.0.free_bytes.store(free_bytes, Ordering::Release);
         // Hysteresis: leaving the low state takes a little more free space, so that it does not
@@ -71,7 +72,7 @@ impl DiskSpace {
         let was_low = self.is_low();
         let margin_bytes = if was_low { needed_bytes / 8 } else { 0 };
         let is_low = free_bytes < needed_bytes.saturating_add(margin_bytes)
-            || (reserve.bytes() == 0 && *reserve_bytes > 0);
+            || (reserve.size_bytes() == 0 && *reserve_bytes > 0);
         self.0.is_low.store(is_low, Ordering::Release);
         Ok((was_low != is_low).then_some(is_low))
     }

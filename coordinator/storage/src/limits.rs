@@ -1,7 +1,7 @@
 //! Limits of the Raft log and of snapshots on disk.
 
 /// Bytes of log space that a coordinator with a nearly full disk keeps free for Raft votes.
-pub const LOG_LAST_BYTES: u64 = 256 << 10;
+pub const LOG_VOTE_HEADROOM_BYTES: u64 = 256 << 10;
 /// The size at which the log rolls over to a new segment file.
 pub const LOG_SEGMENT_BYTES: u64 = 16 << 20;
 /// Bytes that a segment file preallocates at a time.
@@ -10,11 +10,11 @@ pub const LOG_GROW_BYTES: u64 = 1 << 20;
 /// flush.
 pub const LOG_FLUSH_BYTES_MAX: usize = 8 << 20;
 /// Log writes that may be queued for the disk. When the queue is full, callers wait.
-pub const LOG_JOBS_MAX: usize = 1_024;
+pub const LOG_QUEUED_WRITES_MAX: usize = 1_024;
 /// Bytes of the latest entries kept in memory; older ones are read from the disk.
 pub const LOG_CACHE_BYTES_MAX: usize = 32 << 20;
 /// Bytes preallocated for appends to the lease promises file. When they are used up, the file is
 /// rewritten.
-pub const PROMISES_ROOM_BYTES: u64 = 64 << 10;
+pub const PROMISES_APPEND_BYTES: u64 = 64 << 10;
 /// The size of a snapshot chunk, the unit in which snapshots are written, verified and sent.
 pub const SNAPSHOT_CHUNK_BYTES: usize = 1 << 20;

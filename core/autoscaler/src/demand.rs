@@ -3,7 +3,7 @@
 //! The scheduler computes the demand, so that demand and placement cannot disagree. `yard why` uses
 //! the same forecast to explain what each job waits for.
 
-use crate::Request;
+use crate::OrderRequest;
 use std::collections::BTreeSet;
 use yard_common::id::MachineId;
 use yard_common::limits::RETRY_CLAIM_MS;
@@ -15,25 +15,21 @@ use yard_scheduler::{NewMachines, forecast};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Demand {
     /// Machines to order, most urgent first. Together they stay within each pool's maximum.
-    pub requests: Vec<Request>,
+    pub requests: Vec<OrderRequest>,
     /// Machines that waiting jobs rely on, including those in `drains_to_cancel`. None of them may
     /// be removed as idle.
-    pub needed: BTreeSet<MachineId>,
+    pub needed_machines: BTreeSet<MachineId>,
     /// Machines that are draining because they were idle, and that waiting jobs can use.
-    pub keep: Vec<MachineId>,
+    pub drains_to_cancel: Vec<MachineId>,
     /// When the demand may change even if the state does not, in cluster time.
-    pub next_ms: Option<u64>,
+    pub recheck_at_ms: Option<u64>,
 }
 
 /// Computes the demand of the waiting jobs.
 pub fn demand(state: &State, now_ms: u64) -> Demand {
     let forecast = forecast(state, now_ms);
-    let to_request = |NewMachines { pool, offering, count, gang, workspace }| Request {
-        pool,
-        offering,
-        count,
-        gang,
-        workspace,
+    let to_request = |NewMachines { pool, offering, count, gang_job: gang, workspace }| {
+        OrderRequest { pool, offering, count, gang, workspace }
     };
     let pause_end_times_ms = state.managed_pools.iter().flat_map(|(_, pool)| {
         let backoff_end_times_ms = pool.backoffs.iter().map(|backoff| backoff.until_ms);
@@ -42,7 +38,8 @@ pub fn demand(state: &State, now_ms: u64) -> Demand {
     });
     // The forecast relies on a rebooted machine until its boot timeout.
     let reboot_deadlines_ms = state.managed_pools.iter().flat_map(|(id, pool)| {
-        let reboot_times_ms = state.machines_of(*id).filter_map(|(_, machine)| machine.rebooted_ms);
+        let reboot_times_ms =
+            state.machines_of(*id).filter_map(|(_, machine)| machine.reboot_requested_at_ms);
         reboot_times_ms.map(|at_ms| at_ms.saturating_add(pool.settings.boot_timeout_ms))
     });
     // The forecast includes a gang that is in back-off, starting `RETRY_CLAIM_MS` before its retry.
@@ -52,9 +49,9 @@ pub fn demand(state: &State, now_ms: u64) -> Demand {
     let change_times_ms = pause_end_times_ms.chain(reboot_deadlines_ms).chain(claim_times_ms);
     Demand {
         requests: forecast.orders.into_iter().map(to_request).collect(),
-        needed: forecast.needed,
-        keep: forecast.keep,
-        next_ms: change_times_ms.filter(|at_ms| *at_ms > now_ms).min(),
+        needed_machines: forecast.needed_machines,
+        drains_to_cancel: forecast.machines_to_undrain,
+        recheck_at_ms: change_times_ms.filter(|at_ms| *at_ms > now_ms).min(),
     }
 }
 

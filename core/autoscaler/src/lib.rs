@@ -21,7 +21,7 @@ use yard_core::provision::{Offering, ProvisionCommand};
 
 /// Machines to order. The leader adds their names and tokens.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Request {
+pub struct OrderRequest {
     /// Their pool.
     pub pool: PoolId,
     /// Their shape and zone.
@@ -42,9 +42,9 @@ pub struct Decisions {
     /// Drains, cancelled drains, reboots and deletions. They are proposed before the orders.
     pub commands: Vec<ProvisionCommand>,
     /// Orders, most urgent first.
-    pub requests: Vec<Request>,
+    pub requests: Vec<OrderRequest>,
     /// When to decide again if the state does not change, in cluster time.
-    pub next_ms: Option<u64>,
+    pub wake_at_ms: Option<u64>,
 }
 
 #[cfg(test)]

@@ -4,36 +4,36 @@
 //! flapping. A condition that an XID raised is *sticky*: it stays active until a health check finds
 //! the GPU healthy, or until the next boot.
 
-use super::reading::{Answer, Reading};
-use super::recovery::repairs;
-use super::xid::{Rules, Verdict, decide, rule_of};
+use super::reading::{DriverResponse, GpuReading};
+use super::recovery::recovery_conditions;
+use super::xid::{XidOverrides, XidVerdict, evaluate_xid, xid_rule};
 use std::collections::{BTreeMap, BTreeSet};
-use yard_common::condition::{Bars, ConditionKind};
+use yard_common::condition::{BlockScope, ConditionKind};
 use yard_common::gpu::GpuDevice;
 use yard_core::command::Condition;
 use yard_core::limits::{CONDITION_BYTES_MAX, CONDITIONS_MAX};
 
 /// The most XID events that an agent remembers. The oldest are dropped first.
-const GPU_FAULTS_MAX: usize = 1_024;
+const XID_EVENTS_MAX: usize = 1_024;
 /// How long an XID event counts toward a repetition, in milliseconds: one day.
-const GPU_FAULT_WINDOW_MS: u64 = 24 * 60 * 60 * 1_000;
+const XID_WINDOW_MS: u64 = 24 * 60 * 60 * 1_000;
 
 /// Identifies a condition: its kind, and the position of its device if it concerns one.
-type Key = (ConditionKind, Option<u16>);
+type ConditionKey = (ConditionKind, Option<u16>);
 
 /// The results of one health poll.
 #[derive(Clone, Debug)]
-pub struct Seen<'a> {
+pub struct HealthObservation<'a> {
     /// The node's devices, in an order that is fixed until the next boot.
     pub devices: &'a [GpuDevice],
     /// One reading for each device that was found. Empty if the driver did not respond.
-    pub readings: &'a [Reading],
+    pub readings: &'a [GpuReading],
     /// Why the readings are incomplete: the driver has failed or does not respond.
-    pub driver: Option<&'a str>,
+    pub driver_error: Option<&'a str>,
     /// Problems of the node that other checks found, each with its reason.
-    pub others: &'a [(ConditionKind, String)],
+    pub node_problems: &'a [(ConditionKind, String)],
     /// The conditions that were last reported in this boot.
-    pub before: &'a [Condition],
+    pub previous_conditions: &'a [Condition],
     /// The node's wall clock, in milliseconds since 1970.
     pub wall_ms: u64,
     /// The node's boot clock, in milliseconds.
@@ -43,11 +43,11 @@ pub struct Seen<'a> {
 /// The health of a node after a poll.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use]
-pub struct Judged {
+pub struct HealthAssessment {
     /// The active conditions, sorted and without duplicates.
     pub conditions: Vec<Condition>,
     /// The positions of the devices that must get no new work.
-    pub barred: BTreeSet<u16>,
+    pub barred_devices: BTreeSet<u16>,
 }
 
 /// The details of an active condition.
@@ -77,10 +77,10 @@ struct XidEvent {
 /// Derives the conditions of one node from health polls and XIDs.
 #[derive(Clone, Debug, Default)]
 pub struct ConditionTracker {
-    rules: Rules,
+    xid_overrides: XidOverrides,
     /// The conditions that stay active until a health check or a reboot clears them.
-    sticky: BTreeMap<Key, ConditionDetails>,
-    pending_changes: BTreeMap<Key, PendingChange>,
+    sticky: BTreeMap<ConditionKey, ConditionDetails>,
+    pending_changes: BTreeMap<ConditionKey, PendingChange>,
     /// The XIDs of the last day, oldest first.
     recent_xids: Vec<XidEvent>,
 }
@@ -88,10 +88,16 @@ pub struct ConditionTracker {
 impl ConditionTracker {
     /// A tracker that continues from the conditions that were last reported in this boot.
     #[must_use]
-    pub fn new(overrides: Rules, previous_conditions: &[Condition]) -> ConditionTracker {
+    pub fn new(overrides: XidOverrides, previous_conditions: &[Condition]) -> ConditionTracker {
         let sticky = previous_conditions.iter().filter(|condition| is_sticky(condition.kind)).map(
             |condition| {
-                let Condition { kind, device, why: reason, until_boot, .. } = condition;
+                let Condition {
+                    kind,
+                    device_index: device,
+                    reason,
+                    persists_until_reboot: until_boot,
+                    ..
+                } = condition;
                 (
                     (*kind, *device),
                     ConditionDetails { reason: reason.clone(), until_boot: *until_boot },
@@ -99,7 +105,7 @@ impl ConditionTracker {
             },
         );
         ConditionTracker {
-            rules: overrides,
+            xid_overrides: overrides,
             sticky: sticky.collect(),
             ..ConditionTracker::default()
         }
@@ -107,17 +113,17 @@ impl ConditionTracker {
 
     /// Records an XID that the driver reported for a device at `now_ms` on the boot clock, and
     /// returns its consequences.
-    pub fn xid(&mut self, device: u16, xid: u32, now_ms: u64) -> Verdict {
-        self.recent_xids.retain(|event| event.at_ms.saturating_add(GPU_FAULT_WINDOW_MS) > now_ms);
+    pub fn record_xid(&mut self, device: u16, xid: u32, now_ms: u64) -> XidVerdict {
+        self.recent_xids.retain(|event| event.at_ms.saturating_add(XID_WINDOW_MS) > now_ms);
         let is_same_error = |event: &&XidEvent| event.device == device && event.xid == xid;
         let earlier_count = self.recent_xids.iter().filter(is_same_error).count();
-        let verdict = decide(xid, earlier_count, &self.rules);
-        if self.recent_xids.len() >= GPU_FAULTS_MAX {
+        let verdict = evaluate_xid(xid, earlier_count, &self.xid_overrides);
+        if self.recent_xids.len() >= XID_EVENTS_MAX {
             self.recent_xids.remove(0);
         }
         self.recent_xids.push(XidEvent { device, xid, at_ms: now_ms });
         if let Some(kind) = verdict.condition {
-            let reason = format!("XID {xid}: {}", rule_of(xid, &self.rules).meaning);
+            let reason = format!("XID {xid}: {}", xid_rule(xid, &self.xid_overrides).meaning);
             let new_details = ConditionDetails { reason, until_boot: verdict.until_boot };
             let stored_details =
                 self.sticky.entry((kind, Some(device))).or_insert_with(|| new_details.clone());
@@ -132,14 +138,18 @@ impl ConditionTracker {
     /// Applies a requested health check: clears the sticky conditions of devices that respond, have
     /// no processes and need no recovery. Conditions that only a reboot clears remain. Returns
     /// whether any condition was cleared.
-    pub fn check(&mut self, devices: &[GpuDevice], readings: &[Reading]) -> bool {
+    pub fn clear_recovered_faults(
+        &mut self,
+        devices: &[GpuDevice],
+        readings: &[GpuReading],
+    ) -> bool {
         let is_healthy = |device: u16| {
             let uuid = devices.get(usize::from(device)).map(|device| &device.uuid);
             readings.iter().any(|reading| {
                 Some(&reading.uuid) == uuid
-                    && reading.answer == Answer::Yes
+                    && reading.response == DriverResponse::Success
                     && reading.processes.is_empty()
-                    && repairs(reading).is_empty()
+                    && recovery_conditions(reading).is_empty()
             })
         };
         let count_before = self.sticky.len();
@@ -149,12 +159,12 @@ impl ConditionTracker {
     }
 
     /// Records the results of a poll, and returns the conditions that are now active.
-    pub fn look(&mut self, observation: &Seen<'_>) -> Judged {
+    pub fn record_poll(&mut self, observation: &HealthObservation<'_>) -> HealthAssessment {
         let detected = detected_conditions(observation);
-        let previous: BTreeMap<Key, &Condition> = observation
-            .before
+        let previous: BTreeMap<ConditionKey, &Condition> = observation
+            .previous_conditions
             .iter()
-            .map(|condition| ((condition.kind, condition.device), condition))
+            .map(|condition| ((condition.kind, condition.device_index), condition))
             .collect();
         let mut active = self.debounce(&detected, &previous, observation.now_ms);
         let is_known_device = |device: Option<u16>| {
@@ -173,22 +183,23 @@ impl ConditionTracker {
             .collect();
         let barred_devices = conditions
             .iter()
-            .filter(|condition| condition.kind.bars() == Bars::Gpu)
-            .filter_map(|condition| condition.device)
+            .filter(|condition| condition.kind.block_scope() == BlockScope::Gpu)
+            .filter_map(|condition| condition.device_index)
             .collect();
-        Judged { conditions, barred: barred_devices }
+        HealthAssessment { conditions, barred_devices }
     }
 
     /// The polled conditions that are active. A condition is raised or cleared only after polls
     /// have agreed for its debounce delay.
     fn debounce(
         &mut self,
-        detected: &BTreeMap<Key, String>,
-        previous: &BTreeMap<Key, &Condition>,
+        detected: &BTreeMap<ConditionKey, String>,
+        previous: &BTreeMap<ConditionKey, &Condition>,
         now_ms: u64,
-    ) -> BTreeMap<Key, ConditionDetails> {
+    ) -> BTreeMap<ConditionKey, ConditionDetails> {
         let previous_polled_keys = previous.keys().filter(|(kind, _)| !is_sticky(*kind));
-        let keys: BTreeSet<Key> = detected.keys().chain(previous_polled_keys).copied().collect();
+        let keys: BTreeSet<ConditionKey> =
+            detected.keys().chain(previous_polled_keys).copied().collect();
         self.pending_changes.retain(|key, _| keys.contains(key));
         let mut active = BTreeMap::new();
         for key in keys {
@@ -197,7 +208,7 @@ impl ConditionTracker {
             let is_detected = detected_reason.is_some();
             let was_active = previous_condition.is_some();
             let (kind, _) = key;
-            let (raise_delay_ms, clear_delay_ms) = patience_ms(kind);
+            let (raise_delay_ms, clear_delay_ms) = debounce_delays_ms(kind);
             if is_detected == was_active {
                 self.pending_changes.remove(&key);
             } else {
@@ -222,7 +233,7 @@ impl ConditionTracker {
             };
             if is_active {
                 let previous_reason = || {
-                    previous_condition.map(|condition| condition.why.clone()).unwrap_or_default()
+                    previous_condition.map(|condition| condition.reason.clone()).unwrap_or_default()
                 };
                 let reason = detected_reason.cloned().unwrap_or_else(previous_reason);
                 active.insert(key, ConditionDetails { reason, until_boot: false });
@@ -233,18 +244,18 @@ impl ConditionTracker {
 }
 
 /// The conditions that one poll detected, each with its reason, before debouncing.
-fn detected_conditions(observation: &Seen<'_>) -> BTreeMap<Key, String> {
+fn detected_conditions(observation: &HealthObservation<'_>) -> BTreeMap<ConditionKey, String> {
     let mut detected = BTreeMap::new();
     for (position, device) in (0..).zip(observation.devices) {
         let reading = observation.readings.iter().find(|reading| reading.uuid == device.uuid);
-        for (kind, reason) in of_device(reading, observation.driver) {
+        for (kind, reason) in device_conditions(reading, observation.driver_error) {
             detected.insert((kind, Some(position)), reason);
         }
     }
-    if let Some(reason) = observation.driver {
+    if let Some(reason) = observation.driver_error {
         detected.insert((ConditionKind::Driver, None), reason.to_string());
     }
-    for (kind, reason) in observation.others {
+    for (kind, reason) in observation.node_problems {
         detected.insert((*kind, None), reason.clone());
     }
     detected
@@ -254,7 +265,7 @@ fn detected_conditions(observation: &Seen<'_>) -> BTreeMap<Key, String> {
 /// reason, since a text that changes with each poll would cause a new report each time. The
 /// exception is the pool's setup, whose text shows its progress.
 fn condition_to_report(
-    (kind, device): Key,
+    (kind, device): ConditionKey,
     details: &ConditionDetails,
     previous: Option<&Condition>,
     wall_ms: u64,
@@ -262,13 +273,19 @@ fn condition_to_report(
     let until_boot = details.until_boot;
     let unchanged = previous.filter(|previous| {
         let has_setup_progressed =
-            kind == ConditionKind::Setup && previous.why != short(&details.reason);
-        previous.until_boot == until_boot && !has_setup_progressed
+            kind == ConditionKind::Setup && previous.reason != truncated_reason(&details.reason);
+        previous.persists_until_reboot == until_boot && !has_setup_progressed
     });
     let since_wall_ms = unchanged.map_or(wall_ms, |condition| condition.since_wall_ms);
-    let reason =
-        unchanged.map_or_else(|| short(&details.reason), |condition| condition.why.clone());
-    Condition { kind, device, since_wall_ms, why: reason, until_boot }
+    let reason = unchanged
+        .map_or_else(|| truncated_reason(&details.reason), |condition| condition.reason.clone());
+    Condition {
+        kind,
+        device_index: device,
+        since_wall_ms,
+        reason,
+        persists_until_reboot: until_boot,
+    }
 }
 
 /// Whether conditions of this kind are restored as sticky after a restart of the agent, and are
@@ -279,7 +296,7 @@ fn is_sticky(kind: ConditionKind) -> bool {
 
 /// How long polls must agree before a condition is raised, and before it is cleared, in
 /// milliseconds.
-fn patience_ms(kind: ConditionKind) -> (u64, u64) {
+fn debounce_delays_ms(kind: ConditionKind) -> (u64, u64) {
     match kind {
         // A job's process that is just starting or exiting may briefly appear to be foreign.
         ConditionKind::GpuForeign => (2_000, 0),
@@ -305,8 +322,8 @@ fn patience_ms(kind: ConditionKind) -> (u64, u64) {
 }
 
 /// The conditions that one poll detected on a device, each with its reason.
-fn of_device(
-    reading: Option<&Reading>,
+fn device_conditions(
+    reading: Option<&GpuReading>,
     driver_error: Option<&str>,
 ) -> Vec<(ConditionKind, String)> {
     let Some(reading) = reading else {
@@ -315,23 +332,23 @@ fn of_device(
             None => (ConditionKind::GpuGone, "the driver no longer lists the GPU".to_string()),
         }];
     };
-    let failure = match &reading.answer {
-        Answer::Yes => None,
-        Answer::Lost => Some("the driver reports the GPU as lost".to_string()),
-        Answer::Failed(reason) => Some(format!("the driver reports: {reason}")),
-        Answer::Hung => Some("the driver did not respond in time".to_string()),
+    let failure = match &reading.response {
+        DriverResponse::Success => None,
+        DriverResponse::Lost => Some("the driver reports the GPU as lost".to_string()),
+        DriverResponse::Failed(reason) => Some(format!("the driver reports: {reason}")),
+        DriverResponse::Hung => Some("the driver did not respond in time".to_string()),
     };
     if let Some(reason) = failure {
         return vec![(ConditionKind::GpuUnresponsive, reason)];
     }
     let mut conditions = Vec::new();
-    if reading.uncorrected > 0 {
-        let reason = format!("{} uncorrected memory errors", reading.uncorrected);
+    if reading.uncorrected_errors > 0 {
+        let reason = format!("{} uncorrected memory errors", reading.uncorrected_errors);
         conditions.push((ConditionKind::GpuMemory, reason));
     }
-    conditions.extend(repairs(reading));
-    if let Some(pid) = reading.foreign.first() {
-        let others_suffix = match reading.foreign.len() {
+    conditions.extend(recovery_conditions(reading));
+    if let Some(pid) = reading.foreign_processes.first() {
+        let others_suffix = match reading.foreign_processes.len() {
             1 => String::new(),
             count => format!(" and {} others", count - 1),
         };
@@ -345,14 +362,14 @@ fn of_device(
     if let Some(link) = reading.narrow_link() {
         let reason = format!("the PCI link uses {} of {} lanes", link.width, link.width_max);
         conditions.push((ConditionKind::GpuSlow, reason));
-    } else if !reading.slowed_by.is_empty() {
-        conditions.push((ConditionKind::GpuSlow, reading.slowed_by.clone()));
+    } else if !reading.throttle_reason.is_empty() {
+        conditions.push((ConditionKind::GpuSlow, reading.throttle_reason.clone()));
     }
     conditions
 }
 
 /// The text, truncated to [`CONDITION_BYTES_MAX`] at a character boundary.
-fn short(text: &str) -> String {
+fn truncated_reason(text: &str) -> String {
     let mut end = text.len().min(CONDITION_BYTES_MAX);
     while !text.is_char_boundary(end) {
         end -= 1;
@@ -362,8 +379,8 @@ fn short(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::super::reading::Link;
-    use super::super::recovery::Recovery;
+    use super::super::reading::PciLink;
+    use super::super::recovery::RecoveryAction;
     use super::*;
     use yard_common::Bytes;
 
@@ -380,47 +397,48 @@ mod tests {
         vec![device("a"), device("b")]
     }
 
-    fn clean() -> Vec<Reading> {
-        ["a", "b"].map(|uuid| Reading::clean(uuid, 80 * GIB)).into()
+    fn healthy_readings() -> Vec<GpuReading> {
+        ["a", "b"].map(|uuid| GpuReading::healthy(uuid, 80 * GIB)).into()
     }
 
     /// Records one poll at time 0. See `poll_at`.
-    fn look(
+    fn poll(
         tracker: &mut ConditionTracker,
         reported: &mut Vec<Condition>,
-        readings: &[Reading],
+        readings: &[GpuReading],
         driver_error: Option<&str>,
     ) -> String {
-        look_at(tracker, reported, readings, driver_error, 0)
+        poll_at(tracker, reported, readings, driver_error, 0)
     }
 
     /// Records one poll at `now_ms` on the boot clock, and updates `reported`. Returns the active
     /// conditions and the barred devices, such as `GpuGone@1 Driver|1`.
-    fn look_at(
+    fn poll_at(
         tracker: &mut ConditionTracker,
         reported: &mut Vec<Condition>,
-        readings: &[Reading],
+        readings: &[GpuReading],
         driver_error: Option<&str>,
         now_ms: u64,
     ) -> String {
         let devices = devices();
         let previous_conditions = reported.clone();
-        let observation = Seen {
+        let observation = HealthObservation {
             devices: &devices,
             readings,
-            driver: driver_error,
-            others: &[],
-            before: &previous_conditions,
+            driver_error,
+            node_problems: &[],
+            previous_conditions: &previous_conditions,
             wall_ms: 1_000 + now_ms,
             now_ms,
         };
-        let assessment = tracker.look(&observation);
+        let assessment = tracker.record_poll(&observation);
         *reported = assessment.conditions;
-        let format_condition = |condition: &Condition| match condition.device {
+        let format_condition = |condition: &Condition| match condition.device_index {
             Some(device) => format!("{}@{device}", condition.kind),
             None => condition.kind.to_string(),
         };
-        let barred_devices: Vec<String> = assessment.barred.iter().map(u16::to_string).collect();
+        let barred_devices: Vec<String> =
+            assessment.barred_devices.iter().map(u16::to_string).collect();
         let conditions: Vec<String> = reported.iter().map(format_condition).collect();
         format!("{}|{}", conditions.join(" "), barred_devices.join(" "))
     }
@@ -429,95 +447,111 @@ mod tests {
     fn a_gpu_that_vanishes_is_barred_and_the_other_one_is_not() {
         let mut tracker = ConditionTracker::default();
         let mut reported = Vec::new();
-        assert_eq!(look(&mut tracker, &mut reported, &clean(), None), "|");
-        assert_eq!(look(&mut tracker, &mut reported, &clean()[..1], None), "GpuGone@1|1");
+        assert_eq!(poll(&mut tracker, &mut reported, &healthy_readings(), None), "|");
+        assert_eq!(
+            poll(&mut tracker, &mut reported, &healthy_readings()[..1], None),
+            "GpuGone@1|1"
+        );
         // One good poll does not clear the condition: the driver may be restarting.
-        assert_eq!(look(&mut tracker, &mut reported, &clean(), None), "GpuGone@1|1");
-        assert_eq!(look_at(&mut tracker, &mut reported, &clean(), None, 1_000), "|");
+        assert_eq!(poll(&mut tracker, &mut reported, &healthy_readings(), None), "GpuGone@1|1");
+        assert_eq!(poll_at(&mut tracker, &mut reported, &healthy_readings(), None, 1_000), "|");
     }
 
     #[test]
-    fn a_driver_that_hangs_says_nothing_about_what_is_there() {
+    fn a_hung_driver_marks_gpus_unresponsive_rather_than_gone() {
         let mut tracker = ConditionTracker::default();
         let mut reported = Vec::new();
         let all_unresponsive = "GpuUnresponsive@0 GpuUnresponsive@1 Driver|0 1";
-        assert_eq!(look(&mut tracker, &mut reported, &[], Some("no answer")), all_unresponsive);
-        assert_eq!(look(&mut tracker, &mut reported, &clean(), None), all_unresponsive);
-        assert_eq!(look_at(&mut tracker, &mut reported, &clean(), None, 1_000), "|");
-        let mut one_gpu_hung = clean();
-        one_gpu_hung[1].answer = Answer::Hung;
-        assert_eq!(look(&mut tracker, &mut reported, &one_gpu_hung, None), "GpuUnresponsive@1|1");
+        assert_eq!(poll(&mut tracker, &mut reported, &[], Some("no answer")), all_unresponsive);
+        assert_eq!(poll(&mut tracker, &mut reported, &healthy_readings(), None), all_unresponsive);
+        assert_eq!(poll_at(&mut tracker, &mut reported, &healthy_readings(), None, 1_000), "|");
+        let mut one_gpu_hung = healthy_readings();
+        one_gpu_hung[1].response = DriverResponse::Hung;
+        assert_eq!(poll(&mut tracker, &mut reported, &one_gpu_hung, None), "GpuUnresponsive@1|1");
     }
 
     #[test]
-    fn what_the_driver_says_of_repairs_holds_for_as_long_as_it_says_so() {
+    fn recovery_conditions_last_as_long_as_the_driver_reports_them() {
         for (faulty_reading, expected) in [
-            (Reading { reset_due: true, ..Reading::clean("a", GIB) }, "GpuResetDue@0|"),
-            (Reading { repair_failed: true, ..Reading::clean("a", GIB) }, "GpuFault@0|0"),
-            (recovery(1), "GpuFault@0|0"),
-            (recovery(2), "GpuFault@0|0"),
-            (recovery(3), "GpuFault@0|0"),
+            (
+                GpuReading { is_repair_pending: true, ..GpuReading::healthy("a", GIB) },
+                "GpuResetDue@0|",
+            ),
+            (
+                GpuReading { has_repair_failed: true, ..GpuReading::healthy("a", GIB) },
+                "GpuFault@0|0",
+            ),
+            (reading_with_recovery_action(1), "GpuFault@0|0"),
+            (reading_with_recovery_action(2), "GpuFault@0|0"),
+            (reading_with_recovery_action(3), "GpuFault@0|0"),
             // NVIDIA: "no new work should be scheduled", but running work may finish.
-            (recovery(4), "GpuFault@0|0"),
-            (recovery(5), "GpuFault@0|0"),
-            (recovery(6), "GpuFault@0|0"),
-            (recovery(7), "GpuFault@0|0"),
-            (recovery(9), "GpuFault@0|0"),
+            (reading_with_recovery_action(4), "GpuFault@0|0"),
+            (reading_with_recovery_action(5), "GpuFault@0|0"),
+            (reading_with_recovery_action(6), "GpuFault@0|0"),
+            (reading_with_recovery_action(7), "GpuFault@0|0"),
+            (reading_with_recovery_action(9), "GpuFault@0|0"),
         ] {
             let mut tracker = ConditionTracker::default();
             let mut reported = Vec::new();
-            let readings = [faulty_reading, Reading::clean("b", GIB)];
+            let readings = [faulty_reading, GpuReading::healthy("b", GIB)];
             assert_eq!(
-                look(&mut tracker, &mut reported, &readings, None),
+                poll(&mut tracker, &mut reported, &readings, None),
                 expected,
                 "{readings:?}"
             );
-            assert!(!tracker.check(&devices(), &readings));
-            assert_eq!(look(&mut tracker, &mut reported, &clean(), None), "|", "{readings:?}");
+            assert!(!tracker.clear_recovered_faults(&devices(), &readings));
+            assert_eq!(
+                poll(&mut tracker, &mut reported, &healthy_readings(), None),
+                "|",
+                "{readings:?}"
+            );
         }
     }
 
-    fn recovery(nvml_action: u64) -> Reading {
-        Reading { recovery: Recovery::of_nvml(nvml_action), ..Reading::clean("a", GIB) }
+    fn reading_with_recovery_action(nvml_action: u64) -> GpuReading {
+        GpuReading {
+            recovery: RecoveryAction::from_nvml(nvml_action),
+            ..GpuReading::healthy("a", GIB)
+        }
     }
 
     #[test]
-    fn what_flickers_is_not_told() {
+    fn transient_conditions_are_debounced() {
         let mut tracker = ConditionTracker::default();
         let mut reported = Vec::new();
-        let mut foreign_use = clean();
+        let mut foreign_use = healthy_readings();
         foreign_use[0].processes = vec![7];
-        foreign_use[0].foreign = vec![7];
-        let mut poll_result_at = |readings: &[Reading], now_ms| {
-            look_at(&mut tracker, &mut reported, readings, None, now_ms)
+        foreign_use[0].foreign_processes = vec![7];
+        let mut poll_result_at = |readings: &[GpuReading], now_ms| {
+            poll_at(&mut tracker, &mut reported, readings, None, now_ms)
         };
         assert_eq!(poll_result_at(&foreign_use, 0), "|");
-        assert_eq!(poll_result_at(&clean(), 1_000), "|");
+        assert_eq!(poll_result_at(&healthy_readings(), 1_000), "|");
         assert_eq!(poll_result_at(&foreign_use, 2_000), "|", "the delay has restarted");
         assert_eq!(poll_result_at(&foreign_use, 4_000), "GpuForeign@0|0");
-        assert_eq!(poll_result_at(&clean(), 4_001), "|");
-        let mut leaked_memory = clean();
+        assert_eq!(poll_result_at(&healthy_readings(), 4_001), "|");
+        let mut leaked_memory = healthy_readings();
         leaked_memory[1].used_bytes = 40 * GIB;
         assert_eq!(poll_result_at(&leaked_memory, 5_000), "|");
         assert_eq!(poll_result_at(&leaked_memory, 13_000), "GpuDirty@1|1");
-        let mut throttled = clean();
-        throttled[0].slowed_by = "heat".into();
+        let mut throttled = healthy_readings();
+        throttled[0].throttle_reason = "heat".into();
         assert_eq!(poll_result_at(&throttled, 20_000), "|");
         assert_eq!(poll_result_at(&throttled, 79_999), "|");
         assert_eq!(poll_result_at(&throttled, 80_000), "GpuSlow@0|", "a slow GPU is not barred");
-        assert_eq!(poll_result_at(&clean(), 81_000), "GpuSlow@0|");
-        assert_eq!(poll_result_at(&clean(), 141_000), "|");
+        assert_eq!(poll_result_at(&healthy_readings(), 81_000), "GpuSlow@0|");
+        assert_eq!(poll_result_at(&healthy_readings(), 141_000), "|");
     }
 
     #[test]
-    fn lanes_count_while_the_gpu_works() {
+    fn a_narrow_pci_link_is_reported_only_while_the_gpu_is_busy() {
         let mut tracker = ConditionTracker::default();
         let mut reported = Vec::new();
-        let link = Link { width: 8, width_max: 16, generation: 1, generation_max: 5 };
-        let mut half_width = clean();
+        let link = PciLink { width: 8, width_max: 16, generation: 1, generation_max: 5 };
+        let mut half_width = healthy_readings();
         half_width[0].link = Some(link);
-        let mut poll_result_at = |readings: &[Reading], now_ms| {
-            look_at(&mut tracker, &mut reported, readings, None, now_ms)
+        let mut poll_result_at = |readings: &[GpuReading], now_ms| {
+            poll_at(&mut tracker, &mut reported, readings, None, now_ms)
         };
         assert_eq!(poll_result_at(&half_width, 0), "|");
         assert_eq!(
@@ -528,68 +562,71 @@ mod tests {
         half_width[0].busy_percent = 95;
         assert_eq!(poll_result_at(&half_width, 70_000), "|");
         assert_eq!(poll_result_at(&half_width, 130_000), "GpuSlow@0|");
-        assert!(reported[0].why.contains("8 of 16 lanes"), "{reported:?}");
+        assert!(reported[0].reason.contains("8 of 16 lanes"), "{reported:?}");
     }
 
     #[test]
-    fn memory_that_the_kernel_keeps_or_nobody_can_name_is_not_dirty() {
-        let half_used = Reading { used_bytes: 40 * GIB, ..Reading::clean("a", 80 * GIB) };
+    fn used_memory_is_dirty_only_on_a_discrete_gpu_that_is_known_to_have_no_processes() {
+        let half_used = GpuReading { used_bytes: 40 * GIB, ..GpuReading::healthy("a", 80 * GIB) };
         assert!(half_used.is_dirty());
-        assert!(!Reading { is_system_memory: true, ..half_used.clone() }.is_dirty());
-        assert!(!Reading { lists_processes: false, ..half_used.clone() }.is_dirty());
-        assert!(!Reading { processes: vec![7], ..half_used }.is_dirty());
+        assert!(!GpuReading { is_system_memory: true, ..half_used.clone() }.is_dirty());
+        assert!(!GpuReading { can_list_processes: false, ..half_used.clone() }.is_dirty());
+        assert!(!GpuReading { processes: vec![7], ..half_used }.is_dirty());
     }
 
     #[test]
-    fn a_condition_keeps_its_time_and_its_text() {
+    fn an_active_condition_keeps_its_start_time_and_its_reason() {
         let mut tracker = ConditionTracker::default();
         let mut reported = Vec::new();
-        let mut readings = clean();
-        readings[0].uncorrected = 1;
-        look(&mut tracker, &mut reported, &readings, None);
+        let mut readings = healthy_readings();
+        readings[0].uncorrected_errors = 1;
+        poll(&mut tracker, &mut reported, &readings, None);
         let first_report = reported.clone();
-        readings[0].uncorrected = 2;
-        look(&mut tracker, &mut reported, &readings, None);
+        readings[0].uncorrected_errors = 2;
+        poll(&mut tracker, &mut reported, &readings, None);
         assert_eq!(reported, first_report, "a new error count must not cause a new report");
     }
 
     #[test]
-    fn a_fault_holds_until_a_check_or_a_boot() {
+    fn an_xid_fault_lasts_until_a_health_check_or_a_reboot() {
         let mut tracker = ConditionTracker::default();
         let mut reported = Vec::new();
         // XID 119 needs a reset, and XID 79 a reboot.
-        assert!(tracker.xid(0, 119, 5).ends && tracker.xid(1, 79, 5).ends);
+        assert!(tracker.record_xid(0, 119, 5).is_fatal && tracker.record_xid(1, 79, 5).is_fatal);
         let both_faulty = "GpuFault@0 GpuFault@1|0 1";
-        assert_eq!(look(&mut tracker, &mut reported, &clean(), None), both_faulty);
-        assert!(reported[1].until_boot && reported[1].why.starts_with("XID 79"), "{reported:?}");
+        assert_eq!(poll(&mut tracker, &mut reported, &healthy_readings(), None), both_faulty);
+        assert!(
+            reported[1].persists_until_reboot && reported[1].reason.starts_with("XID 79"),
+            "{reported:?}"
+        );
         // The agent restarts without a reboot.
-        let mut tracker = ConditionTracker::new(Rules::default(), &reported);
-        assert_eq!(look(&mut tracker, &mut reported, &clean(), None), both_faulty);
-        let mut in_use = clean();
+        let mut tracker = ConditionTracker::new(XidOverrides::default(), &reported);
+        assert_eq!(poll(&mut tracker, &mut reported, &healthy_readings(), None), both_faulty);
+        let mut in_use = healthy_readings();
         in_use[0].processes = vec![7];
-        assert!(!tracker.check(&devices(), &in_use), "the GPU is in use");
-        assert!(tracker.check(&devices(), &clean()));
-        assert_eq!(look(&mut tracker, &mut reported, &clean(), None), "GpuFault@1|1");
+        assert!(!tracker.clear_recovered_faults(&devices(), &in_use), "the GPU is in use");
+        assert!(tracker.clear_recovered_faults(&devices(), &healthy_readings()));
+        assert_eq!(poll(&mut tracker, &mut reported, &healthy_readings(), None), "GpuFault@1|1");
     }
 
     #[test]
-    fn the_second_contained_error_of_a_day_takes_the_gpu_out() {
+    fn a_repeated_interconnect_error_within_a_day_bars_the_gpu() {
         let mut tracker = ConditionTracker::default();
         let mut reported = Vec::new();
-        assert_eq!(tracker.xid(0, 74, 5).condition, None);
-        assert_eq!(tracker.xid(1, 74, 6).condition, None, "another GPU");
-        assert_eq!(tracker.xid(0, 74, 5 + GPU_FAULT_WINDOW_MS).condition, None, "another day");
-        assert!(tracker.xid(0, 74, 7 + GPU_FAULT_WINDOW_MS).condition.is_some());
-        assert_eq!(look(&mut tracker, &mut reported, &clean(), None), "GpuFault@0|0");
+        assert_eq!(tracker.record_xid(0, 74, 5).condition, None);
+        assert_eq!(tracker.record_xid(1, 74, 6).condition, None, "another GPU");
+        assert_eq!(tracker.record_xid(0, 74, 5 + XID_WINDOW_MS).condition, None, "another day");
+        assert!(tracker.record_xid(0, 74, 7 + XID_WINDOW_MS).condition.is_some());
+        assert_eq!(poll(&mut tracker, &mut reported, &healthy_readings(), None), "GpuFault@0|0");
     }
 
     #[test]
-    fn what_is_kept_is_bounded() {
+    fn xid_history_and_reason_length_are_limited() {
         let mut tracker = ConditionTracker::default();
-        for at_ms in 0..2 * GPU_FAULTS_MAX as u64 {
-            let _ = tracker.xid(0, 13, at_ms);
+        for at_ms in 0..2 * XID_EVENTS_MAX as u64 {
+            let _ = tracker.record_xid(0, 13, at_ms);
         }
-        assert_eq!(tracker.recent_xids.len(), GPU_FAULTS_MAX);
-        assert_eq!(short(&"ä".repeat(200)).len(), CONDITION_BYTES_MAX - 1);
+        assert_eq!(tracker.recent_xids.len(), XID_EVENTS_MAX);
+        assert_eq!(truncated_reason(&"ä".repeat(200)).len(), CONDITION_BYTES_MAX - 1);
     }
 }

@@ -17,7 +17,10 @@ mod reading;
 mod recovery;
 mod xid;
 
-pub use condition_tracker::{ConditionTracker, Judged, Seen};
-pub use reading::{Answer, Link, Reading};
-pub use recovery::{Recovery, barred_by, waits_for_reset};
-pub use xid::{Action, Blame, Rules, RulesError, Verdict, XidRule, decide, rule_of};
+pub use condition_tracker::{ConditionTracker, HealthAssessment, HealthObservation};
+pub use reading::{DriverResponse, GpuReading, PciLink};
+pub use recovery::{RecoveryAction, driver_reported_fault, needs_reset};
+pub use xid::{
+    XidAction, XidBlame, XidOverrides, XidOverridesError, XidRule, XidVerdict, evaluate_xid,
+    xid_rule,
+};

@@ -1,12 +1,12 @@
 //! Health readings of a GPU.
 
-use super::recovery::Recovery;
+use super::recovery::RecoveryAction;
 
 /// How the driver responded to the queries about a GPU.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum DriverResponse {
     /// The queries succeeded.
-    Yes,
+    Success,
     /// The driver reports the GPU as lost.
     Lost,
     /// The driver returned another error, with this message.
@@ -17,7 +17,7 @@ pub enum Answer {
 
 /// The current and the maximum width and generation of a PCI link.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Link {
+pub struct PciLink {
     /// The current number of lanes. It may drop while the GPU is idle, to save power.
     pub width: u32,
     /// The most lanes that both the GPU and its slot support.
@@ -30,11 +30,11 @@ pub struct Link {
 
 /// The result of one health poll of a GPU or a MIG instance.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Reading {
+pub struct GpuReading {
     /// UUID of the device.
     pub uuid: String,
     /// How the driver responded. Unless that is a success, the fields below are meaningless.
-    pub answer: Answer,
+    pub response: DriverResponse,
     /// Total memory, in bytes.
     pub memory_bytes: u64,
     /// Memory that is in use, in bytes.
@@ -45,45 +45,45 @@ pub struct Reading {
     /// The GPU's utilization. Also 0 if the driver does not report it.
     pub busy_percent: u32,
     /// The number of uncorrectable memory errors since the driver was loaded.
-    pub uncorrected: u64,
+    pub uncorrected_errors: u64,
     /// Whether a memory repair takes effect only after a reset.
-    pub reset_due: bool,
+    pub is_repair_pending: bool,
     /// Whether a memory repair has failed.
-    pub repair_failed: bool,
+    pub has_repair_failed: bool,
     /// The recovery action that the driver recommends.
-    pub recovery: Recovery,
+    pub recovery: RecoveryAction,
     /// The GPU's PCI link, if the driver reports it.
-    pub link: Option<Link>,
+    pub link: Option<PciLink>,
     /// Why the GPU is abnormally throttled, as text for users. Empty if it is not.
-    pub slowed_by: String,
+    pub throttle_reason: String,
     /// Whether the driver can list the processes that use the GPU.
-    pub lists_processes: bool,
+    pub can_list_processes: bool,
     /// The ids of the processes that use the GPU.
     pub processes: Vec<u32>,
     /// The ids of those processes that belong to no attempt.
-    pub foreign: Vec<u32>,
+    pub foreign_processes: Vec<u32>,
 }
 
-impl Reading {
+impl GpuReading {
     /// The reading of a healthy, idle GPU.
     #[must_use]
-    pub fn clean(uuid: &str, memory_bytes: u64) -> Reading {
-        Reading {
+    pub fn healthy(uuid: &str, memory_bytes: u64) -> GpuReading {
+        GpuReading {
             uuid: uuid.to_string(),
-            answer: Answer::Yes,
+            response: DriverResponse::Success,
             memory_bytes,
             used_bytes: 0,
             is_system_memory: false,
             busy_percent: 0,
-            uncorrected: 0,
-            reset_due: false,
-            repair_failed: false,
-            recovery: Recovery::None,
+            uncorrected_errors: 0,
+            is_repair_pending: false,
+            has_repair_failed: false,
+            recovery: RecoveryAction::None,
             link: None,
-            slowed_by: String::new(),
-            lists_processes: true,
+            throttle_reason: String::new(),
+            can_list_processes: true,
             processes: Vec::new(),
-            foreign: Vec::new(),
+            foreign_processes: Vec::new(),
         }
     }
 
@@ -92,7 +92,7 @@ impl Reading {
     pub fn is_dirty(&self) -> bool {
         // The driver itself may use this much, and 2% of the GPU's memory in addition.
         const DRIVER_RESERVE_BYTES: u64 = 1 << 30;
-        let is_usage_attributable = self.lists_processes && !self.is_system_memory;
+        let is_usage_attributable = self.can_list_processes && !self.is_system_memory;
         let exceeds_reserve = self.used_bytes > DRIVER_RESERVE_BYTES + self.memory_bytes / 50;
         is_usage_attributable && self.processes.is_empty() && exceeds_reserve
     }
@@ -100,7 +100,7 @@ impl Reading {
     /// The PCI link, if it has fewer lanes than its maximum while the GPU is busy. An idle GPU
     /// drops lanes to save power.
     #[must_use]
-    pub fn narrow_link(&self) -> Option<Link> {
+    pub fn narrow_link(&self) -> Option<PciLink> {
         const BUSY_PERCENT_MIN: u32 = 10;
         let is_busy = self.busy_percent >= BUSY_PERCENT_MIN;
         self.link.filter(|link| is_busy && link.width > 0 && link.width < link.width_max)

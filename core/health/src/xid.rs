@@ -13,7 +13,7 @@ use yard_common::limits::XID_RULES_MAX;
 
 /// The agent's response to an XID, from the least to the most severe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Action {
+pub enum XidAction {
     /// The XID is only logged.
     Note,
     /// An attempt that fails because of the XID is retried. The same XID on the same GPU again
@@ -31,22 +31,22 @@ pub enum Action {
 
 /// The cause of an XID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Blame {
+pub enum XidBlame {
     /// The job's code.
     User,
     /// The node's hardware or driver.
-    Machine,
+    Node,
     /// The XID does not identify a cause.
-    Nobody,
+    Undetermined,
 }
 
 /// How one XID is interpreted and handled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct XidRule {
     /// The agent's response.
-    pub action: Action,
+    pub action: XidAction,
     /// The cause.
-    pub blame: Blame,
+    pub blame: XidBlame,
     /// A description for users.
     pub meaning: &'static str,
 }
@@ -54,9 +54,9 @@ pub struct XidRule {
 /// The consequences of one XID on one GPU.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use]
-pub struct Verdict {
+pub struct XidVerdict {
     /// Whether the attempts on the GPU must be killed.
-    pub ends: bool,
+    pub is_fatal: bool,
     /// Whether a failure of an attempt on the GPU is attributed to the GPU.
     pub blames_gpu: bool,
     /// The condition to raise for the GPU.
@@ -71,7 +71,7 @@ const XID_MEMORY_REPAIRED: u32 = 63;
 const XID_CONTAINED_MEMORY_ERROR: u32 = 94;
 
 /// Inclusive ranges of XIDs, with their action, cause and description.
-type Line = (&'static [(u32, u32)], Action, Blame, &'static str);
+type TableRow = (&'static [(u32, u32)], XidAction, XidBlame, &'static str);
 
 /// The default rules. The first row that includes an XID applies.
 ///
@@ -79,9 +79,9 @@ type Line = (&'static [(u32, u32)], Action, Blame, &'static str);
 /// action is `Drain`, so that this work may finish. If the catalog names a procedure instead of an
 /// action, the row has the mildest action that is needed, and the driver's
 /// [`RecoveryAction`](super::RecoveryAction) may require more.
-const TABLE: &[Line] = {
-    use Action::{Drain, Note, Reboot, Reset, Restart};
-    use Blame::{Machine, Nobody, User};
+const DEFAULT_RULES: &[TableRow] = {
+    use XidAction::{Drain, Note, Reboot, Reset, Restart};
+    use XidBlame::{Node, Undetermined, User};
     &[
         (
             &[(11, 11), (13, 13), (25, 25), (31, 32), (69, 69), (80, 80)],
@@ -90,22 +90,27 @@ const TABLE: &[Line] = {
             "application error, such as an illegal memory access",
         ),
         (&[(43, 43)], Note, User, "the GPU stopped the work of a process"),
-        (&[(45, 45)], Note, Nobody, "cleanup after a terminated process"),
-        (&[(94, 94)], Restart, Machine, "contained memory error, affecting one process"),
-        (&[(48, 48)], Reset, Machine, "double-bit ECC error"),
+        (&[(45, 45)], Note, Undetermined, "cleanup after a terminated process"),
+        (&[(94, 94)], Restart, Node, "contained memory error, affecting one process"),
+        (&[(48, 48)], Reset, Node, "double-bit ECC error"),
         (
             &[(95, 95), (140, 140)],
             Reset,
-            Machine,
+            Node,
             "uncontained memory error, affecting several processes",
         ),
-        (&[(171, 172)], Note, Nobody, "location of a memory error; another XID reports its effect"),
-        (&[(63, 63)], Note, Nobody, "memory was repaired; the repair needs a reset"),
-        (&[(64, 64)], Drain, Machine, "memory could not be repaired"),
-        (&[(156, 156)], Drain, Machine, "a part of the GPU was retired; that needs a reset"),
-        (&[(157, 157)], Note, Nobody, "a part of the GPU could not be retired"),
-        (&[(92, 92)], Note, Nobody, "high rate of corrected single-bit ECC errors"),
-        (&[(162, 165)], Note, Nobody, "power smoothing event"),
+        (
+            &[(171, 172)],
+            Note,
+            Undetermined,
+            "location of a memory error; another XID reports its effect",
+        ),
+        (&[(63, 63)], Note, Undetermined, "memory was repaired; the repair needs a reset"),
+        (&[(64, 64)], Drain, Node, "memory could not be repaired"),
+        (&[(156, 156)], Drain, Node, "a part of the GPU was retired; that needs a reset"),
+        (&[(157, 157)], Note, Undetermined, "a part of the GPU could not be retired"),
+        (&[(92, 92)], Note, Undetermined, "high rate of corrected single-bit ECC errors"),
+        (&[(162, 165)], Note, Undetermined, "power smoothing event"),
         (
             &[
                 (14, 14),
@@ -121,35 +126,35 @@ const TABLE: &[Line] = {
                 (160, 161),
             ],
             Note,
-            Nobody,
+            Undetermined,
             "informational event",
         ),
-        (&[(46, 46), (62, 62), (109, 109), (158, 158)], Reset, Machine, "the GPU hangs"),
-        (&[(110, 110)], Reset, Machine, "GPU security fault"),
-        (&[(143, 143)], Reset, Machine, "the GPU failed to initialize"),
-        (&[(119, 120)], Reset, Machine, "the GPU's internal processor does not respond"),
-        (&[(79, 79)], Reboot, Machine, "the GPU has fallen off the bus"),
-        (&[(151, 151)], Reboot, Machine, "the GPU's keys must be regenerated"),
-        (&[(54, 54)], Drain, Machine, "the power cable of the GPU is not connected"),
-        (&[(136, 136)], Reset, Machine, "GPU interconnect link training failed"),
-        (&[(155, 155)], Drain, Machine, "a GPU interconnect link was taken down by software"),
-        (&[(74, 74), (144, 146), (149, 149)], Restart, Machine, "GPU interconnect error"),
-        (&[(147, 148)], Note, Nobody, "corrected GPU interconnect error"),
-        (&[(150, 150)], Drain, Machine, "GPU interconnect management error"),
-        (&[(166, 166), (170, 170)], Drain, Machine, "GPU interconnect encryption error"),
-        (&[(78, 78)], Note, Nobody, "a virtual GPU did not start: update the software"),
-        (&[(159, 159)], Drain, Machine, "error on the link between GPU and CPU"),
+        (&[(46, 46), (62, 62), (109, 109), (158, 158)], Reset, Node, "the GPU hangs"),
+        (&[(110, 110)], Reset, Node, "GPU security fault"),
+        (&[(143, 143)], Reset, Node, "the GPU failed to initialize"),
+        (&[(119, 120)], Reset, Node, "the GPU's internal processor does not respond"),
+        (&[(79, 79)], Reboot, Node, "the GPU has fallen off the bus"),
+        (&[(151, 151)], Reboot, Node, "the GPU's keys must be regenerated"),
+        (&[(54, 54)], Drain, Node, "the power cable of the GPU is not connected"),
+        (&[(136, 136)], Reset, Node, "GPU interconnect link training failed"),
+        (&[(155, 155)], Drain, Node, "a GPU interconnect link was taken down by software"),
+        (&[(74, 74), (144, 146), (149, 149)], Restart, Node, "GPU interconnect error"),
+        (&[(147, 148)], Note, Undetermined, "corrected GPU interconnect error"),
+        (&[(150, 150)], Drain, Node, "GPU interconnect management error"),
+        (&[(166, 166), (170, 170)], Drain, Node, "GPU interconnect encryption error"),
+        (&[(78, 78)], Note, Undetermined, "a virtual GPU did not start: update the software"),
+        (&[(159, 159)], Drain, Node, "error on the link between GPU and CPU"),
         (
             &[(154, 154)],
             Note,
-            Nobody,
+            Undetermined,
             "the driver recommends a different recovery action; see its log",
         ),
-        (&[(59, 59), (61, 61)], Drain, Machine, "the GPU's power controller stopped"),
-        (&[(122, 125)], Drain, Machine, "error in the GPU's configuration memory"),
-        (&[(167, 167)], Drain, Machine, "the GPU's PCI link does not respond"),
-        (&[(168, 168)], Drain, Machine, "the GPU has less memory than it was built with"),
-        (&[(169, 169)], Drain, Machine, "the GPU's security processor stopped"),
+        (&[(59, 59), (61, 61)], Drain, Node, "the GPU's power controller stopped"),
+        (&[(122, 125)], Drain, Node, "error in the GPU's configuration memory"),
+        (&[(167, 167)], Drain, Node, "the GPU's PCI link does not respond"),
+        (&[(168, 168)], Drain, Node, "the GPU has less memory than it was built with"),
+        (&[(169, 169)], Drain, Node, "the GPU's security processor stopped"),
         (
             &[
                 (8, 8),
@@ -168,7 +173,7 @@ const TABLE: &[Line] = {
                 (142, 142),
             ],
             Restart,
-            Machine,
+            Node,
             "GPU channel or engine error",
         ),
     ]
@@ -176,40 +181,42 @@ const TABLE: &[Line] = {
 
 /// The rule for XIDs that are not in the table: the GPU is drained and checked, and no attempt is
 /// killed.
-const UNKNOWN: XidRule =
-    XidRule { action: Action::Drain, blame: Blame::Nobody, meaning: "unknown XID" };
+const UNKNOWN_XID_RULE: XidRule =
+    XidRule { action: XidAction::Drain, blame: XidBlame::Undetermined, meaning: "unknown XID" };
 
 /// The actions that the agent's configuration sets for individual XIDs, instead of the defaults.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Rules(BTreeMap<u32, Action>);
+pub struct XidOverrides(BTreeMap<u32, XidAction>);
 
 /// Why configured overrides are invalid.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub enum RulesError {
+pub enum XidOverridesError {
     /// There are this many overrides, which exceeds the limit.
     #[error("{0} XID rules, and the limit is {XID_RULES_MAX}")]
     TooMany(usize),
     /// This XID has two overrides.
     #[error("XID {0} has two rules")]
-    Twice(u32),
+    Duplicate(u32),
 }
 
-impl Rules {
+impl XidOverrides {
     /// Validates the overrides from a configuration.
     ///
     /// # Errors
     /// If there are too many, or two for the same XID.
-    pub fn new(entries: impl IntoIterator<Item = (u32, Action)>) -> Result<Rules, RulesError> {
+    pub fn new(
+        entries: impl IntoIterator<Item = (u32, XidAction)>,
+    ) -> Result<XidOverrides, XidOverridesError> {
         let mut actions = BTreeMap::new();
         for (xid, action) in entries {
             if actions.insert(xid, action).is_some() {
-                return Err(RulesError::Twice(xid));
+                return Err(XidOverridesError::Duplicate(xid));
             }
         }
         if actions.len() > XID_RULES_MAX {
-            return Err(RulesError::TooMany(actions.len()));
+            return Err(XidOverridesError::TooMany(actions.len()));
         }
-        Ok(Rules(actions))
+        Ok(XidOverrides(actions))
     }
 }
 
@@ -220,9 +227,9 @@ fn ranges_contain(ranges: &[(u32, u32)], xid: u32) -> bool {
 
 /// The rule for an XID: the default, with any configured override applied.
 #[must_use]
-pub fn rule_of(xid: u32, overrides: &Rules) -> XidRule {
-    let row = TABLE.iter().find(|(ranges, ..)| ranges_contain(ranges, xid));
-    let rule = row.map_or(UNKNOWN, |(_, action, blame, meaning)| XidRule {
+pub fn xid_rule(xid: u32, overrides: &XidOverrides) -> XidRule {
+    let row = DEFAULT_RULES.iter().find(|(ranges, ..)| ranges_contain(ranges, xid));
+    let rule = row.map_or(UNKNOWN_XID_RULE, |(_, action, blame, meaning)| XidRule {
         action: *action,
         blame: *blame,
         meaning,
@@ -231,8 +238,8 @@ pub fn rule_of(xid: u32, overrides: &Rules) -> XidRule {
         None => rule,
         // An operator who configures a retry or a drain for an application error attributes that
         // error to the node.
-        Some(action) if *action > Action::Note && rule.blame == Blame::User => {
-            XidRule { action: *action, blame: Blame::Machine, ..rule }
+        Some(action) if *action > XidAction::Note && rule.blame == XidBlame::User => {
+            XidRule { action: *action, blame: XidBlame::Node, ..rule }
         }
         Some(action) => XidRule { action: *action, ..rule },
     }
@@ -240,46 +247,46 @@ pub fn rule_of(xid: u32, overrides: &Rules) -> XidRule {
 
 /// The consequences of an XID on a GPU. `earlier_count` is how often the same XID occurred on that
 /// GPU within the last day.
-pub fn decide(xid: u32, earlier_count: usize, overrides: &Rules) -> Verdict {
-    let rule = rule_of(xid, overrides);
+pub fn evaluate_xid(xid: u32, earlier_count: usize, overrides: &XidOverrides) -> XidVerdict {
+    let rule = xid_rule(xid, overrides);
     let (is_fatal, condition) = match rule.action {
-        Action::Note if xid == XID_MEMORY_REPAIRED => (false, Some(ConditionKind::GpuResetDue)),
-        Action::Note => (false, None),
-        Action::Restart if earlier_count > 0 => (false, Some(ConditionKind::GpuFault)),
-        Action::Restart if xid == XID_CONTAINED_MEMORY_ERROR => {
+        XidAction::Note if xid == XID_MEMORY_REPAIRED => (false, Some(ConditionKind::GpuResetDue)),
+        XidAction::Note => (false, None),
+        XidAction::Restart if earlier_count > 0 => (false, Some(ConditionKind::GpuFault)),
+        XidAction::Restart if xid == XID_CONTAINED_MEMORY_ERROR => {
             (false, Some(ConditionKind::GpuResetDue))
         }
-        Action::Restart => (false, None),
-        Action::Drain => (false, Some(ConditionKind::GpuFault)),
-        Action::Reset | Action::Reboot => (true, Some(ConditionKind::GpuFault)),
+        XidAction::Restart => (false, None),
+        XidAction::Drain => (false, Some(ConditionKind::GpuFault)),
+        XidAction::Reset | XidAction::Reboot => (true, Some(ConditionKind::GpuFault)),
     };
-    let blames_gpu = is_fatal || rule.blame == Blame::Machine;
-    Verdict { ends: is_fatal, blames_gpu, condition, until_boot: rule.action == Action::Reboot }
+    let blames_gpu = is_fatal || rule.blame == XidBlame::Node;
+    XidVerdict { is_fatal, blames_gpu, condition, until_boot: rule.action == XidAction::Reboot }
 }
 
-impl FromStr for Action {
+impl FromStr for XidAction {
     type Err = &'static str;
 
-    fn from_str(text: &str) -> Result<Action, &'static str> {
+    fn from_str(text: &str) -> Result<XidAction, &'static str> {
         match text {
-            "note" => Ok(Action::Note),
-            "restart" => Ok(Action::Restart),
-            "drain" => Ok(Action::Drain),
-            "reset" => Ok(Action::Reset),
-            "reboot" => Ok(Action::Reboot),
+            "note" => Ok(XidAction::Note),
+            "restart" => Ok(XidAction::Restart),
+            "drain" => Ok(XidAction::Drain),
+            "reset" => Ok(XidAction::Reset),
+            "reboot" => Ok(XidAction::Reboot),
             _ => Err("valid actions are note, restart, drain, reset and reboot"),
         }
     }
 }
 
-impl fmt::Display for Action {
+impl fmt::Display for XidAction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Action::Note => "note",
-            Action::Restart => "restart",
-            Action::Drain => "drain",
-            Action::Reset => "reset",
-            Action::Reboot => "reboot",
+            XidAction::Note => "note",
+            XidAction::Restart => "restart",
+            XidAction::Drain => "drain",
+            XidAction::Reset => "reset",
+            XidAction::Reboot => "reboot",
         })
     }
 }
@@ -288,63 +295,68 @@ impl fmt::Display for Action {
 mod tests {
     use super::*;
 
-    fn of(xid: u32) -> (Action, Blame) {
-        let rule = rule_of(xid, &Rules::default());
+    fn default_action_and_blame(xid: u32) -> (XidAction, XidBlame) {
+        let rule = xid_rule(xid, &XidOverrides::default());
         (rule.action, rule.blame)
     }
 
     #[test]
-    fn errors_of_code_are_not_blamed_on_the_gpu() {
+    fn application_errors_are_not_blamed_on_the_gpu() {
         for xid in [11, 13, 25, 31, 32, 43, 69, 80] {
-            assert_eq!(of(xid), (Action::Note, Blame::User), "{xid}");
-            let verdict = decide(xid, 5, &Rules::default());
-            assert!(!verdict.ends && !verdict.blames_gpu && verdict.condition.is_none(), "{xid}");
+            assert_eq!(default_action_and_blame(xid), (XidAction::Note, XidBlame::User), "{xid}");
+            let verdict = evaluate_xid(xid, 5, &XidOverrides::default());
+            assert!(
+                !verdict.is_fatal && !verdict.blames_gpu && verdict.condition.is_none(),
+                "{xid}"
+            );
         }
     }
 
     #[test]
-    fn a_gpu_off_the_bus_ends_what_runs_there_until_the_next_boot() {
-        let verdict = decide(79, 0, &Rules::default());
-        assert!(verdict.ends && verdict.blames_gpu && verdict.until_boot);
+    fn a_gpu_that_fell_off_the_bus_is_fatal_and_needs_a_reboot() {
+        let verdict = evaluate_xid(79, 0, &XidOverrides::default());
+        assert!(verdict.is_fatal && verdict.blames_gpu && verdict.until_boot);
         assert_eq!(verdict.condition, Some(ConditionKind::GpuFault));
-        let verdict = decide(119, 0, &Rules::default());
-        assert!(verdict.ends && !verdict.until_boot);
+        let verdict = evaluate_xid(119, 0, &XidOverrides::default());
+        assert!(verdict.is_fatal && !verdict.until_boot);
     }
 
     #[test]
-    fn a_contained_error_costs_no_gpu_until_it_comes_again() {
-        let verdict = decide(XID_CONTAINED_MEMORY_ERROR, 0, &Rules::default());
-        assert!(!verdict.ends && verdict.blames_gpu);
+    fn a_contained_memory_error_is_a_gpu_fault_only_if_it_repeats() {
+        let verdict = evaluate_xid(XID_CONTAINED_MEMORY_ERROR, 0, &XidOverrides::default());
+        assert!(!verdict.is_fatal && verdict.blames_gpu);
         assert_eq!(verdict.condition, Some(ConditionKind::GpuResetDue));
-        let repeat_verdict = decide(XID_CONTAINED_MEMORY_ERROR, 1, &Rules::default());
+        let repeat_verdict = evaluate_xid(XID_CONTAINED_MEMORY_ERROR, 1, &XidOverrides::default());
         assert_eq!(repeat_verdict.condition, Some(ConditionKind::GpuFault));
     }
 
     #[test]
-    fn what_nobody_knows_ends_nothing() {
+    fn an_unknown_xid_drains_the_gpu_and_kills_no_attempt() {
         for xid in [1, 7, 200, u32::MAX] {
-            let verdict = decide(xid, 9, &Rules::default());
-            assert!(!verdict.ends && !verdict.blames_gpu, "{xid}");
+            let verdict = evaluate_xid(xid, 9, &XidOverrides::default());
+            assert!(!verdict.is_fatal && !verdict.blames_gpu, "{xid}");
             assert_eq!(verdict.condition, Some(ConditionKind::GpuFault), "{xid}");
         }
     }
 
     #[test]
-    fn a_configuration_replaces_single_lines() {
-        let overrides = Rules::new([(13, Action::Restart), (79, Action::Note)]).unwrap();
-        assert!(decide(13, 0, &overrides).blames_gpu);
-        assert_eq!(decide(79, 0, &overrides).condition, None);
-        assert_eq!(decide(48, 0, &overrides), decide(48, 0, &Rules::default()));
-        let duplicate = Rules::new([(1, Action::Note), (1, Action::Drain)]);
-        assert_eq!(duplicate, Err(RulesError::Twice(1)));
-        let too_many = Rules::new((0..=XID_RULES_MAX as u32).map(|xid| (xid, Action::Note)));
-        assert_eq!(too_many, Err(RulesError::TooMany(XID_RULES_MAX + 1)));
+    fn overrides_replace_the_action_of_individual_xids() {
+        let overrides =
+            XidOverrides::new([(13, XidAction::Restart), (79, XidAction::Note)]).unwrap();
+        assert!(evaluate_xid(13, 0, &overrides).blames_gpu);
+        assert_eq!(evaluate_xid(79, 0, &overrides).condition, None);
+        assert_eq!(evaluate_xid(48, 0, &overrides), evaluate_xid(48, 0, &XidOverrides::default()));
+        let duplicate = XidOverrides::new([(1, XidAction::Note), (1, XidAction::Drain)]);
+        assert_eq!(duplicate, Err(XidOverridesError::Duplicate(1)));
+        let too_many =
+            XidOverrides::new((0..=XID_RULES_MAX as u32).map(|xid| (xid, XidAction::Note)));
+        assert_eq!(too_many, Err(XidOverridesError::TooMany(XID_RULES_MAX + 1)));
     }
 
     /// Compares with the column "immediate action" of NVIDIA's catalog for Ampere and later. XIDs
     /// that the catalog lists as unused, or for which it names a procedure, are left out.
     #[test]
-    fn the_table_follows_the_catalogue() {
+    fn the_default_rules_follow_nvidias_catalog() {
         const IGNORE: &[(u32, u32)] = &[
             (14, 14),
             (37, 38),
@@ -395,25 +407,30 @@ mod tests {
         const NO_ACTION: &[(u32, u32)] = &[(162, 165), (171, 172)];
         const RESTART_MACHINE: &[(u32, u32)] = &[(79, 79), (151, 151)];
         for (ranges, actions) in [
-            (IGNORE, &[Action::Note][..]),
-            (NO_ACTION, &[Action::Note]),
-            (RESET_GPU, &[Action::Drain, Action::Reset]),
-            (RESTART_MACHINE, &[Action::Reboot]),
+            (IGNORE, &[XidAction::Note][..]),
+            (NO_ACTION, &[XidAction::Note]),
+            (RESET_GPU, &[XidAction::Drain, XidAction::Reset]),
+            (RESTART_MACHINE, &[XidAction::Reboot]),
         ] {
             for xid in ranges.iter().flat_map(|(first, last)| *first..=*last) {
-                let (action, blame) = of(xid);
+                let (action, blame) = default_action_and_blame(xid);
                 assert!(actions.contains(&action), "{xid}: {action:?}, {blame:?}");
             }
         }
         for xid in RESTART_APP.iter().flat_map(|(first, last)| *first..=*last) {
-            let acceptable_rules = [(Action::Note, Blame::User), (Action::Restart, Blame::Machine)];
-            assert!(acceptable_rules.contains(&of(xid)), "{xid}: {:?}", of(xid));
+            let acceptable_rules =
+                [(XidAction::Note, XidBlame::User), (XidAction::Restart, XidBlame::Node)];
+            assert!(
+                acceptable_rules.contains(&default_action_and_blame(xid)),
+                "{xid}: {:?}",
+                default_action_and_blame(xid)
+            );
         }
     }
 
     #[test]
-    fn what_is_told_is_what_the_number_means() {
-        let description = |xid| rule_of(xid, &Rules::default()).meaning;
+    fn descriptions_match_the_meaning_of_their_xids() {
+        let description = |xid| xid_rule(xid, &XidOverrides::default()).meaning;
         for (xid, word) in [
             (136, "training"),
             (155, "taken down"),
@@ -427,14 +444,14 @@ mod tests {
     }
 
     #[test]
-    fn each_number_is_on_one_line() {
+    fn no_xid_is_in_two_rows_and_action_names_round_trip() {
         for xid in 0..400 {
-            let rows = TABLE.iter().filter(|(ranges, ..)| ranges_contain(ranges, xid));
+            let rows = DEFAULT_RULES.iter().filter(|(ranges, ..)| ranges_contain(ranges, xid));
             assert!(rows.count() <= 1, "{xid}");
         }
         for action in ["note", "restart", "drain", "reset", "reboot"] {
-            assert_eq!(action.parse::<Action>().unwrap().to_string(), action);
+            assert_eq!(action.parse::<XidAction>().unwrap().to_string(), action);
         }
-        assert!("kill".parse::<Action>().is_err());
+        assert!("kill".parse::<XidAction>().is_err());
     }
 }

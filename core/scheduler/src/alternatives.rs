@@ -4,14 +4,14 @@
 use crate::placement_request::PlacementRequest;
 use crate::round::Round;
 use yard_common::id::JobId;
-use yard_core::job::Shape;
+use yard_core::job::TaskShape;
 
 /// How soon a task with a given shape could start. The best variant comes first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Prospect {
+enum StartProspect {
     Now,
-    NewMachines,
-    Preemption,
+    OnNewMachines,
+    AfterPreemption,
     /// At this time, in `cluster_ms`; `u64::MAX` if the time is unknown.
     At(u64),
     Never,
@@ -21,52 +21,54 @@ impl Round<'_> {
     /// Chooses the task shape that would start soonest, and records it in the job's progress. The
     /// job's order of preference breaks ties.
     pub(crate) fn choose_alternative(&mut self, job_id: JobId) {
-        let compiled = &self.view.jobs[job_id].plan;
-        if !self.view.may_switch_shape(job_id) || self.progress.contains_key(&job_id) {
+        let compiled = &self.view.jobs[job_id].compiled;
+        if !self.view.may_switch_shape(job_id) || self.job_progress.contains_key(&job_id) {
             return;
         }
-        let mut best_prospect = Prospect::Never;
+        let mut best_prospect = StartProspect::Never;
         let mut best_index = 0;
         for (shape_index, shape) in (0u8..).zip(compiled.alternatives()) {
-            if best_prospect > Prospect::Now {
-                let prospect = self.prospect(job_id, shape);
+            if best_prospect > StartProspect::Now {
+                let prospect = self.start_prospect(job_id, shape);
                 if prospect < best_prospect {
                     best_prospect = prospect;
                     best_index = shape_index;
                 }
             }
         }
-        let current_index = compiled.chosen.unwrap_or(0);
+        let current_index = compiled.shape_index.unwrap_or(0);
         let new_shape_index = (best_index != current_index).then_some(best_index);
-        self.progress.entry(job_id).or_default().alternative = new_shape_index;
+        self.job_progress.entry(job_id).or_default().new_shape_index = new_shape_index;
     }
 
-    fn prospect(&mut self, job_id: JobId, shape: &Shape) -> Prospect {
+    fn start_prospect(&mut self, job_id: JobId, shape: &TaskShape) -> StartProspect {
         let view = self.view;
         let job = &self.view.jobs[job_id];
-        let request = PlacementRequest::of(view, job, shape, self.now_ms).with_needs(view, job);
-        let mut options = self.options(&request);
-        if self.choose(&request, &mut options).is_some() {
-            return Prospect::Now;
+        let request = PlacementRequest::for_shape(view, job, shape, self.now_ms)
+            .with_required_paths(view, job);
+        let mut options = self.pool_options(&request);
+        if self.choose_gang(&request, &mut options).is_some() {
+            return StartProspect::Now;
         }
-        let options = options.options;
-        let backfill_depth = view.queues[job.queue].set.policy().backfill_depth;
+        let options = options.allowed;
+        let backfill_depth = view.queues[job.queue].settings.policy().backfill_depth;
         if options.iter().any(|option| {
-            self.could_grow(&request, option) && self.machines_to_come(option.pool) > 0
+            self.could_start_after_growth(&request, option)
+                && self.future_machine_count(option.pool) > 0
         }) {
-            return Prospect::NewMachines;
+            return StartProspect::OnNewMachines;
         }
         if self.find_victims(job_id, &request, &options).is_some() {
-            return Prospect::Preemption;
+            return StartProspect::AfterPreemption;
         }
         let start_times_ms = options.iter().filter_map(|option| {
-            if !self.could_start(&request, option) {
+            if !self.could_start_when_empty(&request, option) {
                 return None;
             }
-            let may_get_hold = self.depth(option) < backfill_depth;
-            let fit = if may_get_hold { self.earliest(job_id, &request, option) } else { None };
+            let may_get_hold = self.hold_count(option) < backfill_depth;
+            let fit = if may_get_hold { self.earliest_fit(job_id, &request, option) } else { None };
             Some(fit.map_or(u64::MAX, |fit| fit.moment.at_ms))
         });
-        start_times_ms.min().map_or(Prospect::Never, Prospect::At)
+        start_times_ms.min().map_or(StartProspect::Never, StartProspect::At)
     }
 }

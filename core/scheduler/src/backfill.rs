@@ -5,18 +5,18 @@
 //! from now. The first task in line also gets an **extension**: a hold on more nodes the longer the
 //! task waits, if attempts without a time limit could free those nodes sooner.
 
-use crate::hold::{HeldShare, Hold, HoldKind};
+use crate::hold::{HeldAssignment, Hold, HoldKind};
 use crate::limits::RESERVATION_ENDS_MAX;
-use crate::limits::{HOLD_EXTENSION_MS, HOLD_EXTENSION_NODES_MAX};
+use crate::limits::{HOLD_EXTENSION_INTERVAL_MS, HOLD_EXTENSION_NODES_MAX};
 use crate::placement_request::{PlacementRequest, PoolOption};
 use crate::round::Round;
-use crate::select::Slot;
-use crate::timeline::{Moment, UNKNOWN_MS};
+use crate::select::EarliestFit;
+use crate::timeline::{Moment, UNKNOWN_TIME_MS};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use yard_common::gpu::GpuGrant;
 use yard_common::id::{JobId, NodeId};
-use yard_core::limits::UNLIMITED_JOB_MS;
+use yard_core::limits::ASSUMED_JOB_DURATION_MS;
 use yard_core::mutant;
 use yard_core::sharing::Backfill;
 
@@ -24,20 +24,20 @@ use yard_core::sharing::Backfill;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum HoldOutcome {
     /// Every task has a hold.
-    All,
+    AllHeld,
     /// Some tasks have no complete hold: the backfill depth is reached, or the holds ahead leave
     /// too few resources.
-    Partly,
+    PartlyHeld,
     /// The remaining tasks get no hold, since they would exceed a quota once the tasks with holds
     /// have started.
-    UpToQuota,
+    HeldUpToQuota,
     /// The job would not start even if all other jobs finished.
-    Useless,
+    NeverFits,
 }
 
 impl Round<'_> {
     /// Holds resources for `task_count` waiting tasks of a job.
-    pub(crate) fn hold(
+    pub(crate) fn hold_for_tasks(
         &mut self,
         job_id: JobId,
         request: &PlacementRequest<'_>,
@@ -45,127 +45,127 @@ impl Round<'_> {
         task_count: u32,
     ) -> HoldOutcome {
         if task_count == 0 {
-            return HoldOutcome::All;
+            return HoldOutcome::AllHeld;
         }
         let mut viable_options: Vec<_> =
-            options.iter().filter(|option| self.could_start(request, option)).collect();
+            options.iter().filter(|option| self.could_start_when_empty(request, option)).collect();
         if viable_options.is_empty() {
-            return match self.hold_until_grown(job_id, request, options) {
-                HoldOutcome::Useless => self.hold_after_reservations(job_id, request, options),
+            return match self.hold_until_pool_grows(job_id, request, options) {
+                HoldOutcome::NeverFits => self.hold_after_reservations(job_id, request, options),
                 outcome => outcome,
             };
         }
-        let policy = self.view.queues[request.payers.queue].set.policy();
+        let policy = self.view.queues[request.quota_subjects.queue].settings.policy();
         let initial_option_count = viable_options.len();
         for _ in 0..task_count {
             viable_options.retain(|option| {
-                self.quota_projected.excess(&request.payers, &option.least).is_none()
+                self.quota_projected
+                    .first_excess(&request.quota_subjects, &option.min_usage)
+                    .is_none()
             });
             let fits = viable_options.iter().filter_map(|option| {
                 let is_within_depth =
-                    self.depth(option) < policy.backfill_depth && !mutant!("no_holds");
+                    self.hold_count(option) < policy.backfill_depth && !mutant!("no_holds");
                 if !is_within_depth {
                     return None;
                 }
-                Some((*option, self.earliest(job_id, request, option)?))
+                Some((*option, self.earliest_fit(job_id, request, option)?))
             });
             let earliest = fits.min_by_key(|(_, fit)| fit.moment);
             let is_held = earliest.is_some();
             if let Some((option, fit)) = earliest {
-                self.hold_slot(job_id, request, option, fit);
+                self.add_hold(job_id, request, option, fit);
             }
             if policy.backfill == Backfill::Off {
                 viable_options
                     .iter()
-                    .for_each(|option| self.hold_everything(job_id, request, option));
+                    .for_each(|option| self.hold_all_capable_nodes(job_id, request, option));
             }
             if !is_held {
                 return if viable_options.len() < initial_option_count {
-                    HoldOutcome::UpToQuota
+                    HoldOutcome::HeldUpToQuota
                 } else {
-                    HoldOutcome::Partly
+                    HoldOutcome::PartlyHeld
                 };
             }
         }
-        HoldOutcome::All
+        HoldOutcome::AllHeld
     }
 
     /// How many tasks have holds in the pool and GPU model of an option.
-    pub(crate) fn depth(&self, option: &PoolOption<'_>) -> u32 {
-        let mut hold_counts = self.depths.iter();
-        let entry =
-            hold_counts.find(|((pool, model), _)| (*pool, model) == (option.pool, &option.model));
+    pub(crate) fn hold_count(&self, option: &PoolOption<'_>) -> u32 {
+        let mut hold_counts = self.hold_counts_by_pool.iter();
+        let entry = hold_counts
+            .find(|((pool, model), _)| (*pool, model) == (option.pool, &option.gpu_model));
         entry.map_or(0, |(_, count)| *count)
     }
 
     /// Builds the hold for a task's earliest fit, without adding it to the ledger.
-    pub(crate) fn hold_for(
+    pub(crate) fn build_hold(
         &self,
         job_id: JobId,
         request: &PlacementRequest<'_>,
-        fit: Slot,
+        fit: EarliestFit,
     ) -> Hold {
         let starts_at_ms =
-            (fit.moment.at_ms < UNKNOWN_MS).then(|| fit.moment.at_ms.max(self.now_ms));
+            (fit.moment.at_ms < UNKNOWN_TIME_MS).then(|| fit.moment.at_ms.max(self.now_ms));
         let occupancy_ms =
-            (request.release_ms < UNKNOWN_MS).then(|| request.release_ms - self.now_ms);
+            (request.release_at_ms < UNKNOWN_TIME_MS).then(|| request.release_at_ms - self.now_ms);
         let ends_at_ms =
             starts_at_ms.zip(occupancy_ms).map_or(u64::MAX, |(starts_at_ms, occupancy_ms)| {
                 starts_at_ms.saturating_add(occupancy_ms)
             });
-        Hold {
-            start_ms: starts_at_ms,
-            until_ms: ends_at_ms,
-            ..Hold::new(job_id, HoldKind::Waiting, fit.shares)
-        }
+        Hold { starts_at_ms, ends_at_ms, ..Hold::new(job_id, HoldKind::Waiting, fit.assignments) }
     }
 
     /// Adds a task's hold to the ledger, with an extension if the task is the first in line.
-    fn hold_slot(
+    fn add_hold(
         &mut self,
         job_id: JobId,
         request: &PlacementRequest<'_>,
         option: &PoolOption<'_>,
-        fit: Slot,
+        fit: EarliestFit,
     ) {
-        let is_first_in_line = fit.moment > Moment::NOW && self.depth(option) == 0;
-        let hold = self.hold_for(job_id, request, fit);
-        let extension = is_first_in_line.then(|| self.extension(&hold, request, option)).flatten();
-        self.ledger.hold(hold);
+        let is_first_in_line = fit.moment > Moment::NOW && self.hold_count(option) == 0;
+        let hold = self.build_hold(job_id, request, fit);
+        let extension =
+            is_first_in_line.then(|| self.build_extension(&hold, request, option)).flatten();
+        self.ledger.add_hold(hold);
         if let Some(extension) = extension {
-            self.ledger.hold(extension);
+            self.ledger.add_hold(extension);
         }
-        self.count_hold(job_id, request, option);
+        self.account_for_hold(job_id, request, option);
     }
 
     /// Counts a new hold toward the backfill depth and the job's progress, and claims its quota.
-    fn count_hold(
+    fn account_for_hold(
         &mut self,
         job_id: JobId,
         request: &PlacementRequest<'_>,
         option: &PoolOption<'_>,
     ) {
-        *self.depths.entry((option.pool, option.model.clone())).or_default() += 1;
-        *self.queue_holds.entry(request.payers.queue).or_default() += 1;
-        self.progress.entry(job_id).or_default().held += 1;
-        self.claim_quota_share(job_id, &request.payers, &option.least);
+        *self.hold_counts_by_pool.entry((option.pool, option.gpu_model.clone())).or_default() += 1;
+        *self.hold_counts_by_queue.entry(request.quota_subjects.queue).or_default() += 1;
+        self.job_progress.entry(job_id).or_default().held_count += 1;
+        self.claim_task_quota(job_id, &request.quota_subjects, &option.min_usage);
     }
 
     /// Builds a hold on additional nodes, since attempts without a time limit may finish soon, or
     /// never.
-    fn extension(
+    fn build_extension(
         &self,
         hold: &Hold,
         request: &PlacementRequest<'_>,
         option: &PoolOption<'_>,
     ) -> Option<Hold> {
-        let waited_ms = self.now_ms.saturating_sub(self.view.jobs[hold.job].submitted.cluster_ms);
-        let starts_at_ms = hold.start_ms.filter(|at_ms| *at_ms > self.now_ms);
+        let waited_ms =
+            self.now_ms.saturating_sub(self.view.jobs[hold.job].submitted_at.cluster_ms);
+        let starts_at_ms = hold.starts_at_ms.filter(|at_ms| *at_ms > self.now_ms);
         // Waiting counts only up to the time until the known start: an extension cannot save more.
         let counted_wait_ms =
             starts_at_ms.map_or(waited_ms, |at_ms| waited_ms.min(at_ms - self.now_ms));
         let node_count =
-            (counted_wait_ms / HOLD_EXTENSION_MS).min(HOLD_EXTENSION_NODES_MAX) as usize;
+            (counted_wait_ms / HOLD_EXTENSION_INTERVAL_MS).min(HOLD_EXTENSION_NODES_MAX) as usize;
         if node_count == 0 || mutant!("hold_never_extends") {
             return None;
         }
@@ -174,31 +174,31 @@ impl Round<'_> {
         let is_unheld = |(_, node_id): &(Moment, NodeId)| !held_nodes.contains(node_id);
         let nodes: Vec<_> = match starts_at_ms {
             None => self
-                .by_moment(request, option, group_index)
+                .nodes_by_fit_time(request, option, group_index)
                 .filter(is_unheld)
                 .take(node_count)
                 .collect(),
             Some(at_ms) => {
                 let sooner_nodes =
-                    self.possibly_sooner(request, option, Moment::at(at_ms), node_count);
+                    self.nodes_possibly_free_sooner(request, option, Moment::at(at_ms), node_count);
                 sooner_nodes.into_iter().filter(is_unheld).take(node_count).collect()
             }
         };
         let assignments = nodes
             .into_iter()
-            .filter_map(|candidate| self.share_from(option, group_index, candidate));
+            .filter_map(|candidate| self.held_assignment_from(option, group_index, candidate));
         // If the start is known, jobs that finish before it may still run on these nodes.
         let extension = Hold {
-            start_ms: starts_at_ms,
+            starts_at_ms,
             ..Hold::new(hold.job, HoldKind::Extension, assignments.collect())
         };
-        (!extension.shares.is_empty()).then_some(extension)
+        (!extension.assignments.is_empty()).then_some(extension)
     }
 
     /// The nodes that are free before `start`, followed by `node_count` or more nodes that are
     /// occupied by attempts without a time limit. Empty unless the exit of those attempts could let
     /// the task start before `start`.
-    fn possibly_sooner(
+    fn nodes_possibly_free_sooner(
         &self,
         request: &PlacementRequest<'_>,
         option: &PoolOption<'_>,
@@ -207,39 +207,44 @@ impl Round<'_> {
     ) -> Vec<(Moment, NodeId)> {
         let group_index = request.hardest_group();
         let nodes_min = request.shape.groups[group_index].nodes_min as usize;
-        let kind_indexes: Vec<usize> = self.kinds_for(request, option, group_index).collect();
-        let unknown_end_nodes = self.cache.timelines.unlimited.iter().filter_map(|&node_id| {
-            self.cache.slots.get(node_id).filter(|indexed| kind_indexes.contains(&indexed.kind))?;
-            self.spend(1);
-            let moment = self.fits_from(request, option, group_index, node_id, Moment::NOW)?;
-            (moment.at_ms == UNKNOWN_MS).then_some((moment, node_id))
-        });
+        let kind_indexes: Vec<usize> = self.suitable_kinds(request, option, group_index).collect();
+        let unknown_end_nodes =
+            self.cache.timelines.nodes_with_unknown_end.iter().filter_map(|&node_id| {
+                self.cache
+                    .node_index
+                    .get(node_id)
+                    .filter(|indexed| kind_indexes.contains(&indexed.kind_index))?;
+                self.spend_budget(1);
+                let moment =
+                    self.first_fitting_moment(request, option, group_index, node_id, Moment::NOW)?;
+                (moment.at_ms == UNKNOWN_TIME_MS).then_some((moment, node_id))
+            });
         let unknown_end_nodes: Vec<_> = unknown_end_nodes.take(node_count.max(nodes_min)).collect();
         if unknown_end_nodes.is_empty() {
             return unknown_end_nodes;
         }
         let early_nodes = self
-            .by_moment(request, option, group_index)
+            .nodes_by_fit_time(request, option, group_index)
             .take_while(|(free_at, _)| *free_at < start);
         let nodes: Vec<_> = early_nodes.take(nodes_min).chain(unknown_end_nodes).collect();
         if nodes.len() < nodes_min { Vec::new() } else { nodes }
     }
 
     /// The assignment of a hold with an unknown start, on a node where it fits from `moment` on.
-    pub(crate) fn share_from(
+    pub(crate) fn held_assignment_from(
         &self,
         option: &PoolOption<'_>,
         group_index: usize,
         (moment, node_id): (Moment, NodeId),
-    ) -> Option<HeldShare> {
-        let available = self.ledger.room_from(node_id, moment);
+    ) -> Option<HeldAssignment> {
+        let available = self.ledger.available_from(node_id, moment);
         let has_known_start = false;
-        self.held_share(option, group_index, node_id, &available, has_known_start)
+        self.choose_held_assignment(option, group_index, node_id, &available, has_known_start)
     }
 
     /// Holds all of every node that the job could use: without backfill, no later job may overtake
     /// it there.
-    fn hold_everything(
+    fn hold_all_capable_nodes(
         &mut self,
         job_id: JobId,
         request: &PlacementRequest<'_>,
@@ -252,30 +257,30 @@ impl Round<'_> {
             self.ledger.is_held(node_id)
                 && self
                     .ledger
-                    .room_until(node_id, self.now_ms + 1)
+                    .available_until(node_id, self.now_ms + 1)
                     .is_some_and(|available| available.amounts.cpu_milli == 0)
         };
         let whole_nodes =
             nodes.filter(|(node_id, _)| !is_fully_held(*node_id)).map(|(node_id, node)| {
-                HeldShare {
+                HeldAssignment {
                     node: node_id,
-                    group: 0,
-                    amounts: node.facts.amounts,
+                    group_index: 0,
+                    amounts: node.inventory.amounts,
                     gpus: GpuGrant::whole(
-                        node.healthy().map(|(device_index, _)| device_index).collect(),
+                        node.grantable_devices().map(|(device_index, _)| device_index).collect(),
                     ),
                 }
             });
-        let mut assignments: Vec<HeldShare> = whole_nodes.collect();
+        let mut assignments: Vec<HeldAssignment> = whole_nodes.collect();
         assignments.sort_unstable_by_key(|assignment| assignment.node);
-        self.spend(assignments.len() as u64);
-        self.ledger.hold(Hold::new(job_id, HoldKind::Extension, assignments));
+        self.spend_budget(assignments.len() as u64);
+        self.ledger.add_hold(Hold::new(job_id, HoldKind::Extension, assignments));
     }
 
     /// For a task that needs more nodes than a managed pool has now: holds the pool's free nodes,
     /// and as many busy nodes as new machines cannot replace under the pool's maximum. Otherwise
     /// later jobs would take these nodes while the task's machines boot.
-    fn hold_until_grown(
+    fn hold_until_pool_grows(
         &mut self,
         job_id: JobId,
         request: &PlacementRequest<'_>,
@@ -284,24 +289,30 @@ impl Round<'_> {
         let nodes_min = request.shape.nodes_min() as usize;
         let group_index = request.hardest_group();
         let growable_options = options.iter().filter(|option| {
-            self.could_grow(request, option)
-                && self.quota_projected.excess(&request.payers, &option.least).is_none()
+            self.could_start_after_growth(request, option)
+                && self
+                    .quota_projected
+                    .first_excess(&request.quota_subjects, &option.min_usage)
+                    .is_none()
         });
         let choices = growable_options.map(|option| {
-            let busy_nodes_needed = nodes_min.saturating_sub(self.machines_to_come(option.pool));
-            let nodes = self.by_moment(request, option, group_index).take(nodes_min).enumerate();
+            let busy_nodes_needed =
+                nodes_min.saturating_sub(self.future_machine_count(option.pool));
+            let nodes =
+                self.nodes_by_fit_time(request, option, group_index).take(nodes_min).enumerate();
             let nodes = nodes.take_while(|(index, (moment, _))| {
                 *index < busy_nodes_needed || *moment == Moment::NOW
             });
-            let assignments =
-                nodes.filter_map(|(_, candidate)| self.share_from(option, group_index, candidate));
+            let assignments = nodes.filter_map(|(_, candidate)| {
+                self.held_assignment_from(option, group_index, candidate)
+            });
             (option, assignments.collect::<Vec<_>>())
         });
         let largest_choice = choices.min_by_key(|(_, assignments)| Reverse(assignments.len()));
-        let Some((option, assignments)) = largest_choice else { return HoldOutcome::Useless };
-        self.ledger.hold(Hold::new(job_id, HoldKind::Waiting, assignments));
-        self.count_hold(job_id, request, option);
-        HoldOutcome::Partly
+        let Some((option, assignments)) = largest_choice else { return HoldOutcome::NeverFits };
+        self.ledger.add_hold(Hold::new(job_id, HoldKind::Waiting, assignments));
+        self.account_for_hold(job_id, request, option);
+        HoldOutcome::PartlyHeld
     }
 
     /// Holds the unreserved nodes of a task that also needs nodes which are reserved for others. If
@@ -313,40 +324,50 @@ impl Round<'_> {
         request: &PlacementRequest<'_>,
         options: &[PoolOption<'_>],
     ) -> HoldOutcome {
-        let backfill_depth = self.view.queues[request.payers.queue].set.policy().backfill_depth;
+        let backfill_depth =
+            self.view.queues[request.quota_subjects.queue].settings.policy().backfill_depth;
         for option in options {
-            if self.depth(option) >= backfill_depth
-                || self.quota_projected.excess(&request.payers, &option.least).is_some()
+            if self.hold_count(option) >= backfill_depth
+                || self
+                    .quota_projected
+                    .first_excess(&request.quota_subjects, &option.min_usage)
+                    .is_some()
             {
                 continue;
             }
-            let later_fit = self.after_reservations(job_id, request, option);
+            let later_fit = self.earliest_fit_after_reservations(job_id, request, option);
             let later_fit = later_fit.filter(|(reserved_until_ms, _)| {
-                *reserved_until_ms <= self.now_ms + UNLIMITED_JOB_MS
+                *reserved_until_ms <= self.now_ms + ASSUMED_JOB_DURATION_MS
             });
             let Some((reserved_until_ms, mut fit)) = later_fit else { continue };
-            fit.shares.retain(|assignment| {
+            fit.assignments.retain(|assignment| {
                 self.view
                     .reservations_of(assignment.node)
-                    .all(|reservation| reservation.window.from_ms >= reserved_until_ms)
+                    .all(|reservation| reservation.window.starts_at_ms >= reserved_until_ms)
             });
-            let hold = self.hold_for(job_id, request, fit);
-            self.ledger.hold(Hold { start_ms: hold.start_ms.or(Some(reserved_until_ms)), ..hold });
-            *self.depths.entry((option.pool, option.model.clone())).or_default() += 1;
-            *self.queue_holds.entry(request.payers.queue).or_default() += 1;
-            return HoldOutcome::Partly;
+            let hold = self.build_hold(job_id, request, fit);
+            self.ledger.add_hold(Hold {
+                starts_at_ms: hold.starts_at_ms.or(Some(reserved_until_ms)),
+                ..hold
+            });
+            *self
+                .hold_counts_by_pool
+                .entry((option.pool, option.gpu_model.clone()))
+                .or_default() += 1;
+            *self.hold_counts_by_queue.entry(request.quota_subjects.queue).or_default() += 1;
+            return HoldOutcome::PartlyHeld;
         }
-        HoldOutcome::Useless
+        HoldOutcome::NeverFits
     }
 
     /// The earliest end of a reservation after which a task has enough nodes, in `cluster_ms`, and
     /// the task's earliest fit from then on.
-    pub(crate) fn after_reservations(
+    pub(crate) fn earliest_fit_after_reservations(
         &mut self,
         job_id: JobId,
         request: &PlacementRequest<'_>,
         option: &PoolOption<'_>,
-    ) -> Option<(u64, Slot)> {
+    ) -> Option<(u64, EarliestFit)> {
         let view = self.view;
         let job = &self.view.jobs[job_id];
         let reservations = view
@@ -355,16 +376,16 @@ impl Round<'_> {
             .iter()
             .filter(|(_, reservation)| reservation.request.pool == option.pool);
         let end_times_ms: BTreeSet<u64> = reservations
-            .map(|(_, reservation)| reservation.window.until_ms.max(self.now_ms))
+            .map(|(_, reservation)| reservation.window.ends_at_ms.max(self.now_ms))
             .collect();
         end_times_ms.into_iter().take(RESERVATION_ENDS_MAX).find_map(|end_at_ms| {
-            let later_request = PlacementRequest::of(view, job, request.shape, end_at_ms);
-            let later_request = later_request.with_needs(view, job);
-            if !self.could_start(&later_request, option) {
+            let later_request = PlacementRequest::for_shape(view, job, request.shape, end_at_ms);
+            let later_request = later_request.with_required_paths(view, job);
+            if !self.could_start_when_empty(&later_request, option) {
                 return None;
             }
-            let fit = self.earliest(job_id, &later_request, option)?;
-            Some((end_at_ms, Slot { moment: fit.moment.max(Moment::at(end_at_ms)), ..fit }))
+            let fit = self.earliest_fit(job_id, &later_request, option)?;
+            Some((end_at_ms, EarliestFit { moment: fit.moment.max(Moment::at(end_at_ms)), ..fit }))
         })
     }
 }

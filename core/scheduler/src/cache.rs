@@ -1,9 +1,9 @@
 //! The scheduler's cache between rounds. It contains only indexes of the view.
 
-use crate::free_nodes::NodeSlots;
 use crate::job_classes::JobClasses;
+use crate::node_index::NodeIndex;
 use crate::preemption::VictimIndex;
-use crate::timeline::{Timelines, expected_end_ms};
+use crate::timeline::{Timelines, expected_release_at_ms};
 use crate::topology::Topology;
 use std::collections::BTreeSet;
 use yard_common::id::{AllocationId, NodeId};
@@ -14,15 +14,15 @@ use yard_core::state::State;
 #[derive(Clone, Debug, Default)]
 pub struct Cache {
     /// The view that the indexes describe; `None` before the first round.
-    indexed: Option<Box<State>>,
-    pub(crate) slots: NodeSlots,
+    indexed_view: Option<Box<State>>,
+    pub(crate) node_index: NodeIndex,
     pub(crate) job_classes: JobClasses,
     pub(crate) timelines: Timelines,
     pub(crate) topology: Topology,
     /// The attempts that can be preempted. Empty unless some queue may preempt.
-    pub(crate) victims: VictimIndex,
+    pub(crate) victim_index: VictimIndex,
     /// Nodes that the cloud may reclaim soon, and that still accept jobs.
-    pub(crate) at_risk: BTreeSet<NodeId>,
+    pub(crate) at_risk_nodes: BTreeSet<NodeId>,
     /// Nodes whose availability depends on the time, and so can change without a change of their
     /// record.
     time_dependent_nodes: Vec<NodeId>,
@@ -32,14 +32,14 @@ impl Cache {
     /// Updates the indexes to match `view`.
     pub(crate) fn refresh(&mut self, view: &State, now_ms: u64) {
         let mut changed_nodes = std::mem::take(&mut self.time_dependent_nodes);
-        match self.indexed.take().filter(|old_view| has_same_settings(old_view, view)) {
-            Some(old_view) => self.update(&old_view, view, &mut changed_nodes),
+        match self.indexed_view.take().filter(|old_view| has_same_settings(old_view, view)) {
+            Some(old_view) => self.update_jobs_and_attempts(&old_view, view, &mut changed_nodes),
             None => {
-                *self = Cache { job_classes: JobClasses::of(view), ..Cache::default() };
-                if preempts(view) {
-                    view.allocations
-                        .iter()
-                        .for_each(|(allocation_id, _)| self.victims.insert(view, allocation_id));
+                *self = Cache { job_classes: JobClasses::from_view(view), ..Cache::default() };
+                if has_preempting_queue(view) {
+                    view.allocations.iter().for_each(|(allocation_id, _)| {
+                        self.victim_index.insert(view, allocation_id)
+                    });
                 }
                 changed_nodes = view.nodes.iter().map(|(node_id, _)| node_id).collect();
             }
@@ -47,33 +47,41 @@ impl Cache {
         changed_nodes.sort_unstable();
         changed_nodes.dedup();
         for node_id in changed_nodes {
-            let old_entry = self.slots.get(node_id).copied();
-            self.slots.update(view, node_id, now_ms);
-            let new_entry = self.slots.get(node_id).copied();
+            let old_entry = self.node_index.get(node_id).copied();
+            self.node_index.update(view, node_id, now_ms);
+            let new_entry = self.node_index.get(node_id).copied();
             self.timelines.update(view, node_id, new_entry);
             self.topology.update(view, node_id, old_entry, new_entry);
             let node = view.nodes.get(node_id);
-            if node.is_some_and(|node| node.is_at_risk() && node.drain_ms().is_none()) {
-                self.at_risk.insert(node_id);
+            if node.is_some_and(|node| node.is_at_risk() && node.drain_at_ms().is_none()) {
+                self.at_risk_nodes.insert(node_id);
             } else {
-                self.at_risk.remove(&node_id);
+                self.at_risk_nodes.remove(&node_id);
             }
-            if node.is_some_and(|node| node.drain_ms().is_some() || node.maintenance_until_ms > 0) {
+            if node
+                .is_some_and(|node| node.drain_at_ms().is_some() || node.maintenance_until_ms > 0)
+            {
                 self.time_dependent_nodes.push(node_id);
             }
         }
-        self.indexed = Some(Box::new(view.clone()));
+        self.indexed_view = Some(Box::new(view.clone()));
     }
 
     /// Updates the indexes of jobs and attempts, and adds the nodes that need an update to
     /// `changed_nodes`.
-    fn update(&mut self, old_view: &State, view: &State, changed_nodes: &mut Vec<NodeId>) {
+    fn update_jobs_and_attempts(
+        &mut self,
+        old_view: &State,
+        view: &State,
+        changed_nodes: &mut Vec<NodeId>,
+    ) {
         view.nodes
             .records()
-            .changed_since(old_view.nodes.records(), |node_id| changed_nodes.push(node_id));
+            .for_each_changed_id(old_view.nodes.records(), |node_id| changed_nodes.push(node_id));
         let mut changed_allocations: Vec<AllocationId> = Vec::new();
-        view.allocations.changed_since(&old_view.allocations, |id| changed_allocations.push(id));
-        view.jobs.changed_since(&old_view.jobs, |job_id| {
+        view.allocations
+            .for_each_changed_id(&old_view.allocations, |id| changed_allocations.push(id));
+        view.jobs.for_each_changed_id(&old_view.jobs, |job_id| {
             let old_job = old_view.jobs.get(job_id);
             let new_job = view.jobs.get(job_id);
             self.job_classes.update(job_id, old_job, new_job);
@@ -85,12 +93,12 @@ impl Cache {
                 );
             }
         });
-        let is_preemption_enabled = preempts(view);
+        let is_preemption_enabled = has_preempting_queue(view);
         for allocation_id in changed_allocations {
             let expected_end = |state: &State| {
                 let allocation = state.allocations.get(allocation_id)?;
-                let ends_at_ms = expected_end_ms(&state.jobs[allocation.job], allocation);
-                let is_stopping = allocation.cause.is_some();
+                let ends_at_ms = expected_release_at_ms(&state.jobs[allocation.job], allocation);
+                let is_stopping = allocation.stop_cause.is_some();
                 Some((ends_at_ms, is_stopping))
             };
             if let Some(allocation) = view
@@ -101,23 +109,24 @@ impl Cache {
                 changed_nodes.extend(allocation.nodes());
             }
             if is_preemption_enabled {
-                self.victims.remove(old_view, allocation_id);
-                self.victims.insert(view, allocation_id);
+                self.victim_index.remove(old_view, allocation_id);
+                self.victim_index.insert(view, allocation_id);
             }
         }
     }
 }
 
-fn preempts(view: &State) -> bool {
-    view.queues.iter().any(|(_, queue)| queue.set.policy().preempts)
+fn has_preempting_queue(view: &State) -> bool {
+    view.queues.iter().any(|(_, queue)| queue.settings.policy().may_preempt)
 }
 
 /// Whether the settings that all indexes depend on are unchanged.
 fn has_same_settings(old: &State, new: &State) -> bool {
     let mut queue_pairs =
         old.queues.iter().filter_map(|(id, queue)| Some((queue, new.queues.get(id)?)));
-    queue_pairs.all(|(old_queue, new_queue)| old_queue.set.preemptible == new_queue.set.preemptible)
-        && preempts(old) == preempts(new)
-        && old.sharing.settings.topology == new.sharing.settings.topology
+    queue_pairs.all(|(old_queue, new_queue)| {
+        old_queue.settings.preemptible == new_queue.settings.preemptible
+    }) && has_preempting_queue(old) == has_preempting_queue(new)
+        && old.sharing.settings.topology_labels == new.sharing.settings.topology_labels
         && old.sharing.reservations.iter().eq(new.sharing.reservations.iter())
 }

@@ -1,7 +1,7 @@
 //! Iterates over the open nodes (those that accept tasks now) of the given [`NodeKind`]s, best fit
 //! first.
 
-use crate::free_nodes::{FreeKey, NodeKind};
+use crate::node_index::{FreeKey, NodeKind};
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use yard_common::id::NodeId;
@@ -11,18 +11,18 @@ use yard_core::fit::Demand;
 /// full.
 pub(crate) struct Candidates<'s> {
     kinds: &'s [NodeKind],
-    need: MinimumFree,
+    minimum_free: MinimumFree,
     /// The next node of each kind.
-    heads: BinaryHeap<Reverse<Head>>,
+    heads: BinaryHeap<Reverse<KindHead>>,
 }
 
 /// The next node of one kind. The order of the fields is the order of preference.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Head {
+struct KindHead {
     /// Whether the node has GPUs that the job would not use.
     wastes_gpus: bool,
-    free: FreeKey,
-    kind: usize,
+    free_key: FreeKey,
+    kind_index: usize,
 }
 
 /// The free resources that a node needs to be a candidate.
@@ -35,11 +35,11 @@ pub(crate) struct MinimumFree {
 }
 
 impl MinimumFree {
-    pub(crate) fn of(demand: &Demand<'_>) -> MinimumFree {
+    pub(crate) fn for_demand(demand: &Demand<'_>) -> MinimumFree {
         MinimumFree { gpu_parts: demand.gpus.parts(), cpu_milli: demand.amounts.cpu_milli }
     }
 
-    pub(crate) fn fits(&self, free_key: &FreeKey) -> bool {
+    pub(crate) fn is_met_by(&self, free_key: &FreeKey) -> bool {
         self.gpu_parts <= free_key.gpu_parts && self.cpu_milli <= free_key.cpu_milli
     }
 }
@@ -50,34 +50,34 @@ impl<'s> Candidates<'s> {
         kind_indexes: impl IntoIterator<Item = usize>,
         minimum_free: MinimumFree,
     ) -> Candidates<'s> {
-        let mut candidates = Candidates { kinds, need: minimum_free, heads: BinaryHeap::new() };
+        let mut candidates = Candidates { kinds, minimum_free, heads: BinaryHeap::new() };
         let first_key = FreeKey {
             gpu_parts: minimum_free.gpu_parts,
             cpu_milli: minimum_free.cpu_milli,
             node: NodeId(0),
         };
         for kind_index in kind_indexes {
-            candidates.push(kind_index, first_key);
+            candidates.push_next_head(kind_index, first_key);
         }
         candidates
     }
 
     /// Adds the head of a kind: its first node at or after `from` that has enough free CPU. Adds
     /// nothing if the kind has no such node.
-    fn push(&mut self, kind_index: usize, mut from: FreeKey) {
-        let open_nodes = &self.kinds[kind_index].open;
+    fn push_next_head(&mut self, kind_index: usize, mut from: FreeKey) {
+        let open_nodes = &self.kinds[kind_index].open_nodes;
         while let Some((free_key, ())) = open_nodes.range(from..).next() {
-            if free_key.cpu_milli >= self.need.cpu_milli {
+            if free_key.cpu_milli >= self.minimum_free.cpu_milli {
                 // Jobs without GPUs prefer nodes without GPUs.
                 let wastes_gpus =
-                    self.need.gpu_parts == 0 && !self.kinds[kind_index].gpus.is_empty();
-                self.heads.push(Reverse(Head { wastes_gpus, free: *free_key, kind: kind_index }));
+                    self.minimum_free.gpu_parts == 0 && !self.kinds[kind_index].gpus.is_empty();
+                self.heads.push(Reverse(KindHead { wastes_gpus, free_key: *free_key, kind_index }));
                 return;
             }
             // Skip the nodes that have the same free GPUs and too little free CPU.
             from = FreeKey {
                 gpu_parts: free_key.gpu_parts,
-                cpu_milli: self.need.cpu_milli,
+                cpu_milli: self.minimum_free.cpu_milli,
                 node: NodeId(0),
             };
         }
@@ -88,9 +88,9 @@ impl Iterator for Candidates<'_> {
     type Item = NodeId;
 
     fn next(&mut self) -> Option<NodeId> {
-        let Reverse(Head { free: free_key, kind: kind_index, .. }) = self.heads.pop()?;
+        let Reverse(KindHead { free_key, kind_index, .. }) = self.heads.pop()?;
         if let Some(next_node_number) = free_key.node.0.checked_add(1) {
-            self.push(kind_index, FreeKey { node: NodeId(next_node_number), ..free_key });
+            self.push_next_head(kind_index, FreeKey { node: NodeId(next_node_number), ..free_key });
         }
         Some(free_key.node)
     }

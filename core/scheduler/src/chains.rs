@@ -12,9 +12,9 @@
 use yard_common::id::{TaskIndex, TaskRange};
 use yard_core::feature;
 
-use crate::Policy;
+use crate::SchedulerInputs;
 use yard_common::limits::CHAIN_TASKS_MAX;
-use yard_core::retry::Tries;
+use yard_core::retry::RetryCounts;
 use yard_core::state::{Job, State};
 
 /// The chain length for an array with `queued_count` waiting tasks. `slot_count` includes the
@@ -24,11 +24,12 @@ pub(crate) fn chain_len(queued_count: u32, slot_count: u32, len_max: u32) -> u32
 }
 
 /// The maximum number of tasks in one of the job's chains.
-pub(crate) fn chain_max(view: &State, job: &Job, inputs: &Policy) -> u32 {
+pub(crate) fn chain_len_max(view: &State, job: &Job, inputs: &SchedulerInputs) -> u32 {
     // Earlier feature levels do not record task durations.
     let lacks_durations = view.feature_level < feature::NODE_FAULTS;
-    let max_by_duration = job.task_duration.map_or(1, |task_duration| task_duration.chain_max());
-    inputs.chain_max.min(if lacks_durations { CHAIN_TASKS_MAX } else { max_by_duration })
+    let max_by_duration =
+        job.task_duration.map_or(1, |task_duration| task_duration.chain_len_max());
+    inputs.chain_len_max.min(if lacks_durations { CHAIN_TASKS_MAX } else { max_by_duration })
 }
 
 /// Splits a job's queued tasks, in order, into chains of the lengths `chain_lens`. A retried task
@@ -38,7 +39,7 @@ pub(crate) fn build_chains(
     chain_lens: impl IntoIterator<Item = u32>,
 ) -> Vec<Vec<TaskRange>> {
     let mut ranges =
-        job.tasks.queued().map(|(range, status)| (range, status.tries == Tries::default()));
+        job.tasks.queued().map(|(range, status)| (range, status.tries == RetryCounts::default()));
     let mut next_range = ranges.next();
     let mut chains = Vec::new();
     for requested_len in chain_lens {

@@ -3,34 +3,34 @@
 //! The reason is found by a dry run of a round up to the task's turn, which is repeated on copies
 //! of the state that differ in one respect: *would the task start if all nodes were reachable? if
 //! no drain were planned? if the cluster were empty?* So an explanation cannot disagree with
-//! [`plan`](crate::plan).
+//! [`compiled`](crate::plan).
 
-use crate::repair::Shortage;
-use crate::round::StopReason;
-use crate::{Policy, PoolWait};
+use crate::repair::RepairShortage;
+use crate::round::WaitReason;
+use crate::{PoolWait, SchedulerInputs};
 use std::collections::BTreeMap;
 use yard_common::gpu::GpuCount;
 use yard_common::id::{AttemptNumber, JobId, NodeId, QueueId, TaskId, TaskIndex};
 use yard_common::state::TaskState;
 use yard_common::{Amounts, PendingReason};
-use yard_core::command::Lack;
+use yard_core::command::AbsentPath;
 use yard_core::fit::{FreeResources, Unfit};
-use yard_core::state::{Excess, Failures, Job, Phase, State};
+use yard_core::state::{FailuresByNode, Job, QuotaExcess, State, TaskPhase};
 
 mod dry_run;
 mod incapable;
 mod machines;
-mod numbers;
 mod repair;
+mod resources;
 mod start;
 mod what_if;
 
-pub use incapable::Incapable;
-pub use repair::RepairNumbers;
-pub use start::{Basis, Start};
+pub use incapable::IncapableNodes;
+pub use repair::RepairStatus;
+pub use start::{EstimateBasis, StartEstimate};
 
 /// The maximum length of a list of problem nodes. Users would not read more.
-const NODES_MAX: usize = 16;
+const LISTED_NODES_MAX: usize = 16;
 
 /// Why a task waits, or the fact that it does not.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -44,9 +44,9 @@ pub struct Explanation {
     /// All constraints that block the task. Those that match the pending reason come first.
     pub constraints: Vec<Constraint>,
     /// Changes of which each alone would let the task start immediately.
-    pub changes: Vec<Change>,
+    pub suggestions: Vec<SuggestedChange>,
     /// Where and when the task is expected to start; `None` unless it waits only for resources.
-    pub start: Option<Start>,
+    pub start_estimate: Option<StartEstimate>,
 }
 
 impl Explanation {
@@ -94,31 +94,31 @@ pub enum Constraint {
         max: u32,
     },
     /// The task would exceed a quota.
-    Limit(Excess),
+    QuotaExceeded(QuotaExcess),
     /// Too few nodes are free; the counts for each group.
-    Nodes(Vec<GroupNumbers>),
+    TooFewNodes(Vec<GroupNodeCounts>),
     /// The jobs ahead of the task that hold eligible nodes, each with the number of those nodes.
     /// The number is 0 for a job that has claimed the task's quota instead.
-    Claimed(Vec<(JobId, u32)>),
+    JobsAhead(Vec<(JobId, u32)>),
     /// The jobs that use resources of eligible nodes, or get them in the next round, largest first.
-    HeldBy(Vec<Holder>),
+    UsedBy(Vec<OccupyingJob>),
     /// Eligible nodes whose state is uncertain.
     InDoubt {
         /// Nodes that are `Suspect` or `Lost`.
-        silent: u32,
+        unreachable: u32,
         /// Nodes that have not confirmed that the processes of finished attempts have exited.
         unreaped: u32,
     },
     /// Eligible nodes that are cordoned because attempts failed there.
     Cordoned(Vec<NodeId>),
     /// Nodes that would be eligible, but lack a required capability.
-    Incapable(Vec<Incapable>),
+    MissingCapabilities(Vec<IncapableNodes>),
     /// Nodes that lack a required path which other nodes have.
-    Lacking(Vec<(NodeId, Lack)>),
+    MissingPaths(Vec<(NodeId, AbsentPath)>),
     /// Nodes that the task avoids as long as others are free.
-    Avoids(Vec<Avoided>),
+    AvoidedNodes(Vec<AvoidedNode>),
     /// The task lost nodes, and waits for replacements.
-    Repair(RepairNumbers),
+    Repair(RepairStatus),
     /// The machines of managed pools that the task waits for, or why the pools order none.
     Machines(Vec<PoolWait>),
     /// Reservations of other workspaces, each with its number of eligible nodes.
@@ -128,91 +128,91 @@ pub enum Constraint {
         /// The queue.
         queue: QueueId,
         /// The number of jobs ahead that have queued tasks.
-        ahead: u32,
+        jobs_ahead: u32,
     },
 }
 
 /// A node on which a job failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Avoided {
+pub struct AvoidedNode {
     /// The node.
     pub node: NodeId,
     /// The task's last attempt that failed there; `None` if another task of the array failed.
     pub attempt: Option<AttemptNumber>,
     /// Whether the job waits for other nodes even if this one is free: its tasks fail only here.
-    pub is_bad: bool,
+    pub is_excluded: bool,
 }
 
 /// The request of one group of a gang, and counts of the nodes that could serve it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct GroupNumbers {
+pub struct GroupNodeCounts {
     /// The group's name.
     pub name: Box<str>,
     /// The minimum number of nodes.
-    pub wanted: u32,
+    pub nodes_needed: u32,
     /// The per-node request, in the first pool that the job may use.
     pub amounts: Amounts,
     /// The per-node GPU request.
     pub gpus: GpuCount,
     /// The number of nodes in the cluster.
-    pub nodes: u32,
+    pub nodes_total: u32,
     /// The number of nodes that could run an assignment of the group if they were empty.
-    pub ever: u32,
+    pub nodes_capable: u32,
     /// The number of nodes on which an assignment fits now, and that are neither held nor reserved
     /// for other jobs.
-    pub free: u32,
+    pub nodes_free: u32,
     /// The number of unsuitable nodes, by the first check that they fail.
-    pub unfit: BTreeMap<Unfit, u32>,
+    pub unfit_counts: BTreeMap<Unfit, u32>,
     /// The largest free CPU, memory and disk amounts, each taken separately, over the capable
     /// nodes. If no node is capable, over the nodes that are merely too small, if any.
     pub most_free: Option<Amounts>,
     /// The most whole GPUs of an accepted kind that are free on any such node.
     pub most_free_gpus: u32,
     /// With `within`: the largest number of free nodes in one topology domain.
-    pub together: Option<u32>,
+    pub nodes_free_in_one_domain: Option<u32>,
     /// The number of nodes that have a GPU of any model.
-    pub with_gpus: u32,
+    pub nodes_with_gpus: u32,
 }
 
-impl GroupNumbers {
+impl GroupNodeCounts {
     /// Whether the group requests GPUs, and no node has any.
     #[must_use]
     pub fn lacks_gpus(&self) -> bool {
-        self.gpus != GpuCount::None && self.nodes > 0 && self.with_gpus == 0
+        self.gpus != GpuCount::None && self.nodes_total > 0 && self.nodes_with_gpus == 0
     }
 }
 
 /// A job that uses resources of the nodes that a waiting task could use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Holder {
+pub struct OccupyingJob {
     /// The job.
     pub job: JobId,
     /// The number of those nodes on which the job has resources.
-    pub nodes: u32,
+    pub node_count: u32,
     /// The GPUs that the job has there, in ten-thousandths.
     pub gpu_parts: u64,
 }
 
 /// A change that would let a task start immediately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Change {
+pub enum SuggestedChange {
     /// Requesting only this many nodes.
-    Nodes(u32),
+    FewerNodes(u32),
     /// Requesting only this many whole GPUs per node.
-    Gpus(u16),
+    FewerGpus(u16),
     /// Raising the quota that the task would exceed.
-    Limit {
+    RaiseQuota {
         /// The limited resource, as in [`QuotaExcess`].
-        what: &'static str,
+        resource: &'static str,
         /// The required quota, in that resource's unit.
-        bound: u64,
+        limit: u64,
     },
     /// Releasing or resuming the job.
     Release,
     /// Opening the job's queue.
     OpenQueue,
     /// Lowering the time limit to this many milliseconds, so that the task is backfilled.
-    TimeLimit(u64),
+    ShorterTimeLimit(u64),
 }
 
 /// Explains why a task waits. Returns `None` if there is no such task.
@@ -220,13 +220,13 @@ pub enum Change {
 pub fn explain(
     view: &State,
     now_ms: u64,
-    inputs: &Policy,
+    inputs: &SchedulerInputs,
     job_id: JobId,
     task_index: TaskIndex,
 ) -> Option<Explanation> {
     let job = view.jobs.get(job_id)?;
     let phase = job.tasks.get(task_index)?.phase;
-    let mut constraints = own_constraints(view, job, task_index, phase);
+    let mut constraints = non_resource_constraints(view, job, task_index, phase);
     let mut suggestions = Vec::new();
     let mut start_estimate = None;
     let task_id = TaskId { job: job_id, index: task_index };
@@ -234,80 +234,85 @@ pub fn explain(
         Some(first_constraint) => Outlook::Waits(first_constraint.reason()),
         None => Outlook::NotPending,
     };
-    if constraints.is_empty() && phase == Phase::Queued {
-        let dry_run = DryRun { view, now_ms, policy: inputs, task: task_id };
+    if constraints.is_empty() && phase == TaskPhase::Queued {
+        let dry_run = DryRun { view, now_ms, inputs, task: task_id };
         let result = dry_run.run();
         outlook = result.outlook(&dry_run);
         start_estimate = result
-            .start
+            .start_estimate
             .clone()
-            .map(|estimate| dry_run.after_min_run(&estimate).unwrap_or(estimate));
+            .map(|estimate| dry_run.estimate_after_min_run(&estimate).unwrap_or(estimate));
         let switched_view = result
-            .start
+            .start_estimate
             .as_ref()
-            .and_then(|estimate| what_if::with_alternative(&dry_run, estimate.alternative));
+            .and_then(|estimate| what_if::with_alternative(&dry_run, estimate.shape_index));
         let dry_run = DryRun { view: switched_view.as_ref().unwrap_or(view), ..dry_run };
         if outlook != Outlook::Starts {
-            constraints = dry_run.constraints(&result, outlook);
-            suggestions = dry_run.changes(&result);
-            machines::add(view, now_ms, job_id, &mut outlook, &mut constraints);
+            constraints = dry_run.resource_constraints(&result, outlook);
+            suggestions = dry_run.suggest_changes(&result);
+            machines::add_pool_waits(view, now_ms, job_id, &mut outlook, &mut constraints);
         }
     } else if outlook != Outlook::NotPending {
-        let dry_run = DryRun { view, now_ms, policy: inputs, task: task_id };
-        suggestions.extend(dry_run.own_change(&constraints));
+        let dry_run = DryRun { view, now_ms, inputs, task: task_id };
+        suggestions.extend(dry_run.suggest_unblocking(&constraints));
     }
     if !constraints.is_empty() {
-        constraints.extend(incapable::find(view, job));
-        constraints.extend(incapable::lacking(view, job));
-        constraints.extend(avoided(job, task_index, now_ms));
+        constraints.extend(incapable::missing_capabilities(view, job));
+        constraints.extend(incapable::missing_paths(view, job));
+        constraints.extend(avoided_nodes(job, task_index, now_ms));
     }
     Some(Explanation {
         task: task_id,
         state: phase.state(),
         outlook,
         constraints,
-        changes: suggestions,
-        start: start_estimate,
+        suggestions,
+        start_estimate,
     })
 }
 
 /// The nodes that a task avoids because attempts of its job failed there.
-fn avoided(job: &Job, task_index: TaskIndex, now_ms: u64) -> Option<Constraint> {
-    let failing_node = job.bad_node(now_ms);
-    let nodes = job.failures.iter().flat_map(Failures::all).map(|failure| Avoided {
+fn avoided_nodes(job: &Job, task_index: TaskIndex, now_ms: u64) -> Option<Constraint> {
+    let failing_node = job.node_to_avoid(now_ms);
+    let nodes = job.failures.iter().flat_map(FailuresByNode::records).map(|failure| AvoidedNode {
         node: failure.node,
         attempt: (failure.task == task_index).then_some(failure.attempt),
-        is_bad: failing_node == Some(failure.node),
+        is_excluded: failing_node == Some(failure.node),
     });
     let nodes: Vec<_> = nodes.collect();
-    (!nodes.is_empty()).then_some(Constraint::Avoids(nodes))
+    (!nodes.is_empty()).then_some(Constraint::AvoidedNodes(nodes))
 }
 
 /// The constraints that do not depend on resources, such as dependencies or a closed queue.
-fn own_constraints(view: &State, job: &Job, task: TaskIndex, phase: Phase) -> Vec<Constraint> {
+fn non_resource_constraints(
+    view: &State,
+    job: &Job,
+    task: TaskIndex,
+    phase: TaskPhase,
+) -> Vec<Constraint> {
     let mut constraints = Vec::new();
     if !phase.state().is_pending() {
         return constraints;
     }
-    let blockers = &job.waits;
-    constraints.extend(blockers.held.clone().map(Constraint::Held));
-    constraints.extend(blockers.suspended.clone().map(Constraint::Suspended));
+    let blockers = &job.blockers;
+    constraints.extend(blockers.hold_reason.clone().map(Constraint::Held));
+    constraints.extend(blockers.suspend_reason.clone().map(Constraint::Suspended));
     let dependency_ids = unfinished_dependencies(view, job, task);
-    if blockers.jobs > 0 || !dependency_ids.is_empty() {
+    if blockers.unfinished_dependencies > 0 || !dependency_ids.is_empty() {
         constraints.push(Constraint::Dependency(dependency_ids));
     }
-    if blockers.until_ms > 0 {
-        constraints.push(Constraint::NotBefore(blockers.until_ms));
+    if blockers.earliest_start_at_ms > 0 {
+        constraints.push(Constraint::NotBefore(blockers.earliest_start_at_ms));
     }
-    if let Phase::Backoff(retry_at_ms) = phase {
+    if let TaskPhase::Backoff(retry_at_ms) = phase {
         constraints.push(Constraint::Backoff(retry_at_ms));
     }
-    if !view.queues[job.queue].set.starts {
+    if !view.queues[job.queue].settings.starts_tasks {
         constraints.push(Constraint::QueueClosed(job.queue));
     }
-    if constraints.is_empty() && job.awaits_search(task) {
+    if constraints.is_empty() && job.is_blocked_by_search(task) {
         let running = job.tasks.counts().active();
-        let running_max = job.plan.array.as_ref().and_then(|array| array.running_max);
+        let running_max = job.compiled.array.as_ref().and_then(|array| array.running_max);
         constraints.push(Constraint::Throttle { running, max: running_max.unwrap_or(running) });
     }
     constraints
@@ -317,12 +322,12 @@ fn own_constraints(view: &State, job: &Job, task: TaskIndex, phase: Phase) -> Ve
 /// same index is unfinished.
 fn unfinished_dependencies(view: &State, job: &Job, task: TaskIndex) -> Vec<JobId> {
     let whole_jobs = job
-        .plan
-        .after
-        .whole()
+        .compiled
+        .dependencies
+        .whole_jobs()
         .map(|(id, _)| id)
-        .filter(|id| view.jobs.get(*id).is_some_and(|other| other.ended.is_none()));
-    let per_index = job.plan.after.each.iter().copied().filter(|id| {
+        .filter(|id| view.jobs.get(*id).is_some_and(|other| other.finished_at.is_none()));
+    let per_index = job.compiled.dependencies.per_index.iter().copied().filter(|id| {
         let status = view.jobs.get(*id).and_then(|other| other.tasks.get(task));
         status.is_some_and(|status| !status.phase.state().is_terminal())
     });
@@ -340,15 +345,15 @@ impl Constraint {
             Constraint::Backoff(_) => PendingReason::Backoff,
             Constraint::QueueClosed(_) => PendingReason::QueueClosed,
             Constraint::Throttle { .. } => PendingReason::ArrayThrottle,
-            Constraint::Limit(excess) => excess.reason,
-            Constraint::Claimed(_) => PendingReason::Priority,
+            Constraint::QuotaExceeded(excess) => excess.reason,
+            Constraint::JobsAhead(_) => PendingReason::Priority,
             Constraint::InDoubt { .. } => PendingReason::NodesInDoubt,
-            Constraint::Nodes(_)
-            | Constraint::HeldBy(_)
+            Constraint::TooFewNodes(_)
+            | Constraint::UsedBy(_)
             | Constraint::Cordoned(_)
-            | Constraint::Incapable(_)
-            | Constraint::Lacking(_)
-            | Constraint::Avoids(_)
+            | Constraint::MissingCapabilities(_)
+            | Constraint::MissingPaths(_)
+            | Constraint::AvoidedNodes(_)
             | Constraint::Repair(_)
             | Constraint::Machines(_)
             | Constraint::Reserved(_)
@@ -362,32 +367,32 @@ impl Constraint {
 struct DryRun<'a> {
     view: &'a State,
     now_ms: u64,
-    policy: &'a Policy,
+    inputs: &'a SchedulerInputs,
     task: TaskId,
 }
 
 /// The outcome of the task's turn in a dry run.
 struct DryRunResult {
-    starts: bool,
+    does_start: bool,
     /// Why the turn left tasks waiting, if it did.
-    stop: Option<StopReason>,
+    wait_reason: Option<WaitReason>,
     /// The number of the job's placements in the round.
-    placed: u32,
+    placement_count: u32,
     /// The eligible nodes that jobs ahead hold, each with the first such job.
-    claimed: BTreeMap<NodeId, JobId>,
+    held_nodes: BTreeMap<NodeId, JobId>,
     /// The remaining free resources of the nodes that have a placement or a hold.
-    rooms: BTreeMap<NodeId, FreeResources>,
+    free_by_node: BTreeMap<NodeId, FreeResources>,
     /// The assignments that the round placed for jobs ahead.
-    granted: Vec<GrantedShare>,
+    placed_ahead: Vec<PlacedAssignment>,
     /// The task's shortage, if it is being repaired.
-    shortage: Option<Shortage>,
-    start: Option<Start>,
+    shortage: Option<RepairShortage>,
+    start_estimate: Option<StartEstimate>,
     /// The start times of the holds ahead of the task.
-    hold_starts_ms: Vec<u64>,
+    hold_start_times_ms: Vec<u64>,
 }
 
 /// An assignment that the dry run placed.
-struct GrantedShare {
+struct PlacedAssignment {
     node: NodeId,
     job: JobId,
     gpu_parts: u64,
@@ -395,13 +400,13 @@ struct GrantedShare {
 
 impl DryRun<'_> {
     /// Suggests releasing the job or opening its queue, if that alone would let the task start.
-    fn own_change(self, constraints: &[Constraint]) -> Option<Change> {
+    fn suggest_unblocking(self, constraints: &[Constraint]) -> Option<SuggestedChange> {
         let (suggestion, changed_view) = match constraints {
             [Constraint::Held(_) | Constraint::Suspended(_)] => {
-                (Change::Release, self.view.as_if_released(self.task.job))
+                (SuggestedChange::Release, self.view.copy_with_job_released(self.task.job))
             }
             [Constraint::QueueClosed(queue)] => {
-                (Change::OpenQueue, what_if::with_open_queue(self.view, *queue))
+                (SuggestedChange::OpenQueue, what_if::with_open_queue(self.view, *queue))
             }
             _ => return None,
         };
@@ -409,7 +414,7 @@ impl DryRun<'_> {
     }
 
     fn starts_in(self, view: &State) -> bool {
-        DryRun { view, ..self }.run().starts
+        DryRun { view, ..self }.run().does_start
     }
 
     fn job(&self) -> &Job {
@@ -420,30 +425,33 @@ impl DryRun<'_> {
 impl DryRunResult {
     /// Whether the task starts, or else its pending reason.
     fn outlook(&self, dry_run: &DryRun<'_>) -> Outlook {
-        if self.starts {
+        if self.does_start {
             return Outlook::Starts;
         }
-        Outlook::Waits(match &self.stop {
-            Some(StopReason::Throttle) => PendingReason::ArrayThrottle,
-            Some(StopReason::Limit(excess)) => excess.reason,
-            Some(StopReason::Kept(_)) if what_if::ever_starts(dry_run) => PendingReason::Priority,
-            Some(StopReason::Kept(_)) => PendingReason::Unsatisfiable,
-            Some(StopReason::NoRoom | StopReason::Behind | StopReason::NoNodes) | None => {
-                self.node_reason(dry_run)
+        Outlook::Waits(match &self.wait_reason {
+            Some(WaitReason::Throttle) => PendingReason::ArrayThrottle,
+            Some(WaitReason::QuotaExceeded(excess)) => excess.reason,
+            Some(WaitReason::QuotaClaimedBy(_)) if what_if::could_ever_start(dry_run) => {
+                PendingReason::Priority
             }
+            Some(WaitReason::QuotaClaimedBy(_)) => PendingReason::Unsatisfiable,
+            Some(
+                WaitReason::NoFreeResources | WaitReason::NoFurtherHolds | WaitReason::NeverFits,
+            )
+            | None => self.node_shortage_reason(dry_run),
         })
     }
 
     /// The pending reason of a task that fits on no nodes now.
-    fn node_reason(&self, dry_run: &DryRun<'_>) -> PendingReason {
+    fn node_shortage_reason(&self, dry_run: &DryRun<'_>) -> PendingReason {
         let view = dry_run.view;
-        if !what_if::ever_starts(dry_run) {
+        if !what_if::could_ever_start(dry_run) {
             PendingReason::Unsatisfiable
-        } else if dry_run.starts_in(&what_if::without_doubt(view)) {
+        } else if dry_run.starts_in(&what_if::with_nodes_recovered(view)) {
             PendingReason::NodesInDoubt
         } else if dry_run.starts_in(&what_if::without_planned_drains(view, dry_run.now_ms)) {
             PendingReason::PlannedDrain
-        } else if self.claimed.is_empty() {
+        } else if self.held_nodes.is_empty() {
             PendingReason::Resources
         } else {
             PendingReason::Priority
@@ -454,52 +462,54 @@ impl DryRunResult {
 impl DryRun<'_> {
     /// The resource constraints that block the task. Those that match the pending reason come
     /// first.
-    fn constraints(&self, result: &DryRunResult, outlook: Outlook) -> Vec<Constraint> {
+    fn resource_constraints(&self, result: &DryRunResult, outlook: Outlook) -> Vec<Constraint> {
         let job = self.job();
-        let mut constraints = match result.stop {
-            Some(StopReason::Throttle) => {
-                let running_max = job.plan.array.as_ref().and_then(|array| array.running_max);
-                let running = job.allocations.saturating_add(result.placed);
+        let mut constraints = match result.wait_reason {
+            Some(WaitReason::Throttle) => {
+                let running_max = job.compiled.array.as_ref().and_then(|array| array.running_max);
+                let running = job.allocation_count.saturating_add(result.placement_count);
                 // Waiting repairs count toward the throttle.
                 let running = running.max(running_max.unwrap_or(0));
                 vec![Constraint::Throttle { running, max: running_max.unwrap_or(running) }]
             }
-            Some(StopReason::Limit(excess)) => vec![Constraint::Limit(excess)],
-            Some(StopReason::Kept(claimant)) => {
+            Some(WaitReason::QuotaExceeded(excess)) => vec![Constraint::QuotaExceeded(excess)],
+            Some(WaitReason::QuotaClaimedBy(claimant)) => {
                 let held_node_count = 0;
-                vec![Constraint::Claimed(vec![(claimant, held_node_count)])]
+                vec![Constraint::JobsAhead(vec![(claimant, held_node_count)])]
             }
-            Some(StopReason::NoRoom | StopReason::Behind | StopReason::NoNodes) | None => {
-                self.node_constraints(result, outlook)
-            }
+            Some(
+                WaitReason::NoFreeResources | WaitReason::NoFurtherHolds | WaitReason::NeverFits,
+            )
+            | None => self.node_constraints(result, outlook),
         };
         if let Some(repair) =
-            result.shortage.as_ref().and_then(|shortage| self.repair_numbers(shortage))
+            result.shortage.as_ref().and_then(|shortage| self.repair_status(shortage))
         {
             // A repair has no queue position. The other constraints describe its missing nodes.
             constraints.insert(0, Constraint::Repair(repair));
             return constraints;
         }
-        constraints.push(Constraint::Position { queue: job.queue, ahead: self.jobs_ahead() });
+        constraints
+            .push(Constraint::Position { queue: job.queue, jobs_ahead: self.count_jobs_ahead() });
         constraints
     }
 
     fn node_constraints(&self, result: &DryRunResult, outlook: Outlook) -> Vec<Constraint> {
-        let too_few_nodes = Constraint::Nodes(self.group_numbers(result));
+        let too_few_nodes = Constraint::TooFewNodes(self.group_node_counts(result));
         let mut held_counts: BTreeMap<JobId, u32> = BTreeMap::new();
-        for job_id in result.claimed.values() {
+        for job_id in result.held_nodes.values() {
             *held_counts.entry(*job_id).or_default() += 1;
         }
         let jobs_ahead: Vec<_> = held_counts.into_iter().collect();
-        let jobs_ahead = (!jobs_ahead.is_empty()).then_some(Constraint::Claimed(jobs_ahead));
-        let occupying_jobs = self.holders(result);
-        let used_by = (!occupying_jobs.is_empty()).then_some(Constraint::HeldBy(occupying_jobs));
+        let jobs_ahead = (!jobs_ahead.is_empty()).then_some(Constraint::JobsAhead(jobs_ahead));
+        let occupying_jobs = self.occupying_jobs(result);
+        let used_by = (!occupying_jobs.is_empty()).then_some(Constraint::UsedBy(occupying_jobs));
         let mut constraints: Vec<_> = [
-            self.in_doubt(),
+            self.in_doubt_constraint(),
             jobs_ahead,
-            self.reserved(),
+            self.reservation_constraint(),
             Some(too_few_nodes),
-            self.cordoned(),
+            self.cordon_constraint(),
             used_by,
         ]
         .into_iter()

@@ -7,98 +7,102 @@ use yard_core::state::Node;
 
 /// A node with the resources that are available on it. Queries change neither.
 #[derive(Clone, Copy)]
-pub(crate) struct NodeOffer<'r> {
+pub(crate) struct NodeAvailability<'r> {
     pub(crate) node: &'r Node,
     /// The available resources; `None`: the free resources of the node's record apply.
-    pub(crate) room: Option<&'r FreeResources>,
+    pub(crate) available: Option<&'r FreeResources>,
 }
 
-impl NodeOffer<'_> {
+impl NodeAvailability<'_> {
     /// The free ten-thousandths of one GPU.
-    pub(crate) fn parts(&self, device_index: usize) -> u16 {
-        match self.room {
-            Some(available) => available.parts[device_index],
+    pub(crate) fn free_parts(&self, device_index: usize) -> u16 {
+        match self.available {
+            Some(available) => available.gpu_parts[device_index],
             None => self.node.free_parts(device_index),
         }
     }
 
     /// The GPUs that an assignment would get; `None` if the assignment does not fit. `model` is the
     /// gang's GPU model.
-    pub(crate) fn take(&self, demand: &Demand<'_>, model: Option<&str>) -> Option<GpuGrant> {
-        let (free_amounts, is_idle) = match self.room {
-            Some(available) => (available.amounts, available.idle),
-            None => (self.node.free(), self.node.is_idle()),
+    pub(crate) fn choose_gpus(&self, demand: &Demand<'_>, model: Option<&str>) -> Option<GpuGrant> {
+        let (free_amounts, is_idle) = match self.available {
+            Some(available) => (available.amounts, available.is_idle),
+            None => (self.node.free_amounts(), self.node.is_idle()),
         };
-        if !demand.amounts_on(self.node).fits(&free_amounts) || demand.exclusive && !is_idle {
+        if !demand.amounts_on(self.node).fits(&free_amounts) || demand.is_exclusive && !is_idle {
             return None;
         }
-        if demand.exclusive {
-            yard_core::fit::ever(demand, model, self.node).ok()?;
+        if demand.is_exclusive {
+            yard_core::fit::check_fits_when_empty(demand, model, self.node).ok()?;
             return Some(GpuGrant::whole(
-                self.node.healthy().map(|(device_index, _)| device_index).collect(),
+                self.node.grantable_devices().map(|(device_index, _)| device_index).collect(),
             ));
         }
-        self.grant(demand, model)
+        self.choose_free_gpus(demand, model)
     }
 
     /// Like [`NodeAvailability::choose_gpus`], but chooses whole GPUs that satisfy `is_preferred`
     /// first.
-    pub(crate) fn take_preferring(
+    pub(crate) fn choose_gpus_preferring(
         &self,
         demand: &Demand<'_>,
         model: Option<&str>,
         is_preferred: impl Fn(usize) -> bool,
     ) -> Option<GpuGrant> {
-        let grant = self.take(demand, model)?;
-        if demand.exclusive
+        let grant = self.choose_gpus(demand, model)?;
+        if demand.is_exclusive
             || grant.parts != GPU_PARTS
             || grant.devices.positions().all(&is_preferred)
         {
             return Some(grant);
         }
         let free_devices = self
-            .fitting(demand, model)
-            .filter(|device_index| self.parts(*device_index) == GPU_PARTS);
+            .accepted_devices(demand, model)
+            .filter(|device_index| self.free_parts(*device_index) == GPU_PARTS);
         let mut free_devices: Vec<usize> = free_devices.collect();
         free_devices.sort_by_key(|device_index| !is_preferred(*device_index));
         Some(GpuGrant::whole(free_devices.into_iter().take(grant.devices.len() as usize).collect()))
     }
 
     /// The indexes of the healthy GPUs that an assignment accepts.
-    fn fitting(&self, demand: &Demand<'_>, model: Option<&str>) -> impl Iterator<Item = usize> {
-        let accepted = self.node.healthy().filter(move |(_, device)| {
+    fn accepted_devices(
+        &self,
+        demand: &Demand<'_>,
+        model: Option<&str>,
+    ) -> impl Iterator<Item = usize> {
+        let accepted = self.node.grantable_devices().filter(move |(_, device)| {
             demand.gpus.accepts(device) && model.is_none_or(|model| model == device.model)
         });
         accepted.map(|(device_index, _)| device_index)
     }
 
     /// Approximately how many assignments fit: GPU parts are summed over all devices.
-    pub(crate) fn places(&self, demand: &Demand<'_>, model: Option<&str>) -> u32 {
-        if self.take(demand, model).is_none() {
+    pub(crate) fn count_slots(&self, demand: &Demand<'_>, model: Option<&str>) -> u32 {
+        if self.choose_gpus(demand, model).is_none() {
             return 0;
         }
-        if demand.exclusive {
+        if demand.is_exclusive {
             return 1;
         }
         let free_amounts =
-            self.room.map_or_else(|| self.node.free(), |available| available.amounts);
+            self.available.map_or_else(|| self.node.free_amounts(), |available| available.amounts);
         let free_gpu_parts: u64 = self
             .node
-            .healthy()
+            .grantable_devices()
             .filter(|(_, device)| demand.gpus.accepts(device))
-            .map(|(device_index, _)| u64::from(self.parts(device_index)))
+            .map(|(device_index, _)| u64::from(self.free_parts(device_index)))
             .sum();
-        places_in(&free_amounts, free_gpu_parts, demand)
+        count_slots_in(&free_amounts, free_gpu_parts, demand)
     }
 
     /// Chooses the GPUs of a non-exclusive assignment; `None` if too few are free.
-    fn grant(&self, demand: &Demand<'_>, model: Option<&str>) -> Option<GpuGrant> {
-        let mut device_indexes = self.fitting(demand, model);
+    fn choose_free_gpus(&self, demand: &Demand<'_>, model: Option<&str>) -> Option<GpuGrant> {
+        let mut device_indexes = self.accepted_devices(demand, model);
         match demand.gpus.count {
             GpuCount::None => Some(GpuGrant::NONE),
             GpuCount::Whole(count) | GpuCount::Mig(_, count) => {
-                let free_devices =
-                    device_indexes.filter(|device_index| self.parts(*device_index) == GPU_PARTS);
+                let free_devices = device_indexes
+                    .filter(|device_index| self.free_parts(*device_index) == GPU_PARTS);
                 let grant = GpuGrant::whole(free_devices.take(count.into()).collect());
                 (grant.devices.len() == u32::from(count)).then_some(grant)
             }
@@ -106,7 +110,7 @@ impl NodeOffer<'_> {
             GpuCount::Part(requested_parts) => {
                 let fullest = device_indexes
                     .by_ref()
-                    .map(|device_index| (self.parts(device_index), device_index))
+                    .map(|device_index| (self.free_parts(device_index), device_index))
                     .filter(|(free_parts, _)| *free_parts >= requested_parts)
                     .min();
                 fullest.map(|(_, device_index)| GpuGrant::part(device_index, requested_parts))
@@ -116,7 +120,7 @@ impl NodeOffer<'_> {
 }
 
 /// How many assignments fit into the given free CPU, memory, disk and GPU parts.
-pub(crate) fn places_in(free: &Amounts, gpu_parts: u64, demand: &Demand<'_>) -> u32 {
+pub(crate) fn count_slots_in(free: &Amounts, gpu_parts: u64, demand: &Demand<'_>) -> u32 {
     let Amounts { cpu_milli, memory_bytes, disk_bytes } = demand.amounts;
     let free_and_requested = [
         (free.cpu_milli, cpu_milli),

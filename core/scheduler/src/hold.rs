@@ -12,11 +12,11 @@ pub struct Hold {
     /// Why the resources are held.
     pub kind: HoldKind,
     /// The held resources on each node.
-    pub shares: Vec<HeldShare>,
+    pub assignments: Vec<HeldAssignment>,
     /// The task's expected start in `cluster_ms`; `None`: unknown, so the hold applies from now.
-    pub start_ms: Option<u64>,
+    pub starts_at_ms: Option<u64>,
     /// The task's expected end in `cluster_ms`; `u64::MAX`: unknown.
-    pub until_ms: u64,
+    pub ends_at_ms: u64,
     /// How many placements of the plan were decided before this hold.
     pub placements_before: usize,
 }
@@ -39,11 +39,11 @@ pub enum HoldKind {
 
 /// The part of a hold on one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct HeldShare {
+pub struct HeldAssignment {
     /// The node.
     pub node: NodeId,
     /// The index of the group in the job's task shape.
-    pub group: u8,
+    pub group_index: u8,
     /// CPU, memory and disk.
     pub amounts: Amounts,
     /// GPUs.
@@ -52,19 +52,19 @@ pub struct HeldShare {
 
 impl Hold {
     /// A hold from now on, without a known end.
-    pub(crate) fn new(job: JobId, kind: HoldKind, assignments: Vec<HeldShare>) -> Hold {
+    pub(crate) fn new(job: JobId, kind: HoldKind, assignments: Vec<HeldAssignment>) -> Hold {
         Hold {
             job,
             kind,
-            shares: assignments,
-            start_ms: None,
-            until_ms: u64::MAX,
+            assignments,
+            starts_at_ms: None,
+            ends_at_ms: u64::MAX,
             placements_before: 0,
         }
     }
 
     /// The node of each assignment.
     pub fn nodes(&self) -> impl Iterator<Item = NodeId> {
-        self.shares.iter().map(|assignment| assignment.node)
+        self.assignments.iter().map(|assignment| assignment.node)
     }
 }

@@ -12,8 +12,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use yard_common::id::{JobId, PrincipalId, QueueId, ShapeId, WorkspaceId};
 use yard_common::state::TaskState;
-use yard_core::sharing::Standing;
-use yard_core::state::{Job, Payers, State, Timer};
+use yard_core::sharing::PreemptionProfile;
+use yard_core::state::{Job, QuotaSubjects, State, Timer};
 
 /// Identifies a lane: the jobs that fair share and guarantees treat alike, so that their order
 /// among each other is fixed.
@@ -32,84 +32,96 @@ pub(crate) struct ClassKey {
     pub(crate) lane: LaneKey,
     /// A hash of the job's alternative task shapes; 0 without any. A job that has run and has
     /// spares or alternatives gets a value of its own, since its next shape depends on its history.
-    pub(crate) variant: u64,
+    pub(crate) alternatives_key: u64,
     pub(crate) priority: i32,
     pub(crate) preemptible: Option<bool>,
-    pub(crate) length: Length,
+    pub(crate) duration: JobDuration,
 }
 
 /// How long a job may run. Both fields are `u64::MAX` without a time limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Length {
+pub(crate) struct JobDuration {
     /// How long an attempt may occupy its resources, including its preparation and its stop.
-    pub(crate) span_ms: u64,
+    pub(crate) occupancy_ms: u64,
     time_limit_ms: u64,
 }
 
-impl Length {
-    pub(crate) fn is_at_least(self, other: Length) -> bool {
-        self.span_ms >= other.span_ms && self.time_limit_ms >= other.time_limit_ms
+impl JobDuration {
+    pub(crate) fn is_at_least(self, other: JobDuration) -> bool {
+        self.occupancy_ms >= other.occupancy_ms && self.time_limit_ms >= other.time_limit_ms
     }
 }
 
 impl ClassKey {
-    pub(crate) fn of(job_id: JobId, job: &Job) -> ClassKey {
-        let Standing { queue, workspace, priority, uses_gpus } = job.standing();
-        let compiled = &job.plan;
+    pub(crate) fn for_job(job_id: JobId, job: &Job) -> ClassKey {
+        let PreemptionProfile { queue, workspace, priority, uses_gpus } = job.preemption_profile();
+        let compiled = &job.compiled;
         let has_run = || job.tasks.iter().any(|(_, status)| status.attempt.0 > 0);
         let needs_own_class =
-            (compiled.sizing().spares > 0 || !compiled.any_of.is_empty()) && has_run();
+            (compiled.sizing().spares > 0 || !compiled.other_shapes.is_empty()) && has_run();
         ClassKey {
-            shape: job.shape,
+            shape: job.request_shape,
             lane: LaneKey { queue, workspace, owner: job.owner, uses_gpus },
-            variant: if needs_own_class { !job_id.0 } else { compiled.alternatives_hash() },
+            alternatives_key: if needs_own_class {
+                !job_id.0
+            } else {
+                compiled.alternatives_hash()
+            },
             priority,
             preemptible: compiled.preemptible,
-            length: Length {
-                span_ms: compiled.span_ms().unwrap_or(u64::MAX),
+            duration: JobDuration {
+                occupancy_ms: compiled.occupancy_ms().unwrap_or(u64::MAX),
                 time_limit_ms: compiled.time_limit_ms.unwrap_or(u64::MAX),
             },
         }
     }
 
     /// The key of the class's family: this key without the duration.
-    fn family(&self) -> ClassKey {
-        ClassKey { length: Length::default(), ..*self }
+    fn family_key(&self) -> ClassKey {
+        ClassKey { duration: JobDuration::default(), ..*self }
     }
 
-    pub(crate) fn payers(&self) -> Payers {
-        Payers { queue: self.lane.queue, workspace: self.lane.workspace, owner: self.lane.owner }
+    pub(crate) fn quota_subjects(&self) -> QuotaSubjects {
+        QuotaSubjects {
+            queue: self.lane.queue,
+            workspace: self.lane.workspace,
+            owner: self.lane.owner,
+        }
     }
 
-    pub(crate) fn standing(&self) -> Standing {
+    pub(crate) fn preemption_profile(&self) -> PreemptionProfile {
         let LaneKey { queue, workspace, uses_gpus, .. } = self.lane;
-        Standing { queue, workspace, priority: self.priority, uses_gpus }
+        PreemptionProfile { queue, workspace, priority: self.priority, uses_gpus }
     }
 
-    pub(crate) fn position(&self, job_id: JobId) -> Position {
+    pub(crate) fn lane_position(&self, job_id: JobId) -> LanePosition {
         (Reverse(self.priority), job_id)
     }
 }
 
 /// The position of a job in its lane: highest priority first, and then oldest first.
-pub(crate) type Position = (Reverse<i32>, JobId);
+pub(crate) type LanePosition = (Reverse<i32>, JobId);
 
 fn is_pending(job: &Job) -> bool {
     let counts = job.tasks.counts();
-    counts.of(TaskState::Queued) > 0 || counts.of(TaskState::Backoff) > 0 && job.plan.is_gang()
+    counts.in_state(TaskState::Queued) > 0
+        || counts.in_state(TaskState::Backoff) > 0 && job.compiled.is_multi_node()
 }
 
 /// Classes that differ only in their duration. Never empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Family {
-    classes: BTreeMap<Length, BTreeSet<JobId>>,
+    classes: BTreeMap<JobDuration, BTreeSet<JobId>>,
     /// The first job of each class, with the duration of that class.
-    pub(crate) heads: BTreeMap<JobId, Length>,
+    pub(crate) heads: BTreeMap<JobId, JobDuration>,
 }
 
 impl Family {
     /// The first job of each class with a duration from `from` on, shortest first.
-    pub(crate) fn by_length(&self, from: Bound<Length>) -> impl Iterator<Item = (JobId, Length)> {
+    pub(crate) fn heads_by_duration(
+        &self,
+        from: Bound<JobDuration>,
+    ) -> impl Iterator<Item = (JobId, JobDuration)> {
         let classes = self.classes.range((from, Bound::Unbounded));
         classes.filter_map(|(duration, jobs)| Some((*jobs.first()?, *duration)))
     }
@@ -117,10 +129,10 @@ impl Family {
 
 /// The class that has a family's first job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Head {
+pub(crate) struct FamilyHead {
     pub(crate) class: ClassKey,
     /// Whether further classes of the family follow it.
-    pub(crate) has_more: bool,
+    pub(crate) has_more_classes: bool,
 }
 
 /// The classes of all pending jobs, by family and by lane.
@@ -128,30 +140,33 @@ pub(crate) struct Head {
 pub(crate) struct JobClasses {
     families: BTreeMap<ClassKey, Family>,
     /// The first job of each family, lane by lane.
-    pub(crate) lanes: BTreeMap<LaneKey, BTreeMap<Position, Head>>,
+    pub(crate) lanes: BTreeMap<LaneKey, BTreeMap<LanePosition, FamilyHead>>,
 }
 
 impl JobClasses {
     /// Builds the classes of all pending jobs.
-    pub(crate) fn of(view: &State) -> JobClasses {
+    pub(crate) fn from_view(view: &State) -> JobClasses {
         let mut jobs_by_class: BTreeMap<ClassKey, Vec<JobId>> = BTreeMap::new();
         let jobs_in_backoff = view.timers.iter().filter_map(|(_, timer)| {
             let Timer::Backoff(job_id, _) = timer else { return None };
             view.jobs.get(job_id).is_some_and(is_pending).then_some(job_id)
         });
         for job_id in view.pending.iter().map(|(key, ())| key.job).chain(jobs_in_backoff) {
-            jobs_by_class.entry(ClassKey::of(job_id, &view.jobs[job_id])).or_default().push(job_id);
+            jobs_by_class
+                .entry(ClassKey::for_job(job_id, &view.jobs[job_id]))
+                .or_default()
+                .push(job_id);
         }
         let mut classes = JobClasses::default();
         for (key, jobs) in jobs_by_class {
-            classes.change(key, |class| *class = jobs.into_iter().collect());
+            classes.change_class(key, |class| *class = jobs.into_iter().collect());
         }
         classes
     }
 
     /// The job that follows `job_id` in its class.
-    pub(crate) fn next(&self, key: &ClassKey, job_id: JobId) -> Option<JobId> {
-        let class = self.family(key)?.classes.get(&key.length)?;
+    pub(crate) fn next_job(&self, key: &ClassKey, job_id: JobId) -> Option<JobId> {
+        let class = self.family(key)?.classes.get(&key.duration)?;
         class.range(JobId(job_id.0 + 1)..).next().copied()
     }
 
@@ -160,7 +175,7 @@ impl JobClasses {
     }
 
     pub(crate) fn family(&self, key: &ClassKey) -> Option<&Family> {
-        self.families.get(&key.family())
+        self.families.get(&key.family_key())
     }
 
     /// The first job of each class.
@@ -170,42 +185,44 @@ impl JobClasses {
 
     /// Moves a job that may have changed to its current class, or removes it if it is not pending.
     pub(crate) fn update(&mut self, job_id: JobId, old_job: Option<&Job>, new_job: Option<&Job>) {
-        let key_if_pending = |job: &Job| is_pending(job).then(|| ClassKey::of(job_id, job));
+        let key_if_pending = |job: &Job| is_pending(job).then(|| ClassKey::for_job(job_id, job));
         let old_key = old_job.and_then(key_if_pending);
         let new_key = new_job.and_then(key_if_pending);
         if old_key == new_key {
             return;
         }
         if let Some(key) = old_key {
-            self.change(key, |class| _ = class.remove(&job_id));
+            self.change_class(key, |class| _ = class.remove(&job_id));
         }
         if let Some(key) = new_key {
-            self.change(key, |class| _ = class.insert(job_id));
+            self.change_class(key, |class| _ = class.insert(job_id));
         }
     }
 
     /// Applies `change` to the jobs of a class, and updates the heads of its family and its lane.
-    fn change(&mut self, key: ClassKey, change: impl FnOnce(&mut BTreeSet<JobId>)) {
-        let Family { classes, heads } = self.families.entry(key.family()).or_default();
+    fn change_class(&mut self, key: ClassKey, change: impl FnOnce(&mut BTreeSet<JobId>)) {
+        let Family { classes, heads } = self.families.entry(key.family_key()).or_default();
         let lane = self.lanes.entry(key.lane).or_default();
         if let Some((first_job, _)) = heads.first_key_value() {
-            lane.remove(&key.position(*first_job));
+            lane.remove(&key.lane_position(*first_job));
         }
-        let class = classes.entry(key.length).or_default();
+        let class = classes.entry(key.duration).or_default();
         if let Some(head) = class.first() {
             heads.remove(head);
         }
         change(class);
         match class.first() {
-            Some(head) => _ = heads.insert(*head, key.length),
-            None => _ = classes.remove(&key.length),
+            Some(head) => _ = heads.insert(*head, key.duration),
+            None => _ = classes.remove(&key.duration),
         }
         if let Some((&first_job, &duration)) = heads.first_key_value() {
-            let head =
-                Head { class: ClassKey { length: duration, ..key }, has_more: heads.len() > 1 };
-            lane.insert(key.position(first_job), head);
+            let head = FamilyHead {
+                class: ClassKey { duration, ..key },
+                has_more_classes: heads.len() > 1,
+            };
+            lane.insert(key.lane_position(first_job), head);
         } else {
-            self.families.remove(&key.family());
+            self.families.remove(&key.family_key());
         }
         if lane.is_empty() {
             self.lanes.remove(&key.lane);

@@ -5,15 +5,15 @@
 
 use crate::cache::Cache;
 use crate::candidates::MinimumFree;
-use crate::free_nodes::{FreeKey, NodeKind, takes_tasks};
-use crate::hold::{HeldShare, Hold};
+use crate::hold::{HeldAssignment, Hold};
+use crate::node_index::{FreeKey, NodeKind, accepts_tasks};
 use crate::node_map::NodeMap;
 use crate::timeline::{Moment, Release};
 use std::collections::BTreeSet;
 use yard_common::Amounts;
 use yard_common::id::{AllocationId, NodeId};
 use yard_common::limits::NODE_ASSIGNMENTS_MAX;
-use yard_core::command::ShareChoice;
+use yard_core::command::AssignmentChoice;
 use yard_core::fit::{Demand, FreeResources};
 use yard_core::mutant;
 use yard_core::state::State;
@@ -22,30 +22,30 @@ use yard_core::state::State;
 pub(crate) type HoldId = usize;
 
 /// The resources of a node that has a placement or a hold.
-pub(crate) struct Entry {
+pub(crate) struct NodeEntry {
     /// The resources that are free now, including held ones.
-    pub(crate) room: FreeResources,
+    pub(crate) free_resources: FreeResources,
     /// How many more allocations the node accepts.
-    pub(crate) slots_left: usize,
+    pub(crate) allocations_left: usize,
     /// When this round's placements release their resources, earliest first.
-    placed: Vec<Release>,
-    held: Vec<HeldOnNode>,
+    placement_releases: Vec<Release>,
+    holds: Vec<NodeHold>,
     /// For each time at which a hold starts, earliest first: the resources that are available to an
     /// attempt which runs past that time.
-    beyond: Vec<(u64, FreeResources)>,
+    available_past_holds: Vec<(u64, FreeResources)>,
     /// The key among the open nodes: the resources available to an attempt without a time limit.
-    unheld: FreeKey,
+    unheld_key: FreeKey,
     /// The key that corresponds to `free_resources`.
-    free: FreeKey,
+    free_key: FreeKey,
 }
 
 /// One assignment of a hold, with the hold's period in `cluster_ms`.
 #[derive(Clone, Copy)]
-struct HeldOnNode {
-    id: HoldId,
-    from_ms: u64,
-    until_ms: u64,
-    share: HeldShare,
+struct NodeHold {
+    hold_id: HoldId,
+    starts_at_ms: u64,
+    ends_at_ms: u64,
+    assignment: HeldAssignment,
 }
 
 /// The availability of all nodes over time, during one round.
@@ -58,13 +58,13 @@ pub(crate) struct Ledger<'a> {
     /// All holds, indexed by [`HoldId`]. A hold that was rolled back has no assignments.
     pub(crate) holds: Vec<Hold>,
     /// The GPU parts and thousandths of a CPU that placements took, by topology domain index.
-    pub(crate) taken: Vec<(u64, u64)>,
-    entries: Vec<Entry>,
-    positions: NodeMap<usize>,
+    pub(crate) placed_by_domain: Vec<(u64, u64)>,
+    entries: Vec<NodeEntry>,
+    entry_indexes: NodeMap<usize>,
     /// The nodes that have a **gap**: free resources that are held only from a later time, so that
     /// a short job can be backfilled there. Keyed by kind index and that time.
-    gaps: BTreeSet<(usize, u64, FreeKey)>,
-    placements: usize,
+    backfill_gaps: BTreeSet<(usize, u64, FreeKey)>,
+    placement_count: usize,
 }
 
 impl<'a> Ledger<'a> {
@@ -73,64 +73,79 @@ impl<'a> Ledger<'a> {
             view,
             cache,
             now_ms,
-            kinds: cache.slots.kinds.clone(),
+            kinds: cache.node_index.kinds.clone(),
             holds: Vec::new(),
-            taken: vec![(0, 0); cache.topology.domains.len()],
+            placed_by_domain: vec![(0, 0); cache.topology.domains.len()],
             entries: Vec::new(),
-            positions: NodeMap::default(),
-            gaps: BTreeSet::new(),
-            placements: 0,
+            entry_indexes: NodeMap::default(),
+            backfill_gaps: BTreeSet::new(),
+            placement_count: 0,
         }
     }
 
-    pub(crate) fn get(&self, node_id: NodeId) -> Option<&Entry> {
-        self.positions.get(node_id).map(|index| &self.entries[*index])
+    pub(crate) fn get(&self, node_id: NodeId) -> Option<&NodeEntry> {
+        self.entry_indexes.get(node_id).map(|index| &self.entries[*index])
     }
 
     /// The nodes that have a placement or a hold.
-    pub(crate) fn nodes(&self) -> impl Iterator<Item = (NodeId, &Entry)> {
-        let used_entries =
-            self.entries.iter().filter(|entry| entry.placed.len() + entry.held.len() > 0);
-        used_entries.map(|entry| (entry.free.node, entry))
+    pub(crate) fn nodes(&self) -> impl Iterator<Item = (NodeId, &NodeEntry)> {
+        let used_entries = self
+            .entries
+            .iter()
+            .filter(|entry| entry.placement_releases.len() + entry.holds.len() > 0);
+        used_entries.map(|entry| (entry.free_key.node, entry))
     }
 
     pub(crate) fn is_held(&self, node_id: NodeId) -> bool {
-        self.get(node_id).is_some_and(|entry| !entry.held.is_empty())
+        self.get(node_id).is_some_and(|entry| !entry.holds.is_empty())
     }
 
     /// Whether no node is open and none has a gap, so that nothing more can be placed.
     pub(crate) fn is_exhausted(&self) -> bool {
-        self.gaps.is_empty() && self.kinds.iter().all(|kind| kind.open.is_empty())
+        self.backfill_gaps.is_empty() && self.kinds.iter().all(|kind| kind.open_nodes.is_empty())
     }
 
     /// Whether a node accepts another allocation, regardless of its free resources.
     pub(crate) fn is_open(&self, node_id: NodeId) -> bool {
-        let Some(indexed) = self.cache.slots.get(node_id) else { return false };
+        let Some(indexed) = self.cache.node_index.get(node_id) else { return false };
         match self.get(node_id) {
-            Some(entry) => entry.slots_left > 0,
-            None => self.kinds[indexed.kind].open.contains(&indexed.free),
+            Some(entry) => entry.allocations_left > 0,
+            None => self.kinds[indexed.kind_index].open_nodes.contains(&indexed.free_key),
         }
     }
 
     /// The kind index of a schedulable node, and the key of its currently free resources.
-    pub(crate) fn free_on(&self, node_id: NodeId) -> Option<(usize, FreeKey)> {
-        let indexed = self.cache.slots.get(node_id)?;
-        Some((indexed.kind, self.get(node_id).map_or(indexed.free, |entry| entry.free)))
+    pub(crate) fn kind_and_free_key(&self, node_id: NodeId) -> Option<(usize, FreeKey)> {
+        let indexed = self.cache.node_index.get(node_id)?;
+        Some((
+            indexed.kind_index,
+            self.get(node_id).map_or(indexed.free_key, |entry| entry.free_key),
+        ))
     }
 
     /// The resources available to an attempt that runs from now until `ends_at_ms`; `None` if the
     /// ledger has no entry for the node, so that the view applies.
-    pub(crate) fn room_until(&self, node_id: NodeId, ends_at_ms: u64) -> Option<&FreeResources> {
+    pub(crate) fn available_until(
+        &self,
+        node_id: NodeId,
+        ends_at_ms: u64,
+    ) -> Option<&FreeResources> {
         let entry = self.get(node_id)?;
-        let last_overlapped =
-            entry.beyond.iter().rfind(|(hold_starts_at_ms, _)| *hold_starts_at_ms < ends_at_ms);
-        Some(last_overlapped.map_or(&entry.room, |(_, available)| available))
+        let last_overlapped = entry
+            .available_past_holds
+            .iter()
+            .rfind(|(hold_starts_at_ms, _)| *hold_starts_at_ms < ends_at_ms);
+        Some(last_overlapped.map_or(&entry.free_resources, |(_, available)| available))
     }
 
     /// The nodes of a kind whose gap lasts until `ends_at_ms` or longer.
-    pub(crate) fn gaps(&self, kind_index: usize, ends_at_ms: u64) -> impl Iterator<Item = FreeKey> {
+    pub(crate) fn nodes_with_gap(
+        &self,
+        kind_index: usize,
+        ends_at_ms: u64,
+    ) -> impl Iterator<Item = FreeKey> {
         let min_key = FreeKey { gpu_parts: 0, cpu_milli: 0, node: NodeId(0) };
-        self.gaps
+        self.backfill_gaps
             .range((kind_index, ends_at_ms, min_key)..(kind_index + 1, 0, min_key))
             .map(|(.., free_key)| *free_key)
     }
@@ -138,33 +153,34 @@ impl<'a> Ledger<'a> {
     /// Whether [`Ledger::nodes_with_gap`] lists a node.
     pub(crate) fn has_gap(&self, node_id: NodeId, ends_at_ms: u64) -> bool {
         self.get(node_id)
-            .and_then(|entry| self.gap_ms(entry))
+            .and_then(|entry| self.gap_ends_at_ms(entry))
             .is_some_and(|gap_ends_at_ms| gap_ends_at_ms >= ends_at_ms)
     }
 
     /// When a node's gap ends, which is the start of its last hold; `None` if it has no gap.
-    fn gap_ms(&self, entry: &Entry) -> Option<u64> {
-        let (hold_starts_at_ms, _) = entry.beyond.last()?;
-        let is_gap =
-            *hold_starts_at_ms > self.now_ms && entry.unheld != entry.free && entry.slots_left > 0;
+    fn gap_ends_at_ms(&self, entry: &NodeEntry) -> Option<u64> {
+        let (hold_starts_at_ms, _) = entry.available_past_holds.last()?;
+        let is_gap = *hold_starts_at_ms > self.now_ms
+            && entry.unheld_key != entry.free_key
+            && entry.allocations_left > 0;
         is_gap.then_some(*hold_starts_at_ms)
     }
 
     /// The expected releases on a node: those of running attempts, then those of this round's
     /// placements.
     pub(crate) fn releases(&self, node_id: NodeId) -> impl Iterator<Item = &Release> {
-        let placed = self.get(node_id).into_iter().flat_map(|entry| &entry.placed);
+        let placed = self.get(node_id).into_iter().flat_map(|entry| &entry.placement_releases);
         self.cache.timelines.releases(node_id).iter().chain(placed)
     }
 
     /// When a node's free resources reach `minimum_free`, ignoring its holds.
-    pub(crate) fn released_by(&self, node_id: NodeId, minimum_free: MinimumFree) -> Moment {
-        let Some((_, mut free_key)) = self.free_on(node_id) else { return Moment::LAST };
+    pub(crate) fn moment_of_reaching(&self, node_id: NodeId, minimum_free: MinimumFree) -> Moment {
+        let Some((_, mut free_key)) = self.kind_and_free_key(node_id) else { return Moment::LAST };
         let mut running_releases = self.cache.timelines.releases(node_id).iter().peekable();
         let mut placement_releases =
-            self.get(node_id).map_or(&[][..], |entry| &entry.placed).iter().peekable();
+            self.get(node_id).map_or(&[][..], |entry| &entry.placement_releases).iter().peekable();
         let mut moment = Moment::NOW;
-        while !minimum_free.fits(&free_key) {
+        while !minimum_free.is_met_by(&free_key) {
             let is_earliest = |release: &&Release| {
                 placement_releases
                     .peek()
@@ -183,10 +199,10 @@ impl<'a> Ledger<'a> {
     }
 
     /// The moments at which [`Ledger::available_from`] grows, in order.
-    pub(crate) fn moments(&self, node_id: NodeId) -> Vec<Moment> {
-        let holds = self.get(node_id).into_iter().flat_map(|entry| &entry.held);
+    pub(crate) fn release_moments(&self, node_id: NodeId) -> Vec<Moment> {
+        let holds = self.get(node_id).into_iter().flat_map(|entry| &entry.holds);
         let hold_ends =
-            holds.map(|hold| Moment::at(hold.until_ms)).filter(|end| *end < Moment::LAST);
+            holds.map(|hold| Moment::at(hold.ends_at_ms)).filter(|end| *end < Moment::LAST);
         let releases = self.releases(node_id).map(|release| release.moment);
         let mut moments: Vec<_> =
             [Moment::NOW].into_iter().chain(releases).chain(hold_ends).collect();
@@ -196,78 +212,88 @@ impl<'a> Ledger<'a> {
     }
 
     /// The resources that stay free and are not held from `moment` on.
-    pub(crate) fn room_from(&self, node_id: NodeId, moment: Moment) -> FreeResources {
-        self.room_if(
+    pub(crate) fn available_from(&self, node_id: NodeId, moment: Moment) -> FreeResources {
+        self.available_assuming(
             node_id,
             |release| release.moment <= moment,
-            |hold| hold.until_ms > moment.at_ms,
+            |hold| hold.ends_at_ms > moment.at_ms,
         )
     }
 
     /// The resources that would be available to an attempt that runs until `ends_at_ms`, if the
     /// allocations that match `is_stopped` and those that are already stopping exited now.
-    pub(crate) fn room_without(
+    pub(crate) fn available_without(
         &self,
         node_id: NodeId,
         ends_at_ms: u64,
         is_stopped: impl Fn(AllocationId) -> bool,
     ) -> FreeResources {
         let is_released = |release: &Release| release.is_stopping || is_stopped(release.allocation);
-        self.room_if(node_id, is_released, |hold| hold.from_ms < ends_at_ms)
+        self.available_assuming(node_id, is_released, |hold| hold.starts_at_ms < ends_at_ms)
     }
 
     /// A node's total resources, less the allocations that are not released and the holds that
     /// apply.
-    fn room_if(
+    fn available_assuming(
         &self,
         node_id: NodeId,
         is_released: impl Fn(&Release) -> bool,
-        hold_applies: impl Fn(&HeldOnNode) -> bool,
+        hold_applies: impl Fn(&NodeHold) -> bool,
     ) -> FreeResources {
         let mut available = FreeResources::when_empty(&self.view.nodes[node_id]);
         for release in self.releases(node_id).filter(|release| !is_released(release)) {
             available.subtract(&release.amounts, &release.gpus);
         }
-        for hold in
-            self.get(node_id).iter().flat_map(|entry| &entry.held).filter(|hold| hold_applies(hold))
+        for hold in self
+            .get(node_id)
+            .iter()
+            .flat_map(|entry| &entry.holds)
+            .filter(|hold| hold_applies(hold))
         {
-            available.subtract(&hold.share.amounts, &hold.share.gpus);
+            available.subtract(&hold.assignment.amounts, &hold.assignment.gpus);
         }
         available
     }
 
     /// Records a gang that starts now, and counts as `allocation_count` allocations on each of its
     /// nodes.
-    pub(crate) fn place(
+    pub(crate) fn add_placement(
         &mut self,
         demands: &[Demand<'_>],
-        assignments: &[ShareChoice],
+        assignments: &[AssignmentChoice],
         ends_at_ms: u64,
         allocation_count: usize,
     ) {
         let view = self.view;
         let cache = self.cache;
-        let allocation = AllocationId(view.allocations.next_id().0 + self.placements as u64);
-        let moment = Moment::end(ends_at_ms, allocation);
-        self.placements += 1;
-        for &ShareChoice { node: node_id, group: group_index, gpus } in assignments {
+        let allocation = AllocationId(view.allocations.next_id().0 + self.placement_count as u64);
+        let moment = Moment::allocation_end(ends_at_ms, allocation);
+        self.placement_count += 1;
+        for &AssignmentChoice { node: node_id, group_index, gpus } in assignments {
             let node = &view.nodes[node_id];
             let demand = &demands[usize::from(group_index)];
             let amounts = demand.amounts_on(node);
-            self.change(node_id, |entry| {
-                entry.room.take(demand, node, &gpus).expect("the gang was checked");
-                let index = entry.placed.partition_point(|other| other.moment <= moment);
+            self.change_entry(node_id, |entry| {
+                entry
+                    .free_resources
+                    .try_subtract(demand, node, &gpus)
+                    .expect("the gang was checked");
+                let index =
+                    entry.placement_releases.partition_point(|other| other.moment <= moment);
                 // Groups of one gang may share a node.
-                if entry.placed[..index].last().is_none_or(|last| last.allocation != allocation) {
-                    entry.slots_left -= allocation_count;
+                if entry.placement_releases[..index]
+                    .last()
+                    .is_none_or(|last| last.allocation != allocation)
+                {
+                    entry.allocations_left -= allocation_count;
                 }
-                entry.placed.insert(
+                entry.placement_releases.insert(
                     index,
                     Release { moment, allocation, is_stopping: false, amounts, gpus },
                 );
             });
-            for domain_index in cache.topology.domains_of(node_id).into_iter().flatten() {
-                let (placed_gpu_parts, placed_cpu_milli) = &mut self.taken[domain_index];
+            for domain_index in cache.topology.domain_indexes_of(node_id).into_iter().flatten() {
+                let (placed_gpu_parts, placed_cpu_milli) = &mut self.placed_by_domain[domain_index];
                 *placed_gpu_parts += gpus.total_parts();
                 *placed_cpu_milli += amounts.cpu_milli;
             }
@@ -275,59 +301,65 @@ impl<'a> Ledger<'a> {
     }
 
     /// Adds a hold, whose nodes must all be schedulable.
-    pub(crate) fn hold(&mut self, hold: Hold) -> HoldId {
+    pub(crate) fn add_hold(&mut self, hold: Hold) -> HoldId {
         let hold_id = self.holds.len();
-        let ends_at_ms = hold.until_ms;
-        let starts_at_ms = match hold.start_ms {
+        let ends_at_ms = hold.ends_at_ms;
+        let starts_at_ms = match hold.starts_at_ms {
             Some(known_start_at_ms) if mutant!("backfill_overruns") => known_start_at_ms + 600_000,
             known_start_at_ms => known_start_at_ms.unwrap_or(self.now_ms),
         };
-        for &assignment in &hold.shares {
-            self.change(assignment.node, |entry| {
-                entry.held.push(HeldOnNode {
-                    id: hold_id,
-                    from_ms: starts_at_ms,
-                    until_ms: ends_at_ms,
-                    share: assignment,
-                });
+        for &assignment in &hold.assignments {
+            self.change_entry(assignment.node, |entry| {
+                entry.holds.push(NodeHold { hold_id, starts_at_ms, ends_at_ms, assignment });
             });
         }
-        self.holds.push(Hold { placements_before: self.placements, ..hold });
+        self.holds.push(Hold { placements_before: self.placement_count, ..hold });
         hold_id
     }
 
     /// Removes a hold, and returns its assignments.
-    pub(crate) fn roll_back(&mut self, hold_id: HoldId) -> Vec<HeldShare> {
-        let assignments = std::mem::take(&mut self.holds[hold_id].shares);
+    pub(crate) fn roll_back(&mut self, hold_id: HoldId) -> Vec<HeldAssignment> {
+        let assignments = std::mem::take(&mut self.holds[hold_id].assignments);
         for assignment in &assignments {
-            self.change(assignment.node, |entry| entry.held.retain(|hold| hold.id != hold_id));
+            self.change_entry(assignment.node, |entry| {
+                entry.holds.retain(|hold| hold.hold_id != hold_id)
+            });
         }
         assignments
     }
 
     /// Changes the entry of a node, and updates everything that is derived from it.
-    fn change(&mut self, node_id: NodeId, change: impl FnOnce(&mut Entry)) {
-        let indexed = self.cache.slots.get(node_id).expect("only schedulable nodes are used");
-        let index =
-            self.positions.get(node_id).copied().unwrap_or_else(|| self.add_entry(indexed.free));
-        self.kinds[indexed.kind].open.remove(&self.entries[index].unheld);
-        if let Some(gap_ends_at_ms) = self.gap_ms(&self.entries[index]) {
-            self.gaps.remove(&(indexed.kind, gap_ends_at_ms, self.entries[index].free));
+    fn change_entry(&mut self, node_id: NodeId, change: impl FnOnce(&mut NodeEntry)) {
+        let indexed = self.cache.node_index.get(node_id).expect("only schedulable nodes are used");
+        let index = self
+            .entry_indexes
+            .get(node_id)
+            .copied()
+            .unwrap_or_else(|| self.add_entry(indexed.free_key));
+        self.kinds[indexed.kind_index].open_nodes.remove(&self.entries[index].unheld_key);
+        if let Some(gap_ends_at_ms) = self.gap_ends_at_ms(&self.entries[index]) {
+            self.backfill_gaps.remove(&(
+                indexed.kind_index,
+                gap_ends_at_ms,
+                self.entries[index].free_key,
+            ));
         }
         change(&mut self.entries[index]);
-        let available_past_holds = self.rooms_beyond(node_id, &self.entries[index]);
+        let available_past_holds = self.compute_available_past_holds(node_id, &self.entries[index]);
         let entry = &mut self.entries[index];
-        entry.free = FreeKey::of_room(node_id, &entry.room);
-        entry.unheld = available_past_holds
+        entry.free_key = FreeKey::from_resources(node_id, &entry.free_resources);
+        entry.unheld_key = available_past_holds
             .last()
-            .map_or(entry.free, |(_, available)| FreeKey::of_room(node_id, available));
-        entry.beyond = available_past_holds;
-        if entry.slots_left > 0 && (entry.held.is_empty() || entry.unheld.cpu_milli > 0) {
-            self.kinds[indexed.kind].open.insert(entry.unheld, ());
+            .map_or(entry.free_key, |(_, available)| FreeKey::from_resources(node_id, available));
+        entry.available_past_holds = available_past_holds;
+        if entry.allocations_left > 0 && (entry.holds.is_empty() || entry.unheld_key.cpu_milli > 0)
+        {
+            self.kinds[indexed.kind_index].open_nodes.insert(entry.unheld_key, ());
         }
         let entry = &self.entries[index];
-        self.gaps.extend(
-            self.gap_ms(entry).map(|gap_ends_at_ms| (indexed.kind, gap_ends_at_ms, entry.free)),
+        self.backfill_gaps.extend(
+            self.gap_ends_at_ms(entry)
+                .map(|gap_ends_at_ms| (indexed.kind_index, gap_ends_at_ms, entry.free_key)),
         );
     }
 
@@ -335,41 +367,50 @@ impl<'a> Ledger<'a> {
     fn add_entry(&mut self, free_key: FreeKey) -> usize {
         let node = &self.view.nodes[free_key.node];
         let index = self.entries.len();
-        let allocations_max = if takes_tasks(node, self.now_ms) { NODE_ASSIGNMENTS_MAX } else { 0 };
-        self.positions.set(free_key.node, Some(index));
-        self.entries.push(Entry {
-            room: FreeResources::of(node),
-            slots_left: allocations_max
+        let allocations_max =
+            if accepts_tasks(node, self.now_ms) { NODE_ASSIGNMENTS_MAX } else { 0 };
+        self.entry_indexes.set(free_key.node, Some(index));
+        self.entries.push(NodeEntry {
+            free_resources: FreeResources::current(node),
+            allocations_left: allocations_max
                 .saturating_sub(node.allocations.len() + node.leftovers.len()),
-            placed: Vec::new(),
-            held: Vec::new(),
-            beyond: Vec::new(),
-            unheld: free_key,
-            free: free_key,
+            placement_releases: Vec::new(),
+            holds: Vec::new(),
+            available_past_holds: Vec::new(),
+            unheld_key: free_key,
+            free_key,
         });
         index
     }
 
     /// Computes [`NodeEntry::available_past_holds`].
-    fn rooms_beyond(&self, node_id: NodeId, entry: &Entry) -> Vec<(u64, FreeResources)> {
-        let mut start_times_ms: Vec<u64> = entry.held.iter().map(|hold| hold.from_ms).collect();
+    fn compute_available_past_holds(
+        &self,
+        node_id: NodeId,
+        entry: &NodeEntry,
+    ) -> Vec<(u64, FreeResources)> {
+        let mut start_times_ms: Vec<u64> =
+            entry.holds.iter().map(|hold| hold.starts_at_ms).collect();
         start_times_ms.sort_unstable();
         start_times_ms.dedup();
         let mut available_past_holds: Vec<(u64, FreeResources)> =
             Vec::with_capacity(start_times_ms.len());
         for at_ms in start_times_ms {
-            let mut available = self.room_if(
+            let mut available = self.available_assuming(
                 node_id,
                 |release| at_ms > self.now_ms && release.moment.at_ms <= at_ms,
-                |hold| (hold.from_ms..hold.until_ms).contains(&at_ms),
+                |hold| (hold.starts_at_ms..hold.ends_at_ms).contains(&at_ms),
             );
-            let available_earlier =
-                available_past_holds.last().map_or(&entry.room, |(_, available)| available);
+            let available_earlier = available_past_holds
+                .last()
+                .map_or(&entry.free_resources, |(_, available)| available);
             available.amounts = Amounts::min(&available.amounts, &available_earlier.amounts);
-            for (parts, earlier_parts) in available.parts.iter_mut().zip(&available_earlier.parts) {
+            for (parts, earlier_parts) in
+                available.gpu_parts.iter_mut().zip(&available_earlier.gpu_parts)
+            {
                 *parts = (*parts).min(*earlier_parts);
             }
-            available.idle = false;
+            available.is_idle = false;
             available_past_holds.push((at_ms, available));
         }
         available_past_holds

@@ -32,13 +32,11 @@
 #![forbid(unsafe_code)]
 
 mod alternatives;
-mod assign;
 mod backfill;
 mod cache;
 mod candidates;
 mod chains;
 mod explain;
-mod free_nodes;
 mod gpus;
 mod growth;
 mod hold;
@@ -46,7 +44,9 @@ mod job_classes;
 mod ledger;
 mod limits;
 mod lint;
-mod more_nodes;
+mod locality;
+mod node_additions;
+mod node_index;
 mod node_map;
 mod order;
 mod placement_request;
@@ -54,8 +54,8 @@ mod preemption;
 mod quota;
 mod repair;
 mod round;
-mod savings;
 mod select;
+mod task_selection;
 mod timeline;
 mod topology;
 mod turn;
@@ -63,13 +63,15 @@ mod zones;
 
 pub use cache::Cache;
 pub use explain::{
-    Avoided, Basis, Change, Constraint, Explanation, GroupNumbers, Holder, Incapable, Outlook,
-    RepairNumbers, Start, explain,
+    AvoidedNode, Constraint, EstimateBasis, Explanation, GroupNodeCounts, IncapableNodes,
+    OccupyingJob, Outlook, RepairStatus, StartEstimate, SuggestedChange, explain,
 };
 pub use growth::{CandidateShape, candidate_shapes};
-pub use growth::{Forecast, Misfit, NewMachines, PoolWait, WaitCause, could_provide, forecast};
-pub use hold::{HeldShare, Hold, HoldKind};
-pub use lint::{Rule, Violation, lint};
+pub use growth::{
+    Forecast, NewMachines, PoolWait, ShapeMismatch, WaitCause, check_pools_can_provide, forecast,
+};
+pub use hold::{HeldAssignment, Hold, HoldKind};
+pub use lint::{Violation, ViolationKind, lint};
 
 use crate::limits::CHAIN_TASKS_MAX;
 use round::Round;
@@ -77,30 +79,30 @@ use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::JobId;
 use yard_core::command::Plan;
 use yard_core::locality::Locality;
-use yard_core::state::{HoldingKey, State};
+use yard_core::state::{QuotaKey, State};
 
 #[cfg(test)]
 mod tests;
 
 /// The scheduler's inputs other than the state: its settings, and the contents of node caches.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Policy {
+pub struct SchedulerInputs {
     /// The maximum chain length, 1 to `CHAIN_TASKS_MAX`; 1 disables chains.
-    pub chain_max: u32,
+    pub chain_len_max: u32,
     /// How victims are chosen.
-    pub victims: VictimChoice,
+    pub victim_choice: VictimChoice,
     /// Where the previous round stopped, if its budget ran out.
     pub cursor: Cursor,
     /// Which nodes have cached data that jobs would otherwise copy there.
     pub locality: Locality,
 }
 
-impl Default for Policy {
+impl Default for SchedulerInputs {
     fn default() -> Self {
         let locality = Locality::default();
-        Policy {
-            chain_max: CHAIN_TASKS_MAX,
-            victims: VictimChoice::LeastLostWork,
+        SchedulerInputs {
+            chain_len_max: CHAIN_TASKS_MAX,
+            victim_choice: VictimChoice::LeastLostWork,
             cursor: Cursor::default(),
             locality,
         }
@@ -127,37 +129,37 @@ pub struct Cursor {
 /// The work that a round may do, in jobs and nodes examined. It is a count and not a time, so that
 /// a round is deterministic; the caller knows how long a unit takes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Budget(pub u64);
+pub struct WorkBudget(pub u64);
 
-impl Budget {
+impl WorkBudget {
     /// No limit.
-    pub const UNLIMITED: Budget = Budget(u64::MAX);
+    pub const UNLIMITED: WorkBudget = WorkBudget(u64::MAX);
 }
 
 /// The result of a round.
 #[must_use]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Planned {
+pub struct RoundResult {
     /// The decisions to commit.
     pub plan: Plan,
     /// Whether every pending task was considered. If not, the budget or the limit on placements cut
     /// the round short: the plan is valid, and the next round continues from there.
-    pub complete: bool,
+    pub is_complete: bool,
     /// The resources and quota that are set aside for waiting jobs.
-    pub claims: Claims,
+    pub withheld: WithheldResources,
     /// The cursor for the next round.
     pub cursor: Cursor,
     /// When aging or a minimum run time may next change the plan, in `cluster_ms`.
-    pub wake_ms: Option<u64>,
+    pub wake_at_ms: Option<u64>,
 }
 
 /// The resources and quota that waiting jobs withhold from all jobs behind them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Claims {
+pub struct WithheldResources {
     /// The holds, in the order in which they were made.
     pub holds: Vec<Hold>,
     /// The job that claims each quota. Freed quota goes to that job, up to its request.
-    pub limits: BTreeMap<HoldingKey, JobId>,
+    pub quota_claims: BTreeMap<QuotaKey, JobId>,
 }
 
 /// Decides which tasks start now, and where.
@@ -165,16 +167,16 @@ pub fn plan(
     cache: &mut Cache,
     view: &State,
     now_ms: u64,
-    inputs: &Policy,
-    budget: Budget,
-) -> Planned {
+    inputs: &SchedulerInputs,
+    budget: WorkBudget,
+) -> RoundResult {
     cache.refresh(view, now_ms);
     let mut round = Round::new(cache, view, now_ms, inputs, budget, None);
     round.resume_preemptions();
-    round.repair_all();
+    round.run_repairs();
     let is_complete = round.run_queues() == turn::TurnEnd::Done;
     if is_complete {
-        round.add_nodes();
+        round.add_nodes_to_running_attempts();
     }
     round.finish(is_complete)
 }

@@ -6,14 +6,14 @@ pub(crate) use yard_common::limits::*;
 
 /// Each time that the first job in line has waited this long, its hold extends to one more node, if
 /// attempts without a time limit block the job.
-pub(crate) const HOLD_EXTENSION_MS: u64 = 30_000;
+pub(crate) const HOLD_EXTENSION_INTERVAL_MS: u64 = 30_000;
 /// The maximum number of nodes that such an extension adds.
 pub(crate) const HOLD_EXTENSION_NODES_MAX: u64 = 256;
 /// How many of the best-fitting nodes a task compares, to choose the one where it leaves the fewest
 /// GPUs without CPUs or memory.
 pub(crate) const PACKING_CANDIDATES_MAX: usize = 16;
 /// How many nodes a preempting task compares in addition to the number that it needs.
-pub(crate) const VICTIM_SAMPLE_NODES: usize = 64;
+pub(crate) const VICTIM_SAMPLE_EXTRA_NODES: usize = 64;
 /// How many nodes all searches for victims may examine in one round. Later tasks only get holds.
 pub(crate) const VICTIM_NODES_MAX: usize = 50_000;
 /// The work that a restart is assumed to cost a victim, in addition to its unsaved work.

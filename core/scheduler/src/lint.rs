@@ -3,10 +3,10 @@
 //! The linter shares the checks of [`yard_core::fit`] with the scheduler, but none of its indexes,
 //! job classes or cache. Tests and the simulator check each plan with it.
 
-use crate::chains::chain_max;
+use crate::chains::chain_len_max;
 use crate::timeline::{Moment, Release};
 use crate::zones::{needs_one_zone, zone_of};
-use crate::{Claims, Hold, HoldKind, Planned, Policy};
+use crate::{Hold, HoldKind, RoundResult, SchedulerInputs, WithheldResources};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::Amounts;
@@ -14,15 +14,17 @@ use yard_common::gpu::GpuGrant;
 use yard_common::id::{JobId, NodeId, PoolId, TaskIndex};
 use yard_common::limits::PLAN_PLACEMENTS_MAX;
 use yard_common::state::TaskState;
-use yard_core::command::{Placement, ShareChoice};
+use yard_core::command::{AssignmentChoice, Placement};
 use yard_core::fit::{self, Demand, FreeResources, Unfit};
-use yard_core::job::Shape;
-use yard_core::retry::Tries;
-use yard_core::state::{Excess, Holding, HoldingKey, Holdings, Job, Node, Phase, State};
+use yard_core::job::TaskShape;
+use yard_core::retry::RetryCounts;
+use yard_core::state::{
+    Job, Node, QuotaExcess, QuotaKey, QuotaTable, QuotaUsage, State, TaskPhase,
+};
 
 mod capacity;
-mod copies;
 mod holds;
+mod locality;
 mod repairs;
 mod waiting;
 
@@ -32,72 +34,77 @@ pub struct Violation {
     /// The job whose placement, or lack of one, breaks the rule.
     pub job: JobId,
     /// How the plan breaks it.
-    pub rule: Rule,
+    pub kind: ViolationKind,
 }
 
 /// The ways in which a plan can be invalid.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Rule {
+pub enum ViolationKind {
     /// The plan has this many placements, which exceeds the limit.
-    TooMany(usize),
+    TooManyPlacements(usize),
     /// The job is not pending, or its queue is closed.
     NotPending,
     /// The job was placed after a job of lower precedence.
     OutOfOrder,
     /// A task is not queued, or placed twice.
-    Task(TaskIndex),
+    InvalidTask(TaskIndex),
     /// A chain is empty or too long, belongs to a gang, or contains a retried task.
-    Chain,
+    InvalidChain,
     /// More tasks of the array would run than it allows. This many ran before the plan.
-    Throttle(u32),
+    ThrottleExceeded(u32),
     /// A quota is exceeded.
-    Limit(Excess),
+    QuotaExceeded(QuotaExcess),
     /// The group at this index has too few or too many nodes, or one of them twice. `u8::MAX`: the
     /// assignments are not sorted by group, or name an unknown group.
-    Group(u8),
+    InvalidGroup(u8),
     /// The gang spans two pools, zones, topology domains or GPU models.
-    Apart,
+    SpansDomains,
     /// A node cannot take its assignment.
     Unfit(NodeId, Unfit),
     /// The job takes resources on this node that this job ahead holds.
-    Overtakes(NodeId, JobId),
+    OvertakesHold(NodeId, JobId),
     /// The job holds this many assignments: none although it should get a hold, or more than it
     /// needs.
-    Keeps(usize),
+    WrongHoldSize(usize),
     /// The job uses a quota that blocks this job ahead.
-    TakesLimit(HoldingKey, JobId),
+    TakesClaimedQuota(QuotaKey, JobId),
     /// The job holds nodes, but later jobs use the quota that it needs to start there.
-    LosesLimit(Excess),
+    LosesQuota(QuotaExcess),
     /// The job waits although it would fit.
     PassedOver,
     /// The job copies data that is cached on this node, although the node is in use anyway and the
     /// job fits there.
-    Copies(NodeId),
+    AvoidableCopy(NodeId),
     /// The job skips this node, where it fits and which comes earlier in its queue's capacity
     /// order.
-    CapacityOrder(NodeId),
+    IgnoresCapacityOrder(NodeId),
     /// The job is being repaired, and neither uses nor holds this surviving node.
-    Abandons(NodeId),
+    AbandonsSurvivor(NodeId),
     /// The job uses a node during another workspace's reservation.
-    Reserved(NodeId),
+    UsesReservedNode(NodeId),
 }
 
 /// Returns all violations of a plan; empty for a valid plan.
 #[must_use]
-pub fn lint(view: &State, now_ms: u64, inputs: &Policy, result: &Planned) -> Vec<Violation> {
+pub fn lint(
+    view: &State,
+    now_ms: u64,
+    inputs: &SchedulerInputs,
+    result: &RoundResult,
+) -> Vec<Violation> {
     let placements = &result.plan.placements;
     let switched_view = result
         .plan
-        .decisions
+        .policy_decisions
         .as_ref()
         .map(|decisions| view.with_alternatives(&decisions.alternatives));
     let view = switched_view.as_ref().unwrap_or(view);
     let mut linter = Linter::new(view, now_ms, inputs, result);
     if let Some(first_excess) = placements.get(PLAN_PLACEMENTS_MAX) {
-        linter.report(first_excess.job, Rule::TooMany(placements.len()));
+        linter.report(first_excess.job, ViolationKind::TooManyPlacements(placements.len()));
     }
-    let order = linter.order();
-    linter.turns = order.iter().enumerate().map(|(position, job)| (*job, position)).collect();
+    let order = linter.pending_jobs_in_order();
+    linter.positions = order.iter().enumerate().map(|(position, job)| (*job, position)).collect();
     if !linter.has_fixed_order(&order) {
         linter.check_in_plan_order(result, &order);
         return linter.violations;
@@ -105,28 +112,28 @@ pub fn lint(view: &State, now_ms: u64, inputs: &Policy, result: &Planned) -> Vec
     let repair_count =
         placements.iter().take_while(|placement| linter.repair_of(placement).is_some()).count();
     let (repair_placements, placements) = placements.split_at(repair_count);
-    linter.check_repairs(repair_placements, result.complete);
+    linter.check_repairs(repair_placements, result.is_complete);
     linter.placements = placements;
-    linter.activate(|hold| matches!(hold.kind, HoldKind::Replacements(_)));
+    linter.activate_holds(|hold| matches!(hold.kind, HoldKind::Replacements(_)));
     let position_of = |job: JobId| order.iter().position(|other| *other == job);
     for pair in placements.windows(2) {
         if position_of(pair[0].job) > position_of(pair[1].job) {
-            linter.report(pair[1].job, Rule::OutOfOrder);
+            linter.report(pair[1].job, ViolationKind::OutOfOrder);
         }
     }
     for placement in placements.iter().filter(|placement| position_of(placement.job).is_none()) {
-        linter.report(placement.job, Rule::NotPending);
+        linter.report(placement.job, ViolationKind::NotPending);
     }
     // If the round was cut short, the last job that it placed and those behind may wait for that
     // reason alone, so they are not checked.
     let last_placed_position = placements.last().and_then(|placement| position_of(placement.job));
     let considered_count =
-        if result.complete { order.len() } else { last_placed_position.unwrap_or(0) };
+        if result.is_complete { order.len() } else { last_placed_position.unwrap_or(0) };
     for (position, job_id) in order.iter().enumerate() {
         let job = &view.jobs[*job_id];
         // The job's repairs were checked above.
         let is_queued =
-            |task: &_| job.tasks.get(*task).is_some_and(|status| status.phase == Phase::Queued);
+            |task: &_| job.tasks.get(*task).is_some_and(|status| status.phase == TaskPhase::Queued);
         let mut taken_tasks: BTreeSet<_> =
             view.repairs_of(*job_id).map(|(task, _)| task).filter(is_queued).collect();
         let mut gang_count = view.repairs_of(*job_id).count();
@@ -134,95 +141,102 @@ pub fn lint(view: &State, now_ms: u64, inputs: &Policy, result: &Planned) -> Vec
             linter.check_placement(job, placement, gang_count, &mut taken_tasks);
             gang_count += 1;
         }
-        let unplaced_count = job.tasks.counts().of(TaskState::Queued) as usize - taken_tasks.len();
+        let unplaced_count =
+            job.tasks.counts().in_state(TaskState::Queued) as usize - taken_tasks.len();
         if position < considered_count
             && unplaced_count > 0
             && !linter.is_throttled(job, gang_count)
         {
             linter.check_waiting(*job_id, job);
         }
-        linter.activate(|hold| {
+        linter.activate_holds(|hold| {
             hold.job == *job_id && matches!(hold.kind, HoldKind::Waiting | HoldKind::Extension)
         });
     }
-    for addition in result.plan.more_nodes.iter().flatten() {
-        linter.check_more_nodes(addition);
+    for addition in result.plan.node_additions.iter().flatten() {
+        linter.check_node_addition(addition);
     }
-    linter.check_claimants();
+    linter.check_jobs_with_holds();
     linter.violations
 }
 
 /// For a multi-node job, the number of its tasks that are in backoff; otherwise 0.
 fn gang_tasks_in_backoff(job: &Job) -> u32 {
-    if job.plan.is_gang() { job.tasks.counts().of(TaskState::Backoff) } else { 0 }
+    if job.compiled.is_multi_node() { job.tasks.counts().in_state(TaskState::Backoff) } else { 0 }
 }
 
 /// The cluster's state after the placements that were checked so far.
 struct Linter<'a> {
     view: &'a State,
     now_ms: u64,
-    policy: &'a Policy,
+    inputs: &'a SchedulerInputs,
     /// The plan's holds and quota claims.
-    claims: &'a Claims,
+    withheld: &'a WithheldResources,
     placements: &'a [Placement],
     /// Each job's position in the order of precedence.
-    turns: BTreeMap<JobId, usize>,
+    positions: BTreeMap<JobId, usize>,
     /// The nodes that checked placements use.
-    rooms: BTreeMap<NodeId, NodeRoom>,
+    used_nodes: BTreeMap<NodeId, NodeUsage>,
     /// The quotas, with the usage of the checked placements.
-    holdings: Holdings,
-    claimants: Vec<Claimant>,
+    quotas: QuotaTable,
+    jobs_with_holds: Vec<JobWithHold>,
     violations: Vec<Violation>,
     /// The holds that precede the next placement.
-    holds: Vec<&'a Hold>,
+    active_holds: Vec<&'a Hold>,
 }
 
 /// A node after the placements that were checked so far.
 #[derive(Clone)]
-struct NodeRoom {
+struct NodeUsage {
     free: FreeResources,
-    new_allocations: usize,
-    placed: Vec<Release>,
+    new_allocation_count: usize,
+    placement_releases: Vec<Release>,
 }
 
 /// A waiting job that holds nodes.
-struct Claimant {
+struct JobWithHold {
     job: JobId,
     /// The quota that a task would use, for each domain in which quotas let it start.
-    quota_needed: Vec<Holding>,
+    quota_needed: Vec<QuotaUsage>,
 }
 
 impl<'a> Linter<'a> {
-    fn new(view: &'a State, now_ms: u64, inputs: &'a Policy, result: &'a Planned) -> Linter<'a> {
+    fn new(
+        view: &'a State,
+        now_ms: u64,
+        inputs: &'a SchedulerInputs,
+        result: &'a RoundResult,
+    ) -> Linter<'a> {
         Linter {
             view,
             now_ms,
-            policy: inputs,
-            claims: &result.claims,
+            inputs,
+            withheld: &result.withheld,
             placements: &result.plan.placements,
-            turns: BTreeMap::new(),
-            rooms: BTreeMap::new(),
-            holdings: view.holdings.clone(),
-            claimants: Vec::new(),
-            holds: Vec::new(),
+            positions: BTreeMap::new(),
+            used_nodes: BTreeMap::new(),
+            quotas: view.holdings.clone(),
+            jobs_with_holds: Vec::new(),
+            active_holds: Vec::new(),
             violations: Vec::new(),
         }
     }
 
-    fn report(&mut self, job: JobId, kind: Rule) {
-        self.violations.push(Violation { job, rule: kind });
+    fn report(&mut self, job: JobId, kind: ViolationKind) {
+        self.violations.push(Violation { job, kind });
     }
 
     /// All jobs of open queues that have tasks to place, in order of precedence.
-    fn order(&self) -> Vec<JobId> {
+    fn pending_jobs_in_order(&self) -> Vec<JobId> {
         let jobs = self.view.jobs.iter().filter(|(_, job)| {
-            let task_count = job.tasks.counts().of(TaskState::Queued) + gang_tasks_in_backoff(job);
-            task_count > 0 && self.view.queues[job.queue].set.starts
+            let task_count =
+                job.tasks.counts().in_state(TaskState::Queued) + gang_tasks_in_backoff(job);
+            task_count > 0 && self.view.queues[job.queue].settings.starts_tasks
         });
         let mut jobs: Vec<_> = jobs
             .map(|(id, job)| {
-                let queue_priority = self.view.queues[job.queue].set.priority;
-                (Reverse(queue_priority), Reverse(job.plan.priority), id)
+                let queue_priority = self.view.queues[job.queue].settings.priority;
+                (Reverse(queue_priority), Reverse(job.compiled.priority), id)
             })
             .collect();
         jobs.sort_unstable();
@@ -231,40 +245,45 @@ impl<'a> Linter<'a> {
 
     /// Whether an array may start no further task after `gang_count` placements in this plan.
     fn is_throttled(&self, job: &Job, gang_count: usize) -> bool {
-        let running_max = job.plan.array.as_ref().and_then(|array| array.running_max);
+        let running_max = job.compiled.array.as_ref().and_then(|array| array.running_max);
         running_max.is_some_and(|running_max| {
-            job.allocations as usize + gang_count >= running_max as usize
+            job.allocation_count as usize + gang_count >= running_max as usize
         })
     }
 
     fn is_before(&self, first: JobId, second: JobId) -> bool {
-        self.turns.get(&first) < self.turns.get(&second)
+        self.positions.get(&first) < self.positions.get(&second)
     }
 
-    fn shape(&self, job: &Job) -> &'a Shape {
-        self.view.shapes.get(job.shape)
+    fn shape(&self, job: &Job) -> &'a TaskShape {
+        self.view.shapes.get(job.request_shape)
     }
 
-    fn demand(&self, shape: &'a Shape, group_index: usize, pool: PoolId) -> Demand<'a> {
-        Demand::of(shape, &shape.groups[group_index], &self.view.pools[pool])
+    fn demand(&self, shape: &'a TaskShape, group_index: usize, pool: PoolId) -> Demand<'a> {
+        Demand::for_group(shape, &shape.groups[group_index], &self.view.pools[pool])
     }
 
-    fn room(&self, node_id: NodeId, node: &Node) -> NodeRoom {
-        self.rooms.get(&node_id).cloned().unwrap_or_else(|| NodeRoom {
-            free: FreeResources::of(node),
-            new_allocations: 0,
-            placed: Vec::new(),
+    fn node_usage(&self, node_id: NodeId, node: &Node) -> NodeUsage {
+        self.used_nodes.get(&node_id).cloned().unwrap_or_else(|| NodeUsage {
+            free: FreeResources::current(node),
+            new_allocation_count: 0,
+            placement_releases: Vec::new(),
         })
     }
 
     /// Checks that a node accepts one more allocation, regardless of its free resources.
-    fn open(&self, node_id: NodeId, node: &Node, job: &Job) -> Result<(), Unfit> {
-        let added_count = self.room(node_id, node).new_allocations;
+    fn check_accepts_allocation(
+        &self,
+        node_id: NodeId,
+        node: &Node,
+        job: &Job,
+    ) -> Result<(), Unfit> {
+        let added_count = self.node_usage(node_id, node).new_allocation_count;
         let allocation_count = node.allocations.len() + node.leftovers.len() + added_count;
         if allocation_count >= yard_common::limits::NODE_ASSIGNMENTS_MAX {
             return Err(Unfit::Full);
         }
-        fit::open(node, self.now_ms, job.plan.time_limit_ms)
+        fit::check_accepts_work(node, self.now_ms, job.compiled.time_limit_ms)
     }
 
     /// Checks a placement, and subtracts its resources. The job has `earlier_gang_count` earlier
@@ -279,7 +298,7 @@ impl<'a> Linter<'a> {
         let job_id = placement.job;
         let shape = self.shape(job);
         if self.is_throttled(job, earlier_gang_count) {
-            self.report(job_id, Rule::Throttle(job.allocations));
+            self.report(job_id, ViolationKind::ThrottleExceeded(job.allocation_count));
         }
         self.check_tasks(job, placement, taken_tasks);
         let repair = self.repair_of(placement).map(|(task, _)| task);
@@ -287,11 +306,11 @@ impl<'a> Linter<'a> {
             self.check_locality(job, placement);
             self.check_capacity_order(job, placement);
         }
-        let mut usage = Holding { tasks: 1, ..Holding::default() };
+        let mut usage = QuotaUsage { tasks: 1, ..QuotaUsage::default() };
         let mut gang_nodes = BTreeSet::new();
-        for assignment in &placement.shares {
+        for assignment in &placement.assignments {
             let is_first_on_node = gang_nodes.insert(assignment.node);
-            self.check_share(job_id, job, assignment, is_first_on_node, &mut usage);
+            self.check_assignment(job_id, job, assignment, is_first_on_node, &mut usage);
         }
         self.check_gang(shape, placement);
         self.charge_quota(job_id, job, &usage);
@@ -299,64 +318,73 @@ impl<'a> Linter<'a> {
 
     /// Checks an assignment, subtracts it from its node, and adds it to `usage`. `is_first_on_node`
     /// is false if the gang already has an assignment there.
-    fn check_share(
+    fn check_assignment(
         &mut self,
         job_id: JobId,
         job: &Job,
-        assignment: &ShareChoice,
+        assignment: &AssignmentChoice,
         is_first_on_node: bool,
-        usage: &mut Holding,
+        usage: &mut QuotaUsage,
     ) {
         let Some(node) = self.view.nodes.get(assignment.node) else {
-            return self.report(job_id, Rule::Unfit(assignment.node, Unfit::NotUp));
+            return self.report(job_id, ViolationKind::Unfit(assignment.node, Unfit::NotUp));
         };
         let shape = self.shape(job);
-        let demand = self.demand(shape, usize::from(assignment.group), node.pool);
-        let pools = &self.view.queues[job.queue].set.pools;
-        if let Some(job_ahead) = self.held_by(assignment.node)
-            && self.unheld(job, assignment.node).take(&demand, node, &assignment.gpus).is_err()
+        let demand = self.demand(shape, usize::from(assignment.group_index), node.pool);
+        let pools = &self.view.queues[job.queue].settings.pools;
+        if let Some(job_ahead) = self.holding_job(assignment.node)
+            && self
+                .unheld_resources(job, assignment.node)
+                .try_subtract(&demand, node, &assignment.gpus)
+                .is_err()
         {
-            self.report(job_id, Rule::Overtakes(assignment.node, job_ahead));
+            self.report(job_id, ViolationKind::OvertakesHold(assignment.node, job_ahead));
         }
-        if self.view.reserved_against(job, assignment.node, self.now_ms).is_some() {
-            self.report(job_id, Rule::Reserved(assignment.node));
+        if self.view.blocking_reservation(job, assignment.node, self.now_ms).is_some() {
+            self.report(job_id, ViolationKind::UsesReservedNode(assignment.node));
         }
-        let mut node_usage = self.room(assignment.node, node);
-        let accepts_result =
-            if is_first_on_node { self.open(assignment.node, node, job) } else { Ok(()) };
-        let lacks_path =
-            self.view.lacking(job).iter().any(|(node_id, _)| *node_id == assignment.node);
+        let mut node_usage = self.node_usage(assignment.node, node);
+        let accepts_result = if is_first_on_node {
+            self.check_accepts_allocation(assignment.node, node, job)
+        } else {
+            Ok(())
+        };
+        let lacks_path = self
+            .view
+            .nodes_lacking_paths(job)
+            .iter()
+            .any(|(node_id, _)| *node_id == assignment.node);
         let fit_result = self
             .view
-            .allows(shape, pools, node)
+            .check_node_allowed(shape, pools, node)
             .and(if lacks_path { Err(Unfit::Lacks) } else { Ok(()) })
             .and(accepts_result)
-            .and_then(|()| node_usage.free.take(&demand, node, &assignment.gpus));
+            .and_then(|()| node_usage.free.try_subtract(&demand, node, &assignment.gpus));
         if let Err(unfit) = fit_result {
-            return self.report(job_id, Rule::Unfit(assignment.node, unfit));
+            return self.report(job_id, ViolationKind::Unfit(assignment.node, unfit));
         }
-        node_usage.new_allocations += usize::from(is_first_on_node);
+        node_usage.new_allocation_count += usize::from(is_first_on_node);
         let allocation = self.view.allocations.next_id();
-        let moment = Moment::end(self.release_ms(job), allocation);
+        let moment = Moment::allocation_end(self.release_at_ms(job), allocation);
         let amounts = demand.amounts_on(node);
-        node_usage.placed.push(Release {
+        node_usage.placement_releases.push(Release {
             moment,
             allocation,
             is_stopping: false,
             amounts,
             gpus: assignment.gpus,
         });
-        self.rooms.insert(assignment.node, node_usage);
+        self.used_nodes.insert(assignment.node, node_usage);
         let sum = usage.amounts.checked_add(&demand.amounts_on(node));
         usage.amounts = sum.unwrap_or(Amounts::ZERO);
         usage.gpu_parts += assignment.gpus.total_parts();
     }
 
-    fn charge_quota(&mut self, job_id: JobId, job: &Job, usage: &Holding) {
-        if let Some(excess) = self.holdings.excess(&State::payers(job), usage) {
-            self.report(job_id, Rule::Limit(excess));
+    fn charge_quota(&mut self, job_id: JobId, job: &Job, usage: &QuotaUsage) {
+        if let Some(excess) = self.quotas.first_excess(&State::quota_subjects(job), usage) {
+            self.report(job_id, ViolationKind::QuotaExceeded(excess));
         }
-        self.holdings.add(&State::payers(job), usage);
+        self.quotas.add(&State::quota_subjects(job), usage);
     }
 
     fn check_tasks(
@@ -369,32 +397,32 @@ impl<'a> Linter<'a> {
         let status = |task: &TaskIndex| job.tasks.get(*task);
         let is_chain = tasks.len() > 1;
         let is_first_try =
-            |task| status(task).is_some_and(|status| status.tries == Tries::default());
+            |task| status(task).is_some_and(|status| status.tries == RetryCounts::default());
         if tasks.is_empty()
-            || tasks.len() > chain_max(self.view, job, self.policy) as usize
-            || is_chain && !(job.plan.chains() && tasks.iter().all(is_first_try))
+            || tasks.len() > chain_len_max(self.view, job, self.inputs) as usize
+            || is_chain && !(job.compiled.can_chain() && tasks.iter().all(is_first_try))
         {
-            self.report(placement.job, Rule::Chain);
+            self.report(placement.job, ViolationKind::InvalidChain);
         }
         for task in tasks {
-            let is_queued = status(&task).is_some_and(|status| status.phase == Phase::Queued);
+            let is_queued = status(&task).is_some_and(|status| status.phase == TaskPhase::Queued);
             if !taken_tasks.insert(task) || !is_queued {
-                self.report(placement.job, Rule::Task(task));
+                self.report(placement.job, ViolationKind::InvalidTask(task));
             }
         }
     }
 
     /// Checks that a gang is complete, and in one pool, zone, topology domain and GPU model.
-    fn check_gang(&mut self, shape: &Shape, placement: &Placement) {
+    fn check_gang(&mut self, shape: &TaskShape, placement: &Placement) {
         for (group_index, group) in shape.groups.iter().enumerate() {
             let group_assignments = placement
-                .shares
+                .assignments
                 .iter()
-                .filter(|assignment| usize::from(assignment.group) == group_index);
+                .filter(|assignment| usize::from(assignment.group_index) == group_index);
             let nodes: Vec<NodeId> = group_assignments.map(|assignment| assignment.node).collect();
             let distinct_nodes: BTreeSet<_> = nodes.iter().collect();
             let node_count = nodes.len() as u32;
-            let spares = self.view.jobs[placement.job].plan.spares_of(group_index);
+            let spares = self.view.jobs[placement.job].compiled.spares_of(group_index);
             let status = placement
                 .tasks
                 .first()
@@ -406,37 +434,37 @@ impl<'a> Linter<'a> {
             {
                 self.report(
                     placement.job,
-                    Rule::Group(u8::try_from(group_index).unwrap_or(u8::MAX)),
+                    ViolationKind::InvalidGroup(u8::try_from(group_index).unwrap_or(u8::MAX)),
                 );
             }
         }
         let view = self.view;
         let assignments = || {
-            let with_node = |assignment: &ShareChoice| {
+            let with_node = |assignment: &AssignmentChoice| {
                 view.nodes.get(assignment.node).map(|node| (node, assignment.gpus))
             };
-            placement.shares.iter().filter_map(with_node)
+            placement.assignments.iter().filter_map(with_node)
         };
         let pools: BTreeSet<_> = assignments().map(|(node, _)| node.pool).collect();
         let model_of = |(node, gpus): (&'a Node, GpuGrant)| fit::model_of(node, &gpus);
         let models: BTreeSet<_> = assignments().filter_map(model_of).collect();
-        let within = shape.place.within.as_deref();
+        let within = shape.selector.required_topology_level.as_deref();
         let domain_of = |(node, _)| within.and_then(|level| fit::label_of(node, level));
         let domains: BTreeSet<_> = assignments().map(domain_of).collect();
         let zones: BTreeSet<_> = assignments().map(|(node, _)| zone_of(view, node)).collect();
         let spans_zones =
             zones.len() > 1 && pools.iter().any(|pool| needs_one_zone(view, *pool, shape));
         if pools.len() > 1 || models.len() > 1 || domains.len() > 1 || spans_zones {
-            self.report(placement.job, Rule::Apart);
+            self.report(placement.job, ViolationKind::SpansDomains);
         }
-        let is_sorted = placement.shares.is_sorted_by_key(|assignment| assignment.group);
+        let is_sorted = placement.assignments.is_sorted_by_key(|assignment| assignment.group_index);
         if !is_sorted
             || placement
-                .shares
+                .assignments
                 .iter()
-                .any(|assignment| usize::from(assignment.group) >= shape.groups.len())
+                .any(|assignment| usize::from(assignment.group_index) >= shape.groups.len())
         {
-            self.report(placement.job, Rule::Group(u8::MAX));
+            self.report(placement.job, ViolationKind::InvalidGroup(u8::MAX));
         }
     }
 }

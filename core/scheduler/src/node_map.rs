@@ -4,15 +4,15 @@
 //! million. Each forecast builds a new cache, and allocating a vector for all ids each time would
 //! be too slow.
 
-use yard_common::id::{Dense, NodeId};
+use yard_common::id::{DenseId, NodeId};
 
 /// The number of values in one page.
-const PAGE: usize = 64;
+const PAGE_LEN: usize = 64;
 
 /// A map that is stored in pages of consecutive ids. A page is allocated when it is first written.
 #[derive(Clone, Debug)]
 pub(crate) struct NodeMap<T> {
-    pages: Vec<Option<Box<[Option<T>; PAGE]>>>,
+    pages: Vec<Option<Box<[Option<T>; PAGE_LEN]>>>,
 }
 
 impl<T> Default for NodeMap<T> {
@@ -23,8 +23,8 @@ impl<T> Default for NodeMap<T> {
 
 impl<T: Clone> NodeMap<T> {
     pub(crate) fn get(&self, id: NodeId) -> Option<&T> {
-        let page = self.pages.get(id.index() / PAGE)?.as_ref()?;
-        page[id.index() % PAGE].as_ref()
+        let page = self.pages.get(id.index() / PAGE_LEN)?.as_ref()?;
+        page[id.index() % PAGE_LEN].as_ref()
     }
 
     pub(crate) fn values(&self) -> impl Iterator<Item = &T> {
@@ -33,11 +33,12 @@ impl<T: Clone> NodeMap<T> {
 
     /// Sets or removes the value of a node.
     pub(crate) fn set(&mut self, id: NodeId, value: Option<T>) {
-        let page_index = id.index() / PAGE;
+        let page_index = id.index() / PAGE_LEN;
         if self.pages.len() <= page_index {
             self.pages.resize(page_index + 1, None);
         }
-        let page = self.pages[page_index].get_or_insert_with(|| Box::new([const { None }; PAGE]));
-        page[id.index() % PAGE] = value;
+        let page =
+            self.pages[page_index].get_or_insert_with(|| Box::new([const { None }; PAGE_LEN]));
+        page[id.index() % PAGE_LEN] = value;
     }
 }

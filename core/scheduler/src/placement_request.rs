@@ -4,8 +4,8 @@
 //! All assignments of a gang are in one pool and have GPUs of one model. `auto` amounts depend on
 //! the pool, so each option has its own demands.
 
-use crate::free_nodes::NodeKind;
-use crate::savings::Savings;
+use crate::locality::LocalitySavings;
+use crate::node_index::NodeKind;
 use crate::zones::{self, Zone};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -13,10 +13,12 @@ use yard_common::Amounts;
 use yard_common::gpu::GpuCount;
 use yard_common::id::{NodeId, PoolId};
 use yard_core::fit::{self, Demand};
-use yard_core::job::Shape;
+use yard_core::job::TaskShape;
 use yard_core::provision::{Capacity, CapacityOrder};
-use yard_core::sharing::Window;
-use yard_core::state::{Excess, Failures, Holding, Holdings, Job, Node, Payers, State};
+use yard_core::sharing::ReservationWindow;
+use yard_core::state::{
+    FailuresByNode, Job, Node, QuotaExcess, QuotaSubjects, QuotaTable, QuotaUsage, State,
+};
 
 /// The index of the first group of a task shape, which is the only group of most jobs.
 pub(crate) const FIRST_GROUP: usize = 0;
@@ -25,43 +27,43 @@ pub(crate) const FIRST_GROUP: usize = 0;
 pub(crate) struct PlacementRequest<'a> {
     pub(crate) view: &'a State,
     /// The task shape to place. For a repair it may have fewer nodes than `full_shape`.
-    pub(crate) shape: &'a Shape,
+    pub(crate) shape: &'a TaskShape,
     /// The task shape of the whole gang.
-    pub(crate) job_shape: &'a Shape,
+    pub(crate) full_shape: &'a TaskShape,
     pub(crate) capacity_order: CapacityOrder,
     /// Pools of the queue; empty: any.
     pub(crate) queue_pools: &'a [PoolId],
     /// When an attempt that starts now would reach its time limit; `None`: no limit.
-    pub(crate) ends_ms: Option<u64>,
+    pub(crate) time_limit_at_ms: Option<u64>,
     /// When that attempt would have released its resources; `u64::MAX`: unknown.
-    pub(crate) release_ms: u64,
+    pub(crate) release_at_ms: u64,
     pub(crate) now_ms: u64,
     /// See [`State::clearance_ms`].
     pub(crate) clearance_ms: u64,
     /// The request's task count in quotas: 0 for additional nodes of a running attempt.
-    pub(crate) tasks: u64,
+    pub(crate) quota_task_count: u64,
     /// Nodes that a group cannot get because it already has them, each with the group's index.
-    pub(crate) excluded: BTreeSet<(NodeId, u8)>,
-    pub(crate) payers: Payers,
+    pub(crate) excluded_nodes: BTreeSet<(NodeId, u8)>,
+    pub(crate) quota_subjects: QuotaSubjects,
     /// Whether labels, names or capabilities of nodes matter.
     pub(crate) has_node_selector: bool,
     /// The indexes of the groups, the hardest to place first: most GPUs, then most CPUs.
     pub(crate) group_order: Vec<usize>,
     /// Nodes that are avoided as long as others are free, since attempts of the job failed there.
-    pub(crate) avoided: Vec<NodeId>,
+    pub(crate) avoided_nodes: Vec<NodeId>,
     /// The name of the only node on which the job's tasks fail. That node is not used while others
     /// could run the job.
-    pub(crate) bad_node: Option<&'a str>,
+    pub(crate) failing_node_name: Option<&'a str>,
     /// The names of nodes that lack a required path which other nodes have.
-    pub(crate) lacking: Vec<&'a str>,
+    pub(crate) nodes_lacking_paths: Vec<&'a str>,
     /// Whether an attempt of the job did not find a directory or program on its node.
-    pub(crate) missed_path: bool,
+    pub(crate) has_missed_path: bool,
     /// The nodes that have cached the job's data.
-    pub(crate) savings: Savings,
+    pub(crate) locality_savings: LocalitySavings,
     /// Nodes that are tried first, such as a repair's surviving nodes, each with a group index.
-    pub(crate) preferred: Vec<(NodeId, u8)>,
+    pub(crate) preferred_nodes: Vec<(NodeId, u8)>,
     /// The surviving nodes of all repairs. The task avoids them, except for its own.
-    pub(crate) reserved: Option<&'a BTreeSet<NodeId>>,
+    pub(crate) repair_survivors: Option<&'a BTreeSet<NodeId>>,
     /// Whether the task is a gang that lost nodes.
     pub(crate) is_repair: bool,
 }
@@ -73,17 +75,17 @@ pub(crate) struct PoolOption<'a> {
     /// None: all zones together.
     pub(crate) zone: Option<Zone>,
     /// `None` for a gang without GPUs.
-    pub(crate) model: Option<String>,
+    pub(crate) gpu_model: Option<String>,
     /// The demand of one assignment in this pool, by group index.
     pub(crate) demands: Vec<Demand<'a>>,
     /// The minimum quota usage of the smallest gang.
-    pub(crate) least: Holding,
+    pub(crate) min_usage: QuotaUsage,
 }
 
 /// The options that a task's quotas allow.
 pub(crate) struct PoolOptions<'a> {
     /// In order of preference.
-    pub(crate) options: Vec<PoolOption<'a>>,
+    pub(crate) allowed: Vec<PoolOption<'a>>,
     /// The first quota that excluded a pool.
     pub(crate) over_quota: Option<OverQuota>,
 }
@@ -91,20 +93,20 @@ pub(crate) struct PoolOptions<'a> {
 /// A request that would exceed a quota.
 #[derive(Clone, Copy)]
 pub(crate) struct OverQuota {
-    pub(crate) excess: Excess,
-    pub(crate) requested: Holding,
+    pub(crate) excess: QuotaExcess,
+    pub(crate) requested: QuotaUsage,
 }
 
 impl<'a> PlacementRequest<'a> {
     pub(crate) fn new(view: &'a State, job: &Job, now_ms: u64) -> PlacementRequest<'a> {
-        PlacementRequest::of(view, job, view.shapes.get(job.shape), now_ms)
+        PlacementRequest::for_shape(view, job, view.shapes.get(job.request_shape), now_ms)
     }
 
     /// The request of a job in one of its task shapes.
-    pub(crate) fn of(
+    pub(crate) fn for_shape(
         view: &'a State,
         job: &Job,
-        shape: &'a Shape,
+        shape: &'a TaskShape,
         now_ms: u64,
     ) -> PlacementRequest<'a> {
         let mut group_order: Vec<usize> = (0..shape.groups.len()).collect();
@@ -113,106 +115,124 @@ impl<'a> PlacementRequest<'a> {
             let group = &shape.groups[*index];
             (Reverse(group.gpus.parts()), Reverse(cpu_milli_of(group)), *index)
         });
-        let selector = &shape.place;
+        let selector = &shape.selector;
         PlacementRequest {
             view,
             shape,
-            job_shape: shape,
-            capacity_order: view.queues[job.queue].set.capacity_order.unwrap_or_default(),
-            queue_pools: &view.queues[job.queue].set.pools,
-            ends_ms: job.plan.time_limit_ms.and_then(|limit_ms| now_ms.checked_add(limit_ms)),
-            release_ms: now_ms.saturating_add(job.plan.span_ms().unwrap_or(u64::MAX).max(1)),
+            full_shape: shape,
+            capacity_order: view.queues[job.queue].settings.capacity_order.unwrap_or_default(),
+            queue_pools: &view.queues[job.queue].settings.pools,
+            time_limit_at_ms: job
+                .compiled
+                .time_limit_ms
+                .and_then(|limit_ms| now_ms.checked_add(limit_ms)),
+            release_at_ms: now_ms
+                .saturating_add(job.compiled.occupancy_ms().unwrap_or(u64::MAX).max(1)),
             now_ms,
             clearance_ms: view.clearance_ms(job),
-            tasks: 1,
-            excluded: BTreeSet::new(),
-            payers: State::payers(job),
+            quota_task_count: 1,
+            excluded_nodes: BTreeSet::new(),
+            quota_subjects: State::quota_subjects(job),
             has_node_selector: !(selector.labels.is_empty()
                 && selector.exclude_nodes.is_empty()
                 && selector.only_nodes.is_empty()
-                && selector.within.is_none()
-                && selector.needs.is_none()
+                && selector.required_topology_level.is_none()
+                && selector.required_capabilities.is_none()
                 && selector.spot.is_none()),
             group_order,
-            avoided: Vec::new(),
-            bad_node: None,
-            lacking: Vec::new(),
-            missed_path: false,
-            savings: Savings::default(),
-            preferred: Vec::new(),
-            reserved: None,
+            avoided_nodes: Vec::new(),
+            failing_node_name: None,
+            nodes_lacking_paths: Vec::new(),
+            has_missed_path: false,
+            locality_savings: LocalitySavings::default(),
+            preferred_nodes: Vec::new(),
+            repair_survivors: None,
             is_repair: false,
         }
     }
 
     /// Like [`PlacementRequest::with_required_paths`], and also avoids the nodes on which the job
     /// has failed.
-    pub(crate) fn avoiding(self, view: &'a State, now_ms: u64, job: &Job) -> PlacementRequest<'a> {
-        let request = self.with_needs(view, job);
+    pub(crate) fn with_paths_and_failures(
+        self,
+        view: &'a State,
+        now_ms: u64,
+        job: &Job,
+    ) -> PlacementRequest<'a> {
+        let request = self.with_required_paths(view, job);
         let Some(failures) = &job.failures else { return request };
-        let failing_node = job.bad_node(now_ms).and_then(|id| view.nodes.get(id));
-        let avoided_nodes = failures.all().iter().map(|failure| failure.node).collect();
+        let failing_node = job.node_to_avoid(now_ms).and_then(|id| view.nodes.get(id));
+        let avoided_nodes = failures.records().iter().map(|failure| failure.node).collect();
         PlacementRequest {
-            avoided: avoided_nodes,
-            bad_node: failing_node.map(|node| &*node.name),
+            avoided_nodes,
+            failing_node_name: failing_node.map(|node| &*node.name),
             ..request
         }
     }
 
     /// Excludes the nodes that lack a job's required directories or programs.
-    pub(crate) fn with_needs(self, view: &'a State, job: &Job) -> PlacementRequest<'a> {
-        let lacking_nodes = view.lacking(job);
+    pub(crate) fn with_required_paths(self, view: &'a State, job: &Job) -> PlacementRequest<'a> {
+        let lacking_nodes = view.nodes_lacking_paths(job);
         let node_names =
             lacking_nodes.iter().filter_map(|(id, _)| Some(&*view.nodes.get(*id)?.name));
         let missed_path = !view.managed_pools.is_empty() && has_missed_path(job);
-        PlacementRequest { lacking: node_names.collect(), missed_path, ..self }
+        PlacementRequest {
+            nodes_lacking_paths: node_names.collect(),
+            has_missed_path: missed_path,
+            ..self
+        }
     }
 
     /// Whether the node selector and the job's exclusions allow a node of a permitted pool.
-    pub(crate) fn allows(&self, node: &Node) -> bool {
-        self.bad_node.is_none_or(|name| *name != *node.name)
-            && !self.lacking.contains(&&*node.name)
+    pub(crate) fn allows_node(&self, node: &Node) -> bool {
+        self.failing_node_name.is_none_or(|name| *name != *node.name)
+            && !self.nodes_lacking_paths.contains(&&*node.name)
             && (!self.has_node_selector
-                || self.view.allows(self.shape, self.queue_pools, node).is_ok())
+                || self.view.check_node_allowed(self.shape, self.queue_pools, node).is_ok())
     }
 
     /// Whether the task avoids a node as long as others are free.
-    pub(crate) fn avoids(&self, node_id: NodeId) -> bool {
-        let is_survivor = self.reserved.is_some_and(|survivors| survivors.contains(&node_id));
-        self.avoided.contains(&node_id) || is_survivor && !self.is_preferred(node_id)
+    pub(crate) fn avoids_node(&self, node_id: NodeId) -> bool {
+        let is_survivor =
+            self.repair_survivors.is_some_and(|survivors| survivors.contains(&node_id));
+        self.avoided_nodes.contains(&node_id) || is_survivor && !self.is_preferred(node_id)
     }
 
     /// Whether a node is tried before others.
     pub(crate) fn is_preferred(&self, node_id: NodeId) -> bool {
-        self.preferred.iter().any(|(preferred_id, _)| *preferred_id == node_id)
+        self.preferred_nodes.iter().any(|(preferred_id, _)| *preferred_id == node_id)
     }
 
     /// The node's topology domain: its value of the `within` label, which must be the same for all
     /// nodes of the gang. `None` if the job has no such label.
     pub(crate) fn domain_of<'n>(&self, node: &'n Node) -> Option<&'n str> {
-        self.shape.place.within.as_ref().and_then(|level| fit::label_of(node, level))
+        self.shape
+            .selector
+            .required_topology_level
+            .as_ref()
+            .and_then(|level| fit::label_of(node, level))
     }
 
     /// Whether nodes of a kind belong to an option, and are neither drained nor reserved for others
     /// while the attempt may run.
-    pub(crate) fn may_use(&self, kind: &NodeKind, option: &PoolOption<'_>) -> bool {
-        let excludes_job = |window: &Window| {
-            window.excludes(self.payers.workspace, self.now_ms, self.clearance_ms)
+    pub(crate) fn may_use_kind(&self, kind: &NodeKind, option: &PoolOption<'_>) -> bool {
+        let excludes_job = |window: &ReservationWindow| {
+            window.excludes(self.quota_subjects.workspace, self.now_ms, self.clearance_ms)
         };
         option.includes(kind)
-            && kind.lasts_until(self.ends_ms)
-            && !kind.reserved.iter().any(excludes_job)
+            && kind.is_undrained_until(self.time_limit_at_ms)
+            && !kind.reservation_windows.iter().any(excludes_job)
     }
 
     /// Whether nodes of a kind are reserved for the job's workspace now.
-    pub(crate) fn has_reserved(&self, kind: &NodeKind) -> bool {
-        kind.reserved.iter().any(|window| {
-            window.workspace == self.payers.workspace && window.from_ms <= self.now_ms
+    pub(crate) fn is_reserved_for_job(&self, kind: &NodeKind) -> bool {
+        kind.reservation_windows.iter().any(|window| {
+            window.workspace == self.quota_subjects.workspace && window.starts_at_ms <= self.now_ms
         })
     }
 
-    pub(crate) fn excludes(&self, node_id: NodeId, group_index: usize) -> bool {
-        self.excluded.contains(&(node_id, group_index as u8))
+    pub(crate) fn is_excluded(&self, node_id: NodeId, group_index: usize) -> bool {
+        self.excluded_nodes.contains(&(node_id, group_index as u8))
     }
 
     /// The index of the group that is hardest to place.
@@ -226,7 +246,7 @@ impl<'a> PlacementRequest<'a> {
     }
 
     /// The pools that the job and its queue allow, in order of preference.
-    pub(crate) fn pools(&self, view: &State) -> Vec<PoolId> {
+    pub(crate) fn allowed_pools(&self, view: &State) -> Vec<PoolId> {
         let is_known = |pool: &PoolId| view.pools.get(*pool).is_some();
         let pools: Vec<PoolId> = if self.queue_pools.is_empty() {
             view.pools.iter().map(|(id, _)| id).collect()
@@ -246,12 +266,12 @@ impl<'a> PlacementRequest<'a> {
 
     /// The GPU models in order of preference, which the first group that names models decides.
     /// `None` stands for nodes without GPUs.
-    fn models(&self, kinds: &[NodeKind]) -> Vec<Option<String>> {
+    fn allowed_gpu_models(&self, kinds: &[NodeKind]) -> Vec<Option<String>> {
         let gpu_groups =
             self.shape.groups.iter().filter(|group| group.gpus.count != GpuCount::None);
         let model_lists: Vec<&[String]> =
             gpu_groups.map(|group| group.gpus.models.as_slice()).collect();
-        if model_lists.is_empty() && !self.shape.exclusive {
+        if model_lists.is_empty() && !self.shape.is_exclusive {
             return vec![None];
         }
         let suits_all = |model: &&String| {
@@ -260,9 +280,9 @@ impl<'a> PlacementRequest<'a> {
         if let Some(named_models) = model_lists.iter().find(|list| !list.is_empty()) {
             return named_models.iter().filter(suits_all).cloned().map(Some).collect();
         }
-        let present_kinds = kinds.iter().filter(|kind| !kind.members.is_empty());
-        let present_models =
-            present_kinds.flat_map(|kind| kind.gpu_runs().map(|(device, _)| device.model.as_str()));
+        let present_kinds = kinds.iter().filter(|kind| !kind.schedulable_nodes.is_empty());
+        let present_models = present_kinds
+            .flat_map(|kind| kind.iter_gpu_counts().map(|(device, _)| device.model.as_str()));
         let machine_resources =
             self.view.managed_pools.iter().flat_map(|(_, pool)| pool.known_resources());
         let orderable_models = machine_resources
@@ -279,41 +299,42 @@ impl<'a> PlacementRequest<'a> {
     }
 
     /// The options that quotas and budgets allow for the smallest size of the gang.
-    pub(crate) fn options(
+    pub(crate) fn pool_options(
         &self,
         view: &State,
         kinds: &[NodeKind],
-        quotas: &Holdings,
+        quotas: &QuotaTable,
     ) -> PoolOptions<'a> {
-        let mut result = PoolOptions { options: Vec::new(), over_quota: None };
+        let mut result = PoolOptions { allowed: Vec::new(), over_quota: None };
         let mut options_without_model = Vec::new();
-        for pool in self.pools(view) {
-            if view.exhausted_budget(pool, Some(self.payers.workspace)).is_some() {
+        for pool in self.allowed_pools(view) {
+            if view.exhausted_budget(pool, Some(self.quota_subjects.workspace)).is_some() {
                 continue;
             }
             let groups = self.shape.groups.iter();
-            let demands: Vec<_> =
-                groups.map(|group| Demand::of(self.shape, group, &view.pools[pool])).collect();
-            let min_usage = least_holding(self.shape, &demands);
-            match quotas.excess(&self.payers, &min_usage) {
+            let demands: Vec<_> = groups
+                .map(|group| Demand::for_group(self.shape, group, &view.pools[pool]))
+                .collect();
+            let min_usage = min_quota_usage(self.shape, &demands);
+            match quotas.first_excess(&self.quota_subjects, &min_usage) {
                 None if view.managed_pools.is_empty() => {
                     options_without_model.push(PoolOption {
                         pool,
                         zone: None,
-                        model: None,
+                        gpu_model: None,
                         demands,
-                        least: min_usage,
+                        min_usage,
                     });
                 }
                 None => {
-                    for zone in zones::choices(view, kinds, pool, self.job_shape) {
+                    for zone in zones::zone_choices(view, kinds, pool, self.full_shape) {
                         let demands = demands.clone();
                         options_without_model.push(PoolOption {
                             pool,
                             zone,
-                            model: None,
+                            gpu_model: None,
                             demands,
-                            least: min_usage,
+                            min_usage,
                         });
                     }
                 }
@@ -325,14 +346,14 @@ impl<'a> PlacementRequest<'a> {
         if options_without_model.is_empty() {
             return result;
         }
-        for model in self.models(kinds) {
+        for model in self.allowed_gpu_models(kinds) {
             let with_model =
-                |option: &PoolOption<'a>| PoolOption { model: model.clone(), ..option.clone() };
-            result.options.extend(options_without_model.iter().map(with_model));
+                |option: &PoolOption<'a>| PoolOption { gpu_model: model.clone(), ..option.clone() };
+            result.allowed.extend(options_without_model.iter().map(with_model));
         }
         if !view.managed_pools.is_empty() {
             result
-                .options
+                .allowed
                 .sort_by_key(|option| capacity_rank(view, self.capacity_order, option.pool));
         }
         result
@@ -348,12 +369,12 @@ impl PoolOption<'_> {
 
 impl PoolOptions<'_> {
     /// Removes the options in which one more task would now exceed a quota.
-    pub(crate) fn retain_within_quota(&mut self, quotas: &Holdings, subjects: &Payers) {
+    pub(crate) fn retain_within_quota(&mut self, quotas: &QuotaTable, subjects: &QuotaSubjects) {
         let over_quota = &mut self.over_quota;
-        self.options.retain(|option| match quotas.excess(subjects, &option.least) {
+        self.allowed.retain(|option| match quotas.first_excess(subjects, &option.min_usage) {
             None => true,
             Some(excess) => {
-                over_quota.get_or_insert(OverQuota { excess, requested: option.least });
+                over_quota.get_or_insert(OverQuota { excess, requested: option.min_usage });
                 false
             }
         });
@@ -362,7 +383,7 @@ impl PoolOptions<'_> {
 
 /// The position of a pool in a queue's capacity order; lower is used first.
 pub(crate) fn capacity_rank(view: &State, order: CapacityOrder, pool: PoolId) -> u8 {
-    match (view.capacity_of(pool), order) {
+    match (view.purchase_option_of_pool(pool), order) {
         (Capacity::Spot, CapacityOrder::SpotFirst) => 0,
         (Capacity::Reserved, _) => 1,
         (Capacity::Dedicated, _) => 2,
@@ -372,18 +393,19 @@ pub(crate) fn capacity_rank(view: &State, order: CapacityOrder, pool: PoolId) ->
 
 /// Whether the next task of a job, or a recent attempt of it, did not find a path.
 fn has_missed_path(job: &Job) -> bool {
-    let Some(required_paths) = &job.plan.needs else { return false };
+    let Some(required_paths) = &job.compiled.required_paths else { return false };
     let next_task_cause = job.tasks.queued().next().and_then(|(_, status)| status.cause);
-    let failure_causes = job.failures.iter().flat_map(Failures::all).map(|failure| failure.cause);
+    let failure_causes =
+        job.failures.iter().flat_map(FailuresByNode::records).map(|failure| failure.cause);
     next_task_cause
         .into_iter()
         .chain(failure_causes)
-        .any(|cause| required_paths.missed(cause).is_some())
+        .any(|cause| required_paths.missing_path(cause).is_some())
 }
 
 /// The minimum quota usage of the smallest gang. Exclusive nodes may count for more.
-fn least_holding(shape: &Shape, demands: &[Demand<'_>]) -> Holding {
-    let mut usage = Holding { tasks: 1, ..Holding::default() };
+fn min_quota_usage(shape: &TaskShape, demands: &[Demand<'_>]) -> QuotaUsage {
+    let mut usage = QuotaUsage { tasks: 1, ..QuotaUsage::default() };
     for (group, demand) in shape.groups.iter().zip(demands) {
         let node_count = u64::from(group.nodes_min);
         let on_all_nodes = |amount: u64| amount.saturating_mul(node_count);

@@ -1,19 +1,19 @@
 //! Preemption: when a task may search for victims, and the holds that outlive the round.
 
-use crate::gpus::NodeOffer;
-use crate::hold::{HeldShare, Hold, HoldKind};
+use crate::gpus::NodeAvailability;
+use crate::hold::{HeldAssignment, Hold, HoldKind};
 use crate::placement_request::{PlacementRequest, PoolOption};
 use crate::round::Round;
-use crate::select::Clearing;
+use crate::select::VictimSet;
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use yard_common::id::{AllocationId, JobId, PoolId, WorkspaceId};
-use yard_core::command::ShareChoice;
+use yard_core::command::AssignmentChoice;
 use yard_core::fit::{Demand, FreeResources};
 use yard_core::limits::PREEMPTIONS_MAX;
 use yard_core::mutant;
-use yard_core::sharing::{Preemption, Standing};
-use yard_core::state::{Holding, HoldingKey, State};
+use yard_core::sharing::{Preemption, PreemptionProfile};
+use yard_core::state::{QuotaKey, QuotaUsage, State};
 
 /// The denominator for the fraction of a machine that one task needs. Every number up to 16 divides
 /// it.
@@ -24,7 +24,7 @@ const MACHINE_PARTS: usize = 720_720;
 pub(crate) struct VictimIndex {
     /// The attempts of each profile, as (time since which the work is unsaved, allocation, start
     /// time).
-    running: BTreeMap<Standing, BTreeSet<(u64, AllocationId, u64)>>,
+    running: BTreeMap<PreemptionProfile, BTreeSet<(u64, AllocationId, u64)>>,
     /// The attempts that are being stopped, whether preemptible or not.
     stopping: BTreeSet<AllocationId>,
 }
@@ -37,24 +37,28 @@ impl VictimIndex {
     pub(crate) fn insert(&mut self, view: &State, allocation_id: AllocationId) {
         let Some(allocation) = view.allocations.get(allocation_id) else { return };
         let job = &view.jobs[allocation.job];
-        if allocation.cause.is_some() {
+        if allocation.stop_cause.is_some() {
             self.stopping.insert(allocation_id);
         } else if view.is_preemptible(job) {
-            let attempts = self.running.entry(job.standing()).or_default();
+            let attempts = self.running.entry(job.preemption_profile()).or_default();
             attempts.insert((
                 allocation.unsaved_since_ms(),
                 allocation_id,
-                allocation.started_ms(),
+                allocation.started_at_ms(),
             ));
         }
     }
 
     pub(crate) fn remove(&mut self, view: &State, allocation_id: AllocationId) {
         let Some(allocation) = view.allocations.get(allocation_id) else { return };
-        let profile = view.jobs[allocation.job].standing();
+        let profile = view.jobs[allocation.job].preemption_profile();
         self.stopping.remove(&allocation_id);
         let Some(attempts) = self.running.get_mut(&profile) else { return };
-        attempts.remove(&(allocation.unsaved_since_ms(), allocation_id, allocation.started_ms()));
+        attempts.remove(&(
+            allocation.unsaved_since_ms(),
+            allocation_id,
+            allocation.started_at_ms(),
+        ));
         if attempts.is_empty() {
             self.running.remove(&profile);
         }
@@ -63,8 +67,8 @@ impl VictimIndex {
 
 /// The properties that entitle a task to preempt.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Rights {
-    standing: Standing,
+pub(crate) struct PreemptionRights {
+    profile: PreemptionProfile,
     /// Whether the task fits within its workspace's guaranteed quota.
     is_guaranteed: bool,
     /// Whether attempts of the task's own workspace are exempt.
@@ -73,26 +77,26 @@ pub(crate) struct Rights {
 
 /// The preemptions of one round.
 #[derive(Default)]
-pub(crate) struct Evictions {
+pub(crate) struct RoundPreemptions {
     pub(crate) decided: Vec<Preemption>,
     pub(crate) victims: BTreeSet<AllocationId>,
     /// How many nodes the searches for victims have examined.
-    pub(crate) nodes_priced: Cell<usize>,
+    pub(crate) examined_node_count: Cell<usize>,
     /// When the next attempt that a task could preempt reaches its minimum run time.
-    pub(crate) next_ms: Cell<Option<u64>>,
+    pub(crate) next_preemptible_at_ms: Cell<Option<u64>>,
     /// The resources that each workspace's stopping attempts hold.
-    leaving: BTreeMap<WorkspaceId, Holding>,
+    stopping_usage: BTreeMap<WorkspaceId, QuotaUsage>,
     /// For each set of rights, whether it allows preempting any running attempt.
-    has_victims: BTreeMap<Rights, bool>,
+    has_victims_by_rights: BTreeMap<PreemptionRights, bool>,
     /// The new machines that tasks wait for instead of preempting, in [`MACHINE_PARTS`].
-    awaited: BTreeMap<PoolId, usize>,
+    awaited_machine_parts: BTreeMap<PoolId, usize>,
 }
 
-impl Evictions {
-    fn count_leaving(&mut self, view: &State, allocation_id: AllocationId) {
+impl RoundPreemptions {
+    fn add_stopping_usage(&mut self, view: &State, allocation_id: AllocationId) {
         let allocation = &view.allocations[allocation_id];
-        let sum = self.leaving.entry(view.jobs[allocation.job].workspace).or_default();
-        *sum = sum.plus(&allocation.holding());
+        let sum = self.stopping_usage.entry(view.jobs[allocation.job].workspace).or_default();
+        *sum = sum.plus_resources(&allocation.quota_usage());
     }
 }
 
@@ -102,53 +106,55 @@ impl Round<'_> {
     pub(crate) fn resume_preemptions(&mut self) {
         let view = self.view;
         self.cache
-            .victims
+            .victim_index
             .stopping
             .iter()
-            .for_each(|allocation_id| self.evictions.count_leaving(view, *allocation_id));
+            .for_each(|allocation_id| self.preemptions.add_stopping_usage(view, *allocation_id));
         let stored_preemptions =
             || view.sharing.preemptions.iter().map(|(_, preemption)| preemption);
         // Add all holds first, so that no task takes resources that were freed for a later one.
         let hold_ids: Vec<_> = stored_preemptions()
-            .map(|preemption| self.ledger.hold(self.stored_hold(preemption)))
+            .map(|preemption| self.ledger.add_hold(self.build_stored_hold(preemption)))
             .collect();
         for (preemption, hold_id) in stored_preemptions().zip(hold_ids) {
             let job_id = preemption.job;
             let job = &view.jobs[preemption.job];
             let assignments = self.ledger.roll_back(hold_id);
-            if self.backlog(job_id).startable() == 0 {
+            if self.backlog(job_id).startable_count() == 0 {
                 continue;
             }
-            let shape = self.next_shape(job_id);
-            let mut request =
-                PlacementRequest::of(view, job, &shape, self.now_ms).with_needs(view, job);
-            request.preferred =
-                assignments.iter().map(|assignment| (assignment.node, assignment.group)).collect();
-            let mut options = self.options(&request);
-            if let Some(gang) = self.choose(&request, &mut options) {
-                self.start(job_id, &request, &options.options[gang.option], gang);
+            let shape = self.next_task_shape(job_id);
+            let mut request = PlacementRequest::for_shape(view, job, &shape, self.now_ms)
+                .with_required_paths(view, job);
+            request.preferred_nodes = assignments
+                .iter()
+                .map(|assignment| (assignment.node, assignment.group_index))
+                .collect();
+            let mut options = self.pool_options(&request);
+            if let Some(gang) = self.choose_gang(&request, &mut options) {
+                self.add_placement(job_id, &request, &options.allowed[gang.option_index], gang);
             } else {
-                self.hold_freed(job_id, &request, assignments);
+                self.hold_freed_resources(job_id, &request, assignments);
             }
         }
     }
 
     /// Rebuilds the hold of a preemption that an earlier round decided.
-    fn stored_hold(&self, preemption: &Preemption) -> Hold {
-        let shape = &self.view.jobs[preemption.job].plan.shape;
+    fn build_stored_hold(&self, preemption: &Preemption) -> Hold {
+        let shape = &self.view.jobs[preemption.job].compiled.shape;
         let open_assignments =
-            preemption.shares.iter().filter(|assignment| self.ledger.is_open(assignment.node));
+            preemption.assignments.iter().filter(|assignment| self.ledger.is_open(assignment.node));
         let assignments =
-            open_assignments.map(|&ShareChoice { node: node_id, group: group_index, gpus }| {
+            open_assignments.map(|&AssignmentChoice { node: node_id, group_index, gpus }| {
                 let node = &self.view.nodes[node_id];
-                let demand = Demand::of(
+                let demand = Demand::for_group(
                     shape,
                     &shape.groups[usize::from(group_index)],
                     &self.view.pools[node.pool],
                 );
-                HeldShare {
+                HeldAssignment {
                     node: node_id,
-                    group: group_index,
+                    group_index,
                     amounts: demand.amounts_on(node),
                     gpus,
                 }
@@ -157,52 +163,54 @@ impl Round<'_> {
     }
 
     /// Holds the resources that a preemption frees for a job, and claims the job's quota.
-    fn hold_freed(
+    fn hold_freed_resources(
         &mut self,
         job_id: JobId,
         request: &PlacementRequest<'_>,
-        assignments: Vec<HeldShare>,
+        assignments: Vec<HeldAssignment>,
     ) {
-        self.claim_quota_share(job_id, &request.payers, &holding_of(&assignments));
-        self.ledger.hold(Hold::new(job_id, HoldKind::Preemption, assignments));
-        self.progress.entry(job_id).or_default().held += 1;
+        self.claim_task_quota(job_id, &request.quota_subjects, &quota_usage_of(&assignments));
+        self.ledger.add_hold(Hold::new(job_id, HoldKind::Preemption, assignments));
+        self.job_progress.entry(job_id).or_default().held_count += 1;
     }
 
     /// Chooses victims for one task of a job. Returns whether the task now has a hold.
-    pub(crate) fn preempt(
+    pub(crate) fn try_preempt(
         &mut self,
         job_id: JobId,
         request: &PlacementRequest<'_>,
         options: &[PoolOption<'_>],
     ) -> bool {
-        let Some(Clearing { victims, shares: assignments, .. }) =
+        let Some(VictimSet { victims, assignments, .. }) =
             self.find_victims(job_id, request, options)
         else {
             return false;
         };
         if !victims.is_empty() {
-            victims
-                .iter()
-                .for_each(|allocation_id| self.evictions.count_leaving(self.view, *allocation_id));
-            self.evictions.victims.extend(&victims);
-            let to_choice = |&HeldShare { node, group: group_index, gpus, .. }| ShareChoice {
+            victims.iter().for_each(|allocation_id| {
+                self.preemptions.add_stopping_usage(self.view, *allocation_id)
+            });
+            self.preemptions.victims.extend(&victims);
+            let to_choice = |&HeldAssignment { node, group_index, gpus, .. }| AssignmentChoice {
                 node,
-                group: group_index,
+                group_index,
                 gpus,
             };
-            let switches_shape =
-                self.progress.get(&job_id).is_some_and(|progress| progress.alternative.is_some());
+            let switches_shape = self
+                .job_progress
+                .get(&job_id)
+                .is_some_and(|progress| progress.new_shape_index.is_some());
             let revision = self.view.jobs[job_id].revision + u32::from(switches_shape);
             let choices = assignments.iter().map(to_choice).collect();
-            self.evictions.decided.push(Preemption {
+            self.preemptions.decided.push(Preemption {
                 job: job_id,
                 revision,
-                shares: choices,
+                assignments: choices,
                 victims,
-                until_ms: None,
+                hold_expires_at_ms: None,
             });
         }
-        self.hold_freed(job_id, request, assignments);
+        self.hold_freed_resources(job_id, request, assignments);
         true
     }
 
@@ -212,26 +220,34 @@ impl Round<'_> {
         job_id: JobId,
         request: &PlacementRequest<'_>,
         options: &[PoolOption<'_>],
-    ) -> Option<Clearing> {
-        let profile =
-            Standing { uses_gpus: request.shape.uses_gpus(), ..self.view.jobs[job_id].standing() };
+    ) -> Option<VictimSet> {
+        let profile = PreemptionProfile {
+            uses_gpus: request.shape.uses_gpus(),
+            ..self.view.jobs[job_id].preemption_profile()
+        };
         let victim_sets = options.iter().filter_map(|option| {
-            let is_possible = self.has_victims(profile, &option.least)
-                && self.quota_projected.excess(&request.payers, &option.least).is_none()
-                && self.could_start(request, option);
-            let rights = is_possible.then(|| self.rights(profile, &option.least))?;
-            let mut victim_set = self.clearing(request, option, rights)?;
+            let is_possible = self.has_victims(profile, &option.min_usage)
+                && self
+                    .quota_projected
+                    .first_excess(&request.quota_subjects, &option.min_usage)
+                    .is_none()
+                && self.could_start_when_empty(request, option);
+            let rights = is_possible.then(|| self.preemption_rights(profile, &option.min_usage))?;
+            let mut victim_set = self.cheapest_victim_set(request, option, rights)?;
             // Exclusive nodes may be larger than the job's request.
-            let actual_rights = self.rights(profile, &holding_of(&victim_set.shares));
+            let actual_rights =
+                self.preemption_rights(profile, &quota_usage_of(&victim_set.assignments));
             if actual_rights != rights {
-                victim_set = self.clearing(request, option, actual_rights)?;
+                victim_set = self.cheapest_victim_set(request, option, actual_rights)?;
             }
             if self.could_cycle(job_id, profile, &victim_set) {
-                let restricted_rights = Rights { exempts_own_workspace: true, ..actual_rights };
-                victim_set = self.clearing(request, option, restricted_rights)?;
+                let restricted_rights =
+                    PreemptionRights { exempts_own_workspace: true, ..actual_rights };
+                victim_set = self.cheapest_victim_set(request, option, restricted_rights)?;
             }
-            let excess =
-                self.quota_projected.excess(&request.payers, &holding_of(&victim_set.shares));
+            let excess = self
+                .quota_projected
+                .first_excess(&request.quota_subjects, &quota_usage_of(&victim_set.assignments));
             excess.is_none().then_some(victim_set)
         });
         victim_sets.min_by_key(|victim_set| victim_set.loss)
@@ -241,33 +257,42 @@ impl Round<'_> {
     /// guaranteed work of its own workspace and then exceeds the guarantee; a waiting job of
     /// another workspace may therefore preempt it; and the first victim then reclaims the guarantee
     /// from that job.
-    fn could_cycle(&self, job_id: JobId, profile: Standing, victim_set: &Clearing) -> bool {
+    fn could_cycle(
+        &self,
+        job_id: JobId,
+        profile: PreemptionProfile,
+        victim_set: &VictimSet,
+    ) -> bool {
         let view = self.view;
-        let no_usage = Holding::default();
+        let no_usage = QuotaUsage::default();
         let victims =
             victim_set.victims.iter().map(|allocation_id| &view.allocations[*allocation_id]);
         let mut own_workspace_victims =
             victims.filter(|victim| view.jobs[victim.job].workspace == profile.workspace);
-        let stopping_usage = self.evictions.leaving.get(&profile.workspace).unwrap_or(&no_usage);
-        let running_usage =
-            self.quota_used.get(HoldingKey::Workspace(profile.workspace)).minus(stopping_usage);
+        let stopping_usage =
+            self.preemptions.stopping_usage.get(&profile.workspace).unwrap_or(&no_usage);
+        let running_usage = self
+            .quota_used
+            .get(QuotaKey::Workspace(profile.workspace))
+            .minus_resources(stopping_usage);
         let usage_without_victims = own_workspace_victims
             .clone()
-            .fold(running_usage, |sum, victim| sum.minus(&victim.holding()));
-        let usage_after = usage_without_victims.plus(&holding_of(&victim_set.shares));
+            .fold(running_usage, |sum, victim| sum.minus_resources(&victim.quota_usage()));
+        let usage_after =
+            usage_without_victims.plus_resources(&quota_usage_of(&victim_set.assignments));
         let entitlement = view.sharing.entitlement(profile.workspace);
         let lanes = self.cache.job_classes.lanes.values();
         let waiting_profiles =
-            lanes.filter_map(|heads| Some(heads.values().next()?.class.standing()));
+            lanes.filter_map(|heads| Some(heads.values().next()?.class.preemption_profile()));
         view.is_preemptible(&view.jobs[job_id])
             && own_workspace_victims.any(|victim| {
                 entitlement.covers(
-                    &usage_without_victims.plus(&victim.holding()),
-                    view.jobs[victim.job].standing().uses_gpus,
+                    &usage_without_victims.plus_resources(&victim.quota_usage()),
+                    view.jobs[victim.job].preemption_profile().uses_gpus,
                 )
             })
             && waiting_profiles.filter(|other| other.workspace != profile.workspace).any(|other| {
-                let other_usage = view.holdings.get(HoldingKey::Workspace(other.workspace));
+                let other_usage = view.holdings.get(QuotaKey::Workspace(other.workspace));
                 let may_reclaim =
                     view.sharing.entitlement(other.workspace).covers(&other_usage, other.uses_gpus);
                 view.may_preempt(other, may_reclaim, profile, &usage_after)
@@ -276,7 +301,7 @@ impl Round<'_> {
 
     /// Returns for how many of `task_count` tasks the managed pools are about to provide machines,
     /// and sets those machines aside so that later tasks do not count on them.
-    pub(crate) fn tasks_awaiting_machines(
+    pub(crate) fn claim_future_machines(
         &mut self,
         request: &PlacementRequest<'_>,
         options: &[PoolOption<'_>],
@@ -285,26 +310,27 @@ impl Round<'_> {
         let mut unserved_tasks = task_count as usize;
         let hardest_group = request.hardest_group();
         for option in options {
-            if unserved_tasks == 0 || !self.could_grow(request, option) {
+            if unserved_tasks == 0 || !self.could_start_after_growth(request, option) {
                 continue;
             }
-            let candidates = self.candidates(request, option, hardest_group);
+            let candidates = self.candidate_nodes(request, option, hardest_group);
             let free_nodes = candidates
-                .filter(|node_id| self.has_room(request, option, hardest_group, *node_id))
+                .filter(|node_id| self.fits_now(request, option, hardest_group, *node_id))
                 .count();
             let tasks_per_machine = self
                 .capable_nodes(request, option, hardest_group)
                 .min_by_key(|(node_id, _)| *node_id)
                 .map_or(1, |(_, node)| {
                     let available = FreeResources::when_empty(node);
-                    NodeOffer { node, room: Some(&available) }
-                        .places_at(option, hardest_group)
+                    NodeAvailability { node, available: Some(&available) }
+                        .count_slots_for_group(option, hardest_group)
                         .max(1) as usize
                 });
             let missing_nodes =
                 (request.shape.nodes_min() as usize).saturating_sub(free_nodes).max(1);
-            let future_parts = self.machines_to_come(option.pool) * MACHINE_PARTS;
-            let awaited_parts = self.evictions.awaited.entry(option.pool).or_default();
+            let future_parts = self.future_machine_count(option.pool) * MACHINE_PARTS;
+            let awaited_parts =
+                self.preemptions.awaited_machine_parts.entry(option.pool).or_default();
             let unclaimed_parts = future_parts.saturating_sub(*awaited_parts);
             if unclaimed_parts.div_ceil(MACHINE_PARTS) < missing_nodes {
                 continue;
@@ -318,59 +344,70 @@ impl Round<'_> {
     }
 
     /// The rights of a task that would add `requested` to its workspace's usage.
-    fn rights(&self, profile: Standing, requested: &Holding) -> Rights {
-        let total =
-            self.quota_projected.get(HoldingKey::Workspace(profile.workspace)).plus(requested);
+    fn preemption_rights(
+        &self,
+        profile: PreemptionProfile,
+        requested: &QuotaUsage,
+    ) -> PreemptionRights {
+        let total = self
+            .quota_projected
+            .get(QuotaKey::Workspace(profile.workspace))
+            .plus_resources(requested);
         let entitlement = self.view.sharing.entitlement(profile.workspace);
         let is_guaranteed =
             entitlement.covers(&total, profile.uses_gpus) && !mutant!("guarantee_not_reclaimed");
-        Rights { standing: profile, is_guaranteed, exempts_own_workspace: false }
+        PreemptionRights { profile, is_guaranteed, exempts_own_workspace: false }
     }
 
     /// Whether a task with the quota usage `min_usage` could preempt any attempt in the cluster.
     /// Caches the answer for the round.
-    pub(crate) fn has_victims(&mut self, profile: Standing, min_usage: &Holding) -> bool {
-        let underway_count = self.view.sharing.preemptions.len() + self.evictions.decided.len();
-        if !self.view.queues[profile.queue].set.policy().preempts
+    pub(crate) fn has_victims(
+        &mut self,
+        profile: PreemptionProfile,
+        min_usage: &QuotaUsage,
+    ) -> bool {
+        let underway_count = self.view.sharing.preemptions.len() + self.preemptions.decided.len();
+        if !self.view.queues[profile.queue].settings.policy().may_preempt
             || underway_count >= PREEMPTIONS_MAX
         {
             return false;
         }
-        let rights = self.rights(profile, min_usage);
-        if let Some(cached) = self.evictions.has_victims.get(&rights) {
+        let rights = self.preemption_rights(profile, min_usage);
+        if let Some(cached) = self.preemptions.has_victims_by_rights.get(&rights) {
             return *cached;
         }
-        let has_any = self.exposed_lists(rights).any(|(_, mut attempts)| attempts.next().is_some());
-        *self.evictions.has_victims.entry(rights).or_insert(has_any)
+        let has_any = self
+            .preemptible_attempts_by_profile(rights)
+            .any(|(_, mut attempts)| attempts.next().is_some());
+        *self.preemptions.has_victims_by_rights.entry(rights).or_insert(has_any)
     }
 
     /// Whether `rights` allow preempting an attempt with the profile `victim`. `already_preempted`
     /// is the usage that the victim's workspace already loses to this task.
     pub(crate) fn may_preempt(
         &self,
-        rights: Rights,
-        victim: Standing,
-        already_preempted: &Holding,
+        rights: PreemptionRights,
+        victim: PreemptionProfile,
+        already_preempted: &QuotaUsage,
     ) -> bool {
         let stopping_usage =
-            self.evictions.leaving.get(&victim.workspace).copied().unwrap_or_default();
-        let workspace_usage = self.view.holdings.get(HoldingKey::Workspace(victim.workspace));
-        let workspace_usage = workspace_usage.minus(&stopping_usage).minus(already_preempted);
-        !(rights.exempts_own_workspace && victim.workspace == rights.standing.workspace)
-            && self.view.may_preempt(
-                rights.standing,
-                rights.is_guaranteed,
-                victim,
-                &workspace_usage,
-            )
+            self.preemptions.stopping_usage.get(&victim.workspace).copied().unwrap_or_default();
+        let workspace_usage = self.view.holdings.get(QuotaKey::Workspace(victim.workspace));
+        let workspace_usage =
+            workspace_usage.minus_resources(&stopping_usage).minus_resources(already_preempted);
+        !(rights.exempts_own_workspace && victim.workspace == rights.profile.workspace)
+            && self.view.may_preempt(rights.profile, rights.is_guaranteed, victim, &workspace_usage)
     }
 
     /// The attempts that a task may preempt now, the most recent checkpoint first. For a task with
     /// GPUs, attempts without GPUs come last.
-    pub(crate) fn exposed(&self, rights: Rights) -> impl Iterator<Item = AllocationId> {
+    pub(crate) fn preemptible_attempts(
+        &self,
+        rights: PreemptionRights,
+    ) -> impl Iterator<Item = AllocationId> {
         let (is_useful_by_list, mut lists): (Vec<_>, Vec<_>) = self
-            .exposed_lists(rights)
-            .map(|(victim, list)| (victim.uses_gpus || !rights.standing.uses_gpus, list))
+            .preemptible_attempts_by_profile(rights)
+            .map(|(victim, list)| (victim.uses_gpus || !rights.profile.uses_gpus, list))
             .unzip();
         let list_count = lists.len();
         let mut next_of_list = move |list_index: usize| {
@@ -386,16 +423,16 @@ impl Round<'_> {
 
     /// The attempts that a task may preempt now, by profile, each with the time since which its
     /// work is unsaved. Iterating also records when the next attempt reaches its minimum run time.
-    fn exposed_lists(
+    fn preemptible_attempts_by_profile(
         &self,
-        rights: Rights,
-    ) -> impl Iterator<Item = (Standing, impl Iterator<Item = (u64, AllocationId)>)> {
-        let by_profile = self.cache.victims.running.iter();
+        rights: PreemptionRights,
+    ) -> impl Iterator<Item = (PreemptionProfile, impl Iterator<Item = (u64, AllocationId)>)> {
+        let by_profile = self.cache.victim_index.running.iter();
         let by_profile = by_profile
-            .filter(move |(victim, _)| self.may_preempt(rights, **victim, &Holding::default()));
+            .filter(move |(victim, _)| self.may_preempt(rights, **victim, &QuotaUsage::default()));
         by_profile.map(move |(victim, attempts)| {
-            let min_run_ms = self.view.queues[victim.queue].set.policy().min_run_ms;
-            let next_preemptible_at_ms = &self.evictions.next_ms;
+            let min_run_ms = self.view.queues[victim.queue].settings.policy().min_run_ms;
+            let next_preemptible_at_ms = &self.preemptions.next_preemptible_at_ms;
             let preemptible = attempts.iter().rev().filter(move |(.., started_at_ms)| {
                 let protected_until_ms = Some(started_at_ms.saturating_add(min_run_ms))
                     .filter(|until_ms| *until_ms > self.now_ms);
@@ -413,9 +450,9 @@ impl Round<'_> {
 }
 
 /// The quota usage of one task with these assignments.
-fn holding_of(assignments: &[HeldShare]) -> Holding {
-    assignments.iter().fold(Holding { tasks: 1, ..Holding::default() }, |sum, assignment| {
-        sum.plus(&Holding {
+fn quota_usage_of(assignments: &[HeldAssignment]) -> QuotaUsage {
+    assignments.iter().fold(QuotaUsage { tasks: 1, ..QuotaUsage::default() }, |sum, assignment| {
+        sum.plus_resources(&QuotaUsage {
             amounts: assignment.amounts,
             gpu_parts: assignment.gpus.total_parts(),
             ..sum

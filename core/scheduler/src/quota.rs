@@ -4,36 +4,36 @@
 
 use crate::job_classes::ClassKey;
 use crate::placement_request::{OverQuota, PlacementRequest};
-use crate::round::{Round, StopReason};
+use crate::round::{Round, WaitReason};
 use yard_common::id::JobId;
 use yard_core::mutant;
-use yard_core::state::{Holding, HoldingKey, Payers};
+use yard_core::state::{QuotaKey, QuotaSubjects, QuotaUsage};
 
 impl Round<'_> {
     /// Whether any quota applies to a job.
-    pub(crate) fn has_quota(&self, subjects: &Payers) -> bool {
-        subjects.keys().iter().any(|(_, scope, _)| self.quota_used.limit(*scope).is_some())
+    pub(crate) fn has_quota(&self, subjects: &QuotaSubjects) -> bool {
+        subjects.keys().iter().any(|(_, scope, _)| self.quota_used.quota(*scope).is_some())
     }
 
     /// Whether a quota applies to a job, and no job ahead has claimed it.
-    pub(crate) fn has_unclaimed_quota(&self, subjects: &Payers) -> bool {
+    pub(crate) fn has_unclaimed_quota(&self, subjects: &QuotaSubjects) -> bool {
         subjects.keys().iter().any(|(key, scope, _)| {
-            self.quota_used.limit(*scope).is_some() && !self.quota_claims.contains_key(key)
+            self.quota_used.quota(*scope).is_some() && !self.quota_claims.contains_key(key)
         })
     }
 
     /// Adds a waiting task's usage to the projected quota, and claims it from all quotas that apply
     /// to the task.
-    pub(crate) fn claim_quota_share(
+    pub(crate) fn claim_task_quota(
         &mut self,
         job_id: JobId,
-        subjects: &Payers,
-        min_usage: &Holding,
+        subjects: &QuotaSubjects,
+        min_usage: &QuotaUsage,
     ) {
         self.quota_projected.add(subjects, min_usage);
         let keys = subjects.keys().into_iter();
         let keys_with_quota =
-            keys.filter(|(_, scope, _)| self.quota_used_or_claimed.limit(*scope).is_some());
+            keys.filter(|(_, scope, _)| self.quota_used_or_claimed.quota(*scope).is_some());
         self.claim_quota(job_id, keys_with_quota.map(|(key, ..)| key).collect(), min_usage);
     }
 
@@ -41,8 +41,8 @@ impl Round<'_> {
     pub(crate) fn claim_quota(
         &mut self,
         job_id: JobId,
-        keys: Vec<HoldingKey>,
-        requested: &Holding,
+        keys: Vec<QuotaKey>,
+        requested: &QuotaUsage,
     ) {
         for key in keys {
             if !self.quota_claims.contains_key(&key) && !mutant!("limit_not_kept") {
@@ -55,20 +55,22 @@ impl Round<'_> {
     /// Handles a job that quotas block, and returns why: a quota is exceeded, or claimed by a job
     /// ahead. The first blocked job claims the quota as it is freed, unless that job could never
     /// start anyway.
-    pub(crate) fn stop_at_quota(
+    pub(crate) fn wait_for_quota(
         &mut self,
         job_id: JobId,
         request: &PlacementRequest<'_>,
         over_quota: &OverQuota,
-    ) -> StopReason {
+    ) -> WaitReason {
         let OverQuota { excess, requested } = *over_quota;
-        let keys = self.quota_used_or_claimed.to_keep(&request.payers, &requested);
+        let keys =
+            self.quota_used_or_claimed.totals_to_reserve(&request.quota_subjects, &requested);
         let claimant = keys.last().and_then(|key| self.quota_claims.get(key)).copied();
-        let reason = match (self.quota_used.excess(&request.payers, &requested), claimant) {
-            (Some(excess), _) => StopReason::Limit(excess),
-            (None, Some(claimant)) => StopReason::Kept(claimant),
-            (None, None) => StopReason::Limit(excess),
-        };
+        let reason =
+            match (self.quota_used.first_excess(&request.quota_subjects, &requested), claimant) {
+                (Some(excess), _) => WaitReason::QuotaExceeded(excess),
+                (None, Some(claimant)) => WaitReason::QuotaClaimedBy(claimant),
+                (None, None) => WaitReason::QuotaExceeded(excess),
+            };
         if claimant.is_none() && self.could_start_alone(request) {
             self.claim_quota(job_id, keys, &requested);
         }
@@ -77,31 +79,35 @@ impl Round<'_> {
 
     /// For a job whose turn is skipped because it can hold no nodes: if a quota blocks the job as
     /// well, claims that quota as for any other job.
-    pub(crate) fn claim_quota_only(&mut self, job_id: JobId, class: &ClassKey) {
-        if !self.has_unclaimed_quota(&class.payers()) {
+    pub(crate) fn claim_quota_for_skipped_job(&mut self, job_id: JobId, class: &ClassKey) {
+        if !self.has_unclaimed_quota(&class.quota_subjects()) {
             return;
         }
         let job = &self.view.jobs[job_id];
-        let running_max = job.plan.array.as_ref().and_then(|array| array.running_max);
-        let is_throttled = running_max.is_some_and(|max| job.allocations >= max);
+        let running_max = job.compiled.array.as_ref().and_then(|array| array.running_max);
+        let is_throttled = running_max.is_some_and(|max| job.allocation_count >= max);
         if is_throttled {
             return;
         }
-        let request = PlacementRequest::new(self.view, job, self.now_ms).with_needs(self.view, job);
-        let options = request.options(self.view, &self.ledger.kinds, &self.quota_used_or_claimed);
-        if options.options.is_empty()
+        let request =
+            PlacementRequest::new(self.view, job, self.now_ms).with_required_paths(self.view, job);
+        let options =
+            request.pool_options(self.view, &self.ledger.kinds, &self.quota_used_or_claimed);
+        if options.allowed.is_empty()
             && let Some(over_quota) = options.over_quota
         {
-            self.stop_at_quota(job_id, &request, &over_quota);
+            self.wait_for_quota(job_id, &request, &over_quota);
         }
     }
 
     /// Whether a task could start if all other jobs finished, and managed pools grew.
     fn could_start_alone(&self, request: &PlacementRequest<'_>) -> bool {
-        let options =
-            request.options(self.view, &self.ledger.kinds, &self.view.holdings.emptied()).options;
-        options
-            .iter()
-            .any(|option| self.could_start(request, option) || self.could_grow(request, option))
+        let options = request
+            .pool_options(self.view, &self.ledger.kinds, &self.view.holdings.without_usage())
+            .allowed;
+        options.iter().any(|option| {
+            self.could_start_when_empty(request, option)
+                || self.could_start_after_growth(request, option)
+        })
     }
 }

@@ -8,48 +8,51 @@
 use crate::hold::{Hold, HoldKind};
 use crate::order::Precedence;
 use crate::placement_request::{PlacementRequest, PoolOption, PoolOptions};
-use crate::round::{Round, StopReason};
+use crate::round::{Round, WaitReason};
 use crate::select::Gang;
 use crate::timeline::Moment;
 use crate::zones::Zone;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::{JobId, NodeId, PoolId, TaskId, TaskIndex, TaskRange};
-use yard_core::command::{Placement, ShareChoice};
+use yard_core::command::{AssignmentChoice, Placement};
 use yard_core::fit::Demand;
-use yard_core::job::Shape;
-use yard_core::state::{Holdings, Job, Phase, Repair, State};
+use yard_core::job::TaskShape;
+use yard_core::state::{Job, QuotaTable, Repair, State, TaskPhase};
 
 /// The group index to report for spares, where the caller ignores group indexes.
 const IGNORED_GROUP: u8 = 0;
 
 /// Why a repair has to wait, and which nodes it has and needs.
 #[derive(Clone, Debug)]
-pub(crate) struct Shortage {
-    pub(crate) stop: StopReason,
+pub(crate) struct RepairShortage {
+    pub(crate) reason: WaitReason,
     /// How many nodes each group needs to start now.
-    pub(crate) needed: Vec<u32>,
+    pub(crate) needed_counts: Vec<u32>,
     /// The usable surviving nodes, each with its group index.
-    pub(crate) surviving: Vec<(NodeId, u8)>,
+    pub(crate) usable_survivors: Vec<(NodeId, u8)>,
     /// The surviving nodes that are full, for example because an earlier repair took them.
-    full: Vec<(NodeId, u8)>,
+    full_survivors: Vec<(NodeId, u8)>,
     /// How many of `usable_survivors` are free only once the last attempt's processes have exited.
-    pub(crate) reaping: u32,
+    pub(crate) reaping_count: u32,
     /// The pool, zone and GPU model of the surviving nodes; `None` if the repair holds nothing.
-    pub(crate) home: Option<HomePool>,
+    pub(crate) survivor_location: Option<SurvivorLocation>,
 }
 
-impl Shortage {
+impl RepairShortage {
     /// The nodes on which the repair holds resources, each with its group index.
-    pub(crate) fn nodes(&self) -> impl Iterator<Item = (NodeId, u8)> {
-        self.surviving.iter().chain(&self.full).copied()
+    pub(crate) fn held_nodes(&self) -> impl Iterator<Item = (NodeId, u8)> {
+        self.usable_survivors.iter().chain(&self.full_survivors).copied()
     }
 
     /// The number of nodes that each group lacks.
-    pub(crate) fn missing(&self) -> impl Iterator<Item = u32> {
-        (0u8..).zip(&self.needed).map(|(index, needed)| {
-            let survivor_count =
-                self.surviving.iter().filter(|(_, group_index)| *group_index == index).count();
+    pub(crate) fn missing_counts(&self) -> impl Iterator<Item = u32> {
+        (0u8..).zip(&self.needed_counts).map(|(index, needed)| {
+            let survivor_count = self
+                .usable_survivors
+                .iter()
+                .filter(|(_, group_index)| *group_index == index)
+                .count();
             needed.saturating_sub(u32::try_from(survivor_count).unwrap_or(u32::MAX))
         })
     }
@@ -57,15 +60,15 @@ impl Shortage {
 
 /// The pool, zone and GPU model of the surviving nodes of a repair.
 #[derive(Clone, Debug)]
-pub(crate) struct HomePool {
+pub(crate) struct SurvivorLocation {
     pool: PoolId,
     zone: Option<Zone>,
-    model: Option<String>,
+    gpu_model: Option<String>,
 }
 
-impl HomePool {
+impl SurvivorLocation {
     pub(crate) fn matches(&self, option: &PoolOption<'_>) -> bool {
-        (self.pool, &self.zone, &self.model) == (option.pool, &option.zone, &option.model)
+        (self.pool, &self.zone, &self.gpu_model) == (option.pool, &option.zone, &option.gpu_model)
     }
 }
 
@@ -73,43 +76,45 @@ impl HomePool {
 #[derive(Default)]
 pub(crate) struct JobRepairs {
     /// Tasks that are queued, in order.
-    pub(crate) queued: Vec<TaskIndex>,
+    pub(crate) queued_tasks: Vec<TaskIndex>,
     /// The number of tasks in backoff.
-    pub(crate) in_backoff: u32,
+    pub(crate) backoff_count: u32,
     /// The number of tasks that the round has placed.
-    pub(crate) placed: u32,
+    pub(crate) placed_count: u32,
 }
 
 /// The sort key of a repair.
-pub(crate) fn turn_of(view: &State, task: TaskId) -> (Precedence, TaskIndex) {
-    (Precedence::fixed(view, task.job), task.index)
+pub(crate) fn repair_precedence(view: &State, task: TaskId) -> (Precedence, TaskIndex) {
+    (Precedence::without_policies(view, task.job), task.index)
 }
 
 impl Round<'_> {
     /// Gives every repair its turn, and then holds replacements for the repairs that wait.
-    pub(crate) fn repair_all(&mut self) {
+    pub(crate) fn run_repairs(&mut self) {
         // Replacements are held only after all turns. Otherwise a repair would hold another one's
         // surviving nodes while other nodes are free.
-        for task in self.repair_turns() {
+        for task in self.take_repair_turns() {
             self.hold_replacements(task);
         }
     }
 
     /// Places each repair, or holds its surviving nodes. Returns the repairs in their order.
-    pub(crate) fn repair_turns(&mut self) -> Vec<TaskId> {
+    pub(crate) fn take_repair_turns(&mut self) -> Vec<TaskId> {
         let view = self.view;
         if view.repairs.is_empty() {
             return Vec::new();
         }
-        let is_queue_open = |task: &TaskId| view.queues[view.jobs[task.job].queue].set.starts;
+        let is_queue_open =
+            |task: &TaskId| view.queues[view.jobs[task.job].queue].settings.starts_tasks;
         let mut repairs: Vec<_> =
             view.repairs.iter().filter(|(task, _)| is_queue_open(task)).collect();
-        repairs.sort_by_key(|(task, _)| turn_of(view, **task));
-        let survivors = repairs.iter().flat_map(|(_, repair)| repair.nodes(IGNORED_GROUP));
+        repairs.sort_by_key(|(task, _)| repair_precedence(view, **task));
+        let survivors =
+            repairs.iter().flat_map(|(_, repair)| repair.surviving_nodes(IGNORED_GROUP));
         let repair_survivors: BTreeSet<NodeId> = survivors.map(|(node_id, _)| node_id).collect();
         for (task, repair) in &repairs {
-            match self.repair(**task, repair, &repair_survivors) {
-                Some(shortage) => drop(self.shortages.insert(**task, shortage)),
+            match self.take_repair_turn(**task, repair, &repair_survivors) {
+                Some(shortage) => drop(self.repair_shortages.insert(**task, shortage)),
                 None => self.placed_repairs.push(**task),
             }
         }
@@ -124,71 +129,76 @@ impl Round<'_> {
         }
         for (index, _) in self.view.repairs_of(job_id) {
             if is_queued(job, index) {
-                repairs.queued.push(index);
+                repairs.queued_tasks.push(index);
             } else {
-                repairs.in_backoff += 1;
+                repairs.backoff_count += 1;
             }
-            repairs.placed +=
+            repairs.placed_count +=
                 u32::from(self.placed_repairs.contains(&TaskId { job: job_id, index }));
         }
         repairs
     }
 
     /// Places a task and returns `None`, or holds its surviving nodes and returns why it waits.
-    fn repair(
+    fn take_repair_turn(
         &mut self,
         task: TaskId,
         repair: &Repair,
         repair_survivors: &BTreeSet<NodeId>,
-    ) -> Option<Shortage> {
-        self.spend(repair.shares.len() as u64);
+    ) -> Option<RepairShortage> {
+        self.spend_budget(repair.assignments.len() as u64);
         let view = self.view;
         let job = &self.view.jobs[task.job];
         let base_request = PlacementRequest::new(view, job, self.now_ms);
-        let base_request = base_request.avoiding(view, self.now_ms, job);
-        let base_request = PlacementRequest { bad_node: None, is_repair: true, ..base_request };
+        let base_request = base_request.with_paths_and_failures(view, self.now_ms, job);
+        let base_request =
+            PlacementRequest { failing_node_name: None, is_repair: true, ..base_request };
         let (mut shortage, shape) = self.assess_repair(job, repair, &base_request);
-        let running_count = job.allocations.saturating_add(self.job_repairs(task.job, job).placed);
-        let running_max = job.plan.array.as_ref().and_then(|array| array.running_max);
+        let running_count =
+            job.allocation_count.saturating_add(self.job_repairs(task.job, job).placed_count);
+        let running_max = job.compiled.array.as_ref().and_then(|array| array.running_max);
         if running_max.is_some_and(|max| running_count >= max) {
-            return Some(Shortage { stop: StopReason::Throttle, ..shortage });
+            return Some(RepairShortage { reason: WaitReason::Throttle, ..shortage });
         }
-        let preferred_nodes = shortage.surviving.clone();
+        let preferred_nodes = shortage.usable_survivors.clone();
         let mut request = PlacementRequest {
             shape: &shape,
-            preferred: preferred_nodes,
-            reserved: Some(repair_survivors),
+            preferred_nodes,
+            repair_survivors: Some(repair_survivors),
             ..base_request
         };
-        request.avoided.extend(&self.cache.at_risk);
-        request
-            .avoided
-            .retain(|node_id| shortage.surviving.iter().all(|(survivor, _)| survivor != node_id));
-        let mut options = request.options(view, &self.ledger.kinds, &self.quota_used_or_claimed);
-        options.options.sort_by_cached_key(|option| {
+        request.avoided_nodes.extend(&self.cache.at_risk_nodes);
+        request.avoided_nodes.retain(|node_id| {
+            shortage.usable_survivors.iter().all(|(survivor, _)| survivor != node_id)
+        });
+        let mut options =
+            request.pool_options(view, &self.ledger.kinds, &self.quota_used_or_claimed);
+        options.allowed.sort_by_cached_key(|option| {
             Reverse(self.count_eligible_survivors(&shortage, &request, option))
         });
         let must_wait = !is_queued(job, task.index) || self.awaits_reaping(repair, &shortage);
         if !must_wait {
-            request.savings = self.find_savings(task.job, job, &request, &options);
+            request.locality_savings =
+                self.find_locality_savings(task.job, job, &request, &options);
             if let Some((gang, demands)) = self.choose_repaired_gang(&mut request, &mut options) {
                 self.allocate(&request, &demands, &gang);
                 let tasks = vec![TaskRange::one(task.index)];
-                let assignments = shares_in_rank_order(repair, &gang);
-                self.placements.push(Placement { job: task.job, tasks, shares: assignments });
+                let assignments = assignments_in_rank_order(repair, &gang);
+                self.placements.push(Placement { job: task.job, tasks, assignments });
                 return None;
             }
         }
-        match (options.options.first(), options.over_quota) {
+        match (options.allowed.first(), options.over_quota) {
             (Some(option), _) => {
-                self.hold_survivors(task, &shortage, &request, &options.options);
-                self.claim_quota_share(task.job, &request.payers, &option.least);
+                self.hold_survivors(task, &shortage, &request, &options.allowed);
+                self.claim_task_quota(task.job, &request.quota_subjects, &option.min_usage);
                 let zone = option.zone.clone();
-                let model = option.model.clone();
-                shortage.home = Some(HomePool { pool: option.pool, zone, model });
+                let model = option.gpu_model.clone();
+                shortage.survivor_location =
+                    Some(SurvivorLocation { pool: option.pool, zone, gpu_model: model });
             }
             (None, Some(over_quota)) => {
-                shortage.stop = self.stop_at_quota(task.job, &request, &over_quota);
+                shortage.reason = self.wait_for_quota(task.job, &request, &over_quota);
             }
             (None, None) => {}
         }
@@ -197,28 +207,28 @@ impl Round<'_> {
 
     fn count_eligible_survivors(
         &self,
-        shortage: &Shortage,
+        shortage: &RepairShortage,
         request: &PlacementRequest<'_>,
         option: &PoolOption<'_>,
     ) -> usize {
-        let survivors = shortage.surviving.iter();
+        let survivors = shortage.usable_survivors.iter();
         survivors
             .filter(|(node_id, group_index)| {
-                self.is_usable(*node_id, *group_index, request, option)
+                self.is_eligible(*node_id, *group_index, request, option)
             })
             .count()
     }
 
     /// Whether a repair still waits for the last attempt's processes to exit on its nodes.
-    fn awaits_reaping(&self, repair: &Repair, shortage: &Shortage) -> bool {
+    fn awaits_reaping(&self, repair: &Repair, shortage: &RepairShortage) -> bool {
         // If two gangs ran on one node, the later repair waits with the earlier one.
         let is_full_and_held = |node_id: NodeId| {
             self.ledger.is_held(node_id)
-                && shortage.full.iter().any(|(full_id, _)| *full_id == node_id)
+                && shortage.full_survivors.iter().any(|(full_id, _)| *full_id == node_id)
         };
-        let is_reaping = shortage.reaping > 0
-            || repair.nodes(IGNORED_GROUP).any(|(node_id, _)| is_full_and_held(node_id));
-        is_reaping && self.now_ms < repair.reaped_ms()
+        let is_reaping = shortage.reaping_count > 0
+            || repair.surviving_nodes(IGNORED_GROUP).any(|(node_id, _)| is_full_and_held(node_id));
+        is_reaping && self.now_ms < repair.reap_wait_until_ms()
     }
 
     /// Whether the nodes of an option, together with the machines that its pool may still order,
@@ -230,8 +240,11 @@ impl Round<'_> {
         group_index: usize,
         target_size: usize,
     ) -> bool {
-        let future_machines =
-            if self.could_grow(request, option) { self.machines_to_come(option.pool) } else { 0 };
+        let future_machines = if self.could_start_after_growth(request, option) {
+            self.future_machine_count(option.pool)
+        } else {
+            0
+        };
         let capable_count =
             self.capable_nodes(request, option, group_index).take(target_size).count();
         capable_count + future_machines >= target_size
@@ -243,19 +256,19 @@ impl Round<'_> {
         job: &Job,
         repair: &Repair,
         request: &PlacementRequest<'_>,
-    ) -> (Shortage, Shape) {
+    ) -> (RepairShortage, TaskShape) {
         let view = self.view;
         let kinds = &self.ledger.kinds;
-        let resizable_group = job.plan.sizing().group;
-        let options = request.options(view, kinds, &Holdings::default()).options;
+        let resizable_group = job.compiled.sizing().group_index;
+        let options = request.pool_options(view, kinds, &QuotaTable::default()).allowed;
         let mut survivors = Vec::new();
         let mut full_survivors = Vec::new();
         let mut reaping_count = 0;
-        for (node_id, group_index) in repair.nodes(resizable_group) {
+        for (node_id, group_index) in repair.surviving_nodes(resizable_group) {
             let is_usable =
-                |option: &&PoolOption<'_>| self.is_usable(node_id, group_index, request, option);
+                |option: &&PoolOption<'_>| self.is_eligible(node_id, group_index, request, option);
             let Some(option) = options.iter().find(is_usable) else { continue };
-            let fits_now = self.has_room(request, option, group_index.into(), node_id);
+            let fits_now = self.fits_now(request, option, group_index.into(), node_id);
             let mut leftovers = view.nodes[node_id].leftovers.iter();
             let is_reaping = !fits_now
                 && leftovers
@@ -272,36 +285,41 @@ impl Round<'_> {
         let survivor_count = u32::try_from(survivor_count).unwrap_or(u32::MAX);
         let resizable_index = usize::from(resizable_group);
         let mut shape = request.shape.clone();
-        let nodes_min = *job.plan.running_nodes(resizable_index).start();
+        let nodes_min = *job.compiled.running_node_range(resizable_index).start();
         let group = &mut shape.groups[resizable_index];
-        group.nodes_max = repair.size.max(survivor_count).min(group.nodes_max);
+        group.nodes_max = repair.target_size.max(survivor_count).min(group.nodes_max);
         // Nodes that are still reaping the last attempt do not shrink the gang.
         let has_replacement = |option: &PoolOption<'_>| {
-            self.could_reach_size(request, option, resizable_index, repair.size as usize)
+            self.could_reach_size(request, option, resizable_index, repair.target_size as usize)
         };
-        let may_shrink = self.now_ms >= repair.smaller_ms || !options.iter().any(has_replacement);
-        group.nodes_min =
-            if may_shrink { survivor_count.clamp(nodes_min, repair.size) } else { repair.size };
+        let may_shrink =
+            self.now_ms >= repair.may_shrink_at_ms || !options.iter().any(has_replacement);
+        group.nodes_min = if may_shrink {
+            survivor_count.clamp(nodes_min, repair.target_size)
+        } else {
+            repair.target_size
+        };
         let base_request = PlacementRequest::new(view, job, self.now_ms);
         let resized_request = PlacementRequest { shape: &shape, ..base_request };
-        if resized_request.options(view, kinds, &self.quota_used_or_claimed).options.is_empty() {
+        if resized_request.pool_options(view, kinds, &self.quota_used_or_claimed).allowed.is_empty()
+        {
             // A quota would block the gang even with replacements.
             shape.groups[resizable_index].nodes_min = nodes_min;
         }
         let needed_counts = shape.groups.iter().map(|group| group.nodes_min).collect();
-        let shortage = Shortage {
-            stop: StopReason::NoRoom,
-            needed: needed_counts,
-            surviving: survivors,
-            full: full_survivors,
-            reaping: reaping_count,
-            home: None,
+        let shortage = RepairShortage {
+            reason: WaitReason::NoFreeResources,
+            needed_counts,
+            usable_survivors: survivors,
+            full_survivors,
+            reaping_count,
+            survivor_location: None,
         };
         (shortage, shape)
     }
 
     /// Whether a node is eligible for an assignment of a group, regardless of its free resources.
-    fn is_usable(
+    fn is_eligible(
         &self,
         node_id: NodeId,
         group_index: u8,
@@ -309,7 +327,7 @@ impl Round<'_> {
         option: &PoolOption<'_>,
     ) -> bool {
         self.is_candidate(node_id, request, option, group_index.into())
-            && request.allows(&self.view.nodes[node_id])
+            && request.allows_node(&self.view.nodes[node_id])
             && self.is_big_enough(option, group_index.into(), &self.view.nodes[node_id])
     }
 
@@ -324,16 +342,17 @@ impl Round<'_> {
         let nodes_max: usize =
             request.shape.groups.iter().map(|group| group.nodes_max as usize).sum();
         let mut choose = |round: &mut Self, request: &PlacementRequest<'_>| {
-            let gang = round.choose(request, options);
+            let gang = round.choose_gang(request, options);
             gang.map(|gang| {
-                let demands = options.options[gang.option].demands.clone();
+                let demands = options.allowed[gang.option_index].demands.clone();
                 (gang, demands)
             })
         };
-        let gang_size =
-            |choice: &Option<(Gang, _)>| choice.as_ref().map_or(0, |(gang, _)| gang.shares.len());
+        let gang_size = |choice: &Option<(Gang, _)>| {
+            choice.as_ref().map_or(0, |(gang, _)| gang.assignments.len())
+        };
         let mut best = choose(self, request);
-        if gang_size(&best) < nodes_max && !std::mem::take(&mut request.avoided).is_empty() {
+        if gang_size(&best) < nodes_max && !std::mem::take(&mut request.avoided_nodes).is_empty() {
             let with_avoided_nodes = choose(self, request);
             best = if gang_size(&with_avoided_nodes) > gang_size(&best) {
                 with_avoided_nodes
@@ -346,23 +365,24 @@ impl Round<'_> {
         }
         // The gang needs nodes of other repairs. Prefer all other free nodes, so as to take as few
         // of those as possible.
-        let all_options =
-            request.options(self.view, &self.ledger.kinds, &self.quota_used_or_claimed).options;
+        let all_options = request
+            .pool_options(self.view, &self.ledger.kinds, &self.quota_used_or_claimed)
+            .allowed;
         let mut other_nodes = Vec::new();
         for (group_index, group) in (0u8..).zip(&request.shape.groups) {
             for option in &all_options {
                 let free_nodes =
-                    self.candidates(request, option, group_index.into()).filter(|node_id| {
-                        !request.avoids(*node_id)
-                            && self.has_room(request, option, group_index.into(), *node_id)
+                    self.candidate_nodes(request, option, group_index.into()).filter(|node_id| {
+                        !request.avoids_node(*node_id)
+                            && self.fits_now(request, option, group_index.into(), *node_id)
                     });
                 other_nodes.extend(
                     free_nodes.take(group.nodes_max as usize).map(|node_id| (node_id, group_index)),
                 );
             }
         }
-        request.preferred.extend(other_nodes);
-        request.reserved = None;
+        request.preferred_nodes.extend(other_nodes);
+        request.repair_survivors = None;
         choose(self, request)
     }
 
@@ -370,37 +390,40 @@ impl Round<'_> {
     fn hold_survivors(
         &mut self,
         task: TaskId,
-        shortage: &Shortage,
+        shortage: &RepairShortage,
         request: &PlacementRequest<'_>,
         options: &[PoolOption<'_>],
     ) {
         // Add one hold per group, since groups may share a node.
         for &group_index in &request.group_order {
-            let nodes =
-                shortage.nodes().filter(|(_, node_group)| usize::from(*node_group) == group_index);
+            let nodes = shortage
+                .held_nodes()
+                .filter(|(_, node_group)| usize::from(*node_group) == group_index);
             let assignments = nodes.filter_map(|(node_id, node_group)| {
                 let option = options
                     .iter()
-                    .find(|option| self.is_usable(node_id, node_group, request, option))?;
-                let moment = self.fits_from(request, option, group_index, node_id, Moment::NOW)?;
-                self.share_from(option, group_index, (moment, node_id))
+                    .find(|option| self.is_eligible(node_id, node_group, request, option))?;
+                let moment =
+                    self.first_fitting_moment(request, option, group_index, node_id, Moment::NOW)?;
+                self.held_assignment_from(option, group_index, (moment, node_id))
             });
             let hold = Hold::new(task.job, HoldKind::Survivors(task.index), assignments.collect());
-            self.ledger.hold(hold);
+            self.ledger.add_hold(hold);
         }
     }
 
     /// For a repair that waits, holds resources on the nodes that will replace its lost nodes, as
     /// for the first task in line.
     pub(crate) fn hold_replacements(&mut self, task: TaskId) {
-        let Some(shortage @ Shortage { home: Some(location), .. }) = self.shortages.get(&task)
+        let Some(shortage @ RepairShortage { survivor_location: Some(location), .. }) =
+            self.repair_shortages.get(&task)
         else {
             return;
         };
         let view = self.view;
         let job = &self.view.jobs[task.job];
-        let mut shape = job.plan.shape.clone();
-        for (group, missing_count) in shape.groups.iter_mut().zip(shortage.missing()) {
+        let mut shape = job.compiled.shape.clone();
+        for (group, missing_count) in shape.groups.iter_mut().zip(shortage.missing_counts()) {
             group.nodes_min = missing_count;
         }
         if shape.nodes_min() == 0 {
@@ -409,34 +432,41 @@ impl Round<'_> {
         let base_request = PlacementRequest::new(view, job, self.now_ms);
         let request = PlacementRequest {
             shape: &shape,
-            excluded: shortage.nodes().collect(),
-            ..base_request.with_needs(view, job)
+            excluded_nodes: shortage.held_nodes().collect(),
+            ..base_request.with_required_paths(view, job)
         };
-        let options = request.options(view, &self.ledger.kinds, &Holdings::default()).options;
+        let options =
+            request.pool_options(view, &self.ledger.kinds, &QuotaTable::default()).allowed;
         let survivor_option = options.iter().find(|option| location.matches(option));
         if let Some(fit) =
-            survivor_option.and_then(|option| self.earliest(task.job, &request, option))
+            survivor_option.and_then(|option| self.earliest_fit(task.job, &request, option))
         {
-            self.ledger.hold(Hold::new(task.job, HoldKind::Replacements(task.index), fit.shares));
+            self.ledger.add_hold(Hold::new(
+                task.job,
+                HoldKind::Replacements(task.index),
+                fit.assignments,
+            ));
         }
     }
 }
 
 fn is_queued(job: &Job, index: TaskIndex) -> bool {
-    job.tasks.get(index).is_some_and(|status| status.phase == Phase::Queued)
+    job.tasks.get(index).is_some_and(|status| status.phase == TaskPhase::Queued)
 }
 
 /// Orders a gang's assignments so that each surviving node keeps its position, and thus its ranks
 /// and their part of the data. Spares take the positions of lost nodes before other nodes do.
-fn shares_in_rank_order(repair: &Repair, gang: &Gang) -> Vec<ShareChoice> {
+fn assignments_in_rank_order(repair: &Repair, gang: &Gang) -> Vec<AssignmentChoice> {
     let previous_assignments: BTreeSet<(u8, Option<NodeId>)> =
-        repair.shares.iter().copied().collect();
-    let mut assignments = Vec::with_capacity(gang.shares.len());
-    for group_assignments in gang.shares.chunk_by(|first, second| first.group == second.group) {
-        let is_new = |assignment: &&ShareChoice| {
-            !previous_assignments.contains(&(assignment.group, Some(assignment.node)))
+        repair.assignments.iter().copied().collect();
+    let mut assignments = Vec::with_capacity(gang.assignments.len());
+    for group_assignments in
+        gang.assignments.chunk_by(|first, second| first.group_index == second.group_index)
+    {
+        let is_new = |assignment: &&AssignmentChoice| {
+            !previous_assignments.contains(&(assignment.group_index, Some(assignment.node)))
         };
-        let mut new_assignments: Vec<ShareChoice> =
+        let mut new_assignments: Vec<AssignmentChoice> =
             group_assignments.iter().filter(is_new).copied().collect();
         new_assignments.sort_by_key(|assignment| !repair.spares.contains(&assignment.node));
         let mut new_assignments = new_assignments.into_iter();
@@ -445,9 +475,9 @@ fn shares_in_rank_order(repair: &Repair, gang: &Gang) -> Vec<ShareChoice> {
             .map(|assignment| (Some(assignment.node), *assignment))
             .collect();
         for (_, previous_node) in repair
-            .shares
+            .assignments
             .iter()
-            .filter(|(group_index, _)| *group_index == group_assignments[0].group)
+            .filter(|(group_index, _)| *group_index == group_assignments[0].group_index)
         {
             assignments
                 .extend(by_node.get(previous_node).copied().or_else(|| new_assignments.next()));

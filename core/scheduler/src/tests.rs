@@ -2,8 +2,8 @@
 
 use crate::candidates::{Candidates, MinimumFree};
 use crate::chains::{build_chains, chain_len};
-use crate::free_nodes::{FreeKey, NodeKind, NodeSlots};
-use crate::gpus::{NodeOffer, places_in};
+use crate::gpus::{NodeAvailability, count_slots_in};
+use crate::node_index::{FreeKey, NodeIndex, NodeKind};
 use proptest::collection::btree_set;
 use proptest::prelude::*;
 use yard_common::gpu::{GPU_PARTS, GpuCount, GpuDevice, GpuGrant, GpuRequest};
@@ -14,26 +14,26 @@ use yard_core::command::Inventory;
 use yard_core::command::Stamp;
 use yard_core::fit::Demand;
 use yard_core::job::{
-    Decides, Dependencies, Isolation, IsolationClass, JobPlan, NodeSelector, Shape,
+    CompiledJob, Dependencies, Isolation, IsolationClass, NodeSelector, SuccessRule, TaskShape,
 };
-use yard_core::retry::{RetryPolicy, Tries};
-use yard_core::state::{Job, Node, Phase, State, TaskStatus, Tasks, Waits};
-use yard_core::table::{Ordered, Shared};
+use yard_core::retry::{RetryCounts, RetryPolicy};
+use yard_core::state::{Job, JobBlockers, Node, State, TaskPhase, TaskStatus, Tasks};
+use yard_core::table::{OrderedMap, Shared};
 
-fn kind(gpu_count: usize, open_nodes: impl IntoIterator<Item = FreeKey>) -> NodeKind {
-    let mut open = Ordered::default();
+fn node_kind(gpu_count: usize, open_nodes: impl IntoIterator<Item = FreeKey>) -> NodeKind {
+    let mut open = OrderedMap::default();
     for free_key in open_nodes {
         open.insert(free_key, ());
     }
     NodeKind {
-        runs: Vec::new(),
+        gpu_counts: Vec::new(),
         pool: PoolId(0),
         zone: None,
-        drain_ms: None,
-        reserved: Vec::new(),
+        drain_at_ms: None,
+        reservation_windows: Vec::new(),
         gpus: vec![device("h100"); gpu_count],
-        members: Ordered::default(),
-        open,
+        schedulable_nodes: OrderedMap::default(),
+        open_nodes: open,
     }
 }
 
@@ -43,81 +43,81 @@ fn device(model: &str) -> GpuDevice {
 }
 
 /// A node with one GPU for each of `models`, of which `used_parts` are in use.
-fn node(models: &[&str], used_parts: &[u16]) -> Node {
+fn node_with_gpus(models: &[&str], used_parts: &[u16]) -> Node {
     let amounts = Amounts { cpu_milli: 8_000, memory_bytes: 64 << 30, disk_bytes: 0 };
     let inventory = Inventory {
-        boot: BootId::from_u128(1),
+        boot_id: BootId::from_u128(1),
         amounts,
         devices: models.iter().map(|model| device(model)).collect(),
         labels: Vec::new(),
         address: String::new(),
         version: String::new(),
         conditions: Vec::new(),
-        checked: 0,
+        completed_health_check: 0,
         setup: None,
-        looked: None,
+        path_results: None,
         evacuation: None,
         capabilities: None,
     };
     Node {
         name: "a".into(),
         pool: PoolId(0),
-        facts: inventory.into(),
+        inventory: inventory.into(),
         state: NodeState::Up,
         lease: LeaseId(1),
         generation: Generation(1),
-        reported: Sequence(0),
+        last_report_sequence: Sequence(0),
         used: Amounts::ZERO,
-        device_parts: Shared::from(used_parts.to_vec()),
-        allocations: Ordered::default(),
-        leftovers: Ordered::default(),
+        used_device_parts: Shared::from(used_parts.to_vec()),
+        allocations: OrderedMap::default(),
+        leftovers: OrderedMap::default(),
         drain: None,
-        cordoned: false,
+        is_cordoned: false,
         maintenance_until_ms: 0,
-        back: false,
-        resync: false,
-        failures: Vec::new(),
-        held_back: Vec::new(),
-        cordon: None,
-        cordons: 0,
-        check: 0,
-        unwell: false,
-        setup_due: false,
-        failing_ms: None,
-        losses: None,
-        boot_before: None,
+        is_agent_back: false,
+        may_skip_reports: false,
+        recent_faults: Vec::new(),
+        drained_gpus: Vec::new(),
+        cordon_details: None,
+        cordon_count: 0,
+        health_check_requested: 0,
+        is_unhealthy: false,
+        is_setup_due: false,
+        failure_streak_at_ms: None,
+        lost_at_ms: None,
+        previous_boot: None,
         notice: None,
         spare_of: None,
         machine: None,
     }
 }
 
-fn grant(node: &Node, count: GpuCount, model: Option<&str>) -> Option<GpuGrant> {
+fn choose_gpus(node: &Node, count: GpuCount, model: Option<&str>) -> Option<GpuGrant> {
     let gpus = GpuRequest { count, ..GpuRequest::NONE };
-    let demand = Demand { amounts: Amounts::ZERO, gpus: &gpus, exclusive: false };
-    NodeOffer { node, room: None }.take(&demand, model)
+    let demand = Demand { amounts: Amounts::ZERO, gpus: &gpus, is_exclusive: false };
+    NodeAvailability { node, available: None }.choose_gpus(&demand, model)
 }
 
 #[test]
-fn whole_gpus_are_free_ones_of_one_model() {
-    let node = node(&["a100", "h100", "h100", "h100"], &[0, 0, 1, 0]);
-    let two_gpus = grant(&node, GpuCount::Whole(2), Some("h100"));
+fn whole_gpu_request_gets_unused_gpus_of_one_model() {
+    let node = node_with_gpus(&["a100", "h100", "h100", "h100"], &[0, 0, 1, 0]);
+    let two_gpus = choose_gpus(&node, GpuCount::Whole(2), Some("h100"));
     assert_eq!(two_gpus, Some(GpuGrant::whole([1, 3].into_iter().collect())));
-    assert_eq!(grant(&node, GpuCount::Whole(3), Some("h100")), None);
-    assert_eq!(grant(&node, GpuCount::Whole(2), Some("a100")), None);
+    assert_eq!(choose_gpus(&node, GpuCount::Whole(3), Some("h100")), None);
+    assert_eq!(choose_gpus(&node, GpuCount::Whole(2), Some("a100")), None);
 }
 
 #[test]
-fn a_gpu_fraction_uses_the_fullest_gpu_with_room() {
-    let node = node(&["h100"; 4], &[0, 5_000, 9_000, GPU_PARTS]);
-    let choose_fraction = |parts| grant(&node, GpuCount::Part(parts), Some("h100"));
+fn gpu_fraction_uses_the_fullest_gpu_that_fits() {
+    let node = node_with_gpus(&["h100"; 4], &[0, 5_000, 9_000, GPU_PARTS]);
+    let choose_fraction = |parts| choose_gpus(&node, GpuCount::Part(parts), Some("h100"));
     assert_eq!(choose_fraction(1_000), Some(GpuGrant::part(2, 1_000)));
     assert_eq!(choose_fraction(1_001), Some(GpuGrant::part(1, 1_001)));
     assert_eq!(choose_fraction(5_001), Some(GpuGrant::part(0, 5_001)));
 }
 
 #[test]
-fn chains_are_half_of_an_even_share() {
+fn chain_length_is_half_the_queued_tasks_per_slot() {
     for (queued_count, slot_count, len_max, expected_len) in [
         (1_000, 10, 256, 50),
         (1_000_000, 10, 256, 256),
@@ -134,37 +134,37 @@ fn chains_are_half_of_an_even_share() {
     }
 }
 
-fn job(tasks: Tasks) -> Job {
-    let compiled = JobPlan {
+fn job_with_tasks(tasks: Tasks) -> Job {
+    let compiled = CompiledJob {
         name: "job".into(),
-        shape: Shape {
+        shape: TaskShape {
             pool: None,
-            exclusive: false,
+            is_exclusive: false,
             groups: Vec::new(),
-            place: NodeSelector::default(),
+            selector: NodeSelector::default(),
         },
         priority: 0,
         time_limit_ms: None,
         not_before_wall_ms: None,
-        after: Dependencies::default(),
-        hold: false,
+        dependencies: Dependencies::default(),
+        starts_held: false,
         preemptible: None,
         retry: RetryPolicy::default(),
         grace_ms: 0,
-        prepare_ms: 0,
+        prepare_timeout_ms: 0,
         isolation: Isolation { class: IsolationClass::Fenced, lease_ms: None },
-        decides: Decides::EveryRank,
+        success_rule: SuccessRule::EveryRank,
         array: None,
-        any_of: Vec::new(),
-        chosen: None,
-        stall_kill_ms: None,
-        needs: None,
+        other_shapes: Vec::new(),
+        shape_index: None,
+        stall_timeout_ms: None,
+        required_paths: None,
         code: None,
         locality: None,
         checkpoint: None,
         search: None,
         batch_size: None,
-        notify: None,
+        subscriptions: None,
         sizing: None,
     };
     Job {
@@ -172,39 +172,39 @@ fn job(tasks: Tasks) -> Job {
         workspace: WorkspaceId(0),
         queue: QueueId(0),
         experiment: None,
-        plan: compiled.into(),
-        shape: ShapeId(0),
+        compiled: compiled.into(),
+        request_shape: ShapeId(0),
         spec: Shared::from(Box::from("")),
-        request: RequestId::from_u128(1),
+        request_id: RequestId::from_u128(1),
         revision: 0,
-        submitted: Stamp::default(),
-        ended: None,
+        submitted_at: Stamp::default(),
+        finished_at: None,
         tasks,
-        allocations: 0,
-        waits: Waits::default(),
+        allocation_count: 0,
+        blockers: JobBlockers::default(),
         state: JobState::Queued,
-        cancels: Vec::new(),
+        cancellations: Vec::new(),
         task_duration: None,
         failures: None,
         checkpoints: None,
-        eviction: None,
-        image: None,
+        last_eviction: None,
+        image_pins: None,
         attempt_floor: None,
         search: None,
-        batch: None,
-        bytes: None,
+        work_queue: None,
+        quota_bytes: None,
     }
 }
 
 #[test]
-fn tasks_that_were_tried_before_run_alone() {
-    let mut tasks = Tasks::new(TaskRange::between(0, 12), Phase::Queued);
+fn retried_tasks_are_not_chained() {
+    let mut tasks = Tasks::new(TaskRange::between(0, 12), TaskPhase::Queued);
     let first_try = *tasks.get(0).unwrap();
-    let one_retry = Tries { user: 1, ..Tries::default() };
+    let one_retry = RetryCounts { user: 1, ..RetryCounts::default() };
     tasks.set(TaskRange::between(4, 6), TaskStatus { tries: one_retry, ..first_try });
-    let running = TaskStatus { phase: Phase::Preparing(AllocationId(1)), ..first_try };
+    let running = TaskStatus { phase: TaskPhase::Preparing(AllocationId(1)), ..first_try };
     tasks.set(TaskRange::between(8, 9), running);
-    let job = job(tasks);
+    let job = job_with_tasks(tasks);
     let chains = build_chains(&job, [3, 3, 3, 3, 3, 3, 3]);
     let chain_texts: Vec<String> = chains
         .iter()
@@ -213,7 +213,7 @@ fn tasks_that_were_tried_before_run_alone() {
     assert_eq!(chain_texts, ["0-2", "3", "4", "5", "6-7,9", "10-11"]);
 }
 
-fn any_free() -> impl Strategy<Value = FreeKey> {
+fn any_free_key() -> impl Strategy<Value = FreeKey> {
     (0..5u64, 0..6u64, 0..40u32).prop_map(|(gpus, cpus, node)| FreeKey {
         gpu_parts: gpus * 5_000,
         cpu_milli: cpus * 1_000,
@@ -224,42 +224,42 @@ fn any_free() -> impl Strategy<Value = FreeKey> {
 proptest! {
     /// For assignments without GPUs, the node index gives the same slot count as the node's record.
     #[test]
-    fn places_are_the_same_by_slot_and_by_record(
+    fn slot_count_from_node_index_matches_node_record(
         (used_cpu_milli, used_gib) in (0..=8_000u64, 0..=64u64),
         (cpu_milli, memory_gib) in (0..=9_000u64, 0..=65u64),
     ) {
-        let mut node = node(&["h100"], &[0]);
+        let mut node = node_with_gpus(&["h100"], &[0]);
         node.used =
             Amounts { cpu_milli: used_cpu_milli, memory_bytes: used_gib << 30, disk_bytes: 0 };
         let amounts = Amounts { cpu_milli, memory_bytes: memory_gib << 30, disk_bytes: 0 };
-        let demand = Demand { amounts, gpus: &GpuRequest::NONE, exclusive: false };
-        let mut node_index = NodeSlots::default();
+        let demand = Demand { amounts, gpus: &GpuRequest::NONE, is_exclusive: false };
+        let mut node_index = NodeIndex::default();
         let mut view = State::default();
         let node_id = view.nodes.push("a", node.clone());
         let now_ms = 0;
         node_index.update(&view, node_id, now_ms);
         let indexed = node_index.get(node_id).unwrap();
-        let from_record = NodeOffer { node: &node, room: None }.places(&demand, None);
+        let from_record = NodeAvailability { node: &node, available: None }.count_slots(&demand, None);
         let gpu_parts = 0;
-        prop_assert_eq!(places_in(&indexed.left, gpu_parts, &demand), from_record);
+        prop_assert_eq!(count_slots_in(&indexed.free_amounts, gpu_parts, &demand), from_record);
     }
 
     /// The expected order comes from filtering and sorting all nodes.
     #[test]
     fn candidates_come_best_fit_first(
-        with_gpus in btree_set(any_free(), 0..40),
-        without_gpus in btree_set(any_free(), 0..40),
+        with_gpus in btree_set(any_free_key(), 0..40),
+        without_gpus in btree_set(any_free_key(), 0..40),
         gpus in 0..4u64,
         cpus in 0..6u64,
     ) {
         let without_gpus = without_gpus.into_iter().map(|key| FreeKey { gpu_parts: 0, ..key });
-        let kinds = [kind(2, with_gpus), kind(0, without_gpus)];
+        let kinds = [node_kind(2, with_gpus), node_kind(0, without_gpus)];
         let minimum = MinimumFree { gpu_parts: gpus * 5_000, cpu_milli: cpus * 1_000 };
         let actual: Vec<NodeId> = Candidates::new(&kinds, [0, 1], minimum).collect();
         let mut expected: Vec<(bool, FreeKey)> = Vec::new();
         for kind in &kinds {
             let wastes_gpus = gpus == 0 && !kind.gpus.is_empty();
-            let fitting = kind.open.iter().map(|(key, ())| *key).filter(|key| {
+            let fitting = kind.open_nodes.iter().map(|(key, ())| *key).filter(|key| {
                 key.gpu_parts >= minimum.gpu_parts && key.cpu_milli >= minimum.cpu_milli
             });
             expected.extend(fitting.map(|key| (wastes_gpus, key)));

@@ -8,7 +8,7 @@
 //! - `THRESHOLDS_PER_RESOURCE`: an empty node
 //! - above that: free GPUs, doubling from `SMALLEST_GPU_PARTS`
 
-use crate::free_nodes::NodeSlot;
+use crate::node_index::IndexedNode;
 use crate::node_map::NodeMap;
 use std::cell::OnceCell;
 use std::collections::BTreeSet;
@@ -20,9 +20,9 @@ use yard_core::mutant;
 use yard_core::state::{Allocation, Job, State};
 
 /// Stands for the end time of an attempt without a time limit.
-pub(crate) const UNKNOWN_MS: u64 = u64::MAX - 1;
+pub(crate) const UNKNOWN_TIME_MS: u64 = u64::MAX - 1;
 /// The number of thresholds for CPUs, and for GPUs.
-const STEPS: usize = 16;
+const THRESHOLDS_PER_RESOURCE: usize = 16;
 /// The lowest GPU threshold: a sixteenth of a GPU.
 const SMALLEST_GPU_PARTS: u64 = 625;
 /// The lowest CPU threshold: an eighth of a CPU.
@@ -35,7 +35,7 @@ pub(crate) struct Moment {
     /// In `cluster_ms`, or [`UNKNOWN_TIME_MS`].
     pub(crate) at_ms: u64,
     /// Orders unknown times; 0 for a known time.
-    order: u64,
+    tie_breaker: u64,
 }
 
 impl Moment {
@@ -44,20 +44,20 @@ impl Moment {
     /// The release time of processes that are exiting: after `NOW`, and before every real time.
     const SOON: Moment = Moment::at(1);
     /// Sorts after all other unknown times.
-    pub(crate) const LAST: Moment = Moment { at_ms: UNKNOWN_MS, order: u64::MAX };
+    pub(crate) const LAST: Moment = Moment { at_ms: UNKNOWN_TIME_MS, tie_breaker: u64::MAX };
 
     pub(crate) const fn at(at_ms: u64) -> Moment {
-        Moment { at_ms, order: 0 }
+        Moment { at_ms, tie_breaker: 0 }
     }
 
     /// The end of an allocation, which may be unknown.
-    pub(crate) fn end(at_ms: u64, allocation_id: AllocationId) -> Moment {
+    pub(crate) fn allocation_end(at_ms: u64, allocation_id: AllocationId) -> Moment {
         let tie_breaker =
             if mutant!("claim_wanders") { u64::MAX - allocation_id.0 } else { allocation_id.0 };
-        if at_ms < UNKNOWN_MS {
+        if at_ms < UNKNOWN_TIME_MS {
             Moment::at(at_ms)
         } else {
-            Moment { at_ms: UNKNOWN_MS, order: tie_breaker }
+            Moment { at_ms: UNKNOWN_TIME_MS, tie_breaker }
         }
     }
 }
@@ -73,16 +73,18 @@ pub(crate) struct Release {
 }
 
 /// When an attempt is expected to have released its resources, in `cluster_ms`.
-pub(crate) fn expected_end_ms(job: &Job, allocation: &Allocation) -> u64 {
-    let compiled = &job.plan;
-    match (allocation.cause, allocation.checkpoint_wait()) {
+pub(crate) fn expected_release_at_ms(job: &Job, allocation: &Allocation) -> u64 {
+    let compiled = &job.compiled;
+    match (allocation.stop_cause, allocation.checkpoint_wait()) {
         (Some(_), Some(wait)) => wait.until_ms.saturating_add(compiled.grace_ms),
         (Some(_), None) => Moment::SOON.at_ms,
-        (None, _) => match allocation.limit_from_ms.zip(compiled.time_limit_ms) {
-            Some((started_at_ms, time_limit_ms)) => {
-                started_at_ms.saturating_add(time_limit_ms).saturating_add(compiled.stop_ms())
+        (None, _) => match allocation.task_started_at_ms.zip(compiled.time_limit_ms) {
+            Some((started_at_ms, time_limit_ms)) => started_at_ms
+                .saturating_add(time_limit_ms)
+                .saturating_add(compiled.stop_duration_ms()),
+            None => {
+                allocation.granted_at_ms.saturating_add(compiled.occupancy_ms().unwrap_or(u64::MAX))
             }
-            None => allocation.granted_ms.saturating_add(compiled.span_ms().unwrap_or(u64::MAX)),
         },
     }
 }
@@ -92,12 +94,14 @@ pub(crate) fn releases_of(view: &State, node_id: NodeId) -> Vec<Release> {
     let node = &view.nodes[node_id];
     let to_release = |allocation_id: AllocationId, amounts, gpus| {
         let allocation = &view.allocations[allocation_id];
-        let moment =
-            Moment::end(expected_end_ms(&view.jobs[allocation.job], allocation), allocation_id);
+        let moment = Moment::allocation_end(
+            expected_release_at_ms(&view.jobs[allocation.job], allocation),
+            allocation_id,
+        );
         Release {
             moment,
             allocation: allocation_id,
-            is_stopping: allocation.cause.is_some(),
+            is_stopping: allocation.stop_cause.is_some(),
             amounts,
             gpus,
         }
@@ -105,7 +109,7 @@ pub(crate) fn releases_of(view: &State, node_id: NodeId) -> Vec<Release> {
     let mut releases = Vec::with_capacity(node.allocations.len());
     for (allocation_id, ()) in node.allocations.iter() {
         let assignments = view.allocations[*allocation_id]
-            .shares
+            .assignments
             .iter()
             .filter(|assignment| assignment.node == node_id);
         releases.extend(
@@ -118,9 +122,9 @@ pub(crate) fn releases_of(view: &State, node_id: NodeId) -> Vec<Release> {
             .map(|(allocation_id, spare)| to_release(allocation_id, spare.amounts, spare.gpus)),
     );
     releases.extend(node.leftovers.iter().map(|(assignment_id, leftover)| Release {
-        moment: if leftover.in_doubt { Moment::LAST } else { Moment::SOON },
+        moment: if leftover.is_in_doubt { Moment::LAST } else { Moment::SOON },
         allocation: assignment_id.allocation,
-        is_stopping: !leftover.in_doubt,
+        is_stopping: !leftover.is_in_doubt,
         amounts: leftover.amounts,
         gpus: leftover.gpus,
     }));
@@ -131,23 +135,28 @@ pub(crate) fn releases_of(view: &State, node_id: NodeId) -> Vec<Release> {
 /// A node's current free resources and its expected releases.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Timeline {
-    slot: NodeSlot,
+    node: IndexedNode,
     releases: Vec<Release>,
 }
 
 /// A node's kind index, the moment at which the node reaches a threshold, and its id.
-type Position = (usize, Moment, NodeId);
+type ThresholdKey = (usize, Moment, NodeId);
 
 impl Timeline {
-    fn position(&self, threshold_index: usize) -> Position {
-        let mut free_key = self.slot.free;
+    fn threshold_key(&self, threshold_index: usize) -> ThresholdKey {
+        let mut free_key = self.node.free_key;
         let mut moment = Moment::NOW;
         for release in &self.releases {
             let is_reached = match threshold_index {
                 0 => true,
-                1..STEPS => free_key.cpu_milli >= SMALLEST_CPU_MILLI << (threshold_index - 1),
-                STEPS => false,
-                _ => free_key.gpu_parts >= SMALLEST_GPU_PARTS << (threshold_index - STEPS - 1),
+                1..THRESHOLDS_PER_RESOURCE => {
+                    free_key.cpu_milli >= SMALLEST_CPU_MILLI << (threshold_index - 1)
+                }
+                THRESHOLDS_PER_RESOURCE => false,
+                _ => {
+                    free_key.gpu_parts
+                        >= SMALLEST_GPU_PARTS << (threshold_index - THRESHOLDS_PER_RESOURCE - 1)
+                }
             };
             if is_reached {
                 break;
@@ -156,18 +165,19 @@ impl Timeline {
             free_key.cpu_milli += release.amounts.cpu_milli;
             moment = release.moment;
         }
-        (self.slot.kind, moment, free_key.node)
+        (self.node.kind_index, moment, free_key.node)
     }
 }
 
 /// The index of the highest threshold that a node must reach for a demand to fit.
-fn threshold_of(demand: &Demand<'_>) -> usize {
+fn threshold_index_of(demand: &Demand<'_>) -> usize {
     // `multiple` is the demand, in units of the resource's lowest threshold.
-    let step_of =
-        |multiple: u64| multiple.checked_ilog2().map(|log| (log as usize + 1).min(STEPS - 1));
+    let step_of = |multiple: u64| {
+        multiple.checked_ilog2().map(|log| (log as usize + 1).min(THRESHOLDS_PER_RESOURCE - 1))
+    };
     match step_of(demand.gpus.parts() / SMALLEST_GPU_PARTS) {
-        _ if demand.exclusive => STEPS,
-        Some(step) => STEPS + step,
+        _ if demand.is_exclusive => THRESHOLDS_PER_RESOURCE,
+        Some(step) => THRESHOLDS_PER_RESOURCE + step,
         None => step_of(demand.amounts.cpu_milli / SMALLEST_CPU_MILLI).unwrap_or(0),
     }
 }
@@ -177,37 +187,41 @@ fn threshold_of(demand: &Demand<'_>) -> usize {
 pub(crate) struct Timelines {
     nodes: NodeMap<Timeline>,
     /// For each threshold, the nodes by when they reach it. Built on first use.
-    orders: [OnceCell<BTreeSet<Position>>; 2 * STEPS],
+    nodes_by_threshold: [OnceCell<BTreeSet<ThresholdKey>>; 2 * THRESHOLDS_PER_RESOURCE],
     /// The nodes on which an attempt is stopping.
-    pub(crate) stopping: BTreeSet<NodeId>,
+    pub(crate) nodes_with_stopping_attempts: BTreeSet<NodeId>,
     /// The nodes that run an attempt with an unknown end.
-    pub(crate) unlimited: BTreeSet<NodeId>,
+    pub(crate) nodes_with_unknown_end: BTreeSet<NodeId>,
 }
 
 impl Timelines {
     /// Updates a node's timeline, or removes it if the node is not in the node index.
-    pub(crate) fn update(&mut self, view: &State, node_id: NodeId, indexed: Option<NodeSlot>) {
+    pub(crate) fn update(&mut self, view: &State, node_id: NodeId, indexed: Option<IndexedNode>) {
         let new_timeline =
-            indexed.map(|indexed| Timeline { slot: indexed, releases: releases_of(view, node_id) });
+            indexed.map(|indexed| Timeline { node: indexed, releases: releases_of(view, node_id) });
         let old_timeline = self.nodes.get(node_id);
         if old_timeline == new_timeline.as_ref() {
             return;
         }
-        for (threshold_index, sorted_nodes) in self.orders.iter_mut().enumerate() {
+        for (threshold_index, sorted_nodes) in self.nodes_by_threshold.iter_mut().enumerate() {
             let Some(sorted_nodes) = sorted_nodes.get_mut() else { continue };
             if let Some(old_timeline) = old_timeline {
-                sorted_nodes.remove(&old_timeline.position(threshold_index));
+                sorted_nodes.remove(&old_timeline.threshold_key(threshold_index));
             }
             sorted_nodes.extend(
-                new_timeline.as_ref().map(|new_timeline| new_timeline.position(threshold_index)),
+                new_timeline
+                    .as_ref()
+                    .map(|new_timeline| new_timeline.threshold_key(threshold_index)),
             );
         }
         let releases = new_timeline.as_ref().map_or(&[][..], |new_timeline| &new_timeline.releases);
         let has_stopping = releases.iter().any(|release| release.is_stopping);
-        let has_unknown_end = releases.last().is_some_and(|last| last.moment.at_ms == UNKNOWN_MS);
-        for (nodes, is_member) in
-            [(&mut self.stopping, has_stopping), (&mut self.unlimited, has_unknown_end)]
-        {
+        let has_unknown_end =
+            releases.last().is_some_and(|last| last.moment.at_ms == UNKNOWN_TIME_MS);
+        for (nodes, is_member) in [
+            (&mut self.nodes_with_stopping_attempts, has_stopping),
+            (&mut self.nodes_with_unknown_end, has_unknown_end),
+        ] {
             if is_member {
                 nodes.insert(node_id);
             } else {
@@ -222,14 +236,14 @@ impl Timelines {
     }
 
     /// The nodes of a kind, sorted by a lower bound of when a demand fits them.
-    pub(crate) fn soonest<'t>(
+    pub(crate) fn soonest_nodes<'t>(
         &'t self,
         kind_index: usize,
         demand: &Demand<'_>,
     ) -> impl Iterator<Item = (Moment, NodeId)> + use<'t> {
-        let threshold_index = threshold_of(demand);
-        let sorted_nodes = self.orders[threshold_index].get_or_init(|| {
-            self.nodes.values().map(|timeline| timeline.position(threshold_index)).collect()
+        let threshold_index = threshold_index_of(demand);
+        let sorted_nodes = self.nodes_by_threshold[threshold_index].get_or_init(|| {
+            self.nodes.values().map(|timeline| timeline.threshold_key(threshold_index)).collect()
         });
         let first_key_of = |kind_index| (kind_index, Moment::NOW, NodeId(0));
         sorted_nodes

@@ -1,7 +1,7 @@
 //! Topology domains: the nodes that have the same value for the label of a topology level, such as
 //! `rack`. Part of the cache.
 
-use crate::free_nodes::NodeSlot;
+use crate::node_index::IndexedNode;
 use crate::node_map::NodeMap;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::NodeId;
@@ -10,22 +10,22 @@ use yard_core::limits::TOPOLOGY_LEVELS_MAX;
 use yard_core::state::State;
 
 /// The index of a node's domain on each level, smallest level first.
-type Domains = [Option<usize>; TOPOLOGY_LEVELS_MAX];
+type DomainIndexes = [Option<usize>; TOPOLOGY_LEVELS_MAX];
 
 /// A topology domain, such as a rack.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Domain {
     /// The index of the domain's level; 0 has the smallest domains.
-    pub(crate) level: usize,
+    pub(crate) level_index: usize,
     /// The label's value.
     pub(crate) name: Box<str>,
-    pub(crate) members: BTreeSet<NodeId>,
+    pub(crate) nodes: BTreeSet<NodeId>,
     /// The [`kind_bit`] of every node that has ever been in the domain.
-    pub(crate) kinds: u64,
+    pub(crate) kind_mask: u64,
     /// The total free GPU parts of the nodes.
-    pub(crate) gpu_parts: u64,
+    pub(crate) free_gpu_parts: u64,
     /// The total free CPUs of the nodes, in thousandths. The sum wraps on overflow.
-    pub(crate) cpu_milli: u64,
+    pub(crate) free_cpu_milli: u64,
 }
 
 /// A kind's bit in a mask of kinds. Kinds share bits, so the mask may have false positives.
@@ -37,18 +37,19 @@ pub(crate) fn kind_bit(kind_index: usize) -> u64 {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Topology {
     pub(crate) domains: Vec<Domain>,
-    by_name: [BTreeMap<Box<str>, usize>; TOPOLOGY_LEVELS_MAX],
-    of_node: NodeMap<Domains>,
+    indexes_by_name: [BTreeMap<Box<str>, usize>; TOPOLOGY_LEVELS_MAX],
+    indexes_by_node: NodeMap<DomainIndexes>,
 }
 
 impl Topology {
-    pub(crate) fn domains_of(&self, node_id: NodeId) -> Domains {
-        self.of_node.get(node_id).copied().unwrap_or_default()
+    pub(crate) fn domain_indexes_of(&self, node_id: NodeId) -> DomainIndexes {
+        self.indexes_by_node.get(node_id).copied().unwrap_or_default()
     }
 
     /// The names of a node's domains, largest level first. Ranks are sorted by them.
-    pub(crate) fn path(&self, node_id: NodeId) -> [Option<&str>; TOPOLOGY_LEVELS_MAX] {
-        let mut path = self.domains_of(node_id).map(|index| Some(&*self.domains[index?].name));
+    pub(crate) fn domain_path(&self, node_id: NodeId) -> [Option<&str>; TOPOLOGY_LEVELS_MAX] {
+        let mut path =
+            self.domain_indexes_of(node_id).map(|index| Some(&*self.domains[index?].name));
         path.reverse();
         path
     }
@@ -58,39 +59,36 @@ impl Topology {
         &mut self,
         view: &State,
         node_id: NodeId,
-        old_entry: Option<NodeSlot>,
-        new_entry: Option<NodeSlot>,
+        old_entry: Option<IndexedNode>,
+        new_entry: Option<IndexedNode>,
     ) {
         for (index, entry) in
-            self.domains_of(node_id).into_iter().filter_map(|index| index.zip(old_entry))
+            self.domain_indexes_of(node_id).into_iter().filter_map(|index| index.zip(old_entry))
         {
             let domain = &mut self.domains[index];
-            domain.members.remove(&node_id);
-            domain.gpu_parts -= entry.free.gpu_parts;
-            domain.cpu_milli = domain.cpu_milli.wrapping_sub(entry.free.cpu_milli);
+            domain.nodes.remove(&node_id);
+            domain.free_gpu_parts -= entry.free_key.gpu_parts;
+            domain.free_cpu_milli = domain.free_cpu_milli.wrapping_sub(entry.free_key.cpu_milli);
         }
-        let mut new_indexes = Domains::default();
-        for (level_index, label) in view.sharing.settings.topology.iter().enumerate() {
+        let mut new_indexes = DomainIndexes::default();
+        for (level_index, label) in view.sharing.settings.topology_labels.iter().enumerate() {
             let Some(entry) = new_entry else { break };
             let Some(name) = fit::label_of(&view.nodes[node_id], label) else { continue };
-            let index = self.by_name[level_index].get(name).copied().unwrap_or(self.domains.len());
+            let index =
+                self.indexes_by_name[level_index].get(name).copied().unwrap_or(self.domains.len());
             if index == self.domains.len() {
-                self.by_name[level_index].insert(name.into(), index);
-                self.domains.push(Domain {
-                    level: level_index,
-                    name: name.into(),
-                    ..Domain::default()
-                });
+                self.indexes_by_name[level_index].insert(name.into(), index);
+                self.domains.push(Domain { level_index, name: name.into(), ..Domain::default() });
             }
             let domain = &mut self.domains[index];
-            domain.members.insert(node_id);
-            domain.kinds |= kind_bit(entry.kind);
-            domain.gpu_parts += entry.free.gpu_parts;
-            domain.cpu_milli = domain.cpu_milli.wrapping_add(entry.free.cpu_milli);
+            domain.nodes.insert(node_id);
+            domain.kind_mask |= kind_bit(entry.kind_index);
+            domain.free_gpu_parts += entry.free_key.gpu_parts;
+            domain.free_cpu_milli = domain.free_cpu_milli.wrapping_add(entry.free_key.cpu_milli);
             new_indexes[level_index] = Some(index);
         }
-        if new_indexes != self.domains_of(node_id) {
-            self.of_node.set(node_id, Some(new_indexes));
+        if new_indexes != self.domain_indexes_of(node_id) {
+            self.indexes_by_node.set(node_id, Some(new_indexes));
         }
     }
 }

@@ -5,15 +5,15 @@ use crate::backfill::HoldOutcome;
 use crate::job_classes::ClassKey;
 use crate::order::{Tier, Turn};
 use crate::placement_request::{PlacementRequest, PoolOption, PoolOptions};
-use crate::round::{PlacedGang, Round, StopReason};
+use crate::round::{PlacedGang, Round, WaitReason};
 use crate::select::Gang;
 use std::borrow::Cow;
 use yard_common::id::{JobId, TaskId};
 use yard_common::limits::RETRY_CLAIM_MS;
 use yard_common::state::TaskState;
 use yard_core::command::Placement;
-use yard_core::job::Shape;
-use yard_core::state::{Holding, Job, Phase};
+use yard_core::job::TaskShape;
+use yard_core::state::{Job, QuotaUsage, TaskPhase};
 use yard_core::{feature, mutant};
 
 /// How a turn ended.
@@ -24,7 +24,7 @@ pub(crate) enum TurnEnd {
     /// The job may have more to start after other turns, or in the next round.
     Yielded,
     /// The job's remaining tasks have to wait.
-    Stopped(StopReason),
+    Waiting(WaitReason),
 }
 
 /// Counts the tasks of a job that are not being repaired, and have neither a placement nor a hold.
@@ -33,18 +33,18 @@ pub(crate) struct Backlog {
     /// Multi-node tasks whose backoff ends soon.
     retrying: u32,
     /// How many more tasks the array's throttle allows.
-    allowed: u32,
+    allowed_by_throttle: u32,
 }
 
 impl Backlog {
     /// How many tasks may be placed now.
-    pub(crate) fn startable(&self) -> u32 {
-        self.queued.min(self.allowed)
+    pub(crate) fn startable_count(&self) -> u32 {
+        self.queued.min(self.allowed_by_throttle)
     }
 
     /// How many tasks may get a hold.
-    pub(crate) fn waiting(&self) -> u32 {
-        self.queued.saturating_add(self.retrying).min(self.allowed)
+    pub(crate) fn waiting_count(&self) -> u32 {
+        self.queued.saturating_add(self.retrying).min(self.allowed_by_throttle)
     }
 }
 
@@ -53,54 +53,54 @@ impl<'a> Round<'a> {
         let view = self.view;
         let job_id = turn.job;
         let job = &self.view.jobs[turn.job];
-        self.spend(1);
+        self.spend_budget(1);
         self.choose_alternative(job_id);
-        let shape = self.next_shape(job_id);
-        let mut request =
-            PlacementRequest::of(view, job, &shape, self.now_ms).avoiding(view, self.now_ms, job);
-        request.avoided.extend(&self.cache.at_risk);
-        let mut options = self.options(&request);
-        if request.bad_node.is_some()
-            && !options.options.iter().any(|option| self.could_start(&request, option))
+        let shape = self.next_task_shape(job_id);
+        let mut request = PlacementRequest::for_shape(view, job, &shape, self.now_ms)
+            .with_paths_and_failures(view, self.now_ms, job);
+        request.avoided_nodes.extend(&self.cache.at_risk_nodes);
+        let mut options = self.pool_options(&request);
+        if request.failing_node_name.is_some()
+            && !options.allowed.iter().any(|option| self.could_start_when_empty(&request, option))
         {
-            request.bad_node = None;
+            request.failing_node_name = None;
         }
-        request.savings = self.find_savings(job_id, job, &request, &options);
-        let mut startable_count = self.backlog(job_id).startable();
+        request.locality_savings = self.find_locality_savings(job_id, job, &request, &options);
+        let mut startable_count = self.backlog(job_id).startable_count();
         while startable_count > 0 {
-            let Some(gang) = self.choose(&request, &mut options) else {
+            let Some(gang) = self.choose_gang(&request, &mut options) else {
                 // Retry with the avoided nodes: a node where the job has failed, or that the cloud
                 // may reclaim, is better than none.
-                if std::mem::take(&mut request.avoided).is_empty() {
-                    return TurnEnd::Stopped(self.wait(turn, &request, &options));
+                if std::mem::take(&mut request.avoided_nodes).is_empty() {
+                    return TurnEnd::Waiting(self.preempt_or_hold(turn, &request, &options));
                 }
                 continue;
             };
-            self.start(job_id, &request, &options.options[gang.option], gang);
-            self.drop_full(&mut request, &options);
-            options.retain_within_quota(&self.quota_used_or_claimed, &request.payers);
+            self.add_placement(job_id, &request, &options.allowed[gang.option_index], gang);
+            self.drop_full_nodes_from_savings(&mut request, &options);
+            options.retain_within_quota(&self.quota_used_or_claimed, &request.quota_subjects);
             startable_count -= 1;
             if startable_count > 0 && self.must_stop() {
-                let unreached_count = self.count_places(&request, &options, startable_count);
-                self.progress.entry(job_id).or_default().unreached = unreached_count;
+                let unreached_count = self.count_free_slots(&request, &options, startable_count);
+                self.job_progress.entry(job_id).or_default().unreached_count = unreached_count;
                 return TurnEnd::Yielded;
             }
             // A job with spares gets a new turn for each task, because only first attempts wait for
             // their spares (see `next_task_shape`).
-            if startable_count > 0 && (turn.is_single || job.plan.sizing().spares > 0) {
+            if startable_count > 0 && (turn.is_for_one_gang || job.compiled.sizing().spares > 0) {
                 return TurnEnd::Yielded;
             }
         }
         let backlog = self.backlog(job_id);
         if backlog.queued > 0 {
-            return TurnEnd::Stopped(StopReason::Throttle);
+            return TurnEnd::Waiting(WaitReason::Throttle);
         }
-        self.hold(job_id, &request, &options.options, backlog.waiting());
+        self.hold_for_tasks(job_id, &request, &options.allowed, backlog.waiting_count());
         TurnEnd::Done
     }
 
     /// Adds a gang to the plan. It gets its tasks when the round ends.
-    pub(crate) fn start(
+    pub(crate) fn add_placement(
         &mut self,
         job_id: JobId,
         request: &PlacementRequest<'_>,
@@ -108,28 +108,33 @@ impl<'a> Round<'a> {
         gang: Gang,
     ) {
         let job = &self.view.jobs[job_id];
-        let may_chain = job.plan.array.is_some() && self.may_chain_on(job, gang.shares[0].node);
+        let may_chain =
+            job.compiled.array.is_some() && self.may_chain_on(job, gang.assignments[0].node);
         self.allocate(request, &option.demands, &gang);
-        let placed_gang = PlacedGang { position: self.placements.len(), may_chain };
-        self.progress.entry(job_id).or_default().placed.push(placed_gang);
-        self.placements.push(Placement { job: job_id, tasks: Vec::new(), shares: gang.shares });
+        let placed_gang = PlacedGang { placement_index: self.placements.len(), may_chain };
+        self.job_progress.entry(job_id).or_default().placed_gangs.push(placed_gang);
+        self.placements.push(Placement {
+            job: job_id,
+            tasks: Vec::new(),
+            assignments: gang.assignments,
+        });
     }
 
     /// Preempts or holds resources for the tasks that do not fit, and returns why they wait.
-    fn wait(
+    fn preempt_or_hold(
         &mut self,
         turn: Turn,
         request: &PlacementRequest<'_>,
         options: &PoolOptions<'_>,
-    ) -> StopReason {
+    ) -> WaitReason {
         let tasks_max = if turn.tier == Tier::Promoted { 1 } else { u32::MAX };
         let backlog = self.backlog(turn.job);
-        let startable_count = backlog.startable().min(tasks_max);
-        let mut waiting_count = backlog.waiting().min(tasks_max);
-        if self.has_victims(turn.class.standing(), &Holding::default()) {
+        let startable_count = backlog.startable_count().min(tasks_max);
+        let mut waiting_count = backlog.waiting_count().min(tasks_max);
+        if self.has_victims(turn.class.preemption_profile(), &QuotaUsage::default()) {
             let awaiting_machines_count =
-                self.tasks_awaiting_machines(request, &options.options, startable_count);
-            let try_preempt = |_: &u32| self.preempt(turn.job, request, &options.options);
+                self.claim_future_machines(request, &options.allowed, startable_count);
+            let try_preempt = |_: &u32| self.try_preempt(turn.job, request, &options.allowed);
             waiting_count -=
                 (awaiting_machines_count..startable_count).take_while(try_preempt).count() as u32;
         }
@@ -144,30 +149,31 @@ impl<'a> Round<'a> {
         class: &ClassKey,
         request: &PlacementRequest<'_>,
         options: &PoolOptions<'_>,
-    ) -> StopReason {
-        let outcome = self.hold(job_id, request, &options.options, task_count);
+    ) -> WaitReason {
+        let outcome = self.hold_for_tasks(job_id, request, &options.allowed, task_count);
         match (outcome, options.over_quota) {
-            (HoldOutcome::All, _) => return StopReason::NoRoom,
-            (HoldOutcome::Useless, Some(over_quota)) => {
-                return self.stop_at_quota(job_id, request, &over_quota);
+            (HoldOutcome::AllHeld, _) => return WaitReason::NoFreeResources,
+            (HoldOutcome::NeverFits, Some(over_quota)) => {
+                return self.wait_for_quota(job_id, request, &over_quota);
             }
             // Skip similar jobs, unless they might fit: they could use this job's failing node, or
             // their alternative shapes could have more pools under other quotas.
-            (HoldOutcome::Partly | HoldOutcome::Useless, None)
-                if request.bad_node.is_none()
-                    && (class.variant == 0 || !self.has_quota(&request.payers)) =>
+            (HoldOutcome::PartlyHeld | HoldOutcome::NeverFits, None)
+                if request.failing_node_name.is_none()
+                    && (class.alternatives_key == 0
+                        || !self.has_quota(&request.quota_subjects)) =>
             {
-                self.block(job_id, class)
+                self.mark_blocked(job_id, class)
             }
-            (HoldOutcome::Partly | HoldOutcome::Useless | HoldOutcome::UpToQuota, _) => {}
+            (HoldOutcome::PartlyHeld | HoldOutcome::NeverFits | HoldOutcome::HeldUpToQuota, _) => {}
         }
-        if request.bad_node.is_some() || !request.lacking.is_empty() {
+        if request.failing_node_name.is_some() || !request.nodes_lacking_paths.is_empty() {
             // Other jobs of the class may use the nodes that this job excludes.
-            StopReason::NoRoom
-        } else if outcome == HoldOutcome::Useless {
-            StopReason::NoNodes
+            WaitReason::NoFreeResources
+        } else if outcome == HoldOutcome::NeverFits {
+            WaitReason::NeverFits
         } else {
-            StopReason::Behind
+            WaitReason::NoFurtherHolds
         }
     }
 
@@ -175,53 +181,55 @@ impl<'a> Round<'a> {
         let job = &self.view.jobs[job_id];
         let repairs = self.job_repairs(job_id, job);
         let handled_count = self
-            .progress
+            .job_progress
             .get(&job_id)
-            .map_or(0, |progress| progress.placed.len() as u32 + progress.held);
-        let handled_count = handled_count + repairs.queued.len() as u32;
-        let queued_count = job.tasks.counts().of(TaskState::Queued);
-        let retrying_count = self.tasks_retrying_soon(job).saturating_sub(repairs.in_backoff);
+            .map_or(0, |progress| progress.placed_gangs.len() as u32 + progress.held_count);
+        let handled_count = handled_count + repairs.queued_tasks.len() as u32;
+        let queued_count = job.tasks.counts().in_state(TaskState::Queued);
+        let retrying_count =
+            self.count_tasks_retrying_soon(job).saturating_sub(repairs.backoff_count);
         // A repair counts toward the array's throttle, even while it waits.
-        let active_count = job.allocations.saturating_add(handled_count + repairs.in_backoff);
-        let running_max = job.plan.array.as_ref().and_then(|array| array.running_max);
+        let active_count =
+            job.allocation_count.saturating_add(handled_count + repairs.backoff_count);
+        let running_max = job.compiled.array.as_ref().and_then(|array| array.running_max);
         let running_max = running_max.filter(|_| !mutant!("throttle_ignored"));
         Backlog {
             queued: queued_count.saturating_sub(handled_count),
             retrying: retrying_count.saturating_sub(handled_count.saturating_sub(queued_count)),
-            allowed: running_max.unwrap_or(u32::MAX).saturating_sub(active_count),
+            allowed_by_throttle: running_max.unwrap_or(u32::MAX).saturating_sub(active_count),
         }
     }
 
     /// The number of multi-node tasks whose backoff ends soon.
-    fn tasks_retrying_soon(&self, job: &Job) -> u32 {
-        if !job.plan.is_gang() || job.tasks.counts().of(TaskState::Backoff) == 0 {
+    fn count_tasks_retrying_soon(&self, job: &Job) -> u32 {
+        if !job.compiled.is_multi_node() || job.tasks.counts().in_state(TaskState::Backoff) == 0 {
             return 0;
         }
         let soon_until_ms = self.now_ms.saturating_add(RETRY_CLAIM_MS);
-        let is_due_soon =
-            |phase| matches!(phase, Phase::Backoff(retry_at_ms) if retry_at_ms <= soon_until_ms);
+        let is_due_soon = |phase| matches!(phase, TaskPhase::Backoff(retry_at_ms) if retry_at_ms <= soon_until_ms);
         let ranges = job.tasks.iter().filter(|(_, status)| is_due_soon(status.phase));
         ranges.map(|(range, _)| range.len).sum()
     }
 
     /// The task shape of a job's next task. Only a first attempt waits for its spares.
-    pub(crate) fn next_shape(&self, job_id: JobId) -> Cow<'a, Shape> {
+    pub(crate) fn next_task_shape(&self, job_id: JobId) -> Cow<'a, TaskShape> {
         let view = self.view;
         let job = &self.view.jobs[job_id];
-        let progress = self.progress.get(&job_id);
-        let new_shape =
-            progress.and_then(|progress| job.plan.alternatives().nth(progress.alternative?.into()));
-        let mut shape = Cow::Borrowed(new_shape.unwrap_or(view.shapes.get(job.shape)));
-        let sizing = job.plan.sizing();
+        let progress = self.job_progress.get(&job_id);
+        let new_shape = progress
+            .and_then(|progress| job.compiled.alternatives().nth(progress.new_shape_index?.into()));
+        let mut shape = Cow::Borrowed(new_shape.unwrap_or(view.shapes.get(job.request_shape)));
+        let sizing = job.compiled.sizing();
         if sizing.spares > 0 && view.feature_level >= feature::SHARING {
             let queued_tasks = job.tasks.queued().flat_map(|(range, _)| range.indices());
             let mut queued_tasks = queued_tasks
                 .filter(|&index| !view.repairs.contains(&TaskId { job: job_id, index }));
-            let next_task = queued_tasks.nth(progress.map_or(0, |progress| progress.placed.len()));
+            let next_task =
+                queued_tasks.nth(progress.map_or(0, |progress| progress.placed_gangs.len()));
             let next_status = next_task.and_then(|index| job.tasks.get(index));
             let is_retry = next_status.is_none_or(|status| status.attempt.0 > 0);
             if is_retry {
-                shape.to_mut().groups[usize::from(sizing.group)].nodes_min -= sizing.spares;
+                shape.to_mut().groups[usize::from(sizing.group_index)].nodes_min -= sizing.spares;
             }
         }
         shape

@@ -1,10 +1,10 @@
 //! Zones: all nodes of a gang in a managed pool are in one zone, unless no single zone of the pool
 //! could ever fit the gang.
 
-use crate::free_nodes::NodeKind;
+use crate::node_index::NodeKind;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::PoolId;
-use yard_core::job::Shape;
+use yard_core::job::TaskShape;
 use yard_core::state::{Node, State};
 
 /// The name of a zone; `None`: the provider's default, or a node that was installed by hand.
@@ -16,15 +16,15 @@ pub(crate) fn zone_of(view: &State, node: &Node) -> Zone {
 }
 
 /// Whether zones matter: the job needs several nodes, and the pool has several zones.
-fn has_choice(view: &State, pool: PoolId, shape: &Shape) -> bool {
+fn zones_matter(view: &State, pool: PoolId, shape: &TaskShape) -> bool {
     !shape.is_single_node()
         && view.managed_pools.get(&pool).is_some_and(|pool| pool.settings.zones.len() > 1)
 }
 
 /// Whether a gang must be placed in one zone. It may span zones if no zone could fit it without
 /// deleting machines in other zones, since a pool of fixed size would otherwise never run it.
-pub(crate) fn needs_one_zone(view: &State, pool: PoolId, shape: &Shape) -> bool {
-    let managed = view.managed_pools.get(&pool).filter(|_| has_choice(view, pool, shape));
+pub(crate) fn needs_one_zone(view: &State, pool: PoolId, shape: &TaskShape) -> bool {
+    let managed = view.managed_pools.get(&pool).filter(|_| zones_matter(view, pool, shape));
     let Some(managed) = managed else { return false };
     let mut machine_counts: BTreeMap<&Zone, u32> = BTreeMap::new();
     for (_, machine) in view.machines_of(pool).filter(|(_, machine)| machine.counts_toward_min()) {
@@ -32,21 +32,22 @@ pub(crate) fn needs_one_zone(view: &State, pool: PoolId, shape: &Shape) -> bool 
     }
     let fullest_zone_count = machine_counts.values().max().unwrap_or(&0);
     let other_zones_count = machine_counts.values().sum::<u32>() - fullest_zone_count;
-    managed.settings.max.saturating_sub(other_zones_count) >= shape.nodes_min()
+    managed.settings.machines_max.saturating_sub(other_zones_count) >= shape.nodes_min()
 }
 
 /// The zones that a gang may use in a pool, in order of preference. An outer `None` stands for all
 /// zones together.
-pub(crate) fn choices(
+pub(crate) fn zone_choices(
     view: &State,
     kinds: &[NodeKind],
     pool: PoolId,
-    shape: &Shape,
+    shape: &TaskShape,
 ) -> Vec<Option<Zone>> {
-    let managed = view.managed_pools.get(&pool).filter(|_| has_choice(view, pool, shape));
+    let managed = view.managed_pools.get(&pool).filter(|_| zones_matter(view, pool, shape));
     let Some(managed) = managed else { return vec![None] };
     let mut zones: Vec<Zone> = managed.settings.zones.iter().cloned().map(Some).collect();
-    let present_kinds = kinds.iter().filter(|kind| kind.pool == pool && !kind.members.is_empty());
+    let present_kinds =
+        kinds.iter().filter(|kind| kind.pool == pool && !kind.schedulable_nodes.is_empty());
     let unlisted_zones = present_kinds.map(|kind| &kind.zone).filter(|zone| !zones.contains(zone));
     let unlisted_zones: BTreeSet<Zone> = unlisted_zones.cloned().collect();
     zones.extend(unlisted_zones);

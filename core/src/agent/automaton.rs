@@ -4,11 +4,11 @@
 //! each assignment in its current state, so the order of the inputs does not matter.
 
 use super::desired::{AssignmentId, DesiredPhase};
-use super::machine::{Action, Input, Lease, ShimEvent};
-use super::persistent_state::{Change, PersistentState};
-use super::record::{Order, Record};
+use super::interface::{Action, Input, LeaseDeadlines, ShimEvent};
+use super::persistent_state::{PersistentState, StateChange};
+use super::record::{AssignmentRecord, ShimInstruction};
 use super::report::{Report, ReportKind};
-use crate::limits::{AGENT_OUTBOX_MAX, AGENT_SENDS_MAX};
+use crate::limits::{AGENT_REPORT_BACKLOG_MAX, UNACKNOWLEDGED_REPORTS_MAX};
 use crate::mutant;
 use crate::stall::StallReport;
 use std::collections::BTreeSet;
@@ -21,7 +21,7 @@ use yard_common::state::AssignmentState;
 #[derive(Clone, Debug)]
 pub struct Agent {
     pub(super) persistent: PersistentState,
-    lease: Option<Lease>,
+    lease: Option<LeaseDeadlines>,
     /// Whether a leader has confirmed, since the agent started, that it has received no reports
     /// beyond those in the persistent state. Until then nothing is prepared or started: the
     /// persistent state may be stale, and list work that finished long ago.
@@ -29,34 +29,38 @@ pub struct Agent {
     /// The last report that was sent on this connection.
     last_sent: Sequence,
     /// When the last requested timer is due. `None` once it has fired.
-    timer_ms: Option<u64>,
+    timer_at_ms: Option<u64>,
     pub(super) now_ms: u64,
 }
 
 /// The state changes and actions that one step accumulates.
 #[derive(Default)]
 pub(super) struct Effects {
-    pub(super) changes: Vec<Change>,
+    pub(super) changes: Vec<StateChange>,
     /// The assignments whose records must be written to disk, or deleted there.
-    pub(super) touched: BTreeSet<AssignmentId>,
+    pub(super) dirty_records: BTreeSet<AssignmentId>,
     /// Assignments that became ready and need no `Ready` report. That change needs no flush, since
     /// their shims repeat the event.
-    ready: BTreeSet<AssignmentId>,
+    ready_without_report: BTreeSet<AssignmentId>,
     pub(super) actions: Vec<Action>,
     /// Whether the changes must be flushed, even if they are recoverable.
-    flush: bool,
+    must_flush: bool,
 }
 
 impl Agent {
     /// An agent with this persistent state, which has not connected to a leader yet.
-    pub(super) fn new(persistent: PersistentState, lease: Option<Lease>, now_ms: u64) -> Agent {
-        let last_sent = persistent.last;
-        Agent { persistent, lease, is_confirmed: false, last_sent, timer_ms: None, now_ms }
+    pub(super) fn new(
+        persistent: PersistentState,
+        lease: Option<LeaseDeadlines>,
+        now_ms: u64,
+    ) -> Agent {
+        let last_sent = persistent.last_sequence;
+        Agent { persistent, lease, is_confirmed: false, last_sent, timer_at_ms: None, now_ms }
     }
 
     /// The state that is on disk once the `Persist` or `WriteUnflushed` of the last step is done.
     #[must_use]
-    pub fn kept(&self) -> &PersistentState {
+    pub fn persistent_state(&self) -> &PersistentState {
         &self.persistent
     }
 
@@ -66,47 +70,49 @@ impl Agent {
     /// If a shim breaks its contract: a count decreases, or a task starts after its recall.
     pub fn step(&mut self, input: Input, now_ms: u64) -> Vec<Action> {
         if let Input::Connected(last_received) = input
-            && self.persistent.is_older_than(last_received)
+            && self.persistent.is_stale(last_received)
         {
-            return vec![Action::BeginAnew(last_received)];
+            return vec![Action::ResetState(last_received)];
         }
         self.now_ms = self.now_ms.max(now_ms);
         let mut effects = Effects::default();
         // After a freeze of the node, expired deadlines must take effect before any new input.
-        self.expire(&mut effects);
+        self.stop_expired_assignments(&mut effects);
         match input {
             Input::Desired(desired) => self.reconcile(desired, &mut effects),
-            Input::Shim(id, event) => self.on_shim(id, &event, &mut effects),
+            Input::Shim(id, event) => self.on_shim_event(id, &event, &mut effects),
             // A lease that no coordinator has renewed yet has no deadline that could expire.
-            Input::Lease(lease) => self.lease = Some(lease).filter(|lease| lease.strict_ms > 0),
-            Input::Connected(last_received) => self.connect(last_received, &mut effects),
-            Input::Acknowledged(up_to) => self.acknowledge(up_to, &mut effects),
-            Input::Tick => self.timer_ms = self.timer_ms.filter(|at_ms| *at_ms > self.now_ms),
-            Input::Fault { id, xid, ends: is_fatal } => {
-                self.on_fault(id, xid, is_fatal, &mut effects)
+            Input::Lease(lease) => {
+                self.lease = Some(lease).filter(|lease| lease.strict_until_ms > 0)
             }
-            Input::Full(id) => self.on_disk_full(id, &mut effects),
+            Input::Connected(last_received) => self.on_connected(last_received, &mut effects),
+            Input::Acknowledged(up_to) => self.on_acknowledged(up_to, &mut effects),
+            Input::Tick => self.timer_at_ms = self.timer_at_ms.filter(|at_ms| *at_ms > self.now_ms),
+            Input::GpuFault { id, xid, is_fatal } => {
+                self.on_gpu_fault(id, xid, is_fatal, &mut effects)
+            }
+            Input::DiskFull(id) => self.on_disk_full(id, &mut effects),
             Input::Checkpoint(id, report) => self.on_checkpoint(id, &report, &mut effects),
             Input::CheckpointProgress(id) => self.on_checkpoint_progress(id, &mut effects),
             Input::Progress(id, progress) => self.on_progress(id, progress, &mut effects),
-            Input::Silence { id, position, news: stall } => {
+            Input::Stall { id, position, report: stall } => {
                 self.on_stall_report(id, position, stall, &mut effects);
             }
         }
-        self.finish(effects)
+        self.finish_step(effects)
     }
 
     /// Takes every step that is due and returns the actions, with the disk write first.
-    pub(super) fn finish(&mut self, mut effects: Effects) -> Vec<Action> {
+    pub(super) fn finish_step(&mut self, mut effects: Effects) -> Vec<Action> {
         let ids: Vec<AssignmentId> = self.persistent.records.keys().copied().collect();
         for id in ids {
             self.advance(id, &mut effects);
         }
         self.drop_finished_records(&mut effects);
-        for id in std::mem::take(&mut effects.touched) {
+        for id in std::mem::take(&mut effects.dirty_records) {
             effects.changes.push(match self.persistent.records.get(&id) {
-                Some(record) => Change::Recorded(record.clone()),
-                None => Change::Forgotten(id),
+                Some(record) => StateChange::RecordUpdated(record.clone()),
+                None => StateChange::RecordDeleted(id),
             });
         }
         if !self.is_confirmed {
@@ -117,7 +123,7 @@ impl Agent {
         if !effects.changes.is_empty() {
             // A flush delays short jobs, so it is skipped for changes that can be recovered.
             let write_action =
-                if effects.is_recoverable() { Action::Note } else { Action::Persist };
+                if effects.is_recoverable() { Action::WriteUnflushed } else { Action::Persist };
             actions.push(write_action(effects.changes));
         }
         actions.append(&mut effects.actions);
@@ -130,32 +136,38 @@ impl Agent {
     fn advance(&mut self, id: AssignmentId, effects: &mut Effects) {
         let may_start = self.may_start();
         let awaits_older_incarnation = self.waits_for_older_incarnation(id);
-        let outbox_has_space = self.persistent.outbox.len() < AGENT_OUTBOX_MAX;
+        let outbox_has_space = self.persistent.outbox.len() < AGENT_REPORT_BACKLOG_MAX;
         let is_confirmed = self.is_confirmed;
         let now_ms = self.now_ms;
         let lease = self.lease;
         let Some(record) = self.persistent.records.get_mut(&id) else { return };
-        if record.is_live() && record.order < Order::Start && record.assignment.keep < record.len {
+        if record.is_live()
+            && record.instruction < ShimInstruction::Start
+            && record.assignment.startable_tasks < record.effective_len
+        {
             // Before the start instruction, tasks are recalled without involving the shim. After a
             // disk rollback, the record may count started tasks that left no trace on the node;
             // those are not recalled.
-            let recall_report = record.on_cut(record.assignment.keep.max(record.started));
-            self.report(id, recall_report, effects);
+            let recall_report =
+                record.recall_from(record.assignment.startable_tasks.max(record.started_count));
+            self.queue_reports(id, recall_report, effects);
         }
         let Some(record) = self.persistent.records.get_mut(&id) else { return };
-        if record.is_live() && record.ended == record.len {
+        if record.is_live() && record.exited_count == record.effective_len {
             record.on_chain_finished();
-            effects.touched.insert(id);
+            effects.dirty_records.insert(id);
         }
         match (record.state, record.stop) {
             (AssignmentState::Reaped, _) => {}
-            (AssignmentState::Exited | AssignmentState::Gone, _) => effects.kill(record),
-            (_, Some(_)) if record.order == Order::Nothing => self.reaped(id, effects),
+            (AssignmentState::Exited | AssignmentState::Gone, _) => effects.request_kill(record),
+            (_, Some(_)) if record.instruction == ShimInstruction::Nothing => {
+                self.on_reaped(id, effects)
+            }
             (_, Some(stop)) => {
                 if now_ms >= stop.kill_at_ms {
-                    effects.kill(record);
+                    effects.request_kill(record);
                 } else if record.signal_at_ms.take_if(|at_ms| now_ms >= *at_ms).is_some() {
-                    effects.order(id, Action::SignalStop(id));
+                    effects.instruct_shim(id, Action::SignalStop(id));
                 }
             }
             (_, None) => {
@@ -169,17 +181,17 @@ impl Agent {
                     .is_none_or(|lease| now_ms < record.assignment.deadline_ms(&lease))
                     || mutant!("made_to_be_killed");
                 let may_prepare = outbox_has_space && is_before_deadline;
-                if record.order == Order::Nothing
+                if record.instruction == ShimInstruction::Nothing
                     && may_prepare
                     && !awaits_older_incarnation
                     && is_confirmed
                 {
-                    record.order = Order::Prepare;
-                    effects.order(id, Action::Prepare(id));
+                    record.instruction = ShimInstruction::Prepare;
+                    effects.instruct_shim(id, Action::Prepare(id));
                 }
-                if record.order == Order::Prepare && should_start {
-                    record.order = Order::Start;
-                    effects.order(id, Action::Start { id, len: record.len });
+                if record.instruction == ShimInstruction::Prepare && should_start {
+                    record.instruction = ShimInstruction::Start;
+                    effects.instruct_shim(id, Action::Start { id, len: record.effective_len });
                 }
             }
         }
@@ -189,9 +201,9 @@ impl Agent {
     /// an assignment, its record stays, so that it is not mistaken for a new one.
     fn drop_finished_records(&mut self, effects: &mut Effects) {
         self.persistent.records.retain(|id, record| {
-            let is_finished = record.state == AssignmentState::Reaped && !record.wanted;
+            let is_finished = record.state == AssignmentState::Reaped && !record.is_desired;
             if is_finished {
-                effects.touched.insert(*id);
+                effects.dirty_records.insert(*id);
             }
             !is_finished
         });
@@ -209,25 +221,26 @@ impl Agent {
     /// Whether a rank may start now: the lease under which the desired set was created is the one
     /// that a majority has renewed, and it has not expired.
     fn may_start(&self) -> bool {
-        let is_valid =
-            |lease: Lease| lease.id == self.persistent.lease && self.now_ms < lease.strict_ms;
+        let is_valid = |lease: LeaseDeadlines| {
+            lease.id == self.persistent.lease && self.now_ms < lease.strict_until_ms
+        };
         self.is_confirmed && self.lease.is_some_and(is_valid)
     }
 
     /// Stops the assignments whose lease deadline has passed.
-    pub(super) fn expire(&mut self, effects: &mut Effects) {
+    pub(super) fn stop_expired_assignments(&mut self, effects: &mut Effects) {
         let Some(lease) = self.lease else { return };
         let now_ms = self.now_ms;
         for (id, record) in &mut self.persistent.records {
             if record.has_unkilled_shim() && now_ms >= record.assignment.deadline_ms(&lease) {
                 record.stop_immediately(ExitCause::Lost(LostReason::LeaseExpired), now_ms);
-                effects.touched.insert(*id);
+                effects.dirty_records.insert(*id);
             }
         }
     }
 
     /// Records an event from a shim.
-    fn on_shim(&mut self, id: AssignmentId, event: &ShimEvent, effects: &mut Effects) {
+    fn on_shim_event(&mut self, id: AssignmentId, event: &ShimEvent, effects: &mut Effects) {
         let now_ms = self.now_ms;
         let Some(record) = self.persistent.records.get_mut(&id) else {
             // The agent has no record of this shim: `Agent::restore` found it, and requested its
@@ -240,13 +253,13 @@ impl Agent {
         if record.state == AssignmentState::Reaped {
             return;
         }
-        effects.touched.insert(id);
+        effects.dirty_records.insert(id);
         let is_live = record.is_live();
         let reports: Vec<ReportKind> = match event {
             ShimEvent::Prepared => {
                 let ready_report = record.on_prepared();
                 if ready_report.is_none() {
-                    effects.ready.insert(id);
+                    effects.ready_without_report.insert(id);
                 }
                 ready_report.into_iter().collect()
             }
@@ -256,15 +269,16 @@ impl Agent {
             }
             ShimEvent::Failed(_) => Vec::new(),
             ShimEvent::Started(count) => record.on_started(*count).into_iter().collect(),
-            ShimEvent::Ended { first: first_position, endings: exits } => {
-                record.on_ended(*first_position, exits).into_iter().collect()
+            ShimEvent::Exited { first_position, exits } => {
+                record.on_exited(*first_position, exits).into_iter().collect()
             }
             // The reply to a recall may race with a failure that ended the whole chain.
-            ShimEvent::Cut(len) if is_live => record.on_cut(*len).into_iter().collect(),
-            ShimEvent::Cut(_) => Vec::new(),
-            ShimEvent::Died { started: started_count } => {
+            ShimEvent::Truncated(len) if is_live => record.recall_from(*len).into_iter().collect(),
+            ShimEvent::Truncated(_) => Vec::new(),
+            ShimEvent::Died { started_count } => {
                 if is_live {
-                    record.started = record.started.max((*started_count).min(record.len));
+                    record.started_count =
+                        record.started_count.max((*started_count).min(record.effective_len));
                     let cause = if mutant!("unknown_is_success") {
                         ExitCause::Exited(0)
                     } else {
@@ -274,25 +288,25 @@ impl Agent {
                 }
                 Vec::new()
             }
-            ShimEvent::Reaped => return self.reaped(id, effects),
+            ShimEvent::Reaped => return self.on_reaped(id, effects),
         };
-        self.report(id, reports, effects);
+        self.queue_reports(id, reports, effects);
     }
 
     /// Records that a GPU of an assignment has failed, and kills the assignment if the fault is
     /// fatal.
-    fn on_fault(&mut self, id: AssignmentId, xid: u32, is_fatal: bool, effects: &mut Effects) {
+    fn on_gpu_fault(&mut self, id: AssignmentId, xid: u32, is_fatal: bool, effects: &mut Effects) {
         let now_ms = self.now_ms;
         let Some(record) = self.persistent.records.get_mut(&id) else { return };
-        if !record.is_live() || record.order == Order::Nothing {
+        if !record.is_live() || record.instruction == ShimInstruction::Nothing {
             return;
         }
         // Later faults are consequences of the first one.
-        let first_xid = *record.fault.get_or_insert(xid);
+        let first_xid = *record.gpu_fault_xid.get_or_insert(xid);
         if is_fatal {
             record.stop_immediately(ExitCause::GpuFault(first_xid), now_ms);
         }
-        effects.touched.insert(id);
+        effects.dirty_records.insert(id);
     }
 
     /// Kills an assignment that exceeds its disk limit. The input repeats for as long as the limit
@@ -302,7 +316,7 @@ impl Agent {
         let Some(record) = self.persistent.records.get_mut(&id) else { return };
         if record.has_unkilled_shim() {
             record.stop_immediately(ExitCause::DiskFull, now_ms);
-            effects.touched.insert(id);
+            effects.dirty_records.insert(id);
         }
     }
 
@@ -315,73 +329,74 @@ impl Agent {
         stall: StallReport,
         effects: &mut Effects,
     ) {
-        if self.persistent.outbox.len() >= AGENT_OUTBOX_MAX / 2 {
+        if self.persistent.outbox.len() >= AGENT_REPORT_BACKLOG_MAX / 2 {
             return;
         }
         let Some(record) = self.persistent.records.get_mut(&id) else { return };
         if let Some(report) = record.on_stall_report(position, stall) {
-            self.report(id, [report], effects);
+            self.queue_reports(id, [report], effects);
         }
     }
 
     /// Handles an assignment whose last process is gone.
-    pub(super) fn reaped(&mut self, id: AssignmentId, effects: &mut Effects) {
+    pub(super) fn on_reaped(&mut self, id: AssignmentId, effects: &mut Effects) {
         let Some(record) = self.persistent.records.get_mut(&id) else { return };
         let reports = record.on_reaped();
-        if record.order > Order::Nothing {
+        if record.instruction > ShimInstruction::Nothing {
             effects.actions.push(Action::Release(id));
         }
-        self.report(id, reports, effects);
+        self.queue_reports(id, reports, effects);
     }
 
     /// Adds reports to the outbox, and marks the assignment's record as changed. The reports are
     /// sent once they are on disk.
-    pub(super) fn report(
+    pub(super) fn queue_reports(
         &mut self,
         assignment: AssignmentId,
         kinds: impl IntoIterator<Item = ReportKind>,
         effects: &mut Effects,
     ) {
-        effects.touched.insert(assignment);
+        effects.dirty_records.insert(assignment);
         for kind in kinds {
-            let report =
-                Report { sequence: self.persistent.next_sequence(), assignment, what: kind };
-            effects.change(&mut self.persistent, Change::Reported(report));
+            let report = Report { sequence: self.persistent.next_sequence(), assignment, kind };
+            effects.apply_change(&mut self.persistent, StateChange::ReportQueued(report));
         }
     }
 
     /// Handles a new control stream, whose leader has received reports up to `last_received`.
-    fn connect(&mut self, last_received: Sequence, effects: &mut Effects) {
-        if self.persistent.unconfirmed.is_some() || last_received > self.acknowledged() {
+    fn on_connected(&mut self, last_received: Sequence, effects: &mut Effects) {
+        if self.persistent.last_sequence_before_start.is_some()
+            || last_received > self.last_acknowledged()
+        {
             let checkpoints_to_resend = self.checkpoints_up_to(last_received);
-            effects.change(&mut self.persistent, Change::Acknowledged(last_received));
+            effects.apply_change(&mut self.persistent, StateChange::Acknowledged(last_received));
             checkpoints_to_resend
                 .iter()
                 .for_each(|(id, report)| self.report_checkpoint(*id, report, effects));
             // Flush the confirmation before sending any report created in the meantime.
-            effects.flush = true;
+            effects.must_flush = true;
         }
-        self.last_sent = self.acknowledged();
+        self.last_sent = self.last_acknowledged();
         if !self.is_confirmed {
             self.is_confirmed = true;
             let awaiting_shim =
-                self.persistent.records.values().filter(|record| record.waits_for_shim());
+                self.persistent.records.values().filter(|record| record.is_awaiting_start());
             effects.actions.extend(awaiting_shim.map(|record| Action::Prepare(record.id())));
         }
     }
 
     /// The sequence number of the last acknowledged report.
-    fn acknowledged(&self) -> Sequence {
+    fn last_acknowledged(&self) -> Sequence {
         match self.persistent.outbox.front() {
             Some(oldest_report) => Sequence(oldest_report.sequence.0 - 1),
-            None => self.persistent.last,
+            None => self.persistent.last_sequence,
         }
     }
 
-    fn acknowledge(&mut self, up_to: Sequence, effects: &mut Effects) {
+    fn on_acknowledged(&mut self, up_to: Sequence, effects: &mut Effects) {
         // Before the confirmation, an acknowledgment is meant for an earlier run of the agent.
-        if self.is_confirmed && up_to > self.acknowledged() {
-            effects.change(&mut self.persistent, Change::Acknowledged(up_to));
+        if self.is_confirmed && up_to > self.last_acknowledged() {
+            effects.apply_change(&mut self.persistent, StateChange::Acknowledged(up_to));
         }
     }
 
@@ -390,7 +405,8 @@ impl Agent {
         if !self.is_confirmed {
             return;
         }
-        let window_end = Sequence(self.acknowledged().0.saturating_add(AGENT_SENDS_MAX));
+        let window_end =
+            Sequence(self.last_acknowledged().0.saturating_add(UNACKNOWLEDGED_REPORTS_MAX));
         let last_sent = self.last_sent;
         let unsent =
             self.persistent.outbox.iter().skip_while(|report| report.sequence <= last_sent);
@@ -410,8 +426,8 @@ impl Agent {
             kill_at_ms.into_iter().chain(lease_deadline_ms).chain(record.signal_at_ms).min()
         });
         let Some(next_deadline_ms) = deadlines_ms.min() else { return };
-        if self.timer_ms.is_none_or(|at_ms| next_deadline_ms < at_ms) {
-            self.timer_ms = Some(next_deadline_ms);
+        if self.timer_at_ms.is_none_or(|at_ms| next_deadline_ms < at_ms) {
+            self.timer_at_ms = Some(next_deadline_ms);
             actions.push(Action::SetTimer(next_deadline_ms));
         }
     }
@@ -422,34 +438,36 @@ impl Effects {
     /// acknowledgments, since the reports are then resent, and for ready shims, since nothing has
     /// started.
     fn is_recoverable(&self) -> bool {
-        let is_change_recoverable = |change: &Change| match change {
-            Change::Acknowledged(_) => true,
-            Change::Recorded(record) => self.ready.contains(&record.id()),
-            Change::Booted(_)
-            | Change::Obeyed { .. }
-            | Change::Forgotten(_)
-            | Change::Reported(_) => false,
+        let is_change_recoverable = |change: &StateChange| match change {
+            StateChange::Acknowledged(_) => true,
+            StateChange::RecordUpdated(record) => self.ready_without_report.contains(&record.id()),
+            StateChange::Booted(_)
+            | StateChange::SetAccepted { .. }
+            | StateChange::RecordDeleted(_)
+            | StateChange::ReportQueued(_) => false,
         };
-        !self.flush && self.actions.is_empty() && self.changes.iter().all(is_change_recoverable)
+        !self.must_flush
+            && self.actions.is_empty()
+            && self.changes.iter().all(is_change_recoverable)
     }
 
     /// Applies a change to the persistent state, and queues it for writing.
-    pub(super) fn change(&mut self, persistent: &mut PersistentState, change: Change) {
+    pub(super) fn apply_change(&mut self, persistent: &mut PersistentState, change: StateChange) {
         persistent.apply(change.clone());
         self.changes.push(change);
     }
 
     /// Queues an action for a shim, and marks the record as changed so that it is written first.
-    pub(super) fn order(&mut self, id: AssignmentId, action: Action) {
-        self.touched.insert(id);
+    pub(super) fn instruct_shim(&mut self, id: AssignmentId, action: Action) {
+        self.dirty_records.insert(id);
         self.actions.push(action);
     }
 
     /// Queues the kill of an assignment, unless it was already requested.
-    fn kill(&mut self, record: &mut Record) {
-        if !record.killed {
-            record.killed = true;
-            self.order(record.id(), Action::Kill(record.id()));
+    fn request_kill(&mut self, record: &mut AssignmentRecord) {
+        if !record.is_kill_requested {
+            record.is_kill_requested = true;
+            self.instruct_shim(record.id(), Action::Kill(record.id()));
         }
     }
 }

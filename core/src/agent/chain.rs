@@ -51,11 +51,11 @@ impl Chain {
     /// The tasks at the positions `start..end`. Positions past the end of the chain are ignored.
     #[must_use]
     pub fn slice(&self, start: u32, end: u32) -> Chain {
-        Chain(self.links(start, end).collect())
+        Chain(self.links_in_range(start, end).collect())
     }
 
     /// The links that cover the positions `start..end`, trimmed to that range.
-    fn links(&self, start: u32, end: u32) -> impl Iterator<Item = ChainLink> + '_ {
+    fn links_in_range(&self, start: u32, end: u32) -> impl Iterator<Item = ChainLink> + '_ {
         let mut link_position = 0u32;
         self.0.iter().filter_map(move |link| {
             let start_offset = start.saturating_sub(link_position).min(link.tasks.len);
@@ -71,9 +71,9 @@ impl Chain {
 
     /// Whether `links` are the tasks of this chain from position `start` on.
     #[must_use]
-    pub fn has(&self, start: u32, links: &[ChainLink]) -> bool {
+    pub fn has_links_at(&self, start: u32, links: &[ChainLink]) -> bool {
         let len = links.iter().fold(0, |sum: u32, link| sum.saturating_add(link.tasks.len));
-        self.links(start, start.saturating_add(len)).eq(links.iter().copied())
+        self.links_in_range(start, start.saturating_add(len)).eq(links.iter().copied())
     }
 }
 
@@ -123,7 +123,7 @@ mod tests {
             let expected = plain_list.get(from as usize..clamped_end).unwrap_or_default();
             let slice = chain.slice(from, to);
             prop_assert_eq!(slice.tasks().collect::<Vec<_>>(), expected);
-            prop_assert!(chain.has(from, &slice.0));
+            prop_assert!(chain.has_links_at(from, &slice.0));
             prop_assert_eq!(chain.len() as usize, plain_list.len());
         }
     }

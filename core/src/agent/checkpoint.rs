@@ -9,9 +9,9 @@
 use super::automaton::{Agent, Effects};
 use super::desired::{AssignmentId, DesiredPhase};
 use super::persistent_state::PersistentState;
-use super::record::Record;
+use super::record::AssignmentRecord;
 use super::report::{Report, ReportKind};
-use crate::limits::AGENT_OUTBOX_MAX;
+use crate::limits::AGENT_REPORT_BACKLOG_MAX;
 use minicbor::{Decode, Encode};
 use yard_common::ExitCause;
 use yard_common::id::Sequence;
@@ -41,7 +41,8 @@ impl Agent {
         report: &CheckpointReport,
         effects: &mut Effects,
     ) {
-        let last_reported = self.persistent.records.get(&id).and_then(|record| record.checkpoint);
+        let last_reported =
+            self.persistent.records.get(&id).and_then(|record| record.last_checkpoint);
         if last_reported.is_none_or(|(last_number, _)| last_number < report.number) {
             self.report_checkpoint(id, report, effects);
         }
@@ -57,9 +58,9 @@ impl Agent {
         let received_reports =
             self.persistent.outbox.iter().take_while(|report| report.sequence <= last_received);
         let as_latest_checkpoint = |queued_report: &Report| {
-            let ReportKind::Checkpoint(report) = &queued_report.what else { return None };
+            let ReportKind::Checkpoint(report) = &queued_report.kind else { return None };
             let (_, sequence) =
-                self.persistent.records.get(&queued_report.assignment)?.checkpoint?;
+                self.persistent.records.get(&queued_report.assignment)?.last_checkpoint?;
             (sequence == queued_report.sequence).then(|| (queued_report.assignment, report.clone()))
         };
         received_reports.filter_map(as_latest_checkpoint).collect()
@@ -74,27 +75,29 @@ impl Agent {
     ) {
         let sequence = self.persistent.next_sequence();
         let Some(record) = self.persistent.records.get_mut(&id) else { return };
-        if record.is_live() && !record.is_replaced() {
-            record.checkpoint = Some((report.number, sequence));
-            self.report(id, [ReportKind::Checkpoint(report.clone())], effects);
+        if record.is_live() && !record.is_abandoned_by_cluster() {
+            record.last_checkpoint = Some((report.number, sequence));
+            self.queue_reports(id, [ReportKind::Checkpoint(report.clone())], effects);
         }
     }
 
     /// Reports that a checkpoint is being written. When the outbox backs up, these reports are the
     /// first to be dropped.
     pub(super) fn on_checkpoint_progress(&mut self, id: AssignmentId, effects: &mut Effects) {
-        let outbox_has_space = self.persistent.outbox.len() < AGENT_OUTBOX_MAX / 2;
-        if outbox_has_space && self.persistent.records.get(&id).is_some_and(Record::is_live) {
-            self.report(id, [ReportKind::CheckpointProgress], effects);
+        let outbox_has_space = self.persistent.outbox.len() < AGENT_REPORT_BACKLOG_MAX / 2;
+        if outbox_has_space
+            && self.persistent.records.get(&id).is_some_and(AssignmentRecord::is_live)
+        {
+            self.queue_reports(id, [ReportKind::CheckpointProgress], effects);
         }
     }
 }
 
-impl Record {
+impl AssignmentRecord {
     /// Whether the cluster considers the attempt finished, although it may still run on this node.
-    fn is_replaced(&self) -> bool {
+    fn is_abandoned_by_cluster(&self) -> bool {
         let phase = self.assignment.phase;
-        !self.wanted
+        !self.is_desired
             || matches!(phase, DesiredPhase::Stop { cause: ExitCause::StoppedWithGang, .. })
     }
 }
@@ -105,10 +108,10 @@ impl PersistentState {
     /// A rejected report is acknowledged too. But the leader sends the desired set before each
     /// acknowledgment, so by then the agent knows that the attempt has finished.
     #[must_use]
-    pub fn published(&self, record: &Record) -> Option<u64> {
-        let (number, sequence) = record.checkpoint?;
+    pub fn published_checkpoint(&self, record: &AssignmentRecord) -> Option<u64> {
+        let (number, sequence) = record.last_checkpoint?;
         let is_committed =
             self.outbox.front().is_none_or(|oldest_report| oldest_report.sequence > sequence);
-        (is_committed && !record.is_replaced()).then_some(number)
+        (is_committed && !record.is_abandoned_by_cluster()).then_some(number)
     }
 }

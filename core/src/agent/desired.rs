@@ -1,7 +1,7 @@
 //! The desired state of one node: the whole set of its assignments, with a fence.
 
 use super::chain::Chain;
-use super::machine::Lease;
+use super::interface::LeaseDeadlines;
 use super::progress::Permit;
 use minicbor::{Decode, Encode};
 use std::collections::BTreeSet;
@@ -41,7 +41,7 @@ impl fmt::Display for Fence {
 /// `Reaped`. An agent reports that even for an assignment that it first receives as `Stop`, but it
 /// cannot report on one that was in none of the sets it received.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Desired {
+pub struct DesiredSet {
     /// The version of the set. The agent ignores a set whose fence is not above that of the last
     /// set that it accepted.
     #[n(0)]
@@ -56,7 +56,7 @@ pub struct Desired {
     /// The number of the last health check requested of the node; 0 if there was none.
     #[n(3)]
     #[cbor(default)]
-    pub check: u32,
+    pub health_check_number: u32,
 }
 
 /// Identifies the part of an allocation on one node. There is one for each of the job's groups that
@@ -96,7 +96,7 @@ pub struct DesiredAssignment {
     /// it, which *recalls* the unstarted tasks beyond it: they return to the queue. A recall is
     /// final.
     #[n(3)]
-    pub keep: u32,
+    pub startable_tasks: u32,
     /// The phase that the assignment must reach.
     #[n(4)]
     pub phase: DesiredPhase,
@@ -115,7 +115,7 @@ pub struct DesiredAssignment {
     /// until a set arrives without this field, but for at most this many milliseconds. The grace
     /// period starts with the signal.
     #[n(8)]
-    pub checkpoint_ms: Option<u64>,
+    pub checkpoint_timeout_ms: Option<u64>,
     /// What a trial or a batch worker may do next.
     #[n(9)]
     pub permit: Option<Box<Permit>>,
@@ -164,37 +164,39 @@ pub enum DesiredPhase {
 
 /// A limit that a desired set violates. Such a set is rejected before the automaton sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub enum DesiredError {
+pub enum DesiredSetError {
     /// Too many assignments.
     #[error(
-        "assignments: {found} in set {fence}, at most {NODE_ASSIGNMENTS_MAX}; place fewer there"
+        "assignments: {count} in set {fence}, at most {NODE_ASSIGNMENTS_MAX}; place fewer there"
     )]
-    TooMany {
+    TooManyAssignments {
         /// The set.
         fence: Fence,
         /// The number of assignments.
-        found: usize,
+        count: usize,
     },
     /// An assignment id is listed twice.
     #[error("assignments: {0} is listed twice; merge the entries")]
-    Twice(AssignmentId),
+    DuplicateAssignment(AssignmentId),
     /// A chain has no tasks, or too many.
-    #[error("chain: assignment {id} has {found} tasks; give 1 to {CHAIN_TASKS_MAX}")]
+    #[error("chain: assignment {id} has {task_count} tasks; give 1 to {CHAIN_TASKS_MAX}")]
     ChainLength {
         /// The assignment.
         id: AssignmentId,
         /// The number of tasks.
-        found: u32,
+        task_count: u32,
     },
     /// `startable_tasks` exceeds the length of the chain. The message calls that field `keep`.
-    #[error("keep: {found} for assignment {id}; give at most the length of its chain, {len}")]
-    Keep {
+    #[error(
+        "keep: {startable_tasks} for assignment {id}; give at most the length of its chain, {chain_len}"
+    )]
+    TooManyStartableTasks {
         /// The assignment.
         id: AssignmentId,
         /// The value of `startable_tasks`.
-        found: u32,
+        startable_tasks: u32,
         /// The length of the chain.
-        len: u32,
+        chain_len: u32,
     },
     /// A duration exceeds the limit.
     #[error(
@@ -202,33 +204,33 @@ pub enum DesiredError {
         format_duration(*.found),
         format_duration(DURATION_MS_MAX)
     )]
-    TooLong {
+    DurationTooLong {
         /// The name of the field.
         field: &'static str,
         /// The assignment.
         id: AssignmentId,
         /// The duration, in milliseconds.
-        found: u64,
+        duration_ms: u64,
     },
 }
 
-impl Desired {
+impl DesiredSet {
     /// Checks the limits. The code that decodes a set must call this before it passes the set to
     /// the automaton.
     ///
     /// # Errors
     /// The first limit that is violated.
-    pub fn check(&self) -> Result<(), DesiredError> {
+    pub fn validate(&self) -> Result<(), DesiredSetError> {
         if self.assignments.len() > NODE_ASSIGNMENTS_MAX {
             let count = self.assignments.len();
-            return Err(DesiredError::TooMany { fence: self.fence, found: count });
+            return Err(DesiredSetError::TooManyAssignments { fence: self.fence, count });
         }
         let mut seen_ids = BTreeSet::new();
         for assignment in &self.assignments {
             if !seen_ids.insert(assignment.id) {
-                return Err(DesiredError::Twice(assignment.id));
+                return Err(DesiredSetError::DuplicateAssignment(assignment.id));
             }
-            assignment.check()?;
+            assignment.validate()?;
         }
         Ok(())
     }
@@ -237,30 +239,42 @@ impl Desired {
 impl DesiredAssignment {
     /// The time on the boot clock by which the assignment's processes must be dead.
     #[must_use]
-    pub fn deadline_ms(&self, lease: &Lease) -> u64 {
+    pub fn deadline_ms(&self, lease: &LeaseDeadlines) -> u64 {
         lease.deadline_ms(self.isolation, self.lease_extra_ms.unwrap_or(0))
     }
 
-    fn check(&self) -> Result<(), DesiredError> {
+    fn validate(&self) -> Result<(), DesiredSetError> {
         let id = self.id;
         let chain_len = self.chain.len();
         if chain_len == 0
             || chain_len > CHAIN_TASKS_MAX
             || self.chain.0.iter().any(|link| link.tasks.len == 0)
         {
-            return Err(DesiredError::ChainLength { id, found: chain_len });
+            return Err(DesiredSetError::ChainLength { id, task_count: chain_len });
         }
-        if self.keep > chain_len {
-            return Err(DesiredError::Keep { id, found: self.keep, len: chain_len });
+        if self.startable_tasks > chain_len {
+            return Err(DesiredSetError::TooManyStartableTasks {
+                id,
+                startable_tasks: self.startable_tasks,
+                chain_len,
+            });
         }
         if let Some(timeout_ms) =
-            self.checkpoint_ms.filter(|timeout_ms| *timeout_ms > DURATION_MS_MAX)
+            self.checkpoint_timeout_ms.filter(|timeout_ms| *timeout_ms > DURATION_MS_MAX)
         {
-            return Err(DesiredError::TooLong { field: "checkpoint_ms", id, found: timeout_ms });
+            return Err(DesiredSetError::DurationTooLong {
+                field: "checkpoint_ms",
+                id,
+                duration_ms: timeout_ms,
+            });
         }
         match self.phase {
             DesiredPhase::Stop { grace_ms, .. } if grace_ms > DURATION_MS_MAX => {
-                Err(DesiredError::TooLong { field: "grace_ms", id, found: grace_ms })
+                Err(DesiredSetError::DurationTooLong {
+                    field: "grace_ms",
+                    id,
+                    duration_ms: grace_ms,
+                })
             }
             DesiredPhase::Prepare
             | DesiredPhase::Start
@@ -275,55 +289,55 @@ mod tests {
     use super::*;
     use yard_common::id::{AttemptNumber, TaskRange};
 
-    fn desired(assignment_count: u64) -> Desired {
+    fn desired_set(assignment_count: u64) -> DesiredSet {
         let assignment = |allocation| DesiredAssignment {
             id: AssignmentId { allocation: AllocationId(allocation), group: 0 },
             job: JobId(1),
             chain: Chain::one(0, AttemptNumber(1)),
-            keep: 1,
+            startable_tasks: 1,
             phase: DesiredPhase::Run,
             isolation: Isolation::Fenced,
             time_limit_ms: None,
             lease_extra_ms: None,
-            checkpoint_ms: None,
+            checkpoint_timeout_ms: None,
             permit: None,
         };
         let fence = Fence { incarnation: Incarnation(1), generation: Generation(9) };
         let assignments = (0..assignment_count).map(assignment).collect();
-        Desired { fence, lease: LeaseId(1), assignments, check: 0 }
+        DesiredSet { fence, lease: LeaseId(1), assignments, health_check_number: 0 }
     }
 
     #[test]
     fn a_set_within_the_limits_is_valid_and_round_trips() {
-        let desired = desired(NODE_ASSIGNMENTS_MAX as u64);
-        desired.check().unwrap();
+        let desired = desired_set(NODE_ASSIGNMENTS_MAX as u64);
+        desired.validate().unwrap();
         let bytes = minicbor::to_vec(&desired).unwrap();
-        assert_eq!(minicbor::decode::<Desired>(&bytes).unwrap(), desired);
+        assert_eq!(minicbor::decode::<DesiredSet>(&bytes).unwrap(), desired);
     }
 
     #[test]
-    fn an_error_names_field_value_and_fix() {
-        let error_text = |desired: &Desired| desired.check().unwrap_err().to_string();
+    fn error_messages_name_the_field_the_value_and_the_fix() {
+        let error_text = |desired: &DesiredSet| desired.validate().unwrap_err().to_string();
         assert_eq!(
-            error_text(&desired(1_025)),
+            error_text(&desired_set(1_025)),
             "assignments: 1025 in set i1-g9, at most 1024; place fewer there"
         );
-        let mut duplicate = desired(2);
+        let mut duplicate = desired_set(2);
         duplicate.assignments[1].id = duplicate.assignments[0].id;
         assert_eq!(error_text(&duplicate), "assignments: 0 is listed twice; merge the entries");
-        let mut empty_chain = desired(1);
+        let mut empty_chain = desired_set(1);
         empty_chain.assignments[0].chain = Chain::default();
         assert_eq!(error_text(&empty_chain), "chain: assignment 0 has 0 tasks; give 1 to 256");
-        let mut empty_link = desired(1);
+        let mut empty_link = desired_set(1);
         empty_link.assignments[0].chain.0[0].tasks = TaskRange { first: 0, len: 0 };
-        assert!(empty_link.check().is_err());
-        let mut too_many_startable = desired(1);
-        too_many_startable.assignments[0].keep = 2;
+        assert!(empty_link.validate().is_err());
+        let mut too_many_startable = desired_set(1);
+        too_many_startable.assignments[0].startable_tasks = 2;
         assert_eq!(
             error_text(&too_many_startable),
             "keep: 2 for assignment 0; give at most the length of its chain, 1"
         );
-        let mut long_grace = desired(1);
+        let mut long_grace = desired_set(1);
         long_grace.assignments[0].id.group = 2;
         long_grace.assignments[0].phase =
             DesiredPhase::Stop { cause: ExitCause::Cancelled, grace_ms: u64::MAX };

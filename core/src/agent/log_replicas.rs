@@ -2,18 +2,18 @@
 
 use yard_common::id::{JobId, MemberId};
 
-/// Orders the coordinators by preference for a job's log replicas; the first `LOG_REPLICAS` keep
+/// Orders the coordinators by preference for a job's log replicas; the first `REPLICA_COUNT` keep
 /// one. A reader asks all of them in this order, since the membership may have changed after the
 /// replicas were written.
 ///
 /// Each coordinator has a score for each job, so jobs spread evenly, and a membership change
 /// affects few replicas (rendezvous hashing: Thaler, Ravishankar 1998).
 #[must_use]
-pub fn log_replica_members(
+pub fn coordinators_by_log_replica_preference(
     job: JobId,
     members: impl IntoIterator<Item = MemberId>,
 ) -> Vec<MemberId> {
-    let score = |member: MemberId| mix(mix(job.0) ^ member.0);
+    let score = |member: MemberId| split_mix_64(split_mix_64(job.0) ^ member.0);
     let mut scored: Vec<(u64, MemberId)> =
         members.into_iter().map(|member| (score(member), member)).collect();
     scored.sort_unstable_by_key(|scored_member| std::cmp::Reverse(*scored_member));
@@ -22,7 +22,7 @@ pub fn log_replica_members(
 }
 
 /// Hashes a number with the SplitMix64 mixing function (Steele, Lea, Flood 2014).
-fn mix(number: u64) -> u64 {
+fn split_mix_64(number: u64) -> u64 {
     let mut mixed = number.wrapping_add(0x9e37_79b9_7f4a_7c15);
     mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -35,18 +35,20 @@ mod tests {
     use std::collections::BTreeMap;
 
     #[test]
-    fn jobs_spread_evenly_and_keep_their_order_when_members_change() {
+    fn jobs_spread_evenly_and_keep_their_preferences_when_the_membership_changes() {
         let members = |count: u64| (1..=count).map(MemberId);
         let mut first_choice_counts = BTreeMap::new();
         for job in (1..=3_000).map(JobId) {
-            let preferences = log_replica_members(job, members(3));
+            let preferences = coordinators_by_log_replica_preference(job, members(3));
             assert_eq!(preferences.len(), 3);
             *first_choice_counts.entry(preferences[0]).or_insert(0) += 1;
             // Removing or adding a coordinator does not change the order of the others.
-            let after_removal =
-                log_replica_members(job, members(3).filter(|member| *member != preferences[0]));
+            let after_removal = coordinators_by_log_replica_preference(
+                job,
+                members(3).filter(|member| *member != preferences[0]),
+            );
             assert_eq!(after_removal, preferences[1..]);
-            let mut after_addition = log_replica_members(job, members(4));
+            let mut after_addition = coordinators_by_log_replica_preference(job, members(4));
             after_addition.retain(|member| *member != MemberId(4));
             assert_eq!(after_addition, preferences);
         }

@@ -37,8 +37,8 @@ mod automaton;
 mod chain;
 mod checkpoint;
 mod desired;
+mod interface;
 mod log_replicas;
-mod machine;
 mod persistent_state;
 mod progress;
 mod reconcile;
@@ -53,11 +53,11 @@ pub use automaton::Agent;
 pub use chain::{Chain, ChainLink};
 pub use checkpoint::CheckpointReport;
 pub use desired::{
-    AssignmentId, Desired, DesiredAssignment, DesiredError, DesiredPhase, Fence, Isolation,
+    AssignmentId, DesiredAssignment, DesiredPhase, DesiredSet, DesiredSetError, Fence, Isolation,
 };
-pub use log_replicas::log_replica_members;
-pub use machine::{Action, Ending, Found, Input, Lease, ShimEvent};
-pub use persistent_state::{Change, PersistentState};
+pub use interface::{Action, Input, LeaseDeadlines, ObservedExit, ObservedShim, ShimEvent};
+pub use log_replicas::coordinators_by_log_replica_preference;
+pub use persistent_state::{PersistentState, StateChange};
 pub use progress::{Permit, Progress};
-pub use record::{Order, Record, Stop};
+pub use record::{AssignmentRecord, ScheduledStop, ShimInstruction};
 pub use report::{Exit, Report, ReportKind};

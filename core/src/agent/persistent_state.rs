@@ -1,7 +1,7 @@
 //! The persistent state of an agent, and the changes to it.
 
 use super::desired::{AssignmentId, Fence};
-use super::record::Record;
+use super::record::AssignmentRecord;
 use super::report::Report;
 use crate::mutant;
 use minicbor::{Decode, Encode};
@@ -22,31 +22,31 @@ pub struct PersistentState {
     pub lease: LeaseId,
     /// The records of that set's assignments, and of others that are not reaped yet.
     #[n(3)]
-    pub records: BTreeMap<AssignmentId, Record>,
+    pub records: BTreeMap<AssignmentId, AssignmentRecord>,
     /// Reports that are not acknowledged, in order.
     #[n(4)]
     pub outbox: VecDeque<Report>,
     /// The sequence number of the last report created.
     #[n(5)]
-    pub last: Sequence,
+    pub last_sequence: Sequence,
     /// The last report that was created before the agent started. `None` once a leader has
     /// confirmed that it has received no later one. Until then this state may be stale, and reports
     /// created since the start may reuse the sequence numbers of reports that the leader already
     /// has.
     #[n(6)]
     #[cbor(default)]
-    pub unconfirmed: Option<Sequence>,
+    pub last_sequence_before_start: Option<Sequence>,
 }
 
 /// One change to the persistent state.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum Change {
+pub enum StateChange {
     /// The node has rebooted.
     #[n(0)]
     Booted(#[n(0)] BootId),
     /// The agent has accepted a new desired set.
     #[n(1)]
-    Obeyed {
+    SetAccepted {
         /// Its fence.
         #[n(0)]
         fence: Fence,
@@ -56,13 +56,13 @@ pub enum Change {
     },
     /// An assignment's record is new, or has changed.
     #[n(2)]
-    Recorded(#[n(0)] Record),
+    RecordUpdated(#[n(0)] AssignmentRecord),
     /// An assignment's record is deleted: the assignment is reaped, and has left the desired set.
     #[n(3)]
-    Forgotten(#[n(0)] AssignmentId),
+    RecordDeleted(#[n(0)] AssignmentId),
     /// A report was added to the outbox.
     #[n(4)]
-    Reported(#[n(0)] Report),
+    ReportQueued(#[n(0)] Report),
     /// The leader has received the reports up to this one. This also confirms the state, since the
     /// leader has no report that the state lacks.
     #[n(5)]
@@ -83,53 +83,54 @@ impl PersistentState {
             lease: LeaseId(0),
             records: BTreeMap::new(),
             outbox: VecDeque::new(),
-            last: last_sequence,
-            unconfirmed: None,
+            last_sequence,
+            last_sequence_before_start: None,
         }
     }
 
     /// Marks the state as unconfirmed when an agent starts. The mark must be on disk before the
     /// agent creates any report.
-    pub fn begin(&mut self) {
-        self.unconfirmed.get_or_insert(self.last);
+    pub fn mark_unconfirmed(&mut self) {
+        self.last_sequence_before_start.get_or_insert(self.last_sequence);
     }
 
     /// The sequence number of the next report.
     pub(super) fn next_sequence(&self) -> Sequence {
-        Sequence(self.last.0 + 1)
+        Sequence(self.last_sequence.0 + 1)
     }
 
     /// Whether this state is stale, given the last report that the leader has received. The disk
     /// was then rolled back, or has lost flushed writes.
-    pub(super) fn is_older_than(&self, last_received: Sequence) -> bool {
+    pub(super) fn is_stale(&self, last_received: Sequence) -> bool {
         // The mutant skips this check.
-        last_received > self.unconfirmed.unwrap_or(self.last) && !mutant!("old_memory_trusted")
+        last_received > self.last_sequence_before_start.unwrap_or(self.last_sequence)
+            && !mutant!("old_memory_trusted")
     }
 
     /// Applies one change. The driver replays the changes that are on disk in order.
-    pub fn apply(&mut self, change: Change) {
+    pub fn apply(&mut self, change: StateChange) {
         match change {
-            Change::Booted(boot) => self.boot = boot,
-            Change::Obeyed { fence, lease } => {
+            StateChange::Booted(boot) => self.boot = boot,
+            StateChange::SetAccepted { fence, lease } => {
                 assert!(fence > self.fence, "set {fence} is not above {}", self.fence);
                 self.fence = fence;
                 self.lease = lease;
             }
-            Change::Recorded(record) => {
+            StateChange::RecordUpdated(record) => {
                 self.records.insert(record.id(), record);
             }
-            Change::Forgotten(id) => {
+            StateChange::RecordDeleted(id) => {
                 self.records.remove(&id);
             }
-            Change::Reported(report) => {
+            StateChange::ReportQueued(report) => {
                 let sequence = report.sequence;
-                let last_sequence = self.last;
+                let last_sequence = self.last_sequence;
                 assert!(sequence > last_sequence, "report {sequence} comes after {last_sequence}");
-                self.last = sequence;
+                self.last_sequence = sequence;
                 self.outbox.push_back(report);
             }
-            Change::Acknowledged(up_to) => {
-                self.unconfirmed = None;
+            StateChange::Acknowledged(up_to) => {
+                self.last_sequence_before_start = None;
                 while self.outbox.front().is_some_and(|report| report.sequence <= up_to) {
                     self.outbox.pop_front();
                 }
@@ -151,21 +152,21 @@ mod tests {
         let mut persistent = PersistentState::new(BootId::from_u128(1), Fence::NONE, Sequence(10));
         // The agent starts twice without reaching a leader, and creates five reports each time.
         for _ in 0..2 {
-            persistent.begin();
+            persistent.mark_unconfirmed();
             for _ in 0..5 {
                 let sequence = persistent.next_sequence();
-                persistent.apply(Change::Reported(Report {
+                persistent.apply(StateChange::ReportQueued(Report {
                     sequence,
                     assignment,
-                    what: ReportKind::Reaped,
+                    kind: ReportKind::Reaped,
                 }));
             }
         }
-        assert!(!persistent.is_older_than(Sequence(10)));
-        assert!(persistent.is_older_than(Sequence(12)));
+        assert!(!persistent.is_stale(Sequence(10)));
+        assert!(persistent.is_stale(Sequence(12)));
         // After a leader's confirmation, the new reports count as part of the state.
-        persistent.apply(Change::Acknowledged(Sequence(10)));
-        assert!(!persistent.is_older_than(Sequence(20)));
-        assert!(persistent.is_older_than(Sequence(21)));
+        persistent.apply(StateChange::Acknowledged(Sequence(10)));
+        assert!(!persistent.is_stale(Sequence(20)));
+        assert!(persistent.is_stale(Sequence(21)));
     }
 }

@@ -5,7 +5,7 @@
 
 use super::automaton::{Agent, Effects};
 use super::desired::AssignmentId;
-use super::record::Record;
+use super::record::AssignmentRecord;
 use super::report::ReportKind;
 use crate::batch::{WorkGrant, WorkReport};
 use crate::search::TrialReport;
@@ -42,8 +42,8 @@ impl Agent {
         progress: Progress,
         effects: &mut Effects,
     ) {
-        if self.persistent.records.get(&id).is_some_and(Record::is_live) {
-            self.report(id, [ReportKind::Progress(progress)], effects);
+        if self.persistent.records.get(&id).is_some_and(AssignmentRecord::is_live) {
+            self.queue_reports(id, [ReportKind::Progress(progress)], effects);
         }
     }
 }

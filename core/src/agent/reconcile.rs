@@ -2,10 +2,10 @@
 
 use super::automaton::{Agent, Effects};
 use super::chain::Chain;
-use super::desired::{AssignmentId, Desired, DesiredAssignment, DesiredPhase};
-use super::machine::Action;
-use super::persistent_state::Change;
-use super::record::{Order, Record};
+use super::desired::{AssignmentId, DesiredAssignment, DesiredPhase, DesiredSet};
+use super::interface::Action;
+use super::persistent_state::StateChange;
+use super::record::{AssignmentRecord, ShimInstruction};
 use crate::mutant;
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,7 +16,7 @@ use yard_common::state::AssignmentState;
 
 impl Agent {
     /// Applies a desired set, unless its fence is not above that of the last accepted one.
-    pub(super) fn reconcile(&mut self, desired: Desired, effects: &mut Effects) {
+    pub(super) fn reconcile(&mut self, desired: DesiredSet, effects: &mut Effects) {
         if desired.fence <= self.persistent.fence && !mutant!("fence_ignored") {
             return;
         }
@@ -24,48 +24,48 @@ impl Agent {
         let lease = desired.lease;
         self.persistent.fence = fence;
         self.persistent.lease = lease;
-        effects.changes.push(Change::Obeyed { fence, lease });
+        effects.changes.push(StateChange::SetAccepted { fence, lease });
         let mut unmatched_assignments: BTreeMap<AssignmentId, DesiredAssignment> =
             desired.assignments.into_iter().map(|assignment| (assignment.id, assignment)).collect();
         let now_ms = self.now_ms;
         for (id, record) in &mut self.persistent.records {
-            effects.touched.insert(*id);
+            effects.dirty_records.insert(*id);
             match unmatched_assignments.remove(id) {
                 Some(assignment) => update_record(record, assignment, now_ms, effects),
                 None => {
-                    record.wanted = false;
-                    release(record, now_ms, effects);
+                    record.is_desired = false;
+                    stop_undesired(record, now_ms, effects);
                 }
             }
         }
         for (id, assignment) in unmatched_assignments {
-            effects.touched.insert(id);
-            let mut record = Record::new(assignment.clone());
+            effects.dirty_records.insert(id);
+            let mut record = AssignmentRecord::new(assignment.clone());
             match assignment.phase {
                 DesiredPhase::Prepare | DesiredPhase::Run => {}
                 DesiredPhase::Start => {
                     // The assignment was ready on this node once and may have started, but its
                     // record is gone. Treat it as lost, so that it never starts twice.
-                    record.order = Order::Start;
-                    record.started = record.len;
+                    record.instruction = ShimInstruction::Start;
+                    record.started_count = record.effective_len;
                     record.stop_immediately(ExitCause::Lost(LostReason::Unknown), now_ms);
                 }
                 DesiredPhase::Stop { cause, grace_ms } => {
-                    ask_to_stop(&mut record, cause, grace_ms, now_ms, effects);
+                    stop_with_grace(&mut record, cause, grace_ms, now_ms, effects);
                 }
             }
             self.persistent.records.insert(id, record);
         }
-        for id in self.superseded() {
+        for id in self.superseded_assignments() {
             if let Some(record) = self.persistent.records.get_mut(&id) {
-                release(record, now_ms, effects);
+                stop_undesired(record, now_ms, effects);
             }
         }
     }
 
     /// The assignments with a task that another assignment holds in a higher attempt. A set that
     /// was created after both attempts lists at most one of them, so this is only a safeguard.
-    fn superseded(&self) -> BTreeSet<AssignmentId> {
+    fn superseded_assignments(&self) -> BTreeSet<AssignmentId> {
         let active_records = self
             .persistent
             .records
@@ -73,7 +73,7 @@ impl Agent {
             .filter(|record| record.is_live() && record.stop.is_none());
         let mut links: Vec<(JobId, TaskRange, AttemptNumber, AssignmentId)> = active_records
             .flat_map(|record| {
-                let Chain(remaining_links) = record.remaining();
+                let Chain(remaining_links) = record.remaining_tasks();
                 let job = record.assignment.job;
                 let id = record.id();
                 remaining_links.into_iter().map(move |link| (job, link.tasks, link.attempt, id))
@@ -99,28 +99,29 @@ impl Agent {
 
 /// Updates the record of a known assignment from a newer desired set.
 fn update_record(
-    record: &mut Record,
+    record: &mut AssignmentRecord,
     assignment: DesiredAssignment,
     now_ms: u64,
     effects: &mut Effects,
 ) {
-    record.wanted = true;
+    record.is_desired = true;
     if (record.assignment.job, &record.assignment.chain) != (assignment.job, &assignment.chain) {
         // The id now names different work, so stop the work that runs under it.
-        return release(record, now_ms, effects);
+        return stop_undesired(record, now_ms, effects);
     }
-    let startable_tasks = assignment.keep;
-    if startable_tasks < record.len
-        && startable_tasks < record.assignment.keep
-        && record.order == Order::Start
+    let startable_tasks = assignment.startable_tasks;
+    if startable_tasks < record.effective_len
+        && startable_tasks < record.assignment.startable_tasks
+        && record.instruction == ShimInstruction::Start
     {
-        effects.order(record.id(), Action::Cut { id: record.id(), len: startable_tasks });
+        effects
+            .instruct_shim(record.id(), Action::Truncate { id: record.id(), len: startable_tasks });
     }
     record.assignment = assignment;
     let DesiredPhase::Stop { cause, grace_ms } = record.assignment.phase else { return };
     let is_signal_unsent = record.stop.is_none() || record.signal_at_ms.is_some();
     let may_await_checkpoint = record.state == AssignmentState::Running && is_signal_unsent;
-    match record.assignment.checkpoint_ms.filter(|_| may_await_checkpoint) {
+    match record.assignment.checkpoint_timeout_ms.filter(|_| may_await_checkpoint) {
         Some(timeout_ms) => {
             // A later set never postpones the signal.
             let signal_at_ms =
@@ -128,21 +129,21 @@ fn update_record(
             record.signal_at_ms = Some(signal_at_ms);
             record.schedule_requested_stop(cause, signal_at_ms.saturating_add(grace_ms));
         }
-        None => ask_to_stop(record, cause, grace_ms, now_ms, effects),
+        None => stop_with_grace(record, cause, grace_ms, now_ms, effects),
     }
 }
 
 /// Stops an assignment that is no longer desired, without a grace period. Its attempt has already
 /// finished in the cluster's state, so the cause has no effect.
-fn release(record: &mut Record, now_ms: u64, effects: &mut Effects) {
+fn stop_undesired(record: &mut AssignmentRecord, now_ms: u64, effects: &mut Effects) {
     let grace_ms = 0;
-    ask_to_stop(record, ExitCause::StoppedWithGang, grace_ms, now_ms, effects);
+    stop_with_grace(record, ExitCause::StoppedWithGang, grace_ms, now_ms, effects);
 }
 
 /// Stops an assignment: signals its ranks now, and kills them after the grace period. An assignment
 /// that has not been started gets neither signal nor grace period.
-fn ask_to_stop(
-    record: &mut Record,
+fn stop_with_grace(
+    record: &mut AssignmentRecord,
     cause: ExitCause,
     grace_ms: u64,
     now_ms: u64,
@@ -151,10 +152,10 @@ fn ask_to_stop(
     if !record.is_live() {
         return;
     }
-    let grace_ms = if record.order == Order::Start { grace_ms } else { 0 };
+    let grace_ms = if record.instruction == ShimInstruction::Start { grace_ms } else { 0 };
     let was_signal_delayed = record.signal_at_ms.take().is_some();
     if (record.stop.is_none() || was_signal_delayed) && grace_ms > 0 {
-        effects.order(record.id(), Action::SignalStop(record.id()));
+        effects.instruct_shim(record.id(), Action::SignalStop(record.id()));
     }
     record.schedule_requested_stop(cause, now_ms.saturating_add(grace_ms));
 }

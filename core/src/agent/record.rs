@@ -7,7 +7,7 @@
 
 use super::chain::{Chain, ChainLink};
 use super::desired::{AssignmentId, DesiredAssignment, DesiredPhase};
-use super::machine::Ending;
+use super::interface::ObservedExit;
 use super::report::{Exit, ReportKind};
 use crate::stall::StallReport;
 use minicbor::{Decode, Encode};
@@ -23,7 +23,7 @@ const KILLED_BY_SIGKILL: ExitCause = ExitCause::Signaled(9);
 /// receives it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(index_only)]
-pub enum Order {
+pub enum ShimInstruction {
     /// No instruction was given, so no shim was created.
     #[n(0)]
     Nothing,
@@ -37,7 +37,7 @@ pub enum Order {
 
 /// The termination of an assignment before its chain has finished.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Stop {
+pub struct ScheduledStop {
     /// The exit cause of the stopped tasks. A later stop does not change it.
     #[n(0)]
     pub cause: ExitCause,
@@ -47,55 +47,55 @@ pub struct Stop {
     /// Whether a desired set caused the stop. If not, the agent must report an exit even if no task
     /// has started, so that the leader learns the cause.
     #[n(2)]
-    pub asked: bool,
+    pub is_requested: bool,
 }
 
 /// The persistent record of one assignment.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Record {
+pub struct AssignmentRecord {
     /// The assignment, from the last desired set that listed it.
     #[n(0)]
     pub assignment: DesiredAssignment,
     /// Whether the last desired set lists the assignment. If not, the record is dropped once it is
     /// reaped.
     #[n(1)]
-    pub wanted: bool,
+    pub is_desired: bool,
     /// The observed state.
     #[n(2)]
     pub state: AssignmentState,
     /// The furthest instruction that was given to the shim.
     #[n(3)]
-    pub order: Order,
+    pub instruction: ShimInstruction,
     /// The length of the chain without its recalled tasks: those that have started or may still
     /// start.
     #[n(4)]
-    pub len: u32,
+    pub effective_len: u32,
     /// The number of tasks that have started, or may have.
     #[n(5)]
-    pub started: u32,
+    pub started_count: u32,
     /// The number of tasks that have exited.
     #[n(6)]
-    pub ended: u32,
+    pub exited_count: u32,
     /// Set once the assignment must stop early.
     #[n(7)]
-    pub stop: Option<Stop>,
+    pub stop: Option<ScheduledStop>,
     /// Whether the kill was requested since the agent started.
     #[n(8)]
-    pub killed: bool,
+    pub is_kill_requested: bool,
     /// The XID of the first GPU fault during the current task.
     #[n(9)]
     #[cbor(default)]
-    pub fault: Option<u32>,
+    pub gpu_fault_xid: Option<u32>,
     /// Whether the current task was last reported as stalled.
     #[n(10)]
     #[cbor(default)]
-    pub silent: bool,
+    pub is_stalled: bool,
     /// When the stop signal is due, by the boot clock, while it is delayed for a checkpoint.
     #[n(11)]
     pub signal_at_ms: Option<u64>,
     /// The number of the last reported checkpoint, and the sequence number of that report.
     #[n(12)]
-    pub checkpoint: Option<(u64, Sequence)>,
+    pub last_checkpoint: Option<(u64, Sequence)>,
 }
 
 /// How one task exited: the fields of an [`Exit`] other than its tasks.
@@ -113,25 +113,25 @@ impl ExitDetails {
     }
 }
 
-impl Record {
+impl AssignmentRecord {
     /// The record of a new assignment, for which no instruction was given yet.
     #[must_use]
-    pub fn new(assignment: DesiredAssignment) -> Record {
+    pub fn new(assignment: DesiredAssignment) -> AssignmentRecord {
         let len = assignment.chain.len();
-        Record {
+        AssignmentRecord {
             assignment,
-            wanted: true,
+            is_desired: true,
             state: AssignmentState::Preparing,
-            order: Order::Nothing,
-            len,
-            started: 0,
-            ended: 0,
+            instruction: ShimInstruction::Nothing,
+            effective_len: len,
+            started_count: 0,
+            exited_count: 0,
             stop: None,
-            killed: false,
-            fault: None,
-            silent: false,
+            is_kill_requested: false,
+            gpu_fault_xid: None,
+            is_stalled: false,
             signal_at_ms: None,
-            checkpoint: None,
+            last_checkpoint: None,
         }
     }
 
@@ -152,28 +152,30 @@ impl Record {
 
     /// Whether the chain has not finished, a shim was requested for it, and its kill was not.
     pub(super) fn has_unkilled_shim(&self) -> bool {
-        self.is_live() && self.order > Order::Nothing && !self.killed
+        self.is_live() && self.instruction > ShimInstruction::Nothing && !self.is_kill_requested
     }
 
     /// Whether the shim was instructed to prepare, and the assignment has neither started nor been
     /// stopped. If its shim is gone, the assignment needs a new one.
-    pub(super) fn waits_for_shim(&self) -> bool {
+    pub(super) fn is_awaiting_start(&self) -> bool {
         matches!(self.state, AssignmentState::Preparing | AssignmentState::Ready)
-            && self.order == Order::Prepare
+            && self.instruction == ShimInstruction::Prepare
             && self.stop.is_none()
     }
 
     /// The tasks that are running or may still start.
     #[must_use]
-    pub fn remaining(&self) -> Chain {
-        self.assignment.chain.slice(self.ended, self.len.min(self.assignment.keep))
+    pub fn remaining_tasks(&self) -> Chain {
+        self.assignment
+            .chain
+            .slice(self.exited_count, self.effective_len.min(self.assignment.startable_tasks))
     }
 
     /// Moves to `next_state`.
     ///
     /// # Panics
     /// If `AssignmentState` does not allow the transition.
-    fn enter(&mut self, next_state: AssignmentState) {
+    fn transition_to(&mut self, next_state: AssignmentState) {
         let id = self.id();
         let state = self.state;
         assert!(
@@ -188,7 +190,7 @@ impl Record {
         if self.state != AssignmentState::Preparing {
             return None;
         }
-        self.enter(AssignmentState::Ready);
+        self.transition_to(AssignmentState::Ready);
         let waits_for_gang =
             matches!(self.assignment.phase, DesiredPhase::Prepare) && self.stop.is_none();
         waits_for_gang.then_some(ReportKind::Ready)
@@ -199,21 +201,24 @@ impl Record {
     /// # Panics
     /// If a task started after its recall, or without the start instruction.
     pub(super) fn on_started(&mut self, count: u32) -> Option<ReportKind> {
-        if count <= self.started {
+        if count <= self.started_count {
             return None;
         }
         let id = self.id();
-        let effective_len = self.len;
+        let effective_len = self.effective_len;
         assert!(
             count <= effective_len,
             "assignment {id} started {count} tasks, {effective_len} are not recalled"
         );
-        assert!(self.order == Order::Start, "assignment {id} started without an order");
+        assert!(
+            self.instruction == ShimInstruction::Start,
+            "assignment {id} started without an order"
+        );
         if self.state != AssignmentState::Running {
-            self.enter(AssignmentState::Running);
+            self.transition_to(AssignmentState::Running);
         }
-        let newly_started = self.assignment.chain.slice(self.started, count);
-        self.started = count;
+        let newly_started = self.assignment.chain.slice(self.started_count, count);
+        self.started_count = count;
         Some(ReportKind::Started(newly_started))
     }
 
@@ -225,18 +230,18 @@ impl Record {
     ) -> Option<ReportKind> {
         let is_running = self.state == AssignmentState::Running
             && self.stop.is_none()
-            && self.ended == position
-            && self.started > position;
+            && self.exited_count == position
+            && self.started_count > position;
         let (is_stalled, report) = match stall {
-            StallReport::Silent(inactive_for_ms) => {
-                (true, ReportKind::Silent { for_ms: inactive_for_ms })
+            StallReport::Stalled(inactive_for_ms) => {
+                (true, ReportKind::Stalled { inactive_for_ms })
             }
             StallReport::Active => (false, ReportKind::Active),
         };
-        if !is_running || self.silent == is_stalled {
+        if !is_running || self.is_stalled == is_stalled {
             return None;
         }
-        self.silent = is_stalled;
+        self.is_stalled = is_stalled;
         Some(report)
     }
 
@@ -244,9 +249,9 @@ impl Record {
     ///
     /// # Panics
     /// If the exit of an earlier task is missing.
-    pub(super) fn on_ended(&mut self, first: u32, exits: &[Ending]) -> Option<ReportKind> {
+    pub(super) fn on_exited(&mut self, first: u32, exits: &[ObservedExit]) -> Option<ReportKind> {
         let id = self.id();
-        let known = self.ended;
+        let known = self.exited_count;
         assert!(first <= known, "assignment {id} ended at {first}, only {known} are known to have");
         let new_exits = exits.get((known - first) as usize..).unwrap_or_default();
         if new_exits.is_empty() {
@@ -254,13 +259,14 @@ impl Record {
         }
         let stop_cause = self.stop.map(|stop| stop.cause);
         // A shim may observe that its ranks were killed before it receives the kill request.
-        let is_kill_requested = self.killed;
-        let was_stopped =
-            |exit: &Ending| exit.stopped || is_kill_requested && exit.status == KILLED_BY_SIGKILL;
-        self.silent = false;
+        let is_kill_requested = self.is_kill_requested;
+        let was_stopped = |exit: &ObservedExit| {
+            exit.was_stopped || is_kill_requested && exit.status == KILLED_BY_SIGKILL
+        };
+        self.is_stalled = false;
         // The fault belongs to the task that was running: the first of this batch.
-        let mut gpu_fault_xid = self.fault.take();
-        let to_details = |exit: &Ending| {
+        let mut gpu_fault_xid = self.gpu_fault_xid.take();
+        let to_details = |exit: &ObservedExit| {
             let overriding_cause = match (stop_cause, gpu_fault_xid.take()) {
                 (Some(cause), _) if was_stopped(exit) => Some(cause),
                 (_, Some(xid)) if !exit.status.is_success() => Some(ExitCause::GpuFault(xid)),
@@ -273,35 +279,35 @@ impl Record {
             }
         };
         let details: Vec<ExitDetails> = new_exits.iter().map(to_details).collect();
-        Some(ReportKind::Exited(self.end_tasks(details.into_iter())))
+        Some(ReportKind::Exited(self.record_exits(details.into_iter())))
     }
 
     /// Records the next tasks as exited, one for each item of `details`. Returns their exits, with
     /// equal exits of consecutive tasks merged.
-    fn end_tasks(&mut self, details: impl Iterator<Item = ExitDetails>) -> Vec<Exit> {
-        let tasks = self.assignment.chain.tasks().skip(self.ended as usize);
+    fn record_exits(&mut self, details: impl Iterator<Item = ExitDetails>) -> Vec<Exit> {
+        let tasks = self.assignment.chain.tasks().skip(self.exited_count as usize);
         let mut exits: Vec<Exit> = Vec::new();
-        let mut exited_count = self.ended;
+        let mut exited_count = self.exited_count;
         for ((task, attempt), ExitDetails { cause, overridden_status, rank }) in tasks.zip(details)
         {
             exited_count += 1;
             let link = ChainLink { tasks: TaskRange::one(task), attempt };
-            let exit = Exit { link, cause, status: overridden_status, rank };
+            let exit = Exit { link, cause, overridden_status, rank };
             match exits.last_mut() {
-                Some(previous_exit) if previous_exit.continues_with(&exit) => {
+                Some(previous_exit) if previous_exit.can_merge_with(&exit) => {
                     previous_exit.link.tasks.len += 1
                 }
                 Some(_) | None => exits.push(exit),
             }
         }
         let id = self.id();
-        let len = self.len;
+        let len = self.effective_len;
         assert!(
             exited_count <= len,
             "assignment {id} ended {exited_count} tasks, {len} are not recalled"
         );
-        self.ended = exited_count;
-        self.started = self.started.max(exited_count);
+        self.exited_count = exited_count;
+        self.started_count = self.started_count.max(exited_count);
         exits
     }
 
@@ -309,18 +315,18 @@ impl Record {
     ///
     /// # Panics
     /// If one of those has started.
-    pub(super) fn on_cut(&mut self, len: u32) -> Option<ReportKind> {
-        if len >= self.len {
+    pub(super) fn recall_from(&mut self, len: u32) -> Option<ReportKind> {
+        if len >= self.effective_len {
             return None;
         }
         let id = self.id();
-        let started_count = self.started;
+        let started_count = self.started_count;
         assert!(
             started_count <= len,
             "assignment {id} cut at {len}, but {started_count} have started"
         );
-        let recalled_tasks = self.assignment.chain.slice(len, self.len);
-        self.len = len;
+        let recalled_tasks = self.assignment.chain.slice(len, self.effective_len);
+        self.effective_len = len;
         Some(ReportKind::Recalled(recalled_tasks))
     }
 
@@ -328,50 +334,50 @@ impl Record {
     /// recalled, and may run elsewhere without using a retry.
     pub(super) fn on_failed(&mut self, cause: ExitCause) -> Vec<ReportKind> {
         let mut reports = Vec::new();
-        if self.started == 0 && self.len > 0 {
-            let exits = self.end_tasks(std::iter::once(ExitDetails::without_status(cause)));
+        if self.started_count == 0 && self.effective_len > 0 {
+            let exits = self.record_exits(std::iter::once(ExitDetails::without_status(cause)));
             reports.push(ReportKind::Exited(exits));
         }
-        reports.extend(self.on_cut(self.ended));
+        reports.extend(self.recall_from(self.exited_count));
         reports
     }
 
     pub(super) fn on_chain_finished(&mut self) {
-        self.enter(AssignmentState::Exited);
+        self.transition_to(AssignmentState::Exited);
     }
 
     /// Records that no process remains, and reports every task that is not accounted for yet.
     pub(super) fn on_reaped(&mut self) -> Vec<ReportKind> {
         let shim_lost = ExitCause::Lost(LostReason::Shim);
         let (cause, is_requested) =
-            self.stop.map_or((shim_lost, false), |stop| (stop.cause, stop.asked));
+            self.stop.map_or((shim_lost, false), |stop| (stop.cause, stop.is_requested));
         let mut reports = Vec::new();
-        if self.ended < self.started {
-            let unaccounted_count = (self.started - self.ended) as usize;
+        if self.exited_count < self.started_count {
+            let unaccounted_count = (self.started_count - self.exited_count) as usize;
             let details =
                 std::iter::repeat_n(ExitDetails::without_status(cause), unaccounted_count);
-            reports.push(ReportKind::Exited(self.end_tasks(details)));
+            reports.push(ReportKind::Exited(self.record_exits(details)));
         } else if !is_requested && self.is_live() {
             reports.extend(self.on_failed(cause));
         }
-        reports.extend(self.on_cut(self.ended));
-        self.enter(AssignmentState::Reaped);
+        reports.extend(self.recall_from(self.exited_count));
+        self.transition_to(AssignmentState::Reaped);
         reports.push(ReportKind::Reaped);
         reports
     }
 
     /// Schedules a kill for now, on the agent's own initiative.
     pub(super) fn stop_immediately(&mut self, cause: ExitCause, now_ms: u64) {
-        self.stop_at(Stop { cause, kill_at_ms: now_ms, asked: false });
+        self.schedule_stop(ScheduledStop { cause, kill_at_ms: now_ms, is_requested: false });
     }
 
     /// Schedules the kill for a stop that a desired set caused.
     pub(super) fn schedule_requested_stop(&mut self, cause: ExitCause, kill_at_ms: u64) {
-        self.stop_at(Stop { cause, kill_at_ms, asked: true });
+        self.schedule_stop(ScheduledStop { cause, kill_at_ms, is_requested: true });
     }
 
     /// Records a stop. An existing stop keeps its cause, and the earlier kill time wins.
-    fn stop_at(&mut self, new_stop: Stop) {
+    fn schedule_stop(&mut self, new_stop: ScheduledStop) {
         let stop = self.stop.get_or_insert(new_stop);
         stop.kill_at_ms = stop.kill_at_ms.min(new_stop.kill_at_ms);
     }
@@ -379,9 +385,10 @@ impl Record {
 
 impl Exit {
     /// Whether `next` is the following task of the same link, and exited in the same way.
-    fn continues_with(&self, next: &Exit) -> bool {
+    fn can_merge_with(&self, next: &Exit) -> bool {
         self.link.tasks.end() == next.link.tasks.first
             && self.link.attempt == next.link.attempt
-            && (self.cause, self.status, self.rank) == (next.cause, next.status, next.rank)
+            && (self.cause, self.overridden_status, self.rank)
+                == (next.cause, next.overridden_status, next.rank)
     }
 }

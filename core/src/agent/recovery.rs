@@ -2,9 +2,9 @@
 
 use super::automaton::{Agent, Effects};
 use super::desired::AssignmentId;
-use super::machine::{Action, Found, Lease};
-use super::persistent_state::{Change, PersistentState};
-use super::record::{Order, Record};
+use super::interface::{Action, LeaseDeadlines, ObservedShim};
+use super::persistent_state::{PersistentState, StateChange};
+use super::record::{AssignmentRecord, ShimInstruction};
 use super::report::ReportKind;
 use std::collections::BTreeMap;
 use yard_common::ExitCause;
@@ -20,17 +20,17 @@ impl Agent {
     pub fn restore(
         persistent: PersistentState,
         boot: BootId,
-        shims: Vec<Found>,
-        lease: Option<Lease>,
+        shims: Vec<ObservedShim>,
+        lease: Option<LeaseDeadlines>,
         now_ms: u64,
     ) -> (Agent, Vec<Action>) {
         let mut agent = Agent::new(persistent, lease, now_ms);
         let mut effects = Effects::default();
         let has_rebooted = agent.persistent.boot != boot;
         if has_rebooted {
-            effects.change(&mut agent.persistent, Change::Booted(boot));
+            effects.apply_change(&mut agent.persistent, StateChange::Booted(boot));
         }
-        let mut unadopted_shims: BTreeMap<AssignmentId, Found> =
+        let mut unadopted_shims: BTreeMap<AssignmentId, ObservedShim> =
             shims.into_iter().map(|shim| (shim.id, shim)).collect();
         let ids: Vec<AssignmentId> = agent.persistent.records.keys().copied().collect();
         for id in ids {
@@ -39,8 +39,8 @@ impl Agent {
         // A record is written before its shim is created. So the remaining shims belong to records
         // that were reaped and dropped, or to a persistent state that was lost.
         effects.actions.extend(unadopted_shims.into_keys().map(Action::Kill));
-        agent.expire(&mut effects);
-        let actions = agent.finish(effects);
+        agent.stop_expired_assignments(&mut effects);
+        let actions = agent.finish_step(effects);
         (agent, actions)
     }
 
@@ -48,7 +48,7 @@ impl Agent {
     fn adopt(
         &mut self,
         id: AssignmentId,
-        observed_shim: Option<Found>,
+        observed_shim: Option<ObservedShim>,
         has_rebooted: bool,
         effects: &mut Effects,
     ) {
@@ -68,98 +68,111 @@ impl Agent {
             }
             return;
         }
-        let is_shim_alive = observed_shim.as_ref().is_some_and(|shim| shim.alive) && !has_rebooted;
+        let is_shim_alive =
+            observed_shim.as_ref().is_some_and(|shim| shim.is_alive) && !has_rebooted;
         let mut reports = Vec::new();
         match &observed_shim {
-            Some(shim) => reports = catch_up(record, shim, is_shim_alive),
+            Some(shim) => reports = update_record_from_shim(record, shim, is_shim_alive),
             // Without a trace of the shim, every task that the start instruction covered may have
             // started.
-            None if record.order == Order::Start => record.started = record.len,
+            None if record.instruction == ShimInstruction::Start => {
+                record.started_count = record.effective_len
+            }
             None => {}
         }
         // The agent may have crashed between recording the kill and sending it.
-        record.killed = false;
+        record.is_kill_requested = false;
         match observed_shim {
-            Some(shim) if is_shim_alive => repeat_orders(record, &shim, now_ms, effects),
+            Some(shim) if is_shim_alive => repeat_instructions(record, &shim, now_ms, effects),
             _ if has_rebooted => mark_lost(record, LostReason::Reboot, now_ms),
             Some(_) => mark_lost(record, LostReason::Shim, now_ms),
-            None => match record.order {
-                Order::Nothing => {}
-                Order::Prepare if record.is_live() && record.stop.is_none() => {
+            None => match record.instruction {
+                ShimInstruction::Nothing => {}
+                ShimInstruction::Prepare if record.is_live() && record.stop.is_none() => {
                     effects.actions.push(Action::Prepare(id));
                 }
-                Order::Prepare => {}
-                Order::Start => mark_lost(record, LostReason::Shim, now_ms),
+                ShimInstruction::Prepare => {}
+                ShimInstruction::Start => mark_lost(record, LostReason::Shim, now_ms),
             },
         }
-        self.report(id, reports, effects);
+        self.queue_reports(id, reports, effects);
         if has_rebooted {
-            self.reaped(id, effects);
+            self.on_reaped(id, effects);
         }
     }
 }
 
 /// Records the shim's progress since the record was written, and returns the reports.
-fn catch_up(record: &mut Record, shim: &Found, is_shim_alive: bool) -> Vec<ReportKind> {
+fn update_record_from_shim(
+    record: &mut AssignmentRecord,
+    shim: &ObservedShim,
+    is_shim_alive: bool,
+) -> Vec<ReportKind> {
     let mut reports = Vec::new();
     if !record.is_live() {
         // Every task is accounted for.
         return reports;
     }
-    if shim.prepared {
+    if shim.is_prepared {
         reports.extend(record.on_prepared());
     }
-    if shim.start_given {
-        record.order = Order::Start;
-        reports.extend(record.on_cut(shim.len));
+    if shim.has_received_start {
+        record.instruction = ShimInstruction::Start;
+        reports.extend(record.recall_from(shim.effective_len));
         if is_shim_alive {
-            reports.extend(record.on_started(shim.started));
+            reports.extend(record.on_started(shim.started_count));
         } else {
-            record.started = record.started.max(shim.started.min(record.len));
+            record.started_count =
+                record.started_count.max(shim.started_count.min(record.effective_len));
         }
         let first_position = 0;
-        reports.extend(record.on_ended(first_position, &shim.endings));
-    } else if record.order == Order::Start {
+        reports.extend(record.on_exited(first_position, &shim.exits));
+    } else if record.instruction == ShimInstruction::Start {
         // The agent crashed before it sent the start instruction: the shim's state proves that
         // nothing ran.
-        record.order = Order::Prepare;
+        record.instruction = ShimInstruction::Prepare;
     }
-    if let Some(cause) = shim.failed.filter(|_| record.stop.is_none()) {
+    if let Some(cause) = shim.failure.filter(|_| record.stop.is_none()) {
         reports.extend(record.on_failed(cause));
     }
     reports
 }
 
 /// Repeats the instructions that a live shim may have missed.
-fn repeat_orders(record: &mut Record, shim: &Found, now_ms: u64, effects: &mut Effects) {
+fn repeat_instructions(
+    record: &mut AssignmentRecord,
+    shim: &ObservedShim,
+    now_ms: u64,
+    effects: &mut Effects,
+) {
     let id = record.id();
     if !record.is_live() {
         return;
     }
-    match (record.order, record.stop) {
+    match (record.instruction, record.stop) {
         // Without ranks there is no grace period: the kill is already due.
-        (Order::Nothing | Order::Prepare, Some(_)) => {}
-        (Order::Nothing | Order::Prepare, None) => {
-            if !shim.prepared && shim.failed.is_none() {
+        (ShimInstruction::Nothing | ShimInstruction::Prepare, Some(_)) => {}
+        (ShimInstruction::Nothing | ShimInstruction::Prepare, None) => {
+            if !shim.is_prepared && shim.failure.is_none() {
                 effects.actions.push(Action::Prepare(id));
             }
         }
-        (Order::Start, Some(stop)) => {
+        (ShimInstruction::Start, Some(stop)) => {
             if now_ms < stop.kill_at_ms && record.signal_at_ms.is_none() {
                 effects.actions.push(Action::SignalStop(id));
             }
         }
-        (Order::Start, None) => {
-            let startable_tasks = record.assignment.keep;
-            if startable_tasks < record.len {
-                effects.actions.push(Action::Cut { id, len: startable_tasks });
+        (ShimInstruction::Start, None) => {
+            let startable_tasks = record.assignment.startable_tasks;
+            if startable_tasks < record.effective_len {
+                effects.actions.push(Action::Truncate { id, len: startable_tasks });
             }
         }
     }
 }
 
 /// Stops an assignment that has no live shim. Its tasks without a recorded exit are lost.
-fn mark_lost(record: &mut Record, reason: LostReason, now_ms: u64) {
+fn mark_lost(record: &mut AssignmentRecord, reason: LostReason, now_ms: u64) {
     if record.is_live() {
         record.stop_immediately(ExitCause::Lost(reason), now_ms);
     }

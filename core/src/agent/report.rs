@@ -23,7 +23,7 @@ pub struct Report {
     pub assignment: AssignmentId,
     /// The event.
     #[n(2)]
-    pub what: ReportKind,
+    pub kind: ReportKind,
 }
 
 /// The content of a report. Each task of a chain is reported at most once as started, and exactly
@@ -48,10 +48,10 @@ pub enum ReportKind {
     Reaped,
     /// The ranks of the running task have stalled; see [`crate::stall`].
     #[n(5)]
-    Silent {
+    Stalled {
         /// How long they have been inactive, in milliseconds.
         #[n(0)]
-        for_ms: u64,
+        inactive_for_ms: u64,
     },
     /// The stalled ranks are active again.
     #[n(6)]
@@ -70,18 +70,18 @@ pub enum ReportKind {
 impl Report {
     /// Replaces the exit causes that a cluster at `level` does not know with older ones.
     #[must_use]
-    pub fn at_level(mut self, level: FeatureLevel) -> Report {
-        if level < self.requires()
-            && let ReportKind::Exited(exits) = &mut self.what
+    pub fn downgraded_to(mut self, level: FeatureLevel) -> Report {
+        if level < self.required_feature_level()
+            && let ReportKind::Exited(exits) = &mut self.kind
         {
             let downgrade = |cause: &mut ExitCause| {
-                if level < known_since(*cause) {
-                    *cause = older_cause(*cause);
+                if level < level_introducing(*cause) {
+                    *cause = substitute_cause(*cause);
                 }
             };
             for exit in exits {
                 downgrade(&mut exit.cause);
-                exit.status.iter_mut().for_each(downgrade);
+                exit.overridden_status.iter_mut().for_each(downgrade);
             }
         }
         self
@@ -89,17 +89,18 @@ impl Report {
 
     /// The feature level that this report requires.
     #[must_use]
-    pub fn requires(&self) -> FeatureLevel {
-        match &self.what {
+    pub fn required_feature_level(&self) -> FeatureLevel {
+        match &self.kind {
             ReportKind::Exited(exits) => {
-                let causes = exits.iter().flat_map(|exit| [Some(exit.cause), exit.status]);
-                causes.flatten().map(known_since).max().unwrap_or(feature::INITIAL)
+                let causes =
+                    exits.iter().flat_map(|exit| [Some(exit.cause), exit.overridden_status]);
+                causes.flatten().map(level_introducing).max().unwrap_or(feature::INITIAL)
             }
             ReportKind::Ready
             | ReportKind::Started(_)
             | ReportKind::Recalled(_)
             | ReportKind::Reaped
-            | ReportKind::Silent { .. }
+            | ReportKind::Stalled { .. }
             | ReportKind::Active => feature::INITIAL,
             ReportKind::Checkpoint(_) | ReportKind::CheckpointProgress => feature::RECOVERY,
             ReportKind::Progress(_) => feature::SEARCH,
@@ -108,11 +109,11 @@ impl Report {
 
     /// The number of task ranges in this report. `REPORT_RANGES_MAX` limits their sum per command.
     #[must_use]
-    pub fn ranges(&self) -> usize {
-        match &self.what {
+    pub fn range_count(&self) -> usize {
+        match &self.kind {
             ReportKind::Ready
             | ReportKind::Reaped
-            | ReportKind::Silent { .. }
+            | ReportKind::Stalled { .. }
             | ReportKind::Active
             | ReportKind::Checkpoint(_)
             | ReportKind::Progress(_)
@@ -124,7 +125,7 @@ impl Report {
 }
 
 /// The feature level that introduced a cause.
-fn known_since(cause: ExitCause) -> FeatureLevel {
+fn level_introducing(cause: ExitCause) -> FeatureLevel {
     match cause {
         ExitCause::NodeOutOfMemory => feature::NODE_FAULTS,
         ExitCause::InputMissing(_) => feature::POOL_VOLUMES,
@@ -137,7 +138,7 @@ fn known_since(cause: ExitCause) -> FeatureLevel {
 }
 
 /// The substitute for a cause in a cluster that does not know it.
-fn older_cause(cause: ExitCause) -> ExitCause {
+fn substitute_cause(cause: ExitCause) -> ExitCause {
     match cause {
         ExitCause::NodeOutOfMemory => ExitCause::OutOfMemory,
         CREDENTIALS_EXPIRED => ExitCause::PrepareFailed(PrepareStep::Image),
@@ -157,7 +158,7 @@ pub struct Exit {
     pub cause: ExitCause,
     /// The wait status, if `cause` overrides it. It is only for diagnosis, and affects no decision.
     #[n(2)]
-    pub status: Option<ExitCause>,
+    pub overridden_status: Option<ExitCause>,
     /// The first local rank that failed, if the failure is attributed to one.
     #[n(3)]
     pub rank: Option<u32>,
@@ -171,29 +172,32 @@ mod tests {
     #[test]
     fn causes_are_downgraded_for_older_feature_levels() {
         let link = ChainLink { tasks: TaskRange::one(0), attempt: AttemptNumber(1) };
-        let exit = |cause, status| Exit { link, cause, status, rank: None };
+        let exit = |cause, status| Exit { link, cause, overridden_status: status, rank: None };
         let report = |exit| Report {
             sequence: Sequence(1),
             assignment: AssignmentId { allocation: AllocationId(1), group: 0 },
-            what: ReportKind::Exited(vec![exit]),
+            kind: ReportKind::Exited(vec![exit]),
         };
         let node_oom = report(exit(ExitCause::NodeOutOfMemory, None));
-        assert_eq!(node_oom.requires(), feature::NODE_FAULTS);
-        assert_eq!(node_oom.clone().at_level(feature::NODE_FAULTS), node_oom);
+        assert_eq!(node_oom.required_feature_level(), feature::NODE_FAULTS);
+        assert_eq!(node_oom.clone().downgraded_to(feature::NODE_FAULTS), node_oom);
         let plain_oom = report(exit(ExitCause::OutOfMemory, None));
-        assert_eq!(node_oom.at_level(feature::INITIAL), plain_oom);
-        assert_eq!(plain_oom.requires(), feature::INITIAL);
+        assert_eq!(node_oom.downgraded_to(feature::INITIAL), plain_oom);
+        assert_eq!(plain_oom.required_feature_level(), feature::INITIAL);
         let input_missing = report(exit(ExitCause::InputMissing(2), None));
-        assert_eq!(input_missing.requires(), feature::POOL_VOLUMES);
+        assert_eq!(input_missing.required_feature_level(), feature::POOL_VOLUMES);
         let prepare_failed = report(exit(ExitCause::PrepareFailed(PrepareStep::Setup), None));
-        assert_eq!(input_missing.at_level(feature::JOB_DATA), prepare_failed);
+        assert_eq!(input_missing.downgraded_to(feature::JOB_DATA), prepare_failed);
         let image_failed = report(exit(ExitCause::PrepareFailed(PrepareStep::Image), None));
         assert_eq!(
-            report(exit(CREDENTIALS_EXPIRED, None)).at_level(feature::PROVISIONING),
+            report(exit(CREDENTIALS_EXPIRED, None)).downgraded_to(feature::PROVISIONING),
             image_failed
         );
         let cancelled_with_node_oom =
             report(exit(ExitCause::Cancelled, Some(ExitCause::NodeOutOfMemory)));
-        assert_eq!(cancelled_with_node_oom.at_level(feature::INITIAL).requires(), feature::INITIAL);
+        assert_eq!(
+            cancelled_with_node_oom.downgraded_to(feature::INITIAL).required_feature_level(),
+            feature::INITIAL
+        );
     }
 }

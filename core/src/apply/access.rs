@@ -5,13 +5,13 @@
 
 use super::Context;
 use super::validation::{
-    at_most_bytes, between, check_capacity, check_name, check_plain_name, duration_between,
+    check_capacity, check_max_bytes, check_name, check_plain_name, check_range, duration_between,
 };
-use crate::command::{Access, Actor, Grant, Object, Rejection, Reply, Role, Scope};
+use crate::command::{AccessCommand, Actor, Grant, Object, Rejection, Reply, Role, TokenScope};
 use crate::detail;
 use crate::feature;
 use crate::limits;
-use crate::state::{HoldingKey, Principal, Revocation, Secret, SecretName, State, Timer, Token};
+use crate::state::{Principal, QuotaKey, Revocation, Secret, SecretName, State, Timer, Token};
 use crate::table::Shared;
 use yard_common::id::{FeatureLevel, JobId, PrincipalId, TokenId, WorkspaceId};
 use yard_common::image::registry_host;
@@ -21,63 +21,66 @@ use yard_common::name::is_user_name;
 const PLAIN_LOGIN_BYTES_MAX: usize = 32;
 /// The reason shown for the held jobs of a disabled user. This text is part of the state's hash, so
 /// it must never change.
-const HELD_OWNER_DISABLED: &str = "its owner was disabled";
+const HOLD_REASON_OWNER_DISABLED: &str = "its owner was disabled";
 /// The reason shown for held jobs whose owner may no longer submit to their workspace. This text is
 /// part of the state's hash, so it must never change.
-const HELD_OWNER_WITHOUT_ROLE: &str = "its owner lost the role to run jobs in this workspace";
+const HOLD_REASON_OWNER_WITHOUT_ROLE: &str =
+    "its owner lost the role to run jobs in this workspace";
 
 impl State {
-    pub(super) fn run_access(
+    pub(super) fn apply_access_command(
         &mut self,
         context: &mut Context,
-        command: &Access,
+        command: &AccessCommand,
     ) -> Result<Reply, Rejection> {
         match command {
-            Access::AddUser { name, unix: unix_login, grants } => {
+            AccessCommand::AddUser { name, unix_login, grants } => {
                 let level = self.feature_level;
                 self.add_user(context, level, name, unix_login.as_deref(), grants)
             }
-            Access::SetUser { user, unix: unix_login, grants } => {
+            AccessCommand::SetUser { user, unix_login, grants } => {
                 self.check_role_source(*user, grants)?;
                 self.set_user(context, *user, unix_login.as_deref(), grants)
             }
-            Access::DisableUser { user, disabled } => self.disable_user(context, *user, *disabled),
-            Access::RevokeUser(user) => self.revoke_user(context, *user),
-            Access::AddToken { token, secret_sha256, scope, life_ms: lifetime_ms } => {
+            AccessCommand::DisableUser { user, is_disabled: disabled } => {
+                self.set_user_disabled(context, *user, *disabled)
+            }
+            AccessCommand::RevokeUser(user) => self.revoke_user(context, *user),
+            AccessCommand::AddToken { token, secret_sha256, scope, lifetime_ms } => {
                 self.add_token(context, *token, secret_sha256, *scope, *lifetime_ms)
             }
-            Access::DropToken(token) => {
-                self.take_token(*token).ok_or(Rejection::NotFound(Object::Token(*token)))?;
-                context.changed(Object::Token(*token));
+            AccessCommand::DropToken(token) => {
+                self.remove_token(*token).ok_or(Rejection::NotFound(Object::Token(*token)))?;
+                context.emit_changed(Object::Token(*token));
                 Ok(Reply::Done)
             }
-            Access::RedeemLogin { token, secret_sha256 } => {
+            AccessCommand::RedeemLogin { token, secret_sha256 } => {
                 self.redeem_login(context, *token, secret_sha256)
             }
-            Access::Revoke { serial, reason, expires_wall_ms } => {
-                self.revoke(context, serial, reason, *expires_wall_ms)
+            AccessCommand::Revoke { serial, reason, expires_wall_ms } => {
+                self.revoke_certificate(context, serial, reason, *expires_wall_ms)
             }
-            Access::PutSecret { workspace, name, ciphertext, version } => {
+            AccessCommand::PutSecret { workspace, name, ciphertext, version } => {
                 let key = SecretName { workspace: *workspace, name: name.as_str().into() };
-                self.put_secret(context, key, ciphertext, *version)
+                self.put_workspace_secret(context, key, ciphertext, *version)
             }
-            Access::DropSecret { workspace, name } => {
+            AccessCommand::DropSecret { workspace, name } => {
                 let key = SecretName { workspace: *workspace, name: name.as_str().into() };
-                self.drop_secret(context, &key)
+                self.drop_workspace_secret(context, &key)
             }
-            Access::PutRegistryLogin { host, ciphertext, version } => {
+            AccessCommand::PutRegistryLogin { host, ciphertext, version } => {
                 if registry_host(host).as_ref() != Ok(host) {
                     return Err(Rejection::invalid("host", detail::invalid_registry_host()));
                 }
                 self.store_secret(context, SecretName::of_registry(host), ciphertext, *version)
             }
-            Access::DropRegistryLogin(host) => {
+            AccessCommand::DropRegistryLogin(host) => {
                 let removed_login = self.secrets.remove(&SecretName::of_registry(host));
-                removed_login.ok_or(Rejection::NotFound(Object::Definition))?;
-                context.changed(Object::Definition);
+                removed_login.ok_or(Rejection::NotFound(Object::ConfigEntry))?;
+                context.emit_changed(Object::ConfigEntry);
                 Ok(Reply::Done)
             }
-            Access::JoinMember { token, secret_sha256, key_sha256, address, level_max } => {
+            AccessCommand::JoinMember { token, secret_sha256, key_sha256, address, level_max } => {
                 let proof = (*token, secret_sha256, key_sha256);
                 self.join_member(context, proof, address, *level_max)
             }
@@ -95,11 +98,11 @@ impl State {
         grants: &[Grant],
     ) -> Result<Reply, Rejection> {
         check_user_name(level, name)?;
-        check_login(level, unix_login)?;
+        check_unix_login(level, unix_login)?;
         let grants = self.validated_grants(grants)?;
         let object = Object::User(self.add_principal(name, unix_login, grants)?);
-        context.changed(object);
-        Ok(Reply::Made(object))
+        context.emit_changed(object);
+        Ok(Reply::Created(object))
     }
 
     /// Adds a principal: the identity record of a user or a service.
@@ -115,9 +118,9 @@ impl State {
         check_capacity(detail::too_many_users, self.principals.len(), limits::PRINCIPALS_MAX)?;
         let principal = Principal {
             name: name.into(),
-            unix: unix_login.map(Box::from),
+            unix_login: unix_login.map(Box::from),
             grants,
-            disabled: false,
+            is_disabled: false,
             valid_from_wall_ms: None,
             sso: None,
         };
@@ -133,14 +136,15 @@ impl State {
         grants: &[Grant],
     ) -> Result<Reply, Rejection> {
         let old_user = self.user(id)?;
-        check_login(self.feature_level, unix_login)?;
+        check_unix_login(self.feature_level, unix_login)?;
         let grants = self.validated_grants(grants)?;
-        let new_user = Principal { unix: unix_login.map(Box::from), grants, ..old_user.clone() };
+        let new_user =
+            Principal { unix_login: unix_login.map(Box::from), grants, ..old_user.clone() };
         self.replace_user(context, id, new_user)
     }
 
     /// Disables a user, or enables them again.
-    fn disable_user(
+    fn set_user_disabled(
         &mut self,
         context: &mut Context,
         id: PrincipalId,
@@ -149,12 +153,12 @@ impl State {
         let old_user = self.user(id)?;
         // Enabling a user who is already enabled must not invalidate their certificates.
         let valid_from_wall_ms =
-            if self.feature_level >= feature::USER_QUOTAS && (disabled || old_user.disabled) {
-                Some(next_valid_from_ms(old_user, context.wall_ms))
+            if self.feature_level >= feature::USER_QUOTAS && (disabled || old_user.is_disabled) {
+                Some(next_certificate_cutoff_wall_ms(old_user, context.wall_ms))
             } else {
                 old_user.valid_from_wall_ms
             };
-        let new_user = Principal { disabled, valid_from_wall_ms, ..old_user.clone() };
+        let new_user = Principal { is_disabled: disabled, valid_from_wall_ms, ..old_user.clone() };
         let reply = self.replace_user(context, id, new_user)?;
         if disabled {
             self.drop_tokens_of(context, id);
@@ -169,10 +173,10 @@ impl State {
             let problem = detail::revokes_self();
             return Err(Rejection::WrongState(Object::User(id), problem));
         }
-        let valid_from_wall_ms = Some(next_valid_from_ms(old_user, context.wall_ms));
+        let valid_from_wall_ms = Some(next_certificate_cutoff_wall_ms(old_user, context.wall_ms));
         self.principals[id] = Principal { valid_from_wall_ms, ..old_user.clone() };
         self.drop_tokens_of(context, id);
-        context.changed(Object::User(id));
+        context.emit_changed(Object::User(id));
         Ok(Reply::Done)
     }
 
@@ -180,8 +184,8 @@ impl State {
     /// tokens that would still work after its revocation.
     fn drop_tokens_of(&mut self, context: &mut Context, id: PrincipalId) {
         self.drop_tokens(context, |token| {
-            token.by == Actor::User(id)
-                || token.scope == Scope::Login(id)
+            token.created_by == Actor::User(id)
+                || token.scope == TokenScope::Login(id)
                 || token.scope.is_session_of(id)
                 || token.scope.is_sso_link_of(id)
         });
@@ -201,7 +205,7 @@ impl State {
         if self.services.contains(&id) {
             return Err(Rejection::WrongState(Object::Service(id), detail::not_a_user()));
         }
-        let is_admin = |user: &Principal| user.has(Role::Admin, None);
+        let is_admin = |user: &Principal| user.has_role(Role::Admin, None);
         let keeps_an_admin = is_admin(&new_user)
             || self.principals.iter().any(|(other_id, user)| other_id != id && is_admin(user));
         if !keeps_an_admin {
@@ -209,7 +213,7 @@ impl State {
             return Err(Rejection::WrongState(Object::User(id), problem));
         }
         self.principals[id] = new_user;
-        context.changed(Object::User(id));
+        context.emit_changed(Object::User(id));
         if self.feature_level >= feature::OPERATIONS {
             self.hold_unauthorized_jobs(context, id);
         }
@@ -220,7 +224,7 @@ impl State {
     /// that started later would receive the workspace's current secrets.
     fn hold_unauthorized_jobs(&mut self, context: &mut Context, owner: PrincipalId) {
         let user = &self.principals[owner];
-        if user.has(Role::User, None) || self.holdings.get(HoldingKey::Owner(owner)).jobs == 0 {
+        if user.has_role(Role::User, None) || self.holdings.get(QuotaKey::Owner(owner)).jobs == 0 {
             return;
         }
         let owned_jobs = self.jobs.iter().filter(|(_, job)| job.owner == owner);
@@ -234,20 +238,24 @@ impl State {
     pub(super) fn hold_if_unauthorized(&mut self, context: &mut Context, id: JobId) {
         let job = &self.jobs[id];
         let owner = &self.principals[job.owner];
-        let is_finished_or_held = job.state.is_terminal() || job.waits.held.is_some();
-        if is_finished_or_held || owner.has(Role::User, Some(job.workspace)) {
+        let is_finished_or_held = job.state.is_terminal() || job.blockers.hold_reason.is_some();
+        if is_finished_or_held || owner.has_role(Role::User, Some(job.workspace)) {
             return;
         }
-        let reason = if owner.disabled { HELD_OWNER_DISABLED } else { HELD_OWNER_WITHOUT_ROLE };
-        self.jobs[id].waits.held = Some(reason.into());
-        context.changed(Object::Job(id));
-        self.reclaim_job(context, id);
+        let reason = if owner.is_disabled {
+            HOLD_REASON_OWNER_DISABLED
+        } else {
+            HOLD_REASON_OWNER_WITHOUT_ROLE
+        };
+        self.jobs[id].blockers.hold_reason = Some(reason.into());
+        context.emit_changed(Object::Job(id));
+        self.recall_job_tasks(context, id);
         self.block_tasks(context, id);
     }
 
     /// Validates and sorts grants. A user has at most one role per workspace.
     pub(super) fn validated_grants(&self, grants: &[Grant]) -> Result<Vec<Grant>, Rejection> {
-        between("grants", grants.len(), 0, limits::GRANTS_MAX)?;
+        check_range("grants", grants.len(), 0, limits::GRANTS_MAX)?;
         let mut grants = grants.to_vec();
         grants.sort_unstable();
         if grants.windows(2).any(|pair| pair[0].workspace == pair[1].workspace) {
@@ -268,51 +276,53 @@ impl State {
         context: &mut Context,
         id: TokenId,
         secret_sha256: &[u8; 32],
-        scope: Scope,
+        scope: TokenScope,
         lifetime_ms: u64,
     ) -> Result<Reply, Rejection> {
-        duration_between("life_ms", lifetime_ms, 1, limits::TOKEN_LIFE_MS_MAX)?;
+        duration_between("life_ms", lifetime_ms, 1, limits::TOKEN_LIFETIME_MS_MAX)?;
         self.check_token_scope(scope)?;
         if self.tokens.contains(&id) {
             return Err(Rejection::AlreadyExists(Object::Token(id)));
         }
         check_capacity(detail::too_many_tokens, self.tokens.len(), limits::TOKENS_MAX)?;
-        if let Scope::Sso { user, .. } = scope {
+        if let TokenScope::Sso { user, .. } = scope {
             self.drop_sso_tokens(context, user);
         }
         let expires_at_ms = context.now_ms.saturating_add(lifetime_ms);
         let token = Token {
             secret_sha256: *secret_sha256,
             scope,
-            ends_ms: expires_at_ms,
-            by: context.actor,
+            expires_at_ms,
+            created_by: context.actor,
         };
         self.tokens.insert(id, token);
         self.timers.set(expires_at_ms, Timer::Token(id));
-        context.changed(Object::Token(id));
-        Ok(Reply::Made(Object::Token(id)))
+        context.emit_changed(Object::Token(id));
+        Ok(Reply::Created(Object::Token(id)))
     }
 
     /// Checks that the object of a token's scope exists, and may be given such a token.
-    fn check_token_scope(&self, scope: Scope) -> Result<(), Rejection> {
+    fn check_token_scope(&self, scope: TokenScope) -> Result<(), Rejection> {
         let (exists, object) = match scope {
-            Scope::Join(pool) if self.managed_pools.contains(&pool) => {
+            TokenScope::Join(pool) if self.managed_pools.contains(&pool) => {
                 let problem = detail::pool_is_managed(&self.pools[pool].name);
                 return Err(Rejection::WrongState(Object::Pool(pool), problem));
             }
-            Scope::Join(pool) => (self.pools.get(pool).is_some(), Object::Pool(pool)),
-            Scope::Renew(node) => (self.nodes.get(node).is_some(), Object::Node(node)),
-            Scope::Member => (true, Object::Cluster),
-            Scope::Login(user) | Scope::Session { user, .. } | Scope::Sso { user, .. }
-                if self.user(user)?.disabled =>
+            TokenScope::Join(pool) => (self.pools.get(pool).is_some(), Object::Pool(pool)),
+            TokenScope::Renew(node) => (self.nodes.get(node).is_some(), Object::Node(node)),
+            TokenScope::Member => (true, Object::Cluster),
+            TokenScope::Login(user)
+            | TokenScope::Session { user, .. }
+            | TokenScope::Sso { user, .. }
+                if self.user(user)?.is_disabled =>
             {
                 return Err(Rejection::Revoked(Object::User(user)));
             }
-            Scope::Sso { user, .. } if self.services.contains(&user) => {
+            TokenScope::Sso { user, .. } if self.services.contains(&user) => {
                 return Err(Rejection::WrongState(Object::Service(user), detail::not_a_user()));
             }
-            Scope::Login(user) | Scope::Sso { user, .. } => (true, Object::User(user)),
-            Scope::Session { user, .. } => {
+            TokenScope::Login(user) | TokenScope::Sso { user, .. } => (true, Object::User(user)),
+            TokenScope::Session { user, .. } => {
                 let session_tokens =
                     self.tokens.iter().filter(|(_, token)| token.scope.is_session_of(user));
                 check_capacity(
@@ -333,12 +343,12 @@ impl State {
         context: &Context,
         id: TokenId,
         secret_sha256: &[u8; 32],
-        accepts_scope: impl Fn(&Scope) -> bool,
-    ) -> Result<Scope, Rejection> {
+        accepts_scope: impl Fn(&TokenScope) -> bool,
+    ) -> Result<TokenScope, Rejection> {
         let token = self.tokens.get(&id);
         let valid_token = token.filter(|token| {
-            token.matches(secret_sha256)
-                && token.ends_ms > context.now_ms
+            token.matches_secret(secret_sha256)
+                && token.expires_at_ms > context.now_ms
                 && accepts_scope(&token.scope)
         });
         valid_token.map(|token| token.scope).ok_or(Rejection::BadToken)
@@ -350,11 +360,11 @@ impl State {
         context: &mut Context,
         id: TokenId,
         secret_sha256: &[u8; 32],
-        accepts_scope: impl Fn(&Scope) -> bool,
-    ) -> Result<Scope, Rejection> {
+        accepts_scope: impl Fn(&TokenScope) -> bool,
+    ) -> Result<TokenScope, Rejection> {
         let scope = self.check_token(context, id, secret_sha256, accepts_scope)?;
-        self.take_token(id);
-        context.changed(Object::Token(id));
+        self.remove_token(id);
+        context.emit_changed(Object::Token(id));
         Ok(scope)
     }
 
@@ -364,28 +374,28 @@ impl State {
         id: TokenId,
         secret_sha256: &[u8; 32],
     ) -> Result<Reply, Rejection> {
-        let is_login = |scope: &Scope| matches!(scope, Scope::Login(_) | Scope::Session { .. });
+        let is_login =
+            |scope: &TokenScope| matches!(scope, TokenScope::Login(_) | TokenScope::Session { .. });
         match self.redeem_token(context, id, secret_sha256, is_login)? {
-            Scope::Login(user) => Ok(Reply::Login(user)),
-            Scope::Session { user, life_ms: lifetime_ms } => {
-                Ok(Reply::Session { user, life_ms: lifetime_ms })
-            }
-            Scope::Join(_) | Scope::Member | Scope::Renew(_) | Scope::Sso { .. } => {
-                Err(Rejection::BadToken)
-            }
+            TokenScope::Login(user) => Ok(Reply::Login(user)),
+            TokenScope::Session { user, lifetime_ms } => Ok(Reply::Session { user, lifetime_ms }),
+            TokenScope::Join(_)
+            | TokenScope::Member
+            | TokenScope::Renew(_)
+            | TokenScope::Sso { .. } => Err(Rejection::BadToken),
         }
     }
 
     /// Removes a token and its timer.
-    fn take_token(&mut self, id: TokenId) -> Option<Token> {
+    fn remove_token(&mut self, id: TokenId) -> Option<Token> {
         let token = self.tokens.remove(&id)?;
-        self.timers.unset(token.ends_ms, Timer::Token(id));
+        self.timers.cancel(token.expires_at_ms, Timer::Token(id));
         Some(token)
     }
 
     /// Removes a token whose lifetime is over.
     pub(super) fn expire_token(&mut self, id: TokenId) {
-        self.take_token(id);
+        self.remove_token(id);
     }
 
     /// Revokes all tokens for which `should_drop` holds.
@@ -397,24 +407,24 @@ impl State {
         let matching_tokens = self.tokens.iter().filter(|(_, token)| should_drop(token));
         let token_ids: Vec<_> = matching_tokens.map(|(id, _)| *id).collect();
         for id in token_ids {
-            self.take_token(id);
-            context.changed(Object::Token(id));
+            self.remove_token(id);
+            context.emit_changed(Object::Token(id));
         }
     }
 
     /// Adds a certificate to the revocation list, and drops the entries of expired certificates.
-    fn revoke(
+    fn revoke_certificate(
         &mut self,
         context: &mut Context,
         serial: &[u8],
         reason: &str,
         expires_wall_ms: u64,
     ) -> Result<Reply, Rejection> {
-        between("serial", serial.len(), 1, limits::SERIAL_BYTES_MAX)?;
-        at_most_bytes("reason", reason.as_bytes(), limits::REASON_BYTES_MAX)?;
+        check_range("serial", serial.len(), 1, limits::SERIAL_BYTES_MAX)?;
+        check_max_bytes("reason", reason.as_bytes(), limits::REASON_BYTES_MAX)?;
         let serial = serial.to_vec();
         if self.revocations.contains(&serial) {
-            return Err(Rejection::AlreadyExists(Object::Definition));
+            return Err(Rejection::AlreadyExists(Object::ConfigEntry));
         }
         let now_wall_ms = context.wall_ms;
         let expired_entries =
@@ -425,13 +435,14 @@ impl State {
         for expired_serial in expired_serials {
             self.revocations.remove(&expired_serial);
         }
-        let revocation = Revocation { reason: reason.into(), expires_wall_ms, by: context.actor };
+        let revocation =
+            Revocation { reason: reason.into(), expires_wall_ms, revoked_by: context.actor };
         self.revocations.insert(serial, revocation);
-        context.changed(Object::Definition);
+        context.emit_changed(Object::ConfigEntry);
         Ok(Reply::Done)
     }
 
-    fn put_secret(
+    fn put_workspace_secret(
         &mut self,
         context: &mut Context,
         key: SecretName,
@@ -452,36 +463,41 @@ impl State {
         ciphertext: &[u8],
         version: u32,
     ) -> Result<Reply, Rejection> {
-        let author = context.user()?;
-        between("ciphertext", ciphertext.len(), 1, limits::SECRET_BYTES_MAX)?;
+        let author = context.require_user()?;
+        check_range("ciphertext", ciphertext.len(), 1, limits::SECRET_BYTES_MAX)?;
         let old_version = self.secrets.get(&key).map(|secret| secret.version);
         if old_version.unwrap_or(0).checked_add(1) != Some(version) {
-            return Err(Rejection::Changed(Object::Definition));
+            return Err(Rejection::Changed(Object::ConfigEntry));
         }
         if old_version.is_none() {
             check_capacity(detail::too_many_secrets, self.secrets.len(), limits::DEFINITIONS_MAX)?;
-            if key.workspace != SecretName::CLUSTER {
-                self.workspaces[key.workspace].holds += 1;
+            if key.workspace != SecretName::CLUSTER_WORKSPACE {
+                self.workspaces[key.workspace].object_count += 1;
             }
         }
-        let secret = Secret { version, ciphertext: Shared::from(ciphertext.to_vec()), by: author };
+        let secret =
+            Secret { version, ciphertext: Shared::from(ciphertext.to_vec()), set_by: author };
         self.secrets.insert(key, secret);
-        context.changed(Object::Definition);
+        context.emit_changed(Object::ConfigEntry);
         Ok(Reply::Done)
     }
 
-    fn drop_secret(&mut self, context: &mut Context, key: &SecretName) -> Result<Reply, Rejection> {
-        let object = Object::Definition;
-        if key.workspace == SecretName::CLUSTER {
+    fn drop_workspace_secret(
+        &mut self,
+        context: &mut Context,
+        key: &SecretName,
+    ) -> Result<Reply, Rejection> {
+        let object = Object::ConfigEntry;
+        if key.workspace == SecretName::CLUSTER_WORKSPACE {
             return Err(Rejection::NotFound(object));
         }
-        if let Some(pool) = self.pool_that_needs(key).filter(|_| self.secrets.contains(key)) {
-            let pool_key = self.key_of(Object::Pool(pool));
+        if let Some(pool) = self.pool_using_secret(key).filter(|_| self.secrets.contains(key)) {
+            let pool_key = self.name_in_key(Object::Pool(pool));
             return Err(Rejection::InUse(object, detail::secret_used_by_pool(pool_key)));
         }
         self.secrets.remove(key).ok_or(Rejection::NotFound(object))?;
-        self.workspaces[key.workspace].holds -= 1;
-        context.changed(Object::Definition);
+        self.workspaces[key.workspace].object_count -= 1;
+        context.emit_changed(Object::ConfigEntry);
         Ok(Reply::Done)
     }
 }
@@ -491,7 +507,7 @@ impl State {
 /// The cutoff is the next whole second. It is always later than the previous cutoff, even if the
 /// leader's clock is behind: a login since then may have received a certificate dated at that
 /// previous cutoff.
-fn next_valid_from_ms(user: &Principal, now_wall_ms: u64) -> u64 {
+fn next_certificate_cutoff_wall_ms(user: &Principal, now_wall_ms: u64) -> u64 {
     let next_second_wall_ms = (now_wall_ms / 1_000).saturating_add(1).saturating_mul(1_000);
     user.valid_from_wall_ms.map_or(next_second_wall_ms, |cutoff_wall_ms| {
         cutoff_wall_ms.saturating_add(1_000).max(next_second_wall_ms)
@@ -513,7 +529,7 @@ fn check_user_name(level: FeatureLevel, name: &str) -> Result<(), Rejection> {
 /// Checks that ranks may run as this login: a local or domain account name (`ann.smith`,
 /// `ann@corp.example`, `CORP\\ann`). Rejects `root`, and any name that a node could mistake for a
 /// uid or a command-line option.
-fn check_login(level: FeatureLevel, unix_login: Option<&str>) -> Result<(), Rejection> {
+fn check_unix_login(level: FeatureLevel, unix_login: Option<&str>) -> Result<(), Rejection> {
     let Some(login) = unix_login else { return Ok(()) };
     if level < feature::NODE_FAULTS {
         return check_plain_login(login);

@@ -1,15 +1,18 @@
 //! Stops and ends attempts, and releases their resources.
 
 use super::Context;
-use super::reclaim::Unstarted;
+use super::recall::RecallScope;
 use crate::event::Event;
 use crate::feature;
 use crate::fit::model_of;
 use crate::limits::CHAIN_DURATION_MS;
 use crate::mutant;
-use crate::retry::{TaskEnd, Tries, Verdict, decide, go_elsewhere, renewed};
+use crate::retry::{
+    RetryCounts, RetryVerdict, TaskOutcome, decide, relocate, reset_after_long_run,
+};
 use crate::state::{
-    Allocation, Held, Holding, Leftover, Node, Phase, Share, State, TaskStatus, Timer, UsageKey,
+    Allocation, Assignment, BilledResources, Leftover, Node, QuotaUsage, State, TaskPhase,
+    TaskStatus, Timer, UsageKey,
 };
 use yard_common::cause::Fault;
 use yard_common::id::{
@@ -30,17 +33,23 @@ impl State {
     ) -> u32 {
         let mut affected_count = 0;
         if cause == ExitCause::Cancelled {
-            let is_pending = |phase: Phase| phase.state().is_pending();
-            affected_count =
-                self.move_tasks(context, job_id, range, is_pending, Phase::Cancelled, Some(cause));
-            self.keep_backoff(job_id, range.end());
+            let is_pending = |phase: TaskPhase| phase.state().is_pending();
+            affected_count = self.move_tasks(
+                context,
+                job_id,
+                range,
+                is_pending,
+                TaskPhase::Cancelled,
+                Some(cause),
+            );
+            self.rearm_backoff_timer(job_id, range.end());
         }
         let statuses = self.jobs[job_id].tasks.within(range);
         let allocated_ranges: Vec<_> = statuses
             .filter_map(|(tasks, status)| Some((tasks, status.phase.allocation()?)))
             .collect();
         for (tasks, allocation_id) in allocated_ranges {
-            self.stop_run(context, allocation_id, tasks, cause);
+            self.stop_tasks_in_chain(context, allocation_id, tasks, cause);
             affected_count += tasks.len;
         }
         affected_count
@@ -48,8 +57,8 @@ impl State {
 
     /// Sets a new back-off timer for the tasks from `first_task` on. Tasks that entered back-off
     /// together share the timer of the first of them, which may just have been cancelled.
-    fn keep_backoff(&mut self, job_id: JobId, first_task: TaskIndex) {
-        if let Some(TaskStatus { phase: Phase::Backoff(until_ms), .. }) =
+    fn rearm_backoff_timer(&mut self, job_id: JobId, first_task: TaskIndex) {
+        if let Some(TaskStatus { phase: TaskPhase::Backoff(until_ms), .. }) =
             self.jobs[job_id].tasks.get(first_task)
         {
             self.timers.set(*until_ms, Timer::Backoff(job_id, first_task));
@@ -57,7 +66,7 @@ impl State {
     }
 
     /// Stops a range of tasks of one chain: the running task, and those that have not started.
-    fn stop_run(
+    fn stop_tasks_in_chain(
         &mut self,
         context: &mut Context,
         id: AllocationId,
@@ -66,19 +75,19 @@ impl State {
     ) {
         // An earlier task range of the same request may have ended the allocation.
         let Some(allocation) = self.allocations.get_mut(id) else { return };
-        let current_task = allocation.left().tasks().next().map(|(index, _)| index);
+        let current_task = allocation.remaining_chain().tasks().next().map(|(index, _)| index);
         // Mutant: the attempt ends, but its task is retried.
         let cause = match cause {
             ExitCause::Cancelled if mutant!("cancel_lost") => ExitCause::Requeued,
             cause => cause,
         };
-        if cause == ExitCause::Cancelled && !allocation.cancelled.contains(&tasks) {
-            allocation.cancelled.push(tasks);
+        if cause == ExitCause::Cancelled && !allocation.cancelled_tasks.contains(&tasks) {
+            allocation.cancelled_tasks.push(tasks);
         }
         if current_task.is_some_and(|current_task| tasks.contains(current_task)) {
             self.begin_stop(context, id, cause);
         } else if cause != ExitCause::Requeued {
-            self.reclaim(context, id, Unstarted::Behind);
+            self.recall_tasks(context, id, RecallScope::BehindCurrent);
         }
     }
 
@@ -88,50 +97,53 @@ impl State {
     pub(super) fn begin_stop(&mut self, context: &mut Context, id: AllocationId, cause: ExitCause) {
         let allocation = &mut self.allocations[id];
         if allocation.state == AttemptState::Stopping {
-            if cause == ExitCause::Cancelled && allocation.cause.replace(cause) != Some(cause) {
+            if cause == ExitCause::Cancelled && allocation.stop_cause.replace(cause) != Some(cause)
+            {
                 // Since the feature level `POOL_VOLUMES`, nodes are notified when a stopping
                 // attempt is cancelled, and then spend less time saving its results.
                 if self.feature_level >= feature::POOL_VOLUMES {
-                    self.push_desired(context, id);
+                    self.bump_generations(context, id);
                 }
             }
-            return self.stop_again(context, id, cause);
+            return self.handle_repeated_stop(context, id, cause);
         }
         assert!(allocation.state.may_become(AttemptState::Stopping), "allocation {id} has ended");
         allocation.state = AttemptState::Stopping;
-        allocation.cause = Some(cause);
-        self.forget_silence(id);
+        allocation.stop_cause = Some(cause);
+        self.clear_stall(id);
         self.begin_checkpoint_wait(context, id, cause);
         let allocation = &mut self.allocations[id];
         // No task of the chain may start after the current one.
-        allocation.keep = allocation.keep.min(allocation.started.max(allocation.ended + 1));
+        allocation.startable_tasks = allocation
+            .startable_tasks
+            .min(allocation.started_tasks.max(allocation.ended_tasks + 1));
         let job_id = allocation.job;
-        let current_task = allocation.left().tasks().next();
-        let deadline_at_ms = allocation.deadline_ms.take();
+        let current_task = allocation.remaining_chain().tasks().next();
+        let deadline_at_ms = allocation.deadline_at_ms.take();
         if let Some(at_ms) = deadline_at_ms {
-            self.timers.unset(at_ms, Timer::Deadline(id));
+            self.timers.cancel(at_ms, Timer::Deadline(id));
         }
         if let Some((index, _)) = current_task
             && let Some(status) = self.jobs[job_id].tasks.get(index).copied()
         {
-            let new_status = TaskStatus { phase: Phase::Stopping(id), ..status };
-            self.set_tasks(context, job_id, TaskRange::one(index), new_status);
+            let new_status = TaskStatus { phase: TaskPhase::Stopping(id), ..status };
+            self.set_task_status(context, job_id, TaskRange::one(index), new_status);
         }
-        self.push_desired(context, id);
+        self.bump_generations(context, id);
     }
 
     /// Increments the desired set's generation on every node of an allocation, so that the leader
     /// sends each of them its new desired set.
-    pub(super) fn push_desired(&mut self, context: &mut Context, id: AllocationId) {
-        for assignment_index in 0..self.allocations[id].shares.len() {
-            self.bump(context, self.allocations[id].shares[assignment_index].node);
+    pub(super) fn bump_generations(&mut self, context: &mut Context, id: AllocationId) {
+        for assignment_index in 0..self.allocations[id].assignments.len() {
+            self.bump_generation(context, self.allocations[id].assignments[assignment_index].node);
         }
     }
 
     /// Increments the generation of a node's desired set, if the node still exists.
-    pub(super) fn bump(&mut self, context: &mut Context, id: NodeId) {
+    pub(super) fn bump_generation(&mut self, context: &mut Context, id: NodeId) {
         if let Some(node) = self.nodes.get_mut(id) {
-            context.bump(id, node);
+            context.bump_generation(id, node);
         }
     }
 
@@ -145,7 +157,7 @@ impl State {
         cause: ExitCause,
         allocation_id: AllocationId,
     ) {
-        let cause = self.cause_after_drain(allocation_id, job_id, tasks, cause);
+        let cause = self.cancel_if_drain_terminates(allocation_id, job_id, tasks, cause);
         context.events.push(Event::AttemptEnded {
             job: job_id,
             tasks,
@@ -154,29 +166,43 @@ impl State {
             allocation: allocation_id,
         });
         if matches!(cause.fault(), Fault::None | Fault::User | Fault::Request) {
-            self.note_work(context, allocation_id);
+            self.record_work_done(context, allocation_id);
         }
-        let move_elsewhere = self.judge_missing_path(context, job_id, tasks, allocation_id, cause);
+        let move_elsewhere = self.handle_missing_path(context, job_id, tasks, allocation_id, cause);
         let mut next_task = tasks.first;
         let level = self.feature_level;
         let allocation = self.allocations.get(allocation_id);
-        let runtime_ms = allocation.map_or(0, |allocation| allocation.ran_ms(context.now_ms));
+        let runtime_ms =
+            allocation.map_or(0, |allocation| allocation.current_task_runtime_ms(context.now_ms));
         while let Some((subrange, status)) =
-            self.jobs[job_id].tasks.next_run(next_task, tasks.end())
+            self.jobs[job_id].tasks.first_range_within(next_task, tasks.end())
         {
             next_task = subrange.end();
-            let tries = renewed(level, &self.jobs[job_id].plan.retry, status.tries, runtime_ms);
+            let tries = reset_after_long_run(
+                level,
+                &self.jobs[job_id].compiled.retry,
+                status.tries,
+                runtime_ms,
+            );
             // A task may move away from nodes that lack a path only a few times in a row. Any other
             // outcome resets that count.
-            let tries_without_moves = Tries { elsewhere: None, ..tries };
-            let verdict = match move_elsewhere.and_then(|timing| go_elsewhere(timing, tries)) {
+            let tries_without_moves = RetryCounts { relocations: None, ..tries };
+            let verdict = match move_elsewhere.and_then(|timing| relocate(timing, tries)) {
                 Some(verdict) => verdict,
-                None if self.failed_by_growth(allocation_id, cause, runtime_ms)
-                    || self.excuse(allocation_id, job_id, subrange, cause, tries_without_moves) =>
+                None if self.has_failed_on_added_node(allocation_id, cause, runtime_ms)
+                    || self.try_grant_free_retry(
+                        allocation_id,
+                        job_id,
+                        subrange,
+                        cause,
+                        tries_without_moves,
+                    ) =>
                 {
-                    Verdict::Retry { after_ms: 0, tries: tries_without_moves }
+                    RetryVerdict::Retry { delay_ms: 0, counts: tries_without_moves }
                 }
-                None => decide(level, cause, &self.jobs[job_id].plan.retry, tries_without_moves),
+                None => {
+                    decide(level, cause, &self.jobs[job_id].compiled.retry, tries_without_moves)
+                }
             };
             self.apply_verdict(context, job_id, subrange, status, cause, verdict);
         }
@@ -192,45 +218,47 @@ impl State {
         tasks: TaskRange,
         status: TaskStatus,
         cause: ExitCause,
-        verdict: Verdict,
+        verdict: RetryVerdict,
     ) {
-        let is_blocked = self.jobs[job_id].is_blocked(tasks.first);
+        let is_blocked = self.jobs[job_id].is_task_blocked(tasks.first);
         let (phase, tries) = match verdict {
-            Verdict::End(TaskEnd::Succeeded) => (Phase::Succeeded, status.tries),
-            Verdict::End(TaskEnd::Failed) => (Phase::Failed, status.tries),
-            Verdict::End(TaskEnd::Cancelled) => (Phase::Cancelled, status.tries),
-            Verdict::Retry { tries, .. } if is_blocked => (Phase::Blocked, tries),
-            Verdict::Retry { after_ms: 0, tries } => (Phase::Queued, tries),
-            Verdict::Retry { after_ms: delay_ms, tries } => {
-                (Phase::Backoff(context.now_ms.saturating_add(delay_ms)), tries)
+            RetryVerdict::Finish(TaskOutcome::Succeeded) => (TaskPhase::Succeeded, status.tries),
+            RetryVerdict::Finish(TaskOutcome::Failed) => (TaskPhase::Failed, status.tries),
+            RetryVerdict::Finish(TaskOutcome::Cancelled) => (TaskPhase::Cancelled, status.tries),
+            RetryVerdict::Retry { counts: tries, .. } if is_blocked => (TaskPhase::Blocked, tries),
+            RetryVerdict::Retry { delay_ms: 0, counts: tries } => (TaskPhase::Queued, tries),
+            RetryVerdict::Retry { delay_ms, counts: tries } => {
+                (TaskPhase::Backoff(context.now_ms.saturating_add(delay_ms)), tries)
             }
         };
-        if let Phase::Backoff(until_ms) = phase {
+        if let TaskPhase::Backoff(until_ms) = phase {
             self.timers.set(until_ms, Timer::Backoff(job_id, tasks.first));
         }
         let new_status = TaskStatus { phase, tries, cause: Some(cause), ..status };
-        self.set_tasks(context, job_id, tasks, new_status);
+        self.set_task_status(context, job_id, tasks, new_status);
     }
 
     /// Ends an allocation whose ranks have all exited or been lost. Concludes the attempts that
     /// started, and returns the other tasks to the queue.
     pub(super) fn end_allocation(&mut self, context: &mut Context, id: AllocationId) {
         let allocation = &mut self.allocations[id];
-        if allocation.ends_in_turn() && !allocation.left().is_empty() {
+        if allocation.ends_tasks_one_by_one() && !allocation.remaining_chain().is_empty() {
             // The recorded exit belongs to the previous task of the chain.
-            allocation.shares[0].exit = None;
+            allocation.assignments[0].exit_cause = None;
         }
         let allocation = &self.allocations[id];
         let job_id = allocation.job;
-        let remaining_chain = allocation.left();
-        let reported_starts = allocation.started.saturating_sub(allocation.ended);
+        let remaining_chain = allocation.remaining_chain();
+        let reported_starts = allocation.started_tasks.saturating_sub(allocation.ended_tasks);
         // A stopped attempt may have started without reporting it, unless it is a gang that was
         // recalled before its start was ordered.
-        let was_recalled_before_start = allocation.shares.len() > 1 && allocation.keep == 0;
-        let may_have_started = allocation.cause.is_some() && !was_recalled_before_start;
+        let was_recalled_before_start =
+            allocation.assignments.len() > 1 && allocation.startable_tasks == 0;
+        let may_have_started = allocation.stop_cause.is_some() && !was_recalled_before_start;
         // An attempt that died before reporting its start reports only its exit. Below the feature
         // level `NODE_FAULTS`, that does not count as a start.
-        let has_exit = allocation.shares.iter().any(|assignment| assignment.exit.is_some());
+        let has_exit =
+            allocation.assignments.iter().any(|assignment| assignment.exit_cause.is_some());
         let counts_as_started =
             may_have_started || has_exit && self.feature_level >= feature::NODE_FAULTS;
         let started_count =
@@ -239,61 +267,61 @@ impl State {
         let unstarted_tasks =
             remaining_chain.slice(started_count.min(remaining_chain.len()), remaining_chain.len());
         for (index, attempt) in remaining_chain.slice(0, started_count).tasks() {
-            let cause = self.allocations[id].cause_of(index, final_cause);
+            let cause = self.allocations[id].task_exit_cause(index, final_cause);
             self.conclude_attempts(context, job_id, TaskRange::one(index), attempt, cause, id);
         }
         // Without a stop or an exit, tasks remain only because their nodes have returned them after
         // a recall, which proves that they never started.
         let never_started = !counts_as_started;
-        self.give_back_tasks(context, id, &unstarted_tasks, never_started);
+        self.return_unstarted_tasks(context, id, &unstarted_tasks, never_started);
         self.remove_allocation(context, id);
     }
 
     /// Removes an allocation. Assignments that were not reported as reaped stay on their nodes as
     /// leftovers, and keep their resources.
     fn remove_allocation(&mut self, context: &mut Context, id: AllocationId) {
-        self.end_spares(context, id);
+        self.release_all_spares(context, id);
         let Some(allocation) = self.allocations.remove(id) else { return };
-        if let Some(at_ms) = allocation.deadline_ms {
-            self.timers.unset(at_ms, Timer::Deadline(id));
+        if let Some(at_ms) = allocation.deadline_at_ms {
+            self.timers.cancel(at_ms, Timer::Deadline(id));
         }
-        if let Some(at_ms) = allocation.stall_ms {
-            self.timers.unset(at_ms, Timer::Stall(id));
+        if let Some(at_ms) = allocation.stall_stop_at_ms {
+            self.timers.cancel(at_ms, Timer::Stall(id));
         }
         if let Some(wait) = allocation.checkpoint_wait() {
-            self.timers.unset(wait.until_ms, Timer::Checkpoint(id));
+            self.timers.cancel(wait.until_ms, Timer::Checkpoint(id));
         }
-        if let Some(since_ms) = allocation.turn_ms {
-            self.timers.unset(since_ms + CHAIN_DURATION_MS, Timer::Turn(id));
+        if let Some(since_ms) = allocation.chain_front_since_ms {
+            self.timers.cancel(since_ms + CHAIN_DURATION_MS, Timer::SlowChainTask(id));
         }
-        for assignment in &allocation.shares {
-            self.release_share(context, id, &allocation, assignment);
+        for assignment in &allocation.assignments {
+            self.release_assignment(context, id, &allocation, assignment);
         }
-        let payers = State::payers(&self.jobs[allocation.job]);
-        self.count_released(&payers, &allocation.holding());
+        let payers = State::quota_subjects(&self.jobs[allocation.job]);
+        self.stop_charging_resources(&payers, &allocation.quota_usage());
         if mutant!("quota_released_twice") {
-            self.count_released(&payers, &allocation.holding());
+            self.stop_charging_resources(&payers, &allocation.quota_usage());
         }
-        self.jobs[allocation.job].allocations -= 1;
-        if !(mutant!("usage_forgotten") && allocation.cause == Some(ExitCause::NodeLost)) {
-            self.bill(context, &allocation, &allocation.shares);
+        self.jobs[allocation.job].allocation_count -= 1;
+        if !(mutant!("usage_forgotten") && allocation.stop_cause == Some(ExitCause::NodeLost)) {
+            self.record_usage(context, &allocation, &allocation.assignments);
         }
-        self.shapes.release(allocation.shape);
-        context.events.push(Event::Freed(id));
+        self.shapes.release(allocation.request_shape);
+        context.events.push(Event::AllocationReleased(id));
     }
 
     /// Frees an assignment's resources, or records it as a leftover of its node until it is
     /// reported as reaped.
-    fn release_share(
+    fn release_assignment(
         &mut self,
         context: &mut Context,
         id: AllocationId,
         allocation: &Allocation,
-        assignment: &Share,
+        assignment: &Assignment,
     ) {
         let Some(node) = self.nodes.get_mut(assignment.node) else { return };
         node.allocations.remove(&id);
-        let assignment_id = Allocation::assignment(id, assignment);
+        let assignment_id = Allocation::assignment_id(id, assignment);
         let is_freed = match assignment.state {
             AssignmentState::Exited => mutant!("freed_before_reaped"),
             AssignmentState::Gone => mutant!("doubt_forgotten"),
@@ -301,21 +329,26 @@ impl State {
             AssignmentState::Preparing | AssignmentState::Ready | AssignmentState::Running => false,
         };
         if is_freed {
-            node.give_back(&assignment.amounts, &assignment.gpus);
+            node.release(&assignment.amounts, &assignment.gpus);
         } else {
             let in_doubt = assignment.state == AssignmentState::Gone;
             let amounts = assignment.amounts;
             let gpus = assignment.gpus;
             let job = allocation.job;
             let chain = allocation.chain.clone();
-            let leftover = Leftover { amounts, gpus, in_doubt, job, chain };
+            let leftover = Leftover { amounts, gpus, is_in_doubt: in_doubt, job, chain };
             node.leftovers.insert(assignment_id, leftover);
         }
-        context.bump(assignment.node, node);
+        context.bump_generation(assignment.node, node);
     }
 
     /// Records the usage of some of an allocation's assignments, from their placement until now.
-    fn bill(&mut self, context: &Context, allocation: &Allocation, assignments: &[Share]) {
+    fn record_usage(
+        &mut self,
+        context: &Context,
+        allocation: &Allocation,
+        assignments: &[Assignment],
+    ) {
         let job = &self.jobs[allocation.job];
         let is_infra_loss = allocation.final_cause(self.feature_level).fault() == Fault::Infra;
         // All GPUs of a gang are of one model. Assignments without GPUs get a separate entry.
@@ -333,12 +366,12 @@ impl State {
                 None => totals_by_model.push((model, assignment.amounts, assignment_gpu_parts)),
             }
         }
-        let duration_ms = context.now_ms - allocation.granted_ms;
+        let duration_ms = context.now_ms - allocation.granted_at_ms;
         let owner = job.owner;
         let queue = job.queue;
         for (model, amounts, gpu_parts) in totals_by_model {
-            let key = UsageKey { day: 0, owner, queue, model: model.into() };
-            let resources = Held { amounts, gpu_parts, lost: is_infra_loss };
+            let key = UsageKey { day: 0, owner, queue, gpu_model: model.into() };
+            let resources = BilledResources { amounts, gpu_parts, is_infra_fault: is_infra_loss };
             self.usage.add(&key, &resources, duration_ms, context.wall_ms);
             if let Some(search) = &mut self.jobs[allocation.job].search {
                 search.gpu_time =
@@ -350,7 +383,7 @@ impl State {
     /// Marks a node's assignments as `Gone`, in the allocations for which `is_affected` holds.
     /// Their processes may still run, so their resources stay in use until the node reports them as
     /// reaped.
-    pub(super) fn abandon_shares(
+    pub(super) fn abandon_assignments(
         &mut self,
         context: &mut Context,
         node: NodeId,
@@ -358,31 +391,31 @@ impl State {
     ) {
         for id in self.allocations_on(node) {
             if is_affected(self, &self.allocations[id]) {
-                self.lose_shares(context, id, node, AssignmentState::Gone);
+                self.end_lost_assignments(context, id, node, AssignmentState::Gone);
             }
         }
     }
 
     /// Frees all resources of a node that was powered off or rebooted: none of its earlier
     /// processes can still be running.
-    pub(super) fn clear_node(&mut self, context: &mut Context, id: NodeId) {
-        self.drop_spares_on(context, id);
+    pub(super) fn free_node_resources(&mut self, context: &mut Context, id: NodeId) {
+        self.release_spares_on(context, id);
         for allocation_id in self.allocations_on(id) {
-            self.lose_shares(context, allocation_id, id, AssignmentState::Reaped);
+            self.end_lost_assignments(context, allocation_id, id, AssignmentState::Reaped);
         }
         let node = &mut self.nodes[id];
         let leftovers = std::mem::take(&mut node.leftovers);
         for (_, leftover) in leftovers.iter() {
-            node.give_back(&leftover.amounts, &leftover.gpus);
+            node.release(&leftover.amounts, &leftover.gpus);
         }
-        self.bump(context, id);
+        self.bump_generation(context, id);
     }
 
     /// Ends all attempts after a restore: they belong to an earlier incarnation.
     pub(super) fn void_all_attempts(&mut self, context: &mut Context) {
         let nodes: Vec<_> = self.nodes.iter().map(|(id, _)| id).collect();
         for node in nodes {
-            self.abandon_shares(context, node, |_, _| true);
+            self.abandon_assignments(context, node, |_, _| true);
         }
     }
 
@@ -393,37 +426,37 @@ impl State {
 
     /// Ends an allocation's assignments on a node without a report from that node. `new_state` is
     /// `Reaped` if their processes are known to be dead, and otherwise `Gone`.
-    fn lose_shares(
+    fn end_lost_assignments(
         &mut self,
         context: &mut Context,
         id: AllocationId,
         node: NodeId,
         new_state: AssignmentState,
     ) {
-        let saves_results = self.saves(&self.allocations[id]);
+        let saves_results = self.saves_results_before_end(&self.allocations[id]);
         let still_needs_node = self.feature_level < feature::RESULTS
-            || !self.allocations[id].is_done_with(node, saves_results);
+            || !self.allocations[id].is_done_with_node(node, saves_results);
         if still_needs_node {
-            self.blame_machine(context, id, node, ExitCause::NodeLost);
+            self.blame_node(context, id, node, ExitCause::NodeLost);
         }
         if new_state == AssignmentState::Reaped {
             // Record the usage of these assignments now, since their resources are released below.
             let allocation = self.allocations[id].clone();
-            let is_on_node = |assignment: &&Share| assignment.node == node;
+            let is_on_node = |assignment: &&Assignment| assignment.node == node;
             let node_assignments: Vec<_> =
-                allocation.shares.iter().filter(is_on_node).copied().collect();
-            self.bill(context, &allocation, &node_assignments);
+                allocation.assignments.iter().filter(is_on_node).copied().collect();
+            self.record_usage(context, &allocation, &node_assignments);
         }
         let mut freed_resources = Vec::new();
-        let assignments = &mut self.allocations[id].shares;
-        let is_unsaved = |assignment: &Share| {
+        let assignments = &mut self.allocations[id].assignments;
+        let is_unsaved = |assignment: &Assignment| {
             assignment.node == node && assignment.state != AssignmentState::Reaped
         };
         if saves_results && assignments.iter().any(is_unsaved) {
             // The results on this node were not saved yet, so no successful exit of the gang
             // counts.
             for assignment in assignments.iter_mut() {
-                assignment.exit = assignment.exit.filter(|exit| !exit.is_success());
+                assignment.exit_cause = assignment.exit_cause.filter(|exit| !exit.is_success());
             }
         }
         for assignment in assignments.iter_mut().filter(|assignment| assignment.node == node) {
@@ -438,26 +471,31 @@ impl State {
             }
         }
         for (amounts, gpus) in freed_resources {
-            self.nodes[node].give_back(&amounts, &gpus);
+            self.nodes[node].release(&amounts, &gpus);
             let job = self.allocations[id].job;
-            let payers = State::payers(&self.jobs[job]);
+            let payers = State::quota_subjects(&self.jobs[job]);
             let gpu_parts = gpus.total_parts();
-            self.count_released(&payers, &Holding { amounts, gpu_parts, ..Holding::default() });
+            self.stop_charging_resources(
+                &payers,
+                &QuotaUsage { amounts, gpu_parts, ..QuotaUsage::default() },
+            );
         }
         if still_needs_node {
-            context.events.push(Event::ShareLost { allocation: id, node });
+            context.events.push(Event::AssignmentsLost { allocation: id, node });
             self.begin_stop(context, id, ExitCause::NodeLost);
         }
-        self.end_if_over(context, id);
+        self.end_allocation_if_over(context, id);
     }
 
     /// Whether an allocation's results are saved before its end is reported.
-    pub(super) fn saves(&self, allocation: &Allocation) -> bool {
-        allocation.saves.unwrap_or_else(|| self.jobs[allocation.job].plan.saves())
+    pub(super) fn saves_results_before_end(&self, allocation: &Allocation) -> bool {
+        allocation
+            .saves_results
+            .unwrap_or_else(|| self.jobs[allocation.job].compiled.saves_results())
     }
 
     /// Ends an allocation if all of its assignments are over.
-    pub(super) fn end_if_over(&mut self, context: &mut Context, id: AllocationId) {
+    pub(super) fn end_allocation_if_over(&mut self, context: &mut Context, id: AllocationId) {
         if self.allocations[id].is_over() {
             self.end_allocation(context, id);
         }
@@ -466,22 +504,22 @@ impl State {
 
 impl Context {
     /// Increments the generation of a node's desired set.
-    pub(super) fn bump(&mut self, id: NodeId, node: &mut Node) {
+    pub(super) fn bump_generation(&mut self, id: NodeId, node: &mut Node) {
         node.generation = Generation(node.generation.0 + 1);
-        self.events.push(Event::Desired { node: id, generation: node.generation });
+        self.events.push(Event::DesiredSetChanged { node: id, generation: node.generation });
     }
 }
 
 impl Allocation {
     /// The exit cause of one task of the chain: `Cancelled` if that task was cancelled, and
     /// otherwise `cause`.
-    pub(crate) fn cause_of(&self, task_index: u32, cause: ExitCause) -> ExitCause {
-        let is_cancelled = self.cancelled.iter().any(|range| range.contains(task_index));
+    pub(crate) fn task_exit_cause(&self, task_index: u32, cause: ExitCause) -> ExitCause {
+        let is_cancelled = self.cancelled_tasks.iter().any(|range| range.contains(task_index));
         if is_cancelled { ExitCause::Cancelled } else { cause }
     }
 
     /// How long the current task of the chain has run.
-    fn ran_ms(&self, now_ms: u64) -> u64 {
-        self.limit_from_ms.map_or(0, |since_ms| now_ms.saturating_sub(since_ms))
+    fn current_task_runtime_ms(&self, now_ms: u64) -> u64 {
+        self.task_started_at_ms.map_or(0, |since_ms| now_ms.saturating_sub(since_ms))
     }
 }

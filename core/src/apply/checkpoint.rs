@@ -8,14 +8,14 @@ use super::Context;
 use crate::agent::{AssignmentId, CheckpointReport};
 use crate::event::Event;
 use crate::feature;
-use crate::limits::{CHECKPOINT_URI_BYTES_MAX, CHECKPOINTS_ENDED_MAX};
+use crate::limits::{CHECKPOINT_URI_BYTES_MAX, FINISHED_TASK_CHECKPOINTS_MAX};
 use crate::mutant;
 use crate::state::{Checkpoint, State};
 use yard_common::id::{AllocationId, AttemptNumber, JobId, NodeId, TaskIndex, TaskRange};
 
 impl State {
     /// Handles a checkpoint report from a node of an attempt that still holds its resources.
-    pub(super) fn checkpoint_reported(
+    pub(super) fn on_checkpoint_report(
         &mut self,
         context: &mut Context,
         node: NodeId,
@@ -24,13 +24,13 @@ impl State {
     ) {
         let allocation = &self.allocations[id];
         let job_id = allocation.job;
-        let Some((task, attempt)) = allocation.left().tasks().next() else { return };
-        if self.jobs[job_id].plan.checkpoint.is_none()
+        let Some((task, attempt)) = allocation.remaining_chain().tasks().next() else { return };
+        if self.jobs[job_id].compiled.checkpoint.is_none()
             || report.uri.len() > CHECKPOINT_URI_BYTES_MAX
         {
             return;
         }
-        self.allocations[id].reports = Some(true);
+        self.allocations[id].has_checkpoint_reports = Some(true);
         // Ignore an older step of the same attempt: reports from two nodes of a gang may arrive out
         // of order. A new attempt may begin at any step.
         let last_checkpoint = self.jobs[job_id].checkpoint_of(task);
@@ -40,39 +40,39 @@ impl State {
             return;
         }
         self.publish_checkpoint(context, node, job_id, (task, attempt), report);
-        self.on_checkpoint(context, id, report);
+        self.on_new_checkpoint(context, id, report);
     }
 
     /// Ends a stop's wait for the checkpoint, and lets an elastic gang be restarted on more nodes:
     /// right after a checkpoint, a stop loses the least work.
-    fn on_checkpoint(
+    fn on_new_checkpoint(
         &mut self,
         context: &mut Context,
         id: AllocationId,
         report: &CheckpointReport,
     ) {
         if self.feature_level >= feature::SHARING {
-            self.allocations[id].checkpoint_ms = Some(context.now_ms);
+            self.allocations[id].checkpoint_at_ms = Some(context.now_ms);
         }
         // Only a checkpoint that answers the stop's request ends the wait. One that was already in
         // progress when the stop began may be many steps old.
         if report.answers_stop {
             self.end_checkpoint_wait(context, id);
         }
-        self.offer_growth(context.now_ms, id);
+        self.open_growth_window(context.now_ms, id);
     }
 
     /// Extends the checkpoint wait of an attempt that is still writing its checkpoint.
-    pub(super) fn checkpoint_progressed(&mut self, context: &Context, id: AllocationId) {
-        if self.jobs[self.allocations[id].job].plan.checkpoint.is_some() {
-            self.allocations[id].reports = Some(true);
+    pub(super) fn on_checkpoint_progress(&mut self, context: &Context, id: AllocationId) {
+        if self.jobs[self.allocations[id].job].compiled.checkpoint.is_some() {
+            self.allocations[id].has_checkpoint_reports = Some(true);
             self.extend_checkpoint_wait(context, id);
         }
     }
 
     /// Ignores a checkpoint from a node that does not know yet that its attempt has ended: the task
     /// may have resumed elsewhere from an earlier checkpoint. Only a mutant publishes it.
-    pub(super) fn checkpoint_came_late(
+    pub(super) fn on_late_checkpoint_report(
         &mut self,
         context: &mut Context,
         node: NodeId,
@@ -109,23 +109,23 @@ impl State {
             .and_then(|last_checkpoint| last_checkpoint.fallback_for(&uri, step));
         checkpoints.insert(
             task,
-            Checkpoint { uri, step, attempt, at: reported_at, node, previous: fallback },
+            Checkpoint { uri, step, attempt, committed_at: reported_at, node, fallback },
         );
         context.events.push(Event::Checkpoint { job, task, attempt, step });
         if let Some(allocation_id) =
             self.jobs[job].tasks.get(task).and_then(|status| status.phase.allocation())
         {
-            self.note_work(context, allocation_id);
+            self.record_work_done(context, allocation_id);
         }
     }
 
     /// Drops the checkpoints of these finished tasks, as long as the job has more than
-    /// `CHECKPOINTS_ENDED_MAX` checkpoints. No attempt resumes from them, and a large array must
+    /// `FINISHED_TASK_CHECKPOINTS_MAX` checkpoints. No attempt resumes from them, and a large array must
     /// not keep one per task.
-    pub(super) fn forget_checkpoints(&mut self, job: JobId, tasks: TaskRange) {
+    pub(super) fn prune_checkpoints(&mut self, job: JobId, tasks: TaskRange) {
         let Some(checkpoints) = &mut self.jobs[job].checkpoints else { return };
         let finished_tasks = checkpoints.range(tasks.first..tasks.end()).map(|(task, _)| *task);
-        let excess_count = checkpoints.len().saturating_sub(CHECKPOINTS_ENDED_MAX);
+        let excess_count = checkpoints.len().saturating_sub(FINISHED_TASK_CHECKPOINTS_MAX);
         let tasks_to_prune: Vec<_> = finished_tasks.take(excess_count).collect();
         for task in tasks_to_prune {
             checkpoints.remove(&task);

@@ -1,21 +1,21 @@
 //! Cluster-wide commands: initialization, leader changes, restores, feature level and membership.
 
 use super::Context;
-use super::validation::between;
+use super::validation::check_range;
 use crate::command::{
-    Cluster, FEATURE_LEVEL_MAX, Grant, Object, PoolChange, QueueChange, Raise, Rejection, Reply,
-    Role,
+    ClusterCommand, FEATURE_LEVEL_MAX, FeatureLevelRaise, Grant, Object, PoolConfig, QueueConfig,
+    Rejection, Reply, Role,
 };
 use crate::detail;
 use crate::feature;
-use crate::lease::{Membership, MembershipId, Rolls};
+use crate::lease::{ArbiterSets, Membership, MembershipId};
 use crate::limits::{
-    LABEL_BYTES_MAX, RESTORE_ATTEMPT_MAX, RESTORE_ATTEMPTS_LEAST, RESTORE_IDS_LEAST,
-    RESTORE_IDS_PER_S, RESTORE_JOBS_LEAST, RESTORE_JOBS_PER_S, RESTORE_NODES_MAX,
-    RESTORE_USERS_MAX, VOTERS_MAX,
+    LABEL_BYTES_MAX, RESTORE_ATTEMPT_NUMBER_MAX, RESTORE_SKIPPED_ATTEMPTS_MIN,
+    RESTORE_SKIPPED_IDS_MIN, RESTORE_SKIPPED_IDS_PER_S, RESTORE_SKIPPED_JOBS_MIN,
+    RESTORE_SKIPPED_JOBS_PER_S, RESTORE_SKIPPED_NODES_MAX, RESTORE_SKIPPED_USERS_MAX, VOTERS_MAX,
 };
 use crate::state::State;
-use crate::table::Ordered;
+use crate::table::OrderedMap;
 use std::collections::BTreeSet;
 use yard_common::id::{
     AllocationId, AttemptNumber, ClusterId, Incarnation, JobId, LeaseId, MemberId, NodeId, PoolId,
@@ -23,38 +23,40 @@ use yard_common::id::{
 };
 
 /// Name of the workspace, pool and queue that every cluster has.
-pub(super) const DEFAULT: &str = "default";
+pub(super) const DEFAULT_NAME: &str = "default";
 /// The highest job id that a restore skips to. Programs that parse ids as floating-point numbers
 /// cannot represent much larger ones.
 const JOB_ID_SKIP_MAX: u64 = 4_000 * 1_000_000_000_000;
 
 impl State {
-    pub(super) fn run_cluster(
+    pub(super) fn apply_cluster_command(
         &mut self,
         context: &mut Context,
-        command: &Cluster,
+        command: &ClusterCommand,
     ) -> Result<Reply, Rejection> {
         match command {
-            Cluster::Initialise { cluster, admin, unix: unix_login } => {
-                self.initialise(context, *cluster, admin, unix_login.as_deref())
+            ClusterCommand::Initialize { cluster, admin_name: admin, unix_login } => {
+                self.initialize_cluster(context, *cluster, admin, unix_login.as_deref())
             }
             // `admit_command` has already recorded the new leader.
-            Cluster::LeaderStarted => {
+            ClusterCommand::LeaderStarted => {
                 self.deactivate_services(context);
                 self.charge_outage(context);
                 Ok(Reply::Done)
             }
             // A tick only advances the cluster's time. Due timers fire after every command.
-            Cluster::Tick => Ok(Reply::Done),
-            Cluster::Restored { incarnation, after_ms: backup_age_ms } => {
+            ClusterCommand::Tick => Ok(Reply::Done),
+            ClusterCommand::Restored { incarnation, backup_age_ms } => {
                 self.begin_incarnation(context, *incarnation, *backup_age_ms)
             }
-            Cluster::RaiseFeatureLevel(raise) => self.raise_feature_level(context, raise),
-            Cluster::Members { voters, joint } => self.set_members(context, voters, joint.as_ref()),
-            Cluster::AddMember(member) => self.promote_to_voter(context, *member),
-            Cluster::RemoveMember(member) => self.remove_member(context, *member),
-            Cluster::MemberLeft(member) => self.member_left(context, *member),
-            Cluster::CallRoll { after: replaced_number } => {
+            ClusterCommand::RaiseFeatureLevel(raise) => self.raise_feature_level(context, raise),
+            ClusterCommand::SetVoters { voters, next_voters: joint } => {
+                self.set_membership(context, voters, joint.as_ref())
+            }
+            ClusterCommand::AddMember(member) => self.promote_to_voter(context, *member),
+            ClusterCommand::RemoveMember(member) => self.mark_member_leaving(context, *member),
+            ClusterCommand::MemberLeft(member) => self.finish_member_removal(context, *member),
+            ClusterCommand::RotateArbiters { persisted_set_number: replaced_number } => {
                 self.rotate_arbiters(context, *replaced_number)
             }
         }
@@ -71,20 +73,21 @@ impl State {
         if replaced_number != self.rolls.number {
             return Err(Rejection::Stale(Object::Cluster));
         }
-        let new_sets = self.rolls.followed_by(self.next_roll());
+        let new_sets = self.rolls.followed_by(self.next_arbiter_set());
         let old_sets = std::mem::replace(&mut self.rolls, new_sets);
         if !self.machines.is_empty() {
             // A draining machine can be deleted once its node has left both arbiter sets.
-            let former_arbiters = old_sets.before.iter().filter(|node| !self.rolls.names(**node));
+            let former_arbiters =
+                old_sets.previous.iter().filter(|node| !self.rolls.includes(**node));
             for machine in former_arbiters.filter_map(|node| self.nodes.get(*node)?.machine) {
-                self.announce_draining(context, machine);
+                self.emit_changed_if_draining(context, machine);
             }
         }
         Ok(Reply::Done)
     }
 
     /// Creates the first admin, and the default workspace, pool and queue.
-    fn initialise(
+    fn initialize_cluster(
         &mut self,
         context: &mut Context,
         cluster: ClusterId,
@@ -100,10 +103,10 @@ impl State {
         // other coordinator.
         let reply = self.add_user(context, FEATURE_LEVEL_MAX, admin_name, unix_login, &[grant])?;
         self.cluster = Some(cluster);
-        context.changed(Object::Cluster);
-        self.add_workspace(context, DEFAULT)?;
-        self.add_pool(context, DEFAULT, &PoolChange::default())?;
-        self.add_queue(context, DEFAULT, &QueueChange::default())?;
+        context.emit_changed(Object::Cluster);
+        self.add_workspace(context, DEFAULT_NAME)?;
+        self.add_pool(context, DEFAULT_NAME, &PoolConfig::default())?;
+        self.add_queue(context, DEFAULT_NAME, &QueueConfig::default())?;
         Ok(reply)
     }
 
@@ -131,8 +134,8 @@ impl State {
         self.drop_tokens(context, |_| true);
         // Coordinators that joined belong to the old cluster, and must join again. Their ids are
         // not reused.
-        self.members = Ordered::default();
-        self.rolls = Rolls::default();
+        self.members = OrderedMap::default();
+        self.rolls = ArbiterSets::default();
         self.deactivate_services(context);
         self.skip_drain_numbers();
         let node_ids: Vec<_> = self.nodes.iter().map(|(id, _)| id).collect();
@@ -141,14 +144,14 @@ impl State {
             // The new lease id must exceed any that the node received after the backup, or the node
             // would keep that lease.
             node.lease = LeaseId(first_number.max(node.lease.0 + 1));
-            node.resync = true;
-            self.bump(context, id);
+            node.may_skip_reports = true;
+            self.bump_generation(context, id);
         }
         if self.feature_level >= feature::OPERATIONS {
             self.skip_attempt_numbers(backup_age_ms);
         }
         self.void_all_attempts(context);
-        context.changed(Object::Cluster);
+        context.emit_changed(Object::Cluster);
         Ok(Reply::Incarnation(self.incarnation))
     }
 
@@ -157,19 +160,21 @@ impl State {
     fn skip_issued_ids(&mut self, first_allocation_id: u64, backup_age_ms: u64) {
         let backup_age_s = backup_age_ms / 1_000;
         self.allocations.skip_to(AllocationId(first_allocation_id));
-        let skipped_jobs =
-            RESTORE_JOBS_LEAST.saturating_add(backup_age_s.saturating_mul(RESTORE_JOBS_PER_S));
+        let skipped_jobs = RESTORE_SKIPPED_JOBS_MIN
+            .saturating_add(backup_age_s.saturating_mul(RESTORE_SKIPPED_JOBS_PER_S));
         let next_job_id = self.jobs.next_id().0.saturating_add(skipped_jobs).min(JOB_ID_SKIP_MAX);
         // A round number marks the ids of a new incarnation, and no two incarnations share one.
-        self.jobs.skip_to(JobId(next_job_id.next_multiple_of(RESTORE_JOBS_PER_S)));
-        let skip_count =
-            RESTORE_IDS_LEAST.saturating_add(backup_age_s.saturating_mul(RESTORE_IDS_PER_S));
+        self.jobs.skip_to(JobId(next_job_id.next_multiple_of(RESTORE_SKIPPED_JOBS_PER_S)));
+        let skip_count = RESTORE_SKIPPED_IDS_MIN
+            .saturating_add(backup_age_s.saturating_mul(RESTORE_SKIPPED_IDS_PER_S));
         let skip_ahead = |next_id: u32, skip_max: u64| {
             next_id.saturating_add(u32::try_from(skip_count.min(skip_max)).unwrap_or(u32::MAX))
         };
-        self.nodes.skip_to(NodeId(skip_ahead(self.nodes.next_id().0, RESTORE_NODES_MAX)));
-        self.principals
-            .skip_to(PrincipalId(skip_ahead(self.principals.next_id().0, RESTORE_USERS_MAX)));
+        self.nodes.skip_to(NodeId(skip_ahead(self.nodes.next_id().0, RESTORE_SKIPPED_NODES_MAX)));
+        self.principals.skip_to(PrincipalId(skip_ahead(
+            self.principals.next_id().0,
+            RESTORE_SKIPPED_USERS_MAX,
+        )));
     }
 
     /// Skips the attempt numbers that may have been used after the backup. Any unfinished task may
@@ -177,14 +182,15 @@ impl State {
     /// stored under their numbers.
     fn skip_attempt_numbers(&mut self, backup_age_ms: u64) {
         let backup_age_s = u32::try_from(backup_age_ms / 1_000).unwrap_or(u32::MAX);
-        let skip_count = RESTORE_ATTEMPTS_LEAST.saturating_add(backup_age_s);
+        let skip_count = RESTORE_SKIPPED_ATTEMPTS_MIN.saturating_add(backup_age_s);
         let unfinished_jobs = self.jobs.iter().filter(|(_, job)| !job.state.is_terminal());
         for id in unfinished_jobs.map(|(id, _)| id).collect::<Vec<_>>() {
             let job = &mut self.jobs[id];
             let used_attempts =
                 job.tasks.iter().map(|(_, status)| status.attempt).chain(job.attempt_floor);
             let highest_attempt = used_attempts.map(|attempt| attempt.0).max().unwrap_or(0);
-            let attempt_floor = highest_attempt.saturating_add(skip_count).min(RESTORE_ATTEMPT_MAX);
+            let attempt_floor =
+                highest_attempt.saturating_add(skip_count).min(RESTORE_ATTEMPT_NUMBER_MAX);
             job.attempt_floor = Some(AttemptNumber(attempt_floor));
         }
     }
@@ -194,17 +200,17 @@ impl State {
     fn raise_feature_level(
         &mut self,
         context: &mut Context,
-        raise: &Raise,
+        raise: &FeatureLevelRaise,
     ) -> Result<Reply, Rejection> {
-        let Raise { level, version, understood_by: confirmed_by } = raise;
+        let FeatureLevelRaise { level, version, supported_by: confirmed_by } = raise;
         let old_level = self.feature_level;
         if *level <= old_level {
             let problem = detail::level_not_higher(old_level);
             return Err(Rejection::WrongState(Object::Cluster, problem));
         }
-        between("version", version.len(), 1, LABEL_BYTES_MAX)?;
+        check_range("version", version.len(), 1, LABEL_BYTES_MAX)?;
         // A coordinator that joined after the proposal has not confirmed the level.
-        if let Some(id) = self.must_understand().difference(confirmed_by).next() {
+        if let Some(id) = self.feature_level_members().difference(confirmed_by).next() {
             let problem = detail::level_unconfirmed(level);
             return Err(Rejection::WrongState(Object::Member(*id), problem));
         }
@@ -221,26 +227,27 @@ impl State {
         }
         let pool_ids: Vec<PoolId> = self.pools.iter().map(|(id, _)| id).collect();
         for pool in pool_ids {
-            self.measure_pool(pool);
+            self.recompute_pool_sizes(pool);
         }
-        context.changed(Object::Cluster);
+        context.emit_changed(Object::Cluster);
         Ok(Reply::Done)
     }
 
     /// Records the Raft membership. During a joint-consensus change, `voters` are the old voters
     /// and `new_voters` the new ones.
-    fn set_members(
+    fn set_membership(
         &mut self,
         context: &mut Context,
         voters: &BTreeSet<MemberId>,
         new_voters: Option<&BTreeSet<MemberId>>,
     ) -> Result<Reply, Rejection> {
-        between("voters", voters.len(), 1, VOTERS_MAX)?;
-        between("joint", new_voters.map_or(1, BTreeSet::len), 1, VOTERS_MAX)?;
+        check_range("voters", voters.len(), 1, VOTERS_MAX)?;
+        check_range("joint", new_voters.map_or(1, BTreeSet::len), 1, VOTERS_MAX)?;
         let id = MembershipId(context.index);
-        self.membership = Membership { id, voters: voters.clone(), joint: new_voters.cloned() };
-        self.member_last = self.member_last.max(self.highest_voter());
-        context.changed(Object::Cluster);
+        self.membership =
+            Membership { id, voters: voters.clone(), new_voters: new_voters.cloned() };
+        self.member_last = self.member_last.max(self.highest_voter_id());
+        context.emit_changed(Object::Cluster);
         Ok(Reply::Done)
     }
 }

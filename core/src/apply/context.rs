@@ -14,7 +14,7 @@ pub(crate) struct Context {
     /// The leader that proposed the command.
     pub(crate) leader: LeaderId,
     /// The client's request id, for deduplication.
-    pub(crate) request: Option<RequestId>,
+    pub(crate) request_id: Option<RequestId>,
     /// The cluster's time.
     pub(crate) now_ms: u64,
     /// The leader's wall-clock time, for display and for calendar dates.
@@ -23,10 +23,10 @@ pub(crate) struct Context {
     pub(crate) events: Vec<Event>,
     /// Jobs whose tasks changed. Their state and queue position are updated at the end of the
     /// command.
-    pub(crate) touched: Vec<JobId>,
+    pub(crate) jobs_to_update: Vec<JobId>,
     /// Tasks that reached a terminal state. At the end of the command, arrays whose tasks depend on
     /// them index by index are re-evaluated.
-    pub(crate) ended: Vec<(JobId, TaskRange)>,
+    pub(crate) finished_tasks: Vec<(JobId, TaskRange)>,
 }
 
 impl Context {
@@ -36,36 +36,36 @@ impl Context {
             index,
             actor: envelope.actor,
             leader: envelope.leader,
-            request: envelope.request,
+            request_id: envelope.request_id,
             now_ms: envelope.stamp.cluster_ms,
             wall_ms: envelope.stamp.wall_ms,
             events: Vec::new(),
-            touched: Vec::new(),
-            ended: Vec::new(),
+            jobs_to_update: Vec::new(),
+            finished_tasks: Vec::new(),
         }
     }
 
     /// The cluster's time `delay_ms` milliseconds from now.
-    pub(crate) fn in_ms(&self, delay_ms: u64) -> u64 {
+    pub(crate) fn now_plus_ms(&self, delay_ms: u64) -> u64 {
         self.now_ms.saturating_add(delay_ms)
     }
 
     /// Converts a wall-clock time to the cluster's time. Returns the current time if `wall_ms` is
     /// in the past or `None`.
-    pub(crate) fn date_ms(&self, wall_ms: Option<u64>) -> u64 {
+    pub(crate) fn wall_to_cluster_ms(&self, wall_ms: Option<u64>) -> u64 {
         let delay_ms = wall_ms.map_or(0, |at_wall_ms| at_wall_ms.saturating_sub(self.wall_ms));
-        self.in_ms(delay_ms.min(DURATION_MS_MAX))
+        self.now_plus_ms(delay_ms.min(DURATION_MS_MAX))
     }
 
     /// Notifies watchers that an object was created, changed or removed.
-    pub(crate) fn changed(&mut self, object: Object) {
+    pub(crate) fn emit_changed(&mut self, object: Object) {
         self.events.push(Event::Changed(object));
     }
 
     /// Marks a job's state for an update at the end of the command.
-    pub(crate) fn touch(&mut self, job: JobId) {
-        if self.touched.last() != Some(&job) {
-            self.touched.push(job);
+    pub(crate) fn mark_job_for_update(&mut self, job: JobId) {
+        if self.jobs_to_update.last() != Some(&job) {
+            self.jobs_to_update.push(job);
         }
     }
 }

@@ -4,11 +4,11 @@ use super::Context;
 use crate::command::{Condition, Inventory, Object, Rejection, Reply};
 use crate::detail;
 use crate::limits::{
-    CONDITION_BYTES_MAX, CONDITIONS_MAX, CORDON_DOUBLINGS_MAX, CORDON_MS, HELD_BACK_MAX,
-    REASON_BYTES_MAX,
+    CONDITION_BYTES_MAX, CONDITIONS_MAX, CORDON_DOUBLINGS_MAX, CORDON_DURATION_MS,
+    DRAINED_GPUS_MAX, REASON_BYTES_MAX,
 };
 use crate::mutant;
-use crate::state::{HeldBack, Node, State, Timer};
+use crate::state::{DrainedGpu, Node, State, Timer};
 use yard_common::id::NodeId;
 
 impl State {
@@ -21,7 +21,7 @@ impl State {
         reason: &str,
     ) -> Result<Reply, Rejection> {
         let node = self.node(id)?;
-        if !node.facts.devices.iter().any(|device| device.uuid == gpu_uuid) {
+        if !node.inventory.devices.iter().any(|device| device.uuid == gpu_uuid) {
             let problem = detail::no_such_gpu(&node.name, gpu_uuid);
             return Err(Rejection::invalid("gpu", problem));
         }
@@ -30,19 +30,22 @@ impl State {
             return Err(Rejection::invalid("reason", problem));
         }
         let other_drained_count =
-            node.held_back.iter().filter(|drained| *drained.gpu != *gpu_uuid).count();
-        if other_drained_count >= HELD_BACK_MAX {
+            node.drained_gpus.iter().filter(|drained| *drained.uuid != *gpu_uuid).count();
+        if other_drained_count >= DRAINED_GPUS_MAX {
             let problem = detail::too_many_drained_gpus();
-            return Err(Rejection::LimitReached { what: problem, limit: HELD_BACK_MAX as u64 });
+            return Err(Rejection::LimitReached {
+                detail: problem,
+                limit: DRAINED_GPUS_MAX as u64,
+            });
         }
         let since_wall_ms = context.wall_ms;
-        let new_entry = HeldBack { gpu: gpu_uuid.into(), reason: reason.into(), since_wall_ms };
-        let drained_gpus = &mut self.nodes[id].held_back;
-        match drained_gpus.iter_mut().find(|drained| *drained.gpu == *gpu_uuid) {
+        let new_entry = DrainedGpu { uuid: gpu_uuid.into(), reason: reason.into(), since_wall_ms };
+        let drained_gpus = &mut self.nodes[id].drained_gpus;
+        match drained_gpus.iter_mut().find(|drained| *drained.uuid == *gpu_uuid) {
             Some(old_entry) => old_entry.reason = new_entry.reason,
             None => drained_gpus.push(new_entry),
         }
-        context.changed(Object::Node(id));
+        context.emit_changed(Object::Node(id));
         Ok(Reply::Done)
     }
 
@@ -54,18 +57,18 @@ impl State {
         gpu_uuid: &str,
     ) -> Result<Reply, Rejection> {
         let node = self.node(id)?;
-        let is_in_inventory = node.facts.devices.iter().any(|device| device.uuid == gpu_uuid);
-        if !is_in_inventory && !node.held_back.iter().any(|drained| *drained.gpu == *gpu_uuid) {
+        let is_in_inventory = node.inventory.devices.iter().any(|device| device.uuid == gpu_uuid);
+        if !is_in_inventory && !node.drained_gpus.iter().any(|drained| *drained.uuid == *gpu_uuid) {
             let problem = detail::no_such_gpu(&node.name, gpu_uuid);
             return Err(Rejection::invalid("gpu", problem));
         }
-        self.nodes[id].held_back.retain(|drained| *drained.gpu != *gpu_uuid);
+        self.nodes[id].drained_gpus.retain(|drained| *drained.uuid != *gpu_uuid);
         self.request_health_check(context, id);
         Ok(Reply::Done)
     }
 
     /// Handles an operator's request for a health check. Fails if the node does not exist.
-    pub(super) fn check_node(
+    pub(super) fn apply_health_check_command(
         &mut self,
         context: &mut Context,
         id: NodeId,
@@ -77,14 +80,14 @@ impl State {
 
     fn request_health_check(&mut self, context: &mut Context, id: NodeId) {
         let node = &mut self.nodes[id];
-        node.check = node.check.saturating_add(1);
-        context.bump(id, node);
-        context.changed(Object::Node(id));
+        node.health_check_requested = node.health_check_requested.saturating_add(1);
+        context.bump_generation(id, node);
+        context.emit_changed(Object::Node(id));
     }
 
     /// Requests a health check from a cordoned node, if one is due.
-    pub(super) fn check_cordoned_node(&mut self, context: &mut Context, id: NodeId) {
-        let cordon = self.nodes.get(id).and_then(|node| node.cordon.as_ref());
+    pub(super) fn request_due_health_check(&mut self, context: &mut Context, id: NodeId) {
+        let cordon = self.nodes.get(id).and_then(|node| node.cordon_details.as_ref());
         if cordon.is_some_and(|cordon| cordon.check_at_ms <= context.now_ms) {
             self.request_health_check(context, id);
         }
@@ -93,43 +96,47 @@ impl State {
     /// Updates a node's health from its new inventory, and lifts its cordon if it passed a due
     /// check. `previous_check_number` is that of the last check that the node had completed before
     /// this inventory.
-    pub(super) fn settle_health(
+    pub(super) fn update_node_health(
         &mut self,
         context: &mut Context,
         id: NodeId,
         previous_check_number: u32,
     ) {
         let node = &mut self.nodes[id];
-        node.unwell = self.pools[node.pool].is_unwell(&node.facts);
-        node.setup_due = self.pools[node.pool].is_setup_due(&node.facts, node.machine.is_some());
-        if node.unwell || node.setup_due {
-            self.reclaim_node(context, id);
+        node.is_unhealthy = self.pools[node.pool].is_unhealthy(&node.inventory);
+        node.is_setup_due =
+            self.pools[node.pool].is_setup_due(&node.inventory, node.machine.is_some());
+        if node.is_unhealthy || node.is_setup_due {
+            self.recall_node_tasks(context, id);
         }
         let node = &mut self.nodes[id];
-        let Some(cordon) = node.cordon.as_ref().filter(|_| node.cordoned) else { return };
+        let Some(cordon) = node.cordon_details.as_ref().filter(|_| node.is_cordoned) else {
+            return;
+        };
         // A check counts only if it is the latest one requested, was due, and has just completed.
         let is_due = cordon.check_at_ms <= context.now_ms;
-        let has_just_completed =
-            node.facts.checked == node.check && node.facts.checked != previous_check_number;
+        let has_just_completed = node.inventory.completed_health_check
+            == node.health_check_requested
+            && node.inventory.completed_health_check != previous_check_number;
         if !is_due || !has_just_completed {
             return;
         }
-        if node.unwell {
+        if node.is_unhealthy {
             self.set_cordon_timer(context, id);
         } else {
-            self.end_cordon(id);
-            context.changed(Object::Node(id));
+            self.lift_cordon(id);
+            context.emit_changed(Object::Node(id));
         }
     }
 
     /// Lifts a node's cordon, and clears its record of failures.
-    pub(super) fn end_cordon(&mut self, id: NodeId) {
+    pub(super) fn lift_cordon(&mut self, id: NodeId) {
         let node = &mut self.nodes[id];
-        node.cordoned = false;
-        node.failures.clear();
-        node.losses = None;
-        if let Some(cordon) = node.cordon.take() {
-            self.timers.unset(cordon.check_at_ms, Timer::Check(id));
+        node.is_cordoned = false;
+        node.recent_faults.clear();
+        node.lost_at_ms = None;
+        if let Some(cordon) = node.cordon_details.take() {
+            self.timers.cancel(cordon.check_at_ms, Timer::HealthCheck(id));
         }
     }
 
@@ -137,13 +144,13 @@ impl State {
     /// cordon.
     pub(super) fn set_cordon_timer(&mut self, context: &Context, id: NodeId) {
         let node = &mut self.nodes[id];
-        let doublings = node.cordons.saturating_sub(1).min(CORDON_DOUBLINGS_MAX);
-        let check_at_ms = context.in_ms(CORDON_MS << doublings);
+        let doublings = node.cordon_count.saturating_sub(1).min(CORDON_DOUBLINGS_MAX);
+        let check_at_ms = context.now_plus_ms(CORDON_DURATION_MS << doublings);
         // Mutant: a cordoned node is never checked again.
-        if let Some(cordon) = node.cordon.as_mut().filter(|_| !mutant!("cordon_for_ever")) {
-            self.timers.unset(cordon.check_at_ms, Timer::Check(id));
+        if let Some(cordon) = node.cordon_details.as_mut().filter(|_| !mutant!("cordon_for_ever")) {
+            self.timers.cancel(cordon.check_at_ms, Timer::HealthCheck(id));
             cordon.check_at_ms = check_at_ms;
-            self.timers.set(check_at_ms, Timer::Check(id));
+            self.timers.set(check_at_ms, Timer::HealthCheck(id));
         }
     }
 }
@@ -155,17 +162,17 @@ pub(super) fn check_conditions(inventory: &Inventory) -> Result<(), Rejection> {
         let problem = detail::too_many(conditions.len(), CONDITIONS_MAX);
         return Err(Rejection::invalid("conditions", problem));
     }
-    let sort_key = |condition: &Condition| (condition.kind, condition.device);
+    let sort_key = |condition: &Condition| (condition.kind, condition.device_index);
     if !conditions.is_sorted_by(|earlier, later| sort_key(earlier) < sort_key(later)) {
         let problem = detail::conditions_unsorted();
         return Err(Rejection::invalid("conditions", problem));
     }
     for condition in conditions {
-        if condition.why.len() > CONDITION_BYTES_MAX {
+        if condition.reason.len() > CONDITION_BYTES_MAX {
             let problem = detail::entry_too_long(CONDITION_BYTES_MAX);
             return Err(Rejection::invalid("conditions", problem));
         }
-        let device_index = condition.device.map(usize::from);
+        let device_index = condition.device_index.map(usize::from);
         if device_index.is_some_and(|device_index| device_index >= inventory.devices.len()) {
             return Err(Rejection::invalid("conditions", detail::condition_of_unknown_gpu()));
         }
@@ -177,7 +184,7 @@ impl Node {
     /// The health conditions that the agent reports for the device at `position`.
     pub fn conditions_of(&self, position: usize) -> impl Iterator<Item = &Condition> {
         let is_of_device =
-            move |condition: &&Condition| condition.device.map(usize::from) == Some(position);
-        self.facts.conditions.iter().filter(is_of_device)
+            move |condition: &&Condition| condition.device_index.map(usize::from) == Some(position);
+        self.inventory.conditions.iter().filter(is_of_device)
     }
 }

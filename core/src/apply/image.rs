@@ -1,7 +1,7 @@
 //! Container images: the pinned digest of an attempt, and a pool's image settings (docs/adr/0050).
 
 use super::{Context, QUOTED_CHARS_MAX};
-use crate::command::{Object, PoolChange, Rejection, Reply};
+use crate::command::{Object, PoolConfig, Rejection, Reply};
 use crate::detail;
 use crate::state::State;
 use yard_common::id::{AllocationId, NodeId};
@@ -19,18 +19,20 @@ impl State {
     ) -> Result<Reply, Rejection> {
         let allocation = self.allocations.get(allocation_id);
         let (job_id, attempt) = allocation
-            .filter(|allocation| allocation.shares.iter().any(|assignment| assignment.node == node))
+            .filter(|allocation| {
+                allocation.assignments.iter().any(|assignment| assignment.node == node)
+            })
             .and_then(|allocation| Some((allocation.job, allocation.attempt()?)))
-            .filter(|(job_id, _)| self.jobs[*job_id].plan.has_image())
+            .filter(|(job_id, _)| self.jobs[*job_id].compiled.has_image())
             .ok_or(Rejection::NotFound(Object::Allocation(allocation_id)))?;
         self.jobs[job_id].pin_image(attempt, digest);
-        context.changed(Object::Job(job_id));
+        context.emit_changed(Object::Job(job_id));
         Ok(Reply::Done)
     }
 }
 
 /// Validates a pool's default image, and the images that its nodes preload.
-pub(super) fn check_images(settings: &PoolChange) -> Result<(), Rejection> {
+pub(super) fn check_pool_images(settings: &PoolConfig) -> Result<(), Rejection> {
     let check_image = |field: &'static str, text: &str| {
         let quoted_text = || detail::quote(text, QUOTED_CHARS_MAX);
         let problem = match text.parse::<Reference>() {
@@ -44,7 +46,7 @@ pub(super) fn check_images(settings: &PoolChange) -> Result<(), Rejection> {
         };
         Err(Rejection::invalid(field, problem))
     };
-    let preload = settings.preload.as_deref().unwrap_or_default();
+    let preload = settings.preload_images.as_deref().unwrap_or_default();
     if preload.len() > IMAGES_PRELOADED_MAX {
         let problem = detail::too_many_images(preload.len(), IMAGES_PRELOADED_MAX);
         return Err(Rejection::invalid("preload", problem));

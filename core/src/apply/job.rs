@@ -1,18 +1,18 @@
 //! Commands with which owners and operators change jobs.
 
 use super::Context;
-use super::validation::at_most_bytes;
-use crate::command::{Actor, Adjust, Envelope, JobCommand, Object, Rejection, Reply, Stamp};
+use super::validation::check_max_bytes;
+use crate::command::{Actor, Envelope, JobAdjustment, JobCommand, Object, Rejection, Reply, Stamp};
 use crate::detail;
 use crate::feature;
 use crate::limits::REASON_BYTES_MAX;
 use crate::mutant;
-use crate::state::{Cancel, Phase, State};
+use crate::state::{CancelRecord, State, TaskPhase};
 use yard_common::ExitCause;
 use yard_common::id::{JobId, LeaderId, MemberId, TaskIndex, TaskRange};
 
 impl State {
-    pub(super) fn run_job(
+    pub(super) fn apply_job_command(
         &mut self,
         context: &mut Context,
         command: &JobCommand,
@@ -20,30 +20,32 @@ impl State {
         match command {
             JobCommand::Submit(submit) => {
                 let request_id = context
-                    .request
+                    .request_id
                     .ok_or_else(|| Rejection::invalid("request", detail::missing_request_id()))?;
-                let owner = context.user()?;
-                self.submit(context, owner, request_id, submit)
+                let owner = context.require_user()?;
+                self.submit_job(context, owner, request_id, submit)
             }
-            JobCommand::Replace { job, revision, new: replacement } => {
-                self.replace(context, *job, *revision, replacement)
+            JobCommand::Replace { job, revision, replacement } => {
+                self.replace_job(context, *job, *revision, replacement)
             }
-            JobCommand::Adjust { job, change } => self.adjust(context, *job, change),
+            JobCommand::Adjust { job, adjustment: change } => {
+                self.adjust_job(context, *job, change)
+            }
             JobCommand::Cancel { job, tasks, reason } => {
-                self.end_tasks(context, *job, *tasks, reason, ExitCause::Cancelled)
+                self.cancel_or_requeue_tasks(context, *job, *tasks, reason, ExitCause::Cancelled)
             }
             JobCommand::Requeue { job, tasks } => {
-                self.end_tasks(context, *job, *tasks, "", ExitCause::Requeued)
+                self.cancel_or_requeue_tasks(context, *job, *tasks, "", ExitCause::Requeued)
             }
-            JobCommand::Hold { job, reason } => self.hold(context, *job, reason),
-            JobCommand::Release(job) => self.release(context, *job),
-            JobCommand::Suspend { job, reason } => self.suspend(context, *job, reason),
-            JobCommand::Resume(job) => self.resume(context, *job),
-            JobCommand::Interact { job, task, .. } => self.interact(*job, *task),
-            JobCommand::AdvanceSearch { job, revision, draws } => {
+            JobCommand::Hold { job, reason } => self.hold_job(context, *job, reason),
+            JobCommand::Release(job) => self.release_job(context, *job),
+            JobCommand::Suspend { job, reason } => self.suspend_job(context, *job, reason),
+            JobCommand::Resume(job) => self.resume_job(context, *job),
+            JobCommand::Interact { job, task, .. } => self.admit_exec_session(*job, *task),
+            JobCommand::AdvanceSearch { job, revision, trial_parameters: draws } => {
                 self.advance_search(context, *job, *revision, draws)
             }
-            JobCommand::Remove(job) => self.remove(context, *job),
+            JobCommand::Remove(job) => self.remove_job(context, *job),
         }
     }
 
@@ -57,16 +59,16 @@ impl State {
     }
 
     /// Changes a job's priority, time limit or `array.max_running`.
-    fn adjust(
+    fn adjust_job(
         &mut self,
         context: &mut Context,
         id: JobId,
-        change: &Adjust,
+        change: &JobAdjustment,
     ) -> Result<Reply, Rejection> {
         self.check_unfinished(id)?;
         let job = &self.jobs[id];
         let queue = job.queue;
-        let pending_key = job.place(id);
+        let pending_key = job.pending_key(id);
         if let Some(priority) = change.priority {
             self.check_priority(queue, priority)?;
         }
@@ -75,44 +77,44 @@ impl State {
         if let Some(limit_ms) = new_limit_ms {
             self.check_time_limit(queue, limit_ms)?;
         }
-        if change.running_max.is_some() && job.plan.array.is_none() {
+        if change.running_max.is_some() && job.compiled.array.is_none() {
             return Err(Rejection::invalid("array.max_running", detail::not_an_array()));
         }
         self.pending.remove(&pending_key);
         let job = &mut self.jobs[id];
         job.revision += 1;
-        let compiled = job.plan.make_mut();
+        let compiled = job.compiled.make_mut();
         compiled.priority = change.priority.unwrap_or(compiled.priority);
         if let (Some(array), Some(running_max)) = (&mut compiled.array, change.running_max) {
             array.running_max = (running_max > 0).then_some(running_max);
         }
         if let Some(limit_ms) = new_limit_ms {
-            self.move_time_limit(context, id, limit_ms);
+            self.change_time_limit(context, id, limit_ms);
         }
         if change.running_max.is_some() {
-            self.reclaim_for_throttle(context, id);
+            self.recall_tasks_over_throttle(context, id);
         }
-        context.changed(Object::Job(id));
-        context.touch(id);
+        context.emit_changed(Object::Job(id));
+        context.mark_job_for_update(id);
         Ok(Reply::Done)
     }
 
     /// Changes a job's time limit, and moves the deadlines of its running attempts accordingly.
-    fn move_time_limit(&mut self, context: &mut Context, id: JobId, limit_ms: Option<u64>) {
-        let old_limit_ms = self.jobs[id].plan.time_limit_ms;
-        self.jobs[id].plan.make_mut().time_limit_ms = limit_ms;
+    fn change_time_limit(&mut self, context: &mut Context, id: JobId, limit_ms: Option<u64>) {
+        let old_limit_ms = self.jobs[id].compiled.time_limit_ms;
+        self.jobs[id].compiled.make_mut().time_limit_ms = limit_ms;
         let tasks = self.jobs[id].tasks.iter();
         let mut running_allocations: Vec<_> = tasks
             .filter_map(|(_, status)| match status.phase {
-                Phase::Running(allocation) => Some(allocation),
-                Phase::Blocked
-                | Phase::Queued
-                | Phase::Backoff(_)
-                | Phase::Preparing(_)
-                | Phase::Stopping(_)
-                | Phase::Succeeded
-                | Phase::Failed
-                | Phase::Cancelled => None,
+                TaskPhase::Running(allocation) => Some(allocation),
+                TaskPhase::Blocked
+                | TaskPhase::Queued
+                | TaskPhase::Backoff(_)
+                | TaskPhase::Preparing(_)
+                | TaskPhase::Stopping(_)
+                | TaskPhase::Succeeded
+                | TaskPhase::Failed
+                | TaskPhase::Cancelled => None,
             })
             .collect();
         running_allocations.dedup();
@@ -120,14 +122,14 @@ impl State {
             self.shift_time_limit(allocation, old_limit_ms, limit_ms);
             if self.feature_level >= feature::NODE_FAULTS {
                 // The nodes also enforce the limit, so they need the new one.
-                self.push_desired(context, allocation);
+                self.bump_generations(context, allocation);
             }
         }
     }
 
     /// Cancels or requeues tasks, depending on `cause`. Both stop running tasks; a cancel also
     /// finishes pending ones.
-    fn end_tasks(
+    fn cancel_or_requeue_tasks(
         &mut self,
         context: &mut Context,
         id: JobId,
@@ -146,13 +148,17 @@ impl State {
         if cause == ExitCause::Cancelled && affected_count > 0 {
             let actor = context.actor;
             let reason = reason.into();
-            self.jobs[id].note_cancel(Cancel { tasks: range, by: actor, reason });
+            self.jobs[id].record_cancellation(CancelRecord {
+                tasks: range,
+                cancelled_by: actor,
+                reason,
+            });
         }
-        context.changed(Object::Job(id));
+        context.emit_changed(Object::Job(id));
         Ok(Reply::Tasks(affected_count))
     }
 
-    pub(super) fn hold(
+    pub(super) fn hold_job(
         &mut self,
         context: &mut Context,
         id: JobId,
@@ -160,27 +166,27 @@ impl State {
     ) -> Result<Reply, Rejection> {
         self.check_unfinished(id)?;
         check_reason(reason)?;
-        self.jobs[id].waits.held = Some(reason.into());
-        context.changed(Object::Job(id));
+        self.jobs[id].blockers.hold_reason = Some(reason.into());
+        context.emit_changed(Object::Job(id));
         if mutant!("hold_ignored") {
             return Ok(Reply::Tasks(0));
         }
-        self.reclaim_job(context, id);
+        self.recall_job_tasks(context, id);
         Ok(Reply::Tasks(self.block_tasks(context, id)))
     }
 
-    fn release(&mut self, context: &mut Context, id: JobId) -> Result<Reply, Rejection> {
+    fn release_job(&mut self, context: &mut Context, id: JobId) -> Result<Reply, Rejection> {
         self.check_unfinished(id)?;
-        if self.jobs[id].waits.held.is_none() {
+        if self.jobs[id].blockers.hold_reason.is_none() {
             return Err(Rejection::WrongState(Object::Job(id), detail::not_held()));
         }
-        self.jobs[id].waits.held = None;
-        context.changed(Object::Job(id));
+        self.jobs[id].blockers.hold_reason = None;
+        context.emit_changed(Object::Job(id));
         let range = self.jobs[id].tasks.range();
         Ok(Reply::Tasks(self.unblock_tasks(context, id, range)))
     }
 
-    fn suspend(
+    fn suspend_job(
         &mut self,
         context: &mut Context,
         id: JobId,
@@ -188,28 +194,28 @@ impl State {
     ) -> Result<Reply, Rejection> {
         self.check_unfinished(id)?;
         check_reason(reason)?;
-        self.jobs[id].waits.suspended = Some(reason.into());
+        self.jobs[id].blockers.suspend_reason = Some(reason.into());
         let blocked_count = self.block_tasks(context, id);
         let range = self.jobs[id].tasks.range();
         let stopped_count = self.stop_tasks(context, id, range, ExitCause::Suspended);
-        context.changed(Object::Job(id));
+        context.emit_changed(Object::Job(id));
         Ok(Reply::Tasks(blocked_count + stopped_count))
     }
 
-    fn resume(&mut self, context: &mut Context, id: JobId) -> Result<Reply, Rejection> {
+    fn resume_job(&mut self, context: &mut Context, id: JobId) -> Result<Reply, Rejection> {
         self.check_unfinished(id)?;
-        if self.jobs[id].waits.suspended.is_none() {
+        if self.jobs[id].blockers.suspend_reason.is_none() {
             return Err(Rejection::WrongState(Object::Job(id), detail::not_suspended()));
         }
-        self.jobs[id].waits.suspended = None;
-        context.changed(Object::Job(id));
+        self.jobs[id].blockers.suspend_reason = None;
+        context.emit_changed(Object::Job(id));
         let range = self.jobs[id].tasks.range();
         Ok(Reply::Tasks(self.unblock_tasks(context, id, range)))
     }
 
     /// Admits an exec session next to a task's ranks. The agent decides which attempt the session
     /// joins, and whether that attempt is running yet.
-    fn interact(&self, id: JobId, task: TaskIndex) -> Result<Reply, Rejection> {
+    fn admit_exec_session(&self, id: JobId, task: TaskIndex) -> Result<Reply, Rejection> {
         self.check_unfinished(id)?;
         let tasks = self.jobs[id].tasks.range();
         if !tasks.contains(task) {
@@ -220,17 +226,17 @@ impl State {
 
     /// A copy of the state in which a job is neither held nor suspended, for dry runs.
     #[must_use]
-    pub fn as_if_released(&self, id: JobId) -> State {
+    pub fn copy_with_job_released(&self, id: JobId) -> State {
         let mut copy = self.clone();
         let leader = LeaderId { term: 0, member: MemberId(0) };
         let stamp = Stamp { cluster_ms: self.now_ms(), ..Stamp::default() };
-        let envelope = Envelope { actor: Actor::Leader, leader, stamp, request: None };
+        let envelope = Envelope { actor: Actor::Leader, leader, stamp, request_id: None };
         let mut context = Context::new(self.applied, &envelope);
-        copy.jobs[id].waits.held = None;
-        copy.jobs[id].waits.suspended = None;
+        copy.jobs[id].blockers.hold_reason = None;
+        copy.jobs[id].blockers.suspend_reason = None;
         let range = copy.jobs[id].tasks.range();
         copy.unblock_tasks(&mut context, id, range);
-        copy.settle_jobs(&mut context);
+        copy.propagate_task_changes(&mut context);
         copy
     }
 
@@ -238,21 +244,22 @@ impl State {
     /// tasks. Its tasks are unblocked, keep waiting, or fail.
     pub(super) fn resolve_dependencies(&mut self, context: &mut Context, id: JobId) {
         let Some(job) = self.jobs.get(id).filter(|job| !job.state.is_terminal()) else { return };
-        let dependencies = job.plan.after.whole();
+        let dependencies = job.compiled.dependencies.whole_jobs();
         // Whether each dependency is satisfied; `None` while its job is unfinished.
-        let outcomes: Vec<_> =
-            dependencies.map(|(other_job, required)| self.satisfies(other_job, required)).collect();
+        let outcomes: Vec<_> = dependencies
+            .map(|(other_job, required)| self.has_outcome(other_job, required))
+            .collect();
         let range = job.tasks.range();
         if outcomes.contains(&Some(false)) {
             let cause = Some(ExitCause::DependencyFailed);
-            let is_pending = |phase: Phase| phase.state().is_pending();
-            self.move_tasks(context, id, range, is_pending, Phase::Failed, cause);
+            let is_pending = |phase: TaskPhase| phase.state().is_pending();
+            self.move_tasks(context, id, range, is_pending, TaskPhase::Failed, cause);
             return;
         }
         let unresolved_count = outcomes.iter().filter(|outcome| outcome.is_none()).count();
         let unresolved_count = u32::try_from(unresolved_count).unwrap_or(u32::MAX);
-        if self.jobs[id].waits.jobs != unresolved_count {
-            self.jobs[id].waits.jobs = unresolved_count;
+        if self.jobs[id].blockers.unfinished_dependencies != unresolved_count {
+            self.jobs[id].blockers.unfinished_dependencies = unresolved_count;
         }
         if unresolved_count == 0 {
             self.unblock_tasks(context, id, range);
@@ -267,16 +274,17 @@ impl State {
             return;
         }
         let now_ms = context.now_ms;
-        let is_due = |phase: Phase| matches!(phase, Phase::Backoff(at_ms) if at_ms <= now_ms);
+        let is_due =
+            |phase: TaskPhase| matches!(phase, TaskPhase::Backoff(at_ms) if at_ms <= now_ms);
         let statuses = job.tasks.within(TaskRange::between(first_task, tasks_end));
         let last_due = statuses.take_while(|(_, status)| is_due(status.phase)).last();
         if let Some((last_due_range, _)) = last_due {
             let due_tasks = TaskRange::between(first_task, last_due_range.end());
-            self.move_tasks(context, id, due_tasks, |_| true, Phase::Queued, None);
+            self.move_tasks(context, id, due_tasks, |_| true, TaskPhase::Queued, None);
         }
     }
 }
 
 fn check_reason(reason: &str) -> Result<(), Rejection> {
-    at_most_bytes("reason", reason.as_bytes(), REASON_BYTES_MAX)
+    check_max_bytes("reason", reason.as_bytes(), REASON_BYTES_MAX)
 }

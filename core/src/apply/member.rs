@@ -4,39 +4,39 @@
 //! the leader proposes.
 
 use super::Context;
-use super::validation::{between, check_capacity, limit_reached};
-use crate::command::{Object, Rejection, Reply, Scope};
+use super::validation::{check_capacity, check_range, limit_reached};
+use crate::command::{Object, Rejection, Reply, TokenScope};
 use crate::detail;
 use crate::lease::Membership;
-use crate::state::{Joined, Member, State};
+use crate::state::{JoinRecord, Member, State};
 use std::collections::BTreeSet;
 use yard_common::id::{FeatureLevel, MemberId, TokenId};
 use yard_common::limits::{LABEL_BYTES_MAX, MEMBERS_MAX};
 
 /// A joining coordinator's token id, the hash of the token's secret, and the hash of its own key.
-type Proof<'a> = (TokenId, &'a [u8; 32], &'a [u8; 32]);
+type JoinProof<'a> = (TokenId, &'a [u8; 32], &'a [u8; 32]);
 
 impl State {
     /// Admits a new coordinator, which does not vote yet. A repeated request gets the same id.
     pub(super) fn join_member(
         &mut self,
         context: &mut Context,
-        (token, secret_sha256, key_sha256): Proof<'_>,
+        (token, secret_sha256, key_sha256): JoinProof<'_>,
         address: &str,
         level_max: FeatureLevel,
     ) -> Result<Reply, Rejection> {
-        if let Some(id) = self.member_of(token, secret_sha256, key_sha256) {
+        if let Some(id) = self.member_joined_with(token, secret_sha256, key_sha256) {
             return Ok(Reply::Member(id));
         }
-        let is_member_scope = |scope: &Scope| *scope == Scope::Member;
+        let is_member_scope = |scope: &TokenScope| *scope == TokenScope::Member;
         self.check_token(context, token, secret_sha256, is_member_scope)?;
-        between("address", address.len(), 1, LABEL_BYTES_MAX)?;
+        check_range("address", address.len(), 1, LABEL_BYTES_MAX)?;
         if level_max < self.feature_level {
             let problem = detail::level_unsupported(level_max, self.feature_level);
             return Err(Rejection::invalid("level_max", problem));
         }
         let uses_address =
-            |(_, member): &(&MemberId, &Member)| !member.leaves && &*member.address == address;
+            |(_, member): &(&MemberId, &Member)| !member.is_leaving && &*member.address == address;
         if let Some((id, _)) = self.members.iter().find(uses_address) {
             let problem = detail::address_taken(id);
             return Err(Rejection::invalid("address", problem));
@@ -44,31 +44,36 @@ impl State {
         // The founding coordinator has no record, so count one more. Agents reject a list of more
         // than `MEMBERS_MAX` coordinators.
         check_capacity(detail::too_many_members, self.members.len() + 1, MEMBERS_MAX)?;
-        let last_id = self.member_last.max(self.highest_voter());
+        let last_id = self.member_last.max(self.highest_voter_id());
         let id = last_id
             .checked_add(1)
             .map(MemberId)
             .ok_or(limit_reached(detail::member_ids_exhausted(), last_id))?;
-        let token_expires_at_ms = self.tokens.get(&token).map_or(0, |token| token.ends_ms);
+        let token_expires_at_ms = self.tokens.get(&token).map_or(0, |token| token.expires_at_ms);
         self.redeem_token(context, token, secret_sha256, is_member_scope)?;
-        let join_record = Joined {
+        let join_record = JoinRecord {
             token,
             secret_sha256: *secret_sha256,
             key_sha256: *key_sha256,
-            ends_ms: token_expires_at_ms,
+            expires_at_ms: token_expires_at_ms,
         };
         self.member_last = id.0;
         let address = address.into();
-        let member = Member { address, joined: Some(join_record), votes: false, leaves: false };
+        let member = Member {
+            address,
+            join_record: Some(join_record),
+            is_promotion_requested: false,
+            is_leaving: false,
+        };
         self.members.insert(id, member);
-        context.changed(Object::Member(id));
+        context.emit_changed(Object::Member(id));
         Ok(Reply::Member(id))
     }
 
     /// The coordinator that joined with this token and key. `None` once the token's lifetime is
     /// over, or if that coordinator is leaving.
     #[must_use]
-    pub fn member_of(
+    pub fn member_joined_with(
         &self,
         token: TokenId,
         secret_sha256: &[u8; 32],
@@ -76,9 +81,11 @@ impl State {
     ) -> Option<MemberId> {
         let now_ms = self.now_ms();
         let matching_member = self.members.iter().find(|(_, member)| {
-            let join_record =
-                member.joined.as_ref().filter(|join_record| join_record.ends_ms > now_ms);
-            !member.leaves
+            let join_record = member
+                .join_record
+                .as_ref()
+                .filter(|join_record| join_record.expires_at_ms > now_ms);
+            !member.is_leaving
                 && join_record.is_some_and(|join_record| {
                     join_record.matches(token, secret_sha256, key_sha256)
                 })
@@ -90,13 +97,14 @@ impl State {
     /// the voters, and those that have joined. Excludes those that are leaving, which may be
     /// permanently down.
     #[must_use]
-    pub fn must_understand(&self) -> BTreeSet<MemberId> {
-        let Membership { voters, joint: new_voters, .. } = &self.membership;
+    pub fn feature_level_members(&self) -> BTreeSet<MemberId> {
+        let Membership { voters, new_voters, .. } = &self.membership;
         let ids = voters
             .iter()
             .chain(new_voters.iter().flatten())
             .chain(self.members.iter().map(|(id, _)| id));
-        let is_leaving = |id: &MemberId| self.members.get(id).is_some_and(|member| member.leaves);
+        let is_leaving =
+            |id: &MemberId| self.members.get(id).is_some_and(|member| member.is_leaving);
         ids.filter(|id| !is_leaving(id)).copied().collect()
     }
 
@@ -114,19 +122,19 @@ impl State {
     ) -> Result<Reply, Rejection> {
         let record = self.members.get(&id).cloned();
         match record {
-            Some(member) if !member.leaves => {
-                self.members.insert(id, Member { votes: true, ..member });
+            Some(member) if !member.is_leaving => {
+                self.members.insert(id, Member { is_promotion_requested: true, ..member });
             }
             // A founding coordinator has no record, and already votes.
             None if self.membership.is_voter(id) => {}
             Some(_) | None => return Err(Rejection::NotFound(Object::Member(id))),
         }
-        context.changed(Object::Member(id));
+        context.emit_changed(Object::Member(id));
         Ok(Reply::Done)
     }
 
     /// Marks a coordinator as leaving, unless it is the last voter.
-    pub(super) fn remove_member(
+    pub(super) fn mark_member_leaving(
         &mut self,
         context: &mut Context,
         id: MemberId,
@@ -137,41 +145,47 @@ impl State {
         if record.is_none() && !is_voter {
             return Err(Rejection::NotFound(object));
         }
-        let voters = self.membership.joint.as_ref().unwrap_or(&self.membership.voters);
-        let is_leaving = |id: &MemberId| self.members.get(id).is_some_and(|member| member.leaves);
+        let voters = self.membership.new_voters.as_ref().unwrap_or(&self.membership.voters);
+        let is_leaving =
+            |id: &MemberId| self.members.get(id).is_some_and(|member| member.is_leaving);
         if is_voter && !voters.iter().any(|other| *other != id && !is_leaving(other)) {
             let problem = detail::last_voter();
             return Err(Rejection::WrongState(object, problem));
         }
-        let founder_record =
-            || Member { address: "".into(), joined: None, votes: true, leaves: true };
-        let member = record.map_or_else(founder_record, |record| Member { leaves: true, ..record });
+        let founder_record = || Member {
+            address: "".into(),
+            join_record: None,
+            is_promotion_requested: true,
+            is_leaving: true,
+        };
+        let member =
+            record.map_or_else(founder_record, |record| Member { is_leaving: true, ..record });
         self.members.insert(id, member);
-        context.changed(object);
+        context.emit_changed(object);
         Ok(Reply::Done)
     }
 
     /// The highest id among the voters. A state from an earlier release records no other
     /// coordinator ids.
-    pub(super) fn highest_voter(&self) -> u64 {
+    pub(super) fn highest_voter_id(&self) -> u64 {
         let old_voters = &self.membership.voters;
-        let new_voters = &self.membership.joint;
+        let new_voters = &self.membership.new_voters;
         old_voters.iter().chain(new_voters.iter().flatten()).map(|id| id.0).max().unwrap_or(0)
     }
 
     /// Drops the record of a leaving coordinator, once it is no longer a voter.
-    pub(super) fn member_left(
+    pub(super) fn finish_member_removal(
         &mut self,
         context: &mut Context,
         id: MemberId,
     ) -> Result<Reply, Rejection> {
         let object = Object::Member(id);
         let record = self.members.get(&id).ok_or(Rejection::NotFound(object))?;
-        if !record.leaves || self.membership.is_voter(id) {
+        if !record.is_leaving || self.membership.is_voter(id) {
             return Err(Rejection::WrongState(object, detail::still_member()));
         }
         self.members.remove(&id);
-        context.changed(object);
+        context.emit_changed(object);
         Ok(Reply::Done)
     }
 }

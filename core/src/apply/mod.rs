@@ -6,12 +6,12 @@
 
 mod access;
 mod attempt;
-mod authorise;
+mod authorize;
 mod checkpoint;
 mod cluster;
+mod config;
 mod context;
 mod health;
-mod holder;
 mod image;
 mod job;
 mod member;
@@ -24,7 +24,7 @@ mod plan;
 mod portal;
 mod progress;
 mod provision;
-mod reclaim;
+mod recall;
 mod repair;
 mod report;
 mod rollback;
@@ -43,12 +43,14 @@ mod volume_needs;
 
 pub(crate) use context::Context;
 
-use crate::command::{Actor, Cluster, Command, Envelope, Object, Rejection, Reply, rule};
+use crate::command::{
+    Actor, ClusterCommand, Command, Envelope, Object, Rejection, Reply, preconditions,
+};
 use crate::detail;
-use crate::encoding::hash_on;
+use crate::encoding::chained_hash;
 use crate::event::{Applied, Audit};
 use crate::mutant;
-use crate::state::{Answer, Made, State};
+use crate::state::{RequestOutcome, RequestRecord, State};
 use yard_common::id::LogIndex;
 use yard_common::state::NodeState;
 
@@ -65,26 +67,26 @@ impl State {
         assert!(index >= self.applied, "index {index} applied after {}", self.applied);
         self.applied = index;
         let mut context = Context::new(index, envelope);
-        let reply = self.admit(&mut context, command).and_then(|()| {
+        let reply = self.admit_command(&mut context, command).and_then(|()| {
             let previous_clock = self.clock;
             context.now_ms = self.advance_clock(envelope);
             self.follow_wall_clock(&context, previous_clock);
-            let reply = self.answer(&mut context, envelope, command);
-            self.settle(&mut context);
+            let reply = self.run_deduplicated(&mut context, envelope, command);
+            self.process_consequences(&mut context);
             reply
         });
-        self.history_hash = hash_of(self.history_hash, index, &reply, &context);
-        self.digest = self.digest.advanced(self);
-        audited(context, envelope, command, reply)
+        self.history_hash = extend_history_hash(self.history_hash, index, &reply, &context);
+        self.digest = self.digest.hash_next_records(self);
+        with_audit_record(context, envelope, command, reply)
     }
 
     /// Checks that the command comes from the latest leader, that the cluster is initialized, and
     /// that the actor exists and is neither disabled nor removed.
-    fn admit(&mut self, context: &mut Context, command: &Command) -> Result<(), Rejection> {
+    fn admit_command(&mut self, context: &mut Context, command: &Command) -> Result<(), Rejection> {
         let leader = context.leader;
         if context.actor == Actor::Leader {
             match command {
-                Command::Cluster(Cluster::LeaderStarted) => {
+                Command::Cluster(ClusterCommand::LeaderStarted) => {
                     if self.leader.is_some_and(|current_leader| current_leader >= leader) {
                         return Err(Rejection::StaleLeader);
                     }
@@ -93,21 +95,22 @@ impl State {
                 }
                 // Membership comes from the Raft log itself, under any leader and even before the
                 // cluster is initialized.
-                Command::Cluster(Cluster::Members { .. }) => return Ok(()),
+                Command::Cluster(ClusterCommand::SetVoters { .. }) => return Ok(()),
                 _ => (),
             }
         }
         if self.leader != Some(leader) && !mutant!("leader_not_fenced") {
             return Err(Rejection::StaleLeader);
         }
-        let is_initialization = matches!(command, Command::Cluster(Cluster::Initialise { .. }));
+        let is_initialization =
+            matches!(command, Command::Cluster(ClusterCommand::Initialize { .. }));
         if self.cluster.is_none() && !is_initialization {
             return Err(Rejection::WrongState(Object::Cluster, detail::not_initialized()));
         }
         match context.actor {
             Actor::User(id) => match self.principals.get(id) {
                 None => Err(Rejection::NotFound(Object::User(id))),
-                Some(user) if user.disabled => Err(Rejection::Revoked(Object::User(id))),
+                Some(user) if user.is_disabled => Err(Rejection::Revoked(Object::User(id))),
                 Some(_) => Ok(()),
             },
             Actor::Node(id) => match self.nodes.get(id) {
@@ -133,89 +136,91 @@ impl State {
 
     /// Runs a command, or repeats the original reply if its request was already answered. A request
     /// id that is reused for a different command is rejected.
-    fn answer(
+    fn run_deduplicated(
         &mut self,
         context: &mut Context,
         envelope: &Envelope,
         command: &Command,
     ) -> Result<Reply, Rejection> {
-        let Some(request_id) = envelope.request else {
-            return self.run(context, command);
+        let Some(request_id) = envelope.request_id else {
+            return self.run_command(context, command);
         };
-        let command_hash = hash_on(0, command);
+        let command_hash = chained_hash(0, command);
         if let Some(answer) = self.dedup.get(context.actor, request_id) {
-            let (first_reply, object) = match &answer.made {
-                Made::Job(job) => (Reply::Job(*job), Object::Job(*job)),
-                Made::Other(_, reply) => (reply.clone(), Object::Definition),
+            let (first_reply, object) = match &answer.outcome {
+                RequestOutcome::Job(job) => (Reply::Job(*job), Object::Job(*job)),
+                RequestOutcome::Other(_, reply) => (reply.clone(), Object::ConfigEntry),
             };
-            return if answer.body == command_hash {
+            return if answer.command_hash == command_hash {
                 Ok(first_reply)
             } else {
                 Err(Rejection::AlreadyExists(object))
             };
         }
-        let reply = self.run(context, command)?;
+        let reply = self.run_command(context, command)?;
         let outcome = match &reply {
             // Only the request that created a job is recorded as `Job`. Requests that change a job
             // get the same reply, but are recorded as `Other`.
-            Reply::Job(job) if self.jobs[*job].request == request_id => Made::Job(*job),
-            other_reply => Made::Other(context.now_ms, other_reply.clone()),
+            Reply::Job(job) if self.jobs[*job].request_id == request_id => {
+                RequestOutcome::Job(*job)
+            }
+            other_reply => RequestOutcome::Other(context.now_ms, other_reply.clone()),
         };
         if !mutant!("dedup_forgets") {
-            self.dedup.remember(
-                context.actor,
-                request_id,
-                Answer { body: command_hash, made: outcome },
-            );
+            self.dedup.insert(context.actor, request_id, RequestRecord { command_hash, outcome });
         }
         Ok(reply)
     }
 
     /// Authorizes and executes a command. A rejected command changes nothing.
-    fn run(&mut self, context: &mut Context, command: &Command) -> Result<Reply, Rejection> {
-        let rule = rule(command);
-        self.authorise(context.actor, rule.need)?;
+    fn run_command(
+        &mut self,
+        context: &mut Context,
+        command: &Command,
+    ) -> Result<Reply, Rejection> {
+        let rule = preconditions(command);
+        self.authorize(context.actor, rule.required_actor)?;
         let required_level = rule.level;
         let current_level = self.feature_level;
         if required_level > current_level {
             // The proposer should have checked the level. This check protects only coordinators
             // that can decode the command; older ones never get here.
             return Err(Rejection::FeatureLevelTooLow {
-                needed: required_level,
-                have: current_level,
+                required: required_level,
+                current: current_level,
             });
         }
         match command {
-            Command::Cluster(command) => self.run_cluster(context, command),
-            Command::Access(command) => self.run_access(context, command),
-            Command::Holder(command) => self.run_holder(context, command),
-            Command::Node(command) => self.run_node(context, command),
-            Command::Job(command) => self.run_job(context, command),
-            Command::Plan(plan) => self.run_plan(context, plan),
-            Command::Report(report) => self.run_report(context, report),
-            Command::Sharing(command) => self.run_sharing(context, command),
-            Command::Portal(command) => self.run_portal(context, command),
-            Command::Provision(command) => self.run_provision(context, command),
+            Command::Cluster(command) => self.apply_cluster_command(context, command),
+            Command::Access(command) => self.apply_access_command(context, command),
+            Command::Config(command) => self.apply_config_command(context, command),
+            Command::Node(command) => self.apply_node_command(context, command),
+            Command::Job(command) => self.apply_job_command(context, command),
+            Command::Plan(plan) => self.apply_plan(context, plan),
+            Command::Report(report) => self.apply_node_reports(context, report),
+            Command::Sharing(command) => self.apply_sharing_command(context, command),
+            Command::Portal(command) => self.apply_portal_command(context, command),
+            Command::Provision(command) => self.apply_provision_command(context, command),
         }
     }
 
     /// Processes a command's consequences: updates jobs, fires due timers, and drops expired
     /// records.
-    fn settle(&mut self, context: &mut Context) {
-        self.settle_jobs(context);
+    fn process_consequences(&mut self, context: &mut Context) {
+        self.propagate_task_changes(context);
         self.fire_timers(context);
         self.review_spares(context);
-        self.settle_machines(context);
+        self.sync_machines(context);
         self.review_reserved_nodes(context);
         self.review_preemptions(context);
         self.queue_notifications(context);
-        self.dedup.expire(context.now_ms);
-        self.forget_ended_jobs(context);
+        self.dedup.evict_due(context.now_ms);
+        self.evict_finished_jobs(context);
     }
 }
 
 /// A command's result, with its audit record.
-fn audited(
+fn with_audit_record(
     context: Context,
     envelope: &Envelope,
     command: &Command,
@@ -224,9 +229,9 @@ fn audited(
     let audit = Audit {
         index: context.index,
         actor: envelope.actor,
-        request: envelope.request,
+        request_id: envelope.request_id,
         wall_ms: envelope.stamp.wall_ms,
-        family: command.family().into(),
+        category: command.audit_category().into(),
         outcome: reply.clone(),
     };
     Applied { reply, events: context.events, audit }
@@ -234,7 +239,7 @@ fn audited(
 
 /// Extends the running hash of all replies and events, which the coordinators compare. A rejection
 /// contributes its stable key, not its message.
-fn hash_of(
+fn extend_history_hash(
     previous_hash: u64,
     index: LogIndex,
     reply: &Result<Reply, Rejection>,
@@ -246,5 +251,5 @@ fn hash_of(
     } else {
         previous_hash
     };
-    hash_on(previous_hash, &(index, reply, &context.events))
+    chained_hash(previous_hash, &(index, reply, &context.events))
 }

@@ -2,36 +2,36 @@
 
 use super::Context;
 use super::health::check_conditions;
-use super::validation::{at_most_bytes, between, check_capacity, check_name};
+use super::validation::{check_capacity, check_max_bytes, check_name, check_range};
 use crate::command::{
-    Actor, DrainPlan, Inventory, NodeCommand, Object, Rejection, Reply, Scope, check_capabilities,
-    check_path_results,
+    Actor, DrainSchedule, Inventory, NodeCommand, Object, Rejection, Reply, TokenScope,
+    check_capabilities, check_path_results,
 };
 use crate::detail;
 use crate::event::Event;
 use crate::feature;
-use crate::job::{Floor, IsolationClass, Size};
-use crate::lease::{Lift, Lost};
+use crate::job::{IsolationClass, NodeSize, SmallestNode};
+use crate::lease::{LiftPromises, MarkLost};
 use crate::limits;
 use crate::mutant;
-use crate::provision::{MachinePhase, Reason};
+use crate::provision::{MachinePhase, PhaseReason};
 use crate::state::{Allocation, Drain, Node, State, Timer};
-use crate::table::{Ordered, Shared};
+use crate::table::{OrderedMap, Shared};
 use yard_common::id::{Generation, LeaseId, MachineId, NodeId, PoolId, Sequence, TokenId};
 use yard_common::state::NodeState;
 use yard_common::{Amounts, ExitCause};
 
 impl State {
-    pub(super) fn run_node(
+    pub(super) fn apply_node_command(
         &mut self,
         context: &mut Context,
         command: &NodeCommand,
     ) -> Result<Reply, Rejection> {
         match command {
             NodeCommand::Join { token, secret_sha256, name, inventory } => {
-                self.join(context, *token, secret_sha256, name, inventory)
+                self.join_node(context, *token, secret_sha256, name, inventory)
             }
-            NodeCommand::Update { node, inventory } => {
+            NodeCommand::UpdateInventory { node, inventory } => {
                 self.update_inventory(context, *node, inventory)
             }
             NodeCommand::Suspect { node, lease } => {
@@ -39,35 +39,39 @@ impl State {
                 self.transition_node(context, *node, NodeState::Suspect)
             }
             NodeCommand::Lost(loss) => self.mark_lost(context, loss),
-            NodeCommand::Returned { node, lease } => {
+            NodeCommand::ReachableAgain { node, lease } => {
                 self.check_reachability_change(context, *node, *lease)?;
                 self.transition_node(context, *node, NodeState::Up)
             }
-            NodeCommand::Lift(lift) => self.lift_lease_promises(context, lift),
-            NodeCommand::Maintenance { node, for_ms: duration_ms } => {
+            NodeCommand::LiftLeasePromises(lift) => self.lift_lease_promises(context, lift),
+            NodeCommand::Maintenance { node, duration_ms } => {
                 self.set_maintenance(context, *node, *duration_ms)
             }
-            NodeCommand::GoesDown { node, for_ms: duration_ms } => {
+            NodeCommand::ShuttingDown { node, duration_ms } => {
                 self.prepare_shutdown(context, *node, *duration_ms)
             }
-            NodeCommand::Notice { node, plan: notice } => {
+            NodeCommand::SetNotice { node, notice } => {
                 self.set_notice(context, *node, notice.as_ref())
             }
             NodeCommand::PinImage { node, allocation, digest } => {
                 self.pin_image(context, *node, *allocation, *digest)
             }
-            NodeCommand::Back(node) => self.mark_agent_back(context, *node),
-            NodeCommand::Drain { node, plan: request } => self.drain(context, *node, request),
-            NodeCommand::Undrain(node) => self.undrain(context, *node),
+            NodeCommand::AgentBack(node) => self.mark_agent_back(context, *node),
+            NodeCommand::Drain { node, schedule: request } => {
+                self.drain_node(context, *node, request)
+            }
+            NodeCommand::Undrain(node) => self.undrain_node(context, *node),
             NodeCommand::ConfirmDead(node) => self.confirm_dead(context, *node),
             NodeCommand::Remove(node) => self.remove_node(context, *node),
-            NodeCommand::DrainGpu { node, gpu: gpu_uuid, reason } => {
+            NodeCommand::DrainGpu { node, gpu_uuid, reason } => {
                 self.drain_gpu(context, *node, gpu_uuid, reason)
             }
-            NodeCommand::UndrainGpu { node, gpu: gpu_uuid } => {
+            NodeCommand::UndrainGpu { node, gpu_uuid } => {
                 self.undrain_gpu(context, *node, gpu_uuid)
             }
-            NodeCommand::Check(node) => self.check_node(context, *node),
+            NodeCommand::RequestHealthCheck(node) => {
+                self.apply_health_check_command(context, *node)
+            }
         }
     }
 
@@ -77,7 +81,7 @@ impl State {
 
     /// Admits a new node: with a pool's join token, or as a machine that the cluster has ordered. A
     /// machine that has already joined gets the same node again.
-    fn join(
+    fn join_node(
         &mut self,
         context: &mut Context,
         token: TokenId,
@@ -86,7 +90,7 @@ impl State {
         inventory: &Inventory,
     ) -> Result<Reply, Rejection> {
         let machine = self.machine_to_join(name, token, secret_sha256);
-        let is_join_scope = |scope: &Scope| matches!(scope, Scope::Join(_));
+        let is_join_scope = |scope: &TokenScope| matches!(scope, TokenScope::Join(_));
         if machine.is_none() {
             // Check the token first: a caller without one must not learn which names are taken.
             self.check_token(context, token, secret_sha256, is_join_scope)?;
@@ -107,12 +111,12 @@ impl State {
         let pool = match machine {
             Some(id) => self.machines[id].pool,
             None => match self.redeem_token(context, token, secret_sha256, is_join_scope)? {
-                Scope::Join(pool) => pool,
-                Scope::Login(_)
-                | Scope::Session { .. }
-                | Scope::Sso { .. }
-                | Scope::Member
-                | Scope::Renew(_) => {
+                TokenScope::Join(pool) => pool,
+                TokenScope::Login(_)
+                | TokenScope::Session { .. }
+                | TokenScope::Sso { .. }
+                | TokenScope::Member
+                | TokenScope::Renew(_) => {
                     return Err(Rejection::BadToken);
                 }
             },
@@ -131,35 +135,35 @@ impl State {
         let lease = LeaseId(1);
         let generation = Generation(1);
         let device_parts = Shared::from(vec![0; inventory.devices.len()]);
-        let is_unhealthy = self.pools[pool].is_unwell(inventory);
+        let is_unhealthy = self.pools[pool].is_unhealthy(inventory);
         let is_setup_due = self.pools[pool].is_setup_due(inventory, machine.is_some());
         let node = Node {
             name: name.into(),
             pool,
-            facts: Shared::from(inventory.clone()),
+            inventory: Shared::from(inventory.clone()),
             state: NodeState::Up,
             lease,
             generation,
-            reported: Sequence(0),
+            last_report_sequence: Sequence(0),
             used: Amounts::ZERO,
-            device_parts,
-            allocations: Ordered::default(),
-            leftovers: Ordered::default(),
+            used_device_parts: device_parts,
+            allocations: OrderedMap::default(),
+            leftovers: OrderedMap::default(),
             drain: None,
-            cordoned: false,
+            is_cordoned: false,
             maintenance_until_ms: 0,
-            back: false,
-            resync: false,
-            failures: Vec::new(),
-            held_back: Vec::new(),
-            cordon: None,
-            cordons: 0,
-            check: 0,
-            unwell: is_unhealthy,
-            setup_due: is_setup_due,
-            failing_ms: None,
-            losses: None,
-            boot_before: None,
+            is_agent_back: false,
+            may_skip_reports: false,
+            recent_faults: Vec::new(),
+            drained_gpus: Vec::new(),
+            cordon_details: None,
+            cordon_count: 0,
+            health_check_requested: 0,
+            is_unhealthy,
+            is_setup_due,
+            failure_streak_at_ms: None,
+            lost_at_ms: None,
+            previous_boot: None,
             notice: None,
             spare_of: None,
             machine,
@@ -167,10 +171,11 @@ impl State {
         let id = self.nodes.push(name, node);
         let gpu_count = inventory.devices.len() as u32;
         let pool = &mut self.pools[pool];
-        pool.nodes += 1;
-        pool.floor = Some(Floor::with(pool.floor, &inventory.amounts, gpu_count));
-        if let Some(sizes) = &mut pool.sizes {
-            Size::add(sizes, &inventory.amounts, &inventory.devices);
+        pool.node_count += 1;
+        pool.smallest_node =
+            Some(SmallestNode::including_node(pool.smallest_node, &inventory.amounts, gpu_count));
+        if let Some(sizes) = &mut pool.node_sizes {
+            NodeSize::add_node(sizes, &inventory.amounts, &inventory.devices);
         }
         context.events.push(Event::Node { node: id, state: NodeState::Up });
         if let Some(machine) = machine {
@@ -188,62 +193,73 @@ impl State {
         let node = self.node(id)?;
         check_inventory(inventory)?;
         let pool = node.pool;
-        let has_rebooted = node.facts.boot != inventory.boot
-            || mutant!("change_is_boot") && node.facts.amounts != inventory.amounts;
-        let mut device_pairs = node.facts.devices.iter().zip(&inventory.devices);
-        let keeps_device_order = inventory.devices.len() >= node.facts.devices.len()
+        let has_rebooted = node.inventory.boot_id != inventory.boot_id
+            || mutant!("change_is_boot") && node.inventory.amounts != inventory.amounts;
+        let mut device_pairs = node.inventory.devices.iter().zip(&inventory.devices);
+        let keeps_device_order = inventory.devices.len() >= node.inventory.devices.len()
             && device_pairs.all(|(old, new)| old.uuid == new.uuid);
         if !has_rebooted && !keeps_device_order {
             let problem = detail::devices_reordered();
             return Err(Rejection::invalid("devices", problem));
         }
         if has_rebooted {
-            self.note_loss(context, id, |_, _| true);
-            self.note_boot(context, id, inventory);
-            self.clear_node(context, id);
+            self.record_node_loss(context, id, |_, _| true);
+            self.record_boot(context, id, inventory);
+            self.free_node_resources(context, id);
         }
         let node = &mut self.nodes[id];
-        let previous_check_number = node.facts.checked;
-        let is_resized =
-            node.facts.amounts != inventory.amounts || node.facts.devices != inventory.devices;
-        node.device_parts.make_mut().resize(inventory.devices.len(), 0);
-        node.facts = Shared::from(inventory.clone());
+        let previous_check_number = node.inventory.completed_health_check;
+        let is_resized = node.inventory.amounts != inventory.amounts
+            || node.inventory.devices != inventory.devices;
+        node.used_device_parts.make_mut().resize(inventory.devices.len(), 0);
+        node.inventory = Shared::from(inventory.clone());
         let lease = node.lease;
         let generation = node.generation;
-        self.settle_health(context, id, previous_check_number);
-        self.note_path_results(context, id);
+        self.update_node_health(context, id, previous_check_number);
+        self.record_path_results(context, id);
         // Recompute the sizes only if necessary: that visits every node of the pool, and every new
         // node sends an update.
-        if is_resized || self.pools[pool].sizes.is_none() || self.feature_level < feature::SHARING {
-            self.measure_pool(pool);
+        if is_resized
+            || self.pools[pool].node_sizes.is_none()
+            || self.feature_level < feature::SHARING
+        {
+            self.recompute_pool_sizes(pool);
         }
         if let Some(machine) = self.nodes[id].machine {
             self.measure_shape(context, machine);
         }
-        context.changed(Object::Node(id));
+        context.emit_changed(Object::Node(id));
         Ok(Reply::Node { node: id, lease, generation })
     }
 
     /// Recomputes the node sizes of a pool, and its smallest node. The shapes of a managed pool
     /// count too, so it has sizes even while it is empty.
-    pub(super) fn measure_pool(&mut self, pool: PoolId) {
+    pub(super) fn recompute_pool_sizes(&mut self, pool: PoolId) {
         let records_sizes = self.feature_level >= feature::NODE_FAULTS;
         let mut smallest_node = None;
         let mut sizes = Vec::new();
         for (_, node) in self.nodes.iter().filter(|(_, node)| node.pool == pool) {
-            let gpu_count = node.facts.devices.len() as u32;
-            smallest_node = Some(Floor::with(smallest_node, &node.facts.amounts, gpu_count));
-            Size::add(&mut sizes, &node.facts.amounts, &node.facts.devices);
+            let gpu_count = node.inventory.devices.len() as u32;
+            smallest_node = Some(SmallestNode::including_node(
+                smallest_node,
+                &node.inventory.amounts,
+                gpu_count,
+            ));
+            NodeSize::add_node(&mut sizes, &node.inventory.amounts, &node.inventory.devices);
         }
         for shape in
             self.managed_pools.get(&pool).into_iter().flat_map(|managed| managed.known_resources())
         {
-            smallest_node = Some(Floor::with(smallest_node, &shape.amounts, shape.gpus.into()));
-            Size::add(&mut sizes, &shape.amounts, &shape.devices());
+            smallest_node = Some(SmallestNode::including_node(
+                smallest_node,
+                &shape.amounts,
+                shape.gpus.into(),
+            ));
+            NodeSize::add_node(&mut sizes, &shape.amounts, &shape.devices());
         }
         let pool = &mut self.pools[pool];
-        pool.floor = smallest_node;
-        pool.sizes = records_sizes.then_some(sizes);
+        pool.smallest_node = smallest_node;
+        pool.node_sizes = records_sizes.then_some(sizes);
     }
 
     /// Returns the node, or rejects a command that refers to a superseded lease.
@@ -260,7 +276,7 @@ impl State {
         id: NodeId,
         lease: LeaseId,
     ) -> Result<(), Rejection> {
-        if self.check_lease(id, lease)?.is_away(context.now_ms) {
+        if self.check_lease(id, lease)?.is_in_maintenance(context.now_ms) {
             let problem = detail::in_maintenance();
             return Err(Rejection::WrongState(Object::Node(id), problem));
         }
@@ -285,8 +301,8 @@ impl State {
 
     /// Marks a node `Lost`, after a majority of the coordinators has promised never to renew its
     /// lease. Its assignments are abandoned, except those of jobs with `tolerant` isolation, which
-    /// get `TOLERANCE_MS` to return.
-    fn mark_lost(&mut self, context: &mut Context, loss: &Lost) -> Result<Reply, Rejection> {
+    /// get `TOLERANT_ISOLATION_GRACE_MS` to return.
+    fn mark_lost(&mut self, context: &mut Context, loss: &MarkLost) -> Result<Reply, Rejection> {
         let id = loss.node;
         // Refuse until the maintenance window ends, even if the agent is back: ranks that were
         // running when it left rely on the whole window.
@@ -298,19 +314,20 @@ impl State {
         let next_lease = next_lease.ok_or(Rejection::Stale(Object::Node(id)))?;
         self.transition_node(context, id, NodeState::Lost)?;
         self.nodes[id].lease = next_lease;
-        self.bump(context, id);
-        let is_tolerant =
-            |state: &State, job| state.jobs[job].plan.isolation.class == IsolationClass::Tolerant;
+        self.bump_generation(context, id);
+        let is_tolerant = |state: &State, job| {
+            state.jobs[job].compiled.isolation.class == IsolationClass::Tolerant
+        };
         let is_abandoned =
             |state: &State, allocation: &Allocation| !is_tolerant(state, allocation.job);
-        self.note_loss(context, id, is_abandoned);
-        self.abandon_shares(context, id, is_abandoned);
-        self.confirm_notice(context, id);
+        self.record_node_loss(context, id, is_abandoned);
+        self.abandon_assignments(context, id, is_abandoned);
+        self.free_node_if_reclaimed(context, id);
         if !self.nodes[id].allocations.is_empty() {
             if self.feature_level >= feature::RECOVERY {
-                self.forget_tolerance(id);
+                self.cancel_tolerance_timers(id);
             }
-            let until_ms = context.in_ms(limits::TOLERANCE_MS);
+            let until_ms = context.now_plus_ms(limits::TOLERANT_ISOLATION_GRACE_MS);
             self.timers.set(until_ms, Timer::Tolerance(id));
         }
         Ok(Reply::Done)
@@ -318,10 +335,10 @@ impl State {
 
     /// Cancels the timers that limit how long `tolerant` jobs outlive a node's earlier losses. They
     /// would fire too early: the node's ranks rely on the full period from the latest loss.
-    fn forget_tolerance(&mut self, id: NodeId) {
+    fn cancel_tolerance_timers(&mut self, id: NodeId) {
         let earlier_timers = self.timers.iter().filter(|(_, timer)| *timer == Timer::Tolerance(id));
         for (at_ms, timer) in earlier_timers.collect::<Vec<_>>() {
-            self.timers.unset(at_ms, timer);
+            self.timers.cancel(at_ms, timer);
         }
     }
 
@@ -330,7 +347,7 @@ impl State {
     fn lift_lease_promises(
         &mut self,
         context: &mut Context,
-        lift: &Lift,
+        lift: &LiftPromises,
     ) -> Result<Reply, Rejection> {
         let id = lift.node;
         let next_lease = lift.next_lease(self.node(id)?.lease);
@@ -339,7 +356,7 @@ impl State {
             self.transition_node(context, id, NodeState::Up)?;
         }
         self.nodes[id].lease = next_lease;
-        self.bump(context, id);
+        self.bump_generation(context, id);
         let node = &self.nodes[id];
         Ok(Reply::Node { node: id, lease: node.lease, generation: node.generation })
     }
@@ -365,17 +382,17 @@ impl State {
             return self.mark_agent_back(context, id);
         }
         let old_until_ms = node.maintenance_until_ms;
-        self.timers.unset(old_until_ms, Timer::Maintenance(id));
+        self.timers.cancel(old_until_ms, Timer::Maintenance(id));
         // Never shorten the window: ranks may rely on the time that was already granted.
         let until_ms =
-            if duration_ms == 0 { 0 } else { old_until_ms.max(context.in_ms(duration_ms)) };
+            if duration_ms == 0 { 0 } else { old_until_ms.max(context.now_plus_ms(duration_ms)) };
         let node = &mut self.nodes[id];
         node.maintenance_until_ms = until_ms;
-        node.back = false;
+        node.is_agent_back = false;
         if until_ms > 0 {
             self.timers.set(until_ms, Timer::Maintenance(id));
         }
-        context.changed(Object::Node(id));
+        context.emit_changed(Object::Node(id));
         Ok(Reply::Done)
     }
 
@@ -393,7 +410,7 @@ impl State {
         // End the window no later than the cloud's reclaim of the machine: from then on, missing
         // heartbeats mean a loss as usual.
         let reclaim_delay_ms =
-            self.node(id)?.taken_ms().map(|at_ms| at_ms.saturating_sub(context.now_ms));
+            self.node(id)?.reclaim_at_ms().map(|at_ms| at_ms.saturating_sub(context.now_ms));
         let window_ms =
             reclaim_delay_ms.map_or(downtime_ms, |delay_ms| delay_ms.clamp(1, downtime_ms));
         self.set_maintenance(context, id, window_ms)?;
@@ -405,22 +422,22 @@ impl State {
 
     /// Records that a node's agent is back. Does nothing outside a maintenance window.
     fn mark_agent_back(&mut self, context: &mut Context, id: NodeId) -> Result<Reply, Rejection> {
-        if self.node(id)?.is_away(context.now_ms) {
-            self.nodes[id].back = true;
-            context.changed(Object::Node(id));
+        if self.node(id)?.is_in_maintenance(context.now_ms) {
+            self.nodes[id].is_agent_back = true;
+            context.emit_changed(Object::Node(id));
         }
         Ok(Reply::Done)
     }
 
-    fn drain(
+    fn drain_node(
         &mut self,
         context: &mut Context,
         id: NodeId,
-        request: &DrainPlan,
+        request: &DrainSchedule,
     ) -> Result<Reply, Rejection> {
-        let is_immediate = request.in_ms == 0;
+        let is_immediate = request.delay_ms == 0;
         self.check_drain_change(id, is_immediate)?;
-        let longest_delay_ms = request.in_ms.max(request.deadline_ms.unwrap_or(0));
+        let longest_delay_ms = request.delay_ms.max(request.grace_ms.unwrap_or(0));
         if longest_delay_ms > limits::DURATION_MS_MAX {
             let problem = detail::duration_too_long(longest_delay_ms, limits::DURATION_MS_MAX);
             return Err(Rejection::invalid("at", problem));
@@ -434,37 +451,40 @@ impl State {
     }
 
     /// Starts or schedules the drain of a node, in place of any earlier drain.
-    pub(super) fn begin_drain(&mut self, context: &mut Context, id: NodeId, request: &DrainPlan) {
-        self.forget_drain(id);
-        let drain_at_ms = context.in_ms(request.in_ms);
-        let deadline_at_ms =
-            request.deadline_ms.map(|grace_ms| drain_at_ms.saturating_add(grace_ms));
+    pub(super) fn begin_drain(
+        &mut self,
+        context: &mut Context,
+        id: NodeId,
+        request: &DrainSchedule,
+    ) {
+        self.remove_drain(id);
+        let drain_at_ms = context.now_plus_ms(request.delay_ms);
+        let deadline_at_ms = request.grace_ms.map(|grace_ms| drain_at_ms.saturating_add(grace_ms));
         self.timers.set(drain_at_ms, Timer::Drain(id));
         if let Some(deadline_at_ms) = deadline_at_ms {
             self.timers.set(deadline_at_ms, Timer::Drain(id));
         }
         let reason = request.reason.as_str().into();
-        self.nodes[id].drain =
-            Some(Drain { at_ms: drain_at_ms, deadline_ms: deadline_at_ms, reason });
-        context.changed(Object::Node(id));
+        self.nodes[id].drain = Some(Drain { starts_at_ms: drain_at_ms, deadline_at_ms, reason });
+        context.emit_changed(Object::Node(id));
     }
 
     /// Removes a node's drain and its timers.
-    pub(super) fn forget_drain(&mut self, id: NodeId) {
+    pub(super) fn remove_drain(&mut self, id: NodeId) {
         if let Some(drain) = self.nodes[id].drain.take() {
-            self.timers.unset(drain.at_ms, Timer::Drain(id));
-            if let Some(deadline_at_ms) = drain.deadline_ms {
-                self.timers.unset(deadline_at_ms, Timer::Drain(id));
+            self.timers.cancel(drain.starts_at_ms, Timer::Drain(id));
+            if let Some(deadline_at_ms) = drain.deadline_at_ms {
+                self.timers.cancel(deadline_at_ms, Timer::Drain(id));
             }
         }
     }
 
     /// Returns a node to service: removes its drain and its cordon, or else its cloud notice.
-    fn undrain(&mut self, context: &mut Context, id: NodeId) -> Result<Reply, Rejection> {
+    fn undrain_node(&mut self, context: &mut Context, id: NodeId) -> Result<Reply, Rejection> {
         let is_immediate = true;
         self.check_drain_change(id, is_immediate)?;
         let node = &self.nodes[id];
-        if node.drain.is_none() && !node.cordoned {
+        if node.drain.is_none() && !node.is_cordoned {
             if node.notice.is_some() {
                 // This is the only way to clear the notice of an agent that no longer polls its
                 // cloud.
@@ -476,11 +496,11 @@ impl State {
         let is_draining =
             |machine_id: &MachineId| self.machines[*machine_id].phase == MachinePhase::Draining;
         if let Some(machine) = node.machine.filter(is_draining) {
-            self.keep_machine(context, machine)?;
+            self.cancel_machine_drain(context, machine)?;
         }
-        self.forget_drain(id);
-        self.end_cordon(id);
-        context.changed(Object::Node(id));
+        self.remove_drain(id);
+        self.lift_cordon(id);
+        context.emit_changed(Object::Node(id));
         Ok(Reply::Done)
     }
 
@@ -498,7 +518,7 @@ impl State {
         if let Some(machine_id) =
             machine.filter(|machine_id| self.machines[*machine_id].phase < MachinePhase::Deleting)
         {
-            self.begin_deletion(context, machine_id, Reason::Operator);
+            self.begin_deletion(context, machine_id, PhaseReason::Operator);
         }
         Ok(Reply::Done)
     }
@@ -514,7 +534,7 @@ impl State {
                 self.nodes[id].lease.0 += 1;
             }
         }
-        self.clear_node(context, id);
+        self.free_node_resources(context, id);
     }
 
     fn remove_node(&mut self, context: &mut Context, id: NodeId) -> Result<Reply, Rejection> {
@@ -523,7 +543,7 @@ impl State {
             let problem = detail::node_is_managed(&node.name);
             return Err(Rejection::WrongState(Object::Node(id), problem));
         }
-        let takes_no_work = node.drain_ms().is_some_and(|at_ms| at_ms <= context.now_ms)
+        let takes_no_work = node.drain_at_ms().is_some_and(|at_ms| at_ms <= context.now_ms)
             || node.state == NodeState::Lost;
         if !node.is_idle() {
             let occupant_count =
@@ -535,24 +555,24 @@ impl State {
             let problem = detail::node_accepts_jobs();
             return Err(Rejection::WrongState(Object::Node(id), problem));
         }
-        self.drop_node(context, id);
+        self.delete_node_record(context, id);
         Ok(Reply::Done)
     }
 
     /// Deletes the record of a node that has no allocations or leftovers, and everything that
     /// refers to it.
-    pub(super) fn drop_node(&mut self, context: &mut Context, id: NodeId) {
+    pub(super) fn delete_node_record(&mut self, context: &mut Context, id: NodeId) {
         let maintenance_until_ms = self.nodes[id].maintenance_until_ms;
-        self.forget_drain(id);
-        self.forget_notice(id);
-        self.end_cordon(id);
-        self.timers.unset(maintenance_until_ms, Timer::Maintenance(id));
+        self.remove_drain(id);
+        self.remove_notice(id);
+        self.lift_cordon(id);
+        self.timers.cancel(maintenance_until_ms, Timer::Maintenance(id));
         let name = self.nodes[id].name.clone();
         let pool = self.nodes[id].pool;
         self.nodes.remove(id, &name);
-        self.pools[pool].nodes -= 1;
-        self.measure_pool(pool);
-        self.drop_tokens(context, |token| token.scope == Scope::Renew(id));
+        self.pools[pool].node_count -= 1;
+        self.recompute_pool_sizes(pool);
+        self.drop_tokens(context, |token| token.scope == TokenScope::Renew(id));
         self.drop_promises_of_node(id);
         self.forget_path_results(context, id);
         context.events.push(Event::Node { node: id, state: NodeState::Removed });
@@ -591,7 +611,7 @@ fn check_inventory(inventory: &Inventory) -> Result<(), Rejection> {
     if amounts.memory_bytes.max(amounts.disk_bytes) > limits::NODE_BYTES_MAX {
         return Err(Rejection::invalid("memory", detail::invalid_capacity()));
     }
-    if let Some(Err(problem)) = inventory.looked.as_deref().map(check_path_results) {
+    if let Some(Err(problem)) = inventory.path_results.as_deref().map(check_path_results) {
         return Err(Rejection::invalid("looked", problem));
     }
     if let Some(Err(problem)) = inventory.capabilities.as_deref().map(check_capabilities) {
@@ -600,8 +620,8 @@ fn check_inventory(inventory: &Inventory) -> Result<(), Rejection> {
     if let Some(unsaved) =
         inventory.evacuation.as_ref().and_then(|evacuation| evacuation.unsaved.as_ref())
     {
-        between("evacuation.jobs", unsaved.jobs.len(), 0, limits::UNSAVED_JOBS_MAX)?;
-        at_most_bytes("evacuation.why", unsaved.why.as_bytes(), limits::REASON_BYTES_MAX)?;
+        check_range("evacuation.jobs", unsaved.jobs.len(), 0, limits::UNSAVED_JOBS_MAX)?;
+        check_max_bytes("evacuation.why", unsaved.reason.as_bytes(), limits::REASON_BYTES_MAX)?;
     }
     check_conditions(inventory)
 }

@@ -7,10 +7,10 @@ use crate::command::{Condition, Inventory, Object};
 use crate::detail::cordon;
 use crate::feature;
 use crate::limits::{
-    NODE_FAILURE_WINDOW_MS, NODE_FAILURES_MAX, NODE_LOSSES_MAX, WIDESPREAD_ONE_IN,
+    NODE_FAILURE_WINDOW_MS, NODE_FAILURES_MAX, NODE_LOSSES_MAX, WIDESPREAD_PROBLEM_ONE_IN,
 };
 use crate::mutant;
-use crate::state::{Allocation, Cordon, Failure, Node, State};
+use crate::state::{Allocation, Cordon, FailureOnNode, Node, State};
 use yard_common::ExitCause;
 use yard_common::cause::{Fault, LostReason, PrepareStep};
 use yard_common::condition::ConditionKind;
@@ -22,7 +22,7 @@ const DISK_REPORT_DELAY_MS: u64 = 10_000;
 impl State {
     /// Records how an attempt exited on a node, and cordons the node if it is faulty. `link` names
     /// the tasks and their attempt number.
-    pub(super) fn note_end(
+    pub(super) fn record_exit_on_node(
         &mut self,
         context: &mut Context,
         node: NodeId,
@@ -32,21 +32,21 @@ impl State {
     ) {
         if self.feature_level >= feature::NODE_FAULTS {
             if cause.is_success() {
-                self.nodes[node].failing_ms = None;
-                self.note_success(context, node, job, link);
+                self.nodes[node].failure_streak_at_ms = None;
+                self.record_job_success(context, node, job, link);
             } else if is_local_failure(cause) {
-                let failing_period = self.nodes[node].failing_ms;
+                let failing_period = self.nodes[node].failure_streak_at_ms;
                 let first_failure_at_ms =
                     failing_period.map_or(context.now_ms, |(first_at_ms, _)| first_at_ms);
-                self.nodes[node].failing_ms = Some((first_failure_at_ms, context.now_ms));
-                self.note_failure(context.now_ms, node, job, link, cause);
+                self.nodes[node].failure_streak_at_ms = Some((first_failure_at_ms, context.now_ms));
+                self.record_job_failure(context.now_ms, node, job, link, cause);
             }
         }
-        self.judge_node(context, node, job, cause);
+        self.update_node_failure_count(context, node, job, cause);
     }
 
     /// Records in the job on which node one of its attempts failed.
-    fn note_failure(
+    fn record_job_failure(
         &mut self,
         at_ms: u64,
         node: NodeId,
@@ -57,22 +57,22 @@ impl State {
         let task = link.tasks.first;
         let attempt = link.attempt;
         let consecutive_failures = link.tasks.len;
-        let failure = Failure {
+        let failure = FailureOnNode {
             node,
             task,
             attempt,
             cause,
-            at_ms,
-            in_a_row: consecutive_failures,
-            elsewhere: false,
-            counted: false,
+            failed_at_ms: at_ms,
+            consecutive_failures,
+            has_succeeded_elsewhere: false,
+            is_blamed_on_node: false,
         };
-        self.jobs[job].failures.get_or_insert_default().note(failure);
+        self.jobs[job].failures.get_or_insert_default().record_failure(failure);
     }
 
     /// Records a success. The earlier failures of these tasks now count against the nodes where
     /// they occurred.
-    fn note_success(
+    fn record_job_success(
         &mut self,
         context: &mut Context,
         node: NodeId,
@@ -86,8 +86,9 @@ impl State {
             status.is_some_and(|status| !status.phase.state().is_terminal())
         };
         let node_specific_failures =
-            failures.settle(context.now_ms, node, link.tasks, is_unfinished);
-        self.jobs[job_id].failures = Some(failures).filter(|failures| !failures.all().is_empty());
+            failures.record_success(context.now_ms, node, link.tasks, is_unfinished);
+        self.jobs[job_id].failures =
+            Some(failures).filter(|failures| !failures.records().is_empty());
         let level = self.feature_level;
         for failure in node_specific_failures
             .iter()
@@ -102,15 +103,15 @@ impl State {
     /// The success is evidence against the node only if the failure's cause alone left open who was
     /// at fault, no attempt has succeeded on the node since, and the node is an outlier: a network
     /// share that hangs briefly makes jobs fail on all nodes.
-    fn count_against_node(&mut self, context: &mut Context, job: JobId, failure: &Failure) {
+    fn count_against_node(&mut self, context: &mut Context, job: JobId, failure: &FailureOnNode) {
         let Some(node) = self.nodes.get(failure.node) else { return };
         let is_still_failing =
-            node.failing_ms.is_some_and(|(since_ms, _)| since_ms <= failure.at_ms);
+            node.failure_streak_at_ms.is_some_and(|(since_ms, _)| since_ms <= failure.failed_at_ms);
         // A missing path excludes only the jobs that need it.
-        let required_paths = self.jobs[job].plan.needs.as_ref();
+        let required_paths = self.jobs[job].compiled.required_paths.as_ref();
         let lacks_path = required_paths
-            .is_some_and(|required_paths| required_paths.missed(failure.cause).is_some());
-        if !is_still_failing || !may_be_program_fault(failure.cause) || lacks_path {
+            .is_some_and(|required_paths| required_paths.missing_path(failure.cause).is_some());
+        if !is_still_failing || !is_fault_ambiguous(failure.cause) || lacks_path {
             return;
         }
         // Count one failure per job and, if there are several users, per owner: a single user must
@@ -120,26 +121,26 @@ impl State {
         let is_same_source = |other_job: JobId| {
             other_job == job || has_other_users && owner_of(other_job) == owner_of(job)
         };
-        let mut failures = node.failures.clone();
+        let mut failures = node.recent_faults.clone();
         failures.retain(|(other_job, at_ms)| {
             !is_same_source(*other_job) && is_recent(*at_ms, context.now_ms)
         });
         failures.push((job, context.now_ms));
         let has_enough_failures = failures.len() >= NODE_FAILURES_MAX;
         let jobs: Vec<JobId> = failures.iter().map(|(job, _)| *job).collect();
-        self.nodes[failure.node].failures = failures;
+        self.nodes[failure.node].recent_faults = failures;
         let failed_recently =
             |(_, last_failure_at_ms)| is_recent(last_failure_at_ms, context.now_ms);
-        let is_failing = |node: &Node| node.failing_ms.is_some_and(failed_recently);
+        let is_failing = |node: &Node| node.failure_streak_at_ms.is_some_and(failed_recently);
         if has_enough_failures && !self.is_widespread(failure.node, is_failing) {
-            let reason = cordon::failed_only_here(&jobs, failure.cause);
-            self.cordon(context, failure.node, reason);
+            let reason = cordon::jobs_failed_only_here_key(&jobs, failure.cause);
+            self.cordon_node(context, failure.node, reason);
         }
     }
 
     /// Records that a node was lost or powered off while it ran the allocations for which
     /// `is_affected` holds. Repeated losses cordon the node.
-    pub(super) fn note_loss(
+    pub(super) fn record_node_loss(
         &mut self,
         context: &mut Context,
         id: NodeId,
@@ -150,14 +151,14 @@ impl State {
         for allocation_id in self.allocations_on(id) {
             let allocation = &self.allocations[allocation_id];
             let is_ended_by_loss =
-                allocation.cause.is_none() || self.may_be_caused_by_node(allocation, id);
+                allocation.stop_cause.is_none() || self.may_be_caused_by_node(allocation, id);
             if is_ended_by_loss && is_affected(self, allocation) {
                 // Only the current task has failed, not those that wait behind it in the chain.
                 let first_task = |link: &ChainLink| ChainLink {
                     tasks: TaskRange::one(link.tasks.first),
                     ..*link
                 };
-                let Chain(remaining_links) = allocation.left();
+                let Chain(remaining_links) = allocation.remaining_chain();
                 lost_attempts
                     .extend(remaining_links.first().map(|link| (allocation.job, first_task(link))));
             }
@@ -166,21 +167,21 @@ impl State {
             return;
         }
         for (job, link) in &lost_attempts {
-            self.note_failure(now_ms, id, *job, link, ExitCause::NodeLost);
+            self.record_job_failure(now_ms, id, *job, link, ExitCause::NodeLost);
         }
-        let losses = self.nodes[id].losses.get_or_insert_default();
+        let losses = self.nodes[id].lost_at_ms.get_or_insert_default();
         losses.retain(|at_ms| is_recent(*at_ms, now_ms));
         losses.push(now_ms);
         let loss_count = losses.len();
         // Many simultaneous losses indicate a network or power failure.
         let was_lost_recently = |node: &Node| {
-            let last_loss_at_ms = node.losses.iter().flatten().last();
+            let last_loss_at_ms = node.lost_at_ms.iter().flatten().last();
             last_loss_at_ms.is_some_and(|at_ms| is_recent(*at_ms, now_ms))
         };
         if loss_count >= NODE_LOSSES_MAX && !self.is_widespread(id, was_lost_recently) {
             let window_minutes = NODE_FAILURE_WINDOW_MS / 60_000;
-            let reason = cordon::lost_repeatedly(loss_count, window_minutes);
-            self.cordon(context, id, reason);
+            let reason = cordon::lost_repeatedly_key(loss_count, window_minutes);
+            self.cordon_node(context, id, reason);
         }
     }
 
@@ -188,29 +189,30 @@ impl State {
     /// on one machine, so if the previous one returns, a machine was copied together with its
     /// agent's directory. Each copy then appears to reboot the other, which ends the other's
     /// attempts.
-    pub(super) fn note_boot(&mut self, context: &mut Context, id: NodeId, inventory: &Inventory) {
+    pub(super) fn record_boot(&mut self, context: &mut Context, id: NodeId, inventory: &Inventory) {
         let node = &mut self.nodes[id];
-        let old_inventory = &node.facts;
+        let old_inventory = &node.inventory;
         if self.feature_level < feature::NODE_FAULTS
-            || old_inventory.boot.is_same_boot(inventory.boot)
+            || old_inventory.boot_id.is_same_boot(inventory.boot_id)
         {
             return;
         }
-        let earlier_boot =
-            node.boot_before.replace((old_inventory.boot, old_inventory.address.as_str().into()));
-        if earlier_boot.is_none_or(|(boot, _)| !boot.is_same_boot(inventory.boot)) {
+        let earlier_boot = node
+            .previous_boot
+            .replace((old_inventory.boot_id, old_inventory.address.as_str().into()));
+        if earlier_boot.is_none_or(|(boot, _)| !boot.is_same_boot(inventory.boot_id)) {
             return;
         }
         let addresses: [Box<str>; 2] =
             [inventory.address.as_str().into(), old_inventory.address.as_str().into()];
         let [new_address, old_address] = &addresses;
-        let reason = cordon::cloned(new_address, old_address);
-        self.cordon(context, id, reason.clone());
+        let reason = cordon::cloned_identity_key(new_address, old_address);
+        self.cordon_node(context, id, reason.clone());
         // Even if the node was already cordoned for another reason, show this one and postpone its
         // health check: the cordon must last as long as the two machines keep alternating.
-        if let Some(cordon) = &mut self.nodes[id].cordon {
-            cordon.reason = reason.into();
-            cordon.machines = Some(addresses);
+        if let Some(cordon) = &mut self.nodes[id].cordon_details {
+            cordon.reason_key = reason.into();
+            cordon.duplicate_addresses = Some(addresses);
         }
         self.set_cordon_timer(context, id);
     }
@@ -223,20 +225,27 @@ impl State {
         let node_count = self.nodes.len();
         // In a single-node cluster, any problem is widespread.
         let is_only_affected_node = affected_other_count == 0 && node_count > 1;
-        !is_only_affected_node && (affected_other_count + 1) * WIDESPREAD_ONE_IN > node_count
+        !is_only_affected_node
+            && (affected_other_count + 1) * WIDESPREAD_PROBLEM_ONE_IN > node_count
     }
 
     /// Counts a failure whose cause blames the node; a success resets the count. Cordons a node
     /// that has caused consecutive failures of several jobs, so that it cannot use up the retries
     /// of all other jobs.
-    fn judge_node(&mut self, context: &mut Context, id: NodeId, job: JobId, cause: ExitCause) {
+    fn update_node_failure_count(
+        &mut self,
+        context: &mut Context,
+        id: NodeId,
+        job: JobId,
+        cause: ExitCause,
+    ) {
         let now_ms = context.now_ms;
         if cause.is_success() {
             let node = &self.nodes[id];
-            if !node.failures.is_empty() || node.cordons > 0 && !node.cordoned {
+            if !node.recent_faults.is_empty() || node.cordon_count > 0 && !node.is_cordoned {
                 let node = &mut self.nodes[id];
-                node.failures.clear();
-                node.cordons = 0;
+                node.recent_faults.clear();
+                node.cordon_count = 0;
             }
             return;
         }
@@ -250,30 +259,35 @@ impl State {
             return;
         }
         let node = &mut self.nodes[id];
-        node.failures.retain(|(other_job, at_ms)| *other_job != job && is_recent(*at_ms, now_ms));
-        node.failures.push((job, now_ms));
-        if node.failures.len() < NODE_FAILURES_MAX {
+        node.recent_faults
+            .retain(|(other_job, at_ms)| *other_job != job && is_recent(*at_ms, now_ms));
+        node.recent_faults.push((job, now_ms));
+        if node.recent_faults.len() < NODE_FAILURES_MAX {
             return;
         }
-        let jobs: Vec<JobId> = node.failures.iter().map(|(job, _)| *job).collect();
-        let reason = cordon::failed(&jobs, cause);
-        self.cordon(context, id, reason);
+        let jobs: Vec<JobId> = node.recent_faults.iter().map(|(job, _)| *job).collect();
+        let reason = cordon::jobs_failed_key(&jobs, cause);
+        self.cordon_node(context, id, reason);
     }
 
     /// Cordons a node until it passes a health check. Does nothing if it is already cordoned.
-    pub(super) fn cordon(&mut self, context: &mut Context, id: NodeId, reason: String) {
+    pub(super) fn cordon_node(&mut self, context: &mut Context, id: NodeId, reason: String) {
         let node = &mut self.nodes[id];
-        if node.cordoned {
+        if node.is_cordoned {
             return;
         }
         let since_wall_ms = context.wall_ms;
-        node.cordoned = true;
-        node.cordons = node.cordons.saturating_add(1);
-        node.cordon =
-            Some(Cordon { reason: reason.into(), since_wall_ms, check_at_ms: 0, machines: None });
+        node.is_cordoned = true;
+        node.cordon_count = node.cordon_count.saturating_add(1);
+        node.cordon_details = Some(Cordon {
+            reason_key: reason.into(),
+            since_wall_ms,
+            check_at_ms: 0,
+            duplicate_addresses: None,
+        });
         self.set_cordon_timer(context, id);
-        context.changed(Object::Node(id));
-        self.reclaim_node(context, id);
+        context.emit_changed(Object::Node(id));
+        self.recall_node_tasks(context, id);
     }
 }
 
@@ -284,9 +298,10 @@ impl Node {
     fn may_report_disk_pressure(&self, now_ms: u64) -> bool {
         let is_disk_pressure =
             |condition: &Condition| condition.kind == ConditionKind::DiskPressure;
-        let failing_since_ms =
-            self.failing_ms.map_or(now_ms, |(first_failure_at_ms, _)| first_failure_at_ms);
-        self.facts.conditions.iter().any(is_disk_pressure)
+        let failing_since_ms = self
+            .failure_streak_at_ms
+            .map_or(now_ms, |(first_failure_at_ms, _)| first_failure_at_ms);
+        self.inventory.conditions.iter().any(is_disk_pressure)
             || now_ms < failing_since_ms + DISK_REPORT_DELAY_MS
     }
 }
@@ -320,7 +335,7 @@ fn is_reported_by_node(level: FeatureLevel, cause: ExitCause) -> bool {
 /// Whether the cause leaves open if the node or the job is at fault, so that only a success
 /// elsewhere can decide. Neither is at fault if an agent or a node was stopped, and losses are
 /// counted separately.
-fn may_be_program_fault(cause: ExitCause) -> bool {
+fn is_fault_ambiguous(cause: ExitCause) -> bool {
     cause.fault() == Fault::User || matches!(cause, ExitCause::PrepareFailed(_))
 }
 

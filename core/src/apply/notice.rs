@@ -2,23 +2,23 @@
 //! away, the resources of its `Lost` node are freed without a confirmation.
 
 use super::Context;
-use super::validation::at_most_bytes;
+use super::validation::check_max_bytes;
 use crate::command::{Object, Rejection, Reply};
 use crate::detail;
 use crate::feature;
-use crate::limits::{DURATION_MS_MAX, NOTICE_BYTES_MAX};
+use crate::limits::{DURATION_MS_MAX, NOTICE_NAME_BYTES_MAX};
 use crate::mutant;
-use crate::notice::{KEPT_MS, NoticeKind, NoticePlan};
+use crate::notice::{NOTICE_RETENTION_MS, NoticeKind, NoticeReport};
 use crate::state::{Notice, State, Timer};
 use yard_common::ExitCause;
 use yard_common::id::NodeId;
 use yard_common::state::NodeState;
 
 /// How long before the event ranks are killed, so that their exit can still be reported.
-const REPORT_MS: u64 = 2_000;
+const EXIT_REPORT_MARGIN_MS: u64 = 2_000;
 /// The delay until the event that agents assume if the cloud announces no time. Any longer delay
 /// came from the cloud itself, so a repeated notice with one has postponed the event.
-const UNDATED_MS: u64 = 30_000;
+const ASSUMED_EVENT_DELAY_MS: u64 = 30_000;
 
 impl State {
     /// Replaces a node's notice with the cloud's current announcement, if any.
@@ -26,22 +26,22 @@ impl State {
         &mut self,
         context: &mut Context,
         id: NodeId,
-        announcement: Option<&NoticePlan>,
+        announcement: Option<&NoticeReport>,
     ) -> Result<Reply, Rejection> {
         self.node(id)?;
         if let Some(announcement) = announcement {
-            at_most_bytes("name", announcement.name.as_bytes(), NOTICE_BYTES_MAX)?;
-            if announcement.in_ms > DURATION_MS_MAX {
-                let problem = detail::duration_too_long(announcement.in_ms, DURATION_MS_MAX);
+            check_max_bytes("name", announcement.name.as_bytes(), NOTICE_NAME_BYTES_MAX)?;
+            if announcement.starts_in_ms > DURATION_MS_MAX {
+                let problem = detail::duration_too_long(announcement.starts_in_ms, DURATION_MS_MAX);
                 return Err(Rejection::invalid("in_ms", problem));
             }
         }
-        let previous_notice = self.forget_notice(id);
+        let previous_notice = self.remove_notice(id);
         if previous_notice.is_some() || announcement.is_some() {
-            context.changed(Object::Node(id));
+            context.emit_changed(Object::Node(id));
         }
         let Some(announcement) = announcement else { return Ok(Reply::Done) };
-        let announced_at_ms = context.in_ms(announcement.in_ms);
+        let announced_at_ms = context.now_plus_ms(announcement.starts_in_ms);
         // A repeated notice keeps the earlier time: some clouds announce none, and a restarted
         // agent would count the assumed delay from its restart.
         let is_repeat = |old_notice: &&Notice| {
@@ -50,7 +50,7 @@ impl State {
         let repeated_notice = previous_notice
             .as_deref()
             .filter(is_repeat)
-            .filter(|_| announcement.in_ms <= UNDATED_MS);
+            .filter(|_| announcement.starts_in_ms <= ASSUMED_EVENT_DELAY_MS);
         // Do not drain a managed machine that is merely at risk: its replacement is likely to be at
         // risk too.
         let keeps_taking_work = announcement.kind == NoticeKind::AtRisk
@@ -60,12 +60,12 @@ impl State {
         let notice = Notice {
             kind: announcement.kind,
             name: announcement.name.as_str().into(),
-            at_ms: repeated_notice
-                .map_or(announced_at_ms, |old_notice| old_notice.at_ms.min(announced_at_ms)),
-            drain_ms: drain_delay_ms.map(|delay_ms| context.in_ms(delay_ms)),
-            kept_ms: announced_at_ms.saturating_add(KEPT_MS),
+            starts_at_ms: repeated_notice
+                .map_or(announced_at_ms, |old_notice| old_notice.starts_at_ms.min(announced_at_ms)),
+            drain_at_ms: drain_delay_ms.map(|delay_ms| context.now_plus_ms(delay_ms)),
+            expires_at_ms: announced_at_ms.saturating_add(NOTICE_RETENTION_MS),
         };
-        for at_ms in notice.times_ms() {
+        for at_ms in notice.timer_times_ms() {
             self.timers.set(at_ms, Timer::Notice(id));
         }
         self.nodes[id].notice = Some(Box::new(notice));
@@ -73,11 +73,11 @@ impl State {
     }
 
     /// Removes a node's notice and its timers.
-    pub(super) fn forget_notice(&mut self, id: NodeId) -> Option<Box<Notice>> {
+    pub(super) fn remove_notice(&mut self, id: NodeId) -> Option<Box<Notice>> {
         self.nodes[id].notice.as_ref()?;
         let notice = self.nodes[id].notice.take()?;
-        for at_ms in notice.times_ms() {
-            self.timers.unset(at_ms, Timer::Notice(id));
+        for at_ms in notice.timer_times_ms() {
+            self.timers.cancel(at_ms, Timer::Notice(id));
         }
         Some(notice)
     }
@@ -85,18 +85,19 @@ impl State {
     /// Handles a notice's timer: drains the node, stops its attempts, or expires the notice.
     pub(super) fn on_notice_timer(&mut self, context: &mut Context, id: NodeId) {
         let Some(notice) = self.nodes.get(id).and_then(|node| node.notice.clone()) else { return };
-        context.changed(Object::Node(id));
-        if notice.kept_ms <= context.now_ms {
-            self.forget_notice(id);
+        context.emit_changed(Object::Node(id));
+        if notice.expires_at_ms <= context.now_ms {
+            self.remove_notice(id);
             return;
         }
-        if notice.drain_ms.is_none_or(|at_ms| at_ms > context.now_ms) {
+        if notice.drain_at_ms.is_none_or(|at_ms| at_ms > context.now_ms) {
             return;
         }
-        self.reclaim_node(context, id);
-        if notice.kind.stops() && !mutant!("notice_stops_nothing") {
+        self.recall_node_tasks(context, id);
+        if notice.kind.stops_jobs() && !mutant!("notice_stops_nothing") {
             let cause = ExitCause::PlannedEvent;
-            let time_left_ms = notice.at_ms.saturating_sub(context.in_ms(REPORT_MS));
+            let time_left_ms =
+                notice.starts_at_ms.saturating_sub(context.now_plus_ms(EXIT_REPORT_MARGIN_MS));
             for allocation_id in self.allocations_on(id) {
                 if time_left_ms == 0 {
                     // The announced time is over, and the actual one is unknown. So stop without a
@@ -107,15 +108,15 @@ impl State {
                 }
             }
         }
-        self.confirm_notice(context, id);
+        self.free_node_if_reclaimed(context, id);
     }
 
     /// Frees the resources of a `Lost` node whose announced reclaim time has passed: the node is
     /// dead.
-    pub(super) fn confirm_notice(&mut self, context: &mut Context, id: NodeId) {
+    pub(super) fn free_node_if_reclaimed(&mut self, context: &mut Context, id: NodeId) {
         let node = &self.nodes[id];
-        if node.state == NodeState::Lost && node.is_taken(context.now_ms) {
-            self.clear_node(context, id);
+        if node.state == NodeState::Lost && node.is_reclaimed(context.now_ms) {
+            self.free_node_resources(context, id);
         }
     }
 }

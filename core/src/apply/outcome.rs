@@ -2,7 +2,7 @@
 
 use crate::feature;
 use crate::mutant;
-use crate::state::{Allocation, Share};
+use crate::state::{Allocation, Assignment};
 use yard_common::ExitCause;
 use yard_common::cause::{Fault, LostReason};
 use yard_common::id::{FeatureLevel, NodeId};
@@ -12,18 +12,18 @@ impl Allocation {
     /// Why the attempt as a whole ends, as far as is known.
     pub(super) fn final_cause(&self, level: FeatureLevel) -> ExitCause {
         let has_succeeded = if self.first_rank_decides {
-            self.shares.first().is_some_and(Share::has_succeeded)
+            self.assignments.first().is_some_and(Assignment::has_succeeded)
         } else {
-            self.shares.iter().all(Share::has_succeeded)
+            self.assignments.iter().all(Assignment::has_succeeded)
         };
         if has_succeeded
             && level >= feature::RESULTS
             && !mutant!("stopped_is_success")
-            && let Some(interruption) = self.interruption()
+            && let Some(interruption) = self.interruption_cause()
         {
-            return self.cause.filter(|cause| is_interruption(*cause)).unwrap_or(interruption);
+            return self.stop_cause.filter(|cause| is_interruption(*cause)).unwrap_or(interruption);
         }
-        match self.cause {
+        match self.stop_cause {
             // The attempt finished before the stop reached it.
             Some(cause) if has_succeeded && cause.fault() != Fault::Request => ExitCause::Exited(0),
             // The deciding rank succeeded, but a node was lost before all results were saved.
@@ -32,7 +32,8 @@ impl Allocation {
             Some(cause) => cause,
             None if has_succeeded => ExitCause::Exited(0),
             None => {
-                let mut exits = self.shares.iter().filter_map(|assignment| assignment.exit);
+                let mut exits =
+                    self.assignments.iter().filter_map(|assignment| assignment.exit_cause);
                 let first_failure = exits.find(|exit| !exit.is_success());
                 first_failure.unwrap_or(ExitCause::Lost(LostReason::Unknown))
             }
@@ -42,10 +43,11 @@ impl Allocation {
     /// Why the cluster, or a node failure, stopped one of the assignments, if that happened. Its
     /// ranks may have asked their peers to save and exit, so exit code 0 of the deciding rank does
     /// not prove that the work is done.
-    fn interruption(&self) -> Option<ExitCause> {
-        let is_lost =
-            |assignment: &Share| self.lost.iter().flatten().any(|node| *node == assignment.node);
-        self.shares.iter().find_map(|assignment| match assignment.exit {
+    fn interruption_cause(&self) -> Option<ExitCause> {
+        let is_lost = |assignment: &Assignment| {
+            self.lost_nodes.iter().flatten().any(|node| *node == assignment.node)
+        };
+        self.assignments.iter().find_map(|assignment| match assignment.exit_cause {
             Some(exit) => Some(exit).filter(|exit| is_interruption(*exit)),
             // An unreachable node sends its ranks the stop signal on its own.
             None => is_lost(assignment).then_some(ExitCause::NodeLost),
@@ -54,22 +56,22 @@ impl Allocation {
 
     /// Whether the attempt is not stopping, and no longer needs a node: all ranks there have
     /// succeeded and, if `saves_results`, their results are saved.
-    pub(super) fn is_done_with(&self, node: NodeId, saves_results: bool) -> bool {
+    pub(super) fn is_done_with_node(&self, node: NodeId, saves_results: bool) -> bool {
         // Check `is_over` too: in a chain, the recorded exit of a running assignment is that of the
         // previous task.
-        let is_done = |assignment: &Share| {
+        let is_done = |assignment: &Assignment| {
             assignment.is_over()
                 && assignment.has_succeeded()
                 && (!saves_results || assignment.state == AssignmentState::Reaped)
         };
-        self.cause.is_none()
-            && self.shares.iter().filter(|assignment| assignment.node == node).all(is_done)
+        self.stop_cause.is_none()
+            && self.assignments.iter().filter(|assignment| assignment.node == node).all(is_done)
     }
 }
 
-impl Share {
+impl Assignment {
     fn has_succeeded(&self) -> bool {
-        self.exit.is_some_and(ExitCause::is_success)
+        self.exit_cause.is_some_and(ExitCause::is_success)
     }
 }
 

@@ -1,14 +1,14 @@
 //! The portal's commands, and the outbox of notifications.
 
 use super::Context;
-use super::validation::{at_most_bytes, between, check_name};
+use super::validation::{check_max_bytes, check_name, check_range};
 use crate::command::{Rejection, Reply};
 use crate::event::Event;
 use crate::limits::{GRANTS_MAX, REASON_BYTES_MAX, WEBHOOKS_MAX};
-use crate::portal::{Notification, NotificationId, PortalCommand, Trigger, Webhook};
+use crate::portal::{Notification, NotificationId, NotificationTrigger, PortalCommand, Webhook};
 use crate::provision::{Service, ServiceKind};
 use crate::state::State;
-use crate::table::Ordered;
+use crate::table::OrderedMap;
 use yard_common::ExitCause;
 use yard_common::id::{JobId, PrincipalId};
 use yard_common::state::{JobState, TaskState};
@@ -20,7 +20,7 @@ impl State {
         self.services.iter().find(|(_, service)| service.kind == ServiceKind::Portal)
     }
 
-    pub(super) fn run_portal(
+    pub(super) fn apply_portal_command(
         &mut self,
         context: &mut Context,
         command: &PortalCommand,
@@ -34,10 +34,10 @@ impl State {
             PortalCommand::SetWebhooks(webhooks) => self.set_webhooks(webhooks),
             PortalCommand::Acknowledge(id, failure) => {
                 let failure_text = failure.as_deref().unwrap_or_default();
-                at_most_bytes("failure", failure_text.as_bytes(), REASON_BYTES_MAX)?;
+                check_max_bytes("failure", failure_text.as_bytes(), REASON_BYTES_MAX)?;
                 let was_pending = self.outbox.pending.remove(id).is_some();
                 if was_pending && let Some(failure) = failure {
-                    self.outbox.failures.insert(id.job, failure.as_str().into());
+                    self.outbox.delivery_failures.insert(id.job, failure.as_str().into());
                 }
                 Ok(Reply::Done)
             }
@@ -45,10 +45,10 @@ impl State {
     }
 
     fn set_webhooks(&mut self, webhooks: &[Webhook]) -> Result<Reply, Rejection> {
-        between("webhooks", webhooks.len(), 0, WEBHOOKS_MAX)?;
-        let mut by_name = Ordered::default();
+        check_range("webhooks", webhooks.len(), 0, WEBHOOKS_MAX)?;
+        let mut by_name = OrderedMap::default();
         for webhook in webhooks {
-            between("workspaces", webhook.workspaces.len(), 0, GRANTS_MAX)?;
+            check_range("workspaces", webhook.workspaces.len(), 0, GRANTS_MAX)?;
             for name in webhook.workspaces.iter().chain([&webhook.name]) {
                 check_name(self.feature_level, "webhooks", name)?;
             }
@@ -61,9 +61,9 @@ impl State {
     /// Adds a notification for each event of this command that its job has subscribed to.
     pub(super) fn queue_notifications(&mut self, context: &Context) {
         for event in &context.events {
-            if let Some(job) = self.first_start(event) {
-                self.outbox.started.insert(job, ());
-                self.queue_notification(context, job, Trigger::Started);
+            if let Some(job) = self.first_started_job(event) {
+                self.outbox.started_jobs.insert(job, ());
+                self.queue_notification(context, job, NotificationTrigger::Started);
             }
             if let Some((job, trigger)) = self.trigger_of(event) {
                 self.queue_notification(context, job, trigger);
@@ -73,24 +73,27 @@ impl State {
 
     /// Adds a notification for each of a job's subscriptions to `trigger`, unless that subscription
     /// already has one pending.
-    fn queue_notification(&mut self, context: &Context, job: JobId, trigger: Trigger) {
-        let subscriptions = self.jobs.get(job).and_then(|job| job.plan.notify.as_ref());
+    fn queue_notification(&mut self, context: &Context, job: JobId, trigger: NotificationTrigger) {
+        let subscriptions = self.jobs.get(job).and_then(|job| job.compiled.subscriptions.as_ref());
         let pending = &mut self.outbox.pending;
         for (position, subscription) in (0..).zip(subscriptions.into_iter().flatten()) {
-            let is_pending =
-                pending.range(NotificationId::of_job(job)).any(|(id, _)| id.position == position);
+            let is_pending = pending
+                .range(NotificationId::range_of_job(job))
+                .any(|(id, _)| id.subscription_index == position);
             if subscription.trigger == trigger && !is_pending {
                 let notification =
                     Notification { subscription: subscription.clone(), wall_ms: context.wall_ms };
-                pending
-                    .insert(NotificationId { job, index: context.index, position }, notification);
+                pending.insert(
+                    NotificationId { job, log_index: context.index, subscription_index: position },
+                    notification,
+                );
             }
         }
     }
 
     /// The job that `event` shows to have started for the first time, if it has subscriptions. An
     /// exit also counts: a job is never `Running` if its start and its exit arrive in one report.
-    fn first_start(&self, event: &Event) -> Option<JobId> {
+    fn first_started_job(&self, event: &Event) -> Option<JobId> {
         let (Event::Job { job, state: JobState::Running }
         | Event::AttemptEnded {
             job, cause: ExitCause::Exited(_) | ExitCause::Signaled(_), ..
@@ -98,26 +101,27 @@ impl State {
         else {
             return None;
         };
-        self.jobs.get(*job)?.plan.notify.as_ref()?;
-        (!self.outbox.started.contains(job)).then_some(*job)
+        self.jobs.get(*job)?.compiled.subscriptions.as_ref()?;
+        (!self.outbox.started_jobs.contains(job)).then_some(*job)
     }
 
     /// The job and the trigger of an event, except for `Started`.
-    fn trigger_of(&self, event: &Event) -> Option<(JobId, Trigger)> {
-        if let Event::Silence { job, since_ms: Some(_), .. } = event {
-            return Some((*job, Trigger::Stalled));
+    fn trigger_of(&self, event: &Event) -> Option<(JobId, NotificationTrigger)> {
+        if let Event::StallChanged { job, stalled_since_ms: Some(_), .. } = event {
+            return Some((*job, NotificationTrigger::Stalled));
         }
         if let Event::AttemptEnded { job, tasks, .. } = event {
-            let subscribed_job = self.jobs.get(*job).filter(|job| job.plan.notify.is_some())?;
+            let subscribed_job =
+                self.jobs.get(*job).filter(|job| job.compiled.subscriptions.is_some())?;
             let state = subscribed_job.tasks.get(tasks.first)?.phase.state();
             return matches!(state, TaskState::Queued | TaskState::Backoff)
-                .then_some((*job, Trigger::Retried));
+                .then_some((*job, NotificationTrigger::Retried));
         }
         let Event::Job { job, state } = event else { return None };
         let trigger = match state {
-            JobState::Succeeded => Trigger::Succeeded,
-            JobState::Failed => Trigger::Failed,
-            JobState::Cancelled => Trigger::Cancelled,
+            JobState::Succeeded => NotificationTrigger::Succeeded,
+            JobState::Failed => NotificationTrigger::Failed,
+            JobState::Cancelled => NotificationTrigger::Cancelled,
             JobState::Queued | JobState::Preparing | JobState::Running | JobState::Stopping => {
                 return None;
             }
@@ -127,12 +131,16 @@ impl State {
 
     /// Drops everything that the outbox holds for a job.
     pub(super) fn forget_notifications(&mut self, job: JobId) {
-        let ids: Vec<_> =
-            self.outbox.pending.range(NotificationId::of_job(job)).map(|(id, _)| *id).collect();
+        let ids: Vec<_> = self
+            .outbox
+            .pending
+            .range(NotificationId::range_of_job(job))
+            .map(|(id, _)| *id)
+            .collect();
         for id in ids {
             self.outbox.pending.remove(&id);
         }
-        self.outbox.failures.remove(&job);
-        self.outbox.started.remove(&job);
+        self.outbox.delivery_failures.remove(&job);
+        self.outbox.started_jobs.remove(&job);
     }
 }

@@ -3,14 +3,14 @@
 
 use super::Context;
 use crate::agent::Progress;
-use crate::state::{Job, Phase, State};
+use crate::state::{Job, State, TaskPhase};
 use yard_common::ExitCause;
 use yard_common::id::{AllocationId, JobId, TaskRange};
 use yard_common::state::TaskState;
 
 impl State {
     /// Handles a progress report from an attempt that still holds its resources.
-    pub(super) fn progress_reported(
+    pub(super) fn on_progress_report(
         &mut self,
         context: &mut Context,
         id: AllocationId,
@@ -18,32 +18,34 @@ impl State {
     ) {
         let allocation = &self.allocations[id];
         let job_id = allocation.job;
-        let Some((task, _)) = allocation.left().tasks().next() else { return };
+        let Some((task, _)) = allocation.remaining_chain().tasks().next() else { return };
         match progress {
-            Progress::Trial(report) => self.trial_reported(context, job_id, task, report),
+            Progress::Trial(report) => self.on_trial_report(context, job_id, task, report),
             Progress::Work(report) => {
-                let Some(work_queue) = &mut self.jobs[job_id].batch else { return };
-                for changed_allocation in work_queue.report(task, id, *report, context.now_ms) {
-                    self.push_desired(context, changed_allocation);
+                let Some(work_queue) = &mut self.jobs[job_id].work_queue else { return };
+                for changed_allocation in
+                    work_queue.record_report(task, id, *report, context.now_ms)
+                {
+                    self.bump_generations(context, changed_allocation);
                 }
             }
         }
-        context.touch(job_id);
+        context.mark_job_for_update(job_id);
     }
 
     /// Grants waiting batches to running workers. Once the job's results are merged, cancels the
     /// workers that are still pending instead.
-    pub(super) fn settle_batch(&mut self, context: &mut Context, id: JobId) {
-        let Job { batch: Some(work_queue), tasks, .. } = &mut self.jobs[id] else { return };
+    pub(super) fn update_batch_scoring(&mut self, context: &mut Context, id: JobId) {
+        let Job { work_queue: Some(work_queue), tasks, .. } = &mut self.jobs[id] else { return };
         if work_queue.is_merged {
             let range = tasks.range();
-            let is_pending = |phase: Phase| phase.state().is_pending();
+            let is_pending = |phase: TaskPhase| phase.state().is_pending();
             self.move_tasks(
                 context,
                 id,
                 range,
                 is_pending,
-                Phase::Cancelled,
+                TaskPhase::Cancelled,
                 Some(ExitCause::Cancelled),
             );
             return;
@@ -51,7 +53,7 @@ impl State {
         let is_running =
             |task| tasks.get(task).is_some_and(|status| status.phase.state() == TaskState::Running);
         for granted_allocation in work_queue.dispatch(is_running) {
-            self.push_desired(context, granted_allocation);
+            self.bump_generations(context, granted_allocation);
         }
     }
 }
@@ -59,14 +61,14 @@ impl State {
 impl Job {
     /// Updates the trials and the work queue after tasks have moved to `state`.
     pub(super) fn update_progress(&mut self, tasks: TaskRange, state: TaskState) {
-        if !self.plan.reports_progress() || state.is_active() {
+        if !self.compiled.reports_progress() || state.is_active() {
             return;
         }
         for task in tasks.indices() {
             self.update_trial(task, state);
-            if let Some(work_queue) = &mut self.batch {
+            if let Some(work_queue) = &mut self.work_queue {
                 let has_succeeded = state == TaskState::Succeeded;
-                work_queue.release(task, has_succeeded);
+                work_queue.release_worker(task, has_succeeded);
             }
         }
     }

@@ -3,9 +3,11 @@
 
 use super::Context;
 use crate::feature;
-use crate::limits::{GROWTH_TRIAL_MS, REPAIRS_MAX, RETRY_CLAIM_MS};
+use crate::limits::{GROWTH_FREE_RETRY_WINDOW_MS, REPAIRS_MAX, RETRY_CLAIM_MS};
 use crate::mutant;
-use crate::state::{Allocation, Failures, Phase, Repair, Repaired, Share, State, Timer};
+use crate::state::{
+    Allocation, Assignment, FailuresByNode, Repair, RepairOutcome, State, TaskPhase, Timer,
+};
 use yard_common::ExitCause;
 use yard_common::cause::{Fault, PrepareStep};
 use yard_common::id::{AllocationId, JobId, NodeId, TaskId, TaskIndex, TaskRange};
@@ -15,17 +17,17 @@ impl State {
     /// fail or hang seconds before its node can be marked `Lost`.
     pub(super) fn may_be_caused_by_node(&self, allocation: &Allocation, node: NodeId) -> bool {
         let is_active_on_node =
-            |assignment: &Share| assignment.node == node && !assignment.is_over();
+            |assignment: &Assignment| assignment.node == node && !assignment.is_over();
         self.feature_level >= feature::RECOVERY
-            && allocation.shares.len() > 1
-            && allocation.cause.is_some_and(may_be_peer_loss)
-            && allocation.shares.iter().any(is_active_on_node)
+            && allocation.assignments.len() > 1
+            && allocation.stop_cause.is_some_and(may_be_peer_loss)
+            && allocation.assignments.iter().any(is_active_on_node)
             && !mutant!("survivors_blamed")
     }
 
     /// Records that a node's failure is about to end an attempt's assignments there. Returns
     /// whether that failure, and not an earlier cause, ends the attempt.
-    pub(super) fn blame_machine(
+    pub(super) fn blame_node(
         &mut self,
         context: &mut Context,
         id: AllocationId,
@@ -34,8 +36,9 @@ impl State {
     ) -> bool {
         let allocation = &self.allocations[id];
         let job = allocation.job;
-        let was_running = allocation.cause.is_none();
-        if self.feature_level < feature::RECOVERY || self.jobs[job].plan.shape.is_single_node() {
+        let was_running = allocation.stop_cause.is_none();
+        if self.feature_level < feature::RECOVERY || self.jobs[job].compiled.shape.is_single_node()
+        {
             return was_running;
         }
         let explains_stop = self.may_be_caused_by_node(allocation, node);
@@ -43,34 +46,34 @@ impl State {
         // Otherwise the node does not count as failed: one that was ordered to stop may report the
         // cause of that stop as its own.
         if ends_attempt || cause == ExitCause::NodeLost {
-            let lost_nodes = self.allocations[id].lost.get_or_insert_default();
+            let lost_nodes = self.allocations[id].lost_nodes.get_or_insert_default();
             if !lost_nodes.contains(&node) {
                 lost_nodes.push(node);
             }
         }
         if explains_stop {
-            self.allocations[id].cause = Some(cause);
-            self.acquit(id, node);
+            self.allocations[id].stop_cause = Some(cause);
+            self.clear_peer_failures(id, node);
             // The new cause gives the ranks less time to exit.
-            self.push_desired(context, id);
+            self.bump_generations(context, id);
         }
         ends_attempt
     }
 
     /// Discards an attempt's failures on all nodes but `failed_node`: the other nodes were not at
     /// fault.
-    fn acquit(&mut self, id: AllocationId, failed_node: NodeId) {
+    fn clear_peer_failures(&mut self, id: AllocationId, failed_node: NodeId) {
         let allocation = &self.allocations[id];
-        let Some((task, attempt)) = allocation.left().tasks().next() else { return };
+        let Some((task, attempt)) = allocation.remaining_chain().tasks().next() else { return };
         let job = &mut self.jobs[allocation.job];
         let Some(mut failures) = job.failures.take() else { return };
-        let cleared_failures = failures.acquit(task, attempt, failed_node);
-        job.failures = Some(failures).filter(|failures| !failures.all().is_empty());
+        let cleared_failures = failures.remove_secondary_failures(task, attempt, failed_node);
+        job.failures = Some(failures).filter(|failures| !failures.records().is_empty());
         for failure in cleared_failures {
             if let Some(node) = self.nodes.get_mut(failure.node) {
-                node.failing_ms = node
-                    .failing_ms
-                    .filter(|(first_failure_at_ms, _)| *first_failure_at_ms < failure.at_ms);
+                node.failure_streak_at_ms = node
+                    .failure_streak_at_ms
+                    .filter(|(first_failure_at_ms, _)| *first_failure_at_ms < failure.failed_at_ms);
             }
         }
     }
@@ -92,33 +95,37 @@ impl State {
         let has_prepare_failed = matches!(cause, ExitCause::PrepareFailed(_));
         let needs_repair = |allocation: &&Allocation| {
             is_planned
-                || has_failed && allocation.lost.is_some()
-                || has_prepare_failed && allocation.repaired.is_some()
+                || has_failed && allocation.lost_nodes.is_some()
+                || has_prepare_failed && allocation.repair_outcome.is_some()
         };
         let Some(allocation) = self.allocations.get(id).filter(needs_repair) else { return };
         let job = &self.jobs[allocation.job];
         if self.feature_level < feature::RECOVERY
-            || allocation.shares.len() + allocation.spares().len() < 2
+            || allocation.assignments.len() + allocation.spares().len() < 2
             || self.repairs.len() >= REPAIRS_MAX
             || mutant!("survivors_not_kept")
         {
             return;
         }
         let earliest_start_at_ms = match job.tasks.get(task_index).map(|status| status.phase) {
-            Some(Phase::Queued) => now_ms,
-            Some(Phase::Backoff(at_ms)) if at_ms <= now_ms.saturating_add(RETRY_CLAIM_MS) => at_ms,
+            Some(TaskPhase::Queued) => now_ms,
+            Some(TaskPhase::Backoff(at_ms)) if at_ms <= now_ms.saturating_add(RETRY_CLAIM_MS) => {
+                at_ms
+            }
             Some(_) | None => return,
         };
-        let sizing = job.plan.sizing();
-        let size_range = job.plan.running_nodes(sizing.group.into());
+        let sizing = job.compiled.sizing();
+        let size_range = job.compiled.running_node_range(sizing.group_index.into());
         let spares: Vec<NodeId> = allocation.spares().iter().map(|spare| spare.node).collect();
         // The gang grows by the spares that it holds beyond the requested number.
         let growth = u32::try_from(spares.len()).unwrap_or(u32::MAX).saturating_sub(sizing.spares);
-        let size = allocation.size_of(sizing.group).saturating_add(growth).min(*size_range.end());
+        let size =
+            allocation.group_size(sizing.group_index).saturating_add(growth).min(*size_range.end());
         let waits_for_full_size = size > *size_range.start() && cause != ExitCause::Resized;
-        let has_survived =
-            |node: &NodeId| !allocation.lost.iter().flatten().any(|lost_node| lost_node == node);
-        let failures = || job.failures.iter().flat_map(Failures::all);
+        let has_survived = |node: &NodeId| {
+            !allocation.lost_nodes.iter().flatten().any(|lost_node| lost_node == node)
+        };
+        let failures = || job.failures.iter().flat_map(FailuresByNode::records);
         let attempt = job.tasks.get(task_index).map(|status| status.attempt);
         let has_prepared = |node: &NodeId| {
             !has_prepare_failed
@@ -127,24 +134,27 @@ impl State {
                         == (*node, task_index, attempt)
                 })
         };
-        let surviving_slot = |assignment: &Share| {
-            (assignment.group, Some(assignment.node).filter(has_survived).filter(has_prepared))
+        let surviving_slot = |assignment: &Assignment| {
+            (
+                assignment.group_index,
+                Some(assignment.node).filter(has_survived).filter(has_prepared),
+            )
         };
         let shrink_delay_ms = if waits_for_full_size { sizing.regrow_after_ms } else { 0 };
         let repair = Repair {
             allocation: id,
             cause,
-            shares: allocation.shares.iter().map(surviving_slot).collect(),
+            assignments: allocation.assignments.iter().map(surviving_slot).collect(),
             spares,
-            size,
-            since_ms: earliest_start_at_ms,
-            smaller_ms: earliest_start_at_ms.saturating_add(shrink_delay_ms),
+            target_size: size,
+            earliest_start_at_ms,
+            may_shrink_at_ms: earliest_start_at_ms.saturating_add(shrink_delay_ms),
         };
-        if repair.nodes(sizing.group).next().is_none() {
+        if repair.surviving_nodes(sizing.group_index).next().is_none() {
             return;
         }
         let task = TaskId { job: allocation.job, index: task_index };
-        for at_ms in repair.times_ms().into_iter().filter(|at_ms| *at_ms > now_ms) {
+        for at_ms in repair.timer_times_ms().into_iter().filter(|at_ms| *at_ms > now_ms) {
             self.timers.set(at_ms, Timer::Repair(task));
         }
         self.repairs.insert(task, repair);
@@ -152,27 +162,28 @@ impl State {
 
     /// Whether an attempt failed on a node that it had just grown onto. That costs no retry, and
     /// cannot repeat, since jobs do not grow onto nodes where they failed.
-    pub(super) fn failed_by_growth(
+    pub(super) fn has_failed_on_added_node(
         &self,
         id: AllocationId,
         cause: ExitCause,
         runtime_ms: u64,
     ) -> bool {
         let Some(allocation) = self.allocations.get(id) else { return false };
-        let Some(repaired) = &allocation.repaired else { return false };
-        let mut failures = self.jobs[allocation.job].failures.iter().flat_map(Failures::all);
+        let Some(repaired) = &allocation.repair_outcome else { return false };
+        let mut failures =
+            self.jobs[allocation.job].failures.iter().flat_map(FailuresByNode::records);
         cause.fault() == Fault::User
-            && runtime_ms < GROWTH_TRIAL_MS
+            && runtime_ms < GROWTH_FREE_RETRY_WINDOW_MS
             && failures.any(|failure| {
-                failure.at_ms >= allocation.granted_ms
-                    && repaired.grown_onto.contains(&failure.node)
+                failure.failed_at_ms >= allocation.granted_at_ms
+                    && repaired.added_nodes.contains(&failure.node)
             })
     }
 
     /// Handles a repair's timer. The last one ends the repair; the others only trigger a scheduling
     /// round.
     pub(super) fn on_repair_timer(&mut self, context: &mut Context, task: TaskId) {
-        if self.repairs.get(&task).is_some_and(|repair| repair.until_ms() <= context.now_ms) {
+        if self.repairs.get(&task).is_some_and(|repair| repair.expires_at_ms() <= context.now_ms) {
             self.end_repairs(task.job, TaskRange::one(task.index));
         }
     }
@@ -186,8 +197,8 @@ impl State {
         let repaired_tasks: Vec<TaskIndex> =
             repaired_tasks.filter(|index| tasks.contains(*index)).collect();
         for task in repaired_tasks.into_iter().map(|index| TaskId { job, index }) {
-            for at_ms in self.repairs.remove(&task).iter().flat_map(Repair::times_ms) {
-                self.timers.unset(at_ms, Timer::Repair(task));
+            for at_ms in self.repairs.remove(&task).iter().flat_map(Repair::timer_times_ms) {
+                self.timers.cancel(at_ms, Timer::Repair(task));
             }
         }
     }
@@ -196,13 +207,13 @@ impl State {
 impl Repair {
     /// The record of this repair that the new attempt keeps: which of its `assignments` are on
     /// nodes that a resize has added.
-    pub(super) fn outcome(&self, assignments: &[Share]) -> Repaired {
-        let is_added = |assignment: &&Share| {
+    pub(super) fn record_for_attempt(&self, assignments: &[Assignment]) -> RepairOutcome {
+        let is_added = |assignment: &&Assignment| {
             self.cause == ExitCause::Resized
-                && !self.shares.contains(&(assignment.group, Some(assignment.node)))
+                && !self.assignments.contains(&(assignment.group_index, Some(assignment.node)))
         };
-        Repaired {
-            grown_onto: assignments
+        RepairOutcome {
+            added_nodes: assignments
                 .iter()
                 .filter(is_added)
                 .map(|assignment| assignment.node)

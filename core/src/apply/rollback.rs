@@ -4,7 +4,7 @@
 //! Whether an invariant breaks depends only on the state and the command, like any other decision,
 //! so all coordinators refuse the same commands.
 
-use super::{Context, audited, hash_of};
+use super::{Context, extend_history_hash, with_audit_record};
 use crate::command::{Command, Envelope, Rejection};
 use crate::event::Applied;
 use crate::state::State;
@@ -13,7 +13,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use yard_common::id::LogIndex;
 
 /// How long due timers are postponed when one of them may be breaking an invariant.
-const POSTPONE_MS: u64 = 60_000;
+const TIMER_POSTPONEMENT_MS: u64 = 60_000;
 
 impl State {
     /// Applies a command like [`State::apply`], but catches a broken invariant and also returns its
@@ -35,7 +35,7 @@ impl State {
             state.postpone_due_work(envelope.stamp.cluster_ms);
             state.apply(index, envelope, command)
         });
-        let applied = applied.unwrap_or_else(|_| self.refuse(index, envelope, command));
+        let applied = applied.unwrap_or_else(|_| self.refuse_command(index, envelope, command));
         (applied, Some(violation))
     }
 
@@ -55,19 +55,24 @@ impl State {
     /// current table for the consistency check.
     fn postpone_due_work(&mut self, now_ms: u64) {
         let now_ms = now_ms.max(self.now_ms());
-        let due_timers: Vec<_> = std::iter::from_fn(|| self.timers.pop(now_ms)).collect();
+        let due_timers: Vec<_> = std::iter::from_fn(|| self.timers.pop_due(now_ms)).collect();
         for timer in due_timers {
-            self.timers.set(now_ms.saturating_add(POSTPONE_MS), timer);
+            self.timers.set(now_ms.saturating_add(TIMER_POSTPONEMENT_MS), timer);
         }
-        self.digest = self.digest.at_next_table();
+        self.digest = self.digest.skip_to_next_table();
     }
 
-    fn refuse(&mut self, index: LogIndex, envelope: &Envelope, command: &Command) -> Applied {
-        let reply = Err(Rejection::BreaksRule);
+    fn refuse_command(
+        &mut self,
+        index: LogIndex,
+        envelope: &Envelope,
+        command: &Command,
+    ) -> Applied {
+        let reply = Err(Rejection::BreaksInvariant);
         let context = Context::new(index, envelope);
         self.applied = index;
-        self.history_hash = hash_of(self.history_hash, index, &reply, &context);
-        audited(context, envelope, command, reply)
+        self.history_hash = extend_history_hash(self.history_hash, index, &reply, &context);
+        with_audit_record(context, envelope, command, reply)
     }
 }
 

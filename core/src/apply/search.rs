@@ -4,14 +4,14 @@
 //! rung.
 
 use super::Context;
-use super::validation::between;
+use super::validation::check_range;
 use crate::command::{Object, Rejection, Reply};
 use crate::detail;
-use crate::job::JobPlan;
-use crate::limits::{SEARCH_BYTES_MAX, SEARCH_DRAWS_MAX, SEARCH_TRIALS_MAX};
+use crate::job::CompiledJob;
+use crate::limits::{SEARCH_BYTES_MAX, SEARCH_SAMPLES_MAX, SEARCH_TRIALS_MAX};
 use crate::mutant;
-use crate::search::{Draw, Search, Trial, TrialReport, TrialStatus};
-use crate::state::{Job, Phase, State};
+use crate::search::{SampledParameters, Search, Trial, TrialReport, TrialStatus};
+use crate::state::{Job, State, TaskPhase};
 use yard_common::ExitCause;
 use yard_common::id::{JobId, TaskIndex, TaskRange, WorkspaceId};
 use yard_common::state::TaskState;
@@ -19,10 +19,10 @@ use yard_common::state::TaskState;
 impl State {
     /// Validates a new search. If it extends an earlier one, renumbers its tasks to follow that
     /// one's, and adds that one's size to its own.
-    pub(super) fn check_search(
+    pub(super) fn validate_and_link_search(
         &self,
         workspace: WorkspaceId,
-        compiled: &mut JobPlan,
+        compiled: &mut CompiledJob,
     ) -> Result<(), Rejection> {
         let (Some(policy), Some(array)) = (&mut compiled.search, &mut compiled.array) else {
             return Ok(());
@@ -30,22 +30,23 @@ impl State {
         if let Some(id) = policy.extends {
             let earlier_job = self.jobs.get(id).filter(|job| job.workspace == workspace);
             let earlier_job = earlier_job.ok_or(Rejection::NotFound(Object::Job(id)))?;
-            let compatible_policy = earlier_job.plan.search.as_ref().filter(|earlier_policy| {
+            let compatible_policy = earlier_job.compiled.search.as_ref().filter(|earlier_policy| {
                 earlier_job.state.is_terminal()
-                    && (&earlier_policy.names, &earlier_policy.objective)
-                        == (&policy.names, &policy.objective)
+                    && (&earlier_policy.parameter_names, &earlier_policy.objective)
+                        == (&policy.parameter_names, &policy.objective)
             });
             let mismatch = || Rejection::invalid("search.extends", detail::search_differs(id));
-            policy.bytes =
-                policy.bytes.saturating_add(compatible_policy.ok_or_else(mismatch)?.bytes);
+            policy.memory_bytes = policy
+                .memory_bytes
+                .saturating_add(compatible_policy.ok_or_else(mismatch)?.memory_bytes);
             array.tasks.first = earlier_job.tasks.range().end();
         }
-        between("search.samples", array.tasks.end(), 1, SEARCH_TRIALS_MAX)?;
-        between("search.params", policy.bytes, 0, SEARCH_BYTES_MAX)
+        check_range("search.samples", array.tasks.end(), 1, SEARCH_TRIALS_MAX)?;
+        check_range("search.params", policy.memory_bytes, 0, SEARCH_BYTES_MAX)
     }
 
     /// The initial state of a job's search.
-    pub(super) fn new_search(&self, compiled: &JobPlan) -> Option<Box<Search>> {
+    pub(super) fn new_search(&self, compiled: &CompiledJob) -> Option<Box<Search>> {
         let earlier_search =
             compiled.search.as_ref()?.extends.and_then(|id| self.jobs.get(id)?.search.as_ref());
         let trials = earlier_search.map(|search| search.trials.clone()).unwrap_or_default();
@@ -59,25 +60,25 @@ impl State {
         context: &mut Context,
         id: JobId,
         revision: u32,
-        draws: &[Draw],
+        draws: &[SampledParameters],
     ) -> Result<Reply, Rejection> {
         let job = self.jobs.get(id).ok_or(Rejection::NotFound(Object::Job(id)))?;
-        between("draws", draws.len() as u64, 0, SEARCH_DRAWS_MAX as u64)?;
+        check_range("draws", draws.len() as u64, 0, SEARCH_SAMPLES_MAX as u64)?;
         if job.revision != revision {
             return Err(Rejection::Changed(Object::Job(id)));
         }
-        let trials_without_params = job.trials_to_draw();
+        let trials_without_params = job.trials_to_sample();
         let mut queued_count = 0;
         for draw in draws
             .iter()
             .filter(|draw| trials_without_params.contains(&draw.task) || mutant!("drawn_twice"))
         {
             if let Some(search) = &mut self.jobs[id].search {
-                search.trials.insert(draw.task, Trial::new(id, draw.values.clone()));
+                search.trials.insert(draw.task, Trial::new(id, draw.parameter_values.clone()));
             }
             queued_count += self.queue_trials(context, id, TaskRange::one(draw.task));
         }
-        context.touch(id);
+        context.mark_job_for_update(id);
         Ok(Reply::Tasks(queued_count))
     }
 
@@ -90,29 +91,29 @@ impl State {
     ) -> u32 {
         let job = &self.jobs[id];
         let runnable_tasks: Vec<_> =
-            range.indices().filter(|task| !job.is_blocked(*task)).collect();
-        let is_blocked = |phase| phase == Phase::Blocked;
+            range.indices().filter(|task| !job.is_task_blocked(*task)).collect();
+        let is_blocked = |phase| phase == TaskPhase::Blocked;
         let queue_trial = |task| {
-            self.move_tasks(context, id, TaskRange::one(task), is_blocked, Phase::Queued, None)
+            self.move_tasks(context, id, TaskRange::one(task), is_blocked, TaskPhase::Queued, None)
         };
         runnable_tasks.into_iter().map(queue_trial).sum()
     }
 
-    pub(super) fn trial_reported(
+    pub(super) fn on_trial_report(
         &mut self,
         context: &mut Context,
         id: JobId,
         task: TaskIndex,
         report: &TrialReport,
     ) {
-        let Job { plan: compiled, search, .. } = &mut self.jobs[id];
+        let Job { compiled, search, .. } = &mut self.jobs[id];
         let (Some(policy), Some(search)) = (&compiled.search, search) else { return };
-        let decided_trials = search.report(&policy.objective, task, report);
-        self.apply_decisions(context, id, decided_trials);
+        let decided_trials = search.record_report(&policy.objective, task, report);
+        self.apply_trial_decisions(context, id, decided_trials);
     }
 
     /// Pauses, stops or continues the task of each trial, according to the trial's status.
-    fn apply_decisions(&mut self, context: &mut Context, id: JobId, trials: Vec<TaskIndex>) {
+    fn apply_trial_decisions(&mut self, context: &mut Context, id: JobId, trials: Vec<TaskIndex>) {
         for task in trials {
             let job = &self.jobs[id];
             let range = TaskRange::one(task);
@@ -124,7 +125,7 @@ impl State {
             } else if let Some(allocation) =
                 job.tasks.get(task).and_then(|task_status| task_status.phase.allocation())
             {
-                self.push_desired(context, allocation);
+                self.bump_generations(context, allocation);
             } else {
                 self.queue_trials(context, id, range);
             }
@@ -132,24 +133,25 @@ impl State {
     }
 
     /// Promotes trials in place of failed ones, and cancels those that can no longer run.
-    pub(super) fn settle_search(&mut self, context: &mut Context, id: JobId) {
-        let Job { plan: compiled, search, .. } = &mut self.jobs[id];
+    pub(super) fn update_search(&mut self, context: &mut Context, id: JobId) {
+        let Job { compiled, search, .. } = &mut self.jobs[id];
         let (Some(policy), Some(search)) = (&compiled.search, search) else { return };
-        let promoted_trials = search.fill_places(&policy.objective);
-        self.apply_decisions(context, id, promoted_trials);
+        let promoted_trials = search.fill_freed_slots(&policy.objective);
+        self.apply_trial_decisions(context, id, promoted_trials);
         let job = &self.jobs[id];
         let Some(search) = &job.search else { return };
-        let abort_reason = self.abort_due(job, context.now_ms);
+        let abort_reason = self.due_abort_reason(job, context.now_ms);
         let range = job.tasks.range();
         // The search is exhausted once all unfinished trials are paused: only the report of another
         // trial could promote one.
-        let paused_count = search.count(TrialStatus::Paused);
+        let paused_count = search.count_with_status(TrialStatus::Paused);
         let counts = job.tasks.counts();
-        let is_exhausted =
-            paused_count > 0 && counts.active() == 0 && paused_count + counts.ended() == range.len;
+        let is_exhausted = paused_count > 0
+            && counts.active() == 0
+            && paused_count + counts.finished() == range.len;
         if abort_reason.is_some() || is_exhausted {
             if let Some(search) = &mut self.jobs[id].search {
-                search.abort = search.abort.or(abort_reason);
+                search.abort_reason = search.abort_reason.or(abort_reason);
             }
             self.stop_tasks(context, id, range, ExitCause::Cancelled);
         }

@@ -6,14 +6,14 @@
 //! the next attempt (docs/adr/0048).
 
 use super::Context;
-use crate::command::{MoreNodes, Object, Rejection};
+use crate::command::{NodeAddition, Object, Rejection};
 use crate::detail;
 use crate::event::Event;
 use crate::fit::{self, Unfit};
-use crate::job::JobPlan;
+use crate::job::CompiledJob;
 use crate::limits::GROW_WINDOW_MS;
 use crate::mutant;
-use crate::state::{Held, Holding, Repair, Share, Spare, State, UsageKey};
+use crate::state::{Assignment, BilledResources, QuotaUsage, Repair, Spare, State, UsageKey};
 use yard_common::ExitCause;
 use yard_common::id::{AllocationId, NodeId};
 use yard_common::state::NodeState;
@@ -21,19 +21,21 @@ use yard_common::state::NodeState;
 /// Removes the spares from a placement's assignments, and returns them. The spares are the last
 /// assignments of their group. During a repair, the gang uses up its spares before it shrinks.
 pub(super) fn split_spares(
-    compiled: &JobPlan,
+    compiled: &CompiledJob,
     repair: Option<&Repair>,
-    assignments: &mut Vec<Share>,
-) -> Vec<Share> {
+    assignments: &mut Vec<Assignment>,
+) -> Vec<Assignment> {
     let sizing = compiled.sizing();
     if sizing.spares == 0 {
         return Vec::new();
     }
-    let group_start = assignments.partition_point(|assignment| assignment.group < sizing.group);
-    let group_end = assignments.partition_point(|assignment| assignment.group <= sizing.group);
+    let group_start =
+        assignments.partition_point(|assignment| assignment.group_index < sizing.group_index);
+    let group_end =
+        assignments.partition_point(|assignment| assignment.group_index <= sizing.group_index);
     let size_with_all_spares = (group_end - group_start).saturating_sub(sizing.spares as usize);
-    let size_min = *compiled.running_nodes(sizing.group.into()).start();
-    let required_size = repair.map_or(size_min, |repair| repair.size) as usize;
+    let size_min = *compiled.running_node_range(sizing.group_index.into()).start();
+    let required_size = repair.map_or(size_min, |repair| repair.target_size) as usize;
     let running_size = size_with_all_spares.max(required_size);
     let spares_start = (group_start + running_size).min(group_end);
     assignments.drain(spares_start..group_end).collect()
@@ -42,18 +44,22 @@ pub(super) fn split_spares(
 impl State {
     /// Registers a new allocation whose job has spares or an elastic size, and allocates the spares
     /// that were placed with it.
-    pub(super) fn begin_spares(
+    pub(super) fn init_spares(
         &mut self,
         context: &mut Context,
         id: AllocationId,
-        spares: &[Share],
+        spares: &[Assignment],
     ) {
-        let Some(sizing) = self.jobs[self.allocations[id].job].plan.sizing else { return };
+        let Some(sizing) = self.jobs[self.allocations[id].job].compiled.sizing else { return };
         self.flexible.insert(id, ());
         if !spares.is_empty() {
-            self.take_spares(context, id, spares);
+            self.allocate_spares(context, id, spares);
             let nodes = spares.iter().map(|spare| spare.node).collect();
-            context.events.push(Event::Spares { allocation: id, group: sizing.group, nodes });
+            context.events.push(Event::Spares {
+                allocation: id,
+                group_index: sizing.group_index,
+                nodes,
+            });
         }
     }
 
@@ -62,28 +68,29 @@ impl State {
     pub(super) fn add_nodes(
         &mut self,
         context: &mut Context,
-        addition: &MoreNodes,
+        addition: &NodeAddition,
     ) -> Result<(), Rejection> {
         let id = addition.allocation;
-        let choices = &addition.shares;
+        let choices = &addition.assignments;
         let allocation = self.allocations.get(id).filter(|_| self.flexible.contains(&id));
         let allocation = allocation.ok_or(Rejection::NotFound(Object::Allocation(id)))?;
         let job = &self.jobs[allocation.job];
-        let sizing = job.plan.sizing();
-        let nodes_max = self.nodes_wanted(allocation, context.now_ms) as usize;
+        let sizing = job.compiled.sizing();
+        let nodes_max = self.extra_nodes_wanted(allocation, context.now_ms) as usize;
         let is_valid_addition = choices.len() <= nodes_max
             && choices.is_sorted_by(|left, right| left.node < right.node)
             && choices.iter().all(|choice| {
-                choice.group == sizing.group
-                    && self.suits_gang(allocation, choice.node, &choice.gpus)
+                choice.group_index == sizing.group_index
+                    && self.can_join_gang(allocation, choice.node, &choice.gpus)
             });
         if !is_valid_addition {
             return Err(Rejection::DoesNotFit(detail::nodes_not_wanted()));
         }
-        let new_spares = self.check_shares(context.now_ms, job, &job.plan.shape, choices)?;
+        let new_spares =
+            self.checked_assignments(context.now_ms, job, &job.compiled.shape, choices)?;
         let added_tasks = 0;
-        self.check_holding(job, &new_spares, added_tasks)?;
-        self.take_spares(context, id, &new_spares);
+        self.checked_quota_usage(job, &new_spares, added_tasks)?;
+        self.allocate_spares(context, id, &new_spares);
         if self.allocations[id].spares().len() > sizing.spares as usize {
             self.begin_stop(context, id, ExitCause::Resized);
             // Growth follows a checkpoint, so the last one is only seconds old: do not wait for
@@ -96,58 +103,67 @@ impl State {
     /// Opens a window in which an attempt that has just saved a checkpoint may grow. An attempt
     /// that started recently is excluded; otherwise nodes that become free one by one would restart
     /// it at every checkpoint.
-    pub(super) fn offer_growth(&mut self, now_ms: u64, id: AllocationId) {
+    pub(super) fn open_growth_window(&mut self, now_ms: u64, id: AllocationId) {
         let Some(allocation) = self.allocations.get(id) else { return };
-        let compiled = &self.jobs[allocation.job].plan;
+        let compiled = &self.jobs[allocation.job].compiled;
         let Some(sizing) = compiled.sizing else { return };
-        let size_max = *compiled.running_nodes(sizing.group.into()).end();
+        let size_max = *compiled.running_node_range(sizing.group_index.into()).end();
         let has_run_long_enough =
-            allocation.granted_ms.saturating_add(sizing.regrow_after_ms) <= now_ms;
+            allocation.granted_at_ms.saturating_add(sizing.regrow_after_ms) <= now_ms;
         // A node that accepts no new work would be missing from the next attempt.
-        let stays_available = |assignment: &Share| {
-            let availability =
-                fit::open(&self.nodes[assignment.node], now_ms, compiled.time_limit_ms);
+        let stays_available = |assignment: &Assignment| {
+            let availability = fit::check_accepts_work(
+                &self.nodes[assignment.node],
+                now_ms,
+                compiled.time_limit_ms,
+            );
             matches!(availability, Ok(()) | Err(Unfit::Full))
         };
-        let may_grow = allocation.size_of(sizing.group) < size_max && allocation.cause.is_none();
+        let may_grow =
+            allocation.group_size(sizing.group_index) < size_max && allocation.stop_cause.is_none();
         if may_grow
             && (has_run_long_enough || mutant!("grows_at_once"))
-            && allocation.shares.iter().all(stays_available)
+            && allocation.assignments.iter().all(stays_available)
         {
-            self.allocations[id].grow_until_ms = Some(now_ms.saturating_add(GROW_WINDOW_MS));
+            self.allocations[id].may_grow_until_ms = Some(now_ms.saturating_add(GROW_WINDOW_MS));
         }
     }
 
     /// Allocates the resources of `assignments` as spares of an allocation, and charges its job for
     /// them.
-    fn take_spares(&mut self, context: &mut Context, id: AllocationId, assignments: &[Share]) {
+    fn allocate_spares(
+        &mut self,
+        context: &mut Context,
+        id: AllocationId,
+        assignments: &[Assignment],
+    ) {
         let job_id = self.allocations[id].job;
-        let payers = State::payers(&self.jobs[job_id]);
-        for &Share { node, amounts, gpus, .. } in assignments {
+        let payers = State::quota_subjects(&self.jobs[job_id]);
+        for &Assignment { node, amounts, gpus, .. } in assignments {
             let spare = Spare { node, amounts, gpus, since_ms: context.now_ms };
-            self.nodes[node].take(&amounts, &gpus);
+            self.nodes[node].acquire(&amounts, &gpus);
             self.nodes[node].spare_of.get_or_insert_default().push(id);
-            self.count_running(&payers, &holding_of(&spare));
+            self.charge_resources(&payers, &holding_of(&spare));
             self.allocations[id].spares.get_or_insert_default().push(spare);
-            context.changed(Object::Node(node));
+            context.emit_changed(Object::Node(node));
         }
-        context.changed(Object::Job(job_id));
+        context.emit_changed(Object::Job(job_id));
     }
 
     /// Releases the spares of an allocation that is about to end.
-    pub(super) fn end_spares(&mut self, context: &mut Context, id: AllocationId) {
+    pub(super) fn release_all_spares(&mut self, context: &mut Context, id: AllocationId) {
         if self.flexible.remove(&id).is_some() {
             for spare in self.allocations[id].spares().to_vec() {
-                self.drop_spare(context, id, spare);
+                self.release_spare(context, id, spare);
             }
         }
     }
 
     /// Releases all spares on a node.
-    pub(super) fn drop_spares_on(&mut self, context: &mut Context, node: NodeId) {
+    pub(super) fn release_spares_on(&mut self, context: &mut Context, node: NodeId) {
         let spares: Vec<_> = self.spares_on(node).map(|(id, spare)| (id, *spare)).collect();
         for (id, spare) in spares {
-            self.drop_spare(context, id, spare);
+            self.release_spare(context, id, spare);
         }
     }
 
@@ -166,7 +182,7 @@ impl State {
             let unusable_spares =
                 spares.filter(|(id, spare)| !self.is_spare_usable(context.now_ms, *id, spare));
             for (id, spare) in unusable_spares.collect::<Vec<_>>() {
-                self.drop_spare(context, id, spare);
+                self.release_spare(context, id, spare);
             }
         }
     }
@@ -174,48 +190,56 @@ impl State {
     /// Whether an attempt could start on a spare, now or after a temporary condition has passed.
     fn is_spare_usable(&self, now_ms: u64, id: AllocationId, spare: &Spare) -> bool {
         let node = &self.nodes[spare.node];
-        let compiled = &self.jobs[self.allocations[id].job].plan;
-        let is_node_usable = match fit::open(node, now_ms, compiled.time_limit_ms) {
+        let compiled = &self.jobs[self.allocations[id].job].compiled;
+        let is_node_usable = match fit::check_accepts_work(node, now_ms, compiled.time_limit_ms) {
             // Maintenance, the limit on assignments and the state `Suspect` are all temporary.
             Ok(()) | Err(Unfit::Maintenance | Unfit::Full) => true,
             Err(unfit) => unfit == Unfit::NotUp && node.state == NodeState::Suspect,
         };
         let is_gpu_healthy = |device_index| {
-            node.facts.devices.get(device_index).is_some_and(|device| node.may_grant(device))
+            node.inventory.devices.get(device_index).is_some_and(|device| node.may_grant(device))
         };
         is_node_usable && spare.gpus.devices.positions().all(is_gpu_healthy)
     }
 
     /// Frees the resources of a spare, and records their usage.
-    fn drop_spare(&mut self, context: &mut Context, id: AllocationId, spare: Spare) {
+    fn release_spare(&mut self, context: &mut Context, id: AllocationId, spare: Spare) {
         let allocation = &mut self.allocations[id];
-        remove(&mut allocation.spares, |candidate| candidate.node == spare.node);
+        remove_matching(&mut allocation.spares, |candidate| candidate.node == spare.node);
         let job_id = allocation.job;
         let job = &self.jobs[allocation.job];
         let node = &mut self.nodes[spare.node];
-        remove(&mut node.spare_of, |allocation_id| *allocation_id == id);
-        node.give_back(&spare.amounts, &spare.gpus);
+        remove_matching(&mut node.spare_of, |allocation_id| *allocation_id == id);
+        node.release(&spare.amounts, &spare.gpus);
         let holding = holding_of(&spare);
-        let payers = State::payers(job);
+        let payers = State::quota_subjects(job);
         // Bill the spare: no other job could use it.
         let gpu_model = fit::model_of(node, &spare.gpus).unwrap_or_default().into();
         // `day` is a placeholder: the usage table splits the duration into days.
-        let usage_key = UsageKey { day: 0, owner: job.owner, queue: job.queue, model: gpu_model };
-        let billed = Held { amounts: spare.amounts, gpu_parts: holding.gpu_parts, lost: false };
+        let usage_key = UsageKey { day: 0, owner: job.owner, queue: job.queue, gpu_model };
+        let billed = BilledResources {
+            amounts: spare.amounts,
+            gpu_parts: holding.gpu_parts,
+            is_infra_fault: false,
+        };
         self.usage.add(&usage_key, &billed, context.now_ms - spare.since_ms, context.wall_ms);
-        self.count_released(&payers, &holding);
-        context.changed(Object::Node(spare.node));
-        context.changed(Object::Job(job_id));
+        self.stop_charging_resources(&payers, &holding);
+        context.emit_changed(Object::Node(spare.node));
+        context.emit_changed(Object::Job(job_id));
     }
 }
 
 /// The resources of a spare that count toward quotas.
-fn holding_of(spare: &Spare) -> Holding {
-    Holding { amounts: spare.amounts, gpu_parts: spare.gpus.total_parts(), ..Holding::default() }
+fn holding_of(spare: &Spare) -> QuotaUsage {
+    QuotaUsage {
+        amounts: spare.amounts,
+        gpu_parts: spare.gpus.total_parts(),
+        ..QuotaUsage::default()
+    }
 }
 
 /// Removes the matching entries from a list that is `None` while it is empty.
-fn remove<T>(list: &mut Option<Vec<T>>, should_remove: impl Fn(&T) -> bool) {
+fn remove_matching<T>(list: &mut Option<Vec<T>>, should_remove: impl Fn(&T) -> bool) {
     let mut remaining = list.take().unwrap_or_default();
     remaining.retain(|entry| !should_remove(entry));
     *list = Some(remaining).filter(|remaining| !remaining.is_empty());

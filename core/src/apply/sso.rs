@@ -9,10 +9,10 @@
 //! (docs/adr/0083).
 
 use super::Context;
-use super::validation::between;
-use crate::command::{Grant, Object, Rejection, Reply, Role, Scope};
+use super::validation::check_range;
+use crate::command::{Grant, Object, Rejection, Reply, Role, TokenScope};
 use crate::limits::SUBJECT_BYTES_MAX;
-use crate::portal::{RoleSource, SignIn, Sso, split_subject};
+use crate::portal::{RoleSource, SignIn, SsoIdentity, split_subject};
 use crate::state::{Principal, State};
 use crate::{detail, feature};
 use yard_common::id::PrincipalId;
@@ -23,7 +23,7 @@ impl State {
     pub fn sso_issuer(&self) -> Option<&str> {
         let (_, portal) = self.portal()?;
         // A portal reports its issuer in the field in which a provider reports its driver.
-        let issuer = portal.active.as_ref()?.driver.trim_end_matches('/');
+        let issuer = portal.active_instance.as_ref()?.driver.trim_end_matches('/');
         (!issuer.is_empty()).then_some(issuer)
     }
 
@@ -59,7 +59,7 @@ impl State {
     /// # Errors
     /// If the name is taken, the subject is not linked, and the sign-in has no link token.
     pub fn check_sign_in_name(&self, sign_in: &SignIn) -> Result<(), Rejection> {
-        let SignIn { subject, name, link, .. } = sign_in;
+        let SignIn { subject, name, link_token: link, .. } = sign_in;
         match self.principals.find(name) {
             Some(id) if link.is_none() && self.user_of_subject(subject).is_none() => {
                 Err(Rejection::WrongState(Object::User(id), detail::sso_not_linked(name)))
@@ -75,26 +75,26 @@ impl State {
         context: &mut Context,
         sign_in: &SignIn,
     ) -> Result<Reply, Rejection> {
-        let SignIn { subject, name, unix, grants, link } = sign_in;
-        between("subject", subject.len(), 1, SUBJECT_BYTES_MAX)?;
+        let SignIn { subject, name, unix_login: unix, grants, link_token: link } = sign_in;
+        check_range("subject", subject.len(), 1, SUBJECT_BYTES_MAX)?;
         if grants.contains(&Grant { workspace: None, role: Role::Admin }) {
             return Err(Rejection::invalid("grants", detail::sso_cluster_admin()));
         }
         if let Some(link_token) = link {
-            let accepts_any_scope = |_: &Scope| true;
+            let accepts_any_scope = |_: &TokenScope| true;
             let scope = self.check_token(
                 context,
                 link_token.id,
                 &link_token.secret_sha256,
                 accepts_any_scope,
             )?;
-            let Scope::Sso { user, roles: role_source } = scope else {
+            let TokenScope::Sso { user, role_source } = scope else {
                 return Err(Rejection::BadToken);
             };
             self.check_subject_is_free(subject, user)?;
             let reply = self.sign_in_as(context, user, role_source, sign_in)?;
             self.drop_sso_tokens(context, user);
-            context.changed(Object::User(user));
+            context.emit_changed(Object::User(user));
             return Ok(reply);
         }
         if self.feature_level >= feature::BUDGETS {
@@ -107,7 +107,7 @@ impl State {
             }
             self.add_user(context, self.feature_level, name, unix.as_deref(), grants)?;
             let id = self.principals.find(name).expect("the user was just added");
-            self.principals[id].sso = Some(linked_to(subject, RoleSource::Groups));
+            self.principals[id].sso = Some(sso_link(subject, RoleSource::Groups));
             return Ok(Reply::Login(id));
         };
         // A user who matches by name only is accepted if an admin enabled sign-on without a
@@ -116,7 +116,7 @@ impl State {
         let Some(sso) = sso.filter(|sso| linked_user.is_some() || sso.subject.is_none()) else {
             return Err(Rejection::WrongState(Object::User(id), detail::sso_not_linked(name)));
         };
-        self.sign_in_as(context, id, sso.roles, sign_in)
+        self.sign_in_as(context, id, sso.role_source, sign_in)
     }
 
     /// Signs in an existing user, and records the subject.
@@ -128,14 +128,15 @@ impl State {
         sign_in: &SignIn,
     ) -> Result<Reply, Rejection> {
         let user = self.user(id)?;
-        if user.disabled {
+        if user.is_disabled {
             return Err(Rejection::Revoked(Object::User(id)));
         }
         if role_source == RoleSource::Groups {
-            let unix_login = user.unix.as_deref().or(sign_in.unix.as_deref()).map(String::from);
+            let unix_login =
+                user.unix_login.as_deref().or(sign_in.unix_login.as_deref()).map(String::from);
             self.set_user(context, id, unix_login.as_deref(), &sign_in.grants)?;
         }
-        self.principals[id].sso = Some(linked_to(&sign_in.subject, role_source));
+        self.principals[id].sso = Some(sso_link(&sign_in.subject, role_source));
         Ok(Reply::Login(id))
     }
 
@@ -147,9 +148,9 @@ impl State {
         role_source: Option<RoleSource>,
     ) -> Result<Reply, Rejection> {
         let user = self.user(id)?;
-        let sso = role_source.map(|role_source| Sso {
+        let sso = role_source.map(|role_source| SsoIdentity {
             subject: user.sso_subject().map(Box::from),
-            roles: role_source,
+            role_source,
         });
         let reply = self.replace_user(context, id, Principal { sso, ..user.clone() })?;
         self.drop_sso_tokens(context, id);
@@ -164,9 +165,9 @@ impl State {
         subject: &str,
         role_source: RoleSource,
     ) -> Result<Reply, Rejection> {
-        between("subject", subject.len(), 1, SUBJECT_BYTES_MAX)?;
+        check_range("subject", subject.len(), 1, SUBJECT_BYTES_MAX)?;
         let linked_user =
-            Principal { sso: Some(linked_to(subject, role_source)), ..self.user(id)?.clone() };
+            Principal { sso: Some(sso_link(subject, role_source)), ..self.user(id)?.clone() };
         self.check_subject_is_free(subject, id)?;
         let reply = self.replace_user(context, id, linked_user)?;
         self.drop_sso_tokens(context, id);
@@ -197,7 +198,7 @@ impl State {
     ) -> Result<(), Rejection> {
         let user = self.user(id)?;
         let has_roles_from_groups =
-            user.sso.as_ref().is_some_and(|sso| sso.roles == RoleSource::Groups);
+            user.sso.as_ref().is_some_and(|sso| sso.role_source == RoleSource::Groups);
         if has_roles_from_groups && self.validated_grants(grants)? != user.grants {
             return Err(Rejection::WrongState(Object::User(id), detail::sso_roles(&user.name)));
         }
@@ -205,6 +206,6 @@ impl State {
     }
 }
 
-fn linked_to(subject: &str, role_source: RoleSource) -> Sso {
-    Sso { subject: Some(subject.into()), roles: role_source }
+fn sso_link(subject: &str, role_source: RoleSource) -> SsoIdentity {
+    SsoIdentity { subject: Some(subject.into()), role_source }
 }

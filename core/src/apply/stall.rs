@@ -7,7 +7,7 @@
 use super::Context;
 use crate::event::Event;
 use crate::limits::STALL_DEFER_MS;
-use crate::state::{Share, State, Timer};
+use crate::state::{Assignment, State, Timer};
 use yard_common::ExitCause;
 use yard_common::id::AllocationId;
 use yard_common::state::{AssignmentState, AttemptState, NodeState};
@@ -15,7 +15,7 @@ use yard_common::state::{AssignmentState, AttemptState, NodeState};
 impl State {
     /// Records that an assignment has been stalled for `stalled_for_ms`, or is active again if that
     /// is `None`.
-    pub(super) fn share_silent(
+    pub(super) fn record_assignment_stall(
         &mut self,
         context: &mut Context,
         id: AllocationId,
@@ -23,34 +23,35 @@ impl State {
         stalled_for_ms: Option<u64>,
     ) {
         let allocation = &mut self.allocations[id];
-        let is_running = allocation.shares[assignment_index].state == AssignmentState::Running;
+        let is_running = allocation.assignments[assignment_index].state == AssignmentState::Running;
         if !is_running || allocation.state == AttemptState::Stopping {
             return;
         }
-        let old_stalled_since_ms = allocation.silent_since_ms();
+        let old_stalled_since_ms = allocation.stalled_since_ms();
         let stalled_since_ms =
             stalled_for_ms.map(|duration_ms| context.now_ms.saturating_sub(duration_ms));
         // An assignment cannot have stalled before its allocation was granted.
-        let stalled_since_ms = stalled_since_ms.map(|since_ms| since_ms.max(allocation.granted_ms));
-        allocation.shares[assignment_index].silent_ms = stalled_since_ms;
-        self.settle_silence(context, id, old_stalled_since_ms);
+        let stalled_since_ms =
+            stalled_since_ms.map(|since_ms| since_ms.max(allocation.granted_at_ms));
+        allocation.assignments[assignment_index].stalled_since_ms = stalled_since_ms;
+        self.update_stall(context, id, old_stalled_since_ms);
     }
 
     /// Updates an attempt's stall timer after its assignments have changed, and emits an event if
     /// the attempt became stalled or active. `old_stalled_since_ms` is the start of its stall
     /// before the change, if it was stalled.
-    pub(super) fn settle_silence(
+    pub(super) fn update_stall(
         &mut self,
         context: &mut Context,
         id: AllocationId,
         old_stalled_since_ms: Option<u64>,
     ) {
         let allocation = &self.allocations[id];
-        let stalled_since_ms = allocation.silent_since_ms();
+        let stalled_since_ms = allocation.stalled_since_ms();
         if stalled_since_ms == old_stalled_since_ms {
             return;
         }
-        let stall_timeout_ms = self.jobs[allocation.job].plan.stall_kill_ms;
+        let stall_timeout_ms = self.jobs[allocation.job].compiled.stall_timeout_ms;
         let stop_at_ms = stalled_since_ms
             .zip(stall_timeout_ms)
             .map(|(since_ms, timeout_ms)| since_ms.saturating_add(timeout_ms));
@@ -59,26 +60,27 @@ impl State {
             return;
         }
         let allocation = &self.allocations[id];
-        if let Some((task, attempt)) = allocation.left().tasks().next() {
+        if let Some((task, attempt)) = allocation.remaining_chain().tasks().next() {
             let job = allocation.job;
-            context.events.push(Event::Silence { job, task, attempt, since_ms: stalled_since_ms });
+            context.events.push(Event::StallChanged { job, task, attempt, stalled_since_ms });
         }
     }
 
     /// Clears an attempt's stall state. Called when the attempt stops, and when the next task of
     /// its chain begins.
-    pub(super) fn forget_silence(&mut self, id: AllocationId) {
-        for assignment in &mut self.allocations[id].shares {
-            assignment.silent_ms = None;
+    pub(super) fn clear_stall(&mut self, id: AllocationId) {
+        for assignment in &mut self.allocations[id].assignments {
+            assignment.stalled_since_ms = None;
         }
         self.set_stall_timer(id, None);
     }
 
     /// Sets the time at which an attempt is stopped as stalled; `None` cancels the timer.
     fn set_stall_timer(&mut self, id: AllocationId, stop_at_ms: Option<u64>) {
-        let old_stop_at_ms = std::mem::replace(&mut self.allocations[id].stall_ms, stop_at_ms);
+        let old_stop_at_ms =
+            std::mem::replace(&mut self.allocations[id].stall_stop_at_ms, stop_at_ms);
         if let Some(old_stop_at_ms) = old_stop_at_ms {
-            self.timers.unset(old_stop_at_ms, Timer::Stall(id));
+            self.timers.cancel(old_stop_at_ms, Timer::Stall(id));
         }
         if let Some(stop_at_ms) = stop_at_ms {
             self.timers.set(stop_at_ms, Timer::Stall(id));
@@ -89,17 +91,19 @@ impl State {
     /// allows.
     pub(super) fn on_stall_timer(&mut self, context: &mut Context, id: AllocationId) {
         let Some(allocation) = self.allocations.get(id) else { return };
-        if allocation.stall_ms.is_none_or(|stop_at_ms| stop_at_ms > context.now_ms) {
+        if allocation.stall_stop_at_ms.is_none_or(|stop_at_ms| stop_at_ms > context.now_ms) {
             return;
         }
         // Defer the stop if a node is unreachable or in maintenance: it could not report that the
         // stall is over.
-        let can_report = |assignment: &Share| {
+        let can_report = |assignment: &Assignment| {
             let node = self.nodes.get(assignment.node);
-            node.is_some_and(|node| node.state == NodeState::Up && !node.is_away(context.now_ms))
+            node.is_some_and(|node| {
+                node.state == NodeState::Up && !node.is_in_maintenance(context.now_ms)
+            })
         };
         let mut running_assignments =
-            allocation.shares.iter().filter(|assignment| !assignment.is_over());
+            allocation.assignments.iter().filter(|assignment| !assignment.is_over());
         if !running_assignments.all(can_report) {
             self.set_stall_timer(id, Some(context.now_ms.saturating_add(STALL_DEFER_MS)));
             return;

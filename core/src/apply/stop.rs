@@ -8,7 +8,7 @@
 use super::Context;
 use crate::command::capability;
 use crate::feature;
-use crate::state::{Allocation, CheckpointWait, Share, State, StopTimes, Timer};
+use crate::state::{Allocation, Assignment, CheckpointWait, State, StopTimes, Timer};
 use yard_common::ExitCause;
 use yard_common::cause::Fault;
 use yard_common::id::AllocationId;
@@ -17,10 +17,10 @@ use yard_common::state::AssignmentState;
 
 /// If a job reports checkpoints, its grace period gets at most this fraction (1/4) of the time
 /// until a kill deadline. The rest is left for the checkpoint.
-const GRACE_ONE_IN: u64 = 4;
+const GRACE_DIVISOR: u64 = 4;
 
 /// Whether a stop is planned: the ranks are healthy, and the work resumes later.
-fn is_planned(cause: ExitCause) -> bool {
+fn is_planned_stop(cause: ExitCause) -> bool {
     cause.fault() == Fault::Reclaim
         || matches!(cause, ExitCause::TimedOut | ExitCause::Suspended | ExitCause::Requeued)
 }
@@ -38,28 +38,32 @@ impl State {
     ) {
         self.begin_stop(context, id, cause);
         let old_times = self.allocations[id].stop_times();
-        let kill_at_ms = context.in_ms(within_ms);
-        let old_kill_at_ms = old_times.and_then(|times| times.kill_by_ms);
+        let kill_at_ms = context.now_plus_ms(within_ms);
+        let old_kill_at_ms = old_times.and_then(|times| times.kill_at_ms);
         let is_sooner = old_kill_at_ms.is_none_or(|old_kill_at_ms| kill_at_ms < old_kill_at_ms);
         if self.feature_level < feature::RECOVERY || !is_sooner {
             return;
         }
-        let compiled = &self.jobs[self.allocations[id].job].plan;
-        let mut capabilities = compiled.shape.place.needs.iter().flatten();
+        let compiled = &self.jobs[self.allocations[id].job].compiled;
+        let mut capabilities = compiled.shape.selector.required_capabilities.iter().flatten();
         // A job without checkpoint reports saves on its stop signal, if at all, so its grace period
         // may take all of the time.
-        let reports_checkpoints = self.allocations[id].reports.is_some()
+        let reports_checkpoints = self.allocations[id].has_checkpoint_reports.is_some()
             || capabilities.any(|name| **name == *capability::CHECKPOINT);
-        let grace_max_ms = if reports_checkpoints { within_ms / GRACE_ONE_IN } else { within_ms };
+        let grace_max_ms = if reports_checkpoints { within_ms / GRACE_DIVISOR } else { within_ms };
         let signal_at_ms = kill_at_ms.saturating_sub(compiled.grace_ms.min(grace_max_ms));
-        let wait = old_times.and_then(|times| times.wait).map(|wait| CheckpointWait {
+        let wait = old_times.and_then(|times| times.checkpoint_wait).map(|wait| CheckpointWait {
             until_ms: wait.until_ms.min(signal_at_ms),
             until_max_ms: wait.until_max_ms.min(signal_at_ms),
         });
         let wait = wait.filter(|wait| wait.until_ms > context.now_ms);
-        let times = StopTimes { wait, kill_by_ms: Some(kill_at_ms), told_ms: context.now_ms };
+        let times = StopTimes {
+            checkpoint_wait: wait,
+            kill_at_ms: Some(kill_at_ms),
+            sent_at_ms: context.now_ms,
+        };
         self.set_stop_times(id, times);
-        self.push_desired(context, id);
+        self.bump_generations(context, id);
     }
 
     /// Makes a new stop wait for a checkpoint, if the attempt can be expected to save one.
@@ -70,42 +74,50 @@ impl State {
         cause: ExitCause,
     ) {
         let allocation = &self.allocations[id];
-        let Some(policy) = self.jobs[allocation.job].plan.checkpoint else { return };
+        let Some(policy) = self.jobs[allocation.job].compiled.checkpoint else { return };
         // A checkpoint was already requested before the time limit. So an attempt that timed out
         // without ever reporting one gets no extra time.
-        let is_unresponsive = cause == ExitCause::TimedOut && allocation.reports.is_none();
-        if !is_planned(cause)
+        let is_unresponsive =
+            cause == ExitCause::TimedOut && allocation.has_checkpoint_reports.is_none();
+        if !is_planned_stop(cause)
             || is_unresponsive
-            || policy.notice_ms == 0
+            || policy.wait_ms == 0
             || !self.can_request_checkpoint(allocation)
         {
             return;
         }
-        let wait_end_at_ms = |wait_ms: u64| context.in_ms(wait_ms.min(CHECKPOINT_WAIT_MS_MAX));
+        let wait_end_at_ms =
+            |wait_ms: u64| context.now_plus_ms(wait_ms.min(CHECKPOINT_WAIT_MS_MAX));
         let wait = CheckpointWait {
-            until_ms: wait_end_at_ms(policy.notice_ms),
-            until_max_ms: wait_end_at_ms(policy.notice_ms.max(policy.max_grace_ms)),
+            until_ms: wait_end_at_ms(policy.wait_ms),
+            until_max_ms: wait_end_at_ms(policy.wait_ms.max(policy.total_wait_ms_max)),
         };
-        let times = StopTimes { wait: Some(wait), kill_by_ms: None, told_ms: context.now_ms };
+        let times =
+            StopTimes { checkpoint_wait: Some(wait), kill_at_ms: None, sent_at_ms: context.now_ms };
         self.set_stop_times(id, times);
     }
 
     /// Whether an attempt's ranks are running, under agents that can delay the stop signal.
     fn can_request_checkpoint(&self, allocation: &Allocation) -> bool {
-        let supports_request = |assignment: &Share| {
+        let supports_request = |assignment: &Assignment| {
             let node = self.nodes.get(assignment.node);
             assignment.state == AssignmentState::Running
-                && node.is_some_and(|node| node.facts.can(capability::CHECKPOINT))
+                && node.is_some_and(|node| node.inventory.has_capability(capability::CHECKPOINT))
         };
         let mut running_assignments =
-            allocation.shares.iter().filter(|assignment| !assignment.is_over()).peekable();
+            allocation.assignments.iter().filter(|assignment| !assignment.is_over()).peekable();
         running_assignments.peek().is_some() && running_assignments.all(supports_request)
     }
 
     /// Handles another stop of an attempt that is already stopping. An unplanned stop, such as a
     /// cancel or a failure, ends the checkpoint wait.
-    pub(super) fn stop_again(&mut self, context: &mut Context, id: AllocationId, cause: ExitCause) {
-        if !is_planned(cause) {
+    pub(super) fn handle_repeated_stop(
+        &mut self,
+        context: &mut Context,
+        id: AllocationId,
+        cause: ExitCause,
+    ) {
+        if !is_planned_stop(cause) {
             self.end_checkpoint_wait(context, id);
         }
     }
@@ -113,19 +125,22 @@ impl State {
     /// Restarts the checkpoint wait, up to its maximum, after the job has reported progress.
     pub(super) fn extend_checkpoint_wait(&mut self, context: &Context, id: AllocationId) {
         let allocation = &self.allocations[id];
-        let policy = self.jobs[allocation.job].plan.checkpoint;
+        let policy = self.jobs[allocation.job].compiled.checkpoint;
         let Some((mut times, policy)) = allocation.stop_times().zip(policy) else { return };
-        let Some(wait) = &mut times.wait else { return };
-        wait.until_ms = context.in_ms(policy.notice_ms).min(wait.until_max_ms);
+        let Some(wait) = &mut times.checkpoint_wait else { return };
+        wait.until_ms = context.now_plus_ms(policy.wait_ms).min(wait.until_max_ms);
         self.set_stop_times(id, times);
     }
 
     /// Ends the checkpoint wait, so that all nodes send the stop signal.
     pub(super) fn end_checkpoint_wait(&mut self, context: &mut Context, id: AllocationId) {
         let Some(times) = self.allocations[id].stop_times() else { return };
-        if times.wait.is_some() {
-            self.set_stop_times(id, StopTimes { wait: None, told_ms: context.now_ms, ..times });
-            self.push_desired(context, id);
+        if times.checkpoint_wait.is_some() {
+            self.set_stop_times(
+                id,
+                StopTimes { checkpoint_wait: None, sent_at_ms: context.now_ms, ..times },
+            );
+            self.bump_generations(context, id);
         }
     }
 
@@ -140,11 +155,11 @@ impl State {
     /// Replaces the timeline of a stop, and moves the timer of its checkpoint wait.
     fn set_stop_times(&mut self, id: AllocationId, times: StopTimes) {
         if let Some(old_wait) = self.allocations[id].checkpoint_wait() {
-            self.timers.unset(old_wait.until_ms, Timer::Checkpoint(id));
+            self.timers.cancel(old_wait.until_ms, Timer::Checkpoint(id));
         }
-        if let Some(new_wait) = times.wait {
+        if let Some(new_wait) = times.checkpoint_wait {
             self.timers.set(new_wait.until_ms, Timer::Checkpoint(id));
         }
-        self.allocations[id].stop = Some(Box::new(times));
+        self.allocations[id].stop_times = Some(Box::new(times));
     }
 }

@@ -1,16 +1,18 @@
 //! Submission of jobs, and replacement of jobs that have not started.
 
 use super::Context;
-use super::validation::{between, check_name, duration_between, limit_reached};
+use super::validation::{check_name, check_range, duration_between, limit_reached};
 use crate::batch::WorkQueue;
-use crate::command::{Actor, Object, Rejection, Reply, Submit};
+use crate::command::{Actor, JobSubmission, Object, Rejection, Reply};
 use crate::detail;
 use crate::event::Event;
 use crate::feature;
-use crate::job::{Group, JobPlan, RequiredOutcome, Shape};
+use crate::job::{CompiledJob, Group, RequiredOutcome, TaskShape};
 use crate::limits;
 use crate::mutant;
-use crate::state::{Experiment, Holding, Job, Payers, Phase, State, Tasks, Timer, Waits};
+use crate::state::{
+    Experiment, Job, JobBlockers, QuotaSubjects, QuotaUsage, State, TaskPhase, Tasks, Timer,
+};
 use crate::table::Shared;
 use yard_common::gpu::{GPU_PARTS, GpuCount};
 use yard_common::id::{
@@ -20,72 +22,74 @@ use yard_common::state::{JobState, TaskState};
 
 impl State {
     /// Validates and adds a new job.
-    pub(super) fn submit(
+    pub(super) fn submit_job(
         &mut self,
         context: &mut Context,
         owner: PrincipalId,
         request: RequestId,
-        submission: &Submit,
+        submission: &JobSubmission,
     ) -> Result<Reply, Rejection> {
         let id = self.jobs.next_id();
         if self.jobs.len() as u64 >= limits::JOBS_MAX {
             return Err(limit_reached(detail::too_many_jobs(), limits::JOBS_MAX));
         }
-        let compiled = self.check_submit(id, submission)?;
-        let payers = Payers { queue: submission.queue, workspace: submission.workspace, owner };
-        let job_bytes = self.bytes_of(submission);
-        let holding = Holding { jobs: 1, job_bytes: job_bytes.unwrap_or(0), ..Holding::default() };
+        let compiled = self.check_submission(id, submission)?;
+        let payers =
+            QuotaSubjects { queue: submission.queue, workspace: submission.workspace, owner };
+        let job_bytes = self.quota_bytes_of(submission);
+        let holding =
+            QuotaUsage { jobs: 1, job_bytes: job_bytes.unwrap_or(0), ..QuotaUsage::default() };
         self.check_quota(None, &payers, &holding)?;
         let experiment = self.join_experiment(context, submission)?;
         self.holdings.add(&payers, &holding);
-        self.workspaces[submission.workspace].jobs += 1;
-        self.queues[submission.queue].jobs += 1;
+        self.workspaces[submission.workspace].job_count += 1;
+        self.queues[submission.queue].job_count += 1;
         let shape_id = self.shapes.acquire(&compiled.shape);
-        let waits = self.waits_of(context, id, &compiled);
+        let waits = self.initial_waits(context, id, &compiled);
         let phase = initial_phase(&compiled, &waits);
         let task_range = compiled.tasks();
         self.jobs.push(Job {
             search: self.new_search(&compiled),
-            batch: compiled.batch_size.map(|size| Box::new(WorkQueue::new(size))),
+            work_queue: compiled.batch_size.map(|size| Box::new(WorkQueue::new(size))),
             owner,
             workspace: submission.workspace,
             queue: submission.queue,
             experiment,
-            plan: Shared::from(compiled),
-            shape: shape_id,
+            compiled: Shared::from(compiled),
+            request_shape: shape_id,
             spec: Shared::from(submission.spec.clone()),
-            request,
+            request_id: request,
             revision: 0,
-            submitted: self.clock,
-            ended: None,
+            submitted_at: self.clock,
+            finished_at: None,
             tasks: Tasks::new(task_range, phase),
-            waits,
+            blockers: waits,
             state: JobState::Queued,
-            allocations: 0,
-            cancels: Vec::new(),
+            allocation_count: 0,
+            cancellations: Vec::new(),
             task_duration: None,
             failures: None,
             checkpoints: None,
-            eviction: None,
-            image: None,
+            last_eviction: None,
+            image_pins: None,
             attempt_floor: None,
-            bytes: job_bytes,
+            quota_bytes: job_bytes,
         });
         context.events.push(Event::Job { job: id, state: JobState::Queued });
-        context.touch(id);
-        self.begin_waiting(context, id);
+        context.mark_job_for_update(id);
+        self.register_waits(context, id);
         Ok(Reply::Job(id))
     }
 
     /// Rejects a change to the task indices of a job on which other arrays depend by index, since
     /// those arrays were validated against the current indices.
-    fn check_indices_kept(&self, id: JobId, new_tasks: TaskRange) -> Result<(), Rejection> {
+    fn check_index_change(&self, id: JobId, new_tasks: TaskRange) -> Result<(), Rejection> {
         if new_tasks == self.jobs[id].tasks.range() {
             return Ok(());
         }
         let depends_by_index =
-            |dependent: &JobId| self.jobs[*dependent].plan.after.each.contains(&id);
-        match self.waiters_of(id).into_iter().find(depends_by_index) {
+            |dependent: &JobId| self.jobs[*dependent].compiled.dependencies.per_index.contains(&id);
+        match self.dependents_of(id).into_iter().find(depends_by_index) {
             None => Ok(()),
             Some(dependent) => {
                 let problem = detail::indices_in_use(dependent);
@@ -95,57 +99,57 @@ impl State {
     }
 
     /// Replaces a job of which no task has started.
-    pub(super) fn replace(
+    pub(super) fn replace_job(
         &mut self,
         context: &mut Context,
         id: JobId,
         revision: u32,
-        replacement: &Submit,
+        replacement: &JobSubmission,
     ) -> Result<Reply, Rejection> {
         let job = self.jobs.get(id).ok_or(Rejection::NotFound(Object::Job(id)))?;
         check_replaceable(id, job, revision, replacement)?;
-        let compiled = self.check_submit(id, replacement)?;
-        self.check_indices_kept(id, compiled.tasks())?;
+        let compiled = self.check_submission(id, replacement)?;
+        self.check_index_change(id, compiled.tasks())?;
         let job = &self.jobs[id];
-        let job_bytes = self.bytes_of(replacement);
-        let old_payers = State::payers(job);
-        let old_holding = job.holding();
-        let new_payers = Payers { queue: replacement.queue, ..old_payers };
-        let new_holding = Holding { job_bytes: job_bytes.unwrap_or(0), ..old_holding };
+        let job_bytes = self.quota_bytes_of(replacement);
+        let old_payers = State::quota_subjects(job);
+        let old_holding = job.quota_usage();
+        let new_payers = QuotaSubjects { queue: replacement.queue, ..old_payers };
+        let new_holding = QuotaUsage { job_bytes: job_bytes.unwrap_or(0), ..old_holding };
         self.check_quota(Some(job), &new_payers, &new_holding)?;
         let experiment = self.join_experiment(context, replacement)?;
-        self.forget_waiting(id);
+        self.unregister_waits(id);
         let job = &self.jobs[id];
-        let old_pending_key = job.place(id);
-        let old_shape_id = job.shape;
+        let old_pending_key = job.pending_key(id);
+        let old_shape_id = job.request_shape;
         let old_experiment = job.experiment;
         self.pending.remove(&old_pending_key);
-        self.holdings.take_off(&old_payers, &old_holding);
+        self.holdings.subtract(&old_payers, &old_holding);
         self.holdings.add(&new_payers, &new_holding);
-        self.queues[old_payers.queue].jobs -= 1;
-        self.queues[replacement.queue].jobs += 1;
+        self.queues[old_payers.queue].job_count -= 1;
+        self.queues[replacement.queue].job_count += 1;
         self.leave_experiment(context, old_experiment);
         let shape_id = self.shapes.acquire(&compiled.shape);
         self.shapes.release(old_shape_id);
-        let waits = self.waits_of(context, id, &compiled);
+        let waits = self.initial_waits(context, id, &compiled);
         let phase = initial_phase(&compiled, &waits);
         self.jobs[id].search = self.new_search(&compiled);
         let job = &mut self.jobs[id];
-        job.batch = compiled.batch_size.map(|size| Box::new(WorkQueue::new(size)));
+        job.work_queue = compiled.batch_size.map(|size| Box::new(WorkQueue::new(size)));
         job.tasks = Tasks::new(compiled.tasks(), phase);
         job.queue = replacement.queue;
         job.experiment = experiment;
-        job.shape = shape_id;
-        job.waits = waits;
-        job.plan = Shared::from(compiled);
+        job.request_shape = shape_id;
+        job.blockers = waits;
+        job.compiled = Shared::from(compiled);
         job.spec = Shared::from(replacement.spec.clone());
         // An attempt that was recalled before its start may have pinned a digest.
-        job.image = None;
-        job.bytes = job_bytes;
+        job.image_pins = None;
+        job.quota_bytes = job_bytes;
         job.revision += 1;
-        context.touch(id);
-        context.changed(Object::Job(id));
-        self.begin_waiting(context, id);
+        context.mark_job_for_update(id);
+        context.emit_changed(Object::Job(id));
+        self.register_waits(context, id);
         if self.feature_level >= feature::OPERATIONS {
             // The replacement has cleared any hold, including one for an owner who has lost access.
             self.hold_if_unauthorized(context, id);
@@ -154,27 +158,32 @@ impl State {
     }
 
     /// The conditions that a new or replaced job must wait for before it may start.
-    fn waits_of(&self, context: &Context, id: JobId, compiled: &JobPlan) -> Waits {
+    fn initial_waits(&self, context: &Context, id: JobId, compiled: &CompiledJob) -> JobBlockers {
         let unfinished_dependencies = compiled
-            .after
-            .whole()
-            .filter(|(dependency, _)| *dependency != id && !self.has_ended(*dependency));
-        let not_before_at_ms = context.date_ms(compiled.not_before_wall_ms);
-        Waits {
-            held: compiled.hold.then(|| detail::HELD_AT_SUBMIT.into()),
-            suspended: None,
-            until_ms: if not_before_at_ms > context.now_ms { not_before_at_ms } else { 0 },
-            jobs: u32::try_from(unfinished_dependencies.count()).unwrap_or(u32::MAX),
+            .dependencies
+            .whole_jobs()
+            .filter(|(dependency, _)| *dependency != id && !self.is_job_finished(*dependency));
+        let not_before_at_ms = context.wall_to_cluster_ms(compiled.not_before_wall_ms);
+        JobBlockers {
+            hold_reason: compiled.starts_held.then(|| detail::HOLD_REASON_SUBMITTED_HELD.into()),
+            suspend_reason: None,
+            earliest_start_at_ms: if not_before_at_ms > context.now_ms {
+                not_before_at_ms
+            } else {
+                0
+            },
+            unfinished_dependencies: u32::try_from(unfinished_dependencies.count())
+                .unwrap_or(u32::MAX),
         }
     }
 
     /// Registers a job's start time and dependencies, and resolves the dependencies that have
     /// already finished.
-    fn begin_waiting(&mut self, context: &mut Context, id: JobId) {
+    fn register_waits(&mut self, context: &mut Context, id: JobId) {
         let job = &self.jobs[id];
-        let not_before_at_ms = job.waits.until_ms;
+        let not_before_at_ms = job.blockers.earliest_start_at_ms;
         let task_range = job.tasks.range();
-        let dependencies: Vec<_> = job.plan.after.all().collect();
+        let dependencies: Vec<_> = job.compiled.dependencies.job_ids().collect();
         if not_before_at_ms > 0 {
             self.timers.set(not_before_at_ms, Timer::NotBefore(id));
         }
@@ -189,27 +198,27 @@ impl State {
     }
 
     /// Unregisters a job's start time and dependencies.
-    fn forget_waiting(&mut self, id: JobId) {
+    fn unregister_waits(&mut self, id: JobId) {
         let job = &self.jobs[id];
-        let not_before_at_ms = job.waits.until_ms;
-        let dependencies = job.plan.after.clone();
-        self.timers.unset(not_before_at_ms, Timer::NotBefore(id));
-        for dependency in dependencies.all() {
+        let not_before_at_ms = job.blockers.earliest_start_at_ms;
+        let dependencies = job.compiled.dependencies.clone();
+        self.timers.cancel(not_before_at_ms, Timer::NotBefore(id));
+        for dependency in dependencies.job_ids() {
             self.dependents.remove(&(dependency, id));
             self.update_evictable(dependency);
         }
     }
 
     /// Whether a job has finished. A job that is no longer in the state counts as finished.
-    pub(super) fn has_ended(&self, id: JobId) -> bool {
+    pub(super) fn is_job_finished(&self, id: JobId) -> bool {
         self.jobs.get(id).is_none_or(|job| job.state.is_terminal())
     }
 
     /// Whether a job finished with the required outcome. `None` if it is unfinished or unknown.
-    pub(super) fn satisfies(&self, id: JobId, required_outcome: RequiredOutcome) -> Option<bool> {
+    pub(super) fn has_outcome(&self, id: JobId, required_outcome: RequiredOutcome) -> Option<bool> {
         let state = self.jobs.get(id)?.state;
         state.is_terminal().then(|| match required_outcome {
-            RequiredOutcome::End => true,
+            RequiredOutcome::Any => true,
             RequiredOutcome::Success if mutant!("dependency_any") => true,
             RequiredOutcome::Success => state == JobState::Succeeded,
             RequiredOutcome::Failure => state != JobState::Succeeded,
@@ -220,12 +229,12 @@ impl State {
     fn join_experiment(
         &mut self,
         context: &mut Context,
-        submission: &Submit,
+        submission: &JobSubmission,
     ) -> Result<Option<ExperimentId>, Rejection> {
         let Some(name) = submission.experiment.as_deref() else { return Ok(None) };
         let key = (submission.workspace, Box::from(name));
         if let Some(id) = self.experiment_names.get(&key).copied() {
-            self.experiments[id].jobs += 1;
+            self.experiments[id].job_count += 1;
             return Ok(Some(id));
         }
         if self.experiments.len() >= limits::EXPERIMENTS_MAX {
@@ -235,10 +244,10 @@ impl State {
             ));
         }
         let (workspace, name) = key.clone();
-        let id = self.experiments.push(Experiment { workspace, name, jobs: 1 });
+        let id = self.experiments.push(Experiment { workspace, name, job_count: 1 });
         self.experiment_names.insert(key, id);
-        self.workspaces[workspace].holds += 1;
-        context.changed(Object::Experiment(id));
+        self.workspaces[workspace].object_count += 1;
+        context.emit_changed(Object::Experiment(id));
         Ok(Some(id))
     }
 
@@ -246,37 +255,41 @@ impl State {
     pub(super) fn leave_experiment(&mut self, context: &mut Context, id: Option<ExperimentId>) {
         let Some(id) = id else { return };
         let experiment = &mut self.experiments[id];
-        experiment.jobs -= 1;
-        if experiment.jobs == 0 {
+        experiment.job_count -= 1;
+        if experiment.job_count == 0 {
             let workspace = experiment.workspace;
             let name = experiment.name.clone();
             self.experiments.remove(id);
             self.experiment_names.remove(&(workspace, name));
-            self.workspaces[workspace].holds -= 1;
-            context.changed(Object::Experiment(id));
+            self.workspaces[workspace].object_count -= 1;
+            context.emit_changed(Object::Experiment(id));
         }
     }
 
     /// Validates a submission, and returns its compiled job with the queue's defaults filled in.
-    fn check_submit(&self, id: JobId, submission: &Submit) -> Result<JobPlan, Rejection> {
+    fn check_submission(
+        &self,
+        id: JobId,
+        submission: &JobSubmission,
+    ) -> Result<CompiledJob, Rejection> {
         let workspace_object = Object::Workspace(submission.workspace);
         self.workspaces.get(submission.workspace).ok_or(Rejection::NotFound(workspace_object))?;
         let queue_object = Object::Queue(submission.queue);
         let queue = self.queues.get(submission.queue).ok_or(Rejection::NotFound(queue_object))?;
-        if !queue.set.accepts {
+        if !queue.settings.accepts_jobs {
             return Err(Rejection::QueueClosed(queue_object));
         }
-        let mut compiled = submission.plan.clone();
-        compiled.time_limit_ms = compiled.time_limit_ms.or(queue.set.time_limit_default_ms);
+        let mut compiled = submission.compiled.clone();
+        compiled.time_limit_ms = compiled.time_limit_ms.or(queue.settings.time_limit_default_ms);
         self.check_priority(submission.queue, compiled.priority)?;
         self.check_time_limit(submission.queue, compiled.time_limit_ms)?;
         check_field_limits(self.feature_level, submission)?;
         check_durations(&compiled)?;
-        self.check_search(submission.workspace, &mut compiled)?;
-        for shape in std::iter::once(&compiled.shape).chain(&compiled.any_of) {
+        self.validate_and_link_search(submission.workspace, &mut compiled)?;
+        for shape in std::iter::once(&compiled.shape).chain(&compiled.other_shapes) {
             self.check_shape(shape)?;
         }
-        self.check_after(id, submission.workspace, &compiled)?;
+        self.check_dependencies(id, submission.workspace, &compiled)?;
         Ok(compiled)
     }
 
@@ -286,7 +299,8 @@ impl State {
         queue: yard_common::id::QueueId,
         priority: i32,
     ) -> Result<(), Rejection> {
-        let priority_max = self.queues[queue].set.job_priority_max.min(limits::PRIORITY_ABS_MAX);
+        let priority_max =
+            self.queues[queue].settings.job_priority_max.min(limits::PRIORITY_ABS_MAX);
         if priority > priority_max || priority < -limits::PRIORITY_ABS_MAX {
             let problem =
                 detail::priority_out_of_range(priority, limits::PRIORITY_ABS_MAX, priority_max);
@@ -301,7 +315,7 @@ impl State {
         queue: yard_common::id::QueueId,
         limit_ms: Option<u64>,
     ) -> Result<(), Rejection> {
-        let queue_max_ms = self.queues[queue].set.time_limit_max_ms;
+        let queue_max_ms = self.queues[queue].settings.time_limit_max_ms;
         let allowed_ms = queue_max_ms.unwrap_or(limits::DURATION_MS_MAX);
         match limit_ms {
             Some(0) => Err(Rejection::invalid("time_limit", detail::zero_time_limit())),
@@ -317,21 +331,21 @@ impl State {
         }
     }
 
-    fn check_shape(&self, shape: &Shape) -> Result<(), Rejection> {
+    fn check_shape(&self, shape: &TaskShape) -> Result<(), Rejection> {
         if let Some(pool) = shape.pool {
             self.pools.get(pool).ok_or(Rejection::NotFound(Object::Pool(pool)))?;
         }
-        let selector = &shape.place;
-        between("roles", shape.groups.len() as u64, 1, limits::GROUPS_MAX as u64)?;
-        between("nodes", shape.nodes_min(), 1, limits::GANG_NODES_MAX)?;
-        between("place.labels", selector.labels.len() as u64, 0, limits::LABELS_MAX as u64)?;
+        let selector = &shape.selector;
+        check_range("roles", shape.groups.len() as u64, 1, limits::GROUPS_MAX as u64)?;
+        check_range("nodes", shape.nodes_min(), 1, limits::GANG_NODES_MAX)?;
+        check_range("place.labels", selector.labels.len() as u64, 0, limits::LABELS_MAX as u64)?;
         let longest_node_list = selector.exclude_nodes.len().max(selector.only_nodes.len()) as u64;
-        between("place.only_nodes", longest_node_list, 0, limits::NODE_LIST_MAX as u64)?;
+        check_range("place.only_nodes", longest_node_list, 0, limits::NODE_LIST_MAX as u64)?;
         if !selector.labels.is_sorted() {
             return Err(Rejection::invalid("place.labels", detail::labels_unsorted()));
         }
-        let capabilities = selector.needs.as_deref().unwrap_or_default();
-        between("needs", capabilities.len() as u64, 0, limits::CAPABILITIES_MAX as u64)?;
+        let capabilities = selector.required_capabilities.as_deref().unwrap_or_default();
+        check_range("needs", capabilities.len() as u64, 0, limits::CAPABILITIES_MAX as u64)?;
         if !capabilities.is_sorted_by(|left, right| left < right) {
             return Err(Rejection::invalid("needs", detail::needs_unsorted()));
         }
@@ -340,14 +354,14 @@ impl State {
     }
 
     /// Validates a job's dependencies. All of them must be older jobs, so no cycle can form.
-    fn check_after(
+    fn check_dependencies(
         &self,
         id: JobId,
         workspace: WorkspaceId,
-        compiled: &JobPlan,
+        compiled: &CompiledJob,
     ) -> Result<(), Rejection> {
-        let mut dependencies: Vec<_> = compiled.after.all().collect();
-        between("after", dependencies.len() as u64, 0, limits::DEPENDENCIES_MAX as u64)?;
+        let mut dependencies: Vec<_> = compiled.dependencies.job_ids().collect();
+        check_range("after", dependencies.len() as u64, 0, limits::DEPENDENCIES_MAX as u64)?;
         dependencies.sort_unstable();
         if dependencies.windows(2).any(|pair| pair[0] == pair[1]) {
             return Err(Rejection::invalid("after", detail::duplicate_dependency()));
@@ -357,20 +371,20 @@ impl State {
             let dependency = dependency
                 .filter(|_| dependency_id < id)
                 .ok_or(Rejection::NotFound(Object::Job(dependency_id)))?;
-            let dependent_count = self.waiters_of(dependency_id).len() as u64;
+            let dependent_count = self.dependents_of(dependency_id).len() as u64;
             if dependent_count >= limits::DEPENDENTS_MAX as u64 {
                 return Err(limit_reached(
                     detail::too_many_dependents(),
                     limits::DEPENDENTS_MAX as u64,
                 ));
             }
-            if compiled.after.each.contains(&dependency_id) {
+            if compiled.dependencies.per_index.contains(&dependency_id) {
                 if dependency.tasks.range() != compiled.tasks() {
                     let problem = detail::indices_differ(dependency_id);
                     return Err(Rejection::invalid("after.each", problem));
                 }
-                if dependent_count >= limits::EACH_DEPENDENTS_MAX as u64 {
-                    let limit = limits::EACH_DEPENDENTS_MAX as u64;
+                if dependent_count >= limits::PER_INDEX_DEPENDENTS_MAX as u64 {
+                    let limit = limits::PER_INDEX_DEPENDENTS_MAX as u64;
                     return Err(limit_reached(detail::too_many_index_dependents(), limit));
                 }
             }
@@ -381,7 +395,7 @@ impl State {
 
 impl Context {
     /// The user who issued the command. Fails for any other actor.
-    pub(super) fn user(&self) -> Result<PrincipalId, Rejection> {
+    pub(super) fn require_user(&self) -> Result<PrincipalId, Rejection> {
         match self.actor {
             Actor::User(user) => Ok(user),
             Actor::Leader | Actor::Node(_) | Actor::Bearer => {
@@ -393,9 +407,11 @@ impl Context {
 
 /// The phase in which the tasks of a new or replaced job begin. Per-index dependencies and searches
 /// unblock their tasks one by one.
-fn initial_phase(compiled: &JobPlan, waits: &Waits) -> Phase {
-    let is_blocked = waits.any() || !compiled.after.each.is_empty() || compiled.search.is_some();
-    if is_blocked { Phase::Blocked } else { Phase::Queued }
+fn initial_phase(compiled: &CompiledJob, waits: &JobBlockers) -> TaskPhase {
+    let is_blocked = waits.is_blocking()
+        || !compiled.dependencies.per_index.is_empty()
+        || compiled.search.is_some();
+    if is_blocked { TaskPhase::Blocked } else { TaskPhase::Queued }
 }
 
 /// Checks that no task of a job has started, that the job still has the revision that the client
@@ -404,10 +420,10 @@ fn check_replaceable(
     id: JobId,
     job: &Job,
     revision: u32,
-    replacement: &Submit,
+    replacement: &JobSubmission,
 ) -> Result<(), Rejection> {
     let counts = *job.tasks.counts();
-    let waiting_count = counts.of(TaskState::Blocked) + counts.of(TaskState::Queued);
+    let waiting_count = counts.in_state(TaskState::Blocked) + counts.in_state(TaskState::Queued);
     let has_no_attempts = job.tasks.iter().all(|(_, status)| status.attempt.0 == 0);
     if waiting_count != job.tasks.range().len || !has_no_attempts {
         let problem = detail::job_started(job.state);
@@ -422,42 +438,42 @@ fn check_replaceable(
     Ok(())
 }
 
-fn check_field_limits(level: FeatureLevel, submission: &Submit) -> Result<(), Rejection> {
-    check_name(level, "name", &submission.plan.name)?;
+fn check_field_limits(level: FeatureLevel, submission: &JobSubmission) -> Result<(), Rejection> {
+    check_name(level, "name", &submission.compiled.name)?;
     submission
         .experiment
         .as_deref()
         .map_or(Ok(()), |name| check_name(level, "experiment", name))?;
-    between("spec", submission.spec.len() as u64, 0, limits::SPEC_BYTES_MAX as u64)?;
-    let compiled = &submission.plan;
-    between("any_of", compiled.any_of.len() as u64, 0, limits::GROUPS_MAX as u64)?;
-    between("retry.on", compiled.retry.rules.len() as u64, 0, limits::RETRY_RULES_MAX as u64)?;
+    check_range("spec", submission.spec.len() as u64, 0, limits::SPEC_BYTES_MAX as u64)?;
+    let compiled = &submission.compiled;
+    check_range("any_of", compiled.other_shapes.len() as u64, 0, limits::GROUPS_MAX as u64)?;
+    check_range("retry.on", compiled.retry.rules.len() as u64, 0, limits::RETRY_RULES_MAX as u64)?;
     let retry_budgets =
         [compiled.retry.infra, compiled.retry.user, compiled.retry.preempted.unwrap_or(0)];
     let largest_budget = retry_budgets.into_iter().max().unwrap_or(0);
-    between("retry", largest_budget, 0, limits::RETRIES_MAX)?;
+    check_range("retry", largest_budget, 0, limits::RETRIES_MAX)?;
     if let Some(sizing) = compiled.sizing {
-        let group = compiled.shape.groups.get(usize::from(sizing.group));
+        let group = compiled.shape.groups.get(usize::from(sizing.group_index));
         let group = group.ok_or_else(|| Rejection::invalid("spares", detail::no_such_role()))?;
-        between("spares", sizing.spares, 0, group.nodes_min.saturating_sub(1))?;
+        check_range("spares", sizing.spares, 0, group.nodes_min.saturating_sub(1))?;
         duration_between("regrow_after", sizing.regrow_after_ms, 0, limits::REGROW_AFTER_MS_MAX)?;
     }
     if let Some(array) = &compiled.array {
-        between("array", array.tasks.len, 1, limits::ARRAY_TASKS_MAX)?;
+        check_range("array", array.tasks.len, 1, limits::ARRAY_TASKS_MAX)?;
         let end_index = u64::from(array.tasks.first) + u64::from(array.tasks.len);
-        between("array.indices", end_index, 1, u32::MAX.into())?;
-        between("array.max_running", array.running_max.unwrap_or(1), 1, u32::MAX)?;
+        check_range("array.indices", end_index, 1, u32::MAX.into())?;
+        check_range("array.max_running", array.running_max.unwrap_or(1), 1, u32::MAX)?;
     }
     Ok(())
 }
 
-fn check_durations(compiled: &JobPlan) -> Result<(), Rejection> {
+fn check_durations(compiled: &CompiledJob) -> Result<(), Rejection> {
     let max_ms = limits::DURATION_MS_MAX;
     duration_between("stop.grace", compiled.grace_ms, 0, max_ms)?;
-    duration_between("prepare_timeout", compiled.prepare_ms, 0, max_ms)?;
+    duration_between("prepare_timeout", compiled.prepare_timeout_ms, 0, max_ms)?;
     duration_between("isolation.lease", compiled.isolation.lease_ms.unwrap_or(1), 1, max_ms)?;
     duration_between("retry.backoff", compiled.retry.backoff_max_ms, 0, max_ms)?;
-    duration_between("retry.healthy", compiled.retry.healthy_ms.unwrap_or(0), 0, max_ms)?;
+    duration_between("retry.healthy", compiled.retry.reset_runtime_ms.unwrap_or(0), 0, max_ms)?;
     duration_between(
         "retry.backoff",
         compiled.retry.backoff_min_ms,
@@ -468,20 +484,20 @@ fn check_durations(compiled: &JobPlan) -> Result<(), Rejection> {
 
 fn check_group(level: FeatureLevel, group: &Group) -> Result<(), Rejection> {
     check_name(level, "roles.name", &group.name)?;
-    between("nodes", group.nodes_min, 1, limits::GANG_NODES_MAX)?;
+    check_range("nodes", group.nodes_min, 1, limits::GANG_NODES_MAX)?;
     let nodes_max = limits::GANG_NODES_MAX;
-    between("nodes", group.nodes_max, group.nodes_min, nodes_max)?;
+    check_range("nodes", group.nodes_max, group.nodes_min, nodes_max)?;
     let ranks_max = limits::RANKS_PER_NODE_MAX;
-    between("ranks_per_node", group.ranks_per_node, 1, ranks_max)?;
+    check_range("ranks_per_node", group.ranks_per_node, 1, ranks_max)?;
     let model_count = group.gpus.models.len() as u64;
-    between("resources.gpus", model_count, 0, limits::GPU_MODELS_MAX as u64)?;
+    check_range("resources.gpus", model_count, 0, limits::GPU_MODELS_MAX as u64)?;
     let devices_max = limits::NODE_DEVICES_MAX as u64;
     match group.gpus.count {
         GpuCount::None => Ok(()),
-        GpuCount::Whole(count) => between("resources.gpus", count.into(), 1, devices_max),
-        GpuCount::Mig(_, count) => between("resources.mig", count.into(), 1, devices_max),
+        GpuCount::Whole(count) => check_range("resources.gpus", count.into(), 1, devices_max),
+        GpuCount::Mig(_, count) => check_range("resources.mig", count.into(), 1, devices_max),
         GpuCount::Part(parts) => {
-            between("resources.gpus", parts.into(), 1, u64::from(GPU_PARTS) - 1)
+            check_range("resources.gpus", parts.into(), 1, u64::from(GPU_PARTS) - 1)
         }
     }
 }

@@ -3,7 +3,7 @@
 
 use super::Context;
 use crate::event::Event;
-use crate::state::{Job, Phase, State, TaskStatus, Timer};
+use crate::state::{Job, State, TaskPhase, TaskStatus, Timer};
 use yard_common::ExitCause;
 use yard_common::id::{JobId, NodeId, TaskRange};
 use yard_common::state::TaskState;
@@ -14,15 +14,15 @@ enum IndexDependencies {
     /// All dependencies succeeded.
     Satisfied,
     /// Some dependencies have not finished.
-    Open,
+    Unfinished,
     /// A dependency failed or was cancelled.
-    Impossible,
+    Failed,
 }
 
 impl State {
     /// Sets the status of a range of tasks that all have the same status now, and emits an event if
     /// their state changes.
-    pub(super) fn set_tasks(
+    pub(super) fn set_task_status(
         &mut self,
         context: &mut Context,
         id: JobId,
@@ -46,11 +46,11 @@ impl State {
             self.end_repairs(id, tasks);
         }
         if new_state.is_terminal() {
-            context.ended.push((id, tasks));
+            context.finished_tasks.push((id, tasks));
             self.drop_promises(id, tasks);
-            self.forget_checkpoints(id, tasks);
+            self.prune_checkpoints(id, tasks);
         }
-        context.touch(id);
+        context.mark_job_for_update(id);
     }
 
     /// Moves the tasks in `range` whose phase satisfies `should_move` to `phase`. Returns the
@@ -60,19 +60,19 @@ impl State {
         context: &mut Context,
         id: JobId,
         range: TaskRange,
-        should_move: impl Fn(Phase) -> bool,
-        phase: Phase,
+        should_move: impl Fn(TaskPhase) -> bool,
+        phase: TaskPhase,
         cause: Option<ExitCause>,
     ) -> u32 {
         let mut next_index = range.first;
         let mut moved_count = 0;
         while let Some((same_status_tasks, status)) =
-            self.jobs[id].tasks.next_run(next_index, range.end())
+            self.jobs[id].tasks.first_range_within(next_index, range.end())
         {
             next_index = same_status_tasks.end();
             if should_move(status.phase) {
                 let cause = cause.or(status.cause);
-                self.set_tasks(
+                self.set_task_status(
                     context,
                     id,
                     same_status_tasks,
@@ -87,8 +87,8 @@ impl State {
     /// Blocks a job's tasks that are queued or in back-off. Returns the number of tasks blocked.
     pub(super) fn block_tasks(&mut self, context: &mut Context, id: JobId) -> u32 {
         let range = self.jobs[id].tasks.range();
-        let is_waiting = |phase| matches!(phase, Phase::Queued | Phase::Backoff(_));
-        self.move_tasks(context, id, range, is_waiting, Phase::Blocked, None)
+        let is_waiting = |phase| matches!(phase, TaskPhase::Queued | TaskPhase::Backoff(_));
+        self.move_tasks(context, id, range, is_waiting, TaskPhase::Blocked, None)
     }
 
     /// Queues the blocked tasks of a range, unless they still have a reason to wait. Fails those
@@ -103,27 +103,27 @@ impl State {
         if job.search.is_some() {
             return self.queue_trials(context, id, range);
         }
-        let may_start = !job.waits.any();
-        if job.plan.after.each.is_empty() {
-            let is_blocked = |phase| phase == Phase::Blocked;
+        let may_start = !job.blockers.is_blocking();
+        if job.compiled.dependencies.per_index.is_empty() {
+            let is_blocked = |phase| phase == TaskPhase::Blocked;
             return if may_start {
-                self.move_tasks(context, id, range, is_blocked, Phase::Queued, None)
+                self.move_tasks(context, id, range, is_blocked, TaskPhase::Queued, None)
             } else {
                 0
             };
         }
         let mut moved_count = 0;
         for (subrange, dependency_status) in self.split_by_dependencies(job, range) {
-            let is_blocked = |phase| phase == Phase::Blocked;
+            let is_blocked = |phase| phase == TaskPhase::Blocked;
             moved_count += match dependency_status {
                 IndexDependencies::Satisfied if may_start => {
-                    self.move_tasks(context, id, subrange, is_blocked, Phase::Queued, None)
+                    self.move_tasks(context, id, subrange, is_blocked, TaskPhase::Queued, None)
                 }
-                IndexDependencies::Impossible => {
+                IndexDependencies::Failed => {
                     let cause = Some(ExitCause::DependencyFailed);
-                    self.move_tasks(context, id, subrange, is_blocked, Phase::Failed, cause)
+                    self.move_tasks(context, id, subrange, is_blocked, TaskPhase::Failed, cause)
                 }
-                IndexDependencies::Satisfied | IndexDependencies::Open => 0,
+                IndexDependencies::Satisfied | IndexDependencies::Unfinished => 0,
             };
         }
         moved_count
@@ -136,23 +136,23 @@ impl State {
         range: TaskRange,
     ) -> Vec<(TaskRange, IndexDependencies)> {
         let mut subranges = vec![(range, IndexDependencies::Satisfied)];
-        for dependency_id in &job.plan.after.each {
+        for dependency_id in &job.compiled.dependencies.per_index {
             let Some(dependency) = self.jobs.get(*dependency_id) else { continue };
             let mut refined_subranges = Vec::with_capacity(subranges.len());
             for (subrange, status_so_far) in subranges {
                 for (tasks, task_status) in dependency.tasks.within(subrange) {
                     let combined_status = match task_status.phase.state() {
                         TaskState::Succeeded => status_so_far,
-                        TaskState::Failed | TaskState::Cancelled => IndexDependencies::Impossible,
+                        TaskState::Failed | TaskState::Cancelled => IndexDependencies::Failed,
                         TaskState::Blocked
                         | TaskState::Queued
                         | TaskState::Backoff
                         | TaskState::Preparing
                         | TaskState::Running
                         | TaskState::Stopping => match status_so_far {
-                            IndexDependencies::Impossible => IndexDependencies::Impossible,
-                            IndexDependencies::Satisfied | IndexDependencies::Open => {
-                                IndexDependencies::Open
+                            IndexDependencies::Failed => IndexDependencies::Failed,
+                            IndexDependencies::Satisfied | IndexDependencies::Unfinished => {
+                                IndexDependencies::Unfinished
                             }
                         },
                     };
@@ -165,20 +165,20 @@ impl State {
     }
 
     /// Propagates all task transitions of this command to their jobs and dependents.
-    pub(super) fn settle_jobs(&mut self, context: &mut Context) {
+    pub(super) fn propagate_task_changes(&mut self, context: &mut Context) {
         loop {
-            if let Some((id, finished_tasks)) = context.ended.pop() {
-                for dependent in self.waiters_of(id) {
+            if let Some((id, finished_tasks)) = context.finished_tasks.pop() {
+                for dependent in self.dependents_of(id) {
                     let depends_per_index = self
                         .jobs
                         .get(dependent)
-                        .is_some_and(|job| job.plan.after.each.contains(&id));
+                        .is_some_and(|job| job.compiled.dependencies.per_index.contains(&id));
                     if depends_per_index {
                         self.unblock_tasks(context, dependent, finished_tasks);
                     }
                 }
-            } else if let Some(id) = context.touched.pop() {
-                self.settle_job(context, id);
+            } else if let Some(id) = context.jobs_to_update.pop() {
+                self.update_job_from_tasks(context, id);
             } else {
                 return;
             }
@@ -186,20 +186,20 @@ impl State {
     }
 
     /// The unfinished jobs that depend on a job.
-    pub(super) fn waiters_of(&self, id: JobId) -> Vec<JobId> {
+    pub(super) fn dependents_of(&self, id: JobId) -> Vec<JobId> {
         let range = (id, JobId(0))..=(id, JobId(u64::MAX));
         self.dependents.range(range).map(|((_, dependent), ())| *dependent).collect()
     }
 
     /// Updates a job's queue position and state from its tasks.
-    fn settle_job(&mut self, context: &mut Context, id: JobId) {
-        if self.jobs.get(id).is_some_and(|job| job.plan.reports_progress()) {
-            self.settle_search(context, id);
-            self.settle_batch(context, id);
+    fn update_job_from_tasks(&mut self, context: &mut Context, id: JobId) {
+        if self.jobs.get(id).is_some_and(|job| job.compiled.reports_progress()) {
+            self.update_search(context, id);
+            self.update_batch_scoring(context, id);
         }
         let Some(job) = self.jobs.get(id) else { return };
-        let pending_key = job.place(id);
-        let has_queued_tasks = job.tasks.counts().of(TaskState::Queued) > 0;
+        let pending_key = job.pending_key(id);
+        let has_queued_tasks = job.tasks.counts().in_state(TaskState::Queued) > 0;
         if !has_queued_tasks {
             self.pending.remove(&pending_key);
         } else if !self.pending.contains(&pending_key) {
@@ -215,43 +215,43 @@ impl State {
             self.jobs[id].state = new_state;
             context.events.push(Event::Job { job: id, state: new_state });
             if new_state.is_terminal() {
-                self.end_job(context, id);
+                self.finish_job(context, id);
                 return;
             }
         }
-        self.end_array_that_failed(context, id);
+        self.enforce_array_failure_limit(context, id);
     }
 
     /// Cancels the unstarted tasks of an array with too many failures. Running tasks continue.
-    fn end_array_that_failed(&mut self, context: &mut Context, id: JobId) {
-        if self.jobs[id].has_failed_too_often() {
-            self.cancel_waiting(context, id);
+    fn enforce_array_failure_limit(&mut self, context: &mut Context, id: JobId) {
+        if self.jobs[id].has_reached_failure_limit() {
+            self.cancel_unstarted_tasks(context, id);
         }
     }
 
     /// Releases a finished job's quota and dependencies, and sets timers so that the jobs that
     /// depend on it are checked again.
-    fn end_job(&mut self, context: &mut Context, id: JobId) {
+    fn finish_job(&mut self, context: &mut Context, id: JobId) {
         let now_ms = context.now_ms;
         let stamp = self.clock;
         let job = &mut self.jobs[id];
-        job.ended = Some(stamp);
+        job.finished_at = Some(stamp);
         job.failures = None;
-        let not_before_at_ms = std::mem::take(&mut job.waits).until_ms;
-        let payers = State::payers(job);
-        let holding = job.holding();
-        let dependencies = job.plan.after.clone();
+        let not_before_at_ms = std::mem::take(&mut job.blockers).earliest_start_at_ms;
+        let payers = State::quota_subjects(job);
+        let holding = job.quota_usage();
+        let dependencies = job.compiled.dependencies.clone();
         if not_before_at_ms > 0 {
-            self.timers.unset(not_before_at_ms, Timer::NotBefore(id));
+            self.timers.cancel(not_before_at_ms, Timer::NotBefore(id));
         }
-        self.holdings.take_off(&payers, &holding);
+        self.holdings.subtract(&payers, &holding);
         self.ended.insert((now_ms, id), ());
         self.update_evictable(id);
-        for dependency in dependencies.all() {
+        for dependency in dependencies.job_ids() {
             self.dependents.remove(&(dependency, id));
             self.update_evictable(dependency);
         }
-        for dependent in self.waiters_of(id) {
+        for dependent in self.dependents_of(id) {
             self.timers.set(now_ms, Timer::Dependency(dependent));
         }
     }

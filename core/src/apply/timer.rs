@@ -5,7 +5,7 @@ use crate::command::Stamp;
 use crate::feature;
 use crate::limits::TIMERS_PER_APPLY_MAX;
 use crate::mutant;
-use crate::state::{Share, State, Timer};
+use crate::state::{Assignment, State, Timer};
 use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
 use yard_common::id::{AllocationId, JobId, NodeId};
@@ -19,7 +19,7 @@ impl State {
     /// Fires up to `TIMERS_PER_APPLY_MAX` due timers. The next command fires the rest.
     pub(super) fn fire_timers(&mut self, context: &mut Context) {
         for _ in 0..TIMERS_PER_APPLY_MAX {
-            let Some(timer) = self.timers.pop(context.now_ms) else { return };
+            let Some(timer) = self.timers.pop_due(context.now_ms) else { return };
             match timer {
                 Timer::NotBefore(job) => self.on_not_before_timer(context, job),
                 Timer::Backoff(job, first_task) => self.end_backoff(context, job, first_task),
@@ -29,22 +29,22 @@ impl State {
                 Timer::Maintenance(node) => self.end_maintenance(context, node),
                 Timer::Token(token) => self.expire_token(token),
                 Timer::Dependency(job) => self.resolve_dependencies(context, job),
-                Timer::Tolerance(node) => self.end_tolerance(context, node),
-                Timer::Check(node) => self.check_cordoned_node(context, node),
+                Timer::Tolerance(node) => self.on_tolerance_timer(context, node),
+                Timer::HealthCheck(node) => self.request_due_health_check(context, node),
                 Timer::Stall(allocation) => self.on_stall_timer(context, allocation),
-                Timer::Turn(allocation) => self.on_turn_timer(context, allocation),
+                Timer::SlowChainTask(allocation) => self.on_chain_task_timer(context, allocation),
                 Timer::Repair(task) => self.on_repair_timer(context, task),
-                Timer::Machine(machine) => self.announce_draining(context, machine),
-                Timer::Shapes(pool) => {
+                Timer::ArbiterExit(machine) => self.emit_changed_if_draining(context, machine),
+                Timer::ShapeMeasurement(pool) => {
                     let should_discard_all = false;
-                    self.forget_measurements(context, pool, should_discard_all);
+                    self.discard_measurements(context, pool, should_discard_all);
                 }
                 Timer::Sharing => self.review_reservations(context),
                 Timer::Spending => self.review_spending(context),
-                Timer::Missing => self.expire_missing_paths(context),
+                Timer::MissingPaths => self.expire_missing_paths(context),
                 Timer::Checkpoint(allocation) => self.on_checkpoint_timer(context, allocation),
             }
-            self.settle_jobs(context);
+            self.propagate_task_changes(context);
         }
     }
 
@@ -62,7 +62,7 @@ impl State {
         {
             return;
         }
-        self.redate_reservations(context);
+        self.recompute_reservation_windows(context);
         let not_before_timers = self.timers.iter().filter_map(|(at_ms, timer)| match timer {
             Timer::NotBefore(job) => Some((at_ms, job)),
             Timer::Backoff(..)
@@ -73,24 +73,27 @@ impl State {
             | Timer::Token(_)
             | Timer::Dependency(_)
             | Timer::Tolerance(_)
-            | Timer::Check(_)
+            | Timer::HealthCheck(_)
             | Timer::Stall(_)
-            | Timer::Turn(_)
+            | Timer::SlowChainTask(_)
             | Timer::Checkpoint(_)
             | Timer::Repair(_)
-            | Timer::Machine(_)
-            | Timer::Shapes(_)
+            | Timer::ArbiterExit(_)
+            | Timer::ShapeMeasurement(_)
             | Timer::Sharing
             | Timer::Spending
-            | Timer::Missing => None,
+            | Timer::MissingPaths => None,
         });
         for (at_ms, id) in not_before_timers.collect::<Vec<_>>() {
-            self.timers.unset(at_ms, Timer::NotBefore(id));
-            if let Some(job) = self.jobs.get_mut(id).filter(|job| job.waits.until_ms > 0) {
+            self.timers.cancel(at_ms, Timer::NotBefore(id));
+            if let Some(job) =
+                self.jobs.get_mut(id).filter(|job| job.blockers.earliest_start_at_ms > 0)
+            {
                 // At least 1, because 0 means that the job does not wait. A timer that is already
                 // due fires within this command.
-                let not_before_at_ms = context.date_ms(job.plan.not_before_wall_ms).max(1);
-                job.waits.until_ms = not_before_at_ms;
+                let not_before_at_ms =
+                    context.wall_to_cluster_ms(job.compiled.not_before_wall_ms).max(1);
+                job.blockers.earliest_start_at_ms = not_before_at_ms;
                 self.timers.set(not_before_at_ms, Timer::NotBefore(id));
             }
         }
@@ -102,13 +105,13 @@ impl State {
         if self.feature_level >= feature::NODE_FAULTS {
             // The wall clock may have fallen behind in steps below `CLOCK_SHIFT_MIN_MS`. Then the
             // time has not come yet, so set the timer again.
-            let not_before_at_ms = context.date_ms(job.plan.not_before_wall_ms);
-            if job.waits.until_ms > 0 && not_before_at_ms > context.now_ms {
-                job.waits.until_ms = not_before_at_ms;
+            let not_before_at_ms = context.wall_to_cluster_ms(job.compiled.not_before_wall_ms);
+            if job.blockers.earliest_start_at_ms > 0 && not_before_at_ms > context.now_ms {
+                job.blockers.earliest_start_at_ms = not_before_at_ms;
                 return self.timers.set(not_before_at_ms, Timer::NotBefore(id));
             }
         }
-        job.waits.until_ms = 0;
+        job.blockers.earliest_start_at_ms = 0;
         let range = job.tasks.range();
         self.unblock_tasks(context, id, range);
     }
@@ -116,17 +119,19 @@ impl State {
     /// Stops an attempt that did not become ready in time, or has reached its time limit.
     fn on_deadline_timer(&mut self, context: &mut Context, id: AllocationId) {
         let Some(allocation) = self.allocations.get_mut(id) else { return };
-        if allocation.deadline_ms.is_none_or(|at_ms| at_ms > context.now_ms) {
+        if allocation.deadline_at_ms.is_none_or(|at_ms| at_ms > context.now_ms) {
             return;
         }
-        allocation.deadline_ms = None;
+        allocation.deadline_at_ms = None;
         let allocation = &self.allocations[id];
-        if allocation.shares.iter().all(Share::is_over) && self.saves(allocation) {
+        if allocation.assignments.iter().all(Assignment::is_over)
+            && self.saves_results_before_end(allocation)
+        {
             // The ranks exited in time, and their results are being saved.
             return;
         }
-        let has_task_started = allocation.started > allocation.ended;
-        let is_between_chained_tasks = !has_task_started && allocation.ended > 0;
+        let has_task_started = allocation.started_tasks > allocation.ended_tasks;
+        let is_between_chained_tasks = !has_task_started && allocation.ended_tasks > 0;
         if is_between_chained_tasks && self.feature_level >= feature::CAPABILITIES {
             // This is the previous task's deadline: the next task's start has not been reported
             // yet. Since the feature level `CAPABILITIES`, it does not apply to the next task.
@@ -146,17 +151,18 @@ impl State {
     ) {
         let now_ms = self.now_ms();
         let allocation = &mut self.allocations[id];
-        let old_deadline_at_ms = allocation.deadline_ms;
-        let started_at_ms = match (allocation.limit_from_ms, old_deadline_at_ms, old_limit_ms) {
+        let old_deadline_at_ms = allocation.deadline_at_ms;
+        let started_at_ms = match (allocation.task_started_at_ms, old_deadline_at_ms, old_limit_ms)
+        {
             (Some(task_started_at_ms), _, _) => task_started_at_ms,
             (None, Some(at_ms), Some(limit_ms)) => at_ms.saturating_sub(limit_ms),
             (None, Some(_), None) | (None, None, _) => now_ms,
         };
-        allocation.deadline_ms =
+        allocation.deadline_at_ms =
             new_limit_ms.map(|limit_ms| started_at_ms.saturating_add(limit_ms));
-        let new_deadline_at_ms = allocation.deadline_ms;
+        let new_deadline_at_ms = allocation.deadline_at_ms;
         if let Some(at_ms) = old_deadline_at_ms {
-            self.timers.unset(at_ms, Timer::Deadline(id));
+            self.timers.cancel(at_ms, Timer::Deadline(id));
         }
         if let Some(at_ms) = new_deadline_at_ms {
             self.timers.set(at_ms, Timer::Deadline(id));
@@ -167,11 +173,12 @@ impl State {
     /// drain's deadline.
     fn on_drain_timer(&mut self, context: &mut Context, id: NodeId) {
         let Some(node) = self.nodes.get(id) else { return };
-        let deadline_at_ms = node.drain.as_ref().and_then(|drain| drain.deadline_ms);
-        let has_begun = node.drain.as_ref().is_some_and(|drain| drain.at_ms <= context.now_ms);
-        context.changed(crate::command::Object::Node(id));
+        let deadline_at_ms = node.drain.as_ref().and_then(|drain| drain.deadline_at_ms);
+        let has_begun =
+            node.drain.as_ref().is_some_and(|drain| drain.starts_at_ms <= context.now_ms);
+        context.emit_changed(crate::command::Object::Node(id));
         if has_begun {
-            self.reclaim_node(context, id);
+            self.recall_node_tasks(context, id);
         }
         if deadline_at_ms.is_some_and(|at_ms| at_ms <= context.now_ms) {
             for allocation in self.allocations_on(id) {
@@ -184,17 +191,17 @@ impl State {
         let Some(node) = self.nodes.get_mut(id) else { return };
         if node.maintenance_until_ms <= context.now_ms {
             node.maintenance_until_ms = 0;
-            node.back = false;
-            context.changed(crate::command::Object::Node(id));
+            node.is_agent_back = false;
+            context.emit_changed(crate::command::Object::Node(id));
         }
     }
 
     /// Abandons the assignments of `tolerant` jobs on a node that has stayed `Lost` for too long.
-    fn end_tolerance(&mut self, context: &mut Context, id: NodeId) {
+    fn on_tolerance_timer(&mut self, context: &mut Context, id: NodeId) {
         let is_lost = self.nodes.get(id).is_some_and(|node| node.state == NodeState::Lost);
         if is_lost {
             // The filter selects all allocations: only those of `tolerant` jobs remain on the node.
-            self.abandon_shares(context, id, |_state, _allocation| true);
+            self.abandon_assignments(context, id, |_state, _allocation| true);
         }
     }
 }

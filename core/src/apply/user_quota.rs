@@ -4,18 +4,20 @@
 
 use super::Context;
 use super::validation::limit_reached;
-use crate::command::{LimitScope, Object, Rejection, Reply, Submit};
+use crate::command::{JobSubmission, Object, QuotaScope, Rejection, Reply};
 use crate::detail;
 use crate::feature;
-use crate::limits::{ENDED_BYTES_MAX, ENDED_JOBS_MAX, ENDED_LIFE_MS, FORGET_PER_APPLY_MAX};
-use crate::state::{Excess, Holding, Job, Payers, State, weight_of};
+use crate::limits::{
+    FINISHED_JOB_RETENTION_MS, FINISHED_JOBS_BYTES_MAX, FINISHED_JOBS_MAX, REMOVALS_PER_APPLY_MAX,
+};
+use crate::state::{Job, QuotaExcess, QuotaSubjects, QuotaUsage, State, job_memory_bytes};
 use yard_common::amount::Bytes;
 use yard_common::id::{JobId, PrincipalId};
 
 impl State {
     /// Starts the per-owner accounting, when the feature level is raised to `USER_QUOTAS`.
     pub(super) fn begin_user_quotas(&mut self) {
-        self.dedup.begin_owners();
+        self.dedup.enable_actor_index();
         let finished_jobs: Vec<JobId> = self.ended.iter().map(|((_, id), ())| *id).collect();
         for id in finished_jobs {
             self.update_evictable(id);
@@ -25,15 +27,19 @@ impl State {
     /// The bytes that a new job counts toward its owner's quota: its job file and trials, and the
     /// jobs that it depends on, which stay in the state as long as it does. `None` below the
     /// feature level `USER_QUOTAS`.
-    pub(super) fn bytes_of(&self, submission: &Submit) -> Option<u64> {
-        let dependencies =
-            submission.plan.after.all().filter_map(|dependency| self.jobs.get(dependency));
+    pub(super) fn quota_bytes_of(&self, submission: &JobSubmission) -> Option<u64> {
+        let dependencies = submission
+            .compiled
+            .dependencies
+            .job_ids()
+            .filter_map(|dependency| self.jobs.get(dependency));
         let extended_search =
-            submission.plan.search.as_ref().and_then(|search| self.jobs.get(search.extends?));
-        let trial_bytes =
-            submission.plan.trial_bytes() + extended_search.map_or(0, |job| job.plan.trial_bytes());
-        let bytes =
-            weight_of(&submission.spec) + trial_bytes + dependencies.map(Job::weight).sum::<u64>();
+            submission.compiled.search.as_ref().and_then(|search| self.jobs.get(search.extends?));
+        let trial_bytes = submission.compiled.trial_bytes()
+            + extended_search.map_or(0, |job| job.compiled.trial_bytes());
+        let bytes = job_memory_bytes(&submission.spec)
+            + trial_bytes
+            + dependencies.map(Job::memory_bytes).sum::<u64>();
         (self.feature_level >= feature::USER_QUOTAS).then_some(bytes)
     }
 
@@ -41,10 +47,15 @@ impl State {
     ///
     /// # Errors
     /// If the job would exceed a quota.
-    pub fn check_room_for(&self, owner: PrincipalId, submission: &Submit) -> Result<(), Rejection> {
-        let payers = Payers { queue: submission.queue, workspace: submission.workspace, owner };
-        let job_bytes = self.bytes_of(submission).unwrap_or(0);
-        self.check_quota(None, &payers, &Holding { jobs: 1, job_bytes, ..Holding::default() })
+    pub fn check_new_job_quota(
+        &self,
+        owner: PrincipalId,
+        submission: &JobSubmission,
+    ) -> Result<(), Rejection> {
+        let payers =
+            QuotaSubjects { queue: submission.queue, workspace: submission.workspace, owner };
+        let job_bytes = self.quota_bytes_of(submission).unwrap_or(0);
+        self.check_quota(None, &payers, &QuotaUsage { jobs: 1, job_bytes, ..QuotaUsage::default() })
     }
 
     /// Checks the quotas for a new job, or for a replacement of `replaced_job`. In the quota scopes
@@ -52,21 +63,22 @@ impl State {
     pub(super) fn check_quota(
         &self,
         replaced_job: Option<&Job>,
-        payers: &Payers,
-        requested: &Holding,
+        payers: &QuotaSubjects,
+        requested: &QuotaUsage,
     ) -> Result<(), Rejection> {
         if self.feature_level < feature::USER_QUOTAS {
-            let excess = self.holdings.excess(payers, requested).filter(|_| replaced_job.is_none());
+            let excess =
+                self.holdings.first_excess(payers, requested).filter(|_| replaced_job.is_none());
             let reject =
-                |excess: Excess| Err(limit_reached(detail::unfinished_jobs(), excess.limit));
+                |excess: QuotaExcess| Err(limit_reached(detail::unfinished_jobs(), excess.limit));
             return excess.map_or(Ok(()), reject);
         }
-        let charged_keys = replaced_job.map(|job| State::payers(job).keys());
+        let charged_keys = replaced_job.map(|job| State::quota_subjects(job).keys());
         // A job that was submitted below `USER_QUOTAS` has no recorded size, but still uses memory.
         let replaced_bytes =
-            replaced_job.map_or(0, |job| job.bytes.unwrap_or_else(|| job.weight()));
+            replaced_job.map_or(0, |job| job.quota_bytes.unwrap_or_else(|| job.memory_bytes()));
         let job_bytes = requested.job_bytes.saturating_sub(replaced_bytes);
-        let growth = Holding { job_bytes, ..Holding::default() };
+        let growth = QuotaUsage { job_bytes, ..QuotaUsage::default() };
         let addition_for = |is_charged: bool| if is_charged { &growth } else { requested };
         let mut keys = payers.keys().into_iter();
         let excess = keys.find_map(|key| {
@@ -74,8 +86,9 @@ impl State {
                 charged_keys.as_ref().is_some_and(|charged_keys| charged_keys.contains(&key));
             self.holdings.excess_of(key, addition_for(is_charged))
         });
-        let default_quota_excess =
-            || self.holdings.excess_by_default(payers.owner, addition_for(replaced_job.is_some()));
+        let default_quota_excess = || {
+            self.holdings.default_quota_excess(payers.owner, addition_for(replaced_job.is_some()))
+        };
         match excess.or_else(default_quota_excess) {
             Some(excess) => Err(self.quota_rejection(&excess)),
             None => Ok(()),
@@ -83,17 +96,17 @@ impl State {
     }
 
     /// The rejection for an exceeded quota, which says who can raise it and how.
-    fn quota_rejection(&self, excess: &Excess) -> Rejection {
+    fn quota_rejection(&self, excess: &QuotaExcess) -> Rejection {
         let (object, is_per_user) = match excess.scope {
-            LimitScope::Queue(id) => (Object::Queue(id), false),
-            LimitScope::EachOwner(id) => (Object::Queue(id), true),
-            LimitScope::Workspace(id) => (Object::Workspace(id), false),
-            LimitScope::Owner(id) => (Object::User(id), false),
+            QuotaScope::Queue(id) => (Object::Queue(id), false),
+            QuotaScope::EachOwner(id) => (Object::Queue(id), true),
+            QuotaScope::Workspace(id) => (Object::Workspace(id), false),
+            QuotaScope::Owner(id) => (Object::User(id), false),
         };
-        let kind_and_name = self.key_of(object);
+        let kind_and_name = self.name_in_key(object);
         let (kind, name) = kind_and_name.split_once(' ').unwrap_or(("", &kind_and_name));
         let size = Bytes(excess.limit);
-        let problem = match (excess.what, is_per_user) {
+        let problem = match (excess.resource, is_per_user) {
             ("job_bytes", false) => detail::job_bytes_quota(kind, name, size),
             ("job_bytes", true) => detail::job_bytes_quota_per_user(kind, name, size),
             (_, false) => detail::job_quota(kind, name),
@@ -103,7 +116,7 @@ impl State {
     }
 
     /// Whether an unfinished job depends on this one.
-    fn is_awaited(&self, id: JobId) -> bool {
+    fn has_dependents(&self, id: JobId) -> bool {
         self.dependents.range((id, JobId(0))..=(id, JobId(u64::MAX))).next().is_some()
     }
 
@@ -115,9 +128,9 @@ impl State {
             return;
         };
         let owner = job.owner;
-        let weight = job.weight_once_ended();
-        let Some(end_stamp) = job.ended else { return };
-        if self.is_awaited(id) {
+        let weight = job.retention_weight();
+        let Some(end_stamp) = job.finished_at else { return };
+        if self.has_dependents(id) {
             self.past.remove(owner, end_stamp.cluster_ms, id);
         } else {
             self.past.insert(owner, end_stamp.cluster_ms, id, weight);
@@ -126,34 +139,35 @@ impl State {
 
     /// Evicts finished jobs that are too old or exceed the limits; the history database keeps them.
     /// Jobs on which others still depend stay.
-    pub(super) fn forget_ended_jobs(&mut self, context: &mut Context) {
+    pub(super) fn evict_finished_jobs(&mut self, context: &mut Context) {
         let surplus_count = if self.feature_level < feature::USER_QUOTAS {
-            self.ended.len().saturating_sub(ENDED_JOBS_MAX)
+            self.ended.len().saturating_sub(FINISHED_JOBS_MAX)
         } else {
             // From this level on, the last loop enforces a limit on bytes instead, and evicts from
             // the owner whose jobs use the most.
             0
         };
-        let oldest_jobs = self.ended.iter().take(FORGET_PER_APPLY_MAX).map(|(key, ())| *key);
+        let oldest_jobs = self.ended.iter().take(REMOVALS_PER_APPLY_MAX).map(|(key, ())| *key);
         let jobs_to_evict: Vec<_> = oldest_jobs
             .enumerate()
             .take_while(|(position, (finished_at_ms, _))| {
-                let has_expired = finished_at_ms.saturating_add(ENDED_LIFE_MS) <= context.now_ms;
+                let has_expired =
+                    finished_at_ms.saturating_add(FINISHED_JOB_RETENTION_MS) <= context.now_ms;
                 *position < surplus_count || has_expired
             })
             .map(|(_, key)| key)
             .collect();
         for (finished_at_ms, id) in jobs_to_evict {
-            if !self.is_awaited(id) {
-                self.forget_job(context, finished_at_ms, id);
+            if !self.has_dependents(id) {
+                self.evict_job(context, finished_at_ms, id);
             }
         }
-        for _ in 0..FORGET_PER_APPLY_MAX {
-            if self.past.weight() <= ENDED_BYTES_MAX {
+        for _ in 0..REMOVALS_PER_APPLY_MAX {
+            if self.past.total_weight() <= FINISHED_JOBS_BYTES_MAX {
                 return;
             }
-            let Some((_, finished_at_ms, id)) = self.past.first_to_go().copied() else { return };
-            self.forget_job(context, finished_at_ms, id);
+            let Some((_, finished_at_ms, id)) = self.past.next_to_evict().copied() else { return };
+            self.evict_job(context, finished_at_ms, id);
         }
     }
 
@@ -161,35 +175,39 @@ impl State {
     ///
     /// # Errors
     /// If the job is unknown or unfinished, or another job depends on it.
-    pub fn check_removal(&self, id: JobId) -> Result<u64, Rejection> {
+    pub fn check_job_removal(&self, id: JobId) -> Result<u64, Rejection> {
         let job = self.jobs.get(id).ok_or(Rejection::NotFound(Object::Job(id)))?;
-        let Some(end_stamp) = job.ended else {
+        let Some(end_stamp) = job.finished_at else {
             return Err(Rejection::WrongState(Object::Job(id), detail::job_unfinished(job.state)));
         };
-        if self.is_awaited(id) {
+        if self.has_dependents(id) {
             return Err(Rejection::InUse(Object::Job(id), detail::job_has_dependents()));
         }
         Ok(end_stamp.cluster_ms)
     }
 
     /// Removes a finished job from the state on request.
-    pub(super) fn remove(&mut self, context: &mut Context, id: JobId) -> Result<Reply, Rejection> {
-        let finished_at_ms = self.check_removal(id)?;
-        self.forget_job(context, finished_at_ms, id);
+    pub(super) fn remove_job(
+        &mut self,
+        context: &mut Context,
+        id: JobId,
+    ) -> Result<Reply, Rejection> {
+        let finished_at_ms = self.check_job_removal(id)?;
+        self.evict_job(context, finished_at_ms, id);
         Ok(Reply::Done)
     }
 
     /// Removes a finished job from the state, with all references to it.
-    fn forget_job(&mut self, context: &mut Context, finished_at_ms: u64, id: JobId) {
+    fn evict_job(&mut self, context: &mut Context, finished_at_ms: u64, id: JobId) {
         self.ended.remove(&(finished_at_ms, id));
         let Some(job) = self.jobs.remove(id) else { return };
         self.past.remove(job.owner, finished_at_ms, id);
-        self.dedup.forget_job(crate::command::Actor::User(job.owner), job.request);
-        self.workspaces[job.workspace].jobs -= 1;
-        self.queues[job.queue].jobs -= 1;
+        self.dedup.remove_job_request(crate::command::Actor::User(job.owner), job.request_id);
+        self.workspaces[job.workspace].job_count -= 1;
+        self.queues[job.queue].job_count -= 1;
         self.leave_experiment(context, job.experiment);
-        self.shapes.release(job.shape);
+        self.shapes.release(job.request_shape);
         self.forget_notifications(id);
-        context.events.push(crate::event::Event::Forgotten(id));
+        context.events.push(crate::event::Event::JobEvicted(id));
     }
 }

@@ -5,7 +5,7 @@ use crate::detail::{self, Detail};
 use crate::feature;
 use yard_common::id::FeatureLevel;
 use yard_common::limits::NAME_BYTES_MAX;
-use yard_common::name::{is_name, is_plain_name};
+use yard_common::name::{is_name, is_name_without_underscore};
 
 /// Checks that one more item fits within `limit`, if there are `count` items now.
 pub(super) fn check_capacity(
@@ -21,11 +21,11 @@ pub(super) fn check_capacity(
 
 /// The rejection for a limit that would be exceeded.
 pub(super) fn limit_reached(problem: Detail, limit: u64) -> Rejection {
-    Rejection::LimitReached { what: problem, limit }
+    Rejection::LimitReached { detail: problem, limit }
 }
 
 /// Checks that `min <= value <= max`.
-pub(super) fn between<T: Ord + detail::KeyPart>(
+pub(super) fn check_range<T: Ord + detail::KeyPart>(
     field: &str,
     value: T,
     min: T,
@@ -51,7 +51,7 @@ pub(super) fn duration_between(
 }
 
 /// Checks that a text has at most `max` bytes.
-pub(super) fn at_most_bytes(field: &str, text: &[u8], max: usize) -> Result<(), Rejection> {
+pub(super) fn check_max_bytes(field: &str, text: &[u8], max: usize) -> Result<(), Rejection> {
     if text.len() <= max {
         return Ok(());
     }
@@ -74,7 +74,7 @@ pub(super) fn check_name(level: FeatureLevel, field: &str, name: &str) -> Result
 /// Checks a name by the stricter rule that applies below the feature level `NODE_FAULTS`, which
 /// allows no underscore.
 pub(super) fn check_plain_name(field: &str, name: &str) -> Result<(), Rejection> {
-    if is_plain_name(name) {
+    if is_name_without_underscore(name) {
         return Ok(());
     }
     let problem = detail::invalid_plain_name(NAME_BYTES_MAX);

@@ -7,7 +7,7 @@
 use super::Context;
 use crate::command::{Object, capability};
 use crate::feature;
-use crate::launch::stored_volume;
+use crate::launch::parse_stored_volume;
 use crate::state::State;
 use crate::table::Shared;
 use std::collections::BTreeSet;
@@ -21,8 +21,8 @@ impl State {
             return;
         }
         let mount = &self.mounts[id];
-        let Some(volume) = stored_volume(mount.workspace, &mount.definition) else { return };
-        let mount_capability = capability::of_mount(&volume.kind);
+        let Some(volume) = parse_stored_volume(mount.workspace, &mount.definition) else { return };
+        let mount_capability = capability::for_mount_kind(&volume.kind);
         let mounting_jobs = self.jobs.iter().filter(|(_, job)| {
             job.workspace == mount.workspace
                 && !job.state.is_terminal()
@@ -31,16 +31,16 @@ impl State {
         let mounting_jobs: Vec<JobId> = mounting_jobs.map(|(id, _)| id).collect();
         let mut changed_jobs = BTreeSet::new();
         for id in mounting_jobs {
-            let mut compiled = (*self.jobs[id].plan).clone();
-            let needs_new_kind = compiled.require(&mount_capability);
-            let needs_new_options =
-                volume.has_tuning_options() && compiled.require(capability::BUCKET_OPTIONS);
+            let mut compiled = (*self.jobs[id].compiled).clone();
+            let needs_new_kind = compiled.require_capability(&mount_capability);
+            let needs_new_options = volume.has_tuning_options()
+                && compiled.require_capability(capability::BUCKET_OPTIONS);
             if needs_new_kind || needs_new_options {
                 let shape_id = self.shapes.acquire(&compiled.shape);
                 let job = &mut self.jobs[id];
-                job.plan = Shared::from(compiled);
-                self.shapes.release(std::mem::replace(&mut job.shape, shape_id));
-                context.changed(Object::Job(id));
+                job.compiled = Shared::from(compiled);
+                self.shapes.release(std::mem::replace(&mut job.request_shape, shape_id));
+                context.emit_changed(Object::Job(id));
                 changed_jobs.insert(id);
             }
         }
@@ -53,9 +53,9 @@ impl State {
             affected_allocations.map(|(id, _)| id).collect();
         for id in affected_allocations {
             let allocation = &mut self.allocations[id];
-            let shape_id = self.jobs[allocation.job].shape;
-            self.shapes.share(shape_id);
-            self.shapes.release(std::mem::replace(&mut allocation.shape, shape_id));
+            let shape_id = self.jobs[allocation.job].request_shape;
+            self.shapes.add_reference(shape_id);
+            self.shapes.release(std::mem::replace(&mut allocation.request_shape, shape_id));
         }
     }
 }

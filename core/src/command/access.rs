@@ -6,7 +6,7 @@ use yard_common::id::{FeatureLevel, NodeId, PoolId, PrincipalId, TokenId, Worksp
 
 /// A change to users, roles, tokens, revocations or secrets.
 #[derive(Clone, PartialEq, Eq, Encode, Decode)]
-pub enum Access {
+pub enum AccessCommand {
     /// Adds a user.
     #[n(0)]
     AddUser {
@@ -15,7 +15,7 @@ pub enum Access {
         name: String,
         /// The Unix login that the user's ranks run as; resolved on each node.
         #[n(1)]
-        unix: Option<String>,
+        unix_login: Option<String>,
         /// The user's roles.
         #[n(2)]
         grants: Vec<Grant>,
@@ -29,7 +29,7 @@ pub enum Access {
         user: PrincipalId,
         /// The Unix login that the user's ranks run as.
         #[n(1)]
-        unix: Option<String>,
+        unix_login: Option<String>,
         /// The user's roles.
         #[n(2)]
         grants: Vec<Grant>,
@@ -44,7 +44,7 @@ pub enum Access {
         user: PrincipalId,
         /// Whether the user is disabled.
         #[n(1)]
-        disabled: bool,
+        is_disabled: bool,
     },
     /// Creates a single-use token, for example for a node to join or for a user to log in.
     #[n(3)]
@@ -57,10 +57,10 @@ pub enum Access {
         secret_sha256: [u8; 32],
         /// The purpose of the token.
         #[n(2)]
-        scope: Scope,
-        /// The lifetime of the token in milliseconds, at most `TOKEN_LIFE_MS_MAX`.
+        scope: TokenScope,
+        /// The lifetime of the token in milliseconds, at most `TOKEN_LIFETIME_MS_MAX`.
         #[n(3)]
-        life_ms: u64,
+        lifetime_ms: u64,
     },
     /// Revokes an unused token.
     #[n(4)]
@@ -161,36 +161,40 @@ pub enum Access {
     RevokeUser(#[n(0)] PrincipalId),
 }
 
-impl std::fmt::Debug for Access {
+impl std::fmt::Debug for AccessCommand {
     /// Omits hashes and ciphertext, so that they do not reach logs.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Access::AddUser { name, unix: unix_login, grants } => {
+            AccessCommand::AddUser { name, unix_login, grants } => {
                 write!(f, "AddUser({name}, {unix_login:?}, {grants:?})")
             }
-            Access::SetUser { user, unix: unix_login, grants } => {
+            AccessCommand::SetUser { user, unix_login, grants } => {
                 write!(f, "SetUser({user}, {unix_login:?}, {grants:?})")
             }
-            Access::DisableUser { user, disabled: is_disabled } => {
+            AccessCommand::DisableUser { user, is_disabled } => {
                 write!(f, "DisableUser({user}, {is_disabled})")
             }
-            Access::AddToken { token, scope, life_ms: lifetime_ms, .. } => {
+            AccessCommand::AddToken { token, scope, lifetime_ms, .. } => {
                 write!(f, "AddToken({token}, {scope:?}, {lifetime_ms} ms)")
             }
-            Access::DropToken(token) => write!(f, "DropToken({token})"),
-            Access::RevokeUser(user) => write!(f, "RevokeUser({user})"),
-            Access::RedeemLogin { token, .. } => write!(f, "RedeemLogin({token})"),
-            Access::Revoke { serial, reason, .. } => write!(f, "Revoke({serial:02x?}, {reason})"),
-            Access::PutSecret { workspace, name, ciphertext, version } => {
+            AccessCommand::DropToken(token) => write!(f, "DropToken({token})"),
+            AccessCommand::RevokeUser(user) => write!(f, "RevokeUser({user})"),
+            AccessCommand::RedeemLogin { token, .. } => write!(f, "RedeemLogin({token})"),
+            AccessCommand::Revoke { serial, reason, .. } => {
+                write!(f, "Revoke({serial:02x?}, {reason})")
+            }
+            AccessCommand::PutSecret { workspace, name, ciphertext, version } => {
                 let len = ciphertext.len();
                 write!(f, "PutSecret({workspace}, {name}, version {version}, {len} bytes)")
             }
-            Access::DropSecret { workspace, name } => write!(f, "DropSecret({workspace}, {name})"),
-            Access::PutRegistryLogin { host, version, .. } => {
+            AccessCommand::DropSecret { workspace, name } => {
+                write!(f, "DropSecret({workspace}, {name})")
+            }
+            AccessCommand::PutRegistryLogin { host, version, .. } => {
                 write!(f, "PutRegistryLogin({host}, version {version})")
             }
-            Access::DropRegistryLogin(host) => write!(f, "DropRegistryLogin({host})"),
-            Access::JoinMember { token, address, .. } => {
+            AccessCommand::DropRegistryLogin(host) => write!(f, "DropRegistryLogin({host})"),
+            AccessCommand::JoinMember { token, address, .. } => {
                 write!(f, "JoinMember({token}, {address})")
             }
         }
@@ -199,7 +203,7 @@ impl std::fmt::Debug for Access {
 
 /// The purpose of a token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum Scope {
+pub enum TokenScope {
     /// One node joins this pool.
     #[n(0)]
     Join(#[n(0)] PoolId),
@@ -220,7 +224,7 @@ pub enum Scope {
         user: PrincipalId,
         /// The lifetime of the certificate, in milliseconds.
         #[n(1)]
-        life_ms: u64,
+        lifetime_ms: u64,
     },
     /// One account of the identity provider is linked to this user.
     #[n(5)]
@@ -230,7 +234,7 @@ pub enum Scope {
         user: PrincipalId,
         /// The source of the user's roles once the account is linked.
         #[n(1)]
-        roles: RoleSource,
+        role_source: RoleSource,
     },
 }
 
@@ -263,12 +267,12 @@ pub enum Role {
     Admin,
 }
 
-impl Scope {
+impl TokenScope {
     pub(crate) fn is_session_of(self, id: PrincipalId) -> bool {
-        matches!(self, Scope::Session { user, .. } if user == id)
+        matches!(self, TokenScope::Session { user, .. } if user == id)
     }
 
     pub(crate) fn is_sso_link_of(self, id: PrincipalId) -> bool {
-        matches!(self, Scope::Sso { user, .. } if user == id)
+        matches!(self, TokenScope::Sso { user, .. } if user == id)
     }
 }

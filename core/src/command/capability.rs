@@ -13,50 +13,50 @@ use yard_common::limits::{CAPABILITIES_MAX, LABEL_BYTES_MAX};
 
 /// The prefix of the capabilities with which nodes report that a volume is unreachable. A hash of
 /// the volume's definition follows. A volume without a report counts as reachable.
-const VOLUME: &str = "volume.";
+const VOLUME_PREFIX: &str = "volume.";
 
 /// The name of the capability that stands for reaching the volume whose definition has this hash.
 #[must_use]
-pub fn of_volume(hash: u64) -> Box<str> {
-    format!("{VOLUME}{hash:016x}").into()
+pub fn for_volume_reachability(hash: u64) -> Box<str> {
+    format!("{VOLUME_PREFIX}{hash:016x}").into()
 }
 
 /// Whether a capability stands for reaching a volume. A node has such a capability unless it
 /// reports otherwise.
 #[must_use]
-pub fn is_volume(name: &str) -> bool {
-    name.starts_with(VOLUME)
+pub fn is_volume_reachability(name: &str) -> bool {
+    name.starts_with(VOLUME_PREFIX)
 }
 
 /// Reported by a node with several addresses in one subnet. Each subnet has a capability with one
 /// address of the node; the `details` of this capability list the other addresses.
-pub const ADDRESSES: &str = "network";
+pub const EXTRA_ADDRESSES: &str = "network";
 
 /// Reported by a node with several interfaces in one subnet. Each subnet has a capability with one
 /// interface of the node; the `details` of this capability list the other interfaces, such as
 /// `eth1=10.0.0.7 eth2=10.0.0.8`.
-pub const INTERFACES: &str = "interfaces";
+pub const EXTRA_INTERFACES: &str = "interfaces";
 
 /// The volume kind of a directory that a node of the cluster serves.
-pub const NODE: &str = "node";
+pub const NODE_VOLUME_KIND: &str = "node";
 
 /// The name of the capability to mount volumes of a kind, such as `mount.nfs`. Volumes that a node
 /// serves are mounted by NFS too.
 #[must_use]
-pub fn of_mount(kind: &str) -> Box<str> {
-    let kind = if kind == NODE { "nfs" } else { kind };
+pub fn for_mount_kind(kind: &str) -> Box<str> {
+    let kind = if kind == NODE_VOLUME_KIND { "nfs" } else { kind };
     format!("mount.{kind}").into()
 }
 
 /// The volume kind that a helper program on the node mounts. The name of its capability ends with
 /// the helper's name: `mount.custom.juicefs`.
-pub const CUSTOM: &str = "custom";
+pub const CUSTOM_VOLUME_KIND: &str = "custom";
 
 /// Whether a capability concerns a job's data. Jobs that require one need the feature level
 /// `JOB_DATA`: an older coordinator would send them to nodes without that data, and the ranks would
 /// run without their secrets and volumes.
 #[must_use]
-pub fn is_of_data(name: &str) -> bool {
+pub fn is_for_job_data(name: &str) -> bool {
     [CODE, PACKAGES, PACKAGES_LOCKED, SECRETS, INPUTS, SAVE].contains(&name)
         || name.starts_with("mount.")
 }
@@ -64,7 +64,7 @@ pub fn is_of_data(name: &str) -> bool {
 /// The feature level that a job needs if it requires a capability, because older coordinators
 /// cannot read the job fields for that capability. `None` for an unknown capability, and for one
 /// from before 0.3.0, when a version had several levels.
-pub(super) fn level_of(name: &str) -> Option<FeatureLevel> {
+pub(super) fn required_level(name: &str) -> Option<FeatureLevel> {
     let first_version =
         AGENT_FEATURES.iter().find(|agent_feature| agent_feature.name == name)?.since;
     let level = feature::LEVELS.iter().find(|level| level.version == first_version)?.number;
@@ -80,19 +80,19 @@ pub struct Capability {
     /// What the agent detected, such as programs and their versions. For some capabilities it is a
     /// value that other code parses, such as a port.
     #[n(1)]
-    pub found: Box<str>,
+    pub details: Box<str>,
     /// Why the capability is unavailable, with the fix; `None` if it is available.
     #[n(2)]
-    pub lacks: Option<Box<str>>,
+    pub unavailable_reason: Option<Box<str>>,
 }
 
 /// Why a node lacks a capability.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Incapacity {
+pub enum MissingCapabilityReason {
     /// The agent, which has this version, does not know the capability.
-    Unknown(Box<str>),
+    UnknownToAgent(Box<str>),
     /// A prerequisite is missing. The text includes the fix.
-    Lacks(Box<str>),
+    MissingPrerequisite(Box<str>),
 }
 
 /// Validates the capabilities that an agent reports.
@@ -106,7 +106,11 @@ pub fn check_capabilities(reported: &[Capability]) -> Result<(), Detail> {
         return Err(detail::invalid_capabilities(CAPABILITIES_MAX));
     }
     let is_too_long = |capability: &Capability| {
-        let texts = [Some(&capability.name), Some(&capability.found), capability.lacks.as_ref()];
+        let texts = [
+            Some(&capability.name),
+            Some(&capability.details),
+            capability.unavailable_reason.as_ref(),
+        ];
         texts.into_iter().flatten().any(|text| text.len() > LABEL_BYTES_MAX)
     };
     match reported.iter().find(|capability| capability.name.is_empty() || is_too_long(capability)) {
@@ -122,34 +126,38 @@ pub fn check_capabilities(reported: &[Capability]) -> Result<(), Detail> {
 mod tests {
     use super::*;
 
-    fn named(name: &str) -> Capability {
-        Capability { name: name.into(), found: "".into(), lacks: None }
+    fn capability_named(name: &str) -> Capability {
+        Capability { name: name.into(), details: "".into(), unavailable_reason: None }
     }
 
     #[test]
-    fn a_capability_needs_the_level_of_its_version() {
-        let levels = [IMAGE, MASK_SECRETS, CHECKPOINT_RESTORE, "mount.nfs"].map(level_of);
+    fn a_capability_needs_the_feature_level_of_its_version() {
+        let levels = [IMAGE, MASK_SECRETS, CHECKPOINT_RESTORE, "mount.nfs"].map(required_level);
         assert_eq!(levels, [None, Some(feature::RESULTS), Some(feature::OPERATIONS), None]);
         let mut newer_features =
             AGENT_FEATURES.iter().filter(|agent_feature| agent_feature.since != "0.2.0");
         assert_eq!(
-            newer_features.find(|agent_feature| level_of(agent_feature.name).is_none()),
+            newer_features.find(|agent_feature| required_level(agent_feature.name).is_none()),
             None
         );
     }
 
     #[test]
-    fn reports_are_sorted_and_bounded() {
-        assert_eq!(check_capabilities(&[named("image"), named(LAUNCH)]), Ok(()));
+    fn reported_capabilities_must_be_sorted_and_within_limits() {
+        assert_eq!(
+            check_capabilities(&[capability_named("image"), capability_named(LAUNCH)]),
+            Ok(())
+        );
         let one_too_many: Vec<_> =
-            (0..=CAPABILITIES_MAX).map(|index| named(&format!("{index:03}"))).collect();
+            (0..=CAPABILITIES_MAX).map(|index| capability_named(&format!("{index:03}"))).collect();
         assert_eq!(check_capabilities(&one_too_many[1..]), Ok(()));
-        let too_long = Capability { found: "x".repeat(LABEL_BYTES_MAX + 1).into(), ..named("a") };
+        let too_long =
+            Capability { details: "x".repeat(LABEL_BYTES_MAX + 1).into(), ..capability_named("a") };
         for invalid in [
             &one_too_many[..],
-            &[named("b"), named("a")],
-            &[named("a"), named("a")],
-            &[named("")],
+            &[capability_named("b"), capability_named("a")],
+            &[capability_named("a"), capability_named("a")],
+            &[capability_named("")],
             &[too_long],
         ] {
             assert!(check_capabilities(invalid).is_err(), "{:?}", invalid.first());

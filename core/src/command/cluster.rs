@@ -6,20 +6,20 @@ use yard_common::id::{ClusterId, FeatureLevel, Incarnation, MemberId};
 
 /// A change to the cluster's lifecycle or to its set of coordinators.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum Cluster {
+pub enum ClusterCommand {
     /// The first command of a log: sets the cluster's id and its first administrator, and creates
     /// the workspace, pool and queue `default`.
     #[n(0)]
-    Initialise {
+    Initialize {
         /// The id of the new cluster.
         #[n(0)]
         cluster: ClusterId,
         /// Name of the first administrator.
         #[n(1)]
-        admin: String,
+        admin_name: String,
         /// The administrator's Unix login.
         #[n(2)]
-        unix: Option<String>,
+        unix_login: Option<String>,
     },
     /// The leader named in the envelope takes over. Commands of earlier leaders are rejected from
     /// here on.
@@ -38,21 +38,21 @@ pub enum Cluster {
         /// Wall-clock time since the backup, in milliseconds. The cluster skips the ids that it may
         /// have issued in that time, so an older backup skips more ids.
         #[n(1)]
-        after_ms: u64,
+        backup_age_ms: u64,
     },
     /// Raises the feature level to one that all coordinators support. The level is never lowered.
     #[n(4)]
-    RaiseFeatureLevel(#[n(0)] Raise),
+    RaiseFeatureLevel(#[n(0)] FeatureLevelRaise),
     /// Sets the voting coordinators from this log position on. Never proposed: each coordinator
     /// derives it from a Raft membership entry.
     #[n(5)]
-    Members {
+    SetVoters {
         /// The voters; during a membership change, the old ones.
         #[n(0)]
         voters: BTreeSet<MemberId>,
         /// The new voters during a membership change (Raft's joint consensus); otherwise `None`.
         #[n(1)]
-        joint: Option<BTreeSet<MemberId>>,
+        next_voters: Option<BTreeSet<MemberId>>,
     },
     /// Requests that a coordinator that has joined becomes a voter, even if the number of voters is
     /// then even.
@@ -67,17 +67,17 @@ pub enum Cluster {
     MemberLeft(#[n(0)] MemberId),
     /// Makes the current nodes the new arbiter set.
     #[n(9)]
-    CallRoll {
+    RotateArbiters {
         /// The number of the arbiter set that all nodes have persisted. The command is rejected if
         /// that is not the current set.
         #[n(0)]
-        after: u64,
+        persisted_set_number: u64,
     },
 }
 
 /// A request to raise the feature level, with the coordinators that support the new level.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Raise {
+pub struct FeatureLevelRaise {
     /// The new level.
     #[n(0)]
     pub level: FeatureLevel,
@@ -86,5 +86,5 @@ pub struct Raise {
     pub version: String,
     /// The coordinators that have just confirmed that they support the level.
     #[n(2)]
-    pub understood_by: BTreeSet<MemberId>,
+    pub supported_by: BTreeSet<MemberId>,
 }

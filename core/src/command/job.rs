@@ -1,7 +1,7 @@
 //! Commands about the lifecycle of a job.
 
-use crate::job::JobPlan;
-use crate::search::Draw;
+use crate::job::CompiledJob;
+use crate::search::SampledParameters;
 use minicbor::{Decode, Encode};
 use yard_common::id::{JobId, QueueId, TaskIndex, TaskRange, WorkspaceId};
 
@@ -10,7 +10,7 @@ use yard_common::id::{JobId, QueueId, TaskIndex, TaskRange, WorkspaceId};
 pub enum JobCommand {
     /// Submits a new job. The envelope must carry a request id.
     #[n(0)]
-    Submit(#[n(0)] Box<Submit>),
+    Submit(#[n(0)] Box<JobSubmission>),
     /// Replaces a job that has not started, keeping its owner and workspace. The indices of an
     /// array cannot change while another array depends on it by index.
     #[n(1)]
@@ -23,7 +23,7 @@ pub enum JobCommand {
         revision: u32,
         /// The new version of the job.
         #[n(2)]
-        new: Box<Submit>,
+        replacement: Box<JobSubmission>,
     },
     /// Changes the settings that may change even while the job runs.
     #[n(2)]
@@ -33,7 +33,7 @@ pub enum JobCommand {
         job: JobId,
         /// The new values.
         #[n(1)]
-        change: Adjust,
+        adjustment: JobAdjustment,
     },
     /// Cancels a job, or some of its tasks.
     #[n(3)]
@@ -112,7 +112,7 @@ pub enum JobCommand {
         revision: u32,
         /// The sampled parameters, for one trial each.
         #[n(2)]
-        draws: Vec<Draw>,
+        trial_parameters: Vec<SampledParameters>,
     },
 }
 
@@ -132,7 +132,7 @@ pub enum Interaction {
 
 /// A job as it is submitted.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Submit {
+pub struct JobSubmission {
     /// The job's workspace.
     #[n(0)]
     pub workspace: WorkspaceId,
@@ -144,7 +144,7 @@ pub struct Submit {
     pub experiment: Option<String>,
     /// The compiled job, on which decisions are based.
     #[n(3)]
-    pub plan: JobPlan,
+    pub compiled: CompiledJob,
     /// The canonical text of the job spec, which users and agents read.
     #[n(4)]
     pub spec: Box<str>,
@@ -152,7 +152,7 @@ pub struct Submit {
 
 /// New settings for a job. A field that is `None` keeps its value.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Adjust {
+pub struct JobAdjustment {
     /// The job's priority.
     #[n(0)]
     pub priority: Option<i32>,

@@ -13,16 +13,16 @@ impl Rejection {
 
     fn message(&self, name_of: impl Fn(Object) -> String) -> String {
         let display_name = |object: &Object| match object {
-            Object::Definition => "the secret".into(),
+            Object::ConfigEntry => "the secret".into(),
             Object::Member(id) => format!("coordinator {id}"),
             other => name_of(*other),
         };
         match self {
-            Rejection::NotFound(Object::Definition) => {
+            Rejection::NotFound(Object::ConfigEntry) => {
                 "the secret, registry login or setting does not exist".into()
             }
             Rejection::NotFound(object) => format!("{} does not exist", display_name(object)),
-            Rejection::AlreadyExists(Object::Definition) => {
+            Rejection::AlreadyExists(Object::ConfigEntry) => {
                 "the certificate is already revoked, or the request id was already used for a \
                  different request"
                     .into()
@@ -37,7 +37,7 @@ impl Rejection {
             Rejection::WrongState(object, problem) => {
                 format!("{} is {problem}", display_name(object))
             }
-            Rejection::LimitReached { what: problem, limit } => {
+            Rejection::LimitReached { detail: problem, limit } => {
                 format!("limit of {limit} reached: {problem}")
             }
             Rejection::InvalidArgument { field, problem } => format!("{field}: {problem}"),
@@ -59,7 +59,7 @@ impl Rejection {
             Rejection::BadToken => "the token is not valid: it is unknown, expired, already used, \
                                     or for another purpose; ask for a new one"
                 .into(),
-            Rejection::FeatureLevelTooLow { needed: required, have: current } => format!(
+            Rejection::FeatureLevelTooLow { required, current } => format!(
                 "this operation needs feature level {required}, but the cluster is at level \
                  {current}; upgrade all coordinators, then run `yard cluster raise-level`"
             ),
@@ -70,10 +70,12 @@ impl Rejection {
             Rejection::Revoked(object) => {
                 format!("{} is disabled or revoked; contact an admin", display_name(object))
             }
-            Rejection::BreaksRule => "internal error: the operation would corrupt the cluster \
+            Rejection::BreaksInvariant => {
+                "internal error: the operation would corrupt the cluster \
                                       state, so nothing was changed; run `yard doctor` and report \
                                       the bug"
-                .into(),
+                    .into()
+            }
         }
     }
 }

@@ -7,29 +7,31 @@
 mod access;
 pub mod capability;
 mod cluster;
-mod holder;
+mod config;
 mod job;
 mod message;
 mod node;
 mod path_check;
 mod plan;
+mod preconditions;
 mod reply;
-mod rules;
 mod setup;
 
 pub use crate::detail::Detail;
 pub use crate::feature::FEATURE_LEVEL_MAX;
-pub use access::{Access, Grant, Role, Scope};
-pub use capability::{Capability, Incapacity, check_capabilities};
-pub use cluster::{Cluster, Raise};
-pub use holder::{Holder, HolderLimit, LimitScope, PoolChange, PoolMount, QueueChange};
-pub use job::{Adjust, Interaction, JobCommand, Submit};
-pub use node::{Condition, DrainPlan, Inventory, NodeCommand};
-pub use path_check::{Lack, PathCheck, PathResult, check_needs, check_path_results};
-pub use plan::{MoreNodes, Placement, Plan, Promise, ShareChoice, Stop};
+pub use access::{AccessCommand, Grant, Role, TokenScope};
+pub use capability::{Capability, MissingCapabilityReason, check_capabilities};
+pub use cluster::{ClusterCommand, FeatureLevelRaise};
+pub use config::{ConfigCommand, PoolConfig, PoolMount, QueueConfig, QuotaLimits, QuotaScope};
+pub use job::{Interaction, JobAdjustment, JobCommand, JobSubmission};
+pub use node::{Condition, DrainSchedule, Inventory, NodeCommand};
+pub use path_check::{
+    AbsentPath, PathCheck, PathResult, check_path_results, check_required_mounts,
+};
+pub use plan::{AssignmentChoice, AttemptStop, NodeAddition, Placement, Plan, ResourcePromise};
+pub(crate) use preconditions::RequiredActor;
+pub use preconditions::{Preconditions, preconditions, required_level};
 pub use reply::{Object, Rejection, Reply};
-pub(crate) use rules::Need;
-pub use rules::{Rule, requires, rule};
 pub use setup::{Setup, SetupId, SetupReport, SetupStage};
 
 use crate::agent::Report;
@@ -54,7 +56,7 @@ pub struct Envelope {
     pub stamp: Stamp,
     /// The request id. The client generates it, so that a retry gets the original reply.
     #[n(3)]
-    pub request: Option<RequestId>,
+    pub request_id: Option<RequestId>,
 }
 
 /// The originator of a command.
@@ -94,13 +96,13 @@ pub struct Stamp {
 pub enum Command {
     /// Cluster lifecycle and coordinator membership.
     #[n(0)]
-    Cluster(#[n(0)] Cluster),
+    Cluster(#[n(0)] ClusterCommand),
     /// Users, roles, tokens, revocations, secrets.
     #[n(1)]
-    Access(#[n(0)] Access),
+    Access(#[n(0)] AccessCommand),
     /// Workspaces, pools, queues, quotas, settings and volumes.
     #[n(2)]
-    Holder(#[n(0)] Holder),
+    Config(#[n(0)] ConfigCommand),
     /// Node lifecycle.
     #[n(3)]
     Node(#[n(0)] NodeCommand),
@@ -129,11 +131,11 @@ impl Command {
     /// The command's category in the audit record. The strings are released, so they may differ
     /// from the names of the variants: `holder` stands for configuration.
     #[must_use]
-    pub fn family(&self) -> &'static str {
+    pub fn audit_category(&self) -> &'static str {
         match self {
             Command::Cluster(_) => "cluster",
             Command::Access(_) => "access",
-            Command::Holder(_) => "holder",
+            Command::Config(_) => "holder",
             Command::Node(_) => "node",
             Command::Job(JobCommand::Interact { interaction: Interaction::Exec, .. }) => "exec",
             Command::Job(JobCommand::Interact { interaction: Interaction::Forward(_), .. }) => {

@@ -1,13 +1,13 @@
 //! Commands about the lifecycle of a node.
 
-use super::{Capability, Incapacity, PathResult, SetupReport, capability};
+use super::{Capability, MissingCapabilityReason, PathResult, SetupReport, capability};
 use crate::feature;
-use crate::lease::{Lift, Lost};
-use crate::notice::NoticePlan;
+use crate::lease::{LiftPromises, MarkLost};
+use crate::notice::NoticeReport;
 use crate::provision::Evacuation;
 use minicbor::{Decode, Encode};
 use yard_common::Amounts;
-use yard_common::condition::{Bars, ConditionKind};
+use yard_common::condition::{BlockScope, ConditionKind};
 use yard_common::gpu::GpuDevice;
 use yard_common::id::{AllocationId, BootId, FeatureLevel, LeaseId, NodeId, TokenId};
 use yard_common::image::Digest;
@@ -34,7 +34,7 @@ pub enum NodeCommand {
     /// The agent reports its current inventory. A new boot id proves that no process from the
     /// previous boot still runs.
     #[n(1)]
-    Update {
+    UpdateInventory {
         /// The node; must be the actor.
         #[n(0)]
         node: NodeId,
@@ -56,10 +56,10 @@ pub enum NodeCommand {
     /// Marks a node `Lost`: a majority of the coordinators has promised never to renew its lease
     /// again.
     #[n(3)]
-    Lost(#[n(0)] Lost),
+    Lost(#[n(0)] MarkLost),
     /// The node sends heartbeats again, under its current lease.
     #[n(4)]
-    Returned {
+    ReachableAgain {
         /// The node.
         #[n(0)]
         node: NodeId,
@@ -70,7 +70,7 @@ pub enum NodeCommand {
     /// The node is alive, although some coordinators have promised not to renew its lease. Issues
     /// the next lease, to which those promises do not apply.
     #[n(10)]
-    Lift(#[n(0)] Lift),
+    LiftLeasePromises(#[n(0)] LiftPromises),
     /// Starts a maintenance window, for which the agent stops deliberately. Missed heartbeats are
     /// ignored during that time.
     #[n(5)]
@@ -81,24 +81,24 @@ pub enum NodeCommand {
         /// The duration in milliseconds, at most `MAINTENANCE_MS_MAX`. 0 ends the maintenance if
         /// the actor is the agent, and acts as [`NodeCommand::AgentBack`] otherwise.
         #[n(1)]
-        for_ms: u64,
+        duration_ms: u64,
     },
     /// The agent is back before its maintenance window ends, so work is placed on the node again.
     /// Its ranks may rely on the granted window, so the node is not marked `Lost` before the window
     /// ends.
     #[n(11)]
-    Back(#[n(0)] NodeId),
+    AgentBack(#[n(0)] NodeId),
     /// The node is about to shut down deliberately. Nothing new is placed on it, and its attempts
     /// are stopped so that they restart elsewhere.
     #[n(15)]
-    GoesDown {
+    ShuttingDown {
         /// The node. The actor is its agent or an operator.
         #[n(0)]
         node: NodeId,
         /// How long the shutdown may take, in milliseconds, at most `MAINTENANCE_MS_MAX`. Missed
         /// heartbeats are ignored during that time.
         #[n(1)]
-        for_ms: u64,
+        duration_ms: u64,
     },
     /// Drains a node: nothing new is placed on it, starting now or at a later time.
     #[n(6)]
@@ -108,7 +108,7 @@ pub enum NodeCommand {
         node: NodeId,
         /// The start, deadline and reason of the drain.
         #[n(1)]
-        plan: DrainPlan,
+        schedule: DrainSchedule,
     },
     /// Ends a drain or a cordon.
     #[n(7)]
@@ -128,7 +128,7 @@ pub enum NodeCommand {
         node: NodeId,
         /// UUID of the GPU or MIG instance.
         #[n(1)]
-        gpu: String,
+        gpu_uuid: String,
         /// A human-readable reason.
         #[n(2)]
         reason: String,
@@ -141,20 +141,20 @@ pub enum NodeCommand {
         node: NodeId,
         /// UUID of the GPU or MIG instance.
         #[n(1)]
-        gpu: String,
+        gpu_uuid: String,
     },
     /// Makes the node check its health conditions again.
     #[n(14)]
-    Check(#[n(0)] NodeId),
+    RequestHealthCheck(#[n(0)] NodeId),
     /// Replaces the cloud's notice about a node.
     #[n(16)]
-    Notice {
+    SetNotice {
         /// The node. The actor is its agent or an operator.
         #[n(0)]
         node: NodeId,
         /// The new notice; `None` clears it.
         #[n(1)]
-        plan: Option<NoticePlan>,
+        notice: Option<NoticeReport>,
     },
     /// Pins the image digest of an attempt, as one of its nodes resolved it. The first report wins.
     #[n(17)]
@@ -173,15 +173,15 @@ pub enum NodeCommand {
 
 /// When and how a node is drained.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct DrainPlan {
+pub struct DrainSchedule {
     /// The delay from the command to the start of the drain, in milliseconds; 0 for now. No attempt
     /// is placed that could still be running at that start.
     #[n(0)]
-    pub in_ms: u64,
+    pub delay_ms: u64,
     /// How long attempts may keep running after the start of the drain, in milliseconds; `None`
     /// lets them finish.
     #[n(1)]
-    pub deadline_ms: Option<u64>,
+    pub grace_ms: Option<u64>,
     /// A human-readable reason.
     #[n(2)]
     pub reason: String,
@@ -192,7 +192,7 @@ pub struct DrainPlan {
 pub struct Inventory {
     /// The kernel's boot id.
     #[n(0)]
-    pub boot: BootId,
+    pub boot_id: BootId,
     /// The CPU, memory and disk that jobs may use.
     #[n(1)]
     pub amounts: Amounts,
@@ -215,7 +215,7 @@ pub struct Inventory {
     /// The sequence number of the last requested health check that the agent has completed.
     #[n(7)]
     #[cbor(default)]
-    pub checked: u32,
+    pub completed_health_check: u32,
     /// The progress of the pool's setup since this boot; `None` if the agent has received no setup.
     #[n(8)]
     #[cbor(default)]
@@ -223,7 +223,7 @@ pub struct Inventory {
     /// The results of the requested path checks; `None` if none was requested.
     #[n(9)]
     #[cbor(default)]
-    pub looked: Option<Vec<PathResult>>,
+    pub path_results: Option<Vec<PathResult>>,
     /// The agent's capabilities, sorted by name; `None` from an agent that predates capabilities.
     #[n(10)]
     #[cbor(default)]
@@ -238,33 +238,39 @@ impl Inventory {
     /// Whether a health condition bars all new work from the node. Ignores the pool's setup, which
     /// [`Node`](crate::state::Node) tracks separately.
     #[must_use]
-    pub fn is_unwell(&self) -> bool {
-        let bars_node =
-            |kind: ConditionKind| kind.bars() == Bars::Node && kind != ConditionKind::Setup;
+    pub fn is_unhealthy(&self) -> bool {
+        let bars_node = |kind: ConditionKind| {
+            kind.block_scope() == BlockScope::Node && kind != ConditionKind::Setup
+        };
         self.conditions.iter().any(|condition| bars_node(condition.kind))
     }
 
     /// Whether the node has the named capability.
     #[must_use]
-    pub fn can(&self, name: &str) -> bool {
+    pub fn has_capability(&self, name: &str) -> bool {
         let reported = self.capability(name);
-        reported.map_or(capability::is_volume(name), |reported| reported.lacks.is_none())
+        reported.map_or(capability::is_volume_reachability(name), |reported| {
+            reported.unavailable_reason.is_none()
+        })
     }
 
     /// Why the node lacks the named capability; `None` if it has it.
     #[must_use]
-    pub fn incapacity(&self, name: &str) -> Option<Incapacity> {
+    pub fn missing_capability_reason(&self, name: &str) -> Option<MissingCapabilityReason> {
         match self.capability(name) {
-            Some(reported) => reported.lacks.clone().map(Incapacity::Lacks),
-            None if capability::is_volume(name) => None,
-            None => Some(Incapacity::Unknown(self.version.as_str().into())),
+            Some(reported) => reported
+                .unavailable_reason
+                .clone()
+                .map(MissingCapabilityReason::MissingPrerequisite),
+            None if capability::is_volume_reachability(name) => None,
+            None => Some(MissingCapabilityReason::UnknownToAgent(self.version.as_str().into())),
         }
     }
 
     /// The port on which the agent listens for other agents; `None` if it does not listen.
     #[must_use]
     pub fn peer_port(&self) -> Option<u16> {
-        self.capability(capability::GANG)?.found.parse().ok()
+        self.capability(capability::GANG)?.details.parse().ok()
     }
 
     /// The agent's report about the named capability.
@@ -276,15 +282,17 @@ impl Inventory {
     /// Removes the fields that a cluster at this feature level must not commit. Older coordinators
     /// would skip them, and their states would diverge.
     #[must_use]
-    pub fn at_level(mut self, level: FeatureLevel) -> Inventory {
-        self.looked = self.looked.filter(|_| level >= feature::REQUIRED_PATHS);
+    pub fn restricted_to_level(mut self, level: FeatureLevel) -> Inventory {
+        self.path_results = self.path_results.filter(|_| level >= feature::REQUIRED_PATHS);
         self.capabilities = self.capabilities.filter(|_| level >= feature::CAPABILITIES);
         self.evacuation = self.evacuation.filter(|_| level >= feature::PROVISIONING);
         if level < feature::POOL_VOLUMES {
             // No job requires a capability for a volume's reachability at this level.
             let without_volumes = |capabilities: Box<[Capability]>| {
                 let capabilities = capabilities.into_vec().into_iter();
-                capabilities.filter(|reported| !capability::is_volume(&reported.name)).collect()
+                capabilities
+                    .filter(|reported| !capability::is_volume_reachability(&reported.name))
+                    .collect()
             };
             self.capabilities = self.capabilities.map(without_volumes);
         }
@@ -300,14 +308,14 @@ pub struct Condition {
     pub kind: ConditionKind,
     /// The index of the affected device in the inventory, if the problem concerns a device.
     #[n(1)]
-    pub device: Option<u16>,
+    pub device_index: Option<u16>,
     /// When the problem began by the node's clock, in milliseconds since 1970. For display only.
     #[n(2)]
     pub since_wall_ms: u64,
     /// A human-readable explanation.
     #[n(3)]
-    pub why: String,
+    pub reason: String,
     /// Whether the condition persists until the node reboots, even if a check passes.
     #[n(4)]
-    pub until_boot: bool,
+    pub persists_until_reboot: bool,
 }

@@ -6,7 +6,7 @@
 use crate::detail::{self, Detail};
 use minicbor::{Decode, Encode};
 use std::fmt;
-use yard_common::limits::{LOOK_PATH_BYTES_MAX, LOOKS_MAX};
+use yard_common::limits::{PATH_CHECK_PATH_BYTES_MAX, PATH_CHECKS_MAX};
 
 /// A request to check that a path exists.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
@@ -21,10 +21,10 @@ pub struct PathCheck {
     pub login: Option<Box<str>>,
     /// Whether a file system must be mounted at the path.
     #[n(2)]
-    pub mounted: bool,
+    pub must_be_mounted: bool,
     /// Distinguishes repeated checks of a path, so that the result of an earlier one is ignored.
     #[n(3)]
-    pub nth: u64,
+    pub sequence: u64,
 }
 
 /// The result of a path check.
@@ -32,10 +32,10 @@ pub struct PathCheck {
 pub struct PathResult {
     /// The check that was requested.
     #[n(0)]
-    pub look: PathCheck,
+    pub check: PathCheck,
     /// The path that is absent; `None` if the checked path exists.
     #[n(1)]
-    pub lack: Option<Lack>,
+    pub absent_path: Option<AbsentPath>,
     /// Since when the result has held, by the node's clock, in milliseconds since 1970. For display
     /// only.
     #[n(2)]
@@ -44,35 +44,35 @@ pub struct PathResult {
 
 /// A path that is absent on a node.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Lack {
+pub struct AbsentPath {
     /// The checked path, or its first ancestor that is absent or empty. Everything below this path
     /// is absent too.
     #[n(0)]
-    pub from: Box<str>,
+    pub path: Box<str>,
     /// A human-readable explanation, such as `is empty`.
     #[n(1)]
-    pub why: Box<str>,
+    pub reason: Box<str>,
 }
 
-impl fmt::Display for Lack {
+impl fmt::Display for AbsentPath {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {}", self.from.trim_end_matches('/'), self.why)
+        write!(f, "{} {}", self.path.trim_end_matches('/'), self.reason)
     }
 }
 
-impl Lack {
+impl AbsentPath {
     /// Describes a path that does not exist.
     #[must_use]
-    pub fn of(path: &str) -> Lack {
-        Lack { from: path.into(), why: "is not there".into() }
+    pub fn not_found(path: &str) -> AbsentPath {
+        AbsentPath { path: path.into(), reason: "is not there".into() }
     }
 
     /// Whether `path` is the absent path or is below it.
     #[must_use]
     pub fn covers(&self, path: &str) -> bool {
-        let suffix = path.strip_prefix(&*self.from);
+        let suffix = path.strip_prefix(&*self.path);
         suffix.is_some_and(|suffix| {
-            suffix.is_empty() || suffix.starts_with('/') || self.from.ends_with('/')
+            suffix.is_empty() || suffix.starts_with('/') || self.path.ends_with('/')
         })
     }
 }
@@ -82,16 +82,18 @@ impl Lack {
 /// # Errors
 /// If there are too many results, or a text is too long.
 pub fn check_path_results(results: &[PathResult]) -> Result<(), Detail> {
-    if results.len() > LOOKS_MAX {
-        return Err(detail::too_many(results.len(), LOOKS_MAX));
+    if results.len() > PATH_CHECKS_MAX {
+        return Err(detail::too_many(results.len(), PATH_CHECKS_MAX));
     }
     let is_too_long = |result: &PathResult| {
-        let absent_text_len =
-            result.lack.as_ref().map_or(0, |absent| absent.from.len().max(absent.why.len()));
-        result.look.path.len().max(absent_text_len) > LOOK_PATH_BYTES_MAX
+        let absent_text_len = result
+            .absent_path
+            .as_ref()
+            .map_or(0, |absent| absent.path.len().max(absent.reason.len()));
+        result.check.path.len().max(absent_text_len) > PATH_CHECK_PATH_BYTES_MAX
     };
     if results.iter().any(is_too_long) {
-        return Err(detail::path_too_long(LOOK_PATH_BYTES_MAX));
+        return Err(detail::path_too_long(PATH_CHECK_PATH_BYTES_MAX));
     }
     Ok(())
 }
@@ -101,14 +103,14 @@ pub fn check_path_results(results: &[PathResult]) -> Result<(), Detail> {
 /// # Errors
 /// If there are too many paths, one is too long or not a normalized absolute path, or they are not
 /// strictly sorted.
-pub fn check_needs(paths: &[String]) -> Result<(), Detail> {
+pub fn check_required_mounts(paths: &[String]) -> Result<(), Detail> {
     // Each required path is one path check. Most checks are left for the paths that jobs miss.
-    let paths_max = LOOKS_MAX / 4;
+    let paths_max = PATH_CHECKS_MAX / 4;
     if paths.len() > paths_max {
         return Err(detail::too_many(paths.len(), paths_max));
     }
     for path in paths {
-        let is_valid_text = path.len() <= LOOK_PATH_BYTES_MAX && !path.contains(['\0', '\n']);
+        let is_valid_text = path.len() <= PATH_CHECK_PATH_BYTES_MAX && !path.contains(['\0', '\n']);
         let components = path.strip_prefix('/').map(|rest| rest.split('/'));
         let is_normalized = components.is_some_and(|mut components| {
             components.all(|component| !matches!(component, "" | "." | ".."))
@@ -129,17 +131,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_missing_path_covers_the_paths_below_it() {
-        let absent = Lack::of("/share");
+    fn an_absent_path_covers_the_paths_below_it() {
+        let absent = AbsentPath::not_found("/share");
         assert!(absent.covers("/share") && absent.covers("/share/ann/run"));
         assert!(!absent.covers("/shared") && !absent.covers("/"));
-        assert!(Lack::of("train").covers("train") && !Lack::of("train").covers("trainer"));
+        assert!(
+            AbsentPath::not_found("train").covers("train")
+                && !AbsentPath::not_found("train").covers("trainer")
+        );
     }
 
     #[test]
     fn required_mounts_must_be_normalized_absolute_and_sorted() {
         let check = |paths: &[&str]| {
-            check_needs(&paths.iter().map(|path| (*path).to_string()).collect::<Vec<_>>())
+            check_required_mounts(&paths.iter().map(|path| (*path).to_string()).collect::<Vec<_>>())
         };
         assert_eq!(check(&["/home", "/share/data"]), Ok(()));
         for invalid_paths in

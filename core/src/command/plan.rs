@@ -16,24 +16,24 @@ pub struct Plan {
     pub placements: Vec<Placement>,
     /// Attempts to stop, so that others can start.
     #[n(1)]
-    pub stops: Vec<Stop>,
+    pub stops: Vec<AttemptStop>,
     /// Resources to reserve for pending tasks. Replaces all earlier promises.
     #[n(2)]
-    pub promises: Vec<Promise>,
+    pub promises: Vec<ResourcePromise>,
     /// Additional nodes for running attempts; `None` if there are none.
     #[n(3)]
-    pub more_nodes: Option<Vec<MoreNodes>>,
+    pub node_additions: Option<Vec<NodeAddition>>,
     /// The decisions of queue policies: preemptions, switches to alternative shapes, and promotions
     /// by aging; `None` if there are none.
     #[n(4)]
-    pub decisions: Option<Box<PolicyDecisions>>,
+    pub policy_decisions: Option<Box<PolicyDecisions>>,
 }
 
 impl Plan {
     /// The preemptions that the plan starts.
     #[must_use]
     pub fn preemptions(&self) -> &[Preemption] {
-        self.decisions.as_ref().map_or(&[], |decisions| &decisions.preemptions)
+        self.policy_decisions.as_ref().map_or(&[], |decisions| &decisions.preemptions)
     }
 
     /// Whether there is nothing to commit.
@@ -42,8 +42,8 @@ impl Plan {
         self.placements.is_empty()
             && self.stops.is_empty()
             && self.promises.is_empty()
-            && self.more_nodes.is_none()
-            && self.decisions.is_none()
+            && self.node_additions.is_none()
+            && self.policy_decisions.is_none()
     }
 }
 
@@ -59,19 +59,19 @@ pub struct Placement {
     /// The chosen nodes, group by group in the order of the job's shape. The first node of the
     /// first group runs rank 0. Spares come last in their group.
     #[n(2)]
-    pub shares: Vec<ShareChoice>,
+    pub assignments: Vec<AssignmentChoice>,
 }
 
 /// The node and the GPUs that the scheduler chose for one assignment. Its CPU, memory and disk
 /// follow from the job's shape and the pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct ShareChoice {
+pub struct AssignmentChoice {
     /// The node.
     #[n(0)]
     pub node: NodeId,
     /// The index of the group in the job's shape.
     #[n(1)]
-    pub group: u8,
+    pub group_index: u8,
     /// The chosen GPUs.
     #[n(2)]
     pub gpus: GpuGrant,
@@ -80,18 +80,18 @@ pub struct ShareChoice {
 /// Additional spares for a running attempt. If the attempt then has more spares than its job
 /// requests, it stops so that the gang can grow onto them.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct MoreNodes {
+pub struct NodeAddition {
     /// The attempt's allocation.
     #[n(0)]
     pub allocation: AllocationId,
     /// The chosen nodes, sorted by id.
     #[n(1)]
-    pub shares: Vec<ShareChoice>,
+    pub assignments: Vec<AssignmentChoice>,
 }
 
 /// A decision to stop an attempt, for a preemption or a resize.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Stop {
+pub struct AttemptStop {
     /// The attempt's allocation.
     #[n(0)]
     pub allocation: AllocationId,
@@ -102,7 +102,7 @@ pub struct Stop {
 
 /// Resources promised to a task that does not hold them yet.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Promise {
+pub struct ResourcePromise {
     /// The job.
     #[n(0)]
     pub job: JobId,
@@ -114,5 +114,5 @@ pub struct Promise {
     pub nodes: Vec<NodeId>,
     /// When the promise takes effect, in `cluster_ms`.
     #[n(3)]
-    pub from_ms: u64,
+    pub starts_at_ms: u64,
 }

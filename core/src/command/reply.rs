@@ -21,7 +21,7 @@ pub enum Reply {
     Job(#[n(0)] JobId),
     /// The command created this object.
     #[n(2)]
-    Made(#[n(0)] Object),
+    Created(#[n(0)] Object),
     /// A node has joined or is reachable again, under this lease.
     #[n(3)]
     Node {
@@ -50,7 +50,7 @@ pub enum Reply {
     Reported(#[n(0)] Sequence),
     /// The number of timers that fired.
     #[n(7)]
-    Fired(#[n(0)] u32),
+    TimersFired(#[n(0)] u32),
     /// The cluster's new incarnation.
     #[n(8)]
     Incarnation(#[n(0)] Incarnation),
@@ -68,7 +68,7 @@ pub enum Reply {
         user: PrincipalId,
         /// The lifetime of the certificate, in milliseconds.
         #[n(1)]
-        life_ms: u64,
+        lifetime_ms: u64,
     },
 }
 
@@ -95,7 +95,7 @@ pub enum Object {
     Queue(#[n(0)] QueueId),
     /// A volume.
     #[n(6)]
-    Mount(#[n(0)] MountId),
+    Volume(#[n(0)] MountId),
     /// A node.
     #[n(7)]
     Node(#[n(0)] NodeId),
@@ -111,7 +111,7 @@ pub enum Object {
     /// A configuration entry without an id, such as a secret, setting, quota, revocation or
     /// reservation.
     #[n(11)]
-    Definition,
+    ConfigEntry,
     /// A coordinator.
     #[n(12)]
     Member(#[n(0)] MemberId),
@@ -133,12 +133,12 @@ impl fmt::Display for Object {
             Object::Token(id) => write!(f, "token {id}"),
             Object::Pool(id) => write!(f, "pool {id}"),
             Object::Queue(id) => write!(f, "queue {id}"),
-            Object::Mount(id) => write!(f, "mount {id}"),
+            Object::Volume(id) => write!(f, "mount {id}"),
             Object::Node(id) => write!(f, "node {id}"),
             Object::Job(id) => write!(f, "job {id}"),
             Object::Allocation(id) => write!(f, "allocation {id}"),
             Object::Experiment(id) => write!(f, "experiment {id}"),
-            Object::Definition => write!(f, "the definition"),
+            Object::ConfigEntry => write!(f, "the definition"),
             Object::Member(id) => write!(f, "member {id}"),
             Object::Machine(id) => write!(f, "machine {id}"),
             Object::Service(id) => write!(f, "service {id}"),
@@ -168,7 +168,7 @@ pub enum Rejection {
     LimitReached {
         /// Which quantity is limited, and how to stay within the limit.
         #[n(0)]
-        what: Detail,
+        detail: Detail,
         /// The value of the limit.
         #[n(1)]
         limit: u64,
@@ -207,10 +207,10 @@ pub enum Rejection {
     FeatureLevelTooLow {
         /// The level that the command needs.
         #[n(0)]
-        needed: FeatureLevel,
+        required: FeatureLevel,
         /// The cluster's level.
         #[n(1)]
-        have: FeatureLevel,
+        current: FeatureLevel,
     },
     /// The queue accepts no jobs.
     #[n(13)]
@@ -220,7 +220,7 @@ pub enum Rejection {
     Revoked(#[n(0)] Object),
     /// The command would break an invariant of the state, which indicates a bug.
     #[n(15)]
-    BreaksRule,
+    BreaksInvariant,
 }
 
 impl Rejection {
@@ -235,7 +235,7 @@ impl Rejection {
         match self {
             Rejection::NotAllowed(detail)
             | Rejection::WrongState(_, detail)
-            | Rejection::LimitReached { what: detail, .. }
+            | Rejection::LimitReached { detail, .. }
             | Rejection::InvalidArgument { problem: detail, .. }
             | Rejection::DoesNotFit(detail)
             | Rejection::InUse(_, detail) => Some(detail),
@@ -248,7 +248,7 @@ impl Rejection {
             | Rejection::FeatureLevelTooLow { .. }
             | Rejection::QueueClosed(_)
             | Rejection::Revoked(_)
-            | Rejection::BreaksRule => None,
+            | Rejection::BreaksInvariant => None,
         }
     }
 
@@ -271,7 +271,7 @@ impl Rejection {
             Rejection::FeatureLevelTooLow { .. } => ErrorCode::FeatureLevelTooLow,
             Rejection::QueueClosed(_) => ErrorCode::QueueClosed,
             Rejection::Revoked(_) => ErrorCode::Revoked,
-            Rejection::BreaksRule => ErrorCode::RuleBroken,
+            Rejection::BreaksInvariant => ErrorCode::RuleBroken,
         }
     }
 }

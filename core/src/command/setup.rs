@@ -1,9 +1,10 @@
 //! Pool setup: the script that each node of a pool runs before it accepts jobs, and its progress.
 
 use crate::detail::{self, Detail};
-use crate::encoding::hash_on;
+use crate::encoding::chained_hash;
 use crate::limits::{
-    SETUP_BYTES_MAX, SETUP_MS_MAX, SETUP_MS_MIN, SETUP_VARIABLE_BYTES_MAX, SETUP_VARIABLES_MAX,
+    SETUP_BYTES_MAX, SETUP_TIMEOUT_MS_MAX, SETUP_TIMEOUT_MS_MIN, SETUP_VARIABLE_BYTES_MAX,
+    SETUP_VARIABLES_MAX,
 };
 use minicbor::{Decode, Encode};
 use std::fmt;
@@ -13,7 +14,7 @@ use std::fmt;
 pub struct Setup {
     /// The script for `/bin/bash -c`.
     #[n(0)]
-    pub command: String,
+    pub script: String,
     /// Environment variables, unique and sorted by name. Not for secrets.
     #[n(1)]
     pub variables: Vec<(String, String)>,
@@ -72,13 +73,13 @@ impl SetupId {
     #[must_use]
     pub fn next(self, setup: Option<&Setup>) -> SetupId {
         let revision = self.revision.saturating_add(1);
-        let hash = setup.map_or(0, |setup| hash_on(u64::from(revision), setup).max(1));
+        let hash = setup.map_or(0, |setup| chained_hash(u64::from(revision), setup).max(1));
         SetupId { revision, hash }
     }
 
     /// Whether the id stands for a setup, and not for the absence of one.
     #[must_use]
-    pub fn is_some(self) -> bool {
+    pub fn has_setup(self) -> bool {
         self.hash != 0
     }
 }
@@ -95,7 +96,7 @@ impl Setup {
     /// # Errors
     /// The name of the invalid field, and its problem.
     pub fn check(&self) -> Result<(), (&'static str, Detail)> {
-        let script = &self.command;
+        let script = &self.script;
         if script.len() > SETUP_BYTES_MAX {
             let problem = detail::too_long(script.len(), SETUP_BYTES_MAX);
             return Err(("setup.command", problem));
@@ -103,10 +104,13 @@ impl Setup {
         if script.trim().is_empty() || script.contains('\0') {
             return Err(("setup.command", detail::invalid_setup_command()));
         }
-        if !(SETUP_MS_MIN..=SETUP_MS_MAX).contains(&self.timeout_ms) {
+        if !(SETUP_TIMEOUT_MS_MIN..=SETUP_TIMEOUT_MS_MAX).contains(&self.timeout_ms) {
             let timeout_ms = self.timeout_ms;
-            let problem =
-                detail::setup_timeout_out_of_range(timeout_ms, SETUP_MS_MIN, SETUP_MS_MAX);
+            let problem = detail::setup_timeout_out_of_range(
+                timeout_ms,
+                SETUP_TIMEOUT_MS_MIN,
+                SETUP_TIMEOUT_MS_MAX,
+            );
             return Err(("setup.timeout_ms", problem));
         }
         if self.variables.len() > SETUP_VARIABLES_MAX {
@@ -148,13 +152,13 @@ fn variable_problem(name: &str, value: &str) -> Option<Detail> {
 mod tests {
     use super::*;
 
-    fn setup() -> Setup {
-        Setup { command: "true".into(), variables: Vec::new(), timeout_ms: 1_000 }
+    fn valid_setup() -> Setup {
+        Setup { script: "true".into(), variables: Vec::new(), timeout_ms: 1_000 }
     }
 
     /// Applies a change to a valid setup, and returns the field that validation rejects.
     fn invalid_field(change: impl FnOnce(&mut Setup)) -> Option<&'static str> {
-        let mut setup = setup();
+        let mut setup = valid_setup();
         change(&mut setup);
         setup.check().err().map(|(field, _)| field)
     }
@@ -163,19 +167,25 @@ mod tests {
     fn validation_enforces_each_limit() {
         let variable_named = |name: &str| vec![(name.to_string(), "x".to_string())];
         assert_eq!(invalid_field(|_| ()), None);
-        assert_eq!(invalid_field(|setup| setup.command = "x".repeat(SETUP_BYTES_MAX)), None);
-        assert_eq!(invalid_field(|setup| setup.timeout_ms = SETUP_MS_MAX), None);
+        assert_eq!(invalid_field(|setup| setup.script = "x".repeat(SETUP_BYTES_MAX)), None);
+        assert_eq!(invalid_field(|setup| setup.timeout_ms = SETUP_TIMEOUT_MS_MAX), None);
         assert_eq!(invalid_field(|setup| setup.variables = variable_named("_A1")), None);
         let command_field = Some("setup.command");
         let timeout_field = Some("setup.timeout_ms");
         assert_eq!(
-            invalid_field(|setup| setup.command = "x".repeat(SETUP_BYTES_MAX + 1)),
+            invalid_field(|setup| setup.script = "x".repeat(SETUP_BYTES_MAX + 1)),
             command_field
         );
-        assert_eq!(invalid_field(|setup| setup.command = " \n".into()), command_field);
-        assert_eq!(invalid_field(|setup| setup.command = "a\0".into()), command_field);
-        assert_eq!(invalid_field(|setup| setup.timeout_ms = SETUP_MS_MIN - 1), timeout_field);
-        assert_eq!(invalid_field(|setup| setup.timeout_ms = SETUP_MS_MAX + 1), timeout_field);
+        assert_eq!(invalid_field(|setup| setup.script = " \n".into()), command_field);
+        assert_eq!(invalid_field(|setup| setup.script = "a\0".into()), command_field);
+        assert_eq!(
+            invalid_field(|setup| setup.timeout_ms = SETUP_TIMEOUT_MS_MIN - 1),
+            timeout_field
+        );
+        assert_eq!(
+            invalid_field(|setup| setup.timeout_ms = SETUP_TIMEOUT_MS_MAX + 1),
+            timeout_field
+        );
         for invalid_name in ["", "1A", "A-B", "YARD_X", "A=B"] {
             assert_eq!(
                 invalid_field(|setup| setup.variables = variable_named(invalid_name)),
@@ -219,18 +229,18 @@ mod tests {
 
     #[test]
     fn different_setups_have_different_ids() {
-        let first_id = SetupId::default().next(Some(&setup()));
-        assert_eq!((first_id.revision, first_id.is_some()), (1, true));
-        let mut other_setup = setup();
+        let first_id = SetupId::default().next(Some(&valid_setup()));
+        assert_eq!((first_id.revision, first_id.has_setup()), (1, true));
+        let mut other_setup = valid_setup();
         other_setup.timeout_ms += 1;
         assert_ne!(
             SetupId::default().next(Some(&other_setup)),
             first_id,
             "a restore can reuse a revision"
         );
-        assert_ne!(first_id.next(Some(&setup())).hash, first_id.hash);
+        assert_ne!(first_id.next(Some(&valid_setup())).hash, first_id.hash);
         let id_after_removal = first_id.next(None);
-        assert_eq!((id_after_removal.revision, id_after_removal.is_some()), (2, false));
+        assert_eq!((id_after_removal.revision, id_after_removal.has_setup()), (2, false));
         assert_eq!(id_after_removal.to_string(), "revision 2");
     }
 }

@@ -7,29 +7,29 @@ use yard_common::ExitCause;
 use yard_common::id::JobId;
 
 /// The fixed text of a key: before, between and after its two values.
-type Format = [&'static str; 3];
+type KeyFormat = [&'static str; 3];
 
-const FAILED: Format = ["attempts of jobs ", " failed here, at last: ", ""];
-const FAILED_ONLY_HERE: Format =
+const JOBS_FAILED: KeyFormat = ["attempts of jobs ", " failed here, at last: ", ""];
+const JOBS_FAILED_ONLY_HERE: KeyFormat =
     ["attempts of jobs ", " failed here and succeeded elsewhere, at last: ", ""];
-const LOST: Format = ["lost ", " times within ", " minutes, with what ran here"];
-const CLONED: Format =
+const LOST_REPEATEDLY: KeyFormat = ["lost ", " times within ", " minutes, with what ran here"];
+const CLONED_IDENTITY: KeyFormat =
     ["two machines take turns as this node, one is a copy of the other: ", " and ", ""];
 
 /// The message for a stored key. A key of an unknown format is shown unchanged.
 pub(crate) fn message(key: &str) -> String {
-    if let Some((jobs, cause)) = decode(FAILED, key) {
+    if let Some((jobs, cause)) = decode(JOBS_FAILED, key) {
         let cause = with_signal_name(cause);
         format!("attempts of jobs {jobs} failed on this node; last cause: {cause}")
-    } else if let Some((jobs, cause)) = decode(FAILED_ONLY_HERE, key) {
+    } else if let Some((jobs, cause)) = decode(JOBS_FAILED_ONLY_HERE, key) {
         let cause = with_signal_name(cause);
         format!(
             "attempts of jobs {jobs} failed on this node and succeeded elsewhere; last cause: \
              {cause}"
         )
-    } else if let Some((count, minutes)) = decode(LOST, key) {
+    } else if let Some((count, minutes)) = decode(LOST_REPEATEDLY, key) {
         format!("lost {count} times within {minutes} minutes while running jobs")
-    } else if let Some((first_address, second_address)) = decode(CLONED, key) {
+    } else if let Some((first_address, second_address)) = decode(CLONED_IDENTITY, key) {
         format!(
             "two machines use this node's identity, one is a copy of the other: {first_address} \
              and {second_address}"
@@ -49,34 +49,34 @@ fn with_signal_name(cause: &str) -> String {
 }
 
 /// The key for attempts of several jobs that failed through the node's fault.
-pub(crate) fn failed(jobs: &[JobId], last_cause: ExitCause) -> String {
-    encode(FAILED, &jobs_key(jobs), &cause_key(last_cause))
+pub(crate) fn jobs_failed_key(jobs: &[JobId], last_cause: ExitCause) -> String {
+    encode(JOBS_FAILED, &job_list(jobs), &cause_key(last_cause))
 }
 
 /// The key for attempts of several jobs that failed on the node, and succeeded on others.
-pub(crate) fn failed_only_here(jobs: &[JobId], last_cause: ExitCause) -> String {
-    encode(FAILED_ONLY_HERE, &jobs_key(jobs), &cause_key(last_cause))
+pub(crate) fn jobs_failed_only_here_key(jobs: &[JobId], last_cause: ExitCause) -> String {
+    encode(JOBS_FAILED_ONLY_HERE, &job_list(jobs), &cause_key(last_cause))
 }
 
 /// The key for a node that was lost repeatedly while it ran jobs.
-pub(crate) fn lost_repeatedly(count: usize, minutes: u64) -> String {
-    encode(LOST, &count.to_string(), &minutes.to_string())
+pub(crate) fn lost_repeatedly_key(count: usize, minutes: u64) -> String {
+    encode(LOST_REPEATEDLY, &count.to_string(), &minutes.to_string())
 }
 
 /// The key for two machines that share one node identity.
-pub(crate) fn cloned(first_address: &str, second_address: &str) -> String {
-    encode(CLONED, first_address, second_address)
+pub(crate) fn cloned_identity_key(first_address: &str, second_address: &str) -> String {
+    encode(CLONED_IDENTITY, first_address, second_address)
 }
 
-fn encode([prefix, separator, suffix]: Format, first: &str, second: &str) -> String {
+fn encode([prefix, separator, suffix]: KeyFormat, first: &str, second: &str) -> String {
     [prefix, first, separator, second, suffix].concat()
 }
 
-fn decode([prefix, separator, suffix]: Format, key: &str) -> Option<(&str, &str)> {
+fn decode([prefix, separator, suffix]: KeyFormat, key: &str) -> Option<(&str, &str)> {
     key.strip_prefix(prefix)?.strip_suffix(suffix)?.split_once(separator)
 }
 
-fn jobs_key(jobs: &[JobId]) -> String {
+fn job_list(jobs: &[JobId]) -> String {
     jobs.iter().map(JobId::to_string).collect::<Vec<_>>().join(", ")
 }
 

@@ -27,13 +27,13 @@ use yard_common::state::{JobState, NodeState, TaskState};
 pub(crate) const QUOTED_CHARS_MAX: usize = 80;
 
 /// The hold reason that is stored for a job submitted with `hold`. Hashed, so it never changes.
-pub(crate) const HELD_AT_SUBMIT: &str = "submitted with hold";
+pub(crate) const HOLD_REASON_SUBMITTED_HELD: &str = "submitted with hold";
 
 /// The reason that is stored for the drain of a machine's node. Hashed, so it never changes.
-pub(crate) const MACHINE_REMOVAL: &str = "its machine is being removed";
+pub(crate) const DRAIN_REASON_MACHINE_REMOVAL: &str = "its machine is being removed";
 
 /// The reason that is stored for tasks that a drain cancels. Hashed, so it never changes.
-pub(crate) fn terminated(machine: &str) -> Box<str> {
+pub(crate) fn cancel_reason_machine_removed(machine: &str) -> Box<str> {
     format!("machine {machine} was removed with --running terminate").into()
 }
 
@@ -127,7 +127,7 @@ pub(crate) fn role_key(role: Role) -> &'static str {
 
 impl State {
     /// How a key refers to an object: `queue gpu`, or `queue 3` if the queue does not exist.
-    pub(crate) fn key_of(&self, object: Object) -> String {
+    pub(crate) fn name_in_key(&self, object: Object) -> String {
         let kind_and_name = |kind: &str, name: Option<&str>, id: u32| match name {
             Some(name) => format!("{kind} {name}"),
             None => format!("{kind} {id}"),
@@ -149,12 +149,12 @@ impl State {
             }
             Object::Cluster
             | Object::Token(_)
-            | Object::Mount(_)
+            | Object::Volume(_)
             | Object::Node(_)
             | Object::Job(_)
             | Object::Allocation(_)
             | Object::Experiment(_)
-            | Object::Definition
+            | Object::ConfigEntry
             | Object::Machine(_)
             | Object::Service(_)
             | Object::Member(_) => object.to_string(),

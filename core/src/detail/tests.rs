@@ -4,8 +4,10 @@
 
 use super::catalog::KEYS;
 use super::*;
-use crate::command::{Actor, Cluster, Command, Envelope, Holder, Rejection, Reply, Stamp};
-use crate::encoding::{bytes_of, hash_on};
+use crate::command::{
+    Actor, ClusterCommand, Command, ConfigCommand, Envelope, Rejection, Reply, Stamp,
+};
+use crate::encoding::{chained_hash, encode_to_vec};
 use yard_common::ExitCause;
 use yard_common::cause::{LostReason, PrepareStep};
 use yard_common::id::{ClusterId, LeaderId, LogIndex, PrincipalId, QueueId};
@@ -13,7 +15,7 @@ use yard_common::image::Reference;
 
 /// The variants of `Rejection` that contained text, as commit dfbd0ab declares them.
 #[derive(Encode)]
-enum Released {
+enum ReleasedRejection {
     #[n(2)]
     NotAllowed(#[n(0)] String),
     #[n(3)]
@@ -21,7 +23,7 @@ enum Released {
     #[n(4)]
     LimitReached {
         #[n(0)]
-        what: String,
+        detail: String,
         #[n(1)]
         limit: u64,
     },
@@ -39,7 +41,7 @@ enum Released {
 }
 
 /// One rejection for each variant with a detail, and its released form.
-fn samples() -> [(Rejection, Released); 6] {
+fn sample_rejections() -> [(Rejection, ReleasedRejection); 6] {
     let job = Object::Job(JobId(7));
     let released_quota_text = "bytes of jobs of each user in queue gpu that have not ended, and \
                                of those that they wait for (1GiB; an operator can raise it: yard \
@@ -51,36 +53,39 @@ fn samples() -> [(Rejection, Released); 6] {
     [
         (
             Rejection::NotAllowed(needs_workspace_role(role_key(Role::User), WorkspaceId(1), "x")),
-            Released::NotAllowed("the role User in workspace 1".into()),
+            ReleasedRejection::NotAllowed("the role User in workspace 1".into()),
         ),
         (
             Rejection::WrongState(job, job_finished(JobState::Succeeded)),
-            Released::WrongState(job, "Succeeded".into()),
+            ReleasedRejection::WrongState(job, "Succeeded".into()),
         ),
         (
-            Rejection::LimitReached { what: quota_detail, limit },
-            Released::LimitReached { what: released_quota_text.into(), limit },
+            Rejection::LimitReached { detail: quota_detail, limit },
+            ReleasedRejection::LimitReached { detail: released_quota_text.into(), limit },
         ),
         (
             Rejection::invalid("tasks", range_detail),
-            Released::InvalidArgument { field: "tasks".into(), problem: released_range_text },
+            ReleasedRejection::InvalidArgument {
+                field: "tasks".into(),
+                problem: released_range_text,
+            },
         ),
         (
             Rejection::DoesNotFit(node_unfit("n1", Unfit::Unwell)),
-            Released::DoesNotFit("node n1: Unwell".into()),
+            ReleasedRejection::DoesNotFit("node n1: Unwell".into()),
         ),
         (
-            Rejection::InUse(job, pool_referenced(State::default().key_of(job))),
-            Released::InUse(job, "job 7 names it".into()),
+            Rejection::InUse(job, pool_referenced(State::default().name_in_key(job))),
+            ReleasedRejection::InUse(job, "job 7 names it".into()),
         ),
     ]
 }
 
 #[test]
 fn rejections_are_encoded_as_released() {
-    for (rejection, released) in samples() {
-        let bytes = bytes_of(&released);
-        assert_eq!(bytes_of(&rejection), bytes, "{rejection}");
+    for (rejection, released) in sample_rejections() {
+        let bytes = encode_to_vec(&released);
+        assert_eq!(encode_to_vec(&rejection), bytes, "{rejection}");
         assert_eq!(minicbor::decode::<Rejection>(&bytes).unwrap(), rejection);
     }
 }
@@ -89,9 +94,9 @@ fn rejections_are_encoded_as_released() {
 fn rewording_does_not_change_the_hash() {
     let hashes = |rejection: &Rejection| {
         let planned = Reply::Planned { placements: vec![Err(rejection.clone())] };
-        (hash_on(0, rejection), hash_on(0, &planned))
+        (chained_hash(0, rejection), chained_hash(0, &planned))
     };
-    for (rejection, _) in samples() {
+    for (rejection, _) in sample_rejections() {
         let mut reworded = rejection.clone();
         reworded.detail_mut().unwrap().set_message("new wording");
         assert_ne!(reworded.to_string(), rejection.to_string());
@@ -106,25 +111,28 @@ fn apply_hashes_a_rejection_as_released() {
         actor,
         leader: LeaderId { term: 1, member: MemberId(1) },
         stamp: Stamp { cluster_ms: 1, wall_ms: 1 },
-        request: None,
+        request_id: None,
     };
     let cluster = ClusterId::from_u128(1);
     let admin = "admin".into();
-    for command in [Cluster::LeaderStarted, Cluster::Initialise { cluster, admin, unix: None }] {
+    for command in [
+        ClusterCommand::LeaderStarted,
+        ClusterCommand::Initialize { cluster, admin_name: admin, unix_login: None },
+    ] {
         let applied =
             state.apply(LogIndex(1), &envelope(Actor::Leader), &Command::Cluster(command));
         applied.reply.unwrap();
     }
     let previous_hash = state.history_hash;
-    let remove_default_queue = Command::Holder(Holder::RemoveQueue(QueueId(0)));
+    let remove_default_queue = Command::Config(ConfigCommand::RemoveQueue(QueueId(0)));
     let applied =
         state.apply(LogIndex(2), &envelope(Actor::User(PrincipalId(0))), &remove_default_queue);
     let released_text = "what is called default stays";
     let released_reply: Result<Reply, _> =
-        Err(Released::InUse(Object::Queue(QueueId(0)), released_text.into()));
+        Err(ReleasedRejection::InUse(Object::Queue(QueueId(0)), released_text.into()));
     assert_eq!(
         state.history_hash,
-        hash_on(previous_hash, &(LogIndex(2), released_reply, &applied.events))
+        chained_hash(previous_hash, &(LogIndex(2), released_reply, &applied.events))
     );
     assert!(!applied.reply.unwrap_err().to_string().contains(released_text));
 }
@@ -135,7 +143,10 @@ fn durations_have_units_in_messages_and_stay_milliseconds_in_keys() {
     assert_eq!(detail.key(), "172800000 ms; the queue allows 5400000 ms");
     assert!(detail.to_string().starts_with("2d exceeds the queue's maximum of 1h30m;"), "{detail}");
     let detail = duration_out_of_range(500, 1_000, 60_000);
-    assert_eq!(bytes_of(&detail), bytes_of(&out_of_range(500_u64, 1_000_u64, 60_000_u64)));
+    assert_eq!(
+        encode_to_vec(&detail),
+        encode_to_vec(&out_of_range(500_u64, 1_000_u64, 60_000_u64))
+    );
     assert_eq!(detail.to_string(), "500ms is out of range; use a duration from 1s to 1m");
 }
 
@@ -164,23 +175,23 @@ fn cordon_keys_are_unchanged_and_shown_as_messages() {
     let jobs = [JobId(1), JobId(2)];
     for (key, released_key, message) in [
         (
-            cordon::failed(&jobs, ExitCause::GpuFault(79)),
+            cordon::jobs_failed_key(&jobs, ExitCause::GpuFault(79)),
             "attempts of jobs 1, 2 failed here, at last: GpuFault(xid 79)",
             "attempts of jobs 1, 2 failed on this node; last cause: GpuFault(xid 79)",
         ),
         (
-            cordon::failed_only_here(&jobs, ExitCause::Signaled(11)),
+            cordon::jobs_failed_only_here_key(&jobs, ExitCause::Signaled(11)),
             "attempts of jobs 1, 2 failed here and succeeded elsewhere, at last: Signaled(11)",
             "attempts of jobs 1, 2 failed on this node and succeeded elsewhere; last cause: \
              Signaled(SIGSEGV)",
         ),
         (
-            cordon::lost_repeatedly(3, 10),
+            cordon::lost_repeatedly_key(3, 10),
             "lost 3 times within 10 minutes, with what ran here",
             "lost 3 times within 10 minutes while running jobs",
         ),
         (
-            cordon::cloned("a", "b"),
+            cordon::cloned_identity_key("a", "b"),
             "two machines take turns as this node, one is a copy of the other: a and b",
             "two machines use this node's identity, one is a copy of the other: a and b",
         ),
@@ -197,7 +208,7 @@ fn cordon_keys_are_unchanged_and_shown_as_messages() {
         (ExitCause::OutOfMemory, "OutOfMemory"),
     ] {
         assert!(
-            cordon::failed(&jobs, cause).ends_with(&format!(": {released_text}")),
+            cordon::jobs_failed_key(&jobs, cause).ends_with(&format!(": {released_text}")),
             "{released_text}"
         );
     }

@@ -11,34 +11,38 @@ const HEADROOM_DIVISOR: u64 = 16;
 
 /// A class of similar nodes in a pool. `auto` amounts are a fraction of such a node.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Size {
+pub struct NodeSize {
     /// The number of GPUs per node, healthy or not.
     #[n(0)]
-    pub gpus: u32,
+    pub gpu_count: u32,
     /// The node's first GPU, without its UUID and health. It represents all GPUs of the node.
     #[n(1)]
-    pub gpu: Option<GpuDevice>,
+    pub first_gpu: Option<GpuDevice>,
     /// The CPUs per node, and the smallest memory and disk of any node in the class.
     #[n(2)]
     pub amounts: Amounts,
 }
 
-impl Size {
-    fn of(amounts: &Amounts, devices: &[GpuDevice]) -> Size {
+impl NodeSize {
+    fn of_node(amounts: &Amounts, devices: &[GpuDevice]) -> NodeSize {
         let anonymized =
             |device: &GpuDevice| GpuDevice { uuid: String::new(), healthy: true, ..device.clone() };
-        Size { gpus: devices.len() as u32, gpu: devices.first().map(anonymized), amounts: *amounts }
+        NodeSize {
+            gpu_count: devices.len() as u32,
+            first_gpu: devices.first().map(anonymized),
+            amounts: *amounts,
+        }
     }
 
     /// The properties in which all nodes of a class are equal.
-    fn key(&self) -> (u32, u64, &Option<GpuDevice>) {
-        (self.gpus, self.amounts.cpu_milli, &self.gpu)
+    fn class_key(&self) -> (u32, u64, &Option<GpuDevice>) {
+        (self.gpu_count, self.amounts.cpu_milli, &self.first_gpu)
     }
 
     /// Adds a node to the sorted sizes of its pool.
-    pub fn add(sizes: &mut Vec<Size>, amounts: &Amounts, devices: &[GpuDevice]) {
-        let new_size = Size::of(amounts, devices);
-        match sizes.binary_search_by(|size| size.key().cmp(&new_size.key())) {
+    pub fn add_node(sizes: &mut Vec<NodeSize>, amounts: &Amounts, devices: &[GpuDevice]) {
+        let new_size = NodeSize::of_node(amounts, devices);
+        match sizes.binary_search_by(|size| size.class_key().cmp(&new_size.class_key())) {
             Ok(index) => {
                 sizes[index].amounts = Amounts::min(&sizes[index].amounts, &new_size.amounts);
             }
@@ -54,13 +58,13 @@ impl Size {
             GpuCount::Part(_) => 1,
         };
         let gpu_matches =
-            gpus_needed == 0 || self.gpu.as_ref().is_some_and(|gpu| group.gpus.accepts(gpu));
+            gpus_needed == 0 || self.first_gpu.as_ref().is_some_and(|gpu| group.gpus.accepts(gpu));
         let fits = |request: RequestedAmount, amount: u64| match request {
             RequestedAmount::Auto => true,
             RequestedAmount::Exactly(requested) => requested <= amount,
         };
         gpu_matches
-            && gpus_needed <= self.gpus
+            && gpus_needed <= self.gpu_count
             && fits(group.requested_cpus(), self.amounts.cpu_milli)
             && fits(group.memory, self.amounts.memory_bytes)
     }
@@ -69,27 +73,31 @@ impl Size {
 /// The smallest node of a pool. Below the feature level `NODE_FAULTS`, `auto` amounts are a
 /// fraction of it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Floor {
+pub struct SmallestNode {
     /// The smallest CPU, memory and disk of any node of the pool, each taken separately.
     #[n(0)]
     pub amounts: Amounts,
     /// Smallest number of GPU devices of any node of the pool that has GPUs.
     #[n(1)]
-    pub gpus: u32,
+    pub gpu_count: u32,
 }
 
-impl Floor {
+impl SmallestNode {
     /// The smallest node after a node with these amounts and GPUs is added to the pool. `smallest`
     /// is `None` for a pool without nodes.
     #[must_use]
-    pub fn with(smallest: Option<Floor>, amounts: &Amounts, gpu_count: u32) -> Floor {
-        let Some(smallest) = smallest else { return Floor { amounts: *amounts, gpus: gpu_count } };
-        let gpu_count = match (smallest.gpus, gpu_count) {
+    pub fn including_node(
+        smallest: Option<SmallestNode>,
+        amounts: &Amounts,
+        gpu_count: u32,
+    ) -> SmallestNode {
+        let Some(smallest) = smallest else { return SmallestNode { amounts: *amounts, gpu_count } };
+        let gpu_count = match (smallest.gpu_count, gpu_count) {
             (0, new_count) => new_count,
             (old_count, 0) => old_count,
             (old_count, new_count) => old_count.min(new_count),
         };
-        Floor { amounts: Amounts::min(&smallest.amounts, amounts), gpus: gpu_count }
+        SmallestNode { amounts: Amounts::min(&smallest.amounts, amounts), gpu_count }
     }
 }
 
@@ -113,31 +121,32 @@ impl Group {
     /// shared CPUs. Without GPUs, `auto` is one CPU per rank, and the same fraction of memory as of
     /// CPUs.
     #[must_use]
-    pub fn auto_amounts(&self, sizes: &[Size]) -> Amounts {
+    pub fn auto_amounts(&self, sizes: &[NodeSize]) -> Amounts {
         let eligible_sizes = sizes.iter().filter(|size| size.could_run(self));
         let smallest_eligible = eligible_sizes
-            .map(|size| self.share_of(size))
+            .map(|size| self.amounts_on(size))
             .reduce(|left, right| Amounts::min(&left, &right));
         // If no node could run the group, this amount is only used to explain that to the user.
         let smallest_overall = || {
             sizes
                 .iter()
-                .map(|size| self.share_of(size))
+                .map(|size| self.amounts_on(size))
                 .reduce(|left, right| Amounts::min(&left, &right))
         };
-        let without_nodes = || self.share_of(&Size { gpus: 0, gpu: None, amounts: Amounts::ZERO });
+        let without_nodes =
+            || self.amounts_on(&NodeSize { gpu_count: 0, first_gpu: None, amounts: Amounts::ZERO });
         smallest_eligible.or_else(smallest_overall).unwrap_or_else(without_nodes)
     }
 
     /// The group's amounts on a node of this size.
-    fn share_of(&self, size: &Size) -> Amounts {
+    fn amounts_on(&self, size: &NodeSize) -> Amounts {
         let gpu_parts = self.gpus.parts();
-        let node_gpu_parts = u64::from(size.gpus) * u64::from(GPU_PARTS);
+        let node_gpu_parts = u64::from(size.gpu_count) * u64::from(GPU_PARTS);
         let usable = |amount: u64| amount - amount / HEADROOM_DIVISOR;
         let cpu_milli = match self.requested_cpus() {
             RequestedAmount::Exactly(milli) => milli,
             RequestedAmount::Auto => {
-                let milli = share(usable(size.amounts.cpu_milli), gpu_parts, node_gpu_parts);
+                let milli = fraction_of(usable(size.amounts.cpu_milli), gpu_parts, node_gpu_parts);
                 if milli < 1_000 { milli.max(1) } else { milli - milli % 1_000 }
             }
         };
@@ -145,9 +154,9 @@ impl Group {
         let memory_bytes = match self.memory {
             RequestedAmount::Exactly(bytes) => bytes,
             RequestedAmount::Auto if gpu_parts > 0 => {
-                share(usable_memory, gpu_parts, node_gpu_parts)
+                fraction_of(usable_memory, gpu_parts, node_gpu_parts)
             }
-            RequestedAmount::Auto => share(usable_memory, cpu_milli, size.amounts.cpu_milli),
+            RequestedAmount::Auto => fraction_of(usable_memory, cpu_milli, size.amounts.cpu_milli),
         };
         Amounts { cpu_milli, memory_bytes, disk_bytes: self.disk.0 }
     }
@@ -155,22 +164,22 @@ impl Group {
     /// Like [`Group::auto_amounts`], for clusters below the feature level `NODE_FAULTS`: a fraction
     /// of the pool's smallest node, without headroom.
     #[must_use]
-    pub fn amounts_at_first(&self, smallest: &Floor) -> Amounts {
+    pub fn legacy_auto_amounts(&self, smallest: &SmallestNode) -> Amounts {
         let gpu_parts = self.gpus.parts();
-        let node_gpu_parts = u64::from(smallest.gpus) * u64::from(GPU_PARTS);
+        let node_gpu_parts = u64::from(smallest.gpu_count) * u64::from(GPU_PARTS);
         let cpu_milli = match self.requested_cpus() {
             RequestedAmount::Exactly(milli) => milli,
             RequestedAmount::Auto => {
-                share(smallest.amounts.cpu_milli, gpu_parts, node_gpu_parts).max(1)
+                fraction_of(smallest.amounts.cpu_milli, gpu_parts, node_gpu_parts).max(1)
             }
         };
         let memory_bytes = match self.memory {
             RequestedAmount::Exactly(bytes) => bytes,
             RequestedAmount::Auto if gpu_parts > 0 => {
-                share(smallest.amounts.memory_bytes, gpu_parts, node_gpu_parts)
+                fraction_of(smallest.amounts.memory_bytes, gpu_parts, node_gpu_parts)
             }
             RequestedAmount::Auto => {
-                share(smallest.amounts.memory_bytes, cpu_milli, smallest.amounts.cpu_milli)
+                fraction_of(smallest.amounts.memory_bytes, cpu_milli, smallest.amounts.cpu_milli)
             }
         };
         Amounts { cpu_milli, memory_bytes, disk_bytes: self.disk.0 }
@@ -178,7 +187,7 @@ impl Group {
 }
 
 /// `amount * numerator / denominator`, rounded down. The fraction is capped at one.
-fn share(amount: u64, numerator: u64, denominator: u64) -> u64 {
+fn fraction_of(amount: u64, numerator: u64, denominator: u64) -> u64 {
     let numerator = u128::from(numerator.min(denominator));
     let denominator = u128::from(denominator.max(1));
     u64::try_from(u128::from(amount) * numerator / denominator).unwrap_or(u64::MAX)
@@ -196,7 +205,7 @@ mod tests {
         Amounts { cpu_milli: cpus * 1_000, memory_bytes: memory_gib * GIB, disk_bytes: 0 }
     }
 
-    fn size(gpu_count: u32, model: &str, cpus: u64, memory_gib: u64) -> Size {
+    fn size(gpu_count: u32, model: &str, cpus: u64, memory_gib: u64) -> NodeSize {
         let gpu = GpuDevice {
             uuid: String::new(),
             model: model.into(),
@@ -204,9 +213,9 @@ mod tests {
             mig: None,
             healthy: true,
         };
-        Size {
-            gpus: gpu_count,
-            gpu: (gpu_count > 0).then_some(gpu),
+        NodeSize {
+            gpu_count,
+            first_gpu: (gpu_count > 0).then_some(gpu),
             amounts: amounts(cpus, memory_gib),
         }
     }
@@ -224,14 +233,14 @@ mod tests {
         }
     }
 
-    fn auto(gpus: GpuCount) -> Group {
+    fn auto_group(gpus: GpuCount) -> Group {
         group(gpus, RequestedAmount::Auto, RequestedAmount::Auto)
     }
 
     #[test]
     fn auto_is_proportional_to_gpus_and_leaves_headroom() {
         let sizes = [size(8, "h100", 96, 960)];
-        let amounts_for = |gpus| auto(gpus).auto_amounts(&sizes);
+        let amounts_for = |gpus| auto_group(gpus).auto_amounts(&sizes);
         assert_eq!(amounts_for(GpuCount::Whole(2)), amounts(22, 225));
         // A one-CPU job fits next to a job that takes every GPU.
         assert_eq!(amounts_for(GpuCount::Whole(8)), amounts(90, 900));
@@ -239,7 +248,7 @@ mod tests {
         assert_eq!(amounts_for(GpuCount::Part(5_000)), half_gpu_amounts);
         // Less than one CPU is not rounded.
         let few_cpus = [size(8, "t4", 4, 64)];
-        assert_eq!(auto(GpuCount::Whole(1)).auto_amounts(&few_cpus).cpu_milli, 468);
+        assert_eq!(auto_group(GpuCount::Whole(1)).auto_amounts(&few_cpus).cpu_milli, 468);
     }
 
     #[test]
@@ -249,44 +258,45 @@ mod tests {
         let h100_server = size(8, "h100", 192, 2_048);
         let a100_server = size(8, "a100", 96, 1_024);
         let sizes = [cpu_only, workstation, a100_server, h100_server];
-        assert_eq!(auto(GpuCount::Whole(8)).auto_amounts(&sizes), amounts(90, 960));
-        let mut h100_only = auto(GpuCount::Whole(4));
+        assert_eq!(auto_group(GpuCount::Whole(8)).auto_amounts(&sizes), amounts(90, 960));
+        let mut h100_only = auto_group(GpuCount::Whole(4));
         h100_only.gpus.models = vec!["h100".into()];
         assert_eq!(h100_only.auto_amounts(&sizes), amounts(90, 960));
         // If a group also fits the workstation, it gets the workstation's smaller amounts on every
         // node.
-        assert_eq!(auto(GpuCount::Whole(1)).auto_amounts(&sizes), amounts(7, 60));
+        assert_eq!(auto_group(GpuCount::Whole(1)).auto_amounts(&sizes), amounts(7, 60));
         let many_cpus =
             group(GpuCount::None, RequestedAmount::Exactly(96_000), RequestedAmount::Auto);
         assert_eq!(many_cpus.auto_amounts(&sizes), amounts(96, 960));
-        let impossible = auto(GpuCount::Whole(16));
+        let impossible = auto_group(GpuCount::Whole(16));
         assert!(impossible.auto_amounts(&sizes).cpu_milli > 0);
     }
 
     #[test]
     fn auto_without_gpus_is_one_cpu_per_rank() {
         let sizes = [size(8, "h100", 96, 1_024)];
-        assert_eq!(auto(GpuCount::None).auto_amounts(&sizes), amounts(2, 20));
-        assert_eq!(auto(GpuCount::None).auto_amounts(&[]).cpu_milli, 2_000);
+        assert_eq!(auto_group(GpuCount::None).auto_amounts(&sizes), amounts(2, 20));
+        assert_eq!(auto_group(GpuCount::None).auto_amounts(&[]).cpu_milli, 2_000);
     }
 
     #[test]
     fn similar_nodes_have_one_size() {
         let mut sizes = Vec::new();
         for memory_gib in [64, 63, 65] {
-            Size::add(&mut sizes, &amounts(8, memory_gib), &[]);
+            NodeSize::add_node(&mut sizes, &amounts(8, memory_gib), &[]);
         }
         assert_eq!(sizes, [size(0, "", 8, 63)]);
     }
 
     #[test]
-    fn below_level_1_auto_is_a_share_of_the_smallest_node() {
-        let smallest = Floor { amounts: amounts(96, 960), gpus: 8 };
-        let amounts_for = |gpus| auto(gpus).amounts_at_first(&smallest);
+    fn legacy_auto_is_a_fraction_of_the_smallest_node() {
+        let smallest = SmallestNode { amounts: amounts(96, 960), gpu_count: 8 };
+        let amounts_for = |gpus| auto_group(gpus).legacy_auto_amounts(&smallest);
         assert_eq!(amounts_for(GpuCount::Whole(2)), amounts(24, 240));
         assert_eq!(amounts_for(GpuCount::Part(5_000)), amounts(6, 60));
         assert_eq!(amounts_for(GpuCount::None), amounts(2, 20));
-        let in_empty_pool = auto(GpuCount::Whole(2)).amounts_at_first(&Floor::default());
+        let in_empty_pool =
+            auto_group(GpuCount::Whole(2)).legacy_auto_amounts(&SmallestNode::default());
         assert_eq!((in_empty_pool.cpu_milli, in_empty_pool.memory_bytes), (1, 0));
     }
 }

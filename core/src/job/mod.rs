@@ -8,7 +8,7 @@ mod scheduling;
 mod sizing;
 
 pub use crate::agent::Isolation as IsolationClass;
-pub use auto::{Floor, Size};
+pub use auto::{NodeSize, SmallestNode};
 pub use sizing::Sizing;
 
 use crate::command::capability;
@@ -24,13 +24,13 @@ use yard_common::{Bytes, ExitCause};
 
 /// A compiled job.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct JobPlan {
+pub struct CompiledJob {
     /// The job's name, which need not be unique.
     #[n(0)]
     pub name: Box<str>,
     /// The resources that one task needs.
     #[n(1)]
-    pub shape: Shape,
+    pub shape: TaskShape,
     /// From -1000 to 1000. Jobs with a higher priority are scheduled first.
     #[n(2)]
     pub priority: i32,
@@ -42,10 +42,10 @@ pub struct JobPlan {
     pub not_before_wall_ms: Option<u64>,
     /// The jobs that this job depends on.
     #[n(5)]
-    pub after: Dependencies,
+    pub dependencies: Dependencies,
     /// Whether the job is submitted in the held state.
     #[n(6)]
-    pub hold: bool,
+    pub starts_held: bool,
     /// Whether the job may be preempted; `None` for its queue's default.
     #[n(7)]
     pub preemptible: Option<bool>,
@@ -57,27 +57,27 @@ pub struct JobPlan {
     pub grace_ms: u64,
     /// How long a node may prepare, in milliseconds.
     #[n(10)]
-    pub prepare_ms: u64,
+    pub prepare_timeout_ms: u64,
     /// What happens to the ranks when a node becomes unreachable.
     #[n(11)]
     pub isolation: Isolation,
     /// Which ranks' exits decide the outcome of an attempt.
     #[n(12)]
-    pub decides: Decides,
+    pub success_rule: SuccessRule,
     /// The tasks of an array, a search or a batch scoring job; `None` for a job with a single task.
     #[n(13)]
     pub array: Option<Array>,
     /// The job's alternative shapes (`any_of` in a job file) other than `shape`, in order of
     /// preference.
     #[n(14)]
-    pub any_of: Vec<Shape>,
+    pub other_shapes: Vec<TaskShape>,
     /// How long all ranks may be stalled before the attempt is stopped, in milliseconds; `None` for
     /// no limit.
     #[n(15)]
-    pub stall_kill_ms: Option<u64>,
+    pub stall_timeout_ms: Option<u64>,
     /// The paths that must exist on the job's nodes, as far as they are known at submission.
     #[n(16)]
-    pub needs: Option<RequiredPaths>,
+    pub required_paths: Option<RequiredPaths>,
     /// The code that was uploaded with the job.
     #[n(17)]
     pub code: Option<Box<CodeRef>>,
@@ -99,11 +99,11 @@ pub struct JobPlan {
     pub batch_size: Option<u32>,
     /// The events that are sent to webhooks.
     #[n(23)]
-    pub notify: Option<Vec<Subscription>>,
+    pub subscriptions: Option<Vec<Subscription>>,
     /// The index of `shape` in the order of preference; `None` until the job has switched shapes,
     /// which means the first.
     #[n(24)]
-    pub chosen: Option<u8>,
+    pub shape_index: Option<u8>,
 }
 
 /// How long a stop waits for a checkpoint.
@@ -112,11 +112,11 @@ pub struct CheckpointPolicy {
     /// The wait after the request, and after each progress report, in milliseconds
     /// (`checkpoint.notice` in a job file).
     #[n(0)]
-    pub notice_ms: u64,
+    pub wait_ms: u64,
     /// The maximum total wait after the request, unless `wait_ms` is longer, in milliseconds
     /// (`checkpoint.max_grace` in a job file).
     #[n(1)]
-    pub max_grace_ms: u64,
+    pub total_wait_ms_max: u64,
 }
 
 /// Paths that a job needs on its nodes.
@@ -143,7 +143,7 @@ impl RequiredPaths {
 
     /// The required path that was missing, if `cause` means that an attempt did not find one.
     #[must_use]
-    pub fn missed(&self, cause: ExitCause) -> Option<&str> {
+    pub fn missing_path(&self, cause: ExitCause) -> Option<&str> {
         match cause {
             ExitCause::PrepareFailed(PrepareStep::Workdir) => self.workdir.as_deref(),
             // ENOENT, ENOTDIR.
@@ -160,7 +160,7 @@ impl RequiredPaths {
 /// Which exits decide the outcome of an attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
-pub enum Decides {
+pub enum SuccessRule {
     /// The attempt succeeds when every rank exits with 0. Any other exit stops the gang.
     #[n(0)]
     EveryRank,
@@ -177,19 +177,19 @@ pub struct CodeRef {
     /// SHA-256 of the bundle's manifest, which lists the hash of each file.
     #[n(0)]
     #[cbor(with = "minicbor::bytes")]
-    pub tree: [u8; 32],
+    pub manifest_sha256: [u8; 32],
     /// The total size of the files.
     #[n(1)]
-    pub bytes: u64,
+    pub total_bytes: u64,
     /// The number of files.
     #[n(2)]
-    pub files: u32,
+    pub file_count: u32,
     /// The git revision of the files, for display. It has a `+` if they have uncommitted changes.
     #[n(3)]
     pub revision: Option<Box<str>>,
 }
 
-impl JobPlan {
+impl CompiledJob {
     /// The tasks of the job. A job that is not an array has the single task 0.
     #[must_use]
     pub fn tasks(&self) -> TaskRange {
@@ -198,14 +198,14 @@ impl JobPlan {
 
     /// Whether each task needs several nodes at the same time.
     #[must_use]
-    pub fn is_gang(&self) -> bool {
+    pub fn is_multi_node(&self) -> bool {
         self.shape.nodes_min() > 1
     }
 
     /// Whether a task's results are saved before its exit is reported.
     #[must_use]
-    pub fn saves(&self) -> bool {
-        let mut capabilities = self.shape.place.needs.iter().flatten();
+    pub fn saves_results(&self) -> bool {
+        let mut capabilities = self.shape.selector.required_capabilities.iter().flatten();
         capabilities.any(|name| **name == *capability::SAVE)
     }
 
@@ -218,20 +218,25 @@ impl JobPlan {
     /// The coordinator memory that the trials of a search count toward the owner's quota, in bytes.
     #[must_use]
     pub fn trial_bytes(&self) -> u64 {
-        self.search.as_ref().map_or(0, |search| search.bytes)
+        self.search.as_ref().map_or(0, |search| search.memory_bytes)
     }
 
     /// Whether its ranks run in an image.
     #[must_use]
     pub fn has_image(&self) -> bool {
-        self.shape.place.needs.iter().flatten().any(|name| **name == *capability::IMAGE)
+        self.shape
+            .selector
+            .required_capabilities
+            .iter()
+            .flatten()
+            .any(|name| **name == *capability::IMAGE)
     }
 
     /// Adds a capability that the job's nodes must have. Returns whether it is new.
-    pub fn require(&mut self, name: &str) -> bool {
+    pub fn require_capability(&mut self, name: &str) -> bool {
         let mut is_new = false;
-        for shape in std::iter::once(&mut self.shape).chain(&mut self.any_of) {
-            let capabilities = shape.place.needs.get_or_insert_default();
+        for shape in std::iter::once(&mut self.shape).chain(&mut self.other_shapes) {
+            let capabilities = shape.selector.required_capabilities.get_or_insert_default();
             if let Err(index) = capabilities.binary_search_by(|required| (**required).cmp(name)) {
                 capabilities.insert(index, name.into());
                 is_new = true;
@@ -251,14 +256,20 @@ impl JobPlan {
     /// - they are trials or batch workers;
     /// - they have metric sources, whose reader serves only one task.
     #[must_use]
-    pub fn chains(&self) -> bool {
+    pub fn can_chain(&self) -> bool {
         self.shape.is_single_node()
             && self.isolation.class != IsolationClass::Strict
-            && !self.saves()
+            && !self.saves_results()
             && self.checkpoint.is_none()
             && !self.has_image()
             && !self.reports_progress()
-            && !self.shape.place.needs.iter().flatten().any(|name| **name == *capability::METRICS)
+            && !self
+                .shape
+                .selector
+                .required_capabilities
+                .iter()
+                .flatten()
+                .any(|name| **name == *capability::METRICS)
     }
 }
 
@@ -280,7 +291,7 @@ pub struct Array {
     /// empty, and the positions are the indices.
     #[n(3)]
     #[cbor(default)]
-    pub shown: Vec<TaskRange>,
+    pub user_indices: Vec<TaskRange>,
 }
 
 /// The jobs that a job depends on (`after` in a job file). All are older than that job, so there
@@ -289,32 +300,32 @@ pub struct Array {
 pub struct Dependencies {
     /// Jobs that must have succeeded.
     #[n(0)]
-    pub ok: Vec<JobId>,
+    pub on_success: Vec<JobId>,
     /// Jobs that must have finished, with any outcome.
     #[n(1)]
-    pub any: Vec<JobId>,
+    pub on_any_outcome: Vec<JobId>,
     /// Jobs that must have finished without success.
     #[n(2)]
-    pub failed: Vec<JobId>,
+    pub on_failure: Vec<JobId>,
     /// Arrays with the same indices (`after.each`): task `i` waits for the success of their task
     /// `i`.
     #[n(3)]
-    pub each: Vec<JobId>,
+    pub per_index: Vec<JobId>,
 }
 
 impl Dependencies {
     /// The dependencies on whole jobs, as opposed to per-index ones, each with its required
     /// outcome.
-    pub fn whole(&self) -> impl Iterator<Item = (JobId, RequiredOutcome)> {
-        let on_success = self.ok.iter().map(|job| (*job, RequiredOutcome::Success));
-        let on_any_outcome = self.any.iter().map(|job| (*job, RequiredOutcome::End));
-        let on_failure = self.failed.iter().map(|job| (*job, RequiredOutcome::Failure));
+    pub fn whole_jobs(&self) -> impl Iterator<Item = (JobId, RequiredOutcome)> {
+        let on_success = self.on_success.iter().map(|job| (*job, RequiredOutcome::Success));
+        let on_any_outcome = self.on_any_outcome.iter().map(|job| (*job, RequiredOutcome::Any));
+        let on_failure = self.on_failure.iter().map(|job| (*job, RequiredOutcome::Failure));
         on_success.chain(on_any_outcome).chain(on_failure)
     }
 
     /// The ids of all dependencies, including the per-index ones.
-    pub fn all(&self) -> impl Iterator<Item = JobId> {
-        self.whole().map(|(job, _)| job).chain(self.each.iter().copied())
+    pub fn job_ids(&self) -> impl Iterator<Item = JobId> {
+        self.whole_jobs().map(|(job, _)| job).chain(self.per_index.iter().copied())
     }
 }
 
@@ -324,7 +335,7 @@ pub enum RequiredOutcome {
     /// `Succeeded`.
     Success,
     /// Any terminal state.
-    End,
+    Any,
     /// `Failed` or `Cancelled`.
     Failure,
 }
@@ -332,23 +343,23 @@ pub enum RequiredOutcome {
 /// The resources that one task needs; unrelated to a provider's machine shape. Equal shapes are
 /// interned, so that the scheduler checks the fit once for all their tasks.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
-pub struct Shape {
+pub struct TaskShape {
     /// The required pool; `None` for any pool that the queue allows.
     #[n(0)]
     pub pool: Option<PoolId>,
     /// Whether the task takes whole nodes, regardless of the amounts that it requests.
     #[n(1)]
-    pub exclusive: bool,
+    pub is_exclusive: bool,
     /// The groups of the gang; they start together.
     #[n(2)]
     #[cbor(decode_with = "crate::encoding::exact_list")]
     pub groups: Vec<Group>,
     /// The constraints on the choice of nodes (`place` in a job file).
     #[n(3)]
-    pub place: NodeSelector,
+    pub selector: NodeSelector,
 }
 
-impl Shape {
+impl TaskShape {
     /// The minimum number of nodes of the gang.
     #[must_use]
     pub fn nodes_min(&self) -> u32 {
@@ -420,15 +431,15 @@ pub struct NodeSelector {
     /// A topology level, such as `rack`, in which all nodes must be in the same domain
     /// (`place.within`).
     #[n(3)]
-    pub within: Option<String>,
+    pub required_topology_level: Option<String>,
     /// A topology level in which the nodes should be in the same domain if possible
     /// (`place.prefer`).
     #[n(4)]
-    pub prefer: Option<String>,
+    pub preferred_topology_level: Option<String>,
     /// The capabilities that every node must have, sorted; `None` if agents of every version can
     /// run the job. See [`crate::command::capability`].
     #[n(5)]
-    pub needs: Option<Vec<Box<str>>>,
+    pub required_capabilities: Option<Vec<Box<str>>>,
     /// Whether the nodes must be spot machines, or must not be; `None` for either.
     #[n(6)]
     pub spot: Option<bool>,

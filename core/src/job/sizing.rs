@@ -4,7 +4,7 @@
 //! queueing and quotas treat it like any other gang, and only apply distinguishes spares from nodes
 //! that run ranks.
 
-use super::JobPlan;
+use super::CompiledJob;
 use minicbor::{Decode, Encode};
 use std::ops::RangeInclusive;
 
@@ -13,7 +13,7 @@ use std::ops::RangeInclusive;
 pub struct Sizing {
     /// The index of the group that has the spares, and whose size may change.
     #[n(0)]
-    pub group: u8,
+    pub group_index: u8,
     /// The number of nodes in that group that run nothing until another node is lost.
     #[n(1)]
     pub spares: u32,
@@ -23,7 +23,7 @@ pub struct Sizing {
     pub regrow_after_ms: u64,
 }
 
-impl JobPlan {
+impl CompiledJob {
     /// The job's sizing. The default has no spares.
     #[must_use]
     pub fn sizing(&self) -> Sizing {
@@ -34,7 +34,7 @@ impl JobPlan {
     #[must_use]
     pub fn spares_of(&self, group_index: usize) -> u32 {
         let sizing = self.sizing();
-        if usize::from(sizing.group) == group_index { sizing.spares } else { 0 }
+        if usize::from(sizing.group_index) == group_index { sizing.spares } else { 0 }
     }
 
     /// The minimum and maximum number of a group's nodes that run ranks, that is, without the
@@ -43,7 +43,7 @@ impl JobPlan {
     /// # Panics
     /// If there is no such group.
     #[must_use]
-    pub fn running_nodes(&self, group_index: usize) -> RangeInclusive<u32> {
+    pub fn running_node_range(&self, group_index: usize) -> RangeInclusive<u32> {
         let spares = self.spares_of(group_index);
         let group = &self.shape.groups[group_index];
         group.nodes_min.saturating_sub(spares)..=group.nodes_max.saturating_sub(spares)

@@ -4,24 +4,24 @@
 //! default file in the user's home directory is usually for a single machine, so the wrapper passes
 //! another file, which only selects multi-process mode.
 
-use super::{Decides, Gang, Launcher, Starts, Wiring};
+use super::{Gang, Launcher, StartMode, SuccessRule, Wiring};
 use crate::command::capability;
 use yard_common::spec::JobSpec;
 use yard_common::spec::run::Launch;
 
 pub(super) const ACCELERATE: Launcher = Launcher {
     launch: Launch::Accelerate,
-    decides: Decides::EveryRank,
-    needs: &[capability::FRAMEWORKS],
-    program: None,
-    wire,
+    success_rule: SuccessRule::EveryRank,
+    required_capabilities: &[capability::FRAMEWORKS],
+    starter_program: None,
+    build_wiring: wire,
 };
 
 /// The script that wraps `accelerate`. [`super::Wrapper::new`] defines `$next` as the real program,
 /// and `$each` as the number of processes per rank. The distributed type is set in a file, because
 /// its flag conflicts with `--use_fsdp` and similar flags. The last flag keeps Accelerate from
 /// starting `pdsh` for DeepSpeed.
-const LAUNCH: &str = r#"[ "$1" = launch ] || exec "$next" "$@"
+const WRAPPER_SCRIPT: &str = r#"[ "$1" = launch ] || exec "$next" "$@"
 shift
 config=$YARD_JOB_TEMP/accelerate.yaml
 echo 'distributed_type: MULTI_GPU' >"$config"
@@ -32,10 +32,10 @@ exec "$next" launch --config_file "$config" \
     --deepspeed_multinode_launcher standard "$@"
 "#;
 
-fn wire(spec: &JobSpec, gang: &Gang<'_>) -> Wiring {
-    Wiring::new(Starts::Ranks)
-        .with_port()
-        .wrap("accelerate", LAUNCH)
-        .with_threads(spec, gang)
+fn build_wiring(spec: &JobSpec, gang: &Gang<'_>) -> Wiring {
+    Wiring::new(StartMode::Ranks)
+        .with_rendezvous_port()
+        .with_wrapper("accelerate", WRAPPER_SCRIPT)
+        .with_threads_per_process(spec, gang)
         .with_network_variables(spec, gang)
 }

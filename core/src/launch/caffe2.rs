@@ -2,18 +2,18 @@
 //! directory. The job's script selects its shard by `AZ_BATCHAI_TASK_INDEX`, the variable that
 //! Azure Batch AI set for this purpose.
 
-use super::{Decides, Launcher, Starts, Wiring};
+use super::{Launcher, StartMode, SuccessRule, Wiring};
 use crate::command::capability;
 use yard_common::spec::run::Launch;
 
 pub(super) const CAFFE2: Launcher = Launcher {
     launch: Launch::Caffe2,
-    decides: Decides::EveryRank,
-    needs: &[capability::LAUNCH],
-    program: None,
-    wire: |spec, gang| {
-        Wiring::new(Starts::Ranks)
-            .set("AZ_BATCHAI_TASK_INDEX", "${YARD_RANK}")
+    success_rule: SuccessRule::EveryRank,
+    required_capabilities: &[capability::LAUNCH],
+    starter_program: None,
+    build_wiring: |spec, gang| {
+        Wiring::new(StartMode::Ranks)
+            .with_variable("AZ_BATCHAI_TASK_INDEX", "${YARD_RANK}")
             .with_network_variables(spec, gang)
     },
 };

@@ -1,12 +1,12 @@
 //! Compiles a job and a node's position in its gang into the launch spec for that node.
 
-use super::data::{self, Sources};
-use super::program::program;
+use super::data::{self, DataSources};
+use super::program::compile_command;
 use super::spec::{
-    Bound, Checkpoint, GpuView, LaunchSpec, Limits, Output, Prepare, Program, RankPort, Starts,
-    Stop, Variable,
+    Checkpoint, GpuView, LaunchSpec, LimitValue, Limits, Output, PrepareCommand, Program, RankPort,
+    StartMode, Stop, Variable,
 };
-use super::{Gang, Network, Tracker, Wiring, launcher, progress, shared};
+use super::{Gang, Network, Tracker, Wiring, find_launcher, search_and_batch, shared_temp};
 use crate::retry::CausePattern;
 use thiserror::Error;
 use yard_common::spec::JobSpec;
@@ -24,18 +24,18 @@ use yard_common::{Bytes, ExitCause};
 pub enum CompileError {
     /// The launcher is unknown. Only a later version can have accepted such a job.
     #[error("this version has no launcher {0}")]
-    Launcher(Launch),
+    UnknownLauncher(Launch),
     /// The gang does not match the job: the node is not in the gang, or its group has no command.
-    #[error("node {here} of {nodes} runs no group of the job")]
-    Group {
+    #[error("node {node_index} of {node_count} runs no group of the job")]
+    NoSuchGroup {
         /// The index of the node in the gang.
-        here: usize,
+        node_index: usize,
         /// The number of nodes in the gang.
-        nodes: usize,
+        node_count: usize,
     },
     /// The volume with this name was removed after the job was accepted.
     #[error("the workspace no longer has the volume {0}; re-create it with yard mount create")]
-    Volume(Box<str>),
+    VolumeRemoved(Box<str>),
 }
 
 /// Compiles the launch spec for the node at `gang.node_index`.
@@ -45,73 +45,75 @@ pub enum CompileError {
 pub fn compile(
     spec: &JobSpec,
     gang: &Gang<'_>,
-    sources: &Sources<'_>,
+    sources: &DataSources<'_>,
 ) -> Result<LaunchSpec, CompileError> {
-    let launcher = launcher(spec.launch).ok_or(CompileError::Launcher(spec.launch))?;
-    let no_group = || CompileError::Group { here: gang.here, nodes: gang.nodes.len() };
-    let node = gang.nodes.get(gang.here).ok_or_else(no_group)?;
-    let role_command = spec.roles.get(usize::from(node.group)).map(|role| &role.command);
+    let launcher = find_launcher(spec.launch).ok_or(CompileError::UnknownLauncher(spec.launch))?;
+    let no_group =
+        || CompileError::NoSuchGroup { node_index: gang.node_index, node_count: gang.nodes.len() };
+    let node = gang.nodes.get(gang.node_index).ok_or_else(no_group)?;
+    let role_command = spec.roles.get(usize::from(node.group_index)).map(|role| &role.command);
     let command = role_command.or(spec.command.as_ref()).ok_or_else(no_group)?;
     let Wiring {
         starts,
-        has_port: has_rendezvous_port,
+        has_rendezvous_port,
         mut variables,
         wrappers,
         command_prefix,
-        replacement: replacement_program,
-    } = (launcher.wire)(spec, gang);
-    variables.extend(shared::variables(spec, gang));
+        replacement_program,
+    } = (launcher.build_wiring)(spec, gang);
+    variables.extend(shared_temp::variables(spec, gang));
     let program_of_rank = replacement_program.unwrap_or_else(|| {
-        let Program { words, script } = rank_program(spec, command);
-        Program { words: command_prefix.into_iter().chain(words).collect(), script }
+        let Program { arguments: words, script } = rank_program(spec, command);
+        Program { arguments: command_prefix.into_iter().chain(words).collect(), script }
     });
     let fixed_port = spec.launch_options.port.and_then(|port| u16::try_from(port.get()).ok());
     // `args` apply only to the ranks, and not to `prepare`.
-    let prepare = spec.prepare.as_ref().map(|command| program(spec, command, &[]));
+    let prepare = spec.prepare.as_ref().map(|command| compile_command(spec, command, &[]));
     let gpus = &gang.resources(spec).gpus;
     // A command that starts the ranks of other nodes needs the devices of the whole gang.
     let network_for_command =
-        gang.network.filter(|_| starts == Starts::FirstRank && gang.nodes.len() > 1);
+        gang.network.filter(|_| starts == StartMode::FirstRank && gang.nodes.len() > 1);
     let stall_threshold = spec.stall.warn.or(spec.stall.kill);
     Ok(LaunchSpec {
-        starts,
+        start_mode: starts,
         program: program_of_rank,
-        prepare: prepare.map(|program| Prepare { program, timeout_ms: spec.prepare_timeout.ms() }),
-        variables,
+        prepare: prepare
+            .map(|program| PrepareCommand { program, timeout_ms: spec.prepare_timeout.ms() }),
+        launcher_variables: variables,
         env: job_variables(spec),
         workdir: spec.workdir.as_ref().map(|path| path.as_str().into()),
         umask: spec.umask.bits(),
-        limits: limits(&spec.limits),
-        stop: stop(&spec.stop),
-        checkpoint: spec.checkpoint.as_ref().map(checkpoint),
-        output: output(spec),
-        gpus: GpuView {
+        limits: compile_limits(&spec.limits),
+        stop: compile_stop(&spec.stop),
+        checkpoint: spec.checkpoint.as_ref().map(compile_checkpoint),
+        logs: compile_log_settings(spec),
+        gpu_view: GpuView {
             by_rank: gpus.visible == Visible::Rank,
             by_index: gpus.ids == GpuIds::Index,
         },
         port: has_rendezvous_port.then_some(RankPort { fixed: fixed_port }),
-        expected: expected(spec),
-        silence_ms: stall_threshold.map(|threshold| threshold.ms()),
-        shell: shell(spec).into(),
-        preflight: spec.preflight || gang.preflight,
+        expected_exits: expected_exits(spec),
+        stall_threshold_ms: stall_threshold.map(|threshold| threshold.ms()),
+        exec_shell: exec_shell(spec).into(),
+        has_preflight_check: spec.preflight || gang.forces_preflight,
         wrappers,
         code: sources.code.cloned(),
-        packages: spec.python.as_ref().map(|python| python.file.as_str().into()),
-        python: spec.python.as_ref().and_then(|python| python.options()).map(Box::new),
-        mounts: data::mounts(spec, sources)?,
-        inputs: data::inputs(spec),
-        outputs: data::outputs(spec),
-        secrets: data::secrets(spec),
-        prepare_ms: Some(spec.prepare_timeout.ms()),
+        packages_file: spec.python.as_ref().map(|python| python.file.as_str().into()),
+        python_options: spec.python.as_ref().and_then(|python| python.options()).map(Box::new),
+        mounts: data::compile_mounts(spec, sources)?,
+        inputs: data::compile_inputs(spec),
+        outputs: data::compile_outputs(spec),
+        secrets: data::compile_secrets(spec),
+        prepare_timeout_ms: Some(spec.prepare_timeout.ms()),
         // The caller fills in the locality keys from the compiled job.
         locality: None,
         image: spec.container().map(|image| Box::new(image.into())),
         interface: spec.launch_options.interface.as_ref().map(|name| name.as_str().into()),
         gang_devices: network_for_command.map(Network::devices),
         metrics: spec.metrics.as_ref().map(|sources| Box::new(sources.into())),
-        tracker: spec.tracker.map(tracker),
-        trial: progress::trial(spec),
-        worker: spec.batch.as_ref().map(progress::worker),
+        tracker: spec.tracker.map(compile_tracker),
+        trial: search_and_batch::trial_spec(spec),
+        worker: spec.batch.as_ref().map(search_and_batch::worker_spec),
     })
 }
 
@@ -123,22 +125,23 @@ fn job_variables(spec: &JobSpec) -> Vec<Variable> {
 /// The command of the ranks, with the parameters of a trial. With `checkpoint.resume_flag` it must
 /// accept further arguments, which the node appends once it has chosen the checkpoint.
 fn rank_program(spec: &JobSpec, command: &run::Command) -> Program {
-    let parameters = progress::parameter_arguments(spec);
+    let parameters = search_and_batch::parameter_arguments(spec);
     let has_resume_flag =
         spec.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.resume_flag.is_some());
     let needs_more_arguments = has_resume_flag || !parameters.is_empty();
     // A shell line forwards arguments only if it is compiled with at least one. So compile it with
     // a placeholder, and then remove the placeholder.
     let Some(placeholder) = "--".parse::<Text>().ok().filter(|_| needs_more_arguments) else {
-        return program(spec, command, &spec.args);
+        return compile_command(spec, command, &spec.args);
     };
-    let mut extended_program = program(spec, command, &[&spec.args[..], &[placeholder]].concat());
-    extended_program.words.pop();
-    extended_program.words.extend(parameters);
+    let mut extended_program =
+        compile_command(spec, command, &[&spec.args[..], &[placeholder]].concat());
+    extended_program.arguments.pop();
+    extended_program.arguments.extend(parameters);
     extended_program
 }
 
-fn stop(stop: &policy::Stop) -> Stop {
+fn compile_stop(stop: &policy::Stop) -> Stop {
     Stop {
         signal: signal_number(stop.signal),
         grace_ms: stop.grace.ms(),
@@ -148,7 +151,7 @@ fn stop(stop: &policy::Stop) -> Stop {
 
 /// The process exits for which the job has a retry rule. Rules for other causes are omitted: agents
 /// do not need them, and an older agent might not be able to decode a newer cause.
-fn expected(spec: &JobSpec) -> Vec<CausePattern> {
+fn expected_exits(spec: &JobSpec) -> Vec<CausePattern> {
     let causes = spec.retry.on.rules().iter().map(|rule| CausePattern::from(rule.cause));
     let is_process_exit = |cause: &CausePattern| {
         let (CausePattern::Exactly(cause) | CausePattern::Kind(cause)) = cause;
@@ -157,32 +160,32 @@ fn expected(spec: &JobSpec) -> Vec<CausePattern> {
     causes.filter(is_process_exit).collect()
 }
 
-fn limits(limits: &run::Limits) -> Limits {
-    fn bound<T>(limit: Limit<T>, to_number: impl Fn(T) -> u64) -> Bound {
+fn compile_limits(limits: &run::Limits) -> Limits {
+    fn compile_limit<T>(limit: Limit<T>, to_number: impl Fn(T) -> u64) -> LimitValue {
         match limit {
-            Limit::Max => Bound::Max,
-            Limit::At(limit) => Bound::At(to_number(limit)),
+            Limit::Max => LimitValue::Max,
+            Limit::At(limit) => LimitValue::At(to_number(limit)),
         }
     }
-    let byte_limit = |limit| bound(limit, |bytes: Bytes| bytes.0);
+    let byte_limit = |limit| compile_limit(limit, |bytes: Bytes| bytes.0);
     Limits {
-        nofile: bound(limits.nofile, |count| count.get().into()),
+        nofile: compile_limit(limits.nofile, |count| count.get().into()),
         memlock: byte_limit(limits.memlock),
         core: byte_limit(limits.core),
         stack: limits.stack.map(byte_limit),
-        pids: limits.pids.map(|limit| bound(limit, |count| count.get().into())),
+        pids: limits.pids.map(|limit| compile_limit(limit, |count| count.get().into())),
     }
 }
 
 /// The fallback shell for exec sessions: the shell that the job's `shell` field names, or `/bin/sh`
 /// if that field names another interpreter, such as Python.
-fn shell(spec: &JobSpec) -> &str {
+fn exec_shell(spec: &JobSpec) -> &str {
     let mut words = spec.shell.iter().map(|word| word.as_str());
     let is_shell = |word: &&str| Interpreter::of(word).is_some_and(Interpreter::is_shell);
     words.find(is_shell).unwrap_or("/bin/sh")
 }
 
-fn checkpoint(checkpoint: &policy::Checkpoint) -> Checkpoint {
+fn compile_checkpoint(checkpoint: &policy::Checkpoint) -> Checkpoint {
     Checkpoint {
         dir: checkpoint.dir.as_str().into(),
         signal: checkpoint.signal.map(signal_number),
@@ -202,12 +205,12 @@ fn checkpoint(checkpoint: &policy::Checkpoint) -> Checkpoint {
     }
 }
 
-fn tracker(tracker: metrics::Tracker) -> Box<Tracker> {
+fn compile_tracker(tracker: metrics::Tracker) -> Box<Tracker> {
     // The caller fills in the cluster from the replicated state.
     Box::new(Tracker { name: tracker.as_str().into(), cluster: "".into() })
 }
 
-fn output(spec: &JobSpec) -> Output {
+fn compile_log_settings(spec: &JobSpec) -> Output {
     let logs = &spec.logs;
     Output {
         bytes_max: logs.max_per_rank.0,
@@ -235,28 +238,33 @@ mod tests {
     use crate::launch::{GangNode, LAUNCHERS};
     use yard_common::Amounts;
 
-    fn compiled(yaml: &str, node_index: usize) -> Result<LaunchSpec, CompileError> {
+    fn compile_yaml(yaml: &str, node_index: usize) -> Result<LaunchSpec, CompileError> {
         let spec = JobSpec::from_yaml(yaml).unwrap_or_else(|problems| panic!("{problems}"));
-        let node = |group| GangNode { group, address: "a", ranks: 1 };
-        compile(&spec, &Gang::new(&[node(0), node(1)], node_index, Amounts::ZERO), &Sources::NONE)
+        let node = |group| GangNode { group_index: group, address: "a", rank_count: 1 };
+        compile(
+            &spec,
+            &Gang::new(&[node(0), node(1)], node_index, Amounts::ZERO),
+            &DataSources::NONE,
+        )
     }
 
     #[test]
     fn each_group_runs_its_own_command() {
         let yaml = "args: [x]\nroles: [{name: ps, command: [a]}, {name: worker, command: [b]}]";
-        let first_word = |node_index| compiled(yaml, node_index).unwrap().program.words[0].clone();
+        let first_word =
+            |node_index| compile_yaml(yaml, node_index).unwrap().program.arguments[0].clone();
         assert_eq!(
             [first_word(0), first_word(1)],
-            ["a", "b"].map(|word| super::super::Word::Text(word.into()))
+            ["a", "b"].map(|word| super::super::Argument::Text(word.into()))
         );
-        let no_group = CompileError::Group { here: 2, nodes: 2 };
-        assert_eq!(compiled(yaml, 2), Err(no_group));
+        let no_group = CompileError::NoSuchGroup { node_index: 2, node_count: 2 };
+        assert_eq!(compile_yaml(yaml, 2), Err(no_group));
     }
 
     #[test]
     fn a_launcher_compiles_only_if_this_version_has_it() {
         for launch in Launch::ALL.iter().copied() {
-            let result = compiled(&format!("command: a\nlaunch: {launch}"), 0);
+            let result = compile_yaml(&format!("command: a\nlaunch: {launch}"), 0);
             let is_supported = LAUNCHERS.iter().any(|launcher| launcher.launch == launch);
             assert_eq!(result.is_ok(), is_supported, "{launch}");
         }
@@ -265,7 +273,7 @@ mod tests {
     #[test]
     fn only_process_exits_are_expected_causes() {
         let yaml = "command: a\nretry: {on: {exited: {75: 5}, node_lost: 1, signaled: 2}}";
-        let compiled_patterns = compiled(yaml, 0).unwrap().expected;
+        let compiled_patterns = compile_yaml(yaml, 0).unwrap().expected_exits;
         let expected_patterns = [
             CausePattern::Exactly(ExitCause::Exited(75)),
             CausePattern::Kind(ExitCause::Signaled(1)),

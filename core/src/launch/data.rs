@@ -29,18 +29,18 @@ pub struct MountSpec {
     pub target: Box<str>,
     /// A subdirectory to mount instead of the whole volume.
     #[n(5)]
-    pub sub: Option<Box<str>>,
+    pub subdirectory: Option<Box<str>>,
     /// Whether the volume is mounted read-only.
     #[n(6)]
     pub read_only: bool,
     /// The name of the capability that stands for reaching the volume's server. Jobs require it,
     /// and nodes report when they lack it. `None` if the volume has no server.
     #[n(7)]
-    pub answers: Option<Box<str>>,
+    pub reachability_capability: Option<Box<str>>,
     /// Whether world-readable files are cached once for all accounts of a node.
     #[n(8)]
     #[cbor(default)]
-    pub public: bool,
+    pub is_public: bool,
 }
 
 /// A directory or file that the job reads.
@@ -54,14 +54,14 @@ pub struct InputSpec {
     pub path: Box<str>,
     /// Whether the node copies the input to its own disk.
     #[n(2)]
-    pub cached: bool,
+    pub is_cached: bool,
     /// Whether the job runs even if the input is missing.
     #[n(3)]
-    pub optional: bool,
+    pub is_optional: bool,
     /// The job that produced the input as its output; `path` then starts with the name of that
     /// output.
     #[n(4)]
-    pub job: Option<JobId>,
+    pub producer_job: Option<JobId>,
 }
 
 /// A directory that the job writes, and that outlives it.
@@ -72,22 +72,22 @@ pub struct OutputSpec {
     pub id: Box<str>,
     /// Where the output is stored.
     #[n(1)]
-    pub to: OutputPlace,
+    pub destination: OutputDestination,
     /// The path below the working directory from which the output is collected when the attempt
     /// ends. `None` if the job writes directly to the destination.
     #[n(2)]
-    pub from: Option<Box<str>>,
+    pub workdir_path: Option<Box<str>>,
 }
 
 /// The destination of an output.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum OutputPlace {
+pub enum OutputDestination {
     /// The cluster stores the output, for the user to download.
     #[n(0)]
-    Kept,
+    Cluster,
     /// A per-job directory below a prefix.
     #[n(1)]
-    Below {
+    UnderPrefix {
         /// The parent of the per-job directories.
         #[n(0)]
         prefix: Box<str>,
@@ -97,7 +97,7 @@ pub enum OutputPlace {
     },
     /// Exactly this path.
     #[n(2)]
-    At(#[n(0)] Box<str>),
+    ExactPath(#[n(0)] Box<str>),
 }
 
 /// A reference to a secret of the job's workspace. It never contains the value.
@@ -111,39 +111,39 @@ pub struct SecretSpec {
     pub name: Box<str>,
     /// Whether the variable holds the value, and not the path of a file with it.
     #[n(2)]
-    pub as_value: bool,
+    pub is_passed_by_value: bool,
     /// Whether the value is masked in logs.
     #[n(3)]
     #[cbor(default)]
-    pub masked: bool,
+    pub is_masked: bool,
 }
 
 /// The code and the volumes of a job, which come from the cluster's state and not from the job
 /// file.
 #[derive(Clone, Copy)]
-pub struct Sources<'a> {
+pub struct DataSources<'a> {
     /// The job's uploaded code.
     pub code: Option<&'a CodeRef>,
     /// Looks up a workspace volume by name. The caller then sets the mount point, the subdirectory
     /// and the access mode from the job file.
-    pub volume: &'a dyn Fn(&str) -> Option<MountSpec>,
+    pub find_volume: &'a dyn Fn(&str) -> Option<MountSpec>,
 }
 
-impl Sources<'_> {
+impl DataSources<'_> {
     /// No uploaded code, and no volumes.
-    pub const NONE: Sources<'static> = Sources { code: None, volume: &|_| None };
+    pub const NONE: DataSources<'static> = DataSources { code: None, find_volume: &|_| None };
 }
 
-impl fmt::Debug for Sources<'_> {
+impl fmt::Debug for DataSources<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Sources").field("code", &self.code).finish_non_exhaustive()
     }
 }
 
 /// The volumes of a job, sorted so that parent directories come first.
-pub(super) fn mounts(
+pub(super) fn compile_mounts(
     spec: &JobSpec,
-    sources: &Sources<'_>,
+    sources: &DataSources<'_>,
 ) -> Result<Vec<MountSpec>, CompileError> {
     let mounts: Result<Vec<MountSpec>, CompileError> =
         spec.mounts.iter().map(|mount| compile_mount(mount, sources)).collect();
@@ -152,13 +152,13 @@ pub(super) fn mounts(
     Ok(mounts)
 }
 
-fn compile_mount(mount: &Mount, sources: &Sources<'_>) -> Result<MountSpec, CompileError> {
+fn compile_mount(mount: &Mount, sources: &DataSources<'_>) -> Result<MountSpec, CompileError> {
     let name = mount.name.as_ref().map_or("", |name| name.as_str());
-    let resolved = inline_volume(mount).or_else(|| (sources.volume)(name));
-    let volume = resolved.ok_or_else(|| CompileError::Volume(name.into()))?;
+    let resolved = inline_volume(mount).or_else(|| (sources.find_volume)(name));
+    let volume = resolved.ok_or_else(|| CompileError::VolumeRemoved(name.into()))?;
     Ok(MountSpec {
         target: mount.path.as_str().into(),
-        sub: mount.sub.as_ref().map(|subdirectory| subdirectory.as_str().into()),
+        subdirectory: mount.sub.as_ref().map(|subdirectory| subdirectory.as_str().into()),
         read_only: volume.read_only || mount.read_only,
         ..volume
     })
@@ -177,34 +177,34 @@ fn inline_volume(mount: &Mount) -> Option<MountSpec> {
         options: options.map(|(name, value)| (name.into(), value.into())).collect(),
         secret: None,
         target: "".into(),
-        sub: None,
+        subdirectory: None,
         read_only: false,
-        answers: None,
-        public: false,
+        reachability_capability: None,
+        is_public: false,
     };
     // An inline volume has no secret, and so no workspace that owns one.
     Some(volume.with_reachability_capability(None))
 }
 
-pub(super) fn inputs(spec: &JobSpec) -> Vec<InputSpec> {
+pub(super) fn compile_inputs(spec: &JobSpec) -> Vec<InputSpec> {
     let inputs = spec.inputs.iter().map(|(id, input)| InputSpec {
         id: id.as_str().into(),
         path: input.path.as_str().into(),
-        cached: input.cache,
-        optional: input.optional,
-        job: input.job.as_ref().and_then(|producer| producer.id()),
+        is_cached: input.cache,
+        is_optional: input.optional,
+        producer_job: input.job.as_ref().and_then(|producer| producer.id()),
     });
     inputs.collect()
 }
 
-pub(super) fn outputs(spec: &JobSpec) -> Vec<OutputSpec> {
+pub(super) fn compile_outputs(spec: &JobSpec) -> Vec<OutputSpec> {
     let destination_of = |output: &Output| match output {
-        Output::Default | Output::Workdir(_) => OutputPlace::Kept,
-        Output::Under { under, suffix } => OutputPlace::Below {
+        Output::Default | Output::Workdir(_) => OutputDestination::Cluster,
+        Output::Under { under, suffix } => OutputDestination::UnderPrefix {
             prefix: under.as_str().into(),
             suffix: suffix.as_ref().map(|suffix| suffix.as_str().into()),
         },
-        Output::Path(path) => OutputPlace::At(path.as_str().into()),
+        Output::Path(path) => OutputDestination::ExactPath(path.as_str().into()),
     };
     let workdir_path_of = |output: &Output| match output {
         Output::Workdir(path) => Some(path.as_str().into()),
@@ -212,18 +212,18 @@ pub(super) fn outputs(spec: &JobSpec) -> Vec<OutputSpec> {
     };
     let outputs = spec.outputs.0.iter().map(|(id, output)| OutputSpec {
         id: id.as_str().into(),
-        to: destination_of(output),
-        from: workdir_path_of(output),
+        destination: destination_of(output),
+        workdir_path: workdir_path_of(output),
     });
     outputs.collect()
 }
 
-pub(super) fn secrets(spec: &JobSpec) -> Vec<SecretSpec> {
+pub(super) fn compile_secrets(spec: &JobSpec) -> Vec<SecretSpec> {
     let secrets = spec.secrets.iter().map(|(variable, secret)| SecretSpec {
         variable: variable.as_str().into(),
         name: secret.secret.as_str().into(),
-        as_value: secret.delivery == SecretAs::Env,
-        masked: spec.logs.mask_secrets,
+        is_passed_by_value: secret.delivery == SecretAs::Env,
+        is_masked: spec.logs.mask_secrets,
     });
     secrets.collect()
 }

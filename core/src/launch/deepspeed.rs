@@ -3,23 +3,23 @@
 //! By default, DeepSpeed would reach the other nodes of its hostfile by `ssh`. The wrapper turns
 //! that off, and passes this node's rank instead.
 
-use super::{Decides, Gang, Launcher, Starts, Wiring};
+use super::{Gang, Launcher, StartMode, SuccessRule, Wiring};
 use crate::command::capability;
 use yard_common::spec::JobSpec;
 use yard_common::spec::run::Launch;
 
 pub(super) const DEEPSPEED: Launcher = Launcher {
     launch: Launch::Deepspeed,
-    decides: Decides::EveryRank,
-    needs: &[capability::FRAMEWORKS],
-    program: None,
-    wire,
+    success_rule: SuccessRule::EveryRank,
+    required_capabilities: &[capability::FRAMEWORKS],
+    starter_program: None,
+    build_wiring: wire,
 };
 
 /// The script that wraps `deepspeed`. [`super::Wrapper::new`] defines `$next` as the real program,
 /// and `$each` as the number of processes per rank. The host names only have to be distinct, since
 /// they are never resolved.
-const LAUNCH: &str = r#"hosts=$YARD_JOB_TEMP/deepspeed.hosts
+const WRAPPER_SCRIPT: &str = r#"hosts=$YARD_JOB_TEMP/deepspeed.hosts
 node=0
 while [ "$node" -lt "$YARD_WORLD_SIZE" ]; do
     echo "node-$node slots=$each"
@@ -29,10 +29,10 @@ exec "$next" --hostfile "$hosts" --no_ssh --node_rank "$YARD_RANK" \
     --master_addr "$YARD_MASTER_ADDR" --master_port "$YARD_MASTER_PORT" "$@"
 "#;
 
-fn wire(spec: &JobSpec, gang: &Gang<'_>) -> Wiring {
-    Wiring::new(Starts::Ranks)
-        .with_port()
-        .wrap("deepspeed", LAUNCH)
-        .with_threads(spec, gang)
+fn build_wiring(spec: &JobSpec, gang: &Gang<'_>) -> Wiring {
+    Wiring::new(StartMode::Ranks)
+        .with_rendezvous_port()
+        .with_wrapper("deepspeed", WRAPPER_SCRIPT)
+        .with_threads_per_process(spec, gang)
         .with_network_variables(spec, gang)
 }

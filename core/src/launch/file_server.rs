@@ -6,7 +6,7 @@
 
 use super::data::MountSpec;
 use super::network::{Endpoint, Interface, Network, is_loopback};
-use crate::command::capability::{ADDRESSES, NODE, SERVE};
+use crate::command::capability::{EXTRA_ADDRESSES, NODE_VOLUME_KIND, SERVE};
 use crate::state::{Node, State};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -14,7 +14,7 @@ use yard_common::id::{MountId, NodeId};
 use yard_common::spec::volume::Volume;
 
 /// The name of the volume option that holds the name of the volume's export.
-pub(super) const EXPORT: &str = "export";
+pub(super) const EXPORT_OPTION: &str = "export";
 /// The NFS port to use if the server reports none, for example because its agent is down.
 const DEFAULT_PORT: &str = "7102";
 /// The start of the definition of every volume of the kind `node`.
@@ -41,15 +41,16 @@ pub(super) fn export_name(volume: &str, id: MountId) -> Box<str> {
 /// Whether a definition describes a volume that a node serves. Only compares a prefix, so that
 /// callers need not parse every definition.
 #[must_use]
-pub fn is_served(definition: &str) -> bool {
+pub fn is_served_by_node(definition: &str) -> bool {
     definition.starts_with(DEFINITION_PREFIX)
 }
 
 /// The exports of each node, from the volumes that name it as their server.
 #[must_use]
-pub fn exports(state: &State) -> BTreeMap<NodeId, Vec<Export>> {
+pub fn exports_by_node(state: &State) -> BTreeMap<NodeId, Vec<Export>> {
     let mut by_node: BTreeMap<NodeId, Vec<Export>> = BTreeMap::new();
-    let served_volumes = state.mounts.iter().filter(|(_, mount)| is_served(&mount.definition));
+    let served_volumes =
+        state.mounts.iter().filter(|(_, mount)| is_served_by_node(&mount.definition));
     for (id, mount) in served_volumes {
         let Ok(volume) = Volume::read(&mount.definition) else { continue };
         let Some((server_name, directory)) = volume.server() else { continue };
@@ -69,19 +70,19 @@ pub fn exports(state: &State) -> BTreeMap<NodeId, Vec<Export>> {
 /// The name of the node that serves a volume, and the directory on it; `None` for other kinds.
 #[must_use]
 pub fn server_of(volume: &MountSpec) -> Option<(&str, &str)> {
-    volume.source.split_once(':').filter(|_| *volume.kind == *NODE)
+    volume.source.split_once(':').filter(|_| *volume.kind == *NODE_VOLUME_KIND)
 }
 
 /// How `node` mounts a volume. A served volume is a local directory on its server and an NFS share
 /// elsewhere, since a machine that writes to itself over NFS can deadlock on memory. Volumes of
 /// other kinds are returned unchanged.
 #[must_use]
-pub fn on_node(state: &State, volume: MountSpec, node: NodeId) -> MountSpec {
+pub fn resolve_mount_on_node(state: &State, volume: MountSpec, node: NodeId) -> MountSpec {
     let Some((server_name, directory)) = server_of(&volume) else { return volume };
     let server_id = state.nodes.find(server_name);
     let client_node = state.nodes.get(node);
     let server_node = server_id.and_then(|id| state.nodes.get(id));
-    let has_loopback_address = |peer: &Node| is_loopback(&peer.facts.address);
+    let has_loopback_address = |peer: &Node| is_loopback(&peer.inventory.address);
     let is_same_machine = client_node.is_some_and(has_loopback_address)
         && server_node.is_some_and(has_loopback_address);
     if server_id == Some(node) || is_same_machine {
@@ -90,17 +91,17 @@ pub fn on_node(state: &State, volume: MountSpec, node: NodeId) -> MountSpec {
             kind: "local".into(),
             source,
             options: vec![],
-            answers: None,
+            reachability_capability: None,
             ..volume
         };
     }
-    let export_option = volume.options.iter().find(|(name, _)| **name == *EXPORT);
+    let export_option = volume.options.iter().find(|(name, _)| **name == *EXPORT_OPTION);
     let export = export_option.map_or("", |(_, value)| value);
     let address = client_node
         .zip(server_node)
-        .map_or_else(|| server_name.into(), |(client, server)| address_of(client, server));
-    let serve_capability = server_node.and_then(|server| server.facts.capability(SERVE));
-    let port = serve_capability.map_or("", |capability| &capability.found);
+        .map_or_else(|| server_name.into(), |(client, server)| server_address(client, server));
+    let serve_capability = server_node.and_then(|server| server.inventory.capability(SERVE));
+    let port = serve_capability.map_or("", |capability| &capability.details);
     let port = if port.is_empty() { DEFAULT_PORT } else { port };
     MountSpec {
         kind: "nfs".into(),
@@ -111,11 +112,11 @@ pub fn on_node(state: &State, volume: MountSpec, node: NodeId) -> MountSpec {
 }
 
 /// The address at which `client` reaches `server`, in the syntax of an NFS source.
-fn address_of(client: &Node, server: &Node) -> Box<str> {
+fn server_address(client: &Node, server: &Node) -> Box<str> {
     let network = Network::choose(&[endpoint(client), endpoint(server)], None);
     let server_route = network.routes.into_iter().nth(1);
     let address = server_route.map(|route| route.address);
-    let address = address.unwrap_or_else(|| server.facts.address.as_str().into());
+    let address = address.unwrap_or_else(|| server.inventory.address.as_str().into());
     match address.parse::<Ipv6Addr>() {
         Ok(address) => format!("[{address}]").into(),
         Err(_) => address,
@@ -123,29 +124,31 @@ fn address_of(client: &Node, server: &Node) -> Box<str> {
 }
 
 fn endpoint(node: &Node) -> Endpoint<'_> {
-    let capabilities = node.facts.capabilities.as_deref().unwrap_or_default();
-    Endpoint { address: &node.facts.address, capabilities }
+    let capabilities = node.inventory.capabilities.as_deref().unwrap_or_default();
+    Endpoint { address: &node.inventory.address, capabilities }
 }
 
 /// The networks that a file server admits as clients: the addresses of all nodes. They are merged
 /// into CIDR blocks that contain only nodes, which keeps the list short for ten thousand nodes.
 #[must_use]
-pub fn clients(state: &State) -> Vec<String> {
+pub fn client_networks(state: &State) -> Vec<String> {
     let mut addresses: BTreeSet<IpAddr> = BTreeSet::new();
     for (_, node) in state.nodes.iter() {
-        addresses.extend(node.facts.address.parse::<IpAddr>());
-        let reported = node.facts.capabilities.iter().flatten();
-        addresses.extend(reported.filter_map(Interface::read).map(|interface| interface.address));
+        addresses.extend(node.inventory.address.parse::<IpAddr>());
+        let reported = node.inventory.capabilities.iter().flatten();
+        addresses.extend(
+            reported.filter_map(Interface::from_capability).map(|interface| interface.address),
+        );
         let extra_addresses =
-            node.facts.capability(ADDRESSES).map_or("", |capability| &capability.found);
+            node.inventory.capability(EXTRA_ADDRESSES).map_or("", |capability| &capability.details);
         addresses.extend(extra_addresses.split(' ').filter_map(|text| text.parse::<IpAddr>().ok()));
     }
-    networks(&addresses)
+    merge_into_cidr_blocks(&addresses)
 }
 
 /// The fewest CIDR blocks that contain these IPv4 addresses and no others, followed by the IPv6
 /// addresses, which are not merged.
-fn networks(addresses: &BTreeSet<IpAddr>) -> Vec<String> {
+fn merge_into_cidr_blocks(addresses: &BTreeSet<IpAddr>) -> Vec<String> {
     let ipv4: Vec<u32> = addresses
         .iter()
         .filter_map(|address| match address {
@@ -183,8 +186,8 @@ fn networks(addresses: &BTreeSet<IpAddr>) -> Vec<String> {
 mod tests {
     use super::*;
 
-    fn merged(addresses: impl Iterator<Item = String>) -> String {
-        networks(&addresses.map(|text| text.parse().unwrap()).collect()).join(" ")
+    fn merged_blocks(addresses: impl Iterator<Item = String>) -> String {
+        merge_into_cidr_blocks(&addresses.map(|text| text.parse().unwrap()).collect()).join(" ")
     }
 
     #[test]
@@ -198,11 +201,11 @@ mod tests {
             ("255.255.255.255 0.0.0.0", "0.0.0.0 255.255.255.255"),
             ("255.255.255.254 255.255.255.255", "255.255.255.254/31"),
         ] {
-            assert_eq!(merged(addresses.split_whitespace().map(String::from)), expected);
+            assert_eq!(merged_blocks(addresses.split_whitespace().map(String::from)), expected);
         }
         let addresses =
             (0..40).flat_map(|net| (1..=254).map(move |host| format!("10.1.{net}.{host}")));
-        let text = merged(addresses);
+        let text = merged_blocks(addresses);
         let networks: Vec<&str> = text.split(' ').collect();
         assert!(networks.len() < 600 && networks.contains(&"10.1.39.64/26"), "{text}");
         let address_count = |network: &&str| {

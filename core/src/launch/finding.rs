@@ -8,37 +8,38 @@
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Finding {
     /// The prefix of the line that reports the problem.
-    pub raised: &'static str,
+    pub raised_prefix: &'static str,
     /// The prefix of the line that reports that the problem no longer exists.
-    pub cleared: &'static str,
+    pub cleared_prefix: &'static str,
 }
 
 impl Finding {
     /// A request for a node's prepare log returns the findings file instead if it has this local
     /// rank. An older agent ignores the rank, and answers with the prepare log, which has no
     /// findings.
-    pub const LOG_SOURCE: u32 = 1;
+    pub const LOG_LOCAL_RANK: u32 = 1;
 
     /// A checkpoint signal is withheld: no process handles it, so it would terminate all of them.
     pub const UNHANDLED_SIGNAL: Finding = Finding {
-        raised: "no process of the job handles checkpoint.signal",
-        cleared: "the pending checkpoint.signal was delivered",
+        raised_prefix: "no process of the job handles checkpoint.signal",
+        cleared_prefix: "the pending checkpoint.signal was delivered",
     };
 
     /// The node has seen no connection between the nodes of the job.
     pub const UNCONNECTED: Finding = Finding {
-        raised: "this node has seen no connection between the job's nodes",
-        cleared: "the job's nodes have connected",
+        raised_prefix: "this node has seen no connection between the job's nodes",
+        cleared_prefix: "the job's nodes have connected",
     };
 
     /// The line of a findings file that raised this finding; `None` if there is none, or a later
     /// line cleared it.
     #[must_use]
-    pub fn open_in(self, log: &str) -> Option<&str> {
+    pub fn active_line_in(self, log: &str) -> Option<&str> {
         let mut lines = log.lines().rev();
-        let last_line =
-            lines.find(|line| line.starts_with(self.raised) || line.starts_with(self.cleared));
-        last_line.filter(|line| line.starts_with(self.raised))
+        let last_line = lines.find(|line| {
+            line.starts_with(self.raised_prefix) || line.starts_with(self.cleared_prefix)
+        });
+        last_line.filter(|line| line.starts_with(self.raised_prefix))
     }
 }
 
@@ -47,11 +48,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_line_of_a_finding_counts() {
-        let finding @ Finding { raised: raised_prefix, cleared: cleared_prefix } =
-            Finding::UNCONNECTED;
-        assert_eq!(finding.open_in(&format!("a\n{raised_prefix}\nb\n")), Some(raised_prefix));
-        assert_eq!(finding.open_in(&format!("{raised_prefix}\n{cleared_prefix} now\n")), None);
-        assert_eq!(Finding::UNHANDLED_SIGNAL.open_in(raised_prefix), None);
+    fn the_last_line_of_a_finding_decides_whether_it_is_active() {
+        let finding @ Finding { raised_prefix, cleared_prefix } = Finding::UNCONNECTED;
+        assert_eq!(
+            finding.active_line_in(&format!("a\n{raised_prefix}\nb\n")),
+            Some(raised_prefix)
+        );
+        assert_eq!(
+            finding.active_line_in(&format!("{raised_prefix}\n{cleared_prefix} now\n")),
+            None
+        );
+        assert_eq!(Finding::UNHANDLED_SIGNAL.active_line_in(raised_prefix), None);
     }
 }

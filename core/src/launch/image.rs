@@ -18,25 +18,25 @@ pub struct ImageSpec {
     pub login: Option<ImageLogin>,
     /// Whether the node contacts the registry to resolve the reference.
     #[n(3)]
-    pub pull: Pull,
+    pub pull_policy: PullPolicy,
     /// The size of `/dev/shm`; `None` means the size of the job's memory.
     #[n(4)]
     pub shm_bytes: Option<u64>,
     /// Whether the image's `ENTRYPOINT` is prepended to the command.
     #[n(5)]
-    pub entrypoint: bool,
+    pub uses_entrypoint: bool,
     /// Whether the user's home directory is mounted.
     #[n(6)]
-    pub home: bool,
+    pub mounts_home: bool,
     /// Whether the user is root inside the container.
     #[n(7)]
-    pub root: bool,
+    pub runs_as_root: bool,
     /// Whether ranks start in the `WORKDIR` of the image, if it has one.
     #[n(8)]
-    pub use_workdir: bool,
+    pub uses_image_workdir: bool,
     /// The digest that an earlier attempt was authorized to run, if there was such an attempt.
     #[n(9)]
-    pub earlier: Option<Digest>,
+    pub previous_digest: Option<Digest>,
 }
 
 /// Where a node gets the registry credentials.
@@ -57,7 +57,7 @@ pub enum ImageLogin {
 /// `image.pull` in a job file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
-pub enum Pull {
+pub enum PullPolicy {
     /// Query the registry. If it is unreachable, use the digest that it returned last.
     #[n(0)]
     Missing,
@@ -76,18 +76,18 @@ impl From<&Image> for ImageSpec {
         ImageSpec {
             reference: image.reference.as_str().into(),
             digest: None,
-            earlier: None,
+            previous_digest: None,
             login: secret_login.or(image.docker_config.then_some(ImageLogin::DockerConfig)),
-            pull: match image.pull {
-                run::Pull::Missing => Pull::Missing,
-                run::Pull::Always => Pull::Always,
-                run::Pull::Never => Pull::Never,
+            pull_policy: match image.pull {
+                run::Pull::Missing => PullPolicy::Missing,
+                run::Pull::Always => PullPolicy::Always,
+                run::Pull::Never => PullPolicy::Never,
             },
             shm_bytes: image.shm_size.map(|size| size.0),
-            entrypoint: image.entrypoint,
-            home: image.home,
-            root: image.root,
-            use_workdir: image.use_workdir == Some(true),
+            uses_entrypoint: image.entrypoint,
+            mounts_home: image.home,
+            runs_as_root: image.root,
+            uses_image_workdir: image.use_workdir == Some(true),
         }
     }
 }

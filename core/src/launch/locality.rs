@@ -1,8 +1,8 @@
 //! Computes the locality keys of a job ([`crate::locality`]). Jobs with equal keys share a cache
 //! entry.
 
-use super::data::{MountSpec, Sources, mounts};
-use super::served::parts;
+use super::data::{DataSources, MountSpec, compile_mounts};
+use super::served::normal_components;
 use crate::locality::{LocalityKey, LocalityKeys};
 use yard_common::spec::JobSpec;
 
@@ -11,18 +11,18 @@ use yard_common::spec::JobSpec;
 /// known.
 pub(crate) fn locality_keys(
     spec: &JobSpec,
-    sources: &Sources<'_>,
+    sources: &DataSources<'_>,
     account: &str,
     packages_sha256: Option<&[u8; 32]>,
 ) -> Option<Box<LocalityKeys>> {
-    let mounts = mounts(spec, sources).unwrap_or_default();
+    let mounts = compile_mounts(spec, sources).unwrap_or_default();
     let cached_inputs = spec.inputs.iter().filter(|(_, input)| input.cache);
     let inputs: Vec<LocalityKey> =
         cached_inputs.map(|(_, input)| input_key(input.path.as_str(), &mounts, account)).collect();
     let package_file = spec.python.as_ref().map(|python| &python.file).zip(packages_sha256);
     let packages = package_file.map(|(file, hash)| {
         // The file name is included because it determines the format.
-        LocalityKey::of(&("packages", account, file.as_str(), &hash[..]))
+        LocalityKey::from_parts(&("packages", account, file.as_str(), &hash[..]))
     });
     let reference = spec.container().and_then(|image| image.reference.as_str().parse().ok());
     let image = reference.map(|reference| LocalityKey::of_image(&reference, account));
@@ -34,20 +34,28 @@ pub(crate) fn locality_keys(
 fn input_key(path: &str, mounts: &[MountSpec], account: &str) -> LocalityKey {
     let components_below = |target: &str| {
         let has_same_root = target.starts_with('/') == path.starts_with('/');
-        let mut path_components = parts(path);
-        (has_same_root && parts(target).all(|component| path_components.next() == Some(component)))
-            .then_some(path_components)
+        let mut path_components = normal_components(path);
+        (has_same_root
+            && normal_components(target).all(|component| path_components.next() == Some(component)))
+        .then_some(path_components)
     };
     let containing_mount =
         mounts.iter().find_map(|mount| Some((mount, components_below(&mount.target)?)));
     let Some((mount, path_in_mount)) = containing_mount else {
-        return LocalityKey::of(&("input", account, path));
+        return LocalityKey::from_parts(&("input", account, path));
     };
-    let subdirectory = parts(mount.sub.as_deref().unwrap_or_default());
+    let subdirectory = normal_components(mount.subdirectory.as_deref().unwrap_or_default());
     let volume_path: Vec<&str> = subdirectory.chain(path_in_mount).collect();
     // All accounts share the cache entries of a public volume.
-    let account = if mount.public { "" } else { account };
-    LocalityKey::of(&("input", account, &mount.kind, &mount.source, &mount.options, volume_path))
+    let account = if mount.is_public { "" } else { account };
+    LocalityKey::from_parts(&(
+        "input",
+        account,
+        &mount.kind,
+        &mount.source,
+        &mount.options,
+        volume_path,
+    ))
 }
 
 #[cfg(test)]
@@ -62,28 +70,28 @@ mod tests {
     }
 
     /// The keys of a job file, in a workspace in which a volume of every name exists.
-    fn keys(yaml: &str, account: &str, volumes: Volumes) -> LocalityKeys {
+    fn keys_for(yaml: &str, account: &str, volumes: Volumes) -> LocalityKeys {
         let spec = JobSpec::from_yaml(yaml).unwrap_or_else(|problems| panic!("{problems}"));
         let is_public = volumes == Volumes::Public;
         let find_volume = |name: &str| {
             let nfs_job = JobSpec::from_yaml("command: a\nmounts: [{nfs: 'nas:/x', path: /x}]");
-            let template = mounts(&nfs_job.unwrap(), &Sources::NONE).unwrap().remove(0);
-            Some(MountSpec { source: format!("nas:/{name}").into(), public: is_public, ..template })
+            let template = compile_mounts(&nfs_job.unwrap(), &DataSources::NONE).unwrap().remove(0);
+            Some(MountSpec { source: format!("nas:/{name}").into(), is_public, ..template })
         };
-        let sources = Sources { volume: &find_volume, ..Sources::NONE };
+        let sources = DataSources { find_volume: &find_volume, ..DataSources::NONE };
         let packages_sha256 = [7; 32];
         let computed_keys = locality_keys(&spec, &sources, account, Some(&packages_sha256));
         computed_keys.map_or_else(LocalityKeys::default, |keys| *keys)
     }
 
-    fn input(mount: &str, path: &str) -> String {
+    fn job_with_cached_input(mount: &str, path: &str) -> String {
         format!("command: a\nmounts: [{mount}]\ninputs: {{sets: {{path: {path}, cache: true}}}}")
     }
 
     #[test]
     fn the_same_data_has_one_key_whatever_its_mount_point() {
-        let original_keys = keys(
-            &input("{name: sets, path: /data}", "/data/images/train"),
+        let original_keys = keys_for(
+            &job_with_cached_input("{name: sets, path: /data}", "/data/images/train"),
             "ann",
             Volumes::Private,
         );
@@ -94,7 +102,7 @@ mod tests {
             ("{name: sets, path: /data}, {name: other, path: /mnt/x}", "/data/images/train"),
         ] {
             assert_eq!(
-                keys(&input(mount, path), "ann", Volumes::Private),
+                keys_for(&job_with_cached_input(mount, path), "ann", Volumes::Private),
                 original_keys,
                 "{mount}"
             );
@@ -105,7 +113,7 @@ mod tests {
             ("{name: sets, path: /mnt/x}", "/data/images/train"),
         ] {
             assert_ne!(
-                keys(&input(mount, path), "ann", Volumes::Private),
+                keys_for(&job_with_cached_input(mount, path), "ann", Volumes::Private),
                 original_keys,
                 "{mount}"
             );
@@ -114,13 +122,16 @@ mod tests {
 
     #[test]
     fn private_data_has_a_key_per_account() {
-        let job = input("{name: sets, path: /data}", "/data/images");
-        assert_ne!(keys(&job, "ann", Volumes::Private), keys(&job, "bob", Volumes::Private));
-        assert_eq!(keys(&job, "ann", Volumes::Public), keys(&job, "bob", Volumes::Public));
+        let job = job_with_cached_input("{name: sets, path: /data}", "/data/images");
+        assert_ne!(
+            keys_for(&job, "ann", Volumes::Private),
+            keys_for(&job, "bob", Volumes::Private)
+        );
+        assert_eq!(keys_for(&job, "ann", Volumes::Public), keys_for(&job, "bob", Volumes::Public));
         let python_job = "command: a\ncode: .\npython: requirements.txt\ninputs: {a: /x}";
-        let keys_of = |account| keys(python_job, account, Volumes::Public);
+        let keys_of = |account| keys_for(python_job, account, Volumes::Public);
         assert!(keys_of("ann").packages.is_some() && keys_of("ann").inputs.is_empty());
         assert_ne!(keys_of("ann"), keys_of("bob"));
-        assert_eq!(keys("command: a", "ann", Volumes::Private), LocalityKeys::default());
+        assert_eq!(keys_for("command: a", "ann", Volumes::Private), LocalityKeys::default());
     }
 }

@@ -8,7 +8,7 @@ use yard_common::spec::metrics::{self, LogFormat};
 pub struct MetricSources {
     /// Whether the logs have the format of the Hugging Face Trainer.
     #[n(0)]
-    pub huggingface: bool,
+    pub has_huggingface_logs: bool,
     /// Regular expressions that extract metrics from log lines.
     #[n(1)]
     pub patterns: Vec<String>,
@@ -26,7 +26,7 @@ pub struct MetricSources {
 impl From<&metrics::Metrics> for MetricSources {
     fn from(spec: &metrics::Metrics) -> MetricSources {
         MetricSources {
-            huggingface: spec.format == Some(LogFormat::HuggingFace),
+            has_huggingface_logs: spec.format == Some(LogFormat::HuggingFace),
             patterns: spec.patterns.iter().map(|pattern| pattern.as_str().into()).collect(),
             file: spec.file.as_ref().map(|path| path.as_str().into()),
             tensorboard: spec.tensorboard.as_ref().map(|path| path.as_str().into()),

@@ -12,6 +12,7 @@
 
 mod accelerate;
 mod caffe2;
+mod capabilities;
 mod compile;
 mod custom;
 mod data;
@@ -23,17 +24,16 @@ mod jax;
 mod locality;
 mod metrics;
 mod mpi;
-mod needs;
 mod network;
 pub(crate) mod old_agents;
 mod over_mpi;
 mod plain;
 mod port;
 mod program;
-mod progress;
 mod ray;
+mod search_and_batch;
 mod served;
-mod shared;
+mod shared_temp;
 mod spec;
 mod tensorflow;
 mod torch;
@@ -41,30 +41,33 @@ mod torchrun;
 mod volume;
 mod wrapper;
 
+pub(crate) use capabilities::capabilities_for_fields;
 pub use compile::{CompileError, compile};
-pub use data::{InputSpec, MountSpec, OutputPlace, OutputSpec, SecretSpec, Sources};
-pub use file_server::{Export, clients, exports, is_served, on_node, server_of};
+pub use data::{DataSources, InputSpec, MountSpec, OutputDestination, OutputSpec, SecretSpec};
+pub use file_server::{
+    Export, client_networks, exports_by_node, is_served_by_node, resolve_mount_on_node, server_of,
+};
 pub use finding::Finding;
-pub use image::{ImageLogin, ImageSpec, Pull};
+pub use image::{ImageLogin, ImageSpec, PullPolicy};
 pub(crate) use locality::locality_keys;
 pub use metrics::{MetricSources, Tracker};
-pub(crate) use needs::needs;
 pub use network::{BRIDGE_PREFIXES, Endpoint, Interface, Network, Route, is_local_interface};
-pub use port::{PORTS, usual_port};
-pub use progress::{TrialSpec, WorkerSpec};
-pub(crate) use served::answers;
-pub(crate) use served::overlap;
-pub use served::{is_beside, pool_volumes, with_pool};
-pub use shared::SHARED_TEMP;
-pub(crate) use shared::is_needed as needs_shared;
+pub use port::{RENDEZVOUS_PORTS, default_port};
+pub use search_and_batch::{TrialSpec, WorkerSpec};
+pub(crate) use served::paths_overlap;
+pub(crate) use served::reachability_capabilities;
+pub use served::{is_disjoint_from, pool_volumes, with_pool_volumes};
+pub use shared_temp::SHARED_TEMP;
+pub(crate) use shared_temp::is_needed as needs_shared;
 pub use spec::{
-    Bound, Checkpoint, CpuGroup, GpuView, LaunchSpec, Limits, Mpi, MpiKind, Output, Prepare,
-    Program, RANK_OUTPUT, RankPort, Reader, Script, Starter, Starts, Stop, Variable, Word, Wrapper,
+    Argument, Checkpoint, CpuGroup, GpuView, InterpreterKind, LaunchSpec, LimitValue, Limits, Mpi,
+    MpiKind, Output, PrepareCommand, Program, RANK_PIPES_DIR, RankPort, Script, StartMode,
+    StarterProgram, Stop, Variable, Wrapper,
 };
-pub(crate) use volume::stored_volume;
-pub use volume::volume;
+pub(crate) use volume::parse_stored_volume;
+pub use volume::workspace_volume;
 
-use crate::job::Decides;
+use crate::job::SuccessRule;
 use std::net::Ipv6Addr;
 use yard_common::Amounts;
 use yard_common::gpu::GpuCount;
@@ -95,7 +98,7 @@ pub const LAUNCHERS: &[Launcher] = &[
 
 /// The launcher with this name. `None` if this version lacks it, and so rejects jobs that use it.
 #[must_use]
-pub fn launcher(launch: Launch) -> Option<&'static Launcher> {
+pub fn find_launcher(launch: Launch) -> Option<&'static Launcher> {
     LAUNCHERS.iter().find(|launcher| launcher.launch == launch)
 }
 
@@ -105,14 +108,14 @@ pub struct Launcher {
     /// The value of `launch` in a job file that selects this launcher.
     pub launch: Launch,
     /// Which exits decide the outcome of an attempt.
-    pub decides: Decides,
+    pub success_rule: SuccessRule,
     /// The capabilities that nodes need for this launcher, sorted ([`crate::command::capability`]).
-    pub needs: &'static [&'static str],
+    pub required_capabilities: &'static [&'static str],
     /// The program that starts the ranks, such as `mpirun`, which a node may not have installed.
     /// `None` if nodes start the job's command directly.
-    pub program: Option<&'static str>,
+    pub starter_program: Option<&'static str>,
     /// Builds the launcher's part of the launch spec for one node of a gang.
-    wire: fn(&JobSpec, &Gang<'_>) -> Wiring,
+    build_wiring: fn(&JobSpec, &Gang<'_>) -> Wiring,
 }
 
 /// A gang, from the point of view of the node whose launch spec is compiled.
@@ -121,7 +124,7 @@ pub struct Gang<'a> {
     /// All nodes of the gang, in the order of their ranks.
     pub nodes: &'a [GangNode<'a>],
     /// The index of this node in `nodes`.
-    pub here: usize,
+    pub node_index: usize,
     /// The resources allocated on this node.
     pub amounts: Amounts,
     /// The network that connects the nodes, if known.
@@ -129,9 +132,9 @@ pub struct Gang<'a> {
     /// The gang's allocation.
     pub allocation: AllocationId,
     /// A directory that all nodes of the gang share, if there is one.
-    pub shared: Option<&'a str>,
+    pub shared_directory: Option<&'a str>,
     /// Whether the nodes check that they reach each other, even if the job does not ask for it.
-    pub preflight: bool,
+    pub forces_preflight: bool,
 }
 
 impl<'a> Gang<'a> {
@@ -140,12 +143,12 @@ impl<'a> Gang<'a> {
     pub fn new(nodes: &'a [GangNode<'a>], node_index: usize, amounts: Amounts) -> Gang<'a> {
         Gang {
             nodes,
-            here: node_index,
+            node_index,
             amounts,
             network: None,
             allocation: AllocationId(0),
-            shared: None,
-            preflight: false,
+            shared_directory: None,
+            forces_preflight: false,
         }
     }
 
@@ -160,14 +163,15 @@ impl<'a> Gang<'a> {
 
     /// The resources that the job requests on this node.
     fn resources<'s>(&self, spec: &'s JobSpec) -> &'s Resources {
-        let group_index = self.nodes.get(self.here).map_or(0, |node| usize::from(node.group));
+        let group_index =
+            self.nodes.get(self.node_index).map_or(0, |node| usize::from(node.group_index));
         spec.roles.get(group_index).map_or(&spec.resources, |role| &role.resources)
     }
 
     /// This node's interface to the other nodes; `None` if it is unknown, or in a single-node gang.
     fn interface(&self) -> Option<&str> {
         let network = self.network.filter(|_| self.nodes.len() > 1)?;
-        let interface = network.routes.get(self.here)?.interface.as_deref();
+        let interface = network.routes.get(self.node_index)?.interface.as_deref();
         // Libraries use the first address of an interface. For `lo` that is 127.0.0.1, which no
         // other node can reach.
         interface.filter(|name| *name != "lo")
@@ -178,58 +182,58 @@ impl<'a> Gang<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GangNode<'a> {
     /// The index of the group that the node runs.
-    pub group: u8,
+    pub group_index: u8,
     /// The address at which the other nodes reach the node.
     pub address: &'a str,
     /// The number of ranks on the node.
-    pub ranks: u32,
+    pub rank_count: u32,
 }
 
 /// A launcher's part of a launch spec: how the ranks are started and find each other.
 struct Wiring {
-    starts: Starts,
+    starts: StartMode,
     /// Whether the first rank listens on a rendezvous port.
-    has_port: bool,
+    has_rendezvous_port: bool,
     variables: Vec<Variable>,
     wrappers: Vec<Wrapper>,
     /// Arguments that are prepended to the command.
-    command_prefix: Vec<Word>,
+    command_prefix: Vec<Argument>,
     /// A program that runs instead of the command.
-    replacement: Option<Program>,
+    replacement_program: Option<Program>,
 }
 
 impl Wiring {
-    fn new(starts: Starts) -> Wiring {
+    fn new(starts: StartMode) -> Wiring {
         Wiring {
             starts,
-            has_port: false,
+            has_rendezvous_port: false,
             variables: Vec::new(),
             wrappers: Vec::new(),
             command_prefix: Vec::new(),
-            replacement: None,
+            replacement_program: None,
         }
     }
 
-    fn with_port(self) -> Wiring {
-        Wiring { has_port: true, ..self }
+    fn with_rendezvous_port(self) -> Wiring {
+        Wiring { has_rendezvous_port: true, ..self }
     }
 
     /// Sets a variable for every rank. `value` is a template.
-    fn set(mut self, name: &str, value: &str) -> Wiring {
+    fn with_variable(mut self, name: &str, value: &str) -> Wiring {
         self.variables.push(Variable::new(name, value));
         self
     }
 
     /// Sets the variable if there is a value.
-    fn set_if_some(self, name: &str, value: Option<&str>) -> Wiring {
+    fn with_optional_variable(self, name: &str, value: Option<&str>) -> Wiring {
         match value {
-            Some(value) => self.set(name, value),
+            Some(value) => self.with_variable(name, value),
             None => self,
         }
     }
 
     /// Adds a wrapper that shadows the program `name`; see [`Wrapper::new`].
-    fn wrap(mut self, name: &str, script: &str) -> Wiring {
+    fn with_wrapper(mut self, name: &str, script: &str) -> Wiring {
         self.wrappers.push(Wrapper::new(name, script));
         self
     }
@@ -242,18 +246,21 @@ impl Wiring {
         let gang_interface = gang.interface();
         // Without `=`, NCCL treats the name as a prefix.
         let exact_match = gang_interface.map(|name| format!("={name}"));
-        self.set_if_some("NCCL_SOCKET_IFNAME", requested_interface.or(exact_match.as_deref()))
-            .set_if_some("GLOO_SOCKET_IFNAME", requested_interface.or(gang_interface))
+        self.with_optional_variable(
+            "NCCL_SOCKET_IFNAME",
+            requested_interface.or(exact_match.as_deref()),
+        )
+        .with_optional_variable("GLOO_SOCKET_IFNAME", requested_interface.or(gang_interface))
     }
 
     /// Sets `OMP_NUM_THREADS` for a command that starts one process per GPU, so that these
     /// processes divide the CPUs. The default for ranks assumes one process on the node.
-    fn with_threads(self, spec: &JobSpec, gang: &Gang<'_>) -> Wiring {
+    fn with_threads_per_process(self, spec: &JobSpec, gang: &Gang<'_>) -> Wiring {
         let processes = match gang.resources(spec).gpu_request().count {
             GpuCount::Whole(gpus) | GpuCount::Mig(_, gpus) => gpus.max(1),
             GpuCount::None | GpuCount::Part(_) => 1,
         };
         let threads = gang.amounts.cpu_milli / 1_000 / u64::from(processes);
-        self.set("OMP_NUM_THREADS", &threads.max(1).to_string())
+        self.with_variable("OMP_NUM_THREADS", &threads.max(1).to_string())
     }
 }

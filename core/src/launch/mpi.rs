@@ -7,29 +7,30 @@
 //! work with Open MPI 4.1 and 5.0.
 
 use super::network::is_loopback;
-use super::old_agents::texts;
+use super::old_agents::command_texts;
 use super::{
-    CpuGroup, Decides, Gang, Launcher, Mpi, MpiKind, Starter, Starts, Variable, Wiring, Word,
+    Argument, CpuGroup, Gang, Launcher, Mpi, MpiKind, StartMode, StarterProgram, SuccessRule,
+    Variable, Wiring,
 };
 use yard_common::spec::JobSpec;
 use yard_common::spec::run::{self, Bind, Launch};
 
 pub(super) const MPI: Launcher = Launcher {
     launch: Launch::Mpi,
-    decides: Decides::FirstRank,
-    needs: &[],
-    program: Some(MPIRUN),
-    wire: |spec, gang| {
+    success_rule: SuccessRule::FirstRank,
+    required_capabilities: &[],
+    starter_program: Some(MPIRUN),
+    build_wiring: |spec, gang| {
         let words = mpirun_arguments(spec);
         let mpi = Some(mpi_options(spec));
-        let variables = [settings(spec, gang), fabric_variables(spec, gang)].concat();
-        Wiring::new(Starts::Program(Starter { words, variables, mpi }))
+        let variables = [open_mpi_variables(spec, gang), fabric_variables(spec, gang)].concat();
+        Wiring::new(StartMode::Program(StarterProgram { arguments: words, variables, mpi }))
     },
 };
 
 const MPIRUN: &str = "mpirun";
 
-/// Wraps each rank: sets its rank variables, redirects its logs ([`super::RANK_OUTPUT`]), and runs
+/// Wraps each rank: sets its rank variables, redirects its logs ([`super::RANK_PIPES_DIR`]), and runs
 /// the command unchanged. If the command fails, the script reports its exit code. It does not
 /// report 143 (SIGTERM), with which the remaining ranks exit when `mpirun` terminates them after a
 /// failure. The script need not forward signals, since `mpirun` sends them to both the script and
@@ -56,7 +57,7 @@ fn mpi_options(spec: &JobSpec) -> Mpi {
 }
 
 /// `mpirun` and its arguments, which precede the command.
-fn mpirun_arguments(spec: &JobSpec) -> Vec<Word> {
+fn mpirun_arguments(spec: &JobSpec) -> Vec<Argument> {
     let bind = match spec.launch_options.bind {
         // Open MPI's default would bind the ranks of every small job to the same first cores.
         None | Some(Bind::None) => "none",
@@ -64,8 +65,8 @@ fn mpirun_arguments(spec: &JobSpec) -> Vec<Word> {
         Some(Bind::Socket) => "socket",
         Some(Bind::Numa) => "numa",
     };
-    let text = |word: &str| Word::Text(word.into());
-    let template = |word: &str| Word::Template(word.into());
+    let text = |word: &str| Argument::Text(word.into());
+    let template = |word: &str| Argument::Template(word.into());
     let mut words = vec![text(MPIRUN), text("--hostfile"), template("${YARD_HOSTFILE}")];
     words.extend([text("-np"), template("${YARD_WORLD_SIZE}")]);
     words.extend(["--map-by", "slot", "--bind-to", bind, "--oversubscribe"].map(text));
@@ -79,7 +80,7 @@ fn mpirun_arguments(spec: &JobSpec) -> Vec<Word> {
 const REMOTE_SHELLS: &str = "${YARD_RSH}:/bin/sh";
 
 /// The environment variables that configure Open MPI.
-pub(super) fn settings(spec: &JobSpec, gang: &Gang<'_>) -> Vec<Variable> {
+pub(super) fn open_mpi_variables(spec: &JobSpec, gang: &Gang<'_>) -> Vec<Variable> {
     let mut variables = vec![
         // These affect only jobs that run as root.
         Variable::new("OMPI_ALLOW_RUN_AS_ROOT", "1"),
@@ -94,7 +95,7 @@ pub(super) fn settings(spec: &JobSpec, gang: &Gang<'_>) -> Vec<Variable> {
         Variable::new("PRTE_MCA_plm_ssh_no_tree_spawn", "1"),
     ];
     let mut set_variable = |name: &str, value: &str| variables.push(Variable::new(name, value));
-    let rank_count = gang.nodes.get(gang.here).map_or(1, |node| node.ranks);
+    let rank_count = gang.nodes.get(gang.node_index).map_or(1, |node| node.rank_count);
     let is_one_machine = gang.nodes.iter().all(|node| is_loopback(node.address));
     let has_more_ranks_than_cpus = u64::from(rank_count) * 1_000 > gang.amounts.cpu_milli;
     if is_one_machine || has_more_ranks_than_cpus {
@@ -116,7 +117,7 @@ pub(super) fn settings(spec: &JobSpec, gang: &Gang<'_>) -> Vec<Variable> {
     // for a job that sets an exclude list. If neither list is set, each node excludes its bridges.
     let variable_names = spec.env.keys().map(|name| name.as_str());
     let command_words =
-        spec.command.iter().flat_map(texts).chain(spec.args.iter().map(|arg| arg.as_str()));
+        spec.command.iter().flat_map(command_texts).chain(spec.args.iter().map(|arg| arg.as_str()));
     let has_exclude_list =
         variable_names.chain(command_words).any(|text| text.contains("_tcp_if_exclude"));
     let default_interface = is_one_machine.then_some("lo").or(subnet).filter(|_| !has_exclude_list);
@@ -137,9 +138,9 @@ pub(super) fn settings(spec: &JobSpec, gang: &Gang<'_>) -> Vec<Variable> {
 fn fabric_variables(spec: &JobSpec, gang: &Gang<'_>) -> Vec<Variable> {
     let Some(interface) = &spec.launch_options.interface else { return Vec::new() };
     let interface = interface.as_str();
-    let route = gang.network.and_then(|network| network.routes.get(gang.here));
+    let route = gang.network.and_then(|network| network.routes.get(gang.node_index));
     let route = route.filter(|route| route.interface.as_deref() == Some(interface));
-    let rdma = route.and_then(|route| route.rdma.as_deref());
+    let rdma = route.and_then(|route| route.rdma_device.as_deref());
     let devices = rdma.map_or_else(|| interface.into(), |rdma| format!("{rdma}:1,{interface}"));
     vec![
         Variable::new("UCX_NET_DEVICES", devices),
@@ -151,22 +152,22 @@ fn fabric_variables(spec: &JobSpec, gang: &Gang<'_>) -> Vec<Variable> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::launch::{GangNode, Network, RANK_OUTPUT, Route};
+    use crate::launch::{GangNode, Network, RANK_PIPES_DIR, Route};
     use yard_common::Amounts;
 
     #[test]
-    fn ranks_write_where_the_launch_spec_says() {
-        assert!(RANK_SCRIPT.contains(&format!("%/*}}/{RANK_OUTPUT}/$OMPI_COMM_WORLD_RANK")));
+    fn the_rank_script_writes_logs_to_the_rank_output_directory() {
+        assert!(RANK_SCRIPT.contains(&format!("%/*}}/{RANK_PIPES_DIR}/$OMPI_COMM_WORLD_RANK")));
     }
 
     /// The variables that depend on the gang, as `NAME=VALUE` without the prefix `OMPI_MCA_`. Each
     /// node has two ranks.
-    fn gang_settings(yaml: &str, addresses: &[&'static str], cpu_milli: u64) -> Vec<String> {
+    fn gang_variables(yaml: &str, addresses: &[&'static str], cpu_milli: u64) -> Vec<String> {
         let spec = JobSpec::from_yaml(&format!("launch: mpi\ncommand: a\n{yaml}")).unwrap();
-        let node = |address: &&'static str| GangNode { group: 0, address, ranks: 2 };
+        let node = |address: &&'static str| GangNode { group_index: 0, address, rank_count: 2 };
         let nodes: Vec<GangNode<'_>> = addresses.iter().map(node).collect();
         let amounts = Amounts { cpu_milli, ..Amounts::ZERO };
-        let variables = settings(&spec, &Gang::new(&nodes, 0, amounts));
+        let variables = open_mpi_variables(&spec, &Gang::new(&nodes, 0, amounts));
         let constant_variable_count = 8;
         let gang_dependent = variables.iter().skip(constant_variable_count);
         gang_dependent
@@ -177,10 +178,10 @@ mod tests {
     #[test]
     fn nodes_on_one_machine_use_loopback_and_no_shared_memory() {
         let loopback = ["btl_tcp_if_include=lo", "oob_tcp_if_include=lo"];
-        let one_node = gang_settings("", &["127.0.0.1"], 2_000);
+        let one_node = gang_variables("", &["127.0.0.1"], 2_000);
         assert_eq!(one_node[0], "mpi_yield_when_idle=1");
         assert_eq!(one_node[1..], loopback);
-        let two_nodes = gang_settings("", &["localhost", "::1"], 2_000);
+        let two_nodes = gang_variables("", &["localhost", "::1"], 2_000);
         assert_eq!(two_nodes[1], "btl=self,tcp");
         assert_eq!(two_nodes[2..4], loopback);
     }
@@ -189,12 +190,13 @@ mod tests {
     fn the_named_interface_selects_its_rdma_device() {
         let spec = "launch: mpi\ncommand: a\nlaunch_options: {interface: ib0}";
         let spec = JobSpec::from_yaml(spec).unwrap();
-        let nodes = [GangNode { group: 0, address: "10.1.0.1", ranks: 1 }];
+        let nodes = [GangNode { group_index: 0, address: "10.1.0.1", rank_count: 1 }];
         let devices = |gang: &Gang<'_>| fabric_variables(&spec, gang)[0].value.to_string();
         let gang = Gang::new(&nodes, 0, Amounts::ZERO);
         assert_eq!(devices(&gang), "ib0");
         let rdma = Some("mlx5_0".into());
-        let route = Route { address: "10.1.0.1".into(), interface: Some("ib0".into()), rdma };
+        let route =
+            Route { address: "10.1.0.1".into(), interface: Some("ib0".into()), rdma_device: rdma };
         let network = Network { subnet: None, routes: vec![route] };
         assert_eq!(devices(&Gang { network: Some(&network), ..gang }), "mlx5_0:1,ib0");
     }
@@ -202,15 +204,15 @@ mod tests {
     #[test]
     fn separate_machines_get_only_the_settings_that_they_need() {
         let no_dns = "if_base_do_not_resolve=1";
-        assert_eq!(gang_settings("", &["a", "b"], 2_000), [no_dns]);
-        assert_eq!(gang_settings("", &["a", "b"], 1_999), ["mpi_yield_when_idle=1", no_dns]);
-        let with_interface = gang_settings("launch_options: {interface: ib0}", &["a", "b"], 2_000);
+        assert_eq!(gang_variables("", &["a", "b"], 2_000), [no_dns]);
+        assert_eq!(gang_variables("", &["a", "b"], 1_999), ["mpi_yield_when_idle=1", no_dns]);
+        let with_interface = gang_variables("launch_options: {interface: ib0}", &["a", "b"], 2_000);
         assert_eq!(with_interface, ["btl_tcp_if_include=ib0", "oob_tcp_if_include=ib0", no_dns]);
         let with_exclude_list =
-            gang_settings("env: {OMPI_MCA_btl_tcp_if_exclude: a}", &["127.0.0.1"], 2_000);
+            gang_variables("env: {OMPI_MCA_btl_tcp_if_exclude: a}", &["127.0.0.1"], 2_000);
         assert_eq!(with_exclude_list, ["mpi_yield_when_idle=1"]);
         assert_eq!(
-            gang_settings("args: [--mca, btl_tcp_if_exclude, a]", &["127.0.0.1"], 2_000),
+            gang_variables("args: [--mca, btl_tcp_if_exclude, a]", &["127.0.0.1"], 2_000),
             with_exclude_list
         );
     }

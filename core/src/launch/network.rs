@@ -7,14 +7,14 @@
 //! interface, its speed in Mbit/s, and its RDMA device.
 
 use crate::command::Capability;
-use crate::command::capability::INTERFACES;
+use crate::command::capability::EXTRA_INTERFACES;
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::fmt;
 use std::net::IpAddr;
 
 /// The name prefix of subnet capabilities.
-const PREFIX: &str = "network.";
+const SUBNET_PREFIX: &str = "network.";
 
 /// The name prefixes of the bridges of container and VM runtimes.
 pub const BRIDGE_PREFIXES: [&str; 6] = ["docker", "virbr", "cni", "podman", "lxc", "flannel"];
@@ -36,43 +36,43 @@ pub struct Interface {
     /// Its address.
     pub address: IpAddr,
     /// The prefix length of its subnet, in bits.
-    pub prefix: u8,
+    pub prefix_len: u8,
     /// Megabits per second; 0 if unknown.
     pub speed_mbit: u32,
     /// Its RDMA device, such as `mlx5_0`.
-    pub rdma: Option<Box<str>>,
+    pub rdma_device: Option<Box<str>>,
 }
 
 impl Interface {
     /// The capability by which an agent reports this interface.
     #[must_use]
-    pub fn capability(&self) -> Capability {
-        let Interface { name, address, prefix: prefix_len, speed_mbit, rdma: rdma_device } = self;
+    pub fn to_capability(&self) -> Capability {
+        let Interface { name, address, prefix_len, speed_mbit, rdma_device } = self;
         let rdma_suffix = rdma_device.as_ref().map_or(String::new(), |device| format!(" {device}"));
         Capability {
-            name: format!("{PREFIX}{}/{prefix_len}", self.subnet()).into(),
-            found: format!("{address} {name} {speed_mbit}{rdma_suffix}").into(),
-            lacks: None,
+            name: format!("{SUBNET_PREFIX}{}/{prefix_len}", self.subnet()).into(),
+            details: format!("{address} {name} {speed_mbit}{rdma_suffix}").into(),
+            unavailable_reason: None,
         }
     }
 
     /// The inverse of [`Interface::to_capability`]; `None` for any other capability.
     #[must_use]
-    pub fn read(reported: &Capability) -> Option<Interface> {
-        let (_, prefix_len) = reported.name.strip_prefix(PREFIX)?.rsplit_once('/')?;
-        let mut words = reported.found.split(' ');
+    pub fn from_capability(reported: &Capability) -> Option<Interface> {
+        let (_, prefix_len) = reported.name.strip_prefix(SUBNET_PREFIX)?.rsplit_once('/')?;
+        let mut words = reported.details.split(' ');
         Some(Interface {
             address: words.next()?.parse().ok()?,
             name: words.next()?.into(),
             speed_mbit: words.next()?.parse().ok()?,
-            rdma: words.next().map(Into::into),
-            prefix: prefix_len.parse().ok()?,
+            rdma_device: words.next().map(Into::into),
+            prefix_len: prefix_len.parse().ok()?,
         })
     }
 
     /// The network address of its subnet.
     fn subnet(&self) -> IpAddr {
-        let host_bits = |address_bits: u32| address_bits.saturating_sub(self.prefix.into());
+        let host_bits = |address_bits: u32| address_bits.saturating_sub(self.prefix_len.into());
         match self.address {
             IpAddr::V4(address) => {
                 let mask = u32::MAX.checked_shl(host_bits(u32::BITS)).unwrap_or(0);
@@ -98,36 +98,36 @@ pub struct Endpoint<'a> {
 impl Endpoint<'_> {
     /// The node's preferred interface in a subnet: the one that it reports in the subnet's
     /// capability. `subnet` is the name of that capability.
-    fn interface(&self, subnet: &str) -> Option<Interface> {
+    fn preferred_interface(&self, subnet: &str) -> Option<Interface> {
         let index =
             self.capabilities.binary_search_by(|capability| (*capability.name).cmp(subnet)).ok()?;
-        Interface::read(&self.capabilities[index])
+        Interface::from_capability(&self.capabilities[index])
     }
 
     /// The interface called `name` in a subnet. It need not be the subnet's preferred one.
     fn named_interface(&self, subnet: &str, name: &str) -> Option<Interface> {
-        let preferred = self.interface(subnet)?;
+        let preferred = self.preferred_interface(subnet)?;
         if *preferred.name == *name {
             return Some(preferred);
         }
         let extra_interfaces =
-            self.capabilities.iter().find(|capability| *capability.name == *INTERFACES)?;
-        let addresses = extra_interfaces.found.split(' ').filter_map(|entry| {
+            self.capabilities.iter().find(|capability| *capability.name == *EXTRA_INTERFACES)?;
+        let addresses = extra_interfaces.details.split(' ').filter_map(|entry| {
             entry.strip_prefix(name)?.strip_prefix('=')?.parse::<IpAddr>().ok()
         });
         addresses
-            .map(|address| Interface { name: name.into(), address, rdma: None, ..preferred })
+            .map(|address| Interface { name: name.into(), address, rdma_device: None, ..preferred })
             .find(|interface| interface.subnet() == preferred.subnet())
     }
 
     /// The route through the address of its agent, with the interface that has that address.
     fn agent_route(&self) -> Route {
         let address = self.address.parse().ok();
-        let mut interfaces = self.capabilities.iter().filter_map(Interface::read);
+        let mut interfaces = self.capabilities.iter().filter_map(Interface::from_capability);
         let agent_interface = interfaces.find(|interface| Some(interface.address) == address);
         let (interface, rdma_device) =
-            agent_interface.map(|interface| (interface.name, interface.rdma)).unzip();
-        Route { address: self.address.into(), interface, rdma: rdma_device.flatten() }
+            agent_interface.map(|interface| (interface.name, interface.rdma_device)).unzip();
+        Route { address: self.address.into(), interface, rdma_device: rdma_device.flatten() }
     }
 
     fn is_loopback(&self) -> bool {
@@ -148,7 +148,7 @@ pub struct Route {
     /// The interface that has the address, if known.
     pub interface: Option<Box<str>>,
     /// The RDMA device of that interface.
-    pub rdma: Option<Box<str>>,
+    pub rdma_device: Option<Box<str>>,
 }
 
 /// The network of a gang.
@@ -173,9 +173,9 @@ impl Network {
             return agent_network();
         }
         let capability_names = first_node.capabilities.iter().map(|capability| &*capability.name);
-        let subnets = capability_names.filter(|name| name.starts_with(PREFIX));
+        let subnets = capability_names.filter(|name| name.starts_with(SUBNET_PREFIX));
         let shared_subnets =
-            subnets.filter_map(|subnet| SharedSubnet::of(subnet, nodes, requested_interface));
+            subnets.filter_map(|subnet| SharedSubnet::find(subnet, nodes, requested_interface));
         let mut shared_subnets: Vec<SharedSubnet<'_>> = shared_subnets.collect();
         shared_subnets.sort_by_cached_key(SharedSubnet::sort_key);
         // If no speeds are known, a VPN is indistinguishable from a physical link. So if another
@@ -183,13 +183,13 @@ impl Network {
         let is_ambiguous = requested_interface.is_none()
             && shared_subnets.iter().skip(1).any(|other| shared_subnets[0].ties_with(other));
         let best = shared_subnets.into_iter().next().filter(|_| !is_ambiguous);
-        best.map_or_else(agent_network, SharedSubnet::network)
+        best.map_or_else(agent_network, SharedSubnet::into_network)
     }
 
     /// The interfaces and RDMA ports of all routes, as UCX names them.
     pub(super) fn devices(&self) -> Vec<Box<str>> {
         let interfaces = self.routes.iter().filter_map(|route| route.interface.clone());
-        let rdma_devices = self.routes.iter().filter_map(|route| route.rdma.as_deref());
+        let rdma_devices = self.routes.iter().filter_map(|route| route.rdma_device.as_deref());
         let ports = rdma_devices.map(|device| format!("{device}:1").into_boxed_str());
         interfaces.chain(ports).collect::<BTreeSet<_>>().into_iter().collect()
     }
@@ -211,7 +211,7 @@ impl fmt::Display for Network {
 /// A subnet that all nodes are in.
 struct SharedSubnet<'a> {
     /// The name of its capability.
-    name: &'a str,
+    capability_name: &'a str,
     /// Each node's interface in the subnet, in the order of the gang.
     interfaces: Vec<Interface>,
     /// Whether each node's address in the subnet is the address of its agent.
@@ -220,14 +220,14 @@ struct SharedSubnet<'a> {
 
 impl<'a> SharedSubnet<'a> {
     /// The subnet with this capability name; `None` if a node has no suitable interface in it.
-    fn of(
+    fn find(
         capability_name: &'a str,
         nodes: &[Endpoint<'_>],
         requested_interface: Option<&str>,
     ) -> Option<SharedSubnet<'a>> {
         let interfaces = nodes.iter().map(|node| match requested_interface {
             Some(requested_interface) => node.named_interface(capability_name, requested_interface),
-            None => node.interface(capability_name),
+            None => node.preferred_interface(capability_name),
         });
         let interfaces = interfaces.collect::<Option<Vec<Interface>>>()?;
         // Reject host-only networks, in which different machines have the same address.
@@ -247,12 +247,12 @@ impl<'a> SharedSubnet<'a> {
             node.address.parse().is_ok_and(|address: IpAddr| address == interface.address)
         };
         let has_agent_addresses = interfaces.iter().zip(nodes).all(is_agent_address);
-        Some(SharedSubnet { name: capability_name, interfaces, has_agent_addresses })
+        Some(SharedSubnet { capability_name, interfaces, has_agent_addresses })
     }
 
     /// Sorts the best subnet first.
     fn sort_key(&self) -> (Reverse<bool>, Reverse<Option<u32>>, Reverse<bool>, Option<IpAddr>) {
-        let has_rdma = self.interfaces.iter().all(|interface| interface.rdma.is_some());
+        let has_rdma = self.interfaces.iter().all(|interface| interface.rdma_device.is_some());
         let speed_mbit = self.interfaces.iter().map(|interface| interface.speed_mbit).min();
         let first_address = self.interfaces.first().map(|interface| interface.address);
         (Reverse(has_rdma), Reverse(speed_mbit), Reverse(self.has_agent_addresses), first_address)
@@ -270,14 +270,14 @@ impl<'a> SharedSubnet<'a> {
         quality(self) == quality(other) && interface_names(self) != interface_names(other)
     }
 
-    fn network(self) -> Network {
+    fn into_network(self) -> Network {
         let route = |interface: Interface| Route {
             address: interface.address.to_string().into(),
             interface: Some(interface.name),
-            rdma: interface.rdma,
+            rdma_device: interface.rdma_device,
         };
         Network {
-            subnet: self.name.strip_prefix(PREFIX).map(Into::into),
+            subnet: self.capability_name.strip_prefix(SUBNET_PREFIX).map(Into::into),
             routes: self.interfaces.into_iter().map(route).collect(),
         }
     }
@@ -289,7 +289,7 @@ mod tests {
     use crate::command::check_capabilities;
 
     /// Parses `eth0 10.0.0.1/24 25000 mlx5_0`.
-    fn interface(text: &str) -> Interface {
+    fn parse_interface(text: &str) -> Interface {
         let mut words = text.split(' ');
         let mut next_word = || words.next();
         let name = next_word().unwrap().into();
@@ -299,20 +299,20 @@ mod tests {
         Interface {
             name,
             address: address.parse().unwrap(),
-            prefix: prefix_len.parse().unwrap(),
+            prefix_len: prefix_len.parse().unwrap(),
             speed_mbit,
-            rdma: rdma_device,
+            rdma_device,
         }
     }
 
     /// Chooses the network for nodes that are written as `AGENT_ADDRESS: INTERFACE, ...`. Returns
     /// the network, a colon, and the address of each node.
-    fn chosen(nodes: &[&str], requested_interface: Option<&str>) -> String {
+    fn describe_choice(nodes: &[&str], requested_interface: Option<&str>) -> String {
         let parse_node = |node: &&str| {
             let (address, interfaces) = node.split_once(": ").unwrap_or((*node, ""));
             let interfaces = interfaces.split(", ").filter(|text| !text.is_empty());
             let mut capabilities: Vec<Capability> =
-                interfaces.map(|text| interface(text).capability()).collect();
+                interfaces.map(|text| parse_interface(text).to_capability()).collect();
             capabilities.sort_by(|left, right| left.name.cmp(&right.name));
             assert_eq!(check_capabilities(&capabilities), Ok(()));
             (address.to_string(), capabilities)
@@ -335,15 +335,15 @@ mod tests {
             ("wan 10.1.2.3/0 10", "network.0.0.0.0/0"),
             ("ib0 fd00:1::7/64 200000", "network.fd00:1::/64"),
         ] {
-            let interface = interface(text);
-            let capability = interface.capability();
+            let interface = parse_interface(text);
+            let capability = interface.to_capability();
             assert_eq!(*capability.name, *name);
-            assert_eq!(Interface::read(&capability), Some(interface));
+            assert_eq!(Interface::from_capability(&capability), Some(interface));
         }
     }
 
     #[test]
-    fn the_best_subnet_that_all_share_is_chosen() {
+    fn the_best_subnet_that_all_nodes_share_is_chosen() {
         for (nodes, requested_interface, expected) in [
             // The only shared subnet.
             (
@@ -421,7 +421,7 @@ mod tests {
                 "10.0.0.0/24 (eth0): 10.0.0.1 10.0.0.2",
             ),
         ] {
-            assert_eq!(chosen(nodes, requested_interface), expected);
+            assert_eq!(describe_choice(nodes, requested_interface), expected);
         }
     }
 
@@ -462,7 +462,7 @@ mod tests {
             ),
             (&["10.0.0.1: eth0 10.0.0.1/24, eth1 10.1.0.1/24 100000"], None, ": 10.0.0.1"),
         ] {
-            assert_eq!(chosen(nodes, requested_interface), expected);
+            assert_eq!(describe_choice(nodes, requested_interface), expected);
         }
     }
 
@@ -471,8 +471,8 @@ mod tests {
         let reported = [1, 2].map(|host| {
             let details = format!("eth00=10.0.0.9 eth0=10.7.0.{host} eth0=10.0.0.1{host}").into();
             let extra_interfaces =
-                Capability { name: INTERFACES.into(), found: details, lacks: None };
-            [extra_interfaces, interface(&format!("eth1 10.0.0.{host}/24")).capability()]
+                Capability { name: EXTRA_INTERFACES.into(), details, unavailable_reason: None };
+            [extra_interfaces, parse_interface(&format!("eth1 10.0.0.{host}/24")).to_capability()]
         });
         let nodes = [("10.0.0.1", &reported[0]), ("10.0.0.2", &reported[1])];
         let nodes = nodes.map(|(address, capabilities)| Endpoint { address, capabilities });

@@ -3,8 +3,8 @@
 //! `capabilities.rs` handles the job fields that were introduced together with a capability. This
 //! file handles the fields that an old agent knows, but with an earlier meaning.
 
-use super::program::program;
-use super::{Reader, Word, mpi};
+use super::program::compile_command;
+use super::{Argument, InterpreterKind, mpi};
 use crate::command::capability;
 use crate::feature;
 use yard_common::id::FeatureLevel;
@@ -12,7 +12,7 @@ use yard_common::spec::JobSpec;
 use yard_common::spec::run::{Command, Launch};
 
 /// Names, or prefixes of names, of the environment variables that the agents of 0.1.0 do not set.
-const LAUNCH_VARIABLES: [&str; 6] = [
+const NEWER_VARIABLES: [&str; 6] = [
     "YARD_MASTER_PORT",
     "YARD_ROLE_RANK",
     "YARD_RSH",
@@ -28,14 +28,14 @@ const LINE_BYTES_MAX: usize = 127 * 1024;
 /// A capability is required only once the feature level allows the cluster to enforce it. At lower
 /// levels, the job is accepted as earlier versions accepted it. Multi-node MPI is the exception: it
 /// never ran on the agents of 0.1.0, so it requires its capability at every level.
-pub(crate) fn needs(spec: &JobSpec, level: FeatureLevel) -> Vec<&'static str> {
+pub(crate) fn required_capabilities(spec: &JobSpec, level: FeatureLevel) -> Vec<&'static str> {
     let is_multi_node = spec.nodes.max() > 1;
-    let is_mpi =
-        super::launcher(spec.launch).is_some_and(|launcher| launcher.program == mpi::MPI.program);
+    let is_mpi = super::find_launcher(spec.launch)
+        .is_some_and(|launcher| launcher.starter_program == mpi::MPI.starter_program);
     let commands = || spec.command.iter().chain(&spec.prepare);
     let mentions = |name: &str| {
         let args = spec.args.iter().map(|arg| arg.as_str());
-        commands().flat_map(texts).chain(args).any(|text| text.contains(name))
+        commands().flat_map(command_texts).chain(args).any(|text| text.contains(name))
     };
     let has_variable = |name: &str| spec.env.keys().any(|key| key.as_str() == name);
     // The agents of 0.1.0 would ignore the virtual environment, and run the node's own Python.
@@ -43,7 +43,7 @@ pub(crate) fn needs(spec: &JobSpec, level: FeatureLevel) -> Vec<&'static str> {
         (has_variable("VIRTUAL_ENV") || has_variable("CONDA_PREFIX")) && !has_variable("PATH");
     let needs_launch_spec = is_multi_node && spec.launch == Launch::Custom
         || activates_python
-        || LAUNCH_VARIABLES.into_iter().any(mentions)
+        || NEWER_VARIABLES.into_iter().any(mentions)
         || commands().any(|command| is_run_differently(spec, command));
     let has_checkpoints = spec.checkpoint.is_some();
     // Each rule has a condition, the feature level from which it applies, and a capability.
@@ -67,7 +67,7 @@ pub(crate) fn needs(spec: &JobSpec, level: FeatureLevel) -> Vec<&'static str> {
 }
 
 /// The shell line or the arguments of a command.
-pub(super) fn texts(command: &Command) -> Vec<&str> {
+pub(super) fn command_texts(command: &Command) -> Vec<&str> {
     match command {
         Command::Shell(line) => vec![line.as_str()],
         Command::Exec(arguments) => arguments.iter().map(|argument| argument.as_str()).collect(),
@@ -81,34 +81,34 @@ fn is_run_differently(spec: &JobSpec, command: &Command) -> bool {
         Command::Shell(line) => {
             let line = line.as_str();
             let is_other_language = || {
-                let script = program(spec, command, &[]).script;
-                script.is_some_and(|script| script.reader != Reader::Shell)
+                let script = compile_command(spec, command, &[]).script;
+                script.is_some_and(|script| script.interpreter_kind != InterpreterKind::Shell)
             };
             line.len() > LINE_BYTES_MAX
                 || line.contains(['\r', '\u{feff}'])
                 || line.starts_with("#!") && is_other_language()
         }
         Command::Exec(_) => {
-            let arguments = program(spec, command, &spec.args).words;
+            let arguments = compile_command(spec, command, &spec.args).arguments;
             arguments
                 .iter()
-                .any(|argument| matches!(argument, Word::Text(text) if text.contains("${")))
+                .any(|argument| matches!(argument, Argument::Text(text) if text.contains("${")))
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use crate::compile::{Context, compile};
+    use crate::compile::{CompileContext, compile};
     use crate::feature::{self, FEATURE_LEVEL_MAX};
     use yard_common::id::FeatureLevel;
     use yard_common::spec::JobSpec;
 
     /// The capabilities that a job requires at a feature level, separated by spaces.
-    fn needs(yaml: &str, level: FeatureLevel) -> String {
+    fn capability_names(yaml: &str, level: FeatureLevel) -> String {
         let spec = JobSpec::from_yaml(yaml).unwrap_or_else(|problems| panic!("{problems}"));
-        let compiled = compile(&spec, &Context { level, ..Context::NONE });
-        compiled.shape.place.needs.unwrap_or_default().join(" ")
+        let compiled = compile(&spec, &CompileContext { level, ..CompileContext::EMPTY });
+        compiled.shape.selector.required_capabilities.unwrap_or_default().join(" ")
     }
 
     #[test]
@@ -137,7 +137,8 @@ mod tests {
                 "checkpoint checkpoint.resume launch",
             ),
         ] {
-            let actual = [feature::INITIAL, FEATURE_LEVEL_MAX].map(|level| needs(yaml, level));
+            let actual =
+                [feature::INITIAL, FEATURE_LEVEL_MAX].map(|level| capability_names(yaml, level));
             assert_eq!(actual, [at_initial_level, at_highest_level], "{yaml:.80}");
         }
     }

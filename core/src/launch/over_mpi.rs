@@ -6,15 +6,19 @@ use super::mpi::MPI;
 use crate::command::capability;
 use yard_common::spec::run::Launch;
 
-pub(super) const HOROVOD: Launcher = over_mpi(Launch::Horovod);
-pub(super) const CHAINER: Launcher = over_mpi(Launch::Chainer);
-pub(super) const CNTK: Launcher = over_mpi(Launch::Cntk);
-pub(super) const CAFFE: Launcher = over_mpi(Launch::Caffe);
+pub(super) const HOROVOD: Launcher = mpi_alias(Launch::Horovod);
+pub(super) const CHAINER: Launcher = mpi_alias(Launch::Chainer);
+pub(super) const CNTK: Launcher = mpi_alias(Launch::Cntk);
+pub(super) const CAFFE: Launcher = mpi_alias(Launch::Caffe);
 
 /// The `mpi` launcher under another name.
-const fn over_mpi(launch: Launch) -> Launcher {
+const fn mpi_alias(launch: Launch) -> Launcher {
     // Unlike `mpi`, these launchers need an agent that understands launch specs. Any capability
     // that `mpi` itself requires would imply that.
-    let needs: &[&str] = if MPI.needs.is_empty() { &[capability::LAUNCH] } else { MPI.needs };
-    Launcher { launch, needs, ..MPI }
+    let needs: &[&str] = if MPI.required_capabilities.is_empty() {
+        &[capability::LAUNCH]
+    } else {
+        MPI.required_capabilities
+    };
+    Launcher { launch, required_capabilities: needs, ..MPI }
 }

@@ -4,45 +4,47 @@
 //! directly, with its placeholders expanded, except in arguments that are source code. Shell text
 //! is passed to the job's shell as an argument, unless it must run from a file: see [`Script`].
 
-use super::spec::{Program, Reader, Script, Word};
+use super::spec::{Argument, InterpreterKind, Program, Script};
 use yard_common::spec::JobSpec;
 use yard_common::spec::interpreter::{self, Interpreter, plain_text};
 use yard_common::spec::run::Command;
 use yard_common::spec::text::Text;
 
 /// The size of the longest argument that Linux accepts (`MAX_ARG_STRLEN`), including its NUL.
-const WORD_BYTES_MAX: usize = 128 * 1024;
+const ARGUMENT_BYTES_MAX: usize = 128 * 1024;
 const DEFAULT_SHELL: [&str; 2] = ["/bin/bash", "-c"];
 
 /// Compiles a command, with `args` appended.
-pub(super) fn program(spec: &JobSpec, command: &Command, args: &[Text]) -> Program {
+pub(super) fn compile_command(spec: &JobSpec, command: &Command, args: &[Text]) -> Program {
     let args = args.iter().map(|arg| arg.as_str());
     match command {
         Command::Exec(list) => {
             let arguments: Vec<&str> = list.iter().map(Text::as_str).chain(args).collect();
-            Program { words: exec(&arguments), script: None }
+            Program { arguments: compile_argument_list(&arguments), script: None }
         }
-        Command::Shell(text) => shell(spec, &plain_text(text.as_str()), &args.collect::<Vec<_>>()),
+        Command::Shell(text) => {
+            compile_shell_text(spec, &plain_text(text.as_str()), &args.collect::<Vec<_>>())
+        }
     }
 }
 
 /// Compiles an argument list. Placeholders are not expanded in arguments that are source code, such
 /// as that of `bash -c`, so that a value never becomes code.
-fn exec(arguments: &[&str]) -> Vec<Word> {
+fn compile_argument_list(arguments: &[&str]) -> Vec<Argument> {
     let code_arguments = interpreter::code(arguments);
     let is_code = |index: usize| code_arguments.iter().any(|code| code.at == index);
     let compile_argument = |(index, argument): (usize, &&str)| {
         if argument.contains("${") && !is_code(index) {
-            Word::Template((*argument).into())
+            Argument::Template((*argument).into())
         } else {
-            Word::Text((*argument).into())
+            Argument::Text((*argument).into())
         }
     };
     arguments.iter().enumerate().map(compile_argument).collect()
 }
 
 /// Compiles one or more lines for the job's shell.
-fn shell(spec: &JobSpec, source: &str, args: &[&str]) -> Program {
+fn compile_shell_text(spec: &JobSpec, source: &str, args: &[&str]) -> Program {
     let shell_command: Vec<&str> = spec.shell.iter().map(|argument| argument.as_str()).collect();
     // The job field `shell` may also name another interpreter, such as Python.
     let is_unix_shell = shell_command
@@ -55,19 +57,23 @@ fn shell(spec: &JobSpec, source: &str, args: &[&str]) -> Program {
     } else {
         source.into()
     };
-    let literal = |argument: &&str| Word::Text((*argument).into());
+    let literal = |argument: &&str| Argument::Text((*argument).into());
     let args = args.iter().map(literal);
     if let Some((runner, extension, interpreter_kind)) = script_runner(&shell_command, &text) {
-        let runner = runner.into_iter().map(|argument| Word::Text(argument.into()));
-        let arguments = runner.chain([Word::Script]).chain(args).collect();
-        let script = Script { text, extension: extension.into(), reader: interpreter_kind };
-        return Program { words: arguments, script: Some(script) };
+        let runner = runner.into_iter().map(|argument| Argument::Text(argument.into()));
+        let arguments = runner.chain([Argument::Script]).chain(args).collect();
+        let script = Script { text, extension: extension.into(), interpreter_kind };
+        return Program { arguments, script: Some(script) };
     }
     // A shell takes the first argument after the text as the script's name, `$0`.
-    let script_name = (is_unix_shell && args.len() > 0).then(|| Word::Text("yard".into()));
-    let arguments =
-        shell_command.iter().map(literal).chain([Word::Text(text)]).chain(script_name).chain(args);
-    Program { words: arguments.collect(), script: None }
+    let script_name = (is_unix_shell && args.len() > 0).then(|| Argument::Text("yard".into()));
+    let arguments = shell_command
+        .iter()
+        .map(literal)
+        .chain([Argument::Text(text)])
+        .chain(script_name)
+        .chain(args);
+    Program { arguments: arguments.collect(), script: None }
 }
 
 /// The command that runs `text` from a file, the file's extension, and the kind of interpreter.
@@ -75,12 +81,12 @@ fn shell(spec: &JobSpec, source: &str, args: &[&str]) -> Program {
 fn script_runner(
     shell_command: &[&str],
     text: &str,
-) -> Option<(Vec<String>, &'static str, Reader)> {
+) -> Option<(Vec<String>, &'static str, InterpreterKind)> {
     if let Some(runner) = shebang_runner(text).filter(|_| shell_command == DEFAULT_SHELL) {
         return Some(runner);
     }
     let (language, runner_for_file) = interpreter::with_file(shell_command)?;
-    let is_too_long = text.len() >= WORD_BYTES_MAX;
+    let is_too_long = text.len() >= ARGUMENT_BYTES_MAX;
     let is_multiline = || text.trim_end().contains('\n');
     let is_script = match language.name() {
         // Inline code in these languages loads relative paths from the working directory. In a
@@ -88,22 +94,23 @@ fn script_runner(
         "perl" | "ruby" | "node" | "nodejs" | "julia" => false,
         _ => text.starts_with("#!") || !language.is_shell() && is_multiline(),
     };
-    (is_script || is_too_long).then(|| (runner_for_file, language.extension(), reader_of(language)))
+    (is_script || is_too_long)
+        .then(|| (runner_for_file, language.extension(), interpreter_kind_of(language)))
 }
 
-fn reader_of(language: &Interpreter) -> Reader {
+fn interpreter_kind_of(language: &Interpreter) -> InterpreterKind {
     if language.is_shell() {
-        Reader::Shell
+        InterpreterKind::Shell
     } else if language.is_python() {
-        Reader::Python
+        InterpreterKind::Python
     } else {
-        Reader::Other
+        InterpreterKind::Other
     }
 }
 
 /// Like [`script_runner`], for the interpreter that the text's `#!` line names. `None` without such
 /// a line, or if the default shell can run the text.
-fn shebang_runner(text: &str) -> Option<(Vec<String>, &'static str, Reader)> {
+fn shebang_runner(text: &str) -> Option<(Vec<String>, &'static str, InterpreterKind)> {
     let shebang = text.lines().next()?.strip_prefix("#!")?;
     let runner: Vec<String> = shebang.split_whitespace().map(str::to_string).collect();
     let is_option = |argument: &&String| argument.starts_with('-') || argument.contains('=');
@@ -114,34 +121,35 @@ fn shebang_runner(text: &str) -> Option<(Vec<String>, &'static str, Reader)> {
     let is_bash_compatible =
         language.is_some_and(|language| matches!(language.name(), "bash" | "sh" | "dash" | "ash"));
     let extension = language.map_or("", Interpreter::extension);
-    (!is_bash_compatible)
-        .then(|| (runner.clone(), extension, language.map_or(Reader::Other, reader_of)))
+    (!is_bash_compatible).then(|| {
+        (runner.clone(), extension, language.map_or(InterpreterKind::Other, interpreter_kind_of))
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn compiled(yaml: &str) -> Program {
+    fn compile_yaml(yaml: &str) -> Program {
         let spec = JobSpec::from_yaml(yaml).unwrap_or_else(|problems| panic!("{problems}"));
-        program(&spec, spec.command.as_ref().unwrap(), &spec.args)
+        compile_command(&spec, spec.command.as_ref().unwrap(), &spec.args)
     }
 
     /// The expanded command line of a job. `YARD_RANK` has a value that a shell would execute.
     fn argv(yaml: &str) -> Vec<String> {
-        let compiled_command = compiled(yaml);
+        let compiled_command = compile_yaml(yaml);
         let extension = compiled_command.script.as_ref().map_or("", |script| &script.extension);
         let script_path = format!("/s/job.{extension}");
         let value_of = |name: &str| (name == "YARD_RANK").then_some("$(id) 3");
         compiled_command
-            .words
+            .arguments
             .iter()
-            .map(|argument| argument.fill(&script_path, value_of))
+            .map(|argument| argument.expand(&script_path, value_of))
             .collect()
     }
 
     #[test]
-    fn a_line_reaches_its_shell_untouched() {
+    fn a_shell_line_is_passed_to_the_shell_unchanged() {
         assert_eq!(
             argv("command: echo ${YARD_RANK} '$x'"),
             ["/bin/bash", "-c", "echo ${YARD_RANK} '$x'"]
@@ -207,13 +215,13 @@ mod tests {
 
     #[test]
     fn a_line_too_long_for_an_argument_runs_from_a_file() {
-        let long_line = format!("echo {}", "x".repeat(WORD_BYTES_MAX));
+        let long_line = format!("echo {}", "x".repeat(ARGUMENT_BYTES_MAX));
         let yaml = format!("command: {long_line}\nargs: [a]");
         assert_eq!(argv(&yaml), ["/bin/bash", "/s/job.sh", "a"]);
-        let script = compiled(&yaml).script.unwrap();
+        let script = compile_yaml(&yaml).script.unwrap();
         assert_eq!(
-            (&*script.text, script.reader),
-            (&*format!("{long_line} \"$@\""), Reader::Shell)
+            (&*script.text, script.interpreter_kind),
+            (&*format!("{long_line} \"$@\""), InterpreterKind::Shell)
         );
     }
 
@@ -221,7 +229,8 @@ mod tests {
     fn windows_line_endings_are_normalized() {
         let arguments = argv("command: \"cd /tmp\\r\\ndate > r.txt\\r\\n\"");
         assert_eq!(arguments[2], "cd /tmp\ndate > r.txt\n");
-        let script = compiled("command: \"\\uFEFF#!/bin/bash\\r\\ndate\\r\\n\"").script.unwrap();
+        let script =
+            compile_yaml("command: \"\\uFEFF#!/bin/bash\\r\\ndate\\r\\n\"").script.unwrap();
         assert_eq!(&*script.text, "#!/bin/bash\ndate\n");
     }
 }

@@ -1,30 +1,30 @@
 //! `ray`: a Ray cluster on the gang's nodes. The first node starts the head and then the command.
 //! The others run only a Ray worker, until the command exits.
 
-use super::{Decides, Gang, Launcher, Program, Starts, Wiring, Word};
+use super::{Argument, Gang, Launcher, Program, StartMode, SuccessRule, Wiring};
 use crate::command::capability;
 use yard_common::spec::JobSpec;
 use yard_common::spec::run::Launch;
 
 pub(super) const RAY: Launcher = Launcher {
     launch: Launch::Ray,
-    decides: Decides::FirstRank,
-    needs: &[capability::LAUNCH],
-    program: None,
-    wire,
+    success_rule: SuccessRule::FirstRank,
+    required_capabilities: &[capability::LAUNCH],
+    starter_program: None,
+    build_wiring: wire,
 };
 
 /// Flags for every node. By default, Ray claims the whole machine and sends usage statistics.
 const COMMON_FLAGS: &str = "--num-gpus \"$YARD_NUM_GPUS\" --disable-usage-stats";
 /// Flags for the head node, followed by shell code that runs the command once the head is up.
-const HEAD: &str = "--head --node-ip-address \"$YARD_MASTER_ADDR\" --port \"$YARD_MASTER_PORT\" \
+const HEAD_FLAGS: &str = "--head --node-ip-address \"$YARD_MASTER_ADDR\" --port \"$YARD_MASTER_PORT\" \
     --include-dashboard=false && exec \"$0\" \"$@\"";
 /// Flags for the worker nodes.
-const WORKER: &str = "--address \"$RAY_ADDRESS\" --block";
+const WORKER_FLAGS: &str = "--address \"$RAY_ADDRESS\" --block";
 
 /// The default size of Ray's object store, as a part of the memory. This and the following limits
 /// are Ray's own, from its `ray_constants.py`.
-const STORE_PERMILLE: u64 = 300;
+const STORE_MEMORY_PERMILLE: u64 = 300;
 const STORE_BYTES_MIN: u64 = 75 << 20;
 const STORE_BYTES_MAX: u64 = 200_000_000_000;
 /// Ray refuses to start with a larger store than this unless it fits into `/dev/shm`.
@@ -32,30 +32,30 @@ const STORE_ON_DISK_BYTES_MAX: u64 = 10_000_000_000;
 
 fn wire(spec: &JobSpec, gang: &Gang<'_>) -> Wiring {
     let cpus = (gang.amounts.cpu_milli / 1_000).max(1);
-    let (preamble, memory_flags) = memory(spec, gang.amounts.memory_bytes);
+    let (preamble, memory_flags) = memory_settings(spec, gang.amounts.memory_bytes);
     let start_command = |role_flags: &str| {
         let script = format!(
             "{preamble}ray start --num-cpus {cpus}{memory_flags} {COMMON_FLAGS} {role_flags}"
         );
-        ["/bin/sh", "-c", &script].map(|argument| Word::Text(argument.into())).to_vec()
+        ["/bin/sh", "-c", &script].map(|argument| Argument::Text(argument.into())).to_vec()
     };
-    let wiring = Wiring::new(Starts::Ranks)
-        .with_port()
-        .set("RAY_ADDRESS", gang.first_rank_address())
+    let wiring = Wiring::new(StartMode::Ranks)
+        .with_rendezvous_port()
+        .with_variable("RAY_ADDRESS", gang.first_rank_address())
         .with_network_variables(spec, gang);
-    let is_head = gang.here == 0;
+    let is_head = gang.node_index == 0;
     if is_head {
-        Wiring { command_prefix: start_command(HEAD), ..wiring }
+        Wiring { command_prefix: start_command(HEAD_FLAGS), ..wiring }
     } else {
-        let worker = Program { words: start_command(WORKER), script: None };
-        Wiring { replacement: Some(worker), ..wiring }
+        let worker = Program { arguments: start_command(WORKER_FLAGS), script: None };
+        Wiring { replacement_program: Some(worker), ..wiring }
     }
 }
 
 /// The shell commands that precede `ray start`, and the flags that limit Ray to the job's memory.
 /// By default, Ray assumes the node's whole memory, so the job would be killed before Ray spills
 /// objects to disk.
-fn memory(spec: &JobSpec, memory_bytes: u64) -> (String, String) {
+fn memory_settings(spec: &JobSpec, memory_bytes: u64) -> (String, String) {
     if memory_bytes == 0 {
         return (String::new(), String::new());
     }
@@ -69,7 +69,7 @@ fn memory(spec: &JobSpec, memory_bytes: u64) -> (String, String) {
     // "0.5" means 500 permille: pad or truncate the decimals to three digits.
     let permille = decimal_digits.and_then(|digits| format!("{digits:0<3.3}").parse().ok());
     let store_bytes_max = store_setting("MAX_MEMORY_BYTES").and_then(|text| text.parse().ok());
-    let store_bytes = memory_bytes / 1_000 * permille.unwrap_or(STORE_PERMILLE);
+    let store_bytes = memory_bytes / 1_000 * permille.unwrap_or(STORE_MEMORY_PERMILLE);
     let store_bytes =
         store_bytes.min(store_bytes_max.unwrap_or(STORE_BYTES_MAX)).max(STORE_BYTES_MIN);
     let heap_bytes = memory_bytes.saturating_sub(store_bytes).max(STORE_BYTES_MIN);
@@ -97,13 +97,14 @@ mod tests {
     /// The shell scripts of the head and of a worker.
     fn scripts(env: &str, memory_bytes: u64) -> [String; 2] {
         let spec = JobSpec::from_yaml(&format!("launch: ray\ncommand: a\nenv: {{{env}}}")).unwrap();
-        let nodes = [GangNode { group: 0, address: "a", ranks: 1 }; 2];
+        let nodes = [GangNode { group_index: 0, address: "a", rank_count: 1 }; 2];
         [0, 1].map(|node_index| {
             let gang = Gang::new(&nodes, node_index, Amounts { memory_bytes, ..Amounts::ZERO });
-            let Wiring { command_prefix, replacement, .. } = wire(&spec, &gang);
-            let arguments = replacement.map_or(command_prefix, |program| program.words);
+            let Wiring { command_prefix, replacement_program: replacement, .. } =
+                wire(&spec, &gang);
+            let arguments = replacement.map_or(command_prefix, |program| program.arguments);
             // The script follows `/bin/sh -c`.
-            arguments[2].fill("", |_| None)
+            arguments[2].expand("", |_| None)
         })
     }
 

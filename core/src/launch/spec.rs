@@ -19,16 +19,16 @@ use yard_common::spec::python::PythonOptions;
 pub struct LaunchSpec {
     /// Which process starts the ranks.
     #[n(0)]
-    pub starts: Starts,
+    pub start_mode: StartMode,
     /// The program that each rank runs.
     #[n(1)]
     pub program: Program,
     /// The job's `prepare` command, which runs once on the node before the first task.
     #[n(2)]
-    pub prepare: Option<Prepare>,
+    pub prepare: Option<PrepareCommand>,
     /// The launcher's environment variables, as templates. Those in `env` override them.
     #[n(3)]
-    pub variables: Vec<Variable>,
+    pub launcher_variables: Vec<Variable>,
     /// The job's own environment variables, which are not expanded.
     #[n(4)]
     pub env: Vec<Variable>,
@@ -50,22 +50,22 @@ pub struct LaunchSpec {
     pub checkpoint: Option<Checkpoint>,
     /// How the ranks' logs are stored.
     #[n(10)]
-    pub output: Output,
+    pub logs: Output,
     /// How ranks see their GPUs.
     #[n(11)]
-    pub gpus: GpuView,
+    pub gpu_view: GpuView,
     /// Present if the first rank listens on a rendezvous port, `YARD_MASTER_PORT`.
     #[n(12)]
     pub port: Option<RankPort>,
     /// The process exits for which the job has a retry rule, and which it therefore expects.
     #[n(13)]
-    pub expected: Vec<CausePattern>,
+    pub expected_exits: Vec<CausePattern>,
     /// How long the ranks may be inactive before a stall is reported; `None` means no limit.
     #[n(14)]
-    pub silence_ms: Option<u64>,
+    pub stall_threshold_ms: Option<u64>,
     /// The shell of an exec session, if the user has no login shell.
     #[n(15)]
-    pub shell: Box<str>,
+    pub exec_shell: Box<str>,
     /// Scripts that shadow programs of the same name on the job's `PATH`.
     #[n(16)]
     #[cbor(default)]
@@ -73,16 +73,16 @@ pub struct LaunchSpec {
     /// Whether the nodes check that they can reach each other before the ranks start.
     #[n(19)]
     #[cbor(default)]
-    pub preflight: bool,
+    pub has_preflight_check: bool,
     /// The job's code bundle.
     #[n(20)]
     pub code: Option<CodeRef>,
     /// The file in `code` that lists the job's Python packages.
     #[n(21)]
-    pub packages: Option<Box<str>>,
+    pub packages_file: Option<Box<str>>,
     /// The options for installing those packages, if any.
     #[n(29)]
-    pub python: Option<Box<PythonOptions>>,
+    pub python_options: Option<Box<PythonOptions>>,
     /// Volumes, sorted so that parent directories come first.
     #[n(22)]
     #[cbor(default)]
@@ -101,7 +101,7 @@ pub struct LaunchSpec {
     pub secrets: Vec<SecretSpec>,
     /// How long a node may take to prepare, in milliseconds; `None` from an older coordinator.
     #[n(26)]
-    pub prepare_ms: Option<u64>,
+    pub prepare_timeout_ms: Option<u64>,
     /// The keys under which the node reports the job's cache entries to the leader.
     #[n(27)]
     pub locality: Option<Box<LocalityKeys>>,
@@ -143,7 +143,7 @@ pub struct Wrapper {
 
 /// Which process starts the ranks of a gang.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum Starts {
+pub enum StartMode {
     /// Each node starts its own ranks.
     #[n(0)]
     Ranks,
@@ -152,7 +152,7 @@ pub enum Starts {
     FirstRank,
     /// The first node starts a program, which starts the ranks of all nodes.
     #[n(2)]
-    Program(#[n(0)] Starter),
+    Program(#[n(0)] StarterProgram),
 }
 
 /// A program that starts the ranks of all nodes, such as `mpirun`.
@@ -163,10 +163,10 @@ pub enum Starts {
 /// it has the pipes `RANK.out` and `RANK.err` for the logs, and `RANK.end` for the exit code of a
 /// failure. Older agents do not create `RANK.end`.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Starter {
+pub struct StarterProgram {
     /// The command line, to which the job's program is appended.
     #[n(0)]
-    pub words: Vec<Word>,
+    pub arguments: Vec<Argument>,
     /// Environment variables for the program and its children, as templates. They override the
     /// job's variables.
     #[n(1)]
@@ -218,7 +218,7 @@ pub enum MpiKind {
 }
 
 /// The name of the directory with the ranks' pipes; see [`StarterProgram`].
-pub const RANK_OUTPUT: &str = "output";
+pub const RANK_PIPES_DIR: &str = "output";
 
 /// An environment variable.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -242,7 +242,7 @@ impl Variable {
     /// result is `None` if the template refers to an unset variable: a process that is not a rank
     /// has no `YARD_RANK`, and so gets no `RANK`.
     #[must_use]
-    pub fn fill<'v>(&self, value_of: impl Fn(&str) -> Option<&'v str>) -> Option<String> {
+    pub fn expand<'v>(&self, value_of: impl Fn(&str) -> Option<&'v str>) -> Option<String> {
         let is_set = |piece: Piece<'_>| match piece {
             Piece::Text(_) => true,
             Piece::Placeholder(name) => value_of(name).is_some(),
@@ -256,7 +256,7 @@ impl Variable {
 pub struct Program {
     /// The command line, starting with the executable.
     #[n(0)]
-    pub words: Vec<Word>,
+    pub arguments: Vec<Argument>,
     /// The script to write to a file before the program starts, if any.
     #[n(1)]
     pub script: Option<Script>,
@@ -264,7 +264,7 @@ pub struct Program {
 
 /// One element of a command line.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum Word {
+pub enum Argument {
     /// Literal text.
     #[n(0)]
     Text(#[n(0)] Box<str>),
@@ -276,18 +276,18 @@ pub enum Word {
     Script,
 }
 
-impl Word {
+impl Argument {
     /// Expands the argument. `value_of` returns the value of an environment variable.
     #[must_use]
-    pub fn fill<'v>(
+    pub fn expand<'v>(
         &self,
         script_path: &str,
         value_of: impl Fn(&str) -> Option<&'v str>,
     ) -> String {
         match self {
-            Word::Text(text) => text.to_string(),
-            Word::Template(text) => expand(text, value_of),
-            Word::Script => script_path.to_string(),
+            Argument::Text(text) => text.to_string(),
+            Argument::Template(text) => expand(text, value_of),
+            Argument::Script => script_path.to_string(),
         }
     }
 }
@@ -304,13 +304,13 @@ pub struct Script {
     pub extension: Box<str>,
     /// The kind of interpreter that runs it.
     #[n(2)]
-    pub reader: Reader,
+    pub interpreter_kind: InterpreterKind,
 }
 
 /// The kinds of script interpreter that an agent must distinguish.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
-pub enum Reader {
+pub enum InterpreterKind {
     /// A shell. It stays the main process of its rank, and waits for the script's commands: a shell
     /// `exec`s the last command of `-c` text, but never that of a file.
     #[n(0)]
@@ -325,7 +325,7 @@ pub enum Reader {
 
 /// A command that runs once on a node before the first task, with the variables of that task.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Prepare {
+pub struct PrepareCommand {
     /// The command.
     #[n(0)]
     pub program: Program,
@@ -339,24 +339,24 @@ pub struct Prepare {
 pub struct Limits {
     /// The number of open files (`RLIMIT_NOFILE`).
     #[n(0)]
-    pub nofile: Bound,
+    pub nofile: LimitValue,
     /// Bytes of locked memory (`RLIMIT_MEMLOCK`).
     #[n(1)]
-    pub memlock: Bound,
+    pub memlock: LimitValue,
     /// Bytes of a core file (`RLIMIT_CORE`).
     #[n(2)]
-    pub core: Bound,
+    pub core: LimitValue,
     /// Bytes of the stack (`RLIMIT_STACK`).
     #[n(3)]
-    pub stack: Option<Bound>,
+    pub stack: Option<LimitValue>,
     /// The number of processes and threads of the whole assignment (`pids.max` of its cgroup).
     #[n(4)]
-    pub pids: Option<Bound>,
+    pub pids: Option<LimitValue>,
 }
 
 /// The value of a resource limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum Bound {
+pub enum LimitValue {
     /// As high as the node allows.
     #[n(0)]
     Max,
@@ -479,7 +479,7 @@ mod tests {
     #[test]
     fn a_template_expands_only_if_all_its_variables_are_set() {
         let value_of = |name: &str| (name == "YARD_RANK").then_some("${YARD_RANK}");
-        let expand_template = |template: &str| Variable::new("X", template).fill(value_of);
+        let expand_template = |template: &str| Variable::new("X", template).expand(value_of);
         assert_eq!(
             expand_template("r${YARD_RANK}").unwrap(),
             "r${YARD_RANK}",

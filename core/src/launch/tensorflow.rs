@@ -3,8 +3,8 @@
 //!
 //! The groups of a gang are TensorFlow's task types. Without groups, all ranks are workers.
 
-use super::port::usual_port;
-use super::{Decides, Gang, Launcher, Starts, Wiring};
+use super::port::default_port;
+use super::{Gang, Launcher, StartMode, SuccessRule, Wiring};
 use crate::command::capability;
 use std::collections::BTreeMap;
 use yard_common::id::AllocationId;
@@ -13,24 +13,24 @@ use yard_common::spec::run::Launch;
 
 pub(super) const TENSORFLOW: Launcher = Launcher {
     launch: Launch::Tensorflow,
-    decides: Decides::EveryRank,
-    needs: &[capability::FRAMEWORKS],
-    program: None,
-    wire,
+    success_rule: SuccessRule::EveryRank,
+    required_capabilities: &[capability::FRAMEWORKS],
+    starter_program: None,
+    build_wiring: wire,
 };
 
 /// The task types that lead the training. Scripts for Azure Batch AI count them as workers.
 const CHIEF_TYPES: [&str; 2] = ["chief", "master"];
 /// All task types that train.
-const WORKERS: [&str; 3] = ["chief", "master", "worker"];
+const TRAINING_TYPES: [&str; 3] = ["chief", "master", "worker"];
 /// The distance between the ports of ranks at one address. It is large because consecutive
 /// allocations have consecutive ports, and often run on the same node.
 const PORT_STRIDE: u64 = 1_009;
 
 /// A rank, which TensorFlow calls a task of its cluster.
-struct Task<'a> {
+struct TensorflowTask<'a> {
     /// The task type, such as `worker` or `ps`.
-    kind: &'a str,
+    task_type: &'a str,
     /// The `host:port` on which it listens.
     address: String,
     /// The position of its node in the gang.
@@ -38,19 +38,19 @@ struct Task<'a> {
 }
 
 /// All ranks of the gang, in order.
-fn tasks<'a>(spec: &'a JobSpec, gang: &Gang<'a>) -> Vec<Task<'a>> {
+fn tensorflow_tasks<'a>(spec: &'a JobSpec, gang: &Gang<'a>) -> Vec<TensorflowTask<'a>> {
     let fixed_port = spec.launch_options.port.and_then(|port| u16::try_from(port.get()).ok());
     let mut ranks_at_address: BTreeMap<&str, u16> = BTreeMap::new();
     let mut tasks = Vec::new();
     for (node_index, node) in gang.nodes.iter().enumerate() {
-        let role = spec.roles.get(usize::from(node.group));
+        let role = spec.roles.get(usize::from(node.group_index));
         let task_type = role.map_or("worker", |role| role.name.as_str());
         let host = if node.address.contains(':') {
             format!("[{}]", node.address)
         } else {
             node.address.to_string()
         };
-        for _ in 0..node.ranks {
+        for _ in 0..node.rank_count {
             let earlier_ranks = ranks_at_address.entry(node.address).or_default();
             let port = match (*earlier_ranks, fixed_port) {
                 // The first rank at an address, usually the only one, uses the port that is known
@@ -60,57 +60,64 @@ fn tasks<'a>(spec: &'a JobSpec, gang: &Gang<'a>) -> Vec<Task<'a>> {
                 (earlier_ranks, None) => {
                     let offset = PORT_STRIDE * u64::from(earlier_ranks);
                     let shifted_allocation = AllocationId(gang.allocation.0.wrapping_add(offset));
-                    usual_port(shifted_allocation).to_string()
+                    default_port(shifted_allocation).to_string()
                 }
             };
             *earlier_ranks = earlier_ranks.saturating_add(1);
-            tasks.push(Task { kind: task_type, address: format!("{host}:{port}"), node_index });
+            tasks.push(TensorflowTask { task_type, address: format!("{host}:{port}"), node_index });
         }
     }
     tasks
 }
 
 fn wire(spec: &JobSpec, gang: &Gang<'_>) -> Wiring {
-    let tasks = tasks(spec, gang);
-    let is_local = |task: &&Task<'_>| task.node_index == gang.here;
-    let local_type = tasks.iter().find(is_local).map_or("worker", |task| task.kind);
+    let tasks = tensorflow_tasks(spec, gang);
+    let is_local = |task: &&TensorflowTask<'_>| task.node_index == gang.node_index;
+    let local_type = tasks.iter().find(is_local).map_or("worker", |task| task.task_type);
     let host_list = |task_types: &[&str]| {
-        let matching_tasks = tasks.iter().filter(|task| task_types.contains(&task.kind));
+        let matching_tasks = tasks.iter().filter(|task| task_types.contains(&task.task_type));
         matching_tasks.map(|task| task.address.as_str()).collect::<Vec<_>>().join(",")
     };
     // A single rank needs no config, and some distribution strategies reject a cluster of one.
-    let config = (tasks.len() > 1).then(|| config(&tasks, local_type));
-    Wiring::new(Starts::Ranks)
-        .with_port()
-        .set_if_some("TF_CONFIG", config.as_deref())
+    let config = (tasks.len() > 1).then(|| tf_config_json(&tasks, local_type));
+    Wiring::new(StartMode::Ranks)
+        .with_rendezvous_port()
+        .with_optional_variable("TF_CONFIG", config.as_deref())
         // For scripts that were written for Azure Batch AI.
-        .set("AZ_BATCHAI_PS_HOSTS", &host_list(&["ps"]))
-        .set("AZ_BATCHAI_WORKER_HOSTS", &host_list(&WORKERS))
-        .set("AZ_BATCHAI_TASK_INDEX", &batch_ai_task_index(&tasks, local_type, gang.here))
+        .with_variable("AZ_BATCHAI_PS_HOSTS", &host_list(&["ps"]))
+        .with_variable("AZ_BATCHAI_WORKER_HOSTS", &host_list(&TRAINING_TYPES))
+        .with_variable(
+            "AZ_BATCHAI_TASK_INDEX",
+            &batch_ai_task_index(&tasks, local_type, gang.node_index),
+        )
         .with_network_variables(spec, gang)
 }
 
 /// The index of this node's rank in its Batch AI host list, assuming one rank per node.
-fn batch_ai_task_index(tasks: &[Task<'_>], local_type: &str, local_node_index: usize) -> String {
+fn batch_ai_task_index(
+    tasks: &[TensorflowTask<'_>],
+    local_type: &str,
+    local_node_index: usize,
+) -> String {
     let follows_chief =
-        local_type == "worker" && tasks.iter().any(|task| CHIEF_TYPES.contains(&task.kind));
+        local_type == "worker" && tasks.iter().any(|task| CHIEF_TYPES.contains(&task.task_type));
     if !follows_chief {
         return "${YARD_ROLE_RANK}".into();
     }
     let earlier_tasks = tasks.iter().take_while(|task| task.node_index != local_node_index);
-    earlier_tasks.filter(|task| WORKERS.contains(&task.kind)).count().to_string()
+    earlier_tasks.filter(|task| TRAINING_TYPES.contains(&task.task_type)).count().to_string()
 }
 
 /// The text of `TF_CONFIG`. TensorFlow does not count an evaluator as part of the cluster.
-fn config(tasks: &[Task<'_>], local_type: &str) -> String {
+fn tf_config_json(tasks: &[TensorflowTask<'_>], local_type: &str) -> String {
     let mut task_types: Vec<&str> = Vec::new();
-    for task in tasks.iter().filter(|task| task.kind != "evaluator") {
-        if !task_types.contains(&task.kind) {
-            task_types.push(task.kind);
+    for task in tasks.iter().filter(|task| task.task_type != "evaluator") {
+        if !task_types.contains(&task.task_type) {
+            task_types.push(task.task_type);
         }
     }
     let cluster_entry = |task_type: &&str| {
-        let tasks = tasks.iter().filter(|task| task.kind == *task_type);
+        let tasks = tasks.iter().filter(|task| task.task_type == *task_type);
         let addresses: Vec<String> = tasks.map(|task| format!("{:?}", task.address)).collect();
         format!("{task_type:?}: [{}]", addresses.join(", "))
     };

@@ -3,7 +3,7 @@
 //! `torchrun` reads the defaults of its flags from the environment variables `PET_*`, so `torchrun
 //! train.py` needs no flags.
 
-use super::{Decides, Gang, Launcher, Starts, Wiring};
+use super::{Gang, Launcher, StartMode, SuccessRule, Wiring};
 use crate::command::capability;
 use yard_common::gpu::GpuCount;
 use yard_common::spec::JobSpec;
@@ -11,10 +11,10 @@ use yard_common::spec::run::Launch;
 
 pub(super) const TORCHRUN: Launcher = Launcher {
     launch: Launch::Torchrun,
-    decides: Decides::EveryRank,
-    needs: &[capability::LAUNCH],
-    program: None,
-    wire,
+    success_rule: SuccessRule::EveryRank,
+    required_capabilities: &[capability::LAUNCH],
+    starter_program: None,
+    build_wiring: wire,
 };
 
 fn wire(spec: &JobSpec, gang: &Gang<'_>) -> Wiring {
@@ -23,14 +23,14 @@ fn wire(spec: &JobSpec, gang: &Gang<'_>) -> Wiring {
         GpuCount::Whole(_) | GpuCount::Mig(..) => "${YARD_NUM_GPUS}",
         GpuCount::None | GpuCount::Part(_) => "1",
     };
-    Wiring::new(Starts::Ranks)
-        .with_port()
-        .set("PET_NNODES", "${YARD_WORLD_SIZE}")
-        .set("PET_NODE_RANK", "${YARD_RANK}")
-        .set("PET_NPROC_PER_NODE", processes_per_node)
-        .set("PET_MASTER_ADDR", "${YARD_MASTER_ADDR}")
-        .set("PET_MASTER_PORT", "${YARD_MASTER_PORT}")
-        .with_threads(spec, gang)
-        .set_if_some("AZ_BATCHAI_PYTORCH_BACKEND", backend.as_deref())
+    Wiring::new(StartMode::Ranks)
+        .with_rendezvous_port()
+        .with_variable("PET_NNODES", "${YARD_WORLD_SIZE}")
+        .with_variable("PET_NODE_RANK", "${YARD_RANK}")
+        .with_variable("PET_NPROC_PER_NODE", processes_per_node)
+        .with_variable("PET_MASTER_ADDR", "${YARD_MASTER_ADDR}")
+        .with_variable("PET_MASTER_PORT", "${YARD_MASTER_PORT}")
+        .with_threads_per_process(spec, gang)
+        .with_optional_variable("AZ_BATCHAI_PYTORCH_BACKEND", backend.as_deref())
         .with_network_variables(spec, gang)
 }

@@ -1,8 +1,8 @@
 //! Converts workspace volumes into the mounts of a launch spec.
 
 use super::data::MountSpec;
-use super::file_server::{EXPORT, export_name};
-use crate::command::capability::CUSTOM;
+use super::file_server::{EXPORT_OPTION, export_name};
+use crate::command::capability::CUSTOM_VOLUME_KIND;
 use crate::state::State;
 use yard_common::id::WorkspaceId;
 use yard_common::spec::volume::{PROGRAM, Volume, VolumeKind};
@@ -11,31 +11,31 @@ use yard_common::spec::volume::{PROGRAM, Volume, VolumeKind};
 /// parse its definition. The result has no mount point, since the job sets that. [`super::on_node`]
 /// adapts it to a node.
 #[must_use]
-pub fn volume(state: &State, workspace: WorkspaceId, name: &str) -> Option<MountSpec> {
+pub fn workspace_volume(state: &State, workspace: WorkspaceId, name: &str) -> Option<MountSpec> {
     let volume_id = *state.mount_names.get(&(workspace, name.into()))?;
     let volume = Volume::read(&state.mounts.get(volume_id)?.definition).ok()?;
-    let mut mount_spec = spec_of(workspace, &volume);
+    let mut mount_spec = to_mount_spec(workspace, &volume);
     if volume.kind == VolumeKind::Node {
         // The export name is added after the reachability capability is computed, so that volumes
         // with the same definition share that capability.
-        mount_spec.options.push((EXPORT.into(), export_name(name, volume_id)));
+        mount_spec.options.push((EXPORT_OPTION.into(), export_name(name, volume_id)));
     }
     Some(mount_spec)
 }
 
 /// Parses a stored volume definition for use in apply. All coordinators get the same result,
 /// whatever the validation rules of their version.
-pub(crate) fn stored_volume(workspace: WorkspaceId, definition: &str) -> Option<MountSpec> {
-    Some(spec_of(workspace, &Volume::read_stored(definition)?))
+pub(crate) fn parse_stored_volume(workspace: WorkspaceId, definition: &str) -> Option<MountSpec> {
+    Some(to_mount_spec(workspace, &Volume::read_stored(definition)?))
 }
 
-fn spec_of(workspace: WorkspaceId, volume: &Volume) -> MountSpec {
+fn to_mount_spec(workspace: WorkspaceId, volume: &Volume) -> MountSpec {
     let mut options: Vec<(Box<str>, Box<str>)> =
         volume.plain_options().map(|(name, value)| (name.into(), value.into())).collect();
     // The mount program becomes part of the kind, so that only nodes that have it mount the volume.
     let program_index = options.iter().position(|(name, _)| **name == *PROGRAM);
     let kind = match program_index.filter(|_| volume.kind == VolumeKind::Custom) {
-        Some(index) => format!("{CUSTOM}.{}", options.remove(index).1).into(),
+        Some(index) => format!("{CUSTOM_VOLUME_KIND}.{}", options.remove(index).1).into(),
         None => volume.kind.as_str().into(),
     };
     let mount_spec = MountSpec {
@@ -44,10 +44,10 @@ fn spec_of(workspace: WorkspaceId, volume: &Volume) -> MountSpec {
         options,
         secret: volume.secret.as_ref().map(|name| name.as_str().into()),
         target: "".into(),
-        sub: None,
+        subdirectory: None,
         read_only: volume.read_only,
-        answers: None,
-        public: volume.public,
+        reachability_capability: None,
+        is_public: volume.public,
     };
     mount_spec.with_reachability_capability(Some(workspace))
 }

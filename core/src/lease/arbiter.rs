@@ -21,7 +21,7 @@
 //! a loss is committed can be won. So the ranks of a lost node are killed within a fence time of
 //! that commit, whichever links and nodes have failed. No clocks are compared.
 
-use super::roll::{RollId, arbiters, may_go_on};
+use super::arbiter_set::{ArbiterSetId, choose_arbiters, wins_poll};
 use crate::limits::{ARBITER_PROMISES_MAX, ARBITERS_MAX, LABEL_BYTES_MAX};
 use crate::mutant;
 use crate::state::State;
@@ -35,27 +35,27 @@ pub type NodeLease = (NodeId, LeaseId);
 /// The arbiter and fencing settings that the leader sends to a node; unrelated to Raft's terms. The
 /// node persists them before anything that it receives later.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Terms {
+pub struct ArbiterTerms {
     /// The arbiter set from which the node's arbiters were chosen.
     #[n(0)]
-    pub roll: RollId,
+    pub arbiter_set: ArbiterSetId,
     /// The arbiters that the node polls.
     #[n(1)]
-    pub arbiters: Vec<Contact>,
+    pub arbiters: Vec<ArbiterAddress>,
     /// How long the node's `fenced` ranks keep running after a renewal or a won poll.
     #[n(2)]
     pub fence_ms: u64,
     /// The fence time after a renewal in a cluster with a single coordinator.
     #[n(3)]
-    pub fence_alone_ms: u64,
+    pub single_voter_fence_ms: u64,
     /// The leases of other nodes for which this node promises never to vouch again, oldest first.
     #[n(4)]
-    pub given_up: Vec<NodeLease>,
+    pub promises: Vec<NodeLease>,
 }
 
 /// The address of an arbiter.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Contact {
+pub struct ArbiterAddress {
     /// The arbiter.
     #[n(0)]
     pub node: NodeId,
@@ -69,19 +69,19 @@ pub struct Contact {
 
 /// A node's acknowledgment that it has persisted its [`ArbiterTerms`].
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Receipt {
+pub struct TermsAck {
     /// The arbiter set that the node uses for its polls from now on.
     #[n(0)]
-    pub roll: RollId,
+    pub arbiter_set: ArbiterSetId,
     /// The requested promises that the node has persisted.
     #[n(1)]
-    pub given_up: Vec<NodeLease>,
+    pub promises: Vec<NodeLease>,
 }
 
 /// The request to vouch that a node without a lease sends to its arbiters. The sender is identified
 /// by its certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Question {
+pub struct VouchQuery {
     /// The cluster incarnation that the sender knows.
     #[n(0)]
     pub incarnation: Incarnation,
@@ -94,96 +94,100 @@ impl State {
     /// The terms for a node, or `None` if the node is unknown. `promises` are those that the
     /// failure detector requests from the node.
     #[must_use]
-    pub fn terms(&self, node_id: NodeId, promises: Vec<NodeLease>) -> Option<Terms> {
+    pub fn arbiter_terms(&self, node_id: NodeId, promises: Vec<NodeLease>) -> Option<ArbiterTerms> {
         let pool = self.nodes.get(node_id)?.pool;
         let address_of = |arbiter: NodeId| {
-            let inventory = self.nodes.get(arbiter).map(|node| &node.facts);
+            let inventory = self.nodes.get(arbiter).map(|node| &node.inventory);
             let host = inventory.map(|inventory| inventory.address.clone()).unwrap_or_default();
             let port = inventory.and_then(|inventory| inventory.peer_port()).unwrap_or(0);
-            Contact { node: arbiter, host, port }
+            ArbiterAddress { node: arbiter, host, port }
         };
         let fence_ms_by_membership =
             [false, true].map(|has_single_voter| self.fence_ms(pool, has_single_voter));
         let [fence_ms, single_voter_fence_ms] = fence_ms_by_membership;
-        Some(Terms {
-            roll: self.roll_id(),
-            arbiters: arbiters(&self.rolls.present, node_id).into_iter().map(address_of).collect(),
+        Some(ArbiterTerms {
+            arbiter_set: self.arbiter_set_id(),
+            arbiters: choose_arbiters(&self.rolls.current, node_id)
+                .into_iter()
+                .map(address_of)
+                .collect(),
             fence_ms,
-            fence_alone_ms: single_voter_fence_ms,
-            given_up: promises,
+            single_voter_fence_ms,
+            promises,
         })
     }
 }
 
-impl Terms {
+impl ArbiterTerms {
     /// Checks the size limits.
     ///
     /// # Errors
     /// A message that describes the first exceeded limit.
-    pub fn check(&self) -> Result<(), String> {
-        let has_long_host = |address: &Contact| address.host.len() > LABEL_BYTES_MAX;
+    pub fn check_limits(&self) -> Result<(), String> {
+        let has_long_host = |address: &ArbiterAddress| address.host.len() > LABEL_BYTES_MAX;
         if self.arbiters.len() >= ARBITERS_MAX || self.arbiters.iter().any(has_long_host) {
             return Err(format!("more than {ARBITERS_MAX} arbiters, or too long an address"));
         }
-        check_promises(&self.given_up)
+        check_promise_count(&self.promises)
     }
 
     /// Merges these newly received terms with the `stored` ones. Promises accumulate, and an older
     /// arbiter set never replaces a newer one, since a message from a deposed leader may arrive
     /// late.
     #[must_use]
-    pub fn after(&self, stored: Option<&Terms>) -> Terms {
+    pub fn merged_with(&self, stored: Option<&ArbiterTerms>) -> ArbiterTerms {
         let Some(stored) = stored else { return self.clone() };
-        let newer = if self.roll >= stored.roll { self } else { stored };
+        let newer = if self.arbiter_set >= stored.arbiter_set { self } else { stored };
         // Node and lease ids of another incarnation have no meaning in this one.
-        let is_same_incarnation = |terms: &&Terms| terms.roll.incarnation == newer.roll.incarnation;
+        let is_same_incarnation =
+            |terms: &&ArbiterTerms| terms.arbiter_set.incarnation == newer.arbiter_set.incarnation;
         let all_promises = [stored, self]
             .into_iter()
             .filter(is_same_incarnation)
-            .flat_map(|terms| &terms.given_up);
+            .flat_map(|terms| &terms.promises);
         let mut promises: Vec<NodeLease> = Vec::new();
         for &(node, lease) in all_promises {
-            if !covers(&promises, (node, lease)) {
+            if !has_covering_promise(&promises, (node, lease)) {
                 promises.retain(|(other_node, _)| *other_node != node);
                 promises.push((node, lease));
             }
         }
         promises.drain(..promises.len().saturating_sub(ARBITER_PROMISES_MAX));
-        Terms { given_up: promises, ..newer.clone() }
+        ArbiterTerms { promises, ..newer.clone() }
     }
 
     /// The acknowledgment of these terms. Send it only once `stored`, the result of
     /// [`merged_with`](Self::merged_with), is on disk.
     #[must_use]
-    pub fn receipt(&self, stored: &Terms) -> Receipt {
-        let is_stored = |lease: &&NodeLease| covers(&stored.given_up, **lease);
-        Receipt {
-            roll: stored.roll,
-            given_up: self.given_up.iter().filter(is_stored).copied().collect(),
+    pub fn acknowledgment(&self, stored: &ArbiterTerms) -> TermsAck {
+        let is_stored = |lease: &&NodeLease| has_covering_promise(&stored.promises, **lease);
+        TermsAck {
+            arbiter_set: stored.arbiter_set,
+            promises: self.promises.iter().filter(is_stored).copied().collect(),
         }
     }
 
     /// Whether a node with these terms vouches for `requester`. A node that holds its own lease
     /// does not: the coordinators are then available, and `requester` is partitioned from them.
     #[must_use]
-    pub fn vouches(&self, requester: NodeId, query: Question, holds_lease: bool) -> bool {
-        let has_promised =
-            covers(&self.given_up, (requester, query.lease)) && !mutant!("arbiter_forgets");
-        !holds_lease && query.incarnation == self.roll.incarnation && !has_promised
+    pub fn vouches_for(&self, requester: NodeId, query: VouchQuery, holds_lease: bool) -> bool {
+        let has_promised = has_covering_promise(&self.promises, (requester, query.lease))
+            && !mutant!("arbiter_forgets");
+        !holds_lease && query.incarnation == self.arbiter_set.incarnation && !has_promised
     }
 }
 
-impl Receipt {
+impl TermsAck {
     /// Checks the size limit.
     ///
     /// # Errors
     /// A message that describes the exceeded limit.
-    pub fn check(&self) -> Result<(), String> {
-        check_promises(&self.given_up)
+    pub fn check_limits(&self) -> Result<(), String> {
+        check_promise_count(&self.promises)
     }
 }
 
-fn check_promises(promises: &[NodeLease]) -> Result<(), String> {
+fn check_promise_count(promises: &[NodeLease]) -> Result<(), String> {
     match promises.len() {
         0..=ARBITER_PROMISES_MAX => Ok(()),
         len => Err(format!("{len} promises, at most {ARBITER_PROMISES_MAX} are allowed")),
@@ -192,7 +196,7 @@ fn check_promises(promises: &[NodeLease]) -> Result<(), String> {
 
 /// Whether `promises` include one for this lease, or for a later lease of the same node.
 #[must_use]
-pub fn covers(promises: &[NodeLease], (node, lease): NodeLease) -> bool {
+pub fn has_covering_promise(promises: &[NodeLease], (node, lease): NodeLease) -> bool {
     promises
         .iter()
         .any(|&(promised_node, promised_lease)| promised_node == node && promised_lease >= lease)
@@ -200,36 +204,36 @@ pub fn covers(promises: &[NodeLease], (node, lease): NodeLease) -> bool {
 
 /// One round of queries to all arbiters of a node.
 #[derive(Clone, Debug)]
-pub struct Poll {
+pub struct ArbiterPoll {
     /// The query that each arbiter receives.
-    pub question: Question,
+    pub query: VouchQuery,
     /// When the poll was sent, by the node's boot clock. A won poll counts from this time, since an
     /// arbiter may have promised right after it answered.
-    pub sent_ms: u64,
+    pub sent_at_ms: u64,
     arbiter_count: usize,
     /// The arbiters that have not vouched yet.
-    not_vouched: BTreeSet<NodeId>,
+    pending_arbiters: BTreeSet<NodeId>,
 }
 
-impl Poll {
+impl ArbiterPoll {
     /// Starts a poll that has no answers yet.
     #[must_use]
-    pub fn new(terms: &Terms, lease: LeaseId, now_ms: u64) -> Poll {
-        let query = Question { incarnation: terms.roll.incarnation, lease };
+    pub fn new(terms: &ArbiterTerms, lease: LeaseId, now_ms: u64) -> ArbiterPoll {
+        let query = VouchQuery { incarnation: terms.arbiter_set.incarnation, lease };
         let pending_arbiters: BTreeSet<NodeId> =
             terms.arbiters.iter().map(|address| address.node).collect();
-        Poll {
-            question: query,
-            sent_ms: now_ms,
+        ArbiterPoll {
+            query,
+            sent_at_ms: now_ms,
             arbiter_count: pending_arbiters.len(),
-            not_vouched: pending_arbiters,
+            pending_arbiters,
         }
     }
 
     /// Records that an arbiter has vouched. Returns whether the poll is won.
     pub fn on_vouch(&mut self, arbiter: NodeId) -> bool {
-        self.not_vouched.remove(&arbiter);
-        may_go_on(self.arbiter_count - self.not_vouched.len(), self.arbiter_count)
+        self.pending_arbiters.remove(&arbiter);
+        wins_poll(self.arbiter_count - self.pending_arbiters.len(), self.arbiter_count)
     }
 }
 
@@ -237,25 +241,25 @@ impl Poll {
 mod tests {
     use super::*;
 
-    const ASKER: NodeId = NodeId(7);
+    const REQUESTER: NodeId = NodeId(7);
 
     /// Terms with four arbiters. `promises` are pairs of a node and a lease.
-    fn terms(incarnation: u32, set_number: u64, promises: &[(u32, u64)]) -> Terms {
-        let address_of = |node| Contact { node: NodeId(node), host: "a".into(), port: 1 };
-        Terms {
-            roll: RollId { incarnation: Incarnation(incarnation), number: set_number },
+    fn terms(incarnation: u32, set_number: u64, promises: &[(u32, u64)]) -> ArbiterTerms {
+        let address_of = |node| ArbiterAddress { node: NodeId(node), host: "a".into(), port: 1 };
+        ArbiterTerms {
+            arbiter_set: ArbiterSetId { incarnation: Incarnation(incarnation), number: set_number },
             arbiters: (1..=4).map(address_of).collect(),
             fence_ms: 60_000 + set_number,
-            fence_alone_ms: 60_000,
-            given_up: promises
+            single_voter_fence_ms: 60_000,
+            promises: promises
                 .iter()
                 .map(|&(node, lease)| (NodeId(node), LeaseId(lease)))
                 .collect(),
         }
     }
 
-    fn question(incarnation: u32, lease: u64) -> Question {
-        Question { incarnation: Incarnation(incarnation), lease: LeaseId(lease) }
+    fn query(incarnation: u32, lease: u64) -> VouchQuery {
+        VouchQuery { incarnation: Incarnation(incarnation), lease: LeaseId(lease) }
     }
 
     #[test]
@@ -263,40 +267,44 @@ mod tests {
         const HOLDS_LEASE: bool = true;
         const HAS_NO_LEASE: bool = false;
         let stored = terms(1, 1, &[(7, 4)]);
-        assert!(stored.vouches(ASKER, question(1, 5), HAS_NO_LEASE));
-        assert!(stored.vouches(NodeId(8), question(1, 1), HAS_NO_LEASE));
+        assert!(stored.vouches_for(REQUESTER, query(1, 5), HAS_NO_LEASE));
+        assert!(stored.vouches_for(NodeId(8), query(1, 1), HAS_NO_LEASE));
         assert!(
-            !stored.vouches(ASKER, question(1, 5), HOLDS_LEASE),
+            !stored.vouches_for(REQUESTER, query(1, 5), HOLDS_LEASE),
             "the coordinators are available"
         );
-        assert!(!stored.vouches(ASKER, question(1, 4), HAS_NO_LEASE));
+        assert!(!stored.vouches_for(REQUESTER, query(1, 4), HAS_NO_LEASE));
         assert!(
-            !stored.vouches(ASKER, question(1, 3), HAS_NO_LEASE),
+            !stored.vouches_for(REQUESTER, query(1, 3), HAS_NO_LEASE),
             "a promise covers earlier leases"
         );
-        assert!(!stored.vouches(ASKER, question(2, 5), HAS_NO_LEASE), "a backup was restored");
+        assert!(!stored.vouches_for(REQUESTER, query(2, 5), HAS_NO_LEASE), "a backup was restored");
     }
 
     #[test]
-    fn promises_accumulate_and_a_deposed_leader_cannot_restore_an_older_roll() {
+    fn promises_accumulate_and_a_deposed_leader_cannot_restore_an_older_arbiter_set() {
         let stored = terms(1, 5, &[(7, 4), (8, 2)]);
         let outdated = terms(1, 4, &[(7, 3), (8, 3), (9, 1)]);
-        let merged = outdated.after(Some(&stored));
+        let merged = outdated.merged_with(Some(&stored));
         assert_eq!(merged, terms(1, 5, &[(7, 4), (8, 3), (9, 1)]));
         assert_eq!(
-            outdated.receipt(&merged),
-            Receipt { roll: stored.roll, given_up: outdated.given_up }
+            outdated.acknowledgment(&merged),
+            TermsAck { arbiter_set: stored.arbiter_set, promises: outdated.promises }
         );
-        assert_eq!(terms(1, 5, &[]).after(Some(&merged)), merged, "the stored terms are unchanged");
+        assert_eq!(
+            terms(1, 5, &[]).merged_with(Some(&merged)),
+            merged,
+            "the stored terms are unchanged"
+        );
     }
 
     #[test]
     fn a_new_incarnation_drops_and_refuses_promises_of_the_previous_one() {
         let old_terms = terms(1, 9, &[(7, 4)]);
         let new_terms = terms(2, 0, &[]);
-        assert_eq!(new_terms.after(Some(&old_terms)), new_terms);
-        assert_eq!(old_terms.after(Some(&new_terms)), new_terms);
-        assert_eq!(old_terms.receipt(&new_terms).given_up, []);
+        assert_eq!(new_terms.merged_with(Some(&old_terms)), new_terms);
+        assert_eq!(old_terms.merged_with(Some(&new_terms)), new_terms);
+        assert_eq!(old_terms.acknowledgment(&new_terms).promises, []);
     }
 
     #[test]
@@ -304,15 +312,17 @@ mod tests {
         let promises_at_limit: Vec<(u32, u64)> =
             (0..ARBITER_PROMISES_MAX as u32).map(|node| (node, 1)).collect();
         let full_terms = terms(1, 1, &promises_at_limit);
-        assert_eq!(full_terms.check(), Ok(()));
-        let merged = terms(1, 1, &[(999, 1)]).after(Some(&full_terms));
+        assert_eq!(full_terms.check_limits(), Ok(()));
+        let merged = terms(1, 1, &[(999, 1)]).merged_with(Some(&full_terms));
         assert_eq!(merged, terms(1, 1, &[&promises_at_limit[1..], &[(999, 1)]].concat()));
-        assert!(terms(1, 1, &[&promises_at_limit[..], &[(999, 1)]].concat()).check().is_err());
+        assert!(
+            terms(1, 1, &[&promises_at_limit[..], &[(999, 1)]].concat()).check_limits().is_err()
+        );
     }
 
     #[test]
     fn a_poll_counts_each_arbiter_once_and_ignores_other_nodes() {
-        let mut poll = Poll::new(&terms(1, 1, &[]), LeaseId(1), 0);
+        let mut poll = ArbiterPoll::new(&terms(1, 1, &[]), LeaseId(1), 0);
         let is_won_after_each = [1, 1, 9, 2].map(|node| poll.on_vouch(NodeId(node)));
         assert_eq!(is_won_after_each, [false, false, false, true]);
     }

@@ -9,16 +9,21 @@ pub struct EvictionLimitRule {
     /// Nodes that became unreachable within this many milliseconds count as one failure.
     pub window_ms: u64,
     /// The limit applies only if more than this percentage of all nodes failed together.
-    pub share_percent: u64,
+    pub threshold_percent: u64,
     /// The limit applies only if at least this many nodes failed together.
     pub nodes_min: u64,
     /// The interval between two evictions while the limit applies.
-    pub every_ms: u64,
+    pub interval_ms: u64,
 }
 
 impl Default for EvictionLimitRule {
     fn default() -> Self {
-        EvictionLimitRule { window_ms: 60_000, share_percent: 20, nodes_min: 3, every_ms: 10_000 }
+        EvictionLimitRule {
+            window_ms: 60_000,
+            threshold_percent: 20,
+            nodes_min: 3,
+            interval_ms: 10_000,
+        }
     }
 }
 
@@ -30,7 +35,7 @@ pub enum EvictionLimit {
     /// The node is part of a mass failure, whose nodes are evicted one at a time.
     On {
         /// The earliest time of the next eviction, by the caller's clock.
-        next_ms: u64,
+        next_eviction_at_ms: u64,
     },
 }
 
@@ -44,7 +49,7 @@ impl EvictionLimitRule {
     /// `node_count` is the size of the cluster. `last_eviction_at_ms` is when the limit last
     /// allowed an eviction.
     #[must_use]
-    pub fn judge(
+    pub fn evaluate(
         &self,
         unreachable_since_ms: u64,
         failure_times_ms: &[u64],
@@ -55,15 +60,15 @@ impl EvictionLimitRule {
             return EvictionLimit::Off;
         }
         let next_eviction_at_ms =
-            last_eviction_at_ms.map_or(0, |at_ms| at_ms.saturating_add(self.every_ms));
-        EvictionLimit::On { next_ms: next_eviction_at_ms }
+            last_eviction_at_ms.map_or(0, |at_ms| at_ms.saturating_add(self.interval_ms));
+        EvictionLimit::On { next_eviction_at_ms }
     }
 
     /// Whether so many simultaneous failures in a cluster of this size are a mass failure.
     #[must_use]
-    pub fn is_many(&self, failure_count: u64, node_count: u64) -> bool {
+    pub fn exceeds_threshold(&self, failure_count: u64, node_count: u64) -> bool {
         failure_count >= self.nodes_min
-            && failure_count.saturating_mul(100) > node_count.saturating_mul(self.share_percent)
+            && failure_count.saturating_mul(100) > node_count.saturating_mul(self.threshold_percent)
     }
 
     /// Whether enough nodes became unreachable in some window that contains `unreachable_since_ms`.
@@ -85,7 +90,7 @@ impl EvictionLimitRule {
             end_index +=
                 failure_times_ms[end_index..].partition_point(|&at_ms| at_ms <= ends_at_ms);
             let failure_count = end_index - (first_index + offset);
-            self.is_many(failure_count as u64, node_count)
+            self.exceeds_threshold(failure_count as u64, node_count)
         })
     }
 }
@@ -94,11 +99,16 @@ impl EvictionLimitRule {
 mod tests {
     use super::*;
 
-    const RULE: EvictionLimitRule =
-        EvictionLimitRule { window_ms: 60_000, share_percent: 20, nodes_min: 3, every_ms: 10_000 };
+    const RULE: EvictionLimitRule = EvictionLimitRule {
+        window_ms: 60_000,
+        threshold_percent: 20,
+        nodes_min: 3,
+        interval_ms: 10_000,
+    };
 
     fn is_limited(unreachable_since_ms: u64, failure_times_ms: &[u64], node_count: u64) -> bool {
-        RULE.judge(unreachable_since_ms, failure_times_ms, node_count, None) != EvictionLimit::Off
+        RULE.evaluate(unreachable_since_ms, failure_times_ms, node_count, None)
+            != EvictionLimit::Off
     }
 
     #[test]
@@ -107,14 +117,14 @@ mod tests {
     }
 
     #[test]
-    fn both_the_share_and_the_number_are_needed() {
+    fn the_limit_requires_both_the_percentage_and_the_node_count() {
         assert!(!is_limited(0, &[0, 0], 2), "two nodes are too few, even in a cluster of two");
         assert!(is_limited(0, &[0, 0, 0], 14));
         assert!(!is_limited(0, &[0, 0, 0], 15), "20 % is not more than 20 %");
     }
 
     #[test]
-    fn failures_far_apart_do_not_add_up() {
+    fn failures_in_different_windows_are_counted_separately() {
         assert!(is_limited(60_000, &[0, 30_000, 60_000], 10));
         assert!(!is_limited(60_001, &[0, 30_000, 60_001], 10));
         assert!(!is_limited(500_000, &[0, 0, 0, 0, 0, 500_000], 10), "a later single failure");
@@ -122,16 +132,19 @@ mod tests {
     }
 
     #[test]
-    fn one_node_per_period_is_evicted() {
-        assert_eq!(RULE.judge(5, &[5, 5, 5], 3, None), EvictionLimit::On { next_ms: 0 });
+    fn one_node_per_interval_is_evicted() {
         assert_eq!(
-            RULE.judge(5, &[5, 5, 5], 3, Some(7_000)),
-            EvictionLimit::On { next_ms: 17_000 }
+            RULE.evaluate(5, &[5, 5, 5], 3, None),
+            EvictionLimit::On { next_eviction_at_ms: 0 }
+        );
+        assert_eq!(
+            RULE.evaluate(5, &[5, 5, 5], 3, Some(7_000)),
+            EvictionLimit::On { next_eviction_at_ms: 17_000 }
         );
     }
 
     #[test]
-    fn every_window_is_tried() {
+    fn the_window_search_matches_a_brute_force_search() {
         const NODE_COUNT: usize = 16;
         // Try all combinations of 0, 1 or 2 failures at each of these times.
         let times_ms = [0u64, 30_000, 60_000, 60_001, 90_000, 120_000];

@@ -1,13 +1,14 @@
 //! The leader's failure detector: collects the coordinators' votes on unreachable nodes, and
 //! derives commands from them.
 
-use crate::command::{Cluster, NodeCommand};
-use crate::lease::loss_vote::SUSPECT_MS;
-use crate::lease::outvoting::Outvoting;
+use crate::command::{ClusterCommand, NodeCommand};
+use crate::lease::arbiter_tracker::ArbiterTracker;
+use crate::lease::loss_vote::SUSPECT_AFTER_MS;
 use crate::lease::{
-    EvictionLimit, EvictionLimitRule, LeaseVote, Lift, Lost, Membership, NodeLease, Receipt,
+    EvictionLimit, EvictionLimitRule, LeaseVote, LiftPromises, MarkLost, Membership, NodeLease,
+    TermsAck,
 };
-use crate::lease::{LossVote, Outcome, is_suspect};
+use crate::lease::{LossVote, VoteOutcome, is_suspect};
 use crate::mutant;
 use crate::state::{Node, State};
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,12 +17,12 @@ use yard_common::id::{LeaseId, MemberId, NodeId};
 use yard_common::state::NodeState;
 
 /// How long an agent's report that it holds its lease stays valid, in milliseconds.
-pub const HELD_MS: u64 = 5_000;
-const _: () = assert!(heartbeat::INTERVAL_MS_MAX < HELD_MS);
+pub const LEASE_REPORT_VALIDITY_MS: u64 = 5_000;
+const _: () = assert!(heartbeat::INTERVAL_MS_MAX < LEASE_REPORT_VALIDITY_MS);
 
 /// How long a coordinator may fail to reply before its last report about nodes is distrusted, in
 /// milliseconds. The leader polls several times within this period.
-pub const MUTE_MS: u64 = 3_000;
+pub const COORDINATOR_REPLY_TIMEOUT_MS: u64 = 3_000;
 
 /// A node's loss counts as imminent from this long before its lease expires, in milliseconds.
 const IMMINENT_LOSS_LEAD_MS: u64 = 600;
@@ -37,65 +38,65 @@ const RECONNECT_GRACE_MS: u64 = 10_000;
 #[derive(Debug, Default)]
 pub struct FailureDetector {
     /// The time since each node's last heartbeat, as each coordinator reported it, in milliseconds.
-    silent_ms: BTreeMap<NodeId, BTreeMap<MemberId, u64>>,
+    heartbeat_ages_ms: BTreeMap<NodeId, BTreeMap<MemberId, u64>>,
     /// When each voter last replied, or was first polled, by the leader's boot clock.
-    replied_ms: BTreeMap<MemberId, u64>,
+    replied_at_ms: BTreeMap<MemberId, u64>,
     /// The vote on each node, with the lease and the membership that it is about.
     votes: BTreeMap<NodeId, (LeaseId, Membership, LossVote)>,
     /// Since when each node has been unreachable, by the leader's boot clock.
     unreachable_since_ms: BTreeMap<NodeId, u64>,
     /// When each node's maintenance ended, by the leader's boot clock; `None` while it lasts.
     /// Heartbeats that were missed before that time do not count.
-    maintenance_ended_ms: BTreeMap<NodeId, Option<u64>>,
+    maintenance_ended_at_ms: BTreeMap<NodeId, Option<u64>>,
     /// When the eviction limit last allowed an eviction.
-    evicted_ms: Option<u64>,
+    last_eviction_at_ms: Option<u64>,
     /// The leases that a majority has promised not to renew.
     expired_leases: BTreeMap<NodeLease, ExpiredLease>,
     /// The promises and arbiter sets that arbiters have persisted.
-    outvoting: Outvoting,
+    arbiter_tracker: ArbiterTracker,
 }
 
 /// An expired lease whose node is not marked `Lost` yet. Times are from the leader's boot clock.
 #[derive(Clone, Copy, Debug)]
 struct ExpiredLease {
     /// When the leader learned that the lease had expired.
-    since_ms: u64,
+    detected_at_ms: u64,
     /// When most of the node's arbiters were last unreachable too, and may have kept its ranks
     /// running by vouching for it.
-    arbiters_unreachable_ms: Option<u64>,
+    arbiters_unreachable_at_ms: Option<u64>,
 }
 
 /// The result of one evaluation of all nodes.
 #[must_use]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Verdict {
+pub struct DetectorVerdict {
     /// The commands to propose.
     pub commands: Vec<NodeCommand>,
     /// Nodes that would be marked `Lost`, but that the eviction limit holds back.
-    pub held_back: Vec<NodeId>,
+    pub deferred_by_eviction_limit: Vec<NodeId>,
     /// Nodes that may still run jobs behind a partition, since too few of their arbiters are
     /// reachable.
-    pub undecided: Vec<NodeId>,
+    pub awaiting_arbiters: Vec<NodeId>,
     /// For each arbiter, the leases that it must promise not to vouch for. This replaces earlier
     /// requests.
-    pub given_up: BTreeMap<NodeId, Vec<NodeLease>>,
+    pub arbiter_requests: BTreeMap<NodeId, Vec<NodeLease>>,
     /// The command that starts the next arbiter set, which must be proposed too.
-    pub roll: Option<Cluster>,
+    pub next_arbiter_set: Option<ClusterCommand>,
     /// Whether a node with jobs is about to be lost. The jobs' recovery waits for the next
     /// evaluation, which should therefore run soon.
-    pub is_near: bool,
+    pub is_loss_imminent: bool,
 }
 
 impl FailureDetector {
     /// Starts a vote on each monitored node, and drops obsolete votes and records.
-    pub fn prepare(&mut self, state: &State) {
+    pub fn sync_with_state(&mut self, state: &State) {
         let membership = &state.membership;
-        self.silent_ms.retain(|id, _| state.nodes.get(*id).is_some());
+        self.heartbeat_ages_ms.retain(|id, _| state.nodes.get(*id).is_some());
         self.unreachable_since_ms.retain(|id, _| state.nodes.get(*id).is_some());
-        self.maintenance_ended_ms.retain(|id, _| state.nodes.get(*id).is_some());
+        self.maintenance_ended_at_ms.retain(|id, _| state.nodes.get(*id).is_some());
         self.expired_leases
             .retain(|(id, lease), _| state.nodes.get(*id).is_some_and(|node| node.lease == *lease));
-        self.outvoting.prepare(state);
+        self.arbiter_tracker.forget_removed_nodes(state);
         self.votes.retain(|id, (lease, vote_membership, _)| {
             let node = state.nodes.get(*id);
             node.is_some_and(|node| node.state != NodeState::Lost && node.lease == *lease)
@@ -117,11 +118,12 @@ impl FailureDetector {
     /// new promise then, but repeats any promise to an earlier leader, which would otherwise go
     /// unnoticed.
     #[must_use]
-    pub fn asks(&self, member: MemberId) -> Vec<(NodeId, LeaseId)> {
+    pub fn promise_requests(&self, member: MemberId) -> Vec<(NodeId, LeaseId)> {
         let requested_votes = self.votes.iter().filter(|(node, (_, membership, _))| {
-            self.silent_ms.get(node).is_some_and(|heartbeat_ages_ms| {
-                let has_recent_heartbeat =
-                    heartbeat_ages_ms.get(&member).is_some_and(|&age_ms| age_ms <= SUSPECT_MS);
+            self.heartbeat_ages_ms.get(node).is_some_and(|heartbeat_ages_ms| {
+                let has_recent_heartbeat = heartbeat_ages_ms
+                    .get(&member)
+                    .is_some_and(|&age_ms| age_ms <= SUSPECT_AFTER_MS);
                 has_recent_heartbeat || is_suspect(membership, heartbeat_ages_ms)
             })
         });
@@ -130,16 +132,16 @@ impl FailureDetector {
 
     /// Records a coordinator's reply: the time since each node's last heartbeat, in milliseconds,
     /// and its votes on the requested leases. `now_ms` is from the leader's boot clock.
-    pub fn count(
+    pub fn record_reply(
         &mut self,
         sender: MemberId,
         heartbeat_ages_ms: &[(NodeId, u64)],
         lease_votes: &[LeaseVote],
         now_ms: u64,
     ) {
-        self.replied_ms.insert(sender, now_ms);
+        self.replied_at_ms.insert(sender, now_ms);
         for (node, age_ms) in heartbeat_ages_ms {
-            self.silent_ms.entry(*node).or_default().insert(sender, *age_ms);
+            self.heartbeat_ages_ms.entry(*node).or_default().insert(sender, *age_ms);
         }
         for lease_vote in lease_votes {
             match lease_vote {
@@ -152,9 +154,9 @@ impl FailureDetector {
                         vote.on_promise(promise);
                     }
                 }
-                LeaseVote::Heard { node, silent_ms: heartbeat_age_ms } => {
+                LeaseVote::NotPromised { node, heartbeat_age_ms } => {
                     if let Some((_, _, vote)) = self.votes.get_mut(node) {
-                        vote.on_heard(sender, *heartbeat_age_ms);
+                        vote.on_not_promised(sender, *heartbeat_age_ms);
                     }
                 }
             }
@@ -162,78 +164,85 @@ impl FailureDetector {
     }
 
     /// Records that an arbiter has persisted its terms.
-    pub fn on_receipt(&mut self, arbiter: NodeId, ack: Receipt) {
-        self.outvoting.on_receipt(arbiter, ack);
+    pub fn on_terms_ack(&mut self, arbiter: NodeId, ack: TermsAck) {
+        self.arbiter_tracker.on_terms_ack(arbiter, ack);
     }
 
     /// Derives commands from the replies so far. `reported_lease` gives the lease that a node's
     /// agent last reported holding, and when. That time and `now_ms` are from the leader's boot
     /// clock.
-    pub fn judge(
+    pub fn evaluate(
         &mut self,
         state: &State,
         reported_lease: impl Fn(NodeId) -> Option<(LeaseId, u64)>,
         now_ms: u64,
-    ) -> Verdict {
-        let next_arbiter_set = self.outvoting.next_roll(state, now_ms);
-        let mut verdict = Verdict { roll: next_arbiter_set, ..Verdict::default() };
-        let unresponsive_voters = self.unresponsive_voters(&state.membership, now_ms);
+    ) -> DetectorVerdict {
+        let next_arbiter_set = self.arbiter_tracker.propose_next_set(state, now_ms);
+        let mut verdict = DetectorVerdict { next_arbiter_set, ..DetectorVerdict::default() };
+        let unresponsive_voters = self.update_unresponsive_voters(&state.membership, now_ms);
         for (id, node) in monitored_nodes(state) {
             let lease = node.lease;
-            let holds_lease = reported_lease(id)
-                .is_some_and(|(reported, at_ms)| reported == lease && now_ms <= at_ms + HELD_MS);
-            let heartbeat_ages_ms = self.silent_ms.entry(id).or_default();
+            let holds_lease = reported_lease(id).is_some_and(|(reported, at_ms)| {
+                reported == lease && now_ms <= at_ms + LEASE_REPORT_VALIDITY_MS
+            });
+            let heartbeat_ages_ms = self.heartbeat_ages_ms.entry(id).or_default();
             let is_unreachable = state.membership.is_majority(|member| {
                 let is_overdue =
-                    heartbeat_ages_ms.get(&member).is_some_and(|&age_ms| age_ms > SUSPECT_MS);
+                    heartbeat_ages_ms.get(&member).is_some_and(|&age_ms| age_ms > SUSPECT_AFTER_MS);
                 // An unresponsive coordinator may still serve the node, which then holds its lease.
                 is_overdue || !holds_lease && unresponsive_voters.contains(&member)
             });
             if is_unreachable {
-                let majority_age_ms =
-                    state.membership.majority_ms(|member| heartbeat_ages_ms.get(&member).copied());
+                let majority_age_ms = state
+                    .membership
+                    .majority_reached_at_ms(|member| heartbeat_ages_ms.get(&member).copied());
                 let unreachable_for_ms =
                     unadjusted_age_ms(state, node, majority_age_ms.unwrap_or(0));
                 self.unreachable_since_ms
                     .entry(id)
                     .or_insert(now_ms.saturating_sub(unreachable_for_ms));
-                verdict.is_near |= is_loss_of_jobs_imminent(state, node, unreachable_for_ms);
+                verdict.is_loss_imminent |=
+                    is_loss_of_jobs_imminent(state, node, unreachable_for_ms);
             } else {
                 self.unreachable_since_ms.remove(&id);
             }
-            let is_in_maintenance = node.is_away(state.now_ms());
-            let monitored_for_ms = self.monitored_for_ms(id, is_in_maintenance, now_ms);
-            let should_suspect = is_unreachable && monitored_for_ms > SUSPECT_MS;
+            let is_in_maintenance = node.is_in_maintenance(state.now_ms());
+            let monitored_for_ms = self.track_maintenance(id, is_in_maintenance, now_ms);
+            let should_suspect = is_unreachable && monitored_for_ms > SUSPECT_AFTER_MS;
             let commands = &mut verdict.commands;
             match node.state {
                 NodeState::Up if should_suspect && !is_in_maintenance => {
                     commands.push(NodeCommand::Suspect { node: id, lease });
                 }
                 NodeState::Suspect if !is_unreachable && !is_in_maintenance => {
-                    commands.push(NodeCommand::Returned { node: id, lease });
+                    commands.push(NodeCommand::ReachableAgain { node: id, lease });
                 }
                 NodeState::Lost if holds_lease => {
-                    commands.push(NodeCommand::Returned { node: id, lease });
+                    commands.push(NodeCommand::ReachableAgain { node: id, lease });
                 }
                 NodeState::Up | NodeState::Suspect | NodeState::Lost | NodeState::Removed => {}
             }
             let vote = self.votes.get(&id).filter(|_| node.state != NodeState::Lost);
-            match vote.map_or(Outcome::Open, |(_, _, vote)| vote.outcome()) {
-                Outcome::Open => {}
-                Outcome::Lift(lift) if !is_unreachable => commands.push(NodeCommand::Lift(lift)),
+            match vote.map_or(VoteOutcome::Undecided, |(_, _, vote)| vote.outcome()) {
+                VoteOutcome::Undecided => {}
+                VoteOutcome::Lift(lift) if !is_unreachable => {
+                    commands.push(NodeCommand::LiftLeasePromises(lift))
+                }
                 // Only a minority can reach the node, so it could not hold a new lease either.
-                Outcome::Lift(_) => {}
+                VoteOutcome::Lift(_) => {}
                 // The lease expired, but the node is reachable again: it was in maintenance, was
                 // spared by the eviction limit, or has just returned. It needs a new lease.
-                Outcome::Lost(_) if !is_unreachable => {
-                    commands.push(NodeCommand::Lift(Lift { node: id, lease }));
+                VoteOutcome::Lost(_) if !is_unreachable => {
+                    commands.push(NodeCommand::LiftLeasePromises(LiftPromises { node: id, lease }));
                 }
                 // Wait while the node's ranks may rely on its maintenance window, and then for one
                 // lease duration, so that its agent can reconnect.
-                Outcome::Lost(_)
+                VoteOutcome::Lost(_)
                     if node.maintenance_until_ms > state.now_ms()
                         || monitored_for_ms <= state.lease_ms(node.pool) => {}
-                Outcome::Lost(lost) => self.try_mark_lost(state, node, lost, now_ms, &mut verdict),
+                VoteOutcome::Lost(lost) => {
+                    self.try_mark_lost(state, node, lost, now_ms, &mut verdict)
+                }
             }
         }
         verdict
@@ -245,55 +254,57 @@ impl FailureDetector {
         &mut self,
         state: &State,
         node: &Node,
-        lost: Lost,
+        lost: MarkLost,
         now_ms: u64,
-        verdict: &mut Verdict,
+        verdict: &mut DetectorVerdict,
     ) {
-        let Lost { node: id, lease, .. } = lost;
-        let newly_expired = ExpiredLease { since_ms: now_ms, arbiters_unreachable_ms: None };
+        let MarkLost { node: id, lease, .. } = lost;
+        let newly_expired =
+            ExpiredLease { detected_at_ms: now_ms, arbiters_unreachable_at_ms: None };
         let expired_lease = self.expired_leases.entry((id, lease)).or_insert(newly_expired);
-        if node.is_taken(state.now_ms()) {
+        if node.is_reclaimed(state.now_ms()) {
             // The cloud announced this shutdown, so the network is not the cause: neither the
             // arbiters nor the eviction limit apply.
-            let have_job_leases_expired =
-                now_ms.saturating_sub(expired_lease.since_ms) >= state.patience_ms(node);
+            let have_job_leases_expired = now_ms.saturating_sub(expired_lease.detected_at_ms)
+                >= state.job_lease_excess_ms(node);
             return verdict
                 .commands
                 .extend(have_job_leases_expired.then_some(NodeCommand::Lost(lost)));
         }
-        let needs_arbiters = state.outlives_lease(node) && !mutant!("arbiters_not_asked");
+        let needs_arbiters =
+            state.has_ranks_that_outlive_lease(node) && !mutant!("arbiters_not_asked");
         let is_reachable = |arbiter| {
             state.nodes.get(arbiter).is_some() && !self.unreachable_since_ms.contains_key(&arbiter)
         };
-        if needs_arbiters && !state.rolls.outvote(id, is_reachable) {
-            expired_lease.arbiters_unreachable_ms = Some(now_ms);
-            return verdict.undecided.push(id);
+        if needs_arbiters && !state.rolls.is_outvoted(id, is_reachable) {
+            expired_lease.arbiters_unreachable_at_ms = Some(now_ms);
+            return verdict.awaiting_arbiters.push(id);
         }
         let is_in_reconnect_grace = expired_lease
-            .arbiters_unreachable_ms
+            .arbiters_unreachable_at_ms
             .is_some_and(|at_ms| now_ms < at_ms + RECONNECT_GRACE_MS);
         let may_job_lease_be_valid =
-            now_ms.saturating_sub(expired_lease.since_ms) < state.patience_ms(node);
+            now_ms.saturating_sub(expired_lease.detected_at_ms) < state.job_lease_excess_ms(node);
         if is_in_reconnect_grace && !mutant!("last_heard_is_lost")
             || may_job_lease_be_valid && !mutant!("job_lease_ignored")
         {
             return;
         }
         let fence_started_at_ms =
-            expired_lease.arbiters_unreachable_ms.unwrap_or(expired_lease.since_ms);
+            expired_lease.arbiters_unreachable_at_ms.unwrap_or(expired_lease.detected_at_ms);
         if needs_arbiters {
-            Outvoting::ask(state, (id, lease), &mut verdict.given_up);
-            if !self.outvoting.is_outvoted(state, (id, lease)) {
+            ArbiterTracker::add_promise_requests(state, (id, lease), &mut verdict.arbiter_requests);
+            if !self.arbiter_tracker.is_outvoted(state, (id, lease)) {
                 return;
             }
         }
         // The eviction limit protects running ranks. They are dead one fence time after the last
         // renewal or won poll, so the limit no longer applies then.
-        let fence_ms = state.fence_ms(node.pool, state.membership.is_alone());
+        let fence_ms = state.fence_ms(node.pool, state.membership.has_single_voter());
         let is_rate_limited =
-            state.is_evicted_slowly(node) && now_ms < fence_started_at_ms + fence_ms;
-        if is_rate_limited && !self.try_evict(state, id, now_ms) {
-            verdict.held_back.push(id);
+            state.is_subject_to_eviction_limit(node) && now_ms < fence_started_at_ms + fence_ms;
+        if is_rate_limited && !self.try_admit_eviction(state, id, now_ms) {
+            verdict.deferred_by_eviction_limit.push(id);
         } else {
             verdict.commands.push(NodeCommand::Lost(lost));
         }
@@ -303,12 +314,16 @@ impl FailureDetector {
     /// a dead coordinator is no evidence that a node is alive, since both may have failed together.
     /// Empty if most voters do not reply: then the leader itself is partitioned, and knows nothing
     /// about any node.
-    fn unresponsive_voters(&mut self, membership: &Membership, now_ms: u64) -> BTreeSet<MemberId> {
-        self.replied_ms.retain(|member, _| membership.is_voter(*member));
-        let voters = membership.voters.iter().chain(membership.joint.iter().flatten());
+    fn update_unresponsive_voters(
+        &mut self,
+        membership: &Membership,
+        now_ms: u64,
+    ) -> BTreeSet<MemberId> {
+        self.replied_at_ms.retain(|member, _| membership.is_voter(*member));
+        let voters = membership.voters.iter().chain(membership.new_voters.iter().flatten());
         let is_unresponsive = |member: &MemberId| {
-            let replied_at_ms = *self.replied_ms.entry(*member).or_insert(now_ms);
-            now_ms.saturating_sub(replied_at_ms) > MUTE_MS
+            let replied_at_ms = *self.replied_at_ms.entry(*member).or_insert(now_ms);
+            now_ms.saturating_sub(replied_at_ms) > COORDINATOR_REPLY_TIMEOUT_MS
         };
         let unresponsive: BTreeSet<MemberId> = voters.copied().filter(is_unresponsive).collect();
         let has_quorum = membership.is_majority(|member| !unresponsive.contains(&member));
@@ -318,16 +333,16 @@ impl FailureDetector {
     /// Records whether a node is in maintenance. Returns for how long its missed heartbeats have
     /// counted: 0 during maintenance, the time since its end afterwards, and `u64::MAX` if the node
     /// had none.
-    fn monitored_for_ms(&mut self, id: NodeId, is_in_maintenance: bool, now_ms: u64) -> u64 {
+    fn track_maintenance(&mut self, id: NodeId, is_in_maintenance: bool, now_ms: u64) -> u64 {
         if is_in_maintenance {
-            self.maintenance_ended_ms.insert(id, None);
+            self.maintenance_ended_at_ms.insert(id, None);
             return 0;
         }
         if mutant!("leave_is_silence") {
             return u64::MAX;
         }
         let ended_at_ms = self
-            .maintenance_ended_ms
+            .maintenance_ended_at_ms
             .get_mut(&id)
             .map(|ended_at_ms| *ended_at_ms.get_or_insert(now_ms));
         ended_at_ms.map_or(u64::MAX, |ended_at_ms| now_ms.saturating_sub(ended_at_ms))
@@ -335,7 +350,7 @@ impl FailureDetector {
 
     /// Whether the eviction limit allows marking an unreachable node `Lost` now. If the limit
     /// applies and allows it, the eviction is recorded.
-    fn try_evict(&mut self, state: &State, id: NodeId, now_ms: u64) -> bool {
+    fn try_admit_eviction(&mut self, state: &State, id: NodeId, now_ms: u64) -> bool {
         let since_ms = self.unreachable_since_ms.get(&id).copied().unwrap_or(now_ms);
         let is_unexpected =
             |id: NodeId| !state.nodes.get(id).is_some_and(|node| state.is_leaving(node));
@@ -345,15 +360,15 @@ impl FailureDetector {
             unexpected_failures.map(|(_, since_ms)| *since_ms).collect();
         failure_times_ms.sort_unstable();
         let node_count = state.nodes.len() as u64;
-        match EvictionLimitRule::default().judge(
+        match EvictionLimitRule::default().evaluate(
             since_ms,
             &failure_times_ms,
             node_count,
-            self.evicted_ms,
+            self.last_eviction_at_ms,
         ) {
             EvictionLimit::Off => true,
-            EvictionLimit::On { next_ms: next_eviction_at_ms } if next_eviction_at_ms <= now_ms => {
-                self.evicted_ms = Some(now_ms);
+            EvictionLimit::On { next_eviction_at_ms } if next_eviction_at_ms <= now_ms => {
+                self.last_eviction_at_ms = Some(now_ms);
                 true
             }
             EvictionLimit::On { .. } => false,
@@ -364,8 +379,8 @@ impl FailureDetector {
 /// The true time since a node's last heartbeat. Coordinators report `adjusted_age_ms`, from which
 /// they have subtracted the allowance for a long heartbeat interval.
 fn unadjusted_age_ms(state: &State, node: &Node, adjusted_age_ms: u64) -> u64 {
-    let interval_ms = heartbeat::proposed_ms(state.nodes.len());
-    adjusted_age_ms + heartbeat::allowance_ms(interval_ms, state.lease_ms(node.pool))
+    let interval_ms = heartbeat::proposed_interval_ms(state.nodes.len());
+    adjusted_age_ms + heartbeat::extra_grace_ms(interval_ms, state.lease_ms(node.pool))
 }
 
 /// Whether a node has jobs, and has been unreachable for about one lease duration.

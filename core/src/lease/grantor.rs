@@ -1,9 +1,9 @@
 //! A coordinator's lease grantor: decides which renewals to acknowledge, and when to promise that a
 //! lease is never renewed again.
 
-use crate::lease::loss_vote::SUSPECT_MS;
+use crate::lease::loss_vote::SUSPECT_AFTER_MS;
 use crate::lease::membership::{Membership, MembershipId};
-use crate::lease::message::{Ack, Promise, PromiseRecord, Refusal, Renewal};
+use crate::lease::message::{Promise, PromiseRecord, Renewal, RenewalAck, RenewalRefusal};
 use crate::lease::times::LeaseTimes;
 use std::collections::BTreeMap;
 use yard_common::heartbeat;
@@ -11,7 +11,7 @@ use yard_common::id::{LeaseId, MemberId, NodeId};
 
 /// A longer gap between calls of [`LeaseGrantor::record_liveness`] counts as a stall: the process
 /// was stopped or starved of CPU, or its machine was suspended. In milliseconds.
-pub const STILL_MS: u64 = 1_000;
+pub const STALL_THRESHOLD_MS: u64 = 1_000;
 
 /// One coordinator's view of the leases of all nodes. All times are from its own boot clock.
 ///
@@ -24,18 +24,18 @@ pub struct LeaseGrantor {
     member: MemberId,
     /// The longest lease that any node may have. A restart forgets all acknowledgments, so the wait
     /// after it must cover every node.
-    longest: LeaseTimes,
-    started_ms: u64,
+    longest_times: LeaseTimes,
+    started_at_ms: u64,
     /// The time of the last call of `record_liveness`. `None` if there was none.
-    alive_ms: Option<u64>,
+    last_alive_at_ms: Option<u64>,
     /// When the last stall ended, or the process started. Earlier messages are unread or lost.
-    resumed_ms: u64,
+    resumed_at_ms: u64,
     /// The membership as applied.
     membership: Membership,
     /// When this process applied the membership, or started if that is later.
-    membership_applied_ms: u64,
+    membership_applied_at_ms: u64,
     /// The latest membership entry of the log, applied or not.
-    appended: MembershipId,
+    appended_membership: MembershipId,
     nodes: BTreeMap<NodeId, NodeRecord>,
 }
 
@@ -43,12 +43,12 @@ pub struct LeaseGrantor {
 #[derive(Clone, Copy, Debug, Default)]
 struct NodeRecord {
     /// The committed lease, as applied; `None` before the node is applied after a restart.
-    current: Option<LeaseId>,
+    committed_lease: Option<LeaseId>,
     /// When the last renewal arrived. Even a refused one shows that the node was alive.
-    last_renewal_ms: Option<u64>,
+    last_renewal_at_ms: Option<u64>,
     /// Missed heartbeats count from this time at the earliest: the node's join, or the end of a
     /// stall in which this coordinator received nothing.
-    resumed_ms: u64,
+    monitored_since_ms: u64,
     /// The lease duration of the last renewal; `None` until the first one after a restart.
     lease_ms: Option<u64>,
     /// No new promise is made until this time: one lease duration after the last renewal, even a
@@ -56,36 +56,36 @@ struct NodeRecord {
     no_promise_until_ms: u64,
     /// Until when the holder may rely on this coordinator, including clock slack and kill time.
     relied_on_until_ms: Option<u64>,
-    promise: Option<Promised>,
+    promise: Option<NodePromise>,
     /// The heartbeat interval that the node announced last.
-    interval_ms: Option<u64>,
+    heartbeat_interval_ms: Option<u64>,
 }
 
 /// A promise not to renew this lease of a node, or any earlier one.
 #[derive(Clone, Copy, Debug)]
-struct Promised {
+struct NodePromise {
     lease: LeaseId,
-    durable: bool,
+    is_durable: bool,
 }
 
 /// A coordinator's response to the leader's request to promise that a lease is not renewed.
 #[derive(Debug, PartialEq, Eq)]
 #[must_use]
-pub enum Judgement {
+pub enum PromiseResponse {
     /// The promise must be persisted first: write [`PendingPromise::record`], sync, and then call
     /// [`LeaseGrantor::confirm_durable`].
-    Persist(Intent),
+    MustPersist(PendingPromise),
     /// The promise is still being written to disk.
-    Pending,
+    Persisting,
     /// The promise is durable. Send it, even if it was sent before.
     Promised(Promise),
     /// The coordinator cannot promise yet.
-    Heard {
+    Waiting {
         /// The time since this coordinator last received a heartbeat from the node, as
         /// [`LeaseGrantor::adjusted_heartbeat_age_ms`] gives it.
-        silent_ms: u64,
+        heartbeat_age_ms: u64,
         /// The remaining wait, if the node sends no further renewal.
-        left_ms: u64,
+        remaining_wait_ms: u64,
     },
     /// In this coordinator's applied state, the node's committed lease is a different one.
     OtherLease {
@@ -98,9 +98,9 @@ pub enum Judgement {
 /// message. Dropping it is safe: this coordinator then keeps refusing the lease.
 #[derive(Debug, PartialEq, Eq)]
 #[must_use]
-pub struct Intent(Promise);
+pub struct PendingPromise(Promise);
 
-impl Intent {
+impl PendingPromise {
     /// The record that must be durable before [`LeaseGrantor::confirm_durable`]. Many records may
     /// share one sync.
     #[must_use]
@@ -125,12 +125,12 @@ impl LeaseGrantor {
     ) -> LeaseGrantor {
         LeaseGrantor {
             member,
-            longest: longest_times,
-            started_ms: now_ms,
-            alive_ms: None,
-            resumed_ms: now_ms,
-            membership_applied_ms: now_ms,
-            appended: membership.id,
+            longest_times,
+            started_at_ms: now_ms,
+            last_alive_at_ms: None,
+            resumed_at_ms: now_ms,
+            membership_applied_at_ms: now_ms,
+            appended_membership: membership.id,
             membership,
             nodes: BTreeMap::new(),
         }
@@ -138,11 +138,11 @@ impl LeaseGrantor {
 
     /// Loads the promises from disk. Call this before the first renewal is handled. A restore from
     /// a backup starts a new incarnation of the cluster, in which old promises are void.
-    pub fn restore(&mut self, records: impl IntoIterator<Item = PromiseRecord>) {
+    pub fn load_promises(&mut self, records: impl IntoIterator<Item = PromiseRecord>) {
         for record in records {
             let promise = &mut self.nodes.entry(record.node).or_default().promise;
             let lease = promise.map_or(record.lease, |loaded| loaded.lease.max(record.lease));
-            *promise = Some(Promised { lease, durable: true });
+            *promise = Some(NodePromise { lease, is_durable: true });
         }
     }
 
@@ -151,45 +151,45 @@ impl LeaseGrantor {
     ///
     /// A stalled coordinator receives nothing, and must not mistake that for missed heartbeats.
     /// After a stall, it makes no promise for a node until the node has had time to renew.
-    pub fn lives(&mut self, now_ms: u64) {
+    pub fn record_liveness(&mut self, now_ms: u64) {
         let latest_at_ms =
-            self.alive_ms.map_or(now_ms, |previous_at_ms| previous_at_ms.max(now_ms));
-        let has_stalled_since = |at_ms: &u64| now_ms.saturating_sub(*at_ms) > STILL_MS;
-        if let Some(stalled_since_ms) = self.alive_ms.filter(has_stalled_since) {
+            self.last_alive_at_ms.map_or(now_ms, |previous_at_ms| previous_at_ms.max(now_ms));
+        let has_stalled_since = |at_ms: &u64| now_ms.saturating_sub(*at_ms) > STALL_THRESHOLD_MS;
+        if let Some(stalled_since_ms) = self.last_alive_at_ms.filter(has_stalled_since) {
             self.on_stall(stalled_since_ms, now_ms);
         }
-        self.alive_ms = Some(latest_at_ms);
+        self.last_alive_at_ms = Some(latest_at_ms);
     }
 
     /// Handles a stall of this coordinator from `since_ms` to `now_ms`.
     fn on_stall(&mut self, since_ms: u64, now_ms: u64) {
-        self.resumed_ms = now_ms;
+        self.resumed_at_ms = now_ms;
         let proposed_interval_ms = self.proposed_interval_ms();
         for record in self.nodes.values_mut() {
-            let suspect_threshold_ms =
-                SUSPECT_MS + record.allowance_ms(proposed_interval_ms, self.longest);
+            let suspect_threshold_ms = SUSPECT_AFTER_MS
+                + record.heartbeat_allowance_ms(proposed_interval_ms, self.longest_times);
             // Restart the count of missed heartbeats, unless the node was already suspect before
             // the stall.
-            if since_ms.saturating_sub(record.unseen_since_ms(self.started_ms))
+            if since_ms.saturating_sub(record.unseen_since_ms(self.started_at_ms))
                 <= suspect_threshold_ms
             {
-                record.resumed_ms = now_ms;
+                record.monitored_since_ms = now_ms;
             }
         }
     }
 
     /// Records the latest membership entry in this coordinator's log. Call this before the append
     /// is acknowledged, and also after a new leader has truncated the log.
-    pub fn membership_appended(&mut self, latest: MembershipId) {
-        self.appended = latest;
+    pub fn on_membership_appended(&mut self, latest: MembershipId) {
+        self.appended_membership = latest;
     }
 
     /// Records that a membership was applied, and with it every earlier entry.
-    pub fn membership_applied(&mut self, membership: Membership, now_ms: u64) {
+    pub fn on_membership_applied(&mut self, membership: Membership, now_ms: u64) {
         if membership.id > self.membership.id {
-            self.appended = self.appended.max(membership.id);
+            self.appended_membership = self.appended_membership.max(membership.id);
             self.membership = membership;
-            self.membership_applied_ms = now_ms;
+            self.membership_applied_at_ms = now_ms;
         }
     }
 
@@ -200,27 +200,29 @@ impl LeaseGrantor {
     }
 
     /// Records the committed lease of a node, from a snapshot or from an applied command.
-    pub fn lease_applied(&mut self, node: NodeId, lease: LeaseId) {
+    pub fn on_lease_applied(&mut self, node: NodeId, lease: LeaseId) {
         // A node that has just joined needs time for its first heartbeat.
         let new_record_at = |now_ms| NodeRecord {
-            resumed_ms: now_ms,
-            no_promise_until_ms: now_ms + self.longest.lease_ms(),
+            monitored_since_ms: now_ms,
+            no_promise_until_ms: now_ms + self.longest_times.lease_ms(),
             ..NodeRecord::default()
         };
-        let record =
-            self.nodes.entry(node).or_insert(self.alive_ms.map(new_record_at).unwrap_or_default());
+        let record = self
+            .nodes
+            .entry(node)
+            .or_insert(self.last_alive_at_ms.map(new_record_at).unwrap_or_default());
         assert!(
-            record.current.is_none_or(|current| current <= lease),
+            record.committed_lease.is_none_or(|current| current <= lease),
             "the committed lease of node {node} fell from {:?} to {lease}",
-            record.current
+            record.committed_lease
         );
-        record.current = Some(lease);
+        record.committed_lease = Some(lease);
     }
 
     /// Forgets a removed node, whose id is never used again. Its record may be erased from disk
     /// only once a durable snapshot covers the removal: a restart from an older snapshot brings the
     /// node back for a while, and then needs its promise.
-    pub fn forget(&mut self, node: NodeId) {
+    pub fn forget_node(&mut self, node: NodeId) {
         self.nodes.remove(&node);
     }
 
@@ -228,38 +230,44 @@ impl LeaseGrantor {
     ///
     /// # Errors
     /// The reason why this coordinator refuses the renewal. A refusal extends no deadline.
-    pub fn on_renewal(&mut self, renewal: &Renewal, now_ms: u64) -> Result<Ack, Refusal> {
-        let is_membership_applied = self.is_settled();
+    pub fn on_renewal(
+        &mut self,
+        renewal: &Renewal,
+        now_ms: u64,
+    ) -> Result<RenewalAck, RenewalRefusal> {
+        let is_membership_applied = self.is_latest_membership_applied();
         let Some(record) = self.nodes.get_mut(&renewal.node) else {
-            return Err(Refusal::UnknownNode);
+            return Err(RenewalRefusal::UnknownNode);
         };
-        let Some(committed_lease) = record.current else { return Err(Refusal::UnknownNode) };
-        record.last_renewal_ms = record.last_renewal_ms.max(Some(now_ms));
-        let lease_ms = renewal.lease_ms.min(self.longest.lease_ms());
+        let Some(committed_lease) = record.committed_lease else {
+            return Err(RenewalRefusal::UnknownNode);
+        };
+        record.last_renewal_at_ms = record.last_renewal_at_ms.max(Some(now_ms));
+        let lease_ms = renewal.lease_ms.min(self.longest_times.lease_ms());
         record.no_promise_until_ms =
             record.no_promise_until_ms.max(now_ms.saturating_add(lease_ms));
         record.lease_ms = Some(lease_ms);
         if renewal.lease != committed_lease {
-            return Err(Refusal::OtherLease { current: committed_lease });
+            return Err(RenewalRefusal::OtherLease { current: committed_lease });
         }
         let has_promised = record.promise.is_some_and(|promise| renewal.lease <= promise.lease);
         if has_promised {
-            return Err(Refusal::Promised);
+            return Err(RenewalRefusal::Promised);
         }
-        if renewal.lease_ms > self.longest.lease_ms() {
-            return Err(Refusal::TooLong { longest_ms: self.longest.lease_ms() });
+        if renewal.lease_ms > self.longest_times.lease_ms() {
+            return Err(RenewalRefusal::TooLong { lease_ms_max: self.longest_times.lease_ms() });
         }
         if !is_membership_applied {
-            return Err(Refusal::Unsettled);
+            return Err(RenewalRefusal::MembershipChanging);
         }
         let relied_on_until_ms =
-            now_ms.saturating_add(self.longest.promise_wait_of(renewal.lease_ms));
+            now_ms.saturating_add(self.longest_times.promise_wait_ms_for(renewal.lease_ms));
         record.relied_on_until_ms = record.relied_on_until_ms.max(Some(relied_on_until_ms));
-        Ok(Ack {
+        Ok(RenewalAck {
             member: self.member,
             node: renewal.node,
             lease: renewal.lease,
-            sent_ms: renewal.sent_ms,
+            sent_at_ms: renewal.sent_at_ms,
             membership: self.membership.clone(),
         })
     }
@@ -269,124 +277,135 @@ impl LeaseGrantor {
     /// Renewals are refused as soon as this returns [`PromiseResponse::MustPersist`], before
     /// anything is on disk: a renewal that was acknowledged during the write would outlive the
     /// promise.
-    pub fn ask(&mut self, node: NodeId, lease: LeaseId, now_ms: u64) -> Judgement {
-        let heartbeat_age_ms = self.silent_ms(node, now_ms);
-        let wait_ends_at_ms = self.wait_end_ms(node);
-        let is_membership_applied = self.is_settled();
+    pub fn on_promise_request(
+        &mut self,
+        node: NodeId,
+        lease: LeaseId,
+        now_ms: u64,
+    ) -> PromiseResponse {
+        let heartbeat_age_ms = self.adjusted_heartbeat_age_ms(node, now_ms);
+        let wait_ends_at_ms = self.promise_wait_ends_at_ms(node);
+        let is_membership_applied = self.is_latest_membership_applied();
         let promise = Promise { member: self.member, node, lease, membership: self.membership.id };
-        let Some(record) = self.nodes.get_mut(&node).filter(|record| record.current == Some(lease))
+        let Some(record) =
+            self.nodes.get_mut(&node).filter(|record| record.committed_lease == Some(lease))
         else {
-            let current = self.nodes.get(&node).and_then(|record| record.current);
-            return Judgement::OtherLease { current };
+            let current = self.nodes.get(&node).and_then(|record| record.committed_lease);
+            return PromiseResponse::OtherLease { current };
         };
         if !is_membership_applied {
-            return Judgement::Heard {
-                silent_ms: heartbeat_age_ms,
-                left_ms: self.longest.promise_wait_ms(),
+            return PromiseResponse::Waiting {
+                heartbeat_age_ms,
+                remaining_wait_ms: self.longest_times.promise_wait_ms(),
             };
         }
         // The time must be strictly later: clocks are read in whole milliseconds, so at an equal
         // reading the last millisecond may not have passed.
         if now_ms <= wait_ends_at_ms {
-            return Judgement::Heard {
-                silent_ms: heartbeat_age_ms,
-                left_ms: (wait_ends_at_ms - now_ms).saturating_add(1),
+            return PromiseResponse::Waiting {
+                heartbeat_age_ms,
+                remaining_wait_ms: (wait_ends_at_ms - now_ms).saturating_add(1),
             };
         }
         match record.promise {
-            Some(existing) if existing.lease >= lease && existing.durable => {
-                Judgement::Promised(promise)
+            Some(existing) if existing.lease >= lease && existing.is_durable => {
+                PromiseResponse::Promised(promise)
             }
-            Some(existing) if existing.lease >= lease => Judgement::Pending,
+            Some(existing) if existing.lease >= lease => PromiseResponse::Persisting,
             // A node that was just refused is about to switch to the next lease. A promise before
             // its first renewal would force yet another lease, and so on forever.
             Some(_) | None if now_ms <= record.no_promise_until_ms => {
                 let remaining_wait_ms = (record.no_promise_until_ms - now_ms).saturating_add(1);
-                Judgement::Heard { silent_ms: heartbeat_age_ms, left_ms: remaining_wait_ms }
+                PromiseResponse::Waiting { heartbeat_age_ms, remaining_wait_ms }
             }
             Some(_) | None => {
-                record.promise = Some(Promised { lease, durable: false });
-                Judgement::Persist(Intent(promise))
+                record.promise = Some(NodePromise { lease, is_durable: false });
+                PromiseResponse::MustPersist(PendingPromise(promise))
             }
         }
     }
 
     /// Records that a pending promise is durable, and returns the promise to send.
-    pub fn confirm(&mut self, pending_promise: Intent) -> Promise {
-        let Intent(promise) = pending_promise;
+    pub fn confirm_durable(&mut self, pending_promise: PendingPromise) -> Promise {
+        let PendingPromise(promise) = pending_promise;
         let stored_promise =
             self.nodes.get_mut(&promise.node).and_then(|record| record.promise.as_mut());
         if let Some(stored_promise) =
             stored_promise.filter(|stored_promise| stored_promise.lease == promise.lease)
         {
-            stored_promise.durable = true;
+            stored_promise.is_durable = true;
         }
         promise
     }
 
     /// The time since the node's last renewal arrived, as far as this process knows.
     #[must_use]
-    pub fn last_seen_ms(&self, node: NodeId, now_ms: u64) -> u64 {
+    pub fn heartbeat_age_ms(&self, node: NodeId, now_ms: u64) -> u64 {
         let record = self.nodes.get(&node);
-        let listening_since_ms = self.started_ms.max(self.resumed_ms);
+        let listening_since_ms = self.started_at_ms.max(self.resumed_at_ms);
         let unseen_since_ms =
-            record.map_or(listening_since_ms, |record| record.unseen_since_ms(self.started_ms));
+            record.map_or(listening_since_ms, |record| record.unseen_since_ms(self.started_at_ms));
         now_ms.saturating_sub(unseen_since_ms)
     }
 
     /// [`Self::heartbeat_age_ms`] minus the allowance for a long heartbeat interval. Suspicion
     /// depends on this value.
     #[must_use]
-    pub fn silent_ms(&self, node: NodeId, now_ms: u64) -> u64 {
+    pub fn adjusted_heartbeat_age_ms(&self, node: NodeId, now_ms: u64) -> u64 {
         let record = self.nodes.get(&node).copied().unwrap_or_default();
-        let allowance_ms = record.allowance_ms(self.proposed_interval_ms(), self.longest);
-        self.last_seen_ms(node, now_ms).saturating_sub(allowance_ms)
+        let allowance_ms =
+            record.heartbeat_allowance_ms(self.proposed_interval_ms(), self.longest_times);
+        self.heartbeat_age_ms(node, now_ms).saturating_sub(allowance_ms)
     }
 
     /// The heartbeat interval for a fleet of the current size.
     #[must_use]
     pub fn proposed_interval_ms(&self) -> u64 {
-        heartbeat::proposed_ms(self.nodes.len())
+        heartbeat::proposed_interval_ms(self.nodes.len())
     }
 
     /// Records the heartbeat interval that a node has announced.
-    pub fn on_interval(&mut self, node: NodeId, interval_ms: u64) {
-        self.nodes.entry(node).and_modify(|record| record.interval_ms = Some(interval_ms));
+    pub fn on_heartbeat_interval(&mut self, node: NodeId, interval_ms: u64) {
+        self.nodes
+            .entry(node)
+            .and_modify(|record| record.heartbeat_interval_ms = Some(interval_ms));
     }
 
     /// Whether the latest membership of the log is applied.
-    fn is_settled(&self) -> bool {
-        self.appended == self.membership.id
+    fn is_latest_membership_applied(&self) -> bool {
+        self.appended_membership == self.membership.id
     }
 
     /// The time after which this coordinator may promise. The node then relies on none of its
     /// acknowledgments: neither a recorded one, nor one from before its start, nor one under a
     /// replaced membership. The node has also had time to renew after the last stall.
-    fn wait_end_ms(&self, node: NodeId) -> u64 {
+    fn promise_wait_ends_at_ms(&self, node: NodeId) -> u64 {
         let record = self.nodes.get(&node);
         let relied_on_until_ms = record.and_then(|record| record.relied_on_until_ms);
-        let longest_wait_ms = self.longest.promise_wait_ms();
+        let longest_wait_ms = self.longest_times.promise_wait_ms();
         let lease_ms = record.and_then(|record| record.lease_ms);
-        let node_wait_ms = lease_ms
-            .map_or(longest_wait_ms, |duration_ms| self.longest.promise_wait_of(duration_ms));
-        let membership_wait_ends_at_ms = self.membership_applied_ms.saturating_add(longest_wait_ms);
-        let stall_wait_ends_at_ms = self.resumed_ms.saturating_add(node_wait_ms);
+        let node_wait_ms = lease_ms.map_or(longest_wait_ms, |duration_ms| {
+            self.longest_times.promise_wait_ms_for(duration_ms)
+        });
+        let membership_wait_ends_at_ms =
+            self.membership_applied_at_ms.saturating_add(longest_wait_ms);
+        let stall_wait_ends_at_ms = self.resumed_at_ms.saturating_add(node_wait_ms);
         membership_wait_ends_at_ms.max(stall_wait_ends_at_ms).max(relied_on_until_ms.unwrap_or(0))
     }
 }
 
 impl NodeRecord {
     /// The extra time that the node's heartbeat interval allows before the node is suspect.
-    fn allowance_ms(&self, proposed_interval_ms: u64, longest_times: LeaseTimes) -> u64 {
-        heartbeat::allowance_ms(
-            self.interval_ms.unwrap_or(proposed_interval_ms),
+    fn heartbeat_allowance_ms(&self, proposed_interval_ms: u64, longest_times: LeaseTimes) -> u64 {
+        heartbeat::extra_grace_ms(
+            self.heartbeat_interval_ms.unwrap_or(proposed_interval_ms),
             self.lease_ms.unwrap_or(longest_times.lease_ms()),
         )
     }
 
     /// Since when no renewal has arrived, for a coordinator that started at `started_at_ms`.
     fn unseen_since_ms(&self, started_at_ms: u64) -> u64 {
-        self.last_renewal_ms.unwrap_or(started_at_ms).max(self.resumed_ms)
+        self.last_renewal_at_ms.unwrap_or(started_at_ms).max(self.monitored_since_ms)
     }
 }
 
@@ -403,16 +422,22 @@ mod tests {
         let member = MemberId(1);
         for (announced_interval_ms, suspect_at_ms) in [(0, 1_000), (750, 1_500), (u64::MAX, 1_500)]
         {
-            let membership = Membership::of(MembershipId(LogIndex(1)), [member]);
+            let membership = Membership::new(MembershipId(LogIndex(1)), [member]);
             let mut grantor = LeaseGrantor::new(member, membership, LeaseTimes::DEFAULT, 0);
-            grantor.lease_applied(node, lease);
-            let renewal = Renewal { node, lease, sent_ms: 0, lease_ms: 3_000 };
+            grantor.on_lease_applied(node, lease);
+            let renewal = Renewal { node, lease, sent_at_ms: 0, lease_ms: 3_000 };
             grantor.on_renewal(&renewal, 0).unwrap();
-            grantor.on_interval(node, announced_interval_ms);
-            assert_eq!(grantor.silent_ms(node, suspect_at_ms), SUSPECT_MS);
+            grantor.on_heartbeat_interval(node, announced_interval_ms);
+            assert_eq!(grantor.adjusted_heartbeat_age_ms(node, suspect_at_ms), SUSPECT_AFTER_MS);
             let wait_ends_at_ms = LeaseTimes::DEFAULT.promise_wait_ms();
-            assert!(matches!(grantor.ask(node, lease, wait_ends_at_ms), Judgement::Heard { .. }));
-            assert!(matches!(grantor.ask(node, lease, wait_ends_at_ms + 1), Judgement::Persist(_)));
+            assert!(matches!(
+                grantor.on_promise_request(node, lease, wait_ends_at_ms),
+                PromiseResponse::Waiting { .. }
+            ));
+            assert!(matches!(
+                grantor.on_promise_request(node, lease, wait_ends_at_ms + 1),
+                PromiseResponse::MustPersist(_)
+            ));
         }
     }
 
@@ -421,14 +446,17 @@ mod tests {
         let node = NodeId(1);
         let lease = LeaseId(1);
         let member = MemberId(1);
-        let membership = Membership::of(MembershipId(LogIndex(1)), [member]);
+        let membership = Membership::new(MembershipId(LogIndex(1)), [member]);
         let mut grantor = LeaseGrantor::new(member, membership, LeaseTimes::DEFAULT, 0);
-        grantor.lives(60_000);
-        grantor.lease_applied(node, lease);
+        grantor.record_liveness(60_000);
+        grantor.on_lease_applied(node, lease);
         assert!(matches!(
-            grantor.ask(node, lease, 63_000),
-            Judgement::Heard { silent_ms: 3_000, .. }
+            grantor.on_promise_request(node, lease, 63_000),
+            PromiseResponse::Waiting { heartbeat_age_ms: 3_000, .. }
         ));
-        assert!(matches!(grantor.ask(node, lease, 63_001), Judgement::Persist(_)));
+        assert!(matches!(
+            grantor.on_promise_request(node, lease, 63_001),
+            PromiseResponse::MustPersist(_)
+        ));
     }
 }

@@ -1,17 +1,17 @@
 //! The lease holder of a node: computes until when the node may rely on its lease.
 
-use crate::agent::Lease;
-use crate::lease::arbiter::{Poll, Terms};
+use crate::agent::LeaseDeadlines;
+use crate::lease::arbiter::{ArbiterPoll, ArbiterTerms};
 use crate::lease::membership::Membership;
-use crate::lease::message::{Ack, Renewal};
-use crate::lease::times::{Deadline, LeaseTimes, RENEWALS_PER_LEASE_MAX};
+use crate::lease::message::{Renewal, RenewalAck};
+use crate::lease::times::{DeadlineKind, LeaseTimes, RENEWALS_PER_LEASE_MAX};
 use crate::mutant;
 use std::collections::{BTreeMap, VecDeque};
 use yard_common::id::{LeaseId, MemberId, NodeId};
 
 /// The most memberships whose acknowledgments are counted concurrently. During a change, the
 /// acknowledgments of one renewal may name three: old, joint and new.
-pub const MEMBERSHIPS_KEPT_MAX: usize = 4;
+pub const TALLIED_MEMBERSHIPS_MAX: usize = 4;
 
 /// Whether a node holds its lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,30 +44,31 @@ pub struct LeaseHolder {
     tallies: Vec<AckTally>,
     /// The deadlines from acknowledgments that are no longer tallied, such as those of earlier
     /// leases. Indexed by [`DeadlineKind`].
-    inherited_ms: [Option<u64>; 3],
+    inherited_deadlines_ms: [Option<u64>; 3],
     /// When the last won arbiter poll was sent.
-    vouched_ms: Option<u64>,
+    won_poll_sent_at_ms: Option<u64>,
     /// The fence times from the leader: with several coordinators, and with a single one.
-    fence_ms: Option<(u64, u64)>,
+    fence_times_ms: Option<(u64, u64)>,
 }
 
 /// The send time of the latest renewal that each coordinator acknowledged under one membership.
 #[derive(Clone, Debug)]
 struct AckTally {
     membership: Membership,
-    sent_ms: BTreeMap<MemberId, u64>,
+    acked_send_times_ms: BTreeMap<MemberId, u64>,
     /// The latest send time that a majority has acknowledged.
-    majority_ms: Option<u64>,
+    majority_sent_at_ms: Option<u64>,
 }
 
 impl AckTally {
     fn record_ack(&mut self, member: MemberId, sent_at_ms: u64) {
-        let latest_sent_at_ms = self.sent_ms.entry(member).or_insert(sent_at_ms);
+        let latest_sent_at_ms = self.acked_send_times_ms.entry(member).or_insert(sent_at_ms);
         *latest_sent_at_ms = sent_at_ms.max(*latest_sent_at_ms);
-        self.majority_ms = if mutant!("ack_one_enough") {
-            self.sent_ms.values().copied().max()
+        self.majority_sent_at_ms = if mutant!("ack_one_enough") {
+            self.acked_send_times_ms.values().copied().max()
         } else {
-            self.membership.majority_ms(|member| self.sent_ms.get(&member).copied())
+            self.membership
+                .majority_reached_at_ms(|member| self.acked_send_times_ms.get(&member).copied())
         };
     }
 }
@@ -82,9 +83,9 @@ impl LeaseHolder {
             times,
             send_times_ms: VecDeque::new(),
             tallies: Vec::new(),
-            inherited_ms: [None; 3],
-            vouched_ms: None,
-            fence_ms: None,
+            inherited_deadlines_ms: [None; 3],
+            won_poll_sent_at_ms: None,
+            fence_times_ms: None,
         }
     }
 
@@ -95,7 +96,7 @@ impl LeaseHolder {
     }
 
     /// Creates a renewal. The caller must send it to every coordinator before doing anything else.
-    pub fn renewal(&mut self, now_ms: u64) -> Renewal {
+    pub fn create_renewal(&mut self, now_ms: u64) -> Renewal {
         self.drop_expired_send_times(now_ms);
         if !self.send_times_ms.contains(&now_ms) {
             self.send_times_ms.push_back(now_ms);
@@ -106,7 +107,7 @@ impl LeaseHolder {
         Renewal {
             node: self.node,
             lease: self.lease,
-            sent_ms: now_ms,
+            sent_at_ms: now_ms,
             lease_ms: self.times.lease_ms(),
         }
     }
@@ -114,17 +115,17 @@ impl LeaseHolder {
     /// Records an acknowledgment, and returns whether it counts. It is ignored if it is for another
     /// node or lease, from a non-voter, or for a renewal that was never sent or is older than the
     /// lease duration.
-    pub fn on_ack(&mut self, ack: &Ack, now_ms: u64) -> bool {
+    pub fn on_ack(&mut self, ack: &RenewalAck, now_ms: u64) -> bool {
         self.drop_expired_send_times(now_ms);
         let is_for_this_lease = ack.node == self.node && ack.lease == self.lease;
         if !is_for_this_lease
-            || !self.send_times_ms.contains(&ack.sent_ms)
+            || !self.send_times_ms.contains(&ack.sent_at_ms)
             || !ack.membership.is_voter(ack.member)
         {
             return false;
         }
-        let Some(tally) = self.tally_of(&ack.membership) else { return false };
-        tally.record_ack(ack.member, ack.sent_ms);
+        let Some(tally) = self.get_or_create_tally(&ack.membership) else { return false };
+        tally.record_ack(ack.member, ack.sent_at_ms);
         true
     }
 
@@ -136,65 +137,67 @@ impl LeaseHolder {
     /// loses the hour that a single one granted. Such a deadline is never before the expiry of the
     /// lease.
     #[must_use]
-    pub fn deadline_ms(&self, kind: Deadline) -> Option<u64> {
-        let inherited_deadline_ms = self.inherited_ms[kind as usize];
+    pub fn deadline_ms(&self, kind: DeadlineKind) -> Option<u64> {
+        let inherited_deadline_ms = self.inherited_deadlines_ms[kind as usize];
         let times = self.times();
         let mut tallied_deadlines_ms = self.tallies.iter().filter_map(|tally| {
-            let timeout_ms = times.after_ms(kind, &tally.membership);
-            Some(tally.majority_ms?.saturating_add(timeout_ms))
+            let timeout_ms = times.timeout_after_renewal_ms(kind, &tally.membership);
+            Some(tally.majority_sent_at_ms?.saturating_add(timeout_ms))
         });
         match kind {
-            Deadline::Strict => tallied_deadlines_ms.max().max(inherited_deadline_ms),
-            Deadline::Fenced | Deadline::Tolerant => {
+            DeadlineKind::Strict => tallied_deadlines_ms.max().max(inherited_deadline_ms),
+            DeadlineKind::Fenced | DeadlineKind::Tolerant => {
                 let renewal_deadline_ms =
                     tallied_deadlines_ms.next_back().or(inherited_deadline_ms);
-                let won_poll = self.vouched_ms.zip(times.after_poll_ms(kind));
+                let won_poll = self.won_poll_sent_at_ms.zip(times.timeout_after_poll_ms(kind));
                 let poll_deadline_ms =
                     won_poll.map(|(sent_at_ms, timeout_ms)| sent_at_ms.saturating_add(timeout_ms));
-                renewal_deadline_ms.max(poll_deadline_ms).max(self.deadline_ms(Deadline::Strict))
+                renewal_deadline_ms
+                    .max(poll_deadline_ms)
+                    .max(self.deadline_ms(DeadlineKind::Strict))
             }
         }
     }
 
     /// All deadlines, for the agent and its shims. A deadline that does not exist yet is 0.
     #[must_use]
-    pub fn deadlines(&self) -> Lease {
+    pub fn deadlines(&self) -> LeaseDeadlines {
         let deadline_ms = |kind| self.deadline_ms(kind).unwrap_or(0);
-        Lease {
+        LeaseDeadlines {
             id: self.lease,
-            strict_ms: deadline_ms(Deadline::Strict),
-            fenced_ms: deadline_ms(Deadline::Fenced),
-            tolerant_ms: deadline_ms(Deadline::Tolerant),
-            maintenance_ms: 0,
-            grace_ms: self.times().grace_ms(),
+            strict_until_ms: deadline_ms(DeadlineKind::Strict),
+            fenced_until_ms: deadline_ms(DeadlineKind::Fenced),
+            tolerant_until_ms: deadline_ms(DeadlineKind::Tolerant),
+            maintenance_until_ms: 0,
+            grace_ms_max: self.times().grace_ms(),
         }
     }
 
     /// The lease times, with the fence times of the node's pool.
     #[must_use]
     pub fn times(&self) -> LeaseTimes {
-        self.fence_ms.map_or(self.times, |(fence_ms, single_voter_fence_ms)| {
+        self.fence_times_ms.map_or(self.times, |(fence_ms, single_voter_fence_ms)| {
             self.times.with_fence(fence_ms, single_voter_fence_ms)
         })
     }
 
     /// Records the fence times that the leader has sent for the node's pool.
-    pub fn on_terms(&mut self, terms: &Terms) {
-        self.fence_ms = Some((terms.fence_ms, terms.fence_alone_ms));
+    pub fn on_terms(&mut self, terms: &ArbiterTerms) {
+        self.fence_times_ms = Some((terms.fence_ms, terms.single_voter_fence_ms));
     }
 
     /// Records a won arbiter poll: the cluster has no leader, so `fenced` and `tolerant` ranks keep
     /// running.
-    pub fn on_poll_won(&mut self, poll: &Poll) {
+    pub fn on_poll_won(&mut self, poll: &ArbiterPoll) {
         if !mutant!("outage_ends_jobs") {
-            self.vouched_ms = self.vouched_ms.max(Some(poll.sent_ms));
+            self.won_poll_sent_at_ms = self.won_poll_sent_at_ms.max(Some(poll.sent_at_ms));
         }
     }
 
     /// Whether the lease is held now.
     #[must_use]
     pub fn state(&self, now_ms: u64) -> LeaseState {
-        match self.deadline_ms(Deadline::Strict) {
+        match self.deadline_ms(DeadlineKind::Strict) {
             Some(until_ms) if now_ms < until_ms => LeaseState::Held { until_ms },
             Some(_) | None => LeaseState::Expired,
         }
@@ -211,11 +214,11 @@ impl LeaseHolder {
     /// Switches to a newer committed lease, whose times may differ. Existing deadlines remain, but
     /// only acknowledgments of the new lease count from now on. A lease that is not newer comes
     /// from a delayed message, and is ignored.
-    pub fn succeed(&mut self, lease: LeaseId, times: LeaseTimes) {
+    pub fn switch_lease(&mut self, lease: LeaseId, times: LeaseTimes) {
         if lease <= self.lease {
             return;
         }
-        self.restart(times);
+        self.restart_tallies(times);
         self.lease = lease;
     }
 
@@ -225,13 +228,13 @@ impl LeaseHolder {
     /// of a renewal.
     pub fn set_times(&mut self, times: LeaseTimes, now_ms: u64) {
         if times != self.times && !self.send_times_ms.contains(&now_ms) {
-            self.restart(times);
+            self.restart_tallies(times);
         }
     }
 
     /// Adopts `times`, and stops counting acknowledgments of the renewals so far. Their deadlines
     /// remain.
-    fn restart(&mut self, times: LeaseTimes) {
+    fn restart_tallies(&mut self, times: LeaseTimes) {
         self.save_deadlines();
         self.send_times_ms.clear();
         self.tallies.clear();
@@ -248,14 +251,15 @@ impl LeaseHolder {
 
     /// Saves the deadlines, before the tallies that they derive from are dropped.
     fn save_deadlines(&mut self) {
-        self.inherited_ms = [Deadline::Strict, Deadline::Fenced, Deadline::Tolerant]
-            .map(|kind| self.deadline_ms(kind));
+        self.inherited_deadlines_ms =
+            [DeadlineKind::Strict, DeadlineKind::Fenced, DeadlineKind::Tolerant]
+                .map(|kind| self.deadline_ms(kind));
     }
 
     /// The tally of this membership, created if necessary. `None` if the membership is older than
     /// all that are kept, or if a different one has the same id (which correct coordinators never
     /// send).
-    fn tally_of(&mut self, membership: &Membership) -> Option<&mut AckTally> {
+    fn get_or_create_tally(&mut self, membership: &Membership) -> Option<&mut AckTally> {
         let index = self.tallies.partition_point(|tally| tally.membership.id < membership.id);
         let is_known =
             self.tallies.get(index).is_some_and(|tally| tally.membership.id == membership.id);
@@ -263,7 +267,7 @@ impl LeaseHolder {
             return Some(&mut self.tallies[index]).filter(|tally| tally.membership == *membership);
         }
         let mut index = index;
-        if self.tallies.len() == MEMBERSHIPS_KEPT_MAX {
+        if self.tallies.len() == TALLIED_MEMBERSHIPS_MAX {
             if index == 0 {
                 return None;
             }
@@ -272,7 +276,11 @@ impl LeaseHolder {
             index -= 1;
         }
         let membership = membership.clone();
-        let new_tally = AckTally { membership, sent_ms: BTreeMap::new(), majority_ms: None };
+        let new_tally = AckTally {
+            membership,
+            acked_send_times_ms: BTreeMap::new(),
+            majority_sent_at_ms: None,
+        };
         self.tallies.insert(index, new_tally);
         Some(&mut self.tallies[index])
     }
@@ -285,21 +293,21 @@ mod tests {
     use yard_common::id::LogIndex;
 
     #[test]
-    fn a_longer_duration_applies_only_to_renewals_that_asked_for_it() {
-        let ack_of = |Renewal { node, lease, sent_ms: sent_at_ms, .. }| {
-            let membership = Membership::of(MembershipId(LogIndex(1)), [MemberId(1)]);
-            Ack { member: MemberId(1), node, lease, sent_ms: sent_at_ms, membership }
+    fn a_longer_duration_applies_only_to_renewals_that_requested_it() {
+        let ack_of = |Renewal { node, lease, sent_at_ms, .. }| {
+            let membership = Membership::new(MembershipId(LogIndex(1)), [MemberId(1)]);
+            RenewalAck { member: MemberId(1), node, lease, sent_at_ms, membership }
         };
         let mut holder = LeaseHolder::new(NodeId(1), LeaseId(1), LeaseTimes::DEFAULT);
-        let short_lease_ack = ack_of(holder.renewal(0));
+        let short_lease_ack = ack_of(holder.create_renewal(0));
         let longer_times = LeaseTimes::new(30_000, 500, 200).unwrap();
         holder.set_times(longer_times, 0);
         assert!(holder.on_ack(&short_lease_ack, 0));
         holder.set_times(longer_times, 1);
         assert!(!holder.on_ack(&short_lease_ack, 1));
-        assert_eq!(holder.deadline_ms(Deadline::Strict), Some(3_000));
-        let long_lease_ack = ack_of(holder.renewal(1));
+        assert_eq!(holder.deadline_ms(DeadlineKind::Strict), Some(3_000));
+        let long_lease_ack = ack_of(holder.create_renewal(1));
         assert!(holder.on_ack(&long_lease_ack, 2));
-        assert_eq!(holder.deadline_ms(Deadline::Strict), Some(30_001));
+        assert_eq!(holder.deadline_ms(DeadlineKind::Strict), Some(30_001));
     }
 }

@@ -2,8 +2,8 @@
 //! renewal of a partitioned node.
 
 use super::times::{DRIFT_PPM, LEASE_MS_MIN};
-use crate::job::{Isolation, IsolationClass, JobPlan};
-use crate::limits::{FENCE_ALONE_MS, FENCE_MS, TOLERANCE_MS};
+use crate::job::{CompiledJob, Isolation, IsolationClass};
+use crate::limits::{FENCE_MS_DEFAULT, SINGLE_VOTER_FENCE_MS, TOLERANT_ISOLATION_GRACE_MS};
 use crate::state::{Node, State};
 use yard_common::id::{PoolId, QueueId};
 
@@ -16,7 +16,7 @@ impl Isolation {
     /// The amount by which the job's own lease exceeds the pool's lease. The job's kill deadline is
     /// later by that much.
     #[must_use]
-    pub fn extra_ms(self, pool_lease_ms: u64) -> u64 {
+    pub fn lease_excess_ms(self, pool_lease_ms: u64) -> u64 {
         self.lease_ms.map_or(0, |lease_ms| lease_ms.saturating_sub(pool_lease_ms))
     }
 }
@@ -30,8 +30,9 @@ impl State {
     }
 
     fn configured_fence_ms(&self, pool: PoolId, has_single_voter: bool) -> u64 {
-        let default_fence_ms = if has_single_voter { FENCE_ALONE_MS } else { FENCE_MS };
-        self.pools[pool].set.fence_ms.unwrap_or(default_fence_ms)
+        let default_fence_ms =
+            if has_single_voter { SINGLE_VOTER_FENCE_MS } else { FENCE_MS_DEFAULT };
+        self.pools[pool].settings.fence_ms.unwrap_or(default_fence_ms)
     }
 
     fn fence_ms_min(&self) -> u64 {
@@ -45,8 +46,8 @@ impl State {
     #[must_use]
     pub fn default_isolation(&self, pool: Option<PoolId>, queue: QueueId) -> IsolationClass {
         let class_of =
-            |pool: PoolId| self.pools[pool].set.isolation.unwrap_or(IsolationClass::Fenced);
-        let mut classes = self.pools_for(pool, queue).map(class_of);
+            |pool: PoolId| self.pools[pool].settings.isolation.unwrap_or(IsolationClass::Fenced);
+        let mut classes = self.eligible_pools(pool, queue).map(class_of);
         let common_class =
             classes.next().filter(|first_class| classes.all(|class| class == *first_class));
         common_class.unwrap_or(IsolationClass::Fenced)
@@ -55,8 +56,8 @@ impl State {
     /// The longest time that a job's ranks keep running on a node that is partitioned from all
     /// others, over all pools that the job may use.
     #[must_use]
-    pub fn cut_off_ms(&self, compiled: &JobPlan, queue: QueueId) -> u64 {
-        let has_single_voter = self.membership.is_alone();
+    pub fn partition_survival_ms(&self, compiled: &CompiledJob, queue: QueueId) -> u64 {
+        let has_single_voter = self.membership.has_single_voter();
         let fence_ms_min = self.fence_ms_min();
         let survival_ms = |pool: PoolId| {
             let lease_ms = self.lease_ms(pool);
@@ -65,30 +66,30 @@ impl State {
                 IsolationClass::Fenced => {
                     self.configured_fence_ms(pool, has_single_voter).max(fence_ms_min)
                 }
-                IsolationClass::Tolerant => TOLERANCE_MS,
+                IsolationClass::Tolerant => TOLERANT_ISOLATION_GRACE_MS,
             };
-            class_survival_ms.saturating_add(compiled.isolation.extra_ms(lease_ms))
+            class_survival_ms.saturating_add(compiled.isolation.lease_excess_ms(lease_ms))
         };
-        self.pools_for(compiled.shape.pool, queue).map(survival_ms).max().unwrap_or(0)
+        self.eligible_pools(compiled.shape.pool, queue).map(survival_ms).max().unwrap_or(0)
     }
 
     /// The isolation of each job that has an allocation on a node.
     pub(super) fn isolations_on(&self, node: &Node) -> impl Iterator<Item = Isolation> {
         let jobs =
             node.allocations.iter().map(|(allocation, ())| self.allocations[*allocation].job);
-        jobs.map(|job| self.jobs[job].plan.isolation)
+        jobs.map(|job| self.jobs[job].compiled.isolation)
     }
 
     /// Whether a node has ranks that may keep running for as long as its arbiters vouch for it.
     #[must_use]
-    pub fn outlives_lease(&self, node: &Node) -> bool {
+    pub fn has_ranks_that_outlive_lease(&self, node: &Node) -> bool {
         self.isolations_on(node).any(|isolation| isolation.class != IsolationClass::Strict)
     }
 
     /// Whether the eviction limit applies to a node: it has jobs that could outlast a partition,
     /// and no `strict` job, which is killed when the lease expires.
     #[must_use]
-    pub fn is_evicted_slowly(&self, node: &Node) -> bool {
+    pub fn is_subject_to_eviction_limit(&self, node: &Node) -> bool {
         let is_strict = |isolation: Isolation| isolation.class == IsolationClass::Strict;
         !node.allocations.is_empty() && !self.isolations_on(node).any(is_strict)
     }
@@ -100,9 +101,9 @@ impl State {
     /// been different when the jobs started. It includes slack for a fast clock on the leader and a
     /// slow one on the node.
     #[must_use]
-    pub fn patience_ms(&self, node: &Node) -> u64 {
+    pub fn job_lease_excess_ms(&self, node: &Node) -> u64 {
         let excesses_ms =
-            self.isolations_on(node).map(|isolation| isolation.extra_ms(LEASE_MS_MIN));
+            self.isolations_on(node).map(|isolation| isolation.lease_excess_ms(LEASE_MS_MIN));
         let excess_ms = excesses_ms.max().unwrap_or(0);
         let drift_slack_ms = (excess_ms * 3 * DRIFT_PPM).div_ceil(1_000_000);
         excess_ms + drift_slack_ms
@@ -110,8 +111,8 @@ impl State {
 
     /// The pools in which a job may run: the one that it names, or else those that its queue
     /// allows.
-    fn pools_for(&self, pool: Option<PoolId>, queue: QueueId) -> impl Iterator<Item = PoolId> {
-        let allowed_pools = self.queues.get(queue).map_or(&[][..], |queue| &queue.set.pools);
+    fn eligible_pools(&self, pool: Option<PoolId>, queue: QueueId) -> impl Iterator<Item = PoolId> {
+        let allowed_pools = self.queues.get(queue).map_or(&[][..], |queue| &queue.settings.pools);
         let is_eligible = move |id: &PoolId| match pool {
             Some(pool) => pool == *id,
             None => allowed_pools.is_empty() || allowed_pools.contains(id),

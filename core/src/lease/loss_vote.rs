@@ -1,13 +1,13 @@
 //! The coordinators' vote on whether an unreachable node is lost.
 
 use crate::lease::membership::{Membership, MembershipId};
-use crate::lease::message::{Lift, Lost, Promise};
+use crate::lease::message::{LiftPromises, MarkLost, Promise};
 use std::collections::BTreeMap;
 use yard_common::id::{LeaseId, MemberId, NodeId};
 
 /// The time without a heartbeat after which a node is suspect, in milliseconds. Preparations for
 /// its loss may begin then, but must have no side effects, since the node may be healthy.
-pub const SUSPECT_MS: u64 = 1_000;
+pub const SUSPECT_AFTER_MS: u64 = 1_000;
 
 /// The vote on one lease under one membership. The leader polls the coordinators repeatedly while
 /// the node is suspect, and drops the vote when the node is lost or its lease or the membership
@@ -24,20 +24,20 @@ pub struct LossVote {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Vote {
     Promised,
-    Heard { silent_ms: u64 },
+    NotPromised { heartbeat_age_ms: u64 },
 }
 
 /// The command that the leader may commit after a vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use]
-pub enum Outcome {
+pub enum VoteOutcome {
     /// Neither command is justified yet: keep polling.
-    Open,
+    Undecided,
     /// The node is lost.
-    Lost(Lost),
+    Lost(MarkLost),
     /// Some coordinators have promised, but the node is alive. It gets a new lease, so that it can
     /// renew with all coordinators again.
-    Lift(Lift),
+    Lift(LiftPromises),
 }
 
 impl LossVote {
@@ -49,7 +49,7 @@ impl LossVote {
 
     /// Whether this vote is about this lease under this membership. If not, the vote is obsolete.
     #[must_use]
-    pub fn is_on(&self, node: NodeId, lease: LeaseId, membership: MembershipId) -> bool {
+    pub fn is_about(&self, node: NodeId, lease: LeaseId, membership: MembershipId) -> bool {
         (self.node, self.lease, self.membership.id) == (node, lease, membership)
     }
 
@@ -68,31 +68,35 @@ impl LossVote {
 
     /// Records that a coordinator has not promised, and received the node's last heartbeat
     /// `heartbeat_age_ms` ago.
-    pub fn on_heard(&mut self, member: MemberId, heartbeat_age_ms: u64) {
+    pub fn on_not_promised(&mut self, member: MemberId, heartbeat_age_ms: u64) {
         if self.membership.is_voter(member) && self.votes.get(&member) != Some(&Vote::Promised) {
-            self.votes.insert(member, Vote::Heard { silent_ms: heartbeat_age_ms });
+            self.votes.insert(member, Vote::NotPromised { heartbeat_age_ms });
         }
     }
 
     /// Whether a majority has promised. The lease has then expired by every clock.
     #[must_use]
-    pub fn majority(&self) -> bool {
+    pub fn has_majority_promised(&self) -> bool {
         self.membership.is_majority(|member| self.votes.get(&member) == Some(&Vote::Promised))
     }
 
     /// The outcome of the votes so far.
-    pub fn outcome(&self) -> Outcome {
+    pub fn outcome(&self) -> VoteOutcome {
         let node = self.node;
         let lease = self.lease;
-        if self.majority() {
-            return Outcome::Lost(Lost { node, lease, membership: self.membership.id });
+        if self.has_majority_promised() {
+            return VoteOutcome::Lost(MarkLost { node, lease, membership: self.membership.id });
         }
         let has_promise = self.votes.values().any(|vote| *vote == Vote::Promised);
         let is_alive = self.votes.values().any(|vote| match vote {
             Vote::Promised => false,
-            Vote::Heard { silent_ms: heartbeat_age_ms } => *heartbeat_age_ms <= SUSPECT_MS,
+            Vote::NotPromised { heartbeat_age_ms } => *heartbeat_age_ms <= SUSPECT_AFTER_MS,
         });
-        if has_promise && is_alive { Outcome::Lift(Lift { node, lease }) } else { Outcome::Open }
+        if has_promise && is_alive {
+            VoteOutcome::Lift(LiftPromises { node, lease })
+        } else {
+            VoteOutcome::Undecided
+        }
     }
 }
 
@@ -104,7 +108,7 @@ impl LossVote {
 #[must_use]
 pub fn is_suspect(membership: &Membership, heartbeat_ages_ms: &BTreeMap<MemberId, u64>) -> bool {
     membership.is_majority(|member| {
-        heartbeat_ages_ms.get(&member).is_some_and(|&age_ms| age_ms > SUSPECT_MS)
+        heartbeat_ages_ms.get(&member).is_some_and(|&age_ms| age_ms > SUSPECT_AFTER_MS)
     })
 }
 
@@ -116,8 +120,8 @@ mod tests {
     const NODE: NodeId = NodeId(5);
     const LEASE: LeaseId = LeaseId(2);
 
-    fn three() -> Membership {
-        Membership::of(MembershipId(LogIndex(9)), (1..=3).map(MemberId))
+    fn three_voters() -> Membership {
+        Membership::new(MembershipId(LogIndex(9)), (1..=3).map(MemberId))
     }
 
     fn promise(member: u64) -> Promise {
@@ -127,18 +131,18 @@ mod tests {
 
     #[test]
     fn a_majority_of_promises_is_a_loss() {
-        let mut vote = LossVote::new(NODE, LEASE, three());
+        let mut vote = LossVote::new(NODE, LEASE, three_voters());
         assert!(vote.on_promise(&promise(1)));
         assert!(vote.on_promise(&promise(1)), "a repeated promise counts once");
-        assert_eq!(vote.outcome(), Outcome::Open);
+        assert_eq!(vote.outcome(), VoteOutcome::Undecided);
         assert!(vote.on_promise(&promise(3)));
-        let lost = Lost { node: NODE, lease: LEASE, membership: MembershipId(LogIndex(9)) };
-        assert_eq!(vote.outcome(), Outcome::Lost(lost));
+        let lost = MarkLost { node: NODE, lease: LEASE, membership: MembershipId(LogIndex(9)) };
+        assert_eq!(vote.outcome(), VoteOutcome::Lost(lost));
     }
 
     #[test]
     fn promises_for_another_node_lease_or_membership_or_by_a_non_voter_do_not_count() {
-        let mut vote = LossVote::new(NODE, LEASE, three());
+        let mut vote = LossVote::new(NODE, LEASE, three_voters());
         let valid_promise = promise(1);
         for invalid_promise in [
             Promise { node: NodeId(6), ..valid_promise },
@@ -149,21 +153,25 @@ mod tests {
         ] {
             assert!(!vote.on_promise(&invalid_promise), "{invalid_promise:?}");
         }
-        assert!(!vote.majority());
+        assert!(!vote.has_majority_promised());
     }
 
     #[test]
     fn a_promise_is_lifted_once_the_node_is_reachable() {
-        let mut vote = LossVote::new(NODE, LEASE, three());
-        vote.on_heard(MemberId(2), 400);
-        assert_eq!(vote.outcome(), Outcome::Open, "nothing to lift");
+        let mut vote = LossVote::new(NODE, LEASE, three_voters());
+        vote.on_not_promised(MemberId(2), 400);
+        assert_eq!(vote.outcome(), VoteOutcome::Undecided, "nothing to lift");
         vote.on_promise(&promise(1));
-        assert_eq!(vote.outcome(), Outcome::Lift(Lift { node: NODE, lease: LEASE }));
-        vote.on_heard(MemberId(2), 2_900);
-        assert_eq!(vote.outcome(), Outcome::Open, "the coordinator's own wait is not over");
+        assert_eq!(vote.outcome(), VoteOutcome::Lift(LiftPromises { node: NODE, lease: LEASE }));
+        vote.on_not_promised(MemberId(2), 2_900);
+        assert_eq!(
+            vote.outcome(),
+            VoteOutcome::Undecided,
+            "the coordinator's own wait is not over"
+        );
         vote.on_promise(&promise(2));
-        vote.on_heard(MemberId(2), 0);
-        assert!(matches!(vote.outcome(), Outcome::Lost(_)), "a promise is never taken back");
+        vote.on_not_promised(MemberId(2), 0);
+        assert!(matches!(vote.outcome(), VoteOutcome::Lost(_)), "a promise is never taken back");
     }
 
     #[test]
@@ -171,8 +179,8 @@ mod tests {
         let heartbeat_ages = |ages_ms: [u64; 3]| -> BTreeMap<MemberId, u64> {
             (1..).map(MemberId).zip(ages_ms).collect()
         };
-        assert!(!is_suspect(&three(), &heartbeat_ages([9_000, 1_000, 0])));
-        assert!(is_suspect(&three(), &heartbeat_ages([9_000, 1_001, 0])));
-        assert!(!is_suspect(&three(), &BTreeMap::new()));
+        assert!(!is_suspect(&three_voters(), &heartbeat_ages([9_000, 1_000, 0])));
+        assert!(is_suspect(&three_voters(), &heartbeat_ages([9_000, 1_001, 0])));
+        assert!(!is_suspect(&three_voters(), &BTreeMap::new()));
     }
 }

@@ -31,14 +31,14 @@ pub struct Membership {
     pub voters: BTreeSet<MemberId>,
     /// The new voters during a change; otherwise `None`.
     #[n(2)]
-    pub joint: Option<BTreeSet<MemberId>>,
+    pub new_voters: Option<BTreeSet<MemberId>>,
 }
 
 impl Membership {
     /// A membership that is not joint.
     #[must_use]
-    pub fn of(id: MembershipId, voters: impl IntoIterator<Item = MemberId>) -> Membership {
-        Membership { id, voters: voters.into_iter().collect(), joint: None }
+    pub fn new(id: MembershipId, voters: impl IntoIterator<Item = MemberId>) -> Membership {
+        Membership { id, voters: voters.into_iter().collect(), new_voters: None }
     }
 
     /// Whether the coordinator is a voter, in either half.
@@ -49,7 +49,7 @@ impl Membership {
 
     /// Whether the cluster has at most one voter; during a change, in each half.
     #[must_use]
-    pub fn is_alone(&self) -> bool {
+    pub fn has_single_voter(&self) -> bool {
         self.halves().all(|half| half.len() <= 1)
     }
 
@@ -67,7 +67,7 @@ impl Membership {
     /// each voter's time. During a change, it is the earlier result of the two halves. `None` while
     /// no majority has a time.
     #[must_use]
-    pub fn majority_ms(&self, time_of: impl Fn(MemberId) -> Option<u64>) -> Option<u64> {
+    pub fn majority_reached_at_ms(&self, time_of: impl Fn(MemberId) -> Option<u64>) -> Option<u64> {
         let mut reached_at_ms = u64::MAX;
         for half in self.halves() {
             // Use an array to avoid a heap allocation, since this runs for every renewal of every
@@ -87,14 +87,14 @@ impl Membership {
     }
 
     fn halves(&self) -> impl Iterator<Item = &BTreeSet<MemberId>> {
-        std::iter::once(&self.voters).chain(&self.joint)
+        std::iter::once(&self.voters).chain(&self.new_voters)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use yard_common::id::Dense;
+    use yard_common::id::DenseId;
 
     fn members(ids: &[u64]) -> BTreeSet<MemberId> {
         ids.iter().copied().map(MemberId).collect()
@@ -104,7 +104,7 @@ mod tests {
         Membership {
             id: MembershipId(LogIndex(7)),
             voters: members(voters),
-            joint: new_voters.map(members),
+            new_voters: new_voters.map(members),
         }
     }
 
@@ -138,14 +138,14 @@ mod tests {
             for combination in 0..256usize {
                 let times: Vec<_> =
                     (0..4).map(|index| possible_times[combination >> (2 * index) & 3]).collect();
-                let actual = membership.majority_ms(|member| times[member.index()]);
+                let actual = membership.majority_reached_at_ms(|member| times[member.index()]);
                 assert_eq!(actual, oracle(&membership, &times), "{membership:?} {times:?}");
             }
         }
     }
 
     #[test]
-    fn a_change_needs_both_halves() {
+    fn a_joint_membership_needs_a_majority_of_both_halves() {
         let joint = membership(&[1, 2, 3], Some(&[3, 4, 5]));
         let is_in = |ids: &'static [u64]| move |member: MemberId| ids.contains(&member.0);
         assert!(!joint.is_majority(is_in(&[1, 2])));
@@ -155,10 +155,10 @@ mod tests {
     }
 
     #[test]
-    fn a_single_coordinator_is_alone_and_a_growing_one_is_not() {
-        assert!(membership(&[1], None).is_alone());
-        assert!(membership(&[1], Some(&[2])).is_alone());
-        assert!(!membership(&[1], Some(&[1, 2, 3])).is_alone());
+    fn a_joint_membership_has_a_single_voter_only_if_both_halves_do() {
+        assert!(membership(&[1], None).has_single_voter());
+        assert!(membership(&[1], Some(&[2])).has_single_voter());
+        assert!(!membership(&[1], Some(&[1, 2, 3])).has_single_voter());
     }
 
     #[test]

@@ -15,7 +15,7 @@ pub struct Renewal {
     pub lease: LeaseId,
     /// When the renewal was sent, by the node's own boot clock. Coordinators only echo this time.
     #[n(2)]
-    pub sent_ms: u64,
+    pub sent_at_ms: u64,
     /// How long the holder will rely on an acknowledgment. Every renewal carries this duration, so
     /// that both sides agree on it even while a pool's setting changes.
     #[n(3)]
@@ -24,7 +24,7 @@ pub struct Renewal {
 
 /// A coordinator's acknowledgment of a renewal: so far, it has made no [`Promise`] for the lease.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Ack {
+pub struct RenewalAck {
     /// The acknowledging coordinator.
     #[n(0)]
     pub member: MemberId,
@@ -36,7 +36,7 @@ pub struct Ack {
     pub lease: LeaseId,
     /// When the renewal was sent, echoed from the [`Renewal`].
     #[n(3)]
-    pub sent_ms: u64,
+    pub sent_at_ms: u64,
     /// The only membership under which the acknowledgment counts.
     #[n(4)]
     pub membership: Membership,
@@ -44,7 +44,7 @@ pub struct Ack {
 
 /// Why a coordinator did not acknowledge a renewal. A refusal extends no deadline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum Refusal {
+pub enum RenewalRefusal {
     /// The node is not in the state that this coordinator has applied.
     #[n(0)]
     UnknownNode,
@@ -61,13 +61,13 @@ pub enum Refusal {
     Promised,
     /// A membership change is in the log but not applied yet. Retry immediately.
     #[n(3)]
-    Unsettled,
+    MembershipChanging,
     /// The requested duration is longer than the coordinators are configured to wait.
     #[n(4)]
     TooLong {
         /// The longest allowed lease duration.
         #[n(0)]
-        longest_ms: u64,
+        lease_ms_max: u64,
     },
 }
 
@@ -102,9 +102,9 @@ pub struct Promise {
     pub membership: MembershipId,
 }
 
-/// The command that marks a node `Lost`, after a majority has promised not to renew its lease.
+/// The command that marks a node `MarkLost`, after a majority has promised not to renew its lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Lost {
+pub struct MarkLost {
     /// The node.
     #[n(0)]
     pub node: NodeId,
@@ -119,7 +119,7 @@ pub struct Lost {
 /// The command that gives a live node its next lease, after some coordinators have promised not to
 /// renew the current one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Lift {
+pub struct LiftPromises {
     /// The node.
     #[n(0)]
     pub node: NodeId,
@@ -128,7 +128,7 @@ pub struct Lift {
     pub lease: LeaseId,
 }
 
-impl Lost {
+impl MarkLost {
     /// The node's lease after this command. `None` if the command is outdated and must change
     /// nothing: another lease is current, or another membership is in force at the command's log
     /// position. Called by apply.
@@ -139,20 +139,20 @@ impl Lost {
         current_membership: MembershipId,
     ) -> Option<LeaseId> {
         (self.lease == current_lease && self.membership == current_membership)
-            .then(|| next(current_lease))
+            .then(|| successor(current_lease))
     }
 }
 
-impl Lift {
+impl LiftPromises {
     /// The node's lease after this command. `None` if the command is outdated, because another
     /// lease is current. Called by apply.
     #[must_use]
     pub fn next_lease(&self, current_lease: LeaseId) -> Option<LeaseId> {
-        (self.lease == current_lease).then(|| next(current_lease))
+        (self.lease == current_lease).then(|| successor(current_lease))
     }
 }
 
-fn next(lease: LeaseId) -> LeaseId {
+fn successor(lease: LeaseId) -> LeaseId {
     LeaseId(lease.0.checked_add(1).expect("a node does not live through 2^64 leases"))
 }
 
@@ -164,13 +164,13 @@ pub enum LeaseVote {
     Promised(#[n(0)] Promise),
     /// The coordinator has not promised, since it may have seen the node too recently.
     #[n(1)]
-    Heard {
+    NotPromised {
         /// The node.
         #[n(0)]
         node: NodeId,
         /// The time since the node was last seen, minus the allowance for its heartbeat interval.
         #[n(1)]
-        silent_ms: u64,
+        heartbeat_age_ms: u64,
     },
 }
 
@@ -180,14 +180,14 @@ mod tests {
     use yard_common::id::LogIndex;
 
     #[test]
-    fn a_late_command_changes_nothing() {
+    fn an_outdated_command_changes_nothing() {
         let old_membership = MembershipId(LogIndex(3));
         let new_membership = MembershipId(LogIndex(8));
-        let mark_lost = Lost { node: NodeId(1), lease: LeaseId(4), membership: old_membership };
+        let mark_lost = MarkLost { node: NodeId(1), lease: LeaseId(4), membership: old_membership };
         assert_eq!(mark_lost.next_lease(LeaseId(4), old_membership), Some(LeaseId(5)));
         assert_eq!(mark_lost.next_lease(LeaseId(5), old_membership), None);
         assert_eq!(mark_lost.next_lease(LeaseId(4), new_membership), None);
-        let lift = Lift { node: NodeId(1), lease: LeaseId(4) };
+        let lift = LiftPromises { node: NodeId(1), lease: LeaseId(4) };
         assert_eq!(lift.next_lease(LeaseId(4)), Some(LeaseId(5)));
         assert_eq!(lift.next_lease(LeaseId(5)), None);
     }

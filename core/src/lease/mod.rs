@@ -29,7 +29,7 @@
 //! Renewals do not involve the leader, so neither a leader change nor the failure of a minority of
 //! coordinators affects a lease. A deposed leader can neither extend nor end a lease.
 //!
-//! # Why the `strict` ranks of a `Lost` node are dead
+//! # Why the `strict` ranks of a `MarkLost` node are dead
 //!
 //! *One membership.* Let a majority P promise not to renew a lease, and let A be a majority whose
 //! acknowledgments the holder counts. Some coordinator m is in both. The holder counts L from when
@@ -90,45 +90,47 @@
 //! # What callers must do
 //!
 //! 1. Read the boot clock (which advances during a suspend) right before each call, and report to
-//!    the grantor that its process is running (`LeaseGrantor::lives`).
+//!    the grantor that its process is running (`LeaseGrantor::record_liveness`).
 //! 2. Kill at the deadline from outside the agent: the shim enforces the deadline, and checks it
 //!    again between forking a rank and letting it run.
-//! 3. Sync `Intent::record` before `LeaseGrantor::confirm`, and give all records to
-//!    `LeaseGrantor::restore` before the first renewal after a restart.
+//! 3. Sync `PendingPromise::record` before `LeaseGrantor::confirm_durable`, and give all records to
+//!    `LeaseGrantor::load_promises` before the first renewal after a restart.
 //! 4. Notify the grantor of each membership entry as it is appended, and of memberships and leases
 //!    as they are applied, in log order.
-//! 5. Commit the commands that `FailureDetector::judge` returns. Apply must call
-//!    [`Lost::next_lease`] and [`Lift::next_lease`].
+//! 5. Commit the commands that `FailureDetector::evaluate` returns. Apply must call
+//!    [`MarkLost::next_lease`] and [`LiftPromises::next_lease`].
 //!
 //! `core/tests/suite/lease_model` checks the rules in every state of small clusters, and
 //! `core/tests/suite/lease_random` under random schedules. Both also check that weakening any rule
 //! breaks the protocol.
 
 pub mod arbiter;
+pub mod arbiter_set;
+mod arbiter_tracker;
 pub mod eviction_limit;
 pub mod failure_detector;
 pub mod grantor;
 pub mod holder;
 mod isolation;
 pub mod loss_vote;
+mod loss_wait;
 pub mod membership;
 pub mod message;
-mod outvoting;
-pub mod roll;
 pub mod times;
-mod unheard;
 
-pub use arbiter::{Contact, NodeLease, Poll, Question, Receipt, Terms};
+pub use arbiter::{ArbiterAddress, ArbiterPoll, ArbiterTerms, NodeLease, TermsAck, VouchQuery};
+pub use arbiter_set::{ArbiterSetId, ArbiterSets};
 pub use eviction_limit::{EvictionLimit, EvictionLimitRule};
-pub use failure_detector::{FailureDetector, HELD_MS, Verdict};
-pub use grantor::{Intent, Judgement, LeaseGrantor};
+pub use failure_detector::{DetectorVerdict, FailureDetector, LEASE_REPORT_VALIDITY_MS};
+pub use grantor::{LeaseGrantor, PendingPromise, PromiseResponse};
 pub use holder::{LeaseHolder, LeaseState};
-pub use loss_vote::{LossVote, Outcome, is_suspect};
+pub use loss_vote::{LossVote, VoteOutcome, is_suspect};
+pub use loss_wait::LossWait;
 pub use membership::{Membership, MembershipId};
-pub use message::{Ack, LeaseVote, Lift, Lost, Promise, PromiseRecord, Refusal, Renewal};
-pub use roll::{RollId, Rolls};
-pub use times::{Deadline, LEASE_MS_MAX, LEASE_MS_MIN, LeaseTimes, TimesError};
-pub use unheard::LossWait;
+pub use message::{
+    LeaseVote, LiftPromises, MarkLost, Promise, PromiseRecord, Renewal, RenewalAck, RenewalRefusal,
+};
+pub use times::{DeadlineKind, LEASE_MS_MAX, LEASE_MS_MIN, LeaseTimes, LeaseTimesError};
 
 #[cfg(test)]
 mod tests;

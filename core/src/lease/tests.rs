@@ -1,52 +1,52 @@
 //! Unit tests of the lease holder and the lease grantor.
 
 use super::*;
-use crate::lease::holder::MEMBERSHIPS_KEPT_MAX;
+use crate::lease::holder::TALLIED_MEMBERSHIPS_MAX;
 use std::collections::BTreeSet;
 use yard_common::id::{LeaseId, LogIndex, MemberId, NodeId};
 
 const NODE: NodeId = NodeId(5);
 const LEASE: LeaseId = LeaseId(2);
-const WAIT_MS: u64 = LeaseTimes::DEFAULT.promise_wait_ms();
+const PROMISE_WAIT_MS: u64 = LeaseTimes::DEFAULT.promise_wait_ms();
 
 fn membership(id: u64, voters: &[u64]) -> Membership {
-    Membership::of(MembershipId(LogIndex(id)), voters.iter().copied().map(MemberId))
+    Membership::new(MembershipId(LogIndex(id)), voters.iter().copied().map(MemberId))
 }
 
-fn joint(id: u64, old_voters: &[u64], new_voters: &[u64]) -> Membership {
+fn joint_membership(id: u64, old_voters: &[u64], new_voters: &[u64]) -> Membership {
     let new_voters: BTreeSet<_> = new_voters.iter().copied().map(MemberId).collect();
-    Membership { joint: Some(new_voters), ..membership(id, old_voters) }
+    Membership { new_voters: Some(new_voters), ..membership(id, old_voters) }
 }
 
-fn ack(member: u64, sent_at_ms: u64, membership: &Membership) -> Ack {
+fn ack(member: u64, sent_at_ms: u64, membership: &Membership) -> RenewalAck {
     let membership = membership.clone();
-    Ack { member: MemberId(member), node: NODE, lease: LEASE, sent_ms: sent_at_ms, membership }
+    RenewalAck { member: MemberId(member), node: NODE, lease: LEASE, sent_at_ms, membership }
 }
 
 /// A holder that has sent a renewal at each of these times.
-fn holder(send_times_ms: &[u64]) -> LeaseHolder {
+fn holder_with_renewals(send_times_ms: &[u64]) -> LeaseHolder {
     let mut holder = LeaseHolder::new(NODE, LEASE, LeaseTimes::DEFAULT);
     for &sent_at_ms in send_times_ms {
-        let _ = holder.renewal(sent_at_ms);
+        let _ = holder.create_renewal(sent_at_ms);
     }
     holder
 }
 
 fn renewal(sent_at_ms: u64) -> Renewal {
-    Renewal { node: NODE, lease: LEASE, sent_ms: sent_at_ms, lease_ms: 3_000 }
+    Renewal { node: NODE, lease: LEASE, sent_at_ms, lease_ms: 3_000 }
 }
 
 /// The grantor of coordinator 1 of three. It started at time 0, and knows the node.
 fn grantor() -> LeaseGrantor {
     let mut grantor =
         LeaseGrantor::new(MemberId(1), membership(1, &[1, 2, 3]), LeaseTimes::DEFAULT, 0);
-    grantor.lease_applied(NODE, LEASE);
+    grantor.on_lease_applied(NODE, LEASE);
     grantor
 }
 
-fn intent(response: Judgement) -> Intent {
+fn expect_pending_promise(response: PromiseResponse) -> PendingPromise {
     match response {
-        Judgement::Persist(pending_promise) => pending_promise,
+        PromiseResponse::MustPersist(pending_promise) => pending_promise,
         other => panic!("no promise to persist: {other:?}"),
     }
 }
@@ -54,59 +54,63 @@ fn intent(response: Judgement) -> Intent {
 #[test]
 fn the_deadline_is_one_lease_after_the_latest_renewal_that_a_majority_acked() {
     let three_voters = membership(1, &[1, 2, 3]);
-    let mut holder = holder(&[1_000, 1_500, 2_000]);
+    let mut holder = holder_with_renewals(&[1_000, 1_500, 2_000]);
     assert_eq!(holder.state(2_100), LeaseState::Expired);
     assert!(holder.on_ack(&ack(1, 2_000, &three_voters), 2_100));
     assert!(!holder.may_start(2_100), "one of three");
     assert!(holder.on_ack(&ack(2, 1_000, &three_voters), 2_100));
     assert_eq!(holder.state(2_100), LeaseState::Held { until_ms: 4_000 });
     assert!(holder.on_ack(&ack(3, 1_500, &three_voters), 2_100));
-    assert_eq!(holder.deadline_ms(Deadline::Strict), Some(4_500));
+    assert_eq!(holder.deadline_ms(DeadlineKind::Strict), Some(4_500));
     assert!(holder.on_ack(&ack(3, 1_000, &three_voters), 2_100));
-    assert_eq!(holder.deadline_ms(Deadline::Strict), Some(4_500), "a late ack shortens nothing");
+    assert_eq!(
+        holder.deadline_ms(DeadlineKind::Strict),
+        Some(4_500),
+        "a late ack shortens nothing"
+    );
     assert!(holder.may_start(4_499) && !holder.may_start(4_500));
 }
 
 #[test]
-fn self_kill_times_follow_the_membership() {
+fn the_fence_time_depends_on_the_number_of_coordinators() {
     let single_voter = membership(1, &[1]);
     let three_voters = membership(2, &[1, 2, 3]);
-    let mut single_voter_holder = holder(&[1_000]);
+    let mut single_voter_holder = holder_with_renewals(&[1_000]);
     single_voter_holder.on_ack(&ack(1, 1_000, &single_voter), 1_000);
-    assert_eq!(single_voter_holder.deadline_ms(Deadline::Fenced), Some(3_601_000));
-    let mut three_voter_holder = holder(&[1_000]);
+    assert_eq!(single_voter_holder.deadline_ms(DeadlineKind::Fenced), Some(3_601_000));
+    let mut three_voter_holder = holder_with_renewals(&[1_000]);
     three_voter_holder.on_ack(&ack(1, 1_000, &three_voters), 1_000);
     three_voter_holder.on_ack(&ack(2, 1_000, &three_voters), 1_000);
-    assert_eq!(three_voter_holder.deadline_ms(Deadline::Fenced), Some(61_000));
-    assert_eq!(three_voter_holder.deadline_ms(Deadline::Tolerant), Some(1_000 + 6 * 3_600_000));
+    assert_eq!(three_voter_holder.deadline_ms(DeadlineKind::Fenced), Some(61_000));
+    assert_eq!(three_voter_holder.deadline_ms(DeadlineKind::Tolerant), Some(1_000 + 6 * 3_600_000));
 }
 
 #[test]
 fn acks_that_match_no_recent_renewal_do_not_count() {
     let single_voter = membership(1, &[1]);
-    let mut holder = holder(&[1_000]);
+    let mut holder = holder_with_renewals(&[1_000]);
     let valid_ack = ack(1, 1_000, &single_voter);
     for invalid_ack in [
         ack(1, 1_001, &single_voter),
         ack(1, u64::MAX, &single_voter),
         ack(2, 1_000, &single_voter),
-        Ack { node: NodeId(6), ..valid_ack.clone() },
-        Ack { lease: LeaseId(3), ..valid_ack.clone() },
-        Ack { lease: LeaseId(1), ..valid_ack.clone() },
+        RenewalAck { node: NodeId(6), ..valid_ack.clone() },
+        RenewalAck { lease: LeaseId(3), ..valid_ack.clone() },
+        RenewalAck { lease: LeaseId(1), ..valid_ack.clone() },
         ack(1, 1_000, &membership(1, &[])),
     ] {
         assert!(!holder.on_ack(&invalid_ack, 1_000), "{invalid_ack:?}");
     }
     assert!(!holder.on_ack(&valid_ack, 4_000), "the renewal is one lease duration old");
-    assert_eq!(holder.deadline_ms(Deadline::Tolerant), None);
+    assert_eq!(holder.deadline_ms(DeadlineKind::Tolerant), None);
 }
 
 #[test]
 fn majorities_do_not_mix_memberships() {
     let old_membership = membership(1, &[1, 2, 3]);
-    let transition = joint(2, &[1, 2, 3], &[3, 4, 5]);
+    let transition = joint_membership(2, &[1, 2, 3], &[3, 4, 5]);
     let new_membership = membership(3, &[3, 4, 5]);
-    let mut holder = holder(&[1_000, 1_500]);
+    let mut holder = holder_with_renewals(&[1_000, 1_500]);
     holder.on_ack(&ack(1, 1_000, &old_membership), 1_500);
     holder.on_ack(&ack(2, 1_000, &transition), 1_500);
     holder.on_ack(&ack(4, 1_000, &new_membership), 1_500);
@@ -114,12 +118,12 @@ fn majorities_do_not_mix_memberships() {
     holder.on_ack(&ack(3, 1_500, &transition), 1_500);
     assert!(!holder.may_start(1_500), "two of the old half, one of the new");
     holder.on_ack(&ack(5, 1_500, &transition), 1_500);
-    assert_eq!(holder.deadline_ms(Deadline::Strict), Some(4_000));
+    assert_eq!(holder.deadline_ms(DeadlineKind::Strict), Some(4_000));
 }
 
 #[test]
 fn a_different_membership_with_the_same_id_is_ignored() {
-    let mut holder = holder(&[1_000]);
+    let mut holder = holder_with_renewals(&[1_000]);
     holder.on_ack(&ack(1, 1_000, &membership(1, &[1, 2, 3])), 1_000);
     assert!(!holder.on_ack(&ack(2, 1_000, &membership(1, &[2])), 1_000));
     assert!(!holder.may_start(1_000));
@@ -127,31 +131,33 @@ fn a_different_membership_with_the_same_id_is_ignored() {
 
 #[test]
 fn old_memberships_are_dropped_without_losing_a_deadline() {
-    let mut holder = holder(&[1_000]);
+    let mut holder = holder_with_renewals(&[1_000]);
     holder.on_ack(&ack(1, 1_000, &membership(1, &[1])), 1_000);
     for id in 2..50 {
         assert!(holder.on_ack(&ack(1, 1_000, &membership(id, &[1, 2, 3])), 1_000));
     }
-    assert_eq!(holder.deadline_ms(Deadline::Strict), Some(4_000));
+    assert_eq!(holder.deadline_ms(DeadlineKind::Strict), Some(4_000));
     assert!(!holder.on_ack(&ack(1, 1_000, &membership(1, &[1])), 1_000), "no longer kept");
-    let oldest_tallied_id = 50 - MEMBERSHIPS_KEPT_MAX as u64;
+    let oldest_tallied_id = 50 - TALLIED_MEMBERSHIPS_MAX as u64;
     assert!(holder.on_ack(&ack(2, 1_000, &membership(oldest_tallied_id, &[1, 2, 3])), 1_000));
 }
 
 #[test]
 fn the_next_lease_keeps_earlier_deadlines_and_needs_new_acks() {
     let single_voter = membership(1, &[1]);
-    let mut holder = holder(&[1_000]);
+    let mut holder = holder_with_renewals(&[1_000]);
     holder.on_ack(&ack(1, 1_000, &single_voter), 1_000);
     let longer_times = LeaseTimes::new(40_000, 1_000, 200).unwrap();
-    holder.succeed(LeaseId(3), longer_times);
-    assert_eq!(holder.deadline_ms(Deadline::Strict), Some(4_000), "not 41,000");
+    holder.switch_lease(LeaseId(3), longer_times);
+    assert_eq!(holder.deadline_ms(DeadlineKind::Strict), Some(4_000), "not 41,000");
     assert!(!holder.on_ack(&ack(1, 1_000, &single_voter), 1_100), "an ack of the old lease");
-    let new_renewal = holder.renewal(1_200);
+    let new_renewal = holder.create_renewal(1_200);
     assert_eq!((new_renewal.lease, new_renewal.lease_ms), (LeaseId(3), 40_000));
-    assert!(holder.on_ack(&Ack { lease: LeaseId(3), ..ack(1, 1_200, &single_voter) }, 1_300));
-    assert_eq!(holder.deadline_ms(Deadline::Strict), Some(41_200));
-    holder.succeed(LeaseId(2), LeaseTimes::DEFAULT);
+    assert!(
+        holder.on_ack(&RenewalAck { lease: LeaseId(3), ..ack(1, 1_200, &single_voter) }, 1_300)
+    );
+    assert_eq!(holder.deadline_ms(DeadlineKind::Strict), Some(41_200));
+    holder.switch_lease(LeaseId(2), LeaseTimes::DEFAULT);
     assert_eq!(holder.lease(), LeaseId(3), "an older lease is ignored");
 }
 
@@ -159,44 +165,52 @@ fn the_next_lease_keeps_earlier_deadlines_and_needs_new_acks() {
 fn a_coordinator_promises_only_after_its_wait() {
     let mut grantor = grantor();
     let renewal_ack = grantor.on_renewal(&renewal(77), 10_000).unwrap();
-    assert_eq!((renewal_ack.sent_ms, renewal_ack.member), (77, MemberId(1)));
-    let response = grantor.ask(NODE, LEASE, 10_000 + WAIT_MS);
-    assert_eq!(response, Judgement::Heard { silent_ms: WAIT_MS, left_ms: 1 });
-    let pending_promise = intent(grantor.ask(NODE, LEASE, 10_001 + WAIT_MS));
+    assert_eq!((renewal_ack.sent_at_ms, renewal_ack.member), (77, MemberId(1)));
+    let response = grantor.on_promise_request(NODE, LEASE, 10_000 + PROMISE_WAIT_MS);
+    assert_eq!(
+        response,
+        PromiseResponse::Waiting { heartbeat_age_ms: PROMISE_WAIT_MS, remaining_wait_ms: 1 }
+    );
+    let pending_promise =
+        expect_pending_promise(grantor.on_promise_request(NODE, LEASE, 10_001 + PROMISE_WAIT_MS));
     assert_eq!(pending_promise.record(), PromiseRecord { node: NODE, lease: LEASE });
 }
 
 #[test]
 fn renewals_are_refused_before_the_promise_is_durable() {
     let mut grantor = grantor();
-    let pending_promise = intent(grantor.ask(NODE, LEASE, 10_000));
-    assert_eq!(grantor.on_renewal(&renewal(1), 10_001), Err(Refusal::Promised));
-    assert_eq!(grantor.ask(NODE, LEASE, 10_002), Judgement::Pending);
-    let promise = grantor.confirm(pending_promise);
+    let pending_promise = expect_pending_promise(grantor.on_promise_request(NODE, LEASE, 10_000));
+    assert_eq!(grantor.on_renewal(&renewal(1), 10_001), Err(RenewalRefusal::Promised));
+    assert_eq!(grantor.on_promise_request(NODE, LEASE, 10_002), PromiseResponse::Persisting);
+    let promise = grantor.confirm_durable(pending_promise);
     assert_eq!(promise.lease, LEASE);
-    assert_eq!(grantor.ask(NODE, LEASE, 10_003), Judgement::Promised(promise));
-    assert_eq!(grantor.on_renewal(&renewal(1), 10_004), Err(Refusal::Promised));
-    assert_eq!(grantor.silent_ms(NODE, 10_005), 1, "a refused renewal is still a heartbeat");
+    assert_eq!(grantor.on_promise_request(NODE, LEASE, 10_003), PromiseResponse::Promised(promise));
+    assert_eq!(grantor.on_renewal(&renewal(1), 10_004), Err(RenewalRefusal::Promised));
+    assert_eq!(
+        grantor.adjusted_heartbeat_age_ms(NODE, 10_005),
+        1,
+        "a refused renewal is still a heartbeat"
+    );
 }
 
 #[test]
 fn a_committed_lease_lifts_a_promise() {
     let mut grantor = grantor();
-    let pending_promise = intent(grantor.ask(NODE, LEASE, 10_000));
-    let _ = grantor.confirm(pending_promise);
+    let pending_promise = expect_pending_promise(grantor.on_promise_request(NODE, LEASE, 10_000));
+    let _ = grantor.confirm_durable(pending_promise);
     let next_lease_renewal = Renewal { lease: LeaseId(3), ..renewal(1) };
-    let not_yet_applied = Refusal::OtherLease { current: LEASE };
+    let not_yet_applied = RenewalRefusal::OtherLease { current: LEASE };
     assert_eq!(
         grantor.on_renewal(&next_lease_renewal, 10_001),
         Err(not_yet_applied),
         "not committed here yet"
     );
-    grantor.lease_applied(NODE, LeaseId(3));
+    grantor.on_lease_applied(NODE, LeaseId(3));
     assert!(grantor.on_renewal(&next_lease_renewal, 10_002).is_ok());
-    let superseded = Refusal::OtherLease { current: LeaseId(3) };
+    let superseded = RenewalRefusal::OtherLease { current: LeaseId(3) };
     assert_eq!(grantor.on_renewal(&renewal(1), 10_003), Err(superseded));
-    let response_for_old_lease = grantor.ask(NODE, LEASE, 20_000);
-    assert_eq!(response_for_old_lease, Judgement::OtherLease { current: Some(LeaseId(3)) });
+    let response_for_old_lease = grantor.on_promise_request(NODE, LEASE, 20_000);
+    assert_eq!(response_for_old_lease, PromiseResponse::OtherLease { current: Some(LeaseId(3)) });
 }
 
 #[test]
@@ -206,21 +220,30 @@ fn a_restart_keeps_promises_and_repeats_the_wait() {
         PromiseRecord { node: NODE, lease: LEASE },
         PromiseRecord { node: NODE, lease: LeaseId(1) },
     ];
-    grantor.restore(records);
-    assert_eq!(grantor.on_renewal(&renewal(1), 1), Err(Refusal::Promised));
-    let response = grantor.ask(NODE, LEASE, WAIT_MS);
-    assert_eq!(response, Judgement::Heard { silent_ms: WAIT_MS - 1, left_ms: 1 });
-    assert!(matches!(grantor.ask(NODE, LEASE, WAIT_MS + 1), Judgement::Promised(_)));
+    grantor.load_promises(records);
+    assert_eq!(grantor.on_renewal(&renewal(1), 1), Err(RenewalRefusal::Promised));
+    let response = grantor.on_promise_request(NODE, LEASE, PROMISE_WAIT_MS);
+    assert_eq!(
+        response,
+        PromiseResponse::Waiting { heartbeat_age_ms: PROMISE_WAIT_MS - 1, remaining_wait_ms: 1 }
+    );
+    assert!(matches!(
+        grantor.on_promise_request(NODE, LEASE, PROMISE_WAIT_MS + 1),
+        PromiseResponse::Promised(_)
+    ));
 }
 
 #[test]
 fn a_restored_promise_waits_for_its_node_to_be_applied() {
     let mut grantor = LeaseGrantor::new(MemberId(1), membership(1, &[1]), LeaseTimes::DEFAULT, 0);
-    grantor.restore([PromiseRecord { node: NODE, lease: LEASE }]);
-    assert_eq!(grantor.on_renewal(&renewal(1), 1), Err(Refusal::UnknownNode));
-    assert_eq!(grantor.ask(NODE, LEASE, 9_000), Judgement::OtherLease { current: None });
-    grantor.lease_applied(NODE, LEASE);
-    assert_eq!(grantor.on_renewal(&renewal(1), 1), Err(Refusal::Promised));
+    grantor.load_promises([PromiseRecord { node: NODE, lease: LEASE }]);
+    assert_eq!(grantor.on_renewal(&renewal(1), 1), Err(RenewalRefusal::UnknownNode));
+    assert_eq!(
+        grantor.on_promise_request(NODE, LEASE, 9_000),
+        PromiseResponse::OtherLease { current: None }
+    );
+    grantor.on_lease_applied(NODE, LEASE);
+    assert_eq!(grantor.on_renewal(&renewal(1), 1), Err(RenewalRefusal::Promised));
 }
 
 #[test]
@@ -228,46 +251,64 @@ fn nothing_is_acked_or_promised_while_the_membership_changes() {
     let old_membership = membership(1, &[1, 2, 3]);
     let new_membership = membership(9, &[1, 2]);
     let mut grantor = grantor();
-    grantor.membership_appended(new_membership.id);
-    assert_eq!(grantor.on_renewal(&renewal(1), 10_000), Err(Refusal::Unsettled));
-    assert!(matches!(grantor.ask(NODE, LEASE, 10_000), Judgement::Heard { .. }));
-    grantor.membership_appended(old_membership.id);
+    grantor.on_membership_appended(new_membership.id);
+    assert_eq!(grantor.on_renewal(&renewal(1), 10_000), Err(RenewalRefusal::MembershipChanging));
+    assert!(matches!(
+        grantor.on_promise_request(NODE, LEASE, 10_000),
+        PromiseResponse::Waiting { .. }
+    ));
+    grantor.on_membership_appended(old_membership.id);
     assert!(grantor.on_renewal(&renewal(1), 10_001).is_ok(), "the entry was truncated");
-    grantor.membership_appended(new_membership.id);
-    grantor.membership_applied(new_membership.clone(), 20_000);
+    grantor.on_membership_appended(new_membership.id);
+    grantor.on_membership_applied(new_membership.clone(), 20_000);
     assert_eq!(grantor.on_renewal(&renewal(1), 10_002).unwrap().membership, new_membership);
-    let response = grantor.ask(NODE, LEASE, 20_000 + WAIT_MS);
-    assert!(matches!(response, Judgement::Heard { left_ms: 1, .. }), "{response:?}");
-    let pending_promise = intent(grantor.ask(NODE, LEASE, 20_001 + WAIT_MS));
-    assert_eq!(grantor.confirm(pending_promise).membership, new_membership.id);
+    let response = grantor.on_promise_request(NODE, LEASE, 20_000 + PROMISE_WAIT_MS);
+    assert!(
+        matches!(response, PromiseResponse::Waiting { remaining_wait_ms: 1, .. }),
+        "{response:?}"
+    );
+    let pending_promise =
+        expect_pending_promise(grantor.on_promise_request(NODE, LEASE, 20_001 + PROMISE_WAIT_MS));
+    assert_eq!(grantor.confirm_durable(pending_promise).membership, new_membership.id);
 }
 
 #[test]
 fn the_wait_covers_the_lease_duration_that_the_holder_requested() {
     let longest_times = LeaseTimes::new(40_000, 1_000, 200).unwrap();
     let mut grantor = LeaseGrantor::new(MemberId(1), membership(1, &[1]), longest_times, 0);
-    grantor.lease_applied(NODE, LEASE);
+    grantor.on_lease_applied(NODE, LEASE);
     let long_renewal = Renewal { lease_ms: 40_000, ..renewal(1) };
     assert!(grantor.on_renewal(&long_renewal, 100_000).is_ok());
     assert!(grantor.on_renewal(&renewal(1), 100_500).is_ok());
-    let response = grantor.ask(NODE, LEASE, 100_000 + longest_times.promise_wait_ms());
-    assert!(matches!(response, Judgement::Heard { left_ms: 1, .. }), "{response:?}");
+    let response =
+        grantor.on_promise_request(NODE, LEASE, 100_000 + longest_times.promise_wait_ms());
+    assert!(
+        matches!(response, PromiseResponse::Waiting { remaining_wait_ms: 1, .. }),
+        "{response:?}"
+    );
     let too_long_renewal = Renewal { lease_ms: 40_001, ..renewal(1) };
-    let refusal = Refusal::TooLong { longest_ms: 40_000 };
+    let refusal = RenewalRefusal::TooLong { lease_ms_max: 40_000 };
     assert_eq!(grantor.on_renewal(&too_long_renewal, 100_000), Err(refusal));
 }
 
 #[test]
 fn no_promise_is_made_for_a_new_lease_before_the_node_can_renew_it() {
     let mut grantor = grantor();
-    let pending_promise = intent(grantor.ask(NODE, LEASE, WAIT_MS + 1));
-    grantor.confirm(pending_promise);
-    assert_eq!(grantor.on_renewal(&renewal(9_000), 9_000), Err(Refusal::Promised));
-    grantor.lease_applied(NODE, LeaseId(3));
-    let response = grantor.ask(NODE, LeaseId(3), 12_000);
-    assert_eq!(response, Judgement::Heard { silent_ms: 3_000, left_ms: 1 });
+    let pending_promise =
+        expect_pending_promise(grantor.on_promise_request(NODE, LEASE, PROMISE_WAIT_MS + 1));
+    grantor.confirm_durable(pending_promise);
+    assert_eq!(grantor.on_renewal(&renewal(9_000), 9_000), Err(RenewalRefusal::Promised));
+    grantor.on_lease_applied(NODE, LeaseId(3));
+    let response = grantor.on_promise_request(NODE, LeaseId(3), 12_000);
+    assert_eq!(
+        response,
+        PromiseResponse::Waiting { heartbeat_age_ms: 3_000, remaining_wait_ms: 1 }
+    );
     assert!(
-        matches!(grantor.ask(NODE, LeaseId(3), 12_001), Judgement::Persist(_)),
+        matches!(
+            grantor.on_promise_request(NODE, LeaseId(3), 12_001),
+            PromiseResponse::MustPersist(_)
+        ),
         "the wait is over"
     );
 }
@@ -275,78 +316,84 @@ fn no_promise_is_made_for_a_new_lease_before_the_node_can_renew_it() {
 #[test]
 fn a_removed_node_is_unknown() {
     let mut grantor = grantor();
-    grantor.forget(NODE);
-    assert_eq!(grantor.on_renewal(&renewal(1), 1), Err(Refusal::UnknownNode));
+    grantor.forget_node(NODE);
+    assert_eq!(grantor.on_renewal(&renewal(1), 1), Err(RenewalRefusal::UnknownNode));
 }
 
 #[test]
 #[should_panic(expected = "the committed lease of node 5 fell")]
 fn a_committed_lease_never_decreases() {
-    grantor().lease_applied(NODE, LeaseId(1));
+    grantor().on_lease_applied(NODE, LeaseId(1));
 }
 
 #[test]
 fn extreme_times_do_not_overflow() {
     let mut grantor = grantor();
-    let latest_possible_renewal = Renewal { sent_ms: u64::MAX, ..renewal(1) };
+    let latest_possible_renewal = Renewal { sent_at_ms: u64::MAX, ..renewal(1) };
     assert!(grantor.on_renewal(&latest_possible_renewal, u64::MAX).is_ok());
-    assert!(matches!(grantor.ask(NODE, LEASE, u64::MAX), Judgement::Heard { .. }));
-    let mut holder = holder(&[u64::MAX - 1]);
+    assert!(matches!(
+        grantor.on_promise_request(NODE, LEASE, u64::MAX),
+        PromiseResponse::Waiting { .. }
+    ));
+    let mut holder = holder_with_renewals(&[u64::MAX - 1]);
     holder.on_ack(&ack(1, u64::MAX - 1, &membership(1, &[1])), u64::MAX - 1);
-    assert_eq!(holder.deadline_ms(Deadline::Strict), Some(u64::MAX));
+    assert_eq!(holder.deadline_ms(DeadlineKind::Strict), Some(u64::MAX));
 }
 
 #[test]
 fn a_stalled_coordinator_does_not_mistake_its_stall_for_missed_heartbeats() {
     let mut grantor = grantor();
     for now_ms in (0..=10_000).step_by(250) {
-        grantor.lives(now_ms);
+        grantor.record_liveness(now_ms);
         assert!(grantor.on_renewal(&renewal(now_ms), now_ms).is_ok());
     }
     // The coordinator was stopped for a minute, and read none of the node's renewals.
     let resumed_at_ms = 70_000;
-    grantor.lives(resumed_at_ms);
-    assert_eq!(grantor.silent_ms(NODE, resumed_at_ms), 0);
-    let is_waiting = |response| matches!(response, Judgement::Heard { .. });
-    assert!(is_waiting(grantor.ask(NODE, LEASE, resumed_at_ms)));
-    for now_ms in (resumed_at_ms..=resumed_at_ms + WAIT_MS).step_by(250) {
-        grantor.lives(now_ms);
-        assert!(is_waiting(grantor.ask(NODE, LEASE, now_ms)), "at {now_ms}");
+    grantor.record_liveness(resumed_at_ms);
+    assert_eq!(grantor.adjusted_heartbeat_age_ms(NODE, resumed_at_ms), 0);
+    let is_waiting = |response| matches!(response, PromiseResponse::Waiting { .. });
+    assert!(is_waiting(grantor.on_promise_request(NODE, LEASE, resumed_at_ms)));
+    for now_ms in (resumed_at_ms..=resumed_at_ms + PROMISE_WAIT_MS).step_by(250) {
+        grantor.record_liveness(now_ms);
+        assert!(is_waiting(grantor.on_promise_request(NODE, LEASE, now_ms)), "at {now_ms}");
     }
     // A node that sends nothing after the stall is unreachable.
-    let wait_ends_at_ms = resumed_at_ms + WAIT_MS + 1;
-    grantor.lives(wait_ends_at_ms);
-    assert_eq!(grantor.silent_ms(NODE, wait_ends_at_ms), WAIT_MS + 1);
-    let _ = intent(grantor.ask(NODE, LEASE, wait_ends_at_ms));
+    let wait_ends_at_ms = resumed_at_ms + PROMISE_WAIT_MS + 1;
+    grantor.record_liveness(wait_ends_at_ms);
+    assert_eq!(grantor.adjusted_heartbeat_age_ms(NODE, wait_ends_at_ms), PROMISE_WAIT_MS + 1);
+    let _ = expect_pending_promise(grantor.on_promise_request(NODE, LEASE, wait_ends_at_ms));
 }
 
 #[test]
 fn short_coordinator_pauses_do_not_hide_missed_heartbeats() {
     let mut grantor = grantor();
     assert!(grantor.on_renewal(&renewal(0), 0).is_ok());
-    for now_ms in (0..=WAIT_MS + 1).step_by(grantor::STILL_MS as usize) {
-        grantor.lives(now_ms);
+    for now_ms in (0..=PROMISE_WAIT_MS + 1).step_by(grantor::STALL_THRESHOLD_MS as usize) {
+        grantor.record_liveness(now_ms);
     }
-    grantor.lives(WAIT_MS + 1);
-    let _ = intent(grantor.ask(NODE, LEASE, WAIT_MS + 1));
+    grantor.record_liveness(PROMISE_WAIT_MS + 1);
+    let _ = expect_pending_promise(grantor.on_promise_request(NODE, LEASE, PROMISE_WAIT_MS + 1));
 }
 
 #[test]
 fn after_a_stall_a_coordinator_waits_for_each_nodes_own_lease_duration() {
     let longest_times = LeaseTimes::new(60_000, 10_000, 200).unwrap();
     let mut grantor = LeaseGrantor::new(MemberId(1), membership(1, &[1, 2, 3]), longest_times, 0);
-    grantor.lease_applied(NODE, LEASE);
+    grantor.on_lease_applied(NODE, LEASE);
     for now_ms in (0..=70_000).step_by(500) {
-        grantor.lives(now_ms);
+        grantor.record_liveness(now_ms);
         assert!(grantor.on_renewal(&renewal(now_ms), now_ms).is_ok());
     }
     // The wait depends on this node's lease, not on the longest allowed one.
     let resumed_at_ms = 80_000;
-    grantor.lives(resumed_at_ms);
-    let wait_ends_at_ms = resumed_at_ms + longest_times.promise_wait_of(3_000);
-    let response = grantor.ask(NODE, LEASE, wait_ends_at_ms);
-    assert!(matches!(response, Judgement::Heard { left_ms: 1, .. }), "{response:?}");
-    let _ = intent(grantor.ask(NODE, LEASE, wait_ends_at_ms + 1));
+    grantor.record_liveness(resumed_at_ms);
+    let wait_ends_at_ms = resumed_at_ms + longest_times.promise_wait_ms_for(3_000);
+    let response = grantor.on_promise_request(NODE, LEASE, wait_ends_at_ms);
+    assert!(
+        matches!(response, PromiseResponse::Waiting { remaining_wait_ms: 1, .. }),
+        "{response:?}"
+    );
+    let _ = expect_pending_promise(grantor.on_promise_request(NODE, LEASE, wait_ends_at_ms + 1));
 }
 
 #[test]
@@ -354,19 +401,22 @@ fn a_coordinator_stall_does_not_make_an_unreachable_node_reachable() {
     let mut grantor = grantor();
     assert!(grantor.on_renewal(&renewal(0), 0).is_ok());
     for now_ms in (0..=2_000).step_by(250) {
-        grantor.lives(now_ms);
+        grantor.record_liveness(now_ms);
     }
-    assert_eq!(grantor.silent_ms(NODE, 2_000), 2_000);
+    assert_eq!(grantor.adjusted_heartbeat_age_ms(NODE, 2_000), 2_000);
     // The node was already unreachable, and stays so. But the promise waits until the node has had
     // time to renew.
-    grantor.lives(9_000);
-    assert_eq!(grantor.silent_ms(NODE, 9_000), 9_000);
-    assert!(matches!(grantor.ask(NODE, LEASE, 9_000), Judgement::Heard { .. }));
+    grantor.record_liveness(9_000);
+    assert_eq!(grantor.adjusted_heartbeat_age_ms(NODE, 9_000), 9_000);
+    assert!(matches!(
+        grantor.on_promise_request(NODE, LEASE, 9_000),
+        PromiseResponse::Waiting { .. }
+    ));
     assert!(grantor.on_renewal(&renewal(9_100), 9_100).is_ok());
-    grantor.lives(9_100);
+    grantor.record_liveness(9_100);
     // Two stalls in a row, with no time for a heartbeat in between.
-    grantor.lives(20_000);
-    grantor.lives(20_100);
-    grantor.lives(40_000);
-    assert_eq!(grantor.silent_ms(NODE, 40_000), 0);
+    grantor.record_liveness(20_000);
+    grantor.record_liveness(20_100);
+    grantor.record_liveness(40_000);
+    assert_eq!(grantor.adjusted_heartbeat_age_ms(NODE, 40_000), 0);
 }

@@ -6,7 +6,10 @@
 //! integers.
 
 use super::membership::Membership;
-use crate::limits::{DURATION_MS_MAX, FENCE_ALONE_MS, FENCE_GRACE_MS_MAX, FENCE_MS, TOLERANCE_MS};
+use crate::limits::{
+    DURATION_MS_MAX, FENCE_GRACE_MS_MAX, FENCE_MS_DEFAULT, SINGLE_VOTER_FENCE_MS,
+    TOLERANT_ISOLATION_GRACE_MS,
+};
 use thiserror::Error;
 use yard_common::format_duration;
 
@@ -27,7 +30,7 @@ const MILLION: u64 = 1_000_000;
 /// The deadlines that an acknowledged renewal extends. A job's isolation class determines which of
 /// them kills its ranks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Deadline {
+pub enum DeadlineKind {
     /// The expiry of the lease itself: no process of the attempt runs after it.
     Strict,
     /// When a node kills its `fenced` ranks. They survive a short coordinator outage.
@@ -44,20 +47,20 @@ pub enum Deadline {
 pub struct LeaseTimes {
     lease_ms: u64,
     /// The interval between two renewals.
-    renew_ms: u64,
+    renew_interval_ms: u64,
     /// How long after a deadline a kill may take to reach the last process.
-    kill_ms: u64,
+    kill_duration_ms: u64,
     /// The self-kill time of `fenced` ranks.
-    fenced_ms: u64,
+    fence_ms: u64,
     /// The self-kill time of `fenced` ranks in a cluster with a single coordinator.
-    fenced_alone_ms: u64,
+    single_voter_fence_ms: u64,
     /// The self-kill time of `tolerant` ranks.
-    tolerant_ms: u64,
+    tolerance_ms: u64,
 }
 
 /// Why lease times are invalid. Each message names the field, its value and the valid range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-pub enum TimesError {
+pub enum LeaseTimesError {
     /// The lease is too short or too long.
     #[error(
         "lease_ms is {}", out_of_range(*.lease_ms, LEASE_MS_MIN, LEASE_MS_MAX)
@@ -127,27 +130,27 @@ impl LeaseTimes {
         lease_ms: u64,
         renew_interval_ms: u64,
         kill_duration_ms: u64,
-    ) -> Result<Self, TimesError> {
+    ) -> Result<Self, LeaseTimesError> {
         if lease_ms < LEASE_MS_MIN || lease_ms > LEASE_MS_MAX {
-            return Err(TimesError::Lease { lease_ms });
+            return Err(LeaseTimesError::Lease { lease_ms });
         }
         let min_ms = lease_ms.div_ceil(RENEWALS_PER_LEASE_MAX);
         let max_ms = lease_ms / RENEWALS_PER_LEASE_MIN;
         if renew_interval_ms < min_ms || renew_interval_ms > max_ms {
-            return Err(TimesError::Renew { renew_ms: renew_interval_ms, min_ms, max_ms });
+            return Err(LeaseTimesError::Renew { renew_ms: renew_interval_ms, min_ms, max_ms });
         }
         // lease (1 + 3e) + kill >= (1 + e) (lease / (1 - e) + kill), solved for kill.
         let max_ms = lease_ms * (MILLION - 3 * DRIFT_PPM) / (MILLION - DRIFT_PPM);
         if kill_duration_ms == 0 || kill_duration_ms > max_ms {
-            return Err(TimesError::Kill { kill_ms: kill_duration_ms, max_ms });
+            return Err(LeaseTimesError::Kill { kill_ms: kill_duration_ms, max_ms });
         }
         Ok(LeaseTimes {
             lease_ms,
-            renew_ms: renew_interval_ms,
-            kill_ms: kill_duration_ms,
-            fenced_ms: FENCE_MS,
-            fenced_alone_ms: FENCE_ALONE_MS,
-            tolerant_ms: TOLERANCE_MS,
+            renew_interval_ms,
+            kill_duration_ms,
+            fence_ms: FENCE_MS_DEFAULT,
+            single_voter_fence_ms: SINGLE_VOTER_FENCE_MS,
+            tolerance_ms: TOLERANT_ISOLATION_GRACE_MS,
         })
     }
 
@@ -164,7 +167,7 @@ impl LeaseTimes {
         fence_ms: u64,
         single_voter_fence_ms: u64,
         tolerance_ms: u64,
-    ) -> Result<Self, TimesError> {
+    ) -> Result<Self, LeaseTimesError> {
         // Each check has a field's name, its value and its minimum.
         let checks = [
             ("fenced_ms", fence_ms, self.lease_ms),
@@ -175,45 +178,40 @@ impl LeaseTimes {
         while index < checks.len() {
             let (field, value_ms, min_ms) = checks[index];
             if value_ms < min_ms || value_ms > DURATION_MS_MAX {
-                return Err(TimesError::SelfKill { field, value_ms, min_ms });
+                return Err(LeaseTimesError::SelfKill { field, value_ms, min_ms });
             }
             index += 1;
         }
-        Ok(LeaseTimes {
-            fenced_ms: fence_ms,
-            fenced_alone_ms: single_voter_fence_ms,
-            tolerant_ms: tolerance_ms,
-            ..self
-        })
+        Ok(LeaseTimes { fence_ms, single_voter_fence_ms, tolerance_ms, ..self })
     }
 
     /// The same lease with the fence times that the leader has sent. If either is invalid, both
     /// are ignored.
     #[must_use]
     pub fn with_fence(self, fence_ms: u64, single_voter_fence_ms: u64) -> Self {
-        self.with_self_kill(fence_ms, single_voter_fence_ms, self.tolerant_ms).unwrap_or(self)
+        self.with_self_kill(fence_ms, single_voter_fence_ms, self.tolerance_ms).unwrap_or(self)
     }
 
     /// The longest grace period between the ranks' stop signal and their self-kill.
     #[must_use]
     pub fn grace_ms(&self) -> u64 {
-        (self.fenced_ms / 4).min(FENCE_GRACE_MS_MAX)
+        (self.fence_ms / 4).min(FENCE_GRACE_MS_MAX)
     }
 
     /// The interval at which a node without a lease polls its arbiters. It is short enough that
     /// several polls may be lost before the ranks get their stop signal.
     #[must_use]
-    pub fn poll_ms(&self) -> u64 {
-        self.fenced_ms.min(FENCE_MS) / 12
+    pub fn poll_interval_ms(&self) -> u64 {
+        self.fence_ms.min(FENCE_MS_DEFAULT) / 12
     }
 
     /// The time from a won poll to this deadline. `None` if polls do not extend the deadline.
     #[must_use]
-    pub fn after_poll_ms(&self, deadline: Deadline) -> Option<u64> {
+    pub fn timeout_after_poll_ms(&self, deadline: DeadlineKind) -> Option<u64> {
         match deadline {
-            Deadline::Strict => None,
-            Deadline::Fenced => Some(self.fenced_ms),
-            Deadline::Tolerant => Some(self.tolerant_ms),
+            DeadlineKind::Strict => None,
+            DeadlineKind::Fenced => Some(self.fence_ms),
+            DeadlineKind::Tolerant => Some(self.tolerance_ms),
         }
     }
 
@@ -225,33 +223,33 @@ impl LeaseTimes {
 
     /// The interval between two renewals.
     #[must_use]
-    pub const fn renew_ms(&self) -> u64 {
-        self.renew_ms
+    pub const fn renew_interval_ms(&self) -> u64 {
+        self.renew_interval_ms
     }
 
     /// How long a coordinator waits after its last acknowledgment before it may promise not to
     /// renew the lease.
     #[must_use]
     pub const fn promise_wait_ms(&self) -> u64 {
-        self.promise_wait_of(self.lease_ms)
+        self.promise_wait_ms_for(self.lease_ms)
     }
 
     /// [`promise_wait_ms`](Self::promise_wait_ms) for a lease of another length and the same
     /// time to kill: `lease (1 + 3e) + kill`, rounded up.
     #[must_use]
-    pub const fn promise_wait_of(&self, lease_ms: u64) -> u64 {
+    pub const fn promise_wait_ms_for(&self, lease_ms: u64) -> u64 {
         let slack_ms = lease_ms.saturating_mul(3 * DRIFT_PPM).div_ceil(MILLION);
-        lease_ms.saturating_add(slack_ms).saturating_add(self.kill_ms)
+        lease_ms.saturating_add(slack_ms).saturating_add(self.kill_duration_ms)
     }
 
     /// The time from sending a renewal to this deadline, under this membership.
     #[must_use]
-    pub fn after_ms(&self, deadline: Deadline, membership: &Membership) -> u64 {
+    pub fn timeout_after_renewal_ms(&self, deadline: DeadlineKind, membership: &Membership) -> u64 {
         match deadline {
-            Deadline::Strict => self.lease_ms,
-            Deadline::Fenced if membership.is_alone() => self.fenced_alone_ms,
-            Deadline::Fenced => self.fenced_ms,
-            Deadline::Tolerant => self.tolerant_ms,
+            DeadlineKind::Strict => self.lease_ms,
+            DeadlineKind::Fenced if membership.has_single_voter() => self.single_voter_fence_ms,
+            DeadlineKind::Fenced => self.fence_ms,
+            DeadlineKind::Tolerant => self.tolerance_ms,
         }
     }
 }
@@ -286,16 +284,16 @@ mod tests {
         let slow_rate = u128::from(MILLION - DRIFT_PPM);
         let wait_ms = u128::from(times.promise_wait_ms());
         let lease_ms = u128::from(times.lease_ms);
-        let kill_ms = u128::from(times.kill_ms);
+        let kill_ms = u128::from(times.kill_duration_ms);
         let million = u128::from(MILLION);
         wait_ms * million * slow_rate
             >= lease_ms * million * fast_rate + kill_ms * fast_rate * slow_rate
     }
 
     #[test]
-    fn the_defaults_are_those_of_the_design() {
+    fn the_defaults_have_their_documented_values() {
         let times = LeaseTimes::DEFAULT;
-        assert_eq!((times.lease_ms(), times.renew_ms()), (3_000, 500));
+        assert_eq!((times.lease_ms(), times.renew_interval_ms()), (3_000, 500));
         assert_eq!(times.promise_wait_ms(), 3_209);
     }
 
@@ -304,7 +302,7 @@ mod tests {
         for lease_ms in LEASE_MS_MIN..=LEASE_MS_MAX {
             let renew_ms = lease_ms / 4;
             let kill_ms_max = match LeaseTimes::new(lease_ms, renew_ms, u64::MAX) {
-                Err(TimesError::Kill { max_ms, .. }) => max_ms,
+                Err(LeaseTimesError::Kill { max_ms, .. }) => max_ms,
                 other => panic!("an endless kill was accepted: {other:?}"),
             };
             for kill_ms in [1, kill_ms_max / 2, kill_ms_max] {

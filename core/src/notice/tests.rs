@@ -3,7 +3,7 @@
 use super::NoticeKind::{AtRisk, Down, Freeze, Gone};
 use super::*;
 
-const LEAD_MS: u64 = 900_000;
+const DRAIN_LEAD_MS: u64 = 900_000;
 const NOW_MS: u64 = 10_000_000;
 const DAY_MS: u64 = 86_400_000;
 
@@ -13,15 +13,15 @@ fn event(kind: NoticeKind, name: &str, starts_in_ms: u64) -> PlannedEvent {
     PlannedEvent {
         kind,
         name,
-        at_ms: NOW_MS + starts_in_ms,
-        lasts_ms: None,
-        approval: approval_id,
-        is_shared: false,
+        starts_at_ms: NOW_MS + starts_in_ms,
+        duration_ms: None,
+        approval_id,
+        affects_other_machines: false,
     }
 }
 
-fn respond_now(events: &[PlannedEvent]) -> Response {
-    respond(events, NOW_MS, LEAD_MS, NOW_MS)
+fn respond_now(events: &[PlannedEvent]) -> NoticeResponse {
+    respond(events, NOW_MS, DRAIN_LEAD_MS, NOW_MS)
 }
 
 fn reported_name(events: &[PlannedEvent]) -> String {
@@ -30,7 +30,7 @@ fn reported_name(events: &[PlannedEvent]) -> String {
 
 #[test]
 fn the_most_urgent_event_is_reported() {
-    assert_eq!(respond_now(&[]), Response::default());
+    assert_eq!(respond_now(&[]), NoticeResponse::default());
     let distant_reboot = event(Down, "far", DAY_MS);
     let at_risk = event(AtRisk, "risk", 0);
     let imminent_reboot = event(Down, "near", 0);
@@ -45,80 +45,90 @@ fn the_most_urgent_event_is_reported() {
     );
     assert_eq!(
         respond_now(&[distant_reboot]).notice.unwrap().drains_in_ms(),
-        Some(DAY_MS - LEAD_MS)
+        Some(DAY_MS - DRAIN_LEAD_MS)
     );
 }
 
 #[test]
 fn a_short_freeze_is_tolerated_and_a_long_one_drains_the_node() {
     let freeze = |starts_in_ms, duration_ms| PlannedEvent {
-        lasts_ms: duration_ms,
+        duration_ms,
         ..event(Freeze, "f", starts_in_ms)
     };
-    assert_eq!(respond_now(&[freeze(FREEZE_AHEAD_MS + 1, Some(9_000))]).freeze_ms, None);
-    assert_eq!(respond_now(&[freeze(FREEZE_AHEAD_MS, Some(9_000))]).freeze_ms, Some(9_000));
+    assert_eq!(respond_now(&[freeze(FREEZE_LEAD_MS + 1, Some(9_000))]).freeze_duration_ms, None);
+    assert_eq!(respond_now(&[freeze(FREEZE_LEAD_MS, Some(9_000))]).freeze_duration_ms, Some(9_000));
     assert_eq!(
-        respond_now(&[freeze(0, Some(9)), freeze(0, None)]).freeze_ms,
-        Some(FREEZE_UNKNOWN_MS)
+        respond_now(&[freeze(0, Some(9)), freeze(0, None)]).freeze_duration_ms,
+        Some(FREEZE_DEFAULT_DURATION_MS)
     );
     let short_response = respond_now(&[freeze(0, Some(FREEZE_MS_MAX))]);
     assert_eq!(
-        (short_response.notice.unwrap().drains_in_ms(), short_response.approvals.len()),
+        (short_response.notice.unwrap().drains_in_ms(), short_response.approval_ids.len()),
         (None, 0)
     );
     let long_response = respond_now(&[freeze(0, Some(FREEZE_MS_MAX + 1))]);
-    assert_eq!((long_response.notice.unwrap().stops_now(), long_response.freeze_ms), (true, None));
+    assert_eq!(
+        (long_response.notice.unwrap().stops_jobs_now(), long_response.freeze_duration_ms),
+        (true, None)
+    );
     // A freeze is also handled together with another event, unless that event stops the ranks.
-    assert!(respond_now(&[freeze(0, None), event(Down, "far", DAY_MS)]).freeze_ms.is_some());
-    assert!(respond_now(&[freeze(0, None), event(Gone, "gone", 0)]).freeze_ms.is_none());
+    assert!(
+        respond_now(&[freeze(0, None), event(Down, "far", DAY_MS)]).freeze_duration_ms.is_some()
+    );
+    assert!(respond_now(&[freeze(0, None), event(Gone, "gone", 0)]).freeze_duration_ms.is_none());
 }
 
 #[test]
 fn only_due_events_that_affect_no_other_machine_are_approved() {
-    let shared_event = PlannedEvent { is_shared: true, ..event(Down, "shared", 0) };
-    let events = [shared_event, event(Down, "own", LEAD_MS), event(Down, "far", LEAD_MS + 1)];
-    assert_eq!(respond_now(&events).approvals, ["own"]);
-    assert!(respond_now(&events[2..]).approvals.is_empty());
+    let shared_event = PlannedEvent { affects_other_machines: true, ..event(Down, "shared", 0) };
+    let events =
+        [shared_event, event(Down, "own", DRAIN_LEAD_MS), event(Down, "far", DRAIN_LEAD_MS + 1)];
+    assert_eq!(respond_now(&events).approval_ids, ["own"]);
+    assert!(respond_now(&events[2..]).approval_ids.is_empty());
 }
 
 #[test]
-fn an_event_that_is_long_past_and_not_confirmed_is_forgotten() {
+fn an_overdue_event_expires_if_the_provider_cannot_be_polled() {
     let events = [event(Down, "soon", 0), event(Down, "far", DAY_MS)];
     let reported_name_after = |polled_at_ms, elapsed_ms| {
-        respond(&events, polled_at_ms, LEAD_MS, NOW_MS + elapsed_ms).notice.unwrap().name
+        respond(&events, polled_at_ms, DRAIN_LEAD_MS, NOW_MS + elapsed_ms).notice.unwrap().name
     };
-    assert_eq!(reported_name_after(NOW_MS, UNCONFIRMED_MS), "soon");
-    assert_eq!(reported_name_after(NOW_MS, UNCONFIRMED_MS + 1), "far");
-    assert_eq!(reported_name_after(NOW_MS + 1, UNCONFIRMED_MS + 1), "soon");
+    assert_eq!(reported_name_after(NOW_MS, UNCONFIRMED_TIMEOUT_MS), "soon");
+    assert_eq!(reported_name_after(NOW_MS, UNCONFIRMED_TIMEOUT_MS + 1), "far");
+    assert_eq!(reported_name_after(NOW_MS + 1, UNCONFIRMED_TIMEOUT_MS + 1), "soon");
 }
 
 #[test]
 fn provider_input_is_sanitized_and_limited() {
-    let name = format!("a\u{1b}[2J\né{}", "x".repeat(2 * NOTICE_BYTES_MAX));
-    let notice =
-        respond_now(&[PlannedEvent { at_ms: u64::MAX, ..event(Down, &name, 0) }]).notice.unwrap();
+    let name = format!("a\u{1b}[2J\né{}", "x".repeat(2 * NOTICE_NAME_BYTES_MAX));
+    let notice = respond_now(&[PlannedEvent { starts_at_ms: u64::MAX, ..event(Down, &name, 0) }])
+        .notice
+        .unwrap();
     assert!(notice.name.starts_with("a[2Jxx"), "{}", notice.name);
-    assert_eq!((notice.name.len(), notice.in_ms), (NOTICE_BYTES_MAX, DURATION_MS_MAX));
+    assert_eq!((notice.name.len(), notice.starts_in_ms), (NOTICE_NAME_BYTES_MAX, DURATION_MS_MAX));
 }
 
 #[test]
 fn changes_are_reported_and_an_unchanged_notice_is_repeated_periodically() {
-    let notice = |name: &str, starts_in_ms| NoticePlan {
+    let notice = |name: &str, starts_in_ms| NoticeReport {
         kind: Down,
         name: name.into(),
-        in_ms: starts_in_ms,
-        lead_ms: 50,
+        starts_in_ms,
+        drain_lead_ms: 50,
     };
     let last_report = notice("a", DAY_MS);
-    let is_report_due = |report_age_ms, current: NoticePlan| {
-        is_news(Some(&last_report), report_age_ms, Some(&current))
+    let is_report_due = |report_age_ms, current: NoticeReport| {
+        needs_report(Some(&last_report), report_age_ms, Some(&current))
     };
-    assert!(!is_news(None, DAY_MS, None));
-    assert!(is_news(None, 0, Some(&last_report)) && is_news(Some(&last_report), 0, None));
+    assert!(!needs_report(None, DAY_MS, None));
+    assert!(needs_report(None, 0, Some(&last_report)) && needs_report(Some(&last_report), 0, None));
     assert!(!is_report_due(60_000, notice("a", DAY_MS - 61_000)));
     assert!(is_report_due(60_000, notice("a", DAY_MS)), "the event was postponed");
     assert!(is_report_due(0, notice("b", DAY_MS)));
-    assert!(is_report_due(REPEAT_MS, notice("a", DAY_MS - REPEAT_MS)));
-    assert!(is_news(Some(&notice("a", 51)), 1, Some(&notice("a", 50))), "the jobs must stop now");
-    assert!(!is_news(Some(&notice("a", 0)), 60_000, Some(&notice("a", 0))));
+    assert!(is_report_due(REPORT_INTERVAL_MS, notice("a", DAY_MS - REPORT_INTERVAL_MS)));
+    assert!(
+        needs_report(Some(&notice("a", 51)), 1, Some(&notice("a", 50))),
+        "the jobs must stop now"
+    );
+    assert!(!needs_report(Some(&notice("a", 0)), 60_000, Some(&notice("a", 0))));
 }

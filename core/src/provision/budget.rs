@@ -2,7 +2,7 @@
 
 use super::{Costs, DAY_MS, day_of};
 use crate::command::{Object, Stamp};
-use crate::table::Ordered;
+use crate::table::OrderedMap;
 use minicbor::{Decode, Encode};
 use std::ops::Range;
 use yard_common::id::{PoolId, WorkspaceId};
@@ -16,19 +16,19 @@ pub struct Spending {
     pub costs: Costs,
     /// All budgets of pools and workspaces.
     #[n(1)]
-    pub budgets: Ordered<BudgetKey, Budget>,
+    pub budgets: OrderedMap<BudgetKey, Budget>,
     /// When the last spending review read the meters, and checked budgets and waste.
     #[n(2)]
-    pub reviewed: Stamp,
+    pub reviewed_at: Stamp,
     /// When the next review is due, in cluster time; `None` if there is nothing to review.
     #[n(3)]
-    pub next_review_ms: Option<u64>,
+    pub next_review_at_ms: Option<u64>,
     /// Alerts that the portal has yet to send to a webhook, by number.
     #[n(4)]
-    pub alerts: Ordered<u64, BudgetAlert>,
+    pub alerts: OrderedMap<u64, BudgetAlert>,
     /// The number of the last alert.
     #[n(5)]
-    pub alert_last: u64,
+    pub last_alert_number: u64,
 }
 
 /// Identifies a budget. A scope can have one for each period.

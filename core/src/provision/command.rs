@@ -1,8 +1,8 @@
 //! Commands about services, managed pools and machines.
 
 use super::{
-    Bootstrap, BudgetKey, BudgetSettings, Instance, Offering, ProviderError, Provisioning, Reason,
-    Resources, RunningJobs, ServiceKind,
+    Bootstrap, BudgetKey, BudgetSettings, MachineResources, Offering, PhaseReason, ProviderError,
+    ProvisioningSettings, RunningJobs, ServiceInstance, ServiceKind,
 };
 use minicbor::{Decode, Encode};
 use yard_common::id::{JobId, MachineId, PoolId, PrincipalId, TokenId, WorkspaceId};
@@ -25,7 +25,7 @@ pub enum ProvisionCommand {
     RemoveService(#[n(0)] PrincipalId),
     /// The leader records the active instance of a service; `None` if no instance is connected.
     #[n(2)]
-    SetInstance(#[n(0)] PrincipalId, #[n(1)] Option<Instance>),
+    SetInstance(#[n(0)] PrincipalId, #[n(1)] Option<ServiceInstance>),
     /// An operator makes a pool managed, or changes its settings. This also clears the pool's
     /// backoffs and closes its circuit breaker.
     #[n(3)]
@@ -36,16 +36,16 @@ pub enum ProvisionCommand {
         /// If present, the pool is created in the same step, with these general settings. Otherwise
         /// it must exist.
         #[n(1)]
-        create: Option<Box<crate::command::PoolChange>>,
+        new_pool_settings: Option<Box<crate::command::PoolConfig>>,
         /// How the pool gets its machines.
         #[n(2)]
-        settings: Box<Provisioning>,
+        settings: Box<ProvisioningSettings>,
         /// The number of machines to order now, even without jobs.
         #[n(3)]
-        initial: u32,
+        initial_count: u32,
         /// Whether the measured resources of the pool's shapes are discarded; `None` means no.
         #[n(4)]
-        remeasure: Option<bool>,
+        should_remeasure: Option<bool>,
     },
     /// The leader orders machines: all of them, or none.
     #[n(4)]
@@ -60,14 +60,14 @@ pub enum ProvisionCommand {
         machine: MachineId,
         /// Why the machine is drained.
         #[n(1)]
-        reason: Reason,
+        reason: PhaseReason,
         /// What happens to the jobs that run on the machine.
         #[n(2)]
-        running: RunningJobs,
+        drain_policy: RunningJobs,
     },
     /// The leader cancels a drain: the machine is needed again, or holds the only copy of data.
     #[n(6)]
-    Keep(#[n(0)] MachineId),
+    CancelDrain(#[n(0)] MachineId),
     /// The leader or an operator requests the deletion of a machine. Without `force`, the command
     /// is rejected unless the machine never joined, is lost, or has drained and saved its results.
     #[n(7)]
@@ -77,14 +77,14 @@ pub enum ProvisionCommand {
         machine: MachineId,
         /// Why the machine is deleted.
         #[n(1)]
-        reason: Reason,
+        reason: PhaseReason,
         /// Whether the jobs and data on the machine may be lost.
         #[n(2)]
         force: bool,
     },
     /// The leader requests the reboot of a machine.
     #[n(8)]
-    Reboot(#[n(0)] MachineId, #[n(1)] Reason),
+    Reboot(#[n(0)] MachineId, #[n(1)] PhaseReason),
     /// A provider service reports on its own machines and shapes. Repeated and outdated
     /// observations change nothing.
     #[n(9)]
@@ -92,7 +92,7 @@ pub enum ProvisionCommand {
     /// An operator states that the VM of a `Deleting` machine is gone, because its provider cannot
     /// confirm that. It is rejected while the machine's node is up.
     #[n(10)]
-    Forget(#[n(0)] MachineId),
+    ConfirmDeleted(#[n(0)] MachineId),
     /// An operator sets a budget, or removes it.
     #[n(11)]
     SetBudget(#[n(0)] BudgetKey, #[n(1)] Option<BudgetSettings>),
@@ -117,7 +117,7 @@ pub struct Order {
     pub offering: Offering,
     /// The job whose gang needs all of the machines; `None` if each is useful alone.
     #[n(2)]
-    pub gang: Option<JobId>,
+    pub gang_job: Option<JobId>,
     /// The inputs of their first-boot data.
     #[n(3)]
     pub bootstrap: Bootstrap,
@@ -127,7 +127,7 @@ pub struct Order {
     /// The highest machine id in the state from which the order was computed. With it, apply
     /// rejects an order that is outdated or repeated.
     #[n(5)]
-    pub after: MachineId,
+    pub last_machine_id: MachineId,
     /// The workspace whose jobs need the machines, and that pays for their boot. `None` if they are
     /// ordered for the pool's minimum or initial size.
     #[n(6)]
@@ -183,7 +183,7 @@ pub enum Observation {
     Retrying(#[n(0)] Box<str>, #[n(1)] Option<ProviderError>),
     /// The provider's description of the shape with this name, or why it has none.
     #[n(7)]
-    Shape(#[n(0)] Box<str>, #[n(1)] Result<Resources, ProviderError>),
+    Shape(#[n(0)] Box<str>, #[n(1)] Result<MachineResources, ProviderError>),
     /// The names of all VMs that have this cluster's tag but no machine record.
     #[n(8)]
     Unknown(#[n(0)] Vec<Box<str>>),
@@ -192,7 +192,7 @@ pub enum Observation {
 impl Observation {
     /// The name of the observed machine, if the observation concerns one.
     #[must_use]
-    pub fn machine(&self) -> Option<&str> {
+    pub fn machine_name(&self) -> Option<&str> {
         match self {
             Observation::Created(machine)
             | Observation::CreateFailed(machine, _)

@@ -4,7 +4,7 @@
 
 use super::MachineTime;
 use crate::limits::{COST_DAYS_MAX, COST_ROWS_MAX};
-use crate::table::Ordered;
+use crate::table::OrderedMap;
 use minicbor::{Decode, Encode};
 use yard_common::id::WorkspaceId;
 
@@ -12,27 +12,27 @@ use yard_common::id::WorkspaceId;
 pub const DAY_MS: u64 = 24 * HOUR_MS;
 const HOUR_MS: u64 = 3_600_000;
 /// The value of [`CostKey::day`] in rows whose dates are no longer known.
-pub const UNDATED: u32 = 0;
+pub const UNDATED_DAY: u32 = 0;
 
 /// The running total of one machine's time and cost.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Meter {
     /// The time up to which the machine is accounted for in [`Costs`], in cluster time.
     #[n(0)]
-    pub read_ms: u64,
+    pub read_at_ms: u64,
     /// The machine's time and cost until `read_at_ms`.
     #[n(1)]
     pub time: MachineTime,
     /// The machine's activity since `read_at_ms`.
     #[n(2)]
-    pub activity: Activity,
+    pub activity: MachineActivity,
     /// The workspaces that pay for that activity. If it is empty, only the pool is charged.
     #[n(3)]
     pub payers: Vec<Payer>,
     /// Whether the machine has passed its probation, by doing work or by serving the pool's
     /// minimum.
     #[n(4)]
-    pub has_worked: bool,
+    pub has_passed_probation: bool,
     /// When the machine was ordered, in milliseconds since 1970.
     #[n(5)]
     pub ordered_wall_ms: u64,
@@ -50,7 +50,7 @@ pub struct Meter {
 /// The categories of a machine's time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
-pub enum Activity {
+pub enum MachineActivity {
     /// The VM does not exist, and costs nothing.
     #[default]
     #[n(0)]
@@ -108,7 +108,7 @@ pub struct Cost {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Costs {
     #[n(0)]
-    rows: Ordered<CostKey, Cost>,
+    rows: OrderedMap<CostKey, Cost>,
 }
 
 impl Meter {
@@ -118,16 +118,16 @@ impl Meter {
         hourly_price_micros: Option<u64>,
         duration_ms: u64,
     ) -> MachineTime {
-        if self.activity == Activity::Absent {
+        if self.activity == MachineActivity::Absent {
             return MachineTime::default();
         }
         // The cost is computed from the total time, so that rounding errors do not accumulate.
         let cost_micros =
-            cost_of(hourly_price_micros, self.time.total_ms.saturating_add(duration_ms));
+            cost_micros_of(hourly_price_micros, self.time.total_ms.saturating_add(duration_ms));
         let increase = MachineTime {
             total_ms: duration_ms,
-            busy_ms: if self.activity == Activity::Busy { duration_ms } else { 0 },
-            boot_ms: if self.activity == Activity::Booting { duration_ms } else { 0 },
+            busy_ms: if self.activity == MachineActivity::Busy { duration_ms } else { 0 },
+            boot_ms: if self.activity == MachineActivity::Booting { duration_ms } else { 0 },
             unpriced_ms: if hourly_price_micros.is_none() { duration_ms } else { 0 },
             cost_micros: cost_micros.saturating_sub(self.time.cost_micros),
         };
@@ -137,7 +137,10 @@ impl Meter {
 
     /// Divides time and cost among the payers by weight. Nothing is lost to rounding. Without
     /// payers, the only part has no workspace.
-    pub(crate) fn divide(&self, time: MachineTime) -> Vec<(Option<WorkspaceId>, MachineTime)> {
+    pub(crate) fn divide_among_payers(
+        &self,
+        time: MachineTime,
+    ) -> Vec<(Option<WorkspaceId>, MachineTime)> {
         if self.payers.is_empty() {
             return vec![(None, time)];
         }
@@ -179,7 +182,7 @@ impl Cost {
 
 impl Costs {
     /// The rows from `day` on, oldest first.
-    pub fn since(&self, day: u32) -> impl Iterator<Item = (&CostKey, &Cost)> {
+    pub fn rows_since(&self, day: u32) -> impl Iterator<Item = (&CostKey, &Cost)> {
         self.rows.range(CostKey { day, pool: "".into(), workspace: "".into() }..)
     }
 
@@ -195,20 +198,20 @@ impl Costs {
     /// need them.
     pub(crate) fn compact(&mut self, today: u32) {
         loop {
-            let Some((oldest_key, _)) = self.since(UNDATED + 1).next() else { return };
+            let Some((oldest_key, _)) = self.rows_since(UNDATED_DAY + 1).next() else { return };
             let age_days = today.saturating_sub(oldest_key.day);
             if age_days <= COST_DAYS_MAX && (self.rows.len() <= COST_ROWS_MAX || age_days <= 31) {
                 return;
             }
             let oldest_key = oldest_key.clone();
             let cost = self.rows.remove(&oldest_key).unwrap_or_default();
-            self.add(CostKey { day: UNDATED, ..oldest_key }, cost);
+            self.add(CostKey { day: UNDATED_DAY, ..oldest_key }, cost);
         }
     }
 }
 
 /// The cost of a duration at an hourly price, in millionths of the operator's currency.
-pub(crate) fn cost_of(hourly_price_micros: Option<u64>, duration_ms: u64) -> u64 {
+pub(crate) fn cost_micros_of(hourly_price_micros: Option<u64>, duration_ms: u64) -> u64 {
     let price_times_ms = u128::from(hourly_price_micros.unwrap_or(0)) * u128::from(duration_ms);
     u64::try_from(price_times_ms / u128::from(HOUR_MS)).unwrap_or(u64::MAX)
 }
@@ -225,7 +228,7 @@ pub(crate) fn split_by_day(duration_ms: u64, end_wall_ms: u64) -> Vec<(u32, u64)
     let mut start_wall_ms = end_wall_ms.saturating_sub(duration_ms);
     let mut parts = Vec::new();
     if duration_ms > end_wall_ms {
-        parts.push((UNDATED, duration_ms - end_wall_ms));
+        parts.push((UNDATED_DAY, duration_ms - end_wall_ms));
     }
     while start_wall_ms < end_wall_ms {
         let part_ms = (DAY_MS - start_wall_ms % DAY_MS).min(end_wall_ms - start_wall_ms);

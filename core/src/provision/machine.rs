@@ -1,8 +1,8 @@
 //! The record of a machine: the intent to create it, and its lifecycle phase.
 
-use super::cost::cost_of;
-use super::{Capacity, ErrorKind, MachineTime, Meter, Offering, ProviderError};
-use crate::limits::DELETION_MS_MAX;
+use super::cost::cost_micros_of;
+use super::{Capacity, MachineTime, Meter, Offering, ProviderError, ProviderFailureKind};
+use crate::limits::DELETION_TIMEOUT_MS;
 use crate::mutant;
 use minicbor::{Decode, Encode};
 use yard_common::id::{JobId, MachineId, NodeId, PoolId, PrincipalId, TaskRange, TokenId};
@@ -25,16 +25,16 @@ pub struct Machine {
     pub order: OrderId,
     /// The job whose gang needs all machines of the order; `None` if each is useful alone.
     #[n(4)]
-    pub gang: Option<JobId>,
+    pub gang_job: Option<JobId>,
     /// Its shape and zone.
     #[n(5)]
     pub offering: Offering,
     /// How it is bought.
     #[n(6)]
-    pub capacity: Capacity,
+    pub capacity_type: Capacity,
     /// The hourly price when it was ordered, in millionths of the operator's currency.
     #[n(7)]
-    pub price_micros: Option<u64>,
+    pub hourly_price_micros: Option<u64>,
     /// The inputs of its create call, fixed so that a repeated call is identical.
     #[n(8)]
     pub bootstrap: Bootstrap,
@@ -46,23 +46,23 @@ pub struct Machine {
     pub phase: MachinePhase,
     /// When it entered that phase.
     #[n(11)]
-    pub phase_ms: u64,
+    pub phase_since_ms: u64,
     /// Why it is draining, being deleted or was last rebooted.
     #[n(12)]
-    pub reason: Option<Reason>,
+    pub reason: Option<PhaseReason>,
     /// Its node, from the agent's join until the VM is deleted and the gangs that ran there have
     /// stopped.
     #[n(13)]
     pub node: Option<NodeId>,
     /// When it was ordered.
     #[n(14)]
-    pub ordered_ms: u64,
+    pub ordered_at_ms: u64,
     /// When it was first known to exist.
     #[n(15)]
-    pub created_ms: Option<u64>,
+    pub created_at_ms: Option<u64>,
     /// When its node first accepted jobs with its agent connected.
     #[n(16)]
-    pub ready_ms: Option<u64>,
+    pub ready_at_ms: Option<u64>,
     /// Since when its node has been idle; `None` if the node is busy, or has never been ready.
     #[n(17)]
     pub idle_since_ms: Option<u64>,
@@ -71,36 +71,36 @@ pub struct Machine {
     pub busy_since_ms: Option<u64>,
     /// The total duration of its completed busy periods.
     #[n(19)]
-    pub busy_ms: u64,
+    pub past_busy_ms: u64,
     /// Since when its node has been unusable after it was first ready: unreachable, cordoned,
     /// unhealthy, or lacking its setup or a GPU.
     #[n(20)]
     pub unhealthy_since_ms: Option<u64>,
     /// The number of reboots that were requested.
     #[n(21)]
-    pub reboots: u32,
+    pub reboots_requested: u32,
     /// The number of reboots that were carried out, or became unnecessary.
     #[n(22)]
     pub reboots_done: u32,
     /// When the last reboot was requested.
     #[n(23)]
-    pub rebooted_ms: Option<u64>,
+    pub reboot_requested_at_ms: Option<u64>,
     /// Identifies the latest request for an [`Evacuation`]. It increases with each drain of the
     /// machine and each restore of the cluster.
     #[n(24)]
-    pub drains: u32,
+    pub evacuation_number: u32,
     /// The data of which it holds the only copy, if that cancelled its last drain.
     #[n(25)]
-    pub unsaved: Option<Unsaved>,
+    pub unsaved: Option<UnsavedData>,
     /// The last error of a provider call that is still being retried.
     #[n(26)]
-    pub retrying: Option<ProviderError>,
+    pub last_retried_error: Option<ProviderError>,
     /// SHA-256 of the secret part of its join token.
     #[n(27)]
     pub secret_sha256: [u8; 32],
     /// What happened to its jobs in its last drain; `None` if it was never drained.
     #[n(28)]
-    pub running: Option<RunningJobs>,
+    pub last_drain_policy: Option<RunningJobs>,
     /// Whether it was ordered for the pool's initial size (`--initial`). If it cannot be created,
     /// another one is ordered.
     #[n(29)]
@@ -108,14 +108,14 @@ pub struct Machine {
     /// Tasks that lost this spot machine without using a retry. The retry is charged if the loss
     /// turns out not to be a reclaim.
     #[n(30)]
-    pub excused: Vec<(JobId, TaskRange)>,
+    pub tasks_with_free_retry: Vec<(JobId, TaskRange)>,
     /// Its cost so far, and the workspaces that pay; `None` below feature level 18.
     #[n(31)]
     pub meter: Option<Meter>,
     /// Since when its deletion has been postponed because of its unsaved data. Running a job resets
     /// this.
     #[n(32)]
-    pub kept_since_ms: Option<u64>,
+    pub deletion_postponed_since_ms: Option<u64>,
 }
 
 impl Machine {
@@ -136,7 +136,7 @@ impl Machine {
     pub fn counts_toward_max(&self) -> bool {
         let is_down = matches!(
             self.reason,
-            Some(Reason::CreateFailed(_) | Reason::Reclaimed | Reason::Stopped)
+            Some(PhaseReason::CreateFailed(_) | PhaseReason::Reclaimed | PhaseReason::Stopped)
         );
         let is_exempt = is_down || mutant!("deleting_not_counted");
         self.is_live() && !(self.phase == MachinePhase::Deleting && is_exempt)
@@ -144,40 +144,42 @@ impl Machine {
 
     /// Whether its provider refuses to delete it, or has not done so in time. This raises an alarm.
     #[must_use]
-    pub fn is_undeleted(&self, now_ms: u64) -> bool {
+    pub fn is_deletion_stuck(&self, now_ms: u64) -> bool {
         // An `Invalid` error, such as a missing permission, persists until an operator acts.
-        let is_refused =
-            self.retrying.as_ref().is_some_and(|error| error.kind == ErrorKind::Invalid);
+        let is_refused = self
+            .last_retried_error
+            .as_ref()
+            .is_some_and(|error| error.kind == ProviderFailureKind::Invalid);
         self.phase == MachinePhase::Deleting
-            && (is_refused || self.phase_ms + DELETION_MS_MAX <= now_ms)
+            && (is_refused || self.phase_since_ms + DELETION_TIMEOUT_MS <= now_ms)
     }
 
     /// Whether it never held a job, and so has no results.
     #[must_use]
     pub fn is_unused(&self) -> bool {
-        self.busy_ms == 0 && self.busy_since_ms.is_none()
+        self.past_busy_ms == 0 && self.busy_since_ms.is_none()
     }
 
     /// Its time and cost from its creation until its deletion, or until `now_ms`.
     #[must_use]
-    pub fn time(&self, now_ms: u64) -> MachineTime {
+    pub fn time_and_cost(&self, now_ms: u64) -> MachineTime {
         if let Some(mut meter) = self.meter.clone() {
-            meter.advance(self.price_micros, now_ms.saturating_sub(meter.read_ms));
+            meter.advance(self.hourly_price_micros, now_ms.saturating_sub(meter.read_at_ms));
             return meter.time;
         }
-        let Some(created_at_ms) = self.created_ms else { return MachineTime::default() };
-        let ends_at_ms = if self.is_live() { now_ms } else { self.phase_ms };
+        let Some(created_at_ms) = self.created_at_ms else { return MachineTime::default() };
+        let ends_at_ms = if self.is_live() { now_ms } else { self.phase_since_ms };
         let total_ms = ends_at_ms.saturating_sub(created_at_ms);
         let current_busy_ms =
             self.busy_since_ms.map_or(0, |since_ms| ends_at_ms.saturating_sub(since_ms));
-        let busy_ms = (self.busy_ms + current_busy_ms).min(total_ms);
-        let boot_ms = self.ready_ms.unwrap_or(ends_at_ms).saturating_sub(created_at_ms);
+        let busy_ms = (self.past_busy_ms + current_busy_ms).min(total_ms);
+        let boot_ms = self.ready_at_ms.unwrap_or(ends_at_ms).saturating_sub(created_at_ms);
         MachineTime {
             total_ms,
             busy_ms,
             boot_ms: boot_ms.min(total_ms - busy_ms),
-            unpriced_ms: if self.price_micros.is_some() { 0 } else { total_ms },
-            cost_micros: cost_of(self.price_micros, total_ms),
+            unpriced_ms: if self.hourly_price_micros.is_some() { 0 } else { total_ms },
+            cost_micros: cost_micros_of(self.hourly_price_micros, total_ms),
         }
     }
 }
@@ -219,7 +221,7 @@ pub enum MachinePhase {
 pub struct Bootstrap {
     /// The coordinators, as `HOST:PORT`.
     #[n(0)]
-    pub servers: Vec<Box<str>>,
+    pub coordinator_addresses: Vec<Box<str>>,
     /// SHA-256 of the `yard` program that the coordinators serve.
     #[n(1)]
     pub program_sha256: [u8; 32],
@@ -250,7 +252,7 @@ pub enum RunningJobs {
 
 /// Why a machine is rebooted or removed.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum Reason {
+pub enum PhaseReason {
     /// It was idle for the pool's idle time.
     #[n(0)]
     Idle,
@@ -289,30 +291,31 @@ pub enum Reason {
     KeptTooLong,
 }
 
-impl Reason {
+impl PhaseReason {
     /// Whether the machine or the cloud caused the removal. Otherwise the cluster or an operator
     /// chose it.
     #[must_use]
-    pub fn is_failure(&self) -> bool {
-        self.is_fault() || matches!(self, Reason::Reclaimed | Reason::CreateFailed(_))
+    pub fn is_involuntary(&self) -> bool {
+        self.is_machine_fault()
+            || matches!(self, PhaseReason::Reclaimed | PhaseReason::CreateFailed(_))
     }
 
     /// Whether the machine itself failed. Its boot log is then saved.
     #[must_use]
-    pub fn is_fault(&self) -> bool {
+    pub fn is_machine_fault(&self) -> bool {
         match self {
-            Reason::NotJoined
-            | Reason::SetupFailed
-            | Reason::Unhealthy
-            | Reason::Unreachable
-            | Reason::Stopped => true,
-            Reason::Idle
-            | Reason::Resized
-            | Reason::Operator
-            | Reason::OrderIncomplete
-            | Reason::CreateFailed(_)
-            | Reason::Reclaimed
-            | Reason::KeptTooLong => false,
+            PhaseReason::NotJoined
+            | PhaseReason::SetupFailed
+            | PhaseReason::Unhealthy
+            | PhaseReason::Unreachable
+            | PhaseReason::Stopped => true,
+            PhaseReason::Idle
+            | PhaseReason::Resized
+            | PhaseReason::Operator
+            | PhaseReason::OrderIncomplete
+            | PhaseReason::CreateFailed(_)
+            | PhaseReason::Reclaimed
+            | PhaseReason::KeptTooLong => false,
         }
     }
 }
@@ -322,15 +325,15 @@ impl Reason {
 pub struct Evacuation {
     /// The [`Machine::evacuation_number`] of the request.
     #[n(0)]
-    pub drain: u32,
+    pub number: u32,
     /// The data that could not be copied; `None` if everything was copied.
     #[n(1)]
-    pub unsaved: Option<Unsaved>,
+    pub unsaved: Option<UnsavedData>,
 }
 
 /// Outputs and logs of which a node holds the only copy.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Unsaved {
+pub struct UnsavedData {
     /// Their size.
     #[n(0)]
     pub bytes: u64,
@@ -339,5 +342,5 @@ pub struct Unsaved {
     pub jobs: Vec<JobId>,
     /// The agent's explanation of why the copy failed.
     #[n(2)]
-    pub why: Box<str>,
+    pub reason: Box<str>,
 }

@@ -35,18 +35,18 @@ pub use budget::{
 };
 pub use command::{NewMachine, Observation, Order, ProvisionCommand};
 pub(crate) use cost::split_by_day;
-pub use cost::{Activity, Cost, CostKey, Costs, DAY_MS, Meter, Payer, UNDATED, day_of};
+pub use cost::{Cost, CostKey, Costs, DAY_MS, MachineActivity, Meter, Payer, UNDATED_DAY, day_of};
 pub use machine::{
-    Bootstrap, Evacuation, Machine, MachinePhase, OrderId, Reason, RunningJobs, Unsaved,
+    Bootstrap, Evacuation, Machine, MachinePhase, OrderId, PhaseReason, RunningJobs, UnsavedData,
 };
-pub use name::{is_generated_name, is_machine_name, machine_name};
+pub use name::{generate_machine_name, is_generated_name, is_valid_machine_name};
 pub use pool::{
-    Backoff, Capacity, CapacityOrder, ErrorKind, MachineTime, ManagedPool, Measurement,
-    MissingGpus, Offering, PoolError, ProviderError, Provisioning, Resources, ShapeChoice,
-    ShapeFacts,
+    Capacity, CapacityOrder, MachineResources, MachineTime, ManagedPool, MeasurementSource,
+    MissingGpus, Offering, OfferingBackoff, PoolError, ProviderError, ProviderFailureKind,
+    ProvisioningSettings, ShapeChoice, ShapeInfo,
 };
-pub use protocol::{Intent, PoolCheck, ProviderHello, ProviderWork, VmQuery, Wanted};
-pub use service::{Instance, Service, ServiceKind};
+pub use protocol::{DesiredAction, Intent, PoolCheck, ProviderHello, ProviderWork, VmQuery};
+pub use service::{Service, ServiceInstance, ServiceKind};
 pub use vm::{ListedVm, VmState};
 pub use waste::{GangFailures, Waste, WasteCause};
-pub use work::work_for;
+pub use work::provider_work;

@@ -10,7 +10,7 @@ const RANDOM_DIGITS: usize = 13;
 /// A name for a new machine of a pool, such as `gpu-3f9k2m0c7tq1x`. It holds all bits of
 /// `random_bits`, and satisfies [`is_valid_machine_name`] whatever the pool is called.
 #[must_use]
-pub fn machine_name(pool_name: &str, random_bits: u64) -> Box<str> {
+pub fn generate_machine_name(pool_name: &str, random_bits: u64) -> Box<str> {
     let name_parts =
         pool_name.split(|c: char| !c.is_ascii_alphanumeric()).filter(|part| !part.is_empty());
     let mut prefix = name_parts.collect::<Vec<_>>().join("-").to_ascii_lowercase();
@@ -27,8 +27,8 @@ pub fn machine_name(pool_name: &str, random_bits: u64) -> Box<str> {
 /// Whether a text matches `[a-z]([-a-z0-9]*[a-z0-9])?` and has at most 63 characters. Such a name
 /// is valid for a node, as a host name, and for a VM on Azure, EC2 and Google Cloud.
 #[must_use]
-pub fn is_machine_name(text: &str) -> bool {
-    yard_common::name::is_plain_name(text)
+pub fn is_valid_machine_name(text: &str) -> bool {
+    yard_common::name::is_name_without_underscore(text)
         && text.starts_with(|c: char| c.is_ascii_lowercase())
         && !text.ends_with('-')
 }
@@ -37,7 +37,7 @@ pub fn is_machine_name(text: &str) -> bool {
 #[must_use]
 pub fn is_generated_name(text: &str) -> bool {
     let Some((_, suffix)) = text.rsplit_once('-') else { return false };
-    is_machine_name(text)
+    is_valid_machine_name(text)
         && suffix.len() == RANDOM_DIGITS
         && suffix.bytes().all(|digit| DIGITS.contains(&digit))
 }
@@ -53,12 +53,12 @@ mod tests {
             ["gpu", "7b", "a_b", "a_", "a--b", "", "é", &"9".repeat(63), &truncated_at_hyphen]
         {
             for random_bits in [0, u64::MAX] {
-                let name = machine_name(pool_name, random_bits);
+                let name = generate_machine_name(pool_name, random_bits);
                 assert!(is_generated_name(&name) && !name.contains("--"), "{name}");
             }
         }
-        assert_eq!(&*machine_name("7b_train", 33), "vm-7b-train-0000000000011");
-        assert_ne!(machine_name("gpu", 0), machine_name("gpu", 1 << 63));
+        assert_eq!(&*generate_machine_name("7b_train", 33), "vm-7b-train-0000000000011");
+        assert_ne!(generate_machine_name("gpu", 0), generate_machine_name("gpu", 1 << 63));
         for foreign_name in ["head", "gpu-1", "gpu-3f9k2m0c7tq1x-copy", "my-configuration"] {
             assert!(!is_generated_name(foreign_name), "{foreign_name}");
         }

@@ -1,6 +1,6 @@
 //! The settings and status of a managed pool.
 
-use super::{Machine, OrderId, Reason, RunningJobs, Waste};
+use super::{Machine, OrderId, PhaseReason, RunningJobs, Waste};
 use crate::command::Inventory;
 use minicbor::{Decode, Encode};
 use yard_common::gpu::GpuDevice;
@@ -12,19 +12,19 @@ use yard_common::{Amounts, Bytes};
 pub struct ManagedPool {
     /// The operator's settings.
     #[n(0)]
-    pub settings: Provisioning,
+    pub settings: ProvisioningSettings,
     /// The known resources of each shape, in the order of `settings.shapes`.
     #[n(1)]
-    pub shapes: Vec<ShapeFacts>,
+    pub shape_infos: Vec<ShapeInfo>,
     /// The number of machines that are still to be ordered for the initial size (`--initial`).
     #[n(2)]
-    pub initial: u32,
+    pub initial_remaining: u32,
     /// Offerings that failed recently, sorted. A quota error adds one for each zone of the shape.
     #[n(3)]
-    pub backoffs: Vec<Backoff>,
+    pub backoffs: Vec<OfferingBackoff>,
     /// The number of machines that failed in a row, with no machine becoming ready in between.
     #[n(4)]
-    pub failures: u32,
+    pub consecutive_failures: u32,
     /// The circuit breaker is open, and nothing is ordered, until this cluster time. 0 if it is
     /// closed.
     #[n(5)]
@@ -32,46 +32,46 @@ pub struct ManagedPool {
     /// The recent cluster times at which machines were rebooted or replaced, to limit the rate of
     /// such repairs.
     #[n(6)]
-    pub repairs_ms: Vec<u64>,
+    pub repaired_at_ms: Vec<u64>,
     /// The most recent errors, oldest first.
     #[n(7)]
     pub errors: Vec<PoolError>,
     /// The time and cost of its deleted machines.
     #[n(8)]
-    pub past: MachineTime,
+    pub deleted_machines_time: MachineTime,
     /// The pool's spending that produced no work; `None` below feature level 18.
     #[n(9)]
     pub waste: Option<Waste>,
     /// The last machine that was ordered before an operator discarded the shapes' measurements.
     /// Only later machines are measured.
     #[n(10)]
-    pub measured_after: Option<MachineId>,
+    pub measure_after_machine: Option<MachineId>,
 }
 
 impl ManagedPool {
     /// The index of a shape in `settings.shapes` and in [`ManagedPool::shape_infos`].
     #[must_use]
-    pub fn shape_position(&self, shape: &str) -> Option<usize> {
+    pub fn shape_index(&self, shape: &str) -> Option<usize> {
         self.settings.shapes.iter().position(|choice| *choice.name == *shape)
     }
 
     /// The resources of a shape: as measured, else as the operator or the provider describes them.
     #[must_use]
-    pub fn resources(&self, shape: &str) -> Option<&Resources> {
-        let measured = self.shapes.get(self.shape_position(shape)?)?.measured.as_ref();
-        measured.or_else(|| self.estimate(shape))
+    pub fn resources(&self, shape: &str) -> Option<&MachineResources> {
+        let measured = self.shape_infos.get(self.shape_index(shape)?)?.measured.as_ref();
+        measured.or_else(|| self.estimated_resources(shape))
     }
 
     /// The resources of a shape as the operator, or else the provider, describes them.
     #[must_use]
-    pub fn estimate(&self, shape: &str) -> Option<&Resources> {
-        let index = self.shape_position(shape)?;
-        let provider_estimate = || self.shapes.get(index)?.described.as_ref()?.as_ref().ok();
+    pub fn estimated_resources(&self, shape: &str) -> Option<&MachineResources> {
+        let index = self.shape_index(shape)?;
+        let provider_estimate = || self.shape_infos.get(index)?.described.as_ref()?.as_ref().ok();
         self.settings.shapes[index].resources.as_ref().or_else(provider_estimate)
     }
 
     /// The resources of each shape whose resources are known.
-    pub fn known_resources(&self) -> impl Iterator<Item = &Resources> {
+    pub fn known_resources(&self) -> impl Iterator<Item = &MachineResources> {
         self.settings.shapes.iter().filter_map(|choice| self.resources(&choice.name))
     }
 
@@ -79,51 +79,57 @@ impl ManagedPool {
     #[must_use]
     pub fn is_representative(&self, id: MachineId, machine: &Machine) -> bool {
         machine.bootstrap.vm_image == self.settings.vm_image
-            && self.measured_after.is_none_or(|last_excluded| id > last_excluded)
+            && self.measure_after_machine.is_none_or(|last_excluded| id > last_excluded)
     }
 
     /// The backoff that keeps an offering from being ordered at `now_ms`, if any.
     #[must_use]
-    pub fn backoff(&self, offering: &Offering, now_ms: u64) -> Option<&Backoff> {
+    pub fn active_backoff(&self, offering: &Offering, now_ms: u64) -> Option<&OfferingBackoff> {
         self.backoffs
             .iter()
             .find(|backoff| backoff.offering == *offering && backoff.until_ms > now_ms)
     }
 }
 
-impl Provisioning {
+impl ProvisioningSettings {
     /// Every shape in every zone, in order of preference: all zones of the first shape come first.
     /// If the pool has a fallback capacity type, the same sequence follows for that type.
     pub fn offerings(&self) -> impl Iterator<Item = Offering> {
         // `None` stands for the pool's primary capacity type.
-        let capacity_types = std::iter::once(None).chain(self.fallback.map(Some));
+        let capacity_types = std::iter::once(None).chain(self.fallback_capacity_type.map(Some));
         let shapes = capacity_types
             .flat_map(|fallback| self.shapes.iter().map(move |choice| (choice, fallback)));
         shapes.flat_map(|(choice, fallback)| {
             let default_zone = self.zones.is_empty().then_some(None);
             let zones = self.zones.iter().cloned().map(Some).chain(default_zone);
-            zones.map(move |zone| Offering { shape: choice.name.clone(), zone, fallback })
+            zones.map(move |zone| Offering {
+                shape: choice.name.clone(),
+                zone,
+                fallback_capacity_type: fallback,
+            })
         })
     }
 
     /// Whether any of the pool's shapes has a price above zero.
     #[must_use]
     pub fn is_priced(&self) -> bool {
-        let mut prices =
-            self.shapes.iter().flat_map(|shape| [shape.price_micros, shape.fallback_price_micros]);
+        let mut prices = self
+            .shapes
+            .iter()
+            .flat_map(|shape| [shape.hourly_price_micros, shape.fallback_price_micros]);
         prices.any(|price| price.is_some_and(|micros| micros > 0))
     }
 
     /// How the machines of an offering are bought.
     #[must_use]
-    pub fn capacity_of(&self, offering: &Offering) -> Capacity {
-        offering.fallback.unwrap_or(self.capacity)
+    pub fn capacity_type_of(&self, offering: &Offering) -> Capacity {
+        offering.fallback_capacity_type.unwrap_or(self.capacity_type)
     }
 }
 
 /// How a pool gets its machines. A change replaces all settings, and affects only new machines.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Provisioning {
+pub struct ProvisioningSettings {
     /// The provider service.
     #[n(0)]
     pub provider: PrincipalId,
@@ -135,19 +141,19 @@ pub struct Provisioning {
     pub zones: Vec<Box<str>>,
     /// How its machines are bought.
     #[n(3)]
-    pub capacity: Capacity,
+    pub capacity_type: Capacity,
     /// The minimum number of machines, which are kept even if they are idle.
     #[n(4)]
-    pub min: u32,
+    pub machines_min: u32,
     /// The maximum number of machines. In a pool of fixed size, it equals the minimum.
     #[n(5)]
-    pub max: u32,
+    pub machines_max: u32,
     /// What happens to running jobs while the pool has more machines than its maximum.
     #[n(6)]
-    pub running: RunningJobs,
+    pub drain_policy: RunningJobs,
     /// How long a machine is idle before it is removed.
     #[n(7)]
-    pub idle_ms: u64,
+    pub idle_timeout_ms: u64,
     /// How long a machine may take from its order or reboot until it is ready.
     #[n(8)]
     pub boot_timeout_ms: u64,
@@ -159,11 +165,11 @@ pub struct Provisioning {
     pub create_accounts: bool,
     /// How machines are bought while every offering of `capacity_type` is in backoff.
     #[n(11)]
-    pub fallback: Option<Capacity>,
+    pub fallback_capacity_type: Option<Capacity>,
     /// How long a machine is kept because it holds the only copy of some data; `None` means
     /// forever.
     #[n(12)]
-    pub keep_ms_max: Option<u64>,
+    pub unsaved_data_timeout_ms: Option<u64>,
 }
 
 /// A machine type that a pool may use.
@@ -174,10 +180,10 @@ pub struct ShapeChoice {
     pub name: Box<str>,
     /// Its resources according to the operator. If `None`, the provider describes them.
     #[n(1)]
-    pub resources: Option<Resources>,
+    pub resources: Option<MachineResources>,
     /// The price of a machine-hour, in millionths of the operator's currency.
     #[n(2)]
-    pub price_micros: Option<u64>,
+    pub hourly_price_micros: Option<u64>,
     /// The hourly price with the pool's fallback capacity type.
     #[n(3)]
     pub fallback_price_micros: Option<u64>,
@@ -185,26 +191,26 @@ pub struct ShapeChoice {
 
 /// The resources of a shape, as the provider describes them and as they were measured on a machine.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct ShapeFacts {
+pub struct ShapeInfo {
     /// The provider's description; `None` if it has not answered yet.
     #[n(0)]
-    pub described: Option<Result<Resources, ProviderError>>,
+    pub described: Option<Result<MachineResources, ProviderError>>,
     /// The resources that the latest healthy machine of this shape offered to jobs. They override
     /// all estimates.
     #[n(1)]
-    pub measured: Option<Resources>,
+    pub measured: Option<MachineResources>,
     /// Present while `measured` has fewer GPUs than expected, and no second machine has confirmed
     /// it. Holds the measured machine, and the cluster time at which the measurement is discarded.
     #[n(2)]
     pub unconfirmed: Option<(MachineId, u64)>,
     /// The machine from which `measured` comes; `None` below feature level 18.
     #[n(3)]
-    pub source: Option<Measurement>,
+    pub source: Option<MeasurementSource>,
 }
 
 /// The machine on which a shape was measured. This record outlives that of the machine.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Measurement {
+pub struct MeasurementSource {
     /// The machine.
     #[n(0)]
     pub id: MachineId,
@@ -216,10 +222,10 @@ pub struct Measurement {
     pub wall_ms: u64,
     /// The number of its GPUs and MIG instances.
     #[n(3)]
-    pub devices: u16,
+    pub device_count: u16,
     /// The capabilities that it lacked, each with its agent's advice.
     #[n(4)]
-    pub lacks: Vec<(Box<str>, Box<str>)>,
+    pub missing_capabilities: Vec<(Box<str>, Box<str>)>,
 }
 
 /// A machine with fewer GPUs than its shape should have. Usually its image lacks the driver.
@@ -230,12 +236,12 @@ pub struct MissingGpus {
     /// The number of GPUs that the provider or the operator describes.
     pub expected: u16,
     /// The number of GPUs that the machine has.
-    pub found: u16,
+    pub actual: u16,
 }
 
 /// The resources of one machine.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Resources {
+pub struct MachineResources {
     /// CPU, memory and disk. In an estimate, a disk size of 0 means unknown, and fits every job.
     #[n(0)]
     pub amounts: Amounts,
@@ -256,16 +262,17 @@ pub struct Resources {
     pub capabilities: Option<Vec<Box<str>>>,
 }
 
-impl Resources {
+impl MachineResources {
     /// The resources that a node offers to jobs. MIG instances are left out.
     #[must_use]
-    pub fn of(inventory: &Inventory) -> Resources {
+    pub fn from_inventory(inventory: &Inventory) -> MachineResources {
         let gpus = || inventory.devices.iter().filter(|device| device.mig.is_none());
         let capabilities = inventory.capabilities.as_ref().map(|capabilities| {
-            let available = capabilities.iter().filter(|capability| capability.lacks.is_none());
+            let available =
+                capabilities.iter().filter(|capability| capability.unavailable_reason.is_none());
             available.map(|capability| capability.name.clone()).collect()
         });
-        Resources {
+        MachineResources {
             amounts: inventory.amounts,
             gpus: gpus().count() as u16,
             gpu_model: gpus().next().map_or("", |gpu| &gpu.model).into(),
@@ -332,12 +339,12 @@ pub struct Offering {
     pub zone: Option<Box<str>>,
     /// The pool's fallback capacity type, if the offering uses it; `None` for the primary type.
     #[n(2)]
-    pub fallback: Option<Capacity>,
+    pub fallback_capacity_type: Option<Capacity>,
 }
 
 /// An offering that is not ordered for a while after an error.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Backoff {
+pub struct OfferingBackoff {
     /// The offering.
     #[n(0)]
     pub offering: Offering,
@@ -346,14 +353,14 @@ pub struct Backoff {
     pub error: ProviderError,
     /// The number of orders that failed in a row.
     #[n(2)]
-    pub failures: u32,
+    pub consecutive_failures: u32,
     /// When the offering may be ordered again, in cluster time.
     #[n(3)]
     pub until_ms: u64,
     /// The last order that was placed before the backoff began. Failures of orders up to this one
     /// do not lengthen the backoff.
     #[n(4)]
-    pub order: OrderId,
+    pub last_earlier_order: OrderId,
 }
 
 /// A failed call to a provider.
@@ -361,7 +368,7 @@ pub struct Backoff {
 pub struct ProviderError {
     /// The class of the error.
     #[n(0)]
-    pub kind: ErrorKind,
+    pub kind: ProviderFailureKind,
     /// The provider's message.
     #[n(1)]
     pub message: Box<str>,
@@ -370,7 +377,7 @@ pub struct ProviderError {
 /// The classes of errors that are handled differently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
-pub enum ErrorKind {
+pub enum ProviderFailureKind {
     /// The zone has no such machine now: try the next zone or shape.
     #[n(0)]
     Capacity,
@@ -402,7 +409,7 @@ pub struct PoolError {
     pub offering: Offering,
     /// Why the machine failed.
     #[n(3)]
-    pub reason: Reason,
+    pub reason: PhaseReason,
     /// The end of the machine's console output, with its join token removed.
     #[n(4)]
     pub boot_log: Option<Box<str>>,

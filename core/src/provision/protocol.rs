@@ -3,7 +3,7 @@
 //! The service opens a stream with a [`ProviderHello`]. While it is the active instance, it
 //! receives a complete [`ProviderWork`] after each change, and answers with observations.
 
-use super::{Bootstrap, Capacity, Instance, Offering, Provisioning};
+use super::{Bootstrap, Capacity, Offering, ProvisioningSettings, ServiceInstance};
 use minicbor::{Decode, Encode};
 use yard_common::id::ClusterId;
 
@@ -12,7 +12,7 @@ use yard_common::id::ClusterId;
 pub struct ProviderHello {
     /// The process that connects.
     #[n(0)]
-    pub instance: Instance,
+    pub instance: ServiceInstance,
 }
 
 /// Everything that a provider service is responsible for.
@@ -26,16 +26,16 @@ pub struct ProviderWork {
     pub intents: Vec<Intent>,
     /// Sorted names of recently deleted machines. A VM with such a name is deleted again.
     #[n(2)]
-    pub deleted: Vec<Box<str>>,
+    pub deleted_machines: Vec<Box<str>>,
     /// The names of the shapes that the service must describe.
     #[n(3)]
-    pub shapes: Vec<Box<str>>,
+    pub shapes_to_describe: Vec<Box<str>>,
     /// The unknown VMs that the cluster has on record: those with its tag but no intent.
     #[n(4)]
-    pub unknown: Vec<Box<str>>,
+    pub unknown_vms: Vec<Box<str>>,
     /// The unknown VMs whose deletion an operator has requested.
     #[n(5)]
-    pub discarded: Option<Vec<Box<str>>>,
+    pub unknown_vms_to_delete: Option<Vec<Box<str>>>,
 }
 
 /// A request to list the cluster's VMs. It is encoded as a CBOR map, so that no [`PoolCheck`] can
@@ -59,13 +59,13 @@ pub struct PoolCheck {
     pub name: Box<str>,
     /// Its settings.
     #[n(2)]
-    pub settings: Provisioning,
+    pub settings: ProvisioningSettings,
     /// The number of the pool's machines that have joined.
     #[n(3)]
-    pub machines: u32,
+    pub joined_machine_count: u32,
     /// The names of all pools of the provider.
     #[n(4)]
-    pub pools: Vec<String>,
+    pub provider_pools: Vec<String>,
 }
 
 /// The desired state of one machine.
@@ -82,15 +82,15 @@ pub struct Intent {
     pub offering: Offering,
     /// How it is bought.
     #[n(3)]
-    pub capacity: Capacity,
+    pub capacity_type: Capacity,
     /// The action that the provider must take.
     #[n(4)]
-    pub wanted: Wanted,
+    pub action: DesiredAction,
 }
 
 /// The action that a provider must take for a machine.
 #[derive(Clone, PartialEq, Eq, Encode, Decode)]
-pub enum Wanted {
+pub enum DesiredAction {
     /// Create the VM.
     #[n(0)]
     Create {
@@ -106,7 +106,7 @@ pub enum Wanted {
     Watch {
         /// Whether the VM's agent is reachable. If it is not, the provider polls the VM more often.
         #[n(0)]
-        reachable: bool,
+        is_reachable: bool,
     },
     /// Save the VM's boot log and reboot the VM. The number identifies the reboot.
     #[n(2)]
@@ -116,20 +116,20 @@ pub enum Wanted {
     Delete {
         /// Whether to save the VM's boot log first.
         #[n(0)]
-        boot_log: bool,
+        should_save_boot_log: bool,
     },
 }
 
-impl std::fmt::Debug for Wanted {
+impl std::fmt::Debug for DesiredAction {
     /// Omits the join token, which is a secret.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Wanted::Create { .. } => f.write_str("Create"),
-            Wanted::Watch { reachable: is_reachable } => {
+            DesiredAction::Create { .. } => f.write_str("Create"),
+            DesiredAction::Watch { is_reachable } => {
                 write!(f, "Watch(reachable: {is_reachable})")
             }
-            Wanted::Reboot(number) => write!(f, "Reboot({number})"),
-            Wanted::Delete { boot_log: should_save_boot_log } => {
+            DesiredAction::Reboot(number) => write!(f, "Reboot({number})"),
+            DesiredAction::Delete { should_save_boot_log } => {
                 write!(f, "Delete(boot_log: {should_save_boot_log})")
             }
         }

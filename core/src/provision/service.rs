@@ -22,7 +22,7 @@ pub struct Service {
     pub kind: ServiceKind,
     /// The instance to which the leader sends work; `None` if no instance is connected.
     #[n(1)]
-    pub active: Option<Instance>,
+    pub active_instance: Option<ServiceInstance>,
     /// When `active_instance` last changed, in milliseconds since 1970. For display.
     #[n(2)]
     pub changed_wall_ms: u64,
@@ -32,36 +32,36 @@ pub struct Service {
     pub account: Option<Box<str>>,
     /// The sorted names of the VMs that have this cluster's tag but no machine record.
     #[n(4)]
-    pub unknown_machines: Vec<Box<str>>,
+    pub unknown_vms: Vec<Box<str>>,
     /// When `active_instance` last changed, in cluster time.
     #[n(5)]
-    pub changed_ms: u64,
+    pub changed_at_ms: u64,
     /// The unknown VMs whose deletion an operator has requested, sorted; `None` instead of an empty
     /// list.
     #[n(6)]
-    pub discarded: Option<Vec<Box<str>>>,
+    pub unknown_vms_to_delete: Option<Vec<Box<str>>>,
 }
 
 impl Service {
     /// Whether an operator has requested the deletion of the unknown VM with this name.
     #[must_use]
-    pub fn is_discarded(&self, name: &str) -> bool {
-        self.discarded.iter().flatten().any(|vm_name| **vm_name == *name)
+    pub fn is_deletion_requested(&self, name: &str) -> bool {
+        self.unknown_vms_to_delete.iter().flatten().any(|vm_name| **vm_name == *name)
     }
 
     /// Replaces the list of unknown VMs, and drops the deletion requests for VMs that are no longer
     /// in it.
-    pub(crate) fn set_unknown(&mut self, names: Vec<Box<str>>) {
-        let mut vms_to_delete = self.discarded.take().unwrap_or_default();
+    pub(crate) fn set_unknown_vms(&mut self, names: Vec<Box<str>>) {
+        let mut vms_to_delete = self.unknown_vms_to_delete.take().unwrap_or_default();
         vms_to_delete.retain(|name| names.contains(name));
-        self.discarded = (!vms_to_delete.is_empty()).then_some(vms_to_delete);
-        self.unknown_machines = names;
+        self.unknown_vms_to_delete = (!vms_to_delete.is_empty()).then_some(vms_to_delete);
+        self.unknown_vms = names;
     }
 }
 
 /// One running process of a service.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Instance {
+pub struct ServiceInstance {
     /// The name of its host.
     #[n(0)]
     pub host: Box<str>,

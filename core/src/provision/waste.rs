@@ -6,7 +6,7 @@
 //! breaker fully. After [`BREAKER_PAUSES_MAX`] pauses, the pool orders nothing until an operator
 //! resets it.
 
-use super::{ManagedPool, Offering, OrderId, Provisioning, Reason};
+use super::{ManagedPool, Offering, OrderId, PhaseReason, ProvisioningSettings};
 use crate::limits::{
     BREAKER_FAILURES, BREAKER_PAUSES_MAX, EARLY_LOSSES_MAX, GANG_BOOT_TIMEOUTS_MAX, PROBATION_MS,
 };
@@ -20,7 +20,7 @@ use yard_common::id::JobId;
 pub struct Waste {
     /// The number of VMs that were deleted without having done work.
     #[n(0)]
-    pub machines: u32,
+    pub machine_count: u32,
     /// Their cost, in millionths of the operator's currency.
     #[n(1)]
     pub cost_micros: u64,
@@ -30,29 +30,29 @@ pub struct Waste {
     /// The newest order at the time of the last early loss. Further losses of machines up to this
     /// order are not counted.
     #[n(3)]
-    pub counted: Option<OrderId>,
+    pub last_counted_order: Option<OrderId>,
     /// How long the pool has paid for machines while it ran no job.
     #[n(4)]
     pub jobless_ms: u64,
     /// How many times the circuit breaker has opened after the pool had paid for machines.
     #[n(5)]
-    pub pauses: u32,
+    pub pause_count: u32,
     /// Why the circuit breaker is open or half-open; `None` if it is closed.
     #[n(6)]
     pub alarm: Option<WasteCause>,
     /// Offerings whose machines were lost early. They are ordered only if no other offering is
     /// available.
     #[n(7)]
-    pub avoided: Vec<Offering>,
+    pub avoided_offerings: Vec<Offering>,
     /// Until when they are avoided.
     #[n(8)]
     pub avoided_until_ms: u64,
     /// When the pool last ordered machines, or paid for machines while it ran no job.
     #[n(9)]
-    pub active_ms: u64,
+    pub last_active_at_ms: u64,
     /// The gangs whose machines did not all arrive, oldest first.
     #[n(10)]
-    pub gangs: Vec<GangFailures>,
+    pub failed_gangs: Vec<GangFailures>,
 }
 
 /// Why a pool's circuit breaker has opened.
@@ -60,10 +60,10 @@ pub struct Waste {
 pub enum WasteCause {
     /// Machines failed in a row, the last one for this reason.
     #[n(0)]
-    Failures(#[n(0)] Reason),
+    Failures(#[n(0)] PhaseReason),
     /// Machines were lost soon after their creation, the last one for this reason.
     #[n(1)]
-    EarlyLosses(#[n(0)] Reason),
+    EarlyLosses(#[n(0)] PhaseReason),
     /// The pool had machines for a long time, and ran no job.
     #[n(2)]
     NoJobs,
@@ -77,23 +77,23 @@ pub struct GangFailures {
     pub job: JobId,
     /// Why its last machine failed.
     #[n(1)]
-    pub reason: Reason,
+    pub reason: PhaseReason,
     /// The number of its VMs that were created, but failed before the gang started.
     #[n(2)]
     pub failed_machines: u32,
     /// How many times its healthy machines were released because the others did not arrive.
     #[n(3)]
-    pub releases: u32,
+    pub release_count: u32,
     /// The newest order at the time of the last release. Further releases of machines up to this
     /// order are not counted.
     #[n(4)]
-    pub counted: Option<OrderId>,
+    pub last_counted_order: Option<OrderId>,
     /// The cost of its failed and released machines, in millionths of the operator's currency.
     #[n(5)]
     pub cost_micros: u64,
     /// How many times its orders were paused.
     #[n(6)]
-    pub pauses: u32,
+    pub pause_count: u32,
     /// When the last pause ends, in cluster time.
     #[n(7)]
     pub paused_until_ms: u64,
@@ -101,11 +101,11 @@ pub struct GangFailures {
 
 impl Waste {
     /// Resets the pool's counters. Gang failures and avoided offerings expire separately.
-    pub(crate) fn clear(&mut self) {
+    pub(crate) fn reset_counters(&mut self) {
         *self = Waste {
-            avoided: std::mem::take(&mut self.avoided),
+            avoided_offerings: std::mem::take(&mut self.avoided_offerings),
             avoided_until_ms: self.avoided_until_ms,
-            gangs: std::mem::take(&mut self.gangs),
+            failed_gangs: std::mem::take(&mut self.failed_gangs),
             ..Waste::default()
         };
     }
@@ -114,50 +114,51 @@ impl Waste {
 impl GangFailures {
     /// Whether ordering for the gang has stopped until an operator resets the pool.
     #[must_use]
-    pub fn is_stopped(&self) -> bool {
-        self.pauses >= BREAKER_PAUSES_MAX && !mutant!("pool_never_stops")
+    pub fn is_paused_until_reset(&self) -> bool {
+        self.pause_count >= BREAKER_PAUSES_MAX && !mutant!("pool_never_stops")
     }
 
     /// Whether nothing is ordered for the gang at `now_ms`.
     #[must_use]
     pub fn is_paused(&self, now_ms: u64) -> bool {
-        self.is_stopped() || now_ms < self.paused_until_ms
+        self.is_paused_until_reset() || now_ms < self.paused_until_ms
     }
 }
 
 impl ManagedPool {
     /// Whether ordering has stopped until an operator resets the pool.
     #[must_use]
-    pub fn is_stopped(&self) -> bool {
+    pub fn is_paused_until_reset(&self) -> bool {
         let has_reached_pause_limit =
-            |waste: &Waste| waste.alarm.is_some() && waste.pauses >= BREAKER_PAUSES_MAX;
+            |waste: &Waste| waste.alarm.is_some() && waste.pause_count >= BREAKER_PAUSES_MAX;
         self.waste.as_ref().is_some_and(has_reached_pause_limit) && !mutant!("pool_never_stops")
     }
 
     /// Whether the circuit breaker is open at `now_ms`: the pool orders nothing.
     #[must_use]
     pub fn is_paused(&self, now_ms: u64) -> bool {
-        self.is_stopped() || now_ms < self.paused_until_ms
+        self.is_paused_until_reset() || now_ms < self.paused_until_ms
     }
 
     /// Whether the circuit breaker is open or half-open. Both raise an alarm.
     #[must_use]
     pub fn is_failing(&self) -> bool {
-        self.failures >= BREAKER_FAILURES
+        self.consecutive_failures >= BREAKER_FAILURES
             || self.waste.as_ref().is_some_and(|waste| waste.alarm.is_some())
     }
 
     /// Whether the pool has recorded waste or gang failures that will expire.
     pub(crate) fn has_expiring_waste(&self) -> bool {
-        let will_expire = |waste: &Waste| waste.active_ms > 0 && !self.is_stopped();
+        let will_expire =
+            |waste: &Waste| waste.last_active_at_ms > 0 && !self.is_paused_until_reset();
         self.waste.as_ref().is_some_and(will_expire) || !self.failed_gangs().is_empty()
     }
 
     /// The offerings that are ordered only as a last resort at `now_ms`.
     #[must_use]
-    pub fn avoided(&self, now_ms: u64) -> &[Offering] {
+    pub fn avoided_offerings(&self, now_ms: u64) -> &[Offering] {
         match &self.waste {
-            Some(waste) if now_ms < waste.avoided_until_ms => &waste.avoided,
+            Some(waste) if now_ms < waste.avoided_until_ms => &waste.avoided_offerings,
             Some(_) | None => &[],
         }
     }
@@ -165,11 +166,11 @@ impl ManagedPool {
     /// The gangs whose machines did not all arrive.
     #[must_use]
     pub fn failed_gangs(&self) -> &[GangFailures] {
-        self.waste.as_ref().map_or(&[], |waste| &waste.gangs)
+        self.waste.as_ref().map_or(&[], |waste| &waste.failed_gangs)
     }
 }
 
-impl Provisioning {
+impl ProvisioningSettings {
     /// The number of early losses that opens the circuit breaker: enough to try every offering
     /// first.
     #[must_use]
@@ -189,6 +190,6 @@ impl Provisioning {
     /// in normal operation: for the rest of its gang, for its next job, and for its removal.
     #[must_use]
     pub fn jobless_ms_max(&self) -> u64 {
-        self.gang_wait_ms_max() + self.idle_ms + PROBATION_MS
+        self.gang_wait_ms_max() + self.idle_timeout_ms + PROBATION_MS
     }
 }

@@ -5,45 +5,45 @@ use proptest::prelude::*;
 use yard_common::cause::{LostReason, PrepareStep};
 
 /// One cause of every kind, with the budget that it must be charged to.
-const CAUSES: &[(ExitCause, Charged)] = &[
-    (ExitCause::Exited(0), Charged::End(TaskEnd::Succeeded)),
-    (ExitCause::Exited(1), Charged::User),
-    (ExitCause::Exited(137), Charged::User),
-    (ExitCause::Signaled(11), Charged::User),
-    (ExitCause::OutOfMemory, Charged::User),
-    (ExitCause::TimedOut, Charged::User),
-    (ExitCause::Stalled, Charged::User),
-    (ExitCause::StartFailed(2), Charged::User),
-    (ExitCause::Preempted, Charged::Reclaim),
-    (ExitCause::Drained, Charged::Reclaim),
-    (ExitCause::PlannedEvent, Charged::Reclaim),
-    (ExitCause::Resized, Charged::Nothing),
-    (ExitCause::Suspended, Charged::Nothing),
-    (ExitCause::Requeued, Charged::Nothing),
-    (ExitCause::Cancelled, Charged::End(TaskEnd::Cancelled)),
-    (ExitCause::DependencyFailed, Charged::End(TaskEnd::Failed)),
-    (ExitCause::NodeLost, Charged::Infra),
-    (ExitCause::GpuFault(79), Charged::Infra),
-    (ExitCause::DiskFull, Charged::User),
-    (ExitCause::StoppedWithGang, Charged::Infra),
-    (ExitCause::PrepareFailed(PrepareStep::Workdir), Charged::User),
-    (ExitCause::PrepareFailed(PrepareStep::Mount), Charged::Infra),
-    (ExitCause::Lost(LostReason::Reboot), Charged::Infra),
-    (ExitCause::Lost(LostReason::LeaseExpired), Charged::Infra),
+const CAUSES: &[(ExitCause, Charge)] = &[
+    (ExitCause::Exited(0), Charge::Finish(TaskOutcome::Succeeded)),
+    (ExitCause::Exited(1), Charge::User),
+    (ExitCause::Exited(137), Charge::User),
+    (ExitCause::Signaled(11), Charge::User),
+    (ExitCause::OutOfMemory, Charge::User),
+    (ExitCause::TimedOut, Charge::User),
+    (ExitCause::Stalled, Charge::User),
+    (ExitCause::StartFailed(2), Charge::User),
+    (ExitCause::Preempted, Charge::Preempted),
+    (ExitCause::Drained, Charge::Preempted),
+    (ExitCause::PlannedEvent, Charge::Preempted),
+    (ExitCause::Resized, Charge::Nothing),
+    (ExitCause::Suspended, Charge::Nothing),
+    (ExitCause::Requeued, Charge::Nothing),
+    (ExitCause::Cancelled, Charge::Finish(TaskOutcome::Cancelled)),
+    (ExitCause::DependencyFailed, Charge::Finish(TaskOutcome::Failed)),
+    (ExitCause::NodeLost, Charge::Infra),
+    (ExitCause::GpuFault(79), Charge::Infra),
+    (ExitCause::DiskFull, Charge::User),
+    (ExitCause::StoppedWithGang, Charge::Infra),
+    (ExitCause::PrepareFailed(PrepareStep::Workdir), Charge::User),
+    (ExitCause::PrepareFailed(PrepareStep::Mount), Charge::Infra),
+    (ExitCause::Lost(LostReason::Reboot), Charge::Infra),
+    (ExitCause::Lost(LostReason::LeaseExpired), Charge::Infra),
 ];
 
 /// The expected effect of an exit cause: it finishes the task, or spends one budget or none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Charged {
-    End(TaskEnd),
+enum Charge {
+    Finish(TaskOutcome),
     Nothing,
     User,
     Infra,
-    Reclaim,
+    Preempted,
 }
 
 /// Decides at the highest feature level.
-fn decide(cause: ExitCause, policy: &RetryPolicy, counts: Tries) -> Verdict {
+fn decide(cause: ExitCause, policy: &RetryPolicy, counts: RetryCounts) -> RetryVerdict {
     super::decide(crate::command::FEATURE_LEVEL_MAX, cause, policy, counts)
 }
 
@@ -52,7 +52,7 @@ fn policy(infra: u16, user: u16, preempted: Option<u16>) -> RetryPolicy {
 }
 
 fn rule(pattern: CausePattern, limit: u16) -> RetryRule {
-    RetryRule { on: pattern, limit }
+    RetryRule { pattern, limit }
 }
 
 #[test]
@@ -61,26 +61,30 @@ fn every_cause_is_charged_to_its_own_budget() {
         for (infra, user, preempted) in
             [(0, 0, Some(0)), (1, 0, Some(0)), (0, 1, Some(0)), (0, 0, Some(1)), (1, 1, None)]
         {
-            let verdict = decide(cause, &policy(infra, user, preempted), Tries::default());
+            let verdict = decide(cause, &policy(infra, user, preempted), RetryCounts::default());
             let (may_retry, delay_ms, counts) = match charge {
-                Charged::End(outcome) => {
-                    assert_eq!(verdict, Verdict::End(outcome), "{cause}");
+                Charge::Finish(outcome) => {
+                    assert_eq!(verdict, RetryVerdict::Finish(outcome), "{cause}");
                     continue;
                 }
-                Charged::Nothing => (true, 0, Tries::default()),
-                Charged::User => (user > 0, 10_000, Tries { user: 1, ..Tries::default() }),
-                Charged::Infra => {
+                Charge::Nothing => (true, 0, RetryCounts::default()),
+                Charge::User => {
+                    (user > 0, 10_000, RetryCounts { user: 1, ..RetryCounts::default() })
+                }
+                Charge::Infra => {
                     let delay_ms = if cause == ExitCause::NodeLost { 0 } else { 10_000 };
-                    (infra > 0, delay_ms, Tries { infra: 1, ..Tries::default() })
+                    (infra > 0, delay_ms, RetryCounts { infra: 1, ..RetryCounts::default() })
                 }
-                Charged::Reclaim => {
-                    (preempted != Some(0), 0, Tries { reclaimed: 1, ..Tries::default() })
-                }
+                Charge::Preempted => (
+                    preempted != Some(0),
+                    0,
+                    RetryCounts { preempted: 1, ..RetryCounts::default() },
+                ),
             };
             let expected = if may_retry {
-                Verdict::Retry { after_ms: delay_ms, tries: counts }
+                RetryVerdict::Retry { delay_ms, counts }
             } else {
-                Verdict::End(TaskEnd::Failed)
+                RetryVerdict::Finish(TaskOutcome::Failed)
             };
             assert_eq!(verdict, expected, "{cause} with {infra}, {user}, {preempted:?}");
         }
@@ -88,8 +92,8 @@ fn every_cause_is_charged_to_its_own_budget() {
 }
 
 #[test]
-fn ends_map_to_terminal_states() {
-    for outcome in [TaskEnd::Succeeded, TaskEnd::Failed, TaskEnd::Cancelled] {
+fn outcomes_map_to_terminal_states() {
+    for outcome in [TaskOutcome::Succeeded, TaskOutcome::Failed, TaskOutcome::Cancelled] {
         assert!(outcome.state().is_terminal());
         assert_eq!(outcome.state().to_string(), format!("{outcome:?}"));
     }
@@ -111,12 +115,15 @@ fn a_rule_replaces_the_class_budget() {
         rule(CausePattern::Kind(ExitCause::OutOfMemory), 1),
         rule(CausePattern::Exactly(ExitCause::Exited(75)), 2),
     ];
-    let no_retries = Tries::default();
-    assert_eq!(decide(ExitCause::Exited(1), &policy, no_retries), Verdict::End(TaskEnd::Failed));
+    let no_retries = RetryCounts::default();
+    assert_eq!(
+        decide(ExitCause::Exited(1), &policy, no_retries),
+        RetryVerdict::Finish(TaskOutcome::Failed)
+    );
     // An exact rule takes precedence over a rule for the kind, regardless of their order.
     let mut counts = no_retries;
     for expected_delay_ms in [10_000, 20_000] {
-        let Verdict::Retry { after_ms: delay_ms, tries: new_counts } =
+        let RetryVerdict::Retry { delay_ms, counts: new_counts } =
             decide(ExitCause::Exited(75), &policy, counts)
         else {
             panic!("the rule allows two retries");
@@ -124,14 +131,17 @@ fn a_rule_replaces_the_class_budget() {
         assert_eq!(delay_ms, expected_delay_ms);
         counts = new_counts;
     }
-    assert_eq!(counts, Tries { rules: [0, 0, 2, 0, 0, 0, 0, 0], ..no_retries });
-    assert_eq!(decide(ExitCause::Exited(75), &policy, counts), Verdict::End(TaskEnd::Failed));
+    assert_eq!(counts, RetryCounts { rules: [0, 0, 2, 0, 0, 0, 0, 0], ..no_retries });
+    assert_eq!(
+        decide(ExitCause::Exited(75), &policy, counts),
+        RetryVerdict::Finish(TaskOutcome::Failed)
+    );
     // Another cause of the same class still has the whole class budget.
-    assert!(matches!(decide(ExitCause::Stalled, &policy, counts), Verdict::Retry { .. }));
-    let oom_rule_spent = Tries { rules: [0, 1, 0, 0, 0, 0, 0, 0], ..no_retries };
+    assert!(matches!(decide(ExitCause::Stalled, &policy, counts), RetryVerdict::Retry { .. }));
+    let oom_rule_spent = RetryCounts { rules: [0, 1, 0, 0, 0, 0, 0, 0], ..no_retries };
     assert_eq!(
         decide(ExitCause::OutOfMemory, &policy, oom_rule_spent),
-        Verdict::End(TaskEnd::Failed)
+        RetryVerdict::Finish(TaskOutcome::Failed)
     );
 }
 
@@ -139,10 +149,8 @@ fn a_rule_replaces_the_class_budget() {
 fn a_lost_node_is_retried_without_backoff() {
     let policy = RetryPolicy::default();
     let backoff_ms = |level, cause| {
-        let verdict = super::decide(FeatureLevel(level), cause, &policy, Tries::default());
-        let Verdict::Retry { after_ms: delay_ms, tries: counts } = verdict else {
-            panic!("{verdict:?}")
-        };
+        let verdict = super::decide(FeatureLevel(level), cause, &policy, RetryCounts::default());
+        let RetryVerdict::Retry { delay_ms, counts } = verdict else { panic!("{verdict:?}") };
         assert_eq!(counts.infra, 1);
         delay_ms
     };
@@ -161,29 +169,29 @@ fn rules_do_not_apply_to_final_causes_or_requested_stops() {
         ExitCause::Suspended,
     ];
     policy.rules = causes.iter().map(|cause| rule(CausePattern::Exactly(*cause), 9)).collect();
-    let counts = Tries::default();
-    let outcomes = [TaskEnd::Succeeded, TaskEnd::Cancelled, TaskEnd::Failed];
+    let counts = RetryCounts::default();
+    let outcomes = [TaskOutcome::Succeeded, TaskOutcome::Cancelled, TaskOutcome::Failed];
     for (cause, outcome) in causes.iter().zip(outcomes) {
-        assert_eq!(decide(*cause, &policy, counts), Verdict::End(outcome));
+        assert_eq!(decide(*cause, &policy, counts), RetryVerdict::Finish(outcome));
     }
     let suspended = decide(ExitCause::Suspended, &policy, counts);
-    assert_eq!(suspended, Verdict::Retry { after_ms: 0, tries: counts });
+    assert_eq!(suspended, RetryVerdict::Retry { delay_ms: 0, counts });
 }
 
 /// A job on spot machines may be preempted more often than its `u16` counter can count.
 #[test]
-fn a_million_preemptions_neither_end_nor_overflow() {
+fn a_million_preemptions_neither_fail_the_task_nor_overflow_its_counter() {
     let policy = RetryPolicy::default();
-    let mut counts = Tries::default();
+    let mut counts = RetryCounts::default();
     for _ in 0..1_000_000 {
-        let Verdict::Retry { after_ms: 0, tries: new_counts } =
+        let RetryVerdict::Retry { delay_ms: 0, counts: new_counts } =
             decide(ExitCause::Preempted, &policy, counts)
         else {
             panic!("retries after preemption are unlimited, and have no backoff");
         };
         counts = new_counts;
     }
-    assert_eq!(counts, Tries { reclaimed: u16::MAX, ..Tries::default() });
+    assert_eq!(counts, RetryCounts { preempted: u16::MAX, ..RetryCounts::default() });
 }
 
 #[test]
@@ -191,31 +199,34 @@ fn a_million_preemptions_neither_end_nor_overflow() {
 fn more_rules_than_counters_are_a_broken_invariant() {
     let pattern = CausePattern::Kind(ExitCause::Stalled);
     let policy = RetryPolicy { rules: vec![rule(pattern, 1); 9], ..RetryPolicy::default() };
-    let _ = decide(ExitCause::Stalled, &policy, Tries::default());
+    let _ = decide(ExitCause::Stalled, &policy, RetryCounts::default());
 }
 
 #[test]
 fn a_task_whose_code_is_lost_is_not_retried() {
     let code_lost = ExitCause::PrepareFailed(PrepareStep::CodeLost);
-    let verdict = decide(code_lost, &RetryPolicy::default(), Tries::default());
-    assert_eq!((verdict, code_lost.fault()), (Verdict::End(TaskEnd::Failed), Fault::Infra));
+    let verdict = decide(code_lost, &RetryPolicy::default(), RetryCounts::default());
+    assert_eq!(
+        (verdict, code_lost.fault()),
+        (RetryVerdict::Finish(TaskOutcome::Failed), Fault::Infra)
+    );
 }
 
 #[test]
 fn a_task_waits_for_the_key_of_its_secret_without_using_up_the_infra_budget() {
     let policy = RetryPolicy { infra: 0, ..RetryPolicy::default() };
-    let verdict = decide(SECRET_KEY_LOST, &policy, Tries::default());
-    assert!(matches!(verdict, Verdict::Retry { after_ms: 1.., .. }), "{verdict:?}");
+    let verdict = decide(SECRET_KEY_LOST, &policy, RetryCounts::default());
+    assert!(matches!(verdict, RetryVerdict::Retry { delay_ms: 1.., .. }), "{verdict:?}");
     assert_eq!(SECRET_KEY_LOST.fault(), Fault::Infra);
 }
 
 #[test]
 fn expired_registry_credentials_back_off_without_using_up_the_infra_budget() {
     let policy = RetryPolicy::default();
-    let mut counts = Tries::default();
+    let mut counts = RetryCounts::default();
     let mut delays_ms = Vec::new();
     for _ in 0..100 {
-        let Verdict::Retry { after_ms: delay_ms, tries: new_counts } =
+        let RetryVerdict::Retry { delay_ms, counts: new_counts } =
             decide(CREDENTIALS_EXPIRED, &policy, counts)
         else {
             panic!("the task has failed after {counts:?}");
@@ -227,11 +238,11 @@ fn expired_registry_credentials_back_off_without_using_up_the_infra_budget() {
 }
 
 #[test]
-fn tries_stay_small() {
-    assert!(std::mem::size_of::<Tries>() <= 24, "every task range stores one");
-    let bytes = minicbor::to_vec(Tries::default()).unwrap();
+fn retry_counts_are_small_in_memory_and_in_snapshots() {
+    assert!(std::mem::size_of::<RetryCounts>() <= 24, "every task range stores one");
+    let bytes = minicbor::to_vec(RetryCounts::default()).unwrap();
     assert!(bytes.len() <= 16, "{} bytes in every snapshot row", bytes.len());
-    assert_eq!(minicbor::decode::<Tries>(&bytes).unwrap(), Tries::default());
+    assert_eq!(minicbor::decode::<RetryCounts>(&bytes).unwrap(), RetryCounts::default());
 }
 
 fn any_cause() -> impl Strategy<Value = ExitCause> {
@@ -256,17 +267,17 @@ fn any_policy() -> impl Strategy<Value = RetryPolicy> {
             backoff_min_ms: first_ms.min(second_ms),
             backoff_max_ms: first_ms.max(second_ms),
             rules: rules.into_iter().map(|(pattern, limit)| rule(pattern, limit)).collect(),
-            healthy_ms: None,
+            reset_runtime_ms: None,
         },
     )
 }
 
 /// Pairs every counter with its limit.
-fn counters(counts: Tries, policy: &RetryPolicy) -> Vec<(u16, u16)> {
+fn counters_with_limits(counts: RetryCounts, policy: &RetryPolicy) -> Vec<(u16, u16)> {
     let mut counters = vec![
         (counts.infra, policy.infra),
         (counts.user, policy.user),
-        (counts.reclaimed, policy.preempted.unwrap_or(u16::MAX)),
+        (counts.preempted, policy.preempted.unwrap_or(u16::MAX)),
     ];
     let limits = policy.rules.iter().map(|rule| rule.limit).chain(std::iter::repeat(0));
     counters.extend(counts.rules.into_iter().zip(limits));
@@ -277,20 +288,20 @@ proptest! {
     /// No sequence of causes exceeds a budget, each retry is charged to one budget, and the backoff
     /// of each budget rises from the minimum to the maximum.
     #[test]
-    fn budgets_hold_and_waits_rise(
+    fn budgets_are_never_exceeded_and_backoffs_never_shrink(
         policy in any_policy(),
         causes in prop::collection::vec(any_cause(), 1..60),
     ) {
-        let mut counts = Tries::default();
+        let mut counts = RetryCounts::default();
         // One entry for each of the three fault classes, and one for each rule.
         let mut longest_delays_ms = [0u64; 3 + RETRY_RULES_MAX];
         for cause in causes {
             let verdict = decide(cause, &policy, counts);
-            let Verdict::Retry { after_ms: delay_ms, tries: new_counts } = verdict else {
+            let RetryVerdict::Retry { delay_ms, counts: new_counts } = verdict else {
                 continue;
             };
-            let old_counters = counters(counts, &policy);
-            let new_counters = counters(new_counts, &policy);
+            let old_counters = counters_with_limits(counts, &policy);
+            let new_counters = counters_with_limits(new_counts, &policy);
             let has_changed = |index: &usize| new_counters[*index] != old_counters[*index];
             let charged_budgets: Vec<usize> = (0..new_counters.len()).filter(has_changed).collect();
             // A resize is treated like a stop that a user requested.

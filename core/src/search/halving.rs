@@ -23,12 +23,12 @@ pub struct Halving {
     pub factor: u32,
     /// Whether a trial that is not promoted is paused rather than stopped.
     #[n(2)]
-    pub pauses: bool,
+    pub pauses_trials: bool,
 }
 
 impl Halving {
     /// The number of rungs at or below a step.
-    pub(super) fn rungs_at(self, step: u64) -> usize {
+    pub(super) fn rungs_reached_at(self, step: u64) -> usize {
         let next_rung_step = |step: &u64| step.checked_mul(self.factor.into());
         let rung_steps = std::iter::successors(Some(u64::from(self.min_steps)), next_rung_step);
         rung_steps.take(SEARCH_RUNGS_MAX).take_while(|rung_step| *rung_step <= step).count()
@@ -41,7 +41,7 @@ impl Trial {
         match self.status {
             TrialStatus::Failed | TrialStatus::Cancelled => true,
             TrialStatus::Completed => !self.has_result(),
-            TrialStatus::Stopped => self.rungs.last().is_some_and(|score| !score.is_finite()),
+            TrialStatus::Stopped => self.rung_scores.last().is_some_and(|score| !score.is_finite()),
             TrialStatus::Active | TrialStatus::Paused => false,
         }
     }
@@ -50,28 +50,29 @@ impl Trial {
 impl Search {
     /// Records a trial's report. Returns the trials that the report has promoted, paused or
     /// stopped; the new status of each is the decision.
-    pub fn report(
+    pub fn record_report(
         &mut self,
         objective: &Objective,
         task: TaskIndex,
         report: &TrialReport,
     ) -> Vec<TaskIndex> {
         let Some(trial) = self.trials.get_mut(&task) else { return Vec::new() };
-        trial.last = report.last.or(trial.last);
+        trial.last_observation = report.last_observation.or(trial.last_observation);
         if mutant!("rung_judged_again") {
-            trial.rungs.clear();
+            trial.rung_scores.clear();
         }
-        let new_rungs = trial.rungs.len()..report.rungs.len().min(SEARCH_RUNGS_MAX);
+        let new_rungs = trial.rung_scores.len()..report.rung_scores.len().min(SEARCH_RUNGS_MAX);
         let needs_decision = trial.status == TrialStatus::Active && !new_rungs.is_empty();
         let Some(halving) = objective.halving.filter(|_| needs_decision) else { return Vec::new() };
-        trial.rungs.extend(&report.rungs[new_rungs.clone()]);
+        trial.rung_scores.extend(&report.rung_scores[new_rungs.clone()]);
         // The work up to the highest new rung is already done, so the trial passes all lower rungs.
         // A finished trial also passes the highest.
-        trial.passed = new_rungs.end as u8 - u8::from(!report.is_finished);
+        trial.rungs_passed = new_rungs.end as u8 - u8::from(!report.is_finished);
         if !report.is_finished {
             trial.status = TrialStatus::Paused;
         }
-        let may_stay_paused = halving.pauses && report.rungs[new_rungs.end - 1].is_finite();
+        let may_stay_paused =
+            halving.pauses_trials && report.rung_scores[new_rungs.end - 1].is_finite();
         let mut decided_trials: Vec<_> =
             new_rungs.flat_map(|rung| self.promote(objective, halving, rung)).collect();
         let unpromoted_trial =
@@ -85,20 +86,20 @@ impl Search {
     }
 
     /// Promotes paused trials into the slots that disqualified trials have freed, and returns them.
-    pub fn fill_places(&mut self, objective: &Objective) -> Vec<TaskIndex> {
-        let Some(halving) = objective.halving.filter(|halving| halving.pauses) else {
+    pub fn fill_freed_slots(&mut self, objective: &Objective) -> Vec<TaskIndex> {
+        let Some(halving) = objective.halving.filter(|halving| halving.pauses_trials) else {
             return Vec::new();
         };
         let disqualified = self.trials.iter().filter(|(_, trial)| trial.is_disqualified());
-        let rung_count = disqualified.map(|(_, trial)| trial.rungs.len()).max().unwrap_or(0);
+        let rung_count = disqualified.map(|(_, trial)| trial.rung_scores.len()).max().unwrap_or(0);
         (0..rung_count).flat_map(|rung| self.promote(objective, halving, rung)).collect()
     }
 
     /// Promotes the trials that are paused at a rung and are among its best, and returns them.
     fn promote(&mut self, objective: &Objective, halving: Halving, rung: usize) -> Vec<TaskIndex> {
         let loss_at_rung = |trial: &Trial| {
-            let score = *trial.rungs.get(rung)?;
-            Some(if trial.is_disqualified() { u64::MAX } else { objective.cost(score) })
+            let score = *trial.rung_scores.get(rung)?;
+            Some(if trial.is_disqualified() { u64::MAX } else { objective.loss(score) })
         };
         let mut ranked_trials: Vec<_> = self
             .trials
@@ -109,7 +110,9 @@ impl Search {
         let slot_count = (ranked_trials.len() / halving.factor.max(2) as usize).max(1);
         let used_slots = ranked_trials
             .iter()
-            .filter(|(.., trial)| usize::from(trial.passed) > rung && !trial.is_disqualified())
+            .filter(|(.., trial)| {
+                usize::from(trial.rungs_passed) > rung && !trial.is_disqualified()
+            })
             .count();
         let (cutoff_loss, ..) = ranked_trials[slot_count - 1];
         let mut promoted_trials = Vec::new();
@@ -117,19 +120,19 @@ impl Search {
             ranked_trials.iter().take_while(|(loss, ..)| *loss <= cutoff_loss)
         {
             let is_waiting =
-                trial.status == TrialStatus::Paused && usize::from(trial.passed) == rung;
+                trial.status == TrialStatus::Paused && usize::from(trial.rungs_passed) == rung;
             // Whether the best trial without a slot is just as good.
             let is_tied =
                 ranked_trials.get(slot_count).is_some_and(|(next_loss, ..)| next_loss == loss);
             let has_slot = !is_tied || used_slots + promoted_trials.len() < slot_count;
-            if is_waiting && has_slot && trial.rungs[rung].is_finite() {
+            if is_waiting && has_slot && trial.rung_scores[rung].is_finite() {
                 promoted_trials.push(*task);
             }
         }
         for task in &promoted_trials {
             if let Some(trial) = self.trials.get_mut(task) {
                 trial.status = TrialStatus::Active;
-                trial.passed += 1;
+                trial.rungs_passed += 1;
             }
         }
         promoted_trials

@@ -10,11 +10,11 @@ mod objective;
 mod tests;
 
 pub use halving::Halving;
-pub use objective::{Objective, Observation, Score, TrialReport};
+pub use objective::{MetricObservation, Objective, Score, TrialReport};
 
-use crate::limits::{SEARCH_DRAWS_MAX, SEARCH_UNREPORTED_MAX};
-use crate::state::{Job, Phase, State};
-use crate::table::Ordered;
+use crate::limits::{SEARCH_SAMPLES_MAX, TRIALS_WITHOUT_METRIC_MAX};
+use crate::state::{Job, State, TaskPhase};
+use crate::table::OrderedMap;
 use minicbor::{Decode, Encode};
 use std::cmp::Reverse;
 use yard_common::gpu::GPU_PARTS;
@@ -29,7 +29,7 @@ pub const GPU_HOUR: u64 = GPU_PARTS as u64 * 3_600_000;
 pub struct SearchPolicy {
     /// The names of the parameters.
     #[n(0)]
-    pub names: Vec<Box<str>>,
+    pub parameter_names: Vec<Box<str>>,
     /// The metric that ranks the trials, and the early-stopping rule.
     #[n(1)]
     pub objective: Objective,
@@ -41,7 +41,7 @@ pub struct SearchPolicy {
     pub extends: Option<JobId>,
     /// The coordinator memory of its trials, which counts toward the owner's quota.
     #[n(4)]
-    pub bytes: u64,
+    pub memory_bytes: u64,
 }
 
 /// The state of a search.
@@ -49,22 +49,22 @@ pub struct SearchPolicy {
 pub struct Search {
     /// The trials that have parameters, including those of the searches that it extends.
     #[n(0)]
-    pub trials: Ordered<TaskIndex, Trial>,
+    pub trials: OrderedMap<TaskIndex, Trial>,
     /// The GPU time of its finished attempts; see [`GPU_HOUR`] for the unit.
     #[n(1)]
     pub gpu_time: u64,
     /// Why its unfinished trials were canceled, if they were.
     #[n(2)]
-    pub abort: Option<Abort>,
+    pub abort_reason: Option<AbortReason>,
 }
 
 /// Why a search finishes before all its trials have run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
-pub enum Abort {
+pub enum AbortReason {
     /// The search has used up its GPU-hours.
     #[n(0)]
-    Budget,
+    GpuTimeExhausted,
     /// Several trials completed, and none has reported the metric.
     #[n(1)]
     NoMetric,
@@ -78,19 +78,19 @@ pub struct Trial {
     pub job: JobId,
     /// The value of each parameter, in the order of [`SearchPolicy::parameter_names`].
     #[n(1)]
-    pub values: Vec<Box<str>>,
+    pub parameter_values: Vec<Box<str>>,
     /// Its status.
     #[n(2)]
     pub status: TrialStatus,
     /// Its score at each rung that it has reached. Later attempts do not change these.
     #[n(3)]
-    pub rungs: Vec<Score>,
+    pub rung_scores: Vec<Score>,
     /// The number of rungs from which it was promoted.
     #[n(4)]
-    pub passed: u8,
+    pub rungs_passed: u8,
     /// Its latest metric value: at its last rung, or at the end of its last attempt.
     #[n(5)]
-    pub last: Option<Observation>,
+    pub last_observation: Option<MetricObservation>,
     /// Whether it was paused and had no checkpoint to resume from.
     #[n(6)]
     pub lacks_checkpoint: bool,
@@ -122,13 +122,13 @@ pub enum TrialStatus {
 
 /// The parameters that the leader has sampled for a trial.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Draw {
+pub struct SampledParameters {
     /// The task of the trial.
     #[n(0)]
     pub task: TaskIndex,
     /// The value of each parameter, in the order of [`SearchPolicy::parameter_names`].
     #[n(1)]
-    pub values: Vec<Box<str>>,
+    pub parameter_values: Vec<Box<str>>,
 }
 
 impl From<&search::Search> for SearchPolicy {
@@ -136,16 +136,16 @@ impl From<&search::Search> for SearchPolicy {
         let halving = spec.early_stop.as_ref().map(|early_stop| Halving {
             min_steps: early_stop.min_steps.get(),
             factor: early_stop.factor.get(),
-            pauses: early_stop.pause,
+            pauses_trials: early_stop.pause,
         });
         let metric = spec.metric.as_str().into();
         let maximizes = spec.goal == Goal::Max;
         SearchPolicy {
-            names: spec.params.iter().map(|param| param.name.as_str().into()).collect(),
+            parameter_names: spec.params.iter().map(|param| param.name.as_str().into()).collect(),
             objective: Objective { metric, maximizes, halving },
             gpu_time_max: spec.max_gpu_hours.map(|hours| (hours.get() * GPU_HOUR as f64) as u64),
             extends: spec.extends,
-            bytes: spec.bytes(),
+            memory_bytes: spec.bytes(),
         }
     }
 }
@@ -158,11 +158,11 @@ impl Trial {
         let rung_scores = Vec::new();
         Trial {
             job,
-            values: parameter_values,
+            parameter_values,
             status,
-            rungs: rung_scores,
-            passed: 0,
-            last: None,
+            rung_scores,
+            rungs_passed: 0,
+            last_observation: None,
             lacks_checkpoint: false,
         }
     }
@@ -171,20 +171,20 @@ impl Trial {
     #[must_use]
     pub fn has_result(&self) -> bool {
         self.status == TrialStatus::Completed
-            && self.last.is_some_and(|observation| observation.score.is_finite())
+            && self.last_observation.is_some_and(|observation| observation.score.is_finite())
     }
 
     /// A key that sorts the best trial first: trials with a result, then those that reached the
     /// most rungs, each by score. Trials that failed or have no finite score come last.
     fn sort_key(&self, objective: &Objective) -> impl Ord + use<> {
-        let is_usable = |observation: &Observation| {
+        let is_usable = |observation: &MetricObservation| {
             observation.score.is_finite() && self.status != TrialStatus::Failed
         };
-        let last_observation = self.last.filter(is_usable);
-        let rungs_reached = if self.has_result() { usize::MAX } else { self.rungs.len() };
+        let last_observation = self.last_observation.filter(is_usable);
+        let rungs_reached = if self.has_result() { usize::MAX } else { self.rung_scores.len() };
         Reverse(
             last_observation
-                .map(|observation| (rungs_reached, Reverse(objective.cost(observation.score)))),
+                .map(|observation| (rungs_reached, Reverse(objective.loss(observation.score)))),
         )
     }
 }
@@ -201,7 +201,7 @@ impl Search {
 
     /// The number of trials with a status.
     #[must_use]
-    pub fn count(&self, status: TrialStatus) -> u32 {
+    pub fn count_with_status(&self, status: TrialStatus) -> u32 {
         self.trials.iter().filter(|(_, trial)| trial.status == status).count() as u32
     }
 }
@@ -210,7 +210,7 @@ impl Job {
     /// The settings and the trials of the job, if it is a search.
     #[must_use]
     pub fn as_search(&self) -> Option<(&SearchPolicy, &Search)> {
-        self.plan.search.as_deref().zip(self.search.as_deref())
+        self.compiled.search.as_deref().zip(self.search.as_deref())
     }
 
     /// The trial of a task, once it has parameters.
@@ -228,7 +228,7 @@ impl Job {
 
     /// Whether the search blocks a task, until it has parameters or is promoted.
     #[must_use]
-    pub fn awaits_search(&self, task: TaskIndex) -> bool {
+    pub fn is_blocked_by_search(&self, task: TaskIndex) -> bool {
         self.search.is_some()
             && self.trial(task).is_none_or(|trial| trial.status == TrialStatus::Paused)
     }
@@ -236,17 +236,19 @@ impl Job {
     /// The trials that need parameters now. They are sampled as late as possible, so that the
     /// sampler knows as many results as possible.
     #[must_use]
-    pub fn trials_to_draw(&self) -> Vec<TaskIndex> {
-        let Some(search) = self.search.as_ref().filter(|_| !self.waits.any()) else {
+    pub fn trials_to_sample(&self) -> Vec<TaskIndex> {
+        let Some(search) = self.search.as_ref().filter(|_| !self.blockers.is_blocking()) else {
             return Vec::new();
         };
-        let running_max = self.plan.array.as_ref().and_then(|array| array.running_max);
-        let free_slots =
-            running_max.unwrap_or(u32::MAX).saturating_sub(search.count(TrialStatus::Active));
-        let blocked_ranges = self.tasks.iter().filter(|(_, status)| status.phase == Phase::Blocked);
+        let running_max = self.compiled.array.as_ref().and_then(|array| array.running_max);
+        let free_slots = running_max
+            .unwrap_or(u32::MAX)
+            .saturating_sub(search.count_with_status(TrialStatus::Active));
+        let blocked_ranges =
+            self.tasks.iter().filter(|(_, status)| status.phase == TaskPhase::Blocked);
         let blocked_tasks = blocked_ranges.flat_map(|(range, _)| range.indices());
         let unsampled_tasks = blocked_tasks.filter(|task| !search.trials.contains(task));
-        unsampled_tasks.take(SEARCH_DRAWS_MAX.min(free_slots as usize)).collect()
+        unsampled_tasks.take(SEARCH_SAMPLES_MAX.min(free_slots as usize)).collect()
     }
 }
 
@@ -259,8 +261,8 @@ impl State {
             .iter()
             .filter_map(|(_, status)| self.allocations.get(status.phase.allocation()?));
         let running_gpu_times = allocations.map(|allocation| {
-            let elapsed_ms = now_ms.saturating_sub(allocation.granted_ms);
-            allocation.holding().gpu_parts.saturating_mul(elapsed_ms)
+            let elapsed_ms = now_ms.saturating_sub(allocation.granted_at_ms);
+            allocation.quota_usage().gpu_parts.saturating_mul(elapsed_ms)
         });
         let finished_gpu_time = job.search.as_ref().map_or(0, |search| search.gpu_time);
         running_gpu_times.fold(finished_gpu_time, u64::saturating_add)
@@ -268,18 +270,18 @@ impl State {
 
     /// Why a search must cancel its unfinished trials now; `None` if it continues.
     #[must_use]
-    pub fn abort_due(&self, job: &Job, now_ms: u64) -> Option<Abort> {
-        let is_unfinished = job.tasks.counts().ended() < job.tasks.range().len;
+    pub fn due_abort_reason(&self, job: &Job, now_ms: u64) -> Option<AbortReason> {
+        let is_unfinished = job.tasks.counts().finished() < job.tasks.range().len;
         let (policy, search) =
-            job.as_search().filter(|(_, search)| is_unfinished && search.abort.is_none())?;
+            job.as_search().filter(|(_, search)| is_unfinished && search.abort_reason.is_none())?;
         if policy
             .gpu_time_max
             .is_some_and(|gpu_time_max| self.gpu_time(job, now_ms) >= gpu_time_max)
         {
-            return Some(Abort::Budget);
+            return Some(AbortReason::GpuTimeExhausted);
         }
-        let lacks_metric = search.trials.iter().all(|(_, trial)| trial.last.is_none())
-            && search.count(TrialStatus::Completed) >= SEARCH_UNREPORTED_MAX;
-        lacks_metric.then_some(Abort::NoMetric)
+        let lacks_metric = search.trials.iter().all(|(_, trial)| trial.last_observation.is_none())
+            && search.count_with_status(TrialStatus::Completed) >= TRIALS_WITHOUT_METRIC_MAX;
+        lacks_metric.then_some(AbortReason::NoMetric)
     }
 }

@@ -26,7 +26,7 @@ pub struct Score(#[n(0)] u64);
 
 /// A value of the metric at one training step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Observation {
+pub struct MetricObservation {
     /// The training step.
     #[n(0)]
     pub step: u64,
@@ -40,10 +40,10 @@ pub struct Observation {
 pub struct TrialReport {
     /// For each rung that the attempt has reached, its first score at or after the rung's step.
     #[n(0)]
-    pub rungs: Vec<Score>,
+    pub rung_scores: Vec<Score>,
     /// The attempt's latest metric value.
     #[n(1)]
-    pub last: Option<Observation>,
+    pub last_observation: Option<MetricObservation>,
     /// Whether the training is over, so that stopping it would save nothing.
     #[n(2)]
     pub is_finished: bool,
@@ -59,21 +59,21 @@ impl Score {
 
     /// The metric value.
     #[must_use]
-    pub fn get(self) -> f64 {
+    pub fn to_f64(self) -> f64 {
         f64::from_bits(self.0)
     }
 
     /// Whether it is neither NaN nor infinite.
     #[must_use]
     pub fn is_finite(self) -> bool {
-        self.get().is_finite()
+        self.to_f64().is_finite()
     }
 }
 
 impl Objective {
     /// Maps a score to an integer that is lower for a better score. NaN and both infinities are the
     /// worst.
-    pub(super) fn cost(&self, score: Score) -> u64 {
+    pub(super) fn loss(&self, score: Score) -> u64 {
         const SIGN_BIT: u64 = 1 << 63;
         if !score.is_finite() {
             return u64::MAX;
@@ -88,13 +88,13 @@ impl Objective {
 impl TrialReport {
     /// Records a metric value. Returns whether the report must be sent now, because the value is
     /// the first one or reaches a new rung.
-    pub fn observe(&mut self, objective: &Objective, observation: Observation) -> bool {
+    pub fn observe(&mut self, objective: &Objective, observation: MetricObservation) -> bool {
         let rungs_reached =
-            objective.halving.map_or(0, |halving| halving.rungs_at(observation.step));
-        let is_new_rung = rungs_reached > self.rungs.len();
+            objective.halving.map_or(0, |halving| halving.rungs_reached_at(observation.step));
+        let is_new_rung = rungs_reached > self.rung_scores.len();
         if is_new_rung {
-            self.rungs.resize(rungs_reached, observation.score);
+            self.rung_scores.resize(rungs_reached, observation.score);
         }
-        self.last.replace(observation).is_none() || is_new_rung
+        self.last_observation.replace(observation).is_none() || is_new_rung
     }
 }

@@ -14,7 +14,7 @@ struct ModelTrial {
 }
 
 fn objective(factor: u32, pauses: bool, maximizes: bool) -> Objective {
-    let halving = Some(Halving { min_steps: 1, factor, pauses });
+    let halving = Some(Halving { min_steps: 1, factor, pauses_trials: pauses });
     Objective { metric: "loss".into(), maximizes, halving }
 }
 
@@ -25,7 +25,7 @@ fn default_objective() -> Objective {
     objective(3, pauses, maximizes)
 }
 
-fn search(trial_count: u32) -> Search {
+fn search_with_trials(trial_count: u32) -> Search {
     let mut search = Search::default();
     for task in 0..trial_count {
         search.trials.insert(task, Trial::new(JobId(0), Vec::new()));
@@ -34,9 +34,9 @@ fn search(trial_count: u32) -> Search {
 }
 
 /// The first report of an attempt.
-fn report(objective: &Objective, step: u64, value: f64) -> TrialReport {
+fn first_report(objective: &Objective, step: u64, value: f64) -> TrialReport {
     let mut report = TrialReport::default();
-    assert!(report.observe(objective, Observation { step, score: Score::new(value) }));
+    assert!(report.observe(objective, MetricObservation { step, score: Score::new(value) }));
     report
 }
 
@@ -75,7 +75,7 @@ fn oracle(trials: &mut [ModelTrial], reporter_index: usize, loss: f64, halving: 
             }
         }
     }
-    if trials[reporter_index].status == Paused && !(halving.pauses && loss.is_finite()) {
+    if trials[reporter_index].status == Paused && !(halving.pauses_trials && loss.is_finite()) {
         trials[reporter_index].status = Stopped;
     }
 }
@@ -91,14 +91,14 @@ proptest! {
         ]), 0..150),
     ) {
         let objective = objective(factor, pauses, maximizes);
-        let mut search = search(24);
+        let mut search = search_with_trials(24);
         let new_trial = ModelTrial { losses: Vec::new(), status: Active, rungs_passed: 0 };
         let mut model = vec![new_trial; 24];
         for (task, value) in reports {
             let ModelTrial { status, rungs_passed, .. } = model[task as usize];
-            let report = report(&objective, u64::from(factor).pow(rungs_passed as u32), value);
-            search.report(&objective, task, &report);
-            let decided_trials = search.report(&objective, task, &report);
+            let report = first_report(&objective, u64::from(factor).pow(rungs_passed as u32), value);
+            search.record_report(&objective, task, &report);
+            let decided_trials = search.record_report(&objective, task, &report);
             prop_assert!(decided_trials.is_empty(), "a repeated report decides nothing");
             if status == Active {
                 let loss = if maximizes { -value } else { value };
@@ -106,37 +106,44 @@ proptest! {
             }
             for ((_, trial), expected) in search.trials.iter().zip(&model) {
                 prop_assert_eq!(trial.status, expected.status);
-                prop_assert_eq!(usize::from(trial.passed), expected.rungs_passed);
+                prop_assert_eq!(usize::from(trial.rungs_passed), expected.rungs_passed);
             }
         }
     }
 }
 
 #[test]
-fn a_flat_metric_promotes_the_usual_share() {
+fn a_flat_metric_promotes_one_trial_in_factor() {
     let objective = default_objective();
-    let mut search = search(30);
+    let mut search = search_with_trials(30);
     for task in 0..30 {
-        search.report(&objective, task, &report(&objective, 1, 0.1));
+        search.record_report(&objective, task, &first_report(&objective, 1, 0.1));
     }
-    assert_eq!(search.count(Active), 10);
+    assert_eq!(search.count_with_status(Active), 10);
 }
 
 #[test]
-fn only_the_highest_rung_of_an_unfinished_trial_decides() {
+fn a_trial_can_be_stopped_only_at_its_highest_rung_and_only_if_unfinished() {
     let objective = default_objective();
-    let mut search = search(3);
-    search.report(&objective, 0, &report(&objective, 1, 0.1));
-    search.report(&objective, 1, &report(&objective, 500, 0.2));
-    search.report(&objective, 2, &TrialReport { is_finished: true, ..report(&objective, 9, 0.3) });
-    assert_eq!(search.trials.iter().map(|(_, trial)| trial.passed).collect::<Vec<_>>(), [1, 6, 3]);
-    assert_eq!(search.count(Active), 3);
+    let mut search = search_with_trials(3);
+    search.record_report(&objective, 0, &first_report(&objective, 1, 0.1));
+    search.record_report(&objective, 1, &first_report(&objective, 500, 0.2));
+    search.record_report(
+        &objective,
+        2,
+        &TrialReport { is_finished: true, ..first_report(&objective, 9, 0.3) },
+    );
+    assert_eq!(
+        search.trials.iter().map(|(_, trial)| trial.rungs_passed).collect::<Vec<_>>(),
+        [1, 6, 3]
+    );
+    assert_eq!(search.count_with_status(Active), 3);
 }
 
 #[test]
-fn results_rank_before_stopped_trials_and_those_before_failures() {
+fn completed_trials_rank_first_then_stopped_then_failed_ones() {
     let objective = default_objective();
-    let mut search = search(7);
+    let mut search = search_with_trials(7);
     let outcomes = [
         (Failed, 9, 0.0),
         (Completed, 9, f64::NAN),
@@ -146,7 +153,7 @@ fn results_rank_before_stopped_trials_and_those_before_failures() {
         (Completed, 3, 0.8),
     ];
     for (task, (status, step, value)) in (0..).zip(outcomes) {
-        search.report(&objective, task, &report(&objective, step, value));
+        search.record_report(&objective, task, &first_report(&objective, step, value));
         search.trials.get_mut(&task).unwrap().status = status;
     }
     let ranked_tasks: Vec<_> = search.ranking(&objective).iter().map(|(task, _)| *task).collect();

@@ -1,7 +1,7 @@
 //! Fair share: the usage of each workspace and user as an exponential moving average, in integers.
 
 use super::Sharing;
-use crate::state::{Holding, Payers};
+use crate::state::{QuotaSubjects, QuotaUsage};
 use minicbor::{Decode, Encode};
 use yard_common::gpu::GPU_PARTS;
 use yard_common::id::{PrincipalId, WorkspaceId};
@@ -9,9 +9,9 @@ use yard_common::id::{PrincipalId, WorkspaceId};
 /// The [`fair_share_cost`] of one GPU, or of 16 CPUs.
 pub const GPU_COST: u64 = 80_000;
 /// Fractional bits of an average, so that an update after a millisecond is not lost to rounding.
-const AVERAGE_BITS: u32 = 26;
+const AVERAGE_FRACTION_BITS: u32 = 26;
 /// Fractional bits of a decay factor.
-const FACTOR_BITS: u32 = 60;
+const FACTOR_FRACTION_BITS: u32 = 60;
 /// The natural logarithm of 2, with `FACTOR_FRACTION_BITS` fractional bits.
 const LN_2: u128 = 799_144_290_325_165_979;
 
@@ -20,7 +20,7 @@ pub type AccountKey = (WorkspaceId, Option<PrincipalId>);
 
 /// The fair-share cost of a set of resources.
 #[must_use]
-pub fn cost(usage: &Holding) -> u64 {
+pub fn fair_share_cost(usage: &QuotaUsage) -> u64 {
     let gpu_cost = usage.gpu_parts.saturating_mul(GPU_COST / u64::from(GPU_PARTS));
     let cpu_cost = usage.amounts.cpu_milli.saturating_mul(GPU_COST / 16_000);
     gpu_cost.saturating_add(cpu_cost)
@@ -28,35 +28,37 @@ pub fn cost(usage: &Holding) -> u64 {
 
 /// The usage of a workspace or user.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Account {
+pub struct UsageAccount {
     /// The fair-share cost of its running attempts.
     #[n(0)]
-    pub running: u64,
+    pub running_cost: u64,
     /// The moving average of `running_cost` at `updated_at_ms`, in fixed point.
     #[n(1)]
-    average: u64,
+    average_fixed_point: u64,
     #[n(2)]
-    updated_ms: u64,
+    updated_at_ms: u64,
     /// When aging last promoted a job of this user and that job started, in cluster time.
     #[n(3)]
-    pub promoted_ms: u64,
+    pub promoted_at_ms: u64,
 }
 
-impl Account {
+impl UsageAccount {
     /// The moving average of the account's running cost.
     #[must_use]
-    pub fn average(&self, now_ms: u64, half_life_ms: u64) -> u64 {
-        self.advanced(now_ms, half_life_ms).average >> AVERAGE_BITS
+    pub fn average_cost(&self, now_ms: u64, half_life_ms: u64) -> u64 {
+        self.advanced_to(now_ms, half_life_ms).average_fixed_point >> AVERAGE_FRACTION_BITS
     }
 
     /// The account with its moving average updated to `now_ms`.
-    pub(crate) fn advanced(&self, now_ms: u64, half_life_ms: u64) -> Account {
-        let decay_factor = decay(now_ms.saturating_sub(self.updated_ms), half_life_ms);
-        let running_fixed_point = u128::from(self.running.saturating_mul(1 << AVERAGE_BITS));
-        let weighted_sum = u128::from(self.average) * decay_factor
-            + running_fixed_point * ((1 << FACTOR_BITS) - decay_factor);
-        let rounded_average = ((weighted_sum + (1 << (FACTOR_BITS - 1))) >> FACTOR_BITS) as u64;
-        Account { average: rounded_average, updated_ms: now_ms, ..*self }
+    pub(crate) fn advanced_to(&self, now_ms: u64, half_life_ms: u64) -> UsageAccount {
+        let decay_factor = decay(now_ms.saturating_sub(self.updated_at_ms), half_life_ms);
+        let running_fixed_point =
+            u128::from(self.running_cost.saturating_mul(1 << AVERAGE_FRACTION_BITS));
+        let weighted_sum = u128::from(self.average_fixed_point) * decay_factor
+            + running_fixed_point * ((1 << FACTOR_FRACTION_BITS) - decay_factor);
+        let rounded_average =
+            ((weighted_sum + (1 << (FACTOR_FRACTION_BITS - 1))) >> FACTOR_FRACTION_BITS) as u64;
+        UsageAccount { average_fixed_point: rounded_average, updated_at_ms: now_ms, ..*self }
     }
 }
 
@@ -84,7 +86,7 @@ impl Entitlement {
     /// Whether a workspace's total usage is within the guarantee. The GPU guarantee, if there is
     /// one, applies to jobs with GPUs. The CPU guarantee applies to all others.
     #[must_use]
-    pub fn covers(&self, total_usage: &Holding, uses_gpus: bool) -> bool {
+    pub fn covers(&self, total_usage: &QuotaUsage, uses_gpus: bool) -> bool {
         if uses_gpus && self.gpu_parts > 0 {
             total_usage.gpu_parts <= self.gpu_parts
         } else {
@@ -102,7 +104,7 @@ impl Sharing {
 
     /// The account with this key, or an empty one if no job has been charged to it.
     #[must_use]
-    pub fn account(&self, key: AccountKey) -> Account {
+    pub fn account(&self, key: AccountKey) -> UsageAccount {
         self.accounts.get(&key).copied().unwrap_or_default()
     }
 
@@ -110,15 +112,25 @@ impl Sharing {
     #[must_use]
     pub fn usage(&self, key: AccountKey, now_ms: u64) -> u64 {
         let account = self.account(key);
-        account.average(now_ms, self.settings.half_life_ms).saturating_add(account.running)
+        account
+            .average_cost(now_ms, self.settings.half_life_ms)
+            .saturating_add(account.running_cost)
     }
 
     /// Updates the running cost of a job's two accounts: that of its workspace and that of its
     /// owner.
-    pub(crate) fn charge(&mut self, payers: &Payers, now_ms: u64, update: impl Fn(u64) -> u64) {
+    pub(crate) fn update_running_cost(
+        &mut self,
+        payers: &QuotaSubjects,
+        now_ms: u64,
+        update: impl Fn(u64) -> u64,
+    ) {
         for key in [(payers.workspace, None), (payers.workspace, Some(payers.owner))] {
-            let account = self.account(key).advanced(now_ms, self.settings.half_life_ms);
-            self.accounts.insert(key, Account { running: update(account.running), ..account });
+            let account = self.account(key).advanced_to(now_ms, self.settings.half_life_ms);
+            self.accounts.insert(
+                key,
+                UsageAccount { running_cost: update(account.running_cost), ..account },
+            );
         }
     }
 }
@@ -128,12 +140,12 @@ impl Sharing {
 fn decay(elapsed_ms: u64, half_life_ms: u64) -> u128 {
     let exponent = LN_2 * u128::from(elapsed_ms % half_life_ms) / u128::from(half_life_ms);
     let mut sum = 0;
-    let mut term = 1u128 << FACTOR_BITS;
+    let mut term = 1u128 << FACTOR_FRACTION_BITS;
     let mut term_index = 0;
     while term > 0 {
         sum = if term_index % 2 == 0 { sum + term } else { sum - term };
         term_index += 1;
-        term = ((term * exponent) >> FACTOR_BITS) / term_index;
+        term = ((term * exponent) >> FACTOR_FRACTION_BITS) / term_index;
     }
     sum >> (elapsed_ms / half_life_ms).min(127)
 }
@@ -146,20 +158,21 @@ mod tests {
 
     #[test]
     fn usage_approaches_the_running_cost_and_then_halves() {
-        let busy_account = Account { running: 1_000_000, ..Account::default() };
-        assert_eq!(busy_account.average(WEEK_MS / 2, WEEK_MS), 292_893);
-        assert_eq!(busy_account.average(u64::MAX, WEEK_MS), 1_000_000);
-        let idle_account = Account { running: 0, ..busy_account.advanced(WEEK_MS, WEEK_MS) };
-        assert_eq!(idle_account.average(3 * WEEK_MS, WEEK_MS), 125_000);
+        let busy_account = UsageAccount { running_cost: 1_000_000, ..UsageAccount::default() };
+        assert_eq!(busy_account.average_cost(WEEK_MS / 2, WEEK_MS), 292_893);
+        assert_eq!(busy_account.average_cost(u64::MAX, WEEK_MS), 1_000_000);
+        let idle_account =
+            UsageAccount { running_cost: 0, ..busy_account.advanced_to(WEEK_MS, WEEK_MS) };
+        assert_eq!(idle_account.average_cost(3 * WEEK_MS, WEEK_MS), 125_000);
     }
 
     #[test]
-    fn frequent_updates_lose_nothing() {
-        let busy_account = Account { running: 8 * GPU_COST, ..Account::default() };
+    fn frequent_updates_accumulate_no_rounding_error() {
+        let busy_account = UsageAccount { running_cost: 8 * GPU_COST, ..UsageAccount::default() };
         let updated_account =
-            (0..100_000).fold(busy_account, |account, now_ms| account.advanced(now_ms, WEEK_MS));
+            (0..100_000).fold(busy_account, |account, now_ms| account.advanced_to(now_ms, WEEK_MS));
         assert_eq!(
-            [busy_account, updated_account].map(|account| account.average(100_000, WEEK_MS)),
+            [busy_account, updated_account].map(|account| account.average_cost(100_000, WEEK_MS)),
             [73, 73]
         );
     }

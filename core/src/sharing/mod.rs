@@ -10,12 +10,12 @@ mod policy;
 mod preemption;
 mod reservation;
 
-pub use fair_share::{Account, AccountKey, Entitlement, GPU_COST, cost};
-pub use policy::{Backfill, IdleGpus, QueuePolicy};
-pub use preemption::{Eviction, Evictor, Preemption, Standing};
-pub use reservation::{NewReservation, Reservation, Window};
+pub use fair_share::{AccountKey, Entitlement, GPU_COST, UsageAccount, fair_share_cost};
+pub use policy::{Backfill, IdleGpuPolicy, QueuePolicy};
+pub use preemption::{Preemption, PreemptionProfile, PreemptionRecord, Preemptor};
+pub use reservation::{NewReservation, Reservation, ReservationWindow};
 
-use crate::table::Ordered;
+use crate::table::OrderedMap;
 use minicbor::{Decode, Encode};
 use yard_common::id::{AllocationId, JobId, WorkspaceId};
 
@@ -27,16 +27,16 @@ pub struct Sharing {
     pub settings: SchedulerSettings,
     /// The usage of workspaces, and of the users in each.
     #[n(1)]
-    pub accounts: Ordered<AccountKey, Account>,
+    pub accounts: OrderedMap<AccountKey, UsageAccount>,
     /// The weights and guarantees of the workspaces that do not have the default ones.
     #[n(2)]
-    pub entitlements: Ordered<WorkspaceId, Entitlement>,
+    pub entitlements: OrderedMap<WorkspaceId, Entitlement>,
     /// Current and future reservations, by name.
     #[n(3)]
-    pub reservations: Ordered<Box<str>, Reservation>,
+    pub reservations: OrderedMap<Box<str>, Reservation>,
     /// The preemptions in progress, by the preempting job and its first victim.
     #[n(4)]
-    pub preemptions: Ordered<(JobId, AllocationId), Preemption>,
+    pub preemptions: OrderedMap<(JobId, AllocationId), Preemption>,
 }
 
 /// Scheduling settings for the whole cluster.
@@ -47,13 +47,13 @@ pub struct SchedulerSettings {
     pub half_life_ms: u64,
     /// The node labels that are topology levels, from the smallest domain to the largest.
     #[n(1)]
-    pub topology: Vec<Box<str>>,
+    pub topology_labels: Vec<Box<str>>,
 }
 
 impl Default for SchedulerSettings {
     fn default() -> Self {
         let topology_labels = ["nvlink", "rack", "block"].map(Box::from).into();
-        SchedulerSettings { half_life_ms: 7 * 24 * 3_600_000, topology: topology_labels }
+        SchedulerSettings { half_life_ms: 7 * 24 * 3_600_000, topology_labels }
     }
 }
 
@@ -65,7 +65,7 @@ pub enum SharingCommand {
     Configure(#[n(0)] SchedulerSettings),
     /// Sets a workspace's weight and guaranteed quota.
     #[n(1)]
-    Entitle(#[n(0)] WorkspaceId, #[n(1)] Entitlement),
+    SetEntitlement(#[n(0)] WorkspaceId, #[n(1)] Entitlement),
     /// Creates a reservation.
     #[n(2)]
     Reserve(#[n(0)] Box<NewReservation>),
@@ -93,5 +93,5 @@ pub struct PolicyDecisions {
     pub preemptions: Vec<Preemption>,
     /// Jobs that start because aging promoted them.
     #[n(2)]
-    pub promoted: Vec<JobId>,
+    pub promoted_jobs: Vec<JobId>,
 }

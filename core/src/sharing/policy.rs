@@ -1,6 +1,6 @@
 //! A queue's scheduling settings.
 
-use crate::command::QueueChange;
+use crate::command::QueueConfig;
 use minicbor::{Decode, Encode};
 
 /// How a queue orders, backfills and preempts.
@@ -14,20 +14,20 @@ pub struct QueuePolicy {
     pub backfill_depth: u32,
     /// Whether jobs of equal priority are ordered by usage instead of by submission time.
     #[n(2)]
-    pub fair_share: bool,
+    pub uses_fair_share: bool,
     /// Aging: how long a job waits before it is promoted ahead of others. 0 means never, and `None`
     /// the default of [`QueuePolicy::promotes_after_ms`].
     #[n(3)]
     pub aging_ms: Option<u64>,
     /// Whether the queue's jobs may preempt others.
     #[n(4)]
-    pub preempts: bool,
+    pub may_preempt: bool,
     /// How long the queue's attempts run before they may be preempted.
     #[n(5)]
     pub min_run_ms: u64,
     /// What happens to jobs that leave their GPUs idle.
     #[n(6)]
-    pub idle_gpus: IdleGpus,
+    pub idle_gpus: IdleGpuPolicy,
 }
 
 /// Which jobs may overtake a waiting job.
@@ -47,24 +47,26 @@ pub enum Backfill {
 
 /// When a job with idle GPUs gets a warning, and when it is stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct IdleGpus {
+pub struct IdleGpuPolicy {
     /// An attempt is idle while the mean utilization of its GPUs is below this value on each node.
     #[n(0)]
-    pub below_percent: u32,
+    pub threshold_percent: u32,
     /// The idle time until the warning; 0 if it is not set.
     #[n(1)]
-    pub warn_ms: u64,
+    pub warn_timeout_ms: u64,
     /// The idle time until the attempt is stopped; 0 means never.
     #[n(2)]
-    pub stop_ms: u64,
+    pub stop_timeout_ms: u64,
 }
 
-impl IdleGpus {
+impl IdleGpuPolicy {
     /// The effective idle time until the warning; `None` means never. A queue that sets only a stop
     /// timeout warns after half of it.
     #[must_use]
     pub fn warn_after_ms(&self) -> Option<u64> {
-        [self.warn_ms, self.stop_ms.div_ceil(2)].into_iter().find(|timeout_ms| *timeout_ms > 0)
+        [self.warn_timeout_ms, self.stop_timeout_ms.div_ceil(2)]
+            .into_iter()
+            .find(|timeout_ms| *timeout_ms > 0)
     }
 }
 
@@ -73,11 +75,11 @@ impl QueuePolicy {
     pub const DEFAULT: QueuePolicy = QueuePolicy {
         backfill: Backfill::Easy,
         backfill_depth: 16,
-        fair_share: false,
+        uses_fair_share: false,
         aging_ms: None,
-        preempts: false,
+        may_preempt: false,
         min_run_ms: 600_000,
-        idle_gpus: IdleGpus { below_percent: 5, warn_ms: 0, stop_ms: 0 },
+        idle_gpus: IdleGpuPolicy { threshold_percent: 5, warn_timeout_ms: 0, stop_timeout_ms: 0 },
     };
 
     /// The wait after which aging promotes a job; `None` means never. The default is a day with
@@ -85,11 +87,11 @@ impl QueuePolicy {
     #[must_use]
     pub fn promotes_after_ms(&self) -> Option<u64> {
         const DAY_MS: u64 = 24 * 3_600_000;
-        self.aging_ms.or(self.fair_share.then_some(DAY_MS)).filter(|wait_ms| *wait_ms > 0)
+        self.aging_ms.or(self.uses_fair_share.then_some(DAY_MS)).filter(|wait_ms| *wait_ms > 0)
     }
 }
 
-impl QueueChange {
+impl QueueConfig {
     /// The queue's policy, or the default if it sets none.
     #[must_use]
     pub fn policy(&self) -> &QueuePolicy {

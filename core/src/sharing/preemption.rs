@@ -1,8 +1,8 @@
 //! Preemption rules. The scheduler chooses victims by them, and apply checks them again.
 
-use crate::command::ShareChoice;
+use crate::command::AssignmentChoice;
 use crate::mutant;
-use crate::state::{Allocation, Holding, Job, State};
+use crate::state::{Allocation, Job, QuotaUsage, State};
 use minicbor::{Decode, Encode};
 use yard_common::id::{AllocationId, JobId, QueueId, TaskIndex, WorkspaceId};
 
@@ -17,30 +17,30 @@ pub struct Preemption {
     pub revision: u32,
     /// The nodes and resources on which the task will run.
     #[n(2)]
-    pub shares: Vec<ShareChoice>,
+    pub assignments: Vec<AssignmentChoice>,
     /// The attempts that are stopped; at least one.
     #[n(3)]
     pub victims: Vec<AllocationId>,
     /// When the hold on the freed resources expires, in cluster time; `None` while a victim is
     /// still stopping.
     #[n(4)]
-    pub until_ms: Option<u64>,
+    pub hold_expires_at_ms: Option<u64>,
 }
 
 /// The record of the latest attempt of a job that was stopped for another job or a reservation.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Eviction {
+pub struct PreemptionRecord {
     /// The task of that attempt.
     #[n(0)]
     pub task: TaskIndex,
     /// The job or reservation that the attempt was stopped for.
     #[n(1)]
-    pub by: Evictor,
+    pub preemptor: Preemptor,
 }
 
 /// The job or reservation that an attempt was stopped for.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum Evictor {
+pub enum Preemptor {
     /// Another job.
     #[n(0)]
     Job(#[n(0)] JobId),
@@ -51,7 +51,7 @@ pub enum Evictor {
 
 /// The properties of a job that preemption rules depend on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Standing {
+pub struct PreemptionProfile {
     /// Its queue.
     pub queue: QueueId,
     /// Its workspace.
@@ -65,25 +65,25 @@ pub struct Standing {
 impl Job {
     /// The job's properties that preemption rules depend on.
     #[must_use]
-    pub fn standing(&self) -> Standing {
-        let priority = self.plan.priority;
-        let uses_gpus = self.plan.shape.uses_gpus();
-        Standing { queue: self.queue, workspace: self.workspace, priority, uses_gpus }
+    pub fn preemption_profile(&self) -> PreemptionProfile {
+        let priority = self.compiled.priority;
+        let uses_gpus = self.compiled.shape.uses_gpus();
+        PreemptionProfile { queue: self.queue, workspace: self.workspace, priority, uses_gpus }
     }
 }
 
 impl Allocation {
     /// When the current task started, or else when the allocation was granted, in cluster time.
     #[must_use]
-    pub fn started_ms(&self) -> u64 {
-        self.limit_from_ms.unwrap_or(self.granted_ms)
+    pub fn started_at_ms(&self) -> u64 {
+        self.task_started_at_ms.unwrap_or(self.granted_at_ms)
     }
 
     /// The cluster time since which a stop would lose the task's work: that of its last checkpoint,
     /// or else of its start.
     #[must_use]
     pub fn unsaved_since_ms(&self) -> u64 {
-        self.checkpoint_ms.unwrap_or(self.started_ms())
+        self.checkpoint_at_ms.unwrap_or(self.started_at_ms())
     }
 }
 
@@ -91,18 +91,18 @@ impl State {
     /// Whether a job may be preempted, by its own setting or else by its queue's default.
     #[must_use]
     pub fn is_preemptible(&self, job: &Job) -> bool {
-        job.plan.preemptible.unwrap_or(self.queues[job.queue].set.preemptible)
+        job.compiled.preemptible.unwrap_or(self.queues[job.queue].settings.preemptible)
             || mutant!("anything_preemptible")
     }
 
     /// The cluster time from which an attempt may be preempted; `None` means never.
     #[must_use]
-    pub fn preemptible_from_ms(&self, allocation: &Allocation) -> Option<u64> {
+    pub fn preemptible_at_ms(&self, allocation: &Allocation) -> Option<u64> {
         let job = &self.jobs[allocation.job];
-        let min_run_ms = self.queues[job.queue].set.policy().min_run_ms;
+        let min_run_ms = self.queues[job.queue].settings.policy().min_run_ms;
         let min_run_ms = if mutant!("min_run_ignored") { 0 } else { min_run_ms };
-        let is_candidate = allocation.cause.is_none() && self.is_preemptible(job);
-        is_candidate.then(|| allocation.started_ms().saturating_add(min_run_ms))
+        let is_candidate = allocation.stop_cause.is_none() && self.is_preemptible(job);
+        is_candidate.then(|| allocation.started_at_ms().saturating_add(min_run_ms))
     }
 
     /// Whether `job` may take the resources of the preemptible job `victim`. `is_guaranteed` says
@@ -111,19 +111,20 @@ impl State {
     #[must_use]
     pub fn may_preempt(
         &self,
-        job: Standing,
+        job: PreemptionProfile,
         is_guaranteed: bool,
-        victim: Standing,
-        victim_workspace_usage: &Holding,
+        victim: PreemptionProfile,
+        victim_workspace_usage: &QuotaUsage,
     ) -> bool {
-        let precedence =
-            |profile: Standing| (self.queues[profile.queue].set.priority, profile.priority);
+        let precedence = |profile: PreemptionProfile| {
+            (self.queues[profile.queue].settings.priority, profile.priority)
+        };
         let outranks = precedence(job) > precedence(victim) || mutant!("preempts_any_priority");
         let entitlement = self.sharing.entitlement(victim.workspace);
         let is_victim_over_guarantee = !entitlement
             .covers(victim_workspace_usage, victim.uses_gpus)
             || mutant!("guarantee_preempted");
-        self.queues[job.queue].set.policy().preempts
+        self.queues[job.queue].settings.policy().may_preempt
             && if job.workspace == victim.workspace {
                 outranks
             } else {

@@ -1,6 +1,6 @@
 //! Reservations: nodes on which only the jobs of one workspace run for a period.
 
-use crate::limits::UNLIMITED_JOB_MS;
+use crate::limits::ASSUMED_JOB_DURATION_MS;
 use crate::mutant;
 use crate::state::{Job, State};
 use minicbor::{Decode, Encode};
@@ -23,13 +23,13 @@ pub struct NewReservation {
     pub labels: Vec<(String, String)>,
     /// The number of nodes.
     #[n(4)]
-    pub nodes: u32,
+    pub node_count: u32,
     /// Its start, in milliseconds since 1970 UTC; 0 means now.
     #[n(5)]
-    pub from_wall_ms: u64,
+    pub start_wall_ms: u64,
     /// Its duration.
     #[n(6)]
-    pub for_ms: u64,
+    pub duration_ms: u64,
 }
 
 /// A reservation that has not expired.
@@ -40,7 +40,7 @@ pub struct Reservation {
     pub request: NewReservation,
     /// Its period.
     #[n(1)]
-    pub window: Window,
+    pub window: ReservationWindow,
     /// Its nodes, sorted.
     #[n(2)]
     pub nodes: Vec<NodeId>,
@@ -48,23 +48,23 @@ pub struct Reservation {
 
 /// The period of a reservation, in cluster time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Window {
+pub struct ReservationWindow {
     /// The workspace that has the reservation.
     #[n(0)]
     pub workspace: WorkspaceId,
     /// The start.
     #[n(1)]
-    pub from_ms: u64,
+    pub starts_at_ms: u64,
     /// The end.
     #[n(2)]
-    pub until_ms: u64,
+    pub ends_at_ms: u64,
 }
 
-impl Window {
+impl ReservationWindow {
     /// Whether the window overlaps a period. Neither includes its end.
     #[must_use]
     pub fn overlaps(&self, starts_at_ms: u64, ends_at_ms: u64) -> bool {
-        self.from_ms < ends_at_ms && starts_at_ms < self.until_ms
+        self.starts_at_ms < ends_at_ms && starts_at_ms < self.ends_at_ms
     }
 
     /// Whether the window keeps a job of `workspace` from starting now: it belongs to another
@@ -82,9 +82,9 @@ impl State {
     /// time. It is the job's longest duration, or less if the job can be preempted sooner.
     #[must_use]
     pub fn clearance_ms(&self, job: &Job) -> u64 {
-        let duration_ms_max = job.plan.span_ms().unwrap_or(UNLIMITED_JOB_MS);
+        let duration_ms_max = job.compiled.occupancy_ms().unwrap_or(ASSUMED_JOB_DURATION_MS);
         if self.is_preemptible(job) {
-            duration_ms_max.min(self.queues[job.queue].set.policy().min_run_ms)
+            duration_ms_max.min(self.queues[job.queue].settings.policy().min_run_ms)
         } else {
             duration_ms_max
         }
@@ -98,7 +98,12 @@ impl State {
 
     /// The reservation that keeps a job from starting on a node now.
     #[must_use]
-    pub fn reserved_against(&self, job: &Job, node: NodeId, now_ms: u64) -> Option<&Reservation> {
+    pub fn blocking_reservation(
+        &self,
+        job: &Job,
+        node: NodeId,
+        now_ms: u64,
+    ) -> Option<&Reservation> {
         self.reservations_of(node).find(|reservation| {
             reservation.window.excludes(job.workspace, now_ms, self.clearance_ms(job))
         })

@@ -3,122 +3,140 @@
 use super::*;
 use proptest::prelude::*;
 
-const THRESHOLD: StallThreshold = StallThreshold { ranks: 1, silence_ms: 600_000 };
+const ONE_RANK: NoiseScale = NoiseScale { rank_count: 1, stall_threshold_ms: 600_000 };
 
 /// A timer that has recorded these samples: pairs of a time and the counters at that time.
-fn timer_after(samples: &[(u64, Activity)], scale: StallThreshold) -> IdleTimer {
+fn timer_after(samples: &[(u64, ActivityCounters)], scale: NoiseScale) -> IdleTimer {
     let (first_at_ms, first_counters) = samples[0];
     let mut timer = IdleTimer::new(first_at_ms, first_counters);
     for (at_ms, counters) in &samples[1..] {
-        timer.look(*at_ms, *counters, scale);
+        timer.record_sample(*at_ms, *counters, scale);
     }
     timer
 }
 
 /// One sample every five seconds. `counters_of` returns the cumulative counters of the nth sample.
-fn every_5_s(count: u64, counters_of: impl Fn(u64) -> Activity) -> Vec<(u64, Activity)> {
+fn samples_every_5_s(
+    count: u64,
+    counters_of: impl Fn(u64) -> ActivityCounters,
+) -> Vec<(u64, ActivityCounters)> {
     (0..count).map(|nth| (nth * 5_000, counters_of(nth))).collect()
 }
 
 #[test]
 fn idle_time_accumulates_and_any_activity_resets_it() {
-    let idle_samples = every_5_s(9, |_| Activity::default());
-    assert_eq!(timer_after(&idle_samples, THRESHOLD).silent_ms(), 40_000);
+    let idle_samples = samples_every_5_s(9, |_| ActivityCounters::default());
+    assert_eq!(timer_after(&idle_samples, ONE_RANK).idle_ms(), 40_000);
     let activities = [
-        Activity { log_bytes: 1, ..Activity::default() },
-        Activity { cpu_us: 600_000, ..Activity::default() },
-        Activity { io_bytes: 80_000, ..Activity::default() },
-        Activity { net_bytes: 80_000, ..Activity::default() },
-        Activity { gpu_busy: true, ..Activity::default() },
+        ActivityCounters { log_bytes: 1, ..ActivityCounters::default() },
+        ActivityCounters { cpu_us: 600_000, ..ActivityCounters::default() },
+        ActivityCounters { io_bytes: 80_000, ..ActivityCounters::default() },
+        ActivityCounters { net_bytes: 80_000, ..ActivityCounters::default() },
+        ActivityCounters { is_gpu_busy: true, ..ActivityCounters::default() },
     ];
     for activity in activities {
-        let mut timer = timer_after(&idle_samples, THRESHOLD);
-        timer.look(45_000, activity, THRESHOLD);
-        assert_eq!((timer.silent_ms(), timer.moved()), (0, true), "{activity:?}");
-        timer.look(50_000, Activity { gpu_busy: false, ..activity }, THRESHOLD);
-        assert_eq!((timer.silent_ms(), timer.moved()), (5_000, false), "{activity:?}");
+        let mut timer = timer_after(&idle_samples, ONE_RANK);
+        timer.record_sample(45_000, activity, ONE_RANK);
+        assert_eq!((timer.idle_ms(), timer.was_active()), (0, true), "{activity:?}");
+        timer.record_sample(50_000, ActivityCounters { is_gpu_busy: false, ..activity }, ONE_RANK);
+        assert_eq!((timer.idle_ms(), timer.was_active()), (5_000, false), "{activity:?}");
     }
 }
 
 #[test]
 fn heartbeats_count_as_noise_and_slow_work_as_activity() {
     // A polling thread uses 40 ms of CPU and 4 KiB every 5 s.
-    let heartbeats = |nth| Activity {
+    let heartbeats = |nth| ActivityCounters {
         cpu_us: nth * 40_000,
         io_bytes: nth * 4_096,
         net_bytes: nth * 4_096,
-        ..Activity::default()
+        ..ActivityCounters::default()
     };
-    assert_eq!(timer_after(&every_5_s(200, heartbeats), THRESHOLD).silent_ms(), 995_000);
+    assert_eq!(timer_after(&samples_every_5_s(200, heartbeats), ONE_RANK).idle_ms(), 995_000);
     // Twice the noise allowance counts as activity.
-    let slow_work = |nth| Activity { cpu_us: nth * 100_000, ..Activity::default() };
-    assert!(timer_after(&every_5_s(200, slow_work), THRESHOLD).silent_ms() < 60_000);
+    let slow_work = |nth| ActivityCounters { cpu_us: nth * 100_000, ..ActivityCounters::default() };
+    assert!(timer_after(&samples_every_5_s(200, slow_work), ONE_RANK).idle_ms() < 60_000);
     // The noise allowance scales with the number of ranks.
-    let eight_ranks = StallThreshold { ranks: 8, ..THRESHOLD };
-    assert_eq!(timer_after(&every_5_s(50, slow_work), eight_ranks).silent_ms(), 245_000);
+    let eight_ranks = NoiseScale { rank_count: 8, ..ONE_RANK };
+    assert_eq!(timer_after(&samples_every_5_s(50, slow_work), eight_ranks).idle_ms(), 245_000);
 }
 
 #[test]
 fn a_gap_between_samples_adds_limited_idle_time() {
-    let mut timer = IdleTimer::new(0, Activity::default());
-    timer.look(5_000, Activity::default(), THRESHOLD);
+    let mut timer = IdleTimer::new(0, ActivityCounters::default());
+    timer.record_sample(5_000, ActivityCounters::default(), ONE_RANK);
     // The node was suspended overnight.
-    timer.look(36_000_000, Activity::default(), THRESHOLD);
-    assert_eq!(timer.silent_ms(), 5_000 + STALL_GAP_MS_MAX);
+    timer.record_sample(36_000_000, ActivityCounters::default(), ONE_RANK);
+    assert_eq!(timer.idle_ms(), 5_000 + STALL_SAMPLE_GAP_MS_MAX);
     // A stopped clock adds no idle time, and a counter reset is not activity.
-    timer.look(36_000_000, Activity::default(), THRESHOLD);
-    let mut timer = IdleTimer::new(0, Activity { cpu_us: 9_000_000, ..Activity::default() });
-    timer.look(5_000, Activity::default(), THRESHOLD);
-    assert_eq!(timer.silent_ms(), 5_000);
+    timer.record_sample(36_000_000, ActivityCounters::default(), ONE_RANK);
+    let mut timer =
+        IdleTimer::new(0, ActivityCounters { cpu_us: 9_000_000, ..ActivityCounters::default() });
+    timer.record_sample(5_000, ActivityCounters::default(), ONE_RANK);
+    assert_eq!(timer.idle_ms(), 5_000);
 }
 
 #[test]
 fn a_stall_and_its_end_are_each_reported_once() {
     let mut reporter = StallReporter::default();
-    let mut timer = IdleTimer::new(0, Activity::default());
+    let mut timer = IdleTimer::new(0, ActivityCounters::default());
     let mut is_reported_stalled = false;
     let mut reports = Vec::new();
     let mut now_ms = 0;
-    let mut take_sample = |activity: Activity, is_reported_stalled: &mut bool| {
+    let mut take_sample = |activity: ActivityCounters, is_reported_stalled: &mut bool| {
         now_ms += 5_000;
-        timer.look(now_ms, activity, THRESHOLD);
-        if let Some(report) = reporter.news(&timer, now_ms, Some(20_000), *is_reported_stalled) {
-            *is_reported_stalled = matches!(report, StallReport::Silent(_));
+        timer.record_sample(now_ms, activity, ONE_RANK);
+        if let Some(report) =
+            reporter.take_due_report(&timer, now_ms, Some(20_000), *is_reported_stalled)
+        {
+            *is_reported_stalled = matches!(report, StallReport::Stalled(_));
             reports.push((now_ms, report));
         }
     };
     for _ in 0..10 {
-        take_sample(Activity::default(), &mut is_reported_stalled);
+        take_sample(ActivityCounters::default(), &mut is_reported_stalled);
     }
     // The rank writes one byte, and then stalls again.
     for _ in 0..14 {
-        take_sample(Activity { log_bytes: 1, ..Activity::default() }, &mut is_reported_stalled);
+        take_sample(
+            ActivityCounters { log_bytes: 1, ..ActivityCounters::default() },
+            &mut is_reported_stalled,
+        );
     }
     // The second stall reaches the threshold at 75 s, but its report is delayed, because the first
     // stall was reported at 20 s.
-    let second_stall = (80_000, StallReport::Silent(25_000));
+    let second_stall = (80_000, StallReport::Stalled(25_000));
     assert_eq!(
         reports,
-        [(20_000, StallReport::Silent(20_000)), (55_000, StallReport::Active), second_stall]
+        [(20_000, StallReport::Stalled(20_000)), (55_000, StallReport::Active), second_stall]
     );
 }
 
 #[test]
 fn a_restarted_agent_reports_the_end_of_a_stall_only_after_activity() {
     let mut reporter = StallReporter::default();
-    let mut timer = IdleTimer::new(0, Activity { log_bytes: 7, ..Activity::default() });
+    let mut timer =
+        IdleTimer::new(0, ActivityCounters { log_bytes: 7, ..ActivityCounters::default() });
     let is_reported_stalled = true;
-    assert_eq!(reporter.news(&timer, 0, Some(20_000), is_reported_stalled), None);
-    timer.look(5_000, Activity { log_bytes: 7, ..Activity::default() }, THRESHOLD);
-    assert_eq!(reporter.news(&timer, 5_000, Some(20_000), is_reported_stalled), None);
-    timer.look(10_000, Activity { log_bytes: 8, ..Activity::default() }, THRESHOLD);
+    assert_eq!(reporter.take_due_report(&timer, 0, Some(20_000), is_reported_stalled), None);
+    timer.record_sample(
+        5_000,
+        ActivityCounters { log_bytes: 7, ..ActivityCounters::default() },
+        ONE_RANK,
+    );
+    assert_eq!(reporter.take_due_report(&timer, 5_000, Some(20_000), is_reported_stalled), None);
+    timer.record_sample(
+        10_000,
+        ActivityCounters { log_bytes: 8, ..ActivityCounters::default() },
+        ONE_RANK,
+    );
     assert_eq!(
-        reporter.news(&timer, 10_000, Some(20_000), is_reported_stalled),
+        reporter.take_due_report(&timer, 10_000, Some(20_000), is_reported_stalled),
         Some(StallReport::Active)
     );
     let is_reported_stalled = false;
     assert_eq!(
-        reporter.news(&timer, 10_000, None, is_reported_stalled),
+        reporter.take_due_report(&timer, 10_000, None, is_reported_stalled),
         None,
         "stall reports are disabled"
     );
@@ -126,25 +144,28 @@ fn a_restarted_agent_reports_the_end_of_a_stall_only_after_activity() {
 
 #[test]
 fn outlier_ranks_are_identified() {
-    let outliers_of = |idle_times: &[(u32, u64)]| outliers(idle_times, 60_000);
-    assert_eq!(outliers_of(&[]), Outliers::Nobody);
-    assert_eq!(outliers_of(&[(0, 90_000)]), Outliers::Nobody);
-    assert_eq!(outliers_of(&[(0, 0), (1, 5_000), (2, 0)]), Outliers::Nobody, "no rank is stalled");
-    assert_eq!(outliers_of(&[(0, 0), (1, 70_000), (2, 0)]), Outliers::Silent(vec![1]));
+    let outliers_of = |idle_times: &[(u32, u64)]| find_outliers(idle_times, 60_000);
+    assert_eq!(outliers_of(&[]), Outliers::None);
+    assert_eq!(outliers_of(&[(0, 90_000)]), Outliers::None);
+    assert_eq!(outliers_of(&[(0, 0), (1, 5_000), (2, 0)]), Outliers::None, "no rank is stalled");
+    assert_eq!(outliers_of(&[(0, 0), (1, 70_000), (2, 0)]), Outliers::Stalled(vec![1]));
     assert_eq!(outliers_of(&[(0, 70_000), (1, 0), (2, 70_000)]), Outliers::Active(vec![1]));
-    assert_eq!(outliers_of(&[(0, 70_000), (1, 0)]), Outliers::Silent(vec![0]));
+    assert_eq!(outliers_of(&[(0, 70_000), (1, 0)]), Outliers::Stalled(vec![0]));
     assert_eq!(
         outliers_of(&[(0, 70_000), (1, 71_000), (2, 130_000)]),
-        Outliers::First { rank: 2, lead_ms: 59_000 }
+        Outliers::FirstStalled { rank: 2, lead_ms: 59_000 }
     );
     assert_eq!(
         outliers_of(&[(0, 70_000), (1, 71_000), (2, 75_000)]),
-        Outliers::Nobody,
+        Outliers::None,
         "all ranks stalled at about the same time"
     );
     let hundred_ranks: Vec<_> =
         (0..100).map(|rank| (rank, if rank < 40 { 60_000 } else { 0 })).collect();
-    assert_eq!(outliers_of(&hundred_ranks), Outliers::Silent((0..STALL_ODD_MAX as u32).collect()));
+    assert_eq!(
+        outliers_of(&hundred_ranks),
+        Outliers::Stalled((0..STALL_OUTLIERS_MAX as u32).collect())
+    );
 }
 
 proptest! {
@@ -157,26 +178,26 @@ proptest! {
         activity_kind in 0usize..5,
         rank_count in 1u32..16,
     ) {
-        let scale = StallThreshold { ranks: rank_count, silence_ms: threshold_ms };
-        let mut timer = IdleTimer::new(0, Activity::default());
+        let scale = NoiseScale { rank_count, stall_threshold_ms: threshold_ms };
+        let mut timer = IdleTimer::new(0, ActivityCounters::default());
         let mut reporter = StallReporter::default();
         let mut now_ms = 0;
         for (nth, gap_ms) in gaps_ms.into_iter().enumerate() {
             now_ms += gap_ms.min(threshold_ms / 4).max(1);
             let noise_multiple = 3 * u64::from(rank_count);
-            let cpu_us = noise_multiple * STALL_CPU_MILLI * now_ms;
+            let cpu_us = noise_multiple * STALL_NOISE_CPU_MILLI * now_ms;
             // The noise allowance is less than 2 bytes per millisecond.
             let bytes = noise_multiple * 2 * now_ms;
             let counters = match activity_kind {
-                0 => Activity { log_bytes: nth as u64 + 1, ..Activity::default() },
-                1 => Activity { cpu_us, ..Activity::default() },
-                2 => Activity { io_bytes: bytes, ..Activity::default() },
-                3 => Activity { net_bytes: bytes, ..Activity::default() },
-                _ => Activity { gpu_busy: true, ..Activity::default() },
+                0 => ActivityCounters { log_bytes: nth as u64 + 1, ..ActivityCounters::default() },
+                1 => ActivityCounters { cpu_us, ..ActivityCounters::default() },
+                2 => ActivityCounters { io_bytes: bytes, ..ActivityCounters::default() },
+                3 => ActivityCounters { net_bytes: bytes, ..ActivityCounters::default() },
+                _ => ActivityCounters { is_gpu_busy: true, ..ActivityCounters::default() },
             };
-            timer.look(now_ms, counters, scale);
+            timer.record_sample(now_ms, counters, scale);
             let is_reported_stalled = false;
-            let report = reporter.news(&timer, now_ms, Some(threshold_ms), is_reported_stalled);
+            let report = reporter.take_due_report(&timer, now_ms, Some(threshold_ms), is_reported_stalled);
             prop_assert_eq!(report, None, "at {} of {}", now_ms, threshold_ms);
         }
     }
@@ -186,16 +207,16 @@ proptest! {
         threshold_ms in 1_000u64..900_000,
         gaps_ms in prop::collection::vec(1u64..5_000, 1..400),
     ) {
-        let scale = StallThreshold { ranks: 1, silence_ms: threshold_ms };
-        let mut timer = IdleTimer::new(0, Activity::default());
+        let scale = NoiseScale { rank_count: 1, stall_threshold_ms: threshold_ms };
+        let mut timer = IdleTimer::new(0, ActivityCounters::default());
         let mut reporter = StallReporter::default();
         let mut now_ms = 0;
         let mut reports = Vec::new();
         for gap_ms in gaps_ms {
             now_ms += gap_ms;
-            timer.look(now_ms, Activity::default(), scale);
+            timer.record_sample(now_ms, ActivityCounters::default(), scale);
             let is_reported = !reports.is_empty();
-            reports.extend(reporter.news(&timer, now_ms, Some(threshold_ms), is_reported));
+            reports.extend(reporter.take_due_report(&timer, now_ms, Some(threshold_ms), is_reported));
         }
         let expected_count = usize::from(now_ms >= threshold_ms);
         prop_assert_eq!(reports.len(), expected_count);

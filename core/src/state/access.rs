@@ -1,7 +1,7 @@
 //! Users, tokens, revocations and secrets.
 
-use crate::command::{Actor, Grant, Role, Scope};
-use crate::portal::Sso;
+use crate::command::{Actor, Grant, Role, TokenScope};
+use crate::portal::SsoIdentity;
 use crate::table::Shared;
 use minicbor::{Decode, Encode};
 use yard_common::id::{PrincipalId, WorkspaceId};
@@ -14,20 +14,20 @@ pub struct Principal {
     pub name: Box<str>,
     /// The Unix login that the user's ranks run as; resolved on each node.
     #[n(1)]
-    pub unix: Option<Box<str>>,
+    pub unix_login: Option<Box<str>>,
     /// The user's roles.
     #[n(2)]
     pub grants: Vec<Grant>,
     /// Whether the user is disabled, which suspends all roles.
     #[n(3)]
-    pub disabled: bool,
+    pub is_disabled: bool,
     /// Certificates issued before this time are invalid; `None` if all certificates are valid. In
     /// milliseconds since 1970 (UTC), and always a whole second, like the times in certificates.
     #[n(4)]
     pub valid_from_wall_ms: Option<u64>,
     /// The single sign-on settings; `None` if the user cannot use single sign-on.
     #[n(5)]
-    pub sso: Option<Sso>,
+    pub sso: Option<SsoIdentity>,
 }
 
 impl Principal {
@@ -39,14 +39,14 @@ impl Principal {
 
     /// Whether a certificate of this user with this issue time is still valid.
     #[must_use]
-    pub fn counts(&self, issued_wall_ms: u64) -> bool {
+    pub fn accepts_certificate_issued_at(&self, issued_wall_ms: u64) -> bool {
         self.valid_from_wall_ms.is_none_or(|valid_from| issued_wall_ms >= valid_from)
     }
 
     /// Whether the user has at least `role` in a workspace or, for `None`, in the whole cluster.
     #[must_use]
-    pub fn has(&self, role: Role, workspace: Option<WorkspaceId>) -> bool {
-        !self.disabled
+    pub fn has_role(&self, role: Role, workspace: Option<WorkspaceId>) -> bool {
+        !self.is_disabled
             && self.grants.iter().any(|grant| {
                 grant.role >= role && (grant.workspace.is_none() || grant.workspace == workspace)
             })
@@ -61,31 +61,31 @@ pub struct Token {
     pub secret_sha256: [u8; 32],
     /// The purpose of the token.
     #[n(1)]
-    pub scope: Scope,
+    pub scope: TokenScope,
     /// When the token expires, in cluster time.
     #[n(2)]
-    pub ends_ms: u64,
+    pub expires_at_ms: u64,
     /// The actor that created the token.
     #[n(3)]
-    pub by: Actor,
+    pub created_by: Actor,
 }
 
 impl std::fmt::Debug for Token {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Token({:?}, ends {}, by {:?})", self.scope, self.ends_ms, self.by)
+        write!(f, "Token({:?}, ends {}, by {:?})", self.scope, self.expires_at_ms, self.created_by)
     }
 }
 
 impl Token {
     /// Whether `secret_sha256` is the hash of the token's secret.
     #[must_use]
-    pub fn matches(&self, secret_sha256: &[u8; 32]) -> bool {
-        same_hash(&self.secret_sha256, secret_sha256)
+    pub fn matches_secret(&self, secret_sha256: &[u8; 32]) -> bool {
+        are_hashes_equal(&self.secret_sha256, secret_sha256)
     }
 }
 
 /// Compares two hashes in constant time.
-pub(super) fn same_hash(left: &[u8; 32], right: &[u8; 32]) -> bool {
+pub(super) fn are_hashes_equal(left: &[u8; 32], right: &[u8; 32]) -> bool {
     left.iter().zip(right).fold(0, |difference, (left, right)| difference | (left ^ right)) == 0
 }
 
@@ -100,7 +100,7 @@ pub struct Revocation {
     pub expires_wall_ms: u64,
     /// The actor that revoked the certificate.
     #[n(2)]
-    pub by: Actor,
+    pub revoked_by: Actor,
 }
 
 /// Identifies a secret.
@@ -126,7 +126,7 @@ pub struct Secret {
     pub ciphertext: Shared<Vec<u8>>,
     /// The user who stored the current value.
     #[n(2)]
-    pub by: PrincipalId,
+    pub set_by: PrincipalId,
 }
 
 impl std::fmt::Debug for Secret {

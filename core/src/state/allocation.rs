@@ -4,7 +4,7 @@
 //! its node returns it without having started it.
 
 use super::checkpoint::{CheckpointWait, StopTimes};
-use super::{Holding, Repaired, Spare};
+use super::{QuotaUsage, RepairOutcome, Spare};
 use crate::agent::{AssignmentId, Chain, ChainLink};
 use minicbor::{Decode, Encode};
 use yard_common::gpu::GpuGrant;
@@ -21,36 +21,36 @@ pub struct Allocation {
     pub job: JobId,
     /// The id of the resource request that was placed.
     #[n(1)]
-    pub shape: ShapeId,
+    pub request_shape: ShapeId,
     /// The attempts in the order in which they run.
     #[n(2)]
     pub chain: Chain,
     /// The length of the chain, without the tasks that were recalled.
     #[n(14)]
-    pub len: u32,
+    pub chain_len: u32,
     /// How many tasks of the chain are known to have started.
     #[n(3)]
-    pub started: u32,
+    pub started_tasks: u32,
     /// How many tasks of the chain are known to have ended.
     #[n(4)]
-    pub ended: u32,
+    pub ended_tasks: u32,
     /// How many tasks of the chain the node may start, including those that it has started. The
     /// rest are being recalled.
     #[n(5)]
-    pub keep: u32,
+    pub startable_tasks: u32,
     /// One assignment for each node of each group (role) of the job, in the order of the gang.
     #[n(6)]
     #[cbor(decode_with = "crate::encoding::exact_list")]
-    pub shares: Vec<Share>,
+    pub assignments: Vec<Assignment>,
     /// The state of the attempt.
     #[n(7)]
     pub state: AttemptState,
     /// Why the attempt is being stopped; `None` if no stop has begun.
     #[n(8)]
-    pub cause: Option<ExitCause>,
+    pub stop_cause: Option<ExitCause>,
     /// The tasks of the chain that end as cancelled, regardless of how they exit.
     #[n(11)]
-    pub cancelled: Vec<TaskRange>,
+    pub cancelled_tasks: Vec<TaskRange>,
     /// Whether the exit of the first assignment alone decides the outcome of the attempt.
     #[n(12)]
     pub first_rank_decides: bool,
@@ -58,69 +58,69 @@ pub struct Allocation {
     /// Set if none of its processes may overlap with the next attempt, or if its results must be
     /// saved first.
     #[n(15)]
-    pub strict: bool,
+    pub ends_when_reaped: bool,
     /// When the resources were granted, in cluster time.
     #[n(9)]
-    pub granted_ms: u64,
+    pub granted_at_ms: u64,
     /// When the attempt times out, in cluster time: first the deadline for becoming ready, and
     /// after the start the end of its time limit.
     #[n(10)]
-    pub deadline_ms: Option<u64>,
+    pub deadline_at_ms: Option<u64>,
     /// When the attempt will be stopped for being stalled, in cluster time.
     #[n(16)]
-    pub stall_ms: Option<u64>,
+    pub stall_stop_at_ms: Option<u64>,
     /// When the first unfinished task reached the front of the chain, in cluster time. Only for
     /// arrays.
     #[n(17)]
-    pub turn_ms: Option<u64>,
+    pub chain_front_since_ms: Option<u64>,
     /// When the current task started, in cluster time. Its time limit counts from this time.
     #[n(18)]
-    pub limit_from_ms: Option<u64>,
+    pub task_started_at_ms: Option<u64>,
     /// Whether results are saved before the attempt ends; `None` if the job's own spec decides. A
     /// job can write to its pool's volumes without requesting them, so its spec is not always
     /// enough.
     #[n(19)]
-    pub saves: Option<bool>,
+    pub saves_results: Option<bool>,
     /// The timing of the stop, if it waits for a checkpoint or has a deadline.
     #[n(20)]
-    pub stop: Option<Box<StopTimes>>,
+    pub stop_times: Option<Box<StopTimes>>,
     /// `Some(true)` once the attempt has reported a checkpoint, or progress on one; otherwise
     /// `None`.
     #[n(21)]
-    pub reports: Option<bool>,
+    pub has_checkpoint_reports: Option<bool>,
     /// The resources held on spare nodes; `None` if there are no spares.
     #[n(22)]
     pub spares: Option<Vec<Spare>>,
     /// The nodes of the gang that have failed; `None` if none has.
     #[n(23)]
-    pub lost: Option<Vec<NodeId>>,
+    pub lost_nodes: Option<Vec<NodeId>>,
     /// Until when an elastic attempt may be stopped to restart on more nodes, in cluster time.
     /// After that, its last checkpoint is too old.
     #[n(24)]
-    pub grow_until_ms: Option<u64>,
+    pub may_grow_until_ms: Option<u64>,
     /// When the attempt last reported a checkpoint, in cluster time. Always `None` below
     /// `feature::SHARING`.
     #[n(25)]
-    pub checkpoint_ms: Option<u64>,
+    pub checkpoint_at_ms: Option<u64>,
     /// Since when the GPUs have been idle, in cluster time. Set once they have been idle for long
     /// enough that the queue's policy warns about it.
     #[n(26)]
-    pub idle_since_ms: Option<u64>,
+    pub gpus_idle_since_ms: Option<u64>,
     /// The outcome of the repair that preceded the attempt, if there was one. Always `None` below
     /// `feature::SHARING`.
     #[n(27)]
-    pub repaired: Option<Box<Repaired>>,
+    pub repair_outcome: Option<Box<RepairOutcome>>,
 }
 
 /// The part of an allocation for one group (role) of the job on one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Share {
+pub struct Assignment {
     /// The node.
     #[n(0)]
     pub node: NodeId,
     /// The index of the group in the job's resource request.
     #[n(1)]
-    pub group: u8,
+    pub group_index: u8,
     /// The CPU, memory and disk that the assignment holds.
     #[n(2)]
     pub amounts: Amounts,
@@ -132,13 +132,13 @@ pub struct Share {
     pub state: AssignmentState,
     /// How the ranks exited, as the node reported it.
     #[n(5)]
-    pub exit: Option<ExitCause>,
+    pub exit_cause: Option<ExitCause>,
     /// Since when the ranks have been stalled, in cluster time, if the node has reported a stall.
     #[n(6)]
-    pub silent_ms: Option<u64>,
+    pub stalled_since_ms: Option<u64>,
 }
 
-impl Share {
+impl Assignment {
     /// Whether the ranks have exited, or their node was marked `Lost`.
     #[must_use]
     pub fn is_over(&self) -> bool {
@@ -155,11 +155,11 @@ impl Allocation {
     /// # Panics
     /// Never: the sum cannot overflow, because each assignment fits its node.
     #[must_use]
-    pub fn holding(&self) -> Holding {
+    pub fn quota_usage(&self) -> QuotaUsage {
         let assignments =
-            self.shares.iter().map(|assignment| (&assignment.amounts, &assignment.gpus));
+            self.assignments.iter().map(|assignment| (&assignment.amounts, &assignment.gpus));
         let spares = self.spares().iter().map(|spare| (&spare.amounts, &spare.gpus));
-        let mut total = Holding { tasks: 1, ..Holding::default() };
+        let mut total = QuotaUsage { tasks: 1, ..QuotaUsage::default() };
         for (amounts, gpus) in assignments.chain(spares) {
             total.amounts = total.amounts.checked_add(amounts).expect("shares fit their nodes");
             total.gpu_parts += gpus.total_parts();
@@ -171,22 +171,22 @@ impl Allocation {
     /// `ends_when_reaped`, ranks that have exited must also have been reaped.
     #[must_use]
     pub fn is_over(&self) -> bool {
-        let is_reaped_or_gone = |assignment: &Share| {
+        let is_reaped_or_gone = |assignment: &Assignment| {
             matches!(assignment.state, AssignmentState::Gone | AssignmentState::Reaped)
         };
-        self.shares.iter().all(|assignment| {
-            if self.strict { is_reaped_or_gone(assignment) } else { assignment.is_over() }
+        self.assignments.iter().all(|assignment| {
+            if self.ends_when_reaped { is_reaped_or_gone(assignment) } else { assignment.is_over() }
         })
     }
 
     /// Since when all ranks have been stalled, in cluster time. `None` while any rank is active,
     /// preparing or stopping.
     #[must_use]
-    pub fn silent_since_ms(&self) -> Option<u64> {
-        let unfinished = self.shares.iter().filter(|assignment| !assignment.is_over());
+    pub fn stalled_since_ms(&self) -> Option<u64> {
+        let unfinished = self.assignments.iter().filter(|assignment| !assignment.is_over());
         let mut latest_since_ms = None;
         for assignment in unfinished {
-            latest_since_ms = latest_since_ms.max(Some(assignment.silent_ms?));
+            latest_since_ms = latest_since_ms.max(Some(assignment.stalled_since_ms?));
         }
         latest_since_ms
     }
@@ -194,54 +194,54 @@ impl Allocation {
     /// The timing of the stop, if it waits for a checkpoint or has a deadline.
     #[must_use]
     pub fn stop_times(&self) -> Option<StopTimes> {
-        self.stop.as_deref().copied()
+        self.stop_times.as_deref().copied()
     }
 
     /// How long the stop waits for a checkpoint; `None` if it does not wait.
     #[must_use]
     pub fn checkpoint_wait(&self) -> Option<CheckpointWait> {
-        self.stop_times()?.wait
+        self.stop_times()?.checkpoint_wait
     }
 
     /// Whether tasks end one by one, as the node reports their exits. Otherwise the exit of each
     /// assignment is stored until the whole allocation is over.
     #[must_use]
-    pub fn ends_in_turn(&self) -> bool {
-        self.shares.len() == 1 && !self.strict
+    pub fn ends_tasks_one_by_one(&self) -> bool {
+        self.assignments.len() == 1 && !self.ends_when_reaped
     }
 
     /// The index in `assignments` of a group's assignment on a node.
     #[must_use]
-    pub fn share_of(&self, node: NodeId, group_index: u8) -> Option<usize> {
-        self.shares
+    pub fn assignment_index(&self, node: NodeId, group_index: u8) -> Option<usize> {
+        self.assignments
             .iter()
-            .position(|assignment| assignment.node == node && assignment.group == group_index)
+            .position(|assignment| assignment.node == node && assignment.group_index == group_index)
     }
 
     /// The id of an assignment of allocation `id`, as its node's agent knows it.
     #[must_use]
-    pub fn assignment(id: AllocationId, assignment: &Share) -> AssignmentId {
-        AssignmentId { allocation: id, group: assignment.group }
+    pub fn assignment_id(id: AllocationId, assignment: &Assignment) -> AssignmentId {
+        AssignmentId { allocation: id, group: assignment.group_index }
     }
 
     /// Whether further tasks wait behind the current one, and may still start.
     #[must_use]
-    pub fn has_tail(&self) -> bool {
-        self.keep > self.started.max(self.ended + 1)
+    pub fn has_waiting_tasks(&self) -> bool {
+        self.startable_tasks > self.started_tasks.max(self.ended_tasks + 1)
     }
 
     /// Whether `links`, which are task ranges with their attempt numbers, match the chain from
     /// position `start` on, and none of their tasks was recalled. A recalled task may already run
     /// elsewhere, so the node must not report on it.
     #[must_use]
-    pub fn has(&self, start: u32, links: &[ChainLink]) -> bool {
+    pub fn matches_links(&self, start: u32, links: &[ChainLink]) -> bool {
         let links_end = links.iter().fold(start, |end, link| end.saturating_add(link.tasks.len));
-        links_end <= self.len && self.chain.has(start, links)
+        links_end <= self.chain_len && self.chain.has_links_at(start, links)
     }
 
     /// The part of the chain that has neither ended nor been recalled.
     #[must_use]
-    pub fn left(&self) -> Chain {
-        self.chain.slice(self.ended, self.len)
+    pub fn remaining_chain(&self) -> Chain {
+        self.chain.slice(self.ended_tasks, self.chain_len)
     }
 }

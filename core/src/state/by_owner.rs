@@ -3,7 +3,7 @@
 //! **Invariant.** The owner with the greatest total weight loses its oldest record first. So an
 //! owner cannot evict the records of a lighter owner, however many records it creates.
 
-use crate::table::Ordered;
+use crate::table::OrderedMap;
 use minicbor::{Decode, Encode};
 
 /// Weighted entries of type `T`, ordered by owner `O` and age.
@@ -11,25 +11,25 @@ use minicbor::{Decode, Encode};
 pub struct ByOwner<O: Ord + Clone, T: Ord + Clone> {
     /// The weight of each entry, keyed by owner, creation time and entry.
     #[n(0)]
-    entries: Ordered<(O, u64, T), u64>,
+    entry_weights: OrderedMap<(O, u64, T), u64>,
     /// The total weight of each owner.
     #[n(1)]
-    weights: Ordered<O, u64>,
+    owner_weights: OrderedMap<O, u64>,
     /// The owners by total weight, the heaviest last.
     #[n(2)]
-    order: Ordered<(u64, O), ()>,
+    owners_by_weight: OrderedMap<(u64, O), ()>,
     /// The total weight of all entries.
     #[n(3)]
-    weight: u64,
+    total_weight: u64,
 }
 
 impl<O: Ord + Clone, T: Ord + Clone> Default for ByOwner<O, T> {
     fn default() -> Self {
         ByOwner {
-            entries: Ordered::default(),
-            weights: Ordered::default(),
-            order: Ordered::default(),
-            weight: 0,
+            entry_weights: OrderedMap::default(),
+            owner_weights: OrderedMap::default(),
+            owners_by_weight: OrderedMap::default(),
+            total_weight: 0,
         }
     }
 }
@@ -38,64 +38,67 @@ impl<O: Ord + Clone, T: Ord + Clone> ByOwner<O, T> {
     /// The number of entries.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.entries.len()
+        self.entry_weights.len()
     }
 
     /// Whether there are no entries.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.entries.is_empty()
+        self.entry_weights.is_empty()
     }
 
     /// The total weight of all entries.
     #[must_use]
-    pub fn weight(&self) -> u64 {
-        self.weight
+    pub fn total_weight(&self) -> u64 {
+        self.total_weight
     }
 
     /// All entries as (owner, creation time, entry), each with its weight.
     pub fn iter(&self) -> impl Iterator<Item = (&(O, u64, T), &u64)> {
-        self.entries.iter()
+        self.entry_weights.iter()
     }
 
     /// The next entry to evict, as (owner, creation time, entry): the oldest entry of the heaviest
     /// owner.
     #[must_use]
-    pub fn first_to_go(&self) -> Option<&(O, u64, T)> {
-        let ((_, heaviest_owner), ()) = self.order.last()?;
-        self.entries.first_from(|(owner, _, _)| owner < heaviest_owner).map(|(key, _)| key)
+    pub fn next_to_evict(&self) -> Option<&(O, u64, T)> {
+        let ((_, heaviest_owner), ()) = self.owners_by_weight.last()?;
+        self.entry_weights
+            .lower_bound_by(|(owner, _, _)| owner < heaviest_owner)
+            .map(|(key, _)| key)
     }
 
     /// Adds an entry that was created at `created_at_ms`, or updates its weight.
     pub fn insert(&mut self, owner: O, created_at_ms: u64, entry: T, weight: u64) {
         let old_weight =
-            self.entries.insert((owner.clone(), created_at_ms, entry), weight).unwrap_or(0);
+            self.entry_weights.insert((owner.clone(), created_at_ms, entry), weight).unwrap_or(0);
         self.update_totals(owner, old_weight, weight);
     }
 
     /// Removes an entry, if it exists.
     pub fn remove(&mut self, owner: O, created_at_ms: u64, entry: T) {
-        if let Some(old_weight) = self.entries.remove(&(owner.clone(), created_at_ms, entry)) {
+        if let Some(old_weight) = self.entry_weights.remove(&(owner.clone(), created_at_ms, entry))
+        {
             self.update_totals(owner, old_weight, 0);
         }
     }
 
     /// Updates the totals after the weight of one of an owner's entries has changed.
     fn update_totals(&mut self, owner: O, old_weight: u64, new_weight: u64) {
-        let old_total = self.weights.get(&owner).copied().unwrap_or(0);
+        let old_total = self.owner_weights.get(&owner).copied().unwrap_or(0);
         let new_total = old_total - old_weight + new_weight;
-        self.weight = self.weight - old_weight + new_weight;
-        self.order.remove(&(old_total, owner.clone()));
+        self.total_weight = self.total_weight - old_weight + new_weight;
+        self.owners_by_weight.remove(&(old_total, owner.clone()));
         if new_total == 0 {
-            self.weights.remove(&owner);
+            self.owner_weights.remove(&owner);
             return;
         }
-        self.weights.insert(owner.clone(), new_total);
-        self.order.insert((new_total, owner), ());
+        self.owner_weights.insert(owner.clone(), new_total);
+        self.owners_by_weight.insert((new_total, owner), ());
     }
 
     /// Whether the totals match the entries. Used by the audit of the state.
-    pub(super) fn adds_up(&self) -> bool {
+    pub(super) fn is_consistent(&self) -> bool {
         let mut rebuilt = Self::default();
         for ((owner, created_at_ms, entry), weight) in self.iter() {
             rebuilt.insert(owner.clone(), *created_at_ms, entry.clone(), *weight);
@@ -109,12 +112,12 @@ mod tests {
     use super::*;
 
     /// Evicts entries until the total weight is at most `weight_max`, and returns them.
-    fn shrink(index: &mut ByOwner<char, u32>, weight_max: u64) -> Vec<(char, u32)> {
+    fn evict_down_to(index: &mut ByOwner<char, u32>, weight_max: u64) -> Vec<(char, u32)> {
         let mut evicted = Vec::new();
-        while index.weight() > weight_max {
-            let (owner, created_at_ms, entry) = *index.first_to_go().unwrap();
+        while index.total_weight() > weight_max {
+            let (owner, created_at_ms, entry) = *index.next_to_evict().unwrap();
             index.remove(owner, created_at_ms, entry);
-            assert!(index.adds_up());
+            assert!(index.is_consistent());
             evicted.push((owner, entry));
         }
         evicted
@@ -128,26 +131,26 @@ mod tests {
             index.insert('a', u64::from(entry), entry, 1);
         }
         index.insert('c', 9, 9, 1);
-        assert_eq!(shrink(&mut index, 4), [('a', 2), ('a', 3), ('a', 4)]);
+        assert_eq!(evict_down_to(&mut index, 4), [('a', 2), ('a', 3), ('a', 4)]);
         // Owner `a` is still the heaviest, with two entries.
-        assert_eq!(shrink(&mut index, 3), [('a', 5)]);
-        assert_eq!((index.len(), index.weight()), (3, 3));
+        assert_eq!(evict_down_to(&mut index, 3), [('a', 5)]);
+        assert_eq!((index.len(), index.total_weight()), (3, 3));
     }
 
     #[test]
-    fn eviction_goes_by_weight_and_not_by_count() {
+    fn eviction_depends_on_weight_and_not_on_entry_count() {
         let mut index = ByOwner::default();
         for entry in 0..300 {
             index.insert('a', u64::from(entry), entry, 1);
         }
         index.insert('b', 400, 400, 1_000);
         index.insert('b', 401, 401, 1_000);
-        assert_eq!(shrink(&mut index, 1_300), [('b', 400)]);
+        assert_eq!(evict_down_to(&mut index, 1_300), [('b', 400)]);
         index.insert('b', 401, 401, 10);
-        assert!(index.adds_up());
-        assert_eq!(shrink(&mut index, 309), [('a', 0)]);
+        assert!(index.is_consistent());
+        assert_eq!(evict_down_to(&mut index, 309), [('a', 0)]);
         index.remove('b', 401, 401);
         index.remove('b', 401, 401);
-        assert_eq!(index.weight(), 299);
+        assert_eq!(index.total_weight(), 299);
     }
 }

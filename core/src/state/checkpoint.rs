@@ -19,14 +19,14 @@ pub struct Checkpoint {
     pub attempt: AttemptNumber,
     /// When the report was committed.
     #[n(3)]
-    pub at: Stamp,
+    pub committed_at: Stamp,
     /// The node that reported the checkpoint; `None` below `feature::RESULTS`.
     #[n(4)]
     pub node: Option<NodeId>,
     /// The location and step of the checkpoint to fall back to. Always `None` below
     /// `feature::RESULTS`.
     #[n(5)]
-    pub previous: Option<(Box<str>, u64)>,
+    pub fallback: Option<(Box<str>, u64)>,
 }
 
 /// The timing of a stop that waits for a checkpoint or has a deadline. All instants are in cluster
@@ -36,14 +36,14 @@ pub struct StopTimes {
     /// The wait for a checkpoint, during which the stop signal is delayed; `None` if there is no
     /// such wait, or it is over.
     #[n(0)]
-    pub wait: Option<CheckpointWait>,
+    pub checkpoint_wait: Option<CheckpointWait>,
     /// The latest time at which the attempt is killed; `None` for the end of its grace period.
     #[n(1)]
-    pub kill_by_ms: Option<u64>,
+    pub kill_at_ms: Option<u64>,
     /// When these times were last sent to the nodes. Nodes receive durations relative to this
     /// instant, and measure them with their own clocks.
     #[n(2)]
-    pub told_ms: u64,
+    pub sent_at_ms: u64,
 }
 
 /// How long a stop waits for a checkpoint.
@@ -63,7 +63,7 @@ impl Checkpoint {
     /// earlier step, it was unable to use the later checkpoint.
     #[must_use]
     pub fn fallback_for(&self, uri: &str, step: u64) -> Option<(Box<str>, u64)> {
-        let candidates = [Some((self.uri.clone(), self.step)), self.previous.clone()];
+        let candidates = [Some((self.uri.clone(), self.step)), self.fallback.clone()];
         candidates.into_iter().flatten().find(|(candidate_uri, candidate_step)| {
             **candidate_uri != *uri && *candidate_step < step
         })
@@ -74,15 +74,15 @@ impl StopTimes {
     /// The longest time for which nodes delay the stop signal, unless the leader ends the wait
     /// earlier.
     #[must_use]
-    pub fn wait_ms(&self) -> Option<u64> {
-        self.wait.map(|wait| wait.until_max_ms.saturating_sub(self.told_ms))
+    pub fn signal_delay_ms_max(&self) -> Option<u64> {
+        self.checkpoint_wait.map(|wait| wait.until_max_ms.saturating_sub(self.sent_at_ms))
     }
 
     /// The job's grace period, shortened so that it ends by `kill_at_ms`.
     #[must_use]
     pub fn grace_ms(&self, job_grace_ms: u64) -> u64 {
-        let signal_at_ms = self.wait.map_or(self.told_ms, |wait| wait.until_max_ms);
-        self.kill_by_ms.map_or(job_grace_ms, |kill_at_ms| {
+        let signal_at_ms = self.checkpoint_wait.map_or(self.sent_at_ms, |wait| wait.until_max_ms);
+        self.kill_at_ms.map_or(job_grace_ms, |kill_at_ms| {
             job_grace_ms.min(kill_at_ms.saturating_sub(signal_at_ms))
         })
     }

@@ -1,14 +1,14 @@
 //! Idempotency: stores the replies to requests, so that a retry gets the original reply.
 //!
 //! A request that created a job is kept as long as the job. Other requests are kept for
-//! `DEDUP_LIFE_MS`, and at most `DEDUP_ENTRIES_MAX` of them. Beyond that limit, the actor with the
+//! `DEDUP_RETENTION_MS`, and at most `DEDUP_ENTRIES_MAX` of them. Beyond that limit, the actor with the
 //! most requests loses its oldest one. So a flood of requests from one actor cannot make another
 //! actor's retry take effect twice.
 
 use super::by_owner::ByOwner;
 use crate::command::{Actor, Reply};
-use crate::limits::{DEDUP_ENTRIES_MAX, DEDUP_LIFE_MS};
-use crate::table::Ordered;
+use crate::limits::{DEDUP_ENTRIES_MAX, DEDUP_RETENTION_MS};
+use crate::table::OrderedMap;
 use minicbor::{Decode, Encode};
 use yard_common::id::{JobId, RequestId};
 
@@ -17,32 +17,32 @@ const EVICTIONS_PER_CALL: usize = 8;
 
 /// The deduplication table: the outcomes of earlier requests.
 #[derive(Clone, Debug, Default, Encode, Decode)]
-pub struct Dedup {
+pub struct DedupTable {
     /// Keyed by actor and request id, so equal ids of two actors do not collide.
     #[n(0)]
-    answers: Ordered<(Actor, RequestId), Answer>,
+    records: OrderedMap<(Actor, RequestId), RequestRecord>,
     /// The requests that created no job, by age.
     #[n(1)]
-    by_age: Ordered<(u64, Actor, RequestId), ()>,
+    by_age: OrderedMap<(u64, Actor, RequestId), ()>,
     /// The same requests by actor; `None` below `feature::USER_QUOTAS`.
     #[n(2)]
-    by_owner: Option<ByOwner<Actor, RequestId>>,
+    by_actor: Option<ByOwner<Actor, RequestId>>,
 }
 
 /// The record of a request that was applied.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Answer {
+pub struct RequestRecord {
     /// The hash of the command, to detect the reuse of an id for another command.
     #[n(0)]
-    pub body: u64,
+    pub command_hash: u64,
     /// The outcome of the request.
     #[n(1)]
-    pub made: Made,
+    pub outcome: RequestOutcome,
 }
 
 /// The outcome of a request.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum Made {
+pub enum RequestOutcome {
     /// The request created this job.
     #[n(0)]
     Job(#[n(0)] JobId),
@@ -51,28 +51,28 @@ pub enum Made {
     Other(#[n(0)] u64, #[n(1)] Reply),
 }
 
-impl Dedup {
+impl DedupTable {
     /// The record of an actor's request.
     #[must_use]
-    pub fn get(&self, actor: Actor, request: RequestId) -> Option<&Answer> {
-        self.answers.get(&(actor, request))
+    pub fn get(&self, actor: Actor, request: RequestId) -> Option<&RequestRecord> {
+        self.records.get(&(actor, request))
     }
 
     /// The number of stored requests.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.answers.len()
+        self.records.len()
     }
 
     /// Whether no request is stored.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.answers.is_empty()
+        self.records.is_empty()
     }
 
     /// All records, by actor and request id.
-    pub fn iter(&self) -> impl Iterator<Item = (&(Actor, RequestId), &Answer)> {
-        self.answers.iter()
+    pub fn iter(&self) -> impl Iterator<Item = (&(Actor, RequestId), &RequestRecord)> {
+        self.records.iter()
     }
 
     /// The requests that created no job, oldest first.
@@ -81,42 +81,42 @@ impl Dedup {
     }
 
     /// The requests that created no job, by actor.
-    pub(super) fn by_owner(&self) -> Option<&ByOwner<Actor, RequestId>> {
-        self.by_owner.as_ref()
+    pub(super) fn by_actor(&self) -> Option<&ByOwner<Actor, RequestId>> {
+        self.by_actor.as_ref()
     }
 
     /// Builds the index by actor, and maintains it from now on.
-    pub(crate) fn begin_owners(&mut self) {
+    pub(crate) fn enable_actor_index(&mut self) {
         let mut by_actor = ByOwner::default();
         for (at_ms, actor, request) in self.by_age() {
             by_actor.insert(*actor, *at_ms, *request, 1);
         }
-        self.by_owner = Some(by_actor);
+        self.by_actor = Some(by_actor);
     }
 
     /// Stores the record of a request.
-    pub(crate) fn remember(&mut self, actor: Actor, request: RequestId, record: Answer) {
-        if let Made::Other(at_ms, _) = record.made {
+    pub(crate) fn insert(&mut self, actor: Actor, request: RequestId, record: RequestRecord) {
+        if let RequestOutcome::Other(at_ms, _) = record.outcome {
             self.by_age.insert((at_ms, actor, request), ());
-            if let Some(by_actor) = &mut self.by_owner {
+            if let Some(by_actor) = &mut self.by_actor {
                 by_actor.insert(actor, at_ms, request, 1);
             }
         }
-        self.answers.insert((actor, request), record);
+        self.records.insert((actor, request), record);
     }
 
     /// Removes the request that created a job.
-    pub(crate) fn forget_job(&mut self, actor: Actor, request: RequestId) {
-        self.answers.remove(&(actor, request));
+    pub(crate) fn remove_job_request(&mut self, actor: Actor, request: RequestId) {
+        self.records.remove(&(actor, request));
     }
 
     /// Evicts requests that have expired or exceed the limit, at most `EVICTIONS_PER_CALL` of them.
-    pub(crate) fn expire(&mut self, now_ms: u64) {
+    pub(crate) fn evict_due(&mut self, now_ms: u64) {
         for _ in 0..EVICTIONS_PER_CALL {
             let Some((at_ms, actor, request)) = self.next_to_evict(now_ms) else { return };
             self.by_age.remove(&(at_ms, actor, request));
-            self.answers.remove(&(actor, request));
-            if let Some(by_actor) = &mut self.by_owner {
+            self.records.remove(&(actor, request));
+            if let Some(by_actor) = &mut self.by_actor {
                 by_actor.remove(actor, at_ms, request);
             }
         }
@@ -126,13 +126,13 @@ impl Dedup {
     fn next_to_evict(&self, now_ms: u64) -> Option<(u64, Actor, RequestId)> {
         let (oldest, ()) = self.by_age.first()?;
         let (oldest_at_ms, _, _) = *oldest;
-        if oldest_at_ms.saturating_add(DEDUP_LIFE_MS) <= now_ms {
+        if oldest_at_ms.saturating_add(DEDUP_RETENTION_MS) <= now_ms {
             return Some(*oldest);
         }
         if self.by_age.len() <= DEDUP_ENTRIES_MAX {
             return None;
         }
-        let oldest_of_busiest_actor = self.by_owner.as_ref().and_then(ByOwner::first_to_go);
+        let oldest_of_busiest_actor = self.by_actor.as_ref().and_then(ByOwner::next_to_evict);
         oldest_of_busiest_actor
             .map_or(Some(*oldest), |(actor, at_ms, request)| Some((*at_ms, *actor, *request)))
     }
@@ -144,19 +144,19 @@ mod tests {
     use yard_common::id::PrincipalId;
 
     #[test]
-    fn the_actor_with_the_most_requests_loses_its_own_answers() {
+    fn eviction_removes_a_request_of_the_actor_with_the_most_requests() {
         let ann = Actor::User(PrincipalId(1));
         let bob = Actor::User(PrincipalId(2));
         for has_actor_index in [true, false] {
-            let mut dedup = Dedup::default();
+            let mut dedup = DedupTable::default();
             if has_actor_index {
-                dedup.begin_owners();
+                dedup.enable_actor_index();
             }
             let mut send = |actor, number: usize| {
-                let outcome = Made::Other(number as u64, Reply::Done);
+                let outcome = RequestOutcome::Other(number as u64, Reply::Done);
                 let request = RequestId::from_u128(number as u128);
-                dedup.remember(actor, request, Answer { body: 0, made: outcome });
-                dedup.expire(number as u64);
+                dedup.insert(actor, request, RequestRecord { command_hash: 0, outcome });
+                dedup.evict_due(number as u64);
             };
             send(bob, 0);
             (1..=DEDUP_ENTRIES_MAX).for_each(|number| send(ann, number));

@@ -1,52 +1,57 @@
 //! Computes the desired set that the leader sends to a node's agent.
 
-use super::{Allocation, Leftover, Share, State};
-use crate::agent::{AssignmentId, Desired, DesiredAssignment, DesiredPhase, Fence, Permit};
+use super::{Allocation, Assignment, Leftover, State};
+use crate::agent::{AssignmentId, DesiredAssignment, DesiredPhase, DesiredSet, Fence, Permit};
 use crate::feature;
 use crate::job::IsolationClass;
 use crate::mutant;
 use yard_common::ExitCause;
 use yard_common::id::{AllocationId, NodeId, PoolId};
-use yard_common::limits::LEASE_MS;
+use yard_common::limits::LEASE_MS_DEFAULT;
 use yard_common::state::{AssignmentState, AttemptState};
 
 impl State {
     /// The current desired set of a node; `None` if the node does not exist.
     #[must_use]
-    pub fn desired(&self, id: NodeId) -> Option<Desired> {
+    pub fn desired_set(&self, id: NodeId) -> Option<DesiredSet> {
         let node = self.nodes.get(id)?;
         let fence = Fence { incarnation: self.incarnation, generation: node.generation };
         let mut assignments = Vec::new();
         for (allocation_id, ()) in node.allocations.iter() {
             let allocation = &self.allocations[*allocation_id];
             let node_assignments =
-                allocation.shares.iter().filter(|assignment| assignment.node == id);
+                allocation.assignments.iter().filter(|assignment| assignment.node == id);
             assignments.extend(node_assignments.filter_map(|assignment| {
-                self.desired_share(*allocation_id, allocation, assignment)
+                self.desired_assignment(*allocation_id, allocation, assignment)
             }));
         }
         assignments.extend(
             node.leftovers.iter().map(|(id, leftover)| self.desired_leftover(*id, leftover)),
         );
-        Some(Desired { fence, lease: node.lease, assignments, check: node.check })
+        Some(DesiredSet {
+            fence,
+            lease: node.lease,
+            assignments,
+            health_check_number: node.health_check_requested,
+        })
     }
 
     /// The lease duration of a pool's nodes in milliseconds: the pool's setting, or the default if
     /// that is 0.
     #[must_use]
     pub fn lease_ms(&self, pool: PoolId) -> u64 {
-        match self.pools[pool].set.lease_ms {
-            0 => LEASE_MS,
+        match self.pools[pool].settings.lease_ms {
+            0 => LEASE_MS_DEFAULT,
             lease_ms => lease_ms,
         }
     }
 
     /// The entry of an assignment in its node's desired set; `None` once the assignment is reaped.
-    fn desired_share(
+    fn desired_assignment(
         &self,
         id: AllocationId,
         allocation: &Allocation,
-        assignment: &Share,
+        assignment: &Assignment,
     ) -> Option<DesiredAssignment> {
         match assignment.state {
             AssignmentState::Reaped => return None,
@@ -56,24 +61,24 @@ impl State {
             | AssignmentState::Exited
             | AssignmentState::Gone => (),
         }
-        let compiled = &self.jobs[allocation.job].plan;
+        let compiled = &self.jobs[allocation.job].compiled;
         let lease_ms = self.lease_ms(self.nodes[assignment.node].pool);
         let stop_times = allocation.stop_times();
         let grace_ms = allocation.grace_ms(compiled.grace_ms);
         let phase = match allocation.state {
             AttemptState::Preparing => DesiredPhase::Prepare,
-            AttemptState::Running if allocation.shares.len() == 1 => DesiredPhase::Run,
+            AttemptState::Running if allocation.assignments.len() == 1 => DesiredPhase::Run,
             AttemptState::Running => DesiredPhase::Start,
             AttemptState::Stopping | AttemptState::Ended => DesiredPhase::Stop {
-                cause: allocation.cause.unwrap_or(ExitCause::StoppedWithGang),
+                cause: allocation.stop_cause.unwrap_or(ExitCause::StoppedWithGang),
                 grace_ms: stop_times.map_or(grace_ms, |stop_times| stop_times.grace_ms(grace_ms)),
             },
         };
         Some(DesiredAssignment {
-            id: Allocation::assignment(id, assignment),
+            id: Allocation::assignment_id(id, assignment),
             job: allocation.job,
             chain: allocation.chain.clone(),
-            keep: allocation.keep,
+            startable_tasks: allocation.startable_tasks,
             phase,
             isolation: compiled.isolation.class,
             // Below `feature::NODE_FAULTS`, a change of the time limit produces no new desired set.
@@ -81,9 +86,10 @@ impl State {
             time_limit_ms: compiled.time_limit_ms.filter(|_| {
                 self.feature_level >= feature::NODE_FAULTS && !mutant!("limit_not_told")
             }),
-            lease_extra_ms: Some(compiled.isolation.extra_ms(lease_ms))
+            lease_extra_ms: Some(compiled.isolation.lease_excess_ms(lease_ms))
                 .filter(|extra_ms| *extra_ms > 0),
-            checkpoint_ms: stop_times.and_then(|stop_times| stop_times.wait_ms()),
+            checkpoint_timeout_ms: stop_times
+                .and_then(|stop_times| stop_times.signal_delay_ms_max()),
             permit: self.permit(allocation).map(Box::new),
         })
     }
@@ -93,24 +99,24 @@ impl State {
     fn permit(&self, allocation: &Allocation) -> Option<Permit> {
         let job = &self.jobs[allocation.job];
         let (task, _) = allocation.chain.tasks().next()?;
-        let trial_permit = job.trial(task).map(|trial| Permit::Rungs(trial.passed));
-        trial_permit.or_else(|| job.batch.as_ref()?.grant(task).map(Permit::Work))
+        let trial_permit = job.trial(task).map(|trial| Permit::Rungs(trial.rungs_passed));
+        trial_permit.or_else(|| job.work_queue.as_ref()?.grant_for(task).map(Permit::Work))
     }
 
     /// The entry in the desired set for the leftover of an ended attempt. It makes the agent kill
     /// any remaining processes immediately.
     fn desired_leftover(&self, id: AssignmentId, leftover: &Leftover) -> DesiredAssignment {
-        let isolation = self.jobs.get(leftover.job).map(|job| job.plan.isolation.class);
+        let isolation = self.jobs.get(leftover.job).map(|job| job.compiled.isolation.class);
         DesiredAssignment {
             id,
             job: leftover.job,
             chain: leftover.chain.clone(),
-            keep: leftover.chain.len(),
+            startable_tasks: leftover.chain.len(),
             phase: DesiredPhase::Stop { cause: ExitCause::StoppedWithGang, grace_ms: 0 },
             isolation: isolation.unwrap_or(IsolationClass::Strict),
             time_limit_ms: None,
             lease_extra_ms: None,
-            checkpoint_ms: None,
+            checkpoint_timeout_ms: None,
             permit: None,
         }
     }

@@ -1,7 +1,7 @@
 //! Images: the digests that a job's attempts are pinned to, the default image of pools, and
 //! registry credentials (docs/adr/0050).
 
-use super::{Allocation, Job, Phase, Secret, SecretName, State};
+use super::{Allocation, Job, Secret, SecretName, State, TaskPhase};
 use crate::limits::IMAGE_PINS_MAX;
 use minicbor::{Decode, Encode};
 use yard_common::id::{AllocationId, AttemptNumber, NodeId, PoolId, QueueId, WorkspaceId};
@@ -13,33 +13,33 @@ use yard_common::image::Digest;
 pub struct ImagePins {
     /// Each digest with the first attempt that used it, in the order of the attempts; never empty.
     #[n(0)]
-    pub runs: Vec<(AttemptNumber, Digest)>,
+    pub digests: Vec<(AttemptNumber, Digest)>,
     /// The last attempt whose digest is pinned.
     #[n(1)]
-    pub last: AttemptNumber,
+    pub last_attempt: AttemptNumber,
 }
 
 impl Job {
     /// The image digest of an attempt; `None` if no node has resolved it yet. A pinned digest does
     /// not change.
     #[must_use]
-    pub fn image_of(&self, attempt: AttemptNumber) -> Option<Digest> {
-        let pins = self.image.as_deref().filter(|pins| attempt <= pins.last)?;
-        let pin = pins.runs.iter().rev().find(|(first_attempt, _)| *first_attempt <= attempt);
-        pin.or(pins.runs.first()).map(|(_, digest)| *digest)
+    pub fn image_digest(&self, attempt: AttemptNumber) -> Option<Digest> {
+        let pins = self.image_pins.as_deref().filter(|pins| attempt <= pins.last_attempt)?;
+        let pin = pins.digests.iter().rev().find(|(first_attempt, _)| *first_attempt <= attempt);
+        pin.or(pins.digests.first()).map(|(_, digest)| *digest)
     }
 
     /// Pins the digest that a node resolved for an attempt. The first report wins.
     pub(crate) fn pin_image(&mut self, attempt: AttemptNumber, digest: Digest) {
-        if self.image_of(attempt).is_some() {
+        if self.image_digest(attempt).is_some() {
             return;
         }
-        let mut digests = self.image.take().map_or(Vec::new(), |pins| pins.runs);
+        let mut digests = self.image_pins.take().map_or(Vec::new(), |pins| pins.digests);
         if digests.last().is_none_or(|(_, last_digest)| *last_digest != digest) {
             digests.push((attempt, digest));
         }
         digests.drain(..digests.len().saturating_sub(IMAGE_PINS_MAX));
-        self.image = Some(Box::new(ImagePins { runs: digests, last: attempt }));
+        self.image_pins = Some(Box::new(ImagePins { digests, last_attempt: attempt }));
     }
 }
 
@@ -55,26 +55,26 @@ impl Allocation {
 impl SecretName {
     /// The pseudo-workspace of cluster-wide secrets. It contains no job, so no job can refer to
     /// these secrets.
-    pub const CLUSTER: WorkspaceId = WorkspaceId(u32::MAX);
+    pub const CLUSTER_WORKSPACE: WorkspaceId = WorkspaceId(u32::MAX);
 
     /// The name of the secret with the cluster's credentials for a registry.
     #[must_use]
     pub fn of_registry(host: &str) -> SecretName {
-        SecretName { workspace: SecretName::CLUSTER, name: host.into() }
+        SecretName { workspace: SecretName::CLUSTER_WORKSPACE, name: host.into() }
     }
 }
 
 impl State {
     /// The image digest of an allocation; `None` if no node has resolved it yet.
     #[must_use]
-    pub fn image_of(&self, id: AllocationId) -> Option<Digest> {
+    pub fn image_digest(&self, id: AllocationId) -> Option<Digest> {
         let allocation = self.allocations.get(id)?;
-        self.jobs.get(allocation.job)?.image_of(allocation.attempt()?)
+        self.jobs.get(allocation.job)?.image_digest(allocation.attempt()?)
     }
 
     /// The digest of the latest pinned attempt before an allocation's attempt.
     #[must_use]
-    pub fn earlier_image_of(&self, id: AllocationId) -> Option<Digest> {
+    pub fn previous_image_digest(&self, id: AllocationId) -> Option<Digest> {
         let allocation = self.allocations.get(id)?;
         let job = self.jobs.get(allocation.job)?;
         let previous_attempt = allocation
@@ -82,7 +82,7 @@ impl State {
             .0
             .checked_sub(1)
             .filter(|previous_attempt| *previous_attempt > 0)?;
-        job.image_of(AttemptNumber(previous_attempt).min(job.image.as_ref()?.last))
+        job.image_digest(AttemptNumber(previous_attempt).min(job.image_pins.as_ref()?.last_attempt))
     }
 
     /// The node, with its allocation, that resolves the image reference on behalf of all
@@ -93,12 +93,12 @@ impl State {
         let allocation = self.allocations.get(id)?;
         let mut tasks = self.jobs.get(allocation.job)?.tasks.iter();
         tasks.find_map(|(_, status)| {
-            let Phase::Preparing(resolver_id) = status.phase else { return None };
+            let TaskPhase::Preparing(resolver_id) = status.phase else { return None };
             let resolver = self
                 .allocations
                 .get(resolver_id)
                 .filter(|other| other.attempt() == allocation.attempt())?;
-            Some((resolver_id, resolver.shares.first()?.node))
+            Some((resolver_id, resolver.assignments.first()?.node))
         })
     }
 
@@ -106,19 +106,21 @@ impl State {
     /// have the same default.
     #[must_use]
     pub fn default_image(&self, pool: Option<PoolId>, queue: QueueId) -> Option<&str> {
-        let queue_pools = &self.queues.get(queue)?.set.pools;
+        let queue_pools = &self.queues.get(queue)?.settings.pools;
         let pools = self.pools.iter().filter(|(id, candidate)| match pool {
             Some(requested_pool) => *id == requested_pool,
-            None if queue_pools.is_empty() => candidate.nodes > 0 || candidate.set.image.is_some(),
+            None if queue_pools.is_empty() => {
+                candidate.node_count > 0 || candidate.settings.image.is_some()
+            }
             None => queue_pools.contains(id),
         });
-        let mut images = pools.map(|(_, pool)| pool.set.image.as_deref());
+        let mut images = pools.map(|(_, pool)| pool.settings.image.as_deref());
         let first_image = images.next()??;
         images.all(|image| image == Some(first_image)).then_some(first_image)
     }
 
     /// The registry credentials that operators have set, by host.
-    pub fn registry_logins(&self) -> impl Iterator<Item = (&str, &Secret)> {
+    pub fn registry_credentials(&self) -> impl Iterator<Item = (&str, &Secret)> {
         let credentials = self.secrets.range(SecretName::of_registry("")..);
         credentials.map(|(key, secret)| (&*key.name, secret))
     }

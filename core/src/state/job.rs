@@ -1,18 +1,18 @@
 //! Job records, and the order of pending jobs.
 
 use super::checkpoint::Checkpoint;
-use super::failures::Failures;
+use super::failures::FailuresByNode;
 use super::image::ImagePins;
-use super::quota_usage::Holding;
+use super::quota_usage::QuotaUsage;
 use super::task::Tasks;
 use super::task_duration::TaskDuration;
 use crate::batch::WorkQueue;
 use crate::command::{Actor, Stamp};
-use crate::job::JobPlan;
-use crate::limits::{CANCELS_KEPT_MAX, ENDED_JOB_BYTES_LEAST, JOB_RECORD_BYTES};
+use crate::job::CompiledJob;
+use crate::limits::{CANCEL_RECORDS_MAX, FINISHED_JOB_BYTES_MIN, JOB_RECORD_BYTES};
 use crate::search::Search;
-use crate::sharing::Eviction;
-use crate::table::{Ordered, Shared};
+use crate::sharing::PreemptionRecord;
+use crate::table::{OrderedMap, Shared};
 use minicbor::{Decode, Encode};
 use yard_common::id::{
     AttemptNumber, ExperimentId, JobId, NodeId, PrincipalId, QueueId, RequestId, ShapeId,
@@ -37,57 +37,57 @@ pub struct Job {
     pub experiment: Option<ExperimentId>,
     /// The compiled job. Shared between clones of the state, as it rarely changes.
     #[n(4)]
-    pub plan: Shared<JobPlan>,
+    pub compiled: Shared<CompiledJob>,
     /// The id of the job's interned resource request.
     #[n(5)]
-    pub shape: ShapeId,
+    pub request_shape: ShapeId,
     /// The canonical text of the job spec.
     #[n(6)]
     pub spec: Shared<Box<str>>,
     /// The id of the submit request that created the job.
     #[n(7)]
-    pub request: RequestId,
+    pub request_id: RequestId,
     /// Incremented by each change, so that a request to replace the job can detect a concurrent
     /// change.
     #[n(8)]
     pub revision: u32,
     /// When the job was submitted.
     #[n(9)]
-    pub submitted: Stamp,
+    pub submitted_at: Stamp,
     /// When the job finished.
     #[n(10)]
-    pub ended: Option<Stamp>,
+    pub finished_at: Option<Stamp>,
     /// The status of each of the job's tasks.
     #[n(11)]
     pub tasks: Tasks,
     /// The number of allocations that the job's tasks hold.
     #[n(14)]
-    pub allocations: u32,
+    pub allocation_count: u32,
     /// The conditions that block the whole job.
     #[n(12)]
-    pub waits: Waits,
+    pub blockers: JobBlockers,
     /// The job state that was last published in an event. It follows from the task counts.
     #[n(13)]
     pub state: JobState,
     /// The most recent cancellations, oldest first.
     #[n(15)]
-    pub cancels: Vec<Cancel>,
+    pub cancellations: Vec<CancelRecord>,
     /// The average duration of an array's tasks, once some have finished.
     #[n(16)]
     pub task_duration: Option<TaskDuration>,
     /// The nodes on which attempts have failed.
     #[n(17)]
-    pub failures: Option<Failures>,
+    pub failures: Option<FailuresByNode>,
     /// The bytes that count against the owner's quota until the job finishes. `None` for a job that
     /// was submitted below `feature::USER_QUOTAS`.
     #[n(18)]
-    pub bytes: Option<u64>,
+    pub quota_bytes: Option<u64>,
     /// The last checkpoint of each task that has reported one.
     #[n(19)]
-    pub checkpoints: Option<Box<Ordered<TaskIndex, Checkpoint>>>,
+    pub checkpoints: Option<Box<OrderedMap<TaskIndex, Checkpoint>>>,
     /// The pinned image digests; `None` if the job has no image, or no node has resolved it yet.
     #[n(20)]
-    pub image: Option<Box<ImagePins>>,
+    pub image_pins: Option<Box<ImagePins>>,
     /// Set by a restore: new attempts get numbers above this one, because the numbers up to it may
     /// have been used after the backup. Always `None` below `feature::OPERATIONS`.
     #[n(21)]
@@ -97,27 +97,27 @@ pub struct Job {
     pub search: Option<Box<Search>>,
     /// The job's work queue, if it is a batch scoring job.
     #[n(23)]
-    pub batch: Option<Box<WorkQueue>>,
+    pub work_queue: Option<Box<WorkQueue>>,
     /// Why a scheduling policy, such as preemption, last stopped one of the job's attempts.
     #[n(24)]
-    pub eviction: Option<Box<Eviction>>,
+    pub last_eviction: Option<Box<PreemptionRecord>>,
 }
 
 /// The memory that a job with this spec occupies on each coordinator, in bytes.
 #[must_use]
-pub fn weight_of(spec: &str) -> u64 {
+pub fn job_memory_bytes(spec: &str) -> u64 {
     spec.len() as u64 + JOB_RECORD_BYTES
 }
 
 /// A request that cancelled tasks.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Cancel {
+pub struct CancelRecord {
     /// The cancelled tasks.
     #[n(0)]
     pub tasks: TaskRange,
     /// The actor that cancelled the tasks.
     #[n(1)]
-    pub by: Actor,
+    pub cancelled_by: Actor,
     /// The reason given, which may be empty.
     #[n(2)]
     pub reason: Box<str>,
@@ -125,27 +125,30 @@ pub struct Cancel {
 
 /// The conditions that block a whole job from starting.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Waits {
+pub struct JobBlockers {
     /// The reason, if a user or the cluster has put the job on hold.
     #[n(0)]
-    pub held: Option<Box<str>>,
+    pub hold_reason: Option<Box<str>>,
     /// The reason, if the job is suspended.
     #[n(1)]
-    pub suspended: Option<Box<str>>,
+    pub suspend_reason: Option<Box<str>>,
     /// The earliest start, in cluster time; 0 if the job may start at any time.
     #[n(2)]
-    pub until_ms: u64,
+    pub earliest_start_at_ms: u64,
     /// The number of unfinished jobs that this job depends on as a whole. Dependencies between the
     /// tasks of two arrays, index by index, are not counted.
     #[n(3)]
-    pub jobs: u32,
+    pub unfinished_dependencies: u32,
 }
 
-impl Waits {
+impl JobBlockers {
     /// Whether at least one condition blocks the job.
     #[must_use]
-    pub fn any(&self) -> bool {
-        self.held.is_some() || self.suspended.is_some() || self.until_ms > 0 || self.jobs > 0
+    pub fn is_blocking(&self) -> bool {
+        self.hold_reason.is_some()
+            || self.suspend_reason.is_some()
+            || self.earliest_start_at_ms > 0
+            || self.unfinished_dependencies > 0
     }
 }
 
@@ -153,14 +156,14 @@ impl Job {
     /// The quota that the job record itself uses until the job finishes, in addition to its tasks'
     /// resources.
     #[must_use]
-    pub fn holding(&self) -> Holding {
-        Holding { jobs: 1, job_bytes: self.bytes.unwrap_or(0), ..Holding::default() }
+    pub fn quota_usage(&self) -> QuotaUsage {
+        QuotaUsage { jobs: 1, job_bytes: self.quota_bytes.unwrap_or(0), ..QuotaUsage::default() }
     }
 
     /// The memory that the job occupies on each coordinator, in bytes.
     #[must_use]
-    pub fn weight(&self) -> u64 {
-        weight_of(&self.spec) + self.plan.trial_bytes()
+    pub fn memory_bytes(&self) -> u64 {
+        job_memory_bytes(&self.spec) + self.compiled.trial_bytes()
     }
 
     /// The weight of the finished job, in bytes, which decides whose finished jobs are evicted
@@ -170,8 +173,8 @@ impl Job {
     /// jobs. A separate limit on their number would evict from the owner with the most bytes, so
     /// one large job among many small ones would be evicted as soon as it finished.
     #[must_use]
-    pub fn weight_once_ended(&self) -> u64 {
-        self.weight().max(ENDED_JOB_BYTES_LEAST)
+    pub fn retention_weight(&self) -> u64 {
+        self.memory_bytes().max(FINISHED_JOB_BYTES_MIN)
     }
 
     /// Whether the job mounts the volume with this name in its workspace. Searches the canonical
@@ -179,7 +182,8 @@ impl Job {
     /// may match too.
     #[must_use]
     pub fn mounts_volume(&self, name: &str) -> bool {
-        let mut required_capabilities = self.plan.shape.place.needs.iter().flatten();
+        let mut required_capabilities =
+            self.compiled.shape.selector.required_capabilities.iter().flatten();
         required_capabilities.any(|capability| capability.starts_with("mount."))
             && self.spec.split_once("\"mounts\":[").is_some_and(|(_, mounts_text)| {
                 mounts_text.contains(&format!("{{\"name\":\"{name}\","))
@@ -190,9 +194,9 @@ impl Job {
     #[must_use]
     pub fn derived_state(&self) -> JobState {
         let counts = self.tasks.counts();
-        let has_task_in = |state| counts.of(state) > 0;
-        if counts.ended() == self.tasks.range().len {
-            return if self.plan.reports_progress() {
+        let has_task_in = |state| counts.in_state(state) > 0;
+        if counts.finished() == self.tasks.range().len {
+            return if self.compiled.reports_progress() {
                 self.state_by_result()
             } else if has_task_in(TaskState::Failed) {
                 JobState::Failed
@@ -217,14 +221,14 @@ impl Job {
     /// its tasks do not.
     fn state_by_result(&self) -> JobState {
         let all_tasks = self.tasks.range();
-        let failed_count = self.tasks.counts().of(TaskState::Failed);
-        if self.batch.as_ref().is_some_and(|work_queue| work_queue.is_merged) {
+        let failed_count = self.tasks.counts().in_state(TaskState::Failed);
+        if self.work_queue.as_ref().is_some_and(|work_queue| work_queue.is_merged) {
             JobState::Succeeded
-        } else if self.cancels.iter().any(|cancel| cancel.tasks == all_tasks) {
+        } else if self.cancellations.iter().any(|cancel| cancel.tasks == all_tasks) {
             JobState::Cancelled
         } else if self.best_trial().is_some()
             && failed_count < all_tasks.len
-            && !self.has_failed_too_often()
+            && !self.has_reached_failure_limit()
         {
             JobState::Succeeded
         } else {
@@ -235,47 +239,51 @@ impl Job {
     /// Whether a task must stay blocked, because the whole job is blocked or the task awaits a
     /// decision of its search.
     #[must_use]
-    pub fn is_blocked(&self, task: TaskIndex) -> bool {
-        self.waits.any() || self.awaits_search(task)
+    pub fn is_task_blocked(&self, task: TaskIndex) -> bool {
+        self.blockers.is_blocking() || self.is_blocked_by_search(task)
     }
 
     /// Records a cancellation, and drops the oldest one if the list is full.
-    pub(crate) fn note_cancel(&mut self, cancel: Cancel) {
-        if self.cancels.len() >= CANCELS_KEPT_MAX {
-            self.cancels.remove(0);
+    pub(crate) fn record_cancellation(&mut self, cancel: CancelRecord) {
+        if self.cancellations.len() >= CANCEL_RECORDS_MAX {
+            self.cancellations.remove(0);
         }
-        self.cancels.push(cancel);
+        self.cancellations.push(cancel);
     }
 
     /// The earliest recorded cancellation of a task.
     #[must_use]
-    pub fn cancel_of(&self, task: TaskIndex) -> Option<&Cancel> {
-        self.cancels.iter().find(|cancel| cancel.tasks.contains(task))
+    pub fn cancellation_of(&self, task: TaskIndex) -> Option<&CancelRecord> {
+        self.cancellations.iter().find(|cancel| cancel.tasks.contains(task))
     }
 
     /// Whether the number of failed tasks has reached the array's limit, so that no more start.
     #[must_use]
-    pub fn has_failed_too_often(&self) -> bool {
-        let limit = self.plan.array.as_ref().and_then(|array| array.failures_max);
-        limit.is_some_and(|limit| self.tasks.counts().of(TaskState::Failed) >= limit.max(1))
+    pub fn has_reached_failure_limit(&self) -> bool {
+        let limit = self.compiled.array.as_ref().and_then(|array| array.failures_max);
+        limit.is_some_and(|limit| self.tasks.counts().in_state(TaskState::Failed) >= limit.max(1))
     }
 
     /// The node on which the job's tasks keep failing. The job avoids it if other nodes are
     /// available.
     #[must_use]
-    pub fn bad_node(&self, now_ms: u64) -> Option<NodeId> {
-        self.failures.as_ref()?.bad_node(now_ms, self.allocations > 0)
+    pub fn node_to_avoid(&self, now_ms: u64) -> Option<NodeId> {
+        self.failures.as_ref()?.node_to_avoid(now_ms, self.allocation_count > 0)
     }
 
     /// The job's key in the pending index, which gives its position in its queue.
     #[must_use]
-    pub fn place(&self, id: JobId) -> PendingKey {
-        PendingKey { queue: self.queue, rank: rank(self.plan.priority), job: id }
+    pub fn pending_key(&self, id: JobId) -> PendingKey {
+        PendingKey {
+            queue: self.queue,
+            inverted_priority: inverted_priority(self.compiled.priority),
+            job: id,
+        }
     }
 }
 
 /// Maps a priority to a number that sorts high priorities first.
-fn rank(priority: i32) -> u32 {
+fn inverted_priority(priority: i32) -> u32 {
     i32::MAX.abs_diff(priority)
 }
 
@@ -287,18 +295,18 @@ pub struct PendingKey {
     pub queue: QueueId,
     /// A number that decreases as the job's priority increases.
     #[n(1)]
-    pub rank: u32,
+    pub inverted_priority: u32,
     /// The job. Ids increase in order of submission.
     #[n(2)]
     pub job: JobId,
 }
 
 /// Jobs with at least one queued task, in the order of their queues.
-pub type Pending = Ordered<PendingKey, ()>;
+pub type PendingIndex = OrderedMap<PendingKey, ()>;
 
 /// The jobs of one queue that have a queued task, in order.
-pub fn pending_of(pending: &Pending, queue: QueueId) -> impl Iterator<Item = JobId> {
-    let first = PendingKey { queue, rank: 0, job: JobId(0) };
-    let last = PendingKey { queue, rank: u32::MAX, job: JobId(u64::MAX) };
+pub fn pending_jobs_of(pending: &PendingIndex, queue: QueueId) -> impl Iterator<Item = JobId> {
+    let first = PendingKey { queue, inverted_priority: 0, job: JobId(0) };
+    let last = PendingKey { queue, inverted_priority: u32::MAX, job: JobId(u64::MAX) };
     pending.range(first..=last).map(|(key, ())| key.job)
 }

@@ -1,12 +1,12 @@
 //! The index of machines, and queries about machines and managed pools.
 
-use super::{Node, Share, State};
-use crate::limits::{ARBITER_EXIT_MS, MACHINES_MAX};
+use super::{Assignment, Node, State};
+use crate::limits::{ARBITER_EXIT_TIMEOUT_MS, MACHINES_MAX};
 use crate::notice::NoticeKind;
 use crate::provision::{
     Capacity, GangFailures, Machine, MachinePhase, MachineTime, ManagedPool, MissingGpus,
 };
-use crate::table::Ordered;
+use crate::table::OrderedMap;
 use minicbor::{Decode, Encode};
 use yard_common::gpu::GPU_PARTS;
 use yard_common::id::{JobId, MachineId, PoolId, PrincipalId, TokenId};
@@ -17,13 +17,13 @@ use yard_common::state::{NodeState, TaskState};
 pub struct MachineIndex {
     /// All records, by name.
     #[n(0)]
-    pub names: Ordered<Box<str>, MachineId>,
+    pub by_name: OrderedMap<Box<str>, MachineId>,
     /// The machines that are not deleted, by pool.
     #[n(1)]
-    pub live: Ordered<(PoolId, MachineId), ()>,
+    pub live: OrderedMap<(PoolId, MachineId), ()>,
     /// The deleted machines, by the cluster time of their deletion.
     #[n(2)]
-    pub deleted: Ordered<(u64, MachineId), ()>,
+    pub deleted: OrderedMap<(u64, MachineId), ()>,
 }
 
 impl State {
@@ -36,7 +36,7 @@ impl State {
     /// The machine with this name, even if it is deleted.
     #[must_use]
     pub fn machine_named(&self, name: &str) -> Option<(MachineId, &Machine)> {
-        let id = self.machine_index.names.get_by(|key| (**key).cmp(name))?;
+        let id = self.machine_index.by_name.get_by(|key| (**key).cmp(name))?;
         Some((*id, self.machines.get(id)?))
     }
 
@@ -60,14 +60,14 @@ impl State {
 
     /// How the new machines of a pool are bought: as spot machines, for example.
     #[must_use]
-    pub fn capacity_of(&self, pool: PoolId) -> Capacity {
-        self.managed_pools.get(&pool).map_or(Capacity::Reserved, |pool| pool.settings.capacity)
+    pub fn purchase_option_of_pool(&self, pool: PoolId) -> Capacity {
+        self.managed_pools.get(&pool).map_or(Capacity::Reserved, |pool| pool.settings.capacity_type)
     }
 
     /// How the machine of a node was bought. The pool's setting may have changed since.
     #[must_use]
-    pub fn capacity_of_node(&self, node: &Node) -> Capacity {
-        self.machine_of(node).map_or(Capacity::Reserved, |machine| machine.capacity)
+    pub fn purchase_option_of_node(&self, node: &Node) -> Capacity {
+        self.machine_of(node).map_or(Capacity::Reserved, |machine| machine.capacity_type)
     }
 
     /// How many more machines a pool may order now.
@@ -76,8 +76,8 @@ impl State {
     /// than twice `max` machines, so that they do not accumulate while a provider is unable to
     /// delete them.
     #[must_use]
-    pub fn order_room(&self, pool: PoolId) -> u32 {
-        let max = self.managed_pools.get(&pool).map_or(0, |pool| pool.settings.max);
+    pub fn orderable_machines(&self, pool: PoolId) -> u32 {
+        let max = self.managed_pools.get(&pool).map_or(0, |pool| pool.settings.machines_max);
         let mut toward_max_count = 0;
         let mut live_count = 0;
         for (_, machine) in self.machines_of(pool) {
@@ -93,16 +93,20 @@ impl State {
     /// The time and cost of all machines that a pool ever had, up to the cluster time `now_ms`.
     #[must_use]
     pub fn machine_time(&self, pool: PoolId, now_ms: u64) -> MachineTime {
-        let deleted_machines_time =
-            self.managed_pools.get(&pool).map(|pool| pool.past).unwrap_or_default();
-        self.machines_of(pool)
-            .fold(deleted_machines_time, |sum, (_, machine)| sum.plus(machine.time(now_ms)))
+        let deleted_machines_time = self
+            .managed_pools
+            .get(&pool)
+            .map(|pool| pool.deleted_machines_time)
+            .unwrap_or_default();
+        self.machines_of(pool).fold(deleted_machines_time, |sum, (_, machine)| {
+            sum.plus(machine.time_and_cost(now_ms))
+        })
     }
 
     /// The job that a machine was ordered for, if that job is a gang and still has a queued task.
     #[must_use]
     pub fn waiting_gang(&self, machine: &Machine) -> Option<JobId> {
-        machine.gang.filter(|job| self.has_queued_tasks(*job))
+        machine.gang_job.filter(|job| self.has_queued_tasks(*job))
     }
 
     /// The failure records of the gangs that are still queued, and whose orders in a pool have
@@ -110,12 +114,12 @@ impl State {
     pub fn waiting_failed_gangs(&self, pool: PoolId) -> impl Iterator<Item = &GangFailures> {
         let gangs = self.managed_pools.get(&pool).into_iter().flat_map(ManagedPool::failed_gangs);
         gangs.filter(|gang| {
-            gang.failed_machines + gang.releases > 0 && self.has_queued_tasks(gang.job)
+            gang.failed_machines + gang.release_count > 0 && self.has_queued_tasks(gang.job)
         })
     }
 
     fn has_queued_tasks(&self, job: JobId) -> bool {
-        self.jobs.get(job).is_some_and(|job| job.tasks.counts().of(TaskState::Queued) > 0)
+        self.jobs.get(job).is_some_and(|job| job.tasks.counts().in_state(TaskState::Queued) > 0)
     }
 
     /// Evidence that the VMs of a shape have fewer GPUs than expected. It names the machine on
@@ -123,23 +127,23 @@ impl State {
     #[must_use]
     pub fn missing_gpus(&self, pool: PoolId, shape: &str) -> Option<MissingGpus> {
         let managed_pool = self.managed_pools.get(&pool)?;
-        let expected_gpus = managed_pool.estimate(shape)?.gpus;
-        let shape_record = &managed_pool.shapes[managed_pool.shape_position(shape)?];
+        let expected_gpus = managed_pool.estimated_resources(shape)?.gpus;
+        let shape_record = &managed_pool.shape_infos[managed_pool.shape_index(shape)?];
         let source = shape_record.source.as_ref();
         let measured_gpus =
-            source.map_or(shape_record.measured.as_ref()?.gpus, |source| source.devices);
+            source.map_or(shape_record.measured.as_ref()?.gpus, |source| source.device_count);
         if measured_gpus < expected_gpus {
             let machine = source.map(|source| source.name.clone()).unwrap_or_default();
-            return Some(MissingGpus { machine, expected: expected_gpus, found: measured_gpus });
+            return Some(MissingGpus { machine, expected: expected_gpus, actual: measured_gpus });
         }
         let (_, machine) = self.machines_of(pool).find(|(_, machine)| {
             let node = machine.node.map(|node| &self.nodes[node]);
             expected_gpus > 0
                 && *machine.offering.shape == *shape
-                && machine.ready_ms.is_some()
-                && node.is_some_and(|node| !node.setup_due && node.facts.devices.is_empty())
+                && machine.ready_at_ms.is_some()
+                && node.is_some_and(|node| !node.is_setup_due && node.inventory.devices.is_empty())
         })?;
-        Some(MissingGpus { machine: machine.name.clone(), expected: expected_gpus, found: 0 })
+        Some(MissingGpus { machine: machine.name.clone(), expected: expected_gpus, actual: 0 })
     }
 
     /// Whether `ProvisionCommand::Delete` is accepted without `force`: the machine never joined,
@@ -157,12 +161,12 @@ impl State {
         }
         // An agent that never connected has run nothing, and cannot report an evacuation.
         let is_evacuated = !node.has_connected()
-            || node.facts.evacuation.as_ref().is_some_and(|evacuation| {
-                evacuation.drain == machine.drains && evacuation.unsaved.is_none()
+            || node.inventory.evacuation.as_ref().is_some_and(|evacuation| {
+                evacuation.number == machine.evacuation_number && evacuation.unsaved.is_none()
             });
-        let idle_since_ms = machine.phase_ms.max(machine.idle_since_ms.unwrap_or(0));
+        let idle_since_ms = machine.phase_since_ms.max(machine.idle_since_ms.unwrap_or(0));
         let has_left_arbiters =
-            !self.rolls.names(id) || idle_since_ms + ARBITER_EXIT_MS <= self.now_ms();
+            !self.rolls.includes(id) || idle_since_ms + ARBITER_EXIT_TIMEOUT_MS <= self.now_ms();
         machine.phase == MachinePhase::Draining
             && node.is_idle()
             && is_evacuated
@@ -183,7 +187,7 @@ impl State {
         let (id, machine) = self.machine_named(name)?;
         let may_join = machine.phase < MachinePhase::Deleting
             && machine.node.is_none_or(|node| !self.nodes[node].has_connected());
-        let secret_matches = super::access::same_hash(&machine.secret_sha256, secret_sha256);
+        let secret_matches = super::access::are_hashes_equal(&machine.secret_sha256, secret_sha256);
         (may_join && machine.token == token && secret_matches).then_some(id)
     }
 }
@@ -192,11 +196,11 @@ impl Node {
     /// The fraction of the node that an assignment holds, in thousandths: of its GPUs or its CPUs,
     /// whichever is greater, and at least 1.
     #[must_use]
-    pub fn permille_of(&self, assignment: &Share) -> u64 {
-        let node_gpu_parts = self.facts.devices.len() as u64 * u64::from(GPU_PARTS);
+    pub fn permille_of(&self, assignment: &Assignment) -> u64 {
+        let node_gpu_parts = self.inventory.devices.len() as u64 * u64::from(GPU_PARTS);
         let gpu_permille = 1_000 * assignment.gpus.total_parts() / node_gpu_parts.max(1);
         let cpu_permille =
-            1_000 * assignment.amounts.cpu_milli / self.facts.amounts.cpu_milli.max(1);
+            1_000 * assignment.amounts.cpu_milli / self.inventory.amounts.cpu_milli.max(1);
         gpu_permille.max(cpu_permille).max(1)
     }
 
@@ -211,6 +215,6 @@ impl Node {
     /// every connected agent does.
     #[must_use]
     pub fn has_connected(&self) -> bool {
-        self.facts.capabilities.is_some()
+        self.inventory.capabilities.is_some()
     }
 }

@@ -15,21 +15,21 @@ pub struct Member {
     pub address: Box<str>,
     /// The credentials with which the coordinator joined; `None` for a founder of the cluster.
     #[n(1)]
-    pub joined: Option<Joined>,
+    pub join_record: Option<JoinRecord>,
     /// Whether an operator requested that the coordinator becomes a voter, even if that makes the
     /// number of voters even.
     #[n(2)]
-    pub votes: bool,
+    pub is_promotion_requested: bool,
     /// Whether the coordinator is marked for removal. The record is deleted once the coordinator
     /// has left the Raft membership.
     #[n(3)]
-    pub leaves: bool,
+    pub is_leaving: bool,
 }
 
 /// The credentials with which a coordinator joined. A caller that presents all of them again is the
 /// same coordinator.
 #[derive(Clone, PartialEq, Eq, Encode, Decode)]
-pub struct Joined {
+pub struct JoinRecord {
     /// The id of the join token, which is public.
     #[n(0)]
     pub token: TokenId,
@@ -41,16 +41,16 @@ pub struct Joined {
     pub key_sha256: [u8; 32],
     /// When the token would have expired, in cluster time. After that, the join cannot be repeated.
     #[n(3)]
-    pub ends_ms: u64,
+    pub expires_at_ms: u64,
 }
 
-impl std::fmt::Debug for Joined {
+impl std::fmt::Debug for JoinRecord {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Joined({}, ends {})", self.token, self.ends_ms)
+        write!(f, "Joined({}, ends {})", self.token, self.expires_at_ms)
     }
 }
 
-impl Joined {
+impl JoinRecord {
     /// Whether the token, the hash of its secret and the hash of the key all match. Compares the
     /// hashes in constant time.
     #[must_use]

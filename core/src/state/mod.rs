@@ -9,11 +9,11 @@ mod allocation;
 mod by_owner;
 mod check;
 mod checkpoint;
+mod config;
 mod dedup;
 mod desired;
 mod digest;
 mod failures;
-mod holder;
 mod image;
 mod job;
 mod machine;
@@ -32,38 +32,40 @@ mod timer;
 mod usage;
 
 pub use access::{Principal, Revocation, Secret, SecretName, Token};
-pub use allocation::{Allocation, Share};
+pub use allocation::{Allocation, Assignment};
 pub use by_owner::ByOwner;
 pub use check::{Rule, Violation};
 pub use checkpoint::{Checkpoint, CheckpointWait, StopTimes};
-pub use dedup::{Answer, Dedup, Made};
-pub use digest::Digest;
-pub use failures::{Failure, Failures};
-pub use holder::{Experiment, Mount, Pool, Queue, Workspace};
+pub use config::{Experiment, Pool, Queue, VolumeRecord, Workspace};
+pub use dedup::{DedupTable, RequestOutcome, RequestRecord};
+pub use digest::RollingDigest;
+pub use failures::{FailureOnNode, FailuresByNode};
 pub use image::ImagePins;
-pub use job::{Cancel, Job, Pending, PendingKey, Waits, pending_of, weight_of};
+pub use job::{
+    CancelRecord, Job, JobBlockers, PendingIndex, PendingKey, job_memory_bytes, pending_jobs_of,
+};
 pub use machine::MachineIndex;
-pub use member::{Joined, Member};
-pub(crate) use missing_path::Verdict;
-pub use missing_path::{MissingPath, PathStatus};
-pub use node::{Cordon, Drain, HeldBack, Leftover, Node, Notice};
-pub use quota_usage::{Excess, Holding, HoldingKey, Holdings, Payers};
-pub use repair::{Repair, Repaired, Spare};
-pub use shape::Shapes;
-pub use slices::{Schema, slice_name};
-pub use task::{Counts, Phase, TaskStatus, Tasks};
+pub use member::{JoinRecord, Member};
+pub(crate) use missing_path::PathBlame;
+pub use missing_path::{MissingPathRecord, PathStatus};
+pub use node::{Cordon, Drain, DrainedGpu, Leftover, Node, Notice};
+pub use quota_usage::{QuotaExcess, QuotaKey, QuotaSubjects, QuotaTable, QuotaUsage};
+pub use repair::{Repair, RepairOutcome, Spare};
+pub use shape::ShapeTable;
+pub use slices::{HashSchema, slice_name};
+pub use task::{TaskCounts, TaskPhase, TaskStatus, Tasks};
 pub use task_duration::TaskDuration;
 pub use timer::{Timer, Timers};
-pub use usage::{Held, Integral, Usage, UsageKey, UsageTable};
+pub use usage::{BilledResources, Integral, Usage, UsageKey, UsageTable};
 
-use crate::command::{Promise, Stamp};
-use crate::encoding::bytes_of;
+use crate::command::{ResourcePromise, Stamp};
+use crate::encoding::encode_to_vec;
 use crate::feature;
-use crate::lease::{Membership, MembershipId, Rolls};
+use crate::lease::{ArbiterSets, Membership, MembershipId};
 use crate::portal::Outbox;
 use crate::provision::{Machine, ManagedPool, Service, Spending};
 use crate::sharing::Sharing;
-use crate::table::{Named, Ordered, Table};
+use crate::table::{NamedTable, OrderedMap, Table};
 use minicbor::{Decode, Encode};
 use yard_common::id::{
     AllocationId, ClusterId, ExperimentId, FeatureLevel, Incarnation, JobId, LeaderId, LogIndex,
@@ -106,75 +108,75 @@ pub struct State {
     pub history_hash: u64,
     /// Rolling digest of the records.
     #[n(8)]
-    pub digest: Digest,
+    pub digest: RollingDigest,
 
     /// Workspaces.
     #[n(10)]
-    pub workspaces: Named<WorkspaceId, Workspace>,
+    pub workspaces: NamedTable<WorkspaceId, Workspace>,
     /// Experiments: named groups of jobs.
     #[n(11)]
     pub experiments: Table<ExperimentId, Experiment>,
     /// Experiments by name.
     #[n(12)]
-    pub experiment_names: Ordered<(WorkspaceId, Box<str>), ExperimentId>,
+    pub experiment_names: OrderedMap<(WorkspaceId, Box<str>), ExperimentId>,
     /// Users, and the identities of services.
     #[n(13)]
-    pub principals: Named<PrincipalId, Principal>,
+    pub principals: NamedTable<PrincipalId, Principal>,
     /// Unused tokens.
     #[n(14)]
-    pub tokens: Ordered<TokenId, Token>,
+    pub tokens: OrderedMap<TokenId, Token>,
     /// Revoked certificates by serial number.
     #[n(15)]
-    pub revocations: Ordered<Vec<u8>, Revocation>,
+    pub revocations: OrderedMap<Vec<u8>, Revocation>,
     /// Encrypted secrets.
     #[n(16)]
-    pub secrets: Ordered<SecretName, Secret>,
+    pub secrets: OrderedMap<SecretName, Secret>,
     /// Pools of nodes.
     #[n(17)]
-    pub pools: Named<PoolId, Pool>,
+    pub pools: NamedTable<PoolId, Pool>,
     /// Queues of pending tasks.
     #[n(18)]
-    pub queues: Named<QueueId, Queue>,
+    pub queues: NamedTable<QueueId, Queue>,
     /// Cluster-wide settings.
     #[n(19)]
-    pub settings: Ordered<Box<str>, Box<str>>,
+    pub settings: OrderedMap<Box<str>, Box<str>>,
     /// Volumes.
     #[n(20)]
-    pub mounts: Table<MountId, Mount>,
+    pub mounts: Table<MountId, VolumeRecord>,
     /// Volumes by workspace and name.
     #[n(21)]
-    pub mount_names: Ordered<(WorkspaceId, Box<str>), MountId>,
+    pub mount_names: OrderedMap<(WorkspaceId, Box<str>), MountId>,
     /// The quotas, and the usage that counts against them.
     #[n(22)]
-    pub holdings: Holdings,
+    pub holdings: QuotaTable,
     /// Nodes.
     #[n(23)]
-    pub nodes: Named<NodeId, Node>,
+    pub nodes: NamedTable<NodeId, Node>,
     /// Jobs.
     #[n(24)]
     pub jobs: Table<JobId, Job>,
     /// Jobs with a queued task, in the order of their queues.
     #[n(25)]
-    pub pending: Pending,
+    pub pending: PendingIndex,
     /// Dependencies, as pairs of a job and an unfinished job that depends on it.
     #[n(26)]
-    pub dependents: Ordered<(JobId, JobId), ()>,
+    pub dependents: OrderedMap<(JobId, JobId), ()>,
     /// Finished jobs by the cluster time at which they finished.
     #[n(27)]
-    pub ended: Ordered<(u64, JobId), ()>,
+    pub ended: OrderedMap<(u64, JobId), ()>,
     /// The interned resource requests of jobs and allocations.
     #[n(28)]
-    pub shapes: Shapes,
+    pub shapes: ShapeTable,
     /// The resources that attempts hold.
     #[n(29)]
     pub allocations: Table<AllocationId, Allocation>,
     /// Resources that the scheduler has promised to pending tasks. The node reservations of
     /// operators are in `sharing`.
     #[n(30)]
-    pub reservations: Ordered<(JobId, TaskIndex), Promise>,
+    pub reservations: OrderedMap<(JobId, TaskIndex), ResourcePromise>,
     /// The outcomes of earlier requests, so that a retry has no second effect.
     #[n(31)]
-    pub dedup: Dedup,
+    pub dedup: DedupTable,
     /// Pending timers.
     #[n(32)]
     pub timers: Timers,
@@ -185,7 +187,7 @@ pub struct State {
     /// cluster has a record only once it is marked for removal.
     #[n(34)]
     #[cbor(default)]
-    pub members: Ordered<MemberId, Member>,
+    pub members: OrderedMap<MemberId, Member>,
     /// The highest coordinator id ever assigned. Ids are never reused.
     #[n(35)]
     #[cbor(default)]
@@ -197,7 +199,7 @@ pub struct State {
     /// Paths that jobs did not find on some nodes, oldest first.
     #[n(37)]
     #[cbor(default)]
-    pub missing: Vec<MissingPath>,
+    pub missing: Vec<MissingPathRecord>,
     /// The finished jobs that may be evicted from the state, by owner: those that no job depends
     /// on. Maintained from `feature::USER_QUOTAS` on.
     #[n(38)]
@@ -206,27 +208,27 @@ pub struct State {
     /// The current and the previous arbiter set.
     #[n(39)]
     #[cbor(default)]
-    pub rolls: Rolls,
+    pub rolls: ArbiterSets,
     /// The repairs in progress: gangs between an attempt that lost nodes and the next one.
     #[n(40)]
     #[cbor(default)]
-    pub repairs: Ordered<TaskId, Repair>,
+    pub repairs: OrderedMap<TaskId, Repair>,
     /// The allocations that may get more nodes, because their jobs have spares or are elastic.
     #[n(41)]
     #[cbor(default)]
-    pub flexible: Ordered<AllocationId, ()>,
+    pub flexible: OrderedMap<AllocationId, ()>,
     /// Services, by their principals.
     #[n(42)]
     #[cbor(default)]
-    pub services: Ordered<PrincipalId, Service>,
+    pub services: OrderedMap<PrincipalId, Service>,
     /// Pools whose machines a provider creates.
     #[n(43)]
     #[cbor(default)]
-    pub managed_pools: Ordered<PoolId, ManagedPool>,
+    pub managed_pools: OrderedMap<PoolId, ManagedPool>,
     /// The machines of managed pools, including recently deleted ones.
     #[n(44)]
     #[cbor(default)]
-    pub machines: Ordered<MachineId, Machine>,
+    pub machines: OrderedMap<MachineId, Machine>,
     /// The highest machine id ever assigned.
     #[n(45)]
     #[cbor(default)]
@@ -257,46 +259,46 @@ impl Default for State {
             incarnation: Incarnation(1),
             feature_level: feature::INITIAL,
             leader: None,
-            membership: Membership::of(MembershipId(LogIndex(0)), []),
+            membership: Membership::new(MembershipId(LogIndex(0)), []),
             applied: LogIndex(0),
             clock: Stamp::default(),
             history_hash: 0,
-            digest: Digest::default(),
-            workspaces: Named::default(),
+            digest: RollingDigest::default(),
+            workspaces: NamedTable::default(),
             experiments: Table::default(),
-            experiment_names: Ordered::default(),
-            principals: Named::default(),
-            tokens: Ordered::default(),
-            revocations: Ordered::default(),
-            secrets: Ordered::default(),
-            pools: Named::default(),
-            queues: Named::default(),
-            settings: Ordered::default(),
+            experiment_names: OrderedMap::default(),
+            principals: NamedTable::default(),
+            tokens: OrderedMap::default(),
+            revocations: OrderedMap::default(),
+            secrets: OrderedMap::default(),
+            pools: NamedTable::default(),
+            queues: NamedTable::default(),
+            settings: OrderedMap::default(),
             mounts: Table::default(),
-            mount_names: Ordered::default(),
-            holdings: Holdings::default(),
-            nodes: Named::default(),
+            mount_names: OrderedMap::default(),
+            holdings: QuotaTable::default(),
+            nodes: NamedTable::default(),
             jobs: Table::default(),
-            pending: Pending::default(),
-            dependents: Ordered::default(),
-            ended: Ordered::default(),
-            shapes: Shapes::default(),
+            pending: PendingIndex::default(),
+            dependents: OrderedMap::default(),
+            ended: OrderedMap::default(),
+            shapes: ShapeTable::default(),
             allocations: Table::default(),
-            reservations: Ordered::default(),
-            dedup: Dedup::default(),
+            reservations: OrderedMap::default(),
+            dedup: DedupTable::default(),
             timers: Timers::default(),
             usage: UsageTable::default(),
-            members: Ordered::default(),
+            members: OrderedMap::default(),
             member_last: 0,
             level_version: "".into(),
             missing: Vec::new(),
             past: ByOwner::default(),
-            rolls: Rolls::default(),
-            repairs: Ordered::default(),
-            flexible: Ordered::default(),
-            services: Ordered::default(),
-            managed_pools: Ordered::default(),
-            machines: Ordered::default(),
+            rolls: ArbiterSets::default(),
+            repairs: OrderedMap::default(),
+            flexible: OrderedMap::default(),
+            services: OrderedMap::default(),
+            managed_pools: OrderedMap::default(),
+            machines: OrderedMap::default(),
             machine_last: 0,
             machine_index: MachineIndex::default(),
             outbox: Outbox::default(),
@@ -317,19 +319,19 @@ impl State {
     /// leader's clock, as revocations do: a certificate dated by a coordinator whose clock is ahead
     /// would survive the next revocation.
     #[must_use]
-    pub fn certificate_wall_ms(&self, user: &Principal) -> u64 {
+    pub fn certificate_issue_wall_ms(&self, user: &Principal) -> u64 {
         self.clock.wall_ms.max(user.valid_from_wall_ms.unwrap_or(0))
     }
 
     /// The queue, workspace and owner whose quotas a job counts against.
     #[must_use]
-    pub fn payers(job: &Job) -> Payers {
-        Payers { queue: job.queue, workspace: job.workspace, owner: job.owner }
+    pub fn quota_subjects(job: &Job) -> QuotaSubjects {
+        QuotaSubjects { queue: job.queue, workspace: job.workspace, owner: job.owner }
     }
 
     /// Encodes the whole state, for a snapshot.
     pub fn to_bytes(&self) -> Vec<u8> {
-        bytes_of(self)
+        encode_to_vec(self)
     }
 
     /// Decodes the state from a snapshot.
@@ -343,7 +345,7 @@ impl State {
     /// Reads `level_version` from a snapshot that this program version may be unable to decode as a
     /// whole. Returns an empty string if the field cannot be read.
     #[must_use]
-    pub fn version_of(bytes: &[u8]) -> String {
+    pub fn read_level_version(bytes: &[u8]) -> String {
         let mut decoder = minicbor::Decoder::new(bytes);
         let mut read_field = || {
             decoder.array()?;

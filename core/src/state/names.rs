@@ -22,7 +22,7 @@ impl State {
             Object::Experiment(id) => {
                 self.experiments.get(id).map(|experiment| ("experiment", &experiment.name))
             }
-            Object::Mount(id) => self.mounts.get(id).map(|mount| ("volume", &mount.name)),
+            Object::Volume(id) => self.mounts.get(id).map(|mount| ("volume", &mount.name)),
             Object::Machine(id) => self.machines.get(&id).map(|machine| ("machine", &machine.name)),
             Object::Service(id) => {
                 self.principals.get(id).map(|service| ("service", &service.name))
@@ -31,7 +31,7 @@ impl State {
             | Object::Token(_)
             | Object::Job(_)
             | Object::Allocation(_)
-            | Object::Definition
+            | Object::ConfigEntry
             | Object::Member(_) => None,
         };
         kind_and_name.map_or_else(|| object.to_string(), |(kind, name)| format!("{kind} {name}"))

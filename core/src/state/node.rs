@@ -4,7 +4,7 @@ use crate::agent::{AssignmentId, Chain};
 use crate::command::Inventory;
 use crate::mutant;
 use crate::notice::NoticeKind;
-use crate::table::{Ordered, Shared};
+use crate::table::{OrderedMap, Shared};
 use minicbor::{Decode, Encode};
 use yard_common::Amounts;
 use yard_common::gpu::{DeviceSet, GPU_PARTS, GpuDevice, GpuGrant};
@@ -25,7 +25,7 @@ pub struct Node {
     /// The inventory that the agent reported. Shared between clones of the state, as it rarely
     /// changes.
     #[n(2)]
-    pub facts: Shared<Inventory>,
+    pub inventory: Shared<Inventory>,
     /// Whether the node is reachable.
     #[n(3)]
     pub state: NodeState,
@@ -38,27 +38,27 @@ pub struct Node {
     pub generation: Generation,
     /// The sequence number of the last report that was applied.
     #[n(6)]
-    pub reported: Sequence,
+    pub last_report_sequence: Sequence,
     /// The CPU, memory and disk held by assignments, spares and leftovers.
     #[n(7)]
     pub used: Amounts,
     /// For each GPU, the parts that are held by assignments, spares and leftovers. A whole GPU has
     /// `GPU_PARTS` parts.
     #[n(8)]
-    pub device_parts: Shared<Vec<u16>>,
+    pub used_device_parts: Shared<Vec<u16>>,
     /// The allocations with an assignment on this node.
     #[n(9)]
-    pub allocations: Ordered<AllocationId, ()>,
+    pub allocations: OrderedMap<AllocationId, ()>,
     /// The assignments of ended attempts whose processes are not yet known to be reaped.
     #[n(10)]
-    pub leftovers: Ordered<AssignmentId, Leftover>,
+    pub leftovers: OrderedMap<AssignmentId, Leftover>,
     /// The current or planned drain.
     #[n(11)]
     pub drain: Option<Drain>,
     /// Whether the node was taken out of use, for example because several jobs in a row failed on
     /// it.
     #[n(12)]
-    pub cordoned: bool,
+    pub is_cordoned: bool,
     /// The end of the maintenance window, in cluster time; 0 if there is none. Until then, missed
     /// heartbeats do not mark the node `Lost`.
     #[n(13)]
@@ -66,51 +66,51 @@ pub struct Node {
     /// Whether the agent has returned before the end of the maintenance window. The window stays in
     /// force, because ranks may still rely on all of it.
     #[n(16)]
-    pub back: bool,
+    pub is_agent_back: bool,
     /// Whether the next report may skip sequence numbers. Set after a restore from a backup,
     /// because the node has already discarded reports that the restored state lacks.
     #[n(15)]
-    pub resync: bool,
+    pub may_skip_reports: bool,
     /// The job and cluster time of each recent failure that was the node's fault, since the last
     /// success.
     #[n(14)]
-    pub failures: Vec<(JobId, u64)>,
+    pub recent_faults: Vec<(JobId, u64)>,
     /// The GPUs that operators have drained. They are identified by UUID, because positions can
     /// change at a reboot.
     #[n(17)]
     #[cbor(default)]
-    pub held_back: Vec<HeldBack>,
+    pub drained_gpus: Vec<DrainedGpu>,
     /// Since when and why the node is cordoned.
     #[n(18)]
     #[cbor(default)]
-    pub cordon: Option<Cordon>,
+    pub cordon_details: Option<Cordon>,
     /// How often the node was cordoned since an attempt last succeeded on it.
     #[n(19)]
     #[cbor(default)]
-    pub cordons: u32,
+    pub cordon_count: u32,
     /// The sequence number of the last health check that was requested.
     #[n(20)]
     #[cbor(default)]
-    pub check: u32,
+    pub health_check_requested: u32,
     /// Whether the node gets no new work, because of a health condition or because it lacks a mount
     /// or capability that its pool requires.
     #[n(21)]
     #[cbor(default)]
-    pub unwell: bool,
+    pub is_unhealthy: bool,
     /// Whether the node has yet to complete its pool's setup. Until then it gets no new work.
     #[n(22)]
     #[cbor(default)]
-    pub setup_due: bool,
+    pub is_setup_due: bool,
     /// The cluster times of the first and the last failure in the current streak of failures. A
     /// success ends the streak. Only failures that originate on this node count.
     #[n(23)]
-    pub failing_ms: Option<(u64, u64)>,
+    pub failure_streak_at_ms: Option<(u64, u64)>,
     /// The cluster times at which the node was recently lost while it ran jobs.
     #[n(24)]
-    pub losses: Option<Vec<u64>>,
+    pub lost_at_ms: Option<Vec<u64>>,
     /// The id of the previous boot, and the node's address at that time.
     #[n(25)]
-    pub boot_before: Option<(BootId, Box<str>)>,
+    pub previous_boot: Option<(BootId, Box<str>)>,
     /// The cloud's current notice about the node.
     #[n(26)]
     pub notice: Option<Box<Notice>>,
@@ -124,10 +124,10 @@ pub struct Node {
 
 /// A GPU that an operator has drained.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct HeldBack {
+pub struct DrainedGpu {
     /// UUID of the GPU or MIG instance.
     #[n(0)]
-    pub gpu: Box<str>,
+    pub uuid: Box<str>,
     /// A human-readable reason.
     #[n(1)]
     pub reason: Box<str>,
@@ -141,7 +141,7 @@ pub struct HeldBack {
 pub struct Cordon {
     /// The reason, as a key that is the same in all versions. Users are shown [`Cordon::message`].
     #[n(0)]
-    pub reason: Box<str>,
+    pub reason_key: Box<str>,
     /// When the node was cordoned, in milliseconds since 1970. For display only.
     #[n(1)]
     pub since_wall_ms: u64,
@@ -150,14 +150,14 @@ pub struct Cordon {
     pub check_at_ms: u64,
     /// The addresses of two machines that share this node's identity, if that is the reason.
     #[n(3)]
-    pub machines: Option<[Box<str>; 2]>,
+    pub duplicate_addresses: Option<[Box<str>; 2]>,
 }
 
 impl Cordon {
     /// The human-readable reason.
     #[must_use]
     pub fn message(&self) -> String {
-        crate::detail::cordon::message(&self.reason)
+        crate::detail::cordon::message(&self.reason_key)
     }
 }
 
@@ -175,7 +175,7 @@ pub struct Leftover {
     /// Whether the node was marked `Lost` while it held the assignment, so that its processes may
     /// still run.
     #[n(2)]
-    pub in_doubt: bool,
+    pub is_in_doubt: bool,
     /// The job.
     #[n(3)]
     pub job: JobId,
@@ -189,10 +189,10 @@ pub struct Leftover {
 pub struct Drain {
     /// The cluster time from which nothing may run on the node.
     #[n(0)]
-    pub at_ms: u64,
+    pub starts_at_ms: u64,
     /// When running attempts are stopped, in cluster time; `None` if they may finish.
     #[n(1)]
-    pub deadline_ms: Option<u64>,
+    pub deadline_at_ms: Option<u64>,
     /// A human-readable reason.
     #[n(2)]
     pub reason: Box<str>,
@@ -209,80 +209,84 @@ pub struct Notice {
     pub name: Box<str>,
     /// The earliest start of the event.
     #[n(2)]
-    pub at_ms: u64,
+    pub starts_at_ms: u64,
     /// The time from which nothing may run on the node; `None` if the event needs no drain.
     #[n(3)]
-    pub drain_ms: Option<u64>,
+    pub drain_at_ms: Option<u64>,
     /// When the notice expires, unless it is reported again.
     #[n(4)]
-    pub kept_ms: u64,
+    pub expires_at_ms: u64,
 }
 
 impl Notice {
     /// The times at which the notice needs a timer.
-    pub fn times_ms(&self) -> impl Iterator<Item = u64> {
-        self.drain_ms.into_iter().chain([self.at_ms, self.kept_ms])
+    pub fn timer_times_ms(&self) -> impl Iterator<Item = u64> {
+        self.drain_at_ms.into_iter().chain([self.starts_at_ms, self.expires_at_ms])
     }
 }
 
 impl Node {
     /// The time from which nothing may run on the node, because of a drain or a notice.
     #[must_use]
-    pub fn drain_ms(&self) -> Option<u64> {
-        let notice_drain_at_ms = self.notice.as_ref().and_then(|notice| notice.drain_ms);
-        self.drain.iter().map(|drain| drain.at_ms).chain(notice_drain_at_ms).min()
+    pub fn drain_at_ms(&self) -> Option<u64> {
+        let notice_drain_at_ms = self.notice.as_ref().and_then(|notice| notice.drain_at_ms);
+        self.drain.iter().map(|drain| drain.starts_at_ms).chain(notice_drain_at_ms).min()
     }
 
     /// When the cloud takes the machine away permanently, if it has announced that.
     #[must_use]
-    pub fn taken_ms(&self) -> Option<u64> {
+    pub fn reclaim_at_ms(&self) -> Option<u64> {
         let reclaim_notice = self.notice.as_ref().filter(|notice| notice.kind == NoticeKind::Gone);
-        reclaim_notice.map(|notice| notice.at_ms)
+        reclaim_notice.map(|notice| notice.starts_at_ms)
     }
 
     /// Whether the announced time of the cloud's reclaim has passed. Missed heartbeats then mean
     /// that the machine is powered off.
     #[must_use]
-    pub fn is_taken(&self, now_ms: u64) -> bool {
-        self.taken_ms().is_some_and(|at_ms| at_ms <= now_ms)
+    pub fn is_reclaimed(&self, now_ms: u64) -> bool {
+        self.reclaim_at_ms().is_some_and(|at_ms| at_ms <= now_ms)
     }
 
     /// CPU, memory and disk that are free.
     #[must_use]
-    pub fn free(&self) -> Amounts {
+    pub fn free_amounts(&self) -> Amounts {
         if mutant!("shrunk_has_all") {
-            return self.facts.amounts.checked_sub(&self.used).unwrap_or(self.facts.amounts);
+            return self
+                .inventory
+                .amounts
+                .checked_sub(&self.used)
+                .unwrap_or(self.inventory.amounts);
         }
-        self.facts.amounts.saturating_sub(&self.used)
+        self.inventory.amounts.saturating_sub(&self.used)
     }
 
     /// The devices that may be granted and are completely free.
     #[must_use]
     pub fn free_devices(&self) -> DeviceSet {
-        self.healthy()
-            .filter(|(position, _)| self.device_parts[*position] == 0)
+        self.grantable_devices()
+            .filter(|(position, _)| self.used_device_parts[*position] == 0)
             .map(|(position, _)| position)
             .collect()
     }
 
     /// The devices that may be granted, with their positions in the inventory.
-    pub fn healthy(&self) -> impl Iterator<Item = (usize, &GpuDevice)> {
-        self.facts.devices.iter().enumerate().filter(|(_, device)| self.may_grant(device))
+    pub fn grantable_devices(&self) -> impl Iterator<Item = (usize, &GpuDevice)> {
+        self.inventory.devices.iter().enumerate().filter(|(_, device)| self.may_grant(device))
     }
 
     /// Whether a device may be granted: the agent reports it as healthy, and no operator has
     /// drained it.
     #[must_use]
     pub fn may_grant(&self, device: &GpuDevice) -> bool {
-        device.healthy && !self.held_back.iter().any(|drained| *drained.gpu == *device.uuid)
+        device.healthy && !self.drained_gpus.iter().any(|drained| *drained.uuid == *device.uuid)
     }
 
     /// The free parts of a device; 0 if the device may not be granted.
     #[must_use]
     pub fn free_parts(&self, position: usize) -> u16 {
-        match self.facts.devices.get(position) {
+        match self.inventory.devices.get(position) {
             Some(device) if self.may_grant(device) => {
-                GPU_PARTS.saturating_sub(self.device_parts[position])
+                GPU_PARTS.saturating_sub(self.used_device_parts[position])
             }
             Some(_) | None => 0,
         }
@@ -290,19 +294,19 @@ impl Node {
 
     /// Whether the agent is away for maintenance at `now_ms`.
     #[must_use]
-    pub fn is_away(&self, now_ms: u64) -> bool {
-        self.maintenance_until_ms > now_ms && !self.back
+    pub fn is_in_maintenance(&self, now_ms: u64) -> bool {
+        self.maintenance_until_ms > now_ms && !self.is_agent_back
     }
 
     /// Whether the node accepts new work at `now_ms`, regardless of its free resources.
     #[must_use]
-    pub fn takes_work(&self, now_ms: u64) -> bool {
+    pub fn accepts_work(&self, now_ms: u64) -> bool {
         self.state == NodeState::Up
-            && !self.cordoned
-            && !self.unwell
-            && !self.setup_due
-            && !self.is_away(now_ms)
-            && self.drain_ms().is_none_or(|at_ms| at_ms > now_ms)
+            && !self.is_cordoned
+            && !self.is_unhealthy
+            && !self.is_setup_due
+            && !self.is_in_maintenance(now_ms)
+            && self.drain_at_ms().is_none_or(|at_ms| at_ms > now_ms)
     }
 
     /// Whether the node has no allocations or leftovers, and is not a spare.
@@ -315,17 +319,18 @@ impl Node {
     ///
     /// # Panics
     /// If they are not free. The caller must check that first.
-    pub(crate) fn take(&mut self, amounts: &Amounts, gpus: &GpuGrant) {
+    pub(crate) fn acquire(&mut self, amounts: &Amounts, gpus: &GpuGrant) {
         // Compare the request with what is free, and not the new total with the capacity. A node
         // may report less than is already held, such as a disk that shrank, and can still take a
         // share that needs none of that resource.
-        let used = self.used.checked_add(amounts).filter(|_| amounts.fits(&self.free()));
-        let used = used.filter(|sum| sum.fits(&self.facts.amounts) || !mutant!("shrunk_is_broken"));
+        let used = self.used.checked_add(amounts).filter(|_| amounts.fits(&self.free_amounts()));
+        let used =
+            used.filter(|sum| sum.fits(&self.inventory.amounts) || !mutant!("shrunk_is_broken"));
         self.used = used.unwrap_or_else(|| panic!("node {} overcommitted", self.name));
         if gpus.devices.is_empty() {
             return;
         }
-        let used_parts = self.device_parts.make_mut();
+        let used_parts = self.used_device_parts.make_mut();
         for position in gpus.devices.positions() {
             used_parts[position] += gpus.parts;
             assert!(
@@ -340,13 +345,13 @@ impl Node {
     ///
     /// # Panics
     /// If they were not held.
-    pub fn give_back(&mut self, amounts: &Amounts, gpus: &GpuGrant) {
+    pub fn release(&mut self, amounts: &Amounts, gpus: &GpuGrant) {
         let used = self.used.checked_sub(amounts);
         self.used = used.unwrap_or_else(|| panic!("node {} freed more than held", self.name));
         if gpus.devices.is_empty() {
             return;
         }
-        let used_parts = self.device_parts.make_mut();
+        let used_parts = self.used_device_parts.make_mut();
         for position in gpus.devices.positions() {
             let remaining = used_parts[position].checked_sub(gpus.parts);
             used_parts[position] =

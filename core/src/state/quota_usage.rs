@@ -1,15 +1,15 @@
 //! Quotas, and the current totals of queues, workspaces and owners that are checked against them.
 
-use crate::command::{HolderLimit, LimitScope};
+use crate::command::{QuotaLimits, QuotaScope};
 use crate::limits::{OWNER_JOB_BYTES_MAX, OWNER_JOBS_MAX};
-use crate::table::Ordered;
+use crate::table::OrderedMap;
 use minicbor::{Decode, Encode};
 use yard_common::id::{PrincipalId, QueueId, WorkspaceId};
 use yard_common::{Amounts, PendingReason};
 
 /// The resources and jobs that count against a quota.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Holding {
+pub struct QuotaUsage {
     /// CPU, memory and disk.
     #[n(0)]
     pub amounts: Amounts,
@@ -26,35 +26,35 @@ pub struct Holding {
     /// `feature::USER_QUOTAS` on. A value of 0 is not encoded, so that the encoding stays that of
     /// earlier levels.
     #[n(4)]
-    #[cbor(skip_if = "is_none")]
+    #[cbor(skip_if = "is_zero")]
     pub job_bytes: u64,
 }
 
 /// Whether `job_bytes` is 0, and so is omitted from the encoding.
-fn is_none(bytes: &u64) -> bool {
+fn is_zero(bytes: &u64) -> bool {
     *bytes == 0
 }
 
-impl Holding {
+impl QuotaUsage {
     /// Adds the amounts and GPUs of `added`, saturating. The counts of tasks and jobs are
     /// unchanged.
     #[must_use]
-    pub fn plus(&self, added: &Holding) -> Holding {
+    pub fn plus_resources(&self, added: &QuotaUsage) -> QuotaUsage {
         let amounts = self.amounts.saturating_add(&added.amounts);
-        Holding { amounts, gpu_parts: self.gpu_parts.saturating_add(added.gpu_parts), ..*self }
+        QuotaUsage { amounts, gpu_parts: self.gpu_parts.saturating_add(added.gpu_parts), ..*self }
     }
 
     /// Subtracts the amounts and GPUs of `removed`, saturating. The counts of tasks and jobs are
     /// unchanged.
     #[must_use]
-    pub fn minus(&self, removed: &Holding) -> Holding {
+    pub fn minus_resources(&self, removed: &QuotaUsage) -> QuotaUsage {
         let amounts = self.amounts.saturating_sub(&removed.amounts);
-        Holding { amounts, gpu_parts: self.gpu_parts.saturating_sub(removed.gpu_parts), ..*self }
+        QuotaUsage { amounts, gpu_parts: self.gpu_parts.saturating_sub(removed.gpu_parts), ..*self }
     }
 
     /// Subtracts every field; `None` if any would become negative.
-    fn checked_sub(&self, removed: &Holding) -> Option<Holding> {
-        Some(Holding {
+    fn checked_sub(&self, removed: &QuotaUsage) -> Option<QuotaUsage> {
+        Some(QuotaUsage {
             amounts: self.amounts.checked_sub(&removed.amounts)?,
             gpu_parts: self.gpu_parts.checked_sub(removed.gpu_parts)?,
             tasks: self.tasks.checked_sub(removed.tasks)?,
@@ -66,7 +66,7 @@ impl Holding {
 
 /// Identifies a set of jobs whose usage is totaled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
-pub enum HoldingKey {
+pub enum QuotaKey {
     /// All jobs of a queue.
     #[n(0)]
     Queue(#[n(0)] QueueId),
@@ -83,7 +83,7 @@ pub enum HoldingKey {
 
 /// The queue, workspace and owner whose quotas a job counts against.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Payers {
+pub struct QuotaSubjects {
     /// The job's queue.
     pub queue: QueueId,
     /// The job's workspace.
@@ -92,23 +92,23 @@ pub struct Payers {
     pub owner: PrincipalId,
 }
 
-impl Payers {
+impl QuotaSubjects {
     /// The key of each total that the job counts against, with the scope of its quota and the
     /// pending reason that users see if that quota blocks the job.
     #[must_use]
-    pub fn keys(&self) -> [(HoldingKey, LimitScope, PendingReason); 4] {
-        let Payers { queue, workspace, owner } = *self;
+    pub fn keys(&self) -> [(QuotaKey, QuotaScope, PendingReason); 4] {
+        let QuotaSubjects { queue, workspace, owner } = *self;
         [
-            (HoldingKey::Queue(queue), LimitScope::Queue(queue), PendingReason::QueueLimit),
+            (QuotaKey::Queue(queue), QuotaScope::Queue(queue), PendingReason::QueueLimit),
             (
-                HoldingKey::OwnerInQueue(queue, owner),
-                LimitScope::EachOwner(queue),
+                QuotaKey::OwnerInQueue(queue, owner),
+                QuotaScope::EachOwner(queue),
                 PendingReason::OwnerLimit,
             ),
-            (HoldingKey::Owner(owner), LimitScope::Owner(owner), PendingReason::OwnerLimit),
+            (QuotaKey::Owner(owner), QuotaScope::Owner(owner), PendingReason::OwnerLimit),
             (
-                HoldingKey::Workspace(workspace),
-                LimitScope::Workspace(workspace),
+                QuotaKey::Workspace(workspace),
+                QuotaScope::Workspace(workspace),
                 PendingReason::WorkspaceLimit,
             ),
         ]
@@ -117,72 +117,76 @@ impl Payers {
 
 /// All quotas, and the totals of the usage that counts against them.
 #[derive(Clone, Debug, Default, Encode, Decode)]
-pub struct Holdings {
+pub struct QuotaTable {
     #[n(0)]
-    totals: Ordered<HoldingKey, Holding>,
+    totals: OrderedMap<QuotaKey, QuotaUsage>,
     #[n(1)]
-    limits: Ordered<LimitScope, HolderLimit>,
+    quotas: OrderedMap<QuotaScope, QuotaLimits>,
 }
 
 /// A quota that a request would exceed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Excess {
+pub struct QuotaExcess {
     /// The scope of the quota.
-    pub scope: LimitScope,
+    pub scope: QuotaScope,
     /// The pending reason that users see.
     pub reason: PendingReason,
     /// The limited resource: `cpus` (thousandths), `memory` and `disk` (bytes), `gpus`
     /// (ten-thousandths), `tasks`, `jobs`, `job_bytes`. Rejections hash these names.
-    pub what: &'static str,
+    pub resource: &'static str,
     /// The value of the quota.
     pub limit: u64,
     /// The amount that is already held.
     pub held: u64,
     /// The additional amount that was requested.
-    pub asked: u64,
+    pub requested: u64,
 }
 
-impl Holdings {
+impl QuotaTable {
     /// The total usage for a key.
     #[must_use]
-    pub fn get(&self, key: HoldingKey) -> Holding {
+    pub fn get(&self, key: QuotaKey) -> QuotaUsage {
         self.totals.get(&key).copied().unwrap_or_default()
     }
 
     /// All non-zero totals.
-    pub fn iter(&self) -> impl Iterator<Item = (&HoldingKey, &Holding)> {
+    pub fn iter(&self) -> impl Iterator<Item = (&QuotaKey, &QuotaUsage)> {
         self.totals.iter()
     }
 
     /// The quota of a scope.
     #[must_use]
-    pub fn limit(&self, scope: LimitScope) -> Option<&HolderLimit> {
-        self.limits.get(&scope)
+    pub fn quota(&self, scope: QuotaScope) -> Option<&QuotaLimits> {
+        self.quotas.get(&scope)
     }
 
     /// All quotas.
-    pub fn limits(&self) -> impl Iterator<Item = (&LimitScope, &HolderLimit)> {
-        self.limits.iter()
+    pub fn quotas(&self) -> impl Iterator<Item = (&QuotaScope, &QuotaLimits)> {
+        self.quotas.iter()
     }
 
     /// The first quota that `requested` would exceed, if any. Resources that are not requested are
     /// not checked, so that a quota that was lowered below the current usage blocks only requests
     /// for more of that resource.
     #[must_use]
-    pub fn excess(&self, subjects: &Payers, requested: &Holding) -> Option<Excess> {
-        if self.limits.is_empty() {
+    pub fn first_excess(
+        &self,
+        subjects: &QuotaSubjects,
+        requested: &QuotaUsage,
+    ) -> Option<QuotaExcess> {
+        if self.quotas.is_empty() {
             return None;
         }
         subjects.keys().into_iter().find_map(|key| self.excess_of(key, requested))
     }
 
-    /// Like [`Holdings::excess`], for a single item of [`Payers::keys`].
+    /// Like [`QuotaTable::first_excess`], for a single item of [`QuotaSubjects::keys`].
     pub(crate) fn excess_of(
         &self,
-        (key, scope, reason): (HoldingKey, LimitScope, PendingReason),
-        requested: &Holding,
-    ) -> Option<Excess> {
-        let quota = self.limits.get(&scope)?;
+        (key, scope, reason): (QuotaKey, QuotaScope, PendingReason),
+        requested: &QuotaUsage,
+    ) -> Option<QuotaExcess> {
+        let quota = self.quotas.get(&scope)?;
         let held = self.get(key);
         let nonzero = |amount: u64| (amount > 0).then_some(amount);
         let checks = [
@@ -211,17 +215,21 @@ impl Holdings {
         ];
         checks.into_iter().find_map(|(resource, limit, held, amount)| {
             let limit = limit.filter(|limit| amount > 0 && held.saturating_add(amount) > *limit)?;
-            Some(Excess { scope, reason, what: resource, limit, held, asked: amount })
+            Some(QuotaExcess { scope, reason, resource, limit, held, requested: amount })
         })
     }
 
-    /// Like [`Holdings::excess`], for the default per-user quotas. Each of them applies unless an
+    /// Like [`QuotaTable::first_excess`], for the default per-user quotas. Each of them applies unless an
     /// operator has set a quota on that resource for the user.
     #[must_use]
-    pub fn excess_by_default(&self, owner: PrincipalId, requested: &Holding) -> Option<Excess> {
-        let scope = LimitScope::Owner(owner);
-        let configured = self.limits.get(&scope).copied().unwrap_or_default();
-        let held = self.get(HoldingKey::Owner(owner));
+    pub fn default_quota_excess(
+        &self,
+        owner: PrincipalId,
+        requested: &QuotaUsage,
+    ) -> Option<QuotaExcess> {
+        let scope = QuotaScope::Owner(owner);
+        let configured = self.quotas.get(&scope).copied().unwrap_or_default();
+        let held = self.get(QuotaKey::Owner(owner));
         let checks = [
             ("jobs", configured.jobs, OWNER_JOBS_MAX, held.jobs, requested.jobs),
             (
@@ -236,13 +244,13 @@ impl Holdings {
             let is_exceeded =
                 configured.is_none() && amount > 0 && held.saturating_add(amount) > limit;
             let reason = PendingReason::OwnerLimit;
-            is_exceeded.then_some(Excess {
+            is_exceeded.then_some(QuotaExcess {
                 scope,
                 reason,
-                what: resource,
+                resource,
                 limit,
                 held,
-                asked: amount,
+                requested: amount,
             })
         })
     }
@@ -254,7 +262,11 @@ impl Holdings {
     /// exceeded. The narrower totals are included because the request needs them too. Wider ones
     /// are omitted: reserving them would not help a job that a narrower quota blocks.
     #[must_use]
-    pub fn to_keep(&self, subjects: &Payers, requested: &Holding) -> Vec<HoldingKey> {
+    pub fn totals_to_reserve(
+        &self,
+        subjects: &QuotaSubjects,
+        requested: &QuotaUsage,
+    ) -> Vec<QuotaKey> {
         let [queue, owner_in_queue, owner, workspace] = subjects.keys();
         let mut keys = Vec::new();
         for scoped_key @ (key, _, _) in [owner_in_queue, owner, workspace, queue] {
@@ -267,30 +279,30 @@ impl Holdings {
     }
 
     /// A table with a single quota and no usage.
-    pub(crate) fn under(scope: LimitScope, quota: HolderLimit) -> Holdings {
-        let mut table = Holdings::default();
-        table.set_limit(scope, Some(quota));
+    pub(crate) fn with_quota(scope: QuotaScope, quota: QuotaLimits) -> QuotaTable {
+        let mut table = QuotaTable::default();
+        table.set_quota(scope, Some(quota));
         table
     }
 
     /// A copy with the same quotas and no usage.
     #[must_use]
-    pub fn emptied(&self) -> Holdings {
-        Holdings { totals: Ordered::default(), limits: self.limits.clone() }
+    pub fn without_usage(&self) -> QuotaTable {
+        QuotaTable { totals: OrderedMap::default(), quotas: self.quotas.clone() }
     }
 
     /// Sets the quota of a scope, or removes it for `None`.
-    pub fn set_limit(&mut self, scope: LimitScope, quota: Option<HolderLimit>) {
+    pub fn set_quota(&mut self, scope: QuotaScope, quota: Option<QuotaLimits>) {
         match quota {
-            Some(quota) => self.limits.insert(scope, quota),
-            None => self.limits.remove(&scope),
+            Some(quota) => self.quotas.insert(scope, quota),
+            None => self.quotas.remove(&scope),
         };
     }
 
     /// Whether `added` can be added to all totals of `subjects` without overflow. Nodes may report
     /// such large amounts that the sum over a thousand nodes overflows.
     #[must_use]
-    pub fn can_add(&self, subjects: &Payers, added: &Holding) -> bool {
+    pub fn can_add(&self, subjects: &QuotaSubjects, added: &QuotaUsage) -> bool {
         subjects.keys().iter().all(|(key, _, _)| {
             self.totals
                 .get(key)
@@ -301,8 +313,8 @@ impl Holdings {
     /// Adds to all totals of `subjects`.
     ///
     /// # Panics
-    /// If a total overflows; check with [`Holdings::can_add`] first.
-    pub fn add(&mut self, subjects: &Payers, added: &Holding) {
+    /// If a total overflows; check with [`QuotaTable::can_add`] first.
+    pub fn add(&mut self, subjects: &QuotaSubjects, added: &QuotaUsage) {
         for (key, _, _) in subjects.keys() {
             self.add_to(key, added);
         }
@@ -312,7 +324,7 @@ impl Holdings {
     ///
     /// # Panics
     /// If the total overflows.
-    pub fn add_to(&mut self, key: HoldingKey, added: &Holding) {
+    pub fn add_to(&mut self, key: QuotaKey, added: &QuotaUsage) {
         let Some(held) = self.totals.get_mut(&key) else {
             self.totals.insert(key, *added);
             return;
@@ -329,14 +341,14 @@ impl Holdings {
     ///
     /// # Panics
     /// If more is subtracted than was added.
-    pub(crate) fn take_off(&mut self, subjects: &Payers, removed: &Holding) {
+    pub(crate) fn subtract(&mut self, subjects: &QuotaSubjects, removed: &QuotaUsage) {
         for (key, _, _) in subjects.keys() {
             let held = self.totals.get_mut(&key);
             let remaining = held.as_deref().copied().unwrap_or_default().checked_sub(removed);
             let remaining =
                 remaining.unwrap_or_else(|| panic!("{key:?} released more than it held"));
             match held {
-                Some(held) if remaining != Holding::default() => *held = remaining,
+                Some(held) if remaining != QuotaUsage::default() => *held = remaining,
                 Some(_) => drop(self.totals.remove(&key)),
                 None => (),
             }
@@ -351,30 +363,34 @@ mod tests {
     #[test]
     fn every_user_has_a_default_quota_until_an_operator_sets_another() {
         let ann = PrincipalId(1);
-        let mut table = Holdings::default();
-        let usage = |jobs, job_bytes| Holding { jobs, job_bytes, ..Holding::default() };
-        table.add_to(HoldingKey::Owner(ann), &usage(OWNER_JOBS_MAX - 1, 0));
-        assert_eq!(table.excess_by_default(ann, &usage(1, OWNER_JOB_BYTES_MAX)), None);
-        let excess = table.excess_by_default(ann, &usage(2, 0)).unwrap();
-        assert_eq!((excess.what, excess.limit), ("jobs", OWNER_JOBS_MAX));
-        let excess = table.excess_by_default(ann, &usage(1, OWNER_JOB_BYTES_MAX + 1));
-        assert_eq!(excess.unwrap().what, "job_bytes");
-        let quota = HolderLimit { jobs: Some(u64::MAX), ..HolderLimit::default() };
-        table.set_limit(LimitScope::Owner(ann), Some(quota));
-        assert_eq!(table.excess_by_default(ann, &usage(2, 0)), None);
-        let excess = table.excess_by_default(ann, &usage(2, OWNER_JOB_BYTES_MAX + 1));
-        assert_eq!(excess.unwrap().what, "job_bytes", "the default quota on bytes still applies");
+        let mut table = QuotaTable::default();
+        let usage = |jobs, job_bytes| QuotaUsage { jobs, job_bytes, ..QuotaUsage::default() };
+        table.add_to(QuotaKey::Owner(ann), &usage(OWNER_JOBS_MAX - 1, 0));
+        assert_eq!(table.default_quota_excess(ann, &usage(1, OWNER_JOB_BYTES_MAX)), None);
+        let excess = table.default_quota_excess(ann, &usage(2, 0)).unwrap();
+        assert_eq!((excess.resource, excess.limit), ("jobs", OWNER_JOBS_MAX));
+        let excess = table.default_quota_excess(ann, &usage(1, OWNER_JOB_BYTES_MAX + 1));
+        assert_eq!(excess.unwrap().resource, "job_bytes");
+        let quota = QuotaLimits { jobs: Some(u64::MAX), ..QuotaLimits::default() };
+        table.set_quota(QuotaScope::Owner(ann), Some(quota));
+        assert_eq!(table.default_quota_excess(ann, &usage(2, 0)), None);
+        let excess = table.default_quota_excess(ann, &usage(2, OWNER_JOB_BYTES_MAX + 1));
+        assert_eq!(
+            excess.unwrap().resource,
+            "job_bytes",
+            "the default quota on bytes still applies"
+        );
     }
 
     #[test]
     fn totals_without_job_bytes_keep_the_earlier_encoding() {
-        let without_bytes = Holding { jobs: 1, ..Holding::default() };
-        let with_bytes = Holding { job_bytes: 5, ..without_bytes };
-        let encode = |usage: &Holding| crate::encoding::bytes_of(usage);
+        let without_bytes = QuotaUsage { jobs: 1, ..QuotaUsage::default() };
+        let with_bytes = QuotaUsage { job_bytes: 5, ..without_bytes };
+        let encode = |usage: &QuotaUsage| crate::encoding::encode_to_vec(usage);
         assert_eq!(encode(&without_bytes)[0], 0x84, "a CBOR array of four items");
         assert_eq!(encode(&with_bytes)[0], 0x85, "a CBOR array of five items");
         for usage in [without_bytes, with_bytes] {
-            assert_eq!(minicbor::decode::<Holding>(&encode(&usage)).unwrap(), usage);
+            assert_eq!(minicbor::decode::<QuotaUsage>(&encode(&usage)).unwrap(), usage);
         }
     }
 }

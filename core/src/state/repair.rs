@@ -7,7 +7,7 @@
 
 use super::{Allocation, Node, State};
 use crate::fit;
-use crate::limits::{REPAIR_GRACE_MS, REPAIR_HOLD_MS, REPAIR_REAP_MS};
+use crate::limits::{REPAIR_GRACE_MS, REPAIR_HOLD_MS, REPAIR_REAP_TIMEOUT_MS};
 use minicbor::{Decode, Encode};
 use yard_common::cause::Fault;
 use yard_common::gpu::GpuGrant;
@@ -26,53 +26,54 @@ pub struct Repair {
     /// The group index and node of each assignment, in the order of the gang. The node is `None` if
     /// it was lost.
     #[n(2)]
-    pub shares: Vec<(u8, Option<NodeId>)>,
+    pub assignments: Vec<(u8, Option<NodeId>)>,
     /// The spare nodes of that attempt.
     #[n(3)]
     pub spares: Vec<NodeId>,
     /// The target number of nodes for the group whose size may change.
     #[n(4)]
-    pub size: u32,
+    pub target_size: u32,
     /// The earliest start of the next attempt, in cluster time.
     #[n(5)]
-    pub since_ms: u64,
+    pub earliest_start_at_ms: u64,
     /// The cluster time from which an elastic gang may start with fewer nodes.
     #[n(6)]
-    pub smaller_ms: u64,
+    pub may_shrink_at_ms: u64,
 }
 
 impl Repair {
     /// Until when the task waits for its surviving nodes to reap the last attempt, even if other
     /// nodes are free.
     #[must_use]
-    pub fn reaped_ms(&self) -> u64 {
-        self.since_ms.saturating_add(REPAIR_REAP_MS)
+    pub fn reap_wait_until_ms(&self) -> u64 {
+        self.earliest_start_at_ms.saturating_add(REPAIR_REAP_TIMEOUT_MS)
     }
 
     /// When the repair expires, and the task returns to its queue.
     #[must_use]
-    pub fn until_ms(&self) -> u64 {
-        self.smaller_ms.saturating_add(REPAIR_HOLD_MS)
+    pub fn expires_at_ms(&self) -> u64 {
+        self.may_shrink_at_ms.saturating_add(REPAIR_HOLD_MS)
     }
 
     /// The times at which the scheduler's decision may change, even if nothing else has.
-    pub(crate) fn times_ms(&self) -> [u64; 3] {
-        [self.reaped_ms(), self.smaller_ms, self.until_ms()]
+    pub(crate) fn timer_times_ms(&self) -> [u64; 3] {
+        [self.reap_wait_until_ms(), self.may_shrink_at_ms, self.expires_at_ms()]
     }
 
     /// The surviving nodes with their group indexes: first those that ran ranks, then the spares.
-    pub fn nodes(&self, spare_group: u8) -> impl Iterator<Item = (NodeId, u8)> {
-        let rank_nodes = self.shares.iter().filter_map(|(group, node)| Some(((*node)?, *group)));
+    pub fn surviving_nodes(&self, spare_group: u8) -> impl Iterator<Item = (NodeId, u8)> {
+        let rank_nodes =
+            self.assignments.iter().filter_map(|(group, node)| Some(((*node)?, *group)));
         rank_nodes.chain(self.spares.iter().map(move |node| (*node, spare_group)))
     }
 }
 
 /// The outcome of the repair that preceded an attempt.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Repaired {
+pub struct RepairOutcome {
     /// The nodes that an elastic gang grew by.
     #[n(0)]
-    pub grown_onto: Vec<NodeId>,
+    pub added_nodes: Vec<NodeId>,
 }
 
 /// The resources that an allocation holds on a node that runs none of its ranks.
@@ -101,7 +102,7 @@ impl Allocation {
 
     /// The nodes of the allocation's assignments and spares.
     pub fn nodes(&self) -> impl Iterator<Item = NodeId> {
-        self.shares
+        self.assignments
             .iter()
             .map(|assignment| assignment.node)
             .chain(self.spares().iter().map(|spare| spare.node))
@@ -112,8 +113,8 @@ impl Allocation {
     /// the next attempt must not start while they run.
     #[must_use]
     pub fn grace_ms(&self, job_grace_ms: u64) -> u64 {
-        let is_infra_fault = self.cause.is_some_and(|cause| cause.fault() == Fault::Infra);
-        if is_infra_fault && self.lost.is_some() {
+        let is_infra_fault = self.stop_cause.is_some_and(|cause| cause.fault() == Fault::Infra);
+        if is_infra_fault && self.lost_nodes.is_some() {
             job_grace_ms.min(REPAIR_GRACE_MS)
         } else {
             job_grace_ms
@@ -122,8 +123,9 @@ impl Allocation {
 
     /// The number of nodes that run ranks of a group.
     #[must_use]
-    pub fn size_of(&self, group_index: u8) -> u32 {
-        let assignments = self.shares.iter().filter(|assignment| assignment.group == group_index);
+    pub fn group_size(&self, group_index: u8) -> u32 {
+        let assignments =
+            self.assignments.iter().filter(|assignment| assignment.group_index == group_index);
         u32::try_from(assignments.count()).unwrap_or(u32::MAX)
     }
 }
@@ -155,41 +157,43 @@ impl State {
     /// How many more nodes an attempt can use at `now_ms`: its missing spares and, right after a
     /// checkpoint, the nodes by which it could grow.
     #[must_use]
-    pub fn nodes_wanted(&self, allocation: &Allocation, now_ms: u64) -> u32 {
+    pub fn extra_nodes_wanted(&self, allocation: &Allocation, now_ms: u64) -> u32 {
         let job = &self.jobs[allocation.job];
-        let may_start = !job.waits.any() && self.queues[job.queue].set.starts;
-        if allocation.cause.is_some() || allocation.keep == 0 || !may_start {
+        let may_start = !job.blockers.is_blocking() && self.queues[job.queue].settings.starts_tasks;
+        if allocation.stop_cause.is_some() || allocation.startable_tasks == 0 || !may_start {
             return 0;
         }
-        let sizing = job.plan.sizing();
-        let size_max = *job.plan.running_nodes(sizing.group.into()).end();
-        let may_grow = allocation.grow_until_ms.is_some_and(|until_ms| now_ms < until_ms);
-        let growth = if may_grow { size_max - allocation.size_of(sizing.group) } else { 0 };
+        let sizing = job.compiled.sizing();
+        let size_max = *job.compiled.running_node_range(sizing.group_index.into()).end();
+        let may_grow = allocation.may_grow_until_ms.is_some_and(|until_ms| now_ms < until_ms);
+        let growth =
+            if may_grow { size_max - allocation.group_size(sizing.group_index) } else { 0 };
         let spare_count = u32::try_from(allocation.spares().len()).unwrap_or(u32::MAX);
         (sizing.spares + growth).saturating_sub(spare_count)
     }
 
     /// Whether the scheduler has work: a task is queued, or an attempt can use more nodes.
     #[must_use]
-    pub fn wants_nodes(&self, now_ms: u64) -> bool {
+    pub fn has_scheduling_work(&self, now_ms: u64) -> bool {
         let wants_more_nodes =
-            |id: &AllocationId| self.nodes_wanted(&self.allocations[*id], now_ms) > 0;
+            |id: &AllocationId| self.extra_nodes_wanted(&self.allocations[*id], now_ms) > 0;
         !self.pending.is_empty() || self.flexible.iter().any(|(id, ())| wants_more_nodes(id))
     }
 
     /// Whether a node with these GPUs could join the gang of an attempt, and is not in it yet. A
     /// gang stays within one pool and one topology domain, and has GPUs of one model.
     #[must_use]
-    pub fn suits_gang(&self, allocation: &Allocation, id: NodeId, gpus: &GpuGrant) -> bool {
-        let compiled = &self.jobs[allocation.job].plan;
-        let (Some(node), Some(first_assignment)) = (self.nodes.get(id), allocation.shares.first())
+    pub fn can_join_gang(&self, allocation: &Allocation, id: NodeId, gpus: &GpuGrant) -> bool {
+        let compiled = &self.jobs[allocation.job].compiled;
+        let (Some(node), Some(first_assignment)) =
+            (self.nodes.get(id), allocation.assignments.first())
         else {
             return false;
         };
         let gang_node = &self.nodes[first_assignment.node];
-        let group_index = compiled.sizing().group;
-        let topology_label = compiled.shape.place.within.as_deref();
-        let mut gang_models = allocation.shares.iter().filter_map(|assignment| {
+        let group_index = compiled.sizing().group_index;
+        let topology_label = compiled.shape.selector.required_topology_level.as_deref();
+        let mut gang_models = allocation.assignments.iter().filter_map(|assignment| {
             self.nodes.get(assignment.node).and_then(|node| fit::model_of(node, &assignment.gpus))
         });
         node.pool == gang_node.pool
@@ -198,7 +202,7 @@ impl State {
             && fit::model_of(node, gpus)
                 .zip(gang_models.next())
                 .is_none_or(|(node_model, gang_model)| node_model == gang_model)
-            && allocation.share_of(id, group_index).is_none()
+            && allocation.assignment_index(id, group_index).is_none()
             && allocation.spares().iter().all(|spare| spare.node != id)
     }
 }

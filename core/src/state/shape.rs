@@ -1,79 +1,79 @@
 //! The resource requests of tasks, interned by content: equal requests share one id.
 //!
-//! A request's type is `Shape`. It is unrelated to the shapes of managed pools, which are machine
+//! A request's type is `TaskShape`. It is unrelated to the shapes of managed pools, which are machine
 //! types.
 
-use crate::job::Shape;
-use crate::table::{Ordered, Shared, Table};
+use crate::job::TaskShape;
+use crate::table::{OrderedMap, Shared, Table};
 use minicbor::{Decode, Encode};
 use yard_common::id::ShapeId;
 
 /// The resource requests of all jobs and allocations in the state.
 #[derive(Clone, Debug, Default, Encode, Decode)]
-pub struct Shapes {
+pub struct ShapeTable {
     #[n(0)]
-    records: Table<ShapeId, Interned>,
+    records: Table<ShapeId, InternedShape>,
     #[n(1)]
-    by_content: Ordered<Shared<Shape>, ShapeId>,
+    by_content: OrderedMap<Shared<TaskShape>, ShapeId>,
 }
 
 #[derive(Clone, Debug, Encode, Decode)]
-struct Interned {
+struct InternedShape {
     #[n(0)]
-    shape: Shared<Shape>,
+    shape: Shared<TaskShape>,
     /// The number of jobs and allocations that use the shape.
     #[n(1)]
-    users: u64,
+    reference_count: u64,
 }
 
-impl Shapes {
+impl ShapeTable {
     /// The shape with this id.
     ///
     /// # Panics
     /// If the shape is no longer in use.
     #[must_use]
-    pub fn get(&self, id: ShapeId) -> &Shared<Shape> {
+    pub fn get(&self, id: ShapeId) -> &Shared<TaskShape> {
         &self.records[id].shape
     }
 
     /// The shape with this id, if it is still in use.
     #[must_use]
-    pub fn find(&self, id: ShapeId) -> Option<&Shared<Shape>> {
+    pub fn try_get(&self, id: ShapeId) -> Option<&Shared<TaskShape>> {
         self.records.get(id).map(|interned| &interned.shape)
     }
 
     /// All shapes with their reference counts.
-    pub fn iter(&self) -> impl Iterator<Item = (ShapeId, &Shared<Shape>, u64)> {
-        self.records.iter().map(|(id, interned)| (id, &interned.shape, interned.users))
+    pub fn iter(&self) -> impl Iterator<Item = (ShapeId, &Shared<TaskShape>, u64)> {
+        self.records.iter().map(|(id, interned)| (id, &interned.shape, interned.reference_count))
     }
 
     /// All shapes in the order of their content.
-    pub(super) fn by_content(&self) -> impl Iterator<Item = (&Shared<Shape>, ShapeId)> {
+    pub(super) fn by_content(&self) -> impl Iterator<Item = (&Shared<TaskShape>, ShapeId)> {
         self.by_content.iter().map(|(shape, id)| (shape, *id))
     }
 
     /// Interns a shape, increments its reference count, and returns its id.
-    pub fn acquire(&mut self, shape: &Shape) -> ShapeId {
+    pub fn acquire(&mut self, shape: &TaskShape) -> ShapeId {
         if let Some(id) = self.by_content.get_by(|probe| (**probe).cmp(shape)).copied() {
-            self.records[id].users += 1;
+            self.records[id].reference_count += 1;
             return id;
         }
         let shape = Shared::from(shape.clone());
-        let id = self.records.push(Interned { shape: shape.clone(), users: 1 });
+        let id = self.records.push(InternedShape { shape: shape.clone(), reference_count: 1 });
         self.by_content.insert(shape, id);
         id
     }
 
     /// Increments the reference count of a shape that is in use.
-    pub(crate) fn share(&mut self, id: ShapeId) {
-        self.records[id].users += 1;
+    pub(crate) fn add_reference(&mut self, id: ShapeId) {
+        self.records[id].reference_count += 1;
     }
 
     /// Decrements the reference count, and removes the shape when it reaches 0.
     pub(crate) fn release(&mut self, id: ShapeId) {
         let interned = &mut self.records[id];
-        interned.users -= 1;
-        if interned.users == 0 {
+        interned.reference_count -= 1;
+        if interned.reference_count == 0 {
             let shape = interned.shape.clone();
             self.records.remove(id);
             self.by_content.remove(&shape);

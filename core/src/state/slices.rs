@@ -11,10 +11,10 @@
 //! compared (docs/adr/0014). `core/tests/suite/schema.rs` fails if a schema changes.
 
 use super::State;
-use crate::encoding::hash_on;
+use crate::encoding::chained_hash;
 use crate::feature;
 use minicbor::{Decode, Encode};
-use yard_common::id::{Dense, FeatureLevel};
+use yard_common::id::{DenseId, FeatureLevel};
 
 /// Jobs make up most of the state, so they are split by id into this many slices.
 const JOB_SLICES: u16 = 64;
@@ -32,7 +32,7 @@ macro_rules! fields {
             let mut to_skip = index;
             $(
                 if to_skip == 0 {
-                    return hash_on(0, $field);
+                    return chained_hash(0, $field);
                 }
                 to_skip -= 1;
             )+
@@ -77,26 +77,26 @@ const SCHEMAS: &[(FeatureLevel, u16)] = &[
 
 /// How the state is hashed at a feature level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Schema {
+pub struct HashSchema {
     /// The schema's number, starting at 1.
     #[n(0)]
     pub number: u16,
     /// How many slices a state has.
     #[n(1)]
-    pub slices: u16,
+    pub slice_count: u16,
 }
 
-impl Schema {
+impl HashSchema {
     /// The schema of a feature level.
     #[must_use]
-    pub fn of(level: FeatureLevel) -> Schema {
+    pub fn for_level(level: FeatureLevel) -> HashSchema {
         let schemas_up_to_level =
             SCHEMAS.iter().take_while(|(first_level, _)| *first_level <= level);
         let (number, field_count) = schemas_up_to_level
             .enumerate()
             .last()
             .map_or((0, 0), |(index, (_, field_count))| (index as u16 + 1, *field_count));
-        Schema { number, slices: JOB_SLICES + field_count }
+        HashSchema { number, slice_count: JOB_SLICES + field_count }
     }
 }
 
@@ -114,8 +114,8 @@ pub fn slice_name(slice: u16) -> String {
 impl State {
     /// How this state is hashed.
     #[must_use]
-    pub fn schema(&self) -> Schema {
-        Schema::of(self.feature_level)
+    pub fn schema(&self) -> HashSchema {
+        HashSchema::for_level(self.feature_level)
     }
 
     /// The hash of one slice. Equal states have equal hashes.
@@ -125,12 +125,12 @@ impl State {
     #[must_use]
     pub fn slice_hash(&self, slice: u16) -> u64 {
         match slice.checked_sub(JOB_SLICES) {
-            None => self.hash_of_jobs(u64::from(slice)),
+            None => self.hash_of_job_slice(u64::from(slice)),
             Some(field_index) => hash_of_field(self, field_index),
         }
     }
 
-    fn hash_of_jobs(&self, slice: u64) -> u64 {
+    fn hash_of_job_slice(&self, slice: u64) -> u64 {
         let next_id = self.jobs.next_id().0;
         let first_id_of = |slice: u64| {
             let scaled_id = u128::from(next_id) * u128::from(slice) / u128::from(JOB_SLICES);
@@ -138,9 +138,9 @@ impl State {
         };
         let start_id = first_id_of(slice);
         let end_id = first_id_of(slice + 1);
-        let first_job = Dense::from_index(usize::try_from(start_id).unwrap_or(usize::MAX));
+        let first_job = DenseId::from_index(usize::try_from(start_id).unwrap_or(usize::MAX));
         let slice_jobs = self.jobs.iter_from(first_job).take_while(|(id, _)| id.0 < end_id);
-        slice_jobs.fold(next_id, |hash, (id, job)| hash_on(hash, &(id, job)))
+        slice_jobs.fold(next_id, |hash, (id, job)| chained_hash(hash, &(id, job)))
     }
 }
 
@@ -149,19 +149,19 @@ mod tests {
     use super::*;
     use yard_common::id::{FeatureLevel, LogIndex};
 
-    fn hashes(state: &State) -> Vec<u64> {
-        (0..state.schema().slices).map(|slice| state.slice_hash(slice)).collect()
+    fn slice_hashes(state: &State) -> Vec<u64> {
+        (0..state.schema().slice_count).map(|slice| state.slice_hash(slice)).collect()
     }
 
     /// The names of slices that differ.
     fn differing_slices(left: &State, right: &State) -> Vec<String> {
-        let pairs = hashes(left).into_iter().zip(hashes(right));
+        let pairs = slice_hashes(left).into_iter().zip(slice_hashes(right));
         let differing = pairs.enumerate().filter(|(_, (left, right))| left != right);
         differing.map(|(slice, _)| slice_name(slice as u16)).collect()
     }
 
     #[test]
-    fn a_field_that_differs_shows_in_its_slice_alone() {
+    fn a_changed_field_changes_only_its_own_slice() {
         let state = State::default();
         assert!(differing_slices(&state, &state.clone()).is_empty());
         let mut other = state.clone();
@@ -172,7 +172,7 @@ mod tests {
         let mut other = state.clone();
         other.settings.insert("a".into(), "b".into());
         assert_eq!(differing_slices(&state, &other), ["settings"]);
-        assert_eq!(slice_name(state.schema().slices - 1), "level_version");
+        assert_eq!(slice_name(state.schema().slice_count - 1), "level_version");
         assert_eq!(slice_name(63), "jobs, part 64 of 64");
     }
 
@@ -189,6 +189,6 @@ mod tests {
         }
         let (first_level, _) = SCHEMAS[0];
         assert_eq!(first_level, feature::INITIAL);
-        assert_eq!(Schema::of(FeatureLevel(99)).number, SCHEMAS.len() as u16);
+        assert_eq!(HashSchema::for_level(FeatureLevel(99)).number, SCHEMAS.len() as u16);
     }
 }

@@ -19,7 +19,7 @@ impl State {
         for ((_, id), ()) in self.machine_index.live.iter() {
             let machine = &self.machines[*id];
             let Some(mut meter) = machine.meter.clone() else { continue };
-            let unmetered_ms = now.cluster_ms.saturating_sub(meter.read_ms);
+            let unmetered_ms = now.cluster_ms.saturating_sub(meter.read_at_ms);
             for (key, time) in self.advance_meter(machine, &mut meter, unmetered_ms, now.wall_ms) {
                 costs.add(key, Cost { time, outage_ms: 0 });
             }
@@ -35,7 +35,7 @@ impl State {
         for period in BudgetPeriod::ALL {
             let days = period.days(day_of(wall_ms));
             for (cost_key, cost) in
-                costs.since(days.start).take_while(|(cost_key, _)| cost_key.day < days.end)
+                costs.rows_since(days.start).take_while(|(cost_key, _)| cost_key.day < days.end)
             {
                 let pool = self.pools.find(&cost_key.pool).map(BudgetScope::Pool);
                 let workspace =
@@ -86,8 +86,8 @@ impl State {
         let pool_name = &self.pools[machine.pool].name;
         let mut increments = Vec::new();
         for (day, part_ms) in split_by_day(duration_ms, end_wall_ms) {
-            let increase = meter.advance(machine.price_micros, part_ms);
-            for (workspace_id, time) in meter.divide(increase) {
+            let increase = meter.advance(machine.hourly_price_micros, part_ms);
+            for (workspace_id, time) in meter.divide_among_payers(increase) {
                 let workspace = workspace_id.and_then(|id| self.workspaces.get(id));
                 let workspace_name =
                     workspace.map(|workspace| workspace.name.clone()).unwrap_or_default();

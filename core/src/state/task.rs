@@ -2,8 +2,8 @@
 //!
 //! Statuses are run-length encoded: consecutive tasks with equal statuses are stored as one range.
 
-use crate::retry::Tries;
-use crate::table::Runs;
+use crate::retry::RetryCounts;
+use crate::table::RunLengthMap;
 use minicbor::{Decode, Encode};
 use yard_common::ExitCause;
 use yard_common::id::{AllocationId, AttemptNumber, TaskIndex, TaskRange};
@@ -14,13 +14,13 @@ use yard_common::state::TaskState;
 pub struct TaskStatus {
     /// The task's phase.
     #[n(0)]
-    pub phase: Phase,
+    pub phase: TaskPhase,
     /// The number of the last attempt; 0 before the first.
     #[n(1)]
     pub attempt: AttemptNumber,
     /// How much of its retry budgets the task has used.
     #[n(2)]
-    pub tries: Tries,
+    pub tries: RetryCounts,
     /// Why the task's last attempt ended.
     #[n(3)]
     pub cause: Option<ExitCause>,
@@ -28,7 +28,7 @@ pub struct TaskStatus {
 
 /// The lifecycle phase of a task. Its [`TaskState`] follows from this.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum Phase {
+pub enum TaskPhase {
     /// Blocked by its job, or by a task that it depends on.
     #[n(0)]
     Blocked,
@@ -58,20 +58,20 @@ pub enum Phase {
     Cancelled,
 }
 
-impl Phase {
+impl TaskPhase {
     /// The state that users see.
     #[must_use]
     pub fn state(self) -> TaskState {
         match self {
-            Phase::Blocked => TaskState::Blocked,
-            Phase::Queued => TaskState::Queued,
-            Phase::Backoff(_) => TaskState::Backoff,
-            Phase::Preparing(_) => TaskState::Preparing,
-            Phase::Running(_) => TaskState::Running,
-            Phase::Stopping(_) => TaskState::Stopping,
-            Phase::Succeeded => TaskState::Succeeded,
-            Phase::Failed => TaskState::Failed,
-            Phase::Cancelled => TaskState::Cancelled,
+            TaskPhase::Blocked => TaskState::Blocked,
+            TaskPhase::Queued => TaskState::Queued,
+            TaskPhase::Backoff(_) => TaskState::Backoff,
+            TaskPhase::Preparing(_) => TaskState::Preparing,
+            TaskPhase::Running(_) => TaskState::Running,
+            TaskPhase::Stopping(_) => TaskState::Stopping,
+            TaskPhase::Succeeded => TaskState::Succeeded,
+            TaskPhase::Failed => TaskState::Failed,
+            TaskPhase::Cancelled => TaskState::Cancelled,
         }
     }
 
@@ -79,45 +79,49 @@ impl Phase {
     #[must_use]
     pub fn allocation(self) -> Option<AllocationId> {
         match self {
-            Phase::Preparing(id) | Phase::Running(id) | Phase::Stopping(id) => Some(id),
-            Phase::Blocked
-            | Phase::Queued
-            | Phase::Backoff(_)
-            | Phase::Succeeded
-            | Phase::Failed
-            | Phase::Cancelled => None,
+            TaskPhase::Preparing(id) | TaskPhase::Running(id) | TaskPhase::Stopping(id) => Some(id),
+            TaskPhase::Blocked
+            | TaskPhase::Queued
+            | TaskPhase::Backoff(_)
+            | TaskPhase::Succeeded
+            | TaskPhase::Failed
+            | TaskPhase::Cancelled => None,
         }
     }
 }
 
 /// Number of tasks by state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Counts {
+pub struct TaskCounts {
     #[n(0)]
     by_state: [u32; TaskState::ALL.len()],
 }
 
-impl Counts {
+impl TaskCounts {
     /// The number of tasks in a state.
     #[must_use]
-    pub fn of(&self, state: TaskState) -> u32 {
+    pub fn in_state(&self, state: TaskState) -> u32 {
         self.by_state[state as usize]
     }
 
     /// The number of tasks that hold resources.
     #[must_use]
     pub fn active(&self) -> u32 {
-        self.total(TaskState::is_active)
+        self.count_where(TaskState::is_active)
     }
 
     /// The number of tasks in a terminal state.
     #[must_use]
-    pub fn ended(&self) -> u32 {
-        self.total(TaskState::is_terminal)
+    pub fn finished(&self) -> u32 {
+        self.count_where(TaskState::is_terminal)
     }
 
-    fn total(&self, predicate: impl Fn(TaskState) -> bool) -> u32 {
-        TaskState::ALL.iter().filter(|state| predicate(**state)).map(|state| self.of(*state)).sum()
+    fn count_where(&self, predicate: impl Fn(TaskState) -> bool) -> u32 {
+        TaskState::ALL
+            .iter()
+            .filter(|state| predicate(**state))
+            .map(|state| self.in_state(*state))
+            .sum()
     }
 }
 
@@ -125,56 +129,64 @@ impl Counts {
 #[derive(Clone, Debug, Encode, Decode)]
 pub struct Tasks {
     #[n(0)]
-    runs: Runs<TaskStatus>,
+    statuses: RunLengthMap<TaskStatus>,
     #[n(1)]
-    counts: Counts,
+    counts: TaskCounts,
     /// No task before this index is queued, so the search for queued tasks starts here.
     #[n(2)]
-    queued_from: TaskIndex,
+    queued_search_start: TaskIndex,
 }
 
 impl Tasks {
     /// New tasks in one phase, without attempts.
     #[must_use]
-    pub fn new(range: TaskRange, phase: Phase) -> Tasks {
-        let status =
-            TaskStatus { phase, attempt: AttemptNumber(0), tries: Tries::default(), cause: None };
-        let mut counts = Counts::default();
+    pub fn new(range: TaskRange, phase: TaskPhase) -> Tasks {
+        let status = TaskStatus {
+            phase,
+            attempt: AttemptNumber(0),
+            tries: RetryCounts::default(),
+            cause: None,
+        };
+        let mut counts = TaskCounts::default();
         counts.by_state[phase.state() as usize] = range.len;
-        Tasks { runs: Runs::new(range, status), counts, queued_from: range.first }
+        Tasks {
+            statuses: RunLengthMap::new(range, status),
+            counts,
+            queued_search_start: range.first,
+        }
     }
 
     /// The range of task indices.
     #[must_use]
     pub fn range(&self) -> TaskRange {
-        self.runs.range()
+        self.statuses.range()
     }
 
     /// Number of tasks by state.
     #[must_use]
-    pub fn counts(&self) -> &Counts {
+    pub fn counts(&self) -> &TaskCounts {
         &self.counts
     }
 
     /// The number of stored ranges, which determines the memory use.
     #[must_use]
-    pub fn run_count(&self) -> usize {
-        self.runs.count()
+    pub fn range_count(&self) -> usize {
+        self.statuses.run_count()
     }
 
     /// The status of a task.
     #[must_use]
     pub fn get(&self, index: TaskIndex) -> Option<&TaskStatus> {
-        self.runs.get(index)
+        self.statuses.get(index)
     }
 
     /// The ranges of equal status that overlap `range`, clipped to it.
     pub fn within(&self, range: TaskRange) -> impl Iterator<Item = (TaskRange, &TaskStatus)> {
-        self.runs.within(range)
+        self.statuses.within(range)
     }
 
     /// The first range of equal status that overlaps `start..end`, clipped to those bounds.
-    pub(crate) fn next_run(
+    pub(crate) fn first_range_within(
         &self,
         start: TaskIndex,
         end: TaskIndex,
@@ -182,25 +194,25 @@ impl Tasks {
         if start >= end {
             return None;
         }
-        let first_range = self.runs.within(TaskRange::between(start, end)).next();
+        let first_range = self.statuses.within(TaskRange::between(start, end)).next();
         first_range.map(|(range, status)| (range, *status))
     }
 
     /// All ranges of equal status, in order.
     pub fn iter(&self) -> impl Iterator<Item = (TaskRange, &TaskStatus)> {
-        self.runs.iter()
+        self.statuses.iter()
     }
 
     /// The ranges of queued tasks, in order.
     pub fn queued(&self) -> impl Iterator<Item = (TaskRange, &TaskStatus)> {
         let range = self.range();
-        let search_range = (self.queued_from < range.end()
-            && self.counts.of(TaskState::Queued) > 0)
-            .then(|| TaskRange::between(self.queued_from, range.end()));
+        let search_range = (self.queued_search_start < range.end()
+            && self.counts.in_state(TaskState::Queued) > 0)
+            .then(|| TaskRange::between(self.queued_search_start, range.end()));
         search_range
             .into_iter()
-            .flat_map(|search_range| self.runs.within(search_range))
-            .filter(|(_, status)| status.phase == Phase::Queued)
+            .flat_map(|search_range| self.statuses.within(search_range))
+            .filter(|(_, status)| status.phase == TaskPhase::Queued)
     }
 
     /// Sets the status of a range of tasks, which must currently have equal statuses.
@@ -208,7 +220,7 @@ impl Tasks {
     /// # Panics
     /// If the transition from the old to the new state is invalid, or the tasks' statuses differ.
     pub fn set(&mut self, range: TaskRange, new_status: TaskStatus) {
-        let mut old_ranges = self.runs.within(range);
+        let mut old_ranges = self.statuses.within(range);
         let first_range = old_ranges.next().map(|(tasks, status)| (tasks, status.phase.state()));
         let Some((old_range, old_state)) = first_range else {
             panic!("tasks {range} are not of {}", self.range())
@@ -226,10 +238,10 @@ impl Tasks {
         self.counts.by_state[old_state as usize] -= range.len;
         self.counts.by_state[new_state as usize] += range.len;
         if new_state == TaskState::Queued {
-            self.queued_from = self.queued_from.min(range.first);
-        } else if self.queued_from == range.first {
-            self.queued_from = range.end();
+            self.queued_search_start = self.queued_search_start.min(range.first);
+        } else if self.queued_search_start == range.first {
+            self.queued_search_start = range.end();
         }
-        self.runs.set(range, new_status);
+        self.statuses.set(range, new_status);
     }
 }

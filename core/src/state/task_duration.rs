@@ -5,36 +5,36 @@ use minicbor::{Decode, Encode};
 
 /// Beyond this many tasks, the weight of earlier ones is halved, because an array's tasks may
 /// become faster or slower.
-const WINDOW: u32 = 64;
+const WINDOW_TASKS: u32 = 64;
 
 /// The average duration of an array's recently finished tasks, as a count and a sum.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct TaskDuration {
     /// The number of tasks.
     #[n(0)]
-    tasks: u32,
+    task_count: u32,
     /// The sum of their durations.
     #[n(1)]
-    took_ms: u64,
+    total_duration_ms: u64,
 }
 
 impl TaskDuration {
     /// Records that `task_count` tasks ran one after another, and took `duration_ms` in total.
-    pub(crate) fn note(&mut self, task_count: u32, duration_ms: u64) {
-        if self.tasks.saturating_add(task_count) > WINDOW {
-            self.tasks /= 2;
-            self.took_ms /= 2;
+    pub(crate) fn record(&mut self, task_count: u32, duration_ms: u64) {
+        if self.task_count.saturating_add(task_count) > WINDOW_TASKS {
+            self.task_count /= 2;
+            self.total_duration_ms /= 2;
         }
-        self.tasks = self.tasks.saturating_add(task_count);
-        self.took_ms = self.took_ms.saturating_add(duration_ms);
+        self.task_count = self.task_count.saturating_add(task_count);
+        self.total_duration_ms = self.total_duration_ms.saturating_add(duration_ms);
     }
 
     /// The maximum length of a chain: the number of tasks that run within `CHAIN_DURATION_MS`, from
     /// 1 to `CHAIN_TASKS_MAX`.
     #[must_use]
-    pub fn chain_max(&self) -> u32 {
-        let task_count =
-            u64::from(self.tasks).saturating_mul(CHAIN_DURATION_MS) / self.took_ms.max(1);
+    pub fn chain_len_max(&self) -> u32 {
+        let task_count = u64::from(self.task_count).saturating_mul(CHAIN_DURATION_MS)
+            / self.total_duration_ms.max(1);
         u32::try_from(task_count).unwrap_or(u32::MAX).clamp(1, CHAIN_TASKS_MAX)
     }
 }
@@ -45,31 +45,31 @@ mod tests {
 
     /// The maximum chain length after these samples, each a task count and a total duration in
     /// milliseconds.
-    fn chain_max_after(samples: &[(u32, u64)]) -> u32 {
+    fn chain_len_max_after(samples: &[(u32, u64)]) -> u32 {
         let mut task_duration = TaskDuration::default();
         for (task_count, duration_ms) in samples {
-            task_duration.note(*task_count, *duration_ms);
+            task_duration.record(*task_count, *duration_ms);
         }
-        task_duration.chain_max()
+        task_duration.chain_len_max()
     }
 
     #[test]
     fn a_chain_holds_one_second_of_work() {
-        assert_eq!(chain_max_after(&[]), 1, "no task has finished yet");
-        assert_eq!(chain_max_after(&[(1, 0)]), CHAIN_TASKS_MAX);
-        assert_eq!(chain_max_after(&[(10, 500)]), 20);
-        assert_eq!(chain_max_after(&[(1, 600)]), 1);
-        assert_eq!(chain_max_after(&[(1, u64::MAX), (1, u64::MAX)]), 1);
+        assert_eq!(chain_len_max_after(&[]), 1, "no task has finished yet");
+        assert_eq!(chain_len_max_after(&[(1, 0)]), CHAIN_TASKS_MAX);
+        assert_eq!(chain_len_max_after(&[(10, 500)]), 20);
+        assert_eq!(chain_len_max_after(&[(1, 600)]), 1);
+        assert_eq!(chain_len_max_after(&[(1, u64::MAX), (1, u64::MAX)]), 1);
     }
 
     #[test]
-    fn an_array_that_gets_slow_is_noticed_soon() {
+    fn chains_shorten_after_a_few_slow_tasks() {
         let fast_samples = [(256, 500); 40];
-        assert_eq!(chain_max_after(&fast_samples), CHAIN_TASKS_MAX);
+        assert_eq!(chain_len_max_after(&fast_samples), CHAIN_TASKS_MAX);
         let mut samples = fast_samples.to_vec();
         samples.extend([(1, 10_000); 4]);
-        assert!(chain_max_after(&samples) < 10, "{}", chain_max_after(&samples));
+        assert!(chain_len_max_after(&samples) < 10, "{}", chain_len_max_after(&samples));
         samples.extend([(1, 10_000); 100]);
-        assert_eq!(chain_max_after(&samples), 1);
+        assert_eq!(chain_len_max_after(&samples), 1);
     }
 }

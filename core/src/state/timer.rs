@@ -4,7 +4,7 @@
 //! timers that are due, so no command is applied ahead of them if the tick is late. A timer that is
 //! no longer needed does nothing when it fires.
 
-use crate::table::Ordered;
+use crate::table::OrderedMap;
 use minicbor::{Decode, Encode};
 use yard_common::id::{AllocationId, JobId, MachineId, NodeId, PoolId, TaskId, TaskIndex, TokenId};
 
@@ -38,16 +38,16 @@ pub enum Timer {
     Tolerance(#[n(0)] NodeId),
     /// A health check is requested from a cordoned node.
     #[n(8)]
-    Check(#[n(0)] NodeId),
+    HealthCheck(#[n(0)] NodeId),
     /// An attempt has been stalled for longer than its job allows.
     #[n(9)]
     Stall(#[n(0)] AllocationId),
     /// One task has been at the front of a chain for too long, while others wait behind it.
     #[n(10)]
-    Turn(#[n(0)] AllocationId),
+    SlowChainTask(#[n(0)] AllocationId),
     /// The record of a missing path may have expired.
     #[n(11)]
-    Missing,
+    MissingPaths,
     /// A stop's wait for a checkpoint expires.
     #[n(12)]
     Checkpoint(#[n(0)] AllocationId),
@@ -60,10 +60,10 @@ pub enum Timer {
     Repair(#[n(0)] TaskId),
     /// A drained machine's wait to leave the arbiter set times out.
     #[n(15)]
-    Machine(#[n(0)] MachineId),
+    ArbiterExit(#[n(0)] MachineId),
     /// An unconfirmed measurement of a pool's shape expires.
     #[n(16)]
-    Shapes(#[n(0)] PoolId),
+    ShapeMeasurement(#[n(0)] PoolId),
     /// A reservation starts or expires, or a hold for a preempting job expires.
     #[n(17)]
     Sharing,
@@ -76,56 +76,56 @@ pub enum Timer {
 #[derive(Clone, Debug, Default, Encode, Decode)]
 pub struct Timers {
     #[n(0)]
-    due: Ordered<(u64, Timer), ()>,
+    by_time: OrderedMap<(u64, Timer), ()>,
 }
 
 impl Timers {
     /// When the next timer is due.
     #[must_use]
-    pub fn next_ms(&self) -> Option<u64> {
-        self.due.first().map(|((at_ms, _), ())| *at_ms)
+    pub fn next_due_at_ms(&self) -> Option<u64> {
+        self.by_time.first().map(|((at_ms, _), ())| *at_ms)
     }
 
     /// Whether this timer is set for this time.
     #[must_use]
     pub fn contains(&self, at_ms: u64, timer: Timer) -> bool {
-        self.due.contains(&(at_ms, timer))
+        self.by_time.contains(&(at_ms, timer))
     }
 
     /// All timers in order.
     pub fn iter(&self) -> impl Iterator<Item = (u64, Timer)> {
-        self.due.iter().map(|((at_ms, timer), ())| (*at_ms, *timer))
+        self.by_time.iter().map(|((at_ms, timer), ())| (*at_ms, *timer))
     }
 
     /// Number of timers.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.due.len()
+        self.by_time.len()
     }
 
     /// Whether no timer is set.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.due.is_empty()
+        self.by_time.is_empty()
     }
 
     /// Sets a timer.
     pub(crate) fn set(&mut self, at_ms: u64, timer: Timer) {
-        self.due.insert((at_ms, timer), ());
+        self.by_time.insert((at_ms, timer), ());
     }
 
     /// Cancels a timer.
-    pub(crate) fn unset(&mut self, at_ms: u64, timer: Timer) {
-        self.due.remove(&(at_ms, timer));
+    pub(crate) fn cancel(&mut self, at_ms: u64, timer: Timer) {
+        self.by_time.remove(&(at_ms, timer));
     }
 
     /// Removes and returns the next timer that is due.
-    pub(crate) fn pop(&mut self, now_ms: u64) -> Option<Timer> {
-        let (&(at_ms, timer), ()) = self.due.first()?;
+    pub(crate) fn pop_due(&mut self, now_ms: u64) -> Option<Timer> {
+        let (&(at_ms, timer), ()) = self.by_time.first()?;
         if at_ms > now_ms {
             return None;
         }
-        self.due.remove(&(at_ms, timer));
+        self.by_time.remove(&(at_ms, timer));
         Some(timer)
     }
 }

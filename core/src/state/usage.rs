@@ -5,7 +5,7 @@
 //! that a wrong wall clock cannot inflate them; the wall clock only determines the day.
 
 use crate::limits::USAGE_ROWS_MAX;
-use crate::table::Ordered;
+use crate::table::OrderedMap;
 use minicbor::{Decode, Encode};
 use yard_common::Amounts;
 use yard_common::id::{PrincipalId, QueueId};
@@ -27,7 +27,7 @@ pub struct UsageKey {
     pub queue: QueueId,
     /// GPU model; empty without GPUs.
     #[n(3)]
-    pub model: Box<str>,
+    pub gpu_model: Box<str>,
 }
 
 /// An exact sum of amounts times milliseconds: a 128-bit integer, stored as its two halves.
@@ -71,20 +71,20 @@ pub struct Usage {
 
 /// The resources to charge for a period.
 #[derive(Clone, Copy, Debug)]
-pub struct Held {
+pub struct BilledResources {
     /// CPU and memory.
     pub amounts: Amounts,
     /// GPUs in ten-thousandths.
     pub gpu_parts: u64,
     /// Whether the attempt ended in an infrastructure fault.
-    pub lost: bool,
+    pub is_infra_fault: bool,
 }
 
 /// The usage rows of all days that are retained.
 #[derive(Clone, Debug, Default, Encode, Decode)]
 pub struct UsageTable {
     #[n(0)]
-    rows: Ordered<UsageKey, Usage>,
+    rows: OrderedMap<UsageKey, Usage>,
 }
 
 impl UsageTable {
@@ -98,7 +98,7 @@ impl UsageTable {
     pub(crate) fn add(
         &mut self,
         key: &UsageKey,
-        resources: &Held,
+        resources: &BilledResources,
         duration_ms: u64,
         end_wall_ms: u64,
     ) {
@@ -114,7 +114,7 @@ impl UsageTable {
             };
             let day = u32::try_from(part_end_wall_ms.max(1).saturating_sub(1) / DAY_MS)
                 .unwrap_or(u32::MAX);
-            self.add_to(UsageKey { day, ..key.clone() }, resources, part_ms);
+            self.add_to_row(UsageKey { day, ..key.clone() }, resources, part_ms);
             remaining_ms -= part_ms;
             part_end_wall_ms = part_end_wall_ms.saturating_sub(part_ms);
         }
@@ -124,7 +124,7 @@ impl UsageTable {
         }
     }
 
-    fn add_to(&mut self, key: UsageKey, resources: &Held, duration_ms: u64) {
+    fn add_to_row(&mut self, key: UsageKey, resources: &BilledResources, duration_ms: u64) {
         if self.rows.get(&key).is_none() {
             self.rows.insert(key.clone(), Usage::default());
         }
@@ -132,7 +132,7 @@ impl UsageTable {
         row.cpu_milli_ms.add(resources.amounts.cpu_milli, duration_ms);
         row.memory_byte_ms.add(resources.amounts.memory_bytes, duration_ms);
         row.gpu_part_ms.add(resources.gpu_parts, duration_ms);
-        if resources.lost {
+        if resources.is_infra_fault {
             row.gpu_part_ms_lost.add(resources.gpu_parts, duration_ms);
         }
     }
@@ -146,9 +146,9 @@ mod tests {
     fn a_duration_is_split_at_midnight() {
         let mut table = UsageTable::default();
         let key =
-            UsageKey { day: 0, owner: PrincipalId(1), queue: QueueId(0), model: "h100".into() };
+            UsageKey { day: 0, owner: PrincipalId(1), queue: QueueId(0), gpu_model: "h100".into() };
         let amounts = Amounts { cpu_milli: 500, memory_bytes: 7, disk_bytes: 0 };
-        let resources = Held { amounts, gpu_parts: 10_000, lost: false };
+        let resources = BilledResources { amounts, gpu_parts: 10_000, is_infra_fault: false };
         let duration_ms = DAY_MS + 300;
         let end_wall_ms = 10 * DAY_MS + 100;
         table.add(&key, &resources, duration_ms, end_wall_ms);
@@ -158,13 +158,19 @@ mod tests {
     }
 
     #[test]
-    fn a_wall_clock_near_zero_loses_nothing() {
+    fn usage_that_reaches_back_before_1970_is_charged_in_full() {
         let mut table = UsageTable::default();
-        let key = UsageKey { day: 0, owner: PrincipalId(1), queue: QueueId(0), model: "".into() };
+        let key =
+            UsageKey { day: 0, owner: PrincipalId(1), queue: QueueId(0), gpu_model: "".into() };
         let amounts = Amounts { cpu_milli: 1, memory_bytes: 0, disk_bytes: 0 };
         let duration_ms = 5_000;
         let end_wall_ms = 20;
-        table.add(&key, &Held { amounts, gpu_parts: 0, lost: false }, duration_ms, end_wall_ms);
+        table.add(
+            &key,
+            &BilledResources { amounts, gpu_parts: 0, is_infra_fault: false },
+            duration_ms,
+            end_wall_ms,
+        );
         let sum: u128 = table.iter().map(|(_, row)| row.cpu_milli_ms.get()).sum();
         assert_eq!(sum, u128::from(duration_ms));
     }

@@ -12,7 +12,7 @@ mod paged;
 mod run_length;
 mod shared;
 
-pub use ordered::Ordered;
-pub use paged::{Named, Table};
-pub use run_length::Runs;
+pub use ordered::OrderedMap;
+pub use paged::{NamedTable, Table};
+pub use run_length::RunLengthMap;
 pub use shared::Shared;

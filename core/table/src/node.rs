@@ -22,7 +22,7 @@ pub(crate) enum Node<K, V> {
 }
 
 /// The result of an insertion into a node.
-pub(crate) enum Inserted<K, V> {
+pub(crate) enum InsertOutcome<K, V> {
     /// The key existed. Holds its old value.
     Replaced(V),
     /// The key is new. Holds the node's new right sibling, if the node was split.
@@ -56,7 +56,7 @@ impl<K: Ord + Clone, V: Clone> Node<K, V> {
 
     /// The entries of the last leaf whose first key satisfies `is_before`, or else of the first
     /// leaf. Also returns the first key of the following leaf.
-    pub(crate) fn leaf(&self, is_before: &dyn Fn(&K) -> bool) -> (&[(K, V)], Option<&K>) {
+    pub(crate) fn find_leaf(&self, is_before: &dyn Fn(&K) -> bool) -> (&[(K, V)], Option<&K>) {
         let mut node = self;
         let mut next_leaf_key = None;
         loop {
@@ -76,7 +76,7 @@ impl<K: Ord + Clone, V: Clone> Node<K, V> {
     pub(crate) fn get_mut(&mut self, key: &K) -> Option<&mut V> {
         match self {
             Node::Leaf(entries) => {
-                let index = search(entries, key).ok()?;
+                let index = search_leaf(entries, key).ok()?;
                 let (_, value) = &mut entries[index];
                 Some(value)
             }
@@ -88,16 +88,16 @@ impl<K: Ord + Clone, V: Clone> Node<K, V> {
         }
     }
 
-    pub(crate) fn insert(&mut self, key: K, value: V) -> Inserted<K, V> {
+    pub(crate) fn insert(&mut self, key: K, value: V) -> InsertOutcome<K, V> {
         match self {
-            Node::Leaf(entries) => match search(entries, &key) {
+            Node::Leaf(entries) => match search_leaf(entries, &key) {
                 Ok(index) => {
                     let (_, stored_value) = &mut entries[index];
-                    Inserted::Replaced(std::mem::replace(stored_value, value))
+                    InsertOutcome::Replaced(std::mem::replace(stored_value, value))
                 }
-                Err(index) => {
-                    Inserted::Added(insert_or_split(entries, index, (key, value)).map(Node::Leaf))
-                }
+                Err(index) => InsertOutcome::Added(
+                    insert_or_split(entries, index, (key, value)).map(Node::Leaf),
+                ),
             },
             Node::Branch(children) => {
                 let index = child_index(children, &|first_key| *first_key <= key);
@@ -106,7 +106,7 @@ impl<K: Ord + Clone, V: Clone> Node<K, V> {
                     *first_key = key.clone();
                 }
                 match Arc::make_mut(child).insert(key, value) {
-                    Inserted::Added(Some(right_sibling)) => Inserted::Added(
+                    InsertOutcome::Added(Some(right_sibling)) => InsertOutcome::Added(
                         insert_or_split(children, index + 1, right_sibling.into_child())
                             .map(Node::Branch),
                     ),
@@ -121,7 +121,7 @@ impl<K: Ord + Clone, V: Clone> Node<K, V> {
         let children = match self {
             Node::Branch(children) => children,
             Node::Leaf(entries) => {
-                let (_, value) = entries.remove(search(entries, key).ok()?);
+                let (_, value) = entries.remove(search_leaf(entries, key).ok()?);
                 if entries.capacity() > SMALL_LEAF_CAPACITY
                     && entries.len() * 4 < entries.capacity()
                 {
@@ -163,7 +163,7 @@ impl<K: Ord + Clone, V: Clone> Node<K, V> {
 }
 
 /// The index of a key in a leaf, or else the index at which it would be inserted.
-pub(crate) fn search<K: Ord, V>(entries: &[(K, V)], key: &K) -> Result<usize, usize> {
+pub(crate) fn search_leaf<K: Ord, V>(entries: &[(K, V)], key: &K) -> Result<usize, usize> {
     entries.binary_search_by(|(probe, _)| probe.cmp(key))
 }
 

@@ -2,30 +2,30 @@
 //!
 //! A change copies at most one node on each level, and only those that a clone shares.
 
-use crate::node::{Inserted, Node, search};
+use crate::node::{InsertOutcome, Node, search_leaf};
 use minicbor::decode::{Decoder, Error as DecodeError};
 use minicbor::encode::{Encoder, Error as EncodeError, Write};
 use minicbor::{Decode, Encode};
 use std::cmp::Ordering;
 use std::ops::{Bound, Index, IndexMut, RangeBounds};
 use std::sync::Arc;
-use yard_common::id::Dense;
+use yard_common::id::DenseId;
 
 /// A sorted map, cloned in constant time.
 #[derive(Clone, Debug)]
-pub struct Ordered<K, V> {
+pub struct OrderedMap<K, V> {
     /// `None` if the map is empty. Many maps stay empty, and so need no allocation.
     root: Option<Arc<Node<K, V>>>,
     len: usize,
 }
 
-impl<K, V> Default for Ordered<K, V> {
+impl<K, V> Default for OrderedMap<K, V> {
     fn default() -> Self {
-        Ordered { root: None, len: 0 }
+        OrderedMap { root: None, len: 0 }
     }
 }
 
-impl<K: Ord + Clone, V: Clone> Ordered<K, V> {
+impl<K: Ord + Clone, V: Clone> OrderedMap<K, V> {
     /// Number of entries.
     #[must_use]
     pub fn len(&self) -> usize {
@@ -38,21 +38,21 @@ impl<K: Ord + Clone, V: Clone> Ordered<K, V> {
         self.len == 0
     }
 
-    /// Like [`Node::leaf`], with a fast path: most maps have a single leaf, and need no dynamic
+    /// Like [`Node::find_leaf`], with a fast path: most maps have a single leaf, and need no dynamic
     /// call of `is_before`.
-    fn leaf(&self, is_before: &dyn Fn(&K) -> bool) -> (&[(K, V)], Option<&K>) {
+    fn find_leaf(&self, is_before: &dyn Fn(&K) -> bool) -> (&[(K, V)], Option<&K>) {
         match self.root.as_deref() {
             None => (&[], None),
             Some(Node::Leaf(entries)) => (entries, None),
-            Some(root) => root.leaf(is_before),
+            Some(root) => root.find_leaf(is_before),
         }
     }
 
     /// The value of a key.
     #[must_use]
     pub fn get(&self, key: &K) -> Option<&V> {
-        let (entries, _) = self.leaf(&|first_key| first_key <= key);
-        let (_, value) = &entries[search(entries, key).ok()?];
+        let (entries, _) = self.find_leaf(&|first_key| first_key <= key);
+        let (_, value) = &entries[search_leaf(entries, key).ok()?];
         Some(value)
     }
 
@@ -60,7 +60,7 @@ impl<K: Ord + Clone, V: Clone> Ordered<K, V> {
     /// the order of the keys.
     #[must_use]
     pub fn get_by(&self, compare: impl Fn(&K) -> Ordering) -> Option<&V> {
-        let (entries, _) = self.leaf(&|first_key| compare(first_key).is_le());
+        let (entries, _) = self.find_leaf(&|first_key| compare(first_key).is_le());
         let index = entries.binary_search_by(|(key, _)| compare(key)).ok()?;
         let (_, value) = &entries[index];
         Some(value)
@@ -85,9 +85,9 @@ impl<K: Ord + Clone, V: Clone> Ordered<K, V> {
         let root = self.root.get_or_insert_with(|| Arc::new(Node::Leaf(Vec::with_capacity(1))));
         let root = Arc::make_mut(root);
         match root.insert(key, value) {
-            Inserted::Replaced(old_value) => return Some(old_value),
-            Inserted::Added(None) => {}
-            Inserted::Added(Some(right)) => {
+            InsertOutcome::Replaced(old_value) => return Some(old_value),
+            InsertOutcome::Added(None) => {}
+            InsertOutcome::Added(Some(right)) => {
                 let left = std::mem::replace(root, Node::Leaf(Vec::new()));
                 *root = Node::Branch(vec![left.into_child(), right.into_child()]);
             }
@@ -116,31 +116,31 @@ impl<K: Ord + Clone, V: Clone> Ordered<K, V> {
     /// The first entry.
     #[must_use]
     pub fn first(&self) -> Option<(&K, &V)> {
-        let (first_leaf, _) = self.leaf(&|_| false);
+        let (first_leaf, _) = self.find_leaf(&|_| false);
         first_leaf.first().map(entry_refs)
     }
 
     /// The last entry.
     #[must_use]
     pub fn last(&self) -> Option<(&K, &V)> {
-        let (last_leaf, _) = self.leaf(&|_| true);
+        let (last_leaf, _) = self.find_leaf(&|_| true);
         last_leaf.last().map(entry_refs)
     }
 
     /// The first entry whose key does not satisfy `is_before`. The keys that satisfy it must sort
     /// before all others.
     #[must_use]
-    pub fn first_from(&self, is_before: impl Fn(&K) -> bool) -> Option<(&K, &V)> {
-        let (entries, next_leaf_key) = self.leaf(&is_before);
+    pub fn lower_bound_by(&self, is_before: impl Fn(&K) -> bool) -> Option<(&K, &V)> {
+        let (entries, next_leaf_key) = self.find_leaf(&is_before);
         let start_index = entries.partition_point(|(key, _)| is_before(key));
-        Iter { map: self, entries: &entries[start_index..], next: next_leaf_key }.next()
+        Iter { map: self, entries: &entries[start_index..], next_leaf_key }.next()
     }
 
     /// The last entry at or before a key.
     #[must_use]
     pub fn floor(&self, key: &K) -> Option<(&K, &V)> {
-        let (entries, _) = self.leaf(&|first_key| first_key <= key);
-        let index = match search(entries, key) {
+        let (entries, _) = self.find_leaf(&|first_key| first_key <= key);
+        let index = match search_leaf(entries, key) {
             Ok(index) => index,
             Err(index) => index.checked_sub(1)?,
         };
@@ -149,13 +149,13 @@ impl<K: Ord + Clone, V: Clone> Ordered<K, V> {
 
     /// All entries in order.
     pub fn iter(&self) -> impl Iterator<Item = (&K, &V)> {
-        let (entries, next_leaf_key) = self.leaf(&|_| false);
-        Iter { map: self, entries, next: next_leaf_key }
+        let (entries, next_leaf_key) = self.find_leaf(&|_| false);
+        Iter { map: self, entries, next_leaf_key }
     }
 
     /// The entries within a range of keys, in order.
     pub fn range(&self, range: impl RangeBounds<K>) -> impl Iterator<Item = (&K, &V)> {
-        Range { rest: self.iter_from(range.start_bound()), end: range.end_bound().cloned() }
+        RangeIter { inner: self.iter_from(range.start_bound()), end: range.end_bound().cloned() }
     }
 
     fn iter_from(&self, start: Bound<&K>) -> Iter<'_, K, V> {
@@ -164,9 +164,9 @@ impl<K: Ord + Clone, V: Clone> Ordered<K, V> {
             Bound::Excluded(start) => key <= start,
             Bound::Unbounded => false,
         };
-        let (entries, next_leaf_key) = self.leaf(&is_before);
+        let (entries, next_leaf_key) = self.find_leaf(&is_before);
         let start_index = entries.partition_point(|(key, _)| is_before(key));
-        Iter { map: self, entries: &entries[start_index..], next: next_leaf_key }
+        Iter { map: self, entries: &entries[start_index..], next_leaf_key }
     }
 }
 
@@ -175,19 +175,20 @@ fn entry_refs<K, V>((key, value): &(K, V)) -> (&K, &V) {
 }
 
 struct Iter<'a, K, V> {
-    map: &'a Ordered<K, V>,
+    map: &'a OrderedMap<K, V>,
     /// The rest of the current leaf.
     entries: &'a [(K, V)],
     /// The first key of the next leaf; `None` in the last leaf.
-    next: Option<&'a K>,
+    next_leaf_key: Option<&'a K>,
 }
 
 impl<'a, K: Ord + Clone, V: Clone> Iterator for Iter<'a, K, V> {
     type Item = (&'a K, &'a V);
 
     fn next(&mut self) -> Option<Self::Item> {
-        if let ([], Some(next_leaf_key)) = (self.entries, self.next) {
-            (self.entries, self.next) = self.map.leaf(&|first_key| first_key <= next_leaf_key);
+        if let ([], Some(next_leaf_key)) = (self.entries, self.next_leaf_key) {
+            (self.entries, self.next_leaf_key) =
+                self.map.find_leaf(&|first_key| first_key <= next_leaf_key);
         }
         let [(key, value), rest @ ..] = self.entries else { return None };
         self.entries = rest;
@@ -195,16 +196,16 @@ impl<'a, K: Ord + Clone, V: Clone> Iterator for Iter<'a, K, V> {
     }
 }
 
-struct Range<'a, K, V> {
-    rest: Iter<'a, K, V>,
+struct RangeIter<'a, K, V> {
+    inner: Iter<'a, K, V>,
     end: Bound<K>,
 }
 
-impl<'a, K: Ord + Clone, V: Clone> Iterator for Range<'a, K, V> {
+impl<'a, K: Ord + Clone, V: Clone> Iterator for RangeIter<'a, K, V> {
     type Item = (&'a K, &'a V);
 
     fn next(&mut self) -> Option<Self::Item> {
-        self.rest.next().filter(|(key, _)| match &self.end {
+        self.inner.next().filter(|(key, _)| match &self.end {
             Bound::Included(end) => *key <= end,
             Bound::Excluded(end) => *key < end,
             Bound::Unbounded => true,
@@ -214,7 +215,7 @@ impl<'a, K: Ord + Clone, V: Clone> Iterator for Range<'a, K, V> {
 
 /// Lookup by id. Panics if there is no such entry: the caller took the id from another table, which
 /// must agree with this one.
-impl<K: Dense, V: Clone> Index<K> for Ordered<K, V> {
+impl<K: DenseId, V: Clone> Index<K> for OrderedMap<K, V> {
     type Output = V;
 
     fn index(&self, id: K) -> &V {
@@ -222,21 +223,21 @@ impl<K: Dense, V: Clone> Index<K> for Ordered<K, V> {
     }
 }
 
-impl<K: Dense, V: Clone> IndexMut<K> for Ordered<K, V> {
+impl<K: DenseId, V: Clone> IndexMut<K> for OrderedMap<K, V> {
     fn index_mut(&mut self, id: K) -> &mut V {
         self.get_mut(&id).unwrap_or_else(|| panic!("no record {id}: tables disagree"))
     }
 }
 
-impl<K: Ord + Clone, V: Clone + PartialEq> PartialEq for Ordered<K, V> {
+impl<K: Ord + Clone, V: Clone + PartialEq> PartialEq for OrderedMap<K, V> {
     fn eq(&self, other: &Self) -> bool {
         self.len == other.len && self.iter().eq(other.iter())
     }
 }
 
-impl<K: Ord + Clone, V: Clone + Eq> Eq for Ordered<K, V> {}
+impl<K: Ord + Clone, V: Clone + Eq> Eq for OrderedMap<K, V> {}
 
-impl<C, K: Ord + Clone + Encode<C>, V: Clone + Encode<C>> Encode<C> for Ordered<K, V> {
+impl<C, K: Ord + Clone + Encode<C>, V: Clone + Encode<C>> Encode<C> for OrderedMap<K, V> {
     /// Encodes the map as one array: `[key, value, key, value, ..]`.
     fn encode<W: Write>(
         &self,
@@ -252,7 +253,7 @@ impl<C, K: Ord + Clone + Encode<C>, V: Clone + Encode<C>> Encode<C> for Ordered<
     }
 }
 
-impl<'b, C, K, V> Decode<'b, C> for Ordered<K, V>
+impl<'b, C, K, V> Decode<'b, C> for OrderedMap<K, V>
 where
     K: Ord + Clone + Decode<'b, C>,
     V: Clone + Decode<'b, C>,
@@ -260,7 +261,7 @@ where
     fn decode(decoder: &mut Decoder<'b>, ctx: &mut C) -> Result<Self, DecodeError> {
         let item_count =
             decoder.array()?.ok_or_else(|| DecodeError::message("a map has a length"))?;
-        let mut map = Ordered::default();
+        let mut map = OrderedMap::default();
         for _ in 0..item_count / 2 {
             let key = K::decode(decoder, ctx)?;
             if map.last().is_some_and(|(last_key, _)| *last_key >= key) {
@@ -280,7 +281,7 @@ mod tests {
     use std::rc::Rc;
 
     /// Asserts the invariant of the tree, and returns its height and first key.
-    fn check(node: &Node<u64, u64>) -> (usize, u64) {
+    fn assert_invariant(node: &Node<u64, u64>) -> (usize, u64) {
         assert!((1..=FANOUT).contains(&node.len()));
         match node {
             Node::Leaf(entries) => {
@@ -288,7 +289,8 @@ mod tests {
                 (1, first_key)
             }
             Node::Branch(children) => {
-                let subtrees: Vec<_> = children.iter().map(|(_, child)| check(child)).collect();
+                let subtrees: Vec<_> =
+                    children.iter().map(|(_, child)| assert_invariant(child)).collect();
                 let (height, first_key) = subtrees[0];
                 assert!(children.iter().map(|(key, _)| (height, *key)).eq(subtrees));
                 (height + 1, first_key)
@@ -298,7 +300,7 @@ mod tests {
 
     #[test]
     fn a_deep_tree_equals_a_btreemap_while_it_grows_and_shrinks() {
-        let mut map = Ordered::default();
+        let mut map = OrderedMap::default();
         let mut oracle = BTreeMap::new();
         let mut random = 1u64;
         let mut clones = Vec::new();
@@ -317,11 +319,11 @@ mod tests {
             let key = (random >> 20) % 300;
             assert_eq!(map.get_mut(&key), oracle.get_mut(&key));
             assert_eq!(map.floor(&key), oracle.range(..=key).next_back());
-            assert_eq!(map.first_from(|probe| *probe < key), oracle.range(key..).next());
+            assert_eq!(map.lower_bound_by(|probe| *probe < key), oracle.range(key..).next());
             assert_eq!((map.len(), map.last()), (oracle.len(), oracle.last_key_value()));
             let range = (Bound::Excluded(key), Bound::Included(key + 20));
             assert!(map.range(range).eq(oracle.range(range)));
-            let (height, _) = map.root.as_deref().map(check).unwrap_or_default();
+            let (height, _) = map.root.as_deref().map(assert_invariant).unwrap_or_default();
             heights.push(height);
             if step % 50 == 0 {
                 clones.push((map.clone(), oracle.clone()));
@@ -333,7 +335,7 @@ mod tests {
 
     #[test]
     fn a_change_to_a_shared_map_copies_few_keys() {
-        let mut map = Ordered::default();
+        let mut map = OrderedMap::default();
         // Each copy of a key increments this reference count.
         let copy_counter = Rc::new(());
         for key in 0..20_000 {

@@ -7,13 +7,13 @@
 //! A restore from a backup skips millions of ids. Such a gap is stored as a *hole*: a range of
 //! branch numbers that takes no space in the root.
 
-use super::Ordered;
+use super::OrderedMap;
 use minicbor::decode::{Decoder, Error as DecodeError};
 use minicbor::encode::{Encoder, Error as EncodeError, Write};
 use minicbor::{Decode, Encode};
 use std::marker::PhantomData;
 use std::sync::Arc;
-use yard_common::id::Dense;
+use yard_common::id::DenseId;
 
 /// Records per leaf. Small, since a change to a shared leaf copies all of it.
 const LEAF_LEN: usize = 16;
@@ -40,7 +40,7 @@ pub struct Table<K, T> {
     /// Sorted by their first branch.
     holes: Arc<[Hole]>,
     /// The index of the next record that is added.
-    next: usize,
+    next_index: usize,
     /// The number of records that are present.
     len: usize,
     key: PhantomData<K>,
@@ -56,11 +56,11 @@ impl<K, T> Default for Table<K, T> {
     fn default() -> Self {
         let root = Arc::default();
         let holes = Arc::from([]);
-        Table { root, holes, next: 0, len: 0, key: PhantomData }
+        Table { root, holes, next_index: 0, len: 0, key: PhantomData }
     }
 }
 
-impl<K: Dense, T: Clone> Table<K, T> {
+impl<K: DenseId, T: Clone> Table<K, T> {
     /// Number of records.
     #[must_use]
     pub fn len(&self) -> usize {
@@ -76,7 +76,7 @@ impl<K: Dense, T: Clone> Table<K, T> {
     /// The id that the next [`Table::push`] returns.
     #[must_use]
     pub fn next_id(&self) -> K {
-        K::from_index(self.next)
+        K::from_index(self.next_index)
     }
 
     /// The record with this id.
@@ -99,7 +99,7 @@ impl<K: Dense, T: Clone> Table<K, T> {
     }
 
     /// The number of the branch at a position in the root.
-    fn branch_at(&self, position: usize) -> usize {
+    fn branch_number_at(&self, position: usize) -> usize {
         let skip_hole = |branch_number: usize, hole: &Hole| {
             if branch_number >= hole.first { branch_number + hole.len } else { branch_number }
         };
@@ -112,7 +112,7 @@ impl<K: Dense, T: Clone> Table<K, T> {
 
     /// Ensures that no id below this one is assigned from now on.
     pub fn skip_to(&mut self, id: K) {
-        self.next = self.next.max(id.index());
+        self.next_index = self.next_index.max(id.index());
     }
 
     /// The record with this id, mutably. Copies the pages that a clone shares.
@@ -136,16 +136,20 @@ impl<K: Dense, T: Clone> Table<K, T> {
     /// Adds a record under a new id.
     pub fn push(&mut self, record: T) -> K {
         let id = self.next_id();
-        self.put(self.next, record);
+        self.append_at(self.next_index, record);
         id
     }
 
     /// Stores a record at `index`, which must not be below `next_index`. Used by `push` and by
     /// decoding.
-    fn put(&mut self, index: usize, record: T) {
-        assert!(index >= self.next, "record {index} placed before the next, {}", self.next);
+    fn append_at(&mut self, index: usize, record: T) {
+        assert!(
+            index >= self.next_index,
+            "record {index} placed before the next, {}",
+            self.next_index
+        );
         let (branch_number, leaf_index, slot_index) = locate(index);
-        let gap_start = self.branch_at(self.root.len());
+        let gap_start = self.branch_number_at(self.root.len());
         // A large gap must become a hole, since empty entries in the root could exhaust memory.
         if branch_number >= gap_start + HOLE_BRANCHES_MIN {
             let hole = Hole { first: gap_start, len: branch_number - gap_start };
@@ -160,7 +164,7 @@ impl<K: Dense, T: Clone> Table<K, T> {
         let leaf = Arc::make_mut(branch)[leaf_index]
             .get_or_insert_with(|| Arc::new([const { None }; LEAF_LEN]));
         Arc::make_mut(leaf)[slot_index] = Some(record);
-        self.next = index + 1;
+        self.next_index = index + 1;
         self.len += 1;
     }
 
@@ -209,7 +213,7 @@ impl<K: Dense, T: Clone> Table<K, T> {
     /// and the leaf's slots from that one on.
     #[inline(never)]
     fn slots_from(&self, mut index: usize) -> Option<(usize, &[Option<T>])> {
-        while index < self.next {
+        while index < self.next_index {
             let (branch_number, leaf_index, slot_index) = locate(index);
             let Some(position) = self.root_position(branch_number) else {
                 let hole = self.holes.iter().rfind(|hole| hole.first <= branch_number)?;
@@ -230,7 +234,9 @@ impl<K: Dense, T: Clone> Table<K, T> {
         let end = end.index();
         let branches = self.root.iter().enumerate().rev();
         branches
-            .filter_map(|(position, branch)| Some((self.branch_at(position), branch.as_ref()?)))
+            .filter_map(|(position, branch)| {
+                Some((self.branch_number_at(position), branch.as_ref()?))
+            })
             .skip_while(move |(branch_number, _)| branch_number * BRANCH_LEN * LEAF_LEN >= end)
             .flat_map(|(branch_number, branch)| {
                 let leaves = branch.iter().enumerate().rev();
@@ -251,14 +257,14 @@ impl<K: Dense, T: Clone> Table<K, T> {
     /// Calls `visit` with each id whose record may differ from that in `older`, an earlier version
     /// of this table. These are the ids on the pages that the two versions do not share. Costs one
     /// pointer comparison per page.
-    pub fn changed_since(&self, older: &Table<K, T>, mut visit: impl FnMut(K)) {
+    pub fn for_each_changed_id(&self, older: &Table<K, T>, mut visit: impl FnMut(K)) {
         let mut new_position = 0;
         let mut old_position = 0;
         loop {
             let new_branch_number =
-                (new_position < self.root.len()).then(|| self.branch_at(new_position));
+                (new_position < self.root.len()).then(|| self.branch_number_at(new_position));
             let old_branch_number =
-                (old_position < older.root.len()).then(|| older.branch_at(old_position));
+                (old_position < older.root.len()).then(|| older.branch_number_at(old_position));
             let Some(branch_number) = new_branch_number.into_iter().chain(old_branch_number).min()
             else {
                 return;
@@ -300,7 +306,7 @@ fn is_same_page<T>(left: Option<&Arc<T>>, right: Option<&Arc<T>>) -> bool {
     }
 }
 
-impl<K: Dense, T: Clone> std::ops::Index<K> for Table<K, T> {
+impl<K: DenseId, T: Clone> std::ops::Index<K> for Table<K, T> {
     type Output = T;
 
     /// The record with this id.
@@ -312,20 +318,20 @@ impl<K: Dense, T: Clone> std::ops::Index<K> for Table<K, T> {
     }
 }
 
-impl<K: Dense, T: Clone> std::ops::IndexMut<K> for Table<K, T> {
+impl<K: DenseId, T: Clone> std::ops::IndexMut<K> for Table<K, T> {
     fn index_mut(&mut self, id: K) -> &mut T {
         self.get_mut(id).unwrap_or_else(|| panic!("no record {id}: tables disagree"))
     }
 }
 
-impl<C, K: Dense, T: Clone + Encode<C>> Encode<C> for Table<K, T> {
+impl<C, K: DenseId, T: Clone + Encode<C>> Encode<C> for Table<K, T> {
     /// Encodes the table as `[next_index, [index, record, index, record, ..]]`.
     fn encode<W: Write>(
         &self,
         encoder: &mut Encoder<W>,
         ctx: &mut C,
     ) -> Result<(), EncodeError<W::Error>> {
-        encoder.array(2)?.u64(self.next as u64)?.array(2 * self.len as u64)?;
+        encoder.array(2)?.u64(self.next_index as u64)?.array(2 * self.len as u64)?;
         for (id, record) in self.iter() {
             encoder.u64(id.index() as u64)?;
             record.encode(encoder, ctx)?;
@@ -334,7 +340,7 @@ impl<C, K: Dense, T: Clone + Encode<C>> Encode<C> for Table<K, T> {
     }
 }
 
-impl<'b, C, K: Dense, T: Clone + Decode<'b, C>> Decode<'b, C> for Table<K, T> {
+impl<'b, C, K: DenseId, T: Clone + Decode<'b, C>> Decode<'b, C> for Table<K, T> {
     fn decode(decoder: &mut Decoder<'b>, ctx: &mut C) -> Result<Self, DecodeError> {
         let invalid = DecodeError::message;
         let mut table = Table::default();
@@ -345,30 +351,30 @@ impl<'b, C, K: Dense, T: Clone + Decode<'b, C>> Decode<'b, C> for Table<K, T> {
         let item_count = decoder.array()?.ok_or_else(|| invalid("a table has a length"))?;
         for _ in 0..item_count / 2 {
             let index = decoder.u64()? as usize;
-            if index < table.next || index >= next_index {
+            if index < table.next_index || index >= next_index {
                 return Err(invalid("record ids of a table must rise and stay below the next"));
             }
-            table.put(index, T::decode(decoder, ctx)?);
+            table.append_at(index, T::decode(decoder, ctx)?);
         }
-        table.next = next_index;
+        table.next_index = next_index;
         Ok(table)
     }
 }
 
 /// Records that also have a unique name within the table.
 #[derive(Clone, Debug)]
-pub struct Named<K, T> {
+pub struct NamedTable<K, T> {
     records: Table<K, T>,
-    names: Ordered<Box<str>, K>,
+    ids_by_name: OrderedMap<Box<str>, K>,
 }
 
-impl<K, T> Default for Named<K, T> {
+impl<K, T> Default for NamedTable<K, T> {
     fn default() -> Self {
-        Named { records: Table::default(), names: Ordered::default() }
+        NamedTable { records: Table::default(), ids_by_name: OrderedMap::default() }
     }
 }
 
-impl<K: Dense, T: Clone> Named<K, T> {
+impl<K: DenseId, T: Clone> NamedTable<K, T> {
     /// Number of records.
     #[must_use]
     pub fn len(&self) -> usize {
@@ -390,7 +396,7 @@ impl<K: Dense, T: Clone> Named<K, T> {
     /// The id of the record with this name, which is compared byte for byte.
     #[must_use]
     pub fn find(&self, name: &str) -> Option<K> {
-        self.names.get_by(|key| (**key).cmp(name)).copied()
+        self.ids_by_name.get_by(|key| (**key).cmp(name)).copied()
     }
 
     /// The record with this id.
@@ -408,10 +414,10 @@ impl<K: Dense, T: Clone> Named<K, T> {
     /// Adds a record under a new id.
     ///
     /// # Panics
-    /// If the name is taken. The caller must check that with [`Named::find`].
+    /// If the name is taken. The caller must check that with [`NamedTable::find`].
     pub fn push(&mut self, name: &str, record: T) -> K {
         let id = self.records.push(record);
-        let previous_id = self.names.insert(name.into(), id);
+        let previous_id = self.ids_by_name.insert(name.into(), id);
         assert!(previous_id.is_none(), "name {name} given twice");
         id
     }
@@ -421,7 +427,7 @@ impl<K: Dense, T: Clone> Named<K, T> {
         self.records.skip_to(id);
     }
 
-    /// The id that the next [`Named::push`] returns.
+    /// The id that the next [`NamedTable::push`] returns.
     #[must_use]
     pub fn next_id(&self) -> K {
         self.records.next_id()
@@ -430,7 +436,7 @@ impl<K: Dense, T: Clone> Named<K, T> {
     /// Removes a record and frees its name.
     pub fn remove(&mut self, id: K, name: &str) -> Option<T> {
         let record = self.records.remove(id)?;
-        let named_id = self.names.remove(&Box::from(name));
+        let named_id = self.ids_by_name.remove(&Box::from(name));
         assert!(named_id == Some(id), "name {name} did not belong to {id}");
         Some(record)
     }
@@ -442,11 +448,11 @@ impl<K: Dense, T: Clone> Named<K, T> {
 
     /// All names with their ids, in the order of the names.
     pub fn names(&self) -> impl Iterator<Item = (&str, K)> {
-        self.names.iter().map(|(name, id)| (&**name, *id))
+        self.ids_by_name.iter().map(|(name, id)| (&**name, *id))
     }
 }
 
-impl<K: Dense, T: Clone> std::ops::Index<K> for Named<K, T> {
+impl<K: DenseId, T: Clone> std::ops::Index<K> for NamedTable<K, T> {
     type Output = T;
 
     fn index(&self, id: K) -> &T {
@@ -454,13 +460,13 @@ impl<K: Dense, T: Clone> std::ops::Index<K> for Named<K, T> {
     }
 }
 
-impl<K: Dense, T: Clone> std::ops::IndexMut<K> for Named<K, T> {
+impl<K: DenseId, T: Clone> std::ops::IndexMut<K> for NamedTable<K, T> {
     fn index_mut(&mut self, id: K) -> &mut T {
         &mut self.records[id]
     }
 }
 
-impl<C, K: Dense + Encode<C>, T: Clone + Encode<C>> Encode<C> for Named<K, T> {
+impl<C, K: DenseId + Encode<C>, T: Clone + Encode<C>> Encode<C> for NamedTable<K, T> {
     fn encode<W: Write>(
         &self,
         encoder: &mut Encoder<W>,
@@ -468,15 +474,20 @@ impl<C, K: Dense + Encode<C>, T: Clone + Encode<C>> Encode<C> for Named<K, T> {
     ) -> Result<(), EncodeError<W::Error>> {
         encoder.array(2)?;
         self.records.encode(encoder, ctx)?;
-        self.names.encode(encoder, ctx)
+        self.ids_by_name.encode(encoder, ctx)
     }
 }
 
-impl<'b, C, K: Dense + Decode<'b, C>, T: Clone + Decode<'b, C>> Decode<'b, C> for Named<K, T> {
+impl<'b, C, K: DenseId + Decode<'b, C>, T: Clone + Decode<'b, C>> Decode<'b, C>
+    for NamedTable<K, T>
+{
     fn decode(decoder: &mut Decoder<'b>, ctx: &mut C) -> Result<Self, DecodeError> {
         if decoder.array()? != Some(2) {
             return Err(DecodeError::message("a named table is an array of two"));
         }
-        Ok(Named { records: Decode::decode(decoder, ctx)?, names: Decode::decode(decoder, ctx)? })
+        Ok(NamedTable {
+            records: Decode::decode(decoder, ctx)?,
+            ids_by_name: Decode::decode(decoder, ctx)?,
+        })
     }
 }

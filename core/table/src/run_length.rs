@@ -3,35 +3,35 @@
 //! A million tasks with the same status are one run. Memory grows with the number of runs, not with
 //! the number of tasks.
 
-use super::Ordered;
+use super::OrderedMap;
 use minicbor::{Decode, Encode};
 use yard_common::id::{TaskIndex, TaskRange};
 
 /// A status for each index of a fixed range.
 #[derive(Clone, Debug, Encode, Decode)]
-pub struct Runs<S: Clone> {
+pub struct RunLengthMap<S: Clone> {
     /// The indices that have a status.
     #[n(0)]
     range: TaskRange,
     #[n(1)]
-    content: Content<S>,
+    representation: Representation<S>,
 }
 
 #[derive(Clone, Debug, Encode, Decode)]
-enum Content<S: Clone> {
+enum Representation<S: Clone> {
     /// A single run, which needs no heap allocation.
     #[n(0)]
     Uniform(#[n(0)] S),
     /// The status of each run, by its first index. A run ends where the next begins.
     #[n(1)]
-    Split(#[n(0)] Ordered<TaskIndex, S>),
+    Split(#[n(0)] OrderedMap<TaskIndex, S>),
 }
 
-impl<S: Clone + Eq> Runs<S> {
+impl<S: Clone + Eq> RunLengthMap<S> {
     /// The same status for every index.
     #[must_use]
-    pub fn new(range: TaskRange, status: S) -> Runs<S> {
-        Runs { range, content: Content::Uniform(status) }
+    pub fn new(range: TaskRange, status: S) -> RunLengthMap<S> {
+        RunLengthMap { range, representation: Representation::Uniform(status) }
     }
 
     /// The indices that have a status.
@@ -42,10 +42,10 @@ impl<S: Clone + Eq> Runs<S> {
 
     /// Number of runs.
     #[must_use]
-    pub fn count(&self) -> usize {
-        match &self.content {
-            Content::Uniform(_) => 1,
-            Content::Split(map) => map.len(),
+    pub fn run_count(&self) -> usize {
+        match &self.representation {
+            Representation::Uniform(_) => 1,
+            Representation::Split(map) => map.len(),
         }
     }
 
@@ -55,9 +55,9 @@ impl<S: Clone + Eq> Runs<S> {
         if !self.range.contains(index) {
             return None;
         }
-        match &self.content {
-            Content::Uniform(status) => Some(status),
-            Content::Split(map) => map.floor(&index).map(|(_, status)| status),
+        match &self.representation {
+            Representation::Uniform(status) => Some(status),
+            Representation::Split(map) => map.floor(&index).map(|(_, status)| status),
         }
     }
 
@@ -66,9 +66,9 @@ impl<S: Clone + Eq> Runs<S> {
         let start = range.first.max(self.range.first);
         let end = range.end().min(self.range.end());
         // Exactly one of the two is `Some`. Chaining their runs gives one iterator type for both.
-        let (uniform_status, map) = match &self.content {
-            Content::Uniform(status) => (Some(status), None),
-            Content::Split(map) => (None, Some(map)),
+        let (uniform_status, map) = match &self.representation {
+            Representation::Uniform(status) => (Some(status), None),
+            Representation::Split(map) => (None, Some(map)),
         };
         let uniform_run = uniform_status
             .filter(|_| start < end)
@@ -95,7 +95,7 @@ impl<S: Clone + Eq> Runs<S> {
     /// Sets the status of a range of indices.
     ///
     /// # Panics
-    /// If `range` is not inside [`Runs::range`].
+    /// If `range` is not inside [`RunLengthMap::range`].
     pub fn set(&mut self, range: TaskRange, status: S) {
         assert!(
             self.range.first <= range.first && range.end() <= self.range.end(),
@@ -103,43 +103,45 @@ impl<S: Clone + Eq> Runs<S> {
             self.range
         );
         if range == self.range {
-            self.content = Content::Uniform(status);
+            self.representation = Representation::Uniform(status);
             return;
         }
-        let map = match &mut self.content {
-            Content::Uniform(old_status) if *old_status == status => return,
-            Content::Uniform(old_status) => {
-                let mut map = Ordered::default();
+        let map = match &mut self.representation {
+            Representation::Uniform(old_status) if *old_status == status => return,
+            Representation::Uniform(old_status) => {
+                let mut map = OrderedMap::default();
                 map.insert(self.range.first, old_status.clone());
-                self.content = Content::Split(map);
-                match &mut self.content {
-                    Content::Split(map) => map,
-                    Content::Uniform(_) => unreachable!("just made a map"),
+                self.representation = Representation::Split(map);
+                match &mut self.representation {
+                    Representation::Split(map) => map,
+                    Representation::Uniform(_) => unreachable!("just made a map"),
                 }
             }
-            Content::Split(map) => map,
+            Representation::Split(map) => map,
         };
         if range.end() < self.range.end() {
             split_at(map, range.end());
         }
         split_at(map, range.first);
-        while let Some(covered_run_start) = first_between(map, range.first + 1, range.end()) {
+        while let Some(covered_run_start) =
+            first_run_start_between(map, range.first + 1, range.end())
+        {
             map.remove(&covered_run_start);
         }
         map.insert(range.first, status);
-        join_before(map, range.end());
-        join_before(map, range.first);
+        merge_into_previous(map, range.end());
+        merge_into_previous(map, range.first);
         if map.len() == 1
             && let Some((_, status)) = map.first()
         {
-            self.content = Content::Uniform(status.clone());
+            self.representation = Representation::Uniform(status.clone());
         }
     }
 }
 
 /// The first index within `start..end` at which a run starts.
-fn first_between<S: Clone>(
-    map: &Ordered<TaskIndex, S>,
+fn first_run_start_between<S: Clone>(
+    map: &OrderedMap<TaskIndex, S>,
     start: TaskIndex,
     end: TaskIndex,
 ) -> Option<TaskIndex> {
@@ -147,7 +149,7 @@ fn first_between<S: Clone>(
 }
 
 /// Splits the run that contains `index`, so that a run starts there.
-fn split_at<S: Clone + Eq>(map: &mut Ordered<TaskIndex, S>, index: TaskIndex) {
+fn split_at<S: Clone + Eq>(map: &mut OrderedMap<TaskIndex, S>, index: TaskIndex) {
     if let Some((run_start, status)) = map.floor(&index)
         && *run_start != index
     {
@@ -157,7 +159,7 @@ fn split_at<S: Clone + Eq>(map: &mut Ordered<TaskIndex, S>, index: TaskIndex) {
 }
 
 /// Merges the run that starts at `index` into the previous run, if their statuses are equal.
-fn join_before<S: Clone + Eq>(map: &mut Ordered<TaskIndex, S>, index: TaskIndex) {
+fn merge_into_previous<S: Clone + Eq>(map: &mut OrderedMap<TaskIndex, S>, index: TaskIndex) {
     let Some(status) = map.get(&index) else { return };
     let Some(previous_index) = index.checked_sub(1) else { return };
     if map.floor(&previous_index).is_some_and(|(_, previous_status)| previous_status == status) {

@@ -11,13 +11,13 @@ use yard_core::feature;
 use yard_core::limits;
 use yard_core::state::{SecretName, State};
 
-const SECRET: [u8; 32] = [3; 32];
+const SECRET_SHA256: [u8; 32] = [3; 32];
 
 fn cluster_wide(role: Role) -> Vec<Grant> {
     vec![Grant { workspace: None, role }]
 }
 
-fn user_of(actor: Actor) -> PrincipalId {
+fn principal_id(actor: Actor) -> PrincipalId {
     match actor {
         Actor::User(user) => user,
         other => panic!("{other:?} is no user"),
@@ -25,95 +25,104 @@ fn user_of(actor: Actor) -> PrincipalId {
 }
 
 #[track_caller]
-fn apply_as_admin(cluster: &mut Lab, command: Access) -> Reply {
-    cluster.ok(cluster.user(), Command::Access(command))
+fn apply_as_admin(cluster: &mut TestCluster, command: AccessCommand) -> Reply {
+    cluster.apply_ok(cluster.admin_actor(), Command::Access(command))
 }
 
 #[track_caller]
-fn rejection_code(cluster: &mut Lab, command: Access) -> ErrorCode {
-    cluster.refused(cluster.user(), Command::Access(command)).code()
+fn rejection_code(cluster: &mut TestCluster, command: AccessCommand) -> ErrorCode {
+    cluster.apply_refused(cluster.admin_actor(), Command::Access(command)).code()
 }
 
 /// A command that adds the token with this id, valid for one minute.
-fn add_token(token_id: u128, scope: Scope) -> Access {
+fn add_token(token_id: u128, scope: TokenScope) -> AccessCommand {
     let token = TokenId::from_u128(token_id);
-    Access::AddToken { token, secret_sha256: SECRET, scope, life_ms: 60_000 }
+    AccessCommand::AddToken { token, secret_sha256: SECRET_SHA256, scope, lifetime_ms: 60_000 }
 }
 
 /// A command that redeems the login token with this id.
-fn redeem(token_id: u128, secret_sha256: [u8; 32]) -> Command {
-    Command::Access(Access::RedeemLogin { token: TokenId::from_u128(token_id), secret_sha256 })
+fn redeem_login(token_id: u128, secret_sha256: [u8; 32]) -> Command {
+    Command::Access(AccessCommand::RedeemLogin {
+        token: TokenId::from_u128(token_id),
+        secret_sha256,
+    })
 }
 
 #[test]
 fn a_new_cluster_has_an_admin_and_default_objects() {
-    let cluster = Lab::new();
+    let cluster = TestCluster::new();
     let state = &cluster.state;
     assert_eq!(state.workspaces.find("default"), Some(cluster.workspace));
     assert_eq!(state.pools.find("default"), Some(cluster.pool));
     assert_eq!(state.queues.find("default"), Some(cluster.queue));
     let admin = &state.principals[cluster.admin];
     assert_eq!(admin.grants, cluster_wide(Role::Admin));
-    assert_eq!(admin.unix.as_deref(), Some("ada"));
+    assert_eq!(admin.unix_login.as_deref(), Some("ada"));
 }
 
 #[test]
 fn a_cluster_is_initialized_once_and_with_valid_names() {
-    let mut cluster = Lab::new();
+    let mut cluster = TestCluster::new();
     let initialize = |admin: &str, unix: &str| {
         let cluster_id = ClusterId::from_u128(8);
         let unix = Some(unix.to_string());
-        Command::Cluster(Cluster::Initialise { cluster: cluster_id, admin: admin.into(), unix })
+        Command::Cluster(ClusterCommand::Initialize {
+            cluster: cluster_id,
+            admin_name: admin.into(),
+            unix_login: unix,
+        })
     };
-    let already_initialized = cluster.refused(Actor::Leader, initialize("eve", "eve"));
+    let already_initialized = cluster.apply_refused(Actor::Leader, initialize("eve", "eve"));
     assert_eq!(already_initialized.code(), ErrorCode::WrongState);
     cluster.state = State::default();
-    cluster.ok(Actor::Leader, Command::Cluster(Cluster::LeaderStarted));
+    cluster.apply_ok(Actor::Leader, Command::Cluster(ClusterCommand::LeaderStarted));
     for (admin, unix) in [("Eve", "eve"), ("", "eve"), ("eve", "root"), ("eve", "0")] {
-        let rejection = cluster.refused(Actor::Leader, initialize(admin, unix));
+        let rejection = cluster.apply_refused(Actor::Leader, initialize(admin, unix));
         assert_eq!(rejection.code(), ErrorCode::InvalidArgument, "{admin} {unix}");
         assert!(cluster.state.cluster.is_none() && cluster.state.principals.is_empty());
     }
-    let not_initialized = cluster.refused(Actor::Leader, Command::Cluster(Cluster::Tick));
+    let not_initialized =
+        cluster.apply_refused(Actor::Leader, Command::Cluster(ClusterCommand::Tick));
     assert_eq!(
         not_initialized.to_string(),
         "the cluster is not initialized yet; try again in a moment"
     );
-    cluster.ok(Actor::Leader, initialize("eve", "eve"));
+    cluster.apply_ok(Actor::Leader, initialize("eve", "eve"));
 }
 
 #[test]
 fn a_new_leader_fences_the_previous_leader() {
-    let mut cluster = Lab::new();
+    let mut cluster = TestCluster::new();
     let old_leader = cluster.leader;
     cluster.leader = LeaderId { term: 1, member: MemberId(2) };
-    let user = cluster.user();
-    let rejection = cluster.refused(user, Command::Cluster(Cluster::LeaderStarted));
+    let user = cluster.admin_actor();
+    let rejection = cluster.apply_refused(user, Command::Cluster(ClusterCommand::LeaderStarted));
     assert_eq!(rejection, Rejection::StaleLeader, "a user's command cannot change the leader");
-    cluster.ok(Actor::Leader, Command::Cluster(Cluster::LeaderStarted));
+    cluster.apply_ok(Actor::Leader, Command::Cluster(ClusterCommand::LeaderStarted));
     cluster.leader = old_leader;
-    for command in [Cluster::Tick, Cluster::LeaderStarted] {
-        let rejection = cluster.refused(Actor::Leader, Command::Cluster(command));
+    for command in [ClusterCommand::Tick, ClusterCommand::LeaderStarted] {
+        let rejection = cluster.apply_refused(Actor::Leader, Command::Cluster(command));
         assert_eq!(rejection, Rejection::StaleLeader);
     }
 }
 
 #[test]
 fn membership_is_recorded_before_the_cluster_is_initialized() {
-    let mut cluster = Lab::new();
+    let mut cluster = TestCluster::new();
     cluster.state = State::default();
     let voters: BTreeSet<_> = (1..=3).map(MemberId).collect();
-    let set_membership = |voters, joint| Command::Cluster(Cluster::Members { voters, joint });
-    cluster.ok(Actor::Leader, set_membership(voters.clone(), None));
+    let set_membership =
+        |voters, joint| Command::Cluster(ClusterCommand::SetVoters { voters, next_voters: joint });
+    cluster.apply_ok(Actor::Leader, set_membership(voters.clone(), None));
     assert_eq!(cluster.state.membership.id.0, cluster.state.applied);
     let new_voters: BTreeSet<_> = (3..=5).map(MemberId).collect();
-    cluster.ok(Actor::Leader, set_membership(voters.clone(), Some(new_voters)));
+    cluster.apply_ok(Actor::Leader, set_membership(voters.clone(), Some(new_voters)));
     assert!(cluster.state.membership.is_voter(MemberId(5)));
     let too_many = (0..10).map(MemberId).collect();
     for (voters, joint) in
         [(too_many, None), (BTreeSet::new(), None), (voters, Some(BTreeSet::new()))]
     {
-        let rejection = cluster.refused(Actor::Leader, set_membership(voters, joint));
+        let rejection = cluster.apply_refused(Actor::Leader, set_membership(voters, joint));
         assert_eq!(rejection.code(), ErrorCode::InvalidArgument);
     }
     assert!(cluster.state.membership.is_voter(MemberId(5)), "the membership is unchanged");
@@ -121,52 +130,56 @@ fn membership_is_recorded_before_the_cluster_is_initialized() {
 
 #[test]
 fn feature_levels_rise_one_by_one() {
-    let mut cluster = Lab::at_level(feature::INITIAL);
-    let raise_level = |level| Command::Cluster(Cluster::RaiseFeatureLevel(raise_to(level)));
-    let level_skipped = cluster.refused(Actor::Leader, raise_level(2));
+    let mut cluster = TestCluster::at_level(feature::INITIAL);
+    let raise_level =
+        |level| Command::Cluster(ClusterCommand::RaiseFeatureLevel(raise_to_level(level)));
+    let level_skipped = cluster.apply_refused(Actor::Leader, raise_level(2));
     assert!(
         level_skipped.to_string().contains("needs feature level 1, but the cluster is at level 0")
     );
-    cluster.ok(Actor::Leader, raise_level(1));
-    let without_version = Raise { version: String::new(), ..raise_to(2) };
-    let without_version = Command::Cluster(Cluster::RaiseFeatureLevel(without_version));
-    assert_eq!(cluster.refused(Actor::Leader, without_version).code(), ErrorCode::InvalidArgument);
-    cluster.ok(Actor::Leader, raise_level(2));
+    cluster.apply_ok(Actor::Leader, raise_level(1));
+    let without_version = FeatureLevelRaise { version: String::new(), ..raise_to_level(2) };
+    let without_version = Command::Cluster(ClusterCommand::RaiseFeatureLevel(without_version));
+    assert_eq!(
+        cluster.apply_refused(Actor::Leader, without_version).code(),
+        ErrorCode::InvalidArgument
+    );
+    cluster.apply_ok(Actor::Leader, raise_level(2));
     for level in [2, 1, 0] {
-        let not_higher = cluster.refused(Actor::Leader, raise_level(level));
+        let not_higher = cluster.apply_refused(Actor::Leader, raise_level(level));
         assert_eq!(not_higher.code(), ErrorCode::WrongState, "{level}");
     }
 }
 
 #[test]
 fn a_restore_invalidates_allocations_leases_and_tokens() {
-    let mut cluster = Lab::new();
-    let node_a = cluster.join("a", 4, &[]);
-    let node_b = cluster.join("b", 4, &[]);
-    let job = cluster.submit(gang(2, 2));
+    let mut cluster = TestCluster::new();
+    let node_a = cluster.join_node("a", 4, &[]);
+    let node_b = cluster.join_node("b", 4, &[]);
+    let job = cluster.submit(gang_of(2, 2));
     let allocation = cluster.place(job, TaskRange::one(0), &[node_a, node_b]);
-    apply_as_admin(&mut cluster, add_token(9, Scope::Member));
-    let old_fence = cluster.state.desired(node_a).unwrap().fence;
+    apply_as_admin(&mut cluster, add_token(9, TokenScope::Member));
+    let old_fence = cluster.state.desired_set(node_a).unwrap().fence;
     let old_lease = cluster.state.nodes[node_a].lease;
-    let reply = cluster.ok(Actor::Leader, restored(9, 0));
+    let reply = cluster.apply_ok(Actor::Leader, restore_command(9, 0));
     assert_eq!(reply, Reply::Incarnation(Incarnation(9)));
     assert!(!cluster.state.allocations.contains(allocation));
     assert_eq!(cluster.state.jobs[job].state, JobState::Queued);
     assert!(cluster.state.tokens.is_empty(), "tokens may have been used after the backup");
     let node = &cluster.state.nodes[node_a];
     assert!(node.lease > old_lease && node.lease.0 == Incarnation(9).first_number());
-    assert!(node.leftovers.iter().all(|(_, leftover)| leftover.in_doubt) && !node.is_idle());
-    assert!(cluster.state.desired(node_a).unwrap().fence > old_fence);
+    assert!(node.leftovers.iter().all(|(_, leftover)| leftover.is_in_doubt) && !node.is_idle());
+    assert!(cluster.state.desired_set(node_a).unwrap().fence > old_fence);
     assert_eq!(node.state, NodeState::Up);
     let decoded = State::from_bytes(&cluster.state.to_bytes()).unwrap();
     assert_eq!(decoded.to_bytes(), cluster.state.to_bytes());
 }
 
 /// The command that starts `incarnation` from a backup that is `backup_age_ms` old.
-fn restored(incarnation: u32, backup_age_ms: u64) -> Command {
-    Command::Cluster(Cluster::Restored {
+fn restore_command(incarnation: u32, backup_age_ms: u64) -> Command {
+    Command::Cluster(ClusterCommand::Restored {
         incarnation: Incarnation(incarnation),
-        after_ms: backup_age_ms,
+        backup_age_ms,
     })
 }
 
@@ -182,18 +195,19 @@ struct FirstIds {
 /// same backup, are never assigned again.
 #[test]
 fn a_restored_cluster_reuses_no_id_of_an_earlier_incarnation() {
-    let mut cluster = Lab::new();
-    let old_node = cluster.join("a", 4, &[]);
-    let old_job = cluster.submit(gang(1, 1));
+    let mut cluster = TestCluster::new();
+    let old_node = cluster.join_node("a", 4, &[]);
+    let old_job = cluster.submit(gang_of(1, 1));
     let backup = cluster.state.clone();
-    let ids_after_restore = |cluster: &mut Lab, incarnation: u32, backup_age_ms: u64| {
+    let ids_after_restore = |cluster: &mut TestCluster, incarnation: u32, backup_age_ms: u64| {
         cluster.state = backup.clone();
-        cluster.ok(Actor::Leader, restored(incarnation, backup_age_ms));
+        cluster.apply_ok(Actor::Leader, restore_command(incarnation, backup_age_ms));
         assert_eq!(cluster.state.nodes.find("a"), Some(old_node));
-        let job = cluster.submit(gang(1, 1));
+        let job = cluster.submit(gang_of(1, 1));
         let allocation = cluster.place(job, TaskRange::one(0), &[old_node]);
-        let node = cluster.join("b", 4, &[]);
-        let add_user = Access::AddUser { name: "eve".into(), unix: None, grants: Vec::new() };
+        let node = cluster.join_node("b", 4, &[]);
+        let add_user =
+            AccessCommand::AddUser { name: "eve".into(), unix_login: None, grants: Vec::new() };
         apply_as_admin(cluster, add_user);
         let user = cluster.state.principals.find("eve").unwrap();
         FirstIds { job: job.0, allocation: allocation.0, node: node.0, user: user.0 }
@@ -216,21 +230,21 @@ fn a_restored_cluster_reuses_no_id_of_an_earlier_incarnation() {
 
 #[test]
 fn the_incarnation_only_increases() {
-    let mut cluster = Lab::new();
-    cluster.ok(Actor::Leader, restored(5, 0));
+    let mut cluster = TestCluster::new();
+    cluster.apply_ok(Actor::Leader, restore_command(5, 0));
     for incarnation in [0, 1, 5] {
-        let rejection = cluster.refused(Actor::Leader, restored(incarnation, 0));
+        let rejection = cluster.apply_refused(Actor::Leader, restore_command(incarnation, 0));
         assert_eq!(rejection.code(), ErrorCode::InvalidArgument, "{incarnation}");
     }
-    cluster.ok(Actor::Leader, restored(6, 0));
+    cluster.apply_ok(Actor::Leader, restore_command(6, 0));
 }
 
 #[test]
 fn users_have_valid_and_unique_names() {
-    let mut cluster = Lab::new();
-    let add_user = |name: &str, unix_login: Option<&str>| Access::AddUser {
+    let mut cluster = TestCluster::new();
+    let add_user = |name: &str, unix_login: Option<&str>| AccessCommand::AddUser {
         name: name.into(),
-        unix: unix_login.map(String::from),
+        unix_login: unix_login.map(String::from),
         grants: Vec::new(),
     };
     apply_as_admin(&mut cluster, add_user("bob", Some("_bob-2")));
@@ -256,18 +270,20 @@ fn users_have_valid_and_unique_names() {
 fn domain_accounts_are_accepted_and_the_initial_level_keeps_its_rejection_keys() {
     let valid_user_names = ["ann.smith", "ann@corp", "ann.smith@corp.example.com"];
     let valid_only_as_logins = ["CORP\\ann", "Ann.Smith"];
-    let add_user = |name: &str, unix_login: &str| Access::AddUser {
+    let add_user = |name: &str, unix_login: &str| AccessCommand::AddUser {
         name: name.into(),
-        unix: Some(unix_login.into()),
+        unix_login: Some(unix_login.into()),
         grants: Vec::new(),
     };
-    let mut latest_cluster = Lab::new();
-    let mut initial_cluster = Lab::at_level(feature::INITIAL);
+    let mut latest_cluster = TestCluster::new();
+    let mut initial_cluster = TestCluster::at_level(feature::INITIAL);
     for (index, unix_login) in valid_user_names.iter().chain(&valid_only_as_logins).enumerate() {
         let name = format!("user-{index}");
         apply_as_admin(&mut latest_cluster, add_user(&name, unix_login));
-        let rejection = initial_cluster
-            .refused(initial_cluster.user(), Command::Access(add_user(&name, unix_login)));
+        let rejection = initial_cluster.apply_refused(
+            initial_cluster.admin_actor(),
+            Command::Access(add_user(&name, unix_login)),
+        );
         let key = "not a legal login: 1 to 32 of a-z, 0-9, _ and -, the first of them a-z or _";
         assert_eq!(
             rejection,
@@ -277,35 +293,35 @@ fn domain_accounts_are_accepted_and_the_initial_level_keeps_its_rejection_keys()
     }
     for name in valid_user_names {
         apply_as_admin(&mut latest_cluster, add_user(name, "ann"));
-        let rejection =
-            initial_cluster.refused(initial_cluster.user(), Command::Access(add_user(name, "ann")));
+        let rejection = initial_cluster
+            .apply_refused(initial_cluster.admin_actor(), Command::Access(add_user(name, "ann")));
         let key = "not a legal name: 1 to 63 of a-z, 0-9 and -, the first of them no -";
         assert_eq!(rejection, Rejection::invalid("name", Detail::from_key(key)));
     }
 }
 
 #[test]
-fn names_may_contain_underscores_from_level_1() {
-    let mut latest_cluster = Lab::new();
-    let mut initial_cluster = Lab::at_level(feature::INITIAL);
-    let submit_named = |cluster: &Lab, name: &str| {
-        let mut submission = cluster.submission(single());
-        submission.plan.name = name.into();
+fn job_names_may_contain_underscores_from_feature_level_1() {
+    let mut latest_cluster = TestCluster::new();
+    let mut initial_cluster = TestCluster::at_level(feature::INITIAL);
+    let submit_named = |cluster: &TestCluster, name: &str| {
+        let mut submission = cluster.submission(single_task_job());
+        submission.compiled.name = name.into();
         Command::Job(JobCommand::Submit(Box::new(submission)))
     };
     for cluster in [&mut latest_cluster, &mut initial_cluster] {
-        let request = cluster.request();
+        let request = cluster.next_request_id();
         let command = submit_named(cluster, "train_v2");
-        let reply = cluster.apply(cluster.user(), Some(request), command).reply;
+        let reply = cluster.apply(cluster.admin_actor(), Some(request), command).reply;
         assert_eq!(reply.is_ok(), cluster.state.feature_level >= feature::NODE_FAULTS, "{reply:?}");
     }
 }
 
 #[test]
 fn a_user_has_at_most_one_role_per_existing_workspace() {
-    let mut cluster = Lab::new();
+    let mut cluster = TestCluster::new();
     let workspace_scope = Some(cluster.workspace);
-    let add_user = |grants| Access::AddUser { name: "bob".into(), unix: None, grants };
+    let add_user = |grants| AccessCommand::AddUser { name: "bob".into(), unix_login: None, grants };
     let grant = |workspace, role| Grant { workspace, role };
     let two_roles_in_workspace =
         vec![grant(workspace_scope, Role::User), grant(workspace_scope, Role::Admin)];
@@ -329,104 +345,118 @@ fn a_user_has_at_most_one_role_per_existing_workspace() {
 
 #[test]
 fn the_last_admin_cannot_be_demoted_or_disabled() {
-    let mut cluster = Lab::new();
+    let mut cluster = TestCluster::new();
     let first_admin = cluster.admin;
-    let demote = |user| Access::SetUser { user, unix: None, grants: Vec::new() };
-    let disable = |user| Access::DisableUser { user, disabled: true };
+    let demote = |user| AccessCommand::SetUser { user, unix_login: None, grants: Vec::new() };
+    let disable = |user| AccessCommand::DisableUser { user, is_disabled: true };
     assert_eq!(rejection_code(&mut cluster, demote(first_admin)), ErrorCode::WrongState);
     assert_eq!(rejection_code(&mut cluster, disable(first_admin)), ErrorCode::WrongState);
     let workspace_admin_grants =
         vec![Grant { workspace: Some(cluster.workspace), role: Role::Admin }];
     cluster.add_user("of-a-workspace", workspace_admin_grants);
-    let second_admin = user_of(cluster.add_user("second", cluster_wide(Role::Admin)));
+    let second_admin = principal_id(cluster.add_user("second", cluster_wide(Role::Admin)));
     apply_as_admin(&mut cluster, disable(second_admin));
     assert_eq!(
         rejection_code(&mut cluster, demote(first_admin)),
         ErrorCode::WrongState,
         "the second admin is disabled"
     );
-    apply_as_admin(&mut cluster, Access::DisableUser { user: second_admin, disabled: false });
+    apply_as_admin(
+        &mut cluster,
+        AccessCommand::DisableUser { user: second_admin, is_disabled: false },
+    );
     apply_as_admin(&mut cluster, demote(first_admin));
     let rejection =
-        cluster.refused(Actor::User(second_admin), Command::Access(disable(second_admin)));
+        cluster.apply_refused(Actor::User(second_admin), Command::Access(disable(second_admin)));
     assert_eq!(rejection.code(), ErrorCode::WrongState);
 }
 
 #[test]
 fn a_token_works_once() {
-    let mut cluster = Lab::new();
-    let bob = user_of(cluster.add_user("bob", Vec::new()));
-    apply_as_admin(&mut cluster, add_token(1, Scope::Login(bob)));
-    let wrong_secret = cluster.refused(Actor::Bearer, redeem(1, [4; 32]));
+    let mut cluster = TestCluster::new();
+    let bob = principal_id(cluster.add_user("bob", Vec::new()));
+    apply_as_admin(&mut cluster, add_token(1, TokenScope::Login(bob)));
+    let wrong_secret = cluster.apply_refused(Actor::Bearer, redeem_login(1, [4; 32]));
     assert_eq!(wrong_secret, Rejection::BadToken);
-    assert_eq!(cluster.ok(Actor::Bearer, redeem(1, SECRET)), Reply::Login(bob));
-    assert_eq!(cluster.refused(Actor::Bearer, redeem(1, SECRET)), Rejection::BadToken);
+    assert_eq!(cluster.apply_ok(Actor::Bearer, redeem_login(1, SECRET_SHA256)), Reply::Login(bob));
+    assert_eq!(
+        cluster.apply_refused(Actor::Bearer, redeem_login(1, SECRET_SHA256)),
+        Rejection::BadToken
+    );
     assert!(cluster.state.timers.is_empty());
 }
 
 #[test]
 fn all_invalid_tokens_get_the_same_rejection() {
-    let mut cluster = Lab::new();
-    let bob = user_of(cluster.add_user("bob", Vec::new()));
-    let node = cluster.join("a", 1, &[]);
-    apply_as_admin(&mut cluster, add_token(1, Scope::Login(bob)));
+    let mut cluster = TestCluster::new();
+    let bob = principal_id(cluster.add_user("bob", Vec::new()));
+    let node = cluster.join_node("a", 1, &[]);
+    apply_as_admin(&mut cluster, add_token(1, TokenScope::Login(bob)));
     let pool = cluster.pool;
-    apply_as_admin(&mut cluster, add_token(2, Scope::Join(pool)));
-    apply_as_admin(&mut cluster, add_token(3, Scope::Member));
-    apply_as_admin(&mut cluster, add_token(4, Scope::Renew(node)));
-    for (token_id, secret) in [(404, SECRET), (1, [0; 32]), (2, SECRET), (3, SECRET), (4, SECRET)] {
-        let rejection = cluster.refused(Actor::Bearer, redeem(token_id, secret));
+    apply_as_admin(&mut cluster, add_token(2, TokenScope::Join(pool)));
+    apply_as_admin(&mut cluster, add_token(3, TokenScope::Member));
+    apply_as_admin(&mut cluster, add_token(4, TokenScope::Renew(node)));
+    for (token_id, secret) in [
+        (404, SECRET_SHA256),
+        (1, [0; 32]),
+        (2, SECRET_SHA256),
+        (3, SECRET_SHA256),
+        (4, SECRET_SHA256),
+    ] {
+        let rejection = cluster.apply_refused(Actor::Bearer, redeem_login(token_id, secret));
         assert_eq!(rejection, Rejection::BadToken, "token {token_id}");
     }
     let join = |token_id| {
-        let inventory = inventory("b", 1, &[], 1);
+        let inventory = node_inventory("b", 1, &[], 1);
         let token = TokenId::from_u128(token_id);
         let name = "b".to_string();
-        Command::Node(NodeCommand::Join { token, secret_sha256: SECRET, name, inventory })
+        Command::Node(NodeCommand::Join { token, secret_sha256: SECRET_SHA256, name, inventory })
     };
     for token_id in [1, 3, 4, 404] {
-        assert_eq!(cluster.refused(Actor::Bearer, join(token_id)), Rejection::BadToken);
+        assert_eq!(cluster.apply_refused(Actor::Bearer, join(token_id)), Rejection::BadToken);
     }
     cluster.now_ms += 59_999;
-    cluster.ok(Actor::Bearer, join(2));
+    cluster.apply_ok(Actor::Bearer, join(2));
     cluster.now_ms += 1;
-    let rejection = cluster.refused(Actor::Bearer, redeem(1, SECRET));
+    let rejection = cluster.apply_refused(Actor::Bearer, redeem_login(1, SECRET_SHA256));
     assert_eq!(rejection, Rejection::BadToken, "the token has expired");
     assert!(cluster.state.tokens.is_empty(), "the expiry timer has fired");
 }
 
 #[test]
 fn a_join_with_an_unknown_token_reveals_no_node_names() {
-    let mut cluster = Lab::new();
-    cluster.join("a", 1, &[]);
+    let mut cluster = TestCluster::new();
+    cluster.join_node("a", 1, &[]);
     for name in ["a", "b", "not a name"] {
         let token = TokenId::from_u128(404);
-        let inventory = inventory("a", 1, &[], 1);
+        let inventory = node_inventory("a", 1, &[], 1);
         let name = name.to_string();
-        let join = NodeCommand::Join { token, secret_sha256: SECRET, name, inventory };
-        assert_eq!(cluster.refused(Actor::Bearer, Command::Node(join)), Rejection::BadToken);
+        let join = NodeCommand::Join { token, secret_sha256: SECRET_SHA256, name, inventory };
+        assert_eq!(cluster.apply_refused(Actor::Bearer, Command::Node(join)), Rejection::BadToken);
     }
 }
 
 #[test]
 fn a_token_needs_an_existing_scope_and_a_limited_lifetime() {
-    let mut cluster = Lab::new();
-    for scope in
-        [Scope::Join(PoolId(404)), Scope::Renew(NodeId(404)), Scope::Login(PrincipalId(404))]
-    {
+    let mut cluster = TestCluster::new();
+    for scope in [
+        TokenScope::Join(PoolId(404)),
+        TokenScope::Renew(NodeId(404)),
+        TokenScope::Login(PrincipalId(404)),
+    ] {
         assert_eq!(
             rejection_code(&mut cluster, add_token(1, scope)),
             ErrorCode::NotFound,
             "{scope:?}"
         );
     }
-    for lifetime_ms in [0, limits::TOKEN_LIFE_MS_MAX + 1, u64::MAX] {
+    for lifetime_ms in [0, limits::TOKEN_LIFETIME_MS_MAX + 1, u64::MAX] {
         let token = TokenId::from_u128(1);
-        let add_token_command = Access::AddToken {
+        let add_token_command = AccessCommand::AddToken {
             token,
-            secret_sha256: SECRET,
-            scope: Scope::Member,
-            life_ms: lifetime_ms,
+            secret_sha256: SECRET_SHA256,
+            scope: TokenScope::Member,
+            lifetime_ms,
         };
         assert_eq!(
             rejection_code(&mut cluster, add_token_command),
@@ -434,35 +464,38 @@ fn a_token_needs_an_existing_scope_and_a_limited_lifetime() {
             "{lifetime_ms}"
         );
     }
-    apply_as_admin(&mut cluster, add_token(1, Scope::Member));
-    assert_eq!(rejection_code(&mut cluster, add_token(1, Scope::Member)), ErrorCode::AlreadyExists);
-    let drop_token = Access::DropToken(TokenId::from_u128(1));
+    apply_as_admin(&mut cluster, add_token(1, TokenScope::Member));
+    assert_eq!(
+        rejection_code(&mut cluster, add_token(1, TokenScope::Member)),
+        ErrorCode::AlreadyExists
+    );
+    let drop_token = AccessCommand::DropToken(TokenId::from_u128(1));
     apply_as_admin(&mut cluster, drop_token.clone());
     assert_eq!(rejection_code(&mut cluster, drop_token), ErrorCode::NotFound);
 }
 
 #[test]
 fn disabling_a_user_removes_their_tokens() {
-    let mut cluster = Lab::new();
+    let mut cluster = TestCluster::new();
     let eve = cluster.add_user("eve", cluster_wide(Role::Admin));
-    let bob = user_of(cluster.add_user("bob", Vec::new()));
-    apply_as_admin(&mut cluster, add_token(1, Scope::Login(user_of(eve))));
-    apply_as_admin(&mut cluster, add_token(2, Scope::Login(bob)));
-    cluster.ok(eve, Command::Access(add_token(3, Scope::Login(bob))));
-    let eve_id = user_of(eve);
-    apply_as_admin(&mut cluster, Access::DisableUser { user: eve_id, disabled: true });
+    let bob = principal_id(cluster.add_user("bob", Vec::new()));
+    apply_as_admin(&mut cluster, add_token(1, TokenScope::Login(principal_id(eve))));
+    apply_as_admin(&mut cluster, add_token(2, TokenScope::Login(bob)));
+    cluster.apply_ok(eve, Command::Access(add_token(3, TokenScope::Login(bob))));
+    let eve_id = principal_id(eve);
+    apply_as_admin(&mut cluster, AccessCommand::DisableUser { user: eve_id, is_disabled: true });
     let remaining: Vec<_> = cluster.state.tokens.iter().map(|(id, _)| *id).collect();
     assert_eq!(remaining, [TokenId::from_u128(2)]);
     assert_eq!(
-        rejection_code(&mut cluster, add_token(4, Scope::Login(eve_id))),
+        rejection_code(&mut cluster, add_token(4, TokenScope::Login(eve_id))),
         ErrorCode::Revoked
     );
 }
 
 /// Submits an array of `task_count` tasks as `user`.
-fn submit_as(cluster: &mut Lab, user: Actor, task_count: u32) -> JobId {
-    let request = cluster.request();
-    let submission = cluster.submission(array(task_count));
+fn submit_array_as(cluster: &mut TestCluster, user: Actor, task_count: u32) -> JobId {
+    let request = cluster.next_request_id();
+    let submission = cluster.submission(array_of(task_count));
     let command = Command::Job(JobCommand::Submit(Box::new(submission)));
     match cluster.apply(user, Some(request), command).reply {
         Ok(Reply::Job(job)) => job,
@@ -472,35 +505,45 @@ fn submit_as(cluster: &mut Lab, user: Actor, task_count: u32) -> JobId {
 
 #[test]
 fn no_attempt_of_a_disabled_user_starts() {
-    let mut cluster = Lab::new();
-    let node = cluster.join("a", 4, &[]);
+    let mut cluster = TestCluster::new();
+    let node = cluster.join_node("a", 4, &[]);
     let ben = cluster.add_user("ben", cluster_wide(Role::User));
     let [queued_job, running_array, held_job] =
-        [1, 4, 1].map(|task_count| submit_as(&mut cluster, ben, task_count));
-    let admin_job = cluster.submit(array(1));
-    cluster.job(JobCommand::Hold { job: held_job, reason: "no data yet".into() });
+        [1, 4, 1].map(|task_count| submit_array_as(&mut cluster, ben, task_count));
+    let admin_job = cluster.submit(array_of(1));
+    cluster.apply_job_command(JobCommand::Hold { job: held_job, reason: "no data yet".into() });
     let allocation = cluster.place(running_array, TaskRange::one(0), &[node]);
-    cluster.start(node, allocation, 1);
+    cluster.report_started(node, allocation, 1);
 
-    apply_as_admin(&mut cluster, Access::DisableUser { user: user_of(ben), disabled: true });
-    assert_eq!(cluster.states(queued_job), "0:Blocked");
-    assert_eq!(cluster.states(running_array), "0:Running 1-3:Blocked");
-    assert_eq!(cluster.states(admin_job), "0:Queued");
-    assert_eq!(cluster.state.jobs[held_job].waits.held.as_deref(), Some("no data yet"));
-    cluster.exit(node, allocation, ExitCause::Lost(LostReason::Unknown));
-    assert_eq!(cluster.states(running_array), "0:Blocked 1-3:Blocked", "the retry is held too");
-    let replacement = Box::new(cluster.submission(array(1)));
-    cluster.job(JobCommand::Replace { job: queued_job, revision: 0, new: replacement });
-    assert_eq!(cluster.states(queued_job), "0:Blocked", "an operator's edit is not a release");
-
-    apply_as_admin(&mut cluster, Access::DisableUser { user: user_of(ben), disabled: false });
+    apply_as_admin(
+        &mut cluster,
+        AccessCommand::DisableUser { user: principal_id(ben), is_disabled: true },
+    );
+    assert_eq!(cluster.task_states(queued_job), "0:Blocked");
+    assert_eq!(cluster.task_states(running_array), "0:Running 1-3:Blocked");
+    assert_eq!(cluster.task_states(admin_job), "0:Queued");
+    assert_eq!(cluster.state.jobs[held_job].blockers.hold_reason.as_deref(), Some("no data yet"));
+    cluster.report_exited(node, allocation, ExitCause::Lost(LostReason::Unknown));
     assert_eq!(
-        cluster.states(queued_job),
+        cluster.task_states(running_array),
+        "0:Blocked 1-3:Blocked",
+        "the retry is held too"
+    );
+    let replacement = Box::new(cluster.submission(array_of(1)));
+    cluster.apply_job_command(JobCommand::Replace { job: queued_job, revision: 0, replacement });
+    assert_eq!(cluster.task_states(queued_job), "0:Blocked", "an operator's edit is not a release");
+
+    apply_as_admin(
+        &mut cluster,
+        AccessCommand::DisableUser { user: principal_id(ben), is_disabled: false },
+    );
+    assert_eq!(
+        cluster.task_states(queued_job),
         "0:Blocked",
         "the job may have been submitted with a stolen key"
     );
-    cluster.job(JobCommand::Release(queued_job));
-    assert_eq!(cluster.states(queued_job), "0:Queued");
+    cluster.apply_job_command(JobCommand::Release(queued_job));
+    assert_eq!(cluster.task_states(queued_job), "0:Queued");
 }
 
 #[test]
@@ -508,79 +551,83 @@ fn jobs_are_held_when_their_owner_can_no_longer_submit_them() {
     for (level, states_after_demotion) in
         [(feature::OPERATIONS, "0:Blocked"), (feature::PROVISIONING, "0:Queued")]
     {
-        let mut cluster = Lab::at_level(level);
+        let mut cluster = TestCluster::at_level(level);
         let ben = cluster.add_user("ben", cluster_wide(Role::User));
-        let job = submit_as(&mut cluster, ben, 1);
+        let job = submit_array_as(&mut cluster, ben, 1);
         for (role, expected) in [(Role::User, "0:Queued"), (Role::Viewer, states_after_demotion)] {
             let grants = vec![Grant { workspace: Some(cluster.workspace), role }];
             apply_as_admin(
                 &mut cluster,
-                Access::SetUser { user: user_of(ben), unix: None, grants },
+                AccessCommand::SetUser { user: principal_id(ben), unix_login: None, grants },
             );
-            assert_eq!(cluster.states(job), expected, "{role:?} at level {level}");
+            assert_eq!(cluster.task_states(job), expected, "{role:?} at level {level}");
         }
     }
 }
 
 /// The wall-clock time at which a test cluster starts, in 2027.
-const FIRST_SECOND_MS: u64 = 1_800_000_001_000;
+const START_WALL_MS: u64 = 1_800_000_001_000;
 
 #[test]
 fn certificates_issued_before_a_revocation_are_invalid() {
-    let mut cluster = Lab::new();
+    let mut cluster = TestCluster::new();
     let ann = cluster.add_user("ann", cluster_wide(Role::Admin));
     let bob = cluster.add_user("bob", vec![]);
-    let ann = user_of(ann);
-    let bob = user_of(bob);
-    let valid_from = |cluster: &Lab, user| cluster.state.principals[user].valid_from_wall_ms;
-    apply_as_admin(&mut cluster, Access::DisableUser { user: bob, disabled: false });
+    let ann = principal_id(ann);
+    let bob = principal_id(bob);
+    let valid_from =
+        |cluster: &TestCluster, user| cluster.state.principals[user].valid_from_wall_ms;
+    apply_as_admin(&mut cluster, AccessCommand::DisableUser { user: bob, is_disabled: false });
     assert_eq!(valid_from(&cluster, bob), None, "enabling an enabled user revokes nothing");
-    apply_as_admin(&mut cluster, add_token(1, Scope::Login(bob)));
-    apply_as_admin(&mut cluster, Access::RevokeUser(bob));
-    assert_eq!(valid_from(&cluster, bob), Some(FIRST_SECOND_MS + 1_000));
+    apply_as_admin(&mut cluster, add_token(1, TokenScope::Login(bob)));
+    apply_as_admin(&mut cluster, AccessCommand::RevokeUser(bob));
+    assert_eq!(valid_from(&cluster, bob), Some(START_WALL_MS + 1_000));
     let user = &cluster.state.principals[bob];
-    assert!(!user.counts(FIRST_SECOND_MS) && user.counts(FIRST_SECOND_MS + 1_000));
+    assert!(
+        !user.accepts_certificate_issued_at(START_WALL_MS)
+            && user.accepts_certificate_issued_at(START_WALL_MS + 1_000)
+    );
     assert!(cluster.state.tokens.is_empty(), "the token may have been stolen with the key");
     // The next revocation also covers a login that followed within the same second.
-    let issued_wall_ms = cluster.state.certificate_wall_ms(&cluster.state.principals[bob]);
-    assert!(cluster.state.principals[bob].counts(issued_wall_ms));
-    apply_as_admin(&mut cluster, Access::RevokeUser(bob));
-    assert!(!cluster.state.principals[bob].counts(issued_wall_ms));
+    let issued_wall_ms = cluster.state.certificate_issue_wall_ms(&cluster.state.principals[bob]);
+    assert!(cluster.state.principals[bob].accepts_certificate_issued_at(issued_wall_ms));
+    apply_as_admin(&mut cluster, AccessCommand::RevokeUser(bob));
+    assert!(!cluster.state.principals[bob].accepts_certificate_issued_at(issued_wall_ms));
     // Disabling the user revokes their certificates, and so does enabling them again. Enabling a
     // user who is already enabled does not.
     for (is_disabled, valid_from_offset_s) in [(true, 3), (false, 4), (false, 4)] {
         cluster.now_ms += 1_000;
-        apply_as_admin(&mut cluster, Access::DisableUser { user: bob, disabled: is_disabled });
-        let expected = FIRST_SECOND_MS + valid_from_offset_s * 1_000;
+        apply_as_admin(&mut cluster, AccessCommand::DisableUser { user: bob, is_disabled });
+        let expected = START_WALL_MS + valid_from_offset_s * 1_000;
         assert_eq!(valid_from(&cluster, bob), Some(expected), "disabled: {is_disabled}");
     }
     // The next leader may have a clock that is behind.
     cluster.now_ms -= 2_000;
-    apply_as_admin(&mut cluster, Access::RevokeUser(bob));
-    assert_eq!(valid_from(&cluster, bob), Some(FIRST_SECOND_MS + 5_000));
+    apply_as_admin(&mut cluster, AccessCommand::RevokeUser(bob));
+    assert_eq!(valid_from(&cluster, bob), Some(START_WALL_MS + 5_000));
     let self_revocation =
-        cluster.refused(Actor::User(ann), Command::Access(Access::RevokeUser(ann)));
+        cluster.apply_refused(Actor::User(ann), Command::Access(AccessCommand::RevokeUser(ann)));
     assert_eq!(self_revocation.code(), ErrorCode::WrongState, "users cannot revoke themselves");
 }
 
 #[test]
 fn certificates_stay_valid_below_the_feature_level_of_user_revocation() {
-    let mut cluster = Lab::at_level(feature::REQUIRED_PATHS);
-    let user = user_of(cluster.add_user("bob", vec![]));
+    let mut cluster = TestCluster::at_level(feature::REQUIRED_PATHS);
+    let user = principal_id(cluster.add_user("bob", vec![]));
     for is_disabled in [true, false] {
-        apply_as_admin(&mut cluster, Access::DisableUser { user, disabled: is_disabled });
+        apply_as_admin(&mut cluster, AccessCommand::DisableUser { user, is_disabled });
         assert_eq!(cluster.state.principals[user].valid_from_wall_ms, None);
     }
     assert_eq!(
-        rejection_code(&mut cluster, Access::RevokeUser(user)),
+        rejection_code(&mut cluster, AccessCommand::RevokeUser(user)),
         ErrorCode::FeatureLevelTooLow
     );
 }
 
 #[test]
 fn revocations_are_dropped_after_their_certificates_expire() {
-    let mut cluster = Lab::new();
-    let revoke = |serial: &[u8], expires_wall_ms| Access::Revoke {
+    let mut cluster = TestCluster::new();
+    let revoke = |serial: &[u8], expires_wall_ms| AccessCommand::Revoke {
         serial: serial.to_vec(),
         reason: "laptop lost".into(),
         expires_wall_ms,
@@ -589,7 +636,7 @@ fn revocations_are_dropped_after_their_certificates_expire() {
     apply_as_admin(&mut cluster, revoke(&[1], now_wall_ms + 5_000));
     apply_as_admin(&mut cluster, revoke(&[2], now_wall_ms + 50_000));
     assert_eq!(rejection_code(&mut cluster, revoke(&[2], u64::MAX)), ErrorCode::AlreadyExists);
-    cluster.wait(10_000);
+    cluster.advance_time(10_000);
     assert_eq!(cluster.state.revocations.len(), 2);
     apply_as_admin(&mut cluster, revoke(&[3], now_wall_ms + 50_000));
     let remaining: Vec<_> = cluster.state.revocations.iter().map(|(serial, _)| serial[0]).collect();
@@ -599,18 +646,18 @@ fn revocations_are_dropped_after_their_certificates_expire() {
         assert_eq!(code, ErrorCode::InvalidArgument, "{} bytes", serial.len());
     }
     let reason = "x".repeat(limits::REASON_BYTES_MAX + 1);
-    let long_reason = Access::Revoke { serial: vec![9], reason, expires_wall_ms: u64::MAX };
+    let long_reason = AccessCommand::Revoke { serial: vec![9], reason, expires_wall_ms: u64::MAX };
     assert_eq!(rejection_code(&mut cluster, long_reason), ErrorCode::InvalidArgument);
 }
 
 #[test]
 fn a_secret_is_stored_only_with_the_next_version() {
-    let mut cluster = Lab::new();
+    let mut cluster = TestCluster::new();
     let workspace = cluster.workspace;
     let put_secret = |version, fill_byte: u8| {
         let name = "wandb".to_string();
         let ciphertext = vec![fill_byte; 40];
-        Access::PutSecret { workspace, name, ciphertext, version }
+        AccessCommand::PutSecret { workspace, name, ciphertext, version }
     };
     assert_eq!(rejection_code(&mut cluster, put_secret(0, 1)), ErrorCode::Changed);
     assert_eq!(rejection_code(&mut cluster, put_secret(2, 1)), ErrorCode::Changed);
@@ -624,20 +671,20 @@ fn a_secret_is_stored_only_with_the_next_version() {
     let key = SecretName { workspace, name: "wandb".into() };
     let secret = &cluster.state.secrets.get(&key).unwrap();
     assert_eq!((secret.version, secret.ciphertext[0]), (2, 2));
-    assert_eq!(cluster.state.workspaces[workspace].holds, 1);
-    let drop_secret = |name: &str| Access::DropSecret { workspace, name: name.into() };
+    assert_eq!(cluster.state.workspaces[workspace].object_count, 1);
+    let drop_secret = |name: &str| AccessCommand::DropSecret { workspace, name: name.into() };
     assert_eq!(rejection_code(&mut cluster, drop_secret("other")), ErrorCode::NotFound);
     apply_as_admin(&mut cluster, drop_secret("wandb"));
-    assert_eq!(cluster.state.workspaces[workspace].holds, 0);
+    assert_eq!(cluster.state.workspaces[workspace].object_count, 0);
 }
 
 #[test]
 fn a_secret_needs_a_valid_name_size_and_workspace() {
-    let mut cluster = Lab::new();
+    let mut cluster = TestCluster::new();
     let put_secret = |workspace, name: &str, size_bytes| {
         let name = name.to_string();
         let ciphertext = vec![0; size_bytes];
-        Access::PutSecret { workspace, name, ciphertext, version: 1 }
+        AccessCommand::PutSecret { workspace, name, ciphertext, version: 1 }
     };
     let default_workspace = cluster.workspace;
     assert_eq!(
@@ -655,20 +702,20 @@ fn debug_output_shows_no_secret() {
     let secret_sha256 = [0xab; 32];
     let token = TokenId::from_u128(1);
     let workspace = WorkspaceId(0);
-    let scope = Scope::Member;
+    let scope = TokenScope::Member;
     let name = "s".to_string();
     let ciphertext = vec![0xab; 16];
     for command in [
-        Access::AddToken { token, secret_sha256, scope, life_ms: 1 },
-        Access::RedeemLogin { token, secret_sha256 },
-        Access::JoinMember {
+        AccessCommand::AddToken { token, secret_sha256, scope, lifetime_ms: 1 },
+        AccessCommand::RedeemLogin { token, secret_sha256 },
+        AccessCommand::JoinMember {
             token,
             secret_sha256,
             key_sha256: secret_sha256,
             address: "a:1".into(),
             level_max: FEATURE_LEVEL_MAX,
         },
-        Access::PutSecret { workspace, name, ciphertext, version: 1 },
+        AccessCommand::PutSecret { workspace, name, ciphertext, version: 1 },
     ] {
         let text = format!("{command:?} {:?}", Command::Access(command.clone()));
         // `Debug` would show the byte 0xab as 171, or in hexadecimal.

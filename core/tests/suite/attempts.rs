@@ -15,607 +15,631 @@ const FIRST_TASK: TaskRange = TaskRange { first: 0, len: 1 };
 
 #[test]
 fn a_task_runs_and_succeeds() {
-    let mut cluster = Lab::new();
-    let node = cluster.join("a", 4, &[]);
-    let job = cluster.submit(single());
+    let mut cluster = TestCluster::new();
+    let node = cluster.join_node("a", 4, &[]);
+    let job = cluster.submit(single_task_job());
     assert_eq!(cluster.state.pending.len(), 1);
     let allocation = cluster.place(job, FIRST_TASK, &[node]);
-    let desired = cluster.state.desired(node).unwrap();
+    let desired = cluster.state.desired_set(node).unwrap();
     assert_eq!(desired.assignments[0].phase, DesiredPhase::Run, "no other node to wait for");
-    cluster.start(node, allocation, 1);
+    cluster.report_started(node, allocation, 1);
     assert_eq!(cluster.state.jobs[job].state, JobState::Running);
-    cluster.exit(node, allocation, ExitCause::Exited(0));
+    cluster.report_exited(node, allocation, ExitCause::Exited(0));
     assert_eq!(cluster.state.jobs[job].state, JobState::Succeeded);
     assert_eq!(cluster.state.nodes[node].leftovers.len(), 1, "not reaped yet");
-    cluster.reap(node, allocation);
+    cluster.report_reaped(node, allocation);
     assert!(cluster.state.nodes[node].is_idle());
-    assert!(cluster.state.desired(node).unwrap().assignments.is_empty());
+    assert!(cluster.state.desired_set(node).unwrap().assignments.is_empty());
 }
 
 #[test]
 fn a_gang_starts_when_all_nodes_are_ready_and_stops_at_the_first_failure() {
-    let mut cluster = Lab::new();
-    let node_a = cluster.join("a", 4, &[]);
-    let node_b = cluster.join("b", 4, &[]);
-    let job = cluster.submit(gang(2, 2));
+    let mut cluster = TestCluster::new();
+    let node_a = cluster.join_node("a", 4, &[]);
+    let node_b = cluster.join_node("b", 4, &[]);
+    let job = cluster.submit(gang_of(2, 2));
     let allocation = cluster.place(job, FIRST_TASK, &[node_a, node_b]);
     cluster.report(node_a, allocation, ReportKind::Ready);
     let desired_phase =
-        |cluster: &Lab, node| cluster.state.desired(node).unwrap().assignments[0].phase;
+        |cluster: &TestCluster, node| cluster.state.desired_set(node).unwrap().assignments[0].phase;
     assert_eq!(desired_phase(&cluster, node_a), DesiredPhase::Prepare);
     cluster.report(node_b, allocation, ReportKind::Ready);
     assert_eq!(
         (desired_phase(&cluster, node_a), desired_phase(&cluster, node_b)),
         (DesiredPhase::Start, DesiredPhase::Start)
     );
-    cluster.start(node_a, allocation, 1);
-    cluster.start(node_b, allocation, 1);
-    cluster.exit(node_b, allocation, ExitCause::Exited(3));
+    cluster.report_started(node_a, allocation, 1);
+    cluster.report_started(node_b, allocation, 1);
+    cluster.report_exited(node_b, allocation, ExitCause::Exited(3));
     assert!(matches!(
         desired_phase(&cluster, node_a),
         DesiredPhase::Stop { cause: ExitCause::Exited(3), .. }
     ));
     assert_eq!(cluster.state.jobs[job].state, JobState::Stopping);
-    cluster.exit(node_a, allocation, ExitCause::StoppedWithGang);
+    cluster.report_exited(node_a, allocation, ExitCause::StoppedWithGang);
     let status = cluster.state.jobs[job].tasks.get(0).unwrap();
     assert_eq!(status.cause, Some(ExitCause::Exited(3)), "the first failure is the cause");
     assert_eq!(cluster.state.jobs[job].state, JobState::Failed);
-    cluster.reap(node_a, allocation);
-    cluster.reap(node_b, allocation);
+    cluster.report_reaped(node_a, allocation);
+    cluster.report_reaped(node_b, allocation);
     assert!(cluster.state.nodes[node_a].is_idle() && cluster.state.nodes[node_b].is_idle());
 }
 
 #[test]
 fn a_strict_attempt_finishes_only_when_it_is_reaped() {
-    let mut cluster = Lab::new();
-    let node = cluster.join("a", 4, &[]);
-    let mut compiled = single();
+    let mut cluster = TestCluster::new();
+    let node = cluster.join_node("a", 4, &[]);
+    let mut compiled = single_task_job();
     compiled.isolation.class = IsolationClass::Strict;
     compiled.retry.user = 1;
     compiled.retry.backoff_min_ms = 0;
     let job = cluster.submit(compiled);
     let allocation = cluster.place(job, FIRST_TASK, &[node]);
-    cluster.start(node, allocation, 1);
-    cluster.exit(node, allocation, ExitCause::Exited(1));
-    assert_eq!(cluster.states(job), "0:Stopping", "a descendant of the rank may still run");
-    cluster.reap(node, allocation);
-    assert_eq!(cluster.states(job), "0:Queued");
+    cluster.report_started(node, allocation, 1);
+    cluster.report_exited(node, allocation, ExitCause::Exited(1));
+    assert_eq!(cluster.task_states(job), "0:Stopping", "a descendant of the rank may still run");
+    cluster.report_reaped(node, allocation);
+    assert_eq!(cluster.task_states(job), "0:Queued");
     let allocation = cluster.place(job, FIRST_TASK, &[node]);
     cluster.run_to_end(node, allocation, ExitCause::Exited(0));
     assert_eq!(cluster.state.jobs[job].state, JobState::Succeeded);
 }
 
 /// Adds a node whose agent can save the files that jobs write.
-fn join_with_save_capability(cluster: &mut Lab, name: &str) -> NodeId {
-    let node = cluster.join(name, 4, &[]);
+fn join_with_save_capability(cluster: &mut TestCluster, name: &str) -> NodeId {
+    let node = cluster.join_node(name, 4, &[]);
     let save_capability =
-        Capability { name: capability::SAVE.into(), found: "".into(), lacks: None };
+        Capability { name: capability::SAVE.into(), details: "".into(), unavailable_reason: None };
     let capabilities = Some([save_capability].into());
-    let inventory = Inventory { capabilities, ..(*cluster.state.nodes[node].facts).clone() };
-    cluster.ok(Actor::Node(node), Command::Node(NodeCommand::Update { node, inventory }));
+    let inventory = Inventory { capabilities, ..(*cluster.state.nodes[node].inventory).clone() };
+    cluster.apply_ok(
+        Actor::Node(node),
+        Command::Node(NodeCommand::UpdateInventory { node, inventory }),
+    );
     node
 }
 
 #[test]
-fn the_next_attempt_waits_until_all_nodes_have_saved() {
-    let mut cluster = Lab::new();
+fn the_next_attempt_waits_until_all_nodes_have_saved_their_results() {
+    let mut cluster = TestCluster::new();
     let nodes = ["a", "b"].map(|name| join_with_save_capability(&mut cluster, name));
-    let mut compiled = gang(2, 2);
-    compiled.shape.place.needs = Some(vec![capability::SAVE.into()]);
+    let mut compiled = gang_of(2, 2);
+    compiled.shape.selector.required_capabilities = Some(vec![capability::SAVE.into()]);
     compiled.retry.user = 1;
     compiled.retry.backoff_min_ms = 0;
     compiled.time_limit_ms = Some(60_000);
     let job = cluster.submit(compiled);
-    let start_attempt = |cluster: &mut Lab| {
+    let start_attempt = |cluster: &mut TestCluster| {
         let allocation = cluster.place(job, FIRST_TASK, &nodes);
         for node in nodes {
             cluster.report(node, allocation, ReportKind::Ready);
         }
-        nodes.iter().for_each(|node| cluster.start(*node, allocation, 1));
+        nodes.iter().for_each(|node| cluster.report_started(*node, allocation, 1));
         allocation
     };
     let failed_allocation = start_attempt(&mut cluster);
-    cluster.exit(nodes[1], failed_allocation, ExitCause::Exited(3));
-    cluster.exit(nodes[0], failed_allocation, ExitCause::Signaled(15));
-    cluster.reap(nodes[1], failed_allocation);
-    cluster.wait(120_000);
-    assert_eq!(cluster.states(job), "0:Stopping", "a node still saves, despite the time limit");
-    cluster.reap(nodes[0], failed_allocation);
-    assert_eq!(cluster.states(job), "0:Queued");
+    cluster.report_exited(nodes[1], failed_allocation, ExitCause::Exited(3));
+    cluster.report_exited(nodes[0], failed_allocation, ExitCause::Signaled(15));
+    cluster.report_reaped(nodes[1], failed_allocation);
+    cluster.advance_time(120_000);
+    assert_eq!(
+        cluster.task_states(job),
+        "0:Stopping",
+        "a node still saves, despite the time limit"
+    );
+    cluster.report_reaped(nodes[0], failed_allocation);
+    assert_eq!(cluster.task_states(job), "0:Queued");
     assert_eq!(cluster.state.jobs[job].tasks.get(0).unwrap().cause, Some(ExitCause::Exited(3)));
     // Unsaved files are lost with their node, so the attempt does not succeed.
     let lost_allocation = start_attempt(&mut cluster);
-    nodes.iter().for_each(|node| cluster.exit(*node, lost_allocation, ExitCause::Exited(0)));
-    cluster.reap(nodes[0], lost_allocation);
-    cluster.wait(120_000);
-    cluster.lose(nodes[1]);
+    nodes
+        .iter()
+        .for_each(|node| cluster.report_exited(*node, lost_allocation, ExitCause::Exited(0)));
+    cluster.report_reaped(nodes[0], lost_allocation);
+    cluster.advance_time(120_000);
+    cluster.mark_lost(nodes[1]);
     assert_eq!(cluster.state.jobs[job].tasks.get(0).unwrap().cause, Some(ExitCause::NodeLost));
     assert_ne!(cluster.state.jobs[job].state, JobState::Succeeded);
     assert_eq!(cluster.state.check(), []);
 }
 
 /// A cluster with one node, whose pool has a writable volume.
-fn with_pool_volume() -> (Lab, NodeId) {
-    let mut cluster = Lab::new();
+fn cluster_with_pool_volume() -> (TestCluster, NodeId) {
+    let mut cluster = TestCluster::new();
     let workspace = cluster.workspace;
     let name = "share".to_string();
     let definition = r#"{"kind":"nfs","source":"nas:/a"}"#.to_string();
-    let add_volume = Holder::AddMount { workspace, name: name.clone(), definition };
-    cluster.ok(cluster.user(), Command::Holder(add_volume));
+    let add_volume = ConfigCommand::AddVolume { workspace, name: name.clone(), definition };
+    cluster.apply_ok(cluster.admin_actor(), Command::Config(add_volume));
     let mounts = Some(vec![PoolMount { workspace, name, path: "/data".into() }]);
-    let set_pool = Holder::SetPool(cluster.pool, PoolChange { mounts, ..PoolChange::default() });
-    cluster.ok(cluster.user(), Command::Holder(set_pool));
-    let node = cluster.join("a", 4, &[]);
+    let set_pool = ConfigCommand::SetPool(
+        cluster.pool,
+        PoolConfig { volumes: mounts, ..PoolConfig::default() },
+    );
+    cluster.apply_ok(cluster.admin_actor(), Command::Config(set_pool));
+    let node = cluster.join_node("a", 4, &[]);
     let capabilities = ["mount.nfs", "save"];
-    let capabilities =
-        capabilities.map(|name| Capability { name: name.into(), found: "".into(), lacks: None });
+    let capabilities = capabilities.map(|name| Capability {
+        name: name.into(),
+        details: "".into(),
+        unavailable_reason: None,
+    });
     let inventory = Inventory {
         capabilities: Some(capabilities.into()),
-        ..(*cluster.state.nodes[node].facts).clone()
+        ..(*cluster.state.nodes[node].inventory).clone()
     };
-    cluster.ok(Actor::Node(node), Command::Node(NodeCommand::Update { node, inventory }));
+    cluster.apply_ok(
+        Actor::Node(node),
+        Command::Node(NodeCommand::UpdateInventory { node, inventory }),
+    );
     (cluster, node)
 }
 
 /// The jobs do not request the capability to save results. The pool's volume implies it.
 #[test]
 fn writes_to_pool_volumes_are_saved_too() {
-    let (mut cluster, node) = with_pool_volume();
-    let array_job = cluster.submit(array(4));
-    let assignment = ShareChoice { node, group: 0, gpus: devices([]) };
+    let (mut cluster, node) = cluster_with_pool_volume();
+    let array_job = cluster.submit(array_of(4));
+    let assignment = AssignmentChoice { node, group_index: 0, gpus: whole_gpus([]) };
     let chain = TaskRange { first: 0, len: 2 };
-    let placement = Placement { job: array_job, tasks: vec![chain], shares: vec![assignment] };
+    let placement = Placement { job: array_job, tasks: vec![chain], assignments: vec![assignment] };
     assert!(
         cluster.try_place(placement).is_err(),
         "the second task would start before the first is saved"
     );
-    for class in [single().isolation.class, IsolationClass::Strict] {
-        let (mut cluster, node) = with_pool_volume();
-        let mut compiled = single();
+    for class in [single_task_job().isolation.class, IsolationClass::Strict] {
+        let (mut cluster, node) = cluster_with_pool_volume();
+        let mut compiled = single_task_job();
         compiled.time_limit_ms = Some(60_000);
         compiled.isolation.class = class;
         let job = cluster.submit(compiled);
         let allocation = cluster.place(job, FIRST_TASK, &[node]);
-        cluster.start(node, allocation, 1);
-        cluster.exit(node, allocation, ExitCause::Exited(0));
-        cluster.wait(120_000);
-        assert_eq!(cluster.state.allocations[allocation].cause, None, "its ranks exited in time");
-        cluster.lose(node);
+        cluster.report_started(node, allocation, 1);
+        cluster.report_exited(node, allocation, ExitCause::Exited(0));
+        cluster.advance_time(120_000);
+        assert_eq!(
+            cluster.state.allocations[allocation].stop_cause, None,
+            "its ranks exited in time"
+        );
+        cluster.mark_lost(node);
         assert_eq!(cluster.state.jobs[job].tasks.get(0).unwrap().cause, Some(ExitCause::NodeLost));
     }
 }
 
 #[test]
 fn a_success_counts_even_if_no_start_was_reported() {
-    let mut cluster = Lab::new();
-    let node = cluster.join("a", 4, &[]);
-    let mut compiled = single();
+    let mut cluster = TestCluster::new();
+    let node = cluster.join_node("a", 4, &[]);
+    let mut compiled = single_task_job();
     compiled.isolation.class = IsolationClass::Strict;
     let job = cluster.submit(compiled);
     let allocation = cluster.place(job, FIRST_TASK, &[node]);
-    cluster.exit(node, allocation, ExitCause::Exited(0));
-    cluster.reap(node, allocation);
-    assert_eq!(cluster.states(job), "0:Succeeded");
+    cluster.report_exited(node, allocation, ExitCause::Exited(0));
+    cluster.report_reaped(node, allocation);
+    assert_eq!(cluster.task_states(job), "0:Succeeded");
 }
 
 #[test]
 fn an_attempt_stopped_before_its_start_gets_the_cause_of_the_stop() {
-    let mut cluster = Lab::new();
-    let node = cluster.join("a", 4, &[]);
-    let job = cluster.submit(single());
+    let mut cluster = TestCluster::new();
+    let node = cluster.join_node("a", 4, &[]);
+    let job = cluster.submit(single_task_job());
     let allocation = cluster.place(job, FIRST_TASK, &[node]);
     // The timeout for preparation expires.
-    cluster.wait(2_000_000);
+    cluster.advance_time(2_000_000);
     let chain = cluster.state.allocations[allocation].chain.clone();
     cluster.report(node, allocation, ReportKind::Recalled(chain));
     let status = *cluster.state.jobs[job].tasks.get(0).unwrap();
     assert_eq!(status.cause, Some(ExitCause::PrepareFailed(PrepareStep::Barrier)));
     assert_eq!(status.tries.infra, 1, "the timeout must use a retry");
-    cluster.reap(node, allocation);
-    cluster.wait(10_000);
+    cluster.report_reaped(node, allocation);
+    cluster.advance_time(10_000);
     let allocation = cluster.place(job, FIRST_TASK, &[node]);
-    let stop = Stop { allocation, cause: ExitCause::Preempted };
-    cluster.ok(Actor::Leader, Command::Plan(Plan { stops: vec![stop], ..Plan::default() }));
+    let stop = AttemptStop { allocation, cause: ExitCause::Preempted };
+    cluster.apply_ok(Actor::Leader, Command::Plan(Plan { stops: vec![stop], ..Plan::default() }));
     let chain = cluster.state.allocations[allocation].chain.clone();
     cluster.report(node, allocation, ReportKind::Recalled(chain));
     let status = *cluster.state.jobs[job].tasks.get(0).unwrap();
-    assert_eq!((cluster.states(job).as_str(), status.tries.reclaimed), ("0:Queued", 0));
+    assert_eq!((cluster.task_states(job).as_str(), status.tries.preempted), ("0:Queued", 0));
 }
 
 #[test]
 fn a_cancel_overrides_other_stops_and_is_refused_for_a_finished_job() {
-    let mut cluster = Lab::new();
-    let node = cluster.join("a", 4, &[]);
-    let job = cluster.submit(single());
+    let mut cluster = TestCluster::new();
+    let node = cluster.join_node("a", 4, &[]);
+    let job = cluster.submit(single_task_job());
     let allocation = cluster.place(job, FIRST_TASK, &[node]);
-    cluster.start(node, allocation, 1);
-    let stop = Stop { allocation, cause: ExitCause::Preempted };
+    cluster.report_started(node, allocation, 1);
+    let stop = AttemptStop { allocation, cause: ExitCause::Preempted };
     let plan = Plan { stops: vec![stop], ..Plan::default() };
-    cluster.ok(Actor::Leader, Command::Plan(plan));
+    cluster.apply_ok(Actor::Leader, Command::Plan(plan));
     cluster.cancel(job, None);
-    cluster.exit(node, allocation, ExitCause::Exited(0));
+    cluster.report_exited(node, allocation, ExitCause::Exited(0));
     assert_eq!(
         cluster.state.jobs[job].state,
         JobState::Cancelled,
         "the cancel was acknowledged before the exit"
     );
     let cancel = JobCommand::Cancel { job, tasks: None, reason: String::new() };
-    let rejection = cluster.refused(cluster.user(), Command::Job(cancel));
+    let rejection = cluster.apply_refused(cluster.admin_actor(), Command::Job(cancel));
     assert_eq!(rejection.code(), yard_common::ErrorCode::WrongState);
 }
 
 #[test]
 fn a_task_that_succeeds_during_a_preemption_is_not_requeued() {
-    let mut cluster = Lab::new();
-    let node = cluster.join("a", 4, &[]);
-    let job = cluster.submit(single());
+    let mut cluster = TestCluster::new();
+    let node = cluster.join_node("a", 4, &[]);
+    let job = cluster.submit(single_task_job());
     let allocation = cluster.place(job, FIRST_TASK, &[node]);
-    cluster.start(node, allocation, 1);
-    let stop = Stop { allocation, cause: ExitCause::Preempted };
-    cluster.ok(Actor::Leader, Command::Plan(Plan { stops: vec![stop], ..Plan::default() }));
-    cluster.exit(node, allocation, ExitCause::Exited(0));
+    cluster.report_started(node, allocation, 1);
+    let stop = AttemptStop { allocation, cause: ExitCause::Preempted };
+    cluster.apply_ok(Actor::Leader, Command::Plan(Plan { stops: vec![stop], ..Plan::default() }));
+    cluster.report_exited(node, allocation, ExitCause::Exited(0));
     assert_eq!(cluster.state.jobs[job].state, JobState::Succeeded);
 }
 
 #[test]
-fn a_chain_runs_in_order_and_its_tail_can_be_recalled() {
-    let mut cluster = Lab::new();
-    let node = cluster.join("a", 4, &[]);
-    let job = cluster.submit(array(10));
+fn a_chain_runs_in_order_and_its_unstarted_tasks_can_be_recalled() {
+    let mut cluster = TestCluster::new();
+    let node = cluster.join_node("a", 4, &[]);
+    let job = cluster.submit(array_of(10));
     let allocation = cluster.place(job, TaskRange { first: 0, len: 6 }, &[node]);
-    cluster.start(node, allocation, 1);
-    cluster.exit(node, allocation, ExitCause::Exited(0));
-    cluster.start(node, allocation, 1);
-    cluster.exit(node, allocation, ExitCause::Exited(1));
-    cluster.start(node, allocation, 1);
-    assert_eq!(cluster.states(job), "0:Succeeded 1:Failed 2:Running 3-5:Preparing 6-9:Queued");
+    cluster.report_started(node, allocation, 1);
+    cluster.report_exited(node, allocation, ExitCause::Exited(0));
+    cluster.report_started(node, allocation, 1);
+    cluster.report_exited(node, allocation, ExitCause::Exited(1));
+    cluster.report_started(node, allocation, 1);
+    assert_eq!(cluster.task_states(job), "0:Succeeded 1:Failed 2:Running 3-5:Preparing 6-9:Queued");
     cluster.cancel(job, Some(TaskRange { first: 4, len: 3 }));
-    assert_eq!(cluster.state.desired(node).unwrap().assignments[0].keep, 3);
+    assert_eq!(cluster.state.desired_set(node).unwrap().assignments[0].startable_tasks, 3);
     let unstarted = cluster.state.allocations[allocation].chain.slice(3, 6);
     cluster.report(node, allocation, ReportKind::Recalled(unstarted));
     let expected_states =
         "0:Succeeded 1:Failed 2:Running 3:Queued 4-5:Cancelled 6:Cancelled 7-9:Queued";
-    assert_eq!(cluster.states(job), expected_states);
-    cluster.exit(node, allocation, ExitCause::Exited(0));
-    cluster.reap(node, allocation);
+    assert_eq!(cluster.task_states(job), expected_states);
+    cluster.report_exited(node, allocation, ExitCause::Exited(0));
+    cluster.report_reaped(node, allocation);
     assert!(cluster.state.nodes[node].is_idle());
-    assert_eq!(cluster.state.jobs[job].tasks.counts().of(TaskState::Succeeded), 2);
+    assert_eq!(cluster.state.jobs[job].tasks.counts().in_state(TaskState::Succeeded), 2);
 }
 
 #[test]
 fn an_array_starts_no_more_tasks_after_too_many_failures() {
-    let mut cluster = Lab::new();
-    let node = cluster.join("a", 8, &[]);
-    let mut compiled = array(100);
+    let mut cluster = TestCluster::new();
+    let node = cluster.join_node("a", 8, &[]);
+    let mut compiled = array_of(100);
     compiled.array.as_mut().unwrap().failures_max = Some(2);
     let job = cluster.submit(compiled);
     let task_range = |first, len| TaskRange { first, len };
     let single_task_allocation = cluster.place(job, task_range(10, 1), &[node]);
-    cluster.start(node, single_task_allocation, 1);
+    cluster.report_started(node, single_task_allocation, 1);
     let chain_allocation = cluster.place(job, task_range(0, 6), &[node]);
     for _ in 0..2 {
-        assert!(!cluster.state.jobs[job].has_failed_too_often());
-        cluster.start(node, chain_allocation, 1);
-        cluster.exit(node, chain_allocation, ExitCause::Exited(1));
+        assert!(!cluster.state.jobs[job].has_reached_failure_limit());
+        cluster.report_started(node, chain_allocation, 1);
+        cluster.report_exited(node, chain_allocation, ExitCause::Exited(1));
     }
     // Running tasks continue, as does the next task if its node has already started it.
-    assert_eq!(cluster.state.desired(node).unwrap().assignments[1].keep, 2);
+    assert_eq!(cluster.state.desired_set(node).unwrap().assignments[1].startable_tasks, 2);
     let expected_states = "0-1:Failed 2-5:Preparing 6-9:Cancelled 10:Running 11-99:Cancelled";
-    assert_eq!(cluster.states(job), expected_states);
-    cluster.start(node, chain_allocation, 1);
-    assert_eq!(cluster.state.desired(node).unwrap().assignments[1].keep, 3);
+    assert_eq!(cluster.task_states(job), expected_states);
+    cluster.report_started(node, chain_allocation, 1);
+    assert_eq!(cluster.state.desired_set(node).unwrap().assignments[1].startable_tasks, 3);
     let unstarted = cluster.state.allocations[chain_allocation].chain.slice(3, 6);
     cluster.report(node, chain_allocation, ReportKind::Recalled(unstarted));
     assert_eq!(
-        cluster.states(job),
+        cluster.task_states(job),
         "0-1:Failed 2:Running 3-9:Cancelled 10:Running 11-99:Cancelled"
     );
-    cluster.exit(node, chain_allocation, ExitCause::Exited(0));
-    cluster.exit(node, single_task_allocation, ExitCause::Exited(0));
-    assert_eq!(cluster.state.jobs[job].tasks.counts().of(TaskState::Succeeded), 2);
+    cluster.report_exited(node, chain_allocation, ExitCause::Exited(0));
+    cluster.report_exited(node, single_task_allocation, ExitCause::Exited(0));
+    assert_eq!(cluster.state.jobs[job].tasks.counts().in_state(TaskState::Succeeded), 2);
     assert_eq!(cluster.state.jobs[job].state, JobState::Failed);
-    assert_eq!(cluster.state.jobs[job].cancels, [], "no user cancelled the job");
+    assert_eq!(cluster.state.jobs[job].cancellations, [], "no user cancelled the job");
 }
 
 #[test]
 fn a_cancel_records_its_actor_and_reason() {
-    let mut cluster = Lab::new();
-    let job = cluster.submit(array(100));
+    let mut cluster = TestCluster::new();
+    let job = cluster.submit(array_of(100));
     for task in 0..10 {
         let tasks = Some(TaskRange::one(task));
         let reason = format!("no {task}");
-        cluster.job(JobCommand::Cancel { job, tasks, reason });
+        cluster.apply_job_command(JobCommand::Cancel { job, tasks, reason });
     }
-    let cancel = cluster.state.jobs[job].cancel_of(9).unwrap();
-    assert_eq!((cancel.by, &*cancel.reason), (cluster.user(), "no 9"));
+    let cancel = cluster.state.jobs[job].cancellation_of(9).unwrap();
+    assert_eq!((cancel.cancelled_by, &*cancel.reason), (cluster.admin_actor(), "no 9"));
     cluster.cancel(job, None);
     assert_eq!(
-        &*cluster.state.jobs[job].cancel_of(9).unwrap().reason,
+        &*cluster.state.jobs[job].cancellation_of(9).unwrap().reason,
         "no 9",
         "the earliest cancel is reported"
     );
-    assert_eq!(&*cluster.state.jobs[job].cancel_of(99).unwrap().reason, "");
-    assert_eq!(cluster.state.jobs[job].cancels.len(), yard_core::limits::CANCELS_KEPT_MAX);
+    assert_eq!(&*cluster.state.jobs[job].cancellation_of(99).unwrap().reason, "");
+    assert_eq!(cluster.state.jobs[job].cancellations.len(), yard_core::limits::CANCEL_RECORDS_MAX);
 }
 
 #[test]
 fn an_infrastructure_failure_uses_no_user_retry() {
-    let mut cluster = Lab::new();
-    let node = cluster.join("a", 4, &[]);
-    let job = cluster.submit(single());
+    let mut cluster = TestCluster::new();
+    let node = cluster.join_node("a", 4, &[]);
+    let job = cluster.submit(single_task_job());
     let allocation = cluster.place(job, FIRST_TASK, &[node]);
-    cluster.exit(node, allocation, ExitCause::PrepareFailed(PrepareStep::Mount));
+    cluster.report_exited(node, allocation, ExitCause::PrepareFailed(PrepareStep::Mount));
     let status = *cluster.state.jobs[job].tasks.get(0).unwrap();
     assert_eq!((status.tries.infra, status.tries.user), (1, 0));
-    assert_eq!(cluster.states(job), "0:Backoff");
+    assert_eq!(cluster.task_states(job), "0:Backoff");
 }
 
 #[test]
 fn a_gang_that_never_becomes_ready_times_out() {
-    let mut cluster = Lab::new();
-    let node_a = cluster.join("a", 4, &[]);
-    let node_b = cluster.join("b", 4, &[]);
-    let job = cluster.submit(gang(2, 1));
+    let mut cluster = TestCluster::new();
+    let node_a = cluster.join_node("a", 4, &[]);
+    let node_b = cluster.join_node("b", 4, &[]);
+    let job = cluster.submit(gang_of(2, 1));
     let allocation = cluster.place(job, FIRST_TASK, &[node_a, node_b]);
     cluster.report(node_a, allocation, ReportKind::Ready);
-    cluster.wait(2_000_000);
+    cluster.advance_time(2_000_000);
     let timeout_cause = ExitCause::PrepareFailed(PrepareStep::Barrier);
-    assert_eq!(cluster.state.allocations[allocation].cause, Some(timeout_cause));
+    assert_eq!(cluster.state.allocations[allocation].stop_cause, Some(timeout_cause));
     for node in [node_a, node_b] {
         let chain = cluster.state.allocations[allocation].chain.clone();
         cluster.report(node, allocation, ReportKind::Recalled(chain));
     }
-    assert_eq!(cluster.states(job), "0:Backoff");
+    assert_eq!(cluster.task_states(job), "0:Backoff");
     assert_eq!(cluster.state.jobs[job].tasks.get(0).unwrap().cause, Some(timeout_cause));
 }
 
 #[test]
 fn the_time_limit_counts_from_the_start() {
-    let mut cluster = Lab::new();
-    let node = cluster.join("a", 4, &[]);
-    let mut compiled = single();
+    let mut cluster = TestCluster::new();
+    let node = cluster.join_node("a", 4, &[]);
+    let mut compiled = single_task_job();
     compiled.time_limit_ms = Some(50_000);
     let job = cluster.submit(compiled);
     let allocation = cluster.place(job, FIRST_TASK, &[node]);
-    cluster.wait(40_000);
-    cluster.start(node, allocation, 1);
-    cluster.wait(40_000);
-    let longer_limit = Adjust { time_limit_ms: Some(60_000), ..Adjust::default() };
-    cluster.job(JobCommand::Adjust { job, change: longer_limit });
-    cluster.wait(15_000);
+    cluster.advance_time(40_000);
+    cluster.report_started(node, allocation, 1);
+    cluster.advance_time(40_000);
+    let longer_limit = JobAdjustment { time_limit_ms: Some(60_000), ..JobAdjustment::default() };
+    cluster.apply_job_command(JobCommand::Adjust { job, adjustment: longer_limit });
+    cluster.advance_time(15_000);
     assert_eq!(cluster.state.jobs[job].state, JobState::Running);
-    cluster.wait(5_000);
-    assert_eq!(cluster.state.allocations[allocation].cause, Some(ExitCause::TimedOut));
+    cluster.advance_time(5_000);
+    assert_eq!(cluster.state.allocations[allocation].stop_cause, Some(ExitCause::TimedOut));
 }
 
 #[test]
 fn a_time_limit_set_later_also_counts_from_the_start() {
-    let mut cluster = Lab::at_level(FEATURE_LEVEL_MAX);
-    let node = cluster.join("a", 4, &[]);
-    let job = cluster.submit(single());
+    let mut cluster = TestCluster::at_level(FEATURE_LEVEL_MAX);
+    let node = cluster.join_node("a", 4, &[]);
+    let job = cluster.submit(single_task_job());
     let allocation = cluster.place(job, FIRST_TASK, &[node]);
-    cluster.start(node, allocation, 1);
-    cluster.wait(40_000);
-    let set_limit = |limit_ms| Adjust { time_limit_ms: Some(limit_ms), ..Adjust::default() };
-    cluster.job(JobCommand::Adjust { job, change: set_limit(60_000) });
-    cluster.wait(15_000);
+    cluster.report_started(node, allocation, 1);
+    cluster.advance_time(40_000);
+    let set_limit =
+        |limit_ms| JobAdjustment { time_limit_ms: Some(limit_ms), ..JobAdjustment::default() };
+    cluster.apply_job_command(JobCommand::Adjust { job, adjustment: set_limit(60_000) });
+    cluster.advance_time(15_000);
     assert_eq!(cluster.state.jobs[job].state, JobState::Running);
     // A limit of 0 removes the limit.
-    cluster.job(JobCommand::Adjust { job, change: set_limit(0) });
-    cluster.wait(40_000);
+    cluster.apply_job_command(JobCommand::Adjust { job, adjustment: set_limit(0) });
+    cluster.advance_time(40_000);
     assert_eq!(cluster.state.jobs[job].state, JobState::Running);
     // The attempt has already run for longer than the new limit.
-    cluster.job(JobCommand::Adjust { job, change: set_limit(60_000) });
-    cluster.wait(1);
-    assert_eq!(cluster.state.allocations[allocation].cause, Some(ExitCause::TimedOut));
+    cluster.apply_job_command(JobCommand::Adjust { job, adjustment: set_limit(60_000) });
+    cluster.advance_time(1);
+    assert_eq!(cluster.state.allocations[allocation].stop_cause, Some(ExitCause::TimedOut));
 }
 
 #[test]
 fn dependencies_release_or_fail_jobs_transitively() {
-    let mut cluster = Lab::new();
-    let node = cluster.join("a", 4, &[]);
-    let dependency = cluster.submit(single());
-    let on_success_of = |job| Dependencies { ok: vec![job], ..Dependencies::default() };
-    let on_failure_of = |job| Dependencies { failed: vec![job], ..Dependencies::default() };
-    let after_success = cluster.submit(plan_after(on_success_of(dependency)));
-    let after_failure = cluster.submit(plan_after(on_failure_of(dependency)));
-    let transitive = cluster.submit(plan_after(on_success_of(after_failure)));
-    assert_eq!(cluster.states(after_success), "0:Blocked");
+    let mut cluster = TestCluster::new();
+    let node = cluster.join_node("a", 4, &[]);
+    let dependency = cluster.submit(single_task_job());
+    let on_success_of = |job| Dependencies { on_success: vec![job], ..Dependencies::default() };
+    let on_failure_of = |job| Dependencies { on_failure: vec![job], ..Dependencies::default() };
+    let after_success = cluster.submit(job_with_dependencies(on_success_of(dependency)));
+    let after_failure = cluster.submit(job_with_dependencies(on_failure_of(dependency)));
+    let transitive = cluster.submit(job_with_dependencies(on_success_of(after_failure)));
+    assert_eq!(cluster.task_states(after_success), "0:Blocked");
     let allocation = cluster.place(dependency, FIRST_TASK, &[node]);
     cluster.run_to_end(node, allocation, ExitCause::Exited(0));
-    assert_eq!(cluster.states(after_success), "0:Queued");
+    assert_eq!(cluster.task_states(after_success), "0:Queued");
     assert_eq!(
-        cluster.states(after_failure),
+        cluster.task_states(after_failure),
         "0:Failed",
         "the job waits for a failure that can no longer happen"
     );
-    assert_eq!(cluster.states(transitive), "0:Failed", "the failure propagates");
+    assert_eq!(cluster.task_states(transitive), "0:Failed", "the failure propagates");
     let cause = cluster.state.jobs[transitive].tasks.get(0).unwrap().cause;
     assert_eq!(cause, Some(ExitCause::DependencyFailed));
 }
 
 #[test]
 fn arrays_wait_for_each_other_index_by_index() {
-    let mut cluster = Lab::new();
-    let node = cluster.join("a", 8, &[]);
-    let upstream = cluster.submit(array(4));
-    let mut compiled = array(4);
-    compiled.after.each = vec![upstream];
+    let mut cluster = TestCluster::new();
+    let node = cluster.join_node("a", 8, &[]);
+    let upstream = cluster.submit(array_of(4));
+    let mut compiled = array_of(4);
+    compiled.dependencies.per_index = vec![upstream];
     let downstream = cluster.submit(compiled);
     let allocation = cluster.place(upstream, TaskRange { first: 0, len: 3 }, &[node]);
     for cause in [ExitCause::Exited(0), ExitCause::Exited(9), ExitCause::Exited(0)] {
-        cluster.start(node, allocation, 1);
-        cluster.exit(node, allocation, cause);
+        cluster.report_started(node, allocation, 1);
+        cluster.report_exited(node, allocation, cause);
     }
-    assert_eq!(cluster.states(downstream), "0:Queued 1:Failed 2:Queued 3:Blocked");
+    assert_eq!(cluster.task_states(downstream), "0:Queued 1:Failed 2:Queued 3:Blocked");
     cluster.cancel(upstream, None);
-    assert_eq!(cluster.states(downstream), "0:Queued 1:Failed 2:Queued 3:Failed");
+    assert_eq!(cluster.task_states(downstream), "0:Queued 1:Failed 2:Queued 3:Failed");
 }
 
 #[test]
-fn an_interaction_is_audited_and_does_not_change_the_job() {
-    let mut cluster = Lab::new();
-    let job = cluster.submit(single());
+fn a_port_forward_is_audited_and_does_not_change_the_job() {
+    let mut cluster = TestCluster::new();
+    let job = cluster.submit(single_task_job());
     let forward_to_task = |task| {
         Command::Job(JobCommand::Interact { job, task, interaction: Interaction::Forward(6_006) })
     };
-    assert_eq!(forward_to_task(0).family(), "forward");
-    let revision_and_states = (cluster.state.jobs[job].revision, cluster.states(job));
-    assert_eq!(cluster.ok(cluster.user(), forward_to_task(0)), Reply::Job(job));
-    assert_eq!((cluster.state.jobs[job].revision, cluster.states(job)), revision_and_states);
-    let rejection = cluster.refused(cluster.user(), forward_to_task(1));
+    assert_eq!(forward_to_task(0).audit_category(), "forward");
+    let revision_and_states = (cluster.state.jobs[job].revision, cluster.task_states(job));
+    assert_eq!(cluster.apply_ok(cluster.admin_actor(), forward_to_task(0)), Reply::Job(job));
+    assert_eq!((cluster.state.jobs[job].revision, cluster.task_states(job)), revision_and_states);
+    let rejection = cluster.apply_refused(cluster.admin_actor(), forward_to_task(1));
     assert_eq!(rejection.code(), yard_common::ErrorCode::InvalidArgument);
     cluster.cancel(job, None);
-    let rejection = cluster.refused(cluster.user(), forward_to_task(0));
+    let rejection = cluster.apply_refused(cluster.admin_actor(), forward_to_task(0));
     assert_eq!(rejection.code(), yard_common::ErrorCode::WrongState);
 }
 
 #[test]
-fn holds_suspensions_and_requeues() {
-    let mut cluster = Lab::new();
-    let node = cluster.join("a", 4, &[]);
-    let job = cluster.submit(single());
-    cluster.job(JobCommand::Hold { job, reason: "wait for data".into() });
-    assert_eq!((cluster.states(job).as_str(), cluster.state.pending.len()), ("0:Blocked", 0));
-    cluster.job(JobCommand::Release(job));
+fn hold_and_suspend_block_a_job_and_requeue_queues_it_again() {
+    let mut cluster = TestCluster::new();
+    let node = cluster.join_node("a", 4, &[]);
+    let job = cluster.submit(single_task_job());
+    cluster.apply_job_command(JobCommand::Hold { job, reason: "wait for data".into() });
+    assert_eq!((cluster.task_states(job).as_str(), cluster.state.pending.len()), ("0:Blocked", 0));
+    cluster.apply_job_command(JobCommand::Release(job));
     let allocation = cluster.place(job, FIRST_TASK, &[node]);
-    cluster.start(node, allocation, 1);
-    cluster.job(JobCommand::Suspend { job, reason: "night".into() });
-    cluster.exit(node, allocation, ExitCause::Suspended);
-    cluster.reap(node, allocation);
-    assert_eq!(cluster.states(job), "0:Blocked");
-    cluster.job(JobCommand::Resume(job));
+    cluster.report_started(node, allocation, 1);
+    cluster.apply_job_command(JobCommand::Suspend { job, reason: "night".into() });
+    cluster.report_exited(node, allocation, ExitCause::Suspended);
+    cluster.report_reaped(node, allocation);
+    assert_eq!(cluster.task_states(job), "0:Blocked");
+    cluster.apply_job_command(JobCommand::Resume(job));
     let allocation = cluster.place(job, FIRST_TASK, &[node]);
-    cluster.start(node, allocation, 1);
-    cluster.job(JobCommand::Requeue { job, tasks: None });
-    cluster.exit(node, allocation, ExitCause::Requeued);
-    assert_eq!(cluster.states(job), "0:Queued");
+    cluster.report_started(node, allocation, 1);
+    cluster.apply_job_command(JobCommand::Requeue { job, tasks: None });
+    cluster.report_exited(node, allocation, ExitCause::Requeued);
+    assert_eq!(cluster.task_states(job), "0:Queued");
     assert_eq!(cluster.state.jobs[job].tasks.get(0).unwrap().attempt.0, 2);
 }
 
 #[test]
 fn duplicate_and_late_reports_change_nothing() {
-    let mut cluster = Lab::new();
-    let node = cluster.join("a", 4, &[]);
-    let job = cluster.submit(single());
+    let mut cluster = TestCluster::new();
+    let node = cluster.join_node("a", 4, &[]);
+    let job = cluster.submit(single_task_job());
     let allocation = cluster.place(job, FIRST_TASK, &[node]);
-    cluster.start(node, allocation, 1);
+    cluster.report_started(node, allocation, 1);
     let link = cluster.state.allocations[allocation].chain.0[0];
-    let exit = Exit { link, cause: ExitCause::Exited(5), status: None, rank: Some(0) };
-    let command = cluster.report_of(node, allocation, ReportKind::Exited(vec![exit]));
-    cluster.ok(Actor::Node(node), command.clone());
+    let exit = Exit { link, cause: ExitCause::Exited(5), overridden_status: None, rank: Some(0) };
+    let command = cluster.report_command(node, allocation, ReportKind::Exited(vec![exit]));
+    cluster.apply_ok(Actor::Node(node), command.clone());
     let status_after_exit = cluster.state.jobs[job].tasks.get(0).copied();
-    cluster.ok(Actor::Node(node), command);
+    cluster.apply_ok(Actor::Node(node), command);
     cluster.report(node, allocation, ReportKind::Exited(vec![exit]));
     assert_eq!(cluster.state.jobs[job].tasks.get(0).copied(), status_after_exit);
 }
 
 #[test]
-fn a_report_that_was_refused_is_not_overtaken_by_the_next() {
-    let mut cluster = Lab::new();
-    let node = cluster.join("a", 4, &[]);
-    let mut compiled = single();
+fn a_report_is_ignored_until_an_earlier_refused_report_is_resent() {
+    let mut cluster = TestCluster::new();
+    let node = cluster.join_node("a", 4, &[]);
+    let mut compiled = single_task_job();
     compiled.isolation.class = IsolationClass::Tolerant;
     let job = cluster.submit(compiled);
     let allocation = cluster.place(job, FIRST_TASK, &[node]);
-    cluster.start(node, allocation, 1);
+    cluster.report_started(node, allocation, 1);
     let link = cluster.state.allocations[allocation].chain.0[0];
-    let exit = Exit { link, cause: ExitCause::Exited(0), status: None, rank: None };
-    let exit_report = cluster.report_of(node, allocation, ReportKind::Exited(vec![exit]));
-    let reap_report = cluster.report_of(node, allocation, ReportKind::Reaped);
-    cluster.lose(node);
-    cluster.refused(Actor::Node(node), exit_report.clone());
-    cluster.bring_back(node);
+    let exit = Exit { link, cause: ExitCause::Exited(0), overridden_status: None, rank: None };
+    let exit_report = cluster.report_command(node, allocation, ReportKind::Exited(vec![exit]));
+    let reap_report = cluster.report_command(node, allocation, ReportKind::Reaped);
+    cluster.mark_lost(node);
+    cluster.apply_refused(Actor::Node(node), exit_report.clone());
+    cluster.mark_reachable(node);
     let only_start_acknowledged = Reply::Reported(yard_common::id::Sequence(1));
-    assert_eq!(cluster.ok(Actor::Node(node), reap_report.clone()), only_start_acknowledged);
-    cluster.ok(Actor::Node(node), exit_report);
-    cluster.ok(Actor::Node(node), reap_report);
+    assert_eq!(cluster.apply_ok(Actor::Node(node), reap_report.clone()), only_start_acknowledged);
+    cluster.apply_ok(Actor::Node(node), exit_report);
+    cluster.apply_ok(Actor::Node(node), reap_report);
     assert_eq!(cluster.state.jobs[job].state, JobState::Succeeded);
     assert!(cluster.state.nodes[node].is_idle());
 }
 
 #[test]
 fn an_attempt_that_its_agent_does_not_know_is_retried() {
-    let mut cluster = Lab::new();
-    let node = cluster.join("a", 4, &[]);
-    let job = cluster.submit(single());
+    let mut cluster = TestCluster::new();
+    let node = cluster.join_node("a", 4, &[]);
+    let job = cluster.submit(single_task_job());
     let allocation = cluster.place(job, FIRST_TASK, &[node]);
-    cluster.start(node, allocation, 1);
-    cluster.exit(node, allocation, ExitCause::Lost(LostReason::Unknown));
-    assert_eq!(cluster.states(job), "0:Backoff", "an unknown result is never a success");
+    cluster.report_started(node, allocation, 1);
+    cluster.report_exited(node, allocation, ExitCause::Lost(LostReason::Unknown));
+    assert_eq!(cluster.task_states(job), "0:Backoff", "an unknown result is never a success");
 }
 
 /// A single-task job with these dependencies.
-fn plan_after(after: Dependencies) -> yard_core::job::JobPlan {
-    yard_core::job::JobPlan { after, ..single() }
+fn job_with_dependencies(after: Dependencies) -> yard_core::job::CompiledJob {
+    yard_core::job::CompiledJob { dependencies: after, ..single_task_job() }
 }
 
 #[test]
 fn a_start_report_before_the_gang_is_ready_is_ignored() {
-    let mut cluster = Lab::new();
-    let node_a = cluster.join("a", 4, &[]);
-    let node_b = cluster.join("b", 4, &[]);
-    let job = cluster.submit(gang(2, 2));
+    let mut cluster = TestCluster::new();
+    let node_a = cluster.join_node("a", 4, &[]);
+    let node_b = cluster.join_node("b", 4, &[]);
+    let job = cluster.submit(gang_of(2, 2));
     let allocation = cluster.place(job, FIRST_TASK, &[node_a, node_b]);
-    cluster.start(node_a, allocation, 1);
-    assert_eq!(cluster.states(job), "0:Preparing");
-    cluster.wait(3_600_000);
+    cluster.report_started(node_a, allocation, 1);
+    assert_eq!(cluster.task_states(job), "0:Preparing");
+    cluster.advance_time(3_600_000);
     assert_eq!(cluster.state.jobs[job].state, JobState::Stopping, "b never became ready");
 }
 
 #[test]
-fn canceling_some_tasks_in_backoff_keeps_the_timer_of_the_others() {
-    let mut cluster = Lab::new();
-    let node = cluster.join("a", 4, &[]);
-    let mut compiled = array(4);
+fn cancelling_some_tasks_in_backoff_keeps_the_timer_of_the_others() {
+    let mut cluster = TestCluster::new();
+    let node = cluster.join_node("a", 4, &[]);
+    let mut compiled = array_of(4);
     compiled.retry.user = 1;
     let job = cluster.submit(compiled);
     let all_tasks = TaskRange { first: 0, len: 4 };
     let allocation = cluster.place(job, all_tasks, &[node]);
-    cluster.start(node, allocation, 4);
+    cluster.report_started(node, allocation, 4);
     let link = ChainLink { tasks: all_tasks, attempt: AttemptNumber(1) };
-    let exit = Exit { link, cause: ExitCause::Exited(1), status: None, rank: None };
+    let exit = Exit { link, cause: ExitCause::Exited(1), overridden_status: None, rank: None };
     cluster.report(node, allocation, ReportKind::Exited(vec![exit]));
-    assert_eq!(cluster.states(job), "0-3:Backoff", "the tasks failed in one report");
+    assert_eq!(cluster.task_states(job), "0-3:Backoff", "the tasks failed in one report");
     cluster.cancel(job, Some(TaskRange { first: 0, len: 2 }));
-    cluster.wait(60_000);
-    assert_eq!(cluster.states(job), "0-1:Cancelled 2-3:Queued");
+    cluster.advance_time(60_000);
+    assert_eq!(cluster.task_states(job), "0-1:Cancelled 2-3:Queued");
 }
 
 #[test]
-fn promises_are_removed_with_their_task_or_node() {
-    let mut cluster = Lab::new();
-    let node_a = cluster.join("a", 4, &[]);
-    let node_b = cluster.join("b", 4, &[]);
-    let job = cluster.submit(array(3));
-    let promise = |task, node| Promise { job, task, nodes: vec![node], from_ms: 0 };
+fn promised_resources_are_released_when_their_task_or_node_is_removed() {
+    let mut cluster = TestCluster::new();
+    let node_a = cluster.join_node("a", 4, &[]);
+    let node_b = cluster.join_node("b", 4, &[]);
+    let job = cluster.submit(array_of(3));
+    let promise = |task, node| ResourcePromise { job, task, nodes: vec![node], starts_at_ms: 0 };
     let promises = vec![promise(0, node_a), promise(1, node_a), promise(2, node_b)];
-    cluster.ok(Actor::Leader, Command::Plan(Plan { promises, ..Plan::default() }));
+    cluster.apply_ok(Actor::Leader, Command::Plan(Plan { promises, ..Plan::default() }));
     cluster.cancel(job, Some(TaskRange::one(0)));
-    let drain_plan = DrainPlan { in_ms: 0, deadline_ms: None, reason: String::new() };
-    cluster
-        .ok(cluster.user(), Command::Node(NodeCommand::Drain { node: node_b, plan: drain_plan }));
-    cluster.ok(cluster.user(), Command::Node(NodeCommand::Remove(node_b)));
+    let drain_plan = DrainSchedule { delay_ms: 0, grace_ms: None, reason: String::new() };
+    cluster.apply_ok(
+        cluster.admin_actor(),
+        Command::Node(NodeCommand::Drain { node: node_b, schedule: drain_plan }),
+    );
+    cluster.apply_ok(cluster.admin_actor(), Command::Node(NodeCommand::Remove(node_b)));
     let promised_tasks: Vec<_> =
         cluster.state.reservations.iter().map(|((_, task), _)| *task).collect();
     assert_eq!(promised_tasks, [1]);
 }
 
 #[test]
-fn a_report_beyond_a_gap_waits_until_the_gap_is_filled() {
-    let mut cluster = Lab::new();
-    let node = cluster.join("a", 4, &[]);
-    let job = cluster.submit(single());
+fn a_report_that_skips_a_sequence_number_is_ignored() {
+    let mut cluster = TestCluster::new();
+    let node = cluster.join_node("a", 4, &[]);
+    let job = cluster.submit(single_task_job());
     let allocation = cluster.place(job, TaskRange::one(0), &[node]);
     let chain = cluster.state.allocations[allocation].chain.clone();
-    let start_report = cluster.report_of(node, allocation, ReportKind::Started(chain));
-    let reap_report = cluster.report_of(node, allocation, ReportKind::Reaped);
-    let last_sequence = cluster.state.nodes[node].reported;
+    let start_report = cluster.report_command(node, allocation, ReportKind::Started(chain));
+    let reap_report = cluster.report_command(node, allocation, ReportKind::Reaped);
+    let last_sequence = cluster.state.nodes[node].last_report_sequence;
     assert_eq!(
-        cluster.ok(Actor::Node(node), reap_report),
+        cluster.apply_ok(Actor::Node(node), reap_report),
         Reply::Reported(last_sequence),
         "the report is ignored"
     );
     assert!(cluster.state.allocations.contains(allocation));
-    assert_ne!(cluster.ok(Actor::Node(node), start_report), Reply::Reported(last_sequence));
+    assert_ne!(cluster.apply_ok(Actor::Node(node), start_report), Reply::Reported(last_sequence));
 }

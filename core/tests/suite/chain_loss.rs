@@ -8,28 +8,28 @@ use yard_core::command::JobCommand;
 
 #[test]
 fn a_lost_task_does_not_inherit_the_success_of_the_previous_task() {
-    let mut cluster = Lab::new();
-    let node = cluster.join("a", 4, &[]);
-    let job = cluster.submit(array(2));
+    let mut cluster = TestCluster::new();
+    let node = cluster.join_node("a", 4, &[]);
+    let job = cluster.submit(array_of(2));
     let allocation = cluster.place(job, TaskRange { first: 0, len: 2 }, &[node]);
-    cluster.start(node, allocation, 1);
-    cluster.exit(node, allocation, ExitCause::Exited(0));
-    cluster.start(node, allocation, 1);
-    cluster.lose(node);
-    assert_eq!(cluster.states(job), "0:Succeeded 1:Queued");
+    cluster.report_started(node, allocation, 1);
+    cluster.report_exited(node, allocation, ExitCause::Exited(0));
+    cluster.report_started(node, allocation, 1);
+    cluster.mark_lost(node);
+    assert_eq!(cluster.task_states(job), "0:Succeeded 1:Queued");
     assert_eq!(cluster.state.jobs[job].tasks.get(1).unwrap().cause, Some(ExitCause::NodeLost));
 }
 
 #[test]
 fn a_recalled_task_does_not_inherit_the_success_of_the_previous_task() {
-    let mut cluster = Lab::new();
-    let node = cluster.join("a", 4, &[]);
-    let job = cluster.submit(array(3));
+    let mut cluster = TestCluster::new();
+    let node = cluster.join_node("a", 4, &[]);
+    let job = cluster.submit(array_of(3));
     let allocation = cluster.place(job, TaskRange { first: 0, len: 3 }, &[node]);
-    cluster.start(node, allocation, 1);
-    cluster.exit(node, allocation, ExitCause::Exited(0));
-    cluster.job(JobCommand::Requeue { job, tasks: None });
+    cluster.report_started(node, allocation, 1);
+    cluster.report_exited(node, allocation, ExitCause::Exited(0));
+    cluster.apply_job_command(JobCommand::Requeue { job, tasks: None });
     let unstarted = cluster.state.allocations[allocation].chain.slice(1, 3);
     cluster.report(node, allocation, ReportKind::Recalled(unstarted));
-    assert_eq!(cluster.states(job), "0:Succeeded 1:Queued 2:Queued");
+    assert_eq!(cluster.task_states(job), "0:Succeeded 1:Queued 2:Queued");
 }

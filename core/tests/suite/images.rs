@@ -6,114 +6,119 @@ use yard_common::id::*;
 use yard_common::image::Digest;
 use yard_core::command::*;
 use yard_core::feature;
-use yard_core::job::JobPlan;
+use yard_core::job::CompiledJob;
 use yard_core::limits::{IMAGE_PINS_MAX, IMAGES_PRELOADED_MAX};
 use yard_core::state::SecretName;
 
-fn with_image(mut compiled: JobPlan) -> JobPlan {
-    compiled.shape.place.needs = Some(vec![capability::IMAGE.into()]);
+fn with_image(mut compiled: CompiledJob) -> CompiledJob {
+    compiled.shape.selector.required_capabilities = Some(vec![capability::IMAGE.into()]);
     compiled
 }
 
-fn join_capable(cluster: &mut Lab, name: &str) -> NodeId {
-    let node = cluster.join(name, 64, &[]);
-    cluster.enable(node, capability::IMAGE);
+fn join_with_image_support(cluster: &mut TestCluster, name: &str) -> NodeId {
+    let node = cluster.join_node(name, 64, &[]);
+    cluster.set_only_capability(node, capability::IMAGE);
     node
 }
 
 /// A node's command that pins the digest that consists of `digest_byte`.
-fn pin(node: NodeId, allocation: AllocationId, digest_byte: u8) -> Command {
+fn pin_command(node: NodeId, allocation: AllocationId, digest_byte: u8) -> Command {
     Command::Node(NodeCommand::PinImage { node, allocation, digest: Digest([digest_byte; 32]) })
 }
 
 #[test]
 fn all_nodes_of_a_gang_run_the_first_pinned_digest() {
-    let mut cluster = Lab::new();
+    let mut cluster = TestCluster::new();
     let [node_a, node_b, outside_node] =
-        ["a", "b", "c"].map(|name| join_capable(&mut cluster, name));
-    let job = cluster.submit(with_image(gang(2, 1)));
+        ["a", "b", "c"].map(|name| join_with_image_support(&mut cluster, name));
+    let job = cluster.submit(with_image(gang_of(2, 1)));
     let allocation = cluster.place(job, TaskRange::one(0), &[node_a, node_b]);
     assert_eq!(
-        (cluster.state.image_of(allocation), cluster.state.image_resolver(allocation)),
+        (cluster.state.image_digest(allocation), cluster.state.image_resolver(allocation)),
         (None, Some((allocation, node_a)))
     );
-    let rejection = cluster.refused(Actor::Node(outside_node), pin(outside_node, allocation, 9));
+    let rejection =
+        cluster.apply_refused(Actor::Node(outside_node), pin_command(outside_node, allocation, 9));
     assert_eq!(rejection, Rejection::NotFound(Object::Allocation(allocation)));
-    cluster.ok(Actor::Node(node_b), pin(node_b, allocation, 1));
-    cluster.ok(Actor::Node(node_a), pin(node_a, allocation, 2));
-    assert_eq!(cluster.state.image_of(allocation), Some(Digest([1; 32])));
+    cluster.apply_ok(Actor::Node(node_b), pin_command(node_b, allocation, 1));
+    cluster.apply_ok(Actor::Node(node_a), pin_command(node_a, allocation, 2));
+    assert_eq!(cluster.state.image_digest(allocation), Some(Digest([1; 32])));
 }
 
 #[test]
 fn tasks_of_an_array_resolve_the_tag_once_and_form_no_chains() {
-    let mut cluster = Lab::new();
-    let node = join_capable(&mut cluster, "a");
-    let compiled = with_image(array(3));
-    assert!(array(3).chains() && !compiled.chains());
+    let mut cluster = TestCluster::new();
+    let node = join_with_image_support(&mut cluster, "a");
+    let compiled = with_image(array_of(3));
+    assert!(array_of(3).can_chain() && !compiled.can_chain());
     let job = cluster.submit(compiled);
     let [first_allocation, second_allocation] =
         [0, 1].map(|task| cluster.place(job, TaskRange::one(task), &[node]));
     assert_eq!(cluster.state.image_resolver(second_allocation), Some((first_allocation, node)));
-    cluster.ok(Actor::Node(node), pin(node, first_allocation, 1));
+    cluster.apply_ok(Actor::Node(node), pin_command(node, first_allocation, 1));
     let third_allocation = cluster.place(job, TaskRange::one(2), &[node]);
     assert_eq!(
-        [second_allocation, third_allocation].map(|allocation| cluster.state.image_of(allocation)),
+        [second_allocation, third_allocation]
+            .map(|allocation| cluster.state.image_digest(allocation)),
         [Some(Digest([1; 32])); 2]
     );
 }
 
 #[test]
 fn each_attempt_has_its_own_pin_and_the_last_digests_are_kept() {
-    let mut cluster = Lab::new();
-    let node = join_capable(&mut cluster, "a");
-    let job = cluster.submit(with_image(single()));
+    let mut cluster = TestCluster::new();
+    let node = join_with_image_support(&mut cluster, "a");
+    let job = cluster.submit(with_image(single_task_job()));
     for attempt_index in 0..2 * (IMAGE_PINS_MAX as u8 + 1) {
         let allocation = cluster.place(job, TaskRange::one(0), &[node]);
-        assert_eq!(cluster.state.image_of(allocation), None);
+        assert_eq!(cluster.state.image_digest(allocation), None);
         let previous_digest =
             attempt_index.checked_sub(1).map(|previous_index| Digest([previous_index / 2; 32]));
-        assert_eq!(cluster.state.earlier_image_of(allocation), previous_digest);
+        assert_eq!(cluster.state.previous_image_digest(allocation), previous_digest);
         // The tag moves on every second attempt.
-        cluster.ok(Actor::Node(node), pin(node, allocation, attempt_index / 2));
-        assert_eq!(cluster.state.image_of(allocation), Some(Digest([attempt_index / 2; 32])));
-        cluster.start(node, allocation, 1);
-        cluster.job(JobCommand::Requeue { job, tasks: None });
-        cluster.exit(node, allocation, ExitCause::Requeued);
-        cluster.reap(node, allocation);
+        cluster.apply_ok(Actor::Node(node), pin_command(node, allocation, attempt_index / 2));
+        assert_eq!(cluster.state.image_digest(allocation), Some(Digest([attempt_index / 2; 32])));
+        cluster.report_started(node, allocation, 1);
+        cluster.apply_job_command(JobCommand::Requeue { job, tasks: None });
+        cluster.report_exited(node, allocation, ExitCause::Requeued);
+        cluster.report_reaped(node, allocation);
     }
     let job = &cluster.state.jobs[job];
-    assert_eq!(job.image.as_ref().unwrap().runs.len(), IMAGE_PINS_MAX);
-    assert_eq!(job.image_of(AttemptNumber(6)), Some(Digest([2; 32])));
+    assert_eq!(job.image_pins.as_ref().unwrap().digests.len(), IMAGE_PINS_MAX);
+    assert_eq!(job.image_digest(AttemptNumber(6)), Some(Digest([2; 32])));
 }
 
 #[test]
 fn a_job_gets_a_default_image_only_if_all_its_pools_agree() {
-    let mut cluster = Lab::new();
-    let admin = cluster.user();
+    let mut cluster = TestCluster::new();
+    let admin = cluster.admin_actor();
     let pool = cluster.pool;
     let queue = cluster.queue;
     let image_change =
-        |image: &str| PoolChange { image: Some(image.into()), ..PoolChange::default() };
-    let set_pool = |change| Command::Holder(Holder::SetPool(pool, change));
-    cluster.join("a", 1, &[]);
-    cluster.ok(admin, set_pool(image_change("a:1")));
+        |image: &str| PoolConfig { image: Some(image.into()), ..PoolConfig::default() };
+    let set_pool = |change| Command::Config(ConfigCommand::SetPool(pool, change));
+    cluster.join_node("a", 1, &[]);
+    cluster.apply_ok(admin, set_pool(image_change("a:1")));
     // A change from a client that predates images keeps the pool's image.
-    cluster.ok(admin, set_pool(PoolChange::default()));
+    cluster.apply_ok(admin, set_pool(PoolConfig::default()));
     assert_eq!(cluster.state.default_image(None, queue), Some("a:1"));
-    cluster.ok(admin, Command::Holder(Holder::AddPool("other".into(), image_change("b:1"))));
+    cluster.apply_ok(
+        admin,
+        Command::Config(ConfigCommand::AddPool("other".into(), image_change("b:1"))),
+    );
     assert_eq!(cluster.state.default_image(None, queue), None);
     assert_eq!(cluster.state.default_image(Some(pool), queue), Some("a:1"));
-    cluster.ok(admin, set_pool(image_change("")));
+    cluster.apply_ok(admin, set_pool(image_change("")));
     assert_eq!(cluster.state.default_image(Some(pool), queue), None);
 
     let preload =
-        |images: Vec<String>| PoolChange { preload: Some(images), ..PoolChange::default() };
+        |images: Vec<String>| PoolConfig { preload_images: Some(images), ..PoolConfig::default() };
     let too_many = preload(vec!["a".into(); IMAGES_PRELOADED_MAX + 1]);
     for change in
         [image_change("A B"), image_change("a.sqsh"), preload(vec!["/a.sqsh".into()]), too_many]
     {
         assert!(matches!(
-            cluster.refused(admin, set_pool(change)),
+            cluster.apply_refused(admin, set_pool(change)),
             Rejection::InvalidArgument { .. }
         ));
     }
@@ -121,24 +126,27 @@ fn a_job_gets_a_default_image_only_if_all_its_pools_agree() {
 
 #[test]
 fn registry_credentials_are_not_a_workspace_secret() {
-    let mut cluster = Lab::new();
-    let admin = cluster.user();
+    let mut cluster = TestCluster::new();
+    let admin = cluster.admin_actor();
     let host = "r.example:5000".to_string();
     let put_credentials =
-        Access::PutRegistryLogin { host: host.clone(), ciphertext: vec![1], version: 1 };
-    cluster.ok(admin, Command::Access(put_credentials));
-    let workspace = SecretName::CLUSTER;
+        AccessCommand::PutRegistryLogin { host: host.clone(), ciphertext: vec![1], version: 1 };
+    cluster.apply_ok(admin, Command::Access(put_credentials));
+    let workspace = SecretName::CLUSTER_WORKSPACE;
     let name = host.clone();
-    cluster.refused(admin, Command::Access(Access::DropSecret { workspace, name }));
-    assert_eq!(cluster.state.registry_logins().map(|(host, _)| host).collect::<Vec<_>>(), [&host]);
-    cluster.ok(admin, Command::Access(Access::DropRegistryLogin(host)));
-    assert_eq!(cluster.state.registry_logins().count(), 0);
+    cluster.apply_refused(admin, Command::Access(AccessCommand::DropSecret { workspace, name }));
+    assert_eq!(
+        cluster.state.registry_credentials().map(|(host, _)| host).collect::<Vec<_>>(),
+        [&host]
+    );
+    cluster.apply_ok(admin, Command::Access(AccessCommand::DropRegistryLogin(host)));
+    assert_eq!(cluster.state.registry_credentials().count(), 0);
 }
 
 #[test]
 fn a_job_with_an_image_requires_the_images_feature_level() {
-    let cluster = Lab::at_level(FeatureLevel(feature::IMAGES.0 - 1));
-    let compiled = with_image(single()).at_level(cluster.state.feature_level);
+    let cluster = TestCluster::at_level(FeatureLevel(feature::IMAGES.0 - 1));
+    let compiled = with_image(single_task_job()).restricted_to_level(cluster.state.feature_level);
     let submit = Command::Job(JobCommand::Submit(Box::new(cluster.submission(compiled))));
-    assert_eq!(requires(&submit), feature::IMAGES);
+    assert_eq!(required_level(&submit), feature::IMAGES);
 }

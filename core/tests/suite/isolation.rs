@@ -7,12 +7,12 @@ use yard_common::id::*;
 use yard_common::state::NodeState;
 use yard_core::command::*;
 use yard_core::feature;
-use yard_core::job::{Isolation, IsolationClass, JobPlan};
-use yard_core::lease::{FailureDetector, Verdict};
+use yard_core::job::{CompiledJob, Isolation, IsolationClass};
+use yard_core::lease::{DetectorVerdict, FailureDetector};
 use yard_core::lease::{LeaseVote, LossWait, Promise};
-use yard_core::limits::{FENCE_MS_MAX, FENCE_MS_MIN, TOLERANCE_MS};
-use yard_core::notice::{NoticeKind, NoticePlan};
-use yard_core::provision::{Capacity, Observation, Provisioning};
+use yard_core::limits::{FENCE_MS_MAX, FENCE_MS_MIN, TOLERANT_ISOLATION_GRACE_MS};
+use yard_core::notice::{NoticeKind, NoticeReport};
+use yard_core::provision::{Capacity, Observation, ProvisioningSettings};
 
 const FENCED: Isolation = Isolation { class: IsolationClass::Fenced, lease_ms: None };
 const STRICT: Isolation = Isolation { class: IsolationClass::Strict, lease_ms: None };
@@ -20,77 +20,89 @@ const STRICT: Isolation = Isolation { class: IsolationClass::Strict, lease_ms: N
 /// Three coordinators, nodes that are each other's arbiters, and a failure detector that runs twice
 /// a second.
 struct Fleet {
-    lab: Lab,
+    cluster: TestCluster,
     detector: FailureDetector,
     /// Nodes that send no heartbeats. The coordinators have promised not to renew their leases.
     unreachable: BTreeSet<NodeId>,
 }
 
 impl Fleet {
-    fn of(node_count: u32) -> Fleet {
-        Fleet::in_lab(Lab::new(), node_count)
+    fn with_nodes(node_count: u32) -> Fleet {
+        Fleet::in_cluster(TestCluster::new(), node_count)
     }
 
-    fn in_lab(mut cluster: Lab, node_count: u32) -> Fleet {
+    fn in_cluster(mut cluster: TestCluster, node_count: u32) -> Fleet {
         let voters = [1, 2, 3].map(MemberId).into();
-        cluster.ok(Actor::Leader, Command::Cluster(Cluster::Members { voters, joint: None }));
+        cluster.apply_ok(
+            Actor::Leader,
+            Command::Cluster(ClusterCommand::SetVoters { voters, next_voters: None }),
+        );
         let mut fleet =
-            Fleet { lab: cluster, detector: FailureDetector::default(), unreachable: [].into() };
-        fleet.grow(node_count);
+            Fleet { cluster, detector: FailureDetector::default(), unreachable: [].into() };
+        fleet.add_nodes(node_count);
         fleet.run_for(2_000);
         fleet
     }
 
     /// Adds nodes that can act as arbiters.
-    fn grow(&mut self, node_count: u32) {
+    fn add_nodes(&mut self, node_count: u32) {
         for _ in 0..node_count {
-            let node = self.lab.join(&format!("n{}", self.lab.state.nodes.len()), 4, &[]);
+            let node =
+                self.cluster.join_node(&format!("n{}", self.cluster.state.nodes.len()), 4, &[]);
             // The detail of `GANG` is the port on which the agent accepts its peers.
             let capabilities = [(capability::FENCING, ""), (capability::GANG, "7101")];
             let to_capability = |(name, details): (&str, &str)| Capability {
                 name: name.into(),
-                found: details.into(),
-                lacks: None,
+                details: details.into(),
+                unavailable_reason: None,
             };
-            let old_inventory = (*self.lab.state.nodes[node].facts).clone();
+            let old_inventory = (*self.cluster.state.nodes[node].inventory).clone();
             let inventory = Inventory {
                 capabilities: Some(capabilities.map(to_capability).into()),
                 ..old_inventory
             };
-            self.lab.ok(Actor::Node(node), Command::Node(NodeCommand::Update { node, inventory }));
+            self.cluster.apply_ok(
+                Actor::Node(node),
+                Command::Node(NodeCommand::UpdateInventory { node, inventory }),
+            );
         }
     }
 
     /// Orders and boots spot machines. Their nodes get the next node ids.
-    fn order(&mut self, count: u64) -> Vec<MachineId> {
-        let provider = self.lab.add_provider("cloud");
-        let settings =
-            Provisioning { capacity: Capacity::Spot, ..machines::provisioning(provider) };
-        let pool = self.lab.add_managed_pool("spot", settings);
-        let machine_ids = self.lab.order_machines(pool, count);
+    fn add_spot_machines(&mut self, count: u64) -> Vec<MachineId> {
+        let provider = self.cluster.add_provider("cloud");
+        let settings = ProvisioningSettings {
+            capacity_type: Capacity::Spot,
+            ..machines::default_provisioning(provider)
+        };
+        let pool = self.cluster.add_managed_pool("spot", settings);
+        let machine_ids = self.cluster.order_machines(pool, count);
         for machine_id in &machine_ids {
-            self.lab.boot_machine(*machine_id, 0);
+            self.cluster.boot_machine(*machine_id, 0);
         }
         self.run_for(2_000);
         machine_ids
     }
 
     /// Drains an idle node and immediately shuts it down, which grants it a maintenance window.
-    fn shut_down(&mut self, node: u32) {
+    fn drain_and_shut_down(&mut self, node: u32) {
         let node = NodeId(node);
-        let drain_plan = DrainPlan { in_ms: 0, deadline_ms: None, reason: String::new() };
-        self.lab.ok(self.lab.user(), Command::Node(NodeCommand::Drain { node, plan: drain_plan }));
-        let shutdown = NodeCommand::GoesDown { node, for_ms: 120_000 };
-        self.lab.ok(Actor::Node(node), Command::Node(shutdown));
+        let drain_plan = DrainSchedule { delay_ms: 0, grace_ms: None, reason: String::new() };
+        self.cluster.apply_ok(
+            self.cluster.admin_actor(),
+            Command::Node(NodeCommand::Drain { node, schedule: drain_plan }),
+        );
+        let shutdown = NodeCommand::ShuttingDown { node, duration_ms: 120_000 };
+        self.cluster.apply_ok(Actor::Node(node), Command::Node(shutdown));
         self.unreachable.insert(node);
     }
 
     /// Starts a job on each of the nodes, and makes them unreachable.
-    fn partition(&mut self, nodes: &[u32], isolation: Isolation) {
+    fn partition_with_jobs(&mut self, nodes: &[u32], isolation: Isolation) {
         for node in nodes.iter().copied().map(NodeId) {
-            let job = self.lab.submit(JobPlan { isolation, ..single() });
-            let allocation = self.lab.place(job, TaskRange::one(0), &[node]);
-            self.lab.start(node, allocation, 1);
+            let job = self.cluster.submit(CompiledJob { isolation, ..single_task_job() });
+            let allocation = self.cluster.place(job, TaskRange::one(0), &[node]);
+            self.cluster.report_started(node, allocation, 1);
             self.unreachable.insert(node);
         }
     }
@@ -99,29 +111,33 @@ impl Fleet {
     /// and lets the reachable arbiters confirm the promises that it requests from them.
     fn run_for(&mut self, duration_ms: u64) {
         for _ in 0..duration_ms / 500 {
-            self.lab.wait(500);
-            let Verdict { commands, given_up: arbiter_requests, roll: new_arbiter_set, .. } =
-                self.sweep();
+            self.cluster.advance_time(500);
+            let DetectorVerdict {
+                commands,
+                arbiter_requests,
+                next_arbiter_set: new_arbiter_set,
+                ..
+            } = self.run_failure_detector();
             let commands = commands.into_iter().map(Command::Node);
             for command in commands.chain(new_arbiter_set.map(Command::Cluster)) {
-                self.lab.ok(Actor::Leader, command);
+                self.cluster.apply_ok(Actor::Leader, command);
             }
-            let state = &self.lab.state;
+            let state = &self.cluster.state;
             for (id, _) in state.nodes.iter().filter(|(id, _)| !self.unreachable.contains(id)) {
                 let terms = state
-                    .terms(id, arbiter_requests.get(&id).cloned().unwrap_or_default())
+                    .arbiter_terms(id, arbiter_requests.get(&id).cloned().unwrap_or_default())
                     .unwrap();
-                self.detector.on_receipt(id, terms.receipt(&terms));
+                self.detector.on_terms_ack(id, terms.acknowledgment(&terms));
             }
         }
     }
 
     /// Gives the failure detector the heartbeat ages and promises of all three coordinators, and
     /// returns its decisions.
-    fn sweep(&mut self) -> Verdict {
-        let state = &self.lab.state;
-        let now_ms = self.lab.now_ms;
-        self.detector.prepare(state);
+    fn run_failure_detector(&mut self) -> DetectorVerdict {
+        let state = &self.cluster.state;
+        let now_ms = self.cluster.now_ms;
+        self.detector.sync_with_state(state);
         // The heartbeats of unreachable nodes are older than the lease of 3 s.
         let heartbeat_age = |id| (id, if self.unreachable.contains(&id) { 3_300 } else { 0 });
         let heartbeat_ages_ms: Vec<_> =
@@ -133,172 +149,193 @@ impl Fleet {
                 LeaseVote::Promised(Promise { member, node, lease, membership })
             };
             let votes: Vec<LeaseVote> = self.unreachable.iter().map(promise).collect();
-            self.detector.count(member, &heartbeat_ages_ms, &votes, now_ms);
+            self.detector.record_reply(member, &heartbeat_ages_ms, &votes, now_ms);
         }
-        self.detector.judge(state, |_| None, now_ms)
+        self.detector.evaluate(state, |_| None, now_ms)
     }
 
-    fn lost(&self) -> Vec<u32> {
-        let nodes = self.lab.state.nodes.iter();
+    fn lost_nodes(&self) -> Vec<u32> {
+        let nodes = self.cluster.state.nodes.iter();
         nodes.filter(|(_, node)| node.state == NodeState::Lost).map(|(id, _)| id.0).collect()
     }
 
     fn loss_wait(&self, node: u32) -> Option<LossWait> {
-        self.lab.state.loss_wait(NodeId(node))
+        self.cluster.state.loss_wait(NodeId(node))
     }
 
-    fn set_pool(&mut self, settings: PoolChange) {
-        self.lab.ok(self.lab.user(), Command::Holder(Holder::SetPool(self.lab.pool, settings)));
+    fn set_pool_settings(&mut self, settings: PoolConfig) {
+        self.cluster.apply_ok(
+            self.cluster.admin_actor(),
+            Command::Config(ConfigCommand::SetPool(self.cluster.pool, settings)),
+        );
     }
 }
 
 #[test]
 fn half_of_a_fleet_is_marked_lost_once_the_other_half_has_promised() {
-    let mut fleet = Fleet::of(4);
-    fleet.partition(&[0, 1], FENCED);
+    let mut fleet = Fleet::with_nodes(4);
+    fleet.partition_with_jobs(&[0, 1], FENCED);
     fleet.run_for(500);
     assert_eq!(
-        (fleet.lost(), fleet.loss_wait(0)),
+        (fleet.lost_nodes(), fleet.loss_wait(0)),
         (vec![], Some(LossWait::Lease { lease_ms: 3_000 }))
     );
     fleet.run_for(500);
-    assert_eq!(fleet.lost(), [0, 1]);
+    assert_eq!(fleet.lost_nodes(), [0, 1]);
     // The fleet now consists of the two surviving nodes, so one node is half of it.
     fleet.run_for(2_000);
-    fleet.partition(&[2], FENCED);
+    fleet.partition_with_jobs(&[2], FENCED);
     fleet.run_for(1_000);
-    assert_eq!(fleet.lost(), [0, 1, 2]);
+    assert_eq!(fleet.lost_nodes(), [0, 1, 2]);
 }
 
 #[test]
 fn losing_most_of_a_fleet_needs_confirmation_even_if_new_nodes_join() {
-    let mut fleet = Fleet::of(5);
-    fleet.partition(&[0, 1, 2], FENCED);
-    fleet.grow(20);
+    let mut fleet = Fleet::with_nodes(5);
+    fleet.partition_with_jobs(&[0, 1, 2], FENCED);
+    fleet.add_nodes(20);
     fleet.run_for(120_000);
-    assert_eq!((fleet.lost(), fleet.loss_wait(2)), (vec![], Some(LossWait::Confirmation)));
-    let old_lease = fleet.lab.state.nodes[NodeId(2)].lease;
-    fleet.lab.ok(fleet.lab.user(), Command::Node(NodeCommand::ConfirmDead(NodeId(2))));
-    assert_eq!(fleet.lab.states(JobId(2)), "0:Queued");
-    assert!(fleet.lab.state.nodes[NodeId(2)].lease > old_lease, "the old lease is invalid");
+    assert_eq!(
+        (fleet.lost_nodes(), fleet.loss_wait(2)),
+        (vec![], Some(LossWait::PowerOffConfirmation))
+    );
+    let old_lease = fleet.cluster.state.nodes[NodeId(2)].lease;
+    fleet
+        .cluster
+        .apply_ok(fleet.cluster.admin_actor(), Command::Node(NodeCommand::ConfirmDead(NodeId(2))));
+    assert_eq!(fleet.cluster.task_states(JobId(2)), "0:Queued");
+    assert!(fleet.cluster.state.nodes[NodeId(2)].lease > old_lease, "the old lease is invalid");
 }
 
 #[test]
 fn most_of_a_fleet_is_marked_lost_at_the_announced_reclaim_time() {
-    let mut fleet = Fleet::of(5);
-    fleet.partition(&[0, 1, 2, 3], FENCED);
+    let mut fleet = Fleet::with_nodes(5);
+    fleet.partition_with_jobs(&[0, 1, 2, 3], FENCED);
     for node in [0, 1, 2].map(NodeId) {
         let kind = NoticeKind::Gone;
         let name = "Preempt".into();
-        let notice = Some(NoticePlan { kind, name, in_ms: 30_000, lead_ms: 60_000 });
-        fleet.lab.ok(Actor::Node(node), Command::Node(NodeCommand::Notice { node, plan: notice }));
+        let notice = Some(NoticeReport { kind, name, starts_in_ms: 30_000, drain_lead_ms: 60_000 });
+        fleet
+            .cluster
+            .apply_ok(Actor::Node(node), Command::Node(NodeCommand::SetNotice { node, notice }));
     }
     fleet.run_for(29_000);
-    assert_eq!(fleet.lost(), Vec::<u32>::new());
+    assert_eq!(fleet.lost_nodes(), Vec::<u32>::new());
     fleet.run_for(1_000);
-    assert_eq!(fleet.lost(), [0, 1, 2]);
-    assert_eq!(fleet.lab.states(JobId(2)), "0:Queued");
+    assert_eq!(fleet.lost_nodes(), [0, 1, 2]);
+    assert_eq!(fleet.cluster.task_states(JobId(2)), "0:Queued");
 }
 
 #[test]
 fn strict_jobs_and_idle_nodes_bypass_arbiters_and_the_eviction_limit() {
-    let mut fleet = Fleet::of(5);
-    fleet.partition(&[0, 1, 2], STRICT);
+    let mut fleet = Fleet::with_nodes(5);
+    fleet.partition_with_jobs(&[0, 1, 2], STRICT);
     fleet.unreachable.insert(NodeId(3));
     fleet.run_for(500);
-    assert_eq!(fleet.lost(), [0, 1, 2, 3]);
+    assert_eq!(fleet.lost_nodes(), [0, 1, 2, 3]);
 }
 
 #[test]
 fn the_only_node_of_a_fleet_is_marked_lost() {
-    let mut fleet = Fleet::of(1);
-    fleet.partition(&[0], FENCED);
+    let mut fleet = Fleet::with_nodes(1);
+    fleet.partition_with_jobs(&[0], FENCED);
     fleet.run_for(500);
-    assert_eq!(fleet.lost(), [0]);
+    assert_eq!(fleet.lost_nodes(), [0]);
 }
 
 #[test]
 fn the_eviction_limit_applies_until_the_fence_time_has_passed() {
-    let mut fleet = Fleet::of(12);
-    fleet.set_pool(PoolChange { fence_ms: Some(20_000), ..PoolChange::default() });
-    fleet.partition(&[0, 1, 2, 3, 4], FENCED);
+    let mut fleet = Fleet::with_nodes(12);
+    fleet.set_pool_settings(PoolConfig { fence_ms: Some(20_000), ..PoolConfig::default() });
+    fleet.partition_with_jobs(&[0, 1, 2, 3, 4], FENCED);
     fleet.run_for(15_000);
-    let rate_limited = LossWait::EvictionLimit { every_ms: 10_000 };
-    assert_eq!((fleet.lost(), fleet.loss_wait(4)), (vec![0, 1], Some(rate_limited)));
+    let rate_limited = LossWait::EvictionLimit { interval_ms: 10_000 };
+    assert_eq!((fleet.lost_nodes(), fleet.loss_wait(4)), (vec![0, 1], Some(rate_limited)));
     fleet.run_for(6_000);
-    assert_eq!(fleet.lost(), [0, 1, 2, 3, 4]);
+    assert_eq!(fleet.lost_nodes(), [0, 1, 2, 3, 4]);
 }
 
 #[test]
-fn after_a_partition_the_first_node_to_return_does_not_immediately_outvote_the_rest() {
-    let mut fleet = Fleet::of(5);
-    fleet.partition(&[0, 1, 2], FENCED);
+fn the_first_node_back_from_a_partition_does_not_get_the_others_marked_lost_immediately() {
+    let mut fleet = Fleet::with_nodes(5);
+    fleet.partition_with_jobs(&[0, 1, 2], FENCED);
     fleet.run_for(600_000);
     fleet.unreachable.remove(&NodeId(0));
     fleet.run_for(9_000);
     fleet.unreachable.remove(&NodeId(1));
     fleet.run_for(2_000);
-    assert_eq!(fleet.lost(), [2]);
+    assert_eq!(fleet.lost_nodes(), [2]);
 }
 
 #[test]
 fn a_longer_job_lease_is_sent_to_the_node_and_delays_its_loss() {
-    let mut fleet = Fleet::of(3);
-    fleet.partition(&[0], Isolation { lease_ms: Some(30_000), ..STRICT });
-    let desired = fleet.lab.state.desired(NodeId(0)).unwrap();
+    let mut fleet = Fleet::with_nodes(3);
+    fleet.partition_with_jobs(&[0], Isolation { lease_ms: Some(30_000), ..STRICT });
+    let desired = fleet.cluster.state.desired_set(NodeId(0)).unwrap();
     assert_eq!(desired.assignments[0].lease_extra_ms, Some(27_000));
     fleet.run_for(29_000);
     assert_eq!(
-        (fleet.lost(), fleet.loss_wait(0)),
+        (fleet.lost_nodes(), fleet.loss_wait(0)),
         (vec![], Some(LossWait::Lease { lease_ms: 30_000 }))
     );
     fleet.run_for(1_500);
-    assert_eq!(fleet.lost(), [0]);
+    assert_eq!(fleet.lost_nodes(), [0]);
 }
 
 #[test]
 fn the_tolerance_period_restarts_at_each_loss() {
-    let mut fleet = Fleet::of(3);
-    fleet.partition(&[0], Isolation { class: IsolationClass::Tolerant, lease_ms: None });
-    let cluster = &mut fleet.lab;
+    let mut fleet = Fleet::with_nodes(3);
+    fleet.partition_with_jobs(&[0], Isolation { class: IsolationClass::Tolerant, lease_ms: None });
+    let cluster = &mut fleet.cluster;
     let node = NodeId(0);
-    cluster.lose(node);
-    assert_eq!(cluster.state.loss_wait(node), Some(LossWait::Tolerance));
-    cluster.bring_back(node);
-    cluster.wait(TOLERANCE_MS - 1_000);
-    cluster.lose(node);
-    cluster.wait(TOLERANCE_MS - 1);
-    assert_eq!(cluster.states(JobId(0)), "0:Running");
-    cluster.wait(1);
-    assert_eq!(cluster.states(JobId(0)), "0:Queued");
+    cluster.mark_lost(node);
+    assert_eq!(cluster.state.loss_wait(node), Some(LossWait::NodeReturn));
+    cluster.mark_reachable(node);
+    cluster.advance_time(TOLERANT_ISOLATION_GRACE_MS - 1_000);
+    cluster.mark_lost(node);
+    cluster.advance_time(TOLERANT_ISOLATION_GRACE_MS - 1);
+    assert_eq!(cluster.task_states(JobId(0)), "0:Running");
+    cluster.advance_time(1);
+    assert_eq!(cluster.task_states(JobId(0)), "0:Queued");
 }
 
 #[test]
 fn a_pool_sets_the_fence_time_and_the_default_isolation() {
-    let mut fleet = Fleet::of(1);
+    let mut fleet = Fleet::with_nodes(1);
     let partition_survival_ms = |fleet: &Fleet, isolation| {
-        fleet.lab.state.cut_off_ms(&JobPlan { isolation, ..single() }, fleet.lab.queue)
+        fleet.cluster.state.partition_survival_ms(
+            &CompiledJob { isolation, ..single_task_job() },
+            fleet.cluster.queue,
+        )
     };
     assert_eq!(
         [FENCED, STRICT].map(|isolation| partition_survival_ms(&fleet, isolation)),
         [60_000, 3_000]
     );
     let strict = Some(IsolationClass::Strict);
-    fleet.set_pool(PoolChange { fence_ms: Some(10_000), isolation: strict, ..Default::default() });
+    fleet.set_pool_settings(PoolConfig {
+        fence_ms: Some(10_000),
+        isolation: strict,
+        ..Default::default()
+    });
     // A change from a client that predates both settings keeps them.
-    fleet.set_pool(PoolChange::default());
+    fleet.set_pool_settings(PoolConfig::default());
     assert_eq!(partition_survival_ms(&fleet, FENCED), 10_000);
-    let state = &fleet.lab.state;
-    let queue = fleet.lab.queue;
+    let state = &fleet.cluster.state;
+    let queue = fleet.cluster.queue;
     assert_eq!(state.default_isolation(None, queue), IsolationClass::Strict);
-    fleet.set_pool(PoolChange { lease_ms: 30_000, fence_ms: Some(0), ..PoolChange::default() });
+    fleet.set_pool_settings(PoolConfig {
+        lease_ms: 30_000,
+        fence_ms: Some(0),
+        ..PoolConfig::default()
+    });
     assert_eq!(partition_survival_ms(&fleet, FENCED), 90_000, "arbiters need time after the lease");
 
-    let mut cluster = fleet.lab;
+    let mut cluster = fleet.cluster;
     let default_pool = Some(PoolId(0));
-    cluster.ok(
-        cluster.user(),
-        Command::Holder(Holder::AddPool("other".into(), PoolChange::default())),
+    cluster.apply_ok(
+        cluster.admin_actor(),
+        Command::Config(ConfigCommand::AddPool("other".into(), PoolConfig::default())),
     );
     let classes = [None, default_pool].map(|pool| cluster.state.default_isolation(pool, queue));
     assert_eq!(classes, [IsolationClass::Fenced, IsolationClass::Strict]);
@@ -310,10 +347,10 @@ fn a_pool_sets_the_fence_time_and_the_default_isolation() {
     );
     for fence_ms in [FENCE_MS_MIN - 1, FENCE_MS_MAX + 1].map(Some) {
         let set_pool =
-            Holder::SetPool(cluster.pool, PoolChange { fence_ms, ..PoolChange::default() });
+            ConfigCommand::SetPool(cluster.pool, PoolConfig { fence_ms, ..PoolConfig::default() });
         assert!(
             cluster
-                .refused(cluster.user(), Command::Holder(set_pool))
+                .apply_refused(cluster.admin_actor(), Command::Config(set_pool))
                 .to_string()
                 .contains("fence_ms")
         );
@@ -322,62 +359,71 @@ fn a_pool_sets_the_fence_time_and_the_default_isolation() {
 
 #[test]
 fn a_repeated_arbiter_set_proposal_is_stale() {
-    let mut cluster = Fleet::of(2).lab;
-    let proposal = Command::Cluster(Cluster::CallRoll { after: cluster.state.rolls.number });
-    cluster.ok(Actor::Leader, proposal.clone());
-    assert_eq!(cluster.refused(Actor::Leader, proposal), Rejection::Stale(Object::Cluster));
+    let mut cluster = Fleet::with_nodes(2).cluster;
+    let proposal = Command::Cluster(ClusterCommand::RotateArbiters {
+        persisted_set_number: cluster.state.rolls.number,
+    });
+    cluster.apply_ok(Actor::Leader, proposal.clone());
+    assert_eq!(cluster.apply_refused(Actor::Leader, proposal), Rejection::Stale(Object::Cluster));
 }
 
 #[test]
 fn a_drained_node_that_is_shut_down_does_not_delay_failover() {
     for (level, expected_lost) in [(feature::RESULTS, &[][..]), (feature::PROVISIONING, &[2])] {
-        let mut fleet = Fleet::in_lab(Lab::at_level(level), 3);
-        fleet.shut_down(0);
+        let mut fleet = Fleet::in_cluster(TestCluster::at_level(level), 3);
+        fleet.drain_and_shut_down(0);
         fleet.run_for(2_000);
-        fleet.partition(&[2], FENCED);
+        fleet.partition_with_jobs(&[2], FENCED);
         fleet.run_for(1_000);
-        assert_eq!(fleet.lost(), expected_lost, "at level {level}");
+        assert_eq!(fleet.lost_nodes(), expected_lost, "at level {level}");
     }
 }
 
 #[test]
 fn a_node_that_is_undrained_is_an_arbiter_again() {
-    let mut fleet = Fleet::of(3);
-    fleet.shut_down(0);
+    let mut fleet = Fleet::with_nodes(3);
+    fleet.drain_and_shut_down(0);
     fleet.run_for(2_000);
-    assert!(!fleet.lab.state.rolls.names(NodeId(0)));
+    assert!(!fleet.cluster.state.rolls.includes(NodeId(0)));
     fleet.unreachable.clear();
-    fleet.lab.ok(fleet.lab.user(), Command::Node(NodeCommand::Undrain(NodeId(0))));
+    fleet
+        .cluster
+        .apply_ok(fleet.cluster.admin_actor(), Command::Node(NodeCommand::Undrain(NodeId(0))));
     fleet.run_for(2_000);
-    assert_eq!(*fleet.lab.state.rolls.before, [0, 1, 2].map(NodeId));
+    assert_eq!(*fleet.cluster.state.rolls.previous, [0, 1, 2].map(NodeId));
 }
 
 #[test]
 fn drained_nodes_do_not_count_toward_the_eviction_limit() {
-    let mut fleet = Fleet::of(8);
-    (0..3).for_each(|node| fleet.shut_down(node));
+    let mut fleet = Fleet::with_nodes(8);
+    (0..3).for_each(|node| fleet.drain_and_shut_down(node));
     fleet.run_for(2_000);
-    fleet.partition(&[3, 4], FENCED);
+    fleet.partition_with_jobs(&[3, 4], FENCED);
     fleet.run_for(1_000);
-    assert_eq!(fleet.lost(), [3, 4]);
+    assert_eq!(fleet.lost_nodes(), [3, 4]);
 }
 
 #[test]
-fn a_reclaim_of_most_nodes_leaves_no_other_waiting_for_an_operator() {
-    let mut fleet = Fleet::of(2);
-    let machine_ids = fleet.order(5);
+fn a_failed_node_needs_no_confirmation_once_the_reclaimed_majority_is_deleted() {
+    let mut fleet = Fleet::with_nodes(2);
+    let machine_ids = fleet.add_spot_machines(5);
     // A node that was installed by hand fails at the same moment.
-    fleet.partition(&[0, 2, 3, 4, 5, 6], FENCED);
+    fleet.partition_with_jobs(&[0, 2, 3, 4, 5, 6], FENCED);
     fleet.run_for(5_000);
-    assert_eq!((fleet.lost(), fleet.loss_wait(0)), (vec![], Some(LossWait::Confirmation)));
+    assert_eq!(
+        (fleet.lost_nodes(), fleet.loss_wait(0)),
+        (vec![], Some(LossWait::PowerOffConfirmation))
+    );
     for machine_id in machine_ids {
-        fleet.lab.observe(machine_id, |machine| Observation::Stopped { machine, reclaimed: true });
-        fleet.lab.observe(machine_id, Observation::Deleted);
+        fleet
+            .cluster
+            .observe(machine_id, |machine| Observation::Stopped { machine, reclaimed: true });
+        fleet.cluster.observe(machine_id, Observation::Deleted);
     }
-    assert_eq!(fleet.lab.states(JobId(5)), "0:Queued");
+    assert_eq!(fleet.cluster.task_states(JobId(5)), "0:Queued");
     fleet.unreachable = [NodeId(0)].into();
     fleet.run_for(11_000);
-    assert_eq!(fleet.lost(), [0]);
+    assert_eq!(fleet.lost_nodes(), [0]);
     fleet.run_for(2_000);
-    assert_eq!(fleet.lab.state.rolls.deleted, None);
+    assert_eq!(fleet.cluster.state.rolls.deleted, None);
 }

@@ -10,10 +10,10 @@
 use std::path::{Path, PathBuf};
 use yard_common::Amounts;
 use yard_common::spec::JobSpec;
-use yard_core::compile::{self, Context};
+use yard_core::compile::{self, CompileContext};
 use yard_core::launch::{
-    Gang, GangNode, LAUNCHERS, LaunchSpec, Network, Program, Route, Sources, Starter, Starts,
-    Variable, Word, Wrapper, compile,
+    Argument, DataSources, Gang, GangNode, LAUNCHERS, LaunchSpec, Network, Program, Route,
+    StartMode, StarterProgram, Variable, Wrapper, compile,
 };
 
 const SEPARATOR: &str = "----\n";
@@ -29,11 +29,11 @@ fn golden_files() -> Vec<PathBuf> {
 }
 
 /// The nodes of a job's gang at its minimum size.
-fn gang(spec: &JobSpec) -> Vec<GangNode<'static>> {
-    let compiled = compile::compile(spec, &Context::NONE);
+fn gang_nodes(spec: &JobSpec) -> Vec<GangNode<'static>> {
+    let compiled = compile::compile(spec, &CompileContext::EMPTY);
     let nodes_of_group = |(group_index, group): (usize, &yard_core::job::Group)| {
         let group_index = u8::try_from(group_index).unwrap();
-        let node = GangNode { group: group_index, address: "", ranks: group.ranks_per_node };
+        let node = GangNode { group_index, address: "", rank_count: group.ranks_per_node };
         std::iter::repeat_n(node, group.nodes_min as usize)
     };
     let nodes = compiled.shape.groups.iter().enumerate().flat_map(nodes_of_group);
@@ -43,18 +43,18 @@ fn gang(spec: &JobSpec) -> Vec<GangNode<'static>> {
 /// Renders the launch specs of a job, omitting the lines in `default_settings`.
 fn render_job(yaml: &str, default_settings: &[String]) -> String {
     let spec = JobSpec::from_yaml(yaml).unwrap_or_else(|problems| panic!("{problems}\n{yaml}"));
-    let nodes = gang(&spec);
+    let nodes = gang_nodes(&spec);
     let amounts = Amounts { cpu_milli: 8_000, ..Amounts::ZERO };
     let route_to = |node: &GangNode<'_>| Route {
         address: node.address.into(),
         interface: Some("eth1".into()),
-        rdma: None,
+        rdma_device: None,
     };
     let subnet = Some("10.0.0.0/24".into());
     let network = Network { subnet, routes: nodes.iter().map(route_to).collect() };
     let compile_for_node = |node_index| {
         let gang = Gang { network: Some(&network), ..Gang::new(&nodes, node_index, amounts) };
-        compile(&spec, &gang, &Sources::NONE).unwrap()
+        compile(&spec, &gang, &DataSources::NONE).unwrap()
     };
     let specs_by_node: Vec<(usize, LaunchSpec)> =
         (0..nodes.len()).map(|node_index| (node_index, compile_for_node(node_index))).collect();
@@ -78,11 +78,11 @@ fn render_job(yaml: &str, default_settings: &[String]) -> String {
 fn render_spec(launch: &LaunchSpec) -> (String, Vec<String>) {
     let LaunchSpec {
         // `render_processes` renders these.
-        starts: _,
+        start_mode: _,
         program: _,
         prepare: _,
         wrappers: _,
-        variables: _,
+        launcher_variables: _,
         env: _,
         // The settings.
         workdir,
@@ -90,21 +90,21 @@ fn render_spec(launch: &LaunchSpec) -> (String, Vec<String>) {
         limits,
         stop,
         checkpoint,
-        output: logs,
-        gpus: gpu_view,
+        logs,
+        gpu_view,
         port,
-        expected: expected_exits,
-        silence_ms: stall_threshold_ms,
-        shell: exec_shell,
-        preflight: has_preflight_check,
+        expected_exits,
+        stall_threshold_ms,
+        exec_shell,
+        has_preflight_check,
         code,
-        packages: packages_file,
-        python: python_options,
+        packages_file,
+        python_options,
         mounts,
         inputs,
         outputs,
         secrets,
-        prepare_ms: prepare_timeout_ms,
+        prepare_timeout_ms,
         // These come from the job, and are the same for all launchers.
         locality: _,
         image: _,
@@ -145,7 +145,7 @@ fn render_spec(launch: &LaunchSpec) -> (String, Vec<String>) {
 
 /// Renders how the processes are started, their programs and their environment.
 fn render_processes(launch: &LaunchSpec) -> String {
-    let mut text = render_starts(&launch.starts);
+    let mut text = render_starts(&launch.start_mode);
     text += &format!("  program\n{}", render_program(&launch.program));
     if let Some(prepare) = &launch.prepare {
         let program = render_program(&prepare.program);
@@ -155,16 +155,16 @@ fn render_processes(launch: &LaunchSpec) -> String {
         let lines: String = script.lines().map(|line| format!("    {line}\n")).collect();
         text += &format!("  wrapper {name}\n{lines}");
     }
-    text += &render_variables("variables", &launch.variables);
+    text += &render_variables("variables", &launch.launcher_variables);
     text += &render_variables("env", &launch.env);
     text
 }
 
-fn render_starts(start_mode: &Starts) -> String {
+fn render_starts(start_mode: &StartMode) -> String {
     match start_mode {
-        Starts::Ranks | Starts::FirstRank => format!("  starts {start_mode:?}\n"),
-        Starts::Program(Starter { words: arguments, variables, mpi }) => {
-            let arguments = render_words(arguments);
+        StartMode::Ranks | StartMode::FirstRank => format!("  starts {start_mode:?}\n"),
+        StartMode::Program(StarterProgram { arguments, variables, mpi }) => {
+            let arguments = render_arguments(arguments);
             let variables = render_variables("with", variables);
             format!("  starts a program\n{arguments}{variables}  {mpi:?}\n")
         }
@@ -174,12 +174,12 @@ fn render_starts(start_mode: &Starts) -> String {
 fn render_program(program: &Program) -> String {
     let script = program.script.as_ref();
     let script = script.map(|script| {
-        format!("    {:?} .{}: {:?}\n", script.reader, script.extension, script.text)
+        format!("    {:?} .{}: {:?}\n", script.interpreter_kind, script.extension, script.text)
     });
-    render_words(&program.words) + &script.unwrap_or_default()
+    render_arguments(&program.arguments) + &script.unwrap_or_default()
 }
 
-fn render_words(arguments: &[Word]) -> String {
+fn render_arguments(arguments: &[Argument]) -> String {
     arguments.iter().map(|argument| format!("    {argument:?}\n")).collect()
 }
 
@@ -194,9 +194,10 @@ fn render_variables(heading: &str, variables: &[Variable]) -> String {
 fn launch_specs_match_the_golden_files() {
     let should_update = std::env::var_os("UPDATE").is_some();
     let plain_job = JobSpec::from_yaml("command: a").unwrap();
-    let nodes = [GangNode { group: 0, address: "a", ranks: 1 }];
+    let nodes = [GangNode { group_index: 0, address: "a", rank_count: 1 }];
     let gang = Gang::new(&nodes, 0, Amounts::ZERO);
-    let (_, default_settings) = render_spec(&compile(&plain_job, &gang, &Sources::NONE).unwrap());
+    let (_, default_settings) =
+        render_spec(&compile(&plain_job, &gang, &DataSources::NONE).unwrap());
     for path in golden_files() {
         let default_settings =
             if path.ends_with("plain.txt") { &[][..] } else { &default_settings };

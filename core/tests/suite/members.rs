@@ -10,51 +10,56 @@ use yard_core::command::*;
 use yard_core::feature;
 use yard_core::state::State;
 
-const SECRET: [u8; 32] = [3; 32];
-const KEY: [u8; 32] = [4; 32];
+const SECRET_SHA256: [u8; 32] = [3; 32];
+const KEY_SHA256: [u8; 32] = [4; 32];
 const TOKEN_LIFETIME_MS: u64 = 60_000;
 
-fn ids(numbers: &[u64]) -> BTreeSet<MemberId> {
+fn member_ids(numbers: &[u64]) -> BTreeSet<MemberId> {
     numbers.iter().copied().map(MemberId).collect()
 }
 
 /// Commits a Raft membership. With `next_voters`, it is a joint one.
-fn commit_membership(cluster: &mut Lab, voters: &[u64], next_voters: Option<&[u64]>) {
-    let next_voters = next_voters.map(ids);
-    cluster.ok(
+fn commit_membership(cluster: &mut TestCluster, voters: &[u64], next_voters: Option<&[u64]>) {
+    let next_voters = next_voters.map(member_ids);
+    cluster.apply_ok(
         Actor::Leader,
-        Command::Cluster(Cluster::Members { voters: ids(voters), joint: next_voters }),
+        Command::Cluster(ClusterCommand::SetVoters { voters: member_ids(voters), next_voters }),
     );
 }
 
-fn lab() -> Lab {
-    let mut cluster = Lab::new();
+fn cluster_with_one_voter() -> TestCluster {
+    let mut cluster = TestCluster::new();
     commit_membership(&mut cluster, &[1], None);
     cluster
 }
 
 /// Creates a join token for a coordinator, whose id is `number`.
-fn add_token(cluster: &mut Lab, token_number: u128) -> TokenId {
+fn add_join_token(cluster: &mut TestCluster, token_number: u128) -> TokenId {
     let token = TokenId::from_u128(token_number);
-    let add_token = Access::AddToken {
+    let add_token = AccessCommand::AddToken {
         token,
-        secret_sha256: SECRET,
-        scope: Scope::Member,
-        life_ms: TOKEN_LIFETIME_MS,
+        secret_sha256: SECRET_SHA256,
+        scope: TokenScope::Member,
+        lifetime_ms: TOKEN_LIFETIME_MS,
     };
-    cluster.ok(cluster.user(), Command::Access(add_token));
+    cluster.apply_ok(cluster.admin_actor(), Command::Access(add_token));
     token
 }
 
-fn join(token: TokenId, key_sha256: [u8; 32], address: &str) -> Command {
-    join_at_level(token, key_sha256, address, FEATURE_LEVEL_MAX.0)
+fn join_command(token: TokenId, key_sha256: [u8; 32], address: &str) -> Command {
+    join_command_at_level(token, key_sha256, address, FEATURE_LEVEL_MAX.0)
 }
 
 /// The join command of a coordinator that supports feature levels up to `level_max`.
-fn join_at_level(token: TokenId, key_sha256: [u8; 32], address: &str, level_max: u32) -> Command {
-    Command::Access(Access::JoinMember {
+fn join_command_at_level(
+    token: TokenId,
+    key_sha256: [u8; 32],
+    address: &str,
+    level_max: u32,
+) -> Command {
+    Command::Access(AccessCommand::JoinMember {
         token,
-        secret_sha256: SECRET,
+        secret_sha256: SECRET_SHA256,
         key_sha256,
         address: address.to_string(),
         level_max: FeatureLevel(level_max),
@@ -62,27 +67,30 @@ fn join_at_level(token: TokenId, key_sha256: [u8; 32], address: &str, level_max:
 }
 
 /// Joins a new coordinator, whose token, key and address are derived from `seed`.
-fn join_new_member(cluster: &mut Lab, seed: u128) -> MemberId {
-    let token = add_token(cluster, seed);
+fn join_new_member(cluster: &mut TestCluster, seed: u128) -> MemberId {
+    let token = add_join_token(cluster, seed);
     let address = format!("m{seed}:7100");
-    match cluster.ok(Actor::Bearer, join(token, [seed as u8; 32], &address)) {
+    match cluster.apply_ok(Actor::Bearer, join_command(token, [seed as u8; 32], &address)) {
         Reply::Member(id) => id,
         other => panic!("{other:?}"),
     }
 }
 
-fn cluster_command(command: Cluster) -> Command {
+fn cluster_command(command: ClusterCommand) -> Command {
     Command::Cluster(command)
 }
 
 #[test]
 fn a_new_member_gets_an_id_that_was_never_used() {
-    let mut cluster = lab();
+    let mut cluster = cluster_with_one_voter();
     assert_eq!(join_new_member(&mut cluster, 1), MemberId(2));
     assert_eq!(join_new_member(&mut cluster, 2), MemberId(3));
     // Member 3 leaves before it ever votes.
-    cluster.ok(cluster.user(), cluster_command(Cluster::RemoveMember(MemberId(3))));
-    cluster.ok(Actor::Leader, cluster_command(Cluster::MemberLeft(MemberId(3))));
+    cluster.apply_ok(
+        cluster.admin_actor(),
+        cluster_command(ClusterCommand::RemoveMember(MemberId(3))),
+    );
+    cluster.apply_ok(Actor::Leader, cluster_command(ClusterCommand::MemberLeft(MemberId(3))));
     assert!(cluster.state.members.get(&MemberId(3)).is_none());
     assert_eq!(join_new_member(&mut cluster, 3), MemberId(4));
     // Any id that appears in a Raft membership counts as used.
@@ -97,171 +105,214 @@ fn a_new_member_gets_an_id_that_was_never_used() {
 
 #[test]
 fn a_state_without_a_member_counter_does_not_reuse_the_id_of_a_voter() {
-    let mut cluster = lab();
+    let mut cluster = cluster_with_one_voter();
     cluster.state.member_last = 0;
     assert_eq!(join_new_member(&mut cluster, 1), MemberId(2));
 }
 
 #[test]
 fn a_join_can_be_retried_with_the_same_key_until_the_token_expires() {
-    let mut cluster = lab();
-    let token = add_token(&mut cluster, 1);
-    let first_reply = cluster.ok(Actor::Bearer, join(token, KEY, "b:7100"));
-    assert_eq!(cluster.ok(Actor::Bearer, join(token, KEY, "b:7100")), first_reply);
+    let mut cluster = cluster_with_one_voter();
+    let token = add_join_token(&mut cluster, 1);
+    let first_reply = cluster.apply_ok(Actor::Bearer, join_command(token, KEY_SHA256, "b:7100"));
+    assert_eq!(
+        cluster.apply_ok(Actor::Bearer, join_command(token, KEY_SHA256, "b:7100")),
+        first_reply
+    );
     assert_eq!(cluster.state.members.len(), 1);
     // A different machine tries the same token.
-    let rejection = cluster.refused(Actor::Bearer, join(token, [9; 32], "c:7100"));
+    let rejection = cluster.apply_refused(Actor::Bearer, join_command(token, [9; 32], "c:7100"));
     assert_eq!(rejection, Rejection::BadToken);
-    cluster.wait(TOKEN_LIFETIME_MS);
-    assert_eq!(cluster.refused(Actor::Bearer, join(token, KEY, "b:7100")), Rejection::BadToken);
+    cluster.advance_time(TOKEN_LIFETIME_MS);
+    assert_eq!(
+        cluster.apply_refused(Actor::Bearer, join_command(token, KEY_SHA256, "b:7100")),
+        Rejection::BadToken
+    );
     assert_eq!(cluster.state.members.len(), 1, "the coordinator remains a member");
 }
 
 #[test]
 fn a_leaving_member_cannot_rejoin_with_its_token() {
-    let mut cluster = lab();
-    let token = add_token(&mut cluster, 1);
-    cluster.ok(Actor::Bearer, join(token, KEY, "b:7100"));
-    cluster.ok(cluster.user(), cluster_command(Cluster::RemoveMember(MemberId(2))));
-    assert_eq!(cluster.refused(Actor::Bearer, join(token, KEY, "b:7100")), Rejection::BadToken);
+    let mut cluster = cluster_with_one_voter();
+    let token = add_join_token(&mut cluster, 1);
+    cluster.apply_ok(Actor::Bearer, join_command(token, KEY_SHA256, "b:7100"));
+    cluster.apply_ok(
+        cluster.admin_actor(),
+        cluster_command(ClusterCommand::RemoveMember(MemberId(2))),
+    );
+    assert_eq!(
+        cluster.apply_refused(Actor::Bearer, join_command(token, KEY_SHA256, "b:7100")),
+        Rejection::BadToken
+    );
 }
 
 #[test]
 fn a_restore_drops_joined_members_and_does_not_reuse_their_ids() {
-    let mut cluster = lab();
+    let mut cluster = cluster_with_one_voter();
     join_new_member(&mut cluster, 1);
-    let restored = Cluster::Restored { incarnation: Incarnation(2), after_ms: 0 };
-    cluster.ok(Actor::Leader, Command::Cluster(restored));
+    let restored = ClusterCommand::Restored { incarnation: Incarnation(2), backup_age_ms: 0 };
+    cluster.apply_ok(Actor::Leader, Command::Cluster(restored));
     assert!(cluster.state.members.is_empty());
     assert_eq!(join_new_member(&mut cluster, 2), MemberId(3));
 }
 
 #[test]
 fn an_invalid_join_does_not_consume_the_token() {
-    let mut cluster = lab();
+    let mut cluster = cluster_with_one_voter();
     join_new_member(&mut cluster, 1);
-    let valid_token = add_token(&mut cluster, 7);
-    let address_taken = cluster.refused(Actor::Bearer, join(valid_token, KEY, "m1:7100"));
+    let valid_token = add_join_token(&mut cluster, 7);
+    let address_taken =
+        cluster.apply_refused(Actor::Bearer, join_command(valid_token, KEY_SHA256, "m1:7100"));
     assert_eq!(address_taken.code(), ErrorCode::InvalidArgument);
     for address in ["", &"x".repeat(254)] {
-        let rejection = cluster.refused(Actor::Bearer, join(valid_token, KEY, address));
+        let rejection =
+            cluster.apply_refused(Actor::Bearer, join_command(valid_token, KEY_SHA256, address));
         assert_eq!(rejection.code(), ErrorCode::InvalidArgument);
     }
-    let wrong_secret = Access::JoinMember {
+    let wrong_secret = AccessCommand::JoinMember {
         token: valid_token,
         secret_sha256: [0; 32],
-        key_sha256: KEY,
+        key_sha256: KEY_SHA256,
         address: "m1:7100".into(),
         level_max: FEATURE_LEVEL_MAX,
     };
     // A caller without a valid token does not learn which addresses are taken.
-    assert_eq!(cluster.refused(Actor::Bearer, Command::Access(wrong_secret)), Rejection::BadToken);
-    let login_token = TokenId::from_u128(8);
-    let scope = Scope::Login(cluster.admin);
-    let add_login_token = Access::AddToken {
-        token: login_token,
-        secret_sha256: SECRET,
-        scope,
-        life_ms: TOKEN_LIFETIME_MS,
-    };
-    cluster.ok(cluster.user(), Command::Access(add_login_token));
     assert_eq!(
-        cluster.refused(Actor::Bearer, join(login_token, KEY, "b:7100")),
+        cluster.apply_refused(Actor::Bearer, Command::Access(wrong_secret)),
         Rejection::BadToken
     );
-    cluster.ok(Actor::Bearer, join(valid_token, KEY, "b:7100"));
+    let login_token = TokenId::from_u128(8);
+    let scope = TokenScope::Login(cluster.admin);
+    let add_login_token = AccessCommand::AddToken {
+        token: login_token,
+        secret_sha256: SECRET_SHA256,
+        scope,
+        lifetime_ms: TOKEN_LIFETIME_MS,
+    };
+    cluster.apply_ok(cluster.admin_actor(), Command::Access(add_login_token));
+    assert_eq!(
+        cluster.apply_refused(Actor::Bearer, join_command(login_token, KEY_SHA256, "b:7100")),
+        Rejection::BadToken
+    );
+    cluster.apply_ok(Actor::Bearer, join_command(valid_token, KEY_SHA256, "b:7100"));
 }
 
 #[test]
 fn the_number_of_members_is_limited() {
-    let mut cluster = lab();
+    let mut cluster = cluster_with_one_voter();
     for seed in 1..MEMBERS_MAX as u128 {
         join_new_member(&mut cluster, seed);
     }
-    let extra_token = add_token(&mut cluster, 999);
-    let rejection = cluster.refused(Actor::Bearer, join(extra_token, KEY, "late:7100"));
+    let extra_token = add_join_token(&mut cluster, 999);
+    let rejection =
+        cluster.apply_refused(Actor::Bearer, join_command(extra_token, KEY_SHA256, "late:7100"));
     assert_eq!(rejection.code(), ErrorCode::LimitReached);
 }
 
 #[test]
-fn members_vote_and_leave_as_asked_and_the_last_voter_stays() {
-    let mut cluster = lab();
+fn members_are_promoted_and_removed_on_request_but_the_last_voter_stays() {
+    let mut cluster = cluster_with_one_voter();
     let second_member = join_new_member(&mut cluster, 1);
-    cluster.ok(cluster.user(), cluster_command(Cluster::AddMember(second_member)));
-    assert!(cluster.state.members.get(&second_member).unwrap().votes);
-    cluster.ok(cluster.user(), cluster_command(Cluster::AddMember(MemberId(1))));
-    let unknown_member_rejection =
-        cluster.refused(cluster.user(), cluster_command(Cluster::AddMember(MemberId(9))));
+    cluster
+        .apply_ok(cluster.admin_actor(), cluster_command(ClusterCommand::AddMember(second_member)));
+    assert!(cluster.state.members.get(&second_member).unwrap().is_promotion_requested);
+    cluster
+        .apply_ok(cluster.admin_actor(), cluster_command(ClusterCommand::AddMember(MemberId(1))));
+    let unknown_member_rejection = cluster.apply_refused(
+        cluster.admin_actor(),
+        cluster_command(ClusterCommand::AddMember(MemberId(9))),
+    );
     assert_eq!(unknown_member_rejection, Rejection::NotFound(Object::Member(MemberId(9))));
     // The second member is still a learner, so the first is the last voter.
-    let last_voter_rejection =
-        cluster.refused(cluster.user(), cluster_command(Cluster::RemoveMember(MemberId(1))));
+    let last_voter_rejection = cluster.apply_refused(
+        cluster.admin_actor(),
+        cluster_command(ClusterCommand::RemoveMember(MemberId(1))),
+    );
     assert_eq!(last_voter_rejection.code(), ErrorCode::WrongState);
     commit_membership(&mut cluster, &[1], Some(&[1, 2]));
     commit_membership(&mut cluster, &[1, 2], None);
-    cluster.ok(cluster.user(), cluster_command(Cluster::RemoveMember(MemberId(1))));
+    cluster.apply_ok(
+        cluster.admin_actor(),
+        cluster_command(ClusterCommand::RemoveMember(MemberId(1))),
+    );
     // Repeating the removal is accepted.
-    cluster.ok(cluster.user(), cluster_command(Cluster::RemoveMember(MemberId(1))));
-    let last_voter_rejection =
-        cluster.refused(cluster.user(), cluster_command(Cluster::RemoveMember(second_member)));
+    cluster.apply_ok(
+        cluster.admin_actor(),
+        cluster_command(ClusterCommand::RemoveMember(MemberId(1))),
+    );
+    let last_voter_rejection = cluster.apply_refused(
+        cluster.admin_actor(),
+        cluster_command(ClusterCommand::RemoveMember(second_member)),
+    );
     assert_eq!(
         last_voter_rejection.code(),
         ErrorCode::WrongState,
         "the other voter is already leaving"
     );
-    let leaving_member_rejection =
-        cluster.refused(cluster.user(), cluster_command(Cluster::AddMember(MemberId(1))));
+    let leaving_member_rejection = cluster.apply_refused(
+        cluster.admin_actor(),
+        cluster_command(ClusterCommand::AddMember(MemberId(1))),
+    );
     assert_eq!(leaving_member_rejection, Rejection::NotFound(Object::Member(MemberId(1))));
     // A leaving member keeps its record until the membership change is complete.
     commit_membership(&mut cluster, &[1, 2], Some(&[2]));
-    let early_rejection =
-        cluster.refused(Actor::Leader, cluster_command(Cluster::MemberLeft(MemberId(1))));
+    let early_rejection = cluster
+        .apply_refused(Actor::Leader, cluster_command(ClusterCommand::MemberLeft(MemberId(1))));
     assert_eq!(early_rejection.code(), ErrorCode::WrongState);
     commit_membership(&mut cluster, &[2], None);
-    assert!(cluster.state.members.get(&MemberId(1)).unwrap().leaves);
-    cluster.ok(Actor::Leader, cluster_command(Cluster::MemberLeft(MemberId(1))));
+    assert!(cluster.state.members.get(&MemberId(1)).unwrap().is_leaving);
+    cluster.apply_ok(Actor::Leader, cluster_command(ClusterCommand::MemberLeft(MemberId(1))));
     assert!(cluster.state.members.get(&MemberId(1)).is_none());
-    let not_leaving_rejection =
-        cluster.refused(Actor::Leader, cluster_command(Cluster::MemberLeft(second_member)));
+    let not_leaving_rejection = cluster
+        .apply_refused(Actor::Leader, cluster_command(ClusterCommand::MemberLeft(second_member)));
     assert_eq!(not_leaving_rejection.code(), ErrorCode::WrongState);
-    let removed_member_rejection =
-        cluster.refused(cluster.user(), cluster_command(Cluster::RemoveMember(MemberId(1))));
+    let removed_member_rejection = cluster.apply_refused(
+        cluster.admin_actor(),
+        cluster_command(ClusterCommand::RemoveMember(MemberId(1))),
+    );
     assert_eq!(removed_member_rejection, Rejection::NotFound(Object::Member(MemberId(1))));
 }
 
 #[test]
 fn all_current_and_future_members_must_support_a_raised_feature_level() {
-    let mut cluster = Lab::at_level(feature::INITIAL);
-    let voters = ids(&[1, 2]);
-    let set_voters = Cluster::Members { voters: voters.clone(), joint: None };
-    cluster.ok(Actor::Leader, Command::Cluster(set_voters));
+    let mut cluster = TestCluster::at_level(feature::INITIAL);
+    let voters = member_ids(&[1, 2]);
+    let set_voters = ClusterCommand::SetVoters { voters: voters.clone(), next_voters: None };
+    cluster.apply_ok(Actor::Leader, Command::Cluster(set_voters));
     let third_member = join_new_member(&mut cluster, 1);
     let raise_command = |supported_by: &BTreeSet<MemberId>| {
-        let raise = Raise { understood_by: supported_by.clone(), ..raise_to(1) };
-        Command::Cluster(Cluster::RaiseFeatureLevel(raise))
+        let raise = FeatureLevelRaise { supported_by: supported_by.clone(), ..raise_to_level(1) };
+        Command::Cluster(ClusterCommand::RaiseFeatureLevel(raise))
     };
     // The third member joined after the others had confirmed the level.
-    let rejection = cluster.refused(Actor::Leader, raise_command(&voters));
+    let rejection = cluster.apply_refused(Actor::Leader, raise_command(&voters));
     assert!(rejection.to_string().starts_with("coordinator 3 is not confirmed"), "{rejection}");
     let all_members = voters.iter().copied().chain([third_member]).collect();
-    cluster.ok(Actor::Leader, raise_command(&all_members));
+    cluster.apply_ok(Actor::Leader, raise_command(&all_members));
     assert_eq!((cluster.state.feature_level.0, &*cluster.state.level_version), (1, "0.1.0"));
 
-    let token = add_token(&mut cluster, 9);
-    let rejection = cluster.refused(Actor::Bearer, join_at_level(token, KEY, "d:7100", 0));
+    let token = add_join_token(&mut cluster, 9);
+    let rejection =
+        cluster.apply_refused(Actor::Bearer, join_command_at_level(token, KEY_SHA256, "d:7100", 0));
     assert_eq!(
         rejection,
         Rejection::invalid("level_max", Detail::from_key("0; the cluster is at 1"))
     );
     // The rejection did not consume the token.
-    cluster.ok(Actor::Bearer, join_at_level(token, KEY, "d:7100", 1));
+    cluster.apply_ok(Actor::Bearer, join_command_at_level(token, KEY_SHA256, "d:7100", 1));
 }
 
 #[test]
 fn a_leaving_member_does_not_block_a_feature_level() {
-    let mut cluster = Lab::new();
+    let mut cluster = TestCluster::new();
     let voters = [MemberId(1), MemberId(2)].into();
-    cluster.ok(Actor::Leader, Command::Cluster(Cluster::Members { voters, joint: None }));
-    cluster.ok(cluster.user(), Command::Cluster(Cluster::RemoveMember(MemberId(2))));
-    assert_eq!(cluster.state.must_understand(), [MemberId(1)].into());
+    cluster.apply_ok(
+        Actor::Leader,
+        Command::Cluster(ClusterCommand::SetVoters { voters, next_voters: None }),
+    );
+    cluster.apply_ok(
+        cluster.admin_actor(),
+        Command::Cluster(ClusterCommand::RemoveMember(MemberId(2))),
+    );
+    assert_eq!(cluster.state.feature_level_members(), [MemberId(1)].into());
 }

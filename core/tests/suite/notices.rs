@@ -7,90 +7,94 @@ use yard_core::command::*;
 use yard_core::feature;
 use yard_core::fit::{self, Unfit};
 use yard_core::job::IsolationClass;
-use yard_core::limits::{DURATION_MS_MAX, NOTICE_BYTES_MAX};
-use yard_core::notice::{KEPT_MS, NoticeKind, NoticePlan};
+use yard_core::limits::{DURATION_MS_MAX, NOTICE_NAME_BYTES_MAX};
+use yard_core::notice::{NOTICE_RETENTION_MS, NoticeKind, NoticeReport};
 
 /// How long before an announced event the node is drained.
-const LEAD_MS: u64 = 60_000;
+const DRAIN_LEAD_MS: u64 = 60_000;
 
-fn notice_plan(kind: NoticeKind, starts_in_ms: u64) -> NoticePlan {
-    NoticePlan { kind, name: "a notice".into(), in_ms: starts_in_ms, lead_ms: LEAD_MS }
+fn notice_of(kind: NoticeKind, starts_in_ms: u64) -> NoticeReport {
+    NoticeReport { kind, name: "a notice".into(), starts_in_ms, drain_lead_ms: DRAIN_LEAD_MS }
 }
 
 /// Reports a notice as the node's agent. `None` withdraws the current one.
-fn report_notice(cluster: &mut Lab, node: NodeId, notice: Option<NoticePlan>) {
-    cluster.ok(Actor::Node(node), Command::Node(NodeCommand::Notice { node, plan: notice }));
+fn report_notice(cluster: &mut TestCluster, node: NodeId, notice: Option<NoticeReport>) {
+    cluster.apply_ok(Actor::Node(node), Command::Node(NodeCommand::SetNotice { node, notice }));
 }
 
 /// A node with a running job that has no retries and `tolerant` isolation.
-fn node_with_running_job() -> (Lab, NodeId, JobId, AllocationId) {
-    let mut cluster = Lab::new();
-    let node = cluster.join("a", 4, &[]);
-    let mut compiled = single();
+fn node_with_running_job() -> (TestCluster, NodeId, JobId, AllocationId) {
+    let mut cluster = TestCluster::new();
+    let node = cluster.join_node("a", 4, &[]);
+    let mut compiled = single_task_job();
     compiled.retry.user = 0;
     compiled.retry.infra = 0;
     compiled.isolation.class = IsolationClass::Tolerant;
     let job = cluster.submit(compiled);
     let allocation = cluster.place(job, TaskRange::one(0), &[node]);
-    cluster.start(node, allocation, 1);
+    cluster.report_started(node, allocation, 1);
     (cluster, node, job, allocation)
 }
 
 /// Whether the node accepts a job with this time limit.
-fn check_open(cluster: &Lab, node: NodeId, time_limit_ms: Option<u64>) -> Result<(), Unfit> {
-    fit::open(&cluster.state.nodes[node], cluster.state.now_ms(), time_limit_ms)
+fn check_accepts_job(
+    cluster: &TestCluster,
+    node: NodeId,
+    time_limit_ms: Option<u64>,
+) -> Result<(), Unfit> {
+    fit::check_accepts_work(&cluster.state.nodes[node], cluster.state.now_ms(), time_limit_ms)
 }
 
 #[test]
 fn a_node_takes_only_jobs_that_finish_before_a_notice_and_is_drained_in_time() {
     let (mut cluster, node, job, allocation) = node_with_running_job();
-    report_notice(&mut cluster, node, Some(notice_plan(NoticeKind::Down, 100_000 + LEAD_MS)));
-    assert_eq!(check_open(&cluster, node, Some(90_000)), Ok(()));
-    assert_eq!(check_open(&cluster, node, Some(100_001)), Err(Unfit::PlannedDrain));
-    cluster.wait(90_000);
-    assert_eq!(cluster.states(job), "0:Running");
-    cluster.wait(10_000);
-    assert_eq!(cluster.state.allocations[allocation].cause, Some(ExitCause::PlannedEvent));
-    assert_eq!(check_open(&cluster, node, Some(1)), Err(Unfit::Draining));
+    report_notice(&mut cluster, node, Some(notice_of(NoticeKind::Down, 100_000 + DRAIN_LEAD_MS)));
+    assert_eq!(check_accepts_job(&cluster, node, Some(90_000)), Ok(()));
+    assert_eq!(check_accepts_job(&cluster, node, Some(100_001)), Err(Unfit::PlannedDrain));
+    cluster.advance_time(90_000);
+    assert_eq!(cluster.task_states(job), "0:Running");
+    cluster.advance_time(10_000);
+    assert_eq!(cluster.state.allocations[allocation].stop_cause, Some(ExitCause::PlannedEvent));
+    assert_eq!(check_accepts_job(&cluster, node, Some(1)), Err(Unfit::Draining));
     let kill_at_ms =
-        cluster.state.allocations[allocation].stop_times().and_then(|times| times.kill_by_ms);
+        cluster.state.allocations[allocation].stop_times().and_then(|times| times.kill_at_ms);
     assert_eq!(
         kill_at_ms,
-        Some(cluster.now_ms + LEAD_MS - 2_000),
+        Some(cluster.now_ms + DRAIN_LEAD_MS - 2_000),
         "the kill leaves 2 s to report the exit before the event"
     );
-    cluster.exit(node, allocation, ExitCause::Signaled(15));
-    assert_eq!(cluster.states(job), "0:Queued");
+    cluster.report_exited(node, allocation, ExitCause::Signaled(15));
+    assert_eq!(cluster.task_states(job), "0:Queued");
     report_notice(&mut cluster, node, None);
-    assert_eq!(check_open(&cluster, node, None), Ok(()));
+    assert_eq!(check_accepts_job(&cluster, node, None), Ok(()));
 }
 
 #[test]
 fn at_risk_freeze_and_withdrawn_notices_stop_no_job() {
     let (mut cluster, node, job, _) = node_with_running_job();
-    report_notice(&mut cluster, node, Some(notice_plan(NoticeKind::AtRisk, 0)));
-    assert_eq!(check_open(&cluster, node, Some(1)), Err(Unfit::Draining));
-    report_notice(&mut cluster, node, Some(notice_plan(NoticeKind::Freeze, 0)));
-    assert_eq!(check_open(&cluster, node, None), Ok(()));
-    report_notice(&mut cluster, node, Some(notice_plan(NoticeKind::Gone, 2 * LEAD_MS)));
+    report_notice(&mut cluster, node, Some(notice_of(NoticeKind::AtRisk, 0)));
+    assert_eq!(check_accepts_job(&cluster, node, Some(1)), Err(Unfit::Draining));
+    report_notice(&mut cluster, node, Some(notice_of(NoticeKind::Freeze, 0)));
+    assert_eq!(check_accepts_job(&cluster, node, None), Ok(()));
+    report_notice(&mut cluster, node, Some(notice_of(NoticeKind::Gone, 2 * DRAIN_LEAD_MS)));
     report_notice(&mut cluster, node, None);
-    cluster.wait(3 * LEAD_MS);
-    assert_eq!(cluster.states(job), "0:Running");
+    cluster.advance_time(3 * DRAIN_LEAD_MS);
+    assert_eq!(cluster.task_states(job), "0:Running");
 }
 
 #[test]
 fn a_drain_and_a_notice_are_cleared_independently() {
     let (mut cluster, node, ..) = node_with_running_job();
-    let schedule = DrainPlan { in_ms: 0, deadline_ms: None, reason: String::new() };
-    let drain = Command::Node(NodeCommand::Drain { node, plan: schedule });
-    cluster.ok(cluster.user(), drain.clone());
-    report_notice(&mut cluster, node, Some(notice_plan(NoticeKind::AtRisk, 0)));
-    cluster.ok(cluster.user(), Command::Node(NodeCommand::Undrain(node)));
-    assert_eq!(check_open(&cluster, node, None), Err(Unfit::Draining));
-    cluster.ok(cluster.user(), drain);
-    cluster.wait(KEPT_MS);
+    let schedule = DrainSchedule { delay_ms: 0, grace_ms: None, reason: String::new() };
+    let drain = Command::Node(NodeCommand::Drain { node, schedule });
+    cluster.apply_ok(cluster.admin_actor(), drain.clone());
+    report_notice(&mut cluster, node, Some(notice_of(NoticeKind::AtRisk, 0)));
+    cluster.apply_ok(cluster.admin_actor(), Command::Node(NodeCommand::Undrain(node)));
+    assert_eq!(check_accepts_job(&cluster, node, None), Err(Unfit::Draining));
+    cluster.apply_ok(cluster.admin_actor(), drain);
+    cluster.advance_time(NOTICE_RETENTION_MS);
     assert_eq!(cluster.state.nodes[node].notice, None, "the notice has expired");
-    assert_eq!(check_open(&cluster, node, None), Err(Unfit::Draining));
+    assert_eq!(check_accepts_job(&cluster, node, None), Err(Unfit::Draining));
 }
 
 #[test]
@@ -99,25 +103,25 @@ fn a_lost_node_counts_as_dead_after_its_announced_reclaim() {
         [(NoticeKind::Gone, true), (NoticeKind::Gone, false), (NoticeKind::Down, true)]
     {
         let (mut cluster, node, job, _) = node_with_running_job();
-        report_notice(&mut cluster, node, Some(notice_plan(kind, 30_000)));
+        report_notice(&mut cluster, node, Some(notice_of(kind, 30_000)));
         if is_lost_first {
-            cluster.lose(node);
+            cluster.mark_lost(node);
         }
-        cluster.wait(20_000);
+        cluster.advance_time(20_000);
         // A restarted agent reports the notice again, relative to the current time.
-        report_notice(&mut cluster, node, Some(notice_plan(kind, 30_000)));
-        assert_eq!(cluster.states(job), "0:Stopping", "the job may still be running");
-        cluster.wait(10_000);
+        report_notice(&mut cluster, node, Some(notice_of(kind, 30_000)));
+        assert_eq!(cluster.task_states(job), "0:Stopping", "the job may still be running");
+        cluster.advance_time(10_000);
         if !is_lost_first {
             // The announced shutdown does not extend the wait for the node.
-            let shutting_down = NodeCommand::GoesDown { node, for_ms: 120_000 };
-            cluster.ok(Actor::Node(node), Command::Node(shutting_down));
-            cluster.wait(1);
-            assert_eq!(cluster.states(job), "0:Stopping", "the node is still reachable");
-            cluster.lose(node);
+            let shutting_down = NodeCommand::ShuttingDown { node, duration_ms: 120_000 };
+            cluster.apply_ok(Actor::Node(node), Command::Node(shutting_down));
+            cluster.advance_time(1);
+            assert_eq!(cluster.task_states(job), "0:Stopping", "the node is still reachable");
+            cluster.mark_lost(node);
         }
         let is_dead = kind == NoticeKind::Gone;
-        assert_eq!(cluster.states(job), if is_dead { "0:Queued" } else { "0:Stopping" });
+        assert_eq!(cluster.task_states(job), if is_dead { "0:Queued" } else { "0:Stopping" });
         assert_eq!(cluster.state.nodes[node].is_idle(), is_dead);
     }
 }
@@ -125,29 +129,30 @@ fn a_lost_node_counts_as_dead_after_its_announced_reclaim() {
 #[test]
 fn a_reclaim_can_be_postponed_and_an_operator_can_withdraw_it() {
     let (mut cluster, node, ..) = node_with_running_job();
-    report_notice(&mut cluster, node, Some(notice_plan(NoticeKind::Gone, 10_000)));
-    report_notice(&mut cluster, node, Some(notice_plan(NoticeKind::Gone, LEAD_MS)));
-    cluster.wait(20_000);
-    assert!(!cluster.state.nodes[node].is_taken(cluster.now_ms));
-    cluster.ok(cluster.user(), Command::Node(NodeCommand::Undrain(node)));
+    report_notice(&mut cluster, node, Some(notice_of(NoticeKind::Gone, 10_000)));
+    report_notice(&mut cluster, node, Some(notice_of(NoticeKind::Gone, DRAIN_LEAD_MS)));
+    cluster.advance_time(20_000);
+    assert!(!cluster.state.nodes[node].is_reclaimed(cluster.now_ms));
+    cluster.apply_ok(cluster.admin_actor(), Command::Node(NodeCommand::Undrain(node)));
     assert_eq!(cluster.state.nodes[node].notice, None);
 }
 
 #[test]
 fn a_notice_has_limits_and_needs_its_feature_level() {
     let (mut cluster, node, ..) = node_with_running_job();
-    let name = "x".repeat(NOTICE_BYTES_MAX);
-    let largest_notice = NoticePlan { name, ..notice_plan(NoticeKind::Down, DURATION_MS_MAX) };
+    let name = "x".repeat(NOTICE_NAME_BYTES_MAX);
+    let largest_notice = NoticeReport { name, ..notice_of(NoticeKind::Down, DURATION_MS_MAX) };
     report_notice(&mut cluster, node, Some(largest_notice.clone()));
     let long_name =
-        NoticePlan { name: largest_notice.name.clone() + "x", ..largest_notice.clone() };
-    for notice in [long_name, NoticePlan { in_ms: DURATION_MS_MAX + 1, ..largest_notice }] {
-        let command = Command::Node(NodeCommand::Notice { node, plan: Some(plan) });
-        cluster.refused(Actor::Node(node), command);
+        NoticeReport { name: largest_notice.name.clone() + "x", ..largest_notice.clone() };
+    for notice in [long_name, NoticeReport { starts_in_ms: DURATION_MS_MAX + 1, ..largest_notice }]
+    {
+        let command = Command::Node(NodeCommand::SetNotice { node, notice: Some(plan) });
+        cluster.apply_refused(Actor::Node(node), command);
     }
-    let mut cluster = Lab::at_level(feature::FILE_SERVERS);
-    let node = cluster.join("a", 4, &[]);
-    let command = Command::Node(NodeCommand::Notice { node, plan: None });
-    let rejection = cluster.refused(Actor::Node(node), command);
+    let mut cluster = TestCluster::at_level(feature::FILE_SERVERS);
+    let node = cluster.join_node("a", 4, &[]);
+    let command = Command::Node(NodeCommand::SetNotice { node, notice: None });
+    let rejection = cluster.apply_refused(Actor::Node(node), command);
     assert!(matches!(rejection, Rejection::FeatureLevelTooLow { .. }), "{rejection}");
 }

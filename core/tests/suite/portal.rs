@@ -1,16 +1,17 @@
 //! Single sign-on, session tokens and the outbox of notifications.
 
-use crate::support::{Lab, raise_to, single};
+use crate::support::{TestCluster, raise_to_level, single_task_job};
 use yard_common::id::{JobId, PrincipalId, TaskRange, TokenId};
 use yard_common::spec::JobSpec;
 use yard_common::{ErrorCode, ExitCause};
 use yard_core::command::{
-    Access, Actor, Cluster, Command, Grant, JobCommand, Object, Rejection, Reply, Role, Scope,
-    requires,
+    AccessCommand, Actor, ClusterCommand, Command, Grant, JobCommand, Object, Rejection, Reply,
+    Role, TokenScope, required_level,
 };
 use yard_core::feature;
 use yard_core::portal::{
-    LinkToken, PortalCommand, RoleSource, SignIn, Subscription, Trigger, Webhook, subscriptions,
+    LinkToken, NotificationTrigger, PortalCommand, RoleSource, SignIn, Subscription, Webhook,
+    subscriptions,
 };
 use yard_core::provision::{ProvisionCommand, ServiceKind};
 use yard_core::state::State;
@@ -28,9 +29,10 @@ fn add_portal(name: &str) -> Command {
 }
 
 /// A cluster with a portal service, and the portal as an actor.
-fn with_portal() -> (Lab, Actor) {
-    let mut cluster = Lab::new();
-    let Reply::Made(Object::Service(portal_id)) = cluster.ok(cluster.user(), add_portal("web"))
+fn cluster_with_portal() -> (TestCluster, Actor) {
+    let mut cluster = TestCluster::new();
+    let Reply::Created(Object::Service(portal_id)) =
+        cluster.apply_ok(cluster.admin_actor(), add_portal("web"))
     else {
         panic!()
     };
@@ -38,7 +40,7 @@ fn with_portal() -> (Lab, Actor) {
 }
 
 /// A cluster-wide grant of `role`, or no grants.
-fn grants(role: Option<Role>) -> Vec<Grant> {
+fn cluster_grants(role: Option<Role>) -> Vec<Grant> {
     role.map(|role| Grant { workspace: None, role }).into_iter().collect()
 }
 
@@ -46,24 +48,24 @@ fn sign_in(subject: &str, name: &str, role: Option<Role>) -> Command {
     Command::Portal(PortalCommand::SignIn(SignIn {
         subject: subject.into(),
         name: name.into(),
-        unix: None,
-        grants: grants(role),
-        link: None,
+        unix_login: None,
+        grants: cluster_grants(role),
+        link_token: None,
     }))
 }
 
-fn session(token_number: u128, user: PrincipalId) -> Command {
-    let scope = Scope::Session { user, life_ms: TOKEN_LIFETIME_MS };
-    Command::Access(Access::AddToken {
+fn add_session_token(token_number: u128, user: PrincipalId) -> Command {
+    let scope = TokenScope::Session { user, lifetime_ms: TOKEN_LIFETIME_MS };
+    Command::Access(AccessCommand::AddToken {
         token: TokenId::from_u128(token_number),
         secret_sha256: SECRET_SHA256,
         scope,
-        life_ms: TOKEN_LIFETIME_MS,
+        lifetime_ms: TOKEN_LIFETIME_MS,
     })
 }
 
-fn redeem(token_number: u128) -> Command {
-    Command::Access(Access::RedeemLogin {
+fn redeem_token(token_number: u128) -> Command {
+    Command::Access(AccessCommand::RedeemLogin {
         token: TokenId::from_u128(token_number),
         secret_sha256: SECRET_SHA256,
     })
@@ -74,12 +76,12 @@ fn link_subject(user: PrincipalId, subject: &str) -> Command {
 }
 
 /// Creates a link token: the account that signs in with it is linked to `user`.
-fn invite(token_number: u128, user: PrincipalId) -> Command {
-    Command::Access(Access::AddToken {
+fn add_link_token(token_number: u128, user: PrincipalId) -> Command {
+    Command::Access(AccessCommand::AddToken {
         token: TokenId::from_u128(token_number),
         secret_sha256: SECRET_SHA256,
-        scope: Scope::Sso { user, roles: RoleSource::Local },
-        life_ms: TOKEN_LIFETIME_MS,
+        scope: TokenScope::Sso { user, role_source: RoleSource::Local },
+        lifetime_ms: TOKEN_LIFETIME_MS,
     })
 }
 
@@ -87,112 +89,124 @@ fn sign_in_with_link(subject: &str, token_number: u128, secret_sha256: [u8; 32])
     Command::Portal(PortalCommand::SignIn(SignIn {
         subject: subject.into(),
         name: "any".into(),
-        unix: None,
+        unix_login: None,
         grants: Vec::new(),
-        link: Some(LinkToken { id: TokenId::from_u128(token_number), secret_sha256 }),
+        link_token: Some(LinkToken { id: TokenId::from_u128(token_number), secret_sha256 }),
     }))
 }
 
 /// Fills every field that the portal adds to the state, for the sample state of `schema.rs`.
-pub(crate) fn populate(cluster: &mut Lab) {
-    let Reply::Made(Object::Service(portal_id)) = cluster.ok(cluster.user(), add_portal("web"))
+pub(crate) fn populate(cluster: &mut TestCluster) {
+    let Reply::Created(Object::Service(portal_id)) =
+        cluster.apply_ok(cluster.admin_actor(), add_portal("web"))
     else {
         panic!()
     };
     let Reply::Login(user) =
-        cluster.ok(Actor::User(portal_id), sign_in("1", "sso", Some(Role::User)))
+        cluster.apply_ok(Actor::User(portal_id), sign_in("1", "sso", Some(Role::User)))
     else {
         panic!()
     };
-    cluster.ok(Actor::User(portal_id), session(999, user));
+    cluster.apply_ok(Actor::User(portal_id), add_session_token(999, user));
     let webhooks = vec![Webhook { name: "a".into(), workspaces: vec!["default".into()] }];
-    cluster.ok(Actor::User(portal_id), Command::Portal(PortalCommand::SetWebhooks(webhooks)));
-    let mut compiled = single();
-    compiled.notify = Some(
+    cluster.apply_ok(Actor::User(portal_id), Command::Portal(PortalCommand::SetWebhooks(webhooks)));
+    let mut compiled = single_task_job();
+    compiled.subscriptions = Some(
         ["a", "b"]
-            .map(|webhook| Subscription { webhook: webhook.into(), trigger: Trigger::Cancelled })
+            .map(|webhook| Subscription {
+                webhook: webhook.into(),
+                trigger: NotificationTrigger::Cancelled,
+            })
             .into(),
     );
     let job = cluster.submit(compiled);
     cluster.cancel(job, None);
     let (notification_id, _) = cluster.state.outbox.pending.first().expect("the job was canceled");
     let acknowledge = PortalCommand::Acknowledge(*notification_id, Some("404".into()));
-    cluster.ok(Actor::User(portal_id), Command::Portal(acknowledge));
+    cluster.apply_ok(Actor::User(portal_id), Command::Portal(acknowledge));
 }
 
 #[test]
-fn the_subject_identifies_a_user_and_groups_set_their_roles() {
-    let (mut cluster, portal) = with_portal();
+fn the_subject_identifies_a_user_and_each_sign_in_sets_their_roles() {
+    let (mut cluster, portal) = cluster_with_portal();
     // A new user needs a role, and the portal cannot create an administrator.
-    cluster.refused(portal, sign_in("1", "cy", None));
-    cluster.refused(portal, sign_in("1", "cy", Some(Role::Admin)));
-    let Reply::Login(user) = cluster.ok(portal, sign_in("1", "cy", Some(Role::User))) else {
+    cluster.apply_refused(portal, sign_in("1", "cy", None));
+    cluster.apply_refused(portal, sign_in("1", "cy", Some(Role::Admin)));
+    let Reply::Login(user) = cluster.apply_ok(portal, sign_in("1", "cy", Some(Role::User))) else {
         panic!()
     };
-    let job = cluster.submit_as(Actor::User(user), single());
+    let job = cluster.submit_as(Actor::User(user), single_task_job());
     // The name is taken by a user with another subject.
-    cluster.refused(portal, sign_in("2", "cy", Some(Role::User)));
+    cluster.apply_refused(portal, sign_in("2", "cy", Some(Role::User)));
     // The user's roles come from the identity provider, so an administrator cannot set them.
-    cluster.refused(
-        cluster.user(),
-        Command::Access(Access::SetUser { user, unix: None, grants: Vec::new() }),
+    cluster.apply_refused(
+        cluster.admin_actor(),
+        Command::Access(AccessCommand::SetUser { user, unix_login: None, grants: Vec::new() }),
     );
-    assert_eq!(cluster.ok(portal, sign_in("1", "renamed", None)), Reply::Login(user));
+    assert_eq!(cluster.apply_ok(portal, sign_in("1", "renamed", None)), Reply::Login(user));
     assert!(
         cluster.state.principals[user].grants.is_empty()
-            && cluster.state.jobs[job].waits.held.is_some()
+            && cluster.state.jobs[job].blockers.hold_reason.is_some()
     );
-    cluster.ok(cluster.user(), Command::Access(Access::DisableUser { user, disabled: true }));
+    cluster.apply_ok(
+        cluster.admin_actor(),
+        Command::Access(AccessCommand::DisableUser { user, is_disabled: true }),
+    );
     assert_eq!(
-        cluster.refused(portal, sign_in("1", "cy", Some(Role::User))).code(),
+        cluster.apply_refused(portal, sign_in("1", "cy", Some(Role::User))).code(),
         ErrorCode::Revoked
     );
 }
 
 #[test]
 fn the_portal_acts_as_an_existing_user_only_after_an_admin_has_linked_them() {
-    let (mut cluster, portal) = with_portal();
-    let Actor::User(user) = cluster.add_user("bo", grants(Some(Role::Operator))) else { panic!() };
+    let (mut cluster, portal) = cluster_with_portal();
+    let Actor::User(user) = cluster.add_user("bo", cluster_grants(Some(Role::Operator))) else {
+        panic!()
+    };
     for command in [
         sign_in("1", "bo", Some(Role::User)),
-        session(1, user),
+        add_session_token(1, user),
         link_subject(user, "1"),
-        invite(1, user),
+        add_link_token(1, user),
     ] {
-        cluster.refused(portal, command);
+        cluster.apply_refused(portal, command);
     }
-    cluster.ok(cluster.user(), link_subject(user, "1"));
-    for non_portal_actor in [Actor::User(cluster.add_provider("cloud")), cluster.user()] {
+    cluster.apply_ok(cluster.admin_actor(), link_subject(user, "1"));
+    for non_portal_actor in [Actor::User(cluster.add_provider("cloud")), cluster.admin_actor()] {
         assert_eq!(
-            cluster.refused(non_portal_actor, sign_in("1", "bo", None)).code(),
+            cluster.apply_refused(non_portal_actor, sign_in("1", "bo", None)).code(),
             ErrorCode::NotAllowed
         );
     }
-    cluster.ok(portal, sign_in("1", "bo", None));
-    cluster.ok(portal, session(1, user));
-    assert_eq!(cluster.state.principals[user].grants, grants(Some(Role::Operator)));
+    cluster.apply_ok(portal, sign_in("1", "bo", None));
+    cluster.apply_ok(portal, add_session_token(1, user));
+    assert_eq!(cluster.state.principals[user].grants, cluster_grants(Some(Role::Operator)));
     let unlink = Command::Portal(PortalCommand::SetSso(user, None));
-    cluster.ok(cluster.user(), unlink);
-    cluster.refused(portal, session(2, user));
+    cluster.apply_ok(cluster.admin_actor(), unlink);
+    cluster.apply_refused(portal, add_session_token(2, user));
     assert_eq!(
-        cluster.refused(cluster.user(), add_portal("second")).code(),
+        cluster.apply_refused(cluster.admin_actor(), add_portal("second")).code(),
         ErrorCode::AlreadyExists
     );
 }
 
 #[test]
-fn a_name_claims_a_user_only_in_the_log_of_an_earlier_feature_level() {
+fn a_sign_in_matches_a_user_by_name_only_below_the_budgets_level() {
     // The last level before `BUDGETS`, which introduced links by subject.
-    let mut cluster = Lab::at_level(feature::TASK_DEADLINES);
-    let Reply::Made(Object::Service(portal_id)) = cluster.ok(cluster.user(), add_portal("web"))
+    let mut cluster = TestCluster::at_level(feature::TASK_DEADLINES);
+    let Reply::Created(Object::Service(portal_id)) =
+        cluster.apply_ok(cluster.admin_actor(), add_portal("web"))
     else {
         panic!()
     };
     let portal = Actor::User(portal_id);
     let [early_user, late_user] = ["early", "late"].map(|name| {
-        let Actor::User(user) = cluster.add_user(name, grants(Some(Role::Admin))) else { panic!() };
-        cluster.ok(
-            cluster.user(),
+        let Actor::User(user) = cluster.add_user(name, cluster_grants(Some(Role::Admin))) else {
+            panic!()
+        };
+        cluster.apply_ok(
+            cluster.admin_actor(),
             Command::Portal(PortalCommand::SetSso(user, Some(RoleSource::Local))),
         );
         user
@@ -200,107 +214,118 @@ fn a_name_claims_a_user_only_in_the_log_of_an_earlier_feature_level() {
     let sign_in_by_name = sign_in("i 1", "early", None);
     let Command::Portal(PortalCommand::SignIn(proposed)) = &sign_in_by_name else { panic!() };
     assert!(cluster.state.check_sign_in_name(proposed).is_err());
-    assert_eq!(cluster.ok(portal, sign_in_by_name.clone()), Reply::Login(early_user));
+    assert_eq!(cluster.apply_ok(portal, sign_in_by_name.clone()), Reply::Login(early_user));
     assert_eq!(cluster.state.check_sign_in_name(proposed), Ok(()));
     let newer_commands = [
         link_subject(late_user, "i 2"),
-        invite(1, late_user),
+        add_link_token(1, late_user),
         sign_in_with_link("i 2", 1, SECRET_SHA256),
     ];
-    assert_eq!(newer_commands.each_ref().map(requires), [feature::BUDGETS; 3]);
+    assert_eq!(newer_commands.each_ref().map(required_level), [feature::BUDGETS; 3]);
 
-    let raise = Cluster::RaiseFeatureLevel(raise_to(feature::BUDGETS.0));
-    cluster.ok(Actor::Leader, Command::Cluster(raise));
-    assert_eq!(cluster.refused(portal, sign_in("i 2", "late", None)).code(), ErrorCode::WrongState);
-    assert_eq!(cluster.ok(portal, sign_in("i 1", "late", None)), Reply::Login(early_user));
+    let raise = ClusterCommand::RaiseFeatureLevel(raise_to_level(feature::BUDGETS.0));
+    cluster.apply_ok(Actor::Leader, Command::Cluster(raise));
+    assert_eq!(
+        cluster.apply_refused(portal, sign_in("i 2", "late", None)).code(),
+        ErrorCode::WrongState
+    );
+    assert_eq!(cluster.apply_ok(portal, sign_in("i 1", "late", None)), Reply::Login(early_user));
 }
 
 #[test]
 fn a_subject_belongs_to_one_issuer_and_one_user() {
-    let (mut cluster, portal) = with_portal();
+    let (mut cluster, portal) = cluster_with_portal();
     let Actor::User(user) = cluster.add_user("bo", Vec::new()) else { panic!() };
-    cluster.ok(cluster.user(), link_subject(user, "https://a 1"));
-    cluster.refused(portal, sign_in("https://b 1", "bo", None));
+    cluster.apply_ok(cluster.admin_actor(), link_subject(user, "https://a 1"));
+    cluster.apply_refused(portal, sign_in("https://b 1", "bo", None));
     // A trailing slash does not make it another issuer.
-    assert_eq!(cluster.ok(portal, sign_in("https://a/ 1", "other", None)), Reply::Login(user));
-    cluster.refused(cluster.user(), link_subject(cluster.admin, "https://a 1"));
-    cluster.ok(cluster.user(), invite(1, cluster.admin));
-    cluster.refused(portal, sign_in_with_link("https://a 1", 1, SECRET_SHA256));
-    cluster.ok(cluster.user(), link_subject(user, "https://b 1"));
-    cluster.refused(portal, sign_in("https://a 1", "bo", None));
+    assert_eq!(
+        cluster.apply_ok(portal, sign_in("https://a/ 1", "other", None)),
+        Reply::Login(user)
+    );
+    cluster.apply_refused(cluster.admin_actor(), link_subject(cluster.admin, "https://a 1"));
+    cluster.apply_ok(cluster.admin_actor(), add_link_token(1, cluster.admin));
+    cluster.apply_refused(portal, sign_in_with_link("https://a 1", 1, SECRET_SHA256));
+    cluster.apply_ok(cluster.admin_actor(), link_subject(user, "https://b 1"));
+    cluster.apply_refused(portal, sign_in("https://a 1", "bo", None));
 }
 
 #[test]
-fn a_link_works_once_until_it_expires_or_is_withdrawn() {
-    let (mut cluster, portal) = with_portal();
+fn a_link_token_works_once_unless_it_expires_or_is_withdrawn() {
+    let (mut cluster, portal) = cluster_with_portal();
     let user_actor @ Actor::User(user) = cluster.add_user("bo", Vec::new()) else { panic!() };
     let withdrawals = [
         Command::Portal(PortalCommand::SetSso(user, None)),
-        Command::Access(Access::RevokeUser(user)),
+        Command::Access(AccessCommand::RevokeUser(user)),
         link_subject(user, "i 0"),
-        invite(2, user),
+        add_link_token(2, user),
     ];
     for withdrawal in withdrawals {
-        cluster.ok(cluster.user(), invite(1, user));
-        cluster.ok(cluster.user(), withdrawal);
+        cluster.apply_ok(cluster.admin_actor(), add_link_token(1, user));
+        cluster.apply_ok(cluster.admin_actor(), withdrawal);
         assert_eq!(
-            cluster.refused(portal, sign_in_with_link("i 1", 1, SECRET_SHA256)),
+            cluster.apply_refused(portal, sign_in_with_link("i 1", 1, SECRET_SHA256)),
             Rejection::BadToken
         );
     }
-    cluster.wait(TOKEN_LIFETIME_MS);
+    cluster.advance_time(TOKEN_LIFETIME_MS);
     assert_eq!(
-        cluster.refused(portal, sign_in_with_link("i 1", 2, SECRET_SHA256)),
+        cluster.apply_refused(portal, sign_in_with_link("i 1", 2, SECRET_SHA256)),
         Rejection::BadToken
     );
 
     // Only an administrator creates link tokens.
-    cluster.refused(user_actor, invite(3, user));
-    cluster.ok(cluster.user(), invite(3, user));
-    cluster.ok(user_actor, session(4, user));
+    cluster.apply_refused(user_actor, add_link_token(3, user));
+    cluster.apply_ok(cluster.admin_actor(), add_link_token(3, user));
+    cluster.apply_ok(user_actor, add_session_token(4, user));
     // Link tokens and session tokens are not interchangeable.
-    cluster.refused(Actor::Bearer, redeem(3));
-    cluster.refused(portal, sign_in_with_link("i 1", 4, SECRET_SHA256));
-    cluster.refused(portal, sign_in_with_link("i 1", 3, WRONG_SECRET_SHA256));
-    assert_eq!(cluster.ok(portal, sign_in_with_link("i 1", 3, SECRET_SHA256)), Reply::Login(user));
-    cluster.refused(portal, sign_in_with_link("i 2", 3, SECRET_SHA256));
-    assert_eq!(cluster.ok(portal, sign_in("i 1", "other", None)), Reply::Login(user));
+    cluster.apply_refused(Actor::Bearer, redeem_token(3));
+    cluster.apply_refused(portal, sign_in_with_link("i 1", 4, SECRET_SHA256));
+    cluster.apply_refused(portal, sign_in_with_link("i 1", 3, WRONG_SECRET_SHA256));
+    assert_eq!(
+        cluster.apply_ok(portal, sign_in_with_link("i 1", 3, SECRET_SHA256)),
+        Reply::Login(user)
+    );
+    cluster.apply_refused(portal, sign_in_with_link("i 2", 3, SECRET_SHA256));
+    assert_eq!(cluster.apply_ok(portal, sign_in("i 1", "other", None)), Reply::Login(user));
 }
 
 #[test]
 fn session_tokens_are_personal_limited_and_revocable() {
-    let mut cluster = Lab::new();
+    let mut cluster = TestCluster::new();
     let user_actor @ Actor::User(user) = cluster.add_user("bo", Vec::new()) else { panic!() };
-    cluster.refused(cluster.user(), session(1, user));
+    cluster.apply_refused(cluster.admin_actor(), add_session_token(1, user));
     // A user may have 16 session tokens.
     for token_number in 1..=16 {
-        cluster.ok(user_actor, session(token_number, user));
+        cluster.apply_ok(user_actor, add_session_token(token_number, user));
     }
-    cluster.refused(user_actor, session(17, user));
+    cluster.apply_refused(user_actor, add_session_token(17, user));
     assert_eq!(
-        cluster.ok(Actor::Bearer, redeem(1)),
-        Reply::Session { user, life_ms: TOKEN_LIFETIME_MS }
+        cluster.apply_ok(Actor::Bearer, redeem_token(1)),
+        Reply::Session { user, lifetime_ms: TOKEN_LIFETIME_MS }
     );
-    cluster.refused(Actor::Bearer, redeem(1));
-    cluster.ok(cluster.user(), Command::Access(Access::RevokeUser(user)));
-    cluster.refused(Actor::Bearer, redeem(2));
+    cluster.apply_refused(Actor::Bearer, redeem_token(1));
+    cluster.apply_ok(cluster.admin_actor(), Command::Access(AccessCommand::RevokeUser(user)));
+    cluster.apply_refused(Actor::Bearer, redeem_token(2));
     assert_eq!(
-        [session(1, user), add_portal("a"), sign_in("1", "a", None)].each_ref().map(requires),
+        [add_session_token(1, user), add_portal("a"), sign_in("1", "a", None)]
+            .each_ref()
+            .map(required_level),
         [feature::PORTAL; 3]
     );
 }
 
 /// Runs a job whose three attempts all fail, and which subscribes to starts, retries and its
 /// outcome.
-fn fail_three_times(cluster: &mut Lab) -> JobId {
+fn run_job_that_fails_three_times(cluster: &mut TestCluster) -> JobId {
     let yaml = "command: a\nnotify: [{on: [started, retried, failed, ended], webhook: a}]";
-    let mut compiled = single();
-    compiled.notify = subscriptions(&JobSpec::from_yaml(yaml).expect("valid").notify);
+    let mut compiled = single_task_job();
+    compiled.subscriptions = subscriptions(&JobSpec::from_yaml(yaml).expect("valid").notify);
     compiled.retry.user = 2;
-    let node = cluster.join("n", 4, &[]);
+    let node = cluster.join_node("n", 4, &[]);
     let job = cluster.submit(compiled);
     for _ in 0..3 {
-        cluster.wait(600_000);
+        cluster.advance_time(600_000);
         let allocation = cluster.place(job, TaskRange::between(0, 1), &[node]);
         cluster.run_to_end(node, allocation, ExitCause::Exited(1));
     }
@@ -309,19 +334,22 @@ fn fail_three_times(cluster: &mut Lab) -> JobId {
 
 #[test]
 fn notifications_wait_in_the_state_and_repeated_events_are_merged() {
-    let (mut cluster, portal) = with_portal();
-    let job = fail_three_times(&mut cluster);
+    let (mut cluster, portal) = cluster_with_portal();
+    let job = run_job_that_fails_three_times(&mut cluster);
     let pending = State::from_bytes(&cluster.state.to_bytes()).unwrap().outbox.pending;
     let triggers: Vec<_> =
         pending.iter().map(|(_, notification)| notification.subscription.trigger).collect();
-    assert_eq!(triggers, [Trigger::Started, Trigger::Retried, Trigger::Failed]);
+    assert_eq!(
+        triggers,
+        [NotificationTrigger::Started, NotificationTrigger::Retried, NotificationTrigger::Failed]
+    );
     let (notification_id, _) = pending.first().unwrap();
     let acknowledge = PortalCommand::Acknowledge(*notification_id, Some("404".into()));
-    cluster.ok(portal, Command::Portal(acknowledge));
+    cluster.apply_ok(portal, Command::Portal(acknowledge));
     assert_eq!(
-        (cluster.state.outbox.pending.len(), &*cluster.state.outbox.failures[job]),
+        (cluster.state.outbox.pending.len(), &*cluster.state.outbox.delivery_failures[job]),
         (2, "404")
     );
-    cluster.job(JobCommand::Remove(job));
+    cluster.apply_job_command(JobCommand::Remove(job));
     assert_eq!(cluster.state.outbox, Default::default());
 }

@@ -16,14 +16,14 @@ use yard_common::{Bytes, ExitCause};
 use yard_core::agent::{AssignmentId, Chain, ChainLink, Exit, Report, ReportKind};
 use yard_core::command::*;
 use yard_core::feature;
-use yard_core::job::{IsolationClass, JobPlan};
-use yard_core::lease::{Lift, Lost};
-use yard_core::notice::{NoticeKind, NoticePlan};
+use yard_core::job::{CompiledJob, IsolationClass};
+use yard_core::lease::{LiftPromises, MarkLost};
+use yard_core::notice::{NoticeKind, NoticeReport};
 use yard_core::state::Node;
 
 /// One operation: a byte that selects its kind, and *seeds*, the random bytes from which its fields
 /// are derived.
-type Op = (u8, [u8; 6]);
+type Operation = (u8, [u8; 6]);
 
 /// Picks an element of `existing`, or rarely `absent`.
 fn pick<T: Copy>(existing: &[T], seed: u8, absent: T) -> T {
@@ -36,7 +36,7 @@ fn pick<T: Copy>(existing: &[T], seed: u8, absent: T) -> T {
 
 /// Maps a seed to an ordinary number (at most 2,500,000), or rarely to one near `u32::MAX` or
 /// `u64::MAX`.
-fn edge_value(seed: u8) -> u64 {
+fn ordinary_or_extreme(seed: u8) -> u64 {
     match seed {
         0..=250 => u64::from(seed) * u64::from(seed) * 40,
         251 | 252 => u64::from(u32::MAX) - 1,
@@ -45,73 +45,77 @@ fn edge_value(seed: u8) -> u64 {
 }
 
 /// A cluster to which random operations are applied.
-struct World {
-    lab: Lab,
-    boots: u128,
+struct Scenario {
+    cluster: TestCluster,
+    last_boot_number: u128,
 }
 
-impl World {
-    fn new(level: FeatureLevel) -> World {
-        let mut cluster = Lab::at_level(level);
+impl Scenario {
+    fn new(level: FeatureLevel) -> Scenario {
+        let mut cluster = TestCluster::at_level(level);
         for (index, gpu_models) in [&["h100"; 3][..], &["h100"; 3], &[]].iter().enumerate() {
-            let node = cluster.join(&format!("n{index}"), 4, gpu_models);
+            let node = cluster.join_node(&format!("n{index}"), 4, gpu_models);
             if level >= feature::RECOVERY {
-                cluster.enable(node, capability::CHECKPOINT);
+                cluster.set_only_capability(node, capability::CHECKPOINT);
             }
         }
         if level >= feature::PROVISIONING {
             arbitrary::add_pools(&mut cluster);
         }
-        World { lab: cluster, boots: 9 }
+        Scenario { cluster, last_boot_number: 9 }
     }
 
-    fn node(&self, seed: u8) -> NodeId {
-        let ids: Vec<_> = self.lab.state.nodes.iter().map(|(id, _)| id).collect();
+    fn pick_node(&self, seed: u8) -> NodeId {
+        let ids: Vec<_> = self.cluster.state.nodes.iter().map(|(id, _)| id).collect();
         pick(&ids, seed, NodeId(77))
     }
 
-    fn job(&self, seed: u8) -> JobId {
-        let ids: Vec<_> = self.lab.state.jobs.iter().map(|(id, _)| id).collect();
+    fn pick_job(&self, seed: u8) -> JobId {
+        let ids: Vec<_> = self.cluster.state.jobs.iter().map(|(id, _)| id).collect();
         // Use only the latest jobs, since the older ones have probably finished.
         let latest_ids = &ids[ids.len().saturating_sub(6)..];
         pick(latest_ids, seed, JobId(u64::MAX))
     }
 
-    fn allocation(&self, seed: u8) -> AllocationId {
-        let ids: Vec<_> = self.lab.state.allocations.iter().map(|(id, _)| id).collect();
+    fn pick_allocation(&self, seed: u8) -> AllocationId {
+        let ids: Vec<_> = self.cluster.state.allocations.iter().map(|(id, _)| id).collect();
         pick(&ids, seed, AllocationId(u64::MAX))
     }
 
-    fn step(&mut self, operation: &Op) {
+    fn apply_operation(&mut self, operation: &Operation) {
         // Each kind of command interprets the seeds differently.
         let (selector, seeds) = *operation;
-        if selector >= 208 && self.lab.state.feature_level >= feature::PROVISIONING {
-            let (actor, command) = arbitrary::command(&self.lab, first_seeds(seeds));
+        if selector >= 208 && self.cluster.state.feature_level >= feature::PROVISIONING {
+            let (actor, command) =
+                arbitrary::provisioning_command(&self.cluster, first_seeds(seeds));
             return self.try_apply(actor, command);
         }
         let [variant_seed, time_seed, .., actor_seed] = seeds;
         let command = match selector % 32 {
-            0..=3 => return self.submit(first_seeds(seeds)),
-            4..=9 => self.plan(first_seeds(seeds)),
-            10..=20 => return self.report(seeds),
-            21..=23 => self.change_job(first_seeds(seeds)),
-            24..=26 => self.change_node(first_seeds(seeds)),
+            0..=3 => return self.submit_job(first_seeds(seeds)),
+            4..=9 => self.plan_command(first_seeds(seeds)),
+            10..=20 => return self.send_report(seeds),
+            21..=23 => self.job_command(first_seeds(seeds)),
+            24..=26 => self.node_command(first_seeds(seeds)),
             31 if variant_seed.is_multiple_of(2) => return self.recover_nodes(),
             27 | 28 => return self.change_inventory(first_seeds(seeds)),
             29 => self.replace_command(first_seeds(seeds)),
             30 if variant_seed == 0 => {
-                let incarnation = Incarnation(self.lab.state.incarnation.0 + 1);
-                Command::Cluster(Cluster::Restored { incarnation, after_ms: edge_value(time_seed) })
+                let incarnation = Incarnation(self.cluster.state.incarnation.0 + 1);
+                Command::Cluster(ClusterCommand::Restored {
+                    incarnation,
+                    backup_age_ms: ordinary_or_extreme(time_seed),
+                })
             }
             _ => {
-                let elapsed_ms = edge_value(variant_seed.min(251));
-                self.lab.now_ms = self.lab.now_ms.saturating_add(elapsed_ms);
-                Command::Cluster(Cluster::Tick)
+                let elapsed_ms = ordinary_or_extreme(variant_seed.min(251));
+                self.cluster.now_ms = self.cluster.now_ms.saturating_add(elapsed_ms);
+                Command::Cluster(ClusterCommand::Tick)
             }
         };
         let actor = match &command {
-            Command::Job(_) => self.lab.user(),
-            Command::Node(NodeCommand::GoesDown { node, .. })
+            Command::Job(_) => self.cluster.admin_actor(),
+            Command::Node(NodeCommand::ShuttingDown { node, .. })
             | Command::Node(NodeCommand::Maintenance { node, .. })
                 if actor_seed % 2 == 0 =>
             {
@@ -120,71 +124,71 @@ impl World {
             Command::Node(
                 NodeCommand::Suspect { .. }
                 | NodeCommand::Lost(_)
-                | NodeCommand::Returned { .. }
-                | NodeCommand::Lift(_),
+                | NodeCommand::ReachableAgain { .. }
+                | NodeCommand::LiftLeasePromises(_),
             )
             | Command::Plan(_)
             | Command::Cluster(_) => Actor::Leader,
-            _ => self.lab.user(),
+            _ => self.cluster.admin_actor(),
         };
         self.try_apply(actor, command);
     }
 
     /// Applies a command, and ignores a rejection.
     fn try_apply(&mut self, actor: Actor, command: Command) {
-        let _ = self.lab.apply(actor, None, command);
+        let _ = self.cluster.apply(actor, None, command);
     }
 
     fn replace_command(&self, [job_seed, kind_seed, size_seed]: [u8; 3]) -> Command {
-        let job = self.job(job_seed);
-        let compiled = plan_of(kind_seed, size_seed);
-        let revision = self.lab.state.jobs.get(job).map_or(0, |record| record.revision);
-        let replacement = Box::new(self.lab.submission(compiled));
-        Command::Job(JobCommand::Replace { job, revision, new: replacement })
+        let job = self.pick_job(job_seed);
+        let compiled = compiled_job_from(kind_seed, size_seed);
+        let revision = self.cluster.state.jobs.get(job).map_or(0, |record| record.revision);
+        let replacement = Box::new(self.cluster.submission(compiled));
+        Command::Job(JobCommand::Replace { job, revision, replacement })
     }
 
-    fn submit(&mut self, seeds: [u8; 4]) {
+    fn submit_job(&mut self, seeds: [u8; 4]) {
         let [kind_seed, size_seed, dependency_seed, dependency_kind_seed] = seeds;
-        let mut compiled = plan_of(kind_seed, size_seed);
-        let dependency = self.job(dependency_seed);
-        let dependency_tasks = self.lab.state.jobs.get(dependency).map(|job| job.tasks.range());
+        let mut compiled = compiled_job_from(kind_seed, size_seed);
+        let dependency = self.pick_job(dependency_seed);
+        let dependency_tasks = self.cluster.state.jobs.get(dependency).map(|job| job.tasks.range());
         match dependency_kind_seed % 8 {
-            0 => compiled.after.ok = vec![dependency],
-            1 => compiled.after.any = vec![dependency],
+            0 => compiled.dependencies.on_success = vec![dependency],
+            1 => compiled.dependencies.on_any_outcome = vec![dependency],
             2 | 3 if dependency_tasks == Some(compiled.tasks()) => {
-                compiled.after.each = vec![dependency]
+                compiled.dependencies.per_index = vec![dependency]
             }
             _ => (),
         }
-        let request_id = self.lab.request();
-        let submit = Command::Job(JobCommand::Submit(Box::new(self.lab.submission(compiled))));
-        let _ = self.lab.apply(self.lab.user(), Some(request_id), submit);
+        let request_id = self.cluster.next_request_id();
+        let submit = Command::Job(JobCommand::Submit(Box::new(self.cluster.submission(compiled))));
+        let _ = self.cluster.apply(self.cluster.admin_actor(), Some(request_id), submit);
     }
 
     /// A scheduler plan with one placement and one promise, and sometimes a stop or added nodes.
-    fn plan(&self, seeds: [u8; 5]) -> Command {
+    fn plan_command(&self, seeds: [u8; 5]) -> Command {
         let [job_seed, node_seed, task_seed, gpu_seed, variant_seed] = seeds;
-        let job = self.job(job_seed);
-        let record = self.lab.state.jobs.get(job);
-        let group_count = record.map_or(1, |job| job.plan.shape.groups.len());
-        let node_count = record.map_or(1, |job| job.plan.shape.groups[0].nodes_min as usize);
-        let now_ms = self.lab.state.now_ms();
-        let is_eligible = |node: &Node| variant_seed % 8 == 7 || node.takes_work(now_ms);
-        let nodes = self.lab.state.nodes.iter().filter(|(_, node)| is_eligible(node));
+        let job = self.pick_job(job_seed);
+        let record = self.cluster.state.jobs.get(job);
+        let group_count = record.map_or(1, |job| job.compiled.shape.groups.len());
+        let node_count = record.map_or(1, |job| job.compiled.shape.groups[0].nodes_min as usize);
+        let now_ms = self.cluster.state.now_ms();
+        let is_eligible = |node: &Node| variant_seed % 8 == 7 || node.accepts_work(now_ms);
+        let nodes = self.cluster.state.nodes.iter().filter(|(_, node)| is_eligible(node));
         let node_ids: Vec<_> = nodes.map(|(id, _)| id).collect();
         let gpu_position = usize::from(gpu_seed);
-        let gpus = match record.map(|job| job.plan.shape.groups[0].gpus.count) {
+        let gpus = match record.map(|job| job.compiled.shape.groups[0].gpus.count) {
             _ if variant_seed.is_multiple_of(16) => {
                 GpuGrant { devices: DeviceSet::one(gpu_position / 2), parts: u16::MAX }
             }
-            Some(GpuCount::Whole(_)) => devices([gpu_position % 3]),
+            Some(GpuCount::Whole(_)) => whole_gpus([gpu_position % 3]),
             Some(GpuCount::Part(parts)) => GpuGrant::part(gpu_position % 3, parts),
-            _ if variant_seed % 16 < 3 => devices([0, 1, 2]),
+            _ if variant_seed % 16 < 3 => whole_gpus([0, 1, 2]),
             _ => GpuGrant::NONE,
         };
         let assignment_for = |group_index: usize, index: usize| {
             let node = pick(&node_ids, node_seed.wrapping_add(index as u8), NodeId(77));
-            ShareChoice { node, group: group_index as u8, gpus }
+            AssignmentChoice { node, group_index: group_index as u8, gpus }
         };
         let mut assignments: Vec<_> =
             (0..node_count).map(|index| assignment_for(0, index)).collect();
@@ -192,43 +196,50 @@ impl World {
         let queued_range =
             record.and_then(|job| job.tasks.queued().next().map(|(task_range, _)| task_range));
         let task_range = queued_range.unwrap_or(TaskRange {
-            first: edge_value(task_seed) as u32,
-            len: edge_value(gpu_seed) as u32,
+            first: ordinary_or_extreme(task_seed) as u32,
+            len: ordinary_or_extreme(gpu_seed) as u32,
         });
         let len = if task_seed.is_multiple_of(4) { 1 } else { task_range.len };
         let tasks = vec![TaskRange { len, ..task_range }];
-        let stop = gpu_seed.is_multiple_of(16).then(|| Stop {
-            allocation: self.allocation(variant_seed),
+        let stop = gpu_seed.is_multiple_of(16).then(|| AttemptStop {
+            allocation: self.pick_allocation(variant_seed),
             cause: ExitCause::Preempted,
         });
-        let promise =
-            Promise { job, task: task_range.first, nodes: node_ids, from_ms: edge_value(job_seed) };
-        let node_addition =
-            MoreNodes { allocation: self.allocation(variant_seed), shares: assignments.clone() };
+        let promise = ResourcePromise {
+            job,
+            task: task_range.first,
+            nodes: node_ids,
+            starts_at_ms: ordinary_or_extreme(job_seed),
+        };
+        let node_addition = NodeAddition {
+            allocation: self.pick_allocation(variant_seed),
+            assignments: assignments.clone(),
+        };
         Command::Plan(Plan {
-            more_nodes: gpu_seed.is_multiple_of(3).then(|| vec![node_addition]),
-            placements: vec![Placement { job, tasks, shares: assignments }],
+            node_additions: gpu_seed.is_multiple_of(3).then(|| vec![node_addition]),
+            placements: vec![Placement { job, tasks, assignments }],
             stops: stop.into_iter().collect(),
             promises: vec![promise],
-            decisions: None,
+            policy_decisions: None,
         })
     }
 
     /// Sends a report about an assignment, which the node may not hold.
-    fn report(&mut self, seeds: [u8; 6]) {
+    fn send_report(&mut self, seeds: [u8; 6]) {
         let [allocation_seed, assignment_seed, start_seed, len_seed, kind_seed, detail_seed] =
             seeds;
-        let allocation = self.allocation(allocation_seed);
-        let Some(record) = self.lab.state.allocations.get(allocation).cloned() else { return };
-        let chosen_assignment = &record.shares[usize::from(assignment_seed) % record.shares.len()];
+        let allocation = self.pick_allocation(allocation_seed);
+        let Some(record) = self.cluster.state.allocations.get(allocation).cloned() else { return };
+        let chosen_assignment =
+            &record.assignments[usize::from(assignment_seed) % record.assignments.len()];
         let node = chosen_assignment.node;
         let group_index =
-            if assignment_seed > 240 { assignment_seed } else { chosen_assignment.group };
+            if assignment_seed > 240 { assignment_seed } else { chosen_assignment.group_index };
         // Most reports continue from the position in the chain that the state has recorded. The
         // rest name any part of the chain, or tasks outside it.
         let first_position = match start_seed % 4 {
-            0 | 1 => record.ended,
-            2 => record.started,
+            0 | 1 => record.ended_tasks,
+            2 => record.started_tasks,
             _ => u32::from(start_seed) % (record.chain.len() + 2),
         };
         let len = if len_seed.is_multiple_of(2) {
@@ -239,12 +250,12 @@ impl World {
         let mut reported_tasks = record.chain.slice(first_position, first_position + len);
         if detail_seed > 250 {
             let tasks = TaskRange {
-                first: edge_value(detail_seed) as u32,
-                len: edge_value(len_seed) as u32,
+                first: ordinary_or_extreme(detail_seed) as u32,
+                len: ordinary_or_extreme(len_seed) as u32,
             };
             reported_tasks = Chain(vec![ChainLink {
                 tasks,
-                attempt: AttemptNumber(edge_value(start_seed) as u32),
+                attempt: AttemptNumber(ordinary_or_extreme(start_seed) as u32),
             }]);
         }
         let kind = match kind_seed % 16 {
@@ -253,43 +264,43 @@ impl World {
             5..=8 => {
                 let to_exit = |link: &ChainLink| Exit {
                     link: *link,
-                    cause: cause_of(detail_seed),
-                    status: None,
+                    cause: exit_cause_from(detail_seed),
+                    overridden_status: None,
                     rank: None,
                 };
                 ReportKind::Exited(reported_tasks.0.iter().map(to_exit).collect())
             }
             9 | 10 => ReportKind::Recalled(reported_tasks),
-            11 => ReportKind::Recalled(record.chain.slice(first_position, record.len)),
+            11 => ReportKind::Recalled(record.chain.slice(first_position, record.chain_len)),
             12 | 13 => ReportKind::Reaped,
-            14 => ReportKind::Silent { for_ms: edge_value(detail_seed) },
+            14 => ReportKind::Stalled { inactive_for_ms: ordinary_or_extreme(detail_seed) },
             _ if detail_seed % 3 == 1 => {
-                checkpoint(edge_value(len_seed), start_seed.is_multiple_of(2))
+                checkpoint_report(ordinary_or_extreme(len_seed), start_seed.is_multiple_of(2))
             }
             _ if detail_seed % 3 == 2 => ReportKind::CheckpointProgress,
             _ => ReportKind::Active,
         };
-        let sequence = self.lab.state.nodes[node].reported.0 + 1;
+        let sequence = self.cluster.state.nodes[node].last_report_sequence.0 + 1;
         let assignment = AssignmentId { allocation, group: group_index };
-        let reports = vec![Report { sequence: Sequence(sequence), assignment, what: kind }];
+        let reports = vec![Report { sequence: Sequence(sequence), assignment, kind }];
         let command = Command::Report(NodeReport { node, reports });
         self.try_apply(Actor::Node(node), command);
     }
 
-    fn change_job(&mut self, seeds: [u8; 4]) -> Command {
+    fn job_command(&mut self, seeds: [u8; 4]) -> Command {
         let [job_seed, kind_seed, first_value, second_value] = seeds;
-        let job = self.job(job_seed);
+        let job = self.pick_job(job_seed);
         let reason = String::new();
         let tasks = kind_seed.is_multiple_of(2).then_some(TaskRange {
-            first: edge_value(first_value) as u32,
-            len: edge_value(second_value) as u32,
+            first: ordinary_or_extreme(first_value) as u32,
+            len: ordinary_or_extreme(second_value) as u32,
         });
         let nearby_task =
             (kind_seed % 4 == 1).then_some(TaskRange { first: u32::from(first_value % 8), len: 1 });
         let tasks = nearby_task.or(tasks);
-        let adjustment = Adjust {
+        let adjustment = JobAdjustment {
             priority: Some(i32::from(first_value) - 100),
-            time_limit_ms: Some(edge_value(second_value)),
+            time_limit_ms: Some(ordinary_or_extreme(second_value)),
             running_max: second_value.is_multiple_of(3).then_some(u32::from(first_value % 3)),
         };
         Command::Job(match kind_seed / 4 % 8 {
@@ -300,57 +311,59 @@ impl World {
             3 | 4 => JobCommand::Release(job),
             5 if first_value < 90 => JobCommand::Suspend { job, reason },
             5 | 6 => JobCommand::Resume(job),
-            _ => JobCommand::Adjust { job, change: adjustment },
+            _ => JobCommand::Adjust { job, adjustment },
         })
     }
 
-    fn change_node(&mut self, [node_seed, kind_seed, time_seed]: [u8; 3]) -> Command {
-        let node = self.node(node_seed);
-        let lease = self.lab.state.nodes.get(node).map_or(LeaseId(u64::MAX), |node| node.lease);
-        let membership = self.lab.state.membership.id;
-        let grace_ms = time_seed.is_multiple_of(2).then(|| edge_value(time_seed));
-        let schedule = DrainPlan {
-            in_ms: edge_value(time_seed),
-            deadline_ms: grace_ms,
+    fn node_command(&mut self, [node_seed, kind_seed, time_seed]: [u8; 3]) -> Command {
+        let node = self.pick_node(node_seed);
+        let lease = self.cluster.state.nodes.get(node).map_or(LeaseId(u64::MAX), |node| node.lease);
+        let membership = self.cluster.state.membership.id;
+        let grace_ms = time_seed.is_multiple_of(2).then(|| ordinary_or_extreme(time_seed));
+        let schedule = DrainSchedule {
+            delay_ms: ordinary_or_extreme(time_seed),
+            grace_ms,
             reason: String::new(),
         };
         let kinds = [NoticeKind::Gone, NoticeKind::Down, NoticeKind::AtRisk, NoticeKind::Freeze];
         let kind = kinds[usize::from(node_seed / 16 % 4)];
-        let drain_lead_ms = edge_value(node_seed);
-        let notice = NoticePlan {
+        let drain_lead_ms = ordinary_or_extreme(node_seed);
+        let notice = NoticeReport {
             kind,
             name: String::new(),
-            in_ms: edge_value(time_seed),
-            lead_ms: drain_lead_ms,
+            starts_in_ms: ordinary_or_extreme(time_seed),
+            drain_lead_ms,
         };
         Command::Node(match kind_seed % 18 {
-            16 => NodeCommand::Notice { node, plan: Some(notice) },
-            17 => NodeCommand::Notice { node, plan: None },
+            16 => NodeCommand::SetNotice { node, notice: Some(notice) },
+            17 => NodeCommand::SetNotice { node, notice: None },
             0 => NodeCommand::Suspect { node, lease },
-            1 | 2 => NodeCommand::Lost(Lost { node, lease, membership }),
-            3..=5 => NodeCommand::Returned { node, lease },
-            6 => NodeCommand::Lift(Lift { node, lease }),
-            7 => NodeCommand::Drain { node, plan: schedule },
+            1 | 2 => NodeCommand::Lost(MarkLost { node, lease, membership }),
+            3..=5 => NodeCommand::ReachableAgain { node, lease },
+            6 => NodeCommand::LiftLeasePromises(LiftPromises { node, lease }),
+            7 => NodeCommand::Drain { node, schedule },
             8 | 9 => NodeCommand::Undrain(node),
             10 => NodeCommand::ConfirmDead(node),
             11 if time_seed == 0 => NodeCommand::Remove(node),
-            12 => NodeCommand::GoesDown { node, for_ms: edge_value(time_seed) },
-            13 => NodeCommand::Maintenance { node, for_ms: edge_value(time_seed) },
-            14 => NodeCommand::Back(node),
-            _ => NodeCommand::Check(node),
+            12 => NodeCommand::ShuttingDown { node, duration_ms: ordinary_or_extreme(time_seed) },
+            13 => NodeCommand::Maintenance { node, duration_ms: ordinary_or_extreme(time_seed) },
+            14 => NodeCommand::AgentBack(node),
+            _ => NodeCommand::RequestHealthCheck(node),
         })
     }
 
     /// Returns all nodes to service: clears losses, drains, maintenance and notices.
     fn recover_nodes(&mut self) {
         let nodes: Vec<_> =
-            self.lab.state.nodes.iter().map(|(id, node)| (id, node.lease)).collect();
+            self.cluster.state.nodes.iter().map(|(id, node)| (id, node.lease)).collect();
         for (node, lease) in nodes {
-            let reachable_again = NodeCommand::Returned { node, lease };
+            let reachable_again = NodeCommand::ReachableAgain { node, lease };
             self.try_apply(Actor::Leader, Command::Node(reachable_again));
-            let withdraw_notice = NodeCommand::Notice { node, plan: None };
-            for command in [NodeCommand::Undrain(node), NodeCommand::Back(node), withdraw_notice] {
-                self.try_apply(self.lab.user(), Command::Node(command));
+            let withdraw_notice = NodeCommand::SetNotice { node, notice: None };
+            for command in
+                [NodeCommand::Undrain(node), NodeCommand::AgentBack(node), withdraw_notice]
+            {
+                self.try_apply(self.cluster.admin_actor(), Command::Node(command));
             }
         }
     }
@@ -358,14 +371,14 @@ impl World {
     /// Changes a node's amounts, and removes, adds or reorders its devices.
     fn change_inventory(&mut self, seeds: [u8; 4]) {
         let [node_seed, cpu_seed, memory_seed, disk_seed] = seeds;
-        let node = self.node(node_seed);
-        let Some(record) = self.lab.state.nodes.get(node) else { return };
-        let mut inventory = (*record.facts).clone();
+        let node = self.pick_node(node_seed);
+        let Some(record) = self.cluster.state.nodes.get(node) else { return };
+        let mut inventory = (*record.inventory).clone();
         let amount_from = |seed: u8, max: u64| match seed % 8 {
             0 => 0,
             1 => 1,
             2 => max,
-            3 => edge_value(seed),
+            3 => ordinary_or_extreme(seed),
             _ => max / 1_000_000 * u64::from(seed),
         };
         inventory.amounts.cpu_milli =
@@ -373,8 +386,8 @@ impl World {
         inventory.amounts.memory_bytes = amount_from(memory_seed, 32 * GIB).min(NODE_BYTES_MAX);
         inventory.amounts.disk_bytes = amount_from(disk_seed, 200 * GIB).min(NODE_BYTES_MAX);
         if cpu_seed.is_multiple_of(3) {
-            self.boots += 1;
-            inventory.boot = BootId::from_u128(self.boots);
+            self.last_boot_number += 1;
+            inventory.boot_id = BootId::from_u128(self.last_boot_number);
         }
         match memory_seed % 6 {
             0 => drop(inventory.devices.pop()),
@@ -386,13 +399,13 @@ impl World {
                 .for_each(|device| device.healthy = disk_seed.is_multiple_of(2)),
             4 => inventory.devices.iter_mut().for_each(|device| device.model = "a100".into()),
             _ => {
-                let extra_devices = support::inventory("more", 1, &["h100"; 4], 1).devices;
+                let extra_devices = support::node_inventory("more", 1, &["h100"; 4], 1).devices;
                 let is_new = |device: &GpuDevice| !inventory.devices.contains(device);
                 let new_devices: Vec<_> = extra_devices.into_iter().filter(is_new).collect();
                 inventory.devices.extend(new_devices);
             }
         }
-        let command = Command::Node(NodeCommand::Update { node, inventory });
+        let command = Command::Node(NodeCommand::UpdateInventory { node, inventory });
         self.try_apply(Actor::Node(node), command);
     }
 }
@@ -402,7 +415,7 @@ fn first_seeds<const N: usize>(seeds: [u8; 6]) -> [u8; N] {
     std::array::from_fn(|index| seeds[index])
 }
 
-fn cause_of(seed: u8) -> ExitCause {
+fn exit_cause_from(seed: u8) -> ExitCause {
     match seed % 8 {
         0..=3 => ExitCause::Exited(0),
         4 => ExitCause::Exited(1),
@@ -412,25 +425,25 @@ fn cause_of(seed: u8) -> ExitCause {
     }
 }
 
-fn plan_of(kind_seed: u8, size_seed: u8) -> JobPlan {
+fn compiled_job_from(kind_seed: u8, size_seed: u8) -> CompiledJob {
     let mut compiled = match kind_seed % 8 {
-        0 => single(),
-        1 => gang(2, 1),
+        0 => single_task_job(),
+        1 => gang_of(2, 1),
         2 => {
-            let mut compiled = gang(1, 1);
-            compiled.shape.groups.push(support::group(1, 1));
+            let mut compiled = gang_of(1, 1);
+            compiled.shape.groups.push(support::group_of_nodes(1, 1));
             compiled
         }
-        3 => with_gpus(1),
-        _ => array(u32::from(size_seed) + 1),
+        3 => job_with_gpus(1),
+        _ => array_of(u32::from(size_seed) + 1),
     };
     compiled.sizing = (kind_seed % 8 < 3 && size_seed > 128).then(|| {
         let group_index = size_seed % 16 / 14;
         let spares = u32::from(size_seed % 3);
         yard_core::job::Sizing {
-            group: group_index,
+            group_index,
             spares,
-            regrow_after_ms: edge_value(size_seed / 2),
+            regrow_after_ms: ordinary_or_extreme(size_seed / 2),
         }
     });
     let group = &mut compiled.shape.groups[0];
@@ -440,14 +453,15 @@ fn plan_of(kind_seed: u8, size_seed: u8) -> JobPlan {
     if kind_seed % 16 == 3 {
         group.gpus = GpuRequest { count: GpuCount::Part(5_000), ..GpuRequest::NONE };
     }
-    compiled.shape.exclusive = kind_seed % 8 < 2 && size_seed.is_multiple_of(5);
+    compiled.shape.is_exclusive = kind_seed % 8 < 2 && size_seed.is_multiple_of(5);
     compiled.retry.user = u16::from(size_seed % 3);
     compiled.retry.infra = 3;
-    compiled.time_limit_ms = size_seed.is_multiple_of(4).then_some(edge_value(kind_seed).max(1));
-    compiled.stall_kill_ms = (size_seed % 4 == 1).then_some(20_000);
+    compiled.time_limit_ms =
+        size_seed.is_multiple_of(4).then_some(ordinary_or_extreme(kind_seed).max(1));
+    compiled.stall_timeout_ms = (size_seed % 4 == 1).then_some(20_000);
     let policy = yard_core::job::CheckpointPolicy {
-        notice_ms: edge_value(kind_seed),
-        max_grace_ms: edge_value(size_seed),
+        wait_ms: ordinary_or_extreme(kind_seed),
+        total_wait_ms_max: ordinary_or_extreme(size_seed),
     };
     compiled.checkpoint = (size_seed % 5 == 2).then_some(policy);
     compiled.isolation.class = match size_seed % 7 {
@@ -466,9 +480,9 @@ proptest! {
         level in prop_oneof![3 => 0..=FEATURE_LEVEL_MAX.0, 1 => Just(FEATURE_LEVEL_MAX.0)],
         operations in vec((any::<u8>(), any::<[u8; 6]>()), 1..200),
     ) {
-        let mut scenario = World::new(FeatureLevel(level));
+        let mut scenario = Scenario::new(FeatureLevel(level));
         for operation in &operations {
-            scenario.step(operation);
+            scenario.apply_operation(operation);
         }
     }
 }

@@ -9,209 +9,228 @@ use proptest::prelude::*;
 use std::collections::BTreeSet;
 use yard_common::id::*;
 use yard_core::command::*;
-use yard_core::voters::{Standing, Step};
+use yard_core::voters::{MembershipStep, MembershipView};
 
-const SECRET: [u8; 32] = [3; 32];
+const SECRET_SHA256: [u8; 32] = [3; 32];
 
 /// An operation. Its byte is a seed that selects one of the existing members.
 #[derive(Clone, Debug)]
-enum Op {
+enum Operation {
     Join,
     /// An operator asks for the member to become a voter.
-    Add(u8),
+    Promote(u8),
     Remove(u8),
-    Die(u8),
+    Crash(u8),
     /// The member runs again, and its log is up to date.
-    Return(u8),
-    Lag(u8),
+    Recover(u8),
+    FallBehind(u8),
     /// The leader takes a step. With `is_interrupted`, the leader is replaced in the middle of a
     /// membership change.
-    Step {
-        lost: bool,
+    LeaderStep {
+        is_interrupted: bool,
     },
 }
 
-fn op() -> impl Strategy<Value = Op> {
+fn any_operation() -> impl Strategy<Value = Operation> {
     prop_oneof![
-        3 => Just(Op::Join),
-        1 => any::<u8>().prop_map(Op::Add),
-        2 => any::<u8>().prop_map(Op::Remove),
-        2 => any::<u8>().prop_map(Op::Die),
-        3 => any::<u8>().prop_map(Op::Return),
-        1 => any::<u8>().prop_map(Op::Lag),
-        12 => (0..8u8).prop_map(|seed| Op::Step { lost: seed == 0 }),
+        3 => Just(Operation::Join),
+        1 => any::<u8>().prop_map(Operation::Promote),
+        2 => any::<u8>().prop_map(Operation::Remove),
+        2 => any::<u8>().prop_map(Operation::Crash),
+        3 => any::<u8>().prop_map(Operation::Recover),
+        1 => any::<u8>().prop_map(Operation::FallBehind),
+        12 => (0..8u8).prop_map(|seed| Operation::LeaderStep { is_interrupted: seed == 0 }),
     ]
 }
 
 /// A cluster's state, and a model of its Raft membership and of its members' health.
-struct World {
-    lab: Lab,
+struct RaftModel {
+    cluster: TestCluster,
     leader: MemberId,
     voters: BTreeSet<MemberId>,
     /// The new voters, during a membership change.
-    joint: Option<BTreeSet<MemberId>>,
+    next_voters: Option<BTreeSet<MemberId>>,
     learners: BTreeSet<MemberId>,
-    dead: BTreeSet<MemberId>,
+    dead_members: BTreeSet<MemberId>,
     /// The members whose log is behind.
-    behind: BTreeSet<MemberId>,
-    joined: u128,
+    lagging_members: BTreeSet<MemberId>,
+    join_count: u128,
     /// Whether an operator added a voter explicitly, which allows an even number of voters.
-    voter_requested: bool,
+    was_promotion_requested: bool,
 }
 
-impl World {
-    fn new() -> World {
-        let mut cluster = Lab::new();
+impl RaftModel {
+    fn new() -> RaftModel {
+        let mut cluster = TestCluster::new();
         let voters = BTreeSet::from([MemberId(1)]);
-        let set_voters = Cluster::Members { voters: voters.clone(), joint: None };
-        cluster.ok(Actor::Leader, Command::Cluster(set_voters));
-        World {
-            lab: cluster,
+        let set_voters = ClusterCommand::SetVoters { voters: voters.clone(), next_voters: None };
+        cluster.apply_ok(Actor::Leader, Command::Cluster(set_voters));
+        RaftModel {
+            cluster,
             leader: MemberId(1),
             voters,
-            joint: None,
+            next_voters: None,
             learners: BTreeSet::new(),
-            dead: BTreeSet::new(),
-            behind: BTreeSet::new(),
-            joined: 0,
-            voter_requested: false,
+            dead_members: BTreeSet::new(),
+            lagging_members: BTreeSet::new(),
+            join_count: 0,
+            was_promotion_requested: false,
         }
     }
 
     fn members(&self) -> Vec<MemberId> {
-        let next_voters = self.joint.iter().flatten();
+        let next_voters = self.next_voters.iter().flatten();
         let members: BTreeSet<_> =
             self.voters.iter().chain(next_voters).chain(&self.learners).collect();
         members.into_iter().copied().collect()
     }
 
-    fn pick(&self, seed: u8) -> MemberId {
+    fn pick_member(&self, seed: u8) -> MemberId {
         let members = self.members();
         members[usize::from(seed) % members.len()]
     }
 
     fn has_quorum(&self) -> bool {
         let has_live_majority = |voter_set: &BTreeSet<MemberId>| {
-            2 * voter_set.iter().filter(|id| !self.dead.contains(id)).count() > voter_set.len()
+            2 * voter_set.iter().filter(|id| !self.dead_members.contains(id)).count()
+                > voter_set.len()
         };
-        has_live_majority(&self.voters) && self.joint.as_ref().is_none_or(has_live_majority)
+        has_live_majority(&self.voters) && self.next_voters.as_ref().is_none_or(has_live_majority)
     }
 
-    fn standing(&self) -> Standing {
-        let is_alive = |id: &MemberId| !self.dead.contains(id);
-        Standing {
+    fn membership_view(&self) -> MembershipView {
+        let is_alive = |id: &MemberId| !self.dead_members.contains(id);
+        MembershipView {
             leader: self.leader,
-            voters: self.joint.clone().unwrap_or_else(|| self.voters.clone()),
-            changing: self.joint.is_some(),
+            voters: self.next_voters.clone().unwrap_or_else(|| self.voters.clone()),
+            is_changing: self.next_voters.is_some(),
             learners: self.learners.clone(),
-            answers: self.members().into_iter().filter(is_alive).collect(),
-            caught_up: self.members().into_iter().filter(|id| !self.behind.contains(id)).collect(),
+            responsive: self.members().into_iter().filter(is_alive).collect(),
+            caught_up: self
+                .members()
+                .into_iter()
+                .filter(|id| !self.lagging_members.contains(id))
+                .collect(),
         }
     }
 
     /// Commits the current membership.
-    fn commit(&mut self) {
+    fn commit_membership(&mut self) {
         let voters = self.voters.clone();
-        let next_voters = self.joint.clone();
-        let set_voters = Cluster::Members { voters, joint: next_voters };
-        self.lab.ok(Actor::Leader, Command::Cluster(set_voters));
+        let next_voters = self.next_voters.clone();
+        let set_voters = ClusterCommand::SetVoters { voters, next_voters };
+        self.cluster.apply_ok(Actor::Leader, Command::Cluster(set_voters));
     }
 
     /// Elects a live voter.
-    fn elect(&mut self) {
-        let live_voter = self.voters.iter().find(|id| !self.dead.contains(id));
+    fn elect_leader(&mut self) {
+        let live_voter = self.voters.iter().find(|id| !self.dead_members.contains(id));
         self.leader = *live_voter.expect("a majority is alive");
     }
 
     /// Changes the voters through a joint membership. If `is_interrupted`, the change stops there.
-    fn change(&mut self, new_voters: BTreeSet<MemberId>, is_interrupted: bool) {
+    fn change_voters(&mut self, new_voters: BTreeSet<MemberId>, is_interrupted: bool) {
         self.learners.retain(|id| !new_voters.contains(id));
         if new_voters != self.voters {
-            self.joint = Some(new_voters.clone());
-            self.commit();
+            self.next_voters = Some(new_voters.clone());
+            self.commit_membership();
         }
         if is_interrupted && self.has_quorum() {
             // The next leader finds an unfinished change.
-            self.elect();
+            self.elect_leader();
             return;
         }
-        self.joint = None;
+        self.next_voters = None;
         self.voters = new_voters;
-        self.commit();
+        self.commit_membership();
         if !self.voters.contains(&self.leader) {
-            self.elect();
+            self.elect_leader();
         }
     }
 
     /// Takes one step as the leader. Returns `false` if there is nothing to do.
-    fn step(&mut self, is_interrupted: bool) -> bool {
-        let view = self.standing();
+    fn take_leader_step(&mut self, is_interrupted: bool) -> bool {
+        let view = self.membership_view();
         let old_voters = view.voters.clone();
-        match view.next(&self.lab.state.members) {
-            Step::Nothing => return false,
-            Step::Listen(id) => {
+        match view.next_step(&self.cluster.state.members) {
+            MembershipStep::Nothing => return false,
+            MembershipStep::Listen(id) => {
                 assert!(self.learners.insert(id) && !self.voters.contains(&id));
-                self.commit();
+                self.commit_membership();
             }
-            Step::Forget(id) => {
+            MembershipStep::Forget(id) => {
                 assert!(self.learners.remove(&id));
-                self.commit();
+                self.commit_membership();
             }
-            Step::Left(id) => {
+            MembershipStep::Left(id) => {
                 assert!(!self.members().contains(&id), "{id} is still in the Raft membership");
-                self.lab.ok(Actor::Leader, Command::Cluster(Cluster::MemberLeft(id)));
+                self.cluster
+                    .apply_ok(Actor::Leader, Command::Cluster(ClusterCommand::MemberLeft(id)));
             }
-            Step::HandOver(successor) => {
-                let is_voter = self.lab.state.membership.is_voter(successor);
-                assert!(is_voter && !self.dead.contains(&successor) && successor != self.leader);
+            MembershipStep::HandOver(successor) => {
+                let is_voter = self.cluster.state.membership.is_voter(successor);
+                assert!(
+                    is_voter && !self.dead_members.contains(&successor) && successor != self.leader
+                );
                 self.leader = successor;
             }
-            Step::Vote(new_voters) => {
-                let alive_count = new_voters.iter().filter(|id| !self.dead.contains(id)).count();
+            MembershipStep::Vote(new_voters) => {
+                let alive_count =
+                    new_voters.iter().filter(|id| !self.dead_members.contains(id)).count();
                 let has_quorum = 2 * alive_count > new_voters.len();
-                assert!(has_quorum, "{new_voters:?} have no quorum without {:?}", self.dead);
+                assert!(
+                    has_quorum,
+                    "{new_voters:?} have no quorum without {:?}",
+                    self.dead_members
+                );
                 assert!(new_voters.contains(&self.leader), "the leader hands over first");
                 for promoted in new_voters.difference(&old_voters) {
-                    let is_ready = !self.behind.contains(promoted) && !self.dead.contains(promoted);
+                    let is_ready = !self.lagging_members.contains(promoted)
+                        && !self.dead_members.contains(promoted);
                     assert!(is_ready, "{promoted} is promoted, but is dead or behind");
                 }
                 for removed in old_voters.difference(&new_voters) {
-                    let record = self.lab.state.members.get(removed);
+                    let record = self.cluster.state.members.get(removed);
                     assert!(
-                        record.is_some_and(|member| member.leaves),
+                        record.is_some_and(|member| member.is_leaving),
                         "{removed} was not asked to leave"
                     );
                 }
-                if !self.voter_requested
+                if !self.was_promotion_requested
                     && new_voters.is_superset(&old_voters)
                     && new_voters != old_voters
                 {
                     assert_eq!(new_voters.len() % 2, 1, "from {old_voters:?} to {new_voters:?}");
                 }
-                self.change(new_voters, is_interrupted);
+                self.change_voters(new_voters, is_interrupted);
             }
         }
         true
     }
 
-    fn apply(&mut self, operation: &Op) {
+    fn apply(&mut self, operation: &Operation) {
         match *operation {
-            Op::Join => {
-                self.joined += 1;
-                let token = TokenId::from_u128(self.joined);
-                let secret_sha256 = SECRET;
-                let scope = Scope::Member;
+            Operation::Join => {
+                self.join_count += 1;
+                let token = TokenId::from_u128(self.join_count);
+                let secret_sha256 = SECRET_SHA256;
+                let scope = TokenScope::Member;
                 let lifetime_ms = 60_000;
                 let add_token =
-                    Access::AddToken { token, secret_sha256, scope, life_ms: lifetime_ms };
-                self.lab.ok(self.lab.user(), Command::Access(add_token));
+                    AccessCommand::AddToken { token, secret_sha256, scope, lifetime_ms };
+                self.cluster.apply_ok(self.cluster.admin_actor(), Command::Access(add_token));
                 let key_sha256 = [1; 32];
-                let address = format!("m{}:1", self.joined);
+                let address = format!("m{}:1", self.join_count);
                 let level_max = FEATURE_LEVEL_MAX;
-                let join =
-                    Access::JoinMember { token, secret_sha256, key_sha256, address, level_max };
-                let previous_last_id = self.lab.state.member_last;
-                let reply = self.lab.apply(Actor::Bearer, None, Command::Access(join)).reply;
+                let join = AccessCommand::JoinMember {
+                    token,
+                    secret_sha256,
+                    key_sha256,
+                    address,
+                    level_max,
+                };
+                let previous_last_id = self.cluster.state.member_last;
+                let reply = self.cluster.apply(Actor::Bearer, None, Command::Access(join)).reply;
                 if let Ok(reply) = reply {
                     assert_eq!(
                         reply,
@@ -220,43 +239,44 @@ impl World {
                     );
                 }
             }
-            Op::Add(seed) => {
-                let promote = Command::Cluster(Cluster::AddMember(self.pick(seed)));
-                let promotion_reply = self.lab.apply(self.lab.user(), None, promote).reply;
-                self.voter_requested |= promotion_reply.is_ok();
+            Operation::Promote(seed) => {
+                let promote = Command::Cluster(ClusterCommand::AddMember(self.pick_member(seed)));
+                let promotion_reply =
+                    self.cluster.apply(self.cluster.admin_actor(), None, promote).reply;
+                self.was_promotion_requested |= promotion_reply.is_ok();
             }
-            Op::Remove(seed) => {
+            Operation::Remove(seed) => {
                 // Like the API, refuse the removal if the remaining voters would have no quorum.
-                let id = self.pick(seed);
-                let view = self.standing();
-                let remaining_voters = view.without(id, &self.lab.state.members);
-                if !view.voters.contains(&id) || view.works(&remaining_voters) {
-                    let remove = Command::Cluster(Cluster::RemoveMember(id));
-                    let _ = self.lab.apply(self.lab.user(), None, remove);
+                let id = self.pick_member(seed);
+                let view = self.membership_view();
+                let remaining_voters = view.voters_without(id, &self.cluster.state.members);
+                if !view.voters.contains(&id) || view.has_quorum(&remaining_voters) {
+                    let remove = Command::Cluster(ClusterCommand::RemoveMember(id));
+                    let _ = self.cluster.apply(self.cluster.admin_actor(), None, remove);
                 }
             }
-            Op::Die(seed) => {
-                let id = self.pick(seed);
-                self.dead.insert(id);
+            Operation::Crash(seed) => {
+                let id = self.pick_member(seed);
+                self.dead_members.insert(id);
                 // The test never takes away the quorum.
                 if !self.has_quorum() {
-                    self.dead.remove(&id);
+                    self.dead_members.remove(&id);
                 } else if id == self.leader {
-                    self.elect();
+                    self.elect_leader();
                 }
             }
-            Op::Return(seed) => {
-                let id = self.pick(seed);
-                self.dead.remove(&id);
-                self.behind.remove(&id);
+            Operation::Recover(seed) => {
+                let id = self.pick_member(seed);
+                self.dead_members.remove(&id);
+                self.lagging_members.remove(&id);
             }
-            Op::Lag(seed) => {
-                let id = self.pick(seed);
+            Operation::FallBehind(seed) => {
+                let id = self.pick_member(seed);
                 if id != self.leader {
-                    self.behind.insert(id);
+                    self.lagging_members.insert(id);
                 }
             }
-            Op::Step { lost: is_interrupted } => drop(self.step(is_interrupted)),
+            Operation::LeaderStep { is_interrupted } => drop(self.take_leader_step(is_interrupted)),
         }
     }
 }
@@ -266,25 +286,25 @@ proptest! {
 
     #[test]
     fn membership_changes_keep_a_quorum_and_converge(
-        operations in vec(op(), 1..120),
+        operations in vec(any_operation(), 1..120),
     ) {
-        let mut model = World::new();
+        let mut model = RaftModel::new();
         for operation in &operations {
             model.apply(operation);
             prop_assert!(model.has_quorum());
         }
         // Once all members are healthy, the membership must converge in a limited number of steps.
-        model.dead = BTreeSet::new();
-        model.behind = BTreeSet::new();
+        model.dead_members = BTreeSet::new();
+        model.lagging_members = BTreeSet::new();
         let mut step_count = 0;
         let is_interrupted = false;
-        while model.step(is_interrupted) {
+        while model.take_leader_step(is_interrupted) {
             step_count += 1;
             prop_assert!(step_count < 200, "the membership does not converge");
         }
-        prop_assert!(model.joint.is_none());
-        for (id, member) in model.lab.state.members.iter() {
-            prop_assert!(!member.leaves, "{id} has not left");
+        prop_assert!(model.next_voters.is_none());
+        for (id, member) in model.cluster.state.members.iter() {
+            prop_assert!(!member.is_leaving, "{id} has not left");
             prop_assert!(model.voters.contains(id) || model.learners.contains(id));
         }
     }

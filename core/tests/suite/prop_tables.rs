@@ -5,21 +5,21 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 use yard_common::id::{JobId, TaskRange};
-use yard_core::table::{Ordered, Runs, Table};
+use yard_core::table::{OrderedMap, RunLengthMap, Table};
 
 /// An operation on a container. `Table` assigns its own ids, and uses the keys as random seeds.
 #[derive(Clone, Debug)]
-enum Step {
+enum Operation {
     Put(u16, u8),
     Remove(u16),
     Clone,
 }
 
-fn steps() -> impl Strategy<Value = Vec<Step>> {
+fn any_operations() -> impl Strategy<Value = Vec<Operation>> {
     let operation = prop_oneof![
-        4 => (0..600u16, any::<u8>()).prop_map(|(key, value)| Step::Put(key, value)),
-        3 => (0..600u16).prop_map(Step::Remove),
-        1 => Just(Step::Clone),
+        4 => (0..600u16, any::<u8>()).prop_map(|(key, value)| Operation::Put(key, value)),
+        3 => (0..600u16).prop_map(Operation::Remove),
+        1 => Just(Operation::Clone),
     ];
     vec(operation, 0..1500)
 }
@@ -29,20 +29,20 @@ proptest! {
 
     #[test]
     fn an_ordered_map_behaves_like_a_btreemap(
-        operations in steps(),
+        operations in any_operations(),
         start in 0..600u16,
         end in 0..600u16,
     ) {
-        let mut map = Ordered::default();
+        let mut map = OrderedMap::default();
         let mut reference = BTreeMap::new();
         let mut clones = Vec::new();
         for operation in operations {
             match operation {
-                Step::Put(key, value) => {
+                Operation::Put(key, value) => {
                     prop_assert_eq!(map.insert(key, value), reference.insert(key, value));
                 }
-                Step::Remove(key) => prop_assert_eq!(map.remove(&key), reference.remove(&key)),
-                Step::Clone => clones.push((map.clone(), reference.clone())),
+                Operation::Remove(key) => prop_assert_eq!(map.remove(&key), reference.remove(&key)),
+                Operation::Clone => clones.push((map.clone(), reference.clone())),
             }
             prop_assert_eq!(map.len(), reference.len());
         }
@@ -58,39 +58,39 @@ proptest! {
             prop_assert_eq!(map.first(), reference.first_key_value());
             prop_assert_eq!(map.last(), reference.last_key_value());
             let bytes = minicbor::to_vec(&map).unwrap();
-            let decoded: Ordered<u16, u8> = minicbor::decode(&bytes).unwrap();
+            let decoded: OrderedMap<u16, u8> = minicbor::decode(&bytes).unwrap();
             prop_assert!(decoded.iter().eq(reference.iter()));
         }
     }
 
     #[test]
-    fn a_table_behaves_like_a_btreemap(operations in steps(), start_seed in 0..600u64) {
+    fn a_table_behaves_like_a_btreemap(operations in any_operations(), start_seed in 0..600u64) {
         let mut table: Table<JobId, u8> = Table::default();
         let mut reference = BTreeMap::new();
         let mut clones = Vec::new();
         for operation in operations {
             match operation {
-                Step::Put(seed, value) => {
+                Operation::Put(seed, value) => {
                     // Create id gaps, from none to far larger than the table.
                     if seed % 50 == 0 {
                         table.skip_to(JobId(table.next_id().0 + u64::from(seed) * 5_000));
                     }
                     reference.insert(table.push(value), value);
                 }
-                Step::Remove(seed) => {
+                Operation::Remove(seed) => {
                     let existing_id = reference.keys().nth(usize::from(seed) % 60).copied();
                     let id = existing_id.unwrap_or(JobId(u64::from(seed)));
                     prop_assert_eq!(table.get(id), reference.get(&id));
                     prop_assert_eq!(table.remove(id), reference.remove(&id));
                 }
-                Step::Clone => clones.push((table.clone(), reference.clone())),
+                Operation::Clone => clones.push((table.clone(), reference.clone())),
             }
         }
         for (old_table, old_reference) in &clones {
             let old_entries = old_table.iter().map(|(id, value)| (id, *value));
             prop_assert!(old_entries.eq(old_reference.clone()));
             let mut changed_ids = Vec::new();
-            table.changed_since(old_table, |id| changed_ids.push(id));
+            table.for_each_changed_id(old_table, |id| changed_ids.push(id));
             for id in reference.keys().chain(old_reference.keys()) {
                 let is_unchanged = reference.get(id) == old_reference.get(id);
                 prop_assert!(is_unchanged || changed_ids.contains(id));
@@ -121,7 +121,7 @@ proptest! {
         (query_first, query_len) in (0..70u32, 1..70u32),
     ) {
         let range = TaskRange { first, len };
-        let mut runs = Runs::new(range, 0u8);
+        let mut runs = RunLengthMap::new(range, 0u8);
         let mut reference = vec![0u8; len as usize];
         for (start_seed, count, value) in updates {
             let start = first + start_seed % len;
@@ -129,7 +129,7 @@ proptest! {
             runs.set(TaskRange::between(start, end), value);
             reference[(start - first) as usize..(end - first) as usize].fill(value);
             let boundary_count = reference.windows(2).filter(|pair| pair[0] != pair[1]).count();
-            prop_assert_eq!(runs.count(), boundary_count + 1, "equal neighbors are merged");
+            prop_assert_eq!(runs.run_count(), boundary_count + 1, "equal neighbors are merged");
         }
         for index in 0..70u32 {
             let offset = index.checked_sub(first);
@@ -147,7 +147,7 @@ proptest! {
             query.indices().filter_map(|index| Some((index, *runs.get(index)?))).collect();
         prop_assert_eq!(actual, expected);
         let bytes = minicbor::to_vec(&runs).unwrap();
-        let decoded: Runs<u8> = minicbor::decode(&bytes).unwrap();
+        let decoded: RunLengthMap<u8> = minicbor::decode(&bytes).unwrap();
         prop_assert!(decoded.iter().eq(runs.iter()));
     }
 }

@@ -9,32 +9,32 @@ use yard_core::event::Applied;
 use yard_core::state::State;
 
 /// A corrupted state: finishing the task on node `a` would free more resources than are in use.
-fn damaged() -> (Lab, NodeId, AllocationId) {
-    let mut cluster = Lab::new();
-    let node = cluster.join("a", 4, &[]);
-    let job = cluster.submit(single());
+fn corrupted_cluster() -> (TestCluster, NodeId, AllocationId) {
+    let mut cluster = TestCluster::new();
+    let node = cluster.join_node("a", 4, &[]);
+    let job = cluster.submit(single_task_job());
     let allocation = cluster.place(job, TaskRange::one(0), &[node]);
-    cluster.start(node, allocation, 1);
+    cluster.report_started(node, allocation, 1);
     cluster.state.nodes[node].used = Amounts::ZERO;
-    cluster.audit = false;
+    cluster.should_audit = false;
     (cluster, node, allocation)
 }
 
 /// Applies a command to `state`, with the time and the leader of `cluster`. Also returns the
 /// message of the invariant that it broke, if any.
-fn apply(
+fn apply_with_rollback(
     state: &mut State,
-    cluster: &Lab,
+    cluster: &TestCluster,
     actor: Actor,
     command: &Command,
 ) -> (Applied, Option<String>) {
     let stamp = Stamp { cluster_ms: cluster.now_ms, wall_ms: 1_800_000_000_000 };
-    let envelope = Envelope { actor, leader: cluster.leader, stamp, request: None };
+    let envelope = Envelope { actor, leader: cluster.leader, stamp, request_id: None };
     state.apply_or_refuse(LogIndex(state.applied.0 + 1), &envelope, command)
 }
 
 /// The encoded state, without its log position, clock and hashes.
-fn tables(state: &State) -> Vec<u8> {
+fn encoded_tables(state: &State) -> Vec<u8> {
     let blank = State::default();
     let mut state = state.clone();
     state.applied = blank.applied;
@@ -45,45 +45,52 @@ fn tables(state: &State) -> Vec<u8> {
 }
 
 #[test]
-fn a_command_that_breaks_a_rule_changes_nothing_on_any_member() {
-    let (mut cluster, node, allocation) = damaged();
-    let reap = cluster.report_of(node, allocation, yard_core::agent::ReportKind::Reaped);
+fn a_command_that_breaks_an_invariant_changes_nothing_on_any_coordinator() {
+    let (mut cluster, node, allocation) = corrupted_cluster();
+    let reap = cluster.report_command(node, allocation, yard_core::agent::ReportKind::Reaped);
     let mut first_replica = cluster.state.clone();
     let mut second_replica = cluster.state.clone();
-    let (applied, violation) = apply(&mut first_replica, &cluster, Actor::Node(node), &reap);
-    assert_eq!(applied.reply, Err(Rejection::BreaksRule));
+    let (applied, violation) =
+        apply_with_rollback(&mut first_replica, &cluster, Actor::Node(node), &reap);
+    assert_eq!(applied.reply, Err(Rejection::BreaksInvariant));
     assert_eq!(
         (applied.events.len(), violation.as_deref()),
         (0, Some("node a freed more than held"))
     );
-    assert!(tables(&first_replica) == tables(&cluster.state));
+    assert!(encoded_tables(&first_replica) == encoded_tables(&cluster.state));
     assert_eq!(first_replica.applied.0, cluster.state.applied.0 + 1);
-    let (second_applied, _) = apply(&mut second_replica, &cluster, Actor::Node(node), &reap);
+    let (second_applied, _) =
+        apply_with_rollback(&mut second_replica, &cluster, Actor::Node(node), &reap);
     assert_eq!(second_applied, applied);
     assert_eq!(
         (first_replica.history_hash, first_replica.to_bytes()),
         (second_replica.history_hash, second_replica.to_bytes())
     );
-    let tick = Command::Cluster(Cluster::Tick);
-    let (tick_applied, _) = apply(&mut first_replica, &cluster, Actor::Leader, &tick);
+    let tick = Command::Cluster(ClusterCommand::Tick);
+    let (tick_applied, _) = apply_with_rollback(&mut first_replica, &cluster, Actor::Leader, &tick);
     assert_eq!(tick_applied.reply, Ok(Reply::Done));
 }
 
 #[test]
-fn a_timer_that_breaks_a_rule_is_postponed_and_rejects_no_command() {
-    let (mut cluster, node, allocation) = damaged();
+fn a_timer_that_breaks_an_invariant_is_postponed_and_rejects_no_command() {
+    let (mut cluster, node, allocation) = corrupted_cluster();
     // Mark the node `Lost`, and let the job's tolerance period expire. Its timer then ends the
     // attempt, which breaks an invariant of the corrupted state.
-    cluster.state.jobs[JobId(0)].plan.make_mut().isolation.class =
+    cluster.state.jobs[JobId(0)].compiled.make_mut().isolation.class =
         yard_core::job::IsolationClass::Tolerant;
-    cluster.lose(node);
-    cluster.state.jobs[JobId(0)].allocations = 0;
-    cluster.now_ms += yard_common::limits::TOLERANCE_MS + 1;
+    cluster.mark_lost(node);
+    cluster.state.jobs[JobId(0)].allocation_count = 0;
+    cluster.now_ms += yard_common::limits::TOLERANT_ISOLATION_GRACE_MS + 1;
     let mut state = cluster.state.clone();
     let hold = Command::Job(JobCommand::Hold { job: JobId(0), reason: String::new() });
-    let (applied, violation) = apply(&mut state, &cluster, cluster.user(), &hold);
+    let (applied, violation) =
+        apply_with_rollback(&mut state, &cluster, cluster.admin_actor(), &hold);
     assert!(applied.reply.is_ok() && violation.is_some(), "{applied:?} {violation:?}");
-    assert!(state.allocations.contains(allocation) && state.jobs[JobId(0)].waits.held.is_some());
-    let (applied, violation) = apply(&mut state, &cluster, cluster.user(), &hold);
+    assert!(
+        state.allocations.contains(allocation)
+            && state.jobs[JobId(0)].blockers.hold_reason.is_some()
+    );
+    let (applied, violation) =
+        apply_with_rollback(&mut state, &cluster, cluster.admin_actor(), &hold);
     assert!(applied.reply.is_ok() && violation.is_none(), "{applied:?} {violation:?}");
 }

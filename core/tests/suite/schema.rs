@@ -17,19 +17,22 @@ use yard_core::agent::ReportKind;
 use yard_core::command::*;
 use yard_core::feature;
 use yard_core::job::CodeRef;
-use yard_core::job::{CheckpointPolicy, IsolationClass, JobPlan, RequiredPaths, Sizing};
+use yard_core::job::{CheckpointPolicy, CompiledJob, IsolationClass, RequiredPaths, Sizing};
 use yard_core::locality::{LocalityKey, LocalityKeys};
-use yard_core::notice::{NoticeKind, NoticePlan};
+use yard_core::notice::{NoticeKind, NoticeReport};
 use yard_core::provision::*;
-use yard_core::state::{Schema, State, slice_name};
+use yard_core::state::{HashSchema, State, slice_name};
 
 /// A state with a record of every kind. A type without a record is not hashed, so a change to it
 /// would go undetected.
 fn sample_state(level: FeatureLevel) -> State {
-    let mut cluster = Lab::at_level(level);
+    let mut cluster = TestCluster::at_level(level);
     let voters = [MemberId(1), MemberId(2)].into();
     let next_voters = Some([MemberId(1)].into());
-    cluster.ok(Actor::Leader, Command::Cluster(Cluster::Members { voters, joint: next_voters }));
+    cluster.apply_ok(
+        Actor::Leader,
+        Command::Cluster(ClusterCommand::SetVoters { voters, next_voters }),
+    );
     add_pools_and_queues(&mut cluster);
     if level >= feature::POOL_VOLUMES {
         add_pool_volumes(&mut cluster);
@@ -39,8 +42,9 @@ fn sample_state(level: FeatureLevel) -> State {
         add_capabilities(&mut cluster);
     }
     if level >= feature::JOB_DATA {
-        let code = CodeRef { tree: [8; 32], bytes: 9, files: 1, revision: None };
-        cluster.submit(JobPlan { code: Some(Box::new(code)), ..single() });
+        let code =
+            CodeRef { manifest_sha256: [8; 32], total_bytes: 9, file_count: 1, revision: None };
+        cluster.submit(CompiledJob { code: Some(Box::new(code)), ..single_task_job() });
     }
     if level >= feature::FILE_SERVERS {
         let keys = LocalityKeys {
@@ -48,15 +52,20 @@ fn sample_state(level: FeatureLevel) -> State {
             packages: Some(LocalityKey(4)),
             image: None,
         };
-        cluster.submit(JobPlan { locality: Some(keys.into()), ..single() });
+        cluster.submit(CompiledJob { locality: Some(keys.into()), ..single_task_job() });
     }
     if level >= feature::RECOVERY {
         add_arbiters(&mut cluster);
         add_checkpoints(&mut cluster);
-        let node = cluster.join("spot", 4, &[]);
+        let node = cluster.join_node("spot", 4, &[]);
         let kind = NoticeKind::Down;
-        let notice = Some(NoticePlan { kind, name: "Reboot".into(), in_ms: 90_000, lead_ms: 9 });
-        cluster.ok(Actor::Node(node), Command::Node(NodeCommand::Notice { node, plan: notice }));
+        let notice = Some(NoticeReport {
+            kind,
+            name: "Reboot".into(),
+            starts_in_ms: 90_000,
+            drain_lead_ms: 9,
+        });
+        cluster.apply_ok(Actor::Node(node), Command::Node(NodeCommand::SetNotice { node, notice }));
         add_repairs(&mut cluster);
     }
     if level >= feature::IMAGES {
@@ -74,96 +83,106 @@ fn sample_state(level: FeatureLevel) -> State {
     }
     // Tick until the incremental digest has covered the whole state.
     for _ in 0..50 {
-        cluster.wait(100);
+        cluster.advance_time(100);
     }
     cluster.state
 }
 
 /// Adds a spot pool with an error and a back-off, and machines that are draining, lost and deleted.
-fn add_managed_pools(cluster: &mut Lab) {
+fn add_managed_pools(cluster: &mut TestCluster) {
     let provider = cluster.add_provider("cloud");
     let host = "h".into();
     let version = "1".into();
     let driver = "qemu".into();
     let account = "a".into();
-    let instance = Instance { host, version, driver, account };
-    cluster.provision(ProvisionCommand::SetInstance(provider, Some(instance)));
+    let instance = ServiceInstance { host, version, driver, account };
+    cluster.apply_provision_command(ProvisionCommand::SetInstance(provider, Some(instance)));
     let fallback_capacity_type =
         (cluster.state.feature_level >= feature::PORTAL).then_some(Capacity::Dedicated);
-    let settings = Provisioning {
-        capacity: Capacity::Spot,
-        fallback: fallback_capacity_type,
-        ..machines::provisioning(provider)
+    let settings = ProvisioningSettings {
+        capacity_type: Capacity::Spot,
+        fallback_capacity_type,
+        ..machines::default_provisioning(provider)
     };
     let pool = cluster.add_managed_pool("spot", settings);
     let capacity_order = Some(CapacityOrder::SpotFirst);
-    let queue_config = QueueChange { capacity_order, ..QueueChange::default() };
-    cluster.ok(cluster.user(), Command::Holder(Holder::AddQueue("cheap".into(), queue_config)));
+    let queue_config = QueueConfig { capacity_order, ..QueueConfig::default() };
+    cluster.apply_ok(
+        cluster.admin_actor(),
+        Command::Config(ConfigCommand::AddQueue("cheap".into(), queue_config)),
+    );
     let machine_ids = cluster.order_machines(pool, 4);
     let nodes = [0, 1, 2].map(|index| cluster.boot_machine(machine_ids[index], 1));
-    cluster.ok(Actor::Leader, Command::Cluster(Cluster::CallRoll { after: 1 }));
-    let reason = Reason::Unhealthy;
+    cluster.apply_ok(
+        Actor::Leader,
+        Command::Cluster(ClusterCommand::RotateArbiters { persisted_set_number: 1 }),
+    );
+    let reason = PhaseReason::Unhealthy;
     let drain_policy = RunningJobs::Terminate;
-    cluster.provision(ProvisionCommand::Drain {
+    cluster.apply_provision_command(ProvisionCommand::Drain {
         machine: machine_ids[0],
         reason,
-        running: drain_policy,
+        drain_policy,
     });
-    cluster.evacuate(
+    cluster.report_evacuation(
         machine_ids[0],
-        Some(Unsaved { bytes: 9, jobs: vec![JobId(0)], why: "full".into() }),
+        Some(UnsavedData { bytes: 9, jobs: vec![JobId(0)], reason: "full".into() }),
     );
     cluster.observe(machine_ids[0], |name| Observation::BootLog(name, "panic".into()));
     let promises = current_promises(cluster);
-    let job = cluster.submit(single());
+    let job = cluster.submit(single_task_job());
     cluster.place(job, TaskRange::one(0), &[nodes[1]]);
-    cluster.ok(Actor::Leader, Command::Plan(Plan { promises, ..Plan::default() }));
-    cluster.lose(nodes[1]);
+    cluster.apply_ok(Actor::Leader, Command::Plan(Plan { promises, ..Plan::default() }));
+    cluster.mark_lost(nodes[1]);
     cluster.observe(machine_ids[2], |machine| Observation::Stopped { machine, reclaimed: true });
     cluster.observe(machine_ids[2], Observation::Deleted);
-    let error = ProviderError { kind: ErrorKind::Capacity, message: "none".into() };
+    let error = ProviderError { kind: ProviderFailureKind::Capacity, message: "none".into() };
     cluster.observe(machine_ids[3], |name| Observation::CreateFailed(name, error));
     if cluster.state.feature_level >= feature::BUDGETS {
-        cluster.wait(10);
+        cluster.advance_time(10);
         let key = BudgetKey { scope: BudgetScope::Pool(pool), period: BudgetPeriod::Month };
         let webhook = Some("ops".into());
         let budget =
             BudgetSettings { limit_micros: 1, warn_percent: 80, stops_jobs: false, webhook };
-        cluster
-            .ok(cluster.user(), Command::Provision(ProvisionCommand::SetBudget(key, Some(budget))));
+        cluster.apply_ok(
+            cluster.admin_actor(),
+            Command::Provision(ProvisionCommand::SetBudget(key, Some(budget))),
+        );
     }
 }
 
 /// The resources that the scheduler has promised to pending tasks. Each plan replaces them, so a
 /// caller commits them again after a placement.
-fn current_promises(cluster: &Lab) -> Vec<Promise> {
+fn current_promises(cluster: &TestCluster) -> Vec<ResourcePromise> {
     cluster.state.reservations.iter().map(|(_, promise)| promise.clone()).collect()
 }
 
 /// Adds two gangs with a spare each, and loses a node of both. Only the first is then reaped on a
 /// surviving node, so they are in different stages of their repair.
-fn add_repairs(cluster: &mut Lab) {
-    let nodes = ["r0", "r1", "r2"].map(|name| cluster.join(name, 4, &[]));
-    let sizing = Some(Sizing { group: 0, spares: 1, regrow_after_ms: 9 });
+fn add_repairs(cluster: &mut TestCluster) {
+    let nodes = ["r0", "r1", "r2"].map(|name| cluster.join_node(name, 4, &[]));
+    let sizing = Some(Sizing { group_index: 0, spares: 1, regrow_after_ms: 9 });
     let promises = current_promises(cluster);
     let [first_allocation, _] = [0, 1].map(|_| {
-        let job = cluster.submit(JobPlan { sizing, ..gang(3, 1) });
+        let job = cluster.submit(CompiledJob { sizing, ..gang_of(3, 1) });
         cluster.place(job, TaskRange::one(0), &nodes)
     });
-    cluster.ok(Actor::Leader, Command::Plan(Plan { promises, ..Plan::default() }));
-    cluster.lose(nodes[0]);
-    cluster.reap(nodes[1], first_allocation);
+    cluster.apply_ok(Actor::Leader, Command::Plan(Plan { promises, ..Plan::default() }));
+    cluster.mark_lost(nodes[0]);
+    cluster.report_reaped(nodes[1], first_allocation);
 }
 
 /// Adds a pool with volumes, and an attempt in it. The state also stores values that are derived
 /// from volume definitions, so these cover each kind of option, and a secret.
-fn add_pool_volumes(cluster: &mut Lab) {
-    let admin = cluster.user();
+fn add_pool_volumes(cluster: &mut TestCluster) {
+    let admin = cluster.admin_actor();
     let workspace = cluster.workspace;
     let name = "ssh-key".to_string();
     let ciphertext = vec![7; 40];
-    cluster
-        .ok(admin, Command::Access(Access::PutSecret { workspace, name, ciphertext, version: 1 }));
+    cluster.apply_ok(
+        admin,
+        Command::Access(AccessCommand::PutSecret { workspace, name, ciphertext, version: 1 }),
+    );
     let volumes = [
         ("files", r#"{"kind":"ssh","source":"a@b:/c","options":{"port":"22"},"secret":"ssh-key"}"#),
         ("local", r#"{"kind":"local","source":"/sets"}"#),
@@ -182,60 +201,75 @@ fn add_pool_volumes(cluster: &mut Lab) {
             name: name.clone(),
             path: format!("/data/{name}"),
         });
-        cluster.ok(admin, Command::Holder(Holder::AddMount { workspace, name, definition }));
+        cluster.apply_ok(
+            admin,
+            Command::Config(ConfigCommand::AddVolume { workspace, name, definition }),
+        );
     }
-    let pool_config = PoolChange { mounts: Some(pool_volumes), ..PoolChange::default() };
-    let Reply::Made(Object::Pool(pool)) =
-        cluster.ok(admin, Command::Holder(Holder::AddPool("files".into(), pool_config)))
+    let pool_config = PoolConfig { volumes: Some(pool_volumes), ..PoolConfig::default() };
+    let Reply::Created(Object::Pool(pool)) = cluster
+        .apply_ok(admin, Command::Config(ConfigCommand::AddPool("files".into(), pool_config)))
     else {
         panic!("no pool")
     };
-    assert_eq!(cluster.state.pools[pool].able.as_ref().map(Vec::len), Some(8));
+    assert_eq!(cluster.state.pools[pool].required_capabilities.as_ref().map(Vec::len), Some(8));
     // An attempt in the pool. Its writes to the volumes must be flushed before it finishes.
     let default_pool = std::mem::replace(&mut cluster.pool, pool);
-    let node = cluster.join("d", 4, &[]);
+    let node = cluster.join_node("d", 4, &[]);
     cluster.pool = default_pool;
     let capability_names =
         ["mount.custom.juicefs", "mount.local", "mount.nfs", "mount.ssh", "save"];
     let capabilities = capability_names.map(|name| Capability {
         name: name.into(),
-        found: "".into(),
-        lacks: None,
+        details: "".into(),
+        unavailable_reason: None,
     });
     let inventory = Inventory {
         capabilities: Some(capabilities.into()),
-        ..(*cluster.state.nodes[node].facts).clone()
+        ..(*cluster.state.nodes[node].inventory).clone()
     };
-    cluster.ok(Actor::Node(node), Command::Node(NodeCommand::Update { node, inventory }));
-    let job = cluster.submit(single());
+    cluster.apply_ok(
+        Actor::Node(node),
+        Command::Node(NodeCommand::UpdateInventory { node, inventory }),
+    );
+    let job = cluster.submit(single_task_job());
     let allocation = cluster.place(job, TaskRange::one(0), &[node]);
-    assert_eq!(cluster.state.allocations[allocation].saves, Some(true));
+    assert_eq!(cluster.state.allocations[allocation].saves_results, Some(true));
 }
 
 /// Adds a pool with its own fence time, and a node that becomes the only arbiter.
-fn add_arbiters(cluster: &mut Lab) {
+fn add_arbiters(cluster: &mut TestCluster) {
     let fence_ms = Some(20_000);
     let isolation = Some(IsolationClass::Tolerant);
-    let pool_config = PoolChange { fence_ms, isolation, ..PoolChange::default() };
-    cluster.ok(cluster.user(), Command::Holder(Holder::AddPool("patient".into(), pool_config)));
-    let node = cluster.join("arbiter", 4, &[]);
+    let pool_config = PoolConfig { fence_ms, isolation, ..PoolConfig::default() };
+    cluster.apply_ok(
+        cluster.admin_actor(),
+        Command::Config(ConfigCommand::AddPool("patient".into(), pool_config)),
+    );
+    let node = cluster.join_node("arbiter", 4, &[]);
     let capability_names = [capability::FENCING, capability::GANG];
     let capabilities = capability_names.map(|name| Capability {
         name: name.into(),
-        found: "7101".into(),
-        lacks: None,
+        details: "7101".into(),
+        unavailable_reason: None,
     });
     let inventory = Inventory {
         capabilities: Some(capabilities.into()),
-        ..(*cluster.state.nodes[node].facts).clone()
+        ..(*cluster.state.nodes[node].inventory).clone()
     };
-    cluster.ok(Actor::Node(node), Command::Node(NodeCommand::Update { node, inventory }));
-    cluster.ok(Actor::Leader, Command::Cluster(Cluster::CallRoll { after: 0 }));
-    assert_eq!(*cluster.state.rolls.present, [node]);
+    cluster.apply_ok(
+        Actor::Node(node),
+        Command::Node(NodeCommand::UpdateInventory { node, inventory }),
+    );
+    cluster.apply_ok(
+        Actor::Leader,
+        Command::Cluster(ClusterCommand::RotateArbiters { persisted_set_number: 0 }),
+    );
+    assert_eq!(*cluster.state.rolls.current, [node]);
 }
 
-fn add_users_and_tokens(cluster: &mut Lab) {
-    let admin = cluster.user();
+fn add_users_and_tokens(cluster: &mut TestCluster) {
+    let admin = cluster.admin_actor();
     let workspace = cluster.workspace;
     let grant = Grant { workspace: Some(workspace), role: Role::User };
     cluster.add_user("ann", vec![grant]);
@@ -243,146 +277,170 @@ fn add_users_and_tokens(cluster: &mut Lab) {
     let lifetime_ms = 60_000;
     let add_token = |token_number, scope| {
         let token = TokenId::from_u128(token_number);
-        Command::Access(Access::AddToken { token, secret_sha256, scope, life_ms: lifetime_ms })
+        Command::Access(AccessCommand::AddToken { token, secret_sha256, scope, lifetime_ms })
     };
-    cluster.ok(admin, add_token(90, Scope::Login(PrincipalId(1))));
-    cluster.ok(admin, add_token(91, Scope::Member));
-    let join = Access::JoinMember {
+    cluster.apply_ok(admin, add_token(90, TokenScope::Login(PrincipalId(1))));
+    cluster.apply_ok(admin, add_token(91, TokenScope::Member));
+    let join = AccessCommand::JoinMember {
         token: TokenId::from_u128(91),
         secret_sha256,
         key_sha256: [6; 32],
         address: "c:7100".into(),
         level_max: cluster.state.feature_level,
     };
-    cluster.ok(Actor::Bearer, Command::Access(join));
+    cluster.apply_ok(Actor::Bearer, Command::Access(join));
     for command in [
-        Access::Revoke { serial: vec![1, 2], reason: "lost".into(), expires_wall_ms: u64::MAX },
-        Access::PutSecret { workspace, name: "key".into(), ciphertext: vec![7; 40], version: 1 },
+        AccessCommand::Revoke {
+            serial: vec![1, 2],
+            reason: "lost".into(),
+            expires_wall_ms: u64::MAX,
+        },
+        AccessCommand::PutSecret {
+            workspace,
+            name: "key".into(),
+            ciphertext: vec![7; 40],
+            version: 1,
+        },
     ] {
-        cluster.ok(admin, Command::Access(command));
+        cluster.apply_ok(admin, Command::Access(command));
     }
 }
 
-fn add_pools_and_queues(cluster: &mut Lab) {
-    let admin = cluster.user();
+fn add_pools_and_queues(cluster: &mut TestCluster) {
+    let admin = cluster.admin_actor();
     let queue = cluster.queue;
     let variables = vec![("A".to_string(), "b".to_string())];
-    let setup = Setup { command: "true".into(), variables, timeout_ms: 60_000 };
-    let quota = HolderLimit { jobs: Some(100), ..HolderLimit::default() };
+    let setup = Setup { script: "true".into(), variables, timeout_ms: 60_000 };
+    let quota = QuotaLimits { jobs: Some(100), ..QuotaLimits::default() };
     for command in [
-        Holder::AddPool("h100".into(), PoolChange::default()),
-        Holder::AddQueue("night".into(), QueueChange::default()),
-        Holder::SetSetting("a".into(), Some("b".into())),
-        Holder::SetLimit(LimitScope::Queue(queue), Some(quota)),
-        Holder::AddMount {
+        ConfigCommand::AddPool("h100".into(), PoolConfig::default()),
+        ConfigCommand::AddQueue("night".into(), QueueConfig::default()),
+        ConfigCommand::SetSetting("a".into(), Some("b".into())),
+        ConfigCommand::SetQuota(QuotaScope::Queue(queue), Some(quota)),
+        ConfigCommand::AddVolume {
             workspace: cluster.workspace,
             name: "data".into(),
             definition: "{}".into(),
         },
-        Holder::SetSetup(PoolId(cluster.pool.0 + 1), Some(setup)),
+        ConfigCommand::SetSetup(PoolId(cluster.pool.0 + 1), Some(setup)),
     ] {
-        cluster.ok(admin, Command::Holder(command));
+        cluster.apply_ok(admin, Command::Config(command));
     }
 }
 
-fn add_jobs(cluster: &mut Lab) {
-    let node_a = cluster.join("a", 4, &["H100", "H100"]);
-    let node_b = cluster.join("b", 4, &[]);
-    let succeeded_job = cluster.submit(single());
+fn add_jobs(cluster: &mut TestCluster) {
+    let node_a = cluster.join_node("a", 4, &["H100", "H100"]);
+    let node_b = cluster.join_node("b", 4, &[]);
+    let succeeded_job = cluster.submit(single_task_job());
     let allocation = cluster.place(succeeded_job, TaskRange::one(0), &[node_a]);
     cluster.run_to_end(node_a, allocation, ExitCause::Exited(0));
-    let failed_job = cluster.submit(single());
+    let failed_job = cluster.submit(single_task_job());
     let allocation = cluster.place(failed_job, TaskRange::one(0), &[node_b]);
     cluster.run_to_end(node_b, allocation, ExitCause::Exited(3));
-    let gang_job = cluster.submit(gang(2, 1));
+    let gang_job = cluster.submit(gang_of(2, 1));
     let allocation = cluster.place(gang_job, TaskRange::one(0), &[node_a, node_b]);
     cluster.report(node_a, allocation, ReportKind::Ready);
-    let pending_array = cluster.submit(array(7));
-    let gpu_job = cluster.submit(with_gpus(1));
-    let assignment = ShareChoice { node: node_a, group: 0, gpus: devices([0]) };
+    let pending_array = cluster.submit(array_of(7));
+    let gpu_job = cluster.submit(job_with_gpus(1));
+    let assignment = AssignmentChoice { node: node_a, group_index: 0, gpus: whole_gpus([0]) };
     let placement =
-        Placement { job: gpu_job, tasks: vec![TaskRange::one(0)], shares: vec![assignment] };
+        Placement { job: gpu_job, tasks: vec![TaskRange::one(0)], assignments: vec![assignment] };
     let allocation = cluster.try_place(placement).unwrap();
-    cluster.wait(3_600_000);
+    cluster.advance_time(3_600_000);
     cluster.run_to_end(node_a, allocation, ExitCause::Exited(0));
-    let mut compiled_dependent = single();
-    compiled_dependent.after.any = vec![gang_job];
+    let mut compiled_dependent = single_task_job();
+    compiled_dependent.dependencies.on_any_outcome = vec![gang_job];
     cluster.submit(compiled_dependent);
     if cluster.state.feature_level >= feature::REQUIRED_PATHS {
         let required_paths =
             RequiredPaths { workdir: Some("/share".into()), program: None, inputs: None };
-        let missing_path_job = cluster.submit(JobPlan { needs: Some(required_paths), ..single() });
+        let missing_path_job = cluster
+            .submit(CompiledJob { required_paths: Some(required_paths), ..single_task_job() });
         let allocation = cluster.place(missing_path_job, TaskRange::one(0), &[node_a]);
         cluster.run_to_end(node_a, allocation, ExitCause::PrepareFailed(PrepareStep::Workdir));
     }
-    let promise = Promise { job: pending_array, task: 0, nodes: vec![node_a], from_ms: 9_000 };
+    let promise =
+        ResourcePromise { job: pending_array, task: 0, nodes: vec![node_a], starts_at_ms: 9_000 };
     let plan = Plan { promises: vec![promise], ..Plan::default() };
-    cluster.ok(Actor::Leader, Command::Plan(plan));
-    let mut experiment_submission = cluster.submission(single());
+    cluster.apply_ok(Actor::Leader, Command::Plan(plan));
+    let mut experiment_submission = cluster.submission(single_task_job());
     experiment_submission.experiment = Some("sweep".into());
-    let request_id = cluster.request();
+    let request_id = cluster.next_request_id();
     let command = Command::Job(JobCommand::Submit(Box::new(experiment_submission)));
-    assert!(cluster.apply(cluster.user(), Some(request_id), command).reply.is_ok());
-    cluster.wait(5_000);
-    let schedule = DrainPlan { in_ms: 60_000, deadline_ms: Some(60_000), reason: "disk".into() };
-    cluster.ok(cluster.user(), Command::Node(NodeCommand::Drain { node: node_b, plan: schedule }));
+    assert!(cluster.apply(cluster.admin_actor(), Some(request_id), command).reply.is_ok());
+    cluster.advance_time(5_000);
+    let schedule =
+        DrainSchedule { delay_ms: 60_000, grace_ms: Some(60_000), reason: "disk".into() };
+    cluster.apply_ok(
+        cluster.admin_actor(),
+        Command::Node(NodeCommand::Drain { node: node_b, schedule }),
+    );
 }
 
 /// Adds a job that has reported a checkpoint, and whose planned stop waits for another checkpoint.
-fn add_checkpoints(cluster: &mut Lab) {
-    let node = cluster.join("saves", 4, &[]);
-    cluster.enable(node, capability::CHECKPOINT);
-    let policy = CheckpointPolicy { notice_ms: 120_000, max_grace_ms: 600_000 };
-    let job = cluster.submit(JobPlan { checkpoint: Some(policy), ..single() });
+fn add_checkpoints(cluster: &mut TestCluster) {
+    let node = cluster.join_node("saves", 4, &[]);
+    cluster.set_only_capability(node, capability::CHECKPOINT);
+    let policy = CheckpointPolicy { wait_ms: 120_000, total_wait_ms_max: 600_000 };
+    let job = cluster.submit(CompiledJob { checkpoint: Some(policy), ..single_task_job() });
     let promises = current_promises(cluster);
     let allocation = cluster.place(job, TaskRange::one(0), &[node]);
-    cluster.ok(Actor::Leader, Command::Plan(Plan { promises, ..Plan::default() }));
-    cluster.start(node, allocation, 1);
+    cluster.apply_ok(Actor::Leader, Command::Plan(Plan { promises, ..Plan::default() }));
+    cluster.report_started(node, allocation, 1);
     let answers_stop = false;
-    cluster.report(node, allocation, checkpoint(9, answers_stop));
-    cluster.ok(Actor::Node(node), Command::Node(NodeCommand::GoesDown { node, for_ms: 200_000 }));
+    cluster.report(node, allocation, checkpoint_report(9, answers_stop));
+    cluster.apply_ok(
+        Actor::Node(node),
+        Command::Node(NodeCommand::ShuttingDown { node, duration_ms: 200_000 }),
+    );
 }
 
-fn add_images(cluster: &mut Lab) {
-    let node = cluster.join("images", 4, &[]);
-    cluster.enable(node, capability::IMAGE);
+fn add_images(cluster: &mut TestCluster) {
+    let node = cluster.join_node("images", 4, &[]);
+    cluster.set_only_capability(node, capability::IMAGE);
     let keys = LocalityKeys { image: Some(LocalityKey(5)), ..LocalityKeys::default() };
-    let mut compiled = JobPlan { locality: Some(keys.into()), ..single() };
-    compiled.shape.place.needs = Some(vec![capability::IMAGE.into()]);
+    let mut compiled = CompiledJob { locality: Some(keys.into()), ..single_task_job() };
+    compiled.shape.selector.required_capabilities = Some(vec![capability::IMAGE.into()]);
     let job = cluster.submit(compiled);
     let promises = current_promises(cluster);
     let allocation = cluster.place(job, TaskRange::one(0), &[node]);
-    cluster.ok(Actor::Leader, Command::Plan(Plan { promises, ..Plan::default() }));
+    cluster.apply_ok(Actor::Leader, Command::Plan(Plan { promises, ..Plan::default() }));
     let pin = NodeCommand::PinImage { node, allocation, digest: Digest([7; 32]) };
-    cluster.ok(Actor::Node(node), Command::Node(pin));
+    cluster.apply_ok(Actor::Node(node), Command::Node(pin));
     let image = Some("a:1".into());
     let preload_images = Some(vec!["b:2".into()]);
-    let add_pool = Holder::AddPool(
+    let add_pool = ConfigCommand::AddPool(
         "images".into(),
-        PoolChange { image, preload: preload_images, ..PoolChange::default() },
+        PoolConfig { image, preload_images, ..PoolConfig::default() },
     );
-    cluster.ok(cluster.user(), Command::Holder(add_pool));
+    cluster.apply_ok(cluster.admin_actor(), Command::Config(add_pool));
     let put_credentials =
-        Access::PutRegistryLogin { host: "r.io".into(), ciphertext: vec![1], version: 1 };
-    cluster.ok(cluster.user(), Command::Access(put_credentials));
+        AccessCommand::PutRegistryLogin { host: "r.io".into(), ciphertext: vec![1], version: 1 };
+    cluster.apply_ok(cluster.admin_actor(), Command::Access(put_credentials));
 }
 
-fn add_capabilities(cluster: &mut Lab) {
-    let node = cluster.join("c", 4, &[]);
-    let image_capability =
-        Capability { name: "image".into(), found: "6.8".into(), lacks: Some("no".into()) };
+fn add_capabilities(cluster: &mut TestCluster) {
+    let node = cluster.join_node("c", 4, &[]);
+    let image_capability = Capability {
+        name: "image".into(),
+        details: "6.8".into(),
+        unavailable_reason: Some("no".into()),
+    };
     let capabilities = Some([image_capability].into());
-    let inventory = Inventory { capabilities, ..(*cluster.state.nodes[node].facts).clone() };
-    cluster.ok(Actor::Node(node), Command::Node(NodeCommand::Update { node, inventory }));
-    let mut compiled_image_job = single();
-    compiled_image_job.shape.place.needs = Some(vec!["image".into()]);
+    let inventory = Inventory { capabilities, ..(*cluster.state.nodes[node].inventory).clone() };
+    cluster.apply_ok(
+        Actor::Node(node),
+        Command::Node(NodeCommand::UpdateInventory { node, inventory }),
+    );
+    let mut compiled_image_job = single_task_job();
+    compiled_image_job.shape.selector.required_capabilities = Some(vec!["image".into()]);
     cluster.submit(compiled_image_job);
 }
 
 /// The hashes of the sample state at `level`, one line per slice.
 fn render_hashes(level: FeatureLevel) -> String {
     let state = sample_state(level);
-    let Schema { number, slices: slice_count } = state.schema();
+    let HashSchema { number, slice_count } = state.schema();
     let render_slice = |slice| format!("{:016x} {}\n", state.slice_hash(slice), slice_name(slice));
     format!("schema {number}\n") + &(0..slice_count).map(render_slice).collect::<String>()
 }
@@ -390,13 +448,13 @@ fn render_hashes(level: FeatureLevel) -> String {
 #[test]
 fn slice_hashes_match_the_recorded_schemas() {
     for level in (0..=FEATURE_LEVEL_MAX.0).map(FeatureLevel) {
-        compare_at(level);
+        assert_hashes_match_at(level);
     }
 }
 
-fn compare_at(level: FeatureLevel) {
+fn assert_hashes_match_at(level: FeatureLevel) {
     let directory = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/schema");
-    let file = directory.join(format!("{}.txt", Schema::of(level).number));
+    let file = directory.join(format!("{}.txt", HashSchema::for_level(level).number));
     let actual = render_hashes(level);
     if std::env::var_os("UPDATE").is_some() && !file.exists() {
         std::fs::create_dir_all(&directory).unwrap();
@@ -420,7 +478,7 @@ fn the_sample_state_fills_every_slice_but_the_incarnation() {
     let empty = State::default();
     // The first slices hold the jobs, and the sample has too few to fill them all.
     let job_slice_count = 64;
-    let empty_slices = (job_slice_count..state.schema().slices)
+    let empty_slices = (job_slice_count..state.schema().slice_count)
         .filter(|slice| state.slice_hash(*slice) == empty.slice_hash(*slice));
     let empty_slices: Vec<String> = empty_slices.map(slice_name).collect();
     assert_eq!(empty_slices.join(" "), "incarnation");

@@ -6,7 +6,7 @@ use yard_common::ExitCause;
 use yard_common::gpu::GpuGrant;
 use yard_common::id::*;
 use yard_core::command::*;
-use yard_core::job::JobPlan;
+use yard_core::job::CompiledJob;
 use yard_core::limits::PREEMPTION_HOLD_MS;
 use yard_core::sharing::*;
 
@@ -18,7 +18,7 @@ enum VictimKind {
 }
 
 /// A request to reserve nodes for one minute, starting in an hour.
-fn reservation_request(name: &str, node_count: u32, cluster: &Lab) -> NewReservation {
+fn reservation_request(name: &str, node_count: u32, cluster: &TestCluster) -> NewReservation {
     let workspace = WorkspaceId(0);
     let start_wall_ms = cluster.state.clock.wall_ms + 3_600_000;
     NewReservation {
@@ -26,92 +26,99 @@ fn reservation_request(name: &str, node_count: u32, cluster: &Lab) -> NewReserva
         workspace,
         pool: cluster.pool,
         labels: Vec::new(),
-        nodes: node_count,
-        from_wall_ms: start_wall_ms,
-        for_ms: 60_000,
+        node_count,
+        start_wall_ms,
+        duration_ms: 60_000,
     }
 }
 
-fn apply_as_admin(cluster: &mut Lab, command: SharingCommand) -> Result<Reply, String> {
+fn apply_as_admin(cluster: &mut TestCluster, command: SharingCommand) -> Result<Reply, String> {
     cluster
-        .apply(cluster.user(), None, Command::Sharing(command))
+        .apply(cluster.admin_actor(), None, Command::Sharing(command))
         .reply
         .map_err(|rejection| rejection.to_string())
 }
 
 /// Places a job on a new node, and commits a plan that preempts it for a job of
 /// `preemptor_priority`. Returns the node and the first job's allocation.
-fn preempt(
-    cluster: &mut Lab,
+fn commit_preemption(
+    cluster: &mut TestCluster,
     victim_kind: VictimKind,
     preemptor_priority: i32,
 ) -> (NodeId, AllocationId) {
-    let policy = Some(QueuePolicy { preempts: true, min_run_ms: 0, ..QueuePolicy::DEFAULT });
-    let queue_config = QueueChange { policy, ..QueueChange::default() };
-    cluster.ok(cluster.user(), Command::Holder(Holder::SetQueue(cluster.queue, queue_config)));
+    let policy = Some(QueuePolicy { may_preempt: true, min_run_ms: 0, ..QueuePolicy::DEFAULT });
+    let queue_config = QueueConfig { policy, ..QueueConfig::default() };
+    cluster.apply_ok(
+        cluster.admin_actor(),
+        Command::Config(ConfigCommand::SetQueue(cluster.queue, queue_config)),
+    );
     // Each plan replaces the scheduler's promises, so the last one below repeats them.
     let promises = cluster.state.reservations.iter().map(|(_, promise)| promise.clone()).collect();
-    let node = cluster.join("contested", 1, &[]);
+    let node = cluster.join_node("contested", 1, &[]);
     let preemptible = Some(victim_kind == VictimKind::Preemptible);
-    let victim_job = cluster.submit(JobPlan { preemptible, ..single() });
+    let victim_job = cluster.submit(CompiledJob { preemptible, ..single_task_job() });
     let victim = cluster.place(victim_job, TaskRange::one(0), &[node]);
-    let preemptor = cluster.submit(JobPlan { priority: preemptor_priority, ..single() });
-    let assignments = vec![ShareChoice { node, group: 0, gpus: GpuGrant::NONE }];
+    let preemptor =
+        cluster.submit(CompiledJob { priority: preemptor_priority, ..single_task_job() });
+    let assignments = vec![AssignmentChoice { node, group_index: 0, gpus: GpuGrant::NONE }];
     let preemptions = vec![Preemption {
         job: preemptor,
         revision: 0,
-        shares: assignments,
+        assignments,
         victims: vec![victim],
-        until_ms: None,
+        hold_expires_at_ms: None,
     }];
     let decisions = Some(PolicyDecisions { preemptions, ..Default::default() }.into());
-    cluster.ok(Actor::Leader, Command::Plan(Plan { decisions, promises, ..Plan::default() }));
+    cluster.apply_ok(
+        Actor::Leader,
+        Command::Plan(Plan { policy_decisions: decisions, promises, ..Plan::default() }),
+    );
     (node, victim)
 }
 
 /// Adds a record of every kind in `State::sharing`, for the sample state of `schema.rs`.
-pub(crate) fn populate(cluster: &mut Lab) {
-    let (_, victim) = preempt(cluster, VictimKind::Preemptible, 1);
-    cluster.ok(Actor::Leader, Command::Sharing(SharingCommand::MarkIdle(victim, Some(1))));
+pub(crate) fn populate(cluster: &mut TestCluster) {
+    let (_, victim) = commit_preemption(cluster, VictimKind::Preemptible, 1);
+    cluster.apply_ok(Actor::Leader, Command::Sharing(SharingCommand::MarkIdle(victim, Some(1))));
     let entitlement = Entitlement { weight: 2, gpu_parts: 3, cpu_milli: 4 };
     let reserve = SharingCommand::Reserve(reservation_request("course", 1, cluster).into());
-    for command in [SharingCommand::Entitle(WorkspaceId(0), entitlement), reserve] {
+    for command in [SharingCommand::SetEntitlement(WorkspaceId(0), entitlement), reserve] {
         assert_eq!(apply_as_admin(cluster, command), Ok(Reply::Done));
     }
 }
 
 #[test]
-fn apply_checks_a_preemption_again() {
+fn a_preemption_needs_a_preemptible_victim_of_lower_priority() {
     for (victim_kind, priority, is_stopped) in [
         (VictimKind::Preemptible, 1, true),
         (VictimKind::NotPreemptible, 1, false),
         (VictimKind::Preemptible, 0, false),
     ] {
-        let mut cluster = Lab::new();
-        let (_, victim) = preempt(&mut cluster, victim_kind, priority);
-        assert_eq!(cluster.state.allocations[victim].cause.is_some(), is_stopped);
+        let mut cluster = TestCluster::new();
+        let (_, victim) = commit_preemption(&mut cluster, victim_kind, priority);
+        assert_eq!(cluster.state.allocations[victim].stop_cause.is_some(), is_stopped);
     }
 }
 
 #[test]
 fn an_unused_hold_expires_after_the_last_victim_has_stopped() {
-    let mut cluster = Lab::new();
-    let (node, victim) = preempt(&mut cluster, VictimKind::Preemptible, 1);
-    cluster.wait(2 * PREEMPTION_HOLD_MS);
+    let mut cluster = TestCluster::new();
+    let (node, victim) = commit_preemption(&mut cluster, VictimKind::Preemptible, 1);
+    cluster.advance_time(2 * PREEMPTION_HOLD_MS);
     cluster.run_to_end(node, victim, ExitCause::Preempted);
     assert_eq!(cluster.state.sharing.preemptions.len(), 1);
-    cluster.wait(PREEMPTION_HOLD_MS);
+    cluster.advance_time(PREEMPTION_HOLD_MS);
     assert!(cluster.state.sharing.preemptions.is_empty());
 }
 
 #[test]
 fn reservations_do_not_overlap_and_replace_lost_nodes() {
-    let mut cluster = Lab::new();
-    let [node_a, node_b, node_c] = ["a", "b", "c"].map(|name| cluster.join(name, 1, &[]));
+    let mut cluster = TestCluster::new();
+    let [node_a, node_b, node_c] = ["a", "b", "c"].map(|name| cluster.join_node(name, 1, &[]));
     let [first_request, overlapping_request] =
         ["first", "second"].map(|name| reservation_request(name, 2, &cluster));
     let later_request = NewReservation {
-        from_wall_ms: first_request.from_wall_ms + first_request.for_ms,
+        start_wall_ms: first_request.start_wall_ms + first_request.duration_ms,
         ..overlapping_request.clone()
     };
     let mut reserve = |request: &NewReservation| {
@@ -121,7 +128,7 @@ fn reservations_do_not_overlap_and_replace_lost_nodes() {
     assert!(reserve(&first_request).unwrap_err().contains("first exists"));
     assert!(reserve(&overlapping_request).unwrap_err().contains("2 requested, but the pool has 1"));
     reserve(&later_request).unwrap();
-    cluster.lose(node_a);
+    cluster.mark_lost(node_a);
     assert!(
         cluster
             .state
@@ -133,17 +140,17 @@ fn reservations_do_not_overlap_and_replace_lost_nodes() {
 }
 
 #[test]
-fn users_cannot_change_shares_or_reserve() {
-    let mut cluster = Lab::new();
+fn users_cannot_change_entitlements_scheduler_settings_or_reservations() {
+    let mut cluster = TestCluster::new();
     let user = cluster.state.principals.next_id();
     let grants = vec![Grant { workspace: None, role: Role::User }];
-    cluster.ok(
-        cluster.user(),
-        Command::Access(Access::AddUser { name: "ann".into(), unix: None, grants }),
+    cluster.apply_ok(
+        cluster.admin_actor(),
+        Command::Access(AccessCommand::AddUser { name: "ann".into(), unix_login: None, grants }),
     );
-    cluster.join("a", 1, &[]);
+    cluster.join_node("a", 1, &[]);
     for command in [
-        SharingCommand::Entitle(WorkspaceId(0), Entitlement::default()),
+        SharingCommand::SetEntitlement(WorkspaceId(0), Entitlement::default()),
         SharingCommand::Configure(SchedulerSettings::default()),
         SharingCommand::Reserve(reservation_request("mine", 1, &cluster).into()),
         SharingCommand::Unreserve("mine".into()),

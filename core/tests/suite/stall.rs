@@ -7,64 +7,70 @@ use yard_common::state::{JobState, TaskState};
 use yard_core::agent::ReportKind;
 use yard_core::command::*;
 use yard_core::event::Event;
-use yard_core::job::JobPlan;
+use yard_core::job::CompiledJob;
 use yard_core::limits::STALL_DEFER_MS;
 
 const FIRST_TASK: TaskRange = TaskRange { first: 0, len: 1 };
 
 fn stall_report(inactive_for_ms: u64) -> ReportKind {
-    ReportKind::Silent { for_ms: inactive_for_ms }
+    ReportKind::Stalled { inactive_for_ms }
 }
 
-fn stalled_since(cluster: &Lab, allocation: AllocationId) -> Option<u64> {
-    cluster.state.allocations[allocation].silent_since_ms()
+fn stalled_since_ms(cluster: &TestCluster, allocation: AllocationId) -> Option<u64> {
+    cluster.state.allocations[allocation].stalled_since_ms()
 }
 
 /// The start of the stall in each `StallChanged` event of the last command. `None` clears a stall.
-fn stall_events(cluster: &Lab) -> Vec<Option<u64>> {
-    let events = cluster.events().iter().filter_map(|event| match event {
-        Event::Silence { since_ms, .. } => Some(*since_ms),
+fn stall_events(cluster: &TestCluster) -> Vec<Option<u64>> {
+    let events = cluster.last_events().iter().filter_map(|event| match event {
+        Event::StallChanged { stalled_since_ms: since_ms, .. } => Some(*since_ms),
         _ => None,
     });
     events.collect()
 }
 
 /// Submits a gang, and starts it on two new nodes.
-fn running_gang(cluster: &mut Lab, compiled: JobPlan) -> (JobId, AllocationId, [NodeId; 2]) {
-    let nodes = [cluster.join("a", 4, &[]), cluster.join("b", 4, &[])];
+fn start_gang(
+    cluster: &mut TestCluster,
+    compiled: CompiledJob,
+) -> (JobId, AllocationId, [NodeId; 2]) {
+    let nodes = [cluster.join_node("a", 4, &[]), cluster.join_node("b", 4, &[])];
     let job = cluster.submit(compiled);
     let allocation = cluster.place(job, FIRST_TASK, &nodes);
     nodes.iter().for_each(|node| drop(cluster.report(*node, allocation, ReportKind::Ready)));
-    nodes.iter().for_each(|node| cluster.start(*node, allocation, 1));
+    nodes.iter().for_each(|node| cluster.report_started(*node, allocation, 1));
     (job, allocation, nodes)
 }
 
-fn with_kill(compiled: JobPlan, timeout_ms: u64) -> JobPlan {
-    JobPlan { stall_kill_ms: Some(timeout_ms), ..compiled }
+fn with_stall_timeout(compiled: CompiledJob, timeout_ms: u64) -> CompiledJob {
+    CompiledJob { stall_timeout_ms: Some(timeout_ms), ..compiled }
 }
 
 #[test]
 fn a_gang_is_stalled_only_when_all_its_nodes_are() {
-    let mut cluster = Lab::new();
-    let (job, allocation, [node_a, node_b]) = running_gang(&mut cluster, gang(2, 2));
-    cluster.wait(700_000);
+    let mut cluster = TestCluster::new();
+    let (job, allocation, [node_a, node_b]) = start_gang(&mut cluster, gang_of(2, 2));
+    cluster.advance_time(700_000);
     let first_report_at_ms = cluster.state.now_ms();
     cluster.report(node_a, allocation, stall_report(600_000));
     assert_eq!(
-        (stalled_since(&cluster, allocation), stall_events(&cluster)),
+        (stalled_since_ms(&cluster, allocation), stall_events(&cluster)),
         (None, vec![]),
         "the other node is active"
     );
-    cluster.wait(60_000);
+    cluster.advance_time(60_000);
     cluster.report(node_b, allocation, stall_report(600_000));
     // The gang's stall begins with that of its last node.
     let expected_since_ms = Some(first_report_at_ms + 60_000 - 600_000);
     assert_eq!(
-        (stalled_since(&cluster, allocation), stall_events(&cluster)),
+        (stalled_since_ms(&cluster, allocation), stall_events(&cluster)),
         (expected_since_ms, vec![expected_since_ms])
     );
     cluster.report(node_a, allocation, ReportKind::Active);
-    assert_eq!((stalled_since(&cluster, allocation), stall_events(&cluster)), (None, vec![None]));
+    assert_eq!(
+        (stalled_since_ms(&cluster, allocation), stall_events(&cluster)),
+        (None, vec![None])
+    );
     cluster.report(node_b, allocation, ReportKind::Active);
     assert_eq!(stall_events(&cluster), vec![]);
     assert_eq!(cluster.state.jobs[job].state, JobState::Running, "the job has no stall timeout");
@@ -72,50 +78,50 @@ fn a_gang_is_stalled_only_when_all_its_nodes_are() {
     cluster.report(node_a, allocation, stall_report(u64::MAX));
     cluster.report(node_b, allocation, stall_report(u64::MAX));
     assert_eq!(
-        stalled_since(&cluster, allocation),
-        Some(cluster.state.allocations[allocation].granted_ms)
+        stalled_since_ms(&cluster, allocation),
+        Some(cluster.state.allocations[allocation].granted_at_ms)
     );
 }
 
 #[test]
 fn a_gang_is_stalled_when_all_its_remaining_nodes_are() {
-    let mut cluster = Lab::new();
-    let (_, allocation, [node_a, node_b]) = running_gang(&mut cluster, gang(2, 2));
-    cluster.wait(700_000);
+    let mut cluster = TestCluster::new();
+    let (_, allocation, [node_a, node_b]) = start_gang(&mut cluster, gang_of(2, 2));
+    cluster.advance_time(700_000);
     cluster.report(node_a, allocation, stall_report(1_000));
-    cluster.exit(node_b, allocation, ExitCause::Exited(0));
+    cluster.report_exited(node_b, allocation, ExitCause::Exited(0));
     assert_eq!(stall_events(&cluster), [Some(cluster.state.now_ms() - 1_000)]);
     // A stopping attempt is no longer stalled, and no event reports the change.
     cluster.cancel(JobId(0), None);
-    assert_eq!((stalled_since(&cluster, allocation), stall_events(&cluster)), (None, vec![]));
+    assert_eq!((stalled_since_ms(&cluster, allocation), stall_events(&cluster)), (None, vec![]));
     cluster.report(node_a, allocation, stall_report(1_000));
-    assert_eq!(stalled_since(&cluster, allocation), None);
+    assert_eq!(stalled_since_ms(&cluster, allocation), None);
 }
 
 #[test]
 fn an_attempt_is_stopped_after_the_stall_timeout_of_its_job() {
-    let mut cluster = Lab::new();
-    let mut compiled = with_kill(gang(2, 2), 3_600_000);
+    let mut cluster = TestCluster::new();
+    let mut compiled = with_stall_timeout(gang_of(2, 2), 3_600_000);
     compiled.retry.user = 1;
-    let (job, allocation, [node_a, node_b]) = running_gang(&mut cluster, compiled);
-    cluster.wait(700_000);
+    let (job, allocation, [node_a, node_b]) = start_gang(&mut cluster, compiled);
+    cluster.advance_time(700_000);
     cluster.report(node_a, allocation, stall_report(600_000));
-    cluster.wait(10_000);
+    cluster.advance_time(10_000);
     cluster.report(node_b, allocation, stall_report(600_000));
-    cluster.wait(2_990_000);
+    cluster.advance_time(2_990_000);
     // Activity resets the timeout.
     cluster.report(node_a, allocation, ReportKind::Active);
-    cluster.wait(100_000);
+    cluster.advance_time(100_000);
     assert_eq!(cluster.state.jobs[job].state, JobState::Running);
     cluster.report(node_a, allocation, stall_report(50_000));
     // One millisecond short of the timeout: the stall began 50 s before the report.
-    cluster.wait(3_549_999);
+    cluster.advance_time(3_549_999);
     assert_eq!(cluster.state.jobs[job].state, JobState::Running);
-    cluster.wait(1);
+    cluster.advance_time(1);
     assert_eq!(cluster.state.jobs[job].state, JobState::Stopping);
     for node in [node_a, node_b] {
-        cluster.exit(node, allocation, ExitCause::Stalled);
-        cluster.reap(node, allocation);
+        cluster.report_exited(node, allocation, ExitCause::Stalled);
+        cluster.report_reaped(node, allocation);
     }
     let status = *cluster.state.jobs[job].tasks.get(0).unwrap();
     assert_eq!((status.cause, status.tries.user), (Some(ExitCause::Stalled), 1));
@@ -124,38 +130,38 @@ fn an_attempt_is_stopped_after_the_stall_timeout_of_its_job() {
 
 #[test]
 fn the_stall_timeout_is_deferred_while_the_agent_is_in_maintenance() {
-    let mut cluster = Lab::new();
-    let node = cluster.join("a", 4, &[]);
-    let job = cluster.submit(with_kill(single(), 60_000));
+    let mut cluster = TestCluster::new();
+    let node = cluster.join_node("a", 4, &[]);
+    let job = cluster.submit(with_stall_timeout(single_task_job(), 60_000));
     let allocation = cluster.place(job, FIRST_TASK, &[node]);
-    cluster.start(node, allocation, 1);
+    cluster.report_started(node, allocation, 1);
     cluster.report(node, allocation, stall_report(0));
-    let maintenance = NodeCommand::Maintenance { node, for_ms: 90_000 };
-    cluster.ok(Actor::Node(node), Command::Node(maintenance));
-    cluster.wait(61_000);
+    let maintenance = NodeCommand::Maintenance { node, duration_ms: 90_000 };
+    cluster.apply_ok(Actor::Node(node), Command::Node(maintenance));
+    cluster.advance_time(61_000);
     assert_eq!(cluster.state.jobs[job].state, JobState::Running, "the agent is in maintenance");
-    cluster.wait(29_000 + STALL_DEFER_MS);
+    cluster.advance_time(29_000 + STALL_DEFER_MS);
     assert_eq!(cluster.state.jobs[job].state, JobState::Stopping, "the deferral has expired");
 }
 
 #[test]
 fn the_stall_timer_restarts_with_the_next_task_of_a_chain() {
-    let mut cluster = Lab::new();
-    let node = cluster.join("a", 4, &[]);
-    let job = cluster.submit(with_kill(array(3), 60_000));
+    let mut cluster = TestCluster::new();
+    let node = cluster.join_node("a", 4, &[]);
+    let job = cluster.submit(with_stall_timeout(array_of(3), 60_000));
     let allocation = cluster.place(job, TaskRange { first: 0, len: 3 }, &[node]);
-    cluster.start(node, allocation, 1);
+    cluster.report_started(node, allocation, 1);
     cluster.report(node, allocation, stall_report(10_000));
-    assert!(cluster.state.allocations[allocation].stall_ms.is_some());
-    cluster.exit(node, allocation, ExitCause::Exited(0));
-    assert_eq!((stalled_since(&cluster, allocation), stall_events(&cluster)), (None, vec![]));
-    cluster.start(node, allocation, 1);
-    cluster.wait(70_000);
+    assert!(cluster.state.allocations[allocation].stall_stop_at_ms.is_some());
+    cluster.report_exited(node, allocation, ExitCause::Exited(0));
+    assert_eq!((stalled_since_ms(&cluster, allocation), stall_events(&cluster)), (None, vec![]));
+    cluster.report_started(node, allocation, 1);
+    cluster.advance_time(70_000);
     assert_eq!(cluster.state.jobs[job].state, JobState::Running);
     cluster.report(node, allocation, stall_report(70_000));
     assert!(
-        cluster.states(job).contains("Stopping"),
+        cluster.task_states(job).contains("Stopping"),
         "the timeout has expired: {}",
-        cluster.states(job)
+        cluster.task_states(job)
     );
 }

@@ -9,45 +9,50 @@ use yard_common::cause::LostReason;
 use yard_common::id::*;
 use yard_core::agent::ReportKind;
 use yard_core::feature;
-use yard_core::job::Decides;
+use yard_core::job::SuccessRule;
 
-const DONE: ExitCause = ExitCause::Exited(0);
+const EXIT_SUCCESS: ExitCause = ExitCause::Exited(0);
 /// The last feature level before `RESULTS`, which introduced the stricter rules for success.
 const LEVEL_BEFORE_RESULTS: FeatureLevel = feature::IMAGES;
 
 /// Starts a gang on two nodes of a new cluster.
-fn running(level: FeatureLevel, success_rule: Decides) -> (Lab, [NodeId; 2], JobId, AllocationId) {
-    let mut cluster = Lab::at_level(level);
-    let nodes = ["a", "b"].map(|name| cluster.join(name, 4, &[]));
-    let mut compiled = gang(2, 4);
-    compiled.decides = success_rule;
+fn start_gang(
+    level: FeatureLevel,
+    success_rule: SuccessRule,
+) -> (TestCluster, [NodeId; 2], JobId, AllocationId) {
+    let mut cluster = TestCluster::at_level(level);
+    let nodes = ["a", "b"].map(|name| cluster.join_node(name, 4, &[]));
+    let mut compiled = gang_of(2, 4);
+    compiled.success_rule = success_rule;
     let job = cluster.submit(compiled);
     let allocation = cluster.place(job, TaskRange::one(0), &nodes);
     nodes.iter().for_each(|node| drop(cluster.report(*node, allocation, ReportKind::Ready)));
-    nodes.iter().for_each(|node| cluster.start(*node, allocation, 1));
+    nodes.iter().for_each(|node| cluster.report_started(*node, allocation, 1));
     (cluster, nodes, job, allocation)
 }
 
-fn cause(cluster: &Lab, job: JobId) -> Option<ExitCause> {
+fn task_exit_cause(cluster: &TestCluster, job: JobId) -> Option<ExitCause> {
     cluster.state.jobs[job].tasks.get(0).and_then(|status| status.cause)
 }
 
 #[test]
-fn a_stop_that_reached_a_worker_overrides_exit_code_0_of_the_chief_in_either_order() {
+fn a_stop_of_another_rank_overrides_exit_code_0_of_the_first_rank_in_either_order() {
     let lease_expired = ExitCause::Lost(LostReason::LeaseExpired);
     for stop_cause in
         [ExitCause::Drained, ExitCause::PlannedEvent, ExitCause::TimedOut, lease_expired]
     {
         for first_node_exits_first in [true, false] {
             let (mut cluster, [first_node, other_node], job, allocation) =
-                running(feature::RESULTS, Decides::FirstRank);
-            let mut exits = [(first_node, DONE), (other_node, stop_cause)];
+                start_gang(feature::RESULTS, SuccessRule::FirstRank);
+            let mut exits = [(first_node, EXIT_SUCCESS), (other_node, stop_cause)];
             if !first_node_exits_first {
                 exits.reverse();
             }
-            exits.into_iter().for_each(|(node, exit)| cluster.exit(node, allocation, exit));
+            exits
+                .into_iter()
+                .for_each(|(node, exit)| cluster.report_exited(node, allocation, exit));
             assert_eq!(
-                cause(&cluster, job),
+                task_exit_cause(&cluster, job),
                 Some(stop_cause),
                 "rank 0 first: {first_node_exits_first}"
             );
@@ -56,29 +61,31 @@ fn a_stop_that_reached_a_worker_overrides_exit_code_0_of_the_chief_in_either_ord
 }
 
 #[test]
-fn a_worker_that_is_lost_without_an_exit_may_have_stopped_the_chief() {
+fn losing_a_node_before_its_exit_overrides_exit_code_0_of_the_first_rank() {
     let (mut cluster, [first_node, other_node], job, allocation) =
-        running(feature::RESULTS, Decides::FirstRank);
-    cluster.exit(first_node, allocation, DONE);
-    cluster.lose(other_node);
-    assert_eq!(cause(&cluster, job), Some(ExitCause::NodeLost));
-    assert_eq!(cluster.states(job), "0:Queued");
+        start_gang(feature::RESULTS, SuccessRule::FirstRank);
+    cluster.report_exited(first_node, allocation, EXIT_SUCCESS);
+    cluster.mark_lost(other_node);
+    assert_eq!(task_exit_cause(&cluster, job), Some(ExitCause::NodeLost));
+    assert_eq!(cluster.task_states(job), "0:Queued");
 }
 
 #[test]
-fn workers_that_exit_because_the_chief_is_done_do_not_change_its_success() {
+fn ranks_that_exit_because_the_first_rank_has_finished_do_not_change_its_success() {
     // For ranks that it stopped, an agent reports the cause of the stop: here, the exit of rank 0.
-    for exit in [DONE, ExitCause::Exited(1), ExitCause::Signaled(6)] {
+    for exit in [EXIT_SUCCESS, ExitCause::Exited(1), ExitCause::Signaled(6)] {
         for first_node_exits_first in [true, false] {
             let (mut cluster, [first_node, other_node], job, allocation) =
-                running(feature::RESULTS, Decides::FirstRank);
-            let mut exits = [(first_node, DONE), (other_node, exit)];
+                start_gang(feature::RESULTS, SuccessRule::FirstRank);
+            let mut exits = [(first_node, EXIT_SUCCESS), (other_node, exit)];
             if !first_node_exits_first {
                 exits.reverse();
             }
-            exits.into_iter().for_each(|(node, exit)| cluster.exit(node, allocation, exit));
+            exits
+                .into_iter()
+                .for_each(|(node, exit)| cluster.report_exited(node, allocation, exit));
             assert_eq!(
-                cluster.states(job),
+                cluster.task_states(job),
                 "0:Succeeded",
                 "{exit}, rank 0 first: {first_node_exits_first}"
             );
@@ -89,24 +96,24 @@ fn workers_that_exit_because_the_chief_is_done_do_not_change_its_success() {
 #[test]
 fn losing_a_node_whose_ranks_have_succeeded_does_not_stop_the_others() {
     let (mut cluster, [slow_node, finished_node], job, allocation) =
-        running(feature::RESULTS, Decides::EveryRank);
-    cluster.exit(finished_node, allocation, DONE);
-    cluster.lose(finished_node);
-    assert_eq!(cluster.states(job), "0:Running");
-    cluster.exit(slow_node, allocation, DONE);
-    assert_eq!(cluster.states(job), "0:Succeeded");
+        start_gang(feature::RESULTS, SuccessRule::EveryRank);
+    cluster.report_exited(finished_node, allocation, EXIT_SUCCESS);
+    cluster.mark_lost(finished_node);
+    assert_eq!(cluster.task_states(job), "0:Running");
+    cluster.report_exited(slow_node, allocation, EXIT_SUCCESS);
+    assert_eq!(cluster.task_states(job), "0:Succeeded");
 }
 
 #[test]
-fn below_the_feature_level_coordinators_decide_as_the_previous_version_does() {
+fn below_the_results_level_the_older_success_rules_apply() {
     let (mut cluster, [first_node, other_node], job, allocation) =
-        running(LEVEL_BEFORE_RESULTS, Decides::FirstRank);
-    cluster.exit(other_node, allocation, ExitCause::Drained);
-    cluster.exit(first_node, allocation, DONE);
-    assert_eq!(cluster.states(job), "0:Succeeded");
+        start_gang(LEVEL_BEFORE_RESULTS, SuccessRule::FirstRank);
+    cluster.report_exited(other_node, allocation, ExitCause::Drained);
+    cluster.report_exited(first_node, allocation, EXIT_SUCCESS);
+    assert_eq!(cluster.task_states(job), "0:Succeeded");
     let (mut cluster, [_, finished_node], job, allocation) =
-        running(LEVEL_BEFORE_RESULTS, Decides::EveryRank);
-    cluster.exit(finished_node, allocation, DONE);
-    cluster.lose(finished_node);
-    assert_eq!(cluster.states(job), "0:Stopping");
+        start_gang(LEVEL_BEFORE_RESULTS, SuccessRule::EveryRank);
+    cluster.report_exited(finished_node, allocation, EXIT_SUCCESS);
+    cluster.mark_lost(finished_node);
+    assert_eq!(cluster.task_states(job), "0:Stopping");
 }

@@ -5,43 +5,46 @@ use yard_common::id::*;
 use yard_common::{ErrorCode, ExitCause};
 use yard_core::command::*;
 use yard_core::feature;
-use yard_core::job::{Dependencies, JobPlan};
+use yard_core::job::{CompiledJob, Dependencies};
 use yard_core::limits::{
-    DEPENDENCIES_MAX, ENDED_BYTES_MAX, ENDED_JOBS_MAX, JOB_RECORD_BYTES, OWNER_JOB_BYTES_MAX,
-    SPEC_BYTES_MAX,
+    DEPENDENCIES_MAX, FINISHED_JOBS_BYTES_MAX, FINISHED_JOBS_MAX, JOB_RECORD_BYTES,
+    OWNER_JOB_BYTES_MAX, SPEC_BYTES_MAX,
 };
-use yard_core::state::HoldingKey;
+use yard_core::state::QuotaKey;
 
 /// The size of a job from [`TestCluster::submission`], whose spec is `{}`.
 const SMALL_JOB_BYTES: u64 = JOB_RECORD_BYTES + 2;
 
-fn id_of(actor: Actor) -> PrincipalId {
+fn user_id(actor: Actor) -> PrincipalId {
     match actor {
         Actor::User(user) => user,
         other => panic!("{other:?} is no user"),
     }
 }
 
-fn add_cluster_user(cluster: &mut Lab, name: &str) -> Actor {
+fn add_cluster_user(cluster: &mut TestCluster, name: &str) -> Actor {
     cluster.add_user(name, vec![Grant { workspace: None, role: Role::User }])
 }
 
-fn set_quota(cluster: &mut Lab, scope: LimitScope, quota: HolderLimit) {
-    cluster.ok(cluster.user(), Command::Holder(Holder::SetLimit(scope, Some(quota))));
+fn set_quota(cluster: &mut TestCluster, scope: QuotaScope, quota: QuotaLimits) {
+    cluster.apply_ok(
+        cluster.admin_actor(),
+        Command::Config(ConfigCommand::SetQuota(scope, Some(quota))),
+    );
 }
 
 /// Submits a job with a spec of `spec_bytes` bytes, and asserts that `check_new_job_quota` predicts
 /// the result.
-fn submit(
-    cluster: &mut Lab,
+fn try_submit(
+    cluster: &mut TestCluster,
     actor: Actor,
-    compiled: JobPlan,
+    compiled: CompiledJob,
     spec_bytes: usize,
 ) -> Result<JobId, Rejection> {
-    let request_id = cluster.request();
+    let request_id = cluster.next_request_id();
     let spec = "x".repeat(spec_bytes).into();
-    let submission = Submit { spec, ..cluster.submission(compiled) };
-    let predicted = cluster.state.check_room_for(id_of(actor), &submission);
+    let submission = JobSubmission { spec, ..cluster.submission(compiled) };
+    let predicted = cluster.state.check_new_job_quota(user_id(actor), &submission);
     let command = Command::Job(JobCommand::Submit(Box::new(submission)));
     let result = match cluster.apply(actor, Some(request_id), command).reply {
         Ok(Reply::Job(job)) => Ok(job),
@@ -53,51 +56,52 @@ fn submit(
 }
 
 /// A held job that depends on these jobs.
-fn held_job_after(jobs: &[JobId]) -> JobPlan {
-    JobPlan {
-        after: Dependencies { any: jobs.to_vec(), ..Dependencies::default() },
-        hold: true,
-        ..single()
+fn held_dependent_of(jobs: &[JobId]) -> CompiledJob {
+    CompiledJob {
+        dependencies: Dependencies { on_any_outcome: jobs.to_vec(), ..Dependencies::default() },
+        starts_held: true,
+        ..single_task_job()
     }
 }
 
 #[test]
 fn job_specs_count_toward_the_quota_until_the_jobs_finish() {
-    let mut cluster = Lab::new();
+    let mut cluster = TestCluster::new();
     let ann = add_cluster_user(&mut cluster, "ann");
     let job_bytes = Some(3 * JOB_RECORD_BYTES);
     set_quota(
         &mut cluster,
-        LimitScope::Owner(id_of(ann)),
-        HolderLimit { job_bytes, ..Default::default() },
+        QuotaScope::Owner(user_id(ann)),
+        QuotaLimits { job_bytes, ..Default::default() },
     );
-    let first_job = submit(&mut cluster, ann, single(), 500).unwrap();
-    submit(&mut cluster, ann, single(), 500).unwrap();
-    let rejection = submit(&mut cluster, ann, single(), 25).unwrap_err();
+    let first_job = try_submit(&mut cluster, ann, single_task_job(), 500).unwrap();
+    try_submit(&mut cluster, ann, single_task_job(), 500).unwrap();
+    let rejection = try_submit(&mut cluster, ann, single_task_job(), 25).unwrap_err();
     assert_eq!(rejection.code(), ErrorCode::LimitReached);
     let detail_key = "bytes of jobs of user ann that have not ended, and of those that they wait \
                       for (3KiB; an operator can raise it: yard user set ann --job-bytes-max)";
     assert_eq!(
         rejection,
-        Rejection::LimitReached { what: Detail::from_key(detail_key), limit: 3_072 }
+        Rejection::LimitReached { detail: Detail::from_key(detail_key), limit: 3_072 }
     );
     assert!(rejection.to_string().contains("user ann has a quota of 3KiB"), "{rejection}");
     let bob = add_cluster_user(&mut cluster, "bob");
-    submit(&mut cluster, bob, single(), 25).unwrap();
+    try_submit(&mut cluster, bob, single_task_job(), 25).unwrap();
     cluster.cancel(first_job, None);
-    submit(&mut cluster, ann, single(), 25).unwrap();
+    try_submit(&mut cluster, ann, single_task_job(), 25).unwrap();
 }
 
 #[test]
 fn every_user_has_a_default_quota() {
-    let mut cluster = Lab::new();
+    let mut cluster = TestCluster::new();
     let ann = add_cluster_user(&mut cluster, "ann");
     let bob = add_cluster_user(&mut cluster, "bob");
     // Large specs count once for each dependent job, so the test needs little real memory.
-    let submit_large_job = |_| submit(&mut cluster, ann, single(), SPEC_BYTES_MAX).unwrap();
+    let submit_large_job =
+        |_| try_submit(&mut cluster, ann, single_task_job(), SPEC_BYTES_MAX).unwrap();
     let dependencies: Vec<JobId> = (0..DEPENDENCIES_MAX).map(submit_large_job).collect();
     let mut submit_dependent =
-        |actor| submit(&mut cluster, actor, held_job_after(&dependencies), 2);
+        |actor| try_submit(&mut cluster, actor, held_dependent_of(&dependencies), 2);
     let bytes_per_job =
         DEPENDENCIES_MAX as u64 * (SPEC_BYTES_MAX as u64 + JOB_RECORD_BYTES) + SMALL_JOB_BYTES;
     let jobs_within_quota = OWNER_JOB_BYTES_MAX / bytes_per_job;
@@ -110,45 +114,48 @@ fn every_user_has_a_default_quota() {
     assert!(rejection.to_string().contains("yard user set ann --job-bytes-max"), "{rejection}");
     submit_dependent(bob).unwrap();
     let doubled_quota =
-        HolderLimit { job_bytes: Some(2 * OWNER_JOB_BYTES_MAX), ..Default::default() };
-    set_quota(&mut cluster, LimitScope::Owner(id_of(ann)), doubled_quota);
-    submit(&mut cluster, ann, held_job_after(&dependencies), 2).unwrap();
+        QuotaLimits { job_bytes: Some(2 * OWNER_JOB_BYTES_MAX), ..Default::default() };
+    set_quota(&mut cluster, QuotaScope::Owner(user_id(ann)), doubled_quota);
+    try_submit(&mut cluster, ann, held_dependent_of(&dependencies), 2).unwrap();
 }
 
 #[test]
 fn replacing_a_job_counts_only_the_added_bytes() {
-    let mut cluster = Lab::new();
-    let scope = LimitScope::Queue(cluster.queue);
-    let admin = cluster.user();
-    let job = submit(&mut cluster, admin, single(), 100).unwrap();
+    let mut cluster = TestCluster::new();
+    let scope = QuotaScope::Queue(cluster.queue);
+    let admin = cluster.admin_actor();
+    let job = try_submit(&mut cluster, admin, single_task_job(), 100).unwrap();
     let quota_of = |jobs_max, spec_bytes: u64| {
         let job_bytes = Some(JOB_RECORD_BYTES + spec_bytes);
-        HolderLimit { jobs: Some(jobs_max), job_bytes, ..HolderLimit::default() }
+        QuotaLimits { jobs: Some(jobs_max), job_bytes, ..QuotaLimits::default() }
     };
     set_quota(&mut cluster, scope, quota_of(0, 200));
     let mut replace = |revision, spec_bytes| {
-        let replacement =
-            Submit { spec: "x".repeat(spec_bytes).into(), ..cluster.submission(single()) };
-        let command = JobCommand::Replace { job, revision, new: Box::new(replacement) };
+        let replacement = JobSubmission {
+            spec: "x".repeat(spec_bytes).into(),
+            ..cluster.submission(single_task_job())
+        };
+        let command = JobCommand::Replace { job, revision, replacement: Box::new(replacement) };
         cluster.apply(admin, None, Command::Job(command)).reply
     };
     assert!(replace(0, 200).is_ok(), "the job is already counted");
     assert_eq!(replace(1, 201).unwrap_err().code(), ErrorCode::LimitReached);
     assert!(replace(1, 50).is_ok());
-    let usage = cluster.state.holdings.get(HoldingKey::Queue(cluster.queue));
+    let usage = cluster.state.holdings.get(QuotaKey::Queue(cluster.queue));
     assert_eq!((usage.jobs, usage.job_bytes), (1, JOB_RECORD_BYTES + 50));
 }
 
 #[test]
 fn dependencies_count_toward_the_quota_of_the_waiting_user() {
-    let mut cluster = Lab::new();
+    let mut cluster = TestCluster::new();
     let ann = add_cluster_user(&mut cluster, "ann");
     let bob = add_cluster_user(&mut cluster, "bob");
-    let finished_job = cluster.submit_as(ann, single());
+    let finished_job = cluster.submit_as(ann, single_task_job());
     cluster.cancel(finished_job, None);
-    let dependent = cluster.submit_as(bob, held_job_after(&[finished_job]));
-    let used_bytes =
-        |cluster: &Lab, user| cluster.state.holdings.get(HoldingKey::Owner(id_of(user))).job_bytes;
+    let dependent = cluster.submit_as(bob, held_dependent_of(&[finished_job]));
+    let used_bytes = |cluster: &TestCluster, user| {
+        cluster.state.holdings.get(QuotaKey::Owner(user_id(user))).job_bytes
+    };
     assert_eq!((used_bytes(&cluster, ann), used_bytes(&cluster, bob)), (0, 2 * SMALL_JOB_BYTES));
     // A job that another job waits for cannot be evicted.
     assert!(cluster.state.past.is_empty());
@@ -157,14 +164,14 @@ fn dependencies_count_toward_the_quota_of_the_waiting_user() {
 }
 
 #[test]
-fn finished_jobs_of_the_largest_user_are_evicted_first() {
-    let mut cluster = Lab::new();
+fn finished_jobs_of_the_user_with_the_most_bytes_are_evicted_first() {
+    let mut cluster = TestCluster::new();
     let ann = add_cluster_user(&mut cluster, "ann");
     let bob = add_cluster_user(&mut cluster, "bob");
     let mut add_finished_job = |actor| {
-        let job = cluster.submit_as(actor, single());
+        let job = cluster.submit_as(actor, single_task_job());
         cluster.cancel(job, None);
-        cluster.wait(1);
+        cluster.advance_time(1);
         job
     };
     let bob_job = add_finished_job(bob);
@@ -172,10 +179,15 @@ fn finished_jobs_of_the_largest_user_are_evicted_first() {
     let second_ann_job = add_finished_job(ann);
     let third_ann_job = add_finished_job(ann);
     // Pretend that one job's spec fills the whole budget for finished jobs.
-    cluster.audit = false;
-    let finished_at_ms = cluster.state.jobs[second_ann_job].ended.unwrap().cluster_ms;
-    cluster.state.past.insert(id_of(ann), finished_at_ms, second_ann_job, ENDED_BYTES_MAX);
-    cluster.wait(1);
+    cluster.should_audit = false;
+    let finished_at_ms = cluster.state.jobs[second_ann_job].finished_at.unwrap().cluster_ms;
+    cluster.state.past.insert(
+        user_id(ann),
+        finished_at_ms,
+        second_ann_job,
+        FINISHED_JOBS_BYTES_MAX,
+    );
+    cluster.advance_time(1);
     assert!(cluster.state.jobs.get(bob_job).is_some(), "although it finished first");
     assert!(
         cluster.state.jobs.get(first_ann_job).is_none()
@@ -187,22 +199,22 @@ fn finished_jobs_of_the_largest_user_are_evicted_first() {
 
 #[test]
 fn a_large_job_among_many_small_ones_is_not_evicted_when_it_finishes() {
-    let mut cluster = Lab::new();
+    let mut cluster = TestCluster::new();
     let ann = add_cluster_user(&mut cluster, "ann");
     let bob = add_cluster_user(&mut cluster, "bob");
-    let small_job = cluster.submit_as(ann, single());
+    let small_job = cluster.submit_as(ann, single_task_job());
     cluster.cancel(small_job, None);
     // Pretend that a thousand users together have the maximum number of such finished jobs.
-    cluster.audit = false;
+    cluster.should_audit = false;
     let (&(_, finished_at_ms, _), &weight) = cluster.state.past.iter().next().unwrap();
-    for index in 0..ENDED_JOBS_MAX as u32 {
+    for index in 0..FINISHED_JOBS_MAX as u32 {
         let owner = PrincipalId(1_000 + index % 1_000);
         let job = JobId(1_000_000 + u64::from(index));
         cluster.state.past.insert(owner, finished_at_ms, job, weight);
     }
-    let large_job = submit(&mut cluster, bob, single(), 200 << 10).unwrap();
+    let large_job = try_submit(&mut cluster, bob, single_task_job(), 200 << 10).unwrap();
     cluster.cancel(large_job, None);
-    cluster.wait(1);
+    cluster.advance_time(1);
     assert!(
         cluster.state.jobs.get(large_job).is_some(),
         "a waiting client can still see the result"
@@ -211,16 +223,16 @@ fn a_large_job_among_many_small_ones_is_not_evicted_when_it_finishes() {
 
 #[test]
 fn existing_finished_jobs_are_indexed_when_the_feature_level_rises() {
-    let mut cluster = Lab::at_level(feature::REQUIRED_PATHS);
-    let independent_job = cluster.submit(single());
-    let dependency = cluster.submit(single());
-    let dependent = cluster.submit(held_job_after(&[dependency]));
+    let mut cluster = TestCluster::at_level(feature::REQUIRED_PATHS);
+    let independent_job = cluster.submit(single_task_job());
+    let dependency = cluster.submit(single_task_job());
+    let dependent = cluster.submit(held_dependent_of(&[dependency]));
     cluster.cancel(independent_job, None);
     cluster.cancel(dependency, None);
     assert!(cluster.state.past.is_empty());
-    cluster.ok(
+    cluster.apply_ok(
         Actor::Leader,
-        Command::Cluster(Cluster::RaiseFeatureLevel(raise_to(feature::USER_QUOTAS.0))),
+        Command::Cluster(ClusterCommand::RaiseFeatureLevel(raise_to_level(feature::USER_QUOTAS.0))),
     );
     let evictable_jobs: Vec<_> = cluster.state.past.iter().map(|((_, _, job), _)| *job).collect();
     assert_eq!(evictable_jobs, [independent_job]);
@@ -230,26 +242,31 @@ fn existing_finished_jobs_are_indexed_when_the_feature_level_rises() {
 
 #[test]
 fn jobs_accepted_before_quotas_stay_even_if_they_exceed_one() {
-    let mut cluster = Lab::at_level(feature::REQUIRED_PATHS);
-    let admin = cluster.user();
-    let owner_scope = LimitScope::Owner(cluster.admin);
+    let mut cluster = TestCluster::at_level(feature::REQUIRED_PATHS);
+    let admin = cluster.admin_actor();
+    let owner_scope = QuotaScope::Owner(cluster.admin);
     let mut jobs = Vec::new();
     for _ in 0..3 {
-        jobs.push(submit(&mut cluster, admin, single(), 5_000).unwrap());
+        jobs.push(try_submit(&mut cluster, admin, single_task_job(), 5_000).unwrap());
     }
-    cluster.ok(
+    cluster.apply_ok(
         Actor::Leader,
-        Command::Cluster(Cluster::RaiseFeatureLevel(raise_to(feature::USER_QUOTAS.0))),
+        Command::Cluster(ClusterCommand::RaiseFeatureLevel(raise_to_level(feature::USER_QUOTAS.0))),
     );
-    let usage = |cluster: &Lab| cluster.state.holdings.get(HoldingKey::Owner(cluster.admin));
+    let usage = |cluster: &TestCluster| cluster.state.holdings.get(QuotaKey::Owner(cluster.admin));
     assert_eq!((usage(&cluster).jobs, usage(&cluster).job_bytes), (3, 0));
     let tight_quota =
-        HolderLimit { jobs: Some(1), job_bytes: Some(2_000), ..HolderLimit::default() };
+        QuotaLimits { jobs: Some(1), job_bytes: Some(2_000), ..QuotaLimits::default() };
     set_quota(&mut cluster, owner_scope, tight_quota);
-    assert!(submit(&mut cluster, admin, single(), 10).is_err());
+    assert!(try_submit(&mut cluster, admin, single_task_job(), 10).is_err());
     // An existing job can be replaced by one that is no larger, and all jobs can finish.
-    let replacement = Submit { spec: "y".repeat(5_000).into(), ..cluster.submission(single()) };
-    cluster.job(JobCommand::Replace { job: jobs[0], revision: 0, new: Box::new(replacement) });
+    let replacement =
+        JobSubmission { spec: "y".repeat(5_000).into(), ..cluster.submission(single_task_job()) };
+    cluster.apply_job_command(JobCommand::Replace {
+        job: jobs[0],
+        revision: 0,
+        replacement: Box::new(replacement),
+    });
     assert_eq!(usage(&cluster).job_bytes, 5_000 + JOB_RECORD_BYTES);
     for job in jobs {
         cluster.cancel(job, None);
@@ -258,26 +275,27 @@ fn jobs_accepted_before_quotas_stay_even_if_they_exceed_one() {
         (usage(&cluster).jobs, usage(&cluster).job_bytes, cluster.state.past.len()),
         (0, 0, 3)
     );
-    submit(&mut cluster, admin, single(), 10).unwrap();
+    try_submit(&mut cluster, admin, single_task_job(), 10).unwrap();
 }
 
 #[test]
 fn a_job_can_be_removed_only_after_it_has_finished() {
-    let mut cluster = Lab::new();
-    let job = cluster.submit(single());
-    let mut compiled = single();
-    compiled.after.any = vec![job];
+    let mut cluster = TestCluster::new();
+    let job = cluster.submit(single_task_job());
+    let mut compiled = single_task_job();
+    compiled.dependencies.on_any_outcome = vec![job];
     let dependent = cluster.submit(compiled);
     let remove = Command::Job(JobCommand::Remove(job));
-    let refused_removal_code =
-        |cluster: &mut Lab| cluster.refused(cluster.user(), remove.clone()).code();
+    let refused_removal_code = |cluster: &mut TestCluster| {
+        cluster.apply_refused(cluster.admin_actor(), remove.clone()).code()
+    };
     assert_eq!(refused_removal_code(&mut cluster), ErrorCode::WrongState);
     cluster.state.jobs.get(job).expect("the job still exists");
-    cluster.job(JobCommand::Hold { job: dependent, reason: String::new() });
-    let node = cluster.join("a", 4, &[]);
+    cluster.apply_job_command(JobCommand::Hold { job: dependent, reason: String::new() });
+    let node = cluster.join_node("a", 4, &[]);
     let allocation = cluster.place(job, TaskRange::one(0), &[node]);
     cluster.run_to_end(node, allocation, ExitCause::Exited(0));
     cluster.cancel(dependent, None);
-    cluster.job(JobCommand::Remove(job));
+    cluster.apply_job_command(JobCommand::Remove(job));
     assert_eq!(refused_removal_code(&mut cluster), ErrorCode::NotFound);
 }

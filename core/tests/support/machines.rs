@@ -1,64 +1,64 @@
 //! Managed pools in a [`TestCluster`]: the test acts as the autoscaler, the provider and the
 //! agents.
 
-use super::{GIB, Lab, inventory};
+use super::{GIB, TestCluster, node_inventory};
 use yard_common::id::*;
 use yard_common::{Amounts, Bytes};
 use yard_core::command::*;
 use yard_core::provision::*;
 
 /// The hash of every machine's secret.
-pub const MACHINE_SECRET: [u8; 32] = [3; 32];
+pub const MACHINE_SECRET_SHA256: [u8; 32] = [3; 32];
 
 /// Settings for up to 8 dedicated machines of the shape `small`: 4 CPUs, 16 GiB and 2 GPUs.
-pub fn provisioning(provider: PrincipalId) -> Provisioning {
-    let resources = Resources {
+pub fn default_provisioning(provider: PrincipalId) -> ProvisioningSettings {
+    let resources = MachineResources {
         amounts: Amounts { cpu_milli: 4_000, memory_bytes: 16 * GIB, disk_bytes: 0 },
         gpus: 2,
         gpu_model: "h100".into(),
         gpu_memory: Bytes(0),
-        ..Resources::default()
+        ..MachineResources::default()
     };
     let resources = Some(resources);
     let hourly_price_micros = Some(3_600_000);
-    Provisioning {
+    ProvisioningSettings {
         provider,
         shapes: vec![ShapeChoice {
             name: "small".into(),
             resources,
-            price_micros: hourly_price_micros,
+            hourly_price_micros,
             fallback_price_micros: None,
         }],
-        fallback: None,
+        fallback_capacity_type: None,
         zones: Vec::new(),
-        capacity: Capacity::Dedicated,
-        min: 0,
-        max: 8,
-        running: RunningJobs::Requeue,
-        idle_ms: 600_000,
+        capacity_type: Capacity::Dedicated,
+        machines_min: 0,
+        machines_max: 8,
+        drain_policy: RunningJobs::Requeue,
+        idle_timeout_ms: 600_000,
         boot_timeout_ms: 900_000,
         vm_image: None,
         create_accounts: false,
-        keep_ms_max: None,
+        unsaved_data_timeout_ms: None,
     }
 }
 
 /// The command that creates a managed pool or, without `should_create`, changes an existing pool.
 /// `initial_count` machines are to be ordered even without jobs.
-pub fn configure(
+pub fn configure_pool_command(
     pool_name: &str,
     should_create: bool,
-    settings: Provisioning,
+    settings: ProvisioningSettings,
     initial_count: u32,
 ) -> Command {
     let new_pool_settings = should_create.then(Box::default);
     let settings = Box::new(settings);
     Command::Provision(ProvisionCommand::Configure {
         pool: pool_name.into(),
-        create: new_pool_settings,
+        new_pool_settings,
         settings,
-        initial: initial_count,
-        remeasure: None,
+        initial_count,
+        should_remeasure: None,
     })
 }
 
@@ -69,49 +69,52 @@ pub fn machine_inventory(name: &str, gpu_count: usize) -> Inventory {
         [(capability::CHECKPOINT, ""), (capability::FENCING, ""), (capability::GANG, "7101")];
     let to_capability = |(name, details): (&str, &str)| Capability {
         name: name.into(),
-        found: details.into(),
-        lacks: None,
+        details: details.into(),
+        unavailable_reason: None,
     };
-    let base_inventory = inventory(name, 4, &vec!["h100"; gpu_count], 1);
+    let base_inventory = node_inventory(name, 4, &vec!["h100"; gpu_count], 1);
     Inventory { capabilities: Some(capabilities.map(to_capability).into()), ..base_inventory }
 }
 
-impl Lab {
+impl TestCluster {
     /// Adds a provider service, and returns its id.
     #[track_caller]
     pub fn add_provider(&mut self, name: &str) -> PrincipalId {
         let add_service =
             ProvisionCommand::AddService { name: name.into(), kind: ServiceKind::Provider };
-        match self.ok(self.user(), Command::Provision(add_service)) {
-            Reply::Made(Object::Service(id)) => id,
+        match self.apply_ok(self.admin_actor(), Command::Provision(add_service)) {
+            Reply::Created(Object::Service(id)) => id,
             other => panic!("{other:?}"),
         }
     }
 
     /// Creates a managed pool without initial machines.
     #[track_caller]
-    pub fn add_managed_pool(&mut self, name: &str, settings: Provisioning) -> PoolId {
+    pub fn add_managed_pool(&mut self, name: &str, settings: ProvisioningSettings) -> PoolId {
         let should_create = true;
         let initial_count = 0;
-        match self.ok(self.user(), configure(name, should_create, settings, initial_count)) {
-            Reply::Made(Object::Pool(id)) => id,
+        match self.apply_ok(
+            self.admin_actor(),
+            configure_pool_command(name, should_create, settings, initial_count),
+        ) {
+            Reply::Created(Object::Pool(id)) => id,
             other => panic!("{other:?}"),
         }
     }
 
     /// Applies a provisioning command as the leader. The command must be accepted.
     #[track_caller]
-    pub fn provision(&mut self, command: ProvisionCommand) -> Reply {
-        self.ok(Actor::Leader, Command::Provision(command))
+    pub fn apply_provision_command(&mut self, command: ProvisionCommand) -> Reply {
+        self.apply_ok(Actor::Leader, Command::Provision(command))
     }
 
     /// Builds an order for `count` machines of one of the pool's offerings, without applying it.
-    pub fn order_of(&self, pool: PoolId, offering_index: usize, count: u64) -> Order {
+    pub fn build_order(&self, pool: PoolId, offering_index: usize, count: u64) -> Order {
         let last_id = self.state.machine_last;
         let new_machine = |number: u64| NewMachine {
-            name: machine_name(&self.state.pools[pool].name, number),
+            name: generate_machine_name(&self.state.pools[pool].name, number),
             token: TokenId::from_u128(u128::from(number) << 64),
-            secret_sha256: MACHINE_SECRET,
+            secret_sha256: MACHINE_SECRET_SHA256,
         };
         Order {
             pool,
@@ -120,20 +123,20 @@ impl Lab {
                 .offerings()
                 .nth(offering_index)
                 .unwrap(),
-            gang: None,
+            gang_job: None,
             workspace: None,
             bootstrap: Bootstrap::default(),
             machines: (last_id + 1..=last_id + count).map(new_machine).collect(),
-            after: MachineId(last_id),
+            last_machine_id: MachineId(last_id),
         }
     }
 
     /// Orders machines of the pool's first offering.
     #[track_caller]
     pub fn order_machines(&mut self, pool: PoolId, count: u64) -> Vec<MachineId> {
-        let order = self.order_of(pool, 0, count);
-        let first_id = order.after.0 + 1;
-        self.provision(ProvisionCommand::Order(Box::new(order)));
+        let order = self.build_order(pool, 0, count);
+        let first_id = order.last_machine_id.0 + 1;
+        self.apply_provision_command(ProvisionCommand::Order(Box::new(order)));
         (first_id..first_id + count).map(MachineId).collect()
     }
 
@@ -147,17 +150,17 @@ impl Lab {
     ) {
         let machine = &self.state.machines[id];
         let observe = ProvisionCommand::Observe(vec![make_observation(machine.name.clone())]);
-        self.ok(Actor::User(machine.provider), Command::Provision(observe));
+        self.apply_ok(Actor::User(machine.provider), Command::Provision(observe));
     }
 
     /// The command with which a machine joins. Its inventory has no capabilities.
-    pub fn join_of(&self, id: MachineId) -> Command {
+    pub fn join_command(&self, id: MachineId) -> Command {
         let Machine { name, token, .. } = &self.state.machines[id];
         Command::Node(NodeCommand::Join {
             token: *token,
-            secret_sha256: MACHINE_SECRET,
+            secret_sha256: MACHINE_SECRET_SHA256,
             name: name.to_string(),
-            inventory: inventory(name, 4, &[], 1),
+            inventory: node_inventory(name, 4, &[], 1),
         })
     }
 
@@ -165,28 +168,31 @@ impl Lab {
     #[track_caller]
     pub fn boot_machine(&mut self, id: MachineId, gpu_count: usize) -> NodeId {
         self.observe(id, Observation::Created);
-        self.ok(Actor::Bearer, self.join_of(id));
+        self.apply_ok(Actor::Bearer, self.join_command(id));
         let machine = &self.state.machines[id];
         let node = machine.node.unwrap();
         let booted_inventory = machine_inventory(&machine.name, gpu_count);
-        self.update_facts(node, |reported_inventory| *reported_inventory = booted_inventory);
+        self.update_inventory(node, |reported_inventory| *reported_inventory = booted_inventory);
         node
     }
 
     /// Reports a changed inventory as the node's agent.
     #[track_caller]
-    pub fn update_facts(&mut self, node: NodeId, change: impl FnOnce(&mut Inventory)) {
-        let mut inventory = (*self.state.nodes[node].facts).clone();
+    pub fn update_inventory(&mut self, node: NodeId, change: impl FnOnce(&mut Inventory)) {
+        let mut inventory = (*self.state.nodes[node].inventory).clone();
         change(&mut inventory);
-        self.ok(Actor::Node(node), Command::Node(NodeCommand::Update { node, inventory }));
+        self.apply_ok(
+            Actor::Node(node),
+            Command::Node(NodeCommand::UpdateInventory { node, inventory }),
+        );
     }
 
     /// Reports, as the machine's agent, the result of the evacuation for the current drain.
     #[track_caller]
-    pub fn evacuate(&mut self, id: MachineId, unsaved_data: Option<Unsaved>) {
+    pub fn report_evacuation(&mut self, id: MachineId, unsaved_data: Option<UnsavedData>) {
         let machine = &self.state.machines[id];
-        let evacuation = Evacuation { drain: machine.drains, unsaved: unsaved_data };
-        self.update_facts(machine.node.unwrap(), |inventory| {
+        let evacuation = Evacuation { number: machine.evacuation_number, unsaved: unsaved_data };
+        self.update_inventory(machine.node.unwrap(), |inventory| {
             inventory.evacuation = Some(evacuation)
         });
     }

@@ -24,13 +24,13 @@ const WALL_OFFSET_MS: u64 = 1_800_000_000_000;
 
 /// A request to raise the feature level. It lists no supporting coordinators, so it is accepted
 /// only if the state has none.
-pub fn raise_to(level: u32) -> Raise {
+pub fn raise_to_level(level: u32) -> FeatureLevelRaise {
     let level = FeatureLevel(level);
-    Raise { level, version: "0.1.0".into(), understood_by: Default::default() }
+    FeatureLevelRaise { level, version: "0.1.0".into(), supported_by: Default::default() }
 }
 
 /// A cluster's state and clock. The test acts as the leader, the users and the agents.
-pub struct Lab {
+pub struct TestCluster {
     pub state: State,
     /// The cluster time that the next command is stamped with.
     pub now_ms: u64,
@@ -46,25 +46,25 @@ pub struct Lab {
     /// The leader that the next command is stamped with.
     pub leader: LeaderId,
     /// The result of the last command.
-    pub last: Option<Applied>,
+    pub last_applied: Option<Applied>,
     /// Whether the whole state is audited after each command.
-    pub audit: bool,
+    pub should_audit: bool,
     /// If `Some`, each applied command is appended to it.
-    pub log: Option<Vec<(LogIndex, Envelope, Command)>>,
+    pub command_log: Option<Vec<(LogIndex, Envelope, Command)>>,
     last_request_id: u128,
     /// The sequence number of each node's last report.
-    sequences: BTreeMap<NodeId, u64>,
+    last_sequences: BTreeMap<NodeId, u64>,
 }
 
-impl Lab {
+impl TestCluster {
     /// A fresh cluster with its administrator, and the workspace, pool and queue `default`.
-    pub fn new() -> Lab {
-        Lab::at_level(FEATURE_LEVEL_MAX)
+    pub fn new() -> TestCluster {
+        TestCluster::at_level(FEATURE_LEVEL_MAX)
     }
 
     /// A fresh cluster at the given feature level.
-    pub fn at_level(level: FeatureLevel) -> Lab {
-        let mut test_cluster = Lab {
+    pub fn at_level(level: FeatureLevel) -> TestCluster {
+        let mut test_cluster = TestCluster {
             state: State::default(),
             now_ms: 1_000,
             wall_offset_ms: WALL_OFFSET_MS,
@@ -73,33 +73,37 @@ impl Lab {
             queue: QueueId(0),
             workspace: WorkspaceId(0),
             leader: LeaderId { term: 1, member: MemberId(1) },
-            last: None,
-            audit: true,
-            log: None,
+            last_applied: None,
+            should_audit: true,
+            command_log: None,
             last_request_id: 1,
-            sequences: BTreeMap::new(),
+            last_sequences: BTreeMap::new(),
         };
-        test_cluster.ok(Actor::Leader, Command::Cluster(Cluster::LeaderStarted));
+        test_cluster.apply_ok(Actor::Leader, Command::Cluster(ClusterCommand::LeaderStarted));
         let cluster = ClusterId::from_u128(7);
         let admin = "root-admin".to_string();
-        let initialize = Cluster::Initialise { cluster, admin, unix: Some("ada".into()) };
-        test_cluster.ok(Actor::Leader, Command::Cluster(initialize));
+        let initialize = ClusterCommand::Initialize {
+            cluster,
+            admin_name: admin,
+            unix_login: Some("ada".into()),
+        };
+        test_cluster.apply_ok(Actor::Leader, Command::Cluster(initialize));
         for level_number in 1..=level.0 {
-            test_cluster.ok(
+            test_cluster.apply_ok(
                 Actor::Leader,
-                Command::Cluster(Cluster::RaiseFeatureLevel(raise_to(level_number))),
+                Command::Cluster(ClusterCommand::RaiseFeatureLevel(raise_to_level(level_number))),
             );
         }
         test_cluster
     }
 
     /// A cluster that continues from an existing state, at the cluster time `now_ms`.
-    pub fn of(state: State, now_ms: u64) -> Lab {
+    pub fn from_state(state: State, now_ms: u64) -> TestCluster {
         let leader = state.leader.expect("the state has a leader");
         let pool = PoolId(0);
         let queue = QueueId(0);
         let workspace = WorkspaceId(0);
-        Lab {
+        TestCluster {
             state,
             now_ms,
             wall_offset_ms: WALL_OFFSET_MS,
@@ -108,12 +112,12 @@ impl Lab {
             queue,
             workspace,
             leader,
-            last: None,
-            audit: true,
-            log: None,
+            last_applied: None,
+            should_audit: true,
+            command_log: None,
             // Far above the request ids that the state may already have recorded.
             last_request_id: 1 << 64,
-            sequences: BTreeMap::new(),
+            last_sequences: BTreeMap::new(),
         }
     }
 
@@ -125,7 +129,7 @@ impl Lab {
         command: Command,
     ) -> Applied {
         let _ = self.apply_to_state(actor, request_id, &command);
-        self.last.clone().expect("a command was applied")
+        self.last_applied.clone().expect("a command was applied")
     }
 
     /// Stamps, applies and logs a command, audits the state, and stores the result.
@@ -136,24 +140,24 @@ impl Lab {
         command: &Command,
     ) -> Result<Reply, Rejection> {
         let stamp = Stamp { cluster_ms: self.now_ms, wall_ms: self.wall_offset_ms + self.now_ms };
-        let envelope = Envelope { actor, leader: self.leader, stamp, request: request_id };
+        let envelope = Envelope { actor, leader: self.leader, stamp, request_id };
         let log_index = LogIndex(self.state.applied.0 + 1);
         let applied = self.state.apply(log_index, &envelope, command);
-        if let Some(log) = &mut self.log {
+        if let Some(log) = &mut self.command_log {
             log.push((log_index, envelope, command.clone()));
         }
-        if self.audit {
+        if self.should_audit {
             let violations = self.state.check();
             assert!(violations.is_empty(), "after {command:?}:\n{violations:#?}");
         }
         let reply = applied.reply.clone();
-        self.last = Some(applied);
+        self.last_applied = Some(applied);
         reply
     }
 
     /// Applies a command that must be accepted.
     #[track_caller]
-    pub fn ok(&mut self, actor: Actor, command: Command) -> Reply {
+    pub fn apply_ok(&mut self, actor: Actor, command: Command) -> Reply {
         match self.apply_to_state(actor, None, &command) {
             Ok(reply) => reply,
             Err(rejection) => panic!("{command:?} was refused: {rejection}"),
@@ -162,7 +166,7 @@ impl Lab {
 
     /// Applies a command that must be refused.
     #[track_caller]
-    pub fn refused(&mut self, actor: Actor, command: Command) -> Rejection {
+    pub fn apply_refused(&mut self, actor: Actor, command: Command) -> Rejection {
         match self.apply_to_state(actor, None, &command) {
             Ok(reply) => panic!("{command:?} was accepted: {reply:?}"),
             Err(rejection) => rejection,
@@ -170,54 +174,59 @@ impl Lab {
     }
 
     /// The cluster's administrator.
-    pub fn user(&self) -> Actor {
+    pub fn admin_actor(&self) -> Actor {
         Actor::User(self.admin)
     }
 
     /// Advances the clock, and applies a tick so that due timers fire.
-    pub fn wait(&mut self, duration_ms: u64) {
+    pub fn advance_time(&mut self, duration_ms: u64) {
         self.now_ms += duration_ms;
-        self.ok(Actor::Leader, Command::Cluster(Cluster::Tick));
+        self.apply_ok(Actor::Leader, Command::Cluster(ClusterCommand::Tick));
     }
 
     /// Adds a node to the pool `self.pool`. `gpu_models` has one entry per GPU.
-    pub fn join(&mut self, name: &str, cpu_count: u64, gpu_models: &[&str]) -> NodeId {
+    pub fn join_node(&mut self, name: &str, cpu_count: u64, gpu_models: &[&str]) -> NodeId {
         let secret_sha256 = [7; 32];
         let token = TokenId::from_u128(self.state.nodes.records().next_id().0 as u128 + 1);
-        let scope = Scope::Join(self.pool);
-        let add_token = Access::AddToken { token, secret_sha256, scope, life_ms: 60_000 };
-        self.ok(self.user(), Command::Access(add_token));
+        let scope = TokenScope::Join(self.pool);
+        let add_token =
+            AccessCommand::AddToken { token, secret_sha256, scope, lifetime_ms: 60_000 };
+        self.apply_ok(self.admin_actor(), Command::Access(add_token));
         let boot_number = 1;
-        let inventory = inventory(name, cpu_count, gpu_models, boot_number);
+        let inventory = node_inventory(name, cpu_count, gpu_models, boot_number);
         let name = name.to_string();
         let join = NodeCommand::Join { token, secret_sha256, name, inventory };
-        match self.ok(Actor::Bearer, Command::Node(join)) {
+        match self.apply_ok(Actor::Bearer, Command::Node(join)) {
             Reply::Node { node, .. } => node,
             other => panic!("{other:?}"),
         }
     }
 
     /// Makes a node report `name` as its only capability.
-    pub fn enable(&mut self, node: NodeId, name: &str) {
-        let capability = Capability { name: name.into(), found: "".into(), lacks: None };
-        let old_inventory = (*self.state.nodes[node].facts).clone();
+    pub fn set_only_capability(&mut self, node: NodeId, name: &str) {
+        let capability =
+            Capability { name: name.into(), details: "".into(), unavailable_reason: None };
+        let old_inventory = (*self.state.nodes[node].inventory).clone();
         let inventory = Inventory { capabilities: Some([capability].into()), ..old_inventory };
-        self.ok(Actor::Node(node), Command::Node(NodeCommand::Update { node, inventory }));
+        self.apply_ok(
+            Actor::Node(node),
+            Command::Node(NodeCommand::UpdateInventory { node, inventory }),
+        );
     }
 
     /// A new request id.
-    pub fn request(&mut self) -> RequestId {
+    pub fn next_request_id(&mut self) -> RequestId {
         self.last_request_id += 1;
         RequestId::from_u128(self.last_request_id)
     }
 
     /// Submits a job that must be accepted.
     #[track_caller]
-    pub fn submit(&mut self, compiled: JobPlan) -> JobId {
-        let request_id = self.request();
+    pub fn submit(&mut self, compiled: CompiledJob) -> JobId {
+        let request_id = self.next_request_id();
         let submission = self.submission(compiled);
         let command = Command::Job(JobCommand::Submit(Box::new(submission)));
-        match self.apply(self.user(), Some(request_id), command).reply {
+        match self.apply(self.admin_actor(), Some(request_id), command).reply {
             Ok(Reply::Job(job)) => job,
             other => panic!("{other:?}"),
         }
@@ -225,8 +234,8 @@ impl Lab {
 
     /// Submits a job as `actor`. The job must be accepted.
     #[track_caller]
-    pub fn submit_as(&mut self, actor: Actor, compiled: JobPlan) -> JobId {
-        let request_id = self.request();
+    pub fn submit_as(&mut self, actor: Actor, compiled: CompiledJob) -> JobId {
+        let request_id = self.next_request_id();
         let command = Command::Job(JobCommand::Submit(Box::new(self.submission(compiled))));
         match self.apply(actor, Some(request_id), command).reply {
             Ok(Reply::Job(job)) => job,
@@ -237,30 +246,30 @@ impl Lab {
     /// Adds a user with these roles.
     #[track_caller]
     pub fn add_user(&mut self, name: &str, grants: Vec<Grant>) -> Actor {
-        let add_user = Access::AddUser { name: name.into(), unix: None, grants };
-        match self.ok(self.user(), Command::Access(add_user)) {
-            Reply::Made(Object::User(user)) => Actor::User(user),
+        let add_user = AccessCommand::AddUser { name: name.into(), unix_login: None, grants };
+        match self.apply_ok(self.admin_actor(), Command::Access(add_user)) {
+            Reply::Created(Object::User(user)) => Actor::User(user),
             other => panic!("{other:?}"),
         }
     }
 
     /// A submission of the job to `self.workspace` and `self.queue`.
-    pub fn submission(&self, compiled: JobPlan) -> Submit {
+    pub fn submission(&self, compiled: CompiledJob) -> JobSubmission {
         let workspace = self.workspace;
         let queue = self.queue;
-        Submit { workspace, queue, experiment: None, plan: compiled, spec: "{}".into() }
+        JobSubmission { workspace, queue, experiment: None, compiled, spec: "{}".into() }
     }
 
     /// Applies a job command as the administrator. The command must be accepted.
     #[track_caller]
-    pub fn job(&mut self, command: JobCommand) -> Reply {
-        self.ok(self.user(), Command::Job(command))
+    pub fn apply_job_command(&mut self, command: JobCommand) -> Reply {
+        self.apply_ok(self.admin_actor(), Command::Job(command))
     }
 
     /// Cancels these tasks of a job, or the whole job if `tasks` is `None`, as the administrator.
     #[track_caller]
     pub fn cancel(&mut self, job: JobId, tasks: Option<TaskRange>) {
-        self.job(JobCommand::Cancel { job, tasks, reason: String::new() });
+        self.apply_job_command(JobCommand::Cancel { job, tasks, reason: String::new() });
     }
 
     /// Places tasks of a job, with one assignment of group 0 on each node and no GPUs. The
@@ -268,15 +277,15 @@ impl Lab {
     #[track_caller]
     pub fn place(&mut self, job: JobId, tasks: TaskRange, nodes: &[NodeId]) -> AllocationId {
         let assignment_on =
-            |node: &NodeId| ShareChoice { node: *node, group: 0, gpus: GpuGrant::NONE };
+            |node: &NodeId| AssignmentChoice { node: *node, group_index: 0, gpus: GpuGrant::NONE };
         let assignments = nodes.iter().map(assignment_on).collect();
-        self.try_place(Placement { job, tasks: vec![tasks], shares: assignments }).unwrap()
+        self.try_place(Placement { job, tasks: vec![tasks], assignments }).unwrap()
     }
 
     /// Commits a plan with this one placement, and returns the result of the placement.
     pub fn try_place(&mut self, placement: Placement) -> Result<AllocationId, Rejection> {
         let plan = Plan { placements: vec![placement], ..Plan::default() };
-        match self.ok(Actor::Leader, Command::Plan(plan)) {
+        match self.apply_ok(Actor::Leader, Command::Plan(plan)) {
             Reply::Planned { placements } => placements[0].clone(),
             other => panic!("{other:?}"),
         }
@@ -285,12 +294,12 @@ impl Lab {
     /// Applies a node's report about its assignment in group 0.
     #[track_caller]
     pub fn report(&mut self, node: NodeId, allocation: AllocationId, kind: ReportKind) -> Reply {
-        let command = self.report_of(node, allocation, kind);
-        self.ok(Actor::Node(node), command)
+        let command = self.report_command(node, allocation, kind);
+        self.apply_ok(Actor::Node(node), command)
     }
 
     /// Builds the command for [`TestCluster::report`], with the node's next sequence number.
-    pub fn report_of(
+    pub fn report_command(
         &mut self,
         node: NodeId,
         allocation: AllocationId,
@@ -298,13 +307,13 @@ impl Lab {
     ) -> Command {
         let sequence = self.next_sequence(node);
         let assignment = AssignmentId { allocation, group: 0 };
-        let reports = vec![Report { sequence, assignment, what: kind }];
+        let reports = vec![Report { sequence, assignment, kind }];
         Command::Report(NodeReport { node, reports })
     }
 
     /// Takes the sequence number for the node's next report.
     pub fn next_sequence(&mut self, node: NodeId) -> Sequence {
-        let sequence = self.sequences.entry(node).or_insert(0);
+        let sequence = self.last_sequences.entry(node).or_insert(0);
         *sequence += 1;
         Sequence(*sequence)
     }
@@ -312,59 +321,59 @@ impl Lab {
     /// Reports that the next `task_count` tasks of a chain, or a node's assignment of a gang, have
     /// started.
     #[track_caller]
-    pub fn start(&mut self, node: NodeId, allocation: AllocationId, task_count: u32) {
+    pub fn report_started(&mut self, node: NodeId, allocation: AllocationId, task_count: u32) {
         let record = &self.state.allocations[allocation];
-        let is_single_node = record.shares.len() == 1;
-        let first_position = if is_single_node { record.started } else { 0 };
+        let is_single_node = record.assignments.len() == 1;
+        let first_position = if is_single_node { record.started_tasks } else { 0 };
         let started_tasks = record.chain.slice(first_position, first_position + task_count);
         self.report(node, allocation, ReportKind::Started(started_tasks));
     }
 
     /// Reports that the next task of a chain, or a node's assignment of a gang, has exited.
     #[track_caller]
-    pub fn exit(&mut self, node: NodeId, allocation: AllocationId, cause: ExitCause) {
+    pub fn report_exited(&mut self, node: NodeId, allocation: AllocationId, cause: ExitCause) {
         let (task_index, attempt) =
-            self.state.allocations[allocation].left().tasks().next().unwrap();
+            self.state.allocations[allocation].remaining_chain().tasks().next().unwrap();
         let link = ChainLink { tasks: TaskRange::one(task_index), attempt };
-        let exit = Exit { link, cause, status: None, rank: None };
+        let exit = Exit { link, cause, overridden_status: None, rank: None };
         self.report(node, allocation, ReportKind::Exited(vec![exit]));
     }
 
     /// Reports that no process of the node's assignment remains.
     #[track_caller]
-    pub fn reap(&mut self, node: NodeId, allocation: AllocationId) {
+    pub fn report_reaped(&mut self, node: NodeId, allocation: AllocationId) {
         self.report(node, allocation, ReportKind::Reaped);
     }
 
     /// Reports the start, exit and reaping of a single-node attempt.
     #[track_caller]
     pub fn run_to_end(&mut self, node: NodeId, allocation: AllocationId, cause: ExitCause) {
-        self.start(node, allocation, 1);
-        self.exit(node, allocation, cause);
-        self.reap(node, allocation);
+        self.report_started(node, allocation, 1);
+        self.report_exited(node, allocation, cause);
+        self.report_reaped(node, allocation);
     }
 
     /// Marks a node `Lost`.
-    pub fn lose(&mut self, node: NodeId) {
+    pub fn mark_lost(&mut self, node: NodeId) {
         let lease = self.state.nodes[node].lease;
         let membership = self.state.membership.id;
-        let mark_lost = yard_core::lease::Lost { node, lease, membership };
-        self.ok(Actor::Leader, Command::Node(NodeCommand::Lost(mark_lost)));
+        let mark_lost = yard_core::lease::MarkLost { node, lease, membership };
+        self.apply_ok(Actor::Leader, Command::Node(NodeCommand::Lost(mark_lost)));
     }
 
     /// Commits that an unreachable node is reachable again.
-    pub fn bring_back(&mut self, node: NodeId) {
+    pub fn mark_reachable(&mut self, node: NodeId) {
         let lease = self.state.nodes[node].lease;
-        self.ok(Actor::Leader, Command::Node(NodeCommand::Returned { node, lease }));
+        self.apply_ok(Actor::Leader, Command::Node(NodeCommand::ReachableAgain { node, lease }));
     }
 
     /// The events that the last command produced.
-    pub fn events(&self) -> &[Event] {
-        self.last.as_ref().map_or(&[], |applied| &applied.events)
+    pub fn last_events(&self) -> &[Event] {
+        self.last_applied.as_ref().map_or(&[], |applied| &applied.events)
     }
 
     /// The states of a job's tasks by index range, such as `0:Running 1-3:Queued`.
-    pub fn states(&self, job: JobId) -> String {
+    pub fn task_states(&self, job: JobId) -> String {
         let states = self.state.jobs[job]
             .tasks
             .iter()
@@ -375,7 +384,12 @@ impl Lab {
 
 /// The inventory of a node with 4 GiB of memory per CPU and 80 GiB per GPU. `gpu_models` has one
 /// entry per GPU, and `boot_number` becomes the boot id.
-pub fn inventory(name: &str, cpu_count: u64, gpu_models: &[&str], boot_number: u128) -> Inventory {
+pub fn node_inventory(
+    name: &str,
+    cpu_count: u64,
+    gpu_models: &[&str],
+    boot_number: u128,
+) -> Inventory {
     let to_device = |(position, model): (usize, &&str)| GpuDevice {
         uuid: format!("GPU-{name}-{position}"),
         model: (*model).to_string(),
@@ -384,7 +398,7 @@ pub fn inventory(name: &str, cpu_count: u64, gpu_models: &[&str], boot_number: u
         healthy: true,
     };
     Inventory {
-        boot: BootId::from_u128(boot_number),
+        boot_id: BootId::from_u128(boot_number),
         amounts: Amounts {
             cpu_milli: cpu_count * 1000,
             memory_bytes: cpu_count * 4 * GIB,
@@ -395,9 +409,9 @@ pub fn inventory(name: &str, cpu_count: u64, gpu_models: &[&str], boot_number: u
         address: name.into(),
         version: "0.1.0".into(),
         conditions: Vec::new(),
-        checked: 0,
+        completed_health_check: 0,
         setup: None,
-        looked: None,
+        path_results: None,
         evacuation: None,
         capabilities: None,
     }
@@ -405,71 +419,72 @@ pub fn inventory(name: &str, cpu_count: u64, gpu_models: &[&str], boot_number: u
 
 /// A job's report of a checkpoint at `step`. `answers_stop` is whether the job saved it in response
 /// to a planned stop.
-pub fn checkpoint(step: u64, answers_stop: bool) -> ReportKind {
+pub fn checkpoint_report(step: u64, answers_stop: bool) -> ReportKind {
     let uri = format!("/c/{step}").into();
     ReportKind::Checkpoint(CheckpointReport { number: step, uri, step, answers_stop })
 }
 
 /// A job of one task on one node with one CPU.
-pub fn single() -> JobPlan {
-    JobPlan {
+pub fn single_task_job() -> CompiledJob {
+    CompiledJob {
         name: "job".into(),
-        shape: Shape {
+        shape: TaskShape {
             pool: None,
-            exclusive: false,
-            groups: vec![group(1, 1)],
-            place: NodeSelector::default(),
+            is_exclusive: false,
+            groups: vec![group_of_nodes(1, 1)],
+            selector: NodeSelector::default(),
         },
         priority: 0,
         time_limit_ms: None,
         not_before_wall_ms: None,
-        after: Dependencies::default(),
-        hold: false,
+        dependencies: Dependencies::default(),
+        starts_held: false,
         preemptible: None,
         retry: RetryPolicy::default(),
         grace_ms: 30_000,
-        prepare_ms: 900_000,
+        prepare_timeout_ms: 900_000,
         isolation: Isolation { class: IsolationClass::Fenced, lease_ms: None },
-        decides: Decides::EveryRank,
+        success_rule: SuccessRule::EveryRank,
         array: None,
-        any_of: Vec::new(),
-        chosen: None,
-        stall_kill_ms: None,
-        needs: None,
+        other_shapes: Vec::new(),
+        shape_index: None,
+        stall_timeout_ms: None,
+        required_paths: None,
         code: None,
         locality: None,
         checkpoint: None,
         search: None,
         batch_size: None,
-        notify: None,
+        subscriptions: None,
         sizing: None,
     }
 }
 
 /// A gang of `node_count` nodes with `cpu_count` CPUs each.
-pub fn gang(node_count: u32, cpu_count: u64) -> JobPlan {
-    let mut compiled = single();
-    compiled.shape.groups = vec![group(node_count, cpu_count)];
+pub fn gang_of(node_count: u32, cpu_count: u64) -> CompiledJob {
+    let mut compiled = single_task_job();
+    compiled.shape.groups = vec![group_of_nodes(node_count, cpu_count)];
     compiled
 }
 
 /// An array of `task_count` tasks, each on one node with one CPU.
-pub fn array(task_count: u32) -> JobPlan {
+pub fn array_of(task_count: u32) -> CompiledJob {
     let tasks = TaskRange { first: 0, len: task_count };
-    let array = Some(Array { tasks, running_max: None, failures_max: None, shown: Vec::new() });
-    JobPlan { array, ..single() }
+    let array =
+        Some(Array { tasks, running_max: None, failures_max: None, user_indices: Vec::new() });
+    CompiledJob { array, ..single_task_job() }
 }
 
 /// A single-node job with `gpu_count` whole GPUs.
-pub fn with_gpus(gpu_count: u16) -> JobPlan {
-    let mut compiled = single();
+pub fn job_with_gpus(gpu_count: u16) -> CompiledJob {
+    let mut compiled = single_task_job();
     compiled.shape.groups[0].gpus =
         GpuRequest { count: GpuCount::Whole(gpu_count), ..GpuRequest::NONE };
     compiled
 }
 
 /// A group of `node_count` nodes, each with one rank, `cpu_count` CPUs and 1 GiB of memory.
-pub fn group(node_count: u32, cpu_count: u64) -> Group {
+pub fn group_of_nodes(node_count: u32, cpu_count: u64) -> Group {
     Group {
         name: "main".into(),
         nodes_min: node_count,
@@ -483,11 +498,11 @@ pub fn group(node_count: u32, cpu_count: u64) -> Group {
 }
 
 /// A grant of the whole GPUs at these positions in a node's inventory.
-pub fn devices(positions: impl IntoIterator<Item = usize>) -> GpuGrant {
+pub fn whole_gpus(positions: impl IntoIterator<Item = usize>) -> GpuGrant {
     GpuGrant::whole(positions.into_iter().collect::<DeviceSet>())
 }
 
 /// A grant of half of the GPU at this position in a node's inventory.
-pub fn half(position: usize) -> GpuGrant {
+pub fn half_gpu(position: usize) -> GpuGrant {
     GpuGrant::part(position, GPU_PARTS / 2)
 }

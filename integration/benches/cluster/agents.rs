@@ -1,7 +1,7 @@
 //! A process with many simulated agents. It reads each agent's name and join token from stdin,
 //! prints a line when an agent has joined, and exits when stdin is closed.
 
-use crate::world::World;
+use crate::harness::BenchCluster;
 use futures_util::{StreamExt, stream};
 use std::io::{BufRead, BufReader, Write};
 use std::ops::Range;
@@ -13,20 +13,20 @@ use yard_agent::simulated::SimulatedAgent;
 use yard_proto::v1;
 
 /// A coordinator limits how many connections without a certificate one address may open.
-const JOINS: usize = 4;
+const CONCURRENT_JOINS_MAX: usize = 4;
 
 /// A child process that runs simulated agents. Dropping the value kills the process.
-pub(crate) struct Agents {
+pub(crate) struct AgentsProcess {
     child: Child,
 }
 
-impl Agents {
+impl AgentsProcess {
     /// Starts one agent for each of `node_numbers`, and returns when all have joined.
-    pub(crate) async fn start(cluster: &World, node_numbers: Range<usize>) -> Agents {
+    pub(crate) async fn start(cluster: &BenchCluster, node_numbers: Range<usize>) -> AgentsProcess {
         let mut command = Command::new(std::env::current_exe().expect("this program has a path"));
-        command.args(["agents", &cluster.addresses()[0]]).arg(cluster.scratch().join("agents"));
+        command.args(["agents", &cluster.addresses()[0]]).arg(cluster.scratch_dir().join("agents"));
         let child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
-        let mut agents = Agents { child: child.expect("the process starts") };
+        let mut agents = AgentsProcess { child: child.expect("the process starts") };
         let client = cluster.client();
         let request = v1::CreateJoinTokenRequest { pool: "default".into(), ..Default::default() };
         let calls = stream::iter(node_numbers.clone()).map(|_| client.join_token(request.clone()));
@@ -51,7 +51,7 @@ impl Agents {
     }
 }
 
-impl Drop for Agents {
+impl Drop for AgentsProcess {
     fn drop(&mut self) {
         // Both calls fail only if the process has already exited.
         let _ = self.child.kill();
@@ -61,7 +61,7 @@ impl Drop for Agents {
 
 /// The main function of the child process.
 pub(crate) fn serve(address: &str, directory: &Path) {
-    yard_runtime::fd_limit::raise();
+    yard_runtime::fd_limit::raise_soft_limit();
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
     let runtime = runtime.expect("a thread can be started");
@@ -70,7 +70,7 @@ pub(crate) fn serve(address: &str, directory: &Path) {
     for (agent_index, line) in std::io::stdin().lines().map_while(Result::ok).enumerate() {
         let permit = runtime.block_on(join_slots.clone().acquire_owned());
         if agent_index == 1 {
-            join_slots.add_permits(JOINS - 1);
+            join_slots.add_permits(CONCURRENT_JOINS_MAX - 1);
         }
         let address = address.to_string();
         let directory = directory.to_path_buf();

@@ -4,15 +4,15 @@
 //!
 //! Prints one measurement per line: `name value unit`.
 
-use crate::world::World;
+use crate::harness::BenchCluster;
 use std::path::Path;
 use std::process::Command;
 use std::time::Instant;
 
-const FILES: usize = 2_000;
+const FILE_COUNT: usize = 2_000;
 const FILE_BYTES: usize = 25_000;
 /// The `requirements.txt` of a typical small numerical job.
-const PACKAGES: &str = "numpy==2.4.6\npandas==3.1.2\n";
+const REQUIREMENTS: &str = "numpy==2.4.6\npandas==3.1.2\n";
 /// The size of the input that the node caches.
 const INPUT_BYTES: usize = 1_000_000_000;
 /// Runs of a repeated measurement. The median is reported.
@@ -20,52 +20,53 @@ const ROUNDS: usize = 5;
 
 /// Runs the benchmark and prints its results.
 pub(crate) fn run() {
-    let cluster = World::start_with(1, 3);
-    let code_dir = cluster.scratch().join("code");
-    write(&code_dir);
+    let cluster = BenchCluster::start_with_coordinators(1, 3);
+    let code_dir = cluster.scratch_dir().join("code");
+    write_random_files(&code_dir);
     let code_arg = code_dir.display().to_string();
     let run_args = ["run", "--code", &code_arg, "--", "true"];
-    print("run_first", time(|| drop(cluster.yard(&run_args))));
+    print_ms("run_first", time_ms(|| drop(cluster.yard(&run_args))));
     // The client always rereads files that were modified in the last two seconds, so let them age.
     std::thread::sleep(std::time::Duration::from_secs(3));
     cluster.yard(&run_args);
-    print("run_unchanged", middle(|_| drop(cluster.yard(&run_args))));
+    print_ms("run_unchanged", median_ms(|_| drop(cluster.yard(&run_args))));
     let run_after_change = |round: usize| {
         std::fs::write(code_dir.join("d1/f1"), format!("round {round}"))
             .expect("the disk has free space");
         cluster.yard(&run_args);
     };
-    print("run_one_changed", middle(run_after_change));
-    print("run_without_code", middle(|_| drop(cluster.yard(&["run", "--", "true"]))));
-    let rsync_target = cluster.scratch().join("copy").display().to_string();
+    print_ms("run_one_changed", median_ms(run_after_change));
+    print_ms("run_without_code", median_ms(|_| drop(cluster.yard(&["run", "--", "true"]))));
+    let rsync_target = cluster.scratch_dir().join("copy").display().to_string();
     let rsync = || {
         let rsync_args = ["-a", &format!("{code_arg}/"), &rsync_target];
         let status = Command::new("rsync").args(rsync_args).status();
         assert!(status.is_ok_and(|status| status.success()), "the comparison needs rsync");
     };
-    print("rsync_first", time(rsync));
-    print("rsync_unchanged", middle(|_| rsync()));
-    packages(&cluster);
-    input(&cluster);
+    print_ms("rsync_first", time_ms(rsync));
+    print_ms("rsync_unchanged", median_ms(|_| rsync()));
+    measure_packages(&cluster);
+    measure_cached_input(&cluster);
 }
 
 /// Times jobs that need the same packages, which come from pip's configured index.
-fn packages(cluster: &World) {
-    let code_dir = cluster.scratch().join("packages");
+fn measure_packages(cluster: &BenchCluster) {
+    let code_dir = cluster.scratch_dir().join("packages");
     std::fs::create_dir_all(&code_dir).expect("the disk has free space");
-    std::fs::write(code_dir.join("requirements.txt"), PACKAGES).expect("the disk has free space");
+    std::fs::write(code_dir.join("requirements.txt"), REQUIREMENTS)
+        .expect("the disk has free space");
     let code_arg = code_dir.display().to_string();
     let run_args = ["run", "--cpus", "1", "--memory", "2GiB", "--code", &code_arg];
     let python_args = ["--set", "python=requirements.txt", "--", "python", "-c", ""];
     let run_job = || drop(cluster.yard(&[&run_args[..], &python_args].concat()));
-    print("packages_first", time(run_job));
-    print("packages_again", middle(|_| run_job()));
+    print_ms("packages_first", time_ms(run_job));
+    print_ms("packages_again", median_ms(|_| run_job()));
 }
 
 /// Times jobs that read the same cached input.
-fn input(cluster: &World) {
-    let input_path = cluster.scratch().join("data");
-    let job_file = cluster.scratch().join("input.yaml");
+fn measure_cached_input(cluster: &BenchCluster) {
+    let input_path = cluster.scratch_dir().join("data");
+    let job_file = cluster.scratch_dir().join("input.yaml");
     std::fs::write(&input_path, vec![7; INPUT_BYTES]).expect("the disk has free space");
     let job = format!(
         "resources: {{cpus: 1, memory: 256MiB}}\n\
@@ -74,14 +75,14 @@ fn input(cluster: &World) {
     std::fs::write(&job_file, job).expect("the disk has free space");
     let job_file = job_file.display().to_string();
     let run_job = || drop(cluster.yard(&["run", &job_file]));
-    print("input_first", time(run_job));
-    print("input_again", middle(|_| run_job()));
+    print_ms("input_first", time_ms(run_job));
+    print_ms("input_again", median_ms(|_| run_job()));
 }
 
 /// Writes pseudo-random files, which neither compress nor match a cache from an earlier run.
-fn write(code_dir: &Path) {
+fn write_random_files(code_dir: &Path) {
     let mut rng_state = u64::from(std::process::id()) | 1;
-    for file_index in 0..FILES {
+    for file_index in 0..FILE_COUNT {
         let directory = code_dir.join(format!("d{}", file_index % 40));
         std::fs::create_dir_all(&directory).expect("the disk has free space");
         let next_byte = |_| {
@@ -94,18 +95,18 @@ fn write(code_dir: &Path) {
     }
 }
 
-fn time(action: impl FnOnce()) -> f64 {
+fn time_ms(action: impl FnOnce()) -> f64 {
     let started_at = Instant::now();
     action();
     started_at.elapsed().as_secs_f64() * 1e3
 }
 
-fn middle(mut action: impl FnMut(usize)) -> f64 {
-    let mut times_ms: Vec<f64> = (0..ROUNDS).map(|round| time(|| action(round))).collect();
+fn median_ms(mut action: impl FnMut(usize)) -> f64 {
+    let mut times_ms: Vec<f64> = (0..ROUNDS).map(|round| time_ms(|| action(round))).collect();
     times_ms.sort_by(f64::total_cmp);
     times_ms[ROUNDS / 2]
 }
 
-fn print(name: &str, ms: f64) {
+fn print_ms(name: &str, ms: f64) {
     println!("{name} {ms:.0} ms");
 }

@@ -1,15 +1,15 @@
 //! Runs the main benchmarks on an old and a new `yard` binary. The two alternate, so that noise on
 //! the machine affects both equally.
 
-use crate::world::{World, percentiles, rate, runtime};
+use crate::harness::{BenchCluster, new_runtime, p50_and_p99_ms, rate_since};
 use crate::{latency, throughput};
 use std::path::Path;
 use std::time::Instant;
 
 /// How many times each of the two binaries is measured.
-const PAIRS: usize = 3;
+const ROUNDS: usize = 3;
 /// The name and unit of each measurement, in the order in which `measure` returns them.
-const FIGURES: [(&str, &str); 4] = [
+const MEASUREMENTS: [(&str, &str); 4] = [
     ("array_tasks", "per_second"),
     ("command_submit_wait", "ms"),
     ("command_submits", "per_second"),
@@ -17,13 +17,13 @@ const FIGURES: [(&str, &str); 4] = [
 ];
 
 pub(crate) fn run(programs: [&Path; 2]) {
-    throughput::best_starts();
-    let rounds = [(); PAIRS].map(|()| programs.map(measure));
-    for (index, (name, unit)) in FIGURES.into_iter().enumerate() {
+    throughput::measure_best_process_rate();
+    let rounds = [(); ROUNDS].map(|()| programs.map(measure));
+    for (index, (name, unit)) in MEASUREMENTS.into_iter().enumerate() {
         let median = |combine: fn(f64, f64) -> f64| {
             let mut values = rounds.map(|[old, new]| combine(old[index], new[index]));
             values.sort_by(f64::total_cmp);
-            values[PAIRS / 2]
+            values[ROUNDS / 2]
         };
         println!("{name}_old {:.1} {unit}", median(|old, _| old));
         println!("{name}_new {:.1} {unit}", median(|_, new| new));
@@ -31,15 +31,15 @@ pub(crate) fn run(programs: [&Path; 2]) {
     }
 }
 
-fn measure(program: &Path) -> [f64; FIGURES.len()] {
-    let cluster = World::start_program(program.into(), 1, 1);
-    let runtime = runtime();
+fn measure(program: &Path) -> [f64; MEASUREMENTS.len()] {
+    let cluster = BenchCluster::start_with_program(program.into(), 1, 1);
+    let runtime = new_runtime();
     let (submit_wait_ms, _) =
-        percentiles(&latency::commands(&cluster, &["submit", "--wait", "--", "true"]));
-    let (tasks_per_second, _) = runtime.block_on(throughput::array(&cluster, 10_000));
+        p50_and_p99_ms(&latency::time_cli_runs(&cluster, &["submit", "--wait", "--", "true"]));
+    let (tasks_per_second, _) = runtime.block_on(throughput::measure_array(&cluster, 10_000));
     let started_at = Instant::now();
-    let command_count = latency::commands(&cluster, &["submit", "--", "true"]).len();
-    let commands_per_second = rate(command_count, started_at);
-    let submits_per_second = runtime.block_on(throughput::submits(&cluster, 64));
+    let command_count = latency::time_cli_runs(&cluster, &["submit", "--", "true"]).len();
+    let commands_per_second = rate_since(command_count, started_at);
+    let submits_per_second = runtime.block_on(throughput::measure_submit_rate(&cluster, 64));
     [tasks_per_second, submit_wait_ms, commands_per_second, submits_per_second]
 }

@@ -18,10 +18,10 @@ use yard_runtime::files;
 use yard_runtime::identity::{
     Authority, IDENTITY_FILE, Identity, KeyRequest, Principal, TRUST_FILE,
 };
-use yard_runtime::tls::{ClientTls, Expect, channel};
+use yard_runtime::tls::{ClientTls, ExpectedServer, channel};
 
-const MEMBERS: usize = 3;
-const READY: Duration = Duration::from_secs(30);
+const MEMBER_COUNT: usize = 3;
+const READY_TIMEOUT: Duration = Duration::from_secs(30);
 const DAY_MS: u64 = 86_400_000;
 
 /// A running etcd cluster. Dropping it kills the members and deletes their data.
@@ -65,28 +65,28 @@ impl Etcd {
         let names = ["127.0.0.1".to_string(), "localhost".to_string()];
         let server =
             issue_identity(Principal::Member(MemberId(1)), &names).map_err(io::Error::other)?;
-        files::private_folder(&identity_dir).map_err(io::Error::other)?;
+        files::ensure_private_directory(&identity_dir).map_err(io::Error::other)?;
         server.save(&identity_dir).map_err(io::Error::other)?;
         let user =
             issue_identity(Principal::User(PrincipalId(0)), &[]).map_err(io::Error::other)?;
         let tls = ClientTls::new(&user).map_err(io::Error::other)?;
-        let all_ports = ports(2 * MEMBERS)?;
-        let (client_ports, peer_ports) = all_ports.split_at(MEMBERS);
-        let spawn_results = (0..MEMBERS).map(|member_index| {
-            member(root.path(), &identity_dir, member_index, client_ports, peer_ports)
+        let all_ports = free_ports(2 * MEMBER_COUNT)?;
+        let (client_ports, peer_ports) = all_ports.split_at(MEMBER_COUNT);
+        let spawn_results = (0..MEMBER_COUNT).map(|member_index| {
+            spawn_member(root.path(), &identity_dir, member_index, client_ports, peer_ports)
         });
         let processes = spawn_results.collect::<io::Result<Vec<Child>>>()?;
         let addresses = client_ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
         let etcd = Etcd { processes, _root: root, tls, addresses };
-        etcd.ready().await?;
+        etcd.await_ready().await?;
         Ok(etcd)
     }
 
     /// Waits until each member has accepted a put.
-    async fn ready(&self) -> io::Result<()> {
-        let deadline = Instant::now() + READY;
-        for member_index in 0..MEMBERS {
-            let client = self.client_from(member_index);
+    async fn await_ready(&self) -> io::Result<()> {
+        let deadline = Instant::now() + READY_TIMEOUT;
+        for member_index in 0..MEMBER_COUNT {
+            let client = self.client_for(member_index);
             while let Err(error) = client.try_put(b"ready".to_vec()).await {
                 if Instant::now() > deadline {
                     return Err(io::Error::other(error));
@@ -98,9 +98,9 @@ impl Etcd {
     }
 
     /// A client with its own connection to the member at `member_index`, modulo the member count.
-    pub(crate) fn client_from(&self, member_index: usize) -> EtcdClient {
-        let expected_peer = Expect::Only(Principal::Member(MemberId(1)));
-        let address = &self.addresses[member_index % MEMBERS];
+    pub(crate) fn client_for(&self, member_index: usize) -> EtcdClient {
+        let expected_peer = ExpectedServer::Only(Principal::Member(MemberId(1)));
+        let address = &self.addresses[member_index % MEMBER_COUNT];
         EtcdClient(channel(address, &self.tls, expected_peer).expect("the address is valid"))
     }
 }
@@ -133,19 +133,19 @@ impl EtcdClient {
 
 /// A new key, with the same length as a Trainyard request id.
 fn next_key() -> Vec<u8> {
-    static NEXT: AtomicU64 = AtomicU64::new(0);
-    format!("{:016x}", NEXT.fetch_add(1, Ordering::Relaxed)).into_bytes()
+    static NEXT_KEY: AtomicU64 = AtomicU64::new(0);
+    format!("{:016x}", NEXT_KEY.fetch_add(1, Ordering::Relaxed)).into_bytes()
 }
 
 /// Finds ports that are currently free.
-fn ports(count: usize) -> io::Result<Vec<u16>> {
+fn free_ports(count: usize) -> io::Result<Vec<u16>> {
     let listeners: io::Result<Vec<TcpListener>> =
         (0..count).map(|_| TcpListener::bind("127.0.0.1:0")).collect();
     listeners?.iter().map(|listener| Ok(listener.local_addr()?.port())).collect()
 }
 
 /// Starts one member.
-fn member(
+fn spawn_member(
     root: &Path,
     identity_dir: &Path,
     index: usize,
@@ -154,7 +154,7 @@ fn member(
 ) -> io::Result<Child> {
     let peer_url = |index: usize| format!("https://127.0.0.1:{}", peer_ports[index]);
     let client_url = format!("https://127.0.0.1:{}", client_ports[index]);
-    let members = (0..MEMBERS).map(|index| format!("m{index}={}", peer_url(index)));
+    let members = (0..MEMBER_COUNT).map(|index| format!("m{index}={}", peer_url(index)));
     let members = members.collect::<Vec<_>>().join(",");
     let pem = identity_dir.join(IDENTITY_FILE);
     let log = std::fs::File::create(root.join(format!("m{index}.log")))?;

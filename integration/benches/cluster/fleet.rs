@@ -3,33 +3,36 @@
 //! `YARD_FLEET_LEASE_MS` overrides the lease, and `YARD_FLEET_ONLY` names the scenarios to run.
 //! `YARD_FLEET_CONFIG` adds lines to the coordinators' configuration.
 
-use crate::agents::Agents;
-use crate::ha::{await_whole, leader};
-use crate::world::{World, cpu_seconds, has_ended, print_seconds, resident_kib, runtime, submit};
+use crate::agents::AgentsProcess;
+use crate::ha::{await_caught_up, leader_pid};
+use crate::harness::{
+    BenchCluster, cpu_seconds, is_finished, new_runtime, print_elapsed, resident_kib,
+    submit_request,
+};
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
 use yard_client::Client;
 use yard_common::heartbeat;
-use yard_common::limits::LEASE_MS;
+use yard_common::limits::LEASE_MS_DEFAULT;
 use yard_proto::v1;
 
 /// Each agent needs three file descriptors.
 const AGENTS_PER_PROCESS: usize = 3_000;
-const MEASURED: Duration = Duration::from_secs(20);
-const TIMEOUT: Duration = Duration::from_secs(180);
+const MEASUREMENT_PERIOD: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 // The leader's log messages that the benchmark counts.
-const SUSPECT: &str = "node is missing heartbeats";
-const LOST: &str = "marked Lost";
-const ELECTED: &str = "this coordinator is now the leader";
-const RETURNED: &str = "node is reachable again";
+const SUSPECT_MESSAGE: &str = "node is missing heartbeats";
+const LOST_MESSAGE: &str = "marked Lost";
+const ELECTED_MESSAGE: &str = "this coordinator is now the leader";
+const REACHABLE_MESSAGE: &str = "node is reachable again";
 
 struct Fleet {
     /// The first process runs the agents that the `lost` scenario pauses.
-    agents: Vec<Agents>,
-    world: World,
+    agent_processes: Vec<AgentsProcess>,
+    cluster: BenchCluster,
     client: Client,
-    nodes: usize,
+    node_count: usize,
     lease: Duration,
 }
 
@@ -37,22 +40,26 @@ pub(crate) fn run(node_count: usize) {
     assert!(node_count >= 20, "a fleet has at least 20 nodes");
     let selected_scenarios = std::env::var("YARD_FLEET_ONLY").ok();
     let all_scenarios = "idle gang mixed leader_killed restart lost upgrade";
-    runtime().block_on(async {
+    new_runtime().block_on(async {
         let mut fleet = Fleet::start(node_count).await;
         for name in ["grow"]
             .into_iter()
             .chain(selected_scenarios.as_deref().unwrap_or(all_scenarios).split(' '))
         {
             let [suspect_before, lost_before, elections_before] =
-                [SUSPECT, LOST, ELECTED].map(|message| fleet.logged(message));
-            let paused_nodes = fleet.scenario(name).await;
-            let falsely_suspect =
-                (fleet.logged(SUSPECT) - suspect_before).saturating_sub(paused_nodes);
+                [SUSPECT_MESSAGE, LOST_MESSAGE, ELECTED_MESSAGE]
+                    .map(|message| fleet.count_in_logs(message));
+            let paused_nodes = fleet.run_scenario(name).await;
+            let falsely_suspect = (fleet.count_in_logs(SUSPECT_MESSAGE) - suspect_before)
+                .saturating_sub(paused_nodes);
             println!("{name}_falsely_suspect {} nodes", falsely_suspect);
-            println!("{name}_elections {} elections", fleet.logged(ELECTED) - elections_before);
+            println!(
+                "{name}_elections {} elections",
+                fleet.count_in_logs(ELECTED_MESSAGE) - elections_before
+            );
             println!(
                 "{name}_falsely_lost {} nodes",
-                fleet.logged(LOST) - lost_before - paused_nodes
+                fleet.count_in_logs(LOST_MESSAGE) - lost_before - paused_nodes
             );
         }
     });
@@ -60,7 +67,7 @@ pub(crate) fn run(node_count: usize) {
 
 /// The number of nodes in the gang, and the number that the `grow` scenario adds. The `lost`
 /// scenario pauses half as many.
-fn part(node_count: usize) -> usize {
+fn scenario_size(node_count: usize) -> usize {
     (node_count / 4).min(1_000)
 }
 
@@ -69,13 +76,14 @@ impl Fleet {
     async fn start(node_count: usize) -> Fleet {
         let lease_ms =
             std::env::var("YARD_FLEET_LEASE_MS").ok().map(|ms| ms.parse().expect("milliseconds"));
-        let lease_ms = lease_ms.or(heartbeat::recommended_lease_ms(node_count)).unwrap_or(LEASE_MS);
+        let lease_ms =
+            lease_ms.or(heartbeat::recommended_lease_ms(node_count)).unwrap_or(LEASE_MS_DEFAULT);
         println!("lease {lease_ms} ms");
-        let cluster = World::start_with(1, 3);
+        let cluster = BenchCluster::start_with_coordinators(1, 3);
         cluster.yard(&["dev", "stop"]);
         let extra_config = std::env::var("YARD_FLEET_CONFIG").unwrap_or_default();
-        for name in cluster.coordinators() {
-            let file = cluster.dev().join(name).with_extension("toml");
+        for name in cluster.coordinator_names() {
+            let file = cluster.dev_dir().join(name).with_extension("toml");
             let settings = std::fs::read_to_string(&file).expect("`yard dev` wrote it");
             std::fs::write(
                 file,
@@ -83,68 +91,74 @@ impl Fleet {
             )
             .expect("the disk has free space");
         }
-        cluster.start_again();
+        cluster.start_stopped_daemons();
         cluster.yard(&["pool", "set", "default", "--lease", &format!("{lease_ms}ms")]);
         let started_at = Instant::now();
-        let initial_count = node_count - part(node_count);
-        let mut agents = vec![Agents::start(&cluster, 0..part(node_count) / 2).await];
-        for first_node in (part(node_count) / 2..initial_count).step_by(AGENTS_PER_PROCESS) {
+        let initial_count = node_count - scenario_size(node_count);
+        let mut agents =
+            vec![AgentsProcess::start(&cluster, 0..scenario_size(node_count) / 2).await];
+        for first_node in (scenario_size(node_count) / 2..initial_count).step_by(AGENTS_PER_PROCESS)
+        {
             agents.push(
-                Agents::start(
+                AgentsProcess::start(
                     &cluster,
                     first_node..initial_count.min(first_node + AGENTS_PER_PROCESS),
                 )
                 .await,
             );
         }
-        print_seconds("start", started_at);
+        print_elapsed("start", started_at);
         let fleet = Fleet {
-            agents,
+            agent_processes: agents,
             client: cluster.client(),
-            world: cluster,
-            nodes: node_count,
+            cluster,
+            node_count,
             lease: Duration::from_millis(lease_ms),
         };
-        println!("start_falsely_lost {} nodes", fleet.logged(LOST));
+        println!("start_falsely_lost {} nodes", fleet.count_in_logs(LOST_MESSAGE));
         fleet
     }
 
     /// Runs one scenario. Returns how many nodes it paused, which are correctly marked `Lost`.
-    async fn scenario(&mut self, name: &str) -> usize {
-        let leader_pid = leader(&self.world, &self.client).await;
+    async fn run_scenario(&mut self, name: &str) -> usize {
+        let leader_pid = leader_pid(&self.cluster, &self.client).await;
         let started_at = Instant::now();
         match name {
             "grow" => {
-                self.agents.push(
-                    Agents::start(&self.world, self.nodes - part(self.nodes)..self.nodes).await,
+                self.agent_processes.push(
+                    AgentsProcess::start(
+                        &self.cluster,
+                        self.node_count - scenario_size(self.node_count)..self.node_count,
+                    )
+                    .await,
                 );
-                print_seconds(name, started_at);
+                print_elapsed(name, started_at);
             }
-            "idle" => self.measure(name, leader_pid, MEASURED).await,
+            "idle" => self.print_resource_use(name, leader_pid, MEASUREMENT_PERIOD).await,
             "gang" => {
                 for _ in 0..3 {
                     self.run_gang(name, Instant::now()).await;
                 }
             }
             "mixed" => {
-                self.submit_mix().await;
-                sleep(MEASURED).await;
-                self.measure(name, leader_pid, 2 * MEASURED).await;
+                self.submit_mixed_workload().await;
+                sleep(MEASUREMENT_PERIOD).await;
+                self.print_resource_use(name, leader_pid, 2 * MEASUREMENT_PERIOD).await;
             }
             "leader_killed" => {
-                self.world.signal(leader_pid, "KILL");
+                self.cluster.signal(leader_pid, "KILL");
                 self.submit(json!({"hold": true})).await;
-                print_seconds("leader_killed_submit", started_at);
+                print_elapsed("leader_killed_submit", started_at);
                 self.run_gang("leader_killed_gang", started_at).await;
-                self.start_after(leader_pid).await;
+                self.restart_after_exit(leader_pid).await;
             }
-            "restart" => self.restart(self.follower(leader_pid)).await,
+            "restart" => self.restart(self.follower_pid(leader_pid)).await,
             "lost" => return self.lose_nodes().await,
             "upgrade" => {
-                self.world.replace_program();
-                for name in self.world.coordinators() {
-                    self.restart(self.world.pid(&name)).await;
-                    sleep(self.settling()).await;
+                self.cluster.replace_program();
+                for name in self.cluster.coordinator_names() {
+                    self.restart(self.cluster.pid(&name)).await;
+                    sleep(self.settling_time()).await;
                 }
             }
             _ => panic!("there is no scenario {name:?}"),
@@ -153,7 +167,7 @@ impl Fleet {
             sleep(if name == "grow" {
                 self.lease + Duration::from_secs(2)
             } else {
-                self.settling()
+                self.settling_time()
             })
             .await;
         }
@@ -161,22 +175,23 @@ impl Fleet {
     }
 
     /// Within this time, all nodes have reconnected, or their leases have expired.
-    fn settling(&self) -> Duration {
+    fn settling_time(&self) -> Duration {
         2 * self.lease + Duration::from_secs(2)
     }
 
-    fn follower(&self, leader_pid: u32) -> u32 {
-        let mut pids = self.world.coordinators().into_iter().map(|name| self.world.pid(&name));
+    fn follower_pid(&self, leader_pid: u32) -> u32 {
+        let mut pids =
+            self.cluster.coordinator_names().into_iter().map(|name| self.cluster.pid(&name));
         pids.find(|pid| *pid != leader_pid).expect("there are three coordinators")
     }
 
     /// Counts the occurrences of `message` in the logs of all coordinators.
-    fn logged(&self, message: &str) -> usize {
+    fn count_in_logs(&self, message: &str) -> usize {
         let files = self
-            .world
-            .coordinators()
+            .cluster
+            .coordinator_names()
             .into_iter()
-            .map(|name| self.world.dev().join(name).with_extension("log"));
+            .map(|name| self.cluster.dev_dir().join(name).with_extension("log"));
         files
             .map(|file| {
                 std::fs::read_to_string(file).expect("the log exists").matches(message).count()
@@ -185,11 +200,11 @@ impl Fleet {
     }
 
     /// Prints the CPU and memory use of the leader, a follower and the agents over `period`.
-    async fn measure(&self, name: &str, leader_pid: u32, period: Duration) {
-        let agent_pids = self.agents.iter().map(Agents::pid).collect();
+    async fn print_resource_use(&self, name: &str, leader_pid: u32, period: Duration) {
+        let agent_pids = self.agent_processes.iter().map(AgentsProcess::pid).collect();
         let components = [
             ("leader", vec![leader_pid]),
-            ("follower", vec![self.follower(leader_pid)]),
+            ("follower", vec![self.follower_pid(leader_pid)]),
             ("agents", agent_pids),
         ];
         let read_cpu_seconds = || {
@@ -217,17 +232,18 @@ impl Fleet {
     async fn submit(&self, mut spec: Value) -> u64 {
         spec["command"] = json!(["true"]);
         spec["resources"] = json!({"gpus": 1, "cpus": 33});
-        let response = self.client.submit(submit(spec.to_string(), &self.world.scratch())).await;
+        let response =
+            self.client.submit(submit_request(spec.to_string(), &self.cluster.scratch_dir())).await;
         response.expect("the job is accepted").job_id
     }
 
     /// Occupies 60% of the nodes for the remaining scenarios.
-    async fn submit_mix(&self) {
-        for _ in 0..self.nodes / 2 / 16 {
+    async fn submit_mixed_workload(&self) {
+        for _ in 0..self.node_count / 2 / 16 {
             self.submit(json!({"name": "train", "nodes": 16, "launch": "torch"})).await;
         }
         self.submit(
-            json!({"name": "score-20000", "array": format!("0-99999%{}", self.nodes / 10)}),
+            json!({"name": "score-20000", "array": format!("0-99999%{}", self.node_count / 10)}),
         )
         .await;
     }
@@ -235,60 +251,63 @@ impl Fleet {
     /// Runs a gang whose processes exit immediately.
     async fn run_gang(&self, name: &str, started_at: Instant) {
         let job_id = self
-            .submit(json!({"name": "gang-0", "nodes": part(self.nodes), "launch": "torch"}))
+            .submit(json!({"name": "gang-0", "nodes": scenario_size(self.node_count), "launch": "torch"}))
             .await;
         let job_state = async || {
             let job =
                 self.client.job(v1::GetJobRequest { job_id }).await.expect("the job exists").job;
             job.unwrap_or_default().state
         };
-        until("the gang starts", async || {
+        wait_until("the gang starts", async || {
             let job_state = job_state().await;
-            has_ended(job_state) || job_state == i32::from(v1::JobState::Running)
+            is_finished(job_state) || job_state == i32::from(v1::JobState::Running)
         })
         .await;
-        print_seconds(&format!("{name}_running"), started_at);
-        until("the gang ends", async || has_ended(job_state().await)).await;
+        print_elapsed(&format!("{name}_running"), started_at);
+        wait_until("the gang ends", async || is_finished(job_state().await)).await;
         assert_eq!(job_state().await, i32::from(v1::JobState::Succeeded));
-        print_seconds(&format!("{name}_succeeded"), started_at);
+        print_elapsed(&format!("{name}_succeeded"), started_at);
     }
 
     async fn restart(&self, pid: u32) {
-        self.world.signal(pid, "TERM");
-        self.start_after(pid).await;
+        self.cluster.signal(pid, "TERM");
+        self.restart_after_exit(pid).await;
     }
 
     /// Waits for the coordinator process `pid` to exit, and restarts that coordinator.
-    async fn start_after(&self, pid: u32) {
+    async fn restart_after_exit(&self, pid: u32) {
         await_exit(pid).await;
         // `yard dev` considers the old process alive until the kernel has closed its sockets.
-        until("the coordinator is replaced", async || {
-            self.world.start_again();
-            self.world.coordinators().iter().all(|name| self.world.pid(name) != pid)
+        wait_until("the coordinator is replaced", async || {
+            self.cluster.start_stopped_daemons();
+            self.cluster.coordinator_names().iter().all(|name| self.cluster.pid(name) != pid)
         })
         .await;
-        await_whole(&self.client).await;
+        await_caught_up(&self.client).await;
     }
 
     /// Pauses the first agent process until its nodes are marked `Lost`, and then resumes it.
     /// Returns the number of those nodes.
     async fn lose_nodes(&self) -> usize {
-        let paused_nodes = part(self.nodes) / 2;
+        let paused_nodes = scenario_size(self.node_count) / 2;
         for (signal, message, name) in
-            [("STOP", LOST, "lost_detected"), ("CONT", RETURNED, "lost_back")]
+            [("STOP", LOST_MESSAGE, "lost_detected"), ("CONT", REACHABLE_MESSAGE, "lost_back")]
         {
-            let count_before = self.logged(message);
+            let count_before = self.count_in_logs(message);
             let started_at = Instant::now();
-            self.world.signal(self.agents[0].pid(), signal);
-            until(message, async || self.logged(message) >= count_before + paused_nodes).await;
-            print_seconds(name, started_at);
+            self.cluster.signal(self.agent_processes[0].pid(), signal);
+            wait_until(message, async || {
+                self.count_in_logs(message) >= count_before + paused_nodes
+            })
+            .await;
+            print_elapsed(name, started_at);
         }
         paused_nodes
     }
 }
 
 pub(crate) async fn await_exit(pid: u32) {
-    until("the coordinator exits", async || {
+    wait_until("the coordinator exits", async || {
         // A zombie's last thread holds the file locks until all memory is released.
         let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok();
         status.is_none_or(|text| text.contains("(zombie)") && text.contains("Threads:\t1\n"))
@@ -296,10 +315,10 @@ pub(crate) async fn await_exit(pid: u32) {
     .await;
 }
 
-pub(crate) async fn until(description: &str, condition: impl AsyncFn() -> bool) {
+pub(crate) async fn wait_until(description: &str, condition: impl AsyncFn() -> bool) {
     let started_at = Instant::now();
     while !condition().await {
-        assert!(started_at.elapsed() < TIMEOUT, "timed out waiting until {description}");
+        assert!(started_at.elapsed() < WAIT_TIMEOUT, "timed out waiting until {description}");
         sleep(Duration::from_millis(10) + started_at.elapsed() / 50).await;
     }
 }

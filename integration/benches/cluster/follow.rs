@@ -7,7 +7,7 @@
 //!
 //! Prints one measurement per line: `name value unit`.
 
-use crate::world::{World, has_ended, submit};
+use crate::harness::{BenchCluster, is_finished, submit_request};
 use std::io::{Read, Write};
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -18,26 +18,26 @@ use yard_proto::v1;
 /// Ranks of the job.
 const RANKS: usize = 4;
 /// How long each rank writes.
-const LONG: Duration = Duration::from_secs(10);
+const WRITE_DURATION: Duration = Duration::from_secs(10);
 /// The size of one write. With `BLOCKS_PER_SECOND`, it gives 50 MB/s.
 const BLOCK_BYTES: usize = 50_000;
-const BLOCKS_PER_S: u32 = 1_000;
+const BLOCKS_PER_SECOND: u32 = 1_000;
 /// The lines in the read benchmark, divided among its one or two ranks.
-const LINES: u32 = 3_000_000;
+const LINE_COUNT: u32 = 3_000_000;
 /// Less than a rank writes, so that the node discards parts of the log while it is followed.
-const KEPT: &str = "128MiB";
+const LOG_SIZE_LIMIT: &str = "128MiB";
 
 /// Runs the benchmark and prints its results.
 pub(crate) fn run() {
-    let cluster = World::start(1);
-    let scratch = cluster.scratch();
+    let cluster = BenchCluster::start(1);
+    let scratch = cluster.scratch_dir();
     // The first run warms the disk up.
     for (name, should_print) in [("warm", false), ("alone", true)] {
         let directory = scratch.join(name);
         std::fs::create_dir_all(&directory).expect("the disk has free space");
-        alone(&directory);
+        run_without_cluster(&directory);
         if should_print {
-            print(name, &directory);
+            print_rank_results(name, &directory);
         }
     }
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
@@ -46,37 +46,37 @@ pub(crate) fn run() {
     for (name, should_follow) in [("unfollowed", false), ("followed", true)] {
         let directory = scratch.join(name);
         std::fs::create_dir_all(&directory).expect("the disk has free space");
-        let stats = runtime.block_on(job(&client, &directory, should_follow));
-        print(name, &directory);
+        let stats = runtime.block_on(run_flood_job(&client, &directory, should_follow));
+        print_rank_results(name, &directory);
         if should_follow {
-            println!("follow_bytes {:.1} MB", stats.bytes as f64 / 1e6);
-            println!("follow_missing {:.1} MB", stats.missing as f64 / 1e6);
+            println!("follow_bytes {:.1} MB", stats.received_bytes as f64 / 1e6);
+            println!("follow_missing {:.1} MB", stats.missing_bytes as f64 / 1e6);
             println!("follow_lag {:.0} ms", stats.lag.as_secs_f64() * 1e3);
         }
     }
-    read(&cluster, &client, &runtime);
+    measure_stored_logs(&cluster, &client, &runtime);
 }
 
 /// Times the ways to read the logs of a finished job.
-fn read(cluster: &World, client: &Client, runtime: &tokio::runtime::Runtime) {
+fn measure_stored_logs(cluster: &BenchCluster, client: &Client, runtime: &tokio::runtime::Runtime) {
     for ranks in [1, 2] {
-        let lines = (LINES / ranks).to_string();
+        let lines = (LINE_COUNT / ranks).to_string();
         let spec = format!(
             r#"{{"command":["seq","{lines}"],"ranks_per_node":{ranks},"resources":{{"cpus":1}}}}"#
         );
         let id = runtime.block_on(async {
-            let response = client.submit(submit(spec, &cluster.scratch())).await;
+            let response = client.submit(submit_request(spec, &cluster.scratch_dir())).await;
             let job_id = response.expect("the job is accepted").job_id;
             loop {
                 let job =
                     client.job(v1::GetJobRequest { job_id }).await.expect("the job exists").job;
-                if has_ended(job.unwrap_or_default().state) {
+                if is_finished(job.unwrap_or_default().state) {
                     return job_id.to_string();
                 }
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         });
-        let directory = cluster.dev().join(format!("n1/logs/{id}/0.1"));
+        let directory = cluster.dev_dir().join(format!("n1/logs/{id}/0.1"));
         let files = (0..ranks).map(|rank| directory.join(format!("{rank}.out")));
         let mut cat = Command::new("cat");
         let readers = [
@@ -86,7 +86,7 @@ fn read(cluster: &World, client: &Client, runtime: &tokio::runtime::Runtime) {
         ];
         for (name, command) in readers {
             let durations = (0..5).map(|_| {
-                let output_file = std::fs::File::create(cluster.scratch().join("read"));
+                let output_file = std::fs::File::create(cluster.scratch_dir().join("read"));
                 command.stdout(output_file.expect("the disk has free space")).stderr(Stdio::null());
                 let started_at = Instant::now();
                 assert!(command.status().is_ok_and(|status| status.success()), "{name}");
@@ -99,7 +99,7 @@ fn read(cluster: &World, client: &Client, runtime: &tokio::runtime::Runtime) {
 }
 
 /// Runs the ranks without a cluster, each with its stdout redirected to a file.
-fn alone(directory: &Path) {
+fn run_without_cluster(directory: &Path) {
     let this_program = std::env::current_exe().expect("this program has a path");
     let spawn_rank = |rank: usize| {
         let file = std::fs::File::create(directory.join(format!("out{rank}")))
@@ -119,29 +119,30 @@ fn alone(directory: &Path) {
 
 /// Statistics of the client that follows the logs.
 #[derive(Default)]
-struct Got {
-    bytes: u64,
-    missing: u64,
+struct FollowStats {
+    received_bytes: u64,
+    missing_bytes: u64,
     /// The time from the last rank's final write until the client has received the whole stream.
     lag: Duration,
 }
 
 /// Runs one job with `RANKS` ranks, and follows the logs of all of them if `follow` is set.
-async fn job(client: &Client, directory: &Path, follow: bool) -> Got {
+async fn run_flood_job(client: &Client, directory: &Path, follow: bool) -> FollowStats {
     let this_program = std::env::current_exe().expect("this program has a path");
     let this_program = this_program.display();
     let directory_arg = directory.display();
     let spec = format!(
         r#"{{"command":["{this_program}","flood","{directory_arg}"],"ranks_per_node":{RANKS},
-            "resources":{{"cpus":1,"memory":"64MiB"}},"logs":{{"max_per_rank":"{KEPT}"}}}}"#
+            "resources":{{"cpus":1,"memory":"64MiB"}},"logs":{{"max_per_rank":"{LOG_SIZE_LIMIT}"}}}}"#
     );
-    let job_id = client.submit(submit(spec, directory)).await.expect("the job is accepted").job_id;
-    let mut stats = Got::default();
+    let job_id =
+        client.submit(submit_request(spec, directory)).await.expect("the job is accepted").job_id;
+    let mut stats = FollowStats::default();
     let mut stream_ended_at = None;
     loop {
         let job = client.job(v1::GetJobRequest { job_id }).await.expect("the job exists").job;
         let state = job.unwrap_or_default().state;
-        if has_ended(state) {
+        if is_finished(state) {
             assert_eq!(state, i32::from(v1::JobState::Succeeded), "job {job_id}");
             break;
         }
@@ -150,8 +151,8 @@ async fn job(client: &Client, directory: &Path, follow: bool) -> Got {
             let mut logs = client.logs(request);
             while let Some(item) = logs.next().await.expect("the logs can be read") {
                 match item {
-                    LogItem::Chunk(chunk) => stats.bytes += chunk.data.len() as u64,
-                    LogItem::Gap(gap) => stats.missing += gap.len,
+                    LogItem::Chunk(chunk) => stats.received_bytes += chunk.data.len() as u64,
+                    LogItem::Gap(gap) => stats.missing_bytes += gap.len,
                     LogItem::Head(_) | LogItem::End(_) => {}
                 }
             }
@@ -180,8 +181,8 @@ pub(crate) fn flood(directory: &Path) {
     let started_at = Instant::now();
     let mut block_count = 0u32;
     let mut longest_write = Duration::ZERO;
-    while started_at.elapsed() < LONG {
-        let next_block_offset = Duration::from_secs(1) * block_count / BLOCKS_PER_S;
+    while started_at.elapsed() < WRITE_DURATION {
+        let next_block_offset = Duration::from_secs(1) * block_count / BLOCKS_PER_SECOND;
         std::thread::sleep(next_block_offset.saturating_sub(started_at.elapsed()));
         let write_started_at = Instant::now();
         stdout.write_all(&block).and_then(|()| stdout.flush()).expect("the disk has free space");
@@ -194,7 +195,7 @@ pub(crate) fn flood(directory: &Path) {
 }
 
 /// Prints the rate of the slowest rank, and the longest write of any rank.
-fn print(name: &str, directory: &Path) {
+fn print_rank_results(name: &str, directory: &Path) {
     let mut lowest_block_rate = f64::MAX;
     let mut longest_write_seconds = 0.0f64;
     for rank in 0..RANKS {

@@ -3,7 +3,9 @@
 //! follows logs and sends invalid job files as fast as possible. Also reports the memory of
 //! coordinators and agents, and whether a node is lost.
 
-use crate::world::{World, has_ended, percentiles, print, resident_kib, submit};
+use crate::harness::{
+    BenchCluster, is_finished, p50_and_p99_ms, print_percentiles, resident_kib, submit_request,
+};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -15,34 +17,34 @@ use yard_client::{Client, ClientError, LogItem, Options, login};
 use yard_proto::v1;
 
 /// Jobs that are timed in each phase: without and with the greedy user.
-const ROUNDS: usize = 200;
+const TIMED_JOBS: usize = 200;
 /// The greedy user's total number of submits.
-const SUBMITS: usize = 100_000;
+const SUBMITS_MAX: usize = 100_000;
 // The greedy user's concurrent calls of each kind.
 const SUBMITTERS: usize = 256;
-const WATCHES: usize = 2_000;
+const WATCHERS: usize = 2_000;
 const FOLLOWERS: usize = 200;
-const BAD_FILES: usize = 64;
+const BAD_FILE_SENDERS: usize = 64;
 /// Calls that share the connections of one client.
 const CALLS_PER_CLIENT: usize = 100;
 /// The number of arguments of a large job. Together they nearly reach the job file size limit.
-const ARGUMENTS: usize = 4;
+const ARGUMENT_COUNT: usize = 4;
 const ARGUMENT_BYTES: usize = 60_000;
 /// The delay before a refused call or a poll is repeated.
-const AGAIN: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// How long the greedy user runs before the measurement starts.
-const RISE: Duration = Duration::from_secs(20);
+const RAMP_UP_TIME: Duration = Duration::from_secs(20);
 
 /// The counters and the stop flag that the greedy user's Tokio tasks share.
 #[derive(Default)]
-struct Counts {
-    begun: AtomicUsize,
-    taken: AtomicUsize,
-    refused: AtomicUsize,
-    watches: AtomicUsize,
+struct LoadState {
+    submits_started: AtomicUsize,
+    submits_accepted: AtomicUsize,
+    submits_refused: AtomicUsize,
+    watches_opened: AtomicUsize,
     followed_bytes: AtomicUsize,
-    bad_files: AtomicUsize,
-    over: AtomicBool,
+    bad_files_sent: AtomicUsize,
+    should_stop: AtomicBool,
 }
 
 /// Runs the benchmark and prints its results.
@@ -64,22 +66,22 @@ pub(crate) fn run() {
 }
 
 async fn measure(greedy_runtime: &Handle) {
-    let cluster = World::start_with(2, 3);
+    let cluster = BenchCluster::start_with_coordinators(2, 3);
     let client = cluster.client();
-    let scratch = cluster.scratch();
-    let latencies_alone = rounds(&client, &scratch).await;
-    print("alone_submit_to_end", &latencies_alone);
-    tell_memory(&cluster, "alone");
-    let mut greedy = Greedy::new(&cluster, &client, &scratch, greedy_runtime).await;
-    greedy.begin(greedy_runtime);
-    sleep(RISE).await;
-    let latencies_under_load = rounds(&client, &scratch).await;
-    print("beside_submit_to_end", &latencies_under_load);
-    let (_, p99_under_load) = percentiles(&latencies_under_load);
-    let (_, p99_alone) = percentiles(&latencies_alone);
+    let scratch = cluster.scratch_dir();
+    let latencies_alone = time_jobs(&client, &scratch).await;
+    print_percentiles("alone_submit_to_end", &latencies_alone);
+    print_memory(&cluster, "alone");
+    let mut greedy = GreedyUser::new(&cluster, &client, &scratch, greedy_runtime).await;
+    greedy.start_load(greedy_runtime);
+    sleep(RAMP_UP_TIME).await;
+    let latencies_under_load = time_jobs(&client, &scratch).await;
+    print_percentiles("beside_submit_to_end", &latencies_under_load);
+    let (_, p99_under_load) = p50_and_p99_ms(&latencies_under_load);
+    let (_, p99_alone) = p50_and_p99_ms(&latencies_alone);
     println!("beside_to_alone_p99 {:.2} ratio", p99_under_load / p99_alone);
-    tell_memory(&cluster, "beside");
-    greedy.end().await;
+    print_memory(&cluster, "beside");
+    greedy.stop_and_report().await;
     let nodes = client
         .nodes(v1::ListNodesRequest::default())
         .await
@@ -90,21 +92,21 @@ async fn measure(greedy_runtime: &Handle) {
 }
 
 /// Prints the resident memory of each coordinator and agent.
-fn tell_memory(cluster: &World, phase: &str) {
-    for daemon in cluster.coordinators().iter().map(String::as_str).chain(["n1", "n2"]) {
+fn print_memory(cluster: &BenchCluster, phase: &str) {
+    for daemon in cluster.coordinator_names().iter().map(String::as_str).chain(["n1", "n2"]) {
         println!("{phase}_memory_{daemon} {} MiB", resident_kib(cluster.pid(daemon)) / 1024);
     }
 }
 
 /// Submits jobs one at a time, and times each from its submit to the end of its logs.
-async fn rounds(client: &Client, scratch: &Path) -> Vec<Duration> {
+async fn time_jobs(client: &Client, scratch: &Path) -> Vec<Duration> {
     let mut latencies = Vec::new();
-    for _ in 0..ROUNDS {
+    for _ in 0..TIMED_JOBS {
         let spec = r#"{"command":["echo","done"]}"#.to_string();
         let started_at = Instant::now();
         let job_id =
-            client.submit(submit(spec, scratch)).await.expect("the job is accepted").job_id;
-        let log_bytes = follow(client, job_id).await;
+            client.submit(submit_request(spec, scratch)).await.expect("the job is accepted").job_id;
+        let log_bytes = count_log_bytes(client, job_id).await;
         latencies.push(started_at.elapsed());
         assert_eq!(log_bytes, "done\n".len(), "job {job_id}");
     }
@@ -112,7 +114,7 @@ async fn rounds(client: &Client, scratch: &Path) -> Vec<Duration> {
 }
 
 /// Follows a job's logs to their end, and returns their size in bytes.
-async fn follow(client: &Client, job_id: u64) -> usize {
+async fn count_log_bytes(client: &Client, job_id: u64) -> usize {
     let mut log_bytes = 0;
     loop {
         let request = v1::LogsRequest { job_id, follow: true, ..v1::LogsRequest::default() };
@@ -134,25 +136,31 @@ async fn follow(client: &Client, job_id: u64) -> usize {
 }
 
 /// The user who generates the load.
-struct Greedy {
+struct GreedyUser {
     clients: Vec<Client>,
     /// The id of a job that writes logs until it is cancelled.
-    talks: u64,
+    logging_job_id: u64,
     admin: Client,
-    large: v1::SubmitRequest,
-    counts: Arc<Counts>,
+    large_request: v1::SubmitRequest,
+    state: Arc<LoadState>,
     tasks: JoinSet<()>,
 }
 
-impl Greedy {
-    async fn new(cluster: &World, admin: &Client, scratch: &Path, runtime: &Handle) -> Greedy {
+impl GreedyUser {
+    async fn new(
+        cluster: &BenchCluster,
+        admin: &Client,
+        scratch: &Path,
+        runtime: &Handle,
+    ) -> GreedyUser {
         cluster.yard(&["user", "add", "greedy"]);
         let token = cluster.yard(&["user", "invite", "greedy"]);
         let identity = login(&cluster.addresses()[0], token.trim())
             .await
             .expect("the token is unused")
             .identity;
-        let client_count = (WATCHES + FOLLOWERS + SUBMITTERS + BAD_FILES) / CALLS_PER_CLIENT + 1;
+        let client_count =
+            (WATCHERS + FOLLOWERS + SUBMITTERS + BAD_FILE_SENDERS) / CALLS_PER_CLIENT + 1;
         let connect = |client_index: usize| {
             let mut addresses = cluster.addresses().to_vec();
             addresses.rotate_left(client_index % cluster.addresses().len());
@@ -161,61 +169,69 @@ impl Greedy {
         };
         let logging_spec =
             r#"{"command":["sh","-c","while sleep 0.1; do date; done"]}"#.to_string();
-        let logging_job_id =
-            admin.submit(submit(logging_spec, scratch)).await.expect("the job is accepted").job_id;
-        while state_of(admin, logging_job_id).await != i32::from(v1::JobState::Running) {
-            sleep(AGAIN).await;
+        let logging_job_id = admin
+            .submit(submit_request(logging_spec, scratch))
+            .await
+            .expect("the job is accepted")
+            .job_id;
+        while job_state(admin, logging_job_id).await != i32::from(v1::JobState::Running) {
+            sleep(RETRY_DELAY).await;
         }
-        let arguments = vec!["x".repeat(ARGUMENT_BYTES); ARGUMENTS].join(r#"",""#);
+        let arguments = vec!["x".repeat(ARGUMENT_BYTES); ARGUMENT_COUNT].join(r#"",""#);
         let large_spec = format!(r#"{{"command":["/bin/true","{arguments}"],"hold":true}}"#);
         // A connection runs on the runtime in which it is created.
         let clients = {
             let _runtime_guard = runtime.enter();
             (0..client_count).map(connect).collect()
         };
-        Greedy {
+        GreedyUser {
             clients,
-            talks: logging_job_id,
+            logging_job_id,
             admin: admin.clone(),
-            large: submit(large_spec, scratch),
-            counts: Arc::default(),
+            large_request: submit_request(large_spec, scratch),
+            state: Arc::default(),
             tasks: JoinSet::new(),
         }
     }
 
-    fn begin(&mut self, runtime: &Handle) {
-        let state = &self.counts;
+    fn start_load(&mut self, runtime: &Handle) {
+        let state = &self.state;
         let client_for_call =
             |call_index: usize| self.clients[call_index / CALLS_PER_CLIENT].clone();
         let mut call_indexes = 0..;
         let mut next_client = || client_for_call(call_indexes.next().unwrap_or_default());
         for _ in 0..SUBMITTERS {
-            self.tasks
-                .spawn_on(submits(next_client(), self.large.clone(), Arc::clone(state)), runtime);
+            self.tasks.spawn_on(
+                submit_repeatedly(next_client(), self.large_request.clone(), Arc::clone(state)),
+                runtime,
+            );
         }
-        for _ in 0..WATCHES {
-            self.tasks.spawn_on(watches(next_client(), Arc::clone(state)), runtime);
+        for _ in 0..WATCHERS {
+            self.tasks.spawn_on(watch_repeatedly(next_client(), Arc::clone(state)), runtime);
         }
         for _ in 0..FOLLOWERS {
-            self.tasks.spawn_on(follows(next_client(), self.talks, Arc::clone(state)), runtime);
+            self.tasks.spawn_on(
+                follow_repeatedly(next_client(), self.logging_job_id, Arc::clone(state)),
+                runtime,
+            );
         }
-        for _ in 0..BAD_FILES {
-            self.tasks.spawn_on(sends_bad_files(next_client(), Arc::clone(state)), runtime);
+        for _ in 0..BAD_FILE_SENDERS {
+            self.tasks.spawn_on(send_bad_files(next_client(), Arc::clone(state)), runtime);
         }
     }
 
     /// Stops the load, prints its counters, and cancels the logging job.
-    async fn end(mut self) {
-        self.counts.over.store(true, Ordering::Relaxed);
+    async fn stop_and_report(mut self) {
+        self.state.should_stop.store(true, Ordering::Relaxed);
         self.tasks.shutdown().await;
-        let Counts {
-            taken: submits_accepted,
-            refused: submits_refused,
-            watches: watches_opened,
+        let LoadState {
+            submits_accepted,
+            submits_refused,
+            watches_opened,
             followed_bytes,
-            bad_files: bad_files_sent,
+            bad_files_sent,
             ..
-        } = &*self.counts;
+        } = &*self.state;
         let print_count = |name: &str, count: &AtomicUsize, unit: &str| {
             println!("greedy_{name} {} {unit}", count.load(Ordering::Relaxed));
         };
@@ -224,41 +240,45 @@ impl Greedy {
         print_count("watches", watches_opened, "count");
         print_count("followed", followed_bytes, "bytes");
         print_count("bad_files", bad_files_sent, "count");
-        let cancel = v1::CancelRequest { job_id: self.talks, ..Default::default() };
+        let cancel = v1::CancelRequest { job_id: self.logging_job_id, ..Default::default() };
         self.admin.cancel(cancel).await.expect("the job is running");
-        while !has_ended(state_of(&self.admin, self.talks).await) {
-            sleep(AGAIN).await;
+        while !is_finished(job_state(&self.admin, self.logging_job_id).await) {
+            sleep(RETRY_DELAY).await;
         }
     }
 }
 
-async fn state_of(client: &Client, job_id: u64) -> i32 {
+async fn job_state(client: &Client, job_id: u64) -> i32 {
     let job = client.job(v1::GetJobRequest { job_id }).await.expect("the job exists").job;
     job.unwrap_or_default().state
 }
 
-async fn submits(client: Client, large_request: v1::SubmitRequest, state: Arc<Counts>) {
-    while state.begun.fetch_add(1, Ordering::Relaxed) < SUBMITS {
+async fn submit_repeatedly(
+    client: Client,
+    large_request: v1::SubmitRequest,
+    state: Arc<LoadState>,
+) {
+    while state.submits_started.fetch_add(1, Ordering::Relaxed) < SUBMITS_MAX {
         match client.submit(large_request.clone()).await {
-            Ok(_) => state.taken.fetch_add(1, Ordering::Relaxed),
-            Err(_) => state.refused.fetch_add(1, Ordering::Relaxed),
+            Ok(_) => state.submits_accepted.fetch_add(1, Ordering::Relaxed),
+            Err(_) => state.submits_refused.fetch_add(1, Ordering::Relaxed),
         };
     }
 }
 
-async fn watches(client: Client, state: Arc<Counts>) {
-    while !state.over.load(Ordering::Relaxed) {
+async fn watch_repeatedly(client: Client, state: Arc<LoadState>) {
+    while !state.should_stop.load(Ordering::Relaxed) {
         let mut watch = client.watch_jobs(v1::WatchJobsRequest::default());
         if matches!(watch.next().await, Ok(Some(_))) {
-            state.watches.fetch_add(1, Ordering::Relaxed);
+            state.watches_opened.fetch_add(1, Ordering::Relaxed);
             while let Ok(Some(_)) = watch.next().await {}
         }
-        sleep(AGAIN).await;
+        sleep(RETRY_DELAY).await;
     }
 }
 
-async fn follows(client: Client, job_id: u64, state: Arc<Counts>) {
-    while !state.over.load(Ordering::Relaxed) {
+async fn follow_repeatedly(client: Client, job_id: u64, state: Arc<LoadState>) {
+    while !state.should_stop.load(Ordering::Relaxed) {
         let request = v1::LogsRequest { job_id, follow: true, ..v1::LogsRequest::default() };
         let mut logs = client.logs(request);
         while let Ok(Some(item)) = logs.next().await {
@@ -266,18 +286,18 @@ async fn follows(client: Client, job_id: u64, state: Arc<Counts>) {
                 state.followed_bytes.fetch_add(chunk.data.len(), Ordering::Relaxed);
             }
         }
-        sleep(AGAIN).await;
+        sleep(RETRY_DELAY).await;
     }
 }
 
 /// Repeatedly submits a very long job file whose last line is a syntax error.
-async fn sends_bad_files(client: Client, state: Arc<Counts>) {
+async fn send_bad_files(client: Client, state: Arc<LoadState>) {
     let mut spec = "- {a: 1, b: [2, 3]}\n".repeat(10_000);
     spec.insert_str(0, "array:\n each:\n");
     spec.push_str("}\n");
-    while !state.over.load(Ordering::Relaxed) {
+    while !state.should_stop.load(Ordering::Relaxed) {
         let request = v1::SubmitRequest { spec: spec.clone(), ..v1::SubmitRequest::default() };
         assert!(client.submit(request).await.is_err(), "the job file is invalid");
-        state.bad_files.fetch_add(1, Ordering::Relaxed);
+        state.bad_files_sent.fetch_add(1, Ordering::Relaxed);
     }
 }

@@ -9,8 +9,8 @@
 
 use crate::etcd::Etcd;
 use crate::fleet::await_exit;
-use crate::latency::machine_flushes;
-use crate::world::{World, jobs, percentiles, print, submit};
+use crate::harness::{BenchCluster, list_jobs, p50_and_p99_ms, print_percentiles, submit_request};
+use crate::latency::time_disk_flushes;
 use prost::Message;
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -23,27 +23,27 @@ use yard_client::Client;
 use yard_proto::v1;
 
 /// The numbers of requests in flight that are measured.
-const DEPTHS: [usize; 4] = [1, 16, 64, 256];
+const CONCURRENCY_LEVELS: [usize; 4] = [1, 16, 64, 256];
 /// The two systems take turns, because the machine's speed drifts. Each turn starts at the next
 /// server, so that it does not matter which one is the leader.
 const TURNS: usize = 6;
-const TURN: Duration = Duration::from_secs(2);
+const TURN_DURATION: Duration = Duration::from_secs(2);
 /// Lets the background work of one system finish before the other's turn.
-const SETTLE: Duration = Duration::from_millis(300);
+const SETTLING_TIME: Duration = Duration::from_millis(300);
 /// Concurrent requests that share a connection, for both Trainyard and etcd.
-const PER_CONNECTION: usize = 16;
+const REQUESTS_PER_CONNECTION: usize = 16;
 /// The steady load during the leader changes.
-const LOAD: u64 = 1_000;
+const SUBMITS_PER_SECOND: u64 = 1_000;
 /// The steady load's limit on submits in flight. An outage soon reaches it.
-const WAITING: usize = 512;
+const IN_FLIGHT_MAX: usize = 512;
 /// The time between two kills, unless the cluster takes longer to recover.
-const KILL_EVERY: Duration = Duration::from_secs(10);
+const KILL_INTERVAL: Duration = Duration::from_secs(10);
 /// Kills before the cluster is replaced by a new one: 5 minutes, and 300,000 jobs.
-const KILLS_EACH: usize = 30;
+const KILLS_PER_CLUSTER: usize = 30;
 /// The minimum time between two graceful stops or leadership transfers.
-const BETWEEN: Duration = Duration::from_secs(3);
+const HANDOVER_INTERVAL: Duration = Duration::from_secs(3);
 /// The minimum time until a stopped coordinator is restarted.
-const AWAY: Duration = Duration::from_secs(1);
+const DOWNTIME: Duration = Duration::from_secs(1);
 /// The number of graceful stops, and also of leadership transfers.
 const HANDOVERS: usize = 20;
 
@@ -52,38 +52,39 @@ pub(crate) fn run() {
     let kills = std::env::var("YARD_HA_KILLS").ok().and_then(|text| text.parse().ok());
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let runtime = runtime.expect("a runtime can be created");
-    runtime.block_on(depths());
-    runtime.block_on(deaths(kills.unwrap_or(4 * KILLS_EACH)));
+    runtime.block_on(measure_writes());
+    runtime.block_on(measure_failovers(kills.unwrap_or(4 * KILLS_PER_CLUSTER)));
 }
 
 /// A request for a held job. The job never runs, so only its submission is measured.
-fn held(cluster: &World, name: &str) -> v1::SubmitRequest {
+fn held_job_request(cluster: &BenchCluster, name: &str) -> v1::SubmitRequest {
     let spec = format!(r#"{{"name":"{name}","command":["/bin/true"],"hold":true}}"#);
-    submit(spec, &cluster.scratch())
+    submit_request(spec, &cluster.scratch_dir())
 }
 
-async fn depths() {
-    let cluster = World::start_with(1, 3);
+async fn measure_writes() {
+    let cluster = BenchCluster::start_with_coordinators(1, 3);
     cluster.raise_job_quota().await;
-    let request = held(&cluster, "depth");
+    let request = held_job_request(&cluster, "depth");
     // The client adds a request id of 16 bytes.
     let request_bytes = request.encoded_len() + 16;
     println!("request_size {request_bytes} bytes");
     let etcd = Etcd::start().await;
-    for concurrency in DEPTHS {
+    for concurrency in CONCURRENCY_LEVELS {
         let mut submit_samples = Samples::default();
         let mut put_samples = Samples::default();
         for turn in 0..TURNS {
-            let clients = connections(concurrency, |index| cluster.client_from(turn + index));
-            let submit_turn = measure(&mut submit_samples, concurrency, |index| {
+            let clients =
+                open_connections(concurrency, |index| cluster.client_preferring(turn + index));
+            let submit_turn = run_turn(&mut submit_samples, concurrency, |index| {
                 let client = clients[index % clients.len()].clone();
                 let request = request.clone();
                 async move { drop(client.submit(request).await.expect("the job is accepted")) }
             });
             submit_turn.await;
             let Ok(etcd) = &etcd else { continue };
-            let clients = connections(concurrency, |index| etcd.client_from(turn + index));
-            let put_turn = measure(&mut put_samples, concurrency, |index| {
+            let clients = open_connections(concurrency, |index| etcd.client_for(turn + index));
+            let put_turn = run_turn(&mut put_samples, concurrency, |index| {
                 let client = clients[index % clients.len()].clone();
                 async move { client.put(vec![b'x'; request_bytes]).await }
             });
@@ -97,12 +98,12 @@ async fn depths() {
     if let Err(error) = etcd {
         println!("# no etcd to compare with: {error}");
     }
-    print("machine_flush", &machine_flushes(&cluster.dev()));
+    print_percentiles("machine_flush", &time_disk_flushes(&cluster.dev_dir()));
 }
 
 /// Opens enough connections for `concurrency` requests.
-fn connections<T>(concurrency: usize, connect: impl Fn(usize) -> T) -> Vec<T> {
-    (0..concurrency.div_ceil(PER_CONNECTION)).map(connect).collect()
+fn open_connections<T>(concurrency: usize, connect: impl Fn(usize) -> T) -> Vec<T> {
+    (0..concurrency.div_ceil(REQUESTS_PER_CONNECTION)).map(connect).collect()
 }
 
 #[derive(Default)]
@@ -115,12 +116,12 @@ impl Samples {
     fn print(&self, operation: &str, concurrency: usize) {
         let per_second = self.latencies.len() as f64 / self.elapsed.as_secs_f64();
         println!("{operation}s_{concurrency}_in_flight {per_second:.0} per_second");
-        print(&format!("{operation}_{concurrency}_in_flight"), &self.latencies);
+        print_percentiles(&format!("{operation}_{concurrency}_in_flight"), &self.latencies);
     }
 }
 
 /// Repeats a request for one turn, with `concurrency` requests in flight.
-async fn measure<F, W>(samples: &mut Samples, concurrency: usize, send_request: F)
+async fn run_turn<F, W>(samples: &mut Samples, concurrency: usize, send_request: F)
 where
     F: Fn(usize) -> W,
     W: Future<Output = ()> + Send + 'static,
@@ -145,109 +146,109 @@ where
     while let Some(result) = in_flight.join_next().await {
         let (slot, latency) = result.expect("the request does not panic");
         samples.latencies.push(latency);
-        if started_at.elapsed() < TURN {
+        if started_at.elapsed() < TURN_DURATION {
             in_flight.spawn(timed_request(slot));
         }
     }
     samples.elapsed += started_at.elapsed();
-    sleep(SETTLE).await;
+    sleep(SETTLING_TIME).await;
 }
 
 /// A submit that was acknowledged.
-struct Acked {
+struct AckedSubmit {
     /// The submit's sequence number, which is part of the job's name.
-    number: u64,
-    job: u64,
-    at: Instant,
+    sequence_number: u64,
+    job_id: u64,
+    acked_at: Instant,
 }
 
 /// The results of all leader changes, accumulated over all clusters.
 #[derive(Default)]
-struct Seen {
-    killed: Vec<Duration>,
-    stopped: Vec<Duration>,
-    handed_over: Vec<Duration>,
-    asked: u64,
-    acked: usize,
-    lost: usize,
-    doubled: usize,
-    ranks: usize,
-    ranks_untouched: usize,
+struct FailoverResults {
+    kill_outages: Vec<Duration>,
+    stop_outages: Vec<Duration>,
+    transfer_outages: Vec<Duration>,
+    submits_sent: u64,
+    submits_acked: usize,
+    jobs_lost: usize,
+    jobs_duplicated: usize,
+    ranks_started: usize,
+    ranks_survived: usize,
 }
 
-async fn deaths(kills: usize) {
-    let mut results = Seen::default();
+async fn measure_failovers(kills: usize) {
+    let mut results = FailoverResults::default();
     let mut remaining_kills = kills;
     while remaining_kills > 0 {
-        let cluster_kills = remaining_kills.min(KILLS_EACH);
+        let cluster_kills = remaining_kills.min(KILLS_PER_CLUSTER);
         remaining_kills -= cluster_kills;
         let is_last_cluster = remaining_kills == 0;
-        life(cluster_kills, is_last_cluster, &mut results).await;
-        println!("# {} leaders killed so far", results.killed.len());
+        run_failovers(cluster_kills, is_last_cluster, &mut results).await;
+        println!("# {} leaders killed so far", results.kill_outages.len());
     }
-    tell_outages("leader_killed", &mut results.killed);
-    tell_outages("leader_stopped", &mut results.stopped);
-    tell_outages("leader_handed_over", &mut results.handed_over);
-    println!("submits_asked {} count", results.asked);
-    println!("submits_acknowledged {} count", results.acked);
-    println!("acknowledged_jobs_lost {} count", results.lost);
-    println!("jobs_doubled {} count", results.doubled);
-    println!("running_ranks_untouched {} of_{}", results.ranks_untouched, results.ranks);
+    print_outages("leader_killed", &mut results.kill_outages);
+    print_outages("leader_stopped", &mut results.stop_outages);
+    print_outages("leader_handed_over", &mut results.transfer_outages);
+    println!("submits_asked {} count", results.submits_sent);
+    println!("submits_acknowledged {} count", results.submits_acked);
+    println!("acknowledged_jobs_lost {} count", results.jobs_lost);
+    println!("jobs_doubled {} count", results.jobs_duplicated);
+    println!("running_ranks_untouched {} of_{}", results.ranks_survived, results.ranks_started);
 }
 
 /// Starts a cluster, and kills its leader `kills` times under load. With `include_handovers`, it
 /// then also stops leaders gracefully and transfers the leadership.
-async fn life(kills: usize, include_handovers: bool, results: &mut Seen) {
-    let cluster = Arc::new(World::start_with(1, 3));
+async fn run_failovers(kills: usize, include_handovers: bool, results: &mut FailoverResults) {
+    let cluster = Arc::new(BenchCluster::start_with_coordinators(1, 3));
     let client = cluster.client();
     // The load exceeds a user's default quota after 200 seconds.
     cluster.raise_job_quota().await;
-    let rank_pid = running_rank(&cluster, &client).await;
+    let rank_pid = start_long_running_rank(&cluster, &client).await;
     let next_sequence_number = Arc::new(AtomicU64::new(0));
     let should_stop = Arc::new(AtomicBool::new(false));
-    let load_task = tokio::spawn(load(
+    let load_task = tokio::spawn(generate_load(
         Arc::clone(&cluster),
         Arc::clone(&next_sequence_number),
         Arc::clone(&should_stop),
     ));
-    let kill_times = end_leaders(&cluster, &client, "KILL", kills, KILL_EVERY).await;
+    let kill_times = signal_leaders(&cluster, &client, "KILL", kills, KILL_INTERVAL).await;
     let mut stop_times = Vec::new();
     let mut transfer_times = Vec::new();
     if include_handovers {
-        stop_times = end_leaders(&cluster, &client, "TERM", HANDOVERS, BETWEEN).await;
+        stop_times = signal_leaders(&cluster, &client, "TERM", HANDOVERS, HANDOVER_INTERVAL).await;
         for _ in 0..HANDOVERS {
             transfer_times.push(Instant::now());
             let transfer = client.transfer_leader(v1::TransferLeaderRequest { member_id: 0 });
             transfer.await.expect("another coordinator takes over");
-            sleep(BETWEEN).await;
+            sleep(HANDOVER_INTERVAL).await;
         }
     }
     should_stop.store(true, Ordering::Relaxed);
     let acked = load_task.await.expect("the load does not panic");
-    results.asked += next_sequence_number.load(Ordering::Relaxed);
-    results.acked += acked.len();
-    let mut ack_times: Vec<Instant> = acked.iter().map(|submission| submission.at).collect();
+    results.submits_sent += next_sequence_number.load(Ordering::Relaxed);
+    results.submits_acked += acked.len();
+    let mut ack_times: Vec<Instant> = acked.iter().map(|submission| submission.acked_at).collect();
     ack_times.sort_unstable();
     let outages = |fault_times: Vec<Instant>| {
-        fault_times.into_iter().map(|fault_at| outage(&ack_times, fault_at))
+        fault_times.into_iter().map(|fault_at| outage_after(&ack_times, fault_at))
     };
-    results.killed.extend(outages(kill_times));
-    results.stopped.extend(outages(stop_times));
-    results.handed_over.extend(outages(transfer_times));
-    check(&client, &acked, results).await;
-    results.ranks += 1;
-    results.ranks_untouched +=
+    results.kill_outages.extend(outages(kill_times));
+    results.stop_outages.extend(outages(stop_times));
+    results.transfer_outages.extend(outages(transfer_times));
+    count_lost_and_duplicated(&client, &acked, results).await;
+    results.ranks_started += 1;
+    results.ranks_survived +=
         usize::from(std::path::Path::new(&format!("/proc/{rank_pid}")).exists());
-    print("machine_flush", &machine_flushes(&cluster.dev()));
+    print_percentiles("machine_flush", &time_disk_flushes(&cluster.dev_dir()));
 }
 
 /// Starts a job that outlasts the benchmark, and returns the pid of its rank.
-async fn running_rank(cluster: &World, client: &Client) -> u32 {
-    let pid_file = cluster.scratch().join("pid");
+async fn start_long_running_rank(cluster: &BenchCluster, client: &Client) -> u32 {
+    let pid_file = cluster.scratch_dir().join("pid");
     let script =
         format!("echo $$ > {0}.new; mv {0}.new {0}; exec sleep 100000", pid_file.display());
     let spec = serde_json::json!({"name": "runs", "command": script}).to_string();
-    client.submit(submit(spec, &cluster.scratch())).await.expect("the job is accepted");
+    client.submit(submit_request(spec, &cluster.scratch_dir())).await.expect("the job is accepted");
     loop {
         let text = std::fs::read_to_string(&pid_file).unwrap_or_default();
         if let Ok(pid) = text.trim().parse() {
@@ -258,15 +259,15 @@ async fn running_rank(cluster: &World, client: &Client) -> u32 {
 }
 
 /// Submits jobs at a steady rate until `should_stop` is set.
-async fn load(
-    cluster: Arc<World>,
+async fn generate_load(
+    cluster: Arc<BenchCluster>,
     next_sequence_number: Arc<AtomicU64>,
     should_stop: Arc<AtomicBool>,
-) -> Vec<Acked> {
+) -> Vec<AckedSubmit> {
     let started_at = tokio::time::Instant::now();
-    let clients = connections(WAITING, |index| cluster.client_from(index));
+    let clients = open_connections(IN_FLIGHT_MAX, |index| cluster.client_preferring(index));
     let mut workers = JoinSet::new();
-    for index in 0..WAITING {
+    for index in 0..IN_FLIGHT_MAX {
         let next_sequence_number = Arc::clone(&next_sequence_number);
         let should_stop = Arc::clone(&should_stop);
         let cluster = Arc::clone(&cluster);
@@ -275,18 +276,21 @@ async fn load(
             let mut acked = Vec::new();
             loop {
                 let sequence_number = next_sequence_number.fetch_add(1, Ordering::Relaxed);
-                sleep_until(started_at + Duration::from_micros(sequence_number * 1_000_000 / LOAD))
-                    .await;
+                sleep_until(
+                    started_at
+                        + Duration::from_micros(sequence_number * 1_000_000 / SUBMITS_PER_SECOND),
+                )
+                .await;
                 if should_stop.load(Ordering::Relaxed) {
                     next_sequence_number.fetch_sub(1, Ordering::Relaxed);
                     return acked;
                 }
-                let request = held(&cluster, &format!("n{sequence_number}"));
+                let request = held_job_request(&cluster, &format!("n{sequence_number}"));
                 let response = client.submit(request).await.expect("a retry eventually succeeds");
-                acked.push(Acked {
-                    number: sequence_number,
-                    job: response.job_id,
-                    at: Instant::now(),
+                acked.push(AckedSubmit {
+                    sequence_number,
+                    job_id: response.job_id,
+                    acked_at: Instant::now(),
                 });
             }
         });
@@ -295,7 +299,7 @@ async fn load(
 }
 
 /// The pid of the current leader. Waits until there is one.
-pub(crate) async fn leader(cluster: &World, client: &Client) -> u32 {
+pub(crate) async fn leader_pid(cluster: &BenchCluster, client: &Client) -> u32 {
     loop {
         let status = client.status(v1::StatusRequest { brief: true }).await;
         match status.expect("the coordinator responds").leader.map(|leader| leader.member_id) {
@@ -308,8 +312,8 @@ pub(crate) async fn leader(cluster: &World, client: &Client) -> u32 {
 
 /// Sends `signal` to the current leader and restarts it, `count` times. Returns the time of each
 /// signal.
-async fn end_leaders(
-    cluster: &Arc<World>,
+async fn signal_leaders(
+    cluster: &Arc<BenchCluster>,
     client: &Client,
     signal: &str,
     count: usize,
@@ -319,24 +323,24 @@ async fn end_leaders(
     let mut next_signal_at = tokio::time::Instant::now() + interval;
     for _ in 0..count {
         sleep_until(next_signal_at).await;
-        let pid = leader(cluster, client).await;
+        let pid = leader_pid(cluster, client).await;
         next_signal_at = tokio::time::Instant::now() + interval;
         signal_times.push(Instant::now());
         cluster.signal(pid, signal);
-        sleep(AWAY).await;
+        sleep(DOWNTIME).await;
         await_exit(pid).await;
         let cluster = Arc::clone(cluster);
-        let restart = tokio::task::spawn_blocking(move || cluster.start_again());
+        let restart = tokio::task::spawn_blocking(move || cluster.start_stopped_daemons());
         restart.await.expect("the coordinator restarts");
-        await_whole(client).await;
+        await_caught_up(client).await;
     }
-    sleep(BETWEEN).await;
+    sleep(HANDOVER_INTERVAL).await;
     signal_times
 }
 
 /// Waits until all three coordinators have nearly caught up. Stopping the next one any earlier
 /// would leave the cluster without a quorum.
-pub(crate) async fn await_whole(client: &Client) {
+pub(crate) async fn await_caught_up(client: &Client) {
     loop {
         let status =
             client.status(v1::StatusRequest::default()).await.expect("the coordinator responds");
@@ -348,12 +352,12 @@ pub(crate) async fn await_whole(client: &Client) {
     }
 }
 
-fn tell_outages(name: &str, outages: &mut [Duration]) {
+fn print_outages(name: &str, outages: &mut [Duration]) {
     if outages.is_empty() {
         return;
     }
     outages.sort_unstable();
-    let (p50, p99) = percentiles(outages);
+    let (p50, p99) = p50_and_p99_ms(outages);
     let longest = outages.last().map_or(0.0, |longest| longest.as_secs_f64() * 1e3);
     println!("{name}_times {} count", outages.len());
     println!("{name}_outage_p50 {p50:.0} ms");
@@ -363,24 +367,28 @@ fn tell_outages(name: &str, outages: &mut [Duration]) {
 
 /// The outage that a fault caused: the longest gap between two consecutive acknowledgements that
 /// ends after `fault_at`, and begins before the coordinator is restarted.
-fn outage(ack_times: &[Instant], fault_at: Instant) -> Duration {
+fn outage_after(ack_times: &[Instant], fault_at: Instant) -> Duration {
     let last_before_fault =
         ack_times.partition_point(|acked_at| *acked_at < fault_at).saturating_sub(1);
     let pairs =
-        ack_times[last_before_fault..].windows(2).take_while(|pair| pair[0] < fault_at + AWAY);
-    pairs.map(|pair| pair[1].duration_since(pair[0])).max().unwrap_or(AWAY)
+        ack_times[last_before_fault..].windows(2).take_while(|pair| pair[0] < fault_at + DOWNTIME);
+    pairs.map(|pair| pair[1].duration_since(pair[0])).max().unwrap_or(DOWNTIME)
 }
 
 /// Counts the acknowledged jobs that the cluster has lost, and those that it has more than once.
-async fn check(client: &Client, acked: &[Acked], results: &mut Seen) {
+async fn count_lost_and_duplicated(
+    client: &Client,
+    acked: &[AckedSubmit],
+    results: &mut FailoverResults,
+) {
     let mut ids_by_name: BTreeMap<String, Vec<u64>> = BTreeMap::new();
-    for job in jobs(client).await {
+    for job in list_jobs(client).await {
         ids_by_name.entry(job.name).or_default().push(job.id);
     }
-    let exists = |submission: &&Acked| {
-        let job_ids = ids_by_name.get(&format!("n{}", submission.number));
-        job_ids.is_some_and(|job_ids| job_ids.contains(&submission.job))
+    let exists = |submission: &&AckedSubmit| {
+        let job_ids = ids_by_name.get(&format!("n{}", submission.sequence_number));
+        job_ids.is_some_and(|job_ids| job_ids.contains(&submission.job_id))
     };
-    results.lost += acked.len() - acked.iter().filter(exists).count();
-    results.doubled += ids_by_name.values().filter(|job_ids| job_ids.len() > 1).count();
+    results.jobs_lost += acked.len() - acked.iter().filter(exists).count();
+    results.jobs_duplicated += ids_by_name.values().filter(|job_ids| job_ids.len() > 1).count();
 }

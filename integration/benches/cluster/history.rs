@@ -1,6 +1,6 @@
 //! `yard ls --all` and `yard usage` over a generated year of 1,000,000 jobs.
 
-use crate::world::{self, World};
+use crate::harness::{self, BenchCluster};
 use std::time::{Duration, Instant};
 use yard_coordinator_history::{DAY_MS, Database, Quotas, jobs};
 use yard_proto::internal::history_record::What;
@@ -27,26 +27,26 @@ const COMMANDS: [(&str, &str); 11] = [
 ];
 
 pub(crate) fn run() {
-    let cluster = World::start(1);
+    let cluster = BenchCluster::start(1);
     cluster.yard(&["dev", "stop"]);
-    let directory = cluster.dev().join("coordinator/history");
+    let directory = cluster.dev_dir().join("coordinator/history");
     let database =
         Database::open(Some(&directory), 1, Quotas::default()).expect("the database opens");
     let started_at = Instant::now();
     let now_ms = yard_sdk::now_wall_ms();
     for first_id in (0..JOBS).step_by(JOBS_PER_TRANSACTION as usize) {
         let batch: Vec<_> = (first_id..first_id + JOBS_PER_TRANSACTION)
-            .flat_map(|id| records(id, now_ms))
+            .flat_map(|id| job_and_usage_records(id, now_ms))
             .collect();
         database.write(|db| db.put(&batch)).expect("the disk has space");
     }
-    println!("insert {:.0} jobs/s", world::rate(JOBS as usize, started_at));
+    println!("insert {:.0} jobs/s", harness::rate_since(JOBS as usize, started_at));
     println!(
         "database {} MiB",
         database.read(|db| db.used_bytes()).expect("the database is open") >> 20
     );
     drop(database);
-    cluster.start_again();
+    cluster.start_stopped_daemons();
     for (name, command_line) in COMMANDS {
         let limit = command_line.starts_with("ls").then_some("--limit=100");
         let arguments: Vec<&str> = command_line.split(' ').chain(limit).collect();
@@ -56,14 +56,14 @@ pub(crate) fn run() {
             cluster.yard(&arguments);
             started_at.elapsed()
         };
-        world::print(name, &(0..20).map(time_command).collect::<Vec<Duration>>());
+        harness::print_percentiles(name, &(0..20).map(time_command).collect::<Vec<Duration>>());
     }
-    println!("coordinator_memory {} MiB", world::resident_kib(cluster.pid("coordinator")) >> 10);
+    println!("coordinator_memory {} MiB", harness::resident_kib(cluster.pid("coordinator")) >> 10);
 }
 
 /// The job record and the usage record of one generated job. All jobs together have 199 owners, 3
 /// GPU models, 5 pools, 23 values of a label, and 10,000 experiments.
-fn records(id: u64, now_ms: u64) -> [HistoryRecord; 2] {
+fn job_and_usage_records(id: u64, now_ms: u64) -> [HistoryRecord; 2] {
     let wall_ms = now_ms - (JOBS - id) * 365 * DAY_MS / JOBS;
     let scope = String::from("0/default");
     let owner = format!("u{}", id % 199);
@@ -96,7 +96,7 @@ fn records(id: u64, now_ms: u64) -> [HistoryRecord; 2] {
     let usage =
         Some(What::Usage(UsageRecord { scope, owner, queue, experiment, lines: vec![line] }));
     [
-        jobs::finished(job_record),
+        jobs::finished_record(job_record),
         HistoryRecord { key: format!("usage/{id}"), what: usage, ..Default::default() },
     ]
 }

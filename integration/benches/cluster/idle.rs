@@ -3,20 +3,21 @@
 //!
 //! Prints one measurement per line: `name value unit`.
 
-use crate::world::{World, cpu_seconds, resident_kib};
+use crate::harness::{BenchCluster, cpu_seconds, resident_kib};
 use std::time::Duration;
 
-const LONG: Duration = Duration::from_secs(20);
+const MEASUREMENT_PERIOD: Duration = Duration::from_secs(20);
 
 /// Runs the benchmark and prints its results.
 pub(crate) fn run() {
-    let cluster = World::start(1);
+    let cluster = BenchCluster::start(1);
     let daemons = ["coordinator", "n1"];
     let cpu_seconds_before = daemons.map(|daemon| cpu_seconds(cluster.pid(daemon)));
-    std::thread::sleep(LONG);
+    std::thread::sleep(MEASUREMENT_PERIOD);
     for (daemon, cpu_seconds_before) in daemons.into_iter().zip(cpu_seconds_before) {
         let pid = cluster.pid(daemon);
-        let cpu_percent = 100.0 * (cpu_seconds(pid) - cpu_seconds_before) / LONG.as_secs_f64();
+        let cpu_percent =
+            100.0 * (cpu_seconds(pid) - cpu_seconds_before) / MEASUREMENT_PERIOD.as_secs_f64();
         println!("idle_cpu_{daemon} {cpu_percent:.2} percent_of_a_core");
         println!("idle_memory_{daemon} {:.1} MiB", resident_kib(pid) as f64 / 1024.0);
     }

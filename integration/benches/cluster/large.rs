@@ -1,8 +1,10 @@
 //! Benchmarks at large scale: following the logs of 1,000 ranks, following a 10 GB log, and a state
 //! with very many jobs.
 
-use crate::fleet::until;
-use crate::world::{World, peak_kib, print_seconds, rate, resident_kib, runtime, submit};
+use crate::fleet::wait_until;
+use crate::harness::{
+    BenchCluster, new_runtime, peak_kib, print_elapsed, rate_since, resident_kib, submit_request,
+};
 use futures_util::{StreamExt, stream};
 use std::process::Stdio;
 use std::sync::Arc;
@@ -19,19 +21,19 @@ pub(crate) fn run(job_count: usize) {
                  --cpus 0.4 --memory 1GiB -- seq 1000";
     // The output of `seq 1000`.
     let bytes_per_rank = 3_893;
-    follow("ranks", 4, many_ranks_args, 1_000 * bytes_per_rank);
-    follow(
+    measure_follow("ranks", 4, many_ranks_args, 1_000 * bytes_per_rank);
+    measure_follow(
         "log",
         1,
         "--cpus 1 --set logs.max_per_rank=16GiB -- head -c 10GB /dev/zero",
         10_000_000_000,
     );
-    runtime().block_on(many_jobs(job_count));
+    new_runtime().block_on(measure_many_jobs(job_count));
 }
 
 /// Submits a job with `arguments`, and times `yard logs --follow` on all its ranks.
-fn follow(name: &str, node_count: u16, arguments: &str, expected_bytes: u64) {
-    let cluster = World::start(node_count);
+fn measure_follow(name: &str, node_count: u16, arguments: &str, expected_bytes: u64) {
+    let cluster = BenchCluster::start(node_count);
     let started_at = Instant::now();
     cluster.yard(&["submit"].into_iter().chain(arguments.split(' ')).collect::<Vec<_>>());
     let mut command = cluster.command(&["logs", "last", "--follow", "--raw", "--rank", "all"]);
@@ -39,7 +41,7 @@ fn follow(name: &str, node_count: u16, arguments: &str, expected_bytes: u64) {
     let received_bytes =
         std::io::copy(reader.stdout.as_mut().expect("a pipe"), &mut std::io::sink());
     assert!(reader.wait().is_ok_and(|status| status.success()));
-    print_seconds(&format!("{name}_followed"), started_at);
+    print_elapsed(&format!("{name}_followed"), started_at);
     println!(
         "{name}_received {} of_{expected_bytes}_bytes",
         received_bytes.expect("the pipe works")
@@ -50,22 +52,27 @@ fn follow(name: &str, node_count: u16, arguments: &str, expected_bytes: u64) {
 }
 
 /// Fills the queue with `job_count` jobs, and times the operations that depend on the state's size.
-async fn many_jobs(job_count: usize) {
-    let cluster = World::start(1);
+async fn measure_many_jobs(job_count: usize) {
+    let cluster = BenchCluster::start(1);
     // These jobs stay queued, because the node has no GPU.
-    let request =
-        submit(r#"{"command":["true"],"resources":{"gpus":1}}"#.into(), &cluster.scratch());
+    let request = submit_request(
+        r#"{"command":["true"],"resources":{"gpus":1}}"#.into(),
+        &cluster.scratch_dir(),
+    );
     let longest_submit_ms = Arc::new(AtomicU64::new(0));
-    let probe_task =
-        tokio::spawn(probe(cluster.client(), request.clone(), longest_submit_ms.clone()));
+    let probe_task = tokio::spawn(probe_submit_latency(
+        cluster.client(),
+        request.clone(),
+        longest_submit_ms.clone(),
+    ));
     let report = async |name: &str, started_at| {
-        print_seconds(name, started_at);
+        print_elapsed(name, started_at);
         tokio::time::sleep(Duration::from_secs(1)).await;
         println!("{name}_longest_submit {} ms", longest_submit_ms.swap(0, Ordering::Relaxed));
     };
     let started_at = Instant::now();
     for first_job in (0..job_count).step_by(JOBS_PER_USER) {
-        let client = cluster.new_user(&format!("u{first_job}"));
+        let client = cluster.add_admin_user(&format!("u{first_job}"));
         let submissions = stream::iter(first_job..job_count.min(first_job + JOBS_PER_USER))
             .map(|_| client.submit(request.clone()));
         submissions
@@ -73,10 +80,10 @@ async fn many_jobs(job_count: usize) {
             .for_each(async |response| drop(response.expect("the job is accepted")))
             .await;
     }
-    println!("jobs_submitted {:.0} per_second", rate(job_count, started_at));
+    println!("jobs_submitted {:.0} per_second", rate_since(job_count, started_at));
     report("jobs_fill", started_at).await;
     println!("jobs_memory {} MiB", resident_kib(cluster.pid("coordinator")) >> 10);
-    let backup_path = cluster.scratch().join("backup").display().to_string();
+    let backup_path = cluster.scratch_dir().join("backup").display().to_string();
     for (name, args) in [
         ("ls", &["ls", "--all-users"][..]),
         ("why", &["why", &job_count.to_string()]),
@@ -88,8 +95,8 @@ async fn many_jobs(job_count: usize) {
     }
     let started_at = Instant::now();
     let client = cluster.client();
-    let _new_coordinator = cluster.join_member();
-    until("the new coordinator has caught up", async || {
+    let _new_coordinator = cluster.add_coordinator();
+    wait_until("the new coordinator has caught up", async || {
         let members = client
             .status(v1::StatusRequest::default())
             .await
@@ -105,7 +112,11 @@ async fn many_jobs(job_count: usize) {
 }
 
 /// Submits jobs as another user, and records the longest latency of a submit.
-async fn probe(client: Client, request: v1::SubmitRequest, longest_submit_ms: Arc<AtomicU64>) {
+async fn probe_submit_latency(
+    client: Client,
+    request: v1::SubmitRequest,
+    longest_submit_ms: Arc<AtomicU64>,
+) {
     loop {
         let started_at = Instant::now();
         client.submit(request.clone()).await.expect("the job is accepted");

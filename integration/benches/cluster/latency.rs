@@ -6,8 +6,8 @@
 //! overlaps that job's cleanup. The second run pauses between jobs, which lets the CPUs enter sleep
 //! states. A third run counts flushes.
 
-use crate::flushes::Flushes;
-use crate::world::{World, has_ended, print, submit};
+use crate::flushes::FlushTracer;
+use crate::harness::{BenchCluster, is_finished, print_percentiles, submit_request};
 use std::io::Write;
 use std::path::Path;
 use std::process::Command;
@@ -17,14 +17,14 @@ use yard_proto::v1;
 use yard_proto::v1::event::What;
 
 /// Samples in each measurement.
-const JOBS: usize = 200;
+const SAMPLE_COUNT: usize = 200;
 /// The pause between jobs, so that the cleanup of one job is not attributed to the next.
 const PAUSE: Duration = Duration::from_millis(50);
 /// Jobs whose flushes are counted.
-const COUNTED: usize = 50;
+const TRACED_JOBS: usize = 50;
 
 /// The program of each job: writes the time at which its `main` started to a file in `directory`.
-pub(crate) fn stamp(start_time: Duration, directory: &Path) {
+pub(crate) fn write_start_time(start_time: Duration, directory: &Path) {
     let job_id = std::env::var_os("YARD_JOB_ID").unwrap_or("none".into());
     std::fs::write(directory.join(job_id), start_time.as_nanos().to_string())
         .expect("the file can be written");
@@ -39,55 +39,64 @@ const COMMANDS: &[(&str, &[&str])] = &[
 
 /// Runs the benchmark and prints its results.
 pub(crate) fn run() {
-    let cluster = World::start(1);
+    let cluster = BenchCluster::start(1);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.expect("a runtime can be created").block_on(measure(&cluster));
 }
 
 /// The time since the Unix epoch, which is comparable between processes.
-pub(crate) fn wall() -> Duration {
+pub(crate) fn wall_time() -> Duration {
     SystemTime::now().duration_since(UNIX_EPOCH).expect("the clock is after 1970")
 }
 
 /// The wall times of one job's milestones.
-struct Steps {
-    submitted: Duration,
-    acked: Duration,
-    first: Duration,
-    known: Duration,
+struct JobTimeline {
+    submitted_at: Duration,
+    acked_at: Duration,
+    first_instruction_at: Duration,
+    exit_known_at: Duration,
 }
 
-async fn measure(cluster: &World) {
+async fn measure(cluster: &BenchCluster) {
     let client = cluster.client();
     let mut watch = client.events(v1::EventsRequest::default());
-    let scratch = cluster.scratch();
+    let scratch = cluster.scratch_dir();
     // Warm-up: the first jobs pay for cold caches and for opening the watch.
     for _ in 0..5 {
-        one(&client, &mut watch, &scratch).await;
+        run_job(&client, &mut watch, &scratch).await;
     }
     for (name, pause) in [("submit", Duration::ZERO), ("after_a_pause_submit", PAUSE)] {
         let mut timelines = Vec::new();
-        for _ in 0..JOBS {
+        for _ in 0..SAMPLE_COUNT {
             tokio::time::sleep(pause).await;
-            timelines.push(one(&client, &mut watch, &scratch).await);
+            timelines.push(run_job(&client, &mut watch, &scratch).await);
         }
-        let since_submit = |milestone: fn(&Steps) -> Duration| -> Vec<Duration> {
+        let since_submit = |milestone: fn(&JobTimeline) -> Duration| -> Vec<Duration> {
             timelines
                 .iter()
-                .map(|timeline| milestone(timeline).saturating_sub(timeline.submitted))
+                .map(|timeline| milestone(timeline).saturating_sub(timeline.submitted_at))
                 .collect()
         };
-        print(&format!("{name}_to_acknowledged"), &since_submit(|timeline| timeline.acked));
-        print(&format!("{name}_to_first_instruction"), &since_submit(|timeline| timeline.first));
-        print(&format!("{name}_to_exit_known"), &since_submit(|timeline| timeline.known));
+        print_percentiles(
+            &format!("{name}_to_acknowledged"),
+            &since_submit(|timeline| timeline.acked_at),
+        );
+        print_percentiles(
+            &format!("{name}_to_first_instruction"),
+            &since_submit(|timeline| timeline.first_instruction_at),
+        );
+        print_percentiles(
+            &format!("{name}_to_exit_known"),
+            &since_submit(|timeline| timeline.exit_known_at),
+        );
     }
-    print("machine_flush", &machine_flushes(&cluster.dev()));
-    print("machine_process", &processes(&scratch));
-    print("machine_call", &calls(&client).await);
+    print_percentiles("machine_flush", &time_disk_flushes(&cluster.dev_dir()));
+    print_percentiles("machine_process", &time_process_runs(&scratch));
+    print_percentiles("machine_call", &time_status_calls(&client).await);
     for (name, args) in COMMANDS {
-        print(name, &commands(cluster, args));
+        print_percentiles(name, &time_cli_runs(cluster, args));
     }
-    match counted(cluster, &client, &mut watch, &scratch).await {
+    match count_flushes_per_job(cluster, &client, &mut watch, &scratch).await {
         Ok((before_start, before_exit)) => {
             println!("flushes_before_first_instruction {before_start:.2} per_job");
             println!("flushes_before_exit_known {before_exit:.2} per_job");
@@ -97,38 +106,38 @@ async fn measure(cluster: &World) {
 }
 
 /// Runs one job, and returns the times of its milestones.
-async fn one(client: &Client, watch: &mut Watch, scratch: &Path) -> Steps {
+async fn run_job(client: &Client, watch: &mut Watch, scratch: &Path) -> JobTimeline {
     let this_program = std::env::current_exe().expect("this program has a path");
     let directory = scratch.display();
     let spec = format!(r#"{{"command":["{}","stamp","{directory}"]}}"#, this_program.display());
-    let submitted_at = wall();
-    let response = client.submit(submit(spec, scratch)).await.expect("the job is accepted");
-    let acked_at = wall();
+    let submitted_at = wall_time();
+    let response = client.submit(submit_request(spec, scratch)).await.expect("the job is accepted");
+    let acked_at = wall_time();
     let state = loop {
         let item = watch.next().await.expect("the cluster responds");
         let Some(WatchItem::Event(v1::Event { what: Some(What::Job(job_event)), .. })) = item
         else {
             continue;
         };
-        if job_event.job_id == response.job_id && has_ended(job_event.state) {
+        if job_event.job_id == response.job_id && is_finished(job_event.state) {
             break job_event.state;
         }
     };
-    let exit_known_at = wall();
+    let exit_known_at = wall_time();
     assert_eq!(state, i32::from(v1::JobState::Succeeded), "job {}", response.job_id);
     let start_time_text = std::fs::read_to_string(scratch.join(response.job_id.to_string()));
     let start_nanos =
         start_time_text.expect("the job wrote its start time").parse().expect("a number");
-    Steps {
-        submitted: submitted_at,
-        acked: acked_at,
-        first: Duration::from_nanos(start_nanos),
-        known: exit_known_at,
+    JobTimeline {
+        submitted_at,
+        acked_at,
+        first_instruction_at: Duration::from_nanos(start_nanos),
+        exit_known_at,
     }
 }
 
 /// Times short appends to a file, each followed by a flush.
-pub(crate) fn machine_flushes(directory: &Path) -> Vec<Duration> {
+pub(crate) fn time_disk_flushes(directory: &Path) -> Vec<Duration> {
     let mut file = std::fs::File::create(directory.join("flush")).expect("the disk has free space");
     let flush = |_| {
         let started_at = Instant::now();
@@ -136,11 +145,11 @@ pub(crate) fn machine_flushes(directory: &Path) -> Vec<Duration> {
         file.sync_data().expect("the disk works");
         started_at.elapsed()
     };
-    (0..JOBS).map(flush).collect()
+    (0..SAMPLE_COUNT).map(flush).collect()
 }
 
 /// Times runs of the jobs' program without a cluster.
-fn processes(scratch: &Path) -> Vec<Duration> {
+fn time_process_runs(scratch: &Path) -> Vec<Duration> {
     let this_program = std::env::current_exe().expect("this program has a path");
     let time_run = |_| {
         let started_at = Instant::now();
@@ -148,24 +157,24 @@ fn processes(scratch: &Path) -> Vec<Duration> {
         assert!(status.expect("the process starts").success());
         started_at.elapsed()
     };
-    (0..JOBS).map(time_run).collect()
+    (0..SAMPLE_COUNT).map(time_run).collect()
 }
 
 /// Times runs of `yard` with `args`.
-pub(crate) fn commands(cluster: &World, args: &[&str]) -> Vec<Duration> {
+pub(crate) fn time_cli_runs(cluster: &BenchCluster, args: &[&str]) -> Vec<Duration> {
     let time_run = |_| {
         let started_at = Instant::now();
         let output = cluster.command(args).output().expect("the process starts");
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         started_at.elapsed()
     };
-    (0..JOBS).map(time_run).collect()
+    (0..SAMPLE_COUNT).map(time_run).collect()
 }
 
 /// Times a read-only RPC.
-async fn calls(client: &Client) -> Vec<Duration> {
+async fn time_status_calls(client: &Client) -> Vec<Duration> {
     let mut latencies = Vec::new();
-    for _ in 0..JOBS {
+    for _ in 0..SAMPLE_COUNT {
         let started_at = Instant::now();
         client.status(v1::StatusRequest::default()).await.expect("the cluster responds");
         latencies.push(started_at.elapsed());
@@ -174,28 +183,28 @@ async fn calls(client: &Client) -> Vec<Duration> {
 }
 
 /// The mean number of flushes per job: before its first instruction, and before its exit is known.
-async fn counted(
-    cluster: &World,
+async fn count_flushes_per_job(
+    cluster: &BenchCluster,
     client: &Client,
     watch: &mut Watch,
     scratch: &Path,
 ) -> std::io::Result<(f64, f64)> {
-    let tracer = Flushes::count(&[cluster.pid("coordinator"), cluster.pid("n1")])?;
+    let tracer = FlushTracer::start(&[cluster.pid("coordinator"), cluster.pid("n1")])?;
     let mut timelines = Vec::new();
-    for _ in 0..COUNTED {
-        timelines.push(one(client, watch, scratch).await);
+    for _ in 0..TRACED_JOBS {
+        timelines.push(run_job(client, watch, scratch).await);
         tokio::time::sleep(PAUSE).await;
     }
-    let flush_times = tracer.times()?;
-    let mean_flushes_until = |milestone: fn(&Steps) -> Duration| {
-        let count_flushes = |timeline: &Steps| {
-            let period = timeline.submitted..=milestone(timeline);
+    let flush_times = tracer.into_flush_times()?;
+    let mean_flushes_until = |milestone: fn(&JobTimeline) -> Duration| {
+        let count_flushes = |timeline: &JobTimeline| {
+            let period = timeline.submitted_at..=milestone(timeline);
             flush_times.iter().filter(|flushed_at| period.contains(*flushed_at)).count()
         };
         timelines.iter().map(count_flushes).sum::<usize>() as f64 / timelines.len() as f64
     };
     Ok((
-        mean_flushes_until(|timeline| timeline.first),
-        mean_flushes_until(|timeline| timeline.known),
+        mean_flushes_until(|timeline| timeline.first_instruction_at),
+        mean_flushes_until(|timeline| timeline.exit_known_at),
     ))
 }

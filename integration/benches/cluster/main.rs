@@ -13,6 +13,7 @@ mod flushes;
 mod follow;
 mod greedy;
 mod ha;
+mod harness;
 mod history;
 mod idle;
 mod large;
@@ -22,10 +23,9 @@ mod node;
 mod recovery;
 mod remove;
 mod throughput;
-mod world;
 
 fn main() {
-    let start_time = latency::wall();
+    let start_time = latency::wall_time();
     let args: Vec<String> = std::env::args().skip(1).filter(|arg| arg != "--bench").collect();
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
     match args.as_slice() {
@@ -46,9 +46,9 @@ fn main() {
         ["large", jobs] => large::run(jobs.parse().expect("the number of jobs")),
         ["agents", address, directory] => agents::serve(address, directory.as_ref()),
         // The jobs of `latency`, `follow` and `metrics` run this same program.
-        ["stamp", directory] => latency::stamp(start_time, directory.as_ref()),
+        ["stamp", directory] => latency::write_start_time(start_time, directory.as_ref()),
         ["flood", directory] => follow::flood(directory.as_ref()),
-        ["report"] => metrics::report(),
+        ["report"] => metrics::report_forever(),
         // A plain `cargo bench` on the workspace must not start clusters.
         _ => {
             println!(

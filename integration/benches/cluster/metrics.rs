@@ -1,21 +1,21 @@
 //! Job metrics: the cost of a report to a training loop, the delay until a value is visible, and
 //! the load of 200 tasks that report concurrently.
 
-use crate::world::{self, World};
+use crate::harness::{self, BenchCluster};
 use std::io::Write;
 use std::os::unix::net::UnixStream;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 use yard_proto::v1;
 
-const TASKS: u32 = 200;
+const TASK_COUNT: u32 = 200;
 /// Each task reports this many metrics, ten times a second.
-const METRICS: usize = 10;
-const LOAD: Duration = Duration::from_secs(600);
+const METRICS_PER_TASK: usize = 10;
+const LOAD_DURATION: Duration = Duration::from_secs(600);
 
 /// Times the metrics client from docs/metrics.md, compared with appending the same line to a file.
 /// It then kills the agent, whose pid is its argument, and times the client again.
-const LOOP: &str = "import json, os, socket, sys, time
+const REPORT_COST_SCRIPT: &str = "import json, os, socket, sys, time
 channel = socket.socket(socket.AF_UNIX)
 channel.connect(os.environ['YARD_METRICS_SOCKET'])
 channel.setblocking(False)
@@ -35,12 +35,12 @@ os.kill(int(sys.argv[1]), 9)
 measure('report_without_agent', channel.send)";
 
 pub(crate) fn run() {
-    cost();
-    load();
+    measure_report_cost();
+    measure_load();
 }
 
-fn cost() {
-    let cluster = World::start(1);
+fn measure_report_cost() {
+    let cluster = BenchCluster::start(1);
     let agent_pid = cluster.pid("n1").to_string();
     let job_id = cluster.yard(&[
         "submit",
@@ -49,23 +49,23 @@ fn cost() {
         "--",
         "python3",
         "-c",
-        LOOP,
+        REPORT_COST_SCRIPT,
         &agent_pid,
     ]);
     // Restarts the agent once the script has killed it and finished.
     sleep(Duration::from_secs(10));
-    cluster.start_again();
+    cluster.start_stopped_daemons();
     cluster.yard(&["wait", job_id.trim()]);
     print!("{}", cluster.yard(&["logs", job_id.trim()]));
 }
 
 /// The program of each task in `measure_load`.
-pub(crate) fn report() {
+pub(crate) fn report_forever() {
     let path = std::env::var("YARD_METRICS_SOCKET").expect("this program runs as a job");
     let mut socket = UnixStream::connect(path).expect("the shim listens");
     let started_at = Instant::now();
     for step in 0u32.. {
-        let values: String = (0..METRICS)
+        let values: String = (0..METRICS_PER_TASK)
             .map(|metric_index| format!(",\"m{metric_index}\":{}", f64::from(step).sin()))
             .collect();
         socket
@@ -83,12 +83,12 @@ struct Progress {
     applied_index: u64,
 }
 
-fn load() {
-    let cluster = World::start_with(2, 3);
+fn measure_load() {
+    let cluster = BenchCluster::start_with_coordinators(2, 3);
     let runtime = tokio::runtime::Runtime::new().expect("threads can be started");
     let client = runtime.block_on(async { cluster.client() });
     let program = std::env::current_exe().expect("this program has a path").display().to_string();
-    let array_flag = format!("--array=0-{}", TASKS - 1);
+    let array_flag = format!("--array=0-{}", TASK_COUNT - 1);
     let job = cluster.yard(&[
         "submit",
         &array_flag,
@@ -110,17 +110,17 @@ fn load() {
         }
     };
     let submitted_at = Instant::now();
-    while read_progress().reporting_tasks < TASKS as usize {
+    while read_progress().reporting_tasks < TASK_COUNT as usize {
         assert!(submitted_at.elapsed() < Duration::from_secs(120), "not all tasks report");
         sleep(Duration::from_secs(1));
     }
     let daemons = [("coordinator", cluster.pid("coordinator")), ("agent", cluster.pid("n1"))];
     let before = read_progress();
-    let cpu_seconds_before = daemons.map(|(_, pid)| world::cpu_seconds(pid));
+    let cpu_seconds_before = daemons.map(|(_, pid)| harness::cpu_seconds(pid));
     let started_at = Instant::now();
     let mut ages = Vec::new();
     let mut peak_kib = [0; 2];
-    for task_index in (0..TASKS).cycle().take_while(|_| started_at.elapsed() < LOAD) {
+    for task_index in (0..TASK_COUNT).cycle().take_while(|_| started_at.elapsed() < LOAD_DURATION) {
         let tasks = Some(v1::TaskRange { first: task_index, len: 1 });
         let names = vec!["m0".into()];
         let request =
@@ -129,24 +129,24 @@ fn load() {
         let newest_wall_ms = response.series[0].points.last().expect("a series has points").wall_ms;
         ages.push(Duration::from_millis(yard_sdk::now_wall_ms().saturating_sub(newest_wall_ms)));
         for (peak, (_, pid)) in peak_kib.iter_mut().zip(daemons) {
-            *peak = world::resident_kib(pid).max(*peak);
+            *peak = harness::resident_kib(pid).max(*peak);
         }
         sleep(Duration::from_millis(330));
     }
     let after = read_progress();
-    let value_count = (after.total_steps - before.total_steps) as usize * METRICS;
-    println!("values {:.0} 1/s", world::rate(value_count, started_at));
+    let value_count = (after.total_steps - before.total_steps) as usize * METRICS_PER_TASK;
+    println!("values {:.0} 1/s", harness::rate_since(value_count, started_at));
     println!("raft_entries {} entries", after.applied_index - before.applied_index);
-    world::print("age_of_newest_visible", &ages);
+    harness::print_percentiles("age_of_newest_visible", &ages);
     println!("age_of_newest_visible_max {} ms", ages.iter().max().map_or(0, Duration::as_millis));
     for (index, (name, pid)) in daemons.into_iter().enumerate() {
         println!(
             "{name}_cpu {:.3} cores",
-            (world::cpu_seconds(pid) - cpu_seconds_before[index]) / LOAD.as_secs_f64()
+            (harness::cpu_seconds(pid) - cpu_seconds_before[index]) / LOAD_DURATION.as_secs_f64()
         );
         println!("{name}_memory_max {} MiB", peak_kib[index] >> 10);
     }
-    let files = std::fs::read_dir(cluster.dev().join("coordinator/history"))
+    let files = std::fs::read_dir(cluster.dev_dir().join("coordinator/history"))
         .expect("the directory exists")
         .flatten();
     println!(

@@ -9,8 +9,10 @@
 //! - The throughput of an array of no-op tasks, relative to the machine's best rate of starting and
 //!   reaping processes.
 
-use crate::throughput::{array, best_starts};
-use crate::world::{World, cpu_seconds, has_ended, jobs, resident_kib, submit};
+use crate::harness::{
+    BenchCluster, cpu_seconds, is_finished, list_jobs, resident_kib, submit_request,
+};
+use crate::throughput::{measure_array, measure_best_process_rate};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -22,14 +24,14 @@ use yard_proto::v1;
 /// How many times the agent is killed.
 const KILLS: u64 = 100;
 /// Ranks that run throughout all the kills.
-const RANKS: u64 = 10;
+const LONG_RUNNING_RANKS: u64 = 10;
 /// How long the idle agent's CPU use is measured.
-const LONG: Duration = Duration::from_secs(20);
-const LOOK: Duration = Duration::from_millis(5);
-const PATIENCE: Duration = Duration::from_secs(120);
-const TASKS: u32 = 100_000;
+const IDLE_PERIOD: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
+const ARRAY_TASKS: u32 = 100_000;
 /// The ways in which ranks exit: the shell command, and the expected kind and code or signal.
-const ENDS: [(&str, v1::ExitKind, i64); 5] = [
+const EXITS: [(&str, v1::ExitKind, i64); 5] = [
     ("exit 0", v1::ExitKind::Exited, 0),
     ("exit 1", v1::ExitKind::Exited, 1),
     ("exit 255", v1::ExitKind::Exited, 255),
@@ -41,15 +43,15 @@ const ENDS: [(&str, v1::ExitKind, i64); 5] = [
 pub(crate) fn run() {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let runtime = runtime.expect("a runtime can be created");
-    shim_start();
-    runtime.block_on(kills("agent_kills", false));
-    runtime.block_on(kills("agent_replaced", true));
-    runtime.block_on(many_ranks(500));
-    runtime.block_on(many_ranks(1_000));
-    runtime.block_on(idle());
-    let best_process_rate = best_starts();
-    let cluster = World::start(1);
-    let (tasks_per_second, _) = runtime.block_on(array(&cluster, TASKS));
+    measure_shim_start();
+    runtime.block_on(measure_agent_kills("agent_kills", false));
+    runtime.block_on(measure_agent_kills("agent_replaced", true));
+    runtime.block_on(measure_many_ranks(500));
+    runtime.block_on(measure_many_ranks(1_000));
+    runtime.block_on(measure_idle_jobs());
+    let best_process_rate = measure_best_process_rate();
+    let cluster = BenchCluster::start(1);
+    let (tasks_per_second, _) = runtime.block_on(measure_array(&cluster, ARRAY_TASKS));
     println!("array_tasks {tasks_per_second:.0} per_second");
     println!(
         "array_share {:.1} percent_of_machine_processes",
@@ -59,11 +61,11 @@ pub(crate) fn run() {
 
 /// Times the startup of a standby shim. Its socket to the agent is closed, so it exits as soon as
 /// it is ready.
-fn shim_start() {
-    const TIMES: u32 = 20;
+fn measure_shim_start() {
+    const RUNS: u32 = 20;
     let yard = std::env::var_os("YARD_BIN").expect("YARD_BIN names the program to measure");
     let started_at = Instant::now();
-    for _ in 0..TIMES {
+    for _ in 0..RUNS {
         let (agent_socket, shim_socket) =
             std::os::unix::net::UnixStream::pair().expect("a socket pair can be created");
         drop(agent_socket);
@@ -71,80 +73,82 @@ fn shim_start() {
         let status = Command::new(&yard).arg("shim").stdin(stdin).stderr(Stdio::null()).status();
         status.expect("the program can be run");
     }
-    println!("shim_start {:.2} ms", started_at.elapsed().as_secs_f64() * 1e3 / f64::from(TIMES));
+    println!("shim_start {:.2} ms", started_at.elapsed().as_secs_f64() * 1e3 / f64::from(RUNS));
 }
 
 /// A request for a job that runs a shell command with minimal resources.
-fn job(command: &str, ranks: usize, directory: &Path) -> v1::SubmitRequest {
+fn shell_job(command: &str, ranks: usize, directory: &Path) -> v1::SubmitRequest {
     let command = serde_json::to_string(command).expect("a string can be serialized");
     let memory_mib = 64 + 4 * ranks;
     let resources = format!(r#"{{"cpus":0.001,"memory":"{memory_mib}MiB"}}"#);
     let spec =
         format!(r#"{{"command":{command},"ranks_per_node":{ranks},"resources":{resources}}}"#);
-    submit(spec, directory)
+    submit_request(spec, directory)
 }
 
-async fn start(client: &Client, request: v1::SubmitRequest) -> u64 {
+async fn submit_job(client: &Client, request: v1::SubmitRequest) -> u64 {
     client.submit(request).await.expect("the job is accepted").job_id
 }
 
 /// The lines of a file, or none if the file does not exist yet.
-fn lines(path: &Path) -> Vec<String> {
+fn read_lines(path: &Path) -> Vec<String> {
     let text = std::fs::read_to_string(path).unwrap_or_default();
     text.lines().map(String::from).collect()
 }
 
-async fn until(description: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
+async fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     while !condition() {
         assert!(Instant::now() < deadline, "timed out waiting until {description}");
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Waits until all jobs have finished, and returns them by id.
-async fn all_ended(client: &Client) -> BTreeMap<u64, v1::Job> {
-    let deadline = Instant::now() + PATIENCE;
+async fn await_all_finished(client: &Client) -> BTreeMap<u64, v1::Job> {
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
-        let current_jobs = jobs(client).await;
-        if current_jobs.iter().all(|job| has_ended(job.state)) {
+        let current_jobs = list_jobs(client).await;
+        if current_jobs.iter().all(|job| is_finished(job.state)) {
             return current_jobs.into_iter().map(|job| (job.id, job)).collect();
         }
         assert!(Instant::now() < deadline, "some jobs did not finish");
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 /// A submitted job and its expected outcome.
-struct Seen {
-    job: u64,
+struct TrackedJob {
+    job_id: u64,
     /// The rank appends its pid to this file each time it starts.
-    starts: PathBuf,
+    pid_file: PathBuf,
     /// The kind of exit, and the exit code or signal number.
-    end: (v1::ExitKind, i64),
+    expected_exit: (v1::ExitKind, i64),
 }
 
 /// Repeatedly kills and restarts the agent, and submits a job after each restart.
-async fn kills(name: &str, should_replace_binary: bool) {
-    let cluster = World::start(1);
+async fn measure_agent_kills(name: &str, should_replace_binary: bool) {
+    let cluster = BenchCluster::start(1);
     let client = cluster.client();
-    let directory = cluster.scratch();
+    let directory = cluster.scratch_dir();
     let gate_file = directory.join("gate");
     let mut tracked_jobs = Vec::new();
-    for job_index in 0..KILLS + RANKS {
-        if job_index >= RANKS {
+    for job_index in 0..KILLS + LONG_RUNNING_RANKS {
+        if job_index >= LONG_RUNNING_RANKS {
             // The growing delay moves the kill through the previous job's start and exit.
-            sleep(Duration::from_micros((job_index - RANKS) * 400)).await;
+            sleep(Duration::from_micros((job_index - LONG_RUNNING_RANKS) * 400)).await;
             cluster.signal(cluster.pid("n1"), "KILL");
             let agent_pid = cluster.pid("n1");
-            until("the agent is dead", || !Path::new(&format!("/proc/{agent_pid}/exe")).exists())
-                .await;
+            wait_until("the agent is dead", || {
+                !Path::new(&format!("/proc/{agent_pid}/exe")).exists()
+            })
+            .await;
             if should_replace_binary {
                 cluster.replace_program();
             }
-            cluster.start_again();
+            cluster.start_stopped_daemons();
         }
-        let (exit_command, kind, code) = ENDS[(job_index % 5) as usize];
+        let (exit_command, kind, code) = EXITS[(job_index % 5) as usize];
         let pid_file = directory.join(format!("starts.{job_index}"));
         // The long-running ranks print a counter until the gate file exists. The others exit
         // immediately.
@@ -152,71 +156,77 @@ async fn kills(name: &str, should_replace_binary: bool) {
             "i=0; while [ ! -e {} ]; do echo $i; i=$((i+1)); sleep 0.01; done;",
             gate_file.display()
         );
-        let wait_loop = if job_index < RANKS { wait_loop.as_str() } else { "" };
+        let wait_loop = if job_index < LONG_RUNNING_RANKS { wait_loop.as_str() } else { "" };
         let command = format!("echo $$ >>{}; {wait_loop} {exit_command}", pid_file.display());
-        let job_id = start(&client, job(&command, 1, &directory)).await;
-        if job_index < RANKS {
-            until("the rank runs", || lines(&pid_file).len() == 1).await;
+        let job_id = submit_job(&client, shell_job(&command, 1, &directory)).await;
+        if job_index < LONG_RUNNING_RANKS {
+            wait_until("the rank runs", || read_lines(&pid_file).len() == 1).await;
         }
-        tracked_jobs.push(Seen { job: job_id, starts: pid_file, end: (kind, code) });
+        tracked_jobs.push(TrackedJob { job_id, pid_file, expected_exit: (kind, code) });
     }
-    let first_pid = |tracked: &Seen| lines(&tracked.starts).first().cloned().unwrap_or_default();
-    let is_alive = |tracked: &&Seen| Path::new(&format!("/proc/{}", first_pid(tracked))).exists();
-    let survivor_count = tracked_jobs.iter().take(RANKS as usize).filter(is_alive).count();
+    let first_pid =
+        |tracked: &TrackedJob| read_lines(&tracked.pid_file).first().cloned().unwrap_or_default();
+    let is_alive =
+        |tracked: &&TrackedJob| Path::new(&format!("/proc/{}", first_pid(tracked))).exists();
+    let survivor_count =
+        tracked_jobs.iter().take(LONG_RUNNING_RANKS as usize).filter(is_alive).count();
     std::fs::write(&gate_file, "").expect("the disk has free space");
-    let finished_jobs = all_ended(&client).await;
+    let finished_jobs = await_all_finished(&client).await;
     let not_started_once =
-        tracked_jobs.iter().filter(|tracked| lines(&tracked.starts).len() != 1).count();
-    let has_expected_exit = |tracked: &&Seen| {
-        let cause = finished_jobs[&tracked.job].cause.unwrap_or_default();
-        let (kind, number) = tracked.end;
+        tracked_jobs.iter().filter(|tracked| read_lines(&tracked.pid_file).len() != 1).count();
+    let has_expected_exit = |tracked: &&TrackedJob| {
+        let cause = finished_jobs[&tracked.job_id].cause.unwrap_or_default();
+        let (kind, number) = tracked.expected_exit;
         (cause.kind, cause.number) == (kind.into(), number)
     };
     let wrong_exits = tracked_jobs.len() - tracked_jobs.iter().filter(has_expected_exit).count();
-    let jobs_with_gaps = tracked_jobs.iter().take(RANKS as usize).filter(|tracked| {
-        let log_file = cluster.dev().join(format!("n1/logs/{}/0.1/0.out", tracked.job));
-        let log_lines = lines(&log_file);
+    let jobs_with_gaps = tracked_jobs.iter().take(LONG_RUNNING_RANKS as usize).filter(|tracked| {
+        let log_file = cluster.dev_dir().join(format!("n1/logs/{}/0.1/0.out", tracked.job_id));
+        let log_lines = read_lines(&log_file);
         log_lines.is_empty()
             || log_lines.iter().enumerate().any(|(index, line)| *line != index.to_string())
     });
     println!("{name} {KILLS} times");
-    println!("{name}_ranks_that_ended {} of_{RANKS}", RANKS as usize - survivor_count);
+    println!(
+        "{name}_ranks_that_ended {} of_{LONG_RUNNING_RANKS}",
+        LONG_RUNNING_RANKS as usize - survivor_count
+    );
     println!("{name}_not_started_once {not_started_once} of_{}", tracked_jobs.len());
     println!("{name}_exits_not_exact {wrong_exits} of_{}", tracked_jobs.len());
-    println!("{name}_output_not_exact {} of_{RANKS}", jobs_with_gaps.count());
+    println!("{name}_output_not_exact {} of_{LONG_RUNNING_RANKS}", jobs_with_gaps.count());
 }
 
 /// Runs one job with `ranks` ranks. Prints the time until all run, and the memory use at that
 /// point.
-async fn many_ranks(ranks: usize) {
-    let cluster = World::start(1);
+async fn measure_many_ranks(ranks: usize) {
+    let cluster = BenchCluster::start(1);
     let client = cluster.client();
-    let directory = cluster.scratch();
+    let directory = cluster.scratch_dir();
     let started_at = Instant::now();
     let command = r#"echo >"$YARD_JOB_TEMP/$YARD_RANK"; exec sleep 1000"#;
-    let id = start(&client, job(command, ranks, &directory)).await;
-    let job_dir = cluster.dev().join(format!("n1/jobs/{id}"));
+    let id = submit_job(&client, shell_job(command, ranks, &directory)).await;
+    let job_dir = cluster.dev_dir().join(format!("n1/jobs/{id}"));
     let all_ranks_run = || {
         let attempt_dir = std::fs::read_dir(&job_dir).into_iter().flatten().flatten().next();
         let entries = attempt_dir.and_then(|entry| std::fs::read_dir(entry.path()).ok());
         // Each rank creates one file. The directory for temporary files is an additional entry.
         entries.into_iter().flatten().count() > ranks
     };
-    until("all ranks run", all_ranks_run).await;
+    wait_until("all ranks run", all_ranks_run).await;
     println!("ranks_{ranks}_started {:.0} ms", started_at.elapsed().as_secs_f64() * 1e3);
     print_memory(&cluster, &format!("ranks_{ranks}"));
 }
 
 /// Prints the agent's resident memory, and the mean private memory of its shims.
-fn print_memory(cluster: &World, name: &str) {
+fn print_memory(cluster: &BenchCluster, name: &str) {
     let agent_pid = cluster.pid("n1");
     println!("{name}_memory_agent {:.1} MiB", resident_kib(agent_pid) as f64 / 1024.0);
-    let shim_kib: Vec<u64> = shims(agent_pid).into_iter().filter_map(own_kib).collect();
+    let shim_kib: Vec<u64> = shim_pids(agent_pid).into_iter().filter_map(private_kib).collect();
     let mean_kib = shim_kib.iter().sum::<u64>() as f64 / shim_kib.len().max(1) as f64;
     println!("{name}_memory_of_a_shim {:.2} MiB", mean_kib / 1024.0);
 }
 
-fn shims(agent_pid: u32) -> Vec<u32> {
+fn shim_pids(agent_pid: u32) -> Vec<u32> {
     let threads =
         std::fs::read_dir(format!("/proc/{agent_pid}/task")).into_iter().flatten().flatten();
     let child_lists =
@@ -230,7 +240,7 @@ fn shims(agent_pid: u32) -> Vec<u32> {
 }
 
 /// The memory that a process shares with no other process, in KiB.
-fn own_kib(pid: u32) -> Option<u64> {
+fn private_kib(pid: u32) -> Option<u64> {
     let text = std::fs::read_to_string(format!("/proc/{pid}/smaps_rollup")).ok()?;
     let field_kib = |name: &str| {
         let line = text.lines().find_map(|line| line.strip_prefix(name))?;
@@ -240,24 +250,25 @@ fn own_kib(pid: u32) -> Option<u64> {
 }
 
 /// Prints the agent's CPU and memory use while 100 jobs sleep.
-async fn idle() {
+async fn measure_idle_jobs() {
     const JOBS: usize = 100;
-    let cluster = World::start(1);
+    let cluster = BenchCluster::start(1);
     let client = cluster.client();
-    let directory = cluster.scratch();
+    let directory = cluster.scratch_dir();
     for _ in 0..JOBS {
-        start(&client, job("exec sleep 1000", 1, &directory)).await;
+        submit_job(&client, shell_job("exec sleep 1000", 1, &directory)).await;
     }
     let running: i32 = v1::JobState::Running.into();
-    let deadline = Instant::now() + PATIENCE;
-    while jobs(&client).await.iter().filter(|job| job.state == running).count() < JOBS {
+    let deadline = Instant::now() + WAIT_TIMEOUT;
+    while list_jobs(&client).await.iter().filter(|job| job.state == running).count() < JOBS {
         assert!(Instant::now() < deadline, "not all jobs are running");
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
     let agent_pid = cluster.pid("n1");
     let cpu_seconds_before = cpu_seconds(agent_pid);
-    sleep(LONG).await;
-    let cpu_percent = 100.0 * (cpu_seconds(agent_pid) - cpu_seconds_before) / LONG.as_secs_f64();
+    sleep(IDLE_PERIOD).await;
+    let cpu_percent =
+        100.0 * (cpu_seconds(agent_pid) - cpu_seconds_before) / IDLE_PERIOD.as_secs_f64();
     println!("jobs_{JOBS}_idle_cpu_agent {cpu_percent:.2} percent_of_a_core");
     print_memory(&cluster, &format!("jobs_{JOBS}"));
 }

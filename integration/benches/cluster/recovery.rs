@@ -6,7 +6,7 @@
 //! - The longest gap between two acknowledged submits while a snapshot is written, compared with
 //!   the longest gap at other times.
 
-use crate::world::{World, jobs, print, submit};
+use crate::harness::{BenchCluster, list_jobs, print_percentiles, submit_request};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -19,40 +19,40 @@ use yard_proto::v1;
 /// Jobs in the state when the coordinators restart or a new one joins.
 const JOBS: usize = 100_000;
 /// Enough jobs for the Raft log to trigger several snapshots.
-const JOBS_OF_SNAPSHOTS: usize = 500_000;
+const JOBS_FOR_SNAPSHOTS: usize = 500_000;
 /// Arrays in the state when a new coordinator joins.
 const ARRAYS: usize = 10;
-const TASKS: usize = 100_000;
-const IN_FLIGHT: usize = 64;
-const START_MAX: Duration = Duration::from_secs(60);
-const LOOK: Duration = Duration::from_millis(2);
+const TASKS_PER_ARRAY: usize = 100_000;
+const CONCURRENT_SUBMITS: usize = 64;
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Runs the benchmark and prints its results.
 pub(crate) fn run() {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let runtime = runtime.expect("a runtime can be created");
     for coordinator_count in [1, 3] {
-        runtime.block_on(cold_start(coordinator_count));
+        runtime.block_on(measure_cold_start(coordinator_count));
     }
-    runtime.block_on(newcomer());
-    runtime.block_on(stalls());
+    runtime.block_on(measure_catch_up());
+    runtime.block_on(measure_snapshot_stalls());
 }
 
 /// A request for a held job. `extra_fields` is JSON text that is empty or starts with a comma.
-fn waiting(cluster: &World, extra_fields: &str) -> v1::SubmitRequest {
+fn held_job_request(cluster: &BenchCluster, extra_fields: &str) -> v1::SubmitRequest {
     let spec = format!(r#"{{"command":["/bin/true"],"hold":true{extra_fields}}}"#);
-    submit(spec, &cluster.scratch())
+    submit_request(spec, &cluster.scratch_dir())
 }
 
 /// Submits `count` jobs, and returns the sorted times of their acknowledgements.
-async fn submit_many(cluster: &Arc<World>, count: usize) -> Vec<Instant> {
+async fn submit_many(cluster: &Arc<BenchCluster>, count: usize) -> Vec<Instant> {
     let mut workers = JoinSet::new();
-    for worker_index in 0..IN_FLIGHT {
-        let client = cluster.client_from(worker_index);
-        let request = waiting(cluster, "");
+    for worker_index in 0..CONCURRENT_SUBMITS {
+        let client = cluster.client_preferring(worker_index);
+        let request = held_job_request(cluster, "");
         workers.spawn(async move {
             let mut ack_times = Vec::new();
-            for _ in (worker_index..count).step_by(IN_FLIGHT) {
+            for _ in (worker_index..count).step_by(CONCURRENT_SUBMITS) {
                 client.submit(request.clone()).await.expect("the job is accepted");
                 ack_times.push(Instant::now());
             }
@@ -64,52 +64,52 @@ async fn submit_many(cluster: &Arc<World>, count: usize) -> Vec<Instant> {
     ack_times
 }
 
-async fn cold_start(coordinator_count: u16) {
-    let cluster = Arc::new(World::start_with(1, coordinator_count));
+async fn measure_cold_start(coordinator_count: u16) {
+    let cluster = Arc::new(BenchCluster::start_with_coordinators(1, coordinator_count));
     submit_many(&cluster, JOBS).await;
-    let pids: Vec<u32> = cluster.coordinators().iter().map(|name| cluster.pid(name)).collect();
+    let pids: Vec<u32> = cluster.coordinator_names().iter().map(|name| cluster.pid(name)).collect();
     for pid in &pids {
         cluster.signal(*pid, "KILL");
     }
-    while pids.iter().any(|pid| lives(*pid)) {
-        sleep(LOOK).await;
+    while pids.iter().any(|pid| is_alive(*pid)) {
+        sleep(POLL_INTERVAL).await;
     }
     let started_at = Instant::now();
     let shared_cluster = Arc::clone(&cluster);
-    let restart = tokio::task::spawn_blocking(move || shared_cluster.start_again());
+    let restart = tokio::task::spawn_blocking(move || shared_cluster.start_stopped_daemons());
     let client = cluster.client();
-    while client.submit(waiting(&cluster, "")).await.is_err() {
-        assert!(started_at.elapsed() < START_MAX, "no submit is accepted");
+    while client.submit(held_job_request(&cluster, "")).await.is_err() {
+        assert!(started_at.elapsed() < START_TIMEOUT, "no submit is accepted");
     }
     println!(
         "cold_start_{JOBS}_jobs_{coordinator_count}_members {:.2} s",
         started_at.elapsed().as_secs_f64()
     );
     restart.await.expect("the coordinators restart");
-    println!("cold_start_jobs_there {} count", jobs(&client).await.len());
+    println!("cold_start_jobs_there {} count", list_jobs(&client).await.len());
 }
 
 /// Submits enough jobs to trigger snapshots, and prints the stalls that they cause.
-async fn stalls() {
-    let cluster = Arc::new(World::start_with(1, 3));
+async fn measure_snapshot_stalls() {
+    let cluster = Arc::new(BenchCluster::start_with_coordinators(1, 3));
     cluster.raise_job_quota().await;
     let should_poll = Arc::new(AtomicBool::new(true));
     let poller_flag = Arc::clone(&should_poll);
-    let dev_dir = cluster.dev();
-    let poller = std::thread::spawn(move || look_for_snapshots(&dev_dir, &poller_flag));
-    let ack_times = submit_many(&cluster, JOBS_OF_SNAPSHOTS).await;
+    let dev_dir = cluster.dev_dir();
+    let poller = std::thread::spawn(move || poll_snapshot_periods(&dev_dir, &poller_flag));
+    let ack_times = submit_many(&cluster, JOBS_FOR_SNAPSHOTS).await;
     should_poll.store(false, Ordering::Relaxed);
-    tell_stalls(&ack_times, &poller.join().expect("the poller does not panic"));
+    print_stalls(&ack_times, &poller.join().expect("the poller does not panic"));
 }
 
 /// Whether a process exists and is not a zombie.
-fn lives(pid: u32) -> bool {
+fn is_alive(pid: u32) -> bool {
     let text = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     text.rsplit_once(") ").is_some_and(|(_, rest)| !rest.starts_with('Z'))
 }
 
 /// Polls for temporary snapshot files, and returns when each was first and last seen.
-fn look_for_snapshots(dev_dir: &Path, should_poll: &AtomicBool) -> Vec<(Instant, Instant)> {
+fn poll_snapshot_periods(dev_dir: &Path, should_poll: &AtomicBool) -> Vec<(Instant, Instant)> {
     let mut periods: BTreeMap<PathBuf, (Instant, Instant)> = BTreeMap::new();
     while should_poll.load(Ordering::Relaxed) {
         let now = Instant::now();
@@ -117,7 +117,7 @@ fn look_for_snapshots(dev_dir: &Path, should_poll: &AtomicBool) -> Vec<(Instant,
             let (_, last_seen_at) = periods.entry(file).or_insert((now, now));
             *last_seen_at = now;
         }
-        std::thread::sleep(LOOK);
+        std::thread::sleep(POLL_INTERVAL);
     }
     periods.into_values().collect()
 }
@@ -135,9 +135,11 @@ fn unfinished_snapshots(dev_dir: &Path) -> Vec<PathBuf> {
 }
 
 /// Prints the longest gap between two acknowledgements: during snapshots, and at other times.
-fn tell_stalls(ack_times: &[Instant], snapshot_periods: &[(Instant, Instant)]) {
+fn print_stalls(ack_times: &[Instant], snapshot_periods: &[(Instant, Instant)]) {
     let overlaps_snapshot = |pair: &[Instant]| {
-        snapshot_periods.iter().any(|(from, to)| pair[0] <= *to + LOOK && pair[1] + LOOK >= *from)
+        snapshot_periods
+            .iter()
+            .any(|(from, to)| pair[0] <= *to + POLL_INTERVAL && pair[1] + POLL_INTERVAL >= *from)
     };
     let longest_gap = |is_during_snapshot: bool| {
         let pairs =
@@ -158,13 +160,13 @@ fn tell_stalls(ack_times: &[Instant], snapshot_periods: &[(Instant, Instant)]) {
     }
 }
 
-async fn newcomer() {
-    let cluster = Arc::new(World::start_with(1, 3));
+async fn measure_catch_up() {
+    let cluster = Arc::new(BenchCluster::start_with_coordinators(1, 3));
     submit_many(&cluster, JOBS).await;
     let client = cluster.client();
-    let array_field = format!(r#","array":"0-{}""#, TASKS - 1);
+    let array_field = format!(r#","array":"0-{}""#, TASKS_PER_ARRAY - 1);
     for _ in 0..ARRAYS {
-        client.submit(waiting(&cluster, &array_field)).await.expect("the job is accepted");
+        client.submit(held_job_request(&cluster, &array_field)).await.expect("the job is accepted");
     }
     let should_stop = Arc::new(AtomicBool::new(false));
     let load_cluster = Arc::clone(&cluster);
@@ -174,13 +176,13 @@ async fn newcomer() {
         let mut latencies = Vec::new();
         while !load_should_stop.load(Ordering::Relaxed) {
             let started_at = Instant::now();
-            client.submit(waiting(&load_cluster, "")).await.expect("the job is accepted");
+            client.submit(held_job_request(&load_cluster, "")).await.expect("the job is accepted");
             latencies.push(started_at.elapsed());
         }
         latencies
     });
     let join_cluster = Arc::clone(&cluster);
-    let join_task = tokio::task::spawn_blocking(move || join_cluster.join_member());
+    let join_task = tokio::task::spawn_blocking(move || join_cluster.add_coordinator());
     let started_at = Instant::now();
     let new_coordinator = join_task.await.expect("the coordinator joins");
     loop {
@@ -195,9 +197,9 @@ async fn newcomer() {
         sleep(Duration::from_millis(20)).await;
     }
     let seconds = started_at.elapsed().as_secs_f64();
-    println!("newcomer_caught_up_on_{}_tasks {seconds:.2} s", ARRAYS * TASKS + JOBS);
+    println!("newcomer_caught_up_on_{}_tasks {seconds:.2} s", ARRAYS * TASKS_PER_ARRAY + JOBS);
     should_stop.store(true, Ordering::Relaxed);
     let latencies = load_task.await.expect("the load does not panic");
-    print("submit_meanwhile", &latencies);
+    print_percentiles("submit_meanwhile", &latencies);
     drop(new_coordinator);
 }

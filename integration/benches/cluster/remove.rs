@@ -1,20 +1,21 @@
 //! How long `yard rm` takes for a job with many output copies, and how much it delays other jobs.
 
-use crate::world::World;
+use crate::harness::BenchCluster;
 use std::path::Path;
 use std::sync::Arc;
 use std::thread::{scope, sleep};
 use std::time::{Duration, Instant};
 use yard_common::id::{AttemptNumber, JobId, NodeId, PrincipalId};
 use yard_coordinator::env::{MemoryDisk, TestEnv};
-use yard_coordinator_files::packs::{Label, OUTPUTS, Packs};
+use yard_coordinator_files::bundles::{BundleStore, CopyLabel, OUTPUT_LIMITS};
 use yard_runtime::archive::{Content, Entry, Kind, Manifest};
 
-const FILES: u32 = 10;
+const FILES_PER_OUTPUT: u32 = 10;
 /// The owner of the copies. A different user runs the jobs that are timed.
 const OWNER: PrincipalId = PrincipalId(1_000);
 /// A job whose output must be copied to the coordinator before it finishes.
-const JOB: [&str; 5] = ["run", "--set", "outputs=[m]", "--", "echo w > $YARD_OUTPUT_M/w"];
+const TIMED_JOB_ARGS: [&str; 5] =
+    ["run", "--set", "outputs=[m]", "--", "echo w > $YARD_OUTPUT_M/w"];
 
 /// Runs the benchmark and prints its results.
 pub(crate) fn run() {
@@ -22,18 +23,21 @@ pub(crate) fn run() {
 }
 
 fn measure(copy_count: u32) {
-    let cluster = World::start(1);
+    let cluster = BenchCluster::start(1);
     let job_id = cluster.yard(&["submit", "--", "true"]);
     let job_id = job_id.trim();
     cluster.yard(&["wait", job_id]);
     cluster.yard(&["dev", "stop"]);
-    let directory = cluster.dev().join("coordinator/outputs");
-    let last_copy =
-        fill(&directory, JobId(job_id.parse().expect("the output is a job id")), copy_count);
-    cluster.start_again();
+    let directory = cluster.dev_dir().join("coordinator/outputs");
+    let last_copy = write_output_copies(
+        &directory,
+        JobId(job_id.parse().expect("the output is a job id")),
+        copy_count,
+    );
+    cluster.start_stopped_daemons();
     let time_job = || {
         let started_at = Instant::now();
-        cluster.yard(&JOB);
+        cluster.yard(&TIMED_JOB_ARGS);
         started_at.elapsed()
     };
     // The coordinator scans for removed jobs when it starts, and then pauses for five seconds. Wait
@@ -74,21 +78,22 @@ fn measure(copy_count: u32) {
 /// Writes one output copy per task directly to disk, and returns the last one's file name. Running
 /// real tasks would take longer, and a user's quota allows only 10,000 copies that are not
 /// evacuated.
-fn fill(directory: &Path, job: JobId, copy_count: u32) -> String {
+fn write_output_copies(directory: &Path, job: JobId, copy_count: u32) -> String {
     std::fs::create_dir_all(directory).expect("the directory can be created");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
     let runtime = runtime.expect("a runtime can be built");
     let file_name = |task: u32| format!("output-{}.pack", task + 1);
     for task in 0..copy_count {
-        let bytes = runtime.block_on(pack(job, task));
+        let bytes = runtime.block_on(encode_output_copy(job, task));
         std::fs::write(directory.join(file_name(task)), bytes).expect("the disk has free space");
     }
     file_name(copy_count - 1)
 }
 
 /// The bytes of an output copy, as the coordinator's store writes them.
-async fn pack(job: JobId, task: u32) -> Vec<u8> {
-    let contents: Vec<String> = (0..FILES).map(|file| format!("{task}-{file}")).collect();
+async fn encode_output_copy(job: JobId, task: u32) -> Vec<u8> {
+    let contents: Vec<String> =
+        (0..FILES_PER_OUTPUT).map(|file| format!("{task}-{file}")).collect();
     let to_entry = |text: &String| {
         let content =
             Content { sha256: Manifest::hash_of(text.as_bytes()), len: text.len() as u64 };
@@ -99,11 +104,16 @@ async fn pack(job: JobId, task: u32) -> Vec<u8> {
     // The last task's copy is the newest, so a full store does not evict it.
     let disk = MemoryDisk::default();
     let wall_ms = yard_sdk::now_wall_ms() + u64::from(task) - 60_000;
-    let store = Packs::new("/".into(), Arc::new(TestEnv::new(disk.clone(), 1, wall_ms)), OUTPUTS);
-    let label = Label { job, task, attempt: AttemptNumber(1), node: NodeId(0), name: "m".into() };
+    let store = BundleStore::new(
+        "/".into(),
+        Arc::new(TestEnv::new(disk.clone(), 1, wall_ms)),
+        OUTPUT_LIMITS,
+    );
+    let label =
+        CopyLabel { job, task, attempt: AttemptNumber(1), node: NodeId(0), name: "m".into() };
     let store_copy = async {
         let mut upload = store
-            .begin(OWNER, manifest.to_bytes().into(), manifest.contents(), Some(label))
+            .begin_upload(OWNER, manifest.to_bytes().into(), manifest.contents(), Some(label))
             .await?;
         upload.write(contents.concat().into()).await?;
         upload.finish().await

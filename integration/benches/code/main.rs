@@ -23,18 +23,18 @@ mod teller;
 #[path = "../../tests/cluster/world/mod.rs"]
 mod world;
 
-use hosts::{COORDINATOR, Hosts};
+use hosts::{COORDINATOR_MACHINE, Hosts};
 use std::fs;
 use std::time::Instant;
 
 /// The egress rate of each host.
-const MBIT: u32 = 40;
+const LINK_MBIT_PER_SECOND: u32 = 40;
 /// The size of the code. Sending one copy takes two seconds.
-const BYTES: usize = 10_000_000;
+const CODE_BYTES: usize = 10_000_000;
 /// The node counts of the gangs.
-const GANGS: [u8; 4] = [1, 8, 16, 64];
+const GANG_SIZES: [u8; 4] = [1, 8, 16, 64];
 /// The metric that counts complete or partial code transfers from the coordinator to a node.
-const SENT: &str = "yard_code_reads_total{from=\"coordinator\"}";
+const COORDINATOR_TRANSFERS_METRIC: &str = "yard_code_reads_total{from=\"coordinator\"}";
 
 fn main() {
     // A plain `cargo bench` on the workspace must not start hosts.
@@ -42,57 +42,68 @@ fn main() {
         println!("# give: code");
         return;
     }
-    measure("nodes", "", &GANGS);
+    measure("nodes", "", &GANG_SIZES);
     // Agents that do not listen cannot serve the code to each other.
-    measure("nodes_alone", "listen = \"none\"\n", &GANGS[..2]);
+    measure("nodes_alone", "listen = \"none\"\n", &GANG_SIZES[..2]);
 }
 
 fn measure(name: &str, agent_settings: &str, gang_sizes: &[u8]) {
     let host_count = gang_sizes.iter().max().copied().unwrap_or(1);
-    let hosts = Hosts::start_under(1, host_count, agent_settings);
-    for machine in (1..=host_count).map(|number| hosts.machine(number)).chain([COORDINATOR]) {
-        hosts.network.limit(machine, MBIT);
+    let hosts = Hosts::start_with_coordinators(1, host_count, agent_settings);
+    for machine in
+        (1..=host_count).map(|number| hosts.host_machine(number)).chain([COORDINATOR_MACHINE])
+    {
+        hosts.network.limit_bandwidth(machine, LINK_MBIT_PER_SECOND);
     }
     let mut seed = u64::from(std::process::id()) | 1;
     for node_count in gang_sizes {
         // Warm-up.
-        run(&hosts, *node_count, "");
-        println!("{name}_{node_count}_without_code {:.0} ms", run(&hosts, *node_count, ""));
-        seed = write(&hosts, seed);
+        time_gang_ms(&hosts, *node_count, "");
+        println!(
+            "{name}_{node_count}_without_code {:.0} ms",
+            time_gang_ms(&hosts, *node_count, "")
+        );
+        seed = write_random_code(&hosts, seed);
         // A held job uploads the code, so that the upload is not part of the measurement.
-        hosts.yard(&["submit", "--hold", "--code", ".", "--", "true"]).ok();
-        let transfers_before = hosts.metric(SENT);
-        println!("{name}_{node_count} {:.0} ms", run(&hosts, *node_count, "code: .\n"));
-        println!("{name}_{node_count}_sent {} copies", hosts.metric(SENT) - transfers_before);
-        println!("{name}_{node_count}_again {:.0} ms", run(&hosts, *node_count, "code: .\n"));
+        hosts.yard(&["submit", "--hold", "--code", ".", "--", "true"]).run_ok();
+        let transfers_before = hosts.metric(COORDINATOR_TRANSFERS_METRIC);
+        println!("{name}_{node_count} {:.0} ms", time_gang_ms(&hosts, *node_count, "code: .\n"));
+        println!(
+            "{name}_{node_count}_sent {} copies",
+            hosts.metric(COORDINATOR_TRANSFERS_METRIC) - transfers_before
+        );
+        println!(
+            "{name}_{node_count}_again {:.0} ms",
+            time_gang_ms(&hosts, *node_count, "code: .\n")
+        );
     }
 }
 
 /// Runs a gang to completion, and returns the duration in milliseconds. `code_field` is the job
 /// file's `code` line, or empty.
-fn run(hosts: &Hosts, node_count: u8, code_field: &str) -> f64 {
+fn time_gang_ms(hosts: &Hosts, node_count: u8, code_field: &str) -> f64 {
     let job = format!(
         "nodes: {node_count}\nresources: {{cpus: 0.01, memory: 16MiB}}\n\
          command: 'true'\n{code_field}"
     );
     // The job file must be outside the code directory.
     let job_file = hosts.home.path("job.yaml");
-    let code_dir = hosts.home.work().display().to_string();
+    let code_dir = hosts.home.work_dir().display().to_string();
     fs::write(&job_file, job.replace("code: .", &format!("code: {code_dir}")))
         .expect("the disk has free space");
     let started_at = Instant::now();
-    hosts.yard(&["run", &job_file.display().to_string()]).ok();
+    hosts.yard(&["run", &job_file.display().to_string()]).run_ok();
     started_at.elapsed().as_secs_f64() * 1e3
 }
 
 /// Writes a pseudo-random file that no node has cached. Returns the seed for the next call.
-fn write(hosts: &Hosts, seed: u64) -> u64 {
+fn write_random_code(hosts: &Hosts, seed: u64) -> u64 {
     let mut rng_state = seed;
     let next_byte = |_| {
         rng_state = rng_state.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(1);
         (rng_state >> 56) as u8
     };
-    let bytes: Vec<u8> = (0..BYTES).map(next_byte).collect();
-    fs::write(hosts.home.work().join("data"), bytes).expect("the disk has free space");
+    let bytes: Vec<u8> = (0..CODE_BYTES).map(next_byte).collect();
+    fs::write(hosts.home.work_dir().join("data"), bytes).expect("the disk has free space");
     rng_state
 }

@@ -33,15 +33,15 @@ use std::process::{Command, Stdio};
 use std::thread;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use world::network::Network;
-use world::process::started_with;
+use world::process::processes_with_path;
 
 /// Measured runs of each launcher. They follow `WARM_UPS` unmeasured runs.
 const RUNS: usize = 50;
 const WARM_UPS: usize = 2;
 /// Runs in which a rank is killed.
-const KILLS: usize = 20;
+const KILL_RUNS: usize = 20;
 /// Hosts, with one rank on each.
-const HOSTS: u8 = 4;
+const HOST_COUNT: u8 = 4;
 
 fn main() {
     // A plain `cargo bench` on the workspace must not start hosts.
@@ -50,17 +50,17 @@ fn main() {
         return;
     }
     let bench = Bench::new();
-    let launchers: [(&str, &str, Start); 5] = [
-        ("yard_mpich", "mpich", Bench::yard),
-        ("yard_openmpi", "openmpi", Bench::yard),
-        ("ssh_openmpi", "openmpi", Bench::ssh),
-        ("srun_pmi2_mpich", "mpich", |bench, program| bench.srun("pmi2", program)),
-        ("srun_pmix_openmpi", "openmpi", |bench, program| bench.srun("pmix", program)),
+    let launchers: [(&str, &str, LaunchCommand); 5] = [
+        ("yard_mpich", "mpich", Bench::yard_command),
+        ("yard_openmpi", "openmpi", Bench::yard_command),
+        ("ssh_openmpi", "openmpi", Bench::mpirun_command),
+        ("srun_pmi2_mpich", "mpich", |bench, program| bench.srun_command("pmi2", program)),
+        ("srun_pmix_openmpi", "openmpi", |bench, program| bench.srun_command("pmix", program)),
     ];
     let mut times_by_launcher = launchers.map(|_| Vec::new());
     for run_index in 0..WARM_UPS + RUNS {
         for ((name, library, launch), times) in launchers.iter().zip(&mut times_by_launcher) {
-            let launch_time = bench.measure(name, &bench.path(library), *launch);
+            let launch_time = bench.time_launch(name, &bench.path(library), *launch);
             if run_index >= WARM_UPS {
                 times.push(launch_time);
             }
@@ -73,7 +73,7 @@ fn main() {
         println!("{name}_p99 {:.1} ms", percentile_ms(99));
     }
     for library in ["mpich", "openmpi"] {
-        let longest = (0..KILLS).map(|_| bench.end_after_kill(library)).max();
+        let longest = (0..KILL_RUNS).map(|_| bench.time_exit_after_kill(library)).max();
         println!(
             "yard_{library}_killed_longest {:.0} ms",
             longest.expect("there are runs").as_secs_f64() * 1e3
@@ -82,30 +82,30 @@ fn main() {
 }
 
 /// Builds the command that runs a program on all hosts and waits for its exit.
-type Start = fn(&Bench, &Path) -> Command;
+type LaunchCommand = fn(&Bench, &Path) -> Command;
 
 struct Bench {
     hosts: Hosts,
     /// The pid of the first host's agent, whose namespaces `mpirun` and `srun` enter.
-    first: i32,
+    first_host_pid: i32,
 }
 
 impl Bench {
     fn new() -> Bench {
-        let hosts = Hosts::start_with_short_lease(HOSTS);
-        let agent_pids: Vec<i32> = (1..=HOSTS).map(|number| hosts.agent(number).pid).collect();
-        let bench = Bench { hosts, first: agent_pids[0] };
+        let hosts = Hosts::start_with_short_lease(HOST_COUNT);
+        let agent_pids: Vec<i32> = (1..=HOST_COUNT).map(|number| hosts.agent(number).pid).collect();
+        let bench = Bench { hosts, first_host_pid: agent_pids[0] };
         let source_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("benches/launch");
         for library in ["mpich", "openmpi"] {
             let mut compiler = Command::new(format!("mpicc.{library}"));
             compiler.args(["-O2", "-o"]).arg(bench.path(library)).arg(source_dir.join("init.c"));
-            run(&mut compiler);
+            run_successfully(&mut compiler);
         }
         // `peers.sh` sets up ssh and Slurm on the hosts.
         let mut baseline_setup = Command::new("bash");
         baseline_setup.arg(source_dir.join("peers.sh")).arg(bench.path("peers"));
-        baseline_setup.arg(Network::address(bench.hosts.machine(1)));
-        run(baseline_setup.args(agent_pids.iter().map(i32::to_string)));
+        baseline_setup.arg(Network::address(bench.hosts.host_machine(1)));
+        run_successfully(baseline_setup.args(agent_pids.iter().map(i32::to_string)));
         fs::create_dir(bench.path("ready")).expect("the disk has free space");
         bench
     }
@@ -115,10 +115,10 @@ impl Bench {
     }
 
     /// Runs a program once, and returns the time until its last rank returned from `MPI_Init`.
-    fn measure(&self, name: &str, program: &Path, launch: Start) -> Duration {
+    fn time_launch(&self, name: &str, program: &Path, launch: LaunchCommand) -> Duration {
         let mut command = launch(self, program);
-        let started_at = now();
-        run(&mut command);
+        let started_at = wall_time();
+        run_successfully(&mut command);
         let take_ready_time = |rank| {
             let path = self.path("ready").join(format!("{rank}"));
             let text = fs::read_to_string(&path);
@@ -127,14 +127,14 @@ impl Bench {
             fs::remove_file(path).expect("the file exists");
             Duration::from_nanos(text.parse().expect("a number"))
         };
-        let last_ready_at = (0..HOSTS).map(take_ready_time).max().expect("there are ranks");
+        let last_ready_at = (0..HOST_COUNT).map(take_ready_time).max().expect("there are ranks");
         last_ready_at.saturating_sub(started_at)
     }
 
     /// Runs a program in which one rank is killed, and returns how long the other ranks outlive it.
-    fn end_after_kill(&self, library: &str) -> Duration {
+    fn time_exit_after_kill(&self, library: &str) -> Duration {
         let program = self.path(library);
-        let mut command = self.job(&program, &["dies"]);
+        let mut command = self.submit_command(&program, &["dies"]);
         command.stdout(Stdio::null()).stderr(Stdio::null());
         let mut submit_process = command.spawn().expect("the process starts");
         let kill_time_file = self.path("ready/1");
@@ -144,27 +144,27 @@ impl Bench {
                 None => thread::sleep(Duration::from_millis(1)),
             }
         };
-        while !started_with(&program).is_empty() {
+        while !processes_with_path(&program).is_empty() {
             thread::sleep(Duration::from_millis(1));
         }
-        let exit_delay = now().saturating_sub(killed_at);
+        let exit_delay = wall_time().saturating_sub(killed_at);
         assert!(!submit_process.wait().expect("the process exits").success(), "a rank was killed");
         fs::remove_file(kill_time_file).expect("the file exists");
         exit_delay
     }
 
-    fn yard(&self, program: &Path) -> Command {
-        self.job(program, &[])
+    fn yard_command(&self, program: &Path) -> Command {
+        self.submit_command(program, &[])
     }
 
     /// A `yard submit --wait` command for an MPI job. It runs outside the hosts, like a user's
     /// client.
-    fn job(&self, program: &Path, extra_args: &[&str]) -> Command {
+    fn submit_command(&self, program: &Path, extra_args: &[&str]) -> Command {
         let mut argv =
             vec![program.display().to_string(), self.path("ready").display().to_string()];
         argv.extend(extra_args.iter().map(ToString::to_string));
         let job = format!(
-            "nodes: {HOSTS}\nresources: {{cpus: 0.1, memory: 256MiB}}\nlaunch: mpi\n\
+            "nodes: {HOST_COUNT}\nresources: {{cpus: 0.1, memory: 256MiB}}\nlaunch: mpi\n\
              command: {argv:?}\n"
         );
         let job_file = self.path("job.yaml");
@@ -177,45 +177,45 @@ impl Bench {
     }
 
     /// A command that runs `program` in the first host's namespaces.
-    fn on_first(&self, program: &str) -> Command {
+    fn command_on_first_host(&self, program: &str) -> Command {
         let mut command = Command::new("nsenter");
-        command.arg("-t").arg(self.first.to_string());
+        command.arg("-t").arg(self.first_host_pid.to_string());
         command.args(["-n", "-u", "-i", "-m", "-p", "-r", "-w", "--", program]);
         // There are more ranks than processors.
         command.env("OMPI_MCA_mpi_yield_when_idle", "1");
         command
     }
 
-    fn ssh(&self, program: &Path) -> Command {
+    fn mpirun_command(&self, program: &Path) -> Command {
         let key = self.path("peers/key");
         let options = "-o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null -q";
-        let mut command = self.on_first("mpirun.openmpi");
+        let mut command = self.command_on_first_host("mpirun.openmpi");
         command.args(["--allow-run-as-root", "--mca", "plm_rsh_args"]);
         command.arg(format!("-i {} {options}", key.display()));
         for mca_framework in ["btl", "oob"] {
             command.args(["--mca", &format!("{mca_framework}_tcp_if_include"), "eth0"]);
         }
         command.arg("--hostfile").arg(self.path("peers/hostfile"));
-        command.args(["-np", &HOSTS.to_string()]).arg(program).arg(self.path("ready"));
+        command.args(["-np", &HOST_COUNT.to_string()]).arg(program).arg(self.path("ready"));
         command
     }
 
-    fn srun(&self, mpi_plugin: &str, program: &Path) -> Command {
-        let mut command = self.on_first("srun");
+    fn srun_command(&self, mpi_plugin: &str, program: &Path) -> Command {
+        let mut command = self.command_on_first_host("srun");
         command.env("SLURM_CONF", self.path("peers/slurm.conf"));
-        command.arg(format!("--mpi={mpi_plugin}")).arg(format!("--nodes={HOSTS}"));
-        command.arg(format!("--ntasks={HOSTS}")).arg(program).arg(self.path("ready"));
+        command.arg(format!("--mpi={mpi_plugin}")).arg(format!("--nodes={HOST_COUNT}"));
+        command.arg(format!("--ntasks={HOST_COUNT}")).arg(program).arg(self.path("ready"));
         command
     }
 }
 
 /// The time since the Unix epoch, which is comparable between processes.
-fn now() -> Duration {
+fn wall_time() -> Duration {
     SystemTime::now().duration_since(UNIX_EPOCH).expect("the clock is after 1970")
 }
 
 /// Runs a command, and asserts that it succeeds.
-fn run(command: &mut Command) {
+fn run_successfully(command: &mut Command) {
     let output = command.output().unwrap_or_else(|error| panic!("{command:?}: {error}"));
     let combined_output = [output.stdout, output.stderr].concat();
     assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&combined_output));

@@ -27,37 +27,45 @@ mod trials;
 #[path = "../../tests/cluster/world/mod.rs"]
 mod world;
 
-use chance::Chance;
+use chance::SeededRng;
 use std::time::Duration;
-use trials::fault::{Also, Fault, Old, Outcome, Trial};
-use trials::stop::{Stop, steps_lost};
-use trials::{FENCE_S, Fleet, calm};
+use trials::fault::{ExtraFailure, Fault, FaultTrial, OldAttemptFate, Outcome};
+use trials::stop::{StopReason, measure_lost_steps};
+use trials::{Fleet, SHORT_FENCE_S, calm};
 
-const PARTS: [(&str, fn()); 7] = [
-    ("off", off),
-    ("gang", gang),
-    ("stops", stops),
-    ("strict", strict),
-    ("fenced", fenced),
-    ("noise", noise),
-    ("outage", outage),
+const SCENARIOS: [(&str, fn()); 7] = [
+    ("off", measure_power_off),
+    ("gang", measure_gang_repair),
+    ("stops", measure_planned_stops),
+    ("strict", measure_strict_isolation),
+    ("fenced", measure_fenced_isolation),
+    ("noise", measure_short_freezes),
+    ("outage", measure_coordinator_outage),
 ];
 /// The kinds of network partition.
-const CUTS: [Fault; 4] = [Fault::Cut, Fault::Deaf, Fault::Mute, Fault::Unled];
+const PARTITION_FAULTS: [Fault; 4] = [
+    Fault::FullPartition,
+    Fault::InboundPartition,
+    Fault::OutboundPartition,
+    Fault::CoordinatorPartition,
+];
 /// Hosts that are partitioned together, each with its own job. They must be a minority of the
 /// fleet, and too few to trigger the eviction limit, which would delay the new attempts until the
 /// old ones have exited.
-const AT_ONCE: usize = 2;
-const FLEET: u8 = 5;
+const PARTITIONED_HOSTS: usize = 2;
+const FLEET_SIZE: u8 = 5;
 
 fn main() {
     let args: Vec<String> = std::env::args().collect();
     let is_selected = |name: &str| args.iter().any(|arg| arg == name || arg == "resume");
-    let selected: Vec<fn()> =
-        PARTS.iter().filter(|(name, _)| is_selected(name)).map(|(_, scenario)| *scenario).collect();
+    let selected: Vec<fn()> = SCENARIOS
+        .iter()
+        .filter(|(name, _)| is_selected(name))
+        .map(|(_, scenario)| *scenario)
+        .collect();
     // A plain `cargo bench` on the workspace must not start hosts.
     if selected.is_empty() {
-        println!("# give: resume, or of it {}", PARTS.map(|(name, _)| name).join(", "));
+        println!("# give: resume, or of it {}", SCENARIOS.map(|(name, _)| name).join(", "));
     }
     for scenario in selected {
         // Each scenario needs a new thread, which permanently enters its fleet's network namespace.
@@ -66,14 +74,23 @@ fn main() {
 }
 
 /// Runs the trials, each with its fault at a random point between two lease renewals.
-fn run(fleet: &mut Fleet, trials: impl Iterator<Item = Trial>) -> Vec<(Trial, Outcome)> {
-    let mut rng = Chance::new(1, "phase");
+fn run_trials(
+    fleet: &mut Fleet,
+    trials: impl Iterator<Item = FaultTrial>,
+) -> Vec<(FaultTrial, Outcome)> {
+    let mut rng = SeededRng::new(1, "phase");
     let mut results = Vec::new();
     for trial in trials {
-        let trial = Trial { phase_ms: rng.within(0, 500), ..trial };
+        let trial = FaultTrial { fault_delay_ms: rng.in_range(0, 500), ..trial };
         for outcome in trial.run(fleet) {
-            let Trial { fault, also, old, .. } = trial;
-            let Outcome { resumed_ms, lingered_ms, overlap_ms, wrongs, .. } = &outcome;
+            let FaultTrial { fault, extra_failure: also, old_attempt_fate: old, .. } = trial;
+            let Outcome {
+                resume_delay_ms: resumed_ms,
+                old_attempt_linger_ms: lingered_ms,
+                overlap_ms,
+                violations: wrongs,
+                ..
+            } = &outcome;
             eprintln!(
                 "{fault:?} {also:?} {old:?}: resumed {resumed_ms:.0} ms, lingered \
                  {lingered_ms:.0} ms, overlap {overlap_ms:.0} ms {}",
@@ -85,7 +102,7 @@ fn run(fleet: &mut Fleet, trials: impl Iterator<Item = Trial>) -> Vec<(Trial, Ou
     results
 }
 
-fn spread(name: &str, times_ms: impl Iterator<Item = f64>) {
+fn print_min_median_max(name: &str, times_ms: impl Iterator<Item = f64>) {
     let mut sorted_ms: Vec<f64> = times_ms.collect();
     sorted_ms.sort_by(f64::total_cmp);
     println!("{name}_least {:.0} ms", sorted_ms[0]);
@@ -94,47 +111,58 @@ fn spread(name: &str, times_ms: impl Iterator<Item = f64>) {
 }
 
 /// Prints the measurements that all fault scenarios share.
-fn tell(name: &str, results: &[(Trial, Outcome)]) {
+fn print_summary(name: &str, results: &[(FaultTrial, Outcome)]) {
     let count = |predicate: fn(&Outcome) -> bool| {
         results.iter().filter(|(_, outcome)| predicate(outcome)).count()
     };
     println!("{name}_runs {} runs", results.len());
-    spread(&format!("{name}_resumed"), results.iter().map(|(_, outcome)| outcome.resumed_ms));
+    print_min_median_max(
+        &format!("{name}_resumed"),
+        results.iter().map(|(_, outcome)| outcome.resume_delay_ms),
+    );
     println!("{name}_overlaps {} runs", count(|outcome| outcome.overlap_ms > 0.0));
-    println!("{name}_wrong_effects {} runs", count(|outcome| !outcome.wrongs.is_empty()));
+    println!("{name}_wrong_effects {} runs", count(|outcome| !outcome.violations.is_empty()));
 }
 
 /// A job's host is powered off. In half of the runs, the leader is killed too.
-fn off() {
-    let extra_faults = [Also::Nothing, Also::Leader];
-    let trials =
-        extra_faults.iter().cycle().take(50).map(|extra_fault| Trial::of(Fault::Off, *extra_fault));
-    let results = run(&mut Fleet::start(3), trials);
-    tell("off", &results);
+fn measure_power_off() {
+    let extra_faults = [ExtraFailure::Nothing, ExtraFailure::LeaderKilled];
+    let trials = extra_faults
+        .iter()
+        .cycle()
+        .take(50)
+        .map(|extra_fault| FaultTrial::new(Fault::PowerOff, *extra_fault));
+    let results = run_trials(&mut Fleet::start(3), trials);
+    print_summary("off", &results);
     for (name, extra_fault) in
         ["off_alone_resumed", "off_with_leader_resumed"].into_iter().zip(extra_faults)
     {
-        let matching = results.iter().filter(|(trial, _)| trial.also == extra_fault);
-        spread(name, matching.map(|(_, outcome)| outcome.resumed_ms));
+        let matching = results.iter().filter(|(trial, _)| trial.extra_failure == extra_fault);
+        print_min_median_max(name, matching.map(|(_, outcome)| outcome.resume_delay_ms));
     }
 }
 
 /// Two of a gang's four hosts are powered off.
-fn gang() {
-    let trial = Trial { gang: (4, 2), ..Trial::of(Fault::Off, Also::Nothing) };
+fn measure_gang_repair() {
+    let trial = FaultTrial {
+        total_and_failed_nodes: (4, 2),
+        ..FaultTrial::new(Fault::PowerOff, ExtraFailure::Nothing)
+    };
     // The fleet has more hosts than the gang needs, so the surviving ones are not the only choice.
-    let results = run(&mut Fleet::start(8), std::iter::repeat_n(trial, 20));
-    tell("gang", &results);
-    let runs_on_survivors = results.iter().filter(|(_, outcome)| outcome.survivors_kept() == 2);
+    let results = run_trials(&mut Fleet::start(8), std::iter::repeat_n(trial, 20));
+    print_summary("gang", &results);
+    let runs_on_survivors =
+        results.iter().filter(|(_, outcome)| outcome.reused_survivor_count() == 2);
     println!("gang_on_both_survivors {} runs", runs_on_survivors.count());
 }
 
 /// Counts the training steps that planned stops lose.
-fn stops() {
+fn measure_planned_stops() {
     let fleet = Fleet::start(2);
-    let mut rng = Chance::new(1, "phase");
-    for (name, stop) in [("drain", Stop::Drain), ("time_limit", Stop::TimeLimit)] {
-        let run_once = |_| steps_lost(&fleet, stop, Duration::from_millis(rng.within(0, 500)));
+    let mut rng = SeededRng::new(1, "phase");
+    for (name, stop) in [("drain", StopReason::Drain), ("time_limit", StopReason::TimeLimit)] {
+        let run_once =
+            |_| measure_lost_steps(&fleet, stop, Duration::from_millis(rng.in_range(0, 500)));
         let lost_steps: Vec<u64> = (0..20).map(run_once).collect();
         println!("{name}_runs {} runs", lost_steps.len());
         println!("{name}_lost_most {} steps", lost_steps.iter().max().unwrap_or(&0));
@@ -142,60 +170,92 @@ fn stops() {
 }
 
 /// Partitions the hosts of jobs with `strict` isolation.
-fn strict() {
-    let extra_faults = [Also::Nothing, Also::Agent, Also::Shim, Also::Leader, Also::LeaderOff];
+fn measure_strict_isolation() {
+    let extra_faults = [
+        ExtraFailure::Nothing,
+        ExtraFailure::AgentKilled,
+        ExtraFailure::ShimsKilled,
+        ExtraFailure::LeaderKilled,
+        ExtraFailure::LeaderPoweredOff,
+    ];
     // 4 kinds of partition and 5 extra faults are coprime, so the cycles produce every combination.
-    let trials = CUTS.into_iter().cycle().zip(extra_faults.into_iter().cycle());
-    let to_trial = |(fault, extra_fault)| Trial {
+    let trials = PARTITION_FAULTS.into_iter().cycle().zip(extra_faults.into_iter().cycle());
+    let to_trial = |(fault, extra_fault)| FaultTrial {
         isolation: "strict",
-        jobs: AT_ONCE,
-        ..Trial::of(fault, extra_fault)
+        job_count: PARTITIONED_HOSTS,
+        ..FaultTrial::new(fault, extra_fault)
     };
-    let results = run(&mut Fleet::start(FLEET), trials.map(to_trial).take(200 / AT_ONCE));
-    tell("strict", &results);
-    spread(
+    let results = run_trials(
+        &mut Fleet::start(FLEET_SIZE),
+        trials.map(to_trial).take(200 / PARTITIONED_HOSTS),
+    );
+    print_summary("strict", &results);
+    print_min_median_max(
         "strict_margin",
-        results.iter().map(|(_, outcome)| outcome.new[0].first_ms - outcome.old[0].last_ms),
+        results.iter().map(|(_, outcome)| {
+            outcome.new_ranks[0].started_at_ms - outcome.old_ranks[0].last_seen_at_ms
+        }),
     );
 }
 
 /// Partitions the hosts of jobs with `fenced` isolation.
-fn fenced() {
-    let old_attempt_fates = [Old::Stays, Old::Exits, Old::Stays, Old::Returns, Old::Stays];
-    let trials = CUTS.into_iter().cycle().zip(old_attempt_fates.into_iter().cycle());
-    let to_trial = |(fault, old)| Trial { old, jobs: AT_ONCE, ..Trial::of(fault, Also::Nothing) };
-    let mut fleet = Fleet::start_with_short_fence(FLEET);
-    let results = run(&mut fleet, trials.map(to_trial).take(100 / AT_ONCE));
-    tell("fenced", &results);
+fn measure_fenced_isolation() {
+    let old_attempt_fates = [
+        OldAttemptFate::RunsUntilKilled,
+        OldAttemptFate::Succeeds,
+        OldAttemptFate::RunsUntilKilled,
+        OldAttemptFate::Reconnects,
+        OldAttemptFate::RunsUntilKilled,
+    ];
+    let trials = PARTITION_FAULTS.into_iter().cycle().zip(old_attempt_fates.into_iter().cycle());
+    let to_trial = |(fault, old)| FaultTrial {
+        old_attempt_fate: old,
+        job_count: PARTITIONED_HOSTS,
+        ..FaultTrial::new(fault, ExtraFailure::Nothing)
+    };
+    let mut fleet = Fleet::start_with_short_fence(FLEET_SIZE);
+    let results = run_trials(&mut fleet, trials.map(to_trial).take(100 / PARTITIONED_HOSTS));
+    print_summary("fenced", &results);
     // The outcomes of the runs in which the old attempt kept running until it was fenced.
-    let fenced_outcomes =
-        || results.iter().filter(|(trial, _)| trial.old == Old::Stays).map(|(_, outcome)| outcome);
-    println!("fenced_bound {} ms", FENCE_S * 1_000);
-    spread("fenced_old_lingered", fenced_outcomes().map(|outcome| outcome.lingered_ms));
-    spread("fenced_overlap", fenced_outcomes().map(|outcome| outcome.overlap_ms));
-    let late_runs =
-        results.iter().filter(|(_, outcome)| outcome.lingered_ms > f64::from(FENCE_S) * 1e3);
+    let fenced_outcomes = || {
+        results
+            .iter()
+            .filter(|(trial, _)| trial.old_attempt_fate == OldAttemptFate::RunsUntilKilled)
+            .map(|(_, outcome)| outcome)
+    };
+    println!("fenced_bound {} ms", SHORT_FENCE_S * 1_000);
+    print_min_median_max(
+        "fenced_old_lingered",
+        fenced_outcomes().map(|outcome| outcome.old_attempt_linger_ms),
+    );
+    print_min_median_max("fenced_overlap", fenced_outcomes().map(|outcome| outcome.overlap_ms));
+    let late_runs = results
+        .iter()
+        .filter(|(_, outcome)| outcome.old_attempt_linger_ms > f64::from(SHORT_FENCE_S) * 1e3);
     println!("fenced_beyond_bound {} runs", late_runs.count());
 }
 
 /// Prints the results of a scenario in which no job should be disturbed.
-fn tell_calm(name: &str, report: &calm::Calm) {
-    println!("{name}_ranks {} ranks", report.ranks);
-    println!("{name}_disturbed {} ranks", report.disturbed);
-    println!("{name}_longest_pause {:.0} ms", report.pause_ms);
-    println!("{name}_suspected {} times", report.suspected);
-    println!("{name}_lost {} times", report.lost);
+fn print_disturbances(name: &str, report: &calm::DisturbanceReport) {
+    println!("{name}_ranks {} ranks", report.rank_count);
+    println!("{name}_disturbed {} ranks", report.disturbed_rank_count);
+    println!("{name}_longest_pause {:.0} ms", report.pause_ms_max);
+    println!("{name}_suspected {} times", report.suspect_event_count);
+    println!("{name}_lost {} times", report.lost_event_count);
 }
 
 /// Hosts are frozen briefly.
-fn noise() {
-    let (report, freeze_times_ms) = calm::noise(&Fleet::start(20), 5, 10);
+fn measure_short_freezes() {
+    let (report, freeze_times_ms) = calm::run_packet_loss_and_freezes(&Fleet::start(20), 5, 10);
     println!("noise_freezes {} freezes", freeze_times_ms.len());
-    spread("noise_freeze", freeze_times_ms.into_iter());
-    tell_calm("noise", &report);
+    print_min_median_max("noise_freeze", freeze_times_ms.into_iter());
+    print_disturbances("noise", &report);
 }
 
 /// The coordinators are down for 30 minutes.
-fn outage() {
-    tell_calm("outage", &calm::outage(&mut Fleet::start(5), Duration::from_secs(30 * 60)));
+fn measure_coordinator_outage() {
+    print_disturbances(
+        "outage",
+        &calm::run_coordinator_outage(&mut Fleet::start(5), Duration::from_secs(30 * 60)),
+    );
 }

@@ -15,31 +15,31 @@ use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::process::ExitCode;
 use yard_common::id::FeatureLevel;
-use yard_coordinator::{Build, Commands, Vocabulary};
-use yard_core::command::{Command, Holder};
+use yard_coordinator::{Build, CommandCodec, Commands};
+use yard_core::command::{Command, ConfigCommand};
 use yard_integration::NEXT_VERSION_MARK;
 
 /// The new command's tag in the encoded `Command` enum. No real variant uses this number.
-const FAMILY: u32 = 1_000;
+const NEW_COMMAND_TAG: u32 = 1_000;
 /// The setting that earlier versions cannot set.
-const SETTING: &str = "next";
+const NEW_SETTING: &str = "next";
 /// The feature level that the new command requires.
-const LEVEL: FeatureLevel = FeatureLevel(Build::CURRENT.feature_level_max.0 + 1);
+const NEXT_FEATURE_LEVEL: FeatureLevel = FeatureLevel(Build::CURRENT.feature_level_max.0 + 1);
 
 fn main() -> ExitCode {
-    if !has_mark().unwrap_or(false) {
+    if !has_next_version_mark().unwrap_or(false) {
         return yard_program::main(Build::CURRENT);
     }
     let build = Build {
         version: concat!(env!("CARGO_PKG_VERSION_MAJOR"), ".999.0"),
-        feature_level_max: LEVEL,
-        commands: Vocabulary { requires, write, read },
+        feature_level_max: NEXT_FEATURE_LEVEL,
+        codec: CommandCodec { required_level: requires, encode_command: write, decode_entry: read },
     };
-    yard_program::main_with_settings(build, &[SETTING])
+    yard_program::main_with_settings(build, &[NEW_SETTING])
 }
 
 /// Whether the running executable ends with [`NEXT_VERSION_MARK`].
-fn has_mark() -> io::Result<bool> {
+fn has_next_version_mark() -> io::Result<bool> {
     let mut file = File::open("/proc/self/exe")?;
     let mut tail = [0; NEXT_VERSION_MARK.len()];
     file.seek(SeekFrom::End(-(tail.len() as i64)))?;
@@ -48,49 +48,53 @@ fn has_mark() -> io::Result<bool> {
 }
 
 /// The value that `command` sets, if it is the new command.
-fn value(command: &Command) -> Option<&str> {
+fn new_setting_value(command: &Command) -> Option<&str> {
     match command {
-        Command::Holder(Holder::SetSetting(name, Some(value))) if name == SETTING => Some(value),
+        Command::Config(ConfigCommand::SetSetting(name, Some(value))) if name == NEW_SETTING => {
+            Some(value)
+        }
         _ => None,
     }
 }
 
-fn requires(command: &Command) -> FeatureLevel {
-    match value(command) {
-        Some(_) => LEVEL,
-        None => (Build::CURRENT.commands.requires)(command),
+fn required_feature_level(command: &Command) -> FeatureLevel {
+    match new_setting_value(command) {
+        Some(_) => NEXT_FEATURE_LEVEL,
+        None => (Build::CURRENT.codec.required_level)(command),
     }
 }
 
-fn write(command: &Command) -> Vec<u8> {
-    let Some(value) = value(command) else { return (Build::CURRENT.commands.write)(command) };
+fn encode_command(command: &Command) -> Vec<u8> {
+    let Some(value) = new_setting_value(command) else {
+        return (Build::CURRENT.codec.encode_command)(command);
+    };
     let mut encoder = Encoder::new(Vec::new());
     let infallible = "writing to memory does not fail";
-    let encoder = encoder.array(2).expect(infallible).u32(FAMILY).expect(infallible);
+    let encoder = encoder.array(2).expect(infallible).u32(NEW_COMMAND_TAG).expect(infallible);
     encoder.array(1).expect(infallible).str(value).expect(infallible);
     std::mem::take(encoder.writer_mut())
 }
 
 /// Decodes a log entry's list of envelopes and commands.
-fn read(bytes: &[u8]) -> Result<Commands, Error> {
+fn decode_commands(bytes: &[u8]) -> Result<Commands, Error> {
     let mut decoder = Decoder::new(bytes);
     let count = decoder.array()?.ok_or_else(|| Error::message("a list has a length"))?;
     let pairs = (0..count).map(|_| {
         decoder.array()?;
-        Ok((decoder.decode()?, read_one(&mut decoder)?))
+        Ok((decoder.decode()?, decode_command(&mut decoder)?))
     });
     pairs.collect()
 }
 
-fn read_one(decoder: &mut Decoder<'_>) -> Result<Command, Error> {
+fn decode_command(decoder: &mut Decoder<'_>) -> Result<Command, Error> {
     let mut lookahead = decoder.probe();
     lookahead.array()?;
-    if lookahead.u32()? != FAMILY {
+    if lookahead.u32()? != NEW_COMMAND_TAG {
         return decoder.decode();
     }
     decoder.array()?;
     decoder.skip()?;
     decoder.array()?;
     let value = decoder.str()?.to_string();
-    Ok(Command::Holder(Holder::SetSetting(SETTING.into(), Some(value))))
+    Ok(Command::Config(ConfigCommand::SetSetting(NEW_SETTING.into(), Some(value))))
 }

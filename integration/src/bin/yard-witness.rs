@@ -20,22 +20,23 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-const STAMP: Duration = Duration::from_millis(1);
-const STEP: Duration = Duration::from_millis(100);
+const TIMESTAMP_INTERVAL: Duration = Duration::from_millis(1);
+const STEP_DURATION: Duration = Duration::from_millis(100);
 // Byte offsets of the values in the file.
-const STAMPS_AT: u64 = 0;
-const STEP_AT: u64 = 24;
-const SAVED_AT: u64 = 32;
+const TIMESTAMPS_OFFSET: u64 = 0;
+const LATEST_STEP_OFFSET: u64 = 24;
+const SAVED_STEP_OFFSET: u64 = 32;
 
-type Failure = Box<dyn Error>;
+type AnyError = Box<dyn Error>;
 
-fn main() -> Result<(), Failure> {
+fn main() -> Result<(), AnyError> {
     let started_at_us = now_us();
     let directory = PathBuf::from(std::env::args_os().nth(1).ok_or("usage: yard-witness FOLDER")?);
-    let attempt = format!("{}.{}", variable("YARD_JOB_ID")?, variable("YARD_ATTEMPT")?);
-    let rank = variable("YARD_RANK")?;
-    let node = variable("YARD_NODE_NAME")?;
-    let initial_step: u64 = match variable("YARD_RESUME_FROM")?.as_str() {
+    let attempt =
+        format!("{}.{}", required_env_var("YARD_JOB_ID")?, required_env_var("YARD_ATTEMPT")?);
+    let rank = required_env_var("YARD_RANK")?;
+    let node = required_env_var("YARD_NODE_NAME")?;
+    let initial_step: u64 = match required_env_var("YARD_RESUME_FROM")?.as_str() {
         "" => 0,
         path => fs::read_to_string(path)?.parse()?,
     };
@@ -45,18 +46,18 @@ fn main() -> Result<(), Failure> {
     let file = File::create(&temp_path)?;
     file.lock()?;
     let initial_values = [started_at_us, 0, initial_step, initial_step, 0];
-    file.write_all_at(&initial_values.map(u64::to_le_bytes).concat(), STAMPS_AT)?;
+    file.write_all_at(&initial_values.map(u64::to_le_bytes).concat(), TIMESTAMPS_OFFSET)?;
     fs::rename(temp_path, directory.join(name))?;
     let timestamp_file = file.try_clone()?;
     std::thread::spawn(move || {
-        eprintln!("no more stamps: {}", stamp(&timestamp_file, started_at_us));
+        eprintln!("no more stamps: {}", write_timestamps(&timestamp_file, started_at_us));
         std::process::exit(1);
     });
     let is_first_rank = rank == "0";
-    work(&file, initial_step, is_first_rank, &directory.join(format!("{attempt}.order")))
+    run_steps(&file, initial_step, is_first_rank, &directory.join(format!("{attempt}.order")))
 }
 
-fn variable(name: &str) -> Result<String, Failure> {
+fn required_env_var(name: &str) -> Result<String, AnyError> {
     let missing = |_| format!("{name} is not set: run it as a job with checkpoints");
     Ok(std::env::var(name).map_err(missing)?)
 }
@@ -67,7 +68,7 @@ fn now_us() -> u64 {
 }
 
 /// Writes timestamps until a write fails, and returns that error.
-fn stamp(file: &File, started_at_us: u64) -> std::io::Error {
+fn write_timestamps(file: &File, started_at_us: u64) -> std::io::Error {
     let mut previous_us = started_at_us;
     let mut longest_pause_us = 0;
     loop {
@@ -76,40 +77,42 @@ fn stamp(file: &File, started_at_us: u64) -> std::io::Error {
         previous_us = now_us;
         // A single write updates both values.
         let packed = u128::from(longest_pause_us) << 64 | u128::from(now_us);
-        if let Err(error) = file.write_all_at(&packed.to_le_bytes(), STAMPS_AT) {
+        if let Err(error) = file.write_all_at(&packed.to_le_bytes(), TIMESTAMPS_OFFSET) {
             return error;
         }
-        std::thread::sleep(STAMP);
+        std::thread::sleep(TIMESTAMP_INTERVAL);
     }
 }
 
-fn work(
+fn run_steps(
     file: &File,
     mut step: u64,
     saves_checkpoints: bool,
     control_file: &Path,
-) -> Result<(), Failure> {
-    let request_file = PathBuf::from(variable("YARD_CHECKPOINT_REQUEST")?);
+) -> Result<(), AnyError> {
+    let request_file = PathBuf::from(required_env_var("YARD_CHECKPOINT_REQUEST")?);
     loop {
-        std::thread::sleep(STEP);
+        std::thread::sleep(STEP_DURATION);
         step += 1;
-        file.write_all_at(&step.to_le_bytes(), STEP_AT)?;
+        file.write_all_at(&step.to_le_bytes(), LATEST_STEP_OFFSET)?;
         let instruction = fs::read_to_string(control_file).unwrap_or_default();
         if let Some(code) = instruction.strip_prefix("exit ") {
             std::process::exit(code.parse()?);
         }
         let is_save_instructed =
             saves_checkpoints && instruction == "save" && fs::remove_file(control_file).is_ok();
-        if (is_save_instructed || saves_checkpoints && request_file.exists()) && save(step)? {
-            file.write_all_at(&step.to_le_bytes(), SAVED_AT)?;
+        if (is_save_instructed || saves_checkpoints && request_file.exists())
+            && save_checkpoint(step)?
+        {
+            file.write_all_at(&step.to_le_bytes(), SAVED_STEP_OFFSET)?;
         }
     }
 }
 
 /// Saves a checkpoint and reports it. Returns whether the node accepted the report.
-fn save(step: u64) -> Result<bool, Failure> {
+fn save_checkpoint(step: u64) -> Result<bool, AnyError> {
     let step = step.to_string();
-    let directory = variable("YARD_CHECKPOINT_DIR")?;
+    let directory = required_env_var("YARD_CHECKPOINT_DIR")?;
     let path = format!("{directory}/step-{step}");
     fs::write(&path, &step)?;
     let report_args = ["report", "--checkpoint", &path, "--step", &step];

@@ -2,7 +2,7 @@
 //! search agrees with a brute-force search.
 #![allow(clippy::unwrap_used)]
 
-mod legal;
 mod oracle;
-mod planted;
 mod reference;
+mod valid;
+mod violations;

@@ -2,34 +2,37 @@
 
 use proptest::prelude::*;
 use std::cell::Cell;
-use yard_integration::history::{Answer, Call, Phase, Refusal, Shown};
-use yard_integration::linearizability::{self, Bounds, Interval, NotLinear, Object};
-use yard_integration::objects::{Device, GpuStep, Job, JobStep};
+use yard_integration::history::{Answer, Call, JobStatus, Phase, Refusal};
+use yard_integration::linearizability::{self, CheckError, Interval, SearchLimits, SequentialSpec};
+use yard_integration::objects::{GpuObject, GpuStep, JobObject, JobStep};
 
 /// Whether some order of all ended calls, plus any subset of the others, explains the answers.
 /// In a valid order, no call precedes one that ended before it started.
-fn some_order<O: Object>(object: &O, calls: &[Interval<O::Step>]) -> bool {
-    can_complete_order(object, calls, &mut Vec::new(), &object.begin())
+fn is_linearizable_by_brute_force<O: SequentialSpec>(
+    object: &O,
+    calls: &[Interval<O::Step>],
+) -> bool {
+    can_complete_order(object, calls, &mut Vec::new(), &object.initial_state())
 }
 
 /// Whether the calls in `order`, which lead to `state`, can be extended to a valid order.
-fn can_complete_order<O: Object>(
+fn can_complete_order<O: SequentialSpec>(
     object: &O,
     calls: &[Interval<O::Step>],
     order: &mut Vec<usize>,
     state: &O::State,
 ) -> bool {
     let remaining: Vec<usize> = (0..calls.len()).filter(|index| !order.contains(index)).collect();
-    if remaining.iter().all(|index| calls[*index].ended.is_none()) {
+    if remaining.iter().all(|index| calls[*index].end.is_none()) {
         return true;
     }
     for candidate in &remaining {
         let must_come_first =
-            |other: &usize| calls[*other].ended.is_some_and(|end| end < calls[*candidate].began);
+            |other: &usize| calls[*other].end.is_some_and(|end| end < calls[*candidate].start);
         if remaining.iter().any(must_come_first) {
             continue;
         }
-        if let Some(next_state) = object.step(state, &calls[*candidate].step) {
+        if let Some(next_state) = object.apply(state, &calls[*candidate].step) {
             order.push(*candidate);
             let is_complete = can_complete_order(object, calls, order, &next_state);
             order.pop();
@@ -65,7 +68,7 @@ fn intervals<S: std::fmt::Debug>(
         let end_of = |call_index: usize| sequence_of(call_index, true);
         let to_interval = |(call_index, (step, _, _, has_end))| {
             let end = Some(end_of(call_index)).filter(|_| has_end);
-            Interval { step, began: start_of(call_index), ended: end }
+            Interval { step, start: start_of(call_index), end }
         };
         calls.into_iter().enumerate().map(to_interval).collect()
     })
@@ -75,9 +78,10 @@ fn job_steps() -> impl Strategy<Value = JobStep> + Clone {
     let phases = [Phase::Waiting, Phase::Active, Phase::Stopping, Phase::Cancelled];
     let statuses = (prop::sample::select(phases.to_vec()), any::<bool>());
     let statuses =
-        statuses.prop_map(|(phase, is_held)| Answer::Shown(Shown { phase, held: is_held }));
+        statuses.prop_map(|(phase, is_held)| Answer::Status(JobStatus { phase, is_held }));
     let wrong_state = Answer::Refused(Refusal::WrongState);
-    let write_answers = prop::sample::select(vec![Answer::Tasks(0), Answer::Tasks(1), wrong_state]);
+    let write_answers =
+        prop::sample::select(vec![Answer::TasksAffected(0), Answer::TasksAffected(1), wrong_state]);
     prop_oneof![
         2 => Just((Call::Submit(0), Answer::Job(0))),
         1 => write_answers.clone().prop_map(|answer| (Call::Cancel(0), answer)),
@@ -105,15 +109,15 @@ struct CaseCounts {
 }
 
 /// Asserts that both searches agree, and counts the case.
-fn agree<O: Object>(
+fn check_searches_agree<O: SequentialSpec>(
     object: &O,
     calls: &[Interval<O::Step>],
     counts: &CaseCounts,
 ) -> Result<(), TestCaseError> {
-    let is_linearizable = some_order(object, calls);
-    let result = linearizability::check(object, calls, Bounds::default());
+    let is_linearizable = is_linearizable_by_brute_force(object, calls);
+    let result = linearizability::check(object, calls, SearchLimits::default());
     prop_assert_eq!(is_linearizable, result.is_ok(), "{:?}", result);
-    let exceeds_limit = matches!(result, Err(NotLinear::OutOfBounds(_)));
+    let exceeds_limit = matches!(result, Err(CheckError::LimitExceeded(_)));
     prop_assert!(!exceeds_limit, "seven calls are within the search limits");
     let counter = if is_linearizable { &counts.linearizable } else { &counts.not_linearizable };
     counter.set(counter.get() + 1);
@@ -122,7 +126,7 @@ fn agree<O: Object>(
 
 /// Runs a property on generated cases, and asserts that enough of them were linearizable and enough
 /// were not.
-fn over<S: std::fmt::Debug>(
+fn run_property<S: std::fmt::Debug>(
     steps: impl Strategy<Value = S> + Clone,
     cases: u32,
     property: impl Fn(&[Interval<S>], &CaseCounts) -> Result<(), TestCaseError>,
@@ -143,15 +147,17 @@ fn over<S: std::fmt::Debug>(
 }
 
 #[test]
-fn the_search_agrees_with_all_orders_about_jobs() {
+fn search_agrees_with_brute_force_for_jobs() {
     for is_schedulable in [false, true] {
-        over(job_steps(), 3_000, |calls, counts| {
-            agree(&Job { moves: is_schedulable }, calls, counts)
+        run_property(job_steps(), 3_000, |calls, counts| {
+            check_searches_agree(&JobObject { is_schedulable }, calls, counts)
         });
     }
 }
 
 #[test]
-fn the_search_agrees_with_all_orders_about_gpus() {
-    over(gpu_steps(), 3_000, |calls, counts| agree(&Device, calls, counts));
+fn search_agrees_with_brute_force_for_gpus() {
+    run_property(gpu_steps(), 3_000, |calls, counts| {
+        check_searches_agree(&GpuObject, calls, counts)
+    });
 }

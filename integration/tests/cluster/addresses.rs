@@ -1,16 +1,16 @@
 //! Coordinators change their addresses: they must find each other again, and agents and users must
 //! find them.
 
-use crate::members::{Trio, part};
+use crate::members::{ReplicatedCluster, coordinator_process_name};
 use crate::world::gate::Gate;
-use crate::world::yard::Running;
+use crate::world::yard::RunningCommand;
 use crate::world::{COORDINATOR, Cluster, Port, await_some, await_true};
 use serde_json::Value;
 use std::fs;
 
 /// Sets one key in a daemon's configuration file.
-pub(crate) fn set(cluster: &Cluster, daemon: &str, key: &str, value: &str) {
-    let file = cluster.dev(&format!("{daemon}.toml"));
+pub(crate) fn set_config_value(cluster: &Cluster, daemon: &str, key: &str, value: &str) {
+    let file = cluster.dev_path(&format!("{daemon}.toml"));
     let text = fs::read_to_string(&file).expect("the daemon has a configuration file");
     let other_lines = text.lines().filter(|line| !line.starts_with(&format!("{key} = ")));
     let text = format!("{key} = {value}\n{}\n", other_lines.collect::<Vec<_>>().join("\n"));
@@ -18,25 +18,25 @@ pub(crate) fn set(cluster: &Cluster, daemon: &str, key: &str, value: &str) {
 }
 
 /// Starts a daemon directly, as its systemd service would.
-fn run(cluster: &Cluster, daemon: &str) -> Running {
-    let file = cluster.dev(&format!("{daemon}.toml")).display().to_string();
+fn spawn_daemon(cluster: &Cluster, daemon: &str) -> RunningCommand {
+    let file = cluster.dev_path(&format!("{daemon}.toml")).display().to_string();
     let subcommand = if daemon.starts_with(COORDINATOR) { COORDINATOR } else { "agent" };
     cluster.yard(&[subcommand, "run", "--config", &file]).spawn()
 }
 
 /// Restarts the agent of `n1` with the coordinators' new addresses.
-fn move_agent(cluster: &Cluster, addresses: &[String]) -> Running {
+fn restart_agent_with_addresses(cluster: &Cluster, addresses: &[String]) -> RunningCommand {
     cluster.kill("n1");
-    set(cluster, "n1", "coordinators", &format!("{addresses:?}"));
-    run(cluster, "n1")
+    set_config_value(cluster, "n1", "coordinators", &format!("{addresses:?}"));
+    spawn_daemon(cluster, "n1")
 }
 
 /// Waits until all coordinators are reachable and up to date, according to the one at `address`.
 /// Returns their ids and addresses.
-fn whole(cluster: &Cluster, address: &str) -> Vec<(u64, String)> {
+fn await_coordinator_addresses(cluster: &Cluster, address: &str) -> Vec<(u64, String)> {
     await_some("all coordinators are up to date", || {
         let result = cluster.yard(&["--address", address, "cluster", "status", "-o", "json"]).run();
-        let status = if result.code == 0 { result.json() } else { return None };
+        let status = if result.exit_code == 0 { result.json() } else { return None };
         let members = status["members"].as_array()?.clone();
         let is_up_to_date =
             |member: &Value| member["reachable"] == true && member["lag_entries"] == 0;
@@ -50,110 +50,118 @@ fn whole(cluster: &Cluster, address: &str) -> Vec<(u64, String)> {
     })
 }
 
-fn is_heard(cluster: &Cluster) -> bool {
+fn has_recent_heartbeat(cluster: &Cluster) -> bool {
     let node = cluster.json(&["node", "show", "n1"]);
     node["state"] == "Up" && node["silent_ms"].as_u64().is_some_and(|silent_ms| silent_ms < 1_000)
 }
 
 #[test]
-fn coordinators_that_move_together_find_each_other() {
-    let replicated = Trio::around(Cluster::start(1), "longest_lease_ms = 60000\n");
+fn coordinators_find_each_other_after_all_addresses_change() {
+    let replicated =
+        ReplicatedCluster::from_cluster(Cluster::start(1), "longest_lease_ms = 60000\n");
     let cluster = &replicated.cluster;
     let gate = Gate::new(cluster, "moved");
     let job = gate.submit(cluster, &[]);
-    let rank = gate.only_process(0);
-    let file = cluster.dev("coordinator.toml").display().to_string();
+    let rank = gate.await_sole_process(0);
+    let file = cluster.dev_path("coordinator.toml").display().to_string();
     let set_addresses = |args: &[&str]| {
         cluster.yard(&[&["coordinator", "address", "--config", &file], args].concat())
     };
-    set_addresses(&[]).exits(1).says(&["the coordinator is running; stop it first"]);
+    set_addresses(&[]).exits(1).assert_stderr_has(&["the coordinator is running; stop it first"]);
 
-    (1..=3).for_each(|id| cluster.kill(&part(id)));
+    (1..=3).for_each(|id| cluster.kill(&coordinator_process_name(id)));
     let ports = [(); 3].map(|()| Port::reserve());
     let new_addresses: Vec<String> = ports.iter().map(Port::address).collect();
     for (id, address) in (1..).zip(&new_addresses) {
-        set(cluster, &part(id), "listen", &format!("{address:?}"));
+        set_config_value(cluster, &coordinator_process_name(id), "listen", &format!("{address:?}"));
     }
     // Only one coordinator is given the new addresses, and it sends them to the others. Of two
     // valid `yard coordinator address` commands, the later one applies.
     set_addresses(&["4=127.0.0.1:1"])
         .exits(1)
-        .says(&["there is no coordinator 4; the coordinators are 1 at"]);
-    set_addresses(&["127.0.0.1"]).exits(1).says(&["write HOST:PORT"]);
+        .assert_stderr_has(&["there is no coordinator 4; the coordinators are 1 at"]);
+    set_addresses(&["127.0.0.1"]).exits(1).assert_stderr_has(&["write HOST:PORT"]);
     set_addresses(&[&new_addresses[1], &format!("2={}", new_addresses[1])])
         .exits(1)
-        .says(&["cannot both be at"]);
-    set_addresses(&["127.0.0.1:1"]).ok();
+        .assert_stderr_has(&["cannot both be at"]);
+    set_addresses(&["127.0.0.1:1"]).run_ok();
     let other_assignments = [format!("2={}", new_addresses[1]), format!("3={}", new_addresses[2])];
     let result =
-        set_addresses(&[&new_addresses[0], &other_assignments[0], &other_assignments[1]]).ok();
-    result.says(&["coordinator 1 (this one) moved from", "next: yard coordinator run"]);
-    let mut coordinators: Vec<Option<Running>> =
-        (1..=3).map(|id| Some(run(cluster, &part(id)))).collect();
-    let _agent = move_agent(cluster, &new_addresses);
+        set_addresses(&[&new_addresses[0], &other_assignments[0], &other_assignments[1]]).run_ok();
+    result
+        .assert_stderr_has(&["coordinator 1 (this one) moved from", "next: yard coordinator run"]);
+    let mut coordinators: Vec<Option<RunningCommand>> =
+        (1..=3).map(|id| Some(spawn_daemon(cluster, &coordinator_process_name(id)))).collect();
+    let _agent = restart_agent_with_addresses(cluster, &new_addresses);
     let mut expected: Vec<(u64, String)> = (1..).zip(new_addresses.clone()).collect();
     await_true("the Raft log has the new addresses", || {
-        whole(cluster, &new_addresses[1]) == expected
+        await_coordinator_addresses(cluster, &new_addresses[1]) == expected
     });
 
     // Only coordinator 3 changes its address, and announces it to the others.
     coordinators[2].take();
     let third_port = Port::reserve();
-    set(cluster, &part(3), "listen", &format!("{:?}", third_port.address()));
-    let file = cluster.dev(&format!("{}.toml", part(3))).display().to_string();
-    cluster.yard(&["coordinator", "address", &third_port.address(), "--config", &file]).ok();
-    coordinators[2] = Some(run(cluster, &part(3)));
+    set_config_value(
+        cluster,
+        &coordinator_process_name(3),
+        "listen",
+        &format!("{:?}", third_port.address()),
+    );
+    let file =
+        cluster.dev_path(&format!("{}.toml", coordinator_process_name(3))).display().to_string();
+    cluster.yard(&["coordinator", "address", &third_port.address(), "--config", &file]).run_ok();
+    coordinators[2] = Some(spawn_daemon(cluster, &coordinator_process_name(3)));
     expected[2] = (3, third_port.address());
     await_true("the Raft log has the third address", || {
-        whole(cluster, &new_addresses[0]) == expected
+        await_coordinator_addresses(cluster, &new_addresses[0]) == expected
     });
 
     // The addresses are now replicated, so they survive the loss of the leader.
     await_true("the file of pending addresses is removed", || {
-        !cluster.dev("coordinator/moved").exists()
+        !cluster.dev_path("coordinator/moved").exists()
     });
     let leader =
         cluster.json(&["cluster", "status"])["leader"].as_u64().expect("there is a leader");
     coordinators[usize::try_from(leader).expect("the id is small") - 1].take();
     let later_job = cluster.submit(&["--", "true"]);
     assert_eq!(cluster.wait(later_job), 0);
-    await_true("the node sends heartbeats", || is_heard(cluster));
-    assert!(rank.lives());
+    await_true("the node sends heartbeats", || has_recent_heartbeat(cluster));
+    assert!(rank.is_alive());
     gate.open(0);
     assert_eq!(cluster.wait(job), 0);
-    assert_eq!(gate.starts(0, 1).len(), 1, "the rank was never restarted");
+    assert_eq!(gate.await_starts(0, 1).len(), 1, "the rank was never restarted");
 }
 
 #[test]
-fn a_coordinator_that_moves_alone_keeps_its_nodes() {
+fn single_coordinator_keeps_its_nodes_after_its_address_changes() {
     let cluster = Cluster::start_with_short_lease(1);
     let old_address = cluster.port.address();
     let port = Port::reserve();
     let new_address = port.address();
     cluster.kill(COORDINATOR);
-    set(&cluster, COORDINATOR, "listen", &format!("{new_address:?}"));
-    let coordinator = run(&cluster, COORDINATOR);
-    let agent = move_agent(&cluster, std::slice::from_ref(&new_address));
+    set_config_value(&cluster, COORDINATOR, "listen", &format!("{new_address:?}"));
+    let coordinator = spawn_daemon(&cluster, COORDINATOR);
+    let agent = restart_agent_with_addresses(&cluster, std::slice::from_ref(&new_address));
     // The Raft log still has the old address, so the coordinator also advertises that one to
     // agents.
-    assert_eq!(whole(&cluster, &new_address), [(1, old_address)]);
+    assert_eq!(await_coordinator_addresses(&cluster, &new_address), [(1, old_address)]);
     let address_flag = ["--address", &new_address];
     await_true("the node renews its lease at its configured address", || {
         let args = [&address_flag[..], &["node", "show", "n1", "-o", "json"]].concat();
-        let node = cluster.yard(&args).ok().json();
+        let node = cluster.yard(&args).run_ok().json();
         node["state"] == "Up" && node["silent_ms"].as_u64().is_some_and(|ms| ms < 1_000)
     });
     drop((coordinator, agent));
 
-    let file = cluster.dev("coordinator.toml").display().to_string();
-    cluster.yard(&["coordinator", "address", &new_address, "--config", &file]).ok();
-    let _coordinator = run(&cluster, COORDINATOR);
+    let file = cluster.dev_path("coordinator.toml").display().to_string();
+    cluster.yard(&["coordinator", "address", &new_address, "--config", &file]).run_ok();
+    let _coordinator = spawn_daemon(&cluster, COORDINATOR);
     await_true("the Raft log has the new address", || {
-        whole(&cluster, &new_address) == [(1, new_address.clone())]
+        await_coordinator_addresses(&cluster, &new_address) == [(1, new_address.clone())]
     });
     // Agents and users learn the new address from the cluster.
-    let _agent = run(&cluster, "n1");
-    await_true("the node sends heartbeats", || is_heard(&cluster));
+    let _agent = spawn_daemon(&cluster, "n1");
+    await_true("the node sends heartbeats", || has_recent_heartbeat(&cluster));
     let job = cluster.submit(&["--", "true"]);
     assert_eq!(cluster.wait(job), 0);
 }

@@ -5,22 +5,22 @@ use crate::world::{COORDINATOR, Cluster, await_true};
 use std::time::{Duration, Instant};
 
 /// Half the lease, which shows that a restarted agent does not wait for its old lease to expire.
-const BACK: Duration = Duration::from_secs(30);
+const RECOVERY_TIME_MAX: Duration = Duration::from_secs(30);
 
 #[test]
-fn a_killed_agent_costs_no_rank_and_no_exit_code() {
+fn killed_agent_loses_no_rank_and_no_exit_code() {
     let cluster = Cluster::start(2);
     let long_gate = Gate::new(&cluster, "long");
     let long_job = long_gate.submit(&cluster, &["--nodes", "2"]);
-    let long_ranks = [0, 1].map(|rank| long_gate.only_process(rank));
+    let long_ranks = [0, 1].map(|rank| long_gate.await_sole_process(rank));
     for (node, exit_code) in [("n1", 21), ("n2", 22)] {
         let gate = Gate::new(&cluster, node);
         let placement = format!("place.only_nodes=[{node}]");
         let short_job = gate.submit(&cluster, &["--set", &placement]);
-        let rank = gate.only_process(0);
+        let rank = gate.await_sole_process(0);
         cluster.kill(node);
         gate.open(exit_code);
-        rank.await_end();
+        rank.await_exit();
         assert_eq!(
             cluster.job(short_job)["cause"],
             serde_json::Value::Null,
@@ -28,24 +28,24 @@ fn a_killed_agent_costs_no_rank_and_no_exit_code() {
         );
 
         let restarted_at = Instant::now();
-        cluster.start_again();
+        cluster.restart_stopped();
         assert_eq!(cluster.wait(short_job), i32::from(exit_code), "the exit code survives");
         let recovery_time = restarted_at.elapsed();
         eprintln!("{node} is back after {recovery_time:?}");
-        assert!(recovery_time < BACK, "{node} is back after {recovery_time:?}");
-        assert_eq!(gate.starts(0, 1).len(), 1, "the rank was restarted");
+        assert!(recovery_time < RECOVERY_TIME_MAX, "{node} is back after {recovery_time:?}");
+        assert_eq!(gate.await_starts(0, 1).len(), 1, "the rank was restarted");
         await_true(&format!("{node} is up"), || {
             cluster.json(&["node", "show", node])["state"] == "Up"
         });
         assert_eq!(
-            [0, 1].map(|rank| long_gate.only_process(rank)),
+            [0, 1].map(|rank| long_gate.await_sole_process(rank)),
             long_ranks,
             "the long job's ranks were replaced"
         );
     }
     // Both nodes accept new work.
     let args = ["run", "--nodes", "2", "--cpus", "0.1", "--memory", "32MiB", "--", "true"];
-    cluster.yard(&args).ok();
+    cluster.yard(&args).run_ok();
     assert_eq!(cluster.job(long_job)["state"], "Running");
     long_gate.open(33);
     assert_eq!(cluster.wait(long_job), 33);
@@ -53,28 +53,28 @@ fn a_killed_agent_costs_no_rank_and_no_exit_code() {
 }
 
 #[test]
-fn everything_but_the_ranks_may_die_at_once() {
+fn ranks_survive_when_all_daemons_are_killed_together() {
     let cluster = Cluster::start(2);
     let long_gate = Gate::new(&cluster, "long");
     let long_job = long_gate.submit(&cluster, &["--nodes", "2"]);
-    let long_ranks = [0, 1].map(|rank| long_gate.only_process(rank));
+    let long_ranks = [0, 1].map(|rank| long_gate.await_sole_process(rank));
     let short_gate = Gate::new(&cluster, "short");
     let short_job = short_gate.submit(&cluster, &[]);
-    let short_rank = short_gate.only_process(0);
-    let daemons = [COORDINATOR, "n1", "n2"].map(|daemon| cluster.part(daemon));
+    let short_rank = short_gate.await_sole_process(0);
+    let daemons = [COORDINATOR, "n1", "n2"].map(|daemon| cluster.daemon(daemon));
     for daemon in daemons {
         daemon.kill();
     }
     for daemon in daemons {
-        daemon.await_end();
+        daemon.await_exit();
     }
     short_gate.open(19);
-    short_rank.await_end();
-    cluster.start_again();
+    short_rank.await_exit();
+    cluster.restart_stopped();
     assert_eq!(cluster.wait(short_job), 19);
-    assert_eq!(short_gate.starts(0, 1).len(), 1, "the rank was restarted");
+    assert_eq!(short_gate.await_starts(0, 1).len(), 1, "the rank was restarted");
     assert_eq!(
-        [0, 1].map(|rank| long_gate.only_process(rank)),
+        [0, 1].map(|rank| long_gate.await_sole_process(rank)),
         long_ranks,
         "the long job's ranks were replaced"
     );
@@ -84,22 +84,22 @@ fn everything_but_the_ranks_may_die_at_once() {
 }
 
 #[test]
-fn a_node_that_stays_away_is_given_up() {
+fn node_whose_agent_stays_down_is_marked_lost() {
     let cluster = Cluster::start_with_short_lease(2);
     let gate = Gate::new(&cluster, "moved");
     let job = gate.submit(&cluster, &[]);
-    let rank = gate.only_process(0);
+    let rank = gate.await_sole_process(0);
     let node = cluster.job(job)["nodes_held"][0].as_str().expect("a node").to_string();
     cluster.kill(&node);
     // When the lease expires, the job is retried on the other node. The old rank keeps running,
     // because its node has no agent to stop it.
-    gate.starts(0, 2);
-    assert!(rank.lives(), "losing the only coordinator does not fence a rank");
+    gate.await_starts(0, 2);
+    assert!(rank.is_alive(), "losing the only coordinator does not fence a rank");
     let node_json = cluster.json(&["node", "show", &node]);
     assert_eq!(node_json["state"], "Lost", "{node_json}");
     // The restarted agent learns that the attempt was replaced, and kills the old rank.
-    cluster.start_again();
-    rank.await_end();
+    cluster.restart_stopped();
+    rank.await_exit();
     await_true("the node is up", || cluster.json(&["node", "show", &node])["state"] == "Up");
     gate.open(6);
     assert_eq!(cluster.wait(job), 6);

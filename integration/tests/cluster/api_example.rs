@@ -2,14 +2,14 @@
 //!
 //! Needs Debian's python3-grpcio, python3-protobuf, protobuf-compiler and protobuf-compiler-grpc.
 
-use crate::documents::root;
+use crate::documents::repository_root;
 use crate::world::Cluster;
-use crate::world::yard::Yard;
+use crate::world::yard::YardCommand;
 use std::fs;
 
 /// The `sh` blocks of a page, as one script.
-fn script_of(page: &str) -> String {
-    let text = fs::read_to_string(root().join(page)).expect("the page exists");
+fn shell_script_of_page(page: &str) -> String {
+    let text = fs::read_to_string(repository_root().join(page)).expect("the page exists");
     let blocks = text.split("```sh\n").skip(1);
     let script: String = blocks.filter_map(|rest| rest.split("```").next()).collect();
     assert!(!script.is_empty(), "{page} has no commands");
@@ -17,18 +17,21 @@ fn script_of(page: &str) -> String {
 }
 
 /// Bash with the environment of the cluster's administrator, and `yard` as a function.
-fn bash(cluster: &Cluster, script: &str) -> Yard {
+fn bash(cluster: &Cluster, script: &str) -> YardCommand {
     let script = format!("yard() {{ \"$0\" \"$@\"; }}\n{script}");
-    cluster.yard::<&str>(&[]).env("TMPDIR", &cluster.home.work()).within(&["bash", "-euc", &script])
+    cluster
+        .yard::<&str>(&[])
+        .env("TMPDIR", &cluster.home.work_dir())
+        .wrapped_in(&["bash", "-euc", &script])
 }
 
 #[test]
 fn the_python_client_submits_watches_pages_and_reads_logs() {
     let cluster = Cluster::start(1);
-    let script = script_of("docs/api.md");
-    let result = bash(&cluster, &script).directory(root()).ok();
+    let script = shell_script_of_page("docs/api.md");
+    let result = bash(&cluster, &script).directory(repository_root()).run_ok();
     assert!(
-        result.out.ends_with("job 0 is SUCCEEDED\nhello\n0\tapi-example\tSUCCEEDED\n"),
+        result.stdout.ends_with("job 0 is SUCCEEDED\nhello\n0\tapi-example\tSUCCEEDED\n"),
         "{result}"
     );
 
@@ -36,23 +39,26 @@ fn the_python_client_submits_watches_pages_and_reads_logs() {
     // one job per page, the listing needs two pages.
     let failing_script =
         script.replace("echo hello", "--page-size 1 sh -c 'sleep 1; echo oops; exit 3'");
-    let result = bash(&cluster, &failing_script).directory(root()).exits(1);
+    let result = bash(&cluster, &failing_script).directory(repository_root()).exits(1);
     let expected_end = "job 1 is FAILED\noops\n0\tapi-example\tSUCCEEDED\n1\tapi-example\tFAILED\n";
-    assert!(result.out.ends_with(expected_end), "{result}");
+    assert!(result.stdout.ends_with(expected_end), "{result}");
 
     let script_without_command = script.replace("echo hello", "");
-    bash(&cluster, &script_without_command).directory(root()).exits(2).says(&["INVALID_ARGUMENT"]);
+    bash(&cluster, &script_without_command)
+        .directory(repository_root())
+        .exits(2)
+        .assert_stderr_has(&["INVALID_ARGUMENT"]);
 }
 
 #[test]
 fn the_commands_for_queues_and_quotas_work() {
     let cluster = Cluster::start(1);
-    bash(&cluster, &script_of("docs/operating/queues.md")).ok();
+    bash(&cluster, &shell_script_of_page("docs/operating/queues.md")).run_ok();
     assert_eq!(cluster.job(0)["workspace"], "vision");
     assert_eq!(cluster.job(1)["queue"], "spare");
 
     // The first job waits for a GPU, so it uses up a quota of one unfinished job.
-    cluster.yard(&["workspace", "set", "vision", "--jobs-max", "1"]).ok();
+    cluster.yard(&["workspace", "set", "vision", "--jobs-max", "1"]).run_ok();
     let result = cluster.yard(&["submit", "--set", "workspace=vision", "--", "true"]).run();
-    result.says(&["Y2005"]);
+    result.assert_stderr_has(&["Y2005"]);
 }

@@ -5,7 +5,7 @@ use crate::world::{Cluster, await_true};
 use serde_json::Value;
 
 /// The state and the exit code of each task.
-fn results(cluster: &Cluster, job: u64) -> Vec<(String, Option<i64>)> {
+fn task_results(cluster: &Cluster, job: u64) -> Vec<(String, Option<i64>)> {
     let list = cluster.json(&["results", &job.to_string()]);
     let rows = list["items"].as_array().expect("a list").iter().enumerate();
     let to_result = |(task_index, row): (usize, &Value)| {
@@ -16,12 +16,12 @@ fn results(cluster: &Cluster, job: u64) -> Vec<(String, Option<i64>)> {
     rows.map(to_result).collect()
 }
 
-fn succeeded() -> (String, Option<i64>) {
+fn successful_result() -> (String, Option<i64>) {
     ("Succeeded".into(), Some(0))
 }
 
 #[test]
-fn every_task_has_its_row_and_its_code() {
+fn results_list_every_task_with_its_exit_code() {
     let cluster = Cluster::start(2);
     let start_records = cluster.home.path("marks");
     std::fs::create_dir(&start_records).expect("a directory can be created");
@@ -34,9 +34,9 @@ fn every_task_has_its_row_and_its_code() {
     assert_eq!(cluster.wait(job), 2, "the first failure gives the code");
     let expected = (0..20).map(|task| match task % 5 {
         2 => ("Failed".to_string(), Some(task)),
-        _ => succeeded(),
+        _ => successful_result(),
     });
-    assert_eq!(results(&cluster, job), expected.collect::<Vec<_>>());
+    assert_eq!(task_results(&cluster, job), expected.collect::<Vec<_>>());
     for task in 0..20 {
         let text =
             std::fs::read_to_string(start_records.join(task.to_string())).unwrap_or_default();
@@ -48,8 +48,8 @@ fn every_task_has_its_row_and_its_code() {
     assert_eq!(job_json["counts"]["failed"], 4, "{job_json}");
 
     // The CSV output has the same rows, after a header.
-    let csv = cluster.yard(&["results", &job.to_string(), "-o", "csv"]).ok();
-    let lines: Vec<&str> = csv.out.lines().collect();
+    let csv = cluster.yard(&["results", &job.to_string(), "-o", "csv"]).run_ok();
+    let lines: Vec<&str> = csv.stdout.lines().collect();
     assert_eq!(lines.len(), 21, "{csv}");
     let task_7_row = lines[8];
     assert!(task_7_row.starts_with("7,Failed,Exited(7),1,"), "{csv}");
@@ -57,57 +57,57 @@ fn every_task_has_its_row_and_its_code() {
 }
 
 #[test]
-fn no_more_tasks_run_at_once_than_may() {
+fn array_respects_its_concurrency_limit() {
     let cluster = Cluster::start(2);
     let gate = Gate::new(&cluster, "four");
     let job = gate.submit(&cluster, &["--array", "0-9%3"]);
     let running_count = |cluster: &Cluster| cluster.job(job)["counts"]["running"].clone();
     await_true("3 tasks run", || running_count(&cluster) == 3);
     // Running a later job proves that the scheduler has had another round.
-    cluster.yard(&["run", "--cpus", "0.1", "--", "true"]).ok();
+    cluster.yard(&["run", "--cpus", "0.1", "--", "true"]).run_ok();
     assert_eq!(running_count(&cluster), 3);
-    assert_eq!(gate.starts(0, 3).len(), 3);
+    assert_eq!(gate.await_starts(0, 3).len(), 3);
     gate.open(0);
     assert_eq!(cluster.wait(job), 0);
-    assert_eq!(results(&cluster, job), vec![succeeded(); 10]);
+    assert_eq!(task_results(&cluster, job), vec![successful_result(); 10]);
 }
 
 #[test]
-fn a_part_of_an_array_can_be_cancelled() {
+fn range_of_tasks_can_be_cancelled() {
     let cluster = Cluster::start(1);
     let gate = Gate::new(&cluster, "part");
     let job = gate.submit(&cluster, &["--array", "0-9%5"]);
     // The cancelled range has both running and queued tasks.
-    assert_eq!(gate.starts(0, 5).len(), 5);
-    let result = cluster.yard(&["cancel", &format!("{job}[3-7]")]).ok();
-    result.says(&["5 tasks"]);
+    assert_eq!(gate.await_starts(0, 5).len(), 5);
+    let result = cluster.yard(&["cancel", &format!("{job}[3-7]")]).run_ok();
+    result.assert_stderr_has(&["5 tasks"]);
     gate.open(0);
     assert_eq!(cluster.wait(job), 125, "cancelled tasks have no exit status");
     let expected = (0..10).map(|task| match task {
         3..=7 => ("Cancelled".to_string(), None),
-        _ => succeeded(),
+        _ => successful_result(),
     });
-    assert_eq!(results(&cluster, job), expected.collect::<Vec<_>>());
+    assert_eq!(task_results(&cluster, job), expected.collect::<Vec<_>>());
 }
 
 #[test]
-fn an_array_need_not_begin_with_0() {
+fn commands_default_to_the_first_task_if_the_array_does_not_start_at_0() {
     let cluster = Cluster::start(1);
     let gate = Gate::new(&cluster, "from1");
     let script = format!("echo task $YARD_TASK_INDEX; {}", gate.script());
     let job = cluster.submit(&["--array", "1-3", "--", "bash", "-c", &script]);
-    gate.starts(0, 3);
+    gate.await_starts(0, 3);
     let id = job.to_string();
     let yard = |args: &[&str]| cluster.yard(args);
     let log_follower = yard(&["logs", &id, "-f"]).spawn();
-    assert_eq!(yard(&["logs", &id]).ok().out, "task 1\n");
-    assert_eq!(yard(&["logs", &format!("{id}[2]")]).ok().out, "task 2\n");
-    assert_eq!(yard(&["files", "cat", &id, "logs/0.out"]).ok().out, "task 1\n");
+    assert_eq!(yard(&["logs", &id]).run_ok().stdout, "task 1\n");
+    assert_eq!(yard(&["logs", &format!("{id}[2]")]).run_ok().stdout, "task 2\n");
+    assert_eq!(yard(&["files", "cat", &id, "logs/0.out"]).run_ok().stdout, "task 1\n");
     let print_index = ["exec", &id, "--", "sh", "-c", "echo $YARD_TASK_INDEX"];
-    assert_eq!(yard(&print_index).ok().out, "1\n");
+    assert_eq!(yard(&print_index).run_ok().stdout, "1\n");
     // The request reaches the first task's node, which refuses it because the job has no
     // checkpoints.
-    yard(&["checkpoint", &id]).exits(1).says(&["on n1: the job has no checkpoints"]);
+    yard(&["checkpoint", &id]).exits(1).assert_stderr_has(&["on n1: the job has no checkpoints"]);
     // Naming a task that does not exist is an error, with no fallback to the first task.
     let missing_task = format!("{id}[0]");
     for args in [
@@ -115,25 +115,25 @@ fn an_array_need_not_begin_with_0() {
         &["exec", &missing_task, "--", "true"],
         &["forward", &missing_task, "0:1"],
     ] {
-        yard(args).exits(66).says(&["there is no task \"0\""]);
+        yard(args).exits(66).assert_stderr_has(&["there is no task \"0\""]);
     }
     gate.open(0);
     assert_eq!(cluster.wait(job), 0);
-    let result = log_follower.end();
-    assert_eq!((result.code, result.out.as_str()), (0, "task 1\n"), "{result}");
+    let result = log_follower.wait();
+    assert_eq!((result.exit_code, result.stdout.as_str()), (0, "task 1\n"), "{result}");
 }
 
 #[test]
-fn a_sweep_shows_its_parameters() {
+fn sweep_results_show_the_parameters() {
     let cluster = Cluster::start(1);
     let script = "[ $YARD_PARAM_LR$YARD_PARAM_SEED != 0.12 ]";
     let sweep = "sweep={lr: [0.1, 0.2], seed: 1..3}";
     let job = cluster.submit(&["--set", sweep, "--", "bash", "-c", script]);
     assert_eq!(cluster.wait(job), 1);
-    let csv = cluster.yard(&["results", &job.to_string(), "-o", "csv"]).ok();
+    let csv = cluster.yard(&["results", &job.to_string(), "-o", "csv"]).run_ok();
     // The remaining columns have each task's duration and its logs command.
     let stable_columns = |line: &str| line.split(',').take(6).collect::<Vec<_>>().join(",");
-    let lines: Vec<String> = csv.out.lines().map(stable_columns).collect();
+    let lines: Vec<String> = csv.stdout.lines().map(stable_columns).collect();
     assert_eq!(
         lines,
         [
@@ -150,7 +150,7 @@ fn a_sweep_shows_its_parameters() {
 }
 
 #[test]
-fn jobs_wait_for_others() {
+fn dependencies_delay_or_fail_jobs() {
     let cluster = Cluster::start(1);
     cluster.submit(&["--", "true"]);
     let gate = Gate::new(&cluster, "first");

@@ -8,7 +8,7 @@ use std::fs;
 
 /// Submits a job that doubles the numbers below 100, and returns its id. Workers run the Python
 /// code `hook` before they reply to each batch.
-fn start(cluster: &Cluster, settings: &str, hook: &str) -> String {
+fn submit_doubling_job(cluster: &Cluster, settings: &str, hook: &str) -> String {
     let program = format!(
         "import json, os, sys, time
 print(os.environ['YARD_TASK_INDEX'], file=open('starts', 'a'), flush=True)
@@ -21,8 +21,8 @@ for line in sys.stdin:
     print('a log line', json.dumps(reply), sep='\\n')"
     );
     let items: String = (0..100).map(|item| format!("{item}\n")).collect();
-    fs::write(cluster.home.work().join("in.jsonl"), items).unwrap();
-    fs::write(cluster.home.work().join("worker.py"), program).unwrap();
+    fs::write(cluster.home.work_dir().join("in.jsonl"), items).unwrap();
+    fs::write(cluster.home.work_dir().join("worker.py"), program).unwrap();
     submit(
         cluster,
         &format!("batch: {{items: in.jsonl, output: out, {settings}}}"),
@@ -30,39 +30,49 @@ for line in sys.stdin:
     )
 }
 
-fn lines(cluster: &Cluster, name: &str) -> Vec<Value> {
-    let text = fs::read_to_string(cluster.home.work().join(name)).unwrap_or_default();
+fn read_json_lines(cluster: &Cluster, name: &str) -> Vec<Value> {
+    let text = fs::read_to_string(cluster.home.work_dir().join(name)).unwrap_or_default();
     text.lines().map(|line| line.parse().unwrap()).collect()
 }
 
 /// Asserts that every item has its result, except for `failed_items`.
 fn assert_results(cluster: &Cluster, failed_items: &[u64]) {
-    let results = lines(cluster, "out/results.jsonl");
+    let results = read_json_lines(cluster, "out/results.jsonl");
     let actual = results.iter().map(|row| (row["item"].as_u64().unwrap(), row["result"].as_u64()));
     let expected = (0..100).map(|item| (item, (!failed_items.contains(&item)).then_some(2 * item)));
     assert!(actual.eq(expected), "{results:?}");
-    assert_eq!(lines(cluster, "out/failed.jsonl"), failed_items);
-    assert_eq!(fs::read_dir(cluster.home.work().join("out")).unwrap().count(), 2);
+    assert_eq!(read_json_lines(cluster, "out/failed.jsonl"), failed_items);
+    assert_eq!(fs::read_dir(cluster.home.work_dir().join("out")).unwrap().count(), 2);
 }
 
 #[test]
 fn bad_items_are_listed_and_results_are_never_overwritten() {
     let cluster = Cluster::start(1);
     let hook = "assert 0 not in items\n    if 99 in items: reply['error'] = 'too high'";
-    let job = start(&cluster, "workers: 2, size: 7", hook);
-    cluster.yard(&["wait", &job]).ok().says(&["2 items failed", "out/failed.jsonl"]);
+    let job = submit_doubling_job(&cluster, "workers: 2, size: 7", hook);
+    cluster
+        .yard(&["wait", &job])
+        .run_ok()
+        .assert_stderr_has(&["2 items failed", "out/failed.jsonl"]);
     assert_results(&cluster, &[0, 99]);
-    assert!(cluster.yard(&["show", &job]).ok().out.contains("100 of 100 items (100%), 2 failed"));
-    cluster.yard(&["run", "job.yaml"]).exits(1).says(&["results.jsonl already exists"]);
+    assert!(
+        cluster.yard(&["show", &job]).run_ok().stdout.contains("100 of 100 items (100%), 2 failed")
+    );
+    cluster
+        .yard(&["run", "job.yaml"])
+        .exits(1)
+        .assert_stderr_has(&["results.jsonl already exists"]);
     assert_results(&cluster, &[0, 99]);
 }
 
 #[test]
 fn a_broken_program_fails_the_job_and_blames_no_item() {
     let cluster = Cluster::start(1);
-    let job = start(&cluster, "size: 10", "import missing");
+    let job = submit_doubling_job(&cluster, "size: 10", "import missing");
     cluster.yard(&["wait", &job]).exits(1);
-    assert!(cluster.yard(&["why", &job]).ok().out.contains("fails on every item that was tried"));
+    assert!(
+        cluster.yard(&["why", &job]).run_ok().stdout.contains("fails on every item that was tried")
+    );
     assert_eq!(cluster.json(&["show", &job])["batch"]["failed"], 0);
 }
 
@@ -70,14 +80,14 @@ fn a_broken_program_fails_the_job_and_blames_no_item() {
 fn an_interrupted_worker_repeats_only_its_unfinished_batch() {
     let cluster = Cluster::start(1);
     // The worker blocks at items 30 and 60, until a file with that name exists.
-    let job = start(
+    let job = submit_doubling_job(
         &cluster,
         "size: 10",
         "while items[0] in (30, 60) and not os.path.exists(str(items[0])): time.sleep(0.02)",
     );
     let await_batch_at = |first_item: u64| {
         await_true("the worker is at the batch", || {
-            lines(&cluster, "requests").contains(&first_item.into())
+            read_json_lines(&cluster, "requests").contains(&first_item.into())
         });
         await_true("the earlier batches are counted", || {
             cluster.json(&["show", &job])["batch"]["done"] == first_item
@@ -86,14 +96,18 @@ fn an_interrupted_worker_repeats_only_its_unfinished_batch() {
     await_batch_at(30);
     assert!(cluster.json(&["show", &job])["batch"]["remaining_ms"].is_u64());
     ["n1", "coordinator"].iter().for_each(|daemon| cluster.kill(daemon));
-    fs::write(cluster.home.work().join("30"), "").unwrap();
-    cluster.start_again();
+    fs::write(cluster.home.work_dir().join("30"), "").unwrap();
+    cluster.restart_stopped();
     await_batch_at(60);
-    cluster.yard(&["requeue", &job]).ok();
-    await_true("the worker has restarted", || lines(&cluster, "starts").len() == 2);
-    fs::write(cluster.home.work().join("60"), "").unwrap();
-    cluster.yard(&["wait", &job]).ok();
+    cluster.yard(&["requeue", &job]).run_ok();
+    await_true("the worker has restarted", || read_json_lines(&cluster, "starts").len() == 2);
+    fs::write(cluster.home.work_dir().join("60"), "").unwrap();
+    cluster.yard(&["wait", &job]).run_ok();
     assert_results(&cluster, &[]);
-    assert_eq!(lines(&cluster, "requests").len(), 11, "one of the ten batches is repeated");
-    assert_eq!(lines(&cluster, "starts").len(), 2);
+    assert_eq!(
+        read_json_lines(&cluster, "requests").len(),
+        11,
+        "one of the ten batches is repeated"
+    );
+    assert_eq!(read_json_lines(&cluster, "starts").len(), 2);
 }

@@ -6,13 +6,13 @@ use std::fs;
 
 /// A two-line shell script. Its first command handles the signal and exits; the outer shell must
 /// survive to run the second.
-const LINES: &str = "sh -c 'trap \"echo worker; exit\" USR1; echo $$ > $AT/bash; \
+const SHELL_SCRIPT: &str = "sh -c 'trap \"echo worker; exit\" USR1; echo $$ > $AT/bash; \
                      while :; do sleep 0.05; done'\n\
                      echo after";
 
 /// A program with two worker processes, which the signal would kill. On each of two requests, it
 /// saves the request file's contents.
-const WORKERS: &str = r#"
+const PYTHON_WITH_WORKERS: &str = r#"
 import os, signal, sys
 at, request = os.environ["AT"], os.environ["YARD_CHECKPOINT_REQUEST"]
 signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
@@ -36,7 +36,7 @@ for pid in pids:
 "#;
 
 #[test]
-fn a_checkpoint_is_asked_of_main_processes_and_of_whoever_looks_for_the_file() {
+fn checkpoint_request_writes_the_file_and_signals_only_processes_that_handle_it() {
     let cluster = Cluster::start(1);
     let shared_dir = cluster.home.path("at");
     fs::create_dir(&shared_dir).expect("the disk has free space");
@@ -45,21 +45,21 @@ fn a_checkpoint_is_asked_of_main_processes_and_of_whoever_looks_for_the_file() {
         let checkpoint_flags = ["--set", "checkpoint.dir=/c", "--set", "checkpoint.signal=USR1"];
         cluster.submit(&[&checkpoint_flags, &["--env", &shared_dir_env, "--"][..], args].concat())
     };
-    let shell_job = submit(&["bash", "-c", LINES]);
-    let python_job = submit(&["python3", "-c", WORKERS]);
+    let shell_job = submit(&["bash", "-c", SHELL_SCRIPT]);
+    let python_job = submit(&["python3", "-c", PYTHON_WITH_WORKERS]);
     await_pids(&shared_dir.join("bash"), 1);
     await_pids(&shared_dir.join("python"), 1);
     for (saved_file, job) in ["saved0", "saved1"].iter().zip([python_job, python_job]) {
-        let result = cluster.yard(&["checkpoint", &job.to_string()]).ok();
-        assert!(result.err.contains("requested a checkpoint from 1 rank on 1 node"), "{result}");
+        let result = cluster.yard(&["checkpoint", &job.to_string()]).run_ok();
+        assert!(result.stderr.contains("requested a checkpoint from 1 rank on 1 node"), "{result}");
         await_true("the request is saved", || {
             fs::read_to_string(shared_dir.join(saved_file)).is_ok_and(|text| text == "user\n")
         });
     }
     assert_eq!(cluster.wait(python_job), 0);
-    cluster.yard(&["checkpoint", &shell_job.to_string()]).ok();
+    cluster.yard(&["checkpoint", &shell_job.to_string()]).run_ok();
     assert_eq!(cluster.wait(shell_job), 0);
-    assert_eq!(cluster.yard(&["logs", &shell_job.to_string()]).ok().out, "worker\nafter\n");
+    assert_eq!(cluster.yard(&["logs", &shell_job.to_string()]).run_ok().stdout, "worker\nafter\n");
     // A request fails for a finished job, and for a job without a `checkpoint` field.
     cluster.yard(&["checkpoint", &shell_job.to_string()]).exits(1);
     let job_without_checkpoints = cluster.submit(&[
@@ -73,6 +73,9 @@ fn a_checkpoint_is_asked_of_main_processes_and_of_whoever_looks_for_the_file() {
     await_pids(&shared_dir.join("n"), 1);
     let result = cluster.yard(&["checkpoint", &job_without_checkpoints.to_string()]).exits(1);
     assert!(
-        result.says(&["checkpoint: { dir: /path }"]).err.contains("cannot request a checkpoint on")
+        result
+            .assert_stderr_has(&["checkpoint: { dir: /path }"])
+            .stderr
+            .contains("cannot request a checkpoint on")
     );
 }

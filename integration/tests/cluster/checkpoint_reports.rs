@@ -1,7 +1,7 @@
 //! Jobs that report their checkpoints: planned stops wait for a report, and the next attempt
 //! resumes from the reported checkpoint.
 
-use crate::documents::{blocks, root};
+use crate::documents::{repository_root, yaml_blocks};
 use crate::world::process::{Process, await_pids};
 use crate::world::{COORDINATOR, Cluster, await_some, await_true};
 use serde_json::Value;
@@ -10,7 +10,7 @@ use std::path::PathBuf;
 
 /// The directory for the jobs' checkpoints, and for the files that they exchange with the test.
 /// Scripts get it as `$AT`.
-fn place(cluster: &Cluster) -> PathBuf {
+fn create_shared_dir(cluster: &Cluster) -> PathBuf {
     let shared_dir = cluster.home.path("at");
     fs::create_dir_all(&shared_dir).expect("the disk has free space");
     shared_dir
@@ -18,8 +18,8 @@ fn place(cluster: &Cluster) -> PathBuf {
 
 /// Submits the job file `job_file`, with each of `overrides` as a `--set` flag.
 fn submit(cluster: &Cluster, job_file: &str, overrides: &[&str]) -> u64 {
-    let shared_dir = place(cluster);
-    fs::write(cluster.home.work().join("job.yaml"), job_file).expect("the disk has free space");
+    let shared_dir = create_shared_dir(cluster);
+    fs::write(cluster.home.work_dir().join("job.yaml"), job_file).expect("the disk has free space");
     let checkpoint_dir_field = format!("checkpoint.dir={}", shared_dir.display());
     let shared_dir_env = format!("AT={}", shared_dir.display());
     let set_flags = overrides.iter().flat_map(|field| ["--set", field]);
@@ -30,52 +30,55 @@ fn submit(cluster: &Cluster, job_file: &str, overrides: &[&str]) -> u64 {
 }
 
 /// A job file that runs this shell script, with `checkpoint.mode: published`.
-fn script(lines: &str) -> String {
+fn published_job_file(lines: &str) -> String {
     let lines: String = lines.lines().map(|line| format!("  {}\n", line.trim())).collect();
     format!("checkpoint: {{ dir: /c, mode: published }}\ncommand: |\n{lines}")
 }
 
 /// The manual's two example jobs that count steps: one in the shell, and one in Python.
-fn examples() -> [String; 2] {
-    let page = fs::read_to_string(root().join("docs/checkpoints.md")).expect("the page exists");
-    let mut job_files =
-        blocks(&page).into_iter().map(|(_, block)| block).filter(|block| block.contains("--step"));
+fn example_job_files() -> [String; 2] {
+    let page =
+        fs::read_to_string(repository_root().join("docs/checkpoints.md")).expect("the page exists");
+    let mut job_files = yaml_blocks(&page)
+        .into_iter()
+        .map(|(_, block)| block)
+        .filter(|block| block.contains("--step"));
     [(); 2].map(|()| job_files.next().expect("the page has two examples"))
 }
 
 /// The steps that an attempt has logged.
-fn steps(cluster: &Cluster, job: u64, attempt: u32) -> Vec<u64> {
+fn logged_steps(cluster: &Cluster, job: u64, attempt: u32) -> Vec<u64> {
     let result = cluster.yard(&["logs", &job.to_string(), "--attempt", &attempt.to_string()]).run();
-    result.out.lines().filter_map(|line| line.strip_prefix("step ")?.parse().ok()).collect()
+    result.stdout.lines().filter_map(|line| line.strip_prefix("step ")?.parse().ok()).collect()
 }
 
 /// Waits until an attempt has logged at least three steps, and returns its steps.
 fn await_steps(cluster: &Cluster, job: u64, attempt: u32) -> Vec<u64> {
     await_some("the attempt logs steps", || {
-        Some(steps(cluster, job, attempt)).filter(|logged| logged.len() > 2)
+        Some(logged_steps(cluster, job, attempt)).filter(|logged| logged.len() > 2)
     })
 }
 
 /// Asserts that the second attempt continues exactly after the first attempt's last step.
-fn assert_nothing_lost(cluster: &Cluster, job: u64) {
+fn assert_no_step_lost(cluster: &Cluster, job: u64) {
     let second_steps = await_steps(cluster, job, 2);
-    let first_steps = steps(cluster, job, 1);
+    let first_steps = logged_steps(cluster, job, 1);
     assert!(!first_steps.is_empty());
     let all_steps = [first_steps, second_steps].concat();
     assert_eq!(all_steps, (1..=all_steps.len() as u64).collect::<Vec<_>>(), "job {job}");
 }
 
 fn drain(cluster: &Cluster, node: &str) {
-    cluster.yard(&["node", "drain", node, "--deadline", "0s"]).ok();
+    cluster.yard(&["node", "drain", node, "--deadline", "0s"]).run_ok();
 }
 
 /// Waits until a file ends with a newline, and returns its contents.
-fn await_text(path: &std::path::Path) -> String {
+fn await_complete_file(path: &std::path::Path) -> String {
     let read_if_complete = || fs::read_to_string(path).ok().filter(|text| text.ends_with('\n'));
     await_some(&path.display().to_string(), read_if_complete)
 }
 
-fn why(cluster: &Cluster, job: u64) -> Value {
+fn why_json(cluster: &Cluster, job: u64) -> Value {
     cluster.json(&["why", &job.to_string()])
 }
 
@@ -88,11 +91,13 @@ fn jobs_that_are_drained_or_reach_their_limit_lose_no_step() {
         "retry.on.timed_out=1",
         "retry.backoff=0s..0s",
     ];
-    let limited_jobs = examples().map(|job_file| submit(&cluster, &job_file, &time_limit_fields));
+    let limited_jobs =
+        example_job_files().map(|job_file| submit(&cluster, &job_file, &time_limit_fields));
     // A drain must not need any retry budget.
-    let drained_jobs = examples().map(|job_file| submit(&cluster, &job_file, &["retry.infra=0"]));
+    let drained_jobs =
+        example_job_files().map(|job_file| submit(&cluster, &job_file, &["retry.infra=0"]));
     for job in limited_jobs {
-        assert_nothing_lost(&cluster, job);
+        assert_no_step_lost(&cluster, job);
         cluster.yard(&["cancel", &job.to_string()]).run();
     }
     drained_jobs.iter().for_each(|job| drop(await_steps(&cluster, *job, 1)));
@@ -100,24 +105,24 @@ fn jobs_that_are_drained_or_reach_their_limit_lose_no_step() {
     for job in drained_jobs {
         await_true("the job is requeued", || cluster.job(job)["state"] == "Queued");
         let job_json = cluster.job(job);
-        let last_step = steps(&cluster, job, 1).pop().expect("the attempt logged steps");
+        let last_step = logged_steps(&cluster, job, 1).pop().expect("the attempt logged steps");
         assert_eq!(job_json["checkpoint"]["step"], last_step, "{job_json}");
-        let printed = cluster.yard(&["why", &job.to_string()]).ok().out;
+        let printed = cluster.yard(&["why", &job.to_string()]).run_ok().stdout;
         assert!(
             printed.contains("Drained")
                 && printed.contains(&format!("checkpoint: step {last_step}, ")),
             "{printed}"
         );
-        let printed = cluster.yard(&["show", &job.to_string()]).ok().out;
+        let printed = cluster.yard(&["show", &job.to_string()]).run_ok().stdout;
         assert!(printed.contains(&format!("/at/{job}/attempt-1/step-{last_step}")), "{printed}");
     }
-    cluster.yard(&["node", "undrain", "n1"]).ok();
-    drained_jobs.iter().for_each(|job| assert_nothing_lost(&cluster, *job));
+    cluster.yard(&["node", "undrain", "n1"]).run_ok();
+    drained_jobs.iter().for_each(|job| assert_no_step_lost(&cluster, *job));
 }
 
 /// Rank 0 takes longer to save than the notice period, and reports progress meanwhile. On
 /// `SIGTERM`, each rank records the contents of the checkpoint directory and exits.
-const SLOW_GANG: &str = r#"
+const SLOW_SAVE_SCRIPT: &str = r#"
     if [ $YARD_ATTEMPT = 2 ]; then echo $YARD_RESUME_STEP $(cat $YARD_RESUME_FROM); exit; fi
     trap 'ls $YARD_CHECKPOINT_DIR > $AT/found$YARD_RANK; exit 0' TERM
     echo $$ >> $AT/ranks
@@ -132,45 +137,57 @@ const SLOW_GANG: &str = r#"
     while :; do sleep 0.02; done"#;
 
 #[test]
-fn a_gang_gets_its_signal_when_one_rank_has_reported_however_long_that_takes() {
+fn gang_is_terminated_only_after_a_slow_checkpoint_is_reported() {
     let cluster = Cluster::start(2);
-    let job = submit(&cluster, &script(SLOW_GANG), &["nodes=2", "checkpoint.notice=3s"]);
-    let shared_dir = place(&cluster);
+    let job = submit(
+        &cluster,
+        &published_job_file(SLOW_SAVE_SCRIPT),
+        &["nodes=2", "checkpoint.notice=3s"],
+    );
+    let shared_dir = create_shared_dir(&cluster);
     await_pids(&shared_dir.join("ranks"), 2);
     await_true("the attempt and both assignments are running", || {
-        let attempts = cluster.yard(&["show", &job.to_string(), "--attempts", "-o", "json"]).ok();
-        attempts.out.matches("\"Running\"").count() >= 3
+        let attempts =
+            cluster.yard(&["show", &job.to_string(), "--attempts", "-o", "json"]).run_ok();
+        attempts.stdout.matches("\"Running\"").count() >= 3
     });
     drain(&cluster, "n2");
-    assert_eq!(["asked0", "asked1"].map(|name| await_text(&shared_dir.join(name))), ["drain\n"; 2]);
-    let printed = cluster.yard(&["why", &job.to_string()]).ok().out;
+    assert_eq!(
+        ["asked0", "asked1"].map(|name| await_complete_file(&shared_dir.join(name))),
+        ["drain\n"; 2]
+    );
+    let printed = cluster.yard(&["why", &job.to_string()]).run_ok().stdout;
     assert!(printed.contains("Drained: a checkpoint is awaited for"), "{printed}");
     fs::write(shared_dir.join("go"), "").expect("the disk has free space");
-    assert_eq!(["found0", "found1"].map(|name| await_text(&shared_dir.join(name))), ["whole\n"; 2]);
-    cluster.yard(&["node", "undrain", "n2"]).ok();
+    assert_eq!(
+        ["found0", "found1"].map(|name| await_complete_file(&shared_dir.join(name))),
+        ["whole\n"; 2]
+    );
+    cluster.yard(&["node", "undrain", "n2"]).run_ok();
     assert_eq!(cluster.wait(job), 0);
-    let logs = cluster.yard(&["logs", &job.to_string()]).ok().out;
+    let logs = cluster.yard(&["logs", &job.to_string()]).run_ok().stdout;
     assert_eq!(logs.matches("7 weights").count(), 2, "{logs}");
 }
 
 #[test]
-fn an_exit_on_request_is_no_success_and_a_cancel_waits_for_nothing() {
+fn exit_on_request_requeues_the_job_and_cancel_waits_for_no_checkpoint() {
     let cluster = Cluster::start(1);
-    let exits_on_request = script("until [ -e $YARD_CHECKPOINT_REQUEST ]; do sleep 0.1; done");
-    let [exiting_job, sleeping_job] = [exits_on_request, script("sleep 1000")]
+    let exits_on_request =
+        published_job_file("until [ -e $YARD_CHECKPOINT_REQUEST ]; do sleep 0.1; done");
+    let [exiting_job, sleeping_job] = [exits_on_request, published_job_file("sleep 1000")]
         .map(|job_file| submit(&cluster, &job_file, &["checkpoint.notice=1h"]));
     for job in [exiting_job, sleeping_job] {
         await_true("the job runs", || cluster.job(job)["state"] == "Running");
     }
     drain(&cluster, "n1");
     await_true("the job is requeued", || cluster.job(exiting_job)["state"] == "Queued");
-    assert!(why(&cluster, sleeping_job)["progress"]["checkpoint_until_cluster_ms"].is_u64());
-    cluster.yard(&["cancel", &sleeping_job.to_string()]).ok();
+    assert!(why_json(&cluster, sleeping_job)["progress"]["checkpoint_until_cluster_ms"].is_u64());
+    cluster.yard(&["cancel", &sleeping_job.to_string()]).run_ok();
     await_true("the job is cancelled", || cluster.job(sleeping_job)["state"] == "Cancelled");
 }
 
 /// Reports many checkpoints while the agent and the coordinator are down, and then fails.
-const UNHEARD: &str = r#"
+const OFFLINE_REPORTS_SCRIPT: &str = r#"
     if [ $YARD_ATTEMPT = 2 ]; then echo $YARD_RESUME_STEP $YARD_RESUME_FROM; exit; fi
     echo $$ >> $AT/ranks
     until [ -e $AT/go ]; do sleep 0.1; done
@@ -182,25 +199,29 @@ const UNHEARD: &str = r#"
 #[test]
 fn reports_outlive_agent_and_coordinator() {
     let cluster = Cluster::start(1);
-    let job = submit(&cluster, &script(UNHEARD), &["retry.user=1", "retry.backoff=0s..0s"]);
-    let shared_dir = place(&cluster);
+    let job = submit(
+        &cluster,
+        &published_job_file(OFFLINE_REPORTS_SCRIPT),
+        &["retry.user=1", "retry.backoff=0s..0s"],
+    );
+    let shared_dir = create_shared_dir(&cluster);
     let rank =
         Process::find(await_pids(&shared_dir.join("ranks"), 1)[0]).expect("the rank is running");
     [COORDINATOR, "n1"].iter().for_each(|daemon| cluster.kill(daemon));
     fs::write(shared_dir.join("go"), "").expect("the disk has free space");
-    rank.await_end();
+    rank.await_exit();
     assert_eq!(
-        await_text(&shared_dir.join("waited")),
+        await_complete_file(&shared_dir.join("waited")),
         "124\n",
         "nothing is published without a cluster"
     );
-    cluster.start_again();
+    cluster.restart_stopped();
     assert_eq!(cluster.wait(job), 0);
-    assert_eq!(cluster.yard(&["logs", &job.to_string()]).ok().out, "21 s3://b/21\n");
+    assert_eq!(cluster.yard(&["logs", &job.to_string()]).run_ok().stdout, "21 s3://b/21\n");
 }
 
 /// Each task saves its index on a periodic request, makes three invalid reports, and fails once.
-const TASKS: &str = r#"
+const ARRAY_TASK_SCRIPT: &str = r#"
     if [ $YARD_ATTEMPT = 2 ]; then echo $(cat $YARD_RESUME_FROM) $YARD_RESUME_STEP; exit; fi
     until [ -e $YARD_CHECKPOINT_REQUEST ]; do sleep 0.1; done
     echo $(cat $YARD_CHECKPOINT_REQUEST) $YARD_TASK_INDEX > $YARD_CHECKPOINT_DIR/a
@@ -211,19 +232,22 @@ const TASKS: &str = r#"
     exit 1"#;
 
 #[test]
-fn each_task_of_an_array_resumes_from_its_own_and_mistakes_are_told() {
+fn each_task_resumes_from_its_own_checkpoint_and_invalid_reports_are_rejected() {
     let cluster = Cluster::start(1);
     let fields = ["array=3,8", "checkpoint.every=1s", "retry.user=1", "retry.backoff=0s..0s"];
-    let job = submit(&cluster, &script(TASKS), &fields);
+    let job = submit(&cluster, &published_job_file(ARRAY_TASK_SCRIPT), &fields);
     assert_eq!(cluster.wait(job), 0);
     for index in [3, 8] {
         let task = format!("{job}[{index}]");
-        assert_eq!(cluster.yard(&["logs", &task]).ok().out, format!("every {index} 1{index}\n"));
+        assert_eq!(
+            cluster.yard(&["logs", &task]).run_ok().stdout,
+            format!("every {index} 1{index}\n")
+        );
         let uri = cluster.json(&["why", &task])["checkpoint"]["uri"].to_string();
         assert!(uri.contains(&format!("/at/{job}/task-{index}/attempt-1/a")), "{uri}");
-        let first_attempt_logs = cluster.yard(&["logs", &task, "--attempt", "1"]).ok();
-        assert_eq!(first_attempt_logs.out, "1\n1\n66\n");
-        first_attempt_logs.says(&[
+        let first_attempt_logs = cluster.yard(&["logs", &task, "--attempt", "1"]).run_ok();
+        assert_eq!(first_attempt_logs.stdout, "1\n1\n66\n");
+        first_attempt_logs.assert_stderr_has(&[
             "--step 1 is below",
             "not in the directory of this attempt",
             "does not exist",
@@ -232,18 +256,21 @@ fn each_task_of_an_array_resumes_from_its_own_and_mistakes_are_told() {
     let unusable_dir_args =
         ["--set", "checkpoint={dir: /proc/none, mode: published}", "--", "true"];
     let result = cluster.yard(&[&["run"][..], &unusable_dir_args].concat()).exits(125);
-    result.says(&["checkpoint.dir must be", "PrepareFailed(Setup)"]);
-    cluster.yard(&["report", "--progress"]).exits(64).says(&["checkpoint: { dir: /path }"]);
+    result.assert_stderr_has(&["checkpoint.dir must be", "PrepareFailed(Setup)"]);
+    cluster
+        .yard(&["report", "--progress"])
+        .exits(64)
+        .assert_stderr_has(&["checkpoint: { dir: /path }"]);
     let warns_of_shared_dir = |mode: &str| {
         let args = ["submit", "--hold", "--set", "checkpoint.dir=/c", "--set", mode, "--", "true"];
-        cluster.yard(&args).ok().err.contains("all attempts write to /c")
+        cluster.yard(&args).run_ok().stderr.contains("all attempts write to /c")
     };
     assert!(warns_of_shared_dir("checkpoint.mode=simple"));
     assert!(!warns_of_shared_dir("checkpoint.mode=published"));
 }
 
 /// The first attempt publishes one checkpoint, and reports another once the file `go` exists.
-const ZOMBIE: &str = r#"
+const STALE_ATTEMPT_SCRIPT: &str = r#"
     if [ $YARD_ATTEMPT = 2 ]; then echo $(cat $YARD_RESUME_FROM) > $AT/resumed; sleep 1000; fi
     echo good > $YARD_CHECKPOINT_DIR/a; yard report --checkpoint a --step 1 --wait
     echo $YARD_NODE_NAME > $AT/node; echo $$ >> $AT/ranks
@@ -253,25 +280,25 @@ const ZOMBIE: &str = r#"
     sleep 1000"#;
 
 #[test]
-fn an_attempt_that_lives_on_beside_the_next_publishes_nothing() {
+fn replaced_attempt_cannot_publish_a_checkpoint() {
     let cluster = Cluster::start_with_short_lease(3);
-    let job = submit(&cluster, &script(ZOMBIE), &[]);
-    let shared_dir = place(&cluster);
+    let job = submit(&cluster, &published_job_file(STALE_ATTEMPT_SCRIPT), &[]);
+    let shared_dir = create_shared_dir(&cluster);
     let old_rank =
         Process::find(await_pids(&shared_dir.join("ranks"), 1)[0]).expect("the rank is running");
-    let node = await_text(&shared_dir.join("node")).trim().to_string();
-    let agent = cluster.part(&node);
+    let node = await_complete_file(&shared_dir.join("node")).trim().to_string();
+    let agent = cluster.daemon(&node);
     // For the coordinator, a frozen agent is the same as a partitioned node.
     agent.freeze();
-    assert_eq!(await_text(&shared_dir.join("resumed")), "good\n");
+    assert_eq!(await_complete_file(&shared_dir.join("resumed")), "good\n");
     fs::write(shared_dir.join("go"), "").expect("the disk has free space");
     assert_eq!(
-        await_text(&shared_dir.join("taken")),
+        await_complete_file(&shared_dir.join("taken")),
         "0\n",
         "the shim cannot know that it was replaced"
     );
     agent.thaw();
-    old_rank.await_end();
+    old_rank.await_exit();
     // Once a new job has finished on that node, all of the node's earlier reports have arrived.
     let placement = format!("place.only_nodes=[{node}]");
     assert_eq!(cluster.wait(cluster.submit(&["--set", &placement, "--", "true"])), 0);
@@ -290,17 +317,17 @@ fn a_report_outlives_its_shim() {
     let shell_script = "if [ $YARD_ATTEMPT = 2 ]; then echo $YARD_RESUME_STEP; exit; fi
         echo $$ >> $AT/ranks; until [ -e $AT/go ]; do sleep 0.1; done
         yard report --checkpoint s3://b/5 --step 5; echo $? > $AT/taken; sleep 1000";
-    let job = submit(&cluster, &script(shell_script), &["retry.backoff=0s..0s"]);
-    let shared_dir = place(&cluster);
+    let job = submit(&cluster, &published_job_file(shell_script), &["retry.backoff=0s..0s"]);
+    let shared_dir = create_shared_dir(&cluster);
     let shim = Process::find(await_pids(&shared_dir.join("ranks"), 1)[0])
         .expect("the rank is running")
         .shim();
     cluster.kill("n1");
     fs::write(shared_dir.join("go"), "").expect("the disk has free space");
-    assert_eq!(await_text(&shared_dir.join("taken")), "0\n");
+    assert_eq!(await_complete_file(&shared_dir.join("taken")), "0\n");
     shim.kill();
-    shim.await_end();
-    cluster.start_again();
+    shim.await_exit();
+    cluster.restart_stopped();
     assert_eq!(cluster.wait(job), 0);
-    assert_eq!(cluster.yard(&["logs", &job.to_string()]).ok().out, "5\n");
+    assert_eq!(cluster.yard(&["logs", &job.to_string()]).run_ok().stdout, "5\n");
 }

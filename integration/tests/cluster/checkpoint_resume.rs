@@ -6,7 +6,7 @@ use std::fs;
 use std::path::Path;
 
 /// The file of a job that is retried once after it fails.
-fn job(dir: &Path, checkpoint_fields: &str, extra_fields: &str, script: &str) -> String {
+fn job_file(dir: &Path, checkpoint_fields: &str, extra_fields: &str, script: &str) -> String {
     let lines: String = script.lines().map(|line| format!("  {}\n", line.trim())).collect();
     format!(
         "resources: {{cpus: 0.1, memory: 64MiB}}\nretry: {{user: 1, backoff: 0s..0s}}\n\
@@ -16,13 +16,13 @@ fn job(dir: &Path, checkpoint_fields: &str, extra_fields: &str, script: &str) ->
 }
 
 fn submit(cluster: &Cluster, file: &str) -> u64 {
-    fs::write(cluster.home.work().join("job.yaml"), file).expect("the disk has free space");
+    fs::write(cluster.home.work_dir().join("job.yaml"), file).expect("the disk has free space");
     cluster.submit(&["job.yaml"])
 }
 
 /// The stdout of `yard SUBCOMMAND JOB`.
-fn output(cluster: &Cluster, subcommand: &str, job: u64) -> String {
-    cluster.yard(&[subcommand, &job.to_string()]).ok().out
+fn yard_stdout(cluster: &Cluster, subcommand: &str, job: u64) -> String {
+    cluster.yard(&[subcommand, &job.to_string()]).run_ok().stdout
 }
 
 #[test]
@@ -38,22 +38,22 @@ fn a_program_that_reports_nothing_resumes_from_its_last_complete_checkpoint() {
         echo '{"half' > s-3/done.json
         exec sleep 1000"#;
     let fields = "format: s-*/done.json, resume_flag: --from";
-    let id = submit(&cluster, &job(&dir, fields, "nodes: 2", script));
+    let id = submit(&cluster, &job_file(&dir, fields, "nodes: 2", script));
     await_true("the node reports the checkpoint", || cluster.job(id)["checkpoint"]["step"] == 2);
-    assert!(output(&cluster, "logs", id).contains("0  previous=0"), "no flag without a path");
+    assert!(yard_stdout(&cluster, "logs", id).contains("0  previous=0"), "no flag without a path");
     // A suspend must not wait for the default notice period, which exceeds the test's timeout.
-    cluster.yard(&["suspend", &id.to_string()]).ok();
+    cluster.yard(&["suspend", &id.to_string()]).run_ok();
     await_true("the job has stopped", || {
         cluster.json(&["why", &id.to_string()])["progress"].is_null()
     });
-    cluster.yard(&["resume", &id.to_string()]).ok();
+    cluster.yard(&["resume", &id.to_string()]).run_ok();
     assert_eq!(cluster.wait(id), 0);
-    let logs = cluster.yard(&["logs", &id.to_string()]).ok();
+    let logs = cluster.yard(&["logs", &id.to_string()]).run_ok();
     let line = format!("2 --from {}/s-2 previous=1 s-1 s-2\n", dir.display());
-    assert_eq!(logs.out.matches(&line).count(), 2, "{logs}");
+    assert_eq!(logs.stdout.matches(&line).count(), 2, "{logs}");
     let note = "s-3 is incomplete (done.json is truncated), and was moved to";
-    logs.says(&[note]);
-    assert!(output(&cluster, "why", id).contains(note));
+    logs.assert_stderr_has(&[note]);
+    assert!(yard_stdout(&cluster, "why", id).contains(note));
     assert!(dir.join(".set-aside/s-3.1/done.json").exists());
 }
 
@@ -62,7 +62,7 @@ fn a_retry_gets_the_previous_checkpoint_or_the_reason_why_it_has_none() {
     let cluster = Cluster::start(1);
     let dir = cluster.home.path("ck");
     let submit_published =
-        |script: &str| submit(&cluster, &job(&dir, "mode: published", "", script));
+        |script: &str| submit(&cluster, &job_file(&dir, "mode: published", "", script));
     let corrupt_job = submit_published(
         "if [ $YARD_ATTEMPT = 2 ]; then exec cat $YARD_RESUME_FROM $YARD_RESUME_PREVIOUS; fi
         cd $YARD_CHECKPOINT_DIR
@@ -71,8 +71,8 @@ fn a_retry_gets_the_previous_checkpoint_or_the_reason_why_it_has_none() {
     );
     let unreported_job = submit_published("touch $YARD_CHECKPOINT_DIR/s1\n[ $YARD_ATTEMPT = 2 ]");
     assert_eq!([corrupt_job, unreported_job].map(|id| cluster.wait(id)), [0, 0]);
-    assert_eq!(output(&cluster, "logs", corrupt_job), "bad\ngood\n");
-    let why = output(&cluster, "why", unreported_job);
+    assert_eq!(yard_stdout(&cluster, "logs", corrupt_job), "bad\ngood\n");
+    let why = yard_stdout(&cluster, "why", unreported_job);
     assert!(why.contains("attempt 2 starts from the beginning: attempt 1 wrote files"), "{why}");
 }
 
@@ -85,7 +85,7 @@ fn tasks_of_a_sweep_share_a_directory_only_on_request() {
         ("shared", "per_task: false", ["lr1", "lr2"]),
     ] {
         let dir = cluster.home.path(name);
-        let id = submit(&cluster, &job(&dir, fields, "sweep: {lr: [1, 2]}", script));
+        let id = submit(&cluster, &job_file(&dir, fields, "sweep: {lr: [1, 2]}", script));
         assert_eq!(cluster.wait(id), 0);
         assert!(files.iter().all(|file| dir.join(file).exists()), "{name}");
     }
@@ -97,23 +97,27 @@ fn a_directory_that_nodes_do_not_share_is_detected_at_the_first_start_as_root() 
     // Each host has its own `/dev/shm`.
     let dir = Path::new("/dev/shm/ck");
     let problem = "/dev/shm/ck is not shared: node n";
-    let refused = hosts.run(&job(dir, "format: huggingface", "nodes: 2", "sleep 1000"));
-    refused.exits(125).says(&[problem, "PrepareFailed(Setup)"]);
-    hosts.run(&job(dir, "mode: published", "nodes: 2", "true")).ok().says(&[problem]);
+    let refused =
+        hosts.run_command(&job_file(dir, "format: huggingface", "nodes: 2", "sleep 1000"));
+    refused.exits(125).assert_stderr_has(&[problem, "PrepareFailed(Setup)"]);
+    hosts
+        .run_command(&job_file(dir, "mode: published", "nodes: 2", "true"))
+        .run_ok()
+        .assert_stderr_has(&[problem]);
 
     let script = "cd $YARD_CHECKPOINT_DIR; echo $YARD_NODE_NAME > $YARD_NODE_NAME
         yard report --checkpoint $YARD_NODE_NAME --step 1; sleep 1000";
-    let file = job(dir, "mode: published", "", script);
-    fs::write(hosts.home.work().join("job.yaml"), file).expect("the disk has free space");
-    let id = hosts.yard(&["submit", "job.yaml"]).ok().out.trim().to_string();
-    let job_json = |hosts: &Hosts| hosts.yard(&["show", &id, "-o", "json"]).ok().json();
+    let file = job_file(dir, "mode: published", "", script);
+    fs::write(hosts.home.work_dir().join("job.yaml"), file).expect("the disk has free space");
+    let id = hosts.yard(&["submit", "job.yaml"]).run_ok().stdout.trim().to_string();
+    let job_json = |hosts: &Hosts| hosts.yard(&["show", &id, "-o", "json"]).run_ok().json();
     await_true("the job has reported a checkpoint", || job_json(&hosts)["checkpoint"]["step"] == 1);
     let is_on_n1 =
         job_json(&hosts)["checkpoint"]["uri"].as_str().is_some_and(|uri| uri.ends_with("n1"));
     let (saving_host, other_host) = if is_on_n1 { (1, 2) } else { (2, 1) };
     hosts.switch_off(saving_host);
     await_true("the job has failed", || job_json(&hosts)["state"] == "Failed");
-    let why = hosts.yard(&["why", &id]).ok().out;
+    let why = hosts.yard(&["why", &id]).run_ok().stdout;
     let problem = format!("saved on node n{saving_host}), does not exist on node n{other_host}");
     assert!(why.contains(&problem), "{why}");
 }

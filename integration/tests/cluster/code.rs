@@ -1,13 +1,13 @@
 //! Code that is uploaded with a job, and outputs that are downloaded from it.
 
-use crate::members::{Trio, part};
-use crate::world::{Cluster, SMALL, await_true};
+use crate::members::{ReplicatedCluster, coordinator_process_name};
+use crate::world::{Cluster, SMALL_JOB, await_true};
 use std::fs;
 
 /// Writes files into the directory that jobs are submitted from.
-fn write(cluster: &Cluster, files: &[(&str, &str)]) {
+fn write_files(cluster: &Cluster, files: &[(&str, &str)]) {
     for (name, text) in files {
-        let path = cluster.home.work().join(name);
+        let path = cluster.home.work_dir().join(name);
         fs::create_dir_all(path.parent().expect("the path has a parent"))
             .expect("the disk has free space");
         fs::write(path, text).expect("the disk has free space");
@@ -15,8 +15,8 @@ fn write(cluster: &Cluster, files: &[(&str, &str)]) {
 }
 
 /// Runs a small job, and returns its stdout.
-fn run(cluster: &Cluster, args: &[&str]) -> String {
-    cluster.yard(&[&["run"][..], &SMALL, args].concat()).ok().out
+fn run_job(cluster: &Cluster, args: &[&str]) -> String {
+    cluster.yard(&[&["run"][..], &SMALL_JOB, args].concat()).run_ok().stdout
 }
 
 #[test]
@@ -29,74 +29,76 @@ fn a_job_runs_the_files_as_they_were_when_it_was_submitted() {
         (".gitignore", "data\n"),
         ("data/x", ""),
     ];
-    write(&cluster, &files);
+    write_files(&cluster, &files);
     let original_logs = "one .gitignore __pycache__ lib.py\n";
-    assert_eq!(run(&cluster, &["train.py", "--code", "."]), original_logs);
+    assert_eq!(run_job(&cluster, &["train.py", "--code", "."]), original_logs);
 
     let held_job = cluster.submit(&["train.py", "--code", ".", "--hold"]);
-    write(&cluster, &[("lib.py", "word = 'two'")]);
-    cluster.yard(&["release", &held_job.to_string()]).ok();
+    write_files(&cluster, &[("lib.py", "word = 'two'")]);
+    cluster.yard(&["release", &held_job.to_string()]).run_ok();
     assert_eq!(cluster.wait(held_job), 0);
-    let logs_of = |job: &str| cluster.yard(&["logs", job]).ok().out;
+    let logs_of = |job: &str| cluster.yard(&["logs", job]).run_ok().stdout;
     assert_eq!(logs_of(&held_job.to_string()), original_logs);
-    assert!(run(&cluster, &["train.py", "--code", "."]).starts_with("two "));
+    assert!(run_job(&cluster, &["train.py", "--code", "."]).starts_with("two "));
 
     // A retry uses the uploaded code, even from a directory without these files.
-    let retried = cluster.yard(&["retry", &held_job.to_string()]).within(&["env", "-C", "/"]).ok();
-    let retry_job = retried.out.trim();
+    let retried =
+        cluster.yard(&["retry", &held_job.to_string()]).wrapped_in(&["env", "-C", "/"]).run_ok();
+    let retry_job = retried.stdout.trim();
     assert_eq!(cluster.wait(retry_job.parse().expect("an id")), 0);
     assert_eq!(logs_of(retry_job), original_logs);
 
     // A script in a subdirectory imports its sibling. In a job file, `code` is relative to that
     // file.
-    write(&cluster, &[("src/a.py", "import b"), ("src/b.py", "print('b')")]);
-    assert_eq!(run(&cluster, &["src/a.py", "--code", "."]), "b\n");
+    write_files(&cluster, &[("src/a.py", "import b"), ("src/b.py", "print('b')")]);
+    assert_eq!(run_job(&cluster, &["src/a.py", "--code", "."]), "b\n");
     let job_file = "command: ls\ncode: ../src\nresources: {cpus: 0.1, memory: 32MiB}\n";
-    write(&cluster, &[("jobs/job.yaml", job_file)]);
-    assert_eq!(cluster.yard(&["run", "jobs/job.yaml"]).ok().out, "a.py\nb.py\n");
+    write_files(&cluster, &[("jobs/job.yaml", job_file)]);
+    assert_eq!(cluster.yard(&["run", "jobs/job.yaml"]).run_ok().stdout, "a.py\nb.py\n");
 }
 
 #[test]
-fn files_outlive_the_coordinator_that_took_them() {
+fn code_outlives_the_coordinator_that_received_it() {
     let cluster = Cluster::start_with_short_lease(1);
     let submit_held = |cluster: &Cluster, text: &str| {
-        write(cluster, &[("a", text)]);
+        write_files(cluster, &[("a", text)]);
         cluster.submit(&["--code", ".", "--hold", "--", "cat", "a"])
     };
     let release_and_check = |cluster: &Cluster, job: u64, text: &str| {
-        cluster.yard(&["release", &job.to_string()]).ok();
+        cluster.yard(&["release", &job.to_string()]).run_ok();
         assert_eq!(cluster.wait(job), 0);
-        assert_eq!(cluster.yard(&["logs", &job.to_string()]).ok().out, text);
+        assert_eq!(cluster.yard(&["logs", &job.to_string()]).run_ok().stdout, text);
     };
     // Coordinators that join copy the code before they become voters.
     let first_job = submit_held(&cluster, "1");
-    let replicated = Trio::around(cluster, "");
+    let replicated = ReplicatedCluster::from_cluster(cluster, "");
     let cluster = &replicated.cluster;
-    cluster.kill(&part(1));
-    replicated.leader();
+    cluster.kill(&coordinator_process_name(1));
+    replicated.await_leader();
     release_and_check(cluster, first_job, "1");
     // An upload succeeds even if one of three coordinators is down.
     let second_job = submit_held(cluster, "2");
-    cluster.start_again();
-    cluster.kill(&part(replicated.leader()));
-    replicated.leader();
+    cluster.restart_stopped();
+    cluster.kill(&coordinator_process_name(replicated.await_leader()));
+    replicated.await_leader();
     release_and_check(cluster, second_job, "2");
 }
 
 #[test]
-fn what_a_job_leaves_comes_home_also_without_its_node() {
+fn outputs_can_be_downloaded_even_without_their_node() {
     let cluster = Cluster::start_with_short_lease(1);
     let job_file = "outputs: [model]\nresources: {cpus: 0.1, memory: 32MiB}\n\
                command: cd $YARD_OUTPUT_MODEL && mkdir a && echo weights > a/w && echo $PWD\n";
-    write(&cluster, &[("job.yaml", job_file)]);
-    cluster.yard(&["run", "job.yaml", "--fetch=home"]).ok();
-    let read = |path: &str| fs::read_to_string(cluster.home.work().join(path)).unwrap_or_default();
+    write_files(&cluster, &[("job.yaml", job_file)]);
+    cluster.yard(&["run", "job.yaml", "--fetch=home"]).run_ok();
+    let read =
+        |path: &str| fs::read_to_string(cluster.home.work_dir().join(path)).unwrap_or_default();
     assert_eq!(read("home/model/a/w"), "weights\n");
     // Downloads try the node, and fail, until it is marked `Lost`.
     cluster.kill("n1");
     let download_args = ["files", "get", "last", "model", "again"];
     await_true("the coordinator's copy is downloaded", || {
-        cluster.yard(&download_args).run().code == 0
+        cluster.yard(&download_args).run().exit_code == 0
     });
     assert_eq!(read("again/a/w"), "weights\n");
 }
@@ -104,49 +106,53 @@ fn what_a_job_leaves_comes_home_also_without_its_node() {
 #[test]
 fn excluded_files_are_listed_and_explain_a_failure() {
     let cluster = Cluster::start(1);
-    write(&cluster, &[(".gitignore", "data/\n"), ("data/a.csv", "1"), ("t.py", "")]);
+    write_files(&cluster, &[(".gitignore", "data/\n"), ("data/a.csv", "1"), ("t.py", "")]);
     let dry_run_args = ["submit", "--dry-run", "--code", ".", "--", "true"];
-    let listing = cluster.yard(&dry_run_args).ok().out;
+    let listing = cluster.yard(&dry_run_args).run_ok().stdout;
     assert!(
         listing.ends_with("#   t.py (0B)\n# left out:\n#   data/ (.gitignore:1)\n"),
         "{listing}"
     );
 
-    let args = [&["run"][..], &SMALL, &["--code", ".", "--", "cat", "data/a.csv"]].concat();
+    let args = [&["run"][..], &SMALL_JOB, &["--code", ".", "--", "cat", "data/a.csv"]].concat();
     let cause = "data/a.csv was not uploaded: .gitignore:1 excludes data/";
-    cluster.yard(&args).exits(1).says(&["left out of the code: data/ (.gitignore:1)", cause]);
-    let why = cluster.yard(&["why", "last"]).ok().out;
+    cluster
+        .yard(&args)
+        .exits(1)
+        .assert_stderr_has(&["left out of the code: data/ (.gitignore:1)", cause]);
+    let why = cluster.yard(&["why", "last"]).run_ok().stdout;
     assert!(why.contains(cause) && why.contains("add the line !/data/a.csv"), "{why}");
 
-    write(&cluster, &[(".yardignore", "!/data/a.csv\n")]);
-    let retried = cluster.yard(&["retry", "last", "--failed", "--code", "."]).ok();
-    assert_eq!(cluster.wait(retried.out.trim().parse().expect("an id")), 0);
+    write_files(&cluster, &[(".yardignore", "!/data/a.csv\n")]);
+    let retried = cluster.yard(&["retry", "last", "--failed", "--code", "."]).run_ok();
+    assert_eq!(cluster.wait(retried.stdout.trim().parse().expect("an id")), 0);
 
     let why_held = |args: &[&str]| {
         let job = cluster.submit(&[args, &["--hold", "--", "true"]].concat());
-        cluster.yard(&["why", &job.to_string()]).ok().out
+        cluster.yard(&["why", &job.to_string()]).run_ok().stdout
     };
     assert!(why_held(&["--code", "."]).ends_with("the code that was uploaded at submission\n"));
     assert!(why_held(&[]).ends_with("as they are when it starts\n"));
 }
 
 #[test]
-fn rows_beyond_the_size_of_a_spec_reach_their_tasks_in_groups() {
+fn rows_that_exceed_the_spec_size_limit_reach_their_tasks_in_groups() {
     let cluster = Cluster::start(1);
     let rows: String = (0..6_000).map(|row| format!("/data/{row:070}.jpg\n")).collect();
-    write(&cluster, &[("paths.csv", &format!("path\n{rows}"))]);
+    write_files(&cluster, &[("paths.csv", &format!("path\n{rows}"))]);
     let script = "cp $YARD_INPUT_ROWS/$YARD_TASK_INDEX.txt .";
-    run(&cluster, &["--each", "paths.csv", "--rows-per-task", "2500", "--", script]);
-    let read = |task| fs::read_to_string(cluster.home.work().join(format!("{task}.txt")));
+    run_job(&cluster, &["--each", "paths.csv", "--rows-per-task", "2500", "--", script]);
+    let read = |task| fs::read_to_string(cluster.home.work_dir().join(format!("{task}.txt")));
     assert!((0..3).map(|task| read(task).expect("the task ran")).collect::<String>() == rows);
 }
 
 #[test]
-fn damaged_code_is_repaired_by_an_upload_or_fails_its_job_at_once() {
+fn damaged_code_is_repaired_by_an_upload_or_fails_its_job_immediately() {
     let cluster = Cluster::start(1);
     let submit = || cluster.submit(&["--code", ".", "--hold", "--", "cat", "a"]);
     let damage = |text: &str| {
-        for bundle in fs::read_dir(cluster.dev("coordinator/packs")).expect("code was stored") {
+        for bundle in fs::read_dir(cluster.dev_path("coordinator/packs")).expect("code was stored")
+        {
             let path = bundle.expect("the directory can be listed").path();
             let mut bytes = fs::read(&path).expect("the file can be read");
             if let Some(offset) =
@@ -158,28 +164,31 @@ fn damaged_code_is_repaired_by_an_upload_or_fails_its_job_at_once() {
         }
     };
     let release_and_wait = |job: u64| {
-        cluster.yard(&["release", &job.to_string()]).ok();
+        cluster.yard(&["release", &job.to_string()]).run_ok();
         cluster.wait(job)
     };
-    write(&cluster, &[("a", "first version")]);
+    write_files(&cluster, &[("a", "first version")]);
     let repaired_job = submit();
     damage("first version");
     submit();
     assert_eq!(release_and_wait(repaired_job), 0);
 
-    write(&cluster, &[("a", "second version")]);
+    write_files(&cluster, &[("a", "second version")]);
     let failing_job = submit();
     damage("second version");
     assert_ne!(release_and_wait(failing_job), 0);
-    let why = cluster.yard(&["why", &failing_job.to_string()]).ok().out;
+    let why = cluster.yard(&["why", &failing_job.to_string()]).run_ok().stdout;
     for expected in ["PrepareFailed(CodeLost)", "the cluster's", "submit the job again"] {
         assert!(why.contains(expected), "{expected}: {why}");
     }
-    cluster.yard(&["logs", &failing_job.to_string(), "--attempt", "2"]).run().says(&["no attempt"]);
+    cluster
+        .yard(&["logs", &failing_job.to_string(), "--attempt", "2"])
+        .run()
+        .assert_stderr_has(&["no attempt"]);
 
     // Downloading an empty output prints a note.
     let empty_output_job = cluster.submit(&["--set", "outputs=[model]", "--", "true"]);
     assert_eq!(cluster.wait(empty_output_job), 0);
-    let download = cluster.yard(&["files", "get", &format!("{empty_output_job}:model")]).ok();
-    download.says(&["no files were downloaded"]);
+    let download = cluster.yard(&["files", "get", &format!("{empty_output_job}:model")]).run_ok();
+    download.assert_stderr_has(&["no files were downloaded"]);
 }

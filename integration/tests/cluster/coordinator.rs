@@ -13,7 +13,7 @@ use std::time::{Duration, SystemTime};
 /// How many times the coordinator is killed.
 const KILLS: u8 = 6;
 /// The maximum delay from an acknowledged submission to the next kill.
-const MOMENT_US: u64 = 200_000;
+const KILL_DELAY_MAX_US: u64 = 200_000;
 
 /// The seed of the kill delays. Set `YARD_TEST_SEED` to repeat a run.
 fn seed() -> u64 {
@@ -25,7 +25,7 @@ fn seed() -> u64 {
 }
 
 /// SplitMix64 (Steele, Lea, Flood 2014).
-fn next(state: &mut u64) -> u64 {
+fn next_random(state: &mut u64) -> u64 {
     *state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let mut z = *state;
     z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -34,13 +34,13 @@ fn next(state: &mut u64) -> u64 {
 }
 
 /// The exit code of the job with this sequence number.
-fn code(number: usize) -> i64 {
+fn expected_exit_code(number: usize) -> i64 {
     (number % 5) as i64
 }
 
 /// Submits jobs one after another, and records the id and the sequence number of each that is
 /// acknowledged.
-fn submit_on(
+fn submit_until_stopped(
     cluster: &Cluster,
     start_records: &Path,
     should_stop: &AtomicBool,
@@ -49,16 +49,19 @@ fn submit_on(
     let mut number = 0;
     while !should_stop.load(Ordering::Relaxed) {
         let name = format!("s{number}");
-        let script =
-            format!("echo $$ >> {}/{name}; exit {}", start_records.display(), code(number));
+        let script = format!(
+            "echo $$ >> {}/{name}; exit {}",
+            start_records.display(),
+            expected_exit_code(number)
+        );
         let args = ["submit", "--cpus", "0.05", "--memory", "8MiB", "--name", &name, "--"];
         let args = [&args[..], &["bash", "-c", &script]].concat();
         let result = cluster.yard(&args).run();
         // The client may time out while the coordinator is down (exit code 69), but must not be
         // refused.
-        assert!([0, 69].contains(&result.code), "{result}");
-        if result.code == 0 {
-            let id = result.out.trim().parse().expect("an id");
+        assert!([0, 69].contains(&result.exit_code), "{result}");
+        if result.exit_code == 0 {
+            let id = result.stdout.trim().parse().expect("an id");
             acked.lock().expect("the lock is not poisoned").push((id, number));
         }
         number += 1;
@@ -66,16 +69,16 @@ fn submit_on(
 }
 
 /// Stops the submitting thread after the last kill, or if the test fails earlier.
-struct Stops<'a>(&'a AtomicBool);
+struct StopOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for Stops<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
 /// All jobs by name. Each name was submitted once, so a duplicate fails the test.
-fn jobs(cluster: &Cluster) -> BTreeMap<String, Value> {
+fn jobs_by_name(cluster: &Cluster) -> BTreeMap<String, Value> {
     let list = cluster.json(&["ls", "--all"]);
     let mut by_name = BTreeMap::new();
     for job in list["items"].as_array().expect("a list") {
@@ -86,7 +89,7 @@ fn jobs(cluster: &Cluster) -> BTreeMap<String, Value> {
     by_name
 }
 
-fn has_ended(job: &Value) -> bool {
+fn is_finished(job: &Value) -> bool {
     ["Succeeded", "Failed", "Cancelled"].contains(&job["state"].as_str().unwrap_or_default())
 }
 
@@ -97,7 +100,7 @@ fn assert_first_attempt_exited(job: &Value, exit_code: i64) {
 }
 
 #[test]
-fn nothing_acknowledged_is_lost_whenever_it_dies() {
+fn no_acknowledged_job_is_lost_when_the_coordinator_is_killed() {
     let seed = seed();
     eprintln!("YARD_TEST_SEED={seed}");
     let mut rng_state = seed;
@@ -107,7 +110,7 @@ fn nothing_acknowledged_is_lost_whenever_it_dies() {
 
     let long_gate = Gate::new(&cluster, "long");
     let long_job = long_gate.submit(&cluster, &["--name", "long", "--nodes", "2"]);
-    let long_ranks = [0, 1].map(|rank| long_gate.only_process(rank));
+    let long_ranks = [0, 1].map(|rank| long_gate.await_sole_process(rank));
     // Each of these jobs exits while the coordinator is down.
     let gates: Vec<(Gate, u64)> = (0..KILLS)
         .map(|kill_index| {
@@ -116,45 +119,48 @@ fn nothing_acknowledged_is_lost_whenever_it_dies() {
             (gate, job)
         })
         .collect();
-    let ranks: Vec<_> = gates.iter().map(|(gate, _)| gate.only_process(0)).collect();
+    let ranks: Vec<_> = gates.iter().map(|(gate, _)| gate.await_sole_process(0)).collect();
 
     let should_stop = AtomicBool::new(false);
     let acked = Mutex::new(Vec::new());
     let acked_count = || acked.lock().expect("the lock is not poisoned").len();
     std::thread::scope(|scope| {
-        let _stop_guard = Stops(&should_stop);
-        let client = scope.spawn(|| submit_on(&cluster, &start_records, &should_stop, &acked));
+        let _stop_guard = StopOnDrop(&should_stop);
+        let client =
+            scope.spawn(|| submit_until_stopped(&cluster, &start_records, &should_stop, &acked));
         for (kill_index, (gate, _)) in gates.iter().enumerate() {
             let acked_before = acked_count();
             await_true("a submission is acknowledged", || {
                 acked_count() > acked_before || client.is_finished()
             });
             // The delay is deliberately random: the kill must be harmless at any moment.
-            std::thread::sleep(Duration::from_micros(next(&mut rng_state) % MOMENT_US));
+            std::thread::sleep(Duration::from_micros(
+                next_random(&mut rng_state) % KILL_DELAY_MAX_US,
+            ));
             cluster.kill(COORDINATOR);
             gate.open(40 + kill_index as u8);
-            ranks[kill_index].await_end();
-            cluster.start_again();
+            ranks[kill_index].await_exit();
+            cluster.restart_stopped();
         }
     });
 
     let acked = acked.into_inner().expect("the lock is not poisoned");
     assert!(acked.len() >= usize::from(KILLS), "{acked:?}");
     let jobs = await_some("all jobs but the long one have finished", || {
-        let jobs = jobs(&cluster);
+        let jobs = jobs_by_name(&cluster);
         let other_jobs = jobs.iter().filter(|(name, _)| *name != "long");
-        other_jobs.map(|(_, job)| job).all(has_ended).then_some(jobs)
+        other_jobs.map(|(_, job)| job).all(is_finished).then_some(jobs)
     });
     for (id, number) in acked {
         let name = format!("s{number}");
         let job = jobs.get(&name).unwrap_or_else(|| panic!("{name} was acknowledged as {id}"));
         assert_eq!(job["id"], id, "{job}");
-        assert_first_attempt_exited(job, code(number));
+        assert_first_attempt_exited(job, expected_exit_code(number));
         let starts = fs::read_to_string(start_records.join(&name)).unwrap_or_default();
         assert_eq!(starts.lines().count(), 1, "{name} ran once");
     }
     for (kill_index, (gate, job)) in gates.iter().enumerate() {
-        assert_eq!(gate.starts(0, 1).len(), 1, "job {job} was started again");
+        assert_eq!(gate.await_starts(0, 1).len(), 1, "job {job} was started again");
         assert_eq!(
             cluster.wait(*job),
             40 + kill_index as i32,
@@ -162,7 +168,7 @@ fn nothing_acknowledged_is_lost_whenever_it_dies() {
         );
     }
     assert_eq!(
-        [0, 1].map(|rank| long_gate.only_process(rank)),
+        [0, 1].map(|rank| long_gate.await_sole_process(rank)),
         long_ranks,
         "the long job's ranks were replaced"
     );
@@ -173,19 +179,20 @@ fn nothing_acknowledged_is_lost_whenever_it_dies() {
 }
 
 #[test]
-fn a_client_that_watches_goes_on_after_a_restart() {
+fn yard_run_resumes_after_a_coordinator_restart() {
     let cluster = Cluster::start_with_short_lease(1);
     let gate = Gate::new(&cluster, "watched");
     let script = format!("echo before; {}", gate.script());
     let args = ["run", "--cpus", "0.1", "--memory", "32MiB", "--", "bash", "-c", &script];
     let client = cluster.yard(&args).spawn();
-    let rank =
-        await_some("the job runs", || (gate.starts(0, 1).len() == 1).then(|| gate.only_process(0)));
+    let rank = await_some("the job runs", || {
+        (gate.await_starts(0, 1).len() == 1).then(|| gate.await_sole_process(0))
+    });
     cluster.kill(COORDINATOR);
-    cluster.start_again();
-    assert!(rank.lives());
+    cluster.restart_stopped();
+    assert!(rank.is_alive());
     gate.open(3);
-    let result = client.end();
-    assert_eq!(result.code, 3, "{result}");
-    assert_eq!(result.out, "before\n", "no log line is lost or repeated: {result}");
+    let result = client.wait();
+    assert_eq!(result.exit_code, 3, "{result}");
+    assert_eq!(result.stdout, "before\n", "no log line is lost or repeated: {result}");
 }

@@ -1,7 +1,7 @@
 //! A coordinator's data directory: on a full disk, with damaged files, and opened by two processes.
 
-use crate::world::yard::Running;
-use crate::world::{Home, Port, await_some, await_true, need_root};
+use crate::world::yard::RunningCommand;
+use crate::world::{Home, Port, await_some, await_true, require_root};
 use serde_json::Value;
 use std::fs::{self, File, OpenOptions};
 use std::io::Write;
@@ -9,128 +9,137 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 /// A single coordinator without nodes. Its jobs stay queued, which suffices for these tests.
-struct Lone {
+struct LoneCoordinator {
     home: Home,
     port: Port,
 }
 
-impl Lone {
+impl LoneCoordinator {
     /// Writes the configuration file, but does not initialize or start the coordinator.
-    fn new() -> Lone {
-        let coordinator = Lone { home: Home::new(), port: Port::reserve() };
-        let directory = coordinator.folder();
+    fn new() -> LoneCoordinator {
+        let coordinator = LoneCoordinator { home: Home::new(), port: Port::reserve() };
+        let directory = coordinator.directory();
         let listen = coordinator.port.address();
         let text = format!(
             "folder = {directory:?}\nlisten = {listen:?}\n\
              disk_floor_mib = 2\ndisk_reserve_mib = 2\n"
         );
         fs::create_dir(coordinator.home.path("disk")).expect("a directory can be created");
-        fs::write(coordinator.settings(), text).expect("a file can be written");
+        fs::write(coordinator.config_path(), text).expect("a file can be written");
         coordinator
     }
 
-    fn settings(&self) -> PathBuf {
+    fn config_path(&self) -> PathBuf {
         self.home.path("coordinator.toml")
     }
 
-    fn folder(&self) -> PathBuf {
+    fn directory(&self) -> PathBuf {
         self.home.path("disk/coordinator")
     }
 
-    fn file(&self, name: &str) -> PathBuf {
-        self.folder().join("data").join(name)
+    fn data_file(&self, name: &str) -> PathBuf {
+        self.directory().join("data").join(name)
     }
 
-    fn words<'a>(&self, args: &[&'a str], config_file: &'a str) -> Vec<&'a str> {
+    fn with_config_flag<'a>(&self, args: &[&'a str], config_file: &'a str) -> Vec<&'a str> {
         [args, &["--config", config_file]].concat()
     }
 
     fn init(&self) {
-        let config_file = self.settings().display().to_string();
+        let config_file = self.config_path().display().to_string();
         let address = self.port.address();
         let args = ["coordinator", "init", &address, "--name", "lone"];
-        self.home.yard(&[&args[..], &["--config", &config_file]].concat()).ok();
+        self.home.yard(&[&args[..], &["--config", &config_file]].concat()).run_ok();
     }
 
     /// Starts the coordinator, and waits until it serves requests.
-    fn run(&self) -> Running {
-        let config_file = self.settings().display().to_string();
-        let running = self.home.yard(&self.words(&["coordinator", "run"], &config_file)).spawn();
-        self.await_served();
+    fn start(&self) -> RunningCommand {
+        let config_file = self.config_path().display().to_string();
+        let running =
+            self.home.yard(&self.with_config_flag(&["coordinator", "run"], &config_file)).spawn();
+        self.await_ready();
         running
     }
 
-    fn await_served(&self) {
-        await_true("the coordinator serves requests", || self.home.yard(&["ls"]).run().code == 0);
+    fn await_ready(&self) {
+        await_true("the coordinator serves requests", || {
+            self.home.yard(&["ls"]).run().exit_code == 0
+        });
     }
 
     /// Asserts that the coordinator refuses to start, with this exit code and these texts on
     /// stderr.
-    fn refuses(&self, exit_code: i32, messages: &[&str]) {
-        let config_file = self.settings().display().to_string();
-        let args = self.words(&["coordinator", "run"], &config_file);
-        self.home.yard(&args).exits(exit_code).says(messages);
+    fn assert_start_fails(&self, exit_code: i32, messages: &[&str]) {
+        let config_file = self.config_path().display().to_string();
+        let args = self.with_config_flag(&["coordinator", "run"], &config_file);
+        self.home.yard(&args).exits(exit_code).assert_stderr_has(messages);
     }
 
     /// Submits a job, which stays queued. Returns its id, or the failed command's output.
     fn submit(&self, name: &str) -> Result<u64, String> {
         let args = ["submit", "--name", name, "--cpus", "1", "--", "true"];
         let result = self.home.yard(&args).run();
-        match result.code {
-            0 => Ok(result.out.trim().parse().expect("an id")),
+        match result.exit_code {
+            0 => Ok(result.stdout.trim().parse().expect("an id")),
             _ => Err(result.to_string()),
         }
     }
 
     fn alarms(&self) -> Vec<Value> {
-        let status = self.home.yard(&["cluster", "status", "-o", "json"]).ok().json();
+        let status = self.home.yard(&["cluster", "status", "-o", "json"]).run_ok().json();
         status["alarms"].as_array().cloned().expect("a list of alarms")
     }
 }
 
 #[test]
-fn a_second_process_keeps_out() {
-    let coordinator = Lone::new();
+fn second_process_cannot_open_the_data_directory() {
+    let coordinator = LoneCoordinator::new();
     coordinator.init();
-    let _first_process = coordinator.run();
-    let config_file = coordinator.settings().display().to_string();
+    let _first_process = coordinator.start();
+    let config_file = coordinator.config_path().display().to_string();
     let other_port = Port::reserve();
     let args = ["coordinator", "run", "--listen", &other_port.address(), "--config", &config_file];
-    coordinator.home.yard(&args).exits(1).says(&["another process uses this data directory"]);
+    coordinator
+        .home
+        .yard(&args)
+        .exits(1)
+        .assert_stderr_has(&["another process uses this data directory"]);
     assert_eq!(coordinator.submit("after"), Ok(0), "the first process keeps serving");
 }
 
 #[test]
-fn what_is_damaged_or_not_its_own_is_refused_and_left_alone() {
-    let coordinator = Lone::new();
+fn damaged_or_foreign_files_are_refused_and_not_modified() {
+    let coordinator = LoneCoordinator::new();
     coordinator.init();
-    let running = coordinator.run();
+    let running = coordinator.start();
     for index in 0..5 {
         coordinator.submit(&format!("job-{index}")).expect("the job is accepted");
     }
     drop(running);
-    let log = coordinator.file("log-00000000000000000001");
+    let log = coordinator.data_file("log-00000000000000000001");
     let bytes = fs::read(&log).expect("the log can be read");
     let middle = bytes.iter().rposition(|byte| *byte != 0).expect("the log has entries") / 2;
     write_at(&log, middle as u64, &[!bytes[middle]]);
-    coordinator
-        .refuses(65, &["[Y3002]", "log-00000000000000000001", "byte", "yard coordinator reset"]);
+    coordinator.assert_start_fails(
+        65,
+        &["[Y3002]", "log-00000000000000000001", "byte", "yard coordinator reset"],
+    );
     assert_ne!(fs::read(&log).expect("the log exists"), bytes, "nothing was repaired");
     write_at(&log, middle as u64, &[bytes[middle]]);
     // A truncated log, as after an incomplete copy of the disk.
     fs::write(&log, &bytes[..middle]).expect("the log can be written");
-    coordinator.refuses(65, &["[Y3002]", "log-00000000000000000001"]);
+    coordinator.assert_start_fails(65, &["[Y3002]", "log-00000000000000000001"]);
     fs::write(&log, &bytes).expect("the log can be written");
     // A metadata file from another cluster.
-    let other_coordinator = Lone::new();
+    let other_coordinator = LoneCoordinator::new();
     other_coordinator.init();
-    let original_meta = fs::read(coordinator.file("meta")).expect("the file can be read");
-    fs::copy(other_coordinator.file("meta"), coordinator.file("meta"))
+    let original_meta = fs::read(coordinator.data_file("meta")).expect("the file can be read");
+    fs::copy(other_coordinator.data_file("meta"), coordinator.data_file("meta"))
         .expect("the file can be copied");
-    coordinator.refuses(65, &["[Y3003]", "belongs to member 1 of cluster"]);
-    fs::write(coordinator.file("meta"), original_meta).expect("the file can be written");
-    let _running = coordinator.run();
-    let jobs = coordinator.home.yard(&["ls", "--all", "-o", "name"]).ok().out;
+    coordinator.assert_start_fails(65, &["[Y3003]", "belongs to member 1 of cluster"]);
+    fs::write(coordinator.data_file("meta"), original_meta).expect("the file can be written");
+    let _running = coordinator.start();
+    let jobs = coordinator.home.yard(&["ls", "--all", "-o", "name"]).run_ok().stdout;
     assert_eq!(jobs.lines().count(), 5, "{jobs}");
 }
 
@@ -141,7 +150,7 @@ fn write_at(path: &Path, offset: u64, bytes: &[u8]) {
 
 /// Mounts a small tmpfs, initializes a cluster on it, and then runs the script's arguments. The
 /// caller provides a private mount namespace.
-const ON_A_SMALL_DISK: &str = r#"
+const SMALL_DISK_SCRIPT: &str = r#"
 set -e
 mount -t tmpfs -o size=16m,mode=0700 tmpfs "$DISK"
 "$0" coordinator init "$ADDRESS" --name lone --config "$SETTINGS"
@@ -149,7 +158,7 @@ exec "$0" "$@"
 "#;
 
 /// Writes to `path` until its disk is full.
-fn fill(path: &Path) {
+fn fill_disk(path: &Path) {
     let mut file = File::create(path).expect("a file can be created");
     let zeros = vec![0; 64 << 10];
     while file.write_all(&zeros).is_ok() {}
@@ -157,10 +166,10 @@ fn fill(path: &Path) {
 }
 
 #[test]
-fn a_full_disk_takes_nothing_new_loses_nothing_and_passes_as_root() {
-    need_root();
-    let coordinator = Lone::new();
-    let config_file = coordinator.settings();
+fn full_disk_rejects_new_jobs_loses_none_and_recovers_as_root() {
+    require_root();
+    let coordinator = LoneCoordinator::new();
+    let config_file = coordinator.config_path();
     let args = ["coordinator", "run", "--config"].map(std::ffi::OsString::from);
     let args = [&args[..], &[config_file.clone().into_os_string()]].concat();
     let process = coordinator
@@ -169,19 +178,27 @@ fn a_full_disk_takes_nothing_new_loses_nothing_and_passes_as_root() {
         .env("DISK", &coordinator.home.path("disk"))
         .env("ADDRESS", Path::new(&coordinator.port.address()))
         .env("SETTINGS", &config_file)
-        .within(&["unshare", "--mount", "--propagation", "private", "sh", "-c", ON_A_SMALL_DISK])
+        .wrapped_in(&[
+            "unshare",
+            "--mount",
+            "--propagation",
+            "private",
+            "sh",
+            "-c",
+            SMALL_DISK_SCRIPT,
+        ])
         .spawn();
-    coordinator.await_served();
+    coordinator.await_ready();
     let first_job = coordinator.submit("first").expect("the job is accepted");
     // The disk's path through the coordinator's mount namespace.
-    let root = PathBuf::from(format!("/proc/{}/root", process.id()));
+    let root = PathBuf::from(format!("/proc/{}/root", process.pid()));
     let disk =
         root.join(coordinator.home.path("disk").strip_prefix("/").expect("the path is absolute"));
     let reserve = disk.join("coordinator/data/reserve");
     await_true("the reserve file exists", || reserve.exists());
     assert_eq!(coordinator.alarms(), [] as [Value; 0]);
     let filler = disk.join("filler");
-    fill(&filler);
+    fill_disk(&filler);
     let mut acked_jobs = vec![first_job];
     let refused = await_some("new work is refused", || match coordinator.submit("more") {
         Ok(id) => {
@@ -193,19 +210,19 @@ fn a_full_disk_takes_nothing_new_loses_nothing_and_passes_as_root() {
     assert!(refused.contains("[Y3001]") && refused.contains("disk is full"), "{refused}");
     let alarms = coordinator.alarms();
     assert_eq!((&alarms[0]["code"], &alarms[0]["member"]), (&"Y3001".into(), &1.into()));
-    let status = coordinator.home.yard(&["cluster", "status"]).ok();
-    assert!(status.out.contains("alarm[Y3001]: member 1"), "{status}");
+    let status = coordinator.home.yard(&["cluster", "status"]).run_ok();
+    assert!(status.stdout.contains("alarm[Y3001]: member 1"), "{status}");
     // Commands that stop work are still accepted, even many of them.
     for _ in 0..20 {
-        coordinator.home.yard(&["hold", &first_job.to_string()]).ok();
+        coordinator.home.yard(&["hold", &first_job.to_string()]).run_ok();
     }
-    coordinator.home.yard(&["cancel", &first_job.to_string()]).ok();
+    coordinator.home.yard(&["cancel", &first_job.to_string()]).run_ok();
     assert!(coordinator.submit("still").is_err());
     fs::remove_file(&filler).expect("the file can be removed");
     let later_job = await_some("new work is accepted again", || coordinator.submit("after").ok());
     await_true("the alarm is cleared", || coordinator.alarms().is_empty());
     acked_jobs.push(later_job);
-    let jobs = coordinator.home.yard(&["ls", "--all", "-o", "name"]).ok().out;
+    let jobs = coordinator.home.yard(&["ls", "--all", "-o", "name"]).run_ok().stdout;
     let jobs: Vec<u64> = jobs.lines().map(|id| id.parse().expect("an id")).collect();
     assert!(acked_jobs.iter().all(|id| jobs.contains(id)), "{acked_jobs:?} {jobs:?}");
 }

@@ -1,7 +1,7 @@
 //! The overhead of a task and of an idle node, counted in system calls and bytes. A busy machine
 //! adds wakeups, so each test checks the cheapest of many repetitions.
 
-use crate::world::{Cluster, await_some, await_true, need_root};
+use crate::world::{Cluster, await_some, await_true, require_root};
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::PathBuf;
@@ -10,7 +10,8 @@ use yard_agent::simulated::SimulatedAgent;
 use yard_agent_base::process::descendants;
 
 /// System calls that repeat with each wakeup, and strace's second line for an interrupted call.
-const UNCOUNTED: [&str; 6] = ["poll(", "read(", "recvfrom(", "sendto(", "waitid(", "resumed>"];
+const UNCOUNTED_CALLS: [&str; 6] =
+    ["poll(", "read(", "recvfrom(", "sendto(", "waitid(", "resumed>"];
 
 /// A running `strace` of the agent and its shims.
 struct Trace {
@@ -20,9 +21,9 @@ struct Trace {
 
 impl Trace {
     fn start(cluster: &Cluster, flags: &[&str]) -> Trace {
-        need_root();
+        require_root();
         let file = cluster.home.path("trace");
-        let agent = cluster.part("n1").pid;
+        let agent = cluster.daemon("n1").pid;
         let pids = descendants(agent).into_iter().chain([agent]).map(|pid| format!("-p{pid}"));
         let strace =
             Command::new("strace").args(["-fqq", "-o"]).arg(&file).args(flags).args(pids).spawn();
@@ -44,7 +45,7 @@ impl Drop for Trace {
     }
 }
 
-fn result(call: &str) -> Option<usize> {
+fn return_value(call: &str) -> Option<usize> {
     let (_, value) = call.rsplit_once("= ")?;
     value.parse().ok()
 }
@@ -73,11 +74,13 @@ fn cheapest_task(trace: &str) -> Option<TaskCost> {
         let calls_by_task: Vec<&[&str]> = shim_calls.split(|call| is_task_start(call)).collect();
         costs.extend(calls_by_task[1..calls_by_task.len() - 1].iter().map(|task_calls| {
             let calls_matching = |name| task_calls.iter().filter(move |call| call.contains(name));
-            let is_counted = |call: &str| !UNCOUNTED.iter().any(|name| call.contains(name));
+            let is_counted = |call: &str| !UNCOUNTED_CALLS.iter().any(|name| call.contains(name));
             TaskCost {
                 flushes: calls_matching("sync(").count(),
                 system_calls: task_calls.iter().filter(|call| is_counted(call)).count(),
-                journal_bytes: calls_matching("pwrite64").filter_map(|call| result(call)).sum(),
+                journal_bytes: calls_matching("pwrite64")
+                    .filter_map(|call| return_value(call))
+                    .sum(),
             }
         }));
     }
@@ -106,7 +109,7 @@ fn waiting_for_a_job_costs_its_node_no_connection() {
     let trace = Trace::start(&cluster, &["-e", "trace=writev,connect"]);
     await_true("a job causes no connection", || {
         let trace_len_before = trace.text().len();
-        cluster.yard(&["submit", "--wait", "--", "true"]).ok();
+        cluster.yard(&["submit", "--wait", "--", "true"]).run_ok();
         !trace.text()[trace_len_before..].contains("AF_INET")
     });
 }
@@ -119,7 +122,7 @@ fn an_idle_node_sends_small_heartbeats_and_flushes_nothing() {
         let text = trace.text();
         let calls: Vec<&str> = text.lines().collect();
         calls.windows(8).position(|calls| {
-            let bytes: Option<usize> = calls.iter().map(|call| result(call)).sum();
+            let bytes: Option<usize> = calls.iter().map(|call| return_value(call)).sum();
             calls.iter().all(|call| call.contains("<TCP:"))
                 && bytes.is_some_and(|bytes| bytes <= 8 * 100)
         })
@@ -133,7 +136,7 @@ fn simulated_agents_run_a_large_gang_and_an_array() {
     let address = cluster.port.address();
     let directory = cluster.home.path("simulated");
     for name in (0..32).map(|number| format!("sim{number}")) {
-        let token = cluster.yard(&["node", "invite"]).ok().out.trim().parse().unwrap();
+        let token = cluster.yard(&["node", "invite"]).run_ok().stdout.trim().parse().unwrap();
         let agent = runtime.block_on(SimulatedAgent::join(&address, &token, &name, &directory));
         runtime.spawn(agent.unwrap().run());
     }

@@ -5,27 +5,27 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The start of a YAML block that is a complete job file.
-const MARK: &str = "# job";
+const JOB_FILE_MARKER: &str = "# job";
 /// A lower limit on the job files found, so that a broken search cannot pass by finding none.
-const LEAST: usize = 12;
+const JOB_FILES_MIN: usize = 12;
 
 /// The root of the repository.
-pub(crate) fn root() -> &'static Path {
+pub(crate) fn repository_root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the crate is in the repository")
 }
 
 /// The README, and the Markdown pages directly in `docs/`.
-fn pages() -> Vec<PathBuf> {
-    let entries = fs::read_dir(root().join("docs")).expect("there is documentation");
+fn user_pages() -> Vec<PathBuf> {
+    let entries = fs::read_dir(repository_root().join("docs")).expect("there is documentation");
     let mut pages: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).collect();
     pages.retain(|path| path.extension().is_some_and(|extension| extension == "md"));
-    pages.push(root().join("README.md"));
+    pages.push(repository_root().join("README.md"));
     pages.sort();
     pages
 }
 
 /// The YAML blocks of a page, each with the line number of its first line.
-pub(crate) fn blocks(text: &str) -> Vec<(usize, String)> {
+pub(crate) fn yaml_blocks(text: &str) -> Vec<(usize, String)> {
     let mut complete_blocks = Vec::new();
     let mut open_block: Option<(usize, String)> = None;
     for (line_index, line) in text.lines().enumerate() {
@@ -43,46 +43,48 @@ pub(crate) fn blocks(text: &str) -> Vec<(usize, String)> {
 }
 
 #[test]
-fn the_jobs_of_the_example_are_right() {
+fn example_job_files_are_valid() {
     let home = Home::new();
     for name in ["job.yaml", "job-torch.yaml", "job-checkpoints.yaml"] {
-        let path = root().join("examples/digits").join(name).display().to_string();
-        home.yard(&["submit", "--dry-run", &path]).ok();
+        let path = repository_root().join("examples/digits").join(name).display().to_string();
+        home.yard(&["submit", "--dry-run", &path]).run_ok();
     }
     for name in ["huggingface", "lightning"] {
-        let path = root().join("examples").join(name).join("job.yaml").display().to_string();
-        home.yard(&["submit", "--dry-run", "--strict", &path]).ok();
+        let path =
+            repository_root().join("examples").join(name).join("job.yaml").display().to_string();
+        home.yard(&["submit", "--dry-run", "--strict", &path]).run_ok();
     }
 }
 
 #[test]
-fn every_job_file_in_the_documentation_is_right() {
+fn every_job_file_in_the_documentation_is_valid() {
     let home = Home::new();
     let mut failures = Vec::new();
     let mut job_file_count = 0;
-    for page in pages() {
+    for page in user_pages() {
         let text = fs::read_to_string(&page).expect("a page can be read");
-        for (line, block) in blocks(&text).into_iter().filter(|(_, block)| block.starts_with(MARK))
+        for (line, block) in
+            yaml_blocks(&text).into_iter().filter(|(_, block)| block.starts_with(JOB_FILE_MARKER))
         {
             job_file_count += 1;
-            fs::write(home.work().join("job.yaml"), &block).expect("a file can be written");
+            fs::write(home.work_dir().join("job.yaml"), &block).expect("a file can be written");
             let result = home.yard(&["submit", "--dry-run", "job.yaml"]).run();
-            if result.code != 0 {
+            if result.exit_code != 0 {
                 failures.push(format!("{}:{line}: {result}", page.display()));
             }
         }
     }
     assert!(failures.is_empty(), "{}", failures.join("\n"));
-    assert!(job_file_count >= LEAST, "only {job_file_count} job files were found");
+    assert!(job_file_count >= JOB_FILES_MIN, "only {job_file_count} job files were found");
 }
 
 #[test]
-fn a_wrong_block_would_be_found() {
+fn invalid_block_is_extracted_and_rejected() {
     let text = "a\n```yaml\n# job: x\nndoes: 1\n```\n```\n# job\n```\n```yaml\nb: 1\n```\n";
-    let extracted = blocks(text);
+    let extracted = yaml_blocks(text);
     assert_eq!(extracted, [(3, "# job: x\nndoes: 1\n".to_string()), (10, "b: 1\n".to_string())]);
     let home = Home::new();
     let (_, invalid_job_file) = &extracted[0];
-    fs::write(home.work().join("job.yaml"), invalid_job_file).expect("a file can be written");
+    fs::write(home.work_dir().join("job.yaml"), invalid_job_file).expect("a file can be written");
     home.yard(&["submit", "--dry-run", "job.yaml"]).exits(64);
 }

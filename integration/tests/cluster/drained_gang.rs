@@ -6,7 +6,7 @@ use crate::world::{Cluster, await_some, await_true};
 use std::fs;
 
 /// A rank that is asked to stop notifies the others through a file, and all exit with 0.
-const RANK: &str = r#"stop=$AT/stop.$YARD_ATTEMPT
+const RANK_SCRIPT: &str = r#"stop=$AT/stop.$YARD_ATTEMPT
 trap 'touch $stop' TERM
 echo $YARD_NODE_NAME > $AT/$YARD_ROLE.$YARD_ATTEMPT.$YARD_NODE_NAME
 until [ -e $stop ] || [ -e $AT/done ]; do
@@ -20,8 +20,8 @@ touch $AT/exited.$YARD_ROLE.$YARD_ATTEMPT
 fn a_gang_that_saves_and_exits_because_a_worker_was_drained_runs_again() {
     let drains = if std::env::var_os("YARD_ALL_MOMENTS").is_some() { 200 } else { 4 };
     let cluster = Cluster::start(2);
-    let shared_dir = cluster.home.work();
-    fs::write(shared_dir.join("rank.sh"), RANK).expect("a file can be written");
+    let shared_dir = cluster.home.work_dir();
+    fs::write(shared_dir.join("rank.sh"), RANK_SCRIPT).expect("a file can be written");
     let role_fields = "command: exec bash rank.sh, resources: {cpus: 0.1, memory: 32MiB}";
     let job_file = format!(
         "env: {{AT: {shared_dir:?}}}\ncheckpoint: {{dir: {shared_dir:?}}}\nroles:\n\
@@ -29,7 +29,8 @@ fn a_gang_that_saves_and_exits_because_a_worker_was_drained_runs_again() {
          - {{name: worker, nodes: 2, decides: false, {role_fields}}}\n"
     );
     fs::write(shared_dir.join("job.yaml"), job_file).expect("a file can be written");
-    let job = cluster.yard(&["submit", "job.yaml"]).ok().out.trim().parse().expect("a job id");
+    let job =
+        cluster.yard(&["submit", "job.yaml"]).run_ok().stdout.trim().parse().expect("a job id");
     // Waits until all ranks of an attempt run, and returns the chief's node and the other node.
     let await_attempt = |attempt: u32| {
         await_some("the next attempt runs", || {
@@ -48,14 +49,14 @@ fn a_gang_that_saves_and_exits_because_a_worker_was_drained_runs_again() {
         let (chief_node, other_node) = await_attempt(attempt);
         // In every other round, the chief's agent is frozen, so that the stop reaches the worker
         // first. In the remaining rounds, the two race.
-        let frozen_agent = (attempt % 2 == 1).then(|| cluster.part(chief_node));
+        let frozen_agent = (attempt % 2 == 1).then(|| cluster.daemon(chief_node));
         frozen_agent.iter().for_each(|agent| agent.freeze());
-        cluster.yard(&["node", "drain", other_node, "--evict"]).ok();
+        cluster.yard(&["node", "drain", other_node, "--evict"]).run_ok();
         await_true("the chief exits", || {
             shared_dir.join(format!("exited.chief.{attempt}")).exists()
         });
         frozen_agent.iter().for_each(|agent| agent.thaw());
-        cluster.yard(&["node", "undrain", other_node]).ok();
+        cluster.yard(&["node", "undrain", other_node]).run_ok();
     }
     await_attempt(drains + 1);
     fs::write(shared_dir.join("done"), "").expect("a file can be written");
@@ -65,10 +66,10 @@ fn a_gang_that_saves_and_exits_because_a_worker_was_drained_runs_again() {
 #[test]
 fn a_job_that_exits_at_the_request_before_its_time_limit_gets_a_warning() {
     let cluster = Cluster::start(1);
-    let checkpoint = format!("checkpoint={{dir: {:?}, notice: 59s}}", cluster.home.work());
+    let checkpoint = format!("checkpoint={{dir: {:?}, notice: 59s}}", cluster.home.work_dir());
     let script = "until [ -e $YARD_CHECKPOINT_REQUEST ]; do sleep 0.1; done";
     let job = cluster.submit(&["--time-limit", "1m", "--set", &checkpoint, "--", script]);
     assert_eq!(cluster.wait(job), 0);
-    let why = cluster.yard(&["why", &job.to_string()]).ok();
-    assert!(why.out.contains("If it only saved its state"), "{why}");
+    let why = cluster.yard(&["why", &job.to_string()]).run_ok();
+    assert!(why.stdout.contains("If it only saved its state"), "{why}");
 }

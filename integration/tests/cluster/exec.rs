@@ -3,31 +3,31 @@
 
 use crate::user::{User, invite};
 use crate::world::gate::Gate;
-use crate::world::process::{Process, await_pids, started_with};
-use crate::world::{Cluster, SMALL, await_some, await_true};
+use crate::world::process::{Process, await_pids, processes_with_path};
+use crate::world::{Cluster, SMALL_JOB, await_some, await_true};
 use std::fs;
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
 use std::path::PathBuf;
 
 /// Prints a process's credentials, directory, environment, cgroup and limits.
-const WHO: &str = "id -u; id -G; pwd; umask; echo $YARD_RANK $YARD_JOB_ID $YARD_JOB_TEMP; \
+const DESCRIBE_PROCESS_SCRIPT: &str = "id -u; id -G; pwd; umask; echo $YARD_RANK $YARD_JOB_ID $YARD_JOB_TEMP; \
                    cat /proc/self/cgroup; ulimit -n";
 
 /// Starts a one-rank job that waits at its gate. Returns the gate, the job's id and the rank.
-fn job(cluster: &Cluster, name: &str) -> (Gate, String, Process) {
+fn start_gated_job(cluster: &Cluster, name: &str) -> (Gate, String, Process) {
     let gate = Gate::new(cluster, name);
     let job = gate.submit(cluster, &[]).to_string();
-    let rank = gate.only_process(0);
+    let rank = gate.await_sole_process(0);
     (gate, job, rank)
 }
 
 /// Runs a long `sleep` with `yard exec`. Returns the client and the `sleep` process.
-fn sleeper(
+fn exec_sleep(
     cluster: &Cluster,
     job: &str,
     pid_file_name: &str,
-) -> (crate::world::yard::Running, Process) {
+) -> (crate::world::yard::RunningCommand, Process) {
     let pid_file = cluster.home.path(pid_file_name);
     let script = format!("echo $$ > {}; exec sleep 1000", pid_file.display());
     let client = cluster.yard(&["exec", job, "--", "sh", "-c", &script]).spawn();
@@ -36,61 +36,68 @@ fn sleeper(
 }
 
 #[test]
-fn a_program_beside_a_rank_is_as_the_rank_is() {
+fn exec_runs_in_the_environment_of_the_rank() {
     let cluster = Cluster::start(1);
     let rank_description_file = cluster.home.path("who");
     let gate = Gate::new(&cluster, "who");
-    let script = format!("{{ {WHO}; }} > {}; {}", rank_description_file.display(), gate.script());
+    let script = format!(
+        "{{ {DESCRIBE_PROCESS_SCRIPT}; }} > {}; {}",
+        rank_description_file.display(),
+        gate.script()
+    );
     let id = cluster.submit(&["--", "bash", "-c", &script]).to_string();
-    let rank = gate.only_process(0);
+    let rank = gate.await_sole_process(0);
     let exec = |args: &[&str]| cluster.yard(&[&["exec", &id, "--"], args].concat());
-    let description = exec(&["bash", "-c", WHO]).ok();
+    let description = exec(&["bash", "-c", DESCRIBE_PROCESS_SCRIPT]).run_ok();
     assert_eq!(
-        description.out,
+        description.stdout,
         fs::read_to_string(&rank_description_file).expect("the rank wrote the file"),
         "{description}"
     );
-    assert_eq!(exec(&["sh", "-c", "echo out; echo err >&2"]).ok().out, "out\n");
+    assert_eq!(exec(&["sh", "-c", "echo out; echo err >&2"]).run_ok().stdout, "out\n");
     exec(&["sh", "-c", "exit 7"]).exits(7);
     exec(&["sh", "-c", "kill -9 $$"]).exits(137);
     // The client does not wait for a background process, even one that keeps writing.
     exec(&["sh", "-c", "yes & exit 4"]).exits(4);
-    exec(&["no-such-program"]).exits(66).says(&["no-such-program did not start"]);
+    exec(&["no-such-program"]).exits(66).assert_stderr_has(&["no-such-program did not start"]);
     // Large input and output arrive complete.
     let large_input = "0123456789abcdef\n".repeat(100_000);
-    assert_eq!(exec(&["cat"]).input(&large_input).ok().out, large_input);
+    assert_eq!(exec(&["cat"]).input(&large_input).run_ok().stdout, large_input);
     // The default program is a shell.
     let result = cluster.yard(&["exec", &id]).input("echo $YARD_JOB_ID\nexit 3\n").exits(3);
-    assert_eq!(result.out, format!("{id}\n"));
-    cluster.yard(&["exec", &id, "--rank", "1", "--", "true"]).exits(66).says(&["rank"]);
+    assert_eq!(result.stdout, format!("{id}\n"));
+    cluster
+        .yard(&["exec", &id, "--rank", "1", "--", "true"])
+        .exits(66)
+        .assert_stderr_has(&["rank"]);
     cluster.yard(&["exec", &id, "--attempt", "2", "--", "true"]).exits(66);
-    assert!(rank.lives());
+    assert!(rank.is_alive());
     gate.open(0);
     assert_eq!(cluster.wait(id.parse().expect("an id")), 0);
     let result = exec(&["true"]).run();
-    assert!(result.code != 0 && result.err.contains("Succeeded"), "{result}");
+    assert!(result.exit_code != 0 && result.stderr.contains("Succeeded"), "{result}");
 }
 
 #[test]
-fn a_terminal_is_one() {
+fn exec_with_tty_has_a_controlling_terminal() {
     let cluster = Cluster::start(1);
-    let (gate, job, _) = job(&cluster, "tty");
+    let (gate, job, _) = start_gated_job(&cluster, "tty");
     let args = ["exec", &job, "-t", "--", "sh", "-c", "tty; stty size; exec 2>&1 ls /dev/tty"];
-    let result = cluster.yard(&args).ok();
-    let lines: Vec<&str> = result.out.lines().map(str::trim_end).collect();
+    let result = cluster.yard(&args).run_ok();
+    let lines: Vec<&str> = result.stdout.lines().map(str::trim_end).collect();
     assert!(lines[0].starts_with("/dev/pts/"), "{result}");
     assert_eq!(&lines[1..], ["24 80", "/dev/tty"], "{result}");
     gate.open(0);
 }
 
 #[test]
-fn a_visitor_leaves_with_its_client_and_with_the_job() {
+fn exec_program_exits_with_its_client_its_agent_or_its_job() {
     let cluster = Cluster::start(1);
-    let (_gate, job, rank) = job(&cluster, "leaves");
+    let (_gate, job, rank) = start_gated_job(&cluster, "leaves");
     // The client is killed.
-    let (client, program) = sleeper(&cluster, &job, "first");
-    Process::find(client.id() as i32).expect("the process is running").kill();
-    program.await_end();
+    let (client, program) = exec_sleep(&cluster, &job, "first");
+    Process::find(client.pid() as i32).expect("the process is running").kill();
+    program.await_exit();
     // The client is killed while it has input pending that the program never reads.
     let pid_file = cluster.home.path("deaf");
     let script = format!("echo $$ > {}; exec sleep 1000", pid_file.display());
@@ -99,33 +106,33 @@ fn a_visitor_leaves_with_its_client_and_with_the_job() {
     let blocked_client = cluster.yard(&args).input(&input).spawn_writing();
     let pid = await_pids(&pid_file, 1)[0];
     let program = Process::find(pid).expect("the process is running");
-    Process::find(blocked_client.id() as i32).expect("the process is running").kill();
-    program.await_end();
+    Process::find(blocked_client.pid() as i32).expect("the process is running").kill();
+    program.await_exit();
     // The agent, which relays the program's streams, is killed.
-    let (client, program) = sleeper(&cluster, &job, "second");
-    cluster.part("n1").kill();
-    let result = client.end();
+    let (client, program) = exec_sleep(&cluster, &job, "second");
+    cluster.daemon("n1").kill();
+    let result = client.wait();
     // The exit code is 1 if the connection broke before the client learned that the program
     // started.
-    assert!(matches!(result.code, 1 | 125), "{result}");
-    program.await_end();
-    cluster.start_again();
-    assert!(rank.lives(), "the rank is not affected");
+    assert!(matches!(result.exit_code, 1 | 125), "{result}");
+    program.await_exit();
+    cluster.restart_stopped();
+    assert!(rank.is_alive(), "the rank is not affected");
     // The job is cancelled.
     let (client, program) = await_some("the agent has restarted", || {
         let probe = cluster.yard(&["exec", &job, "--", "true"]).run();
-        (probe.code == 0).then(|| sleeper(&cluster, &job, "third"))
+        (probe.exit_code == 0).then(|| exec_sleep(&cluster, &job, "third"))
     });
-    cluster.yard(&["cancel", &job]).ok();
-    rank.await_end();
-    program.await_end();
-    client.end();
+    cluster.yard(&["cancel", &job]).run_ok();
+    rank.await_exit();
+    program.await_exit();
+    client.wait();
     let id = job.parse().expect("an id");
     assert_eq!(cluster.wait(id), 125);
 }
 
 /// The resident anonymous memory of a process.
-fn memory(process: Process) -> u64 {
+fn anonymous_memory_bytes(process: Process) -> u64 {
     let text = fs::read_to_string(format!("/proc/{}/status", process.pid))
         .expect("the process is running");
     let line =
@@ -134,25 +141,26 @@ fn memory(process: Process) -> u64 {
 }
 
 /// More than all buffers between the client and the program can hold.
-const MUCH: usize = 64 << 20;
+const OVERSIZED_INPUT_BYTES: usize = 64 << 20;
 /// How much a daemon's memory may grow: a few flow-control windows, which a coordinator allocates
 /// in huge pages.
-const GROWTH_MAX: u64 = 32 << 20;
+const MEMORY_GROWTH_MAX_BYTES: u64 = 32 << 20;
 
 #[test]
-fn who_types_more_than_is_read_can_still_leave() {
+fn unread_input_is_limited_and_does_not_block_a_disconnect() {
     let cluster = Cluster::start(1);
-    let (gate, job, rank) = job(&cluster, "deaf");
+    let (gate, job, rank) = start_gated_job(&cluster, "deaf");
     // Warm-up: the first exec session makes allocations that are never freed.
-    cluster.yard(&["exec", &job, "--", "cat"]).input("x").ok();
-    let daemons = ["coordinator", "n1"].map(|daemon| cluster.part(daemon));
-    let memory_before = daemons.map(memory);
+    cluster.yard(&["exec", &job, "--", "cat"]).input("x").run_ok();
+    let daemons = ["coordinator", "n1"].map(|daemon| cluster.daemon(daemon));
+    let memory_before = daemons.map(anonymous_memory_bytes);
     let pid_file = cluster.home.path("deaf");
     let script = format!("echo $$ > {}; exec sleep 1000", pid_file.display());
     let args = ["exec", &job, "--", "sh", "-c", &script];
-    let blocked_client = cluster.yard(&args).input(&"x".repeat(MUCH)).spawn_writing();
+    let blocked_client =
+        cluster.yard(&args).input(&"x".repeat(OVERSIZED_INPUT_BYTES)).spawn_writing();
     let program = Process::find(await_pids(&pid_file, 1)[0]).expect("the process is running");
-    let client = Process::find(blocked_client.id() as i32).expect("the process is running");
+    let client = Process::find(blocked_client.pid() as i32).expect("the process is running");
     // The client stops reading its stdin once flow control blocks it.
     let mut bytes_read = 0;
     await_true("the client is blocked", || {
@@ -162,41 +170,45 @@ fn who_types_more_than_is_read_can_still_leave() {
     });
     assert!(bytes_read < 4 << 20, "the client buffered {bytes_read} bytes");
     for (daemon, memory_before) in daemons.into_iter().zip(memory_before) {
-        let growth_bytes = memory(daemon).saturating_sub(memory_before);
-        assert!(growth_bytes < GROWTH_MAX, "{} grew by {growth_bytes} bytes", daemon.words());
+        let growth_bytes = anonymous_memory_bytes(daemon).saturating_sub(memory_before);
+        assert!(
+            growth_bytes < MEMORY_GROWTH_MAX_BYTES,
+            "{} grew by {growth_bytes} bytes",
+            daemon.command_line()
+        );
     }
     // Other exec sessions are not blocked.
-    assert_eq!(cluster.yard(&["exec", &job, "--", "cat"]).input("hello").ok().out, "hello");
-    assert!(program.lives());
+    assert_eq!(cluster.yard(&["exec", &job, "--", "cat"]).input("hello").run_ok().stdout, "hello");
+    assert!(program.is_alive());
     // The unread input does not delay the hang-up until the job ends.
     client.kill();
-    program.await_end();
-    assert!(rank.lives());
+    program.await_exit();
+    assert!(rank.is_alive());
     gate.open(0);
 }
 
 #[test]
-fn only_the_owner_and_admins_visit() {
+fn only_the_owner_and_admins_may_exec_or_forward() {
     let cluster = Cluster::start(1);
-    let (gate, job, _) = job(&cluster, "own");
+    let (gate, job, _) = start_gated_job(&cluster, "own");
     for (name, role) in [("ann", "user"), ("olga", "operator")] {
-        cluster.yard(&["user", "add", name, "--role", role]).ok();
+        cluster.yard(&["user", "add", name, "--role", role]).run_ok();
         let user = User::new(&cluster, name);
-        user.login(&invite(&cluster, name)).ok();
+        user.login(&invite(&cluster, name)).run_ok();
         for args in [&["exec", &job, "--", "id"][..], &["forward", &job, "0:22"]] {
-            user.yard(args).exits(77).says(&["the owner of the job, or an admin"]);
+            user.yard(args).exits(77).assert_stderr_has(&["the owner of the job, or an admin"]);
         }
         user.yard(&["exec", "999", "--", "id"]).exits(66);
         if role == "operator" {
-            cluster.yard(&["user", "set", name, "--role", "admin"]).ok();
-            user.yard(&["exec", &job, "--", "true"]).ok();
+            cluster.yard(&["user", "set", name, "--role", "admin"]).run_ok();
+            user.yard(&["exec", &job, "--", "true"]).run_ok();
         }
     }
     gate.open(0);
 }
 
 /// Sends `request` to a local port, half-closes the connection, and returns the whole response.
-fn speak(port: u16, request: &[u8]) -> Vec<u8> {
+fn round_trip(port: u16, request: &[u8]) -> Vec<u8> {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("the port is open");
     let mut writer = stream.try_clone().expect("a stream can be cloned");
     let request_copy = request.to_vec();
@@ -211,7 +223,7 @@ fn speak(port: u16, request: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn ports_of_a_job_are_reached_and_no_others() {
+fn forward_reaches_only_the_ports_of_the_job() {
     let cluster = Cluster::start(1);
     let port_file = cluster.home.path("port");
     let echo = PathBuf::from(env!("CARGO_BIN_EXE_yard-echo")).display().to_string();
@@ -231,16 +243,16 @@ fn ports_of_a_job_are_reached_and_no_others() {
             let payload = payload[index * 1_000..].to_vec();
             let number = local_port.number;
             std::thread::spawn(move || {
-                assert!(speak(number, &payload) == payload, "connection {index}")
+                assert!(round_trip(number, &payload) == payload, "connection {index}")
             })
         })
         .collect();
     connections
         .into_iter()
         .for_each(|connection| connection.join().expect("the payload is echoed"));
-    assert_eq!(client.has_ended(), None);
+    assert_eq!(client.try_exit_code(), None);
     // A connection whose server does not read must not block other sessions.
-    let server = started_with(&port_file)[0];
+    let server = processes_with_path(&port_file)[0];
     server.freeze();
     let mut stalled_connection =
         TcpStream::connect(("127.0.0.1", local_port.number)).expect("the port is open");
@@ -252,28 +264,31 @@ fn ports_of_a_job_are_reached_and_no_others() {
         sent_bytes += count;
         assert!(sent_bytes < 100_000_000, "{sent_bytes} unread bytes were accepted");
     }
-    let result = cluster.yard(&["exec", &job, "--", "cat"]).input("hello").ok();
-    assert_eq!(result.out, "hello");
+    let result = cluster.yard(&["exec", &job, "--", "cat"]).input("hello").run_ok();
+    assert_eq!(result.stdout, "hello");
     server.thaw();
     drop(stalled_connection);
-    assert!(speak(local_port.number, b"again") == b"again");
+    assert!(round_trip(local_port.number, b"again") == b"again");
     // The coordinator listens on the same machine, but its port does not belong to the job.
     let coordinator_port = cluster.port.number.to_string();
     let result = cluster
         .yard(&["forward", &job, &format!("0:{coordinator_port}"), "--timeout=1s"])
         .exits(66);
-    result.says(&["no process of the job listens on port", &format!("job listens on {port}")]);
+    result.assert_stderr_has(&[
+        "no process of the job listens on port",
+        &format!("job listens on {port}"),
+    ]);
     cluster.yard(&["forward", &job, "0:0"]).exits(64);
-    cluster.yard(&["cancel", &job]).ok();
+    cluster.yard(&["cancel", &job]).run_ok();
     assert_eq!(cluster.wait(id), 125);
     drop(client);
-    assert!(started_with(&port_file).is_empty(), "the server has exited");
+    assert!(processes_with_path(&port_file).is_empty(), "the server has exited");
 }
 
 #[test]
-fn a_reader_may_stay_on_its_page() {
+fn exec_survives_a_reader_that_pauses_like_a_pager() {
     let cluster = Cluster::start(1);
-    let (gate, job, _) = job(&cluster, "page");
+    let (gate, job, _) = start_gated_job(&cluster, "page");
     // These sizes are below and above the capacity of the buffers on the path.
     let sizes = [1_000_000, 4_000_000, 16_000_000];
     let readers = sizes.map(|size| {
@@ -285,18 +300,18 @@ fn a_reader_may_stay_on_its_page() {
             output_file.display()
         );
         let args = ["exec", &job, "--", "head", "-c", &size, "/dev/zero"];
-        (output_file, cluster.yard(&args).within(&["bash", "-c", &pipeline, "sh"]).spawn())
+        (output_file, cluster.yard(&args).wrapped_in(&["bash", "-c", &pipeline, "sh"]).spawn())
     });
     for ((output_file, reader), size) in readers.into_iter().zip(sizes) {
-        let result = reader.end();
-        assert_eq!(result.code, 0, "{result}");
+        let result = reader.wait();
+        assert_eq!(result.exit_code, 0, "{result}");
         assert_eq!(fs::metadata(output_file).expect("the file was written").len(), size);
     }
     gate.open(0);
 }
 
 #[test]
-fn a_port_is_waited_for() {
+fn forward_waits_until_the_job_opens_the_port() {
     let cluster = Cluster::start(1);
     let port_file = cluster.home.path("port");
     let start_file = cluster.home.path("go");
@@ -311,7 +326,7 @@ fn a_port_is_waited_for() {
     let stderr_file = cluster.home.path("told");
     let redirect = format!("exec \"$@\" 2> {}", stderr_file.display());
     let args = ["forward", &id, &format!("{}:{port}", local_port.number)];
-    let client = cluster.yard(&args).within(&["sh", "-c", &redirect, "sh"]).spawn();
+    let client = cluster.yard(&args).wrapped_in(&["sh", "-c", &redirect, "sh"]).spawn();
     let stderr_contains =
         |text: &str| fs::read_to_string(&stderr_file).is_ok_and(|stderr| stderr.contains(text));
     await_true("the client reports that it is waiting", || {
@@ -321,56 +336,62 @@ fn a_port_is_waited_for() {
     await_true("the port is forwarded", || {
         stderr_contains(&format!("is port {port} of job {id} on n1"))
     });
-    assert_eq!(speak(local_port.number, b"hello"), b"hello");
+    assert_eq!(round_trip(local_port.number, b"hello"), b"hello");
     drop(client);
-    cluster.yard(&["cancel", &id]).ok();
+    cluster.yard(&["cancel", &id]).run_ok();
 }
 
 #[test]
-fn a_job_with_a_terminal_ends_as_its_command_does() {
+fn run_with_pty_exits_with_the_status_of_its_command() {
     let cluster = Cluster::start(2);
     let run_pty_with_flags = |extra_flags: &str, command: &str| {
-        let flags = SMALL.join(" ");
+        let flags = SMALL_JOB.join(" ");
         let program = crate::world::yard::program();
         let command_line =
             format!("{} run --pty {flags} {extra_flags} -- {command}", program.display());
-        cluster.yard::<&str>(&[]).replaced(&["script", "-qec", &command_line, "/dev/null"])
+        cluster.yard::<&str>(&[]).replaced_by(&["script", "-qec", &command_line, "/dev/null"])
     };
     let run_pty = |command: &str| run_pty_with_flags("", command);
     let result = run_pty("sh -c 'tty; exit 5'").exits(5);
-    assert!(result.out.contains("/dev/pts/"), "{result}");
+    assert!(result.stdout.contains("/dev/pts/"), "{result}");
     let last_job = cluster.json(&["show", "last"]);
     assert_eq!(
         (&last_job["name"], &last_job["state"]),
         (&"sh".into(), &"Failed".into()),
         "{last_job}"
     );
-    run_pty("true").ok();
-    cluster.yard(&["wait", "last"]).ok();
-    cluster.yard(&["run", "--pty", "--", "true"]).exits(64).says(&["needs a terminal"]);
+    run_pty("true").run_ok();
+    cluster.yard(&["wait", "last"]).run_ok();
+    cluster
+        .yard(&["run", "--pty", "--", "true"])
+        .exits(64)
+        .assert_stderr_has(&["needs a terminal"]);
     // A gang with `--pty` runs only one process, on its first node, because no other rank would
     // ever be stopped.
-    let result = run_pty_with_flags("--nodes 2", "sh -c 'wc -l < $YARD_HOSTFILE'").ok();
-    assert!(result.out.contains('2'), "{result}");
+    let result = run_pty_with_flags("--nodes 2", "sh -c 'wc -l < $YARD_HOSTFILE'").run_ok();
+    assert!(result.stdout.contains('2'), "{result}");
     assert_eq!(cluster.json(&["show", "last"])["state"], "Succeeded");
     let result = run_pty_with_flags("--launch torch", "true").exits(64);
-    assert!(result.out.contains("omit --launch"), "{result}");
+    assert!(result.stdout.contains("omit --launch"), "{result}");
 }
 
 #[test]
 fn a_script_runs_on_a_terminal_with_or_without_uploaded_code() {
     let cluster = Cluster::start(1);
     let script = "import sys\nprint(sys.stdin.isatty(), sys.argv[1:])\nsys.exit(5)\n";
-    fs::write(cluster.home.work().join("dbg.py"), script).expect("a file can be written");
+    fs::write(cluster.home.work_dir().join("dbg.py"), script).expect("a file can be written");
     for code_flag in ["", "--code ."] {
-        let flags = SMALL.join(" ");
+        let flags = SMALL_JOB.join(" ");
         let program = crate::world::yard::program();
         let command_line =
             format!("{} run --pty {flags} {code_flag} dbg.py -- a", program.display());
         let result =
-            cluster.yard::<&str>(&[]).replaced(&["script", "-qec", &command_line, "/dev/null"]);
+            cluster.yard::<&str>(&[]).replaced_by(&["script", "-qec", &command_line, "/dev/null"]);
         let result = result.exits(5);
-        assert!(result.out.contains("True ['a']") && !result.out.contains("warning"), "{result}");
+        assert!(
+            result.stdout.contains("True ['a']") && !result.stdout.contains("warning"),
+            "{result}"
+        );
     }
 }
 
@@ -394,11 +415,11 @@ fn forward_waits_next_to_another_open_port_and_leaves_the_first_connection_to_it
     let id = cluster.submit(&["--", "/usr/bin/python3", "-c", &script]).to_string();
     let redirect = format!("exec \"$@\" 2> {}", stderr_file.display());
     let args = ["forward", &id, &format!("{}:{}", local_port.number, job_port.number)];
-    let _client = cluster.yard(&args).within(&["sh", "-c", &redirect, "sh"]).spawn();
+    let _client = cluster.yard(&args).wrapped_in(&["sh", "-c", &redirect, "sh"]).spawn();
     let stderr_contains =
         |text: &str| fs::read_to_string(&stderr_file).is_ok_and(|stderr| stderr.contains(text));
     await_true("forward names the other port", || stderr_contains("the job listens on "));
     fs::write(&start_file, "").expect("a file can be written");
     await_true("the port is forwarded", || stderr_contains(&format!("of job {id} on n1")));
-    assert_eq!(speak(local_port.number, b"initialize"), b"initialize");
+    assert_eq!(round_trip(local_port.number, b"initialize"), b"initialize");
 }

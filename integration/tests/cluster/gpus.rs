@@ -12,112 +12,121 @@ use std::process::{Child, Command};
 use yard_fake_nvml::{Gpu, Script};
 
 /// Resource flags small enough for all jobs of a test to run concurrently.
-const SMALL: [&str; 5] = ["--cpus", "0.1", "--memory", "32MiB", "--"];
+const SMALL_JOB_FLAGS: [&str; 5] = ["--cpus", "0.1", "--memory", "32MiB", "--"];
 /// Frequent checks keep the tests fast. Only a hanging call reaches this timeout.
-const HEALTH: &str = "\n[health]\nevery_ms = 200\ntimeout_ms = 5000\n";
+const HEALTH_CONFIG: &str = "\n[health]\nevery_ms = 200\ntimeout_ms = 5000\n";
 
 /// A one-node cluster with fake GPUs.
-struct Lab {
+struct GpuCluster {
     cluster: Cluster,
     /// Controls what the fake library reports.
-    script: Script,
-    library: PathBuf,
+    nvml: Script,
+    library_dir: PathBuf,
 }
 
 /// The path of the fake library. It is a dependency of these tests, so Cargo builds it into the
 /// test binary's directory.
-fn library() -> PathBuf {
+fn fake_nvml_path() -> PathBuf {
     let test_binary = std::env::current_exe().expect("the test binary has a path");
     let library = test_binary.with_file_name("libyard_fake_nvml.so");
     assert!(library.exists(), "cargo has not built {}", library.display());
     library
 }
 
-impl Lab {
-    fn new(gpu_count: u32, health_settings: &str) -> Lab {
-        Lab::with(gpu_count, health_settings, |_| {})
+impl GpuCluster {
+    fn new(gpu_count: u32, health_settings: &str) -> GpuCluster {
+        GpuCluster::with_gpus(gpu_count, health_settings, |_| {})
     }
 
     /// Like `new`, but `configure` modifies the GPUs before the agent first probes them.
-    fn with(gpu_count: u32, health_settings: &str, configure: impl FnOnce(&mut Vec<Gpu>)) -> Lab {
-        let devices_per_gpu = |gpu: &Gpu| gpu.mig.len().max(1);
-        let fixture = Lab::of(gpu_count, health_settings, |script| configure(&mut script.gpus));
-        let device_count: usize = fixture.script.gpus.iter().map(devices_per_gpu).sum();
+    fn with_gpus(
+        gpu_count: u32,
+        health_settings: &str,
+        configure: impl FnOnce(&mut Vec<Gpu>),
+    ) -> GpuCluster {
+        let devices_per_gpu = |gpu: &Gpu| gpu.mig_profiles.len().max(1);
+        let fixture =
+            GpuCluster::with_nvml(gpu_count, health_settings, |script| configure(&mut script.gpus));
+        let device_count: usize = fixture.nvml.gpus.iter().map(devices_per_gpu).sum();
         await_true("the node has its GPUs", || fixture.gpus().len() == device_count);
-        await_true("the agent listens for GPU errors", || fixture.script.is_listened_to());
+        await_true("the agent listens for GPU errors", || fixture.nvml.has_had_xid_listener());
         fixture
     }
 
     /// Lets `configure` modify the whole fake library's state, and does not wait for the agent's
     /// probe.
-    fn of(gpu_count: u32, health_settings: &str, configure: impl FnOnce(&mut Script)) -> Lab {
+    fn with_nvml(
+        gpu_count: u32,
+        health_settings: &str,
+        configure: impl FnOnce(&mut Script),
+    ) -> GpuCluster {
         let cluster = Cluster::start(1);
         let library_dir = cluster.home.path("nvml");
         fs::create_dir(&library_dir).expect("a directory can be created");
-        std::os::unix::fs::symlink(library(), library_dir.join("libnvidia-ml.so.1"))
+        std::os::unix::fs::symlink(fake_nvml_path(), library_dir.join("libnvidia-ml.so.1"))
             .expect("a link can be created");
         let mut script =
             Script::new(&library_dir.join("gpus"), gpu_count).expect("a file can be written");
         configure(&mut script);
         script.write().expect("a file can be written");
-        let config_file = cluster.dev("n1.toml");
+        let config_file = cluster.dev_path("n1.toml");
         let mut text = fs::read_to_string(&config_file).expect("the configuration file exists");
-        text.push_str(HEALTH);
+        text.push_str(HEALTH_CONFIG);
         text.push_str(health_settings);
         fs::write(&config_file, text).expect("a file can be written");
-        let fixture = Lab { cluster, script, library: library_dir };
-        fixture.restart();
+        let fixture = GpuCluster { cluster, nvml: script, library_dir };
+        fixture.restart_agent();
         fixture
     }
 
     /// Restarts the agent with a library that lacks `functions`, like that of an older driver.
-    fn downgrade(&self, functions: &[&str]) {
-        let library_path = self.library.join("libnvidia-ml.so.1");
+    fn downgrade_library(&self, functions: &[&str]) {
+        let library_path = self.library_dir.join("libnvidia-ml.so.1");
         fs::remove_file(&library_path).expect("the library exists");
-        yard_fake_nvml::copy_without(&library(), functions, &library_path)
+        yard_fake_nvml::copy_library_without(&fake_nvml_path(), functions, &library_path)
             .expect("the file can be copied");
-        self.restart();
+        self.restart_agent();
     }
 
     /// The reason that the node reports for its health condition of this kind.
-    fn why(&self, kind: &str) -> String {
-        let health = self.node()["health"].as_array().cloned().unwrap_or_default();
+    fn condition_reason(&self, kind: &str) -> String {
+        let health = self.node_json()["health"].as_array().cloned().unwrap_or_default();
         let condition = health.iter().find(|condition| condition["kind"] == kind);
-        condition.map(|condition| text(&condition["why"])).unwrap_or_default()
+        condition.map(|condition| json_string(&condition["why"])).unwrap_or_default()
     }
 
-    fn restart(&self) {
+    fn restart_agent(&self) {
         self.cluster.kill("n1");
-        self.start();
+        self.start_agent();
     }
 
-    fn start(&self) {
+    fn start_agent(&self) {
         let args = ["dev", "--detach"];
-        let yard = self.cluster.yard(&args).env("LD_LIBRARY_PATH", &self.library);
-        yard.env("YARD_FAKE_NVML", &self.library.join("gpus")).ok();
+        let yard = self.cluster.yard(&args).env("LD_LIBRARY_PATH", &self.library_dir);
+        yard.env("YARD_FAKE_NVML", &self.library_dir.join("gpus")).run_ok();
     }
 
-    fn node(&self) -> Value {
+    fn node_json(&self) -> Value {
         self.cluster.json(&["node", "show", "n1"])
     }
 
     fn gpus(&self) -> Vec<Value> {
-        self.node()["gpus"].as_array().cloned().unwrap_or_default()
+        self.node_json()["gpus"].as_array().cloned().unwrap_or_default()
     }
 
-    fn change(&mut self, change: impl FnOnce(&mut Vec<Gpu>)) {
-        self.script.change(change).expect("a file can be written");
+    fn update_gpus(&mut self, change: impl FnOnce(&mut Vec<Gpu>)) {
+        self.nvml.change_gpus(change).expect("a file can be written");
     }
 
     /// The node's health conditions: each one's kind, and the index of its GPU, if any.
     fn conditions(&self) -> BTreeSet<(String, Option<usize>)> {
-        let node = self.node();
+        let node = self.node_json();
         let gpus = node["gpus"].as_array().cloned().unwrap_or_default();
         let health = node["health"].as_array().cloned().unwrap_or_default();
         let gpu_index = |uuid: &Value| gpus.iter().position(|gpu| gpu["uuid"] == *uuid);
         health
             .iter()
-            .map(|condition| (text(&condition["kind"]), gpu_index(&condition["gpu"])))
+            .map(|condition| (json_string(&condition["kind"]), gpu_index(&condition["gpu"])))
             .collect()
     }
 
@@ -126,38 +135,38 @@ impl Lab {
         await_true(&description, || self.conditions().contains(&(kind.to_string(), gpu_index)));
     }
 
-    fn await_well(&self) {
+    fn await_healthy(&self) {
         await_true("the node is healthy", || self.conditions().is_empty());
     }
 
     /// Runs a shell command as a job, and returns its stdout.
-    fn run(&self, flags: &[&str], script: &str) -> String {
-        let args = [&["run"][..], flags, &SMALL, &["bash", "-c", script]].concat();
-        self.cluster.yard(&args).ok().out
+    fn run_job(&self, flags: &[&str], script: &str) -> String {
+        let args = [&["run"][..], flags, &SMALL_JOB_FLAGS, &["bash", "-c", script]].concat();
+        self.cluster.yard(&args).run_ok().stdout
     }
 }
 
-fn text(value: &Value) -> String {
+fn json_string(value: &Value) -> String {
     value.as_str().unwrap_or_default().to_string()
 }
 
-fn uuid(gpu_index: u32) -> String {
+fn gpu_uuid(gpu_index: u32) -> String {
     Gpu::new(gpu_index).uuid
 }
 
 #[test]
 fn a_job_sees_its_gpus_and_no_others() {
-    let fixture = Lab::new(4, "");
-    let all_uuids: Vec<String> = (0..4).map(uuid).collect();
+    let fixture = GpuCluster::new(4, "");
+    let all_uuids: Vec<String> = (0..4).map(gpu_uuid).collect();
     // Like PyTorch, each rank indexes the visible GPUs by its local rank.
     let script = "cut -d, -f$((LOCAL_RANK + 1)) <<<\"$CUDA_VISIBLE_DEVICES\"";
     let flags = ["--gpus", "4", "--ranks-per-node", "4", "--launch", "torch"];
-    let out = fixture.run(&flags, script);
+    let out = fixture.run_job(&flags, script);
     let visible_uuids: BTreeSet<&str> =
         out.lines().filter_map(|line| line.split_once("] ")).map(|(_, uuid)| uuid).collect();
     assert_eq!(visible_uuids, all_uuids.iter().map(String::as_str).collect(), "{out}");
     assert_eq!(
-        fixture.run(&["--gpus", "1"], "echo $CUDA_VISIBLE_DEVICES"),
+        fixture.run_job(&["--gpus", "1"], "echo $CUDA_VISIBLE_DEVICES"),
         format!("{}\n", all_uuids[0])
     );
 
@@ -165,7 +174,7 @@ fn a_job_sees_its_gpus_and_no_others() {
     // parts.
     let gate = Gate::new(&fixture.cluster, "gate");
     let jobs: Vec<u64> = (0..4).map(|_| gate.submit(&fixture.cluster, &["--gpus", "1"])).collect();
-    gate.starts(0, 4);
+    gate.await_starts(0, 4);
     assert!(fixture.gpus().iter().all(|gpu| gpu["parts_used"] == 10_000));
     let fifth_job = gate.submit(&fixture.cluster, &["--gpus", "1"]);
     assert_eq!(fixture.cluster.job(fifth_job)["state"], "Queued");
@@ -177,7 +186,7 @@ fn a_job_sees_its_gpus_and_no_others() {
     // Two half-GPU jobs share one GPU. Fractions are only accounted, not isolated.
     let gate = Gate::new(&fixture.cluster, "halves");
     let half_gpu_jobs = [0, 1].map(|_| gate.submit(&fixture.cluster, &["--gpus", "0.5"]));
-    gate.starts(0, 2);
+    gate.await_starts(0, 2);
     let parts_used: Vec<u64> =
         fixture.gpus().iter().map(|gpu| gpu["parts_used"].as_u64().unwrap_or(0)).collect();
     assert_eq!(parts_used, [10_000, 0, 0, 0]);
@@ -188,33 +197,35 @@ fn a_job_sees_its_gpus_and_no_others() {
 }
 
 #[test]
-fn parts_of_a_gpu_that_is_split_are_shown_and_granted() {
-    let enable_mig = |gpus: &mut Vec<Gpu>| gpus[1].mig = vec!["1g.10gb".into(), "2g.20gb".into()];
-    let fixture = Lab::with(2, "", enable_mig);
+fn mig_instances_are_listed_and_allocated() {
+    let enable_mig =
+        |gpus: &mut Vec<Gpu>| gpus[1].mig_profiles = vec!["1g.10gb".into(), "2g.20gb".into()];
+    let fixture = GpuCluster::with_gpus(2, "", enable_mig);
     let profile_and_memory =
-        |gpu: &Value| (text(&gpu["mig_profile"]), gpu["memory_bytes"].as_u64().unwrap_or(0));
+        |gpu: &Value| (json_string(&gpu["mig_profile"]), gpu["memory_bytes"].as_u64().unwrap_or(0));
     let listed: Vec<_> = fixture.gpus().iter().map(profile_and_memory).collect();
     let small = ("1g.10gb".to_string(), 10 << 30);
     let large = ("2g.20gb".to_string(), 20 << 30);
     assert_eq!(listed, [(String::new(), 80 << 30), small, large]);
-    let inventory_gpus = fixture.node()["facts"]["gpus"].clone();
-    assert_eq!(inventory_gpus[2]["parent_uuid"], uuid(1), "{inventory_gpus}");
+    let inventory_gpus = fixture.node_json()["facts"]["gpus"].clone();
+    assert_eq!(inventory_gpus[2]["parent_uuid"], gpu_uuid(1), "{inventory_gpus}");
     // A job that requests a whole GPU gets no MIG instance.
     assert_eq!(
-        fixture.run(&["--gpus", "1"], "echo $CUDA_VISIBLE_DEVICES"),
-        format!("{}\n", uuid(0))
+        fixture.run_job(&["--gpus", "1"], "echo $CUDA_VISIBLE_DEVICES"),
+        format!("{}\n", gpu_uuid(0))
     );
-    let visible = fixture.run(&["--set", "resources.mig=2g.20gb:1"], "echo $CUDA_VISIBLE_DEVICES");
-    assert_eq!(visible.trim_end(), text(&fixture.gpus()[2]["uuid"]));
+    let visible =
+        fixture.run_job(&["--set", "resources.mig=2g.20gb:1"], "echo $CUDA_VISIBLE_DEVICES");
+    assert_eq!(visible.trim_end(), json_string(&fixture.gpus()[2]["uuid"]));
 }
 
 #[test]
-fn ranks_see_their_own_gpus_by_number_if_the_job_says_so() {
-    let fixture = Lab::new(3, "");
+fn ranks_can_be_limited_to_their_own_gpus_by_index() {
+    let fixture = GpuCluster::new(3, "");
     let visible_gpus_by_rank = |rank_count: &str| {
         let gpus_field = "resources.gpus={count: 3, visible: rank, ids: index}";
         let flags = ["--set", gpus_field, "--ranks-per-node", rank_count];
-        let out = fixture.run(&flags, "echo =$YARD_RANK:$CUDA_VISIBLE_DEVICES");
+        let out = fixture.run_job(&flags, "echo =$YARD_RANK:$CUDA_VISIBLE_DEVICES");
         let mut lines: Vec<_> = out.lines().filter_map(|line| line.split('=').nth(1)).collect();
         lines.sort_unstable();
         lines.join(" ")
@@ -224,120 +235,123 @@ fn ranks_see_their_own_gpus_by_number_if_the_job_says_so() {
 }
 
 #[test]
-fn a_gpu_that_falls_off_the_bus_costs_its_job_an_attempt_and_no_other_job_anything() {
-    let mut fixture = Lab::new(2, "");
+fn gpu_that_falls_off_the_bus_fails_only_the_attempt_that_uses_it() {
+    let mut fixture = GpuCluster::new(2, "");
     let affected_gate = Gate::new(&fixture.cluster, "hit");
     let neighbor_gate = Gate::new(&fixture.cluster, "other");
     let affected_job =
         affected_gate.submit(&fixture.cluster, &["--gpus", "1", "--set", "retry.backoff=1s..2s"]);
-    let affected_rank = affected_gate.only_process(0);
+    let affected_rank = affected_gate.await_sole_process(0);
     let neighbor_job = neighbor_gate.submit(&fixture.cluster, &["--gpus", "1"]);
-    let neighbor_rank = neighbor_gate.only_process(0);
+    let neighbor_rank = neighbor_gate.await_sole_process(0);
     // XID 13 is an application error, and has no effect. XID 79 means that the GPU fell off the
     // bus.
-    fixture.script.raise(0, 13).expect("a file can be written");
-    fixture.script.raise(0, 79).expect("a file can be written");
-    affected_rank.await_end();
+    fixture.nvml.raise_xid(0, 13).expect("a file can be written");
+    fixture.nvml.raise_xid(0, 79).expect("a file can be written");
+    affected_rank.await_exit();
     fixture.await_condition("GpuFault", Some(0));
-    assert!(neighbor_rank.lives(), "the job on the other GPU keeps running");
-    let node = fixture.node();
+    assert!(neighbor_rank.is_alive(), "the job on the other GPU keeps running");
+    let node = fixture.node_json();
     assert_eq!(node["health"][0]["until_boot"], true);
-    assert!(text(&node["health"][0]["why"]).contains("XID 79"), "{node}");
+    assert!(json_string(&node["health"][0]["why"]).contains("XID 79"), "{node}");
     assert_eq!(node["gpus"][0]["healthy"], false);
     assert_eq!(node["gpus"][1]["healthy"], true);
     let job_json = await_some("the attempt has ended", || {
         let job_json = fixture.cluster.job(affected_job);
-        text(&job_json["cause"]["text"]).contains("GpuFault(79)").then_some(job_json)
+        json_string(&job_json["cause"]["text"]).contains("GpuFault(79)").then_some(job_json)
     });
     assert_eq!(job_json["cause"]["fault"], "Infra", "{job_json}");
     // The job runs again once the other GPU is free. The fault survives a restart of the agent.
-    fixture.restart();
+    fixture.restart_agent();
     neighbor_gate.open(0);
     assert_eq!(fixture.cluster.wait(neighbor_job), 0);
-    affected_gate.starts(0, 2);
+    affected_gate.await_starts(0, 2);
     affected_gate.open(0);
     assert_eq!(fixture.cluster.wait(affected_job), 0);
     assert_eq!(fixture.conditions(), [("GpuFault".to_string(), Some(0))].into());
     // A health check does not clear a fault that requires a reboot.
-    fixture.cluster.yard(&["node", "check", "n1"]).ok();
-    await_true("the check is done", || fixture.node()["check_done"] == 1);
+    fixture.cluster.yard(&["node", "check", "n1"]).run_ok();
+    await_true("the check is done", || fixture.node_json()["check_done"] == 1);
     assert_eq!(fixture.conditions(), [("GpuFault".to_string(), Some(0))].into());
 }
 
 #[test]
-fn a_failure_by_a_contained_error_is_the_machines_and_a_reset_ends_a_fault() {
-    let mut fixture = Lab::new(1, "");
+fn contained_error_is_blamed_on_the_node_and_undrain_clears_a_fault() {
+    let mut fixture = GpuCluster::new(1, "");
     let gate = Gate::new(&fixture.cluster, "gate");
     let job = gate.submit(&fixture.cluster, &["--gpus", "1", "--set", "retry.infra=0"]);
-    gate.only_process(0);
+    gate.await_sole_process(0);
     // XID 94 is a contained ECC error.
-    fixture.script.raise(0, 94).expect("a file can be written");
+    fixture.nvml.raise_xid(0, 94).expect("a file can be written");
     fixture.await_condition("GpuResetDue", Some(0));
     gate.open(7);
     fixture.cluster.wait(job);
     let job_json = fixture.cluster.job(job);
-    assert_eq!(text(&job_json["cause"]["text"]), "GpuFault(94)", "{job_json}");
+    assert_eq!(json_string(&job_json["cause"]["text"]), "GpuFault(94)", "{job_json}");
     assert_eq!(fixture.gpus()[0]["healthy"], true, "the GPU stays usable until its reset");
 
     // XID 119 is a timeout of the GPU's firmware.
-    fixture.script.raise(0, 119).expect("a file can be written");
+    fixture.nvml.raise_xid(0, 119).expect("a file can be written");
     fixture.await_condition("GpuFault", Some(0));
-    fixture.cluster.yard(&["node", "undrain", "n1", "--gpu", &uuid(0)]).ok();
-    fixture.await_well();
-    fixture.run(&["--gpus", "1"], "true");
+    fixture.cluster.yard(&["node", "undrain", "n1", "--gpu", &gpu_uuid(0)]).run_ok();
+    fixture.await_healthy();
+    fixture.run_job(&["--gpus", "1"], "true");
 }
 
 #[test]
-fn what_the_driver_asks_for_is_told_until_it_is_done() {
-    let mut fixture = Lab::new(2, "");
+fn recovery_actions_requested_by_the_driver_are_reported_until_done() {
+    let mut fixture = GpuCluster::new(2, "");
     // GPU 0 has a pending row remapping, and GPU 1 needs a reset.
-    fixture.change(|gpus| (gpus[0].remap, gpus[1].recovery) = (1, 1));
+    fixture.update_gpus(|gpus| (gpus[0].row_remap_state, gpus[1].recovery_action) = (1, 1));
     fixture.await_condition("GpuResetDue", Some(0));
     fixture.await_condition("GpuFault", Some(1));
     assert_eq!(
-        fixture.run(&["--gpus", "1"], "echo $CUDA_VISIBLE_DEVICES"),
-        format!("{}\n", uuid(0))
+        fixture.run_job(&["--gpus", "1"], "echo $CUDA_VISIBLE_DEVICES"),
+        format!("{}\n", gpu_uuid(0))
     );
-    fixture.change(|gpus| (gpus[0].remap, gpus[1].recovery) = (0, 0));
-    fixture.await_well();
+    fixture.update_gpus(|gpus| (gpus[0].row_remap_state, gpus[1].recovery_action) = (0, 0));
+    fixture.await_healthy();
     // The row remapping has failed.
-    fixture.change(|gpus| gpus[0].remap = 2);
+    fixture.update_gpus(|gpus| gpus[0].row_remap_state = 2);
     fixture.await_condition("GpuFault", Some(0));
     assert_eq!(
-        fixture.run(&["--gpus", "1"], "echo $CUDA_VISIBLE_DEVICES"),
-        format!("{}\n", uuid(1))
+        fixture.run_job(&["--gpus", "1"], "echo $CUDA_VISIBLE_DEVICES"),
+        format!("{}\n", gpu_uuid(1))
     );
 }
 
 #[test]
-fn a_gpu_that_waits_for_a_reset_can_be_reset_beside_the_agent() {
-    let mut fixture = Lab::new(2, "");
-    let refused = fixture.script.reset(0).expect_err("the agent has the GPU open");
+fn gpu_that_needs_a_reset_can_be_reset_while_the_agent_runs() {
+    let mut fixture = GpuCluster::new(2, "");
+    let refused = fixture.nvml.reset_gpu(0).expect_err("the agent has the GPU open");
     assert!(refused.to_string().contains("in use"), "{refused}");
     // Recovery action 4 is "drain and reset": the GPU gets no new jobs.
-    fixture.change(|gpus| gpus[0].recovery = 4);
+    fixture.update_gpus(|gpus| gpus[0].recovery_action = 4);
     fixture.await_condition("GpuFault", Some(0));
     assert_eq!(
-        fixture.run(&["--gpus", "1"], "echo $CUDA_VISIBLE_DEVICES"),
-        format!("{}\n", uuid(1))
+        fixture.run_job(&["--gpus", "1"], "echo $CUDA_VISIBLE_DEVICES"),
+        format!("{}\n", gpu_uuid(1))
     );
-    await_true("the GPU can be reset", || fixture.script.reset(0).is_ok());
-    fixture.cluster.yard(&["node", "check", "n1"]).ok();
-    fixture.await_well();
-    fixture.run(&["--gpus", "2"], "true");
-    await_true("the agent has reopened the GPU", || fixture.script.reset(0).is_err());
+    await_true("the GPU can be reset", || fixture.nvml.reset_gpu(0).is_ok());
+    fixture.cluster.yard(&["node", "check", "n1"]).run_ok();
+    fixture.await_healthy();
+    fixture.run_job(&["--gpus", "2"], "true");
+    await_true("the agent has reopened the GPU", || fixture.nvml.reset_gpu(0).is_err());
 }
 
 #[test]
-fn errors_that_nvml_does_not_hand_out_are_heard_from_the_kernel_and_each_counts_once() {
-    let mut fixture = Lab::new(2, "");
+fn xids_are_also_read_from_the_kernel_log_and_counted_once() {
+    let mut fixture = GpuCluster::new(2, "");
     let kmsg = fixture.cluster.home.path("kmsg");
     fs::write(&kmsg, "4,1,1,-;NVRM: Xid (PCI:0000:10:00): 48, before the agent\n").expect("a file");
-    append(&fixture.cluster.dev("n1.toml"), &format!("kmsg = {:?}\n", kmsg.display().to_string()));
-    fs::remove_file(fixture.library.join("gpus.listening"))
+    append_settings(
+        &fixture.cluster.dev_path("n1.toml"),
+        &format!("kmsg = {:?}\n", kmsg.display().to_string()),
+    );
+    fs::remove_file(fixture.library_dir.join("gpus.listening"))
         .expect("the previous agent was listening");
-    fixture.restart();
-    await_true("the agent listens for GPU errors", || fixture.script.is_listened_to());
+    fixture.restart_agent();
+    await_true("the agent listens for GPU errors", || fixture.nvml.has_had_xid_listener());
     let log_kernel_xid = |pci_bus: u32, xid: u32| {
         let line = format!("4,2,1,-;NVRM: Xid (PCI:0000:{pci_bus}:00): {xid}, pid=1, name=a, b\n");
         let file = fs::OpenOptions::new().append(true).open(&kmsg);
@@ -346,43 +360,49 @@ fn errors_that_nvml_does_not_hand_out_are_heard_from_the_kernel_and_each_counts_
     };
     // Both sources report the same XID 74. Counting it twice within a day would disable the GPU.
     log_kernel_xid(10, 74);
-    fixture.script.raise(0, 74).expect("a file can be written");
-    fixture.script.raise(0, 94).expect("a file can be written");
+    fixture.nvml.raise_xid(0, 74).expect("a file can be written");
+    fixture.nvml.raise_xid(0, 94).expect("a file can be written");
     fixture.await_condition("GpuResetDue", Some(0));
     assert_eq!(fixture.conditions(), [("GpuResetDue".to_string(), Some(0))].into());
     // NVML stops delivering events when a GPU is lost, so only the kernel log has its last error.
-    fixture.change(|gpus| gpus[1].lost = true);
+    fixture.update_gpus(|gpus| gpus[1].is_lost = true);
     log_kernel_xid(11, 79);
     fixture.await_condition("GpuFault", Some(1));
-    assert!(fixture.why("GpuFault").contains("XID 79"), "{}", fixture.node());
+    assert!(fixture.condition_reason("GpuFault").contains("XID 79"), "{}", fixture.node_json());
     // The agent also reads the errors that were logged while it was down.
     fixture.cluster.kill("n1");
     log_kernel_xid(10, 48);
-    fixture.start();
+    fixture.start_agent();
     fixture.await_condition("GpuFault", Some(0));
 }
 
 #[test]
-fn drivers_from_before_510_have_their_gpus_and_what_cannot_be_used_is_told() {
-    let mut fixture = Lab::new(1, "");
+fn drivers_before_510_work_and_an_unusable_driver_is_reported() {
+    let mut fixture = GpuCluster::new(1, "");
     let newer_functions = [
         "nvmlDeviceGetMemoryInfo_v2",
         "nvmlDeviceGetComputeRunningProcesses_v3",
         "nvmlDeviceGetGraphicsRunningProcesses_v3",
     ];
-    fixture.downgrade(&newer_functions);
-    let foreign_process = Stranger::start();
-    fixture.change(|gpus| (gpus[0].pids, gpus[0].used) = (vec![foreign_process.pid()], 40 << 30));
+    fixture.downgrade_library(&newer_functions);
+    let foreign_process = ForeignProcess::start();
+    fixture.update_gpus(|gpus| {
+        (gpus[0].pids, gpus[0].used_bytes) = (vec![foreign_process.pid()], 40 << 30)
+    });
     fixture.await_condition("GpuForeign", Some(0));
-    fixture.change(|gpus| (gpus[0].pids, gpus[0].used) = (Vec::new(), 0));
-    fixture.await_well();
+    fixture.update_gpus(|gpus| (gpus[0].pids, gpus[0].used_bytes) = (Vec::new(), 0));
+    fixture.await_healthy();
     assert_eq!(
-        fixture.run(&["--gpus", "1"], "echo $CUDA_VISIBLE_DEVICES"),
-        format!("{}\n", uuid(0))
+        fixture.run_job(&["--gpus", "1"], "echo $CUDA_VISIBLE_DEVICES"),
+        format!("{}\n", gpu_uuid(0))
     );
-    fixture.downgrade(&["nvmlDeviceGetMemoryInfo_v2", "nvmlDeviceGetMemoryInfo"]);
+    fixture.downgrade_library(&["nvmlDeviceGetMemoryInfo_v2", "nvmlDeviceGetMemoryInfo"]);
     fixture.await_condition("Driver", None);
-    assert!(fixture.why("Driver").contains("install 450 or later"), "{}", fixture.node());
+    assert!(
+        fixture.condition_reason("Driver").contains("install 450 or later"),
+        "{}",
+        fixture.node_json()
+    );
 }
 
 /// The devices are regular files, and `nvidia-modprobe` is a script.
@@ -393,13 +413,18 @@ fn gpu_jobs_wait_until_the_agent_has_created_the_unified_memory_device() {
     let modprobe = fake_dev.path("nvidia-modprobe");
     fs::write(fake_dev.path("nvidiactl"), "").expect("a file can be written");
     let settings = format!("dev_dir = {directory:?}\nnvidia_modprobe = {modprobe:?}\n");
-    let fixture = Lab::new(1, &settings);
+    let fixture = GpuCluster::new(1, &settings);
     fixture.await_condition("Driver", None);
-    assert!(fixture.why("Driver").contains("nvidia-uvm"), "{}", fixture.why("Driver"));
+    assert!(
+        fixture.condition_reason("Driver").contains("nvidia-uvm"),
+        "{}",
+        fixture.condition_reason("Driver")
+    );
     let device = fake_dev.path("nvidia-uvm").display().to_string();
-    let args = [&["submit", "--gpus", "1"][..], &SMALL, &["test", "-e", &device]].concat();
-    let job = fixture.cluster.yard(&args).ok().out;
-    assert_eq!(fixture.run(&[], "echo no GPU"), "no GPU\n");
+    let args =
+        [&["submit", "--gpus", "1"][..], &SMALL_JOB_FLAGS, &["test", "-e", &device]].concat();
+    let job = fixture.cluster.yard(&args).run_ok().stdout;
+    assert_eq!(fixture.run_job(&[], "echo no GPU"), "no GPU\n");
 
     let script = fake_dev.path("script");
     fs::write(&script, format!("#!/bin/sh\n[ \"$*\" = '-u -c 0' ] && : >{device}\n"))
@@ -407,64 +432,67 @@ fn gpu_jobs_wait_until_the_agent_has_created_the_unified_memory_device() {
     let executable = std::os::unix::fs::PermissionsExt::from_mode(0o755);
     fs::set_permissions(&script, executable).expect("the script can be made executable");
     fs::rename(script, modprobe).expect("the script can be renamed");
-    fixture.cluster.yard(&["wait", job.trim()]).ok();
-    fixture.await_well();
+    fixture.cluster.yard(&["wait", job.trim()]).run_ok();
+    fixture.await_healthy();
 }
 
 #[test]
 fn a_library_without_a_driver_makes_a_node_without_gpus() {
-    let fixture = Lab::of(0, "", |script| script.driver = false);
+    let fixture = GpuCluster::with_nvml(0, "", |script| script.has_driver = false);
     let source = "NVML without a driver: no GPUs";
-    await_true("the agent has probed for GPUs", || fixture.node()["facts"]["gpu_source"] == source);
+    await_true("the agent has probed for GPUs", || {
+        fixture.node_json()["facts"]["gpu_source"] == source
+    });
     assert_eq!(fixture.conditions(), BTreeSet::new());
-    assert_eq!(fixture.run(&[], "echo well"), "well\n");
+    assert_eq!(fixture.run_job(&[], "echo well"), "well\n");
 }
 
 #[test]
-fn memory_that_the_kernel_hands_out_stays_after_a_process() {
-    let fixture = Lab::with(2, "", |gpus| {
+fn used_memory_is_ignored_on_a_gpu_whose_memory_the_kernel_manages() {
+    let fixture = GpuCluster::with_gpus(2, "", |gpus| {
         // GPU 0's memory is a NUMA node, as on Grace, so it can stay in use after a process exits.
         // GPU 1 is an ordinary GPU.
-        (gpus[0].numa, gpus[0].used, gpus[1].used) = (Some(999), 40 << 30, 40 << 30);
+        (gpus[0].numa_node, gpus[0].used_bytes, gpus[1].used_bytes) =
+            (Some(999), 40 << 30, 40 << 30);
     });
     fixture.await_condition("GpuDirty", Some(1));
     assert_eq!(
-        fixture.run(&["--gpus", "1"], "echo $CUDA_VISIBLE_DEVICES"),
-        format!("{}\n", uuid(0))
+        fixture.run_job(&["--gpus", "1"], "echo $CUDA_VISIBLE_DEVICES"),
+        format!("{}\n", gpu_uuid(0))
     );
     assert_eq!(fixture.conditions(), [("GpuDirty".to_string(), Some(1))].into());
 }
 
 #[test]
-fn gpus_hang_vanish_come_back_and_appear() {
-    let mut fixture = Lab::new(2, "");
-    fixture.change(|gpus| gpus[1].hang = true);
+fn agent_tracks_gpus_that_hang_disappear_return_or_are_added() {
+    let mut fixture = GpuCluster::new(2, "");
+    fixture.update_gpus(|gpus| gpus[1].is_hung = true);
     fixture.await_condition("GpuUnresponsive", Some(1));
     // The agent does not hang with the GPU: it still runs jobs and answers requests.
-    assert_eq!(fixture.run(&[], "echo here"), "here\n");
-    fixture.change(|gpus| gpus[1].hang = false);
-    fixture.await_well();
-    let removed_gpu = fixture.script.gpus[1].clone();
-    fixture.change(|gpus| drop(gpus.pop()));
+    assert_eq!(fixture.run_job(&[], "echo here"), "here\n");
+    fixture.update_gpus(|gpus| gpus[1].is_hung = false);
+    fixture.await_healthy();
+    let removed_gpu = fixture.nvml.gpus[1].clone();
+    fixture.update_gpus(|gpus| drop(gpus.pop()));
     fixture.await_condition("GpuGone", Some(1));
     assert_eq!(
-        fixture.run(&["--gpus", "1"], "echo $CUDA_VISIBLE_DEVICES"),
-        format!("{}\n", uuid(0))
+        fixture.run_job(&["--gpus", "1"], "echo $CUDA_VISIBLE_DEVICES"),
+        format!("{}\n", gpu_uuid(0))
     );
-    fixture.change(|gpus| gpus.extend([removed_gpu, Gpu::new(7)]));
-    fixture.await_well();
+    fixture.update_gpus(|gpus| gpus.extend([removed_gpu, Gpu::new(7)]));
+    fixture.await_healthy();
     await_true("the node has a third GPU", || fixture.gpus().len() == 3);
-    fixture.change(|gpus| gpus[0].lost = true);
+    fixture.update_gpus(|gpus| gpus[0].is_lost = true);
     fixture.await_condition("GpuUnresponsive", Some(0));
-    assert_eq!(fixture.run(&["--gpus", "2"], "echo $YARD_NUM_GPUS"), "2\n");
+    assert_eq!(fixture.run_job(&["--gpus", "2"], "echo $YARD_NUM_GPUS"), "2\n");
 }
 
 /// A process that belongs to no job. Dropping the value kills it.
-struct Stranger(Child);
+struct ForeignProcess(Child);
 
-impl Stranger {
-    fn start() -> Stranger {
-        Stranger(Command::new("sleep").arg("600").spawn().expect("the process starts"))
+impl ForeignProcess {
+    fn start() -> ForeignProcess {
+        ForeignProcess(Command::new("sleep").arg("600").spawn().expect("the process starts"))
     }
 
     fn pid(&self) -> u32 {
@@ -472,7 +500,7 @@ impl Stranger {
     }
 }
 
-impl Drop for Stranger {
+impl Drop for ForeignProcess {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -480,43 +508,45 @@ impl Drop for Stranger {
 }
 
 #[test]
-fn a_gpu_that_others_use_is_not_granted_and_our_own_processes_are_no_others() {
-    let mut fixture = Lab::new(1, "");
+fn gpu_with_a_foreign_process_is_not_allocated_and_ranks_are_not_foreign() {
+    let mut fixture = GpuCluster::new(1, "");
     let gate = Gate::new(&fixture.cluster, "gate");
     let job = gate.submit(&fixture.cluster, &["--gpus", "1"]);
-    let rank_pid = gate.starts(0, 1)[0];
-    fixture.change(|gpus| gpus[0].pids = vec![u32::try_from(rank_pid).expect("a pid is positive")]);
-    await_true("the agent sees the rank on the GPU", || {
-        fixture.node()["facts"]["gpus"][0]["processes"] == 1
+    let rank_pid = gate.await_starts(0, 1)[0];
+    fixture.update_gpus(|gpus| {
+        gpus[0].pids = vec![u32::try_from(rank_pid).expect("a pid is positive")]
     });
-    assert_eq!(fixture.node()["facts"]["gpus"][0]["foreign_pids"], Value::Array(Vec::new()));
-    let foreign_process = Stranger::start();
-    fixture.change(|gpus| gpus[0].pids.push(foreign_process.pid()));
+    await_true("the agent sees the rank on the GPU", || {
+        fixture.node_json()["facts"]["gpus"][0]["processes"] == 1
+    });
+    assert_eq!(fixture.node_json()["facts"]["gpus"][0]["foreign_pids"], Value::Array(Vec::new()));
+    let foreign_process = ForeignProcess::start();
+    fixture.update_gpus(|gpus| gpus[0].pids.push(foreign_process.pid()));
     fixture.await_condition("GpuForeign", Some(0));
     gate.open(0);
     assert_eq!(fixture.cluster.wait(job), 0, "the running job is not affected");
     let next_job = fixture.cluster.submit(&["--gpus", "1", "--", "true"]);
     assert_eq!(fixture.cluster.job(next_job)["state"], "Queued");
     drop(foreign_process);
-    fixture.change(|gpus| gpus[0].pids.clear());
+    fixture.update_gpus(|gpus| gpus[0].pids.clear());
     assert_eq!(fixture.cluster.wait(next_job), 0);
-    fixture.await_well();
+    fixture.await_healthy();
 }
 
 /// A node check that fails while a file exists. Returns that file's path, and the check's setting.
-fn check(home: &Home) -> (PathBuf, String) {
+fn switchable_node_check(home: &Home) -> (PathBuf, String) {
     let failure_file = home.path("sick");
     let script = format!("[ ! -e {0} ] || {{ echo bad fan; exit 1; }}", failure_file.display());
     (failure_file, format!("command = [\"/bin/sh\", \"-c\", {script:?}]\n"))
 }
 
 #[test]
-fn a_check_before_the_job_keeps_it_from_a_sick_machine() {
-    let fixture = Lab::new(1, "");
-    let (failure_file, settings) = check(&fixture.cluster.home);
-    append(&fixture.cluster.dev("n1.toml"), &settings);
-    fixture.restart();
-    assert_eq!(fixture.run(&[], "echo well"), "well\n");
+fn node_check_keeps_jobs_off_an_unhealthy_node() {
+    let fixture = GpuCluster::new(1, "");
+    let (failure_file, settings) = switchable_node_check(&fixture.cluster.home);
+    append_settings(&fixture.cluster.dev_path("n1.toml"), &settings);
+    fixture.restart_agent();
+    assert_eq!(fixture.run_job(&[], "echo well"), "well\n");
     fs::write(&failure_file, "").expect("a file can be written");
     // A passing result is cached briefly, so the first jobs may still start.
     let job = await_some("a job is refused", || {
@@ -524,53 +554,53 @@ fn a_check_before_the_job_keeps_it_from_a_sick_machine() {
         (fixture.cluster.wait(job) != 0).then_some(job)
     });
     let job_json = fixture.cluster.job(job);
-    assert_eq!(text(&job_json["cause"]["text"]), "PrepareFailed(NodeCheck)", "{job_json}");
+    assert_eq!(json_string(&job_json["cause"]["text"]), "PrepareFailed(NodeCheck)", "{job_json}");
     fixture.await_condition("CheckFailed", None);
-    let node = fixture.node();
-    assert!(text(&node["health"][0]["why"]).ends_with("bad fan"), "{node}");
+    let node = fixture.node_json();
+    assert!(json_string(&node["health"][0]["why"]).ends_with("bad fan"), "{node}");
     assert_eq!(node["conditions"][0], "Unwell");
     fs::remove_file(&failure_file).expect("a file can be removed");
-    fixture.cluster.yard(&["node", "check", "n1"]).ok();
-    fixture.await_well();
-    assert_eq!(fixture.run(&[], "echo well"), "well\n");
+    fixture.cluster.yard(&["node", "check", "n1"]).run_ok();
+    fixture.await_healthy();
+    assert_eq!(fixture.run_job(&[], "echo well"), "well\n");
 }
 
 #[test]
-fn a_check_after_a_failure_finds_what_the_job_met() {
-    let fixture = Lab::new(1, "");
-    let (failure_file, settings) = check(&fixture.cluster.home);
-    append(&fixture.cluster.dev("n1.toml"), &settings);
-    fixture.restart();
+fn node_check_runs_after_a_job_fails() {
+    let fixture = GpuCluster::new(1, "");
+    let (failure_file, settings) = switchable_node_check(&fixture.cluster.home);
+    append_settings(&fixture.cluster.dev_path("n1.toml"), &settings);
+    fixture.restart_agent();
     let script = format!("touch {}; exit 1", failure_file.display());
     let job = fixture.cluster.submit(&["--set", "retry.user=0", "--", "bash", "-c", &script]);
     assert_ne!(fixture.cluster.wait(job), 0);
     // The failure itself triggers the check, without another job.
     fixture.await_condition("CheckFailed", None);
     fs::remove_file(&failure_file).expect("a file can be removed");
-    fixture.cluster.yard(&["node", "check", "n1"]).ok();
-    fixture.await_well();
+    fixture.cluster.yard(&["node", "check", "n1"]).run_ok();
+    fixture.await_healthy();
 }
 
-fn append(file: &Path, settings: &str) {
+fn append_settings(file: &Path, settings: &str) {
     let text = fs::read_to_string(file).expect("the configuration file exists");
     fs::write(file, text + settings).expect("a file can be written");
 }
 
 #[test]
 fn a_gpu_that_is_dirty_fails_the_check_before_a_job() {
-    let mut fixture = Lab::new(2, "");
-    fixture.change(|gpus| gpus[0].used = 40 << 30);
+    let mut fixture = GpuCluster::new(2, "");
+    fixture.update_gpus(|gpus| gpus[0].used_bytes = 40 << 30);
     // The check on GPU 0 times out waiting for its memory to be freed, and the retry gets GPU 1.
     let flags = ["--gpus", "1", "--set", "retry.backoff=1s..2s"];
-    let out = fixture.run(&flags, "echo $CUDA_VISIBLE_DEVICES");
-    assert_eq!(out, format!("{}\n", uuid(1)));
+    let out = fixture.run_job(&flags, "echo $CUDA_VISIBLE_DEVICES");
+    assert_eq!(out, format!("{}\n", gpu_uuid(1)));
     fixture.await_condition("GpuDirty", Some(0));
 }
 
 #[test]
-fn a_gpu_that_works_is_a_sign_of_life() {
-    let mut fixture = Lab::new(1, "");
-    let file = fixture.cluster.home.work().join("job.yaml");
+fn busy_gpu_prevents_a_stall_warning() {
+    let mut fixture = GpuCluster::new(1, "");
+    let file = fixture.cluster.home.work_dir().join("job.yaml");
     let pid_file = fixture.cluster.home.path("rank");
     // The rank shows no activity except on its GPU.
     let script = format!("echo $$ > {}; exec sleep 1000", pid_file.display());
@@ -579,19 +609,19 @@ fn a_gpu_that_works_is_a_sign_of_life() {
          command: [bash, -c, {script:?}]\n"
     );
     fs::write(&file, text).expect("a file can be written");
-    let result = fixture.cluster.yard(&["submit", &file.display().to_string()]).ok();
-    let job: u64 = result.out.trim().parse().expect("a job id");
+    let result = fixture.cluster.yard(&["submit", &file.display().to_string()]).run_ok();
+    let job: u64 = result.stdout.trim().parse().expect("a job id");
     let pid = await_pids(&pid_file, 1)[0].unsigned_abs();
-    fixture.change(|gpus| (gpus[0].pids, gpus[0].used) = (vec![pid], 3 << 30));
+    fixture.update_gpus(|gpus| (gpus[0].pids, gpus[0].used_bytes) = (vec![pid], 3 << 30));
     let top_row = await_some("the GPU's load is reported", || {
         let items = fixture.cluster.json(&["top"])["items"].clone();
         items.as_array()?.iter().find(|item| item["gpu_busy_percent"] == 90).cloned()
     });
     assert_eq!((&top_row["gpus"], &top_row["gpu_memory_bytes"]), (&1.into(), &(3u64 << 30).into()));
     await_true("the job counts as active", || fixture.cluster.job(job)["silent_attempts"] == 0);
-    fixture.change(|gpus| gpus[0].pids.clear());
+    fixture.update_gpus(|gpus| gpus[0].pids.clear());
     await_true("the job counts as stalled", || fixture.cluster.job(job)["silent_attempts"] == 1);
-    fixture.cluster.yard(&["cancel", &job.to_string()]).ok();
+    fixture.cluster.yard(&["cancel", &job.to_string()]).run_ok();
     assert_eq!(fixture.cluster.wait(job), 125);
 }
 
@@ -618,7 +648,7 @@ int cuCtxSynchronize() { return 0; }
 #[ignore = "slow: jobs hold their GPUs for several seconds; needs cc and python3"]
 fn the_hardware_check_reports_what_passes_fails_and_is_skipped() {
     let home = Home::new();
-    std::os::unix::fs::symlink(library(), home.path("libnvidia-ml.so.1"))
+    std::os::unix::fs::symlink(fake_nvml_path(), home.path("libnvidia-ml.so.1"))
         .expect("a link can be created");
     Script::new(&home.path("gpus"), 2)
         .and_then(|script| script.write())
@@ -654,7 +684,7 @@ fn the_hardware_check_reports_what_passes_fails_and_is_skipped() {
 
 #[test]
 fn idle_gpus_show_in_the_series_and_in_the_usage() {
-    let Lab { cluster, .. } = &Lab::new(2, "");
+    let GpuCluster { cluster, .. } = &GpuCluster::new(2, "");
     // A short stall warning makes the agent sample every second.
     let job = cluster.submit(&["--gpus=2", "--set=stall.warn=9s", "--", "sleep", "1000"]);
     let row = await_some("idle time is recorded", || {
@@ -665,7 +695,7 @@ fn idle_gpus_show_in_the_series_and_in_the_usage() {
     assert!(row["gpu_model"] != "" && hours("idle_gpu_hours") < hours("gpu_hours"), "{row}");
     assert!((hours("gpu_hours") / hours("cpu_hours") - 20.0).abs() < 1e-6, "{row}");
     let metric_names =
-        cluster.yard(&["metrics", &job.to_string(), "--system", "-o", "name"]).ok().out;
+        cluster.yard(&["metrics", &job.to_string(), "--system", "-o", "name"]).run_ok().stdout;
     assert!(
         metric_names.starts_with("system/cpus\nsystem/gpu_memory_bytes\nsystem/gpu_percent\n"),
         "{metric_names}"
@@ -674,31 +704,31 @@ fn idle_gpus_show_in_the_series_and_in_the_usage() {
 
 #[test]
 fn a_job_with_idle_gpus_is_warned_and_then_held() {
-    let Lab { cluster, .. } = &Lab::new(1, "");
+    let GpuCluster { cluster, .. } = &GpuCluster::new(1, "");
     let gate = Gate::new(cluster, "notebook");
     let job = gate.submit(cluster, &["--gpus=1", "--set=stall.warn=9s"]).to_string();
     let await_text = |command, text| {
-        await_true(text, || cluster.yard(&[command, job.as_str()]).ok().out.contains(text));
+        await_true(text, || cluster.yard(&[command, job.as_str()]).run_ok().stdout.contains(text));
     };
-    cluster.yard(&["queue", "set", "default", "--idle-gpu-warn=1s"]).ok();
+    cluster.yard(&["queue", "set", "default", "--idle-gpu-warn=1s"]).run_ok();
     await_text("why", "GPU utilization has been below 5%");
     await_text("show", "0% of 1 GPU");
-    gate.only_process(0);
+    gate.await_sole_process(0);
 
-    cluster.yard(&["queue", "set", "default", "--idle-gpu-stop=2s"]).ok();
+    cluster.yard(&["queue", "set", "default", "--idle-gpu-stop=2s"]).run_ok();
     await_text("why", "its GPUs were idle");
-    cluster.yard(&["queue", "set", "default", "--idle-gpu-stop=none"]).ok();
-    cluster.yard(&["release", &job]).ok();
-    gate.starts(0, 2);
+    cluster.yard(&["queue", "set", "default", "--idle-gpu-stop=none"]).run_ok();
+    cluster.yard(&["release", &job]).run_ok();
+    gate.await_starts(0, 2);
 }
 
 #[test]
 fn a_job_runs_with_the_alternative_that_fits_its_nvlink_domain() {
-    let fixture = Lab::new(2, "");
+    let fixture = GpuCluster::new(2, "");
     let job_file = "resources: {gpus: 8}\n\
                     any_of: [{resources: {gpus: 2, cpus: 0.1, memory: 32MiB}}]\n\
                     place: {within: nvlink}\ncommand: echo $CUDA_VISIBLE_DEVICES\n";
-    fs::write(fixture.cluster.home.work().join("job.yaml"), job_file).unwrap();
-    let out = fixture.cluster.yard(&["run", "job.yaml"]).ok().out;
-    assert_eq!(out.trim(), format!("{},{}", uuid(0), uuid(1)));
+    fs::write(fixture.cluster.home.work_dir().join("job.yaml"), job_file).unwrap();
+    let out = fixture.cluster.yard(&["run", "job.yaml"]).run_ok().stdout;
+    assert_eq!(out.trim(), format!("{},{}", gpu_uuid(0), gpu_uuid(1)));
 }

@@ -1,19 +1,19 @@
 //! How a job's isolation class is chosen, and how unreachable nodes are reported to the user.
 
 use crate::multi_host::hosts::Hosts;
-use crate::world::yard::Ran;
+use crate::world::yard::CommandResult;
 use crate::world::{Cluster, await_some, await_true};
 use serde_json::json;
 
-fn shows(result: &Ran, parts: &[&str]) {
+fn assert_stdout_contains(result: &CommandResult, parts: &[&str]) {
     assert!(
-        parts.iter().all(|part| result.out.contains(part)),
+        parts.iter().all(|part| result.stdout.contains(part)),
         "{parts:?} are not all in {result}"
     );
 }
 
 #[test]
-fn a_job_has_the_isolation_that_it_names_or_that_of_its_pool() {
+fn job_isolation_defaults_to_that_of_its_pool() {
     let cluster = Cluster::start_with_short_lease(1);
     // Submits a job, and returns its isolation class and how long its ranks outlive a partition, in
     // milliseconds.
@@ -22,8 +22,11 @@ fn a_job_has_the_isolation_that_it_names_or_that_of_its_pool() {
         json!([job["isolation"], job["cut_off_ms"]])
     };
     assert_eq!(isolation_for(&[]), json!(["Fenced", 3_600_000]));
-    cluster.yard(&["pool", "set", "default", "--isolation", "tolerant", "--fence", "20s"]).ok();
-    shows(&cluster.yard(&["pool", "show", "default"]).ok(), &["are tolerant", "killed within 20s"]);
+    cluster.yard(&["pool", "set", "default", "--isolation", "tolerant", "--fence", "20s"]).run_ok();
+    assert_stdout_contains(
+        &cluster.yard(&["pool", "show", "default"]).run_ok(),
+        &["are tolerant", "killed within 20s"],
+    );
     assert_eq!(isolation_for(&[]), json!(["Tolerant", 6 * 3_600_000]));
     assert_eq!(isolation_for(&["--set", "isolation=fenced"]), json!(["Fenced", 20_000]));
     assert_eq!(
@@ -32,17 +35,25 @@ fn a_job_has_the_isolation_that_it_names_or_that_of_its_pool() {
     );
     let lease_and_class = ["--set", "isolation.lease=3s", "--set", "isolation.class=fenced"];
     assert_eq!(isolation_for(&lease_and_class), json!(["Fenced", 20_000]));
-    shows(&cluster.yard(&["show", "last"]).ok(), &["fenced; on a partitioned node", "20s"]);
+    assert_stdout_contains(
+        &cluster.yard(&["show", "last"]).run_ok(),
+        &["fenced; on a partitioned node", "20s"],
+    );
 
     let run_strict = ["run", "--set", "isolation.class=strict"];
     let rejection = cluster.yard(&[&run_strict[..], &["--", "true"]].concat()).run();
-    rejection.says(&["this cluster has only one", "lease: 1m"]);
-    cluster.yard(&[&run_strict[..], &["--set", "isolation.lease=1m", "--", "true"]].concat()).ok();
-    cluster.yard(&["pool", "set", "default", "--fence", "1s"]).run().says(&["fence_ms", "10s"]);
+    rejection.assert_stderr_has(&["this cluster has only one", "lease: 1m"]);
+    cluster
+        .yard(&[&run_strict[..], &["--set", "isolation.lease=1m", "--", "true"]].concat())
+        .run_ok();
+    cluster
+        .yard(&["pool", "set", "default", "--fence", "1s"])
+        .run()
+        .assert_stderr_has(&["fence_ms", "10s"]);
 }
 
 #[test]
-fn work_on_most_of_a_fleet_stays_there_until_somebody_says_that_it_is_off_as_root() {
+fn job_on_an_unreachable_majority_of_nodes_is_requeued_only_after_confirm_dead_as_root() {
     let mut hosts = Hosts::start_with_short_lease(3);
     // A node has stored the arbiter set once its file holds the addresses of both other nodes.
     let has_arbiters = |host: u8| {
@@ -53,19 +64,20 @@ fn work_on_most_of_a_fleet_stays_there_until_somebody_says_that_it_is_off_as_roo
     await_true("each node has two arbiters", || (1..=3).all(has_arbiters));
     let submit = ["submit", "--nodes", "2", "--cpus", "0.1", "--memory", "64MiB"];
     let placement_and_command = ["--set", "place.only_nodes=n2,n3", "--", "sleep", "1000"];
-    hosts.yard(&[&submit[..], &placement_and_command].concat()).ok();
-    let job_state =
-        |hosts: &Hosts| hosts.yard(&["show", "last", "-o", "json"]).ok().json()["state"].clone();
+    hosts.yard(&[&submit[..], &placement_and_command].concat()).run_ok();
+    let job_state = |hosts: &Hosts| {
+        hosts.yard(&["show", "last", "-o", "json"]).run_ok().json()["state"].clone()
+    };
     await_true("the job runs", || job_state(&hosts) == "Running");
     hosts.switch_off(2);
     hosts.switch_off(3);
     let unreachable = await_some("both nodes are reported as unreachable", || {
-        let why = hosts.yard(&["why", "last", "-o", "json"]).ok().json();
+        let why = hosts.yard(&["why", "last", "-o", "json"]).run_ok().json();
         Some(why["progress"]["unheard"].clone()).filter(|unreachable| unreachable["count"] == 2)
     });
     assert_eq!(unreachable["waits_for"], "Confirmation");
-    let why = hosts.yard(&["why", "last"]).ok();
-    shows(&why, &["2 of 3 nodes are unreachable", "yard node confirm-dead n2 n3"]);
-    hosts.yard(&["node", "confirm-dead", "--yes", "n2", "n3"]).ok();
+    let why = hosts.yard(&["why", "last"]).run_ok();
+    assert_stdout_contains(&why, &["2 of 3 nodes are unreachable", "yard node confirm-dead n2 n3"]);
+    hosts.yard(&["node", "confirm-dead", "--yes", "n2", "n3"]).run_ok();
     assert_eq!(job_state(&hosts), "Queued");
 }

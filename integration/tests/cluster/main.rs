@@ -11,10 +11,10 @@
 
 mod addresses;
 mod agent;
-mod agent_return;
+mod agent_restart;
 mod api_example;
 mod array;
-mod badday;
+mod bad_day;
 mod batch;
 #[path = "../shared/calls.rs"]
 mod calls;
@@ -42,6 +42,7 @@ mod images;
 mod inputs;
 mod isolation;
 mod launch_warnings;
+mod logs_and_files;
 mod manual;
 mod manual_setup;
 mod members;
@@ -52,12 +53,10 @@ mod mpi;
 mod multi_host;
 mod node_disk_full;
 mod node_failures;
-mod output;
 mod outputs;
 mod packages;
 mod planned_events;
 mod provisioning;
-mod refused;
 mod relay;
 mod removal;
 mod repair;
@@ -81,6 +80,7 @@ mod top;
 mod training;
 #[path = "../turmoil/mod.rs"]
 mod turmoil;
+mod unrunnable_jobs;
 mod upgrade;
 mod user;
 mod volumes;

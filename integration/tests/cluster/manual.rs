@@ -6,7 +6,7 @@
 mod page;
 mod teams;
 
-use crate::world::{Cluster, Home, installed, need_python, yard};
+use crate::world::{Cluster, Home, installed_path, require_python_modules, yard};
 use page::{Script, Step};
 use std::collections::BTreeSet;
 use std::fs;
@@ -62,30 +62,32 @@ const PAGES: [&str; 36] = [
     "docs/tutorial.md",
 ];
 
-fn repository() -> &'static Path {
+fn repository_root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the crate is in the repository")
 }
 
-fn read(page: &str) -> String {
-    fs::read_to_string(repository().join(page)).unwrap_or_else(|error| panic!("{page}: {error}"))
+fn read_page(page: &str) -> String {
+    fs::read_to_string(repository_root().join(page))
+        .unwrap_or_else(|error| panic!("{page}: {error}"))
 }
 
 /// A user who follows a page on a local cluster.
 struct Reader {
     cluster: Cluster,
     /// The Python environment that is active in the user's shell.
-    environment: Option<PathBuf>,
+    python_environment: Option<PathBuf>,
 }
 
 impl Reader {
     fn new(cluster: Cluster) -> Reader {
         let home = &cluster.home;
-        fs::create_dir_all(home.programs()).expect("a directory can be created");
-        symlink(yard::program(), home.programs().join("yard")).expect("a symlink can be created");
+        fs::create_dir_all(home.programs_dir()).expect("a directory can be created");
+        symlink(yard::program(), home.programs_dir().join("yard"))
+            .expect("a symlink can be created");
         // Pages name the default location of the development cluster.
         fs::create_dir_all(home.path(".local")).expect("a directory can be created");
         symlink(home.path("data"), home.path(".local/share")).expect("a symlink can be created");
-        Reader { cluster, environment: None }
+        Reader { cluster, python_environment: None }
     }
 
     /// Starts two nodes with a long lease, so that a busy machine does not cause a second attempt.
@@ -93,21 +95,21 @@ impl Reader {
         Reader::new(Cluster::start(2))
     }
 
-    fn activate(self, environment: &Path) -> Reader {
-        Reader { environment: Some(environment.to_path_buf()), ..self }
+    fn with_python_environment(self, environment: &Path) -> Reader {
+        Reader { python_environment: Some(environment.to_path_buf()), ..self }
     }
 
     /// Copies `examples/`, for pages whose commands start in the root of the repository.
     fn with_examples(self) -> Reader {
         let mut copy = Command::new("cp");
-        copy.arg("-r").arg(repository().join("examples")).arg(self.cluster.home.work());
+        copy.arg("-r").arg(repository_root().join("examples")).arg(self.cluster.home.work_dir());
         assert!(copy.status().expect("cp is installed").success());
         self
     }
 
     /// Writes the files and runs the examples of a page, in order.
     fn follow(&self, page: &str) {
-        self.follow_text(page, &read(page));
+        self.follow_text(page, &read_page(page));
     }
 
     /// Like [`Self::follow`], for the given Markdown. `page` only names it in failure messages.
@@ -117,19 +119,19 @@ impl Reader {
         for step in steps {
             match step {
                 Step::Write { name, text } => {
-                    let path = self.cluster.home.work().join(name);
+                    let path = self.cluster.home.work_dir().join(name);
                     fs::write(path, text).expect("a file can be written");
                 }
-                Step::Run(script) => self.run(page, &script),
+                Step::Run(script) => self.run_script(page, &script),
             }
         }
     }
 
-    fn run(&self, page: &str, script: &Script) {
+    fn run_script(&self, page: &str, script: &Script) {
         let home = &self.cluster.home;
-        let mut search_path = format!("{}:{SYSTEM_PATH}", home.programs().display());
+        let mut search_path = format!("{}:{SYSTEM_PATH}", home.programs_dir().display());
         let mut prelude = String::from("set -euo pipefail\nunset VIRTUAL_ENV CONDA_PREFIX\n");
-        if let Some(environment) = &self.environment {
+        if let Some(environment) = &self.python_environment {
             search_path = format!("{}/bin:{search_path}", environment.display());
             prelude += &format!("export VIRTUAL_ENV='{}'\n", environment.display());
         }
@@ -139,20 +141,20 @@ impl Reader {
         let script_file = script_file.display().to_string();
 
         let shell = home.yard::<&str>(&[]).env("PATH", Path::new(&search_path));
-        let shell = match &script.typed {
+        let shell = match &script.terminal_input {
             Some(line) => shell
-                .replaced(&["script", "-qec", &format!("bash '{script_file}'"), "/dev/null"])
+                .replaced_by(&["script", "-qec", &format!("bash '{script_file}'"), "/dev/null"])
                 .input(&format!("{line}\n")),
-            None => shell.replaced(&["bash", &script_file]),
+            None => shell.replaced_by(&["bash", &script_file]),
         };
-        let location = format!("{page}:{}", script.line);
+        let location = format!("{page}:{}", script.line_number);
         // A timeout panics without naming the block.
         eprintln!("running {location}");
         let result = shell.timeout(BLOCK_TIMEOUT).run();
-        assert!(result.code == 0, "{location} failed:\n{}{result}", script.text);
-        for line in &script.expected {
+        assert!(result.exit_code == 0, "{location} failed:\n{}{result}", script.text);
+        for line in &script.expected_lines {
             let is_printed =
-                result.out.contains(line.as_str()) || result.err.contains(line.as_str());
+                result.stdout.contains(line.as_str()) || result.stderr.contains(line.as_str());
             assert!(is_printed, "{location} did not print {line:?}: {result}");
         }
     }
@@ -162,27 +164,27 @@ impl Reader {
 /// running.
 fn usage_error(home: &Home, arguments: &[String]) -> Option<String> {
     let result = home.yard(&[arguments, &["--help".to_string()]].concat()).run();
-    (result.code != 0).then(|| result.to_string())
+    (result.exit_code != 0).then(|| result.to_string())
 }
 
 #[test]
 fn readme() {
-    need_python(&["mpi4py", "numpy", "sklearn"]);
+    require_python_modules(&["mpi4py", "numpy", "sklearn"]);
     Reader::new(Cluster::start_with_short_lease(4)).with_examples().follow("README.md");
 }
 
 #[test]
 fn tutorial() {
-    need_python(&["torch"]);
+    require_python_modules(&["torch"]);
     let reader = Reader::new(Cluster::start_with_short_lease(2));
     reader.follow("docs/tutorial.md");
-    let attempts = reader.cluster.yard(&["show", "adder", "--attempts"]).ok();
-    assert!(attempts.out.contains("NodeLost"), "{attempts}");
+    let attempts = reader.cluster.yard(&["show", "adder", "--attempts"]).run_ok();
+    assert!(attempts.stdout.contains("NodeLost"), "{attempts}");
 }
 
 #[test]
 fn pytorch() {
-    need_python(&["torch"]);
+    require_python_modules(&["torch"]);
     Reader::with_two_nodes().with_examples().follow("docs/pytorch.md");
 }
 
@@ -190,15 +192,18 @@ fn pytorch() {
 #[ignore = "slow: needs PyTorch 2, transformers and Lightning"]
 fn huggingface_and_lightning() {
     let configured_environment = std::env::var_os("YARD_TRAINING");
-    let environment = configured_environment.map_or_else(|| installed("training"), PathBuf::from);
-    let reader = Reader::with_two_nodes().with_examples().activate(&environment);
+    let environment =
+        configured_environment.map_or_else(|| installed_path("training"), PathBuf::from);
+    let reader = Reader::with_two_nodes().with_examples().with_python_environment(&environment);
     reader.follow("docs/huggingface-lightning.md");
 }
 
 #[test]
 #[ignore = "slow: needs JAX"]
 fn jax() {
-    Reader::with_two_nodes().activate(&installed("frameworks/today")).follow("docs/jax.md");
+    Reader::with_two_nodes()
+        .with_python_environment(&installed_path("frameworks/today"))
+        .follow("docs/jax.md");
 }
 
 /// Defines a test for each page that needs nothing but two nodes.
@@ -207,7 +212,7 @@ macro_rules! guides {
         $(
             #[test]
             fn $test() {
-                Reader::with_two_nodes().follow($page);
+                Reader::with_two_nodes().follow_guide($page);
             }
         )*
     };
@@ -247,7 +252,7 @@ fn the_argument_parser_accepts_every_command() {
     let mut seen_commands = BTreeSet::new();
     let mut errors = Vec::new();
     for page_path in PAGES {
-        for arguments in page::commands(&read(page_path)) {
+        for arguments in page::commands(&read_page(page_path)) {
             if seen_commands.insert(arguments.clone()) {
                 errors.extend(
                     usage_error(&home, &arguments).map(|error| format!("{page_path}: {error}")),

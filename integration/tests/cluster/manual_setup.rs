@@ -1,13 +1,13 @@
 //! A cluster that is set up by hand, as documented: without `yard dev`.
 
-use crate::world::yard::Running;
+use crate::world::yard::RunningCommand;
 use crate::world::{Home, Port, await_true};
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
 /// Returns the Unix account for jobs: the current one, or `nobody` for root, which cannot run jobs.
-fn account() -> String {
+fn job_account() -> String {
     let result = Command::new("id").arg("-un").output().expect("id is installed");
     match String::from_utf8_lossy(&result.stdout).trim() {
         "root" => "nobody".into(),
@@ -16,18 +16,18 @@ fn account() -> String {
 }
 
 /// The machine of the only coordinator. The test adds an agent to it.
-struct Machine {
+struct HeadNode {
     home: Home,
     port: Port,
-    account: String,
-    _coordinator: Running,
+    job_account: String,
+    _coordinator: RunningCommand,
 }
 
 /// Creates a cluster, and starts its coordinator.
-fn head() -> Machine {
+fn start_head_node() -> HeadNode {
     let home = Home::new();
     let port = Port::reserve();
-    let account = account();
+    let account = job_account();
     // The jobs' account must be able to traverse these directories to reach its scratch directory.
     let traversable = fs::Permissions::from_mode(0o711);
     fs::set_permissions(home.path(""), traversable.clone()).expect("the test owns the directory");
@@ -36,16 +36,18 @@ fn head() -> Machine {
     let address = port.address();
     let init = ["coordinator", "init", &address, "--folder", &data_directory, "--admin", "ann"];
     let init = [&init[..], &["--unix", &account, "--name", "prod"]].concat();
-    home.yard(&init).ok().says(&["you are its administrator ann; the context is prod"]);
+    home.yard(&init)
+        .run_ok()
+        .assert_stderr_has(&["you are its administrator ann; the context is prod"]);
     let run_coordinator = ["coordinator", "run", "--folder", &data_directory, "--listen", &address];
     let coordinator = home.yard(&run_coordinator).spawn();
-    await_true("the coordinator leads", || home.yard(&["cluster", "status"]).run().code == 0);
-    Machine { home, port, account, _coordinator: coordinator }
+    await_true("the coordinator leads", || home.yard(&["cluster", "status"]).run().exit_code == 0);
+    HeadNode { home, port, job_account: account, _coordinator: coordinator }
 }
 
 #[test]
-fn a_machine_joins_works_is_drained_and_moves_to_another_pool() {
-    let head = head();
+fn node_joins_runs_jobs_is_drained_and_moves_to_another_pool() {
+    let head = start_head_node();
     let home = &head.home;
     let config_file = home.path("data/agent.toml");
     // Use no cgroup, because the agent's cgroup would outlive the test.
@@ -59,50 +61,50 @@ fn a_machine_joins_works_is_drained_and_moves_to_another_pool() {
     let address = head.port.address();
     let join = ["agent", "join", &address, "-", "--name", "n1", "--config", &config_file];
 
-    let token = home.yard(&["node", "invite"]).ok().out;
+    let token = home.yard(&["node", "invite"]).run_ok().stdout;
     assert!(token.starts_with("yard-join-"), "{token}");
-    home.yard(&join).input(&token).ok().says(&["this machine is node n1"]);
+    home.yard(&join).input(&token).run_ok().assert_stderr_has(&["this machine is node n1"]);
     // A token is valid only once, for one machine.
     let second_join = ["agent", "join", &address, "-", "--name", "n2", "--patience", "1s"];
     let second_directory = home.path("data/elsewhere").display().to_string();
     let second_join = [&second_join[..], &["--directory", &second_directory]].concat();
     let rejection = home.yard(&second_join).input(&token).run();
-    assert_ne!(rejection.code, 0, "{rejection}");
+    assert_ne!(rejection.exit_code, 0, "{rejection}");
 
     let agent = home.yard(&["agent", "run", "--config", &config_file]).spawn();
     await_true("n1 is up", || {
-        let node = home.yard(&["node", "show", "n1", "-o", "json"]).ok().json();
+        let node = home.yard(&["node", "show", "n1", "-o", "json"]).run_ok().json();
         node["state"] == "Up" && node["silent_ms"].is_number()
     });
-    let nodes = home.yard(&["node", "ls", "-o", "name"]).ok();
-    assert_eq!(nodes.out, "n1\n");
+    let nodes = home.yard(&["node", "ls", "-o", "name"]).run_ok();
+    assert_eq!(nodes.stdout, "n1\n");
     let run_id_command =
         ["run", "--workdir", "/", "--set", "place.labels={rack: 7}", "--", "id", "-un"];
-    assert_eq!(home.yard(&run_id_command).ok().out, format!("{}\n", head.account));
+    assert_eq!(home.yard(&run_id_command).run_ok().stdout, format!("{}\n", head.job_account));
 
-    home.yard(&["node", "drain", "n1", "--reason", "new disk"]).ok();
-    let node = home.yard(&["node", "show", "n1", "-o", "json"]).ok().json();
+    home.yard(&["node", "drain", "n1", "--reason", "new disk"]).run_ok();
+    let node = home.yard(&["node", "show", "n1", "-o", "json"]).run_ok().json();
     assert_eq!(node["drain_reason"], "new disk", "{node}");
     let submit = ["submit", "--workdir", "/", "--", "true"];
-    let job = home.yard(&submit).ok().out.trim().to_string();
-    let why = home.yard(&["why", &job, "-o", "json"]).ok().json();
+    let job = home.yard(&submit).run_ok().stdout.trim().to_string();
+    let why = home.yard(&["why", &job, "-o", "json"]).run_ok().json();
     assert_eq!(why["state"], "Queued", "{why}");
-    home.yard(&["node", "undrain", "n1"]).ok();
-    home.yard(&["wait", &job, "--timeout", "1m"]).ok();
+    home.yard(&["node", "undrain", "n1"]).run_ok();
+    home.yard(&["wait", &job, "--timeout", "1m"]).run_ok();
 
     // A node can be removed only after it is drained.
     home.yard(&["node", "rm", "n1"]).exits(1);
-    home.yard(&["node", "drain", "n1"]).ok();
-    home.yard(&["node", "rm", "n1"]).ok();
-    assert_eq!(home.yard(&["node", "ls", "-o", "name"]).ok().out, "");
+    home.yard(&["node", "drain", "n1"]).run_ok();
+    home.yard(&["node", "rm", "n1"]).run_ok();
+    assert_eq!(home.yard(&["node", "ls", "-o", "name"]).run_ok().stdout, "");
 
     // Join again, into another pool, as docs/operating/queues.md describes.
     drop(agent);
-    home.yard(&["pool", "create", "h100"]).ok();
+    home.yard(&["pool", "create", "h100"]).run_ok();
     fs::rename(home.path("data/agent"), home.path("data/agent.old"))
         .expect("the directory can be renamed");
-    let token = home.yard(&["node", "invite", "--pool", "h100"]).ok().out;
-    home.yard(&join).input(&token).ok();
+    let token = home.yard(&["node", "invite", "--pool", "h100"]).run_ok().stdout;
+    home.yard(&join).input(&token).run_ok();
     let _agent = home.yard(&["agent", "run", "--config", &config_file]).spawn();
-    home.yard(&["run", "--workdir", "/", "--set", "pool=h100", "--", "true"]).ok();
+    home.yard(&["run", "--workdir", "/", "--set", "pool=h100", "--", "true"]).run_ok();
 }

@@ -2,7 +2,7 @@
 
 use crate::exit_code;
 use crate::world::gate::Gate;
-use crate::world::yard::Running;
+use crate::world::yard::RunningCommand;
 use crate::world::{COORDINATOR, Cluster, Port, await_some, await_true};
 use serde_json::Value;
 use std::collections::BTreeSet;
@@ -10,49 +10,49 @@ use std::fs;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// A `yard dev` cluster with three coordinators.
-pub(crate) struct Trio {
+pub(crate) struct ReplicatedCluster {
     pub(crate) cluster: Cluster,
     /// The ports of coordinators 2 and 3.
     ports: [Port; 2],
 }
 
-impl Trio {
-    fn start(nodes: u16) -> Trio {
-        Trio::around(Cluster::start_with_short_lease(nodes), "")
+impl ReplicatedCluster {
+    fn start(nodes: u16) -> ReplicatedCluster {
+        ReplicatedCluster::from_cluster(Cluster::start_with_short_lease(nodes), "")
     }
 
     /// Adds two coordinators to `cluster`, with the extra configuration lines in `settings`.
-    pub(crate) fn around(cluster: Cluster, settings: &str) -> Trio {
-        let replicated = Trio::prepare(cluster, settings);
-        replicated.cluster.yard(&["dev", "--coordinators", "3", "--detach"]).ok();
+    pub(crate) fn from_cluster(cluster: Cluster, settings: &str) -> ReplicatedCluster {
+        let replicated = ReplicatedCluster::prepare(cluster, settings);
+        replicated.cluster.yard(&["dev", "--coordinators", "3", "--detach"]).run_ok();
         replicated
     }
 
     /// Writes the configuration files of coordinators 2 and 3, without starting them.
-    fn prepare(cluster: Cluster, settings: &str) -> Trio {
+    fn prepare(cluster: Cluster, settings: &str) -> ReplicatedCluster {
         let ports = [Port::reserve(), Port::reserve()];
         for (port, process_name) in ports.iter().zip(["coordinator-2", "coordinator-3"]) {
-            let data_directory = cluster.dev(process_name);
+            let data_directory = cluster.dev_path(process_name);
             let address = port.address();
             let config = format!("folder = {data_directory:?}\nlisten = {address:?}\n{settings}");
-            fs::write(cluster.dev(&format!("{process_name}.toml")), config)
+            fs::write(cluster.dev_path(&format!("{process_name}.toml")), config)
                 .expect("a file can be written");
         }
-        Trio { cluster, ports }
+        ReplicatedCluster { cluster, ports }
     }
 
     /// Waits until there is a leader, and returns its id.
-    pub(crate) fn leader(&self) -> u64 {
+    pub(crate) fn await_leader(&self) -> u64 {
         await_some("a leader", || {
             let result = self.cluster.yard(&["cluster", "status", "-o", "json"]).run();
-            if result.code == 0 { result.json()["leader"].as_u64() } else { None }
+            if result.exit_code == 0 { result.json()["leader"].as_u64() } else { None }
         })
     }
 }
 
 /// Returns the name that `yard dev` gives to a coordinator's process. It assumes that the
 /// coordinators joined in the order of those names.
-pub(crate) fn part(member: u64) -> String {
+pub(crate) fn coordinator_process_name(member: u64) -> String {
     match member {
         1 => COORDINATOR.into(),
         member => format!("{COORDINATOR}-{member}"),
@@ -60,22 +60,23 @@ pub(crate) fn part(member: u64) -> String {
 }
 
 /// Returns a coordinator's entry in `yard cluster status`, if it is listed.
-pub(crate) fn member(cluster: &Cluster, id: u64) -> Option<Value> {
+pub(crate) fn coordinator_status(cluster: &Cluster, id: u64) -> Option<Value> {
     let status = cluster.json(&["cluster", "status"]);
     let members = status["members"].as_array().cloned().unwrap_or_default();
     members.into_iter().find(|member| member["id"] == id)
 }
 
 #[test]
-fn leaders_are_killed_and_nobody_notices() {
-    let replicated = Trio::start(1);
+fn killing_leaders_disturbs_no_job_or_client() {
+    let replicated = ReplicatedCluster::start(1);
     let cluster = &replicated.cluster;
     let gate = Gate::new(cluster, "long");
     let script = format!("echo before; {}; ", gate.script());
     let args = ["run", "--cpus", "0.1", "--memory", "32MiB", "--", "bash", "-c", &script];
     let attached_run = cluster.yard(&args).spawn();
-    let rank =
-        await_some("the job runs", || (gate.starts(0, 1).len() == 1).then(|| gate.only_process(0)));
+    let rank = await_some("the job runs", || {
+        (gate.await_starts(0, 1).len() == 1).then(|| gate.await_sole_process(0))
+    });
     let mut acked_jobs: Vec<u64> = (0..5).map(|_| cluster.submit(&["--", "true"])).collect();
     let mut killed_leaders = Vec::new();
     // Keep only the first address in the context, as if it dated from when there was one
@@ -88,16 +89,16 @@ fn leaders_are_killed_and_nobody_notices() {
     fs::write(&config_file, config.replace(address_lines[0], &first_address_only))
         .expect("a file can be written");
     for _ in 0..3 {
-        let leader = replicated.leader();
-        cluster.kill(&part(leader));
+        let leader = replicated.await_leader();
+        cluster.kill(&coordinator_process_name(leader));
         // Submit immediately: the client may try the killed coordinator first.
         acked_jobs.push(cluster.submit(&["--", "true"]));
-        let new_leader = replicated.leader();
+        let new_leader = replicated.await_leader();
         assert_ne!(new_leader, leader);
-        assert!(rank.lives(), "the rank died with the leader");
-        cluster.start_again();
+        assert!(rank.is_alive(), "the rank died with the leader");
+        cluster.restart_stopped();
         let has_caught_up =
-            || member(cluster, leader).is_some_and(|status| status["lag_entries"] == 0);
+            || coordinator_status(cluster, leader).is_some_and(|status| status["lag_entries"] == 0);
         await_true("the killed coordinator is up to date", has_caught_up);
         killed_leaders.push(leader);
     }
@@ -108,15 +109,15 @@ fn leaders_are_killed_and_nobody_notices() {
     acked_jobs.sort_unstable();
     acked_jobs.dedup();
     assert_eq!(acked_jobs.len(), 8, "duplicate job ids: {acked_jobs:?}, {killed_leaders:?}");
-    assert_eq!(gate.only_process(0), rank, "the rank was restarted");
+    assert_eq!(gate.await_sole_process(0), rank, "the rank was restarted");
     gate.open(3);
-    let result = attached_run.end();
-    assert_eq!((result.code, result.out.as_str()), (3, "before\n"), "{result}");
+    let result = attached_run.wait();
+    assert_eq!((result.exit_code, result.stdout.as_str()), (3, "before\n"), "{result}");
 }
 
 #[test]
 fn a_rolling_restart_fails_no_command() {
-    let replicated = Trio::start(1);
+    let replicated = ReplicatedCluster::start(1);
     let cluster = &replicated.cluster;
     let is_restart_done = AtomicBool::new(false);
     let acked_jobs = std::thread::scope(|scope| {
@@ -131,12 +132,12 @@ fn a_rolling_restart_fails_no_command() {
             acked_jobs
         });
         for id in [1, 2, 3] {
-            let process = cluster.part(&part(id));
+            let process = cluster.daemon(&coordinator_process_name(id));
             process.terminate();
-            process.await_end();
-            cluster.start_again();
+            process.await_exit();
+            cluster.restart_stopped();
             await_true("the coordinator is up to date", || {
-                member(cluster, id).is_some_and(|status| status["lag_entries"] == 0)
+                coordinator_status(cluster, id).is_some_and(|status| status["lag_entries"] == 0)
             });
         }
         is_restart_done.store(true, Ordering::Relaxed);
@@ -147,103 +148,114 @@ fn a_rolling_restart_fails_no_command() {
     for job in acked_jobs {
         assert_eq!(cluster.wait(job), 0);
     }
-    let log = fs::read_to_string(cluster.dev("coordinator.log")).expect("there is a log");
+    let log = fs::read_to_string(cluster.dev_path("coordinator.log")).expect("there is a log");
     assert!(log.contains("before shutdown"), "the first leader handed over: {log}");
 }
 
 #[test]
-fn the_members_are_learnt_and_a_removed_leader_hands_over() {
-    let replicated = Trio::start(1);
+fn coordinators_are_discovered_and_a_removed_leader_hands_over() {
+    let replicated = ReplicatedCluster::start(1);
     let cluster = &replicated.cluster;
-    let status = cluster.yard(&["cluster", "status"]).ok().out;
+    let status = cluster.yard(&["cluster", "status"]).run_ok().stdout;
     assert!(status.contains("FLUSH P99") && status.contains("CERTIFICATE"), "{status}");
     let discovered_file = cluster.home.path("config/yard/contexts/dev/members.toml");
     let discovered = fs::read_to_string(&discovered_file).expect("the list was saved");
     assert_eq!(discovered.matches("127.0.0.1:").count(), 3, "{discovered}");
     // The agent joined when there was one coordinator, but renews its lease with all three.
     await_true("the agent knows all coordinators", || {
-        let log = fs::read_to_string(cluster.dev("n1.log")).unwrap_or_default();
+        let log = fs::read_to_string(cluster.dev_path("n1.log")).unwrap_or_default();
         let has_responded =
             |member| log.contains(&format!("responds to lease renewals member={member}"));
         (1..=3).all(has_responded)
     });
     cluster
         .yard(&["cluster", "transfer-leader", "2"])
-        .ok()
-        .says(&["coordinator 2 is now the leader"]);
-    assert_eq!(replicated.leader(), 2);
-    cluster.yard(&["cluster", "transfer-leader"]).ok();
-    let leader = replicated.leader();
+        .run_ok()
+        .assert_stderr_has(&["coordinator 2 is now the leader"]);
+    assert_eq!(replicated.await_leader(), 2);
+    cluster.yard(&["cluster", "transfer-leader"]).run_ok();
+    let leader = replicated.await_leader();
     assert_ne!(leader, 2);
     cluster.yard(&["cluster", "transfer-leader", "9"]).exits(1);
 
     let gate = Gate::new(cluster, "held");
     let job = gate.submit(cluster, &[]);
-    let rank = gate.only_process(0);
+    let rank = gate.await_sole_process(0);
     let leader_id = leader.to_string();
-    let removed_process = cluster.part(&part(leader));
-    cluster.yard(&["cluster", "remove", &leader_id]).exits(exit_code::USAGE).says(&["--yes"]);
-    cluster.yard(&["cluster", "remove", &leader_id, "--yes"]).ok().says(&["YARD_ADDR"]);
-    assert_ne!(replicated.leader(), leader);
-    assert_eq!(member(cluster, leader), None);
+    let removed_process = cluster.daemon(&coordinator_process_name(leader));
+    cluster
+        .yard(&["cluster", "remove", &leader_id])
+        .exits(exit_code::USAGE)
+        .assert_stderr_has(&["--yes"]);
+    cluster
+        .yard(&["cluster", "remove", &leader_id, "--yes"])
+        .run_ok()
+        .assert_stderr_has(&["YARD_ADDR"]);
+    assert_ne!(replicated.await_leader(), leader);
+    assert_eq!(coordinator_status(cluster, leader), None);
     // The client's list of discovered coordinators shrinks to the remaining two.
     let discovered = fs::read_to_string(&discovered_file).expect("the list was saved");
     assert_eq!(discovered.matches("127.0.0.1:").count(), 2, "{discovered}");
     // The removed coordinator detects its removal, and exits.
-    removed_process.await_end();
-    let log = fs::read_to_string(cluster.dev(&format!("{}.log", part(leader))));
+    removed_process.await_exit();
+    let log =
+        fs::read_to_string(cluster.dev_path(&format!("{}.log", coordinator_process_name(leader))));
     let log = log.expect("there is a log");
     assert!(log.contains("was removed from the cluster") && log.contains("Y3008"), "{log}");
-    assert!(rank.lives());
+    assert!(rank.is_alive());
     gate.open(4);
     assert_eq!(cluster.wait(job), 4);
     // Removal is idempotent, but an id that never existed is an error.
-    cluster.yard(&["cluster", "remove", &leader_id, "--yes"]).ok();
+    cluster.yard(&["cluster", "remove", &leader_id, "--yes"]).run_ok();
     cluster.yard(&["cluster", "remove", "9", "--yes"]).exits(exit_code::NOT_FOUND);
     cluster
         .yard(&["cluster", "remove", "9"])
         .exits(exit_code::NOT_FOUND)
-        .says(&["there is no coordinator 9"]);
+        .assert_stderr_has(&["there is no coordinator 9"]);
 
     // A client with a credential cannot discover coordinators, so the error suggests `YARD_ADDR`.
-    cluster.yard(&["user", "add", "ci"]).ok().says(&["ci has no Unix account"]);
-    cluster.yard(&["user", "credential", "ci", "--file", "ci.credential"]).ok();
+    cluster.yard(&["user", "add", "ci"]).run_ok().assert_stderr_has(&["ci has no Unix account"]);
+    cluster.yard(&["user", "credential", "ci", "--file", "ci.credential"]).run_ok();
     let unused_port = Port::reserve();
     let ls = cluster.yard(&["--address", &unused_port.address(), "ls"]);
     ls.env("YARD_CREDENTIAL_FILE", "ci.credential".as_ref())
         .exits(exit_code::UNREACHABLE)
-        .says(&["YARD_ADDR"]);
+        .assert_stderr_has(&["YARD_ADDR"]);
 }
 
 #[test]
-fn a_join_that_was_cut_off_does_not_stop_a_development_cluster() {
-    let replicated = Trio::prepare(Cluster::start_with_short_lease(1), "");
+fn interrupted_join_does_not_block_a_development_cluster() {
+    let replicated = ReplicatedCluster::prepare(Cluster::start_with_short_lease(1), "");
     let cluster = &replicated.cluster;
     // Simulate a coordinator that was admitted, and killed before it stored its identity.
     let first_address = cluster.port.address();
     let address = replicated.ports[0].address();
     let lost_directory = cluster.home.path("lost");
     let lost_path = lost_directory.display().to_string();
-    let token = cluster.yard(&["cluster", "token"]).ok().out;
+    let token = cluster.yard(&["cluster", "token"]).run_ok().stdout;
     let join =
         ["coordinator", "join", &first_address, "-", "--address", &address, "--folder", &lost_path];
-    cluster.yard(&join).input(&token).ok().says(&["this machine is coordinator 2"]);
+    cluster
+        .yard(&join)
+        .input(&token)
+        .run_ok()
+        .assert_stderr_has(&["this machine is coordinator 2"]);
     fs::remove_dir_all(&lost_directory).expect("a directory can be removed");
-    cluster.yard(&["dev", "--coordinators", "3", "--detach"]).ok();
-    assert_eq!(member(cluster, 2), None);
+    cluster.yard(&["dev", "--coordinators", "3", "--detach"]).run_ok();
+    assert_eq!(coordinator_status(cluster, 2), None);
     for id in [1, 3, 4] {
-        let role = member(cluster, id).map(|status| status["role"].clone());
+        let role = coordinator_status(cluster, id).map(|status| status["role"].clone());
         assert!(role == Some("Leader".into()) || role == Some("Follower".into()), "{id}: {role:?}");
     }
 }
 
 /// Starts a coordinator that was joined manually, without `yard dev`.
-fn run(cluster: &Cluster, data_directory: &str, address: &str) -> Running {
+fn spawn_coordinator(cluster: &Cluster, data_directory: &str, address: &str) -> RunningCommand {
     cluster.yard(&["coordinator", "run", "--folder", data_directory, "--listen", address]).spawn()
 }
 
 #[test]
-fn a_second_machine_joins_a_cluster_with_jobs_and_leaves() {
+fn second_coordinator_joins_a_cluster_with_jobs_and_leaves() {
     let cluster = Cluster::start_with_short_lease(1);
     let jobs: Vec<u64> = (0..3).map(|_| cluster.submit(&["--", "true"])).collect();
     assert!(jobs.iter().all(|job| cluster.wait(*job) == 0));
@@ -251,7 +263,7 @@ fn a_second_machine_joins_a_cluster_with_jobs_and_leaves() {
     let port = Port::reserve();
     let address = port.address();
     let data_directory = cluster.home.path("second").display().to_string();
-    let token = cluster.yard(&["cluster", "token"]).ok().out.trim().to_string();
+    let token = cluster.yard(&["cluster", "token"]).run_ok().stdout.trim().to_string();
     assert!(token.starts_with("yard-member-"), "{token}");
     let join_command = ["coordinator", "join", &first_address, "-"];
     let join = [&join_command[..], &["--address", &address, "--folder", &data_directory]].concat();
@@ -263,49 +275,68 @@ fn a_second_machine_joins_a_cluster_with_jobs_and_leaves() {
         .yard(&join)
         .input(&format!("{token_prefix}.{foreign_ca_hash}"))
         .exits(exit_code::DENIED);
-    foreign_join.says(&["the secret was not sent"]);
-    let node_token = cluster.yard(&["node", "invite"]).ok().out;
+    foreign_join.assert_stderr_has(&["the secret was not sent"]);
+    let node_token = cluster.yard(&["node", "invite"]).run_ok().stdout;
     cluster.yard(&join).input(&node_token).exits(exit_code::USAGE);
     assert!(!cluster.home.path("second").exists());
 
-    cluster.yard(&join).input(&token).ok().says(&["this machine is coordinator 2"]);
+    cluster
+        .yard(&join)
+        .input(&token)
+        .run_ok()
+        .assert_stderr_has(&["this machine is coordinator 2"]);
     // The same coordinator can repeat its join, but no other can use the token.
-    cluster.yard(&join).input(&token).ok().says(&["this machine is coordinator 2"]);
+    cluster
+        .yard(&join)
+        .input(&token)
+        .run_ok()
+        .assert_stderr_has(&["this machine is coordinator 2"]);
     let third_directory = cluster.home.path("third").display().to_string();
     let third_flags = ["--address", "127.0.0.1:1", "--folder", &third_directory];
     let third_join = [join_command, third_flags].concat();
     cluster.yard(&third_join).input(&token).exits(exit_code::DENIED);
     assert!(!cluster.home.path("third").exists());
 
-    let second_coordinator = run(&cluster, &data_directory, &address);
+    let second_coordinator = spawn_coordinator(&cluster, &data_directory, &address);
     await_true("coordinator 2 has the whole log", || {
-        member(&cluster, 2).is_some_and(|coordinator| {
+        coordinator_status(&cluster, 2).is_some_and(|coordinator| {
             coordinator["reachable"] == true && coordinator["lag_entries"] == 0
         })
     });
     assert_eq!(
-        member(&cluster, 2).map(|coordinator| coordinator["role"].clone()),
+        coordinator_status(&cluster, 2).map(|coordinator| coordinator["role"].clone()),
         Some("Learner".into())
     );
     let job_list = cluster.json(&["--address", &address, "ls", "--all"]);
     assert_eq!(job_list["items"].as_array().map(Vec::len), Some(3), "{job_list}");
-    cluster.yard(&["cluster", "add", "2"]).ok().says(&["coordinator 2 is now a voter"]);
-    let status = cluster.yard(&["cluster", "status"]).ok().out;
+    cluster
+        .yard(&["cluster", "add", "2"])
+        .run_ok()
+        .assert_stderr_has(&["coordinator 2 is now a voter"]);
+    let status = cluster.yard(&["cluster", "status"]).run_ok().stdout;
     assert!(status.contains("2 voters tolerate the loss of 0"), "{status}");
 
     let reset = ["coordinator", "reset", "--folder", &data_directory];
-    cluster.yard(&[&reset[..], &["--yes"]].concat()).exits(1).says(&["stop it first"]);
-    cluster.yard(&["cluster", "remove", "2", "--yes"]).ok();
+    cluster.yard(&[&reset[..], &["--yes"]].concat()).exits(1).assert_stderr_has(&["stop it first"]);
+    cluster.yard(&["cluster", "remove", "2", "--yes"]).run_ok();
     // The remaining coordinator keeps working alone.
     let job = cluster.submit(&["--", "true"]);
     assert_eq!(cluster.wait(job), 0);
     drop(second_coordinator);
     let unconfirmed_reset = cluster.yard(&reset).exits(exit_code::USAGE);
-    unconfirmed_reset.says(&["coordinator 2 of cluster", "all jobs are lost", "--yes"]);
-    cluster.yard(&[&reset[..], &["--yes"]].concat()).ok();
+    unconfirmed_reset.assert_stderr_has(&[
+        "coordinator 2 of cluster",
+        "all jobs are lost",
+        "--yes",
+    ]);
+    cluster.yard(&[&reset[..], &["--yes"]].concat()).run_ok();
     assert!(!cluster.home.path("second").exists());
 
     // After a reset, the machine joins with a new id.
-    let token = cluster.yard(&["cluster", "token"]).ok().out;
-    cluster.yard(&join).input(&token).ok().says(&["this machine is coordinator 3"]);
+    let token = cluster.yard(&["cluster", "token"]).run_ok().stdout;
+    cluster
+        .yard(&join)
+        .input(&token)
+        .run_ok()
+        .assert_stderr_has(&["this machine is coordinator 3"]);
 }

@@ -1,39 +1,39 @@
 //! Nodes that lack a path which other nodes have, such as a network share that is not mounted.
 
 use crate::world::image::Image;
-use crate::world::{Cluster, await_true, need_root};
+use crate::world::{Cluster, await_true, require_root};
 use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
 /// A wrapper script that hides the share under an empty tmpfs, and then runs its arguments.
-const WITHOUT_SHARE: &str = r#"mount -t tmpfs none "$SHARE" && exec "$0" "$@""#;
+const HIDE_SHARE_SCRIPT: &str = r#"mount -t tmpfs none "$SHARE" && exec "$0" "$@""#;
 /// A wrapper script that runs its arguments without mounting anything.
-const APART: &str = r#"exec "$0" "$@""#;
+const PASSTHROUGH_SCRIPT: &str = r#"exec "$0" "$@""#;
 
 /// A cluster whose node `n1` has its own mount namespace.
-struct Lab {
+struct TestCluster {
     cluster: Cluster,
     share: PathBuf,
 }
 
-impl Lab {
+impl TestCluster {
     /// Starts a cluster, and restarts `n1` through `wrapper_script`, in a new mount namespace.
-    fn new(nodes: u16, wrapper_script: &str) -> Lab {
-        need_root();
+    fn new(nodes: u16, wrapper_script: &str) -> TestCluster {
+        require_root();
         let cluster = Cluster::start(nodes);
         let share = cluster.home.path("share");
         fs::create_dir_all(share.join("ann")).expect("a directory can be created");
         cluster.kill("n1");
         let unshare =
             ["unshare", "--mount", "--propagation", "private", "sh", "-c", wrapper_script];
-        cluster.yard(&["dev", "--detach"]).env("SHARE", &share).within(&unshare).ok();
-        Lab { cluster, share }
+        cluster.yard(&["dev", "--detach"]).env("SHARE", &share).wrapped_in(&unshare).run_ok();
+        TestCluster { cluster, share }
     }
 
     /// Runs a command in the mount namespace of `n1`, with the share's path as its last argument.
-    fn on_first(&self, args: &[&str]) {
-        let agent_pid = self.cluster.part("n1").pid.to_string();
+    fn run_on_n1(&self, args: &[&str]) {
+        let agent_pid = self.cluster.daemon("n1").pid.to_string();
         let mut command = Command::new("nsenter");
         command.args(["--mount", "--target", &agent_pid]).args(args).arg(&self.share);
         assert!(command.status().expect("nsenter can be started").success(), "{args:?}");
@@ -45,53 +45,51 @@ impl Lab {
         self.cluster.submit(&[&["--workdir", &workdir], flags, &["--", "true"]].concat())
     }
 
-    fn attempts(&self, job: u64) -> usize {
+    fn attempt_count(&self, job: u64) -> usize {
         let attempts = self.cluster.json(&["show", &job.to_string(), "--attempts"]);
         attempts["items"].as_array().expect("attempts").len()
     }
 
     /// Returns the text of `yard node show n1`.
-    fn told_of_first(&self) -> String {
-        self.cluster.yard(&["node", "show", "n1"]).ok().out
+    fn show_n1(&self) -> String {
+        self.cluster.yard(&["node", "show", "n1"]).run_ok().stdout
     }
 }
 
 #[test]
-fn a_node_without_the_share_takes_nothing_that_needs_it_until_it_is_there_as_root() {
-    let fixture = Lab::new(3, WITHOUT_SHARE);
+fn node_without_the_share_is_avoided_until_the_share_appears_as_root() {
+    let fixture = TestCluster::new(3, HIDE_SHARE_SCRIPT);
     let cluster = &fixture.cluster;
     let jobs: Vec<u64> = (0..24).map(|_| fixture.submit("ann", &[])).collect();
     for job in &jobs {
         assert_eq!(cluster.wait(*job), 0, "job {job}");
     }
-    let retry_count: usize = jobs.iter().map(|job| fixture.attempts(*job) - 1).sum();
+    let retry_count: usize = jobs.iter().map(|job| fixture.attempt_count(*job) - 1).sum();
     // Only the jobs that were placed on n1 before the other nodes answered the path check are
     // retried.
     assert!((1..=8).contains(&retry_count), "{retry_count} attempts on a node without the share");
     let expected_problem = format!("{} is empty, and others have it", fixture.share.display());
-    await_true("n1 reports the missing path", || {
-        fixture.told_of_first().contains(&expected_problem)
-    });
-    let node_list = cluster.yard(&["node", "ls"]).ok().out;
+    await_true("n1 reports the missing path", || fixture.show_n1().contains(&expected_problem));
+    let node_list = cluster.yard(&["node", "ls"]).run_ok().stdout;
     assert!(node_list.contains("Missing"), "{node_list}");
-    let doctor = cluster.yard(&["doctor"]).run().out;
+    let doctor = cluster.yard(&["doctor"]).run().stdout;
     assert!(doctor.contains(&expected_problem), "{doctor}");
 
     // A path that no node has is the user's mistake, so the job fails without a retry.
     let misspelled_job = fixture.submit("tpyo", &[]);
     assert_ne!(cluster.wait(misspelled_job), 0);
-    assert_eq!(fixture.attempts(misspelled_job), 1);
+    assert_eq!(fixture.attempt_count(misspelled_job), 1);
 
     // Unmounting the tmpfs reveals the share, as if the share had just been mounted.
-    fixture.on_first(&["umount"]);
-    await_true("n1 has the share", || !fixture.told_of_first().contains("Missing"));
+    fixture.run_on_n1(&["umount"]);
+    await_true("n1 has the share", || !fixture.show_n1().contains("Missing"));
     let job_on_n1 = fixture.submit("ann", &["--set", "place.only_nodes=[n1]"]);
     assert_eq!(cluster.wait(job_on_n1), 0);
 }
 
 #[test]
-fn a_job_goes_where_its_inputs_are_as_root() {
-    let fixture = Lab::new(2, WITHOUT_SHARE);
+fn job_is_retried_on_a_node_that_has_its_input_as_root() {
+    let fixture = TestCluster::new(2, HIDE_SHARE_SCRIPT);
     let cluster = &fixture.cluster;
     let submit = |subdirectory: &str, placement: &str| {
         let input = format!("inputs.sets={}/{subdirectory}", fixture.share.display());
@@ -103,12 +101,12 @@ fn a_job_goes_where_its_inputs_are_as_root() {
     }
     let misspelled_job = submit("tpyo", "place.only_nodes=[]");
     assert_ne!(cluster.wait(misspelled_job), 0);
-    assert_eq!(fixture.attempts(misspelled_job), 1, "no node has the input");
+    assert_eq!(fixture.attempt_count(misspelled_job), 1, "no node has the input");
 }
 
 #[test]
-fn a_job_in_an_image_goes_where_its_workdir_is_as_root() {
-    let fixture = Lab::new(2, WITHOUT_SHARE);
+fn job_in_an_image_is_retried_on_a_node_that_has_its_workdir_as_root() {
+    let fixture = TestCluster::new(2, HIDE_SHARE_SCRIPT);
     let cluster = &fixture.cluster;
     let image = Image::busybox().write_layout(&cluster.home.path("layout"));
     let submit = |directory: &str, placement: &str| {
@@ -120,36 +118,34 @@ fn a_job_in_an_image_goes_where_its_workdir_is_as_root() {
     await_true("n2 is busy", || cluster.job(blocking_job)["state"] == "Running");
     let job = submit("ann", "place.only_nodes=[]");
     await_true("the first attempt has failed", || {
-        let attempts = cluster.yard(&["show", &job.to_string(), "--attempts"]).ok().out;
+        let attempts = cluster.yard(&["show", &job.to_string(), "--attempts"]).run_ok().stdout;
         attempts.contains("PrepareFailed(Workdir)")
     });
-    cluster.yard(&["cancel", &blocking_job.to_string()]).ok();
-    assert_eq!((cluster.wait(job), fixture.attempts(job)), (0, 2));
+    cluster.yard(&["cancel", &blocking_job.to_string()]).run_ok();
+    assert_eq!((cluster.wait(job), fixture.attempt_count(job)), (0, 2));
 
     let misspelled_job = submit("tpyo", "place.only_nodes=[n2]");
     assert_ne!(cluster.wait(misspelled_job), 0);
     assert_eq!(cluster.job(misspelled_job)["cause"]["text"], "PrepareFailed(Workdir)");
-    assert_eq!(fixture.attempts(misspelled_job), 1);
+    assert_eq!(fixture.attempt_count(misspelled_job), 1);
 }
 
 #[test]
-fn a_node_takes_work_once_something_is_mounted_where_its_pool_needs_it_as_root() {
-    let fixture = Lab::new(1, APART);
+fn node_accepts_jobs_once_the_required_path_of_its_pool_is_mounted_as_root() {
+    let fixture = TestCluster::new(1, PASSTHROUGH_SCRIPT);
     let cluster = &fixture.cluster;
     let share = fixture.share.display().to_string();
-    cluster.yard(&["pool", "set", "default", "--needs", &share]).ok();
+    cluster.yard(&["pool", "set", "default", "--needs", &share]).run_ok();
     let expected_problem =
         format!("{share} has nothing mounted, and the pool needs it, accepts no new jobs");
-    await_true("n1 reports the missing mount", || {
-        fixture.told_of_first().contains(&expected_problem)
-    });
+    await_true("n1 reports the missing mount", || fixture.show_n1().contains(&expected_problem));
     let job = cluster.submit(&["--", "true"]);
-    let why = cluster.yard(&["why", &job.to_string()]).ok().out;
+    let why = cluster.yard(&["why", &job.to_string()]).run_ok().stdout;
     assert!(why.contains("1 unhealthy"), "{why}");
-    fixture.on_first(&["mount", "-t", "tmpfs", "none"]);
+    fixture.run_on_n1(&["mount", "-t", "tmpfs", "none"]);
     assert_eq!(cluster.wait(job), 0);
     let pool = cluster.json(&["pool", "show", "default"]);
     assert_eq!(pool["needs"][0].as_str(), Some(&*share));
-    cluster.yard(&["pool", "set", "default", "--needs", ""]).ok();
+    cluster.yard(&["pool", "set", "default", "--needs", ""]).run_ok();
     assert_eq!(cluster.json(&["pool", "show", "default"])["needs"][0].as_str(), None);
 }

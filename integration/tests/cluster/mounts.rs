@@ -1,10 +1,10 @@
 //! Mounting and cleanup of volumes, even if processes are killed or a server hangs. Mounting needs
 //! root.
 
-use crate::chance::Chance;
+use crate::chance::SeededRng;
 use crate::exit_code;
 use crate::world::gate::Gate;
-use crate::world::process::{Process, started_with};
+use crate::world::process::{Process, processes_with_path};
 use crate::world::ssh_server::SshServer;
 use crate::world::{Cluster, await_some, await_true};
 use std::fs;
@@ -22,12 +22,12 @@ const DEFAULT_WORKLOAD: Workload = Workload { tasks: 24, kills: 12 };
 /// Used if `YARD_ALL_MOMENTS` is set.
 const LARGE_WORKLOAD: Workload = Workload { tasks: 200, kills: 120 };
 /// The time within which all tasks must finish.
-const PATIENCE: Duration = Duration::from_secs(1_200);
+const WORKLOAD_TIMEOUT: Duration = Duration::from_secs(1_200);
 const KILL_INTERVAL_MS_MIN: u64 = 100;
 const KILL_INTERVAL_MS_MAX: u64 = 700;
 /// The command of each task. It lists its process id in `$RANKS` while it runs, and uses all of its
 /// volumes.
-const SCRIPT: &str = r#"
+const TASK_SCRIPT: &str = r#"
 set -e
 cd "$YARD_JOB_MOUNT_ROOT"
 touch "$RANKS/$$"
@@ -42,35 +42,40 @@ sleep 0.3
 /// The node `n1`, with the directories in which jobs and volumes can leave files behind.
 struct Node<'a> {
     cluster: &'a Cluster,
-    directory: PathBuf,
-    volumes: PathBuf,
+    data_directory: PathBuf,
+    volumes_root: PathBuf,
 }
 
 impl Node<'_> {
     fn new(cluster: &Cluster) -> Node<'_> {
-        let directory = cluster.dev("n1");
+        let directory = cluster.dev_path("n1");
         // The parent directory holds all volumes of this agent.
-        let volumes = Paths::new(&directory).volumes();
+        let volumes = Paths::new(&directory).volume_mounts();
         let volumes = volumes.parent().expect("the path has a parent").to_path_buf();
-        Node { cluster, directory, volumes }
+        Node { cluster, data_directory: directory, volumes_root: volumes }
     }
 
     /// Lists the mounts, volume client processes and files that must be gone once all jobs have
     /// ended.
-    fn left(&self) -> Vec<String> {
-        let node_paths = [&self.directory, &self.volumes].map(|path| path.display().to_string());
+    fn leftovers(&self) -> Vec<String> {
+        let node_paths =
+            [&self.data_directory, &self.volumes_root].map(|path| path.display().to_string());
         let mount_table = fs::read_to_string("/proc/self/mountinfo").expect("mounts can be read");
         let is_node_mount =
             |line: &&str| node_paths.iter().any(|path| line.contains(path.as_str()));
         let mut leftovers: Vec<String> =
             mount_table.lines().filter(is_node_mount).map(String::from).collect();
-        let clients = started_with(&self.volumes).into_iter();
-        leftovers.extend(clients.map(|client| format!("{}: {}", client.pid, client.words())));
-        leftovers.extend(self.volumes.exists().then(|| self.volumes.display().to_string()));
+        let clients = processes_with_path(&self.volumes_root).into_iter();
+        leftovers
+            .extend(clients.map(|client| format!("{}: {}", client.pid, client.command_line())));
+        leftovers
+            .extend(self.volumes_root.exists().then(|| self.volumes_root.display().to_string()));
         for subdirectory in ["shims", "jobs", "trash"] {
-            let entries =
-                fs::read_dir(self.directory.join(subdirectory)).into_iter().flatten().flatten();
-            let entries = entries.filter(|entry| !is_mark(&entry.path()));
+            let entries = fs::read_dir(self.data_directory.join(subdirectory))
+                .into_iter()
+                .flatten()
+                .flatten();
+            let entries = entries.filter(|entry| !is_marker_file(&entry.path()));
             leftovers.extend(entries.map(|entry| entry.path().display().to_string()));
         }
         leftovers
@@ -79,23 +84,28 @@ impl Node<'_> {
     /// Waits until there are no leftovers.
     fn await_clean(&self) {
         let deadline = Instant::now() + Duration::from_secs(60);
-        while !self.left().is_empty() {
-            assert!(Instant::now() < deadline, "leftovers: {:#?}", self.left());
+        while !self.leftovers().is_empty() {
+            assert!(Instant::now() < deadline, "leftovers: {:#?}", self.leftovers());
             std::thread::sleep(Duration::from_millis(50));
         }
     }
 
     /// Kills a process that a job needs, and returns its description. The random `victim_choice`
     /// selects the kind of process.
-    fn kill(&self, victim_choice: u64, pid_directory: &Path, rng: &mut Chance) -> &'static str {
+    fn kill_random_process(
+        &self,
+        victim_choice: u64,
+        pid_directory: &Path,
+        rng: &mut SeededRng,
+    ) -> &'static str {
         let entries = fs::read_dir(pid_directory).into_iter().flatten().flatten();
         let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
         let ranks: Vec<Process> = pids.filter_map(Process::find).collect();
-        let rank = rng.of(&ranks);
+        let rank = rng.choose(&ranks);
         match victim_choice {
             0 => {
                 self.cluster.kill("n1");
-                self.cluster.start_again();
+                self.cluster.restart_stopped();
                 "the agent"
             }
             1 | 2 => {
@@ -103,8 +113,8 @@ impl Node<'_> {
                 "a shim"
             }
             3 => {
-                let clients = started_with(&self.volumes);
-                rng.of(&clients).into_iter().for_each(Process::kill);
+                let clients = processes_with_path(&self.volumes_root);
+                rng.choose(&clients).into_iter().for_each(Process::kill);
                 "the client of a volume"
             }
             _ => {
@@ -116,16 +126,16 @@ impl Node<'_> {
 }
 
 /// Whether `path` is a dot file. Those are the agent's own markers, not leftovers of a job.
-fn is_mark(path: &Path) -> bool {
+fn is_marker_file(path: &Path) -> bool {
     path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."))
 }
 
 #[test]
-fn nothing_is_left_of_volumes_whatever_is_killed_as_root() {
+fn volumes_are_cleaned_up_despite_random_kills_as_root() {
     let is_large = std::env::var_os("YARD_ALL_MOMENTS").is_some();
     let Workload { tasks, kills } = if is_large { LARGE_WORKLOAD } else { DEFAULT_WORKLOAD };
     let seed = std::env::var("YARD_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(1);
-    let mut rng = Chance::new(seed, "kills of volumes");
+    let mut rng = SeededRng::new(seed, "kills of volumes");
     let cluster = Cluster::start(1);
     let node = Node::new(&cluster);
     let server = SshServer::start(&cluster);
@@ -135,38 +145,38 @@ fn nothing_is_left_of_volumes_whatever_is_killed_as_root() {
         .into_iter()
         .for_each(|path| fs::create_dir(path).expect("the path is writable"));
     fs::write(datasets.join("one"), "1").expect("the path is writable");
-    server.volume(&cluster, "share", &share, &[]);
-    server.volume(&cluster, "sets", &datasets, &["--read-only"]);
+    server.create_volume(&cluster, "share", &share, &[]);
+    server.create_volume(&cluster, "sets", &datasets, &["--read-only"]);
     let local_source = datasets.display().to_string();
-    cluster.yard(&["mount", "create", "local", "local", &local_source]).ok();
-    cluster.yard(&["mount", "create", "fast", "tmpfs", "-O", "size=1MiB"]).ok();
-    cluster.yard(&["mount", "create", "memory", "tmpfs"]).ok();
+    cluster.yard(&["mount", "create", "local", "local", &local_source]).run_ok();
+    cluster.yard(&["mount", "create", "fast", "tmpfs", "-O", "size=1MiB"]).run_ok();
+    cluster.yard(&["mount", "create", "memory", "tmpfs"]).run_ok();
     let mounts = ["share", "sets", "local", "fast", "memory"];
     let mounts = mounts.map(|name| format!("{{name: {name}, path: {name}}}")).join(", ");
-    let script: String = SCRIPT.lines().map(|line| format!("  {line}\n")).collect();
+    let script: String = TASK_SCRIPT.lines().map(|line| format!("  {line}\n")).collect();
     let job_yaml = format!(
         "mounts: [{mounts}]\nenv: {{RANKS: '{}'}}\nretry: {{infra: 500, user: 500, backoff: \
          100ms..200ms}}\ncommand: |\n{script}",
         pid_directory.display()
     );
-    fs::write(cluster.home.work().join("job.yaml"), job_yaml).expect("the path is writable");
+    fs::write(cluster.home.work_dir().join("job.yaml"), job_yaml).expect("the path is writable");
     let job = cluster.submit(&["--array", &format!("0-{}", tasks - 1), "job.yaml"]);
     let mut wait_command = cluster.yard(&["wait", &job.to_string()]).spawn();
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WORKLOAD_TIMEOUT;
     let mut kill_count = 0;
     let code = loop {
-        if let Some(code) = wait_command.has_ended() {
+        if let Some(code) = wait_command.try_exit_code() {
             break code;
         }
         assert!(Instant::now() < deadline, "{}", cluster.yard(&["why", &job.to_string()]).run());
         if kill_count < kills {
             // Choices 0 to 3 kill the agent, a shim or a volume client. All others kill a rank.
-            let victim = node.kill(rng.within(0, 8), &pid_directory, &mut rng);
+            let victim = node.kill_random_process(rng.in_range(0, 8), &pid_directory, &mut rng);
             println!("killed: {victim}");
             kill_count += 1;
         }
         std::thread::sleep(Duration::from_millis(
-            rng.within(KILL_INTERVAL_MS_MIN, KILL_INTERVAL_MS_MAX),
+            rng.in_range(KILL_INTERVAL_MS_MIN, KILL_INTERVAL_MS_MAX),
         ));
     };
     assert_eq!(code, 0, "{}", cluster.yard(&["why", &job.to_string()]).run());
@@ -176,29 +186,29 @@ fn nothing_is_left_of_volumes_whatever_is_killed_as_root() {
 }
 
 /// Submits a job that mounts the volume `share`, and runs `command` in it.
-fn with_share(cluster: &Cluster, command: &str, flags: &[&str]) -> u64 {
+fn submit_with_share(cluster: &Cluster, command: &str, flags: &[&str]) -> u64 {
     let job_yaml = format!(
         "mounts: [{{name: share, path: share}}]\nstop: {{grace: 1s}}\n\
          command: 'cd $YARD_JOB_MOUNT_ROOT/share; {command}'"
     );
-    fs::write(cluster.home.work().join("job.yaml"), job_yaml).expect("the path is writable");
+    fs::write(cluster.home.work_dir().join("job.yaml"), job_yaml).expect("the path is writable");
     cluster.submit(&[&["job.yaml"], flags].concat())
 }
 
 #[test]
-fn a_server_that_hangs_is_told_and_holds_up_nobody_else_as_root() {
+fn a_server_hang_is_reported_and_blocks_only_jobs_that_mount_it_as_root() {
     let cluster = Cluster::start_with_short_lease(1);
     let node = Node::new(&cluster);
     let server = SshServer::start(&cluster);
     let share = cluster.home.path("share");
     fs::create_dir(&share).expect("the path is writable");
-    server.volume(&cluster, "share", &share, &[]);
+    server.create_volume(&cluster, "share", &share, &[]);
     let hanging_job =
-        with_share(&cluster, "touch began; while ls >/dev/null; do sleep 0.05; done", &[]);
+        submit_with_share(&cluster, "touch began; while ls >/dev/null; do sleep 0.05; done", &[]);
     let neighbor_gate = Gate::new(&cluster, "neighbour");
     let neighbor_job = neighbor_gate.submit(&cluster, &[]);
     await_true("the job uses the share", || share.join("began").exists());
-    let rank = neighbor_gate.only_process(0);
+    let rank = neighbor_gate.await_sole_process(0);
     server.freeze();
     let mut heartbeat_age_ms_max = 0;
     let node_details = await_some("the node reports the unresponsive server", || {
@@ -209,35 +219,36 @@ fn a_server_that_hangs_is_told_and_holds_up_nobody_else_as_root() {
     });
     // The hung mount never delayed a heartbeat by as much as the lease of 3 seconds.
     assert!(
-        heartbeat_age_ms_max < yard_common::limits::LEASE_MS && node_details["state"] == "Up",
+        heartbeat_age_ms_max < yard_common::limits::LEASE_MS_DEFAULT
+            && node_details["state"] == "Up",
         "silent for {heartbeat_age_ms_max} ms: {node_details}"
     );
     println!("the node was silent for {heartbeat_age_ms_max} ms at most");
     let source = format!("root@127.0.0.1:{}", share.display());
-    let why = cluster.yard(&["why", &hanging_job.to_string()]).ok().out;
+    let why = cluster.yard(&["why", &hanging_job.to_string()]).run_ok().stdout;
     assert!(why.contains(&format!("share: {source} does not answer on n1, for ")), "{why}");
     // Once the hang has lasted for a while, new jobs that need the volume wait. Other jobs still
     // run.
-    let waiting_job = with_share(&cluster, "rm began", &["--hold"]);
+    let waiting_job = submit_with_share(&cluster, "rm began", &["--hold"]);
     await_true("`yard why` names the unresponsive server", || {
-        let why = cluster.yard(&["why", &waiting_job.to_string()]).ok().out;
+        let why = cluster.yard(&["why", &waiting_job.to_string()]).run_ok().stdout;
         why.contains(&format!("on n1, {source} does not answer"))
     });
-    cluster.yard(&["release", &waiting_job.to_string()]).ok();
+    cluster.yard(&["release", &waiting_job.to_string()]).run_ok();
     assert_eq!(cluster.wait(cluster.submit(&["--", "true"])), 0);
-    cluster.yard(&["cancel", &hanging_job.to_string()]).ok();
+    cluster.yard(&["cancel", &hanging_job.to_string()]).run_ok();
     assert_eq!(cluster.wait(hanging_job), exit_code::NO_STATUS);
     assert_eq!(cluster.job(waiting_job)["state"], "Queued");
     server.thaw();
     assert_eq!(cluster.wait(waiting_job), 0);
-    assert!(rank.lives() && !share.join("began").exists());
+    assert!(rank.is_alive() && !share.join("began").exists());
     neighbor_gate.open(0);
     assert_eq!(cluster.wait(neighbor_job), 0);
     node.await_clean();
 }
 
 #[test]
-fn each_job_of_a_pool_finds_its_volumes_as_root() {
+fn every_job_gets_the_volumes_of_its_pool_as_root() {
     let cluster = Cluster::start(1);
     let node = Node::new(&cluster);
     let server = SshServer::start(&cluster);
@@ -248,26 +259,28 @@ fn each_job_of_a_pool_finds_its_volumes_as_root() {
         fs::write(directory.join("name"), format!("{}\n", directory.display()))
             .expect("the path is writable");
     }
-    cluster.yard(&["workspace", "create", "team"]).ok();
-    server.give_key(&cluster, "team");
-    server.volume(&cluster, "tools", &tools, &["--workspace", "team", "--read-only"]);
+    cluster.yard(&["workspace", "create", "team"]).run_ok();
+    server.set_key_secret(&cluster, "team");
+    server.create_volume(&cluster, "tools", &tools, &["--workspace", "team", "--read-only"]);
     let mount_point = mount_point.display().to_string();
-    cluster.yard(&["pool", "set", "default", "--mount", &format!("team/tools:{mount_point}")]).ok();
+    cluster
+        .yard(&["pool", "set", "default", "--mount", &format!("team/tools:{mount_point}")])
+        .run_ok();
     let name_file = format!("{mount_point}/name");
     let read_name_file = |flags: &[&str]| {
         let args = [&["run"][..], flags, &["--", "cat", &name_file]].concat();
-        cluster.yard(&args).ok().out
+        cluster.yard(&args).run_ok().stdout
     };
     assert_eq!(read_name_file(&[]), format!("{}\n", tools.display()));
-    cluster.yard(&["mount", "create", "own", "local", &job_volume.display().to_string()]).ok();
+    cluster.yard(&["mount", "create", "own", "local", &job_volume.display().to_string()]).run_ok();
     let mounts = format!("mounts=[{{name: own, path: '{mount_point}'}}]");
     assert_eq!(read_name_file(&["--set", &mounts]), format!("{}\n", job_volume.display()));
     // Killing the volume's client process breaks the mount for running jobs. The next job mounts
     // the volume again.
     let neighbor_gate = Gate::new(&cluster, "neighbour");
     let neighbor_job = neighbor_gate.submit(&cluster, &[]);
-    neighbor_gate.only_process(0);
-    started_with(&node.volumes).into_iter().for_each(Process::kill);
+    neighbor_gate.await_sole_process(0);
+    processes_with_path(&node.volumes_root).into_iter().for_each(Process::kill);
     await_true("the node reports the lost client", || {
         let node_details = cluster.json(&["node", "show", "n1"]);
         node_details["facts"]["mounts"][0]["problem"] == "has lost its client"
@@ -277,13 +290,16 @@ fn each_job_of_a_pool_finds_its_volumes_as_root() {
     assert_eq!(cluster.wait(neighbor_job), 0);
     let rejection = cluster.yard(&["secret", "rm", "ssh-key", "--workspace", "team"]).run();
     assert!(
-        rejection.code != 0 && rejection.err.contains("a volume of pool default"),
+        rejection.exit_code != 0 && rejection.stderr.contains("a volume of pool default"),
         "{rejection}"
     );
     let rejection = cluster.yard(&["mount", "rm", "tools", "--workspace", "team"]).run();
-    assert!(rejection.code != 0 && rejection.err.contains("pool default mounts it"), "{rejection}");
-    cluster.yard(&["pool", "set", "default", "--mount="]).ok();
-    cluster.yard(&["mount", "rm", "tools", "--workspace", "team"]).ok();
+    assert!(
+        rejection.exit_code != 0 && rejection.stderr.contains("pool default mounts it"),
+        "{rejection}"
+    );
+    cluster.yard(&["pool", "set", "default", "--mount="]).run_ok();
+    cluster.yard(&["mount", "rm", "tools", "--workspace", "team"]).run_ok();
     assert_eq!(read_name_file(&[]), format!("{mount_point}\n"));
     node.await_clean();
 }

@@ -16,9 +16,9 @@ fn one_mpirun_starts_all_ranks_on_all_nodes() {
                     launch: mpi\n\
                     command: echo mpi $OMPI_COMM_WORLD_RANK of $OMPI_COMM_WORLD_SIZE \
                     is $YARD_RANK on $YARD_NODE_NAME\n";
-    fs::write(cluster.home.work().join("mpi.yaml"), job_yaml).expect("a file can be written");
-    let result = cluster.yard(&["run", "mpi.yaml"]).ok();
-    let mut lines: Vec<&str> = result.out.lines().collect();
+    fs::write(cluster.home.work_dir().join("mpi.yaml"), job_yaml).expect("a file can be written");
+    let result = cluster.yard(&["run", "mpi.yaml"]).run_ok();
+    let mut lines: Vec<&str> = result.stdout.lines().collect();
     lines.sort_unstable();
     assert_eq!(
         lines,
@@ -34,8 +34,8 @@ fn one_mpirun_starts_all_ranks_on_all_nodes() {
     // If a rank on the second node fails, the job fails with that rank's exit code.
     let failing_job_yaml =
         job_yaml.replace("echo", "test $OMPI_COMM_WORLD_RANK = 3 && exit 11; sleep 100; echo");
-    fs::write(cluster.home.work().join("bad.yaml"), failing_job_yaml)
+    fs::write(cluster.home.work_dir().join("bad.yaml"), failing_job_yaml)
         .expect("a file can be written");
     let result = cluster.yard(&["run", "bad.yaml"]).exits(11);
-    result.says(&["Failed (Exited(11))"]);
+    result.assert_stderr_has(&["Failed (Exited(11))"]);
 }

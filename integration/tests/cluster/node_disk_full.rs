@@ -2,128 +2,128 @@
 //! run on another node.
 
 use crate::world::gate::Gate;
-use crate::world::guard::Guard;
-use crate::world::yard::Running;
-use crate::world::{Cluster, await_true, need_root, private_folder};
+use crate::world::guard::CleanupGuard;
+use crate::world::yard::RunningCommand;
+use crate::world::{Cluster, await_true, create_private_dir, require_root};
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::PathBuf;
 use std::process::Command;
 
 /// The name of the node with the small disk. The other node is `n1`.
-const NODE: &str = "small";
+const SMALL_NODE: &str = "small";
 /// The number of jobs that run on the small node throughout the test.
-const RUNNING: usize = 10;
+const LONG_JOB_COUNT: usize = 10;
 
 /// The resource that the disk runs out of.
 #[derive(Clone, Copy, Debug)]
-enum Lack {
+enum Shortage {
     Bytes,
     Inodes,
 }
 
 /// The event that coincides with the full disk.
 #[derive(Clone, Copy, Debug)]
-enum Moment {
+enum Scenario {
     /// The disk fills while a new job is being prepared, before it has a process.
-    Prepares,
+    JobPrepares,
     /// A running job exits normally.
-    Ends,
+    JobExits,
     /// A running job is cancelled.
-    Cancelled,
+    JobCancelled,
     /// A running job reaches its time limit.
-    TimedOut,
+    JobTimesOut,
     /// The agent is killed, and restarts.
     AgentKilled,
     /// The disk fills while the agent is down.
-    AgentAway,
+    AgentDown,
     /// The agent shuts down gracefully, and restarts.
-    AgentLeaves,
+    AgentTerminated,
     /// The coordinator is killed, and restarts.
     CoordinatorKilled,
     /// The disk is freed briefly, and fills again.
-    Twice,
+    FilledTwice,
     /// A new job is submitted immediately after the disk is freed.
-    Again,
+    SubmitAfterFreeing,
 }
 
-const MOMENTS: [Moment; 10] = [
-    Moment::Prepares,
-    Moment::Ends,
-    Moment::Cancelled,
-    Moment::TimedOut,
-    Moment::AgentKilled,
-    Moment::AgentAway,
-    Moment::AgentLeaves,
-    Moment::CoordinatorKilled,
-    Moment::Twice,
-    Moment::Again,
+const SCENARIOS: [Scenario; 10] = [
+    Scenario::JobPrepares,
+    Scenario::JobExits,
+    Scenario::JobCancelled,
+    Scenario::JobTimesOut,
+    Scenario::AgentKilled,
+    Scenario::AgentDown,
+    Scenario::AgentTerminated,
+    Scenario::CoordinatorKilled,
+    Scenario::FilledTwice,
+    Scenario::SubmitAfterFreeing,
 ];
 
 /// A cluster of two nodes, one of which has its own small disk.
-struct Small {
+struct SmallDiskCluster {
     cluster: Cluster,
-    agent: Option<Running>,
-    _guard: Guard,
+    agent: Option<RunningCommand>,
+    _guard: CleanupGuard,
 }
 
 /// Runs a command, and returns whether it succeeded.
-fn run(args: &[&str]) -> bool {
+fn try_run(args: &[&str]) -> bool {
     let output = Command::new(args[0]).args(&args[1..]).output();
     output.is_ok_and(|output| output.status.success())
 }
 
-impl Small {
-    fn start() -> Small {
+impl SmallDiskCluster {
+    fn start() -> SmallDiskCluster {
         let cluster = Cluster::start(1);
         let disks = cluster.home.path("disks");
-        private_folder(&disks.join(NODE));
-        let guard = Guard::of_mounts(disks.as_os_str());
-        let fixture = Small { cluster, agent: None, _guard: guard };
-        fixture.mount();
+        create_private_dir(&disks.join(SMALL_NODE));
+        let guard = CleanupGuard::for_mounts(disks.as_os_str());
+        let fixture = SmallDiskCluster { cluster, agent: None, _guard: guard };
+        fixture.mount_disk();
         let address = fixture.cluster.port.address();
         let config = format!(
             "directory = {:?}\naddress = \"127.0.0.1\"\ncgroup = \"none\"\ngpus = false\n\
              jobs_as_agent = true\nlisten = \"none\"\n",
-            fixture.disk().join("agent")
+            fixture.mount_point().join("agent")
         );
-        fs::write(fixture.settings(), config).expect("a file can be written");
-        let token = fixture.cluster.yard(&["node", "invite"]).ok().out;
-        let config_file = fixture.settings().display().to_string();
-        let join = ["agent", "join", &address, "-", "--name", NODE, "--config", &config_file];
-        fixture.cluster.yard(&join).input(&token).ok();
+        fs::write(fixture.agent_config_file(), config).expect("a file can be written");
+        let token = fixture.cluster.yard(&["node", "invite"]).run_ok().stdout;
+        let config_file = fixture.agent_config_file().display().to_string();
+        let join = ["agent", "join", &address, "-", "--name", SMALL_NODE, "--config", &config_file];
+        fixture.cluster.yard(&join).input(&token).run_ok();
         fixture
     }
 
     /// Creates and mounts the small disk: an ext4 file system without blocks reserved for root.
-    fn mount(&self) {
+    fn mount_disk(&self) {
         let image = self.cluster.home.path("image");
-        let disk = self.disk();
+        let disk = self.mount_point();
         let image = image.display().to_string();
         let disk = disk.display().to_string();
         File::create(&image)
             .and_then(|file| file.set_len(64 << 20))
             .expect("the image file can be created");
-        let is_formatted = run(&["mkfs.ext4", "-q", "-m", "0", "-N", "2000", &image]);
+        let is_formatted = try_run(&["mkfs.ext4", "-q", "-m", "0", "-N", "2000", &image]);
         assert!(is_formatted, "this test needs mkfs.ext4: apt-get install e2fsprogs");
-        let is_mounted = run(&["mount", "-o", "loop", &image, &disk]);
+        let is_mounted = try_run(&["mount", "-o", "loop", &image, &disk]);
         assert!(is_mounted, "this test needs a loop device: modprobe loop");
     }
 
-    fn disk(&self) -> PathBuf {
-        self.cluster.home.path("disks").join(NODE)
+    fn mount_point(&self) -> PathBuf {
+        self.cluster.home.path("disks").join(SMALL_NODE)
     }
 
-    fn settings(&self) -> PathBuf {
+    fn agent_config_file(&self) -> PathBuf {
         self.cluster.home.path("small.toml")
     }
 
     fn start_agent(&mut self) {
-        let config_file = self.settings().display().to_string();
+        let config_file = self.agent_config_file().display().to_string();
         let args = ["agent", "run", "--config", &config_file];
         self.agent = Some(self.cluster.yard(&args).spawn());
         await_true("the node is up", || {
-            let node = self.cluster.json(&["node", "show", NODE]);
+            let node = self.cluster.json(&["node", "show", SMALL_NODE]);
             node["state"] == "Up"
                 && node["silent_ms"]
                     .as_u64()
@@ -134,9 +134,9 @@ impl Small {
     /// Stops the agent with SIGTERM, as a service manager does, and asserts that it exits cleanly.
     fn terminate_agent(&mut self) {
         let Some(agent) = self.agent.take() else { return };
-        assert!(run(&["kill", &agent.id().to_string()]));
-        let result = agent.end();
-        assert_eq!(result.code, 0, "{result}");
+        assert!(try_run(&["kill", &agent.pid().to_string()]));
+        let result = agent.wait();
+        assert_eq!(result.exit_code, 0, "{result}");
     }
 
     fn kill_agent(&mut self) {
@@ -145,10 +145,10 @@ impl Small {
     }
 
     /// Uses up the remaining bytes or inodes of the disk.
-    fn fill(&self, shortage: Lack) {
-        let filler = self.disk().join("filler");
+    fn fill_disk(&self, shortage: Shortage) {
+        let filler = self.mount_point().join("filler");
         fs::create_dir(&filler).expect("the disk is not yet full");
-        if let Lack::Inodes = shortage {
+        if let Shortage::Inodes = shortage {
             let mut paths = (0..).map(|index: u32| filler.join(index.to_string()));
             while paths.next().is_some_and(|path| File::create(path).is_ok()) {}
             return;
@@ -159,45 +159,45 @@ impl Small {
         }
     }
 
-    fn free(&self) {
-        fs::remove_dir_all(self.disk().join("filler")).expect("the filler can be removed");
+    fn free_disk(&self) {
+        fs::remove_dir_all(self.mount_point().join("filler")).expect("the filler can be removed");
     }
 
     /// Submits a job that only the small node may run.
-    fn submit_there(&self, flags: &[&str], gate: &Gate) -> u64 {
-        let placement = format!("place.only_nodes=[{NODE}]");
+    fn submit_to_small_node(&self, flags: &[&str], gate: &Gate) -> u64 {
+        let placement = format!("place.only_nodes=[{SMALL_NODE}]");
         gate.submit(&self.cluster, &[&["--set", &placement], flags].concat())
     }
 
     /// Submits a job while `n1` is drained, so that the small node is tried first. Afterwards the
     /// job may run on either node.
-    fn submit_new(&self) -> u64 {
-        self.cluster.yard(&["node", "drain", "n1"]).ok();
+    fn submit_to_small_node_first(&self) -> u64 {
+        self.cluster.yard(&["node", "drain", "n1"]).run_ok();
         let job = self.cluster.submit(&["--set", "retry.backoff=1s..1s", "--", "true"]);
         // The job is placed on the small node, unless that node has reported `DiskPressure`.
         await_true("the job is placed, or the node reports DiskPressure", || {
-            let (_, attempt_count) = end_of(&self.cluster, job);
-            attempt_count > 0 || self.is_short()
+            let (_, attempt_count) = last_cause_and_attempt_count(&self.cluster, job);
+            attempt_count > 0 || self.has_disk_pressure()
         });
-        self.cluster.yard(&["node", "undrain", "n1"]).ok();
+        self.cluster.yard(&["node", "undrain", "n1"]).run_ok();
         job
     }
 
-    fn is_short(&self) -> bool {
-        let node = self.cluster.json(&["node", "show", NODE]);
+    fn has_disk_pressure(&self) -> bool {
+        let node = self.cluster.json(&["node", "show", SMALL_NODE]);
         node.to_string().contains("DiskPressure")
     }
 }
 
-impl Drop for Small {
+impl Drop for SmallDiskCluster {
     fn drop(&mut self) {
         self.kill_agent();
-        run(&["umount", "-l", &self.disk().display().to_string()]);
+        try_run(&["umount", "-l", &self.mount_point().display().to_string()]);
     }
 }
 
 /// Returns the exit cause of a job's last attempt, or an empty string, and the number of attempts.
-fn end_of(cluster: &Cluster, job: u64) -> (String, usize) {
+fn last_cause_and_attempt_count(cluster: &Cluster, job: u64) -> (String, usize) {
     let attempts = cluster.json(&["show", &job.to_string(), "--attempts"]);
     let items = attempts["items"].as_array().cloned().unwrap_or_default();
     let kind = items
@@ -206,88 +206,94 @@ fn end_of(cluster: &Cluster, job: u64) -> (String, usize) {
     (kind.unwrap_or_default(), items.len())
 }
 
-impl Small {
+impl SmallDiskCluster {
     /// Runs one scenario, and asserts that all jobs end as they would with free disk space.
-    fn live(&mut self, case_index: usize, scenario: Moment, shortage: Lack) {
+    fn run_scenario(&mut self, case_index: usize, scenario: Scenario, shortage: Shortage) {
         let case = format!("{case_index}: {scenario:?}, no {shortage:?}");
         let gate = Gate::new(&self.cluster, &format!("moment-{case_index}"));
         let flags: &[&str] =
-            if let Moment::TimedOut = scenario { &["--time-limit", "4s"] } else { &[] };
-        let running_job = self.submit_there(flags, &gate);
-        gate.starts(0, 1);
+            if let Scenario::JobTimesOut = scenario { &["--time-limit", "4s"] } else { &[] };
+        let running_job = self.submit_to_small_node(flags, &gate);
+        gate.await_starts(0, 1);
         let mut new_jobs = Vec::new();
         match scenario {
-            Moment::AgentAway => self.kill_agent(),
-            Moment::Prepares => new_jobs.push(self.submit_new()),
+            Scenario::AgentDown => self.kill_agent(),
+            Scenario::JobPrepares => new_jobs.push(self.submit_to_small_node_first()),
             _ => {}
         }
-        self.fill(shortage);
+        self.fill_disk(shortage);
         match scenario {
-            Moment::AgentKilled => {
+            Scenario::AgentKilled => {
                 self.kill_agent();
                 self.start_agent();
             }
-            Moment::AgentLeaves => {
+            Scenario::AgentTerminated => {
                 self.terminate_agent();
                 self.start_agent();
             }
-            Moment::AgentAway => self.start_agent(),
-            Moment::CoordinatorKilled => {
+            Scenario::AgentDown => self.start_agent(),
+            Scenario::CoordinatorKilled => {
                 self.cluster.kill(crate::world::COORDINATOR);
-                self.cluster.start_again();
+                self.cluster.restart_stopped();
             }
-            Moment::Twice => {
-                self.free();
-                self.fill(shortage);
+            Scenario::FilledTwice => {
+                self.free_disk();
+                self.fill_disk(shortage);
             }
-            Moment::Prepares
-            | Moment::Ends
-            | Moment::Cancelled
-            | Moment::TimedOut
-            | Moment::Again => {}
+            Scenario::JobPrepares
+            | Scenario::JobExits
+            | Scenario::JobCancelled
+            | Scenario::JobTimesOut
+            | Scenario::SubmitAfterFreeing => {}
         }
-        new_jobs.push(self.submit_new());
+        new_jobs.push(self.submit_to_small_node_first());
         let expected_cause = match scenario {
-            Moment::Cancelled => {
-                self.cluster.yard(&["cancel", &running_job.to_string()]).ok();
+            Scenario::JobCancelled => {
+                self.cluster.yard(&["cancel", &running_job.to_string()]).run_ok();
                 "Cancelled"
             }
-            Moment::TimedOut => "TimedOut",
+            Scenario::JobTimesOut => "TimedOut",
             _ => {
                 gate.open(0);
                 "Exited"
             }
         };
         self.cluster.wait(running_job);
-        assert_eq!(end_of(&self.cluster, running_job), (expected_cause.to_string(), 1), "{case}");
-        await_true(&format!("the node reports DiskPressure ({case})"), || self.is_short());
+        assert_eq!(
+            last_cause_and_attempt_count(&self.cluster, running_job),
+            (expected_cause.to_string(), 1),
+            "{case}"
+        );
+        await_true(&format!("the node reports DiskPressure ({case})"), || self.has_disk_pressure());
         for job in &new_jobs {
             assert_eq!(self.cluster.wait(*job), 0, "{case}");
         }
-        self.free();
-        if let Moment::Again = scenario {
-            assert_eq!(self.cluster.wait(self.submit_new()), 0, "{case}");
+        self.free_disk();
+        if let Scenario::SubmitAfterFreeing = scenario {
+            assert_eq!(self.cluster.wait(self.submit_to_small_node_first()), 0, "{case}");
         }
-        await_true(&format!("DiskPressure is cleared ({case})"), || !self.is_short());
+        await_true(&format!("DiskPressure is cleared ({case})"), || !self.has_disk_pressure());
         // Failed attempts on the small node may have cordoned it.
-        self.cluster.yard(&["node", "undrain", NODE]).run();
+        self.cluster.yard(&["node", "undrain", SMALL_NODE]).run();
     }
 }
 
 /// Runs every seventh combination of scenario and shortage, or all with `YARD_ALL_MOMENTS=1`.
 #[test]
 fn whenever_a_disk_is_full_nothing_is_lost_as_root() {
-    need_root();
-    let mut fixture = Small::start();
+    require_root();
+    let mut fixture = SmallDiskCluster::start();
     fixture.start_agent();
     let long_gate = Gate::new(&fixture.cluster, "long");
-    let jobs: Vec<u64> = (0..RUNNING).map(|_| fixture.submit_there(&[], &long_gate)).collect();
-    let pids = long_gate.starts(0, RUNNING);
-    let shortages = [Lack::Bytes, Lack::Inodes];
-    let cases = MOMENTS.iter().flat_map(|scenario| shortages.map(|shortage| (*scenario, shortage)));
+    let jobs: Vec<u64> =
+        (0..LONG_JOB_COUNT).map(|_| fixture.submit_to_small_node(&[], &long_gate)).collect();
+    let pids = long_gate.await_starts(0, LONG_JOB_COUNT);
+    let shortages = [Shortage::Bytes, Shortage::Inodes];
+    let cases =
+        SCENARIOS.iter().flat_map(|scenario| shortages.map(|shortage| (*scenario, shortage)));
     let step = if std::env::var_os("YARD_ALL_MOMENTS").is_some() { 1 } else { 7 };
     for (case_index, (scenario, shortage)) in cases.enumerate().step_by(step) {
-        fixture.live(case_index, scenario, shortage);
+        fixture.run_scenario(case_index, scenario, shortage);
         for job in &jobs {
             assert_eq!(
                 fixture.cluster.job(*job)["state"],
@@ -296,14 +302,14 @@ fn whenever_a_disk_is_full_nothing_is_lost_as_root() {
             );
         }
     }
-    assert_eq!(long_gate.starts(0, RUNNING), pids, "no job was restarted");
+    assert_eq!(long_gate.await_starts(0, LONG_JOB_COUNT), pids, "no job was restarted");
     long_gate.open(7);
     for job in jobs {
         fixture.cluster.wait(job);
-        assert_eq!(end_of(&fixture.cluster, job), ("Exited".into(), 1));
+        assert_eq!(last_cause_and_attempt_count(&fixture.cluster, job), ("Exited".into(), 1));
     }
     await_true("no shim directory remains", || {
-        fs::read_dir(fixture.disk().join("agent/shims"))
+        fs::read_dir(fixture.mount_point().join("agent/shims"))
             .is_ok_and(|mut entries| entries.next().is_none())
     });
     fixture.terminate_agent();

@@ -3,7 +3,7 @@
 use crate::world::Cluster;
 
 #[test]
-fn what_fails_on_one_machine_is_tried_on_another() {
+fn failed_job_is_retried_on_another_node() {
     let cluster = Cluster::start(2);
     let flags = ["--set", "retry.user=1", "--set", "retry.backoff=1s..1s"];
     let args = [&flags[..], &["--", "bash", "-c", "exit $((YARD_ATTEMPT == 1))"]].concat();

@@ -4,31 +4,31 @@
 use crate::multi_host::hosts::Hosts;
 use crate::world::gate::Gate;
 use crate::world::image::Image;
-use crate::world::yard::Yard;
-use crate::world::{COORDINATOR, Cluster, SMALL, await_true};
+use crate::world::yard::YardCommand;
+use crate::world::{COORDINATOR, Cluster, SMALL_JOB, await_true};
 use serde_json::{Value, json};
 use std::fs;
 
 /// Writes a small job file with `fields` and `script`, and builds `yard SUBCOMMAND` for it.
-fn job(cluster: &Cluster, subcommand: &str, fields: &str, script: &str) -> Yard {
+fn job_command(cluster: &Cluster, subcommand: &str, fields: &str, script: &str) -> YardCommand {
     let job_yaml = format!("shell: [/bin/sh, -ec]\ncommand: {}\n{fields}\n", Value::from(script));
-    fs::write(cluster.home.work().join("job.yaml"), job_yaml).expect("a file can be written");
-    cluster.yard(&[&[subcommand, "job.yaml"][..], &SMALL].concat())
+    fs::write(cluster.home.work_dir().join("job.yaml"), job_yaml).expect("a file can be written");
+    cluster.yard(&[&[subcommand, "job.yaml"][..], &SMALL_JOB].concat())
 }
 
 fn cat(cluster: &Cluster, remote_path: &str) -> String {
-    cluster.yard(&["files", "cat", remote_path]).ok().out
+    cluster.yard(&["files", "cat", remote_path]).run_ok().stdout
 }
 
 /// Returns the number of coordinator copies of the last job's first output.
-fn copies(cluster: &Cluster) -> Value {
+fn copy_count(cluster: &Cluster) -> Value {
     cluster.json(&["show", "last"])["outputs"][0]["copies"].clone()
 }
 
 #[test]
 fn paths_below_the_working_directory_are_outputs() {
     let cluster = Cluster::start(1);
-    let workdir = cluster.home.work();
+    let workdir = cluster.home.work_dir();
     fs::write(workdir.join("old.bin"), "old").expect("a file can be written");
     let fields = "code: .\noutputs: {model: {path: ./out/}, best: {path: out/best}, \
                   score: {path: a/score.txt}, last: {path: latest}, old: {path: old.bin}, \
@@ -36,64 +36,82 @@ fn paths_below_the_working_directory_are_outputs() {
     let script = "test ! -e out; test $YARD_OUTPUT_MODEL = $PWD/out; mkdir -p tmp/best a runs/7; \
                   echo w > tmp/best/w; mv tmp out; echo 9 > a/score.txt; \
                   echo 7 > runs/7/w; ln -s runs/7 latest; exit 3";
-    let result = job(&cluster, "run", fields, script).exits(3);
-    result.says(&["output none: empty: the job wrote nothing to missing"]);
-    result.says(&["outputs.old: files in old.bin are uploaded with the code"]);
-    result.says(&["output old: on n1: the job did not write to old.bin"]);
-    assert!(!result.err.contains("output model") && !result.err.contains("workdir"), "{result}");
+    let result = job_command(&cluster, "run", fields, script).exits(3);
+    result.assert_stderr_has(&["output none: empty: the job wrote nothing to missing"]);
+    result.assert_stderr_has(&["outputs.old: files in old.bin are uploaded with the code"]);
+    result.assert_stderr_has(&["output old: on n1: the job did not write to old.bin"]);
+    assert!(
+        !result.stderr.contains("output model") && !result.stderr.contains("workdir"),
+        "{result}"
+    );
     let paths = ["model/best/w", "best/w", "score/score.txt", "last/w"];
     let contents = paths.map(|path| cat(&cluster, &format!("last:{path}")));
     assert_eq!(contents, ["w\n", "w\n", "9\n", "7\n"]);
 
     // Without `code`, the working directory is the user's own, so its files stay in place.
-    job(&cluster, "run", "outputs: {model: {path: out}}", "mkdir out; echo w > out/w").ok();
+    job_command(&cluster, "run", "outputs: {model: {path: out}}", "mkdir out; echo w > out/w")
+        .run_ok();
     assert_eq!(
         (cat(&cluster, "last:model/w"), workdir.join("out/w").exists()),
         ("w\n".into(), true)
     );
-    job(&cluster, "run", "outputs: {model: out}", "true").run().says(&["{path: out}"]);
+    job_command(&cluster, "run", "outputs: {model: out}", "true")
+        .run()
+        .assert_stderr_has(&["{path: out}"]);
 
     let fields = format!("outputs: {{model: {{path: {}}}}}", workdir.join("old.bin/m").display());
-    let failure = job(&cluster, "run", &fields, "true").run();
-    failure.says(&["PrepareFailed(Setup)", "outputs.model: cannot create", "old.bin/m"]);
+    let failure = job_command(&cluster, "run", &fields, "true").run();
+    failure.assert_stderr_has(&[
+        "PrepareFailed(Setup)",
+        "outputs.model: cannot create",
+        "old.bin/m",
+    ]);
 }
 
 #[test]
 fn undeclared_files_and_empty_outputs_are_reported() {
     let cluster = Cluster::start(1);
     let script = "mkdir out __pycache__; head -c 5242880 /dev/zero > out/w; echo > __pycache__/a";
-    let result = job(&cluster, "run", "code: .\noutputs: [out]", script).ok();
+    let result = job_command(&cluster, "run", "code: .\noutputs: [out]", script).run_ok();
     let undeclared_warning = "the job wrote 5MiB in out/, which is not an output";
     let expected_warnings =
         ["empty: the job wrote nothing to $YARD_OUTPUT_OUT", undeclared_warning, "get 0:workdir"];
-    result.says(&expected_warnings);
-    let wait_result = cluster.yard(&["wait", "last"]).ok();
-    wait_result.says(&expected_warnings);
-    assert_eq!(wait_result.out, "");
-    let show_result = cluster.yard(&["show", "last"]).ok();
-    assert!(expected_warnings.iter().all(|text| show_result.out.contains(text)), "{show_result}");
-    cluster.yard(&["files", "get", "0:workdir", "../got"]).ok();
-    let size = cluster.home.work().join("../got/out/w").metadata().map(|metadata| metadata.len());
+    result.assert_stderr_has(&expected_warnings);
+    let wait_result = cluster.yard(&["wait", "last"]).run_ok();
+    wait_result.assert_stderr_has(&expected_warnings);
+    assert_eq!(wait_result.stdout, "");
+    let show_result = cluster.yard(&["show", "last"]).run_ok();
+    assert!(
+        expected_warnings.iter().all(|text| show_result.stdout.contains(text)),
+        "{show_result}"
+    );
+    cluster.yard(&["files", "get", "0:workdir", "../got"]).run_ok();
+    let size =
+        cluster.home.work_dir().join("../got/out/w").metadata().map(|metadata| metadata.len());
     assert_eq!(size.ok(), Some(5 << 20));
 
     let job_without_new_files =
-        job(&cluster, "run", "code: .\nprepare: touch built; sleep 0.05", "touch *.yaml");
-    assert!(!job_without_new_files.ok().err.contains("warning"));
-    assert!(!cluster.dev("n1").join("logs/1/0.1/outputs").exists());
+        job_command(&cluster, "run", "code: .\nprepare: touch built; sleep 0.05", "touch *.yaml");
+    assert!(!job_without_new_files.run_ok().stderr.contains("warning"));
+    assert!(!cluster.dev_path("n1").join("logs/1/0.1/outputs").exists());
 
     // The files of an attempt that failed are reported after a later one succeeds.
     let fields = "code: .\nretry: {user: 1, backoff: 10ms}";
     let result =
-        job(&cluster, "run", fields, "[ $YARD_ATTEMPT = 2 ] || { echo x > dump; exit 1; }").ok();
-    result.says(&["attempt 1 wrote 2B in dump", "yard files get 2:workdir --attempt 1"]);
+        job_command(&cluster, "run", fields, "[ $YARD_ATTEMPT = 2 ] || { echo x > dump; exit 1; }")
+            .run_ok();
+    result
+        .assert_stderr_has(&["attempt 1 wrote 2B in dump", "yard files get 2:workdir --attempt 1"]);
 
-    let flags = SMALL.join(" ");
+    let flags = SMALL_JOB.join(" ");
     let program = crate::world::yard::program();
     let command_line =
         format!("{} run --pty --code . {flags} -- cp job.yaml notes", program.display());
-    let result =
-        cluster.yard::<&str>(&[]).replaced(&["script", "-qec", &command_line, "/dev/null"]).ok();
-    assert!(result.out.contains("in notes, which is not an output"), "{result}");
+    let result = cluster
+        .yard::<&str>(&[])
+        .replaced_by(&["script", "-qec", &command_line, "/dev/null"])
+        .run_ok();
+    assert!(result.stdout.contains("in notes, which is not an output"), "{result}");
 }
 
 #[test]
@@ -101,30 +119,38 @@ fn each_task_and_each_node_has_its_own_path_output() {
     let cluster = Cluster::start(2);
     let fields = "code: .\noutputs: {model: {path: w}}\narray: {indices: '3,5,8'}";
     let script = "if [ $YARD_TASK_INDEX = 5 ]; then echo x > v; else echo $YARD_TASK_INDEX > w; fi";
-    let result = job(&cluster, "run", fields, script).ok();
-    result.says(&["output model: empty in task 5:", "2B in v", "yard files get '0[5]:workdir'"]);
+    let result = job_command(&cluster, "run", fields, script).run_ok();
+    result.assert_stderr_has(&[
+        "output model: empty in task 5:",
+        "2B in v",
+        "yard files get '0[5]:workdir'",
+    ]);
     assert_eq!([cat(&cluster, "0[8]:model/w"), cat(&cluster, "0[5]:workdir/v")], ["8\n", "x\n"]);
 
     let fields = "code: .\noutputs: {model: {path: w}}\nnodes: 2";
-    let result = job(&cluster, "run", fields, "[ $YARD_NODE_RANK = 0 ] || echo 1 | tee w v").ok();
-    assert!(!result.err.contains("output model"), "{result}");
+    let result =
+        job_command(&cluster, "run", fields, "[ $YARD_NODE_RANK = 0 ] || echo 1 | tee w v")
+            .run_ok();
+    assert!(!result.stderr.contains("output model"), "{result}");
     let job_details = cluster.json(&["show", "last"]);
     let file_counts =
         job_details["outputs"].as_array().into_iter().flatten().map(|row| &row["files"]);
     assert_eq!(file_counts.collect::<Vec<_>>(), [0, 1]);
-    cluster.yard(&["files", "get", "last:workdir", "../got"]).ok();
-    assert!(cluster.home.work().join("../got/v").exists());
+    cluster.yard(&["files", "get", "last:workdir", "../got"]).run_ok();
+    assert!(cluster.home.work_dir().join("../got/v").exists());
 }
 
 #[test]
 fn files_in_the_working_directory_of_an_image_are_kept_as_root() {
     let cluster = Cluster::start(1);
-    let image = Image::busybox().configured(json!({"WorkingDir": "/workspace"}));
+    let image = Image::busybox().with_config(json!({"WorkingDir": "/workspace"}));
     let image = format!("image: '{}'", image.write_layout(&cluster.home.path("layout")));
     for code in ["", "code: ."] {
         let fields = format!("{image}\n{code}\noutputs: {{model: {{path: out}}}}");
-        let result = job(&cluster, "run", &fields, "mkdir out; echo w > out/w; echo l > log").ok();
-        result.says(&["the job wrote 2B in log, which is not an output"]);
+        let result =
+            job_command(&cluster, "run", &fields, "mkdir out; echo w > out/w; echo l > log")
+                .run_ok();
+        result.assert_stderr_has(&["the job wrote 2B in log, which is not an output"]);
         assert_eq!(cat(&cluster, "last:model/w") + &cat(&cluster, "last:workdir/log"), "w\nl\n");
     }
 }
@@ -134,78 +160,83 @@ fn a_cancelled_job_keeps_an_output_that_is_too_large_to_copy() {
     let cluster = Cluster::start(1);
     let gate = Gate::new(&cluster, "gate");
     let script = format!("truncate -s 300M w; {}", gate.script());
-    let run_command = job(&cluster, "run", "code: .\noutputs: {model: {path: w}}", &script).spawn();
-    gate.starts(0, 1);
-    cluster.yard(&["cancel", "last"]).ok();
-    let result = run_command.end();
-    result.says(&["output model is only on node n1 until", "outputs over 256MiB are not copied"]);
-    assert!(!result.err.contains("cannot be read"), "{result}");
-    assert!(!result.err.contains("cannot read"), "{result}");
+    let run_command =
+        job_command(&cluster, "run", "code: .\noutputs: {model: {path: w}}", &script).spawn();
+    gate.await_starts(0, 1);
+    cluster.yard(&["cancel", "last"]).run_ok();
+    let result = run_command.wait();
+    result.assert_stderr_has(&[
+        "output model is only on node n1 until",
+        "outputs over 256MiB are not copied",
+    ]);
+    assert!(!result.stderr.contains("cannot be read"), "{result}");
+    assert!(!result.stderr.contains("cannot read"), "{result}");
 }
 
 #[test]
-fn a_job_that_ends_while_the_coordinator_is_down_gets_its_copy() {
+fn output_is_copied_even_if_the_job_ends_while_the_coordinator_is_down() {
     let cluster = Cluster::start(1);
     let gate = Gate::new(&cluster, "gate");
     let script = format!("echo w > $YARD_OUTPUT_MODEL/w; {}", gate.script());
-    job(&cluster, "submit", "outputs: [model]", &script).ok();
-    gate.starts(0, 1);
+    job_command(&cluster, "submit", "outputs: [model]", &script).run_ok();
+    gate.await_starts(0, 1);
     cluster.kill(COORDINATOR);
     gate.open(0);
-    let outputs_record = cluster.dev("n1").join("logs/0/0.1/.outputs");
+    let outputs_record = cluster.dev_path("n1").join("logs/0/0.1/.outputs");
     await_true("the first upload has failed", || {
         fs::read(&outputs_record)
             .is_ok_and(|bytes| String::from_utf8_lossy(&bytes).contains("cannot reach"))
     });
-    cluster.start_again();
-    assert_eq!((cluster.wait(0), copies(&cluster)), (0, 1.into()));
+    cluster.restart_stopped();
+    assert_eq!((cluster.wait(0), copy_count(&cluster)), (0, 1.into()));
 }
 
 #[test]
 fn a_copy_that_was_refused_is_retried_after_the_agent_restarts() {
     let cluster = Cluster::start(1);
     // The coordinator cannot store copies while a file is in the place of their directory.
-    let copies_directory = cluster.dev(COORDINATOR).join("outputs");
+    let copies_directory = cluster.dev_path(COORDINATOR).join("outputs");
     cluster.kill(COORDINATOR);
     let _ = fs::remove_dir_all(&copies_directory);
     fs::write(&copies_directory, "").expect("a file can be written");
-    cluster.start_again();
-    let result = job(&cluster, "run", "outputs: [model]", "echo w > $YARD_OUTPUT_MODEL/w").ok();
-    result.says(&["output model is only on node n1", "the node keeps trying"]);
+    cluster.restart_stopped();
+    let result =
+        job_command(&cluster, "run", "outputs: [model]", "echo w > $YARD_OUTPUT_MODEL/w").run_ok();
+    result.assert_stderr_has(&["output model is only on node n1", "the node keeps trying"]);
     cluster.kill("n1");
     fs::remove_file(&copies_directory).expect("the path exists");
-    cluster.start_again();
-    await_true("the copy exists", || copies(&cluster) == 1);
-    let queue = cluster.dev("n1").join("copy-queue");
+    cluster.restart_stopped();
+    await_true("the copy exists", || copy_count(&cluster) == 1);
+    let queue = cluster.dev_path("n1").join("copy-queue");
     await_true("the queue is empty", || queue.read_dir().is_ok_and(|entries| entries.count() == 0));
 }
 
 #[test]
 fn files_in_the_working_directory_survive_a_reboot_of_the_node_as_root() {
     let mut hosts = Hosts::start_with_short_lease(1);
-    let gate = Gate::at(&hosts.home, "gate");
+    let gate = Gate::in_home(&hosts.home, "gate");
     let script = format!("echo w > w; echo l > log; {}", gate.script());
     let flags = ["submit", "--code", ".", "--set", "outputs={model: {path: w}}"];
-    fs::write(hosts.home.work().join("train.py"), "").expect("a file can be written");
-    hosts.yard(&[&flags[..], &SMALL, &["--", "sh", "-c", &script]].concat()).ok();
-    gate.starts(0, 1);
+    fs::write(hosts.home.work_dir().join("train.py"), "").expect("a file can be written");
+    hosts.yard(&[&flags[..], &SMALL_JOB, &["--", "sh", "-c", &script]].concat()).run_ok();
+    gate.await_starts(0, 1);
     hosts.switch_off(1);
     hosts.switch_on(1);
     for (path, text) in [("0:model/w", "w\n"), ("0:workdir/log", "l\n")] {
         let cat = ["files", "cat", path, "--attempt", "1"];
-        await_true("the file is collected", || hosts.yard(&cat).run().out == text);
+        await_true("the file is collected", || hosts.yard(&cat).run().stdout == text);
     }
 }
 
 #[test]
-fn a_retry_of_some_tasks_does_not_silently_stand_for_the_whole_array() {
+fn retry_of_some_tasks_is_rejected_as_input_for_the_whole_array() {
     let cluster = Cluster::start(1);
     let marker = cluster.home.path("failed");
     let script =
         format!("echo 1 > $YARD_OUTPUT_R/r; test $YARD_TASK_INDEX = 0 || ! mkdir {marker:?}");
-    job(&cluster, "run", "name: sweep\narray: 0-1\noutputs: [r]", &script).run();
-    let retry_result = cluster.yard(&["retry", "sweep", "--failed"]).ok();
-    retry_result.says(&["the outputs of the others stay in job 0"]);
-    let rejection = job(&cluster, "submit", "inputs: {all: 'sweep:r'}", "true").run();
-    rejection.says(&["has only 1 of the 2 tasks of job 0"]);
+    job_command(&cluster, "run", "name: sweep\narray: 0-1\noutputs: [r]", &script).run();
+    let retry_result = cluster.yard(&["retry", "sweep", "--failed"]).run_ok();
+    retry_result.assert_stderr_has(&["the outputs of the others stay in job 0"]);
+    let rejection = job_command(&cluster, "submit", "inputs: {all: 'sweep:r'}", "true").run();
+    rejection.assert_stderr_has(&["has only 1 of the 2 tasks of job 0"]);
 }

@@ -5,13 +5,13 @@ mod projects;
 
 use crate::exit_code;
 use crate::multi_host::hosts::Hosts;
-use crate::world::{Cluster, installed};
+use crate::world::{Cluster, installed_path};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// A Python script that writes versions 1.0 and 2.0 of the wheel `greet`, which prints its version.
-const WHEELS: &str = r#"
+const WRITE_WHEELS_SCRIPT: &str = r#"
 import sys, zipfile
 for version in "1.0", "2.0":
     with zipfile.ZipFile(f"{sys.argv[1]}/greet-{version}-py3-none-any.whl", "w") as wheel:
@@ -25,14 +25,14 @@ for version in "1.0", "2.0":
         wheel.writestr(info + "RECORD", "")
 "#;
 
-fn write(cluster: &Cluster, name: &str, content: &[u8]) {
-    fs::write(cluster.home.work().join(name), content).expect("the disk has space");
+fn write_work_file(cluster: &Cluster, name: &str, content: &[u8]) {
+    fs::write(cluster.home.work_dir().join(name), content).expect("the disk has space");
 }
 
 /// Starts a cluster whose jobs install from a directory of wheels that is uploaded with their code.
-fn start() -> Cluster {
+fn start_cluster_with_wheels() -> Cluster {
     let cluster = Cluster::start(1);
-    let wheels = cluster.home.work().join("wheels");
+    let wheels = cluster.home.work_dir().join("wheels");
     fs::create_dir(&wheels).expect("the disk has space");
     make_wheels(&wheels);
     cluster
@@ -40,17 +40,24 @@ fn start() -> Cluster {
 
 fn make_wheels(directory: &Path) {
     let mut python = Command::new("/usr/bin/python3");
-    assert!(python.args(["-c", WHEELS]).arg(directory).status().expect("Python runs").success());
+    assert!(
+        python
+            .args(["-c", WRITE_WHEELS_SCRIPT])
+            .arg(directory)
+            .status()
+            .expect("Python runs")
+            .success()
+    );
 }
 
 /// Returns a `requirements.txt`, with CRLF line ends, that installs from the directory of wheels.
-fn list(requirement: &str) -> String {
+fn requirements_text(requirement: &str) -> String {
     format!("--no-index\r\n--find-links=wheels\r\n{requirement}\r\n")
 }
 
 /// The flags of a job that installs `requirements.txt`. Installing needs more resources than other
 /// test jobs have. The `PATH` has pip, but no uv.
-const RUN: [&str; 10] = [
+const INSTALL_FLAGS: [&str; 10] = [
     "--cpus",
     "1",
     "--memory",
@@ -64,12 +71,17 @@ const RUN: [&str; 10] = [
 ];
 
 #[test]
-fn a_job_finds_its_packages_and_the_next_one_the_same_ones() {
-    let cluster = start();
-    write(&cluster, "requirements.txt", &utf16(&list("greet<2")));
+fn packages_are_installed_once_and_reused_by_the_next_job() {
+    let cluster = start_cluster_with_wheels();
+    write_work_file(
+        &cluster,
+        "requirements.txt",
+        &encode_utf16_with_bom(&requirements_text("greet<2")),
+    );
     let command =
         ["--", "sh", "-c", "greet; python -c 'import greet; greet.main()'; echo $VIRTUAL_ENV"];
-    let run_job = || cluster.yard(&[&["run"][..], &RUN, &command].concat()).ok().out;
+    let run_job =
+        || cluster.yard(&[&["run"][..], &INSTALL_FLAGS, &command].concat()).run_ok().stdout;
     let first_stdout = run_job();
     let environment_path = first_stdout
         .strip_prefix("greet 1.0\ngreet 1.0\n")
@@ -86,42 +98,43 @@ fn a_job_finds_its_packages_and_the_next_one_the_same_ones() {
         "the environment is built once"
     );
     let job_without_packages = cluster.submit(&["--hold", "--", "true"]).to_string();
-    let differences = cluster.yard(&["diff", "@2", &job_without_packages, "-o", "csv"]).ok().out;
+    let differences =
+        cluster.yard(&["diff", "@2", &job_without_packages, "-o", "csv"]).run_ok().stdout;
     assert!(differences.contains("\npackages.greet,1.0,\n"), "{differences}");
 }
 
 #[test]
-fn a_package_that_nobody_has_is_the_jobs_mistake_and_named() {
-    let cluster = start();
-    write(&cluster, "requirements.txt", list("gret==1.0").as_bytes());
-    let result = cluster.yard(&[&["run"][..], &RUN, &["--", "greet"]].concat()).run();
-    assert_ne!(result.code, 0);
-    let why = cluster.yard(&["why", "last"]).ok().out;
+fn unknown_package_fails_the_job_and_is_named() {
+    let cluster = start_cluster_with_wheels();
+    write_work_file(&cluster, "requirements.txt", requirements_text("gret==1.0").as_bytes());
+    let result = cluster.yard(&[&["run"][..], &INSTALL_FLAGS, &["--", "greet"]].concat()).run();
+    assert_ne!(result.exit_code, 0);
+    let why = cluster.yard(&["why", "last"]).run_ok().stdout;
     let expected_error = "python: requirements.txt: No matching distribution found for gret==1.0";
     assert!(why.contains(expected_error) && why.contains("PrepareFailed(Setup)"), "{why}");
-    let installer_logs = cluster.yard(&["logs", "last", "--prepare"]).ok();
-    assert!(installer_logs.out.contains("Looking in links: "), "{installer_logs}");
+    let installer_logs = cluster.yard(&["logs", "last", "--prepare"]).run_ok();
+    assert!(installer_logs.stdout.contains("Looking in links: "), "{installer_logs}");
 }
 
 #[test]
-fn packages_that_take_too_long_are_told_with_what_to_raise_and_not_tried_again() {
-    let cluster = start();
-    write(&cluster, "requirements.txt", list("greet").as_bytes());
+fn installation_timeout_fails_the_job_and_names_the_setting_to_raise() {
+    let cluster = start_cluster_with_wheels();
+    write_work_file(&cluster, "requirements.txt", requirements_text("greet").as_bytes());
     let short_timeout_args = ["--set", "prepare_timeout=1s", "--", "greet"];
-    let result = cluster.yard(&[&["run"][..], &RUN, &short_timeout_args].concat()).run();
-    assert_ne!(result.code, 0);
-    let why = cluster.yard(&["why", "last"]).ok().out;
+    let result = cluster.yard(&[&["run"][..], &INSTALL_FLAGS, &short_timeout_args].concat()).run();
+    assert_ne!(result.exit_code, 0);
+    let why = cluster.yard(&["why", "last"]).run_ok().stdout;
     let expected_error = "not installed within the job's prepare_timeout of 1s; raise it";
     assert!(why.contains(expected_error) && why.contains("PrepareFailed(Setup)"), "{why}");
 }
 
 /// Returns the path of the `uv` that `scripts/test` installs.
-fn uv() -> PathBuf {
-    installed("uv/bin/uv")
+fn uv_path() -> PathBuf {
+    installed_path("uv/bin/uv")
 }
 
 /// A typical `pyproject.toml`, with a dependency on a local wheel.
-const PROJECT: &str = r#"
+const PYPROJECT_TOML: &str = r#"
 [project]
 name = "hello"
 version = "0.1.0"
@@ -132,37 +145,39 @@ greet = { path = "wheels/greet-1.0-py3-none-any.whl" }
 "#;
 
 #[test]
-fn a_lock_file_is_installed_as_it_says_and_once_as_root() {
-    let uv = uv();
+fn lock_file_is_installed_once_and_rejected_if_outdated_as_root() {
+    let uv = uv_path();
     let uv_directory = uv.parent().expect("the path has a parent").display();
-    let hosts = Hosts::start_with(1, &format!("job_path = \"{uv_directory}:/usr/bin:/bin\"\n"));
-    let workdir = hosts.home.work();
+    let hosts =
+        Hosts::start_with_settings(1, &format!("job_path = \"{uv_directory}:/usr/bin:/bin\"\n"));
+    let workdir = hosts.home.work_dir();
     fs::create_dir(workdir.join("wheels")).expect("the disk has space");
     make_wheels(&workdir.join("wheels"));
-    fs::write(workdir.join("pyproject.toml"), PROJECT).expect("the disk has space");
+    fs::write(workdir.join("pyproject.toml"), PYPROJECT_TOML).expect("the disk has space");
     let mut uv_lock = Command::new(&uv);
     uv_lock.args(["lock", "--offline", "--no-cache", "--quiet"]).current_dir(&workdir);
     assert!(uv_lock.status().expect("uv runs").success());
     fs::write(workdir.join("own.py"), "import greet; greet.main()\n").expect("the disk has space");
     let job_yaml = "python: uv.lock\ncode: .\nresources: {cpus: 1, memory: 1GiB}\n\
                     command: python own.py && echo $VIRTUAL_ENV\n";
-    let run_job = || hosts.run(job_yaml).ok().out;
+    let run_job = || hosts.run_command(job_yaml).run_ok().stdout;
     let first_stdout = run_job();
     assert!(
         first_stdout.starts_with("greet 1.0\n/") && first_stdout.contains("/cache/packages/"),
         "{first_stdout}"
     );
     assert_eq!(run_job(), first_stdout);
-    let pyproject_with_new_dependency = PROJECT.replace("[\"greet\"]", "[\"greet\", \"six\"]");
+    let pyproject_with_new_dependency =
+        PYPROJECT_TOML.replace("[\"greet\"]", "[\"greet\", \"six\"]");
     fs::write(workdir.join("pyproject.toml"), pyproject_with_new_dependency)
         .expect("the disk has space");
-    hosts.run(job_yaml).exits(exit_code::NO_STATUS);
-    let why = hosts.yard(&["why", "last"]).ok().out;
+    hosts.run_command(job_yaml).exits(exit_code::NO_STATUS);
+    let why = hosts.yard(&["why", "last"]).run_ok().stdout;
     assert!(why.contains("it has no six; run: uv lock"), "{why}");
 }
 
 /// Encodes text as PowerShell writes files: UTF-16LE with a byte order mark.
-fn utf16(text: &str) -> Vec<u8> {
+fn encode_utf16_with_bom(text: &str) -> Vec<u8> {
     let units = std::iter::once(0xfeff).chain(text.encode_utf16());
     units.flat_map(u16::to_le_bytes).collect()
 }

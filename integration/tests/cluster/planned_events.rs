@@ -4,7 +4,7 @@
 #[path = "../../../agent/tests/support/metadata_server.rs"]
 mod server;
 
-use crate::agent_return::{causes, stop, switch_off};
+use crate::agent_restart::{attempt_cause_kinds, fake_power_off, terminate_agent};
 use crate::exit_code;
 use crate::world::gate::Gate;
 use crate::world::{Cluster, await_true};
@@ -13,46 +13,46 @@ use std::fs;
 
 /// Restarts the agent of n1 with this metadata service, and with `settings` in place of its
 /// previous `cloud` settings.
-fn follow(cluster: &Cluster, server: &MetadataServer, settings: &str) {
-    stop(cluster, "n1");
-    let config_file = cluster.dev("n1.toml");
+fn restart_agent_with_metadata(cluster: &Cluster, server: &MetadataServer, settings: &str) {
+    terminate_agent(cluster, "n1");
+    let config_file = cluster.dev_path("n1.toml");
     let old_config = fs::read_to_string(&config_file).expect("the agent has a configuration");
     let other_lines = old_config.lines().filter(|line| !line.starts_with("cloud"));
     let other_settings: String = other_lines.map(|line| format!("{line}\n")).collect();
     let config = format!("cloud_endpoint = \"{}\"\n{settings}\n{other_settings}", server.address);
     fs::write(config_file, config).expect("a file can be written");
-    cluster.start_again();
-    await_true("the agent is back", || conditions(cluster).is_empty());
+    cluster.restart_stopped();
+    await_true("the agent is back", || conditions_of_n1(cluster).is_empty());
 }
 
 /// Starts a fake Azure metadata service for a VM named `vm`, without scheduled events.
-fn azure() -> MetadataServer {
+fn start_azure_metadata() -> MetadataServer {
     MetadataServer::start(&[(AZURE_NAME, "vm"), (AZURE_EVENTS, &azure_events(&[]))])
 }
 
-fn conditions(cluster: &Cluster) -> Vec<serde_json::Value> {
+fn conditions_of_n1(cluster: &Cluster) -> Vec<serde_json::Value> {
     cluster.json(&["node", "show", "n1"])["conditions"].as_array().cloned().unwrap_or_default()
 }
 
-fn prints(cluster: &Cluster, args: &[&str], parts: &[&str]) {
-    let result = cluster.yard(args).ok();
-    assert!(parts.iter().all(|part| result.out.contains(part)), "{parts:?} is not in {result}");
+fn assert_prints(cluster: &Cluster, args: &[&str], parts: &[&str]) {
+    let result = cluster.yard(args).run_ok();
+    assert!(parts.iter().all(|part| result.stdout.contains(part)), "{parts:?} is not in {result}");
 }
 
 /// Starts a job on n1 that runs `script_prefix`, and then waits for the gate. Later attempts may
 /// run on any node.
-fn on_n1(cluster: &Cluster, gate: &Gate, script_prefix: &str, flags: &[&str]) -> u64 {
-    cluster.yard(&["node", "drain", "n2"]).ok();
+fn start_job_on_n1(cluster: &Cluster, gate: &Gate, script_prefix: &str, flags: &[&str]) -> u64 {
+    cluster.yard(&["node", "drain", "n2"]).run_ok();
     let script = format!("{script_prefix}{}", gate.script());
     let job =
         cluster.submit(&[flags, &["--set", "retry.infra=0", "--", "bash", "-c", &script]].concat());
-    gate.starts(0, 1);
-    cluster.yard(&["node", "undrain", "n2"]).ok();
+    gate.await_starts(0, 1);
+    cluster.yard(&["node", "undrain", "n2"]).run_ok();
     job
 }
 
 /// Waits for `count` more polls by the agent. By then it has acted on the earlier responses.
-fn await_questions(server: &MetadataServer, count: usize) {
+fn await_polls(server: &MetadataServer, count: usize) {
     let previous_count = server.requests("GET").len();
     await_true("the agent keeps polling", || {
         server.requests("GET").len() >= previous_count + count
@@ -63,20 +63,22 @@ fn await_questions(server: &MetadataServer, count: usize) {
 fn jobs_are_suspended_requeued_and_moved_off_a_node() {
     let cluster = Cluster::start(2);
     let gate = Gate::new(&cluster, "job");
-    let job = on_n1(&cluster, &gate, "", &[]);
+    let job = start_job_on_n1(&cluster, &gate, "", &[]);
     let job_id = &*job.to_string();
     let drain = |args: &[&str]| cluster.yard(&[&["node", "drain", "n1"], args].concat());
     drain(&["--at", "2020-01-01T08:00Z"])
         .exits(exit_code::USAGE)
-        .says(&["2020-01-01T08:00:00Z is in the past"]);
-    drain(&["--at", "8am"]).exits(exit_code::USAGE).says(&["such as 2027-01-31T08:00Z"]);
+        .assert_stderr_has(&["2020-01-01T08:00:00Z is in the past"]);
+    drain(&["--at", "8am"])
+        .exits(exit_code::USAGE)
+        .assert_stderr_has(&["such as 2027-01-31T08:00Z"]);
     let now_s = std::time::UNIX_EPOCH.elapsed().expect("the clock is after the epoch").as_secs();
     let in_two_hours = yard_common::spec::time::format_rfc3339((now_s + 7_199) * 1_000);
     drain(&["--at", &in_two_hours, "--evict", "--reason", "disk"])
-        .ok()
-        .says(&[&format!("job {job_id}: will be stopped")]);
+        .run_ok()
+        .assert_stderr_has(&[&format!("job {job_id}: will be stopped")]);
     for args in [&["node", "show", "n1"][..], &["show", job_id], &["why", job_id]] {
-        prints(&cluster, args, &["n1 is to be drained in 2h (disk); jobs that still"]);
+        assert_prints(&cluster, args, &["n1 is to be drained in 2h (disk); jobs that still"]);
     }
     let submit_with_time_limit = |limit| {
         cluster.submit(&["--set", "place.only_nodes=[n1]", "--time-limit", limit, "--", "true"])
@@ -84,108 +86,116 @@ fn jobs_are_suspended_requeued_and_moved_off_a_node() {
     let long_job = submit_with_time_limit("3h");
     let short_job = submit_with_time_limit("1h");
     assert_eq!(cluster.wait(short_job), 0);
-    prints(&cluster, &["why", &long_job.to_string()], &["PlannedDrain", "n1 is to be drained"]);
-    gate.only_process(0);
-    drain(&["--evict", "--wait"]).ok().says(&["n1: empty"]);
-    gate.starts(0, 2);
+    assert_prints(
+        &cluster,
+        &["why", &long_job.to_string()],
+        &["PlannedDrain", "n1 is to be drained"],
+    );
+    gate.await_sole_process(0);
+    drain(&["--evict", "--wait"]).run_ok().assert_stderr_has(&["n1: empty"]);
+    gate.await_starts(0, 2);
     assert_eq!(cluster.job(job)["nodes_held"][0], "n2");
-    cluster.yard(&["node", "undrain", "n1"]).ok();
+    cluster.yard(&["node", "undrain", "n1"]).run_ok();
     assert_eq!(cluster.wait(long_job), 0);
 
-    cluster.yard(&["requeue", job_id]).ok().says(&["1 task stopped and requeued"]);
-    gate.starts(0, 3);
-    cluster.yard(&["resume", job_id]).exits(1).says(&["not suspended"]);
-    cluster.yard(&["suspend", job_id, "--reason", "demo"]).ok();
+    cluster.yard(&["requeue", job_id]).run_ok().assert_stderr_has(&["1 task stopped and requeued"]);
+    gate.await_starts(0, 3);
+    cluster.yard(&["resume", job_id]).exits(1).assert_stderr_has(&["not suspended"]);
+    cluster.yard(&["suspend", job_id, "--reason", "demo"]).run_ok();
     await_true("the job is suspended", || cluster.job(job)["state"] == "Queued");
-    prints(&cluster, &["why", job_id], &["suspended: demo"]);
+    assert_prints(&cluster, &["why", job_id], &["suspended: demo"]);
     gate.open(0);
-    cluster.yard(&["resume", job_id]).ok();
+    cluster.yard(&["resume", job_id]).run_ok();
     assert_eq!(cluster.wait(job), 0);
-    assert_eq!(causes(&cluster, job), ["Drained", "Requeued", "Suspended", "Exited"]);
-    cluster.yard(&["requeue", job_id]).exits(1).says(&["yard retry"]);
+    assert_eq!(attempt_cause_kinds(&cluster, job), ["Drained", "Requeued", "Suspended", "Exited"]);
+    cluster.yard(&["requeue", job_id]).exits(1).assert_stderr_has(&["yard retry"]);
 }
 
 #[test]
-fn a_machine_of_azure_is_emptied_and_approves_only_what_is_its_own() {
+fn azure_node_is_drained_and_approves_only_events_that_affect_no_other_vm() {
     let cluster = Cluster::start(2);
-    let server = azure();
-    follow(&cluster, &server, "");
+    let server = start_azure_metadata();
+    restart_agent_with_metadata(&cluster, &server, "");
     let gate = Gate::new(&cluster, "job");
-    let job = on_n1(&cluster, &gate, "", &[]);
+    let job = start_job_on_n1(&cluster, &gate, "", &[]);
     assert_eq!(server.requests(""), [""; 0], "cloud is not set");
-    follow(&cluster, &server, "cloud = \"azure\"");
+    restart_agent_with_metadata(&cluster, &server, "cloud = \"azure\"");
     let announce = |kind, machines: &[&str]| {
         server.put(AZURE_EVENTS, &azure_events(&[azure_event(kind, machines, "22:10:00", -1)]));
     };
     announce("Reboot", &["vm", "other"]);
-    gate.starts(0, 2);
+    gate.await_starts(0, 2);
     assert_eq!(cluster.job(job)["nodes_held"][0], "n2");
     for args in [&["node", "show", "n1"][..], &["why", &job.to_string()]] {
-        prints(&cluster, args, &["n1 goes down in ", "(Azure Reboot id-Reboot)"]);
+        assert_prints(&cluster, args, &["n1 goes down in ", "(Azure Reboot id-Reboot)"]);
     }
     // An invalid response does not clear the notice.
-    await_questions(&server, 2);
+    await_polls(&server, 2);
     server.put(AZURE_EVENTS, "<html>");
-    await_questions(&server, 2);
-    assert_eq!((conditions(&cluster), server.requests("POST")), (vec!["Notice".into()], vec![]));
+    await_polls(&server, 2);
+    assert_eq!(
+        (conditions_of_n1(&cluster), server.requests("POST")),
+        (vec!["Notice".into()], vec![])
+    );
     announce("Redeploy", &["vm"]);
     await_true("the event is approved", || !server.requests("POST").is_empty());
     server.put(AZURE_EVENTS, &azure_events(&[]));
     assert_eq!(cluster.wait(cluster.submit(&["--set", "place.only_nodes=[n1]", "--", "true"])), 0);
     let approval =
-        format!(r#"POST {AZURE_EVENTS} {{"StartRequests":[{{"EventId":"id-Redeploy"}}]}}"#);
+        format!(r#"POST {AZURE_EVENTS_PATH} {{"StartRequests":[{{"EventId":"id-Redeploy"}}]}}"#);
     assert_eq!(server.requests("POST"), [approval]);
     gate.open(0);
     assert_eq!(cluster.wait(job), 0);
-    assert_eq!(causes(&cluster, job), ["PlannedEvent", "Exited"]);
+    assert_eq!(attempt_cause_kinds(&cluster, job), ["PlannedEvent", "Exited"]);
 }
 
 #[test]
-fn a_strict_job_sits_out_a_freeze_that_is_longer_than_its_lease() {
+fn a_strict_job_survives_an_announced_freeze_longer_than_its_lease() {
     let cluster = Cluster::start_with_short_lease(2);
-    let server = azure();
-    follow(&cluster, &server, "cloud = \"azure\"");
+    let server = start_azure_metadata();
+    restart_agent_with_metadata(&cluster, &server, "cloud = \"azure\"");
     let gate = Gate::new(&cluster, "job");
-    let job = on_n1(&cluster, &gate, "", &["--set", "isolation={class: strict, lease: 3s}"]);
+    let job =
+        start_job_on_n1(&cluster, &gate, "", &["--set", "isolation={class: strict, lease: 3s}"]);
     server.put(AZURE_EVENTS, &azure_events(&[azure_event("Freeze", &["vm"], "22:00:10", 9)]));
     let node = || cluster.json(&["node", "show", "n1"]);
     await_true("the node has a Freeze notice", || node()["notice"]["kind"] == "Freeze");
-    let agent = cluster.part("n1");
+    let agent = cluster.daemon("n1");
     agent.freeze();
     await_true("the lease has expired", || node()["silent_ms"].as_u64() > Some(5_000));
     agent.thaw();
-    await_true("the node has recovered", || conditions(&cluster).is_empty());
-    gate.only_process(0);
+    await_true("the node has recovered", || conditions_of_n1(&cluster).is_empty());
+    gate.await_sole_process(0);
     gate.open(0);
     assert_eq!(cluster.wait(job), 0);
-    assert_eq!(causes(&cluster, job), ["Exited"]);
+    assert_eq!(attempt_cause_kinds(&cluster, job), ["Exited"]);
 }
 
 #[test]
 fn a_job_that_does_not_stop_is_killed_before_its_spot_instance_is_taken() {
     let cluster = Cluster::start(2);
     let server = MetadataServer::start(&[(EC2_TOKEN, "t")]);
-    follow(&cluster, &server, "cloud = \"ec2\"");
+    restart_agent_with_metadata(&cluster, &server, "cloud = \"ec2\"");
     let gate = Gate::new(&cluster, "job");
-    let job = on_n1(&cluster, &gate, "trap '' TERM; ", &["--set", "stop.grace=10m"]);
+    let job = start_job_on_n1(&cluster, &gate, "trap '' TERM; ", &["--set", "stop.grace=10m"]);
     server.put(EC2_SPOT, r#"{"action": "terminate", "time": "2022-04-11T22:00:04Z"}"#);
-    gate.starts(0, 2);
+    gate.await_starts(0, 2);
     // The metadata service may stop responding before the VM is terminated.
     server.put(EC2_SPOT, HANGS);
-    prints(&cluster, &["node", "ls"], &["Notice: EC2 spot terminate"]);
+    assert_prints(&cluster, &["node", "ls"], &["Notice: EC2 spot terminate"]);
     gate.open(0);
     assert_eq!(cluster.wait(job), 0);
-    assert_eq!(causes(&cluster, job), ["PlannedEvent", "Exited"]);
+    assert_eq!(attempt_cause_kinds(&cluster, job), ["PlannedEvent", "Exited"]);
 }
 
 #[test]
-fn a_shutdown_that_comes_with_its_notice_is_known_by_it() {
+fn notice_that_arrives_with_the_shutdown_is_still_reported() {
     let server = MetadataServer::start(&[(GCP_PREEMPTED, "FALSE"), (GCP_MAINTENANCE, "NONE")]);
     let cluster = Cluster::start(1);
-    follow(&cluster, &server, "cloud = \"gcp\"");
-    switch_off(&cluster);
-    await_questions(&server, 1);
+    restart_agent_with_metadata(&cluster, &server, "cloud = \"gcp\"");
+    fake_power_off(&cluster);
+    await_polls(&server, 1);
     server.put(GCP_PREEMPTED, "TRUE");
-    stop(&cluster, "n1");
-    prints(&cluster, &["node", "show", "n1"], &["n1 is reclaimed in ", "(GCP preemption)"]);
+    terminate_agent(&cluster, "n1");
+    assert_prints(&cluster, &["node", "show", "n1"], &["n1 is reclaimed in ", "(GCP preemption)"]);
 }

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 /// The script of each rank. It writes its process id and the world size into `$AT`, and ignores
 /// SIGTERM. Rank 0 fails once the file `peer` exists, like a rank that has lost a peer, and reports
 /// checkpoints while the file `save` exists. The other ranks hang.
-const RANK: &str = r#"trap '' TERM
+const RANK_SCRIPT: &str = r#"trap '' TERM
 echo $WORLD_SIZE > $AT/world.$YARD_ATTEMPT.$RANK; echo $$ > $AT/pid.$YARD_ATTEMPT.$RANK
 while sleep 0.05; do
   if [ $RANK = 0 ] && rm $AT/peer 2> /dev/null; then exit 1; fi
@@ -22,13 +22,13 @@ fn submit(cluster: &Cluster, flags: &[&str]) -> (String, PathBuf) {
     fs::create_dir(&rank_directory).expect("the disk has space");
     let directory_variable = format!("AT={}", rank_directory.display());
     let common_flags = ["--set", "launch=torch", "--env", &directory_variable];
-    let job = cluster.submit(&[flags, &common_flags, &["--", "bash", "-c", RANK]].concat());
+    let job = cluster.submit(&[flags, &common_flags, &["--", "bash", "-c", RANK_SCRIPT]].concat());
     (job.to_string(), rank_directory)
 }
 
 /// Waits until `count` ranks of an attempt run, checks their world size, and returns their
 /// processes.
-fn ranks(rank_directory: &Path, attempt: u32, count: u32) -> Vec<Process> {
+fn await_ranks(rank_directory: &Path, attempt: u32, count: u32) -> Vec<Process> {
     let await_rank = |rank| {
         let pid = await_pids(&rank_directory.join(format!("pid.{attempt}.{rank}")), 1)[0];
         let world_size = fs::read_to_string(rank_directory.join(format!("world.{attempt}.{rank}")));
@@ -41,21 +41,21 @@ fn ranks(rank_directory: &Path, attempt: u32, count: u32) -> Vec<Process> {
     (0..count).map(await_rank).collect()
 }
 
-fn attempt(cluster: &Cluster, job: &str, number: u32) -> Value {
+fn await_attempt(cluster: &Cluster, job: &str, number: u32) -> Value {
     await_some("the attempt is known", || {
         let attempts = cluster.json(&["show", job, "--attempts"]);
         attempts["items"].as_array()?.iter().find(|item| item["attempt"] == number).cloned()
     })
 }
 
-fn nodes(attempt: &Value) -> Vec<String> {
+fn node_names(attempt: &Value) -> Vec<String> {
     let assignments = attempt["shares"].as_array().expect("an attempt has assignments").iter();
     assignments.map(|assignment| assignment["node"].as_str().expect("a name").to_string()).collect()
 }
 
-fn shows(cluster: &Cluster, args: &[&str], part: &str) {
-    let result = cluster.yard(args).ok();
-    assert!(result.out.contains(part), "{result}");
+fn assert_prints(cluster: &Cluster, args: &[&str], part: &str) {
+    let result = cluster.yard(args).run_ok();
+    assert!(result.stdout.contains(part), "{result}");
 }
 
 /// Simulates a power failure of a node: kills its agent first, so that nothing is reported.
@@ -67,39 +67,39 @@ fn switch_off(cluster: &Cluster, node: &str, rank: Process) {
 }
 
 #[test]
-fn a_gang_of_four_loses_two_and_runs_again_on_the_rest_a_spare_and_another() {
+fn gang_that_loses_two_of_four_nodes_restarts_on_the_survivors_a_spare_and_a_free_node() {
     let cluster = Cluster::start_with_short_lease(6);
     let gang_flags = ["--nodes", "4", "--set", "spares=1", "--set", "exclusive=true"];
     // The ranks ignore SIGTERM, so a repair that waited for this grace period would take too long.
     let (job, rank_directory) =
         submit(&cluster, &[&gang_flags[..], &["--set", "stop.grace=90s"]].concat());
-    let first_ranks = ranks(&rank_directory, 1, 4);
-    let first_attempt = attempt(&cluster, &job, 1);
+    let first_ranks = await_ranks(&rank_directory, 1, 4);
+    let first_attempt = await_attempt(&cluster, &job, 1);
     let spare = first_attempt["spares"][0].as_str().expect("the attempt has a spare");
-    shows(&cluster, &["node", "show", spare], &format!("spare of job {job}"));
-    shows(&cluster, &["why", &job], &format!("spares: {spare}"));
+    assert_prints(&cluster, &["node", "show", spare], &format!("spare of job {job}"));
+    assert_prints(&cluster, &["why", &job], &format!("spares: {spare}"));
     let urgent_args = ["--nodes", "2", "--priority", "5", "--set", "exclusive=true", "--", "true"];
     let urgent_job = cluster.submit(&urgent_args);
-    let old_nodes = nodes(&first_attempt);
+    let old_nodes = node_names(&first_attempt);
     for node_index in [1, 2] {
         switch_off(&cluster, &old_nodes[node_index], first_ranks[node_index]);
     }
     fs::write(rank_directory.join("peer"), "").expect("the disk has space");
-    ranks(&rank_directory, 2, 4);
-    assert!(!first_ranks[3].lives(), "the hung rank is killed before the next attempt begins");
-    let new_nodes = nodes(&attempt(&cluster, &job, 2));
+    await_ranks(&rank_directory, 2, 4);
+    assert!(!first_ranks[3].is_alive(), "the hung rank is killed before the next attempt begins");
+    let new_nodes = node_names(&await_attempt(&cluster, &job, 2));
     assert_eq!(
         [&new_nodes[0], &new_nodes[1], &new_nodes[3]],
         [&old_nodes[0], spare, &old_nodes[3]]
     );
-    let ended_attempt = attempt(&cluster, &job, 1);
+    let ended_attempt = await_attempt(&cluster, &job, 1);
     assert!(ended_attempt["cause"].to_string().contains("NodeLost"), "{ended_attempt}");
-    assert_eq!(nodes(&ended_attempt), old_nodes, "a spare ran no rank");
+    assert_eq!(node_names(&ended_attempt), old_nodes, "a spare ran no rank");
     assert_eq!(cluster.job(urgent_job)["state"], "Queued");
 }
 
 #[test]
-fn an_elastic_gang_goes_on_smaller_and_grows_at_a_checkpoint() {
+fn elastic_gang_resumes_with_fewer_nodes_and_grows_at_a_checkpoint() {
     let cluster = Cluster::start_with_short_lease(3);
     let elastic_flags = ["--nodes", "2..4", "--set", "regrow_after=3s", "--set", "stop.grace=0s"];
     let checkpoint_dir_field = format!("checkpoint.dir={}", cluster.home.path("at").display());
@@ -109,20 +109,23 @@ fn an_elastic_gang_goes_on_smaller_and_grows_at_a_checkpoint() {
         [&checkpoint_flags[..], &["--nodes", "3", "--set", "launch=torch", "--", "true"]].concat();
     assert_eq!(cluster.wait(cluster.submit(&warm_up_args)), 0);
     let (job, rank_directory) = submit(&cluster, &[&elastic_flags[..], &checkpoint_flags].concat());
-    ranks(&rank_directory, 1, 3);
-    let old_nodes = nodes(&attempt(&cluster, &job, 1));
-    cluster.yard(&["node", "drain", &old_nodes[1], "--deadline", "0s", "--reason", "fan"]).ok();
+    await_ranks(&rank_directory, 1, 3);
+    let old_nodes = node_names(&await_attempt(&cluster, &job, 1));
+    cluster.yard(&["node", "drain", &old_nodes[1], "--deadline", "0s", "--reason", "fan"]).run_ok();
     let waiting_message = "it has 2 of 3 nodes, and needs 1 more";
     // On a busy machine, the job may stop waiting before the first `yard why`.
     await_true("`yard why` explains the wait", || {
-        cluster.yard(&["why", &job]).ok().out.contains(waiting_message)
+        cluster.yard(&["why", &job]).run_ok().stdout.contains(waiting_message)
             || rank_directory.join("pid.2.0").exists()
     });
-    ranks(&rank_directory, 2, 2);
-    assert_eq!(nodes(&attempt(&cluster, &job, 2)), [old_nodes[0].clone(), old_nodes[2].clone()]);
-    cluster.yard(&["node", "undrain", &old_nodes[1]]).ok();
+    await_ranks(&rank_directory, 2, 2);
+    assert_eq!(
+        node_names(&await_attempt(&cluster, &job, 2)),
+        [old_nodes[0].clone(), old_nodes[2].clone()]
+    );
+    cluster.yard(&["node", "undrain", &old_nodes[1]]).run_ok();
     fs::write(rank_directory.join("save"), "").expect("the disk has space");
-    ranks(&rank_directory, 3, 3);
-    assert!(attempt(&cluster, &job, 2)["cause"].to_string().contains("Resized"));
-    shows(&cluster, &["show", &job, "--attempts"], "NODES");
+    await_ranks(&rank_directory, 3, 3);
+    assert!(await_attempt(&cluster, &job, 2)["cause"].to_string().contains("Resized"));
+    assert_prints(&cluster, &["show", &job, "--attempts"], "NODES");
 }

@@ -2,7 +2,7 @@
 //! from one surviving data directory.
 
 use crate::exit_code;
-use crate::members::{Trio, member, part};
+use crate::members::{ReplicatedCluster, coordinator_process_name, coordinator_status};
 use crate::world::gate::Gate;
 use crate::world::process::Process;
 use crate::world::yard::program;
@@ -23,26 +23,26 @@ const RESTORE_GAP: u64 = 1_000_000;
 const EXIT_INCOMPLETE: i32 = 74;
 
 /// Returns a path in the cluster's home directory, as a command-line argument.
-fn file(cluster: &Cluster, name: &str) -> String {
+fn home_path(cluster: &Cluster, name: &str) -> String {
     cluster.home.path(name).display().to_string()
 }
 
 fn agent_log(cluster: &Cluster) -> String {
-    fs::read_to_string(cluster.dev("n1.log")).unwrap_or_default()
+    fs::read_to_string(cluster.dev_path("n1.log")).unwrap_or_default()
 }
 
 /// One scenario, in the order in which an operator would experience it.
 #[test]
-fn a_cluster_comes_back_from_its_backup() {
+fn cluster_is_restored_from_its_backup() {
     let cluster = Cluster::start_with_short_lease(1);
     let finished_job = cluster.submit(&["--", "bash", "-c", "exit 7"]);
     assert_eq!(cluster.wait(finished_job), 7);
-    cluster.yard(&["user", "add", "bob"]).ok();
+    cluster.yard(&["user", "add", "bob"]).run_ok();
     let gate = Gate::new(&cluster, "known");
     let running_job = gate.submit(&cluster, &[]);
-    let first_rank = gate.only_process(0);
-    let backup = file(&cluster, "backup");
-    save(&cluster, &backup);
+    let first_rank = gate.await_sole_process(0);
+    let backup = home_path(&cluster, "backup");
+    save_and_check_backup(&cluster, &backup);
     let index_at_backup = cluster.json(&["cluster", "status"])["applied_index"].clone();
 
     // The restore loses these two jobs: one that finishes, and one that still runs at the crash.
@@ -50,12 +50,12 @@ fn a_cluster_comes_back_from_its_backup() {
     assert_eq!(cluster.wait(job_after_backup), 0);
     let unknown_job_gate = Gate::new(&cluster, "unknown");
     unknown_job_gate.submit(&cluster, &[]);
-    let stray_rank = unknown_job_gate.only_process(0);
+    let stray_rank = unknown_job_gate.await_sole_process(0);
     cluster.kill(COORDINATOR);
-    fs::rename(cluster.dev(COORDINATOR), cluster.dev("former"))
+    fs::rename(cluster.dev_path(COORDINATOR), cluster.dev_path("former"))
         .expect("a directory can be renamed");
-    restore(&cluster, &backup);
-    cluster.start_again();
+    restore_and_check_errors(&cluster, &backup);
+    cluster.restart_stopped();
 
     let status = cluster.json(&["cluster", "status"]);
     let incarnation = status["incarnation"].as_u64().expect("the incarnation is a number");
@@ -67,18 +67,21 @@ fn a_cluster_comes_back_from_its_backup() {
     );
     // A client that resumes at a log position from before the restore gets an error.
     let next_index = index_at_backup.as_u64().map_or(1, |index| index + 1).to_string();
-    cluster.yard(&["events", "--from", &next_index]).exits(1).says(&["are no longer retained"]);
+    cluster
+        .yard(&["events", "--from", &next_index])
+        .exits(1)
+        .assert_stderr_has(&["are no longer retained"]);
     assert_eq!(cluster.job(finished_job)["state"], "Failed");
     assert_eq!(cluster.wait(finished_job), 7);
     cluster.yard(&["show", &job_after_backup.to_string()]).exits(exit_code::NOT_FOUND);
-    let users = cluster.yard(&["user", "ls", "-o", "name"]).ok().out;
+    let users = cluster.yard(&["user", "ls", "-o", "name"]).run_ok().stdout;
     assert!(users.contains("bob"), "{users}");
 
     // The agent reconnects automatically. Known jobs get a new attempt, and unknown jobs are
     // killed.
-    gate.starts(0, 2);
-    assert!(!first_rank.lives(), "the former attempt overlaps with the new one");
-    await_true("the unknown job is killed", || !stray_rank.lives());
+    gate.await_starts(0, 2);
+    assert!(!first_rank.is_alive(), "the former attempt overlaps with the new one");
+    await_true("the unknown job is killed", || !stray_rank.is_alive());
     let new_job = cluster.submit(&["--", "true"]);
     assert_eq!(cluster.wait(new_job), 0);
     assert!(
@@ -86,93 +89,100 @@ fn a_cluster_comes_back_from_its_backup() {
         "{new_job} may have been assigned before"
     );
 
-    a_former_member_is_not_heard(&cluster, &gate);
-    a_second_one_joins(&cluster, incarnation);
+    check_former_coordinator_is_rejected(&cluster, &gate);
+    check_second_coordinator_joins(&cluster, incarnation);
     gate.open(3);
     assert_eq!(cluster.wait(running_job), 3);
-    assert_eq!(gate.starts(0, 2).len(), 2, "the job was restarted exactly once");
-    assert_eq!(unknown_job_gate.starts(0, 1).len(), 1);
+    assert_eq!(gate.await_starts(0, 2).len(), 2, "the job was restarted exactly once");
+    assert_eq!(unknown_job_gate.await_starts(0, 1).len(), 1);
 }
 
-fn save(cluster: &Cluster, backup: &str) {
-    an_interrupted_save_leaves_nothing(cluster);
-    let save_result = cluster.yard(&["cluster", "snapshot", "save", backup]).ok();
-    save_result.says(&["2 jobs, 1 unfinished", "the cluster's CA keys"]);
+fn save_and_check_backup(cluster: &Cluster, backup: &str) {
+    check_interrupted_save_leaves_no_file(cluster);
+    let save_result = cluster.yard(&["cluster", "snapshot", "save", backup]).run_ok();
+    save_result.assert_stderr_has(&["2 jobs, 1 unfinished", "the cluster's CA keys"]);
     let mode = fs::metadata(backup).expect("the path exists").permissions().mode() & 0o777;
     assert_eq!(mode, 0o600);
-    cluster.yard(&["cluster", "snapshot", "save", backup]).exits(1).says(&["already exists"]);
+    cluster
+        .yard(&["cluster", "snapshot", "save", backup])
+        .exits(1)
+        .assert_stderr_has(&["already exists"]);
     // Only an administrator may save a backup, because it contains the CA keys.
-    let token = cluster.yard(&["user", "invite", "bob"]).ok().out;
+    let token = cluster.yard(&["user", "invite", "bob"]).run_ok().stdout;
     let bob_config = cluster.home.path("bob");
-    crate::world::private_folder(&bob_config);
+    crate::world::create_private_dir(&bob_config);
     let login = ["login", &cluster.port.address(), "-", "--name", "dev"];
-    cluster.home.yard_with(&bob_config, &login).input(&token).ok();
-    let bob_backup = file(cluster, "other");
+    cluster.home.yard_with_config(&bob_config, &login).input(&token).run_ok();
+    let bob_backup = home_path(cluster, "other");
     cluster
         .home
-        .yard_with(&bob_config, &["cluster", "snapshot", "save", &bob_backup])
+        .yard_with_config(&bob_config, &["cluster", "snapshot", "save", &bob_backup])
         .exits(exit_code::DENIED);
     assert!(!cluster.home.path("other").exists());
-    let summary = cluster.yard(&["cluster", "snapshot", "show", backup, "-o", "json"]).ok().json();
+    let summary =
+        cluster.yard(&["cluster", "snapshot", "show", backup, "-o", "json"]).run_ok().json();
     assert_eq!((&summary["jobs"], &summary["jobs_live"]), (&2.into(), &1.into()), "{summary}");
 }
 
 /// Checks that an interrupted save leaves no file behind, since a partial one could contain keys.
-fn an_interrupted_save_leaves_nothing(cluster: &Cluster) {
+fn check_interrupted_save_leaves_no_file(cluster: &Cluster) {
     let directory = cluster.home.path("half");
-    crate::world::private_folder(&directory);
+    crate::world::create_private_dir(&directory);
     let backup = directory.join("backup").display().to_string();
-    let coordinator = cluster.part(COORDINATOR);
+    let coordinator = cluster.daemon(COORDINATOR);
     // With the coordinator frozen, the save blocks before it receives any data.
     coordinator.freeze();
     let save_command = cluster.yard(&["cluster", "snapshot", "save", &backup]).spawn();
-    let save_process = Process::find(save_command.id() as i32).expect("the save runs");
-    await_true("the file is open", || save_process.holds_below(&directory));
+    let save_process = Process::find(save_command.pid() as i32).expect("the save runs");
+    await_true("the file is open", || save_process.has_open_file_in(&directory));
     save_process.terminate();
-    save_process.await_end();
+    save_process.await_exit();
     coordinator.thaw();
     let leftovers: Vec<_> = fs::read_dir(&directory).expect("the path exists").collect();
     assert!(leftovers.is_empty(), "{leftovers:?}");
 }
 
-fn restore(cluster: &Cluster, backup: &str) {
+fn restore_and_check_errors(cluster: &Cluster, backup: &str) {
     let address = cluster.port.address();
-    let data_directory = cluster.dev(COORDINATOR);
+    let data_directory = cluster.dev_path(COORDINATOR);
     let data_directory = data_directory.display().to_string();
     let args =
         ["coordinator", "restore", backup, "--folder", &data_directory, "--address", &address];
     let unconfirmed_restore = cluster.yard(&args).exits(exit_code::USAGE);
-    unconfirmed_restore.says(&[
+    unconfirmed_restore.assert_stderr_has(&[
         "1 live of 2 known",
         "1 job had running tasks",
         "will be lost",
         "add --yes",
     ]);
-    assert!(!cluster.dev(COORDINATOR).exists());
+    assert!(!cluster.dev_path(COORDINATOR).exists());
     // A backup that is truncated, shifted or extended is rejected, and no directory is created.
     let bytes = fs::read(backup).expect("the backup can be read");
-    let damaged_backup = file(cluster, "bad");
+    let damaged_backup = home_path(cluster, "bad");
     for damaged_bytes in [&bytes[..bytes.len() - 1], &bytes[1..], &[&bytes[..], b"x"].concat()] {
         fs::write(&damaged_backup, damaged_bytes).expect("a file can be written");
         let args =
             ["coordinator", "restore", &damaged_backup, "--folder", &data_directory, "--yes"];
-        cluster.yard(&args).exits(1).says(&["Y3006"]);
-        cluster.yard(&["cluster", "snapshot", "show", &damaged_backup]).exits(1).says(&["Y3006"]);
+        cluster.yard(&args).exits(1).assert_stderr_has(&["Y3006"]);
+        cluster
+            .yard(&["cluster", "snapshot", "show", &damaged_backup])
+            .exits(1)
+            .assert_stderr_has(&["Y3006"]);
     }
-    assert!(!cluster.dev(COORDINATOR).exists());
-    let restore_result = cluster.yard(&[&args[..], &["--yes"]].concat()).ok();
-    restore_result.says(&["restored in", "next: yard coordinator run"]);
+    assert!(!cluster.dev_path(COORDINATOR).exists());
+    let restore_result = cluster.yard(&[&args[..], &["--yes"]].concat()).run_ok();
+    restore_result.assert_stderr_has(&["restored in", "next: yard coordinator run"]);
     let second_restore = cluster.yard(&[&args[..], &["--yes"]].concat()).exits(1);
-    second_restore.says(&["is not empty"]);
+    second_restore.assert_stderr_has(&["is not empty"]);
 }
 
 /// Starts the former coordinator at the same address while the restored one is down. Checks that
 /// neither the agent nor clients accept it.
-fn a_former_member_is_not_heard(cluster: &Cluster, gate: &Gate) {
-    let pids = gate.starts(0, 2);
+fn check_former_coordinator_is_rejected(cluster: &Cluster, gate: &Gate) {
+    let pids = gate.await_starts(0, 2);
     let rank = Process::find(pids[1]).expect("the new attempt runs");
     cluster.kill(COORDINATOR);
-    let data_directory = cluster.dev("former").display().to_string();
+    let data_directory = cluster.dev_path("former").display().to_string();
     let address = cluster.port.address();
     let former_coordinator =
         cluster.yard(&["coordinator", "run", "--folder", &data_directory, "--listen", &address]);
@@ -184,26 +194,26 @@ fn a_former_member_is_not_heard(cluster: &Cluster, gate: &Gate) {
         cluster
             .yard(args)
             .exits(exit_code::UNREACHABLE)
-            .says(&["belongs to incarnation 1 of the cluster"]);
+            .assert_stderr_has(&["belongs to incarnation 1 of the cluster"]);
     }
-    assert!(rank.lives(), "the former incarnation killed a rank");
+    assert!(rank.is_alive(), "the former incarnation killed a rank");
     drop(former_coordinator);
-    cluster.start_again();
+    cluster.restart_stopped();
     await_true("the agent is back", || {
         let node = cluster.json(&["node", "show", "n1"]);
         node["silent_ms"].as_u64().is_some_and(|heartbeat_age_ms| heartbeat_age_ms < 1_000)
     });
-    assert!(rank.lives());
-    assert_eq!(gate.starts(0, 2).len(), 2);
+    assert!(rank.is_alive());
+    assert_eq!(gate.await_starts(0, 2).len(), 2);
 }
 
 /// Checks that another coordinator can join the restored one, and gets the new incarnation's log.
-fn a_second_one_joins(cluster: &Cluster, incarnation: u64) {
+fn check_second_coordinator_joins(cluster: &Cluster, incarnation: u64) {
     let first_address = cluster.port.address();
     let port = Port::reserve();
-    let data_directory = file(cluster, "second");
+    let data_directory = home_path(cluster, "second");
     let address = port.address();
-    let token = cluster.yard(&["cluster", "token"]).ok().out;
+    let token = cluster.yard(&["cluster", "token"]).run_ok().stdout;
     let join = [
         "coordinator",
         "join",
@@ -215,7 +225,7 @@ fn a_second_one_joins(cluster: &Cluster, incarnation: u64) {
         &data_directory,
     ];
     let joined_message = format!("this machine is coordinator {}", incarnation + 1);
-    cluster.yard(&join).input(&token).ok().says(&[&joined_message]);
+    cluster.yard(&join).input(&token).run_ok().assert_stderr_has(&[&joined_message]);
     let run_args = ["coordinator", "run", "--folder", &data_directory, "--listen", &address];
     let second_coordinator = cluster.yard(&run_args).spawn();
     await_some("the new coordinator has the whole log", || {
@@ -231,16 +241,16 @@ fn a_second_one_joins(cluster: &Cluster, incarnation: u64) {
     // After a restart, the new coordinator still knows its incarnation.
     let second_coordinator = cluster.yard(&run_args).spawn();
     await_true("the new coordinator answers", || {
-        cluster.yard(&["--address", &address, "show", "1000000"]).run().code
+        cluster.yard(&["--address", &address, "show", "1000000"]).run().exit_code
             != exit_code::UNREACHABLE
     });
     drop(second_coordinator);
-    cluster.yard(&["cluster", "remove", &(incarnation + 1).to_string(), "--yes"]).ok();
+    cluster.yard(&["cluster", "remove", &(incarnation + 1).to_string(), "--yes"]).run_ok();
 }
 
 /// Submits a held job whose code is one file that consists of its name, repeated.
 fn submit_with_code(cluster: &Cluster, name: &str) -> String {
-    let directory = cluster.home.work().join(name);
+    let directory = cluster.home.work_dir().join(name);
     fs::create_dir(&directory).expect("a directory can be made");
     fs::write(directory.join("text"), name.repeat(1_000)).expect("a file can be written");
     let code = directory.display().to_string();
@@ -249,7 +259,7 @@ fn submit_with_code(cluster: &Cluster, name: &str) -> String {
 
 /// Flips one bit of the code that [`submit_with_code`] uploaded under `name`, inside the file
 /// `path`. Returns whether the file contained that code.
-fn damage(path: &Path, name: &str) -> bool {
+fn corrupt_code_in_file(path: &Path, name: &str) -> bool {
     let mut bytes = fs::read(path).unwrap_or_default();
     let text = name.repeat(20);
     let position = bytes.windows(text.len()).position(|window| window == text.as_bytes());
@@ -259,13 +269,14 @@ fn damage(path: &Path, name: &str) -> bool {
 }
 
 /// Corrupts that code in the first coordinator's store of code bundles.
-fn damage_stored(cluster: &Cluster, name: &str) {
+fn corrupt_stored_code(cluster: &Cluster, name: &str) {
     await_true("the coordinator has the code", || {
         let bundles =
-            fs::read_dir(cluster.dev("coordinator/packs")).into_iter().flatten().flatten();
+            fs::read_dir(cluster.dev_path("coordinator/packs")).into_iter().flatten().flatten();
         let mut bundles = bundles.map(|entry| entry.path());
         bundles.any(|path| {
-            path.extension().is_some_and(|extension| extension == "pack") && damage(&path, name)
+            path.extension().is_some_and(|extension| extension == "pack")
+                && corrupt_code_in_file(&path, name)
         })
     });
 }
@@ -276,7 +287,7 @@ fn run_with_output(cluster: &Cluster, text: &str) -> String {
     let job = cluster.submit(&["--outputs", "m", "--", "bash", "-c", &script]);
     assert_eq!(cluster.wait(job), 0);
     await_true("the coordinator has the copy", || {
-        cluster.yard(&["show", &job.to_string()]).ok().out.contains("1 coordinator")
+        cluster.yard(&["show", &job.to_string()]).run_ok().stdout.contains("1 coordinator")
     });
     job.to_string()
 }
@@ -301,41 +312,48 @@ fn save_as_released_client(cluster: &Cluster) -> Result<Vec<u8>, ClientError> {
 
 /// Checks that a backup in format 2 restores its code, and names the finished job whose attempt
 /// history it lacks.
-fn an_earlier_format_is_saved_and_restored(cluster: &Cluster) {
+fn check_format_2_backup(cluster: &Cluster) {
     let bytes = save_as_released_client(cluster).expect("the backup is complete");
     assert!(bytes.starts_with(b"YARDBAK\x02"));
-    let path = file(cluster, "earlier");
+    let path = home_path(cluster, "earlier");
     fs::write(&path, bytes).expect("a file can be written");
-    let data_directory = file(cluster, "from-earlier");
-    let summary = cluster.yard(&["cluster", "snapshot", "show", &path, "-o", "json"]).ok();
+    let data_directory = home_path(cluster, "from-earlier");
+    let summary = cluster.yard(&["cluster", "snapshot", "show", &path, "-o", "json"]).run_ok();
     assert_eq!(
-        summary.says(&["has no outputs, logs or attempt history"]).json()["complete"],
+        summary.assert_stderr_has(&["has no outputs, logs or attempt history"]).json()["complete"],
         false
     );
     let args =
         ["coordinator", "restore", &path, "--folder", &data_directory, "--address", "a:1", "--yes"];
-    let restore_result = cluster.yard(&args).ok();
-    restore_result
-        .says(&["2 code uploads", "attempt history of job 0: not part of backup format 2"]);
+    let restore_result = cluster.yard(&args).run_ok();
+    restore_result.assert_stderr_has(&[
+        "2 code uploads",
+        "attempt history of job 0: not part of backup format 2",
+    ]);
 }
 
 #[test]
-fn stored_files_survive_a_restore_or_are_named() {
+fn stored_files_survive_a_restore_or_are_reported_missing() {
     let cluster = Cluster::start_with_short_lease(1);
     let first_job = run_with_output(&cluster, "first");
     let [alpha_job, bravo_job] = ["alpha", "bravo"].map(|name| submit_with_code(&cluster, name));
     let snapshot = |args: &[&str]| cluster.yard(&[&["cluster", "snapshot"][..], args].concat());
     let [full_backup, small_backup, partial_backup] =
-        ["whole", "small", "partial"].map(|name| file(&cluster, name));
-    snapshot(&["save", &full_backup]).ok().says(&["verified", "2 code uploads, 1 output copy"]);
-    let save_result = snapshot(&["save", &small_backup, "--no-code", "--no-copies"]).ok();
-    save_result.says(&["code of jobs 1-2: left out with --no-code", "--no-copies leaves out"]);
-    an_earlier_format_is_saved_and_restored(&cluster);
+        ["whole", "small", "partial"].map(|name| home_path(&cluster, name));
+    snapshot(&["save", &full_backup])
+        .run_ok()
+        .assert_stderr_has(&["verified", "2 code uploads, 1 output copy"]);
+    let save_result = snapshot(&["save", &small_backup, "--no-code", "--no-copies"]).run_ok();
+    save_result.assert_stderr_has(&[
+        "code of jobs 1-2: left out with --no-code",
+        "--no-copies leaves out",
+    ]);
+    check_format_2_backup(&cluster);
 
     // The only coordinator has a damaged copy.
-    damage_stored(&cluster, "alpha");
+    corrupt_stored_code(&cluster, "alpha");
     let lost_code = format!("code of job {alpha_job}: ");
-    snapshot(&["save", &partial_backup]).exits(1).says(&[
+    snapshot(&["save", &partial_backup]).exits(1).assert_stderr_has(&[
         "Y3012",
         &lost_code,
         "--allow-incomplete",
@@ -346,51 +364,59 @@ fn stored_files_survive_a_restore_or_are_named() {
             .is_err_and(|error| error.to_string().contains(&lost_code))
     );
     snapshot(&["save", &partial_backup, "--allow-incomplete"])
-        .ok()
-        .says(&["is incomplete", &lost_code]);
+        .run_ok()
+        .assert_stderr_has(&["is incomplete", &lost_code]);
     let summary = snapshot(&["show", &partial_backup, "-o", "json"]).exits(EXIT_INCOMPLETE).json();
     assert_eq!(summary["missing"][0]["job_ids"][0].to_string(), alpha_job, "{summary}");
 
     // The backup file is damaged, and the old directory has a job that is newer than the backup.
-    assert!(damage(Path::new(&full_backup), "alpha"));
-    snapshot(&["show", &full_backup]).exits(1).says(&["Y3006", &lost_code]);
+    assert!(corrupt_code_in_file(Path::new(&full_backup), "alpha"));
+    snapshot(&["show", &full_backup]).exits(1).assert_stderr_has(&["Y3006", &lost_code]);
     let newer_job = run_with_output(&cluster, "newer");
     cluster.kill(COORDINATOR);
-    fs::rename(cluster.dev(COORDINATOR), cluster.dev("former"))
+    fs::rename(cluster.dev_path(COORDINATOR), cluster.dev_path("former"))
         .expect("a directory can be renamed");
     let [data_directory, former_directory] =
-        [COORDINATOR, "former"].map(|name| cluster.dev(name).display().to_string());
+        [COORDINATOR, "former"].map(|name| cluster.dev_path(name).display().to_string());
     let address = cluster.port.address();
     let restore = ["coordinator", "restore", &full_backup, "--folder", &data_directory];
     let args = [&restore[..], &["--address", &address]].concat();
     let restore_result = cluster.yard(&[&args[..], &["--yes"]].concat()).exits(EXIT_INCOMPLETE);
-    restore_result.says(&["partly restored", "Y3012", &lost_code, "1 code upload, 1 output copy"]);
-    assert!(!restore_result.err.contains("attempt history"), "{restore_result}");
+    restore_result.assert_stderr_has(&[
+        "partly restored",
+        "Y3012",
+        &lost_code,
+        "1 code upload, 1 output copy",
+    ]);
+    assert!(!restore_result.stderr.contains("attempt history"), "{restore_result}");
     fs::remove_dir_all(&data_directory).expect("the directory was restored");
     // The history and the first job's copy must come from the backup.
-    fs::remove_dir_all(cluster.dev("former/attempts")).expect("the path exists");
-    fs::remove_file(cluster.dev("former/outputs/output-1.pack")).expect("the path exists");
+    fs::remove_dir_all(cluster.dev_path("former/attempts")).expect("the path exists");
+    fs::remove_file(cluster.dev_path("former/outputs/output-1.pack")).expect("the path exists");
     let restore_with_copies =
         cluster.yard(&[&args[..], &["--yes", "--copies-from", &former_directory]].concat());
     restore_with_copies
         .exits(EXIT_INCOMPLETE)
-        .says(&[&lost_code, &format!("kept the copies of job {newer_job}")]);
-    cluster.start_again();
+        .assert_stderr_has(&[&lost_code, &format!("kept the copies of job {newer_job}")]);
+    cluster.restart_stopped();
 
-    cluster.yard(&["release", &bravo_job]).ok();
+    cluster.yard(&["release", &bravo_job]).run_ok();
     assert_eq!(cluster.wait(bravo_job.parse().expect("a job id is a number")), 0);
-    assert_eq!(cluster.yard(&["logs", &bravo_job]).ok().out.trim(), "bravo");
-    assert_eq!(cluster.yard(&["logs", &first_job]).ok().out, "first\n");
-    assert_eq!(cluster.yard(&["files", "cat", &format!("{first_job}:m/m")]).ok().out, "first\n");
+    assert_eq!(cluster.yard(&["logs", &bravo_job]).run_ok().stdout.trim(), "bravo");
+    assert_eq!(cluster.yard(&["logs", &first_job]).run_ok().stdout, "first\n");
+    assert_eq!(
+        cluster.yard(&["files", "cat", &format!("{first_job}:m/m")]).run_ok().stdout,
+        "first\n"
+    );
     check_removal_keeps_copies_of_lost_job(&cluster, &first_job, &newer_job);
 }
 
 /// Removes `known_job` from a restored cluster. Checks that this deletes its files and copies, but
 /// not the copies of `lost_job`, which the restored cluster does not know.
 fn check_removal_keeps_copies_of_lost_job(cluster: &Cluster, known_job: &str, lost_job: &str) {
-    let data_directory = cluster.dev(COORDINATOR).display().to_string();
+    let data_directory = cluster.dev_path(COORDINATOR).display().to_string();
     let extract = |destination: &str, job: &str| {
-        let destination = file(cluster, destination);
+        let destination = home_path(cluster, destination);
         cluster.yard(&[
             "coordinator",
             "extract",
@@ -401,37 +427,37 @@ fn check_removal_keeps_copies_of_lost_job(cluster: &Cluster, known_job: &str, lo
             job,
         ])
     };
-    extract("before", known_job).ok();
-    let logs_on_node = cluster.dev("n1/logs").join(known_job);
+    extract("before", known_job).run_ok();
+    let logs_on_node = cluster.dev_path("n1/logs").join(known_job);
     assert!(logs_on_node.exists());
-    cluster.yard(&["rm", known_job, "--yes"]).ok();
+    cluster.yard(&["rm", known_job, "--yes"]).run_ok();
     await_true("the node has removed the files", || !logs_on_node.exists());
     await_true("the copies are removed", || {
-        extract("before", known_job).run().code == exit_code::NOT_FOUND
+        extract("before", known_job).run().exit_code == exit_code::NOT_FOUND
     });
-    extract("after", lost_job).ok();
+    extract("after", lost_job).run_ok();
     let copy = cluster.home.path(&format!("after/{lost_job}/0.1/node-0/outputs/m/m"));
     assert_eq!(fs::read_to_string(copy).expect("the output was extracted"), "newer\n");
 }
 
 /// Two of three data directories are lost, and the third has everything that a restore needs.
 #[test]
-fn one_disk_of_three_is_enough() {
-    let replicated = Trio::around(Cluster::start_with_short_lease(1), "");
+fn cluster_is_restored_from_one_of_three_data_directories() {
+    let replicated = ReplicatedCluster::from_cluster(Cluster::start_with_short_lease(1), "");
     let cluster = &replicated.cluster;
     let finished_job = cluster.submit(&["--", "bash", "-c", "echo kept; exit 7"]);
     assert_eq!(cluster.wait(finished_job), 7);
-    cluster.yard(&["user", "add", "bob"]).ok();
-    a_backup_takes_code_from_another_coordinator(cluster);
-    let surviving_directory = cluster.dev("coordinator-2");
-    let data_directory = cluster.dev(COORDINATOR);
+    cluster.yard(&["user", "add", "bob"]).run_ok();
+    check_backup_uses_an_intact_copy_of_code(cluster);
+    let surviving_directory = cluster.dev_path("coordinator-2");
+    let data_directory = cluster.dev_path(COORDINATOR);
     let surviving_directory = surviving_directory.display().to_string();
     let data_directory = data_directory.display().to_string();
     await_true("coordinator 2 is up to date", || {
-        member(cluster, 2).is_some_and(|member| member["lag_entries"] == 0)
+        coordinator_status(cluster, 2).is_some_and(|member| member["lag_entries"] == 0)
     });
     // The attempt journal, which locates a job's logs and outputs, is written once a second.
-    let attempt_journal = cluster.dev("coordinator-2/attempts/attempts.book");
+    let attempt_journal = cluster.dev_path("coordinator-2/attempts/attempts.book");
     await_true("the journal has more than its header", || {
         fs::metadata(&attempt_journal)
             .is_ok_and(|metadata| metadata.len() > "ydbook01".len() as u64)
@@ -447,26 +473,29 @@ fn one_disk_of_three_is_enough() {
         &address,
     ];
     let restore = || cluster.yard(&[&args[..], &["--yes"]].concat());
-    restore().exits(1).says(&["the coordinator is running; stop it first"]);
-    (1..=3).for_each(|id| cluster.kill(&part(id)));
-    restore().exits(1).says(&["is not empty"]);
-    fs::remove_dir_all(cluster.dev("coordinator-3")).expect("the directory exists");
+    restore().exits(1).assert_stderr_has(&["the coordinator is running; stop it first"]);
+    (1..=3).for_each(|id| cluster.kill(&coordinator_process_name(id)));
+    restore().exits(1).assert_stderr_has(&["is not empty"]);
+    fs::remove_dir_all(cluster.dev_path("coordinator-3")).expect("the directory exists");
     fs::remove_dir_all(&data_directory).expect("the directory exists");
     let restore_from_root = ["coordinator", "restore", "/", "--folder", &data_directory, "--yes"];
-    cluster.yard(&restore_from_root).exits(1).says(&["/ is not a coordinator's data directory"]);
-    cluster.yard(&args).exits(exit_code::USAGE).says(&[
+    cluster
+        .yard(&restore_from_root)
+        .exits(1)
+        .assert_stderr_has(&["/ is not a coordinator's data directory"]);
+    cluster.yard(&args).exits(exit_code::USAGE).assert_stderr_has(&[
         "1 live of 2 known",
         "will be lost",
         "add --yes",
     ]);
-    restore().ok().says(&["restored in", "next: yard coordinator run"]);
+    restore().run_ok().assert_stderr_has(&["restored in", "next: yard coordinator run"]);
 
-    let config_file = cluster.dev("coordinator.toml").display().to_string();
+    let config_file = cluster.dev_path("coordinator.toml").display().to_string();
     let _coordinator = cluster.yard(&["coordinator", "run", "--config", &config_file]).spawn();
-    await_true("the restored coordinator leads", || cluster.yard(&["ls"]).run().code == 0);
+    await_true("the restored coordinator leads", || cluster.yard(&["ls"]).run().exit_code == 0);
     assert_eq!(cluster.wait(finished_job), 7);
-    assert_eq!(cluster.yard(&["logs", &finished_job.to_string()]).ok().out, "kept\n");
-    assert!(cluster.yard(&["user", "ls", "-o", "name"]).ok().out.contains("bob"));
+    assert_eq!(cluster.yard(&["logs", &finished_job.to_string()]).run_ok().stdout, "kept\n");
+    assert!(cluster.yard(&["user", "ls", "-o", "name"]).run_ok().stdout.contains("bob"));
     let status = cluster.json(&["cluster", "status"]);
     assert_eq!(status["members"].as_array().map(Vec::len), Some(1), "{status}");
     assert!(status["incarnation"].as_u64() > Some(RESTORED_INCARNATION_MIN), "{status}");
@@ -475,27 +504,27 @@ fn one_disk_of_three_is_enough() {
     // The restore has not changed its source directory.
     cluster
         .yard(&["coordinator", "address", "--folder", &surviving_directory])
-        .ok()
-        .says(&["coordinator 2 (this one)"]);
+        .run_ok()
+        .assert_stderr_has(&["coordinator 2 (this one)"]);
 }
 
 /// Checks that a backup reads code from another coordinator if the local copy is damaged.
-fn a_backup_takes_code_from_another_coordinator(cluster: &Cluster) {
+fn check_backup_uses_an_intact_copy_of_code(cluster: &Cluster) {
     submit_with_code(cluster, "alpha");
-    for coordinator in [part(2), part(3)] {
-        let bundle = cluster.dev(&coordinator).join("packs/code-1.pack");
+    for coordinator in [coordinator_process_name(2), coordinator_process_name(3)] {
+        let bundle = cluster.dev_path(&coordinator).join("packs/code-1.pack");
         await_true("all coordinators have the code", || bundle.exists());
     }
-    damage_stored(cluster, "alpha");
+    corrupt_stored_code(cluster, "alpha");
     let address = cluster.port.address();
-    let backup = file(cluster, "backup");
+    let backup = home_path(cluster, "backup");
     let save_command =
         cluster.yard(&["--address", &address, "cluster", "snapshot", "save", &backup]);
-    save_command.ok().says(&["1 code upload"]);
+    save_command.run_ok().assert_stderr_has(&["1 code upload"]);
 }
 
 /// Returns the first code block after `heading` in a Markdown page.
-fn commands(page: &str, heading: &str) -> String {
+fn first_code_block(page: &str, heading: &str) -> String {
     let (_, section) = page.split_once(heading).expect("the page has the section");
     let (_, rest) = section.split_once("```\n").expect("the section has a code block");
     let (block, _) = rest.split_once("```").expect("the code block ends");
@@ -504,12 +533,13 @@ fn commands(page: &str, heading: &str) -> String {
 
 /// Runs the manual's restore drill as a user would type it, so that the page stays correct.
 #[test]
-fn the_drill_of_the_documentation_works() {
+fn documented_restore_drill_works() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("a crate has a repository");
     let page = fs::read_to_string(root.join("docs/operating/backup.md")).expect("there is a page");
     let home = Home::new();
     let drill_directory = home.path("drill").display().to_string();
-    let script = commands(&page, "## Practice a restore").replace("/tmp/drill", &drill_directory);
+    let script =
+        first_code_block(&page, "## Practice a restore").replace("/tmp/drill", &drill_directory);
     assert!(script.contains("yard coordinator restore"), "the drill restores");
     let home_directory = home.path("");
     let program_directory =
@@ -517,7 +547,7 @@ fn the_drill_of_the_documentation_works() {
     let path = format!("{program_directory}:{}", std::env::var("PATH").unwrap_or_default());
     let bash = |script: &str| {
         let mut command = Command::new("bash");
-        command.args(["-euc", script]).current_dir(home.work()).env("HOME", &home_directory);
+        command.args(["-euc", script]).current_dir(home.work_dir()).env("HOME", &home_directory);
         command.env("PATH", &path).env_remove("XDG_CONFIG_HOME").env_remove("XDG_DATA_HOME");
         command.env_remove("YARD_CONTEXT").env_remove("YARD_ADDRESS");
         command.output().expect("bash can be started")

@@ -5,7 +5,7 @@ use std::fs;
 
 /// A job that saves a checkpoint whenever the test changes `$AT/step`, and keeps only the newest. A
 /// checkpoint's file name does not reveal its step.
-const JOB: &str = r#"
+const TRAINING_JOB: &str = r#"
 resources: { cpus: 0.1, memory: 64MiB }
 stop: { grace: 0s }
 command: |
@@ -32,7 +32,7 @@ fn tasks_resume_from_checkpoints_that_the_backup_lacks() {
     let control_directory = cluster.home.path("at");
     fs::create_dir(&control_directory).unwrap();
     fs::write(control_directory.join("step"), "0\n").unwrap();
-    fs::write(cluster.home.work().join("job.yaml"), JOB).unwrap();
+    fs::write(cluster.home.work_dir().join("job.yaml"), TRAINING_JOB).unwrap();
     let submit = |mode: &str, flags: &[&str]| {
         let checkpoint = format!(
             "checkpoint={{dir: {}, mode: {mode}, notice: 0s}}",
@@ -66,21 +66,21 @@ fn tasks_resume_from_checkpoints_that_the_backup_lacks() {
     };
     save_at_step(10);
     let backup = cluster.home.path("backup").display().to_string();
-    cluster.yard(&["cluster", "snapshot", "save", &backup]).ok();
+    cluster.yard(&["cluster", "snapshot", "save", &backup]).run_ok();
     // The backup does not know the gang's second attempt.
-    cluster.yard(&["requeue", &gang.to_string()]).ok();
+    cluster.yard(&["requeue", &gang.to_string()]).run_ok();
     assert_eq!([await_resumed_step(ranks[0], 1), await_resumed_step(ranks[1], 1)], ["10", "10"]);
     save_at_step(20);
 
     cluster.kill(COORDINATOR);
-    fs::rename(cluster.dev(COORDINATOR), cluster.dev("former")).unwrap();
+    fs::rename(cluster.dev_path(COORDINATOR), cluster.dev_path("former")).unwrap();
     let address = cluster.port.address();
-    let data_directory = cluster.dev(COORDINATOR);
+    let data_directory = cluster.dev_path(COORDINATOR);
     let data_directory = data_directory.display().to_string();
     let restore =
         ["coordinator", "restore", &backup, "--folder", &data_directory, "--address", &address];
-    cluster.yard(&[&restore[..], &["--yes"]].concat()).ok();
-    cluster.start_again();
+    cluster.yard(&[&restore[..], &["--yes"]].concat()).run_ok();
+    cluster.restart_stopped();
     for rank in ranks {
         assert_eq!(await_resumed_step(rank, 2), "20", "{rank:?}");
     }

@@ -2,24 +2,28 @@
 
 use crate::exit_code;
 use crate::world::gate::Gate;
-use crate::world::{Cluster, SMALL};
+use crate::world::{Cluster, SMALL_JOB};
 
 /// Runs a small job with `yard run`.
-fn run(cluster: &Cluster, flags: &[&str], script: &str) -> crate::world::yard::Ran {
-    let args = [&["run"][..], &SMALL, flags, &["--", "bash", "-c", script]].concat();
+fn run_script(
+    cluster: &Cluster,
+    flags: &[&str],
+    script: &str,
+) -> crate::world::yard::CommandResult {
+    let args = [&["run"][..], &SMALL_JOB, flags, &["--", "bash", "-c", script]].concat();
     cluster.yard(&args).run()
 }
 
 #[test]
-fn output_is_merged_and_tagged_by_rank() {
+fn logs_are_merged_and_tagged_by_rank() {
     let cluster = Cluster::start(2);
     let script = "echo rank $YARD_RANK of $YARD_WORLD_SIZE on $YARD_NODE_NAME; \
                   echo trouble $YARD_RANK >&2";
     let result =
-        run(&cluster, &["--nodes", "2", "--ranks-per-node", "2", "--name", "four"], script);
-    assert_eq!(result.code, 0, "{result}");
+        run_script(&cluster, &["--nodes", "2", "--ranks-per-node", "2", "--name", "four"], script);
+    assert_eq!(result.exit_code, 0, "{result}");
     // Ranks print in no fixed order.
-    let mut lines: Vec<&str> = result.out.lines().collect();
+    let mut lines: Vec<&str> = result.stdout.lines().collect();
     lines.sort_unstable();
     assert_eq!(
         lines,
@@ -31,7 +35,7 @@ fn output_is_merged_and_tagged_by_rank() {
         ],
         "{result}"
     );
-    result.says(&[
+    result.assert_stderr_has(&[
         "job 0 (four) is submitted\n",
         "attempt 1 placed on n1, n2\n",
         "[r0] trouble 0\n",
@@ -43,30 +47,30 @@ fn output_is_merged_and_tagged_by_rank() {
     ]);
 
     // `yard logs` later reads the same lines from the nodes.
-    let logs = cluster.yard(&["logs", "0"]).ok();
-    let mut logged_lines: Vec<&str> = logs.out.lines().collect();
+    let logs = cluster.yard(&["logs", "0"]).run_ok();
+    let mut logged_lines: Vec<&str> = logs.stdout.lines().collect();
     logged_lines.sort_unstable();
     assert_eq!(logged_lines, lines, "{logs}");
-    let rank_3_logs = cluster.yard(&["logs", "0", "--rank", "3", "--stderr"]).ok();
+    let rank_3_logs = cluster.yard(&["logs", "0", "--rank", "3", "--stderr"]).run_ok();
     assert_eq!(
-        (rank_3_logs.out.as_str(), rank_3_logs.err.as_str()),
+        (rank_3_logs.stdout.as_str(), rank_3_logs.stderr.as_str()),
         ("", "[r3] trouble 3\n"),
         "{rank_3_logs}"
     );
 
     // A single rank gets no tag, and its bytes are unchanged.
-    let result = run(&cluster, &[], "printf 'a\\n\\n b'");
-    assert_eq!((result.code, result.out.as_str()), (0, "a\n\n b"), "{result}");
+    let result = run_script(&cluster, &[], "printf 'a\\n\\n b'");
+    assert_eq!((result.exit_code, result.stdout.as_str()), (0, "a\n\n b"), "{result}");
 }
 
 #[test]
-fn a_failing_rank_gives_its_code_and_its_name() {
+fn failing_rank_sets_the_exit_code_and_is_named() {
     let cluster = Cluster::start(2);
     // Rank 2 fails. The others would keep running, so they are stopped, but not blamed.
     let script = "[ $YARD_RANK = 2 ] || exec sleep 1000; echo last words >&2; exit 42";
-    let result = run(&cluster, &["--nodes", "2", "--ranks-per-node", "2"], script);
-    assert_eq!(result.code, 42, "{result}");
-    result.says(&[
+    let result = run_script(&cluster, &["--nodes", "2", "--ranks-per-node", "2"], script);
+    assert_eq!(result.exit_code, 42, "{result}");
+    result.assert_stderr_has(&[
         "[r2] last words\n",
         "attempt 1 ended: Exited(42)\n",
         "job 0 is Failed (Exited(42))\n",
@@ -74,11 +78,11 @@ fn a_failing_rank_gives_its_code_and_its_name() {
         "whose fault: yours: the code failed, or exceeded a limit\n",
         "next: nothing; the task is not retried\n",
     ]);
-    assert_eq!(result.err.matches("last words").count(), 1, "the line is shown once: {result}");
+    assert_eq!(result.stderr.matches("last words").count(), 1, "the line is shown once: {result}");
     assert_eq!(cluster.wait(0), 42);
-    let why = cluster.yard(&["why", "0"]).ok();
+    let why = cluster.yard(&["why", "0"]).run_ok();
     let stderr_tail = "the last lines of its standard error:\n    | last words\n";
-    assert!(why.out.contains(stderr_tail), "{why}");
+    assert!(why.stdout.contains(stderr_tail), "{why}");
     let attempts = cluster.json(&["show", "0", "--attempts"]);
     let assignments = &attempts["items"][0]["shares"];
     for node in [0, 1] {
@@ -92,26 +96,27 @@ fn a_failing_rank_gives_its_code_and_its_name() {
 }
 
 #[test]
-fn each_kind_of_end_has_its_code() {
+fn signals_timeouts_and_cancellation_have_their_own_exit_codes() {
     let cluster = Cluster::start(1);
     for (signal, signal_number) in [("SEGV", 11), ("KILL", 9), ("TERM", 15)] {
-        let result = run(&cluster, &["--name", "hit"], &format!("kill -{signal} $$"));
-        assert_eq!(result.code, 128 + signal_number, "{result}");
-        result.says(&[&format!("ended: Signaled(SIG{signal}), first at rank 0 on n1")]);
+        let result = run_script(&cluster, &["--name", "hit"], &format!("kill -{signal} $$"));
+        assert_eq!(result.exit_code, 128 + signal_number, "{result}");
+        result
+            .assert_stderr_has(&[&format!("ended: Signaled(SIG{signal}), first at rank 0 on n1")]);
     }
 
-    let result = run(&cluster, &["--time-limit", "300ms"], "exec sleep 1000");
-    assert_eq!(result.code, exit_code::TIMED_OUT, "{result}");
-    result.says(&["is Failed (TimedOut)", "try: raise time_limit"]);
+    let result = run_script(&cluster, &["--time-limit", "300ms"], "exec sleep 1000");
+    assert_eq!(result.exit_code, exit_code::TIMED_OUT, "{result}");
+    result.assert_stderr_has(&["is Failed (TimedOut)", "try: raise time_limit"]);
 
     let gate = Gate::new(&cluster, "cancelled");
     let job = gate.submit(&cluster, &[]);
-    let rank = gate.only_process(0);
+    let rank = gate.await_sole_process(0);
     let job_id = job.to_string();
     let wait_command = cluster.yard(&["wait", &job_id]).spawn();
-    cluster.yard(&["cancel", &job_id, "--reason", "wrong data"]).ok();
-    assert_eq!(wait_command.end().code, exit_code::NO_STATUS);
-    assert!(!rank.lives(), "a cancelled rank is still running");
+    cluster.yard(&["cancel", &job_id, "--reason", "wrong data"]).run_ok();
+    assert_eq!(wait_command.wait().exit_code, exit_code::NO_STATUS);
+    assert!(!rank.is_alive(), "a cancelled rank is still running");
     assert_eq!(cluster.job(job)["state"], "Cancelled");
 
     // The timeout of `yard wait` does not affect the job.
@@ -119,44 +124,44 @@ fn each_kind_of_end_has_its_code() {
     let job_id = gate.submit(&cluster, &[]).to_string();
     cluster.yard(&["wait", &job_id, "--timeout", "100ms"]).exits(exit_code::TIMED_OUT);
     gate.open(0);
-    cluster.yard(&["wait", &job_id]).ok();
+    cluster.yard(&["wait", &job_id]).run_ok();
 }
 
 #[test]
-fn a_sweep_is_one_line_and_its_table() {
+fn sweep_prints_a_table_and_few_status_lines() {
     let cluster = Cluster::start(1);
     let script = "[ $YARD_PARAM_SEED != 3 ] || exit 4";
     let flags = ["--set", "sweep={seed: 1..24}", "--set", "retry={user: 0}"];
-    let result = run(&cluster, &flags, script);
-    assert_eq!(result.code, 4, "{result}");
-    assert_eq!(result.out.lines().count(), 25, "a header and a row for each task: {result}");
-    assert!(result.out.lines().nth(3).is_some_and(|row| row.contains("Exited(4)")), "{result}");
+    let result = run_script(&cluster, &flags, script);
+    assert_eq!(result.exit_code, 4, "{result}");
+    assert_eq!(result.stdout.lines().count(), 25, "a header and a row for each task: {result}");
+    assert!(result.stdout.lines().nth(3).is_some_and(|row| row.contains("Exited(4)")), "{result}");
     let status_line_count =
-        result.err.lines().take_while(|line| !line.contains("is Failed")).count();
+        result.stderr.lines().take_while(|line| !line.contains("is Failed")).count();
     assert!(status_line_count <= 5, "{status_line_count} lines before the end: {result}");
 }
 
 #[test]
-fn a_job_outlives_its_coordinator_and_whoever_follows_it_waits() {
+fn job_and_yard_run_survive_a_coordinator_restart() {
     let cluster = Cluster::start(1);
     let gate = Gate::new(&cluster, "outlives");
     let script =
         format!("echo before; {}", gate.script().replace("exit $(cat", "echo after; exit $(cat"));
-    let args = [&["run"][..], &SMALL, &["--", "bash", "-c", &script]].concat();
+    let args = [&["run"][..], &SMALL_JOB, &["--", "bash", "-c", &script]].concat();
     let stderr_file = cluster.home.path("told");
     let redirect_script = format!("exec \"$@\" 2> {}", stderr_file.display());
-    let run_command = cluster.yard(&args).within(&["sh", "-c", &redirect_script, "sh"]).spawn();
-    gate.starts(0, 1);
+    let run_command = cluster.yard(&args).wrapped_in(&["sh", "-c", &redirect_script, "sh"]).spawn();
+    gate.await_starts(0, 1);
     cluster.kill("coordinator");
     let read_stderr = || std::fs::read_to_string(&stderr_file).unwrap_or_default();
     crate::world::await_true("`yard run` reports that the job keeps running", || {
         read_stderr().contains("job 0 is not affected")
     });
     gate.open(5);
-    cluster.start_again();
-    let result = run_command.end();
+    cluster.restart_stopped();
+    let result = run_command.wait();
     assert_eq!(
-        (result.code, result.out.as_str()),
+        (result.exit_code, result.stdout.as_str()),
         (5, "before\nafter\n"),
         "{result}{}",
         read_stderr()
@@ -165,7 +170,7 @@ fn a_job_outlives_its_coordinator_and_whoever_follows_it_waits() {
 }
 
 #[test]
-fn words_behind_a_job_are_its_arguments_and_nothing_that_is_run() {
+fn trailing_arguments_are_passed_to_the_job_and_not_executed() {
     let cluster = Cluster::start(1);
     let shell_script = "#!/bin/sh\n#YARD resources.cpus=0.1\necho \"$2\"\n";
     let python_script =
@@ -176,33 +181,36 @@ fn words_behind_a_job_are_its_arguments_and_nothing_that_is_run() {
         ("a.py", python_script, "b c\n"),
         ("a.yaml", job_yaml, "touch+b c+"),
     ] {
-        std::fs::write(cluster.home.work().join(file), text).expect("a file can be written");
-        let result = cluster.yard(&["run", file, "--", "touch", "b c"]).ok();
-        assert_eq!(result.out, expected_stdout, "{file}: {result}");
+        std::fs::write(cluster.home.work_dir().join(file), text).expect("a file can be written");
+        let result = cluster.yard(&["run", file, "--", "touch", "b c"]).run_ok();
+        assert_eq!(result.stdout, expected_stdout, "{file}: {result}");
     }
 }
 
 #[test]
-fn of_several_jobs_all_are_tried() {
+fn cancel_continues_with_the_other_jobs_after_an_error() {
     let cluster = Cluster::start(1);
     let ids = [0, 1, 2].map(|_| cluster.submit(&["--hold", "--", "true"]).to_string());
-    cluster.yard(&["cancel", &ids[1]]).ok();
+    cluster.yard(&["cancel", &ids[1]]).run_ok();
     let [first, second, third] = &ids;
     let result = cluster.yard(&["cancel", second, first, third]).exits(1);
-    result.says(&[&format!("{second}: job {second} is Cancelled"), &format!("{third}: 1 task")]);
+    result.assert_stderr_has(&[
+        &format!("{second}: job {second} is Cancelled"),
+        &format!("{third}: 1 task"),
+    ]);
     for id in ids {
         assert_eq!(cluster.json(&["show", &id])["state"], "Cancelled");
     }
 }
 
 #[test]
-fn a_job_that_cannot_start_says_what_is_missing() {
+fn missing_workdir_or_program_is_reported() {
     let cluster = Cluster::start(1);
-    let result = run(&cluster, &["--workdir", "/nonexistent/place"], "true");
-    assert_eq!(result.code, exit_code::NO_STATUS, "{result}");
-    result.says(&["PrepareFailed(Workdir)"]);
-    let args = [&["run"][..], &SMALL, &["--", "/nonexistent/program"]].concat();
+    let result = run_script(&cluster, &["--workdir", "/nonexistent/place"], "true");
+    assert_eq!(result.exit_code, exit_code::NO_STATUS, "{result}");
+    result.assert_stderr_has(&["PrepareFailed(Workdir)"]);
+    let args = [&["run"][..], &SMALL_JOB, &["--", "/nonexistent/program"]].concat();
     let result = cluster.yard(&args).run();
-    assert_eq!(result.code, exit_code::NO_STATUS, "{result}");
-    result.says(&["StartFailed("]);
+    assert_eq!(result.exit_code, exit_code::NO_STATUS, "{result}");
+    result.assert_stderr_has(&["StartFailed("]);
 }

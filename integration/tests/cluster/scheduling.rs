@@ -6,27 +6,28 @@ use crate::world::gate::Gate;
 
 #[test]
 fn a_workspace_reclaims_its_guarantee_after_the_minimum_run_time() {
-    let cluster = Cluster::start_with(1, &["--gpus-fake", "1"]);
-    let yard = |line: &str| cluster.yard(&line.split(' ').collect::<Vec<_>>()).ok();
+    let cluster = Cluster::start_with_flags(1, &["--gpus-fake", "1"]);
+    let yard = |line: &str| cluster.yard(&line.split(' ').collect::<Vec<_>>()).run_ok();
     yard("workspace create vision");
-    yard("share set vision --gpus 1").says(&["borrowed capacity is not reclaimed yet"]);
+    yard("share set vision --gpus 1")
+        .assert_stderr_has(&["borrowed capacity is not reclaimed yet"]);
     yard("queue set default --preemption true --preemptible true --min-run 1h");
     let gate = Gate::new(&cluster, "borrower");
     let borrower = gate.submit(&cluster, &["--gpus=1", "--priority=high"]);
-    gate.starts(0, 1);
+    gate.await_starts(0, 1);
 
     let job_args = "--workspace vision --gpus 1 --cpus 0.1 -- true";
     let planned_start = yard(&format!("plan -o json {job_args}")).json()["start"].take();
     assert_eq!(planned_start["victims"][0]["job_id"], borrower, "{planned_start}");
     // The start is planned for nearly an hour from now, when the minimum run time ends.
     assert!(planned_start["in_ms"].as_u64() > Some(3_000_000), "{planned_start}");
-    let waiting_job = yard(&format!("submit {job_args}")).out;
-    let why = yard(&format!("why {}", waiting_job.trim())).out;
+    let waiting_job = yard(&format!("submit {job_args}")).stdout;
+    let why = yard(&format!("why {}", waiting_job.trim())).stdout;
     assert!(why.contains("may not preempt: 1 within the minimum run time"), "{why}");
     yard(&format!("cancel {}", waiting_job.trim()));
     yard("queue set default --min-run none");
     yard(&format!("run {job_args}"));
-    gate.starts(0, 2);
+    gate.await_starts(0, 2);
 }
 
 #[test]
@@ -35,27 +36,35 @@ fn mistakes_in_policies_and_topology_are_reported() {
     let yard = |line: &str| cluster.yard(&line.split(' ').collect::<Vec<_>>());
     yard("queue create late --idle-gpu-warn 2h --idle-gpu-stop 1h").exits(1);
     yard("queue show late").exits(exit_code::NOT_FOUND);
-    yard("scheduler set --topology rakc").ok().says(&["no node has a label with the key"]);
-    yard("scheduler set --topology rack=7").exits(1).says(&["is not a label key"]);
+    yard("scheduler set --topology rakc")
+        .run_ok()
+        .assert_stderr_has(&["no node has a label with the key"]);
+    yard("scheduler set --topology rack=7").exits(1).assert_stderr_has(&["is not a label key"]);
     yard("queue set default --each-user --preemption true")
         .exits(exit_code::USAGE)
-        .says(&["--each-user"]);
+        .assert_stderr_has(&["--each-user"]);
     yard("queue set default --each-user --priority 1")
         .exits(exit_code::USAGE)
-        .says(&["--priority changes the"]);
+        .assert_stderr_has(&["--priority changes the"]);
     yard("queue set default --each-user --gpus-max 1 --starts false")
         .exits(exit_code::USAGE)
-        .says(&["--starts"]);
-    yard("queue set default --each-user").exits(exit_code::USAGE).says(&["needs a quota"]);
-    yard("queue set default --aging 0s").exits(exit_code::USAGE).says(&["at least 1s, or none"]);
+        .assert_stderr_has(&["--starts"]);
+    yard("queue set default --each-user")
+        .exits(exit_code::USAGE)
+        .assert_stderr_has(&["needs a quota"]);
+    yard("queue set default --aging 0s")
+        .exits(exit_code::USAGE)
+        .assert_stderr_has(&["at least 1s, or none"]);
     yard("reserve --nodes 1 --for 1h --workspace default")
         .exits(exit_code::USAGE)
-        .says(&["--from"]);
+        .assert_stderr_has(&["--from"]);
     let plan_with_alternative =
         |entry: &str| yard(&format!("plan --cpus 0.1 --set any_of=[{entry}] -- true"));
-    plan_with_alternative("{}").ok().says(&["entry 1 of any_of has no resources"]);
+    plan_with_alternative("{}").run_ok().assert_stderr_has(&["entry 1 of any_of has no resources"]);
     plan_with_alternative(r#"{"resources":{"gpus":1}}"#)
-        .ok()
-        .says(&["entry 1 of any_of cannot run"]);
-    yard("plan --set place.within=rakc -- true").ok().says(&["no node has the label rakc"]);
+        .run_ok()
+        .assert_stderr_has(&["entry 1 of any_of cannot run"]);
+    yard("plan --set place.within=rakc -- true")
+        .run_ok()
+        .assert_stderr_has(&["no node has the label rakc"]);
 }

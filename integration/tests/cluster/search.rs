@@ -2,27 +2,27 @@
 #![allow(clippy::unwrap_used)]
 
 use crate::exit_code;
-use crate::metrics::{items, run, submit};
+use crate::metrics::{json_items, run, submit};
 use crate::world::{Cluster, await_true};
 use std::fs;
 
 /// Submits a search for the lowest `loss`, and returns its job id. In `script`, `$X` is the
 /// parameter `x`.
-fn start(cluster: &Cluster, search_fields: &str, fields: &str, script: &str) -> String {
+fn submit_search(cluster: &Cluster, search_fields: &str, fields: &str, script: &str) -> String {
     let fields = format!("search: {{metric: loss, goal: min, {search_fields}}}\n{fields}");
     submit(cluster, &fields, &format!("X=$YARD_PARAM_X\n{script}"))
 }
 
 /// Returns the trials from best to worst, as `X:STATE@STEP`, separated by spaces.
 fn ranking(cluster: &Cluster, job: &str) -> String {
-    let rows = items(cluster, &["results", job]).into_iter();
+    let rows = json_items(cluster, &["results", job]).into_iter();
     let rows = rows
         .map(|trial| format!("{}:{}@{}", trial["parameters"]["x"], trial["state"], trial["step"]));
     rows.collect::<Vec<_>>().join(" ").replace('"', "")
 }
 
-fn read(cluster: &Cluster, name: &str) -> String {
-    fs::read_to_string(cluster.home.work().join(name)).unwrap_or_default()
+fn read_work_file(cluster: &Cluster, name: &str) -> String {
+    fs::read_to_string(cluster.home.work_dir().join(name)).unwrap_or_default()
 }
 
 #[test]
@@ -34,13 +34,21 @@ fn losing_gangs_stop_at_their_rung_and_a_later_job_gets_the_winner() {
                   for step in 1 2 3 4; do printf $X >> steps; yard report loss=$X --step $step; done
                   echo model $X | tee $YARD_OUTPUT_MODEL/m";
     let search = "x: [5, nan, 7, 0, 1, 3], max_running: 1, early_stop: {min_steps: 2}";
-    let job = start(&cluster, search, "name: tune\nnodes: 2\noutputs: [model]\nhold: true", script);
+    let job = submit_search(
+        &cluster,
+        search,
+        "name: tune\nnodes: 2\noutputs: [model]\nhold: true",
+        script,
+    );
     let consumer_job = submit(&cluster, "inputs: {m: 'tune:best:model'}", "cat $YARD_INPUT_M/m");
-    cluster.yard(&["logs", "tune:best"]).exits(exit_code::NOT_FOUND).says(&["no trial of job"]);
-    cluster.yard(&["release", &job]).ok();
+    cluster
+        .yard(&["logs", "tune:best"])
+        .exits(exit_code::NOT_FOUND)
+        .assert_stderr_has(&["no trial of job"]);
+    cluster.yard(&["release", &job]).run_ok();
     let warnings = ["1 trial failed", "1 trial never reported loss", "NaN", "empty in task 4:"];
-    cluster.yard(&["wait", &job, &consumer_job]).ok().says(&warnings);
-    assert_eq!(read(&cluster, "steps"), "5555nannan773333");
+    cluster.yard(&["wait", &job, &consumer_job]).run_ok().assert_stderr_has(&warnings);
+    assert_eq!(read_work_file(&cluster, "steps"), "5555nannan773333");
     let expected =
         "3:Succeeded@4 5:Succeeded@4 7:Stopped@2 nan:Stopped@2 0:Failed@null 1:Succeeded@null";
     assert_eq!(ranking(&cluster, &job), expected);
@@ -49,62 +57,73 @@ fn losing_gangs_stop_at_their_rung_and_a_later_job_gets_the_winner() {
         &["logs", "tune[best]"],
         &["files", "cat", "tune:best:model/m"],
     ] {
-        assert!(cluster.yard(command).ok().out.contains("model 3"), "{command:?}");
+        assert!(cluster.yard(command).run_ok().stdout.contains("model 3"), "{command:?}");
     }
     assert!(
         cluster
             .yard(&["why", "tune[2]"])
-            .ok()
-            .out
+            .run_ok()
+            .stdout
             .contains("at rung 1; its last loss was 7, at step 2")
     );
-    cluster.yard(&["logs", "last:best"]).exits(exit_code::USAGE).says(&["is not a search"]);
+    cluster
+        .yard(&["logs", "last:best"])
+        .exits(exit_code::USAGE)
+        .assert_stderr_has(&["is not a search"]);
 }
 
 /// A script that trains for three steps, and logs each to its trial's file. It saves a checkpoint
 /// on request, and resumes from it.
-const RESUMABLE: &str = "for step in $(seq $((YARD_RESUME_STEP + 1)) 3); do
+const RESUMABLE_SCRIPT: &str = "for step in $(seq $((YARD_RESUME_STEP + 1)) 3); do
       echo $X $step >> trial-$YARD_TASK_INDEX
       yard report loss=$X --step $step
       [ -e $YARD_CHECKPOINT_REQUEST ] || continue
       touch $YARD_CHECKPOINT_DIR/$step; yard report --checkpoint $step --step $step
     done";
-const CHECKPOINTS: &str = "checkpoint: {dir: saved, mode: published}";
-const PAUSE: &str = "early_stop: {min_steps: 2, factor: 2, pause: true}";
+const CHECKPOINT_FIELD: &str = "checkpoint: {dir: saved, mode: published}";
+const PAUSING_EARLY_STOP: &str = "early_stop: {min_steps: 2, factor: 2, pause: true}";
 
 #[test]
 fn a_promoted_trial_repeats_no_step() {
     let cluster = Cluster::start(1);
-    let job = start(&cluster, &format!("x: 1..4, max_running: 1, {PAUSE}"), CHECKPOINTS, RESUMABLE);
-    assert!(!cluster.yard(&["wait", &job]).ok().err.contains("warning"));
+    let job = submit_search(
+        &cluster,
+        &format!("x: 1..4, max_running: 1, {PAUSING_EARLY_STOP}"),
+        CHECKPOINT_FIELD,
+        RESUMABLE_SCRIPT,
+    );
+    assert!(!cluster.yard(&["wait", &job]).run_ok().stderr.contains("warning"));
     assert_eq!(ranking(&cluster, &job), "1:Succeeded@3 2:Succeeded@3 3:Stopped@2 4:Stopped@2");
     assert_eq!(
-        (read(&cluster, "trial-1"), read(&cluster, "trial-2")),
+        (read_work_file(&cluster, "trial-1"), read_work_file(&cluster, "trial-2")),
         ("2 1\n2 2\n2 3\n".into(), "3 1\n3 2\n".into())
     );
     assert_eq!(cluster.json(&["show", &job])["attempt"], 2);
     let checkpoint_without_notice = "checkpoint: {dir: saved, notice: 0s}";
-    let job = start(
+    let job = submit_search(
         &cluster,
-        &format!("x: 1..2, max_running: 1, {PAUSE}"),
+        &format!("x: 1..2, max_running: 1, {PAUSING_EARLY_STOP}"),
         checkpoint_without_notice,
         "yard report loss=$X --step 2",
     );
-    cluster.yard(&["wait", &job]).ok().says(&["1 trial had no checkpoint when paused"]);
+    cluster
+        .yard(&["wait", &job])
+        .run_ok()
+        .assert_stderr_has(&["1 trial had no checkpoint when paused"]);
 }
 
 #[test]
 fn a_paused_trial_takes_the_place_of_a_failed_one() {
     let cluster = Cluster::start(1);
     let script = format!(
-        "[ $X = 1 ] || until grep -qs '1 3' trial-0; do sleep 0.02; done\n{RESUMABLE}
+        "[ $X = 1 ] || until grep -qs '1 3' trial-0; do sleep 0.02; done\n{RESUMABLE_SCRIPT}
          [ $X = 2 ] || {{ until [ -e fail ]; do sleep 0.02; done; exit 3; }}"
     );
-    let fields = format!("{CHECKPOINTS}\nresources: {{cpus: 0.1}}");
-    let job = start(&cluster, &format!("x: 1..2, {PAUSE}"), &fields, &script);
+    let fields = format!("{CHECKPOINT_FIELD}\nresources: {{cpus: 0.1}}");
+    let job = submit_search(&cluster, &format!("x: 1..2, {PAUSING_EARLY_STOP}"), &fields, &script);
     await_true("the worse trial is paused", || ranking(&cluster, &job).contains("2:Paused"));
-    fs::write(cluster.home.work().join("fail"), "").unwrap();
-    cluster.yard(&["wait", &job]).ok();
+    fs::write(cluster.home.work_dir().join("fail"), "").unwrap();
+    cluster.yard(&["wait", &job]).run_ok();
     assert_eq!(ranking(&cluster, &job), "2:Succeeded@3 1:Failed@3");
 }
 
@@ -113,15 +132,15 @@ fn searches_do_not_share_checkpoints() {
     let cluster = Cluster::start(1);
     for values in ["x: [1, 2]", "x: [3, 4]"] {
         let script = "mkdir $YARD_CHECKPOINT_DIR/model && yard report loss=$X";
-        let job = start(&cluster, values, "checkpoint: {dir: saved}", script);
-        cluster.yard(&["wait", &job]).ok();
+        let job = submit_search(&cluster, values, "checkpoint: {dir: saved}", script);
+        cluster.yard(&["wait", &job]).run_ok();
         // A replacement character would mean that a shown value has a control character.
-        assert!(!cluster.yard(&["show", &job]).ok().out.contains('\u{fffd}'));
+        assert!(!cluster.yard(&["show", &job]).run_ok().stdout.contains('\u{fffd}'));
     }
 }
 
 #[test]
-fn parameters_are_arguments_that_no_shell_reads() {
+fn parameters_are_passed_as_arguments_without_shell_expansion() {
     let cluster = Cluster::start(1);
     for (argument_style, expected) in
         [("flags", "<--a-b=$(x) ${y}><--model.lr=1>"), ("hydra", "<a-b=$(x) ${y}><model.lr=1>")]
@@ -132,15 +151,15 @@ fn parameters_are_arguments_that_no_shell_reads() {
         );
         let fields = format!("{fields}\nmetrics: {{patterns: ['m=(?P<m>.)']}}");
         let job = run(&cluster, &fields, "echo m=$YARD_PARAM_MODEL_LR; printf '<%s>'");
-        assert!(cluster.yard(&["logs", &format!("{job}:best")]).ok().out.contains(expected));
+        assert!(cluster.yard(&["logs", &format!("{job}:best")]).run_ok().stdout.contains(expected));
     }
 }
 
 #[test]
 fn csv_columns_have_distinct_names() {
     let cluster = Cluster::start(1);
-    let job = start(&cluster, "loss: [mse], step: [1]", "hold: true", "true");
-    let csv = cluster.yard(&["results", &job, "-ocsv"]).ok().out;
+    let job = submit_search(&cluster, "loss: [mse], step: [1]", "hold: true", "true");
+    let csv = cluster.yard(&["results", &job, "-ocsv"]).run_ok().stdout;
     assert_eq!(csv.lines().next(), Some("job,task,state,loss,step,loss_,step_"));
 }
 
@@ -148,24 +167,24 @@ fn csv_columns_have_distinct_names() {
 fn added_trials_continue_the_sequence_and_compete_with_the_earlier_ones() {
     let cluster = Cluster::start(1);
     let [complete_search, extended_search] = [5, 3].map(|samples| {
-        let job = start(
+        let job = submit_search(
             &cluster,
             &format!("x: 0.0..1, seed: 7, samples: {samples}"),
             "",
             "echo job $YARD_JOB_ID; yard report loss=$YARD_TASK_INDEX",
         );
-        cluster.yard(&["wait", &job]).ok();
+        cluster.yard(&["wait", &job]).run_ok();
         job
     });
     cluster
         .yard(&["retry", &extended_search, "--trials", "1998"])
         .run()
-        .says(&["search.samples", "2000"]);
-    cluster.yard(&["retry", &extended_search, "--trials", "2"]).ok();
-    cluster.yard(&["wait", "last"]).ok();
+        .assert_stderr_has(&["search.samples", "2000"]);
+    cluster.yard(&["retry", &extended_search, "--trials", "2"]).run_ok();
+    cluster.yard(&["wait", "last"]).run_ok();
     assert_eq!(ranking(&cluster, "last"), ranking(&cluster, &complete_search));
     assert_eq!(
-        cluster.yard(&["logs", "last:best"]).ok().out.trim(),
+        cluster.yard(&["logs", "last:best"]).run_ok().stdout.trim(),
         format!("job {extended_search}")
     );
     let submit_with_other_goal = [
@@ -177,43 +196,50 @@ fn added_trials_continue_the_sequence_and_compete_with_the_earlier_ones() {
     cluster
         .yard(&submit_with_other_goal)
         .run()
-        .says(&["with the same parameter names, metric, goal"]);
+        .assert_stderr_has(&["with the same parameter names, metric, goal"]);
 }
 
 #[test]
 fn a_misspelled_metric_or_a_spent_budget_ends_the_search() {
-    let cluster = Cluster::start_with(1, &["--gpus-fake=1"]);
-    let job = start(&cluster, "x: 1..50, max_running: 1", "", "yard report los=1");
-    cluster.yard(&["wait", &job]).run().says(&["3 trials never reported loss", "no best trial"]);
+    let cluster = Cluster::start_with_flags(1, &["--gpus-fake=1"]);
+    let job = submit_search(&cluster, "x: 1..50, max_running: 1", "", "yard report los=1");
+    cluster
+        .yard(&["wait", &job])
+        .run()
+        .assert_stderr_has(&["3 trials never reported loss", "no best trial"]);
     assert_eq!(cluster.json(&["show", &job])["state"], "Failed");
-    let job = start(&cluster, "x: 1..9, max_running: 1, max_failures: 2", "", "false");
-    cluster.yard(&["wait", &job]).run().says(&["max_failures (2) is reached"]);
-    let job =
-        start(&cluster, "x: 1..3, max_gpu_hours: 0.0002", "resources: {gpus: 1}", "sleep 600");
-    cluster.yard(&["wait", &job]).run().says(&["max_gpu_hours is used up"]);
+    let job = submit_search(&cluster, "x: 1..9, max_running: 1, max_failures: 2", "", "false");
+    cluster.yard(&["wait", &job]).run().assert_stderr_has(&["max_failures (2) is reached"]);
+    let job = submit_search(
+        &cluster,
+        "x: 1..3, max_gpu_hours: 0.0002",
+        "resources: {gpus: 1}",
+        "sleep 600",
+    );
+    cluster.yard(&["wait", &job]).run().assert_stderr_has(&["max_gpu_hours is used up"]);
     assert!(cluster.json(&["show", &job])["search"]["gpu_hours"].as_f64().unwrap() >= 0.0002);
 }
 
 /// Runs a search, and kills a coordinator and an agent three times during it. Then checks in the
 /// trials' files that each step ran exactly once.
-fn survive_kills(cluster: &Cluster, seed: usize) {
-    let search = format!("x: 0.0..1, samples: 16, method: tpe, seed: {seed}, {PAUSE}");
-    let job = start(
+fn run_search_with_kills(cluster: &Cluster, seed: usize) {
+    let search = format!("x: 0.0..1, samples: 16, method: tpe, seed: {seed}, {PAUSING_EARLY_STOP}");
+    let job = submit_search(
         cluster,
         &search,
-        CHECKPOINTS,
-        &format!("mkdir -p {seed}; cd {seed}; sleep 0.2\n{RESUMABLE}"),
+        CHECKPOINT_FIELD,
+        &format!("mkdir -p {seed}; cd {seed}; sleep 0.2\n{RESUMABLE_SCRIPT}"),
     );
     for round in 0..3 {
         let file = format!("{seed}/trial-{}", 4 * round + seed % 4);
-        await_true("a trial runs", || !read(cluster, &file).is_empty());
+        await_true("a trial runs", || !read_work_file(cluster, &file).is_empty());
         cluster.kill(["coordinator", "coordinator-2", "coordinator-3"][(seed + round) % 3]);
         cluster.kill(["n1", "n2"][round % 2]);
-        cluster.start_again();
+        cluster.restart_stopped();
     }
-    cluster.yard(&["wait", &job]).ok();
-    let trials = items(cluster, &["results", &job]);
-    let attempts = items(cluster, &["show", &job, "--attempts"]);
+    cluster.yard(&["wait", &job]).run_ok();
+    let trials = json_items(cluster, &["results", &job]);
+    let attempts = json_items(cluster, &["show", &job, "--attempts"]);
     assert_eq!(trials.len(), 16);
     for trial in &trials {
         let parameter = trial["parameters"]["x"].as_str().unwrap();
@@ -222,7 +248,7 @@ fn survive_kills(cluster: &Cluster, seed: usize) {
             .map(|step| format!("{parameter} {step}\n"))
             .collect();
         assert_eq!(
-            read(cluster, &format!("{seed}/trial-{task}")),
+            read_work_file(cluster, &format!("{seed}/trial-{task}")),
             expected_steps,
             "{trial} {attempts:?}"
         );
@@ -243,20 +269,20 @@ fn survive_kills(cluster: &Cluster, seed: usize) {
 
 #[test]
 fn killed_daemons_lose_and_repeat_no_trial() {
-    let cluster = Cluster::start_with(2, &["--coordinators=3"]);
+    let cluster = Cluster::start_with_flags(2, &["--coordinators=3"]);
     // Added coordinators must inherit this limit. With a shorter one, they would refuse to renew
     // the nodes' leases.
     assert!(
-        fs::read_to_string(cluster.dev("coordinator-3.toml"))
+        fs::read_to_string(cluster.dev_path("coordinator-3.toml"))
             .unwrap()
             .contains("longest_lease_ms = 60000")
     );
-    survive_kills(&cluster, 0);
+    run_search_with_kills(&cluster, 0);
 }
 
 #[test]
 #[ignore = "slow: needs several minutes"]
 fn killed_daemons_lose_and_repeat_no_trial_in_20_searches() {
-    let cluster = Cluster::start_with(2, &["--coordinators=3"]);
-    (1..=20).for_each(|seed| survive_kills(&cluster, seed));
+    let cluster = Cluster::start_with_flags(2, &["--coordinators=3"]);
+    (1..=20).for_each(|seed| run_search_with_kills(&cluster, seed));
 }

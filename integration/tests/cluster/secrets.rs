@@ -12,13 +12,13 @@ pub(crate) fn hex(bytes: &[u8]) -> String {
 }
 
 /// Returns the paths of all files under `directory` that contain one of `texts`.
-pub(crate) fn hits(directory: &Path, texts: &[String]) -> Vec<String> {
+pub(crate) fn files_containing(directory: &Path, texts: &[String]) -> Vec<String> {
     let mut matching_files = Vec::new();
     for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
         let path = entry.path();
         let kind = entry.file_type();
         match kind {
-            Ok(kind) if kind.is_dir() => matching_files.extend(hits(&path, texts)),
+            Ok(kind) if kind.is_dir() => matching_files.extend(files_containing(&path, texts)),
             Ok(kind) if kind.is_file() => {
                 let bytes = fs::read(&path).unwrap_or_default();
                 let is_in_file = |text: &String| {
@@ -37,8 +37,11 @@ pub(crate) fn hits(directory: &Path, texts: &[String]) -> Vec<String> {
 fn save_without_keys(cluster: &Cluster) -> String {
     let backup = cluster.home.path("backup").display().to_string();
     for command in ["save", "show"] {
-        let result = cluster.yard(&["cluster", "snapshot", command, &backup]).ok();
-        result.says(&["without the encryption keys, so it cannot restore secrets", "--keys"]);
+        let result = cluster.yard(&["cluster", "snapshot", command, &backup]).run_ok();
+        result.assert_stderr_has(&[
+            "without the encryption keys, so it cannot restore secrets",
+            "--keys",
+        ]);
     }
     backup
 }
@@ -47,8 +50,8 @@ fn save_without_keys(cluster: &Cluster) -> String {
 /// with its passphrase, restores them.
 fn restore_with_passphrase(cluster: &Cluster, keyless_backup: &str, backup_with_keys: &str) {
     let address = cluster.port.address();
-    let data_directory = cluster.dev(COORDINATOR);
-    let keys_directory = cluster.dev("coordinator-keys");
+    let data_directory = cluster.dev_path(COORDINATOR);
+    let keys_directory = cluster.dev_path("coordinator-keys");
     cluster.kill(COORDINATOR);
     fs::remove_dir_all(&data_directory).expect("the directory can be removed");
     fs::remove_dir_all(&keys_directory).expect("the keys are next to the data directory");
@@ -56,7 +59,7 @@ fn restore_with_passphrase(cluster: &Cluster, keyless_backup: &str, backup_with_
     let keyless_restore = cluster
         .yard(&["coordinator", "restore", keyless_backup, "--folder", &data_directory])
         .exits(exit_code::USAGE);
-    keyless_restore.says(&[
+    keyless_restore.assert_stderr_has(&[
         "without the encryption keys, and",
         "cannot decrypt",
         "saved with --keys",
@@ -71,27 +74,34 @@ fn restore_with_passphrase(cluster: &Cluster, keyless_backup: &str, backup_with_
         &address,
         "--yes",
     ];
-    cluster.yard(&restore).exits(exit_code::USAGE).says(&["--passphrase-file", "--no-keys"]);
+    cluster
+        .yard(&restore)
+        .exits(exit_code::USAGE)
+        .assert_stderr_has(&["--passphrase-file", "--no-keys"]);
     let restore = [&restore[..], &["--passphrase-file", "-"]].concat();
-    cluster.yard(&restore).input("correct house\n").exits(1).says(&["not the passphrase"]);
+    cluster
+        .yard(&restore)
+        .input("correct house\n")
+        .exits(1)
+        .assert_stderr_has(&["not the passphrase"]);
     cluster
         .yard(&restore)
         .input("correct horse\n")
-        .ok()
-        .says(&["the secret encryption keys are in"]);
-    cluster.start_again();
+        .run_ok()
+        .assert_stderr_has(&["the secret encryption keys are in"]);
+    cluster.restart_stopped();
 }
 
 #[test]
-fn a_job_has_its_secrets_and_no_file_answer_or_command_line_shows_them() {
+fn job_gets_its_secrets_and_no_file_response_or_command_line_reveals_them() {
     let cluster = Cluster::start_with_short_lease(1);
     // The value is unique to this run, so that leftover files of earlier runs cannot match.
     let canary = format!("canary-{}-of-{}", std::process::id(), cluster.home.path("").display());
     let canary = canary.replace('/', "_");
     let encodings = [canary.clone(), hex(canary.as_bytes())];
-    cluster.yard(&["secret", "set", "hub"]).input(&format!("{canary}\n")).ok();
-    let secret_list = cluster.yard(&["secret", "ls", "-o", "json"]).ok();
-    assert!(secret_list.out.contains("hub"), "{secret_list}");
+    cluster.yard(&["secret", "set", "hub"]).input(&format!("{canary}\n")).run_ok();
+    let secret_list = cluster.yard(&["secret", "ls", "-o", "json"]).run_ok();
+    assert!(secret_list.stdout.contains("hub"), "{secret_list}");
 
     let gate = Gate::new(&cluster, "held");
     let report_file = cluster.home.path("told");
@@ -101,12 +111,12 @@ fn a_job_has_its_secrets_and_no_file_answer_or_command_line_shows_them() {
         report_file.display(),
         gate.script()
     );
-    let job_file = cluster.home.work().join("job.yaml");
+    let job_file = cluster.home.work_dir().join("job.yaml");
     let lines: String = script.lines().map(|line| format!("  {line}\n")).collect();
     let secrets = "secrets: { KEY: hub, TOKEN: { secret: hub, as: env } }";
     fs::write(&job_file, format!("{secrets}\nname: held\ncommand: |\n{lines}")).unwrap();
     let job = cluster.submit(&["job.yaml"]);
-    gate.only_process(0);
+    gate.await_sole_process(0);
     let mut hasher = Sha256::default();
     hasher.update(canary.as_bytes());
     let hash = hex(&hasher.finish());
@@ -117,36 +127,36 @@ fn a_job_has_its_secrets_and_no_file_answer_or_command_line_shows_them() {
     let backup_with_keys = cluster.home.path("with-keys").display().to_string();
     let save_args =
         ["cluster", "snapshot", "save", &backup_with_keys, "--keys", "--passphrase-file", "-"];
-    cluster.yard(&save_args).input("correct horse\n").ok();
+    cluster.yard(&save_args).input("correct horse\n").run_ok();
     cluster.yard(&save_args).input("short\n").exits(exit_code::USAGE);
     for subcommand in [&["show"][..], &["why"], &["logs"]] {
-        let response = cluster.yard(&[subcommand, &[&job.to_string()]].concat()).ok();
-        assert!(!response.out.contains(&canary), "{response}");
+        let response = cluster.yard(&[subcommand, &[&job.to_string()]].concat()).run_ok();
+        assert!(!response.stdout.contains(&canary), "{response}");
     }
-    assert_eq!(hits(&cluster.home.path(""), &encodings), Vec::<String>::new());
-    for process in process::started_with(&cluster.home.path("")) {
-        assert!(!process.words().contains(&canary));
+    assert_eq!(files_containing(&cluster.home.path(""), &encodings), Vec::<String>::new());
+    for process in process::processes_with_path(&cluster.home.path("")) {
+        assert!(!process.command_line().contains(&canary));
     }
     gate.open(0);
     assert_eq!(cluster.wait(job), 0);
 
-    cluster.yard(&["secret", "rm", "hub"]).ok();
+    cluster.yard(&["secret", "rm", "hub"]).run_ok();
     let rejection = cluster.yard(&["submit", "job.yaml"]).exits(exit_code::NOT_FOUND);
-    assert!(rejection.err.contains("yard secret set hub"), "{rejection}");
+    assert!(rejection.stderr.contains("yard secret set hub"), "{rejection}");
 
     restore_with_passphrase(&cluster, &keyless_backup, &backup_with_keys);
     let job_yaml = "secrets: { KEY: hub }\nresources: {cpus: 0.1, memory: 32MiB}\n\
                     command: sha256sum < $KEY\n";
     fs::write(&job_file, job_yaml).expect("the disk has space");
-    assert_eq!(cluster.yard(&["run", "job.yaml"]).ok().out, format!("{hash}  -\n"));
+    assert_eq!(cluster.yard(&["run", "job.yaml"]).run_ok().stdout, format!("{hash}  -\n"));
 }
 
 #[test]
 fn a_secret_that_a_job_prints_is_masked_in_why_and_on_request_in_logs() {
     let cluster = Cluster::start(1);
     let set_result =
-        cluster.yard(&["secret", "set", "hub"]).input("\u{feff}canary-value \r\n").ok();
-    set_result.says(&["byte-order mark", "white space"]);
+        cluster.yard(&["secret", "set", "hub"]).input("\u{feff}canary-value \r\n").run_ok();
+    set_result.assert_stderr_has(&["byte-order mark", "white space"]);
     let run_failing_job = |logs_field: &str| {
         let script = "printf '[%s' ${KEY:0:4} >&2; printf '%s] canary' ${KEY:4} >&2; exit 1";
         let secrets = "secrets={KEY: {secret: hub, as: env}}";
@@ -156,10 +166,13 @@ fn a_secret_that_a_job_prints_is_masked_in_why_and_on_request_in_logs() {
         job.to_string()
     };
     let job = run_failing_job("logs.mask_secrets=true");
-    cluster.yard(&["logs", &job]).ok().says(&["[***] canary"]);
-    assert_eq!(hits(&cluster.home.path(""), &["canary-value".into()]), Vec::<String>::new());
+    cluster.yard(&["logs", &job]).run_ok().assert_stderr_has(&["[***] canary"]);
+    assert_eq!(
+        files_containing(&cluster.home.path(""), &["canary-value".into()]),
+        Vec::<String>::new()
+    );
     let job = run_failing_job("logs.mask_secrets=false");
-    cluster.yard(&["logs", &job]).ok().says(&["[canary-value] canary"]);
-    let why = cluster.yard(&["why", &job]).ok();
-    assert!(why.out.contains("[***] canary") && !why.out.contains("canary-value"), "{why}");
+    cluster.yard(&["logs", &job]).run_ok().assert_stderr_has(&["[canary-value] canary"]);
+    let why = cluster.yard(&["why", &job]).run_ok();
+    assert!(why.stdout.contains("[***] canary") && !why.stdout.contains("canary-value"), "{why}");
 }

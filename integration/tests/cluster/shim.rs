@@ -4,19 +4,19 @@ use crate::world::Cluster;
 use crate::world::gate::Gate;
 
 #[test]
-fn a_killed_shim_is_a_failure_of_the_machine() {
+fn killed_shim_counts_as_an_infrastructure_failure() {
     let cluster = Cluster::start(2);
     let gate = Gate::new(&cluster, "gang");
     // With no user retries, the job would fail if the shim's death counted as the user's fault.
     let flags = ["--nodes", "2", "--set", "retry.user=0"];
     let job = gate.submit(&cluster, &flags);
-    let ranks = [0, 1].map(|rank| gate.only_process(rank));
+    let ranks = [0, 1].map(|rank| gate.await_sole_process(rank));
     ranks[1].shim().kill();
     for rank in ranks {
-        rank.await_end();
+        rank.await_exit();
     }
     for rank in [0, 1] {
-        assert_eq!(gate.starts(rank, 2).len(), 2, "rank {rank} was started once more");
+        assert_eq!(gate.await_starts(rank, 2).len(), 2, "rank {rank} was started once more");
     }
     gate.open(0);
     assert_eq!(cluster.wait(job), 0);

@@ -10,27 +10,27 @@ use std::path::PathBuf;
 
 /// Submits a job file with small resources and the given fields.
 fn submit(cluster: &Cluster, fields: &str) -> u64 {
-    let file = cluster.home.work().join("job.yaml");
+    let file = cluster.home.work_dir().join("job.yaml");
     let job_yaml = format!("resources: {{ cpus: 0.1, memory: 32MiB }}\n{fields}");
     fs::write(&file, job_yaml).expect("a file can be written");
-    let result = cluster.yard(&["submit", &file.display().to_string()]).ok();
-    result.out.trim().parse().unwrap_or_else(|_| panic!("no id: {result}"))
+    let result = cluster.yard(&["submit", &file.display().to_string()]).run_ok();
+    result.stdout.trim().parse().unwrap_or_else(|_| panic!("no id: {result}"))
 }
 
 /// A directory that the ranks share with the test. A rank stalls by reading from its FIFO there,
 /// which uses no CPU and does no I/O.
-struct Hush {
+struct StallControl {
     directory: PathBuf,
 }
 
-impl Hush {
-    fn new(cluster: &Cluster) -> Hush {
+impl StallControl {
+    fn new(cluster: &Cluster) -> StallControl {
         let directory = cluster.home.path("hush");
         fs::create_dir(&directory).expect("a directory can be created");
-        Hush { directory }
+        StallControl { directory }
     }
 
-    fn pipe(&self, rank: u32) -> PathBuf {
+    fn fifo(&self, rank: u32) -> PathBuf {
         self.directory.join(format!("pipe-{rank}"))
     }
 
@@ -40,7 +40,7 @@ impl Hush {
 
     /// Unblocks a rank that is reading from its FIFO.
     fn wake(&self, rank: u32) {
-        fs::write(self.pipe(rank), "x").expect("the rank reads the FIFO");
+        fs::write(self.fifo(rank), "x").expect("the rank reads the FIFO");
     }
 }
 
@@ -51,8 +51,8 @@ fn progress(cluster: &Cluster, job: u64) -> Value {
 
 /// Returns one value for each stall event of a job's first attempt: true if it stalled, false if it
 /// became active again.
-fn told(cluster: &Cluster, job: u64) -> Vec<bool> {
-    let stdout = cluster.yard(&["events", "-o", "json"]).ok().out;
+fn stall_transitions(cluster: &Cluster, job: u64) -> Vec<bool> {
+    let stdout = cluster.yard(&["events", "-o", "json"]).run_ok().stdout;
     let events = stdout.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
     let attempt_prefix = format!("{job}[0] attempt 1 ");
     let stall_events = events.filter(|event| event["event"] == "silence");
@@ -64,9 +64,9 @@ fn told(cluster: &Cluster, job: u64) -> Vec<bool> {
 }
 
 #[test]
-fn a_gang_that_does_nothing_is_marked_and_its_odd_rank_named() {
+fn stalled_gang_is_flagged_and_its_outlier_rank_is_named() {
     let cluster = Cluster::start(2);
-    let control = Hush::new(&cluster);
+    let control = StallControl::new(&cluster);
     let stall_trigger = control.file("quiet");
     let exit_trigger = control.file("again");
     let directory = control.directory.display();
@@ -100,8 +100,8 @@ fn a_gang_that_does_nothing_is_marked_and_its_odd_rank_named() {
     fs::write(&stall_trigger, "").expect("a file can be written");
     await_true("the job is stalled", || cluster.job(job)["silent_attempts"] == 1);
     let assert_prints = |args: &[&str], expected: &str| {
-        let result = cluster.yard(args).ok();
-        assert!(result.out.contains(expected), "{expected:?} is not in {result}");
+        let result = cluster.yard(args).run_ok();
+        assert!(result.stdout.contains(expected), "{expected:?} is not in {result}");
     };
     assert_prints(&["ls"], "  silent ");
     assert_prints(&["why", &job.to_string()], "no rank wrote, computed or moved anything for");
@@ -109,15 +109,15 @@ fn a_gang_that_does_nothing_is_marked_and_its_odd_rank_named() {
     // The flag survives restarts of the coordinator and an agent, and its event is not repeated.
     for process_name in ["coordinator", "n1"] {
         cluster.kill(process_name);
-        cluster.start_again();
+        cluster.restart_stopped();
     }
     await_true("both nodes report", || progress(&cluster, job)["silent_ms"].is_number());
     assert_eq!(cluster.job(job)["silent_attempts"], 1);
 
     control.wake(0);
     await_true("the job is active again", || cluster.job(job)["silent_attempts"] == 0);
-    assert_eq!(told(&cluster, job).last(), Some(&false));
-    assert!(told(&cluster, job).iter().filter(|is_stalled| **is_stalled).count() <= 1);
+    assert_eq!(stall_transitions(&cluster, job).last(), Some(&false));
+    assert!(stall_transitions(&cluster, job).iter().filter(|is_stalled| **is_stalled).count() <= 1);
     assert_eq!([0, 1].map(|rank| await_pids(&control.file(&rank.to_string()), 1)), rank_pids);
     fs::write(&exit_trigger, "").expect("a file can be written");
     control.wake(1);
@@ -125,11 +125,11 @@ fn a_gang_that_does_nothing_is_marked_and_its_odd_rank_named() {
 }
 
 #[test]
-fn a_job_that_does_nothing_ends_for_it_if_it_wants_to() {
+fn stall_kill_stops_a_stalled_job_and_stall_warnings_can_be_disabled() {
     let cluster = Cluster::start(1);
-    let control = Hush::new(&cluster);
+    let control = StallControl::new(&cluster);
     // The first attempt blocks on its FIFO forever. The second exits immediately.
-    let fifo = control.pipe(0).display().to_string();
+    let fifo = control.fifo(0).display().to_string();
     let script = format!("[ $YARD_ATTEMPT = 2 ] || {{ mkfifo {fifo}; cat {fifo}; }}");
     let job_yaml = format!(
         "stall: {{ warn: 2s, kill: 3s }}\nstop: {{ grace: 1s }}\n\
@@ -157,6 +157,6 @@ fn a_job_that_does_nothing_ends_for_it_if_it_wants_to() {
             .any(|item| item["silent_ms"].as_u64().is_some_and(|inactive_ms| inactive_ms > 4_000))
     });
     assert_eq!(cluster.job(unmonitored_job)["silent_attempts"], 0);
-    cluster.yard(&["cancel", &unmonitored_job.to_string()]).ok();
+    cluster.yard(&["cancel", &unmonitored_job.to_string()]).run_ok();
     assert_eq!(cluster.wait(unmonitored_job), exit_code::NO_STATUS);
 }

@@ -2,14 +2,14 @@
 //! as intended.
 
 use crate::exit_code;
-use crate::world::{Cluster, SMALL};
+use crate::world::{Cluster, SMALL_JOB};
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
 #[test]
-fn values_and_scripts_run_as_they_were_meant() {
+fn literal_parameters_windows_scripts_and_relative_workdirs_work() {
     let cluster = Cluster::start(1);
-    let work_dir = cluster.home.work();
+    let work_dir = cluster.home.work_dir();
     let write_file = |name: &str, text: &str| {
         fs::write(work_dir.join(name), text).expect("the test's home is writable")
     };
@@ -19,7 +19,7 @@ fn values_and_scripts_run_as_they_were_meant() {
     write_file("names.csv", "name\n$(echo X)\n");
     let script = "echo \"${YARD_PARAM_NAME}\" > value.txt";
     let job_args = ["--each", "names.csv", "--", "bash", "-c", script];
-    cluster.yard(&[&["run"][..], &SMALL, &job_args].concat()).ok();
+    cluster.yard(&[&["run"][..], &SMALL_JOB, &job_args].concat()).run_ok();
     assert_eq!(read_file("value.txt"), "$(echo X)\n");
 
     // A script with a byte order mark and CRLF line endings, as an editor on Windows saves it.
@@ -27,35 +27,35 @@ fn values_and_scripts_run_as_they_were_meant() {
         "a.sh",
         "\u{feff}#!/bin/bash\r\n#YARD resources.cpus=0.1\r\necho a > result.txt\r\n",
     );
-    let result = cluster.yard(&["run", "a.sh"]).ok();
-    assert_eq!((read_file("result.txt").as_str(), result.out.as_str()), ("a\n", ""), "{result}");
+    let result = cluster.yard(&["run", "a.sh"]).run_ok();
+    assert_eq!((read_file("result.txt").as_str(), result.stdout.as_str()), ("a\n", ""), "{result}");
 
     // A relative working directory is resolved against the directory of the submission.
     fs::create_dir(work_dir.join("sub")).expect("the test's home is writable");
-    let args = [&["run"][..], &SMALL, &["--workdir", "sub", "--", "pwd"]].concat();
-    assert!(cluster.yard(&args).ok().out.ends_with("/sub\n"));
+    let args = [&["run"][..], &SMALL_JOB, &["--workdir", "sub", "--", "pwd"]].concat();
+    assert!(cluster.yard(&args).run_ok().stdout.ends_with("/sub\n"));
 }
 
 #[test]
-fn what_would_be_lost_is_refused_with_what_to_write() {
+fn unused_arguments_and_a_deleted_workdir_are_rejected_with_a_fix() {
     let cluster = Cluster::start(1);
-    let work_dir = cluster.home.work();
+    let work_dir = cluster.home.work_dir();
     let job_file = "command: |\n  cd /tmp\n  echo hello\n";
     fs::write(work_dir.join("job.yaml"), job_file).expect("the test's home is writable");
     let result = cluster.yard(&["run", "job.yaml", "--", "--lr", "0.1"]).exits(exit_code::USAGE);
-    result.says(&["none of them uses its arguments: --lr 0.1", "echo hello \"$@\""]);
+    result.assert_stderr_has(&["none of them uses its arguments: --lr 0.1", "echo hello \"$@\""]);
 
     let in_deleted_dir =
         ["sh", "-c", "mkdir gone && cd gone && rmdir ../gone && exec \"$@\"", "sh"];
     let result =
-        cluster.yard(&["submit", "--", "true"]).within(&in_deleted_dir).exits(exit_code::USAGE);
-    result.says(&["was removed", "--workdir"]);
+        cluster.yard(&["submit", "--", "true"]).wrapped_in(&in_deleted_dir).exits(exit_code::USAGE);
+    result.assert_stderr_has(&["was removed", "--workdir"]);
     let args = ["submit", "--workdir", "/", "--", "true"];
-    cluster.yard(&args).within(&in_deleted_dir).ok();
+    cluster.yard(&args).wrapped_in(&in_deleted_dir).run_ok();
 }
 
 #[test]
-fn an_active_virtual_environment_is_taken_along() {
+fn job_uses_the_active_virtual_environment() {
     let cluster = Cluster::start(1);
     let venv = cluster.home.path("venv");
     let bin_dir = cluster.home.path("venv/bin");
@@ -63,18 +63,18 @@ fn an_active_virtual_environment_is_taken_along() {
     fs::write(bin_dir.join("mine"), "#!/bin/sh\necho mine\n").expect("the test's home is writable");
     let mode = fs::Permissions::from_mode(0o755);
     fs::set_permissions(bin_dir.join("mine"), mode).expect("the test owns the file");
-    let args = [&["run"][..], &SMALL, &["--", "mine"]].concat();
-    let result = cluster.yard(&args).env("VIRTUAL_ENV", &venv).ok();
+    let args = [&["run"][..], &SMALL_JOB, &["--", "mine"]].concat();
+    let result = cluster.yard(&args).env("VIRTUAL_ENV", &venv).run_ok();
     assert_eq!(
-        (result.out.as_str(), result.err.contains("virtual")),
+        (result.stdout.as_str(), result.stderr.contains("virtual")),
         ("mine\n", false),
         "{result}"
     );
 
     // If the node lacks the environment, its own Python runs, and exits with 1 on the bad import.
-    let args = [&["run"][..], &SMALL, &["--", "python3", "-c", "import nothing"]].concat();
+    let args = [&["run"][..], &SMALL_JOB, &["--", "python3", "-c", "import nothing"]].concat();
     let result = cluster.yard(&args).env("VIRTUAL_ENV", &venv.join("other")).exits(1);
-    result.says(&["is not on node n1: the node's own programs run instead"]);
-    let why = cluster.yard(&["why", "1"]).ok();
-    assert!(why.out.contains("is not on node n1"), "{why}");
+    result.assert_stderr_has(&["is not on node n1: the node's own programs run instead"]);
+    let why = cluster.yard(&["why", "1"]).run_ok();
+    assert!(why.stdout.contains("is not on node n1"), "{why}");
 }

@@ -4,7 +4,7 @@ use crate::exit_code;
 use crate::world::{Cluster, await_some};
 
 #[test]
-fn what_jobs_use_is_seen_while_they_run() {
+fn top_shows_the_usage_of_running_jobs() {
     let cluster = Cluster::start(2);
     assert_eq!(cluster.json(&["top"])["items"], serde_json::json!([]));
     let busy_job = cluster.submit(&["--name", "busy", "--", "bash", "-c", "while :; do :; done"]);
@@ -37,19 +37,19 @@ fn what_jobs_use_is_seen_while_they_run() {
         gang_usage["cpu_milli"].as_u64().is_some_and(|cpu_milli| cpu_milli < 10),
         "{gang_usage}"
     );
-    let csv = cluster.yard(&["top", &gang_job.to_string(), "--nodes", "-o", "csv"]).ok().out;
+    let csv = cluster.yard(&["top", &gang_job.to_string(), "--nodes", "-o", "csv"]).run_ok().stdout;
     // A header, and one row per node.
     assert_eq!(csv.lines().count(), 3, "{csv}");
     cluster.yard(&["top", "999"]).exits(exit_code::NOT_FOUND);
     // If one node does not respond, `yard top` still shows the jobs of the other node.
-    cluster.part("n2").freeze();
+    cluster.daemon("n2").freeze();
     let result = cluster.yard(&["top"]).run();
-    cluster.part("n2").thaw();
-    assert_eq!(result.code, 0, "{result}");
-    result.says(&["note: no response from n2"]);
-    assert!(result.out.contains("busy"), "{result}");
+    cluster.daemon("n2").thaw();
+    assert_eq!(result.exit_code, 0, "{result}");
+    result.assert_stderr_has(&["note: no response from n2"]);
+    assert!(result.stdout.contains("busy"), "{result}");
     for job in [busy_job, gang_job] {
-        cluster.yard(&["cancel", &job.to_string()]).ok();
+        cluster.yard(&["cancel", &job.to_string()]).run_ok();
         assert_eq!(cluster.wait(job), exit_code::NO_STATUS);
     }
     assert_eq!(usage_of(busy_job), None);

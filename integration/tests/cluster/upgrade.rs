@@ -3,7 +3,7 @@
 //! level, which cannot be undone.
 
 use crate::exit_code;
-use crate::members::{Trio, member, part};
+use crate::members::{ReplicatedCluster, coordinator_process_name, coordinator_status};
 use crate::world::gate::Gate;
 use crate::world::yard::program;
 use crate::world::{Cluster, Port, await_true};
@@ -14,16 +14,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use yard_core::command::FEATURE_LEVEL_MAX;
 
 /// The feature level at which this version creates clusters.
-const LEVEL: u32 = FEATURE_LEVEL_MAX.0;
+const CURRENT_LEVEL: u32 = FEATURE_LEVEL_MAX.0;
 /// The feature level that the next version adds.
-const NEXT: u32 = LEVEL + 1;
+const NEXT_LEVEL: u32 = CURRENT_LEVEL + 1;
 /// The names of the nodes in a two-node cluster.
 const NODES: [&str; 2] = ["n1", "n2"];
 /// The exit code of a coordinator whose version is too old for the cluster's feature level.
 const TOO_OLD_EXIT_CODE: i32 = 78;
 
 /// The commands in one section of the upgrade guide, in order.
-fn commands(section: &str) -> Vec<String> {
+fn guide_commands(section: &str) -> Vec<String> {
     let guide_path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/operating/upgrade.md");
     let text = fs::read_to_string(guide_path).expect("the page can be read");
     let mut section_commands = Vec::new();
@@ -45,8 +45,8 @@ fn commands(section: &str) -> Vec<String> {
 
 /// Runs the commands in one section of the upgrade guide. The guide's `install` installs `program`,
 /// and `restart_daemon` replaces its `systemctl restart`.
-fn follow(cluster: &Cluster, section: &str, program: &Path, restart_daemon: &dyn Fn()) {
-    for command in commands(section) {
+fn follow_guide(cluster: &Cluster, section: &str, program: &Path, restart_daemon: &dyn Fn()) {
+    for command in guide_commands(section) {
         match command.as_str() {
             "install -m 755 yard /usr/local/bin/yard" => cluster.home.install(program),
             "systemctl restart yard-coordinator" | "systemctl restart yard-agent" => {
@@ -55,22 +55,22 @@ fn follow(cluster: &Cluster, section: &str, program: &Path, restart_daemon: &dyn
             command => {
                 let args: Vec<&str> = command.split(' ').collect();
                 assert_eq!(args[0], "yard", "the page has a command of another kind: {command}");
-                cluster.yard(&args[1..]).ok();
+                cluster.yard(&args[1..]).run_ok();
             }
         }
     }
 }
 
 /// Stops a daemon gracefully, and starts it again with the installed program.
-fn restart(cluster: &Cluster, daemon: &str) {
-    let process = cluster.part(daemon);
+fn restart_gracefully(cluster: &Cluster, daemon: &str) {
+    let process = cluster.daemon(daemon);
     process.terminate();
-    process.await_end();
-    cluster.start_again();
+    process.await_exit();
+    cluster.restart_stopped();
 }
 
-fn version(program: &Path, cluster: &Cluster) -> String {
-    let version_line = cluster.home.yard_of(program, &["-V"]).ok().out;
+fn program_version(program: &Path, cluster: &Cluster) -> String {
+    let version_line = cluster.home.yard_with_program(program, &["-V"]).run_ok().stdout;
     version_line
         .trim()
         .strip_prefix("yard ")
@@ -80,19 +80,21 @@ fn version(program: &Path, cluster: &Cluster) -> String {
 
 /// Installs `program`, restarts one coordinator, and waits until it has caught up, as the guide
 /// describes.
-fn upgrade_member(cluster: &Cluster, id: u64, program: &Path) {
-    follow(cluster, "The coordinators", program, &|| restart(cluster, &part(id)));
-    let version = version(program, cluster);
+fn upgrade_coordinator(cluster: &Cluster, id: u64, program: &Path) {
+    follow_guide(cluster, "The coordinators", program, &|| {
+        restart_gracefully(cluster, &coordinator_process_name(id))
+    });
+    let version = program_version(program, cluster);
     await_true(&format!("member {id} is up to date at {version}"), || {
-        member(cluster, id)
+        coordinator_status(cluster, id)
             .is_some_and(|status| status["lag_entries"] == 0 && status["version"] == version)
     });
 }
 
 /// Installs `program`, restarts one agent, and waits until its node is `Up` with that version.
 fn upgrade_agent(cluster: &Cluster, node: &str, program: &Path) {
-    follow(cluster, "The agents", program, &|| restart(cluster, node));
-    let version = version(program, cluster);
+    follow_guide(cluster, "The agents", program, &|| restart_gracefully(cluster, node));
+    let version = program_version(program, cluster);
     await_true(&format!("{node} is up at {version}"), || {
         let details = cluster.json(&["node", "show", node]);
         details["state"] == "Up" && details["agent_version"] == version
@@ -100,11 +102,12 @@ fn upgrade_agent(cluster: &Cluster, node: &str, program: &Path) {
 }
 
 /// Checks that the coordinators' states never diverged, and that no coordinator panicked.
-fn assert_agreed(cluster: &Cluster) {
+fn assert_states_consistent(cluster: &Cluster) {
     let status = cluster.json(&["cluster", "status"]);
     assert_eq!(status["alarms"].as_array().map(Vec::len), Some(0), "{status}");
     for id in 1..=3 {
-        let log = fs::read_to_string(cluster.dev(&format!("{}.log", part(id))));
+        let log =
+            fs::read_to_string(cluster.dev_path(&format!("{}.log", coordinator_process_name(id))));
         let log = log.expect("every member has a log");
         for failure_text in ["coordinators differ", "cannot be compared", "panicked"] {
             assert!(!log.contains(failure_text), "member {id}: {log}");
@@ -114,53 +117,53 @@ fn assert_agreed(cluster: &Cluster) {
 
 /// Sets a stop flag when dropped. So the client thread stops even if the test panics; otherwise its
 /// thread scope would wait forever.
-struct Ending<'a>(&'a AtomicBool);
+struct StopOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for Ending<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
 /// Checks the cluster while coordinator 1 runs the old version and the others run the next one.
-fn between(trio: &Trio) {
+fn check_mixed_versions(trio: &ReplicatedCluster) {
     let cluster = &trio.cluster;
     let refusal = cluster.yard(&["cluster", "raise-level", "--yes"]).exits(exit_code::REJECTED);
-    let version = version(&program(), cluster);
+    let version = program_version(&program(), cluster);
     let blocker_message =
-        format!("coordinator 1 (version {version}) supports levels up to {LEVEL}");
-    refusal.says(&["[Y3007]", &blocker_message]);
-    let status = cluster.yard(&["cluster", "status"]).ok().out;
-    assert!(status.contains(&format!("until these coordinators support {NEXT}")), "{status}");
+        format!("coordinator 1 (version {version}) supports levels up to {CURRENT_LEVEL}");
+    refusal.assert_stderr_has(&["[Y3007]", &blocker_message]);
+    let status = cluster.yard(&["cluster", "status"]).run_ok().stdout;
+    assert!(status.contains(&format!("until these coordinators support {NEXT_LEVEL}")), "{status}");
     // Clients of both versions work, whichever version the leader runs.
-    for program in [program(), cluster.home.next_version()] {
+    for program in [program(), cluster.home.next_version_program()] {
         let args = ["run", "--cpus", "0.1", "--memory", "32MiB", "--", "echo", "both"];
-        let result = cluster.home.yard_of(&program, &args).ok();
-        assert_eq!(result.out, "both\n");
-        cluster.home.yard_of(&program, &["cluster", "status"]).ok();
+        let result = cluster.home.yard_with_program(&program, &args).run_ok();
+        assert_eq!(result.stdout, "both\n");
+        cluster.home.yard_with_program(&program, &["cluster", "status"]).run_ok();
     }
 }
 
 /// After the level was raised, the old version can neither run as a coordinator nor join. Its error
 /// names the fix, and the other coordinators keep serving.
-fn too_old(trio: &Trio) {
+fn check_old_version_is_refused(trio: &ReplicatedCluster) {
     let cluster = &trio.cluster;
-    let third_process = cluster.part(&part(3));
+    let third_process = cluster.daemon(&coordinator_process_name(3));
     third_process.terminate();
-    third_process.await_end();
-    let config_file = cluster.dev("coordinator-3.toml").display().to_string();
+    third_process.await_exit();
+    let config_file = cluster.dev_path("coordinator-3.toml").display().to_string();
     let run_args = ["coordinator", "run", "--config", &config_file];
-    let version = version(&cluster.home.next_version(), cluster);
+    let version = program_version(&cluster.home.next_version_program(), cluster);
     let install_hint = format!("install version {version} or a later one");
     for _ in 0..2 {
-        let result = cluster.home.yard_of(&program(), &run_args).exits(TOO_OLD_EXIT_CODE);
-        let level_message = format!("the cluster is at feature level {NEXT}");
-        result.says(&["[Y3007]", &level_message, &install_hint, "nothing is lost"]);
+        let result = cluster.home.yard_with_program(&program(), &run_args).exits(TOO_OLD_EXIT_CODE);
+        let level_message = format!("the cluster is at feature level {NEXT_LEVEL}");
+        result.assert_stderr_has(&["[Y3007]", &level_message, &install_hint, "nothing is lost"]);
     }
     let job = cluster.submit(&["--", "true"]);
-    cluster.start_again();
+    cluster.restart_stopped();
     await_true("member 3 is back", || {
-        member(cluster, 3)
+        coordinator_status(cluster, 3)
             .is_some_and(|status| status["lag_entries"] == 0 && status["reachable"] == true)
     });
     assert_eq!(cluster.wait(job), 0);
@@ -169,25 +172,33 @@ fn too_old(trio: &Trio) {
     let data_dir = cluster.home.path("fourth").display().to_string();
     let address = port.address();
     let first_address = cluster.port.address();
-    let token = cluster.yard(&["cluster", "token"]).ok().out;
+    let token = cluster.yard(&["cluster", "token"]).run_ok().stdout;
     let join_args =
         ["coordinator", "join", &first_address, "-", "--address", &address, "--folder", &data_dir];
-    let refusal =
-        cluster.home.yard_of(&program(), &join_args).input(&token).exits(exit_code::REJECTED);
-    refusal.says(&["(Y3007)", &install_hint, "the token is still valid"]);
-    cluster.yard(&join_args).input(&token).ok().says(&["this machine is coordinator 4"]);
+    let refusal = cluster
+        .home
+        .yard_with_program(&program(), &join_args)
+        .input(&token)
+        .exits(exit_code::REJECTED);
+    refusal.assert_stderr_has(&["(Y3007)", &install_hint, "the token is still valid"]);
+    cluster
+        .yard(&join_args)
+        .input(&token)
+        .run_ok()
+        .assert_stderr_has(&["this machine is coordinator 4"]);
 }
 
 #[test]
 fn coordinators_are_upgraded_one_by_one_and_back_until_the_level_is_raised() {
-    let trio = Trio::around(Cluster::start_to_upgrade(1), "longest_lease_ms = 60000\n");
+    let trio =
+        ReplicatedCluster::from_cluster(Cluster::start_upgradable(1), "longest_lease_ms = 60000\n");
     let cluster = &trio.cluster;
     let gate = Gate::new(cluster, "long");
     let job = gate.submit(cluster, &[]);
-    let rank = gate.only_process(0);
+    let rank = gate.await_sole_process(0);
     let should_stop = AtomicBool::new(false);
     let acked_jobs = std::thread::scope(|scope| {
-        let stop_guard = Ending(&should_stop);
+        let stop_guard = StopOnDrop(&should_stop);
         let client = scope.spawn(|| {
             let mut acked_jobs = Vec::new();
             while !should_stop.load(Ordering::Relaxed) {
@@ -200,85 +211,89 @@ fn coordinators_are_upgraded_one_by_one_and_back_until_the_level_is_raised() {
         });
         for id in [2, 3, 1] {
             if id == 1 {
-                between(&trio);
+                check_mixed_versions(&trio);
             }
-            upgrade_member(cluster, id, &cluster.home.next_version());
+            upgrade_coordinator(cluster, id, &cluster.home.next_version_program());
         }
         // Until the level is raised, new commands are refused, and a rollback is still possible.
         let refusal = cluster.yard(&["config", "set", "next", "1"]).exits(exit_code::REJECTED);
-        let level_message =
-            format!("needs feature level {NEXT}, but the cluster is at level {LEVEL}");
-        refusal.says(&["[Y2013]", &level_message]);
-        let leader = trio.leader();
-        upgrade_member(cluster, leader, &program());
-        upgrade_member(cluster, leader, &cluster.home.next_version());
-        assert_agreed(cluster);
+        let level_message = format!(
+            "needs feature level {NEXT_LEVEL}, but the cluster is at level {CURRENT_LEVEL}"
+        );
+        refusal.assert_stderr_has(&["[Y2013]", &level_message]);
+        let leader = trio.await_leader();
+        upgrade_coordinator(cluster, leader, &program());
+        upgrade_coordinator(cluster, leader, &cluster.home.next_version_program());
+        assert_states_consistent(cluster);
         drop(stop_guard);
         client.join().expect("every command is answered")
     });
-    let status = cluster.yard(&["cluster", "status"]).ok().out;
+    let status = cluster.yard(&["cluster", "status"]).run_ok().stdout;
     assert!(status.contains("`yard cluster raise-level`"), "{status}");
-    follow(cluster, "Raising the level", &cluster.home.next_version(), &|| ());
-    cluster.yard(&["config", "set", "next", "set by the new command"]).ok();
-    the_old_agent_is_named(cluster);
-    the_raise_is_audited_once(cluster);
-    let settings = cluster.yard(&["config", "ls"]).ok().out;
+    follow_guide(cluster, "Raising the level", &cluster.home.next_version_program(), &|| ());
+    cluster.yard(&["config", "set", "next", "set by the new command"]).run_ok();
+    check_old_agent_is_reported(cluster);
+    check_raise_is_audited_once(cluster);
+    let settings = cluster.yard(&["config", "ls"]).run_ok().stdout;
     assert!(settings.contains("set by the new command"), "{settings}");
-    too_old(&trio);
-    let settings = cluster.yard(&["config", "ls"]).ok().out;
+    check_old_version_is_refused(&trio);
+    let settings = cluster.yard(&["config", "ls"]).run_ok().stdout;
     assert!(settings.contains("set by the new command"), "{settings}");
-    assert_agreed(cluster);
+    assert_states_consistent(cluster);
 
     let distinct_jobs: BTreeSet<u64> = acked_jobs.iter().copied().collect();
     assert_eq!(distinct_jobs.len(), acked_jobs.len(), "two jobs have the same id: {acked_jobs:?}");
     let job_args: Vec<String> = acked_jobs.iter().map(u64::to_string).collect();
     let wait_args: Vec<&str> =
         ["wait"].into_iter().chain(job_args.iter().map(String::as_str)).collect();
-    cluster.yard(&wait_args).ok();
-    assert_eq!(gate.only_process(0), rank, "the rank was restarted");
+    cluster.yard(&wait_args).run_ok();
+    assert_eq!(gate.await_sole_process(0), rank, "the rank was restarted");
     let rank_exit_code = 5;
     gate.open(rank_exit_code);
     assert_eq!(cluster.wait(job), i32::from(rank_exit_code));
     assert_eq!(cluster.job(job)["attempt"], 1);
 }
 
-fn the_old_agent_is_named(cluster: &Cluster) {
-    let next_version = version(&cluster.home.next_version(), cluster);
+fn check_old_agent_is_reported(cluster: &Cluster) {
+    let next_version = program_version(&cluster.home.next_version_program(), cluster);
     let warning = format!("is older than {next_version}, on 1 node: n1");
-    cluster.yard(&["cluster", "raise-level", &NEXT.to_string(), "--yes"]).ok().says(&[&warning]);
+    cluster
+        .yard(&["cluster", "raise-level", &NEXT_LEVEL.to_string(), "--yes"])
+        .run_ok()
+        .assert_stderr_has(&[&warning]);
     let doctor = cluster.yard(&["doctor"]).run();
-    assert!(doctor.out.contains(&warning), "{doctor}");
+    assert!(doctor.stdout.contains(&warning), "{doctor}");
 }
 
-fn the_raise_is_audited_once(cluster: &Cluster) {
+fn check_raise_is_audited_once(cluster: &Cluster) {
     let audit = cluster.json(&["audit", "--user", "(admin)"]);
     let records = audit["items"].as_array().expect("a list");
     assert_eq!(records.iter().map(|record| &record["action"]).collect::<Vec<_>>(), ["raise-level"]);
 }
 
 /// Runs a gang on both nodes, whichever versions their agents have.
-fn gang_works(cluster: &Cluster) {
+fn check_gang_runs(cluster: &Cluster) {
     let args = ["run", "--nodes", "2", "--cpus", "0.1", "--memory", "32MiB", "--", "true"];
-    cluster.yard(&args).ok();
+    cluster.yard(&args).run_ok();
 }
 
 #[test]
-fn agents_of_both_versions_work_with_coordinators_of_both_and_ranks_notice_nothing() {
-    let cluster = Cluster::start_to_upgrade(2);
-    gang_works(&cluster);
+fn mixed_agent_and_coordinator_versions_work_and_ranks_survive_agent_upgrades() {
+    let cluster = Cluster::start_upgradable(2);
+    check_gang_runs(&cluster);
     // One agent runs the next version. The coordinator and the other agent run the current one.
-    upgrade_agent(&cluster, "n1", &cluster.home.next_version());
-    gang_works(&cluster);
+    upgrade_agent(&cluster, "n1", &cluster.home.next_version_program());
+    check_gang_runs(&cluster);
     // Now the coordinator runs the next version, with one agent of each version.
-    follow(&cluster, "The coordinators", &cluster.home.next_version(), &|| {
-        restart(&cluster, &part(1))
+    follow_guide(&cluster, "The coordinators", &cluster.home.next_version_program(), &|| {
+        restart_gracefully(&cluster, &coordinator_process_name(1))
     });
     await_true("the coordinator is of the next version", || {
-        member(&cluster, 1).is_some_and(|status| {
-            status["version"] == version(&cluster.home.next_version(), &cluster)
+        coordinator_status(&cluster, 1).is_some_and(|status| {
+            status["version"] == program_version(&cluster.home.next_version_program(), &cluster)
         })
     });
-    gang_works(&cluster);
+    check_gang_runs(&cluster);
     let gang_gate = Gate::new(&cluster, "both");
     let gang_job = gang_gate.submit(&cluster, &["--nodes", "2"]);
     let single_node_jobs = NODES.map(|node| {
@@ -287,14 +302,14 @@ fn agents_of_both_versions_work_with_coordinators_of_both_and_ranks_notice_nothi
         (gate.submit(&cluster, &["--set", &placement]), gate)
     });
     let find_ranks = || {
-        let single_node_ranks = single_node_jobs.iter().map(|(_, gate)| gate.only_process(0));
-        let gang_ranks = [0, 1].map(|rank| gang_gate.only_process(rank));
+        let single_node_ranks = single_node_jobs.iter().map(|(_, gate)| gate.await_sole_process(0));
+        let gang_ranks = [0, 1].map(|rank| gang_gate.await_sole_process(rank));
         gang_ranks.into_iter().chain(single_node_ranks).collect::<Vec<_>>()
     };
     let original_ranks = find_ranks();
     let original_shims: Vec<_> = original_ranks.iter().map(|rank| rank.shim()).collect();
     // Each agent adopts shims of the other version: n2 is upgraded, and n1 is rolled back.
-    upgrade_agent(&cluster, "n2", &cluster.home.next_version());
+    upgrade_agent(&cluster, "n2", &cluster.home.next_version_program());
     upgrade_agent(&cluster, "n1", &program());
     assert_eq!(find_ranks(), original_ranks, "ranks were restarted");
     assert_eq!(

@@ -2,54 +2,54 @@
 
 use crate::exit_code::{DENIED, NO_STATUS, NOT_FOUND, REJECTED, UNREACHABLE, USAGE};
 use crate::world::gate::Gate;
-use crate::world::yard::Yard;
-use crate::world::{Cluster, SMALL, private_folder};
+use crate::world::yard::YardCommand;
+use crate::world::{Cluster, SMALL_JOB, create_private_dir};
 use std::path::PathBuf;
 
 /// A user of the command line, with a separate configuration directory.
 pub(crate) struct User<'a> {
     cluster: &'a Cluster,
-    config: PathBuf,
+    config_dir: PathBuf,
 }
 
 impl User<'_> {
     /// Creates a user who is not logged in yet. `name` only names the configuration directory.
     pub(crate) fn new<'a>(cluster: &'a Cluster, name: &str) -> User<'a> {
         let config_dir = cluster.home.path(&format!("config-{name}"));
-        private_folder(&config_dir);
-        User { cluster, config: config_dir }
+        create_private_dir(&config_dir);
+        User { cluster, config_dir }
     }
 
-    pub(crate) fn yard(&self, args: &[&str]) -> Yard {
-        self.cluster.home.yard_with(&self.config, args)
+    pub(crate) fn yard(&self, args: &[&str]) -> YardCommand {
+        self.cluster.home.yard_with_config(&self.config_dir, args)
     }
 
-    pub(crate) fn login(&self, token: &str) -> Yard {
+    pub(crate) fn login(&self, token: &str) -> YardCommand {
         self.yard(&["login", &self.cluster.port.address(), "-"]).input(token)
     }
 
     fn submit(&self, script: &str) -> String {
-        let args = [&["submit"][..], &SMALL, &["--", "bash", "-c", script]].concat();
-        self.yard(&args).ok().out.trim().to_string()
+        let args = [&["submit"][..], &SMALL_JOB, &["--", "bash", "-c", script]].concat();
+        self.yard(&args).run_ok().stdout.trim().to_string()
     }
 }
 
 /// Creates a login token for a user.
 pub(crate) fn invite(cluster: &Cluster, name: &str) -> String {
-    let result = cluster.yard(&["user", "invite", name]).ok();
-    assert!(result.out.starts_with("yard-login-"), "{result}");
-    result.out
+    let result = cluster.yard(&["user", "invite", name]).run_ok();
+    assert!(result.stdout.starts_with("yard-login-"), "{result}");
+    result.stdout
 }
 
 #[test]
-fn a_user_gets_in_works_and_is_shut_out() {
+fn user_logs_in_runs_jobs_and_loses_access_when_disabled() {
     let cluster = Cluster::start(1);
-    cluster.yard(&["user", "add", "ann"]).ok();
+    cluster.yard(&["user", "add", "ann"]).run_ok();
     let ann = User::new(&cluster, "ann");
     ann.yard(&["ls"]).exits(UNREACHABLE);
     let token = invite(&cluster, "ann");
-    ann.login(&token).ok().says(&["logged in as ann"]);
-    let user_details = ann.yard(&["user", "show", "-o", "json"]).ok().json();
+    ann.login(&token).run_ok().assert_stderr_has(&["logged in as ann"]);
+    let user_details = ann.yard(&["user", "show", "-o", "json"]).run_ok().json();
     assert_eq!(user_details["name"], "ann", "{user_details}");
 
     check_bad_tokens_are_refused(&cluster, &token);
@@ -57,19 +57,19 @@ fn a_user_gets_in_works_and_is_shut_out() {
     // A user can show, cancel and run their own jobs.
     let gate = Gate::new(&cluster, "ann");
     let own_job = ann.submit(&gate.script());
-    assert_eq!(ann.yard(&["show", &own_job, "-o", "json"]).ok().json()["owner"], "ann");
-    let rank = gate.only_process(0);
-    ann.yard(&["cancel", &own_job]).ok();
-    rank.await_end();
+    assert_eq!(ann.yard(&["show", &own_job, "-o", "json"]).run_ok().json()["owner"], "ann");
+    let rank = gate.await_sole_process(0);
+    ann.yard(&["cancel", &own_job]).run_ok();
+    rank.await_exit();
     ann.yard(&["wait", &own_job]).exits(NO_STATUS);
-    let args = [&["run"][..], &SMALL, &["--", "echo", "hello"]].concat();
-    assert_eq!(ann.yard(&args).ok().out, "hello\n");
+    let args = [&["run"][..], &SMALL_JOB, &["--", "echo", "hello"]].concat();
+    assert_eq!(ann.yard(&args).run_ok().stdout, "hello\n");
 
     // A user can see the jobs of others, but can neither change them nor administer the cluster.
     let gate = Gate::new(&cluster, "foreign");
     let foreign_job = gate.submit(&cluster, &[]).to_string();
-    let rank = gate.only_process(0);
-    ann.yard(&["show", &foreign_job]).ok();
+    let rank = gate.await_sole_process(0);
+    ann.yard(&["show", &foreign_job]).run_ok();
     for args in [
         &["cancel", &foreign_job][..],
         &["hold", &foreign_job],
@@ -83,24 +83,24 @@ fn a_user_gets_in_works_and_is_shut_out() {
         &["config", "unset", "a"],
     ] {
         let result = ann.yard(args).run();
-        assert_eq!(result.code, DENIED, "{result}");
+        assert_eq!(result.exit_code, DENIED, "{result}");
     }
     ann.yard(&["cancel", "999"]).exits(NOT_FOUND);
-    assert!(rank.lives(), "another user's job was stopped");
+    assert!(rank.is_alive(), "another user's job was stopped");
 
     // Disabling a user takes effect with their next request.
     let unused_token = invite(&cluster, "ann");
-    cluster.yard(&["user", "disable", "ann"]).ok();
+    cluster.yard(&["user", "disable", "ann"]).run_ok();
     for args in [&["ls"][..], &["show", &own_job], &["submit", "--", "true"], &["user", "show"]] {
         let result = ann.yard(args).run();
-        assert_eq!(result.code, DENIED, "{result}");
+        assert_eq!(result.exit_code, DENIED, "{result}");
     }
     User::new(&cluster, "late").login(&unused_token).exits(DENIED);
     // Enabling the user does not restore the old certificate, which may have been stolen.
-    cluster.yard(&["user", "enable", "ann"]).ok().says(&["yard user invite ann"]);
+    cluster.yard(&["user", "enable", "ann"]).run_ok().assert_stderr_has(&["yard user invite ann"]);
     ann.yard(&["ls"]).exits(DENIED);
-    ann.login(&invite(&cluster, "ann")).ok();
-    ann.yard(&["show", &own_job]).ok();
+    ann.login(&invite(&cluster, "ann")).run_ok();
+    ann.yard(&["show", &own_job]).run_ok();
     gate.open(0);
 }
 
@@ -113,134 +113,152 @@ fn check_bad_tokens_are_refused(cluster: &Cluster, used_token: &str) {
     };
     let wrong_secret: String = secret.chars().rev().collect();
     let guess_result = thief.login(&format!("{id}.{wrong_secret}.{ca_fingerprint}")).exits(DENIED);
-    assert_eq!(reuse_result.err, guess_result.err, "both failures must look the same");
+    assert_eq!(reuse_result.stderr, guess_result.stderr, "both failures must look the same");
     // With the fingerprint of another cluster, the client does not send the secret.
     let wrong_fingerprint: String = ca_fingerprint.chars().rev().collect();
     thief
         .login(&format!("{id}.{secret}.{wrong_fingerprint}"))
         .exits(DENIED)
-        .says(&["this is another cluster", "check the address"]);
+        .assert_stderr_has(&["this is another cluster", "check the address"]);
     thief.login("rubbish").exits(USAGE);
-    assert!(!reuse_result.err.contains("ann"), "{reuse_result}");
+    assert!(!reuse_result.stderr.contains("ann"), "{reuse_result}");
     thief.yard(&["ls"]).exits(UNREACHABLE);
 }
 
 #[test]
-fn a_lost_laptop_is_shut_out_and_its_user_goes_on() {
+fn revoke_invalidates_all_logins_but_keeps_the_user_and_their_jobs() {
     let cluster = Cluster::start(1);
-    cluster.yard(&["user", "add", "ann"]).ok();
+    cluster.yard(&["user", "add", "ann"]).run_ok();
     let laptop = User::new(&cluster, "laptop");
     let desktop = User::new(&cluster, "desk");
     for device in [&laptop, &desktop] {
-        device.login(&invite(&cluster, "ann")).ok();
+        device.login(&invite(&cluster, "ann")).run_ok();
     }
     let gate = Gate::new(&cluster, "ann");
     let job = laptop.submit(&gate.script());
-    let rank = gate.only_process(0);
+    let rank = gate.await_sole_process(0);
     let unused_token = invite(&cluster, "ann");
     laptop.yard(&["user", "revoke", "ann"]).exits(DENIED);
-    cluster.yard(&["user", "revoke", "ann"]).ok().says(&["yard user invite ann"]);
+    cluster.yard(&["user", "revoke", "ann"]).run_ok().assert_stderr_has(&["yard user invite ann"]);
     for device in [&laptop, &desktop] {
-        device.yard(&["ls"]).exits(DENIED).says(&["Y2015", "log in again", "yard user invite"]);
+        device.yard(&["ls"]).exits(DENIED).assert_stderr_has(&[
+            "Y2015",
+            "log in again",
+            "yard user invite",
+        ]);
     }
     laptop.login(&unused_token).exits(DENIED);
-    desktop.login(&invite(&cluster, "ann")).ok();
-    assert!(rank.lives(), "revoking a login must not stop the user's jobs");
-    desktop.yard(&["cancel", &job]).ok();
-    rank.await_end();
+    desktop.login(&invite(&cluster, "ann")).run_ok();
+    assert!(rank.is_alive(), "revoking a login must not stop the user's jobs");
+    desktop.yard(&["cancel", &job]).run_ok();
+    rank.await_exit();
     laptop.yard(&["ls"]).exits(DENIED);
     // Enabling an enabled user keeps their login valid. The last admin cannot be revoked.
-    cluster.yard(&["user", "enable", "ann"]).ok();
-    desktop.yard(&["ls"]).ok();
+    cluster.yard(&["user", "enable", "ann"]).run_ok();
+    desktop.yard(&["ls"]).run_ok();
     let admin_name = cluster.json(&["user", "show"])["name"].as_str().expect("a name").to_string();
-    cluster.yard(&["user", "revoke", &admin_name]).exits(REJECTED).says(&["another admin"]);
+    cluster
+        .yard(&["user", "revoke", &admin_name])
+        .exits(REJECTED)
+        .assert_stderr_has(&["another admin"]);
     cluster.yard(&["user", "revoke", "eve"]).exits(NOT_FOUND);
 }
 
 #[test]
-fn what_people_may_have_is_said_and_can_be_raised() {
+fn quotas_are_enforced_shown_and_can_be_raised() {
     let cluster = Cluster::start(1);
-    cluster.yard(&["user", "add", "ann"]).ok();
+    cluster.yard(&["user", "add", "ann"]).run_ok();
     let ann = User::new(&cluster, "ann");
-    ann.login(&invite(&cluster, "ann")).ok();
-    let submit_args = [&["submit", "--hold"][..], &SMALL, &["--", "true"]].concat();
+    ann.login(&invite(&cluster, "ann")).run_ok();
+    let submit_args = [&["submit", "--hold"][..], &SMALL_JOB, &["--", "true"]].concat();
     for (set_args, raise_hint) in [
         (["user", "set", "ann"], "yard user set ann --jobs-max"),
         (["queue", "set", "default"], "yard queue set default --jobs-max"),
         (["workspace", "set", "default"], "yard workspace set default --jobs-max"),
     ] {
         let [scope_kind, _, scope_name] = set_args;
-        cluster.yard(&[&set_args[..], &["--jobs-max", "0"]].concat()).ok();
-        ann.yard(&submit_args).exits(REJECTED).says(&["Y2005", "limit of 0", raise_hint]);
+        cluster.yard(&[&set_args[..], &["--jobs-max", "0"]].concat()).run_ok();
+        ann.yard(&submit_args).exits(REJECTED).assert_stderr_has(&[
+            "Y2005",
+            "limit of 0",
+            raise_hint,
+        ]);
         ann.yard(&[&set_args[..], &["--jobs-max", "9"]].concat()).exits(DENIED);
-        let details = cluster.yard(&[scope_kind, "show", scope_name]).ok();
-        assert!(details.out.contains("quota: unfinished jobs 0"), "{details}");
-        let listing = cluster.yard(&[scope_kind, "ls", "-o", "wide"]).ok();
-        assert!(listing.out.contains("jobs=") && listing.out.contains("/0"), "{listing}");
-        cluster.yard(&[&set_args[..], &["--jobs-max", "none"]].concat()).ok();
-        ann.yard(&submit_args).ok();
+        let details = cluster.yard(&[scope_kind, "show", scope_name]).run_ok();
+        assert!(details.stdout.contains("quota: unfinished jobs 0"), "{details}");
+        let listing = cluster.yard(&[scope_kind, "ls", "-o", "wide"]).run_ok();
+        assert!(listing.stdout.contains("jobs=") && listing.stdout.contains("/0"), "{listing}");
+        cluster.yard(&[&set_args[..], &["--jobs-max", "none"]].concat()).run_ok();
+        ann.yard(&submit_args).run_ok();
     }
     let each_user_args = ["queue", "set", "default", "--each-user", "--job-bytes-max"];
-    cluster.yard(&[&each_user_args[..], &["4KiB"]].concat()).ok();
+    cluster.yard(&[&each_user_args[..], &["4KiB"]].concat()).run_ok();
     let raise_hint = "yard queue set default --each-user --job-bytes-max";
-    ann.yard(&submit_args).exits(REJECTED).says(&["you have a quota of 4KiB", raise_hint]);
+    ann.yard(&submit_args)
+        .exits(REJECTED)
+        .assert_stderr_has(&["you have a quota of 4KiB", raise_hint]);
     let queue = cluster.json(&["queue", "show", "default"]);
     assert_eq!(queue["limit_each_user"]["job_bytes"], 4_096, "{queue}");
     cluster
         .yard(&[&each_user_args[..], &["much"]].concat())
         .exits(USAGE)
-        .says(&["--job-bytes-max", "none"]);
+        .assert_stderr_has(&["--job-bytes-max", "none"]);
     let usage = cluster.json(&["user", "show", "ann"]);
     assert!(usage["jobs"] == 3 && usage["job_bytes"].as_u64() > Some(3 * 1_024), "{usage}");
 }
 
 #[test]
-fn an_operator_may_more_and_an_admin_all() {
+fn operator_manages_jobs_nodes_and_queues_but_only_an_admin_manages_users() {
     let cluster = Cluster::start(1);
-    cluster.yard(&["user", "add", "olga", "--role", "operator"]).ok();
+    cluster.yard(&["user", "add", "olga", "--role", "operator"]).run_ok();
     let olga = User::new(&cluster, "olga");
-    olga.login(&invite(&cluster, "olga")).ok();
+    olga.login(&invite(&cluster, "olga")).run_ok();
     let gate = Gate::new(&cluster, "foreign");
     let foreign_job = gate.submit(&cluster, &[]).to_string();
-    let rank = gate.only_process(0);
-    olga.yard(&["cancel", &foreign_job]).ok();
-    rank.await_end();
-    olga.yard(&["node", "drain", "n1"]).ok();
-    olga.yard(&["node", "undrain", "n1"]).ok();
-    olga.yard(&["queue", "create", "night"]).ok();
+    let rank = gate.await_sole_process(0);
+    olga.yard(&["cancel", &foreign_job]).run_ok();
+    rank.await_exit();
+    olga.yard(&["node", "drain", "n1"]).run_ok();
+    olga.yard(&["node", "undrain", "n1"]).run_ok();
+    olga.yard(&["queue", "create", "night"]).run_ok();
     olga.yard(&["user", "add", "eve"]).exits(DENIED);
-    cluster.yard(&["user", "set", "olga", "--role", "admin"]).ok();
-    olga.yard(&["user", "add", "eve"]).ok();
+    cluster.yard(&["user", "set", "olga", "--role", "admin"]).run_ok();
+    olga.yard(&["user", "add", "eve"]).run_ok();
     // The last admin cannot be disabled.
-    cluster.yard(&["user", "disable", "olga"]).ok();
+    cluster.yard(&["user", "disable", "olga"]).run_ok();
     let admin_name = cluster.json(&["user", "show"])["name"].as_str().expect("a name").to_string();
     cluster.yard(&["user", "disable", &admin_name]).exits(REJECTED);
-    cluster.yard(&["ls"]).ok();
+    cluster.yard(&["ls"]).run_ok();
 }
 
 /// A user who can read a coordinator's keys needs neither a login token nor a leader.
 #[test]
-fn whoever_owns_the_machines_gets_in() {
+fn coordinator_login_works_without_a_token_or_a_leader() {
     let cluster = Cluster::start_with_short_lease(1);
-    let config_file = cluster.dev("coordinator.toml").display().to_string();
+    let config_file = cluster.dev_path("coordinator.toml").display().to_string();
     let login_args = ["coordinator", "login", "--config", &config_file, "--name", "ours"];
     let root = User::new(&cluster, "root");
-    root.yard(&login_args).ok().says(&["logged in as the administrator admin at 127.0.0.1:"]);
-    root.yard(&["user", "add", "bo", "--role", "admin"]).ok();
+    root.yard(&login_args)
+        .run_ok()
+        .assert_stderr_has(&["logged in as the administrator admin at 127.0.0.1:"]);
+    root.yard(&["user", "add", "bo", "--role", "admin"]).run_ok();
 
     cluster.kill("coordinator");
     let leaderless_user = User::new(&cluster, "alone");
     leaderless_user
         .yard(&login_args)
-        .ok()
-        .says(&["no leader responds at 127.0.0.1:", "once there is a leader"]);
+        .run_ok()
+        .assert_stderr_has(&["no leader responds at 127.0.0.1:", "once there is a leader"]);
     leaderless_user.yard(&[&login_args[..], &["--user", "bo"]].concat()).exits(UNREACHABLE);
-    cluster.start_again();
-    leaderless_user.yard(&["user", "ls"]).ok();
+    cluster.restart_stopped();
+    leaderless_user.yard(&["user", "ls"]).run_ok();
 
-    root.yard(&["user", "disable", "admin"]).ok();
+    root.yard(&["user", "disable", "admin"]).run_ok();
     let successor = User::new(&cluster, "heir");
-    successor.yard(&login_args).ok().says(&["logged in as the administrator bo at"]);
+    successor
+        .yard(&login_args)
+        .run_ok()
+        .assert_stderr_has(&["logged in as the administrator bo at"]);
     successor.yard(&[&login_args[..], &["--user", "admin"]].concat()).exits(REJECTED);
-    successor.yard(&["user", "enable", "admin"]).ok();
+    successor.yard(&["user", "enable", "admin"]).run_ok();
 }

@@ -2,7 +2,7 @@
 //! limit, and keeps serving other clients.
 
 use crate::exit_code;
-use crate::world::{Cluster, SMALL, private_folder};
+use crate::world::{Cluster, SMALL_JOB, create_private_dir};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
@@ -17,28 +17,28 @@ use std::sync::Arc;
 use std::time::Duration;
 use yard_proto::v1;
 use yard_runtime::identity::{PrincipalKind, Token, TokenKind};
-use yard_runtime::tls::{ClientTls, Expect, channel};
+use yard_runtime::tls::{ClientTls, ExpectedServer, channel};
 
 /// Far longer than any of the coordinator's timeouts for idle connections.
-const BOUND: Duration = Duration::from_secs(20);
+const SOCKET_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn connect(cluster: &Cluster) -> TcpStream {
     let stream = TcpStream::connect(cluster.port.address()).expect("the coordinator listens");
-    stream.set_read_timeout(Some(BOUND)).expect("a socket takes a timeout");
-    stream.set_write_timeout(Some(BOUND)).expect("a socket takes a timeout");
+    stream.set_read_timeout(Some(SOCKET_TIMEOUT)).expect("a socket takes a timeout");
+    stream.set_write_timeout(Some(SOCKET_TIMEOUT)).expect("a socket takes a timeout");
     stream
 }
 
 /// Reads until the coordinator closes the connection, and returns the received bytes. `case` names
 /// the test case in a failure.
-fn until_closed(case: &str, stream: &mut impl Read) -> Vec<u8> {
+fn read_until_closed(case: &str, stream: &mut impl Read) -> Vec<u8> {
     let mut response = Vec::new();
     match stream.read_to_end(&mut response) {
         Ok(_) => {}
         Err(error)
             if [io::ErrorKind::WouldBlock, io::ErrorKind::TimedOut].contains(&error.kind()) =>
         {
-            panic!("{case}: still open after {BOUND:?}")
+            panic!("{case}: still open after {SOCKET_TIMEOUT:?}")
         }
         // A reset also closes the connection, and so does a TCP shutdown without a TLS
         // `close_notify`.
@@ -48,16 +48,16 @@ fn until_closed(case: &str, stream: &mut impl Read) -> Vec<u8> {
 }
 
 /// Runs a job to completion, to show that a well-behaved client is still served.
-fn neighbour(cluster: &Cluster) {
-    let args = [&["run"][..], &SMALL, &["--", "echo", "well"]].concat();
-    assert_eq!(cluster.yard(&args).ok().out, "well\n");
+fn assert_still_serving(cluster: &Cluster) {
+    let args = [&["run"][..], &SMALL_JOB, &["--", "echo", "well"]].concat();
+    assert_eq!(cluster.yard(&args).run_ok().stdout, "well\n");
 }
 
 /// Accepts every server certificate: these tests check the server, not the client.
 #[derive(Debug)]
-struct Gullible(Arc<CryptoProvider>);
+struct AcceptAnyServer(Arc<CryptoProvider>);
 
-impl ServerCertVerifier for Gullible {
+impl ServerCertVerifier for AcceptAnyServer {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,
@@ -93,13 +93,13 @@ impl ServerCertVerifier for Gullible {
 }
 
 /// The file with the administrator's certificate and key.
-fn identity(cluster: &Cluster) -> PathBuf {
+fn admin_identity_file(cluster: &Cluster) -> PathBuf {
     cluster.home.path("config/yard/contexts/dev/identity.pem")
 }
 
 /// Opens a TLS connection, with a client certificate if `identity_file` is given. The handshake
 /// happens at the first read or write.
-fn tls(
+fn connect_tls(
     cluster: &Cluster,
     identity_file: Option<&Path>,
     alpn_protocol: &[u8],
@@ -107,7 +107,7 @@ fn tls(
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder = ClientConfig::builder_with_provider(provider.clone());
     let builder = builder.with_safe_default_protocol_versions().expect("the defaults are safe");
-    let verifier = Arc::new(Gullible(provider));
+    let verifier = Arc::new(AcceptAnyServer(provider));
     let builder = builder.dangerous().with_custom_certificate_verifier(verifier);
     let mut config = match identity_file {
         None => builder.with_no_client_auth(),
@@ -126,7 +126,7 @@ fn tls(
 }
 
 #[test]
-fn what_is_no_tls_is_closed() {
+fn non_tls_connections_are_closed() {
     let cluster = Cluster::start(1);
     let random_bytes: Vec<u8> =
         (0..65_536_u32).map(|index| (index.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
@@ -143,33 +143,33 @@ fn what_is_no_tls_is_closed() {
         let mut stream = connect(&cluster);
         // The server may close the connection before it has read all bytes.
         let _ = stream.write_all(bytes);
-        neighbour(&cluster);
-        let response = until_closed(case, &mut stream);
+        assert_still_serving(&cluster);
+        let response = read_until_closed(case, &mut stream);
         // The response is at most a TLS alert.
         assert!(response.len() <= 32, "{case}: {}", String::from_utf8_lossy(&response));
     }
-    neighbour(&cluster);
+    assert_still_serving(&cluster);
 }
 
 #[test]
-fn silence_costs_a_slot_for_seconds_and_the_neighbours_nothing() {
+fn idle_connections_time_out_and_do_not_block_other_clients() {
     let cluster = Cluster::start(1);
     let mut idle_streams: Vec<TcpStream> = (0..100).map(|_| connect(&cluster)).collect();
     // Half of the connections start a TLS handshake, and never finish it.
     for stream in idle_streams.iter_mut().step_by(2) {
         stream.write_all(b"\x16\x03\x01\x02\x00\x01").expect("the socket takes a few bytes");
     }
-    neighbour(&cluster);
+    assert_still_serving(&cluster);
     for stream in &mut idle_streams {
-        until_closed("silence", stream);
+        read_until_closed("silence", stream);
     }
-    neighbour(&cluster);
+    assert_still_serving(&cluster);
 }
 
 #[test]
-fn rubbish_after_the_handshake_is_closed() {
+fn garbage_after_the_handshake_closes_the_connection() {
     let cluster = Cluster::start(1);
-    let admin_identity = identity(&cluster);
+    let admin_identity = admin_identity_file(&cluster);
     for identity_file in [None, Some(admin_identity.as_path())] {
         for (case, bytes) in [
             ("HTTP/1.1", &b"GET /metrics HTTP/1.1\r\nHost: yard\r\n\r\n"[..]),
@@ -177,74 +177,76 @@ fn rubbish_after_the_handshake_is_closed() {
             // The HTTP/2 preface, then a frame that exceeds the maximum size.
             ("a long frame", b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\xff\xff\xff\x04\0\0\0\0\0"),
         ] {
-            let mut stream = tls(&cluster, identity_file, b"h2");
+            let mut stream = connect_tls(&cluster, identity_file, b"h2");
             let _ = stream.write_all(bytes);
             let _ = stream.flush();
-            let response = until_closed(case, &mut stream);
+            let response = read_until_closed(case, &mut stream);
             let text = String::from_utf8_lossy(&response);
             assert!(!text.contains("200 OK"), "{case}: {text}");
             assert!(!stream.conn.is_handshaking(), "{case}: there was no handshake");
         }
-        neighbour(&cluster);
+        assert_still_serving(&cluster);
     }
     // HTTP/1.1 is only for downloads of the program, which need no certificate.
     for (identity_file, expected) in [(Some(admin_identity.as_path()), ""), (None, "HTTP/1.1 505")]
     {
-        let mut stream = tls(&cluster, identity_file, b"http/1.1");
+        let mut stream = connect_tls(&cluster, identity_file, b"http/1.1");
         let _ = stream.write_all(b"GET /healthz HTTP/1.1\r\nHost: yard\r\n\r\n");
-        let response = until_closed("HTTP/1.1", &mut stream);
+        let response = read_until_closed("HTTP/1.1", &mut stream);
         let status_len = response.len().min("HTTP/1.1 505".len());
         assert_eq!(String::from_utf8_lossy(&response[..status_len]), expected);
     }
-    neighbour(&cluster);
+    assert_still_serving(&cluster);
 }
 
 #[test]
-fn nobody_gets_in_without_a_certificate_of_the_cluster() {
+fn api_requires_a_user_certificate_of_this_cluster() {
     let cluster = Cluster::start(1);
     let other_cluster = Cluster::start(1);
     // With another cluster's certificate, the handshake fails. In TLS 1.3, the client only notices
     // that at its next read.
-    let foreign_identity = identity(&other_cluster);
-    let mut stream = tls(&cluster, Some(&foreign_identity), b"h2");
+    let foreign_identity = admin_identity_file(&other_cluster);
+    let mut stream = connect_tls(&cluster, Some(&foreign_identity), b"h2");
     let _ = stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0");
-    assert_eq!(until_closed("a foreign certificate", &mut stream), b"");
+    assert_eq!(read_until_closed("a foreign certificate", &mut stream), b"");
     // A client also refuses the coordinator of another cluster.
     let result = other_cluster
         .yard(&["ls", "--address", &cluster.port.address()])
         .exits(exit_code::UNREACHABLE);
-    result.says(&["cannot verify the identity of"]);
+    result.assert_stderr_has(&["cannot verify the identity of"]);
 
     // A node's certificate does not authorize user commands.
     let config_dir = cluster.home.path("config-node");
-    private_folder(&config_dir.join("yard"));
+    create_private_dir(&config_dir.join("yard"));
     let config_text = format!(
         "current = \"n1\"\n[contexts.n1]\naddresses = [{:?}]\nca = {:?}\nidentity = {:?}\n",
         cluster.port.address(),
-        cluster.dev("n1/identity/ca.pem"),
-        cluster.dev("n1/identity/identity.pem"),
+        cluster.dev_path("n1/identity/ca.pem"),
+        cluster.dev_path("n1/identity/identity.pem"),
     );
     std::fs::write(config_dir.join("yard/config.toml"), config_text)
         .expect("a file can be written");
     for args in [&["ls"][..], &["user", "add", "eve"], &["submit", "--", "true"]] {
-        let result = cluster.home.yard_with(&config_dir, args).run();
-        assert_eq!(result.code, exit_code::DENIED, "{result}");
+        let result = cluster.home.yard_with_config(&config_dir, args).run();
+        assert_eq!(result.exit_code, exit_code::DENIED, "{result}");
     }
 
     // Without a certificate, a client can only redeem a token: other calls are refused.
-    let token = cluster.yard(&["node", "invite"]).ok().out;
+    let token = cluster.yard(&["node", "invite"]).run_ok().stdout;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let code = runtime.expect("a runtime starts").block_on(list_as_nobody(&cluster, token.trim()));
+    let code =
+        runtime.expect("a runtime starts").block_on(list_jobs_anonymously(&cluster, token.trim()));
     assert_eq!(code, tonic::Code::Unauthenticated);
-    neighbour(&cluster);
+    assert_still_serving(&cluster);
 }
 
 /// Lists jobs without a client certificate, and returns the error code. The join token only
 /// supplies the fingerprint by which the client verifies the coordinator.
-async fn list_as_nobody(cluster: &Cluster, token: &str) -> tonic::Code {
+async fn list_jobs_anonymously(cluster: &Cluster, token: &str) -> tonic::Code {
     let token = Token::parse_for(TokenKind::Join, token).expect("a token");
     let tls = ClientTls::pinned(token.fingerprint);
-    let channel = channel(&cluster.port.address(), &tls, Expect::Any(PrincipalKind::Member));
+    let channel =
+        channel(&cluster.port.address(), &tls, ExpectedServer::Any(PrincipalKind::Member));
     let channel = channel.expect("a valid address");
     let mut client = v1::job_service_client::JobServiceClient::new(channel);
     let list_result = client.list(v1::ListJobsRequest::default()).await;

@@ -1,93 +1,97 @@
 //! Generates the random calls of test clients, and converts API responses to the answers of a
 //! recorded history.
 
-use crate::chance::Chance;
+use crate::chance::SeededRng;
 use yard_common::ErrorCode;
-use yard_integration::history::{Answer, Call, ClientNumber, JobNumber, Phase, Refusal, Shown};
+use yard_integration::history::{Answer, Call, ClientNumber, JobNumber, JobStatus, Phase, Refusal};
 use yard_proto::v1;
 
 /// Whether the job with this [`Call::Submit`] number can ever start. Jobs with odd numbers request
 /// more GPUs than any node has.
-pub(crate) fn moves(file_number: u64) -> bool {
+pub(crate) fn can_start(file_number: u64) -> bool {
     file_number.is_multiple_of(2)
 }
 
 /// Generates the calls and request ids of one client.
-pub(crate) struct Requests {
-    number: ClientNumber,
+pub(crate) struct CallGenerator {
+    client_number: ClientNumber,
     /// The number of clients. Adding it to `client_number` gives a number that no other client
     /// uses.
-    step: ClientNumber,
-    count: u64,
+    client_count: ClientNumber,
+    write_count: u64,
     /// The last write with its request id, which the client may repeat.
-    last: Option<(u128, Call)>,
+    last_write: Option<(u128, Call)>,
 }
 
-impl Requests {
+impl CallGenerator {
     /// Creates the generator for one of `client_count` clients, which are numbered from 0.
-    pub(crate) fn new(client_number: ClientNumber, client_count: ClientNumber) -> Requests {
-        Requests { number: client_number, step: client_count, count: 0, last: None }
+    pub(crate) fn new(client_number: ClientNumber, client_count: ClientNumber) -> CallGenerator {
+        CallGenerator { client_number, client_count, write_count: 0, last_write: None }
     }
 
     /// The number under which the history records this client's calls.
-    pub(crate) fn client(&self) -> ClientNumber {
-        self.number
+    pub(crate) fn client_number(&self) -> ClientNumber {
+        self.client_number
     }
 
     /// Switches to a new client number, after a call with an unknown outcome. That call may still
     /// take effect, and each client of a history has at most one call in flight.
-    pub(crate) fn go_on_as_another(&mut self) {
-        self.number += self.step;
+    pub(crate) fn switch_client_number(&mut self) {
+        self.client_number += self.client_count;
     }
 
     /// Chooses the next call, which may refer to one of `jobs`. A write comes with its request id.
-    pub(crate) fn next(&mut self, rng: &mut Chance, jobs: &[JobNumber]) -> (Option<u128>, Call) {
-        let can_repeat = self.last.is_some();
-        let call = match (choose(rng, jobs, can_repeat), self.last) {
-            (Choice::Change(call), _) => call,
-            (Choice::Read(call), _) => return (None, call),
-            (Choice::Again, last_write) => {
+    pub(crate) fn next_call(
+        &mut self,
+        rng: &mut SeededRng,
+        jobs: &[JobNumber],
+    ) -> (Option<u128>, Call) {
+        let can_repeat = self.last_write.is_some();
+        let call = match (choose_call(rng, jobs, can_repeat), self.last_write) {
+            (NextCall::Write(call), _) => call,
+            (NextCall::Read(call), _) => return (None, call),
+            (NextCall::RepeatLastWrite, last_write) => {
                 let (request_id, call) = last_write.expect("there is a write to repeat");
                 return (Some(request_id), call);
             }
         };
-        self.count += 1;
-        let request_id = u128::from(self.number) << 64 | u128::from(self.count);
-        self.last = Some((request_id, call));
+        self.write_count += 1;
+        let request_id = u128::from(self.client_number) << 64 | u128::from(self.write_count);
+        self.last_write = Some((request_id, call));
         (Some(request_id), call)
     }
 }
 
 /// The kind of a client's next call.
 #[derive(Clone, Copy, Debug)]
-enum Choice {
+enum NextCall {
     /// A new write.
-    Change(Call),
+    Write(Call),
     /// The last write again, with the same request id.
-    Again,
+    RepeatLastWrite,
     /// A read.
     Read(Call),
 }
 
 /// Chooses a call at random; the ranges are weights out of 20. Without any `jobs`, it is a submit.
-fn choose(rng: &mut Chance, jobs: &[JobNumber], can_repeat: bool) -> Choice {
-    let job = rng.of(jobs);
-    Choice::Change(match (rng.within(0, 20), job) {
-        (0..3, _) | (_, None) => Call::Submit(rng.within(0, 1_000_000)),
+fn choose_call(rng: &mut SeededRng, jobs: &[JobNumber], can_repeat: bool) -> NextCall {
+    let job = rng.choose(jobs);
+    NextCall::Write(match (rng.in_range(0, 20), job) {
+        (0..3, _) | (_, None) => Call::Submit(rng.in_range(0, 1_000_000)),
         (3..5, Some(job)) => Call::Cancel(job),
         (5..9, Some(job)) => Call::Hold(job),
         (9..12, Some(job)) => Call::Release(job),
-        (12, Some(_)) if can_repeat => return Choice::Again,
-        (_, Some(job)) => return Choice::Read(Call::Show(job)),
+        (12, Some(_)) if can_repeat => return NextCall::RepeatLastWrite,
+        (_, Some(job)) => return NextCall::Read(Call::Show(job)),
     })
 }
 
 /// The refusal that an error code stands for. `None` if the error says nothing about the job's
 /// state.
-pub(crate) fn refusal(code: &str) -> Option<Refusal> {
+pub(crate) fn refusal_for_code(code: &str) -> Option<Refusal> {
     let refusals = [
         (ErrorCode::NotFound, Refusal::NotFound),
-        (ErrorCode::AlreadyExists, Refusal::Exists),
+        (ErrorCode::AlreadyExists, Refusal::RequestIdReused),
         (ErrorCode::WrongState, Refusal::WrongState),
     ];
     let matching = refusals.into_iter().find(|(error_code, _)| code == error_code.to_string());
@@ -95,23 +99,23 @@ pub(crate) fn refusal(code: &str) -> Option<Refusal> {
 }
 
 /// Converts the response to a show into an answer and its log index.
-pub(crate) fn shown(response: v1::GetJobResponse) -> (Answer, Option<u64>) {
+pub(crate) fn show_answer(response: v1::GetJobResponse) -> (Answer, Option<u64>) {
     let job = response.job.unwrap_or_default();
-    let status = Shown { phase: phase(job.state()), held: job.held.is_some() };
-    (Answer::Shown(status), Some(response.applied_index))
+    let status = JobStatus { phase: phase_of(job.state()), is_held: job.held.is_some() };
+    (Answer::Status(status), Some(response.applied_index))
 }
 
 /// Converts the response to a cancel, hold or release into an answer and its log index.
-pub(crate) fn changed(response: v1::JobChanged) -> (Answer, Option<u64>) {
-    (Answer::Tasks(response.tasks), Some(response.applied_index))
+pub(crate) fn change_answer(response: v1::JobChanged) -> (Answer, Option<u64>) {
+    (Answer::TasksAffected(response.tasks), Some(response.applied_index))
 }
 
 /// Converts the response to a submit into an answer and its log index.
-pub(crate) fn submitted(response: v1::SubmitResponse) -> (Answer, Option<u64>) {
+pub(crate) fn submit_answer(response: v1::SubmitResponse) -> (Answer, Option<u64>) {
     (Answer::Job(response.job_id), Some(response.applied_index))
 }
 
-fn phase(state: v1::JobState) -> Phase {
+fn phase_of(state: v1::JobState) -> Phase {
     match state {
         v1::JobState::Queued => Phase::Waiting,
         v1::JobState::Preparing | v1::JobState::Running => Phase::Active,

@@ -3,19 +3,19 @@
 
 /// A stream of random numbers (splitmix64).
 #[derive(Clone, Debug)]
-pub(crate) struct Chance(u64);
+pub(crate) struct SeededRng(u64);
 
-impl Chance {
+impl SeededRng {
     /// Creates the stream for one purpose.
-    pub(crate) fn new(seed: u64, purpose: &str) -> Chance {
-        let mut rng = Chance(seed);
+    pub(crate) fn new(seed: u64, purpose: &str) -> SeededRng {
+        let mut rng = SeededRng(seed);
         for byte in purpose.bytes() {
-            rng.0 = rng.next() ^ u64::from(byte);
+            rng.0 = rng.next_u64() ^ u64::from(byte);
         }
         rng
     }
 
-    pub(crate) fn next(&mut self) -> u64 {
+    pub(crate) fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.0;
         mixed = (mixed ^ mixed >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -24,13 +24,13 @@ impl Chance {
     }
 
     /// A number in the range `start..end`, which excludes `end`.
-    pub(crate) fn within(&mut self, start: u64, end: u64) -> u64 {
-        start + self.next() % (end - start)
+    pub(crate) fn in_range(&mut self, start: u64, end: u64) -> u64 {
+        start + self.next_u64() % (end - start)
     }
 
     /// A random element, or `None` if the slice is empty.
-    pub(crate) fn of<T: Clone>(&mut self, items: &[T]) -> Option<T> {
-        let index = usize::try_from(self.next() % items.len().max(1) as u64).ok()?;
+    pub(crate) fn choose<T: Clone>(&mut self, items: &[T]) -> Option<T> {
+        let index = usize::try_from(self.next_u64() % items.len().max(1) as u64).ok()?;
         items.get(index).cloned()
     }
 }

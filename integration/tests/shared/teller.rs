@@ -8,97 +8,128 @@ use yard_core::agent::ReportKind;
 use yard_core::command::{Actor, Command, Envelope, JobCommand, Rejection, Reply};
 use yard_core::event::{Applied, Event};
 use yard_integration::history::{Answer, Call, Refusal};
-use yard_integration::model::{End, Gpu, Input, Record};
+use yard_integration::model::{AttemptResult, Gpu, LogEvent, LogRecord};
 
 /// Collects the model's records from applied commands, in log order.
 #[derive(Default)]
-pub(crate) struct Teller {
-    records: Vec<Record>,
+pub(crate) struct LogConverter {
+    records: Vec<LogRecord>,
     /// The sequence number of each node's last applied report, to skip duplicates.
-    reported: BTreeMap<NodeId, u64>,
+    last_report_sequences: BTreeMap<NodeId, u64>,
     /// The allocations whose attempts have ended, but that are not freed yet.
-    ended: BTreeSet<AllocationId>,
+    ended_allocations: BTreeSet<AllocationId>,
 }
 
-impl Teller {
+impl LogConverter {
     /// Adds the records for one command of the log entry `index`. `applied` is its result.
-    pub(crate) fn tell(
+    pub(crate) fn add_command(
         &mut self,
         index: u64,
         envelope: &Envelope,
         command: &Command,
         applied: &Applied,
     ) {
-        self.asked(index, envelope, command, applied);
-        self.happened(index, command, applied);
+        self.record_client_call(index, envelope, command, applied);
+        self.record_attempt_events(index, command, applied);
     }
 
-    pub(crate) fn into_records(self) -> Vec<Record> {
+    pub(crate) fn into_records(self) -> Vec<LogRecord> {
         self.records
     }
 
-    fn say(&mut self, index: u64, input: Input) {
-        self.records.push(Record { index, input });
+    fn push_record(&mut self, index: u64, input: LogEvent) {
+        self.records.push(LogRecord { index, event: input });
     }
 
     /// Records a user's call with its answer. Other commands are ignored.
-    fn asked(&mut self, index: u64, envelope: &Envelope, command: &Command, applied: &Applied) {
-        let (Actor::User(_), Some(request_id)) = (envelope.actor, envelope.request) else { return };
+    fn record_client_call(
+        &mut self,
+        index: u64,
+        envelope: &Envelope,
+        command: &Command,
+        applied: &Applied,
+    ) {
+        let (Actor::User(_), Some(request_id)) = (envelope.actor, envelope.request_id) else {
+            return;
+        };
         let Some(call) = call_of(command) else { return };
-        if let Some(answer) = said(&applied.reply) {
-            self.say(index, Input::Asked { request: request_id.to_u128(), call, said: answer });
+        if let Some(answer) = answer_of(&applied.reply) {
+            self.push_record(
+                index,
+                LogEvent::Request { request: request_id.to_u128(), call, answer },
+            );
         }
     }
 
     /// Records the attempts that a command places, ends or cleans up, and so their use of GPUs.
-    fn happened(&mut self, index: u64, command: &Command, applied: &Applied) {
+    fn record_attempt_events(&mut self, index: u64, command: &Command, applied: &Applied) {
         if let (Command::Plan(plan), Ok(Reply::Planned { placements })) = (command, &applied.reply)
         {
             for (placement, placement_result) in plan.placements.iter().zip(placements) {
                 let Ok(allocation) = placement_result else { continue };
-                let gpus = placement.shares.iter().flat_map(|assignment| {
+                let gpus = placement.assignments.iter().flat_map(|assignment| {
                     let gpu_at =
                         |position| Gpu { node: assignment.node.0, device: position as u32 };
                     assignment.gpus.devices.positions().map(gpu_at)
                 });
                 let job = placement.job.0;
                 let attempt_id = allocation.0;
-                self.say(index, Input::Granted { job, holder: attempt_id, gpus: gpus.collect() });
+                self.push_record(
+                    index,
+                    LogEvent::Granted { job, attempt_key: attempt_id, gpus: gpus.collect() },
+                );
             }
         }
         for event in &applied.events {
             match event {
                 Event::AttemptEnded { allocation, cause, .. } => {
-                    self.ended.insert(*allocation);
-                    self.say(index, Input::Exited { holder: allocation.0, end: end_of(*cause) });
+                    self.ended_allocations.insert(*allocation);
+                    self.push_record(
+                        index,
+                        LogEvent::Exited {
+                            attempt_key: allocation.0,
+                            result: attempt_end_for(*cause),
+                        },
+                    );
                 }
                 // The allocation was recalled before its attempt started, so there was no
                 // `AttemptEnded`.
-                Event::Freed(allocation) if !self.ended.remove(allocation) => {
-                    self.say(index, Input::Exited { holder: allocation.0, end: End::Again });
+                Event::AllocationReleased(allocation)
+                    if !self.ended_allocations.remove(allocation) =>
+                {
+                    self.push_record(
+                        index,
+                        LogEvent::Exited {
+                            attempt_key: allocation.0,
+                            result: AttemptResult::Requeued,
+                        },
+                    );
                 }
                 _ => {}
             }
         }
         let (Command::Report(report), Ok(_)) = (command, &applied.reply) else { return };
         for assignment_report in &report.reports {
-            let last_sequence = self.reported.entry(report.node).or_default();
+            let last_sequence = self.last_report_sequences.entry(report.node).or_default();
             if assignment_report.sequence.0 == *last_sequence + 1 {
                 *last_sequence = assignment_report.sequence.0;
-                if assignment_report.what == ReportKind::Reaped {
-                    self.say(index, Input::Reaped(assignment_report.assignment.allocation.0));
+                if assignment_report.kind == ReportKind::Reaped {
+                    self.push_record(
+                        index,
+                        LogEvent::Reaped(assignment_report.assignment.allocation.0),
+                    );
                 }
             }
         }
     }
 }
 
-fn end_of(cause: ExitCause) -> End {
+fn attempt_end_for(cause: ExitCause) -> AttemptResult {
     match cause {
-        ExitCause::Exited(0) => End::Well,
-        ExitCause::Exited(_) => End::Badly,
+        ExitCause::Exited(0) => AttemptResult::Succeeded,
+        ExitCause::Exited(_) => AttemptResult::Failed,
         // The model knows about a cancel from the client's call. No other cause is the job's fault.
-        _ => End::Again,
+        _ => AttemptResult::Requeued,
     }
 }
 
@@ -107,7 +138,7 @@ fn call_of(command: &Command) -> Option<Call> {
     match command {
         JobCommand::Submit(submit) => {
             let file_number =
-                submit.plan.name.strip_prefix("job-").and_then(|digits| digits.parse().ok());
+                submit.compiled.name.strip_prefix("job-").and_then(|digits| digits.parse().ok());
             Some(Call::Submit(file_number.expect("the clients name jobs by their file numbers")))
         }
         JobCommand::Cancel { job, .. } => Some(Call::Cancel(job.0)),
@@ -119,12 +150,12 @@ fn call_of(command: &Command) -> Option<Call> {
 
 /// The answer that a reply of the state machine stands for. `None` if the command had no effect
 /// because its leader was replaced.
-fn said(reply: &Result<Reply, Rejection>) -> Option<Answer> {
+fn answer_of(reply: &Result<Reply, Rejection>) -> Option<Answer> {
     match reply {
         Ok(Reply::Job(job)) => Some(Answer::Job(job.0)),
-        Ok(Reply::Tasks(tasks)) => Some(Answer::Tasks(*tasks)),
+        Ok(Reply::Tasks(tasks)) => Some(Answer::TasksAffected(*tasks)),
         Err(Rejection::NotFound(_)) => Some(Answer::Refused(Refusal::NotFound)),
-        Err(Rejection::AlreadyExists(_)) => Some(Answer::Refused(Refusal::Exists)),
+        Err(Rejection::AlreadyExists(_)) => Some(Answer::Refused(Refusal::RequestIdReused)),
         Err(Rejection::WrongState(..)) => Some(Answer::Refused(Refusal::WrongState)),
         Err(Rejection::StaleLeader) => None,
         other => panic!("no client of this test gets {other:?}"),

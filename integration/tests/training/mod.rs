@@ -9,9 +9,9 @@
 //! | `YARD_TRIALS` | disturbed runs of each example, half of them during a save; 10 by default |
 //! | `YARD_SEED` | chooses which host is powered off, and when |
 
-use crate::chance::Chance;
+use crate::chance::SeededRng;
 use crate::multi_host::hosts::Hosts;
-use crate::world::installed;
+use crate::world::installed_path;
 use serde_json::Value;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -19,11 +19,11 @@ use std::process::Command;
 use std::time::{Duration, Instant, SystemTime};
 
 /// Importing PyTorch twice on a busy machine takes longer than other tests wait.
-const PATIENCE: Duration = Duration::from_secs(600);
+const TRAINING_TIMEOUT: Duration = Duration::from_secs(600);
 /// Both examples save this many checkpoints.
-const SAVES: u64 = 8;
+const CHECKPOINT_COUNT: u64 = 8;
 /// A host is switched off at most this long after a save has begun: a few steps of training.
-const DELAY_MS_MAX: u64 = 200;
+const POWER_OFF_DELAY_MAX_MS: u64 = 200;
 
 /// A training example in `examples/`.
 struct Example {
@@ -31,20 +31,20 @@ struct Example {
     resume_flag: &'static str,
     steps_per_save: u64,
     /// The file or directory that the nth save creates first.
-    checkpoint: fn(u64) -> String,
+    checkpoint_name: fn(u64) -> String,
     /// The files during whose writing a trial may interrupt a save; `{}` stands for the checkpoint.
-    interrupted: &'static [&'static str],
+    files_to_interrupt: &'static [&'static str],
 }
 
 #[test]
 #[ignore = "slow: needs PyTorch 2 and transformers"]
-fn the_trainer_ends_with_the_same_weights_whenever_a_host_dies() {
+fn huggingface_ends_with_the_same_weights_whenever_a_host_dies() {
     run_trials(&Example {
         name: "huggingface",
         resume_flag: "--resume_from_checkpoint",
         steps_per_save: 10,
-        checkpoint: |save_number| format!("checkpoint-{}", 10 * save_number),
-        interrupted: &[
+        checkpoint_name: |save_number| format!("checkpoint-{}", 10 * save_number),
+        files_to_interrupt: &[
             "{}/rng_state_1.pth",
             "{}/trainer_state.json",
             "{}/optimizer.pt",
@@ -61,30 +61,30 @@ fn lightning_ends_with_the_same_weights_whenever_a_host_dies() {
         name: "lightning",
         resume_flag: "--ckpt_path",
         steps_per_save: 50,
-        checkpoint: |save_number| {
+        checkpoint_name: |save_number| {
             format!("epoch={}-step={}.ckpt", save_number - 1, 50 * save_number)
         },
-        interrupted: &["last.ckpt", "{}"],
+        files_to_interrupt: &["last.ckpt", "{}"],
     });
 }
 
-fn number(variable: &str) -> Option<u64> {
+fn env_number(variable: &str) -> Option<u64> {
     std::env::var(variable).ok().map(|text| text.parse().expect("the variable is a number"))
 }
 
 /// The `bin` directory of the Python environment.
-fn programs() -> PathBuf {
+fn python_bin_dir() -> PathBuf {
     std::env::var_os("YARD_TRAINING")
-        .map_or_else(|| installed("training"), PathBuf::from)
+        .map_or_else(|| installed_path("training"), PathBuf::from)
         .join("bin")
 }
 
-fn source(path: &str) -> PathBuf {
+fn path_in_crate(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(path)
 }
 
 fn wait_until(description: &str, poll_interval_ms: u64, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TRAINING_TIMEOUT;
     while !condition() {
         assert!(Instant::now() < deadline, "timed out waiting until {description}");
         std::thread::sleep(Duration::from_millis(poll_interval_ms));
@@ -93,33 +93,36 @@ fn wait_until(description: &str, poll_interval_ms: u64, mut condition: impl FnMu
 
 fn run_trials(example: &Example) {
     let unix_seconds = || SystemTime::UNIX_EPOCH.elapsed().expect("the clock is set").as_secs();
-    let seed = number("YARD_SEED").unwrap_or_else(unix_seconds);
+    let seed = env_number("YARD_SEED").unwrap_or_else(unix_seconds);
     eprintln!("{}: YARD_SEED={seed}", example.name);
-    let mut rng = Chance::new(seed, example.name);
+    let mut rng = SeededRng::new(seed, example.name);
     let mut hosts = Hosts::start_with_short_lease(2);
     let mut compiler = Command::new("cc");
     compiler.args(["-shared", "-fPIC", "-o"]).arg(hosts.home.path("stall.so"));
-    assert!(compiler.arg(source("tests/training/stall.c")).status().expect("cc runs").success());
-    let undisturbed = Run::submit(&hosts, example, "undisturbed", &[]);
+    assert!(
+        compiler.arg(path_in_crate("tests/training/stall.c")).status().expect("cc runs").success()
+    );
+    let undisturbed = TrainingRun::submit(&hosts, example, "undisturbed", &[]);
     let mut downloads = vec![undisturbed.finish(&hosts)];
-    for trial in 0..number("YARD_TRIALS").unwrap_or(10) {
+    for trial in 0..env_number("YARD_TRIALS").unwrap_or(10) {
         downloads.push(run_trial(&mut hosts, example, trial, &mut rng));
     }
-    let mut compare = Command::new(programs().join("python3"));
-    compare.env("HF_HUB_OFFLINE", "1").arg("-B").arg(source("tests/training/compare.py"));
+    let mut compare = Command::new(python_bin_dir().join("python3"));
+    compare.env("HF_HUB_OFFLINE", "1").arg("-B").arg(path_in_crate("tests/training/compare.py"));
     assert!(compare.arg(example.name).args(downloads).status().expect("Python runs").success());
 }
 
 /// Powers a host off during one run: inside a save in even trials, and shortly after the start of a
 /// save in odd ones. Returns the path of the downloaded final checkpoint.
-fn run_trial(hosts: &mut Hosts, example: &Example, trial: u64, rng: &mut Chance) -> PathBuf {
+fn run_trial(hosts: &mut Hosts, example: &Example, trial: u64, rng: &mut SeededRng) -> PathBuf {
     let name = format!("trial{trial}");
     let started_at = Instant::now();
     let checkpoint_dir = hosts.home.path(&name);
     let stall_flag_file = hosts.home.path(&format!("{name}.stalled"));
-    let save_number = rng.within(2, SAVES - 2);
-    let checkpoint = (example.checkpoint)(save_number);
-    let stalled_file = example.interrupted[trial as usize / 2 % example.interrupted.len()];
+    let save_number = rng.in_range(2, CHECKPOINT_COUNT - 2);
+    let checkpoint = (example.checkpoint_name)(save_number);
+    let stalled_file =
+        example.files_to_interrupt[trial as usize / 2 % example.files_to_interrupt.len()];
     let stalled_file = trial.is_multiple_of(2).then(|| stalled_file.replace("{}", &checkpoint));
     let mut settings = Vec::new();
     // Every third run gets its checkpoint through the resume flag. The others find it in the
@@ -136,7 +139,7 @@ fn run_trial(hosts: &mut Hosts, example: &Example, trial: u64, rng: &mut Chance)
             format!("env.STALL_FLAG={}", stall_flag_file.display()),
         ]);
     }
-    let run = Run::submit(hosts, example, &name, &settings);
+    let run = TrainingRun::submit(hosts, example, &name, &settings);
     let host = if stalled_file.is_some() {
         let stalled_host =
             || fs::read_to_string(&stall_flag_file).ok()?.strip_prefix('n')?.parse::<u8>().ok();
@@ -147,9 +150,9 @@ fn run_trial(hosts: &mut Hosts, example: &Example, trial: u64, rng: &mut Chance)
         stalled_host().expect("the flag file was read before")
     } else {
         run.wait_for(hosts, "the save begins", || checkpoint_dir.join(&checkpoint).exists());
-        std::thread::sleep(Duration::from_millis(rng.within(0, DELAY_MS_MAX)));
+        std::thread::sleep(Duration::from_millis(rng.in_range(0, POWER_OFF_DELAY_MAX_MS)));
         // Host 1 or 2.
-        rng.within(1, 3) as u8
+        rng.in_range(1, 3) as u8
     };
     hosts.switch_off(host);
     let poll_interval_ms = 200;
@@ -158,19 +161,19 @@ fn run_trial(hosts: &mut Hosts, example: &Example, trial: u64, rng: &mut Chance)
     // A node that is lost repeatedly comes back cordoned.
     let node = format!("n{host}");
     wait_until("the host accepts jobs", poll_interval_ms, || {
-        let details = hosts.yard(&["node", "show", &node, "-o", "json"]).ok().json();
+        let details = hosts.yard(&["node", "show", &node, "-o", "json"]).run_ok().json();
         if details["cordoned"] == true {
-            hosts.yard(&["node", "undrain", &node]).ok();
+            hosts.yard(&["node", "undrain", &node]).run_ok();
         }
         details["state"] == "Up" && details["cordoned"] == false
     });
     let download = run.finish(hosts);
     // Check that both ranks resumed: a run that started from the beginning would have the same
     // weights too.
-    let logs = hosts.yard(&["logs", &run.job, "--rank", "all"]).ok();
+    let logs = hosts.yard(&["logs", &run.job_id, "--rank", "all"]).run_ok();
     let resume_message = format!("resuming from {}/", checkpoint_dir.display());
-    assert_eq!(logs.out.matches(&resume_message).count(), 2, "{logs}");
-    let why = hosts.yard(&["why", &run.job]).ok().out;
+    assert_eq!(logs.stdout.matches(&resume_message).count(), 2, "{logs}");
+    let why = hosts.yard(&["why", &run.job_id]).run_ok().stdout;
     let resume_step =
         why.split("(step ").nth(1).and_then(|rest| rest.split(')').next()?.parse().ok());
     let resume_step: u64 = resume_step.unwrap_or_else(|| panic!("{why}"));
@@ -189,18 +192,18 @@ fn run_trial(hosts: &mut Hosts, example: &Example, trial: u64, rng: &mut Chance)
 }
 
 /// One job of an example, with its own checkpoint directory.
-struct Run {
+struct TrainingRun {
     name: String,
-    job: String,
+    job_id: String,
 }
 
-impl Run {
-    fn submit(hosts: &Hosts, example: &Example, name: &str, settings: &[String]) -> Run {
+impl TrainingRun {
+    fn submit(hosts: &Hosts, example: &Example, name: &str, settings: &[String]) -> TrainingRun {
         let checkpoint_dir = hosts.home.path(name).display().to_string();
         let common_settings = [
             format!("checkpoint.dir={checkpoint_dir}"),
             "python=null".into(),
-            format!("env.PATH={}:/usr/bin:/bin", programs().display()),
+            format!("env.PATH={}:/usr/bin:/bin", python_bin_dir().display()),
             // Lightning writes checkpoints there, and then moves them. Across file systems, as with
             // NFS, that move is a copy instead of an atomic rename.
             "env.TMPDIR=/dev/shm".into(),
@@ -208,19 +211,19 @@ impl Run {
             "env.HF_HUB_DISABLE_TELEMETRY=1".into(),
             "retry.backoff=0s..0s".into(),
         ];
-        let job_file = source(&format!("../examples/{}/job.yaml", example.name));
+        let job_file = path_in_crate(&format!("../examples/{}/job.yaml", example.name));
         let job_file = job_file.display().to_string();
         let set_flags =
             common_settings.iter().chain(settings).flat_map(|setting| ["--set", setting]);
         let args: Vec<&str> =
             ["submit", &job_file, "--cpus", "0.5"].into_iter().chain(set_flags).collect();
-        Run { name: name.into(), job: hosts.yard(&args).ok().out.trim().into() }
+        TrainingRun { name: name.into(), job_id: hosts.yard(&args).run_ok().stdout.trim().into() }
     }
 
     /// Whether the job has succeeded. Panics if it has failed.
     fn has_succeeded(&self, hosts: &Hosts) -> bool {
-        let details: Value = hosts.yard(&["show", &self.job, "-o", "json"]).ok().json();
-        assert!(details["state"] != "Failed", "{}", hosts.yard(&["why", &self.job]).run());
+        let details: Value = hosts.yard(&["show", &self.job_id, "-o", "json"]).run_ok().json();
+        assert!(details["state"] != "Failed", "{}", hosts.yard(&["why", &self.job_id]).run());
         details["state"] == "Succeeded"
     }
 
@@ -243,7 +246,7 @@ impl Run {
         let poll_interval_ms = 1_000;
         wait_until("the job has succeeded", poll_interval_ms, || self.has_succeeded(hosts));
         let destination = format!("{}.download", self.name);
-        hosts.yard(&["files", "get", &format!("{}:model", self.job), &destination]).ok();
-        hosts.home.work().join(destination)
+        hosts.yard(&["files", "get", &format!("{}:model", self.job_id), &destination]).run_ok();
+        hosts.home.work_dir().join(destination)
     }
 }

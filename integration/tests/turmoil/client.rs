@@ -1,12 +1,14 @@
 //! A client that makes random calls, and retries each at one coordinator after another until it
 //! gets an answer or times out.
 
-use super::agent::GPUS;
-use super::initial_cluster::{MEMBERS, address};
-use super::net::{self, Wires};
-use super::world::World;
-use crate::calls::{Requests, changed, moves, refusal, shown, submitted};
-use crate::chance::Chance;
+use super::agent::GPU_COUNT;
+use super::initial_cluster::{MEMBER_COUNT, coordinator_address};
+use super::net::{self, Connections};
+use super::shared_state::SharedState;
+use crate::calls::{
+    CallGenerator, can_start, change_answer, refusal_for_code, show_answer, submit_answer,
+};
+use crate::chance::SeededRng;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
@@ -16,32 +18,32 @@ use yard_proto::convert::error::Refused;
 use yard_proto::v1;
 use yard_proto::v1::job_service_client::JobServiceClient;
 use yard_runtime::identity::{Identity, PrincipalKind};
-use yard_runtime::tls::{ClientTls, Expect, channel_over};
+use yard_runtime::tls::{ClientTls, ExpectedServer, channel_over};
 
 /// How long the client waits for one coordinator.
-const TRY: Duration = Duration::from_millis(400);
+const TRY_TIMEOUT: Duration = Duration::from_millis(400);
 /// How long a call is retried before its outcome counts as unknown.
-const PATIENCE: Duration = Duration::from_secs(15);
+const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// Replaces [`CALL_TIMEOUT`] for one call in four, so that histories contain unknown outcomes.
-const IMPATIENCE: Duration = Duration::from_millis(300);
+const SHORT_CALL_TIMEOUT: Duration = Duration::from_millis(300);
 /// The number of answers that each client must get after the last fault.
-const AFTER: usize = 5;
+const ANSWERS_AFTER_FAULTS: usize = 5;
 /// Clients change and read only this many of the most recent jobs.
 const RECENT_JOB_COUNT: usize = 3;
 
-type Jobs = JobServiceClient<tonic::transport::Channel>;
+type JobClient = JobServiceClient<tonic::transport::Channel>;
 
 /// A simulated user of the job API.
 pub(crate) struct Client {
-    requests: Requests,
-    chance: Chance,
-    world: World,
+    requests: CallGenerator,
+    rng: SeededRng,
+    shared: SharedState,
     tls: Arc<ClientTls>,
-    wires: Wires,
+    connections: Connections,
     /// The connection to each coordinator, once it has been opened.
-    channels: Vec<Option<Jobs>>,
+    channels: Vec<Option<JobClient>>,
     /// The index in `channels` of the coordinator to try next.
-    at: usize,
+    coordinator_index: usize,
 }
 
 impl Client {
@@ -51,70 +53,72 @@ impl Client {
         client_count: ClientNumber,
         seed: u64,
         identity: &Identity,
-        shared: World,
+        shared: SharedState,
     ) -> Client {
         Client {
-            requests: Requests::new(number, client_count),
-            chance: Chance::new(seed, &format!("client {number}")),
-            wires: Wires::new(shared.trace.clone()),
-            world: shared,
+            requests: CallGenerator::new(number, client_count),
+            rng: SeededRng::new(seed, &format!("client {number}")),
+            connections: Connections::new(shared.trace.clone()),
+            shared,
             tls: ClientTls::new(identity).unwrap(),
-            channels: (0..MEMBERS).map(|_| None).collect(),
-            at: number as usize % MEMBERS as usize,
+            channels: (0..MEMBER_COUNT).map(|_| None).collect(),
+            coordinator_index: number as usize % MEMBER_COUNT as usize,
         }
     }
 
     /// Makes calls until enough of them were answered after the last fault.
     pub(crate) async fn run(mut self) -> turmoil::Result {
-        while !self.world.joined() {
+        while !self.shared.is_formed() {
             sleep(Duration::from_millis(10)).await;
         }
         let mut answers_after_faults = 0;
-        while answers_after_faults < AFTER {
-            sleep(Duration::from_millis(self.chance.within(1, 100))).await;
-            let is_healed = self.world.healed_ms().is_some();
-            let is_answered = self.call().await;
+        while answers_after_faults < ANSWERS_AFTER_FAULTS {
+            sleep(Duration::from_millis(self.rng.in_range(1, 100))).await;
+            let is_healed = self.shared.healed_at_ms().is_some();
+            let is_answered = self.make_random_call().await;
             answers_after_faults += usize::from(is_healed && is_answered);
         }
         Ok(())
     }
 
     /// Makes one random call, and records its outcome. Returns whether it was answered.
-    async fn call(&mut self) -> bool {
-        let jobs = self.world.latest_jobs(RECENT_JOB_COUNT);
-        let (request_id, call) = self.requests.next(&mut self.chance, &jobs);
+    async fn make_random_call(&mut self) -> bool {
+        let jobs = self.shared.recent_jobs(RECENT_JOB_COUNT);
+        let (request_id, call) = self.requests.next_call(&mut self.rng, &jobs);
         let pending_call =
-            self.world.recorder.begin(self.requests.client(), request_id, call, now_ms());
-        let call_timeout = if self.chance.within(0, 4) == 0 { IMPATIENCE } else { PATIENCE };
+            self.shared.recorder.begin(self.requests.client_number(), request_id, call, now_ms());
+        let call_timeout =
+            if self.rng.in_range(0, 4) == 0 { SHORT_CALL_TIMEOUT } else { CALL_TIMEOUT };
         let deadline = Instant::now() + call_timeout;
         while Instant::now() < deadline {
-            let result = timeout(TRY.min(call_timeout), self.ask(call, request_id)).await;
+            let result =
+                timeout(TRY_TIMEOUT.min(call_timeout), self.send_call(call, request_id)).await;
             let status = match result {
                 Ok(Ok((answer, index))) => {
                     if let Answer::Job(job) = answer {
-                        self.world.know(job);
+                        self.shared.add_job(job);
                     }
                     let outcome = Outcome::Answered { answer, index };
-                    self.world.recorder.end(pending_call, outcome, now_ms());
+                    self.shared.recorder.end(pending_call, outcome, now_ms());
                     return true;
                 }
                 Ok(Err(status)) => Some(status),
                 Err(_) => None,
             };
-            self.move_on(call, status.as_ref());
-            sleep(Duration::from_millis(self.chance.within(5, 100))).await;
+            self.fail_over(call, status.as_ref());
+            sleep(Duration::from_millis(self.rng.in_range(5, 100))).await;
         }
-        self.requests.go_on_as_another();
+        self.requests.switch_client_number();
         false
     }
 
     /// Switches to the next coordinator after a failed try; `status` is `None` after a timeout.
     /// After a timeout or a transport error, it also drops the connection, which may be broken.
-    fn move_on(&mut self, call: Call, status: Option<&Status>) {
+    fn fail_over(&mut self, call: Call, status: Option<&Status>) {
         let is_transport_failure =
             status.is_none_or(|status| std::error::Error::source(status).is_some());
         if is_transport_failure {
-            self.channels[self.at] = None;
+            self.channels[self.coordinator_index] = None;
         }
         if let Some(status) = status {
             let retryable_codes = [
@@ -130,35 +134,35 @@ impl Client {
                 "{call:?}: {status:?}"
             );
         }
-        self.at = (self.at + 1) % self.channels.len();
+        self.coordinator_index = (self.coordinator_index + 1) % self.channels.len();
     }
 
     /// The client for the current coordinator.
-    fn jobs(&mut self) -> Jobs {
-        let index = self.at;
+    fn job_client(&mut self) -> JobClient {
+        let index = self.coordinator_index;
         let tls = &self.tls;
-        let connections = &self.wires;
+        let connections = &self.connections;
         let connect = || {
             let connections = connections.clone();
             let dial = move |host, port| net::dial(host, port, connections.clone());
-            let target = address(index as u64 + 1);
-            let expect = Expect::Any(PrincipalKind::Member);
+            let target = coordinator_address(index as u64 + 1);
+            let expect = ExpectedServer::Any(PrincipalKind::Member);
             JobServiceClient::new(channel_over(&target, tls, expect, dial).unwrap())
         };
         self.channels[index].get_or_insert_with(connect).clone()
     }
 
     /// Sends a call to the current coordinator, without retrying.
-    async fn ask(
+    async fn send_call(
         &mut self,
         call: Call,
         request_id: Option<u128>,
     ) -> Result<(Answer, Option<u64>), Status> {
-        let mut client = self.jobs();
+        let mut client = self.job_client();
         let id_bytes = || bytes::Bytes::from(request_id.unwrap_or(0).to_be_bytes().to_vec());
         let result = match call {
             Call::Submit(file_number) => {
-                let gpus = if moves(file_number) { 1 } else { GPUS + 1 };
+                let gpus = if can_start(file_number) { 1 } else { GPU_COUNT + 1 };
                 let resources = format!("resources: {{ gpus: {gpus} }}");
                 let spec = format!("name: job-{file_number}\ncommand: 'true'\n{resources}\n");
                 let submit_dir = "/srv".to_string();
@@ -168,34 +172,34 @@ impl Client {
                     submit_dir,
                     ..Default::default()
                 };
-                client.submit(request).await.map(|response| submitted(response.into_inner()))
+                client.submit(request).await.map(|response| submit_answer(response.into_inner()))
             }
             Call::Cancel(job_id) => {
                 let request =
                     v1::CancelRequest { request_id: id_bytes(), job_id, ..Default::default() };
-                client.cancel(request).await.map(|response| changed(response.into_inner()))
+                client.cancel(request).await.map(|response| change_answer(response.into_inner()))
             }
             Call::Hold(job_id) => {
                 let request =
                     v1::HoldRequest { request_id: id_bytes(), job_id, reason: "test".into() };
-                client.hold(request).await.map(|response| changed(response.into_inner()))
+                client.hold(request).await.map(|response| change_answer(response.into_inner()))
             }
             Call::Release(job_id) => {
                 let request = v1::ReleaseRequest { request_id: id_bytes(), job_id };
-                client.release(request).await.map(|response| changed(response.into_inner()))
+                client.release(request).await.map(|response| change_answer(response.into_inner()))
             }
             Call::Show(job_id) => {
                 let response = client.get(v1::GetJobRequest { job_id }).await;
-                response.map(|response| shown(response.into_inner()))
+                response.map(|response| show_answer(response.into_inner()))
             }
         };
-        result.or_else(refused)
+        result.or_else(refusal_as_answer)
     }
 }
 
 /// Converts an error that is a refusal by the state machine into an answer, which has no log index.
-fn refused(status: Status) -> Result<(Answer, Option<u64>), Status> {
-    match refusal(&Refused::read(&status).reason) {
+fn refusal_as_answer(status: Status) -> Result<(Answer, Option<u64>), Status> {
+    match refusal_for_code(&Refused::read(&status).reason) {
         Some(reason) => Ok((Answer::Refused(reason), None)),
         None => Err(status),
     }

@@ -1,7 +1,7 @@
 //! The faults of a run and their times, which are all derived from the seed before the run starts.
 
-use super::initial_cluster::{MEMBERS, NODES};
-use crate::chance::Chance;
+use super::initial_cluster::{MEMBER_COUNT, NODE_COUNT};
+use crate::chance::SeededRng;
 use yard_coordinator::env::Crash;
 
 /// The start or the end of a fault. The first `u64` is a coordinator's id, unless noted otherwise.
@@ -12,64 +12,64 @@ pub(crate) enum Fault {
     /// Kills the leader, if there is one.
     KillLeader(Crash),
     /// Restarts a coordinator.
-    Start(u64),
+    Restart(u64),
     /// Restarts all coordinators that are not running.
-    StartAll,
+    RestartAll,
     /// Makes a coordinator's disk fail permanently, after the given number of further operations.
-    Break(u64, u64),
+    FailDisk(u64, u64),
     /// Holds back the messages between two coordinators.
     Hold(u64, u64),
     /// Ends a `Hold`, and delivers the held messages.
     Release(u64, u64),
     /// Drops the messages between two coordinators.
-    Cut(u64, u64),
+    Partition(u64, u64),
     /// Drops the messages from the first coordinator to the second.
-    CutOneWay(u64, u64),
+    PartitionOneWay(u64, u64),
     /// Ends either kind of partition.
-    Mend(u64, u64),
+    Heal(u64, u64),
     /// Partitions a coordinator from all other hosts, including clients and nodes.
     Isolate(u64),
     /// Ends an `Isolate`.
     Rejoin(u64),
     /// Partitions a node from all coordinators, possibly for so long that it is marked `Lost`.
-    Lose(u32),
+    DisconnectNode(u32),
     /// Ends a `DisconnectNode`.
-    Find(u32),
+    ReconnectNode(u32),
     /// Sets the maximum latency of all messages, in milliseconds.
-    Delay(u64),
+    SetLatency(u64),
     /// Makes a coordinator's wall clock jump by the given milliseconds.
-    Step(u64, i64),
+    JumpClock(u64, i64),
     /// Asks the leader to transfer its leadership to this coordinator.
-    Transfer(u64),
+    TransferLeadership(u64),
     /// Makes a coordinator write a snapshot.
     Snapshot(u64),
 }
 
 /// The length of the period in which faults occur.
-pub(crate) const FAULTS_MS: u64 = 10_000;
+pub(crate) const FAULT_PERIOD_MS: u64 = 10_000;
 /// The maximum latency of messages without a fault.
-pub(crate) const DELAY_MS: u64 = 4;
+pub(crate) const NORMAL_LATENCY_MAX_MS: u64 = 4;
 
 /// The faults of a seed, each with its time in milliseconds since the cluster formed, in order.
 /// Every outage ends within [`FAULT_PERIOD_MS`].
-pub(crate) fn plan(seed: u64) -> Vec<(u64, Fault)> {
-    let mut rng = Chance::new(seed, "faults");
+pub(crate) fn random_schedule(seed: u64) -> Vec<(u64, Fault)> {
+    let mut rng = SeededRng::new(seed, "faults");
     let mut schedule = Vec::new();
     let mut at_ms = 1_000;
     // When the current fault of each coordinator, node and link ends. None of them gets a new fault
     // before then.
-    let mut member_free_at_ms = [0; MEMBERS as usize + 1];
-    let mut node_free_at_ms = [0; NODES as usize];
-    let mut link_free_at_ms = [[0; MEMBERS as usize + 1]; MEMBERS as usize + 1];
+    let mut member_free_at_ms = [0; MEMBER_COUNT as usize + 1];
+    let mut node_free_at_ms = [0; NODE_COUNT as usize];
+    let mut link_free_at_ms = [[0; MEMBER_COUNT as usize + 1]; MEMBER_COUNT as usize + 1];
     loop {
-        at_ms += rng.within(50, 1_500);
-        if at_ms + 50 > FAULTS_MS {
+        at_ms += rng.in_range(50, 1_500);
+        if at_ms + 50 > FAULT_PERIOD_MS {
             break;
         }
-        let duration_ms = rng.within(50, 3_000);
-        let end_at_ms = (at_ms + duration_ms).min(FAULTS_MS);
-        let member = rng.within(1, MEMBERS + 1);
-        let peer = member % MEMBERS + 1;
+        let duration_ms = rng.in_range(50, 3_000);
+        let end_at_ms = (at_ms + duration_ms).min(FAULT_PERIOD_MS);
+        let member = rng.in_range(1, MEMBER_COUNT + 1);
+        let peer = member % MEMBER_COUNT + 1;
         let low_index = member.min(peer) as usize;
         let high_index = member.max(peer) as usize;
         let is_link_healthy = link_free_at_ms[low_index][high_index] <= at_ms;
@@ -78,40 +78,47 @@ pub(crate) fn plan(seed: u64) -> Vec<(u64, Fault)> {
             schedule.push((end_at_ms, end));
         };
         // The patterns are weights out of 14. A fault whose target is busy is skipped.
-        match rng.within(0, 14) {
+        match rng.in_range(0, 14) {
             0..3 if member_free_at_ms[member as usize] <= at_ms => {
                 let crash = random_crash(&mut rng);
-                add_outage(Fault::Kill(member, crash), Fault::Start(member));
+                add_outage(Fault::Kill(member, crash), Fault::Restart(member));
                 member_free_at_ms[member as usize] = end_at_ms + 1;
             }
             3 | 4 if is_link_healthy => {
                 add_outage(Fault::Hold(member, peer), Fault::Release(member, peer))
             }
-            5 if is_link_healthy => add_outage(Fault::Cut(member, peer), Fault::Mend(member, peer)),
+            5 if is_link_healthy => {
+                add_outage(Fault::Partition(member, peer), Fault::Heal(member, peer))
+            }
             6 if is_link_healthy => {
-                add_outage(Fault::CutOneWay(member, peer), Fault::Mend(member, peer))
+                add_outage(Fault::PartitionOneWay(member, peer), Fault::Heal(member, peer))
             }
             7 if link_free_at_ms.iter().flatten().all(|free_at_ms| *free_at_ms <= at_ms) => {
                 add_outage(Fault::Isolate(member), Fault::Rejoin(member));
-                link_free_at_ms = [[end_at_ms + 1; MEMBERS as usize + 1]; MEMBERS as usize + 1];
+                link_free_at_ms =
+                    [[end_at_ms + 1; MEMBER_COUNT as usize + 1]; MEMBER_COUNT as usize + 1];
             }
-            8 => add_outage(Fault::Delay(rng.within(10, 60)), Fault::Delay(DELAY_MS)),
+            8 => add_outage(
+                Fault::SetLatency(rng.in_range(10, 60)),
+                Fault::SetLatency(NORMAL_LATENCY_MAX_MS),
+            ),
             9 => {
-                let jump_ms = rng.within(0, 7_200_000) as i64 - 3_600_000;
-                schedule.push((at_ms, Fault::Step(member, jump_ms)));
+                let jump_ms = rng.in_range(0, 7_200_000) as i64 - 3_600_000;
+                schedule.push((at_ms, Fault::JumpClock(member, jump_ms)));
             }
-            10 => schedule.push((at_ms, Fault::Transfer(member))),
+            10 => schedule.push((at_ms, Fault::TransferLeadership(member))),
             11 => schedule.push((at_ms, Fault::Snapshot(member))),
             12 => schedule.extend(random_node_outage(&mut rng, at_ms, &mut node_free_at_ms)),
             13 if member_free_at_ms[member as usize] <= at_ms => {
-                schedule.push((at_ms, Fault::Break(member, rng.within(1, 40))));
-                schedule.push((end_at_ms, Fault::Kill(member, Crash::Some(rng.next()))));
-                schedule.push((end_at_ms, Fault::Start(member)));
+                schedule.push((at_ms, Fault::FailDisk(member, rng.in_range(1, 40))));
+                schedule
+                    .push((end_at_ms, Fault::Kill(member, Crash::LoseRandomly(rng.next_u64()))));
+                schedule.push((end_at_ms, Fault::Restart(member)));
                 member_free_at_ms[member as usize] = end_at_ms + 1;
             }
             _ => continue,
         }
-        if matches!(schedule.last(), Some((_, Fault::Release(..) | Fault::Mend(..)))) {
+        if matches!(schedule.last(), Some((_, Fault::Release(..) | Fault::Heal(..)))) {
             link_free_at_ms[low_index][high_index] = end_at_ms + 1;
         }
     }
@@ -120,25 +127,25 @@ pub(crate) fn plan(seed: u64) -> Vec<(u64, Fault)> {
     schedule
 }
 
-fn random_crash(rng: &mut Chance) -> Crash {
-    match rng.within(0, 3) {
+fn random_crash(rng: &mut SeededRng) -> Crash {
+    match rng.in_range(0, 3) {
         0 => Crash::Process,
-        1 => Crash::Nothing,
-        _ => Crash::Some(rng.next()),
+        1 => Crash::LoseUnflushed,
+        _ => Crash::LoseRandomly(rng.next_u64()),
     }
 }
 
 /// The start and the end of a random node's outage. Empty if that node is already disconnected.
 fn random_node_outage(
-    rng: &mut Chance,
+    rng: &mut SeededRng,
     at_ms: u64,
     node_free_at_ms: &mut [u64],
 ) -> Vec<(u64, Fault)> {
-    let node = rng.within(0, u64::from(NODES)) as u32;
+    let node = rng.in_range(0, u64::from(NODE_COUNT)) as u32;
     if node_free_at_ms[node as usize] > at_ms {
         return Vec::new();
     }
-    let end_at_ms = (at_ms + rng.within(500, 8_000)).min(FAULTS_MS);
+    let end_at_ms = (at_ms + rng.in_range(500, 8_000)).min(FAULT_PERIOD_MS);
     node_free_at_ms[node as usize] = end_at_ms + 1;
-    vec![(at_ms, Fault::Lose(node)), (end_at_ms, Fault::Find(node))]
+    vec![(at_ms, Fault::DisconnectNode(node)), (end_at_ms, Fault::ReconnectNode(node))]
 }

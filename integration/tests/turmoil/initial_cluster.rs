@@ -2,7 +2,7 @@
 //! the first coordinator.
 
 use super::agent::inventory;
-use super::env::WALL_MS;
+use super::env::START_WALL_MS;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -15,38 +15,38 @@ use yard_common::id::{
 };
 use yard_coordinator::env::{MemoryDisk, TestEnv};
 use yard_coordinator::proposer;
-use yard_coordinator::raft::{Letter, Transport, TransportError};
+use yard_coordinator::raft::{OutboundRpc, Transport, TransportError};
 use yard_coordinator::storage::{self, Peer};
-use yard_core::command::{Access, Actor, Cluster, Command, NodeCommand, Scope};
+use yard_core::command::{AccessCommand, Actor, ClusterCommand, Command, NodeCommand, TokenScope};
 use yard_runtime::identity::{Authority, Identity, KeyRequest, Principal};
 
 /// The number of coordinators. Their ids start at 1.
-pub(crate) const MEMBERS: u64 = 3;
+pub(crate) const MEMBER_COUNT: u64 = 3;
 /// The number of nodes. Their ids start at 0.
-pub(crate) const NODES: u32 = 2;
+pub(crate) const NODE_COUNT: u32 = 2;
 /// The port on which the coordinators listen.
 pub(crate) const PORT: u16 = 7100;
 /// TLS checks certificates against the real clock, not the simulated one. So they must still be
 /// valid in whichever year this test runs.
-const LIFE_MS: u64 = 15 * 365 * 24 * 3_600 * 1_000;
+const CERTIFICATE_LIFETIME_MS: u64 = 15 * 365 * 24 * 3_600 * 1_000;
 
 /// The name of a coordinator's turmoil host.
-pub(crate) fn host(member: u64) -> String {
+pub(crate) fn coordinator_host(member: u64) -> String {
     format!("m{member}")
 }
 
 /// The name of a node's turmoil host.
-pub(crate) fn machine(node: u32) -> String {
+pub(crate) fn node_host(node: u32) -> String {
     format!("n{node}")
 }
 
 /// A coordinator's address, as `HOST:PORT`.
-pub(crate) fn address(member: u64) -> String {
-    format!("{}:{PORT}", host(member))
+pub(crate) fn coordinator_address(member: u64) -> String {
+    format!("{}:{PORT}", coordinator_host(member))
 }
 
 /// The identities and disks with which a run starts.
-pub(crate) struct Made {
+pub(crate) struct InitialCluster {
     root: TempDir,
     pub(crate) admin: Identity,
     /// The agents' identities, indexed by node id.
@@ -55,37 +55,37 @@ pub(crate) struct Made {
     pub(crate) disks: Vec<MemoryDisk>,
 }
 
-impl Made {
+impl InitialCluster {
     /// Creates a cluster that has only coordinator 1, and the identities with which the others
     /// join.
-    pub(crate) fn new(seed: u64) -> Made {
+    pub(crate) fn new(seed: u64) -> InitialCluster {
         let root = tempfile::tempdir().unwrap();
         let cluster = ClusterId::from_u128(u128::from(seed) + 1);
-        let authority = Authority::create(cluster, WALL_MS).unwrap();
-        for member in 1..=MEMBERS {
+        let authority = Authority::create(cluster, START_WALL_MS).unwrap();
+        for member in 1..=MEMBER_COUNT {
             let principal = Principal::Member(MemberId(member));
-            let identity = certify(&authority, principal, &[host(member)]);
-            let identity_dir = root.path().join(host(member)).join("identity");
+            let identity = issue_identity(&authority, principal, &[coordinator_host(member)]);
+            let identity_dir = root.path().join(coordinator_host(member)).join("identity");
             std::fs::create_dir_all(identity_dir.parent().unwrap()).unwrap();
             identity.save(&identity_dir).unwrap();
         }
-        let admin = certify(&authority, Principal::User(PrincipalId(0)), &[]);
-        let agent_identity = |node| certify(&authority, Principal::Node(NodeId(node)), &[]);
-        let agents = (0..NODES).map(agent_identity).collect();
-        let disks: Vec<MemoryDisk> = (0..MEMBERS).map(|_| MemoryDisk::default()).collect();
+        let admin = issue_identity(&authority, Principal::User(PrincipalId(0)), &[]);
+        let agent_identity = |node| issue_identity(&authority, Principal::Node(NodeId(node)), &[]);
+        let agents = (0..NODE_COUNT).map(agent_identity).collect();
+        let disks: Vec<MemoryDisk> = (0..MEMBER_COUNT).map(|_| MemoryDisk::default()).collect();
         let runtime = Builder::new_current_thread()
             .enable_time()
             .start_paused(true)
             .rng_seed(RngSeed::from_bytes(&seed.to_le_bytes()))
             .build()
             .unwrap();
-        runtime.block_on(begin(cluster, disks[0].clone(), seed));
-        Made { root, admin, agents, disks }
+        runtime.block_on(write_initial_log(cluster, disks[0].clone(), seed));
+        InitialCluster { root, admin, agents, disks }
     }
 
     /// A coordinator's data directory, which has its identity. Its log is on the disk in memory.
-    pub(crate) fn folder(&self, member: u64) -> PathBuf {
-        self.root.path().join(host(member))
+    pub(crate) fn data_dir(&self, member: u64) -> PathBuf {
+        self.root.path().join(coordinator_host(member))
     }
 
     /// A coordinator's disk.
@@ -94,49 +94,53 @@ impl Made {
     }
 }
 
-fn certify(authority: &Authority, principal: Principal, host_names: &[String]) -> Identity {
+fn issue_identity(authority: &Authority, principal: Principal, host_names: &[String]) -> Identity {
     let request = KeyRequest::new().unwrap();
-    let issued = authority.issue(request.der(), principal, host_names, WALL_MS, LIFE_MS).unwrap();
+    let issued = authority
+        .issue(request.der(), principal, host_names, START_WALL_MS, CERTIFICATE_LIFETIME_MS)
+        .unwrap();
     request.complete(&issued.certificate, authority.trust().clone()).unwrap()
 }
 
 /// A transport that reaches no peer, for the time in which the first coordinator is alone.
-struct Nobody;
+struct NoPeers;
 
-impl Transport for Nobody {
-    fn ask(&self, message: Letter) -> BoxFuture<'static, Result<Bytes, TransportError>> {
+impl Transport for NoPeers {
+    fn send_rpc(&self, message: OutboundRpc) -> BoxFuture<'static, Result<Bytes, TransportError>> {
         let error = TransportError::Unreachable(message.to, "it does not run yet".into());
         std::future::ready(Err(error)).boxed()
     }
 }
 
 /// Disk options with a small space reserve, which is cheap to allocate on a disk in memory.
-pub(crate) const DISK: proposer::DiskOptions =
+pub(crate) const DISK_OPTIONS: proposer::DiskOptions =
     proposer::DiskOptions { reserve_bytes: 256 << 10, ..proposer::DiskOptions::DEFAULT };
 
 /// Writes the first entries of the log: it initializes the cluster, and joins the nodes.
-async fn begin(cluster: ClusterId, disk: MemoryDisk, seed: u64) {
+async fn write_initial_log(cluster: ClusterId, disk: MemoryDisk, seed: u64) {
     let member = MemberId(1);
     let identity = storage::Identity { cluster, incarnation: Incarnation(1), member };
-    let round_trip_ms = proposer::ROUND_TRIP_MS;
+    let round_trip_ms = proposer::DEFAULT_ROUND_TRIP_MS;
     let build = yard_coordinator::Build::CURRENT;
     let directory = "data".into();
-    let disk_options = DISK;
+    let disk_options = DISK_OPTIONS;
     let options =
-        proposer::Options { identity, folder: directory, disk: disk_options, round_trip_ms, build };
-    let env = Arc::new(TestEnv::new(disk, seed, WALL_MS));
-    let service = proposer::Service::start(options, env, Arc::new(Nobody)).await.unwrap();
+        proposer::Options { identity, directory, disk: disk_options, round_trip_ms, build };
+    let env = Arc::new(TestEnv::new(disk, seed, START_WALL_MS));
+    let service = proposer::Service::start(options, env, Arc::new(NoPeers)).await.unwrap();
     let handle = service.handle();
-    let initialize = Cluster::Initialise { cluster, admin: "ada".into(), unix: None };
-    let peer = Peer { address: address(1) };
+    let initialize =
+        ClusterCommand::Initialize { cluster, admin_name: "ada".into(), unix_login: None };
+    let peer = Peer { address: coordinator_address(1) };
     handle.init_cluster(peer, &Command::Cluster(initialize)).await.unwrap().unwrap();
-    for node in 0..NODES {
+    for node in 0..NODE_COUNT {
         let token = TokenId::from_u128(u128::from(node));
         let secret_sha256 = [7; 32];
-        let scope = Scope::Join(PoolId(0));
-        let add_token = Access::AddToken { token, secret_sha256, scope, life_ms: 60_000 };
+        let scope = TokenScope::Join(PoolId(0));
+        let add_token =
+            AccessCommand::AddToken { token, secret_sha256, scope, lifetime_ms: 60_000 };
         let inventory = inventory(node);
-        let join = NodeCommand::Join { token, secret_sha256, name: machine(node), inventory };
+        let join = NodeCommand::Join { token, secret_sha256, name: node_host(node), inventory };
         // These ids count down from the maximum, so they cannot collide with those of the clients.
         let request_id =
             |index: u32| Some(RequestId::from_u128(u128::MAX - u128::from(2 * node + index)));

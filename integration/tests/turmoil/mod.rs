@@ -14,24 +14,25 @@ mod initial_cluster;
 mod member;
 mod net;
 mod run;
-mod world;
+mod shared_state;
 
 use faults::Fault;
-use initial_cluster::MEMBERS;
-use run::{run, run_plan};
+use initial_cluster::MEMBER_COUNT;
+use run::{run_schedule, run_seed};
 use yard_coordinator::env::Crash;
 
 #[test]
 fn seed_1() {
-    run(1);
+    run_seed(1);
 }
 
 /// A schedule in which all coordinators lose power together, and restart.
-fn power_cut() -> Vec<(u64, Fault)> {
+fn power_loss_schedule() -> Vec<(u64, Fault)> {
     let kill_at_ms = 3_000;
     let restart_at_ms = 3_100;
-    let kills = (1..=MEMBERS).map(|member| (kill_at_ms, Fault::Kill(member, Crash::Nothing)));
-    let restarts = (1..=MEMBERS).map(|member| (restart_at_ms, Fault::Start(member)));
+    let kills =
+        (1..=MEMBER_COUNT).map(|member| (kill_at_ms, Fault::Kill(member, Crash::LoseUnflushed)));
+    let restarts = (1..=MEMBER_COUNT).map(|member| (restart_at_ms, Fault::Restart(member)));
     kills.chain(restarts).collect()
 }
 
@@ -39,40 +40,43 @@ fn power_cut() -> Vec<(u64, Fault)> {
 /// detect that.
 #[test]
 #[should_panic(expected = "applied another entry")]
-fn disks_that_lie_are_found() {
+fn disks_that_ignore_flushes_are_detected() {
     let seed = 5;
-    run_plan(seed, power_cut(), |cluster| cluster.disks.iter().for_each(|disk| disk.lie()));
+    run_schedule(seed, power_loss_schedule(), |cluster| {
+        cluster.disks.iter().for_each(|disk| disk.ignore_syncs())
+    });
 }
 
 /// The same power loss, with disks that honor flushes.
 #[test]
-fn a_power_cut_loses_nothing_that_was_told() {
+fn power_loss_loses_no_acknowledged_write() {
     let seed = 5;
-    run_plan(seed, power_cut(), |_| ());
+    run_schedule(seed, power_loss_schedule(), |_| ());
 }
 
 /// A connection that has lost messages is soon closed and reopened, instead of waiting for them.
 #[test]
-fn a_link_that_lost_messages_carries_again_soon() {
+fn coordinators_converge_soon_after_a_partition_heals() {
     let seed = 6;
     for peer in [2, 3] {
-        let schedule = vec![(2_000, Fault::Cut(1, peer)), (3_500, Fault::Mend(1, peer))];
-        let result = run_plan(seed, schedule, |_| ());
-        assert!(result.same_after_ms < 4_000, "{} ms", result.same_after_ms);
+        let schedule = vec![(2_000, Fault::Partition(1, peer)), (3_500, Fault::Heal(1, peer))];
+        let result = run_schedule(seed, schedule, |_| ());
+        assert!(result.convergence_duration_ms < 4_000, "{} ms", result.convergence_duration_ms);
     }
 }
 
 /// Six leaders in a row are killed, alternately by a power loss and by a process crash.
 #[test]
-fn the_service_is_back_within_a_second() {
-    let crash = |round| if round % 2 == 0 { Crash::Process } else { Crash::Nothing };
+fn writes_resume_within_a_second_after_the_leader_dies() {
+    let crash = |round| if round % 2 == 0 { Crash::Process } else { Crash::LoseUnflushed };
     let kills = (1..7).map(|round| (round * 2_500, Fault::KillLeader(crash(round))));
-    let restarts = (1..7).map(|round| (round * 2_500 + 2_000, Fault::StartAll));
+    let restarts = (1..7).map(|round| (round * 2_500 + 2_000, Fault::RestartAll));
     let mut schedule: Vec<_> = kills.chain(restarts).collect();
     schedule.sort_by_key(|(at_ms, _)| *at_ms);
     let seed = 8;
-    let result = run_plan(seed, schedule, |_| ());
-    let outages_ms = result.kills_ms.iter().map(|killed_at_ms| result.back_after_ms(*killed_at_ms));
+    let result = run_schedule(seed, schedule, |_| ());
+    let outages_ms =
+        result.leader_kills_at_ms.iter().map(|killed_at_ms| result.write_outage_ms(*killed_at_ms));
     let outages_ms: Vec<u64> = outages_ms.collect();
     println!("no change was answered for {outages_ms:?} ms");
     assert_eq!(outages_ms.len(), 6, "every kill found a leader");
@@ -80,10 +84,10 @@ fn the_service_is_back_within_a_second() {
 }
 
 #[test]
-fn one_seed_twice_is_one_run() {
+fn same_seed_produces_an_identical_run() {
     let seed = 7;
-    let first = run(seed);
-    let second = run(seed);
+    let first = run_seed(seed);
+    let second = run_seed(seed);
     let first_difference =
         first.messages.iter().zip(&second.messages).position(|(left, right)| left != right);
     if let Some(index) = first_difference {
@@ -106,17 +110,17 @@ fn the_seed_that_is_asked_for() {
         Err(_) => vec![std::env::var("YARD_SEED").map_or(2, |seed| parse_seed(&seed))],
     };
     assert!(!seeds.is_empty(), "YARD_SEEDS is an empty range");
-    seeds.into_iter().for_each(tell);
+    seeds.into_iter().for_each(run_and_print_summary);
 }
 
-fn tell(seed: u64) {
-    let result = run(seed);
-    let answered = result.history.answered();
-    let unknown = result.history.unknown();
-    let gpu_events = result.sights.len();
+fn run_and_print_summary(seed: u64) {
+    let result = run_seed(seed);
+    let answered = result.history.answered_count();
+    let unknown = result.history.unknown_count();
+    let gpu_events = result.gpu_events.len();
     let messages = result.messages.len();
-    let recovery_ms = result.live_after_ms;
-    let convergence_ms = result.same_after_ms;
+    let recovery_ms = result.recovery_duration_ms;
+    let convergence_ms = result.convergence_duration_ms;
     println!(
         "seed {seed}: {answered} calls answered, {unknown} unknown, GPUs seen {gpu_events} times, \
          {messages} messages, live {recovery_ms} ms and the same {convergence_ms} ms after the \

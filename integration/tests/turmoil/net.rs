@@ -23,11 +23,11 @@ use turmoil::net::{TcpListener, TcpStream};
 use yard_coordinator::env::{Listener, Socket};
 
 /// How long opening a connection may take, as with real TCP.
-const DIAL: Duration = Duration::from_secs(3);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The properties of a message that are the same in every run of a seed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Sent {
+pub(crate) struct SentMessage {
     pub(crate) at_us: u128,
     pub(crate) from: SocketAddr,
     pub(crate) to: SocketAddr,
@@ -35,109 +35,109 @@ pub(crate) struct Sent {
 
 /// All messages, in order. Clones share the list.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Trace(Arc<Mutex<Vec<Sent>>>);
+pub(crate) struct Trace(Arc<Mutex<Vec<SentMessage>>>);
 
 impl Trace {
     fn add(&self, from: SocketAddr, to: SocketAddr) {
         let at_us = turmoil::sim_elapsed().unwrap_or_default().as_micros();
         let mut messages = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        messages.push(Sent { at_us, from, to });
+        messages.push(SentMessage { at_us, from, to });
     }
 
-    pub(crate) fn messages(&self) -> Vec<Sent> {
+    pub(crate) fn messages(&self) -> Vec<SentMessage> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 
 /// The connections of one simulated process. Clones share them.
 #[derive(Clone, Default)]
-pub(crate) struct Wires {
+pub(crate) struct Connections {
     trace: Trace,
-    open: Arc<Mutex<Open>>,
+    state: Arc<Mutex<ConnectionsState>>,
 }
 
 #[derive(Default)]
-struct Open {
-    opened: u64,
-    dying: bool,
+struct ConnectionsState {
+    opened_count: u64,
+    is_dying: bool,
     /// The streams that were dropped while the process was dying, by the order in which they were
     /// opened. They stay open until the [`CloseGuard`] is dropped.
-    dropped: BTreeMap<u64, TcpStream>,
+    deferred_streams: BTreeMap<u64, TcpStream>,
 }
 
 /// Closes the connections of a dead process, in order, when it is dropped. It must be dropped after
 /// all of them.
-pub(crate) struct Last(Arc<Mutex<Open>>);
+pub(crate) struct CloseGuard(Arc<Mutex<ConnectionsState>>);
 
-impl Drop for Last {
+impl Drop for CloseGuard {
     fn drop(&mut self) {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        while let Some((_, stream)) = state.dropped.pop_first() {
+        while let Some((_, stream)) = state.deferred_streams.pop_first() {
             drop(stream);
         }
     }
 }
 
-impl Wires {
-    pub(crate) fn new(trace: Trace) -> Wires {
-        Wires { trace, open: Arc::default() }
+impl Connections {
+    pub(crate) fn new(trace: Trace) -> Connections {
+        Connections { trace, state: Arc::default() }
     }
 
     /// Marks the process as about to be killed, which defers the closing of its connections.
-    pub(crate) fn die(&self) {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner).dying = true;
+    pub(crate) fn mark_dying(&self) {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner).is_dying = true;
     }
 
-    pub(crate) fn last(&self) -> Last {
-        Last(Arc::clone(&self.open))
+    pub(crate) fn close_guard(&self) -> CloseGuard {
+        CloseGuard(Arc::clone(&self.state))
     }
 
-    fn traced(&self, stream: TcpStream) -> io::Result<Socket> {
+    fn wrap_stream(&self, stream: TcpStream) -> io::Result<Socket> {
         let local_address = stream.local_addr()?;
         let peer_address = stream.peer_addr()?;
-        let mut state = self.open.lock().unwrap_or_else(PoisonError::into_inner);
-        state.opened += 1;
-        let open_order = state.opened;
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        state.opened_count += 1;
+        let open_order = state.opened_count;
         drop(state);
-        Ok(Box::new(Traced {
+        Ok(Box::new(TracedStream {
             stream: Some(stream),
-            nth: open_order,
-            wires: self.clone(),
-            own: local_address,
-            other: peer_address,
+            open_order,
+            connections: self.clone(),
+            local_address,
+            peer_address,
         }))
     }
 }
 
 /// A connection that adds its writes to the trace.
-struct Traced {
+struct TracedStream {
     /// `None` only during the drop.
     stream: Option<TcpStream>,
     /// The connection's position among those that its process has opened.
-    nth: u64,
-    wires: Wires,
-    own: SocketAddr,
-    other: SocketAddr,
+    open_order: u64,
+    connections: Connections,
+    local_address: SocketAddr,
+    peer_address: SocketAddr,
 }
 
-impl Traced {
+impl TracedStream {
     fn stream(&mut self) -> Pin<&mut TcpStream> {
         Pin::new(self.stream.as_mut().expect("the stream is not dropped yet"))
     }
 }
 
-impl Drop for Traced {
+impl Drop for TracedStream {
     fn drop(&mut self) {
-        let mut state = self.wires.open.lock().unwrap_or_else(PoisonError::into_inner);
-        if state.dying
+        let mut state = self.connections.state.lock().unwrap_or_else(PoisonError::into_inner);
+        if state.is_dying
             && let Some(stream) = self.stream.take()
         {
-            state.dropped.insert(self.nth, stream);
+            state.deferred_streams.insert(self.open_order, stream);
         }
     }
 }
 
-impl AsyncRead for Traced {
+impl AsyncRead for TracedStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -147,14 +147,14 @@ impl AsyncRead for Traced {
     }
 }
 
-impl AsyncWrite for Traced {
+impl AsyncWrite for TracedStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let written = ready!(self.stream().poll_write(cx, bytes))?;
-        self.wires.trace.add(self.own, self.other);
+        self.connections.trace.add(self.local_address, self.peer_address);
         Poll::Ready(Ok(written))
     }
 
@@ -168,22 +168,22 @@ impl AsyncWrite for Traced {
 }
 
 /// Opens a connection.
-pub(crate) async fn dial(host: String, port: u16, connections: Wires) -> io::Result<Socket> {
-    let stream = timeout(DIAL, TcpStream::connect((host, port))).await;
+pub(crate) async fn dial(host: String, port: u16, connections: Connections) -> io::Result<Socket> {
+    let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect((host, port))).await;
     let stream = stream.map_err(|_| io::ErrorKind::TimedOut)??;
-    connections.traced(stream)
+    connections.wrap_stream(stream)
 }
 
-type Accept = BoxFuture<'static, io::Result<(TcpStream, SocketAddr)>>;
+type AcceptFuture = BoxFuture<'static, io::Result<(TcpStream, SocketAddr)>>;
 
 /// A stream of incoming connections, which are traced too.
-struct Listening {
+struct TracedListener {
     listener: Arc<TcpListener>,
-    next: Accept,
-    wires: Wires,
+    pending_accept: AcceptFuture,
+    connections: Connections,
 }
 
-fn accept(listener: &Arc<TcpListener>) -> Accept {
+fn accept(listener: &Arc<TcpListener>) -> AcceptFuture {
     let listener = Arc::clone(listener);
     Box::pin(async move { listener.accept().await })
 }
@@ -191,25 +191,25 @@ fn accept(listener: &Arc<TcpListener>) -> Accept {
 /// Listens for connections.
 pub(crate) async fn listen(
     address: SocketAddr,
-    connections: Wires,
+    connections: Connections,
 ) -> io::Result<Box<dyn Listener>> {
     let listener = Arc::new(TcpListener::bind(address).await?);
     let pending_accept = accept(&listener);
-    Ok(Box::new(Listening { listener, next: pending_accept, wires: connections }))
+    Ok(Box::new(TracedListener { listener, pending_accept, connections }))
 }
 
-impl Stream for Listening {
+impl Stream for TracedListener {
     type Item = io::Result<(Socket, SocketAddr)>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let accepted = ready!(self.next.as_mut().poll(cx));
-        self.next = accept(&self.listener);
-        let wrap = |(stream, address)| Ok((self.wires.traced(stream)?, address));
+        let accepted = ready!(self.pending_accept.as_mut().poll(cx));
+        self.pending_accept = accept(&self.listener);
+        let wrap = |(stream, address)| Ok((self.connections.wrap_stream(stream)?, address));
         Poll::Ready(Some(accepted.and_then(wrap)))
     }
 }
 
-impl Listener for Listening {
+impl Listener for TracedListener {
     fn local_addr(&self) -> io::Result<SocketAddr> {
         self.listener.local_addr()
     }

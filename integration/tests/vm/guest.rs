@@ -11,23 +11,23 @@ use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
 /// No test script takes this long.
-const PATIENCE: Duration = Duration::from_secs(1_800);
+const SCRIPT_TIMEOUT: Duration = Duration::from_secs(1_800);
 /// How many lines of the script's log, and of the console, a failure shows.
 const TAIL_LINES: usize = 60;
 /// The start of the last line that the guest prints. The script's exit code follows.
-const END: &str = "story: exit ";
+const EXIT_LINE_PREFIX: &str = "story: exit ";
 
 /// A virtual machine that has not been booted yet.
 pub(crate) struct Guest {
     image: &'static Image,
-    work: TempDir,
+    work_dir: TempDir,
 }
 
 /// The result of a test script.
 #[derive(Debug)]
-pub(crate) struct Ended {
+pub(crate) struct ScriptResult {
     /// The script's exit code. `None` if the guest timed out or stopped before the script finished.
-    pub(crate) code: Option<i32>,
+    pub(crate) exit_code: Option<i32>,
     /// The script's stdout and stderr.
     lines: Vec<String>,
     /// The kernel's console.
@@ -35,9 +35,9 @@ pub(crate) struct Ended {
 }
 
 /// The QEMU process, which is killed when this is dropped.
-struct Machine(Child);
+struct QemuProcess(Child);
 
-impl Drop for Machine {
+impl Drop for QemuProcess {
     fn drop(&mut self) {
         // Both calls are harmless if QEMU has already exited.
         let _ = self.0.kill();
@@ -50,14 +50,14 @@ impl Guest {
         let work_dir = tempfile::tempdir().expect("a directory can be created");
         fs::create_dir_all(work_dir.path().join("files/story"))
             .expect("the work directory is writable");
-        Guest { image, work: work_dir }
+        Guest { image, work_dir }
     }
 
     /// The path on the host at which a file for `guest_path` is staged. Creates its parent
     /// directories.
-    fn place(&self, guest_path: &Path) -> PathBuf {
+    fn prepare_staging_path(&self, guest_path: &Path) -> PathBuf {
         let staged = self
-            .work
+            .work_dir
             .path()
             .join("files")
             .join(guest_path.strip_prefix("/").expect("the path is absolute"));
@@ -67,32 +67,33 @@ impl Guest {
     }
 
     /// Adds a text file to the guest.
-    pub(crate) fn give_text(&mut self, text: &str, guest_path: &Path) {
-        fs::write(self.place(guest_path), text).expect("the work directory is writable");
+    pub(crate) fn add_text_file(&mut self, text: &str, guest_path: &Path) {
+        fs::write(self.prepare_staging_path(guest_path), text)
+            .expect("the work directory is writable");
     }
 
     /// Adds a program to the guest, without its debug symbols.
-    pub(crate) fn give_program(&mut self, host_path: &Path, guest_path: &Path) {
-        let staged = self.place(guest_path);
+    pub(crate) fn add_program(&mut self, host_path: &Path, guest_path: &Path) {
+        let staged = self.prepare_staging_path(guest_path);
         run(Command::new("strip").arg("-o").arg(&staged).arg(host_path));
         fs::set_permissions(&staged, fs::Permissions::from_mode(0o755))
             .expect("the work directory is writable");
     }
 
     /// Boots the guest, and runs the Bash script in it until it exits or times out.
-    pub(crate) fn run(self, script: &str) -> Ended {
-        let staging_dir = self.work.path().join("files");
+    pub(crate) fn run(self, script: &str) -> ScriptResult {
+        let staging_dir = self.work_dir.path().join("files");
         fs::write(staging_dir.join("story/story.sh"), script)
             .expect("the work directory is writable");
-        let files_archive = self.work.path().join("disk");
-        let console_file = self.work.path().join("console");
+        let files_archive = self.work_dir.path().join("disk");
+        let console_file = self.work_dir.path().join("console");
         run(Command::new("tar")
             .arg("-cf")
             .arg(&files_archive)
             .arg("-C")
             .arg(&staging_dir)
             .arg("."));
-        let mut qemu = Machine(self.start(&files_archive, &console_file));
+        let mut qemu = QemuProcess(self.spawn_qemu(&files_archive, &console_file));
         let serial_output = qemu.0.stdout.take().expect("stdout is piped");
         let (sender, receiver) = mpsc::channel();
         let reader = std::thread::spawn(move || {
@@ -104,10 +105,10 @@ impl Guest {
                 }
             }
         });
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + SCRIPT_TIMEOUT;
         let mut lines = Vec::new();
         // The exit line comes before the guest powers off, and there is no need to wait for that.
-        while !lines.last().is_some_and(|line: &String| line.starts_with(END)) {
+        while !lines.last().is_some_and(|line: &String| line.starts_with(EXIT_LINE_PREFIX)) {
             let remaining = deadline.saturating_duration_since(Instant::now());
             match receiver.recv_timeout(remaining) {
                 Ok(line) => lines.push(line),
@@ -116,14 +117,15 @@ impl Guest {
         }
         drop(qemu);
         let _ = reader.join();
-        let exit_code = lines.last().and_then(|line| line.strip_prefix(END)?.parse().ok());
+        let exit_code =
+            lines.last().and_then(|line| line.strip_prefix(EXIT_LINE_PREFIX)?.parse().ok());
         let console = fs::read(&console_file).unwrap_or_default();
-        Ended { code: exit_code, lines, console: String::from_utf8_lossy(&console).into_owned() }
+        ScriptResult { exit_code, lines, console: String::from_utf8_lossy(&console).into_owned() }
     }
 
     /// Starts QEMU. The guest reads `files_archive` as its second disk. Its first serial port is
     /// the console, and its second is QEMU's stdout.
-    fn start(&self, files_archive: &Path, console_file: &Path) -> Child {
+    fn spawn_qemu(&self, files_archive: &Path, console_file: &Path) -> Child {
         let image = self.image;
         // Emulate the CPU by default, because that works on every host.
         let accel = std::env::var("YARD_VM_ACCEL").unwrap_or_else(|_| "tcg,thread=multi".into());
@@ -158,7 +160,7 @@ impl Guest {
     }
 }
 
-impl Ended {
+impl ScriptResult {
     /// The last lines of the script's log and of the console.
     pub(crate) fn tail(&self) -> String {
         let last_lines =

@@ -16,7 +16,7 @@ const PACKAGES: &str = "linux-image-cloud-amd64,systemd,systemd-sysv,dbus,kmod,i
 /// The kernel modules that are needed to access the root disk.
 const DRIVERS: [&str; 2] = ["virtio_pci", "virtio_blk"];
 /// Units that are slow to start, and that no test needs at boot.
-const MASKED: [&str; 26] = [
+const MASKED_UNITS: [&str; 26] = [
     "apt-daily.timer",
     "apt-daily-upgrade.timer",
     "dpkg-db-backup.timer",
@@ -45,7 +45,7 @@ const MASKED: [&str; 26] = [
     "winbind.service",
 ];
 /// The `/init` of the initrd, which mounts the root disk and starts systemd.
-const INIT: &str = "\
+const INIT_SCRIPT: &str = "\
 #!/bin/busybox sh
 /bin/busybox mount -t devtmpfs dev /dev
 for driver in $(/bin/busybox cat /drivers/order); do
@@ -58,7 +58,7 @@ exec /bin/busybox switch_root /new /sbin/init
 ";
 /// The systemd unit that unpacks the test's files, runs its script (the "story"), and then powers
 /// the machine off.
-const STORY: &str = "\
+const TEST_SCRIPT_UNIT: &str = "\
 [Unit]
 Description=The story
 After=basic.target
@@ -82,13 +82,13 @@ pub(crate) struct Image {
 
 impl Image {
     /// Returns the image, and builds it first if it is not cached.
-    pub(crate) fn made() -> &'static Image {
+    pub(crate) fn get_or_build() -> &'static Image {
         static IMAGE: OnceLock<Image> = OnceLock::new();
         IMAGE.get_or_init(|| {
             let image_dir =
-                Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("vm-{:016x}", recipe()));
+                Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("vm-{:016x}", recipe_hash()));
             if !image_dir.exists() {
-                make(&image_dir);
+                build_image(&image_dir);
             }
             Image {
                 kernel: image_dir.join("kernel"),
@@ -100,14 +100,14 @@ impl Image {
 }
 
 /// A hash of the image's inputs, so that changing one of them causes a rebuild.
-fn recipe() -> u64 {
+fn recipe_hash() -> u64 {
     let mut hasher = DefaultHasher::new();
-    (SUITE, PACKAGES, DRIVERS, MASKED, INIT, STORY).hash(&mut hasher);
+    (SUITE, PACKAGES, DRIVERS, MASKED_UNITS, INIT_SCRIPT, TEST_SCRIPT_UNIT).hash(&mut hasher);
     hasher.finish()
 }
 
 /// Builds the image in a temporary directory, and renames it to `image_dir` once it is complete.
-fn make(image_dir: &Path) {
+fn build_image(image_dir: &Path) {
     let parent = image_dir.parent().expect("the directory has a parent");
     let work_dir = tempfile::tempdir_in(parent).expect("a directory can be created");
     let rootfs = work_dir.path().join("tree");
@@ -125,8 +125,8 @@ fn make(image_dir: &Path) {
     fs::create_dir(&staging_dir).expect("the work directory is writable");
     let kernel = rootfs.join(format!("boot/vmlinuz-{version}"));
     fs::copy(kernel, staging_dir.join("kernel")).expect("the package has a kernel");
-    initrd(&rootfs, &version, work_dir.path(), &staging_dir.join("initrd"));
-    furnish(&rootfs);
+    build_initrd(&rootfs, &version, work_dir.path(), &staging_dir.join("initrd"));
+    configure_rootfs(&rootfs);
     let du_line = run(Command::new("du").arg("-sm").arg(&rootfs));
     let used_mib: u64 =
         du_line.split_whitespace().next().and_then(|field| field.parse().ok()).unwrap_or(1_024);
@@ -148,13 +148,13 @@ fn kernel_version(rootfs: &Path) -> String {
 }
 
 /// Builds a minimal initrd, with BusyBox and the drivers for the root disk.
-fn initrd(rootfs: &Path, version: &str, work_dir: &Path, destination: &Path) {
+fn build_initrd(rootfs: &Path, version: &str, work_dir: &Path, destination: &Path) {
     let initrd_dir = work_dir.join("initrd");
     for subdirectory in ["bin", "dev", "new", "drivers"] {
         fs::create_dir_all(initrd_dir.join(subdirectory)).expect("the work directory is writable");
     }
     fs::copy("/bin/busybox", initrd_dir.join("bin/busybox")).expect("busybox is installed");
-    fs::write(initrd_dir.join("init"), INIT).expect("the work directory is writable");
+    fs::write(initrd_dir.join("init"), INIT_SCRIPT).expect("the work directory is writable");
     let mode = fs::Permissions::from_mode(0o755);
     fs::set_permissions(initrd_dir.join("init"), mode).expect("the work directory is writable");
     let mut load_order = Vec::new();
@@ -182,14 +182,14 @@ fn initrd(rootfs: &Path, version: &str, work_dir: &Path, destination: &Path) {
 }
 
 /// Configures the root file system to run the test script at boot.
-fn furnish(rootfs: &Path) {
+fn configure_rootfs(rootfs: &Path) {
     let unit_dir = rootfs.join("etc/systemd/system");
     let wants_dir = unit_dir.join("multi-user.target.wants");
     fs::create_dir_all(&wants_dir).expect("the rootfs is writable");
     let write = |path: &str, text: &str| {
         fs::write(rootfs.join(path), text).expect("the rootfs is writable")
     };
-    write("etc/systemd/system/story.service", STORY);
+    write("etc/systemd/system/story.service", TEST_SCRIPT_UNIT);
     write("etc/hostname", "head\n");
     write("etc/hosts", "127.0.0.1 localhost head\n");
     write("etc/fstab", "");
@@ -197,7 +197,7 @@ fn furnish(rootfs: &Path) {
     write("etc/machine-id", "0123456789abcdef0123456789abcdef\n");
     let link = wants_dir.join("story.service");
     symlink("/etc/systemd/system/story.service", link).expect("the rootfs is writable");
-    for unit in MASKED {
+    for unit in MASKED_UNITS {
         let unit_path = unit_dir.join(unit);
         let _ = fs::remove_file(&unit_path);
         symlink("/dev/null", unit_path).expect("the rootfs is writable");

@@ -24,27 +24,27 @@ use std::process::{Command, Stdio};
 /// The program, which cargo rebuilds before these tests.
 const YARD: &str = env!("CARGO_BIN_EXE_yard-under-test");
 /// The shell functions that all scripts share.
-const COMMON: &str = include_str!("scenes/lib.sh");
+const SHELL_LIBRARY: &str = include_str!("scenes/lib.sh");
 /// The section of `docs/install.md` that creates the cluster.
-const COORDINATOR: &str = "Install the coordinator";
+const COORDINATOR_SECTION: &str = "Install the coordinator";
 /// The section that adds nodes.
-const NODES: &str = "Add nodes";
+const NODES_SECTION: &str = "Add nodes";
 /// The section that adds a second user.
-const USERS: &str = "Add a user and run a job";
+const USERS_SECTION: &str = "Add a user and run a job";
 /// The section that undoes all earlier ones.
-const UNDO: &str = "Uninstall";
+const UNINSTALL_SECTION: &str = "Uninstall";
 
-fn root() -> &'static Path {
+fn repository_root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("a crate is in the repository")
 }
 
 /// Builds the agent's tests. Returns their executable, and the helper program that they run.
-fn agent_tests() -> (PathBuf, PathBuf) {
+fn build_agent_tests() -> (PathBuf, PathBuf) {
     let args = ["test", "--workspace", "--lib", "--bins", "--tests", "--no-run"];
     let output = Command::new(env!("CARGO"))
         .args(args)
         .args(["--message-format", "json"])
-        .current_dir(root())
+        .current_dir(repository_root())
         .stderr(Stdio::inherit())
         .output()
         .expect("cargo can be run");
@@ -62,17 +62,17 @@ fn agent_tests() -> (PathBuf, PathBuf) {
 }
 
 #[test]
-fn a_machine_is_installed_disturbed_and_cleaned_as_documented() {
-    let blocks = page::read(&root().join("docs/install.md"));
+fn documented_installation_survives_faults_and_uninstalls_cleanly() {
+    let blocks = page::read(&repository_root().join("docs/install.md"));
     assert!(blocks.len() >= 6, "only {} blocks of commands were found", blocks.len());
     let section_start = |name: &str| {
         let index = blocks.iter().position(|block| block.section == name);
         index.unwrap_or_else(|| panic!("there is no section {name:?}"))
     };
-    let nodes_start = section_start(NODES);
-    let uninstall_start = section_start(UNDO);
+    let nodes_start = section_start(NODES_SECTION);
+    let uninstall_start = section_start(UNINSTALL_SECTION);
     let script_parts = [
-        COMMON.to_string(),
+        SHELL_LIBRARY.to_string(),
         include_str!("scenes/machine.sh").to_string(),
         page::script(&blocks[..nodes_start]),
         include_str!("scenes/coordinator.sh").to_string(),
@@ -81,79 +81,88 @@ fn a_machine_is_installed_disturbed_and_cleaned_as_documented() {
         page::script(&blocks[uninstall_start..]),
         include_str!("scenes/after.sh").to_string(),
     ];
-    let mut guest = Guest::new(Image::made());
-    guest.give_program(Path::new(YARD), Path::new("/story/yard"));
+    let mut guest = Guest::new(Image::get_or_build());
+    guest.add_program(Path::new(YARD), Path::new("/story/yard"));
     let result = guest.run(&script_parts.join("\n"));
-    assert_eq!(result.code, Some(0), "{}", result.tail());
+    assert_eq!(result.exit_code, Some(0), "{}", result.tail());
 }
 
 #[test]
-fn limits_of_version_2_hold() {
-    let (test_program, helper_program) = agent_tests();
-    let mut guest = Guest::new(Image::made());
-    guest.give_program(&test_program, Path::new("/story/machine"));
+fn cgroup_v2_limits_are_enforced() {
+    let (test_program, helper_program) = build_agent_tests();
+    let mut guest = Guest::new(Image::get_or_build());
+    guest.add_program(&test_program, Path::new("/story/machine"));
     // These paths are compiled into the tests.
-    guest.give_program(&helper_program, &helper_program);
-    guest.give_text("", &Path::new(env!("CARGO_TARGET_TMPDIR")).join(".keep"));
-    let script = [COMMON, include_str!("scenes/limits.sh")].join("\n");
+    guest.add_program(&helper_program, &helper_program);
+    guest.add_text_file("", &Path::new(env!("CARGO_TARGET_TMPDIR")).join(".keep"));
+    let script = [SHELL_LIBRARY, include_str!("scenes/limits.sh")].join("\n");
     let result = guest.run(&script);
-    assert_eq!(result.code, Some(0), "{}", result.tail());
+    assert_eq!(result.exit_code, Some(0), "{}", result.tail());
 }
 
 /// The script for one section of `docs/install.md`.
-fn section(name: &str) -> String {
-    let blocks = page::read(&root().join("docs/install.md"));
+fn section_script(name: &str) -> String {
+    let blocks = page::read(&repository_root().join("docs/install.md"));
     let section_blocks: Vec<_> = blocks.into_iter().filter(|block| block.section == name).collect();
     assert!(!section_blocks.is_empty(), "there is no section {name:?}");
     page::script(&section_blocks)
 }
 
 /// The script that sets up a cluster whose coordinator and node are on this one machine.
-fn cluster() -> String {
+fn cluster_setup_script() -> String {
     let script_parts = [
-        COMMON.to_string(),
+        SHELL_LIBRARY.to_string(),
         include_str!("scenes/machine.sh").to_string(),
-        section(COORDINATOR),
+        section_script(COORDINATOR_SECTION),
         include_str!("scenes/coordinator.sh").to_string(),
-        section(NODES),
+        section_script(NODES_SECTION),
     ];
     script_parts.join("\n")
 }
 
 #[test]
-fn output_arrives_on_a_share_whatever_becomes_of_its_server() {
-    let script_parts = [&*cluster(), include_str!("scenes/share.sh")];
-    let mut guest = Guest::new(Image::made());
-    guest.give_program(Path::new(YARD), Path::new("/story/yard"));
+fn log_export_to_a_share_survives_server_failures() {
+    let script_parts = [&*cluster_setup_script(), include_str!("scenes/share.sh")];
+    let mut guest = Guest::new(Image::get_or_build());
+    guest.add_program(Path::new(YARD), Path::new("/story/yard"));
     let result = guest.run(&script_parts.join("\n"));
-    assert_eq!(result.code, Some(0), "{}", result.tail());
+    assert_eq!(result.exit_code, Some(0), "{}", result.tail());
 }
 
 #[test]
-fn volumes_of_nfs_and_smb_are_as_they_should_be_whatever_becomes_of_their_servers() {
+fn nfs_and_smb_volumes_work_and_handle_server_failures() {
     let script_parts = [
-        &*cluster(),
-        &*section(USERS),
+        &*cluster_setup_script(),
+        &*section_script(USERS_SECTION),
         include_str!("scenes/second.sh"),
         include_str!("scenes/servers.sh"),
         include_str!("scenes/volumes.sh"),
         include_str!("scenes/silence.sh"),
     ];
-    let mut guest = Guest::new(Image::made());
-    guest.give_program(Path::new(YARD), Path::new("/story/yard"));
-    guest.give_text(include_str!("../shared/volume_work.sh"), Path::new("/story/volume_work.sh"));
+    let mut guest = Guest::new(Image::get_or_build());
+    guest.add_program(Path::new(YARD), Path::new("/story/yard"));
+    guest.add_text_file(
+        include_str!("../shared/volume_work.sh"),
+        Path::new("/story/volume_work.sh"),
+    );
     let result = guest.run(&script_parts.join("\n"));
-    assert_eq!(result.code, Some(0), "{}", result.tail());
+    assert_eq!(result.exit_code, Some(0), "{}", result.tail());
 }
 
 #[test]
-fn a_file_server_is_mounted_and_its_locks_outlive_it() {
-    let script_parts =
-        [&*cluster(), include_str!("scenes/second.sh"), include_str!("scenes/file_server.sh")];
-    let mut guest = Guest::new(Image::made());
-    guest.give_program(Path::new(YARD), Path::new("/story/yard"));
-    guest.give_text(include_str!("../shared/volume_work.sh"), Path::new("/story/volume_work.sh"));
-    guest.give_text(include_str!("scenes/locks.py"), Path::new("/story/locks.py"));
+fn file_server_is_mounted_and_its_locks_survive_a_restart() {
+    let script_parts = [
+        &*cluster_setup_script(),
+        include_str!("scenes/second.sh"),
+        include_str!("scenes/file_server.sh"),
+    ];
+    let mut guest = Guest::new(Image::get_or_build());
+    guest.add_program(Path::new(YARD), Path::new("/story/yard"));
+    guest.add_text_file(
+        include_str!("../shared/volume_work.sh"),
+        Path::new("/story/volume_work.sh"),
+    );
+    guest.add_text_file(include_str!("scenes/locks.py"), Path::new("/story/locks.py"));
     let result = guest.run(&script_parts.join("\n"));
-    assert_eq!(result.code, Some(0), "{}", result.tail());
+    assert_eq!(result.exit_code, Some(0), "{}", result.tail());
 }

@@ -5,13 +5,13 @@ use std::fmt::Write;
 use std::path::Path;
 
 /// The line that opens a block of shell commands.
-const FENCE: &str = "```sh";
+const SHELL_FENCE: &str = "```sh";
 /// The page's list of nodes.
-const NODES: &str = "n1 n2 n3 n4 n5";
+const NODE_LIST: &str = "n1 n2 n3 n4 n5";
 /// The node that the page's examples use.
-const NODE: &str = "n1";
+const EXAMPLE_NODE: &str = "n1";
 /// The name of the virtual machine, which replaces both.
-const HEAD: &str = "head";
+const VM_HOST_NAME: &str = "head";
 
 /// A fenced block of shell commands.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,7 +19,7 @@ pub(crate) struct Block {
     /// The heading of the block's section.
     pub(crate) section: String,
     /// The number of the first line inside the fence.
-    line: usize,
+    line_number: usize,
     /// The user who runs the commands, from the block's `# as USER` comment.
     user: String,
     commands: String,
@@ -28,22 +28,22 @@ pub(crate) struct Block {
 /// Reads the blocks of a page.
 pub(crate) fn read(path: &Path) -> Vec<Block> {
     let text = std::fs::read_to_string(path);
-    blocks(&text.unwrap_or_else(|error| panic!("{}: {error}", path.display())))
+    parse_blocks(&text.unwrap_or_else(|error| panic!("{}: {error}", path.display())))
 }
 
-fn blocks(text: &str) -> Vec<Block> {
+fn parse_blocks(text: &str) -> Vec<Block> {
     let mut section = String::new();
     let mut open_block: Option<Block> = None;
     let mut parsed_blocks = Vec::new();
     for (line_index, line) in text.lines().enumerate() {
         match (&mut open_block, line) {
-            (None, FENCE) => {
+            (None, SHELL_FENCE) => {
                 let section = section.clone();
                 // Lines are numbered from 1, and the commands start after the fence.
                 let line_number = line_index + 2;
                 open_block = Some(Block {
                     section,
-                    line: line_number,
+                    line_number,
                     user: String::new(),
                     commands: String::new(),
                 });
@@ -74,10 +74,14 @@ fn blocks(text: &str) -> Vec<Block> {
 pub(crate) fn script(blocks: &[Block]) -> String {
     let mut text = String::new();
     for block in blocks {
-        assert!(!block.user.is_empty(), "line {}: a block begins with `# as USER`", block.line);
-        let commands = block.commands.replace(NODES, HEAD);
-        let commands = words(&commands, NODE, HEAD);
-        let line_number = block.line;
+        assert!(
+            !block.user.is_empty(),
+            "line {}: a block begins with `# as USER`",
+            block.line_number
+        );
+        let commands = block.commands.replace(NODE_LIST, VM_HOST_NAME);
+        let commands = replace_whole_word(&commands, EXAMPLE_NODE, VM_HOST_NAME);
+        let line_number = block.line_number;
         let user = &block.user;
         // Writing to a string cannot fail.
         let _ = writeln!(text, "told {line_number} {user} <<'COMMANDS'\n{commands}COMMANDS");
@@ -86,7 +90,7 @@ pub(crate) fn script(blocks: &[Block]) -> String {
 }
 
 /// Replaces `from` with `to` wherever it is a whole word.
-fn words(text: &str, from: &str, to: &str) -> String {
+fn replace_whole_word(text: &str, from: &str, to: &str) -> String {
     let is_word_char = |c: Option<char>| c.is_some_and(|c| c.is_ascii_alphanumeric() || c == '_');
     let mut replaced = String::new();
     let mut rest = text;
@@ -104,12 +108,14 @@ fn words(text: &str, from: &str, to: &str) -> String {
 }
 
 #[test]
-fn blocks_are_found_with_who_runs_them() {
+fn blocks_are_parsed_with_their_section_user_and_line() {
     let text = "# A\n## B\n```sh\n# as root on head\nyard node drain n1\nn1x xn1 @n1:\n```\n\
                 ```\nyard not run\n```\n## C\n```sh\n# as ben\nfor n in n1 n2 n3 n4 n5; do\n```\n";
-    let parsed_blocks = blocks(text);
-    let headers: Vec<(&str, &str, usize)> =
-        parsed_blocks.iter().map(|block| (&*block.section, &*block.user, block.line)).collect();
+    let parsed_blocks = parse_blocks(text);
+    let headers: Vec<(&str, &str, usize)> = parsed_blocks
+        .iter()
+        .map(|block| (&*block.section, &*block.user, block.line_number))
+        .collect();
     assert_eq!(headers, [("B", "root", 4), ("C", "ben", 13)]);
     let script = script(&parsed_blocks);
     let expected = "told 4 root <<'COMMANDS'\nyard node drain head\nn1x xn1 @head:\nCOMMANDS\n\

@@ -14,7 +14,7 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, get, post};
 use bytes::Bytes;
-use openapi::OpenApi;
+use openapi::OpenApiBuilder;
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -23,42 +23,42 @@ use std::sync::Arc;
 use yard_present::json::to_value;
 use yard_present::output::Tone;
 
-const ROOT: &str = "/api/v1";
+const PATH_PREFIX: &str = "/api/v1";
 
-pub(crate) fn json(value: &impl Serialize) -> Response {
+pub(crate) fn json_response(value: &impl Serialize) -> Response {
     let text = serde_json::to_string(value).expect("our types have only strings as keys");
     ([(CONTENT_TYPE, "application/json")], text + "\n").into_response()
 }
 
 pub(crate) fn routes() -> Router<Arc<App>> {
-    let Api { router, openapi } = operations();
+    let Api { router, openapi } = register_operations();
     let document = Arc::new(openapi.finish());
     let serve_document = move |State(app): State<Arc<App>>| {
         let mut document = (*document).clone();
-        let server_url = format!("{}{}", app.site.base(), ROOT.trim_start_matches('/'));
+        let server_url = format!("{}{}", app.site.base_path(), PATH_PREFIX.trim_start_matches('/'));
         document["servers"] = json!([{"url": server_url}]);
-        std::future::ready(json(&document))
+        std::future::ready(json_response(&document))
     };
-    router.route(&format!("{ROOT}/openapi.json"), get(serve_document))
+    router.route(&format!("{PATH_PREFIX}/openapi.json"), get(serve_document))
 }
 
-fn operations() -> Api {
-    let mut api = Api { router: Router::new(), openapi: OpenApi::new() };
+fn register_operations() -> Api {
+    let mut api = Api { router: Router::new(), openapi: OpenApiBuilder::new() };
     reads::register(&mut api);
     api.download("/jobs/{id}/logs", "Download the log of a rank", logs::download);
     api.download("/jobs/{id}/download", "Download an output file or directory", files::download);
     api.post("/jobs", "Submit a job", |viewer, (), job| async move {
         submit::submit(&viewer, job).await
     });
-    api.action("/jobs/{id}/cancel", "Cancel a job", actions::cancel);
-    api.action("/jobs/{id}/hold", "Hold a job", actions::hold);
-    api.action("/jobs/{id}/release", "Release a job", actions::release);
-    api.action("/jobs/{id}/suspend", "Suspend a job", actions::suspend);
-    api.action("/jobs/{id}/resume", "Resume a job", actions::resume);
-    api.action("/jobs/{id}/rerun", "Rerun a job", actions::rerun);
-    api.action("/nodes/{name}/drain", "Drain a node", actions::drain);
-    api.action("/nodes/{name}/undrain", "Undrain a node", actions::undrain);
-    api.action("/pools/{name}/resize", "Resize a pool", actions::resize);
+    api.post_with_form("/jobs/{id}/cancel", "Cancel a job", actions::cancel);
+    api.post_with_form("/jobs/{id}/hold", "Hold a job", actions::hold);
+    api.post_with_form("/jobs/{id}/release", "Release a job", actions::release);
+    api.post_with_form("/jobs/{id}/suspend", "Suspend a job", actions::suspend);
+    api.post_with_form("/jobs/{id}/resume", "Resume a job", actions::resume);
+    api.post_with_form("/jobs/{id}/rerun", "Rerun a job", actions::rerun);
+    api.post_with_form("/nodes/{name}/drain", "Drain a node", actions::drain);
+    api.post_with_form("/nodes/{name}/undrain", "Undrain a node", actions::undrain);
+    api.post_with_form("/pools/{name}/resize", "Resize a pool", actions::resize);
     api
 }
 
@@ -69,7 +69,7 @@ impl<T: DeserializeOwned + JsonSchema + Send + 'static> Input for T {}
 /// The routes and the OpenAPI description of the operations that were registered so far.
 struct Api {
     router: Router<Arc<App>>,
-    openapi: OpenApi,
+    openapi: OpenApiBuilder,
 }
 
 impl Api {
@@ -85,11 +85,13 @@ impl Api {
         F: Future<Output = Result<R>> + Send + 'static,
     {
         let handler = move |viewer, Path(path_value), Query(query)| async move {
-            operation(viewer, path_value, query).await.map(|response| json(&to_value(response)))
+            operation(viewer, path_value, query)
+                .await
+                .map(|response| json_response(&to_value(response)))
         };
-        self.route(&format!("{ROOT}{path}"), get(handler));
-        let content = self.openapi.json_response::<R>();
-        self.openapi.get::<P, Q>(path, summary, content);
+        self.add_route(&format!("{PATH_PREFIX}{path}"), get(handler));
+        let content = self.openapi.json_content::<R>();
+        self.openapi.describe_get::<P, Q>(path, summary, content);
     }
 
     /// Registers a GET that returns a file.
@@ -103,8 +105,8 @@ impl Api {
     {
         let handler =
             move |viewer, Path(path_value), Query(query)| operation(viewer, path_value, query);
-        self.route(&format!("{ROOT}{path}"), get(handler));
-        self.openapi.get::<P, Q>(path, summary, json!({"application/octet-stream": {}}));
+        self.add_route(&format!("{PATH_PREFIX}{path}"), get(handler));
+        self.openapi.describe_get::<P, Q>(path, summary, json!({"application/octet-stream": {}}));
     }
 
     /// Registers a POST with the JSON body `B`.
@@ -118,16 +120,21 @@ impl Api {
     {
         // Any query is rejected, so that a parameter such as `?dry_run=true` is not silently
         // ignored.
-        let handler = move |viewer, Path(path_value), Query(actions::Nothing {}), body: Bytes| async move {
-            operation(viewer, path_value, input::json(&body)?).await.map(|outcome| json(&outcome))
+        let handler = move |viewer,
+                            Path(path_value),
+                            Query(actions::NoParameters {}),
+                            body: Bytes| async move {
+            operation(viewer, path_value, input::parse_json(&body)?)
+                .await
+                .map(|outcome| json_response(&outcome))
         };
-        self.route(&format!("{ROOT}{path}"), post(handler));
-        self.openapi.post::<P, B, Outcome>(path, summary);
+        self.add_route(&format!("{PATH_PREFIX}{path}"), post(handler));
+        self.openapi.describe_post::<P, B, Outcome>(path, summary);
     }
 
     /// Registers a POST of the REST API, and the same action for HTML forms, without the API's path
     /// prefix. A form is redirected to the page of the action's object, or of a new job.
-    fn action<P: Input, B: Input, F>(
+    fn post_with_form<P: Input, B: Input, F>(
         &mut self,
         path: &str,
         summary: &str,
@@ -139,24 +146,26 @@ impl Api {
         let handler = move |viewer: Viewer, Path(path_value), body: Bytes| async move {
             let app = Arc::clone(&viewer.app);
             let session = Arc::clone(&viewer.session);
-            let (object_url, _verb) = viewer.address.rsplit_once('/').unwrap_or_default();
+            let (object_url, _verb) = viewer.relative_url.rsplit_once('/').unwrap_or_default();
             let object_url = object_url.to_string();
-            let result = async { operation(viewer, path_value, input::form(&body)?).await }.await;
+            let result =
+                async { operation(viewer, path_value, input::parse_form(&body)?).await }.await;
             match result {
                 Ok(outcome) => {
-                    let new_job_url = outcome.flash(&session);
+                    let new_job_url = outcome.store_as_flash(&session);
                     app.site.redirect(&new_job_url.unwrap_or(object_url))
                 }
                 Err(error) => {
-                    *crate::sessions::lock(&session.flash) = vec![(Tone::Bad, error.line())];
+                    *crate::sessions::lock(&session.flash_messages) =
+                        vec![(Tone::Bad, error.message_with_fix())];
                     app.site.redirect(&object_url)
                 }
             }
         };
-        self.route(path, post(handler));
+        self.add_route(path, post(handler));
     }
 
-    fn route(&mut self, path: &str, handler: MethodRouter<Arc<App>>) {
+    fn add_route(&mut self, path: &str, handler: MethodRouter<Arc<App>>) {
         self.router = std::mem::take(&mut self.router).route(path, handler);
     }
 }
@@ -167,7 +176,7 @@ mod tests {
 
     #[test]
     fn responses_have_named_schemas_with_required_and_described_keys() {
-        let document = operations().openapi.finish();
+        let document = register_operations().openapi.finish();
         let content = &document["paths"]["/jobs"]["get"]["responses"]["200"]["content"];
         assert_eq!(content["application/json"]["schema"]["$ref"], "#/components/schemas/JobPage");
         let schemas = &document["components"]["schemas"];

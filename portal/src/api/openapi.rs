@@ -7,32 +7,32 @@ use schemars::{JsonSchema, SchemaGenerator};
 use serde_json::{Value, json};
 
 /// The operations that were described so far, and the named schemas that they refer to.
-pub(super) struct OpenApi {
+pub(super) struct OpenApiBuilder {
     paths: Value,
     /// Requests and responses have separate generators, because a field with a default is optional
     /// in a request, but always present in a response.
-    requests: SchemaGenerator,
-    responses: SchemaGenerator,
+    request_schemas: SchemaGenerator,
+    response_schemas: SchemaGenerator,
 }
 
-impl OpenApi {
-    pub(super) fn new() -> OpenApi {
+impl OpenApiBuilder {
+    pub(super) fn new() -> OpenApiBuilder {
         let mut settings = SchemaSettings::draft2020_12();
         settings.definitions_path = "/components/schemas".into();
-        OpenApi {
+        OpenApiBuilder {
             paths: json!({}),
-            requests: settings.clone().for_deserialize().into_generator(),
-            responses: settings.for_serialize().into_generator(),
+            request_schemas: settings.clone().for_deserialize().into_generator(),
+            response_schemas: settings.for_serialize().into_generator(),
         }
     }
 
     /// The `content` of a JSON response.
-    pub(super) fn json_response<T: JsonSchema>(&mut self) -> Value {
-        json!({"application/json": {"schema": self.responses.subschema_for::<T>()}})
+    pub(super) fn json_content<T: JsonSchema>(&mut self) -> Value {
+        json!({"application/json": {"schema": self.response_schemas.subschema_for::<T>()}})
     }
 
     /// Describes a GET with the path parameter `P` and the query `Q`.
-    pub(super) fn get<P: JsonSchema, Q: JsonSchema>(
+    pub(super) fn describe_get<P: JsonSchema, Q: JsonSchema>(
         &mut self,
         path: &str,
         summary: &str,
@@ -40,22 +40,22 @@ impl OpenApi {
     ) {
         let mut parameters = Vec::from_iter(path_parameter::<P>(path));
         parameters.extend(query_parameters::<Q>());
-        self.paths[path]["get"] = self.operation(summary, parameters, content);
+        self.paths[path]["get"] = self.operation_object(summary, parameters, content);
     }
 
     /// Describes a POST with the path parameter `P`, the body `B` and the response `R`.
-    pub(super) fn post<P: JsonSchema, B: JsonSchema, R: JsonSchema>(
+    pub(super) fn describe_post<P: JsonSchema, B: JsonSchema, R: JsonSchema>(
         &mut self,
         path: &str,
         summary: &str,
     ) {
-        let content = self.json_response::<R>();
+        let content = self.json_content::<R>();
         let parameters = Vec::from_iter(path_parameter::<P>(path));
-        let mut operation = self.operation(summary, parameters, content);
+        let mut operation = self.operation_object(summary, parameters, content);
         let has_required_fields = inline_schema::<B>()["required"].is_array();
         operation["requestBody"] = json!({
             "required": has_required_fields,
-            "content": {"application/json": {"schema": self.requests.subschema_for::<B>()}},
+            "content": {"application/json": {"schema": self.request_schemas.subschema_for::<B>()}},
         });
         self.paths[path]["post"] = operation;
     }
@@ -63,10 +63,10 @@ impl OpenApi {
     /// The document, without `servers`.
     pub(super) fn finish(mut self) -> Value {
         // No operation returns the webhook payloads, but their receivers need the schemas.
-        self.responses.subschema_for::<Payload<JobEvent>>();
-        self.responses.subschema_for::<Payload<BudgetEvent>>();
-        let mut schemas = self.responses.take_definitions(true);
-        for (name, schema) in self.requests.take_definitions(true) {
+        self.response_schemas.subschema_for::<Payload<JobEvent>>();
+        self.response_schemas.subschema_for::<Payload<BudgetEvent>>();
+        let mut schemas = self.response_schemas.take_definitions(true);
+        for (name, schema) in self.request_schemas.take_definitions(true) {
             assert!(!schemas.contains_key(&name), "a request and a response are named {name}");
             schemas.insert(name, schema);
         }
@@ -83,7 +83,7 @@ impl OpenApi {
     }
 
     /// An OpenAPI operation object. Its id is the summary in snake case, without articles.
-    fn operation(&mut self, summary: &str, parameters: Vec<Value>, content: Value) -> Value {
+    fn operation_object(&mut self, summary: &str, parameters: Vec<Value>, content: Value) -> Value {
         let id_words = summary.split(' ').filter(|word| !["a", "an", "the"].contains(word));
         json!({
             "summary": summary,
@@ -91,7 +91,7 @@ impl OpenApi {
             "parameters": parameters,
             "responses": {
                 "200": {"description": "Success", "content": content},
-                "default": {"description": "Failure", "content": self.json_response::<WebError>()},
+                "default": {"description": "Failure", "content": self.json_content::<WebError>()},
             },
         })
     }

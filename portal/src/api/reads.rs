@@ -4,7 +4,7 @@
 //! Each handler takes the user, the path parameter or `()`, and the query.
 
 use super::Api;
-use crate::actions::Nothing;
+use crate::actions::NoParameters;
 use crate::app::Viewer;
 use crate::error::Result;
 use crate::files::{self, FileQuery};
@@ -17,7 +17,7 @@ use yard_proto::v1;
 use yard_sdk::inspect;
 
 /// The default number of points to which a metric series is downsampled.
-const POINTS_MAX: u32 = 1_000;
+const DEFAULT_POINTS_MAX: u32 = 1_000;
 
 pub(super) fn register(api: &mut Api) {
     api.get("/user", "Get the current user", user);
@@ -57,21 +57,21 @@ impl<T> Page<T> {
         Page { list: List::new(kind, items), next: String::new(), warnings: viewer.warnings() }
     }
 
-    fn with_next(self, page_info: Option<v1::PageInfo>) -> Self {
+    fn with_next_key(self, page_info: Option<v1::PageInfo>) -> Self {
         Page { next: page_info.unwrap_or_default().next_key, ..self }
     }
 }
 
-async fn user(viewer: Viewer, (): (), _: Nothing) -> Result<Object<json::User>> {
+async fn user(viewer: Viewer, (): (), _: NoParameters) -> Result<Object<json::User>> {
     Ok(Object::new("User", (&viewer.user).into()))
 }
 
 async fn jobs(viewer: Viewer, (): (), filter: JobFilter) -> Result<Page<json::Job>> {
-    let job_page = queries::jobs(&viewer, filter.request()?).await?;
-    Ok(Page { next: job_page.next, ..Page::new(&viewer, "Job", all(&job_page.jobs)) })
+    let job_page = queries::jobs(&viewer, filter.into_request()?).await?;
+    Ok(Page { next: job_page.next_key, ..Page::new(&viewer, "Job", all(&job_page.jobs)) })
 }
 
-async fn job(viewer: Viewer, job_id: u64, _: Nothing) -> Result<Object<json::JobDetails>> {
+async fn job(viewer: Viewer, job_id: u64, _: NoParameters) -> Result<Object<json::JobDetails>> {
     let mut details = inspect::typed_details(&viewer, job_id).await?;
     details.warnings.extend(viewer.warnings());
     Ok(Object::new("Job", details))
@@ -79,7 +79,7 @@ async fn job(viewer: Viewer, job_id: u64, _: Nothing) -> Result<Object<json::Job
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct Task {
+struct TaskQuery {
     /// The index of a task of an array.
     task: Option<u32>,
 }
@@ -87,33 +87,37 @@ struct Task {
 async fn why(
     viewer: Viewer,
     job_id: u64,
-    Task { task }: Task,
+    TaskQuery { task }: TaskQuery,
 ) -> Result<Object<json::Explanation>> {
     let response = queries::explain(&viewer, job_id, task).await?;
     Ok(Object::new("Explanation", (&response).into()))
 }
 
-fn after(paging: Paging) -> Option<v1::Page> {
+fn page_request(paging: Paging) -> Option<v1::Page> {
     Some(v1::Page { after_key: paging.after, ..Default::default() })
 }
 
 async fn tasks(viewer: Viewer, job_id: u64, paging: Paging) -> Result<Page<json::TaskRun>> {
     let response = viewer
         .client
-        .tasks(v1::ListTasksRequest { job_id, page: after(paging), ..Default::default() })
+        .tasks(v1::ListTasksRequest { job_id, page: page_request(paging), ..Default::default() })
         .await?;
-    Ok(Page::new(&viewer, "TaskRun", all(&response.runs)).with_next(response.page))
+    Ok(Page::new(&viewer, "TaskRun", all(&response.runs)).with_next_key(response.page))
 }
 
 async fn attempts(viewer: Viewer, job_id: u64, paging: Paging) -> Result<Page<json::Attempt>> {
     let response = viewer
         .client
-        .attempts(v1::AttemptsRequest { job_id, page: after(paging), tasks: None })
+        .attempts(v1::AttemptsRequest { job_id, page: page_request(paging), tasks: None })
         .await?;
-    Ok(Page::new(&viewer, "Attempt", all(&response.attempts)).with_next(response.page))
+    Ok(Page::new(&viewer, "Attempt", all(&response.attempts)).with_next_key(response.page))
 }
 
-async fn trials(viewer: Viewer, job_id: u64, _: Nothing) -> Result<Page<json::TrialWithMetrics>> {
+async fn trials(
+    viewer: Viewer,
+    job_id: u64,
+    _: NoParameters,
+) -> Result<Page<json::TrialWithMetrics>> {
     let search = viewer.client.job(v1::GetJobRequest { job_id }).await?.search;
     let message = format!("job {job_id} is not a hyperparameter search");
     let mut search = search
@@ -149,7 +153,7 @@ async fn metrics(
         job_id,
         tasks: filter.task.map(|first| v1::TaskRange { first, len: 1 }),
         names: filter.name.into_iter().collect(),
-        points_max: filter.points.unwrap_or(POINTS_MAX),
+        points_max: filter.points.unwrap_or(DEFAULT_POINTS_MAX),
         page: Some(v1::Page { size: 1, after_key: filter.after, applied_index: 0 }),
         ..Default::default()
     };
@@ -168,47 +172,47 @@ async fn metrics(
     let points = response.series.iter().flat_map(|series| {
         series.points.iter().map(move |point| json::MetricPoint::new(series, point))
     });
-    Ok(Page::new(&viewer, "MetricPoint", points.collect()).with_next(response.page))
+    Ok(Page::new(&viewer, "MetricPoint", points.collect()).with_next_key(response.page))
 }
 
 async fn outputs(viewer: Viewer, job_id: u64, query: FileQuery) -> Result<Page<json::File>> {
     let response = files::list(&viewer, job_id, &query).await?;
-    Ok(Page::new(&viewer, "File", all(&response.entries)).with_next(response.page))
+    Ok(Page::new(&viewer, "File", all(&response.entries)).with_next_key(response.page))
 }
 
 async fn experiments(viewer: Viewer, (): (), paging: Paging) -> Result<Page<json::Experiment>> {
     let response = queries::experiments(&viewer, paging).await?;
-    Ok(Page::new(&viewer, "Experiment", all(&response.experiments)).with_next(response.page))
+    Ok(Page::new(&viewer, "Experiment", all(&response.experiments)).with_next_key(response.page))
 }
 
-async fn nodes(viewer: Viewer, (): (), _: Nothing) -> Result<Page<json::Node>> {
+async fn nodes(viewer: Viewer, (): (), _: NoParameters) -> Result<Page<json::Node>> {
     let nodes = queries::nodes(&viewer).await?;
     Ok(Page::new(&viewer, "Node", all(&nodes)))
 }
 
-async fn node(viewer: Viewer, node: String, _: Nothing) -> Result<Object<json::NodeDetails>> {
+async fn node(viewer: Viewer, node: String, _: NoParameters) -> Result<Object<json::NodeDetails>> {
     viewer.client.prefer_leader().await?;
     let response = viewer.client.node(v1::GetNodeRequest { node }).await?;
     Ok(Object::new("Node", (&response).into()))
 }
 
-async fn pools(viewer: Viewer, (): (), _: Nothing) -> Result<Page<json::Pool>> {
+async fn pools(viewer: Viewer, (): (), _: NoParameters) -> Result<Page<json::Pool>> {
     let pools = queries::pools(&viewer).await?;
     Ok(Page::new(&viewer, "Pool", all(&pools)))
 }
 
-async fn machines(viewer: Viewer, (): (), _: Nothing) -> Result<Page<json::Machine>> {
+async fn machines(viewer: Viewer, (): (), _: NoParameters) -> Result<Page<json::Machine>> {
     let include_deleted = false;
     let machines = queries::machines(&viewer, include_deleted).await?;
     Ok(Page::new(&viewer, "Machine", all(&machines.rows)))
 }
 
-async fn queues(viewer: Viewer, (): (), _: Nothing) -> Result<Page<json::Queue>> {
+async fn queues(viewer: Viewer, (): (), _: NoParameters) -> Result<Page<json::Queue>> {
     let queues = queries::queues(&viewer).await?;
     Ok(Page::new(&viewer, "Queue", all(&queues)))
 }
 
-async fn workspaces(viewer: Viewer, (): (), _: Nothing) -> Result<Page<json::Workspace>> {
+async fn workspaces(viewer: Viewer, (): (), _: NoParameters) -> Result<Page<json::Workspace>> {
     let workspaces = queries::workspaces(&viewer).await?;
     Ok(Page::new(&viewer, "Workspace", all(&workspaces)))
 }

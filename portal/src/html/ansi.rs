@@ -5,9 +5,9 @@ use anstream::adapter::WinconBytes;
 use maud::{Markup, html};
 
 /// Renders a log line, and highlights the first match of `search` in each run of one style.
-pub(crate) fn line(text: &str, search: Option<&AhoCorasick>) -> Markup {
+pub(crate) fn render_line(text: &str, search: Option<&AhoCorasick>) -> Markup {
     if !text.contains(char::is_control) {
-        return marked(text, search);
+        return highlight_first_match(text, search);
     }
     let styled_runs: Vec<_> = WinconBytes::new().extract_next(text.as_bytes()).collect();
     html! {
@@ -17,13 +17,13 @@ pub(crate) fn line(text: &str, search: Option<&AhoCorasick>) -> Markup {
                 _ => String::new(),
             };
             span.(color_class).bold[style.get_effects().contains(anstyle::Effects::BOLD)] {
-                (marked(&text, search))
+                (highlight_first_match(&text, search))
             }
         }
     }
 }
 
-fn marked(text: &str, search: Option<&AhoCorasick>) -> Markup {
+fn highlight_first_match(text: &str, search: Option<&AhoCorasick>) -> Markup {
     let Some(first_match) = search.and_then(|search| search.find(text)) else {
         return html! { (text) };
     };
@@ -37,9 +37,9 @@ fn marked(text: &str, search: Option<&AhoCorasick>) -> Markup {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn colors_are_kept_and_markup_and_links_are_not() {
-        let html =
-            super::line("\x1b[1;91m<b>\x1b[0m\x1b]8;;javascript:x\x07a\x1b[2J", None).into_string();
+    fn colors_are_kept_html_is_escaped_and_hyperlinks_are_removed() {
+        let html = super::render_line("\x1b[1;91m<b>\x1b[0m\x1b]8;;javascript:x\x07a\x1b[2J", None)
+            .into_string();
         assert_eq!(html, r#"<span class="a1 bold">&lt;b&gt;</span><span class="">a</span>"#);
     }
 }

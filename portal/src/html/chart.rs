@@ -1,7 +1,7 @@
 //! Line charts. `charts.js` draws them, and a table summarizes each series for users of keyboards
 //! and screen readers.
 
-use super::{color, table};
+use super::{color_class, table};
 use maud::{Markup, html};
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -38,7 +38,7 @@ impl Series {
     }
 
     /// Joins the series of a task's attempts into one curve.
-    pub(crate) fn joined<'a>(
+    pub(crate) fn from_attempts<'a>(
         label: String,
         attempts: impl IntoIterator<Item = &'a v1::MetricSeries>,
     ) -> Series {
@@ -50,7 +50,7 @@ impl Series {
 impl Chart {
     /// One chart per metric of a task, with a mark where each later attempt begins. The series of a
     /// metric, one per attempt, must be adjacent in `task_series`.
-    pub(crate) fn of_task(task_series: &[v1::MetricSeries]) -> Vec<Chart> {
+    pub(crate) fn for_task_metrics(task_series: &[v1::MetricSeries]) -> Vec<Chart> {
         let chart_for_metric = |attempts: &[v1::MetricSeries]| {
             let name = attempts[0].name.as_str();
             let title = match name {
@@ -66,7 +66,7 @@ impl Chart {
                 is_time: name.starts_with("system/"),
                 is_bytes: name.ends_with("_bytes"),
                 is_stepped: false,
-                series: vec![Series::joined(title.into(), attempts)],
+                series: vec![Series::from_attempts(title.into(), attempts)],
                 marks: restarts
                     .filter_map(|series| {
                         Some((series.points.first()?.step, format!("attempt {}", series.attempt)))
@@ -77,7 +77,7 @@ impl Chart {
         task_series.chunk_by(|a, b| a.name == b.name).map(chart_for_metric).collect()
     }
 
-    fn number(&self, value: Option<f64>) -> String {
+    fn format_value(&self, value: Option<f64>) -> String {
         value.map_or(text::NONE.into(), |it| {
             if self.is_bytes { text::bytes(it as u64) } else { view::metrics::number(it) }
         })
@@ -94,7 +94,7 @@ impl maud::Render for Chart {
                     @let min = values().reduce(f64::min);
                     @let max = values().reduce(f64::max);
                     @for value in [values().next(), values().last(), min, max] {
-                        td.num { (self.number(value)) }
+                        td.num { (self.format_value(value)) }
                     }
                 }
             }
@@ -109,14 +109,14 @@ impl maud::Render for Chart {
                     h2 { (self.title) }
                     @if has_gaps { (super::badge("NaN or infinity")) }
                     @if let Some(series) = single_series {
-                        strong { (self.number(series.y.last().copied())) }
+                        strong { (self.format_value(series.y.last().copied())) }
                     }
                 }
                 div.chart role="img" aria-label={ "Chart of " (self.title) } data-chart=(chart_json) {}
                 @if self.series.len() > 1 {
                     div.legend {
                         @for (index, series) in self.series.iter().enumerate() {
-                            span.(color(index)) { (series.label) }
+                            span.(color_class(index)) { (series.label) }
                         }
                     }
                 }

@@ -1,7 +1,7 @@
 //! The layout that all pages share, and the response when an open page polls for an update.
 
 use super::{banner, prose};
-use crate::app::{VERSION_HEADER, Viewer};
+use crate::app::{PAGE_VERSION_HEADER, Viewer};
 use crate::assets;
 use crate::error::WebError;
 use crate::sessions::{lock, sha256};
@@ -23,7 +23,7 @@ const SECTIONS: [[&str; 3]; 6] = [
 
 /// How often an open page polls for an update. The discriminant is the interval in milliseconds.
 #[derive(Clone, Copy, Default)]
-pub(crate) enum Refresh {
+pub(crate) enum RefreshInterval {
     #[default]
     Fast = 400,
     Slow = 3_000,
@@ -38,7 +38,7 @@ pub(crate) struct Page {
     /// The buttons next to the title.
     pub(crate) actions: Markup,
     pub(crate) body: Markup,
-    pub(crate) refresh: Refresh,
+    pub(crate) refresh: RefreshInterval,
 }
 
 impl Page {
@@ -48,7 +48,7 @@ impl Page {
 
     /// Responds with the whole document. If an open page is polling, responds only with the content
     /// that can change, or with 204 if the page already shows that content.
-    pub(crate) fn show(self, viewer: &Viewer) -> Response {
+    pub(crate) fn respond(self, viewer: &Viewer) -> Response {
         let content = html! {
             div #live data-refresh=(self.refresh as u32) {
                 header #title { h1 { (self.title) } (self.subtitle) div.row { (self.actions) } }
@@ -56,18 +56,18 @@ impl Page {
                 (self.body)
             }
         };
-        if let Some(shown_version) = &viewer.version {
+        if let Some(shown_version) = &viewer.page_version {
             let content = content.into_string();
             let version = yard_runtime::digest::hex(&sha256(&content));
             return if version == *shown_version {
                 StatusCode::NO_CONTENT.into_response()
             } else {
-                ([(VERSION_HEADER, version)], Html(content)).into_response()
+                ([(PAGE_VERSION_HEADER, version)], Html(content)).into_response()
             };
         }
-        let flash_messages = std::mem::take(&mut *lock(&viewer.session.flash));
+        let flash_messages = std::mem::take(&mut *lock(&viewer.session.flash_messages));
         let body = html! {
-            a.skip href={ "./" (viewer.address) "#main" } { "Skip to content" }
+            a.skip href={ "./" (viewer.relative_url) "#main" } { "Skip to content" }
             (navigation(viewer))
             main #main tabindex="-1" {
                 div #status role="status" {
@@ -82,10 +82,10 @@ impl Page {
 }
 
 fn navigation(viewer: &Viewer) -> Markup {
-    let current_section = viewer.address.split(['/', '?']).next();
+    let current_section = viewer.relative_url.split(['/', '?']).next();
     html! {
         aside {
-            a.brand href="./" { img src=(assets::address("icon.svg")) alt=""; "Trainyard" }
+            a.brand href="./" { img src=(assets::versioned_url("icon.svg")) alt=""; "Trainyard" }
             nav aria-label="Main" {
                 @for [url, name, icon] in SECTIONS {
                     @let aria_current = (current_section == Some(url)).then_some("page");
@@ -104,7 +104,7 @@ fn navigation(viewer: &Viewer) -> Markup {
 /// A page without navigation.
 pub(crate) fn bare_page(site: &Site, title: &str, body: Markup) -> Response {
     let body = html! {
-        main.bare.card.stack { img src=(assets::address("icon.svg")) alt=""; h1 { (title) } (body) }
+        main.bare.card.stack { img src=(assets::versioned_url("icon.svg")) alt=""; h1 { (title) } (body) }
     };
     document(site, title, body)
 }
@@ -125,11 +125,11 @@ fn document(site: &Site, title: &str, body: Markup) -> Response {
             head {
                 meta charset="utf-8";
                 meta name="viewport" content="width=device-width, initial-scale=1";
-                base href=(site.base());
+                base href=(site.base_path());
                 title { (title) " · Trainyard" }
-                link rel="icon" href=(assets::address("icon.svg"));
-                link rel="stylesheet" href=(assets::address("portal.css"));
-                script defer src=(assets::address("portal.js")) {}
+                link rel="icon" href=(assets::versioned_url("icon.svg"));
+                link rel="stylesheet" href=(assets::versioned_url("portal.css"));
+                script defer src=(assets::versioned_url("portal.js")) {}
             }
             body { (body) }
         }

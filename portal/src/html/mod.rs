@@ -7,16 +7,16 @@ pub(crate) mod chart;
 pub(crate) mod layout;
 pub(crate) mod parallel;
 
-use crate::input::{segment, with_query};
+use crate::input::{encode_segment, with_query};
 use maud::{Markup, PreEscaped, Render, html};
 use yard_present::output::{Listing, Row, Tone};
 use yard_present::text::{self, NONE};
 
 /// The number of colors in the style sheet's palette: the classes `c0` to `c7`.
-pub(crate) const COLORS: usize = 8;
+pub(crate) const COLOR_COUNT: usize = 8;
 
-pub(crate) fn color(index: usize) -> String {
-    format!("c{}", index % COLORS)
+pub(crate) fn color_class(index: usize) -> String {
+    format!("c{}", index % COLOR_COUNT)
 }
 
 pub(crate) fn percent(fraction: f64) -> String {
@@ -59,12 +59,12 @@ pub(crate) fn card(title: &str, body: impl Render) -> Markup {
 }
 
 /// A message that is shown in place of missing content.
-pub(crate) fn empty(text: &str) -> Markup {
+pub(crate) fn empty_state(text: &str) -> Markup {
     html! { p.empty { (prose(text)) } }
 }
 
 /// A card with one prominent number, its label and a line of detail.
-pub(crate) fn stat(label: &str, value: impl Render, detail: impl Render) -> Markup {
+pub(crate) fn stat_card(label: &str, value: impl Render, detail: impl Render) -> Markup {
     html! { div.card.stat { span { (label) } strong { (value) } small { (detail) } } }
 }
 
@@ -74,7 +74,7 @@ pub(crate) fn meter(fraction: f64) -> Markup {
 }
 
 /// A list of names and values. Entries without a value are omitted.
-pub(crate) fn facts(entries: &[(&str, &dyn Render)]) -> Markup {
+pub(crate) fn description_list(entries: &[(&str, &dyn Render)]) -> Markup {
     let shown_entries = entries
         .iter()
         .map(|(name, value)| (name, value.render()))
@@ -85,7 +85,7 @@ pub(crate) fn facts(entries: &[(&str, &dyn Render)]) -> Markup {
 }
 
 /// A timestamp, which `portal.js` converts to the browser's time zone.
-pub(crate) fn time(wall_ms: u64) -> Markup {
+pub(crate) fn timestamp(wall_ms: u64) -> Markup {
     html! { time datetime=(text::moment(wall_ms)) { (text::moment(wall_ms)) } }
 }
 
@@ -94,11 +94,12 @@ pub(crate) fn link(url: &str, text: impl Render) -> Markup {
 }
 
 pub(crate) fn node_link(name: &str) -> Markup {
-    link(&format!("nodes/{}", segment(name)), name)
+    link(&format!("nodes/{}", encode_segment(name)), name)
 }
 
 pub(crate) fn experiment_link(name: &str, workspace: &str) -> Markup {
-    let url = with_query(&format!("experiments/{}", segment(name)), &[("workspace", workspace)]);
+    let url =
+        with_query(&format!("experiments/{}", encode_segment(name)), &[("workspace", workspace)]);
     html! { @if !name.is_empty() { (link(&url, name)) } }
 }
 
@@ -120,7 +121,10 @@ pub(crate) fn table(label: &str, titles: &[impl AsRef<str>], rows: Markup) -> Ma
 
 /// Renders a table that the CLI would print, without its wide-only columns. `render_first_cell`
 /// renders the first cell of each row, usually as a link.
-pub(crate) fn listing(listing: &Listing, render_first_cell: impl Fn(&Row) -> Markup) -> Markup {
+pub(crate) fn listing_table(
+    listing: &Listing,
+    render_first_cell: impl Fn(&Row) -> Markup,
+) -> Markup {
     let shown_columns = || {
         listing
             .columns
@@ -184,7 +188,7 @@ pub(crate) fn select(label: &str, name: &str, chosen: &str, options: &[(&str, &s
 
 /// A button that opens a confirmation dialog, which posts `fields` to `{object_url}/{verb}`.
 /// `effect` explains the action to the user.
-pub(crate) fn action(
+pub(crate) fn action_button(
     object_url: &str,
     object_name: &str,
     verb: &str,

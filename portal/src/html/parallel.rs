@@ -1,6 +1,6 @@
 //! Parallel coordinates: an axis per parameter, and a line per run.
 
-use super::{COLORS, color, percent};
+use super::{COLOR_COUNT, color_class, percent};
 use maud::{Markup, html};
 use std::collections::BTreeSet;
 use yard_present::view::metrics::number;
@@ -15,7 +15,7 @@ const GRAY_ELEMENTS_MAX: usize = 50;
 const SPARSE_RUNS_MAX: usize = 200;
 /// An axis of positive numbers is logarithmic if its maximum is at least this many times its
 /// minimum, and at least two fifths of the numbers are below a fifth of the maximum.
-const LOG_RATIO: f64 = 50.0;
+const LOG_SCALE_RATIO_MIN: f64 = 50.0;
 
 /// One vertical axis. Positions on it range from 0 at the bottom to 1 at the top.
 pub(crate) struct Axis {
@@ -44,9 +44,9 @@ impl Axis {
             let ticks = distinct_values
                 .iter()
                 .step_by(distinct_values.len().div_ceil(TICKS_MAX))
-                .map(|value| (position_of(value), short(value)));
+                .map(|value| (position_of(value), truncate_label(value)));
             return Axis {
-                name: short(name),
+                name: truncate_label(name),
                 positions: values.iter().map(position_of).collect(),
                 ticks: ticks.collect(),
             };
@@ -55,7 +55,8 @@ impl Axis {
         let max = numbers.iter().copied().fold(f64::MIN, |max, number| number.max(max));
         let small_count = numbers.iter().filter(|number| **number < max / 5.0).count();
         let has_many_small_numbers = 5 * small_count >= 2 * numbers.len();
-        let is_logarithmic = min > 0.0 && max / min >= LOG_RATIO && has_many_small_numbers;
+        let is_logarithmic =
+            min > 0.0 && max / min >= LOG_SCALE_RATIO_MIN && has_many_small_numbers;
         let position_of = |value: f64| {
             if is_logarithmic {
                 normalize((value / min).ln(), (max / min).ln())
@@ -70,7 +71,7 @@ impl Axis {
             vec![min, middle, max]
         };
         Axis {
-            name: short(name) + if is_logarithmic { " (log)" } else { "" },
+            name: truncate_label(name) + if is_logarithmic { " (log)" } else { "" },
             positions: numbers.into_iter().map(position_of).collect(),
             ticks: tick_values
                 .into_iter()
@@ -80,7 +81,7 @@ impl Axis {
     }
 }
 
-fn short(text: &str) -> String {
+fn truncate_label(text: &str) -> String {
     text.char_indices()
         .nth(LABEL_CHARS_MAX)
         .map_or(text.into(), |(byte_offset, _)| format!("{}…", &text[..byte_offset]))
@@ -99,15 +100,15 @@ pub(crate) fn render(axes: &[Axis]) -> Markup {
         format!("M{}", points.collect::<String>())
     };
     // Gray runs share SVG elements: one element per run would make a large search slow to update.
-    let gray_paths: Vec<String> = (COLORS..run_count).map(svg_path).collect();
+    let gray_paths: Vec<String> = (COLOR_COUNT..run_count).map(svg_path).collect();
     let paths_per_element = gray_paths.len() / GRAY_ELEMENTS_MAX + 1;
     let is_dense = run_count > SPARSE_RUNS_MAX;
     html! {
         svg.parallel.dense[is_dense] role="img" aria-label="The leaderboard's parameters" {
             svg viewBox={ "0 0 " (last_axis_index) " 300" } preserveAspectRatio="none" {
                 @for paths in gray_paths.chunks(paths_per_element) { path d=(paths.concat()) {} }
-                @for run_index in (0..run_count.min(COLORS)).rev() {
-                    path.top.(color(run_index)) d=(svg_path(run_index)) {}
+                @for run_index in (0..run_count.min(COLOR_COUNT)).rev() {
+                    path.top.(color_class(run_index)) d=(svg_path(run_index)) {}
                 }
             }
             @for (index, axis) in axes.iter().enumerate() {

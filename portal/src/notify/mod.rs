@@ -19,14 +19,14 @@ use yard_proto::internal::portal_report::What;
 use yard_proto::internal::{
     Delivery, Notification, PortalReport, PortalWork, WebhookList, WebhookName,
 };
-use yard_service::Active;
+use yard_service::ActiveWork;
 
 /// The cluster refuses a longer description of a failed delivery.
 const FAILURE_BYTES_MAX: usize = 512;
 
 pub(crate) struct Notifier {
     /// The webhooks' names and workspaces, as they are reported to the leader.
-    names: WebhookList,
+    webhook_list: WebhookList,
     webhooks: BTreeMap<String, Arc<Mutex<Webhook>>>,
 }
 
@@ -47,13 +47,16 @@ impl Notifier {
                 .map_err(|reason| format!("webhooks.{name}: {reason}"))?;
             webhooks.insert(name, Arc::new(Mutex::new(webhook)));
         }
-        Ok(Notifier { names: webhook_list, webhooks })
+        Ok(Notifier { webhook_list, webhooks })
     }
 
     /// Delivers notifications while this instance of the portal is the active one. `active_rx` has
     /// the leader's latest outbox, or `None` while the instance is not active.
-    pub(crate) async fn run(&self, mut active_rx: watch::Receiver<Option<Active>>) -> Infallible {
-        let mut current_active = None::<Active>;
+    pub(crate) async fn run(
+        &self,
+        mut active_rx: watch::Receiver<Option<ActiveWork>>,
+    ) -> Infallible {
+        let mut current_active = None::<ActiveWork>;
         // The notification that each webhook is delivering, until it leaves the outbox.
         let mut key_by_webhook = BTreeMap::new();
         let mut deliveries = JoinSet::new();
@@ -68,7 +71,7 @@ impl Notifier {
                 deliveries.shutdown().await;
                 key_by_webhook.clear();
                 if let Some(active) = &new_active {
-                    report(active, What::Webhooks(self.names.clone()));
+                    report_to_leader(active, What::Webhooks(self.webhook_list.clone()));
                 }
             }
             current_active = new_active;
@@ -86,7 +89,7 @@ impl Notifier {
                 if !key_by_webhook.contains_key(&notification.webhook) {
                     key_by_webhook.insert(notification.webhook.clone(), notification.key);
                     let webhook = self.webhooks.get(&notification.webhook).cloned();
-                    deliveries.spawn(deliver(webhook, notification, active.clone()));
+                    deliveries.spawn(deliver_and_report(webhook, notification, active.clone()));
                 }
             }
         }
@@ -94,7 +97,11 @@ impl Notifier {
     }
 }
 
-async fn deliver(webhook: Option<Arc<Mutex<Webhook>>>, notification: Notification, active: Active) {
+async fn deliver_and_report(
+    webhook: Option<Arc<Mutex<Webhook>>>,
+    notification: Notification,
+    active: ActiveWork,
+) {
     let result = match webhook {
         Some(webhook) => webhook.lock().await.deliver(&notification).await,
         None => Err("it is no longer in the portal's configuration".into()),
@@ -111,9 +118,9 @@ async fn deliver(webhook: Option<Arc<Mutex<Webhook>>>, notification: Notificatio
         text.truncate(text.floor_char_boundary(FAILURE_BYTES_MAX));
         text
     });
-    report(&active, What::Delivery(Delivery { key, failure }));
+    report_to_leader(&active, What::Delivery(Delivery { key, failure }));
 }
 
-fn report(active: &Active, content: What) {
+fn report_to_leader(active: &ActiveWork, content: What) {
     active.report(PortalReport { what: Some(content) }.encode_to_vec().into());
 }

@@ -18,19 +18,19 @@ use yard_runtime::backoff::Backoff;
 use yard_sdk::now_wall_ms;
 
 /// A notification is retried until it is this old.
-const AGE_MS_MAX: u64 = 3_600_000;
+const RETRY_AGE_MS_MAX: u64 = 3_600_000;
 const RETRY_DELAY_MS_MIN: u64 = 1_000;
-const DELAY_MS_MAX: u64 = 300_000;
+const RETRY_DELAY_MS_MAX: u64 = 300_000;
 const SECRET_BYTES_MIN: usize = 24;
 
 pub(super) struct Webhook {
     config: WebhookConfig,
     url: Url,
-    key: Option<hmac::Key>,
-    portal: PublicUrl,
+    signing_key: Option<hmac::Key>,
+    portal_url: PublicUrl,
     http: reqwest::Client,
     /// The earliest time of the next request, which enforces the rate limit and the backoff.
-    next_request: Instant,
+    next_request_at: Instant,
 }
 
 impl Webhook {
@@ -47,9 +47,16 @@ impl Webhook {
         let key = config
             .secret_file
             .as_deref()
-            .map(|path| signing_key(&read_secret(path)?))
+            .map(|path| parse_signing_key(&read_secret(path)?))
             .transpose()?;
-        Ok(Webhook { config, url, key, portal: portal_url, http, next_request: Instant::now() })
+        Ok(Webhook {
+            config,
+            url,
+            signing_key: key,
+            portal_url,
+            http,
+            next_request_at: Instant::now(),
+        })
     }
 
     /// Sends a notification, and retries temporary failures. Returns the reason if it is dropped.
@@ -62,11 +69,12 @@ impl Webhook {
         {
             return Err("the job's workspace may no longer use it".into());
         }
-        let mut backoff = Backoff::new(RETRY_DELAY_MS_MIN, DELAY_MS_MAX);
+        let mut backoff = Backoff::new(RETRY_DELAY_MS_MIN, RETRY_DELAY_MS_MAX);
         loop {
-            sleep_until(self.next_request).await;
-            let result = self.request(notification).send().await;
-            self.next_request = Instant::now() + Duration::from_secs(60) / self.config.per_minute;
+            sleep_until(self.next_request_at).await;
+            let result = self.build_request(notification).send().await;
+            self.next_request_at =
+                Instant::now() + Duration::from_secs(60) / self.config.requests_per_minute;
             let (reason, retry_after_s) = match result {
                 Ok(response) if response.status().is_success() => return Ok(()),
                 Ok(response) => {
@@ -78,9 +86,9 @@ impl Webhook {
                     let retry_after = site::header(response.headers(), "retry-after");
                     (reason, retry_after.and_then(|seconds| seconds.parse().ok()))
                 }
-                Err(error) => (outbound::describe(error), None),
+                Err(error) => (outbound::describe_error(error), None),
             };
-            if now_wall_ms().saturating_sub(notification.wall_ms) > AGE_MS_MAX {
+            if now_wall_ms().saturating_sub(notification.wall_ms) > RETRY_AGE_MS_MAX {
                 return Err(reason);
             }
             tracing::warn!(
@@ -89,12 +97,12 @@ impl Webhook {
                 "cannot send a notification; retrying"
             );
             let requested_delay =
-                Duration::from_secs(retry_after_s.unwrap_or(0).min(DELAY_MS_MAX / 1_000));
-            self.next_request += backoff.next(rand::random()).max(requested_delay);
+                Duration::from_secs(retry_after_s.unwrap_or(0).min(RETRY_DELAY_MS_MAX / 1_000));
+            self.next_request_at += backoff.next_delay(rand::random()).max(requested_delay);
         }
     }
 
-    fn request(&self, notification: &Notification) -> reqwest::RequestBuilder {
+    fn build_request(&self, notification: &Notification) -> reqwest::RequestBuilder {
         let key = notification.key.unwrap_or_default();
         // The id includes the time, because log indexes can repeat after a restore from a backup.
         let wall_ms = notification.wall_ms;
@@ -102,11 +110,11 @@ impl Webhook {
             Some(alert_number) => format!("msg_budget_{wall_ms}_{alert_number}"),
             None => format!("msg_{}_{wall_ms}_{}_{}", key.job_id, key.index, key.position),
         };
-        let body = payload(notification, &self.portal, self.config.is_slack).to_string();
+        let body = payload(notification, &self.portal_url, self.config.is_slack).to_string();
         let now_s = now_wall_ms() / 1_000;
         let mut request =
             self.http.post(self.url.clone()).header("content-type", "application/json");
-        if let Some(signing_key) = &self.key {
+        if let Some(signing_key) = &self.signing_key {
             let tag = hmac::sign(signing_key, format!("{message_id}.{now_s}.{body}").as_bytes());
             request =
                 request.header("webhook-signature", format!("v1,{}", BASE64.encode(tag.as_ref())));
@@ -115,7 +123,7 @@ impl Webhook {
     }
 }
 
-fn signing_key(secret: &str) -> Result<hmac::Key, String> {
+fn parse_signing_key(secret: &str) -> Result<hmac::Key, String> {
     let bytes = BASE64
         .decode(secret.trim_start_matches("whsec_").as_bytes())
         .ok()
@@ -142,7 +150,11 @@ fn payload(notification: &Notification, portal_url: &PublicUrl, is_slack: bool) 
     let description = format!("of {} {verb}{cause}", job.owner);
     if is_slack {
         return to_value(SlackMessage {
-            text: format!("<{url}|{}> {}", for_slack(&title), for_slack(&description)),
+            text: format!(
+                "<{url}|{}> {}",
+                escape_for_slack(&title),
+                escape_for_slack(&description)
+            ),
         });
     }
     to_value(Payload {
@@ -161,7 +173,7 @@ fn budget_payload(
     let message = view::budget::change(change);
     if is_slack {
         return to_value(SlackMessage {
-            text: format!("<{portal_url}|Trainyard>: {}", for_slack(&message)),
+            text: format!("<{portal_url}|Trainyard>: {}", escape_for_slack(&message)),
         });
     }
     to_value(Payload {
@@ -172,6 +184,6 @@ fn budget_payload(
 }
 
 /// Escapes the characters that Slack reads as markup.
-fn for_slack(text: &str) -> String {
+fn escape_for_slack(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
 }

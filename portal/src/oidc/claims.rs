@@ -11,53 +11,64 @@ use yard_proto::v1;
 const EMAIL: &str = "email";
 const EMAIL_VERIFIED: &str = "email_verified";
 /// Standard claims that many providers let their users edit.
-const EDITABLE: [&str; 6] =
+const USER_EDITABLE_CLAIMS: [&str; 6] =
     ["preferred_username", "name", "nickname", "given_name", "family_name", EMAIL];
 
-pub(crate) const UNVERIFIED: &str = "the identity provider has not confirmed that your email \
+pub(crate) const UNVERIFIED_EMAIL_MESSAGE: &str = "the identity provider has not confirmed that your email \
     address is verified; if it never sends email_verified and users cannot choose their address, \
     an operator can set oidc.require_verified_email = false";
 
 /// Whether the sources have all configured claims, and any required verification of the email
 /// address. If not, the UserInfo endpoint may supply the rest.
 pub(super) fn are_complete(config: &OidcConfig, sources: &[Value]) -> bool {
-    used(config).all(|name| claim(sources, name).is_some()) && !lacks_verification(config, sources)
+    configured_claims(config).all(|name| find_claim(sources, name).is_some())
+        && !lacks_email_verification(config, sources)
 }
 
 /// The settings that name a claim that users may be able to edit, and so choose their own Unix
 /// account or roles. Yields the key of each setting, and the claim.
-pub(super) fn editable(config: &OidcConfig) -> impl Iterator<Item = (&'static str, &str)> {
+pub(super) fn settings_with_editable_claims(
+    config: &OidcConfig,
+) -> impl Iterator<Item = (&'static str, &str)> {
     let unix_setting = config.unix_claim.as_deref().map(|name| ("oidc.unix_claim", name));
     let groups_setting =
         Some(("oidc.groups_claim", &*config.groups_claim)).filter(|(_, name)| *name != EMAIL);
-    unix_setting.into_iter().chain(groups_setting).filter(|(_, name)| EDITABLE.contains(name))
+    unix_setting
+        .into_iter()
+        .chain(groups_setting)
+        .filter(|(_, name)| USER_EDITABLE_CLAIMS.contains(name))
 }
 
 /// The sign-in request for the user that the claims describe.
 ///
 /// The user name is left empty if it is an email address that is not known to be verified. An
 /// already linked user can then still sign in, but no new user can be created.
-pub(super) fn user(config: &OidcConfig, sources: &[Value]) -> Result<v1::SignInRequest, String> {
+pub(super) fn to_sign_in_request(
+    config: &OidcConfig,
+    sources: &[Value],
+) -> Result<v1::SignInRequest, String> {
     let string_claim = |name: &str| {
         let missing_error =
             || format!("the identity provider sent no claim {name}; check oidc.scopes");
-        let value = claim(sources, name).ok_or_else(missing_error)?;
+        let value = find_claim(sources, name).ok_or_else(missing_error)?;
         value.as_str().ok_or_else(|| format!("the claim {name} is {value}, but must be a string"))
     };
     if string_claim(&config.name_claim)?.is_empty() {
         return Err(format!("the claim {} is empty", config.name_claim));
     }
-    let reports_unverified_email = |source: &Value| is_flag(&source[EMAIL_VERIFIED], false);
-    if used(config).any(|name| name == EMAIL) && sources.iter().any(reports_unverified_email) {
+    let reports_unverified_email = |source: &Value| equals_bool(&source[EMAIL_VERIFIED], false);
+    if configured_claims(config).any(|name| name == EMAIL)
+        && sources.iter().any(reports_unverified_email)
+    {
         return Err("your email address is not verified".into());
     }
-    let is_unverified = lacks_verification(config, sources);
+    let is_unverified = lacks_email_verification(config, sources);
     if is_unverified
         && (config.groups_claim == EMAIL || config.unix_claim.as_deref() == Some(EMAIL))
     {
-        return Err(UNVERIFIED.into());
+        return Err(UNVERIFIED_EMAIL_MESSAGE.into());
     }
-    let claimed_groups = match claim(sources, &config.groups_claim) {
+    let claimed_groups = match find_claim(sources, &config.groups_claim) {
         Some(Value::Array(groups)) => groups.as_slice(),
         Some(group) => std::slice::from_ref(group),
         // If the list of groups is long, Microsoft Entra ID puts only a reference in the ID token.
@@ -95,28 +106,29 @@ pub(super) fn user(config: &OidcConfig, sources: &[Value]) -> Result<v1::SignInR
 }
 
 /// The names of the claims that the configuration uses.
-fn used(config: &OidcConfig) -> impl Iterator<Item = &String> {
+fn configured_claims(config: &OidcConfig) -> impl Iterator<Item = &String> {
     [&config.name_claim, &config.groups_claim].into_iter().chain(&config.unix_claim)
 }
 
 /// Whether the configuration uses the email address and requires its verification, but no source
 /// reports that this same address is verified.
-fn lacks_verification(config: &OidcConfig, sources: &[Value]) -> bool {
+fn lacks_email_verification(config: &OidcConfig, sources: &[Value]) -> bool {
     let confirms_email = |source: &Value| {
-        source.get(EMAIL) == claim(sources, EMAIL) && is_flag(&source[EMAIL_VERIFIED], true)
+        source.get(EMAIL) == find_claim(sources, EMAIL)
+            && equals_bool(&source[EMAIL_VERIFIED], true)
     };
     config.require_verified_email
-        && used(config).any(|name| name == EMAIL)
+        && configured_claims(config).any(|name| name == EMAIL)
         && !sources.iter().any(confirms_email)
 }
 
 /// Whether a claim has this boolean value. Some providers send booleans as strings.
-fn is_flag(value: &Value, expected: bool) -> bool {
+fn equals_bool(value: &Value, expected: bool) -> bool {
     *value == expected || value.as_str().is_some_and(|text| text.parse() == Ok(expected))
 }
 
 /// A claim by its name, or by a path such as `realm_access.roles`.
-fn claim<'a>(sources: &'a [Value], name: &str) -> Option<&'a Value> {
+fn find_claim<'a>(sources: &'a [Value], name: &str) -> Option<&'a Value> {
     sources.iter().find_map(|source| {
         source.get(name).or_else(|| name.split('.').try_fold(source, Value::get))
     })
@@ -129,7 +141,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn the_highest_role_of_the_users_groups_counts() {
+    fn user_gets_the_highest_role_of_their_groups() {
         let text = "url = 'https://a'\n[oidc]\nissuer = 'https://i'\nclient_id = 'c'\n\
                     name_claim = 'email'\ngroups_claim = 'realm.roles'\n[oidc.groups]\n\
                     a.roles = ['x:operator']\nb.roles = ['x:user']\nc.roles = ['*:viewer']";
@@ -137,7 +149,8 @@ mod tests {
         let token =
             json!({"iss": "i", "sub": "s", "email": "Ann@example.com", "email_verified": true});
         let request =
-            user(&config, &[token.clone(), json!({"realm": {"roles": ["a", "b"]}})]).unwrap();
+            to_sign_in_request(&config, &[token.clone(), json!({"realm": {"roles": ["a", "b"]}})])
+                .unwrap();
         assert_eq!((&*request.user, &*request.subject), ("ann@example.com", "i s"));
         assert_eq!(
             request.grants,
@@ -146,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_counts_only_if_it_is_verified() {
+    fn email_claim_is_used_only_if_verified() {
         let config = |settings: &str| {
             let text = format!(
                 "url = 'https://a'\n[oidc]\nissuer = 'https://i'\nclient_id = 'c'\n{settings}"
@@ -157,7 +170,9 @@ mod tests {
             "iss": "i", "sub": "s", "email": "a@x", "preferred_username": "a", "groups": [],
         });
         let user_name = |settings: &str, user_info: Value| {
-            user(&config(settings), &[token.clone(), user_info]).map(|request| request.user).ok()
+            to_sign_in_request(&config(settings), &[token.clone(), user_info])
+                .map(|request| request.user)
+                .ok()
         };
         let by_email = "name_claim = 'email'";
         let by_unverified_email = "name_claim = 'email'\nrequire_verified_email = false";

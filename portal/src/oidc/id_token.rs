@@ -8,7 +8,7 @@ use serde_json::Value;
 const LEEWAY_S: f64 = 60.0;
 
 /// The values that a token's claims are checked against.
-pub(super) struct Expected<'a> {
+pub(super) struct ExpectedClaims<'a> {
     pub(super) issuer: &'a str,
     pub(super) client_id: &'a str,
     /// `None` in the device flow, which has no nonce.
@@ -21,12 +21,17 @@ pub(super) struct Expected<'a> {
 pub(super) fn verify(
     token: &str,
     keys: &Value,
-    expected: &Expected<'_>,
+    expected: &ExpectedClaims<'_>,
 ) -> Result<Value, &'static str> {
-    let parse_json = |part| serde_json::from_slice::<Value>(&decode(part)?).ok();
+    let parse_json = |part| serde_json::from_slice::<Value>(&decode_base64url(part)?).ok();
     let parts = token.rsplit_once('.').and_then(|(signing_input, signature)| {
         let (header, claims) = signing_input.split_once('.')?;
-        Some((signing_input, parse_json(header)?, parse_json(claims)?, decode(signature)?))
+        Some((
+            signing_input,
+            parse_json(header)?,
+            parse_json(claims)?,
+            decode_base64url(signature)?,
+        ))
     });
     let (signing_input, header, claims, signature) = parts.ok_or("is malformed or encrypted")?;
     let is_signing_key = |key: &Value| {
@@ -73,7 +78,7 @@ pub(super) fn verify(
 
 /// Returns `Some` if the signature is valid. Accepts only asymmetric algorithms.
 fn check_signature(algorithm: &Value, key: &Value, message: &[u8], signature: &[u8]) -> Option<()> {
-    let key_parameter = |name| decode(key[name].as_str()?);
+    let key_parameter = |name| decode_base64url(key[name].as_str()?);
     let verify_rsa = |scheme| {
         RsaPublicKeyComponents { n: key_parameter("n")?, e: key_parameter("e")? }
             .verify(scheme, message, signature)
@@ -102,7 +107,7 @@ fn check_signature(algorithm: &Value, key: &Value, message: &[u8], signature: &[
     }
 }
 
-fn decode(text: &str) -> Option<Vec<u8>> {
+fn decode_base64url(text: &str) -> Option<Vec<u8>> {
     BASE64URL_NOPAD.decode(text.trim_end_matches('=').as_bytes()).ok()
 }
 
@@ -117,7 +122,12 @@ mod tests {
     const UNPUBLISHED_SEED: u8 = 2;
 
     /// Verifies a token that is signed with the key of `seed`, and in which `claim` has `value`.
-    fn check(algorithm: &str, seed: u8, claim: &str, value: Value) -> Result<Value, &'static str> {
+    fn verify_modified_token(
+        algorithm: &str,
+        seed: u8,
+        claim: &str,
+        value: Value,
+    ) -> Result<Value, &'static str> {
         let key = |seed| Ed25519KeyPair::from_seed_unchecked(&[seed; 32]).unwrap();
         let encode = |bytes: &[u8]| BASE64URL_NOPAD.encode(bytes);
         let mut claims = json!({"iss": "i", "aud": "c", "exp": 1_001, "nonce": "n", "sub": "s"});
@@ -133,17 +143,24 @@ mod tests {
         verify(
             &token,
             &keys,
-            &Expected { issuer: "i", client_id: "c", nonce: Some("n"), now_s: 1_000 },
+            &ExpectedClaims { issuer: "i", client_id: "c", nonce: Some("n"), now_s: 1_000 },
         )
     }
 
     #[test]
-    fn each_check_refuses_its_token() {
-        assert_eq!(check("EdDSA", PUBLISHED_SEED, "aud", json!(["c"])).unwrap()["sub"], "s");
+    fn token_with_a_bad_signature_or_claim_is_refused() {
+        assert_eq!(
+            verify_modified_token("EdDSA", PUBLISHED_SEED, "aud", json!(["c"])).unwrap()["sub"],
+            "s"
+        );
         for (algorithm, seed) in
             [("EdDSA", UNPUBLISHED_SEED), ("none", PUBLISHED_SEED), ("HS256", PUBLISHED_SEED)]
         {
-            assert!(check(algorithm, seed, "a", json!(1)).unwrap_err().contains("not signed"));
+            assert!(
+                verify_modified_token(algorithm, seed, "a", json!(1))
+                    .unwrap_err()
+                    .contains("not signed")
+            );
         }
         let cases = [
             ("iss", json!("x"), "issuer"),
@@ -157,7 +174,7 @@ mod tests {
             ("sub", json!(""), "subject"),
         ];
         for (claim, value, expected) in cases {
-            let problem = check("EdDSA", PUBLISHED_SEED, claim, value).unwrap_err();
+            let problem = verify_modified_token("EdDSA", PUBLISHED_SEED, claim, value).unwrap_err();
             assert!(problem.contains(expected), "{claim}");
         }
     }

@@ -3,15 +3,15 @@
 mod claims;
 mod id_token;
 
-pub(crate) use claims::UNVERIFIED;
+pub(crate) use claims::UNVERIFIED_EMAIL_MESSAGE;
 
 use crate::config::{OidcConfig, read_secret};
 use crate::device::Prompt;
 use crate::error::{Result, WebError};
-use crate::input::segment;
+use crate::input::encode_segment;
 use crate::outbound;
 use crate::sessions::sha256;
-use crate::site::{PublicUrl, secure_url};
+use crate::site::{PublicUrl, parse_secure_url};
 use axum::http::StatusCode;
 use data_encoding::BASE64URL_NOPAD;
 use serde::Deserialize;
@@ -21,16 +21,16 @@ use tokio::sync::{OnceCell, Semaphore};
 use yard_proto::v1;
 
 /// The limit on concurrent requests to the provider, which even anonymous users can trigger.
-const REQUESTS_MAX: usize = 4;
+const CONCURRENT_REQUESTS_MAX: usize = 4;
 
-pub(crate) struct Oidc {
+pub(crate) struct OidcClient {
     pub(crate) config: OidcConfig,
-    secret: Option<String>,
+    client_secret: Option<String>,
     redirect_uri: String,
     http: reqwest::Client,
     /// Fetched at the first sign-in, so that the portal can start even if the provider is down.
     endpoints: OnceCell<Endpoints>,
-    requests: Semaphore,
+    request_permits: Semaphore,
 }
 
 /// The fields of the provider's discovery document that the portal uses.
@@ -54,64 +54,64 @@ pub(crate) struct Tokens {
 /// The provider's response to a request for tokens or for a device code.
 #[derive(Deserialize)]
 #[serde(untagged)]
-pub(crate) enum Grant<T> {
+pub(crate) enum ProviderResponse<T> {
     Refused { error: String, error_description: Option<String> },
     Issued(T),
 }
 
-impl<T> Grant<T> {
-    pub(crate) fn issued(self) -> Result<T> {
+impl<T> ProviderResponse<T> {
+    pub(crate) fn into_result(self) -> Result<T> {
         match self {
-            Grant::Issued(value) => Ok(value),
-            Grant::Refused { error, error_description } => {
+            ProviderResponse::Issued(value) => Ok(value),
+            ProviderResponse::Refused { error, error_description } => {
                 let detail = error_description
                     .map_or(String::new(), |description| format!(" ({description})"));
-                Err(refused(format!("the identity provider answered {error}{detail}")))
+                Err(sign_in_refused(format!("the identity provider answered {error}{detail}")))
             }
         }
     }
 }
 
 /// The secrets of one browser's authorization code flow, all derived from the seed in its cookie.
-pub(crate) struct Flow {
+pub(crate) struct FlowSecrets {
     pub(crate) state: String,
     nonce: String,
     /// The PKCE code verifier.
     verifier: String,
 }
 
-impl Flow {
-    pub(crate) fn new(seed: &str) -> Flow {
+impl FlowSecrets {
+    pub(crate) fn new(seed: &str) -> FlowSecrets {
         let derive = |purpose| BASE64URL_NOPAD.encode(&sha256(format!("{purpose}.{seed}")));
-        Flow { state: derive("state"), nonce: derive("nonce"), verifier: derive("verifier") }
+        FlowSecrets { state: derive("state"), nonce: derive("nonce"), verifier: derive("verifier") }
     }
 }
 
-impl Oidc {
+impl OidcClient {
     pub(crate) fn new(
         config: OidcConfig,
         portal_url: &PublicUrl,
         http: reqwest::Client,
-    ) -> std::result::Result<Oidc, String> {
+    ) -> std::result::Result<OidcClient, String> {
         let client_secret = config.client_secret_file.as_deref().map(read_secret).transpose()?;
-        for (setting, claim) in claims::editable(&config) {
+        for (setting, claim) in claims::settings_with_editable_claims(&config) {
             let risk = "users who can edit this claim choose their own Unix account or roles";
             tracing::warn!(setting, claim, risk, "check that the provider protects this claim");
         }
         let redirect_uri = format!("{portal_url}auth/callback");
-        let request_permits = Semaphore::new(REQUESTS_MAX);
-        Ok(Oidc {
+        let request_permits = Semaphore::new(CONCURRENT_REQUESTS_MAX);
+        Ok(OidcClient {
             config,
-            secret: client_secret,
+            client_secret,
             redirect_uri,
             http,
             endpoints: OnceCell::new(),
-            requests: request_permits,
+            request_permits,
         })
     }
 
-    pub(crate) async fn authorization_url(&self, flow: &Flow) -> Result<String> {
-        let mut url = endpoint(&self.endpoints().await?.authorization_endpoint)?;
+    pub(crate) async fn authorization_url(&self, flow: &FlowSecrets) -> Result<String> {
+        let mut url = parse_endpoint_url(&self.endpoints().await?.authorization_endpoint)?;
         url.query_pairs_mut().extend_pairs([
             ("response_type", "code"),
             ("client_id", &self.config.client_id),
@@ -126,36 +126,44 @@ impl Oidc {
     }
 
     /// Exchanges an authorization code for tokens, and returns the user that they identify.
-    pub(crate) async fn redeem_code(&self, flow: &Flow, code: &str) -> Result<v1::SignInRequest> {
+    pub(crate) async fn redeem_code(
+        &self,
+        flow: &FlowSecrets,
+        code: &str,
+    ) -> Result<v1::SignInRequest> {
         let form = [
             ("grant_type", "authorization_code"),
             ("code", code),
             ("redirect_uri", &self.redirect_uri),
             ("code_verifier", &flow.verifier),
         ];
-        let tokens = self.post(&self.endpoints().await?.token_endpoint, &form).await?.issued()?;
-        self.identify(tokens, Some(&flow.nonce)).await
+        let tokens =
+            self.post_form(&self.endpoints().await?.token_endpoint, &form).await?.into_result()?;
+        self.identify_user(tokens, Some(&flow.nonce)).await
     }
 
-    pub(crate) async fn start_device(&self) -> Result<Prompt> {
+    pub(crate) async fn start_device_flow(&self) -> Result<Prompt> {
         let url = self.endpoints().await?.device_authorization_endpoint.as_ref();
         let url = url.ok_or_else(|| WebError {
             fix: "an operator must enable it for this client".into(),
-            ..unusable("the device flow is not enabled".into())
+            ..provider_error("the device flow is not enabled".into())
         })?;
-        self.post(url, &[("scope", &self.config.scopes.join(" "))]).await?.issued()
+        self.post_form(url, &[("scope", &self.config.scopes.join(" "))]).await?.into_result()
     }
 
-    pub(crate) async fn poll_device(&self, device_code: &str) -> Result<Grant<Tokens>> {
+    pub(crate) async fn poll_device_flow(
+        &self,
+        device_code: &str,
+    ) -> Result<ProviderResponse<Tokens>> {
         let form = [
             ("grant_type", "urn:ietf:params:oauth:grant-type:device_code"),
             ("device_code", device_code),
         ];
-        self.post(&self.endpoints().await?.token_endpoint, &form).await
+        self.post_form(&self.endpoints().await?.token_endpoint, &form).await
     }
 
     /// Verifies the tokens, and maps their claims to a user.
-    pub(crate) async fn identify(
+    pub(crate) async fn identify_user(
         &self,
         tokens: Tokens,
         nonce: Option<&str>,
@@ -163,32 +171,35 @@ impl Oidc {
         let endpoints = self.endpoints().await?;
         let encoded_id_token = tokens
             .id_token
-            .ok_or_else(|| unusable("no ID token; add openid to oidc.scopes".into()))?;
+            .ok_or_else(|| provider_error("no ID token; add openid to oidc.scopes".into()))?;
         // The keys are fetched every time: sign-ins are rare, and a rotated or withdrawn key then
         // needs no cache invalidation.
-        let keys = self.send(self.http.get(endpoint(&endpoints.jwks_uri)?)).await?;
-        let expected = id_token::Expected {
+        let keys = self.send(self.http.get(parse_endpoint_url(&endpoints.jwks_uri)?)).await?;
+        let expected = id_token::ExpectedClaims {
             issuer: &endpoints.issuer,
             client_id: &self.config.client_id,
             nonce,
             now_s: yard_sdk::now_wall_ms() / 1_000,
         };
         let claims = id_token::verify(&encoded_id_token, &keys, &expected)
-            .map_err(|reason| refused(format!("the ID token {reason}")))?;
+            .map_err(|reason| sign_in_refused(format!("the ID token {reason}")))?;
         let mut sources = vec![claims];
         if let Some(url) = endpoints
             .userinfo_endpoint
             .as_ref()
             .filter(|_| !claims::are_complete(&self.config, &sources))
         {
-            let user_info: Value =
-                self.send(self.http.get(endpoint(url)?).bearer_auth(&tokens.access_token)).await?;
+            let user_info: Value = self
+                .send(self.http.get(parse_endpoint_url(url)?).bearer_auth(&tokens.access_token))
+                .await?;
             if user_info["sub"] != sources[0]["sub"] {
-                return Err(unusable("the UserInfo endpoint did not describe this user".into()));
+                return Err(provider_error(
+                    "the UserInfo endpoint did not describe this user".into(),
+                ));
             }
             sources.push(user_info);
         }
-        claims::user(&self.config, &sources).map_err(refused)
+        claims::to_sign_in_request(&self.config, &sources).map_err(sign_in_refused)
     }
 
     async fn endpoints(&self) -> Result<&Endpoints> {
@@ -199,27 +210,28 @@ impl Oidc {
             if endpoints.issuer.trim_end_matches('/') == issuer {
                 Ok(endpoints)
             } else {
-                Err(unusable(format!("its issuer is {}, not {issuer}", endpoints.issuer)))
+                Err(provider_error(format!("its issuer is {}, not {issuer}", endpoints.issuer)))
             }
         };
         self.endpoints.get_or_try_init(discover).await
     }
 
     /// Posts a form with the portal's client credentials.
-    async fn post<T: DeserializeOwned>(
+    async fn post_form<T: DeserializeOwned>(
         &self,
         url: &str,
         form: &[(&str, &str)],
-    ) -> Result<Grant<T>> {
+    ) -> Result<ProviderResponse<T>> {
         let auth_methods = self.endpoints().await?.token_endpoint_auth_methods_supported.as_ref();
         let supports_basic_auth = auth_methods
             .is_none_or(|methods| methods.iter().any(|method| method == "client_secret_basic"));
-        let mut request = self.http.post(endpoint(url)?);
+        let mut request = self.http.post(parse_endpoint_url(url)?);
         let mut form = form.to_vec();
         let client_id = &self.config.client_id;
-        match &self.secret {
+        match &self.client_secret {
             Some(secret) if supports_basic_auth => {
-                request = request.basic_auth(segment(client_id), Some(segment(secret)))
+                request =
+                    request.basic_auth(encode_segment(client_id), Some(encode_segment(secret)))
             }
             Some(secret) => form.extend([("client_id", &**client_id), ("client_secret", secret)]),
             None => form.push(("client_id", client_id)),
@@ -228,17 +240,17 @@ impl Oidc {
     }
 
     async fn send<T: DeserializeOwned>(&self, request: reqwest::RequestBuilder) -> Result<T> {
-        let _permit = self.requests.acquire().await;
-        outbound::json(request).await.map_err(unusable)
+        let _permit = self.request_permits.acquire().await;
+        outbound::fetch_json(request).await.map_err(provider_error)
     }
 }
 
-fn endpoint(url: &str) -> Result<url::Url> {
-    secure_url(url).map_err(|reason| unusable(format!("{url}: {reason}")))
+fn parse_endpoint_url(url: &str) -> Result<url::Url> {
+    parse_secure_url(url).map_err(|reason| provider_error(format!("{url}: {reason}")))
 }
 
 /// Logs a failure of the identity provider, and returns the error for the user.
-fn unusable(reason: String) -> WebError {
+fn provider_error(reason: String) -> WebError {
     tracing::warn!(why = reason, "cannot use the identity provider");
     let fix = "try again, or ask an operator to check [oidc] in the portal's configuration";
     WebError::new(
@@ -249,7 +261,7 @@ fn unusable(reason: String) -> WebError {
 }
 
 /// Logs a refused sign-in, and returns the error for the user.
-pub(crate) fn refused(reason: String) -> WebError {
+pub(crate) fn sign_in_refused(reason: String) -> WebError {
     tracing::warn!(why = reason, "sign-in refused");
     WebError::unauthenticated(format!("cannot sign you in: {reason}"), "")
 }

@@ -21,23 +21,23 @@ const CHARTS_MAX: usize = 12;
 /// The two jobs or tasks to compare, each as a selector of the CLI, such as `812[3]`.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Pair {
+pub(super) struct CompareQuery {
     #[serde(rename = "a")]
-    a: String,
+    first: String,
     #[serde(rename = "b")]
-    b: String,
+    second: String,
 }
 
 pub(super) async fn page(
     viewer: Viewer,
-    Query(Pair { a: first, b: second }): Query<Pair>,
+    Query(CompareQuery { first, second }): Query<CompareQuery>,
 ) -> Response {
     let content = if first.is_empty() || second.is_empty() {
-        html::empty("Name two jobs or tasks, such as `812`, `812[3]` or `812:best`.")
+        html::empty_state("Name two jobs or tasks, such as `812`, `812[3]` or `812:best`.")
     } else {
-        comparison(&viewer, first.trim(), second.trim())
+        render_comparison(&viewer, first.trim(), second.trim())
             .await
-            .unwrap_or_else(|error| html::banner(Tone::Bad, &error.line()))
+            .unwrap_or_else(|error| html::banner(Tone::Bad, &error.message_with_fix()))
     };
     let body = html! {
         form #filters .filters action="compare" {
@@ -47,23 +47,24 @@ pub(super) async fn page(
         }
         (content)
     };
-    Page::new("Compare", body).show(&viewer)
+    Page::new("Compare", body).respond(&viewer)
 }
 
-async fn curves(viewer: &Viewer, side: &Side) -> Result<Vec<v1::MetricSeries>> {
+async fn read_series(viewer: &Viewer, side: &Side) -> Result<Vec<v1::MetricSeries>> {
     let task_range = side.task.as_ref().and_then(|task_run| task_run.tasks);
     let task = task_range.map_or(0, |range| range.first);
     // A side without latest values has reported no metrics.
     let Some(job) = side.details.job.as_ref().filter(|_| !side.values.is_empty()) else {
         return Ok(Vec::new());
     };
-    queries::series(viewer, job.id, task, &[], POINTS_MAX).await
+    queries::metric_series(viewer, job.id, task, &[], POINTS_MAX).await
 }
 
-async fn comparison(viewer: &Viewer, first: &str, second: &str) -> Result<Markup> {
+async fn render_comparison(viewer: &Viewer, first: &str, second: &str) -> Result<Markup> {
     let sides: [Side; 2] = tokio::try_join!(side(viewer, first), side(viewer, second))?.into();
     let [first_side, second_side] = &sides;
-    let series_by_side = [curves(viewer, first_side).await?, curves(viewer, second_side).await?];
+    let series_by_side =
+        [read_series(viewer, first_side).await?, read_series(viewer, second_side).await?];
     let metrics: BTreeSet<&String> =
         series_by_side.iter().flatten().map(|series| &series.name).collect();
     if metrics.len() > CHARTS_MAX {
@@ -72,7 +73,7 @@ async fn comparison(viewer: &Viewer, first: &str, second: &str) -> Result<Markup
     let chart_for = |metric: &String| {
         let series = sides.iter().zip(&series_by_side).map(|(side, side_series)| {
             let attempts = side_series.iter().filter(|series| series.name == *metric);
-            Series::joined(side.label.clone(), attempts)
+            Series::from_attempts(side.label.clone(), attempts)
         });
         Chart { title: metric.clone(), series: series.collect(), ..Default::default() }
     };
@@ -84,7 +85,7 @@ async fn comparison(viewer: &Viewer, first: &str, second: &str) -> Result<Markup
         } }
     };
     let table = if html::is_empty(&rows) {
-        html::empty("No differences.")
+        html::empty_state("No differences.")
     } else {
         html::table("Differences", &["Field", &first_side.label, &second_side.label], rows)
     };

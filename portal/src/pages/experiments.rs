@@ -16,7 +16,7 @@ use yard_present::view;
 
 const JOBS_MAX: u32 = 1_000;
 
-pub(super) async fn list(viewer: Viewer, Query(paging): Query<Paging>) -> Result<Response> {
+pub(super) async fn list_page(viewer: Viewer, Query(paging): Query<Paging>) -> Result<Response> {
     let response = queries::experiments(&viewer, paging).await?;
     let listing = view::history::experiments(&response.experiments);
     let link_to_experiment = |row: &Row| {
@@ -27,17 +27,17 @@ pub(super) async fn list(viewer: Viewer, Query(paging): Query<Paging>) -> Result
     let body = html! {
         section.card {
             @if listing.rows.is_empty() {
-                (html::empty("No experiments yet. Group jobs with the job field `experiment`."))
+                (html::empty_state("No experiments yet. Group jobs with the job field `experiment`."))
             } @else {
-                (html::listing(&listing, link_to_experiment))
+                (html::listing_table(&listing, link_to_experiment))
             }
-            (html::pager(&viewer.address, &response.page.unwrap_or_default().next_key))
+            (html::pager(&viewer.relative_url, &response.page.unwrap_or_default().next_key))
         }
     };
-    Ok(Page::new("Experiments", body).show(&viewer))
+    Ok(Page::new("Experiments", body).respond(&viewer))
 }
 
-pub(super) async fn page(
+pub(super) async fn detail_page(
     viewer: Viewer,
     Path(name): Path<String>,
     Query(query): Query<RunQuery>,
@@ -48,7 +48,7 @@ pub(super) async fn page(
         limit: Some(JOBS_MAX),
         ..Default::default()
     };
-    let job_page = queries::jobs(&viewer, filter.request()?).await?;
+    let job_page = queries::jobs(&viewer, filter.into_request()?).await?;
     if job_page.jobs.is_empty() {
         return Err(WebError::new(
             StatusCode::NOT_FOUND,
@@ -56,10 +56,10 @@ pub(super) async fn page(
             "",
         ));
     }
-    if !job_page.next.is_empty() {
+    if !job_page.next_key.is_empty() {
         viewer.add_warnings(["older jobs may be missing; `yard experiment show` ranks all".into()]);
     }
-    let body = runs::of_jobs(&viewer, &job_page.jobs, &query).await?;
+    let body = runs::render_jobs(&viewer, &job_page.jobs, &query).await?;
     Ok(Page { subtitle: html! { span.muted { "Experiment" } }, ..Page::new(name, body) }
-        .show(&viewer))
+        .respond(&viewer))
 }

@@ -1,6 +1,6 @@
 //! `/jobs/ID`: the status, timeline, metrics and ranks of a job. `/jobs/ID/spec`: its job file.
 
-use super::job_frame::Frame;
+use super::job_frame::JobFrame;
 use super::runs::{self, RunQuery};
 use super::{jobs, outputs, timeline};
 use crate::app::Viewer;
@@ -21,48 +21,51 @@ const POINTS_MAX: u32 = 1_000;
 const CHARTS_MAX: usize = 12;
 const ATTEMPTS_MAX: u32 = 12;
 
-pub(super) async fn page(
+pub(super) async fn summary_page(
     viewer: Viewer,
     Path(job_id): Path<u64>,
     Query(query): Query<RunQuery>,
 ) -> Result<Response> {
-    let frame = Frame::load(&viewer, job_id, query.task).await?;
+    let frame = JobFrame::load(&viewer, job_id, query.task).await?;
     let content = async {
         if frame.job.is_array && query.task.is_none() {
-            runs::of_job(&viewer, &frame, &query).await
+            runs::render_array(&viewer, &frame, &query).await
         } else {
-            task(&viewer, &frame, &query.metric).await
+            render_task(&viewer, &frame, &query.metric).await
         }
     };
-    let (status, content, ()) =
-        tokio::join!(why(&viewer, &frame), content, outputs::warn(&viewer, &frame));
+    let (status, content, ()) = tokio::join!(
+        render_status(&viewer, &frame),
+        content,
+        outputs::add_output_warnings(&viewer, &frame)
+    );
     let body = html! {
-        div #summary .split { (card("Status", status)) (card("Details", details(&frame))) }
+        div #summary .split { (card("Status", status)) (card("Details", render_details(&frame))) }
         (content?)
     };
-    Ok(frame.page(&viewer, "", body).show(&viewer))
+    Ok(frame.page(&viewer, "", body).respond(&viewer))
 }
 
-pub(super) async fn spec(
+pub(super) async fn spec_page(
     viewer: Viewer,
     Path(job_id): Path<u64>,
     Query(query): Query<RunQuery>,
 ) -> Result<Response> {
-    let frame = Frame::load(&viewer, job_id, query.task).await?;
+    let frame = JobFrame::load(&viewer, job_id, query.task).await?;
     let mut spec = serde_json::from_str(&frame.details.spec).unwrap_or_default();
     view::job::hide_confidential(&mut spec);
     let body =
         card("Fields that differ from their defaults", html! { pre { (output::yaml(&spec)) } });
-    Ok(frame.page(&viewer, "/spec", body).show(&viewer))
+    Ok(frame.page(&viewer, "/spec", body).respond(&viewer))
 }
 
 /// The content of the Status card: the explanation that `yard why` prints, and for a whole array
 /// its progress. Adds the explanation's warnings to the page.
-async fn why(viewer: &Viewer, Frame { job, details, task }: &Frame) -> Markup {
+async fn render_status(viewer: &Viewer, JobFrame { job, details, task }: &JobFrame) -> Markup {
     viewer.add_warnings(details.leaving.clone());
     let array_summary = (job.is_array && task.is_none())
         .then(|| view::progress::summary(details).unwrap_or_else(|| view::job::counts(job)));
-    let report = report(viewer, job, *task).await;
+    let report = fetch_report(viewer, job, *task).await;
     viewer.add_warnings(report.blocks.iter().filter_map(|block| match block {
         Block::Warning(text) => Some(text.clone()),
         _ => None,
@@ -83,7 +86,7 @@ async fn why(viewer: &Viewer, Frame { job, details, task }: &Frame) -> Markup {
     }
 }
 
-async fn report(viewer: &Viewer, job: &v1::Job, task: Option<u32>) -> Report {
+async fn fetch_report(viewer: &Viewer, job: &v1::Job, task: Option<u32>) -> Report {
     let simple_report = |headline, blocks| Report { headline, blocks, has_start_estimate: false };
     if job.archived {
         let expiry_note = Block::Statement("Its logs, outputs and code have expired.".into());
@@ -91,7 +94,7 @@ async fn report(viewer: &Viewer, job: &v1::Job, task: Option<u32>) -> Report {
     }
     match queries::explain(viewer, job.id, task).await {
         Ok(response) => Report::from(&response),
-        Err(error) => simple_report(error.line(), Vec::new()),
+        Err(error) => simple_report(error.message_with_fix(), Vec::new()),
     }
 }
 
@@ -110,10 +113,10 @@ fn explanation_block(block: &Block) -> Markup {
     }
 }
 
-fn details(frame: &Frame) -> Markup {
-    let Frame { job, details, task } = frame;
+fn render_details(frame: &JobFrame) -> Markup {
+    let JobFrame { job, details, task } = frame;
     let render_time =
-        |stamp: Option<v1::Stamp>| stamp.map(|it| html::time(it.wall_ms)).unwrap_or_default();
+        |stamp: Option<v1::Stamp>| stamp.map(|it| html::timestamp(it.wall_ms)).unwrap_or_default();
     let parameters = task.map(|task| {
         let spec = yard_common::spec::JobSpec::from_json(&details.spec).ok();
         view::results::parameters(details, spec.as_ref(), task)
@@ -121,9 +124,9 @@ fn details(frame: &Frame) -> Markup {
             .map(|(name, value)| format!("{name}={value} "))
             .collect::<String>()
     });
-    html::facts(&[
+    html::description_list(&[
         ("Owner", &format!("{} / {}", job.owner, job.workspace)),
-        ("Size", &jobs::size(job)),
+        ("Size", &jobs::size_text(job)),
         ("Queue", &format!("{}, priority {}", job.queue, job.priority)),
         ("Pool", &job.pool),
         ("Experiment", &html::experiment_link(&job.experiment, &job.workspace)),
@@ -137,7 +140,7 @@ fn details(frame: &Frame) -> Markup {
 
 /// The metrics, timeline and ranks of one task. Only metrics whose name starts with `metric_prefix`
 /// are shown.
-async fn task(viewer: &Viewer, frame: &Frame, metric_prefix: &str) -> Result<Markup> {
+async fn render_task(viewer: &Viewer, frame: &JobFrame, metric_prefix: &str) -> Result<Markup> {
     let job_id = frame.job.id;
     let task = frame.task.unwrap_or(0);
     let pattern = format!("{metric_prefix}*");
@@ -149,14 +152,14 @@ async fn task(viewer: &Viewer, frame: &Frame, metric_prefix: &str) -> Result<Mar
     let metric_names = [&*pattern, "system/*"];
     let (attempts, series) = tokio::join!(
         viewer.client.attempts(request),
-        queries::series(viewer, job_id, task, &metric_names, POINTS_MAX)
+        queries::metric_series(viewer, job_id, task, &metric_names, POINTS_MAX)
     );
     let series = series.inspect_err(|error| {
-        viewer.add_warnings([format!("cannot show metrics: {}", error.line())])
+        viewer.add_warnings([format!("cannot show metrics: {}", error.message_with_fix())])
     });
     // Only the charts of resource use have a time axis.
     let (resource_charts, metric_charts): (Vec<_>, Vec<_>) =
-        Chart::of_task(&series.unwrap_or_default()).into_iter().partition(|it| it.is_time);
+        Chart::for_task_metrics(&series.unwrap_or_default()).into_iter().partition(|it| it.is_time);
     let attempts = attempts?.attempts;
     let shown_count = format!(
         "{} of {}",
@@ -178,7 +181,7 @@ async fn task(viewer: &Viewer, frame: &Frame, metric_prefix: &str) -> Result<Mar
                 h2 { "Resource use on the first node" }
             }
             div #resource_charts .charts.small { @for chart in resource_charts { (chart) } }
-            (card(&format!("Ranks of attempt {}", latest_attempt.attempt), timeline::ranks(frame, latest_attempt)))
+            (card(&format!("Ranks of attempt {}", latest_attempt.attempt), timeline::render_ranks(frame, latest_attempt)))
         }
     })
 }

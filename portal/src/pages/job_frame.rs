@@ -2,8 +2,8 @@
 
 use crate::app::Viewer;
 use crate::error::Result;
-use crate::html::layout::{Page, Refresh};
-use crate::html::{self, action, badge};
+use crate::html::layout::{Page, RefreshInterval};
+use crate::html::{self, action_button, badge};
 use crate::input::with_query;
 use maud::{Markup, html};
 use yard_present::text;
@@ -13,10 +13,10 @@ use yard_proto::v1::{self, Role};
 const TABS: [(&str, &str); 4] =
     [("", "Summary"), ("/logs", "Logs"), ("/outputs", "Outputs"), ("/spec", "Spec")];
 /// The last logs, metrics and outputs can arrive this long after a job has finished.
-const SETTLE_MS: u64 = 10_000;
+const LATE_DATA_GRACE_MS: u64 = 10_000;
 
 /// The job that a page shows, from which the shared title, actions and tabs are rendered.
-pub(super) struct Frame {
+pub(super) struct JobFrame {
     pub(super) job: v1::Job,
     pub(super) details: v1::GetJobResponse,
     /// The selected task of an array.
@@ -29,27 +29,27 @@ pub(super) fn selector(job_id: u64, task: Option<u32>) -> String {
 }
 
 /// The relative URL of a tab of a job or a task.
-pub(super) fn address(job_id: u64, tab_suffix: &str, task: Option<u32>) -> String {
+pub(super) fn job_url(job_id: u64, tab_suffix: &str, task: Option<u32>) -> String {
     format!(
         "jobs/{job_id}{tab_suffix}{}",
         task.map_or(String::new(), |task| format!("?task={task}"))
     )
 }
 
-impl Frame {
-    pub(super) async fn load(viewer: &Viewer, job_id: u64, task: Option<u32>) -> Result<Frame> {
+impl JobFrame {
+    pub(super) async fn load(viewer: &Viewer, job_id: u64, task: Option<u32>) -> Result<JobFrame> {
         let details = viewer.client.job(v1::GetJobRequest { job_id }).await?;
-        Ok(Frame { job: details.job.clone().unwrap_or_default(), details, task })
+        Ok(JobFrame { job: details.job.clone().unwrap_or_default(), details, task })
     }
 
     /// Loads the frame for a page that can show only one task of an array. If `task` is `None`,
     /// sets it to the array's first task.
-    pub(super) async fn load_task(
+    pub(super) async fn load_with_default_task(
         viewer: &Viewer,
         job_id: u64,
         task: &mut Option<u32>,
-    ) -> Result<Frame> {
-        let frame = Frame::load(viewer, job_id, *task).await?;
+    ) -> Result<JobFrame> {
+        let frame = JobFrame::load(viewer, job_id, *task).await?;
         if frame.job.is_array && task.is_none() {
             let page = Some(v1::Page { size: 1, ..Default::default() });
             let request = v1::ListTasksRequest { job_id, page, ..Default::default() };
@@ -57,7 +57,7 @@ impl Frame {
             let response = viewer.client.tasks(request).await.ok();
             *task = response.and_then(|response| Some(response.runs.first()?.tasks?.first));
         }
-        Ok(Frame { task: *task, ..frame })
+        Ok(JobFrame { task: *task, ..frame })
     }
 
     pub(super) fn now(&self) -> v1::Stamp {
@@ -66,7 +66,7 @@ impl Frame {
 
     /// The form fields that choose a task and an attempt, where there is a choice. An `attempt` of
     /// 0 means the latest.
-    pub(super) fn choosers(&self, attempt: u32) -> Markup {
+    pub(super) fn task_and_attempt_fields(&self, attempt: u32) -> Markup {
         let task = self.task.map(|task| task.to_string()).unwrap_or_default();
         let attempt = if attempt == 0 { String::new() } else { attempt.to_string() };
         html! {
@@ -77,7 +77,7 @@ impl Frame {
 
     /// Wraps the content of one tab in the frame.
     pub(super) fn page(&self, viewer: &Viewer, current_tab: &str, content: Markup) -> Page {
-        let Frame { job, task, .. } = self;
+        let JobFrame { job, task, .. } = self;
         let subtitle = html! {
             span.muted { "#" (job.id) }
             (badge(&text::job_state(job.state)))
@@ -91,25 +91,37 @@ impl Frame {
                 }
                 @for (tab, name) in TABS {
                     @let aria_current = (tab == current_tab).then_some("page");
-                    a href=(address(job.id, tab, *task)) aria-current=[aria_current] { (name) }
+                    a href=(job_url(job.id, tab, *task)) aria-current=[aria_current] { (name) }
                 }
             }
             (content)
         };
         let has_all_data =
-            job.ended.is_some_and(|ended| ended.wall_ms + SETTLE_MS < self.now().wall_ms);
-        let refresh = if has_all_data { Refresh::Slow } else { Refresh::Fast };
-        Page { title: job.name.clone(), subtitle, actions: self.actions(viewer), body, refresh }
+            job.ended.is_some_and(|ended| ended.wall_ms + LATE_DATA_GRACE_MS < self.now().wall_ms);
+        let refresh = if has_all_data { RefreshInterval::Slow } else { RefreshInterval::Fast };
+        Page {
+            title: job.name.clone(),
+            subtitle,
+            actions: self.action_buttons(viewer),
+            body,
+            refresh,
+        }
     }
 
-    fn actions(&self, viewer: &Viewer) -> Markup {
+    fn action_buttons(&self, viewer: &Viewer) -> Markup {
         let job = &self.job;
         let name_prefix = if job.is_array { "all of " } else { "" };
         let url = format!("jobs/{}", job.id);
         let name = format!("{name_prefix}job {}", job.id);
-        let simple_action = |verb, effect| action(&url, &name, verb, effect, html! {});
+        let simple_action = |verb, effect| action_button(&url, &name, verb, effect, html! {});
         let action_with_reason = |verb, effect| {
-            action(&url, &name, verb, effect, html::input("Reason", "reason", "", "Optional"))
+            action_button(
+                &url,
+                &name,
+                verb,
+                effect,
+                html::input("Reason", "reason", "", "Optional"),
+            )
         };
         let required_role = if job.owner == viewer.user.name { Role::User } else { Role::Operator };
         let rerun_fields = html! {
@@ -122,7 +134,7 @@ impl Frame {
             a.button href=(compare_url) { "Compare" }
             @if job.ended.is_some() && viewer.has_role(Role::User, &job.workspace) {
                 @let effect = "Submits a new job with the same spec and code.";
-                (action(&url, &format!("job {}", job.id), "Rerun", effect, rerun_fields))
+                (action_button(&url, &format!("job {}", job.id), "Rerun", effect, rerun_fields))
             }
             @if job.ended.is_none() && viewer.has_role(required_role, &job.workspace) {
                 @if job.held.is_some() {

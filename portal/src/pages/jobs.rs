@@ -6,39 +6,39 @@ use crate::html::layout::Page;
 use crate::html::{self, badge, input, select};
 use crate::input::Query;
 use crate::queries::{self, JobFilter};
-use crate::reasons::Reason;
+use crate::reasons::WaitReason;
 use axum::response::Response;
 use maud::{Markup, html};
 use yard_present::{text, view};
 use yard_proto::v1;
 
 /// The value of the state filter for jobs that hold resources.
-pub(super) const ACTIVE: &str = "preparing,running,stopping";
-const STATES: [(&str, &str); 6] = [
+pub(super) const ACTIVE_STATES: &str = "preparing,running,stopping";
+const STATE_OPTIONS: [(&str, &str); 6] = [
     ("", "All"),
     ("queued", "Queued"),
-    (ACTIVE, "Running"),
+    (ACTIVE_STATES, "Running"),
     ("succeeded", "Succeeded"),
     ("failed", "Failed"),
     ("cancelled", "Cancelled"),
 ];
-const METRICS_SHOWN: usize = 2;
+const METRICS_SHOWN_MAX: usize = 2;
 
 pub(super) async fn page(viewer: Viewer, Query(filter): Query<JobFilter>) -> Result<Response> {
     let (mut job_page, workspaces, queues) = tokio::try_join!(
-        queries::jobs(&viewer, filter.clone().request()?),
+        queries::jobs(&viewer, filter.clone().into_request()?),
         queries::workspaces(&viewer),
         queries::queues(&viewer)
     )?;
     // If the search text is a job id, that job leads the first page.
     if filter.after.is_empty()
-        && let Ok(job_id) = filter.q.trim().trim_start_matches('#').parse()
+        && let Ok(job_id) = filter.search_text.trim().trim_start_matches('#').parse()
         && let Ok(response) = viewer.client.job(v1::GetJobRequest { job_id }).await
     {
         job_page.jobs.retain(|job| job.id != job_id);
         job_page.jobs.splice(0..0, response.job);
     }
-    let table = table(&viewer, &job_page.jobs, &job_page.now).await;
+    let table = job_table(&viewer, &job_page.jobs, &job_page.now).await;
     let workspace_options: Vec<_> = [("", "All")]
         .into_iter()
         .chain(workspaces.iter().map(|workspace| (&*workspace.name, &*workspace.name)))
@@ -49,16 +49,16 @@ pub(super) async fn page(viewer: Viewer, Query(filter): Query<JobFilter>) -> Res
         .collect();
     let body = html! {
         form #filters .filters action="jobs" role="search" {
-            (input("Search", "q", &filter.q, "Name, experiment, id or label=value"))
-            (select("State", "state", &filter.state, &STATES))
+            (input("Search", "q", &filter.search_text, "Name, experiment, id or label=value"))
+            (select("State", "state", &filter.state, &STATE_OPTIONS))
             (input("Owner", "owner", &filter.owner, "All"))
             (select("Workspace", "workspace", &filter.workspace, &workspace_options))
             (select("Queue", "queue", &filter.queue, &queue_options))
             button { "Filter" }
         }
         section.card {
-            @if job_page.jobs.is_empty() { (html::empty("No jobs match.")) } @else { (table) }
-            (html::pager(&viewer.address, &job_page.next))
+            @if job_page.jobs.is_empty() { (html::empty_state("No jobs match.")) } @else { (table) }
+            (html::pager(&viewer.relative_url, &job_page.next_key))
         }
     };
     let my_jobs_url = crate::input::with_query("jobs", &[("owner", &viewer.user.name)]);
@@ -66,15 +66,15 @@ pub(super) async fn page(viewer: Viewer, Query(filter): Query<JobFilter>) -> Res
         actions: html! { a.button href=(my_jobs_url) { "My jobs" } },
         ..Page::new("Jobs", body)
     }
-    .show(&viewer))
+    .respond(&viewer))
 }
 
-pub(super) fn name(job: &v1::Job) -> Markup {
+pub(super) fn job_link(job: &v1::Job) -> Markup {
     html! { a.job href={ "jobs/" (job.id) } { (job.name) " " span.muted { "#" (job.id) } } }
 }
 
 /// A job's nodes and GPUs, such as `2 nodes, 16 GPUs`.
-pub(super) fn size(job: &v1::Job) -> String {
+pub(super) fn size_text(job: &v1::Job) -> String {
     let nodes = text::count(job.nodes.into(), "node");
     match text::gpus(job.gpu_parts).as_str() {
         "0" => nodes,
@@ -83,13 +83,13 @@ pub(super) fn size(job: &v1::Job) -> String {
     }
 }
 
-pub(super) async fn table(viewer: &Viewer, jobs: &[v1::Job], now: &v1::Stamp) -> Markup {
+pub(super) async fn job_table(viewer: &Viewer, jobs: &[v1::Job], now: &v1::Stamp) -> Markup {
     let should_show_metrics = |job: &&v1::Job| {
         !job.is_array && matches!(job.state(), v1::JobState::Running | v1::JobState::Succeeded)
     };
     let job_ids: Vec<u64> = jobs.iter().filter(should_show_metrics).map(|job| job.id).collect();
     let (reasons, latest_metrics) = tokio::join!(
-        viewer.session.reasons.of(&viewer.client, &viewer.app.explain_turn, jobs),
+        viewer.session.reason_cache.get_and_refresh(&viewer.client, &viewer.app.explain_lock, jobs),
         yard_sdk::metrics::latest_or_warn(viewer, &job_ids),
     );
     let rows = html! {
@@ -98,11 +98,11 @@ pub(super) async fn table(viewer: &Viewer, jobs: &[v1::Job], now: &v1::Stamp) ->
                 .iter()
                 .find(|metrics| metrics.job_id == job.id && !metrics.values.is_empty());
             tr id={ "job-" (job.id) } {
-                td { (name(job)) }
+                td { (job_link(job)) }
                 td { (badge(&text::job_state(job.state))) }
-                td.wrap { (status(job, reasons.get(&job.id), metrics, now)) }
+                td.wrap { (status_cell(job, reasons.get(&job.id), metrics, now)) }
                 td { (job.owner) span.muted { " / " (job.workspace) } }
-                td { (size(job)) }
+                td { (size_text(job)) }
                 td.num { (view::job::age(job, now)) }
             }
         }
@@ -114,9 +114,9 @@ pub(super) async fn table(viewer: &Viewer, jobs: &[v1::Job], now: &v1::Stamp) ->
     }
 }
 
-fn status(
+fn status_cell(
     job: &v1::Job,
-    reason: Option<&Reason>,
+    reason: Option<&WaitReason>,
     metrics: Option<&v1::TaskMetrics>,
     now: &v1::Stamp,
 ) -> Markup {
@@ -132,7 +132,7 @@ fn status(
         @if let Some(reason) = reason { (reason.name) p.muted { (reason.detail) } }
         @else if job.silent_attempts > 0 || job.state() == v1::JobState::Queued { (state_reason) }
         @else if job.is_array { (view::job::counts(job)) }
-        @else if let Some(metrics) = metrics { (view::metrics::brief(metrics, METRICS_SHOWN)) }
+        @else if let Some(metrics) = metrics { (view::metrics::brief(metrics, METRICS_SHOWN_MAX)) }
         @else if job.ended.is_some() { (state_reason) }
         @else { span.muted { "on " (view::job::on(job)) } }
         @if let (Some(fraction), v1::JobState::Running) = (progress, job.state()) {

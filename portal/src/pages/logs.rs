@@ -1,9 +1,9 @@
 //! `/jobs/ID/logs`: the live tail of a log, any earlier part, or the results of a search.
 
-use super::job_frame::{Frame, address};
+use super::job_frame::{JobFrame, job_url};
 use crate::app::Viewer;
 use crate::error::Result;
-use crate::html::layout::Refresh;
+use crate::html::layout::RefreshInterval;
 use crate::html::{self, ansi, input, select};
 use crate::input::{Query, with_query};
 use crate::logs::{self, Line, LogQuery, Window};
@@ -13,7 +13,7 @@ use maud::{Markup, html};
 use yard_present::text;
 use yard_proto::v1::LogStream;
 
-const STREAMS: [(&str, &str); 4] = [
+const STREAM_OPTIONS: [(&str, &str); 4] = [
     ("", "stdout and stderr"),
     ("stdout", "stdout"),
     ("stderr", "stderr"),
@@ -25,43 +25,43 @@ pub(super) async fn page(
     Path(job_id): Path<u64>,
     Query(mut query): Query<LogQuery>,
 ) -> Result<Response> {
-    let frame = Frame::load_task(&viewer, job_id, &mut query.task).await?;
-    let content = match logs::read(&viewer, job_id, &query).await {
-        Ok(window) => render(&viewer, job_id, &query, &window),
-        Err(error) => html::empty(&error.line()),
+    let frame = JobFrame::load_with_default_task(&viewer, job_id, &mut query.task).await?;
+    let content = match logs::read_window(&viewer, job_id, &query).await {
+        Ok(window) => render_window(&viewer, job_id, &query, &window),
+        Err(error) => html::empty_state(&error.message_with_fix()),
     };
     let default_rank = if query.is_all_ranks() { "all" } else { "0" };
     let body = html! {
         form #filters .filters action={ "jobs/" (job_id) "/logs" } role="search" {
-            (input("Search the whole log", "q", &query.q, "Text"))
-            (frame.choosers(query.attempt))
+            (input("Search the whole log", "q", &query.search_text, "Text"))
+            (frame.task_and_attempt_fields(query.attempt))
             (input("Rank, or all", "rank", &query.rank, default_rank))
-            (select("Stream", "stream", &query.stream, &STREAMS))
+            (select("Stream", "stream", &query.stream, &STREAM_OPTIONS))
             button { "Show" }
         }
         (content)
     };
     let mut page = frame.page(&viewer, "/logs", body);
     if !query.is_tail() {
-        page.refresh = Refresh::Never;
+        page.refresh = RefreshInterval::Never;
     }
-    Ok(page.show(&viewer))
+    Ok(page.respond(&viewer))
 }
 
-fn stream(line: &Line) -> &'static str {
+fn stream_name(line: &Line) -> &'static str {
     if line.source.stream == LogStream::Stderr { "stderr" } else { "stdout" }
 }
 
-fn render(viewer: &Viewer, job_id: u64, query: &LogQuery, window: &Window) -> Markup {
+fn render_window(viewer: &Viewer, job_id: u64, query: &LogQuery, window: &Window) -> Markup {
     let attempt = window.head.attempt.to_string();
-    let is_search = !query.q.is_empty();
+    let is_search = !query.search_text.is_empty();
     let shows_several_ranks = query.is_all_ranks() && window.head.ranks > 1;
-    let tail_url = with_query(&viewer.address, &[("q", ""), ("from", ""), ("before", "")]);
+    let tail_url = with_query(&viewer.relative_url, &[("q", ""), ("from", ""), ("before", "")]);
     // Positions are valid only within one attempt, so links with a position name the attempt.
     let attempt_url = with_query(&tail_url, &[("attempt", &attempt)]);
     // Links to the line's own rank and stream, with one more query parameter.
     let line_url = |line: &Line, key, value: String| {
-        let stream = if query.stream == "prepare" { "prepare" } else { stream(line) };
+        let stream = if query.stream == "prepare" { "prepare" } else { stream_name(line) };
         with_query(
             &attempt_url,
             &[("rank", &line.source.rank.to_string()), ("stream", stream), (key, &value)],
@@ -75,14 +75,17 @@ fn render(viewer: &Viewer, job_id: u64, query: &LogQuery, window: &Window) -> Ma
     let earlier_link_lines =
         [LogStream::Stdout, LogStream::Stderr].into_iter().filter_map(line_with_earlier_link);
     let download_url = with_query(
-        &address(job_id, "/logs", query.task),
+        &job_url(job_id, "/logs", query.task),
         &[
             ("attempt", &attempt),
             ("rank", query.rank.trim().trim_start_matches("all")),
             ("stream", &query.stream),
         ],
     );
-    let next_url = with_query(&attempt_url, &[("q", &query.q), ("from", &window.next())]);
+    let next_url = with_query(
+        &attempt_url,
+        &[("q", &query.search_text), ("from", &window.next_start_positions())],
+    );
     let line_count = text::count(
         window.lines.iter().filter(|line| !line.is_gap).count() as u64,
         if is_search { "matching line" } else { "line" },
@@ -92,30 +95,30 @@ fn render(viewer: &Viewer, job_id: u64, query: &LogQuery, window: &Window) -> Ma
             span.muted.grow {
                 "Attempt " (attempt) " with " (text::count(window.head.ranks.into(), "rank")) " · "
                 @if query.is_tail() { "last " } (line_count)
-                @if !query.is_tail() { " up to " (text::bytes(window.position())) }
+                @if !query.is_tail() { " up to " (text::bytes(window.consumed_bytes())) }
                 span.paused { " · paused while you scroll or select" }
             }
             a.button href=(with_query(&attempt_url, &[("from", "0")])) { "Start" }
             @for line in earlier_link_lines {
                 a.button href=(line_url(line, "before", line.offset.to_string())) {
-                    "Earlier " (stream(line))
+                    "Earlier " (stream_name(line))
                 }
             }
             @if window.has_more { a.button href=(next_url) { "Continue" } }
             @if !query.is_tail() { a.button href=(tail_url) { "Follow" } }
             @if !shows_several_ranks { a.button href={ "api/v1/" (download_url) } { "Download" } }
         }
-        div #log .log.end[query.from.is_none() && !is_search]
+        div #log .log.end[query.start_positions.is_none() && !is_search]
             tabindex="0" role="group" aria-label="Log" {
             @for line in &window.lines {
-                @let position = line.source.at(line.offset);
+                @let position = line.source.format_position(line.offset);
                 @let element_id = (!line.is_gap).then(|| format!("at-{position}"));
-                div.(stream(line)).gap[line.is_gap] id=[element_id] {
+                div.(stream_name(line)).gap[line.is_gap] id=[element_id] {
                     @if is_search {
                         a href=(line_url(line, "from", position)) { (text::bytes(line.offset)) }
                     }
                     @if shows_several_ranks { span.a6 { "[" (line.source.rank) "] " } }
-                    (ansi::line(&line.text, window.search.as_ref()))
+                    (ansi::render_line(&line.text, window.search.as_ref()))
                 }
             }
         }

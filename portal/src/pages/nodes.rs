@@ -3,8 +3,8 @@
 use super::jobs;
 use crate::app::Viewer;
 use crate::error::Result;
-use crate::html::{self, action, badge, card, layout::Page, meter};
-use crate::input::{Query, segment};
+use crate::html::{self, action_button, badge, card, layout::Page, meter};
+use crate::input::{Query, encode_segment};
 use crate::queries;
 use axum::extract::Path;
 use axum::response::Response;
@@ -15,10 +15,10 @@ use std::collections::BTreeSet;
 use yard_present::{text, view};
 use yard_proto::v1;
 
-const NODES_SHOWN: usize = 24;
+const NODES_PER_PAGE: usize = 24;
 /// The most jobs that are fetched to show their names and owners.
 const JOBS_MAX: usize = 200;
-const DEADLINES: [(&str, &str); 4] = [
+const DRAIN_DEADLINE_OPTIONS: [(&str, &str); 4] = [
     ("", "Let them finish"),
     ("0s", "Requeue them now"),
     ("15m", "Requeue them in 15 minutes"),
@@ -29,25 +29,28 @@ const DEADLINES: [(&str, &str); 4] = [
 #[serde(default)]
 pub(super) struct NodeFilter {
     #[serde(rename = "q")]
-    q: String,
+    search_text: String,
     /// The number of nodes on earlier pages.
     #[serde(rename = "after")]
-    after: usize,
+    offset: usize,
 }
 
-pub(super) async fn list(viewer: Viewer, Query(filter): Query<NodeFilter>) -> Result<Response> {
+pub(super) async fn list_page(
+    viewer: Viewer,
+    Query(filter): Query<NodeFilter>,
+) -> Result<Response> {
     // Only the leader has the nodes' current load.
     viewer.client.prefer_leader().await?;
     let mut nodes = queries::nodes(&viewer).await?;
-    let search_text = filter.q.trim().to_lowercase();
+    let search_text = filter.search_text.trim().to_lowercase();
     nodes.retain(|node| {
-        [&*node.name, &node.pool, &state(node), model(node)]
+        [&*node.name, &node.pool, &state_label(node), gpu_model(node)]
             .iter()
             .any(|field| field.to_lowercase().contains(&search_text))
     });
-    let page_end = filter.after.saturating_add(NODES_SHOWN);
+    let page_end = filter.offset.saturating_add(NODES_PER_PAGE);
     let next_key = if page_end < nodes.len() { page_end.to_string() } else { String::new() };
-    let nodes: Vec<_> = nodes.into_iter().skip(filter.after).take(NODES_SHOWN).collect();
+    let nodes: Vec<_> = nodes.into_iter().skip(filter.offset).take(NODES_PER_PAGE).collect();
     let requests: Vec<_> = nodes
         .iter()
         .map(|node| viewer.client.node(v1::GetNodeRequest { node: node.name.clone() }))
@@ -55,51 +58,52 @@ pub(super) async fn list(viewer: Viewer, Query(filter): Query<NodeFilter>) -> Re
     let (responses, jobs) = tokio::join!(join_all(requests), jobs_on(&viewer, &nodes));
     let body = html! {
         form #filters .filters action="nodes" role="search" {
-            (html::input("Search", "q", &filter.q, "Name, pool, state or GPU model"))
+            (html::input("Search", "q", &filter.search_text, "Name, pool, state or GPU model"))
             button { "Filter" }
         }
-        @if nodes.is_empty() { (html::empty("No nodes match.")) }
+        @if nodes.is_empty() { (html::empty_state("No nodes match.")) }
         div.nodes {
             @for (node, response) in nodes.iter().zip(responses) {
                 @let details = response.unwrap_or_default();
                 @let node = details.node.as_ref().unwrap_or(node);
                 section.card id={ "node-" (node.name) } {
-                    div.row { h2.grow { (html::node_link(&node.name)) } (badge(&state(node))) }
-                    (summary(node, details.facts.as_ref(), &jobs))
+                    div.row { h2.grow { (html::node_link(&node.name)) } (badge(&state_label(node))) }
+                    (resource_summary(node, details.facts.as_ref(), &jobs))
                 }
             }
         }
-        (html::pager(&viewer.address, &next_key))
+        (html::pager(&viewer.relative_url, &next_key))
     };
-    Ok(Page::new("Nodes", body).show(&viewer))
+    Ok(Page::new("Nodes", body).respond(&viewer))
 }
 
-pub(super) async fn page(viewer: Viewer, Path(name): Path<String>) -> Result<Response> {
+pub(super) async fn detail_page(viewer: Viewer, Path(name): Path<String>) -> Result<Response> {
     viewer.client.prefer_leader().await?;
     let details = viewer.client.node(v1::GetNodeRequest { node: name.clone() }).await?;
     let node = details.node.clone().unwrap_or_default();
     let jobs = jobs_on(&viewer, std::slice::from_ref(&node)).await;
-    let table = jobs::table(&viewer, &jobs, &details.now.unwrap_or_default()).await;
-    let url = format!("nodes/{}", segment(&name));
+    let table = jobs::job_table(&viewer, &jobs, &details.now.unwrap_or_default()).await;
+    let url = format!("nodes/{}", encode_segment(&name));
     let object_name = format!("node {name}");
     let drain_fields = html! {
         (html::input("Reason", "reason", "", "Optional"))
-        (html::select("Running jobs", "deadline", "", &DEADLINES))
+        (html::select("Running jobs", "deadline", "", &DRAIN_DEADLINE_OPTIONS))
     };
     let actions = html! {
         @if viewer.is_operator() {
             @if node.drain.is_some() || node.cordoned {
-                (action(&url, &object_name, "Undrain", "The node accepts jobs again.", html! {}))
+                (action_button(&url, &object_name, "Undrain", "The node accepts jobs again.", html! {}))
             }
-            (action(&url, &object_name, "Drain", "The node accepts no new jobs.", drain_fields))
+            (action_button(&url, &object_name, "Drain", "The node accepts no new jobs.", drain_fields))
         }
     };
     let body = html! {
-        (card("Resources", summary(&node, details.facts.as_ref(), &jobs)))
+        (card("Resources", resource_summary(&node, details.facts.as_ref(), &jobs)))
         @if !jobs.is_empty() { (card("Jobs", table)) }
         (card("Inventory", html! { pre { (view::node::details(details).text) } }))
     };
-    Ok(Page { subtitle: badge(&state(&node)), actions, ..Page::new(name, body) }.show(&viewer))
+    Ok(Page { subtitle: badge(&state_label(&node)), actions, ..Page::new(name, body) }
+        .respond(&viewer))
 }
 
 /// The jobs that hold resources on these nodes, without those that cannot be fetched.
@@ -115,7 +119,7 @@ async fn jobs_on(viewer: &Viewer, nodes: &[v1::Node]) -> Vec<v1::Job> {
     results.into_iter().filter_map(|result| result.ok()?.job).collect()
 }
 
-pub(super) fn state(node: &v1::Node) -> String {
+pub(super) fn state_label(node: &v1::Node) -> String {
     match node.conditions().next() {
         Some(v1::NodeCondition::Unwell) => "Unhealthy".into(),
         Some(v1::NodeCondition::Draining) if node.used.is_none_or(|used| used.cpu_milli == 0) => {
@@ -128,7 +132,7 @@ pub(super) fn state(node: &v1::Node) -> String {
 }
 
 /// Why a node or some of its GPUs are drained, cordoned or unhealthy, on one line.
-pub(super) fn reasons(node: &v1::Node) -> String {
+pub(super) fn condition_reasons(node: &v1::Node) -> String {
     let drain_reason = node.drain.iter().map(|drain| &*drain.reason);
     let cordon_reason = node.cordon.iter().map(|cordon| &*cordon.reason);
     let health_reasons = node.health.iter().map(|condition| &*condition.why);
@@ -137,12 +141,12 @@ pub(super) fn reasons(node: &v1::Node) -> String {
     reasons.filter(|reason| !reason.is_empty()).collect::<Vec<_>>().join("; ")
 }
 
-fn model(node: &v1::Node) -> &str {
+fn gpu_model(node: &v1::Node) -> &str {
     node.gpus.first().map_or("", |gpu| &gpu.model)
 }
 
 /// The ids of the jobs that use a GPU, or that reserve it on a spare node.
-fn holders<'a>(node: &'a v1::Node, gpu: &'a v1::GpuDevice) -> impl Iterator<Item = u64> {
+fn job_ids_on_gpu<'a>(node: &'a v1::Node, gpu: &'a v1::GpuDevice) -> impl Iterator<Item = u64> {
     node.shares
         .iter()
         .chain(&node.spares)
@@ -151,10 +155,10 @@ fn holders<'a>(node: &'a v1::Node, gpu: &'a v1::GpuDevice) -> impl Iterator<Item
 }
 
 /// The CSS class of a GPU's square: its job's color, or else its state.
-fn class(node: &v1::Node, gpu: &v1::GpuDevice) -> String {
-    match holders(node, gpu).next() {
+fn gpu_class(node: &v1::Node, gpu: &v1::GpuDevice) -> String {
+    match job_ids_on_gpu(node, gpu).next() {
         _ if !gpu.healthy => "broken".into(),
-        Some(job_id) => html::color(job_id as usize),
+        Some(job_id) => html::color_class(job_id as usize),
         None if gpu.parts_used > 0 => "taken".into(),
         None if gpu.held_back || !node.conditions.is_empty() => "closed".into(),
         None => "free".into(),
@@ -166,12 +170,12 @@ pub(super) fn tile(node: &v1::Node, jobs: &[v1::Job]) -> Markup {
     let used = node.used.unwrap_or_default();
     let capacity = node.amounts.unwrap_or_default();
     html! {
-        a.tile href={ "nodes/" (segment(&node.name)) } {
-            span { (node.name) " " small.muted { (model(node)) } }
+        a.tile href={ "nodes/" (encode_segment(&node.name)) } {
+            span { (node.name) " " small.muted { (gpu_model(node)) } }
             span.gpus {
                 @for gpu in &node.gpus {
-                    @let job = jobs.iter().find(|job| holders(node, gpu).any(|id| id == job.id));
-                    i.(class(node, gpu))
+                    @let job = jobs.iter().find(|job| job_ids_on_gpu(node, gpu).any(|id| id == job.id));
+                    i.(gpu_class(node, gpu))
                         title=[job.map(|job| format!("{} ({})", job.name, job.owner))] {}
                 }
             }
@@ -182,7 +186,11 @@ pub(super) fn tile(node: &v1::Node, jobs: &[v1::Job]) -> Markup {
     }
 }
 
-fn summary(node: &v1::Node, inventory: Option<&v1::NodeFacts>, jobs: &[v1::Job]) -> Markup {
+fn resource_summary(
+    node: &v1::Node,
+    inventory: Option<&v1::NodeFacts>,
+    jobs: &[v1::Job],
+) -> Markup {
     let used = node.used.unwrap_or_default();
     let capacity = node.amounts.unwrap_or_default();
     let ratio = |used: u64, total: u64, format: fn(u64) -> String| {
@@ -197,14 +205,14 @@ fn summary(node: &v1::Node, inventory: Option<&v1::NodeFacts>, jobs: &[v1::Job])
                 .flat_map(|inventory| &inventory.gpus)
                 .find(|load| load.uuid == gpu.uuid);
             tr {
-                td { i.(class(node, gpu)) {} " " (index) }
+                td { i.(gpu_class(node, gpu)) {} " " (index) }
                 td.wrap {
-                    @for job_id in holders(node, gpu) {
+                    @for job_id in job_ids_on_gpu(node, gpu) {
                         @if let Some(job) = jobs.iter().find(|job| job.id == job_id) {
-                            p { (jobs::name(job)) " " (job.owner) }
+                            p { (jobs::job_link(job)) " " (job.owner) }
                         } @else { p { a href={ "jobs/" (job_id) } { "#" (job_id) } } }
                     }
-                    @if holders(node, gpu).next().is_none() {
+                    @if job_ids_on_gpu(node, gpu).next().is_none() {
                         span.muted { @if gpu.parts_used > 0 { "In use" } @else { "Free" } }
                     }
                 }
@@ -223,12 +231,12 @@ fn summary(node: &v1::Node, inventory: Option<&v1::NodeFacts>, jobs: &[v1::Job])
         }
     };
     html! {
-        (html::facts(&[
-            ("Pool", &super::pools::link(&node.pool)),
-            ("GPU model", &model(node)),
+        (html::description_list(&[
+            ("Pool", &super::pools::pool_link(&node.pool)),
+            ("GPU model", &gpu_model(node)),
             ("CPUs allocated", &allocated_cpus),
             ("Memory allocated", &allocated_memory),
-            ("Reason", &reasons(node)),
+            ("Reason", &condition_reasons(node)),
         ]))
         @if !node.gpus.is_empty() {
             (html::table("GPUs", &["GPU", "Job", ">Load", "Health"], rows))

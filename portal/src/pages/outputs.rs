@@ -1,6 +1,6 @@
 //! `/jobs/ID/outputs`: a job's outputs on each node, and the files in them.
 
-use super::job_frame::{Frame, address};
+use super::job_frame::{JobFrame, job_url};
 use crate::app::Viewer;
 use crate::error::Result;
 use crate::files::{self, FileQuery};
@@ -15,40 +15,40 @@ use yard_present::{text, view};
 use yard_proto::v1;
 
 /// How long a page waits for a job's nodes when it checks the outputs for warnings.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
+const OUTPUT_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) async fn page(
     viewer: Viewer,
     Path(job_id): Path<u64>,
     Query(mut query): Query<FileQuery>,
 ) -> Result<Response> {
-    let frame = Frame::load_task(&viewer, job_id, &mut query.task).await?;
-    warn(&viewer, &frame).await;
+    let frame = JobFrame::load_with_default_task(&viewer, job_id, &mut query.task).await?;
+    add_output_warnings(&viewer, &frame).await;
     let content = if query.path.is_empty() {
-        outputs(&viewer, &frame, &query).await
+        render_outputs(&viewer, &frame, &query).await
     } else {
-        directory(&viewer, job_id, &query).await
+        render_directory(&viewer, job_id, &query).await
     };
-    let filter_fields = frame.choosers(query.attempt);
+    let filter_fields = frame.task_and_attempt_fields(query.attempt);
     let body = html! {
         @if !html::is_empty(&filter_fields) {
             form #filters .filters action={ "jobs/" (job_id) "/outputs" } {
                 (filter_fields) button { "Show" }
             }
         }
-        (content.unwrap_or_else(|error| html::empty(&error.line())))
+        (content.unwrap_or_else(|error| html::empty_state(&error.message_with_fix())))
     };
-    Ok(frame.page(&viewer, "/outputs", body).show(&viewer))
+    Ok(frame.page(&viewer, "/outputs", body).respond(&viewer))
 }
 
 /// Adds warnings about the empty or lost outputs and the undeclared files of a finished job.
-pub(super) async fn warn(viewer: &Viewer, Frame { job, details, .. }: &Frame) {
+pub(super) async fn add_output_warnings(viewer: &Viewer, JobFrame { job, details, .. }: &JobFrame) {
     if job.ended.is_none() || job.archived {
         return;
     }
     let Ok(spec) = JobSpec::from_json(&details.spec) else { return };
     let list_outputs = yard_sdk::inspect::outputs(viewer, job, &details.spec, Duration::ZERO);
-    let warning = match tokio::time::timeout(CHECK_TIMEOUT, list_outputs).await {
+    let warning = match tokio::time::timeout(OUTPUT_CHECK_TIMEOUT, list_outputs).await {
         Ok(response) => view::output_warnings::render(job, &spec, &response),
         Err(_) => "cannot check the job's outputs: a node does not respond".into(),
     };
@@ -63,11 +63,11 @@ struct PathUrls {
     download: String,
 }
 
-fn addresses(job_id: u64, query: &FileQuery, node: &str, path: &str) -> PathUrls {
+fn path_urls(job_id: u64, query: &FileQuery, node: &str, path: &str) -> PathUrls {
     let attempt = if query.attempt == 0 { String::new() } else { query.attempt.to_string() };
     let url_with_suffix = |suffix| {
         with_query(
-            &address(job_id, suffix, query.task),
+            &job_url(job_id, suffix, query.task),
             &[("attempt", &attempt), ("node", node), ("path", path)],
         )
     };
@@ -77,9 +77,9 @@ fn addresses(job_id: u64, query: &FileQuery, node: &str, path: &str) -> PathUrls
     }
 }
 
-async fn outputs(
+async fn render_outputs(
     viewer: &Viewer,
-    Frame { job, details, .. }: &Frame,
+    JobFrame { job, details, .. }: &JobFrame,
     query: &FileQuery,
 ) -> Result<Markup> {
     let request = v1::ListOutputsRequest {
@@ -92,7 +92,7 @@ async fn outputs(
     let all_outputs = || response.outputs.iter().chain(&response.undeclared);
     let rows = html! {
         @for output in all_outputs() {
-            @let urls = addresses(job.id, query, &output.node, &output.name);
+            @let urls = path_urls(job.id, query, &output.node, &output.name);
             @let expires_wall_ms = output.node_until_wall_ms.max(output.copies_until_wall_ms);
             // A row without a name stands for a node whose outputs are unknown.
             @let is_known = !output.name.is_empty();
@@ -101,7 +101,7 @@ async fn outputs(
                 td { (output.node) }
                 td.num { @if is_known { (output.files) } }
                 td.num { @if is_known { (text::bytes(output.size_bytes)) } }
-                td { @if let Some(wall_ms) = expires_wall_ms { (html::time(wall_ms)) } }
+                td { @if let Some(wall_ms) = expires_wall_ms { (html::timestamp(wall_ms)) } }
                 td.wrap {
                     @for note in [&output.problem, &output.note, &output.copy_problem] {
                         p { (note) }
@@ -121,7 +121,7 @@ async fn outputs(
         all_outputs().zip(all_outputs().skip(1)).any(|(a, b)| a.node != b.node);
     let body = html! {
         @if all_outputs().count() > 0 { (html::table("Outputs", &titles, rows)) }
-        @else { (html::empty("No stored outputs. Declare them in the job field `outputs`.")) }
+        @else { (html::empty_state("No stored outputs. Declare them in the job field `outputs`.")) }
         @for (name, _) in unstored_outputs {
             p { (name.as_str()) " is written to the path in the spec." }
         }
@@ -136,9 +136,9 @@ async fn outputs(
     Ok(card("Outputs", body))
 }
 
-async fn directory(viewer: &Viewer, job_id: u64, query: &FileQuery) -> Result<Markup> {
+async fn render_directory(viewer: &Viewer, job_id: u64, query: &FileQuery) -> Result<Markup> {
     let response = files::list(viewer, job_id, query).await?;
-    let urls_of = |path: &str| addresses(job_id, query, &query.node, path);
+    let urls_of = |path: &str| path_urls(job_id, query, &query.node, path);
     let rows = html! {
         @for entry in &response.entries {
             @let urls = urls_of(&format!("{}/{}", query.path, entry.name));
@@ -158,7 +158,7 @@ async fn directory(viewer: &Viewer, job_id: u64, query: &FileQuery) -> Result<Ma
                 td.num {
                     @if entry.kind() == v1::FileKind::File { (text::bytes(entry.size_bytes)) }
                 }
-                td { (html::time(entry.modified_wall_ms)) }
+                td { (html::timestamp(entry.modified_wall_ms)) }
             }
         }
     };
@@ -169,7 +169,7 @@ async fn directory(viewer: &Viewer, job_id: u64, query: &FileQuery) -> Result<Ma
             a.button href=(urls_of(&query.path).download) { "Download as tar" }
         }
         (html::table("Files", &["Name", ">Size", "Modified"], rows))
-        (html::pager(&viewer.address, &response.page.unwrap_or_default().next_key))
+        (html::pager(&viewer.relative_url, &response.page.unwrap_or_default().next_key))
     };
     Ok(card(format!("{} on {}", query.path, query.node).trim_end_matches(" on "), body))
 }

@@ -4,74 +4,79 @@ use super::{jobs, nodes};
 use crate::app::Viewer;
 use crate::error::Result;
 use crate::html::layout::Page;
-use crate::html::{self, card, empty, link, prose, stat};
-use crate::queries::{self, DAY_MS, Jobs};
+use crate::html::{self, card, empty_state, link, prose, stat_card};
+use crate::queries::{self, DAY_MS, JobPage};
 use axum::response::Response;
 use maud::{Markup, html};
 use yard_present::view::{doctor, managed_pool};
 use yard_present::{text, view};
 use yard_proto::v1;
 
-const JOBS_SHOWN: usize = 6;
+const JOBS_SHOWN_MAX: usize = 6;
 /// The most running jobs, and the most queued jobs, that are fetched. A full count shows a `+`.
-const JOBS_COUNTED: u32 = 200;
-const FAILURES_SHOWN: u32 = 3;
-const PROBLEMS_SHOWN: usize = 8;
-const NODES_SHOWN: u32 = 48;
+const JOBS_COUNTED_MAX: u32 = 200;
+const FAILURES_SHOWN_MAX: u32 = 3;
+const PROBLEMS_SHOWN_MAX: usize = 8;
+const NODES_SHOWN_MAX: u32 = 48;
 
 pub(super) async fn page(viewer: Viewer) -> Result<Response> {
     if viewer.user.grants.is_empty() {
-        let body = empty("You have no role in any workspace. Ask an admin for one.");
-        return Ok(Page::new("Overview", body).show(&viewer));
+        let body = empty_state("You have no role in any workspace. Ask an admin for one.");
+        return Ok(Page::new("Overview", body).respond(&viewer));
     }
-    let queued_request =
-        v1::ListJobsRequest { newest_first: false, ..queries::in_states("queued", JOBS_COUNTED)? };
+    let queued_request = v1::ListJobsRequest {
+        newest_first: false,
+        ..queries::jobs_in_states_request("queued", JOBS_COUNTED_MAX)?
+    };
     let failed_request = v1::ListJobsRequest {
         history: false,
         ended_within_ms: Some(DAY_MS),
-        ..queries::in_states("failed", FAILURES_SHOWN)?
+        ..queries::jobs_in_states_request("failed", FAILURES_SHOWN_MAX)?
     };
     let (nodes, pools, running_jobs, queued_jobs, failed_jobs, status) = tokio::try_join!(
         queries::nodes(&viewer),
         queries::pools(&viewer),
-        queries::jobs(&viewer, queries::in_states(jobs::ACTIVE, JOBS_COUNTED)?),
+        queries::jobs(
+            &viewer,
+            queries::jobs_in_states_request(jobs::ACTIVE_STATES, JOBS_COUNTED_MAX)?
+        ),
         queries::jobs(&viewer, queued_request),
         queries::jobs(&viewer, failed_request),
         async { Ok(viewer.client.status(v1::StatusRequest { brief: true }).await?) },
     )?;
     // Only the nodes that get a tile are fetched with their assignments.
-    let page = Some(v1::Page { size: NODES_SHOWN, ..Default::default() });
+    let page = Some(v1::Page { size: NODES_SHOWN_MAX, ..Default::default() });
     let request = v1::ListNodesRequest { page, shares: true, ..Default::default() };
     let shown_nodes = viewer.client.nodes(request).await?.nodes;
-    let node_tiles = map(&shown_nodes, nodes.len(), &running_jobs.jobs);
+    let node_tiles = render_node_tiles(&shown_nodes, nodes.len(), &running_jobs.jobs);
     let mut problems = cluster_problems(&status, &nodes, &pools);
     let stalled_jobs = running_jobs.jobs.iter().filter(|job| job.silent_attempts > 0);
     problems.extend(stalled_jobs.chain(&failed_jobs.jobs).map(|job| {
         let state = if job.ended.is_some() { "Failed" } else { "Stalled" };
         let detail = format!("{} · {}", view::job::why(job, Some(&failed_jobs.now)), job.owner);
-        problem(state, jobs::name(job), &detail)
+        problem_item(state, jobs::job_link(job), &detail)
     }));
     let problem_list = html! {
-        @if problems.is_empty() { (empty("Nothing needs attention.")) }
-        ul.problems { @for item in problems.iter().take(PROBLEMS_SHOWN) { (item) } }
-        @if problems.len() > PROBLEMS_SHOWN {
-            p.muted { (problems.len() - PROBLEMS_SHOWN) " more are on the other pages." }
+        @if problems.is_empty() { (empty_state("Nothing needs attention.")) }
+        ul.problems { @for item in problems.iter().take(PROBLEMS_SHOWN_MAX) { (item) } }
+        @if problems.len() > PROBLEMS_SHOWN_MAX {
+            p.muted { (problems.len() - PROBLEMS_SHOWN_MAX) " more are on the other pages." }
         }
     };
     let (running_list, queued_list) = tokio::join!(
-        list(&viewer, &running_jobs, jobs::ACTIVE),
-        list(&viewer, &queued_jobs, "queued")
+        render_job_list(&viewer, &running_jobs, jobs::ACTIVE_STATES),
+        render_job_list(&viewer, &queued_jobs, "queued")
     );
     let body = html! {
-        (stats(&nodes, &running_jobs, &queued_jobs))
+        (render_stats(&nodes, &running_jobs, &queued_jobs))
         div.split { (card("Allocation", node_tiles)) (card("Needs attention", problem_list)) }
         (card("Running", running_list))
         (card("Queue", queued_list))
     };
-    Ok(Page::new("Overview", body).show(&viewer))
+    Ok(Page::new("Overview", body).respond(&viewer))
 }
 
-fn stats(nodes: &[v1::Node], running_jobs: &Jobs, queued_jobs: &Jobs) -> Markup {
+fn render_stats(nodes: &[v1::Node], running_jobs: &JobPage, queued_jobs: &JobPage) -> Markup {
     let up_nodes = || nodes.iter().filter(|node| node.state() == v1::NodeState::Up);
     let gpus = || up_nodes().flat_map(|node| &node.gpus);
     let sum_cpus = |amounts_of: fn(&v1::Node) -> Option<v1::ResourceAmounts>| {
@@ -84,9 +89,9 @@ fn stats(nodes: &[v1::Node], running_jobs: &Jobs, queued_jobs: &Jobs) -> Markup 
         let used_gpu_count = gpus().filter(|gpu| gpu.parts_used > 0).count();
         ("GPUs in use", used_gpu_count as f64, gpu_count as f64)
     };
-    let job_count = |job_page: &Jobs| {
+    let job_count = |job_page: &JobPage| {
         let count = job_page.jobs.len();
-        format!("{count}{}", if count < JOBS_COUNTED as usize { "" } else { "+" })
+        format!("{count}{}", if count < JOBS_COUNTED_MAX as usize { "" } else { "+" })
     };
     let longest_wait = queued_jobs
         .jobs
@@ -98,28 +103,28 @@ fn stats(nodes: &[v1::Node], running_jobs: &Jobs, queued_jobs: &Jobs) -> Markup 
     let ratio = |part: f64, whole: f64| html! { (part) small { " / " (whole) } };
     html! {
         div.stats {
-            (stat(label, ratio(used, total), html::meter(used / total)))
-            (stat("Running jobs", job_count(running_jobs), text::count(busy_count, "busy node")))
-            (stat(
+            (stat_card(label, ratio(used, total), html::meter(used / total)))
+            (stat_card("Running jobs", job_count(running_jobs), text::count(busy_count, "busy node")))
+            (stat_card(
                 "Queued jobs",
                 job_count(queued_jobs),
                 longest_wait.unwrap_or("no waiting".into()),
             ))
-            (stat("Nodes", ratio(schedulable_count as f64, nodes.len() as f64), "accept new jobs"))
+            (stat_card("Nodes", ratio(schedulable_count as f64, nodes.len() as f64), "accept new jobs"))
         }
     }
 }
 
 /// A tile for each of `nodes`, and a legend of job colors. `node_count` includes the nodes that are
 /// not shown.
-fn map(nodes: &[v1::Node], node_count: usize, running_jobs: &[v1::Job]) -> Markup {
+fn render_node_tiles(nodes: &[v1::Node], node_count: usize, running_jobs: &[v1::Job]) -> Markup {
     let gpu_jobs = running_jobs.iter().filter(|job| job.gpu_parts > 0);
     html! {
-        @if nodes.is_empty() { (empty("No nodes yet. Add one with `yard node invite`.")) }
+        @if nodes.is_empty() { (empty_state("No nodes yet. Add one with `yard node invite`.")) }
         div.map { @for node in nodes { (nodes::tile(node, running_jobs)) } }
         div.legend {
-            @for job in gpu_jobs.take(html::COLORS) {
-                span.(html::color(job.id as usize)) { (job.name) }
+            @for job in gpu_jobs.take(html::COLOR_COUNT) {
+                span.(html::color_class(job.id as usize)) { (job.name) }
             }
             @if node_count > nodes.len() { (link("nodes", format!("All {node_count} nodes"))) }
         }
@@ -127,18 +132,18 @@ fn map(nodes: &[v1::Node], node_count: usize, running_jobs: &[v1::Job]) -> Marku
 }
 
 /// The first few jobs, and a link to all jobs in `states`.
-async fn list(viewer: &Viewer, job_page: &Jobs, states: &str) -> Markup {
-    let shown_jobs = &job_page.jobs[..job_page.jobs.len().min(JOBS_SHOWN)];
-    let table = jobs::table(viewer, shown_jobs, &job_page.now).await;
+async fn render_job_list(viewer: &Viewer, job_page: &JobPage, states: &str) -> Markup {
+    let shown_jobs = &job_page.jobs[..job_page.jobs.len().min(JOBS_SHOWN_MAX)];
+    let table = jobs::job_table(viewer, shown_jobs, &job_page.now).await;
     html! {
-        @if job_page.jobs.is_empty() { (empty("No jobs.")) } @else { (table) }
-        @if job_page.jobs.len() > JOBS_SHOWN {
+        @if job_page.jobs.is_empty() { (empty_state("No jobs.")) } @else { (table) }
+        @if job_page.jobs.len() > JOBS_SHOWN_MAX {
             (link(&format!("jobs?state={states}"), "Show all"))
         }
     }
 }
 
-fn problem(state: &str, subject: Markup, detail: &str) -> Markup {
+fn problem_item(state: &str, subject: Markup, detail: &str) -> Markup {
     html! { li { div { (subject) p.muted { (prose(detail)) } } (html::badge(state)) } }
 }
 
@@ -149,20 +154,20 @@ fn cluster_problems(
 ) -> Vec<Markup> {
     let alarms = status.alarms.iter().map(doctor::of_alarm);
     let mut problems: Vec<_> =
-        alarms.map(|alarm| problem("Alarm", prose(&alarm.problem), &alarm.fix)).collect();
+        alarms.map(|alarm| problem_item("Alarm", prose(&alarm.problem), &alarm.fix)).collect();
     for pool in pools {
         let obstacles =
             pool.managed.iter().flat_map(|managed| managed_pool::obstacles(&pool.name, managed));
         for (cause, _fix) in obstacles {
-            problems.push(problem("Pool", super::pools::link(&pool.name), &cause));
+            problems.push(problem_item("Pool", super::pools::pool_link(&pool.name), &cause));
         }
     }
     for node in nodes {
         if !node.conditions.is_empty() || !node.health.is_empty() || node.gpus_bad > 0 {
-            problems.push(problem(
-                &nodes::state(node),
+            problems.push(problem_item(
+                &nodes::state_label(node),
                 html::node_link(&node.name),
-                &nodes::reasons(node),
+                &nodes::condition_reasons(node),
             ));
         }
     }

@@ -3,8 +3,8 @@
 use crate::app::Viewer;
 use crate::error::Result;
 use crate::html::chart::{Chart, Series};
-use crate::html::{self, banner, card, layout::Page, stat};
-use crate::input::{segment, with_query};
+use crate::html::{self, banner, card, layout::Page, stat_card};
+use crate::input::{encode_segment, with_query};
 use crate::queries::{self, DAY_MS};
 use axum::extract::Path;
 use axum::response::Response;
@@ -16,18 +16,18 @@ use yard_present::view::{managed_pool, vm};
 use yard_proto::v1::{self, MachineState};
 use yard_sdk::pages::Rows;
 
-const MACHINES_SHOWN: usize = 100;
+const MACHINES_SHOWN_MAX: usize = 100;
 const HOUR_MS: f64 = 3.6e6;
 /// A size chart starts this long before the first VM, so that its curve rises from zero.
 const CHART_LEAD_MS: u64 = 10_000;
-const RUNNING: [(&str, &str); 3] =
+const RUNNING_JOBS_OPTIONS: [(&str, &str); 3] =
     [("requeue", "Requeue them"), ("wait", "Let them finish"), ("terminate", "Cancel them")];
 
-pub(super) fn link(name: &str) -> Markup {
-    html::link(&format!("pools/{}", segment(name)), name)
+pub(super) fn pool_link(name: &str) -> Markup {
+    html::link(&format!("pools/{}", encode_segment(name)), name)
 }
 
-pub(super) async fn list(viewer: Viewer) -> Result<Response> {
+pub(super) async fn list_page(viewer: Viewer) -> Result<Response> {
     let include_deleted = true;
     let (mut pools, machines) =
         tokio::try_join!(queries::pools(&viewer), queries::machines(&viewer, include_deleted))?;
@@ -36,15 +36,15 @@ pub(super) async fn list(viewer: Viewer) -> Result<Response> {
     let body = html! {
         @for pool in &pools {
             section.stack id={ "pool-" (pool.name) } {
-                div.row { h2.grow { (link(&pool.name)) } (resize(&viewer, pool)) }
-                (summary(pool, &machines))
+                div.row { h2.grow { (pool_link(&pool.name)) } (resize_button(&viewer, pool)) }
+                (render_summary(pool, &machines))
             }
         }
     };
-    Ok(Page::new("Pools", body).show(&viewer))
+    Ok(Page::new("Pools", body).respond(&viewer))
 }
 
-pub(super) async fn page(viewer: Viewer, Path(name): Path<String>) -> Result<Response> {
+pub(super) async fn detail_page(viewer: Viewer, Path(name): Path<String>) -> Result<Response> {
     let response = viewer.client.pool(v1::GetPoolRequest { pool: name.clone() }).await?;
     let pool = response.pool.unwrap_or_default();
     let include_deleted = true;
@@ -59,9 +59,9 @@ pub(super) async fn page(viewer: Viewer, Path(name): Path<String>) -> Result<Res
     live_machines
         .sort_by_key(|machine| matches!(machine.state(), MachineState::Idle | MachineState::Busy));
     let title =
-        format!("VMs ({} of {})", live_machines.len().min(MACHINES_SHOWN), live_machines.len());
-    live_machines.truncate(MACHINES_SHOWN);
-    let table = html::listing(&vm::listing(&live_machines, &machines.now), |row| {
+        format!("VMs ({} of {})", live_machines.len().min(MACHINES_SHOWN_MAX), live_machines.len());
+    live_machines.truncate(MACHINES_SHOWN_MAX);
+    let table = html::listing_table(&vm::listing(&live_machines, &machines.now), |row| {
         if live_machines.iter().any(|machine| machine.name == row.name && machine.has_node) {
             html::node_link(&row.name)
         } else {
@@ -69,15 +69,16 @@ pub(super) async fn page(viewer: Viewer, Path(name): Path<String>) -> Result<Res
         }
     });
     let body = html! {
-        (summary(&pool, &machines))
+        (render_summary(&pool, &machines))
         @if !live_machines.is_empty() { (card(&title, table)) }
     };
     let subtitle = html! { span.muted { "Pool" } };
-    Ok(Page { subtitle, actions: resize(&viewer, &pool), ..Page::new(name, body) }.show(&viewer))
+    Ok(Page { subtitle, actions: resize_button(&viewer, &pool), ..Page::new(name, body) }
+        .respond(&viewer))
 }
 
 /// Empty unless the pool is managed and the user is an operator.
-fn resize(viewer: &Viewer, pool: &v1::Pool) -> Markup {
+fn resize_button(viewer: &Viewer, pool: &v1::Pool) -> Markup {
     let settings = pool.managed.as_ref().and_then(|managed| managed.settings.as_ref());
     let Some(settings) = settings.filter(|_| viewer.is_operator()) else { return html! {} };
     let policy =
@@ -85,11 +86,11 @@ fn resize(viewer: &Viewer, pool: &v1::Pool) -> Markup {
     let fields = html! {
         (html::input("Minimum VMs", "min", &settings.min.to_string(), ""))
         (html::input("Maximum VMs", "max", &settings.max.to_string(), ""))
-        (html::select("Jobs on VMs above the maximum", "running", &policy, &RUNNING))
+        (html::select("Jobs on VMs above the maximum", "running", &policy, &RUNNING_JOBS_OPTIONS))
     };
     let effect = "The pool scales with demand between these limits.";
-    html::action(
-        &format!("pools/{}", segment(&pool.name)),
+    html::action_button(
+        &format!("pools/{}", encode_segment(&pool.name)),
         &format!("pool {}", pool.name),
         "Resize",
         effect,
@@ -97,7 +98,7 @@ fn resize(viewer: &Viewer, pool: &v1::Pool) -> Markup {
     )
 }
 
-fn summary(pool: &v1::Pool, machines: &Rows<v1::Machine>) -> Markup {
+fn render_summary(pool: &v1::Pool, machines: &Rows<v1::Machine>) -> Markup {
     let nodes_link = html::link(
         &with_query("nodes", &[("q", &pool.name)]),
         text::count(pool.nodes.into(), "node"),
@@ -140,10 +141,10 @@ fn summary(pool: &v1::Pool, machines: &Rows<v1::Machine>) -> Markup {
             (banner(Tone::Plain, &format!("{problem}; {fix}")))
         }
         div.stats {
-            (stat("VMs", managed_pool::count(managed, |_| true), managed_pool::size(&settings)))
-            (stat("Pending VMs", pending_count, managed_pool::machines(managed)))
-            (stat("Cost per hour", format_cost(managed.hourly_micros), nodes_link))
-            (stat("Total cost", format_cost(machine_time.cost_micros), hours))
+            (stat_card("VMs", managed_pool::count(managed, |_| true), managed_pool::size(&settings)))
+            (stat_card("Pending VMs", pending_count, managed_pool::machines(managed)))
+            (stat_card("Cost per hour", format_cost(managed.hourly_micros), nodes_link))
+            (stat_card("Total cost", format_cost(machine_time.cost_micros), hours))
         }
         (chart)
         @if !managed.errors.is_empty() { (card("Recent errors", errors)) }

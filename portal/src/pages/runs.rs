@@ -1,13 +1,13 @@
 //! The runs of a search, a sweep or an experiment: leaderboard, curves and parallel coordinates. A
 //! run is one task of an array, or a job that is not an array.
 
-use super::job_frame::{Frame, address, selector};
+use super::job_frame::{JobFrame, job_url, selector};
 use crate::app::Viewer;
 use crate::error::Result;
 use crate::html::chart::{Chart, Series};
 use crate::html::parallel::{self, Axis};
-use crate::html::{self, COLORS, card, select};
-use crate::queries::{self, ROWS};
+use crate::html::{self, COLOR_COUNT, card, select};
+use crate::queries::{self, DEFAULT_PAGE_SIZE};
 use futures_util::future::try_join_all;
 use maud::{Markup, html};
 use serde::Deserialize;
@@ -18,10 +18,11 @@ use yard_proto::v1;
 
 const RUNS_MAX: usize = 2_000;
 const POINTS_MAX: u32 = 500;
-const METRICS_SHOWN: usize = 4;
+const METRICS_SHOWN_MAX: usize = 4;
 const AXES_MAX: usize = 8;
 /// By default, a metric whose name contains one of these is ranked highest first.
-const SCORES: [&str; 7] = ["acc", "auc", "bleu", "f1", "recall", "reward", "score"];
+const HIGHER_IS_BETTER_KEYWORDS: [&str; 7] =
+    ["acc", "auc", "bleu", "f1", "recall", "reward", "score"];
 
 /// The query of the page of a job or an experiment.
 #[derive(Default, Deserialize)]
@@ -36,43 +37,55 @@ pub(super) struct RunQuery {
     state: String,
     /// The number of runs on earlier pages.
     #[serde(rename = "after")]
-    after: usize,
+    offset: usize,
 }
 
 struct Run {
-    job: u64,
+    job_id: u64,
     task: Option<u32>,
     label: String,
     state: String,
     step: u64,
     parameters: BTreeMap<String, String>,
     /// The latest value of each metric.
-    values: BTreeMap<String, f64>,
+    metric_values: BTreeMap<String, f64>,
 }
 
 impl Run {
-    fn value(&self, metric: &str) -> Option<f64> {
-        self.values.get(metric).copied().filter(|value| value.is_finite())
+    fn finite_value(&self, metric: &str) -> Option<f64> {
+        self.metric_values.get(metric).copied().filter(|value| value.is_finite())
     }
 }
 
-pub(super) async fn of_job(viewer: &Viewer, frame: &Frame, query: &RunQuery) -> Result<Markup> {
+pub(super) async fn render_array(
+    viewer: &Viewer,
+    frame: &JobFrame,
+    query: &RunQuery,
+) -> Result<Markup> {
     let Some(search) = &frame.details.search else {
-        return of_jobs(viewer, std::slice::from_ref(&frame.job), query).await;
+        return render_jobs(viewer, std::slice::from_ref(&frame.job), query).await;
     };
     let to_run = |trial: &v1::Trial| Run {
-        job: trial.job_id,
+        job_id: trial.job_id,
         task: Some(trial.task),
         label: selector(trial.job_id, Some(trial.task)),
         state: view::search::state(trial),
         step: trial.step,
         parameters: search.parameters.iter().cloned().zip(trial.values.clone()).collect(),
-        values: trial.value.map(|value| (search.metric.clone(), value)).into_iter().collect(),
+        metric_values: trial
+            .value
+            .map(|value| (search.metric.clone(), value))
+            .into_iter()
+            .collect(),
     };
-    render(viewer, search.trials.iter().map(to_run).collect(), Some(search), query).await
+    render_runs(viewer, search.trials.iter().map(to_run).collect(), Some(search), query).await
 }
 
-pub(super) async fn of_jobs(viewer: &Viewer, jobs: &[v1::Job], query: &RunQuery) -> Result<Markup> {
+pub(super) async fn render_jobs(
+    viewer: &Viewer,
+    jobs: &[v1::Job],
+    query: &RunQuery,
+) -> Result<Markup> {
     let mut runs = Vec::new();
     for job in jobs {
         if runs.len() >= RUNS_MAX {
@@ -83,7 +96,7 @@ pub(super) async fn of_jobs(viewer: &Viewer, jobs: &[v1::Job], query: &RunQuery)
             let task = run.task.map(|(task, _)| task);
             let name = if jobs.len() > 1 { &*job.name } else { "" };
             runs.push(Run {
-                job: job.id,
+                job_id: job.id,
                 task,
                 label: format!("{} {name}", selector(job.id, task)),
                 state: run
@@ -91,19 +104,19 @@ pub(super) async fn of_jobs(viewer: &Viewer, jobs: &[v1::Job], query: &RunQuery)
                     .map_or(text::job_state(job.state), |(_, state)| text::task_state(state)),
                 step: 0,
                 parameters: run.parameters,
-                values: BTreeMap::new(),
+                metric_values: BTreeMap::new(),
             });
         }
     }
-    render(viewer, runs, None, query).await
+    render_runs(viewer, runs, None, query).await
 }
 
 /// Fills in each run's latest step and metric values. Stops reading a job at its first task that is
 /// not in `runs`, so that a large array is not read in full.
-async fn add_values(viewer: &Viewer, runs: &mut [Run]) -> Result<()> {
-    let job_ids = Vec::from_iter(runs.iter().map(|run| run.job).collect::<BTreeSet<_>>());
+async fn load_latest_metrics(viewer: &Viewer, runs: &mut [Run]) -> Result<()> {
+    let job_ids = Vec::from_iter(runs.iter().map(|run| run.job_id).collect::<BTreeSet<_>>());
     let mut run_by_task: BTreeMap<_, _> =
-        runs.iter_mut().map(|run| ((run.job, run.task.unwrap_or(0)), run)).collect();
+        runs.iter_mut().map(|run| ((run.job_id, run.task.unwrap_or(0)), run)).collect();
     let mut request = v1::LatestMetricsRequest {
         job_ids,
         page: Some(v1::Page { size: 1_000, ..Default::default() }),
@@ -117,7 +130,7 @@ async fn add_values(viewer: &Viewer, runs: &mut [Run]) -> Result<()> {
             match run_by_task.get_mut(&(task.job_id, task.task)) {
                 Some(run) => {
                     run.step = task.step;
-                    run.values
+                    run.metric_values
                         .extend(task.values.into_iter().map(|metric| (metric.name, metric.value)));
                 }
                 None => request.job_ids.retain(|id| *id != task.job_id),
@@ -145,7 +158,7 @@ fn ranking_metric<'a>(
 
 /// Sorts the runs best first. Those without a finite value of the metric come last.
 fn sort_best_first(runs: &mut [Run], metric: &str, is_higher_better: bool) {
-    let sort_key = |run: &Run| match run.value(metric) {
+    let sort_key = |run: &Run| match run.finite_value(metric) {
         Some(value) if is_higher_better => -value,
         Some(value) => value,
         None => f64::INFINITY,
@@ -153,14 +166,15 @@ fn sort_best_first(runs: &mut [Run], metric: &str, is_higher_better: bool) {
     runs.sort_by(|a, b| sort_key(a).total_cmp(&sort_key(b)));
 }
 
-async fn render(
+async fn render_runs(
     viewer: &Viewer,
     mut runs: Vec<Run>,
     search: Option<&v1::SearchStatus>,
     query: &RunQuery,
 ) -> Result<Markup> {
-    add_values(viewer, &mut runs).await?;
-    let metric_names: BTreeSet<&String> = runs.iter().flat_map(|run| run.values.keys()).collect();
+    load_latest_metrics(viewer, &mut runs).await?;
+    let metric_names: BTreeSet<&String> =
+        runs.iter().flat_map(|run| run.metric_values.keys()).collect();
     let metric_names: Vec<String> = metric_names.into_iter().cloned().collect();
     let states: BTreeSet<String> = runs.iter().map(|run| run.state.clone()).collect();
     let metric = ranking_metric(query, search, &metric_names);
@@ -172,14 +186,15 @@ async fn render(
     } else if let Some(search) = ranking_search {
         search.maximizes
     } else {
-        SCORES.iter().any(|keyword| metric.to_lowercase().contains(keyword))
+        HIGHER_IS_BETTER_KEYWORDS.iter().any(|keyword| metric.to_lowercase().contains(keyword))
     };
     runs.retain(|run| query.state.is_empty() || run.state == query.state);
     if ranking_search.is_none() {
         sort_best_first(&mut runs, metric, is_higher_better);
     }
-    let scored_runs: Vec<&Run> = runs.iter().filter(|run| run.value(metric).is_some()).collect();
-    let chart = curves(viewer, &scored_runs, metric).await?;
+    let scored_runs: Vec<&Run> =
+        runs.iter().filter(|run| run.finite_value(metric).is_some()).collect();
+    let chart = best_runs_chart(viewer, &scored_runs, metric).await?;
     let automatic_label = if is_higher_better { "Automatic: highest" } else { "Automatic: lowest" };
     let goal_options = [
         ("", if query.goal.is_empty() { automatic_label } else { "Automatic" }),
@@ -195,19 +210,19 @@ async fn render(
     // The ranking metric gets the first column.
     let mut shown_metrics: Vec<&str> = metric_names.iter().map(String::as_str).collect();
     shown_metrics.sort_by_key(|name| *name != metric);
-    shown_metrics.truncate(METRICS_SHOWN);
-    let page_end = query.after.saturating_add(ROWS as usize);
+    shown_metrics.truncate(METRICS_SHOWN_MAX);
+    let page_end = query.offset.saturating_add(DEFAULT_PAGE_SIZE as usize);
     let next_key = if page_end < runs.len() { page_end.to_string() } else { String::new() };
     Ok(html! {
         div #curves .charts {
-            @if !scored_runs.is_empty() { (chart) (coordinates(&scored_runs, metric)) }
+            @if !scored_runs.is_empty() { (chart) (parallel_coordinates_card(&scored_runs, metric)) }
         }
         section #leaderboard .card {
             h2 {
                 @if metric_names.is_empty() { "Tasks" } @else { "Leaderboard" }
                 " (" (runs.len()) ")"
             }
-            form #filters .filters action=[viewer.address.split('?').next()] {
+            form #filters .filters action=[viewer.relative_url.split('?').next()] {
                 input type="hidden" name="workspace" value=(query.workspace);
                 @if !metric_names.is_empty() {
                     (select("Metric", "metric", metric, &metric_options))
@@ -216,24 +231,30 @@ async fn render(
                 (select("State", "state", &query.state, &state_options))
                 button { "Apply" }
             }
-            (leaderboard(&runs, query.after, &shown_metrics))
-            (html::pager(&viewer.address, &next_key))
+            (leaderboard(&runs, query.offset, &shown_metrics))
+            (html::pager(&viewer.relative_url, &next_key))
         }
     })
 }
 
-async fn curves(viewer: &Viewer, scored_runs: &[&Run], metric: &str) -> Result<Chart> {
-    let best_runs = &scored_runs[..scored_runs.len().min(COLORS)];
+async fn best_runs_chart(viewer: &Viewer, scored_runs: &[&Run], metric: &str) -> Result<Chart> {
+    let best_runs = &scored_runs[..scored_runs.len().min(COLOR_COUNT)];
     let names = [metric];
     let mut reads = Vec::new();
     for run in best_runs {
-        reads.push(queries::series(viewer, run.job, run.task.unwrap_or(0), &names, POINTS_MAX));
+        reads.push(queries::metric_series(
+            viewer,
+            run.job_id,
+            run.task.unwrap_or(0),
+            &names,
+            POINTS_MAX,
+        ));
     }
     let attempts_by_run = try_join_all(reads).await?;
     let series = best_runs
         .iter()
         .zip(&attempts_by_run)
-        .map(|(run, attempts)| Series::joined(run.label.clone(), attempts))
+        .map(|(run, attempts)| Series::from_attempts(run.label.clone(), attempts))
         .collect();
     Ok(Chart {
         title: format!("{metric} of the best {}", text::count(best_runs.len() as u64, "run")),
@@ -242,7 +263,7 @@ async fn curves(viewer: &Viewer, scored_runs: &[&Run], metric: &str) -> Result<C
     })
 }
 
-fn coordinates(scored_runs: &[&Run], metric: &str) -> Markup {
+fn parallel_coordinates_card(scored_runs: &[&Run], metric: &str) -> Markup {
     let parameter_names: BTreeSet<&String> =
         scored_runs.iter().flat_map(|run| run.parameters.keys()).collect();
     let new_axis = |name: &str, value_of: &dyn Fn(&Run) -> Option<String>| {
@@ -256,7 +277,7 @@ fn coordinates(scored_runs: &[&Run], metric: &str) -> Markup {
         .take(AXES_MAX)
         .map(|name| new_axis(name, &|run| run.parameters.get(*name).cloned()))
         .collect();
-    axes.push(new_axis(metric, &|run| run.value(metric).map(|value| value.to_string())));
+    axes.push(new_axis(metric, &|run| run.finite_value(metric).map(|value| value.to_string())));
     let title = if parameter_names.len() > AXES_MAX {
         format!("{AXES_MAX} of {} parameters", parameter_names.len())
     } else {
@@ -266,7 +287,7 @@ fn coordinates(scored_runs: &[&Run], metric: &str) -> Markup {
 }
 
 fn leaderboard(runs: &[Run], offset: usize, metrics: &[&str]) -> Markup {
-    let shown_runs = || runs.iter().enumerate().skip(offset).take(ROWS as usize);
+    let shown_runs = || runs.iter().enumerate().skip(offset).take(DEFAULT_PAGE_SIZE as usize);
     let parameters: BTreeSet<&String> =
         shown_runs().flat_map(|(_, run)| run.parameters.keys()).collect();
     let metric_titles = metrics.iter().copied().chain((!metrics.is_empty()).then_some("Step"));
@@ -276,18 +297,18 @@ fn leaderboard(runs: &[Run], offset: usize, metrics: &[&str]) -> Markup {
     titles.push(">Compare".into());
     let compare_with_best_url = |run: &Run| {
         let best_run = &runs[0];
-        let best_selector = selector(best_run.job, best_run.task);
-        let run_selector = selector(run.job, run.task);
+        let best_selector = selector(best_run.job_id, best_run.task);
+        let run_selector = selector(run.job_id, run.task);
         crate::input::with_query("compare", &[("a", &best_selector), ("b", &run_selector)])
     };
     let rows = html! {
         @for (index, run) in shown_runs() {
-            tr id={ "run-" (run.job) "-" (run.task.unwrap_or(0)) } {
+            tr id={ "run-" (run.job_id) "-" (run.task.unwrap_or(0)) } {
                 td.muted { (index + 1) }
-                td { a href=(address(run.job, "", run.task)) { (run.label) } }
+                td { a href=(job_url(run.job_id, "", run.task)) { (run.label) } }
                 td { (html::badge(&run.state)) }
                 @for name in metrics {
-                    @let value = run.values.get(*name).copied();
+                    @let value = run.metric_values.get(*name).copied();
                     td.num { (value.map_or(text::NONE.into(), number)) }
                 }
                 @if !metrics.is_empty() { td.num { (run.step) } }

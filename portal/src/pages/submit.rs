@@ -3,7 +3,7 @@
 use crate::actions::Outcome;
 use crate::app::Viewer;
 use crate::error::{Problem, Result, WebError};
-use crate::html::layout::{Page, Refresh};
+use crate::html::layout::{Page, RefreshInterval};
 use crate::html::{banner, prose};
 use crate::input::{self, Query};
 use crate::queries;
@@ -36,7 +36,8 @@ const FIELDS: [[&str; 3]; 15] = [
 ];
 /// The index of the command in [`FIELDS`].
 const COMMAND_INDEX: usize = 0;
-const EXAMPLE: &str = "name: hello\nnodes: 1\ncommand: echo \"hello from $YARD_NODE_NAME\"\n";
+const EXAMPLE_JOB_FILE: &str =
+    "name: hello\nnodes: 1\ncommand: echo \"hello from $YARD_NODE_NAME\"\n";
 
 /// The values of the form, by the name of their input.
 #[derive(serde::Deserialize)]
@@ -69,7 +70,7 @@ impl Form {
         Ok(submit::validate(&draft)?.to_json())
     }
 
-    async fn send(&self, viewer: &Viewer) -> Result<Outcome> {
+    async fn submit_job(&self, viewer: &Viewer) -> Result<Outcome> {
         let spec = self.spec()?;
         let workspace = self.get("workspace").trim().to_string();
         // The request id includes the content: a double click submits only one job, but an edited
@@ -97,17 +98,19 @@ impl Form {
 
 pub(super) async fn page(viewer: Viewer, Query(form): Query<Form>) -> Response {
     // Only the mode is taken from the query: a link must not be able to fill in a command.
-    let form = Form([("mode".into(), form.get("mode")), ("spec".into(), EXAMPLE.into())].into());
+    let form =
+        Form([("mode".into(), form.get("mode")), ("spec".into(), EXAMPLE_JOB_FILE.into())].into());
     render(&viewer, &form, Ok(Outcome::default())).await
 }
 
-pub(super) async fn post(viewer: Viewer, body: Bytes) -> Result<Response> {
-    let mut form: Form = input::form(&body)?;
+pub(super) async fn handle_post(viewer: Viewer, body: Bytes) -> Result<Response> {
+    let mut form: Form = input::parse_form(&body)?;
     let should_convert = form.get("action") == "yaml" && !form.is_yaml();
-    let result = if should_convert { form.convert_to_yaml() } else { form.send(&viewer).await };
+    let result =
+        if should_convert { form.convert_to_yaml() } else { form.submit_job(&viewer).await };
     Ok(match result {
         Ok(outcome) if !outcome.job_ids.is_empty() => {
-            let job_url = outcome.flash(&viewer.session).unwrap_or_default();
+            let job_url = outcome.store_as_flash(&viewer.session).unwrap_or_default();
             viewer.app.site.redirect(&job_url)
         }
         result => render(&viewer, &form, result).await,
@@ -138,13 +141,13 @@ async fn render(viewer: &Viewer, form: &Form, result: Result<Outcome>) -> Respon
             Err(WebError { problems, .. }) if !problems.is_empty() => {
                 (banner(Tone::Bad, "The job was not submitted. Correct the problems below."))
             },
-            Err(error) => (banner(Tone::Bad, &error.line())),
+            Err(error) => (banner(Tone::Bad, &error.message_with_fix())),
         }
         form.card.stack method="post" action="submit" {
             input type="hidden" name="request" value=(new_secret());
             input type="hidden" name="mode" value=(form.get("mode"));
-            @if form.is_yaml() { (editor(&form.get("spec"), problems)) }
-            @else { (fields(form, problems)) }
+            @if form.is_yaml() { (render_editor(&form.get("spec"), problems)) }
+            @else { (render_fields(form, problems)) }
             div.row {
                 button.primary { "Submit job" }
                 button name="action" value="check" { "Validate" }
@@ -155,14 +158,14 @@ async fn render(viewer: &Viewer, form: &Form, result: Result<Outcome>) -> Respon
             datalist id={ "list-" (path) } { @for name in names { option value=(name) {} } }
         }
     };
-    Page { refresh: Refresh::Never, ..Page::new("New job", body) }.show(viewer)
+    Page { refresh: RefreshInterval::Never, ..Page::new("New job", body) }.respond(viewer)
 }
 
-fn describe(Problem { field, message, fix, .. }: &Problem) -> Markup {
+fn render_problem(Problem { field, message, fix, .. }: &Problem) -> Markup {
     html! { p.problem { code { (field) } ": " (prose(message)) span { (prose(fix)) } } }
 }
 
-fn fields(form: &Form, problems: &[Problem]) -> Markup {
+fn render_fields(form: &Form, problems: &[Problem]) -> Markup {
     // A problem of a job field that has no input is shown at the command.
     let input_index_of = |problem: &Problem| {
         FIELDS
@@ -193,14 +196,14 @@ fn fields(form: &Form, problems: &[Problem]) -> Markup {
                                 autofocus[has_focus] list={ "list-" (path) };
                         }
                     }
-                    div id=(problems_id) { @for problem in input_problems { (describe(problem)) } }
+                    div id=(problems_id) { @for problem in input_problems { (render_problem(problem)) } }
                 }
             }
         }
     }
 }
 
-fn editor(spec: &str, problems: &[Problem]) -> Markup {
+fn render_editor(spec: &str, problems: &[Problem]) -> Markup {
     html! {
         label {
             span { "Job file" }
@@ -216,7 +219,7 @@ fn editor(spec: &str, problems: &[Problem]) -> Markup {
                         "Line " (problem.line) ": " (line.trim())
                     }
                 }
-                (describe(problem))
+                (render_problem(problem))
             } }
         }
     }

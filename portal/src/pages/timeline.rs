@@ -1,6 +1,6 @@
 //! The attempts of a task on a time axis, and the ranks of one attempt.
 
-use super::job_frame::{Frame, address};
+use super::job_frame::{JobFrame, job_url};
 use crate::html::{self, percent};
 use crate::input::with_query;
 use maud::{Markup, html};
@@ -8,11 +8,11 @@ use yard_present::text;
 use yard_proto::v1;
 
 const PHASES: [&str; 3] = ["waiting", "preparing", "running"];
-const NODES_SHOWN: usize = 128;
+const NODES_SHOWN_MAX: usize = 128;
 
 /// Renders the phases of each attempt as a bar. `attempts` must be sorted newest first, and must
 /// not be empty.
-pub(super) fn render(frame: &Frame, attempts: &[v1::Attempt]) -> Markup {
+pub(super) fn render(frame: &JobFrame, attempts: &[v1::Attempt]) -> Markup {
     let cluster_ms = |stamp: Option<v1::Stamp>| stamp.map(|stamp| stamp.cluster_ms);
     let job_end_at_ms = cluster_ms(frame.job.ended).unwrap_or(frame.now().cluster_ms);
     let has_first_attempt = attempts.last().is_some_and(|oldest| oldest.attempt <= 1);
@@ -33,7 +33,7 @@ pub(super) fn render(frame: &Frame, attempts: &[v1::Attempt]) -> Markup {
     let [.., axis_end_at_ms] = bounds_by_attempt[bounds_by_attempt.len() - 1];
     let axis_ms = axis_end_at_ms.saturating_sub(axis_start_at_ms);
     let axis_percent = |duration_ms: u64| percent(duration_ms as f64 / axis_ms as f64);
-    let logs_url = address(frame.job.id, "/logs", frame.task);
+    let logs_url = job_url(frame.job.id, "/logs", frame.task);
     let rows = html! {
         @for (attempt, bounds) in attempts.iter().rev().zip(&bounds_by_attempt) {
             @let number = attempt.attempt.to_string();
@@ -68,15 +68,15 @@ pub(super) fn render(frame: &Frame, attempts: &[v1::Attempt]) -> Markup {
 }
 
 /// A table of an attempt's assignments, with the ranks on each node.
-pub(super) fn ranks(frame: &Frame, attempt: &v1::Attempt) -> Markup {
+pub(super) fn render_ranks(frame: &JobFrame, attempt: &v1::Attempt) -> Markup {
     // The record of a finished attempt has neither the resources nor the exit of each node.
     let has_node_details = attempt
         .shares
         .iter()
         .any(|assignment| assignment.amounts.is_some_and(|amounts| amounts.cpu_milli > 0));
-    let logs_url = address(frame.job.id, "/logs", frame.task);
+    let logs_url = job_url(frame.job.id, "/logs", frame.task);
     let rows = html! {
-        @for assignment in attempt.shares.iter().take(NODES_SHOWN) {
+        @for assignment in attempt.shares.iter().take(NODES_SHOWN_MAX) {
             @let first_rank = assignment.first_rank;
             @let amounts = assignment.amounts.unwrap_or_default();
             tr {
@@ -108,8 +108,8 @@ pub(super) fn ranks(frame: &Frame, attempt: &v1::Attempt) -> Markup {
     let titles = [&["Node", "Ranks"], detail_titles, &["Log"]].concat();
     html! {
         (html::table("Ranks", &titles, rows))
-        @if attempt.shares.len() > NODES_SHOWN {
-            p.muted { "The first " (NODES_SHOWN) " of " (attempt.shares.len()) " nodes." }
+        @if attempt.shares.len() > NODES_SHOWN_MAX {
+            p.muted { "The first " (NODES_SHOWN_MAX) " of " (attempt.shares.len()) " nodes." }
         }
         @if !attempt.spares.is_empty() { p.muted { "Spare nodes: " (attempt.spares.join(", ")) } }
     }

@@ -2,8 +2,8 @@
 
 use crate::app::Viewer;
 use crate::error::Result;
-use crate::html::layout::{Page, Refresh};
-use crate::html::{self, select, stat};
+use crate::html::layout::{Page, RefreshInterval};
+use crate::html::{self, select, stat_card};
 use crate::input::Query;
 use crate::queries::{self, USAGE_GROUPS, UsageFilter};
 use axum::response::Response;
@@ -12,9 +12,9 @@ use yard_present::output::Format;
 use yard_present::view::history;
 use yard_proto::v1::UsageAmounts;
 
-const PERIODS: [(&str, &str); 5] =
+const PERIOD_OPTIONS: [(&str, &str); 5] =
     [("1", "Today"), ("7", "7 days"), ("30", "30 days"), ("90", "90 days"), ("365", "365 days")];
-const ROWS_SHOWN: usize = 200;
+const ROWS_SHOWN_MAX: usize = 200;
 
 pub(super) async fn page(viewer: Viewer, Query(filter): Query<UsageFilter>) -> Result<Response> {
     let report = queries::usage(&viewer, &filter).await?;
@@ -27,26 +27,26 @@ pub(super) async fn page(viewer: Viewer, Query(filter): Query<UsageFilter>) -> R
             .fold(0.0, |sum, amount| sum + amount)
     };
     let total_card =
-        |label, amount_of, detail| stat(label, format!("{:.2}", sum(amount_of)), detail);
+        |label, amount_of, detail| stat_card(label, format!("{:.2}", sum(amount_of)), detail);
     // Each row's bar shows its fraction of the GPU-hours, or of the CPU-hours if there are none.
     let (bar_key, total_hours) = match sum(|usage| usage.gpu_hours) {
         0.0 => ("cpu_hours", sum(|usage| usage.cpu_hours)),
         gpu_hours => ("gpu_hours", gpu_hours),
     };
-    let mut listing = history::usage(&filter.by, &report.rows, Format::Table);
-    if listing.rows.len() > ROWS_SHOWN {
-        viewer.add_warnings([format!("only the {ROWS_SHOWN} largest rows are shown")]);
+    let mut listing = history::usage(&filter.group_by, &report.rows, Format::Table);
+    if listing.rows.len() > ROWS_SHOWN_MAX {
+        viewer.add_warnings([format!("only the {ROWS_SHOWN_MAX} largest rows are shown")]);
     }
-    listing.rows.truncate(ROWS_SHOWN);
-    let table = html::listing(&listing, |row| {
+    listing.rows.truncate(ROWS_SHOWN_MAX);
+    let table = html::listing_table(&listing, |row| {
         let group_name = &row.cells[0];
         let hours = row.value[bar_key].as_f64().unwrap_or(0.0);
         html! { (group_name) (html::meter(hours / total_hours)) }
     });
     let body = html! {
         form #filters .filters action="usage" {
-            (select("Group by", "by", &filter.by, &USAGE_GROUPS.map(|group| (group, group))))
-            (select("Period", "days", &filter.days.to_string(), &PERIODS))
+            (select("Group by", "by", &filter.group_by, &USAGE_GROUPS.map(|group| (group, group))))
+            (select("Period", "days", &filter.days.to_string(), &PERIOD_OPTIONS))
             button { "Apply" }
         }
         div.stats {
@@ -56,10 +56,10 @@ pub(super) async fn page(viewer: Viewer, Query(filter): Query<UsageFilter>) -> R
             (total_card("Cost", |usage| usage.cost, "on VMs with a price"))
         }
         section.card.usage {
-            @if listing.rows.is_empty() { (html::empty("No usage in this period.")) }
+            @if listing.rows.is_empty() { (html::empty_state("No usage in this period.")) }
             @else { (table) }
             @for note in history::usage_notes(&report) { p.muted { (html::prose(&note)) } }
         }
     };
-    Ok(Page { refresh: Refresh::Slow, ..Page::new("Usage", body) }.show(&viewer))
+    Ok(Page { refresh: RefreshInterval::Slow, ..Page::new("Usage", body) }.respond(&viewer))
 }

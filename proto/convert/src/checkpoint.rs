@@ -6,31 +6,31 @@ use yard_common::id::TaskIndex;
 use yard_common::limits::SUMMARY_RUNS_MAX;
 use yard_core::command::capability;
 use yard_core::launch::LaunchSpec;
-use yard_core::state::{Allocation, Job, Share, State};
+use yard_core::state::{Allocation, Assignment, Job, State};
 use yard_proto::v1;
 
 /// Returns the last checkpoint that a task reported. `task` is the task's position in the job.
 #[must_use]
 pub fn task_checkpoint(job: &Job, task: TaskIndex) -> Option<v1::Checkpoint> {
     job.checkpoint_of(task).map(|checkpoint| v1::Checkpoint {
-        task_index: TaskIndices::of(&job.plan).shown_one(task),
+        task_index: TaskIndices::for_job(&job.compiled).to_user_index(task),
         attempt: checkpoint.attempt.0,
         uri: checkpoint.uri.to_string(),
         step: checkpoint.step,
-        reported: Some(checkpoint.at.to_proto()),
+        reported: Some(checkpoint.committed_at.to_proto()),
     })
 }
 
 /// Returns the most recent checkpoint of a job, among the first `SUMMARY_RUNS_MAX` tasks that have
 /// one.
-pub(super) fn latest(job: &Job) -> Option<v1::Checkpoint> {
+pub(super) fn latest_checkpoint(job: &Job) -> Option<v1::Checkpoint> {
     let checkpoints = job.checkpoints.as_ref()?.iter().take(SUMMARY_RUNS_MAX);
-    let (task, _) = checkpoints.max_by_key(|(_, checkpoint)| checkpoint.at.cluster_ms)?;
+    let (task, _) = checkpoints.max_by_key(|(_, checkpoint)| checkpoint.committed_at.cluster_ms)?;
     task_checkpoint(job, *task)
 }
 
 /// Completes the checkpoint and experiment tracker settings of a launch spec from the state.
-pub(super) fn with_state(
+pub(super) fn with_checkpoint_and_tracker(
     mut launch: LaunchSpec,
     state: &State,
     job: &Job,
@@ -43,25 +43,27 @@ pub(super) fn with_state(
         tracker.cluster = cluster_id.to_string().chars().take(CLUSTER_ID_PREFIX_CHARS).collect();
     }
     let Some(settings) = &mut launch.checkpoint else { return launch };
-    settings.reports = job.plan.checkpoint.is_some();
-    let mut required_capabilities = job.plan.shape.place.needs.iter().flatten();
+    settings.reports = job.compiled.checkpoint.is_some();
+    let mut required_capabilities =
+        job.compiled.shape.selector.required_capabilities.iter().flatten();
     settings.per_task = required_capabilities.any(|name| **name == *capability::CHECKPOINT_TASKS);
-    let can_check_sharing = |assignment: &Share| {
+    let can_check_sharing = |assignment: &Assignment| {
         let node = state.nodes.get(assignment.node);
-        node.is_some_and(|node| node.facts.can(capability::CHECKPOINT_RESUME))
+        node.is_some_and(|node| node.inventory.has_capability(capability::CHECKPOINT_RESUME))
     };
     settings.checks_sharing =
-        allocation.shares.len() > 1 && allocation.shares.iter().all(can_check_sharing);
+        allocation.assignments.len() > 1 && allocation.assignments.iter().all(can_check_sharing);
     // Tasks that report checkpoints form no chains, so only the first task matters.
     let last_checkpoint =
         allocation.chain.tasks().next().and_then(|(task, _)| job.checkpoint_of(task));
-    let recorded_at = last_checkpoint.map_or(job.submitted, |checkpoint| checkpoint.at);
+    let recorded_at =
+        last_checkpoint.map_or(job.submitted_at, |checkpoint| checkpoint.committed_at);
     // The first incarnation is 1. The number of a later one is the Unix time of its restore.
     let restored_at_s = u64::from(state.incarnation.0);
     settings.restored = restored_at_s > 1 && recorded_at.wall_ms / 1_000 <= restored_at_s;
     if let Some(checkpoint) = last_checkpoint {
         settings.resume = Some((checkpoint.uri.clone(), checkpoint.step));
-        settings.previous = checkpoint.previous.clone();
+        settings.previous = checkpoint.fallback.clone();
         settings.reported_by = checkpoint.node.map(|id| crate::node_name(state, id).into());
     }
     launch

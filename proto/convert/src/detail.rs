@@ -1,7 +1,7 @@
 //! Builds the [`Detail`] of an assignment: the data that its agent needs in addition to the desired
 //! set, such as the launch spec and the gang's nodes.
 
-use crate::task::{Ranks, TaskIndices, gang};
+use crate::task::{RankRange, TaskIndices, rank_ranges};
 use crate::wire::{Payload, PayloadError};
 use bytes::Bytes;
 use prost::Message;
@@ -12,9 +12,9 @@ use yard_common::limits::{INTERNAL_MESSAGE_BYTES_MAX, PAYLOAD_BYTES_MAX};
 use yard_common::spec::JobSpec;
 use yard_core::agent::{self, AssignmentId, Chain};
 use yard_core::command::capability;
-use yard_core::job::Shape;
-use yard_core::launch::{self, Endpoint, LaunchSpec, MountSpec, Network, Route, Sources};
-use yard_core::state::{Allocation, Job, SecretName, Share, State};
+use yard_core::job::TaskShape;
+use yard_core::launch::{self, DataSources, Endpoint, LaunchSpec, MountSpec, Network, Route};
+use yard_core::state::{Allocation, Assignment, Job, SecretName, State};
 use yard_proto::internal::{Desired, Detail, DetailTask, GangNode, PackedGang, TaskParameter};
 
 /// The total size of the details in one message. It leaves space for the largest desired set, and 1
@@ -23,23 +23,23 @@ const DETAILS_BYTES_MAX: usize = INTERNAL_MESSAGE_BYTES_MAX - PAYLOAD_BYTES_MAX 
 
 /// A job's spec, parsed once for all of its assignments.
 #[derive(Clone, Debug)]
-pub struct JobText {
+pub struct ParsedSpec {
     /// `None` if this version cannot parse the spec. An agent of the later version that wrote it
     /// may still be able to run the job.
     spec: Option<JobSpec>,
     /// The spec as JSON, for older agents that do not read launch specs.
-    earlier: String,
+    legacy_json: String,
 }
 
-impl JobText {
+impl ParsedSpec {
     /// Parses the spec of a job, and applies the `any_of` alternative that the job currently uses.
     #[must_use]
-    pub fn read(job: &Job) -> JobText {
+    pub fn parse(job: &Job) -> ParsedSpec {
         let spec = JobSpec::from_json(&job.spec).ok();
-        let spec = spec.map(|spec| spec.with_alternative(job.plan.chosen.unwrap_or(0)));
+        let spec = spec.map(|spec| spec.with_alternative(job.compiled.shape_index.unwrap_or(0)));
         let legacy_json =
             spec.as_ref().map_or_else(|| job.spec.to_string(), JobSpec::to_json_for_agents);
-        JobText { spec, earlier: legacy_json }
+        ParsedSpec { spec, legacy_json }
     }
 }
 
@@ -48,72 +48,74 @@ impl JobText {
 pub struct GangLayout {
     node_ids: Vec<NodeId>,
     network: Network,
-    gang: Vec<GangNode>,
+    nodes: Vec<GangNode>,
     /// `nodes`, encoded as a [`PackedGang`].
-    packed: Bytes,
+    encoded_nodes: Bytes,
     /// The directory that all nodes of the gang share, if there is one.
-    shared: Option<String>,
+    shared_directory: Option<String>,
 }
 
 impl GangLayout {
     /// Computes the layout of a running attempt.
     #[must_use]
-    pub fn of(state: &State, allocation: &Allocation, parsed: &JobText) -> GangLayout {
-        let shape: &Shape = state.shapes.get(allocation.shape);
-        let rank_ranges = gang(Some(shape), &allocation.shares);
+    pub fn new(state: &State, allocation: &Allocation, parsed: &ParsedSpec) -> GangLayout {
+        let shape: &TaskShape = state.shapes.get(allocation.request_shape);
+        let rank_ranges = rank_ranges(Some(shape), &allocation.assignments);
         let node_ids: Vec<NodeId> =
-            allocation.shares.iter().map(|assignment| assignment.node).collect();
-        let network = network(state, &node_ids, parsed.spec.as_ref());
+            allocation.assignments.iter().map(|assignment| assignment.node).collect();
+        let network = choose_network(state, &node_ids, parsed.spec.as_ref());
         let nodes = rank_ranges
             .iter()
             .zip(&network.routes)
             .map(|(ranks, route)| gang_node(state, shape, ranks, route))
             .collect();
         let packed_gang = PackedGang { nodes };
-        let shared_directory = shared_directory(state, &allocation.shares).map(String::from);
+        let shared_directory = shared_directory(state, &allocation.assignments).map(String::from);
         GangLayout {
             node_ids,
             network,
-            packed: packed_gang.encode_to_vec().into(),
-            gang: packed_gang.nodes,
-            shared: shared_directory,
+            encoded_nodes: packed_gang.encode_to_vec().into(),
+            nodes: packed_gang.nodes,
+            shared_directory,
         }
     }
 
     /// Replaces a detail's `packed_gang` with the equivalent `gang`, for an older agent.
     #[must_use]
-    pub fn unpack(&self, detail: Detail) -> Detail {
-        Detail { gang: self.gang.clone(), packed_gang: Bytes::new(), ..detail }
+    pub fn with_unpacked_gang(&self, detail: Detail) -> Detail {
+        Detail { gang: self.nodes.clone(), packed_gang: Bytes::new(), ..detail }
     }
 }
 
 /// Builds the detail of one assignment on `node`. Returns `None` if the state has no such
 /// assignment, or if it is a leftover of a finished attempt, which can start nothing.
 #[must_use]
-pub fn detail(
+pub fn build_detail(
     state: &State,
     node: NodeId,
     id: AssignmentId,
-    parsed: &JobText,
+    parsed: &ParsedSpec,
     layout: &GangLayout,
 ) -> Option<Detail> {
     let allocation = state.allocations.get(id.allocation)?;
     let job = state.jobs.get(allocation.job)?;
-    let shape: &Shape = state.shapes.find(allocation.shape)?;
-    let node_rank = allocation.share_of(node, id.group)?;
-    let assignment = &allocation.shares[node_rank];
+    let shape: &TaskShape = state.shapes.try_get(allocation.request_shape)?;
+    let node_rank = allocation.assignment_index(node, id.group)?;
+    let assignment = &allocation.assignments[node_rank];
     let owner = state.principals.get(job.owner);
     let or_empty = |name: Option<&str>| name.unwrap_or_default().to_string();
     let gang_template = launch::Gang {
         network: Some(&layout.network),
         allocation: id.allocation,
-        shared: layout.shared.as_deref(),
-        preflight: has_failed(job, &allocation.chain) && can_look(&layout.gang),
+        shared_directory: layout.shared_directory.as_deref(),
+        forces_preflight: previous_attempt_exited_nonzero(job, &allocation.chain)
+            && can_run_preflight(&layout.nodes),
         ..launch::Gang::new(&[], node_rank, assignment.amounts)
     };
-    let adapt_to_node = |volume| launch::on_node(state, volume, node);
-    let find_volume = |name: &str| launch::volume(state, job.workspace, name).map(adapt_to_node);
-    let sources = Sources { code: job.plan.code.as_deref(), volume: &find_volume };
+    let adapt_to_node = |volume| launch::resolve_mount_on_node(state, volume, node);
+    let find_volume =
+        |name: &str| launch::workspace_volume(state, job.workspace, name).map(adapt_to_node);
+    let sources = DataSources { code: job.compiled.code.as_deref(), find_volume: &find_volume };
     let pool = state.nodes.get(node).map(|node| node.pool);
     let pool_volumes = pool
         .map(|pool| launch::pool_volumes(state, pool, job.workspace))
@@ -124,7 +126,7 @@ pub fn detail(
         allocation_id: id.allocation.0,
         group: id.group.into(),
         job_id: allocation.job.0,
-        job_name: job.plan.name.to_string(),
+        job_name: job.compiled.name.to_string(),
         workspace: or_empty(state.workspaces.get(job.workspace).map(|workspace| &*workspace.name)),
         experiment: or_empty(
             job.experiment
@@ -132,30 +134,39 @@ pub fn detail(
                 .map(|experiment| &*experiment.name),
         ),
         owner: or_empty(owner.map(|owner| &*owner.name)),
-        unix_login: or_empty(owner.and_then(|owner| owner.unix.as_deref())),
-        launch: launch(parsed, &layout.gang, gang_template, &sources, job, pool_volumes.collect())
-            .map(|launch| with_image(launch, state, id))
-            .map(|launch| crate::checkpoint::with_state(launch, state, job, allocation))
-            .and_then(|launch| launch.to_payload().ok())
-            .unwrap_or_default(),
-        spec: parsed.earlier.clone(),
-        group_name: group_name(shape, assignment.group),
+        unix_login: or_empty(owner.and_then(|owner| owner.unix_login.as_deref())),
+        launch: compile_launch_spec(
+            parsed,
+            &layout.nodes,
+            gang_template,
+            &sources,
+            job,
+            pool_volumes.collect(),
+        )
+        .map(|launch| with_image_pins_and_login(launch, state, id))
+        .map(|launch| {
+            crate::checkpoint::with_checkpoint_and_tracker(launch, state, job, allocation)
+        })
+        .and_then(|launch| launch.to_payload().ok())
+        .unwrap_or_default(),
+        spec: parsed.legacy_json.clone(),
+        group_name: group_name(shape, assignment.group_index),
         node_rank: u32::try_from(node_rank).ok()?,
         gang: Vec::new(),
-        packed_gang: layout.packed.clone(),
-        gpu_uuids: crate::node::uuids(state, node, &assignment.gpus),
+        packed_gang: layout.encoded_nodes.clone(),
+        gpu_uuids: crate::node::gpu_uuids(state, node, &assignment.gpus),
         gpu_parts_each: assignment.gpus.parts.into(),
         amounts: Some((&assignment.amounts).into()),
         task_count: job.tasks.range().len,
-        tasks: tasks(job, parsed.spec.as_ref(), &allocation.chain),
-        time_limit_ms: job.plan.time_limit_ms,
-        egress: crate::egress::of_assignment(state, node, &layout.node_ids),
+        tasks: chain_tasks(job, parsed.spec.as_ref(), &allocation.chain),
+        time_limit_ms: job.compiled.time_limit_ms,
+        egress: crate::egress::egress_restrictions(state, node, &layout.node_ids),
     })
 }
 
 /// Whether the previous attempt exited with a nonzero code, as ranks do if they cannot reach each
 /// other.
-fn has_failed(job: &Job, chain: &Chain) -> bool {
+fn previous_attempt_exited_nonzero(job: &Job, chain: &Chain) -> bool {
     let first_run = chain.0.first().and_then(|link| job.tasks.within(link.tasks).next());
     let cause = first_run.and_then(|(_, status)| status.cause);
     // A failed preflight check has another cause, so the attempt after it runs without the check:
@@ -165,40 +176,44 @@ fn has_failed(job: &Job, chain: &Chain) -> bool {
 
 /// Whether a gang can run the preflight check: it has several nodes, and all of their agents listen
 /// for peers.
-fn can_look(gang: &[GangNode]) -> bool {
+fn can_run_preflight(gang: &[GangNode]) -> bool {
     gang.len() > 1 && gang.iter().all(|node| node.peer_port > 0)
 }
 
 /// Compiles the launch spec for one node of the gang. `gang_template` has everything but the nodes.
 /// Returns `None` on failure; the agent then compiles the job's spec itself, and reports the error.
-fn launch(
-    parsed: &JobText,
+fn compile_launch_spec(
+    parsed: &ParsedSpec,
     gang_nodes: &[GangNode],
     gang_template: launch::Gang<'_>,
-    sources: &Sources<'_>,
+    sources: &DataSources<'_>,
     job: &Job,
     pool_volumes: Vec<(WorkspaceId, MountSpec)>,
 ) -> Option<LaunchSpec> {
     let nodes = gang_nodes.iter().map(|node| launch::GangNode {
-        group: u8::try_from(node.group).unwrap_or(u8::MAX),
+        group_index: u8::try_from(node.group).unwrap_or(u8::MAX),
         address: &node.address,
-        ranks: node.ranks,
+        rank_count: node.ranks,
     });
     let nodes: Vec<launch::GangNode<'_>> = nodes.collect();
     let gang = launch::Gang { nodes: &nodes, ..gang_template };
     let launch = parsed.spec.as_ref().and_then(|spec| launch::compile(spec, &gang, sources).ok());
     launch.map(|launch| LaunchSpec {
-        locality: job.plan.locality.clone(),
-        ..launch::with_pool(launch, pool_volumes)
+        locality: job.compiled.locality.clone(),
+        ..launch::with_pool_volumes(launch, pool_volumes)
     })
 }
 
 /// Adds the pinned image digests to a launch spec. If the job has no registry credentials, selects
 /// those of the cluster, if there are any.
-fn with_image(mut launch: LaunchSpec, state: &State, id: AssignmentId) -> LaunchSpec {
+fn with_image_pins_and_login(
+    mut launch: LaunchSpec,
+    state: &State,
+    id: AssignmentId,
+) -> LaunchSpec {
     let Some(image) = &mut launch.image else { return launch };
-    image.digest = state.image_of(id.allocation);
-    image.earlier = state.earlier_image_of(id.allocation);
+    image.digest = state.image_digest(id.allocation);
+    image.previous_digest = state.previous_image_digest(id.allocation);
     if let (None, Ok(Reference::Registry(registry_image))) = (&image.login, image.reference.parse())
     {
         let has_cluster_login =
@@ -214,13 +229,13 @@ fn with_image(mut launch: LaunchSpec, state: &State, id: AssignmentId) -> Launch
 pub fn describe_network(state: &State, job: JobId, nodes: &[NodeId]) -> Option<String> {
     let job = state.jobs.get(job).filter(|_| nodes.len() > 1)?;
     let spec = JobSpec::from_json(&job.spec).ok();
-    Some(network(state, nodes, spec.as_ref()).to_string()).filter(|text| !text.is_empty())
+    Some(choose_network(state, nodes, spec.as_ref()).to_string()).filter(|text| !text.is_empty())
 }
 
 /// Chooses the network over which the ranks of a gang communicate.
-fn network(state: &State, nodes: &[NodeId], spec: Option<&JobSpec>) -> Network {
+fn choose_network(state: &State, nodes: &[NodeId], spec: Option<&JobSpec>) -> Network {
     let to_endpoint = |node: &NodeId| {
-        let inventory = state.nodes.get(*node).map(|node| &node.facts);
+        let inventory = state.nodes.get(*node).map(|node| &node.inventory);
         let capabilities = inventory.and_then(|inventory| inventory.capabilities.as_deref());
         Endpoint {
             address: inventory.map_or("", |inventory| inventory.address.as_str()),
@@ -233,10 +248,10 @@ fn network(state: &State, nodes: &[NodeId], spec: Option<&JobSpec>) -> Network {
 }
 
 /// Returns the shared directory of a gang's nodes, if they all report the same one.
-fn shared_directory<'a>(state: &'a State, assignments: &[Share]) -> Option<&'a str> {
-    let directory_of = |assignment: &Share| {
-        let inventory = &state.nodes.get(assignment.node)?.facts;
-        inventory.capability(capability::SHARED).map(|capability| &*capability.found)
+fn shared_directory<'a>(state: &'a State, assignments: &[Assignment]) -> Option<&'a str> {
+    let directory_of = |assignment: &Assignment| {
+        let inventory = &state.nodes.get(assignment.node)?.inventory;
+        inventory.capability(capability::SHARED).map(|capability| &*capability.details)
     };
     let directory = directory_of(assignments.first()?)?;
     assignments
@@ -245,7 +260,7 @@ fn shared_directory<'a>(state: &'a State, assignments: &[Share]) -> Option<&'a s
         .then_some(directory)
 }
 
-fn group_name(shape: &Shape, group_index: u8) -> String {
+fn group_name(shape: &TaskShape, group_index: u8) -> String {
     shape
         .groups
         .get(usize::from(group_index))
@@ -253,12 +268,12 @@ fn group_name(shape: &Shape, group_index: u8) -> String {
         .unwrap_or_default()
 }
 
-fn gang_node(state: &State, shape: &Shape, ranks: &Ranks<'_>, route: &Route) -> GangNode {
-    let assignment = ranks.share;
-    let inventory = state.nodes.get(assignment.node).map(|node| &node.facts);
+fn gang_node(state: &State, shape: &TaskShape, ranks: &RankRange<'_>, route: &Route) -> GangNode {
+    let assignment = ranks.assignment;
+    let inventory = state.nodes.get(assignment.node).map(|node| &node.inventory);
     GangNode {
-        group: assignment.group.into(),
-        group_name: group_name(shape, assignment.group),
+        group: assignment.group_index.into(),
+        group_name: group_name(shape, assignment.group_index),
         node_id: assignment.node.0,
         name: crate::node_name(state, assignment.node),
         address: route.address.to_string(),
@@ -272,14 +287,14 @@ fn gang_node(state: &State, shape: &Shape, ranks: &Ranks<'_>, route: &Route) -> 
 
 /// Lists the tasks of a chain in order. Consecutive tasks that differ only in their index share one
 /// entry.
-fn tasks(job: &Job, spec: Option<&JobSpec>, chain: &Chain) -> Vec<DetailTask> {
-    let indices = TaskIndices::of(&job.plan);
+fn chain_tasks(job: &Job, spec: Option<&JobSpec>, chain: &Chain) -> Vec<DetailTask> {
+    let indices = TaskIndices::for_job(&job.compiled);
     let mut entries = Vec::new();
     for link in &chain.0 {
         for (run, status) in job.tasks.within(link.tasks) {
             // The ranges of user indices cover the run's positions in order, without gaps.
             let mut next_position = run.first;
-            for user_range in indices.shown(run) {
+            for user_range in indices.to_user_ranges(run) {
                 let positions = TaskRange { first: next_position, len: user_range.len };
                 next_position = next_position.saturating_add(user_range.len);
                 let new_entry = |positions: TaskRange, first_user_index: u32| DetailTask {
@@ -293,7 +308,7 @@ fn tasks(job: &Job, spec: Option<&JobSpec>, chain: &Chain) -> Vec<DetailTask> {
                     continue;
                 };
                 for (position, user_index) in positions.indices().zip(user_range.indices()) {
-                    let parameters = parameters(job, spec, user_index);
+                    let parameters = detail_parameters(job, spec, user_index);
                     let entry = new_entry(TaskRange::one(position), user_index);
                     entries.push(DetailTask { parameters, ..entry });
                 }
@@ -303,8 +318,8 @@ fn tasks(job: &Job, spec: Option<&JobSpec>, chain: &Chain) -> Vec<DetailTask> {
     entries
 }
 
-fn parameters(job: &Job, spec: &JobSpec, user_index: u32) -> Vec<TaskParameter> {
-    let api_parameters = crate::parameters(job, spec, user_index).into_iter();
+fn detail_parameters(job: &Job, spec: &JobSpec, user_index: u32) -> Vec<TaskParameter> {
+    let api_parameters = crate::task_parameters(job, spec, user_index).into_iter();
     api_parameters
         .map(|parameter| TaskParameter { key: parameter.key, value: parameter.value })
         .collect()
@@ -315,8 +330,8 @@ fn parameters(job: &Job, spec: &JobSpec, user_index: u32) -> Vec<TaskParameter> 
 ///
 /// # Errors
 /// If the set, or a single detail, exceeds its size limit.
-pub fn messages(
-    desired: &agent::Desired,
+pub fn desired_set_messages(
+    desired: &agent::DesiredSet,
     details: Vec<Detail>,
 ) -> Result<Vec<Desired>, PayloadError> {
     let payload = desired.to_payload()?;
@@ -327,9 +342,9 @@ pub fn messages(
         let detail_bytes = detail.encoded_len();
         if detail_bytes > DETAILS_BYTES_MAX {
             return Err(PayloadError::TooLong {
-                what: "assignment detail",
-                found: detail_bytes,
-                limit: DETAILS_BYTES_MAX,
+                payload_name: "assignment detail",
+                size_bytes: detail_bytes,
+                limit_bytes: DETAILS_BYTES_MAX,
             });
         }
         if batch_bytes + detail_bytes > DETAILS_BYTES_MAX {

@@ -8,11 +8,12 @@ use yard_proto::internal::Egress;
 
 /// Returns the network restrictions of `node`'s pool, with every known IP address of the gang's
 /// nodes. Returns `None` if the pool has no restrictions.
-pub(crate) fn of_assignment(state: &State, node: NodeId, gang: &[NodeId]) -> Option<Egress> {
-    let policy = state.pools.get(state.nodes.get(node)?.pool)?.set.networks.clone()?;
+pub(crate) fn egress_restrictions(state: &State, node: NodeId, gang: &[NodeId]) -> Option<Egress> {
+    let policy = state.pools.get(state.nodes.get(node)?.pool)?.settings.networks.clone()?;
     let mut addresses = BTreeSet::new();
-    for inventory in gang.iter().filter_map(|id| Some(&state.nodes.get(*id)?.facts)) {
-        let interfaces = inventory.capabilities.iter().flatten().filter_map(Interface::read);
+    for inventory in gang.iter().filter_map(|id| Some(&state.nodes.get(*id)?.inventory)) {
+        let interfaces =
+            inventory.capabilities.iter().flatten().filter_map(Interface::from_capability);
         let interface_addresses = interfaces.map(|interface| interface.address);
         addresses.extend(interface_addresses.chain(inventory.address.parse().ok()));
     }

@@ -16,20 +16,20 @@ use yard_proto::v1::{self, event::What as EventBody};
 /// `state` is the state after the command. Only names and indices are read from it, so a later
 /// state gives the same result for objects that still exist.
 #[must_use]
-pub fn event(state: &State, event: &Event) -> Vec<EventBody> {
+pub fn event_to_proto(state: &State, event: &Event) -> Vec<EventBody> {
     let single_task_range = |job: &JobId, position: &u32| {
-        shown(state, *job, TaskRange::one(*position)).pop().map(Into::into)
+        user_ranges(state, *job, TaskRange::one(*position)).pop().map(Into::into)
     };
     let body = match event {
-        Event::Changed(object) => EventBody::Changed(changed(state, *object)),
+        Event::Changed(object) => EventBody::Changed(object_changed(state, *object)),
         Event::Job { job, state: job_state } => job_state_changed(*job, *job_state),
         Event::Tasks { job, tasks, state: task_state, cause } => {
             let to_body = |tasks| task_state_changed(*job, tasks, *task_state, *cause);
-            return shown(state, *job, *tasks).into_iter().map(to_body).collect();
+            return user_ranges(state, *job, *tasks).into_iter().map(to_body).collect();
         }
         Event::Granted { allocation: allocation_id, job, tasks, attempt } => {
             let allocation = state.allocations.get(*allocation_id);
-            let assignments = allocation.map_or(&[][..], |allocation| &allocation.shares);
+            let assignments = allocation.map_or(&[][..], |allocation| &allocation.assignments);
             let to_body = |tasks: TaskRange| {
                 EventBody::Granted(v1::Granted {
                     allocation_id: allocation_id.0,
@@ -42,7 +42,7 @@ pub fn event(state: &State, event: &Event) -> Vec<EventBody> {
                         .collect(),
                 })
             };
-            return shown(state, *job, *tasks).into_iter().map(to_body).collect();
+            return user_ranges(state, *job, *tasks).into_iter().map(to_body).collect();
         }
         Event::AttemptEnded { job, tasks, attempt, cause, allocation } => {
             let to_body = |tasks: TaskRange| {
@@ -54,16 +54,18 @@ pub fn event(state: &State, event: &Event) -> Vec<EventBody> {
                     allocation_id: allocation.0,
                 })
             };
-            return shown(state, *job, *tasks).into_iter().map(to_body).collect();
+            return user_ranges(state, *job, *tasks).into_iter().map(to_body).collect();
         }
-        Event::Freed(allocation) => EventBody::Freed(v1::Freed { allocation_id: allocation.0 }),
+        Event::AllocationReleased(allocation) => {
+            EventBody::Freed(v1::Freed { allocation_id: allocation.0 })
+        }
         Event::Node { node, state: node_state } => node_state_changed(state, *node, *node_state),
         // These events are internal. Watchers learn of lost assignments when their attempt ends.
-        Event::Desired { .. } | Event::ShareLost { .. } | Event::Spares { .. } => {
+        Event::DesiredSetChanged { .. } | Event::AssignmentsLost { .. } | Event::Spares { .. } => {
             return Vec::new();
         }
-        Event::Budget(change) => EventBody::Budget(crate::budget_change(state, change)),
-        Event::Forgotten(job) => EventBody::Forgotten(v1::JobForgotten { job_id: job.0 }),
+        Event::Budget(change) => EventBody::Budget(crate::budget_change_to_proto(state, change)),
+        Event::JobEvicted(job) => EventBody::Forgotten(v1::JobForgotten { job_id: job.0 }),
         Event::Checkpoint { job, task, attempt, step } => {
             EventBody::Checkpoint(v1::CheckpointReported {
                 job_id: job.0,
@@ -72,12 +74,14 @@ pub fn event(state: &State, event: &Event) -> Vec<EventBody> {
                 step: *step,
             })
         }
-        Event::Silence { job, task, attempt, since_ms } => EventBody::Silence(v1::SilenceChanged {
-            job_id: job.0,
-            tasks: single_task_range(job, task),
-            attempt: attempt.0,
-            since_cluster_ms: *since_ms,
-        }),
+        Event::StallChanged { job, task, attempt, stalled_since_ms: since_ms } => {
+            EventBody::Silence(v1::SilenceChanged {
+                job_id: job.0,
+                tasks: single_task_range(job, task),
+                attempt: attempt.0,
+                since_cluster_ms: *since_ms,
+            })
+        }
     };
     vec![body]
 }
@@ -85,7 +89,7 @@ pub fn event(state: &State, event: &Event) -> Vec<EventBody> {
 /// Builds an event message from its body, its log index, and its position among the events at that
 /// index.
 #[must_use]
-pub fn event_at(index: LogIndex, position: u32, stamp: Stamp, body: EventBody) -> v1::Event {
+pub fn event_message(index: LogIndex, position: u32, stamp: Stamp, body: EventBody) -> v1::Event {
     v1::Event { index: index.0, position, at: Some(stamp.to_proto()), what: Some(body) }
 }
 
@@ -119,12 +123,13 @@ fn node_state_changed(state: &State, node: NodeId, node_state: NodeState) -> Eve
 }
 
 /// Converts task positions to ranges of user indices.
-fn shown(state: &State, job: JobId, positions: TaskRange) -> Vec<TaskRange> {
-    let indices = state.jobs.get(job).map(|job| TaskIndices::of(&job.plan)).unwrap_or_default();
-    indices.shown(positions)
+fn user_ranges(state: &State, job: JobId, positions: TaskRange) -> Vec<TaskRange> {
+    let indices =
+        state.jobs.get(job).map(|job| TaskIndices::for_job(&job.compiled)).unwrap_or_default();
+    indices.to_user_ranges(positions)
 }
 
-fn changed(state: &State, object: Object) -> v1::ObjectChanged {
+fn object_changed(state: &State, object: Object) -> v1::ObjectChanged {
     use v1::ObjectKind as Kind;
     let or_empty = |name: Option<&str>| name.unwrap_or_default().to_string();
     let (kind, id, name) = match object {
@@ -146,7 +151,7 @@ fn changed(state: &State, object: Object) -> v1::ObjectChanged {
             let name = state.queues.get(id).map(|queue| &*queue.name);
             (Kind::Queue, id.to_string(), or_empty(name))
         }
-        Object::Mount(id) => {
+        Object::Volume(id) => {
             let name = state.mounts.get(id).map(|volume| &*volume.name);
             (Kind::Mount, id.to_string(), or_empty(name))
         }
@@ -155,7 +160,7 @@ fn changed(state: &State, object: Object) -> v1::ObjectChanged {
             (Kind::Node, id.to_string(), or_empty(name))
         }
         Object::Job(id) => {
-            let name = state.jobs.get(id).map(|job| &*job.plan.name);
+            let name = state.jobs.get(id).map(|job| &*job.compiled.name);
             (Kind::Job, id.to_string(), or_empty(name))
         }
         Object::Allocation(id) => (Kind::Allocation, id.to_string(), String::new()),
@@ -163,7 +168,7 @@ fn changed(state: &State, object: Object) -> v1::ObjectChanged {
             let name = state.experiments.get(id).map(|experiment| &*experiment.name);
             (Kind::Experiment, id.to_string(), or_empty(name))
         }
-        Object::Definition => (Kind::Definition, String::new(), String::new()),
+        Object::ConfigEntry => (Kind::Definition, String::new(), String::new()),
         Object::Machine(id) => {
             let name = state.machines.get(&id).map(|machine| &*machine.name);
             (Kind::Machine, id.to_string(), or_empty(name))

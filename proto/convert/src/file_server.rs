@@ -24,10 +24,10 @@ impl ToProto for Export {
 ///
 /// # Errors
 /// A message that names the invalid client or export.
-pub fn file_server_told(
+pub fn file_server_from_proto(
     message: internal::FileServer,
 ) -> Result<(Vec<Export>, Vec<String>), String> {
-    if let Some(client) = message.clients.iter().find(|client| !is_client(client)) {
+    if let Some(client) = message.clients.iter().find(|client| !is_address_or_network(client)) {
         return Err(format!("{client:?} is not an IP address or network"));
     }
     let exports = message.exports.into_iter().map(|export| {
@@ -36,10 +36,10 @@ pub fn file_server_told(
             number.ok_or_else(|| format!("{} is not a valid export number", export.number))?;
         let name = &export.name;
         let directory = &export.directory;
-        if !is_word(name)
+        if !is_config_safe(name)
             || name.contains('/')
             || !directory.starts_with('/')
-            || !is_word(directory)
+            || !is_config_safe(directory)
         {
             return Err(format!("cannot export {directory:?} as {name:?}: invalid name or path"));
         }
@@ -51,14 +51,14 @@ pub fn file_server_told(
 }
 
 /// Whether `text` is nonempty, and needs no quoting in the configuration file.
-fn is_word(text: &str) -> bool {
+fn is_config_safe(text: &str) -> bool {
     !text.is_empty()
         && text
             .chars()
             .all(|character| character.is_ascii_alphanumeric() || "/.-_".contains(character))
 }
 
-fn is_client(text: &str) -> bool {
+fn is_address_or_network(text: &str) -> bool {
     let (address, prefix_len) = text.split_once('/').unwrap_or((text, "0"));
     address.parse::<IpAddr>().is_ok() && prefix_len.parse::<u8>().is_ok()
 }
@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_served_survives_the_wire_and_adds_no_setting() {
+    fn valid_exports_round_trip_and_injected_settings_are_rejected() {
         let new_export = |name: &str, directory: &str| Export {
             number: 18,
             name: name.into(),
@@ -78,7 +78,7 @@ mod tests {
         let round_trip = |export: Export, client: &str| {
             let exports = vec![export.to_proto()];
             let clients = vec![client.to_string()];
-            file_server_told(internal::FileServer { exports, clients })
+            file_server_from_proto(internal::FileServer { exports, clients })
         };
         let valid_export = new_export("data.17", "/srv/data");
         let clients = vec!["10.0.0.0/28".to_string()];

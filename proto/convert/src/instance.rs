@@ -3,7 +3,7 @@
 use crate::limits::{INSTANCE_TEXT_BYTES_MAX, PAYLOAD_BYTES_MAX, SMALL_PAYLOAD_BYTES_MAX};
 use crate::wire::Payload;
 use yard_core::provision::{
-    Instance, Observation, PoolCheck, ProviderHello, ProviderWork, VmQuery,
+    Observation, PoolCheck, ProviderHello, ProviderWork, ServiceInstance, VmQuery,
 };
 
 impl Payload for PoolCheck {
@@ -20,8 +20,8 @@ impl Payload for ProviderHello {
     const NAME: &'static str = "provider hello";
     const BYTES_MAX: usize = SMALL_PAYLOAD_BYTES_MAX;
 
-    fn check(&self) -> Result<(), String> {
-        let Instance { host, version, driver, account } = &self.instance;
+    fn validate(&self) -> Result<(), String> {
+        let ServiceInstance { host, version, driver, account } = &self.instance;
         let fields =
             [("host", host), ("version", version), ("driver", driver), ("account", account)];
         for (field, text) in fields {

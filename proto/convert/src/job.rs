@@ -2,72 +2,75 @@
 
 use crate::ToProto;
 use crate::limits::{SUMMARY_NODES_MAX, SUMMARY_RUNS_MAX};
-use crate::task::allocations;
+use crate::task::allocation_ids;
 use std::collections::BTreeSet;
 use yard_common::gpu::{GpuCount, GpuRequest};
 use yard_common::id::{JobId, NodeId};
 use yard_common::state::{JobState, TaskState};
 use yard_common::{ExitCause, PendingReason};
-use yard_core::job::{Group, JobPlan, RequestedAmount};
-use yard_core::state::{Counts, Job, Phase, State, TaskStatus};
+use yard_core::job::{CompiledJob, Group, RequestedAmount};
+use yard_core::state::{Job, State, TaskCounts, TaskPhase, TaskStatus};
 use yard_proto::v1;
 
 /// Converts a job. The fields that summarize its tasks (cause, attempt, nodes) consider only the
 /// first `SUMMARY_RUNS_MAX` runs: ranges of consecutive tasks with the same status.
 #[must_use]
-pub fn job(state: &State, id: JobId, job: &Job) -> v1::Job {
-    let compiled = &job.plan;
-    let summary = Summary::of(state, job);
-    let cancellation = job.cancels.last();
+pub fn job_to_proto(state: &State, id: JobId, job: &Job) -> v1::Job {
+    let compiled = &job.compiled;
+    let summary = TaskSummary::new(state, job);
+    let cancellation = job.cancellations.last();
     let mut message = v1::Job {
         id: id.0,
         name: compiled.name.to_string(),
-        workspace: name(state.workspaces.get(job.workspace).map(|workspace| &*workspace.name)),
-        owner: name(state.principals.get(job.owner).map(|principal| &*principal.name)),
-        queue: name(state.queues.get(job.queue).map(|queue| &*queue.name)),
-        experiment: name(
+        workspace: or_empty(state.workspaces.get(job.workspace).map(|workspace| &*workspace.name)),
+        owner: or_empty(state.principals.get(job.owner).map(|principal| &*principal.name)),
+        queue: or_empty(state.queues.get(job.queue).map(|queue| &*queue.name)),
+        experiment: or_empty(
             job.experiment
                 .and_then(|id| state.experiments.get(id))
                 .map(|experiment| &*experiment.name),
         ),
-        pool: name(compiled.shape.pool.and_then(|id| state.pools.get(id)).map(|pool| &*pool.name)),
+        pool: or_empty(
+            compiled.shape.pool.and_then(|id| state.pools.get(id)).map(|pool| &*pool.name),
+        ),
         cause: summary.cause.map(Into::into),
         priority: compiled.priority,
         time_limit_ms: compiled.time_limit_ms,
         preemptible: compiled.preemptible,
         groups: (0..compiled.shape.groups.len())
-            .map(|group_index| group(compiled, group_index))
+            .map(|group_index| group_to_proto(compiled, group_index))
             .collect(),
         nodes: compiled.running_nodes_min(),
-        gpu_parts: gpu_parts(compiled),
+        gpu_parts: gpu_parts_min(compiled),
         spares: compiled.sizing().spares,
-        spares_held: names(state, &summary.spares),
+        spares_held: first_node_names(state, &summary.spares),
         spares_held_count: u32::try_from(summary.spares.len()).unwrap_or(u32::MAX),
         is_array: compiled.array.is_some(),
         task_count: job.tasks.range().len,
         counts: Some(job.tasks.counts().to_proto()),
         running_max: compiled.array.as_ref().and_then(|array| array.running_max),
-        attempt: summary.attempt,
-        allocations: job.allocations,
+        attempt: summary.highest_attempt,
+        allocations: job.allocation_count,
         revision: job.revision,
-        submitted: Some(job.submitted.to_proto()),
-        ended: job.ended.as_ref().map(ToProto::to_proto),
-        held: job.waits.held.as_deref().map(str::to_string),
-        suspended: job.waits.suspended.as_deref().map(str::to_string),
-        not_before_cluster_ms: (job.waits.until_ms > 0).then_some(job.waits.until_ms),
-        waits_for_jobs: job.waits.jobs,
-        deadline_cluster_ms: summary.deadline_ms,
-        granted_cluster_ms: summary.granted_ms,
-        nodes_held: names(state, &summary.nodes),
+        submitted: Some(job.submitted_at.to_proto()),
+        ended: job.finished_at.as_ref().map(ToProto::to_proto),
+        held: job.blockers.hold_reason.as_deref().map(str::to_string),
+        suspended: job.blockers.suspend_reason.as_deref().map(str::to_string),
+        not_before_cluster_ms: (job.blockers.earliest_start_at_ms > 0)
+            .then_some(job.blockers.earliest_start_at_ms),
+        waits_for_jobs: job.blockers.unfinished_dependencies,
+        deadline_cluster_ms: summary.deadline_at_ms,
+        granted_cluster_ms: summary.granted_at_ms,
+        nodes_held: first_node_names(state, &summary.nodes),
         nodes_held_count: u32::try_from(summary.nodes.len()).unwrap_or(u32::MAX),
-        silent_attempts: u32::try_from(summary.silent.len()).unwrap_or(u32::MAX),
-        silent_cluster_ms: summary.silent.iter().min().copied(),
+        silent_attempts: u32::try_from(summary.stalled_since_ms.len()).unwrap_or(u32::MAX),
+        silent_cluster_ms: summary.stalled_since_ms.iter().min().copied(),
         cancelled_by: cancellation
-            .map_or(String::new(), |cancellation| state.name_of_actor(cancellation.by)),
+            .map_or(String::new(), |cancellation| state.name_of_actor(cancellation.cancelled_by)),
         cancel_reason: cancellation
             .map_or(String::new(), |cancellation| cancellation.reason.to_string()),
-        cut_off_ms: state.cut_off_ms(compiled, job.queue),
-        checkpoint: crate::checkpoint::latest(job),
+        cut_off_ms: state.partition_survival_ms(compiled, job.queue),
+        checkpoint: crate::checkpoint::latest_checkpoint(job),
         image_digests: image_digests(job),
         ..v1::Job::default()
     };
@@ -80,7 +83,7 @@ pub fn job(state: &State, id: JobId, job: &Job) -> v1::Job {
 }
 
 fn image_digests(job: &Job) -> Vec<v1::ImageDigest> {
-    let pins_by_attempt = job.image.iter().flat_map(|image_pins| &image_pins.runs);
+    let pins_by_attempt = job.image_pins.iter().flat_map(|image_pins| &image_pins.digests);
     pins_by_attempt
         .map(|(first_attempt, digest)| v1::ImageDigest {
             digest: digest.to_string(),
@@ -89,64 +92,70 @@ fn image_digests(job: &Job) -> Vec<v1::ImageDigest> {
         .collect()
 }
 
-fn name(name: Option<&str>) -> String {
+fn or_empty(name: Option<&str>) -> String {
     name.unwrap_or_default().to_string()
 }
 
 /// The minimum number of GPUs of one task, in ten-thousandths.
-fn gpu_parts(compiled: &JobPlan) -> u64 {
+fn gpu_parts_min(compiled: &CompiledJob) -> u64 {
     let group_gpu_parts = |(group_index, group): (usize, &Group)| {
-        group.gpus.parts().saturating_mul((*compiled.running_nodes(group_index).start()).into())
+        group
+            .gpus
+            .parts()
+            .saturating_mul((*compiled.running_node_range(group_index).start()).into())
     };
     compiled.shape.groups.iter().enumerate().map(group_gpu_parts).fold(0, u64::saturating_add)
 }
 
 /// Converts a group with the node counts of the job file, which exclude spares.
-fn group(compiled: &JobPlan, group_index: usize) -> v1::Group {
-    let (nodes_min, nodes_max) = compiled.running_nodes(group_index).into_inner();
+fn group_to_proto(compiled: &CompiledJob, group_index: usize) -> v1::Group {
+    let (nodes_min, nodes_max) = compiled.running_node_range(group_index).into_inner();
     v1::Group { nodes_min, nodes_max, ..compiled.shape.groups[group_index].to_proto() }
 }
 
 /// The names of the first `SUMMARY_NODES_MAX` nodes.
-fn names(state: &State, nodes: &BTreeSet<NodeId>) -> Vec<String> {
+fn first_node_names(state: &State, nodes: &BTreeSet<NodeId>) -> Vec<String> {
     nodes.iter().take(SUMMARY_NODES_MAX).map(|id| crate::node_name(state, *id)).collect()
 }
 
 /// The parts of a job's status that are derived from its tasks.
-struct Summary {
+struct TaskSummary {
     cause: Option<ExitCause>,
     reason: Option<PendingReason>,
     /// The highest attempt number of any task.
-    attempt: u32,
+    highest_attempt: u32,
     /// When the oldest current allocation was granted, in cluster time.
-    granted_ms: Option<u64>,
+    granted_at_ms: Option<u64>,
     /// The earliest deadline of the current allocations, in cluster time.
-    deadline_ms: Option<u64>,
+    deadline_at_ms: Option<u64>,
     nodes: BTreeSet<NodeId>,
     spares: BTreeSet<NodeId>,
     /// For each stalled attempt, the cluster time at which it stalled.
-    silent: Vec<u64>,
+    stalled_since_ms: Vec<u64>,
 }
 
-impl Summary {
-    fn of(state: &State, job: &Job) -> Summary {
+impl TaskSummary {
+    fn new(state: &State, job: &Job) -> TaskSummary {
         let statuses = || job.tasks.iter().take(SUMMARY_RUNS_MAX).map(|(_, status)| status);
-        let allocation_ids = allocations(job, SUMMARY_RUNS_MAX);
+        let allocation_ids = allocation_ids(job, SUMMARY_RUNS_MAX);
         let allocations: Vec<_> =
             allocation_ids.into_iter().filter_map(|id| state.allocations.get(id)).collect();
-        let assignments = allocations.iter().flat_map(|allocation| &allocation.shares);
+        let assignments = allocations.iter().flat_map(|allocation| &allocation.assignments);
         let spares = allocations.iter().flat_map(|allocation| allocation.spares());
-        Summary {
-            cause: cause(job, statuses()),
-            reason: reason(state, job, statuses()),
-            attempt: statuses().map(|status| status.attempt.0).max().unwrap_or(0),
-            granted_ms: allocations.iter().map(|allocation| allocation.granted_ms).min(),
-            deadline_ms: allocations.iter().filter_map(|allocation| allocation.deadline_ms).min(),
+        TaskSummary {
+            cause: exit_cause(job, statuses()),
+            reason: pending_reason(state, job, statuses()),
+            highest_attempt: statuses().map(|status| status.attempt.0).max().unwrap_or(0),
+            granted_at_ms: allocations.iter().map(|allocation| allocation.granted_at_ms).min(),
+            deadline_at_ms: allocations
+                .iter()
+                .filter_map(|allocation| allocation.deadline_at_ms)
+                .min(),
             nodes: assignments.map(|assignment| assignment.node).collect(),
             spares: spares.map(|spare| spare.node).collect(),
-            silent: allocations
+            stalled_since_ms: allocations
                 .iter()
-                .filter_map(|allocation| allocation.silent_since_ms())
+                .filter_map(|allocation| allocation.stalled_since_ms())
                 .collect(),
         }
     }
@@ -154,14 +163,15 @@ impl Summary {
 
 /// For a finished job, the exit cause of the task that determined its outcome. For an unfinished
 /// job, the cause of an unsuccessful attempt.
-fn cause<'a>(job: &Job, statuses: impl Iterator<Item = &'a TaskStatus>) -> Option<ExitCause> {
+fn exit_cause<'a>(job: &Job, statuses: impl Iterator<Item = &'a TaskStatus>) -> Option<ExitCause> {
     let is_relevant_task = |status: &TaskStatus| match job.state {
-        JobState::Failed => status.phase == Phase::Failed,
-        JobState::Cancelled => status.phase == Phase::Cancelled,
-        JobState::Succeeded => status.phase == Phase::Succeeded,
+        JobState::Failed => status.phase == TaskPhase::Failed,
+        JobState::Cancelled => status.phase == TaskPhase::Cancelled,
+        JobState::Succeeded => status.phase == TaskPhase::Succeeded,
         // A search routinely stops and pauses its trials, so those are not reported as failures.
         JobState::Queued | JobState::Preparing | JobState::Running | JobState::Stopping => {
-            job.search.is_none() || !matches!(status.phase, Phase::Cancelled | Phase::Blocked)
+            job.search.is_none()
+                || !matches!(status.phase, TaskPhase::Cancelled | TaskPhase::Blocked)
         }
     };
     let is_relevant_cause =
@@ -172,7 +182,7 @@ fn cause<'a>(job: &Job, statuses: impl Iterator<Item = &'a TaskStatus>) -> Optio
 }
 
 /// Why a queued job waits, if that is known without running the scheduler.
-fn reason<'a>(
+fn pending_reason<'a>(
     state: &State,
     job: &Job,
     mut statuses: impl Iterator<Item = &'a TaskStatus>,
@@ -180,17 +190,18 @@ fn reason<'a>(
     if job.state != JobState::Queued {
         return None;
     }
-    let blockers = &job.waits;
-    let is_queue_closed = state.queues.get(job.queue).is_some_and(|queue| !queue.set.starts);
-    let is_in_backoff = |status: &TaskStatus| matches!(status.phase, Phase::Backoff(_));
-    let has_queued_tasks = job.tasks.counts().of(TaskState::Queued) > 0;
-    if blockers.held.is_some() {
+    let blockers = &job.blockers;
+    let is_queue_closed =
+        state.queues.get(job.queue).is_some_and(|queue| !queue.settings.starts_tasks);
+    let is_in_backoff = |status: &TaskStatus| matches!(status.phase, TaskPhase::Backoff(_));
+    let has_queued_tasks = job.tasks.counts().in_state(TaskState::Queued) > 0;
+    if blockers.hold_reason.is_some() {
         Some(PendingReason::Held)
-    } else if blockers.suspended.is_some() {
+    } else if blockers.suspend_reason.is_some() {
         Some(PendingReason::Suspended)
-    } else if blockers.jobs > 0 {
+    } else if blockers.unfinished_dependencies > 0 {
         Some(PendingReason::Dependency)
-    } else if blockers.until_ms > 0 {
+    } else if blockers.earliest_start_at_ms > 0 {
         Some(PendingReason::NotBefore)
     } else if !has_queued_tasks && statuses.any(is_in_backoff) {
         Some(PendingReason::Backoff)
@@ -201,20 +212,20 @@ fn reason<'a>(
     }
 }
 
-impl ToProto for Counts {
+impl ToProto for TaskCounts {
     type Proto = v1::TaskCounts;
 
     fn to_proto(&self) -> v1::TaskCounts {
         v1::TaskCounts {
-            blocked: self.of(TaskState::Blocked),
-            queued: self.of(TaskState::Queued),
-            backoff: self.of(TaskState::Backoff),
-            preparing: self.of(TaskState::Preparing),
-            running: self.of(TaskState::Running),
-            stopping: self.of(TaskState::Stopping),
-            succeeded: self.of(TaskState::Succeeded),
-            failed: self.of(TaskState::Failed),
-            cancelled: self.of(TaskState::Cancelled),
+            blocked: self.in_state(TaskState::Blocked),
+            queued: self.in_state(TaskState::Queued),
+            backoff: self.in_state(TaskState::Backoff),
+            preparing: self.in_state(TaskState::Preparing),
+            running: self.in_state(TaskState::Running),
+            stopping: self.in_state(TaskState::Stopping),
+            succeeded: self.in_state(TaskState::Succeeded),
+            failed: self.in_state(TaskState::Failed),
+            cancelled: self.in_state(TaskState::Cancelled),
         }
     }
 }

@@ -16,11 +16,11 @@
 #![forbid(unsafe_code)]
 
 mod checkpoint;
+mod config;
 mod egress;
 mod enums;
 mod event;
 mod file_server;
-mod holder;
 mod job;
 mod link_call;
 mod machine;
@@ -44,23 +44,29 @@ mod limits;
 pub mod wire;
 
 pub use checkpoint::task_checkpoint;
-pub use event::{event, event_at};
-pub use file_server::file_server_told;
-pub use holder::{
-    experiment, limit_scope, limit_scope_of, pool, pool_change, queue, queue_change, queue_name,
-    queue_settings, usage_row, workspace,
+pub use config::{
+    experiment_to_proto, pool_config_from_proto, pool_to_proto, queue_config_from_proto,
+    queue_name, queue_settings_to_proto, queue_to_proto, quota_scope_from_proto,
+    quota_scope_to_proto, usage_row_to_proto, workspace_to_proto,
 };
-pub use job::{job, mig_profile};
+pub use event::{event_message, event_to_proto};
+pub use file_server::file_server_from_proto;
+pub use job::{job_to_proto, mig_profile};
 pub use link_call::LinkCall;
-pub use machine::{machine, machine_error};
-pub use managed_pool::{managed_pool, provisioning};
+pub use machine::{machine_error_to_proto, machine_to_proto};
+pub use managed_pool::{managed_pool_to_proto, provisioning_from_proto};
 pub use names::{job_id, node_id, pool_id, queue_id, user_id, workspace_id};
-pub use node::{facts_len, node, node_name, node_row};
+pub use node::{node_details_bytes, node_name, node_summary_to_proto, node_to_proto};
 pub use page::page_info;
 pub use progress::{batch_status, search_status};
-pub use setup::{SetupCounts, image_to_check, pool_setup, setup_counts, setup_for, setup_told};
-pub use spending::{budget, budget_change, budget_period, budgets, cost_report};
-pub use task::{TaskIndices, attempts, parameters, task_runs};
+pub use setup::{
+    SetupCounts, image_to_check, pool_setup_to_proto, setup_counts, setup_from_proto,
+    setup_message_for_agent,
+};
+pub use spending::{
+    budget_change_to_proto, budget_period, budget_to_proto, budgets_with_spending, cost_report,
+};
+pub use task::{TaskIndices, current_attempts, task_parameters, task_runs};
 pub use traits::{FromProto, FromProtoEnum, ToProto};
-pub use user::{grants, user};
-pub use waste::{failed_orders, pool_waste};
+pub use user::{grants_from_proto, user_to_proto};
+pub use waste::{failed_orders_to_proto, pool_waste_to_proto};

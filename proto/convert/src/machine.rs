@@ -1,12 +1,13 @@
 //! Converts the machines of managed pools to API messages.
 
 use crate::ToProto;
-use crate::holder::{pool_name, user_name};
+use crate::config::{pool_name, user_name};
 use yard_common::id::JobId;
 use yard_common::state::NodeState;
 use yard_core::command::SetupStage;
 use yard_core::provision::{
-    ErrorKind, Machine, MachinePhase, MachineTime, Meter, PoolError, ProviderError, Reason, Unsaved,
+    Machine, MachinePhase, MachineTime, Meter, PhaseReason, PoolError, ProviderError,
+    ProviderFailureKind, UnsavedData,
 };
 use yard_core::state::{Node, State};
 use yard_proto::convert::wall_ms;
@@ -14,17 +15,22 @@ use yard_proto::v1::{self, MachineReason, MachineState, ProviderErrorKind};
 
 /// The unsaved data that prevents a machine's deletion. The agent keeps retrying the evacuation, so
 /// its latest result replaces the one that was recorded when the drain was cancelled.
-fn current_unsaved<'a>(machine: &'a Machine, node: Option<&'a Node>) -> Option<&'a Unsaved> {
+fn current_unsaved_data<'a>(
+    machine: &'a Machine,
+    node: Option<&'a Node>,
+) -> Option<&'a UnsavedData> {
     let recorded_data = machine.unsaved.as_ref()?;
-    match node.and_then(|node| node.facts.evacuation.as_ref()) {
-        Some(evacuation) if evacuation.drain == machine.drains => evacuation.unsaved.as_ref(),
+    match node.and_then(|node| node.inventory.evacuation.as_ref()) {
+        Some(evacuation) if evacuation.number == machine.evacuation_number => {
+            evacuation.unsaved.as_ref()
+        }
         Some(_) | None => Some(recorded_data),
     }
 }
 
 /// Converts a machine as of `now`. Jobs that `is_visible` rejects are omitted.
 #[must_use]
-pub fn machine(
+pub fn machine_to_proto(
     state: &State,
     machine: &Machine,
     now: &v1::Stamp,
@@ -33,21 +39,21 @@ pub fn machine(
     let node = machine.node.and_then(|id| state.nodes.get(id));
     let mut job_ids = node.map(|node| crate::node::job_ids(state, node)).unwrap_or_default();
     job_ids.retain(|job| is_visible(JobId(*job)));
-    let unsaved = current_unsaved(machine, node).map(|data| v1::UnsavedData {
+    let unsaved = current_unsaved_data(machine, node).map(|data| v1::UnsavedData {
         bytes: data.bytes,
         job_ids: data.jobs.iter().filter(|job| is_visible(**job)).map(|job| job.0).collect(),
-        why: data.why.to_string(),
+        why: data.reason.to_string(),
     });
-    let (reason, error) = machine.reason.as_ref().map(reason).unwrap_or_default();
+    let (reason, error) = machine.reason.as_ref().map(reason_to_proto).unwrap_or_default();
     let display_state = machine_state(state, machine);
     let idle_since_ms = machine.idle_since_ms.filter(|_| display_state == MachineState::Idle);
     // Without a meter, wall times are derived from cluster time, and so are off by any time during
     // which no coordinator ran.
     let meter = machine.meter.clone().unwrap_or_else(|| Meter {
-        ordered_wall_ms: wall_ms(machine.ordered_ms, now),
-        created_wall_ms: machine.created_ms.map(|cluster_ms| wall_ms(cluster_ms, now)),
-        ready_wall_ms: machine.ready_ms.map(|cluster_ms| wall_ms(cluster_ms, now)),
-        deleted_wall_ms: (!machine.is_live()).then(|| wall_ms(machine.phase_ms, now)),
+        ordered_wall_ms: wall_ms(machine.ordered_at_ms, now),
+        created_wall_ms: machine.created_at_ms.map(|cluster_ms| wall_ms(cluster_ms, now)),
+        ready_wall_ms: machine.ready_at_ms.map(|cluster_ms| wall_ms(cluster_ms, now)),
+        deleted_wall_ms: (!machine.is_live()).then(|| wall_ms(machine.phase_since_ms, now)),
         ..Meter::default()
     });
     v1::Machine {
@@ -59,21 +65,21 @@ pub fn machine(
         error,
         shape: machine.offering.shape.to_string(),
         zone: machine.offering.zone.as_deref().unwrap_or_default().into(),
-        capacity: machine.capacity.to_proto().into(),
-        price_micros: machine.price_micros,
+        capacity: machine.capacity_type.to_proto().into(),
+        price_micros: machine.hourly_price_micros,
         vm_image: machine.bootstrap.vm_image.as_deref().unwrap_or_default().into(),
         ordered_wall_ms: meter.ordered_wall_ms,
         created_wall_ms: meter.created_wall_ms,
         ready_wall_ms: meter.ready_wall_ms,
         deleted_wall_ms: meter.deleted_wall_ms,
         idle_ms: idle_since_ms.map(|since_ms| now.cluster_ms.saturating_sub(since_ms)),
-        reboots: machine.reboots,
+        reboots: machine.reboots_requested,
         has_node: node.is_some(),
         job_ids,
-        gang_job_id: machine.gang.filter(|job| is_visible(*job)).map(|job| job.0),
+        gang_job_id: machine.gang_job.filter(|job| is_visible(*job)).map(|job| job.0),
         unsaved,
-        retrying: machine.retrying.as_ref().map(ToProto::to_proto),
-        time: Some(machine.time(now.cluster_ms).to_proto()),
+        retrying: machine.last_retried_error.as_ref().map(ToProto::to_proto),
+        time: Some(machine.time_and_cost(now.cluster_ms).to_proto()),
     }
 }
 
@@ -88,7 +94,9 @@ pub(crate) fn machine_state(state: &State, machine: &Machine) -> MachineState {
         (MachinePhase::Booting | MachinePhase::Joined, _) if is_rebooting(machine, node) => {
             MachineState::Rebooting
         }
-        (MachinePhase::Joined, Some(node)) if node.has_connected() => of_node(state, node),
+        (MachinePhase::Joined, Some(node)) if node.has_connected() => {
+            joined_machine_state(state, node)
+        }
         (MachinePhase::Booting | MachinePhase::Joined, _) => MachineState::Booting,
     }
 }
@@ -96,23 +104,27 @@ pub(crate) fn machine_state(state: &State, machine: &Machine) -> MachineState {
 /// Whether a reboot was requested, and the machine has neither reconnected nor recovered since.
 fn is_rebooting(machine: &Machine, node: Option<&Node>) -> bool {
     let is_down = node.is_none_or(|node| node.state != NodeState::Up || !node.has_connected());
-    let has_recovered = machine.ready_ms.is_some()
-        && machine.unhealthy_since_ms.is_none_or(|since_ms| Some(since_ms) > machine.rebooted_ms);
-    machine.reboots > machine.reboots_done || (machine.reboots > 0 && is_down && !has_recovered)
+    let has_recovered = machine.ready_at_ms.is_some()
+        && machine
+            .unhealthy_since_ms
+            .is_none_or(|since_ms| Some(since_ms) > machine.reboot_requested_at_ms);
+    machine.reboots_requested > machine.reboots_done
+        || (machine.reboots_requested > 0 && is_down && !has_recovered)
 }
 
 /// The state of a machine whose node has joined and connected.
-fn of_node(state: &State, node: &Node) -> MachineState {
+fn joined_machine_state(state: &State, node: &Node) -> MachineState {
     let current_setup_id = state.pools.get(node.pool).map(|pool| pool.setup_id);
-    let has_failed_setup = node.facts.setup.is_some_and(|report| {
+    let has_failed_setup = node.inventory.setup.is_some_and(|report| {
         Some(report.id) == current_setup_id
             && matches!(report.stage, SetupStage::Failed | SetupStage::Refused)
     });
-    if node.state == NodeState::Lost || node.cordoned || (node.setup_due && has_failed_setup) {
+    if node.state == NodeState::Lost || node.is_cordoned || (node.is_setup_due && has_failed_setup)
+    {
         MachineState::Unhealthy
-    } else if node.setup_due {
+    } else if node.is_setup_due {
         MachineState::Setup
-    } else if node.unwell {
+    } else if node.is_unhealthy {
         MachineState::Unhealthy
     } else if node.is_idle() {
         MachineState::Idle
@@ -124,8 +136,8 @@ fn of_node(state: &State, node: &Node) -> MachineState {
 /// Converts an entry of a pool's recent errors. The boot log is included only if `with_boot_log` is
 /// set.
 #[must_use]
-pub fn machine_error(entry: &PoolError, with_boot_log: bool) -> v1::MachineError {
-    let (reason, error) = reason(&entry.reason);
+pub fn machine_error_to_proto(entry: &PoolError, with_boot_log: bool) -> v1::MachineError {
+    let (reason, error) = reason_to_proto(&entry.reason);
     let boot_log = entry.boot_log.as_deref().unwrap_or_default();
     v1::MachineError {
         wall_ms: entry.wall_ms,
@@ -141,22 +153,22 @@ pub fn machine_error(entry: &PoolError, with_boot_log: bool) -> v1::MachineError
 }
 
 /// Converts the reason for a reboot or removal, with the provider's error if it has one.
-pub(crate) fn reason(reason: &Reason) -> (MachineReason, Option<v1::ProviderError>) {
+pub(crate) fn reason_to_proto(reason: &PhaseReason) -> (MachineReason, Option<v1::ProviderError>) {
     let kind = match reason {
-        Reason::CreateFailed(error) => {
+        PhaseReason::CreateFailed(error) => {
             return (MachineReason::CreateFailed, Some(error.to_proto()));
         }
-        Reason::Idle => MachineReason::Idle,
-        Reason::Resized => MachineReason::Resized,
-        Reason::Operator => MachineReason::Operator,
-        Reason::OrderIncomplete => MachineReason::OrderIncomplete,
-        Reason::NotJoined => MachineReason::NotJoined,
-        Reason::SetupFailed => MachineReason::SetupFailed,
-        Reason::Unhealthy => MachineReason::Unhealthy,
-        Reason::Unreachable => MachineReason::Unreachable,
-        Reason::Reclaimed => MachineReason::Reclaimed,
-        Reason::Stopped => MachineReason::Stopped,
-        Reason::KeptTooLong => MachineReason::KeptTooLong,
+        PhaseReason::Idle => MachineReason::Idle,
+        PhaseReason::Resized => MachineReason::Resized,
+        PhaseReason::Operator => MachineReason::Operator,
+        PhaseReason::OrderIncomplete => MachineReason::OrderIncomplete,
+        PhaseReason::NotJoined => MachineReason::NotJoined,
+        PhaseReason::SetupFailed => MachineReason::SetupFailed,
+        PhaseReason::Unhealthy => MachineReason::Unhealthy,
+        PhaseReason::Unreachable => MachineReason::Unreachable,
+        PhaseReason::Reclaimed => MachineReason::Reclaimed,
+        PhaseReason::Stopped => MachineReason::Stopped,
+        PhaseReason::KeptTooLong => MachineReason::KeptTooLong,
     };
     (kind, None)
 }
@@ -166,11 +178,11 @@ impl ToProto for ProviderError {
 
     fn to_proto(&self) -> v1::ProviderError {
         let kind = match self.kind {
-            ErrorKind::Capacity => ProviderErrorKind::Capacity,
-            ErrorKind::Quota => ProviderErrorKind::Quota,
-            ErrorKind::Invalid => ProviderErrorKind::Invalid,
-            ErrorKind::Throttled => ProviderErrorKind::Throttled,
-            ErrorKind::Transient => ProviderErrorKind::Transient,
+            ProviderFailureKind::Capacity => ProviderErrorKind::Capacity,
+            ProviderFailureKind::Quota => ProviderErrorKind::Quota,
+            ProviderFailureKind::Invalid => ProviderErrorKind::Invalid,
+            ProviderFailureKind::Throttled => ProviderErrorKind::Throttled,
+            ProviderFailureKind::Transient => ProviderErrorKind::Transient,
         };
         v1::ProviderError { kind: kind.into(), message: self.message.to_string() }
     }

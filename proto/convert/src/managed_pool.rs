@@ -1,14 +1,14 @@
 //! Converts the settings and status of managed pools.
 
-use crate::holder::user_name;
+use crate::config::user_name;
 use crate::machine::machine_state;
-use crate::{FromProtoEnum, ToProto, budget, failed_orders, pool_waste};
+use crate::{FromProtoEnum, ToProto, budget_to_proto, failed_orders_to_proto, pool_waste_to_proto};
 use std::collections::BTreeMap;
 use yard_common::id::{PoolId, PrincipalId};
 use yard_common::{Amounts, Bytes};
 use yard_core::provision::{
-    Backoff, BudgetKey, BudgetPeriod, BudgetScope, Capacity, Provisioning, Resources, RunningJobs,
-    ShapeChoice, ShapeFacts,
+    BudgetKey, BudgetPeriod, BudgetScope, Capacity, MachineResources, OfferingBackoff,
+    ProvisioningSettings, RunningJobs, ShapeChoice, ShapeInfo,
 };
 use yard_core::state::State;
 use yard_proto::convert::ConvertError;
@@ -17,41 +17,42 @@ use yard_proto::v1;
 /// Converts a managed pool at the cluster time `now_ms`, with only the fields that lists have.
 /// Returns `None` if the pool is not managed.
 #[must_use]
-pub fn managed_pool(state: &State, id: PoolId, now_ms: u64) -> Option<v1::ManagedPool> {
+pub fn managed_pool_to_proto(state: &State, id: PoolId, now_ms: u64) -> Option<v1::ManagedPool> {
     let pool = state.managed_pools.get(&id)?;
     let mut counts = BTreeMap::<i32, u32>::new();
     let mut hourly_micros = 0_u64;
     for (_, machine) in state.machines_of(id) {
         *counts.entry(machine_state(state, machine).into()).or_default() += 1;
         // A machine costs nothing until its VM is created.
-        let price = machine.created_ms.and(machine.price_micros);
+        let price = machine.created_at_ms.and(machine.hourly_price_micros);
         hourly_micros = hourly_micros.saturating_add(price.unwrap_or(0));
     }
     let counts = counts.into_iter().map(|(state, count)| v1::MachineCount { state, count });
     let instance = state.services.get(&pool.settings.provider).and_then(|service| {
-        service.active.as_ref().map(|instance| v1::ProviderInstance {
+        service.active_instance.as_ref().map(|instance| v1::ProviderInstance {
             host: instance.host.to_string(),
             version: instance.version.to_string(),
             driver: instance.driver.to_string(),
             since_wall_ms: service.changed_wall_ms,
         })
     });
-    let backoff_to_proto = |backoff: &Backoff| v1::OfferingBackoff {
+    let backoff_to_proto = |backoff: &OfferingBackoff| v1::OfferingBackoff {
         shape: backoff.offering.shape.to_string(),
         zone: backoff.offering.zone.as_deref().unwrap_or_default().into(),
         error: Some(backoff.error.to_proto()),
-        failures: backoff.failures,
-        fallback: backoff.offering.fallback.is_some(),
+        failures: backoff.consecutive_failures,
+        fallback: backoff.offering.fallback_capacity_type.is_some(),
         for_ms: backoff.until_ms - now_ms,
     };
-    let shapes = pool.settings.shapes.iter().zip(&pool.shapes);
+    let shapes = pool.settings.shapes.iter().zip(&pool.shape_infos);
     let overdue_deletions =
-        state.machines_of(id).filter(|(_, machine)| machine.is_undeleted(now_ms));
+        state.machines_of(id).filter(|(_, machine)| machine.is_deletion_stuck(now_ms));
     let budget_keys =
         BudgetPeriod::ALL.map(|period| BudgetKey { scope: BudgetScope::Pool(id), period });
-    let budgets = budget_keys.into_iter().filter_map(|key| budget(state, key, state.clock.wall_ms));
+    let budgets =
+        budget_keys.into_iter().filter_map(|key| budget_to_proto(state, key, state.clock.wall_ms));
     Some(v1::ManagedPool {
-        settings: Some(settings(state, &pool.settings)),
+        settings: Some(provisioning_to_proto(state, &pool.settings)),
         machines: counts.collect(),
         shapes: shapes.map(|(choice, info)| shape_status(state, id, choice, info)).collect(),
         instance,
@@ -61,18 +62,18 @@ pub fn managed_pool(state: &State, id: PoolId, now_ms: u64) -> Option<v1::Manage
             .filter(|backoff| backoff.until_ms > now_ms)
             .map(backoff_to_proto)
             .collect(),
-        failures: pool.failures,
+        failures: pool.consecutive_failures,
         paused_for_ms: pool
             .paused_until_ms
             .checked_sub(now_ms)
             .filter(|remaining_ms| *remaining_ms > 0),
         time: Some(state.machine_time(id, now_ms).to_proto()),
         hourly_micros,
-        initial: pool.initial,
-        waste: Some(pool_waste(pool, now_ms)),
+        initial: pool.initial_remaining,
+        waste: Some(pool_waste_to_proto(pool, now_ms)),
         failed_gangs: state
             .waiting_failed_gangs(id)
-            .map(|gang| failed_orders(gang, now_ms))
+            .map(|gang| failed_orders_to_proto(gang, now_ms))
             .collect(),
         undeleted: u32::try_from(overdue_deletions.count()).unwrap_or(u32::MAX),
         budgets: budgets.collect(),
@@ -84,7 +85,7 @@ fn shape_status(
     state: &State,
     pool: PoolId,
     choice: &ShapeChoice,
-    info: &ShapeFacts,
+    info: &ShapeInfo,
 ) -> v1::ShapeStatus {
     let source = info.source.as_ref();
     let description = info.described.as_ref();
@@ -99,27 +100,27 @@ fn shape_status(
     }
 }
 
-fn settings(state: &State, settings: &Provisioning) -> v1::Provisioning {
+fn provisioning_to_proto(state: &State, settings: &ProvisioningSettings) -> v1::Provisioning {
     let shape_to_proto = |choice: &ShapeChoice| v1::ShapeChoice {
         name: choice.name.to_string(),
         resources: choice.resources.as_ref().map(ToProto::to_proto),
-        price_micros: choice.price_micros,
+        price_micros: choice.hourly_price_micros,
         fallback_price_micros: choice.fallback_price_micros,
     };
     v1::Provisioning {
         provider: user_name(state, settings.provider),
         shapes: settings.shapes.iter().map(shape_to_proto).collect(),
         zones: settings.zones.iter().map(ToString::to_string).collect(),
-        capacity: settings.capacity.to_proto().into(),
-        min: settings.min,
-        max: settings.max,
-        running: settings.running.to_proto().into(),
-        idle_ms: settings.idle_ms,
+        capacity: settings.capacity_type.to_proto().into(),
+        min: settings.machines_min,
+        max: settings.machines_max,
+        running: settings.drain_policy.to_proto().into(),
+        idle_ms: settings.idle_timeout_ms,
         boot_timeout_ms: settings.boot_timeout_ms,
         vm_image: settings.vm_image.as_deref().unwrap_or_default().into(),
         create_accounts: settings.create_accounts,
-        on_demand_fallback: settings.fallback.is_some(),
-        keep_limit: Some(v1::KeepLimit { for_ms: settings.keep_ms_max }),
+        on_demand_fallback: settings.fallback_capacity_type.is_some(),
+        keep_limit: Some(v1::KeepLimit { for_ms: settings.unsaved_data_timeout_ms }),
     }
 }
 
@@ -128,20 +129,20 @@ fn settings(state: &State, settings: &Provisioning) -> v1::Provisioning {
 ///
 /// # Errors
 /// If an enum has an unknown value, or a shape has too many GPUs.
-pub fn provisioning(
+pub fn provisioning_from_proto(
     provider: PrincipalId,
     settings: &v1::Provisioning,
-) -> Result<Provisioning, ConvertError> {
+) -> Result<ProvisioningSettings, ConvertError> {
     let shape_from_proto = |choice: &v1::ShapeChoice| {
         Ok(ShapeChoice {
             name: choice.name.as_str().into(),
-            resources: choice.resources.as_ref().map(resources).transpose()?,
-            price_micros: choice.price_micros,
+            resources: choice.resources.as_ref().map(resources_from_proto).transpose()?,
+            hourly_price_micros: choice.price_micros,
             fallback_price_micros: choice.fallback_price_micros,
         })
     };
     let capacity = Capacity::from_number_or_default("capacity", settings.capacity)?;
-    Ok(Provisioning {
+    Ok(ProvisioningSettings {
         provider,
         shapes: settings
             .shapes
@@ -149,38 +150,38 @@ pub fn provisioning(
             .map(shape_from_proto)
             .collect::<Result<_, ConvertError>>()?,
         zones: settings.zones.iter().map(|zone| zone.as_str().into()).collect(),
-        capacity,
-        min: settings.min,
-        max: settings.max,
-        running: RunningJobs::from_number_or_default("running", settings.running)?,
-        idle_ms: settings.idle_ms,
+        capacity_type: capacity,
+        machines_min: settings.min,
+        machines_max: settings.max,
+        drain_policy: RunningJobs::from_number_or_default("running", settings.running)?,
+        idle_timeout_ms: settings.idle_ms,
         boot_timeout_ms: settings.boot_timeout_ms,
         vm_image: Some(settings.vm_image.as_str())
             .filter(|image| !image.is_empty())
             .map(Into::into),
         create_accounts: settings.create_accounts,
-        fallback: Some(Capacity::Dedicated)
+        fallback_capacity_type: Some(Capacity::Dedicated)
             .filter(|fallback| settings.on_demand_fallback && *fallback != capacity),
-        keep_ms_max: settings.keep_limit.and_then(|limit| limit.for_ms),
+        unsaved_data_timeout_ms: settings.keep_limit.and_then(|limit| limit.for_ms),
     })
 }
 
-fn resources(message: &v1::ShapeResources) -> Result<Resources, ConvertError> {
+fn resources_from_proto(message: &v1::ShapeResources) -> Result<MachineResources, ConvertError> {
     let gpus = u16::try_from(message.gpus).map_err(|_| ConvertError::OutOfRange {
         field: "resources.gpus",
         found: message.gpus.into(),
         wanted: "the number of GPUs of one machine",
     })?;
-    Ok(Resources {
+    Ok(MachineResources {
         amounts: message.amounts.as_ref().map_or(Amounts::ZERO, Into::into),
         gpus,
         gpu_model: message.gpu_model.as_str().into(),
         gpu_memory: Bytes(message.gpu_memory_bytes),
-        ..Resources::default()
+        ..MachineResources::default()
     })
 }
 
-impl ToProto for Resources {
+impl ToProto for MachineResources {
     type Proto = v1::ShapeResources;
 
     fn to_proto(&self) -> v1::ShapeResources {

@@ -14,7 +14,7 @@ macro_rules! name_resolvers {
             /// # Errors
             /// If no object has that name.
             pub fn $name(state: &State, name: &str) -> Result<$id, ConvertError> {
-                state.$table.find(name).ok_or_else(|| no_such($kind, name))
+                state.$table.find(name).ok_or_else(|| not_found($kind, name))
             }
         )+
     };
@@ -40,10 +40,10 @@ name_resolvers! {
 pub fn job_id(state: &State, number: u64) -> Result<JobId, ConvertError> {
     let id = JobId(number);
     let exists = usize::try_from(number).is_ok() && state.jobs.contains(id);
-    if exists { Ok(id) } else { Err(no_such("job", &number.to_string())) }
+    if exists { Ok(id) } else { Err(not_found("job", &number.to_string())) }
 }
 
-fn no_such(kind: &'static str, name: &str) -> ConvertError {
+fn not_found(kind: &'static str, name: &str) -> ConvertError {
     // Truncate the name, so that the error does not echo an arbitrarily long input.
     let name = name.chars().take(NAME_BYTES_MAX).collect();
     ConvertError::NoSuch { what: kind, name }

@@ -7,26 +7,31 @@ use yard_common::gpu::GpuGrant;
 use yard_common::id::{AllocationId, JobId, NodeId};
 use yard_common::limits::CONDITION_BYTES_MAX;
 use yard_common::state::NodeState;
-use yard_core::command::{Capability, Condition, Incapacity, capability};
-use yard_core::state::{Cordon, HeldBack, Leftover, Node, Notice, State};
+use yard_core::command::{Capability, Condition, MissingCapabilityReason, capability};
+use yard_core::state::{Cordon, DrainedGpu, Leftover, Node, Notice, State};
 use yard_proto::v1::{self, NodeCondition};
 
 /// Converts a node, with its assignments, spares, leftovers and capabilities.
 ///
 /// `heartbeat_age_ms` is the time since its last heartbeat, if this coordinator knows it.
 #[must_use]
-pub fn node(state: &State, id: NodeId, node: &Node, heartbeat_age_ms: Option<u64>) -> v1::Node {
-    let mut message = node_row(state, id, node, heartbeat_age_ms);
+pub fn node_to_proto(
+    state: &State,
+    id: NodeId,
+    node: &Node,
+    heartbeat_age_ms: Option<u64>,
+) -> v1::Node {
+    let mut message = node_summary_to_proto(state, id, node, heartbeat_age_ms);
     for (allocation_id, ()) in node.allocations.iter() {
         let Some(allocation) = state.allocations.get(*allocation_id) else { continue };
-        let assignments = allocation.shares.iter().filter(|assignment| assignment.node == id);
+        let assignments = allocation.assignments.iter().filter(|assignment| assignment.node == id);
         message.shares.extend(assignments.map(|assignment| {
             let mut assignment_message = v1::NodeShare {
                 job_id: allocation.job.0,
                 allocation_id: allocation_id.0,
-                group: assignment.group.into(),
+                group: assignment.group_index.into(),
                 amounts: Some((&assignment.amounts).into()),
-                gpu_uuids: grant_uuids(node, &assignment.gpus),
+                gpu_uuids: granted_gpu_uuids(node, &assignment.gpus),
                 gpu_parts_each: assignment.gpus.parts.into(),
                 ..v1::NodeShare::default()
             };
@@ -39,86 +44,93 @@ pub fn node(state: &State, id: NodeId, node: &Node, heartbeat_age_ms: Option<u64
         message.spares.push(v1::NodeShare {
             job_id: job.0,
             allocation_id: allocation_id.0,
-            group: state.jobs[job].plan.sizing().group.into(),
+            group: state.jobs[job].compiled.sizing().group_index.into(),
             amounts: Some((&spare.amounts).into()),
-            gpu_uuids: grant_uuids(node, &spare.gpus),
+            gpu_uuids: granted_gpu_uuids(node, &spare.gpus),
             gpu_parts_each: spare.gpus.parts.into(),
             ..v1::NodeShare::default()
         });
     }
-    let repairs = state.repairs.iter().filter(|_| node.takes_work(state.now_ms()));
+    let repairs = state.repairs.iter().filter(|_| node.accepts_work(state.now_ms()));
     // Only the nodes matter here, so any group index will do for the spares.
-    let repairs = repairs.filter(|(_, repair)| repair.nodes(0).any(|(survivor, _)| survivor == id));
+    let repairs =
+        repairs.filter(|(_, repair)| repair.surviving_nodes(0).any(|(survivor, _)| survivor == id));
     message.reserved_for_job_ids = repairs.map(|(task, _)| task.job.0).collect();
     message.reserved_for_job_ids.dedup();
     message.leftovers = node
         .leftovers
         .iter()
-        .map(|(id, resources)| leftover(node, id.allocation, id.group, resources))
+        .map(|(id, resources)| leftover_to_proto(node, id.allocation, id.group, resources))
         .collect();
     let capability_to_proto = |capability: &Capability| v1::NodeCapability {
         name: capability.name.to_string(),
-        found: capability.found.to_string(),
-        lacks: capability.lacks.as_deref().unwrap_or_default().to_string(),
+        found: capability.details.to_string(),
+        lacks: capability.unavailable_reason.as_deref().unwrap_or_default().to_string(),
     };
     // The capabilities of individual volumes are reported with those volumes instead.
-    let is_listed = |capability: &&Capability| !capability::is_volume(&capability.name);
-    let capabilities = node.facts.capabilities.iter().flatten().filter(is_listed);
+    let is_listed =
+        |capability: &&Capability| !capability::is_volume_reachability(&capability.name);
+    let capabilities = node.inventory.capabilities.iter().flatten().filter(is_listed);
     message.capabilities = capabilities.map(capability_to_proto).collect();
     message
 }
 
 /// Converts a node for a list: without its assignments, spares, leftovers and capabilities.
 #[must_use]
-pub fn node_row(state: &State, id: NodeId, node: &Node, heartbeat_age_ms: Option<u64>) -> v1::Node {
-    let inventory = &node.facts;
+pub fn node_summary_to_proto(
+    state: &State,
+    id: NodeId,
+    node: &Node,
+    heartbeat_age_ms: Option<u64>,
+) -> v1::Node {
+    let inventory = &node.inventory;
     let to_u32 = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
     let label_to_proto =
         |(key, value): &(String, String)| v1::Label { key: key.clone(), value: value.clone() };
     let drain = node.drain.as_ref().map(|drain| v1::Drain {
-        at_cluster_ms: drain.at_ms,
-        deadline_cluster_ms: drain.deadline_ms,
+        at_cluster_ms: drain.starts_at_ms,
+        deadline_cluster_ms: drain.deadline_at_ms,
         reason: drain.reason.to_string(),
     });
-    let derived_conditions = lacks(state, id, node);
+    let derived_conditions = missing_requirement_conditions(state, id, node);
     let mut message = v1::Node {
         id: id.0,
         name: node.name.to_string(),
         pool: state.pools.get(node.pool).map(|pool| pool.name.to_string()).unwrap_or_default(),
         amounts: Some((&inventory.amounts).into()),
         used: Some((&node.used).into()),
-        gpus: gpus(node),
+        gpus: gpus_to_proto(node),
         gpus_free: to_u32(node.free_devices().positions().count()),
-        gpus_bad: to_u32(inventory.devices.len() - node.healthy().count()),
+        gpus_bad: to_u32(inventory.devices.len() - node.grantable_devices().count()),
         labels: inventory.labels.iter().map(label_to_proto).collect(),
         address: inventory.address.clone(),
         agent_version: inventory.version.clone(),
         drain,
-        notice: node.notice.as_deref().map(notice),
-        cordoned: node.cordoned,
+        notice: node.notice.as_deref().map(notice_to_proto),
+        cordoned: node.is_cordoned,
         maintenance_until_cluster_ms: node
-            .is_away(state.now_ms())
+            .is_in_maintenance(state.now_ms())
             .then_some(node.maintenance_until_ms),
         job_ids: job_ids(state, node),
         silent_ms: heartbeat_age_ms,
         generation: node.generation.0,
         lease_id: node.lease.0,
-        boot_id: yard_proto::convert::boot_id_bytes(inventory.boot),
+        boot_id: yard_proto::convert::boot_id_bytes(inventory.boot_id),
         health: inventory
             .conditions
             .iter()
             .chain(&derived_conditions)
-            .map(|condition| health(node, condition))
+            .map(|condition| health_condition_to_proto(node, condition))
             .collect(),
-        cordon: node.cordon.as_ref().map(cordon),
-        held_back: node.held_back.iter().map(held_back).collect(),
-        check_asked: node.check,
-        check_done: inventory.checked,
-        setup: crate::setup::node_setup(state, node),
+        cordon: node.cordon_details.as_ref().map(cordon_to_proto),
+        held_back: node.drained_gpus.iter().map(drained_gpu_to_proto).collect(),
+        check_asked: node.health_check_requested,
+        check_done: inventory.completed_health_check,
+        setup: crate::setup::node_setup_to_proto(state, node),
         ..v1::Node::default()
     };
     message.set_state(node.state.into());
-    for condition in conditions(node, state.now_ms()) {
+    for condition in scheduling_conditions(node, state.now_ms()) {
         message.push_conditions(condition);
     }
     if derived_conditions.iter().any(|condition| condition.kind == ConditionKind::Missing) {
@@ -129,63 +141,65 @@ pub fn node_row(state: &State, id: NodeId, node: &Node, heartbeat_age_ms: Option
 
 /// The conditions that are derived from the state rather than reported by the agent: mounts and
 /// capabilities that the node's pool requires, and paths that only other nodes have.
-fn lacks(state: &State, id: NodeId, node: &Node) -> Vec<Condition> {
+fn missing_requirement_conditions(state: &State, id: NodeId, node: &Node) -> Vec<Condition> {
     let new_condition = |kind, since_wall_ms, reason: String| {
         let end = reason.floor_char_boundary(CONDITION_BYTES_MAX);
         let reason = reason[..end].to_string();
-        Condition { kind, device: None, since_wall_ms, why: reason, until_boot: false }
+        Condition { kind, device_index: None, since_wall_ms, reason, persists_until_reboot: false }
     };
     let pool = state.pools.get(node.pool);
-    let unmet_checks = pool.into_iter().flat_map(|pool| pool.unmet(&node.facts));
+    let unmet_checks = pool.into_iter().flat_map(|pool| pool.missing_mounts(&node.inventory));
     let missing_mounts = unmet_checks.map(|(check, result)| {
         let since_wall_ms =
             result.as_ref().map_or(state.clock.wall_ms, |result| result.since_wall_ms);
-        let reason = match result.and_then(|result| result.lack) {
+        let reason = match result.and_then(|result| result.absent_path) {
             Some(absent_path) => format!("{absent_path}, and the pool needs it"),
             None => format!("{} has not been checked yet", check.path),
         };
         new_condition(ConditionKind::NotMounted, since_wall_ms, reason)
     });
-    let unmet_capabilities = pool.into_iter().flat_map(|pool| pool.unable(&node.facts));
+    let unmet_capabilities =
+        pool.into_iter().flat_map(|pool| pool.missing_capabilities(&node.inventory));
     let missing_capabilities = unmet_capabilities.map(|(name, cause)| {
         let reason = match cause {
-            Incapacity::Lacks(problem) if name == EGRESS => {
+            MissingCapabilityReason::MissingPrerequisite(problem) if name == EGRESS => {
                 format!("{problem} for the pool's network restrictions")
             }
-            Incapacity::Unknown(version) if name == EGRESS => {
+            MissingCapabilityReason::UnknownToAgent(version) if name == EGRESS => {
                 format!("the agent ({version}) is too old for the pool's network restrictions")
             }
-            Incapacity::Lacks(problem) => {
+            MissingCapabilityReason::MissingPrerequisite(problem) => {
                 format!("{problem}, and the pool has volumes that need it")
             }
-            Incapacity::Unknown(version) => {
+            MissingCapabilityReason::UnknownToAgent(version) => {
                 format!("the pool has volumes, and the agent ({version}) has no {name}: upgrade it")
             }
         };
         // The state does not record when this began; 0 means unknown.
         new_condition(ConditionKind::NotMounted, 0, reason)
     });
-    let missing_paths = state.lacks_of(id).map(|(absent_path, since_wall_ms, _)| {
+    let missing_paths = state.common_paths_missing_on(id).map(|(absent_path, since_wall_ms, _)| {
         let reason = format!("{absent_path}, and others have it");
         new_condition(ConditionKind::Missing, since_wall_ms, reason)
     });
     let mut conditions: Vec<Condition> =
         missing_mounts.chain(missing_capabilities).chain(missing_paths).collect();
     // Every directory on a missing file system gives the same condition. Keep only the oldest.
-    conditions
-        .sort_by(|a, b| (a.kind, &a.why, a.since_wall_ms).cmp(&(b.kind, &b.why, b.since_wall_ms)));
-    conditions.dedup_by(|a, b| (a.kind, &a.why) == (b.kind, &b.why));
+    conditions.sort_by(|a, b| {
+        (a.kind, &a.reason, a.since_wall_ms).cmp(&(b.kind, &b.reason, b.since_wall_ms))
+    });
+    conditions.dedup_by(|a, b| (a.kind, &a.reason) == (b.kind, &b.reason));
     conditions
 }
 
 /// The encoded size of a node's detailed report, in bytes.
 #[must_use]
-pub fn facts_len(details: &v1::NodeFacts) -> usize {
+pub fn node_details_bytes(details: &v1::NodeFacts) -> usize {
     prost::Message::encoded_len(details)
 }
 
 /// The reasons why a node accepts no work, or soon will not.
-fn conditions(node: &Node, now_ms: u64) -> Vec<NodeCondition> {
+fn scheduling_conditions(node: &Node, now_ms: u64) -> Vec<NodeCondition> {
     let mut conditions = Vec::new();
     match node.state {
         NodeState::Up => (),
@@ -193,31 +207,31 @@ fn conditions(node: &Node, now_ms: u64) -> Vec<NodeCondition> {
         NodeState::Lost => conditions.push(NodeCondition::Lost),
         NodeState::Removed => conditions.push(NodeCondition::Removed),
     }
-    if node.cordoned {
+    if node.is_cordoned {
         conditions.push(NodeCondition::Cordoned);
     }
     match &node.drain {
-        Some(drain) if drain.at_ms <= now_ms => conditions.push(NodeCondition::Draining),
+        Some(drain) if drain.starts_at_ms <= now_ms => conditions.push(NodeCondition::Draining),
         Some(_) => conditions.push(NodeCondition::DrainPlanned),
         None => (),
     }
-    if node.notice.as_ref().is_some_and(|notice| notice.drain_ms.is_some()) {
+    if node.notice.as_ref().is_some_and(|notice| notice.drain_at_ms.is_some()) {
         conditions.push(NodeCondition::Notice);
     }
-    if node.setup_due {
+    if node.is_setup_due {
         conditions.push(NodeCondition::Setup);
     }
-    if node.unwell {
+    if node.is_unhealthy {
         conditions.push(NodeCondition::Unwell);
     }
-    if node.is_away(now_ms) {
+    if node.is_in_maintenance(now_ms) {
         conditions.push(NodeCondition::Maintenance);
     }
     conditions
 }
 
-fn gpus(node: &Node) -> Vec<v1::GpuDevice> {
-    let devices = node.facts.devices.iter().zip(node.device_parts.iter());
+fn gpus_to_proto(node: &Node) -> Vec<v1::GpuDevice> {
+    let devices = node.inventory.devices.iter().zip(node.used_device_parts.iter());
     let messages = devices.map(|(device, used_parts)| v1::GpuDevice {
         uuid: device.uuid.clone(),
         model: device.model.clone(),
@@ -225,46 +239,47 @@ fn gpus(node: &Node) -> Vec<v1::GpuDevice> {
         mig_profile: device.mig.map(|profile| profile.to_string()).unwrap_or_default(),
         healthy: device.healthy,
         parts_used: (*used_parts).into(),
-        held_back: node.held_back.iter().any(|drained_gpu| *drained_gpu.gpu == *device.uuid),
+        held_back: node.drained_gpus.iter().any(|drained_gpu| *drained_gpu.uuid == *device.uuid),
     });
     messages.collect()
 }
 
-fn health(node: &Node, condition: &Condition) -> v1::HealthCondition {
-    let device = condition.device.and_then(|index| node.facts.devices.get(usize::from(index)));
+fn health_condition_to_proto(node: &Node, condition: &Condition) -> v1::HealthCondition {
+    let device =
+        condition.device_index.and_then(|index| node.inventory.devices.get(usize::from(index)));
     let mut message = v1::HealthCondition {
         gpu: device.map(|device| device.uuid.clone()).unwrap_or_default(),
         since_wall_ms: condition.since_wall_ms,
-        why: condition.why.clone(),
-        until_boot: condition.until_boot,
+        why: condition.reason.clone(),
+        until_boot: condition.persists_until_reboot,
         ..v1::HealthCondition::default()
     };
     message.set_kind(condition.kind.into());
-    message.set_bars(condition.kind.bars().into());
+    message.set_bars(condition.kind.block_scope().into());
     message
 }
 
-fn notice(notice: &Notice) -> v1::Notice {
+fn notice_to_proto(notice: &Notice) -> v1::Notice {
     v1::Notice {
         kind: notice.kind.to_proto().into(),
         name: notice.name.to_string(),
-        at_cluster_ms: notice.at_ms,
-        drain_cluster_ms: notice.drain_ms,
+        at_cluster_ms: notice.starts_at_ms,
+        drain_cluster_ms: notice.drain_at_ms,
     }
 }
 
-fn cordon(cordon: &Cordon) -> v1::Cordon {
+fn cordon_to_proto(cordon: &Cordon) -> v1::Cordon {
     v1::Cordon {
         reason: cordon.message(),
         since_wall_ms: cordon.since_wall_ms,
         check_at_cluster_ms: cordon.check_at_ms,
-        machines: cordon.machines.iter().flatten().map(ToString::to_string).collect(),
+        machines: cordon.duplicate_addresses.iter().flatten().map(ToString::to_string).collect(),
     }
 }
 
-fn held_back(drained_gpu: &HeldBack) -> v1::HeldBackGpu {
+fn drained_gpu_to_proto(drained_gpu: &DrainedGpu) -> v1::HeldBackGpu {
     v1::HeldBackGpu {
-        gpu: drained_gpu.gpu.to_string(),
+        gpu: drained_gpu.uuid.to_string(),
         reason: drained_gpu.reason.to_string(),
         since_wall_ms: drained_gpu.since_wall_ms,
     }
@@ -280,7 +295,7 @@ pub(crate) fn job_ids(state: &State, node: &Node) -> Vec<u64> {
     jobs.into_iter().map(|job| job.0).collect()
 }
 
-fn leftover(
+fn leftover_to_proto(
     node: &Node,
     id: AllocationId,
     group_index: u8,
@@ -291,8 +306,8 @@ fn leftover(
         allocation_id: id.0,
         group: group_index.into(),
         amounts: Some((&leftover.amounts).into()),
-        gpu_uuids: grant_uuids(node, &leftover.gpus),
-        in_doubt: leftover.in_doubt,
+        gpu_uuids: granted_gpu_uuids(node, &leftover.gpus),
+        in_doubt: leftover.is_in_doubt,
     }
 }
 
@@ -304,11 +319,11 @@ pub fn node_name(state: &State, id: NodeId) -> String {
 }
 
 /// The UUIDs of the GPUs that `grant` holds on a node; empty if the node was removed.
-pub(super) fn uuids(state: &State, id: NodeId, grant: &GpuGrant) -> Vec<String> {
-    state.nodes.get(id).map(|node| grant_uuids(node, grant)).unwrap_or_default()
+pub(super) fn gpu_uuids(state: &State, id: NodeId, grant: &GpuGrant) -> Vec<String> {
+    state.nodes.get(id).map(|node| granted_gpu_uuids(node, grant)).unwrap_or_default()
 }
 
-fn grant_uuids(node: &Node, grant: &GpuGrant) -> Vec<String> {
-    let devices = grant.devices.positions().filter_map(|index| node.facts.devices.get(index));
+fn granted_gpu_uuids(node: &Node, grant: &GpuGrant) -> Vec<String> {
+    let devices = grant.devices.positions().filter_map(|index| node.inventory.devices.get(index));
     devices.map(|device| device.uuid.clone()).collect()
 }

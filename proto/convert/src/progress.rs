@@ -1,6 +1,6 @@
 //! Converts the progress of hyperparameter searches and batch scoring jobs.
 
-use yard_core::search::{Abort, GPU_HOUR, TrialStatus};
+use yard_core::search::{AbortReason, GPU_HOUR, TrialStatus};
 use yard_core::state::{Job, State};
 use yard_proto::v1;
 
@@ -23,22 +23,22 @@ pub fn search_status(state: &State, job: &Job, now_ms: u64) -> Option<v1::Search
         v1::Trial {
             job_id: trial.job.0,
             task,
-            values: trial.values.iter().map(ToString::to_string).collect(),
+            values: trial.parameter_values.iter().map(ToString::to_string).collect(),
             state: trial_state.into(),
-            value: trial.last.map(|observation| observation.score.get()),
-            step: trial.last.map_or(0, |observation| observation.step),
-            rungs_passed: trial.passed.into(),
+            value: trial.last_observation.map(|observation| observation.score.to_f64()),
+            step: trial.last_observation.map_or(0, |observation| observation.step),
+            rungs_passed: trial.rungs_passed.into(),
             lacks_checkpoint: trial.lacks_checkpoint,
         }
     });
     Some(v1::SearchStatus {
         metric: policy.objective.metric.to_string(),
         maximizes: policy.objective.maximizes,
-        parameters: policy.names.iter().map(ToString::to_string).collect(),
+        parameters: policy.parameter_names.iter().map(ToString::to_string).collect(),
         trials: trials.collect(),
         has_best: ranking.first().is_some_and(|(_, trial)| trial.has_result()),
         gpu_hours: state.gpu_time(job, now_ms) as f64 / GPU_HOUR as f64,
-        over_budget: search.abort == Some(Abort::Budget),
+        over_budget: search.abort_reason == Some(AbortReason::GpuTimeExhausted),
     })
 }
 
@@ -46,13 +46,13 @@ pub fn search_status(state: &State, job: &Job, now_ms: u64) -> Option<v1::Search
 /// job.
 #[must_use]
 pub fn batch_status(job: &Job, now_ms: u64) -> Option<v1::BatchStatus> {
-    let work_queue = job.batch.as_ref()?;
-    let (recent_items, elapsed_ms) =
-        work_queue.rate(job.ended.map_or(now_ms, |finished_at| finished_at.cluster_ms));
+    let work_queue = job.work_queue.as_ref()?;
+    let (recent_items, elapsed_ms) = work_queue
+        .recent_rate(job.finished_at.map_or(now_ms, |finished_at| finished_at.cluster_ms));
     Some(v1::BatchStatus {
-        items: work_queue.items,
-        done: work_queue.done,
-        failed: work_queue.failed,
+        items: work_queue.item_count,
+        done: work_queue.finished_items,
+        failed: work_queue.failed_items,
         items_per_second: f64::from(recent_items) * 1_000.0 / elapsed_ms.max(1) as f64,
         merged: work_queue.is_merged,
     })

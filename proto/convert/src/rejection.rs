@@ -22,7 +22,7 @@ fn status_code(rejection: &Rejection) -> Code {
         // A retry of the same request reaches the next leader.
         Rejection::StaleLeader => Code::Unavailable,
         Rejection::BadToken => Code::Unauthenticated,
-        Rejection::BreaksRule => Code::Internal,
+        Rejection::BreaksInvariant => Code::Internal,
     }
 }
 
@@ -40,18 +40,18 @@ impl ToProto for Rejection {
             | Rejection::Revoked(object)
             | Rejection::WrongState(object, _)
             | Rejection::InUse(object, _) => refused.with("object", object),
-            Rejection::LimitReached { what: detail, limit } => {
+            Rejection::LimitReached { detail, limit } => {
                 refused.with("what", detail.key()).with("limit", limit)
             }
             Rejection::InvalidArgument { field, .. } => refused.with("field", field),
-            Rejection::FeatureLevelTooLow { needed: required, have: current } => {
+            Rejection::FeatureLevelTooLow { required, current } => {
                 refused.with("needed", required).with("have", current)
             }
             Rejection::StaleLeader => refused.retry_after(0),
             Rejection::NotAllowed(_)
             | Rejection::DoesNotFit(_)
             | Rejection::BadToken
-            | Rejection::BreaksRule => refused,
+            | Rejection::BreaksInvariant => refused,
         }
     }
 }

@@ -3,7 +3,7 @@
 use crate::{FromProto, ToProto};
 use std::collections::BTreeMap;
 use yard_common::id::PoolId;
-use yard_common::limits::SETUP_MS;
+use yard_common::limits::SETUP_TIMEOUT_MS_DEFAULT;
 use yard_core::command::{Setup, SetupId, SetupStage};
 use yard_core::state::{Node, Pool, State};
 use yard_proto::{internal, v1};
@@ -16,7 +16,7 @@ pub struct SetupCounts {
     /// Nodes on which the setup failed or is not allowed.
     pub failed: u32,
     /// Nodes that have not started the setup, or are running it.
-    pub due: u32,
+    pub pending: u32,
 }
 
 /// Counts the nodes by setup stage, for each pool that has a setup script.
@@ -32,11 +32,11 @@ pub fn setup_counts(state: &State) -> BTreeMap<PoolId, SetupCounts> {
         let Some(pool_counts) = counts.get_mut(&node.pool) else { continue };
         let setup_id = state.pools[node.pool].setup_id;
         let stage =
-            node.facts.setup.filter(|report| report.id == setup_id).map(|report| report.stage);
+            node.inventory.setup.filter(|report| report.id == setup_id).map(|report| report.stage);
         match stage {
             Some(SetupStage::Done) => pool_counts.done += 1,
             Some(SetupStage::Failed | SetupStage::Refused) => pool_counts.failed += 1,
-            Some(SetupStage::Running) | None => pool_counts.due += 1,
+            Some(SetupStage::Running) | None => pool_counts.pending += 1,
         }
     }
     counts
@@ -45,26 +45,30 @@ pub fn setup_counts(state: &State) -> BTreeMap<PoolId, SetupCounts> {
 /// Converts the setup of a pool; `None` if it has none. The script is included only if
 /// `with_script` is set.
 #[must_use]
-pub fn pool_setup(pool: &Pool, counts: SetupCounts, with_script: bool) -> Option<v1::PoolSetup> {
+pub fn pool_setup_to_proto(
+    pool: &Pool,
+    counts: SetupCounts,
+    with_script: bool,
+) -> Option<v1::PoolSetup> {
     let setup = pool.setup.as_ref()?;
     Some(v1::PoolSetup {
         revision: pool.setup_id.revision,
         setup: with_script.then(|| setup.to_proto()),
         nodes_done: counts.done,
         nodes_failed: counts.failed,
-        nodes_due: counts.due,
+        nodes_due: counts.pending,
     })
 }
 
 /// The progress of the pool's setup on a node; `None` if the pool has no setup script.
-pub(super) fn node_setup(state: &State, node: &Node) -> Option<v1::NodeSetup> {
+pub(super) fn node_setup_to_proto(state: &State, node: &Node) -> Option<v1::NodeSetup> {
     let pool = state.pools.get(node.pool).filter(|pool| pool.setup.is_some())?;
     let mut message = v1::NodeSetup {
         revision: pool.setup_id.revision,
-        due: node.setup_due,
+        due: node.is_setup_due,
         ..v1::NodeSetup::default()
     };
-    if let Some(report) = node.facts.setup.filter(|report| report.id.is_some()) {
+    if let Some(report) = node.inventory.setup.filter(|report| report.id.has_setup()) {
         message.told_revision = report.id.revision;
         message.since_wall_ms = report.since_wall_ms;
         message.set_stage(report.stage.to_proto());
@@ -81,7 +85,7 @@ impl ToProto for Setup {
             value: value.clone(),
         };
         v1::Setup {
-            command: self.command.clone(),
+            command: self.script.clone(),
             variables: self.variables.iter().map(variable_to_proto).collect(),
             timeout_ms: self.timeout_ms,
         }
@@ -95,8 +99,9 @@ impl FromProto<v1::Setup> for Setup {
             message.variables.into_iter().map(|variable| (variable.name, variable.value));
         let mut variables: Vec<_> = variables.collect();
         variables.sort();
-        let timeout_ms = if message.timeout_ms == 0 { SETUP_MS } else { message.timeout_ms };
-        Setup { command: message.command, variables, timeout_ms }
+        let timeout_ms =
+            if message.timeout_ms == 0 { SETUP_TIMEOUT_MS_DEFAULT } else { message.timeout_ms };
+        Setup { script: message.command, variables, timeout_ms }
     }
 }
 
@@ -118,7 +123,7 @@ impl FromProto<internal::SetupId> for SetupId {
 /// script only if the pool's setup differs. The caller fills in the path checks and the feature
 /// level.
 #[must_use]
-pub fn setup_for(pool: &Pool, agent_setup_id: SetupId) -> internal::PoolSetup {
+pub fn setup_message_for_agent(pool: &Pool, agent_setup_id: SetupId) -> internal::PoolSetup {
     let is_outdated = agent_setup_id != pool.setup_id;
     internal::PoolSetup {
         id: Some(pool.setup_id.to_proto()),
@@ -134,10 +139,10 @@ pub fn setup_for(pool: &Pool, agent_setup_id: SetupId) -> internal::PoolSetup {
 /// of the pool's volumes, which only jobs can see.
 #[must_use]
 pub fn image_to_check(pool: &Pool) -> &str {
-    let image = pool.set.image.as_deref().unwrap_or_default();
+    let image = pool.settings.image.as_deref().unwrap_or_default();
     let Ok(yard_common::image::Reference::File(file)) = image.parse() else { return image };
     let path = std::path::Path::new(&file.path);
-    let mut mounts = pool.set.mounts.iter().flatten();
+    let mut mounts = pool.settings.volumes.iter().flatten();
     if mounts.any(|mount| path.starts_with(&mount.path)) { "" } else { image }
 }
 
@@ -146,7 +151,7 @@ pub fn image_to_check(pool: &Pool) -> &str {
 ///
 /// # Errors
 /// If the id is missing, or the script exceeds a limit.
-pub fn setup_told(message: internal::PoolSetup) -> Result<(SetupId, Option<Setup>), String> {
+pub fn setup_from_proto(message: internal::PoolSetup) -> Result<(SetupId, Option<Setup>), String> {
     let id = SetupId::from_proto(message.id.ok_or("setup.id is missing")?);
     let setup = message.setup.map(Setup::from_proto);
     if let Some(Err((field, problem))) = setup.as_ref().map(Setup::check) {
@@ -159,38 +164,39 @@ pub fn setup_told(message: internal::PoolSetup) -> Result<(SetupId, Option<Setup
 mod tests {
     use super::*;
 
-    fn setup() -> Setup {
+    fn sample_setup() -> Setup {
         let variables = vec![("A".to_string(), "1".to_string()), ("B".into(), String::new())];
-        Setup { command: "true".into(), variables, timeout_ms: 5_000 }
+        Setup { script: "true".into(), variables, timeout_ms: 5_000 }
     }
 
     #[test]
-    fn a_setup_survives_the_wire_in_its_order() {
-        let mut message = setup().to_proto();
+    fn conversion_sorts_variables_and_defaults_the_timeout() {
+        let mut message = sample_setup().to_proto();
         message.variables.reverse();
-        assert_eq!(Setup::from_proto(message), setup());
-        assert_eq!(Setup::from_proto(v1::Setup::default()).timeout_ms, SETUP_MS);
+        assert_eq!(Setup::from_proto(message), sample_setup());
+        assert_eq!(Setup::from_proto(v1::Setup::default()).timeout_ms, SETUP_TIMEOUT_MS_DEFAULT);
     }
 
     #[test]
-    fn the_text_goes_to_those_who_have_another_one() {
-        let id = SetupId::default().next(Some(&setup()));
+    fn script_is_sent_only_to_outdated_agents_and_is_validated() {
+        let id = SetupId::default().next(Some(&sample_setup()));
         let pool = Pool {
             name: "gpu".into(),
-            set: Default::default(),
-            nodes: 1,
-            floor: None,
-            setup: Some(setup()),
+            settings: Default::default(),
+            node_count: 1,
+            smallest_node: None,
+            setup: Some(sample_setup()),
             setup_id: id,
-            sizes: None,
-            able: None,
+            node_sizes: None,
+            required_capabilities: None,
         };
-        let received = setup_told(setup_for(&pool, SetupId::default())).unwrap();
-        assert_eq!(received, (id, Some(setup())));
-        assert_eq!(setup_told(setup_for(&pool, id)).unwrap(), (id, None));
-        let mut invalid_message = setup_for(&pool, SetupId::default());
+        let received =
+            setup_from_proto(setup_message_for_agent(&pool, SetupId::default())).unwrap();
+        assert_eq!(received, (id, Some(sample_setup())));
+        assert_eq!(setup_from_proto(setup_message_for_agent(&pool, id)).unwrap(), (id, None));
+        let mut invalid_message = setup_message_for_agent(&pool, SetupId::default());
         invalid_message.setup.as_mut().unwrap().timeout_ms = 1;
-        assert!(setup_told(invalid_message).is_err());
-        assert!(setup_told(internal::PoolSetup::default()).is_err());
+        assert!(setup_from_proto(invalid_message).is_err());
+        assert!(setup_from_proto(internal::PoolSetup::default()).is_err());
     }
 }

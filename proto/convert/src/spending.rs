@@ -1,19 +1,19 @@
 //! Converts budgets, and builds the cost report.
 
-use crate::holder::pool_name;
+use crate::config::pool_name;
 use crate::{FromProtoEnum, ToProto};
 use std::collections::BTreeMap;
 use yard_core::command::Stamp;
 use yard_core::provision::{
     BudgetChange, BudgetKey, BudgetPeriod, BudgetScope, Cost, CostKey, DAY_MS, MachineTime,
-    UNDATED, day_of,
+    UNDATED_DAY, day_of,
 };
 use yard_core::state::State;
 use yard_proto::convert::ConvertError;
 use yard_proto::v1;
 
 /// Converts a budget's key, and replaces the id of its pool or workspace with the name.
-fn budget_key(state: &State, key: BudgetKey) -> v1::BudgetKey {
+fn budget_key_to_proto(state: &State, key: BudgetKey) -> v1::BudgetKey {
     let mut message = v1::BudgetKey { period: key.period.to_proto().into(), ..Default::default() };
     match key.scope {
         BudgetScope::Pool(id) => message.pool = pool_name(state, id),
@@ -29,12 +29,12 @@ fn budget_key(state: &State, key: BudgetKey) -> v1::BudgetKey {
 /// Converts a budget, without its spending, which is expensive to compute. Returns `None` if there
 /// is no such budget.
 #[must_use]
-pub fn budget(state: &State, key: BudgetKey, now_wall_ms: u64) -> Option<v1::Budget> {
+pub fn budget_to_proto(state: &State, key: BudgetKey, now_wall_ms: u64) -> Option<v1::Budget> {
     let budget = state.spending.budgets.get(&key)?;
     let settings = &budget.settings;
     let mut undelivered_alerts = state.spending.alerts.iter().map(|(_, alert)| alert);
     Some(v1::Budget {
-        key: Some(budget_key(state, key)),
+        key: Some(budget_key_to_proto(state, key)),
         settings: Some(v1::BudgetSettings {
             limit_micros: settings.limit_micros,
             warn_percent: settings.warn_percent,
@@ -53,7 +53,7 @@ pub fn budget(state: &State, key: BudgetKey, now_wall_ms: u64) -> Option<v1::Bud
 
 /// Converts the budgets whose scopes `include_scope` accepts, with their spending up to `now`.
 #[must_use]
-pub fn budgets(
+pub fn budgets_with_spending(
     state: &State,
     now: Stamp,
     include_scope: impl Fn(BudgetScope) -> bool,
@@ -63,7 +63,10 @@ pub fn budgets(
     }
     let spent_by_budget = state.spent_by_budget(&state.costs_at(now), now.wall_ms);
     let with_spending = |(key, spent): (BudgetKey, MachineTime)| {
-        Some(v1::Budget { spent: Some(spent.to_proto()), ..budget(state, key, now.wall_ms)? })
+        Some(v1::Budget {
+            spent: Some(spent.to_proto()),
+            ..budget_to_proto(state, key, now.wall_ms)?
+        })
     };
     spent_by_budget
         .into_iter()
@@ -74,9 +77,9 @@ pub fn budgets(
 
 /// Converts the event of a budget that has reached another level.
 #[must_use]
-pub fn budget_change(state: &State, change: &BudgetChange) -> v1::BudgetChanged {
+pub fn budget_change_to_proto(state: &State, change: &BudgetChange) -> v1::BudgetChanged {
     v1::BudgetChanged {
-        key: Some(budget_key(state, change.key)),
+        key: Some(budget_key_to_proto(state, change.key)),
         level: change.level.to_proto().into(),
         spent_micros: change.spent_micros,
         limit_micros: change.limit_micros,
@@ -110,12 +113,12 @@ pub fn cost_report(
     let mut undated_time = MachineTime::default();
     let mut sums: BTreeMap<RowKey<'_>, Cost> = BTreeMap::new();
     for (key, cost) in
-        costs.since(UNDATED).filter(|(key, _)| matches_request(key) && is_visible(key))
+        costs.rows_since(UNDATED_DAY).filter(|(key, _)| matches_request(key) && is_visible(key))
     {
-        if key.day == UNDATED {
+        if key.day == UNDATED_DAY {
             undated_time = undated_time.plus(cost.time);
         } else if (first_day..=last_day).contains(&key.day) {
-            let sum = sums.entry(RowKey::of(key, request)).or_default();
+            let sum = sums.entry(RowKey::new(key, request)).or_default();
             *sum = sum.plus(*cost);
         }
     }
@@ -145,7 +148,7 @@ struct RowKey<'a> {
 }
 
 impl<'a> RowKey<'a> {
-    fn of(key: &'a CostKey, request: &v1::GetCostsRequest) -> RowKey<'a> {
+    fn new(key: &'a CostKey, request: &v1::GetCostsRequest) -> RowKey<'a> {
         let is_grouped_by = |group: v1::CostGroup| request.groups.contains(&group.into());
         let first_day_of_month =
             || is_grouped_by(v1::CostGroup::Month).then(|| BudgetPeriod::Month.days(key.day).start);

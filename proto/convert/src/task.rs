@@ -12,36 +12,39 @@ use yard_common::id::{AllocationId, TaskIndex, TaskRange};
 use yard_common::spec::JobSpec;
 use yard_common::state::AttemptState;
 use yard_core::agent::Chain;
-use yard_core::job::{JobPlan, Shape};
-use yard_core::retry::Tries;
-use yard_core::state::{Allocation, Job, Phase, Share, State, TaskStatus};
+use yard_core::job::{CompiledJob, TaskShape};
+use yard_core::retry::RetryCounts;
+use yard_core::state::{Allocation, Assignment, Job, State, TaskPhase, TaskStatus};
 use yard_proto::v1;
 
 /// Translates between the positions and the user indices of one job's tasks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TaskIndices {
     /// The user indices in order. Empty if they equal the positions.
-    ranges: Vec<TaskRange>,
+    user_ranges: Vec<TaskRange>,
 }
 
 impl TaskIndices {
     /// Returns the translation for a job.
     #[must_use]
-    pub fn of(compiled: &JobPlan) -> TaskIndices {
+    pub fn for_job(compiled: &CompiledJob) -> TaskIndices {
         TaskIndices {
-            ranges: compiled.array.as_ref().map_or_else(Vec::new, |array| array.shown.clone()),
+            user_ranges: compiled
+                .array
+                .as_ref()
+                .map_or_else(Vec::new, |array| array.user_indices.clone()),
         }
     }
 
     /// Converts a range of positions to ranges of user indices, in order.
     #[must_use]
-    pub fn shown(&self, positions: TaskRange) -> Vec<TaskRange> {
-        if self.ranges.is_empty() {
+    pub fn to_user_ranges(&self, positions: TaskRange) -> Vec<TaskRange> {
+        if self.user_ranges.is_empty() {
             return vec![positions];
         }
         let mut user_ranges = Vec::new();
         let mut range_start: TaskIndex = 0;
-        for range in &self.ranges {
+        for range in &self.user_ranges {
             // These four values are positions.
             let range_end = range_start.saturating_add(range.len);
             let overlap_start = positions.first.max(range_start);
@@ -59,21 +62,21 @@ impl TaskIndices {
 
     /// Converts a position to a user index.
     #[must_use]
-    pub fn shown_one(&self, position: TaskIndex) -> TaskIndex {
-        self.shown(TaskRange::one(position)).first().map_or(position, |range| range.first)
+    pub fn to_user_index(&self, position: TaskIndex) -> TaskIndex {
+        self.to_user_ranges(TaskRange::one(position)).first().map_or(position, |range| range.first)
     }
 
     /// Converts a range of user indices to positions. Returns `None` if the job's indices have
     /// gaps, and none of them is in the range.
     #[must_use]
-    pub fn positions(&self, user_range: TaskRange) -> Option<TaskRange> {
-        if self.ranges.is_empty() {
+    pub fn to_positions(&self, user_range: TaskRange) -> Option<TaskRange> {
+        if self.user_ranges.is_empty() {
             return Some(user_range);
         }
         // User indices are sorted, so the tasks within a range have consecutive positions.
         let mut positions: Option<TaskRange> = None;
         let mut range_position: TaskIndex = 0;
-        for range in &self.ranges {
+        for range in &self.user_ranges {
             let overlap_start = user_range.first.max(range.first);
             let overlap_end = user_range.end().min(range.end());
             if overlap_start < overlap_end {
@@ -92,10 +95,10 @@ impl TaskIndices {
 
 /// The parameters of a task, from its array row, sweep or search trial; empty if it has none.
 #[must_use]
-pub fn parameters(job: &Job, spec: &JobSpec, user_index: TaskIndex) -> Vec<v1::Parameter> {
+pub fn task_parameters(job: &Job, spec: &JobSpec, user_index: TaskIndex) -> Vec<v1::Parameter> {
     let search_parameters = spec.search.iter().flat_map(|search| search.params.iter());
     let search_names = search_parameters.map(|parameter| parameter.variable.as_str());
-    let trial_values = job.trial(user_index).into_iter().flat_map(|trial| &trial.values);
+    let trial_values = job.trial(user_index).into_iter().flat_map(|trial| &trial.parameter_values);
     let trial_pairs = search_names.zip(trial_values.map(ToString::to_string));
     let pairs = spec.parameters(user_index).into_iter().chain(trial_pairs);
     pairs.map(|(key, value)| v1::Parameter { key: key.to_string(), value }).collect()
@@ -112,8 +115,8 @@ pub fn task_runs(
     include_status: impl Fn(&TaskStatus) -> bool,
     runs_max: usize,
 ) -> (Vec<v1::TaskRun>, Option<TaskIndex>) {
-    let indices = TaskIndices::of(&job.plan);
-    let spec = job.plan.array.as_ref().and_then(|_| JobSpec::from_json(&job.spec).ok());
+    let indices = TaskIndices::for_job(&job.compiled);
+    let spec = job.compiled.array.as_ref().and_then(|_| JobSpec::from_json(&job.spec).ok());
     let mut rows = Vec::new();
     for (run, status) in job.tasks.within(positions) {
         if !include_status(status) {
@@ -122,10 +125,10 @@ pub fn task_runs(
         if rows.len() >= runs_max {
             return (rows, Some(run.first));
         }
-        for user_range in indices.shown(run) {
-            let mut row = task_run(state, user_range, status);
+        for user_range in indices.to_user_ranges(run) {
+            let mut row = task_run_to_proto(state, user_range, status);
             if let Some(spec) = spec.as_ref().filter(|_| run.len == 1) {
-                row.parameters = parameters(job, spec, user_range.first);
+                row.parameters = task_parameters(job, spec, user_range.first);
             }
             rows.push(row);
         }
@@ -133,25 +136,25 @@ pub fn task_runs(
     (rows, None)
 }
 
-fn task_run(state: &State, user_range: TaskRange, status: &TaskStatus) -> v1::TaskRun {
+fn task_run_to_proto(state: &State, user_range: TaskRange, status: &TaskStatus) -> v1::TaskRun {
     let allocation_id = status.phase.allocation();
     let allocation = allocation_id.and_then(|id| state.allocations.get(id));
-    let assignments = allocation.map_or(&[][..], |allocation| &allocation.shares);
+    let assignments = allocation.map_or(&[][..], |allocation| &allocation.assignments);
     let mut row = v1::TaskRun {
         tasks: Some(user_range.into()),
         attempt: status.attempt.0,
         cause: status.cause.map(Into::into),
         tries: Some(status.tries.to_proto()),
         until_cluster_ms: match status.phase {
-            Phase::Backoff(until_ms) => Some(until_ms),
-            Phase::Blocked
-            | Phase::Queued
-            | Phase::Preparing(_)
-            | Phase::Running(_)
-            | Phase::Stopping(_)
-            | Phase::Succeeded
-            | Phase::Failed
-            | Phase::Cancelled => None,
+            TaskPhase::Backoff(until_ms) => Some(until_ms),
+            TaskPhase::Blocked
+            | TaskPhase::Queued
+            | TaskPhase::Preparing(_)
+            | TaskPhase::Running(_)
+            | TaskPhase::Stopping(_)
+            | TaskPhase::Succeeded
+            | TaskPhase::Failed
+            | TaskPhase::Cancelled => None,
         },
         allocation_id: allocation_id.map_or(0, |id| id.0),
         nodes: assignments
@@ -159,15 +162,15 @@ fn task_run(state: &State, user_range: TaskRange, status: &TaskStatus) -> v1::Ta
             .map(|assignment| crate::node_name(state, assignment.node))
             .collect(),
         silent_cluster_ms: match status.phase {
-            Phase::Running(_) => allocation.and_then(Allocation::silent_since_ms),
-            Phase::Backoff(_)
-            | Phase::Blocked
-            | Phase::Queued
-            | Phase::Preparing(_)
-            | Phase::Stopping(_)
-            | Phase::Succeeded
-            | Phase::Failed
-            | Phase::Cancelled => None,
+            TaskPhase::Running(_) => allocation.and_then(Allocation::stalled_since_ms),
+            TaskPhase::Backoff(_)
+            | TaskPhase::Blocked
+            | TaskPhase::Queued
+            | TaskPhase::Preparing(_)
+            | TaskPhase::Stopping(_)
+            | TaskPhase::Succeeded
+            | TaskPhase::Failed
+            | TaskPhase::Cancelled => None,
         },
         ..v1::TaskRun::default()
     };
@@ -175,14 +178,14 @@ fn task_run(state: &State, user_range: TaskRange, status: &TaskStatus) -> v1::Ta
     row
 }
 
-impl ToProto for Tries {
+impl ToProto for RetryCounts {
     type Proto = v1::Tries;
 
     fn to_proto(&self) -> v1::Tries {
         v1::Tries {
             infra: self.infra.into(),
             user: self.user.into(),
-            reclaimed: self.reclaimed.into(),
+            reclaimed: self.preempted.into(),
             rules: self.rules.iter().map(|retries_used| u32::from(*retries_used)).collect(),
         }
     }
@@ -191,39 +194,44 @@ impl ToProto for Tries {
 /// The current attempts of an allocation: those of its chain that have neither finished nor been
 /// recalled. Consecutive tasks with the same attempt number share one message.
 #[must_use]
-pub fn attempts(state: &State, id: AllocationId, allocation: &Allocation) -> Vec<v1::Attempt> {
+pub fn current_attempts(
+    state: &State,
+    id: AllocationId,
+    allocation: &Allocation,
+) -> Vec<v1::Attempt> {
     let job = state.jobs.get(allocation.job);
-    let indices = job.map(|job| TaskIndices::of(&job.plan)).unwrap_or_default();
-    let shape = state.shapes.find(allocation.shape).map(|shape| &**shape);
-    let rank_ranges = gang(shape, &allocation.shares);
+    let indices = job.map(|job| TaskIndices::for_job(&job.compiled)).unwrap_or_default();
+    let shape = state.shapes.try_get(allocation.request_shape).map(|shape| &**shape);
+    let rank_ranges = rank_ranges(shape, &allocation.assignments);
     let assignments: Vec<_> =
-        rank_ranges.iter().map(|ranks| attempt_share(state, shape, ranks)).collect();
+        rank_ranges.iter().map(|ranks| assignment_to_proto(state, shape, ranks)).collect();
     // The tasks of a chain run in turn. Those that wait for their turn are shown as preparing.
-    let started_tasks = allocation.chain.slice(allocation.ended, allocation.started);
-    let waiting_tasks =
-        allocation.chain.slice(allocation.started.max(allocation.ended), allocation.len);
+    let started_tasks = allocation.chain.slice(allocation.ended_tasks, allocation.started_tasks);
+    let waiting_tasks = allocation
+        .chain
+        .slice(allocation.started_tasks.max(allocation.ended_tasks), allocation.chain_len);
     let waiting_state = match allocation.state {
         AttemptState::Preparing | AttemptState::Running => AttemptState::Preparing,
         AttemptState::Stopping | AttemptState::Ended => allocation.state,
     };
-    let nodes: Vec<_> = allocation.shares.iter().map(|assignment| assignment.node).collect();
+    let nodes: Vec<_> = allocation.assignments.iter().map(|assignment| assignment.node).collect();
     let network = crate::detail::describe_network(state, allocation.job, &nodes);
     let network = network.unwrap_or_default();
     let spares = allocation.spares().iter().map(|spare| crate::node_name(state, spare.node));
     let spares: Vec<String> = spares.collect();
     // In a chain, a stall concerns only the running task.
-    let stalled_since_ms = allocation.silent_since_ms();
+    let stalled_since_ms = allocation.stalled_since_ms();
     let chain_to_proto = |chain: &Chain, attempt_state: AttemptState| {
         let mut messages = Vec::new();
         for link in &chain.0 {
-            for user_range in indices.shown(link.tasks) {
+            for user_range in indices.to_user_ranges(link.tasks) {
                 let mut attempt = v1::Attempt {
                     tasks: Some(user_range.into()),
                     attempt: link.attempt.0,
                     allocation_id: id.0,
-                    cause: allocation.cause.map(Into::into),
-                    granted_cluster_ms: Some(allocation.granted_ms),
-                    deadline_cluster_ms: allocation.deadline_ms,
+                    cause: allocation.stop_cause.map(Into::into),
+                    granted_cluster_ms: Some(allocation.granted_at_ms),
+                    deadline_cluster_ms: allocation.deadline_at_ms,
                     shares: assignments.clone(),
                     silent_cluster_ms: stalled_since_ms
                         .filter(|_| attempt_state == allocation.state),
@@ -243,39 +251,46 @@ pub fn attempts(state: &State, id: AllocationId, allocation: &Allocation) -> Vec
 }
 
 /// An assignment, and the range of the attempt's ranks that it runs.
-pub(super) struct Ranks<'a> {
-    pub(super) share: &'a Share,
+pub(super) struct RankRange<'a> {
+    pub(super) assignment: &'a Assignment,
     pub(super) first: u32,
     pub(super) count: u32,
 }
 
 /// Numbers the ranks of a gang consecutively, in the order of its assignments.
-pub(super) fn gang<'a>(shape: Option<&Shape>, assignments: &'a [Share]) -> Vec<Ranks<'a>> {
+pub(super) fn rank_ranges<'a>(
+    shape: Option<&TaskShape>,
+    assignments: &'a [Assignment],
+) -> Vec<RankRange<'a>> {
     let mut first_rank = 0u32;
-    let next_range = |assignment: &'a Share| {
-        let group = shape.and_then(|shape| shape.groups.get(usize::from(assignment.group)));
+    let next_range = |assignment: &'a Assignment| {
+        let group = shape.and_then(|shape| shape.groups.get(usize::from(assignment.group_index)));
         let count = group.map_or(0, |group| group.ranks_per_node);
-        let ranks = Ranks { share: assignment, first: first_rank, count };
+        let ranks = RankRange { assignment, first: first_rank, count };
         first_rank = first_rank.saturating_add(count);
         ranks
     };
     assignments.iter().map(next_range).collect()
 }
 
-fn attempt_share(state: &State, shape: Option<&Shape>, ranks: &Ranks<'_>) -> v1::AttemptShare {
-    let assignment = ranks.share;
-    let group = shape.and_then(|shape| shape.groups.get(usize::from(assignment.group)));
+fn assignment_to_proto(
+    state: &State,
+    shape: Option<&TaskShape>,
+    ranks: &RankRange<'_>,
+) -> v1::AttemptShare {
+    let assignment = ranks.assignment;
+    let group = shape.and_then(|shape| shape.groups.get(usize::from(assignment.group_index)));
     let mut message = v1::AttemptShare {
         node: crate::node_name(state, assignment.node),
         node_id: assignment.node.0,
         group: group.map_or_else(String::new, |group| group.name.to_string()),
         amounts: Some((&assignment.amounts).into()),
-        gpu_uuids: crate::node::uuids(state, assignment.node, &assignment.gpus),
+        gpu_uuids: crate::node::gpu_uuids(state, assignment.node, &assignment.gpus),
         gpu_parts_each: assignment.gpus.parts.into(),
-        exit: assignment.exit.map(Into::into),
+        exit: assignment.exit_cause.map(Into::into),
         ranks: ranks.count,
         first_rank: ranks.first,
-        silent_cluster_ms: assignment.silent_ms,
+        silent_cluster_ms: assignment.stalled_since_ms,
         ..v1::AttemptShare::default()
     };
     message.set_state(assignment.state.into());
@@ -283,7 +298,7 @@ fn attempt_share(state: &State, shape: Option<&Shape>, ranks: &Ranks<'_>) -> v1:
 }
 
 /// The ids of the allocations that the first `runs_max` runs of a job hold.
-pub(super) fn allocations(job: &Job, runs_max: usize) -> BTreeSet<AllocationId> {
+pub(super) fn allocation_ids(job: &Job, runs_max: usize) -> BTreeSet<AllocationId> {
     let runs = job.tasks.iter().take(runs_max);
     runs.filter_map(|(_, status)| status.phase.allocation()).collect()
 }

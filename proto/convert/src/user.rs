@@ -2,22 +2,22 @@
 
 use crate::{FromProtoEnum, ToProto};
 use yard_common::id::PrincipalId;
-use yard_core::command::{Grant, LimitScope, Role};
+use yard_core::command::{Grant, QuotaScope, Role};
 use yard_core::portal::RoleSource;
-use yard_core::state::{HoldingKey, Principal, State};
+use yard_core::state::{Principal, QuotaKey, State};
 use yard_proto::convert::ConvertError;
 use yard_proto::v1;
 
 /// Converts a user, with their current usage and their quota.
 #[must_use]
-pub fn user(state: &State, id: PrincipalId, user: &Principal) -> v1::User {
+pub fn user_to_proto(state: &State, id: PrincipalId, user: &Principal) -> v1::User {
     v1::User {
         id: id.0,
         name: user.name.to_string(),
-        unix_login: user.unix.as_deref().unwrap_or_default().to_string(),
-        grants: user.grants.iter().map(|grant| grant_message(state, grant)).collect(),
-        disabled: user.disabled,
-        sso: match user.sso.as_ref().map(|sso| sso.roles) {
+        unix_login: user.unix_login.as_deref().unwrap_or_default().to_string(),
+        grants: user.grants.iter().map(|grant| grant_to_proto(state, grant)).collect(),
+        disabled: user.is_disabled,
+        sso: match user.sso.as_ref().map(|sso| sso.role_source) {
             None => v1::Sso::Unspecified,
             Some(RoleSource::Groups) => v1::Sso::Groups,
             Some(RoleSource::Local) => v1::Sso::Local,
@@ -26,12 +26,12 @@ pub fn user(state: &State, id: PrincipalId, user: &Principal) -> v1::User {
         sso_subject: user.sso_subject().unwrap_or_default().into(),
         sso_needs_link: user.sso.is_some() && user.sso_subject().is_none()
             || state.has_other_issuer(user),
-        held: Some(state.holdings.get(HoldingKey::Owner(id)).to_proto()),
-        limit: state.holdings.limit(LimitScope::Owner(id)).map(ToProto::to_proto),
+        held: Some(state.holdings.get(QuotaKey::Owner(id)).to_proto()),
+        limit: state.holdings.quota(QuotaScope::Owner(id)).map(ToProto::to_proto),
     }
 }
 
-fn grant_message(state: &State, grant: &Grant) -> v1::Grant {
+fn grant_to_proto(state: &State, grant: &Grant) -> v1::Grant {
     let workspace = grant.workspace.map(|id| match state.workspaces.get(id) {
         Some(workspace) => workspace.name.to_string(),
         // An empty name means all workspaces, so a grant in a removed workspace is shown with the
@@ -47,7 +47,7 @@ fn grant_message(state: &State, grant: &Grant) -> v1::Grant {
 ///
 /// # Errors
 /// If a workspace does not exist, or a role is not known.
-pub fn grants(state: &State, grants: &[v1::Grant]) -> Result<Vec<Grant>, ConvertError> {
+pub fn grants_from_proto(state: &State, grants: &[v1::Grant]) -> Result<Vec<Grant>, ConvertError> {
     let grant_from_proto = |grant: &v1::Grant| {
         let workspace = match grant.workspace.as_str() {
             "" => None,

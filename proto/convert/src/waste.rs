@@ -2,13 +2,13 @@
 //! circuit breaker.
 
 use crate::ToProto;
-use crate::machine::reason;
+use crate::machine::reason_to_proto;
 use yard_core::provision::{GangFailures, ManagedPool, MissingGpus, Offering, WasteCause};
 use yard_proto::v1::{self, BreakerCause};
 
 /// Converts a pool's waste at the cluster time `now_ms`.
 #[must_use]
-pub fn pool_waste(pool: &ManagedPool, now_ms: u64) -> v1::PoolWaste {
+pub fn pool_waste_to_proto(pool: &ManagedPool, now_ms: u64) -> v1::PoolWaste {
     let waste = pool.waste.clone().unwrap_or_default();
     let (cause, last_reason) = match &waste.alarm {
         Some(WasteCause::Failures(last_reason)) => (BreakerCause::Failures, Some(last_reason)),
@@ -22,44 +22,44 @@ pub fn pool_waste(pool: &ManagedPool, now_ms: u64) -> v1::PoolWaste {
         }
         None => (BreakerCause::Unspecified, None),
     };
-    let (reason, error) = last_reason.map(reason).unwrap_or_default();
+    let (reason, error) = last_reason.map(reason_to_proto).unwrap_or_default();
     let avoided_to_proto = |offering: &Offering| v1::AvoidedOffering {
         shape: offering.shape.to_string(),
         zone: offering.zone.as_deref().unwrap_or_default().into(),
-        fallback: offering.fallback.is_some(),
+        fallback: offering.fallback_capacity_type.is_some(),
         for_ms: waste.avoided_until_ms.saturating_sub(now_ms),
     };
     v1::PoolWaste {
         cause: cause.into(),
         reason: reason.into(),
         error,
-        stopped: pool.is_stopped(),
-        machines: waste.machines,
+        stopped: pool.is_paused_until_reset(),
+        machines: waste.machine_count,
         cost_micros: waste.cost_micros,
         early_losses: waste.early_losses,
         jobless_ms_max: pool.settings.jobless_ms_max(),
-        avoided: pool.avoided(now_ms).iter().map(avoided_to_proto).collect(),
+        avoided: pool.avoided_offerings(now_ms).iter().map(avoided_to_proto).collect(),
     }
 }
 
 /// Converts the failed machine orders of a gang at the cluster time `now_ms`. The job id is left
 /// unset.
 #[must_use]
-pub fn failed_orders(failures: &GangFailures, now_ms: u64) -> v1::FailedOrders {
-    let (reason, error) = reason(&failures.reason);
+pub fn failed_orders_to_proto(failures: &GangFailures, now_ms: u64) -> v1::FailedOrders {
+    let (reason, error) = reason_to_proto(&failures.reason);
     v1::FailedOrders {
         job_id: None,
         reason: reason.into(),
         error,
         failed_machines: failures.failed_machines,
-        releases: failures.releases,
+        releases: failures.release_count,
         cost_micros: failures.cost_micros,
-        pauses: failures.pauses,
+        pauses: failures.pause_count,
         paused_for_ms: failures
             .paused_until_ms
             .checked_sub(now_ms)
             .filter(|remaining_ms| *remaining_ms > 0),
-        stopped: failures.is_stopped(),
+        stopped: failures.is_paused_until_reset(),
     }
 }
 
@@ -70,7 +70,7 @@ impl ToProto for MissingGpus {
         v1::MissingGpus {
             machine: self.machine.to_string(),
             expected: self.expected.into(),
-            found: self.found.into(),
+            found: self.actual.into(),
         }
     }
 }

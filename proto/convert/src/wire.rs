@@ -5,54 +5,56 @@
 //! value, then the limits of the type itself. No input causes a panic.
 
 use crate::limits::{
-    AGENT_SENDS_MAX, LAUNCH_BYTES_MAX, LOCALITY_KEPT_MAX, NODES_MAX, PAYLOAD_BYTES_MAX,
-    SMALL_PAYLOAD_BYTES_MAX,
+    LAUNCH_BYTES_MAX, LOCALITY_KEYS_MAX, NODES_MAX, PAYLOAD_BYTES_MAX, SMALL_PAYLOAD_BYTES_MAX,
+    UNACKNOWLEDGED_REPORTS_MAX,
 };
 use bytes::Bytes;
 use minicbor::{Decode, Encode};
 use yard_common::id::{LeaderId, LeaseId, LogIndex, MemberId, NodeId, RequestId};
-use yard_core::agent::{Desired, Fence, Report};
+use yard_core::agent::{DesiredSet, Fence, Report};
 use yard_core::command::{Actor, Command, Inventory, PathCheck, Rejection, Reply};
 use yard_core::launch::LaunchSpec;
-use yard_core::lease::{Ack, LeaseVote, Question, Receipt, Refusal, Renewal, Terms};
-use yard_core::locality::Kept;
+use yard_core::lease::{
+    ArbiterTerms, LeaseVote, Renewal, RenewalAck, RenewalRefusal, TermsAck, VouchQuery,
+};
+use yard_core::locality::CacheEntry;
 
 /// Why a payload cannot be decoded or encoded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PayloadError {
     /// The payload exceeds the size limit of its type.
-    #[error("{what}: {found} bytes, at most {limit} are allowed")]
+    #[error("{payload_name}: {size_bytes} bytes, at most {limit_bytes} are allowed")]
     TooLong {
         /// The payload type's [`Payload::NAME`].
-        what: &'static str,
+        payload_name: &'static str,
         /// The payload's size.
-        found: usize,
+        size_bytes: usize,
         /// The size limit.
-        limit: usize,
+        limit_bytes: usize,
     },
     /// The bytes are not a valid encoding of the type.
-    #[error("cannot decode {what}: {why}")]
-    Unreadable {
+    #[error("cannot decode {payload_name}: {reason}")]
+    Malformed {
         /// The payload type's [`Payload::NAME`].
-        what: &'static str,
+        payload_name: &'static str,
         /// The error message of the CBOR library.
-        why: String,
+        reason: String,
     },
     /// Further bytes follow the value.
-    #[error("{what}: {extra} trailing bytes after the value")]
-    Trailing {
+    #[error("{payload_name}: {extra_bytes} trailing bytes after the value")]
+    TrailingBytes {
         /// The payload type's [`Payload::NAME`].
-        what: &'static str,
+        payload_name: &'static str,
         /// The number of bytes after the value.
-        extra: usize,
+        extra_bytes: usize,
     },
     /// The value was decoded, but violates a limit of its type.
-    #[error("{what}: {why}")]
-    OutOfBounds {
+    #[error("{payload_name}: {reason}")]
+    Invalid {
         /// The payload type's [`Payload::NAME`].
-        what: &'static str,
+        payload_name: &'static str,
         /// A description of the violated limit.
-        why: String,
+        reason: String,
     },
 }
 
@@ -67,7 +69,7 @@ pub trait Payload: Encode<()> + for<'b> Decode<'b, ()> {
     ///
     /// # Errors
     /// A message that describes the first violated limit.
-    fn check(&self) -> Result<(), String> {
+    fn validate(&self) -> Result<(), String> {
         Ok(())
     }
 
@@ -76,8 +78,8 @@ pub trait Payload: Encode<()> + for<'b> Decode<'b, ()> {
     /// # Errors
     /// If the encoding exceeds `BYTES_MAX`.
     fn to_payload(&self) -> Result<Bytes, PayloadError> {
-        let bytes = minicbor::to_vec(self).map_err(|error| unreadable::<Self>(&error))?;
-        within::<Self>(&bytes)?;
+        let bytes = minicbor::to_vec(self).map_err(|error| malformed_error::<Self>(&error))?;
+        check_size::<Self>(&bytes)?;
         Ok(bytes.into())
     }
 
@@ -87,33 +89,33 @@ pub trait Payload: Encode<()> + for<'b> Decode<'b, ()> {
     /// If `bytes` exceeds `BYTES_MAX` or is not exactly one value, or if the value violates a
     /// limit.
     fn from_payload(bytes: &[u8]) -> Result<Self, PayloadError> {
-        within::<Self>(bytes)?;
+        check_size::<Self>(bytes)?;
         let mut decoder = minicbor::Decoder::new(bytes);
-        let value: Self = decoder.decode().map_err(|error| unreadable::<Self>(&error))?;
+        let value: Self = decoder.decode().map_err(|error| malformed_error::<Self>(&error))?;
         let extra_bytes = bytes.len() - decoder.position();
         if extra_bytes > 0 {
-            return Err(PayloadError::Trailing { what: Self::NAME, extra: extra_bytes });
+            return Err(PayloadError::TrailingBytes { payload_name: Self::NAME, extra_bytes });
         }
         value
-            .check()
-            .map_err(|reason| PayloadError::OutOfBounds { what: Self::NAME, why: reason })?;
+            .validate()
+            .map_err(|reason| PayloadError::Invalid { payload_name: Self::NAME, reason })?;
         Ok(value)
     }
 }
 
-fn within<T: Payload>(bytes: &[u8]) -> Result<(), PayloadError> {
+fn check_size<T: Payload>(bytes: &[u8]) -> Result<(), PayloadError> {
     if bytes.len() > T::BYTES_MAX {
         return Err(PayloadError::TooLong {
-            what: T::NAME,
-            found: bytes.len(),
-            limit: T::BYTES_MAX,
+            payload_name: T::NAME,
+            size_bytes: bytes.len(),
+            limit_bytes: T::BYTES_MAX,
         });
     }
     Ok(())
 }
 
-fn unreadable<T: Payload>(error: &dyn std::fmt::Display) -> PayloadError {
-    PayloadError::Unreadable { what: T::NAME, why: error.to_string() }
+fn malformed_error<T: Payload>(error: &dyn std::fmt::Display) -> PayloadError {
+    PayloadError::Malformed { payload_name: T::NAME, reason: error.to_string() }
 }
 
 /// Implements [`Payload`] for types whose only limit is their encoded size.
@@ -128,50 +130,50 @@ macro_rules! payloads {
 
 payloads! {
     Renewal = "renewal", SMALL_PAYLOAD_BYTES_MAX;
-    Ack = "ack", SMALL_PAYLOAD_BYTES_MAX;
-    Refusal = "refusal", SMALL_PAYLOAD_BYTES_MAX;
-    Question = "arbiter request", SMALL_PAYLOAD_BYTES_MAX;
+    RenewalAck = "ack", SMALL_PAYLOAD_BYTES_MAX;
+    RenewalRefusal = "refusal", SMALL_PAYLOAD_BYTES_MAX;
+    VouchQuery = "arbiter request", SMALL_PAYLOAD_BYTES_MAX;
     Fence = "fence", SMALL_PAYLOAD_BYTES_MAX;
     Inventory = "inventory", SMALL_PAYLOAD_BYTES_MAX;
     Vec<PathCheck> = "looks", SMALL_PAYLOAD_BYTES_MAX;
     LaunchSpec = "launch spec", LAUNCH_BYTES_MAX;
-    Forward = "forwarded command", PAYLOAD_BYTES_MAX;
-    Forwarded = "reply to a forwarded command", PAYLOAD_BYTES_MAX;
+    ForwardedCommand = "forwarded command", PAYLOAD_BYTES_MAX;
+    ForwardedCommandReply = "reply to a forwarded command", PAYLOAD_BYTES_MAX;
 }
 
-impl Payload for Desired {
+impl Payload for DesiredSet {
     const NAME: &'static str = "desired set";
     const BYTES_MAX: usize = PAYLOAD_BYTES_MAX;
 
-    fn check(&self) -> Result<(), String> {
-        Desired::check(self).map_err(|error| error.to_string())
+    fn validate(&self) -> Result<(), String> {
+        DesiredSet::validate(self).map_err(|error| error.to_string())
     }
 }
 
-impl Payload for Terms {
+impl Payload for ArbiterTerms {
     const NAME: &'static str = "terms of an arbiter";
     const BYTES_MAX: usize = SMALL_PAYLOAD_BYTES_MAX;
 
-    fn check(&self) -> Result<(), String> {
-        Terms::check(self)
+    fn validate(&self) -> Result<(), String> {
+        ArbiterTerms::check_limits(self)
     }
 }
 
-impl Payload for Receipt {
+impl Payload for TermsAck {
     const NAME: &'static str = "receipt of an arbiter";
     const BYTES_MAX: usize = SMALL_PAYLOAD_BYTES_MAX;
 
-    fn check(&self) -> Result<(), String> {
-        Receipt::check(self)
+    fn validate(&self) -> Result<(), String> {
+        TermsAck::check_limits(self)
     }
 }
 
-impl Payload for Vec<Kept> {
+impl Payload for Vec<CacheEntry> {
     const NAME: &'static str = "cached items";
     const BYTES_MAX: usize = SMALL_PAYLOAD_BYTES_MAX;
 
-    fn check(&self) -> Result<(), String> {
-        at_most("things", self.len(), LOCALITY_KEPT_MAX)
+    fn validate(&self) -> Result<(), String> {
+        check_count("things", self.len(), LOCALITY_KEYS_MAX)
     }
 }
 
@@ -179,12 +181,16 @@ impl Payload for Vec<Report> {
     const NAME: &'static str = "reports";
     const BYTES_MAX: usize = PAYLOAD_BYTES_MAX;
 
-    fn check(&self) -> Result<(), String> {
-        at_most("reports", self.len(), usize::try_from(AGENT_SENDS_MAX).unwrap_or(usize::MAX))
+    fn validate(&self) -> Result<(), String> {
+        check_count(
+            "reports",
+            self.len(),
+            usize::try_from(UNACKNOWLEDGED_REPORTS_MAX).unwrap_or(usize::MAX),
+        )
     }
 }
 
-fn at_most(items_name: &str, count: usize, limit: usize) -> Result<(), String> {
+fn check_count(items_name: &str, count: usize, limit: usize) -> Result<(), String> {
     if count > limit {
         return Err(format!("{count} {items_name}, at most {limit} are allowed"));
     }
@@ -193,13 +199,13 @@ fn at_most(items_name: &str, count: usize, limit: usize) -> Result<(), String> {
 
 /// A client's command, which the coordinator that received it forwards to the leader.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Forward {
+pub struct ForwardedCommand {
     /// The caller, whom the forwarding coordinator has authenticated.
     #[n(0)]
     pub actor: Actor,
     /// The id that makes retries of the request idempotent.
     #[n(1)]
-    pub request: Option<RequestId>,
+    pub request_id: Option<RequestId>,
     /// The command to propose.
     #[n(2)]
     pub command: Command,
@@ -207,7 +213,7 @@ pub struct Forward {
 
 /// The leader's reply to a [`ForwardedCommand`].
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Forwarded {
+pub struct ForwardedCommandReply {
     /// The command's log index. A coordinator that has applied this index sees the command's
     /// effect.
     #[n(0)]
@@ -218,16 +224,16 @@ pub struct Forwarded {
     /// The message of a rejection's detail, whose own encoding holds only the key. Earlier versions
     /// neither send nor read it.
     #[n(2)]
-    message: Option<String>,
+    rejection_message: Option<String>,
 }
 
-impl Forwarded {
+impl ForwardedCommandReply {
     /// Builds the reply for the command at log index `index`.
     #[must_use]
-    pub fn new(index: LogIndex, mut outcome: Result<Reply, Rejection>) -> Forwarded {
+    pub fn new(index: LogIndex, mut outcome: Result<Reply, Rejection>) -> ForwardedCommandReply {
         let detail = outcome.as_mut().err().and_then(Rejection::detail_mut);
         let message = detail.map(|detail| detail.to_string());
-        Forwarded { index, outcome, message }
+        ForwardedCommandReply { index, outcome, rejection_message: message }
     }
 
     /// Returns the outcome, with the leader's message restored in a rejection.
@@ -236,7 +242,8 @@ impl Forwarded {
     /// The rejection, if the command was rejected.
     pub fn into_outcome(self) -> Result<Reply, Rejection> {
         self.outcome.map_err(|mut rejection| {
-            if let (Some(detail), Some(message)) = (rejection.detail_mut(), &self.message) {
+            if let (Some(detail), Some(message)) = (rejection.detail_mut(), &self.rejection_message)
+            {
                 detail.set_message(message);
             }
             rejection
@@ -247,28 +254,28 @@ impl Forwarded {
 /// The leader's periodic request to a coordinator: report the heartbeat age of every node, and
 /// promise not to renew the listed leases.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Sweep {
+pub struct LeaseSweep {
     /// The requesting leader. A coordinator that has voted for a later leader ignores the request.
     #[n(0)]
     pub leader: LeaderId,
     /// The leases that the coordinator is asked never to renew again. It promises that only for
     /// nodes that have sent no heartbeat for long enough.
     #[n(1)]
-    pub asks: Vec<(NodeId, LeaseId)>,
+    pub promise_requests: Vec<(NodeId, LeaseId)>,
 }
 
-impl Payload for Sweep {
+impl Payload for LeaseSweep {
     const NAME: &'static str = "sweep";
     const BYTES_MAX: usize = PAYLOAD_BYTES_MAX;
 
-    fn check(&self) -> Result<(), String> {
-        at_most("nodes", self.asks.len(), NODES_MAX)
+    fn validate(&self) -> Result<(), String> {
+        check_count("nodes", self.promise_requests.len(), NODES_MAX)
     }
 }
 
 /// A coordinator's reply to a [`LeaseSweep`].
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Swept {
+pub struct LeaseSweepReply {
     /// The leader that sent the request.
     #[n(0)]
     pub leader: LeaderId,
@@ -277,19 +284,19 @@ pub struct Swept {
     pub member: MemberId,
     /// The time since each node's last heartbeat.
     #[n(2)]
-    pub silent_ms: Vec<(NodeId, u64)>,
+    pub heartbeat_ages_ms: Vec<(NodeId, u64)>,
     /// The coordinator's vote on each requested lease. Promises that it is still persisting are
     /// omitted.
     #[n(3)]
-    pub said: Vec<LeaseVote>,
+    pub votes: Vec<LeaseVote>,
 }
 
-impl Payload for Swept {
+impl Payload for LeaseSweepReply {
     const NAME: &'static str = "lease sweep reply";
     const BYTES_MAX: usize = PAYLOAD_BYTES_MAX;
 
-    fn check(&self) -> Result<(), String> {
-        at_most("nodes", self.silent_ms.len(), NODES_MAX)?;
-        at_most("answers", self.said.len(), NODES_MAX)
+    fn validate(&self) -> Result<(), String> {
+        check_count("nodes", self.heartbeat_ages_ms.len(), NODES_MAX)?;
+        check_count("answers", self.votes.len(), NODES_MAX)
     }
 }

@@ -68,10 +68,10 @@ impl TryFrom<&v1::ExitCause> for ExitCause {
         let unknown_kind = ConvertError::Unknown { field: "kind", found: kind_number };
         Ok(match ExitKind::try_from(kind_number).map_err(|_| unknown_kind.clone())? {
             ExitKind::Unspecified => return Err(unknown_kind),
-            ExitKind::Exited => ExitCause::Exited(number(message)?),
-            ExitKind::Signaled => ExitCause::Signaled(number(message)?),
-            ExitKind::GpuFault => ExitCause::GpuFault(number(message)?),
-            ExitKind::StartFailed => ExitCause::StartFailed(number(message)?),
+            ExitKind::Exited => ExitCause::Exited(narrow_number(message)?),
+            ExitKind::Signaled => ExitCause::Signaled(narrow_number(message)?),
+            ExitKind::GpuFault => ExitCause::GpuFault(narrow_number(message)?),
+            ExitKind::StartFailed => ExitCause::StartFailed(narrow_number(message)?),
             ExitKind::PrepareFailed => {
                 ExitCause::PrepareFailed(known::<v1::PrepareStep, _>("step", message.step)?)
             }
@@ -91,13 +91,13 @@ impl TryFrom<&v1::ExitCause> for ExitCause {
             ExitKind::Stalled => ExitCause::Stalled,
             ExitKind::StoppedWithGang => ExitCause::StoppedWithGang,
             ExitKind::NodeOutOfMemory => ExitCause::NodeOutOfMemory,
-            ExitKind::InputMissing => ExitCause::InputMissing(number(message)?),
+            ExitKind::InputMissing => ExitCause::InputMissing(narrow_number(message)?),
         })
     }
 }
 
 /// Narrows the message's `number` to the integer type of its variant.
-fn number<T: TryFrom<i64>>(message: &v1::ExitCause) -> Result<T, ConvertError> {
+fn narrow_number<T: TryFrom<i64>>(message: &v1::ExitCause) -> Result<T, ConvertError> {
     T::try_from(message.number).map_err(|_| ConvertError::OutOfRange {
         field: "number",
         found: message.number.into(),

@@ -8,7 +8,7 @@ use super::ConvertError;
 use crate::v1;
 use yard_common::PendingReason;
 use yard_common::cause::{Fault, LostReason, PrepareStep};
-use yard_common::condition::{Bars, ConditionKind};
+use yard_common::condition::{BlockScope, ConditionKind};
 use yard_common::state::{AssignmentState, AttemptState, JobState, NodeState, TaskState};
 
 /// The error of converting a protobuf enum's `Unspecified`, which has no equivalent in
@@ -62,7 +62,7 @@ same_variants! {
         Driver, DiskPressure, CheckFailed, ClockOff, Setup, NotMounted, Missing, Litter,
         Volume,
     }
-    Bars = v1::Bars { Nothing, Gpu, Node }
+    BlockScope = v1::Bars { Nothing, Gpu, Node }
     LostReason = v1::LostReason { Shim, Reboot, Record, Unknown, LeaseExpired }
     Fault = v1::Fault { None, User, Infra, Reclaim, Request }
 }

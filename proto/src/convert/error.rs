@@ -21,17 +21,17 @@ pub const DOMAIN: &str = "trainyard";
 /// from which newly issued certificates of that user are valid.
 pub const VALID_FROM: &str = "valid_from_wall_ms";
 
-const ERROR_INFO: &str = "type.googleapis.com/google.rpc.ErrorInfo";
-const RETRY_INFO: &str = "type.googleapis.com/google.rpc.RetryInfo";
-const PROBLEM_LIST: &str = "type.googleapis.com/yard.v1.ProblemList";
+const ERROR_INFO_TYPE_URL: &str = "type.googleapis.com/google.rpc.ErrorInfo";
+const RETRY_INFO_TYPE_URL: &str = "type.googleapis.com/google.rpc.RetryInfo";
+const PROBLEM_LIST_TYPE_URL: &str = "type.googleapis.com/yard.v1.ProblemList";
 
 /// The limit of a status's message, after percent-encoding. The message is sent twice, since gRPC
 /// libraries expect it in the details too.
 const MESSAGE_BYTES_MAX: usize = STATUS_BYTES_MAX / 3;
 /// The suffix of a truncated message.
-const CUT: &str = " ...";
+const TRUNCATION_SUFFIX: &str = " ...";
 /// An upper bound for the protobuf tags and lengths around one detail or problem.
-const AROUND_BYTES: usize = 16;
+const FRAMING_BYTES: usize = 16;
 
 /// The error of a call, as plain data that converts to and from a gRPC [`Status`].
 #[derive(Clone, Debug, PartialEq)]
@@ -91,18 +91,18 @@ impl Refused {
         let details = pb::Status::decode(status.details()).unwrap_or_default().details;
         for detail in &details {
             match detail.type_url.as_str() {
-                ERROR_INFO => {
+                ERROR_INFO_TYPE_URL => {
                     let info = pb::ErrorInfo::decode(&*detail.value).unwrap_or_default();
                     if info.domain == DOMAIN {
                         refused.reason = info.reason;
                         refused.metadata = info.metadata.into_iter().collect();
                     }
                 }
-                RETRY_INFO => {
+                RETRY_INFO_TYPE_URL => {
                     let info = pb::RetryInfo::decode(&*detail.value).unwrap_or_default();
-                    refused.retry_after_ms = info.retry_delay.map(|delay| millis(&delay));
+                    refused.retry_after_ms = info.retry_delay.map(|delay| duration_to_ms(&delay));
                 }
-                PROBLEM_LIST => {
+                PROBLEM_LIST_TYPE_URL => {
                     refused.problems = v1::ProblemList::decode(&*detail.value).ok();
                 }
                 _ => (),
@@ -115,27 +115,33 @@ impl Refused {
 impl From<Refused> for Status {
     /// Includes every detail that fits, the most useful ones first.
     fn from(refused: Refused) -> Status {
-        let message = shortened(refused.message);
+        let message = truncate_message(refused.message);
         // The details are sent in Base64, which takes 4 bytes for every 3.
-        let binary_bytes_max = (STATUS_BYTES_MAX - encoded_bytes(&message)) * 3 / 4;
-        let free_bytes = binary_bytes_max.saturating_sub(message.len() + AROUND_BYTES);
-        let mut details = Details { room: free_bytes, list: Vec::new() };
+        let binary_bytes_max = (STATUS_BYTES_MAX - percent_encoded_len(&message)) * 3 / 4;
+        let free_bytes = binary_bytes_max.saturating_sub(message.len() + FRAMING_BYTES);
+        let mut details = DetailsBuilder { free_bytes, list: Vec::new() };
         if !refused.reason.is_empty() {
             let info = pb::ErrorInfo {
                 reason: refused.reason,
                 domain: DOMAIN.to_string(),
                 metadata: refused.metadata.into_iter().collect(),
             };
-            details.add(ERROR_INFO, info.encode_to_vec());
+            details.add_if_fits(ERROR_INFO_TYPE_URL, info.encode_to_vec());
         }
         if let Some(retry_after_ms) = refused.retry_after_ms {
-            let delay = duration(retry_after_ms);
-            details.add(RETRY_INFO, pb::RetryInfo { retry_delay: Some(delay) }.encode_to_vec());
+            let delay = duration_from_ms(retry_after_ms);
+            details.add_if_fits(
+                RETRY_INFO_TYPE_URL,
+                pb::RetryInfo { retry_delay: Some(delay) }.encode_to_vec(),
+            );
         }
         if let Some(problems) = refused.problems {
             let problem_bytes_max =
-                details.room.saturating_sub(PROBLEM_LIST.len() + 2 * AROUND_BYTES);
-            details.add(PROBLEM_LIST, fitting(problems, problem_bytes_max).encode_to_vec());
+                details.free_bytes.saturating_sub(PROBLEM_LIST_TYPE_URL.len() + 2 * FRAMING_BYTES);
+            details.add_if_fits(
+                PROBLEM_LIST_TYPE_URL,
+                truncate_problems(problems, problem_bytes_max).encode_to_vec(),
+            );
         }
         let code = refused.code as i32;
         let details = details.list;
@@ -145,18 +151,18 @@ impl From<Refused> for Status {
 }
 
 /// Collects the details of a status within a size limit.
-struct Details {
+struct DetailsBuilder {
     /// The space that remains for further details.
-    room: usize,
+    free_bytes: usize,
     list: Vec<prost_types::Any>,
 }
 
-impl Details {
+impl DetailsBuilder {
     /// Adds a detail, unless it exceeds the remaining space.
-    fn add(&mut self, type_url: &str, value: Vec<u8>) {
-        let detail_bytes = type_url.len() + value.len() + AROUND_BYTES;
-        if let Some(free_bytes) = self.room.checked_sub(detail_bytes) {
-            self.room = free_bytes;
+    fn add_if_fits(&mut self, type_url: &str, value: Vec<u8>) {
+        let detail_bytes = type_url.len() + value.len() + FRAMING_BYTES;
+        if let Some(free_bytes) = self.free_bytes.checked_sub(detail_bytes) {
+            self.free_bytes = free_bytes;
             self.list.push(prost_types::Any { type_url: type_url.to_string(), value });
         }
     }
@@ -164,32 +170,32 @@ impl Details {
 
 /// An upper bound for the size of `text` in a header: assumes that every byte other than a letter
 /// or digit is percent-encoded.
-fn encoded_bytes(text: &str) -> usize {
+fn percent_encoded_len(text: &str) -> usize {
     text.bytes().map(|byte| if byte.is_ascii_alphanumeric() { 1 } else { 3 }).sum()
 }
 
 /// Truncates a message to `MESSAGE_BYTES_MAX`.
-fn shortened(message: String) -> String {
-    if encoded_bytes(&message) <= MESSAGE_BYTES_MAX {
+fn truncate_message(message: String) -> String {
+    if percent_encoded_len(&message) <= MESSAGE_BYTES_MAX {
         return message;
     }
-    let mut total_bytes = encoded_bytes(CUT);
+    let mut total_bytes = percent_encoded_len(TRUNCATION_SUFFIX);
     let fits = |character: &char| {
-        total_bytes += encoded_bytes(character.encode_utf8(&mut [0; 4]));
+        total_bytes += percent_encoded_len(character.encode_utf8(&mut [0; 4]));
         total_bytes <= MESSAGE_BYTES_MAX
     };
-    message.chars().take_while(fits).chain(CUT.chars()).collect()
+    message.chars().take_while(fits).chain(TRUNCATION_SUFFIX.chars()).collect()
 }
 
 /// Keeps the problems that fit into `free_bytes`, in their order, and counts the others. The first
 /// problem of each code has priority, so that a repeated mistake does not hide the other ones.
-fn fitting(list: v1::ProblemList, mut free_bytes: usize) -> v1::ProblemList {
+fn truncate_problems(list: v1::ProblemList, mut free_bytes: usize) -> v1::ProblemList {
     let mut seen_codes = BTreeSet::new();
     let (first_of_code, repeated): (Vec<_>, Vec<_>) =
         list.problems.iter().enumerate().partition(|(_, problem)| seen_codes.insert(&problem.code));
     let mut kept_indices = BTreeSet::new();
     for (index, problem) in first_of_code.into_iter().chain(repeated) {
-        let problem_bytes = problem.encoded_len() + AROUND_BYTES;
+        let problem_bytes = problem.encoded_len() + FRAMING_BYTES;
         if problem_bytes <= free_bytes {
             free_bytes -= problem_bytes;
             kept_indices.insert(index);
@@ -203,12 +209,12 @@ fn fitting(list: v1::ProblemList, mut free_bytes: usize) -> v1::ProblemList {
     v1::ProblemList { problems: problems.collect(), left_out }
 }
 
-fn duration(duration_ms: u64) -> prost_types::Duration {
+fn duration_from_ms(duration_ms: u64) -> prost_types::Duration {
     let nanos = i32::try_from(duration_ms % 1_000 * 1_000_000).unwrap_or(0);
     prost_types::Duration { seconds: i64::try_from(duration_ms / 1_000).unwrap_or(i64::MAX), nanos }
 }
 
-fn millis(delay: &prost_types::Duration) -> u64 {
+fn duration_to_ms(delay: &prost_types::Duration) -> u64 {
     let seconds = u64::try_from(delay.seconds).unwrap_or(0);
     seconds
         .saturating_mul(1_000)

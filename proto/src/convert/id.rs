@@ -9,13 +9,13 @@ use yard_common::id::{BootId, ClusterId, RequestId, TokenId};
 /// # Errors
 /// If it is not 16 bytes long.
 pub fn request_id(bytes: &[u8]) -> Result<RequestId, ConvertError> {
-    wide("request_id", bytes).map(RequestId::from_u128)
+    decode_u128("request_id", bytes).map(RequestId::from_u128)
 }
 
 /// Encodes a request id.
 #[must_use]
 pub fn request_id_bytes(id: RequestId) -> Bytes {
-    bytes_of(id.to_u128())
+    encode_u128(id.to_u128())
 }
 
 /// Decodes a token id, the public part of a token.
@@ -23,13 +23,13 @@ pub fn request_id_bytes(id: RequestId) -> Bytes {
 /// # Errors
 /// If it is not 16 bytes long.
 pub fn token_id(bytes: &[u8]) -> Result<TokenId, ConvertError> {
-    wide("token_id", bytes).map(TokenId::from_u128)
+    decode_u128("token_id", bytes).map(TokenId::from_u128)
 }
 
 /// Encodes a token id, the public part of a token.
 #[must_use]
 pub fn token_id_bytes(id: TokenId) -> Bytes {
-    bytes_of(id.to_u128())
+    encode_u128(id.to_u128())
 }
 
 /// Decodes a cluster id.
@@ -37,22 +37,22 @@ pub fn token_id_bytes(id: TokenId) -> Bytes {
 /// # Errors
 /// If it is not 16 bytes long.
 pub fn cluster_id(bytes: &[u8]) -> Result<ClusterId, ConvertError> {
-    wide("cluster_id", bytes).map(ClusterId::from_u128)
+    decode_u128("cluster_id", bytes).map(ClusterId::from_u128)
 }
 
 /// Encodes a cluster id.
 #[must_use]
 pub fn cluster_id_bytes(id: ClusterId) -> Bytes {
-    bytes_of(id.to_u128())
+    encode_u128(id.to_u128())
 }
 
 /// Encodes a kernel boot id.
 #[must_use]
 pub fn boot_id_bytes(id: BootId) -> Bytes {
-    bytes_of(id.to_u128())
+    encode_u128(id.to_u128())
 }
 
-fn wide(field: &'static str, bytes: &[u8]) -> Result<u128, ConvertError> {
+fn decode_u128(field: &'static str, bytes: &[u8]) -> Result<u128, ConvertError> {
     <[u8; 16]>::try_from(bytes).map(u128::from_be_bytes).map_err(|_| ConvertError::Length {
         field,
         found: bytes.len(),
@@ -60,6 +60,6 @@ fn wide(field: &'static str, bytes: &[u8]) -> Result<u128, ConvertError> {
     })
 }
 
-fn bytes_of(value: u128) -> Bytes {
+fn encode_u128(value: u128) -> Bytes {
     Bytes::copy_from_slice(&value.to_be_bytes())
 }

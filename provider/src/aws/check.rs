@@ -1,25 +1,31 @@
 //! `yard pool check` on AWS. It makes only read calls and dry runs.
 
 use super::request::{self, Form};
-use super::response::{Subnet, code};
-use super::{Aws, Post};
-use crate::check::{Quota, Report};
-use crate::cloud::Json;
+use super::response::{Subnet, error_code};
+use super::{AwsDriver, PostRequest};
+use crate::check::{CheckReport, Quota};
+use crate::cloud::JsonExt;
 use crate::driver::NewVm;
 use crate::error::invalid;
 use serde_json::{Value, json};
 use yard_core::provision::{Capacity, PoolCheck, ProviderError};
 
-impl Aws {
-    pub(super) async fn check_pool(&self, pool: &PoolCheck, vms: &[NewVm], report: &mut Report) {
-        let settings = self.settings.vms.of(&pool.name);
-        self.settings.vms.check(&pool.pools, report);
-        settings.common.check(&vms[0], report);
-        let image = report.require("image", self.image(&vms[0]).await);
+impl AwsDriver {
+    pub(super) async fn check_pool(
+        &self,
+        pool: &PoolCheck,
+        vms: &[NewVm],
+        report: &mut CheckReport,
+    ) {
+        let settings = self.settings.vm_settings.for_pool(&pool.name);
+        self.settings.vm_settings.check_pool_names(&pool.provider_pools, report);
+        settings.common.check_reservation(&vms[0], report);
+        let image = report.value_or_fail("image", self.image(&vms[0]).await);
         image.iter().for_each(|image| report.pass("image", &image.name));
         for vm in vms {
             let shape = &vm.offering.shape;
-            let Some(instance_type) = report.require("shape", self.instance_type(shape).await)
+            let Some(instance_type) =
+                report.value_or_fail("shape", self.instance_type(shape).await)
             else {
                 continue;
             };
@@ -30,34 +36,36 @@ impl Aws {
                 );
             }
             if settings.common.reservation(vm).is_none() {
-                match self.quota(vm).await {
+                match self.fetch_quota(vm).await {
                     Ok(quota) => {
                         let name = quota["QuotaName"].text();
                         let limit = quota["Value"].number();
                         let per_vm = instance_type.v_cpu_info.default_v_cpus as f64;
-                        report.quota(pool, vm, Quota { name, limit, used: None, per_vm });
+                        report.check_quota(pool, vm, Quota { name, limit, used: None, per_vm });
                     }
                     Err(error) => report.warn("quota", format!("not checked: {}", error.message)),
                 }
             }
-            let Some(subnet) = report.require("subnet", self.subnet(vm).await) else { continue };
+            let Some(subnet) = report.value_or_fail("subnet", self.subnet(vm).await) else {
+                continue;
+            };
             self.check_subnet(pool, shape, &subnet, report).await;
             let Some(image) = &image else { continue };
-            let form = request::run_instances(vm, settings, image, &subnet, &instance_type);
-            if let Some(form) = report.require("settings", form) {
-                report.record("permissions", self.dry_run(form).await);
+            let form = request::run_instances_form(vm, settings, image, &subnet, &instance_type);
+            if let Some(form) = report.value_or_fail("settings", form) {
+                report.pass_or_fail("permissions", self.dry_run_launch(form).await);
             }
         }
     }
 
     /// Checks that a `RunInstances` call would be permitted, and returns the message of the
     /// finding.
-    async fn dry_run(&self, mut form: Form) -> Result<String, ProviderError> {
+    async fn dry_run_launch(&self, mut form: Form) -> Result<String, ProviderError> {
         form.set("DryRun", true);
         form.0.remove("ClientToken");
         match self.call("RunInstances", form).await {
             // EC2 reports a successful dry run as the error `DryRunOperation`.
-            Err(error) if code(&error) != "DryRunOperation" => Err(error),
+            Err(error) if error_code(&error) != "DryRunOperation" => Err(error),
             _ => {
                 Ok("may launch instances; only `yard provider test` can verify termination".into())
             }
@@ -69,7 +77,7 @@ impl Aws {
         pool: &PoolCheck,
         shape: &str,
         subnet: &Subnet,
-        report: &mut Report,
+        report: &mut CheckReport,
     ) {
         let zone = &subnet.availability_zone;
         let free_addresses = subnet.available_ip_address_count;
@@ -77,18 +85,21 @@ impl Aws {
             "{}: {} in {zone}, {free_addresses} free addresses",
             subnet.subnet_id, subnet.cidr_block
         );
-        if free_addresses.saturating_add(pool.machines) < pool.settings.max {
-            report.warn("subnet", format!("{summary}; the pool's maximum is {}", pool.settings.max))
+        if free_addresses.saturating_add(pool.joined_machine_count) < pool.settings.machines_max {
+            report.warn(
+                "subnet",
+                format!("{summary}; the pool's maximum is {}", pool.settings.machines_max),
+            )
         } else {
             report.pass("subnet", summary)
         }
-        let form = Form::of(&[
+        let form = Form::from_pairs(&[
             ("LocationType", "availability-zone"),
             ("Filter.1.Name", "instance-type"),
             ("Filter.1.Value.1", shape),
         ]);
         let result = self.call("DescribeInstanceTypeOfferings", form).await;
-        let Some(offerings) = report.require("shape", result) else { return };
+        let Some(offerings) = report.value_or_fail("shape", result) else { return };
         let offerings = &offerings.instance_type_offering_set.item;
         if offerings.iter().all(|offering| offering.location != *zone) {
             report.fail("shape", format!("{shape} is not offered in {zone}"));
@@ -96,9 +107,12 @@ impl Aws {
     }
 
     /// Fetches the vCPU quota that applies to the VM's instance family and capacity type.
-    async fn quota(&self, vm: &NewVm) -> Result<Value, ProviderError> {
-        let endpoint =
-            self.settings.quotas.as_ref().ok_or_else(|| invalid("set aws.quotas_endpoint"))?;
+    async fn fetch_quota(&self, vm: &NewVm) -> Result<Value, ProviderError> {
+        let endpoint = self
+            .settings
+            .quotas_endpoint
+            .as_ref()
+            .ok_or_else(|| invalid("set aws.quotas_endpoint"))?;
         let shape = &vm.offering.shape;
         let family = shape.split(|c: char| !c.is_alphabetic()).next();
         let (on_demand_code, spot_code) = match family {
@@ -110,7 +124,7 @@ impl Aws {
             _ => return Err(invalid(format!("see Service Quotas for the family of {shape}"))),
         };
         let quota_code = if vm.capacity == Capacity::Spot { spot_code } else { on_demand_code };
-        let request = Post {
+        let request = PostRequest {
             endpoint,
             service: "servicequotas",
             action: "GetServiceQuota",
@@ -120,14 +134,14 @@ impl Aws {
             ],
             body: json!({"ServiceCode": "ec2", "QuotaCode": quota_code}).to_string(),
         };
-        let response = self.post(&self.credential().await?, request).await?;
+        let response = self.sign_and_send(&self.credential().await?, request).await?;
         let body = response.json();
         match (body.get("Quota"), body["__type"].as_str()) {
             (Some(quota), _) => Ok(quota.clone()),
             (None, Some(error_code)) => {
                 Err(invalid(format!("{error_code}: {}", body["Message"].text())))
             }
-            (None, None) => Err(response.unexpected("GetServiceQuota")),
+            (None, None) => Err(response.unexpected_error("GetServiceQuota")),
         }
     }
 }

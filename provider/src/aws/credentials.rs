@@ -1,8 +1,8 @@
 //! AWS credentials, and Signature Version 4.
 
-use crate::cloud::http::Http;
+use crate::cloud::http::HttpClient;
 use crate::cloud::settings::{self, MetadataEndpoint};
-use crate::cloud::{Json, read_secret, sha256};
+use crate::cloud::{JsonExt, read_secret, sha256_hex};
 use crate::error::invalid;
 use reqsign_aws_v4::{Credential, RequestSigner};
 use reqsign_core::{Context, SignRequest};
@@ -16,51 +16,54 @@ use yard_runtime::config::Section;
 
 /// How long fetched credentials are cached. AWS rotates those of a role at least five minutes
 /// before they expire, so cached ones remain valid.
-const LIFETIME: Duration = Duration::from_secs(60);
+const CACHE_LIFETIME: Duration = Duration::from_secs(60);
 
 /// Where the provider gets its AWS credentials.
 #[derive(Clone, Debug)]
-pub(super) enum Credentials {
+pub(super) enum CredentialSource {
     /// The role of the instance on which the provider runs, from the metadata service.
     InstanceRole(MetadataEndpoint),
     /// A profile of a file in the format of `~/.aws/credentials`.
-    Keys { file: PathBuf, profile: String },
+    KeyFile { file: PathBuf, profile: String },
 }
 
-impl Credentials {
-    pub(super) fn read(section: &mut Section<'_>) -> Option<Credentials> {
-        settings::credentials(
+impl CredentialSource {
+    pub(super) fn read(section: &mut Section<'_>) -> Option<CredentialSource> {
+        settings::read_credentials(
             section,
             [
                 ("instance-role", |section| {
-                    settings::metadata_endpoint(section).map(Credentials::InstanceRole)
+                    settings::read_metadata_endpoint(section).map(CredentialSource::InstanceRole)
                 }),
                 ("keys", |section| {
                     let profile =
-                        section.value("profile", "default".into(), "the name of a profile");
+                        section.value_or("profile", "default".into(), "the name of a profile");
                     let file = section.required(
                         "credentials_file",
                         "the path of a file like ~/.aws/credentials",
                     )?;
-                    Some(Credentials::Keys { file, profile })
+                    Some(CredentialSource::KeyFile { file, profile })
                 }),
             ],
         )
     }
 
     /// Returns current credentials, and how long they may be cached.
-    pub(super) async fn fetch(&self, http: &Http) -> Result<(Credential, Duration), ProviderError> {
+    pub(super) async fn fetch(
+        &self,
+        http: &HttpClient,
+    ) -> Result<(Credential, Duration), ProviderError> {
         let credential = match self {
-            Credentials::InstanceRole(metadata_endpoint) => {
-                instance_role(http, metadata_endpoint).await?
+            CredentialSource::InstanceRole(metadata_endpoint) => {
+                fetch_role_credential(http, metadata_endpoint).await?
             }
-            Credentials::Keys { file, profile } => keys(file, profile)?,
+            CredentialSource::KeyFile { file, profile } => read_key_file(file, profile)?,
         };
-        Ok((credential, LIFETIME))
+        Ok((credential, CACHE_LIFETIME))
     }
 }
 
-pub(super) fn keys(file: &Path, profile: &str) -> Result<Credential, ProviderError> {
+pub(super) fn read_key_file(file: &Path, profile: &str) -> Result<Credential, ProviderError> {
     let ini_file = ini::Ini::load_from_str_noescape(&read_secret(file)?).unwrap_or_default();
     let get_value = |key: &str| {
         let value = ini_file.get_from(Some(profile), key).map(String::from);
@@ -77,8 +80,8 @@ pub(super) fn keys(file: &Path, profile: &str) -> Result<Credential, ProviderErr
 }
 
 /// Fetches the credentials of the instance role from the instance metadata service (IMDSv2).
-async fn instance_role(
-    http: &Http,
+async fn fetch_role_credential(
+    http: &HttpClient,
     metadata_endpoint: &MetadataEndpoint,
 ) -> Result<Credential, ProviderError> {
     const OPERATION: &str = "getting the credentials of the instance role";
@@ -87,7 +90,7 @@ async fn instance_role(
         if response.status.is_success() {
             Ok(response)
         } else {
-            Err(response.unexpected(OPERATION))
+            Err(response.unexpected_error(OPERATION))
         }
     };
     let request = http.request(Method::PUT, metadata_endpoint.url("latest/api/token", &[]));
@@ -117,7 +120,7 @@ async fn instance_role(
 }
 
 /// Signs a `POST` request, and returns all of its headers.
-pub(super) async fn sign(
+pub(super) async fn signed_headers(
     signer: &RequestSigner,
     credential: &Credential,
     url: &Url,
@@ -127,11 +130,12 @@ pub(super) async fn sign(
     let signing_error =
         |error: &dyn std::error::Error| invalid(format!("cannot sign a request: {error}"));
     // Without this header, the signer leaves the body unsigned, which only S3 accepts.
-    let request = http::Request::post(url.as_str()).header("x-amz-content-sha256", sha256(body));
+    let request =
+        http::Request::post(url.as_str()).header("x-amz-content-sha256", sha256_hex(body));
     let request =
         headers.iter().fold(request, |request, (key, value)| request.header(*key, *value));
     let (mut parts, ()) = request.body(()).map_err(|error| signing_error(&error))?.into_parts();
-    let context = Context::new().with_crypto(Ring);
+    let context = Context::new().with_crypto(RingCrypto);
     signer
         .sign_request(&context, &mut parts, Some(credential), None)
         .await
@@ -141,26 +145,26 @@ pub(super) async fn sign(
 
 /// Implements the signer's hash functions with `ring`.
 #[derive(Debug)]
-struct Ring;
+struct RingCrypto;
 
-impl reqsign_core::crypto::CryptoProvider for Ring {
+impl reqsign_core::crypto::CryptoProvider for RingCrypto {
     fn sha1(&self, input: &[u8]) -> reqsign_core::Result<[u8; 20]> {
-        Ok(array(digest::digest(&digest::SHA1_FOR_LEGACY_USE_ONLY, input)))
+        Ok(to_array(digest::digest(&digest::SHA1_FOR_LEGACY_USE_ONLY, input)))
     }
 
     fn sha256(&self, input: &[u8]) -> reqsign_core::Result<[u8; 32]> {
-        Ok(array(digest::digest(&digest::SHA256, input)))
+        Ok(to_array(digest::digest(&digest::SHA256, input)))
     }
 
     fn hmac_sha1(&self, key: &[u8], input: &[u8]) -> reqsign_core::Result<[u8; 20]> {
-        Ok(array(hmac::sign(&hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, key), input)))
+        Ok(to_array(hmac::sign(&hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, key), input)))
     }
 
     fn hmac_sha256(&self, key: &[u8], input: &[u8]) -> reqsign_core::Result<[u8; 32]> {
-        Ok(array(hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), input)))
+        Ok(to_array(hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), input)))
     }
 }
 
-fn array<const N: usize>(hash: impl AsRef<[u8]>) -> [u8; N] {
+fn to_array<const N: usize>(hash: impl AsRef<[u8]>) -> [u8; N] {
     hash.as_ref().try_into().expect("the algorithm determines the length")
 }

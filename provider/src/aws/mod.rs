@@ -14,74 +14,74 @@ mod request;
 mod response;
 mod settings;
 
-use crate::check::Report;
+use crate::check::CheckReport;
 use crate::cloud::cache::Cache;
-use crate::cloud::http::{Http, Response};
-use crate::cloud::settings::{Endpoint, missing};
+use crate::cloud::http::{HttpClient, Response};
+use crate::cloud::settings::{Endpoint, missing_setting};
 use crate::cloud::{self, CLUSTER_TAG, MACHINE_TAG, PAGES_MAX};
-use crate::driver::{Context, Driver, DriverSettings, ListedVm, NewVm, VmKey, VmState};
+use crate::driver::{Driver, DriverContext, DriverSettings, ListedVm, NewVm, VmKey, VmState};
 use crate::error::{invalid, transient};
-use credentials::Credentials;
+use credentials::CredentialSource;
 use reqsign_aws_v4::{Credential, RequestSigner};
 use request::Form;
-use response::{Image, Instance, InstanceType, ResponseBody, Subnet, code};
+use response::{Image, Instance, InstanceType, ResponseBody, Subnet, error_code};
 use settings::Settings;
 use std::sync::Arc;
 use yard_autoscaler::reconcile;
 use yard_common::id::ClusterId;
-use yard_core::provision::{PoolCheck, ProviderError, Resources};
+use yard_core::provision::{MachineResources, PoolCheck, ProviderError};
 use yard_runtime::config::Section;
 
 /// Reads the table `[aws]`.
-pub(crate) fn read(section: &mut Section<'_>) -> Option<Box<dyn DriverSettings>> {
+pub(crate) fn read_settings(section: &mut Section<'_>) -> Option<Box<dyn DriverSettings>> {
     Some(Box::new(Settings::read(section)?))
 }
 
 impl DriverSettings for Settings {
-    fn open(&self, _: &Context) -> Result<Arc<dyn Driver>, ProviderError> {
+    fn open(&self, _: &DriverContext) -> Result<Arc<dyn Driver>, ProviderError> {
         // Fail at startup if the key file is unusable.
-        if let Credentials::Keys { file, profile } = &self.credentials {
-            credentials::keys(file, profile)?;
+        if let CredentialSource::KeyFile { file, profile } = &self.credentials {
+            credentials::read_key_file(file, profile)?;
         }
-        Ok(Arc::new(Aws {
+        Ok(Arc::new(AwsDriver {
             settings: self.clone(),
-            http: Http::new()?,
-            credential: Cache::default(),
+            http: HttpClient::new()?,
+            credential_cache: Cache::default(),
         }))
     }
 
-    fn runs_machines_here(&self) -> bool {
+    fn runs_machines_on_this_host(&self) -> bool {
         false
     }
 
-    fn notices(&self) -> Option<&'static str> {
+    fn agent_cloud_name(&self) -> Option<&'static str> {
         Some("ec2")
     }
 
     fn pool_tables(&self) -> Option<Vec<&str>> {
-        Some(self.vms.names())
+        Some(self.vm_settings.pool_names())
     }
 
     fn metadata_host(&self) -> Option<&str> {
         match &self.credentials {
-            Credentials::InstanceRole(endpoint) => Some(endpoint.host()),
-            Credentials::Keys { .. } => None,
+            CredentialSource::InstanceRole(endpoint) => Some(endpoint.host()),
+            CredentialSource::KeyFile { .. } => None,
         }
     }
 
-    fn polling(&self) -> reconcile::Settings {
+    fn polling_settings(&self) -> reconcile::ReconcilerSettings {
         self.polling
     }
 }
 
-struct Aws {
+struct AwsDriver {
     settings: Settings,
-    http: Http,
-    credential: Cache<Credential>,
+    http: HttpClient,
+    credential_cache: Cache<Credential>,
 }
 
 /// A `POST` request to an AWS service, before it is signed.
-struct Post<'a> {
+struct PostRequest<'a> {
     endpoint: &'a Endpoint,
     service: &'a str,
     action: &'static str,
@@ -89,18 +89,19 @@ struct Post<'a> {
     body: String,
 }
 
-impl Aws {
+impl AwsDriver {
     /// The cached credentials. New ones must belong to the configured account: with those of
     /// another account, every VM would appear to be deleted.
     async fn credential(&self) -> Result<Credential, ProviderError> {
         let fetch = async {
             let (credential, lifetime) = self.settings.credentials.fetch(&self.http).await?;
-            let form = Form::of(&[
+            let form = Form::from_pairs(&[
                 ("Filter.1.Name", "owner-id"),
                 ("Filter.1.Value.1", &self.settings.account),
             ]);
             // Every VPC has a default security group, which shows the account that owns it.
-            let response = self.call_as(&credential, "DescribeSecurityGroups", form).await?;
+            let response =
+                self.call_with_credential(&credential, "DescribeSecurityGroups", form).await?;
             let groups = &response.security_group_info.item;
             if groups.iter().any(|group| group.owner_id == self.settings.account) {
                 Ok((credential, lifetime))
@@ -111,25 +112,26 @@ impl Aws {
                 )))
             }
         };
-        self.credential.get(fetch).await
+        self.credential_cache.get_or_fetch(fetch).await
     }
 
-    async fn post(
+    async fn sign_and_send(
         &self,
         credential: &Credential,
-        post: Post<'_>,
+        post: PostRequest<'_>,
     ) -> Result<Response, ProviderError> {
         let url = post.endpoint.url("", &[]);
         let signer = RequestSigner::new(post.service, &self.settings.region);
         let headers =
-            credentials::sign(&signer, credential, &url, post.headers, &post.body).await?;
+            credentials::signed_headers(&signer, credential, &url, post.headers, &post.body)
+                .await?;
         let request =
             self.http.request(reqwest::Method::POST, url).headers(headers).body(post.body);
         self.http.send(post.action, request).await
     }
 
     /// Calls an EC2 action with the given credentials.
-    async fn call_as(
+    async fn call_with_credential(
         &self,
         credential: &Credential,
         action: &'static str,
@@ -140,26 +142,34 @@ impl Aws {
             .extend_pairs(form.0)
             .finish();
         let headers = &[("content-type", "application/x-www-form-urlencoded; charset=utf-8")];
-        let post =
-            Post { endpoint: &self.settings.endpoint, service: "ec2", action, headers, body };
-        response::parse(action, &self.post(credential, post).await?)
+        let post = PostRequest {
+            endpoint: &self.settings.endpoint,
+            service: "ec2",
+            action,
+            headers,
+            body,
+        };
+        response::parse(action, &self.sign_and_send(credential, post).await?)
     }
 
     /// Calls an EC2 action. After an authentication error, retries once with new credentials.
     async fn call(&self, action: &'static str, form: Form) -> Result<ResponseBody, ProviderError> {
-        match self.call_as(&self.credential().await?, action, form.clone()).await {
+        match self.call_with_credential(&self.credential().await?, action, form.clone()).await {
             // The keys may have been rotated.
-            Err(error) if matches!(code(&error), "AuthFailure" | "RequestExpired") => {
-                self.credential.clear().await;
-                self.call_as(&self.credential().await?, action, form).await
+            Err(error) if matches!(error_code(&error), "AuthFailure" | "RequestExpired") => {
+                self.credential_cache.clear().await;
+                self.call_with_credential(&self.credential().await?, action, form).await
             }
             result => result,
         }
     }
 
     /// The instances that have all of these tags.
-    async fn instances(&self, tags: &[(&str, &str)]) -> Result<Vec<Instance>, ProviderError> {
-        let mut form = Form::of(&[("MaxResults", "1000")]);
+    async fn instances_with_tags(
+        &self,
+        tags: &[(&str, &str)],
+    ) -> Result<Vec<Instance>, ProviderError> {
+        let mut form = Form::from_pairs(&[("MaxResults", "1000")]);
         let mut instances = Vec::new();
         for (filter_number, (key, value)) in (1..).zip(tags) {
             form.set(format!("Filter.{filter_number}.Name"), format!("tag:{key}"));
@@ -183,22 +193,26 @@ impl Aws {
 
     /// The instances of a machine, terminated ones last. A client token is valid in one zone only,
     /// so there can be two if the setting `subnets` changed between two create calls.
-    async fn find(&self, key: &VmKey) -> Result<Vec<Instance>, ProviderError> {
+    async fn find_instances(&self, key: &VmKey) -> Result<Vec<Instance>, ProviderError> {
         let mut instances = self
-            .instances(&[(CLUSTER_TAG, &key.cluster.to_string()), (MACHINE_TAG, &key.name)])
+            .instances_with_tags(&[
+                (CLUSTER_TAG, &key.cluster.to_string()),
+                (MACHINE_TAG, &key.name),
+            ])
             .await?;
         instances.sort_by_key(Instance::is_terminated);
         Ok(instances)
     }
 
-    async fn id(&self, key: &VmKey) -> Result<String, ProviderError> {
-        let first_instance = self.find(key).await?.into_iter().next();
+    async fn instance_id(&self, key: &VmKey) -> Result<String, ProviderError> {
+        let first_instance = self.find_instances(key).await?.into_iter().next();
         first_instance.map(|instance| instance.instance_id).ok_or_else(|| cloud::no_such_vm(key))
     }
 
     async fn instance_type(&self, name: &str) -> Result<InstanceType, ProviderError> {
-        let mut response =
-            self.call("DescribeInstanceTypes", Form::of(&[("InstanceType.1", name)])).await?;
+        let mut response = self
+            .call("DescribeInstanceTypes", Form::from_pairs(&[("InstanceType.1", name)]))
+            .await?;
         response
             .instance_type_set
             .item
@@ -207,8 +221,9 @@ impl Aws {
     }
 
     async fn image(&self, vm: &NewVm) -> Result<Image, ProviderError> {
-        let id = self.settings.vms.of(&vm.pool).common.image(vm)?;
-        let mut response = self.call("DescribeImages", Form::of(&[("ImageId.1", id)])).await?;
+        let id = self.settings.vm_settings.for_pool(&vm.pool).common.image(vm)?;
+        let mut response =
+            self.call("DescribeImages", Form::from_pairs(&[("ImageId.1", id)])).await?;
         response
             .images_set
             .item
@@ -218,12 +233,12 @@ impl Aws {
 
     /// The first of the pool's subnets in the VM's zone.
     async fn subnet(&self, vm: &NewVm) -> Result<Subnet, ProviderError> {
-        let subnet_ids = &self.settings.vms.of(&vm.pool).subnets;
+        let subnet_ids = &self.settings.vm_settings.for_pool(&vm.pool).subnets;
         let mut form = Form::default();
         if subnet_ids.is_empty() {
-            return Err(missing("subnets", &vm.pool));
+            return Err(missing_setting("subnets", &vm.pool));
         }
-        form.list("SubnetId", subnet_ids);
+        form.set_list("SubnetId", subnet_ids);
         let mut subnets = self.call("DescribeSubnets", form).await?.subnet_set.item;
         subnets.sort_by_key(|subnet| subnet_ids.iter().position(|id| *id == subnet.subnet_id));
         let zones: Vec<&str> = subnets.iter().map(|subnet| &*subnet.availability_zone).collect();
@@ -239,17 +254,17 @@ impl Aws {
 }
 
 #[tonic::async_trait]
-impl Driver for Aws {
+impl Driver for AwsDriver {
     fn account(&self) -> String {
         format!("aws:{}/{}", self.settings.account, self.settings.region)
     }
 
-    async fn describe(&self, shape: &str) -> Result<Resources, ProviderError> {
+    async fn describe(&self, shape: &str) -> Result<MachineResources, ProviderError> {
         Ok(self.instance_type(shape).await?.resources())
     }
 
     async fn create(&self, vm: &NewVm) -> Result<(), ProviderError> {
-        if !self.find(&vm.key).await?.is_empty() {
+        if !self.find_instances(&vm.key).await?.is_empty() {
             return Ok(());
         }
         let (image, subnet, instance_type) = tokio::try_join!(
@@ -257,26 +272,26 @@ impl Driver for Aws {
             self.subnet(vm),
             self.instance_type(&vm.offering.shape)
         )?;
-        let form = request::run_instances(
+        let form = request::run_instances_form(
             vm,
-            self.settings.vms.of(&vm.pool),
+            self.settings.vm_settings.for_pool(&vm.pool),
             &image,
             &subnet,
             &instance_type,
         )?;
         match self.call("RunInstances", form).await {
             // An earlier call with the same client token, but other settings, created the VM.
-            Err(error) if code(&error).starts_with("Idempotent") => Ok(()),
+            Err(error) if error_code(&error).starts_with("Idempotent") => Ok(()),
             result => result.map(drop),
         }
     }
 
     async fn get(&self, key: &VmKey) -> Result<VmState, ProviderError> {
-        Ok(self.find(key).await?.first().map_or(VmState::NotFound, Instance::state))
+        Ok(self.find_instances(key).await?.first().map_or(VmState::NotFound, Instance::state))
     }
 
     async fn list(&self, cluster: ClusterId) -> Result<Vec<ListedVm>, ProviderError> {
-        let instances = self.instances(&[(CLUSTER_TAG, &cluster.to_string())]).await?;
+        let instances = self.instances_with_tags(&[(CLUSTER_TAG, &cluster.to_string())]).await?;
         let listed_vms = instances.iter().filter_map(|instance| {
             let zone = Some(instance.placement.availability_zone.as_str().into());
             Some(ListedVm {
@@ -289,30 +304,38 @@ impl Driver for Aws {
     }
 
     async fn delete(&self, key: &VmKey) -> Result<(), ProviderError> {
-        for instance in self.find(key).await?.iter().filter(|instance| !instance.is_terminated()) {
-            self.call("TerminateInstances", Form::of(&[("InstanceId.1", &instance.instance_id)]))
-                .await?;
+        for instance in
+            self.find_instances(key).await?.iter().filter(|instance| !instance.is_terminated())
+        {
+            self.call(
+                "TerminateInstances",
+                Form::from_pairs(&[("InstanceId.1", &instance.instance_id)]),
+            )
+            .await?;
         }
         Ok(())
     }
 
     async fn reboot(&self, key: &VmKey) -> Result<(), ProviderError> {
-        self.call("RebootInstances", Form::of(&[("InstanceId.1", &self.id(key).await?)]))
-            .await
-            .map(drop)
+        self.call(
+            "RebootInstances",
+            Form::from_pairs(&[("InstanceId.1", &self.instance_id(key).await?)]),
+        )
+        .await
+        .map(drop)
     }
 
     async fn boot_log(&self, key: &VmKey) -> Result<String, ProviderError> {
-        let instance_id = self.id(key).await?;
+        let instance_id = self.instance_id(key).await?;
         let get_console_output = |latest| {
             self.call(
                 "GetConsoleOutput",
-                Form::of(&[("InstanceId", &instance_id), ("Latest", latest)]),
+                Form::from_pairs(&[("InstanceId", &instance_id), ("Latest", latest)]),
             )
         };
         let mut encoded = match get_console_output("true").await {
             // Only Nitro instances support `Latest=true`.
-            Err(error) if code(&error) == "UnsupportedOperation" => {
+            Err(error) if error_code(&error) == "UnsupportedOperation" => {
                 get_console_output("false").await?.output
             }
             result => result?.output,
@@ -324,7 +347,7 @@ impl Driver for Aws {
         Ok(String::from_utf8_lossy(&bytes).into())
     }
 
-    async fn check(&self, pool: &PoolCheck, vms: &[NewVm], report: &mut Report) {
+    async fn check(&self, pool: &PoolCheck, vms: &[NewVm], report: &mut CheckReport) {
         self.check_pool(pool, vms, report).await;
     }
 }

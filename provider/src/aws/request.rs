@@ -3,7 +3,7 @@
 use super::response::{Image, InstanceType, Network, Subnet};
 use super::settings::VmSettings;
 use crate::cloud;
-use crate::cloud::settings::Pair;
+use crate::cloud::settings::KeyValue;
 use crate::driver::NewVm;
 use crate::error::invalid;
 use std::collections::BTreeMap;
@@ -14,7 +14,7 @@ use yard_core::provision::{Capacity, ProviderError};
 pub(super) struct Form(pub(super) BTreeMap<String, String>);
 
 impl Form {
-    pub(super) fn of(pairs: &[(&str, &str)]) -> Form {
+    pub(super) fn from_pairs(pairs: &[(&str, &str)]) -> Form {
         Form(pairs.iter().map(|(key, value)| ((*key).into(), (*value).into())).collect())
     }
 
@@ -23,13 +23,13 @@ impl Form {
     }
 
     /// Sets `KEY.1`, `KEY.2` and so on.
-    pub(super) fn list(&mut self, key: &str, values: &[String]) {
+    pub(super) fn set_list(&mut self, key: &str, values: &[String]) {
         (1..).zip(values).for_each(|(number, value)| self.set(format!("{key}.{number}"), value));
     }
 }
 
 /// Builds the parameters of the `RunInstances` call that creates `vm`.
-pub(super) fn run_instances(
+pub(super) fn run_instances_form(
     vm: &NewVm,
     settings: &VmSettings,
     image: &Image,
@@ -38,8 +38,8 @@ pub(super) fn run_instances(
 ) -> Result<Form, ProviderError> {
     check_image(vm, image, instance_type)?;
     let common = &settings.common;
-    let mut form = Form::of(&[
-        ("ClientToken", &cloud::digest(&vm.key)),
+    let mut form = Form::from_pairs(&[
+        ("ClientToken", &cloud::vm_digest(&vm.key)),
         ("ImageId", common.image(vm)?),
         ("InstanceType", &vm.offering.shape),
         ("MinCount", "1"),
@@ -48,7 +48,7 @@ pub(super) fn run_instances(
         ("InstanceInitiatedShutdownBehavior", "terminate"),
         ("MetadataOptions.HttpTokens", "required"),
     ]);
-    let mut tags = common.tags(vm);
+    let mut tags = common.all_tags(vm);
     tags.entry("Name").or_insert(vm.key.name.to_string());
     for (spec_number, resource_type) in (1..).zip(["instance", "volume", "network-interface"]) {
         form.set(format!("TagSpecification.{spec_number}.ResourceType"), resource_type);
@@ -87,7 +87,7 @@ pub(super) fn run_instances(
         form.set(format!("LaunchTemplate.LaunchTemplate{key_suffix}"), name);
         form.set("LaunchTemplate.Version", version);
     }
-    for Pair(key, value) in &settings.parameters {
+    for KeyValue(key, value) in &settings.parameters {
         form.set(key, value);
         // A volume that the operator adds is deleted with the VM by default.
         if let Some((device, _)) = key.split_once(".Ebs.") {
@@ -172,7 +172,7 @@ fn add_interfaces(form: &mut Form, settings: &VmSettings, subnet: &Subnet, types
         form.set(key("InterfaceType"), interface_type);
         form.set(key("SubnetId"), &subnet.subnet_id);
         form.set(key("DeleteOnTermination"), true);
-        form.list(&key("SecurityGroupId"), &settings.security_groups);
+        form.set_list(&key("SecurityGroupId"), &settings.security_groups);
     }
     // With several interfaces, EC2 refuses this parameter and assigns no public address.
     if types.len() == 1 {

@@ -5,7 +5,7 @@ use crate::cloud::http::Response;
 use crate::driver::VmState;
 use serde::Deserialize;
 use yard_common::Bytes;
-use yard_core::provision::{ErrorKind, ProviderError, Resources};
+use yard_core::provision::{MachineResources, ProviderError, ProviderFailureKind};
 
 /// Declares a struct for each XML element that the driver reads. All fields are optional.
 macro_rules! elements {
@@ -84,45 +84,45 @@ elements! {
 /// An error response, `<Response><Errors><Error><Code>`. This type represents each of the levels.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-struct Failure {
+struct ErrorElement {
     #[serde(alias = "Error")]
-    errors: Vec<Failure>,
+    errors: Vec<ErrorElement>,
     code: String,
     message: String,
 }
 
 /// Parses the response to an action, or returns the error that it reports.
 pub(super) fn parse(action: &str, response: &Response) -> Result<ResponseBody, ProviderError> {
-    let unexpected = || response.unexpected(action);
+    let unexpected = || response.unexpected_error(action);
     // Without the check of the root element, any other page would parse as an empty instance list.
     if response.status.is_success() && response.body.contains(&format!("<{action}Response")) {
         return quick_xml::de::from_str(&response.body).map_err(|_| unexpected());
     }
-    let root: Failure = quick_xml::de::from_str(&response.body).map_err(|_| unexpected())?;
+    let root: ErrorElement = quick_xml::de::from_str(&response.body).map_err(|_| unexpected())?;
     let mut levels = std::iter::successors(Some(&root), |level| level.errors.first());
     let reported_error = levels.find(|level| !level.code.is_empty()).ok_or_else(unexpected)?;
-    Err(error(&reported_error.code, &reported_error.message, response.kind()))
+    Err(classify_error(&reported_error.code, &reported_error.message, response.error_kind()))
 }
 
 /// Classifies an EC2 error code. Unknown codes get `default_kind`.
-fn error(code: &str, message: &str, default_kind: ErrorKind) -> ProviderError {
+fn classify_error(code: &str, message: &str, default_kind: ProviderFailureKind) -> ProviderError {
     let kind = match code.trim_start_matches("Server.").trim_start_matches("Client.") {
         "RequestLimitExceeded" | "Throttling" | "RequestResourceCountExceeded" => {
-            ErrorKind::Throttled
+            ProviderFailureKind::Throttled
         }
         "UnfulfillableCapacity"
         | "Unsupported"
         | "ReservationCapacityExceeded"
-        | "SpotMaxPriceTooLow" => ErrorKind::Capacity,
-        code if code.starts_with("Insufficient") => ErrorKind::Capacity,
+        | "SpotMaxPriceTooLow" => ProviderFailureKind::Capacity,
+        code if code.starts_with("Insufficient") => ProviderFailureKind::Capacity,
         code if code.ends_with("LimitExceeded") || code == "MaxSpotInstanceCountExceeded" => {
-            ErrorKind::Quota
+            ProviderFailureKind::Quota
         }
         // EC2 is eventually consistent: a call may miss an instance that another call has listed.
         "InvalidInstanceID.NotFound"
         | "IncorrectState"
         | "IncorrectInstanceState"
-        | "RequestExpired" => ErrorKind::Transient,
+        | "RequestExpired" => ProviderFailureKind::Transient,
         _ => default_kind,
     };
     let message = message.strip_prefix(code).map_or(message, |rest| rest.trim_start_matches(": "));
@@ -131,7 +131,7 @@ fn error(code: &str, message: &str, default_kind: ErrorKind) -> ProviderError {
 }
 
 /// The EC2 error code of an error from [`parse`].
-pub(super) fn code(error: &ProviderError) -> &str {
+pub(super) fn error_code(error: &ProviderError) -> &str {
     error.message.split(':').next().unwrap_or_default()
 }
 
@@ -157,7 +157,8 @@ impl Instance {
             "stopped" => VmState::Stopped { reclaimed: is_reclaimed },
             "terminated" => VmState::Terminated {
                 reclaimed: is_reclaimed,
-                error: (!has_run).then(|| error(code, message, ErrorKind::Invalid)),
+                error: (!has_run)
+                    .then(|| classify_error(code, message, ProviderFailureKind::Invalid)),
             },
             _ => VmState::Running,
         }
@@ -165,10 +166,10 @@ impl Instance {
 }
 
 impl InstanceType {
-    pub(super) fn resources(&self) -> Resources {
+    pub(super) fn resources(&self) -> MachineResources {
         let no_gpu = Gpu::default();
         let gpu = self.gpu_info.gpus.item.first().unwrap_or(&no_gpu);
-        Resources {
+        MachineResources {
             gpu_memory: Bytes(gpu.memory_info.size_in_mi_b << 20),
             ..cloud::resources(
                 self.v_cpu_info.default_v_cpus,
@@ -185,13 +186,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_terminated_instance_says_whether_it_was_reclaimed_or_never_ran() {
+    fn terminated_instance_reports_reclaim_or_launch_error() {
         for (code, expected) in [
             ("Server.SpotInstanceTermination", (true, None)),
             ("Client.InstanceInitiatedShutdown", (false, None)),
-            ("Server.InsufficientInstanceCapacity", (false, Some(ErrorKind::Capacity))),
-            ("Client.VolumeLimitExceeded", (false, Some(ErrorKind::Quota))),
-            ("Client.InvalidKMSKey.InvalidState", (false, Some(ErrorKind::Invalid))),
+            ("Server.InsufficientInstanceCapacity", (false, Some(ProviderFailureKind::Capacity))),
+            ("Client.VolumeLimitExceeded", (false, Some(ProviderFailureKind::Quota))),
+            ("Client.InvalidKMSKey.InvalidState", (false, Some(ProviderFailureKind::Invalid))),
         ] {
             let mut instance = Instance::default();
             instance.instance_state.name = "terminated".into();

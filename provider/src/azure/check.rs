@@ -1,17 +1,17 @@
 //! `yard pool check` on Azure. It makes only read calls.
 
-use super::response::capability;
+use super::response::size_capability;
 use super::settings::VmSettings;
-use super::{Azure, COMPUTE, NETWORK, request};
-use crate::check::{Quota, Report};
-use crate::cloud::{Json, base_name};
+use super::{AzureDriver, COMPUTE_API_VERSION, NETWORK_API_VERSION, request};
+use crate::check::{CheckReport, Quota};
+use crate::cloud::{JsonExt, base_name};
 use crate::driver::NewVm;
 use crate::error::invalid;
 use serde_json::Value;
 use yard_core::provision::{Capacity, PoolCheck, ProviderError};
 
 /// The actions that the provider must be permitted in its resource group.
-const ACTIONS: &[&str] = &[
+const REQUIRED_ACTIONS: &[&str] = &[
     "Microsoft.Compute/virtualMachines/write",
     "Microsoft.Compute/virtualMachines/delete",
     "Microsoft.Compute/virtualMachines/restart/action",
@@ -26,40 +26,52 @@ const ACTIONS: &[&str] = &[
     "Microsoft.Resources/subscriptions/resourceGroups/resources/read",
 ];
 /// The further actions that it needs if VMs get public IP addresses.
-const PUBLIC_ACTIONS: &[&str] = &[
+const PUBLIC_ADDRESS_ACTIONS: &[&str] = &[
     "Microsoft.Network/publicIPAddresses/read",
     "Microsoft.Network/publicIPAddresses/write",
     "Microsoft.Network/publicIPAddresses/join/action",
     "Microsoft.Network/publicIPAddresses/delete",
 ];
 
-impl Azure {
-    pub(super) async fn check_pool(&self, pool: &PoolCheck, vms: &[NewVm], report: &mut Report) {
-        let settings = self.settings.vms.of(&pool.name);
+impl AzureDriver {
+    pub(super) async fn check_pool(
+        &self,
+        pool: &PoolCheck,
+        vms: &[NewVm],
+        report: &mut CheckReport,
+    ) {
+        let settings = self.settings.vm_settings.for_pool(&pool.name);
         let location = &self.settings.location;
-        self.settings.vms.check(&pool.pools, report);
-        settings.common.check(&vms[0], report);
+        self.settings.vm_settings.check_pool_names(&pool.provider_pools, report);
+        settings.common.check_reservation(&vms[0], report);
         self.check_permissions(settings, &vms[0], report).await;
         let image_result = self.check_image(settings, &vms[0], report).await;
-        report.require("image", image_result);
+        report.value_or_fail("image", image_result);
         if let Some(subnet) = &settings.subnet {
-            report.record("subnet", self.check_subnet(&subnet.id).await);
+            report.pass_or_fail("subnet", self.check_subnet(&subnet.id).await);
         }
         let placement_groups =
             [&settings.availability_set, &settings.scale_set, &settings.proximity_placement_group];
         let placement_groups = placement_groups.into_iter().flatten().map(|group| &*group.id);
         for id in placement_groups.chain(settings.common.reservation(&vms[0])) {
-            let result = self.in_region(id, COMPUTE).await;
-            report.record("placement", result.map(|_| base_name(id).into()));
+            let result = self.get_in_region(id, COMPUTE_API_VERSION).await;
+            report.pass_or_fail("placement", result.map(|_| base_name(id).into()));
         }
-        let url = self.url(&format!("{}/locations/{location}/usages", self.compute), COMPUTE, &[]);
-        let usages =
-            report.require("quota", self.pages("listing quotas", url).await).unwrap_or_default();
+        let url = self.url(
+            &format!("{}/locations/{location}/usages", self.compute_path),
+            COMPUTE_API_VERSION,
+            &[],
+        );
+        let usages = report
+            .value_or_fail("quota", self.list_all_pages("listing quotas", url).await)
+            .unwrap_or_default();
         for vm in vms {
-            let Some(size) = report.require("shape", self.size(&vm.offering.shape).await) else {
+            let Some(size) = report.value_or_fail("shape", self.vm_size(&vm.offering.shape).await)
+            else {
                 continue;
             };
-            report.require("settings", request::body(vm, settings, location, &size));
+            report
+                .value_or_fail("settings", request::create_vm_body(vm, settings, location, &size));
             check_size(vm, &size, settings, report);
             let quota_names: &[&str] = match vm.capacity {
                 Capacity::Spot => &["lowPriorityCores"],
@@ -72,19 +84,20 @@ impl Azure {
                 if quota_names.iter().any(|quota_name| quota_name.eq_ignore_ascii_case(name)) {
                     let limit = usage["limit"].number();
                     let used = Some(usage["currentValue"].number());
-                    let per_vm = capability(&size, "vCPUs").number();
-                    report.quota(pool, vm, Quota { name, limit, used, per_vm });
+                    let per_vm = size_capability(&size, "vCPUs").number();
+                    report.check_quota(pool, vm, Quota { name, limit, used, per_vm });
                 }
             }
         }
     }
 
-    async fn check_permissions(&self, settings: &VmSettings, vm: &NewVm, report: &mut Report) {
+    async fn check_permissions(&self, settings: &VmSettings, vm: &NewVm, report: &mut CheckReport) {
         let common = &settings.common;
         let group_actions =
-            [ACTIONS, if common.public_address { PUBLIC_ACTIONS } else { &[] }].concat();
+            [REQUIRED_ACTIONS, if common.public_address { PUBLIC_ADDRESS_ACTIONS } else { &[] }]
+                .concat();
         let scopes: [(Option<&str>, &[&str]); 4] = [
-            (Some(&self.group), &group_actions),
+            (Some(&self.resource_group_id), &group_actions),
             (
                 settings.subnet.as_ref().map(|subnet| &*subnet.id),
                 &["Microsoft.Network/virtualNetworks/subnets/join/action"],
@@ -105,11 +118,11 @@ impl Azure {
                 "2022-04-01",
                 &[],
             );
-            if let Some(roles) =
-                report.require("permissions", self.pages("listing permissions", url).await)
+            if let Some(roles) = report
+                .value_or_fail("permissions", self.list_all_pages("listing permissions", url).await)
             {
-                report.permissions(base_name(scope), required_actions, |action| {
-                    roles.iter().any(|role| allows(role, action))
+                report.check_permissions(base_name(scope), required_actions, |action| {
+                    roles.iter().any(|role| role_allows(role, action))
                 });
             }
         }
@@ -119,11 +132,11 @@ impl Azure {
         &self,
         settings: &VmSettings,
         vm: &NewVm,
-        report: &mut Report,
+        report: &mut CheckReport,
     ) -> Result<(), ProviderError> {
         let image_name = settings.common.image(vm)?;
-        let image = request::image(image_name)?;
-        let region_path = format!("{}/locations/{}", self.compute, self.settings.location);
+        let image = request::image_reference(image_name)?;
+        let region_path = format!("{}/locations/{}", self.compute_path, self.settings.location);
         let [publisher, offer, sku, version] =
             ["publisher", "offer", "sku", "version"].map(|key| image[key].text());
         // An image without a publisher was given as a resource ID or a gallery image ID.
@@ -136,7 +149,7 @@ impl Azure {
             let api_version = if image_name.to_lowercase().contains("galleries/") {
                 "2023-07-03"
             } else {
-                COMPUTE
+                COMPUTE_API_VERSION
             };
             let url = self.url(path.trim_end_matches("/versions/latest"), api_version, &[]);
             self.api.get("getting an image", url).await?;
@@ -145,7 +158,8 @@ impl Azure {
                 "{region_path}/publishers/{publisher}/artifacttypes/vmimage/offers/{offer}/skus/\
                  {sku}/versions"
             );
-            let versions = self.api.get("listing images", self.url(&path, COMPUTE, &[])).await?;
+            let versions =
+                self.api.get("listing images", self.url(&path, COMPUTE_API_VERSION, &[])).await?;
             if !versions
                 .items()
                 .any(|listed_version| version == "latest" || listed_version["name"] == version)
@@ -163,7 +177,7 @@ impl Azure {
     async fn check_subnet(&self, id: &str) -> Result<String, ProviderError> {
         let no_such_subnet = || invalid(format!("there is no subnet {id}"));
         let (network_id, name) = id.rsplit_once("/subnets/").ok_or_else(no_such_subnet)?;
-        let network = self.in_region(network_id, NETWORK).await?;
+        let network = self.get_in_region(network_id, NETWORK_API_VERSION).await?;
         let mut subnets = network["properties"]["subnets"].items();
         let subnet = subnets.find(|subnet| subnet["name"].text().eq_ignore_ascii_case(name));
         let subnet = &subnet.ok_or_else(no_such_subnet)?["properties"];
@@ -174,7 +188,7 @@ impl Azure {
     }
 
     /// Gets a resource, and fails unless it is in the configured region.
-    async fn in_region(&self, id: &str, api_version: &str) -> Result<Value, ProviderError> {
+    async fn get_in_region(&self, id: &str, api_version: &str) -> Result<Value, ProviderError> {
         let resource = self.api.get("getting a resource", self.url(id, api_version, &[])).await?;
         let resource_region = resource["location"].text();
         let configured_region = &self.settings.location;
@@ -191,7 +205,7 @@ impl Azure {
 
 /// Checks that a VM size is available in the VM's zone and with its capacity type, and that its
 /// InfiniBand is usable.
-fn check_size(vm: &NewVm, size: &Value, settings: &VmSettings, report: &mut Report) {
+fn check_size(vm: &NewVm, size: &Value, settings: &VmSettings, report: &mut CheckReport) {
     let shape = &vm.offering.shape;
     let zone = vm.key.zone.as_deref();
     let has_zone =
@@ -210,10 +224,10 @@ fn check_size(vm: &NewVm, size: &Value, settings: &VmSettings, report: &mut Repo
         report
             .fail("shape", format!("{shape} is not offered in {location}; its zones are {zones}"));
     }
-    if vm.capacity == Capacity::Spot && capability(size, "LowPriorityCapable") == "False" {
+    if vm.capacity == Capacity::Spot && size_capability(size, "LowPriorityCapable") == "False" {
         report.fail("shape", format!("{shape} is not available as a spot VM"));
     }
-    if capability(size, "RdmaEnabled") == "True"
+    if size_capability(size, "RdmaEnabled") == "True"
         && settings.availability_set.is_none()
         && settings.scale_set.is_none()
     {
@@ -222,7 +236,7 @@ fn check_size(vm: &NewVm, size: &Value, settings: &VmSettings, report: &mut Repo
     }
 }
 
-fn allows(role: &Value, action: &str) -> bool {
+fn role_allows(role: &Value, action: &str) -> bool {
     let action = action.to_lowercase();
     // A pattern has at most one wildcard.
     let matches = |pattern: &Value| match pattern.text().to_lowercase().split_once('*') {
@@ -240,7 +254,7 @@ mod tests {
     fn roles_have_wildcards_and_exceptions() {
         let role = serde_json::json!({"actions": ["*/read", "A/*"], "notActions": ["a/*/delete"]});
         let allowed = ["b/x/read", "a/x/write", "a/x/Delete", "b/x/write"]
-            .map(|action| super::allows(&role, action));
+            .map(|action| super::role_allows(&role, action));
         assert_eq!(allowed, [true, true, false, false]);
     }
 }

@@ -12,11 +12,11 @@ mod request;
 mod response;
 mod settings;
 
-use crate::check::Report;
+use crate::check::CheckReport;
 use crate::cloud::cache::Cache;
-use crate::cloud::rest::Rest;
-use crate::cloud::{self, CLUSTER_TAG, Json, PAGES_MAX};
-use crate::driver::{Context, Driver, DriverSettings, ListedVm, NewVm, VmKey, VmState};
+use crate::cloud::rest::RestClient;
+use crate::cloud::{self, CLUSTER_TAG, JsonExt, PAGES_MAX};
+use crate::driver::{Driver, DriverContext, DriverSettings, ListedVm, NewVm, VmKey, VmState};
 use crate::error::{invalid, transient};
 use reqwest::{Method, Url};
 use serde_json::Value;
@@ -27,88 +27,96 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use yard_autoscaler::reconcile;
 use yard_common::id::ClusterId;
-use yard_core::provision::{PoolCheck, ProviderError, Resources};
+use yard_core::provision::{MachineResources, PoolCheck, ProviderError};
 use yard_runtime::config::Section;
 
-const COMPUTE: &str = "2024-11-01";
-const NETWORK: &str = "2024-05-01";
+const COMPUTE_API_VERSION: &str = "2024-11-01";
+const NETWORK_API_VERSION: &str = "2024-05-01";
 /// The resource type and API version of each part of a VM, in the order in which the parts can be
 /// deleted.
-const PARTS: [(&str, &str); 3] = [
+const VM_PART_TYPES: [(&str, &str); 3] = [
     ("Microsoft.Compute/disks", "2023-10-02"),
-    ("Microsoft.Network/networkInterfaces", NETWORK),
-    ("Microsoft.Network/publicIPAddresses", NETWORK),
+    ("Microsoft.Network/networkInterfaces", NETWORK_API_VERSION),
+    ("Microsoft.Network/publicIPAddresses", NETWORK_API_VERSION),
 ];
 /// How long the list of the region's VM sizes is cached.
-const CATALOGUE_LIFETIME: Duration = Duration::from_secs(600);
+const SIZE_CACHE_LIFETIME: Duration = Duration::from_secs(600);
 
 /// Reads the table `[azure]`.
-pub(crate) fn read(section: &mut Section<'_>) -> Option<Box<dyn DriverSettings>> {
+pub(crate) fn read_settings(section: &mut Section<'_>) -> Option<Box<dyn DriverSettings>> {
     Some(Box::new(Settings::read(section)?))
 }
 
 impl DriverSettings for Settings {
-    fn open(&self, _: &Context) -> Result<Arc<dyn Driver>, ProviderError> {
+    fn open(&self, _: &DriverContext) -> Result<Arc<dyn Driver>, ProviderError> {
         let subscription_path = format!("/subscriptions/{}", self.subscription);
-        Ok(Arc::new(Azure {
-            api: Rest::new(Box::new(self.clone()), response::error)?,
-            group: format!("{subscription_path}/resourceGroups/{}", self.resource_group),
-            compute: format!("{subscription_path}/providers/Microsoft.Compute"),
+        Ok(Arc::new(AzureDriver {
+            api: RestClient::new(Box::new(self.clone()), response::classify_error)?,
+            resource_group_id: format!(
+                "{subscription_path}/resourceGroups/{}",
+                self.resource_group
+            ),
+            compute_path: format!("{subscription_path}/providers/Microsoft.Compute"),
             settings: self.clone(),
-            sizes: Cache::default(),
-            deleting: Mutex::default(),
+            size_cache: Cache::default(),
+            deleting_prefixes: Mutex::default(),
         }))
     }
 
-    fn runs_machines_here(&self) -> bool {
+    fn runs_machines_on_this_host(&self) -> bool {
         false
     }
 
-    fn notices(&self) -> Option<&'static str> {
+    fn agent_cloud_name(&self) -> Option<&'static str> {
         Some("azure")
     }
 
     fn pool_tables(&self) -> Option<Vec<&str>> {
-        Some(self.vms.names())
+        Some(self.vm_settings.pool_names())
     }
 
     fn metadata_host(&self) -> Option<&str> {
         match &self.credentials {
-            settings::Credentials::ManagedIdentity { metadata, .. } => Some(metadata.host()),
-            settings::Credentials::ServicePrincipal { .. } => None,
+            settings::CredentialSource::ManagedIdentity { metadata_endpoint: metadata, .. } => {
+                Some(metadata.host())
+            }
+            settings::CredentialSource::ServicePrincipal { .. } => None,
         }
     }
 
-    fn polling(&self) -> reconcile::Settings {
+    fn polling_settings(&self) -> reconcile::ReconcilerSettings {
         self.polling
     }
 }
 
-struct Azure {
+struct AzureDriver {
     settings: Settings,
-    api: Rest,
+    api: RestClient,
     /// The ID of the resource group.
-    group: String,
+    resource_group_id: String,
     /// The path of the subscription's Compute API, below which are VM sizes, images and quotas.
-    compute: String,
-    sizes: Cache<Arc<Vec<Value>>>,
+    compute_path: String,
+    size_cache: Cache<Arc<Vec<Value>>>,
     /// The part name prefixes of deleted VMs whose parts may remain. A new instance of the service
     /// repeats the delete call, so this set need not survive a crash.
-    deleting: Mutex<BTreeSet<String>>,
+    deleting_prefixes: Mutex<BTreeSet<String>>,
 }
 
-impl Azure {
+impl AzureDriver {
     fn url(&self, path: &str, api_version: &str, query: &[(&str, &str)]) -> Url {
         self.settings.endpoint.url(path, &[&[("api-version", api_version)], query].concat())
     }
 
     fn vm_url(&self, path: &str, query: &[(&str, &str)]) -> Url {
-        let path = format!("{}/providers/Microsoft.Compute/virtualMachines/{path}", self.group);
-        self.url(&path, COMPUTE, query)
+        let path = format!(
+            "{}/providers/Microsoft.Compute/virtualMachines/{path}",
+            self.resource_group_id
+        );
+        self.url(&path, COMPUTE_API_VERSION, query)
     }
 
     /// Fetches the entries of all pages of a list.
-    async fn pages(
+    async fn list_all_pages(
         &self,
         operation: &'static str,
         mut url: Url,
@@ -121,25 +129,28 @@ impl Azure {
                 return Ok(entries);
             }
             let next_url = Url::parse(page["nextLink"].text()).ok();
-            url = next_url.filter(|url| self.settings.endpoint.contains(url)).ok_or_else(|| {
-                invalid(format!("{operation}: the next page is not at the configured endpoint"))
-            })?;
+            url = next_url.filter(|url| self.settings.endpoint.has_same_origin(url)).ok_or_else(
+                || invalid(format!("{operation}: the next page is not at the configured endpoint")),
+            )?;
         }
         Err(transient(format!("{operation}: more than {PAGES_MAX} pages")))
     }
 
     /// The catalog entry of a VM size.
-    async fn size(&self, name: &str) -> Result<Value, ProviderError> {
+    async fn vm_size(&self, name: &str) -> Result<Value, ProviderError> {
         let location = &self.settings.location;
         let fetch = async {
             let filter = format!("location eq '{location}'");
-            let url =
-                self.url(&format!("{}/skus", self.compute), "2021-07-01", &[("$filter", &filter)]);
-            let mut sizes = self.pages("listing VM sizes", url).await?;
+            let url = self.url(
+                &format!("{}/skus", self.compute_path),
+                "2021-07-01",
+                &[("$filter", &filter)],
+            );
+            let mut sizes = self.list_all_pages("listing VM sizes", url).await?;
             sizes.retain(|size| size["resourceType"] == "virtualMachines");
-            Ok((Arc::new(sizes), CATALOGUE_LIFETIME))
+            Ok((Arc::new(sizes), SIZE_CACHE_LIFETIME))
         };
-        let sizes = self.sizes.get(fetch).await?;
+        let sizes = self.size_cache.get_or_fetch(fetch).await?;
         let size = sizes.iter().find(|size| size["name"].text().eq_ignore_ascii_case(name));
         size.cloned().ok_or_else(|| {
             invalid(format!("{location} has no VM size {name}; see `az vm list-skus`"))
@@ -147,18 +158,24 @@ impl Azure {
     }
 
     /// The VM with this name, even if it does not belong to the cluster.
-    async fn find(&self, key: &VmKey) -> Result<Option<Value>, ProviderError> {
-        self.api.find("getting a VM", self.vm_url(&key.name, &[("$expand", "instanceView")])).await
+    async fn find_vm_by_name(&self, key: &VmKey) -> Result<Option<Value>, ProviderError> {
+        self.api
+            .get_optional("getting a VM", self.vm_url(&key.name, &[("$expand", "instanceView")]))
+            .await
     }
 
     /// The VM with this name, if it has the cluster's tag.
-    async fn own(&self, key: &VmKey) -> Result<Option<Value>, ProviderError> {
-        Ok(self.find(key).await?.filter(|vm| belongs(vm, key.cluster)))
+    async fn find_cluster_vm(&self, key: &VmKey) -> Result<Option<Value>, ProviderError> {
+        Ok(self.find_vm_by_name(key).await?.filter(|vm| belongs_to_cluster(vm, key.cluster)))
     }
 
     /// Invokes an action, such as `restart`, on a VM of the cluster.
-    async fn post(&self, key: &VmKey, action: &'static str) -> Result<Value, ProviderError> {
-        let vm = self.own(key).await?.ok_or_else(|| cloud::no_such_vm(key))?;
+    async fn post_vm_action(
+        &self,
+        key: &VmKey,
+        action: &'static str,
+    ) -> Result<Value, ProviderError> {
+        let vm = self.find_cluster_vm(key).await?.ok_or_else(|| cloud::no_such_vm(key))?;
         if action == "restart" && vm["properties"]["provisioningState"] == "Creating" {
             return Err(transient("the VM is still being created"));
         }
@@ -169,12 +186,15 @@ impl Azure {
 
     /// Starts to delete one part that Azure did not delete with its VM. Returns whether there was
     /// such a part.
-    async fn delete_leftover(&self, prefix: &str) -> Result<bool, ProviderError> {
+    async fn delete_leftover_part(&self, prefix: &str) -> Result<bool, ProviderError> {
         let filter = format!("substringof('{prefix}', name)");
-        let url =
-            self.url(&format!("{}/resources", self.group), "2021-04-01", &[("$filter", &filter)]);
-        let resources = self.pages("listing the parts of a VM", url).await?;
-        for (part_type, api_version) in PARTS {
+        let url = self.url(
+            &format!("{}/resources", self.resource_group_id),
+            "2021-04-01",
+            &[("$filter", &filter)],
+        );
+        let resources = self.list_all_pages("listing the parts of a VM", url).await?;
+        for (part_type, api_version) in VM_PART_TYPES {
             for part in
                 resources.iter().filter(|part| part["type"].text().eq_ignore_ascii_case(part_type))
             {
@@ -191,30 +211,34 @@ impl Azure {
     }
 }
 
-fn belongs(vm: &Value, cluster: ClusterId) -> bool {
+fn belongs_to_cluster(vm: &Value, cluster: ClusterId) -> bool {
     vm["tags"][CLUSTER_TAG].text() == cluster.to_string()
 }
 
 #[tonic::async_trait]
-impl Driver for Azure {
+impl Driver for AzureDriver {
     fn account(&self) -> String {
         format!("azure:{}/{}", self.settings.subscription, self.settings.resource_group)
             .to_lowercase()
     }
 
-    async fn describe(&self, shape: &str) -> Result<Resources, ProviderError> {
-        Ok(response::resources(&self.size(shape).await?))
+    async fn describe(&self, shape: &str) -> Result<MachineResources, ProviderError> {
+        Ok(response::resources(&self.vm_size(shape).await?))
     }
 
     async fn create(&self, vm: &NewVm) -> Result<(), ProviderError> {
-        if let Some(existing_vm) = self.find(&vm.key).await? {
-            return belongs(&existing_vm, vm.key.cluster)
+        if let Some(existing_vm) = self.find_vm_by_name(&vm.key).await? {
+            return belongs_to_cluster(&existing_vm, vm.key.cluster)
                 .then_some(())
                 .ok_or_else(|| cloud::name_in_use(&vm.key));
         }
-        let size = self.size(&vm.offering.shape).await?;
-        let body =
-            request::body(vm, self.settings.vms.of(&vm.pool), &self.settings.location, &size)?;
+        let size = self.vm_size(&vm.offering.shape).await?;
+        let body = request::create_vm_body(
+            vm,
+            self.settings.vm_settings.for_pool(&vm.pool),
+            &self.settings.location,
+            &size,
+        )?;
         self.api
             .call("creating a VM", Method::PUT, self.vm_url(&vm.key.name, &[]), Some(&body))
             .await
@@ -222,31 +246,32 @@ impl Driver for Azure {
     }
 
     async fn get(&self, key: &VmKey) -> Result<VmState, ProviderError> {
-        if let Some(vm) = self.own(key).await? {
-            return Ok(response::state(&vm));
+        if let Some(vm) = self.find_cluster_vm(key).await? {
+            return Ok(response::vm_state(&vm));
         }
-        let prefix = request::prefix(key);
-        let is_deleting = self.deleting.lock().await.contains(&prefix);
-        if is_deleting && self.delete_leftover(&prefix).await? {
+        let prefix = request::part_name_prefix(key);
+        let is_deleting = self.deleting_prefixes.lock().await.contains(&prefix);
+        if is_deleting && self.delete_leftover_part(&prefix).await? {
             return Ok(VmState::Deleting);
         }
-        self.deleting.lock().await.remove(&prefix);
+        self.deleting_prefixes.lock().await.remove(&prefix);
         Ok(VmState::NotFound)
     }
 
     async fn list(&self, cluster: ClusterId) -> Result<Vec<ListedVm>, ProviderError> {
-        let all_vms = self.pages("listing VMs", self.vm_url("", &[])).await?;
-        let listed_vms = all_vms.iter().filter(|vm| belongs(vm, cluster)).map(|vm| ListedVm {
-            name: vm["name"].text().into(),
-            zone: vm["zones"][0].as_str().map(Into::into),
-            state: response::state(vm),
-        });
+        let all_vms = self.list_all_pages("listing VMs", self.vm_url("", &[])).await?;
+        let listed_vms =
+            all_vms.iter().filter(|vm| belongs_to_cluster(vm, cluster)).map(|vm| ListedVm {
+                name: vm["name"].text().into(),
+                zone: vm["zones"][0].as_str().map(Into::into),
+                state: response::vm_state(vm),
+            });
         Ok(listed_vms.collect())
     }
 
     async fn delete(&self, key: &VmKey) -> Result<(), ProviderError> {
-        self.deleting.lock().await.insert(request::prefix(key));
-        if self.own(key).await?.is_some() {
+        self.deleting_prefixes.lock().await.insert(request::part_name_prefix(key));
+        if self.find_cluster_vm(key).await?.is_some() {
             self.api
                 .delete("deleting a VM", self.vm_url(&key.name, &[("forceDeletion", "true")]))
                 .await?;
@@ -255,12 +280,12 @@ impl Driver for Azure {
     }
 
     async fn reboot(&self, key: &VmKey) -> Result<(), ProviderError> {
-        self.post(key, "restart").await.map(drop)
+        self.post_vm_action(key, "restart").await.map(drop)
     }
 
     async fn boot_log(&self, key: &VmKey) -> Result<String, ProviderError> {
         const OPERATION: &str = "downloading a boot log";
-        let links = self.post(key, "retrieveBootDiagnosticsData").await?;
+        let links = self.post_vm_action(key, "retrieveBootDiagnosticsData").await?;
         let Ok(url) = Url::parse(links["serialConsoleLogBlobUri"].text()) else {
             return Ok(String::new());
         };
@@ -277,11 +302,11 @@ impl Driver for Azure {
             // The log is a page blob, which is padded with zeros.
             Ok(response.body.replace('\0', ""))
         } else {
-            Err(transient(response.unexpected(OPERATION).message))
+            Err(transient(response.unexpected_error(OPERATION).message))
         }
     }
 
-    async fn check(&self, pool: &PoolCheck, vms: &[NewVm], report: &mut Report) {
+    async fn check(&self, pool: &PoolCheck, vms: &[NewVm], report: &mut CheckReport) {
         self.check_pool(pool, vms, report).await;
     }
 }

@@ -1,9 +1,9 @@
 //! The body of the request that creates a VM with its disk, its NIC and its address.
 
-use super::response::capability;
+use super::response::size_capability;
 use super::settings::VmSettings;
-use crate::cloud::patch::{objects, remove_nulls, set_default};
-use crate::cloud::settings::missing;
+use crate::cloud::patch::{objects_at, remove_nulls, set_default};
+use crate::cloud::settings::missing_setting;
 use crate::driver::{NewVm, VmKey};
 use crate::error::invalid;
 use crate::{cloud, text};
@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use yard_core::provision::{Capacity, ProviderError};
 
 /// JSON pointers that the operator's patch must not change, because the provider relies on them.
-const PROTECTED: &[&str] = &[
+const PROTECTED_POINTERS: &[&str] = &[
     "/tags/yard-cluster",
     "/location",
     "/zones",
@@ -23,13 +23,13 @@ const PROTECTED: &[&str] = &[
 ];
 
 /// The common prefix of the names of a VM's disk, NIC and address.
-pub(super) fn prefix(key: &VmKey) -> String {
+pub(super) fn part_name_prefix(key: &VmKey) -> String {
     // A name can have at most 80 characters, including a suffix that Azure adds.
-    format!("{}-{}", text::head(&key.name, 40), &cloud::digest(key)[..12])
+    format!("{}-{}", text::head(&key.name, 40), &cloud::vm_digest(key)[..12])
 }
 
 /// The reference to an image, from a URN or an ID.
-pub(super) fn image(name: &str) -> Result<Value, ProviderError> {
+pub(super) fn image_reference(name: &str) -> Result<Value, ProviderError> {
     let lowercase_name = name.to_lowercase();
     Ok(match name.split(':').collect::<Vec<_>>()[..] {
         _ if lowercase_name.starts_with("/subscriptions/") => json!({"id": name}),
@@ -51,7 +51,7 @@ pub(super) fn image(name: &str) -> Result<Value, ProviderError> {
 }
 
 /// Builds the body of the request that creates `vm`. `size` is the catalog entry of its shape.
-pub(super) fn body(
+pub(super) fn create_vm_body(
     vm: &NewVm,
     settings: &VmSettings,
     location: &str,
@@ -67,10 +67,10 @@ pub(super) fn body(
              `scale_set` for this pool",
         ));
     }
-    let has_premium_io = capability(size, "PremiumIO") == "True";
+    let has_premium_io = size_capability(size, "PremiumIO") == "True";
     let default_type = if has_premium_io { "Premium_LRS" } else { "StandardSSD_LRS" };
     let disk = json!({
-        "name": format!("{}-os", prefix(&vm.key)),
+        "name": format!("{}-os", part_name_prefix(&vm.key)),
         "createOption": "FromImage",
         "deleteOption": "Delete",
         "diskSizeGB": common.disk_gib(),
@@ -82,12 +82,12 @@ pub(super) fn body(
     let mut body = json!({
         "location": location,
         "zones": vm.key.zone.as_ref().map(|zone| [zone]),
-        "tags": common.tags(vm),
+        "tags": common.all_tags(vm),
         "identity": common.identity.as_deref().map(identity_json),
         "properties": {
             "hardwareProfile": {"vmSize": size["name"]},
             "storageProfile": {
-                "imageReference": image(common.image(vm)?)?,
+                "imageReference": image_reference(common.image(vm)?)?,
                 "osDisk": disk,
             },
             "osProfile": os_profile(vm, settings)?,
@@ -104,15 +104,17 @@ pub(super) fn body(
     });
     remove_nulls(&mut body);
     if let Some(patch) = &settings.patch {
-        patch.apply(&mut body, PROTECTED)?;
+        patch.apply(&mut body, PROTECTED_POINTERS)?;
     }
-    delete_with_vm(&mut body);
+    set_delete_options(&mut body);
     Ok(body)
 }
 
 fn os_profile(vm: &NewVm, settings: &VmSettings) -> Result<Value, ProviderError> {
-    let public_key =
-        settings.ssh_public_key.as_ref().ok_or_else(|| missing("ssh_public_key", &vm.pool))?;
+    let public_key = settings
+        .ssh_public_key
+        .as_ref()
+        .ok_or_else(|| missing_setting("ssh_public_key", &vm.pool))?;
     let authorized_key =
         json!({"path": "/home/azureuser/.ssh/authorized_keys", "keyData": public_key});
     Ok(json!({
@@ -132,7 +134,7 @@ fn network_profile(
     settings: &VmSettings,
     size: &Value,
 ) -> Result<Value, ProviderError> {
-    let prefix = prefix(&vm.key);
+    let prefix = part_name_prefix(&vm.key);
     let public_ip = json!({
         "name": format!("{prefix}-ip"),
         "sku": {"name": "Standard"},
@@ -140,10 +142,10 @@ fn network_profile(
     });
     let ip_configuration = json!({
         "primary": true,
-        "subnet": settings.subnet.as_ref().ok_or_else(|| missing("subnet", &vm.pool))?,
+        "subnet": settings.subnet.as_ref().ok_or_else(|| missing_setting("subnet", &vm.pool))?,
         "publicIPAddressConfiguration": settings.common.public_address.then_some(public_ip),
     });
-    let is_accelerated = capability(size, "AcceleratedNetworkingEnabled") == "True";
+    let is_accelerated = size_capability(size, "AcceleratedNetworkingEnabled") == "True";
     let nic = json!({
         "primary": true,
         "enableAcceleratedNetworking": is_accelerated,
@@ -157,19 +159,19 @@ fn network_profile(
 
 /// Marks the VM's parts, including those that a patch adds, to be deleted with the VM. By default,
 /// Azure keeps them.
-fn delete_with_vm(body: &mut Value) {
+fn set_delete_options(body: &mut Value) {
     let mark_for_deletion =
         |part: &mut Value, pointer| set_default(part, pointer, "deleteOption", "Delete");
-    for disk in objects(body, "/properties/storageProfile/dataDisks") {
+    for disk in objects_at(body, "/properties/storageProfile/dataDisks") {
         // A disk that existed before the VM is kept.
         let create_option = disk["createOption"].as_str().unwrap_or_default();
         if !create_option.eq_ignore_ascii_case("attach") {
             mark_for_deletion(disk, "");
         }
     }
-    for nic in objects(body, "/properties/networkProfile/networkInterfaceConfigurations") {
+    for nic in objects_at(body, "/properties/networkProfile/networkInterfaceConfigurations") {
         mark_for_deletion(nic, "/properties");
-        for ip_configuration in objects(nic, "/properties/ipConfigurations") {
+        for ip_configuration in objects_at(nic, "/properties/ipConfigurations") {
             mark_for_deletion(
                 ip_configuration,
                 "/properties/publicIPAddressConfiguration/properties",

@@ -1,17 +1,17 @@
 //! Converts Azure's JSON responses into errors, VM states and resources.
 
-use crate::cloud::{self, Json};
+use crate::cloud::{self, JsonExt};
 use crate::driver::VmState;
 use serde_json::Value;
-use yard_core::provision::{ErrorKind, ProviderError, Resources};
+use yard_core::provision::{MachineResources, ProviderError, ProviderFailureKind};
 
 /// Classifies an Azure error object by its code. Unknown codes get `default_kind`.
-pub(super) fn error(error: &Value, default_kind: ErrorKind) -> ProviderError {
+pub(super) fn classify_error(error: &Value, default_kind: ProviderFailureKind) -> ProviderError {
     // In an instance view, the code is `ProvisioningState/failed/CODE`.
     let code = cloud::base_name(error["code"].text());
     let message = error["message"].text();
     let kind = match code {
-        _ if default_kind == ErrorKind::Throttled => default_kind,
+        _ if default_kind == ProviderFailureKind::Throttled => default_kind,
         "AllocationFailed"
         | "ZonalAllocationFailed"
         | "OverconstrainedAllocationRequest"
@@ -19,9 +19,11 @@ pub(super) fn error(error: &Value, default_kind: ErrorKind) -> ProviderError {
         | "SkuNotAvailable"
         | "SpotPriceGreaterThanProvidedMaxPrice"
         | "InsufficientSubnetSize"
-        | "SubnetIsFull" => ErrorKind::Capacity,
-        "QuotaExceeded" | "PublicIPCountLimitReached" => ErrorKind::Quota,
-        "OperationNotAllowed" if message.to_lowercase().contains("quota") => ErrorKind::Quota,
+        | "SubnetIsFull" => ProviderFailureKind::Capacity,
+        "QuotaExceeded" | "PublicIPCountLimitReached" => ProviderFailureKind::Quota,
+        "OperationNotAllowed" if message.to_lowercase().contains("quota") => {
+            ProviderFailureKind::Quota
+        }
         // The first two mean that an earlier request created the VM. The retry will find it.
         "PreconditionFailed"
         | "PropertyChangeNotAllowed"
@@ -30,14 +32,14 @@ pub(super) fn error(error: &Value, default_kind: ErrorKind) -> ProviderError {
         | "AnotherOperationInProgress"
         | "NicReservedForAnotherVm"
         | "InternalExecutionError"
-        | "RetryableError" => ErrorKind::Transient,
+        | "RetryableError" => ProviderFailureKind::Transient,
         _ => default_kind,
     };
     ProviderError { kind, message: format!("{code}: {message}").into() }
 }
 
 /// The state of a VM. A VM from a list has no instance view, and so no power state.
-pub(super) fn state(vm: &Value) -> VmState {
+pub(super) fn vm_state(vm: &Value) -> VmState {
     let properties = &vm["properties"];
     let find_status = |code_prefix| {
         let mut statuses = properties["instanceView"]["statuses"].items();
@@ -51,7 +53,7 @@ pub(super) fn state(vm: &Value) -> VmState {
         ("Creating", _) | (_, "running") => VmState::Running,
         ("Failed" | "Canceled", _) => {
             let status = find_status("ProvisioningState/").unwrap_or(&Value::Null);
-            VmState::Failed(error(status, ErrorKind::Invalid))
+            VmState::Failed(classify_error(status, ProviderFailureKind::Invalid))
         }
         (_, "stopped") => VmState::Stopped { reclaimed: false },
         (_, "deallocated") => VmState::Stopped { reclaimed: properties["priority"] == "Spot" },
@@ -60,15 +62,15 @@ pub(super) fn state(vm: &Value) -> VmState {
 }
 
 /// The value of a capability in a VM size's catalog entry; null if it is absent.
-pub(super) fn capability<'a>(size: &'a Value, name: &str) -> &'a Value {
+pub(super) fn size_capability<'a>(size: &'a Value, name: &str) -> &'a Value {
     size["capabilities"]
         .items()
         .find(|entry| entry["name"] == name)
         .map_or(&Value::Null, |entry| &entry["value"])
 }
 
-pub(super) fn resources(size: &Value) -> Resources {
-    let capability_number = |name| capability(size, name).number();
+pub(super) fn resources(size: &Value) -> MachineResources {
+    let capability_number = |name| size_capability(size, name).number();
     // A constrained size has fewer usable vCPUs than its quota counts.
     let available_cpus = capability_number("vCPUsAvailable");
     let cpus = if available_cpus > 0.0 { available_cpus } else { capability_number("vCPUs") };
@@ -110,7 +112,7 @@ mod tests {
                 "priority": "Spot",
                 "instanceView": view,
             });
-            assert_eq!(state(&json!({"properties": vm})), expected);
+            assert_eq!(vm_state(&json!({"properties": vm})), expected);
         }
     }
 

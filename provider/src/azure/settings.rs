@@ -1,10 +1,12 @@
 //! The table `[azure]`.
 
-use crate::cloud::http::Http;
+use crate::cloud::http::HttpClient;
 use crate::cloud::patch::Patch;
 use crate::cloud::read_secret;
 use crate::cloud::rest::TokenSource;
-use crate::cloud::settings::{self, Common, Endpoint, MetadataEndpoint, PerPool, update};
+use crate::cloud::settings::{
+    self, CommonVmSettings, Endpoint, MetadataEndpoint, PerPool, override_optional,
+};
 use reqwest::{Method, RequestBuilder};
 use std::path::PathBuf;
 use std::str::FromStr;
@@ -22,23 +24,31 @@ pub(super) struct Settings {
     pub(super) subscription: String,
     pub(super) resource_group: String,
     pub(super) location: String,
-    pub(super) credentials: Credentials,
+    pub(super) credentials: CredentialSource,
     pub(super) boot_log_domains: Vec<String>,
-    pub(super) polling: reconcile::Settings,
-    pub(super) vms: PerPool<VmSettings>,
+    pub(super) polling: reconcile::ReconcilerSettings,
+    pub(super) vm_settings: PerPool<VmSettings>,
 }
 
 /// Where the provider gets its Azure access tokens.
 #[derive(Clone, Debug)]
-pub(super) enum Credentials {
-    ManagedIdentity { metadata: MetadataEndpoint, client_id: Option<String> },
-    ServicePrincipal { authority: Endpoint, tenant: String, client_id: String, secret: PathBuf },
+pub(super) enum CredentialSource {
+    ManagedIdentity {
+        metadata_endpoint: MetadataEndpoint,
+        client_id: Option<String>,
+    },
+    ServicePrincipal {
+        authority: Endpoint,
+        tenant: String,
+        client_id: String,
+        secret_file: PathBuf,
+    },
 }
 
 /// The settings of one pool's VMs.
 #[derive(Clone, Debug, Default)]
 pub(super) struct VmSettings {
-    pub(super) common: Common,
+    pub(super) common: CommonVmSettings,
     pub(super) subnet: Option<ResourceId>,
     pub(super) ssh_public_key: Option<String>,
     pub(super) availability_set: Option<ResourceId>,
@@ -64,24 +74,27 @@ impl FromStr for ResourceId {
 
 impl Settings {
     pub(super) fn read(section: &mut Section<'_>) -> Option<Settings> {
-        section.about("Azure Resource Manager");
+        section.describe("Azure Resource Manager");
         let endpoint = section.required("endpoint", "\"https://management.azure.com\"");
-        section.about("Subscription of the VMs");
+        section.describe("Subscription of the VMs");
         let subscription =
             section.required("subscription", "the output of `az account show --query id`");
-        section.about("Resource group of the VMs");
+        section.describe("Resource group of the VMs");
         let resource_group = section.required("resource_group", "\"yard-vms\"");
-        section.about("Region of the VMs");
+        section.describe("Region of the VMs");
         let location = section.required::<String>("location", "\"eastus\"");
-        let credentials = settings::credentials(
+        let credentials = settings::read_credentials(
             section,
-            [("managed-identity", managed_identity), ("service-principal", service_principal)],
+            [
+                ("managed-identity", read_managed_identity),
+                ("service-principal", read_service_principal),
+            ],
         );
-        section.about("Domains from which boot logs may be downloaded");
+        section.describe("Domains from which boot logs may be downloaded");
         let boot_log_domains = section.list("boot_log_domains", 8, "\"blob.storage.azure.net\"");
         Some(Settings {
-            polling: settings::polling(section, DEFAULT_VISIBILITY_MS),
-            vms: PerPool::read(section, VmSettings::update),
+            polling: settings::read_polling(section, DEFAULT_VISIBILITY_MS),
+            vm_settings: PerPool::read(section, VmSettings::override_from),
             endpoint: endpoint?,
             subscription: subscription?,
             resource_group: resource_group?,
@@ -93,61 +106,76 @@ impl Settings {
     }
 }
 
-fn managed_identity(section: &mut Section<'_>) -> Option<Credentials> {
-    let metadata_endpoint = settings::metadata_endpoint(section);
-    section.about("User-assigned identity of the provider; default: the system-assigned one");
-    Some(Credentials::ManagedIdentity {
+fn read_managed_identity(section: &mut Section<'_>) -> Option<CredentialSource> {
+    let metadata_endpoint = settings::read_metadata_endpoint(section);
+    section.describe("User-assigned identity of the provider; default: the system-assigned one");
+    Some(CredentialSource::ManagedIdentity {
         client_id: section.optional("client_id", "a client ID"),
-        metadata: metadata_endpoint?,
+        metadata_endpoint: metadata_endpoint?,
     })
 }
 
-fn service_principal(section: &mut Section<'_>) -> Option<Credentials> {
+fn read_service_principal(section: &mut Section<'_>) -> Option<CredentialSource> {
     let authority = section.required("authority", "\"https://login.microsoftonline.com\"");
     let tenant = section.required("tenant", "the ID of the tenant");
     let client_id = section.required("client_id", "the appId of the service principal");
     let secret_file =
         section.required("client_secret_file", "the path of a file with its password")?;
-    Some(Credentials::ServicePrincipal {
+    Some(CredentialSource::ServicePrincipal {
         authority: authority?,
         tenant: tenant?,
         client_id: client_id?,
-        secret: secret_file,
+        secret_file,
     })
 }
 
 impl VmSettings {
     /// Overrides these settings with the keys that the table has.
-    fn update(&mut self, section: &mut Section<'_>) {
-        const ID: &str = "a resource ID, which begins with /subscriptions/";
-        self.common.update(section);
-        update(section.about("Subnet of the VMs"), "subnet", &mut self.subnet, ID);
-        section.about("Public key of the account azureuser, which Azure requires");
-        update(section, "ssh_public_key", &mut self.ssh_public_key, "\"ssh-rsa AAAA...\"");
+    fn override_from(&mut self, section: &mut Section<'_>) {
+        const ID_HINT: &str = "a resource ID, which begins with /subscriptions/";
+        self.common.override_from(section);
+        override_optional(
+            section.describe("Subnet of the VMs"),
+            "subnet",
+            &mut self.subnet,
+            ID_HINT,
+        );
+        section.describe("Public key of the account azureuser, which Azure requires");
+        override_optional(
+            section,
+            "ssh_public_key",
+            &mut self.ssh_public_key,
+            "\"ssh-rsa AAAA...\"",
+        );
         if self.ssh_public_key.take_if(|key| !key.starts_with("ssh-")).is_some() {
             // The value is not quoted in the error, because it may be a private key.
-            section.refuse(
+            section.report_conflict(
                 "ssh_public_key",
                 "",
                 "this is not a public key",
                 "paste the content of the .pub file",
             );
         }
-        section.about("Availability set, whose VMs share an InfiniBand fabric");
-        update(section, "availability_set", &mut self.availability_set, ID);
-        section.about("Flexible scale set, for InfiniBand between spot or zonal VMs");
-        update(section, "scale_set", &mut self.scale_set, ID);
-        section.about("Proximity placement group");
-        update(section, "proximity_placement_group", &mut self.proximity_placement_group, ID);
-        section.about("Changes to the request that creates a VM");
-        update(section, "patch", &mut self.patch, "a JSON Patch or a JSON Merge Patch");
+        section.describe("Availability set, whose VMs share an InfiniBand fabric");
+        override_optional(section, "availability_set", &mut self.availability_set, ID_HINT);
+        section.describe("Flexible scale set, for InfiniBand between spot or zonal VMs");
+        override_optional(section, "scale_set", &mut self.scale_set, ID_HINT);
+        section.describe("Proximity placement group");
+        override_optional(
+            section,
+            "proximity_placement_group",
+            &mut self.proximity_placement_group,
+            ID_HINT,
+        );
+        section.describe("Changes to the request that creates a VM");
+        override_optional(section, "patch", &mut self.patch, "a JSON Patch or a JSON Merge Patch");
     }
 }
 
 impl TokenSource for Settings {
-    fn request(&self, http: &Http) -> Result<RequestBuilder, ProviderError> {
+    fn token_request(&self, http: &HttpClient) -> Result<RequestBuilder, ProviderError> {
         Ok(match &self.credentials {
-            Credentials::ManagedIdentity { metadata: metadata_endpoint, client_id } => {
+            CredentialSource::ManagedIdentity { metadata_endpoint, client_id } => {
                 let resource = self.endpoint.url("", &[]);
                 let mut query =
                     vec![("api-version", "2018-02-01"), ("resource", resource.as_str())];
@@ -155,7 +183,7 @@ impl TokenSource for Settings {
                 let url = metadata_endpoint.url("metadata/identity/oauth2/token", &query);
                 http.request(Method::GET, url).header("metadata", "true")
             }
-            Credentials::ServicePrincipal { authority, tenant, client_id, secret: secret_file } => {
+            CredentialSource::ServicePrincipal { authority, tenant, client_id, secret_file } => {
                 let url = authority.url(&format!("{tenant}/oauth2/v2.0/token"), &[]);
                 http.request(Method::POST, url).form(&[
                     ("grant_type", "client_credentials"),

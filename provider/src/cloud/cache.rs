@@ -12,7 +12,7 @@ pub(crate) struct Cache<T>(Mutex<Option<(T, Instant)>>);
 impl<T: Clone> Cache<T> {
     /// Returns the cached value. If there is none or it has expired, awaits `fetch`, which returns
     /// a new value and its lifetime.
-    pub(crate) async fn get(
+    pub(crate) async fn get_or_fetch(
         &self,
         fetch: impl Future<Output = Result<(T, Duration), ProviderError>>,
     ) -> Result<T, ProviderError> {

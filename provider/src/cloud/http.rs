@@ -6,7 +6,7 @@
 //! **Invariants.** Redirects are not followed. After an error response with `Retry-After`, the
 //! operation is *paused*: none of its requests starts until that time has passed.
 
-use crate::error::{chain, invalid, transient};
+use crate::error::{format_error_chain, invalid, transient};
 use reqwest::{Client, ClientBuilder, Method, RequestBuilder, StatusCode, Url};
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -14,23 +14,23 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 use tokio::time::{Instant, sleep};
 use yard_common::format_duration;
-use yard_core::provision::{ErrorKind, ProviderError};
+use yard_core::provision::{ProviderError, ProviderFailureKind};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-const TIMEOUT: Duration = Duration::from_secs(60);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// The size limit of a response body. Azure's catalog of one region has several megabytes.
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
 /// A request waits for a pause that ends within this time. Otherwise it fails as throttled.
-const WAIT_MAX: Duration = Duration::from_secs(5);
+const PAUSE_WAIT_MAX: Duration = Duration::from_secs(5);
 /// A longer `Retry-After` is shortened to this.
 const PAUSE_MAX: Duration = Duration::from_secs(3_600);
 
-pub(crate) struct Http {
+pub(crate) struct HttpClient {
     /// The client for HTTPS, which honors `HTTPS_PROXY`.
-    proxied: Client,
+    proxied_client: Client,
     /// The client for plain HTTP, which ignores proxies: they must not see the responses of a
     /// metadata service.
-    direct: Client,
+    direct_client: Client,
     /// The end of each operation's pause.
     paused_until: Mutex<BTreeMap<&'static str, Instant>>,
 }
@@ -40,25 +40,29 @@ pub(crate) struct Response {
     pub(crate) body: String,
 }
 
-impl Http {
-    pub(crate) fn new() -> Result<Http, ProviderError> {
+impl HttpClient {
+    pub(crate) fn new() -> Result<HttpClient, ProviderError> {
         // An error means that a crypto provider is already installed.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let build_client = |builder: ClientBuilder| {
             let builder = builder.redirect(reqwest::redirect::Policy::none());
-            let builder = builder.connect_timeout(CONNECT_TIMEOUT).timeout(TIMEOUT);
+            let builder = builder.connect_timeout(CONNECT_TIMEOUT).timeout(REQUEST_TIMEOUT);
             let builder = builder.user_agent(concat!("Trainyard/", env!("CARGO_PKG_VERSION")));
             builder.build().map_err(|error| {
-                invalid(format!("cannot set up HTTPS: {}; install ca-certificates", chain(&error)))
+                invalid(format!(
+                    "cannot set up HTTPS: {}; install ca-certificates",
+                    format_error_chain(&error)
+                ))
             })
         };
         let proxied_client = build_client(Client::builder())?;
         let direct_client = build_client(Client::builder().no_proxy())?;
-        Ok(Http { proxied: proxied_client, direct: direct_client, paused_until: Mutex::default() })
+        Ok(HttpClient { proxied_client, direct_client, paused_until: Mutex::default() })
     }
 
     pub(crate) fn request(&self, method: Method, url: Url) -> RequestBuilder {
-        let client = if url.scheme() == "https" { &self.proxied } else { &self.direct };
+        let client =
+            if url.scheme() == "https" { &self.proxied_client } else { &self.direct_client };
         client.request(method, url)
     }
 
@@ -70,11 +74,14 @@ impl Http {
         request: RequestBuilder,
     ) -> Result<Response, ProviderError> {
         // An extension by zero only reads the remaining time.
-        while let Some(remaining) = self.pause(operation, Duration::ZERO) {
-            if remaining > WAIT_MAX {
+        while let Some(remaining) = self.extend_pause(operation, Duration::ZERO) {
+            if remaining > PAUSE_WAIT_MAX {
                 let remaining = format_duration(remaining.as_secs() * 1_000);
                 let message = format!("{operation} is throttled for another {remaining}");
-                return Err(ProviderError { kind: ErrorKind::Throttled, message: message.into() });
+                return Err(ProviderError {
+                    kind: ProviderFailureKind::Throttled,
+                    message: message.into(),
+                });
             }
             sleep(remaining).await;
         }
@@ -82,14 +89,17 @@ impl Http {
             // Only the host is shown, because the rest of the URL may contain a signature.
             let host =
                 error.url().map(|url| format!(" at {}", url.authority())).unwrap_or_default();
-            transient(format!("{operation}{host}: {}", chain(&error.without_url())))
+            transient(format!("{operation}{host}: {}", format_error_chain(&error.without_url())))
         };
         let mut response = request.send().await.map_err(transport_error)?;
         let status = response.status();
         // In a successful response, the header is the polling interval of an operation.
         if let Some(value) = response.headers().get("retry-after").filter(|_| !status.is_success())
         {
-            self.pause(operation, retry_after(value.to_str().unwrap_or(""), SystemTime::now()));
+            self.extend_pause(
+                operation,
+                parse_retry_after(value.to_str().unwrap_or(""), SystemTime::now()),
+            );
         }
         let mut body = Vec::new();
         while let Some(chunk) = response.chunk().await.map_err(transport_error)? {
@@ -103,7 +113,7 @@ impl Http {
 
     /// Makes an operation's pause last for at least `duration` from now. Returns the remaining time
     /// of the pause; `None` if the operation is not paused.
-    fn pause(&self, operation: &'static str, duration: Duration) -> Option<Duration> {
+    fn extend_pause(&self, operation: &'static str, duration: Duration) -> Option<Duration> {
         let mut pause_ends = self.paused_until.lock().unwrap_or_else(PoisonError::into_inner);
         let now = Instant::now();
         let ends_at = pause_ends.entry(operation).or_insert(now);
@@ -120,24 +130,24 @@ impl Response {
 
     /// The error kind that the HTTP status implies, for errors without a more specific code. A
     /// success status gets here only with an unexpected body.
-    pub(crate) fn kind(&self) -> ErrorKind {
+    pub(crate) fn error_kind(&self) -> ProviderFailureKind {
         match self.status.as_u16() {
-            429 => ErrorKind::Throttled,
-            200..300 | 408 | 410 | 500.. => ErrorKind::Transient,
-            _ => ErrorKind::Invalid,
+            429 => ProviderFailureKind::Throttled,
+            200..300 | 408 | 410 | 500.. => ProviderFailureKind::Transient,
+            _ => ProviderFailureKind::Invalid,
         }
     }
 
     /// The error for a response that is not in the cloud's format, such as a proxy's error page.
-    pub(crate) fn unexpected(&self, operation: &str) -> ProviderError {
+    pub(crate) fn unexpected_error(&self, operation: &str) -> ProviderError {
         let message = format!("{operation}: unexpected response with HTTP status {}", self.status);
-        ProviderError { kind: self.kind(), message: message.into() }
+        ProviderError { kind: self.error_kind(), message: message.into() }
     }
 }
 
 /// Parses a `Retry-After` header, which is a number of seconds or a date. An invalid one gives
 /// zero.
-fn retry_after(value: &str, now: SystemTime) -> Duration {
+fn parse_retry_after(value: &str, now: SystemTime) -> Duration {
     let time_until_date = || httpdate::parse_http_date(value).ok()?.duration_since(now).ok();
     let delay = value.parse().ok().map(Duration::from_secs).or_else(time_until_date);
     delay.unwrap_or_default().min(PAUSE_MAX)
@@ -151,7 +161,7 @@ mod tests {
     fn retry_after_is_seconds_or_a_date() {
         let cases = [("7", 7), ("Thu, 01 Jan 1970 00:01:30 GMT", 90), ("99999", 3_600), ("?", 0)];
         for (value, seconds) in cases {
-            assert_eq!(retry_after(value, SystemTime::UNIX_EPOCH).as_secs(), seconds);
+            assert_eq!(parse_retry_after(value, SystemTime::UNIX_EPOCH).as_secs(), seconds);
         }
     }
 }

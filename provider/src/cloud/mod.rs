@@ -13,11 +13,11 @@ pub(crate) mod rest;
 pub(crate) mod settings;
 
 use crate::driver::VmKey;
-use crate::error::{chain, invalid};
+use crate::error::{format_error_chain, invalid};
 use serde_json::Value;
 use std::path::Path;
 use yard_common::{Amounts, Bytes};
-use yard_core::provision::{ProviderError, Resources};
+use yard_core::provision::{MachineResources, ProviderError};
 use zeroize::Zeroizing;
 
 /// The tag whose value is the id of the VM's cluster.
@@ -30,11 +30,11 @@ pub(crate) const PAGES_MAX: usize = 1_000;
 const SECRET_BYTES_MAX: usize = 1 << 16;
 
 /// 64 hexadecimal digits that depend only on the cluster and the VM's name.
-pub(crate) fn digest(key: &VmKey) -> String {
-    sha256(&format!("{}/{}", key.cluster, key.name))
+pub(crate) fn vm_digest(key: &VmKey) -> String {
+    sha256_hex(&format!("{}/{}", key.cluster, key.name))
 }
 
-pub(crate) fn sha256(text: &str) -> String {
+pub(crate) fn sha256_hex(text: &str) -> String {
     let hash = ring::digest::digest(&ring::digest::SHA256, text.as_bytes());
     data_encoding::HEXLOWER.encode(hash.as_ref())
 }
@@ -46,13 +46,18 @@ pub(crate) fn read_secret(path: &Path) -> Result<Zeroizing<String>, ProviderErro
         return Err(invalid(format!("write an absolute path instead of {}", path.display())));
     }
     let text = yard_runtime::files::read_private(path, SECRET_BYTES_MAX);
-    let text = Zeroizing::new(text.map_err(|error| invalid(chain(&error)))?);
+    let text = Zeroizing::new(text.map_err(|error| invalid(format_error_chain(&error)))?);
     Ok(Zeroizing::new(text.trim_start_matches('\u{feff}').trim().into()))
 }
 
 /// The resources of a shape from a cloud's catalog. `gpu_model` is a product name such as `A100`.
-pub(crate) fn resources(cpus: u64, memory_mib: u64, gpus: u64, gpu_model: &str) -> Resources {
-    Resources {
+pub(crate) fn resources(
+    cpus: u64,
+    memory_mib: u64,
+    gpus: u64,
+    gpu_model: &str,
+) -> MachineResources {
+    MachineResources {
         amounts: Amounts {
             cpu_milli: cpus.saturating_mul(1_000),
             memory_bytes: memory_mib << 20,
@@ -65,7 +70,7 @@ pub(crate) fn resources(cpus: u64, memory_mib: u64, gpus: u64, gpu_model: &str) 
             yard_common::gpu::model_name(gpu_model).into()
         },
         gpu_memory: Bytes(0),
-        ..Resources::default()
+        ..MachineResources::default()
     }
 }
 
@@ -80,7 +85,7 @@ pub(crate) fn no_such_vm(key: &VmKey) -> ProviderError {
 }
 
 /// Lenient accessors for the fields of responses, nearly all of which are optional.
-pub(crate) trait Json {
+pub(crate) trait JsonExt {
     /// The string; empty if absent.
     fn text(&self) -> &str;
     /// The entries of the array; empty if absent.
@@ -89,7 +94,7 @@ pub(crate) trait Json {
     fn number(&self) -> f64;
 }
 
-impl Json for Value {
+impl JsonExt for Value {
     fn text(&self) -> &str {
         self.as_str().unwrap_or_default()
     }

@@ -52,7 +52,7 @@ impl Patch {
 }
 
 /// The objects in the array at a JSON pointer.
-pub(crate) fn objects<'a>(
+pub(crate) fn objects_at<'a>(
     body: &'a mut Value,
     pointer: &str,
 ) -> impl Iterator<Item = &'a mut Value> + use<'a> {

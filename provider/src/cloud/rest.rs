@@ -1,45 +1,45 @@
 //! A client for JSON APIs with OAuth bearer tokens, such as those of Azure and Google Cloud.
 
-use super::Json;
+use super::JsonExt;
 use super::cache::Cache;
-use super::http::{Http, Response};
+use super::http::{HttpClient, Response};
 use reqwest::{Method, RequestBuilder, StatusCode, Url};
 use serde_json::Value;
 use std::time::Duration;
-use yard_core::provision::{ErrorKind, ProviderError};
+use yard_core::provision::{ProviderError, ProviderFailureKind};
 use zeroize::Zeroizing;
 
 /// A token is replaced after half of its lifetime, and after this many seconds at the latest.
-const TOKEN_SECONDS_MAX: u64 = 3_600;
+const TOKEN_CACHE_SECONDS_MAX: u64 = 3_600;
 
 /// A way to get access tokens.
 pub(crate) trait TokenSource: Send + Sync {
     /// Builds the request for a token. Secrets are read each time, so they can be rotated without a
     /// restart.
-    fn request(&self, http: &Http) -> Result<RequestBuilder, ProviderError>;
+    fn token_request(&self, http: &HttpClient) -> Result<RequestBuilder, ProviderError>;
 }
 
 /// Converts the `error` object of a response into an error. The second argument is the kind that
 /// the HTTP status implies.
-pub(crate) type Classify = fn(&Value, ErrorKind) -> ProviderError;
+pub(crate) type ClassifyError = fn(&Value, ProviderFailureKind) -> ProviderError;
 
-pub(crate) struct Rest {
-    pub(crate) http: Http,
-    source: Box<dyn TokenSource>,
-    token: Cache<Zeroizing<String>>,
-    classify: Classify,
+pub(crate) struct RestClient {
+    pub(crate) http: HttpClient,
+    token_source: Box<dyn TokenSource>,
+    token_cache: Cache<Zeroizing<String>>,
+    classify_error: ClassifyError,
 }
 
-impl Rest {
+impl RestClient {
     /// Creates a client without sending a request. Fails if a credentials file cannot be read.
     pub(crate) fn new(
         token_source: Box<dyn TokenSource>,
-        classify_error: Classify,
-    ) -> Result<Rest, ProviderError> {
-        let http = Http::new()?;
+        classify_error: ClassifyError,
+    ) -> Result<RestClient, ProviderError> {
+        let http = HttpClient::new()?;
         // Building a token request reads the credentials.
-        drop(token_source.request(&http)?);
-        Ok(Rest { http, source: token_source, token: Cache::default(), classify: classify_error })
+        drop(token_source.token_request(&http)?);
+        Ok(RestClient { http, token_source, token_cache: Cache::default(), classify_error })
     }
 
     /// Sends a request, and returns the response even if its status is an error. After a 401,
@@ -53,7 +53,7 @@ impl Rest {
     ) -> Result<Response, ProviderError> {
         let mut is_retry = false;
         loop {
-            let token = self.token.get(self.fetch_token()).await?;
+            let token = self.token_cache.get_or_fetch(self.fetch_token()).await?;
             let mut request = self.http.request(method.clone(), url.clone()).bearer_auth(&*token);
             if method == Method::PUT {
                 request = request.header("if-none-match", "*");
@@ -70,7 +70,7 @@ impl Rest {
             if response.status != StatusCode::UNAUTHORIZED || is_retry {
                 return Ok(response);
             }
-            self.token.clear().await;
+            self.token_cache.clear().await;
             is_retry = true;
         }
     }
@@ -85,7 +85,7 @@ impl Rest {
     ) -> Result<Value, ProviderError> {
         let requires_body = method == Method::GET;
         let response = self.send(operation, method, url, body).await?;
-        self.result(operation, &response, requires_body)
+        self.parse_response(operation, &response, requires_body)
     }
 
     pub(crate) async fn get(
@@ -97,7 +97,7 @@ impl Rest {
     }
 
     /// Gets a resource that may not exist.
-    pub(crate) async fn find(
+    pub(crate) async fn get_optional(
         &self,
         operation: &'static str,
         url: Url,
@@ -107,7 +107,7 @@ impl Rest {
             return Ok(None);
         }
         let requires_body = true;
-        self.result(operation, &response, requires_body).map(Some)
+        self.parse_response(operation, &response, requires_body).map(Some)
     }
 
     /// Starts to delete a resource. Returns whether it existed.
@@ -121,12 +121,12 @@ impl Rest {
             return Ok(false);
         }
         let requires_body = false;
-        self.result(operation, &response, requires_body).map(|_| true)
+        self.parse_response(operation, &response, requires_body).map(|_| true)
     }
 
     /// The JSON body of a successful response, or the error that the response reports. An empty
     /// body is returned as null, unless `requires_body`.
-    fn result(
+    fn parse_response(
         &self,
         operation: &str,
         response: &Response,
@@ -138,24 +138,28 @@ impl Rest {
         if is_success && is_valid_body {
             Ok(body)
         } else if !is_success && body["error"].is_object() {
-            Err((self.classify)(&body["error"], response.kind()))
+            Err((self.classify_error)(&body["error"], response.error_kind()))
         } else {
-            Err(response.unexpected(operation))
+            Err(response.unexpected_error(operation))
         }
     }
 
     async fn fetch_token(&self) -> Result<(Zeroizing<String>, Duration), ProviderError> {
         const OPERATION: &str = "the request for an access token";
-        let response = self.http.send(OPERATION, self.source.request(&self.http)?).await?;
+        let response =
+            self.http.send(OPERATION, self.token_source.token_request(&self.http)?).await?;
         let body = response.json();
         if let Some(token) = body["access_token"].as_str() {
-            let cache_seconds = (body["expires_in"].number() as u64 / 2).min(TOKEN_SECONDS_MAX);
+            let cache_seconds =
+                (body["expires_in"].number() as u64 / 2).min(TOKEN_CACHE_SECONDS_MAX);
             return Ok((Zeroizing::new(token.into()), Duration::from_secs(cache_seconds)));
         }
-        let Some(code) = body["error"].as_str() else { return Err(response.unexpected(OPERATION)) };
+        let Some(code) = body["error"].as_str() else {
+            return Err(response.unexpected_error(OPERATION));
+        };
         let detail = body["error_description"].text().lines().next().unwrap_or_default();
         let message = format!("{OPERATION} was refused: {code}: {detail}");
-        Err(ProviderError { kind: response.kind(), message: message.into() })
+        Err(ProviderError { kind: response.error_kind(), message: message.into() })
     }
 }
 

@@ -1,7 +1,7 @@
 //! Settings that every cloud has.
 
 use super::{CLUSTER_TAG, MACHINE_TAG};
-use crate::check::Report;
+use crate::check::CheckReport;
 use crate::driver::NewVm;
 use crate::error::invalid;
 use reqwest::Url;
@@ -61,26 +61,26 @@ impl<const IS_METADATA: bool> Endpoint<IS_METADATA> {
     }
 
     /// Whether `url` has the endpoint's scheme, host and port.
-    pub(crate) fn contains(&self, url: &Url) -> bool {
+    pub(crate) fn has_same_origin(&self, url: &Url) -> bool {
         url.origin() == self.0.origin()
     }
 }
 
 /// A setting of the form `KEY=VALUE`.
 #[derive(Clone, Debug)]
-pub(crate) struct Pair(pub(crate) String, pub(crate) String);
+pub(crate) struct KeyValue(pub(crate) String, pub(crate) String);
 
-impl FromStr for Pair {
+impl FromStr for KeyValue {
     type Err = &'static str;
 
-    fn from_str(text: &str) -> Result<Pair, &'static str> {
+    fn from_str(text: &str) -> Result<KeyValue, &'static str> {
         let pair = text.split_once('=').filter(|(key, _)| !key.trim().is_empty());
-        pair.map(|(key, value)| Pair(key.trim().into(), value.trim().into()))
+        pair.map(|(key, value)| KeyValue(key.trim().into(), value.trim().into()))
             .ok_or("expected KEY=VALUE")
     }
 }
 
-impl Display for Pair {
+impl Display for KeyValue {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}={}", self.0, self.1)
     }
@@ -88,7 +88,7 @@ impl Display for Pair {
 
 /// Replaces `value` if the table has the key. An empty string clears it. `expected` describes valid
 /// values in error messages.
-pub(crate) fn update<T: FromStr<Err: Display>>(
+pub(crate) fn override_optional<T: FromStr<Err: Display>>(
     section: &mut Section<'_>,
     key: &'static str,
     value: &mut Option<T>,
@@ -97,32 +97,34 @@ pub(crate) fn update<T: FromStr<Err: Display>>(
     let Some(text) = section.optional::<String>(key, expected) else { return };
     match (!text.is_empty()).then(|| text.trim().parse::<T>()).transpose() {
         Ok(new_value) => *value = new_value,
-        Err(error) => section.refuse(key, &text, &error.to_string(), &format!("write {expected}")),
+        Err(error) => {
+            section.report_conflict(key, &text, &error.to_string(), &format!("write {expected}"))
+        }
     }
 }
 
 /// The error for a required setting that a pool lacks.
-pub(crate) fn missing(key: &str, pool: &str) -> ProviderError {
+pub(crate) fn missing_setting(key: &str, pool: &str) -> ProviderError {
     invalid(format!("pool {pool} has no `{key}`; set it in the provider's configuration"))
 }
 
 /// The settings of a pool's VMs that all clouds have.
 #[derive(Clone, Debug)]
-pub(crate) struct Common {
+pub(crate) struct CommonVmSettings {
     image: Option<String>,
-    disk: Bytes,
+    disk_size: Bytes,
     pub(crate) disk_type: Option<String>,
     pub(crate) identity: Option<String>,
-    pub(crate) tags: Vec<Pair>,
+    pub(crate) tags: Vec<KeyValue>,
     pub(crate) public_address: bool,
     reservation: Option<String>,
 }
 
-impl Default for Common {
-    fn default() -> Common {
-        Common {
+impl Default for CommonVmSettings {
+    fn default() -> CommonVmSettings {
+        CommonVmSettings {
             image: None,
-            disk: Bytes(256 << 30),
+            disk_size: Bytes(256 << 30),
             disk_type: None,
             identity: None,
             tags: Vec::new(),
@@ -132,42 +134,67 @@ impl Default for Common {
     }
 }
 
-impl Common {
+impl CommonVmSettings {
     /// Overrides these settings with the keys that the table has.
-    pub(crate) fn update(&mut self, section: &mut Section<'_>) {
-        section.about("Image with cloud-init and a GPU driver, for pools without --vm-image");
-        update(section, "image", &mut self.image, "the cloud's name for an image");
-        section.about("Size of the boot disk, which also holds images, code and outputs");
-        self.disk = section.value("disk", self.disk, "an amount such as \"512GiB\"");
-        if self.disk.0 < 1 << 30 {
-            section.refuse("disk", &self.disk.to_string(), "too small", "write at least \"10GiB\"");
+    pub(crate) fn override_from(&mut self, section: &mut Section<'_>) {
+        section.describe("Image with cloud-init and a GPU driver, for pools without --vm-image");
+        override_optional(section, "image", &mut self.image, "the cloud's name for an image");
+        section.describe("Size of the boot disk, which also holds images, code and outputs");
+        self.disk_size = section.value_or("disk", self.disk_size, "an amount such as \"512GiB\"");
+        if self.disk_size.0 < 1 << 30 {
+            section.report_conflict(
+                "disk",
+                &self.disk_size.to_string(),
+                "too small",
+                "write at least \"10GiB\"",
+            );
         }
-        section.about("Type of the boot disk");
-        update(section, "disk_type", &mut self.disk_type, "the cloud's name for a disk type");
-        section.about("Managed identity, instance profile or service account of the VMs");
-        update(section, "identity", &mut self.identity, "the cloud's name for an identity");
-        section.about("Tags or labels of the VMs");
-        for tag in section.list::<Pair>("tags", TAGS_MAX, "\"KEY=VALUE\"") {
-            let Pair(key, _) = &tag;
+        section.describe("Type of the boot disk");
+        override_optional(
+            section,
+            "disk_type",
+            &mut self.disk_type,
+            "the cloud's name for a disk type",
+        );
+        section.describe("Managed identity, instance profile or service account of the VMs");
+        override_optional(
+            section,
+            "identity",
+            &mut self.identity,
+            "the cloud's name for an identity",
+        );
+        section.describe("Tags or labels of the VMs");
+        for tag in section.list::<KeyValue>("tags", TAGS_MAX, "\"KEY=VALUE\"") {
+            let KeyValue(key, _) = &tag;
             if key.to_lowercase().starts_with("yard-") {
-                section.refuse("tags", key, "the prefix yard- is reserved", "rename the tag");
+                section.report_conflict(
+                    "tags",
+                    key,
+                    "the prefix yard- is reserved",
+                    "rename the tag",
+                );
             }
             self.tags.push(tag);
         }
-        section.about("Whether each VM gets a public IP address");
+        section.describe("Whether each VM gets a public IP address");
         self.public_address = section.flag("public_address", self.public_address);
-        section.about("Capacity reservation, for pools with --reserved");
-        update(section, "reservation", &mut self.reservation, "the cloud's name for a reservation");
+        section.describe("Capacity reservation, for pools with --reserved");
+        override_optional(
+            section,
+            "reservation",
+            &mut self.reservation,
+            "the cloud's name for a reservation",
+        );
     }
 
     /// The VM's image: the pool's `--vm-image`, or else the configured one.
     pub(crate) fn image<'a>(&'a self, vm: &'a NewVm) -> Result<&'a str, ProviderError> {
         let image = vm.bootstrap.vm_image.as_deref().or(self.image.as_deref());
-        image.ok_or_else(|| missing("image", &vm.pool))
+        image.ok_or_else(|| missing_setting("image", &vm.pool))
     }
 
     pub(crate) fn disk_gib(&self) -> u64 {
-        self.disk.0.div_ceil(1 << 30)
+        self.disk_size.0.div_ceil(1 << 30)
     }
 
     /// The capacity reservation, if the VM is to use reserved capacity.
@@ -176,18 +203,18 @@ impl Common {
     }
 
     /// The operator's tags, and the tags that identify the VM's cluster, machine and pool.
-    pub(crate) fn tags(&self, vm: &NewVm) -> BTreeMap<&str, String> {
+    pub(crate) fn all_tags(&self, vm: &NewVm) -> BTreeMap<&str, String> {
         let cluster_tags = [
             (CLUSTER_TAG, vm.key.cluster.to_string()),
             (MACHINE_TAG, vm.key.name.to_string()),
             ("yard-pool", vm.pool.to_lowercase().replace('.', "-")),
         ];
-        let operator_tags = self.tags.iter().map(|Pair(key, value)| (&**key, value.clone()));
+        let operator_tags = self.tags.iter().map(|KeyValue(key, value)| (&**key, value.clone()));
         operator_tags.chain(cluster_tags).collect()
     }
 
     /// Warns of a reservation that the pool does not use, and of a `--reserved` pool without one.
-    pub(crate) fn check(&self, vm: &NewVm, report: &mut Report) {
+    pub(crate) fn check_reservation(&self, vm: &NewVm, report: &mut CheckReport) {
         let is_reserved = vm.capacity == Capacity::Reserved;
         let problem = match (&self.reservation, is_reserved) {
             (Some(name), false) => {
@@ -214,7 +241,7 @@ impl<T: Clone + Default> PerPool<T> {
     ) -> Self {
         let mut default = T::default();
         override_from(&mut default, section);
-        let pools = section.named("pools", POOLS_MAX, |name, table| {
+        let pools = section.named_sections("pools", POOLS_MAX, |name, table| {
             let mut pool_settings = default.clone();
             override_from(&mut pool_settings, table);
             (name.to_string(), pool_settings)
@@ -222,16 +249,16 @@ impl<T: Clone + Default> PerPool<T> {
         PerPool { default, pools: pools.into_iter().collect() }
     }
 
-    pub(crate) fn of(&self, pool: &str) -> &T {
+    pub(crate) fn for_pool(&self, pool: &str) -> &T {
         self.pools.get(pool).unwrap_or(&self.default)
     }
 
-    pub(crate) fn names(&self) -> Vec<&str> {
+    pub(crate) fn pool_names(&self) -> Vec<&str> {
         self.pools.keys().map(String::as_str).collect()
     }
 
     /// Warns of tables that match none of the provider's pools.
-    pub(crate) fn check(&self, pools: &[String], report: &mut Report) {
+    pub(crate) fn check_pool_names(&self, pools: &[String], report: &mut CheckReport) {
         for name in self.pools.keys().filter(|name| !pools.contains(name)) {
             let problem =
                 format!("the table pools.{name} has no effect: the provider has no such pool");
@@ -241,15 +268,15 @@ impl<T: Clone + Default> PerPool<T> {
 }
 
 /// Reads the reconciler's polling settings.
-pub(crate) fn polling(
+pub(crate) fn read_polling(
     section: &mut Section<'_>,
     default_visibility_ms: u64,
-) -> reconcile::Settings {
-    section.about("How long the cloud may take to show a new VM");
+) -> reconcile::ReconcilerSettings {
+    section.describe("How long the cloud may take to show a new VM");
     let visibility_ms = section.duration_ms("visibility_ms", default_visibility_ms, 0..=3_600_000);
-    section.about("Time between two lists of the cluster's VMs");
+    section.describe("Time between two lists of the cluster's VMs");
     let list_interval_ms = section.duration_ms("list_interval_ms", 60_000, 100..=3_600_000);
-    reconcile::Settings { visibility_ms, list_interval_ms }
+    reconcile::ReconcilerSettings { visibility_delay_ms: visibility_ms, list_interval_ms }
 }
 
 /// Reads the settings of one kind of credentials.
@@ -257,13 +284,13 @@ pub(crate) type ReadCredentials<T> = fn(&mut Section<'_>) -> Option<T>;
 
 /// Reads the required key `credentials`, and then the settings of the kind that it names. `kinds`
 /// has the name and the reader of each kind.
-pub(crate) fn credentials<T>(
+pub(crate) fn read_credentials<T>(
     section: &mut Section<'_>,
     kinds: [(&str, ReadCredentials<T>); 2],
 ) -> Option<T> {
     let [(first_name, read_first), (second_name, _)] = kinds;
     let expected = format!("\"{first_name}\" or \"{second_name}\"");
-    section.about("How the provider authenticates; the second kind has other settings");
+    section.describe("How the provider authenticates; the second kind has other settings");
     let Some(name) = section.required::<String>("credentials", &expected) else {
         // The first kind is read anyway, so that a generated configuration lists its settings.
         return read_first(section).and(None);
@@ -272,14 +299,14 @@ pub(crate) fn credentials<T>(
     if nearest_name != Some(&name) {
         let suggestion = nearest_name.map_or(expected, |kind_name| format!("\"{kind_name}\""));
         let fix = format!("write {suggestion}");
-        section.refuse("credentials", &name, "unknown kind of credentials", &fix);
+        section.report_conflict("credentials", &name, "unknown kind of credentials", &fix);
     }
     // The settings of a misspelled kind are read too, or they would be reported as unknown.
     let (_, read_kind) = kinds.iter().find(|(kind_name, _)| Some(*kind_name) == nearest_name)?;
     read_kind(section)
 }
 
-pub(crate) fn metadata_endpoint(section: &mut Section<'_>) -> Option<MetadataEndpoint> {
-    section.about("Metadata service of the VM on which the provider runs");
+pub(crate) fn read_metadata_endpoint(section: &mut Section<'_>) -> Option<MetadataEndpoint> {
+    section.describe("Metadata service of the VM on which the provider runs");
     section.required("metadata_endpoint", "\"http://169.254.169.254\"")
 }

@@ -22,7 +22,7 @@ const QUOTE_BYTES_MAX: usize = 400;
 /// How long the pipes are still read after the program has exited. Its children may keep them open.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 /// How much of a script's first line the kernel reads.
-const FIRST_LINE_BYTES_MAX: u64 = 256;
+const SHEBANG_BYTES_MAX: u64 = 256;
 
 /// A program with its arguments and working directory.
 #[derive(Clone, Debug)]
@@ -40,9 +40,9 @@ pub(super) struct Output {
 }
 
 /// A running program. If its call is cancelled, dropping this guard kills its process group.
-struct Running(Child);
+struct ChildGuard(Child);
 
-impl Drop for Running {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
         // A child that has not been reaped still has its pid, so no other group can have that id.
         if let Some(group) = self.0.id().and_then(|id| Pid::from_raw(id.try_into().ok()?)) {
@@ -60,8 +60,8 @@ impl Program {
         // These variables belong to the service's own systemd unit.
         command.env_remove("NOTIFY_SOCKET").env_remove("WATCHDOG_USEC").env_remove("WATCHDOG_PID");
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let mut child = Running(command.spawn().map_err(|error| {
-            let reason = script_problem(&self.path).unwrap_or_else(|| error.to_string());
+        let mut child = ChildGuard(command.spawn().map_err(|error| {
+            let reason = diagnose_script(&self.path).unwrap_or_else(|| error.to_string());
             let message = format!("cannot run {program_path}: {reason}");
             match error.kind() {
                 io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied => invalid(message),
@@ -82,8 +82,8 @@ impl Program {
         let pipe_io = async {
             tokio::try_join!(
                 write_request,
-                read_all(stdout_pipe, &mut stdout),
-                read_end(stderr_pipe, &mut stderr)
+                read_stdout(stdout_pipe, &mut stdout),
+                read_stderr_tail(stderr_pipe, &mut stderr)
             )
         };
         let wait_for_exit = async {
@@ -104,7 +104,7 @@ impl Program {
             .map_err(|error| transient(format!("{program_path} failed: {error}")))?;
         let output = Output { stdout, stderr, status };
         if !output.stderr.is_empty() {
-            tracing::debug!(stderr = output.stderr_text(), "program wrote to stderr");
+            tracing::debug!(stderr = output.redacted_stderr(), "program wrote to stderr");
         }
         Ok(output)
     }
@@ -122,23 +122,23 @@ impl Output {
     }
 
     /// The end of the program's stderr, as a suffix for an error message. Empty if there is none.
-    pub(super) fn stderr_note(&self) -> String {
-        match text::tail(self.stderr_text().trim(), QUOTE_BYTES_MAX) {
+    pub(super) fn stderr_suffix(&self) -> String {
+        match text::tail(self.redacted_stderr().trim(), QUOTE_BYTES_MAX) {
             "" => String::new(),
             stderr_tail => format!("; stderr: {stderr_tail}"),
         }
     }
 
-    fn stderr_text(&self) -> String {
+    fn redacted_stderr(&self) -> String {
         text::redact(&String::from_utf8_lossy(&self.stderr))
     }
 }
 
 /// Explains why the kernel cannot start a script, and names the fix; `None` if no problem is found.
 /// The kernel's own error would only be "no such file" or "exec format error".
-pub(super) fn script_problem(path: &Path) -> Option<String> {
+pub(super) fn diagnose_script(path: &Path) -> Option<String> {
     let mut head = Vec::new();
-    File::open(path).ok()?.take(FIRST_LINE_BYTES_MAX).read_to_end(&mut head).ok()?;
+    File::open(path).ok()?.take(SHEBANG_BYTES_MAX).read_to_end(&mut head).ok()?;
     if [b"\xef\xbb\xbf".as_slice(), b"\xff\xfe"]
         .iter()
         .any(|byte_order_mark| head.starts_with(byte_order_mark))
@@ -159,7 +159,7 @@ pub(super) fn script_problem(path: &Path) -> Option<String> {
 }
 
 /// Reads a pipe until its end. Fails if it has more than [`STDOUT_BYTES_MAX`] bytes.
-async fn read_all(mut pipe: impl AsyncRead + Unpin, bytes: &mut Vec<u8>) -> io::Result<()> {
+async fn read_stdout(mut pipe: impl AsyncRead + Unpin, bytes: &mut Vec<u8>) -> io::Result<()> {
     while pipe.read_buf(bytes).await? > 0 {
         if bytes.len() > STDOUT_BYTES_MAX {
             let limit_mib = STDOUT_BYTES_MAX >> 20;
@@ -170,7 +170,7 @@ async fn read_all(mut pipe: impl AsyncRead + Unpin, bytes: &mut Vec<u8>) -> io::
 }
 
 /// Reads a pipe until its end, and keeps at most the last [`STDERR_BYTES_MAX`] bytes.
-async fn read_end(mut pipe: impl AsyncRead + Unpin, bytes: &mut Vec<u8>) -> io::Result<()> {
+async fn read_stderr_tail(mut pipe: impl AsyncRead + Unpin, bytes: &mut Vec<u8>) -> io::Result<()> {
     bytes.reserve(2 * STDERR_BYTES_MAX);
     while pipe.read_buf(bytes).await? > 0 {
         if bytes.len() > STDERR_BYTES_MAX {

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use yard_common::Amounts;
 use yard_common::id::ClusterId;
 use yard_common::limits::{NODE_BYTES_MAX, NODE_CPU_MILLI_MAX, NODE_DEVICES_MAX};
-use yard_core::provision::{Capacity, ErrorKind, ProviderError, Resources};
+use yard_core::provision::{Capacity, MachineResources, ProviderError, ProviderFailureKind};
 use zeroize::Zeroizing;
 
 /// The version of the protocol. Adding a key to requests does not change it.
@@ -68,7 +68,7 @@ impl Request<'_> {
                 });
                 request["image"] = json!(vm.bootstrap.vm_image);
                 request["user_data"] = json!(vm.user_data.as_str());
-                request["servers"] = json!(vm.bootstrap.servers);
+                request["servers"] = json!(vm.bootstrap.coordinator_addresses);
                 request["token"] = json!(vm.token.as_str());
                 request
             }
@@ -115,7 +115,7 @@ pub(super) fn parse<T: DeserializeOwned>(
 #[serde(deny_unknown_fields)]
 struct Failure {
     #[serde(with = "Kind")]
-    kind: ErrorKind,
+    kind: ProviderFailureKind,
     message: Box<str>,
 }
 
@@ -139,19 +139,19 @@ impl From<Failure> for ProviderError {
 /// The result of `create`, `delete` and `reboot`.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "an empty object")]
-pub(super) struct Done {}
+pub(super) struct EmptyResult {}
 
 /// The result of `boot_log`.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "an object with `text`")]
-pub(super) struct BootLog {
+pub(super) struct BootLogResult {
     pub(super) text: String,
 }
 
 /// The result of `describe`.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "an object with `cpus` and `memory_mib`")]
-pub(super) struct Described {
+pub(super) struct DescribeResult {
     cpus: u64,
     memory_mib: u64,
     #[serde(default)]
@@ -164,8 +164,8 @@ pub(super) struct Described {
     gpu_memory_mib: u64,
 }
 
-impl Described {
-    pub(super) fn into_resources(self, shape: &str) -> Result<Resources, ProviderError> {
+impl DescribeResult {
+    pub(super) fn into_resources(self, shape: &str) -> Result<MachineResources, ProviderError> {
         let mib_max = NODE_BYTES_MAX / MIB;
         let model_len_min = u64::from(self.gpus > 0);
         for (key, value, range) in [
@@ -187,7 +187,7 @@ impl Described {
                 )));
             }
         }
-        Ok(Resources {
+        Ok(MachineResources {
             amounts: Amounts {
                 cpu_milli: self.cpus * 1_000,
                 memory_bytes: self.memory_mib * MIB,
@@ -196,7 +196,7 @@ impl Described {
             gpus: self.gpus,
             gpu_model: self.gpu_model,
             gpu_memory: yard_common::Bytes(self.gpu_memory_mib * MIB),
-            ..Resources::default()
+            ..MachineResources::default()
         })
     }
 }
@@ -204,7 +204,7 @@ impl Described {
 /// The result of `get`.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "an object with `state`")]
-pub(super) struct State {
+pub(super) struct GetResult {
     state: StateName,
     #[serde(default)]
     reclaimed: bool,
@@ -222,7 +222,7 @@ enum StateName {
     Terminated,
 }
 
-impl State {
+impl GetResult {
     pub(super) fn into_state(self) -> VmState {
         let reclaimed = self.reclaimed;
         let error = self.error.map(ProviderError::from);
@@ -242,27 +242,27 @@ impl State {
 /// The result of `list`.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "an object with `vms`")]
-pub(super) struct Listed {
-    vms: Vec<Entry>,
+pub(super) struct ListResult {
+    vms: Vec<ListEntry>,
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "an object with `name` and `state`")]
-struct Entry {
+struct ListEntry {
     name: Box<str>,
     zone: Option<Box<str>>,
     state: StateName,
 }
 
-impl Listed {
+impl ListResult {
     pub(super) fn into_vms(self) -> Vec<ListedVm> {
-        let to_listed_vm = |Entry { name, zone, state }| {
+        let to_listed_vm = |ListEntry { name, zone, state }| {
             if !(1..=NAME_BYTES_MAX).contains(&name.len()) || name.contains(char::is_control) {
                 let name = crate::text::head(&name, NAME_BYTES_MAX);
                 tracing::warn!(name, "ignoring a listed VM whose name no machine can have");
                 return None;
             }
-            let state = State { state, reclaimed: false, error: None }.into_state();
+            let state = GetResult { state, reclaimed: false, error: None }.into_state();
             Some(ListedVm { name, zone, state })
         };
         self.vms.into_iter().filter_map(to_listed_vm).collect()

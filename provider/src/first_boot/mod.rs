@@ -23,7 +23,7 @@ use zeroize::Zeroizing;
 /// The size limit of first-boot data, which is that of EC2. Larger data is refused.
 pub const USER_DATA_BYTES_MAX: usize = 16_384;
 
-const SCRIPT: &str = include_str!("join.py");
+const JOIN_SCRIPT: &str = include_str!("join.py");
 
 /// Shell commands that start the join script as a systemd service.
 ///
@@ -31,7 +31,7 @@ const SCRIPT: &str = include_str!("join.py");
 /// setup. Exit code 78 means that a retry cannot help. The `chmod` protects the join token: before
 /// version 25.2, cloud-init leaves Google's user data unredacted in `instance-data.json`, which
 /// every user can read.
-const START: &str = "\
+const START_SERVICE_COMMANDS: &str = "\
 chmod -f 600 /run/cloud-init/instance-data.json
 python=$(command -v python3 || echo /usr/libexec/platform-python)
 cat >/run/systemd/system/yard-first-boot.service <<END
@@ -65,12 +65,12 @@ pub fn user_data(
     if name.is_empty() || !name.bytes().all(is_label_byte) {
         return Err(invalid(format!("the machine name {name:?} is not a DNS label")));
     }
-    let settings_json = values(name, token, bootstrap, settings);
+    let settings_json = script_settings_json(name, token, bootstrap, settings);
     // Here-documents keep the token out of every argument list.
     let command = Zeroizing::new(format!(
         "mkdir -p -m 700 /run/yard-first-boot\n\
          cat >/run/yard-first-boot/settings.json <<'END'\n{}\nEND\n\
-         cat >/run/yard-first-boot/join.py <<'END'\n{}END\n{START}",
+         cat >/run/yard-first-boot/join.py <<'END'\n{}END\n{START_SERVICE_COMMANDS}",
         settings_json.as_str(),
         compact_script()
     ));
@@ -98,7 +98,7 @@ pub fn user_data(
 /// more of [`USER_DATA_BYTES_MAX`] to the operator.
 fn compact_script() -> String {
     let mut compact = String::new();
-    for line in SCRIPT.lines() {
+    for line in JOIN_SCRIPT.lines() {
         let code = line.trim_start();
         if !code.starts_with('#') {
             let indent_level = (line.len() - code.len()) / 4;
@@ -110,7 +110,7 @@ fn compact_script() -> String {
 }
 
 /// The script's settings, as one line of ASCII JSON, which neither YAML nor the shell interprets.
-fn values(
+fn script_settings_json(
     name: &str,
     token: &str,
     bootstrap: &Bootstrap,
@@ -125,7 +125,7 @@ fn values(
     let script_settings = json!({
         "name": name,
         "token": token,
-        "servers": bootstrap.servers,
+        "servers": bootstrap.coordinator_addresses,
         "path": format!("/boot/{name}/{token_id}/yard"),
         "sha256": hex(&bootstrap.program_sha256),
         "programs": programs.collect::<serde_json::Map<_, _>>(),

@@ -34,19 +34,20 @@ pub struct Program {
 impl Settings {
     /// Reads the table. Problems are reported through `section`.
     pub fn read(section: &mut Section<'_>) -> Settings {
-        section.about("Text for the agent.toml of each VM, such as labels or the cloud's name");
+        section.describe("Text for the agent.toml of each VM, such as labels or the cloud's name");
         let agent_toml = section.optional::<AgentToml>("agent_toml", "the text of a TOML file");
-        let programs = section.named("programs", ARCHITECTURES.len(), |architecture, table| {
-            let url = table.required::<Url>("url", "\"https://example.org/yard\"");
-            let sha256 = table.required::<Digest>("sha256", "the output of sha256sum");
-            if !ARCHITECTURES.contains(&architecture) {
-                let fix = format!("name the table after one of {}", ARCHITECTURES.join(", "));
-                table.refuse("url", architecture, "unknown architecture", &fix);
-            }
-            let Url(url) = url?;
-            let Digest(sha256) = sha256?;
-            Some((architecture.to_string(), Program { url, sha256 }))
-        });
+        let programs =
+            section.named_sections("programs", ARCHITECTURES.len(), |architecture, table| {
+                let url = table.required::<Url>("url", "\"https://example.org/yard\"");
+                let sha256 = table.required::<Digest>("sha256", "the output of sha256sum");
+                if !ARCHITECTURES.contains(&architecture) {
+                    let fix = format!("name the table after one of {}", ARCHITECTURES.join(", "));
+                    table.report_conflict("url", architecture, "unknown architecture", &fix);
+                }
+                let Url(url) = url?;
+                let Digest(sha256) = sha256?;
+                Some((architecture.to_string(), Program { url, sha256 }))
+            });
         Settings {
             programs: programs.into_iter().flatten().collect(),
             agent_toml: agent_toml.map(|AgentToml(text)| text).unwrap_or_default(),

@@ -17,14 +17,19 @@ const TOKEN: &str = "yard-join-public.secret.fingerprint";
 /// The join script's exit code when a retry cannot help.
 const EXIT_NO_RETRY: i32 = 78;
 /// A fake program that appends its name, arguments and stdin to the file `$CALLS`.
-const RECORDER: &str = "#!/bin/sh\necho \"${0##*/} $* <$(cat)\" >>\"$CALLS\"\n";
+const RECORDING_PROGRAM: &str = "#!/bin/sh\necho \"${0##*/} $* <$(cat)\" >>\"$CALLS\"\n";
 
 fn bootstrap() -> Bootstrap {
     let servers = vec!["127.0.0.1:7100".into()];
-    Bootstrap { servers, program_sha256: [7; 32], vm_image: None, create_accounts: true }
+    Bootstrap {
+        coordinator_addresses: servers,
+        program_sha256: [7; 32],
+        vm_image: None,
+        create_accounts: true,
+    }
 }
 
-fn settings(text: &str) -> Result<Settings, config::ConfigError> {
+fn parse_settings(text: &str) -> Result<Settings, config::ConfigError> {
     let file = tempfile::NamedTempFile::new().unwrap();
     fs::write(file.path(), text).unwrap();
     config::read(file.path(), |root| Some(Settings::read(root)))
@@ -57,14 +62,14 @@ impl Guest {
         let programs = [(std::env::consts::ARCH.to_string(), program)].into();
         let settings = Settings { cloud: None, programs, agent_toml: agent_toml.into() };
         let guest = Guest(tempfile::tempdir().unwrap());
-        let settings_json = values("gpu-a", TOKEN, &bootstrap(), &settings);
+        let settings_json = script_settings_json("gpu-a", TOKEN, &bootstrap(), &settings);
         guest.write("run/yard-first-boot/settings.json", &settings_json);
         let meta_data = json!({"yard_address": "198.18.0.9", "yard_hypervisor": "127.0.0.2"});
         let instance_data = json!({"ds": {"meta_data": meta_data}}).to_string();
         guest.write("run/cloud-init/instance-data.json", &instance_data);
         guest.write("etc/hosts", "127.0.0.1 localhost\n127.0.1.1 gpu-a\n");
         guest.write("join.py", &compact_script());
-        guest.write("bin/systemctl", RECORDER);
+        guest.write("bin/systemctl", RECORDING_PROGRAM);
         guest.write("bin/sync", "#!/bin/sh\n");
         guest.write("bin/journalctl", "#!/bin/sh\necho '1 INFO a: noise'; echo '2 WARN a: odd'\n");
         guest
@@ -101,10 +106,10 @@ impl Guest {
 }
 
 #[test]
-fn the_largest_settings_fit_and_stay_text() {
+fn largest_settings_fit_and_cannot_inject_commands() {
     let servers =
         (1..=5).map(|number| format!("coordinator-{number}.internal.example.org:7100").into());
-    let bootstrap = Bootstrap { servers: servers.collect(), ..bootstrap() };
+    let bootstrap = Bootstrap { coordinator_addresses: servers.collect(), ..bootstrap() };
     let injection = "\nEND\n$(reboot) \u{2028} `x` '\n";
     let agent_toml = format!("{injection}{}", "#".repeat(AGENT_TOML_BYTES_MAX - injection.len()));
     let settings = Settings { agent_toml, ..Settings::default() };
@@ -129,7 +134,7 @@ fn invalid_settings_are_refused() {
     let program_table = |architecture: &str, url: &str, digest_len: usize| {
         format!("[programs.{architecture}]\nurl = {url:?}\nsha256 = {:?}", "A".repeat(digest_len))
     };
-    let valid_settings = settings(&program_table("aarch64", "https://a/yard", 64)).unwrap();
+    let valid_settings = parse_settings(&program_table("aarch64", "https://a/yard", 64)).unwrap();
     assert_eq!(valid_settings.programs["aarch64"].sha256, "a".repeat(64));
     for invalid_text in [
         program_table("arm64", "https://a/yard", 64),
@@ -138,14 +143,15 @@ fn invalid_settings_are_refused() {
         "agent_toml = \"cloud = ec2\"".into(),
         format!("agent_toml = {:?}", "#".repeat(AGENT_TOML_BYTES_MAX + 1)),
     ] {
-        assert!(settings(&invalid_text).is_err(), "{invalid_text}");
+        assert!(parse_settings(&invalid_text).is_err(), "{invalid_text}");
     }
 }
 
 #[test]
-fn a_vm_runs_only_the_right_program_and_joins_once() {
+fn vm_rejects_a_wrong_digest_and_joins_only_once() {
     let forged_program = b"#!/bin/sh\necho forged >>\"$CALLS\"\n";
-    let guest = Guest::new(RECORDER.as_bytes(), &[forged_program, RECORDER.as_bytes()]);
+    let guest =
+        Guest::new(RECORDING_PROGRAM.as_bytes(), &[forged_program, RECORDING_PROGRAM.as_bytes()]);
     let (code, console) = guest.boot();
     assert_eq!(code, Some(0), "{console}");
     assert!(console.contains("wrong digest") && console.contains("agent: 2 WARN"), "{console}");
@@ -193,7 +199,7 @@ fn a_program_that_cannot_run_is_explained() {
 
 /// An `agent.toml` whose power-off command only writes to `$CALLS`, and kills the script as a real
 /// power-off would.
-const FAKE_POWER_OFF: &str = "'power_off_command' = [\n  'sh', # a [comment]\n  '-c',\n  \
+const FAKE_POWER_OFF_TOML: &str = "'power_off_command' = [\n  'sh', # a [comment]\n  '-c',\n  \
                               'echo off >>$CALLS; kill $PPID',\n]\npower_off_after_ms = 1_000\n";
 
 #[test]
@@ -201,7 +207,7 @@ fn a_vm_that_cannot_join_powers_off() {
     let broken_program = b"#!/bin/sh\nexit 1\n";
     // Either the download fails, or the downloaded program does not run.
     for responses in [&[][..], &[&broken_program[..]]] {
-        let guest = Guest::with_agent_toml(broken_program, responses, FAKE_POWER_OFF);
+        let guest = Guest::with_agent_toml(broken_program, responses, FAKE_POWER_OFF_TOML);
         let (_, console) = guest.boot();
         assert_eq!(guest.read("calls"), "off\n", "{console}");
         assert!(console.contains("powering off: this VM has not joined"), "{console}");
@@ -210,7 +216,7 @@ fn a_vm_that_cannot_join_powers_off() {
 
 #[test]
 fn a_vm_that_has_joined_leaves_the_power_off_to_its_agent() {
-    let guest = Guest::with_agent_toml(b"", &[], FAKE_POWER_OFF);
+    let guest = Guest::with_agent_toml(b"", &[], FAKE_POWER_OFF_TOML);
     guest.write("var/lib/yard/joined", "");
     // The script started long ago, so the power-off would be due.
     guest.write("run/yard-first-boot/started", "-1e9");

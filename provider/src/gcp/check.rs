@@ -1,8 +1,8 @@
 //! `yard pool check` on Google Cloud. It makes only read calls.
 
-use super::{Gcp, request};
-use crate::check::{Quota, Report};
-use crate::cloud::{Json, base_name};
+use super::{GcpDriver, request};
+use crate::check::{CheckReport, Quota};
+use crate::cloud::{JsonExt, base_name};
 use crate::driver::NewVm;
 use crate::error::invalid;
 use reqwest::Method;
@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use yard_core::provision::{Capacity, PoolCheck, ProviderError};
 
 /// The permissions that the provider needs in its project.
-const PERMISSIONS: &[&str] = &[
+const REQUIRED_PERMISSIONS: &[&str] = &[
     "compute.disks.create",
     "compute.disks.setLabels",
     "compute.instances.create",
@@ -25,20 +25,25 @@ const PERMISSIONS: &[&str] = &[
 ];
 
 /// The resources that one check has fetched, by path.
-type Seen = BTreeMap<String, Result<Value, ProviderError>>;
+type ResourceCache = BTreeMap<String, Result<Value, ProviderError>>;
 
-impl Gcp {
-    pub(super) async fn check_pool(&self, pool: &PoolCheck, vms: &[NewVm], report: &mut Report) {
+impl GcpDriver {
+    pub(super) async fn check_pool(
+        &self,
+        pool: &PoolCheck,
+        vms: &[NewVm],
+        report: &mut CheckReport,
+    ) {
         let settings = &self.settings;
-        let cache = &mut Seen::new();
-        let common = &settings.vms.of(&pool.name).common;
-        settings.vms.check(&pool.pools, report);
-        common.check(&vms[0], report);
+        let cache = &mut ResourceCache::new();
+        let common = &settings.vm_settings.for_pool(&pool.name).common;
+        settings.vm_settings.check_pool_names(&pool.provider_pools, report);
+        common.check_reservation(&vms[0], report);
         let project_path = format!("projects/{}", settings.project);
-        match &settings.resource_manager {
+        match &settings.resource_manager_endpoint {
             Some(endpoint) => {
                 let url = endpoint.url(&format!("v1/{project_path}:testIamPermissions"), &[]);
-                self.check_permissions(url, &project_path, PERMISSIONS, report).await;
+                self.check_permissions(url, &project_path, REQUIRED_PERMISSIONS, report).await;
             }
             None => report.warn(
                 "permissions",
@@ -46,36 +51,43 @@ impl Gcp {
             ),
         }
         for vm in vms {
-            let Some(machine_type) = report.require("shape", self.machine_type(vm).await) else {
+            let Some(machine_type) = report.value_or_fail("shape", self.machine_type(vm).await)
+            else {
                 continue;
             };
-            if let Some(body) =
-                report.require("settings", request::body(vm, settings, &machine_type))
+            if let Some(body) = report
+                .value_or_fail("settings", request::create_vm_body(vm, settings, &machine_type))
             {
                 self.check_references(vm, &body, cache, report).await;
             }
             if let Some(reservation) = common.reservation(vm) {
                 // A shared reservation is written as `projects/OWNER/reservations/NAME`.
                 let owner = reservation.split('/').nth(1).unwrap_or(&settings.project);
-                let zone = settings.zone_of(&vm.key);
+                let zone = settings.zone_path(&vm.key);
                 let name = base_name(reservation);
                 let path =
                     format!("projects/{owner}/zones/{}/reservations/{name}", base_name(&zone));
-                report.record("reservation", self.read(&path, cache).await.map(|_| path));
+                report
+                    .pass_or_fail("reservation", self.get_cached(&path, cache).await.map(|_| path));
                 // The reservation itself counts against the quotas.
                 continue;
             }
             let mut quotas = Vec::new();
-            for path in [&project_path, &settings.region_of(&vm.key)] {
-                let resource =
-                    report.require("quota", self.read(path, cache).await).unwrap_or_default();
+            for path in [&project_path, &settings.region_path(&vm.key)] {
+                let resource = report
+                    .value_or_fail("quota", self.get_cached(path, cache).await)
+                    .unwrap_or_default();
                 quotas.extend(resource["quotas"].items().cloned());
             }
             check_quotas(pool, vm, &machine_type, &quotas, report);
         }
     }
 
-    async fn read(&self, path: &str, cache: &mut Seen) -> Result<Value, ProviderError> {
+    async fn get_cached(
+        &self,
+        path: &str,
+        cache: &mut ResourceCache,
+    ) -> Result<Value, ProviderError> {
         if !cache.contains_key(path) {
             cache
                 .insert(path.into(), self.api.get("getting a resource", self.url(path, &[])).await);
@@ -88,12 +100,12 @@ impl Gcp {
         url: reqwest::Url,
         scope: &str,
         required: &[&str],
-        report: &mut Report,
+        report: &mut CheckReport,
     ) {
         let body = json!({"permissions": required});
         let result = self.api.call("testing permissions", Method::POST, url, Some(&body)).await;
-        if let Some(response) = report.require("permissions", result) {
-            report.permissions(scope, required, |permission| {
+        if let Some(response) = report.value_or_fail("permissions", result) {
+            report.check_permissions(scope, required, |permission| {
                 response["permissions"].items().any(|granted| granted == permission)
             });
         }
@@ -104,11 +116,11 @@ impl Gcp {
         &self,
         vm: &NewVm,
         body: &Value,
-        cache: &mut Seen,
-        report: &mut Report,
+        cache: &mut ResourceCache,
+        report: &mut CheckReport,
     ) {
         let disk = &body["disks"][0]["initializeParams"];
-        let image = self.read(disk["sourceImage"].text(), cache).await.and_then(|image| {
+        let image = self.get_cached(disk["sourceImage"].text(), cache).await.and_then(|image| {
             let name = image["name"].text();
             let image_gib = image["diskSizeGb"].number();
             if image_gib <= disk["diskSizeGb"].number() {
@@ -117,13 +129,15 @@ impl Gcp {
                 Err(invalid(format!("{name} needs a `disk` of at least {image_gib}GiB")))
             }
         });
-        report.record("image", image);
-        let region = self.settings.region_of(&vm.key);
+        report.pass_or_fail("image", image);
+        let region = self.settings.region_path(&vm.key);
         for nic in body["networkInterfaces"].items() {
-            let path =
-                self.settings.resource(&format!("{region}/subnetworks"), nic["subnetwork"].text());
+            let path = self
+                .settings
+                .resource_path(&format!("{region}/subnetworks"), nic["subnetwork"].text());
             let is_first_use = !cache.contains_key(&path);
-            let Some(subnet) = report.require("subnet", self.read(&path, cache).await) else {
+            let Some(subnet) = report.value_or_fail("subnet", self.get_cached(&path, cache).await)
+            else {
                 continue;
             };
             if base_name(subnet["region"].text()) == base_name(&region) {
@@ -140,8 +154,9 @@ impl Gcp {
                 self.check_permissions(url, &path, &required, report).await;
             }
         }
-        for path in body["resourcePolicies"].items().map(Json::text) {
-            report.record("placement", self.read(path, cache).await.map(|_| path.into()));
+        for path in body["resourcePolicies"].items().map(JsonExt::text) {
+            report
+                .pass_or_fail("placement", self.get_cached(path, cache).await.map(|_| path.into()));
         }
     }
 }
@@ -151,7 +166,7 @@ fn check_quotas(
     vm: &NewVm,
     machine_type: &Value,
     quotas: &[Value],
-    report: &mut Report,
+    report: &mut CheckReport,
 ) {
     let find_quota = |metric: &str| quotas.iter().find(|quota| quota["metric"] == metric);
     // Spot VMs use the standard quota until a project has been granted a preemptible one.
@@ -181,6 +196,10 @@ fn check_quotas(
     for quota in regional.into_iter().chain(global).filter(|quota| quota["limit"].number() >= 0.0) {
         let name = quota["metric"].text();
         let limit = quota["limit"].number();
-        report.quota(pool, vm, Quota { name, limit, used: Some(quota["usage"].number()), per_vm });
+        report.check_quota(
+            pool,
+            vm,
+            Quota { name, limit, used: Some(quota["usage"].number()), per_vm },
+        );
     }
 }

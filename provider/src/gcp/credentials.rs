@@ -1,9 +1,9 @@
 //! Access tokens for Google Cloud.
 
-use crate::cloud::http::Http;
+use crate::cloud::http::HttpClient;
 use crate::cloud::rest::TokenSource;
 use crate::cloud::settings::{self, Endpoint, MetadataEndpoint};
-use crate::cloud::{Json, read_secret};
+use crate::cloud::{JsonExt, read_secret};
 use crate::error::invalid;
 use data_encoding::BASE64URL_NOPAD;
 use reqwest::{Method, RequestBuilder};
@@ -15,55 +15,59 @@ use std::time::UNIX_EPOCH;
 use yard_core::provision::ProviderError;
 use yard_runtime::config::Section;
 
-pub(super) const SCOPE: &str = "https://www.googleapis.com/auth/cloud-platform";
+pub(super) const OAUTH_SCOPE: &str = "https://www.googleapis.com/auth/cloud-platform";
 
 /// Where the provider gets its Google Cloud access tokens.
 #[derive(Clone, Debug)]
-pub(super) enum Credentials {
+pub(super) enum CredentialSource {
     /// The service account of the VM on which the provider runs.
-    Attached(MetadataEndpoint),
+    AttachedServiceAccount(MetadataEndpoint),
     /// The JSON key of a service account.
     KeyFile(PathBuf),
 }
 
-impl Credentials {
-    pub(super) fn read(section: &mut Section<'_>) -> Option<Credentials> {
-        settings::credentials(
+impl CredentialSource {
+    pub(super) fn read(section: &mut Section<'_>) -> Option<CredentialSource> {
+        settings::read_credentials(
             section,
             [
                 ("attached-service-account", |section| {
-                    settings::metadata_endpoint(section).map(Credentials::Attached)
+                    settings::read_metadata_endpoint(section)
+                        .map(CredentialSource::AttachedServiceAccount)
                 }),
                 ("service-account-key", |section| {
-                    section.required("key_file", "the path of a JSON key").map(Credentials::KeyFile)
+                    section
+                        .required("key_file", "the path of a JSON key")
+                        .map(CredentialSource::KeyFile)
                 }),
             ],
         )
     }
 }
 
-impl TokenSource for Credentials {
-    fn request(&self, http: &Http) -> Result<RequestBuilder, ProviderError> {
+impl TokenSource for CredentialSource {
+    fn token_request(&self, http: &HttpClient) -> Result<RequestBuilder, ProviderError> {
         match self {
-            Credentials::Attached(metadata_endpoint) => {
+            CredentialSource::AttachedServiceAccount(metadata_endpoint) => {
                 let url = metadata_endpoint
                     .url("computeMetadata/v1/instance/service-accounts/default/token", &[]);
                 Ok(http.request(Method::GET, url).header("metadata-flavor", "Google"))
             }
-            Credentials::KeyFile(path) => exchange(http, &read_secret(path)?).ok_or_else(|| {
-                invalid(format!(
-                    "{} is not the JSON key of a service account; create one with: gcloud iam \
+            CredentialSource::KeyFile(path) => jwt_exchange_request(http, &read_secret(path)?)
+                .ok_or_else(|| {
+                    invalid(format!(
+                        "{} is not the JSON key of a service account; create one with: gcloud iam \
                      service-accounts keys create",
-                    path.display()
-                ))
-            }),
+                        path.display()
+                    ))
+                }),
         }
     }
 }
 
 /// Builds the request that exchanges a signed JWT for an access token (RFC 7523). Returns `None` if
 /// `key_json` is not a valid service account key.
-fn exchange(http: &Http, key_json: &str) -> Option<RequestBuilder> {
+fn jwt_exchange_request(http: &HttpClient, key_json: &str) -> Option<RequestBuilder> {
     let key_file: Value = serde_json::from_str(key_json).ok()?;
     let endpoint: Endpoint = key_file["token_uri"].text().parse().ok()?;
     let key = PrivatePkcs8KeyDer::from_pem_slice(key_file["private_key"].text().as_bytes()).ok()?;
@@ -73,7 +77,7 @@ fn exchange(http: &Http, key_json: &str) -> Option<RequestBuilder> {
     let claims = json!({
         "iss": key_file["client_email"],
         "aud": key_file["token_uri"],
-        "scope": SCOPE,
+        "scope": OAUTH_SCOPE,
         "iat": now_seconds,
         "exp": now_seconds + 3_600,
     });

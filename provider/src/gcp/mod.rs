@@ -13,11 +13,11 @@ mod request;
 mod response;
 mod settings;
 
-use crate::check::Report;
-use crate::cloud::rest::Rest;
-use crate::cloud::{self, CLUSTER_TAG, Json, PAGES_MAX, base_name};
-use crate::driver::{Context, Driver, DriverSettings, ListedVm, NewVm, VmKey, VmState};
-use crate::error::{capacity, invalid, transient};
+use crate::check::CheckReport;
+use crate::cloud::rest::RestClient;
+use crate::cloud::{self, CLUSTER_TAG, JsonExt, PAGES_MAX, base_name};
+use crate::driver::{Driver, DriverContext, DriverSettings, ListedVm, NewVm, VmKey, VmState};
+use crate::error::{invalid, no_capacity, transient};
 use reqwest::{Method, Url};
 use serde_json::Value;
 use settings::Settings;
@@ -25,61 +25,66 @@ use std::sync::Arc;
 use yard_autoscaler::reconcile;
 use yard_common::id::ClusterId;
 use yard_core::limits::BOOT_LOG_BYTES_MAX;
-use yard_core::provision::{PoolCheck, ProviderError, Resources};
+use yard_core::provision::{MachineResources, PoolCheck, ProviderError};
 use yard_runtime::config::Section;
 
 /// Reads the table `[gcp]`.
-pub(crate) fn read(section: &mut Section<'_>) -> Option<Box<dyn DriverSettings>> {
+pub(crate) fn read_settings(section: &mut Section<'_>) -> Option<Box<dyn DriverSettings>> {
     Some(Box::new(Settings::read(section)?))
 }
 
 impl DriverSettings for Settings {
-    fn open(&self, _: &Context) -> Result<Arc<dyn Driver>, ProviderError> {
-        let api = Rest::new(Box::new(self.credentials.clone()), response::error)?;
-        Ok(Arc::new(Gcp { settings: self.clone(), api }))
+    fn open(&self, _: &DriverContext) -> Result<Arc<dyn Driver>, ProviderError> {
+        let api = RestClient::new(Box::new(self.credentials.clone()), response::classify_error)?;
+        Ok(Arc::new(GcpDriver { settings: self.clone(), api }))
     }
 
-    fn runs_machines_here(&self) -> bool {
+    fn runs_machines_on_this_host(&self) -> bool {
         false
     }
 
-    fn notices(&self) -> Option<&'static str> {
+    fn agent_cloud_name(&self) -> Option<&'static str> {
         Some("gcp")
     }
 
     fn pool_tables(&self) -> Option<Vec<&str>> {
-        Some(self.vms.names())
+        Some(self.vm_settings.pool_names())
     }
 
     fn metadata_host(&self) -> Option<&str> {
         match &self.credentials {
-            credentials::Credentials::Attached(endpoint) => Some(endpoint.host()),
-            credentials::Credentials::KeyFile(_) => None,
+            credentials::CredentialSource::AttachedServiceAccount(endpoint) => {
+                Some(endpoint.host())
+            }
+            credentials::CredentialSource::KeyFile(_) => None,
         }
     }
 
-    fn polling(&self) -> reconcile::Settings {
+    fn polling_settings(&self) -> reconcile::ReconcilerSettings {
         self.polling
     }
 }
 
-struct Gcp {
+struct GcpDriver {
     settings: Settings,
-    api: Rest,
+    api: RestClient,
 }
 
-impl Gcp {
+impl GcpDriver {
     fn url(&self, path: &str, query: &[(&str, &str)]) -> Url {
         self.settings.endpoint.url(&format!("compute/v1/{path}"), query)
     }
 
     fn vm_url(&self, key: &VmKey, action: &str, query: &[(&str, &str)]) -> Url {
-        self.url(&format!("{}/instances/{}/{action}", self.settings.zone_of(key), key.name), query)
+        self.url(
+            &format!("{}/instances/{}/{action}", self.settings.zone_path(key), key.name),
+            query,
+        )
     }
 
     /// Fetches the entries of all pages of a list. An aggregated list, which groups its entries by
     /// zone, is flattened.
-    async fn pages(
+    async fn list_all_pages(
         &self,
         operation: &'static str,
         path: &str,
@@ -103,25 +108,25 @@ impl Gcp {
     }
 
     async fn machine_type(&self, vm: &NewVm) -> Result<Value, ProviderError> {
-        let zone = self.settings.zone_of(&vm.key);
+        let zone = self.settings.zone_path(&vm.key);
         let shape = &vm.offering.shape;
         let url = self.url(&format!("{zone}/machineTypes/{shape}"), &[]);
-        let machine_type = self.api.find("getting a machine type", url).await?;
+        let machine_type = self.api.get_optional("getting a machine type", url).await?;
         machine_type
-            .ok_or_else(|| capacity(format!("{shape} is not offered in {}", base_name(&zone))))
+            .ok_or_else(|| no_capacity(format!("{shape} is not offered in {}", base_name(&zone))))
     }
 
     /// The instance with this name, even if it does not belong to the cluster.
-    async fn find(&self, key: &VmKey) -> Result<Option<Value>, ProviderError> {
-        match self.api.find("getting an instance", self.vm_url(key, "", &[])).await {
+    async fn find_vm_by_name(&self, key: &VmKey) -> Result<Option<Value>, ProviderError> {
+        match self.api.get_optional("getting an instance", self.vm_url(key, "", &[])).await {
             Err(error) if is_unknown_zone(&error) => Ok(None),
             result => result,
         }
     }
 
     /// The instance with this name, if it has the cluster's label.
-    async fn own(&self, key: &VmKey) -> Result<Option<Value>, ProviderError> {
-        Ok(self.find(key).await?.filter(|vm| belongs(vm, key.cluster)))
+    async fn find_cluster_vm(&self, key: &VmKey) -> Result<Option<Value>, ProviderError> {
+        Ok(self.find_vm_by_name(key).await?.filter(|vm| belongs_to_cluster(vm, key.cluster)))
     }
 }
 
@@ -131,27 +136,27 @@ fn is_unknown_zone(error: &ProviderError) -> bool {
     error.message.contains("Invalid value for field 'zone'")
 }
 
-fn belongs(vm: &Value, cluster: ClusterId) -> bool {
+fn belongs_to_cluster(vm: &Value, cluster: ClusterId) -> bool {
     vm["labels"][CLUSTER_TAG].text() == cluster.to_string()
 }
 
 #[tonic::async_trait]
-impl Driver for Gcp {
+impl Driver for GcpDriver {
     fn account(&self) -> String {
         // The zone is included: with another default zone, a service instance would not find the
         // same VMs.
-        format!("gcp:{}/{}", self.settings.project, self.settings.zone)
+        format!("gcp:{}/{}", self.settings.project, self.settings.default_zone)
     }
 
-    async fn describe(&self, shape: &str) -> Result<Resources, ProviderError> {
-        let Settings { project, zone, .. } = &self.settings;
+    async fn describe(&self, shape: &str) -> Result<MachineResources, ProviderError> {
+        let Settings { project, default_zone: zone, .. } = &self.settings;
         // Try the default zone first, because lists omit custom machine types.
         let url = self.url(&format!("projects/{project}/zones/{zone}/machineTypes/{shape}"), &[]);
-        let mut machine_type = self.api.find("getting a machine type", url).await?;
+        let mut machine_type = self.api.get_optional("getting a machine type", url).await?;
         if machine_type.is_none() {
             let path = format!("projects/{project}/aggregated/machineTypes");
             machine_type = self
-                .pages("listing machine types", &path, &format!("name = {shape:?}"))
+                .list_all_pages("listing machine types", &path, &format!("name = {shape:?}"))
                 .await?
                 .pop();
         }
@@ -163,31 +168,35 @@ impl Driver for Gcp {
     }
 
     async fn create(&self, vm: &NewVm) -> Result<(), ProviderError> {
-        if let Some(existing_vm) = self.find(&vm.key).await? {
-            return belongs(&existing_vm, vm.key.cluster)
+        if let Some(existing_vm) = self.find_vm_by_name(&vm.key).await? {
+            return belongs_to_cluster(&existing_vm, vm.key.cluster)
                 .then_some(())
                 .ok_or_else(|| cloud::name_in_use(&vm.key));
         }
-        let body = request::body(vm, &self.settings, &self.machine_type(vm).await?)?;
-        let path = format!("{}/instances", self.settings.zone_of(&vm.key));
-        let url = self.url(&path, &[("requestId", &request::id(&vm.key))]);
+        let body = request::create_vm_body(vm, &self.settings, &self.machine_type(vm).await?)?;
+        let path = format!("{}/instances", self.settings.zone_path(&vm.key));
+        let url = self.url(&path, &[("requestId", &request::request_id(&vm.key))]);
         self.api.call("creating an instance", Method::POST, url, Some(&body)).await.map(drop)
     }
 
     async fn get(&self, key: &VmKey) -> Result<VmState, ProviderError> {
         let fetch_state = async || {
-            self.own(key).await.map(|vm| vm.as_ref().map_or(VmState::NotFound, response::state))
+            self.find_cluster_vm(key)
+                .await
+                .map(|vm| vm.as_ref().map_or(VmState::NotFound, response::vm_state))
         };
         let state = fetch_state().await?;
         if state == VmState::Running {
             return Ok(state);
         }
         // Only the create operation reports why an instance was not created.
-        let path = format!("{}/operations", self.settings.zone_of(key));
-        let filter = format!("clientOperationId = {:?}", request::id(key));
-        match self.pages("listing operations", &path, &filter).await.as_deref() {
+        let path = format!("{}/operations", self.settings.zone_path(key));
+        let filter = format!("clientOperationId = {:?}", request::request_id(key));
+        match self.list_all_pages("listing operations", &path, &filter).await.as_deref() {
             // The state is fetched again, because the operation may have finished in the meantime.
-            Ok([operation, ..]) => Ok(response::with_operation(fetch_state().await?, operation)),
+            Ok([operation, ..]) => {
+                Ok(response::refine_with_operation(fetch_state().await?, operation))
+            }
             Err(error) if !is_unknown_zone(error) => Err(error.clone()),
             Ok([]) | Err(_) => Ok(state),
         }
@@ -196,26 +205,31 @@ impl Driver for Gcp {
     async fn list(&self, cluster: ClusterId) -> Result<Vec<ListedVm>, ProviderError> {
         let path = format!("projects/{}/aggregated/instances", self.settings.project);
         let instances = self
-            .pages("listing instances", &path, &format!("labels.{CLUSTER_TAG} = \"{cluster}\""))
+            .list_all_pages(
+                "listing instances",
+                &path,
+                &format!("labels.{CLUSTER_TAG} = \"{cluster}\""),
+            )
             .await?;
-        let listed_vms = instances.iter().filter(|vm| belongs(vm, cluster)).map(|vm| ListedVm {
-            name: vm["name"].text().into(),
-            zone: Some(base_name(vm["zone"].text()).into()),
-            state: response::state(vm),
-        });
+        let listed_vms =
+            instances.iter().filter(|vm| belongs_to_cluster(vm, cluster)).map(|vm| ListedVm {
+                name: vm["name"].text().into(),
+                zone: Some(base_name(vm["zone"].text()).into()),
+                state: response::vm_state(vm),
+            });
         Ok(listed_vms.collect())
     }
 
     async fn delete(&self, key: &VmKey) -> Result<(), ProviderError> {
         // The request has no request ID, so that a failed deletion can be repeated.
-        if self.own(key).await?.is_some() {
+        if self.find_cluster_vm(key).await?.is_some() {
             self.api.delete("deleting an instance", self.vm_url(key, "", &[])).await?;
         }
         Ok(())
     }
 
     async fn reboot(&self, key: &VmKey) -> Result<(), ProviderError> {
-        self.own(key).await?.ok_or_else(|| cloud::no_such_vm(key))?;
+        self.find_cluster_vm(key).await?.ok_or_else(|| cloud::no_such_vm(key))?;
         self.api
             .call("resetting an instance", Method::POST, self.vm_url(key, "reset", &[]), None)
             .await
@@ -223,14 +237,14 @@ impl Driver for Gcp {
     }
 
     async fn boot_log(&self, key: &VmKey) -> Result<String, ProviderError> {
-        self.own(key).await?.ok_or_else(|| cloud::no_such_vm(key))?;
+        self.find_cluster_vm(key).await?.ok_or_else(|| cloud::no_such_vm(key))?;
         // Fetch more than is kept, so that a token that spans the cut is still redacted.
         let url =
             self.vm_url(key, "serialPort", &[("start", &format!("-{}", 2 * BOOT_LOG_BYTES_MAX))]);
         Ok(self.api.get("reading a serial port", url).await?["contents"].text().into())
     }
 
-    async fn check(&self, pool: &PoolCheck, vms: &[NewVm], report: &mut Report) {
+    async fn check(&self, pool: &PoolCheck, vms: &[NewVm], report: &mut CheckReport) {
         self.check_pool(pool, vms, report).await;
     }
 }

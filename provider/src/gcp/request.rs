@@ -1,42 +1,42 @@
 //! The request that creates an instance.
 
-use super::credentials::SCOPE;
+use super::credentials::OAUTH_SCOPE;
 use super::settings::Settings;
-use crate::cloud::patch::{objects, remove_nulls, set_default};
-use crate::cloud::settings::missing;
-use crate::cloud::{self, Json};
+use crate::cloud::patch::{objects_at, remove_nulls, set_default};
+use crate::cloud::settings::missing_setting;
+use crate::cloud::{self, JsonExt};
 use crate::driver::{NewVm, VmKey};
 use serde_json::{Value, json};
 use yard_core::provision::{Capacity, ProviderError};
 
 /// JSON pointers that the operator's patch must not change, because the provider relies on them.
-const PROTECTED: &[&str] =
+const PROTECTED_POINTERS: &[&str] =
     &["/name", "/labels/yard-cluster", "/machineType", "/metadata/items/0", "/disks/0/autoDelete"];
 
 /// The UUID that makes the create request idempotent, and by which its operation is found.
-pub(super) fn id(key: &VmKey) -> String {
-    let hex = cloud::digest(key);
+pub(super) fn request_id(key: &VmKey) -> String {
+    let hex = cloud::vm_digest(key);
     format!("{}-{}-4{}-8{}-{}", &hex[..8], &hex[8..12], &hex[12..15], &hex[15..18], &hex[18..30])
 }
 
 /// Builds the body of the request that creates `vm`.
-pub(super) fn body(
+pub(super) fn create_vm_body(
     vm: &NewVm,
     settings: &Settings,
     machine_type: &Value,
 ) -> Result<Value, ProviderError> {
-    let vm_settings = settings.vms.of(&vm.pool);
-    let zone_path = settings.zone_of(&vm.key);
-    let region_path = settings.region_of(&vm.key);
+    let vm_settings = settings.vm_settings.for_pool(&vm.pool);
+    let zone_path = settings.zone_path(&vm.key);
+    let region_path = settings.region_path(&vm.key);
     let common = &vm_settings.common;
     let is_spot = vm.capacity == Capacity::Spot;
-    let subnet = vm_settings.subnet.as_ref().ok_or_else(|| missing("subnet", &vm.pool))?;
+    let subnet = vm_settings.subnet.as_ref().ok_or_else(|| missing_setting("subnet", &vm.pool))?;
     let images_path = format!("projects/{}/global/images", settings.project);
     let disk = json!({
-        "sourceImage": settings.resource(&images_path, common.image(vm)?),
+        "sourceImage": settings.resource_path(&images_path, common.image(vm)?),
         "diskSizeGb": common.disk_gib().to_string(),
         "diskType": common.disk_type.as_ref().map(|name| format!("{zone_path}/diskTypes/{name}")),
-        "labels": common.tags(vm),
+        "labels": common.all_tags(vm),
     });
     let reservation_json = |name| {
         json!({
@@ -46,16 +46,16 @@ pub(super) fn body(
         })
     };
     let policies_json =
-        |name| [settings.resource(&format!("{region_path}/resourcePolicies"), name)];
-    let accounts_json = |email| json!([{"email": email, "scopes": [SCOPE]}]);
+        |name| [settings.resource_path(&format!("{region_path}/resourcePolicies"), name)];
+    let accounts_json = |email| json!([{"email": email, "scopes": [OAUTH_SCOPE]}]);
     let mut body = json!({
         "name": vm.key.name,
         "machineType": format!("{zone_path}/machineTypes/{}", vm.offering.shape),
-        "labels": common.tags(vm),
+        "labels": common.all_tags(vm),
         "metadata": {"items": [{"key": "user-data", "value": *vm.user_data}]},
         "disks": [{"boot": true, "autoDelete": true, "initializeParams": disk}],
         "networkInterfaces": [{
-            "subnetwork": settings.resource(&format!("{region_path}/subnetworks"), subnet),
+            "subnetwork": settings.resource_path(&format!("{region_path}/subnetworks"), subnet),
             "nicType": vm_settings.gvnic.then_some("GVNIC"),
             "accessConfigs": common.public_address.then(|| json!([{"type": "ONE_TO_ONE_NAT"}])),
         }],
@@ -71,14 +71,14 @@ pub(super) fn body(
     });
     remove_nulls(&mut body);
     if let Some(patch) = &vm_settings.patch {
-        patch.apply(&mut body, PROTECTED)?;
+        patch.apply(&mut body, PROTECTED_POINTERS)?;
     }
     // By default no accounts are created from SSH keys or OS Login: Google's guest agent would add
     // them to privileged groups such as `docker`.
     set_default_metadata(&mut body, "block-project-ssh-keys", !vm_settings.project_ssh_keys);
     set_default_metadata(&mut body, "enable-oslogin", vm_settings.os_login);
     // New disks, including those that a patch adds, are deleted with the VM.
-    for disk in objects(&mut body, "/disks").filter(|disk| disk["source"].is_null()) {
+    for disk in objects_at(&mut body, "/disks").filter(|disk| disk["source"].is_null()) {
         set_default(disk, "", "autoDelete", true);
     }
     // These VMs cannot be live-migrated. Others keep Google's default, since some machine types

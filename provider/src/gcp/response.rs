@@ -1,13 +1,13 @@
 //! Converts Google's JSON responses into errors, VM states and resources.
 
-use crate::cloud::{self, Json};
+use crate::cloud::{self, JsonExt};
 use crate::driver::VmState;
 use serde_json::Value;
-use yard_core::provision::{ErrorKind, ProviderError, Resources};
+use yard_core::provision::{MachineResources, ProviderError, ProviderFailureKind};
 
 /// Classifies the error of a response, which has a `reason`, or of an operation, which has a
 /// `code`. Unknown codes get `default_kind`.
-pub(super) fn error(error: &Value, default_kind: ErrorKind) -> ProviderError {
+pub(super) fn classify_error(error: &Value, default_kind: ProviderFailureKind) -> ProviderError {
     let first_error = &error["errors"][0];
     let code = first_error["reason"]
         .as_str()
@@ -15,16 +15,16 @@ pub(super) fn error(error: &Value, default_kind: ErrorKind) -> ProviderError {
         .unwrap_or(error["status"].text());
     let kind = match code {
         _ if code.contains("RESOURCE_POOL_EXHAUSTED") || code.starts_with("IP_SPACE_EXHAUSTED") => {
-            ErrorKind::Capacity
+            ProviderFailureKind::Capacity
         }
-        "QUOTA_EXCEEDED" | "quotaExceeded" => ErrorKind::Quota,
+        "QUOTA_EXCEEDED" | "quotaExceeded" => ProviderFailureKind::Quota,
         // These come with HTTP status 403, not 429.
         "rateLimitExceeded" | "userRateLimitExceeded" | "RESOURCE_OPERATION_RATE_EXCEEDED" => {
-            ErrorKind::Throttled
+            ProviderFailureKind::Throttled
         }
         // After `alreadyExists`, the retry checks whether the VM belongs to this cluster.
         "alreadyExists" | "resourceNotReady" | "RESOURCE_NOT_READY" | "INTERNAL_ERROR" => {
-            ErrorKind::Transient
+            ProviderFailureKind::Transient
         }
         _ => default_kind,
     };
@@ -32,7 +32,7 @@ pub(super) fn error(error: &Value, default_kind: ErrorKind) -> ProviderError {
     ProviderError { kind, message: format!("{code}: {message}").into() }
 }
 
-pub(super) fn state(instance: &Value) -> VmState {
+pub(super) fn vm_state(instance: &Value) -> VmState {
     match instance["status"].text() {
         // `TERMINATED` means stopped: the instance and its disks exist.
         "TERMINATED" | "STOPPED" => {
@@ -45,8 +45,10 @@ pub(super) fn state(instance: &Value) -> VmState {
 }
 
 /// Refines the state of an instance that is not running, using the operation that created it.
-pub(super) fn with_operation(state: VmState, operation: &Value) -> VmState {
-    let failure = operation.get("error").map(|error_json| error(error_json, ErrorKind::Invalid));
+pub(super) fn refine_with_operation(state: VmState, operation: &Value) -> VmState {
+    let failure = operation
+        .get("error")
+        .map(|error_json| classify_error(error_json, ProviderFailureKind::Invalid));
     match failure {
         _ if operation["status"] != "DONE" => VmState::Running,
         Some(_) if state == VmState::NotFound => {
@@ -57,7 +59,7 @@ pub(super) fn with_operation(state: VmState, operation: &Value) -> VmState {
     }
 }
 
-pub(super) fn resources(machine_type: &Value) -> Resources {
+pub(super) fn resources(machine_type: &Value) -> MachineResources {
     let accelerator = &machine_type["accelerators"][0];
     let cpus = machine_type["guestCpus"].number() as u64;
     let memory_mib = machine_type["memoryMb"].number() as u64;

@@ -1,8 +1,10 @@
 //! The table `[gcp]`.
 
-use super::credentials::Credentials;
+use super::credentials::CredentialSource;
 use crate::cloud::patch::Patch;
-use crate::cloud::settings::{self, Common, Endpoint, Pair, PerPool, update};
+use crate::cloud::settings::{
+    self, CommonVmSettings, Endpoint, KeyValue, PerPool, override_optional,
+};
 use crate::driver::VmKey;
 use yard_autoscaler::reconcile;
 use yard_runtime::config::Section;
@@ -14,18 +16,18 @@ const DEFAULT_VISIBILITY_MS: u64 = 60_000;
 #[derive(Clone, Debug)]
 pub(super) struct Settings {
     pub(super) endpoint: Endpoint,
-    pub(super) resource_manager: Option<Endpoint>,
+    pub(super) resource_manager_endpoint: Option<Endpoint>,
     pub(super) project: String,
-    pub(super) zone: String,
-    pub(super) credentials: Credentials,
-    pub(super) polling: reconcile::Settings,
-    pub(super) vms: PerPool<VmSettings>,
+    pub(super) default_zone: String,
+    pub(super) credentials: CredentialSource,
+    pub(super) polling: reconcile::ReconcilerSettings,
+    pub(super) vm_settings: PerPool<VmSettings>,
 }
 
 /// The settings of one pool's VMs.
 #[derive(Clone, Debug, Default)]
 pub(super) struct VmSettings {
-    pub(super) common: Common,
+    pub(super) common: CommonVmSettings,
     pub(super) subnet: Option<String>,
     pub(super) placement_policy: Option<String>,
     pub(super) gvnic: bool,
@@ -36,46 +38,55 @@ pub(super) struct VmSettings {
 
 impl Settings {
     pub(super) fn read(section: &mut Section<'_>) -> Option<Settings> {
-        section.about("Compute Engine API");
+        section.describe("Compute Engine API");
         let endpoint = section.required("endpoint", "\"https://compute.googleapis.com\"");
-        section.about("Resource Manager API, with which `yard pool check` tests permissions");
+        section.describe("Resource Manager API, with which `yard pool check` tests permissions");
         let resource_manager_endpoint = section.optional(
             "resource_manager_endpoint",
             "\"https://cloudresourcemanager.googleapis.com\"",
         );
-        let project = section.about("Project of the VMs").required("project", "a project ID");
+        let project = section.describe("Project of the VMs").required("project", "a project ID");
         let zone = section
-            .about("Zone of pools without --zone")
+            .describe("Zone of pools without --zone")
             .required::<String>("zone", "\"us-central1-a\"");
         if let Some(name) = zone.as_ref().filter(|name| name.split('-').count() < 3) {
-            section.refuse("zone", name, "this is not a zone", "write one like us-central1-a");
+            section.report_conflict(
+                "zone",
+                name,
+                "this is not a zone",
+                "write one like us-central1-a",
+            );
         }
-        let credentials = Credentials::read(section);
+        let credentials = CredentialSource::read(section);
         Some(Settings {
-            polling: settings::polling(section, DEFAULT_VISIBILITY_MS),
-            vms: PerPool::read(section, VmSettings::update),
+            polling: settings::read_polling(section, DEFAULT_VISIBILITY_MS),
+            vm_settings: PerPool::read(section, VmSettings::override_from),
             endpoint: endpoint?,
-            resource_manager: resource_manager_endpoint,
+            resource_manager_endpoint,
             project: project?,
-            zone: zone?,
+            default_zone: zone?,
             credentials: credentials?,
         })
     }
 
     /// The path of a VM's zone.
-    pub(super) fn zone_of(&self, key: &VmKey) -> String {
-        format!("projects/{}/zones/{}", self.project, key.zone.as_deref().unwrap_or(&self.zone))
+    pub(super) fn zone_path(&self, key: &VmKey) -> String {
+        format!(
+            "projects/{}/zones/{}",
+            self.project,
+            key.zone.as_deref().unwrap_or(&self.default_zone)
+        )
     }
 
     /// The path of a VM's region.
-    pub(super) fn region_of(&self, key: &VmKey) -> String {
-        let zone = key.zone.as_deref().unwrap_or(&self.zone);
+    pub(super) fn region_path(&self, key: &VmKey) -> String {
+        let zone = key.zone.as_deref().unwrap_or(&self.default_zone);
         let region = zone.rsplit_once('-').map_or(zone, |(region, _)| region);
         format!("projects/{}/regions/{region}", self.project)
     }
 
     /// The full path of a resource. `name` is its URL, its path, or its bare name in `collection`.
-    pub(super) fn resource(&self, collection: &str, name: &str) -> String {
+    pub(super) fn resource_path(&self, collection: &str, name: &str) -> String {
         match name.find("projects/") {
             Some(offset) => name[offset..].into(),
             None if name.starts_with("global/") || name.starts_with("regions/") => {
@@ -88,32 +99,43 @@ impl Settings {
 
 impl VmSettings {
     /// Overrides these settings with the keys that the table has.
-    fn update(&mut self, section: &mut Section<'_>) {
-        self.common.update(section);
+    fn override_from(&mut self, section: &mut Section<'_>) {
+        self.common.override_from(section);
         let is_invalid_char =
             |c: char| c.is_uppercase() || !(c.is_alphanumeric() || "-_".contains(c));
-        let is_invalid_label = |tag: &mut Pair| {
-            let Pair(key, value) = tag;
+        let is_invalid_label = |tag: &mut KeyValue| {
+            let KeyValue(key, value) = tag;
             key.contains(is_invalid_char) || value.contains(is_invalid_char)
         };
         for tag in self.common.tags.extract_if(.., is_invalid_label) {
-            section.refuse(
+            section.report_conflict(
                 "tags",
                 &tag.to_string(),
                 "this is not a valid label",
                 "use only lowercase letters, digits, - and _",
             );
         }
-        update(section.about("Subnet of the VMs"), "subnet", &mut self.subnet, "a name or a path");
-        section.about("Compact placement policy");
-        update(section, "placement_policy", &mut self.placement_policy, "a name or a path");
-        section.about("Whether older machine series use gVNIC too, which is faster than VirtIO");
+        override_optional(
+            section.describe("Subnet of the VMs"),
+            "subnet",
+            &mut self.subnet,
+            "a name or a path",
+        );
+        section.describe("Compact placement policy");
+        override_optional(
+            section,
+            "placement_policy",
+            &mut self.placement_policy,
+            "a name or a path",
+        );
+        section.describe("Whether older machine series use gVNIC too, which is faster than VirtIO");
         self.gvnic = section.flag("gvnic", self.gvnic);
-        section.about("Whether the project's SSH keys get accounts on the VMs, with root access");
+        section
+            .describe("Whether the project's SSH keys get accounts on the VMs, with root access");
         self.project_ssh_keys = section.flag("project_ssh_keys", self.project_ssh_keys);
-        section.about("Whether the VMs use OS Login, which an organization policy can require");
+        section.describe("Whether the VMs use OS Login, which an organization policy can require");
         self.os_login = section.flag("os_login", self.os_login);
-        section.about("Changes to the request that creates a VM");
-        update(section, "patch", &mut self.patch, "a JSON Patch or a JSON Merge Patch");
+        section.describe("Changes to the request that creates a VM");
+        override_optional(section, "patch", &mut self.patch, "a JSON Patch or a JSON Merge Patch");
     }
 }

@@ -14,10 +14,10 @@
 //! A driver locks a machine, and then:
 //!
 //! - to **create** it, calls [`LockedVm::begin_create`], and if that returns true, writes its files
-//!   and calls [`LockedVm::start`];
+//!   and calls [`LockedVm::start_call`];
 //! - to **delete** it, calls [`LockedVm::begin_delete`], cleans up, and calls [`LockedVm::remove`];
 //! - to **reboot** it, calls [`LockedVm::check_created`], [`LockedVm::kill`] and
-//!   [`LockedVm::start`].
+//!   [`LockedVm::start_call`].
 //!
 //! **Invariant.** A call can be cancelled or killed at any point, and repeated. A machine never has
 //! two processes, and never a process without a directory.
@@ -29,7 +29,7 @@ mod tests;
 pub use process::Process;
 
 use crate::driver::{ListedVm, VmKey, VmState};
-use crate::error::{chain, file_error, invalid, transient};
+use crate::error::{file_error, format_error_chain, invalid, transient};
 use std::ffi::OsString;
 use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
 use std::io::{self, Read, Seek, SeekFrom};
@@ -38,21 +38,21 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use yard_common::id::ClusterId;
 use yard_core::provision::{Capacity, ProviderError};
-use yard_runtime::files::{self, FolderLock};
+use yard_runtime::files::{self, DirectoryLock};
 
-const ROOT: &str = "vms";
-const PROCESS: &str = "process";
-const LOG: &str = "process.log";
-const CREATED: &str = "created";
-const SPOT: &str = "spot";
-const DELETING: &str = "deleting";
+const VMS_DIRECTORY: &str = "vms";
+const PROCESS_FILE: &str = "process";
+const LOG_FILE: &str = "process.log";
+const CREATED_MARKER: &str = "created";
+const SPOT_MARKER: &str = "spot";
+const DELETING_MARKER: &str = "deleting";
 /// How much of the end of a log is read.
 const TAIL_BYTES_MAX: u64 = 64 * 1024;
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The machines of one data directory.
 #[derive(Clone, Debug)]
-pub struct Vms {
+pub struct VmStore {
     root: PathBuf,
     account: String,
 }
@@ -60,10 +60,10 @@ pub struct Vms {
 /// The lock on one machine, which need not exist. Other calls for the machine wait until this value
 /// is dropped.
 #[derive(Debug)]
-pub struct Vm {
+pub struct LockedVm {
     directory: PathBuf,
     lock_path: PathBuf,
-    lock: File,
+    lock_file: File,
 }
 
 /// The number of machines below a data directory. It creates nothing, so the directory may belong
@@ -71,27 +71,33 @@ pub struct Vm {
 ///
 /// # Errors
 /// If a directory cannot be read.
-pub fn count(data_directory: &Path) -> Result<usize, ProviderError> {
-    Ok(Vms { root: data_directory.join(ROOT), account: String::new() }.keys()?.len())
+pub fn count_machines(data_directory: &Path) -> Result<usize, ProviderError> {
+    Ok(VmStore { root: data_directory.join(VMS_DIRECTORY), account: String::new() }.keys()?.len())
 }
 
-impl Vms {
+impl VmStore {
     /// Opens or creates the machines' directory below a service's data directory.
     ///
     /// # Errors
     /// If it cannot be created, or other users can access it.
-    pub fn open(data_directory: &Path) -> Result<Vms, ProviderError> {
-        let root = data_directory.join(ROOT);
-        files::private_folder(&root).map_err(|error| invalid(chain(&error)))?;
+    pub fn open(data_directory: &Path) -> Result<VmStore, ProviderError> {
+        let root = data_directory.join(VMS_DIRECTORY);
+        files::ensure_private_directory(&root)
+            .map_err(|error| invalid(format_error_chain(&error)))?;
         let path = root.join("account");
         if !exists(&path)? {
-            let _lock = FolderLock::take(&root).map_err(|error| transient(chain(&error)))?;
+            let _lock = DirectoryLock::try_acquire(&root)
+                .map_err(|error| transient(format_error_chain(&error)))?;
             if !exists(&path)? {
-                write(&path, format!("directory-{:016x}", rand::random::<u64>()).as_bytes())?;
+                write_private_file(
+                    &path,
+                    format!("directory-{:016x}", rand::random::<u64>()).as_bytes(),
+                )?;
             }
         }
-        let account = files::read_text(&path, 64).map_err(|error| invalid(chain(&error)))?;
-        Ok(Vms { root, account })
+        let account =
+            files::read_text(&path, 64).map_err(|error| invalid(format_error_chain(&error)))?;
+        Ok(VmStore { root, account })
     }
 
     /// The value for [`crate::driver::Driver::account`].
@@ -104,9 +110,9 @@ impl Vms {
     ///
     /// # Errors
     /// If its name is not a DNS label, or the lock file cannot be created.
-    pub async fn lock(&self, key: &VmKey) -> Result<Vm, ProviderError> {
+    pub async fn lock(&self, key: &VmKey) -> Result<LockedVm, ProviderError> {
         let name = &*key.name;
-        if !is_label(name) {
+        if !is_dns_label(name) {
             return Err(invalid(format!("invalid machine name {name:?}: not a DNS label")));
         }
         let cluster_directory = self.root.join(key.cluster.to_string());
@@ -115,7 +121,11 @@ impl Vms {
         loop {
             match try_lock(&lock_path).map_err(|error| file_error("lock", &lock_path, &error))? {
                 Some(lock) => {
-                    return Ok(Vm { directory: cluster_directory.join(name), lock_path, lock });
+                    return Ok(LockedVm {
+                        directory: cluster_directory.join(name),
+                        lock_path,
+                        lock_file: lock,
+                    });
                 }
                 None => tokio::time::sleep(LOCK_POLL_INTERVAL).await,
             }
@@ -130,7 +140,7 @@ impl Vms {
         let cluster_directory = self.root.join(cluster.to_string());
         let to_listed_vm = |name: String| {
             Ok(ListedVm {
-                state: state(&cluster_directory.join(&name))?,
+                state: read_state(&cluster_directory.join(&name))?,
                 name: name.into(),
                 zone: None,
             })
@@ -154,7 +164,7 @@ impl Vms {
 }
 
 /// Each method fails if a file of the machine or `/proc` cannot be accessed.
-impl Vm {
+impl LockedVm {
     /// The machine's directory, which only the service's Unix user can enter.
     #[must_use]
     pub fn directory(&self) -> &Path {
@@ -163,19 +173,19 @@ impl Vm {
 
     /// The machine's state. An interrupted creation is `Failed` until the create call is repeated.
     pub fn state(&self) -> Result<VmState, ProviderError> {
-        state(&self.directory)
+        read_state(&self.directory)
     }
 
     /// The machine's process, if it is running.
     pub fn process(&self) -> Result<Option<Process>, ProviderError> {
-        Process::find(&self.directory.join(PROCESS))
+        Process::find(&self.directory.join(PROCESS_FILE))
     }
 
     /// Creates the machine's directory. Returns false if the machine was already created or is
     /// being deleted: the caller then has nothing to do. Otherwise the machine has no process, and
     /// its directory may contain files of an interrupted call.
     pub async fn begin_create(&self) -> Result<bool, ProviderError> {
-        if self.has(CREATED)? || self.has(DELETING)? {
+        if self.has_file(CREATED_MARKER)? || self.has_file(DELETING_MARKER)? {
             return Ok(false);
         }
         create_directory(&self.directory)?;
@@ -187,12 +197,12 @@ impl Vm {
 
     /// Records whether this is a spot machine, so that killing its process imitates a reclaim.
     pub fn set_capacity(&self, capacity: Capacity) -> Result<(), ProviderError> {
-        if capacity == Capacity::Spot { self.write(SPOT, b"") } else { Ok(()) }
+        if capacity == Capacity::Spot { self.write(SPOT_MARKER, b"") } else { Ok(()) }
     }
 
     /// Writes a private file in the machine's directory, atomically and durably.
     pub fn write(&self, name: &str, content: &[u8]) -> Result<(), ProviderError> {
-        write(&self.directory.join(name), content)
+        write_private_file(&self.directory.join(name), content)
     }
 
     /// Runs a program with its arguments in the machine's directory, unless the machine has a
@@ -201,18 +211,19 @@ impl Vm {
         if let Some(process) = self.process()? {
             return Ok(process);
         }
-        let path = self.directory.join(LOG);
-        let log = OpenOptions::new().create(true).append(true).mode(files::PRIVATE).open(&path);
+        let path = self.directory.join(LOG_FILE);
+        let log =
+            OpenOptions::new().create(true).append(true).mode(files::PRIVATE_MODE).open(&path);
         let log = log.map_err(|error| file_error("open", &path, &error))?;
-        let record_path = self.directory.join(PROCESS);
+        let record_path = self.directory.join(PROCESS_FILE);
         let process = Process::start(command, &self.directory, log, &record_path).await?;
-        self.write(CREATED, b"")?;
+        self.write(CREATED_MARKER, b"")?;
         Ok(process)
     }
 
     /// Fails unless the machine was created and is not being deleted.
     pub fn check_created(&self) -> Result<(), ProviderError> {
-        if self.has(CREATED)? && !self.has(DELETING)? {
+        if self.has_file(CREATED_MARKER)? && !self.has_file(DELETING_MARKER)? {
             Ok(())
         } else {
             Err(invalid(format!("there is no machine in {}", self.directory.display())))
@@ -235,7 +246,7 @@ impl Vm {
         }
         // An empty marker needs no data block, so a machine can be deleted even if the disk is
         // full.
-        let marker = self.directory.join(DELETING);
+        let marker = self.directory.join(DELETING_MARKER);
         File::create(&marker).map_err(|error| file_error("create", &marker, &error))?;
         self.kill().await?;
         Ok(true)
@@ -243,31 +254,31 @@ impl Vm {
 
     /// Removes the machine's directory. Call it after [`LockedVm::begin_delete`].
     pub async fn remove(self) -> Result<(), ProviderError> {
-        let remove_directory = |vm: &Vm| match fs::remove_dir_all(&vm.directory) {
+        let remove_directory = |vm: &LockedVm| match fs::remove_dir_all(&vm.directory) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 Err(file_error("remove", &vm.directory, &error))
             }
             _ => Ok(()),
         };
-        self.blocking(remove_directory).await.map(drop)
+        self.run_blocking(remove_directory).await.map(drop)
     }
 
     /// Runs blocking work on another thread, which keeps the lock even if the call is cancelled.
-    pub async fn blocking(
+    pub async fn run_blocking(
         self,
-        work: impl FnOnce(&Vm) -> Result<(), ProviderError> + Send + 'static,
-    ) -> Result<Vm, ProviderError> {
+        work: impl FnOnce(&LockedVm) -> Result<(), ProviderError> + Send + 'static,
+    ) -> Result<LockedVm, ProviderError> {
         let join_handle = tokio::task::spawn_blocking(move || work(&self).map(|()| self));
         join_handle.await.map_err(|error| transient(error.to_string()))?
     }
 
     /// The end of the stdout and stderr of the machine's process.
     pub fn process_log(&self) -> Result<String, ProviderError> {
-        self.tail(LOG)
+        self.read_tail(LOG_FILE)
     }
 
     /// Reads the last 64 KiB of a file in the machine's directory; empty if there is no such file.
-    pub fn tail(&self, name: &str) -> Result<String, ProviderError> {
+    pub fn read_tail(&self, name: &str) -> Result<String, ProviderError> {
         let path = self.directory.join(name);
         let read = || {
             let mut file = File::open(&path)?;
@@ -282,38 +293,38 @@ impl Vm {
         }
     }
 
-    fn has(&self, name: &str) -> Result<bool, ProviderError> {
+    fn has_file(&self, name: &str) -> Result<bool, ProviderError> {
         exists(&self.directory.join(name))
     }
 }
 
-impl Drop for Vm {
+impl Drop for LockedVm {
     fn drop(&mut self) {
         // A failure is harmless: the next call reuses a lock file that remains.
         let _ = fs::remove_file(&self.lock_path);
         // Closing the file might not unlock it: a child that was just forked shares the descriptor.
-        let _ = self.lock.unlock();
+        let _ = self.lock_file.unlock();
     }
 }
 
-fn state(directory: &Path) -> Result<VmState, ProviderError> {
+fn read_state(directory: &Path) -> Result<VmState, ProviderError> {
     Ok(if !exists(directory)? {
         VmState::NotFound
-    } else if exists(&directory.join(DELETING))? {
+    } else if exists(&directory.join(DELETING_MARKER))? {
         VmState::Deleting
-    } else if !exists(&directory.join(CREATED))? {
+    } else if !exists(&directory.join(CREATED_MARKER))? {
         VmState::Failed(transient("the creation of the machine was interrupted"))
-    } else if Process::find(&directory.join(PROCESS))?.is_some() {
+    } else if Process::find(&directory.join(PROCESS_FILE))?.is_some() {
         VmState::Running
     } else {
-        VmState::Stopped { reclaimed: exists(&directory.join(SPOT))? }
+        VmState::Stopped { reclaimed: exists(&directory.join(SPOT_MARKER))? }
     })
 }
 
 /// Tries to lock a file. `None` means that the caller must try again.
 fn try_lock(path: &Path) -> io::Result<Option<File>> {
     let mut options = OpenOptions::new();
-    let file = options.create(true).append(true).mode(files::PRIVATE).open(path)?;
+    let file = options.create(true).append(true).mode(files::PRIVATE_MODE).open(path)?;
     match file.try_lock() {
         // The previous holder removes the file, and a lock on a removed file does not exclude later
         // calls. So the lock counts only if the path still names this inode.
@@ -326,7 +337,7 @@ fn try_lock(path: &Path) -> io::Result<Option<File>> {
     }
 }
 
-fn is_label(name: &str) -> bool {
+fn is_dns_label(name: &str) -> bool {
     let is_valid = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
     (1..=63).contains(&name.len()) && name.bytes().all(is_valid)
 }
@@ -342,7 +353,7 @@ fn subdirectories(parent: &Path) -> Result<Vec<String>, ProviderError> {
     for entry in entries {
         let entry = entry.map_err(list_error)?;
         let name = entry.file_name().into_string().ok();
-        names.extend(name.filter(|name| is_label(name) && entry.path().is_dir()));
+        names.extend(name.filter(|name| is_dns_label(name) && entry.path().is_dir()));
     }
     names.sort();
     Ok(names)
@@ -357,12 +368,12 @@ fn exists(path: &Path) -> Result<bool, ProviderError> {
     path.try_exists().map_err(|error| file_error("access", path, &error))
 }
 
-fn write(path: &Path, content: &[u8]) -> Result<(), ProviderError> {
-    files::write_durably(path, content, files::PRIVATE).map_err(|error| {
-        if error.is_full() {
-            crate::error::capacity(chain(&error))
+fn write_private_file(path: &Path, content: &[u8]) -> Result<(), ProviderError> {
+    files::write_durably(path, content, files::PRIVATE_MODE).map_err(|error| {
+        if error.is_disk_full() {
+            crate::error::no_capacity(format_error_chain(&error))
         } else {
-            transient(chain(&error))
+            transient(format_error_chain(&error))
         }
     })
 }

@@ -18,8 +18,8 @@ use yard_core::provision::ProviderError;
 
 /// A shell script that waits for a line from the parent, and then executes the program. It exits
 /// instead if the parent dies first.
-const GATE: &str = "read -r line && exec \"$@\" </dev/null";
-const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
+const GATE_SCRIPT: &str = "read -r line && exec \"$@\" </dev/null";
+const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
 /// How long a process may take to exit after SIGKILL.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -30,7 +30,7 @@ pub struct Process {
     /// The process id, which is also the id of its process group.
     pub pid: i32,
     /// The start time, in clock ticks since the host booted.
-    started: u64,
+    start_ticks: u64,
 }
 
 impl Process {
@@ -45,19 +45,22 @@ impl Process {
         let shell = Path::new("/bin/sh");
         let run_error = |error| file_error("run", shell, &error);
         let mut gate = Command::new(shell);
-        gate.args(["-c", GATE, "sh"]).args(command).current_dir(directory).process_group(0);
+        gate.args(["-c", GATE_SCRIPT, "sh"]).args(command).current_dir(directory).process_group(0);
         // These variables belong to the service's own systemd unit.
         gate.env_remove("NOTIFY_SOCKET").env_remove("WATCHDOG_USEC").env_remove("WATCHDOG_PID");
         gate.stdin(Stdio::piped()).stdout(log.try_clone().map_err(run_error)?).stderr(log);
         let mut child = gate.spawn().map_err(run_error)?;
         let exited_error = || transient("the machine's process exited immediately");
         let pid = child.id().and_then(|pid| i32::try_from(pid).ok()).ok_or_else(exited_error)?;
-        let start_ticks = stat(pid)?.ok_or_else(exited_error)?.started;
-        super::write(record_path, format!("{pid} {start_ticks} {}\n", boot_id()?).as_bytes())?;
+        let start_ticks = read_stat(pid)?.ok_or_else(exited_error)?.start_ticks;
+        super::write_private_file(
+            record_path,
+            format!("{pid} {start_ticks} {}\n", boot_id()?).as_bytes(),
+        )?;
         let mut stdin = child.stdin.take().ok_or_else(exited_error)?;
         stdin.write_all(b"\n").await.map_err(run_error)?;
         // Tokio reaps the dropped child when it exits.
-        Ok(Process { pid, started: start_ticks })
+        Ok(Process { pid, start_ticks })
     }
 
     /// The recorded process, if it is running.
@@ -74,7 +77,8 @@ impl Process {
             return Err(damaged_error());
         };
         let pid = pid.parse().ok().filter(|pid| *pid > 1).ok_or_else(damaged_error)?;
-        let process = Process { pid, started: start_ticks.parse().map_err(|_| damaged_error())? };
+        let process =
+            Process { pid, start_ticks: start_ticks.parse().map_err(|_| damaged_error())? };
         Ok((*recorded_boot_id == boot_id()? && process.is_running()?).then_some(process))
     }
 
@@ -84,8 +88,9 @@ impl Process {
     /// If `/proc` cannot be read.
     pub fn is_running(self) -> Result<bool, ProviderError> {
         // The main thread of a killed process is a zombie while other threads still hold its files.
-        let is_alive = |stat: Stat| !stat.is_zombie || stat.threads > 1;
-        Ok(stat(self.pid)?.is_some_and(|stat| stat.started == self.started && is_alive(stat)))
+        let is_alive = |stat: Stat| !stat.is_zombie || stat.thread_count > 1;
+        Ok(read_stat(self.pid)?
+            .is_some_and(|stat| stat.start_ticks == self.start_ticks && is_alive(stat)))
     }
 
     /// Kills the process and its process group, and waits until the process has exited.
@@ -112,12 +117,12 @@ impl Process {
 #[derive(Clone, Copy)]
 struct Stat {
     is_zombie: bool,
-    threads: u64,
-    started: u64,
+    thread_count: u64,
+    start_ticks: u64,
 }
 
 /// Reads `/proc/PID/stat`. Returns `None` if there is no such process.
-fn stat(pid: i32) -> Result<Option<Stat>, ProviderError> {
+fn read_stat(pid: i32) -> Result<Option<Stat>, ProviderError> {
     let path = format!("/proc/{pid}/stat");
     let no_process_errno = rustix::io::Errno::SRCH.raw_os_error();
     let bytes = match std::fs::read(&path) {
@@ -137,14 +142,14 @@ fn stat(pid: i32) -> Result<Option<Stat>, ProviderError> {
         let fields: Vec<&str> = after_name.split(' ').collect();
         Some(Stat {
             is_zombie: matches!(*fields.first()?, "Z" | "X"),
-            threads: fields.get(THREAD_COUNT_INDEX)?.parse().ok()?,
-            started: fields.get(START_TICKS_INDEX)?.parse().ok()?,
+            thread_count: fields.get(THREAD_COUNT_INDEX)?.parse().ok()?,
+            start_ticks: fields.get(START_TICKS_INDEX)?.parse().ok()?,
         })
     };
     parse().map(Some).ok_or_else(|| transient(format!("cannot parse {path}")))
 }
 
 fn boot_id() -> Result<String, ProviderError> {
-    let text = std::fs::read_to_string(BOOT_ID);
-    Ok(text.map_err(|error| file_error("read", Path::new(BOOT_ID), &error))?.trim().into())
+    let text = std::fs::read_to_string(BOOT_ID_PATH);
+    Ok(text.map_err(|error| file_error("read", Path::new(BOOT_ID_PATH), &error))?.trim().into())
 }

@@ -1,11 +1,11 @@
 use super::*;
 
-fn key(cluster: u128, name: &str) -> VmKey {
+fn vm_key(cluster: u128, name: &str) -> VmKey {
     VmKey { cluster: ClusterId::from_u128(cluster), name: name.into(), zone: None }
 }
 
 /// Creates a machine as a driver would, and returns its running process.
-async fn create(vms: &Vms, key: &VmKey) -> Option<Process> {
+async fn create(vms: &VmStore, key: &VmKey) -> Option<Process> {
     let vm = vms.lock(key).await.unwrap();
     if vm.begin_create().await.unwrap() {
         vm.start(&["sleep".into(), "60".into()]).await.unwrap();
@@ -13,30 +13,30 @@ async fn create(vms: &Vms, key: &VmKey) -> Option<Process> {
     vm.process().unwrap()
 }
 
-async fn delete(vms: &Vms, key: &VmKey) {
+async fn delete(vms: &VmStore, key: &VmKey) {
     let vm = vms.lock(key).await.unwrap();
     if vm.begin_delete().await.unwrap() {
         vm.remove().await.unwrap();
     }
 }
 
-async fn state_of(vms: &Vms, key: &VmKey) -> VmState {
+async fn state_of(vms: &VmStore, key: &VmKey) -> VmState {
     vms.lock(key).await.unwrap().state().unwrap()
 }
 
 #[tokio::test]
 async fn calls_can_be_repeated_by_another_instance() {
     let directory = tempfile::tempdir().unwrap();
-    let first_instance = Vms::open(directory.path()).unwrap();
-    let second_instance = Vms::open(directory.path()).unwrap();
-    let machine_key = key(1, "a");
+    let first_instance = VmStore::open(directory.path()).unwrap();
+    let second_instance = VmStore::open(directory.path()).unwrap();
+    let machine_key = vm_key(1, "a");
     assert_eq!(first_instance.account(), second_instance.account());
     let (first_process, second_process) =
         tokio::join!(create(&first_instance, &machine_key), create(&second_instance, &machine_key));
     assert!(first_process.is_some() && first_process == second_process);
     assert_eq!(first_instance.keys().unwrap(), std::slice::from_ref(&machine_key));
 
-    let foreign_key = key(2, "a");
+    let foreign_key = vm_key(2, "a");
     assert_eq!(first_instance.list(foreign_key.cluster).unwrap(), []);
     delete(&first_instance, &foreign_key).await;
     assert_eq!(state_of(&first_instance, &machine_key).await, VmState::Running);
@@ -64,11 +64,12 @@ async fn calls_can_be_repeated_by_another_instance() {
 #[tokio::test]
 async fn interrupted_calls_leave_no_second_process() {
     let directory = tempfile::tempdir().unwrap();
-    let vms = Vms::open(directory.path()).unwrap();
-    let machine_key = key(1, "a");
+    let vms = VmStore::open(directory.path()).unwrap();
+    let machine_key = vm_key(1, "a");
     let first_process = create(&vms, &machine_key).await.unwrap();
     // Imitate a create call that was interrupted before it wrote the marker.
-    fs::remove_file(vms.lock(&machine_key).await.unwrap().directory().join(CREATED)).unwrap();
+    fs::remove_file(vms.lock(&machine_key).await.unwrap().directory().join(CREATED_MARKER))
+        .unwrap();
     assert!(matches!(state_of(&vms, &machine_key).await, VmState::Failed(_)));
     let second_process = create(&vms, &machine_key).await.unwrap();
     assert!(!first_process.is_running().unwrap() && second_process.is_running().unwrap());
@@ -81,11 +82,11 @@ async fn interrupted_calls_leave_no_second_process() {
 #[tokio::test]
 async fn a_reused_process_id_is_not_killed() {
     let directory = tempfile::tempdir().unwrap();
-    let vms = Vms::open(directory.path()).unwrap();
-    let machine_key = key(1, "a");
-    let other_key = key(1, "b");
+    let vms = VmStore::open(directory.path()).unwrap();
+    let machine_key = vm_key(1, "a");
+    let other_key = vm_key(1, "b");
     let other_process = create(&vms, &other_key).await.unwrap();
-    let record = vms.lock(&other_key).await.unwrap().tail(PROCESS).unwrap();
+    let record = vms.lock(&other_key).await.unwrap().read_tail(PROCESS_FILE).unwrap();
     let [pid, start_ticks, boot_id] = record.split_whitespace().collect::<Vec<_>>()[..] else {
         panic!("{record}")
     };
@@ -93,7 +94,7 @@ async fn a_reused_process_id_is_not_killed() {
     {
         let locked_vm = vms.lock(&machine_key).await.unwrap();
         locked_vm.begin_create().await.unwrap();
-        locked_vm.write(PROCESS, stale_record.as_bytes()).unwrap();
+        locked_vm.write(PROCESS_FILE, stale_record.as_bytes()).unwrap();
         drop(locked_vm);
         delete(&vms, &machine_key).await;
         assert!(other_process.is_running().unwrap());
@@ -114,10 +115,10 @@ async fn a_program_does_not_run_without_its_record() {
 }
 
 #[tokio::test]
-async fn names_cannot_leave_the_directory() {
+async fn machine_names_cannot_escape_the_directory() {
     let directory = tempfile::tempdir().unwrap();
-    let vms = Vms::open(directory.path()).unwrap();
+    let vms = VmStore::open(directory.path()).unwrap();
     for name in ["", "..", "a/b"] {
-        assert!(vms.lock(&key(1, name)).await.is_err(), "{name}");
+        assert!(vms.lock(&vm_key(1, name)).await.is_err(), "{name}");
     }
 }

@@ -15,7 +15,7 @@ pub(super) const QEMU_IMG: &str = "qemu-img";
 struct Info {
     format: String,
     #[serde(rename = "virtual-size")]
-    bytes: u64,
+    virtual_size_bytes: u64,
 }
 
 /// Creates or replaces a disk that is backed by `image`. Its size is `size_bytes`, or that of the
@@ -45,7 +45,7 @@ pub(super) async fn create(
         info.map_err(|error| unusable_image(format!("unexpected output of qemu-img: {error}")))?;
     let mut command = Command::new(QEMU_IMG);
     command.args(["create", "-q", "-f", "qcow2", "-F", &info.format, "-b"]).arg(image).arg(disk);
-    let result = run(command.arg(size_bytes.max(info.bytes).to_string())).await;
+    let result = run(command.arg(size_bytes.max(info.virtual_size_bytes).to_string())).await;
     result
         .map(drop)
         .map_err(|reason| transient(format!("cannot create {}: {reason}", disk.display())))

@@ -20,9 +20,9 @@ mod settings;
 #[cfg(test)]
 mod tests;
 
-use crate::driver::{Context, Driver, DriverSettings, ListedVm, NewVm, VmKey, VmState};
-use crate::error::{capacity, file_error, invalid};
-use crate::host::{Vm, Vms};
+use crate::driver::{Driver, DriverContext, DriverSettings, ListedVm, NewVm, VmKey, VmState};
+use crate::error::{file_error, invalid, no_capacity};
+use crate::host::{LockedVm, VmStore};
 use crate::shape::Shape;
 use network::Network;
 use settings::{Accelerator, Settings};
@@ -34,30 +34,30 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use yard_common::id::ClusterId;
-use yard_core::provision::{ProviderError, Resources};
+use yard_core::provision::{MachineResources, ProviderError};
 use yard_runtime::config::Section;
 
 const QEMU_PROGRAM: &str = "qemu-system-x86_64";
-const DISK: &str = "disk.qcow2";
-const SEED: &str = "seed";
-const ADDRESS: &str = "address";
-const COMMAND: &str = "command";
-const CONSOLE: &str = "console.log";
+const DISK_FILE: &str = "disk.qcow2";
+const SEED_DIRECTORY: &str = "seed";
+const ADDRESS_FILE: &str = "address";
+const COMMAND_FILE: &str = "command";
+const CONSOLE_FILE: &str = "console.log";
 /// A pseudo machine name, whose lock is held while an address is chosen. No real machine has it.
-const ADDRESS_LOCK: &str = "-addresses";
+const ADDRESS_LOCK_NAME: &str = "-addresses";
 /// The size limit of a console log. A larger one is truncated to its tail when the VM's state is
 /// read.
 const CONSOLE_BYTES_MAX: u64 = 16 << 20;
 /// If QEMU exits within this time, the call fails with its error.
-const STARTUP: Duration = Duration::from_millis(300);
+const STARTUP_WAIT: Duration = Duration::from_millis(300);
 
 /// Reads the table `[qemu]`.
-pub fn read(section: &mut Section<'_>) -> Option<Box<dyn DriverSettings>> {
+pub fn read_settings(section: &mut Section<'_>) -> Option<Box<dyn DriverSettings>> {
     Some(Box::new(Settings::read(section)))
 }
 
 impl DriverSettings for Settings {
-    fn open(&self, context: &Context) -> Result<Arc<dyn Driver>, ProviderError> {
+    fn open(&self, context: &DriverContext) -> Result<Arc<dyn Driver>, ProviderError> {
         if std::env::consts::ARCH != "x86_64" {
             return Err(invalid("the qemu provider needs an x86-64 host"));
         }
@@ -83,31 +83,31 @@ impl DriverSettings for Settings {
                 false
             }
         };
-        Ok(Arc::new(Qemu {
-            vms: Vms::open(&context.directory)?,
+        Ok(Arc::new(QemuDriver {
+            vms: VmStore::open(&context.directory)?,
             settings: self.clone(),
-            kvm: uses_kvm,
+            uses_kvm,
         }))
     }
 
-    fn runs_machines_here(&self) -> bool {
+    fn runs_machines_on_this_host(&self) -> bool {
         true
     }
 }
 
-struct Qemu {
-    vms: Vms,
+struct QemuDriver {
+    vms: VmStore,
     settings: Settings,
-    kvm: bool,
+    uses_kvm: bool,
 }
 
 #[tonic::async_trait]
-impl Driver for Qemu {
+impl Driver for QemuDriver {
     fn account(&self) -> String {
         self.vms.account()
     }
 
-    async fn describe(&self, shape: &str) -> Result<Resources, ProviderError> {
+    async fn describe(&self, shape: &str) -> Result<MachineResources, ProviderError> {
         parse_shape(shape).map(Shape::resources)
     }
 
@@ -123,18 +123,24 @@ impl Driver for Qemu {
             return Ok(());
         }
         vm.set_capacity(new_vm.capacity)?;
-        let network = self.network(&vm, new_vm).await?;
-        disk::create(&vm.directory().join(DISK), image, self.settings.disk.0).await?;
+        let network = self.assign_network(&vm, new_vm).await?;
+        disk::create(&vm.directory().join(DISK_FILE), image, self.settings.disk_size.0).await?;
         let name = &*new_vm.key.name;
-        let seed_directory = vm.directory().join(SEED);
+        let seed_directory = vm.directory().join(SEED_DIRECTORY);
         fs::create_dir_all(&seed_directory)
             .map_err(|error| file_error("create", &seed_directory, &error))?;
         let meta_data = network.meta_data(name);
-        let network_config = network.config(name);
-        vm.write(&format!("{SEED}/meta-data"), meta_data.to_string().as_bytes())?;
-        vm.write(&format!("{SEED}/network-config"), network_config.to_string().as_bytes())?;
-        vm.write(&format!("{SEED}/user-data"), new_vm.user_data.as_bytes())?;
-        vm.write(COMMAND, command(name, shape, self.kvm, &network).join("\n").as_bytes())?;
+        let network_config = network.network_config(name);
+        vm.write(&format!("{SEED_DIRECTORY}/meta-data"), meta_data.to_string().as_bytes())?;
+        vm.write(
+            &format!("{SEED_DIRECTORY}/network-config"),
+            network_config.to_string().as_bytes(),
+        )?;
+        vm.write(&format!("{SEED_DIRECTORY}/user-data"), new_vm.user_data.as_bytes())?;
+        vm.write(
+            COMMAND_FILE,
+            qemu_command_line(name, shape, self.uses_kvm, &network).join("\n").as_bytes(),
+        )?;
         start(&vm).await
     }
 
@@ -164,19 +170,28 @@ impl Driver for Qemu {
 
     async fn boot_log(&self, key: &VmKey) -> Result<String, ProviderError> {
         let vm = self.vms.lock(key).await?;
-        Ok(vm.tail(CONSOLE)?.replace('\r', "") + &vm.process_log()?)
+        Ok(vm.read_tail(CONSOLE_FILE)?.replace('\r', "") + &vm.process_log()?)
     }
 }
 
-impl Qemu {
+impl QemuDriver {
     /// Chooses the network of a new VM, and records its address.
-    async fn network(&self, vm: &Vm, new_vm: &NewVm) -> Result<Network, ProviderError> {
+    async fn assign_network(
+        &self,
+        vm: &LockedVm,
+        new_vm: &NewVm,
+    ) -> Result<Network, ProviderError> {
         let VmKey { cluster, name, .. } = &new_vm.key;
         if let Some(bridge) = &self.settings.bridge {
             let is_loopback = |server: &str| {
                 server.parse().is_ok_and(|address: SocketAddr| address.ip().is_loopback())
             };
-            return match new_vm.bootstrap.servers.iter().find(|server| is_loopback(server)) {
+            return match new_vm
+                .bootstrap
+                .coordinator_addresses
+                .iter()
+                .find(|server| is_loopback(server))
+            {
                 Some(server) => Err(invalid(format!(
                     "VMs on the bridge {bridge} cannot reach the coordinator at {server}; remove \
                      qemu.bridge from the provider's configuration"
@@ -184,17 +199,17 @@ impl Qemu {
                 None => Ok(Network::Bridge(bridge.clone())),
             };
         }
-        let lock_key = VmKey { cluster: *cluster, name: ADDRESS_LOCK.into(), zone: None };
+        let lock_key = VmKey { cluster: *cluster, name: ADDRESS_LOCK_NAME.into(), zone: None };
         let _lock = self.vms.lock(&lock_key).await?;
         let mut taken_addresses = BTreeSet::new();
         for other_vm in self.vms.list(*cluster)?.iter().filter(|other_vm| other_vm.name != *name) {
-            let address_text = vm.tail(&format!("../{}/{ADDRESS}", other_vm.name))?;
+            let address_text = vm.read_tail(&format!("../{}/{ADDRESS_FILE}", other_vm.name))?;
             taken_addresses.extend(address_text.parse::<Ipv4Addr>());
         }
         let address = network::free_address(name, &taken_addresses);
-        let address = address.ok_or_else(|| capacity("the VMs' network has no free address"))?;
-        vm.write(ADDRESS, address.to_string().as_bytes())?;
-        let group = network::group(&format!("{}/{cluster}", self.vms.account()));
+        let address = address.ok_or_else(|| no_capacity("the VMs' network has no free address"))?;
+        vm.write(ADDRESS_FILE, address.to_string().as_bytes())?;
+        let group = network::multicast_group(&format!("{}/{cluster}", self.vms.account()));
         Ok(Network::Private { group, address })
     }
 }
@@ -220,7 +235,7 @@ fn check_kvm() -> Result<(), String> {
 }
 
 /// QEMU's command line. Its paths are relative to the VM's directory, and so need no quoting.
-fn command(name: &str, shape: Shape, uses_kvm: bool, network: &Network) -> Vec<String> {
+fn qemu_command_line(name: &str, shape: Shape, uses_kvm: bool, network: &Network) -> Vec<String> {
     // The emulated CPU is only x86-64-v2: five-level paging and AVX are costly to emulate.
     let (accelerator, cpu) = if uses_kvm { ("kvm", "host") } else { ("tcg", "Westmere") };
     let cpus = shape.cpus;
@@ -229,10 +244,10 @@ fn command(name: &str, shape: Shape, uses_kvm: bool, network: &Network) -> Vec<S
     let common_arguments = format!(
         "{QEMU_PROGRAM} -name {name} -machine q35 -accel {accelerator} -cpu {cpu} -smp {cpus} \
          -m {memory_mib} -nodefaults -no-user-config -display none -device virtio-rng-pci \
-         -chardev file,id=console,path={CONSOLE},append=on -serial chardev:console \
-         -drive id=root,if=none,file={DISK},format=qcow2,cache=unsafe,discard=unmap \
+         -chardev file,id=console,path={CONSOLE_FILE},append=on -serial chardev:console \
+         -drive id=root,if=none,file={DISK_FILE},format=qcow2,cache=unsafe,discard=unmap \
          -device virtio-blk-pci,drive=root,bootindex=0 \
-         -blockdev vvfat,node-name=seed,dir={SEED},label=cidata,read-only=on \
+         -blockdev vvfat,node-name=seed,dir={SEED_DIRECTORY},label=cidata,read-only=on \
          -device virtio-blk-pci,drive=seed"
     );
     // With a bridge, the sandbox is off: it would keep QEMU from running its setuid bridge helper.
@@ -245,10 +260,10 @@ fn command(name: &str, shape: Shape, uses_kvm: bool, network: &Network) -> Vec<S
 }
 
 /// Starts QEMU with the recorded command.
-async fn start(vm: &Vm) -> Result<(), ProviderError> {
-    let command: Vec<OsString> = vm.tail(COMMAND)?.lines().map(OsString::from).collect();
+async fn start(vm: &LockedVm) -> Result<(), ProviderError> {
+    let command: Vec<OsString> = vm.read_tail(COMMAND_FILE)?.lines().map(OsString::from).collect();
     let process = vm.start(&command).await?;
-    tokio::time::sleep(STARTUP).await;
+    tokio::time::sleep(STARTUP_WAIT).await;
     if process.is_running()? {
         Ok(())
     } else {
@@ -258,10 +273,11 @@ async fn start(vm: &Vm) -> Result<(), ProviderError> {
 
 /// Truncates an oversized console log to its tail. QEMU keeps the file open for appending, so it is
 /// rewritten in place.
-fn trim_console(vm: &Vm) -> Result<(), ProviderError> {
-    let path = vm.directory().join(CONSOLE);
+fn trim_console(vm: &LockedVm) -> Result<(), ProviderError> {
+    let path = vm.directory().join(CONSOLE_FILE);
     if !path.metadata().is_ok_and(|metadata| metadata.len() > CONSOLE_BYTES_MAX) {
         return Ok(());
     }
-    fs::write(&path, vm.tail(CONSOLE)?).map_err(|error| file_error("write", &path, &error))
+    fs::write(&path, vm.read_tail(CONSOLE_FILE)?)
+        .map_err(|error| file_error("write", &path, &error))
 }

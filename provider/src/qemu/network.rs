@@ -16,7 +16,7 @@ const NAT_GUEST: &str = "10.0.2.15/24";
 const NAT_MAC: &str = "52:54:00:12:34:56";
 /// The first two octets of the VMs' private network: a /16 from a range that the internet does not
 /// route (RFC 2544).
-const SUBNET: [u8; 2] = [198, 18];
+const SUBNET_PREFIX: [u8; 2] = [198, 18];
 
 /// How one VM is connected.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,10 +38,10 @@ impl Network {
             Network::Private { group, .. } => {
                 let peers_backend = format!("socket,mcast={group},localaddr=127.0.0.1");
                 let nat = interface("nat", "user,ipv6=off".into(), NAT_MAC);
-                [nat, interface("peers", peers_backend, &mac(name))].concat()
+                [nat, interface("peers", peers_backend, &mac_address(name))].concat()
             }
             Network::Bridge(bridge) => {
-                interface("bridge", format!("bridge,br={bridge}"), &mac(name)).into()
+                interface("bridge", format!("bridge,br={bridge}"), &mac_address(name)).into()
             }
         }
     }
@@ -57,7 +57,7 @@ impl Network {
     }
 
     /// The seed's `network-config`, in version 1, which all of cloud-init's renderers support.
-    pub(super) fn config(&self, name: &str) -> Value {
+    pub(super) fn network_config(&self, name: &str) -> Value {
         let interface = |name: &str, mac: &str, subnet: Value| {
             let subnets = [subnet];
             json!({"type": "physical", "name": name, "mac_address": mac, "subnets": subnets})
@@ -73,10 +73,12 @@ impl Network {
                 let peers_subnet = json!({"type": "static", "address": format!("{address}/16")});
                 vec![
                     interface("nat0", NAT_MAC, nat_subnet),
-                    interface("yard0", &mac(name), peers_subnet),
+                    interface("yard0", &mac_address(name), peers_subnet),
                 ]
             }
-            Network::Bridge(_) => vec![interface("yard0", &mac(name), json!({"type": "dhcp"}))],
+            Network::Bridge(_) => {
+                vec![interface("yard0", &mac_address(name), json!({"type": "dhcp"}))]
+            }
         };
         json!({"version": 1, "config": interfaces})
     }
@@ -84,7 +86,7 @@ impl Network {
 
 /// The multicast group of the VMs that `vm_set_id` identifies. Its port is below the range of
 /// ephemeral ports.
-pub(super) fn group(vm_set_id: &str) -> SocketAddrV4 {
+pub(super) fn multicast_group(vm_set_id: &str) -> SocketAddrV4 {
     let [third_octet, fourth_octet, port_high, port_low, ..] = hash(vm_set_id);
     let address = Ipv4Addr::new(239, 192, third_octet, fourth_octet);
     let port = 20_000 + u16::from_be_bytes([port_high, port_low]) % 10_000;
@@ -100,13 +102,13 @@ pub(super) fn free_address(name: &str, taken: &BTreeSet<Ipv4Addr>) -> Option<Ipv
     // Skip the network address and the broadcast address.
     let hosts = hosts.filter(|host| ![0, u16::MAX].contains(host)).map(u16::to_be_bytes);
     let mut addresses = hosts.map(|[third_octet, fourth_octet]| {
-        Ipv4Addr::new(SUBNET[0], SUBNET[1], third_octet, fourth_octet)
+        Ipv4Addr::new(SUBNET_PREFIX[0], SUBNET_PREFIX[1], third_octet, fourth_octet)
     });
     addresses.find(|address| !taken.contains(address))
 }
 
 /// The MAC address of the VM `name`: a locally administered unicast address.
-fn mac(name: &str) -> String {
+fn mac_address(name: &str) -> String {
     let bytes: Vec<String> = hash(name)[..5].iter().map(|byte| format!("{byte:02x}")).collect();
     format!("02:{}", bytes.join(":"))
 }

@@ -7,9 +7,9 @@ use yard_common::Bytes;
 use yard_runtime::config::Section;
 
 /// The size of a VM's disk, unless the configuration sets another.
-const DISK: Bytes = Bytes(20 << 30);
+const DEFAULT_DISK_SIZE: Bytes = Bytes(20 << 30);
 /// The length limit of a Linux network interface's name.
-const INTERFACE_BYTES_MAX: usize = 15;
+const INTERFACE_NAME_BYTES_MAX: usize = 15;
 
 /// The settings of the `qemu` driver.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -18,7 +18,7 @@ pub(super) struct Settings {
     pub(super) image: Option<PathBuf>,
     pub(super) accelerator: Accelerator,
     /// The size of each disk, unless the image is larger.
-    pub(super) disk: Bytes,
+    pub(super) disk_size: Bytes,
     /// The operator's bridge; `None` for NAT and a private network.
     pub(super) bridge: Option<String>,
 }
@@ -35,19 +35,24 @@ pub(super) enum Accelerator {
 
 impl Settings {
     pub(super) fn read(section: &mut Section<'_>) -> Settings {
-        section.about("Disk image with cloud-init, for pools without --vm-image");
+        section.describe("Disk image with cloud-init, for pools without --vm-image");
         let image = section.optional::<PathBuf>("image", "an absolute path");
         if let Some(path) = image.as_ref().filter(|path| !path.is_absolute()) {
             let path_text = path.display().to_string();
-            section.refuse("image", &path_text, "the path is relative", "write an absolute path");
+            section.report_conflict(
+                "image",
+                &path_text,
+                "the path is relative",
+                "write an absolute path",
+            );
         }
-        section.about("kvm, tcg (emulation), or auto: KVM if this host supports it");
-        let accelerator = section.value("accelerator", Accelerator::Auto, "auto, kvm or tcg");
-        section.about("Size of each VM's disk; only written blocks take space on this host");
-        let disk_size = section.value("disk", DISK, "an amount such as \"100GiB\"");
-        section.about("Bridge with a DHCP server; default: NAT, and a network among the VMs");
+        section.describe("kvm, tcg (emulation), or auto: KVM if this host supports it");
+        let accelerator = section.value_or("accelerator", Accelerator::Auto, "auto, kvm or tcg");
+        section.describe("Size of each VM's disk; only written blocks take space on this host");
+        let disk_size = section.value_or("disk", DEFAULT_DISK_SIZE, "an amount such as \"100GiB\"");
+        section.describe("Bridge with a DHCP server; default: NAT, and a network among the VMs");
         let bridge = section.optional::<Bridge>("bridge", "an interface name such as \"br0\"");
-        Settings { image, accelerator, disk: disk_size, bridge: bridge.map(|Bridge(name)| name) }
+        Settings { image, accelerator, disk_size, bridge: bridge.map(|Bridge(name)| name) }
     }
 }
 
@@ -81,7 +86,7 @@ impl FromStr for Bridge {
 
     fn from_str(text: &str) -> Result<Bridge, &'static str> {
         let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
-        if (1..=INTERFACE_BYTES_MAX).contains(&text.len()) && text.bytes().all(is_valid) {
+        if (1..=INTERFACE_NAME_BYTES_MAX).contains(&text.len()) && text.bytes().all(is_valid) {
             Ok(Bridge(text.into()))
         } else {
             Err("not the name of a network interface")

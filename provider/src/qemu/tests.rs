@@ -1,20 +1,20 @@
 //! These tests boot no VM. `scripts/demo-pool` does.
 
 use super::*;
-use yard_core::provision::{Bootstrap, Capacity, ErrorKind, Offering};
+use yard_core::provision::{Bootstrap, Capacity, Offering, ProviderFailureKind};
 use yard_runtime::config;
 
-fn settings(text: &str) -> Result<Settings, config::ConfigError> {
+fn parse_settings(text: &str) -> Result<Settings, config::ConfigError> {
     let file = tempfile::NamedTempFile::new().unwrap();
     fs::write(file.path(), text).unwrap();
     config::read(file.path(), |root| Some(Settings::read(root)))
 }
 
-fn driver(directory: &Path, settings_text: &str) -> Qemu {
-    Qemu {
-        vms: Vms::open(directory).unwrap(),
-        settings: settings(settings_text).unwrap(),
-        kvm: false,
+fn qemu_driver(directory: &Path, settings_text: &str) -> QemuDriver {
+    QemuDriver {
+        vms: VmStore::open(directory).unwrap(),
+        settings: parse_settings(settings_text).unwrap(),
+        uses_kvm: false,
     }
 }
 
@@ -24,9 +24,9 @@ fn new_vm(name: &str, shape: &str, image: Option<&str>) -> NewVm {
     NewVm {
         key: VmKey { cluster: ClusterId::from_u128(1), name: name.into(), zone: None },
         pool: "gpu".into(),
-        offering: Offering { shape: shape.into(), zone: None, fallback: None },
+        offering: Offering { shape: shape.into(), zone: None, fallback_capacity_type: None },
         capacity: Capacity::Dedicated,
-        bootstrap: Bootstrap { servers, vm_image, ..Bootstrap::default() },
+        bootstrap: Bootstrap { coordinator_addresses: servers, vm_image, ..Bootstrap::default() },
         token: String::new().into(),
         user_data: String::new().into(),
     }
@@ -34,15 +34,15 @@ fn new_vm(name: &str, shape: &str, image: Option<&str>) -> NewVm {
 
 #[test]
 fn invalid_settings_are_refused() {
-    assert_eq!(settings("accelerator = \"tcg\"").unwrap().accelerator, Accelerator::Tcg);
+    assert_eq!(parse_settings("accelerator = \"tcg\"").unwrap().accelerator, Accelerator::Tcg);
     for invalid_text in ["accelerator = \"xen\"", "image = \"a.img\"", "bridge = \"br0,helper=/x\""]
     {
-        assert!(settings(invalid_text).is_err(), "{invalid_text}");
+        assert!(parse_settings(invalid_text).is_err(), "{invalid_text}");
     }
 }
 
 #[tokio::test]
-async fn an_unusable_request_names_its_fix_and_can_be_deleted() {
+async fn invalid_create_names_the_fix_and_the_vm_can_be_deleted() {
     let directory = tempfile::tempdir().unwrap();
     for (settings_text, shape, image, expected) in [
         ("", "1cpu-1gb", None, "yard pool set gpu --vm-image"),
@@ -52,41 +52,44 @@ async fn an_unusable_request_names_its_fix_and_can_be_deleted() {
         ("", "1cpu-1gb-1gpu", Some("/a.img"), "have no GPUs"),
         ("bridge = \"br0\"", "1cpu-1gb", Some("/a.img"), "cannot reach the coordinator"),
     ] {
-        let qemu = driver(directory.path(), settings_text);
+        let qemu = qemu_driver(directory.path(), settings_text);
         let vm = new_vm("gpu-a", shape, image);
         let error = qemu.create(&vm).await.unwrap_err();
-        assert!(error.kind == ErrorKind::Invalid && error.message.contains(expected), "{error:?}");
+        assert!(
+            error.kind == ProviderFailureKind::Invalid && error.message.contains(expected),
+            "{error:?}"
+        );
         qemu.delete(&vm.key).await.unwrap();
         assert_eq!(qemu.get(&vm.key).await.unwrap(), VmState::NotFound);
     }
 }
 
 #[tokio::test]
-async fn an_address_is_stable_and_not_given_twice() {
+async fn vm_address_is_stable_and_unique() {
     let directory = tempfile::tempdir().unwrap();
-    let qemu = driver(directory.path(), "");
+    let qemu = qemu_driver(directory.path(), "");
     let first_vm = new_vm("gpu-a", "", None);
     let second_vm = new_vm("gpu-b", "", None);
     // Give the first VM the address that the second would prefer.
     let preferred_address = network::free_address("gpu-b", &BTreeSet::new()).unwrap();
     let locked_first = qemu.vms.lock(&first_vm.key).await.unwrap();
     locked_first.begin_create().await.unwrap();
-    locked_first.write(ADDRESS, preferred_address.to_string().as_bytes()).unwrap();
+    locked_first.write(ADDRESS_FILE, preferred_address.to_string().as_bytes()).unwrap();
     let locked_second = qemu.vms.lock(&second_vm.key).await.unwrap();
     locked_second.begin_create().await.unwrap();
-    let network = qemu.network(&locked_second, &second_vm).await.unwrap();
+    let network = qemu.assign_network(&locked_second, &second_vm).await.unwrap();
     assert!(matches!(network, Network::Private { address, .. } if address != preferred_address));
-    assert_eq!(qemu.network(&locked_second, &second_vm).await.unwrap(), network);
+    assert_eq!(qemu.assign_network(&locked_second, &second_vm).await.unwrap(), network);
 }
 
 #[tokio::test]
 async fn a_long_console_log_keeps_its_end() {
     let directory = tempfile::tempdir().unwrap();
-    let qemu = driver(directory.path(), "");
+    let qemu = qemu_driver(directory.path(), "");
     let key = new_vm("gpu-a", "", None).key;
     let vm = qemu.vms.lock(&key).await.unwrap();
     vm.begin_create().await.unwrap();
-    let path = vm.directory().join(CONSOLE);
+    let path = vm.directory().join(CONSOLE_FILE);
     fs::write(&path, "x".repeat(CONSOLE_BYTES_MAX as usize) + "last\r\n").unwrap();
     drop(vm);
     qemu.get(&key).await.unwrap();

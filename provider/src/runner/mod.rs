@@ -1,58 +1,62 @@
 //! Runs the calls that the reconciler plans, and sends its observations to the leader.
 
-mod inventory;
+mod vm_list;
 
-use crate::check::{self, Report};
+use crate::check::{self, CheckReport};
 use crate::config::Config;
-use crate::driver::{Context, Driver, NewVm, VmKey, VmState};
+use crate::driver::{Driver, DriverContext, NewVm, VmKey, VmState};
 use crate::error::transient;
 use crate::{first_boot, text};
-use inventory::DeleteErrors;
 use prost::Message;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
+use vm_list::DeleteErrors;
 use yard_autoscaler::reconcile::{Action, Call, Reconciler, Reply, VmRef};
 use yard_common::format_duration;
 use yard_convert::wire::{Payload, PayloadError};
 use yard_core::limits::{BOOT_LOG_BYTES_MAX, OBSERVATIONS_MAX, PROVIDER_MESSAGE_BYTES_MAX};
 use yard_core::provision::{
-    ErrorKind, Instance, Observation, PoolCheck, ProviderError, ProviderHello, ProviderWork,
-    VmQuery,
+    Observation, PoolCheck, ProviderError, ProviderFailureKind, ProviderHello, ProviderWork,
+    ServiceInstance, VmQuery,
 };
 use yard_proto::instance::QUERY_TIMEOUT;
 use yard_proto::v1::CheckPoolResponse;
-use yard_service::{self as service, Active, Service, ServiceError};
+use yard_service::{self as service, ActiveWork, Service, ServiceError};
 use zeroize::Zeroizing;
 
 /// Runs the provider service until SIGTERM or SIGINT. Its machines keep running.
 ///
 /// # Errors
 /// If the driver's prerequisites are missing, or the cluster refuses this instance.
-pub async fn run(config: Config, context: &Context, version: &str) -> Result<(), ServiceError> {
-    let Config { directory, coordinators, token_file, settings, .. } = config;
+pub async fn run(
+    config: Config,
+    context: &DriverContext,
+    version: &str,
+) -> Result<(), ServiceError> {
+    let Config { directory, coordinators, token_file, driver_settings: settings, .. } = config;
     let service = Service::open(service::Options { directory, coordinators, token_file })?;
     let driver = settings.open(context);
     let driver = driver.map_err(|error| ServiceError::Refused(error.message.into()))?;
-    let instance = Instance {
+    let instance = ServiceInstance {
         host: rustix::system::uname().nodename().to_string_lossy().into(),
         version: version.into(),
-        driver: config.driver.into(),
+        driver: config.driver_name.into(),
         account: driver.account().into(),
     };
-    tracing::info!(driver = config.driver, account = &*instance.account, "provider starting");
-    let hello = ProviderHello { instance }.to_payload().map_err(unreadable)?;
+    tracing::info!(driver = config.driver_name, account = &*instance.account, "provider starting");
+    let hello = ProviderHello { instance }.to_payload().map_err(payload_error)?;
     let call_timeout = Duration::from_millis(config.call_timeout_ms);
     let delete_errors = DeleteErrors::default();
-    let caller = Arc::new(Caller {
+    let caller = Arc::new(DriverCaller {
         driver,
         first_boot: config.first_boot,
-        limit: call_timeout,
+        call_timeout,
         delete_errors,
     });
-    let reconciler = Reconciler::new(settings.polling());
+    let reconciler = Reconciler::new(settings.polling_settings());
     let list_requested = Notify::new();
     let (session_tx, session_rx) = watch::channel(None);
     tokio::select! {
@@ -63,8 +67,8 @@ pub async fn run(config: Config, context: &Context, version: &str) -> Result<(),
 }
 
 /// Answers the leader's queries: for the list of VMs, and for `yard pool check`.
-async fn answer_queries(service: &Service, caller: &Arc<Caller>, list_requested: &Notify) {
-    let mut queries = service.queries();
+async fn answer_queries(service: &Service, caller: &Arc<DriverCaller>, list_requested: &Notify) {
+    let mut queries = service.subscribe_to_queries();
     loop {
         // A query that is missed here gets no answer, and the leader reports that to its client.
         let Ok(query) = queries.recv().await else { continue };
@@ -74,27 +78,27 @@ async fn answer_queries(service: &Service, caller: &Arc<Caller>, list_requested:
             // not lag behind this answer.
             list_requested.notify_one();
             tokio::spawn(async move {
-                query.answer(inventory::list(&caller, cluster).await.encode_to_vec().into());
+                query.answer(vm_list::list(&caller, cluster).await.encode_to_vec().into());
             });
             continue;
         }
         let Ok(pool) = PoolCheck::from_payload(&query.payload) else { continue };
         let driver = caller.driver.clone();
         tokio::spawn(async move {
-            let mut report = Report::default();
+            let mut report = CheckReport::default();
             if timeout(QUERY_TIMEOUT, check::run(&*driver, &pool, &mut report)).await.is_err() {
                 report.fail(
                     "timeout",
                     "the cloud responds too slowly, so the remaining checks did not run",
                 );
             }
-            let Report(findings) = report;
+            let CheckReport(findings) = report;
             query.answer(CheckPoolResponse { findings }.encode_to_vec().into());
         });
     }
 }
 
-fn unreadable(error: PayloadError) -> ServiceError {
+fn payload_error(error: PayloadError) -> ServiceError {
     ServiceError::Failed(error.to_string())
 }
 
@@ -102,14 +106,14 @@ fn unreadable(error: PayloadError) -> ServiceError {
 /// observations. `session_rx` has a value only while this is the active instance.
 async fn reconcile(
     mut reconciler: Reconciler,
-    caller: Arc<Caller>,
-    mut session_rx: watch::Receiver<Option<Active>>,
+    caller: Arc<DriverCaller>,
+    mut session_rx: watch::Receiver<Option<ActiveWork>>,
     list_requested: &Notify,
 ) -> Result<(), ServiceError> {
     let started_at = Instant::now();
     let now_ms = || u64::try_from(started_at.elapsed().as_millis()).unwrap_or(u64::MAX);
     let mut running_calls = JoinSet::new();
-    let mut session = None::<Active>;
+    let mut session = None::<ActiveWork>;
     loop {
         // Apply changes before planning, so that no call starts for work that has been replaced or
         // withdrawn.
@@ -123,7 +127,7 @@ async fn reconcile(
                 reconciler.disconnect();
             }
             if let Some(latest) = &latest_session {
-                let work = ProviderWork::from_payload(&latest.work).map_err(unreadable)?;
+                let work = ProviderWork::from_payload(&latest.work).map_err(payload_error)?;
                 reconciler.set_work(work, now_ms());
             }
             session = latest_session;
@@ -132,14 +136,14 @@ async fn reconcile(
         if let Some(session) = &session {
             for batch in step.observations.chunks(OBSERVATIONS_MAX) {
                 batch.iter().for_each(log_observation);
-                session.report(batch.to_vec().to_payload().map_err(unreadable)?);
+                session.report(batch.to_vec().to_payload().map_err(payload_error)?);
             }
         }
         for call in step.calls {
             let caller = caller.clone();
             running_calls.spawn(async move { (call.id, caller.call(&call).await) });
         }
-        let wake_at = step.wake_ms.map(|wake_ms| started_at + Duration::from_millis(wake_ms));
+        let wake_at = step.wake_at_ms.map(|wake_ms| started_at + Duration::from_millis(wake_ms));
         tokio::select! {
             changed = session_rx.changed() => match changed {
                 Ok(()) => session_rx.mark_changed(),
@@ -149,7 +153,7 @@ async fn reconcile(
                 let (id, result) = finished.map_err(|error| {
                     ServiceError::Failed(format!("a driver call failed: {error}"))
                 })?;
-                reconciler.finish(id, result, now_ms());
+                reconciler.finish_call(id, result, now_ms());
             }
             () = list_requested.notified() => reconciler.list_now(now_ms()),
             () = sleep_until(wake_at.unwrap_or(started_at)), if wake_at.is_some() => {}
@@ -158,14 +162,14 @@ async fn reconcile(
 }
 
 /// Makes individual driver calls, with a timeout and logging.
-struct Caller {
+struct DriverCaller {
     driver: Arc<dyn Driver>,
     first_boot: first_boot::Settings,
-    limit: Duration,
+    call_timeout: Duration,
     delete_errors: DeleteErrors,
 }
 
-impl Caller {
+impl DriverCaller {
     /// Makes and logs a call, within the timeout. Tokens are redacted from the result.
     async fn call(&self, call: &Call) -> Result<Reply, ProviderError> {
         let started_at = Instant::now();
@@ -175,11 +179,11 @@ impl Caller {
         if is_mutation {
             tracing::info!(call = action, "driver call started");
         }
-        let result = timeout(self.limit, self.dispatch(call)).await.unwrap_or_else(|_| {
-            let timeout_text = format_duration(self.limit.as_millis());
+        let result = timeout(self.call_timeout, self.dispatch(call)).await.unwrap_or_else(|_| {
+            let timeout_text = format_duration(self.call_timeout.as_millis());
             Err(transient(format!("{action} timed out after {timeout_text} (call_timeout_ms)")))
         });
-        let result = result.map_err(clean);
+        let result = result.map_err(sanitize_error);
         let elapsed_ms = started_at.elapsed().as_millis();
         if let Action::Delete(vm) = &call.action {
             self.delete_errors.record(&vm.name, result.as_ref().err());
@@ -220,9 +224,9 @@ impl Caller {
                 driver.create(&vm).await.map(|()| Reply::Done)
             }
             Action::Get(vm) => Ok(Reply::State(match driver.get(&key_of(vm)).await? {
-                VmState::Failed(error) => VmState::Failed(clean(error)),
+                VmState::Failed(error) => VmState::Failed(sanitize_error(error)),
                 VmState::Terminated { reclaimed, error } => {
-                    VmState::Terminated { reclaimed, error: error.map(clean) }
+                    VmState::Terminated { reclaimed, error: error.map(sanitize_error) }
                 }
                 state => state,
             })),
@@ -239,18 +243,18 @@ impl Caller {
 
 /// Redacts and truncates an error's message. Clouds quote the request in their errors, including
 /// the user data with its join token.
-fn clean(error: ProviderError) -> ProviderError {
+fn sanitize_error(error: ProviderError) -> ProviderError {
     let message = text::head(&text::redact(&error.message), PROVIDER_MESSAGE_BYTES_MAX).into();
     ProviderError { kind: error.kind, message }
 }
 
-fn kind_name(kind: ErrorKind) -> &'static str {
+fn kind_name(kind: ProviderFailureKind) -> &'static str {
     match kind {
-        ErrorKind::Capacity => "capacity",
-        ErrorKind::Quota => "quota",
-        ErrorKind::Invalid => "invalid",
-        ErrorKind::Throttled => "throttled",
-        ErrorKind::Transient => "transient",
+        ProviderFailureKind::Capacity => "capacity",
+        ProviderFailureKind::Quota => "quota",
+        ProviderFailureKind::Invalid => "invalid",
+        ProviderFailureKind::Throttled => "throttled",
+        ProviderFailureKind::Transient => "transient",
     }
 }
 

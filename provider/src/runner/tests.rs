@@ -1,18 +1,18 @@
 use super::*;
-use crate::command::tests::script;
+use crate::command::tests::script_driver;
 use yard_autoscaler::reconcile::CallId;
 use yard_common::id::ClusterId;
 
 /// Makes a `boot_log` call to a `command` driver that runs the shell script `program`.
-async fn boot_log(program: &str, timeout_ms: u64) -> Result<Reply, ProviderError> {
+async fn call_boot_log(program: &str, timeout_ms: u64) -> Result<Reply, ProviderError> {
     let first_boot = first_boot::Settings::default();
     let call_timeout = Duration::from_millis(timeout_ms);
     let action = Action::BootLog(VmRef { name: "a".into(), zone: None });
     let call = Call { id: CallId(1), cluster: ClusterId::from_u128(1), action };
-    Caller {
-        driver: script(program),
+    DriverCaller {
+        driver: script_driver(program),
         first_boot,
-        limit: call_timeout,
+        call_timeout,
         delete_errors: DeleteErrors::default(),
     }
     .call(&call)
@@ -20,15 +20,15 @@ async fn boot_log(program: &str, timeout_ms: u64) -> Result<Reply, ProviderError
 }
 
 #[tokio::test]
-async fn logs_and_errors_are_cut_and_lose_their_tokens() {
+async fn logs_and_errors_are_truncated_and_redacted() {
     let token = format!("yard-join-{}", "a".repeat(64));
     let padding = "x".repeat(20_000);
     let program = format!(r#"echo '{{"version":1,"result":{{"text":"{padding}{token}"}}}}'"#);
-    let Ok(Reply::BootLog(log)) = boot_log(&program, 60_000).await else { panic!("no log") };
+    let Ok(Reply::BootLog(log)) = call_boot_log(&program, 60_000).await else { panic!("no log") };
     assert!(log.len() == BOOT_LOG_BYTES_MAX && log.ends_with("xyard-join-***"));
     let error = format!(r#"{{"kind":"invalid","message":"{token} {padding}"}}"#);
     let program = format!(r#"echo '{{"version":1,"error":{error}}}'"#);
-    let message = boot_log(&program, 60_000).await.unwrap_err().message;
+    let message = call_boot_log(&program, 60_000).await.unwrap_err().message;
     assert!(message.len() == PROVIDER_MESSAGE_BYTES_MAX && message.starts_with("yard-join-*** x"));
 }
 
@@ -40,8 +40,10 @@ async fn a_timeout_is_transient_and_kills_the_children_of_the_program() {
     // On a busy host, the timeout can expire before the shell has started its child.
     let mut timeout_ms = 200;
     let pid = loop {
-        let error = boot_log(&program, timeout_ms).await.unwrap_err();
-        assert!(error.kind == ErrorKind::Transient && error.message.contains("timed out"));
+        let error = call_boot_log(&program, timeout_ms).await.unwrap_err();
+        assert!(
+            error.kind == ProviderFailureKind::Transient && error.message.contains("timed out")
+        );
         match std::fs::read_to_string(&pid_file).ok().filter(|pid| pid.ends_with('\n')) {
             Some(pid) => break pid,
             None => timeout_ms *= 4,

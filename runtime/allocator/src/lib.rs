@@ -12,7 +12,7 @@ use std::alloc::{GlobalAlloc, Layout, System};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 #[global_allocator]
-static ALLOCATOR: Switchable = Switchable;
+static ALLOCATOR: SwitchableAllocator = SwitchableAllocator;
 
 /// Set once, and never reset. Relaxed ordering is enough: a thread that receives a block from
 /// mimalloc also observes the `true` that the allocating thread read.
@@ -29,10 +29,10 @@ fn is_from_mimalloc(block: *const u8) -> bool {
 }
 
 /// Uses the system allocator until [`use_mimalloc`] is called, and mimalloc afterwards.
-struct Switchable;
+struct SwitchableAllocator;
 
 // SAFETY: both allocators meet the trait's contract, and each gets only its own blocks back.
-unsafe impl GlobalAlloc for Switchable {
+unsafe impl GlobalAlloc for SwitchableAllocator {
     // SAFETY: the caller guarantees a valid layout.
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         // SAFETY: both allocators accept any such layout.
@@ -91,7 +91,7 @@ mod tests {
     struct Page(u8);
 
     #[test]
-    fn blocks_stay_with_their_allocator() {
+    fn blocks_are_resized_and_freed_by_their_own_allocator() {
         // The sizes reach 1 GiB, so that the largest blocks get a memory mapping of their own. They
         // use little memory, since zeroed pages are not touched.
         let allocate = || {

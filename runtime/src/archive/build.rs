@@ -18,7 +18,7 @@ const BUFFER_BYTES: usize = 256 * 1024;
 ///
 /// # Errors
 /// If an entry cannot be read, or there are more than `entries_max` entries.
-pub fn list(
+pub fn build_manifest(
     root: &Path,
     entries_max: usize,
     mut content_id_of: impl FnMut(&Path) -> io::Result<Content>,
@@ -75,13 +75,13 @@ pub fn hash_file(path: &Path) -> io::Result<Content> {
 ///
 /// # Errors
 /// If a file cannot be read or has changed since the manifest was built, or a write fails.
-pub fn write(
+pub fn write_contents(
     root: &Path,
     manifest: &Manifest,
     should_write: impl Fn(&Content) -> bool,
     writer: &mut dyn Write,
 ) -> Result<(), ArchiveError> {
-    write_with(root, manifest, &BTreeMap::new(), should_write, writer)
+    write_contents_with_overrides(root, manifest, &BTreeMap::new(), should_write, writer)
 }
 
 /// Like [`write_contents`], but takes a file's content from `overrides` if that map has the file's
@@ -89,7 +89,7 @@ pub fn write(
 ///
 /// # Errors
 /// As [`write_contents`].
-pub fn write_with(
+pub fn write_contents_with_overrides(
     root: &Path,
     manifest: &Manifest,
     overrides: &BTreeMap<PathBuf, Vec<u8>>,

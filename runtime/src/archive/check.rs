@@ -1,7 +1,7 @@
 //! Incremental verification of an archive stream.
 
 use super::manifest::{Content, Manifest};
-use super::read::list_range;
+use super::read::manifest_byte_range;
 use super::{ArchiveError, HEADER_BYTES};
 use crate::digest::{Hash, Sha256};
 
@@ -9,17 +9,17 @@ use crate::digest::{Hash, Sha256};
 #[derive(Debug)]
 pub struct StreamChecker {
     /// The expected hash of the manifest.
-    tree: Hash,
+    manifest_hash: Hash,
     manifest_bytes_max: usize,
     /// The bytes of the header and manifest received so far. Cleared once the manifest is parsed.
     prefix: Vec<u8>,
     /// The contents that are not verified yet, the current one first. `None` until the manifest is
     /// parsed.
-    contents: Option<std::vec::IntoIter<Content>>,
+    remaining_contents: Option<std::vec::IntoIter<Content>>,
     /// Hashes the current content.
-    hash: Sha256,
+    content_hasher: Sha256,
     /// How many bytes of the current content have been received.
-    len: u64,
+    received_len: u64,
 }
 
 impl StreamChecker {
@@ -28,38 +28,38 @@ impl StreamChecker {
     #[must_use]
     pub fn new(manifest_hash: Hash, manifest_bytes_max: usize) -> StreamChecker {
         StreamChecker {
-            tree: manifest_hash,
+            manifest_hash,
             manifest_bytes_max,
             prefix: Vec::new(),
-            contents: None,
-            hash: Sha256::default(),
-            len: 0,
+            remaining_contents: None,
+            content_hasher: Sha256::default(),
+            received_len: 0,
         }
     }
 
     /// Whether the whole stream has been received and verified.
     #[must_use]
-    pub fn is_whole(&self) -> bool {
-        self.contents.as_ref().is_some_and(|contents| contents.as_slice().is_empty())
+    pub fn is_complete(&self) -> bool {
+        self.remaining_contents.as_ref().is_some_and(|contents| contents.as_slice().is_empty())
     }
 
     /// Verifies the next chunk of the stream.
     ///
     /// # Errors
     /// If the bytes do not belong to the expected stream. The checker is unusable afterwards.
-    pub fn take(&mut self, chunk: &[u8]) -> Result<(), ArchiveError> {
-        let mut rest = self.take_manifest(chunk)?;
-        let Some(contents) = &mut self.contents else { return Ok(()) };
+    pub fn update(&mut self, chunk: &[u8]) -> Result<(), ArchiveError> {
+        let mut rest = self.consume_prefix(chunk)?;
+        let Some(contents) = &mut self.remaining_contents else { return Ok(()) };
         loop {
             // Verify each complete content. An empty file is complete without any bytes.
             while let Some(content) = contents.as_slice().first()
-                && content.len == self.len
+                && content.len == self.received_len
             {
-                if std::mem::take(&mut self.hash).finish() != content.sha256 {
+                if std::mem::take(&mut self.content_hasher).finish() != content.sha256 {
                     return Err(ArchiveError::Damaged(content.sha256));
                 }
                 contents.next();
-                self.len = 0;
+                self.received_len = 0;
             }
             if rest.is_empty() {
                 return Ok(());
@@ -69,27 +69,29 @@ impl StreamChecker {
                     "the archive has more data than its manifest lists".into(),
                 ));
             };
-            let missing_len = usize::try_from(content.len - self.len).unwrap_or(usize::MAX);
+            let missing_len =
+                usize::try_from(content.len - self.received_len).unwrap_or(usize::MAX);
             let (content_bytes, after_content) = rest.split_at(missing_len.min(rest.len()));
-            self.hash.update(content_bytes);
-            self.len += content_bytes.len() as u64;
+            self.content_hasher.update(content_bytes);
+            self.received_len += content_bytes.len() as u64;
             rest = after_content;
         }
     }
 
     /// Consumes the missing bytes of the header and manifest. Returns the rest of the chunk.
-    fn take_manifest<'a>(&mut self, mut chunk: &'a [u8]) -> Result<&'a [u8], ArchiveError> {
-        while self.contents.is_none() {
-            let manifest_range = list_range(&self.prefix, self.manifest_bytes_max)?;
+    fn consume_prefix<'a>(&mut self, mut chunk: &'a [u8]) -> Result<&'a [u8], ArchiveError> {
+        while self.remaining_contents.is_none() {
+            let manifest_range = manifest_byte_range(&self.prefix, self.manifest_bytes_max)?;
             // Only the header is expected at first. The header then gives the manifest's length.
             let prefix_len = manifest_range.as_ref().map_or(HEADER_BYTES, |range| range.end);
             if let Some(manifest_range) = manifest_range.filter(|_| self.prefix.len() == prefix_len)
             {
                 let manifest_bytes = &self.prefix[manifest_range];
-                if Manifest::hash_of(manifest_bytes) != self.tree {
-                    return Err(ArchiveError::Damaged(self.tree));
+                if Manifest::hash_of(manifest_bytes) != self.manifest_hash {
+                    return Err(ArchiveError::Damaged(self.manifest_hash));
                 }
-                self.contents = Some(Manifest::from_bytes(manifest_bytes)?.contents().into_iter());
+                self.remaining_contents =
+                    Some(Manifest::from_bytes(manifest_bytes)?.contents().into_iter());
                 self.prefix = Vec::new();
             } else if chunk.is_empty() {
                 break;

@@ -86,7 +86,7 @@ impl Manifest {
     pub fn new(mut entries: Vec<Entry>) -> Result<Manifest, ManifestError> {
         entries.sort_unstable_by(|left, right| left.path.cmp(&right.path));
         let manifest = Manifest { entries };
-        manifest.check()?;
+        manifest.validate()?;
         Ok(manifest)
     }
 
@@ -97,7 +97,7 @@ impl Manifest {
     pub fn from_bytes(bytes: &[u8]) -> Result<Manifest, ManifestError> {
         let manifest: Manifest =
             minicbor::decode(bytes).map_err(|error| ManifestError::Form(error.to_string()))?;
-        manifest.check()?;
+        manifest.validate()?;
         Ok(manifest)
     }
 
@@ -117,7 +117,7 @@ impl Manifest {
 
     /// Returns the start of a stream: the header, followed by the encoded manifest.
     #[must_use]
-    pub fn head_of(manifest_bytes: &[u8]) -> Vec<u8> {
+    pub fn stream_prefix(manifest_bytes: &[u8]) -> Vec<u8> {
         let manifest_len = u32::try_from(manifest_bytes.len()).unwrap_or(u32::MAX);
         let mut prefix = Vec::with_capacity(HEADER_BYTES + manifest_bytes.len());
         prefix.extend_from_slice(&MAGIC);
@@ -154,7 +154,7 @@ impl Manifest {
         self.files().fold(0, |sum: u64, (_, content)| sum.saturating_add(content.len))
     }
 
-    fn check(&self) -> Result<(), ManifestError> {
+    fn validate(&self) -> Result<(), ManifestError> {
         let mut directories: HashSet<&[u8]> = HashSet::new();
         let mut len_by_hash: HashMap<Hash, u64> = HashMap::new();
         let mut previous_path: Option<&[u8]> = None;

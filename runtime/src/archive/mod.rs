@@ -15,10 +15,10 @@ mod manifest;
 mod read;
 mod unpack;
 
-pub use build::{hash_file, list, write, write_with};
+pub use build::{build_manifest, hash_file, write_contents, write_contents_with_overrides};
 pub use check::StreamChecker;
 pub use manifest::{Content, Entry, Kind, Manifest, ManifestError};
-pub use read::{StreamReader, list_range};
+pub use read::{StreamReader, manifest_byte_range};
 pub use unpack::unpack;
 
 use crate::digest::Hash;

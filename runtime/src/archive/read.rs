@@ -12,7 +12,7 @@ use std::ops::Range;
 ///
 /// # Errors
 /// If the stream is not an archive, or its manifest is larger than `manifest_bytes_max`.
-pub fn list_range(
+pub fn manifest_byte_range(
     prefix: &[u8],
     manifest_bytes_max: usize,
 ) -> Result<Option<Range<usize>>, ArchiveError> {
@@ -28,11 +28,11 @@ pub fn list_range(
 
 /// An archive stream whose manifest has been read.
 pub struct StreamReader<R> {
-    from: R,
+    reader: R,
     manifest: Manifest,
-    tree: Hash,
+    manifest_hash: Hash,
     /// The contents that have not been read yet, in stream order.
-    contents: std::vec::IntoIter<Content>,
+    remaining_contents: std::vec::IntoIter<Content>,
 }
 
 impl<R: Read> StreamReader<R> {
@@ -43,16 +43,17 @@ impl<R: Read> StreamReader<R> {
     pub fn open(mut reader: R, manifest_bytes_max: usize) -> Result<StreamReader<R>, ArchiveError> {
         let mut header = [0; HEADER_BYTES];
         reader.read_exact(&mut header).map_err(ArchiveError::Stream)?;
-        let manifest_range = list_range(&header, manifest_bytes_max)?.ok_or(ArchiveError::Magic)?;
+        let manifest_range =
+            manifest_byte_range(&header, manifest_bytes_max)?.ok_or(ArchiveError::Magic)?;
         let mut manifest_bytes = vec![0; manifest_range.len()];
         reader.read_exact(&mut manifest_bytes).map_err(ArchiveError::Stream)?;
         let manifest = Manifest::from_bytes(&manifest_bytes)?;
         let contents = manifest.contents().into_iter();
         Ok(StreamReader {
-            from: reader,
-            tree: Manifest::hash_of(&manifest_bytes),
+            reader,
+            manifest_hash: Manifest::hash_of(&manifest_bytes),
             manifest,
-            contents,
+            remaining_contents: contents,
         })
     }
 
@@ -64,8 +65,8 @@ impl<R: Read> StreamReader<R> {
 
     /// The hash of the manifest, which identifies the tree.
     #[must_use]
-    pub fn tree(&self) -> Hash {
-        self.tree
+    pub fn manifest_hash(&self) -> Hash {
+        self.manifest_hash
     }
 
     /// Copies the next content to `writer`, and returns its id. Returns `None` after the last
@@ -74,9 +75,12 @@ impl<R: Read> StreamReader<R> {
     /// # Errors
     /// If the stream ends early, or the hash does not match. The caller must then discard the bytes
     /// that were written.
-    pub fn next(&mut self, writer: &mut dyn Write) -> Result<Option<Content>, ArchiveError> {
-        let Some(expected) = self.contents.next() else { return Ok(None) };
-        let mut content_reader = (&mut self.from).take(expected.len);
+    pub fn copy_next_content(
+        &mut self,
+        writer: &mut dyn Write,
+    ) -> Result<Option<Content>, ArchiveError> {
+        let Some(expected) = self.remaining_contents.next() else { return Ok(None) };
+        let mut content_reader = (&mut self.reader).take(expected.len);
         let actual = copy_hashed(&mut content_reader, writer).map_err(ArchiveError::Stream)?;
         if actual.len < expected.len {
             return Err(ArchiveError::Stream(std::io::ErrorKind::UnexpectedEof.into()));
@@ -91,8 +95,8 @@ impl<R: Read> StreamReader<R> {
     ///
     /// # Errors
     /// As [`StreamReader::copy_next_content`].
-    pub fn check(mut self) -> Result<Manifest, ArchiveError> {
-        while self.next(&mut std::io::sink())?.is_some() {}
+    pub fn verify_remaining(mut self) -> Result<Manifest, ArchiveError> {
+        while self.copy_next_content(&mut std::io::sink())?.is_some() {}
         Ok(self.manifest)
     }
 }

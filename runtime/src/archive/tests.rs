@@ -10,7 +10,7 @@ const ENTRIES_MAX: usize = 100;
 
 /// Creates a directory with the files `paths`, in that order, an empty directory and a symlink. The
 /// content of each file is its base name. `paths` must include `run.sh` and a file in `lib/`.
-fn tree(paths: &[&str]) -> tempfile::TempDir {
+fn create_tree(paths: &[&str]) -> tempfile::TempDir {
     let root = tempfile::tempdir().unwrap();
     for relative_path in paths {
         let path = root.path().join(relative_path);
@@ -23,35 +23,35 @@ fn tree(paths: &[&str]) -> tempfile::TempDir {
     root
 }
 
-const NAMES: [&str; 6] = ["run.sh", "lib/a.py", "lib/b/a.py", "lib-2", "new\nline", "none"];
+const FILE_PATHS: [&str; 6] = ["run.sh", "lib/a.py", "lib/b/a.py", "lib-2", "new\nline", "none"];
 
-fn stream(root: &Path) -> Vec<u8> {
-    let manifest = list(root, ENTRIES_MAX, hash_file).unwrap();
-    let mut bytes = Manifest::head_of(&manifest.to_bytes());
-    write(root, &manifest, |_| true, &mut bytes).unwrap();
+fn archive_bytes(root: &Path) -> Vec<u8> {
+    let manifest = build_manifest(root, ENTRIES_MAX, hash_file).unwrap();
+    let mut bytes = Manifest::stream_prefix(&manifest.to_bytes());
+    write_contents(root, &manifest, |_| true, &mut bytes).unwrap();
     bytes
 }
 
 #[test]
 fn the_stream_does_not_depend_on_creation_order() {
-    let mut reversed_paths = NAMES;
+    let mut reversed_paths = FILE_PATHS;
     reversed_paths.reverse();
-    let tree_in_order = tree(&NAMES);
-    let tree_in_reverse = tree(&reversed_paths);
-    assert_eq!(stream(tree_in_order.path()), stream(tree_in_reverse.path()));
+    let tree_in_order = create_tree(&FILE_PATHS);
+    let tree_in_reverse = create_tree(&reversed_paths);
+    assert_eq!(archive_bytes(tree_in_order.path()), archive_bytes(tree_in_reverse.path()));
 }
 
 #[test]
 fn unpacking_reproduces_the_directory() {
-    let source = tree(&NAMES);
-    let bytes = stream(source.path());
+    let source = create_tree(&FILE_PATHS);
+    let bytes = archive_bytes(source.path());
     let parent = tempfile::tempdir().unwrap();
     let destination = parent.path().join("code");
     let manifest = unpack(&bytes[..], &destination, MANIFEST_BYTES_MAX).unwrap();
     assert_eq!(manifest.entries().len(), 10);
     // The two files named `a.py` have the same content, which the stream holds once.
     assert_eq!(manifest.contents().len(), 5);
-    assert_eq!(stream(&destination), bytes);
+    assert_eq!(archive_bytes(&destination), bytes);
     let script_mode = std::fs::metadata(destination.join("run.sh")).unwrap().permissions().mode();
     assert_eq!(script_mode & 0o100, 0o100, "the script stays executable");
     // Unpacking a second time fails, since existing files are never overwritten.
@@ -63,17 +63,18 @@ fn unpacking_reproduces_the_directory() {
 
 #[test]
 fn a_truncated_or_corrupt_stream_is_rejected() {
-    let bytes = stream(tree(&["run.sh", "lib/a.py"]).path());
-    let verify = |bytes: &[u8]| StreamReader::open(bytes, MANIFEST_BYTES_MAX)?.check();
+    let bytes = archive_bytes(create_tree(&["run.sh", "lib/a.py"]).path());
+    let verify = |bytes: &[u8]| StreamReader::open(bytes, MANIFEST_BYTES_MAX)?.verify_remaining();
     verify(&bytes).unwrap();
     for offset in 0..bytes.len() {
         assert!(verify(&bytes[..offset]).is_err(), "truncated at {offset}");
         let mut corrupt = bytes.clone();
         corrupt[offset] ^= 1;
         // A corrupt manifest may still be valid, but then its hash differs.
-        let corrupt_hash =
-            StreamReader::open(&corrupt[..], MANIFEST_BYTES_MAX).map(|stream| stream.tree());
-        let original_hash = StreamReader::open(&bytes[..], MANIFEST_BYTES_MAX).unwrap().tree();
+        let corrupt_hash = StreamReader::open(&corrupt[..], MANIFEST_BYTES_MAX)
+            .map(|stream| stream.manifest_hash());
+        let original_hash =
+            StreamReader::open(&bytes[..], MANIFEST_BYTES_MAX).unwrap().manifest_hash();
         assert!(
             verify(&corrupt).is_err() || corrupt_hash.is_ok_and(|hash| hash != original_hash),
             "{offset}"
@@ -83,14 +84,14 @@ fn a_truncated_or_corrupt_stream_is_rejected() {
 
 #[test]
 fn a_stream_is_verified_incrementally() {
-    let bytes = stream(tree(&NAMES).path());
-    let manifest_hash = StreamReader::open(&bytes[..], MANIFEST_BYTES_MAX).unwrap().tree();
+    let bytes = archive_bytes(create_tree(&FILE_PATHS).path());
+    let manifest_hash = StreamReader::open(&bytes[..], MANIFEST_BYTES_MAX).unwrap().manifest_hash();
     let verify_in_chunks = |bytes: &[u8], chunk_len: usize| {
         let mut checker = StreamChecker::new(manifest_hash, MANIFEST_BYTES_MAX);
         bytes
             .chunks(chunk_len)
-            .try_for_each(|chunk| checker.take(chunk))
-            .map(|()| checker.is_whole())
+            .try_for_each(|chunk| checker.update(chunk))
+            .map(|()| checker.is_complete())
     };
     for chunk_len in [1, 2, 7, 13, bytes.len()] {
         assert!(verify_in_chunks(&bytes, chunk_len).unwrap(), "in chunks of {chunk_len}");
@@ -110,12 +111,12 @@ fn a_stream_is_verified_incrementally() {
 
 #[test]
 fn a_changed_file_or_too_many_entries_is_an_error() {
-    let source = tree(&NAMES);
-    let manifest = list(source.path(), ENTRIES_MAX, hash_file).unwrap();
+    let source = create_tree(&FILE_PATHS);
+    let manifest = build_manifest(source.path(), ENTRIES_MAX, hash_file).unwrap();
     std::fs::write(source.path().join("lib-2"), "longer than it was").unwrap();
-    let error = write(source.path(), &manifest, |_| true, &mut io::sink()).unwrap_err();
+    let error = write_contents(source.path(), &manifest, |_| true, &mut io::sink()).unwrap_err();
     assert!(error.to_string().contains("lib-2"), "{error}");
-    assert!(matches!(list(source.path(), 3, hash_file), Err(ArchiveError::TooMuch(_))));
+    assert!(matches!(build_manifest(source.path(), 3, hash_file), Err(ArchiveError::TooMuch(_))));
 }
 
 #[test]

@@ -52,12 +52,13 @@ pub fn unpack(
         else {
             continue;
         };
-        let mut file = create(first_path, *is_executable).map_err(file_error(first_path))?;
-        stream.next(&mut file)?;
+        let mut file =
+            create_new_file(first_path, *is_executable).map_err(file_error(first_path))?;
+        stream.copy_next_content(&mut file)?;
         for (path, is_executable) in duplicates {
             // A copy, not a hard link: a change to one file must not affect the other.
             let copy_file = || {
-                let mut duplicate = create(path, *is_executable)?;
+                let mut duplicate = create_new_file(path, *is_executable)?;
                 io::copy(&mut File::open(first_path)?, &mut duplicate)
             };
             copy_file().map_err(file_error(path))?;
@@ -74,7 +75,7 @@ pub fn unpack(
     Ok(manifest)
 }
 
-fn create(path: &Path, is_executable: bool) -> io::Result<File> {
+fn create_new_file(path: &Path, is_executable: bool) -> io::Result<File> {
     let mode = if is_executable { 0o777 } else { 0o666 };
     OpenOptions::new().write(true).create_new(true).mode(mode).open(path)
 }

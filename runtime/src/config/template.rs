@@ -11,9 +11,9 @@ pub struct Setting {
     /// The dotted key, including the names of the enclosing tables.
     pub key: String,
     /// The purpose of the setting.
-    pub about: &'static str,
+    pub description: &'static str,
     /// Describes the valid values, such as "a whole number from 0 to 5".
-    pub what: String,
+    pub expected: String,
     /// The default in TOML syntax. `None` if the setting is required, or unset by default.
     pub default: Option<String>,
 }
@@ -27,14 +27,14 @@ pub(super) fn quoted(text: &str) -> String {
 /// `(key, value)` pair in `overrides` is set to that value instead.
 #[must_use]
 pub fn template(header: &str, settings: &[Setting], overrides: &[(&str, &str)]) -> String {
-    let mut text = comment(header);
+    let mut text = format_comment(header);
     for setting in settings {
         text.push('\n');
-        let description = match setting.about {
-            "" => format!("Value: {}.", setting.what),
-            description => format!("{description}: {}.", setting.what),
+        let description = match setting.description {
+            "" => format!("Value: {}.", setting.expected),
+            description => format!("{description}: {}.", setting.expected),
         };
-        text.push_str(&comment(&description));
+        text.push_str(&format_comment(&description));
         let override_value =
             overrides.iter().find(|(key, _)| *key == setting.key).map(|(_, value)| value);
         // Writing to a `String` cannot fail.
@@ -48,7 +48,7 @@ pub fn template(header: &str, settings: &[Setting], overrides: &[(&str, &str)]) 
 }
 
 /// Wraps `prose` into comment lines.
-fn comment(prose: &str) -> String {
+fn format_comment(prose: &str) -> String {
     let mut text = String::new();
     for paragraph in prose.lines() {
         let mut line = String::from("#");
@@ -75,20 +75,20 @@ mod tests {
 
     type Values = (String, PathBuf, u64, bool, Option<String>, u64);
 
-    fn build(root: &mut Section<'_>) -> Option<Values> {
-        let name = root.about("Its name").value("name", "a \"b\"".to_string(), "a word");
-        let path = root.about("Where it lies").path("path", Path::new("/var/x"));
-        let number = root.about("How many").number("number", 7, 1..=9);
-        let flag = root.about("Whether it does").flag("flag", true);
-        let optional = root.about("Who it is; nobody if not set").optional("none", "a name");
+    fn read_values(root: &mut Section<'_>) -> Option<Values> {
+        let name = root.describe("Its name").value_or("name", "a \"b\"".to_string(), "a word");
+        let path = root.describe("Where it lies").path("path", Path::new("/var/x"));
+        let number = root.describe("How many").number("number", 7, 1..=9);
+        let flag = root.describe("Whether it does").flag("flag", true);
+        let optional = root.describe("Who it is; nobody if not set").optional("none", "a name");
         let nested_size =
-            root.section("part", |part| part.about("Of a part").number("size", 3, 0..=5));
+            root.section("part", |part| part.describe("Of a part").number("size", 3, 0..=5));
         Some((name, path, number, flag, optional, nested_size))
     }
 
     #[test]
     fn every_setting_is_listed_with_its_default() {
-        let text = template("Settings.\nMore of it.", &settings(build), &[]);
+        let text = template("Settings.\nMore of it.", &settings(read_values), &[]);
         let expected = "\
 # Settings.
 # More of it.
@@ -119,22 +119,22 @@ mod tests {
             .filter(|line| !line.starts_with(' ') && !line.ends_with('='))
             .collect();
         assert_eq!(
-            parse(&uncommented.join("\n"), "x", build).unwrap(),
-            parse("", "x", build).unwrap()
+            parse(&uncommented.join("\n"), "x", read_values).unwrap(),
+            parse("", "x", read_values).unwrap()
         );
     }
 
     #[test]
     fn an_override_is_written_uncommented() {
-        let text = template("x", &settings(build), &[("none", "ann")]);
+        let text = template("x", &settings(read_values), &[("none", "ann")]);
         assert!(text.contains("\nnone = \"ann\"\n"), "{text}");
-        let (_, _, _, _, optional, _) = parse(&text, "x", build).unwrap();
+        let (_, _, _, _, optional, _) = parse(&text, "x", read_values).unwrap();
         assert_eq!(optional.as_deref(), Some("ann"));
     }
 
     #[test]
     fn long_comments_are_wrapped() {
-        let text = comment(&"word ".repeat(40));
+        let text = format_comment(&"word ".repeat(40));
         assert!(text.lines().all(|line| line.len() <= COLUMNS_MAX && line.starts_with("# word")));
         assert_eq!(text.matches("word").count(), 40);
     }

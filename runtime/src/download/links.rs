@@ -4,12 +4,12 @@
 //! the link has parent directories. Those parents are real directories, so no chain of such links
 //! can leave the downloaded tree.
 
-use super::split;
+use super::split_parent;
 use std::path::{Path, PathBuf};
 
 /// Returns the path that a link points to, relative to the root. Returns `None` if the target
 /// leaves the root, or applies `..` to another symlink, which cannot be resolved lexically.
-pub(super) fn destination(
+pub(super) fn resolve_target(
     link_path: &str,
     target: &str,
     is_link: impl Fn(&str) -> bool,
@@ -17,9 +17,9 @@ pub(super) fn destination(
     if target.starts_with('/') || target.contains('\0') {
         return None;
     }
-    let (link_directory, _) = split(link_path);
-    let mut resolved: Vec<&str> = parts(link_directory).collect();
-    for component in parts(target) {
+    let (link_directory, _) = split_parent(link_path);
+    let mut resolved: Vec<&str> = components(link_directory).collect();
+    for component in components(target) {
         if component != ".." {
             resolved.push(component);
         } else if is_link(&resolved.join("/")) || resolved.pop().is_none() {
@@ -32,29 +32,29 @@ pub(super) fn destination(
 /// Returns the target to write for a link that must resolve to `resolved_path`. This is
 /// `original_target` if it has `..` only at its start and resolves to that path, and otherwise the
 /// shortest relative path.
-pub(super) fn target_text(link_path: &str, resolved_path: &str, original_target: &str) -> String {
-    let has_inner_dot_dot = parts(original_target)
+pub(super) fn safe_target(link_path: &str, resolved_path: &str, original_target: &str) -> String {
+    let has_inner_dot_dot = components(original_target)
         .skip_while(|component| *component == "..")
         .any(|component| component == "..");
     if !has_inner_dot_dot
-        && destination(link_path, original_target, |_| false).as_deref() == Some(resolved_path)
+        && resolve_target(link_path, original_target, |_| false).as_deref() == Some(resolved_path)
     {
         return original_target.to_string();
     }
-    let (link_directory, _) = split(link_path);
-    relative(Path::new(link_directory), Path::new(resolved_path)).to_string_lossy().into_owned()
+    let (link_directory, _) = split_parent(link_path);
+    path_between(Path::new(link_directory), Path::new(resolved_path)).to_string_lossy().into_owned()
 }
 
 /// Rewrites an absolute target below `root` as a relative one, for a link in `directory`, which is
 /// relative to `root`. Returns `None` if the target is not an absolute path below `root`.
 #[must_use]
-pub fn relative_to_link(root: &Path, directory: &Path, target: &Path) -> Option<PathBuf> {
+pub fn make_target_relative(root: &Path, directory: &Path, target: &Path) -> Option<PathBuf> {
     let below_root = target.strip_prefix(root).ok().filter(|_| target.is_absolute())?;
-    Some(relative(directory, below_root))
+    Some(path_between(directory, below_root))
 }
 
 /// Returns the relative path that leads from `directory` to `target`.
-fn relative(directory: &Path, target: &Path) -> PathBuf {
+fn path_between(directory: &Path, target: &Path) -> PathBuf {
     let directory: Vec<_> = directory.iter().filter(|component| *component != ".").collect();
     let common_len =
         directory.iter().zip(target).take_while(|(left, right)| **left == *right).count();
@@ -64,7 +64,7 @@ fn relative(directory: &Path, target: &Path) -> PathBuf {
 }
 
 /// The components of a path, without empty ones and `.`.
-pub(super) fn parts(path: &str) -> impl DoubleEndedIterator<Item = &str> {
+pub(super) fn components(path: &str) -> impl DoubleEndedIterator<Item = &str> {
     path.split('/').filter(|component| !matches!(*component, "" | "."))
 }
 
@@ -73,8 +73,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_link_has_a_destination_only_inside_the_root() {
-        let resolve = |link, target| destination(link, target, |path| path == "here");
+    fn a_target_resolves_only_inside_the_root() {
+        let resolve = |link, target| resolve_target(link, target, |path| path == "here");
         assert_eq!(resolve("a/b/l", "../../blobs/x").as_deref(), Some("blobs/x"));
         assert_eq!(resolve("l", "d/../f").as_deref(), Some("f"));
         assert_eq!(resolve("a/l", "..").as_deref(), Some(""));
@@ -84,16 +84,16 @@ mod tests {
     }
 
     #[test]
-    fn written_targets_go_up_only_at_their_start() {
-        assert_eq!(target_text("a/l", "f", "./../f"), "./../f");
-        assert_eq!(target_text("a/l", "a/f", "d/../f"), "f");
-        assert_eq!(target_text("n2/a/l", "a/f", "f"), "../../a/f");
+    fn written_targets_have_dot_dot_only_at_their_start() {
+        assert_eq!(safe_target("a/l", "f", "./../f"), "./../f");
+        assert_eq!(safe_target("a/l", "a/f", "d/../f"), "f");
+        assert_eq!(safe_target("n2/a/l", "a/f", "f"), "../../a/f");
     }
 
     #[test]
     fn absolute_targets_below_the_root_become_relative() {
         let rewrite =
-            |target: &str| relative_to_link("/o/m".as_ref(), "a".as_ref(), target.as_ref());
+            |target: &str| make_target_relative("/o/m".as_ref(), "a".as_ref(), target.as_ref());
         assert_eq!(rewrite("/o/m/w.pt"), Some("../w.pt".into()));
         assert_eq!(rewrite("/o/m/a"), Some(".".into()));
         assert_eq!((rewrite("/o/model/w.pt"), rewrite("w.pt")), (None, None));

@@ -1,7 +1,7 @@
 //! Finds a path on the nodes. Agents never follow a job's symlinks, so they are followed here.
 
-use super::links::parts;
-use super::{DownloadError, Kind, Remote, RemoteError, join, split};
+use super::links::components;
+use super::{DownloadError, Kind, RemoteDirectory, RemoteError, join_relative, split_parent};
 use futures_util::{StreamExt, stream};
 
 /// The most symlinks that are followed for one path, as in Linux.
@@ -9,7 +9,7 @@ const LINKS_MAX: usize = 40;
 /// The most nodes that are queried concurrently.
 pub(super) const CONCURRENT_NODES_MAX: usize = 16;
 /// The most entries that one listing call returns.
-pub(super) const PAGE_ENTRIES: u32 = 1_000;
+pub(super) const PAGE_ENTRIES_MAX: u32 = 1_000;
 
 /// A file or directory, and the nodes that have it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,13 +29,16 @@ pub struct Located {
 ///
 /// # Errors
 /// If no node answers, no node has the path, or the path leaves the root.
-pub async fn locate<R: Remote>(remote: &R, path: &str) -> Result<Located, DownloadError<R::Error>> {
-    if parts(path).any(|component| component == "..") {
+pub async fn locate<R: RemoteDirectory>(
+    remote: &R,
+    path: &str,
+) -> Result<Located, DownloadError<R::Error>> {
+    if components(path).any(|component| component == "..") {
         return Err(DownloadError::NotAllowed("the path points outside its directory".into()));
     }
-    let mut search = Search { remote, live_nodes: Vec::new(), missing: Vec::new() };
-    search.find_roots().await?;
-    let mut remaining_components: Vec<String> = parts(path).rev().map(String::from).collect();
+    let mut search = PathSearch { remote, responsive_nodes: Vec::new(), missing: Vec::new() };
+    search.probe_nodes().await?;
+    let mut remaining_components: Vec<String> = components(path).rev().map(String::from).collect();
     let mut resolved_path = String::new();
     let mut links_followed = 0;
     let not_allowed =
@@ -44,14 +47,17 @@ pub async fn locate<R: Remote>(remote: &R, path: &str) -> Result<Located, Downlo
         if name == ".." && resolved_path.is_empty() {
             return Err(not_allowed("a symlink on the path points outside the directory"));
         } else if name == ".." {
-            let (parent, _) = split(&resolved_path);
+            let (parent, _) = split_parent(&resolved_path);
             resolved_path = parent.to_string();
             continue;
         }
         // The first node that has the entry decides its type.
-        let (_, first_kind) = search.entries(&join(&resolved_path, &name)).await?.swap_remove(0);
+        let (_, first_kind) =
+            search.query_kinds(&join_relative(&resolved_path, &name)).await?.swap_remove(0);
         match first_kind {
-            Kind::Link(target) if target.is_empty() => return Err(not_allowed(TARGET_UNKNOWN)),
+            Kind::Link(target) if target.is_empty() => {
+                return Err(not_allowed(TARGET_UNKNOWN_MESSAGE));
+            }
             Kind::Link(target) if target.starts_with('/') => {
                 return Err(not_allowed(&format!("a symlink points outside, to {target}")));
             }
@@ -60,16 +66,18 @@ pub async fn locate<R: Remote>(remote: &R, path: &str) -> Result<Located, Downlo
             }
             Kind::Link(target) => {
                 links_followed += 1;
-                remaining_components.extend(parts(&target).rev().map(String::from));
+                remaining_components.extend(components(&target).rev().map(String::from));
             }
-            Kind::Directory | Kind::File { .. } => resolved_path = join(&resolved_path, &name),
+            Kind::Directory | Kind::File { .. } => {
+                resolved_path = join_relative(&resolved_path, &name)
+            }
             Kind::Special | Kind::NotUtf8 => return Err(not_allowed("not a regular file")),
         }
     }
     let kinds_by_node = if resolved_path.is_empty() {
-        search.live_nodes.iter().map(|node| (*node, Kind::Directory)).collect()
+        search.responsive_nodes.iter().map(|node| (*node, Kind::Directory)).collect()
     } else {
-        search.entries(&resolved_path).await?
+        search.query_kinds(&resolved_path).await?
     };
     let (_, kind) = kinds_by_node[0].clone();
     let mut nodes = Vec::new();
@@ -78,7 +86,7 @@ pub async fn locate<R: Remote>(remote: &R, path: &str) -> Result<Located, Downlo
         if std::mem::discriminant(&node_kind) == std::mem::discriminant(&kind) {
             nodes.push(node);
         } else {
-            let node_name = &remote.nodes()[node];
+            let node_name = &remote.node_names()[node];
             missing.push(format!(
                 "{resolved_path} of node {node_name}: it has a different file type on that node"
             ));
@@ -88,38 +96,43 @@ pub async fn locate<R: Remote>(remote: &R, path: &str) -> Result<Located, Downlo
 }
 
 /// The message for a symlink whose target was not reported.
-pub(super) const TARGET_UNKNOWN: &str =
+pub(super) const TARGET_UNKNOWN_MESSAGE: &str =
     "the agent or coordinator is too old to report symlink targets; upgrade it";
 
 /// The state of one call of [`locate`].
-struct Search<'a, R> {
+struct PathSearch<'a, R> {
     remote: &'a R,
     /// The indexes of the nodes that have answered every call so far.
-    live_nodes: Vec<usize>,
+    responsive_nodes: Vec<usize>,
     /// One message for each node that failed.
     missing: Vec<String>,
 }
 
-impl<R: Remote> Search<'_, R> {
+impl<R: RemoteDirectory> PathSearch<'_, R> {
     /// Lists the root directory on every node, to find the nodes that answer.
-    async fn find_roots(&mut self) -> Result<(), DownloadError<R::Error>> {
+    async fn probe_nodes(&mut self) -> Result<(), DownloadError<R::Error>> {
         let remote = self.remote;
         let list_root = |node| async move { (node, remote.list(node, "", "", 1).await) };
-        let results =
-            stream::iter(0..remote.nodes().len()).map(list_root).buffered(CONCURRENT_NODES_MAX);
-        let answers = self.answers(results.collect().await)?;
-        self.live_nodes = answers.into_iter().map(|(node, _)| node).collect();
+        let results = stream::iter(0..remote.node_names().len())
+            .map(list_root)
+            .buffered(CONCURRENT_NODES_MAX);
+        let answers = self.record_failures(results.collect().await)?;
+        self.responsive_nodes = answers.into_iter().map(|(node, _)| node).collect();
         Ok(())
     }
 
     /// Returns the type of `path` on each node that has it. Fails if no node has it.
-    async fn entries(&mut self, path: &str) -> Result<Vec<(usize, Kind)>, DownloadError<R::Error>> {
+    async fn query_kinds(
+        &mut self,
+        path: &str,
+    ) -> Result<Vec<(usize, Kind)>, DownloadError<R::Error>> {
         let remote = self.remote;
-        let query_kind = |node| async move { (node, entry(remote, node, path).await) };
-        let results =
-            stream::iter(self.live_nodes.clone()).map(query_kind).buffered(CONCURRENT_NODES_MAX);
-        let answers = self.answers(results.collect().await)?;
-        self.live_nodes = answers.iter().map(|(node, _)| *node).collect();
+        let query_kind = |node| async move { (node, entry_kind(remote, node, path).await) };
+        let results = stream::iter(self.responsive_nodes.clone())
+            .map(query_kind)
+            .buffered(CONCURRENT_NODES_MAX);
+        let answers = self.record_failures(results.collect().await)?;
+        self.responsive_nodes = answers.iter().map(|(node, _)| *node).collect();
         let kinds_by_node: Vec<_> =
             answers.into_iter().filter_map(|(node, kind)| Some((node, kind?))).collect();
         if kinds_by_node.is_empty() {
@@ -133,7 +146,7 @@ impl<R: Remote> Search<'_, R> {
 
     /// Records the nodes that failed, and returns the answers of the others. Fails if all nodes
     /// failed.
-    fn answers<T>(
+    fn record_failures<T>(
         &mut self,
         results: Vec<(usize, Result<T, R::Error>)>,
     ) -> Result<Vec<(usize, T)>, DownloadError<R::Error>> {
@@ -143,7 +156,7 @@ impl<R: Remote> Search<'_, R> {
             match result {
                 Ok(answer) => answers.push((node, answer)),
                 Err(error) => {
-                    let node_name = &self.remote.nodes()[node];
+                    let node_name = &self.remote.node_names()[node];
                     self.missing.push(format!("the files of node {node_name}: {}", error.cause()));
                     first_error.get_or_insert(error);
                 }
@@ -158,17 +171,17 @@ impl<R: Remote> Search<'_, R> {
 
 /// Returns the type of `path` on one node, from the listing of its parent directory, or `None` if
 /// the path does not exist.
-pub(super) async fn entry<R: Remote>(
+pub(super) async fn entry_kind<R: RemoteDirectory>(
     remote: &R,
     node: usize,
     path: &str,
 ) -> Result<Option<Kind>, R::Error> {
-    let (directory, name) = split(path);
+    let (directory, name) = split_parent(path);
     // Start the listing at a prefix of the name, which sorts shortly before the name.
     let mut start_after = name.to_string();
     start_after.pop();
     loop {
-        let page = match remote.list(node, directory, &start_after, PAGE_ENTRIES).await {
+        let page = match remote.list(node, directory, &start_after, PAGE_ENTRIES_MAX).await {
             Err(error) if error.is_not_found() => return Ok(None),
             page => page?,
         };
@@ -178,7 +191,7 @@ pub(super) async fn entry<R: Remote>(
         match page.entries.into_iter().next_back() {
             // Continue if the listing has advanced, and has not passed the name yet.
             Some((last_name, _))
-                if page.more && start_after < last_name && last_name.as_str() < name =>
+                if page.has_more && start_after < last_name && last_name.as_str() < name =>
             {
                 start_after = last_name;
             }

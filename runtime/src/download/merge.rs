@@ -4,10 +4,13 @@
 //! path, which is called a collision here, each version is also stored as `NODE/PATH`, so that none
 //! is lost.
 
-use super::links::target_text;
-use super::scan::{Item, RemoteFile, of_node, scan};
-use super::target::{PART, Target, check_space, is_same};
-use super::{DownloadError, Located, Options, Remote, RemoteError, Report, join, split};
+use super::links::safe_target;
+use super::local_tree::{LocalTree, PARTIAL_SUFFIX, check_space, has_same_content};
+use super::scan::{DownloadItem, RemoteFile, node_suffix, scan};
+use super::{
+    DownloadError, DownloadOptions, Located, RemoteDirectory, RemoteError, Report, join_relative,
+    split_parent,
+};
 use futures_util::{StreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -18,21 +21,21 @@ use yard_common::limits::FILES_COPIED_MAX;
 const CONCURRENT_FILES_MAX: usize = 4;
 
 /// For each path, the index and the version of each node that has it, in rank order.
-type Versions = BTreeMap<String, Vec<(usize, Item)>>;
+type VersionsByPath = BTreeMap<String, Vec<(usize, DownloadItem)>>;
 
 /// Downloads a directory into `local_directory`, which is created if necessary. Existing files with
 /// the same names are replaced.
 ///
 /// # Errors
 /// If a node stops answering, the directory is too large, or the local disk cannot be written.
-pub async fn download<R: Remote>(
+pub async fn download<R: RemoteDirectory>(
     remote: &R,
     directory: &Located,
     local_directory: &Path,
-    options: Options,
+    options: DownloadOptions,
 ) -> Result<Report, DownloadError<R::Error>> {
     let mut report = Report { missing: directory.missing.clone(), ..Report::default() };
-    let mut versions = Versions::new();
+    let mut versions = VersionsByPath::new();
     for node in &directory.nodes {
         for (path, item) in scan(remote, *node, &directory.path, &mut report).await? {
             versions.entry(path).or_default().push((*node, item));
@@ -42,30 +45,32 @@ pub async fn download<R: Remote>(
             return Err(DownloadError::TooMany(message));
         }
     }
-    let merged = merged(&versions);
-    let file_len = |item: &Item| if let Item::File(file) = item { file.len } else { 0 };
+    let merged = select_first_versions(&versions);
+    let file_len =
+        |item: &DownloadItem| if let DownloadItem::File(file) = item { file.len } else { 0 };
     let total_bytes = merged.values().map(file_len).fold(0, u64::saturating_add);
     check_space(total_bytes, options)?;
-    let target = Target::create(local_directory, options)?;
-    let mut writer = Writer { remote, target, report, written: BTreeSet::new() };
-    writer.write(&merged).await?;
+    let target = LocalTree::create(local_directory, options)?;
+    let mut writer =
+        TreeWriter { remote, local_tree: target, report, downloaded_paths: BTreeSet::new() };
+    writer.write_items(&merged).await?;
     let mut collisions = Vec::new();
     for (path, path_versions) in &versions {
-        if !merged.contains_key(path) || writer.differ(path, path_versions).await? {
+        if !merged.contains_key(path) || writer.versions_differ(path, path_versions).await? {
             collisions.push(path);
         }
     }
-    writer.write_by_node(&versions, &merged, &collisions).await?;
+    writer.write_collisions(&versions, &merged, &collisions).await?;
     Ok(writer.report)
 }
 
 /// Selects the first version of each path, unless its parent is not a directory in the merged tree.
-fn merged(versions: &Versions) -> BTreeMap<String, Item> {
+fn select_first_versions(versions: &VersionsByPath) -> BTreeMap<String, DownloadItem> {
     let mut merged = BTreeMap::new();
     // A directory sorts before its entries.
     for (path, path_versions) in versions {
-        let (parent, _) = split(path);
-        if parent.is_empty() || merged.get(parent) == Some(&Item::Directory) {
+        let (parent, _) = split_parent(path);
+        if parent.is_empty() || merged.get(parent) == Some(&DownloadItem::Directory) {
             let (_, first_version) = &path_versions[0];
             merged.insert(path.clone(), first_version.clone());
         }
@@ -75,7 +80,7 @@ fn merged(versions: &Versions) -> BTreeMap<String, Item> {
 
 /// The name of the directory for a node's own versions: the node's name, with underscores appended
 /// if the job has a file or directory of that name.
-fn node_directory(node_name: &str, versions: &Versions) -> String {
+fn node_directory(node_name: &str, versions: &VersionsByPath) -> String {
     let mut name = node_name.replace(['/', '\0'], "_");
     while matches!(name.as_str(), "" | "." | "..") || versions.contains_key(&name) {
         name.push('_');
@@ -84,36 +89,36 @@ fn node_directory(node_name: &str, versions: &Versions) -> String {
 }
 
 /// Writes the merged tree to the local disk, and records the results in a report.
-struct Writer<'a, R> {
+struct TreeWriter<'a, R> {
     remote: &'a R,
-    target: Target,
+    local_tree: LocalTree,
     report: Report,
     /// The paths of the files that were downloaded.
-    written: BTreeSet<String>,
+    downloaded_paths: BTreeSet<String>,
 }
 
-impl<R: Remote> Writer<'_, R> {
+impl<R: RemoteDirectory> TreeWriter<'_, R> {
     /// Creates `items`. The parent directory of each must exist, or be one of the items.
-    async fn write(
+    async fn write_items(
         &mut self,
-        items: &BTreeMap<String, Item>,
+        items: &BTreeMap<String, DownloadItem>,
     ) -> Result<(), DownloadError<R::Error>> {
         let mut files = Vec::new();
         for (path, item) in items {
             match item {
-                Item::Directory => self.target.directory(path)?,
-                Item::File(file) => files.push((path, file)),
-                Item::Link { .. } => {}
+                DownloadItem::Directory => self.local_tree.create_directory(path)?,
+                DownloadItem::File(file) => files.push((path, file)),
+                DownloadItem::Link { .. } => {}
             }
         }
         // `x.part` is also the temporary name of `x`, so it must be written after `x`.
         let (part_files, other_files): (Vec<_>, Vec<_>) =
-            files.into_iter().partition(|(path, _)| path.ends_with(PART));
+            files.into_iter().partition(|(path, _)| path.ends_with(PARTIAL_SUFFIX));
         self.write_files(other_files, CONCURRENT_FILES_MAX).await?;
         self.write_files(part_files, 1).await?;
         for (path, item) in items {
-            if let Item::Link { destination: resolved_path, target } = item {
-                self.target.link(path, &target_text(path, resolved_path, target))?;
+            if let DownloadItem::Link { resolved_path, target } = item {
+                self.local_tree.create_symlink(path, &safe_target(path, resolved_path, target))?;
                 self.report.files += 1;
             }
         }
@@ -126,22 +131,21 @@ impl<R: Remote> Writer<'_, R> {
         concurrency: usize,
     ) -> Result<(), DownloadError<R::Error>> {
         let remote = self.remote;
-        let local_tree = &self.target;
-        let mut results =
-            stream::iter(files)
-                .map(|(path, file)| async move {
-                    (path, file, local_tree.file(remote, file, path).await)
-                })
-                .buffer_unordered(concurrency);
+        let local_tree = &self.local_tree;
+        let mut results = stream::iter(files)
+            .map(|(path, file)| async move {
+                (path, file, local_tree.fetch_file(remote, file, path).await)
+            })
+            .buffer_unordered(concurrency);
         while let Some((path, file, result)) = results.next().await {
             match result {
                 Ok(len) => {
                     self.report.files += 1;
                     self.report.bytes = self.report.bytes.saturating_add(len);
-                    self.written.insert(path.clone());
+                    self.downloaded_paths.insert(path.clone());
                 }
                 Err(DownloadError::Remote(error)) if !error.is_unreachable() => {
-                    let node_suffix = of_node(remote, file.node);
+                    let node_suffix = node_suffix(remote, file.node);
                     self.report.missing.push(format!("{path}{node_suffix}: {}", error.cause()));
                 }
                 Err(error) => return Err(error),
@@ -151,22 +155,24 @@ impl<R: Remote> Writer<'_, R> {
     }
 
     /// Whether the versions of a path differ. Must be called after the first version was written.
-    async fn differ(
+    async fn versions_differ(
         &self,
         path: &str,
-        path_versions: &[(usize, Item)],
+        path_versions: &[(usize, DownloadItem)],
     ) -> Result<bool, DownloadError<R::Error>> {
         let (_, first_version) = &path_versions[0];
         for (_, other_version) in &path_versions[1..] {
             let is_equal = match (first_version, other_version) {
-                (Item::Directory, Item::Directory) => true,
-                (Item::Link { destination: first, .. }, Item::Link { destination: second, .. }) => {
-                    first == second
-                }
-                (Item::File(first), Item::File(second)) => {
-                    (first.len, first.executable) == (second.len, second.executable)
-                        && self.written.contains(path)
-                        && is_same(self.remote, second, &self.target.path(path)).await?
+                (DownloadItem::Directory, DownloadItem::Directory) => true,
+                (
+                    DownloadItem::Link { resolved_path: first, .. },
+                    DownloadItem::Link { resolved_path: second, .. },
+                ) => first == second,
+                (DownloadItem::File(first), DownloadItem::File(second)) => {
+                    (first.len, first.is_executable) == (second.len, second.is_executable)
+                        && self.downloaded_paths.contains(path)
+                        && has_same_content(self.remote, second, &self.local_tree.local_path(path))
+                            .await?
                 }
                 _ => false,
             };
@@ -178,33 +184,36 @@ impl<R: Remote> Writer<'_, R> {
     }
 
     /// Stores every version of the colliding paths in the directory of its node.
-    async fn write_by_node(
+    async fn write_collisions(
         &mut self,
-        versions: &Versions,
-        merged: &BTreeMap<String, Item>,
+        versions: &VersionsByPath,
+        merged: &BTreeMap<String, DownloadItem>,
         collisions: &[&String],
     ) -> Result<(), DownloadError<R::Error>> {
         let remote = self.remote;
-        let node_path =
-            |node: usize, path: &str| join(&node_directory(&remote.nodes()[node], versions), path);
+        let node_path = |node: usize, path: &str| {
+            join_relative(&node_directory(&remote.node_names()[node], versions), path)
+        };
         let colliding_versions = collisions.iter().flat_map(|path| {
             versions[*path].iter().map(move |(node, item)| ((*node, path.as_str()), item))
         });
-        let colliding_versions: BTreeMap<(usize, &str), &Item> = colliding_versions.collect();
+        let colliding_versions: BTreeMap<(usize, &str), &DownloadItem> =
+            colliding_versions.collect();
         let mut remaining_items = BTreeMap::new();
         for (&(node, path), &item) in &colliding_versions {
             let per_node_path = node_path(node, path);
-            let (parent, _) = split(&per_node_path);
-            self.target.directory(parent)?;
+            let (parent, _) = split_parent(&per_node_path);
+            self.local_tree.create_directory(parent)?;
             let (first_node, _) = versions[path][0];
             let is_in_merged_tree = merged.contains_key(path) && first_node == node;
             match item {
                 // This version could not be downloaded, which is already in the report.
-                Item::File(_) if is_in_merged_tree && !self.written.contains(path) => {}
-                Item::File(_) if is_in_merged_tree => {
-                    self.target.duplicate(path, &per_node_path)?;
+                DownloadItem::File(_)
+                    if is_in_merged_tree && !self.downloaded_paths.contains(path) => {}
+                DownloadItem::File(_) if is_in_merged_tree => {
+                    self.local_tree.link_or_copy(path, &per_node_path)?;
                 }
-                Item::Link { destination: resolved_path, target } => {
+                DownloadItem::Link { resolved_path, target } => {
                     // If the link's target collides too, point to this node's version of the
                     // target.
                     let resolved_path =
@@ -213,18 +222,18 @@ impl<R: Remote> Writer<'_, R> {
                         } else {
                             resolved_path.clone()
                         };
-                    self.target.link(
+                    self.local_tree.create_symlink(
                         &per_node_path,
-                        &target_text(&per_node_path, &resolved_path, target),
+                        &safe_target(&per_node_path, &resolved_path, target),
                     )?;
                     self.report.files += u64::from(!is_in_merged_tree);
                 }
-                Item::Directory | Item::File(_) => {
+                DownloadItem::Directory | DownloadItem::File(_) => {
                     remaining_items.insert(per_node_path, item.clone());
                 }
             }
         }
-        self.write(&remaining_items).await?;
+        self.write_items(&remaining_items).await?;
         for path in collisions.iter().filter(|path| merged.contains_key(**path)) {
             let path_versions = &versions[*path];
             let (first_node, _) = path_versions[0];
@@ -232,7 +241,7 @@ impl<R: Remote> Writer<'_, R> {
             self.report.notes.push(format!(
                 "{path} differs between nodes: {path} is the version of {}, and each node's \
                  version is in its own directory, such as {}",
-                remote.nodes()[first_node],
+                remote.node_names()[first_node],
                 node_path(last_node, path)
             ));
         }

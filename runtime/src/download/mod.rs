@@ -7,18 +7,18 @@
 //!
 //! **Invariants.** Names and link targets come from a job, so they are not trusted: nothing is
 //! written outside the local directory, and no symlink that is created leads out of it. Every entry
-//! that is not downloaded is named in the [`DownloadReport`].
+//! that is not downloaded is named in the [`Report`].
 
 mod links;
+mod local_tree;
 mod locate;
 mod merge;
 mod scan;
-mod target;
 
-pub use links::relative_to_link;
+pub use links::make_target_relative;
+pub use local_tree::download_file;
 pub use locate::{Located, locate};
 pub use merge::download;
-pub use target::download_file;
 
 use bytes::Bytes;
 use futures_util::stream::LocalBoxStream;
@@ -27,12 +27,12 @@ use std::path::PathBuf;
 
 /// A root directory, such as an output, that exists on one or more nodes. Paths are relative to the
 /// root, and a `node` is an index into [`RemoteDirectory::node_names`].
-pub trait Remote {
+pub trait RemoteDirectory {
     /// Why a call failed.
     type Error: RemoteError;
 
     /// The names of the nodes, in rank order. There is at least one.
-    fn nodes(&self) -> &[String];
+    fn node_names(&self) -> &[String];
 
     /// Lists at most `count_max` entries of the directory `path`, beginning with the first name
     /// that sorts after `start_after`.
@@ -42,7 +42,7 @@ pub trait Remote {
         path: &str,
         start_after: &str,
         count_max: u32,
-    ) -> impl Future<Output = Result<Page, Self::Error>>;
+    ) -> impl Future<Output = Result<ListingPage, Self::Error>>;
 
     /// Reads a file from an offset to its end.
     fn read(
@@ -65,11 +65,11 @@ pub trait RemoteError {
 
 /// A part of a directory listing, sorted by name.
 #[derive(Clone, Debug, Default)]
-pub struct Page {
+pub struct ListingPage {
     /// The name and type of each entry.
     pub entries: Vec<(String, Kind)>,
     /// Whether more entries follow.
-    pub more: bool,
+    pub has_more: bool,
 }
 
 /// The type of a directory entry.
@@ -95,13 +95,13 @@ pub enum Kind {
 
 /// Options for writing a download to the local disk.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Options {
+pub struct DownloadOptions {
     /// Whether the files are a job's input. They are then world-readable regardless of the umask,
     /// and are not flushed.
-    pub for_job: bool,
+    pub is_job_input: bool,
     /// The free disk space in bytes, or `None` to skip the check. A larger download is refused
     /// before it starts.
-    pub bytes_max: Option<u64>,
+    pub free_bytes: Option<u64>,
 }
 
 /// The result of a download.
@@ -145,7 +145,7 @@ pub enum DownloadError<E> {
 
 /// Joins two relative paths, either of which may be empty.
 #[must_use]
-pub fn join(directory: &str, path: &str) -> String {
+pub fn join_relative(directory: &str, path: &str) -> String {
     match (directory, path) {
         ("", non_empty) | (non_empty, "") => non_empty.to_string(),
         _ => format!("{directory}/{path}"),
@@ -153,7 +153,7 @@ pub fn join(directory: &str, path: &str) -> String {
 }
 
 /// Splits a path into its parent directory and its last component.
-fn split(path: &str) -> (&str, &str) {
+fn split_parent(path: &str) -> (&str, &str) {
     path.rsplit_once('/').unwrap_or(("", path))
 }
 

@@ -1,19 +1,19 @@
 //! Lists everything below a directory on one node.
 
-use super::links::destination;
-use super::locate::{PAGE_ENTRIES, TARGET_UNKNOWN, locate};
-use super::{DownloadError, Kind, Remote, RemoteError, Report, join};
+use super::links::resolve_target;
+use super::locate::{PAGE_ENTRIES_MAX, TARGET_UNKNOWN_MESSAGE, locate};
+use super::{DownloadError, Kind, RemoteDirectory, RemoteError, Report, join_relative};
 use std::collections::BTreeMap;
 use yard_common::limits::{FILES_COPIED_MAX, FILES_DEPTH_MAX};
 
 /// A directory entry that can be created locally.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Item {
+pub(super) enum DownloadItem {
     Directory,
     File(RemoteFile),
     Link {
         /// The path that the link resolves to, relative to the downloaded directory.
-        destination: String,
+        resolved_path: String,
         /// The target as the job wrote it.
         target: String,
     },
@@ -27,25 +27,25 @@ pub(super) struct RemoteFile {
     /// The path, relative to the remote root.
     pub(super) path: String,
     pub(super) len: u64,
-    pub(super) executable: bool,
+    pub(super) is_executable: bool,
 }
 
 /// Returns the items below `base_directory` on a node, keyed by their paths relative to that
 /// directory. Entries that cannot be downloaded are recorded in `report`.
-pub(super) async fn scan<R: Remote>(
+pub(super) async fn scan<R: RemoteDirectory>(
     remote: &R,
     node: usize,
     base_directory: &str,
     report: &mut Report,
-) -> Result<BTreeMap<String, Item>, DownloadError<R::Error>> {
-    let entries = walk(remote, node, base_directory, report).await?;
-    let node_name = &remote.nodes()[node];
+) -> Result<BTreeMap<String, DownloadItem>, DownloadError<R::Error>> {
+    let entries = list_recursively(remote, node, base_directory, report).await?;
+    let node_name = &remote.node_names()[node];
     let file_count = entries.values().filter(|kind| **kind != Kind::Directory).count();
     report.by_node.push((node_name.clone(), file_count as u64));
     if entries.values().any(|kind| matches!(kind, Kind::File { executable: None, .. })) {
         report.notes.push(format!(
             "executable bits{} are not set: the agent or coordinator is too old to report them",
-            of_node(remote, node)
+            node_suffix(remote, node)
         ));
     }
     let is_link = |path: &str| {
@@ -54,10 +54,10 @@ pub(super) async fn scan<R: Remote>(
     };
     let mut items = BTreeMap::new();
     for (path, kind) in &entries {
-        let full_path = join(base_directory, path);
-        let display_path = format!("{path}{}", of_node(remote, node));
+        let full_path = join_relative(base_directory, path);
+        let display_path = format!("{path}{}", node_suffix(remote, node));
         let item = match kind {
-            Kind::Directory => Ok(Item::Directory),
+            Kind::Directory => Ok(DownloadItem::Directory),
             Kind::File { len, executable } => Ok(file_item(node, full_path, *len, *executable)),
             Kind::NotUtf8 => Err("its name or symlink target is not valid UTF-8".to_string()),
             Kind::Special => {
@@ -66,8 +66,8 @@ pub(super) async fn scan<R: Remote>(
                     .push(format!("{display_path} is skipped: it is a socket, pipe or device"));
                 continue;
             }
-            Kind::Link(target) if target.is_empty() => Err(TARGET_UNKNOWN.to_string()),
-            Kind::Link(target) => match destination(&full_path, target, is_link) {
+            Kind::Link(target) if target.is_empty() => Err(TARGET_UNKNOWN_MESSAGE.to_string()),
+            Kind::Link(target) => match resolve_target(&full_path, target, is_link) {
                 Some(resolved_path) => {
                     link_item(remote, node, base_directory, &resolved_path, target).await
                 }
@@ -87,34 +87,37 @@ pub(super) async fn scan<R: Remote>(
 }
 
 /// Returns a suffix that names the node in a message, or nothing if there is only one node.
-pub(super) fn of_node<R: Remote>(remote: &R, node: usize) -> String {
-    match remote.nodes() {
+pub(super) fn node_suffix<R: RemoteDirectory>(remote: &R, node: usize) -> String {
+    match remote.node_names() {
         [_] => String::new(),
         nodes => format!(" of node {}", nodes[node]),
     }
 }
 
-fn file_item(node: usize, path: String, len: u64, executable: Option<bool>) -> Item {
-    Item::File(RemoteFile { node, path, len, executable: executable.unwrap_or(false) })
+fn file_item(node: usize, path: String, len: u64, executable: Option<bool>) -> DownloadItem {
+    DownloadItem::File(RemoteFile { node, path, len, is_executable: executable.unwrap_or(false) })
 }
 
 /// Returns the item for a symlink that resolves to `resolved_path`, which is relative to the remote
 /// root. If that path is outside the downloaded directory, as the blobs of a Hugging Face snapshot
 /// are, the item is the file itself instead of the link.
-async fn link_item<R: Remote>(
+async fn link_item<R: RemoteDirectory>(
     remote: &R,
     node: usize,
     base_directory: &str,
     resolved_path: &str,
     target: &str,
-) -> Result<Item, String> {
+) -> Result<DownloadItem, String> {
     if let Some(relative_path) = strip_directory(base_directory, resolved_path) {
-        return Ok(Item::Link { destination: relative_path.into(), target: target.into() });
+        return Ok(DownloadItem::Link {
+            resolved_path: relative_path.into(),
+            target: target.into(),
+        });
     }
     let reason = match locate(remote, resolved_path).await {
         Ok(located) => {
             let source_node = if located.nodes.contains(&node) { node } else { located.nodes[0] };
-            match super::locate::entry(remote, source_node, &located.path).await {
+            match super::locate::entry_kind(remote, source_node, &located.path).await {
                 Ok(Some(Kind::File { len, executable })) => {
                     return Ok(file_item(source_node, located.path, len, executable));
                 }
@@ -137,7 +140,7 @@ fn strip_directory<'a>(directory: &str, path: &'a str) -> Option<&'a str> {
 }
 
 /// Lists `base_directory` recursively, and returns the type of each entry by its relative path.
-async fn walk<R: Remote>(
+async fn list_recursively<R: RemoteDirectory>(
     remote: &R,
     node: usize,
     base_directory: &str,
@@ -146,10 +149,10 @@ async fn walk<R: Remote>(
     let mut entries = BTreeMap::new();
     // For each page to request: its directory, the name to start after, and the directory's depth.
     let mut pending_pages = vec![(String::new(), String::new(), 0)];
-    let node_suffix = of_node(remote, node);
+    let node_suffix = node_suffix(remote, node);
     while let Some((directory, start_after, depth)) = pending_pages.pop() {
         let page = match remote
-            .list(node, &join(base_directory, &directory), &start_after, PAGE_ENTRIES)
+            .list(node, &join_relative(base_directory, &directory), &start_after, PAGE_ENTRIES_MAX)
             .await
         {
             Ok(page) => page,
@@ -161,14 +164,14 @@ async fn walk<R: Remote>(
             }
         };
         if let Some((last_name, _)) = page.entries.last()
-            && page.more
+            && page.has_more
             && *last_name > start_after
         {
             pending_pages.push((directory.clone(), last_name.clone(), depth));
         }
         for (name, kind) in page.entries {
-            let path = join(&directory, &name);
-            if !is_name(&name) || entries.contains_key(&path) {
+            let path = join_relative(&directory, &name);
+            if !is_path_component(&name) || entries.contains_key(&path) {
                 report.missing.push(format!("{path:?}{node_suffix}: the name is not valid"));
                 continue;
             } else if kind == Kind::Directory && depth >= FILES_DEPTH_MAX {
@@ -190,6 +193,6 @@ async fn walk<R: Remote>(
 }
 
 /// Whether a name is a single component of a path.
-fn is_name(name: &str) -> bool {
+fn is_path_component(name: &str) -> bool {
     !matches!(name, "" | "." | "..") && !name.contains(['/', '\0'])
 }

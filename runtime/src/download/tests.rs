@@ -9,9 +9,9 @@ use std::path::Path;
 /// Fake nodes, whose entries are written as `dir/`, `file=content`, `executable*=content` or
 /// `link>target`. A node whose only entry is `gone` does not answer, and a file with the content
 /// `denied` cannot be read.
-struct Nodes {
+struct FakeNodes {
     names: Vec<String>,
-    entries: Vec<Vec<&'static str>>,
+    entries_by_node: Vec<Vec<&'static str>>,
 }
 
 #[derive(Debug)]
@@ -32,13 +32,16 @@ impl RemoteError for FakeError {
 }
 
 /// Creates one node for each line of space-separated entries. The nodes are named `n1`, `n2`, ...
-fn nodes(lines: &[&'static str]) -> Nodes {
+fn fake_nodes(lines: &[&'static str]) -> FakeNodes {
     let names = (1..=lines.len()).map(|number| format!("n{number}")).collect();
-    Nodes { names, entries: lines.iter().map(|line| line.split(' ').collect()).collect() }
+    FakeNodes {
+        names,
+        entries_by_node: lines.iter().map(|line| line.split(' ').collect()).collect(),
+    }
 }
 
 /// Returns the path, the type and the content of an entry.
-fn parse(entry: &str) -> (&str, Kind, &str) {
+fn parse_entry(entry: &str) -> (&str, Kind, &str) {
     if let Some((path, content)) = entry.split_once('=') {
         let kind = Kind::File { len: content.len() as u64, executable: Some(path.ends_with('*')) };
         return (path.trim_end_matches('*'), kind, content);
@@ -49,10 +52,10 @@ fn parse(entry: &str) -> (&str, Kind, &str) {
     }
 }
 
-impl Remote for Nodes {
+impl RemoteDirectory for FakeNodes {
     type Error = FakeError;
 
-    fn nodes(&self) -> &[String] {
+    fn node_names(&self) -> &[String] {
         &self.names
     }
 
@@ -62,14 +65,14 @@ impl Remote for Nodes {
         path: &str,
         start_after: &str,
         _: u32,
-    ) -> Result<Page, FakeError> {
-        if self.entries[node] == ["gone"] {
+    ) -> Result<ListingPage, FakeError> {
+        if self.entries_by_node[node] == ["gone"] {
             return Err(FakeError("gone"));
         }
         let mut entries: Vec<(String, Kind)> = Vec::new();
-        for entry in &self.entries[node] {
-            let (entry_path, kind, _) = parse(entry);
-            let (parent, name) = split(entry_path);
+        for entry in &self.entries_by_node[node] {
+            let (entry_path, kind, _) = parse_entry(entry);
+            let (parent, name) = split_parent(entry_path);
             if parent == path && name > start_after {
                 entries.push((name.into(), kind));
             }
@@ -78,7 +81,7 @@ impl Remote for Nodes {
         // Use short pages, so that every test exercises paging.
         let has_more = entries.len() > 2;
         entries.truncate(2);
-        Ok(Page { entries, more: has_more })
+        Ok(ListingPage { entries, has_more })
     }
 
     fn read(
@@ -87,9 +90,9 @@ impl Remote for Nodes {
         path: &str,
         offset: u64,
     ) -> LocalBoxStream<'_, Result<Bytes, FakeError>> {
-        let entry = self.entries[node]
+        let entry = self.entries_by_node[node]
             .iter()
-            .map(|entry| parse(entry))
+            .map(|entry| parse_entry(entry))
             .find(|(entry_path, ..)| *entry_path == path);
         let (_, _, content) = entry.unwrap();
         let chunk = match content {
@@ -100,14 +103,14 @@ impl Remote for Nodes {
     }
 }
 
-async fn get(remote: &Nodes, path: &str, destination: &Path) -> Report {
-    download(remote, &locate(remote, path).await.unwrap(), destination, Options::default())
+async fn locate_and_download(remote: &FakeNodes, path: &str, destination: &Path) -> Report {
+    download(remote, &locate(remote, path).await.unwrap(), destination, DownloadOptions::default())
         .await
         .unwrap()
 }
 
 /// Lists the files and links below a directory, in the notation of [`FakeNodes`].
-fn tree(root: &Path) -> String {
+fn describe_tree(root: &Path) -> String {
     let mut entries = Vec::new();
     let mut pending_paths = vec![root.to_path_buf()];
     while let Some(entry_path) = pending_paths.pop() {
@@ -134,9 +137,9 @@ fn tree(root: &Path) -> String {
 #[tokio::test]
 async fn nodes_are_merged_and_equal_files_are_stored_once() {
     let destination = tempfile::tempdir().unwrap();
-    let remote = nodes(&["c/ c/s0=a cfg=x run*=r last>c", "c/ c/s1=b cfg=x last>./c"]);
-    let report = get(&remote, "", destination.path()).await;
-    assert_eq!(tree(destination.path()), "c/s0=a c/s1=b cfg=x last>c run*=r");
+    let remote = fake_nodes(&["c/ c/s0=a cfg=x run*=r last>c", "c/ c/s1=b cfg=x last>./c"]);
+    let report = locate_and_download(&remote, "", destination.path()).await;
+    assert_eq!(describe_tree(destination.path()), "c/s0=a c/s1=b cfg=x last>c run*=r");
     let by_node = vec![("n1".into(), 4), ("n2".into(), 3)];
     assert_eq!(report, Report { files: 5, bytes: 4, by_node, ..Report::default() });
 }
@@ -144,20 +147,20 @@ async fn nodes_are_merged_and_equal_files_are_stored_once() {
 #[tokio::test]
 async fn every_version_of_a_colliding_name_is_kept() {
     let destination = tempfile::tempdir().unwrap();
-    let remote = nodes(&["log=a n2=job's x=file l>log", "log=b x/ x/in=c s=d l>s"]);
-    let report = get(&remote, "", destination.path()).await;
+    let remote = fake_nodes(&["log=a n2=job's x=file l>log", "log=b x/ x/in=c s=d l>s"]);
+    let report = locate_and_download(&remote, "", destination.path()).await;
     let expected = "l>log log=a n1/l>log n1/log=a n1/x=file n2=job's n2_/l>../s n2_/log=b \
                     n2_/x/in=c s=d x=file";
-    assert_eq!(tree(destination.path()), expected);
+    assert_eq!(describe_tree(destination.path()), expected);
     assert_eq!((report.files, report.notes.len(), report.missing.len()), (8, 3, 0));
 }
 
 #[tokio::test]
 async fn every_skipped_entry_is_reported() {
     let destination = tempfile::tempdir().unwrap();
-    let remote = nodes(&["a=1 secret=denied old> out>/etc up>..", "gone"]);
-    let report = get(&remote, "", destination.path()).await;
-    assert_eq!(tree(destination.path()), "a=1");
+    let remote = fake_nodes(&["a=1 secret=denied old> out>/etc up>..", "gone"]);
+    let report = locate_and_download(&remote, "", destination.path()).await;
+    assert_eq!(describe_tree(destination.path()), "a=1");
     let reported_paths = |lines: &[String]| -> Vec<String> {
         lines.iter().map(|line| line.split(" of node").next().unwrap().into()).collect()
     };
@@ -170,15 +173,16 @@ async fn every_skipped_entry_is_reported() {
 #[tokio::test]
 async fn links_to_files_outside_a_subdirectory_become_files() {
     let destination = tempfile::tempdir().unwrap();
-    let remote = nodes(&["blobs/ blobs/1=w snap/ snap/w>../blobs/1 snap/d>../blobs main>snap o>o"]);
-    let report = get(&remote, "main", destination.path()).await;
-    assert_eq!((tree(destination.path()), report.missing.len()), ("w=w".into(), 1));
+    let remote =
+        fake_nodes(&["blobs/ blobs/1=w snap/ snap/w>../blobs/1 snap/d>../blobs main>snap o>o"]);
+    let report = locate_and_download(&remote, "main", destination.path()).await;
+    assert_eq!((describe_tree(destination.path()), report.missing.len()), ("w=w".into(), 1));
     assert_eq!(locate(&remote, "main/w").await.unwrap().path, "blobs/1");
     assert!(matches!(locate(&remote, "o").await, Err(DownloadError::NotAllowed(_))));
 }
 
 #[tokio::test]
-async fn symlinks_cannot_redirect_writes_outside_the_target() {
+async fn symlinks_cannot_redirect_writes_outside_the_destination() {
     let parent = tempfile::tempdir().unwrap();
     let destination = parent.path().join("to");
     let outside = parent.path().join("outside");
@@ -188,27 +192,31 @@ async fn symlinks_cannot_redirect_writes_outside_the_target() {
     for (link, target) in [("d", ""), ("f", "kept"), ("g.part", "kept")] {
         symlink(outside.join(target), destination.join(link)).unwrap();
     }
-    let report =
-        get(&nodes(&["d/ d/kept=new f=new g=new here>. up>here/.. ../"]), "", &destination).await;
-    assert_eq!(tree(&outside), "kept=kept");
-    assert_eq!(tree(&destination), "d/kept=new f=new g=new here>.");
+    let report = locate_and_download(
+        &fake_nodes(&["d/ d/kept=new f=new g=new here>. up>here/.. ../"]),
+        "",
+        &destination,
+    )
+    .await;
+    assert_eq!(describe_tree(&outside), "kept=kept");
+    assert_eq!(describe_tree(&destination), "d/kept=new f=new g=new here>.");
     assert_eq!((report.notes.len(), report.missing.len()), (1, 1));
 }
 
 #[tokio::test]
 async fn a_file_named_like_a_partial_download_survives() {
     let destination = tempfile::tempdir().unwrap();
-    get(&nodes(&["w=1 w.part=2 w.part.part=3"]), "", destination.path()).await;
-    assert_eq!(tree(destination.path()), "w.part.part=3 w.part=2 w=1");
+    locate_and_download(&fake_nodes(&["w=1 w.part=2 w.part.part=3"]), "", destination.path()).await;
+    assert_eq!(describe_tree(destination.path()), "w.part.part=3 w.part=2 w=1");
 }
 
 #[tokio::test]
 async fn a_download_larger_than_the_free_space_is_refused() {
     let destination = tempfile::tempdir().unwrap();
-    let remote = nodes(&["a=123"]);
+    let remote = fake_nodes(&["a=123"]);
     let root = locate(&remote, "").await.unwrap();
     for (free_bytes, should_fit) in [(2, false), (3, true)] {
-        let options = Options { for_job: true, bytes_max: Some(free_bytes) };
+        let options = DownloadOptions { is_job_input: true, free_bytes: Some(free_bytes) };
         assert_eq!(download(&remote, &root, destination.path(), options).await.is_ok(), should_fit);
     }
 }

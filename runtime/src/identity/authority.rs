@@ -23,15 +23,15 @@ use yard_common::id::{ClusterId, PrincipalId};
 
 const DAY_MS: u64 = 24 * 3_600 * 1_000;
 /// The default lifetime of a certificate, in milliseconds: 30 days.
-pub const CERTIFICATE_LIFE_MS: u64 = 30 * DAY_MS;
+pub const CERTIFICATE_LIFETIME_MS: u64 = 30 * DAY_MS;
 /// The lifetime of the CAs, in milliseconds: 20 years.
 const AUTHORITY_LIFETIME_MS: u64 = 20 * 365 * DAY_MS;
 /// Certificates are backdated by an hour, for machines whose clocks are behind. Coordinators
 /// compute a certificate's issue time from this value, so it must not change.
-pub(super) const BACKDATED_MS: u64 = 3_600 * 1_000;
+pub(super) const BACKDATING_MS: u64 = 3_600 * 1_000;
 /// The CAs are backdated by a year, so that a cluster that was created while a clock was ahead is
 /// usable once the clock is corrected.
-const AUTHORITY_BACKDATED_MS: u64 = 365 * DAY_MS;
+const AUTHORITY_BACKDATING_MS: u64 = 365 * DAY_MS;
 /// The last second of the year 9999, which is the latest time that X.509 can represent.
 const WALL_MS_MAX: u64 = 253_402_300_799_000;
 /// The length of a serial number: long enough that it is never guessed or repeated.
@@ -51,7 +51,7 @@ pub struct Authority {
 
 /// A newly issued certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Issued {
+pub struct IssuedCertificate {
     /// The certificate in DER.
     pub certificate: Vec<u8>,
     /// The identity in the certificate.
@@ -67,16 +67,16 @@ impl Authority {
         let mut certificates = Vec::new();
         let mut keys = Vec::new();
         for kind in PrincipalKind::ALL {
-            let key = new_key()?;
+            let key = generate_key()?;
             let params = authority_params(cluster, kind, now_wall_ms);
             let certificate = params.self_signed(&key).map_err(IdentityError::Sign)?;
             certificates.push(certificate.der().clone());
             keys.push(key);
         }
-        Authority::assemble(&certificates, keys)
+        Authority::from_parts(&certificates, keys)
     }
 
-    fn assemble(
+    fn from_parts(
         certificates: &[CertificateDer<'static>],
         keys: Vec<KeyPair>,
     ) -> Result<Authority, IdentityError> {
@@ -99,9 +99,9 @@ impl Authority {
     /// If a write fails, or the directory already has CAs: replacing them would invalidate every
     /// certificate of the cluster.
     pub fn save(&self, directory: &Path) -> Result<(), IdentityError> {
-        files::private_folder(directory)?;
+        files::ensure_private_directory(directory)?;
         for kind in PrincipalKind::ALL {
-            let path = directory.join(key_file(kind));
+            let path = directory.join(key_file_name(kind));
             if path.exists() {
                 return Err(IdentityError::Exists(path));
             }
@@ -109,13 +109,17 @@ impl Authority {
         for kind in PrincipalKind::ALL {
             let key = self.issuers[kind as usize].key().serialize_pem();
             let key = zeroize::Zeroizing::new(key);
-            let path = directory.join(key_file(kind));
-            files::write_durably(&path, key.as_bytes(), files::PRIVATE)?;
+            let path = directory.join(key_file_name(kind));
+            files::write_durably(&path, key.as_bytes(), files::PRIVATE_MODE)?;
         }
         // The file with the CA certificates is written last: its presence means that the CAs are
         // complete.
         let ca_bundle = self.trust.to_pem();
-        files::write_durably(&directory.join(BUNDLE_FILE), ca_bundle.as_bytes(), files::PUBLIC)?;
+        files::write_durably(
+            &directory.join(CA_BUNDLE_FILE),
+            ca_bundle.as_bytes(),
+            files::PUBLIC_MODE,
+        )?;
         Ok(())
     }
 
@@ -146,7 +150,7 @@ impl Authority {
             check_key_matches(kind, der, &key)?;
             keys.push(key);
         }
-        Authority::assemble(trust.certificates(), keys)
+        Authority::from_parts(trust.certificates(), keys)
     }
 
     /// Loads the CAs from a directory.
@@ -154,18 +158,19 @@ impl Authority {
     /// # Errors
     /// If a file is missing, corrupt, accessible to others, or does not match the other files.
     pub fn load(directory: &Path) -> Result<Authority, IdentityError> {
-        files::private_folder(directory)?;
-        let ca_bundle = files::read_text(&directory.join(BUNDLE_FILE), PEM_FILE_BYTES_MAX)?;
+        files::ensure_private_directory(directory)?;
+        let ca_bundle = files::read_text(&directory.join(CA_BUNDLE_FILE), PEM_FILE_BYTES_MAX)?;
         let trust = Trust::from_pem(&ca_bundle)?;
         let mut keys = Vec::new();
         for (kind, der) in PrincipalKind::ALL.into_iter().zip(trust.certificates()) {
-            let pem = files::read_private(&directory.join(key_file(kind)), PEM_FILE_BYTES_MAX)?;
+            let pem =
+                files::read_private(&directory.join(key_file_name(kind)), PEM_FILE_BYTES_MAX)?;
             let key = KeyPair::from_pem(&zeroize::Zeroizing::new(pem));
             let key = key.map_err(IdentityError::ReadKey)?;
             check_key_matches(kind, der, &key)?;
             keys.push(key);
         }
-        Authority::assemble(trust.certificates(), keys)
+        Authority::from_parts(trust.certificates(), keys)
     }
 
     /// The certificates of the CAs.
@@ -178,7 +183,7 @@ impl Authority {
     /// although no secret is stored. `request_key` must identify the caller, the request and its
     /// purpose.
     #[must_use]
-    pub fn token(&self, kind: TokenKind, request_key: &[u8]) -> Token {
+    pub fn derive_token(&self, kind: TokenKind, request_key: &[u8]) -> Token {
         Token::derive(kind, self.trust.fingerprint(), &self.token_key, request_key)
     }
 
@@ -195,7 +200,7 @@ impl Authority {
         server_names: &[String],
         now_wall_ms: u64,
         lifetime_ms: u64,
-    ) -> Result<Issued, IdentityError> {
+    ) -> Result<IssuedCertificate, IdentityError> {
         let mut params = leaf_params(principal, self.trust.cluster(), server_names)?;
         set_validity(&mut params, now_wall_ms, lifetime_ms.min(AUTHORITY_LIFETIME_MS));
         self.sign(csr, principal.kind(), &params)
@@ -211,9 +216,9 @@ impl Authority {
         user: PrincipalId,
         now_wall_ms: u64,
         lifetime_ms: u64,
-    ) -> Result<Issued, IdentityError> {
+    ) -> Result<IssuedCertificate, IdentityError> {
         let mut params = leaf_params(Principal::User(user), self.trust.cluster(), &[])?;
-        params.serial_number = Some(serial::<CREDENTIAL_SERIAL_BYTES>());
+        params.serial_number = Some(random_serial::<CREDENTIAL_SERIAL_BYTES>());
         set_validity(&mut params, now_wall_ms, lifetime_ms.min(AUTHORITY_LIFETIME_MS));
         self.sign(csr, PrincipalKind::User, &params)
     }
@@ -223,7 +228,7 @@ impl Authority {
         csr: &[u8],
         kind: PrincipalKind,
         params: &CertificateParams,
-    ) -> Result<Issued, IdentityError> {
+    ) -> Result<IssuedCertificate, IdentityError> {
         if csr.len() > CSR_BYTES_MAX {
             return Err(IdentityError::LargeRequest(csr.len()));
         }
@@ -236,8 +241,8 @@ impl Authority {
         }
         let issuer = &self.issuers[kind as usize];
         let certificate = params.signed_by(&csr.public_key, issuer).map_err(IdentityError::Sign)?;
-        let peer = Peer::read(certificate.der())?;
-        Ok(Issued { certificate: certificate.der().to_vec(), peer })
+        let peer = Peer::from_der(certificate.der())?;
+        Ok(IssuedCertificate { certificate: certificate.der().to_vec(), peer })
     }
 }
 
@@ -245,7 +250,7 @@ impl Authority {
 ///
 /// # Errors
 /// If the CSR is too large or malformed, or is not signed by its key.
-pub fn key_sha256(csr: &[u8]) -> Result<[u8; 32], IdentityError> {
+pub fn csr_key_sha256(csr: &[u8]) -> Result<[u8; 32], IdentityError> {
     if csr.len() > CSR_BYTES_MAX {
         return Err(IdentityError::LargeRequest(csr.len()));
     }
@@ -270,14 +275,14 @@ fn derive_token_key(ca_key: &KeyPair) -> hmac::Key {
 }
 
 /// The name of the file with the certificates of all CAs.
-const BUNDLE_FILE: &str = "ca.pem";
+const CA_BUNDLE_FILE: &str = "ca.pem";
 
-fn key_file(kind: PrincipalKind) -> String {
+fn key_file_name(kind: PrincipalKind) -> String {
     format!("{kind}-ca.key")
 }
 
 /// Generates an ECDSA P-256 key, the type that the whole cluster uses.
-pub(super) fn new_key() -> Result<KeyPair, IdentityError> {
+pub(super) fn generate_key() -> Result<KeyPair, IdentityError> {
     KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(IdentityError::MakeKey)
 }
 
@@ -287,13 +292,13 @@ fn set_validity(params: &mut CertificateParams, issued_wall_ms: u64, lifetime_ms
         // X.509 cannot represent a year after 9999, whatever the clock reports.
         rcgen::date_time_ymd(1970, 1, 1) + Duration::from_millis(wall_ms.min(WALL_MS_MAX))
     };
-    params.not_before = to_date_time(issued_wall_ms.saturating_sub(BACKDATED_MS));
+    params.not_before = to_date_time(issued_wall_ms.saturating_sub(BACKDATING_MS));
     params.not_after = to_date_time(issued_wall_ms.saturating_add(lifetime_ms));
 }
 
 /// A random serial number that is positive and has no leading zeros, so that encoding keeps its
 /// bytes unchanged.
-fn serial<const BYTES: usize>() -> SerialNumber {
+fn random_serial<const BYTES: usize>() -> SerialNumber {
     let mut bytes = [0; BYTES];
     fill_random(&mut bytes);
     bytes[0] = bytes[0] & 0x7f | 0x40;
@@ -313,10 +318,10 @@ fn authority_params(
     params.subject_alt_names = vec![SanType::URI(uri.try_into().expect("the URI is ASCII"))];
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    params.serial_number = Some(serial::<SERIAL_BYTES>());
+    params.serial_number = Some(random_serial::<SERIAL_BYTES>());
     set_validity(
         &mut params,
-        now_wall_ms.saturating_sub(AUTHORITY_BACKDATED_MS),
+        now_wall_ms.saturating_sub(AUTHORITY_BACKDATING_MS),
         AUTHORITY_LIFETIME_MS,
     );
     params
@@ -345,7 +350,7 @@ fn leaf_params(
     if principal.kind() != PrincipalKind::User {
         params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
     }
-    params.serial_number = Some(serial::<SERIAL_BYTES>());
+    params.serial_number = Some(random_serial::<SERIAL_BYTES>());
     params.use_authority_key_identifier_extension = true;
     Ok(params)
 }

@@ -63,7 +63,7 @@ impl Credential {
         let trust = Trust::from_certificates(&authorities);
         let trust = trust.map_err(|_| IdentityError::BadCredential)?;
         let key = PrivateKeyDer::try_from(key.clone()).map_err(|_| IdentityError::BadCredential)?;
-        let identity = Identity::assemble(trust, CertificateDer::from(certificate.clone()), key);
+        let identity = Identity::from_parts(trust, CertificateDer::from(certificate.clone()), key);
         Ok(Credential {
             addresses: addresses.split(',').map(String::from).collect(),
             identity: identity.map_err(|_| IdentityError::BadCredential)?,
@@ -85,33 +85,34 @@ mod tests {
     use crate::identity::{Authority, KeyRequest, Principal};
     use yard_common::id::{ClusterId, PrincipalId};
 
-    const NOW_MS: u64 = 1_800_000_000_000;
+    const NOW_WALL_MS: u64 = 1_800_000_000_000;
 
-    fn credential() -> Credential {
-        let authority = Authority::create(ClusterId::from_u128(1), NOW_MS).unwrap();
+    fn new_credential() -> Credential {
+        let authority = Authority::create(ClusterId::from_u128(1), NOW_WALL_MS).unwrap();
         let key = KeyRequest::new().unwrap();
-        let issued = authority.issue_credential(key.der(), PrincipalId(3), NOW_MS, 60_000).unwrap();
+        let issued =
+            authority.issue_credential(key.der(), PrincipalId(3), NOW_WALL_MS, 60_000).unwrap();
         let identity = key.complete(&issued.certificate, authority.trust().clone()).unwrap();
         Credential { addresses: vec!["head.example:7100".into(), "[::1]:7100".into()], identity }
     }
 
     #[test]
     fn a_credential_round_trips_as_one_line() {
-        let original = credential();
+        let original = new_credential();
         let text = original.reveal();
         assert!(text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte)));
         let parsed = Credential::parse(&format!("\u{feff} {}\r\n", *text)).unwrap();
         assert_eq!(parsed.addresses, original.addresses);
         let peer = parsed.identity.peer();
         assert_eq!(peer.principal, Principal::User(PrincipalId(3)));
-        assert_eq!(peer.not_after_wall_ms, NOW_MS + 60_000);
+        assert_eq!(peer.not_after_wall_ms, NOW_WALL_MS + 60_000);
         assert!(!peer.is_renewable());
     }
 
     #[test]
     fn a_damaged_credential_is_rejected() {
-        let text = credential().reveal();
-        let other_text = credential().reveal();
+        let text = new_credential().reveal();
+        let other_text = new_credential().reveal();
         let (without_key, _) = text.rsplit_once('.').unwrap();
         let (_, other_key) = other_text.rsplit_once('.').unwrap();
         let with_other_key = format!("{without_key}.{other_key}");

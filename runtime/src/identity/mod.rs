@@ -21,11 +21,11 @@ mod trust;
 #[cfg(test)]
 mod tests;
 
-pub use authority::{Authority, CERTIFICATE_LIFE_MS, Issued, key_sha256};
+pub use authority::{Authority, CERTIFICATE_LIFETIME_MS, IssuedCertificate, csr_key_sha256};
 pub use credential::{CREDENTIAL_LIFE_MS, Credential};
 pub use peer::{Peer, PeerError, Principal, PrincipalKind};
 pub use store::{IDENTITY_FILE, Identity, KeyRequest, TRUST_FILE};
-pub use token::{Secret, Token, TokenError, TokenKind};
+pub use token::{Token, TokenError, TokenKind, TokenSecret};
 pub use trust::{Fingerprint, Trust};
 
 use crate::files::FileError;

@@ -1,6 +1,6 @@
 //! The identity in a certificate: principal, cluster, serial number and validity period.
 
-use super::authority::{BACKDATED_MS, CREDENTIAL_SERIAL_BYTES};
+use super::authority::{BACKDATING_MS, CREDENTIAL_SERIAL_BYTES};
 use std::fmt;
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
@@ -8,7 +8,7 @@ use yard_common::id::{ClusterId, MemberId, NodeId, PrincipalId};
 use yard_common::limits::SERIAL_BYTES_MAX;
 
 /// The prefix of the URIs that name principals.
-pub(super) const SCHEME: &str = "yard://";
+pub(super) const URI_PREFIX: &str = "yard://";
 
 /// A kind of principal, with a CA of its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -28,7 +28,7 @@ impl PrincipalKind {
 
     /// The name of the kind in URIs and file names.
     #[must_use]
-    pub fn word(self) -> &'static str {
+    pub fn name(self) -> &'static str {
         match self {
             PrincipalKind::Member => "member",
             PrincipalKind::Node => "node",
@@ -38,14 +38,14 @@ impl PrincipalKind {
 
     /// Parses the name that [`PrincipalKind::name`] returns.
     #[must_use]
-    pub fn from_word(name: &str) -> Option<PrincipalKind> {
-        PrincipalKind::ALL.into_iter().find(|kind| kind.word() == name)
+    pub fn from_name(name: &str) -> Option<PrincipalKind> {
+        PrincipalKind::ALL.into_iter().find(|kind| kind.name() == name)
     }
 }
 
 impl fmt::Display for PrincipalKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.word())
+        f.write_str(self.name())
     }
 }
 
@@ -73,7 +73,7 @@ impl Principal {
 
     /// The numeric id, which is unique within the kind.
     #[must_use]
-    pub fn number(self) -> u64 {
+    pub fn numeric_id(self) -> u64 {
         match self {
             Principal::Member(id) => id.0,
             Principal::Node(id) => u64::from(id.0),
@@ -84,15 +84,15 @@ impl Principal {
     /// The URI that names the principal in a certificate.
     #[must_use]
     pub fn uri(self, cluster: ClusterId) -> String {
-        format!("{SCHEME}{cluster}/{self}")
+        format!("{URI_PREFIX}{cluster}/{self}")
     }
 
     /// Parses a URI. Accepts only the canonical form that [`Principal::uri`] writes.
     #[must_use]
     pub fn from_uri(uri: &str) -> Option<(ClusterId, Principal)> {
-        let mut parts = uri.strip_prefix(SCHEME)?.split('/');
+        let mut parts = uri.strip_prefix(URI_PREFIX)?.split('/');
         let cluster: ClusterId = parts.next()?.parse().ok()?;
-        let kind = PrincipalKind::from_word(parts.next()?)?;
+        let kind = PrincipalKind::from_name(parts.next()?)?;
         let id_text = parts.next()?;
         let id: u64 = id_text.parse().ok()?;
         let id_u32 = u32::try_from(id);
@@ -108,7 +108,7 @@ impl Principal {
 
 impl fmt::Display for Principal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.kind(), self.number())
+        write!(f, "{}/{}", self.kind(), self.numeric_id())
     }
 }
 
@@ -140,7 +140,7 @@ pub enum PeerError {
     NoPrincipal,
     /// The serial number is too long.
     #[error("the certificate's serial number is too long")]
-    LongSerial,
+    SerialTooLong,
     /// The certificate belongs to another cluster.
     #[error("the certificate belongs to another cluster")]
     OtherCluster,
@@ -150,7 +150,7 @@ pub enum PeerError {
         "the certificate has expired, is not valid yet, or was not issued for this use by \
          the cluster's CA"
     )]
-    NotIssued,
+    VerificationFailed,
 }
 
 impl Peer {
@@ -158,7 +158,7 @@ impl Peer {
     ///
     /// # Errors
     /// If the certificate is malformed, or does not name exactly one principal.
-    pub fn read(der: &[u8]) -> Result<Peer, PeerError> {
+    pub fn from_der(der: &[u8]) -> Result<Peer, PeerError> {
         let (trailing_bytes, certificate) =
             X509Certificate::from_der(der).map_err(|_| PeerError::Unreadable)?;
         if !trailing_bytes.is_empty() {
@@ -168,7 +168,7 @@ impl Peer {
         let (cluster, principal) = Principal::from_uri(uri).ok_or(PeerError::NoPrincipal)?;
         let serial = certificate.tbs_certificate.serial.to_bytes_be();
         if serial.len() > SERIAL_BYTES_MAX {
-            return Err(PeerError::LongSerial);
+            return Err(PeerError::SerialTooLong);
         }
         let validity = certificate.validity();
         let to_wall_ms = |seconds: i64| u64::try_from(seconds).unwrap_or(0).saturating_mul(1_000);
@@ -184,7 +184,7 @@ impl Peer {
     /// When the certificate was issued, as Unix time in milliseconds, rounded down to a second.
     #[must_use]
     pub fn issued_wall_ms(&self) -> u64 {
-        self.not_before_wall_ms.saturating_add(BACKDATED_MS)
+        self.not_before_wall_ms.saturating_add(BACKDATING_MS)
     }
 
     /// Whether the owner of this certificate may use it to get a new one. The owner of a
@@ -197,14 +197,14 @@ impl Peer {
     /// Whether the certificate has not expired. Connections outlive certificates, so servers check
     /// this on every request.
     #[must_use]
-    pub fn is_current(&self, now_wall_ms: u64) -> bool {
+    pub fn is_unexpired(&self, now_wall_ms: u64) -> bool {
         now_wall_ms < self.not_after_wall_ms
     }
 
     /// Whether `now_wall_ms` is within the validity period.
     #[must_use]
     pub fn is_valid(&self, now_wall_ms: u64) -> bool {
-        self.not_before_wall_ms <= now_wall_ms && self.is_current(now_wall_ms)
+        self.not_before_wall_ms <= now_wall_ms && self.is_unexpired(now_wall_ms)
     }
 
     /// Whether this certificate may replace `old`. A certificate that is not valid yet was issued
@@ -212,7 +212,7 @@ impl Peer {
     /// before `old` was issued by a clock that was behind, and may have expired once all clocks are
     /// correct.
     #[must_use]
-    pub fn may_follow(&self, old: &Peer, now_wall_ms: u64) -> bool {
+    pub fn may_replace(&self, old: &Peer, now_wall_ms: u64) -> bool {
         self.not_after_wall_ms >= old.not_after_wall_ms
             && (self.is_valid(now_wall_ms) || !old.is_valid(now_wall_ms))
     }
@@ -220,7 +220,7 @@ impl Peer {
     /// Whether the certificate's owner should request a renewal now. A certificate that is not
     /// valid yet needs no renewal: peers accept it, and the local clock may be wrong.
     #[must_use]
-    pub fn asks(&self, now_wall_ms: u64, random: u64) -> bool {
+    pub fn should_request_renewal(&self, now_wall_ms: u64, random: u64) -> bool {
         self.renew_at_wall_ms(random) <= now_wall_ms
     }
 
@@ -228,8 +228,8 @@ impl Peer {
     /// [`Peer::should_request_renewal`], this is also true whenever the certificate is not valid by
     /// the local clock.
     #[must_use]
-    pub fn is_due(&self, now_wall_ms: u64, random: u64) -> bool {
-        self.asks(now_wall_ms, random) || !self.is_valid(now_wall_ms)
+    pub fn should_reissue(&self, now_wall_ms: u64, random: u64) -> bool {
+        self.should_request_renewal(now_wall_ms, random) || !self.is_valid(now_wall_ms)
     }
 
     /// When to renew: after two thirds of the lifetime, plus up to a tenth of it as jitter from
@@ -279,13 +279,13 @@ mod tests {
             "",
             "yard://",
             "yard://x/member/1",
-            &format!("yard://{CLUSTER}/member/01"),
-            &format!("yard://{CLUSTER}/member/+1"),
-            &format!("yard://{CLUSTER}/member/1/"),
-            &format!("yard://{CLUSTER}/root/1"),
-            &format!("yard://{CLUSTER}/node/4294967296"),
-            &format!("YARD://{CLUSTER}/node/1"),
-            &format!("spiffe://{CLUSTER}/node/1"),
+            &format!("yard://{CLUSTER_WORKSPACE}/member/01"),
+            &format!("yard://{CLUSTER_WORKSPACE}/member/+1"),
+            &format!("yard://{CLUSTER_WORKSPACE}/member/1/"),
+            &format!("yard://{CLUSTER_WORKSPACE}/root/1"),
+            &format!("yard://{CLUSTER_WORKSPACE}/node/4294967296"),
+            &format!("YARD://{CLUSTER_WORKSPACE}/node/1"),
+            &format!("spiffe://{CLUSTER_WORKSPACE}/node/1"),
         ] {
             assert_eq!(Principal::from_uri(malformed_uri), None, "{malformed_uri}");
         }
@@ -302,20 +302,25 @@ mod tests {
         };
         assert_eq!(peer.renew_at_wall_ms(0), 23_000);
         assert_eq!(peer.renew_at_wall_ms(u64::MAX), 25_999);
-        assert!(peer.is_current(32_999) && !peer.is_current(33_000));
+        assert!(peer.is_unexpired(32_999) && !peer.is_unexpired(33_000));
         let not_yet_valid =
             Peer { not_before_wall_ms: 40_000, not_after_wall_ms: 90_000, ..peer.clone() };
-        assert!(!not_yet_valid.may_follow(&peer, 32_000), "a valid certificate is kept");
-        assert!(not_yet_valid.may_follow(&peer, 33_000) && not_yet_valid.may_follow(&peer, 40_000));
-        assert!(!peer.may_follow(&not_yet_valid, 32_000), "the local clock may be behind");
-        assert!(!not_yet_valid.asks(32_000, 0) && not_yet_valid.is_due(32_000, 0));
-        assert!(!peer.is_due(22_999, 0) && peer.asks(23_000, 0));
+        assert!(!not_yet_valid.may_replace(&peer, 32_000), "a valid certificate is kept");
+        assert!(
+            not_yet_valid.may_replace(&peer, 33_000) && not_yet_valid.may_replace(&peer, 40_000)
+        );
+        assert!(!peer.may_replace(&not_yet_valid, 32_000), "the local clock may be behind");
+        assert!(
+            !not_yet_valid.should_request_renewal(32_000, 0)
+                && not_yet_valid.should_reissue(32_000, 0)
+        );
+        assert!(!peer.should_reissue(22_999, 0) && peer.should_request_renewal(23_000, 0));
     }
 
     #[test]
     fn garbage_is_not_a_certificate() {
         for garbage in [&b""[..], b"\x30", b"\x30\x82\xff\xff", &[0xff; 300]] {
-            assert_eq!(Peer::read(garbage), Err(PeerError::Unreadable));
+            assert_eq!(Peer::from_der(garbage), Err(PeerError::Unreadable));
         }
     }
 }

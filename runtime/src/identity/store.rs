@@ -3,7 +3,7 @@
 //! On disk it is two files, `ca.pem` and `identity.pem`; the latter holds certificate and key
 //! together, so that a renewal replaces both in one rename.
 
-use super::authority::new_key;
+use super::authority::generate_key;
 use super::trust::to_pem;
 use super::{IdentityError, Peer, Trust};
 use crate::files;
@@ -36,7 +36,7 @@ impl KeyRequest {
     /// # Errors
     /// If the key or the CSR cannot be generated.
     pub fn new() -> Result<KeyRequest, IdentityError> {
-        KeyRequest::from_key(new_key()?)
+        KeyRequest::from_key(generate_key()?)
     }
 
     /// Loads a key that an earlier try saved with [`KeyRequest::save`], and creates its CSR.
@@ -54,7 +54,7 @@ impl KeyRequest {
     /// If the file cannot be written.
     pub fn save(&self, path: &Path) -> Result<(), IdentityError> {
         let pem = Zeroizing::new(self.key.serialize_pem());
-        Ok(files::write_durably(path, pem.as_bytes(), files::PRIVATE)?)
+        Ok(files::write_durably(path, pem.as_bytes(), files::PRIVATE_MODE)?)
     }
 
     fn from_key(key: KeyPair) -> Result<KeyRequest, IdentityError> {
@@ -77,7 +77,7 @@ impl KeyRequest {
     pub fn complete(self, certificate: &[u8], trust: Trust) -> Result<Identity, IdentityError> {
         let key = PrivateKeyDer::try_from(self.key.serialize_der());
         let key = key.map_err(|_| IdentityError::BadPem("the private key"))?;
-        Identity::assemble(trust, CertificateDer::from(certificate.to_vec()), key)
+        Identity::from_parts(trust, CertificateDer::from(certificate.to_vec()), key)
     }
 }
 
@@ -98,16 +98,16 @@ pub struct Identity {
 }
 
 impl Identity {
-    pub(super) fn assemble(
+    pub(super) fn from_parts(
         trust: Trust,
         certificate: CertificateDer<'static>,
         key: PrivateKeyDer<'static>,
     ) -> Result<Identity, IdentityError> {
         let chain = vec![certificate.clone()];
-        CertifiedKey::from_der(chain, key.clone_key(), &tls::provider())
+        CertifiedKey::from_der(chain, key.clone_key(), &tls::crypto_provider())
             .map_err(IdentityError::KeyMismatch)?;
         // Verify at the start of the validity period, so that an expired identity still loads.
-        let not_before_wall_ms = Peer::read(&certificate)?.not_before_wall_ms;
+        let not_before_wall_ms = Peer::from_der(&certificate)?.not_before_wall_ms;
         let not_before = UnixTime::since_unix_epoch(Duration::from_millis(not_before_wall_ms));
         let peer = trust.verify_client(&certificate, not_before)?;
         Ok(Identity { trust, peer, certificate, key: Arc::new(key) })
@@ -132,7 +132,7 @@ impl Identity {
             .map_err(|_| IdentityError::BadPem("the certificate"))?;
         let key = PrivateKeyDer::from_pem_slice(identity_pem.as_bytes())
             .map_err(|_| IdentityError::BadPem("the private key"))?;
-        Identity::assemble(trust, certificate, key)
+        Identity::from_parts(trust, certificate, key)
     }
 
     /// Writes the identity into a private directory.
@@ -140,16 +140,20 @@ impl Identity {
     /// # Errors
     /// If the directory is accessible to others, or a write fails.
     pub fn save(&self, directory: &Path) -> Result<(), IdentityError> {
-        files::private_folder(directory)?;
+        files::ensure_private_directory(directory)?;
         let trust_pem = self.trust.to_pem();
-        files::write_durably(&directory.join(TRUST_FILE), trust_pem.as_bytes(), files::PUBLIC)?;
+        files::write_durably(
+            &directory.join(TRUST_FILE),
+            trust_pem.as_bytes(),
+            files::PUBLIC_MODE,
+        )?;
         let mut identity_pem = Zeroizing::new(to_pem("CERTIFICATE", &self.certificate));
         let key_pem = Zeroizing::new(to_pem("PRIVATE KEY", self.key.secret_der()));
         identity_pem.push_str(&key_pem);
         files::write_durably(
             &directory.join(IDENTITY_FILE),
             identity_pem.as_bytes(),
-            files::PRIVATE,
+            files::PRIVATE_MODE,
         )?;
         Ok(())
     }

@@ -5,71 +5,73 @@ use rustls::pki_types::{CertificateDer, UnixTime};
 use std::time::Duration;
 use yard_common::id::{ClusterId, MemberId, NodeId, PrincipalId};
 
-const NOW_MS: u64 = 1_800_000_000_000;
+const NOW_WALL_MS: u64 = 1_800_000_000_000;
 const NODE: Principal = Principal::Node(NodeId(7));
-const MEMBER: Principal = Principal::Member(MemberId(1));
+const COORDINATOR: Principal = Principal::Member(MemberId(1));
 const USER: Principal = Principal::User(PrincipalId(3));
 
-fn cluster(number: u128) -> ClusterId {
+fn cluster_id(number: u128) -> ClusterId {
     ClusterId::from_u128(number)
 }
 
-fn authority() -> Authority {
-    Authority::create(cluster(1), NOW_MS).unwrap()
+fn new_authority() -> Authority {
+    Authority::create(cluster_id(1), NOW_WALL_MS).unwrap()
 }
 
 fn unix_time(wall_ms: u64) -> UnixTime {
     UnixTime::since_unix_epoch(Duration::from_millis(wall_ms))
 }
 
-fn issue(authority: &Authority, principal: Principal) -> CertificateDer<'static> {
+fn issue_certificate(authority: &Authority, principal: Principal) -> CertificateDer<'static> {
     let request = KeyRequest::new().unwrap();
-    let issued = authority.issue(request.der(), principal, &[], NOW_MS, CERTIFICATE_LIFE_MS);
+    let issued =
+        authority.issue(request.der(), principal, &[], NOW_WALL_MS, CERTIFICATE_LIFETIME_MS);
     CertificateDer::from(issued.unwrap().certificate)
 }
 
 #[test]
 fn the_issuer_chooses_the_contents_of_a_certificate() {
-    let authority = authority();
+    let authority = new_authority();
     let request = KeyRequest::new().unwrap();
     let server_names = ["node7.example.org".to_string(), "10.0.0.7".into(), "::1".into()];
-    let issued = authority.issue(request.der(), NODE, &server_names, NOW_MS, 60_000).unwrap();
+    let issued = authority.issue(request.der(), NODE, &server_names, NOW_WALL_MS, 60_000).unwrap();
     assert_eq!(issued.peer.principal, NODE);
-    assert_eq!(issued.peer.cluster, cluster(1));
-    assert_eq!(issued.peer.not_after_wall_ms, NOW_MS + 60_000);
-    assert!(issued.peer.not_before_wall_ms < NOW_MS, "the certificate is backdated");
+    assert_eq!(issued.peer.cluster, cluster_id(1));
+    assert_eq!(issued.peer.not_after_wall_ms, NOW_WALL_MS + 60_000);
+    assert!(issued.peer.not_before_wall_ms < NOW_WALL_MS, "the certificate is backdated");
     assert_eq!(issued.peer.serial.len(), 16);
     let identity = request.complete(&issued.certificate, authority.trust().clone()).unwrap();
     assert_eq!(*identity.peer(), issued.peer);
 }
 
 #[test]
-fn a_request_cannot_choose_its_names() {
+fn a_csr_cannot_choose_its_names() {
     // This CSR requests an admin's DNS name, a coordinator's URI and the CA flag.
     let key = rcgen::KeyPair::generate().unwrap();
     let mut csr_params = rcgen::CertificateParams::new(vec!["admin.example.org".into()]).unwrap();
-    let uri = MEMBER.uri(cluster(1)).try_into().unwrap();
+    let uri = COORDINATOR.uri(cluster_id(1)).try_into().unwrap();
     csr_params.subject_alt_names.push(rcgen::SanType::URI(uri));
     csr_params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
     let csr = csr_params.serialize_request(&key).unwrap();
-    let authority = authority();
-    let issued = authority.issue(csr.der(), USER, &[], NOW_MS, 60_000).unwrap();
+    let authority = new_authority();
+    let issued = authority.issue(csr.der(), USER, &[], NOW_WALL_MS, 60_000).unwrap();
     assert_eq!(issued.peer.principal, USER);
     let text = String::from_utf8_lossy(&issued.certificate).into_owned();
     assert!(!text.contains("admin.example.org") && !text.contains("/member/"));
     let leaf = CertificateDer::from(issued.certificate);
-    assert!(authority.trust().verify_client(&leaf, unix_time(NOW_MS)).is_ok());
+    assert!(authority.trust().verify_client(&leaf, unix_time(NOW_WALL_MS)).is_ok());
     // A user certificate is not valid for a server.
     assert_eq!(
-        authority.trust().verify_server(&leaf, unix_time(NOW_MS)),
-        Err(PeerError::NotIssued)
+        authority.trust().verify_server(&leaf, unix_time(NOW_WALL_MS)),
+        Err(PeerError::VerificationFailed)
     );
 }
 
 #[test]
-fn a_bad_request_is_refused() {
-    let authority = authority();
-    let issue_error = |csr: &[u8]| authority.issue(csr, USER, &[], NOW_MS, 60_000).unwrap_err();
+fn an_invalid_csr_is_refused() {
+    let authority = new_authority();
+    let issue_error =
+        |csr: &[u8]| authority.issue(csr, USER, &[], NOW_WALL_MS, 60_000).unwrap_err();
     assert!(matches!(issue_error(b"rubbish"), IdentityError::ReadRequest(_)));
     assert!(matches!(issue_error(&[0x30; 8 * 1024 + 1]), IdentityError::LargeRequest(8_193)));
     let mut damaged_csr = KeyRequest::new().unwrap().der().to_vec();
@@ -83,31 +85,47 @@ fn a_bad_request_is_refused() {
     assert!(matches!(issue_error(p384_csr.der()), IdentityError::WeakKey));
     let valid_request = KeyRequest::new().unwrap();
     let non_ascii_names = ["näme".to_string()];
-    let error =
-        authority.issue(valid_request.der(), NODE, &non_ascii_names, NOW_MS, 60_000).unwrap_err();
+    let error = authority
+        .issue(valid_request.der(), NODE, &non_ascii_names, NOW_WALL_MS, 60_000)
+        .unwrap_err();
     assert!(matches!(error, IdentityError::BadName(..)), "{error}");
 }
 
 #[test]
 fn a_certificate_is_trusted_only_from_its_ca_and_until_it_expires() {
-    let authority = authority();
+    let authority = new_authority();
     let trust = authority.trust();
-    for principal in [MEMBER, NODE] {
-        let leaf = issue(&authority, principal);
-        assert_eq!(trust.verify_client(&leaf, unix_time(NOW_MS)).unwrap().principal, principal);
-        assert_eq!(trust.verify_server(&leaf, unix_time(NOW_MS)).unwrap().principal, principal);
-        let after_expiry = unix_time(NOW_MS + CERTIFICATE_LIFE_MS + 1_000);
-        assert_eq!(trust.verify_client(&leaf, after_expiry), Err(PeerError::NotIssued));
-        assert_eq!(trust.verify_server(&leaf, after_expiry), Err(PeerError::NotIssued));
+    for principal in [COORDINATOR, NODE] {
+        let leaf = issue_certificate(&authority, principal);
+        assert_eq!(
+            trust.verify_client(&leaf, unix_time(NOW_WALL_MS)).unwrap().principal,
+            principal
+        );
+        assert_eq!(
+            trust.verify_server(&leaf, unix_time(NOW_WALL_MS)).unwrap().principal,
+            principal
+        );
+        let after_expiry = unix_time(NOW_WALL_MS + CERTIFICATE_LIFETIME_MS + 1_000);
+        assert_eq!(trust.verify_client(&leaf, after_expiry), Err(PeerError::VerificationFailed));
+        assert_eq!(trust.verify_server(&leaf, after_expiry), Err(PeerError::VerificationFailed));
     }
-    let other_cluster_ca = Authority::create(cluster(2), NOW_MS).unwrap();
-    let foreign_leaf = issue(&other_cluster_ca, MEMBER);
-    assert_eq!(trust.verify_client(&foreign_leaf, unix_time(NOW_MS)), Err(PeerError::OtherCluster));
+    let other_cluster_ca = Authority::create(cluster_id(2), NOW_WALL_MS).unwrap();
+    let foreign_leaf = issue_certificate(&other_cluster_ca, COORDINATOR);
+    assert_eq!(
+        trust.verify_client(&foreign_leaf, unix_time(NOW_WALL_MS)),
+        Err(PeerError::OtherCluster)
+    );
     // A forged CA: the same cluster id, but another key.
-    let forged_ca = Authority::create(cluster(1), NOW_MS).unwrap();
-    let forged_leaf = issue(&forged_ca, MEMBER);
-    assert_eq!(trust.verify_client(&forged_leaf, unix_time(NOW_MS)), Err(PeerError::NotIssued));
-    assert_eq!(trust.verify_server(&forged_leaf, unix_time(NOW_MS)), Err(PeerError::NotIssued));
+    let forged_ca = Authority::create(cluster_id(1), NOW_WALL_MS).unwrap();
+    let forged_leaf = issue_certificate(&forged_ca, COORDINATOR);
+    assert_eq!(
+        trust.verify_client(&forged_leaf, unix_time(NOW_WALL_MS)),
+        Err(PeerError::VerificationFailed)
+    );
+    assert_eq!(
+        trust.verify_server(&forged_leaf, unix_time(NOW_WALL_MS)),
+        Err(PeerError::VerificationFailed)
+    );
 }
 
 #[test]
@@ -115,44 +133,44 @@ fn a_ca_cannot_issue_for_another_principal_kind() {
     // A stolen key of the user CA cannot create coordinator certificates: the URI in a certificate
     // selects the CA that must have signed it.
     let directory = tempfile::tempdir().unwrap();
-    let authority = authority();
+    let authority = new_authority();
     authority.save(directory.path().join("ca").as_path()).unwrap();
     let key = std::fs::read_to_string(directory.path().join("ca/user-ca.key")).unwrap();
     let key = rcgen::KeyPair::from_pem(&key).unwrap();
     let user_ca = &authority.trust().certificates()[PrincipalKind::User as usize];
     let issuer = rcgen::Issuer::from_ca_cert_der(user_ca, key).unwrap();
     let mut params = rcgen::CertificateParams::default();
-    let uri = MEMBER.uri(cluster(1)).try_into().unwrap();
+    let uri = COORDINATOR.uri(cluster_id(1)).try_into().unwrap();
     params.subject_alt_names.push(rcgen::SanType::URI(uri));
     params.extended_key_usages.push(rcgen::ExtendedKeyUsagePurpose::ClientAuth);
     let thief_key = rcgen::KeyPair::generate().unwrap();
     let leaf = params.signed_by(&thief_key, &issuer).unwrap();
-    let result = authority.trust().verify_client(leaf.der(), unix_time(NOW_MS));
-    assert_eq!(result, Err(PeerError::NotIssued));
+    let result = authority.trust().verify_client(leaf.der(), unix_time(NOW_WALL_MS));
+    assert_eq!(result, Err(PeerError::VerificationFailed));
 }
 
 #[test]
 fn saved_authorities_load_and_are_never_overwritten() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("ca");
-    let created = authority();
+    let created = new_authority();
     created.save(&path).unwrap();
     let loaded = Authority::load(&path).unwrap();
     assert_eq!(loaded.trust().fingerprint(), created.trust().fingerprint());
-    let leaf = issue(&loaded, NODE);
-    assert!(created.trust().verify_client(&leaf, unix_time(NOW_MS)).is_ok());
-    assert!(matches!(authority().save(&path), Err(IdentityError::Exists(_))));
+    let leaf = issue_certificate(&loaded, NODE);
+    assert!(created.trust().verify_client(&leaf, unix_time(NOW_WALL_MS)).is_ok());
+    assert!(matches!(new_authority().save(&path), Err(IdentityError::Exists(_))));
     // Replace one key with the key of a different CA.
     let other_path = directory.path().join("other");
-    authority().save(&other_path).unwrap();
+    new_authority().save(&other_path).unwrap();
     std::fs::copy(other_path.join("node-ca.key"), path.join("node-ca.key")).unwrap();
     assert!(matches!(Authority::load(&path), Err(IdentityError::OtherKey(PrincipalKind::Node))));
 }
 
 #[test]
-fn a_bundle_is_three_cas_of_one_cluster() {
-    let own_authority = authority();
-    let foreign_authority = Authority::create(cluster(2), NOW_MS).unwrap();
+fn a_ca_bundle_is_three_cas_of_one_cluster() {
+    let own_authority = new_authority();
+    let foreign_authority = Authority::create(cluster_id(2), NOW_WALL_MS).unwrap();
     let trust = own_authority.trust();
     let [member_ca, node_ca, user_ca] = trust.certificates() else { panic!("three CAs") };
     let shuffled =
@@ -160,7 +178,7 @@ fn a_bundle_is_three_cas_of_one_cluster() {
     assert_eq!(shuffled.fingerprint(), trust.fingerprint());
     assert_eq!(Trust::from_pem(&trust.to_pem()).unwrap().fingerprint(), trust.fingerprint());
     let foreign_ca = foreign_authority.trust().certificates()[PrincipalKind::User as usize].clone();
-    let leaf = issue(&own_authority, NODE);
+    let leaf = issue_certificate(&own_authority, NODE);
     for invalid_bundle in [
         vec![],
         vec![member_ca.clone(), node_ca.clone()],
@@ -182,10 +200,10 @@ fn a_bundle_is_three_cas_of_one_cluster() {
 fn an_identity_round_trips_and_rejects_mismatched_parts() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("me");
-    let authority = authority();
+    let authority = new_authority();
     let issue_for_new_key = || {
         let request = KeyRequest::new().unwrap();
-        let issued = authority.issue(request.der(), NODE, &[], NOW_MS, 60_000).unwrap();
+        let issued = authority.issue(request.der(), NODE, &[], NOW_WALL_MS, 60_000).unwrap();
         (request, issued)
     };
     let (request, issued) = issue_for_new_key();
@@ -198,17 +216,17 @@ fn an_identity_round_trips_and_rejects_mismatched_parts() {
     assert!(matches!(mismatch_result, Err(IdentityError::KeyMismatch(_))));
     // The trusted CAs did not issue the certificate.
     let (request, issued) = issue_for_new_key();
-    let forged_ca = Authority::create(cluster(1), NOW_MS).unwrap();
+    let forged_ca = Authority::create(cluster_id(1), NOW_WALL_MS).unwrap();
     let untrusted_result = request.complete(&issued.certificate, forged_ca.trust().clone());
-    assert!(matches!(untrusted_result, Err(IdentityError::Peer(PeerError::NotIssued))));
+    assert!(matches!(untrusted_result, Err(IdentityError::Peer(PeerError::VerificationFailed))));
 }
 
 #[test]
 fn debug_output_shows_no_keys() {
-    let authority = authority();
+    let authority = new_authority();
     let request = KeyRequest::new().unwrap();
     assert_eq!(format!("{request:?}"), "KeyRequest(...)");
-    let issued = authority.issue(request.der(), NODE, &[], NOW_MS, 60_000).unwrap();
+    let issued = authority.issue(request.der(), NODE, &[], NOW_WALL_MS, 60_000).unwrap();
     let identity = request.complete(&issued.certificate, authority.trust().clone()).unwrap();
     let debug_text = format!("{identity:?} {authority:?}");
     assert!(debug_text.starts_with("Identity(node/7 of Trust("), "{debug_text}");
@@ -217,7 +235,7 @@ fn debug_output_shows_no_keys() {
 
 #[test]
 fn extreme_clock_values_do_not_break_issuing() {
-    let authority = authority();
+    let authority = new_authority();
     let request = KeyRequest::new().unwrap();
     for now_wall_ms in [0, u64::MAX] {
         let issued = authority.issue(request.der(), NODE, &[], now_wall_ms, u64::MAX).unwrap();
@@ -227,17 +245,21 @@ fn extreme_clock_values_do_not_break_issuing() {
 
 #[test]
 fn the_token_of_a_request_is_always_the_same() {
-    let original = authority();
+    let original = new_authority();
     let directory = tempfile::tempdir().unwrap();
     let directory = directory.path().join("authority");
     original.save(&directory).unwrap();
     let loaded = Authority::load(&directory).unwrap();
-    let token = original.token(TokenKind::Join, b"ada.1");
-    assert_eq!(token, loaded.token(TokenKind::Join, b"ada.1"), "the token survives a restart");
+    let token = original.derive_token(TokenKind::Join, b"ada.1");
+    assert_eq!(
+        token,
+        loaded.derive_token(TokenKind::Join, b"ada.1"),
+        "the token survives a restart"
+    );
     let other_tokens = [
-        original.token(TokenKind::Join, b"ada.2"),
-        original.token(TokenKind::Login, b"ada.1"),
-        authority().token(TokenKind::Join, b"ada.1"),
+        original.derive_token(TokenKind::Join, b"ada.2"),
+        original.derive_token(TokenKind::Login, b"ada.1"),
+        new_authority().derive_token(TokenKind::Join, b"ada.1"),
     ];
     for other_token in other_tokens {
         assert!(other_token.id != token.id && other_token.secret != token.secret);
@@ -257,11 +279,11 @@ fn write_first_release_files(directory: &std::path::Path) {
         ("ca.pem", include_str!("released/ca.pem")),
         ("identity.pem", include_str!("released/identity.pem")),
     ];
-    crate::files::private_folder(directory).unwrap();
-    crate::files::private_folder(&directory.join("authority")).unwrap();
+    crate::files::ensure_private_directory(directory).unwrap();
+    crate::files::ensure_private_directory(&directory.join("authority")).unwrap();
     for (name, text) in files {
         let path = directory.join(name);
-        crate::files::write_durably(&path, text.as_bytes(), crate::files::PRIVATE).unwrap();
+        crate::files::write_durably(&path, text.as_bytes(), crate::files::PRIVATE_MODE).unwrap();
     }
 }
 
@@ -274,14 +296,15 @@ fn clusters_of_the_first_release_keep_their_identities() {
     let node_identity = Identity::load(&directory).unwrap();
     assert_eq!(node_identity.peer().principal, NODE);
     let trust = released_authority.trust();
-    let peer = trust.verify_server(node_identity.certificate(), unix_time(NOW_MS)).unwrap();
+    let peer = trust.verify_server(node_identity.certificate(), unix_time(NOW_WALL_MS)).unwrap();
     assert_eq!(peer.principal, NODE);
     // The token that is derived for a request is the same as in the first release.
-    let token = released_authority.token(TokenKind::Join, b"ada.1");
+    let token = released_authority.derive_token(TokenKind::Join, b"ada.1");
     assert_eq!(token.reveal().as_str(), include_str!("released/token").trim_end());
     // A key in the old format loads as a `KeyRequest`, and the old CA issues a certificate for it.
     let request = KeyRequest::load(&directory.join("authority/user-ca.key")).unwrap();
-    let issued =
-        released_authority.issue(request.der(), USER, &[], NOW_MS, CERTIFICATE_LIFE_MS).unwrap();
+    let issued = released_authority
+        .issue(request.der(), USER, &[], NOW_WALL_MS, CERTIFICATE_LIFETIME_MS)
+        .unwrap();
     assert!(request.complete(&issued.certificate, node_identity.trust().clone()).is_ok());
 }

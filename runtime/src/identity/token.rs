@@ -53,13 +53,13 @@ impl TokenKind {
 
 /// The secret part of a token. It is zeroed on drop, and hidden in `Debug` output.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Secret([u8; SECRET_BYTES]);
+pub struct TokenSecret([u8; SECRET_BYTES]);
 
-impl Secret {
+impl TokenSecret {
     /// Parses a secret from hexadecimal text, as received over a verified connection.
     #[must_use]
-    pub fn from_text(text: &str) -> Option<Secret> {
-        unhex(text).map(Secret)
+    pub fn from_text(text: &str) -> Option<TokenSecret> {
+        decode_hex(text).map(TokenSecret)
     }
 
     /// The text of the secret, to be sent over a verified connection.
@@ -75,13 +75,13 @@ impl Secret {
     }
 }
 
-impl Drop for Secret {
+impl Drop for TokenSecret {
     fn drop(&mut self) {
         self.0.zeroize();
     }
 }
 
-impl fmt::Debug for Secret {
+impl fmt::Debug for TokenSecret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Secret(...)")
     }
@@ -95,7 +95,7 @@ pub struct Token {
     /// The public part.
     pub id: TokenId,
     /// The secret part.
-    pub secret: Secret,
+    pub secret: TokenSecret,
     /// The fingerprint of the CAs that the server must present.
     pub fingerprint: Fingerprint,
 }
@@ -114,7 +114,7 @@ impl Token {
         let token = Token {
             kind,
             id: TokenId::from_u128(u128::from_be_bytes(id)),
-            secret: Secret(secret),
+            secret: TokenSecret(secret),
             fingerprint,
         };
         secret.zeroize();
@@ -148,7 +148,7 @@ impl Token {
         let token = Token {
             kind,
             id: TokenId::from_u128(u128::from_be_bytes(id_bytes)),
-            secret: Secret(secret_bytes),
+            secret: TokenSecret(secret_bytes),
             fingerprint,
         };
         secret_bytes.zeroize();
@@ -233,7 +233,7 @@ impl FromStr for Token {
             return Err(TokenError::Parts(parts.len()));
         };
         let id = id.parse().map_err(|_| TokenError::Damaged("id"))?;
-        let secret = Secret(unhex(secret).ok_or(TokenError::Damaged("secret"))?);
+        let secret = TokenSecret(decode_hex(secret).ok_or(TokenError::Damaged("secret"))?);
         let fingerprint = fingerprint.parse().map_err(|_| TokenError::Damaged("fingerprint"))?;
         Ok(Token { kind, id, secret, fingerprint })
     }
@@ -245,7 +245,7 @@ pub(super) fn fill_random(bytes: &mut [u8]) {
 }
 
 /// Decodes 64 lowercase hexadecimal digits.
-pub(super) fn unhex(text: &str) -> Option<[u8; SECRET_BYTES]> {
+pub(super) fn decode_hex(text: &str) -> Option<[u8; SECRET_BYTES]> {
     if text.len() != HEX_CHARS {
         return None;
     }
@@ -257,24 +257,24 @@ pub(super) fn unhex(text: &str) -> Option<[u8; SECRET_BYTES]> {
 mod tests {
     use super::*;
 
-    fn token() -> Token {
+    fn random_token() -> Token {
         Token::mint(TokenKind::Join, Fingerprint::of_bytes(b"some CA"))
     }
 
     #[test]
     fn a_token_round_trips() {
-        let token = token();
+        let token = random_token();
         let text = token.reveal();
         assert!(text.starts_with("yard-join-"), "{}", text.as_str());
         assert_eq!(text.parse::<Token>().unwrap(), token);
         assert_eq!(format!("  {}\n", text.as_str()).parse::<Token>().unwrap(), token);
         assert_eq!(Token::parse_for(TokenKind::Join, &text).unwrap(), token);
-        assert_eq!(Secret::from_text(&token.secret.reveal()).unwrap(), token.secret);
+        assert_eq!(TokenSecret::from_text(&token.secret.reveal()).unwrap(), token.secret);
     }
 
     #[test]
     fn the_error_names_the_damaged_part() {
-        let text = token().reveal().to_string();
+        let text = random_token().reveal().to_string();
         let parts: Vec<&str> = text.split('.').collect();
         let [id, secret, fingerprint] = parts[..] else { panic!("three parts") };
         for (damaged_text, expected_error) in [
@@ -299,7 +299,7 @@ mod tests {
 
     #[test]
     fn neither_debug_nor_errors_show_a_secret() {
-        let token = token();
+        let token = random_token();
         let secret = token.secret.reveal();
         let debug_text = format!("{token:?} {token:#?}");
         assert!(!debug_text.contains(&secret[..8]), "{debug_text}");
@@ -311,7 +311,7 @@ mod tests {
 
     #[test]
     fn two_tokens_are_never_the_same() {
-        assert_ne!(token().id, token().id);
-        assert_ne!(token().secret.sha256(), token().secret.sha256());
+        assert_ne!(random_token().id, random_token().id);
+        assert_ne!(random_token().secret.sha256(), random_token().secret.sha256());
     }
 }

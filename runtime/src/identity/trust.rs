@@ -2,8 +2,8 @@
 //! bundle, and their fingerprint.
 
 use super::IdentityError;
-use super::peer::{self, Peer, PeerError, PrincipalKind, SCHEME};
-use super::token::unhex;
+use super::peer::{self, Peer, PeerError, PrincipalKind, URI_PREFIX};
+use super::token::decode_hex;
 use crate::tls;
 use data_encoding::HEXLOWER;
 use rustls::RootCertStore;
@@ -50,7 +50,7 @@ impl FromStr for Fingerprint {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Fingerprint, &'static str> {
-        unhex(text).map(Fingerprint).ok_or("not 64 lowercase hexadecimal digits")
+        decode_hex(text).map(Fingerprint).ok_or("not 64 lowercase hexadecimal digits")
     }
 }
 
@@ -78,7 +78,7 @@ impl Trust {
         let mut by_kind: [Option<CertificateDer<'static>>; 3] = [None, None, None];
         let mut clusters = Vec::new();
         for der in ca_certificates {
-            let (cluster, kind) = read_authority(der)?;
+            let (cluster, kind) = parse_authority_certificate(der)?;
             clusters.push(cluster);
             by_kind[kind as usize] = Some(der.clone().into_owned());
         }
@@ -155,11 +155,13 @@ impl Trust {
         leaf: &CertificateDer<'_>,
         now: UnixTime,
     ) -> Result<Peer, PeerError> {
-        let peer = self.read_peer_of_cluster(leaf)?;
+        let peer = self.parse_and_check_cluster(leaf)?;
         let verifier = &self.client_verifiers[peer.principal.kind() as usize];
         let verify_at = verification_time(&peer, now);
         // There are no intermediate certificates: the CAs issue directly.
-        verifier.verify_client_cert(leaf, &[], verify_at).map_err(|_| PeerError::NotIssued)?;
+        verifier
+            .verify_client_cert(leaf, &[], verify_at)
+            .map_err(|_| PeerError::VerificationFailed)?;
         Ok(peer)
     }
 
@@ -174,19 +176,19 @@ impl Trust {
         leaf: &CertificateDer<'_>,
         now: UnixTime,
     ) -> Result<Peer, PeerError> {
-        let peer = self.read_peer_of_cluster(leaf)?;
+        let peer = self.parse_and_check_cluster(leaf)?;
         let parsed = ParsedCertificate::try_from(leaf).map_err(|_| PeerError::Unreadable)?;
         let roots = &self.root_stores[peer.principal.kind() as usize];
-        let algorithms = tls::provider().signature_verification_algorithms.all;
+        let algorithms = tls::crypto_provider().signature_verification_algorithms.all;
         let verify_at = verification_time(&peer, now);
         verify_server_cert_signed_by_trust_anchor(&parsed, roots, &[], verify_at, algorithms)
-            .map_err(|_| PeerError::NotIssued)?;
+            .map_err(|_| PeerError::VerificationFailed)?;
         Ok(peer)
     }
 
     /// Parses a certificate, and checks that it names this cluster.
-    fn read_peer_of_cluster(&self, leaf: &CertificateDer<'_>) -> Result<Peer, PeerError> {
-        let peer = Peer::read(leaf)?;
+    fn parse_and_check_cluster(&self, leaf: &CertificateDer<'_>) -> Result<Peer, PeerError> {
+        let peer = Peer::from_der(leaf)?;
         if peer.cluster != self.cluster {
             return Err(PeerError::OtherCluster);
         }
@@ -210,11 +212,11 @@ impl fmt::Debug for Trust {
 
 /// The URI that names a CA in its certificate. It never parses as the URI of a principal.
 pub(super) fn authority_uri(cluster: ClusterId, kind: PrincipalKind) -> String {
-    format!("{SCHEME}{cluster}/ca/{kind}")
+    format!("{URI_PREFIX}{cluster}/ca/{kind}")
 }
 
 /// Returns the cluster and the principal kind that a CA certificate names.
-fn read_authority(der: &[u8]) -> Result<(ClusterId, PrincipalKind), IdentityError> {
+fn parse_authority_certificate(der: &[u8]) -> Result<(ClusterId, PrincipalKind), IdentityError> {
     let parse_error = IdentityError::BadBundle("cannot parse a certificate");
     let Ok((trailing_bytes, certificate)) = X509Certificate::from_der(der) else {
         return Err(parse_error);
@@ -223,8 +225,8 @@ fn read_authority(der: &[u8]) -> Result<(ClusterId, PrincipalKind), IdentityErro
         return Err(IdentityError::BadBundle("a certificate is not a CA certificate"));
     }
     let cluster_and_kind = peer::only_uri(&certificate).and_then(|uri| {
-        let (cluster, kind) = uri.strip_prefix(SCHEME)?.split_once("/ca/")?;
-        Some((cluster.parse().ok()?, PrincipalKind::from_word(kind)?))
+        let (cluster, kind) = uri.strip_prefix(URI_PREFIX)?.split_once("/ca/")?;
+        Some((cluster.parse().ok()?, PrincipalKind::from_name(kind)?))
     });
     cluster_and_kind
         .ok_or(IdentityError::BadBundle("a certificate does not name its cluster and kind"))
@@ -240,7 +242,8 @@ fn root_store(der: &CertificateDer<'static>) -> Result<Arc<RootCertStore>, Ident
 fn client_verifier(
     roots: &Arc<RootCertStore>,
 ) -> Result<Arc<dyn ClientCertVerifier>, IdentityError> {
-    let builder = WebPkiClientVerifier::builder_with_provider(roots.clone(), tls::provider());
+    let builder =
+        WebPkiClientVerifier::builder_with_provider(roots.clone(), tls::crypto_provider());
     builder.build().map_err(|_| IdentityError::BadBundle("a certificate cannot be used as a root"))
 }
 

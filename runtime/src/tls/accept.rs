@@ -5,14 +5,15 @@
 //! the address that has the most: a legitimate handshake takes milliseconds, so an old one has
 //! stalled. No error terminates the loop.
 
-use super::connection_limits::{ConnectionLimits, ConnectionPermit, Full};
-use super::stream::{Accepted, Caller};
-use super::{ALPN, ServerTls};
+use super::connection_limits::{ConnectionLimiter, ConnectionPermit, LimitReached};
+use super::stream::{AcceptedConnection, Caller};
+use super::{ALPN_HTTP2, ServerTls};
 use crate::fd_limit;
 use crate::identity::Peer;
 use crate::limits::{
-    CONNECTIONS_EACH_MAX, CONNECTIONS_MAX, HANDSHAKE_MS, HANDSHAKES_MAX, UNAUTHENTICATED_MAX,
-    UNAUTHENTICATED_MS, UNAUTHENTICATED_PER_ADDRESS_MAX,
+    CONNECTIONS_MAX, CONNECTIONS_PER_PEER_MAX, HANDSHAKE_TIMEOUT_MS, HANDSHAKES_MAX,
+    UNAUTHENTICATED_CONNECTION_TIMEOUT_MS, UNAUTHENTICATED_CONNECTIONS_MAX,
+    UNAUTHENTICATED_PER_ADDRESS_MAX,
 };
 use futures_util::{Stream, StreamExt};
 use rustix::net::sockopt;
@@ -39,11 +40,11 @@ const KEEPALIVE_PROBES: u32 = 4;
 
 /// The connection limits of one listener.
 #[derive(Clone, Copy, Debug)]
-pub struct Bounds {
+pub struct ListenerLimits {
     /// The most handshakes in progress.
     pub handshakes_max: usize,
     /// The handshake timeout, in milliseconds.
-    pub handshake_ms: u64,
+    pub handshake_timeout_ms: u64,
     /// The most authenticated connections, in total.
     pub connections_max: usize,
     /// The most connections of one authenticated principal.
@@ -53,25 +54,25 @@ pub struct Bounds {
     /// The most connections without a client certificate from one IP address.
     pub unauthenticated_per_address_max: usize,
     /// How long a connection without a client certificate may stay open, in milliseconds.
-    pub unauthenticated_ms: u64,
+    pub unauthenticated_timeout_ms: u64,
 }
 
-impl Bounds {
+impl ListenerLimits {
     /// Raises the descriptor limit, and returns the limits for a process with a single listener.
     #[must_use]
-    pub fn of_process() -> Bounds {
-        Bounds::for_descriptor_limit(fd_limit::raise())
+    pub fn raise_fd_limit_and_derive() -> ListenerLimits {
+        ListenerLimits::for_descriptor_limit(fd_limit::raise_soft_limit())
     }
 
     /// Limits that leave a quarter of the descriptors for files. A coordinator exits if it cannot
     /// open its log, whereas a connection that has to wait does no harm.
     #[must_use]
-    fn for_descriptor_limit(descriptor_limit: usize) -> Bounds {
-        let defaults = Bounds::default();
+    fn for_descriptor_limit(descriptor_limit: usize) -> ListenerLimits {
+        let defaults = ListenerLimits::default();
         let sockets_max = descriptor_limit - descriptor_limit / 4;
         let handshakes_max = defaults.handshakes_max.min(descriptor_limit / 8).max(1);
         let unauthenticated_max = defaults.unauthenticated_max.min(descriptor_limit / 8);
-        Bounds {
+        ListenerLimits {
             handshakes_max,
             connections_max: defaults
                 .connections_max
@@ -87,16 +88,16 @@ impl Bounds {
     }
 }
 
-impl Default for Bounds {
-    fn default() -> Bounds {
-        Bounds {
+impl Default for ListenerLimits {
+    fn default() -> ListenerLimits {
+        ListenerLimits {
             handshakes_max: HANDSHAKES_MAX,
-            handshake_ms: HANDSHAKE_MS,
+            handshake_timeout_ms: HANDSHAKE_TIMEOUT_MS,
             connections_max: CONNECTIONS_MAX,
-            per_peer_max: CONNECTIONS_EACH_MAX,
-            unauthenticated_max: UNAUTHENTICATED_MAX,
+            per_peer_max: CONNECTIONS_PER_PEER_MAX,
+            unauthenticated_max: UNAUTHENTICATED_CONNECTIONS_MAX,
             unauthenticated_per_address_max: UNAUTHENTICATED_PER_ADDRESS_MAX,
-            unauthenticated_ms: UNAUTHENTICATED_MS,
+            unauthenticated_timeout_ms: UNAUTHENTICATED_CONNECTION_TIMEOUT_MS,
         }
     }
 }
@@ -104,17 +105,17 @@ impl Default for Bounds {
 /// The stream of connections that a TCP listener accepts, with keepalive and without Nagle's
 /// algorithm.
 #[derive(Debug)]
-pub struct Sockets {
+pub struct TcpConnections {
     listener: TcpListener,
 }
 
-impl Sockets {
+impl TcpConnections {
     /// Listens at an address.
     ///
     /// # Errors
     /// If the address is in use, or is not local.
-    pub async fn bind(address: SocketAddr) -> io::Result<Sockets> {
-        Ok(Sockets { listener: TcpListener::bind(address).await? })
+    pub async fn bind(address: SocketAddr) -> io::Result<TcpConnections> {
+        Ok(TcpConnections { listener: TcpListener::bind(address).await? })
     }
 
     /// The listening address, with the assigned port if port 0 was requested.
@@ -126,20 +127,20 @@ impl Sockets {
     }
 }
 
-impl Stream for Sockets {
+impl Stream for TcpConnections {
     type Item = io::Result<(TcpStream, SocketAddr)>;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let accepted = ready!(self.listener.poll_accept(cx));
         Poll::Ready(Some(accepted.and_then(|(socket, address)| {
-            tune(&socket)?;
+            set_socket_options(&socket)?;
             Ok((socket, address))
         })))
     }
 }
 
 /// Disables Nagle's algorithm, and enables keepalive to detect a dead peer.
-pub(super) fn tune(socket: &TcpStream) -> io::Result<()> {
+pub(super) fn set_socket_options(socket: &TcpStream) -> io::Result<()> {
     socket.set_nodelay(true)?;
     sockopt::set_socket_keepalive(socket, true)?;
     sockopt::set_tcp_keepidle(socket, KEEPALIVE_INTERVAL)?;
@@ -152,23 +153,23 @@ pub(super) fn tune(socket: &TcpStream) -> io::Result<()> {
 /// errors. Dropping it aborts the handshakes in progress.
 pub struct Incoming<S, IO> {
     tls: Arc<ServerTls>,
-    bounds: Bounds,
+    limits: ListenerLimits,
     sockets: S,
     is_listener_closed: bool,
-    handshakes: JoinSet<Option<Accepted<IO>>>,
+    handshakes: JoinSet<Option<AcceptedConnection<IO>>>,
     /// The source address and abort handle of each handshake, oldest first. Some may have finished.
     in_progress: VecDeque<(IpAddr, AbortHandle)>,
-    limits: ConnectionLimits,
+    limiter: ConnectionLimiter,
     retry_delay: Option<Pin<Box<Sleep>>>,
 }
 
-impl Incoming<Sockets, TcpStream> {
+impl Incoming<TcpConnections, TcpStream> {
     /// Listens at an address, with the default limits.
     ///
     /// # Errors
     /// If the address is in use, or is not local.
     pub async fn bind(address: SocketAddr, tls: Arc<ServerTls>) -> io::Result<Self> {
-        Ok(Incoming::new(Sockets::bind(address).await?, tls, Bounds::default()))
+        Ok(Incoming::new(TcpConnections::bind(address).await?, tls, ListenerLimits::default()))
     }
 
     /// The listening address, with the assigned port if port 0 was requested.
@@ -186,16 +187,16 @@ where
     IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     /// Accepts TLS on any stream of connections, such as those of a simulated network.
-    pub fn new(sockets: S, tls: Arc<ServerTls>, limits: Bounds) -> Self {
+    pub fn new(sockets: S, tls: Arc<ServerTls>, limits: ListenerLimits) -> Self {
         Incoming {
             tls,
             sockets,
             is_listener_closed: false,
             handshakes: JoinSet::new(),
             in_progress: VecDeque::new(),
-            limits: ConnectionLimits::new(limits),
+            limiter: ConnectionLimiter::new(limits),
             retry_delay: None,
-            bounds: limits,
+            limits,
         }
     }
 
@@ -203,7 +204,7 @@ where
         while self.in_progress.front().is_some_and(|(_, handshake)| handshake.is_finished()) {
             self.in_progress.pop_front();
         }
-        if self.handshakes.len() >= self.bounds.handshakes_max {
+        if self.handshakes.len() >= self.limits.handshakes_max {
             // Many finished handshakes may be queued behind a stalled one.
             self.in_progress.retain(|(_, handshake)| !handshake.is_finished());
             let sources: Vec<IpAddr> = self.in_progress.iter().map(|(source, _)| *source).collect();
@@ -218,7 +219,8 @@ where
             }
         }
         let acceptor = TlsAcceptor::from(self.tls.config());
-        let handshake = handshake(acceptor, socket, address, self.limits.clone(), self.bounds);
+        let handshake =
+            perform_handshake(acceptor, socket, address, self.limiter.clone(), self.limits);
         self.in_progress.push_back((address.ip(), self.handshakes.spawn(handshake)));
     }
 }
@@ -235,14 +237,14 @@ fn handshake_to_drop(sources: &[IpAddr]) -> Option<usize> {
 }
 
 /// Performs one handshake. Returns `None` if it fails, or the connection is rejected.
-async fn handshake<IO: AsyncRead + AsyncWrite + Unpin>(
+async fn perform_handshake<IO: AsyncRead + AsyncWrite + Unpin>(
     acceptor: TlsAcceptor,
     socket: IO,
     address: SocketAddr,
-    limiter: ConnectionLimits,
-    limits: Bounds,
-) -> Option<Accepted<IO>> {
-    let handshake_timeout = Duration::from_millis(limits.handshake_ms);
+    limiter: ConnectionLimiter,
+    limits: ListenerLimits,
+) -> Option<AcceptedConnection<IO>> {
+    let handshake_timeout = Duration::from_millis(limits.handshake_timeout_ms);
     let stream = match timeout(handshake_timeout, acceptor.accept(socket)).await {
         Ok(Ok(stream)) => stream,
         Ok(Err(error)) => {
@@ -256,13 +258,13 @@ async fn handshake<IO: AsyncRead + AsyncWrite + Unpin>(
     };
     let (_, connection) = stream.get_ref();
     // HTTP/1.1 has no pings, so it is allowed only on connections that have a time limit.
-    if connection.alpn_protocol() != Some(ALPN) && connection.peer_certificates().is_some() {
+    if connection.alpn_protocol() != Some(ALPN_HTTP2) && connection.peer_certificates().is_some() {
         debug!(%address, "a peer with a certificate does not support HTTP/2");
         return None;
     }
     let peer = match connection.peer_certificates().and_then(<[_]>::first) {
         // The handshake has verified the certificate, so it only needs parsing.
-        Some(leaf) => Some(Arc::new(Peer::read(leaf).ok()?)),
+        Some(leaf) => Some(Arc::new(Peer::from_der(leaf).ok()?)),
         None => None,
     };
     let client_name = peer
@@ -276,23 +278,23 @@ async fn handshake<IO: AsyncRead + AsyncWrite + Unpin>(
                 return None;
             }
         };
-    let start_timer = || Box::pin(sleep(Duration::from_millis(limits.unauthenticated_ms)));
+    let start_timer = || Box::pin(sleep(Duration::from_millis(limits.unauthenticated_timeout_ms)));
     let expiry_timer = peer.is_none().then(start_timer);
-    Some(Accepted::new(stream, Caller::new(peer, address), expiry_timer, permit))
+    Some(AcceptedConnection::new(stream, Caller::new(peer, address), expiry_timer, permit))
 }
 
 /// Acquires a connection permit. An authenticated peer waits up to `wait_max` for one, since most
 /// user connections are short, and since closing the connection would not report the reason to the
 /// client.
 async fn acquire_permit(
-    limiter: &ConnectionLimits,
+    limiter: &ConnectionLimiter,
     peer: Option<&Peer>,
     address: IpAddr,
     wait_max: Duration,
-) -> Result<ConnectionPermit, Full> {
+) -> Result<ConnectionPermit, LimitReached> {
     let deadline = Instant::now() + wait_max;
     loop {
-        match limiter.take(peer, address) {
+        match limiter.try_acquire(peer, address) {
             Err(_) if peer.is_some() && Instant::now() < deadline => sleep(RETRY_DELAY).await,
             result => return result,
         }
@@ -304,7 +306,7 @@ where
     S: Stream<Item = io::Result<(IO, SocketAddr)>> + Unpin,
     IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    type Item = io::Result<Accepted<IO>>;
+    type Item = io::Result<AcceptedConnection<IO>>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = &mut *self;
@@ -353,10 +355,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn connections_leave_descriptors_to_files() {
+    fn connection_limits_leave_descriptors_for_files() {
         for descriptor_limit in [64, 1_024, 1 << 20] {
-            let Bounds { handshakes_max, connections_max, unauthenticated_max, .. } =
-                Bounds::for_descriptor_limit(descriptor_limit);
+            let ListenerLimits { handshakes_max, connections_max, unauthenticated_max, .. } =
+                ListenerLimits::for_descriptor_limit(descriptor_limit);
             let sockets_max = handshakes_max + connections_max + unauthenticated_max;
             assert!(
                 sockets_max <= descriptor_limit - descriptor_limit / 4,
@@ -364,11 +366,11 @@ mod tests {
             );
             assert!(handshakes_max > 0 && connections_max > 0 && unauthenticated_max > 0);
         }
-        assert_eq!(Bounds::for_descriptor_limit(1 << 20).connections_max, CONNECTIONS_MAX);
+        assert_eq!(ListenerLimits::for_descriptor_limit(1 << 20).connections_max, CONNECTIONS_MAX);
     }
 
     #[test]
-    fn the_busiest_address_loses_its_oldest_handshake() {
+    fn the_oldest_handshake_of_the_busiest_address_is_dropped() {
         let addresses = |octets: &[u8]| {
             octets.iter().map(|octet| [10, 0, 0, *octet].into()).collect::<Vec<IpAddr>>()
         };

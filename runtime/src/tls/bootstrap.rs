@@ -3,7 +3,7 @@
 //! **Invariant.** A token's secret is sent only to a server that has presented the CAs that the
 //! token names. The connection is established and the server verified before any message is sent.
 
-use super::{ClientTls, ConnectError, Connector, Expect, dial, endpoint};
+use super::{ClientTls, ConnectError, Connector, ExpectedServer, dial, endpoint};
 use crate::identity::{Fingerprint, PrincipalKind};
 use std::error::Error;
 use std::io;
@@ -15,7 +15,7 @@ use tonic::transport::Channel;
 pub enum BootstrapError {
     /// The server does not belong to the token's cluster.
     #[error("{address} does not belong to the token's cluster")]
-    Foreign {
+    WrongCluster {
         /// The address that was dialed.
         address: String,
         /// Why the server was rejected.
@@ -23,12 +23,12 @@ pub enum BootstrapError {
         source: Box<ConnectError>,
     },
     /// The server is unreachable. A retry may succeed.
-    #[error("{address}: {why}")]
+    #[error("{address}: {reason}")]
     Unreachable {
         /// The address that was dialed.
         address: String,
         /// The error and its causes.
-        why: String,
+        reason: String,
     },
 }
 
@@ -37,16 +37,16 @@ pub enum BootstrapError {
 ///
 /// # Errors
 /// If the connection fails, or the server belongs to another cluster.
-pub async fn first_contact(
+pub async fn connect_pinned(
     address: &str,
     fingerprint: Fingerprint,
 ) -> Result<(Channel, Arc<ClientTls>), BootstrapError> {
     let tls = ClientTls::pinned(fingerprint);
     // Connect eagerly, so that the handshake verifies the server before any message is sent.
-    let connector = Connector::new(tls.clone(), Expect::Any(PrincipalKind::Member), dial);
+    let connector = Connector::new(tls.clone(), ExpectedServer::Any(PrincipalKind::Member), dial);
     let endpoint = endpoint(address).map_err(|error| BootstrapError::Unreachable {
         address: address.to_string(),
-        why: error.to_string(),
+        reason: error.to_string(),
     })?;
     match endpoint.connect_with_connector(connector).await {
         Ok(channel) => Ok((channel, tls)),
@@ -69,14 +69,14 @@ fn classify_error(address: &str, error: &tonic::transport::Error) -> BootstrapEr
             if is_untrusted {
                 let address = address.to_string();
                 let source = Box::new(clone_error(connect_error));
-                return BootstrapError::Foreign { address, source };
+                return BootstrapError::WrongCluster { address, source };
             }
         }
         reason.push_str(": ");
         reason.push_str(&cause.to_string());
         next_cause = cause.source();
     }
-    BootstrapError::Unreachable { address: address.to_string(), why: reason }
+    BootstrapError::Unreachable { address: address.to_string(), reason }
 }
 
 /// Copies an error, since tonic exposes its cause only by reference and `ConnectError` is not

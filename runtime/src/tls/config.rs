@@ -1,7 +1,7 @@
 //! TLS settings of servers and clients, replaced in place when a certificate is renewed.
 
 use super::verify::{ClusterClientVerifier, ClusterServerVerifier, PinnedServerVerifier};
-use super::{ALPN, ALPN_HTTP1, provider};
+use super::{ALPN_HTTP1, ALPN_HTTP2, crypto_provider};
 use crate::identity::{Fingerprint, Identity, Trust};
 use arc_swap::ArcSwap;
 use rustls::client::danger::ServerCertVerifier;
@@ -25,18 +25,18 @@ pub enum TlsError {
 
 /// Which clients a server accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Admit {
+pub enum ClientPolicy {
     /// Only clients that present a certificate.
-    Known,
+    AuthenticatedOnly,
     /// Also clients without a certificate, for a short time: to join, to log in, or to download the
     /// `yard` program. Only these clients may use HTTP/1.1.
-    Anyone,
+    AllowUnauthenticated,
 }
 
 /// The TLS configuration of a server.
 pub struct ServerTls {
     config: ArcSwap<ServerConfig>,
-    admit: Admit,
+    client_policy: ClientPolicy,
 }
 
 impl ServerTls {
@@ -44,9 +44,12 @@ impl ServerTls {
     ///
     /// # Errors
     /// If the identity cannot be used now.
-    pub fn new(identity: &Identity, client_policy: Admit) -> Result<Arc<ServerTls>, TlsError> {
+    pub fn new(
+        identity: &Identity,
+        client_policy: ClientPolicy,
+    ) -> Result<Arc<ServerTls>, TlsError> {
         let config = ArcSwap::from(server_config(identity, client_policy)?);
-        Ok(Arc::new(ServerTls { config, admit: client_policy }))
+        Ok(Arc::new(ServerTls { config, client_policy }))
     }
 
     /// Uses another certificate for future handshakes. Open connections are not affected.
@@ -54,7 +57,7 @@ impl ServerTls {
     /// # Errors
     /// If the identity cannot be used now. The old identity then stays in use.
     pub fn replace(&self, identity: &Identity) -> Result<(), TlsError> {
-        self.config.store(server_config(identity, self.admit)?);
+        self.config.store(server_config(identity, self.client_policy)?);
         Ok(())
     }
 
@@ -65,7 +68,7 @@ impl ServerTls {
 
 impl fmt::Debug for ServerTls {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "ServerTls({:?})", self.admit)
+        write!(f, "ServerTls({:?})", self.client_policy)
     }
 }
 
@@ -73,7 +76,7 @@ impl fmt::Debug for ServerTls {
 pub struct ClientTls {
     config: ArcSwap<ClientConfig>,
     /// The CAs that the server presented. Set only for a client from [`ClientTls::pinned`].
-    learned: Arc<OnceLock<Trust>>,
+    pinned_trust: Arc<OnceLock<Trust>>,
 }
 
 impl ClientTls {
@@ -83,7 +86,7 @@ impl ClientTls {
     /// If the identity cannot be used now.
     pub fn new(identity: &Identity) -> Result<Arc<ClientTls>, TlsError> {
         let config = ArcSwap::from(client_config(identity)?);
-        Ok(Arc::new(ClientTls { config, learned: Arc::default() }))
+        Ok(Arc::new(ClientTls { config, pinned_trust: Arc::default() }))
     }
 
     /// Creates the configuration of a client that has only a token. The server must present the CAs
@@ -94,17 +97,17 @@ impl ClientTls {
     #[must_use]
     pub fn pinned(fingerprint: Fingerprint) -> Arc<ClientTls> {
         let pinned_trust = Arc::new(OnceLock::new());
-        let verifier = PinnedServerVerifier { fingerprint, learned: pinned_trust.clone() };
-        let config = with_verifier(Arc::new(verifier)).with_no_client_auth();
-        let config = ArcSwap::from(finish(config));
-        Arc::new(ClientTls { config, learned: pinned_trust })
+        let verifier = PinnedServerVerifier { fingerprint, pinned_trust: pinned_trust.clone() };
+        let config = client_config_builder(Arc::new(verifier)).with_no_client_auth();
+        let config = ArcSwap::from(finish_client_config(config));
+        Arc::new(ClientTls { config, pinned_trust })
     }
 
     /// The CAs that the server presented to a [`ClientTls::pinned`] client, once a handshake has
     /// succeeded.
     #[must_use]
-    pub fn learned(&self) -> Option<Trust> {
-        self.learned.get().cloned()
+    pub fn pinned_trust(&self) -> Option<Trust> {
+        self.pinned_trust.get().cloned()
     }
 
     /// Uses another certificate for future handshakes. Open connections are not affected.
@@ -128,27 +131,32 @@ impl fmt::Debug for ClientTls {
 }
 
 /// Rejects an identity that peers would reject.
-fn check_current(identity: &Identity) -> Result<(), TlsError> {
+fn check_unexpired(identity: &Identity) -> Result<(), TlsError> {
     let verification = identity.trust().verify_client(identity.certificate(), UnixTime::now());
     verification.map(drop).map_err(|_| TlsError::NotCurrent(identity.peer().principal.to_string()))
 }
 
-fn server_config(identity: &Identity, client_policy: Admit) -> Result<Arc<ServerConfig>, TlsError> {
-    check_current(identity)?;
+fn server_config(
+    identity: &Identity,
+    client_policy: ClientPolicy,
+) -> Result<Arc<ServerConfig>, TlsError> {
+    check_unexpired(identity)?;
     let trust = identity.trust().clone();
     // Include the CAs, for clients that know only their fingerprint (`ClientTls::pinned`).
     let mut chain = vec![identity.certificate().clone()];
     chain.extend_from_slice(trust.certificates());
-    let verifier =
-        ClusterClientVerifier { trust, allows_unauthenticated: client_policy == Admit::Anyone };
-    let mut config = ServerConfig::builder_with_provider(provider())
+    let verifier = ClusterClientVerifier {
+        trust,
+        allows_unauthenticated: client_policy == ClientPolicy::AllowUnauthenticated,
+    };
+    let mut config = ServerConfig::builder_with_provider(crypto_provider())
         .with_protocol_versions(&[&TLS13])
         .map_err(TlsError::Unusable)?
         .with_client_cert_verifier(Arc::new(verifier))
         .with_single_cert(chain, identity.key())
         .map_err(TlsError::Unusable)?;
-    config.alpn_protocols = vec![ALPN.to_vec()];
-    if client_policy == Admit::Anyone {
+    config.alpn_protocols = vec![ALPN_HTTP2.to_vec()];
+    if client_policy == ClientPolicy::AllowUnauthenticated {
         config.alpn_protocols.push(ALPN_HTTP1.to_vec());
     }
     config.send_tls13_tickets = 0;
@@ -157,17 +165,18 @@ fn server_config(identity: &Identity, client_policy: Admit) -> Result<Arc<Server
 }
 
 fn client_config(identity: &Identity) -> Result<Arc<ClientConfig>, TlsError> {
-    check_current(identity)?;
+    check_unexpired(identity)?;
     let verifier = ClusterServerVerifier { trust: identity.trust().clone() };
     let chain = vec![identity.certificate().clone()];
-    let config = with_verifier(Arc::new(verifier)).with_client_auth_cert(chain, identity.key());
-    Ok(finish(config.map_err(TlsError::Unusable)?))
+    let config =
+        client_config_builder(Arc::new(verifier)).with_client_auth_cert(chain, identity.key());
+    Ok(finish_client_config(config.map_err(TlsError::Unusable)?))
 }
 
-fn with_verifier(
+fn client_config_builder(
     verifier: Arc<dyn ServerCertVerifier>,
 ) -> rustls::ConfigBuilder<ClientConfig, rustls::client::WantsClientCert> {
-    ClientConfig::builder_with_provider(provider())
+    ClientConfig::builder_with_provider(crypto_provider())
         .with_protocol_versions(&[&TLS13])
         .expect("the provider speaks TLS 1.3")
         .dangerous()
@@ -175,8 +184,8 @@ fn with_verifier(
 }
 
 /// Applies the settings that all clients share.
-fn finish(mut config: ClientConfig) -> Arc<ClientConfig> {
-    config.alpn_protocols = vec![ALPN.to_vec()];
+fn finish_client_config(mut config: ClientConfig) -> Arc<ClientConfig> {
+    config.alpn_protocols = vec![ALPN_HTTP2.to_vec()];
     config.resumption = Resumption::disabled();
     // SNI would reveal the target coordinator to an observer, and no server uses it.
     config.enable_sni = false;

@@ -1,9 +1,9 @@
 //! Outgoing connections. The peer's identity is checked before any application data is sent.
 
-use super::accept::tune;
-use super::{ALPN, ClientTls};
+use super::accept::set_socket_options;
+use super::{ALPN_HTTP2, ClientTls};
 use crate::identity::{Peer, Principal, PrincipalKind};
-use crate::limits::HANDSHAKE_MS;
+use crate::limits::HANDSHAKE_TIMEOUT_MS;
 use http::Uri;
 use hyper_util::rt::TokioIo;
 use rustls::pki_types::ServerName;
@@ -35,27 +35,27 @@ const HEADERS_BYTES_MAX: u32 = 128 * 1024;
 
 /// The identity that the server must have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Expect {
+pub enum ExpectedServer {
     /// Any principal of this kind.
     Any(PrincipalKind),
     /// Exactly this principal.
     Only(Principal),
 }
 
-impl Expect {
+impl ExpectedServer {
     fn accepts(self, server: Principal) -> bool {
         match self {
-            Expect::Any(kind) => server.kind() == kind,
-            Expect::Only(principal) => server == principal,
+            ExpectedServer::Any(kind) => server.kind() == kind,
+            ExpectedServer::Only(principal) => server == principal,
         }
     }
 }
 
-impl fmt::Display for Expect {
+impl fmt::Display for ExpectedServer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Expect::Any(kind) => write!(f, "a {kind}"),
-            Expect::Only(principal) => principal.fmt(f),
+            ExpectedServer::Any(kind) => write!(f, "a {kind}"),
+            ExpectedServer::Only(principal) => principal.fmt(f),
         }
     }
 }
@@ -89,7 +89,7 @@ pub enum ConnectError {
         /// The server's principal.
         found: Principal,
         /// The expected identity.
-        expected: Expect,
+        expected: ExpectedServer,
     },
 }
 
@@ -100,7 +100,7 @@ pub enum ConnectError {
 pub async fn dial(host: String, port: u16) -> io::Result<TcpStream> {
     let connecting = TcpStream::connect((host.as_str(), port));
     let socket = timeout(DIAL_TIMEOUT, connecting).await.map_err(|_| io::ErrorKind::TimedOut)??;
-    tune(&socket)?;
+    set_socket_options(&socket)?;
     Ok(socket)
 }
 
@@ -109,7 +109,7 @@ pub async fn dial(host: String, port: u16) -> io::Result<TcpStream> {
 #[derive(Clone, Debug)]
 pub struct Connector<D> {
     tls: Arc<ClientTls>,
-    expect: Expect,
+    expected_server: ExpectedServer,
     dial: D,
 }
 
@@ -120,8 +120,8 @@ where
     IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     /// Creates a connector that accepts only servers that match `expected_server`.
-    pub fn new(tls: Arc<ClientTls>, expected_server: Expect, dial: D) -> Connector<D> {
-        Connector { tls, expect: expected_server, dial }
+    pub fn new(tls: Arc<ClientTls>, expected_server: ExpectedServer, dial: D) -> Connector<D> {
+        Connector { tls, expected_server, dial }
     }
 
     /// Opens one connection to `host:port`.
@@ -135,7 +135,7 @@ where
     ) -> impl Future<Output = Result<TlsStream<IO>, ConnectError>> + Send + use<D, F, IO> {
         // Load the configuration for each connection, to use the newest certificate.
         let connector = TlsConnector::from(self.tls.config());
-        let expected = self.expect;
+        let expected = self.expected_server;
         let address = format!("{host}:{port}");
         // A URI puts brackets around an IPv6 address, but sockets and TLS need it without them.
         let host = host.trim_start_matches('[').trim_end_matches(']').to_string();
@@ -147,14 +147,14 @@ where
                 Ok(socket) => socket,
                 Err(error) => return Err(ConnectError::Dial(address, error)),
             };
-            let handshake_timeout = Duration::from_millis(HANDSHAKE_MS);
+            let handshake_timeout = Duration::from_millis(HANDSHAKE_TIMEOUT_MS);
             let stream =
                 match timeout(handshake_timeout, connector.connect(server_name, socket)).await {
                     Ok(Ok(stream)) => stream,
                     Ok(Err(error)) => return Err(handshake_error(address, error)),
                     Err(_) => return Err(ConnectError::TimedOut(address)),
                 };
-            check_peer(&stream, address, expected)?;
+            check_server(&stream, address, expected)?;
             Ok(stream)
         }
     }
@@ -172,18 +172,18 @@ fn handshake_error(address: String, error: io::Error) -> ConnectError {
 }
 
 /// Checks that the server speaks HTTP/2 and is the expected principal.
-fn check_peer<IO>(
+fn check_server<IO>(
     stream: &TlsStream<IO>,
     address: String,
-    expected: Expect,
+    expected: ExpectedServer,
 ) -> Result<(), ConnectError> {
     let (_, connection) = stream.get_ref();
-    if connection.alpn_protocol() != Some(ALPN) {
+    if connection.alpn_protocol() != Some(ALPN_HTTP2) {
         return Err(ConnectError::Protocol(address));
     }
     // The handshake has verified the certificate, so it only needs parsing.
     let leaf = connection.peer_certificates().and_then(<[_]>::first);
-    let server = leaf.and_then(|leaf| Peer::read(leaf).ok()).map(|peer| peer.principal);
+    let server = leaf.and_then(|leaf| Peer::from_der(leaf).ok()).map(|peer| peer.principal);
     match server {
         Some(server) if expected.accepts(server) => Ok(()),
         Some(server) => Err(ConnectError::OtherPeer { address, found: server, expected }),
@@ -227,7 +227,7 @@ pub fn endpoint(address: &str) -> Result<Endpoint, ConnectError> {
         return Err(invalid_address());
     }
     Ok(Endpoint::from(uri)
-        .connect_timeout(DIAL_TIMEOUT + Duration::from_millis(HANDSHAKE_MS))
+        .connect_timeout(DIAL_TIMEOUT + Duration::from_millis(HANDSHAKE_TIMEOUT_MS))
         .http2_keep_alive_interval(PING_INTERVAL)
         .keep_alive_timeout(PING_TIMEOUT)
         .keep_alive_while_idle(true)
@@ -241,7 +241,7 @@ pub fn endpoint(address: &str) -> Result<Endpoint, ConnectError> {
 pub fn channel(
     address: &str,
     tls: &Arc<ClientTls>,
-    expected_server: Expect,
+    expected_server: ExpectedServer,
 ) -> Result<Channel, ConnectError> {
     channel_over(address, tls, expected_server, dial)
 }
@@ -253,7 +253,7 @@ pub fn channel(
 pub fn channel_over<D, F, IO>(
     address: &str,
     tls: &Arc<ClientTls>,
-    expected_server: Expect,
+    expected_server: ExpectedServer,
     dial: D,
 ) -> Result<Channel, ConnectError>
 where

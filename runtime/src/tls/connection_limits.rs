@@ -4,85 +4,85 @@
 //! coordinators can still connect. A node that cannot renew its lease is marked `Lost`, and
 //! coordinators that cannot communicate elect no leader.
 
-use super::accept::Bounds;
+use super::accept::ListenerLimits;
 use crate::identity::{Peer, Principal};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use thiserror::Error;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use yard_common::limits::CONNECTIONS_MACHINE_LEAST;
+use yard_common::limits::CONNECTIONS_PER_DAEMON_MIN;
 
 /// Identifies the connections that count towards one per-peer limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum PeerKey {
     /// An authenticated principal, from any address.
-    Known(Principal),
+    Authenticated(Principal),
     /// All clients without a certificate at one IP address.
     Unauthenticated(IpAddr),
 }
 
 /// Counts the connections of one listener, and enforces its limits.
 #[derive(Clone)]
-pub(super) struct ConnectionLimits(Arc<Inner>);
+pub(super) struct ConnectionLimiter(Arc<LimiterState>);
 
-struct Inner {
-    bounds: Bounds,
-    authenticated: Arc<Semaphore>,
+struct LimiterState {
+    limits: ListenerLimits,
+    authenticated_permits: Arc<Semaphore>,
     /// Limits the connections of all users together. They also count as authenticated connections.
-    users: Arc<Semaphore>,
-    unauthenticated: Arc<Semaphore>,
+    user_permits: Arc<Semaphore>,
+    unauthenticated_permits: Arc<Semaphore>,
     count_by_peer: Mutex<BTreeMap<PeerKey, usize>>,
 }
 
 /// The permit of one connection, released on drop.
 pub(super) struct ConnectionPermit {
-    limits: ConnectionLimits,
+    limiter: ConnectionLimiter,
     peer_key: PeerKey,
     /// The permits of the limits that the peer shares with others: first the limit for all users,
     /// then the limit for all authenticated or all unauthenticated connections.
-    permits: [Option<OwnedSemaphorePermit>; 2],
+    shared_permits: [Option<OwnedSemaphorePermit>; 2],
 }
 
 /// Which limit was reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-pub(super) enum Full {
+pub(super) enum LimitReached {
     #[error("the peer has reached its limit of {0} connections")]
-    Each(usize),
+    PerPeer(usize),
     #[error("all {0} connections for this type of peer are in use")]
-    All(usize),
+    Shared(usize),
 }
 
-impl ConnectionLimits {
-    pub(super) fn new(limits: Bounds) -> ConnectionLimits {
+impl ConnectionLimiter {
+    pub(super) fn new(limits: ListenerLimits) -> ConnectionLimiter {
         let semaphore = |count: usize| Arc::new(Semaphore::new(count));
-        ConnectionLimits(Arc::new(Inner {
-            bounds: limits,
-            authenticated: semaphore(limits.connections_max),
-            users: semaphore(users_max(&limits)),
-            unauthenticated: semaphore(limits.unauthenticated_max),
+        ConnectionLimiter(Arc::new(LimiterState {
+            limits,
+            authenticated_permits: semaphore(limits.connections_max),
+            user_permits: semaphore(users_max(&limits)),
+            unauthenticated_permits: semaphore(limits.unauthenticated_max),
             count_by_peer: Mutex::default(),
         }))
     }
 
     /// Acquires a permit for an authenticated `peer`, or for an unauthenticated client at
     /// `address`.
-    pub(super) fn take(
+    pub(super) fn try_acquire(
         &self,
         peer: Option<&Peer>,
         address: IpAddr,
-    ) -> Result<ConnectionPermit, Full> {
-        let Inner {
-            bounds: limits,
-            authenticated: authenticated_permits,
-            users: user_permits,
-            unauthenticated: unauthenticated_permits,
+    ) -> Result<ConnectionPermit, LimitReached> {
+        let LimiterState {
+            limits,
+            authenticated_permits,
+            user_permits,
+            unauthenticated_permits,
             ..
         } = &*self.0;
         let authenticated_max = limits.connections_max;
         let unauthenticated_max = limits.unauthenticated_max;
         let principal = peer.map(|peer| peer.principal);
-        let peer_key = principal.map_or(PeerKey::Unauthenticated(address), PeerKey::Known);
+        let peer_key = principal.map_or(PeerKey::Unauthenticated(address), PeerKey::Authenticated);
         let (per_peer_max, shared_limits) = match principal {
             Some(Principal::User(_)) => (
                 limits.per_peer_max,
@@ -92,7 +92,7 @@ impl ConnectionLimits {
                 ],
             ),
             Some(Principal::Member(_) | Principal::Node(_)) => (
-                limits.per_peer_max.max(CONNECTIONS_MACHINE_LEAST),
+                limits.per_peer_max.max(CONNECTIONS_PER_DAEMON_MIN),
                 [None, Some((authenticated_permits, authenticated_max))],
             ),
             None => (
@@ -102,38 +102,44 @@ impl ConnectionLimits {
         };
         // Check the per-peer limit first: a peer that exceeds it must not take a shared permit,
         // even briefly.
-        let mut connection_permit =
-            self.count_connection(peer_key, per_peer_max).ok_or(Full::Each(per_peer_max))?;
-        for (permit, shared_limit) in connection_permit.permits.iter_mut().zip(shared_limits) {
+        let mut connection_permit = self
+            .try_acquire_for_peer(peer_key, per_peer_max)
+            .ok_or(LimitReached::PerPeer(per_peer_max))?;
+        for (permit, shared_limit) in connection_permit.shared_permits.iter_mut().zip(shared_limits)
+        {
             let Some((semaphore, max)) = shared_limit else { continue };
             let acquire_result = Arc::clone(semaphore).try_acquire_owned();
-            *permit = Some(acquire_result.map_err(|_| Full::All(max))?);
+            *permit = Some(acquire_result.map_err(|_| LimitReached::Shared(max))?);
         }
         Ok(connection_permit)
     }
 
     /// Counts one more connection of a peer, unless it already has `per_peer_max`. The returned
     /// permit holds no shared permits yet.
-    fn count_connection(&self, peer_key: PeerKey, per_peer_max: usize) -> Option<ConnectionPermit> {
+    fn try_acquire_for_peer(
+        &self,
+        peer_key: PeerKey,
+        per_peer_max: usize,
+    ) -> Option<ConnectionPermit> {
         let mut count_by_peer = self.0.count_by_peer.lock().unwrap_or_else(PoisonError::into_inner);
         let count = count_by_peer.entry(peer_key).or_default();
         if *count >= per_peer_max {
             return None;
         }
         *count += 1;
-        Some(ConnectionPermit { limits: self.clone(), peer_key, permits: [None, None] })
+        Some(ConnectionPermit { limiter: self.clone(), peer_key, shared_permits: [None, None] })
     }
 }
 
 /// The limit for all users together. A quarter is reserved for agents and coordinators.
-fn users_max(limits: &Bounds) -> usize {
+fn users_max(limits: &ListenerLimits) -> usize {
     limits.connections_max - limits.connections_max / 4
 }
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         let mut count_by_peer =
-            self.limits.0.count_by_peer.lock().unwrap_or_else(PoisonError::into_inner);
+            self.limiter.0.count_by_peer.lock().unwrap_or_else(PoisonError::into_inner);
         let remaining_count =
             count_by_peer.get(&self.peer_key).map_or(0, |count| count.saturating_sub(1));
         if remaining_count == 0 {
@@ -171,16 +177,17 @@ mod tests {
 
     #[test]
     fn users_leave_capacity_for_agents_and_coordinators() {
-        let limits = Bounds { connections_max: 8, per_peer_max: 4, ..Bounds::default() };
-        let limiter = ConnectionLimits::new(limits);
+        let limits =
+            ListenerLimits { connections_max: 8, per_peer_max: 4, ..ListenerLimits::default() };
+        let limiter = ConnectionLimiter::new(limits);
         let connect_user =
-            |id| limiter.take(Some(&peer(Principal::User(PrincipalId(id)))), loopback(1));
+            |id| limiter.try_acquire(Some(&peer(Principal::User(PrincipalId(id)))), loopback(1));
         let mut permits: Vec<ConnectionPermit> = (0..4).map(|_| connect_user(1).unwrap()).collect();
-        assert_eq!(connect_user(1).unwrap_err(), Full::Each(4));
+        assert_eq!(connect_user(1).unwrap_err(), LimitReached::PerPeer(4));
         permits.extend((0..2).map(|_| connect_user(2).unwrap()));
-        assert_eq!(connect_user(3).unwrap_err(), Full::All(6));
+        assert_eq!(connect_user(3).unwrap_err(), LimitReached::Shared(6));
         for principal in [Principal::Node(NodeId(1)), Principal::Member(MemberId(1))] {
-            permits.push(limiter.take(Some(&peer(principal)), loopback(1)).unwrap());
+            permits.push(limiter.try_acquire(Some(&peer(principal)), loopback(1)).unwrap());
         }
         permits.remove(0);
         permits.push(connect_user(1).unwrap());
@@ -190,30 +197,32 @@ mod tests {
 
     #[test]
     fn nodes_have_a_higher_per_peer_limit_than_users() {
-        let limits = Bounds { per_peer_max: 2, ..Bounds::default() };
-        let limiter = ConnectionLimits::new(limits);
-        let acquire = |principal| limiter.take(Some(&peer(principal)), loopback(1));
+        let limits = ListenerLimits { per_peer_max: 2, ..ListenerLimits::default() };
+        let limiter = ConnectionLimiter::new(limits);
+        let acquire = |principal| limiter.try_acquire(Some(&peer(principal)), loopback(1));
         let connect_node = || acquire(Principal::Node(NodeId(1)));
         let node_permits: Vec<_> =
-            (0..CONNECTIONS_MACHINE_LEAST).map(|_| connect_node().unwrap()).collect();
-        assert_eq!(connect_node().unwrap_err(), Full::Each(node_permits.len()));
+            (0..CONNECTIONS_PER_DAEMON_MIN).map(|_| connect_node().unwrap()).collect();
+        assert_eq!(connect_node().unwrap_err(), LimitReached::PerPeer(node_permits.len()));
         let connect_user = || acquire(Principal::User(PrincipalId(1)));
         let _user_permits = [connect_user().unwrap(), connect_user().unwrap()];
-        assert_eq!(connect_user().unwrap_err(), Full::Each(2));
+        assert_eq!(connect_user().unwrap_err(), LimitReached::PerPeer(2));
     }
 
     #[test]
     fn one_address_cannot_take_all_unauthenticated_permits() {
-        let limits = Bounds {
+        let limits = ListenerLimits {
             unauthenticated_max: 3,
             unauthenticated_per_address_max: 2,
-            ..Bounds::default()
+            ..ListenerLimits::default()
         };
-        let limiter = ConnectionLimits::new(limits);
-        let _first_address_permits =
-            [limiter.take(None, loopback(1)).unwrap(), limiter.take(None, loopback(1)).unwrap()];
-        assert_eq!(limiter.take(None, loopback(1)).unwrap_err(), Full::Each(2));
-        let _second_address_permit = limiter.take(None, loopback(2)).unwrap();
-        assert_eq!(limiter.take(None, loopback(3)).unwrap_err(), Full::All(3));
+        let limiter = ConnectionLimiter::new(limits);
+        let _first_address_permits = [
+            limiter.try_acquire(None, loopback(1)).unwrap(),
+            limiter.try_acquire(None, loopback(1)).unwrap(),
+        ];
+        assert_eq!(limiter.try_acquire(None, loopback(1)).unwrap_err(), LimitReached::PerPeer(2));
+        let _second_address_permit = limiter.try_acquire(None, loopback(2)).unwrap();
+        assert_eq!(limiter.try_acquire(None, loopback(3)).unwrap_err(), LimitReached::Shared(3));
     }
 }

@@ -23,24 +23,24 @@ mod tests;
 mod tunnel;
 mod verify;
 
-pub use accept::{Bounds, Incoming, Sockets};
-pub use bootstrap::{BootstrapError, first_contact};
-pub use config::{Admit, ClientTls, ServerTls, TlsError};
-pub use connect::{ConnectError, Connector, Expect, channel, channel_over, dial, endpoint};
-pub use stream::{Accepted, Caller};
+pub use accept::{Incoming, ListenerLimits, TcpConnections};
+pub use bootstrap::{BootstrapError, connect_pinned};
+pub use config::{ClientPolicy, ClientTls, ServerTls, TlsError};
+pub use connect::{ConnectError, Connector, ExpectedServer, channel, channel_over, dial, endpoint};
+pub use stream::{AcceptedConnection, Caller};
 pub use tunnel::Tunnel;
 
 use rustls::crypto::CryptoProvider;
 use std::sync::{Arc, OnceLock};
 
 /// The ALPN identifier of HTTP/2, the protocol of all gRPC connections.
-const ALPN: &[u8] = b"h2";
+const ALPN_HTTP2: &[u8] = b"h2";
 /// The ALPN identifier of HTTP/1.1, with which a new machine downloads the `yard` program, using
 /// only the tools of a stock VM image.
 const ALPN_HTTP1: &[u8] = b"http/1.1";
 
 /// The cryptography provider for all TLS. It is passed explicitly: no global default is installed.
-pub(crate) fn provider() -> Arc<CryptoProvider> {
+pub(crate) fn crypto_provider() -> Arc<CryptoProvider> {
     static PROVIDER: OnceLock<Arc<CryptoProvider>> = OnceLock::new();
     PROVIDER.get_or_init(|| Arc::new(rustls::crypto::ring::default_provider())).clone()
 }

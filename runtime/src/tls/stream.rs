@@ -31,7 +31,7 @@ impl Caller {
 
     /// Keeps a connection without a certificate open until `deadline`, even beyond its usual time
     /// limit. Use this for a caller that has proved in another way that it may use the connection.
-    pub fn extend(&self, deadline: Instant) {
+    pub fn extend_deadline(&self, deadline: Instant) {
         let mut extended_deadline =
             self.extended_deadline.lock().unwrap_or_else(PoisonError::into_inner);
         *extended_deadline = Some(deadline).max(*extended_deadline);
@@ -40,23 +40,23 @@ impl Caller {
 
 /// A connection after its handshake.
 #[derive(Debug)]
-pub struct Accepted<IO> {
+pub struct AcceptedConnection<IO> {
     inner: TlsStream<IO>,
     caller: Caller,
     /// The timer that closes a connection without a certificate.
-    expiry: Option<Pin<Box<Sleep>>>,
+    expiry_timer: Option<Pin<Box<Sleep>>>,
     /// Counts the connection towards the listener's limits until it is dropped.
     _permit: ConnectionPermit,
 }
 
-impl<IO> Accepted<IO> {
+impl<IO> AcceptedConnection<IO> {
     pub(super) fn new(
         inner: TlsStream<IO>,
         caller: Caller,
         expiry_timer: Option<Pin<Box<Sleep>>>,
         permit: ConnectionPermit,
-    ) -> Accepted<IO> {
-        Accepted { inner, caller, expiry: expiry_timer, _permit: permit }
+    ) -> AcceptedConnection<IO> {
+        AcceptedConnection { inner, caller, expiry_timer, _permit: permit }
     }
 
     /// The client of this connection.
@@ -68,7 +68,7 @@ impl<IO> Accepted<IO> {
     /// Fails if the connection's time limit, including any extension, has expired. Otherwise
     /// arranges for the Tokio task to be woken at the deadline.
     fn check_deadline(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
-        let Some(expiry_timer) = &mut self.expiry else { return Ok(()) };
+        let Some(expiry_timer) = &mut self.expiry_timer else { return Ok(()) };
         while expiry_timer.as_mut().poll(cx).is_ready() {
             let extended_deadline =
                 *self.caller.extended_deadline.lock().unwrap_or_else(PoisonError::into_inner);
@@ -86,7 +86,7 @@ impl<IO> Accepted<IO> {
     }
 }
 
-impl<IO> Connected for Accepted<IO> {
+impl<IO> Connected for AcceptedConnection<IO> {
     type ConnectInfo = Caller;
 
     fn connect_info(&self) -> Caller {
@@ -94,7 +94,7 @@ impl<IO> Connected for Accepted<IO> {
     }
 }
 
-impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncRead for Accepted<IO> {
+impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncRead for AcceptedConnection<IO> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -105,7 +105,7 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncRead for Accepted<IO> {
     }
 }
 
-impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Accepted<IO> {
+impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncWrite for AcceptedConnection<IO> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,

@@ -3,7 +3,7 @@
 
 use super::*;
 use crate::identity::{
-    Authority, CERTIFICATE_LIFE_MS, Identity, KeyRequest, Principal, PrincipalKind,
+    Authority, CERTIFICATE_LIFETIME_MS, Identity, KeyRequest, Principal, PrincipalKind,
 };
 use futures_util::StreamExt;
 use std::net::SocketAddr;
@@ -14,21 +14,21 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 use yard_common::id::{ClusterId, MemberId, NodeId, PrincipalId};
 
-const MEMBER: Principal = Principal::Member(MemberId(1));
+const COORDINATOR: Principal = Principal::Member(MemberId(1));
 const NODE: Principal = Principal::Node(NodeId(7));
 const USER: Principal = Principal::User(PrincipalId(3));
 
-fn now_ms() -> u64 {
+fn now_wall_ms() -> u64 {
     let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
     u64::try_from(since_epoch.as_millis()).unwrap()
 }
 
-fn authority() -> Authority {
-    Authority::create(ClusterId::from_u128(1), now_ms()).unwrap()
+fn new_authority() -> Authority {
+    Authority::create(ClusterId::from_u128(1), now_wall_ms()).unwrap()
 }
 
-fn identity(authority: &Authority, principal: Principal) -> Identity {
-    identity_issued_at(authority, principal, now_ms())
+fn issue_identity(authority: &Authority, principal: Principal) -> Identity {
+    identity_issued_at(authority, principal, now_wall_ms())
 }
 
 fn identity_issued_at(
@@ -37,23 +37,23 @@ fn identity_issued_at(
     issued_wall_ms: u64,
 ) -> Identity {
     let request = KeyRequest::new().unwrap();
-    let lifetime_ms = CERTIFICATE_LIFE_MS;
+    let lifetime_ms = CERTIFICATE_LIFETIME_MS;
     let issued =
         authority.issue(request.der(), principal, &[], issued_wall_ms, lifetime_ms).unwrap();
     request.complete(&issued.certificate, authority.trust().clone()).unwrap()
 }
 
-type Listener = Incoming<Sockets, TcpStream>;
+type Listener = Incoming<TcpConnections, TcpStream>;
 
-async fn listen(tls: &Arc<ServerTls>, limits: Bounds) -> (Listener, SocketAddr) {
-    let sockets = Sockets::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
+async fn listen(tls: &Arc<ServerTls>, limits: ListenerLimits) -> (Listener, SocketAddr) {
+    let sockets = TcpConnections::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
     let address = sockets.local_addr().unwrap();
     (Incoming::new(sockets, tls.clone(), limits), address)
 }
 
 /// Starts a server that sends the caller's name and then echoes its input. The server runs until
 /// its handle is aborted.
-async fn serve(tls: &Arc<ServerTls>, limits: Bounds) -> (SocketAddr, JoinHandle<()>) {
+async fn serve(tls: &Arc<ServerTls>, limits: ListenerLimits) -> (SocketAddr, JoinHandle<()>) {
     let (mut incoming, address) = listen(tls, limits).await;
     let server = tokio::spawn(async move {
         let mut connections = tokio::task::JoinSet::new();
@@ -74,19 +74,19 @@ async fn serve(tls: &Arc<ServerTls>, limits: Bounds) -> (SocketAddr, JoinHandle<
     (address, server)
 }
 
-type Client = tokio_rustls::client::TlsStream<TcpStream>;
+type ClientStream = tokio_rustls::client::TlsStream<TcpStream>;
 
 async fn connect(
     address: SocketAddr,
     tls: &Arc<ClientTls>,
-    expected_server: Expect,
-) -> Result<Client, ConnectError> {
+    expected_server: ExpectedServer,
+) -> Result<ClientStream, ConnectError> {
     let connector = Connector::new(tls.clone(), expected_server, dial);
     connector.connect("127.0.0.1", address.port()).await
 }
 
 /// Reads the next line from the server. Returns `None` if the server closed the connection.
-async fn read_line(stream: &mut Client) -> Option<String> {
+async fn read_line(stream: &mut ClientStream) -> Option<String> {
     let mut text = Vec::new();
     loop {
         match stream.read_u8().await {
@@ -99,90 +99,107 @@ async fn read_line(stream: &mut Client) -> Option<String> {
 
 #[tokio::test]
 async fn both_sides_authenticate() {
-    let authority = authority();
-    let server_tls = ServerTls::new(&identity(&authority, MEMBER), Admit::Known).unwrap();
-    let (address, _server) = serve(&server_tls, Bounds::default()).await;
-    for principal in [MEMBER, NODE, USER] {
-        let client_tls = ClientTls::new(&identity(&authority, principal)).unwrap();
-        let mut stream = connect(address, &client_tls, Expect::Only(MEMBER)).await.unwrap();
+    let authority = new_authority();
+    let server_tls =
+        ServerTls::new(&issue_identity(&authority, COORDINATOR), ClientPolicy::AuthenticatedOnly)
+            .unwrap();
+    let (address, _server) = serve(&server_tls, ListenerLimits::default()).await;
+    for principal in [COORDINATOR, NODE, USER] {
+        let client_tls = ClientTls::new(&issue_identity(&authority, principal)).unwrap();
+        let mut stream =
+            connect(address, &client_tls, ExpectedServer::Only(COORDINATOR)).await.unwrap();
         assert_eq!(read_line(&mut stream).await.unwrap(), principal.to_string());
     }
 }
 
 #[tokio::test]
 async fn an_unexpected_server_is_rejected_before_data_is_sent() {
-    let authority = authority();
-    let server_tls = ServerTls::new(&identity(&authority, NODE), Admit::Known).unwrap();
-    let (address, _server) = serve(&server_tls, Bounds::default()).await;
-    let client_tls = ClientTls::new(&identity(&authority, USER)).unwrap();
-    for expected_server in
-        [Expect::Any(PrincipalKind::Member), Expect::Only(Principal::Node(NodeId(8)))]
-    {
+    let authority = new_authority();
+    let server_tls =
+        ServerTls::new(&issue_identity(&authority, NODE), ClientPolicy::AuthenticatedOnly).unwrap();
+    let (address, _server) = serve(&server_tls, ListenerLimits::default()).await;
+    let client_tls = ClientTls::new(&issue_identity(&authority, USER)).unwrap();
+    for expected_server in [
+        ExpectedServer::Any(PrincipalKind::Member),
+        ExpectedServer::Only(Principal::Node(NodeId(8))),
+    ] {
         let error = connect(address, &client_tls, expected_server).await.unwrap_err();
         assert!(matches!(error, ConnectError::OtherPeer { found: NODE, .. }), "{error}");
     }
-    assert!(connect(address, &client_tls, Expect::Any(PrincipalKind::Node)).await.is_ok());
+    assert!(connect(address, &client_tls, ExpectedServer::Any(PrincipalKind::Node)).await.is_ok());
 }
 
 #[tokio::test]
 async fn a_server_without_the_right_certificate_is_refused() {
-    let authority = authority();
-    let client_tls = ClientTls::new(&identity(&authority, USER)).unwrap();
-    let forged_ca = Authority::create(ClusterId::from_u128(1), now_ms()).unwrap();
-    let other_cluster_ca = Authority::create(ClusterId::from_u128(2), now_ms()).unwrap();
+    let authority = new_authority();
+    let client_tls = ClientTls::new(&issue_identity(&authority, USER)).unwrap();
+    let forged_ca = Authority::create(ClusterId::from_u128(1), now_wall_ms()).unwrap();
+    let other_cluster_ca = Authority::create(ClusterId::from_u128(2), now_wall_ms()).unwrap();
     let impostors = [
-        identity(&forged_ca, MEMBER),
-        identity(&other_cluster_ca, MEMBER),
+        issue_identity(&forged_ca, COORDINATOR),
+        issue_identity(&other_cluster_ca, COORDINATOR),
         // A user's certificate is authentic, but not valid for a server.
-        identity(&authority, USER),
+        issue_identity(&authority, USER),
     ];
     for impostor in &impostors {
-        let server_tls = ServerTls::new(impostor, Admit::Known).unwrap();
-        let (address, _server) = serve(&server_tls, Bounds::default()).await;
-        let error =
-            connect(address, &client_tls, Expect::Any(PrincipalKind::Member)).await.unwrap_err();
+        let server_tls = ServerTls::new(impostor, ClientPolicy::AuthenticatedOnly).unwrap();
+        let (address, _server) = serve(&server_tls, ListenerLimits::default()).await;
+        let error = connect(address, &client_tls, ExpectedServer::Any(PrincipalKind::Member))
+            .await
+            .unwrap_err();
         assert!(matches!(error, ConnectError::Distrusted(..)), "{impostor:?}: {error}");
     }
 }
 
 #[tokio::test]
 async fn unauthenticated_clients_are_admitted_only_where_allowed() {
-    let authority = authority();
+    let authority = new_authority();
     let anonymous_tls = ClientTls::pinned(authority.trust().fingerprint());
-    let coordinator = identity(&authority, MEMBER);
-    let strict_tls = ServerTls::new(&coordinator, Admit::Known).unwrap();
-    let (address, _strict_server) = serve(&strict_tls, Bounds::default()).await;
+    let coordinator = issue_identity(&authority, COORDINATOR);
+    let strict_tls = ServerTls::new(&coordinator, ClientPolicy::AuthenticatedOnly).unwrap();
+    let (address, _strict_server) = serve(&strict_tls, ListenerLimits::default()).await;
     // In TLS 1.3 the client finishes the handshake first, so the rejection arrives on the first
     // read.
     let mut refused_stream =
-        connect(address, &anonymous_tls, Expect::Any(PrincipalKind::Member)).await.unwrap();
+        connect(address, &anonymous_tls, ExpectedServer::Any(PrincipalKind::Member)).await.unwrap();
     assert_eq!(read_line(&mut refused_stream).await, None);
-    let permissive_tls = ServerTls::new(&coordinator, Admit::Anyone).unwrap();
-    let limits =
-        Bounds { unauthenticated_max: 1, unauthenticated_ms: 600_000, ..Bounds::default() };
+    let permissive_tls = ServerTls::new(&coordinator, ClientPolicy::AllowUnauthenticated).unwrap();
+    let limits = ListenerLimits {
+        unauthenticated_max: 1,
+        unauthenticated_timeout_ms: 600_000,
+        ..ListenerLimits::default()
+    };
     let (address, _permissive_server) = serve(&permissive_tls, limits).await;
     let mut first_stream =
-        connect(address, &anonymous_tls, Expect::Any(PrincipalKind::Member)).await.unwrap();
+        connect(address, &anonymous_tls, ExpectedServer::Any(PrincipalKind::Member)).await.unwrap();
     assert_eq!(read_line(&mut first_stream).await.unwrap(), "stranger");
     let mut second_stream =
-        connect(address, &anonymous_tls, Expect::Any(PrincipalKind::Member)).await.unwrap();
+        connect(address, &anonymous_tls, ExpectedServer::Any(PrincipalKind::Member)).await.unwrap();
     assert_eq!(read_line(&mut second_stream).await, None, "the limit is one connection");
-    let node_tls = ClientTls::new(&identity(&authority, NODE)).unwrap();
+    let node_tls = ClientTls::new(&issue_identity(&authority, NODE)).unwrap();
     let mut node_stream =
-        connect(address, &node_tls, Expect::Any(PrincipalKind::Member)).await.unwrap();
+        connect(address, &node_tls, ExpectedServer::Any(PrincipalKind::Member)).await.unwrap();
     assert_eq!(read_line(&mut node_stream).await.unwrap(), "node/7", "nodes have a separate limit");
 }
 
 #[tokio::test]
 async fn a_user_at_the_connection_limit_waits_for_a_permit() {
-    let authority = authority();
-    let server_tls = ServerTls::new(&identity(&authority, MEMBER), Admit::Known).unwrap();
-    let limits = Bounds { per_peer_max: 1, handshake_ms: 600_000, ..Bounds::default() };
+    let authority = new_authority();
+    let server_tls =
+        ServerTls::new(&issue_identity(&authority, COORDINATOR), ClientPolicy::AuthenticatedOnly)
+            .unwrap();
+    let limits = ListenerLimits {
+        per_peer_max: 1,
+        handshake_timeout_ms: 600_000,
+        ..ListenerLimits::default()
+    };
     let (address, _server) = serve(&server_tls, limits).await;
-    let client_tls = ClientTls::new(&identity(&authority, USER)).unwrap();
-    let mut first_stream = connect(address, &client_tls, Expect::Only(MEMBER)).await.unwrap();
+    let client_tls = ClientTls::new(&issue_identity(&authority, USER)).unwrap();
+    let mut first_stream =
+        connect(address, &client_tls, ExpectedServer::Only(COORDINATOR)).await.unwrap();
     assert_eq!(read_line(&mut first_stream).await.unwrap(), "user/3");
-    let mut second_stream = connect(address, &client_tls, Expect::Only(MEMBER)).await.unwrap();
+    let mut second_stream =
+        connect(address, &client_tls, ExpectedServer::Only(COORDINATOR)).await.unwrap();
     let early_read =
         tokio::time::timeout(Duration::from_millis(1), read_line(&mut second_stream)).await;
     assert!(early_read.is_err(), "{early_read:?}");
@@ -192,44 +209,59 @@ async fn a_user_at_the_connection_limit_waits_for_a_permit() {
 
 #[tokio::test]
 async fn an_unauthenticated_connection_times_out() {
-    let authority = authority();
-    let server_tls = ServerTls::new(&identity(&authority, MEMBER), Admit::Anyone).unwrap();
-    let (address, _server) =
-        serve(&server_tls, Bounds { unauthenticated_ms: 1, ..Bounds::default() }).await;
+    let authority = new_authority();
+    let server_tls = ServerTls::new(
+        &issue_identity(&authority, COORDINATOR),
+        ClientPolicy::AllowUnauthenticated,
+    )
+    .unwrap();
+    let (address, _server) = serve(
+        &server_tls,
+        ListenerLimits { unauthenticated_timeout_ms: 1, ..ListenerLimits::default() },
+    )
+    .await;
     let anonymous_tls = ClientTls::pinned(authority.trust().fingerprint());
     let mut stream =
-        connect(address, &anonymous_tls, Expect::Any(PrincipalKind::Member)).await.unwrap();
+        connect(address, &anonymous_tls, ExpectedServer::Any(PrincipalKind::Member)).await.unwrap();
     // The greeting may or may not arrive before the server closes the connection.
     while read_line(&mut stream).await.is_some() {}
 }
 
 #[tokio::test]
 async fn the_time_limit_of_a_connection_can_be_extended() {
-    let authority = authority();
-    let server_tls = ServerTls::new(&identity(&authority, MEMBER), Admit::Anyone).unwrap();
-    let limits = Bounds { unauthenticated_ms: 1, ..Bounds::default() };
+    let authority = new_authority();
+    let server_tls = ServerTls::new(
+        &issue_identity(&authority, COORDINATOR),
+        ClientPolicy::AllowUnauthenticated,
+    )
+    .unwrap();
+    let limits = ListenerLimits { unauthenticated_timeout_ms: 1, ..ListenerLimits::default() };
     let (mut incoming, address) = listen(&server_tls, limits).await;
     let anonymous_tls = ClientTls::pinned(authority.trust().fingerprint());
-    let connecting = connect(address, &anonymous_tls, Expect::Any(PrincipalKind::Member));
+    let connecting = connect(address, &anonymous_tls, ExpectedServer::Any(PrincipalKind::Member));
     let (_client, accepted) = tokio::join!(connecting, incoming.next());
     let mut accepted = accepted.unwrap().unwrap();
     let deadline = tokio::time::Instant::now() + std::time::Duration::from_millis(100);
-    accepted.caller().extend(deadline);
+    accepted.caller().extend_deadline(deadline);
     assert_eq!(accepted.read_u8().await.unwrap_err().kind(), std::io::ErrorKind::TimedOut);
     assert!(tokio::time::Instant::now() >= deadline);
 }
 
 #[tokio::test]
-async fn a_joining_client_learns_the_cas_from_the_fingerprint() {
-    let authority = authority();
-    let server_tls = ServerTls::new(&identity(&authority, MEMBER), Admit::Anyone).unwrap();
-    let (address, _server) = serve(&server_tls, Bounds::default()).await;
+async fn a_joining_client_obtains_the_cas_that_match_the_fingerprint() {
+    let authority = new_authority();
+    let server_tls = ServerTls::new(
+        &issue_identity(&authority, COORDINATOR),
+        ClientPolicy::AllowUnauthenticated,
+    )
+    .unwrap();
+    let (address, _server) = serve(&server_tls, ListenerLimits::default()).await;
     let joining_tls = ClientTls::pinned(authority.trust().fingerprint());
-    assert!(joining_tls.learned().is_none());
+    assert!(joining_tls.pinned_trust().is_none());
     let mut stream =
-        connect(address, &joining_tls, Expect::Any(PrincipalKind::Member)).await.unwrap();
+        connect(address, &joining_tls, ExpectedServer::Any(PrincipalKind::Member)).await.unwrap();
     assert_eq!(read_line(&mut stream).await.unwrap(), "stranger");
-    let received_trust = joining_tls.learned().unwrap();
+    let received_trust = joining_tls.pinned_trust().unwrap();
     assert_eq!(received_trust.fingerprint(), authority.trust().fingerprint());
 }
 
@@ -239,13 +271,13 @@ async fn spawn_impostor(
     chain: Vec<rustls::pki_types::CertificateDer<'static>>,
     key_owner: &Identity,
 ) -> (SocketAddr, JoinHandle<Vec<u8>>) {
-    let config = rustls::ServerConfig::builder_with_provider(provider())
+    let config = rustls::ServerConfig::builder_with_provider(crypto_provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .unwrap()
         .with_no_client_auth()
         .with_single_cert(chain, key_owner.key());
     let mut config = config.unwrap();
-    config.alpn_protocols = vec![ALPN.to_vec()];
+    config.alpn_protocols = vec![ALPN_HTTP2.to_vec()];
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let task = tokio::spawn(async move {
@@ -262,14 +294,14 @@ async fn spawn_impostor(
 
 #[tokio::test]
 async fn a_joining_client_sends_nothing_to_an_impostor() {
-    let authority = authority();
-    let forged_ca = Authority::create(ClusterId::from_u128(1), now_ms()).unwrap();
+    let authority = new_authority();
+    let forged_ca = Authority::create(ClusterId::from_u128(1), now_wall_ms()).unwrap();
     let real_cas = authority.trust().certificates();
     let forged_cas = forged_ca.trust().certificates();
-    let impostor = identity(&forged_ca, MEMBER);
+    let impostor = issue_identity(&forged_ca, COORDINATOR);
     // A user and a node that impersonate a coordinator with their own authentic certificates.
-    let user = identity(&authority, USER);
-    let node = identity(&authority, NODE);
+    let user = issue_identity(&authority, USER);
+    let node = issue_identity(&authority, NODE);
     let chain_of = |leaf: &Identity, cas: &[rustls::pki_types::CertificateDer<'static>]| {
         let mut chain = vec![leaf.certificate().clone()];
         chain.extend_from_slice(cas);
@@ -286,7 +318,7 @@ async fn a_joining_client_sends_nothing_to_an_impostor() {
         let (address, impostor_task) = spawn_impostor(chain, key_owner).await;
         let joining_tls = ClientTls::pinned(authority.trust().fingerprint());
         let connect_result =
-            connect(address, &joining_tls, Expect::Any(PrincipalKind::Member)).await;
+            connect(address, &joining_tls, ExpectedServer::Any(PrincipalKind::Member)).await;
         // A joining client would send its secret as soon as it is connected.
         if let Ok(mut stream) = connect_result {
             stream.write_all(b"the secret").await.unwrap();
@@ -298,21 +330,25 @@ async fn a_joining_client_sends_nothing_to_an_impostor() {
 
 #[tokio::test]
 async fn replacing_certificates_keeps_open_connections() {
-    let authority = authority();
-    let server_tls = ServerTls::new(&identity(&authority, MEMBER), Admit::Known).unwrap();
-    let (address, _server) = serve(&server_tls, Bounds::default()).await;
-    let client_tls = ClientTls::new(&identity(&authority, USER)).unwrap();
-    let server_serial = |stream: &Client| {
+    let authority = new_authority();
+    let server_tls =
+        ServerTls::new(&issue_identity(&authority, COORDINATOR), ClientPolicy::AuthenticatedOnly)
+            .unwrap();
+    let (address, _server) = serve(&server_tls, ListenerLimits::default()).await;
+    let client_tls = ClientTls::new(&issue_identity(&authority, USER)).unwrap();
+    let server_serial = |stream: &ClientStream| {
         let (_, connection) = stream.get_ref();
         let leaf = &connection.peer_certificates().unwrap()[0];
-        crate::identity::Peer::read(leaf).unwrap().serial
+        crate::identity::Peer::from_der(leaf).unwrap().serial
     };
-    let mut old_stream = connect(address, &client_tls, Expect::Only(MEMBER)).await.unwrap();
+    let mut old_stream =
+        connect(address, &client_tls, ExpectedServer::Only(COORDINATOR)).await.unwrap();
     assert_eq!(read_line(&mut old_stream).await.unwrap(), "user/3");
-    let renewed_identity = identity(&authority, MEMBER);
+    let renewed_identity = issue_identity(&authority, COORDINATOR);
     server_tls.replace(&renewed_identity).unwrap();
-    client_tls.replace(&identity(&authority, NODE)).unwrap();
-    let mut new_stream = connect(address, &client_tls, Expect::Only(MEMBER)).await.unwrap();
+    client_tls.replace(&issue_identity(&authority, NODE)).unwrap();
+    let mut new_stream =
+        connect(address, &client_tls, ExpectedServer::Only(COORDINATOR)).await.unwrap();
     assert_eq!(read_line(&mut new_stream).await.unwrap(), "node/7");
     assert_eq!(server_serial(&new_stream), renewed_identity.peer().serial);
     assert_ne!(server_serial(&old_stream), server_serial(&new_stream));
@@ -320,18 +356,25 @@ async fn replacing_certificates_keeps_open_connections() {
     assert_eq!(old_stream.read_u8().await.unwrap(), b'x', "the old connection stays open");
     // An expired certificate is rejected, and the current one stays in use.
     let expired_identity =
-        identity_issued_at(&authority, MEMBER, now_ms() - 2 * CERTIFICATE_LIFE_MS);
+        identity_issued_at(&authority, COORDINATOR, now_wall_ms() - 2 * CERTIFICATE_LIFETIME_MS);
     assert!(matches!(server_tls.replace(&expired_identity), Err(TlsError::NotCurrent(_))));
     assert!(matches!(client_tls.replace(&expired_identity), Err(TlsError::NotCurrent(_))));
-    let mut later_stream = connect(address, &client_tls, Expect::Only(MEMBER)).await.unwrap();
+    let mut later_stream =
+        connect(address, &client_tls, ExpectedServer::Only(COORDINATOR)).await.unwrap();
     assert_eq!(read_line(&mut later_stream).await.unwrap(), "node/7");
 }
 
 #[tokio::test]
 async fn stalled_and_malformed_handshakes_do_not_block_others() {
-    let authority = authority();
-    let server_tls = ServerTls::new(&identity(&authority, MEMBER), Admit::Known).unwrap();
-    let limits = Bounds { handshakes_max: 8, handshake_ms: 600_000, ..Bounds::default() };
+    let authority = new_authority();
+    let server_tls =
+        ServerTls::new(&issue_identity(&authority, COORDINATOR), ClientPolicy::AuthenticatedOnly)
+            .unwrap();
+    let limits = ListenerLimits {
+        handshakes_max: 8,
+        handshake_timeout_ms: 600_000,
+        ..ListenerLimits::default()
+    };
     let (address, _server) = serve(&server_tls, limits).await;
     let mut stalled_sockets = Vec::new();
     for _ in 0..40 {
@@ -343,9 +386,10 @@ async fn stalled_and_malformed_handshakes_do_not_block_others() {
         socket.write_all(garbage).await.unwrap();
         stalled_sockets.push(socket);
     }
-    let client_tls = ClientTls::new(&identity(&authority, USER)).unwrap();
+    let client_tls = ClientTls::new(&issue_identity(&authority, USER)).unwrap();
     for _ in 0..3 {
-        let mut stream = connect(address, &client_tls, Expect::Only(MEMBER)).await.unwrap();
+        let mut stream =
+            connect(address, &client_tls, ExpectedServer::Only(COORDINATOR)).await.unwrap();
         assert_eq!(read_line(&mut stream).await.unwrap(), "user/3");
     }
     // The oldest stalled handshake was dropped.
@@ -357,10 +401,13 @@ async fn stalled_and_malformed_handshakes_do_not_block_others() {
 
 #[tokio::test]
 async fn a_handshake_has_a_time_limit() {
-    let authority = authority();
-    let server_tls = ServerTls::new(&identity(&authority, MEMBER), Admit::Known).unwrap();
+    let authority = new_authority();
+    let server_tls =
+        ServerTls::new(&issue_identity(&authority, COORDINATOR), ClientPolicy::AuthenticatedOnly)
+            .unwrap();
     let (address, _server) =
-        serve(&server_tls, Bounds { handshake_ms: 1, ..Bounds::default() }).await;
+        serve(&server_tls, ListenerLimits { handshake_timeout_ms: 1, ..ListenerLimits::default() })
+            .await;
     let mut stalled_socket = TcpStream::connect(address).await.unwrap();
     let mut byte = [0];
     assert!(matches!(stalled_socket.read(&mut byte).await, Ok(0) | Err(_)));
@@ -368,14 +415,14 @@ async fn a_handshake_has_a_time_limit() {
 
 #[tokio::test]
 async fn a_peer_with_a_certificate_must_use_http2() {
-    let authority = authority();
-    let coordinator = identity(&authority, MEMBER);
-    let server_tls = ServerTls::new(&coordinator, Admit::Anyone).unwrap();
-    let (address, _server) = serve(&server_tls, Bounds::default()).await;
+    let authority = new_authority();
+    let coordinator = issue_identity(&authority, COORDINATOR);
+    let server_tls = ServerTls::new(&coordinator, ClientPolicy::AllowUnauthenticated).unwrap();
+    let (address, _server) = serve(&server_tls, ListenerLimits::default()).await;
     let verifier = verify::ClusterServerVerifier { trust: authority.trust().clone() };
-    let user = identity(&authority, USER);
+    let user = issue_identity(&authority, USER);
     for alpn_protocols in [vec![], vec![b"http/1.1".to_vec()], vec![b"h3".to_vec()]] {
-        let mut config = rustls::ClientConfig::builder_with_provider(provider())
+        let mut config = rustls::ClientConfig::builder_with_provider(crypto_provider())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .unwrap()
             .dangerous()

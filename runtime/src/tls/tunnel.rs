@@ -91,7 +91,7 @@ mod tests {
 
     type Chunks = Pin<Box<dyn Stream<Item = Result<Bytes, io::Error>> + Send>>;
 
-    fn pair() -> (Tunnel<Chunks>, Tunnel<Chunks>) {
+    fn connected_pair() -> (Tunnel<Chunks>, Tunnel<Chunks>) {
         let (near_tx, far_rx) = mpsc::channel(2);
         let (far_tx, near_rx) = mpsc::channel(2);
         let to_stream = |receiver: mpsc::Receiver<Bytes>| -> Chunks {
@@ -104,7 +104,7 @@ mod tests {
 
     #[tokio::test]
     async fn data_arrives_in_order_followed_by_eof() {
-        let (mut near, mut far) = pair();
+        let (mut near, mut far) = connected_pair();
         // More than the channel holds, and not a multiple of the chunk size.
         let payload: Vec<u8> = (0..200_000u32).map(|index| (index % 251) as u8).collect();
         let expected = payload.clone();
@@ -127,7 +127,7 @@ mod tests {
 
     #[tokio::test]
     async fn writing_fails_after_the_other_end_is_dropped() {
-        let (mut near, far) = pair();
+        let (mut near, far) = connected_pair();
         drop(far);
         let error = near.write_all(b"lost").await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::BrokenPipe);

@@ -3,7 +3,7 @@
 //! These verify only the certificate chain. Whether the peer is the expected principal is checked
 //! right after the handshake, before any application data is sent.
 
-use super::provider;
+use super::crypto_provider;
 use crate::identity::{Fingerprint, PeerError, Trust};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::verify_tls13_signature;
@@ -19,7 +19,7 @@ fn certificate_error(error: PeerError) -> Error {
 }
 
 /// The error for a TLS 1.2 signature check. TLS 1.2 is not enabled, so rustls never requests one.
-fn no_tls12() -> Error {
+fn tls12_unsupported_error() -> Error {
     Error::General("TLS 1.2 is not supported".into())
 }
 
@@ -28,7 +28,7 @@ fn check_signature(
     certificate: &CertificateDer<'_>,
     signature: &DigitallySignedStruct,
 ) -> Result<HandshakeSignatureValid, Error> {
-    let algorithms = &provider().signature_verification_algorithms;
+    let algorithms = &crypto_provider().signature_verification_algorithms;
     verify_tls13_signature(message, certificate, signature, algorithms)
 }
 
@@ -41,7 +41,7 @@ macro_rules! signature_methods {
             _certificate: &CertificateDer<'_>,
             _signature: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
-            Err(no_tls12())
+            Err(tls12_unsupported_error())
         }
 
         fn verify_tls13_signature(
@@ -54,7 +54,7 @@ macro_rules! signature_methods {
         }
 
         fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-            provider().signature_verification_algorithms.supported_schemes()
+            crypto_provider().signature_verification_algorithms.supported_schemes()
         }
     };
 }
@@ -117,7 +117,7 @@ impl ServerCertVerifier for ClusterServerVerifier {
 pub(super) struct PinnedServerVerifier {
     pub(super) fingerprint: Fingerprint,
     /// The CAs of the first server that passed verification.
-    pub(super) learned: Arc<OnceLock<Trust>>,
+    pub(super) pinned_trust: Arc<OnceLock<Trust>>,
 }
 
 impl ServerCertVerifier for PinnedServerVerifier {
@@ -140,7 +140,7 @@ impl ServerCertVerifier for PinnedServerVerifier {
         }
         trust.verify_server(leaf, now).map_err(certificate_error)?;
         // If the value is already set, it holds the same CAs.
-        let _ = self.learned.set(trust);
+        let _ = self.pinned_trust.set(trust);
         Ok(ServerCertVerified::assertion())
     }
 

@@ -26,12 +26,12 @@ pub const RULES: [&str; 4] = ["strict_cut", "fenced_cut", "outage", "lone_cut"];
 
 /// Totals over all trials.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Counts {
+pub struct TrialTotals {
     pub trials: u64,
     /// Partitions that kept a node with `strict` ranks from renewing its lease.
-    pub strict_cuts: u64,
+    pub strict_partitions: u64,
     /// Partitions that kept a node with `fenced` ranks from renewing its lease.
-    pub fenced_cuts: u64,
+    pub fenced_partitions: u64,
     /// Outages of a majority of the coordinators.
     pub outages: u64,
     pub nodes_lost: u64,
@@ -45,9 +45,9 @@ pub struct Counts {
 ///
 /// # Errors
 /// The first violation of a rule, with its seed.
-pub fn run(partition_count: u64) -> Result<Counts, (u64, Violation)> {
-    let mut totals = Counts::default();
-    while totals.strict_cuts.min(totals.fenced_cuts) < partition_count {
+pub fn run(partition_count: u64) -> Result<TrialTotals, (u64, Violation)> {
+    let mut totals = TrialTotals::default();
+    while totals.strict_partitions.min(totals.fenced_partitions) < partition_count {
         totals.trials += 1;
         let seed = totals.trials;
         Trial::new(seed, &mut totals).run().map_err(|violation| (seed, violation))?;
@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn some_cuts_break_no_rule_and_meet_what_is_feared() {
+    fn trials_violate_no_rule_and_cover_outages_losses_and_overlaps() {
         let totals = run(40).unwrap();
         assert!(totals.outages > 0 && totals.nodes_lost > 0, "{totals:?}");
         assert!(totals.overlap_ms_max > 0, "{totals:?}");

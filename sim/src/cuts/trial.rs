@@ -1,11 +1,11 @@
 //! One trial: simulates a fleet and its faults in steps of 250 ms, and checks the rules after each
 //! step.
 
-use super::Counts;
-use super::cluster::{Cluster, FENCE_MS, Lead, MEMBERS};
-use super::faults::{Episode, Fault, Theme, draw};
+use super::TrialTotals;
+use super::cluster::{Cluster, FENCE_TIME_MS, Leadership, MEMBER_COUNT};
+use super::faults::{Episode, Fault, FaultProfile, draw_episodes};
 use super::node::Node;
-use crate::clock::{Clock, MS, SECOND, Us};
+use crate::clock::{Clock, MS, Micros, SECOND};
 use crate::invariants::Violation;
 use crate::message::Party;
 use crate::rng::Rng;
@@ -14,32 +14,34 @@ use yard_common::heartbeat;
 use yard_common::id::{LeaseId, NodeId};
 use yard_core::command::{Actor, Command, NodeCommand};
 use yard_core::job::{Isolation, IsolationClass};
-use yard_core::lease::{Ack, LeaseTimes, Poll, Question, Receipt, Renewal, Terms};
+use yard_core::lease::{
+    ArbiterPoll, ArbiterTerms, LeaseTimes, Renewal, RenewalAck, TermsAck, VouchQuery,
+};
 
-const STEP_US: Us = 250 * MS;
+const STEP_US: Micros = 250 * MS;
 /// How long a trial continues after its last fault has healed.
-const AFTER_US: Us = 2 * SECOND;
+const COOLDOWN_US: Micros = 2 * SECOND;
 /// The time that a slow clock and the kill may add to the fence time.
-const SLACK_US: Us = 250 * MS;
+const FENCE_SLACK_US: Micros = 250 * MS;
 /// A single partitioned node must be marked `Lost` within this time after its longest lease has
 /// expired.
-const LOSS_US: Us = 4 * SECOND;
+const LOSS_DELAY_US_MAX: Micros = 4 * SECOND;
 
 enum Message {
     Renew(Renewal),
-    Ack(Ack),
+    Ack(RenewalAck),
     /// A heartbeat on the control stream, with the node's lease if that is valid.
     Ping(Option<LeaseId>),
     /// The leader's answer to a ping: the arbiter terms, and a summary of the desired set.
-    Told {
-        terms: Terms,
+    Pong {
+        terms: ArbiterTerms,
         lease: LeaseId,
         has_work: bool,
     },
-    Receipt(Receipt),
+    Receipt(TermsAck),
     /// A node without a lease polls an arbiter.
-    Ask {
-        question: Question,
+    ArbiterQuery {
+        question: VouchQuery,
         sent_at_ms: u64,
     },
     /// An arbiter vouches for the node that polled it at `sent_at_ms`.
@@ -49,127 +51,136 @@ enum Message {
 }
 
 /// A message in transit: sender, recipient and content.
-type Letter = (Party, Party, Message);
+type Packet = (Party, Party, Message);
 
 pub(super) struct Trial<'a> {
     rng: Rng,
-    theme: Theme,
+    fault_profile: FaultProfile,
     episodes: Vec<Episode>,
     /// The faults that are active in the current step.
-    faults: Vec<Fault>,
+    active_faults: Vec<Fault>,
     cluster: Cluster,
     nodes: Vec<Node>,
     /// The number of nodes that will join as soon as there is a leader.
-    joining: usize,
-    now_us: Us,
+    pending_join_count: usize,
+    now_us: Micros,
     /// The messages that arrive in the current step.
-    due: VecDeque<Letter>,
+    due_packets: VecDeque<Packet>,
     /// The messages that arrive in later steps, by arrival time.
-    late: BTreeMap<Us, Vec<Letter>>,
-    counts: &'a mut Counts,
+    delayed_packets: BTreeMap<Micros, Vec<Packet>>,
+    totals: &'a mut TrialTotals,
     /// The heartbeat interval. In a quarter of the trials, it is that of a large fleet.
-    interval_ms: u64,
+    heartbeat_interval_ms: u64,
 }
 
 /// Draws a clock that is exact, or drifts by the tolerated maximum in either direction.
-fn clock(rng: &mut Rng) -> Clock {
+fn draw_clock(rng: &mut Rng) -> Clock {
     Clock::new(0, rng.pick(&[-1_000, 0, 1_000]))
 }
 
 impl Trial<'_> {
-    pub(super) fn new(seed: u64, totals: &mut Counts) -> Trial<'_> {
+    pub(super) fn new(seed: u64, totals: &mut TrialTotals) -> Trial<'_> {
         let rng_stream = 9;
         let mut rng = Rng::new(seed, rng_stream);
         let fault_profile = match rng.below(20) {
-            0 | 1 => Theme::Outages,
-            2 => Theme::Island,
-            3 | 4 => Theme::LoneCut,
-            _ => Theme::Mixture,
+            0 | 1 => FaultProfile::Outages,
+            2 => FaultProfile::CoordinatorsIsolated,
+            3 | 4 => FaultProfile::SingleNodeIsolated,
+            _ => FaultProfile::Mixed,
         };
         let node_count =
-            if rng.chance(30) { rng.between(14, 30) } else { rng.between(2, 6) } as usize;
+            if rng.chance_permille(30) { rng.between(14, 30) } else { rng.between(2, 6) } as usize;
         let requested_interval_ms = if seed % 4 == 3 { u64::MAX } else { 0 };
         Trial {
-            interval_ms: heartbeat::within_lease_ms(
+            heartbeat_interval_ms: heartbeat::clamp_interval_ms(
                 requested_interval_ms,
                 LeaseTimes::DEFAULT.lease_ms(),
             ),
-            episodes: draw(&mut rng, fault_profile, node_count),
-            cluster: Cluster::new([(); MEMBERS].map(|()| clock(&mut rng))),
+            episodes: draw_episodes(&mut rng, fault_profile, node_count),
+            cluster: Cluster::new([(); MEMBER_COUNT].map(|()| draw_clock(&mut rng))),
             rng,
-            theme: fault_profile,
-            faults: Vec::new(),
+            fault_profile,
+            active_faults: Vec::new(),
             nodes: Vec::new(),
-            joining: node_count,
+            pending_join_count: node_count,
             now_us: 0,
-            due: VecDeque::new(),
-            late: BTreeMap::new(),
-            counts: totals,
+            due_packets: VecDeque::new(),
+            delayed_packets: BTreeMap::new(),
+            totals,
         }
     }
 
     pub(super) fn run(mut self) -> Result<(), Violation> {
         let ends_at_us =
-            self.episodes.iter().map(|episode| episode.until_us).max().unwrap_or(0) + AFTER_US;
-        let steps_per_heartbeat = self.interval_ms * MS / STEP_US;
+            self.episodes.iter().map(|episode| episode.ends_at_us).max().unwrap_or(0) + COOLDOWN_US;
+        let steps_per_heartbeat = self.heartbeat_interval_ms * MS / STEP_US;
         for step in 0..ends_at_us / STEP_US {
             self.now_us = step * STEP_US;
-            self.nodes.iter_mut().for_each(|node| node.look_at_deadlines(self.now_us));
-            self.disturb();
-            self.elect();
+            self.nodes.iter_mut().for_each(|node| node.enforce_deadlines(self.now_us));
+            self.apply_faults();
+            self.elect_leader_and_join_nodes();
             for node_index in 0..self.nodes.len() {
                 if (step + node_index as u64).is_multiple_of(steps_per_heartbeat) {
-                    self.renew(node_index);
+                    self.send_heartbeats(node_index);
                 }
             }
-            self.due.extend(self.late.remove(&self.now_us).into_iter().flatten());
-            while let Some((from, to, message)) = self.due.pop_front() {
+            self.due_packets
+                .extend(self.delayed_packets.remove(&self.now_us).into_iter().flatten());
+            while let Some((from, to, message)) = self.due_packets.pop_front() {
                 match (from, to) {
                     (Party::Machine(node_index), Party::Member(member_index)) => {
-                        self.member_hears(member_index, node_index, message)
+                        self.deliver_to_member(member_index, node_index, message)
                     }
-                    (_, Party::Machine(node_index)) => self.node_hears(node_index, from, message),
+                    (_, Party::Machine(node_index)) => {
+                        self.deliver_to_node(node_index, from, message)
+                    }
                     _ => unreachable!("members speak to machines only"),
                 }
             }
-            self.judge();
-            (0..self.nodes.len()).try_for_each(|node_index| self.check(node_index))?;
+            self.run_failure_detector();
+            (0..self.nodes.len()).try_for_each(|node_index| self.check_node(node_index))?;
         }
         Ok(())
     }
 
     /// Applies the faults that are active now: counts those that have just started, and stops or
     /// restarts coordinators and agents.
-    fn disturb(&mut self) {
+    fn apply_faults(&mut self) {
         let now_us = self.now_us;
-        let is_active = |episode: &&Episode| (episode.from_us..episode.until_us).contains(&now_us);
-        let is_new = |episode: &&Episode| now_us < episode.from_us + STEP_US;
-        self.faults =
+        let is_active =
+            |episode: &&Episode| (episode.starts_at_us..episode.ends_at_us).contains(&now_us);
+        let is_new = |episode: &&Episode| now_us < episode.starts_at_us + STEP_US;
+        self.active_faults =
             self.episodes.iter().filter(is_active).map(|episode| episode.fault.clone()).collect();
         for episode in self.episodes.iter().filter(is_active).filter(is_new) {
             match &episode.fault {
                 Fault::Outage(member_mask) => {
-                    self.counts.outages += u64::from(member_mask.count_ones() > 1)
+                    self.totals.outages += u64::from(member_mask.count_ones() > 1)
                 }
-                Fault::Join(count) => self.joining += count,
-                Fault::Cut(partition) if partition.takes_lease() => {
+                Fault::Join(count) => self.pending_join_count += count,
+                Fault::Partition(partition) if partition.blocks_lease_renewal() => {
                     let nodes = self.nodes.iter().enumerate();
                     let isolated_nodes =
-                        nodes.filter(|(node_index, _)| partition.machines >> node_index & 1 == 1);
-                    let ranks = isolated_nodes.flat_map(|(_, node)| node.running(now_us));
+                        nodes.filter(|(node_index, _)| partition.node_mask >> node_index & 1 == 1);
+                    let ranks = isolated_nodes.flat_map(|(_, node)| node.running_ranks(now_us));
                     let classes: Vec<_> = ranks.map(|ranks| ranks.isolation.class).collect();
-                    self.counts.strict_cuts += u64::from(classes.contains(&IsolationClass::Strict));
-                    self.counts.fenced_cuts += u64::from(classes.contains(&IsolationClass::Fenced));
+                    self.totals.strict_partitions +=
+                        u64::from(classes.contains(&IsolationClass::Strict));
+                    self.totals.fenced_partitions +=
+                        u64::from(classes.contains(&IsolationClass::Fenced));
                 }
-                Fault::Cut(_) | Fault::AgentDown(_) | Fault::Storm => {}
+                Fault::Partition(_) | Fault::AgentDown(_) | Fault::LossyNetwork => {}
             }
         }
-        for member_index in 0..MEMBERS {
+        for member_index in 0..MEMBER_COUNT {
             let stops_member = |fault: &Fault| match fault {
                 Fault::Outage(member_mask) => member_mask >> member_index & 1 == 1,
-                Fault::Cut(_) | Fault::AgentDown(_) | Fault::Join(_) | Fault::Storm => false,
+                Fault::Partition(_)
+                | Fault::AgentDown(_)
+                | Fault::Join(_)
+                | Fault::LossyNetwork => false,
             };
-            if self.faults.iter().any(stops_member) {
+            if self.active_faults.iter().any(stops_member) {
                 self.cluster.members[member_index].grantor = None;
             } else if self.cluster.members[member_index].grantor.is_none() {
                 self.cluster.start_member(member_index, now_us);
@@ -178,9 +189,9 @@ impl Trial<'_> {
         for (node_index, node) in self.nodes.iter_mut().enumerate() {
             let stops_agent =
                 |fault: &Fault| matches!(fault, Fault::AgentDown(index) if *index == node_index);
-            if self.faults.iter().any(stops_agent) {
-                node.holder = None;
-            } else if node.holder.is_none() {
+            if self.active_faults.iter().any(stops_agent) {
+                node.lease_holder = None;
+            } else if node.lease_holder.is_none() {
                 node.start_agent(NodeId(node_index as u32));
             }
         }
@@ -188,31 +199,33 @@ impl Trial<'_> {
 
     /// Keeps a leader in place while a majority of the coordinators is up, and lets the pending
     /// nodes join.
-    fn elect(&mut self) {
+    fn elect_leader_and_join_nodes(&mut self) {
         let members = &self.cluster.members;
         let running_members: Vec<usize> =
-            (0..MEMBERS).filter(|index| members[*index].grantor.is_some()).collect();
-        if 2 * running_members.len() <= MEMBERS {
-            self.cluster.lead = None;
+            (0..MEMBER_COUNT).filter(|index| members[*index].grantor.is_some()).collect();
+        if 2 * running_members.len() <= MEMBER_COUNT {
+            self.cluster.leadership = None;
             return;
         }
         if self
             .cluster
-            .lead
+            .leadership
             .as_ref()
-            .is_none_or(|leadership| !running_members.contains(&leadership.member))
+            .is_none_or(|leadership| !running_members.contains(&leadership.member_index))
         {
-            self.cluster.lead =
-                Some(Lead { member: self.rng.pick(&running_members), ..Lead::default() });
+            self.cluster.leadership = Some(Leadership {
+                member_index: self.rng.pick(&running_members),
+                ..Leadership::default()
+            });
         }
-        for _ in 0..std::mem::take(&mut self.joining) {
+        for _ in 0..std::mem::take(&mut self.pending_join_count) {
             let strict = IsolationClass::Strict;
             let fenced = IsolationClass::Fenced;
             let class_choices: [&[_]; 6] =
                 [&[strict], &[strict], &[fenced], &[fenced], &[strict, fenced], &[]];
             let draw_isolation = |class: &IsolationClass, rng: &mut Rng| Isolation {
                 class: *class,
-                lease_ms: rng.chance(150).then(|| rng.between(2_000, 9_000)),
+                lease_ms: rng.chance_permille(150).then(|| rng.between(2_000, 9_000)),
             };
             let isolations = self
                 .rng
@@ -220,77 +233,89 @@ impl Trial<'_> {
                 .iter()
                 .map(|class| draw_isolation(class, &mut self.rng));
             let isolations: Vec<Isolation> = isolations.collect();
-            self.cluster.join(&isolations);
-            self.nodes.push(Node::new(clock(&mut self.rng), &isolations));
+            self.cluster.join_node(&isolations);
+            self.nodes.push(Node::new(draw_clock(&mut self.rng), &isolations));
         }
     }
 
     fn send(&mut self, from: Party, to: Party, message: Message) {
         let mut delay_us = 0;
-        for fault in &self.faults {
+        for fault in &self.active_faults {
             match fault {
-                Fault::Cut(partition) if partition.swallows(from, to) => return,
-                Fault::Storm if self.rng.chance(200) => return,
-                Fault::Storm => delay_us = self.rng.below(12) * STEP_US,
-                Fault::Cut(_) | Fault::Outage(_) | Fault::AgentDown(_) | Fault::Join(_) => {}
+                Fault::Partition(partition) if partition.drops_message(from, to) => return,
+                Fault::LossyNetwork if self.rng.chance_permille(200) => return,
+                Fault::LossyNetwork => delay_us = self.rng.below(12) * STEP_US,
+                Fault::Partition(_) | Fault::Outage(_) | Fault::AgentDown(_) | Fault::Join(_) => {}
             }
         }
         match delay_us {
-            0 => self.due.push_back((from, to, message)),
-            _ => self.late.entry(self.now_us + delay_us).or_default().push((from, to, message)),
+            0 => self.due_packets.push_back((from, to, message)),
+            _ => self
+                .delayed_packets
+                .entry(self.now_us + delay_us)
+                .or_default()
+                .push((from, to, message)),
         }
     }
 
     /// Lets an agent renew its lease, ping the leader, and poll its arbiters if it has no valid
     /// lease.
-    fn renew(&mut self, node_index: usize) {
+    fn send_heartbeats(&mut self, node_index: usize) {
         let node = &mut self.nodes[node_index];
         let from = Party::Machine(node_index);
         let now_ms = node.clock.now_ms(self.now_us);
-        let Some(holder) = &mut node.holder else { return };
-        let renewal = holder.renewal(now_ms);
-        let poll_interval_ms = holder.times().poll_ms();
+        let Some(holder) = &mut node.lease_holder else { return };
+        let renewal = holder.create_renewal(now_ms);
+        let poll_interval_ms = holder.times().poll_interval_ms();
         let held_lease = holder.may_start(now_ms).then(|| holder.lease());
-        let is_poll_due =
-            node.poll.as_ref().is_none_or(|poll| now_ms >= poll.sent_ms + poll_interval_ms);
+        let is_poll_due = node
+            .arbiter_poll
+            .as_ref()
+            .is_none_or(|poll| now_ms >= poll.sent_at_ms + poll_interval_ms);
         if let Some(terms) = node.terms.as_ref().filter(|_| held_lease.is_none() && is_poll_due) {
-            let question = node.poll.insert(Poll::new(terms, renewal.lease, now_ms)).question;
+            let question =
+                node.arbiter_poll.insert(ArbiterPoll::new(terms, renewal.lease, now_ms)).query;
             let arbiter_ids: Vec<NodeId> =
                 terms.arbiters.iter().map(|arbiter| arbiter.node).collect();
             for arbiter_id in arbiter_ids {
-                let query = Message::Ask { question, sent_at_ms: now_ms };
+                let query = Message::ArbiterQuery { question, sent_at_ms: now_ms };
                 self.send(from, Party::Machine(arbiter_id.0 as usize), query);
             }
         }
-        for member_index in 0..MEMBERS {
+        for member_index in 0..MEMBER_COUNT {
             self.send(from, Party::Member(member_index), Message::Renew(renewal));
         }
-        if let Some(leader_index) = self.cluster.lead.as_ref().map(|leadership| leadership.member) {
+        if let Some(leader_index) =
+            self.cluster.leadership.as_ref().map(|leadership| leadership.member_index)
+        {
             self.send(from, Party::Member(leader_index), Message::Ping(held_lease));
         }
     }
 
-    fn member_hears(&mut self, member_index: usize, node_index: usize, message: Message) {
+    fn deliver_to_member(&mut self, member_index: usize, node_index: usize, message: Message) {
         let node_id = NodeId(node_index as u32);
         let cluster = &mut self.cluster;
         let now_ms = cluster.members[member_index].clock.now_ms(self.now_us);
-        let leadership =
-            cluster.lead.as_mut().filter(|leadership| leadership.member == member_index);
+        let leadership = cluster
+            .leadership
+            .as_mut()
+            .filter(|leadership| leadership.member_index == member_index);
         let response = match (message, &mut cluster.members[member_index].grantor, leadership) {
             (Message::Renew(renewal), Some(grantor), _) => {
-                grantor.on_interval(renewal.node, self.interval_ms);
+                grantor.on_heartbeat_interval(renewal.node, self.heartbeat_interval_ms);
                 grantor.on_renewal(&renewal, now_ms).ok().map(Message::Ack)
             }
             (Message::Ping(held_lease), _, Some(leadership)) => {
-                leadership.held.extend(held_lease.map(|lease| (node_id, (lease, now_ms))));
-                let promises = leadership.given_up.get(&node_id).cloned().unwrap_or_default();
+                leadership.held_leases.extend(held_lease.map(|lease| (node_id, (lease, now_ms))));
+                let promises =
+                    leadership.requested_promises.get(&node_id).cloned().unwrap_or_default();
                 let node = &cluster.state.nodes[node_id];
                 let has_work = !node.allocations.is_empty();
-                let pong = |terms| Message::Told { terms, lease: node.lease, has_work };
-                cluster.state.terms(node_id, promises).map(pong)
+                let pong = |terms| Message::Pong { terms, lease: node.lease, has_work };
+                cluster.state.arbiter_terms(node_id, promises).map(pong)
             }
             (Message::Receipt(receipt), _, Some(leadership)) => {
-                leadership.detector.on_receipt(node_id, receipt);
+                leadership.detector.on_terms_ack(node_id, receipt);
                 None
             }
             _ => None,
@@ -300,28 +325,29 @@ impl Trial<'_> {
         }
     }
 
-    fn node_hears(&mut self, node_index: usize, from: Party, message: Message) {
+    fn deliver_to_node(&mut self, node_index: usize, from: Party, message: Message) {
         let node = &mut self.nodes[node_index];
         let now_ms = node.clock.now_ms(self.now_us);
-        let Some(holder) = &mut node.holder else { return };
+        let Some(holder) = &mut node.lease_holder else { return };
         let mut response = None;
         match (message, from) {
             (Message::Ack(ack), _) => drop(holder.on_ack(&ack, now_ms)),
-            (Message::Told { terms, lease, has_work }, _) => {
-                let merged_terms = terms.after(node.terms.as_ref());
-                response = Some(Message::Receipt(terms.receipt(&merged_terms)));
+            (Message::Pong { terms, lease, has_work }, _) => {
+                let merged_terms = terms.merged_with(node.terms.as_ref());
+                response = Some(Message::Receipt(terms.acknowledgment(&merged_terms)));
                 holder.on_terms(&merged_terms);
-                holder.succeed(lease, LeaseTimes::DEFAULT);
+                holder.switch_lease(lease, LeaseTimes::DEFAULT);
                 node.terms = Some(merged_terms);
                 node.lease_id = holder.lease();
                 if !has_work {
-                    node.end_ranks(self.now_us);
+                    node.kill_ranks(self.now_us);
                 }
             }
-            (Message::Ask { question, sent_at_ms }, Party::Machine(sender_index)) => {
+            (Message::ArbiterQuery { question, sent_at_ms }, Party::Machine(sender_index)) => {
                 let requester = NodeId(sender_index as u32);
                 let holds_lease = holder.may_start(now_ms);
-                let vouches = |terms: &Terms| terms.vouches(requester, question, holds_lease);
+                let vouches =
+                    |terms: &ArbiterTerms| terms.vouches_for(requester, question, holds_lease);
                 response = node
                     .terms
                     .as_ref()
@@ -329,7 +355,7 @@ impl Trial<'_> {
                     .then_some(Message::Vouch { sent_at_ms });
             }
             (Message::Vouch { sent_at_ms }, Party::Machine(sender_index)) => {
-                let poll = node.poll.as_mut().filter(|poll| poll.sent_ms == sent_at_ms);
+                let poll = node.arbiter_poll.as_mut().filter(|poll| poll.sent_at_ms == sent_at_ms);
                 if let Some(poll) = poll
                     && poll.on_vouch(NodeId(sender_index as u32))
                 {
@@ -338,39 +364,40 @@ impl Trial<'_> {
             }
             _ => unreachable!("machines hear nothing else"),
         }
-        node.publish();
+        node.publish_deadlines();
         if let Some(response) = response {
             self.send(Party::Machine(node_index), from, response);
         }
     }
 
     /// Lets the leader query all coordinators, and commits the failure detector's commands.
-    fn judge(&mut self) {
+    fn run_failure_detector(&mut self) {
         let cluster = &mut self.cluster;
-        let Some(leadership) = &mut cluster.lead else { return };
-        leadership.detector.prepare(&cluster.state);
-        (0..MEMBERS).for_each(|member_index| cluster.sweep(member_index, self.now_us));
-        let Some(leadership) = &mut cluster.lead else { return };
-        let now_ms = cluster.members[leadership.member].clock.now_ms(self.now_us);
-        let verdict = leadership.detector.judge(
+        let Some(leadership) = &mut cluster.leadership else { return };
+        leadership.detector.sync_with_state(&cluster.state);
+        (0..MEMBER_COUNT)
+            .for_each(|member_index| cluster.query_liveness(member_index, self.now_us));
+        let Some(leadership) = &mut cluster.leadership else { return };
+        let now_ms = cluster.members[leadership.member_index].clock.now_ms(self.now_us);
+        let verdict = leadership.detector.evaluate(
             &cluster.state,
-            |node_id| leadership.held.get(&node_id).copied(),
+            |node_id| leadership.held_leases.get(&node_id).copied(),
             now_ms,
         );
-        leadership.given_up = verdict.given_up;
+        leadership.requested_promises = verdict.arbiter_requests;
         let commands = verdict.commands.into_iter().map(Command::Node);
-        for command in commands.chain(verdict.roll.map(Command::Cluster)) {
+        for command in commands.chain(verdict.next_arbiter_set.map(Command::Cluster)) {
             if cluster.commit(Actor::Leader, &command).is_some()
                 && let Command::Node(NodeCommand::Lost(loss)) = command
             {
-                self.nodes[loss.node.0 as usize].lost_us.get_or_insert(self.now_us);
-                self.counts.nodes_lost += 1;
+                self.nodes[loss.node.0 as usize].lost_at_us.get_or_insert(self.now_us);
+                self.totals.nodes_lost += 1;
             }
         }
     }
 
     /// Checks the rules for one node, and updates the longest overlap in the totals.
-    fn check(&mut self, node_index: usize) -> Result<(), Violation> {
+    fn check_node(&mut self, node_index: usize) -> Result<(), Violation> {
         let node = &self.nodes[node_index];
         let now_us = self.now_us;
         let violation = |rule, problem: &str| {
@@ -378,26 +405,27 @@ impl Trial<'_> {
             let episodes = &self.episodes;
             Err(Violation {
                 rule,
-                what: format!("node {node_index} {problem} at {now_ms} ms, in {episodes:?}"),
+                description: format!("node {node_index} {problem} at {now_ms} ms, in {episodes:?}"),
             })
         };
         let is_fenced = |isolation: Isolation| isolation.class == IsolationClass::Fenced;
         // How long the node has been partitioned, if it is the single isolated node of this trial.
         let isolated_for_us = self.episodes.iter().find_map(|episode| match &episode.fault {
-            Fault::Cut(partition)
-                if self.theme == Theme::LoneCut && partition.machines >> node_index & 1 == 1 =>
+            Fault::Partition(partition)
+                if self.fault_profile == FaultProfile::SingleNodeIsolated
+                    && partition.node_mask >> node_index & 1 == 1 =>
             {
-                now_us.checked_sub(episode.from_us).filter(|_| now_us < episode.until_us)
+                now_us.checked_sub(episode.starts_at_us).filter(|_| now_us < episode.ends_at_us)
             }
             _ => None,
         });
-        for ranks in node.running(now_us) {
-            let extra_us = ranks.extra_ms() * MS;
-            let limit_us = FENCE_MS * MS + extra_us + SLACK_US;
+        for ranks in node.running_ranks(now_us) {
+            let extra_us = ranks.lease_extra_ms() * MS;
+            let limit_us = FENCE_TIME_MS * MS + extra_us + FENCE_SLACK_US;
             if isolated_for_us.is_some_and(|isolated_for_us| isolated_for_us > limit_us) {
                 return violation("lone_cut", "runs ranks beyond its fence");
             }
-            let Some(overlap_us) = node.lost_us.map(|lost_at_us| now_us - lost_at_us) else {
+            let Some(overlap_us) = node.lost_at_us.map(|lost_at_us| now_us - lost_at_us) else {
                 continue;
             };
             if !is_fenced(ranks.isolation) {
@@ -406,19 +434,25 @@ impl Trial<'_> {
                 return violation("fenced_cut", "was lost a fence ago, and runs fenced ranks");
             }
             let overlap_ms = overlap_us.saturating_sub(extra_us) / MS;
-            self.counts.overlap_ms_max = self.counts.overlap_ms_max.max(overlap_ms);
+            self.totals.overlap_ms_max = self.totals.overlap_ms_max.max(overlap_ms);
         }
         let lease_ms = node.ranks.iter().filter_map(|ranks| ranks.isolation.lease_ms).max();
         let lease_us = lease_ms.unwrap_or(0).max(LeaseTimes::DEFAULT.lease_ms()) * MS;
-        if isolated_for_us.is_some_and(|isolated_for_us| isolated_for_us > lease_us + LOSS_US)
-            && node.lost_us.is_none()
+        if isolated_for_us
+            .is_some_and(|isolated_for_us| isolated_for_us > lease_us + LOSS_DELAY_US_MAX)
+            && node.lost_at_us.is_none()
         {
             return violation("lone_cut", "is cut off alone and not given up");
         }
         let mut fenced_ranks = node.ranks.iter().filter(|ranks| is_fenced(ranks.isolation));
         let has_lost_fenced_ranks =
-            fenced_ranks.any(|ranks| ranks.dead_us.is_some() || node.lost_us.is_some());
-        if has_lost_fenced_ranks && matches!(self.theme, Theme::Outages | Theme::Island) {
+            fenced_ranks.any(|ranks| ranks.dead_at_us.is_some() || node.lost_at_us.is_some());
+        if has_lost_fenced_ranks
+            && matches!(
+                self.fault_profile,
+                FaultProfile::Outages | FaultProfile::CoordinatorsIsolated
+            )
+        {
             return violation("outage", "has lost its fenced ranks to an outage");
         }
         Ok(())

@@ -1,7 +1,7 @@
 //! An acknowledged submission is never lost, creates one job, and reaches a terminal state. No job
 //! exists without a request. Part of guarantee P1 (see the parent module).
 
-use super::{Invariant, Seen};
+use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
 use std::collections::BTreeMap;
 use yard_common::id::{JobId, RequestId};
@@ -12,9 +12,9 @@ use yard_core::event::Event;
 #[derive(Debug, Default)]
 pub struct AckedSubmissionsSurvive {
     /// The job id that the client received for each request.
-    told: BTreeMap<(Actor, RequestId), JobId>,
+    acknowledged_jobs: BTreeMap<(Actor, RequestId), JobId>,
     /// The finished jobs that have left the state for the history database.
-    forgotten: Vec<JobId>,
+    archived_jobs: Vec<JobId>,
 }
 
 impl Invariant for AckedSubmissionsSurvive {
@@ -22,31 +22,31 @@ impl Invariant for AckedSubmissionsSurvive {
         "acked_submissions_survive"
     }
 
-    fn see(&mut self, observation: &Seen<'_>, _: &GroundTruth) -> Result<(), String> {
+    fn observe(&mut self, observation: &Observation<'_>, _: &GroundTruth) -> Result<(), String> {
         match observation {
-            Seen::Answered { actor, request, answer: Ok(Reply::Job(job)), .. } => {
-                let first_job = *self.told.entry((*actor, *request)).or_insert(*job);
+            Observation::ClientAnswered { actor, request, result: Ok(Reply::Job(job)), .. } => {
+                let first_job = *self.acknowledged_jobs.entry((*actor, *request)).or_insert(*job);
                 if first_job != *job {
                     return Err(format!("request {request} made job {first_job}, then job {job}"));
                 }
             }
-            Seen::Applied(step) => {
+            Observation::CommandApplied(step) => {
                 for event in &step.applied.events {
-                    if let Event::Forgotten(job) = event {
-                        self.forgotten.push(*job);
+                    if let Event::JobEvicted(job) = event {
+                        self.archived_jobs.push(*job);
                     }
                 }
             }
-            Seen::Over { state, requests, .. } => {
-                for ((actor, request), job) in &self.told {
+            Observation::RunFinished { state, requests, .. } => {
+                for ((actor, request), job) in &self.acknowledged_jobs {
                     let is_terminal =
                         state.jobs.get(*job).is_some_and(|job| job.state.is_terminal());
-                    if !is_terminal && !self.forgotten.contains(job) {
+                    if !is_terminal && !self.archived_jobs.contains(job) {
                         return Err(format!("job {job} of {actor:?} {request} is lost"));
                     }
                 }
                 for (id, job) in state.jobs.iter() {
-                    if !requests.contains_key(&(Actor::User(job.owner), job.request)) {
+                    if !requests.contains_key(&(Actor::User(job.owner), job.request_id)) {
                         return Err(format!("nobody asked for job {id}"));
                     }
                 }

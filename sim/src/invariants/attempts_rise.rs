@@ -2,7 +2,7 @@
 //! may be reused only if its attempt never started, and never will. Part of guarantee P2 (see the
 //! parent module).
 
-use super::{Invariant, Seen};
+use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
 use std::collections::BTreeMap;
 use yard_common::id::{JobId, TaskIndex};
@@ -11,7 +11,7 @@ use yard_core::event::Event;
 /// Tracks the attempts of each task.
 #[derive(Debug, Default)]
 pub struct AttemptsRise {
-    last: BTreeMap<(JobId, TaskIndex), LatestAttempt>,
+    latest_attempts: BTreeMap<(JobId, TaskIndex), LatestAttempt>,
 }
 
 /// The number of a task's latest attempt, and whether that attempt has ended.
@@ -26,13 +26,17 @@ impl Invariant for AttemptsRise {
         "attempts_rise"
     }
 
-    fn see(&mut self, observation: &Seen<'_>, truth: &GroundTruth) -> Result<(), String> {
+    fn observe(
+        &mut self,
+        observation: &Observation<'_>,
+        truth: &GroundTruth,
+    ) -> Result<(), String> {
         let events = match observation {
-            Seen::Applied(step) => &step.applied.events,
-            Seen::Started(execution) => {
+            Observation::CommandApplied(step) => &step.applied.events,
+            Observation::RanksStarted(execution) => {
                 let allocation = execution.assignment.allocation;
                 let number = execution.attempt;
-                let mut executions = truth.runs_of(execution.job, execution.task);
+                let mut executions = truth.executions_of(execution.job, execution.task);
                 let other = executions.find(|other| {
                     other.attempt == number && other.assignment.allocation != allocation
                 });
@@ -48,9 +52,10 @@ impl Invariant for AttemptsRise {
             match event {
                 Event::Granted { job, tasks, attempt, .. } => {
                     for task in tasks.indices() {
-                        let previous = self.last.insert((*job, task), (attempt.0, RUNNING));
+                        let previous =
+                            self.latest_attempts.insert((*job, task), (attempt.0, RUNNING));
                         let (previous_number, has_ended) = previous.unwrap_or((0, ENDED));
-                        let mut executions = truth.runs_of(*job, task);
+                        let mut executions = truth.executions_of(*job, task);
                         let is_number_reusable = !has_ended
                             && executions.all(|execution| execution.attempt.0 < previous_number);
                         if attempt.0 != previous_number + 1
@@ -64,7 +69,8 @@ impl Invariant for AttemptsRise {
                 }
                 Event::AttemptEnded { job, tasks, attempt, .. } => {
                     for task in tasks.indices() {
-                        let previous = self.last.insert((*job, task), (attempt.0, ENDED));
+                        let previous =
+                            self.latest_attempts.insert((*job, task), (attempt.0, ENDED));
                         if previous != Some((attempt.0, RUNNING)) {
                             return Err(format!(
                                 "{job}[{task}]#{attempt} ended after {previous:?}"

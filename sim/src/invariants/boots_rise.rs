@@ -2,7 +2,7 @@
 //! current boot (promise P9 in the parent module). Simulated machines number their boots in
 //! ascending order.
 
-use super::{Invariant, Seen};
+use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
 use std::collections::BTreeMap;
 use yard_common::id::{BootId, NodeId};
@@ -20,15 +20,15 @@ impl Invariant for BootsRise {
         "boots_rise"
     }
 
-    fn see(&mut self, seen: &Seen<'_>, _: &GroundTruth) -> Result<(), String> {
-        let Seen::Applied(step) = seen else { return Ok(()) };
-        let Command::Node(NodeCommand::Update { node, inventory }) = step.command else {
+    fn observe(&mut self, seen: &Observation<'_>, _: &GroundTruth) -> Result<(), String> {
+        let Observation::CommandApplied(step) = seen else { return Ok(()) };
+        let Command::Node(NodeCommand::UpdateInventory { node, inventory }) = step.command else {
             return Ok(());
         };
         if step.applied.reply.is_err() {
             return Ok(());
         }
-        let boot = inventory.boot;
+        let boot = inventory.boot_id;
         match self.last_boots.insert(*node, boot) {
             Some(previous) if previous.to_u128() > boot.to_u128() => {
                 Err(format!("node {node} returned from boot {previous} to boot {boot}"))

@@ -1,7 +1,7 @@
 //! An accepted cancellation is never undone: its tasks get no further attempt, and end as cancelled
 //! unless they had already finished. Part of guarantee P1 (see the parent module).
 
-use super::{Invariant, Seen};
+use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
 use std::collections::BTreeSet;
 use yard_common::id::{JobId, TaskIndex};
@@ -13,8 +13,8 @@ use yard_core::event::Event;
 #[derive(Debug, Default)]
 pub struct CancelSticks {
     /// The tasks that were cancelled before they reached a terminal state.
-    cancelled: BTreeSet<(JobId, TaskIndex)>,
-    ended: BTreeSet<(JobId, TaskIndex)>,
+    cancelled_tasks: BTreeSet<(JobId, TaskIndex)>,
+    terminal_tasks: BTreeSet<(JobId, TaskIndex)>,
 }
 
 impl Invariant for CancelSticks {
@@ -22,9 +22,9 @@ impl Invariant for CancelSticks {
         "cancel_sticks"
     }
 
-    fn see(&mut self, observation: &Seen<'_>, _: &GroundTruth) -> Result<(), String> {
+    fn observe(&mut self, observation: &Observation<'_>, _: &GroundTruth) -> Result<(), String> {
         match observation {
-            Seen::Applied(step) => {
+            Observation::CommandApplied(step) => {
                 let cancellation = match (step.command, &step.applied.reply) {
                     (Command::Job(JobCommand::Cancel { job, tasks, .. }), Ok(_)) => step
                         .state
@@ -34,29 +34,31 @@ impl Invariant for CancelSticks {
                     _ => None,
                 };
                 if let Some((job, range)) = cancellation {
-                    for task in range.indices().filter(|task| !self.ended.contains(&(job, *task))) {
-                        self.cancelled.insert((job, task));
+                    for task in
+                        range.indices().filter(|task| !self.terminal_tasks.contains(&(job, *task)))
+                    {
+                        self.cancelled_tasks.insert((job, task));
                     }
                 }
                 for event in &step.applied.events {
                     match event {
                         Event::Granted { job, tasks, .. } => {
                             for task in tasks.indices() {
-                                if self.cancelled.contains(&(*job, task)) {
+                                if self.cancelled_tasks.contains(&(*job, task)) {
                                     return Err(format!("{job}[{task}] runs after its cancel"));
                                 }
                             }
                         }
                         Event::Tasks { job, tasks, state, .. } if state.is_terminal() => {
-                            self.ended.extend(tasks.indices().map(|task| (*job, task)));
+                            self.terminal_tasks.extend(tasks.indices().map(|task| (*job, task)));
                         }
                         _ => {}
                     }
                 }
                 Ok(())
             }
-            Seen::Over { state, .. } => {
-                for (job, task) in &self.cancelled {
+            Observation::RunFinished { state, .. } => {
+                for (job, task) in &self.cancelled_tasks {
                     let status = state.jobs.get(*job).and_then(|job| job.tasks.get(*task));
                     let final_state = status.map(|status| status.phase.state());
                     if final_state.is_some_and(|final_state| final_state != TaskState::Cancelled) {

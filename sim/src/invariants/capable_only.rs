@@ -1,7 +1,7 @@
 //! A job that needs a capability never starts on a machine whose agent is too old to have it. Part
 //! of guarantee P7 (see the parent module).
 
-use super::{Invariant, Seen};
+use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
 
 /// Checks the rule above. Needs no data of its own.
@@ -13,14 +13,19 @@ impl Invariant for CapableOnly {
         "capable_only"
     }
 
-    fn see(&mut self, observation: &Seen<'_>, truth: &GroundTruth) -> Result<(), String> {
-        let Seen::Started(execution) = observation else { return Ok(()) };
+    fn observe(
+        &mut self,
+        observation: &Observation<'_>,
+        truth: &GroundTruth,
+    ) -> Result<(), String> {
+        let Observation::RanksStarted(execution) = observation else { return Ok(()) };
         let job = truth.jobs.get(&execution.job);
-        let capabilities = job.and_then(|job| job.plan.shape.place.needs.as_ref());
+        let capabilities =
+            job.and_then(|job| job.compiled.shape.selector.required_capabilities.as_ref());
         match capabilities {
-            Some(capabilities) if truth.older.contains(&execution.machine) => {
+            Some(capabilities) if truth.old_agent_machines.contains(&execution.machine_index) => {
                 let job = execution.job;
-                let machine_index = execution.machine;
+                let machine_index = execution.machine_index;
                 Err(format!(
                     "job {job} needs {capabilities:?}, and started on machine {machine_index}"
                 ))

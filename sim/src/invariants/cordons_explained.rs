@@ -5,8 +5,8 @@
 //! makes the first look broken, and [`NODE_FAILURES_MAX`] such jobs justify a cordon. Part of
 //! guarantee P9 (see the parent module).
 
-use super::{Invariant, Seen};
-use crate::clock::{MS, Us};
+use super::{Invariant, Observation};
+use crate::clock::{MS, Micros};
 use crate::ground_truth::GroundTruth;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::ExitCause;
@@ -17,21 +17,22 @@ use yard_core::event::Event;
 /// Tracks the cordoned nodes, and where each job has failed and succeeded.
 #[derive(Debug, Default)]
 pub struct CordonsExplained {
-    cordoned: BTreeSet<NodeId>,
+    cordoned_nodes: BTreeSet<NodeId>,
     /// When a job last failed on a machine, possibly by its own fault, by (machine index, job).
-    failed_us: BTreeMap<(usize, JobId), Us>,
+    last_failure_at_us: BTreeMap<(usize, JobId), Micros>,
     /// The indexes of the machines on which ranks of each job have succeeded.
-    well: BTreeMap<JobId, BTreeSet<usize>>,
+    succeeded_on: BTreeMap<JobId, BTreeSet<usize>>,
 }
 
 impl CordonsExplained {
     /// Whether enough jobs to justify a cordon have failed on a machine since
     /// `window_starts_at_us`, and have succeeded elsewhere.
-    fn has_unlucky(&self, machine_index: usize, window_starts_at_us: Us) -> bool {
-        let succeeded_elsewhere =
-            |job| self.well.get(job).into_iter().flatten().any(|other| *other != machine_index);
+    fn has_suspicious_failures(&self, machine_index: usize, window_starts_at_us: Micros) -> bool {
+        let succeeded_elsewhere = |job| {
+            self.succeeded_on.get(job).into_iter().flatten().any(|other| *other != machine_index)
+        };
         let failures =
-            self.failed_us.range((machine_index, JobId(0))..(machine_index + 1, JobId(0)));
+            self.last_failure_at_us.range((machine_index, JobId(0))..(machine_index + 1, JobId(0)));
         let suspicious_failures = failures.filter(|((_, job), failed_at_us)| {
             **failed_at_us >= window_starts_at_us && succeeded_elsewhere(job)
         });
@@ -44,38 +45,44 @@ impl Invariant for CordonsExplained {
         "cordons_explained"
     }
 
-    fn see(&mut self, observation: &Seen<'_>, truth: &GroundTruth) -> Result<(), String> {
-        if let Seen::Ended(execution) = observation
-            && let Some(ending) = execution.ending.filter(|ending| !ending.stopped)
+    fn observe(
+        &mut self,
+        observation: &Observation<'_>,
+        truth: &GroundTruth,
+    ) -> Result<(), String> {
+        if let Observation::RanksEnded(execution) = observation
+            && let Some(ending) = execution.ending.filter(|ending| !ending.was_stopped)
         {
             if ending.status.is_success() {
-                self.well.entry(execution.job).or_default().insert(execution.machine);
+                self.succeeded_on.entry(execution.job).or_default().insert(execution.machine_index);
             } else {
-                self.failed_us.insert((execution.machine, execution.job), truth.now_us);
+                self.last_failure_at_us
+                    .insert((execution.machine_index, execution.job), truth.now_us);
             }
         }
-        let Seen::Applied(step) = observation else { return Ok(()) };
+        let Observation::CommandApplied(step) = observation else { return Ok(()) };
         for event in &step.applied.events {
             let Event::AttemptEnded { job, cause, allocation, .. } = event else { continue };
             if matches!(cause, ExitCause::PrepareFailed(_)) {
                 let machines = truth.machines_of(*allocation);
-                self.failed_us
+                self.last_failure_at_us
                     .extend(machines.map(|machine_index| ((machine_index, *job), truth.now_us)));
             }
         }
         for (id, node) in step.state.nodes.iter() {
-            if !node.cordoned {
-                self.cordoned.remove(&id);
+            if !node.is_cordoned {
+                self.cordoned_nodes.remove(&id);
                 continue;
             }
             let machine_index = id.0 as usize;
             let window_starts_at_us = truth.now_us.saturating_sub(NODE_FAILURE_WINDOW_MS * MS);
-            let last_fault_at_us = truth.own_us.get(&machine_index).and_then(|times| times.last());
-            let is_explained = truth.bad.contains(&machine_index)
+            let last_fault_at_us =
+                truth.local_faults_at_us.get(&machine_index).and_then(|times| times.last());
+            let is_explained = truth.broken_machines.contains(&machine_index)
                 || last_fault_at_us.is_some_and(|at_us| *at_us >= window_starts_at_us)
-                || self.has_unlucky(machine_index, window_starts_at_us);
-            if self.cordoned.insert(id) && !is_explained {
-                let reason = node.cordon.as_ref().map_or("", |cordon| &cordon.reason);
+                || self.has_suspicious_failures(machine_index, window_starts_at_us);
+            if self.cordoned_nodes.insert(id) && !is_explained {
+                let reason = node.cordon_details.as_ref().map_or("", |cordon| &cordon.reason_key);
                 return Err(format!(
                     "node {id} is cordoned, and nothing was wrong there: {reason}"
                 ));

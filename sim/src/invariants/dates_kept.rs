@@ -2,7 +2,7 @@
 //! a date that has passed, even after a long time without a leader. Part of guarantee P8 (see the
 //! parent module).
 
-use super::{Invariant, Seen};
+use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
 use std::collections::BTreeMap;
 use yard_common::id::JobId;
@@ -11,12 +11,12 @@ use yard_core::event::Event;
 use yard_core::state::Timer;
 
 /// The tolerated difference between two wall-clock readings. The state ignores small clock steps.
-const SLACK_MS: u64 = 2_000;
+const CLOCK_TOLERANCE_MS: u64 = 2_000;
 
 /// Tracks the jobs whose `not_before` date no leader's wall clock has reached yet.
 #[derive(Debug, Default)]
 pub struct DatesKept {
-    ahead: BTreeMap<JobId, u64>,
+    not_before_wall_ms_by_job: BTreeMap<JobId, u64>,
 }
 
 impl Invariant for DatesKept {
@@ -24,8 +24,8 @@ impl Invariant for DatesKept {
         "dates_kept"
     }
 
-    fn see(&mut self, observation: &Seen<'_>, _: &GroundTruth) -> Result<(), String> {
-        let Seen::Applied(step) = observation else { return Ok(()) };
+    fn observe(&mut self, observation: &Observation<'_>, _: &GroundTruth) -> Result<(), String> {
+        let Observation::CommandApplied(step) = observation else { return Ok(()) };
         let state = step.state;
         let now_wall_ms = step.state.clock.wall_ms;
         // A repeated request gets its old reply, but has no events. It must not be tracked again,
@@ -33,18 +33,18 @@ impl Invariant for DatesKept {
         let is_new = !step.applied.events.is_empty();
         if let Some(Reply::Job(id)) = step.applied.reply.as_ref().ok().filter(|_| is_new) {
             let not_before_wall_ms =
-                state.jobs.get(*id).and_then(|job| job.plan.not_before_wall_ms);
+                state.jobs.get(*id).and_then(|job| job.compiled.not_before_wall_ms);
             // A replaced job takes the date of its replacement, which may have none.
-            self.ahead.remove(id);
-            self.ahead
+            self.not_before_wall_ms_by_job.remove(id);
+            self.not_before_wall_ms_by_job
                 .extend(not_before_wall_ms.map(|not_before_wall_ms| (*id, not_before_wall_ms)));
         }
-        self.ahead.retain(|_, not_before_wall_ms| {
-            *not_before_wall_ms > now_wall_ms.saturating_add(SLACK_MS)
+        self.not_before_wall_ms_by_job.retain(|_, not_before_wall_ms| {
+            *not_before_wall_ms > now_wall_ms.saturating_add(CLOCK_TOLERANCE_MS)
         });
         for event in &step.applied.events {
             if let Event::Granted { job: id, .. } = event
-                && let Some(not_before_wall_ms) = self.ahead.get(id)
+                && let Some(not_before_wall_ms) = self.not_before_wall_ms_by_job.get(id)
             {
                 return Err(format!(
                     "job {id} started at {now_wall_ms}, before {not_before_wall_ms}"
@@ -53,10 +53,10 @@ impl Invariant for DatesKept {
         }
         for (_, timer) in state.timers.iter() {
             let Timer::NotBefore(id) = timer else { continue };
-            let job = state.jobs.get(id).filter(|job| job.waits.until_ms > 0);
+            let job = state.jobs.get(id).filter(|job| job.blockers.earliest_start_at_ms > 0);
             let not_before_wall_ms =
-                job.and_then(|job| job.plan.not_before_wall_ms).unwrap_or(u64::MAX);
-            if not_before_wall_ms.saturating_add(SLACK_MS) < now_wall_ms {
+                job.and_then(|job| job.compiled.not_before_wall_ms).unwrap_or(u64::MAX);
+            if not_before_wall_ms.saturating_add(CLOCK_TOLERANCE_MS) < now_wall_ms {
                 return Err(format!(
                     "job {id} waits for {not_before_wall_ms}, and it is {now_wall_ms}"
                 ));

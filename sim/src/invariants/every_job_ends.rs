@@ -18,31 +18,31 @@ impl World {
     /// Describes an unfinished job that was submitted before the last fault, or why that is not
     /// known yet. `None` if there is no such job, or if no coordinator is up.
     #[must_use]
-    pub fn unfinished_before(&self) -> Option<String> {
-        let member_index = self.latest_member()?;
-        if self.members[member_index].applied.index < self.seen_index {
+    pub fn describe_unfinished_early_job(&self) -> Option<String> {
+        let member_index = self.most_advanced_member()?;
+        if self.members[member_index].last_applied.index < self.highest_applied_index {
             return Some("no member knows yet what was committed".into());
         }
         let mut jobs = self.members[member_index].state.jobs.iter();
         let unfinished_job =
-            jobs.find(|(id, job)| *id < self.first_after && !job.state.is_terminal());
-        unfinished_job.map(|(id, job)| told(id, job))
+            jobs.find(|(id, job)| *id < self.first_job_after_faults && !job.state.is_terminal());
+        unfinished_job.map(|(id, job)| describe_job(id, job))
     }
 
     /// Describes the first thing that has not settled. `None` if everything has, or if no
     /// coordinator is up.
     #[must_use]
-    pub fn unfinished(&self) -> Option<String> {
-        let command_count = self.stats.commands;
-        let required_count = self.scenario.commands;
+    pub fn describe_unsettled_state(&self) -> Option<String> {
+        let command_count = self.stats.commands_applied;
+        let required_count = self.scenario.commands_target;
         if command_count < required_count {
             return Some(format!("only {command_count} commands of {required_count} are applied"));
         }
-        let member_index = self.latest_member()?;
+        let member_index = self.most_advanced_member()?;
         let state = &self.members[member_index].state;
         let job = state.jobs.iter().find(|(_, job)| !job.state.is_terminal());
         if let Some((id, job)) = job {
-            return Some(told(id, job));
+            return Some(describe_job(id, job));
         }
         if let Some((id, _)) = state.allocations.iter().next() {
             return Some(format!("allocation {id} is still held"));
@@ -54,8 +54,8 @@ impl World {
             if node.state != NodeState::Up {
                 return Some(format!("node {id} is {}", node.state));
             }
-            if let Some(cordon) = &node.cordon {
-                return Some(format!("node {id} is still cordoned: {}", cordon.reason));
+            if let Some(cordon) = &node.cordon_details {
+                return Some(format!("node {id} is still cordoned: {}", cordon.reason_key));
             }
         }
         for (machine_index, machine) in self.machines.iter().enumerate() {
@@ -64,12 +64,14 @@ impl World {
             }
         }
         let is_behind = |member: &crate::member::Member| {
-            member.up && member.enrolled && member.applied.index < self.seen_index
+            member.is_up
+                && member.is_enrolled
+                && member.last_applied.index < self.highest_applied_index
         };
         if let Some(member_index) = self.members.iter().position(is_behind) {
             return Some(format!("member {member_index} is behind"));
         }
-        let has_pending_request = |client: &crate::client::Client| client.wish.is_some();
+        let has_pending_request = |client: &crate::client::Client| client.pending_request.is_some();
         self.clients
             .iter()
             .any(has_pending_request)
@@ -77,8 +79,8 @@ impl World {
     }
 }
 
-fn told(id: JobId, job: &Job) -> String {
+fn describe_job(id: JobId, job: &Job) -> String {
     let tasks: Vec<_> =
         job.tasks.iter().map(|(range, status)| format!("{range}:{:?}", status.phase)).collect();
-    format!("job {id} is {} [{}], {:?}", job.state, tasks.join(" "), job.waits)
+    format!("job {id} is {} [{}], {:?}", job.state, tasks.join(" "), job.blockers)
 }

@@ -3,11 +3,11 @@
 //! An exit that no shim recorded may be lost, but is never invented. Part of guarantee P4 (see the
 //! parent module).
 
-use super::{Invariant, Seen};
-use crate::ground_truth::{GroundTruth, Run};
+use super::{Invariant, Observation};
+use crate::ground_truth::{Execution, GroundTruth};
 use yard_common::ExitCause;
 use yard_core::event::Event;
-use yard_core::job::Decides;
+use yard_core::job::SuccessRule;
 
 /// Checks the rule above. Needs no data of its own.
 #[derive(Debug, Default)]
@@ -18,24 +18,32 @@ impl Invariant for ExitStatusTrue {
         "exit_status_true"
     }
 
-    fn see(&mut self, observation: &Seen<'_>, truth: &GroundTruth) -> Result<(), String> {
-        let Seen::Applied(step) = observation else { return Ok(()) };
+    fn observe(
+        &mut self,
+        observation: &Observation<'_>,
+        truth: &GroundTruth,
+    ) -> Result<(), String> {
+        let Observation::CommandApplied(step) = observation else { return Ok(()) };
         for event in &step.applied.events {
             let Event::AttemptEnded { job, tasks, attempt, cause, .. } = event else { continue };
             let Some(job_truth) = truth.jobs.get(job) else { continue };
-            let compiled = &job_truth.plan;
+            let compiled = &job_truth.compiled;
             for task in tasks.indices() {
-                let executions =
-                    truth.runs_of(*job, task).filter(|execution| execution.attempt == *attempt);
-                let matches_cause = |execution: &&Run| {
+                let executions = truth
+                    .executions_of(*job, task)
+                    .filter(|execution| execution.attempt == *attempt);
+                let matches_cause = |execution: &&Execution| {
                     execution.ending.is_some_and(|ending| ending.status == *cause)
                 };
                 let is_truthful = match cause {
                     ExitCause::Exited(0) => {
                         let successes: Vec<_> = executions.filter(matches_cause).collect();
                         let node_count = compiled.running_nodes_min();
-                        let required_count =
-                            if compiled.decides == Decides::FirstRank { 1 } else { node_count };
+                        let required_count = if compiled.success_rule == SuccessRule::FirstRank {
+                            1
+                        } else {
+                            node_count
+                        };
                         successes.len() as u32 >= required_count
                     }
                     ExitCause::Exited(_) | ExitCause::OutOfMemory | ExitCause::Signaled(_) => {

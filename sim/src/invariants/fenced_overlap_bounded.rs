@@ -3,16 +3,16 @@
 //! partitioned before it renewed with more than one coordinator keeps the one-hour limit of a
 //! single coordinator until it does. Part of guarantee P2 (see the parent module).
 
-use super::{Invariant, Seen};
+use super::{Invariant, Observation};
 use crate::clock::{MS, SECOND};
-use crate::ground_truth::{GroundTruth, Run};
+use crate::ground_truth::{Execution, GroundTruth};
 use yard_core::job::IsolationClass;
 
 /// The fence time of 60 s, plus the error of a clock that is slow by a thousandth, plus the kill.
 const OVERLAP_US_MAX: u64 = 60 * SECOND + 61 * MS + 200 * MS;
 
 /// The same limit for the one-hour fence time of a single coordinator.
-const ALONE_US_MAX: u64 = 60 * OVERLAP_US_MAX;
+const SINGLE_COORDINATOR_OVERLAP_US_MAX: u64 = 60 * OVERLAP_US_MAX;
 
 /// Checks the rule above. Needs no data of its own.
 #[derive(Debug, Default)]
@@ -23,18 +23,25 @@ impl Invariant for FencedOverlapBounded {
         "fenced_overlap_bounded"
     }
 
-    fn see(&mut self, observation: &Seen<'_>, truth: &GroundTruth) -> Result<(), String> {
-        let Seen::Ended(execution) = observation else { return Ok(()) };
-        if !truth.is(execution.job, IsolationClass::Fenced) || execution.was_frozen {
+    fn observe(
+        &mut self,
+        observation: &Observation<'_>,
+        truth: &GroundTruth,
+    ) -> Result<(), String> {
+        let Observation::RanksEnded(execution) = observation else { return Ok(()) };
+        if !truth.has_isolation(execution.job, IsolationClass::Fenced) || execution.was_frozen {
             return Ok(());
         }
-        let is_newer = |other: &&Run| other.attempt > execution.attempt;
-        let successor = truth.runs_of(execution.job, execution.task).find(is_newer);
-        let overlap_us = successor.map_or(0, |other| truth.now_us.saturating_sub(other.from_us));
-        let replicated_at_us = truth.replicated_since_us.get(&execution.machine);
+        let is_newer = |other: &&Execution| other.attempt > execution.attempt;
+        let successor = truth.executions_of(execution.job, execution.task).find(is_newer);
+        let overlap_us =
+            successor.map_or(0, |other| truth.now_us.saturating_sub(other.started_at_us));
+        let replicated_at_us = truth.first_replicated_renewal_at_us.get(&execution.machine_index);
         let replicated_for_us =
             replicated_at_us.map_or(0, |replicated_at_us| truth.now_us - replicated_at_us);
-        if overlap_us > ALONE_US_MAX || overlap_us.min(replicated_for_us) > OVERLAP_US_MAX {
+        if overlap_us > SINGLE_COORDINATOR_OVERLAP_US_MAX
+            || overlap_us.min(replicated_for_us) > OVERLAP_US_MAX
+        {
             return Err(format!(
                 "{}[{}]#{} ran on for {} ms beside its successor",
                 execution.job,

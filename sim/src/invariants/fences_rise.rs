@@ -2,7 +2,7 @@
 //! of every set obeyed before on its machine, across crashes and reboots. Part of guarantee P2 (see
 //! the parent module).
 
-use super::{Invariant, Seen};
+use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
 use std::collections::BTreeMap;
 use yard_core::agent::Fence;
@@ -10,7 +10,7 @@ use yard_core::agent::Fence;
 /// Tracks the highest obeyed fence, by machine index.
 #[derive(Debug, Default)]
 pub struct FencesRise {
-    highest: BTreeMap<usize, Fence>,
+    highest_fences: BTreeMap<usize, Fence>,
 }
 
 impl Invariant for FencesRise {
@@ -18,9 +18,11 @@ impl Invariant for FencesRise {
         "fences_rise"
     }
 
-    fn see(&mut self, observation: &Seen<'_>, _: &GroundTruth) -> Result<(), String> {
-        let Seen::Obeyed { machine: machine_index, fence } = observation else { return Ok(()) };
-        match self.highest.insert(*machine_index, *fence) {
+    fn observe(&mut self, observation: &Observation<'_>, _: &GroundTruth) -> Result<(), String> {
+        let Observation::DesiredSetObeyed { machine_index, fence } = observation else {
+            return Ok(());
+        };
+        match self.highest_fences.insert(*machine_index, *fence) {
             Some(previous) if previous >= *fence => {
                 Err(format!("machine {machine_index} obeys {fence} after {previous}"))
             }

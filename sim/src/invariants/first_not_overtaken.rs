@@ -2,7 +2,7 @@
 //! nodes keep capacity for it free of new attempts that have no time limit. Part of guarantee P3
 //! (see the parent module).
 
-use super::{Invariant, Seen};
+use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -20,25 +20,25 @@ use yard_core::state::{Job, Node, State};
 struct NodeStatus {
     id: NodeId,
     takes_work: bool,
-    is_in_use: bool,
+    is_in_service: bool,
     amounts: Amounts,
-    healthy_gpus: usize,
+    healthy_gpu_count: usize,
     /// Processes that survived the node's loss may never exit, so holds prefer any other node.
-    shares_in_doubt: usize,
+    in_doubt_assignment_count: usize,
 }
 
 impl NodeStatus {
-    fn of(id: NodeId, node: &Node, now_ms: u64) -> NodeStatus {
+    fn from_node(id: NodeId, node: &Node, now_ms: u64) -> NodeStatus {
         NodeStatus {
             id,
-            takes_work: node.takes_work(now_ms),
-            is_in_use: is_in_use(node),
-            amounts: node.facts.amounts,
-            healthy_gpus: node.healthy().count(),
-            shares_in_doubt: node
+            takes_work: node.accepts_work(now_ms),
+            is_in_service: is_in_service(node),
+            amounts: node.inventory.amounts,
+            healthy_gpu_count: node.grantable_devices().count(),
+            in_doubt_assignment_count: node
                 .leftovers
                 .iter()
-                .filter(|(_, leftover)| leftover.in_doubt)
+                .filter(|(_, leftover)| leftover.is_in_doubt)
                 .count(),
         }
     }
@@ -46,7 +46,7 @@ impl NodeStatus {
 
 /// The first job in line, and its circumstances. The check restarts when any of them changes.
 #[derive(Debug, PartialEq, Eq)]
-struct Line {
+struct FirstInLine {
     job: JobId,
     queued_task_count: u32,
     eligible_nodes: Vec<NodeStatus>,
@@ -56,10 +56,10 @@ struct Line {
 #[derive(Debug, Default)]
 pub struct FirstNotOvertaken {
     /// The first job in line, and the lowest id of the allocations granted since it became first.
-    first: Option<(Line, AllocationId)>,
+    first_in_line: Option<(FirstInLine, AllocationId)>,
     /// The log index of the newest state that was planned on. A deposed leader plans on older
     /// states, which are ignored.
-    latest: u64,
+    latest_log_index: u64,
 }
 
 impl Invariant for FirstNotOvertaken {
@@ -67,58 +67,69 @@ impl Invariant for FirstNotOvertaken {
         "first_not_overtaken"
     }
 
-    fn see(&mut self, observation: &Seen<'_>, _: &GroundTruth) -> Result<(), String> {
-        let Seen::Planned { state, planned, now_ms, .. } = observation else { return Ok(()) };
-        if state.applied.0 < self.latest {
+    fn observe(&mut self, observation: &Observation<'_>, _: &GroundTruth) -> Result<(), String> {
+        let Observation::Planned { state, planned, now_ms, .. } = observation else {
+            return Ok(());
+        };
+        if state.applied.0 < self.latest_log_index {
             return Ok(());
         }
-        self.latest = state.applied.0;
+        self.latest_log_index = state.applied.0;
         let precedence = |(id, job): &(JobId, &Job)| {
-            (Reverse(state.queues[job.queue].set.priority), Reverse(job.plan.priority), *id)
+            (
+                Reverse(state.queues[job.queue].settings.priority),
+                Reverse(job.compiled.priority),
+                *id,
+            )
         };
-        let queued_count = |job: &Job| job.tasks.counts().of(TaskState::Queued);
+        let queued_count = |job: &Job| job.tasks.counts().in_state(TaskState::Queued);
         let is_waiting = |(_, job): &(JobId, &Job)| {
             // A gang keeps its holds during the backoff between its attempts.
-            let is_gang_in_backoff =
-                || job.tasks.counts().of(TaskState::Backoff) > 0 && job.plan.is_gang();
-            (queued_count(job) > 0 || is_gang_in_backoff()) && state.queues[job.queue].set.starts
+            let is_gang_in_backoff = || {
+                job.tasks.counts().in_state(TaskState::Backoff) > 0 && job.compiled.is_multi_node()
+            };
+            (queued_count(job) > 0 || is_gang_in_backoff())
+                && state.queues[job.queue].settings.starts_tasks
         };
         let Some((id, job)) = state.jobs.iter().filter(is_waiting).min_by_key(precedence) else {
-            self.first = None;
+            self.first_in_line = None;
             return Ok(());
         };
         // The check restarts in three cases. A job that a limit may block gets no holds until the
         // limit is lifted. Before a planned drain, the job may hold the draining node instead of
         // others, if it would finish in time.
-        let mut drain_times_ms = state.nodes.iter().filter_map(|(_, node)| node.drain_ms());
+        let mut drain_times_ms = state.nodes.iter().filter_map(|(_, node)| node.drain_at_ms());
         // And repairs take precedence over the job, for some minutes.
         if !state.repairs.is_empty()
-            || is_kept_back(state, job)
+            || is_exempt(state, job)
             || drain_times_ms.any(|at_ms| at_ms > *now_ms)
         {
-            self.first = None;
+            self.first_in_line = None;
             return Ok(());
         }
         let eligible = state.nodes.iter().filter(|(_, node)| is_eligible(state, job, node));
-        let nodes = eligible.map(|(id, node)| NodeStatus::of(id, node, *now_ms));
-        let line =
-            Line { job: id, queued_task_count: queued_count(job), eligible_nodes: nodes.collect() };
+        let nodes = eligible.map(|(id, node)| NodeStatus::from_node(id, node, *now_ms));
+        let line = FirstInLine {
+            job: id,
+            queued_task_count: queued_count(job),
+            eligible_nodes: nodes.collect(),
+        };
         let next_allocation = state.allocations.next_id();
-        let first_new_allocation = match &self.first {
+        let first_new_allocation = match &self.first_in_line {
             Some((previous, first_new_allocation)) if *previous == line => *first_new_allocation,
             Some(_) | None => next_allocation,
         };
-        self.first = Some((line, first_new_allocation));
+        self.first_in_line = Some((line, first_new_allocation));
         if planned.plan.placements.iter().any(|placement| placement.job == id) {
             // The job now waits with another task, even if as many tasks are queued as before.
-            self.first = None;
+            self.first_in_line = None;
             return Ok(());
         }
         if queued_count(job) == 0 {
             return Ok(());
         }
         let needed_count = nodes_needed(state, job) as usize;
-        let node_counts = corners(state, job, first_new_allocation);
+        let node_counts = count_nodes_by_pool_and_model(state, job, first_new_allocation);
         if node_counts.iter().any(|(_, available_count)| *available_count >= needed_count)
             || node_counts.iter().all(|(eligible_count, _)| *eligible_count < needed_count)
         {
@@ -135,79 +146,85 @@ impl Invariant for FirstNotOvertaken {
 fn nodes_needed(state: &State, job: &Job) -> u32 {
     let has_run = job.tasks.queued().next().is_some_and(|(_, status)| status.attempt.0 > 0);
     let skips_spares = has_run && state.feature_level >= feature::SHARING;
-    job.plan.shape.groups[0].nodes_min - if skips_spares { job.plan.spares_of(0) } else { 0 }
+    job.compiled.shape.groups[0].nodes_min
+        - if skips_spares { job.compiled.spares_of(0) } else { 0 }
 }
 
 /// Whether a node could run an assignment of a job's only group, if the node were empty and in
 /// service.
 fn is_eligible(state: &State, job: &Job, node: &Node) -> bool {
-    let shape = state.shapes.get(job.shape);
-    let demand = Demand::of(shape, &shape.groups[0], &state.pools[node.pool]);
-    fit::allowed(shape, &state.queues[job.queue].set.pools, node).is_ok()
-        && fit::ever(&demand, None, node).is_ok()
+    let shape = state.shapes.get(job.request_shape);
+    let demand = Demand::for_group(shape, &shape.groups[0], &state.pools[node.pool]);
+    fit::check_selector(shape, &state.queues[job.queue].settings.pools, node).is_ok()
+        && fit::check_fits_when_empty(&demand, None, node).is_ok()
 }
 
 /// Whether a node accepts tasks, apart from short interruptions. The scheduler puts no holds on
 /// other nodes.
-fn is_in_use(node: &Node) -> bool {
+fn is_in_service(node: &Node) -> bool {
     matches!(node.state, NodeState::Up | NodeState::Suspect)
-        && node.drain_ms().is_none()
-        && !(node.cordoned || node.unwell || node.setup_due)
+        && node.drain_at_ms().is_none()
+        && !(node.is_cordoned || node.is_unhealthy || node.is_setup_due)
 }
 
 /// Whether a job is exempt from the check: a throttle or a limit may block it, or it has several
 /// groups, which may share nodes.
-fn is_kept_back(state: &State, job: &Job) -> bool {
-    let has_limit = |scope| state.holdings.limit(scope).is_some();
-    let is_throttled = job.plan.array.as_ref().is_some_and(|array| array.running_max.is_some());
-    let shape = state.shapes.get(job.shape);
+fn is_exempt(state: &State, job: &Job) -> bool {
+    let has_limit = |scope| state.holdings.quota(scope).is_some();
+    let is_throttled = job.compiled.array.as_ref().is_some_and(|array| array.running_max.is_some());
+    let shape = state.shapes.get(job.request_shape);
     is_throttled
         || shape.groups.len() > 1
-        || State::payers(job).keys().iter().any(|(_, scope, _)| has_limit(*scope))
+        || State::quota_subjects(job).keys().iter().any(|(_, scope, _)| has_limit(*scope))
 }
 
 /// Two node counts for each combination of pool and GPU model: the nodes that are eligible for the
 /// job, and those of them that still have capacity for it next to the attempts without a time limit
 /// from `first_new_allocation` on.
-fn corners(state: &State, job: &Job, first_new_allocation: AllocationId) -> Vec<(usize, usize)> {
-    let shape = state.shapes.get(job.shape);
+fn count_nodes_by_pool_and_model(
+    state: &State,
+    job: &Job,
+    first_new_allocation: AllocationId,
+) -> Vec<(usize, usize)> {
+    let shape = state.shapes.get(job.request_shape);
     let group = &shape.groups[0];
     let nodes = || state.nodes.iter().map(|(_, node)| node);
-    let devices = nodes().flat_map(|node| node.healthy().map(|(_, device)| device));
+    let devices = nodes().flat_map(|node| node.grantable_devices().map(|(_, device)| device));
     let mut models: BTreeSet<Option<&str>> =
         devices.map(|device| Some(device.model.as_str())).collect();
     if group.gpus.count == GpuCount::None {
         // An exclusive job gets a node's GPUs too, and all of its nodes must have the same model.
-        models = if shape.exclusive { nodes().map(first_model).collect() } else { [None].into() };
+        models =
+            if shape.is_exclusive { nodes().map(first_gpu_model).collect() } else { [None].into() };
     }
     let is_new_and_unlimited = |id: &AllocationId| {
         let other = &state.jobs[state.allocations[*id].job];
         *id >= first_new_allocation
-            && other.plan.time_limit_ms.is_none()
-            && state.allocations[*id].cause.is_none()
+            && other.compiled.time_limit_ms.is_none()
+            && state.allocations[*id].stop_cause.is_none()
     };
     let count_nodes = |(pool, model): (PoolId, Option<&str>)| {
-        let demand = Demand::of(shape, group, &state.pools[pool]);
-        let pools = &state.queues[job.queue].set.pools;
+        let demand = Demand::for_group(shape, group, &state.pools[pool]);
+        let pools = &state.queues[job.queue].settings.pools;
         let is_candidate = |node: &&Node| {
             node.pool == pool
-                && is_in_use(node)
-                && (!shape.exclusive || first_model(node) == model)
-                && fit::allowed(shape, pools, node).is_ok()
-                && fit::ever(&demand, model, node).is_ok()
+                && is_in_service(node)
+                && (!shape.is_exclusive || first_gpu_model(node) == model)
+                && fit::check_selector(shape, pools, node).is_ok()
+                && fit::check_fits_when_empty(&demand, model, node).is_ok()
         };
         let has_capacity_left = |node: &&Node| {
             let mut free = FreeResources::when_empty(node);
             let unlimited_allocations =
                 node.allocations.iter().filter(|(id, ())| is_new_and_unlimited(id));
             let assignments =
-                unlimited_allocations.flat_map(|(id, ())| &state.allocations[*id].shares);
+                unlimited_allocations.flat_map(|(id, ())| &state.allocations[*id].assignments);
             let is_this_node =
                 |id: NodeId| state.nodes.get(id).is_some_and(|other| other.name == node.name);
             for assignment in assignments.filter(|assignment| is_this_node(assignment.node)) {
                 free.subtract(&assignment.amounts, &assignment.gpus);
             }
-            has_room(&demand, model, node, &free)
+            has_capacity(&demand, model, node, &free)
         };
         (
             nodes().filter(is_candidate).count(),
@@ -218,16 +235,21 @@ fn corners(state: &State, job: &Job, first_new_allocation: AllocationId) -> Vec<
     pools.flat_map(|pool| models.iter().map(move |model| (pool, *model))).map(count_nodes).collect()
 }
 
-fn first_model(node: &Node) -> Option<&str> {
-    node.healthy().next().map(|(_, device)| device.model.as_str())
+fn first_gpu_model(node: &Node) -> Option<&str> {
+    node.grantable_devices().next().map(|(_, device)| device.model.as_str())
 }
 
-fn has_room(demand: &Demand<'_>, model: Option<&str>, node: &Node, free: &FreeResources) -> bool {
-    let usable_gpus = node.healthy().filter(|(_, device)| {
+fn has_capacity(
+    demand: &Demand<'_>,
+    model: Option<&str>,
+    node: &Node,
+    free: &FreeResources,
+) -> bool {
+    let usable_gpus = node.grantable_devices().filter(|(_, device)| {
         demand.gpus.accepts(device) && model.is_none_or(|model| model == device.model)
     });
     let free_parts_by_gpu: Vec<u16> =
-        usable_gpus.map(|(position, _)| free.parts[position]).collect();
+        usable_gpus.map(|(position, _)| free.gpu_parts[position]).collect();
     let has_enough_gpus = match demand.gpus.count {
         GpuCount::None => true,
         GpuCount::Whole(count) | GpuCount::Mig(_, count) => {
@@ -238,5 +260,5 @@ fn has_room(demand: &Demand<'_>, model: Option<&str>, node: &Node, free: &FreeRe
             free_parts_by_gpu.iter().any(|free_parts| *free_parts >= needed_parts)
         }
     };
-    has_enough_gpus && free.left(&demand.amounts_on(node), demand.exclusive).is_ok()
+    has_enough_gpus && free.remaining_after(&demand.amounts_on(node), demand.is_exclusive).is_ok()
 }

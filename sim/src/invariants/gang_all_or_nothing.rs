@@ -2,7 +2,7 @@
 //! number of nodes, each of those nodes lists the allocation, and a freed allocation is freed on
 //! all nodes. Part of guarantee P3 (see the parent module).
 
-use super::{Invariant, Seen};
+use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
 use yard_common::id::AllocationId;
 use yard_core::event::Event;
@@ -12,7 +12,7 @@ use yard_core::state::State;
 #[derive(Debug, Default)]
 pub struct GangAllOrNothing;
 
-fn check(state: &State, id: AllocationId) -> Result<(), String> {
+fn check_allocation(state: &State, id: AllocationId) -> Result<(), String> {
     let Some(allocation) = state.allocations.get(id) else {
         let stale_node = state.nodes.iter().find(|(_, node)| node.allocations.contains(&id));
         return match stale_node {
@@ -20,18 +20,22 @@ fn check(state: &State, id: AllocationId) -> Result<(), String> {
             None => Ok(()),
         };
     };
-    let shape = state.shapes.get(allocation.shape);
+    let shape = state.shapes.get(allocation.request_shape);
     for (group_index, group) in shape.groups.iter().enumerate() {
         let assignments = allocation
-            .shares
+            .assignments
             .iter()
-            .filter(|assignment| usize::from(assignment.group) == group_index);
+            .filter(|assignment| usize::from(assignment.group_index) == group_index);
         let node_count = assignments.count() as u32;
-        if !state.jobs[allocation.job].plan.running_nodes(group_index).contains(&node_count) {
+        if !state.jobs[allocation.job]
+            .compiled
+            .running_node_range(group_index)
+            .contains(&node_count)
+        {
             return Err(format!("allocation {id} has {node_count} nodes of group {}", group.name));
         }
     }
-    for assignment in &allocation.shares {
+    for assignment in &allocation.assignments {
         let is_listed =
             state.nodes.get(assignment.node).is_some_and(|node| node.allocations.contains(&id));
         if !is_listed {
@@ -46,18 +50,20 @@ impl Invariant for GangAllOrNothing {
         "gang_all_or_nothing"
     }
 
-    fn see(&mut self, observation: &Seen<'_>, _: &GroundTruth) -> Result<(), String> {
+    fn observe(&mut self, observation: &Observation<'_>, _: &GroundTruth) -> Result<(), String> {
         match observation {
-            Seen::Applied(step) => {
+            Observation::CommandApplied(step) => {
                 for event in &step.applied.events {
-                    if let Event::Granted { allocation, .. } | Event::Freed(allocation) = event {
-                        check(step.state, *allocation)?;
+                    if let Event::Granted { allocation, .. }
+                    | Event::AllocationReleased(allocation) = event
+                    {
+                        check_allocation(step.state, *allocation)?;
                     }
                 }
                 Ok(())
             }
-            Seen::Audit { state, .. } => {
-                state.allocations.iter().try_for_each(|(id, _)| check(state, id))
+            Observation::Audit { state, .. } => {
+                state.allocations.iter().try_for_each(|(id, _)| check_allocation(state, id))
             }
             _ => Ok(()),
         }

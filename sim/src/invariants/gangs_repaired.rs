@@ -2,7 +2,7 @@
 //! surviving nodes while it waits for its repair. An elastic gang runs for a minimum time before it
 //! is restarted to grow. Part of guarantees P3 and P9 (see the parent module).
 
-use super::{Invariant, Seen, Step};
+use super::{ApplyStep, Invariant, Observation};
 use crate::ground_truth::GroundTruth;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::ExitCause;
@@ -14,23 +14,23 @@ use yard_core::agent::ReportKind;
 use yard_core::command::{Command, Placement, Plan};
 use yard_core::event::Event;
 use yard_core::fit::{self, Demand, FreeResources};
-use yard_core::state::{Phase, State};
+use yard_core::state::{State, TaskPhase};
 
 /// A running attempt on several nodes.
 #[derive(Debug, Default)]
 struct Gang {
-    granted_ms: u64,
+    granted_at_ms: u64,
     /// The (node, group) of each assignment whose node has not been lost.
-    left: Vec<(NodeId, u8)>,
+    surviving_assignments: Vec<(NodeId, u8)>,
     /// The nodes that have reported the end of their assignment.
-    told: BTreeSet<NodeId>,
+    exited_nodes: BTreeSet<NodeId>,
     /// Whether a node was lost before it reported an end.
-    lost_unheard: bool,
+    has_lost_running_node: bool,
 }
 
 /// A task that has lost a node, and waits for its next attempt.
 #[derive(Debug)]
-struct Left {
+struct PendingRepair {
     /// The (node, group) of each assignment whose node was not lost.
     surviving_assignments: Vec<(NodeId, u8)>,
     /// The log index at which the attempt ended.
@@ -43,7 +43,7 @@ struct Left {
 #[derive(Debug, Default)]
 pub struct GangsRepaired {
     gangs: BTreeMap<AllocationId, Gang>,
-    waiting: BTreeMap<TaskId, Left>,
+    pending_repairs: BTreeMap<TaskId, PendingRepair>,
 }
 
 impl Invariant for GangsRepaired {
@@ -51,18 +51,23 @@ impl Invariant for GangsRepaired {
         "gangs_repaired"
     }
 
-    fn see(&mut self, observation: &Seen<'_>, _: &GroundTruth) -> Result<(), String> {
+    fn observe(&mut self, observation: &Observation<'_>, _: &GroundTruth) -> Result<(), String> {
         match observation {
-            Seen::Applied(step) => {
-                self.note_reports(step.command);
-                step.applied.events.iter().try_for_each(|event| self.note(step, event))
+            Observation::CommandApplied(step) => {
+                self.record_exit_reports(step.command);
+                step.applied.events.iter().try_for_each(|event| self.observe_event(step, event))
             }
-            Seen::Planned { state, planned, now_ms, .. } => {
-                for (task, repair) in &self.waiting {
+            Observation::Planned { state, planned, now_ms, .. } => {
+                for (task, repair) in &self.pending_repairs {
                     let is_held = repair.log_index <= state.applied.0
                         && *now_ms < repair.ended_at_ms + REPAIR_HOLD_MS;
                     if is_held {
-                        check(state, &planned.plan, *task, &repair.surviving_assignments)?;
+                        check_survivors_are_reserved(
+                            state,
+                            &planned.plan,
+                            *task,
+                            &repair.surviving_assignments,
+                        )?;
                     }
                 }
                 Ok(())
@@ -73,53 +78,56 @@ impl Invariant for GangsRepaired {
 }
 
 impl GangsRepaired {
-    fn note_reports(&mut self, command: &Command) {
+    fn record_exit_reports(&mut self, command: &Command) {
         let Command::Report(batch) = command else { return };
         for report in &batch.reports {
             let is_end = matches!(
-                report.what,
+                report.kind,
                 ReportKind::Exited(_) | ReportKind::Recalled(_) | ReportKind::Reaped
             );
             if let Some(gang) = self.gangs.get_mut(&report.assignment.allocation).filter(|_| is_end)
             {
-                gang.told.insert(batch.node);
+                gang.exited_nodes.insert(batch.node);
             }
         }
     }
 
-    fn note(&mut self, step: &Step<'_>, event: &Event) -> Result<(), String> {
+    fn observe_event(&mut self, step: &ApplyStep<'_>, event: &Event) -> Result<(), String> {
         let now_ms = step.state.now_ms();
         match event {
             Event::Granted { allocation: id, .. } => {
                 let Some(granted) = step.state.allocations.get(*id) else { return Ok(()) };
-                if granted.shares.len() > 1 {
+                if granted.assignments.len() > 1 {
                     let surviving_assignments = granted
-                        .shares
+                        .assignments
                         .iter()
-                        .map(|assignment| (assignment.node, assignment.group))
+                        .map(|assignment| (assignment.node, assignment.group_index))
                         .collect();
                     self.gangs.insert(
                         *id,
-                        Gang { granted_ms: now_ms, left: surviving_assignments, ..Gang::default() },
+                        Gang { granted_at_ms: now_ms, surviving_assignments, ..Gang::default() },
                     );
                 }
             }
-            Event::ShareLost { allocation, node } => {
+            Event::AssignmentsLost { allocation, node } => {
                 if let Some(gang) = self.gangs.get_mut(allocation) {
-                    gang.left.retain(|(other, _)| other != node);
-                    gang.lost_unheard |= !gang.told.contains(node);
+                    gang.surviving_assignments.retain(|(other, _)| other != node);
+                    gang.has_lost_running_node |= !gang.exited_nodes.contains(node);
                 }
             }
             Event::Tasks { job, tasks, state, .. } if *state != TaskState::Queued => {
-                self.waiting.retain(|task, _| task.job != *job || !tasks.contains(task.index));
+                self.pending_repairs
+                    .retain(|task, _| task.job != *job || !tasks.contains(task.index));
             }
             Event::AttemptEnded { job, tasks, cause, allocation, .. } => {
                 let Some(gang) = self.gangs.remove(allocation) else { return Ok(()) };
                 let task = TaskId { job: *job, index: tasks.first };
-                let sizing = step.state.jobs.get(*job).map(|job| job.plan.sizing());
-                let ran_ms = now_ms - gang.granted_ms;
+                let sizing = step.state.jobs.get(*job).map(|job| job.compiled.sizing());
+                let ran_ms = now_ms - gang.granted_at_ms;
                 match cause {
-                    ExitCause::Exited(1..) | ExitCause::Signaled(_) if gang.lost_unheard => {
+                    ExitCause::Exited(1..) | ExitCause::Signaled(_)
+                        if gang.has_lost_running_node =>
+                    {
                         return Err(format!("{task} lost a machine, and ended as {cause}"));
                     }
                     ExitCause::Resized
@@ -128,12 +136,12 @@ impl GangsRepaired {
                         return Err(format!("{task} ended to grow after {ran_ms} ms"));
                     }
                     ExitCause::NodeLost => {
-                        let repair = Left {
-                            surviving_assignments: gang.left,
-                            log_index: step.index,
+                        let repair = PendingRepair {
+                            surviving_assignments: gang.surviving_assignments,
+                            log_index: step.log_index,
                             ended_at_ms: now_ms,
                         };
-                        self.waiting.insert(task, repair);
+                        self.pending_repairs.insert(task, repair);
                     }
                     _ => {}
                 }
@@ -146,20 +154,20 @@ impl GangsRepaired {
 
 /// Checks that a plan either starts a waiting task, or gives the task's resources on its surviving
 /// nodes only to other repairs.
-fn check(
+fn check_survivors_are_reserved(
     state: &State,
     plan: &Plan,
     task: TaskId,
     surviving_assignments: &[(NodeId, u8)],
 ) -> Result<(), String> {
     let Some(job) = state.jobs.get(task.job) else { return Ok(()) };
-    let shape = &job.plan.shape;
-    let queue = &state.queues[job.queue].set;
-    let quota_keys = State::payers(job).keys();
-    let is_blocked = !queue.starts
-        || job.tasks.get(task.index).is_none_or(|status| status.phase != Phase::Queued)
-        || job.plan.array.as_ref().is_some_and(|array| array.running_max.is_some())
-        || quota_keys.iter().any(|(_, scope, _)| state.holdings.limit(*scope).is_some());
+    let shape = &job.compiled.shape;
+    let queue = &state.queues[job.queue].settings;
+    let quota_keys = State::quota_subjects(job).keys();
+    let is_blocked = !queue.starts_tasks
+        || job.tasks.get(task.index).is_none_or(|status| status.phase != TaskPhase::Queued)
+        || job.compiled.array.as_ref().is_some_and(|array| array.running_max.is_some())
+        || quota_keys.iter().any(|(_, scope, _)| state.holdings.quota(*scope).is_some());
     let is_own_placement = |placement: &Placement| {
         placement.job == task.job && placement.tasks == [TaskRange::one(task.index)]
     };
@@ -169,10 +177,10 @@ fn check(
     let is_usable = |(id, group): &&(NodeId, u8)| {
         state.nodes.get(*id).is_some_and(|node| {
             let group = &shape.groups[usize::from(*group)];
-            let demand = Demand::of(shape, group, &state.pools[node.pool]);
-            let fit_result =
-                fit::allowed(shape, &queue.pools, node).and(fit::ever(&demand, None, node));
-            fit_result.is_ok() && node.drain_ms().is_none()
+            let demand = Demand::for_group(shape, group, &state.pools[node.pool]);
+            let fit_result = fit::check_selector(shape, &queue.pools, node)
+                .and(fit::check_fits_when_empty(&demand, None, node));
+            fit_result.is_ok() && node.drain_at_ms().is_none()
         })
     };
     let is_repair = |placement: &Placement| {
@@ -181,26 +189,26 @@ fn check(
     for (id, group) in surviving_assignments.iter().filter(is_usable) {
         let node = &state.nodes[*id];
         let demand_of = |job: JobId, group: u8| {
-            let shape = &state.jobs[job].plan.shape;
-            Demand::of(shape, &shape.groups[usize::from(group)], &state.pools[node.pool])
+            let shape = &state.jobs[job].compiled.shape;
+            Demand::for_group(shape, &shape.groups[usize::from(group)], &state.pools[node.pool])
         };
         let own_demand = demand_of(task.job, *group);
-        let mut free = FreeResources::of(node);
+        let mut free = FreeResources::current(node);
         let parts_per_gpu = own_demand.gpus.parts().clamp(1, GPU_PARTS.into());
         let has_capacity = |free: &FreeResources| {
             // Free parts of different GPUs do not add up.
-            let gpus = node.facts.devices.iter().zip(free.parts.iter());
+            let gpus = node.inventory.devices.iter().zip(free.gpu_parts.iter());
             let usable_gpus = gpus.filter(|(gpu, free_parts)| {
                 own_demand.gpus.accepts(gpu) && u64::from(**free_parts) >= parts_per_gpu
             });
-            free.left(&own_demand.amounts_on(node), own_demand.exclusive).is_ok()
+            free.remaining_after(&own_demand.amounts_on(node), own_demand.is_exclusive).is_ok()
                 && usable_gpus.count() as u64 * parts_per_gpu >= own_demand.gpus.parts()
         };
         let takes_reserved_capacity = |other: &&Placement| {
             let had_capacity = has_capacity(&free);
-            for assignment in other.shares.iter().filter(|assignment| assignment.node == *id) {
+            for assignment in other.assignments.iter().filter(|assignment| assignment.node == *id) {
                 free.subtract(
-                    &demand_of(other.job, assignment.group).amounts_on(node),
+                    &demand_of(other.job, assignment.group_index).amounts_on(node),
                     &assignment.gpus,
                 );
             }

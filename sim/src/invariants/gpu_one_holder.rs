@@ -2,7 +2,7 @@
 //! GPU together, and neither do the grants in the state. Part of guarantee P3 (see the parent
 //! module).
 
-use super::{Invariant, Seen};
+use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
 use std::collections::BTreeMap;
 use yard_common::gpu::GPU_PARTS;
@@ -16,19 +16,24 @@ impl Invariant for GpuOneHolder {
         "gpu_one_holder"
     }
 
-    fn see(&mut self, observation: &Seen<'_>, truth: &GroundTruth) -> Result<(), String> {
+    fn observe(
+        &mut self,
+        observation: &Observation<'_>,
+        truth: &GroundTruth,
+    ) -> Result<(), String> {
         match observation {
-            Seen::Started(execution) => {
+            Observation::RanksStarted(execution) => {
                 let mut used_parts_by_gpu = BTreeMap::new();
-                for other in truth.running_on(execution.machine) {
+                for other in truth.running_executions_on(execution.machine_index) {
                     let id = other.assignment;
-                    let grant = truth.grants.get(&(id.allocation, id.group, execution.machine));
+                    let grant =
+                        truth.gpu_grants.get(&(id.allocation, id.group, execution.machine_index));
                     let Some(grant) = grant else { continue };
                     for position in grant.devices.positions() {
                         let used_parts = used_parts_by_gpu.entry(position).or_insert(0);
                         *used_parts += grant.parts;
                         if *used_parts > GPU_PARTS {
-                            let machine_index = execution.machine;
+                            let machine_index = execution.machine_index;
                             return Err(format!(
                                 "GPU {position} of machine {machine_index} runs {used_parts} parts"
                             ));
@@ -37,11 +42,11 @@ impl Invariant for GpuOneHolder {
                 }
                 Ok(())
             }
-            Seen::Audit { state, .. } => {
+            Observation::Audit { state, .. } => {
                 for (id, node) in state.nodes.iter() {
-                    let mut used_parts_by_gpu = vec![0u32; node.facts.devices.len()];
+                    let mut used_parts_by_gpu = vec![0u32; node.inventory.devices.len()];
                     let allocated = node.allocations.iter().filter_map(|(allocation_id, ())| {
-                        let assignments = state.allocations.get(*allocation_id)?.shares.iter();
+                        let assignments = state.allocations.get(*allocation_id)?.assignments.iter();
                         let on_node = assignments.filter(|assignment| assignment.node == id);
                         Some(on_node.map(|assignment| assignment.gpus))
                     });

@@ -1,15 +1,15 @@
 //! Once a leader has started, no command that an earlier leader stamped takes effect, even if both
 //! lead in the same term. Part of guarantee P6 (see the parent module).
 
-use super::{Invariant, Seen};
+use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
 use yard_common::id::LeaderId;
-use yard_core::command::{Cluster, Command, Rejection};
+use yard_core::command::{ClusterCommand, Command, Rejection};
 
 /// Tracks the leader that started last.
 #[derive(Debug, Default)]
 pub struct LeaderFenced {
-    leader: Option<LeaderId>,
+    current_leader: Option<LeaderId>,
 }
 
 impl Invariant for LeaderFenced {
@@ -17,28 +17,28 @@ impl Invariant for LeaderFenced {
         "leader_fenced"
     }
 
-    fn see(&mut self, observation: &Seen<'_>, _: &GroundTruth) -> Result<(), String> {
-        let Seen::Applied(step) = observation else { return Ok(()) };
+    fn observe(&mut self, observation: &Observation<'_>, _: &GroundTruth) -> Result<(), String> {
+        let Observation::CommandApplied(step) = observation else { return Ok(()) };
         let stamped_by = step.envelope.leader;
         let is_refused = step.applied.reply == Err(Rejection::StaleLeader);
-        if matches!(step.command, Command::Cluster(Cluster::Members { .. })) {
+        if matches!(step.command, Command::Cluster(ClusterCommand::SetVoters { .. })) {
             // A membership change takes effect through the Raft log, whichever leader stamped it.
             return Ok(());
         }
-        if *step.command == Command::Cluster(Cluster::LeaderStarted) {
-            let is_newer_leader = self.leader.is_none_or(|leader| stamped_by > leader);
+        if *step.command == Command::Cluster(ClusterCommand::LeaderStarted) {
+            let is_newer_leader = self.current_leader.is_none_or(|leader| stamped_by > leader);
             let should_be_refused = !is_newer_leader;
             if is_refused != should_be_refused {
                 return Err(format!(
                     "leader {stamped_by} after {:?}: refused is {is_refused}",
-                    self.leader
+                    self.current_leader
                 ));
             }
             if !is_refused {
-                self.leader = Some(stamped_by);
+                self.current_leader = Some(stamped_by);
             }
         } else {
-            let leader = self.leader;
+            let leader = self.current_leader;
             let should_be_refused = leader != Some(stamped_by);
             if is_refused != should_be_refused {
                 return Err(format!(

@@ -2,30 +2,30 @@
 //! afterwards. A leader that has seen the window end marks the node `Lost` only after a whole lease
 //! duration from then on. Part of guarantee P7 (see the parent module).
 
-use super::{Invariant, Seen};
-use crate::clock::{MS, Us};
+use super::{Invariant, Observation};
+use crate::clock::{MS, Micros};
 use crate::ground_truth::GroundTruth;
 use std::collections::BTreeMap;
 use yard_common::id::{LeaderId, NodeId};
 use yard_core::command::{Command, NodeCommand};
 
 /// The lease duration of 3 s, as measured by a clock that is fast by a thousandth.
-const LEASE_US: Us = 2_997 * MS;
+const LEASE_US: Micros = 2_997 * MS;
 
 /// A leader may miss a shorter maintenance window: it polls its state twice a second, and a slow
 /// disk delays that state.
-const SEEN_US: Us = 2_500 * MS;
+const VISIBLE_WINDOW_US_MIN: Micros = 2_500 * MS;
 
 /// Tracks the maintenance windows, and their ends.
 #[derive(Debug, Default)]
 pub struct LeaveIsNoSilence {
     /// Each node's maintenance window: its end in cluster time, and its start in true time.
-    away: BTreeMap<NodeId, (u64, Us)>,
+    maintenance_windows: BTreeMap<NodeId, (u64, Micros)>,
     /// The current leader, and when its first command was applied.
-    leader: Option<(LeaderId, Us)>,
+    leader: Option<(LeaderId, Micros)>,
     /// When each node's agent returned from a window that its leader must have seen, and that
     /// leader.
-    back: BTreeMap<NodeId, (Us, LeaderId)>,
+    returns: BTreeMap<NodeId, (Micros, LeaderId)>,
 }
 
 impl Invariant for LeaveIsNoSilence {
@@ -33,8 +33,12 @@ impl Invariant for LeaveIsNoSilence {
         "leave_is_no_silence"
     }
 
-    fn see(&mut self, observation: &Seen<'_>, truth: &GroundTruth) -> Result<(), String> {
-        let Seen::Applied(step) = observation else { return Ok(()) };
+    fn observe(
+        &mut self,
+        observation: &Observation<'_>,
+        truth: &GroundTruth,
+    ) -> Result<(), String> {
+        let Observation::CommandApplied(step) = observation else { return Ok(()) };
         let leader_since_us = match self.leader {
             Some((leader, since_us)) if leader == step.envelope.leader => since_us,
             Some(_) | None => truth.now_us,
@@ -47,27 +51,30 @@ impl Invariant for LeaveIsNoSilence {
         }
         let now_ms = step.envelope.stamp.cluster_ms;
         match command {
-            NodeCommand::Maintenance { node, for_ms: 0 } | NodeCommand::Back(node) => {
-                let open_window =
-                    self.away.remove(node).filter(|(ends_at_ms, _)| *ends_at_ms > now_ms);
+            NodeCommand::Maintenance { node, duration_ms: 0 } | NodeCommand::AgentBack(node) => {
+                let open_window = self
+                    .maintenance_windows
+                    .remove(node)
+                    .filter(|(ends_at_ms, _)| *ends_at_ms > now_ms);
                 let was_visible = open_window.is_some_and(|(_, started_at_us)| {
-                    truth.now_us >= started_at_us.max(leader_since_us) + SEEN_US
+                    truth.now_us >= started_at_us.max(leader_since_us) + VISIBLE_WINDOW_US_MIN
                 });
                 if was_visible {
-                    self.back.insert(*node, (truth.now_us, step.envelope.leader));
+                    self.returns.insert(*node, (truth.now_us, step.envelope.leader));
                 }
             }
-            NodeCommand::Maintenance { node, for_ms: duration_ms }
-            | NodeCommand::GoesDown { node, for_ms: duration_ms } => {
+            NodeCommand::Maintenance { node, duration_ms }
+            | NodeCommand::ShuttingDown { node, duration_ms } => {
                 let empty_window = (now_ms, truth.now_us);
-                let (ends_at_ms, started_at_us) = self.away.entry(*node).or_insert(empty_window);
+                let (ends_at_ms, started_at_us) =
+                    self.maintenance_windows.entry(*node).or_insert(empty_window);
                 if *ends_at_ms <= now_ms {
                     *started_at_us = truth.now_us;
                 }
                 *ends_at_ms = (*ends_at_ms).max(now_ms + duration_ms);
             }
             NodeCommand::Lost(loss) => {
-                let Some((returned_at_us, leader)) = self.back.get(&loss.node) else {
+                let Some((returned_at_us, leader)) = self.returns.get(&loss.node) else {
                     return Ok(());
                 };
                 let elapsed_us = truth.now_us - returned_at_us;

@@ -2,7 +2,7 @@
 //! continue, and it gets no new assignment that needs the missing resources. Part of guarantee P3
 //! (see the parent module).
 
-use super::{Invariant, Seen, Step};
+use super::{ApplyStep, Invariant, Observation};
 use crate::ground_truth::GroundTruth;
 use std::collections::BTreeMap;
 use yard_common::id::{AllocationId, BootId, NodeId};
@@ -22,19 +22,23 @@ impl Invariant for LessIsNoLoss {
         "less_is_no_loss"
     }
 
-    fn see(&mut self, observation: &Seen<'_>, _: &GroundTruth) -> Result<(), String> {
-        let Seen::Applied(step) = observation else { return Ok(()) };
+    fn observe(&mut self, observation: &Observation<'_>, _: &GroundTruth) -> Result<(), String> {
+        let Observation::CommandApplied(step) = observation else { return Ok(()) };
         for event in &step.applied.events {
             if let Event::Granted { allocation, .. } = event {
-                check_room(step.state, *allocation)?;
+                check_capacity(step.state, *allocation)?;
             }
         }
         match step.command {
-            Command::Node(NodeCommand::Update { node, inventory }) => {
+            Command::Node(NodeCommand::UpdateInventory { node, inventory }) => {
                 let is_accepted = step.applied.reply.is_ok();
                 let previous_boot =
-                    is_accepted.then(|| self.boot_ids.insert(*node, inventory.boot)).flatten();
-                if previous_boot == Some(inventory.boot) { check_loss(step, *node) } else { Ok(()) }
+                    is_accepted.then(|| self.boot_ids.insert(*node, inventory.boot_id)).flatten();
+                if previous_boot == Some(inventory.boot_id) {
+                    check_no_assignment_lost(step, *node)
+                } else {
+                    Ok(())
+                }
             }
             _ => Ok(()),
         }
@@ -42,11 +46,11 @@ impl Invariant for LessIsNoLoss {
 }
 
 /// Checks that a new allocation's nodes have the resources that it was granted.
-fn check_room(state: &State, id: AllocationId) -> Result<(), String> {
+fn check_capacity(state: &State, id: AllocationId) -> Result<(), String> {
     let Some(allocation) = state.allocations.get(id) else { return Ok(()) };
-    for assignment in &allocation.shares {
+    for assignment in &allocation.assignments {
         let Some(node) = state.nodes.get(assignment.node) else { continue };
-        let capacity = &node.facts.amounts;
+        let capacity = &node.inventory.amounts;
         let used = &node.used;
         let granted = &assignment.amounts;
         let resources = [
@@ -68,9 +72,9 @@ fn check_room(state: &State, id: AllocationId) -> Result<(), String> {
 }
 
 /// Checks that an inventory update without a reboot has ended no assignment on the node.
-fn check_loss(step: &Step<'_>, id: NodeId) -> Result<(), String> {
+fn check_no_assignment_lost(step: &ApplyStep<'_>, id: NodeId) -> Result<(), String> {
     let is_loss_on_node =
-        |event: &Event| matches!(event, Event::ShareLost { node, .. } if *node == id);
+        |event: &Event| matches!(event, Event::AssignmentsLost { node, .. } if *node == id);
     // On a `Lost` node, assignments may expire during the same command for unrelated reasons.
     let is_reachable = step.state.nodes.get(id).is_some_and(|node| node.state != NodeState::Lost);
     if is_reachable && step.applied.events.iter().any(is_loss_on_node) {

@@ -3,29 +3,29 @@
 //! set, and has not started, may start only within that limit. Part of guarantee P3 (see the parent
 //! module).
 
-use super::{Invariant, Seen};
+use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
-use crate::operator_changes::{bounded, has_begun};
+use crate::operator_changes::{may_have_started, usage_keys_in_scope};
 use yard_common::id::JobId;
-use yard_core::command::{Command, Holder, JobCommand, LimitScope};
+use yard_core::command::{Command, ConfigCommand, JobCommand, QuotaScope};
 use yard_core::event::Event;
-use yard_core::state::{Allocation, Holding, HoldingKey, State};
+use yard_core::state::{Allocation, QuotaKey, QuotaUsage, State};
 
 /// Checks the rule above. Needs no data of its own.
 #[derive(Debug, Default)]
 pub struct LimitsKept;
 
 /// Adds up the tasks and GPUs of the allocations that count against `key` and match the filter.
-fn held(state: &State, key: HoldingKey, filter: impl Fn(&Allocation) -> bool) -> Holding {
-    let mut usage = Holding::default();
+fn sum_usage(state: &State, key: QuotaKey, filter: impl Fn(&Allocation) -> bool) -> QuotaUsage {
+    let mut usage = QuotaUsage::default();
     for (_, allocation) in state.allocations.iter().filter(|(_, allocation)| filter(allocation)) {
         let Some(job) = state.jobs.get(allocation.job) else { continue };
         let counts_against_key =
-            State::payers(job).keys().iter().any(|(quota_key, _, _)| *quota_key == key);
+            State::quota_subjects(job).keys().iter().any(|(quota_key, _, _)| *quota_key == key);
         if counts_against_key {
             usage.tasks += 1;
             usage.gpu_parts += allocation
-                .shares
+                .assignments
                 .iter()
                 .map(|assignment| assignment.gpus.total_parts())
                 .sum::<u64>();
@@ -38,24 +38,26 @@ fn held(state: &State, key: HoldingKey, filter: impl Fn(&Allocation) -> bool) ->
 
 /// Whether an allocation's nodes may still start another of its tasks.
 fn may_start(allocation: &Allocation) -> bool {
-    allocation.keep > allocation.started && allocation.cause.is_none() && !is_gang(allocation)
+    allocation.startable_tasks > allocation.started_tasks
+        && allocation.stop_cause.is_none()
+        && !is_started_gang(allocation)
 }
 
 /// Whether an allocation is a gang whose nodes have received the start.
-fn is_gang(allocation: &Allocation) -> bool {
-    allocation.shares.len() > 1 && has_begun(allocation)
+fn is_started_gang(allocation: &Allocation) -> bool {
+    allocation.assignments.len() > 1 && may_have_started(allocation)
 }
 
-fn counts(allocation: &Allocation) -> bool {
-    may_start(allocation) || has_begun(allocation)
+fn is_started_or_startable(allocation: &Allocation) -> bool {
+    may_start(allocation) || may_have_started(allocation)
 }
 
 /// Checks, after a limit was set, that the allocations that may still start fit within it.
-fn check_limit(state: &State, scope: LimitScope) -> Result<(), String> {
-    let Some(limit) = state.holdings.limit(scope) else { return Ok(()) };
-    for key in bounded(state, scope) {
-        let total = held(state, key, counts);
-        let startable = held(state, key, may_start);
+fn check_limit(state: &State, scope: QuotaScope) -> Result<(), String> {
+    let Some(limit) = state.holdings.quota(scope) else { return Ok(()) };
+    for key in usage_keys_in_scope(state, scope) {
+        let total = sum_usage(state, key, is_started_or_startable);
+        let startable = sum_usage(state, key, may_start);
         let exceeds_tasks = startable.tasks > 0 && limit.tasks.is_some_and(|max| total.tasks > max);
         let exceeds_gpus =
             startable.gpu_parts > 0 && limit.gpu_parts.is_some_and(|max| total.gpu_parts > max);
@@ -71,7 +73,7 @@ fn check_limit(state: &State, scope: LimitScope) -> Result<(), String> {
 /// Checks an array's allocations after its throttle was changed. Started tasks may exceed the
 /// throttle, but then no other task may start.
 fn check_throttle(state: &State, id: JobId) -> Result<(), String> {
-    let array = state.jobs.get(id).and_then(|job| job.plan.array.as_ref());
+    let array = state.jobs.get(id).and_then(|job| job.compiled.array.as_ref());
     let Some(running_max) = array.and_then(|array| array.running_max) else { return Ok(()) };
     let allocations = || {
         state
@@ -80,8 +82,9 @@ fn check_throttle(state: &State, id: JobId) -> Result<(), String> {
             .map(|(_, allocation)| allocation)
             .filter(|allocation| allocation.job == id)
     };
-    let total_count = allocations().filter(|allocation| counts(allocation)).count();
-    let started_count = allocations().filter(|allocation| has_begun(allocation)).count();
+    let total_count =
+        allocations().filter(|allocation| is_started_or_startable(allocation)).count();
+    let started_count = allocations().filter(|allocation| may_have_started(allocation)).count();
     if total_count > started_count.max(running_max as usize) {
         Err(format!(
             "{total_count} tasks of array {id} run or may start, {running_max} may: \
@@ -97,8 +100,8 @@ impl Invariant for LimitsKept {
         "limits_kept"
     }
 
-    fn see(&mut self, observation: &Seen<'_>, _: &GroundTruth) -> Result<(), String> {
-        let Seen::Applied(step) = observation else { return Ok(()) };
+    fn observe(&mut self, observation: &Observation<'_>, _: &GroundTruth) -> Result<(), String> {
+        let Observation::CommandApplied(step) = observation else { return Ok(()) };
         let state = step.state;
         for event in &step.applied.events {
             let Event::Granted { job: id, .. } = event else { continue };
@@ -106,21 +109,21 @@ impl Invariant for LimitsKept {
             let running_count =
                 state.allocations.iter().filter(|(_, allocation)| allocation.job == *id).count()
                     as u32;
-            let running_max = job.plan.array.as_ref().and_then(|array| array.running_max);
+            let running_max = job.compiled.array.as_ref().and_then(|array| array.running_max);
             if running_max.is_some_and(|running_max| running_count > running_max) {
                 return Err(format!(
                     "{running_count} tasks of array {id} run, {running_max:?} may"
                 ));
             }
-            for (key, scope, _) in State::payers(job).keys() {
-                let Some(limit) = state.holdings.limit(scope) else { continue };
-                let usage = held(state, key, |_| true);
+            for (key, scope, _) in State::quota_subjects(job).keys() {
+                let Some(limit) = state.holdings.quota(scope) else { continue };
+                let usage = sum_usage(state, key, |_| true);
                 let exceeds_tasks = limit.tasks.is_some_and(|max| usage.tasks > max);
                 let exceeds_gpus = limit.gpu_parts.is_some_and(|max| {
                     let job_allocations =
                         state.allocations.iter().filter(|(_, allocation)| allocation.job == *id);
                     let mut assignments =
-                        job_allocations.flat_map(|(_, allocation)| &allocation.shares);
+                        job_allocations.flat_map(|(_, allocation)| &allocation.assignments);
                     usage.gpu_parts > max
                         && assignments.any(|assignment| !assignment.gpus.devices.is_empty())
                 });
@@ -132,8 +135,10 @@ impl Invariant for LimitsKept {
         // A repeated request has no events, and changes nothing.
         match step.command {
             _ if step.applied.reply.is_err() || step.applied.events.is_empty() => Ok(()),
-            Command::Holder(Holder::SetLimit(scope, _)) => check_limit(state, *scope),
-            Command::Job(JobCommand::Adjust { job, change }) if change.running_max.is_some() => {
+            Command::Config(ConfigCommand::SetQuota(scope, _)) => check_limit(state, *scope),
+            Command::Job(JobCommand::Adjust { job, adjustment: change })
+                if change.running_max.is_some() =>
+            {
                 check_throttle(state, *job)
             }
             _ => Ok(()),

@@ -68,7 +68,7 @@ pub mod trials_once;
 pub mod usage_adds_up;
 pub mod waits_respected;
 
-use crate::ground_truth::{GroundTruth, Run};
+use crate::ground_truth::{Execution, GroundTruth};
 use crate::machine::Machine;
 use crate::member::Member;
 use std::collections::BTreeMap;
@@ -77,7 +77,7 @@ use yard_core::agent::Fence;
 use yard_core::command::{Actor, Command, Envelope, Rejection, Reply};
 use yard_core::event::Applied;
 use yard_core::state::State;
-use yard_scheduler::{Planned, Policy};
+use yard_scheduler::{RoundResult, SchedulerInputs};
 
 /// A violation of an invariant.
 #[derive(Clone, Debug)]
@@ -85,16 +85,16 @@ pub struct Violation {
     /// The invariant's name.
     pub rule: &'static str,
     /// The details of the violation.
-    pub what: String,
+    pub description: String,
 }
 
 /// The application of one command, by the first coordinator to apply it.
 #[derive(Clone, Copy, Debug)]
-pub struct Step<'a> {
+pub struct ApplyStep<'a> {
     /// The index of the command's log entry.
-    pub index: u64,
+    pub log_index: u64,
     /// The command's position within that entry.
-    pub nth: usize,
+    pub command_index: usize,
     /// The command's actor, leader, time and request id.
     pub envelope: &'a Envelope,
     pub command: &'a Command,
@@ -106,34 +106,34 @@ pub struct Step<'a> {
 
 /// An occurrence in the simulation that is passed to every invariant.
 #[derive(Debug)]
-pub enum Seen<'a> {
+pub enum Observation<'a> {
     /// A command was applied for the first time.
-    Applied(Step<'a>),
+    CommandApplied(ApplyStep<'a>),
     /// A leader stamped an entry with the cluster time. `majority_stayed_up`: whether a majority of
     /// the coordinators has kept running, and has known the time, since the previous stamp.
-    Stamped { cluster_ms: u64, carried: bool },
+    EntryStamped { cluster_ms: u64, majority_stayed_up: bool },
     /// A coordinator's state has reached a log index.
-    Replica { member: usize, index: u64, state: &'a State },
+    ReplicaAdvanced { member_index: usize, log_index: u64, state: &'a State },
     /// The scheduler made a plan for this state.
-    Planned { state: &'a State, planned: &'a Planned, now_ms: u64, policy: &'a Policy },
+    Planned { state: &'a State, planned: &'a RoundResult, now_ms: u64, policy: &'a SchedulerInputs },
     /// An agent began to obey the desired set with this fence.
-    Obeyed { machine: usize, fence: Fence },
+    DesiredSetObeyed { machine_index: usize, fence: Fence },
     /// A client received a result. `first_result` is set if it had repeated an answered request.
-    Answered {
+    ClientAnswered {
         actor: Actor,
         request: RequestId,
         command: &'a Command,
-        answer: &'a Result<Reply, Rejection>,
-        again: Option<&'a Result<Reply, Rejection>>,
+        result: &'a Result<Reply, Rejection>,
+        first_result: Option<&'a Result<Reply, Rejection>>,
     },
     /// Ranks ran their first instruction.
-    Started(&'a Run),
+    RanksStarted(&'a Execution),
     /// Ranks ran their last instruction.
-    Ended(&'a Run),
+    RanksEnded(&'a Execution),
     /// The periodic audit of the most advanced replica, about once a second.
     Audit { state: &'a State, machines: &'a [Machine] },
     /// The cluster has settled, and the run is over.
-    Over {
+    RunFinished {
         state: &'a State,
         requests: &'a BTreeMap<(Actor, RequestId), Command>,
         members: &'a [Member],
@@ -141,7 +141,7 @@ pub enum Seen<'a> {
 }
 
 /// The name of a violated invariant, and the details of the violation.
-pub type Broken = (&'static str, String);
+pub type NameAndDescription = (&'static str, String);
 
 /// A rule that must hold in every run.
 pub trait Invariant: std::fmt::Debug {
@@ -152,14 +152,15 @@ pub trait Invariant: std::fmt::Debug {
     ///
     /// # Errors
     /// A description of the violation.
-    fn see(&mut self, observation: &Seen<'_>, truth: &GroundTruth) -> Result<(), String>;
+    fn observe(&mut self, observation: &Observation<'_>, truth: &GroundTruth)
+    -> Result<(), String>;
 }
 
 /// A set of invariants, with their tracked data.
 #[derive(Debug, Default)]
-pub struct Checks(Vec<Box<dyn Invariant>>);
+pub struct InvariantSet(Vec<Box<dyn Invariant>>);
 
-impl Checks {
+impl InvariantSet {
     /// The names of the invariants.
     pub fn names(&self) -> impl Iterator<Item = &'static str> {
         self.0.iter().map(|invariant| invariant.name())
@@ -167,9 +168,13 @@ impl Checks {
 
     /// Passes an observation to each invariant, up to the first that is violated, and returns that
     /// violation.
-    pub fn see(&mut self, observation: &Seen<'_>, truth: &GroundTruth) -> Option<Broken> {
+    pub fn observe(
+        &mut self,
+        observation: &Observation<'_>,
+        truth: &GroundTruth,
+    ) -> Option<NameAndDescription> {
         self.0.iter_mut().find_map(|invariant| {
-            let description = invariant.see(observation, truth).err()?;
+            let description = invariant.observe(observation, truth).err()?;
             Some((invariant.name(), description))
         })
     }
@@ -177,8 +182,8 @@ impl Checks {
 
 /// Every invariant, in its initial state.
 #[must_use]
-pub fn all() -> Checks {
-    Checks(vec![
+pub fn all_invariants() -> InvariantSet {
+    InvariantSet(vec![
         Box::<acked_submissions_survive::AckedSubmissionsSurvive>::default(),
         Box::<attempts_rise::AttemptsRise>::default(),
         Box::<boots_rise::BootsRise>::default(),

@@ -1,8 +1,8 @@
 //! Two attempts of a `strict` job's task never run at the same time, provided that clocks drift by
 //! at most a thousandth and no machine was frozen. Part of guarantee P2 (see the parent module).
 
-use super::{Invariant, Seen};
-use crate::ground_truth::{GroundTruth, Run};
+use super::{Invariant, Observation};
+use crate::ground_truth::{Execution, GroundTruth};
 use yard_core::job::IsolationClass;
 
 /// Checks the rule above. Needs no data of its own.
@@ -14,24 +14,28 @@ impl Invariant for NoOverlapStrict {
         "no_overlap_strict"
     }
 
-    fn see(&mut self, observation: &Seen<'_>, truth: &GroundTruth) -> Result<(), String> {
-        let Seen::Started(execution) = observation else { return Ok(()) };
-        if !truth.is(execution.job, IsolationClass::Strict) {
+    fn observe(
+        &mut self,
+        observation: &Observation<'_>,
+        truth: &GroundTruth,
+    ) -> Result<(), String> {
+        let Observation::RanksStarted(execution) = observation else { return Ok(()) };
+        if !truth.has_isolation(execution.job, IsolationClass::Strict) {
             return Ok(());
         }
-        let overlaps = |other: &&Run| {
-            other.attempt != execution.attempt && other.until_us.is_none() && !other.was_frozen
+        let overlaps = |other: &&Execution| {
+            other.attempt != execution.attempt && other.ended_at_us.is_none() && !other.was_frozen
         };
-        match truth.runs_of(execution.job, execution.task).find(overlaps) {
+        match truth.executions_of(execution.job, execution.task).find(overlaps) {
             None => Ok(()),
             Some(other) => Err(format!(
                 "{}[{}]#{} runs on machine {} while #{} starts on machine {}",
                 execution.job,
                 execution.task,
                 other.attempt,
-                other.machine,
+                other.machine_index,
                 execution.attempt,
-                execution.machine
+                execution.machine_index
             )),
         }
     }

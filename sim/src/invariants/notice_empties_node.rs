@@ -1,7 +1,7 @@
 //! From the drain time of a cloud's notice on, every attempt on the node is being stopped, until
 //! the notice is withdrawn or expires. Part of guarantee P7 (see the parent module).
 
-use super::{Invariant, Seen};
+use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
 use yard_common::state::AttemptState;
 use yard_core::command::Object;
@@ -16,16 +16,18 @@ impl Invariant for NoticeEmptiesNode {
         "notice_empties_node"
     }
 
-    fn see(&mut self, observation: &Seen<'_>, _: &GroundTruth) -> Result<(), String> {
-        let Seen::Applied(step) = observation else { return Ok(()) };
+    fn observe(&mut self, observation: &Observation<'_>, _: &GroundTruth) -> Result<(), String> {
+        let Observation::CommandApplied(step) = observation else { return Ok(()) };
         let state = step.state;
         for event in &step.applied.events {
-            let (Event::Changed(Object::Node(id)) | Event::Desired { node: id, .. }) = event else {
+            let (Event::Changed(Object::Node(id)) | Event::DesiredSetChanged { node: id, .. }) =
+                event
+            else {
                 continue;
             };
             let Some(node) = state.nodes.get(*id) else { continue };
-            let notice = node.notice.as_ref().filter(|notice| notice.kind.stops());
-            let drain_at_ms = notice.and_then(|notice| notice.drain_ms);
+            let notice = node.notice.as_ref().filter(|notice| notice.kind.stops_jobs());
+            let drain_at_ms = notice.and_then(|notice| notice.drain_at_ms);
             if drain_at_ms.is_none_or(|drain_at_ms| drain_at_ms > state.now_ms()) {
                 continue;
             }

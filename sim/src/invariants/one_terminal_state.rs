@@ -1,7 +1,7 @@
 //! Jobs and tasks reach one terminal state and never leave it. A finished task is granted no more
 //! resources. Part of guarantee P1 (see the parent module).
 
-use super::{Invariant, Seen};
+use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
 use std::collections::BTreeMap;
 use yard_common::id::{JobId, TaskIndex};
@@ -11,8 +11,8 @@ use yard_core::event::Event;
 /// Tracks the terminal states that events have announced.
 #[derive(Debug, Default)]
 pub struct OneTerminalState {
-    jobs: BTreeMap<JobId, JobState>,
-    tasks: BTreeMap<(JobId, TaskIndex), TaskState>,
+    terminal_jobs: BTreeMap<JobId, JobState>,
+    terminal_tasks: BTreeMap<(JobId, TaskIndex), TaskState>,
 }
 
 impl Invariant for OneTerminalState {
@@ -20,15 +20,15 @@ impl Invariant for OneTerminalState {
         "one_terminal_state"
     }
 
-    fn see(&mut self, observation: &Seen<'_>, _: &GroundTruth) -> Result<(), String> {
+    fn observe(&mut self, observation: &Observation<'_>, _: &GroundTruth) -> Result<(), String> {
         match observation {
-            Seen::Applied(step) => {
+            Observation::CommandApplied(step) => {
                 for event in &step.applied.events {
-                    self.look(event)?;
+                    self.observe_event(event)?;
                 }
             }
-            Seen::Over { state, .. } => {
-                for (job, terminal_state) in &self.jobs {
+            Observation::RunFinished { state, .. } => {
+                for (job, terminal_state) in &self.terminal_jobs {
                     let current_state = state.jobs.get(*job).map(|job| job.state);
                     if current_state.is_some_and(|current_state| current_state != *terminal_state) {
                         return Err(format!(
@@ -44,31 +44,31 @@ impl Invariant for OneTerminalState {
 }
 
 impl OneTerminalState {
-    fn look(&mut self, event: &Event) -> Result<(), String> {
+    fn observe_event(&mut self, event: &Event) -> Result<(), String> {
         match event {
             Event::Job { job, state } => {
-                if let Some(terminal_state) = self.jobs.get(job) {
+                if let Some(terminal_state) = self.terminal_jobs.get(job) {
                     return Err(format!("job {job} was {terminal_state} and became {state}"));
                 }
                 if state.is_terminal() {
-                    self.jobs.insert(*job, *state);
+                    self.terminal_jobs.insert(*job, *state);
                 }
             }
             Event::Tasks { job, tasks, state, .. } => {
                 for task in tasks.indices() {
-                    if let Some(terminal_state) = self.tasks.get(&(*job, task)) {
+                    if let Some(terminal_state) = self.terminal_tasks.get(&(*job, task)) {
                         return Err(format!(
                             "{job}[{task}] was {terminal_state} and became {state}"
                         ));
                     }
                     if state.is_terminal() {
-                        self.tasks.insert((*job, task), *state);
+                        self.terminal_tasks.insert((*job, task), *state);
                     }
                 }
             }
             Event::Granted { job, tasks, .. } => {
                 let finished_task =
-                    tasks.indices().find(|task| self.tasks.contains_key(&(*job, *task)));
+                    tasks.indices().find(|task| self.terminal_tasks.contains_key(&(*job, *task)));
                 if let Some(task) = finished_task {
                     return Err(format!("{job}[{task}] has ended and got resources"));
                 }

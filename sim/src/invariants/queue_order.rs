@@ -2,9 +2,9 @@
 //! limits and throttles hold, and gangs are complete. A plan made with the cache equals one made
 //! without it. Part of guarantee P3 (see the parent module).
 
-use super::{Invariant, Seen};
+use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
-use yard_scheduler::{Budget, Cache, lint, plan};
+use yard_scheduler::{Cache, WorkBudget, lint, plan};
 
 /// Only one in this many plans is checked, because the check costs more than the plan.
 const PLANS_PER_CHECK: u64 = 5;
@@ -12,7 +12,7 @@ const PLANS_PER_CHECK: u64 = 5;
 /// Samples the plans, and lints them.
 #[derive(Debug, Default)]
 pub struct QueueOrder {
-    plans: u64,
+    plan_count: u64,
 }
 
 impl Invariant for QueueOrder {
@@ -20,13 +20,15 @@ impl Invariant for QueueOrder {
         "queue_order"
     }
 
-    fn see(&mut self, observation: &Seen<'_>, _: &GroundTruth) -> Result<(), String> {
-        let Seen::Planned { state, planned, now_ms, policy } = observation else { return Ok(()) };
-        self.plans += 1;
-        if !self.plans.is_multiple_of(PLANS_PER_CHECK) {
+    fn observe(&mut self, observation: &Observation<'_>, _: &GroundTruth) -> Result<(), String> {
+        let Observation::Planned { state, planned, now_ms, policy } = observation else {
+            return Ok(());
+        };
+        self.plan_count += 1;
+        if !self.plan_count.is_multiple_of(PLANS_PER_CHECK) {
             return Ok(());
         }
-        let uncached = plan(&mut Cache::default(), state, *now_ms, policy, Budget::UNLIMITED);
+        let uncached = plan(&mut Cache::default(), state, *now_ms, policy, WorkBudget::UNLIMITED);
         if uncached != **planned {
             return Err(format!("with its cache {planned:?}, without {uncached:?}"));
         }

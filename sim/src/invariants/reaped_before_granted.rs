@@ -2,7 +2,7 @@
 //! GPUs are granted, no process of another attempt still holds them. Part of guarantee P2 (see the
 //! parent module).
 
-use super::{Invariant, Seen};
+use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
 use yard_common::gpu::GPU_PARTS;
 use yard_core::event::Event;
@@ -16,18 +16,22 @@ impl Invariant for ReapedBeforeGranted {
         "reaped_before_granted"
     }
 
-    fn see(&mut self, observation: &Seen<'_>, truth: &GroundTruth) -> Result<(), String> {
-        let Seen::Applied(step) = observation else { return Ok(()) };
+    fn observe(
+        &mut self,
+        observation: &Observation<'_>,
+        truth: &GroundTruth,
+    ) -> Result<(), String> {
+        let Observation::CommandApplied(step) = observation else { return Ok(()) };
         for event in &step.applied.events {
             let Event::Granted { allocation, .. } = event else { continue };
             let Some(granted) = step.state.allocations.get(*allocation) else { continue };
-            for assignment in &granted.shares {
+            for assignment in &granted.assignments {
                 let machine_index = assignment.node.0 as usize;
                 for other_assignment in truth
                     .processes_on(machine_index)
                     .filter(|other_assignment| other_assignment.allocation != *allocation)
                 {
-                    let grant = truth.grants.get(&(
+                    let grant = truth.gpu_grants.get(&(
                         other_assignment.allocation,
                         other_assignment.group,
                         machine_index,

@@ -2,7 +2,7 @@
 //! events and the digest of the records are compared at every entry, and all bytes at the end of
 //! the run. Part of guarantee P8 (see the parent module).
 
-use super::{Invariant, Seen};
+use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
 use std::collections::BTreeMap;
 use yard_core::state::State;
@@ -10,7 +10,7 @@ use yard_core::state::State;
 /// Tracks the first replica to reach each log index.
 #[derive(Debug, Default)]
 pub struct ReplicasAgree {
-    first: BTreeMap<u64, ReplicaHashes>,
+    first_replicas: BTreeMap<u64, ReplicaHashes>,
 }
 
 /// The hashes of one coordinator's state at a log index.
@@ -26,15 +26,15 @@ impl Invariant for ReplicasAgree {
         "replicas_agree"
     }
 
-    fn see(&mut self, observation: &Seen<'_>, _: &GroundTruth) -> Result<(), String> {
+    fn observe(&mut self, observation: &Observation<'_>, _: &GroundTruth) -> Result<(), String> {
         match observation {
-            Seen::Replica { member: member_index, index: log_index, state } => {
+            Observation::ReplicaAdvanced { member_index, log_index, state } => {
                 let replica = ReplicaHashes {
                     member_index: *member_index,
                     history_hash: state.history_hash,
-                    digest: state.digest.value,
+                    digest: state.digest.hash,
                 };
-                let first = *self.first.entry(*log_index).or_insert(replica);
+                let first = *self.first_replicas.entry(*log_index).or_insert(replica);
                 if first.history_hash != replica.history_hash || first.digest != replica.digest {
                     let first_index = first.member_index;
                     return Err(format!(
@@ -42,10 +42,10 @@ impl Invariant for ReplicasAgree {
                     ));
                 }
             }
-            Seen::Over { state, members, .. } => {
+            Observation::RunFinished { state, members, .. } => {
                 let bytes = state.to_bytes();
                 for (member_index, member) in members.iter().enumerate() {
-                    let is_at_same_index = member.up && member.state.applied == state.applied;
+                    let is_at_same_index = member.is_up && member.state.applied == state.applied;
                     if is_at_same_index && member.state.to_bytes() != bytes {
                         return Err(format!(
                             "the bytes of member {member_index} differ at the end"

@@ -1,7 +1,7 @@
 //! A request takes effect once: however often it is repeated, it gets the same reply and creates at
 //! most one job. Part of guarantee P1 (see the parent module).
 
-use super::{Invariant, Seen};
+use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
 use std::collections::BTreeMap;
 use yard_common::id::RequestId;
@@ -10,7 +10,7 @@ use yard_core::command::{Actor, Reply};
 /// Tracks the first successful reply to each request.
 #[derive(Debug, Default)]
 pub struct RequestsIdempotent {
-    answers: BTreeMap<(Actor, RequestId), Reply>,
+    first_replies: BTreeMap<(Actor, RequestId), Reply>,
 }
 
 impl Invariant for RequestsIdempotent {
@@ -18,17 +18,17 @@ impl Invariant for RequestsIdempotent {
         "requests_idempotent"
     }
 
-    fn see(&mut self, observation: &Seen<'_>, _: &GroundTruth) -> Result<(), String> {
+    fn observe(&mut self, observation: &Observation<'_>, _: &GroundTruth) -> Result<(), String> {
         match observation {
-            Seen::Applied(step) => {
-                let (Some(request), Ok(reply)) = (step.envelope.request, &step.applied.reply)
+            Observation::CommandApplied(step) => {
+                let (Some(request), Ok(reply)) = (step.envelope.request_id, &step.applied.reply)
                 else {
                     return Ok(());
                 };
                 let key = (step.envelope.actor, request);
-                match self.answers.get(&key) {
+                match self.first_replies.get(&key) {
                     None => {
-                        self.answers.insert(key, reply.clone());
+                        self.first_replies.insert(key, reply.clone());
                     }
                     Some(first_reply) if first_reply != reply => {
                         return Err(format!(
@@ -39,7 +39,12 @@ impl Invariant for RequestsIdempotent {
                 }
                 Ok(())
             }
-            Seen::Answered { request, answer: Ok(reply), again: Some(Ok(first_reply)), .. } => {
+            Observation::ClientAnswered {
+                request,
+                result: Ok(reply),
+                first_result: Some(Ok(first_reply)),
+                ..
+            } => {
                 if *reply == *first_reply {
                     Ok(())
                 } else {

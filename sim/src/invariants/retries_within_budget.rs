@@ -5,7 +5,7 @@
 //! One user fault may be free: that of the attempt right after an elastic gang has grown, if it
 //! occurred first on a node that got a new assignment.
 
-use super::{Invariant, Seen, Step};
+use super::{ApplyStep, Invariant, Observation};
 use crate::ground_truth::GroundTruth;
 use std::collections::BTreeMap;
 use yard_common::ExitCause;
@@ -18,22 +18,22 @@ use yard_core::event::Event;
 
 /// How the attempts of one task have ended.
 #[derive(Debug, Default)]
-struct History {
+struct TaskHistory {
     user_faults: u32,
     /// The user faults that occurred on a node onto which the gang had just grown.
     growth_faults: u32,
     infra_faults: u32,
     last_fault: Option<Fault>,
     /// The allocation of the last attempt, if that was stopped so that the gang could grow.
-    before_growth: Option<AllocationId>,
+    allocation_before_growth: Option<AllocationId>,
 }
 
 /// Tracks the history of each task.
 #[derive(Debug, Default)]
 pub struct RetriesWithinBudget {
-    histories: BTreeMap<TaskId, History>,
+    histories: BTreeMap<TaskId, TaskHistory>,
     /// The index of the machine that first reported a failure of each allocation.
-    first_to_fail: BTreeMap<AllocationId, usize>,
+    first_failed_machines: BTreeMap<AllocationId, usize>,
 }
 
 impl Invariant for RetriesWithinBudget {
@@ -41,19 +41,28 @@ impl Invariant for RetriesWithinBudget {
         "retries_within_budget"
     }
 
-    fn see(&mut self, observation: &Seen<'_>, truth: &GroundTruth) -> Result<(), String> {
-        let Seen::Applied(step) = observation else { return Ok(()) };
+    fn observe(
+        &mut self,
+        observation: &Observation<'_>,
+        truth: &GroundTruth,
+    ) -> Result<(), String> {
+        let Observation::CommandApplied(step) = observation else { return Ok(()) };
         self.record_failures(step);
         for event in &step.applied.events {
             match event {
                 Event::AttemptEnded { job, tasks, cause, allocation, .. } => {
                     for index in tasks.indices() {
-                        self.record_end(TaskId { job: *job, index }, *allocation, *cause, truth);
+                        self.record_attempt_end(
+                            TaskId { job: *job, index },
+                            *allocation,
+                            *cause,
+                            truth,
+                        );
                     }
                 }
                 Event::Tasks { job, tasks, state, .. } => {
                     for index in tasks.indices() {
-                        self.check(step, TaskId { job: *job, index }, *state)?;
+                        self.check_task_state(step, TaskId { job: *job, index }, *state)?;
                     }
                 }
                 _ => {}
@@ -64,19 +73,21 @@ impl Invariant for RetriesWithinBudget {
 }
 
 impl RetriesWithinBudget {
-    fn record_failures(&mut self, step: &Step<'_>) {
+    fn record_failures(&mut self, step: &ApplyStep<'_>) {
         let (Command::Report(batch), Ok(_)) = (step.command, &step.applied.reply) else { return };
         for report in &batch.reports {
-            if let ReportKind::Exited(exits) = &report.what
+            if let ReportKind::Exited(exits) = &report.kind
                 && exits.iter().any(|exit| !exit.cause.is_success())
             {
                 let machine_index = batch.node.0 as usize;
-                self.first_to_fail.entry(report.assignment.allocation).or_insert(machine_index);
+                self.first_failed_machines
+                    .entry(report.assignment.allocation)
+                    .or_insert(machine_index);
             }
         }
     }
 
-    fn record_end(
+    fn record_attempt_end(
         &mut self,
         task: TaskId,
         allocation: AllocationId,
@@ -84,12 +95,13 @@ impl RetriesWithinBudget {
         truth: &GroundTruth,
     ) {
         let history = self.histories.entry(task).or_default();
-        let failed_on_new_node = history.before_growth.take().is_some_and(|old_allocation| {
-            let machine_index = self.first_to_fail.get(&allocation);
-            machine_index.is_some_and(|machine_index| {
-                has_new_share(truth, *machine_index, old_allocation, allocation)
-            })
-        });
+        let failed_on_new_node =
+            history.allocation_before_growth.take().is_some_and(|old_allocation| {
+                let machine_index = self.first_failed_machines.get(&allocation);
+                machine_index.is_some_and(|machine_index| {
+                    has_new_assignment(truth, *machine_index, old_allocation, allocation)
+                })
+            });
         match cause.fault() {
             Fault::User => {
                 history.user_faults += 1;
@@ -100,18 +112,23 @@ impl RetriesWithinBudget {
         }
         history.last_fault = Some(cause.fault());
         if cause == ExitCause::Resized {
-            history.before_growth = Some(allocation);
+            history.allocation_before_growth = Some(allocation);
         }
     }
 
     /// Checks a task's new state against the budget of its last fault.
-    fn check(&self, step: &Step<'_>, task: TaskId, state: TaskState) -> Result<(), String> {
+    fn check_task_state(
+        &self,
+        step: &ApplyStep<'_>,
+        task: TaskId,
+        state: TaskState,
+    ) -> Result<(), String> {
         let Some(job) = step.state.jobs.get(task.job) else { return Ok(()) };
         let Some(history) = self.histories.get(&task) else { return Ok(()) };
-        let History { user_faults, growth_faults, infra_faults, last_fault, .. } = *history;
+        let TaskHistory { user_faults, growth_faults, infra_faults, last_fault, .. } = *history;
         let (fault_count, excusable_count, budget) = match last_fault {
-            Some(Fault::User) => (user_faults, growth_faults, job.plan.retry.user),
-            Some(Fault::Infra) => (infra_faults, 0, job.plan.retry.infra),
+            Some(Fault::User) => (user_faults, growth_faults, job.compiled.retry.user),
+            Some(Fault::Infra) => (infra_faults, 0, job.compiled.retry.infra),
             Some(Fault::None | Fault::Reclaim | Fault::Request) | None => return Ok(()),
         };
         let is_retried = matches!(state, TaskState::Queued | TaskState::Backoff);
@@ -119,7 +136,7 @@ impl RetriesWithinBudget {
         // A dependency may fail a task that waits for a retry.
         let has_failed = state == TaskState::Failed
             && last_cause.map(ExitCause::fault) == last_fault
-            && job.plan.after.all().next().is_none();
+            && job.compiled.dependencies.job_ids().next().is_none();
         let budget = u32::from(budget);
         if (is_retried && fault_count - excusable_count > budget)
             || (has_failed && fault_count <= budget)
@@ -135,14 +152,14 @@ impl RetriesWithinBudget {
 
 /// Whether a machine has an assignment of `new_allocation` in a group in which it had none of
 /// `old_allocation`. A group can grow onto a node that already runs another group of the gang.
-fn has_new_share(
+fn has_new_assignment(
     truth: &GroundTruth,
     machine_index: usize,
     old_allocation: AllocationId,
     new_allocation: AllocationId,
 ) -> bool {
     let has_assignment =
-        |allocation, group| truth.grants.contains_key(&(allocation, group, machine_index));
+        |allocation, group| truth.gpu_grants.contains_key(&(allocation, group, machine_index));
     (0..=u8::MAX).any(|group| {
         has_assignment(new_allocation, group) && !has_assignment(old_allocation, group)
     })

@@ -1,7 +1,7 @@
 //! An attempt starts at most once on each of its nodes, despite any crashes. Part of guarantee P2
 //! (see the parent module).
 
-use super::{Invariant, Seen};
+use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
 
 /// Checks the rule above. Needs no data of its own.
@@ -13,18 +13,22 @@ impl Invariant for StartOnce {
         "start_once"
     }
 
-    fn see(&mut self, observation: &Seen<'_>, truth: &GroundTruth) -> Result<(), String> {
-        let Seen::Started(execution) = observation else { return Ok(()) };
-        let same_executions = truth.runs_of(execution.job, execution.task).filter(|other| {
+    fn observe(
+        &mut self,
+        observation: &Observation<'_>,
+        truth: &GroundTruth,
+    ) -> Result<(), String> {
+        let Observation::RanksStarted(execution) = observation else { return Ok(()) };
+        let same_executions = truth.executions_of(execution.job, execution.task).filter(|other| {
             other.attempt == execution.attempt
-                && other.machine == execution.machine
+                && other.machine_index == execution.machine_index
                 && other.assignment == execution.assignment
         });
         match same_executions.count() {
             1 => Ok(()),
             start_count => Err(format!(
                 "{}[{}]#{} started {start_count} times on machine {}",
-                execution.job, execution.task, execution.attempt, execution.machine
+                execution.job, execution.task, execution.attempt, execution.machine_index
             )),
         }
     }

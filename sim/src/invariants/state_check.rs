@@ -1,18 +1,18 @@
 //! The state's own audit finds no inconsistency: every index, count and sum matches the records
 //! from which it is derived. Part of guarantee P8 (see the parent module).
 
-use super::{Invariant, Seen};
-use crate::clock::{SECOND, Us};
+use super::{Invariant, Observation};
+use crate::clock::{Micros, SECOND};
 use crate::ground_truth::GroundTruth;
 
 /// The minimum time between two checks. A check costs as much as hundreds of commands, and an
 /// inconsistency persists, so a later check still finds it.
-const PERIOD_US: Us = 8 * SECOND;
+const CHECK_INTERVAL_US: Micros = 8 * SECOND;
 
 /// Tracks when the next check is due.
 #[derive(Debug, Default)]
 pub struct StateCheck {
-    next_us: Us,
+    next_check_at_us: Micros,
 }
 
 impl Invariant for StateCheck {
@@ -20,13 +20,17 @@ impl Invariant for StateCheck {
         "state_check"
     }
 
-    fn see(&mut self, observation: &Seen<'_>, truth: &GroundTruth) -> Result<(), String> {
+    fn observe(
+        &mut self,
+        observation: &Observation<'_>,
+        truth: &GroundTruth,
+    ) -> Result<(), String> {
         let state = match observation {
-            Seen::Audit { state, .. } if truth.now_us >= self.next_us => state,
-            Seen::Over { state, .. } => state,
+            Observation::Audit { state, .. } if truth.now_us >= self.next_check_at_us => state,
+            Observation::RunFinished { state, .. } => state,
             _ => return Ok(()),
         };
-        self.next_us = truth.now_us + PERIOD_US;
+        self.next_check_at_us = truth.now_us + CHECK_INTERVAL_US;
         match state.check().first() {
             None => Ok(()),
             Some(inconsistency) => Err(format!("{inconsistency}")),

@@ -1,7 +1,7 @@
 //! An attempt does not succeed if its ranks exited with 0 only because the cluster had stopped one
 //! of their peers, which made them save and exit. Part of guarantee P4 (see the parent module).
 
-use super::{Invariant, Seen};
+use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
 use yard_core::event::Event;
 
@@ -14,12 +14,16 @@ impl Invariant for StoppedIsNoSuccess {
         "stopped_is_no_success"
     }
 
-    fn see(&mut self, observation: &Seen<'_>, truth: &GroundTruth) -> Result<(), String> {
-        let Seen::Applied(step) = observation else { return Ok(()) };
+    fn observe(
+        &mut self,
+        observation: &Observation<'_>,
+        truth: &GroundTruth,
+    ) -> Result<(), String> {
+        let Observation::CommandApplied(step) = observation else { return Ok(()) };
         for event in &step.applied.events {
             if let Event::AttemptEnded { job, attempt, cause, allocation, .. } = event
                 && cause.is_success()
-                && truth.cut_short.contains(allocation)
+                && truth.exited_early.contains(allocation)
             {
                 return Err(format!("attempt {attempt} of job {job} was stopped, yet succeeded"));
             }

@@ -1,13 +1,13 @@
 //! The cluster time never decreases and never runs ahead of true time, whatever the leaders' clocks
 //! show. Part of guarantee P8 (see the parent module).
 
-use super::{Invariant, Seen};
+use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
 
 /// Tracks the latest cluster time.
 #[derive(Debug, Default)]
 pub struct TimeNeverFalls {
-    latest_ms: u64,
+    latest_cluster_ms: u64,
 }
 
 impl Invariant for TimeNeverFalls {
@@ -15,11 +15,15 @@ impl Invariant for TimeNeverFalls {
         "time_never_falls"
     }
 
-    fn see(&mut self, observation: &Seen<'_>, truth: &GroundTruth) -> Result<(), String> {
-        let Seen::Applied(step) = observation else { return Ok(()) };
+    fn observe(
+        &mut self,
+        observation: &Observation<'_>,
+        truth: &GroundTruth,
+    ) -> Result<(), String> {
+        let Observation::CommandApplied(step) = observation else { return Ok(()) };
         let now_ms = step.state.now_ms();
-        if now_ms < self.latest_ms {
-            return Err(format!("from {} to {now_ms} ms", self.latest_ms));
+        if now_ms < self.latest_cluster_ms {
+            return Err(format!("from {} to {now_ms} ms", self.latest_cluster_ms));
         }
         // A leader adds the time that its own boot clock has counted, which can exceed true time
         // only by the clock's drift and by rounding.
@@ -29,7 +33,7 @@ impl Invariant for TimeNeverFalls {
         if now_ms > true_now_ms + clock_drift_ms + rounding_ms {
             return Err(format!("{now_ms} ms when {true_now_ms} ms had passed"));
         }
-        self.latest_ms = now_ms;
+        self.latest_cluster_ms = now_ms;
         Ok(())
     }
 }

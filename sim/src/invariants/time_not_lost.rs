@@ -3,12 +3,12 @@
 //! not accumulate either: the total lag is at most the time lost without a majority, plus a
 //! constant. Part of guarantee P8 (see the parent module).
 
-use super::{Invariant, Seen};
+use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
 
 /// The time that may be lost between two stamps, since a new leader receives the other
 /// coordinators' time with a delay.
-const SLACK_MS: u64 = 1_500;
+const LOSS_PER_STAMP_MS_MAX: u64 = 1_500;
 
 /// The total unexcused lag that a run may have, in addition to clock drift.
 const LAG_MS_MAX: u64 = 5_000;
@@ -17,9 +17,9 @@ const LAG_MS_MAX: u64 = 5_000;
 #[derive(Debug, Default)]
 pub struct TimeNotLost {
     /// The lag at the previous stamp.
-    behind_ms: u64,
+    lag_ms: u64,
     /// The true time of the previous stamp.
-    at_ms: u64,
+    last_stamp_at_ms: u64,
     /// The time that was lost while no majority was up.
     excused_ms: u64,
 }
@@ -29,27 +29,33 @@ impl Invariant for TimeNotLost {
         "time_not_lost"
     }
 
-    fn see(&mut self, observation: &Seen<'_>, truth: &GroundTruth) -> Result<(), String> {
-        let Seen::Stamped { cluster_ms, carried: majority_stayed_up } = observation else {
+    fn observe(
+        &mut self,
+        observation: &Observation<'_>,
+        truth: &GroundTruth,
+    ) -> Result<(), String> {
+        let Observation::EntryStamped { cluster_ms, majority_stayed_up } = observation else {
             return Ok(());
         };
         let true_now_ms = truth.now_us / 1_000;
         let lag_ms = true_now_ms.saturating_sub(*cluster_ms);
-        let drift_since_stamp_ms = true_now_ms.saturating_sub(self.at_ms) / 500;
-        if *majority_stayed_up && lag_ms > self.behind_ms + drift_since_stamp_ms + SLACK_MS {
-            let lost_ms = lag_ms - self.behind_ms;
-            return Err(format!("{lost_ms} ms were lost since {} ms", self.at_ms));
+        let drift_since_stamp_ms = true_now_ms.saturating_sub(self.last_stamp_at_ms) / 500;
+        if *majority_stayed_up
+            && lag_ms > self.lag_ms + drift_since_stamp_ms + LOSS_PER_STAMP_MS_MAX
+        {
+            let lost_ms = lag_ms - self.lag_ms;
+            return Err(format!("{lost_ms} ms were lost since {} ms", self.last_stamp_at_ms));
         }
         if !*majority_stayed_up {
-            self.excused_ms += lag_ms.saturating_sub(self.behind_ms);
+            self.excused_ms += lag_ms.saturating_sub(self.lag_ms);
         }
         let total_drift_ms = true_now_ms / 500;
         if lag_ms > self.excused_ms + total_drift_ms + LAG_MS_MAX {
             let excused_ms = self.excused_ms;
             return Err(format!("{lag_ms} ms behind, of which {excused_ms} ms are explained"));
         }
-        self.behind_ms = lag_ms;
-        self.at_ms = true_now_ms;
+        self.lag_ms = lag_ms;
+        self.last_stamp_at_ms = true_now_ms;
         Ok(())
     }
 }

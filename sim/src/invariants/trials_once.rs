@@ -3,7 +3,7 @@
 //! rung. A search that is not cancelled or aborted runs all its trials. Part of guarantee P1 (see
 //! the parent module).
 
-use super::{Invariant, Seen};
+use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
 use std::collections::BTreeMap;
 use yard_common::ExitCause;
@@ -24,13 +24,14 @@ impl Invariant for TrialsOnce {
         "trials_once"
     }
 
-    fn see(&mut self, observation: &Seen<'_>, _: &GroundTruth) -> Result<(), String> {
-        let Seen::Applied(step) = observation else { return Ok(()) };
+    fn observe(&mut self, observation: &Observation<'_>, _: &GroundTruth) -> Result<(), String> {
+        let Observation::CommandApplied(step) = observation else { return Ok(()) };
         let search_job = |id: &JobId| step.state.jobs.get(*id).filter(|job| job.search.is_some());
         for event in &step.applied.events {
             if let Event::Granted { job, tasks, .. } = event
                 && let Some(trial) = search_job(job).map(|job| job.trial(tasks.first))
-                && trial.is_none_or(|trial| usize::from(trial.passed) != trial.rungs.len())
+                && trial
+                    .is_none_or(|trial| usize::from(trial.rungs_passed) != trial.rung_scores.len())
             {
                 return Err(format!("{job}[{tasks}] starts as {trial:?}"));
             }
@@ -45,38 +46,42 @@ impl Invariant for TrialsOnce {
             _ => {}
         }
         for (id, previous_trials) in &mut self.previous_trials {
-            search_job(id).map_or(Ok(()), |job| compare(*id, job, previous_trials))?;
+            search_job(id)
+                .map_or(Ok(()), |job| check_and_update_trials(*id, job, previous_trials))?;
         }
-        self.previous_trials.retain(|id, _| search_job(id).is_some_and(|job| job.ended.is_none()));
+        self.previous_trials
+            .retain(|id, _| search_job(id).is_some_and(|job| job.finished_at.is_none()));
         Ok(())
     }
 }
 
 /// Checks that each trial of a search follows from its previous state, and then updates
 /// `previous_trials`.
-fn compare(
+fn check_and_update_trials(
     id: JobId,
     job: &Job,
     previous_trials: &mut BTreeMap<TaskIndex, Trial>,
 ) -> Result<(), String> {
     let is_unfinished =
         |trial: &Trial| matches!(trial.status, TrialStatus::Active | TrialStatus::Paused);
-    let was_ended_early = !job.cancels.is_empty()
-        || job.has_failed_too_often()
-        || job.search.as_ref().is_some_and(|search| search.abort.is_some());
+    let was_ended_early = !job.cancellations.is_empty()
+        || job.has_reached_failure_limit()
+        || job.search.as_ref().is_some_and(|search| search.abort_reason.is_some());
     for task in job.tasks.range().indices() {
         let previous = previous_trials.get(&task);
         let current = job.trial(task);
         let is_valid_transition = previous.is_none_or(|previous| {
             current.is_some_and(|current| {
-                current.values == previous.values
-                    && current.rungs.starts_with(&previous.rungs)
-                    && (previous.passed..=current.rungs.len() as u8).contains(&current.passed)
+                current.parameter_values == previous.parameter_values
+                    && current.rung_scores.starts_with(&previous.rung_scores)
+                    && (previous.rungs_passed..=current.rung_scores.len() as u8)
+                        .contains(&current.rungs_passed)
                     && (is_unfinished(previous)
-                        || (current.status, current.passed) == (previous.status, previous.passed))
+                        || (current.status, current.rungs_passed)
+                            == (previous.status, previous.rungs_passed))
             })
         });
-        let is_lost = job.ended.is_some()
+        let is_lost = job.finished_at.is_some()
             && match current {
                 Some(current) if current.status != TrialStatus::Cancelled => is_unfinished(current),
                 _ => {

@@ -2,7 +2,7 @@
 //! time. The sum here is computed independently of the state's usage records. Part of guarantee P3
 //! (see the parent module).
 
-use super::{Invariant, Seen};
+use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
 use std::collections::BTreeMap;
 use yard_common::id::AllocationId;
@@ -15,29 +15,29 @@ use yard_core::state::State;
 pub struct UsageAddsUp {
     /// For each current allocation: when it was granted, and the GPU parts that its assignments
     /// hold.
-    held: BTreeMap<AllocationId, (u64, u64)>,
+    open_allocations: BTreeMap<AllocationId, (u64, u64)>,
     /// When the spares were last counted, and the GPU parts that all of them held then.
-    spares: (u64, u64),
+    last_spare_sample: (u64, u64),
     /// The total so far, in GPU parts times milliseconds.
     gpu_part_ms: u128,
 }
 
 impl UsageAddsUp {
     /// Adds the spares' GPU time since the last sample, and takes a new sample.
-    fn count_spares(&mut self, state: &State, now_ms: u64) {
-        let (sampled_at_ms, parts) = self.spares;
+    fn accrue_spare_usage(&mut self, state: &State, now_ms: u64) {
+        let (sampled_at_ms, parts) = self.last_spare_sample;
         self.gpu_part_ms += u128::from(now_ms.saturating_sub(sampled_at_ms)) * u128::from(parts);
         let spares = state.allocations.iter().flat_map(|(_, allocation)| allocation.spares());
-        self.spares = (now_ms, spares.map(|spare| spare.gpus.total_parts()).sum());
+        self.last_spare_sample = (now_ms, spares.map(|spare| spare.gpus.total_parts()).sum());
     }
 
     /// Adds the GPU time of assignments that a gang has lost. A rebooted machine releases its GPUs
     /// while the rest of the gang still holds theirs.
-    fn shrink(&mut self, state: &State, now_ms: u64) {
-        for (id, (granted_at_ms, parts)) in &mut self.held {
+    fn accrue_lost_assignments(&mut self, state: &State, now_ms: u64) {
+        for (id, (granted_at_ms, parts)) in &mut self.open_allocations {
             let Some(allocation) = state.allocations.get(*id) else { continue };
             let current_parts: u64 =
-                allocation.shares.iter().map(|assignment| assignment.gpus.total_parts()).sum();
+                allocation.assignments.iter().map(|assignment| assignment.gpus.total_parts()).sum();
             let released_parts = u128::from(*parts - current_parts);
             self.gpu_part_ms += u128::from(now_ms - *granted_at_ms) * released_parts;
             *parts = current_parts;
@@ -50,27 +50,30 @@ impl Invariant for UsageAddsUp {
         "usage_adds_up"
     }
 
-    fn see(&mut self, observation: &Seen<'_>, _: &GroundTruth) -> Result<(), String> {
+    fn observe(&mut self, observation: &Observation<'_>, _: &GroundTruth) -> Result<(), String> {
         match observation {
-            Seen::Applied(step) => {
+            Observation::CommandApplied(step) => {
                 let now_ms = step.state.now_ms();
-                self.count_spares(step.state, now_ms);
+                self.accrue_spare_usage(step.state, now_ms);
                 if matches!(step.command, Command::Node(_)) {
-                    self.shrink(step.state, now_ms);
+                    self.accrue_lost_assignments(step.state, now_ms);
                 }
                 for event in &step.applied.events {
                     match event {
                         Event::Granted { allocation, .. } => {
                             let granted = step.state.allocations.get(*allocation);
-                            let assignments = granted.map_or(&[][..], |granted| &granted.shares);
+                            let assignments =
+                                granted.map_or(&[][..], |granted| &granted.assignments);
                             let parts = assignments
                                 .iter()
                                 .map(|assignment| assignment.gpus.total_parts())
                                 .sum();
-                            self.held.entry(*allocation).or_insert((now_ms, parts));
+                            self.open_allocations.entry(*allocation).or_insert((now_ms, parts));
                         }
-                        Event::Freed(allocation) => {
-                            if let Some((granted_at_ms, parts)) = self.held.remove(allocation) {
+                        Event::AllocationReleased(allocation) => {
+                            if let Some((granted_at_ms, parts)) =
+                                self.open_allocations.remove(allocation)
+                            {
                                 self.gpu_part_ms +=
                                     u128::from(now_ms - granted_at_ms) * u128::from(parts);
                             }
@@ -80,7 +83,7 @@ impl Invariant for UsageAddsUp {
                 }
                 Ok(())
             }
-            Seen::Over { state, .. } => {
+            Observation::RunFinished { state, .. } => {
                 let billed_part_ms: u128 =
                     state.usage.iter().map(|(_, row)| row.gpu_part_ms.get()).sum();
                 if billed_part_ms == self.gpu_part_ms {

@@ -3,13 +3,15 @@
 //! earlier is recalled, and starts nothing once its node obeys the desired set with the recall.
 //! Part of guarantee P3 (see the parent module).
 
-use super::{Invariant, Seen, Step};
-use crate::clock::Us;
-use crate::ground_truth::{GroundTruth, Run};
+use super::{ApplyStep, Invariant, Observation};
+use crate::clock::Micros;
+use crate::ground_truth::{Execution, GroundTruth};
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::{AllocationId, Generation, JobId, NodeId, QueueId, RequestId, TaskRange};
 use yard_common::state::{AttemptState, JobState, NodeState, TaskState};
-use yard_core::command::{Actor, Command, Envelope, Holder, JobCommand, NodeCommand, Object};
+use yard_core::command::{
+    Actor, Command, ConfigCommand, Envelope, JobCommand, NodeCommand, Object,
+};
 use yard_core::event::Event;
 use yard_core::job::RequiredOutcome;
 use yard_core::state::{Allocation, Job, State};
@@ -18,46 +20,46 @@ use yard_core::state::{Allocation, Job, State};
 /// force.
 #[derive(Debug, Default)]
 pub struct WaitsRespected {
-    held: BTreeSet<JobId>,
-    suspended: BTreeSet<JobId>,
-    drained: BTreeSet<NodeId>,
-    closed: BTreeSet<QueueId>,
+    held_jobs: BTreeSet<JobId>,
+    suspended_jobs: BTreeSet<JobId>,
+    drained_nodes: BTreeSet<NodeId>,
+    closed_queues: BTreeSet<QueueId>,
     /// The requests that have taken effect. A repeated one is answered, but changes nothing.
-    requests: BTreeSet<(Actor, RequestId)>,
+    applied_requests: BTreeSet<(Actor, RequestId)>,
     /// For each recalled allocation and each of its nodes: the generation of the first desired set
     /// with the recall.
-    called_back: BTreeMap<(AllocationId, NodeId), Generation>,
+    recall_generations: BTreeMap<(AllocationId, NodeId), Generation>,
     /// The generation of the desired set that each node obeys, and since when.
-    obeyed: BTreeMap<NodeId, (Generation, Us)>,
+    obeyed_generations: BTreeMap<NodeId, (Generation, Micros)>,
 }
 
 impl WaitsRespected {
-    fn learn(&mut self, command: &Command) {
+    fn record_command(&mut self, command: &Command) {
         match command {
             Command::Job(JobCommand::Hold { job, .. }) => {
-                self.held.insert(*job);
+                self.held_jobs.insert(*job);
             }
             Command::Job(JobCommand::Release(job) | JobCommand::Replace { job, .. }) => {
-                self.held.remove(job);
-                self.suspended.remove(job);
+                self.held_jobs.remove(job);
+                self.suspended_jobs.remove(job);
             }
             Command::Job(JobCommand::Suspend { job, .. }) => {
-                self.suspended.insert(*job);
+                self.suspended_jobs.insert(*job);
             }
             Command::Job(JobCommand::Resume(job)) => {
-                self.suspended.remove(job);
+                self.suspended_jobs.remove(job);
             }
-            Command::Node(NodeCommand::Drain { node, plan: drain }) if drain.in_ms == 0 => {
-                self.drained.insert(*node);
+            Command::Node(NodeCommand::Drain { node, schedule: drain }) if drain.delay_ms == 0 => {
+                self.drained_nodes.insert(*node);
             }
             Command::Node(NodeCommand::Drain { node, .. } | NodeCommand::Undrain(node)) => {
-                self.drained.remove(node);
+                self.drained_nodes.remove(node);
             }
-            Command::Holder(Holder::SetQueue(queue, change)) => {
-                if change.starts {
-                    self.closed.remove(queue)
+            Command::Config(ConfigCommand::SetQueue(queue, change)) => {
+                if change.starts_tasks {
+                    self.closed_queues.remove(queue)
                 } else {
-                    self.closed.insert(*queue)
+                    self.closed_queues.insert(*queue)
                 };
             }
             _ => {}
@@ -66,12 +68,12 @@ impl WaitsRespected {
 
     /// Records the allocations that a command must recall: those of a held or suspended job, of a
     /// closed queue, or on a node that accepts no more work.
-    fn call_back(&mut self, step: &Step<'_>) {
+    fn record_recalls(&mut self, step: &ApplyStep<'_>) {
         let state = step.state;
         let is_out_of_service = |id: &NodeId| {
             let node = &state.nodes[*id];
-            let is_drained = node.drain_ms().is_some_and(|at_ms| at_ms <= state.now_ms());
-            node.cordoned || node.unwell || is_drained
+            let is_drained = node.drain_at_ms().is_some_and(|at_ms| at_ms <= state.now_ms());
+            node.is_cordoned || node.is_unhealthy || is_drained
         };
         let changed_nodes = step.applied.events.iter().filter_map(|event| match event {
             Event::Changed(Object::Node(id)) if state.nodes.get(*id).is_some() => Some(*id),
@@ -82,14 +84,18 @@ impl WaitsRespected {
             Command::Job(JobCommand::Hold { job, .. } | JobCommand::Suspend { job, .. }) => {
                 (Some(*job), None)
             }
-            Command::Holder(Holder::SetQueue(id, change)) if !change.starts => (None, Some(*id)),
+            Command::Config(ConfigCommand::SetQueue(id, change)) if !change.starts_tasks => {
+                (None, Some(*id))
+            }
             _ => (None, None),
         };
         // A new limit counts only for the allocations that the state has recalled. `limits_kept`
         // checks that these are enough.
         let changes_limit = match step.command {
-            Command::Holder(Holder::SetLimit(..)) => true,
-            Command::Job(JobCommand::Adjust { change, .. }) => change.running_max.is_some(),
+            Command::Config(ConfigCommand::SetQuota(..)) => true,
+            Command::Job(JobCommand::Adjust { adjustment: change, .. }) => {
+                change.running_max.is_some()
+            }
             _ => false,
         };
         if closed_nodes.is_empty()
@@ -100,34 +106,35 @@ impl WaitsRespected {
             return;
         }
         for (id, allocation) in
-            state.allocations.iter().filter(|(_, allocation)| !has_begun(allocation))
+            state.allocations.iter().filter(|(_, allocation)| !is_started_gang(allocation))
         {
             let is_recalled = paused_job == Some(allocation.job)
-                || changes_limit && allocation.keep <= allocation.started
+                || changes_limit && allocation.startable_tasks <= allocation.started_tasks
                 || closed_queue == Some(state.jobs[allocation.job].queue)
                 || allocation
-                    .shares
+                    .assignments
                     .iter()
                     .any(|assignment| closed_nodes.contains(&assignment.node));
-            for assignment in allocation.shares.iter().filter(|_| is_recalled) {
+            for assignment in allocation.assignments.iter().filter(|_| is_recalled) {
                 let generation = state.nodes[assignment.node].generation;
-                self.called_back.entry((id, assignment.node)).or_insert(generation);
+                self.recall_generations.entry((id, assignment.node)).or_insert(generation);
             }
         }
     }
 
     /// Checks that ranks do not start after their node has obeyed the recall of their allocation.
-    fn check_start(&self, execution: &Run, truth: &GroundTruth) -> Result<(), String> {
-        let node = NodeId(execution.machine as u32);
-        let recall_generation = self.called_back.get(&(execution.assignment.allocation, node));
+    fn check_start(&self, execution: &Execution, truth: &GroundTruth) -> Result<(), String> {
+        let node = NodeId(execution.machine_index as u32);
+        let recall_generation =
+            self.recall_generations.get(&(execution.assignment.allocation, node));
         let Some((recall_generation, (obeyed_generation, obeyed_at_us))) =
-            recall_generation.zip(self.obeyed.get(&node))
+            recall_generation.zip(self.obeyed_generations.get(&node))
         else {
             return Ok(());
         };
         // An agent that has crashed since may not have passed the recall on to its shims.
         let last_fault_at_us =
-            truth.broke_us.get(&execution.machine).and_then(|times| times.last());
+            truth.faults_at_us.get(&execution.machine_index).and_then(|times| times.last());
         if obeyed_generation < recall_generation
             || last_fault_at_us.is_some_and(|at_us| at_us >= obeyed_at_us)
         {
@@ -142,8 +149,8 @@ impl WaitsRespected {
 
 /// Whether an allocation is a gang whose nodes have received the start, so that some ranks may
 /// already run.
-fn has_begun(allocation: &Allocation) -> bool {
-    allocation.shares.len() > 1 && allocation.state == AttemptState::Running
+fn is_started_gang(allocation: &Allocation) -> bool {
+    allocation.assignments.len() > 1 && allocation.state == AttemptState::Running
 }
 
 impl Invariant for WaitsRespected {
@@ -151,13 +158,17 @@ impl Invariant for WaitsRespected {
         "waits_respected"
     }
 
-    fn see(&mut self, observation: &Seen<'_>, truth: &GroundTruth) -> Result<(), String> {
+    fn observe(
+        &mut self,
+        observation: &Observation<'_>,
+        truth: &GroundTruth,
+    ) -> Result<(), String> {
         let step = match observation {
-            Seen::Applied(step) => step,
-            Seen::Started(execution) => return self.check_start(execution, truth),
-            Seen::Obeyed { machine: machine_index, fence } => {
+            Observation::CommandApplied(step) => step,
+            Observation::RanksStarted(execution) => return self.check_start(execution, truth),
+            Observation::DesiredSetObeyed { machine_index, fence } => {
                 let node = NodeId(*machine_index as u32);
-                self.obeyed.insert(node, (fence.generation, truth.now_us));
+                self.obeyed_generations.insert(node, (fence.generation, truth.now_us));
                 return Ok(());
             }
             _ => return Ok(()),
@@ -166,32 +177,32 @@ impl Invariant for WaitsRespected {
         for event in &step.applied.events {
             let Event::Granted { job: id, tasks, allocation, .. } = event else { continue };
             let Some(job) = state.jobs.get(*id) else { continue };
-            if self.held.contains(id) || self.suspended.contains(id) {
+            if self.held_jobs.contains(id) || self.suspended_jobs.contains(id) {
                 return Err(format!("job {id} is held or suspended and got resources"));
             }
-            if self.closed.contains(&job.queue) {
+            if self.closed_queues.contains(&job.queue) {
                 return Err(format!("job {id} started in queue {}, which is closed", job.queue));
             }
             check_dependencies(state, *id, job, *tasks)?;
             let assignments =
-                state.allocations.get(*allocation).map_or(&[][..], |granted| &granted.shares);
+                state.allocations.get(*allocation).map_or(&[][..], |granted| &granted.assignments);
             for assignment in assignments {
                 let is_up = state
                     .nodes
                     .get(assignment.node)
                     .is_some_and(|node| node.state == NodeState::Up);
-                if !is_up || self.drained.contains(&assignment.node) {
+                if !is_up || self.drained_nodes.contains(&assignment.node) {
                     let node = assignment.node;
                     return Err(format!("job {id} got node {node}, which is drained or not up"));
                 }
             }
         }
         if step.applied.reply.is_ok() {
-            let Envelope { actor, request, .. } = *step.envelope;
-            let is_repeated = request.is_some_and(|id| !self.requests.insert((actor, id)));
+            let Envelope { actor, request_id: request, .. } = *step.envelope;
+            let is_repeated = request.is_some_and(|id| !self.applied_requests.insert((actor, id)));
             if !is_repeated {
-                self.learn(step.command);
-                self.call_back(step);
+                self.record_command(step.command);
+                self.record_recalls(step);
             }
         }
         Ok(())
@@ -200,11 +211,11 @@ impl Invariant for WaitsRespected {
 
 /// Checks that the dependencies of newly granted tasks are satisfied.
 fn check_dependencies(state: &State, id: JobId, job: &Job, tasks: TaskRange) -> Result<(), String> {
-    for (dependency, required_outcome) in job.plan.after.whole() {
+    for (dependency, required_outcome) in job.compiled.dependencies.whole_jobs() {
         let dependency_state = state.jobs.get(dependency).map(|other| other.state);
         let is_satisfied = match required_outcome {
             RequiredOutcome::Success => dependency_state == Some(JobState::Succeeded),
-            RequiredOutcome::End => dependency_state.is_none_or(JobState::is_terminal),
+            RequiredOutcome::Any => dependency_state.is_none_or(JobState::is_terminal),
             RequiredOutcome::Failure => {
                 matches!(dependency_state, Some(JobState::Failed | JobState::Cancelled))
             }
@@ -215,7 +226,7 @@ fn check_dependencies(state: &State, id: JobId, job: &Job, tasks: TaskRange) -> 
             ));
         }
     }
-    for other in &job.plan.after.each {
+    for other in &job.compiled.dependencies.per_index {
         let Some(other) = state.jobs.get(*other) else { continue };
         let has_not_succeeded = |task: &u32| {
             let status = other.tasks.get(*task);

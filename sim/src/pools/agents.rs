@@ -1,11 +1,11 @@
 //! Models of the agents inside the VMs, and of the failure detector. Both read the replicated state
 //! directly instead of exchanging messages.
 
-use super::leader::token_of;
-use super::scenario::{AMOUNTS, MINUTE, SECOND};
-use super::trouble::Trouble;
+use super::leader::join_token_of;
+use super::persistent_faults::PersistentFault;
+use super::scenario::{MINUTE_MS, SECOND_MS, VM_AMOUNTS};
 use super::world::{Event, World};
-use crate::rng::mix;
+use crate::rng::hash_words;
 use std::collections::BTreeMap;
 use yard_common::condition::ConditionKind;
 use yard_common::gpu::GpuDevice;
@@ -16,9 +16,9 @@ use yard_core::agent::{AssignmentId, DesiredAssignment, DesiredPhase, Exit, Repo
 use yard_core::command::{
     Actor, Command, Condition, Inventory, NodeCommand, NodeReport, Reply, SetupReport, SetupStage,
 };
-use yard_core::lease::Lost;
-use yard_core::notice::{NoticeKind, NoticePlan};
-use yard_core::provision::{Evacuation, MachinePhase, Unsaved};
+use yard_core::lease::MarkLost;
+use yard_core::notice::{NoticeKind, NoticeReport};
+use yard_core::provision::{Evacuation, MachinePhase, UnsavedData};
 
 /// The GPU model in the runs whose VMs have a GPU.
 pub(super) const GPU_MODEL: &str = "h100";
@@ -40,34 +40,34 @@ pub(super) struct Guest {
     /// Whether the VM holds the only copy of a job's outputs.
     pub(super) has_only_copy: bool,
     /// When the cloud will reclaim the VM, if it has sent a notice.
-    pub(super) reclaim_ms: Option<u64>,
+    pub(super) reclaim_at_ms: Option<u64>,
     pub(super) has_gpus: bool,
-    survives_reboot: bool,
-    boots: u32,
+    defect_survives_reboot: bool,
+    reboot_count: u32,
     /// When the agent starts in the current boot; `u64::MAX` if it never does.
-    up_ms: u64,
+    agent_starts_at_ms: u64,
     /// When the failure detector marks the node `Lost`.
-    lost_ms: Option<u64>,
+    mark_lost_at_ms: Option<u64>,
     /// When the ranks of each running assignment exit.
-    exits_ms: BTreeMap<AssignmentId, u64>,
+    exits_at_ms: BTreeMap<AssignmentId, u64>,
     /// The evacuation in progress: the number of the drain that requested it, and its finish time.
-    copying: Option<(u32, u64)>,
-    evacuation: Option<Evacuation>,
+    pending_evacuation: Option<(u32, u64)>,
+    finished_evacuation: Option<Evacuation>,
 }
 
 impl Guest {
     pub(super) fn booting(agent_starts_at_ms: u64) -> Guest {
-        Guest { up_ms: agent_starts_at_ms, ..Guest::default() }
+        Guest { agent_starts_at_ms, ..Guest::default() }
     }
 
     /// Whether ranks run on the VM. Ranks on a hung VM do no work, so they do not count.
-    pub(super) fn runs_job(&self) -> bool {
-        !self.exits_ms.is_empty() && self.defect != Some(Defect::Hangs)
+    pub(super) fn is_running_job(&self) -> bool {
+        !self.exits_at_ms.is_empty() && self.defect != Some(Defect::Hangs)
     }
 
     pub(super) fn set_defect(&mut self, defect: Defect, survives_reboot: bool) {
         self.defect = Some(defect);
-        self.survives_reboot = survives_reboot;
+        self.defect_survives_reboot = survives_reboot;
     }
 }
 
@@ -76,21 +76,21 @@ impl World {
     /// enough, since each step schedules the next one that it needs.
     pub(super) fn wake_agents(&mut self, delay_ms: u64) {
         let at_ms = self.now_ms.saturating_add(delay_ms);
-        if self.agents_ms.is_none_or(|scheduled_at_ms| at_ms < scheduled_at_ms) {
-            self.agents_ms = Some(at_ms);
-            self.after(delay_ms, Event::Agents);
+        if self.agents_wake_at_ms.is_none_or(|scheduled_at_ms| at_ms < scheduled_at_ms) {
+            self.agents_wake_at_ms = Some(at_ms);
+            self.schedule_after(delay_ms, Event::StepAgents);
         }
     }
 
     pub(super) fn run_agents(&mut self) {
-        let is_due = self.agents_ms.take_if(|at_ms| *at_ms == self.now_ms).is_some();
+        let is_due = self.agents_wake_at_ms.take_if(|at_ms| *at_ms == self.now_ms).is_some();
         if !is_due || !self.leader.is_up {
             return;
         }
         for vm_index in 0..self.cloud.vms.len() {
-            let is_reachable = self.is_reachable(vm_index);
+            let is_reachable = self.poll_reachable(vm_index);
             match self.cloud.vms[vm_index].guest.node {
-                None if is_reachable => self.join(vm_index),
+                None if is_reachable => self.try_join(vm_index),
                 Some(node) if self.state.nodes.get(node).is_some() => {
                     if is_reachable {
                         self.run_agent(vm_index, node)
@@ -104,22 +104,22 @@ impl World {
     }
 
     pub(super) fn reboot_guest(&mut self, vm_index: usize) {
-        self.note_harm(vm_index);
-        let boot_duration_ms = self.rng.between(20 * SECOND, 2 * MINUTE);
+        self.record_vm_fault(vm_index);
+        let boot_duration_ms = self.rng.between(20 * SECOND_MS, 2 * MINUTE_MS);
         let guest = &mut self.cloud.vms[vm_index].guest;
-        guest.defect = guest.defect.filter(|_| guest.survives_reboot);
-        if guest.up_ms != u64::MAX {
-            guest.boots += 1;
-            guest.up_ms = self.now_ms + boot_duration_ms;
+        guest.defect = guest.defect.filter(|_| guest.defect_survives_reboot);
+        if guest.agent_starts_at_ms != u64::MAX {
+            guest.reboot_count += 1;
+            guest.agent_starts_at_ms = self.now_ms + boot_duration_ms;
         }
-        guest.copying = None;
-        guest.evacuation = None;
-        guest.exits_ms.clear();
-        self.wake_agents(SECOND);
+        guest.pending_evacuation = None;
+        guest.finished_evacuation = None;
+        guest.exits_at_ms.clear();
+        self.wake_agents(SECOND_MS);
     }
 
     /// Returns whether `at_ms` has been reached. If not, schedules a step of the agents for then.
-    fn has_come(&mut self, at_ms: u64) -> bool {
+    fn poll_deadline(&mut self, at_ms: u64) -> bool {
         if self.now_ms < at_ms && at_ms != u64::MAX {
             self.wake_agents(at_ms - self.now_ms);
         }
@@ -128,15 +128,17 @@ impl World {
 
     /// Returns whether the VM's agent can reach the leader now. If the agent is still booting or
     /// partitioned, schedules a step of the agents for the end of that.
-    fn is_reachable(&mut self, vm_index: usize) -> bool {
+    fn poll_reachable(&mut self, vm_index: usize) -> bool {
         let vm = &self.cloud.vms[vm_index];
-        let reachable_at_ms = vm.guest.up_ms.max(self.partition_until_ms);
-        vm.is_on() && vm.guest.defect != Some(Defect::Hangs) && self.has_come(reachable_at_ms)
+        let reachable_at_ms = vm.guest.agent_starts_at_ms.max(self.partition_ends_at_ms);
+        vm.is_running()
+            && vm.guest.defect != Some(Defect::Hangs)
+            && self.poll_deadline(reachable_at_ms)
     }
 
-    fn join(&mut self, vm_index: usize) {
+    fn try_join(&mut self, vm_index: usize) {
         let name = self.cloud.vms[vm_index].key.name.to_string();
-        let (token, secret_sha256) = token_of(&name);
+        let (token, secret_sha256) = join_token_of(&name);
         // A real agent retries a refused join. This one waits until it can succeed.
         if self.state.machine_to_join(&name, token, &secret_sha256).is_none() {
             return;
@@ -151,7 +153,7 @@ impl World {
                 previous_vms.for_each(|vm| vm.guest.node = None);
                 self.cloud.vms[vm_index].guest.node = Some(node);
             }
-            reply => self.break_rule("commands_accepted", format!("a join: {reply:?}")),
+            reply => self.record_violation("commands_accepted", format!("a join: {reply:?}")),
         }
     }
 
@@ -161,16 +163,20 @@ impl World {
         let lease = node.lease;
         let node_state = node.state;
         if node_state == NodeState::Up {
-            self.must(Actor::Leader, &Command::Node(NodeCommand::Suspect { node: node_id, lease }));
+            self.must_apply(
+                Actor::Leader,
+                &Command::Node(NodeCommand::Suspect { node: node_id, lease }),
+            );
             // The arbiters and the eviction limit can delay marking the node `Lost` for a long
             // time.
-            let delay_ms = self.rng.pick(&[2 * SECOND, 2 * SECOND, MINUTE, 120 * MINUTE]);
-            self.cloud.vms[vm_index].guest.lost_ms = Some(self.now_ms + delay_ms);
+            let delay_ms =
+                self.rng.pick(&[2 * SECOND_MS, 2 * SECOND_MS, MINUTE_MS, 120 * MINUTE_MS]);
+            self.cloud.vms[vm_index].guest.mark_lost_at_ms = Some(self.now_ms + delay_ms);
         } else if node_state == NodeState::Suspect
-            && self.has_come(self.cloud.vms[vm_index].guest.lost_ms.unwrap_or(0))
+            && self.poll_deadline(self.cloud.vms[vm_index].guest.mark_lost_at_ms.unwrap_or(0))
         {
-            let lost = Lost { node: node_id, lease, membership: self.state.membership.id };
-            self.must(Actor::Leader, &Command::Node(NodeCommand::Lost(lost)));
+            let lost = MarkLost { node: node_id, lease, membership: self.state.membership.id };
+            self.must_apply(Actor::Leader, &Command::Node(NodeCommand::Lost(lost)));
         }
     }
 
@@ -180,53 +186,63 @@ impl World {
         let node = &self.state.nodes[node_id];
         let machine = self.state.machine_of(node);
         if node.state != NodeState::Up {
-            let returned = NodeCommand::Returned { node: node_id, lease: node.lease };
+            let returned = NodeCommand::ReachableAgain { node: node_id, lease: node.lease };
             // The state may refuse the node of a machine that is being deleted.
             if machine.is_some_and(|machine| machine.phase < MachinePhase::Deleting) {
-                self.must(Actor::Leader, &Command::Node(returned));
+                self.must_apply(Actor::Leader, &Command::Node(returned));
             }
             return;
         }
         let drained_machine =
             machine.filter(|machine| machine.phase == MachinePhase::Draining && node.is_idle());
-        let drain_number = drained_machine.map(|machine| machine.drains);
-        let has_reclaim_notice = node.taken_ms().is_some();
-        let needs_at_risk_notice = self.has_trouble(Trouble::AtRisk) && node.notice.is_none();
+        let drain_number = drained_machine.map(|machine| machine.evacuation_number);
+        let has_reclaim_notice = node.reclaim_at_ms().is_some();
+        let needs_at_risk_notice =
+            self.has_persistent_fault(PersistentFault::AtRisk) && node.notice.is_none();
         self.evacuate(vm_index, drain_number);
         let inventory = self.inventory(vm_index);
-        if *self.state.nodes[node_id].facts != inventory {
-            let update = NodeCommand::Update { node: node_id, inventory };
-            return self.must(Actor::Node(node_id), &Command::Node(update));
+        if *self.state.nodes[node_id].inventory != inventory {
+            let update = NodeCommand::UpdateInventory { node: node_id, inventory };
+            return self.must_apply(Actor::Node(node_id), &Command::Node(update));
         }
         if let Some(reclaim_at_ms) =
-            self.cloud.vms[vm_index].guest.reclaim_ms.filter(|_| !has_reclaim_notice)
+            self.cloud.vms[vm_index].guest.reclaim_at_ms.filter(|_| !has_reclaim_notice)
         {
             let in_ms = reclaim_at_ms.saturating_sub(self.now_ms);
-            let notice_report =
-                NoticePlan { kind: NoticeKind::Gone, name: "spot".into(), in_ms, lead_ms: in_ms };
-            let notice = NodeCommand::Notice { node: node_id, plan: Some(notice_report) };
-            return self.must(Actor::Node(node_id), &Command::Node(notice));
+            let notice_report = NoticeReport {
+                kind: NoticeKind::Gone,
+                name: "spot".into(),
+                starts_in_ms: in_ms,
+                drain_lead_ms: in_ms,
+            };
+            let notice = NodeCommand::SetNotice { node: node_id, notice: Some(notice_report) };
+            return self.must_apply(Actor::Node(node_id), &Command::Node(notice));
         }
         if needs_at_risk_notice {
             let name = "rebalance recommendation".into();
-            let notice_report =
-                Some(NoticePlan { kind: NoticeKind::AtRisk, name, in_ms: 0, lead_ms: 0 });
-            return self.must(
+            let notice_report = Some(NoticeReport {
+                kind: NoticeKind::AtRisk,
+                name,
+                starts_in_ms: 0,
+                drain_lead_ms: 0,
+            });
+            return self.must_apply(
                 Actor::Node(node_id),
-                &Command::Node(NodeCommand::Notice { node: node_id, plan: notice_report }),
+                &Command::Node(NodeCommand::SetNotice { node: node_id, notice: notice_report }),
             );
         }
-        let assignments = self.state.desired(node_id).map(|desired| desired.assignments);
+        let assignments = self.state.desired_set(node_id).map(|desired| desired.assignments);
         let mut reports = Vec::new();
         for assignment in assignments.unwrap_or_default() {
-            if let Some(kind) = self.advance(vm_index, node_id, &assignment) {
-                let sequence =
-                    Sequence(self.state.nodes[node_id].reported.0 + 1 + reports.len() as u64);
-                reports.push(Report { sequence, assignment: assignment.id, what: kind });
+            if let Some(kind) = self.advance_assignment(vm_index, node_id, &assignment) {
+                let sequence = Sequence(
+                    self.state.nodes[node_id].last_report_sequence.0 + 1 + reports.len() as u64,
+                );
+                reports.push(Report { sequence, assignment: assignment.id, kind });
             }
         }
         if !reports.is_empty() {
-            self.must(
+            self.must_apply(
                 Actor::Node(node_id),
                 &Command::Report(NodeReport { node: node_id, reports }),
             );
@@ -238,35 +254,38 @@ impl World {
     fn evacuate(&mut self, vm_index: usize, drain_number: Option<u32>) {
         let guest = &mut self.cloud.vms[vm_index].guest;
         let is_evacuated = |drain_number: &u32| {
-            guest.evacuation.as_ref().is_some_and(|evacuation| evacuation.drain == *drain_number)
+            guest
+                .finished_evacuation
+                .as_ref()
+                .is_some_and(|evacuation| evacuation.number == *drain_number)
         };
         let Some(drain_number) = drain_number.filter(|drain_number| !is_evacuated(drain_number))
         else {
             return;
         };
-        let done_at_ms = match guest.copying {
+        let done_at_ms = match guest.pending_evacuation {
             Some((pending_drain, done_at_ms)) if pending_drain == drain_number => done_at_ms,
-            Some(_) | None => self.now_ms + self.rng.magnitude(100, 3 * MINUTE),
+            Some(_) | None => self.now_ms + self.rng.log_uniform(100, 3 * MINUTE_MS),
         };
-        guest.copying = Some((drain_number, done_at_ms));
-        if self.has_come(done_at_ms) {
+        guest.pending_evacuation = Some((drain_number, done_at_ms));
+        if self.poll_deadline(done_at_ms) {
             let guest = &mut self.cloud.vms[vm_index].guest;
             // The evacuation fails only while the coordinators' disks are full.
-            guest.has_only_copy &= self.now_ms < self.full_until_ms;
-            let unsaved = || Unsaved { bytes: 1, jobs: Vec::new(), why: "no space".into() };
-            guest.evacuation = Some(Evacuation {
-                drain: drain_number,
+            guest.has_only_copy &= self.now_ms < self.disk_full_ends_at_ms;
+            let unsaved = || UnsavedData { bytes: 1, jobs: Vec::new(), reason: "no space".into() };
+            guest.finished_evacuation = Some(Evacuation {
+                number: drain_number,
                 unsaved: guest.has_only_copy.then(unsaved),
             });
-            guest.copying = None;
+            guest.pending_evacuation = None;
             if guest.has_only_copy {
-                self.count("results_unsaved");
+                self.count_coverage("results_unsaved");
             }
         }
     }
 
     /// Advances an assignment by one step, and returns the report about that step, if there is one.
-    fn advance(
+    fn advance_assignment(
         &mut self,
         vm_index: usize,
         node: NodeId,
@@ -274,38 +293,42 @@ impl World {
     ) -> Option<ReportKind> {
         let allocation = self.state.allocations.get(desired.id.allocation);
         let assignment = allocation.and_then(|allocation| {
-            allocation.shares.iter().find(|assignment| assignment.node == node)
+            allocation.assignments.iter().find(|assignment| assignment.node == node)
         });
         let link = *desired.chain.0.first()?;
-        let exited =
-            |cause| ReportKind::Exited(vec![Exit { link, cause, status: None, rank: None }]);
+        let exited = |cause| {
+            ReportKind::Exited(vec![Exit { link, cause, overridden_status: None, rank: None }])
+        };
         let guest = &mut self.cloud.vms[vm_index].guest;
         match (
             assignment.map_or(AssignmentState::Gone, |assignment| assignment.state),
             desired.phase,
         ) {
             (AssignmentState::Exited | AssignmentState::Gone | AssignmentState::Reaped, _) => {
-                guest.exits_ms.remove(&desired.id);
+                guest.exits_at_ms.remove(&desired.id);
                 Some(ReportKind::Reaped)
             }
             (AssignmentState::Running, DesiredPhase::Stop { cause, .. }) => Some(exited(cause)),
             (AssignmentState::Running, _) => {
-                let exit_at_ms = *guest.exits_ms.get(&desired.id)?;
-                self.has_come(exit_at_ms).then(|| {
-                    self.note_progress(vm_index);
+                let exit_at_ms = *guest.exits_at_ms.get(&desired.id)?;
+                self.poll_deadline(exit_at_ms).then(|| {
+                    self.record_task_finished(vm_index);
                     exited(ExitCause::Exited(0))
                 })
             }
             (_, DesiredPhase::Stop { .. }) => Some(ReportKind::Recalled(desired.chain.clone())),
-            (_, _) if desired.keep == 0 => Some(ReportKind::Recalled(desired.chain.clone())),
+            (_, _) if desired.startable_tasks == 0 => {
+                Some(ReportKind::Recalled(desired.chain.clone()))
+            }
             (AssignmentState::Preparing, DesiredPhase::Prepare) => Some(ReportKind::Ready),
             (AssignmentState::Ready, DesiredPhase::Prepare) => None,
             (_, DesiredPhase::Start | DesiredPhase::Run) => {
-                let run_duration_ms = 5 * SECOND + mix(&[self.seed, desired.job.0]) % (10 * MINUTE);
-                guest.exits_ms.insert(desired.id, self.now_ms + run_duration_ms);
+                let run_duration_ms =
+                    5 * SECOND_MS + hash_words(&[self.seed, desired.job.0]) % (10 * MINUTE_MS);
+                guest.exits_at_ms.insert(desired.id, self.now_ms + run_duration_ms);
                 guest.has_only_copy = true;
-                guest.copying = None;
-                guest.evacuation = None;
+                guest.pending_evacuation = None;
+                guest.finished_evacuation = None;
                 Some(ReportKind::Started(desired.chain.clone()))
             }
         }
@@ -315,15 +338,15 @@ impl World {
         let name = &self.cloud.vms[vm_index].key.name;
         let guest = &self.cloud.vms[vm_index].guest;
         let pool = guest.node.and_then(|node| self.state.nodes.get(node)).map(|node| node.pool);
-        let setup_id = pool.map(|pool| self.state.pools[pool].setup_id).filter(|id| id.is_some());
+        let setup_id = pool.map(|pool| self.state.pools[pool].setup_id).filter(|id| id.has_setup());
         let has_setup_failed = guest.defect == Some(Defect::FailsSetup);
         let stage = if has_setup_failed { SetupStage::Failed } else { SetupStage::Done };
         let failed_check = || Condition {
             kind: ConditionKind::CheckFailed,
-            device: None,
+            device_index: None,
             since_wall_ms: 0,
-            why: "simulated".into(),
-            until_boot: false,
+            reason: "simulated".into(),
+            persists_until_reboot: false,
         };
         let gpu = || GpuDevice {
             uuid: name.to_string(),
@@ -334,21 +357,23 @@ impl World {
         };
         let is_unhealthy = guest.defect == Some(Defect::Unhealthy);
         Inventory {
-            boot: BootId::from_u128(((vm_index as u128) << 32) + u128::from(guest.boots) + 1),
-            amounts: AMOUNTS,
+            boot_id: BootId::from_u128(
+                ((vm_index as u128) << 32) + u128::from(guest.reboot_count) + 1,
+            ),
+            amounts: VM_AMOUNTS,
             devices: guest.has_gpus.then(gpu).into_iter().collect(),
             labels: Vec::new(),
             address: name.to_string(),
             version: "1".into(),
             conditions: is_unhealthy.then(failed_check).into_iter().collect(),
-            checked: guest
+            completed_health_check: guest
                 .node
                 .and_then(|id| self.state.nodes.get(id))
-                .map_or(0, |node| node.check),
+                .map_or(0, |node| node.health_check_requested),
             setup: setup_id.map(|id| SetupReport { id, stage, since_wall_ms: 0 }),
-            looked: None,
+            path_results: None,
             capabilities: Some(Box::default()),
-            evacuation: guest.evacuation.clone(),
+            evacuation: guest.finished_evacuation.clone(),
         }
     }
 }

@@ -1,37 +1,37 @@
 //! The invariants about cost: wasted machine time, budgets, and cost accounting. They use the fake
 //! cloud, not the replicated state, to tell which VMs are billed and which run jobs.
 
-use super::scenario::{CALM_MS, MINUTE, PRICE_MICROS};
+use super::scenario::{FAULTS_END_AT_MS, HOURLY_PRICE_MICROS, MINUTE_MS};
 use super::world::World;
 use yard_common::id::PoolId;
-use yard_core::limits::{BREAKER_PAUSES_MAX, BUDGET_REVIEW_MS, DELETION_MS_MAX};
-use yard_core::provision::{BudgetScope, MachinePhase, MachineTime, Order, UNDATED};
+use yard_core::limits::{BREAKER_PAUSES_MAX, BUDGET_REVIEW_INTERVAL_MS, DELETION_TIMEOUT_MS};
+use yard_core::provision::{BudgetScope, MachinePhase, MachineTime, Order, UNDATED_DAY};
 
 /// How late the cluster may detect that a pool has exceeded its time without a job. Its reviews are
 /// periodic, and only sample the machines.
-const SLACK_MS: u64 = 30 * MINUTE;
+const DETECTION_SLACK_MS: u64 = 30 * MINUTE_MS;
 /// A pool must stop creating VMs once it has finished no task for this long.
-const STOP_MS: u64 = 24 * 60 * MINUTE;
+const NO_PROGRESS_TIMEOUT_MS: u64 = 24 * 60 * MINUTE_MS;
 
 /// The machine time that each pool has wasted since it last finished a task.
 #[derive(Default)]
-pub(super) struct Bill {
+pub(super) struct WasteTracker {
     /// When the cloud last created a VM.
-    pub(super) last_created_ms: u64,
+    pub(super) last_vm_created_at_ms: u64,
     /// By pool index. A run has at most two pools.
-    accounts: [Account; 2],
+    pools: [PoolWaste; 2],
     /// The time up to which waste has been added to `pools`.
-    until_ms: u64,
+    updated_at_ms: u64,
 }
 
 #[derive(Clone, Copy, Default)]
-struct Account {
+struct PoolWaste {
     /// When the pool last finished a task.
-    progress_ms: u64,
+    last_progress_at_ms: u64,
     /// The machine time of the VMs above the pool's minimum size, while the pool ran no job.
     wasted_ms: u64,
     /// The largest number of such VMs at one time.
-    peak: u64,
+    idle_vms_peak: u64,
     has_alarmed: bool,
 }
 
@@ -39,21 +39,21 @@ impl World {
     /// Adds the machine time wasted since the last event, and checks its limit. Only time after the
     /// last fault counts, since a cluster without a leader or a provider can neither delete VMs nor
     /// raise an alarm.
-    pub(super) fn check_bill(&mut self) {
-        let elapsed_ms = self.now_ms.saturating_sub(self.bill.until_ms.max(CALM_MS));
-        self.bill.until_ms = self.now_ms;
+    pub(super) fn update_and_check_waste(&mut self) {
+        let elapsed_ms = self.now_ms.saturating_sub(self.waste.updated_at_ms.max(FAULTS_END_AT_MS));
+        self.waste.updated_at_ms = self.now_ms;
         if elapsed_ms == 0 {
             return;
         }
-        for pool_index in 0..self.pools.len() {
-            let idle_vms = self.idle_vms(pool_index);
-            let has_alarm = self.has_alarm(self.pools[pool_index]);
-            let waste = &mut self.bill.accounts[pool_index];
+        for pool_index in 0..self.pool_ids.len() {
+            let idle_vms = self.count_idle_vms_and_check_deletions(pool_index);
+            let has_alarm = self.has_alarm(self.pool_ids[pool_index]);
+            let waste = &mut self.waste.pools[pool_index];
             waste.wasted_ms += idle_vms * elapsed_ms;
-            waste.peak = waste.peak.max(idle_vms);
+            waste.idle_vms_peak = waste.idle_vms_peak.max(idle_vms);
             waste.has_alarmed |= has_alarm;
-            let waste_per_round_max_ms =
-                waste.peak * (self.scenario.pools[pool_index].jobless_ms_max() + SLACK_MS);
+            let waste_per_round_max_ms = waste.idle_vms_peak
+                * (self.scenario.pools[pool_index].jobless_ms_max() + DETECTION_SLACK_MS);
             // After an alarm, the pool may waste that much again after each pause of its circuit
             // breaker.
             let breaker_rounds =
@@ -61,20 +61,23 @@ impl World {
             if waste.wasted_ms > breaker_rounds * waste_per_round_max_ms {
                 let message = format!(
                     "pool{pool_index} has spent {} machine-minutes without a job; alarm: {}",
-                    waste.wasted_ms / MINUTE,
+                    waste.wasted_ms / MINUTE_MS,
                     waste.has_alarmed
                 );
-                self.break_rule("waste_bounded", message);
+                self.record_violation("waste_bounded", message);
             }
         }
     }
 
     /// Records that the cloud has created a VM, and checks that its pool should not have stopped.
-    pub(super) fn note_created(&mut self, vm_name: &str) {
-        self.bill.last_created_ms = self.now_ms;
-        let pool_index = pool_of(vm_name);
-        if self.now_ms > self.bill.accounts[pool_index].progress_ms.max(CALM_MS) + STOP_MS {
-            self.break_rule(
+    pub(super) fn on_vm_created(&mut self, vm_name: &str) {
+        self.waste.last_vm_created_at_ms = self.now_ms;
+        let pool_index = pool_index_of(vm_name);
+        if self.now_ms
+            > self.waste.pools[pool_index].last_progress_at_ms.max(FAULTS_END_AT_MS)
+                + NO_PROGRESS_TIMEOUT_MS
+        {
+            self.record_violation(
                 "waste_bounded",
                 format!("pool{pool_index} still creates VMs: {vm_name}"),
             );
@@ -82,9 +85,10 @@ impl World {
     }
 
     /// Records that a task has finished on a VM, which resets its pool's waste.
-    pub(super) fn note_progress(&mut self, vm_index: usize) {
-        let pool_index = pool_of(&self.cloud.vms[vm_index].key.name);
-        self.bill.accounts[pool_index] = Account { progress_ms: self.now_ms, ..Account::default() };
+    pub(super) fn record_task_finished(&mut self, vm_index: usize) {
+        let pool_index = pool_index_of(&self.cloud.vms[vm_index].key.name);
+        self.waste.pools[pool_index] =
+            PoolWaste { last_progress_at_ms: self.now_ms, ..PoolWaste::default() };
     }
 
     /// Checks that an accepted order was within all budgets. A budget may be exceeded by the cost
@@ -93,7 +97,8 @@ impl World {
         let state = &self.state;
         // The margin allows for machines that were billed recently, but are no longer live.
         let machines_with_margin = state.machine_index.live.len() as u64 + 16;
-        let slack_micros = machines_with_margin * PRICE_MICROS * BUDGET_REVIEW_MS / (60 * MINUTE);
+        let slack_micros = machines_with_margin * HOURLY_PRICE_MICROS * BUDGET_REVIEW_INTERVAL_MS
+            / (60 * MINUTE_MS);
         let spent_by_budget =
             state.spent_by_budget(&state.costs_at(state.clock), state.clock.wall_ms);
         let exceeded_budget = state.spending.budgets.iter().find(|(key, budget)| {
@@ -105,7 +110,7 @@ impl World {
                 && spent_by_budget[*key].cost_micros > budget.settings.limit_micros + slack_micros
         });
         if let Some((key, _)) = exceeded_budget {
-            self.break_rule(
+            self.record_violation(
                 "budget_respected",
                 format!("{key:?} has spent {:?}", spent_by_budget[key]),
             );
@@ -115,13 +120,16 @@ impl World {
     /// Checks that the cost rows add up to the time and cost of all machines.
     pub(super) fn check_costs(&mut self) {
         let state = &self.state;
-        let pool_times = self.pools.iter().map(|pool| state.machine_time(*pool, state.now_ms()));
+        let pool_times = self.pool_ids.iter().map(|pool| state.machine_time(*pool, state.now_ms()));
         let machines_total = pool_times.fold(MachineTime::default(), MachineTime::plus);
         let costs = state.costs_at(state.clock);
-        let row_times = costs.since(UNDATED).map(|(_, cost)| cost.time);
+        let row_times = costs.rows_since(UNDATED_DAY).map(|(_, cost)| cost.time);
         let rows_total = row_times.fold(MachineTime::default(), MachineTime::plus);
         if rows_total != machines_total {
-            self.break_rule("costs_add_up", format!("{rows_total:?}, but {machines_total:?}"));
+            self.record_violation(
+                "costs_add_up",
+                format!("{rows_total:?}, but {machines_total:?}"),
+            );
         }
     }
 
@@ -129,30 +137,36 @@ impl World {
     /// job. VMs that a restore made the cluster forget, or that it fails to delete, do not count,
     /// since it can only report them. Records a violation if an overdue deletion has raised no
     /// alarm.
-    fn idle_vms(&mut self, pool_index: usize) -> u64 {
+    fn count_idle_vms_and_check_deletions(&mut self, pool_index: usize) -> u64 {
         let mut count: u64 = 0;
         let mut undeleted_without_alarm = None;
-        for vm in self.cloud.vms.iter().filter(|vm| vm.is_on() && vm.cluster == self.cluster) {
+        for vm in
+            self.cloud.vms.iter().filter(|vm| vm.is_running() && vm.cluster == self.cluster_id)
+        {
             let machine = self.state.machine_named(&vm.key.name).map(|(_, machine)| machine);
-            let Some(machine) = machine.filter(|machine| machine.pool == self.pools[pool_index])
+            let Some(machine) = machine.filter(|machine| machine.pool == self.pool_ids[pool_index])
             else {
                 continue;
             };
             if machine.phase == MachinePhase::Deleting {
-                let is_overdue = machine.phase_ms + DELETION_MS_MAX + MINUTE < self.cluster_ms();
+                let is_overdue =
+                    machine.phase_since_ms + DELETION_TIMEOUT_MS + MINUTE_MS < self.cluster_ms();
                 if is_overdue && !self.has_alarm(machine.pool) {
                     undeleted_without_alarm = Some(machine.name.clone());
                 }
-            } else if vm.guest.runs_job() {
+            } else if vm.guest.is_running_job() {
                 return 0;
             } else {
                 count += 1;
             }
         }
         if let Some(name) = undeleted_without_alarm {
-            self.break_rule("waste_bounded", format!("{name} is not deleted, without an alarm"));
+            self.record_violation(
+                "waste_bounded",
+                format!("{name} is not deleted, without an alarm"),
+            );
         }
-        count.saturating_sub(self.scenario.pools[pool_index].min.into())
+        count.saturating_sub(self.scenario.pools[pool_index].machines_min.into())
     }
 
     /// Whether the cluster's status reports a reason why a pool wastes machine time.
@@ -161,15 +175,15 @@ impl World {
         let pool = &state.managed_pools[pool_id];
         let mut shapes = pool.settings.shapes.iter();
         pool.is_failing()
-            || state.waiting_failed_gangs(pool_id).any(|gang| gang.pauses > 0)
+            || state.waiting_failed_gangs(pool_id).any(|gang| gang.pause_count > 0)
             || state
                 .machines_of(pool_id)
-                .any(|(_, machine)| machine.is_undeleted(self.cluster_ms()))
+                .any(|(_, machine)| machine.is_deletion_stuck(self.cluster_ms()))
             || shapes.any(|shape| state.missing_gpus(pool_id, &shape.name).is_some())
     }
 }
 
 /// The index of a VM's pool. A VM's name starts with that of its pool, `pool0` or `pool1`.
-fn pool_of(vm_name: &str) -> usize {
+fn pool_index_of(vm_name: &str) -> usize {
     usize::from(vm_name.starts_with("pool1"))
 }

@@ -2,22 +2,23 @@
 //! or Google Cloud.
 
 use super::agents::{Defect, GPU_MODEL, Guest};
-use super::scenario::{AMOUNTS, CALM_MS, MINUTE, SECOND};
-use super::trouble::Trouble;
+use super::persistent_faults::PersistentFault;
+use super::scenario::{FAULTS_END_AT_MS, MINUTE_MS, SECOND_MS, VM_AMOUNTS};
 use super::world::{Event, World};
 use std::collections::BTreeMap;
 use yard_autoscaler::reconcile::{Action, Call, CreateVm, Reply, VmRef};
 use yard_common::id::ClusterId;
 use yard_core::provision::{
-    Capacity, ErrorKind, ListedVm, MachinePhase, Offering, ProviderError, Resources, VmState,
+    Capacity, ListedVm, MachinePhase, MachineResources, Offering, ProviderError,
+    ProviderFailureKind, VmState,
 };
 
 /// How long EC2 still lists a terminated VM.
-const TERMINATED_MS: u64 = 60 * MINUTE;
+const TERMINATED_RETENTION_MS: u64 = 60 * MINUTE_MS;
 
 /// Which cloud is imitated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Flavor {
+pub(super) enum CloudKind {
     /// A name is unique across all zones while its VM exists. A failed VM exists until it is
     /// deleted.
     Azure,
@@ -29,21 +30,21 @@ pub(super) enum Flavor {
     Google,
 }
 
-impl Flavor {
+impl CloudKind {
     pub(super) fn name(self) -> &'static str {
         match self {
-            Flavor::Azure => "azure",
-            Flavor::Ec2 => "ec2",
-            Flavor::Google => "google",
+            CloudKind::Azure => "azure",
+            CloudKind::Ec2 => "ec2",
+            CloudKind::Google => "google",
         }
     }
 
     /// The longest time for which the cloud's API may hide a new VM.
-    pub(super) fn visibility_ms(self) -> u64 {
+    pub(super) fn visibility_delay_max_ms(self) -> u64 {
         match self {
-            Flavor::Azure => 0,
-            Flavor::Ec2 => 2 * MINUTE,
-            Flavor::Google => 10 * SECOND,
+            CloudKind::Azure => 0,
+            CloudKind::Ec2 => 2 * MINUTE_MS,
+            CloudKind::Google => 10 * SECOND_MS,
         }
     }
 }
@@ -61,8 +62,8 @@ pub(super) struct Vm {
     shape: Box<str>,
     is_deleting: bool,
     /// From this time on, every API call sees the VM.
-    visible_ms: u64,
-    terminated_ms: u64,
+    visible_at_ms: u64,
+    terminated_at_ms: u64,
 }
 
 impl Vm {
@@ -71,7 +72,7 @@ impl Vm {
     }
 
     /// Whether the VM's processes run. They keep running until its deletion is complete.
-    pub(super) fn is_on(&self) -> bool {
+    pub(super) fn is_running(&self) -> bool {
         self.state == VmState::Running
     }
 
@@ -85,8 +86,8 @@ impl Vm {
             is_acknowledged: false,
             shape: "".into(),
             is_deleting: false,
-            visible_ms: 0,
-            terminated_ms: 0,
+            visible_at_ms: 0,
+            terminated_at_ms: 0,
         }
     }
 }
@@ -97,11 +98,11 @@ pub(super) struct Cloud {
     /// Entries are never removed, so an index identifies a VM.
     pub(super) vms: Vec<Vm>,
     /// When each offering that ran out of capacity has capacity again.
-    pub(super) exhausted: BTreeMap<Offering, u64>,
+    pub(super) shortage_ends_at_ms: BTreeMap<Offering, u64>,
     /// Before this time, most calls are throttled.
-    pub(super) throttled_until_ms: u64,
+    pub(super) throttling_ends_at_ms: u64,
     /// An earlier result of `list_vms`, which a faulty call returns again.
-    old_list: Vec<ListedVm>,
+    stale_list: Vec<ListedVm>,
 }
 
 impl Cloud {
@@ -116,61 +117,70 @@ impl Cloud {
     }
 }
 
-pub(super) fn error(kind: ErrorKind) -> ProviderError {
+pub(super) fn simulated_error(kind: ProviderFailureKind) -> ProviderError {
     ProviderError { kind, message: "simulated".into() }
 }
 
 impl World {
     /// Executes a provider's API call.
     pub(super) fn call_cloud(&mut self, call: &Call) -> Result<Reply, ProviderError> {
-        if self.now_ms < self.cloud.throttled_until_ms && self.strikes("throttled", 800) {
-            return Err(error(ErrorKind::Throttled));
+        if self.now_ms < self.cloud.throttling_ends_at_ms && self.draw_fault("throttled", 800) {
+            return Err(simulated_error(ProviderFailureKind::Throttled));
         }
         let mut vm_index = call.action.vm().and_then(|key| self.find_vm(call.cluster, key));
         if !matches!(call.action, Action::Create(_)) {
-            vm_index = vm_index.filter(|index| self.is_visible(*index));
+            vm_index = vm_index.filter(|index| self.draw_is_visible(*index));
         }
         match (&call.action, vm_index) {
             (Action::Describe(_), _) => {
-                let gpus = u16::from(self.scenario.trouble == Some(Trouble::NoGpus));
+                let gpus = u16::from(
+                    self.scenario.persistent_fault == Some(PersistentFault::MissingGpuDriver),
+                );
                 let gpu_model = if gpus > 0 { GPU_MODEL } else { "" }.into();
-                let resources =
-                    Resources { amounts: AMOUNTS, gpus, gpu_model, ..Resources::default() };
+                let resources = MachineResources {
+                    amounts: VM_AMOUNTS,
+                    gpus,
+                    gpu_model,
+                    ..MachineResources::default()
+                };
                 Ok(Reply::Described(resources))
             }
-            (Action::List, _) => Ok(Reply::Listed(self.list(call.cluster))),
+            (Action::List, _) => Ok(Reply::Listed(self.list_vms(call.cluster))),
             (Action::Create(_), Some(_)) => {
-                self.count("repeated_create");
+                self.count_coverage("repeated_create");
                 Ok(Reply::Done)
             }
-            (Action::Create(create), None) => self.create(call.cluster, create),
-            (Action::Get(_), Some(vm_index)) => Ok(Reply::State(self.shown_state(vm_index))),
+            (Action::Create(create), None) => self.create_vm(call.cluster, create),
+            (Action::Get(_), Some(vm_index)) => Ok(Reply::State(self.reported_state(vm_index))),
             (Action::Get(_), None) => Ok(Reply::State(VmState::NotFound)),
             (Action::Delete(_), Some(vm_index)) => {
-                let is_ignored = self.strikes("ignored_delete", self.scenario.call_faults);
-                if !is_ignored && !self.has_trouble(Trouble::NoDeletion) {
+                let is_ignored =
+                    self.draw_fault("ignored_delete", self.scenario.call_fault_permille);
+                if !is_ignored && !self.has_persistent_fault(PersistentFault::DeletionIgnored) {
                     self.start_deletion(vm_index);
                 }
                 Ok(Reply::Done)
             }
             (Action::Delete(_), None) => Ok(Reply::Done),
             (Action::Reboot(_), Some(vm_index))
-                if self.shown_state(vm_index) == VmState::Running =>
+                if self.reported_state(vm_index) == VmState::Running =>
             {
                 self.reboot_guest(vm_index);
                 Ok(Reply::Done)
             }
             (Action::BootLog(_), Some(_)) => Ok(Reply::BootLog("console".into())),
-            (Action::Reboot(_) | Action::BootLog(_), _) => Err(error(ErrorKind::Invalid)),
+            (Action::Reboot(_) | Action::BootLog(_), _) => {
+                Err(simulated_error(ProviderFailureKind::Invalid))
+            }
         }
     }
 
     pub(super) fn start_deletion(&mut self, vm_index: usize) {
         let was_deleting = std::mem::replace(&mut self.cloud.vms[vm_index].is_deleting, true);
         if !was_deleting {
-            let is_slow = self.strikes("slow_delete", 200);
-            let delay_ms = if is_slow { self.rng.between(1, 8) * MINUTE } else { 3 * SECOND };
-            self.after(delay_ms, Event::Deleted(vm_index));
+            let is_slow = self.draw_fault("slow_delete", 200);
+            let delay_ms = if is_slow { self.rng.between(1, 8) * MINUTE_MS } else { 3 * SECOND_MS };
+            self.schedule_after(delay_ms, Event::VmDeleted(vm_index));
         }
     }
 
@@ -178,24 +188,24 @@ impl World {
         // A restore may have undone the committed deletion, so the VM may run jobs again.
         let machine = self.state.machine_named(&self.cloud.vms[vm_index].key.name);
         if machine.is_some_and(|(_, machine)| machine.phase < MachinePhase::Draining) {
-            self.note_harm(vm_index);
+            self.record_vm_fault(vm_index);
         }
         self.set_vm_state(vm_index, VmState::Terminated { reclaimed: false, error: None });
     }
 
     pub(super) fn fail_creation(&mut self, vm_index: usize) {
-        self.count("late_create_failure");
-        let error = error(ErrorKind::Capacity);
-        let state = match self.scenario.flavor {
-            Flavor::Ec2 => VmState::Terminated { reclaimed: false, error: Some(error) },
-            Flavor::Azure | Flavor::Google => VmState::Failed(error),
+        self.count_coverage("late_create_failure");
+        let error = simulated_error(ProviderFailureKind::Capacity);
+        let state = match self.scenario.cloud_kind {
+            CloudKind::Ec2 => VmState::Terminated { reclaimed: false, error: Some(error) },
+            CloudKind::Azure | CloudKind::Google => VmState::Failed(error),
         };
         self.set_vm_state(vm_index, state);
     }
 
     /// Reclaims a spot VM. A real cloud deletes or only stops it, depending on the VM's settings.
     pub(super) fn reclaim(&mut self, vm_index: usize) {
-        let state = if self.rng.chance(500) {
+        let state = if self.rng.chance_permille(500) {
             VmState::Terminated { reclaimed: true, error: None }
         } else {
             VmState::Stopped { reclaimed: true }
@@ -205,113 +215,125 @@ impl World {
 
     pub(super) fn set_vm_state(&mut self, vm_index: usize, state: VmState) {
         let name = self.cloud.vms[vm_index].key.name.clone();
-        self.log(format_args!("{name} is {state:?}"));
+        self.write_trace(format_args!("{name} is {state:?}"));
         let vm = &mut self.cloud.vms[vm_index];
         if vm.exists() {
             vm.state = state;
-            vm.terminated_ms = self.now_ms;
-            self.wake_agents(SECOND);
+            vm.terminated_at_ms = self.now_ms;
+            self.wake_agents(SECOND_MS);
         }
     }
 
     /// Whether the cloud's API still has a record of the VM.
     fn has_record(&self, vm: &Vm) -> bool {
-        let is_ec2 = self.scenario.flavor == Flavor::Ec2;
-        vm.exists() || is_ec2 && self.now_ms < vm.terminated_ms + TERMINATED_MS
+        let is_ec2 = self.scenario.cloud_kind == CloudKind::Ec2;
+        vm.exists() || is_ec2 && self.now_ms < vm.terminated_at_ms + TERMINATED_RETENTION_MS
     }
 
     fn find_vm(&self, cluster_id: ClusterId, key: &VmRef) -> Option<usize> {
-        let cloud_kind = self.scenario.flavor;
+        let cloud_kind = self.scenario.cloud_kind;
         self.cloud.vms.iter().position(|vm| {
             (vm.cluster, &vm.key.name) == (cluster_id, &key.name)
-                && (cloud_kind == Flavor::Azure || vm.key.zone == key.zone)
-                && (cloud_kind == Flavor::Ec2 || vm.exists())
+                && (cloud_kind == CloudKind::Azure || vm.key.zone == key.zone)
+                && (cloud_kind == CloudKind::Ec2 || vm.exists())
         })
     }
 
     /// Decides at random whether this call sees a VM. Reads are eventually consistent, so a call
     /// can miss a VM that an earlier call saw.
-    fn is_visible(&mut self, vm_index: usize) -> bool {
-        let is_hidden = self.now_ms < self.cloud.vms[vm_index].visible_ms && self.rng.chance(800);
+    fn draw_is_visible(&mut self, vm_index: usize) -> bool {
+        let is_hidden =
+            self.now_ms < self.cloud.vms[vm_index].visible_at_ms && self.rng.chance_permille(800);
         if is_hidden {
-            self.count("not_visible_yet");
+            self.count_coverage("not_visible_yet");
         }
         !is_hidden && self.has_record(&self.cloud.vms[vm_index])
     }
 
-    fn shown_state(&self, vm_index: usize) -> VmState {
+    fn reported_state(&self, vm_index: usize) -> VmState {
         let vm = &self.cloud.vms[vm_index];
         if vm.is_deleting && vm.exists() { VmState::Deleting } else { vm.state.clone() }
     }
 
-    fn list(&mut self, cluster: ClusterId) -> Vec<ListedVm> {
-        if self.strikes("empty_list", 2 * self.scenario.call_faults) {
+    fn list_vms(&mut self, cluster: ClusterId) -> Vec<ListedVm> {
+        if self.draw_fault("empty_list", 2 * self.scenario.call_fault_permille) {
             return Vec::new();
         }
-        if self.strikes("stale_list", 2 * self.scenario.call_faults) {
-            return self.cloud.old_list.clone();
+        if self.draw_fault("stale_list", 2 * self.scenario.call_fault_permille) {
+            return self.cloud.stale_list.clone();
         }
         let mut list = Vec::new();
         for vm_index in 0..self.cloud.vms.len() {
-            if self.cloud.vms[vm_index].cluster == cluster && self.is_visible(vm_index) {
+            if self.cloud.vms[vm_index].cluster == cluster && self.draw_is_visible(vm_index) {
                 let VmRef { name, zone } = self.cloud.vms[vm_index].key.clone();
-                list.push(ListedVm { name, zone, state: self.shown_state(vm_index) });
+                list.push(ListedVm { name, zone, state: self.reported_state(vm_index) });
             }
         }
-        if self.rng.chance(200) {
-            self.cloud.old_list.clone_from(&list);
+        if self.rng.chance_permille(200) {
+            self.cloud.stale_list.clone_from(&list);
         }
         list
     }
 
-    fn create(&mut self, cluster: ClusterId, request: &CreateVm) -> Result<Reply, ProviderError> {
-        let cloud_kind = self.scenario.flavor;
+    fn create_vm(
+        &mut self,
+        cluster: ClusterId,
+        request: &CreateVm,
+    ) -> Result<Reply, ProviderError> {
+        let cloud_kind = self.scenario.cloud_kind;
         let now_ms = self.now_ms;
         let same_shape_vms =
             self.cloud.vms.iter().filter(|vm| vm.exists() && vm.shape == request.offering.shape);
         let same_shape_count = same_shape_vms.count();
-        if now_ms < CALM_MS && same_shape_count >= self.scenario.quota
+        if now_ms < FAULTS_END_AT_MS && same_shape_count >= self.scenario.vms_per_shape_max
             || self.exceeds_small_quota(same_shape_count)
         {
-            self.count("quota_error");
-            return Err(error(ErrorKind::Quota));
+            self.count_coverage("quota_error");
+            return Err(simulated_error(ProviderFailureKind::Quota));
         }
         let is_exhausted = self
             .cloud
-            .exhausted
+            .shortage_ends_at_ms
             .get(&request.offering)
             .is_some_and(|ends_at_ms| now_ms < *ends_at_ms);
-        let failure_permille = if is_exhausted { 800 } else { self.scenario.call_faults / 2 };
-        let fails = self.strikes("capacity_error", failure_permille);
-        let fails_immediately = fails && cloud_kind != Flavor::Google && self.rng.chance(500);
-        if fails_immediately && cloud_kind == Flavor::Ec2 {
-            return Err(error(ErrorKind::Capacity));
+        let failure_permille =
+            if is_exhausted { 800 } else { self.scenario.call_fault_permille / 2 };
+        let fails = self.draw_fault("capacity_error", failure_permille);
+        let fails_immediately =
+            fails && cloud_kind != CloudKind::Google && self.rng.chance_permille(500);
+        if fails_immediately && cloud_kind == CloudKind::Ec2 {
+            return Err(simulated_error(ProviderFailureKind::Capacity));
         }
         self.check_new_vm(cluster, &request.vm);
-        let boot_duration_ms = self.rng.between(20 * SECOND, 3 * MINUTE);
+        let boot_duration_ms = self.rng.between(20 * SECOND_MS, 3 * MINUTE_MS);
         let mut guest = Guest::booting(if fails { u64::MAX } else { now_ms + boot_duration_ms });
-        if !fails && self.strikes("bad_machine", self.scenario.defects) {
+        if !fails && self.draw_fault("bad_machine", self.scenario.defect_permille) {
             let defect = self.rng.pick(&[Defect::Hangs, Defect::FailsSetup, Defect::Unhealthy]);
-            let survives_reboot = self.rng.chance(500);
+            let survives_reboot = self.rng.chance_permille(500);
             guest.set_defect(defect, survives_reboot);
         }
         let vm_index = self.cloud.vms.len();
         self.cloud.vms.push(Vm {
             is_spot: request.capacity == Capacity::Spot,
             shape: request.offering.shape.clone(),
-            visible_ms: now_ms + self.rng.between(0, cloud_kind.visibility_ms()),
+            visible_at_ms: now_ms + self.rng.between(0, cloud_kind.visibility_delay_max_ms()),
             ..Vm::new(cluster, request.vm.clone(), guest)
         });
-        self.count("vms");
-        self.note_created(&request.vm.name);
+        self.count_coverage("vms");
+        self.on_vm_created(&request.vm.name);
         if !fails {
-            self.trouble_new_vm(vm_index, boot_duration_ms);
+            self.apply_persistent_fault(vm_index, boot_duration_ms);
         }
         self.wake_agents(boot_duration_ms);
         if fails {
-            let delay_ms = if fails_immediately { 0 } else { self.rng.magnitude(SECOND, MINUTE) };
-            self.after(delay_ms, Event::CreateFails(vm_index));
+            let delay_ms =
+                if fails_immediately { 0 } else { self.rng.log_uniform(SECOND_MS, MINUTE_MS) };
+            self.schedule_after(delay_ms, Event::CreateFails(vm_index));
         }
-        if fails_immediately { Err(error(ErrorKind::Capacity)) } else { Ok(Reply::Done) }
+        if fails_immediately {
+            Err(simulated_error(ProviderFailureKind::Capacity))
+        } else {
+            Ok(Reply::Done)
+        }
     }
 }

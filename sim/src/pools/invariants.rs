@@ -2,18 +2,18 @@
 //! which VMs exist and run.
 
 use super::cloud::Vm;
-use super::scenario::MINUTE;
+use super::scenario::MINUTE_MS;
 use super::world::World;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_autoscaler::reconcile::{Action, Call, CreateVm, VmRef};
 use yard_autoscaler::{Decisions, decide};
 use yard_common::id::{ClusterId, JobId, MachineId, PoolId};
 use yard_common::state::{JobState, NodeState};
-use yard_core::provision::{Machine, MachinePhase, Observation, ProvisionCommand, Reason};
+use yard_core::provision::{Machine, MachinePhase, Observation, PhaseReason, ProvisionCommand};
 use yard_core::state::State;
 
 /// The names of the invariants.
-pub const RULES: &[&str] = &[
+pub const INVARIANTS: &[&str] = &[
     // At the end, each VM belongs to a machine, or a restore lost its machine and it is reported.
     "no_vm_leaked",
     // No two VMs have the same name, and a repeated create call has the same arguments.
@@ -50,54 +50,57 @@ pub const RULES: &[&str] = &[
 
 /// The facts about a run that the invariants need, and that a restore does not undo.
 #[derive(Default)]
-pub(super) struct Ledger {
+pub(super) struct RunHistory {
     /// Whether a user or an operator did something that can cancel jobs.
-    pub(super) may_cancel: bool,
+    pub(super) allows_cancelled_jobs: bool,
     /// The first create call of each VM, by name.
-    creates: BTreeMap<Box<str>, CreateVm>,
+    first_create_calls: BTreeMap<Box<str>, CreateVm>,
     /// The machines whose deletion was committed, even if a restore undid that.
-    condemned: BTreeSet<Box<str>>,
+    committed_deletions: BTreeSet<Box<str>>,
     /// The machines that a restore removed from the state.
-    forgotten: BTreeSet<Box<str>>,
+    lost_in_restore: BTreeSet<Box<str>>,
     /// The indexes of the VMs that had a fault other than a reclaim.
-    harmed_vms: BTreeSet<usize>,
+    faulted_vms: BTreeSet<usize>,
     /// The jobs that may have used retries: they ran on such a VM, during a partition, or across a
     /// restore.
-    harmed_jobs: BTreeSet<JobId>,
+    faulted_jobs: BTreeSet<JobId>,
 }
 
 impl World {
     /// Records that a VM had a fault for which its jobs may use a retry.
-    pub(super) fn note_harm(&mut self, vm_index: usize) {
-        self.ledger.harmed_vms.insert(vm_index);
-        self.note_harmed_jobs();
+    pub(super) fn record_vm_fault(&mut self, vm_index: usize) {
+        self.history.faulted_vms.insert(vm_index);
+        self.record_faulted_jobs();
     }
 
     /// Records that `backup` is about to replace the state. Outputs that VMs hold from before the
     /// restore no longer need to be preserved.
-    pub(super) fn note_restore(&mut self, backup: &State) {
+    pub(super) fn record_restore(&mut self, backup: &State) {
         let names = self.state.machines.iter().map(|(_, machine)| &machine.name);
         let lost_names = names.filter(|name| backup.machine_named(name).is_none());
-        self.ledger.forgotten.extend(lost_names.cloned());
-        self.ledger.harmed_jobs.extend(backup.jobs.iter().map(|(id, _)| id));
+        self.history.lost_in_restore.extend(lost_names.cloned());
+        self.history.faulted_jobs.extend(backup.jobs.iter().map(|(id, _)| id));
         self.cloud.vms.iter_mut().for_each(|vm| vm.guest.has_only_copy = false);
     }
 
     /// Checks an API call that a provider instance is about to send.
     pub(super) fn check_call(&mut self, call: &Call) {
         if let Action::Create(create) = &call.action {
-            let entry = self.ledger.creates.entry(create.vm.name.clone());
+            let entry = self.history.first_create_calls.entry(create.vm.name.clone());
             let first_call = entry.or_insert_with(|| (**create).clone());
             if *first_call != **create {
-                self.break_rule("vm_unique", format!("{} has changed", call.action));
+                self.record_violation("vm_unique", format!("{} has changed", call.action));
             }
         } else if let Action::Delete(vm) | Action::Reboot(vm) = &call.action {
             let is_allowed = match call.action {
-                Action::Delete(_) => self.ledger.condemned.contains(&vm.name),
-                _ => self.ledger.creates.contains_key(&vm.name),
+                Action::Delete(_) => self.history.committed_deletions.contains(&vm.name),
+                _ => self.history.first_create_calls.contains_key(&vm.name),
             };
-            if !is_allowed || call.cluster != self.cluster {
-                self.break_rule("only_own_deleted", format!("{} without an intent", call.action));
+            if !is_allowed || call.cluster != self.cluster_id {
+                self.record_violation(
+                    "only_own_deleted",
+                    format!("{} without an intent", call.action),
+                );
             }
         }
     }
@@ -105,16 +108,16 @@ impl World {
     /// Checks a VM that the cloud is about to create.
     pub(super) fn check_new_vm(&mut self, cluster: ClusterId, key: &VmRef) {
         if self.vms_named(&key.name).any(|vm| vm.cluster == cluster && vm.exists()) {
-            self.break_rule("vm_unique", format!("a second VM is called {}", key.name));
+            self.record_violation("vm_unique", format!("a second VM is called {}", key.name));
         }
         if self.state.machine_named(&key.name).is_some_and(|(_, machine)| !machine.is_live()) {
-            self.count("create_after_delete");
+            self.count_coverage("create_after_delete");
         }
     }
 
     /// Checks the autoscaler's decisions against the state from which they were computed.
     pub(super) fn check_decisions(&mut self, decisions: &Decisions) {
-        self.note_harmed_jobs();
+        self.record_faulted_jobs();
         for command in &decisions.commands {
             if let ProvisionCommand::Delete { machine, .. } = command {
                 self.check_deletion(*machine);
@@ -123,21 +126,21 @@ impl World {
         if !decisions.commands.is_empty() || !decisions.requests.is_empty() {
             return;
         }
-        for pool in self.pools.clone() {
+        for pool in self.pool_ids.clone() {
             let remaining_machines = self.state.machines_of(pool).filter(|(_, machine)| {
                 machine.phase <= MachinePhase::Joined && machine.unsaved.is_none()
             });
-            self.check_max(pool, remaining_machines.count());
+            self.check_pool_max(pool, remaining_machines.count());
         }
         let now_ms = self.cluster_ms();
-        let wake_times = decisions.next_ms.into_iter().chain(self.state.timers.next_ms());
-        let wake_at_ms = wake_times.min().unwrap_or(now_ms + 600 * MINUTE);
+        let wake_times = decisions.wake_at_ms.into_iter().chain(self.state.timers.next_due_at_ms());
+        let wake_at_ms = wake_times.min().unwrap_or(now_ms + 600 * MINUTE_MS);
         if wake_at_ms <= now_ms {
-            self.break_rule("wakes_on_time", format!("at {now_ms}, next_ms is {wake_at_ms}"));
-        } else if self.rng.chance(200) {
+            self.record_violation("wakes_on_time", format!("at {now_ms}, next_ms is {wake_at_ms}"));
+        } else if self.rng.chance_permille(200) {
             let early_decisions = decide(&self.state, wake_at_ms - 1);
             if !early_decisions.commands.is_empty() || !early_decisions.requests.is_empty() {
-                self.break_rule(
+                self.record_violation(
                     "wakes_on_time",
                     format!("before {wake_at_ms}: {early_decisions:?}"),
                 );
@@ -149,16 +152,17 @@ impl World {
     pub(super) fn check_command(&mut self, previous_state: &State, command: &ProvisionCommand) {
         match command {
             ProvisionCommand::Order(order) => {
-                if order.gang.is_some() {
-                    self.count("gang_order");
+                if order.gang_job.is_some() {
+                    self.count_coverage("gang_order");
                 }
                 self.check_budgets(order);
                 let pool_machines = self.state.machines_of(order.pool);
-                let counted_machines = pool_machines.filter(|(_, machine)| self.is_billed(machine));
-                self.check_max(order.pool, counted_machines.count());
+                let counted_machines =
+                    pool_machines.filter(|(_, machine)| self.counts_toward_max(machine));
+                self.check_pool_max(order.pool, counted_machines.count());
             }
-            ProvisionCommand::Reboot(..) => self.count("reboot"),
-            ProvisionCommand::Keep(_) => self.count("drain_cancelled"),
+            ProvisionCommand::Reboot(..) => self.count_coverage("reboot"),
+            ProvisionCommand::CancelDrain(_) => self.count_coverage("drain_cancelled"),
             ProvisionCommand::Observe(observations) => {
                 observations
                     .iter()
@@ -173,39 +177,39 @@ impl World {
                 .get(id)
                 .is_some_and(|previous| previous.phase < MachinePhase::Deleting);
             if was_undeleted && machine.phase >= MachinePhase::Deleting {
-                self.ledger.condemned.insert(machine.name.clone());
-                removal_points.extend(machine.reason.as_ref().map(removal_name));
+                self.history.committed_deletions.insert(machine.name.clone());
+                removal_points.extend(machine.reason.as_ref().map(removal_coverage_point));
             }
         }
-        removal_points.into_iter().for_each(|point| self.count(point));
+        removal_points.into_iter().for_each(|point| self.count_coverage(point));
         let pause_ends_at_ms =
             |state: &State, id| state.managed_pools.get(id).map(|pool| pool.paused_until_ms);
         if self
-            .pools
+            .pool_ids
             .iter()
             .any(|id| pause_ends_at_ms(&self.state, id) > pause_ends_at_ms(previous_state, id))
         {
-            self.count("breaker_open");
+            self.count_coverage("breaker_open");
         }
-        if self.rng.chance(100) {
+        if self.rng.chance_permille(100) {
             self.check_state();
         }
     }
 
     /// The first end-of-run invariant that does not hold yet, with a message.
-    pub(super) fn unsettled(&self) -> Option<(&'static str, String)> {
-        if let Some((id, job)) = self.state.jobs.iter().find(|(_, job)| job.ended.is_none()) {
+    pub(super) fn first_unsettled_invariant(&self) -> Option<(&'static str, String)> {
+        if let Some((id, job)) = self.state.jobs.iter().find(|(_, job)| job.finished_at.is_none()) {
             return Some(("every_job_finishes", format!("job {id} is {:?}", job.state)));
         }
         for (id, pool) in self.state.managed_pools.iter() {
             let is_healthy = |machine: &Machine| {
                 let node = machine.node.map(|node| &self.state.nodes[node]);
-                node.is_some_and(|node| node.takes_work(self.cluster_ms()))
-                    && self.vms_named(&machine.name).any(Vm::is_on)
+                node.is_some_and(|node| node.accepts_work(self.cluster_ms()))
+                    && self.vms_named(&machine.name).any(Vm::is_running)
             };
             let machines: Vec<_> =
                 self.state.machines_of(*id).map(|(_, machine)| machine).collect();
-            let min = pool.settings.min;
+            let min = pool.settings.machines_min;
             if machines.len() != min as usize || !machines.iter().all(|machine| is_healthy(machine))
             {
                 let summary: Vec<_> = machines
@@ -216,45 +220,46 @@ impl World {
             }
         }
         let cluster_vms =
-            self.cloud.vms.iter().filter(|vm| vm.cluster == self.cluster && vm.exists());
+            self.cloud.vms.iter().filter(|vm| vm.cluster == self.cluster_id && vm.exists());
         let has_live_machine =
             |name| self.state.machine_named(name).is_some_and(|(_, machine)| machine.is_live());
         let stray_names: BTreeSet<_> =
             cluster_vms.map(|vm| &vm.key.name).filter(|name| !has_live_machine(name)).collect();
-        let reported_names = &self.state.services.get(&self.service)?.unknown_machines;
+        let reported_names = &self.state.services.get(&self.provider_service)?.unknown_vms;
         let is_settled = stray_names.iter().copied().eq(reported_names)
-            && stray_names.iter().all(|name| self.ledger.forgotten.contains(*name));
+            && stray_names.iter().all(|name| self.history.lost_in_restore.contains(*name));
         let message =
             || format!("VMs without a machine: {stray_names:?}; reported: {reported_names:?}");
         (!is_settled).then(|| ("no_vm_leaked", message()))
     }
 
     /// Checks the settled cluster.
-    pub(super) fn check_end(&mut self) {
+    pub(super) fn check_final_state(&mut self) {
         self.check_state();
         self.check_costs();
-        if self.cloud.vms.iter().any(|vm| vm.cluster != self.cluster && !vm.is_on()) {
-            self.break_rule("only_own_deleted", "a VM of the other cluster is gone".into());
+        if self.cloud.vms.iter().any(|vm| vm.cluster != self.cluster_id && !vm.is_running()) {
+            self.record_violation("only_own_deleted", "a VM of the other cluster is gone".into());
         }
         let state = self.state.clone();
         for (id, job) in state.jobs.iter() {
-            let is_cancelled = job.state == JobState::Cancelled && self.ledger.may_cancel;
+            let is_cancelled =
+                job.state == JobState::Cancelled && self.history.allows_cancelled_jobs;
             if job.state != JobState::Succeeded && !is_cancelled {
-                self.break_rule("every_job_finishes", format!("job {id} is {:?}", job.state));
+                self.record_violation("every_job_finishes", format!("job {id} is {:?}", job.state));
             }
             let tries = job.tasks.iter().map(|(_, status)| status.tries);
             let retries_used: u16 = tries.map(|tries| tries.infra + tries.user).sum();
-            if retries_used > 0 && !self.ledger.harmed_jobs.contains(&id) {
-                self.break_rule(
+            if retries_used > 0 && !self.history.faulted_jobs.contains(&id) {
+                self.record_violation(
                     "reclaim_is_free",
                     format!("job {id} has used {retries_used} retries"),
                 );
             }
         }
         for (_, service) in state.services.iter() {
-            service.unknown_machines.iter().for_each(|_| self.count("unknown_vm_reported"));
+            service.unknown_vms.iter().for_each(|_| self.count_coverage("unknown_vm_reported"));
         }
-        *self.counts.entry("simulated_minutes").or_default() += self.now_ms / MINUTE;
+        *self.counts.entry("simulated_minutes").or_default() += self.now_ms / MINUTE_MS;
     }
 
     fn vms_named(&self, name: &str) -> impl Iterator<Item = &Vm> {
@@ -262,32 +267,36 @@ impl World {
     }
 
     /// Records the jobs that currently have an allocation on a faulted or partitioned VM.
-    pub(super) fn note_harmed_jobs(&mut self) {
-        let is_partitioned = self.now_ms < self.partition_until_ms;
+    pub(super) fn record_faulted_jobs(&mut self) {
+        let is_partitioned = self.now_ms < self.partition_ends_at_ms;
         for (vm_index, vm) in self.cloud.vms.iter().enumerate() {
             let node = vm.guest.node.and_then(|node| self.state.nodes.get(node));
-            let is_faulted = is_partitioned || self.ledger.harmed_vms.contains(&vm_index);
+            let is_faulted = is_partitioned || self.history.faulted_vms.contains(&vm_index);
             if let Some(node) = node.filter(|_| is_faulted) {
                 let jobs = node.allocations.iter().map(|(id, ())| self.state.allocations[*id].job);
-                self.ledger.harmed_jobs.extend(jobs);
+                self.history.faulted_jobs.extend(jobs);
             }
         }
     }
 
     /// Whether a machine counts toward its pool's maximum: its VM runs or is about to, and has no
     /// reclaim notice.
-    fn is_billed(&self, machine: &Machine) -> bool {
-        let runs_without_notice =
-            |vm: &Vm| vm.is_on() && vm.guest.node.is_some() && vm.guest.reclaim_ms.is_none();
+    fn counts_toward_max(&self, machine: &Machine) -> bool {
+        let runs_without_notice = |vm: &Vm| {
+            vm.is_running() && vm.guest.node.is_some() && vm.guest.reclaim_at_ms.is_none()
+        };
         let hosts_its_node = |vm: &&Vm| vm.guest.node == machine.node;
         machine.phase <= MachinePhase::Booting
             || self.vms_named(&machine.name).filter(hosts_its_node).any(runs_without_notice)
     }
 
-    fn check_max(&mut self, pool: PoolId, machine_count: usize) {
-        let max = self.state.managed_pools.get(&pool).map_or(0, |pool| pool.settings.max);
+    fn check_pool_max(&mut self, pool: PoolId, machine_count: usize) {
+        let max = self.state.managed_pools.get(&pool).map_or(0, |pool| pool.settings.machines_max);
         if machine_count > max as usize {
-            self.break_rule("max_respected", format!("{machine_count} machines, at most {max}"));
+            self.record_violation(
+                "max_respected",
+                format!("{machine_count} machines, at most {max}"),
+            );
         }
     }
 
@@ -295,28 +304,30 @@ impl World {
     fn check_deletion(&mut self, id: MachineId) {
         let Some(machine) = self.state.machines.get(&id).cloned() else { return };
         let Some(node) = machine.node else { return };
-        let vm = self.vms_named(&machine.name).find(|vm| vm.guest.node == Some(node) && vm.is_on());
-        let Some(guest) = vm.map(|vm| &vm.guest).filter(|guest| guest.reclaim_ms.is_none()) else {
+        let vm =
+            self.vms_named(&machine.name).find(|vm| vm.guest.node == Some(node) && vm.is_running());
+        let Some(guest) = vm.map(|vm| &vm.guest).filter(|guest| guest.reclaim_at_ms.is_none())
+        else {
             return;
         };
         let is_unreachable = self.state.nodes[node].state != NodeState::Up;
-        let is_unreachable_after_reboot = is_unreachable && machine.reboots > 0;
+        let is_unreachable_after_reboot = is_unreachable && machine.reboots_requested > 0;
         let loses_outputs = guest.has_only_copy && !is_unreachable_after_reboot;
         let unreachable_machines = self.state.machines_of(machine.pool).filter(|(_, other)| {
             other.phase < MachinePhase::Deleting
                 && other.node.is_some_and(|node| self.state.nodes[node].state != NodeState::Up)
         });
         let unreachable_count = unreachable_machines.count();
-        let is_fleet_partitioned = self.now_ms < self.partition_until_ms
+        let is_fleet_partitioned = self.now_ms < self.partition_ends_at_ms
             && machine.phase == MachinePhase::Joined
-            && machine.ready_ms.is_some()
+            && machine.ready_at_ms.is_some()
             && is_unreachable
             && unreachable_count == self.state.nodes.len()
             && self.state.nodes.len() >= 2;
         if loses_outputs {
-            self.break_rule("results_kept", format!("{} holds an only copy", machine.name));
+            self.record_violation("results_kept", format!("{} holds an only copy", machine.name));
         } else if is_fleet_partitioned {
-            self.break_rule("partition_survived", format!("{} is deleted", machine.name));
+            self.record_violation("partition_survived", format!("{} is deleted", machine.name));
         }
     }
 
@@ -342,33 +353,33 @@ impl World {
             None => vm.is_acknowledged,
         };
         if previous.phase != current.phase
-            && self.vms_named(name).filter(belongs_to_machine).any(Vm::is_on)
+            && self.vms_named(name).filter(belongs_to_machine).any(Vm::is_running)
         {
-            self.break_rule("dead_is_off", format!("{observation:?}, but the VM runs"));
+            self.record_violation("dead_is_off", format!("{observation:?}, but the VM runs"));
         }
     }
 
     fn check_state(&mut self) {
         if let Some(violation) = self.state.check().first() {
-            self.break_rule("state_check", format!("{violation:?}"));
+            self.record_violation("state_check", format!("{violation:?}"));
         }
     }
 }
 
 /// The coverage point for a machine's removal.
-fn removal_name(reason: &Reason) -> &'static str {
+fn removal_coverage_point(reason: &PhaseReason) -> &'static str {
     match reason {
-        Reason::Idle => "removed_idle",
-        Reason::Resized => "removed_resized",
-        Reason::Operator => "removed_by_operator",
-        Reason::OrderIncomplete => "removed_order_incomplete",
-        Reason::CreateFailed(_) => "removed_create_failed",
-        Reason::NotJoined => "removed_not_joined",
-        Reason::SetupFailed => "removed_setup_failed",
-        Reason::Unhealthy => "removed_unhealthy",
-        Reason::Unreachable => "removed_unreachable",
-        Reason::Reclaimed => "removed_reclaimed",
-        Reason::Stopped => "removed_stopped",
-        Reason::KeptTooLong => "removed_kept_too_long",
+        PhaseReason::Idle => "removed_idle",
+        PhaseReason::Resized => "removed_resized",
+        PhaseReason::Operator => "removed_by_operator",
+        PhaseReason::OrderIncomplete => "removed_order_incomplete",
+        PhaseReason::CreateFailed(_) => "removed_create_failed",
+        PhaseReason::NotJoined => "removed_not_joined",
+        PhaseReason::SetupFailed => "removed_setup_failed",
+        PhaseReason::Unhealthy => "removed_unhealthy",
+        PhaseReason::Unreachable => "removed_unreachable",
+        PhaseReason::Reclaimed => "removed_reclaimed",
+        PhaseReason::Stopped => "removed_stopped",
+        PhaseReason::KeptTooLong => "removed_kept_too_long",
     }
 }

@@ -17,15 +17,15 @@ mod cloud;
 mod faults;
 mod invariants;
 mod leader;
+mod persistent_faults;
 mod providers;
 mod scenario;
-mod trouble;
 mod world;
 
-pub use invariants::RULES;
+pub use invariants::INVARIANTS;
 
 use crate::invariants::Violation;
-use crate::runner::take_panic;
+use crate::runner::take_panic_message;
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Mutex;
@@ -34,7 +34,7 @@ use world::World;
 
 /// The coverage points: faults and events that must each occur within any `COVERAGE_SEEDS_MIN`
 /// runs.
-pub const COVERAGE: &[&str] = &[
+pub const COVERAGE_POINTS: &[&str] = &[
     "azure",
     "ec2",
     "google",
@@ -94,13 +94,13 @@ pub const COVERAGE: &[&str] = &[
     "budget_exhausted",
 ];
 /// With fewer seeds than this, coverage is not checked.
-const COVERAGE_SEEDS: u64 = 1_000;
+const COVERAGE_SEEDS_MIN: u64 = 1_000;
 
 /// The result of one run, or the sum of several.
 #[derive(Debug, Default)]
 pub struct Outcome {
     /// The number of runs.
-    pub seeds: u64,
+    pub seed_count: u64,
     /// How often each coverage point was reached, and a few totals such as `commands`.
     pub counts: BTreeMap<&'static str, u64>,
     /// The violated invariants, each with its seed.
@@ -113,12 +113,13 @@ impl Outcome {
     /// The coverage points that no run reached. Empty if there were too few runs to require them.
     #[must_use]
     pub fn missing_coverage(&self, points: &[&'static str]) -> Vec<&'static str> {
-        let required_points = points.iter().copied().filter(|_| self.seeds >= COVERAGE_SEEDS);
+        let required_points =
+            points.iter().copied().filter(|_| self.seed_count >= COVERAGE_SEEDS_MIN);
         required_points.filter(|point| !self.counts.contains_key(point)).collect()
     }
 
     fn add(&mut self, other: Outcome) {
-        self.seeds += other.seeds;
+        self.seed_count += other.seed_count;
         self.violations.extend(other.violations);
         for (point, count) in other.counts {
             *self.counts.entry(point).or_default() += count;
@@ -131,10 +132,15 @@ impl Outcome {
 pub fn run_seed(seed: u64, should_trace: bool) -> Outcome {
     let mut world = World::new(seed, should_trace);
     if catch_unwind(AssertUnwindSafe(|| world.run())).is_err() {
-        world.break_rule("no_panic", take_panic());
+        world.record_violation("no_panic", take_panic_message());
     }
     let violations = world.violation.map(|violation| (seed, violation)).into_iter().collect();
-    Outcome { seeds: 1, counts: world.counts, violations, trace: world.trace.unwrap_or_default() }
+    Outcome {
+        seed_count: 1,
+        counts: world.counts,
+        violations,
+        trace: world.trace.unwrap_or_default(),
+    }
 }
 
 /// Runs `seed_count` consecutive seeds in parallel, and stops early after `violations_max`

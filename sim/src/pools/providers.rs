@@ -1,33 +1,34 @@
 //! Two instances of the provider service, and their unreliable connections to the leader and to the
 //! cloud.
 
-use super::cloud::{Flavor, error};
-use super::scenario::{MINUTE, SECOND};
+use super::cloud::{CloudKind, simulated_error};
+use super::scenario::{MINUTE_MS, SECOND_MS};
 use super::world::{Event, World};
-use yard_autoscaler::reconcile::{Action, Call, CallId, Reconciler, Reply, Settings};
+use yard_autoscaler::reconcile::{Action, Call, CallId, Reconciler, ReconcilerSettings, Reply};
 use yard_core::command::{Actor, Command};
 use yard_core::provision::{
-    ErrorKind, Instance, Observation, ProviderError, ProviderWork, ProvisionCommand, work_for,
+    Observation, ProviderError, ProviderFailureKind, ProviderWork, ProvisionCommand,
+    ServiceInstance, provider_work,
 };
 
 /// One instance of the provider service.
-pub(super) struct Provider {
+pub(super) struct ProviderInstance {
     reconciler: Reconciler,
     /// Increases with each crash, so that replies to an earlier process are dropped.
-    process: u32,
+    process_number: u32,
     is_running: bool,
     /// Increases with each connection, so that messages of an earlier one are dropped.
-    connection: u32,
+    connection_number: u32,
     /// Whether the instance considers itself connected.
     is_connected: bool,
     /// Whether the leader considers the instance connected, and so sends it work.
     is_active: bool,
-    sent: Option<ProviderWork>,
+    last_sent_work: Option<ProviderWork>,
     /// When the last message in each direction arrives. Later messages do not overtake it, since a
     /// stream preserves order.
-    work_ms: u64,
-    observations_ms: u64,
-    wake_ms: Option<u64>,
+    work_arrives_at_ms: u64,
+    observations_arrive_at_ms: u64,
+    wake_at_ms: Option<u64>,
 }
 
 /// An event of one provider instance.
@@ -47,27 +48,29 @@ pub(super) enum ProviderEvent {
     Reply(u32, CallId, Result<Reply, ProviderError>),
 }
 
-impl Provider {
-    pub(super) fn new(cloud_kind: Flavor) -> Provider {
-        let settings =
-            Settings { visibility_ms: cloud_kind.visibility_ms(), list_interval_ms: MINUTE };
-        Provider {
+impl ProviderInstance {
+    pub(super) fn new(cloud_kind: CloudKind) -> ProviderInstance {
+        let settings = ReconcilerSettings {
+            visibility_delay_ms: cloud_kind.visibility_delay_max_ms(),
+            list_interval_ms: MINUTE_MS,
+        };
+        ProviderInstance {
             reconciler: Reconciler::new(settings),
-            process: 0,
+            process_number: 0,
             is_running: true,
-            connection: 0,
+            connection_number: 0,
             is_connected: false,
             is_active: false,
-            sent: None,
-            work_ms: 0,
-            observations_ms: 0,
-            wake_ms: None,
+            last_sent_work: None,
+            work_arrives_at_ms: 0,
+            observations_arrive_at_ms: 0,
+            wake_at_ms: None,
         }
     }
 }
 
 impl World {
-    pub(super) fn provider_event(&mut self, instance_index: usize, event: ProviderEvent) {
+    pub(super) fn on_provider_event(&mut self, instance_index: usize, event: ProviderEvent) {
         let provider = &mut self.providers[instance_index];
         let now_ms = self.now_ms;
         match event {
@@ -76,7 +79,7 @@ impl World {
                 return self.connect_providers();
             }
             ProviderEvent::Disconnect(connection_number)
-                if connection_number == provider.connection =>
+                if connection_number == provider.connection_number =>
             {
                 provider.is_connected = false;
                 provider.reconciler.disconnect();
@@ -85,23 +88,25 @@ impl World {
             ProviderEvent::Observe(term, observations) if term == self.leader.term => {
                 if self.leader.is_up {
                     let command = Command::Provision(ProvisionCommand::Observe(observations));
-                    self.must(Actor::User(self.service), &command);
+                    self.must_apply(Actor::User(self.provider_service), &command);
                 }
                 return;
             }
             ProviderEvent::Request(process_number, call) => {
-                return self.serve(instance_index, process_number, &call);
+                return self.serve_call(instance_index, process_number, &call);
             }
-            ProviderEvent::Wake if provider.wake_ms == Some(now_ms) => provider.wake_ms = None,
+            ProviderEvent::Wake if provider.wake_at_ms == Some(now_ms) => {
+                provider.wake_at_ms = None
+            }
             ProviderEvent::Work(connection_number, work)
-                if connection_number == provider.connection && provider.is_connected =>
+                if connection_number == provider.connection_number && provider.is_connected =>
             {
                 provider.reconciler.set_work(work, now_ms);
             }
             ProviderEvent::Reply(process_number, call_id, result)
-                if process_number == provider.process =>
+                if process_number == provider.process_number =>
             {
-                provider.reconciler.finish(call_id, result, now_ms);
+                provider.reconciler.finish_call(call_id, result, now_ms);
             }
             _ => return,
         }
@@ -123,12 +128,12 @@ impl World {
             {
                 provider.is_connected = true;
                 provider.is_active = true;
-                provider.sent = None;
-                provider.connection += 1;
+                provider.last_sent_work = None;
+                provider.connection_number += 1;
             }
         }
         let active_index = self.providers.iter().position(|provider| provider.is_active);
-        let active_instance = active_index.map(|instance_index| Instance {
+        let active_instance = active_index.map(|instance_index| ServiceInstance {
             host: format!("host{instance_index}").into(),
             version: "1".into(),
             driver: "fake".into(),
@@ -137,23 +142,23 @@ impl World {
         if self
             .state
             .services
-            .get(&self.service)
-            .is_some_and(|service| service.active != active_instance)
+            .get(&self.provider_service)
+            .is_some_and(|service| service.active_instance != active_instance)
         {
-            let command = ProvisionCommand::SetInstance(self.service, active_instance);
-            self.must(Actor::Leader, &Command::Provision(command));
+            let command = ProvisionCommand::SetInstance(self.provider_service, active_instance);
+            self.must_apply(Actor::Leader, &Command::Provision(command));
         }
         self.send_work();
     }
 
     /// Breaks an instance's connection to the leader. Until the instance detects that, it continues
     /// with its old work.
-    pub(super) fn cut_provider(&mut self, instance_index: usize, detection_delay_ms: u64) {
+    pub(super) fn disconnect_provider(&mut self, instance_index: usize, detection_delay_ms: u64) {
         let provider = &mut self.providers[instance_index];
         let was_active = std::mem::take(&mut provider.is_active);
         if was_active {
-            let event = ProviderEvent::Disconnect(provider.connection);
-            self.after(detection_delay_ms, Event::Provider(instance_index, event));
+            let event = ProviderEvent::Disconnect(provider.connection_number);
+            self.schedule_after(detection_delay_ms, Event::Provider(instance_index, event));
             self.connect_providers();
         }
     }
@@ -162,18 +167,14 @@ impl World {
     pub(super) fn crash_provider(&mut self, instance_index: usize) {
         let crashed = &self.providers[instance_index];
         if crashed.is_running {
-            let process_number = crashed.process + 1;
-            let connection_number = crashed.connection + 1;
-            let fresh = Provider::new(self.scenario.flavor);
-            self.providers[instance_index] = Provider {
-                process: process_number,
-                connection: connection_number,
-                is_running: false,
-                ..fresh
-            };
-            self.count("provider_crash");
-            let downtime_ms = self.fault_ms(SECOND, 30 * MINUTE);
-            self.after(downtime_ms, Event::Provider(instance_index, ProviderEvent::Start));
+            let process_number = crashed.process_number + 1;
+            let connection_number = crashed.connection_number + 1;
+            let fresh = ProviderInstance::new(self.scenario.cloud_kind);
+            self.providers[instance_index] =
+                ProviderInstance { process_number, connection_number, is_running: false, ..fresh };
+            self.count_coverage("provider_crash");
+            let downtime_ms = self.draw_fault_duration_ms(SECOND_MS, 30 * MINUTE_MS);
+            self.schedule_after(downtime_ms, Event::Provider(instance_index, ProviderEvent::Start));
             self.connect_providers();
         }
     }
@@ -184,47 +185,49 @@ impl World {
             if !self.providers[instance_index].is_active {
                 continue;
             }
-            let work = work_for(&self.state, self.service, |machine| machine.name.clone());
-            if self.providers[instance_index].sent.as_ref() != Some(&work) {
-                let arrives_at_ms = self.now_ms + self.stream_delay_ms();
+            let work =
+                provider_work(&self.state, self.provider_service, |machine| machine.name.clone());
+            if self.providers[instance_index].last_sent_work.as_ref() != Some(&work) {
+                let arrives_at_ms = self.now_ms + self.draw_stream_delay_ms();
                 let provider = &mut self.providers[instance_index];
-                provider.sent = Some(work.clone());
-                provider.work_ms = provider.work_ms.max(arrives_at_ms);
-                let event = ProviderEvent::Work(provider.connection, work);
-                let delay_ms = provider.work_ms - self.now_ms;
-                self.after(delay_ms, Event::Provider(instance_index, event));
+                provider.last_sent_work = Some(work.clone());
+                provider.work_arrives_at_ms = provider.work_arrives_at_ms.max(arrives_at_ms);
+                let event = ProviderEvent::Work(provider.connection_number, work);
+                let delay_ms = provider.work_arrives_at_ms - self.now_ms;
+                self.schedule_after(delay_ms, Event::Provider(instance_index, event));
             }
         }
     }
 
-    fn stream_delay_ms(&mut self) -> u64 {
-        let is_slow = self.strikes("slow_stream", self.scenario.call_faults);
-        self.rng.magnitude(1, if is_slow { 8 * SECOND } else { 20 })
+    fn draw_stream_delay_ms(&mut self) -> u64 {
+        let is_slow = self.draw_fault("slow_stream", self.scenario.call_fault_permille);
+        self.rng.log_uniform(1, if is_slow { 8 * SECOND_MS } else { 20 })
     }
 
     fn step_provider(&mut self, instance_index: usize) {
         let provider = &mut self.providers[instance_index];
         let step = provider.reconciler.step(self.now_ms);
         let is_active = provider.is_active;
-        if let Some(wake_at_ms) = step.wake_ms
-            && provider.wake_ms.is_none_or(|scheduled_at_ms| wake_at_ms < scheduled_at_ms)
+        if let Some(wake_at_ms) = step.wake_at_ms
+            && provider.wake_at_ms.is_none_or(|scheduled_at_ms| wake_at_ms < scheduled_at_ms)
         {
-            provider.wake_ms = Some(wake_at_ms);
-            self.after(
+            provider.wake_at_ms = Some(wake_at_ms);
+            self.schedule_after(
                 wake_at_ms - self.now_ms,
                 Event::Provider(instance_index, ProviderEvent::Wake),
             );
         }
         if is_active
             && !step.observations.is_empty()
-            && !self.strikes("lost_observation", self.scenario.call_faults)
+            && !self.draw_fault("lost_observation", self.scenario.call_fault_permille)
         {
-            let arrives_at_ms = self.now_ms + self.stream_delay_ms();
+            let arrives_at_ms = self.now_ms + self.draw_stream_delay_ms();
             let provider = &mut self.providers[instance_index];
-            provider.observations_ms = provider.observations_ms.max(arrives_at_ms);
-            let delay_ms = provider.observations_ms - self.now_ms;
+            provider.observations_arrive_at_ms =
+                provider.observations_arrive_at_ms.max(arrives_at_ms);
+            let delay_ms = provider.observations_arrive_at_ms - self.now_ms;
             let event = ProviderEvent::Observe(self.leader.term, step.observations);
-            self.after(delay_ms, Event::Provider(instance_index, event));
+            self.schedule_after(delay_ms, Event::Provider(instance_index, event));
         }
         let has_mutating_call = step.calls.iter().any(|call| {
             matches!(call.action, Action::Create(_) | Action::Delete(_) | Action::Reboot(_))
@@ -234,7 +237,8 @@ impl World {
             self.send_call(instance_index, call);
         }
         if has_mutating_call
-            && self.strikes("crash_between_call_and_reply", self.scenario.call_faults / 4)
+            && self
+                .draw_fault("crash_between_call_and_reply", self.scenario.call_fault_permille / 4)
         {
             self.crash_provider(instance_index);
         }
@@ -243,38 +247,41 @@ impl World {
     /// Sends a call to the cloud. If the call is delayed, or it or its reply is lost, the instance
     /// gets a timeout instead of the result.
     fn send_call(&mut self, instance_index: usize, call: Call) {
-        let process_number = self.providers[instance_index].process;
-        let fault_permille = self.scenario.call_faults;
+        let process_number = self.providers[instance_index].process_number;
+        let fault_permille = self.scenario.call_fault_permille;
         let call_id = call.id;
-        let delay_ms = self.rng.magnitude(10, 2 * SECOND);
+        let delay_ms = self.rng.log_uniform(10, 2 * SECOND_MS);
         let request_event = |process_number, call| {
             Event::Provider(instance_index, ProviderEvent::Request(process_number, call))
         };
         if matches!(call.action, Action::Create(_))
-            && self.strikes("delayed_create", fault_permille)
+            && self.draw_fault("delayed_create", fault_permille)
         {
-            let delay_ms = self.rng.between(10 * SECOND, 10 * MINUTE);
-            self.after(delay_ms, request_event(None, call));
-        } else if self.strikes("lost_reply", fault_permille) {
-            self.after(delay_ms, request_event(None, call));
-        } else if !self.strikes("lost_request", fault_permille) {
-            return self.after(delay_ms, request_event(Some(process_number), call));
+            let delay_ms = self.rng.between(10 * SECOND_MS, 10 * MINUTE_MS);
+            self.schedule_after(delay_ms, request_event(None, call));
+        } else if self.draw_fault("lost_reply", fault_permille) {
+            self.schedule_after(delay_ms, request_event(None, call));
+        } else if !self.draw_fault("lost_request", fault_permille) {
+            return self.schedule_after(delay_ms, request_event(Some(process_number), call));
         }
-        let timeout =
-            ProviderEvent::Reply(process_number, call_id, Err(error(ErrorKind::Transient)));
-        let timeout_ms = delay_ms + self.rng.magnitude(1, 30 * SECOND);
-        self.after(timeout_ms, Event::Provider(instance_index, timeout));
+        let timeout = ProviderEvent::Reply(
+            process_number,
+            call_id,
+            Err(simulated_error(ProviderFailureKind::Transient)),
+        );
+        let timeout_ms = delay_ms + self.rng.log_uniform(1, 30 * SECOND_MS);
+        self.schedule_after(timeout_ms, Event::Provider(instance_index, timeout));
     }
 
     /// Executes a call at the cloud, and schedules its reply if `process_number` is set.
-    fn serve(&mut self, instance_index: usize, process_number: Option<u32>, call: &Call) {
+    fn serve_call(&mut self, instance_index: usize, process_number: Option<u32>, call: &Call) {
         let result = self.call_cloud(call);
         *self.counts.entry("calls").or_default() += 1;
-        self.log(format_args!("instance {instance_index}: {} -> {result:?}", call.action));
+        self.write_trace(format_args!("instance {instance_index}: {} -> {result:?}", call.action));
         if let Some(process_number) = process_number {
-            let delay_ms = self.rng.magnitude(10, 2 * SECOND);
+            let delay_ms = self.rng.log_uniform(10, 2 * SECOND_MS);
             let reply = ProviderEvent::Reply(process_number, call.id, result);
-            self.after(delay_ms, Event::Provider(instance_index, reply));
+            self.schedule_after(delay_ms, Event::Provider(instance_index, reply));
         }
     }
 }

@@ -1,12 +1,12 @@
 //! The event loop of a run. Every command is applied to the state here.
 
-use super::bill::Bill;
+use super::bill::WasteTracker;
 use super::cloud::Cloud;
-use super::invariants::Ledger;
+use super::invariants::RunHistory;
 use super::leader::Leader;
-use super::providers::{Provider, ProviderEvent};
-use super::scenario::{CALM_MS, MINUTE, SECOND, Scenario};
-use super::trouble::Trouble;
+use super::persistent_faults::PersistentFault;
+use super::providers::{ProviderEvent, ProviderInstance};
+use super::scenario::{FAULTS_END_AT_MS, MINUTE_MS, SECOND_MS, Scenario};
 use crate::event_queue::EventQueue;
 use crate::invariants::Violation;
 use crate::rng::Rng;
@@ -15,41 +15,41 @@ use std::fmt::{Arguments, Write as _};
 use yard_common::id::{ClusterId, FeatureLevel, LeaderId, LogIndex, MemberId, PoolId};
 use yard_common::id::{PrincipalId, RequestId};
 use yard_core::command::{
-    Actor, Cluster, Command, Envelope, FEATURE_LEVEL_MAX, Holder, Raise, Rejection, Reply, Setup,
-    Stamp,
+    Actor, ClusterCommand, Command, ConfigCommand, Envelope, FEATURE_LEVEL_MAX, FeatureLevelRaise,
+    Rejection, Reply, Setup, Stamp,
 };
 use yard_core::provision::{ProvisionCommand, ServiceKind};
 use yard_core::state::State;
 
 pub(super) const ADMIN: Actor = Actor::User(PrincipalId(0));
 /// How long the cluster may take to settle. It allows for several hour-long back-offs.
-const SETTLE_MS: u64 = 8 * 60 * MINUTE;
+const SETTLE_TIMEOUT_MS: u64 = 8 * 60 * MINUTE_MS;
 /// A run with more events than this is in a livelock.
 const EVENTS_MAX: u64 = 500_000;
 
 /// A scheduled event. A `usize` is an index into [`Cloud::vms`], unless documented otherwise.
 pub(super) enum Event {
     /// The leader runs the autoscaler and the scheduler.
-    Lead,
+    StepLeader,
     /// The pending proposal of this term is committed.
-    Commit(u64),
-    Elected,
+    CommitProposal(u64),
+    LeaderElected,
     /// The agents send their next commands, and the failure detector marks unreachable nodes.
-    Agents,
+    StepAgents,
     /// An event of the provider instance with this index.
     Provider(usize, ProviderEvent),
     /// The creation of a VM fails after the call has succeeded.
     CreateFails(usize),
-    Deleted(usize),
-    Reclaim(usize),
-    Stop(usize),
-    Submit,
+    VmDeleted(usize),
+    ReclaimVm(usize),
+    StopVm(usize),
+    SubmitJob,
     /// A user submits a job that the persistent fault affects.
-    SubmitTroubled,
-    FixTrouble,
-    Fault,
+    SubmitAffectedJob,
+    FixPersistentFault,
+    InjectFault,
     /// An operator restores the original settings of the pool with this index.
-    Reconfigure(usize),
+    ResetPoolSettings(usize),
     /// Ends the run if the cluster has settled. The value is the deadline for that.
     CheckSettled(u64),
 }
@@ -60,56 +60,59 @@ pub(super) struct World {
     pub(super) rng: Rng,
     pub(super) scenario: Scenario,
     pub(super) now_ms: u64,
-    pub(super) cluster: ClusterId,
+    pub(super) cluster_id: ClusterId,
     pub(super) state: State,
-    pub(super) service: PrincipalId,
-    pub(super) pools: Vec<PoolId>,
+    pub(super) provider_service: PrincipalId,
+    pub(super) pool_ids: Vec<PoolId>,
     pub(super) leader: Leader,
-    pub(super) providers: [Provider; 2],
+    pub(super) providers: [ProviderInstance; 2],
     pub(super) cloud: Cloud,
     /// Before this time, no agent can reach a coordinator.
-    pub(super) partition_until_ms: u64,
+    pub(super) partition_ends_at_ms: u64,
     /// Before this time, the coordinators have no disk space for evacuated outputs.
-    pub(super) full_until_ms: u64,
+    pub(super) disk_full_ends_at_ms: u64,
     /// The time of the agents' next step.
-    pub(super) agents_ms: Option<u64>,
-    pub(super) ledger: Ledger,
+    pub(super) agents_wake_at_ms: Option<u64>,
+    pub(super) history: RunHistory,
     /// The scenario's persistent fault, until the operator fixes it.
-    pub(super) trouble: Option<Trouble>,
-    pub(super) bill: Bill,
+    pub(super) persistent_fault: Option<PersistentFault>,
+    pub(super) waste: WasteTracker,
     /// How often each coverage point was reached, and a few totals such as `commands`.
     pub(super) counts: BTreeMap<&'static str, u64>,
     pub(super) violation: Option<Violation>,
     pub(super) trace: Option<String>,
-    queue: EventQueue<Event>,
+    event_queue: EventQueue<Event>,
 }
 
 impl World {
     pub(super) fn new(seed: u64, should_trace: bool) -> World {
         let mut rng = Rng::new(seed, 0);
-        let scenario = Scenario::draw(&mut rng);
+        let scenario = Scenario::random(&mut rng);
         World {
             seed,
             rng,
-            now_ms: SECOND,
-            cluster: ClusterId::from_u128(1),
+            now_ms: SECOND_MS,
+            cluster_id: ClusterId::from_u128(1),
             state: State::default(),
-            service: PrincipalId(0),
-            pools: Vec::new(),
+            provider_service: PrincipalId(0),
+            pool_ids: Vec::new(),
             leader: Leader::default(),
-            providers: [Provider::new(scenario.flavor), Provider::new(scenario.flavor)],
+            providers: [
+                ProviderInstance::new(scenario.cloud_kind),
+                ProviderInstance::new(scenario.cloud_kind),
+            ],
             cloud: Cloud::with_other_cluster(),
-            trouble: scenario.trouble,
-            bill: Bill::default(),
+            persistent_fault: scenario.persistent_fault,
+            waste: WasteTracker::default(),
             scenario,
-            partition_until_ms: 0,
-            full_until_ms: 0,
-            agents_ms: None,
-            ledger: Ledger::default(),
+            partition_ends_at_ms: 0,
+            disk_full_ends_at_ms: 0,
+            agents_wake_at_ms: None,
+            history: RunHistory::default(),
             counts: BTreeMap::new(),
             violation: None,
             trace: should_trace.then(String::new),
-            queue: EventQueue::default(),
+            event_queue: EventQueue::default(),
         }
     }
 
@@ -117,87 +120,92 @@ impl World {
     pub(super) fn run(&mut self) {
         self.set_up();
         for _ in 0..EVENTS_MAX {
-            let Some((at_ms, event)) = self.queue.pop() else { break };
+            let Some((at_ms, event)) = self.event_queue.pop() else { break };
             self.now_ms = at_ms;
-            self.check_bill();
+            self.update_and_check_waste();
             match event {
-                Event::Lead => self.lead(),
-                Event::Commit(term) => self.commit(term),
-                Event::Elected => self.elect(),
-                Event::Agents => self.run_agents(),
+                Event::StepLeader => self.step_leader(),
+                Event::CommitProposal(term) => self.commit_proposal(term),
+                Event::LeaderElected => self.elect_leader(),
+                Event::StepAgents => self.run_agents(),
                 Event::Provider(instance_index, event) => {
-                    self.provider_event(instance_index, event)
+                    self.on_provider_event(instance_index, event)
                 }
                 Event::CreateFails(vm_index) => self.fail_creation(vm_index),
-                Event::Deleted(vm_index) => self.finish_deletion(vm_index),
-                Event::Reclaim(vm_index) => self.reclaim(vm_index),
-                Event::Submit => self.submit(),
-                Event::Stop(vm_index) => self.stop_vm(vm_index),
-                Event::SubmitTroubled => self.submit_troubled_job(),
-                Event::FixTrouble => self.fix_trouble(),
-                Event::Fault => self.inject_fault(),
-                Event::Reconfigure(pool_index) => self.reconfigure(pool_index),
-                Event::CheckSettled(deadline_at_ms) => match self.unsettled() {
-                    None => return self.check_end(),
+                Event::VmDeleted(vm_index) => self.finish_deletion(vm_index),
+                Event::ReclaimVm(vm_index) => self.reclaim(vm_index),
+                Event::SubmitJob => self.submit_random_job(),
+                Event::StopVm(vm_index) => self.stop_vm(vm_index),
+                Event::SubmitAffectedJob => self.submit_affected_job(),
+                Event::FixPersistentFault => self.fix_persistent_fault(),
+                Event::InjectFault => self.inject_fault(),
+                Event::ResetPoolSettings(pool_index) => self.reset_pool_settings(pool_index),
+                Event::CheckSettled(deadline_at_ms) => match self.first_unsettled_invariant() {
+                    None => return self.check_final_state(),
                     Some((rule, message)) if self.now_ms >= deadline_at_ms => {
-                        self.break_rule(rule, message)
+                        self.record_violation(rule, message)
                     }
-                    Some(_) => self.after(5 * MINUTE, Event::CheckSettled(deadline_at_ms)),
+                    Some(_) => {
+                        self.schedule_after(5 * MINUTE_MS, Event::CheckSettled(deadline_at_ms))
+                    }
                 },
             }
             if self.violation.is_some() {
                 return;
             }
         }
-        self.break_rule("pool_settles", format!("more than {EVENTS_MAX} events"));
+        self.record_violation("pool_settles", format!("more than {EVENTS_MAX} events"));
     }
 
     /// Schedules the first check that the cluster has settled, after `delay_ms`. The timeout starts
     /// then, so all faults must be over by that time.
-    pub(super) fn begin_settling(&mut self, delay_ms: u64) {
-        self.after(delay_ms, Event::CheckSettled(self.now_ms + delay_ms + SETTLE_MS));
+    pub(super) fn schedule_settle_check(&mut self, delay_ms: u64) {
+        self.schedule_after(
+            delay_ms,
+            Event::CheckSettled(self.now_ms + delay_ms + SETTLE_TIMEOUT_MS),
+        );
     }
 
-    pub(super) fn after(&mut self, delay_ms: u64, event: Event) {
-        self.queue.at(self.now_ms + delay_ms, event);
+    pub(super) fn schedule_after(&mut self, delay_ms: u64, event: Event) {
+        self.event_queue.schedule_at(self.now_ms + delay_ms, event);
     }
 
     /// Decides at random whether a fault occurs, and counts it if so. After `FAULTS_END_AT_MS`,
     /// none does.
-    pub(super) fn strikes(&mut self, coverage_point: &'static str, permille: u64) -> bool {
-        let occurs = self.now_ms < CALM_MS && self.rng.chance(permille);
+    pub(super) fn draw_fault(&mut self, coverage_point: &'static str, permille: u64) -> bool {
+        let occurs = self.now_ms < FAULTS_END_AT_MS && self.rng.chance_permille(permille);
         if occurs {
-            self.count(coverage_point);
+            self.count_coverage(coverage_point);
         }
         occurs
     }
 
     /// A random duration for a fault that starts now: usually short, and over by
     /// `FAULTS_END_AT_MS`.
-    pub(super) fn fault_ms(&mut self, min_ms: u64, max_ms: u64) -> u64 {
-        self.rng.magnitude(min_ms, max_ms).min(CALM_MS.saturating_sub(self.now_ms))
+    pub(super) fn draw_fault_duration_ms(&mut self, min_ms: u64, max_ms: u64) -> u64 {
+        self.rng.log_uniform(min_ms, max_ms).min(FAULTS_END_AT_MS.saturating_sub(self.now_ms))
     }
 
-    pub(super) fn count(&mut self, point: &'static str) {
+    pub(super) fn count_coverage(&mut self, point: &'static str) {
         *self.counts.entry(point).or_default() += 1;
-        self.log(format_args!("{point}"));
+        self.write_trace(format_args!("{point}"));
     }
 
-    pub(super) fn log(&mut self, text: Arguments<'_>) {
+    pub(super) fn write_trace(&mut self, text: Arguments<'_>) {
         if let Some(trace) = &mut self.trace {
             let _ = writeln!(trace, "{:>9} {text}", self.now_ms);
         }
     }
 
     /// Records a violated invariant. Only the first one of a run is kept.
-    pub(super) fn break_rule(&mut self, rule: &'static str, message: String) {
-        self.log(format_args!("broken {rule}: {message}"));
-        self.violation.get_or_insert(Violation { rule, what: message });
+    pub(super) fn record_violation(&mut self, rule: &'static str, message: String) {
+        self.write_trace(format_args!("broken {rule}: {message}"));
+        self.violation.get_or_insert(Violation { rule, description: message });
     }
 
     /// The cluster's time, which a restore sets back.
     pub(super) fn cluster_ms(&self) -> u64 {
-        self.now_ms - self.leader.lost_ms
+        self.now_ms - self.leader.time_rollback_ms
     }
 
     /// Commits and applies a command, unless there is no leader.
@@ -209,12 +217,12 @@ impl World {
             Stamp { cluster_ms: self.cluster_ms(), wall_ms: 1_800_000_000_000 + self.now_ms };
         let leader = LeaderId { term: self.leader.term, member: MemberId(1) };
         let request = matches!(command, Command::Job(_))
-            .then(|| RequestId::from_u128(u128::from(self.rng.bits()) + 1));
-        let envelope = Envelope { actor, leader, stamp, request };
+            .then(|| RequestId::from_u128(u128::from(self.rng.next_u64()) + 1));
+        let envelope = Envelope { actor, leader, stamp, request_id: request };
         let previous_state = matches!(command, Command::Provision(_)).then(|| self.state.clone());
         let reply = self.state.apply(LogIndex(self.state.applied.0 + 1), &envelope, command).reply;
         *self.counts.entry("commands").or_default() += 1;
-        self.log(format_args!("{actor:?} {command:?} -> {reply:?}"));
+        self.write_trace(format_args!("{actor:?} {command:?} -> {reply:?}"));
         if let (Command::Provision(command), Some(previous_state), Ok(_)) =
             (command, previous_state, &reply)
         {
@@ -223,7 +231,7 @@ impl World {
         if matches!(command, Command::Plan(_)) {
             // A rebooted node can end an attempt before the leader's next step would record its
             // job.
-            self.note_harmed_jobs();
+            self.record_faulted_jobs();
         }
         self.wake_leader(5);
         self.wake_agents(20);
@@ -232,71 +240,83 @@ impl World {
     }
 
     /// Applies a command, and records a violation if it is rejected.
-    pub(super) fn must(&mut self, actor: Actor, command: &Command) {
+    pub(super) fn must_apply(&mut self, actor: Actor, command: &Command) {
         if let Err(rejection) = self.apply(actor, command) {
-            self.break_rule("commands_accepted", format!("{command:?}: {rejection}"));
+            self.record_violation("commands_accepted", format!("{command:?}: {rejection}"));
         }
     }
 
     fn set_up(&mut self) {
-        self.count(self.scenario.flavor.name());
+        self.count_coverage(self.scenario.cloud_kind.name());
         if self.scenario.is_split_brain {
-            self.count("two_active_instances");
+            self.count_coverage("two_active_instances");
         }
         self.leader.is_up = true;
         self.leader.term = 1;
-        self.must(Actor::Leader, &Command::Cluster(Cluster::LeaderStarted));
-        let initialize =
-            Cluster::Initialise { cluster: self.cluster, admin: "admin".into(), unix: None };
-        self.must(Actor::Leader, &Command::Cluster(initialize));
+        self.must_apply(Actor::Leader, &Command::Cluster(ClusterCommand::LeaderStarted));
+        let initialize = ClusterCommand::Initialize {
+            cluster: self.cluster_id,
+            admin_name: "admin".into(),
+            unix_login: None,
+        };
+        self.must_apply(Actor::Leader, &Command::Cluster(initialize));
         for level in (1..=FEATURE_LEVEL_MAX.0).map(FeatureLevel) {
-            let raise = Raise { level, version: "1".into(), understood_by: Default::default() };
-            self.must(Actor::Leader, &Command::Cluster(Cluster::RaiseFeatureLevel(raise)));
+            let raise =
+                FeatureLevelRaise { level, version: "1".into(), supported_by: Default::default() };
+            self.must_apply(
+                Actor::Leader,
+                &Command::Cluster(ClusterCommand::RaiseFeatureLevel(raise)),
+            );
         }
         let add_service =
             ProvisionCommand::AddService { name: "cloud".into(), kind: ServiceKind::Provider };
-        self.must(ADMIN, &Command::Provision(add_service));
-        self.service = self.state.service_named("cloud").expect("the service was just added");
+        self.must_apply(ADMIN, &Command::Provision(add_service));
+        self.provider_service =
+            self.state.service_named("cloud").expect("the service was just added");
         for pool_index in 0..self.scenario.pools.len() {
-            self.scenario.pools[pool_index].provider = self.service;
+            self.scenario.pools[pool_index].provider = self.provider_service;
             let pool_name = format!("pool{pool_index}");
             let settings = self.scenario.pools[pool_index].clone().into();
             let create = Some(Box::default());
             let initial_size = self.rng.pick(&[0, 0, 3]);
             let configure = ProvisionCommand::Configure {
                 pool: pool_name.clone(),
-                create,
+                new_pool_settings: create,
                 settings,
-                initial: initial_size,
-                remeasure: None,
+                initial_count: initial_size,
+                should_remeasure: None,
             };
-            self.must(ADMIN, &Command::Provision(configure));
+            self.must_apply(ADMIN, &Command::Provision(configure));
             let pool_id = self.state.pools.find(&pool_name).expect("the pool was just created");
-            self.pools.push(pool_id);
-            if self.rng.chance(500) {
-                let setup = Setup { command: "true".into(), variables: vec![], timeout_ms: MINUTE };
-                self.must(ADMIN, &Command::Holder(Holder::SetSetup(pool_id, Some(setup))));
+            self.pool_ids.push(pool_id);
+            if self.rng.chance_permille(500) {
+                let setup =
+                    Setup { script: "true".into(), variables: vec![], timeout_ms: MINUTE_MS };
+                self.must_apply(
+                    ADMIN,
+                    &Command::Config(ConfigCommand::SetSetup(pool_id, Some(setup))),
+                );
             }
-            self.after(CALM_MS + MINUTE, Event::Reconfigure(pool_index));
+            self.schedule_after(FAULTS_END_AT_MS + MINUTE_MS, Event::ResetPoolSettings(pool_index));
         }
         for _ in 0..self.rng.between(3, 10) {
-            let delay_ms = self.rng.below(CALM_MS - MINUTE);
-            self.after(delay_ms, Event::Submit);
+            let delay_ms = self.rng.below(FAULTS_END_AT_MS - MINUTE_MS);
+            self.schedule_after(delay_ms, Event::SubmitJob);
         }
         for _ in 0..self.rng.between(5, 40) {
-            let delay_ms = self.rng.below(CALM_MS - MINUTE);
-            self.after(delay_ms, Event::Fault);
+            let delay_ms = self.rng.below(FAULTS_END_AT_MS - MINUTE_MS);
+            self.schedule_after(delay_ms, Event::InjectFault);
         }
         if self.scenario.has_budget {
             self.set_budget();
         }
-        if let Some(fault) = self.trouble {
-            self.count(fault.name());
-            self.after(CALM_MS + 2 * MINUTE, Event::SubmitTroubled);
-            self.after(CALM_MS + 120 * MINUTE, Event::FixTrouble);
+        if let Some(fault) = self.persistent_fault {
+            self.count_coverage(fault.coverage_point());
+            self.schedule_after(FAULTS_END_AT_MS + 2 * MINUTE_MS, Event::SubmitAffectedJob);
+            self.schedule_after(FAULTS_END_AT_MS + 120 * MINUTE_MS, Event::FixPersistentFault);
         } else {
             // The extra 15 minutes let the last delayed create call take effect.
-            self.begin_settling(CALM_MS + 15 * MINUTE);
+            self.schedule_settle_check(FAULTS_END_AT_MS + 15 * MINUTE_MS);
         }
         self.connect_providers();
     }

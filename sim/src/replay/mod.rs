@@ -14,19 +14,19 @@ mod trace;
 pub use timing::time_decisions;
 pub use trace::{TraceJob, read_trace};
 
-use cluster::Cluster;
+use cluster::ReplayCluster;
 use yard_core::limits::MACHINES_MAX;
 
 /// The settings of the pool on which a trace is replayed.
 #[derive(Clone, Copy, Debug)]
 pub struct Settings {
     /// The time from a machine's order until it accepts jobs.
-    pub boot_ms: u64,
+    pub boot_duration_ms: u64,
     /// How long a machine may be idle before it is removed.
-    pub idle_ms: u64,
+    pub idle_timeout_ms: u64,
     /// The size of a fixed pool, which is ready before the trace begins. With `None`, the pool
     /// autoscales from zero up to the cluster's limit on machines.
-    pub fixed: Option<u32>,
+    pub fixed_size: Option<u32>,
 }
 
 /// The result of one replay. It excludes the time that a fixed pool takes to boot.
@@ -34,15 +34,15 @@ pub struct Settings {
 pub struct Outcome {
     /// The total machine time, until the last job has finished and the pool has shrunk to its
     /// minimum.
-    pub machine_ms: u64,
+    pub machine_time_ms: u64,
     /// The machine time up to the last submission.
-    pub machine_ms_while_submitting: u64,
+    pub machine_time_until_last_submission_ms: u64,
     /// The largest number of machines at one time.
-    pub peak: u32,
+    pub machines_peak: u32,
     /// The number of machines that were ordered.
-    pub ordered: u64,
+    pub ordered_machine_count: u64,
     /// The number of machines that were deleted without having run a job.
-    pub unused: u64,
+    pub unused_machine_count: u64,
     /// Each job's time from its submission to its start, sorted.
     pub waits_ms: Vec<u64>,
 }
@@ -56,7 +56,7 @@ impl Outcome {
 
     /// A percentile of the waiting times, in milliseconds.
     #[must_use]
-    pub fn wait_ms(&self, percent: usize) -> u64 {
+    pub fn wait_percentile_ms(&self, percent: usize) -> u64 {
         let index =
             (self.waits_ms.len() * percent / 100).min(self.waits_ms.len().saturating_sub(1));
         self.waits_ms.get(index).copied().unwrap_or(0)
@@ -69,14 +69,15 @@ impl Outcome {
 /// If the state refuses a command, or a job never starts.
 #[must_use]
 pub fn replay(jobs: &[TraceJob], settings: Settings) -> Outcome {
-    let (min, max) = settings.fixed.map_or((0, MACHINES_MAX as u32), |size| (size, size));
-    let mut cluster = Cluster::new(settings.boot_ms, settings.idle_ms, min, max);
+    let (min, max) = settings.fixed_size.map_or((0, MACHINES_MAX as u32), |size| (size, size));
+    let mut cluster =
+        ReplayCluster::new(settings.boot_duration_ms, settings.idle_timeout_ms, min, max);
     cluster.run_until(u64::MAX);
-    let trace_starts_at_ms = cluster.core.now_ms;
+    let trace_starts_at_ms = cluster.instant.now_ms;
     let initial_machine_time_ms = cluster.machine_ms();
     for job in jobs {
-        cluster.run_until(trace_starts_at_ms + job.submit_ms);
-        cluster.core.now_ms = trace_starts_at_ms + job.submit_ms;
+        cluster.run_until(trace_starts_at_ms + job.submit_at_ms);
+        cluster.instant.now_ms = trace_starts_at_ms + job.submit_at_ms;
         let task_count = 1;
         cluster.submit(job, task_count, None);
     }
@@ -85,11 +86,11 @@ pub fn replay(jobs: &[TraceJob], settings: Settings) -> Outcome {
     assert_eq!(cluster.waits_ms.len(), jobs.len(), "every job of a trace starts");
     cluster.waits_ms.sort_unstable();
     Outcome {
-        machine_ms: cluster.machine_ms() - initial_machine_time_ms,
-        machine_ms_while_submitting,
-        peak: cluster.peak,
-        ordered: cluster.core.state.machine_last,
-        unused: cluster.unused,
+        machine_time_ms: cluster.machine_ms() - initial_machine_time_ms,
+        machine_time_until_last_submission_ms: machine_ms_while_submitting,
+        machines_peak: cluster.machines_peak,
+        ordered_machine_count: cluster.instant.state.machine_last,
+        unused_machine_count: cluster.unused_machine_count,
         waits_ms: cluster.waits_ms,
     }
 }
@@ -98,27 +99,42 @@ pub fn replay(jobs: &[TraceJob], settings: Settings) -> Outcome {
 mod tests {
     use super::*;
 
-    const MINUTE: u64 = 60_000;
+    const MINUTE_MS: u64 = 60_000;
 
     #[test]
-    fn autoscaling_trades_a_boot_for_machine_time() {
+    fn autoscaling_saves_machine_time_but_jobs_wait_for_boots() {
         // Two jobs share one machine. Hours later, a gang needs two.
         let csv = "job_id,submit_s,duration_s,nodes_or_tasks,gpus_total\n\
                    0,0,3600,1,4\n1,600,600,1,4\n2,36000,3600,2,16\n";
         let jobs = read_trace(csv).unwrap();
-        let settings = Settings { boot_ms: 3 * MINUTE, idle_ms: 10 * MINUTE, fixed: None };
+        let settings = Settings {
+            boot_duration_ms: 3 * MINUTE_MS,
+            idle_timeout_ms: 10 * MINUTE_MS,
+            fixed_size: None,
+        };
         let autoscaled = replay(&jobs, settings);
-        assert_eq!(autoscaled.waits_ms, [0, 3 * MINUTE, 3 * MINUTE]);
-        assert_eq!((autoscaled.peak, autoscaled.ordered, autoscaled.unused), (2, 3, 0));
+        assert_eq!(autoscaled.waits_ms, [0, 3 * MINUTE_MS, 3 * MINUTE_MS]);
+        assert_eq!(
+            (
+                autoscaled.machines_peak,
+                autoscaled.ordered_machine_count,
+                autoscaled.unused_machine_count
+            ),
+            (2, 3, 0)
+        );
         // Each of the three machines boots for 3 minutes, works for 60, and is idle for 10.
-        assert_eq!(autoscaled.machine_ms, 3 * (3 + 60 + 10) * MINUTE);
-        let fixed = replay(&jobs, Settings { fixed: Some(autoscaled.peak), ..settings });
+        assert_eq!(autoscaled.machine_time_ms, 3 * (3 + 60 + 10) * MINUTE_MS);
+        let fixed =
+            replay(&jobs, Settings { fixed_size: Some(autoscaled.machines_peak), ..settings });
         // Both machines are billed until the last job finishes, after 660 minutes.
-        assert_eq!((fixed.wait_ms(100), fixed.machine_ms), (0, 2 * 660 * MINUTE));
+        assert_eq!(
+            (fixed.wait_percentile_ms(100), fixed.machine_time_ms),
+            (0, 2 * 660 * MINUTE_MS)
+        );
     }
 
     #[test]
-    fn a_bad_row_is_named() {
+    fn invalid_row_error_names_line_and_column() {
         let csv = "submit_s,duration_s,nodes_or_tasks,gpus_total\n0,1,1,1\n0,x,1,1\n";
         assert_eq!(read_trace(csv).unwrap_err(), "line 3: duration_s is \"x\", not a whole number");
     }

@@ -1,50 +1,55 @@
 //! A benchmark of one autoscaler decision, on a pool of up to 1,000 machines.
 
 use super::TraceJob;
-use super::cluster::{Cluster, GPUS};
+use super::cluster::{GPUS_PER_MACHINE, ReplayCluster};
 use std::time::{Duration, Instant};
 use yard_autoscaler::decide;
 
-const MACHINES: u32 = 1_000;
-const BOOT_MS: u64 = 180_000;
+const POOL_SIZE_MAX: u32 = 1_000;
+const BOOT_DURATION_MS: u64 = 180_000;
 const DAY_MS: u64 = 24 * 3_600_000;
 /// How often each decision is timed. The fastest time counts.
-const CALLS: u32 = 10;
+const REPETITIONS: u32 = 10;
 
 /// Times [`decide`] on several states. Returns each state's name and time.
 #[must_use]
 pub fn time_decisions() -> Vec<(&'static str, Duration)> {
-    let job_with_gpus = |gpus| TraceJob { submit_ms: 0, duration_ms: DAY_MS, nodes: 1, gpus };
+    let job_with_gpus = |gpus| TraceJob {
+        submit_at_ms: 0,
+        duration_ms: DAY_MS,
+        node_count: 1,
+        gpus_per_node: gpus,
+    };
     let idle_timeout_ms = DAY_MS;
-    let new_cluster = || Cluster::new(BOOT_MS, idle_timeout_ms, 0, MACHINES);
+    let new_cluster = || ReplayCluster::new(BOOT_DURATION_MS, idle_timeout_ms, 0, POOL_SIZE_MAX);
     let mut times = Vec::new();
 
     let mut cluster = new_cluster();
     cluster.submit(&job_with_gpus(0), 1_000_000, None);
-    times.push(("ordering_for_a_million_tasks", time(&cluster)));
-    cluster.run_until(cluster.core.now_ms);
-    times.push(("booting_for_a_million_tasks", time(&cluster)));
+    times.push(("ordering_for_a_million_tasks", time_decision(&cluster)));
+    cluster.run_until(cluster.instant.now_ms);
+    times.push(("booting_for_a_million_tasks", time_decision(&cluster)));
 
     let mut cluster = new_cluster();
-    cluster.submit(&job_with_gpus(GPUS), MACHINES, None);
-    cluster.run_until(cluster.core.now_ms + BOOT_MS);
-    times.push(("full_with_nothing_waiting", time(&cluster)));
+    cluster.submit(&job_with_gpus(GPUS_PER_MACHINE), POOL_SIZE_MAX, None);
+    cluster.run_until(cluster.instant.now_ms + BOOT_DURATION_MS);
+    times.push(("full_with_nothing_waiting", time_decision(&cluster)));
     cluster.submit(&job_with_gpus(1), 1_000_000, None);
-    times.push(("full_with_a_million_tasks", time(&cluster)));
+    times.push(("full_with_a_million_tasks", time_decision(&cluster)));
     for job_number in 0..100_000 {
         // Distinct time limits put the jobs into 200 job classes.
-        cluster.core.now_ms += 10;
+        cluster.instant.now_ms += 10;
         cluster.submit(&job_with_gpus(1), 1, Some(DAY_MS + job_number % 200));
     }
-    times.push(("full_with_100000_more_jobs", time(&cluster)));
+    times.push(("full_with_100000_more_jobs", time_decision(&cluster)));
     times
 }
 
-fn time(cluster: &Cluster) -> Duration {
+fn time_decision(cluster: &ReplayCluster) -> Duration {
     let time_once = |_| {
         let started_at = Instant::now();
-        drop(std::hint::black_box(decide(&cluster.core.state, cluster.core.now_ms)));
+        drop(std::hint::black_box(decide(&cluster.instant.state, cluster.instant.now_ms)));
         started_at.elapsed()
     };
-    (0..CALLS).map(time_once).min().unwrap_or_default()
+    (0..REPETITIONS).map(time_once).min().unwrap_or_default()
 }

@@ -1,6 +1,6 @@
 //! Job traces in CSV.
 
-use super::cluster::GPUS;
+use super::cluster::GPUS_PER_MACHINE;
 use yard_core::limits::ORDER_MACHINES_MAX;
 
 /// The columns that are read. Others are ignored.
@@ -10,13 +10,13 @@ const COLUMNS: [&str; 4] = ["submit_s", "duration_s", "nodes_or_tasks", "gpus_to
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TraceJob {
     /// When the job is submitted, counted from the start of the trace.
-    pub submit_ms: u64,
+    pub submit_at_ms: u64,
     /// How long the job runs.
     pub duration_ms: u64,
     /// The size of its gang.
-    pub nodes: u32,
+    pub node_count: u32,
     /// The trace's GPU total divided by the nodes, rounded up.
-    pub gpus: u16,
+    pub gpus_per_node: u16,
 }
 
 /// Reads a trace with a header line, and sorts its jobs by submission.
@@ -37,7 +37,7 @@ pub fn read_trace(csv: &str) -> Result<Vec<TraceJob>, String> {
     };
     // The header is line 1.
     let mut jobs = (2..).zip(lines).map(read_numbered_row).collect::<Result<Vec<_>, _>>()?;
-    jobs.sort_by_key(|job| job.submit_ms);
+    jobs.sort_by_key(|job| job.submit_at_ms);
     Ok(jobs)
 }
 
@@ -57,13 +57,15 @@ fn read_row(line: &str, column_indexes: [usize; COLUMNS.len()]) -> Result<TraceJ
             "nodes_or_tasks is {node_count}, not between 1 and {ORDER_MACHINES_MAX}"
         ));
     }
-    let gpus_per_node =
-        u16::try_from(gpus_total.div_ceil(node_count)).ok().filter(|gpus| *gpus <= GPUS);
+    let gpus_per_node = u16::try_from(gpus_total.div_ceil(node_count))
+        .ok()
+        .filter(|gpus| *gpus <= GPUS_PER_MACHINE);
     Ok(TraceJob {
-        submit_ms: u64::from(submit_s) * 1_000,
+        submit_at_ms: u64::from(submit_s) * 1_000,
         duration_ms: u64::from(duration_s) * 1_000,
-        nodes: node_count,
-        gpus: gpus_per_node
-            .ok_or_else(|| format!("gpus_total is {gpus_total}, more than {GPUS} per node"))?,
+        node_count,
+        gpus_per_node: gpus_per_node.ok_or_else(|| {
+            format!("gpus_total is {gpus_total}, more than {GPUS_PER_MACHINE} per node")
+        })?,
     })
 }

@@ -12,11 +12,11 @@ mod world;
 
 use crate::invariants::Violation;
 use crate::pools::Outcome;
-use crate::runner::take_panic;
+use crate::runner::take_panic_message;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 /// The names of the invariants.
-pub const RULES: &[&str] = &[
+pub const INVARIANTS: &[&str] = &[
     "priority_respected",
     "fair_share_respected",
     "no_starvation",
@@ -29,7 +29,7 @@ pub const RULES: &[&str] = &[
 ];
 
 /// The coverage points: events that must each occur when many seeds are run.
-pub const COVERAGE: &[&str] =
+pub const COVERAGE_POINTS: &[&str] =
     &["preemption", "promotion", "alternative", "reservation", "repair", "failover"];
 
 /// Returns a violation of the invariant `rule` unless `condition` is true.
@@ -38,7 +38,7 @@ fn require(
     rule: &'static str,
     message: impl FnOnce() -> String,
 ) -> Result<(), Violation> {
-    if condition { Ok(()) } else { Err(Violation { rule, what: message() }) }
+    if condition { Ok(()) } else { Err(Violation { rule, description: message() }) }
 }
 
 /// Runs the simulation for one seed.
@@ -46,7 +46,13 @@ fn require(
 pub fn run_seed(seed: u64, should_trace: bool) -> Outcome {
     let mut world = world::World::new(seed, should_trace);
     let result = catch_unwind(AssertUnwindSafe(|| world.run()));
-    let result = result.unwrap_or_else(|_| Err(Violation { rule: "no_panic", what: take_panic() }));
+    let result = result
+        .unwrap_or_else(|_| Err(Violation { rule: "no_panic", description: take_panic_message() }));
     let violations = result.err().map(|violation| (seed, violation)).into_iter().collect();
-    Outcome { seeds: 1, counts: world.counts, violations, trace: world.trace.unwrap_or_default() }
+    Outcome {
+        seed_count: 1,
+        counts: world.counts,
+        violations,
+        trace: world.trace.unwrap_or_default(),
+    }
 }

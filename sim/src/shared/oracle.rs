@@ -4,48 +4,48 @@
 use yard_common::gpu::GPU_PARTS;
 use yard_common::id::{AllocationId, JobId, NodeId, WorkspaceId};
 use yard_core::state::{Allocation, Job, State};
-use yard_scheduler::Planned;
+use yard_scheduler::RoundResult;
 
-pub(super) const GPUS: u64 = 4;
-pub(super) const GPU: u64 = GPU_PARTS as u64;
+pub(super) const GPUS_PER_NODE: u64 = 4;
+pub(super) const PARTS_PER_GPU: u64 = GPU_PARTS as u64;
 
 /// One scheduling round: the state, and the scheduler's output for it.
 pub(super) struct Round<'a> {
     pub(super) state: &'a State,
     pub(super) now_ms: u64,
-    pub(super) planned: &'a Planned,
+    pub(super) planned: &'a RoundResult,
 }
 
 /// The GPU parts that one task of a job needs, over all its nodes.
-pub(super) fn size(job: &Job) -> u64 {
-    job.plan.shape.groups[0].gpus.parts() * u64::from(job.plan.shape.nodes_min())
+pub(super) fn task_gpu_parts(job: &Job) -> u64 {
+    job.compiled.shape.groups[0].gpus.parts() * u64::from(job.compiled.shape.nodes_min())
 }
 
 impl Round<'_> {
-    pub(super) fn waiting(&self) -> impl Iterator<Item = (JobId, &Job)> {
+    pub(super) fn pending_jobs(&self) -> impl Iterator<Item = (JobId, &Job)> {
         self.state.pending.iter().map(|(key, ())| (key.job, &self.state.jobs[key.job]))
     }
 
     /// Whether the round's plan places a task of the job.
-    pub(super) fn starts(&self, id: JobId) -> bool {
+    pub(super) fn is_placed(&self, id: JobId) -> bool {
         self.planned.plan.placements.iter().any(|placement| placement.job == id)
     }
 
     /// Whether only the job order and the free GPUs determine the plan: there are no repairs,
     /// preemptions, reservations, quotas or drains.
-    pub(super) fn is_plain(&self) -> bool {
+    pub(super) fn is_unconstrained(&self) -> bool {
         let state = self.state;
         let special_cases = state.repairs.len()
             + state.sharing.preemptions.len()
             + state.sharing.reservations.len();
         special_cases == 0
-            && state.holdings.limits().next().is_none()
+            && state.holdings.quotas().next().is_none()
             && state.nodes.iter().all(|(_, node)| node.drain.is_none())
     }
 
     /// Whether a node has enough free GPUs for its part of a job, once the allocations that
     /// `is_released` selects are released.
-    pub(super) fn has_room(
+    pub(super) fn fits_on_node(
         &self,
         job: &Job,
         node: NodeId,
@@ -57,8 +57,8 @@ impl Round<'_> {
             .map(|(id, ())| (*id, &self.state.allocations[*id]));
         let remaining = allocations.filter(|(id, allocation)| !is_released(*id, allocation));
         let used_parts: u64 =
-            remaining.map(|(_, allocation)| allocation.shares[0].gpus.total_parts()).sum();
-        used_parts + job.plan.shape.groups[0].gpus.parts() <= GPUS * GPU
+            remaining.map(|(_, allocation)| allocation.assignments[0].gpus.total_parts()).sum();
+        used_parts + job.compiled.shape.groups[0].gpus.parts() <= GPUS_PER_NODE * PARTS_PER_GPU
     }
 
     /// Whether enough nodes have the free GPUs for a job's whole gang, once the allocations that
@@ -69,18 +69,18 @@ impl Round<'_> {
         is_released: impl Fn(AllocationId, &Allocation) -> bool,
     ) -> bool {
         let usable_nodes =
-            self.state.nodes.iter().filter(|(node, _)| self.has_room(job, *node, &is_released));
-        usable_nodes.count() >= job.plan.shape.nodes_min() as usize
+            self.state.nodes.iter().filter(|(node, _)| self.fits_on_node(job, *node, &is_released));
+        usable_nodes.count() >= job.compiled.shape.nodes_min() as usize
     }
 
     /// The GPU parts that are allocated to a workspace's jobs.
-    pub(super) fn running(&self, workspace: WorkspaceId) -> u64 {
+    pub(super) fn allocated_gpu_parts(&self, workspace: WorkspaceId) -> u64 {
         let jobs =
             self.state.allocations.iter().map(|(_, allocation)| &self.state.jobs[allocation.job]);
-        jobs.filter(|job| job.workspace == workspace).map(size).sum()
+        jobs.filter(|job| job.workspace == workspace).map(task_gpu_parts).sum()
     }
 
-    pub(super) fn guarantee(&self, workspace: WorkspaceId) -> u64 {
+    pub(super) fn guaranteed_gpu_parts(&self, workspace: WorkspaceId) -> u64 {
         self.state.sharing.entitlement(workspace).gpu_parts
     }
 }

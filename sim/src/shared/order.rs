@@ -1,7 +1,7 @@
 //! Invariants of the job order: the job that the documented order puts first starts as soon as it
 //! fits, and no other job delays it.
 
-use super::oracle::{Round, size};
+use super::oracle::{Round, task_gpu_parts};
 use super::require;
 use crate::invariants::Violation;
 use std::cmp::Reverse;
@@ -11,19 +11,19 @@ use yard_core::sharing::AccountKey;
 use yard_core::state::{Allocation, Job, State};
 
 /// The documented interval at which a waiting job's hold extends to one more node.
-const EXTENSION_MS: u64 = 30_000;
+const HOLD_EXTENSION_INTERVAL_MS: u64 = 30_000;
 /// Accounts whose usage differs by less than this may be ordered either way, because of rounding.
-const ROUNDING: f64 = 2.0;
+const USAGE_TOLERANCE_GPU_PARTS: f64 = 2.0;
 
 #[derive(Default)]
-pub(super) struct OrderRules {
+pub(super) struct OrderChecker {
     /// The exponential moving average of each account's usage, in GPU parts.
-    averages: BTreeMap<AccountKey, f64>,
+    average_usage: BTreeMap<AccountKey, f64>,
     /// When a job of each user's account was last promoted for its age.
-    promoted_ms: BTreeMap<AccountKey, u64>,
+    last_promoted_at_ms: BTreeMap<AccountKey, u64>,
     /// The first job of the last round, and the time by which it must start, given the time limits
     /// of the running jobs.
-    deadline: Option<(JobId, u64)>,
+    start_deadline: Option<(JobId, u64)>,
 }
 
 /// The fair-share accounts of a job: its workspace's, and its owner's within that workspace.
@@ -37,85 +37,99 @@ fn user_account(job: &Job) -> AccountKey {
 
 /// The usage that each allocation adds to each of its accounts, in GPU parts. 16 CPUs count as one
 /// GPU.
-fn running(state: &State) -> impl Iterator<Item = (AccountKey, f64)> {
+fn current_usage(state: &State) -> impl Iterator<Item = (AccountKey, f64)> {
     state.allocations.iter().flat_map(|(_, allocation)| {
         let job = &state.jobs[allocation.job];
         let cpu_milli: u64 =
-            allocation.shares.iter().map(|assignment| assignment.amounts.cpu_milli).sum();
-        let parts = size(job) as f64 + (cpu_milli * super::oracle::GPU) as f64 / 16_000.0;
+            allocation.assignments.iter().map(|assignment| assignment.amounts.cpu_milli).sum();
+        let parts = task_gpu_parts(job) as f64
+            + (cpu_milli * super::oracle::PARTS_PER_GPU) as f64 / 16_000.0;
         accounts(job).map(|account| (account, parts))
     })
 }
 
-impl OrderRules {
+impl OrderChecker {
     /// Updates the moving averages for an interval in which `state` did not change.
-    pub(super) fn pass_time(&mut self, state: &State, elapsed_ms: u64) {
+    pub(super) fn advance_time(&mut self, state: &State, elapsed_ms: u64) {
         let decay_factor =
             0.5f64.powf(elapsed_ms as f64 / state.sharing.settings.half_life_ms as f64);
-        self.averages.values_mut().for_each(|average| *average *= decay_factor);
-        for (account, parts) in running(state) {
-            *self.averages.entry(account).or_default() += parts * (1.0 - decay_factor);
+        self.average_usage.values_mut().for_each(|average| *average *= decay_factor);
+        for (account, parts) in current_usage(state) {
+            *self.average_usage.entry(account).or_default() += parts * (1.0 - decay_factor);
         }
     }
 
     pub(super) fn forget_deadline(&mut self) {
-        self.deadline = None;
+        self.start_deadline = None;
     }
 
     pub(super) fn check(&mut self, round: &Round<'_>) -> Result<(), Violation> {
-        let previous_deadline = self.deadline.take();
-        if let Some((id, rule)) = self.first(round).filter(|(id, _)| !round.starts(*id)) {
+        let previous_deadline = self.start_deadline.take();
+        if let Some((id, rule)) =
+            self.expected_first_job(round).filter(|(id, _)| !round.is_placed(*id))
+        {
             let same_job_deadline = previous_deadline.filter(|(job_id, _)| *job_id == id);
             let deadline_at_ms = same_job_deadline.map(|(_, at_ms)| at_ms);
-            self.deadline =
-                check_waiting(round, id, rule, deadline_at_ms)?.map(|at_ms| (id, at_ms));
+            self.start_deadline =
+                check_first_job_waiting(round, id, rule, deadline_at_ms)?.map(|at_ms| (id, at_ms));
         }
-        for id in round.planned.plan.decisions.iter().flat_map(|decisions| &decisions.promoted) {
+        for id in round
+            .planned
+            .plan
+            .policy_decisions
+            .iter()
+            .flat_map(|decisions| &decisions.promoted_jobs)
+        {
             let job = &round.state.jobs[*id];
-            require(self.is_overdue(round, job), "priority_respected", || {
+            require(self.is_promotion_due(round, job), "priority_respected", || {
                 format!("job {id} was promoted early")
             })?;
-            self.promoted_ms.insert(user_account(job), round.now_ms);
+            self.last_promoted_at_ms.insert(user_account(job), round.now_ms);
         }
         Ok(())
     }
 
     /// Whether a job has waited long enough to be promoted, counted from its submission or its
     /// user's last promotion, whichever is later.
-    fn is_overdue(&self, round: &Round<'_>, job: &Job) -> bool {
-        let last_promoted_at_ms = self.promoted_ms.get(&user_account(job)).copied().unwrap_or(0);
-        let aging_ms = round.state.queues[job.queue].set.policy().promotes_after_ms();
+    fn is_promotion_due(&self, round: &Round<'_>, job: &Job) -> bool {
+        let last_promoted_at_ms =
+            self.last_promoted_at_ms.get(&user_account(job)).copied().unwrap_or(0);
+        let aging_ms = round.state.queues[job.queue].settings.policy().promotes_after_ms();
         aging_ms.is_some_and(|aging_ms| {
-            job.submitted.cluster_ms.max(last_promoted_at_ms) + aging_ms <= round.now_ms
+            job.submitted_at.cluster_ms.max(last_promoted_at_ms) + aging_ms <= round.now_ms
         })
     }
 
     /// The job that should start first, and the invariant that requires that. `None` if the round
     /// has other constraints, or the fair-share order is too close to call.
-    fn first(&self, round: &Round<'_>) -> Option<(JobId, &'static str)> {
-        let state = round.is_plain().then_some(round.state)?;
+    fn expected_first_job(&self, round: &Round<'_>) -> Option<(JobId, &'static str)> {
+        let state = round.is_unconstrained().then_some(round.state)?;
         let queue = round
-            .waiting()
-            .map(|(_, job)| &state.queues[job.queue].set)
+            .pending_jobs()
+            .map(|(_, job)| &state.queues[job.queue].settings)
             .max_by_key(|queue_config| queue_config.priority)?;
-        let mut jobs: Vec<_> =
-            round.waiting().filter(|(_, job)| state.queues[job.queue].set == *queue).collect();
+        let mut jobs: Vec<_> = round
+            .pending_jobs()
+            .filter(|(_, job)| state.queues[job.queue].settings == *queue)
+            .collect();
         jobs.sort_by_key(|(id, _)| *id);
-        if let Some((id, _)) = jobs.iter().find(|(_, job)| self.is_overdue(round, job)) {
+        if let Some((id, _)) = jobs.iter().find(|(_, job)| self.is_promotion_due(round, job)) {
             return Some((*id, "no_starvation"));
         }
         let sort_key = |job: &Job| {
-            let has_its_guarantee = round.running(job.workspace) >= round.guarantee(job.workspace);
-            (has_its_guarantee, Reverse(job.plan.priority))
+            let has_its_guarantee = round.allocated_gpu_parts(job.workspace)
+                >= round.guaranteed_gpu_parts(job.workspace);
+            (has_its_guarantee, Reverse(job.compiled.priority))
         };
         let best_key = jobs.iter().map(|(_, job)| sort_key(job)).min()?;
         jobs.retain(|(_, job)| sort_key(job) == best_key);
-        if !queue.policy().fair_share {
+        if !queue.policy().uses_fair_share {
             let (oldest_id, _) = jobs[0];
             return Some((oldest_id, "priority_respected"));
         }
-        let mut usage = self.averages.clone();
-        running(state).for_each(|(account, parts)| *usage.entry(account).or_default() += parts);
+        let mut usage = self.average_usage.clone();
+        current_usage(state)
+            .for_each(|(account, parts)| *usage.entry(account).or_default() += parts);
         // Fair share compares workspaces first, and then the users within one.
         for level in 0..2 {
             let weighted_usage = |job: &Job| {
@@ -124,7 +138,7 @@ impl OrderRules {
             };
             let lowest_usage =
                 jobs.iter().map(|(_, job)| weighted_usage(job)).min_by(f64::total_cmp)?;
-            jobs.retain(|(_, job)| weighted_usage(job) < lowest_usage + ROUNDING);
+            jobs.retain(|(_, job)| weighted_usage(job) < lowest_usage + USAGE_TOLERANCE_GPU_PARTS);
             let (_, oldest_job) = jobs[0];
             let is_tied =
                 jobs.iter().any(|(_, job)| accounts(job)[level] != accounts(oldest_job)[level]);
@@ -139,7 +153,7 @@ impl OrderRules {
 
 /// Checks that the first job has a reason to wait, and that its start has not moved past the
 /// deadline from the previous round. Returns its new deadline, if time limits determine one.
-fn check_waiting(
+fn check_first_job_waiting(
     round: &Round<'_>,
     id: JobId,
     rule: &'static str,
@@ -151,16 +165,16 @@ fn check_waiting(
         format!("job {id} is first and fits, but waits")
     })?;
     let is_any_attempt_stopping =
-        state.allocations.iter().any(|(_, allocation)| allocation.cause.is_some());
+        state.allocations.iter().any(|(_, allocation)| allocation.stop_cause.is_some());
     if is_any_attempt_stopping
-        || !job.plan.any_of.is_empty()
+        || !job.compiled.other_shapes.is_empty()
         || !round.planned.plan.preemptions().is_empty()
     {
         return Ok(None);
     }
     let released_at_ms = |allocation: &Allocation| {
-        let compiled = &state.jobs[allocation.job].plan;
-        Some(allocation.granted_ms + compiled.time_limit_ms? + compiled.grace_ms)
+        let compiled = &state.jobs[allocation.job].compiled;
+        Some(allocation.granted_at_ms + compiled.time_limit_ms? + compiled.grace_ms)
     };
     let release_times =
         state.allocations.iter().filter_map(|(_, allocation)| released_at_ms(allocation));
@@ -174,14 +188,15 @@ fn check_waiting(
     require(meets_deadline, "start_not_delayed", || {
         format!("job {id} moved from {deadline_at_ms:?} to {starts_at_ms:?}")
     })?;
-    let waited_ms = round.now_ms - job.submitted.cluster_ms;
+    let waited_ms = round.now_ms - job.submitted_at.cluster_ms;
     // Without time limits, the job's hold has by now extended to every node. So no other job may
     // start on a node that lacks the free GPUs for it.
-    if starts_at_ms.is_none() && waited_ms >= EXTENSION_MS * state.nodes.len() as u64 {
+    if starts_at_ms.is_none() && waited_ms >= HOLD_EXTENSION_INTERVAL_MS * state.nodes.len() as u64
+    {
         let mut assignments =
-            round.planned.plan.placements.iter().flat_map(|placement| &placement.shares);
+            round.planned.plan.placements.iter().flat_map(|placement| &placement.assignments);
         let placed_on_needed_node =
-            assignments.find(|assignment| !round.has_room(job, assignment.node, |_, _| false));
+            assignments.find(|assignment| !round.fits_on_node(job, assignment.node, |_, _| false));
         require(placed_on_needed_node.is_none(), "no_starvation", || {
             format!("job {id} waits for {placed_on_needed_node:?}")
         })?;

@@ -1,46 +1,49 @@
 //! Invariants of preemption: only eligible and necessary victims are preempted, guarantees are
 //! kept, and reserved nodes run no other workspace's jobs.
 
-use super::oracle::{Round, size};
+use super::oracle::{Round, task_gpu_parts};
 use super::require;
 use crate::invariants::Violation;
-use yard_core::command::ShareChoice;
+use yard_core::command::AssignmentChoice;
 use yard_core::sharing::Preemption;
 use yard_core::state::{Allocation, Job};
 use yard_scheduler::HoldKind;
 
 #[derive(Default)]
-pub(super) struct PreemptionRules {
+pub(super) struct PreemptionChecker {
     /// The preemptions whose preempting job has not started yet.
-    underway: Vec<Preemption>,
+    pending_preemptions: Vec<Preemption>,
 }
 
-impl PreemptionRules {
+impl PreemptionChecker {
     pub(super) fn check(&mut self, round: &Round<'_>) -> Result<(), Violation> {
         let state = round.state;
         let plan = &round.planned.plan;
         // A preempting job is not sure to get the freed resources if a reservation can take the
         // nodes in the meantime, or a repair can take its quota.
         let is_start_certain =
-            state.sharing.reservations.is_empty() && state.holdings.limits().next().is_none();
-        self.underway.retain(|preemption| {
+            state.sharing.reservations.is_empty() && state.holdings.quotas().next().is_none();
+        self.pending_preemptions.retain(|preemption| {
             is_start_certain
-                && !round.starts(preemption.job)
-                && round.waiting().any(|(id, _)| id == preemption.job)
+                && !round.is_placed(preemption.job)
+                && round.pending_jobs().any(|(id, _)| id == preemption.job)
         });
-        for assignment in plan.placements.iter().flat_map(|placement| &placement.shares) {
-            let overlaps = |held: &ShareChoice| {
+        for assignment in plan.placements.iter().flat_map(|placement| &placement.assignments) {
+            let overlaps = |held: &AssignmentChoice| {
                 let is_assigned =
                     |held_gpu| assignment.gpus.devices.positions().any(|gpu| gpu == held_gpu);
                 held.node == assignment.node && held.gpus.devices.positions().any(is_assigned)
             };
-            let robbed_preemption =
-                self.underway.iter().find(|preemption| preemption.shares.iter().any(overlaps));
+            let robbed_preemption = self
+                .pending_preemptions
+                .iter()
+                .find(|preemption| preemption.assignments.iter().any(overlaps));
             require(robbed_preemption.is_none(), "freed_resources_held", || {
                 format!("{assignment:?} takes from {robbed_preemption:?}")
             })?;
         }
-        self.underway.extend(plan.preemptions().iter().filter(|_| is_start_certain).cloned());
+        self.pending_preemptions
+            .extend(plan.preemptions().iter().filter(|_| is_start_certain).cloned());
         plan.preemptions().iter().try_for_each(|preemption| check_victims(round, preemption))?;
         check_first_hold(round)?;
         check_reservations(round)
@@ -48,46 +51,51 @@ impl PreemptionRules {
 }
 
 /// Whether an attempt may be preempted now: it is preemptible, and has had its minimum run time.
-fn is_exposed(round: &Round<'_>, allocation: &Allocation) -> bool {
+fn is_preemptible_now(round: &Round<'_>, allocation: &Allocation) -> bool {
     let job = &round.state.jobs[allocation.job];
-    let queue = &round.state.queues[job.queue].set;
-    job.plan.preemptible.unwrap_or(queue.preemptible)
-        && allocation.granted_ms + queue.policy().min_run_ms <= round.now_ms
+    let queue = &round.state.queues[job.queue].settings;
+    job.compiled.preemptible.unwrap_or(queue.preemptible)
+        && allocation.granted_at_ms + queue.policy().min_run_ms <= round.now_ms
 }
 
 /// Whether the job's workspace stays within its guarantee if the job starts.
-fn is_guaranteed(round: &Round<'_>, job: &Job) -> bool {
-    round.running(job.workspace) + size(job) <= round.guarantee(job.workspace)
+fn fits_within_guarantee(round: &Round<'_>, job: &Job) -> bool {
+    round.allocated_gpu_parts(job.workspace) + task_gpu_parts(job)
+        <= round.guaranteed_gpu_parts(job.workspace)
 }
 
 fn check_victims(round: &Round<'_>, preemption: &Preemption) -> Result<(), Violation> {
     let state = round.state;
     let job = &round.state.jobs[preemption.job];
-    let precedence = |job: &Job| (state.queues[job.queue].set.priority, job.plan.priority);
+    let precedence = |job: &Job| (state.queues[job.queue].settings.priority, job.compiled.priority);
     let victims = || preemption.victims.iter().map(|id| &state.allocations[*id]);
     for allocation in victims() {
         let victim = &state.jobs[allocation.job];
         let message = || format!("job {}: {preemption:?}", allocation.job);
-        let is_preemption_enabled = state.queues[job.queue].set.policy().preempts;
+        let is_preemption_enabled = state.queues[job.queue].settings.policy().may_preempt;
         require(
-            is_preemption_enabled && is_exposed(round, allocation),
+            is_preemption_enabled && is_preemptible_now(round, allocation),
             "preemption_allowed",
             message,
         )?;
         let is_other_workspace = victim.workspace != job.workspace;
         require(
-            precedence(job) > precedence(victim) || is_other_workspace && is_guaranteed(round, job),
+            precedence(job) > precedence(victim)
+                || is_other_workspace && fits_within_guarantee(round, job),
             "priority_respected",
             message,
         )?;
         // Only the last victim of a workspace may take it below its guarantee.
         let victim_jobs = victims().map(|allocation| &state.jobs[allocation.job]);
-        let victim_sizes: Vec<u64> =
-            victim_jobs.filter(|other| other.workspace == victim.workspace).map(size).collect();
+        let victim_sizes: Vec<u64> = victim_jobs
+            .filter(|other| other.workspace == victim.workspace)
+            .map(task_gpu_parts)
+            .collect();
         let parts_before_last_victim =
             victim_sizes.iter().sum::<u64>() - victim_sizes.iter().min().unwrap_or(&0);
-        let is_above_guarantee = round.running(victim.workspace) - parts_before_last_victim
-            > round.guarantee(victim.workspace);
+        let is_above_guarantee = round.allocated_gpu_parts(victim.workspace)
+            - parts_before_last_victim
+            > round.guaranteed_gpu_parts(victim.workspace);
         require(!is_other_workspace || is_above_guarantee, "guarantee_kept", message)?;
     }
     Ok(())
@@ -97,33 +105,35 @@ fn check_victims(round: &Round<'_>, preemption: &Preemption) -> Result<(), Viola
 /// unnecessary. Only the first decision depends on the state alone, so only it can be checked
 /// exactly.
 fn check_first_hold(round: &Round<'_>) -> Result<(), Violation> {
-    let first_hold = round.planned.claims.holds.first().filter(|hold| hold.placements_before == 0);
-    let Some(hold) = first_hold.filter(|_| round.is_plain()) else { return Ok(()) };
+    let first_hold =
+        round.planned.withheld.holds.first().filter(|hold| hold.placements_before == 0);
+    let Some(hold) = first_hold.filter(|_| round.is_unconstrained()) else { return Ok(()) };
     let state = round.state;
     let job = &round.state.jobs[hold.job];
-    if hold.kind == HoldKind::Waiting && state.queues[job.queue].set.policy().preempts {
-        let has_no_guarantee =
-            |allocation: &Allocation| round.guarantee(state.jobs[allocation.job].workspace) == 0;
+    if hold.kind == HoldKind::Waiting && state.queues[job.queue].settings.policy().may_preempt {
+        let has_no_guarantee = |allocation: &Allocation| {
+            round.guaranteed_gpu_parts(state.jobs[allocation.job].workspace) == 0
+        };
         let is_reclaimable = |_, allocation: &Allocation| {
-            allocation.cause.is_none()
-                && is_exposed(round, allocation)
+            allocation.stop_cause.is_none()
+                && is_preemptible_now(round, allocation)
                 && has_no_guarantee(allocation)
         };
-        let could_reclaim = is_guaranteed(round, job) && round.fits(job, is_reclaimable);
+        let could_reclaim = fits_within_guarantee(round, job) && round.fits(job, is_reclaimable);
         return require(!could_reclaim, "guarantee_kept", || {
             format!("job {} reclaims nothing", hold.job)
         });
     }
     let is_for_hold = |preemption: &&Preemption| {
-        let node_and_gpus = |assignment: &ShareChoice| (assignment.node, assignment.gpus);
-        let held = hold.shares.iter().map(|assignment| (assignment.node, assignment.gpus));
-        preemption.job == hold.job && held.eq(preemption.shares.iter().map(node_and_gpus))
+        let node_and_gpus = |assignment: &AssignmentChoice| (assignment.node, assignment.gpus);
+        let held = hold.assignments.iter().map(|assignment| (assignment.node, assignment.gpus));
+        preemption.job == hold.job && held.eq(preemption.assignments.iter().map(node_and_gpus))
     };
     let preemption = round.planned.plan.preemptions().first().filter(is_for_hold);
     let victims = preemption.map_or(&[][..], |preemption| &preemption.victims);
     victims.iter().try_for_each(|spared_victim| {
         let fits_without_it = round.fits(job, |id, allocation| {
-            allocation.cause.is_some() || id != *spared_victim && victims.contains(&id)
+            allocation.stop_cause.is_some() || id != *spared_victim && victims.contains(&id)
         });
         require(!fits_without_it, "victims_needed", || {
             format!("job {} does not need allocation {spared_victim}", hold.job)
@@ -134,11 +144,12 @@ fn check_first_hold(round: &Round<'_>) -> Result<(), Violation> {
 fn check_reservations(round: &Round<'_>) -> Result<(), Violation> {
     let state = round.state;
     for (name, reservation) in state.sharing.reservations.iter() {
-        let running = state.allocations.iter().filter(|(_, allocation)| allocation.cause.is_none());
+        let running =
+            state.allocations.iter().filter(|(_, allocation)| allocation.stop_cause.is_none());
         let mut job_nodes = running
             .flat_map(|(_, allocation)| allocation.nodes().map(|node| (allocation.job, node)));
         let intruder = job_nodes.find(|(job, node)| {
-            reservation.window.from_ms <= round.now_ms
+            reservation.window.starts_at_ms <= round.now_ms
                 && reservation.nodes.contains(node)
                 && state.jobs[*job].workspace != reservation.window.workspace
         });

@@ -1,10 +1,10 @@
 //! One run of the shared cluster: its configuration, workload and faults.
 
-use super::oracle::{GPU, GPUS, Round};
-use super::order::OrderRules;
-use super::preemption::PreemptionRules;
+use super::oracle::{GPUS_PER_NODE, PARTS_PER_GPU, Round};
+use super::order::OrderChecker;
+use super::preemption::PreemptionChecker;
 use super::require;
-use crate::instant::{ADMIN, EPOCH_MS, InstantCluster, Tenant};
+use crate::instant_cluster::{ADMIN, EPOCH_WALL_MS, InstantCluster, Tenant};
 use crate::invariants::Violation;
 use crate::rng::Rng;
 use std::collections::BTreeMap;
@@ -13,20 +13,21 @@ use yard_common::id::{AllocationId, JobId, NodeId, PoolId, QueueId, TaskRange, W
 use yard_common::spec::JobSpec;
 use yard_common::{Amounts, Bytes};
 use yard_core::command::{
-    Actor, Cluster, Command, DrainPlan, Holder, HolderLimit, LimitScope, NodeCommand, QueueChange,
+    Actor, ClusterCommand, Command, ConfigCommand, DrainSchedule, NodeCommand, QueueConfig,
+    QuotaLimits, QuotaScope,
 };
-use yard_core::compile::{Context, compile};
-use yard_core::job::{Array, CheckpointPolicy, JobPlan, Shape};
-use yard_core::provision::Resources;
+use yard_core::compile::{CompileContext, compile};
+use yard_core::job::{Array, CheckpointPolicy, CompiledJob, TaskShape};
+use yard_core::provision::MachineResources;
 use yard_core::sharing::{
     Backfill, Entitlement, NewReservation, QueuePolicy, SchedulerSettings, SharingCommand,
 };
 use yard_core::state::State;
-use yard_scheduler::{Budget, Cache, Policy, lint, plan};
+use yard_scheduler::{Cache, SchedulerInputs, WorkBudget, lint, plan};
 
-const MINUTE: u64 = 60_000;
+const MINUTE_MS: u64 = 60_000;
 /// The number of actions in a run, such as submissions and faults. The last one ends all drains.
-const ACTIONS: u32 = 70;
+const ACTION_COUNT: u32 = 70;
 /// A run needs far fewer steps than this, unless it is in a livelock.
 const STEPS_MAX: u32 = 5_000;
 
@@ -36,17 +37,17 @@ pub(super) struct World {
     pub(super) trace: Option<String>,
     cluster: InstantCluster,
     rng: Rng,
-    cache: Cache,
-    template: JobPlan,
+    scheduler_cache: Cache,
+    job_template: CompiledJob,
     tenants: Vec<Tenant>,
     /// The probability that a job has no time limit.
-    unlimited_permille: u64,
+    no_time_limit_permille: u64,
     /// Whether the run has reservations and drains.
-    has_faults: bool,
+    has_node_disruptions: bool,
     /// When each running attempt exits.
-    exits_ms: BTreeMap<AllocationId, u64>,
-    order: OrderRules,
-    preemption: PreemptionRules,
+    exits_at_ms: BTreeMap<AllocationId, u64>,
+    order_checker: OrderChecker,
+    preemption_checker: PreemptionChecker,
 }
 
 impl World {
@@ -54,18 +55,18 @@ impl World {
         let mut rng = Rng::new(seed, 0);
         let mut cluster = InstantCluster::new();
         let spec = JobSpec::from_yaml("command: train").expect("the job is valid");
-        let checkpoint = Some(CheckpointPolicy { notice_ms: 0, max_grace_ms: 0 });
+        let checkpoint = Some(CheckpointPolicy { wait_ms: 0, total_wait_ms_max: 0 });
         World {
             counts: BTreeMap::new(),
             trace: should_trace.then(String::new),
-            cache: Cache::default(),
-            template: JobPlan { checkpoint, ..compile(&spec, &Context::NONE) },
+            scheduler_cache: Cache::default(),
+            job_template: CompiledJob { checkpoint, ..compile(&spec, &CompileContext::EMPTY) },
             tenants: (0..3).map(|_| cluster.add_tenant()).collect(),
-            unlimited_permille: rng.pick(&[0, 300, 1_000]),
-            has_faults: rng.chance(500),
-            exits_ms: BTreeMap::new(),
-            order: OrderRules::default(),
-            preemption: PreemptionRules::default(),
+            no_time_limit_permille: rng.pick(&[0, 300, 1_000]),
+            has_node_disruptions: rng.chance_permille(500),
+            exits_at_ms: BTreeMap::new(),
+            order_checker: OrderChecker::default(),
+            preemption_checker: PreemptionChecker::default(),
             cluster,
             rng,
         }
@@ -75,13 +76,13 @@ impl World {
         let rng = &mut self.rng;
         let mut commands = Vec::new();
         for node_index in 0..rng.between(3, 8) {
-            self.cluster.join(&Resources {
+            self.cluster.join_node(&MachineResources {
                 amounts: Amounts { cpu_milli: 32_000, memory_bytes: 1 << 38, disk_bytes: 0 },
-                gpus: GPUS as u16,
+                gpus: GPUS_PER_NODE as u16,
                 gpu_model: "h100".into(),
                 gpu_memory: Bytes(80 << 30),
                 labels: vec![("rack".into(), format!("r{}", node_index % 2))],
-                ..Resources::default()
+                ..MachineResources::default()
             });
         }
         let policy = Some(QueuePolicy {
@@ -92,36 +93,40 @@ impl World {
                 Backfill::Off,
             ]),
             backfill_depth: rng.pick(&[1, 2, 16]),
-            fair_share: rng.chance(500),
-            aging_ms: Some(rng.pick(&[0, 30 * MINUTE])),
-            preempts: rng.chance(600),
-            min_run_ms: rng.pick(&[0, 3 * MINUTE]),
+            uses_fair_share: rng.chance_permille(500),
+            aging_ms: Some(rng.pick(&[0, 30 * MINUTE_MS])),
+            may_preempt: rng.chance_permille(600),
+            min_run_ms: rng.pick(&[0, 3 * MINUTE_MS]),
             ..QueuePolicy::DEFAULT
         });
         let default_queue =
-            QueueChange { policy, preemptible: rng.chance(700), ..QueueChange::default() };
-        let urgent_queue = QueueChange { priority: 5, ..default_queue.clone() };
+            QueueConfig { policy, preemptible: rng.chance_permille(700), ..QueueConfig::default() };
+        let urgent_queue = QueueConfig { priority: 5, ..default_queue.clone() };
         commands.extend(
             [
-                Holder::SetQueue(QueueId(0), default_queue),
-                Holder::AddQueue("urgent".into(), urgent_queue),
+                ConfigCommand::SetQueue(QueueId(0), default_queue),
+                ConfigCommand::AddQueue("urgent".into(), urgent_queue),
             ]
-            .map(Command::Holder),
+            .map(Command::Config),
         );
-        let settings = SchedulerSettings { half_life_ms: 60 * MINUTE, ..Default::default() };
+        let settings = SchedulerSettings { half_life_ms: 60 * MINUTE_MS, ..Default::default() };
         commands.push(Command::Sharing(SharingCommand::Configure(settings)));
-        let guarantee_unit_parts = rng.pick(&[0, 2, 4]) * GPU;
+        let guarantee_unit_parts = rng.pick(&[0, 2, 4]) * PARTS_PER_GPU;
         for (workspace, _) in &self.tenants {
             let weight = rng.pick(&[1, 1, 3]);
             let gpu_parts = rng.below(3) * guarantee_unit_parts;
             let entitlement = Entitlement { weight, gpu_parts, cpu_milli: 0 };
-            commands.push(Command::Sharing(SharingCommand::Entitle(*workspace, entitlement)));
-            let quota = HolderLimit { gpu_parts: Some(3 * GPUS * GPU), ..HolderLimit::default() };
-            let set_quota = Holder::SetLimit(LimitScope::Workspace(*workspace), Some(quota));
-            commands.extend(rng.chance(80).then_some(Command::Holder(set_quota)));
+            commands
+                .push(Command::Sharing(SharingCommand::SetEntitlement(*workspace, entitlement)));
+            let quota = QuotaLimits {
+                gpu_parts: Some(3 * GPUS_PER_NODE * PARTS_PER_GPU),
+                ..QuotaLimits::default()
+            };
+            let set_quota = ConfigCommand::SetQuota(QuotaScope::Workspace(*workspace), Some(quota));
+            commands.extend(rng.chance_permille(80).then_some(Command::Config(set_quota)));
         }
         for command in commands {
-            self.log(|| format!("{command:?}"));
+            self.write_trace(|| format!("{command:?}"));
             self.cluster.apply(ADMIN, &command);
         }
     }
@@ -132,98 +137,107 @@ impl World {
         let mut next_action_at_ms = Some(self.cluster.now_ms);
         let mut wake_at_ms = None;
         for _ in 0..STEPS_MAX {
-            let next_exit_at_ms = self.exits_ms.values().min().copied();
+            let next_exit_at_ms = self.exits_at_ms.values().min().copied();
             let event_times = [
                 next_action_at_ms,
                 wake_at_ms,
                 next_exit_at_ms,
-                self.cluster.state.timers.next_ms(),
+                self.cluster.state.timers.next_due_at_ms(),
             ];
             let Some(now_ms) = event_times.into_iter().flatten().min() else { break };
-            self.order.pass_time(&self.cluster.state, now_ms - self.cluster.now_ms);
+            self.order_checker.advance_time(&self.cluster.state, now_ms - self.cluster.now_ms);
             self.cluster.now_ms = now_ms;
-            self.cluster.apply(Actor::Leader, &Command::Cluster(Cluster::Tick));
+            self.cluster.apply(Actor::Leader, &Command::Cluster(ClusterCommand::Tick));
             let due_exits: Vec<_> =
-                self.exits_ms.extract_if(.., |_, at_ms| *at_ms == now_ms).collect();
+                self.exits_at_ms.extract_if(.., |_, at_ms| *at_ms == now_ms).collect();
             for (id, _) in due_exits {
-                self.log(|| format!("allocation {id} exits"));
-                self.cluster.exit(id);
+                self.write_trace(|| format!("allocation {id} exits"));
+                self.cluster.report_exit(id);
             }
             if next_action_at_ms == Some(now_ms) {
                 actions_done += 1;
                 next_action_at_ms =
-                    (actions_done < ACTIONS).then(|| now_ms + self.rng.below(4 * MINUTE));
-                if next_action_at_ms.is_some() { self.act() } else { self.undrain() }
+                    (actions_done < ACTION_COUNT).then(|| now_ms + self.rng.below(4 * MINUTE_MS));
+                if next_action_at_ms.is_some() {
+                    self.perform_random_action()
+                } else {
+                    self.undrain_all_nodes()
+                }
             }
-            wake_at_ms = self.schedule()?;
+            wake_at_ms = self.run_round()?;
         }
-        let unfinished_job = self.cluster.state.jobs.iter().find(|(_, job)| job.ended.is_none());
+        let unfinished_job =
+            self.cluster.state.jobs.iter().find(|(_, job)| job.finished_at.is_none());
         require(unfinished_job.is_none(), "no_starvation", || {
             format!("this job never finished: {unfinished_job:?}")
         })
     }
 
-    fn act(&mut self) {
+    fn perform_random_action(&mut self) {
         let state = &self.cluster.state;
         let now_ms = self.cluster.now_ms;
         let job = JobId(self.rng.below(state.jobs.next_id().0 + 1));
         // The width of each range is the weight of its action.
         match self.rng.below(40) {
-            0 if self.has_faults => {
+            0 if self.has_node_disruptions => {
                 let request = NewReservation {
                     name: format!("r{now_ms}").into(),
                     workspace: self.pick_workspace(),
                     pool: PoolId(0),
                     labels: Vec::new(),
-                    nodes: self.rng.pick(&[1, 2]),
-                    from_wall_ms: EPOCH_MS + now_ms + self.rng.below(20 * MINUTE),
-                    for_ms: self.rng.between(MINUTE, 30 * MINUTE),
+                    node_count: self.rng.pick(&[1, 2]),
+                    start_wall_ms: EPOCH_WALL_MS + now_ms + self.rng.below(20 * MINUTE_MS),
+                    duration_ms: self.rng.between(MINUTE_MS, 30 * MINUTE_MS),
                 };
-                self.disturb(
+                self.change_node_availability(
                     "reservation",
                     &Command::Sharing(SharingCommand::Reserve(request.into())),
                 );
             }
-            1 if self.has_faults => {
+            1 if self.has_node_disruptions => {
                 let node = NodeId(self.rng.below(state.nodes.len() as u64) as u32);
                 let drain_schedule =
-                    DrainPlan { in_ms: 0, deadline_ms: Some(0), reason: String::new() };
-                self.disturb(
+                    DrainSchedule { delay_ms: 0, grace_ms: Some(0), reason: String::new() };
+                self.change_node_availability(
                     "drain",
-                    &Command::Node(NodeCommand::Drain { node, plan: drain_schedule }),
+                    &Command::Node(NodeCommand::Drain { node, schedule: drain_schedule }),
                 );
             }
-            2..=4 => self.undrain(),
-            5 if state.jobs.get(job).is_some_and(|job| job.ended.is_none()) => {
+            2..=4 => self.undrain_all_nodes(),
+            5 if state.jobs.get(job).is_some_and(|job| job.finished_at.is_none()) => {
                 self.cluster.cancel(job)
             }
             6 => {
                 // A failover: the new leader has only a snapshot, and no scheduler cache.
                 self.cluster.state =
                     State::from_bytes(&state.to_bytes()).expect("a snapshot is readable");
-                self.cache = Cache::default();
-                self.count("failover", 1);
+                self.scheduler_cache = Cache::default();
+                self.count_coverage("failover", 1);
             }
-            7..=10 => self.exits_ms.keys().step_by(2).for_each(|id| self.cluster.checkpoint(*id)),
-            _ => self.submit(),
+            7..=10 => self
+                .exits_at_ms
+                .keys()
+                .step_by(2)
+                .for_each(|id| self.cluster.report_checkpoint(*id)),
+            _ => self.submit_random_job(),
         }
     }
 
     /// Applies a command that changes which nodes are available. If it is accepted, resets the
     /// checkers' expectations, which no longer hold.
-    fn disturb(&mut self, coverage_point: &'static str, command: &Command) {
+    fn change_node_availability(&mut self, coverage_point: &'static str, command: &Command) {
         if self.cluster.try_apply(ADMIN, command).is_ok() {
-            self.log(|| format!("{command:?}"));
-            self.count(coverage_point, 1);
-            self.order.forget_deadline();
-            self.preemption = PreemptionRules::default();
+            self.write_trace(|| format!("{command:?}"));
+            self.count_coverage(coverage_point, 1);
+            self.order_checker.forget_deadline();
+            self.preemption_checker = PreemptionChecker::default();
         }
     }
 
-    fn undrain(&mut self) {
+    fn undrain_all_nodes(&mut self) {
         let nodes = self.cluster.state.nodes.clone();
         for (id, _) in nodes.iter().filter(|(_, node)| node.drain.is_some()) {
-            self.disturb("undrain", &Command::Node(NodeCommand::Undrain(id)));
+            self.change_node_availability("undrain", &Command::Node(NodeCommand::Undrain(id)));
         }
     }
 
@@ -232,10 +246,10 @@ impl World {
         workspace
     }
 
-    fn shape(&mut self) -> Shape {
+    fn random_shape(&mut self) -> TaskShape {
         let (node_count, gpus_per_node) =
             self.rng.pick(&[(1, 1), (1, 1), (1, 2), (1, 4), (2, 2), (2, 4), (3, 4)]);
-        let mut shape = self.template.shape.clone();
+        let mut shape = self.job_template.shape.clone();
         let group = &mut shape.groups[0];
         group.nodes_min = node_count;
         group.nodes_max = node_count;
@@ -243,49 +257,62 @@ impl World {
         shape
     }
 
-    fn submit(&mut self) {
+    fn submit_random_job(&mut self) {
         let tasks = TaskRange { first: 0, len: 4 };
-        let array = Array { tasks, running_max: None, failures_max: None, shown: Vec::new() };
-        let limit_ms = self.rng.pick(&[5, 15, 40]) * MINUTE;
-        let compiled = JobPlan {
-            shape: self.shape(),
-            any_of: self.rng.chance(50).then(|| self.shape()).into_iter().collect(),
-            array: self.rng.chance(100).then_some(array),
+        let array =
+            Array { tasks, running_max: None, failures_max: None, user_indices: Vec::new() };
+        let limit_ms = self.rng.pick(&[5, 15, 40]) * MINUTE_MS;
+        let compiled = CompiledJob {
+            shape: self.random_shape(),
+            other_shapes: self
+                .rng
+                .chance_permille(50)
+                .then(|| self.random_shape())
+                .into_iter()
+                .collect(),
+            array: self.rng.chance_permille(100).then_some(array),
             priority: self.rng.pick(&[-10, 0, 0, 0, 10]),
             preemptible: self.rng.pick(&[None, None, Some(true), Some(false)]),
-            time_limit_ms: Some(limit_ms).filter(|_| !self.rng.chance(self.unlimited_permille)),
-            ..self.template.clone()
+            time_limit_ms: Some(limit_ms)
+                .filter(|_| !self.rng.chance_permille(self.no_time_limit_permille)),
+            ..self.job_template.clone()
         };
         let workspace = self.pick_workspace();
         // Two users submit to all three workspaces, so that users compete within each.
         let (_, user) = self.rng.pick(&self.tenants[..2]);
         let tenant = (workspace, user);
-        let is_urgent = self.rng.chance(80);
+        let is_urgent = self.rng.chance_permille(80);
         let queue = QueueId(is_urgent.into());
         let id = self.cluster.state.jobs.next_id();
-        self.log(|| format!("job {id} of {tenant:?} in queue {queue}: {compiled:?}"));
+        self.write_trace(|| format!("job {id} of {tenant:?} in queue {queue}: {compiled:?}"));
         self.cluster.submit(tenant, queue, compiled);
     }
 
     /// Plans, checks and commits one scheduling round, and draws the exit times of its attempts.
     /// Returns when the next round is due.
-    fn schedule(&mut self) -> Result<Option<u64>, Violation> {
+    fn run_round(&mut self) -> Result<Option<u64>, Violation> {
         let now_ms = self.cluster.now_ms;
-        let policy = Policy::default();
-        let planned =
-            plan(&mut self.cache, &self.cluster.state, now_ms, &policy, Budget::UNLIMITED);
-        self.log(|| format!("{planned:?}"));
-        let decisions = planned.plan.decisions.clone().unwrap_or_default();
+        let policy = SchedulerInputs::default();
+        let planned = plan(
+            &mut self.scheduler_cache,
+            &self.cluster.state,
+            now_ms,
+            &policy,
+            WorkBudget::UNLIMITED,
+        );
+        self.write_trace(|| format!("{planned:?}"));
+        let decisions = planned.plan.policy_decisions.clone().unwrap_or_default();
         let state = &self.cluster.state;
         let round = Round {
             state: &state.with_alternatives(&decisions.alternatives),
             now_ms,
             planned: &planned,
         };
-        self.order.check(&round)?;
-        self.preemption.check(&round)?;
-        if self.rng.chance(100) {
-            let uncached = plan(&mut Cache::default(), state, now_ms, &policy, Budget::UNLIMITED);
+        self.order_checker.check(&round)?;
+        self.preemption_checker.check(&round)?;
+        if self.rng.chance_permille(100) {
+            let uncached =
+                plan(&mut Cache::default(), state, now_ms, &policy, WorkBudget::UNLIMITED);
             require(uncached == planned, "queue_order", || {
                 format!("without the cache: {uncached:?}")
             })?;
@@ -296,33 +323,36 @@ impl World {
                 format!("{state_violations:?}")
             })?;
         }
-        self.count("repair", state.repairs.len());
-        self.count("preemption", decisions.preemptions.len());
-        self.count("promotion", decisions.promoted.len());
-        self.count("alternative", decisions.alternatives.len());
-        let next_round_at_ms = if planned.plan.is_empty() { planned.wake_ms } else { Some(now_ms) };
-        self.cluster.commit(planned.plan);
+        self.count_coverage("repair", state.repairs.len());
+        self.count_coverage("preemption", decisions.preemptions.len());
+        self.count_coverage("promotion", decisions.promoted_jobs.len());
+        self.count_coverage("alternative", decisions.alternatives.len());
+        let next_round_at_ms =
+            if planned.plan.is_empty() { planned.wake_at_ms } else { Some(now_ms) };
+        self.cluster.commit_plan(planned.plan);
         for (id, allocation) in self.cluster.state.allocations.iter() {
-            let limit_ms =
-                self.cluster.state.jobs[allocation.job].plan.time_limit_ms.unwrap_or(40 * MINUTE);
+            let limit_ms = self.cluster.state.jobs[allocation.job]
+                .compiled
+                .time_limit_ms
+                .unwrap_or(40 * MINUTE_MS);
             let exit_at_ms = self
-                .exits_ms
+                .exits_at_ms
                 .entry(id)
                 .or_insert_with(|| now_ms + self.rng.between(limit_ms / 2, limit_ms - 1));
-            if allocation.cause.is_some() {
+            if allocation.stop_cause.is_some() {
                 *exit_at_ms = (*exit_at_ms).min(now_ms + self.rng.below(30_000));
             }
         }
         Ok(next_round_at_ms)
     }
 
-    fn count(&mut self, point: &'static str, times: usize) {
+    fn count_coverage(&mut self, point: &'static str, times: usize) {
         if times > 0 {
             *self.counts.entry(point).or_default() += times as u64;
         }
     }
 
-    fn log(&mut self, format_line: impl FnOnce() -> String) {
+    fn write_trace(&mut self, format_line: impl FnOnce() -> String) {
         if let Some(trace) = &mut self.trace {
             *trace += &format!("{} {}\n", self.cluster.now_ms, format_line());
         }

@@ -6,18 +6,18 @@ use yard_common::gpu::{GPU_PARTS, GpuCount, GpuRequest};
 use yard_common::limits::{DURATION_MS_MAX, GANG_NODES_MAX};
 use yard_common::{Amounts, Bytes};
 use yard_core::job::{Group, RequestedAmount};
-use yard_core::provision::Resources;
+use yard_core::provision::MachineResources;
 
-const MIB: u32 = 1 << 20;
-pub(super) const GPU: u64 = GPU_PARTS as u64;
+const BYTES_PER_MIB: u32 = 1 << 20;
+pub(super) const PARTS_PER_GPU: u64 = GPU_PARTS as u64;
 
 #[derive(Clone)]
-pub(super) struct Job {
+pub(super) struct TraceJob {
     /// Counted from the start of the trace.
-    pub(super) submit_ms: u64,
+    pub(super) submit_at_ms: u64,
     /// `None` if the job never ran in the original cluster.
     pub(super) duration_ms: Option<u64>,
-    pub(super) limit_ms: Option<u64>,
+    pub(super) time_limit_ms: Option<u64>,
     pub(super) user: String,
     pub(super) group: Group,
     /// The totals over all its nodes, as the trace gives them: before rounding.
@@ -26,24 +26,24 @@ pub(super) struct Job {
 }
 
 /// The cluster's nodes: read from the node file, or else identical ones as the options describe.
-pub(super) fn nodes(options: &Options) -> Result<Vec<Resources>, String> {
-    let new_node = |cpu_milli, memory_bytes, gpus, model: &str| Resources {
+pub(super) fn cluster_nodes(options: &Options) -> Result<Vec<MachineResources>, String> {
+    let new_node = |cpu_milli, memory_bytes, gpus, model: &str| MachineResources {
         amounts: Amounts { cpu_milli, memory_bytes, disk_bytes: 0 },
         gpus,
         gpu_model: if model.is_empty() { "gpu".into() } else { model.to_lowercase().into() },
         gpu_memory: Bytes(32 << 30),
-        ..Resources::default()
+        ..MachineResources::default()
     };
     if let Some(path) = &options.node_file {
         return table::read(path, |row| {
-            let gpus = row.number("gpus", 1)?.unwrap_or(0);
+            let gpus = row.scaled_number("gpus", 1)?.unwrap_or(0);
             let gpus = u16::try_from(gpus)
                 .ok()
                 .filter(|gpus| *gpus <= 64)
                 .ok_or(format!("gpus is {gpus}; at most 64 are allowed"))?;
             Ok(new_node(
-                row.required("cpus", 1_000)?,
-                row.required("mem_mib", MIB)?,
+                row.required_scaled_number("cpus", 1_000)?,
+                row.required_scaled_number("mem_mib", BYTES_PER_MIB)?,
                 gpus,
                 row.text("gpu_model"),
             ))
@@ -59,20 +59,20 @@ pub(super) fn nodes(options: &Options) -> Result<Vec<Resources>, String> {
 
 /// Parses a job. It gets the fewest nodes that can hold it, and its resources are divided equally
 /// among them, rounded up.
-pub(super) fn job(
+pub(super) fn parse_job(
     row: &Row<'_>,
-    cluster_nodes: &[Resources],
+    cluster_nodes: &[MachineResources],
     estimates: Estimates,
-) -> Result<Job, String> {
-    let gpu_parts = row.number("gpus_total", GPU_PARTS.into())?.unwrap_or(0);
-    let cpu_milli = match row.number("cpus", 1_000)? {
+) -> Result<TraceJob, String> {
+    let gpu_parts = row.scaled_number("gpus_total", GPU_PARTS.into())?.unwrap_or(0);
+    let cpu_milli = match row.scaled_number("cpus", 1_000)? {
         None if gpu_parts == 0 => return Err("it has neither cpus nor gpus_total".into()),
         cpu_milli => cpu_milli.unwrap_or(0),
     };
-    let node_max = |amount_of: fn(&Resources) -> u64| {
+    let node_max = |amount_of: fn(&MachineResources) -> u64| {
         cluster_nodes.iter().map(amount_of).max().unwrap_or(0).max(1)
     };
-    let nodes_for_gpus = gpu_parts.div_ceil(node_max(|node| node.gpus.into()) * GPU);
+    let nodes_for_gpus = gpu_parts.div_ceil(node_max(|node| node.gpus.into()) * PARTS_PER_GPU);
     let nodes_for_cpus = cpu_milli.div_ceil(node_max(|node| node.amounts.cpu_milli));
     let node_count = nodes_for_gpus.max(nodes_for_cpus).max(1);
     if node_count > GANG_NODES_MAX.into() {
@@ -82,39 +82,33 @@ pub(super) fn job(
     }
     let count = match gpu_parts.div_ceil(node_count) {
         0 => GpuCount::None,
-        parts @ ..GPU => GpuCount::Part(parts as u16),
-        parts => GpuCount::Whole(parts.div_ceil(GPU) as u16),
+        parts @ ..PARTS_PER_GPU => GpuCount::Part(parts as u16),
+        parts => GpuCount::Whole(parts.div_ceil(PARTS_PER_GPU) as u16),
     };
-    let memory_bytes = row.number("mem_mib", MIB)?.unwrap_or(0);
+    let memory_bytes = row.scaled_number("mem_mib", BYTES_PER_MIB)?.unwrap_or(0);
     let group = Group {
         name: "main".into(),
         nodes_min: node_count as u32,
         nodes_max: node_count as u32,
         ranks_per_node: 1,
         cpus: RequestedAmount::Exactly(cpu_milli.div_ceil(node_count).max(10)),
-        memory: RequestedAmount::Exactly(memory_bytes.div_ceil(node_count).max(MIB.into())),
+        memory: RequestedAmount::Exactly(
+            memory_bytes.div_ceil(node_count).max(BYTES_PER_MIB.into()),
+        ),
         disk: Bytes(0),
         gpus: GpuRequest { count, ..GpuRequest::NONE },
     };
-    let duration_ms = row.number("duration_s", 1_000)?;
+    let duration_ms = row.scaled_number("duration_s", 1_000)?;
     let time_limit_ms = match estimates {
         Estimates::Perfect => duration_ms,
-        Estimates::User => {
-            row.number("limit_s", 1_000)?.map(|limit_ms| limit_ms.max(duration_ms.unwrap_or(0)))
-        }
+        Estimates::User => row
+            .scaled_number("limit_s", 1_000)?
+            .map(|limit_ms| limit_ms.max(duration_ms.unwrap_or(0))),
     };
     // The extra millisecond keeps a job that runs for exactly its limit from timing out.
     let time_limit_ms =
         time_limit_ms.map(|limit_ms| limit_ms + 1).filter(|limit_ms| *limit_ms <= DURATION_MS_MAX);
-    let submit_at_ms = row.required("submit_s", 1_000)?;
+    let submit_at_ms = row.required_scaled_number("submit_s", 1_000)?;
     let user = row.text("user").into();
-    Ok(Job {
-        submit_ms: submit_at_ms,
-        duration_ms,
-        limit_ms: time_limit_ms,
-        user,
-        group,
-        gpu_parts,
-        cpu_milli,
-    })
+    Ok(TraceJob { submit_at_ms, duration_ms, time_limit_ms, user, group, gpu_parts, cpu_milli })
 }

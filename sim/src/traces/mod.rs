@@ -26,7 +26,7 @@ pub struct Options {
     #[arg(value_parser = value_parser!(u16).range(..=64))]
     gpus_per_node: u16,
     /// CSV file of nodes, with `cpus`, `mem_mib`, `gpus` and `gpu_model`.
-    #[arg(long, requires = "trace", conflicts_with = "nodes")]
+    #[arg(long, requires = "trace", conflicts_with = "cluster_nodes")]
     node_file: Option<PathBuf>,
     /// Queue policy.
     #[arg(long, requires = "trace", default_value = "easy")]
@@ -86,9 +86,9 @@ pub type Metric = (&'static str, f64, &'static str);
 /// # Errors
 /// If a file cannot be read, or no cluster is described.
 pub fn replay(options: &Options) -> Result<Vec<Metric>, String> {
-    let nodes = input::nodes(options)?;
+    let nodes = input::cluster_nodes(options)?;
     let path = options.trace.as_ref().ok_or("name a trace with --trace")?;
-    let jobs = table::read(path, |row| input::job(row, &nodes, options.estimates))?;
+    let jobs = table::read(path, |row| input::parse_job(row, &nodes, options.estimates))?;
     run::run(options, &nodes, jobs)
 }
 
@@ -98,27 +98,31 @@ mod tests {
     use clap::{Command, FromArgMatches as _};
 
     /// Replays `csv` with these command-line arguments, and returns the value of one metric.
-    fn metric(arguments: &str, csv: &str, name: &str) -> Result<f64, String> {
+    fn replay_metric(arguments: &str, csv: &str, name: &str) -> Result<f64, String> {
         let command_line = format!("replay --trace unused {arguments}");
         let matches =
             Options::augment_args(Command::new("replay")).get_matches_from(command_line.split(' '));
         let options = Options::from_arg_matches(&matches).unwrap();
-        let nodes = input::nodes(&options)?;
-        let jobs = table::parse(csv, |row| input::job(row, &nodes, options.estimates))?;
+        let nodes = input::cluster_nodes(&options)?;
+        let jobs = table::parse(csv, |row| input::parse_job(row, &nodes, options.estimates))?;
         let metrics = run::run(&options, &nodes, jobs)?;
         let (_, value, _) = metrics.iter().find(|(metric_name, ..)| *metric_name == name).unwrap();
         Ok(*value)
     }
 
     #[test]
-    fn each_policy_gives_the_schedule_that_its_definition_does() {
+    fn policies_produce_their_textbook_schedules() {
         // The second job needs all four CPUs at 100 s. One of the last two can run before it.
         let csv =
             "\u{feff}submit_s,duration_s,\"cpus\"\r\n0,100,2\r\n0,100,4\r\n0,80,2\r\n0,40,2\r\n";
         for cluster_flags in ["--nodes 4", "--nodes 1 --cpus-per-node 4"] {
             let metric_under = |policy: &str, name| {
-                metric(&format!("{cluster_flags} --estimates perfect --policy {policy}"), csv, name)
-                    .unwrap()
+                replay_metric(
+                    &format!("{cluster_flags} --estimates perfect --policy {policy}"),
+                    csv,
+                    name,
+                )
+                .unwrap()
             };
             assert_eq!(
                 ["fifo", "easy"].map(|policy| metric_under(policy, "wait_mean")),
@@ -132,9 +136,9 @@ mod tests {
     }
 
     #[test]
-    fn bad_rows_are_named_and_jobs_that_never_fit_are_counted() {
+    fn invalid_rows_are_reported_and_jobs_that_cannot_run_are_counted() {
         let jobs_not_run = |rows| {
-            metric("--nodes 2", &format!("submit_s,duration_s,cpus\n{rows}"), "jobs_not_run")
+            replay_metric("--nodes 2", &format!("submit_s,duration_s,cpus\n{rows}"), "jobs_not_run")
         };
         assert!(
             jobs_not_run("0,1,1\n0,x,1").unwrap_err().starts_with("line 3: duration_s is \"x\"")

@@ -1,91 +1,91 @@
 //! The event loop of a replay, and its metrics.
 
-use super::input::{GPU, Job};
+use super::input::{PARTS_PER_GPU, TraceJob};
 use super::{Metric, Options, PolicyName, Victims};
-use crate::instant::{ADMIN, InstantCluster, Tenant};
+use crate::instant_cluster::{ADMIN, InstantCluster, Tenant};
 use crate::rng::Rng;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::IsTerminal as _;
 use std::time::Instant;
 use yard_common::id::{AllocationId, QueueId};
 use yard_common::spec::JobSpec;
-use yard_core::command::{Command, Holder, QueueChange};
-use yard_core::compile::{Context, compile};
-use yard_core::job::{CheckpointPolicy, JobPlan};
-use yard_core::limits::HOLDERS_MAX;
-use yard_core::provision::Resources;
+use yard_core::command::{Command, ConfigCommand, QueueConfig};
+use yard_core::compile::{CompileContext, compile};
+use yard_core::job::{CheckpointPolicy, CompiledJob};
+use yard_core::limits::QUOTA_SCOPES_MAX;
+use yard_core::provision::MachineResources;
 use yard_core::sharing::{Backfill, Entitlement, QueuePolicy, SharingCommand};
-use yard_scheduler::{Budget, Cache, Policy, VictimChoice, plan};
+use yard_scheduler::{Cache, SchedulerInputs, VictimChoice, WorkBudget, plan};
 
-const CHECKPOINT_MS: u64 = 30 * 60_000;
+const CHECKPOINT_INTERVAL_MS: u64 = 30 * 60_000;
 /// A job with at least this many GPU parts counts for the metric `large_wait_p99`.
-const LARGE_GPU_PARTS: u64 = 32 * GPU;
+const LARGE_GPU_PARTS: u64 = 32 * PARTS_PER_GPU;
 
 /// A submitted job and its progress.
-struct Record {
-    job: Job,
+struct JobProgress {
+    job: TraceJob,
     /// The run time that the job still needs, counted from its last checkpoint.
-    left_ms: u64,
+    remaining_ms: u64,
     /// When the job finished, counted from the start of the trace.
-    end_ms: Option<u64>,
+    finished_at_ms: Option<u64>,
 }
 
 struct Replay {
     cluster: InstantCluster,
-    start_ms: u64,
-    gpu_parts: u64,
-    cpu_milli: u64,
-    cache: Cache,
-    policy: Policy,
-    template: JobPlan,
+    started_at_ms: u64,
+    total_gpu_parts: u64,
+    total_cpu_milli: u64,
+    scheduler_cache: Cache,
+    policy: SchedulerInputs,
+    job_template: CompiledJob,
     tenants: BTreeMap<String, Tenant>,
     /// Indexed by job id.
-    records: Vec<Record>,
+    submitted_jobs: Vec<JobProgress>,
     /// When each attempt next checkpoints or exits.
     events: BTreeSet<(u64, AllocationId)>,
-    wake_ms: Option<u64>,
+    wake_at_ms: Option<u64>,
     /// The real time that each scheduling round took.
-    plan_ms: Vec<f64>,
+    plan_durations_ms: Vec<f64>,
     /// The work that each preempted attempt lost.
-    losses: Vec<f64>,
+    lost_gpu_hours: Vec<f64>,
 }
 
 pub(super) fn run(
     options: &Options,
-    nodes: &[Resources],
-    mut jobs: Vec<Job>,
+    nodes: &[MachineResources],
+    mut jobs: Vec<TraceJob>,
 ) -> Result<Vec<Metric>, String> {
     let users: BTreeSet<&String> = jobs.iter().map(|job| &job.user).collect();
-    if users.len() >= HOLDERS_MAX {
+    if users.len() >= QUOTA_SCOPES_MAX {
         return Err(format!(
             "the trace has {} users; the limit is {}",
             users.len(),
-            HOLDERS_MAX - 1
+            QUOTA_SCOPES_MAX - 1
         ));
     }
     let mut replay = Replay::new(options, nodes, &users);
     let trace_job_count = jobs.len();
     let mut metrics = match options.arrive_pct {
-        Some(_) if replay.gpu_parts == 0 || jobs.iter().all(|job| job.gpu_parts == 0) => {
+        Some(_) if replay.total_gpu_parts == 0 || jobs.iter().all(|job| job.gpu_parts == 0) => {
             return Err("--arrive-pct needs GPUs in the cluster and in the trace".into());
         }
-        Some(percent) => replay.pack(jobs, percent, options.seed),
+        Some(percent) => replay.measure_packing(jobs, percent, options.seed),
         None => {
             jobs.retain(|job| job.duration_ms.is_some());
-            jobs.sort_by_key(|job| job.submit_ms);
-            replay.play(jobs);
+            jobs.sort_by_key(|job| job.submit_at_ms);
+            replay.run_trace(jobs);
             replay.metrics(trace_job_count).ok_or("no job of the trace fits the cluster")?
         }
     };
-    metrics.push(("plan_ms_p99", percentile(&mut replay.plan_ms, 99), "ms"));
+    metrics.push(("plan_ms_p99", percentile(&mut replay.plan_durations_ms, 99), "ms"));
     Ok(metrics)
 }
 
 impl Replay {
-    fn new(options: &Options, nodes: &[Resources], users: &BTreeSet<&String>) -> Replay {
+    fn new(options: &Options, nodes: &[MachineResources], users: &BTreeSet<&String>) -> Replay {
         let mut cluster = InstantCluster::new();
         let is_preemption_enabled = options.preempt.is_some();
-        nodes.iter().for_each(|node| cluster.join(node));
+        nodes.iter().for_each(|node| cluster.join_node(node));
         let policy = Some(QueuePolicy {
             backfill: match options.policy {
                 PolicyName::Fifo => Backfill::Off,
@@ -93,14 +93,14 @@ impl Replay {
                 PolicyName::EasySjbf => Backfill::ShortestFirst,
             },
             backfill_depth: options.backfill_depth,
-            fair_share: options.policy == PolicyName::Fair,
-            preempts: is_preemption_enabled,
+            uses_fair_share: options.policy == PolicyName::Fair,
+            may_preempt: is_preemption_enabled,
             ..QueuePolicy::DEFAULT
         });
         let queue =
-            QueueChange { policy, preemptible: is_preemption_enabled, ..QueueChange::default() };
-        cluster.apply(ADMIN, &Command::Holder(Holder::SetQueue(QueueId(0), queue)));
-        let gpu_parts: u64 = nodes.iter().map(|node| u64::from(node.gpus) * GPU).sum();
+            QueueConfig { policy, preemptible: is_preemption_enabled, ..QueueConfig::default() };
+        cluster.apply(ADMIN, &Command::Config(ConfigCommand::SetQueue(QueueId(0), queue)));
+        let gpu_parts: u64 = nodes.iter().map(|node| u64::from(node.gpus) * PARTS_PER_GPU).sum();
         let cpu_milli: u64 = nodes.iter().map(|node| node.amounts.cpu_milli).sum();
         let tenants: BTreeMap<_, _> =
             users.iter().map(|user| ((*user).clone(), cluster.add_tenant())).collect();
@@ -110,7 +110,7 @@ impl Replay {
             let equal_entitlement = Entitlement { weight: 1, gpu_parts, cpu_milli };
             cluster.apply(
                 ADMIN,
-                &Command::Sharing(SharingCommand::Entitle(*workspace, equal_entitlement)),
+                &Command::Sharing(SharingCommand::SetEntitlement(*workspace, equal_entitlement)),
             );
         }
         let victims = match options.preempt {
@@ -119,105 +119,126 @@ impl Replay {
         };
         let spec = JobSpec::from_yaml("command: train").expect("the job is valid");
         let checkpoint =
-            is_preemption_enabled.then_some(CheckpointPolicy { notice_ms: 0, max_grace_ms: 0 });
+            is_preemption_enabled.then_some(CheckpointPolicy { wait_ms: 0, total_wait_ms_max: 0 });
         Replay {
-            start_ms: cluster.now_ms,
+            started_at_ms: cluster.now_ms,
             cluster,
-            gpu_parts,
-            cpu_milli,
-            cache: Cache::default(),
-            policy: Policy { victims, ..Policy::default() },
-            template: JobPlan { grace_ms: 0, checkpoint, ..compile(&spec, &Context::NONE) },
+            total_gpu_parts: gpu_parts,
+            total_cpu_milli: cpu_milli,
+            scheduler_cache: Cache::default(),
+            policy: SchedulerInputs { victim_choice: victims, ..SchedulerInputs::default() },
+            job_template: CompiledJob {
+                grace_ms: 0,
+                checkpoint,
+                ..compile(&spec, &CompileContext::EMPTY)
+            },
             tenants,
-            records: Vec::new(),
+            submitted_jobs: Vec::new(),
             events: BTreeSet::new(),
-            wake_ms: None,
-            plan_ms: Vec::new(),
-            losses: Vec::new(),
+            wake_at_ms: None,
+            plan_durations_ms: Vec::new(),
+            lost_gpu_hours: Vec::new(),
         }
     }
 
-    fn submit(&mut self, job: Job) {
-        let mut compiled = JobPlan { time_limit_ms: job.limit_ms, ..self.template.clone() };
+    fn submit(&mut self, job: TraceJob) {
+        let mut compiled =
+            CompiledJob { time_limit_ms: job.time_limit_ms, ..self.job_template.clone() };
         compiled.shape.groups = vec![job.group.clone()];
         self.cluster.submit(self.tenants[&job.user], QueueId(0), compiled);
-        self.records.push(Record { left_ms: job.duration_ms.unwrap_or(0), job, end_ms: None });
+        self.submitted_jobs.push(JobProgress {
+            remaining_ms: job.duration_ms.unwrap_or(0),
+            job,
+            finished_at_ms: None,
+        });
     }
 
     /// Submits each job at its time in the trace, and runs until no event remains.
-    fn play(&mut self, jobs: Vec<Job>) {
+    fn run_trace(&mut self, jobs: Vec<TraceJob>) {
         let job_count = jobs.len();
         let should_show_progress = std::io::stderr().is_terminal();
-        let started_at_ms = self.start_ms;
+        let started_at_ms = self.started_at_ms;
         let mut jobs = jobs.into_iter().peekable();
         loop {
-            let next_submit_at_ms = jobs.peek().map(|job| started_at_ms + job.submit_ms);
+            let next_submit_at_ms = jobs.peek().map(|job| started_at_ms + job.submit_at_ms);
             let event_times =
-                [next_submit_at_ms, self.events.first().map(|(at_ms, _)| *at_ms), self.wake_ms];
+                [next_submit_at_ms, self.events.first().map(|(at_ms, _)| *at_ms), self.wake_at_ms];
             let Some(now_ms) = event_times.into_iter().flatten().min() else { return };
             self.cluster.now_ms = now_ms;
-            let mut should_schedule = [next_submit_at_ms, self.wake_ms].contains(&Some(now_ms));
+            let mut should_schedule = [next_submit_at_ms, self.wake_at_ms].contains(&Some(now_ms));
             while let Some(&(_, id)) = self.events.first().filter(|(at_ms, _)| *at_ms == now_ms) {
                 self.events.pop_first();
-                should_schedule |= self.advance(id);
+                should_schedule |= self.checkpoint_or_exit(id);
             }
-            while let Some(job) = jobs.next_if(|job| started_at_ms + job.submit_ms == now_ms) {
+            while let Some(job) = jobs.next_if(|job| started_at_ms + job.submit_at_ms == now_ms) {
                 self.submit(job);
-                if should_show_progress && self.records.len().is_multiple_of(500) {
-                    eprint!("{} of {job_count} jobs\r", self.records.len());
+                if should_show_progress && self.submitted_jobs.len().is_multiple_of(500) {
+                    eprint!("{} of {job_count} jobs\r", self.submitted_jobs.len());
                 }
             }
             if should_schedule {
-                self.schedule();
+                self.run_scheduler();
             }
         }
     }
 
     /// Lets an attempt checkpoint, or exit if its work is done. Returns whether it exited.
-    fn advance(&mut self, id: AllocationId) -> bool {
+    fn checkpoint_or_exit(&mut self, id: AllocationId) -> bool {
         let Some(allocation) = self.cluster.state.allocations.get(id) else { return false };
-        let progress = &mut self.records[allocation.job.0 as usize];
-        progress.left_ms -= self.cluster.now_ms - allocation.unsaved_since_ms();
-        if progress.left_ms == 0 {
-            progress.end_ms = Some(self.cluster.now_ms - self.start_ms);
-            self.cluster.exit(id);
+        let progress = &mut self.submitted_jobs[allocation.job.0 as usize];
+        progress.remaining_ms -= self.cluster.now_ms - allocation.unsaved_since_ms();
+        if progress.remaining_ms == 0 {
+            progress.finished_at_ms = Some(self.cluster.now_ms - self.started_at_ms);
+            self.cluster.report_exit(id);
             return true;
         }
-        self.cluster.checkpoint(id);
-        self.work(id);
+        self.cluster.report_checkpoint(id);
+        self.schedule_next_event(id);
         false
     }
 
     /// Schedules an attempt's next checkpoint, or its exit if that comes first.
-    fn work(&mut self, id: AllocationId) {
-        let remaining_ms = self.records[self.cluster.state.allocations[id].job.0 as usize].left_ms;
-        let delay_ms =
-            self.template.checkpoint.map_or(remaining_ms, |_| remaining_ms.min(CHECKPOINT_MS));
+    fn schedule_next_event(&mut self, id: AllocationId) {
+        let remaining_ms =
+            self.submitted_jobs[self.cluster.state.allocations[id].job.0 as usize].remaining_ms;
+        let delay_ms = self
+            .job_template
+            .checkpoint
+            .map_or(remaining_ms, |_| remaining_ms.min(CHECKPOINT_INTERVAL_MS));
         self.events.insert((self.cluster.now_ms + delay_ms, id));
     }
 
     /// Runs scheduling rounds until one has an empty plan. Preempted attempts exit immediately.
-    fn schedule(&mut self) {
-        self.wake_ms = None;
+    fn run_scheduler(&mut self) {
+        self.wake_at_ms = None;
         while !self.cluster.state.pending.is_empty() {
             let now_ms = self.cluster.now_ms;
             let round_started_at = Instant::now();
-            let planned =
-                plan(&mut self.cache, &self.cluster.state, now_ms, &self.policy, Budget::UNLIMITED);
-            self.plan_ms.push(round_started_at.elapsed().as_secs_f64() * 1e3);
-            self.wake_ms = planned.wake_ms;
+            let planned = plan(
+                &mut self.scheduler_cache,
+                &self.cluster.state,
+                now_ms,
+                &self.policy,
+                WorkBudget::UNLIMITED,
+            );
+            self.plan_durations_ms.push(round_started_at.elapsed().as_secs_f64() * 1e3);
+            self.wake_at_ms = planned.wake_at_ms;
             if planned.plan.is_empty() {
                 return;
             }
             let preemptions = planned.plan.preemptions().to_vec();
-            self.cluster.commit(planned.plan).into_iter().for_each(|id| self.work(id));
+            self.cluster
+                .commit_plan(planned.plan)
+                .into_iter()
+                .for_each(|id| self.schedule_next_event(id));
             for id in preemptions.into_iter().flat_map(|preemption| preemption.victims) {
                 let victim = &self.cluster.state.allocations[id];
-                assert!(victim.cause.is_some(), "apply refused to preempt allocation {id}");
+                assert!(victim.stop_cause.is_some(), "apply refused to preempt allocation {id}");
                 let lost_gpu_part_ms =
-                    (now_ms - victim.unsaved_since_ms()) * victim.holding().gpu_parts;
-                self.losses.push(lost_gpu_part_ms as f64 / (GPU * 3_600_000) as f64);
-                self.cluster.exit(id);
+                    (now_ms - victim.unsaved_since_ms()) * victim.quota_usage().gpu_parts;
+                self.lost_gpu_hours
+                    .push(lost_gpu_part_ms as f64 / (PARTS_PER_GPU * 3_600_000) as f64);
+                self.cluster.report_exit(id);
             }
         }
     }
@@ -225,20 +246,25 @@ impl Replay {
     /// Measures packing. Jobs arrive and never finish, until they have requested `arrive_percent`
     /// of the GPUs: first each job once in random order, and then random repeats. A job that does
     /// not fit is dropped.
-    fn pack(&mut self, mut jobs: Vec<Job>, arrive_percent: u64, seed: u64) -> Vec<Metric> {
+    fn measure_packing(
+        &mut self,
+        mut jobs: Vec<TraceJob>,
+        arrive_percent: u64,
+        seed: u64,
+    ) -> Vec<Metric> {
         let mut rng = Rng::new(seed, 0);
-        jobs.sort_by_cached_key(|_| rng.bits());
+        jobs.sort_by_cached_key(|_| rng.next_u64());
         let repeats = std::iter::repeat_with(|| &jobs[rng.below(jobs.len() as u64) as usize]);
         let mut requested_parts = 0;
         let mut allocated_parts = 0;
         let mut dropped_count = 0.0;
         for job in jobs.iter().chain(repeats) {
             requested_parts += job.gpu_parts;
-            if requested_parts * 100 > self.gpu_parts * arrive_percent {
+            if requested_parts * 100 > self.total_gpu_parts * arrive_percent {
                 break;
             }
-            self.submit(Job { limit_ms: None, ..job.clone() });
-            self.schedule();
+            self.submit(TraceJob { time_limit_ms: None, ..job.clone() });
+            self.run_scheduler();
             if let Some(pending_job) = self.cluster.state.pending.first().map(|(key, ())| key.job) {
                 self.cluster.cancel(pending_job);
                 dropped_count += 1.0;
@@ -246,38 +272,41 @@ impl Replay {
                 allocated_parts += job.gpu_parts;
             }
         }
-        let allocated_percent = 100.0 * allocated_parts as f64 / self.gpu_parts as f64;
+        let allocated_percent = 100.0 * allocated_parts as f64 / self.total_gpu_parts as f64;
         vec![("jobs_not_run", dropped_count, "jobs"), ("gpu_alloc_pct", allocated_percent, "%")]
     }
 
     /// The metrics of a finished replay; `None` if no job ran. JCT is the job completion time, from
     /// submission to exit. `bsld` is the bounded slowdown: JCT over a run time of at least 10 s.
     fn metrics(&self, trace_job_count: usize) -> Option<Vec<Metric>> {
-        let finished_jobs = || self.records.iter().filter(|progress| progress.end_ms.is_some());
-        let first_submit_at_ms = finished_jobs().map(|progress| progress.job.submit_ms).min()?;
-        let last_finish_at_ms = finished_jobs().filter_map(|progress| progress.end_ms).max()?;
+        let finished_jobs =
+            || self.submitted_jobs.iter().filter(|progress| progress.finished_at_ms.is_some());
+        let first_submit_at_ms = finished_jobs().map(|progress| progress.job.submit_at_ms).min()?;
+        let last_finish_at_ms =
+            finished_jobs().filter_map(|progress| progress.finished_at_ms).max()?;
         let makespan_s = (last_finish_at_ms - first_submit_at_ms) as f64 / 1e3;
-        let run_time_s = |progress: &Record| progress.job.duration_ms.unwrap_or(0) as f64 / 1e3;
-        let jct_s = |progress: &Record| {
-            (progress.end_ms.unwrap_or(0) - progress.job.submit_ms) as f64 / 1e3
+        let run_time_s =
+            |progress: &JobProgress| progress.job.duration_ms.unwrap_or(0) as f64 / 1e3;
+        let jct_s = |progress: &JobProgress| {
+            (progress.finished_at_ms.unwrap_or(0) - progress.job.submit_at_ms) as f64 / 1e3
         };
-        let wait_s = |progress: &Record| jct_s(progress) - run_time_s(progress);
+        let wait_s = |progress: &JobProgress| jct_s(progress) - run_time_s(progress);
         let bounded_slowdown =
-            |progress: &Record| (jct_s(progress) / run_time_s(progress).max(10.0)).max(1.0);
-        let mean = |value_of: &dyn Fn(&Record) -> f64| {
+            |progress: &JobProgress| (jct_s(progress) / run_time_s(progress).max(10.0)).max(1.0);
+        let mean = |value_of: &dyn Fn(&JobProgress) -> f64| {
             finished_jobs().map(value_of).sum::<f64>() / finished_jobs().count() as f64
         };
-        let utilization_of = |amount_of: fn(&Job) -> u64, capacity: u64| {
+        let utilization_of = |amount_of: fn(&TraceJob) -> u64, capacity: u64| {
             let work: f64 = finished_jobs()
                 .map(|progress| run_time_s(progress) * amount_of(&progress.job) as f64)
                 .sum();
             work / (capacity as f64 * makespan_s).max(1.0)
         };
-        let gpu_utilization = utilization_of(|job| job.gpu_parts, self.gpu_parts);
+        let gpu_utilization = utilization_of(|job| job.gpu_parts, self.total_gpu_parts);
         let utilization = if gpu_utilization > 0.0 {
             gpu_utilization
         } else {
-            utilization_of(|job| job.cpu_milli, self.cpu_milli)
+            utilization_of(|job| job.cpu_milli, self.total_cpu_milli)
         };
         let mut jcts_s: Vec<f64> = finished_jobs().map(jct_s).collect();
         let large_jobs =
@@ -295,8 +324,12 @@ impl Replay {
             ("util", utilization, "ratio"),
             ("makespan", makespan_s, "s"),
             ("gpu_alloc_pct", 100.0 * gpu_utilization, "%"),
-            ("preemptions", self.losses.len() as f64, "attempts"),
-            ("preemption_loss", self.losses.iter().fold(0.0, |sum, loss| sum + loss), "GPU-hours"),
+            ("preemptions", self.lost_gpu_hours.len() as f64, "attempts"),
+            (
+                "preemption_loss",
+                self.lost_gpu_hours.iter().fold(0.0, |sum, loss| sum + loss),
+                "GPU-hours",
+            ),
         ])
     }
 }

@@ -4,7 +4,7 @@ use std::io::Read as _;
 use std::path::Path;
 
 /// The size limit of a file, after decompression.
-const BYTES_MAX: u64 = 1 << 30;
+const FILE_BYTES_MAX: u64 = 1 << 30;
 /// The largest value of a cell. In seconds, that is 31 years.
 const NUMBER_MAX: f64 = 1e9;
 
@@ -22,7 +22,7 @@ impl Row<'_> {
     }
 
     /// The number in a cell, multiplied by `scale` and rounded; `None` if the cell is empty.
-    pub(super) fn number(&self, column: &str, scale: u32) -> Result<Option<u64>, String> {
+    pub(super) fn scaled_number(&self, column: &str, scale: u32) -> Result<Option<u64>, String> {
         match (self.text(column), self.text(column).parse::<f64>()) {
             ("", _) => Ok(None),
             (_, Ok(value @ 0.0..=NUMBER_MAX)) => {
@@ -35,8 +35,8 @@ impl Row<'_> {
     }
 
     /// Like `scaled_number`, but an empty cell is an error.
-    pub(super) fn required(&self, column: &str, scale: u32) -> Result<u64, String> {
-        self.number(column, scale)?.ok_or_else(|| format!("{column} is missing"))
+    pub(super) fn required_scaled_number(&self, column: &str, scale: u32) -> Result<u64, String> {
+        self.scaled_number(column, scale)?.ok_or_else(|| format!("{column} is missing"))
     }
 }
 
@@ -46,18 +46,18 @@ pub(super) fn read<T>(
     convert: impl FnMut(&Row<'_>) -> Result<T, String>,
 ) -> Result<Vec<T>, String> {
     let rows =
-        text_of(path).map_err(|error| error.to_string()).and_then(|text| parse(&text, convert));
+        read_text(path).map_err(|error| error.to_string()).and_then(|text| parse(&text, convert));
     rows.map_err(|error| format!("cannot read {}: {error}", path.display()))
 }
 
-fn text_of(path: &Path) -> std::io::Result<String> {
+fn read_text(path: &Path) -> std::io::Result<String> {
     let file = std::fs::File::open(path)?;
     let text = if path.extension().is_some_and(|extension| extension == "gz") {
-        std::io::read_to_string(flate2::read::MultiGzDecoder::new(file).take(BYTES_MAX))?
+        std::io::read_to_string(flate2::read::MultiGzDecoder::new(file).take(FILE_BYTES_MAX))?
     } else {
-        std::io::read_to_string(file.take(BYTES_MAX))?
+        std::io::read_to_string(file.take(FILE_BYTES_MAX))?
     };
-    if text.len() as u64 == BYTES_MAX {
+    if text.len() as u64 == FILE_BYTES_MAX {
         Err(std::io::Error::other("larger than 1 GiB"))
     } else {
         Ok(text)
@@ -69,11 +69,11 @@ pub(super) fn parse<T>(
     mut convert: impl FnMut(&Row<'_>) -> Result<T, String>,
 ) -> Result<Vec<T>, String> {
     let mut lines = text.trim_start_matches('\u{feff}').lines();
-    let header = cells(lines.next().unwrap_or_default());
+    let header = split_cells(lines.next().unwrap_or_default());
     // The header is line 1.
     let numbered_lines = (2..).zip(lines).filter(|(_, line)| !line.trim().is_empty());
     let results = numbered_lines.map(|(line_number, line)| {
-        convert(&Row { header: &header, cells: cells(line) })
+        convert(&Row { header: &header, cells: split_cells(line) })
             .map_err(|error| format!("line {line_number}: {error}"))
     });
     let rows = results.collect::<Result<Vec<T>, _>>()?;
@@ -81,7 +81,7 @@ pub(super) fn parse<T>(
 }
 
 /// Splits a line at the commas outside quotes.
-fn cells(line: &str) -> Vec<&str> {
+fn split_cells(line: &str) -> Vec<&str> {
     let mut is_quoted = false;
     let cells = line.split(|character| {
         is_quoted ^= character == '"';

@@ -7,23 +7,27 @@ const WITH_TRACE: bool = true;
 const WITHOUT_TRACE: bool = false;
 
 #[test]
-fn a_seed_is_the_same_run_every_time() {
+fn same_seed_gives_identical_runs() {
     let first = run_seed(11, WITH_TRACE);
     let second = run_seed(11, WITH_TRACE);
     assert!(first.trace.as_ref().is_some_and(|trace| trace.lines().count() > 1_000));
-    assert_eq!((first.virtual_us, first.stats.events), (second.virtual_us, second.stats.events));
+    assert_eq!(
+        (first.virtual_duration_us, first.stats.events_handled),
+        (second.virtual_duration_us, second.stats.events_handled)
+    );
     assert_eq!(first.trace, second.trace);
 }
 
 #[test]
-fn a_fixed_seed_holds_every_rule() {
+fn fixed_seed_violates_no_invariant() {
     let violation = run_seed(1, WITHOUT_TRACE).violation;
-    let violation = violation.map(|violation| format!("{}: {}", violation.rule, violation.what));
+    let violation =
+        violation.map(|violation| format!("{}: {}", violation.rule, violation.description));
     assert_eq!(violation, None, "replay with `yard-sim run --seed 1 --trace`");
 }
 
 #[test]
-fn a_schedule_of_managed_pools_is_the_same_run_every_time_and_holds_every_rule() {
+fn pool_simulation_is_deterministic_and_violates_no_invariant() {
     let first = yard_sim::pools::run_seed(1, WITH_TRACE);
     let second = yard_sim::pools::run_seed(1, WITH_TRACE);
     assert!(first.violations.is_empty(), "{:?}", first.violations);

@@ -1,6 +1,6 @@
 //! A locked cache entry, as filled and used by programs that run as the job's user.
 
-use crate::tree::{Removed, remove};
+use crate::tree::{RemoveOutcome, remove};
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use std::fs::{self, DirBuilder, File};
 use std::io;
@@ -15,32 +15,33 @@ pub const COMPLETE_MARKER: &str = "whole";
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The non-blocking and the blocking function that acquire one kind of lock.
-type LockFns<'a> = (fn(&File) -> Result<(), fs::TryLockError>, &'a dyn Fn(&File) -> io::Result<()>);
+type LockFunctions<'a> =
+    (fn(&File) -> Result<(), fs::TryLockError>, &'a dyn Fn(&File) -> io::Result<()>);
 
 /// A cache entry that this process has locked. Child processes inherit the lock, so after a crash
 /// it is released only when no process remains that could still write.
 #[derive(Debug)]
-pub struct Entry {
+pub struct LockedEntry {
     path: PathBuf,
     /// The open directory of the entry, on which the lock is held.
-    lock: File,
+    locked_directory: File,
 }
 
-impl Entry {
+impl LockedEntry {
     /// Locks an entry exclusively, and creates it if it is missing. `on_wait` is called if another
     /// process holds the lock.
-    pub fn lock(directory: &Path, key: &str, on_wait: impl FnMut()) -> io::Result<Entry> {
-        Entry::open(directory, key, (File::try_lock, &File::lock), on_wait)
+    pub fn lock(directory: &Path, key: &str, on_wait: impl FnMut()) -> io::Result<LockedEntry> {
+        LockedEntry::create_and_lock(directory, key, (File::try_lock, &File::lock), on_wait)
     }
 
-    /// Like [`LockedEntry::lock`], but fails with `TimedOut` if the lock is still held at
+    /// Like [`LockedEntry::locked_directory`], but fails with `TimedOut` if the lock is still held at
     /// `deadline`.
     pub fn lock_until(
         directory: &Path,
         key: &str,
         deadline: Instant,
         on_wait: impl FnMut(),
-    ) -> io::Result<Entry> {
+    ) -> io::Result<LockedEntry> {
         let poll_lock = |file: &File| {
             loop {
                 match file.try_lock() {
@@ -53,21 +54,26 @@ impl Entry {
                 }
             }
         };
-        Entry::open(directory, key, (File::try_lock, &poll_lock), on_wait)
+        LockedEntry::create_and_lock(directory, key, (File::try_lock, &poll_lock), on_wait)
     }
 
-    /// Like [`LockedEntry::lock`], but with a shared lock, for entries that several processes may
+    /// Like [`LockedEntry::locked_directory`], but with a shared lock, for entries that several processes may
     /// fill concurrently.
-    pub fn lock_shared(directory: &Path, key: &str) -> io::Result<Entry> {
-        Entry::open(directory, key, (File::try_lock_shared, &File::lock_shared), || {})
+    pub fn lock_shared(directory: &Path, key: &str) -> io::Result<LockedEntry> {
+        LockedEntry::create_and_lock(
+            directory,
+            key,
+            (File::try_lock_shared, &File::lock_shared),
+            || {},
+        )
     }
 
-    fn open(
+    fn create_and_lock(
         directory: &Path,
         key: &str,
-        (try_lock, blocking_lock): LockFns<'_>,
+        (try_lock, blocking_lock): LockFunctions<'_>,
         mut on_wait: impl FnMut(),
-    ) -> io::Result<Entry> {
+    ) -> io::Result<LockedEntry> {
         let path = directory.join(key);
         loop {
             match DirBuilder::new().mode(0o700).create(&path) {
@@ -91,7 +97,7 @@ impl Entry {
             // The agent may have evicted the entry while this process waited for the lock.
             let locked_inode = file.metadata()?.ino();
             if fs::symlink_metadata(&path).is_ok_and(|current| current.ino() == locked_inode) {
-                return Ok(Entry { path, lock: file });
+                return Ok(LockedEntry { path, locked_directory: file });
             }
         }
     }
@@ -115,7 +121,7 @@ impl Entry {
     /// Removes the contents of the entry.
     pub fn clear(&self) -> io::Result<()> {
         for child in fs::read_dir(&self.path)? {
-            if let Removed::Failed(reason) = remove(&child?.path(), &mut || true) {
+            if let RemoveOutcome::Failed(reason) = remove(&child?.path(), &mut || true) {
                 return Err(io::Error::other(reason));
             }
         }
@@ -123,10 +129,10 @@ impl Entry {
     }
 
     /// Flushes the contents to disk, and then durably marks the entry as complete.
-    pub fn finish(&self) -> io::Result<()> {
-        nix::unistd::syncfs(&self.lock)?;
+    pub fn mark_complete(&self) -> io::Result<()> {
+        nix::unistd::syncfs(&self.locked_directory)?;
         File::create(self.path.join(COMPLETE_MARKER))?.sync_all()?;
-        self.lock.sync_all()
+        self.locked_directory.sync_all()
     }
 }
 
@@ -136,20 +142,22 @@ mod tests {
     use std::sync::mpsc;
 
     #[test]
-    fn the_lock_is_exclusive_and_only_finish_completes_an_entry() {
+    fn the_lock_is_exclusive_and_an_entry_is_incomplete_until_it_is_marked() {
         let directory = tempfile::tempdir().unwrap();
-        let first = Entry::lock(directory.path(), "a", || panic!("the lock must be free")).unwrap();
+        let first =
+            LockedEntry::lock(directory.path(), "a", || panic!("the lock must be free")).unwrap();
         fs::create_dir(first.path().join("env")).unwrap();
         assert!(!first.is_complete());
         let (waiting_tx, waiting_rx) = mpsc::channel();
         std::thread::scope(|scope| {
             let waiter = scope.spawn(|| {
                 let second =
-                    Entry::lock(directory.path(), "a", || waiting_tx.send(()).unwrap()).unwrap();
+                    LockedEntry::lock(directory.path(), "a", || waiting_tx.send(()).unwrap())
+                        .unwrap();
                 second.is_complete()
             });
             waiting_rx.recv().unwrap();
-            first.finish().unwrap();
+            first.mark_complete().unwrap();
             drop(first);
             assert!(waiter.join().unwrap());
         });
@@ -159,20 +167,20 @@ mod tests {
     fn waiting_for_the_lock_times_out_at_the_deadline() {
         let directory = tempfile::tempdir().unwrap();
         let deadline = Instant::now();
-        let first = Entry::lock_until(directory.path(), "a", deadline, || {}).unwrap();
-        let second = Entry::lock_until(directory.path(), "a", deadline, || {});
+        let first = LockedEntry::lock_until(directory.path(), "a", deadline, || {}).unwrap();
+        let second = LockedEntry::lock_until(directory.path(), "a", deadline, || {});
         assert_eq!(second.unwrap_err().kind(), io::ErrorKind::TimedOut);
         drop(first);
-        assert!(Entry::lock_until(directory.path(), "a", deadline, || {}).is_ok());
+        assert!(LockedEntry::lock_until(directory.path(), "a", deadline, || {}).is_ok());
     }
 
     #[test]
     fn an_incomplete_entry_can_be_cleared() {
         let directory = tempfile::tempdir().unwrap();
-        let entry = Entry::lock(directory.path(), "a", || {}).unwrap();
+        let entry = LockedEntry::lock(directory.path(), "a", || {}).unwrap();
         fs::create_dir_all(entry.path().join("env/lib")).unwrap();
         drop(entry);
-        let entry = Entry::lock(directory.path(), "a", || {}).unwrap();
+        let entry = LockedEntry::lock(directory.path(), "a", || {}).unwrap();
         assert!(!entry.is_complete());
         entry.clear().unwrap();
         assert_eq!(fs::read_dir(entry.path()).unwrap().count(), 0);
@@ -181,13 +189,14 @@ mod tests {
     #[test]
     fn an_entry_evicted_during_the_wait_for_its_lock_is_created_again() {
         let directory = tempfile::tempdir().unwrap();
-        let first = Entry::lock(directory.path(), "a", || {}).unwrap();
-        first.finish().unwrap();
+        let first = LockedEntry::lock(directory.path(), "a", || {}).unwrap();
+        first.mark_complete().unwrap();
         let (waiting_tx, waiting_rx) = mpsc::channel();
         std::thread::scope(|scope| {
             let waiter = scope.spawn(|| {
                 let second =
-                    Entry::lock(directory.path(), "a", || waiting_tx.send(()).unwrap()).unwrap();
+                    LockedEntry::lock(directory.path(), "a", || waiting_tx.send(()).unwrap())
+                        .unwrap();
                 (second.is_complete(), second.path().exists())
             });
             waiting_rx.recv().unwrap();

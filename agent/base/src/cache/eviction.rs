@@ -2,15 +2,15 @@
 //! its budget, or when the disk is low on space for jobs.
 
 use super::entry::COMPLETE_MARKER;
-use super::request::in_use;
+use super::request::keys_in_use;
 use super::{DIGEST_HEX_LEN, is_key, locality};
 use crate::disk;
 use crate::limits::{
-    CACHE_DISK_PERCENT, CACHE_SPARED_PERCENT, DISK_DEPTH_MAX, DISK_ENTRY_BYTES, LOCALITY_BYTES_MIN,
-    LOCALITY_KEPT_MAX,
+    CACHE_DISK_PERCENT, CACHE_FREE_DISK_PERCENT_MIN, DISK_DEPTH_MAX, DISK_ENTRY_BYTES_MIN,
+    LOCALITY_BYTES_MIN, LOCALITY_KEYS_MAX,
 };
 use crate::paths::Paths;
-use crate::tree::{Root, WalkEvent, remove, stat_at, walk};
+use crate::tree::{WalkEvent, WalkRoot, remove, stat_at, walk};
 use rustix::fs::{AtFlags, FlockOperation, StatxFlags, flock, fstat, statx};
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -21,7 +21,7 @@ use std::time::{Duration, Instant, SystemTime};
 use std::{fs, io};
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval};
-use yard_core::locality::{Kept, LocalityKey};
+use yard_core::locality::{CacheEntry, LocalityKey};
 use yard_runtime::shutdown::CancellationToken;
 
 /// The target of this module's log lines. Log filters select it by this name.
@@ -37,15 +37,15 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(30);
 pub struct CacheManager {
     paths: Paths,
     /// The size limit of the cache; `None` means `CACHE_DISK_PERCENT` of the disk.
-    bytes_max: Option<u64>,
-    state: Mutex<State>,
+    budget_bytes: Option<u64>,
+    scan_state: Mutex<ScanState>,
     /// The locality keys and sizes of the cached data, as reported to the leader.
-    kept: watch::Sender<Vec<Kept>>,
+    contents_tx: watch::Sender<Vec<CacheEntry>>,
 }
 
 /// The results of earlier scans, which spare later scans some work.
 #[derive(Debug, Default)]
-struct State {
+struct ScanState {
     /// The measured sizes of the complete entries, by path.
     sizes: BTreeMap<PathBuf, MeasuredSize>,
     last_scan_at: Option<Instant>,
@@ -66,14 +66,14 @@ struct MeasuredSize {
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct ScannedEntry {
     /// The time of the last use, in seconds since 1970; 0 if the entry is incomplete.
-    last_used_s: i64,
+    last_used_at_s: i64,
     path: PathBuf,
     bytes: u64,
 }
 
 /// Evicts entries periodically until `stop` is cancelled. `protected_paths` returns the entries
 /// that must not be evicted, and may block.
-pub async fn enforce_budget(
+pub async fn run_eviction_loop(
     manager: Arc<CacheManager>,
     protected_paths: impl Fn() -> Vec<PathBuf> + Clone + Send + 'static,
     stop: CancellationToken,
@@ -100,20 +100,20 @@ impl CacheManager {
     pub fn new(paths: &Paths, budget_bytes: Option<u64>) -> CacheManager {
         CacheManager {
             paths: paths.clone(),
-            bytes_max: budget_bytes,
-            state: Mutex::default(),
-            kept: watch::Sender::default(),
+            budget_bytes,
+            scan_state: Mutex::default(),
+            contents_tx: watch::Sender::default(),
         }
     }
 
     /// Subscribes to the cache contents that are reported to the leader.
-    pub fn subscribe_contents(&self) -> watch::Receiver<Vec<Kept>> {
-        self.kept.subscribe()
+    pub fn subscribe_contents(&self) -> watch::Receiver<Vec<CacheEntry>> {
+        self.contents_tx.subscribe()
     }
 
     /// The disk usage of an entry, in bytes. Blocks.
-    pub fn bytes_of(&self, path: &Path) -> u64 {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+    pub fn entry_bytes(&self, path: &Path) -> u64 {
+        let mut state = self.scan_state.lock().unwrap_or_else(PoisonError::into_inner);
         state.scan_entry(path.into()).map_or(0, |entry| entry.bytes)
     }
 
@@ -124,10 +124,10 @@ impl CacheManager {
         protected_paths: &dyn Fn() -> Vec<PathBuf>,
         should_continue: &dyn Fn() -> bool,
     ) {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.scan_state.lock().unwrap_or_else(PoisonError::into_inner);
         // The cache may be on a separate disk.
         let cache_dir = self.paths.cache();
-        let is_low_on_space = || disk::is_short_of(&cache_dir, CACHE_SPARED_PERCENT);
+        let is_low_on_space = || disk::has_less_free_than(&cache_dir, CACHE_FREE_DISK_PERCENT_MIN);
         let locality_mtime =
             || fs::metadata(self.paths.locality()).and_then(|metadata| metadata.modified()).ok();
         let is_scan_due =
@@ -139,44 +139,47 @@ impl CacheManager {
         state.last_scan_at = Some(Instant::now());
         // Read the keys before the entries: a key recorded later may refer to an entry that the
         // scan missed, and would be discarded.
-        let recorded_keys = locality::noted(&self.paths);
-        let entries = state.list(&cache_dir);
+        let recorded_keys = locality::read_recorded_keys(&self.paths);
+        let entries = state.scan_entries(&cache_dir);
         self.publish_locality(recorded_keys, &entries);
         state.last_locality_mtime = locality_mtime();
         if entries.is_empty() {
             return;
         }
         let default_budget = || disk::percent_of_capacity(&cache_dir, CACHE_DISK_PERCENT);
-        let budget_bytes = self.bytes_max.unwrap_or_else(default_budget);
+        let budget_bytes = self.budget_bytes.unwrap_or_else(default_budget);
         let protected_paths = protected_paths();
         let (protected_entries, evictable_entries): (Vec<_>, _) =
             entries.into_iter().partition(|entry| protected_paths.contains(&entry.path));
         let protected_bytes: u64 = protected_entries.iter().map(|entry| entry.bytes).sum();
         let evictable_bytes_max = budget_bytes.saturating_sub(protected_bytes);
         let must_evict = |bytes: u64| bytes > evictable_bytes_max || is_low_on_space();
-        self.shrink(evictable_entries, &must_evict, should_continue);
+        self.evict_while(evictable_entries, &must_evict, should_continue);
     }
 
     /// Publishes the locality keys of the largest cache entries and code bundles.
-    fn publish_locality(&self, recorded_keys: locality::Noted, entries: &[ScannedEntry]) {
-        let complete_entries = entries.iter().filter(|entry| entry.last_used_s > 0);
+    fn publish_locality(&self, recorded_keys: locality::RecordedKeys, entries: &[ScannedEntry]) {
+        let complete_entries = entries.iter().filter(|entry| entry.last_used_at_s > 0);
         let bytes_by_path = complete_entries.map(|entry| (&*entry.path, entry.bytes)).collect();
-        let limits = (LOCALITY_BYTES_MIN, LOCALITY_KEPT_MAX);
+        let limits = (LOCALITY_BYTES_MIN, LOCALITY_KEYS_MAX);
         let mut contents =
-            locality::largest_entries(&self.paths, recorded_keys, &bytes_by_path, limits);
+            locality::retain_largest_entries(&self.paths, recorded_keys, &bytes_by_path, limits);
         // Code bundles are stored in one directory per boot.
-        let boot_dirs = list(&self.paths.code_bundles());
-        let bundle_paths = boot_dirs.into_iter().flat_map(|boot_dir| list(&boot_dir));
+        let boot_dirs = list_directory(&self.paths.code_bundles());
+        let bundle_paths = boot_dirs.into_iter().flat_map(|boot_dir| list_directory(&boot_dir));
         let bundles = bundle_paths.filter_map(|path| {
             let name = path.file_name()?.to_str()?;
             // A complete bundle is named after its digest; any other file is still incomplete.
             let digest = Some(name).filter(|name| name.len() == DIGEST_HEX_LEN)?;
-            Some(Kept { key: LocalityKey::of_code(digest)?, bytes: path.metadata().ok()?.len() })
+            Some(CacheEntry {
+                key: LocalityKey::of_code(digest)?,
+                bytes: path.metadata().ok()?.len(),
+            })
         });
         let large_bundles = bundles.filter(|bundle| bundle.bytes >= LOCALITY_BYTES_MIN);
-        contents.extend(large_bundles.take(LOCALITY_KEPT_MAX - contents.len()));
+        contents.extend(large_bundles.take(LOCALITY_KEYS_MAX - contents.len()));
         contents.sort_unstable_by_key(|item| item.key);
-        self.kept.send_if_modified(|published| {
+        self.contents_tx.send_if_modified(|published| {
             let has_changed = *published != contents;
             *published = contents;
             has_changed
@@ -185,7 +188,7 @@ impl CacheManager {
 
     /// Evicts unused entries, least recently used first, while `must_evict` holds for the remaining
     /// bytes.
-    fn shrink(
+    fn evict_while(
         &self,
         mut entries: Vec<ScannedEntry>,
         must_evict: &dyn Fn(u64) -> bool,
@@ -223,12 +226,12 @@ impl CacheManager {
 
     /// Removes an entry, unless it is locked or in use. Returns whether the entry was evicted.
     pub fn evict(&self, path: &Path, should_continue: &dyn Fn() -> bool) -> io::Result<bool> {
-        let entry_fd = enter(path)?;
+        let entry_fd = open_entry(path)?;
         if flock(&entry_fd, FlockOperation::NonBlockingLockExclusive).is_err() {
             return Ok(false);
         }
         let name = path.file_name().unwrap_or_default().to_string_lossy();
-        if in_use(&self.paths)?.contains(&*name) {
+        if keys_in_use(&self.paths)?.contains(&*name) {
             return Ok(false);
         }
         // Renaming frees the path immediately. If the removal is interrupted, the agent finishes it
@@ -252,17 +255,19 @@ impl CacheManager {
     }
 }
 
-impl State {
+impl ScanState {
     /// Scans the entries of all accounts.
-    fn list(&mut self, cache_dir: &Path) -> Vec<ScannedEntry> {
-        let account_dirs = list(cache_dir).into_iter().flat_map(|kind_dir| list(&kind_dir));
-        let paths: Vec<PathBuf> = account_dirs.flat_map(|account_dir| list(&account_dir)).collect();
+    fn scan_entries(&mut self, cache_dir: &Path) -> Vec<ScannedEntry> {
+        let account_dirs =
+            list_directory(cache_dir).into_iter().flat_map(|kind_dir| list_directory(&kind_dir));
+        let paths: Vec<PathBuf> =
+            account_dirs.flat_map(|account_dir| list_directory(&account_dir)).collect();
         self.sizes.retain(|path, _| paths.contains(path));
         paths.into_iter().filter_map(|path| self.scan_entry(path)).collect()
     }
 
     fn scan_entry(&mut self, path: PathBuf) -> Option<ScannedEntry> {
-        let entry_fd = enter(&path).ok()?;
+        let entry_fd = open_entry(&path).ok()?;
         let marker =
             statx(&entry_fd, COMPLETE_MARKER, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::MTIME).ok();
         let last_used_at_s = marker.map_or(0, |marker| marker.stx_mtime.tv_sec);
@@ -273,38 +278,39 @@ impl State {
         let is_complete = last_used_at_s > 0;
         let known_size =
             self.sizes.get(&path).filter(|known| known.version == version && is_complete);
-        let bytes = known_size.map_or_else(|| size(entry_fd), |known| known.bytes);
+        let bytes = known_size.map_or_else(|| disk_usage(entry_fd), |known| known.bytes);
         if is_complete {
             self.sizes.insert(path.clone(), MeasuredSize { version, bytes });
         }
-        Some(ScannedEntry { last_used_s: last_used_at_s, path, bytes })
+        Some(ScannedEntry { last_used_at_s, path, bytes })
     }
 }
 
 /// The paths in a directory; empty if it cannot be listed.
-fn list(directory: &Path) -> Vec<PathBuf> {
+fn list_directory(directory: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     entries.map(|entry| entry.path()).collect()
 }
 
 /// Opens an entry without following symlinks, since users can put anything in their account's
 /// directory.
-fn enter(path: &Path) -> io::Result<OwnedFd> {
-    Ok(Root::of(path).and_then(|root| root.entry().enter())?)
+fn open_entry(path: &Path) -> io::Result<OwnedFd> {
+    Ok(WalkRoot::open(path).and_then(|root| root.entry().open_directory())?)
 }
 
 /// The disk usage of an entry. A file's size is divided among its hard links, since virtual
 /// environments may share most of their files.
-fn size(entry_fd: OwnedFd) -> u64 {
+fn disk_usage(entry_fd: OwnedFd) -> u64 {
     let mut total_bytes = 0u64;
     let fields = StatxFlags::BLOCKS | StatxFlags::NLINK;
     let _ = walk(entry_fd, DISK_DEPTH_MAX, &mut |entry, event| {
-        if matches!(event, WalkEvent::Directory | WalkEvent::Other)
+        if matches!(event, WalkEvent::Directory | WalkEvent::NonDirectory)
             && let Ok(stat) = stat_at(entry.parent, entry.name, fields)
         {
-            let link_count = if event == WalkEvent::Other { stat.stx_nlink.max(1) } else { 1 };
+            let link_count =
+                if event == WalkEvent::NonDirectory { stat.stx_nlink.max(1) } else { 1 };
             let file_bytes =
-                stat.stx_blocks.saturating_mul(disk::STAT_BLOCK_BYTES).max(DISK_ENTRY_BYTES);
+                stat.stx_blocks.saturating_mul(disk::STAT_BLOCK_BYTES).max(DISK_ENTRY_BYTES_MIN);
             total_bytes = total_bytes.saturating_add(file_bytes / u64::from(link_count));
         }
         ControlFlow::Continue(())
@@ -314,8 +320,8 @@ fn size(entry_fd: OwnedFd) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use super::super::entry::Entry;
-    use super::super::{Kind, key, write_request};
+    use super::super::entry::LockedEntry;
+    use super::super::{CacheKind, compute_key, write_request};
     use super::*;
     use std::io::{Seek, Write};
     use std::time::SystemTime;
@@ -325,39 +331,40 @@ mod tests {
         let temp_dir = tempfile::tempdir().unwrap();
         let paths = Paths::new(temp_dir.path());
         let account_dir = paths.cache().join("packages/1000");
-        for directory in [&account_dir, &paths.trash(), &paths.shims().join("57-0")] {
+        for directory in [&account_dir, &paths.trash(), &paths.shim_dirs_root().join("57-0")] {
             fs::create_dir_all(directory).unwrap();
         }
-        let keys = ["a", "b", "c", "d"].map(|name| key([name.as_bytes()]));
+        let keys = ["a", "b", "c", "d"].map(|name| compute_key([name.as_bytes()]));
         for (index, key) in keys.iter().enumerate() {
-            let entry = Entry::lock(&account_dir, key, || {}).unwrap();
+            let entry = LockedEntry::lock(&account_dir, key, || {}).unwrap();
             fs::write(entry.path().join("file"), vec![1; 100_000]).unwrap();
-            entry.finish().unwrap();
+            entry.mark_complete().unwrap();
             let last_used_at = SystemTime::now() - Duration::from_secs(100 - index as u64);
             let marker =
                 fs::File::options().write(true).open(entry.path().join(COMPLETE_MARKER)).unwrap();
             marker.set_modified(last_used_at).unwrap();
         }
         // An assignment uses the first entry, and another process has locked the second.
-        let mut response_file = write_request(&paths.shim(id(57)), Kind::Packages, &1u8).unwrap();
+        let mut response_file =
+            write_request(&paths.shim_dir(assignment_id(57)), CacheKind::Packages, &1u8).unwrap();
         response_file.rewind().unwrap();
         response_file.write_all(format!("{}\n", keys[0]).as_bytes()).unwrap();
-        let locked_entry = Entry::lock(&account_dir, &keys[1], || {}).unwrap();
+        let locked_entry = LockedEntry::lock(&account_dir, &keys[1], || {}).unwrap();
         let entries_exist = || keys.each_ref().map(|key| account_dir.join(key).exists());
         let manager = CacheManager::new(&paths, None);
         let shrink_to = |bytes_max| {
-            let entries = manager.state.lock().unwrap().list(&paths.cache());
+            let entries = manager.scan_state.lock().unwrap().scan_entries(&paths.cache());
             assert!(
                 entries.iter().all(|entry| (100_000..110_000).contains(&entry.bytes)),
                 "{entries:?}"
             );
-            manager.shrink(entries, &|bytes| bytes > bytes_max, &|| true);
+            manager.evict_while(entries, &|bytes| bytes > bytes_max, &|| true);
         };
         shrink_to(350_000);
         assert_eq!(entries_exist(), [true, true, false, true]);
         shrink_to(0);
         assert_eq!(entries_exist(), [true, true, false, false]);
-        let _ = fs::remove_dir_all(paths.shims());
+        let _ = fs::remove_dir_all(paths.shim_dirs_root());
         drop(locked_entry);
         shrink_to(0);
         assert_eq!(entries_exist(), [false; 4]);
@@ -365,21 +372,21 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_scanned_while_incomplete_is_measured_again_and_can_be_spared() {
+    fn an_entry_scanned_while_incomplete_is_measured_again_and_can_be_protected() {
         let temp_dir = tempfile::tempdir().unwrap();
         let paths = Paths::new(temp_dir.path());
         let account_dir = paths.cache().join("packages/1000");
         for directory in [&account_dir, &paths.trash()] {
             fs::create_dir_all(directory).unwrap();
         }
-        let entry = Entry::lock(&account_dir, &key([&b"a"[..]]), || {}).unwrap();
+        let entry = LockedEntry::lock(&account_dir, &compute_key([&b"a"[..]]), || {}).unwrap();
         let path = entry.path().to_path_buf();
         let manager = CacheManager::new(&paths, Some(0));
-        assert!(manager.bytes_of(&path) < 100_000);
+        assert!(manager.entry_bytes(&path) < 100_000);
         fs::write(path.join("file"), vec![1; 100_000]).unwrap();
-        entry.finish().unwrap();
+        entry.mark_complete().unwrap();
         drop(entry);
-        assert!(manager.bytes_of(&path) >= 100_000);
+        assert!(manager.entry_bytes(&path) >= 100_000);
         manager.enforce_budget(&|| vec![path.clone()], &|| true);
         assert!(path.exists());
         CacheManager::new(&paths, Some(0)).enforce_budget(&Vec::new, &|| true);
@@ -400,7 +407,7 @@ mod tests {
         let key = LocalityKey(0xabab_abab_abab_abab);
         assert_eq!(
             *manager.subscribe_contents().borrow(),
-            [Kept { key, bytes: LOCALITY_BYTES_MIN }]
+            [CacheEntry { key, bytes: LOCALITY_BYTES_MIN }]
         );
     }
 
@@ -412,14 +419,15 @@ mod tests {
         for directory in [&account_dir, &paths.trash()] {
             fs::create_dir_all(directory).unwrap();
         }
-        let key = key([&b"a"[..]]);
-        drop(Entry::lock(&account_dir, &key, || {}).unwrap());
+        let key = compute_key([&b"a"[..]]);
+        drop(LockedEntry::lock(&account_dir, &key, || {}).unwrap());
         let path = account_dir.join(&key);
         let manager = CacheManager::new(&paths, None);
         // A directory can be opened, but reading it as a file fails.
-        fs::create_dir_all(paths.shim(id(57)).join(Kind::Packages.name())).unwrap();
+        fs::create_dir_all(paths.shim_dir(assignment_id(57)).join(CacheKind::Packages.name()))
+            .unwrap();
         assert!(manager.evict(&path, &|| true).is_err() && path.exists());
-        fs::remove_dir_all(paths.shims()).unwrap();
+        fs::remove_dir_all(paths.shim_dirs_root()).unwrap();
         assert!(manager.evict(&path, &|| true).unwrap() && !path.exists());
     }
 
@@ -433,14 +441,14 @@ mod tests {
         for directory in [&account_dir, &paths.trash()] {
             fs::create_dir_all(directory).unwrap();
         }
-        let key = key([&b"a"[..]]);
-        drop(Entry::lock(&account_dir, &key, || {}).unwrap());
+        let key = compute_key([&b"a"[..]]);
+        drop(LockedEntry::lock(&account_dir, &key, || {}).unwrap());
         let path = account_dir.join(&key);
         assert!(CacheManager::new(&paths, None).evict(&path, &|| true).unwrap() && !path.exists());
         assert_eq!(fs::read_dir(cache_disk.path().join("trash/0")).unwrap().count(), 0);
     }
 
-    fn id(allocation: u64) -> yard_core::agent::AssignmentId {
+    fn assignment_id(allocation: u64) -> yard_core::agent::AssignmentId {
         let allocation = yard_common::id::AllocationId(allocation);
         yard_core::agent::AssignmentId { allocation, group: 0 }
     }

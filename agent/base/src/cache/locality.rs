@@ -15,13 +15,13 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use yard_core::locality::{Kept, LocalityKey};
+use yard_core::locality::{CacheEntry, LocalityKey};
 
 /// The age at which a temporary file counts as abandoned.
 const ABANDONED_AFTER: Duration = Duration::from_secs(60);
 
 /// Locality keys, each with the path of its entry.
-pub(super) type Noted = Vec<(LocalityKey, PathBuf)>;
+pub(super) type RecordedKeys = Vec<(LocalityKey, PathBuf)>;
 
 /// Records the locality key of an entry. Without the record, the scheduler cannot prefer this node
 /// for jobs that need the entry.
@@ -42,7 +42,7 @@ pub fn record_locality_key(paths: &Paths, key: LocalityKey, entry_path: &Path) -
 }
 
 /// Reads all recorded keys, and deletes abandoned temporary files.
-pub(super) fn noted(paths: &Paths) -> Noted {
+pub(super) fn read_recorded_keys(paths: &Paths) -> RecordedKeys {
     let files = fs::read_dir(paths.locality()).into_iter().flatten().flatten();
     let keys = files.filter_map(|file| {
         let Ok(key) = u64::from_str_radix(file.file_name().to_str()?, 16) else {
@@ -62,17 +62,17 @@ pub(super) fn noted(paths: &Paths) -> Noted {
 /// Keeps the keys of the `keys_max` largest entries with at least `bytes_min` bytes, and returns
 /// them for the report. Deletes all other keys. `bytes_by_path` has the sizes of the complete
 /// entries.
-pub(super) fn largest_entries(
+pub(super) fn retain_largest_entries(
     paths: &Paths,
-    recorded_keys: Noted,
+    recorded_keys: RecordedKeys,
     bytes_by_path: &BTreeMap<&Path, u64>,
     (bytes_min, keys_max): (u64, usize),
-) -> Vec<Kept> {
+) -> Vec<CacheEntry> {
     let entries = recorded_keys.into_iter().map(|(key, entry_path)| {
         let bytes = bytes_by_path.get(&*entry_path).copied().unwrap_or(0);
-        Kept { key, bytes }
+        CacheEntry { key, bytes }
     });
-    let mut entries: Vec<Kept> = entries.collect();
+    let mut entries: Vec<CacheEntry> = entries.collect();
     entries.sort_unstable_by_key(|entry| (std::cmp::Reverse(entry.bytes), entry.key));
     let reported_count =
         entries.iter().take(keys_max).take_while(|entry| entry.bytes >= bytes_min).count();
@@ -101,8 +101,12 @@ mod tests {
             existing_paths.iter().map(PathBuf::as_path).zip([300, 100, 200, 7]).collect();
         let report_largest = |keys_max: usize| {
             let bytes_min = 10;
-            let entries =
-                largest_entries(&paths, noted(&paths), &bytes_by_path, (bytes_min, keys_max));
+            let entries = retain_largest_entries(
+                &paths,
+                read_recorded_keys(&paths),
+                &bytes_by_path,
+                (bytes_min, keys_max),
+            );
             entries.into_iter().map(|entry| (entry.key.0, entry.bytes)).collect::<Vec<_>>()
         };
         assert_eq!(report_largest(9), [(1, 300), (0xfe, 300), (2, 200)]);

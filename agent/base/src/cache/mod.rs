@@ -25,84 +25,89 @@ mod eviction;
 mod locality;
 mod request;
 
-pub use entry::{COMPLETE_MARKER, Entry};
-pub use eviction::{CacheManager, enforce_budget};
+pub use entry::{COMPLETE_MARKER, LockedEntry};
+pub use eviction::{CacheManager, run_eviction_loop};
 pub use locality::record_locality_key;
-pub use request::{ResponseWriter, in_use, read_request, read_response, write_request};
+pub use request::{ResponseWriter, keys_in_use, read_request, read_response, write_request};
 
 use crate::account::Account;
 use crate::paths::Paths;
 use crate::prepare_error::PrepareError;
-use crate::task_files::make_dir;
+use crate::task_files::create_directories;
 use std::path::PathBuf;
 use yard_runtime::digest::Sha256;
 
 /// A category of cached data. Each has a directory in the cache, and a file in a shim's directory
 /// that lists the entries in use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum CacheKind {
     /// Virtual environments.
     Packages,
     /// Copies of inputs.
     Inputs,
     /// Copies of inputs that all accounts may read.
-    Public,
+    PublicInputs,
     /// Image layers and metadata.
     Images,
 }
 
-impl Kind {
-    const ALL: [Kind; 4] = [Kind::Packages, Kind::Inputs, Kind::Public, Kind::Images];
+impl CacheKind {
+    const ALL: [CacheKind; 4] =
+        [CacheKind::Packages, CacheKind::Inputs, CacheKind::PublicInputs, CacheKind::Images];
 
     /// The name of this kind's directory in the cache, and of its file in a shim's directory.
     pub fn name(self) -> &'static str {
         match self {
-            Kind::Packages => "packages",
-            Kind::Inputs => "inputs",
-            Kind::Public => "public",
-            Kind::Images => "images",
+            CacheKind::Packages => "packages",
+            CacheKind::Inputs => "inputs",
+            CacheKind::PublicInputs => "public",
+            CacheKind::Images => "images",
         }
     }
 
     /// The permissions of an account's directory.
-    fn mode(self) -> u32 {
+    fn directory_mode(self) -> u32 {
         match self {
-            Kind::Packages | Kind::Inputs | Kind::Images => 0o700,
+            CacheKind::Packages | CacheKind::Inputs | CacheKind::Images => 0o700,
             // Any user who knows an entry's name can reach it.
-            Kind::Public => 0o711,
+            CacheKind::PublicInputs => 0o711,
         }
     }
 }
 
 /// The length of a key, in hex digits.
-const KEY_LEN: usize = 20;
+const KEY_HEX_LEN: usize = 20;
 /// The length of a full SHA-256 digest, in hex digits.
 const DIGEST_HEX_LEN: usize = 64;
 
 /// Hashes everything that determines an entry's content into the entry's key.
-pub fn key<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> String {
+pub fn compute_key<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> String {
     let mut hash = Sha256::default();
     for part in parts {
         // The length prefix makes the boundaries between parts unambiguous.
         hash.update(&(part.len() as u64).to_le_bytes());
         hash.update(part);
     }
-    hash.finish()[..KEY_LEN / 2].iter().map(|byte| format!("{byte:02x}")).collect()
+    hash.finish()[..KEY_HEX_LEN / 2].iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// Whether a text has the format of an entry's key.
 pub fn is_key(text: &str) -> bool {
     // Image keys are full digests, so that an attacker cannot find two layers with the same key.
-    [KEY_LEN, DIGEST_HEX_LEN].contains(&text.len())
+    [KEY_HEX_LEN, DIGEST_HEX_LEN].contains(&text.len())
         && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
 }
 
 /// Creates an account's cache directory, which only that account can write to.
-pub fn directory_of(paths: &Paths, kind: Kind, account: &Account) -> Result<PathBuf, PrepareError> {
+pub fn create_account_directory(
+    paths: &Paths,
+    kind: CacheKind,
+    account: &Account,
+) -> Result<PathBuf, PrepareError> {
     let parent = paths.cache().join(kind.name());
-    make_dir(&parent, 0o711)?;
+    create_directories(&parent, 0o711)?;
     let directory = parent.join(account.uid.to_string());
-    make_dir(&directory, kind.mode())?;
+    create_directories(&directory, kind.directory_mode())?;
     account.chown(&directory)?;
     Ok(directory)
 }

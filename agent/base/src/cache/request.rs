@@ -2,7 +2,7 @@
 //! that program's response. Both use one file in the shim's directory, which the program receives
 //! as its standard input. The job has no other access to that file.
 
-use super::{Kind, is_key};
+use super::{CacheKind, is_key};
 use crate::paths::Paths;
 use crate::prepare_error::PrepareError;
 use minicbor::{Decode, Encode};
@@ -14,12 +14,12 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 /// The size limit for reading a response; far more than one key per input needs.
-const ANSWER_BYTES_MAX: u64 = 256 * 1024;
+const RESPONSE_BYTES_MAX: u64 = 256 * 1024;
 
 /// Writes a request into a shim's directory. Returns the file for the program's standard input.
 pub fn write_request(
     shim_dir: &Path,
-    kind: Kind,
+    kind: CacheKind,
     request: &impl Encode<()>,
 ) -> Result<File, PrepareError> {
     let path = shim_dir.join(kind.name());
@@ -27,7 +27,7 @@ pub fn write_request(
     let mut options = OpenOptions::new();
     let file = options.read(true).write(true).create(true).truncate(true).mode(0o600).open(&path);
     let write_result = file.and_then(|mut file| file.write_all(&bytes).map(|()| file));
-    write_result.map_err(|source| PrepareError::Scratch { path, source })
+    write_result.map_err(|source| PrepareError::CreatePath { path, source })
 }
 
 /// Reads this program's request from standard input. Also returns the writer for the response.
@@ -37,7 +37,7 @@ pub fn read_request<T: for<'b> Decode<'b, ()>>() -> io::Result<(T, ResponseWrite
     file.rewind()?;
     file.read_to_end(&mut bytes)?;
     let request = minicbor::decode(&bytes).map_err(io::Error::other)?;
-    Ok((request, ResponseWriter { file, is_empty: true }))
+    Ok((request, ResponseWriter { file, is_first_line: true }))
 }
 
 /// Writes a program's response, line by line. The first line overwrites the request.
@@ -45,14 +45,14 @@ pub fn read_request<T: for<'b> Decode<'b, ()>>() -> io::Result<(T, ResponseWrite
 pub struct ResponseWriter {
     file: File,
     /// Whether no line has been written yet, so that the file still contains the request.
-    is_empty: bool,
+    is_first_line: bool,
 }
 
 impl ResponseWriter {
     /// Appends a line. If the line is an entry's key, the agent no longer evicts that entry. The
     /// caller must hold the entry's lock during this call.
-    pub fn add(&mut self, line: &str) -> io::Result<()> {
-        if std::mem::take(&mut self.is_empty) {
+    pub fn write_line(&mut self, line: &str) -> io::Result<()> {
+        if std::mem::take(&mut self.is_first_line) {
             self.file.set_len(0)?;
             self.file.rewind()?;
         }
@@ -61,14 +61,14 @@ impl ResponseWriter {
 }
 
 /// The lines of a program's response. They are untrusted, since the program ran as the job's user.
-pub fn read_response(shim_dir: &Path, kind: Kind) -> Vec<String> {
-    read(shim_dir, kind).unwrap_or_default()
+pub fn read_response(shim_dir: &Path, kind: CacheKind) -> Vec<String> {
+    try_read_response(shim_dir, kind).unwrap_or_default()
 }
 
-fn read(shim_dir: &Path, kind: Kind) -> io::Result<Vec<String>> {
+fn try_read_response(shim_dir: &Path, kind: CacheKind) -> io::Result<Vec<String>> {
     let mut bytes = Vec::new();
     match File::open(shim_dir.join(kind.name())) {
-        Ok(file) => drop(file.take(ANSWER_BYTES_MAX).read_to_end(&mut bytes)?),
+        Ok(file) => drop(file.take(RESPONSE_BYTES_MAX).read_to_end(&mut bytes)?),
         Err(error) if is_missing(&error) => {}
         Err(error) => return Err(error),
     }
@@ -79,16 +79,18 @@ fn read(shim_dir: &Path, kind: Kind) -> io::Result<Vec<String>> {
 
 /// The keys of all entries that assignments on this node use. Fails if a response cannot be read,
 /// since it could list any entry.
-pub fn in_use(paths: &Paths) -> io::Result<BTreeSet<String>> {
+pub fn keys_in_use(paths: &Paths) -> io::Result<BTreeSet<String>> {
     let mut keys = BTreeSet::new();
-    let shim_dirs = match std::fs::read_dir(paths.shims()) {
+    let shim_dirs = match std::fs::read_dir(paths.shim_dirs_root()) {
         Err(error) if is_missing(&error) => return Ok(keys),
         shim_dirs => shim_dirs?,
     };
     for shim_dir in shim_dirs {
         let shim_dir = shim_dir?.path();
-        for kind in Kind::ALL {
-            keys.extend(read(&shim_dir, kind)?.into_iter().filter(|line| is_key(line)));
+        for kind in CacheKind::ALL {
+            keys.extend(
+                try_read_response(&shim_dir, kind)?.into_iter().filter(|line| is_key(line)),
+            );
         }
     }
     Ok(keys)
@@ -106,14 +108,16 @@ mod tests {
     fn a_request_is_not_mistaken_for_a_response() {
         let shim_dir = tempfile::tempdir().unwrap();
         let request = ("/cache/packages/1000", vec![200u8; 32]);
-        let file = write_request(shim_dir.path(), Kind::Packages, &request).unwrap();
-        assert!(!read_response(shim_dir.path(), Kind::Packages).iter().any(|line| is_key(line)));
-        let mut response = ResponseWriter { file, is_empty: true };
-        let key = super::super::key([&b"a"[..]]);
-        response.add(&key).unwrap();
-        response.add("../../../etc").unwrap();
-        assert_eq!(read_response(shim_dir.path(), Kind::Packages), [&*key, "../../../etc"]);
+        let file = write_request(shim_dir.path(), CacheKind::Packages, &request).unwrap();
+        assert!(
+            !read_response(shim_dir.path(), CacheKind::Packages).iter().any(|line| is_key(line))
+        );
+        let mut response = ResponseWriter { file, is_first_line: true };
+        let key = super::super::compute_key([&b"a"[..]]);
+        response.write_line(&key).unwrap();
+        response.write_line("../../../etc").unwrap();
+        assert_eq!(read_response(shim_dir.path(), CacheKind::Packages), [&*key, "../../../etc"]);
         assert!(is_key(&key) && !is_key("../../../etc"));
-        assert_eq!(read_response(shim_dir.path(), Kind::Inputs), [""; 0]);
+        assert_eq!(read_response(shim_dir.path(), CacheKind::Inputs), [""; 0]);
     }
 }

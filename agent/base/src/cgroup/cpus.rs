@@ -37,7 +37,7 @@ impl CpuList {
     }
 
     /// Adds the CPUs of another list.
-    pub fn add(&mut self, other: &CpuList) {
+    pub fn extend_from(&mut self, other: &CpuList) {
         self.0.extend(&other.0);
     }
 
@@ -93,16 +93,16 @@ impl fmt::Display for CpuList {
 
 /// How a machine's CPUs are grouped into NUMA nodes and cores.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Topology {
+pub struct CpuTopology {
     /// The CPUs of each NUMA node.
-    nodes: Vec<CpuList>,
+    numa_nodes: Vec<CpuList>,
     /// The CPUs of each core.
     cores: Vec<CpuList>,
 }
 
-impl Topology {
+impl CpuTopology {
     /// Reads the topology of the `usable` CPUs from `system_dir`, normally `/sys/devices/system`.
-    pub fn read(system_dir: &Path, usable: &CpuList) -> Topology {
+    pub fn read(system_dir: &Path, usable: &CpuList) -> CpuTopology {
         let read_usable_cpus = |path: &Path| -> Option<CpuList> {
             let listed: CpuList = std::fs::read_to_string(path).ok()?.parse().ok()?;
             Some(CpuList(listed.0.intersection(&usable.0).copied().collect()))
@@ -128,13 +128,13 @@ impl Topology {
                 cores.push(core);
             }
         }
-        Topology { nodes: numa_nodes, cores }
+        CpuTopology { numa_nodes, cores }
     }
 
     /// Selects `count` CPUs that are not `taken`; `None` if too few are free or `count` is 0.
     pub fn choose(&self, taken: &CpuList, count: usize) -> Option<CpuList> {
         let free_cpus_of = |numa_node: &CpuList| -> BTreeSet<u32> { &numa_node.0 - &taken.0 };
-        let free_by_node: Vec<BTreeSet<u32>> = self.nodes.iter().map(free_cpus_of).collect();
+        let free_by_node: Vec<BTreeSet<u32>> = self.numa_nodes.iter().map(free_cpus_of).collect();
         let fitting_nodes = free_by_node.iter().filter(|cpus| cpus.len() >= count);
         let candidates = match fitting_nodes.min_by_key(|cpus| cpus.len()) {
             Some(cpus) => cpus.clone(),
@@ -172,29 +172,29 @@ impl Topology {
 mod tests {
     use super::*;
 
-    fn list(text: &str) -> CpuList {
+    fn cpu_list(text: &str) -> CpuList {
         text.parse().unwrap()
     }
 
     #[test]
     fn cpu_lists_are_parsed_and_formatted() {
         for text in ["", "0", "0-3", "0-1,3,8-9"] {
-            assert_eq!(list(text).to_string(), text);
+            assert_eq!(cpu_list(text).to_string(), text);
         }
-        assert_eq!(list("3,1,2\n").to_string(), "1-3");
+        assert_eq!(cpu_list("3,1,2\n").to_string(), "1-3");
         for text in ["a", "1-", "-1", "1-99999999", "1,,x"] {
             assert_eq!(text.parse::<CpuList>(), Err(CpuListError), "{text}");
         }
     }
 
     /// Two NUMA nodes with four cores each. CPUs 8 to 15 are the cores' second hardware threads.
-    fn machine() -> Topology {
-        let cores = (0..8).map(|core| list(&format!("{core},{}", core + 8))).collect();
-        Topology { nodes: vec![list("0-3,8-11"), list("4-7,12-15")], cores }
+    fn two_numa_node_topology() -> CpuTopology {
+        let cores = (0..8).map(|core| cpu_list(&format!("{core},{}", core + 8))).collect();
+        CpuTopology { numa_nodes: vec![cpu_list("0-3,8-11"), cpu_list("4-7,12-15")], cores }
     }
 
     #[test]
-    fn whole_cores_of_one_node_are_chosen_first() {
+    fn whole_cores_of_one_numa_node_are_chosen_first() {
         for (taken, count, expected) in [
             ("", 2, "0,8"),
             ("", 3, "0-1,8"),
@@ -210,23 +210,23 @@ mod tests {
             ("0-15", 1, "none"),
             ("1-15", 2, "none"),
         ] {
-            let chosen = machine().choose(&list(taken), count);
-            let expected = (expected != "none").then(|| list(expected));
+            let chosen = two_numa_node_topology().choose(&cpu_list(taken), count);
+            let expected = (expected != "none").then(|| cpu_list(expected));
             assert_eq!(chosen, expected, "{count} CPUs, with {taken:?} taken");
         }
     }
 
     #[test]
-    fn this_machine_has_a_topology() {
+    fn the_topology_covers_all_usable_cpus_even_without_sysfs() {
         let usable = CpuList::of_this_process();
-        let topology = Topology::read(Path::new("/sys/devices/system"), &usable);
+        let topology = CpuTopology::read(Path::new("/sys/devices/system"), &usable);
         let cpu_count = |lists: &[CpuList]| lists.iter().map(CpuList::len).sum::<usize>();
         assert_eq!(
-            (cpu_count(&topology.nodes), cpu_count(&topology.cores)),
+            (cpu_count(&topology.numa_nodes), cpu_count(&topology.cores)),
             (usable.len(), usable.len())
         );
         assert_eq!(topology.choose(&CpuList::default(), usable.len()), Some(usable));
-        let fallback = Topology::read(Path::new("/nowhere"), &list("2-3"));
-        assert_eq!(fallback.choose(&list("2"), 1), Some(list("3")));
+        let fallback = CpuTopology::read(Path::new("/nowhere"), &cpu_list("2-3"));
+        assert_eq!(fallback.choose(&cpu_list("2"), 1), Some(cpu_list("3")));
     }
 }

@@ -31,7 +31,7 @@ impl Default for GpuDeviceFiles {
 }
 
 /// A physical GPU, as its driver reports it.
-pub struct GpuNode {
+pub struct PhysicalGpu {
     /// The GPU's UUID.
     pub uuid: String,
     /// The minor number of its device file.
@@ -42,7 +42,7 @@ pub struct GpuNode {
 
 impl GpuDeviceFiles {
     /// Lists the GPUs that the driver reports.
-    pub fn list(&self) -> Vec<GpuNode> {
+    pub fn list_gpus(&self) -> Vec<PhysicalGpu> {
         let entries = fs::read_dir(Path::new(&self.directory)).into_iter().flatten().flatten();
         let read_gpu = |entry: fs::DirEntry| {
             let text = fs::read_to_string(entry.path().join("information")).ok()?;
@@ -52,7 +52,7 @@ impl GpuDeviceFiles {
             };
             let uuid = field_value("GPU UUID")?;
             let minor = field_value("Device Minor")?.parse().ok()?;
-            Some(GpuNode { uuid, minor, model: field_value("Model").unwrap_or_default() })
+            Some(PhysicalGpu { uuid, minor, model: field_value("Model").unwrap_or_default() })
         };
         entries.take(NODE_DEVICES_MAX).filter_map(read_gpu).collect()
     }
@@ -60,8 +60,8 @@ impl GpuDeviceFiles {
     /// The device rule for an assignment with the `granted` GPUs. `None` if the driver reports no
     /// GPUs, or does not report a granted one. The driver does not report MIG instances, which
     /// share the device file of their physical GPU.
-    pub fn rule(&self, granted: &[GrantedGpu]) -> Option<DeviceRule> {
-        let physical_gpus = self.list();
+    pub fn device_rule(&self, granted: &[GrantedGpu]) -> Option<DeviceRule> {
+        let physical_gpus = self.list_gpus();
         let minor_of = |granted_gpu: &GrantedGpu| {
             physical_gpus
                 .iter()
@@ -71,7 +71,8 @@ impl GpuDeviceFiles {
         let mut allowed = granted.iter().map(minor_of).collect::<Option<Vec<u32>>>()?;
         allowed.extend(&self.control_minors);
         let present = physical_gpus.iter().map(|physical| physical.minor).collect();
-        let rule = DeviceRule { major: self.major, allowed, present };
+        let rule =
+            DeviceRule { major: self.major, allowed_minors: allowed, present_minors: present };
         (!physical_gpus.is_empty()).then_some(rule)
     }
 }
@@ -82,8 +83,8 @@ impl Cgroup {
     ///
     /// # Errors
     /// If the rule cannot be applied.
-    pub fn allow_devices(&self, rule: &DeviceRule, use_bpf: bool) -> Result<(), CgroupError> {
-        if let Some(path) = self.v2().filter(|_| use_bpf) {
+    pub fn apply_device_rule(&self, rule: &DeviceRule, use_bpf: bool) -> Result<(), CgroupError> {
+        if let Some(path) = self.v2_directory().filter(|_| use_bpf) {
             let attach_error = |source| CgroupError {
                 path: path.clone(),
                 operation: "attach the device filter",
@@ -92,9 +93,10 @@ impl Cgroup {
             let cgroup_dir = fs::File::open(path).map_err(attach_error)?;
             return filter_devices(cgroup_dir.as_fd(), rule).map_err(attach_error);
         }
-        let Some(directory) = self.controller("devices") else { return Ok(()) };
+        let Some(directory) = self.v1_directory("devices") else { return Ok(()) };
         let path = directory.join("devices.deny");
-        for minor in rule.present.iter().filter(|minor| !rule.allowed.contains(minor)) {
+        for minor in rule.present_minors.iter().filter(|minor| !rule.allowed_minors.contains(minor))
+        {
             // Deny each device separately, since a wildcard denial could not be narrowed
             // afterwards.
             let write_result = fs::write(&path, format!("c {}:{minor} rwm", rule.major));
@@ -123,7 +125,7 @@ pub struct GrantedGpu {
 mod tests {
     use super::*;
 
-    fn machine() -> (tempfile::TempDir, GpuDeviceFiles) {
+    fn fake_driver_with_two_gpus() -> (tempfile::TempDir, GpuDeviceFiles) {
         let directory = tempfile::tempdir().unwrap();
         for (bus, uuid, minor) in [("0000:01:00.0", "GPU-a", 0), ("0000:02:00.0", "GPU-b", 1)] {
             let gpu_directory = directory.path().join(bus);
@@ -138,18 +140,18 @@ mod tests {
         (directory, GpuDeviceFiles { directory: path, ..GpuDeviceFiles::default() })
     }
 
-    fn gpu(uuid: &str) -> GrantedGpu {
+    fn granted_gpu(uuid: &str) -> GrantedGpu {
         GrantedGpu { uuid: uuid.into(), index: 0 }
     }
 
     #[test]
     fn a_rule_allows_the_minor_numbers_that_the_driver_reports() {
-        let (_directory, device_files) = machine();
-        let rule = device_files.rule(&[gpu("GPU-b")]).unwrap();
-        assert_eq!((rule.major, rule.allowed), (195, vec![1, 254, 255]));
-        assert_eq!(device_files.rule(&[]).unwrap().allowed, [254, 255]);
-        assert_eq!(device_files.rule(&[gpu("GPU-b"), gpu("MIG-c")]), None);
+        let (_directory, device_files) = fake_driver_with_two_gpus();
+        let rule = device_files.device_rule(&[granted_gpu("GPU-b")]).unwrap();
+        assert_eq!((rule.major, rule.allowed_minors), (195, vec![1, 254, 255]));
+        assert_eq!(device_files.device_rule(&[]).unwrap().allowed_minors, [254, 255]);
+        assert_eq!(device_files.device_rule(&[granted_gpu("GPU-b"), granted_gpu("MIG-c")]), None);
         let without_driver = GpuDeviceFiles { directory: "/nowhere".into(), ..device_files };
-        assert_eq!(without_driver.rule(&[]), None);
+        assert_eq!(without_driver.device_rule(&[]), None);
     }
 }

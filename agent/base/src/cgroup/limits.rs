@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 /// The limits of one cgroup. `None` means unlimited.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct GroupLimits {
+pub struct CgroupLimits {
     /// The memory limit in bytes. Swap cannot be used to exceed it.
     pub memory_bytes: Option<u64>,
     /// The maximum number of processes and threads.
@@ -14,7 +14,7 @@ pub struct GroupLimits {
     /// Thousandths of a CPU, applied as a weight relative to other cgroups.
     pub cpu_milli: Option<u64>,
     /// The hard limit on CPU use.
-    pub cpus: CpuLimit,
+    pub cpu_limit: CpuLimit,
 }
 
 /// The kind of hard limit on a cgroup's CPU use.
@@ -30,80 +30,85 @@ pub enum CpuLimit {
 }
 
 /// The period of the CPU quota, in microseconds; the kernel's default.
-const PERIOD_US: u64 = 100_000;
+const QUOTA_PERIOD_US: u64 = 100_000;
 
 impl Cgroup {
     /// This cgroup's directory in the hierarchy of a v1 controller.
-    pub(super) fn controller(&self, controller_name: &str) -> Option<&PathBuf> {
-        self.v1.iter().find(|(controller, _)| controller == controller_name).map(|(_, path)| path)
+    pub(super) fn v1_directory(&self, controller_name: &str) -> Option<&PathBuf> {
+        self.v1_paths
+            .iter()
+            .find(|(controller, _)| controller == controller_name)
+            .map(|(_, path)| path)
     }
 
-    pub(super) fn limit(&self, limits: &GroupLimits) -> Result<(), CgroupError> {
+    pub(super) fn apply_limits(&self, limits: &CgroupLimits) -> Result<(), CgroupError> {
         if let Some(bytes) = limits.memory_bytes {
             self.limit_memory(bytes)?;
         }
         if let Some(pids_max) = limits.pids {
             if let Some(path) = self.v2_file("pids.max") {
-                set(path, pids_max)?;
-            } else if let Some(directory) = self.controller("pids") {
+                write_control_file(path, pids_max)?;
+            } else if let Some(directory) = self.v1_directory("pids") {
                 // In cgroup v1, the shim counts toward the limit, so allow one more.
-                set(directory.join("pids.max"), pids_max.saturating_add(1))?;
+                write_control_file(directory.join("pids.max"), pids_max.saturating_add(1))?;
             }
         }
         if let Some(cpu_milli) = limits.cpu_milli {
             // One CPU maps to the default: a weight of 100 in v2, and 1,024 shares in v1. The
             // result is clamped to the range that the kernel accepts.
             if let Some(path) = self.v2_file("cpu.weight") {
-                set(path, (cpu_milli / 10).clamp(1, 10_000))?;
-            } else if let Some(directory) = self.controller("cpu") {
+                write_control_file(path, (cpu_milli / 10).clamp(1, 10_000))?;
+            } else if let Some(directory) = self.v1_directory("cpu") {
                 let shares = cpu_milli.saturating_mul(1_024) / 1_000;
-                set(directory.join("cpu.shares"), shares.clamp(2, 262_144))?;
+                write_control_file(directory.join("cpu.shares"), shares.clamp(2, 262_144))?;
             }
         }
-        match &limits.cpus {
+        match &limits.cpu_limit {
             CpuLimit::Unlimited => Ok(()),
             CpuLimit::Quota => self.set_cpu_quota(limits.cpu_milli.unwrap_or(0)),
-            CpuLimit::Pinned(cpus) => self.pin(cpus),
+            CpuLimit::Pinned(cpus) => self.pin_to_cpus(cpus),
         }
     }
 
     fn limit_memory(&self, bytes: u64) -> Result<(), CgroupError> {
         if let Some(path) = self.v2_file("memory.max") {
-            set(path, bytes)?;
+            write_control_file(path, bytes)?;
             // With swap, a job over its limit would keep running slowly, and slow down other jobs.
-            self.v2_file("memory.swap.max").map_or(Ok(()), |path| set(path, 0))?;
+            self.v2_file("memory.swap.max").map_or(Ok(()), |path| write_control_file(path, 0))?;
             // Kill the whole cgroup on OOM. Ranks that lose one process would hang, or report a
             // misleading error.
-            return self.v2_file("memory.oom.group").map_or(Ok(()), |path| set(path, 1));
+            return self
+                .v2_file("memory.oom.group")
+                .map_or(Ok(()), |path| write_control_file(path, 1));
         }
-        let Some(directory) = self.controller("memory") else { return Ok(()) };
-        set(directory.join("memory.limit_in_bytes"), bytes)?;
+        let Some(directory) = self.v1_directory("memory") else { return Ok(()) };
+        write_control_file(directory.join("memory.limit_in_bytes"), bytes)?;
         let memory_and_swap = directory.join("memory.memsw.limit_in_bytes");
         if memory_and_swap.exists() {
             // The file is missing on kernels without swap accounting.
-            set(memory_and_swap, bytes)?;
+            write_control_file(memory_and_swap, bytes)?;
         }
         Ok(())
     }
 
     fn set_cpu_quota(&self, cpu_milli: u64) -> Result<(), CgroupError> {
         // The kernel accepts no quota below one millisecond.
-        let quota_us = (cpu_milli.saturating_mul(PERIOD_US) / 1_000).max(1_000);
+        let quota_us = (cpu_milli.saturating_mul(QUOTA_PERIOD_US) / 1_000).max(1_000);
         if let Some(path) = self.v2_file("cpu.max") {
-            return set(path, format!("{quota_us} {PERIOD_US}"));
+            return write_control_file(path, format!("{quota_us} {QUOTA_PERIOD_US}"));
         }
-        let path = self.controller("cpu").map(|directory| directory.join("cpu.cfs_quota_us"));
+        let path = self.v1_directory("cpu").map(|directory| directory.join("cpu.cfs_quota_us"));
         match path.filter(|path| path.exists()) {
-            Some(path) => set(path, quota_us),
+            Some(path) => write_control_file(path, quota_us),
             // The kernel does not support CPU quotas.
             None => Ok(()),
         }
     }
 
-    fn pin(&self, cpus: &CpuList) -> Result<(), CgroupError> {
-        let v1_file = self.controller("cpuset").map(|directory| directory.join("cpuset.cpus"));
+    fn pin_to_cpus(&self, cpus: &CpuList) -> Result<(), CgroupError> {
+        let v1_file = self.v1_directory("cpuset").map(|directory| directory.join("cpuset.cpus"));
         match self.v2_file("cpuset.cpus").or(v1_file) {
-            Some(path) => set(path, cpus),
+            Some(path) => write_control_file(path, cpus),
             None => Ok(()),
         }
     }
@@ -114,7 +119,7 @@ impl Cgroup {
     /// # Errors
     /// If the setting cannot be written.
     pub fn disable_oom_group(&self) -> Result<(), CgroupError> {
-        self.v2_file("memory.oom.group").map_or(Ok(()), |path| set(path, 0))
+        self.v2_file("memory.oom.group").map_or(Ok(()), |path| write_control_file(path, 0))
     }
 
     /// Whether the cgroup supports `memory.oom.group`, which makes the OOM killer kill all its
@@ -126,11 +131,11 @@ impl Cgroup {
 
     /// The path of a cgroup v2 control file; `None` if its controller is not enabled.
     fn v2_file(&self, name: &str) -> Option<PathBuf> {
-        self.v2.as_ref().map(|directory| directory.join(name)).filter(|path| path.exists())
+        self.v2_path.as_ref().map(|directory| directory.join(name)).filter(|path| path.exists())
     }
 }
 
-fn set(path: PathBuf, value: impl ToString) -> Result<(), CgroupError> {
+fn write_control_file(path: PathBuf, value: impl ToString) -> Result<(), CgroupError> {
     match fs::write(&path, value.to_string()) {
         Ok(()) => Ok(()),
         Err(source) => Err(CgroupError { path, operation: "set the limit", source }),
@@ -144,15 +149,15 @@ mod tests {
 
     /// Applies limits to a fake cgroup with these control files. Returns a function that reads a
     /// control file by its name.
-    fn apply_limits(files: &[&str], limits: &GroupLimits) -> impl Fn(&str) -> String {
+    fn apply_to_fake_cgroup(files: &[&str], limits: &CgroupLimits) -> impl Fn(&str) -> String {
         let root = tempfile::tempdir().unwrap();
         let cgroup = root.path().join("57-0");
         fs::create_dir(&cgroup).unwrap();
         for name in files {
             fs::write(cgroup.join(name), "").unwrap();
         }
-        let support = CgroupSupport { v2: Some(root.path().into()), ..CgroupSupport::none() };
-        support.group("57-0", limits).unwrap();
+        let support = CgroupSupport { v2_root: Some(root.path().into()), ..CgroupSupport::none() };
+        support.create_cgroup("57-0", limits).unwrap();
         move |name| {
             let _keep_alive = &root;
             fs::read_to_string(cgroup.join(name)).unwrap()
@@ -161,11 +166,11 @@ mod tests {
 
     #[test]
     fn limits_are_written_in_cgroup_v2_units() {
-        let limits = GroupLimits {
+        let limits = CgroupLimits {
             memory_bytes: Some(1 << 30),
             pids: Some(64),
             cpu_milli: Some(2_000),
-            cpus: CpuLimit::Pinned("4-5".parse().unwrap()),
+            cpu_limit: CpuLimit::Pinned("4-5".parse().unwrap()),
         };
         let files = [
             "memory.max",
@@ -176,7 +181,7 @@ mod tests {
             "cpu.max",
             "cpuset.cpus",
         ];
-        let read = apply_limits(&files, &limits);
+        let read = apply_to_fake_cgroup(&files, &limits);
         assert_eq!(read("memory.max"), "1073741824");
         assert_eq!((read("memory.swap.max"), read("memory.oom.group")), ("0".into(), "1".into()));
         assert_eq!((read("pids.max"), read("cpu.weight")), ("64".into(), "200".into()));
@@ -189,16 +194,28 @@ mod tests {
             [(500, "50000 100000"), (2_500, "250000 100000"), (1, "1000 100000")]
         {
             let cpus = CpuLimit::Quota;
-            let limits = GroupLimits { cpu_milli: Some(cpu_milli), cpus, ..GroupLimits::default() };
-            assert_eq!(apply_limits(&["cpu.max", "cpuset.cpus"], &limits)("cpu.max"), expected);
+            let limits = CgroupLimits {
+                cpu_milli: Some(cpu_milli),
+                cpu_limit: cpus,
+                ..CgroupLimits::default()
+            };
+            assert_eq!(
+                apply_to_fake_cgroup(&["cpu.max", "cpuset.cpus"], &limits)("cpu.max"),
+                expected
+            );
         }
     }
 
     #[test]
     fn limits_without_a_controller_are_skipped() {
         let cpus = CpuLimit::Pinned("0".parse().unwrap());
-        let limits = GroupLimits { memory_bytes: Some(1), pids: Some(1), cpu_milli: Some(1), cpus };
-        let read = apply_limits(&["memory.max"], &limits);
+        let limits = CgroupLimits {
+            memory_bytes: Some(1),
+            pids: Some(1),
+            cpu_milli: Some(1),
+            cpu_limit: cpus,
+        };
+        let read = apply_to_fake_cgroup(&["memory.max"], &limits);
         assert_eq!(read("memory.max"), "1");
     }
 }

@@ -1,6 +1,6 @@
 //! Cgroup memory limits, and whether an OOM kill was due to the cgroup's limit or to the node.
 
-use super::{Cgroup, CgroupSupport, field};
+use super::{Cgroup, CgroupSupport, parse_field};
 use std::fs;
 use std::path::PathBuf;
 use yard_common::limits::NODE_BYTES_MAX;
@@ -11,7 +11,7 @@ pub struct OomCounters {
     /// The number of processes that the OOM killer has killed, for any reason.
     pub kills: u64,
     /// How often the cgroup reached its own limit and could not reclaim memory.
-    pub at_limit: u64,
+    pub limit_hits: u64,
 }
 
 /// The cause of an OOM kill.
@@ -26,8 +26,9 @@ pub enum OomCause {
 impl OomCounters {
     /// The cause of the OOM kills since the `earlier` reading; `None` if there were none.
     #[must_use]
-    pub fn since(self, earlier: OomCounters) -> Option<OomCause> {
-        let cause = if self.at_limit > earlier.at_limit { OomCause::Limit } else { OomCause::Node };
+    pub fn oom_cause_since(self, earlier: OomCounters) -> Option<OomCause> {
+        let cause =
+            if self.limit_hits > earlier.limit_hits { OomCause::Limit } else { OomCause::Node };
         (self.kills > earlier.kills).then_some(cause)
     }
 }
@@ -36,8 +37,8 @@ impl CgroupSupport {
     /// The sum of the memory limits of this agent's cgroups: memory that is granted and not yet
     /// released.
     pub fn granted_memory_bytes(&self) -> u64 {
-        let v1_root = self.v1.iter().find(|(name, _)| name == "memory").map(|(_, path)| path);
-        let roots = [(self.v2.as_ref(), "memory.max"), (v1_root, "memory.limit_in_bytes")];
+        let v1_root = self.v1_roots.iter().find(|(name, _)| name == "memory").map(|(_, path)| path);
+        let roots = [(self.v2_root.as_ref(), "memory.max"), (v1_root, "memory.limit_in_bytes")];
         let sums_by_hierarchy = roots.into_iter().map(|(root, limit_file)| {
             let cgroups = root.and_then(|root| fs::read_dir(root).ok()).into_iter().flatten();
             // Skip the control files of the parent cgroup, which are most of its entries.
@@ -58,28 +59,28 @@ impl CgroupSupport {
 impl Cgroup {
     /// Reads the cgroup's OOM counters.
     #[must_use]
-    pub fn out_of_memory(&self) -> OomCounters {
+    pub fn oom_counters(&self) -> OomCounters {
         let read = |path: PathBuf| crate::process::read_kernel_file(path).unwrap_or_default();
-        let v2_events_path = self.v2().map(|path| path.join("memory.events"));
+        let v2_events_path = self.v2_directory().map(|path| path.join("memory.events"));
         if let Some(events_path) = v2_events_path.filter(|path| path.exists()) {
             let events = read(events_path);
-            let count = |name: &str| field(&events, name).unwrap_or(0);
-            return OomCounters { kills: count("oom_kill "), at_limit: count("oom ") };
+            let count = |name: &str| parse_field(&events, name).unwrap_or(0);
+            return OomCounters { kills: count("oom_kill "), limit_hits: count("oom ") };
         }
-        let Some(path) = self.controller("memory") else { return OomCounters::default() };
-        let kills = field(&read(path.join("memory.oom_control")), "oom_kill ").unwrap_or(0);
+        let Some(path) = self.v1_directory("memory") else { return OomCounters::default() };
+        let kills = parse_field(&read(path.join("memory.oom_control")), "oom_kill ").unwrap_or(0);
         if kills == 0 {
             return OomCounters::default();
         }
         // Cgroup v1 does not count limit hits (`memory.failcnt` stays 0 on newer kernels), so use
         // the peak usage. If in doubt, blame the cgroup's own limit: a peak within 1/64 of it
         // counts as a hit.
-        let read_bytes = |file: &str| field(&read(path.join(file)), "").unwrap_or(0);
+        let read_bytes = |file: &str| parse_field(&read(path.join(file)), "").unwrap_or(0);
         let peak_bytes = read_bytes("memory.max_usage_in_bytes");
         let limit_bytes = read_bytes("memory.limit_in_bytes");
         let was_at_limit = peak_bytes.saturating_add(limit_bytes / 64) >= limit_bytes;
         let limit_hits = if was_at_limit { kills } else { 0 };
-        OomCounters { kills, at_limit: limit_hits }
+        OomCounters { kills, limit_hits }
     }
 }
 
@@ -89,7 +90,7 @@ mod tests {
 
     #[test]
     fn an_oom_kill_below_the_limit_is_blamed_on_the_node() {
-        let earlier = OomCounters { kills: 1, at_limit: 4 };
+        let earlier = OomCounters { kills: 1, limit_hits: 4 };
         for (kills, limit_hits, cause) in [
             (1, 4, None),
             // The cgroup reached its limit, but no process was killed.
@@ -97,7 +98,7 @@ mod tests {
             (2, 5, Some(OomCause::Limit)),
             (2, 4, Some(OomCause::Node)),
         ] {
-            assert_eq!(OomCounters { kills, at_limit: limit_hits }.since(earlier), cause);
+            assert_eq!(OomCounters { kills, limit_hits }.oom_cause_since(earlier), cause);
         }
     }
 
@@ -105,7 +106,7 @@ mod tests {
     fn cgroup_v1_distinguishes_the_same_oom_causes() {
         let directory = tempfile::tempdir().unwrap();
         let v1 = vec![("memory".to_string(), directory.path().to_path_buf())];
-        let support = CgroupSupport { v1, ..CgroupSupport::none() };
+        let support = CgroupSupport { v1_roots: v1, ..CgroupSupport::none() };
         let cgroup = directory.path().join("57-0");
         fs::create_dir(&cgroup).unwrap();
         for (file, text) in [
@@ -115,27 +116,28 @@ mod tests {
         ] {
             fs::write(cgroup.join(file), text).unwrap();
         }
-        let counters = support.find("57-0").out_of_memory();
-        assert_eq!(counters.since(OomCounters::default()), Some(OomCause::Node));
+        let counters = support.cgroup_named("57-0").oom_counters();
+        assert_eq!(counters.oom_cause_since(OomCounters::default()), Some(OomCause::Node));
         assert_eq!(support.granted_memory_bytes(), 0, "the cgroup has no limit");
         fs::write(cgroup.join("memory.limit_in_bytes"), "50294784\n").unwrap();
-        let counters = support.find("57-0").out_of_memory();
-        assert_eq!(counters.since(OomCounters::default()), Some(OomCause::Limit));
+        let counters = support.cgroup_named("57-0").oom_counters();
+        assert_eq!(counters.oom_cause_since(OomCounters::default()), Some(OomCause::Limit));
         assert_eq!(support.granted_memory_bytes(), 50_294_784);
     }
 
     #[test]
     fn oom_kills_are_counted_and_limits_add_up() {
         let directory = tempfile::tempdir().unwrap();
-        let support = CgroupSupport { v2: Some(directory.path().into()), ..CgroupSupport::none() };
+        let support =
+            CgroupSupport { v2_root: Some(directory.path().into()), ..CgroupSupport::none() };
         for (name, limit) in [("57-0", "4096\n"), ("58-0", "max\n"), ("59-0", "1000\n")] {
             let cgroup = directory.path().join(name);
             fs::create_dir(&cgroup).unwrap();
             fs::write(cgroup.join("memory.events"), "low 0\noom 3\noom_kill 2\n").unwrap();
             fs::write(cgroup.join("memory.max"), limit).unwrap();
         }
-        let counters = support.find("57-0").out_of_memory();
-        assert_eq!(counters, OomCounters { kills: 2, at_limit: 3 });
+        let counters = support.cgroup_named("57-0").oom_counters();
+        assert_eq!(counters, OomCounters { kills: 2, limit_hits: 3 });
         std::os::unix::fs::symlink("57-0", directory.path().join("no-directory")).unwrap();
         assert_eq!(support.granted_memory_bytes(), 5_096);
     }

@@ -10,9 +10,9 @@ mod devices;
 mod limits;
 mod memory;
 
-pub use cpus::{CpuList, CpuListError, Topology};
+pub use cpus::{CpuList, CpuListError, CpuTopology};
 pub use devices::{GpuDeviceFiles, GrantedGpu};
-pub use limits::{CpuLimit, GroupLimits};
+pub use limits::{CgroupLimits, CpuLimit};
 pub use memory::{OomCause, OomCounters};
 
 use std::net::IpAddr;
@@ -29,9 +29,9 @@ const LOG_TARGET: &str = "yard_agent::cgroup";
 /// The controllers that are used, from whichever cgroup version has them.
 const CONTROLLERS: [&str; 4] = ["memory", "pids", "cpu", "cpuset"];
 /// The v1 controller that isolates GPUs where cgroup v2 cannot.
-const DEVICES: &str = "devices";
+const DEVICES_CONTROLLER: &str = "devices";
 /// The controller that gives a job exclusive CPUs.
-const CPUSET: &str = "cpuset";
+const CPUSET_CONTROLLER: &str = "cpuset";
 
 /// A failed cgroup operation.
 #[derive(Debug, Error)]
@@ -50,11 +50,11 @@ pub struct CgroupError {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CgroupSupport {
     /// The parent directory of this agent's v2 cgroups.
-    pub v2: Option<PathBuf>,
+    pub v2_root: Option<PathBuf>,
     /// The v2 controllers that are enabled for those cgroups.
-    pub controllers: Vec<String>,
+    pub v2_controllers: Vec<String>,
     /// The v1 controllers, each with the parent directory of this agent's cgroups.
-    pub v1: Vec<(String, PathBuf)>,
+    pub v1_roots: Vec<(String, PathBuf)>,
     /// Whether BPF device filters can be attached to v2 cgroups, to isolate GPUs.
     pub has_device_bpf: bool,
     /// Whether the address blocklist is enforced. Also true if the list is empty.
@@ -65,14 +65,14 @@ pub struct CgroupSupport {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cgroup {
     /// The directory in the v2 hierarchy.
-    v2: Option<PathBuf>,
+    v2_path: Option<PathBuf>,
     /// The v1 controllers, each with the directory in its hierarchy.
-    v1: Vec<(String, PathBuf)>,
+    v1_paths: Vec<(String, PathBuf)>,
 }
 
 /// The resource usage of a cgroup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Usage {
+pub struct CgroupUsage {
     /// CPU time in microseconds.
     pub cpu_us: u64,
     /// Current memory use, including page cache; `None` without a memory controller.
@@ -84,7 +84,7 @@ pub struct Usage {
     /// Bytes written to disks.
     pub written_bytes: Option<u64>,
     /// The number of processes.
-    pub processes: u32,
+    pub process_count: u32,
 }
 
 impl CgroupSupport {
@@ -99,10 +99,10 @@ impl CgroupSupport {
     #[must_use]
     pub fn detect(name: &str) -> CgroupSupport {
         let mountinfo = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-        CgroupSupport::from_mounts(&mountinfo, name)
+        CgroupSupport::from_mountinfo(&mountinfo, name)
     }
 
-    fn from_mounts(mountinfo: &str, name: &str) -> CgroupSupport {
+    fn from_mountinfo(mountinfo: &str, name: &str) -> CgroupSupport {
         let mut support = CgroupSupport::default();
         for line in mountinfo.lines() {
             // The format is `ID PARENT DEVICE ROOT MOUNT_POINT ... - TYPE SOURCE OPTIONS`.
@@ -112,42 +112,42 @@ impl CgroupSupport {
             let Some(fs_type) = fs_fields.next() else { continue };
             let mount_point = Path::new(mount_point);
             let root = mount_point.join(name);
-            if fs_type == "cgroup2" && support.v2.is_none() && create_if_writable(&root) {
-                support.controllers = enable_controllers(mount_point, &root);
-                support.v2 = Some(root);
+            if fs_type == "cgroup2" && support.v2_root.is_none() && create_writable_cgroup(&root) {
+                support.v2_controllers = enable_controllers(mount_point, &root);
+                support.v2_root = Some(root);
             } else if fs_type == "cgroup" {
                 let options: Vec<&str> = fs_fields.nth(1).unwrap_or_default().split(',').collect();
-                let mut used_controllers = CONTROLLERS.iter().chain([&DEVICES]);
+                let mut used_controllers = CONTROLLERS.iter().chain([&DEVICES_CONTROLLER]);
                 if let Some(controller) = used_controllers.find(|used| options.contains(*used))
-                    && create_if_writable(&root)
-                    && (*controller != CPUSET || init_cpuset(mount_point, &root).is_ok())
+                    && create_writable_cgroup(&root)
+                    && (*controller != CPUSET_CONTROLLER || init_cpuset(mount_point, &root).is_ok())
                 {
-                    support.v1.push(((*controller).to_string(), root));
+                    support.v1_roots.push(((*controller).to_string(), root));
                 }
             }
         }
-        support.has_device_bpf = support.v2.is_some() && sys::can_filter_devices();
+        support.has_device_bpf = support.v2_root.is_some() && sys::can_filter_devices();
         if support.has_device_bpf {
-            support.disable_v1_controller(DEVICES);
+            support.disable_v1_controller(DEVICES_CONTROLLER);
         }
         support
     }
 
     /// Disables cpusets, so that jobs get a CPU weight and no exclusive CPUs.
     pub fn disable_cpusets(&mut self) {
-        self.controllers.retain(|name| name != CPUSET);
-        self.disable_v1_controller(CPUSET);
+        self.v2_controllers.retain(|name| name != CPUSET_CONTROLLER);
+        self.disable_v1_controller(CPUSET_CONTROLLER);
     }
 
     fn disable_v1_controller(&mut self, controller: &str) {
-        let disabled = self.v1.extract_if(.., |(name, _)| name == controller);
+        let disabled = self.v1_roots.extract_if(.., |(name, _)| name == controller);
         // The removal fails harmlessly if the cgroup is in use by another agent that shares it.
         disabled.for_each(|(_, root)| drop(fs::remove_dir(root)));
     }
 
     /// Blocks these addresses for all cgroups of this agent. Replaces any earlier blocklist.
     pub fn block_addresses(&mut self, addresses: &[IpAddr]) {
-        let result = match &self.v2 {
+        let result = match &self.v2_root {
             Some(root) => fs::File::open(root)
                 .and_then(|root_dir| sys::block_addresses(root_dir.as_fd(), addresses)),
             // Cgroup v1 cannot block addresses.
@@ -168,13 +168,13 @@ impl CgroupSupport {
 
     /// Whether a job can get exclusive CPUs.
     pub fn has_cpusets(&self) -> bool {
-        let has_v2_cpusets = self.controllers.iter().any(|name| name == CPUSET);
-        has_v2_cpusets || self.v1.iter().any(|(name, _)| name == CPUSET)
+        let has_v2_cpusets = self.v2_controllers.iter().any(|name| name == CPUSET_CONTROLLER);
+        has_v2_cpusets || self.v1_roots.iter().any(|(name, _)| name == CPUSET_CONTROLLER)
     }
 
     /// Whether a job can be denied access to other jobs' GPUs.
     pub fn isolates_gpus(&self) -> bool {
-        self.has_device_bpf || self.v1.iter().any(|(name, _)| name == DEVICES)
+        self.has_device_bpf || self.v1_roots.iter().any(|(name, _)| name == DEVICES_CONTROLLER)
     }
 
     /// A human-readable summary of the features in use.
@@ -186,10 +186,11 @@ impl CgroupSupport {
     }
 
     fn describe_limits(&self) -> String {
-        let v1_controllers: Vec<&str> = self.v1.iter().map(|(name, _)| name.as_str()).collect();
-        match (&self.v2, v1_controllers.is_empty()) {
-            (Some(_), _) if !self.controllers.is_empty() => {
-                format!("v2 ({})", self.controllers.join(", "))
+        let v1_controllers: Vec<&str> =
+            self.v1_roots.iter().map(|(name, _)| name.as_str()).collect();
+        match (&self.v2_root, v1_controllers.is_empty()) {
+            (Some(_), _) if !self.v2_controllers.is_empty() => {
+                format!("v2 ({})", self.v2_controllers.join(", "))
             }
             (Some(_), true) => "v2 without controllers: no limits".to_string(),
             (Some(_), false) => {
@@ -215,31 +216,31 @@ impl CgroupSupport {
 
     /// The parent directory of this agent's cgroups in each hierarchy.
     fn roots(&self) -> impl Iterator<Item = &PathBuf> {
-        self.v2.iter().chain(self.v1.iter().map(|(_, path)| path))
+        self.v2_root.iter().chain(self.v1_roots.iter().map(|(_, path)| path))
     }
 
     /// The names of this agent's cgroups in its first hierarchy.
-    pub fn names(&self) -> impl Iterator<Item = String> {
+    pub fn cgroup_names(&self) -> impl Iterator<Item = String> {
         let entries = self.roots().take(1).flat_map(fs::read_dir).flatten().filter_map(Result::ok);
         let cgroups = entries.filter(|entry| entry.path().is_dir());
         cgroups.map(|entry| entry.file_name().to_string_lossy().into_owned())
     }
 
     /// The PIDs in all cgroups of this agent, including those of shims.
-    pub fn members(&self) -> Vec<i32> {
-        self.names().flat_map(|name| self.find(&name).members()).collect()
+    pub fn pids(&self) -> Vec<i32> {
+        self.cgroup_names().flat_map(|name| self.cgroup_named(&name).pids()).collect()
     }
 
     /// Creates the cgroup with this name if it is missing, and applies the limits.
     ///
     /// # Errors
     /// If a directory cannot be created or a limit cannot be set.
-    pub fn group(&self, name: &str, limits: &GroupLimits) -> Result<Cgroup, CgroupError> {
-        let cgroup = self.find(name);
-        for path in cgroup.v2.iter().chain(cgroup.v1.iter().map(|(_, path)| path)) {
-            create_cgroup(path)?;
+    pub fn create_cgroup(&self, name: &str, limits: &CgroupLimits) -> Result<Cgroup, CgroupError> {
+        let cgroup = self.cgroup_named(name);
+        for path in cgroup.v2_path.iter().chain(cgroup.v1_paths.iter().map(|(_, path)| path)) {
+            create_cgroup_directory(path)?;
         }
-        cgroup.limit(limits)?;
+        cgroup.apply_limits(limits)?;
         Ok(cgroup)
     }
 
@@ -247,9 +248,9 @@ impl CgroupSupport {
     ///
     /// # Errors
     /// If a directory cannot be created.
-    pub fn group_v1(&self, name: &str) -> Result<Cgroup, CgroupError> {
-        let cgroup = self.find(name);
-        cgroup.v1().try_for_each(|path| create_cgroup(path))?;
+    pub fn create_v1_cgroup(&self, name: &str) -> Result<Cgroup, CgroupError> {
+        let cgroup = self.cgroup_named(name);
+        cgroup.v1_directories().try_for_each(|path| create_cgroup_directory(path))?;
         Ok(cgroup)
     }
 
@@ -267,11 +268,11 @@ impl CgroupSupport {
     /// The cgroup with this name, whether or not it exists. An assignment's cgroup is named like
     /// its directories, such as `57-0`.
     #[must_use]
-    pub fn find(&self, cgroup_name: &str) -> Cgroup {
+    pub fn cgroup_named(&self, cgroup_name: &str) -> Cgroup {
         Cgroup {
-            v2: self.v2.as_ref().map(|path| path.join(cgroup_name)),
-            v1: self
-                .v1
+            v2_path: self.v2_root.as_ref().map(|path| path.join(cgroup_name)),
+            v1_paths: self
+                .v1_roots
                 .iter()
                 .map(|(controller, path)| (controller.clone(), path.join(cgroup_name)))
                 .collect(),
@@ -280,7 +281,7 @@ impl CgroupSupport {
 }
 
 /// Creates a cgroup, and returns whether this process may move processes into it.
-fn create_if_writable(cgroup: &Path) -> bool {
+fn create_writable_cgroup(cgroup: &Path) -> bool {
     let exists = fs::create_dir_all(cgroup).is_ok();
     exists && fs::OpenOptions::new().write(true).open(cgroup.join("cgroup.procs")).is_ok()
 }
@@ -310,12 +311,12 @@ fn init_cpuset(mount_point: &Path, agent_root: &Path) -> io::Result<()> {
 }
 
 /// The number after `name` on the first line that starts with `name`.
-fn field(text: &str, name: &str) -> Option<u64> {
+fn parse_field(text: &str, name: &str) -> Option<u64> {
     text.lines().find_map(|line| line.strip_prefix(name))?.trim().parse().ok()
 }
 
 /// The sum of the numbers in all fields that start with `name`, such as `rbytes=10`.
-fn sum_of(text: &str, name: &str) -> u64 {
+fn sum_fields(text: &str, name: &str) -> u64 {
     let values = text.split_whitespace().filter_map(|word| word.strip_prefix(name));
     values.filter_map(|number| number.parse::<u64>().ok()).sum()
 }
@@ -326,7 +327,7 @@ pub fn enter(cgroup: &Path) -> Result<(), CgroupError> {
     fs::write(&path, "0").map_err(|source| CgroupError { path, operation: "enter", source })
 }
 
-fn create_cgroup(path: &Path) -> Result<(), CgroupError> {
+fn create_cgroup_directory(path: &Path) -> Result<(), CgroupError> {
     match fs::create_dir(path) {
         Err(source) if source.kind() != io::ErrorKind::AlreadyExists => {
             Err(CgroupError { path: path.into(), operation: "create", source })
@@ -338,13 +339,13 @@ fn create_cgroup(path: &Path) -> Result<(), CgroupError> {
 impl Cgroup {
     /// The v1 cgroup directories. The shim enters them itself, because its children inherit them at
     /// no cost, while moving each child would take milliseconds.
-    pub fn v1(&self) -> impl Iterator<Item = &PathBuf> {
-        self.v1.iter().map(|(_, path)| path)
+    pub fn v1_directories(&self) -> impl Iterator<Item = &PathBuf> {
+        self.v1_paths.iter().map(|(_, path)| path)
     }
 
     /// The v2 cgroup directory.
-    pub fn v2(&self) -> Option<&PathBuf> {
-        self.v2.as_ref()
+    pub fn v2_directory(&self) -> Option<&PathBuf> {
+        self.v2_path.as_ref()
     }
 
     /// Renames the v1 cgroups to those of another assignment. A v2 cgroup cannot be renamed.
@@ -352,7 +353,7 @@ impl Cgroup {
     /// # Errors
     /// If a rename fails. Earlier renames are not undone.
     pub fn rename_v1(&self, target: &Cgroup) -> Result<(), CgroupError> {
-        self.v1().zip(target.v1()).try_for_each(|(old_path, new_path)| {
+        self.v1_directories().zip(target.v1_directories()).try_for_each(|(old_path, new_path)| {
             let rename_error =
                 |source| CgroupError { path: old_path.clone(), operation: "rename", source };
             fs::rename(old_path, new_path).map_err(rename_error)
@@ -364,7 +365,7 @@ impl Cgroup {
     /// # Errors
     /// If the cgroup cannot be entered.
     pub fn enter_v2(&self, already_entered: &[PathBuf]) -> Result<(), CgroupError> {
-        self.v2
+        self.v2_path
             .iter()
             .filter(|path| !already_entered.contains(path))
             .try_for_each(|path| enter(path))
@@ -375,7 +376,7 @@ impl Cgroup {
     /// # Errors
     /// If the cgroup cannot be opened.
     pub fn open_v2(&self) -> Result<Option<CgroupHandle>, CgroupError> {
-        let Some(path) = &self.v2 else { return Ok(None) };
+        let Some(path) = &self.v2_path else { return Ok(None) };
         let open_error =
             |path: PathBuf| move |source| CgroupError { path, operation: "open", source };
         let procs_path = path.join("cgroup.procs");
@@ -388,13 +389,13 @@ impl Cgroup {
     }
 
     fn directories(&self) -> impl Iterator<Item = &PathBuf> {
-        self.v2.iter().chain(self.v1.iter().map(|(_, path)| path))
+        self.v2_path.iter().chain(self.v1_paths.iter().map(|(_, path)| path))
     }
 
     /// The PIDs in the cgroup, except that of the calling process. Whether zombies are listed
     /// depends on the kernel.
     #[must_use]
-    pub fn members(&self) -> Vec<i32> {
+    pub fn pids(&self) -> Vec<i32> {
         let Some(path) = self.directories().next() else { return Vec::new() };
         let text = crate::process::read_kernel_file(path.join("cgroup.procs")).unwrap_or_default();
         // The caller may be the shim, which is itself in the v1 cgroups.
@@ -410,9 +411,10 @@ impl Cgroup {
 
     /// Like [`Cgroup::kill`], but spares the shim, which shares the v1 cgroups of its ranks.
     pub fn kill_except(&self, shim_pid: Option<i32>) {
-        let kill_result = self.v2.as_ref().map(|path| fs::write(path.join("cgroup.kill"), "1"));
+        let kill_result =
+            self.v2_path.as_ref().map(|path| fs::write(path.join("cgroup.kill"), "1"));
         if !matches!(kill_result, Some(Ok(()))) {
-            let mut pids = self.members();
+            let mut pids = self.pids();
             pids.retain(|pid| Some(*pid) != shim_pid);
             crate::process::kill_all(&pids);
         }
@@ -427,16 +429,17 @@ impl Cgroup {
     /// The resource usage of the cgroup, as far as the kernel accounts for it. `pids` are the
     /// cgroup's processes. With cgroup v2, the CPU time includes processes that have exited.
     #[must_use]
-    pub fn usage(&self, pids: &[i32]) -> Usage {
+    pub fn usage(&self, pids: &[i32]) -> CgroupUsage {
         let read = |path: Option<&PathBuf>, file: &str| fs::read_to_string(path?.join(file)).ok();
         let read_number =
             |path: Option<&PathBuf>, file: &str| read(path, file)?.trim().parse::<u64>().ok();
-        let v2_dir = self.v2.as_ref();
-        let v1_memory_dir = self.controller("memory");
-        let cgroup_cpu_us = read(v2_dir, "cpu.stat").and_then(|text| field(&text, "usage_usec "));
+        let v2_dir = self.v2_path.as_ref();
+        let v1_memory_dir = self.v1_directory("memory");
+        let cgroup_cpu_us =
+            read(v2_dir, "cpu.stat").and_then(|text| parse_field(&text, "usage_usec "));
         let io_stat = read(v2_dir, "io.stat");
-        let disk_bytes = |name: &str| io_stat.as_deref().map(|text| sum_of(text, name));
-        Usage {
+        let disk_bytes = |name: &str| io_stat.as_deref().map(|text| sum_fields(text, name));
+        CgroupUsage {
             cpu_us: cgroup_cpu_us
                 .unwrap_or_else(|| pids.iter().map(|pid| crate::process::cpu_us(*pid)).sum()),
             memory_bytes: read_number(v2_dir, "memory.current")
@@ -445,7 +448,7 @@ impl Cgroup {
                 .or_else(|| read_number(v1_memory_dir, "memory.max_usage_in_bytes")),
             read_bytes: disk_bytes("rbytes="),
             written_bytes: disk_bytes("wbytes="),
-            processes: u32::try_from(pids.len()).unwrap_or(u32::MAX),
+            process_count: u32::try_from(pids.len()).unwrap_or(u32::MAX),
         }
     }
 
@@ -476,13 +479,17 @@ mod tests {
                 "none: process groups and /proc; GPUs not isolated; no addresses blocked",
             ),
             (
-                CgroupSupport { v1: v1.clone(), blocks_addresses: true, ..CgroupSupport::none() },
+                CgroupSupport {
+                    v1_roots: v1.clone(),
+                    blocks_addresses: true,
+                    ..CgroupSupport::none()
+                },
                 "v1 (memory, pids); GPUs not isolated",
             ),
             (
                 CgroupSupport {
-                    v1,
-                    v2: Some("/c".into()),
+                    v1_roots: v1,
+                    v2_root: Some("/c".into()),
                     has_device_bpf: true,
                     ..CgroupSupport::none()
                 },
@@ -490,8 +497,8 @@ mod tests {
             ),
             (
                 CgroupSupport {
-                    v2: Some("/c".into()),
-                    controllers: vec!["memory".into()],
+                    v2_root: Some("/c".into()),
+                    v2_controllers: vec!["memory".into()],
                     has_device_bpf: true,
                     blocks_addresses: true,
                     ..CgroupSupport::none()
@@ -507,13 +514,14 @@ mod tests {
     #[test]
     fn mounts_that_cannot_be_written_are_not_used() {
         let line = "30 24 0:26 / /nowhere/at/all rw shared:4 - cgroup2 cgroup2 rw\n";
-        assert_eq!(CgroupSupport::from_mounts(line, "yard"), CgroupSupport::none());
+        assert_eq!(CgroupSupport::from_mountinfo(line, "yard"), CgroupSupport::none());
     }
 
     #[test]
     fn usage_is_read_from_the_control_files() {
         let directory = tempfile::tempdir().unwrap();
-        let support = CgroupSupport { v2: Some(directory.path().into()), ..CgroupSupport::none() };
+        let support =
+            CgroupSupport { v2_root: Some(directory.path().into()), ..CgroupSupport::none() };
         let cgroup_dir = directory.path().join("57-0");
         fs::create_dir(&cgroup_dir).unwrap();
         let io_stat = "8:0 rbytes=10 wbytes=20 rios=1\n8:16 rbytes=5 wbytes=0 rios=1\n";
@@ -527,16 +535,16 @@ mod tests {
         for (file, text) in files {
             fs::write(cgroup_dir.join(file), text).unwrap();
         }
-        let expected = Usage {
+        let expected = CgroupUsage {
             cpu_us: 1_500,
             memory_bytes: Some(4_096),
             memory_peak_bytes: Some(8_192),
             read_bytes: Some(15),
             written_bytes: Some(20),
-            processes: 2,
+            process_count: 2,
         };
-        let cgroup = support.find("57-0");
-        assert_eq!(cgroup.usage(&cgroup.members()), expected);
-        assert_eq!(CgroupSupport::none().find("57-0").usage(&[]), Usage::default());
+        let cgroup = support.cgroup_named("57-0");
+        assert_eq!(cgroup.usage(&cgroup.pids()), expected);
+        assert_eq!(CgroupSupport::none().cgroup_named("57-0").usage(&[]), CgroupUsage::default());
     }
 }

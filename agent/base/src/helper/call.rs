@@ -18,11 +18,11 @@ const REPLY_BYTES_MAX: u64 = 1 << 20;
 /// The exit code with which `ssh` reports that the remote program did not run.
 const SSH_FAILURE_EXIT_CODE: u8 = 255;
 /// CBOR major types, and the encodings of `false` and `null`.
-const NUMBER: u8 = 0;
-const TEXT: u8 = 3;
-const LIST: u8 = 4;
-const FALSE: u8 = 0xf4;
-const NULL: u8 = 0xf6;
+const CBOR_UNSIGNED: u8 = 0;
+const CBOR_TEXT: u8 = 3;
+const CBOR_ARRAY: u8 = 4;
+const CBOR_FALSE: u8 = 0xf4;
+const CBOR_NULL: u8 = 0xf6;
 /// The first byte of a CBOR item has the major type in its high three bits. The other five hold a
 /// number below 24 directly; 24 to 27 mean that a number of 1, 2, 4 or 8 bytes follows.
 const CBOR_TYPE_SHIFT: u8 = 5;
@@ -80,7 +80,7 @@ pub fn dial(mut arguments: impl Iterator<Item = String>) -> ExitCode {
         eprintln!("usage: shim-dial HOST ARG...");
         return ExitCode::from(SSH_FAILURE_EXIT_CODE);
     };
-    let request = dial_request(&host, &arguments.collect::<Vec<_>>());
+    let request = encode_dial_request(&host, &arguments.collect::<Vec<_>>());
     let socket = std::env::var_os("YARD_SOCKET");
     let socket = socket.ok_or_else(|| io::Error::other("YARD_SOCKET is not set"));
     match socket.and_then(|socket| send_request(Path::new(&socket), &request)) {
@@ -118,7 +118,7 @@ pub fn report(report: Report<'_>) -> Result<(), ReportError> {
     let uri =
         report.checkpoint.map(|(uri, _)| resolve_checkpoint(uri, &checkpoint_dir)).transpose()?;
     let checkpoint = uri.as_deref().zip(report.checkpoint.map(|(_, step)| step));
-    match send_request(&socket, &report_request(Report { checkpoint, ..report })) {
+    match send_request(&socket, &encode_report_request(Report { checkpoint, ..report })) {
         Ok((_, None)) => {
             if let Some((uri, step)) = checkpoint
                 && let Err(error) = record::add(&checkpoint_dir, (uri.into(), step), |name| {
@@ -158,39 +158,41 @@ fn resolve_checkpoint(uri: &str, checkpoint_dir: &Path) -> Result<String, Report
 }
 
 /// Encodes the head of a CBOR item, in its 8-byte form.
-fn head(major_type: u8, number: u64) -> Vec<u8> {
+fn encode_head(major_type: u8, number: u64) -> Vec<u8> {
     let first_byte = major_type << CBOR_TYPE_SHIFT | CBOR_EIGHT_BYTES_FOLLOW;
     [&[first_byte][..], &number.to_be_bytes()].concat()
 }
 
-fn text(text: &str) -> Vec<u8> {
-    [&head(TEXT, text.len() as u64), text.as_bytes()].concat()
+fn encode_text(text: &str) -> Vec<u8> {
+    [&encode_head(CBOR_TEXT, text.len() as u64), text.as_bytes()].concat()
 }
 
-fn list(items: &[Vec<u8>]) -> Vec<u8> {
-    [head(LIST, items.len() as u64), items.concat()].concat()
+fn encode_array(items: &[Vec<u8>]) -> Vec<u8> {
+    [encode_head(CBOR_ARRAY, items.len() as u64), items.concat()].concat()
 }
 
 /// Encodes a `JobSocketRequest` that runs a program on `host`.
-pub(crate) fn dial_request(host: &str, arguments: &[String]) -> Vec<u8> {
-    let encoded_arguments: Vec<_> = arguments.iter().map(|argument| text(argument)).collect();
-    list(&[text(host), list(&encoded_arguments)])
+pub(crate) fn encode_dial_request(host: &str, arguments: &[String]) -> Vec<u8> {
+    let encoded_arguments: Vec<_> =
+        arguments.iter().map(|argument| encode_text(argument)).collect();
+    encode_array(&[encode_text(host), encode_array(&encoded_arguments)])
 }
 
 /// Encodes a `JobSocketRequest` that carries a report.
-pub(crate) fn report_request(
+pub(crate) fn encode_report_request(
     Report { checkpoint, progress, wait_for_publish }: Report<'_>,
 ) -> Vec<u8> {
-    let checkpoint = checkpoint.map(|(uri, step)| list(&[text(uri), head(NUMBER, step)]));
-    let encode_bool = |is_set: bool| vec![FALSE + u8::from(is_set)];
-    let report = list(&[
-        checkpoint.unwrap_or(vec![NULL]),
+    let checkpoint = checkpoint
+        .map(|(uri, step)| encode_array(&[encode_text(uri), encode_head(CBOR_UNSIGNED, step)]));
+    let encode_bool = |is_set: bool| vec![CBOR_FALSE + u8::from(is_set)];
+    let report = encode_array(&[
+        checkpoint.unwrap_or(vec![CBOR_NULL]),
         encode_bool(progress),
         encode_bool(wait_for_publish),
     ]);
-    let no_host = vec![NULL];
-    let no_arguments = list(&[]);
-    list(&[no_host, no_arguments, report])
+    let no_host = vec![CBOR_NULL];
+    let no_arguments = encode_array(&[]);
+    encode_array(&[no_host, no_arguments, report])
 }
 
 /// Consumes the head of a CBOR item, and returns its major type and its number: a value or a
@@ -212,11 +214,13 @@ fn take_head(bytes: &mut &[u8]) -> Option<(u8, u64)> {
 
 /// Decodes a reply into its exit code and error message.
 fn decode_reply(mut bytes: &[u8]) -> Option<(u8, Option<String>)> {
-    take_head(&mut bytes).filter(|(major_type, _)| *major_type == LIST)?;
+    take_head(&mut bytes).filter(|(major_type, _)| *major_type == CBOR_ARRAY)?;
     let (code_type, code) = take_head(&mut bytes)?;
-    let exit_code =
-        u8::try_from(code).ok().filter(|_| code_type == NUMBER).unwrap_or(SSH_FAILURE_EXIT_CODE);
-    let message_head = take_head(&mut bytes).filter(|(major_type, _)| *major_type == TEXT);
+    let exit_code = u8::try_from(code)
+        .ok()
+        .filter(|_| code_type == CBOR_UNSIGNED)
+        .unwrap_or(SSH_FAILURE_EXIT_CODE);
+    let message_head = take_head(&mut bytes).filter(|(major_type, _)| *major_type == CBOR_TEXT);
     let message_bytes = message_head.and_then(|(_, len)| bytes.get(..len as usize));
     Some((exit_code, message_bytes.map(|message| String::from_utf8_lossy(message).into())))
 }

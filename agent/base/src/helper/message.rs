@@ -6,7 +6,7 @@ use minicbor::{Decode, Encode};
 /// A request from a job's process: either to run a program on a node of the gang, or to accept a
 /// report.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct RshRequest {
+pub struct JobSocketRequest {
     /// The node to run the program on; `None` means the node that receives the request.
     #[n(0)]
     pub host: Option<String>,
@@ -26,7 +26,7 @@ pub struct JobReport {
     pub checkpoint: Option<(Box<str>, u64)>,
     /// Whether the job is making progress on a checkpoint that it is still writing.
     #[n(1)]
-    pub progress: bool,
+    pub is_making_progress: bool,
     /// Whether to delay the reply until the checkpoint is published.
     #[n(2)]
     pub wait_for_publish: bool,
@@ -34,11 +34,11 @@ pub struct JobReport {
 
 /// The shim's reply: the program's exit code, or the reason why the request failed.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct RshReply {
+pub struct JobSocketReply {
     /// The exit code; 255, as with `ssh`, if the program did not run.
     #[n(0)]
-    pub code: i32,
+    pub exit_code: i32,
     /// A human-readable error message.
     #[n(1)]
-    pub problem: Option<String>,
+    pub error_message: Option<String>,
 }

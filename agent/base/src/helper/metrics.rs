@@ -17,7 +17,7 @@ pub fn report(
     step: Option<u64>,
     total_steps: Option<u64>,
 ) -> Result<(), ReportError> {
-    let mut fields = pairs.iter().map(|pair| field(pair)).collect::<Result<Vec<_>, _>>()?;
+    let mut fields = pairs.iter().map(|pair| to_json_field(pair)).collect::<Result<Vec<_>, _>>()?;
     // Prefer `RANK`, since a launcher such as torchrun numbers the processes that it starts itself.
     let rank = ["RANK", "YARD_RANK"].iter().find_map(|name| std::env::var(name).ok()?.parse().ok());
     for (key, number) in [("step", step), ("total_steps", total_steps), ("_rank", rank)] {
@@ -30,7 +30,7 @@ pub fn report(
             hint: "run it inside a job, on a node with agent 0.6.0 or later",
         });
     };
-    match exchange(Path::new(&socket), &format!("{{{}}}\n", fields.join(","))) {
+    match send_line(Path::new(&socket), &format!("{{{}}}\n", fields.join(","))) {
         Ok(errors) if errors.is_empty() => Ok(()),
         Ok(errors) => {
             let message = errors.trim().trim_start_matches("error: ").into();
@@ -41,7 +41,7 @@ pub fn report(
 }
 
 /// Converts a `NAME=VALUE` argument to a member of a JSON object.
-fn field(pair: &str) -> Result<String, ReportError> {
+fn to_json_field(pair: &str) -> Result<String, ReportError> {
     let usage_error = |message| ReportError {
         exit: ReportError::USAGE,
         message,
@@ -60,7 +60,7 @@ fn field(pair: &str) -> Result<String, ReportError> {
 }
 
 /// Sends a line to the shim. Returns its error messages, which are empty if it accepted the line.
-fn exchange(socket: &Path, line: &str) -> io::Result<String> {
+fn send_line(socket: &Path, line: &str) -> io::Result<String> {
     let mut stream = connect(socket)?;
     stream.write_all(line.as_bytes())?;
     stream.shutdown(Shutdown::Write)?;

@@ -12,12 +12,12 @@ pub mod metrics;
 pub mod record;
 
 /// The executable of the standalone helper; empty if the build machine could not link it.
-pub const PROGRAM: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/helper"));
+pub const EXECUTABLE: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/helper"));
 
 #[cfg(test)]
 mod tests {
-    use super::call::{Report, ReportError, dial_request, exchange, report_request};
-    use crate::helper::message::{JobReport, RshReply, RshRequest};
+    use super::call::{Report, ReportError, encode_dial_request, encode_report_request, exchange};
+    use crate::helper::message::{JobReport, JobSocketReply, JobSocketRequest};
     use crate::wire;
     use std::io::{Read, Write};
     use std::os::unix::net::UnixStream;
@@ -25,19 +25,26 @@ mod tests {
     #[test]
     fn the_shim_decodes_the_hand_encoded_requests() {
         let arguments: Vec<String> = [0, 23, 24, 256, 70_000].map(|len| "é".repeat(len)).into();
-        let dial_message =
-            RshRequest { host: Some("n1".into()), arguments: arguments.clone(), report: None };
+        let dial_message = JobSocketRequest {
+            host: Some("n1".into()),
+            arguments: arguments.clone(),
+            report: None,
+        };
         assert_eq!(
-            minicbor::decode::<RshRequest>(&dial_request("n1", &arguments)).unwrap(),
+            minicbor::decode::<JobSocketRequest>(&encode_dial_request("n1", &arguments)).unwrap(),
             dial_message
         );
         for checkpoint in [None, Some(("s3://a", u64::MAX))] {
             let report =
                 Report { checkpoint, progress: checkpoint.is_none(), wait_for_publish: true };
-            let decoded: RshRequest = minicbor::decode(&report_request(report)).unwrap();
+            let decoded: JobSocketRequest =
+                minicbor::decode(&encode_report_request(report)).unwrap();
             let checkpoint = checkpoint.map(|(uri, step)| (uri.into(), step));
-            let expected =
-                JobReport { checkpoint, progress: report.progress, wait_for_publish: true };
+            let expected = JobReport {
+                checkpoint,
+                is_making_progress: report.progress,
+                wait_for_publish: true,
+            };
             assert_eq!((decoded.host, decoded.report), (None, Some(expected)));
         }
     }
@@ -48,7 +55,10 @@ mod tests {
             [(255, Some("too long".repeat(40))), (0, None), (-1, None)]
         {
             let (client, mut shim) = UnixStream::pair().unwrap();
-            let reply = wire::frame(&RshReply { code: exit_code, problem: error_message.clone() });
+            let reply = wire::encode_frame(&JobSocketReply {
+                exit_code,
+                error_message: error_message.clone(),
+            });
             let shim_thread = std::thread::spawn(move || {
                 shim.read_exact(&mut [0; 4]).unwrap();
                 shim.write_all(&reply).unwrap();
@@ -74,7 +84,7 @@ mod tests {
                 .unwrap()
                 .success()
         );
-        assert_eq!(crate::elf::needed(&path), Vec::<String>::new());
+        assert_eq!(crate::elf::needed_libraries(&path), Vec::<String>::new());
         let run = |arguments: &[&str]| {
             let mut command = std::process::Command::new(&path);
             command.env("YARD_SOCKET", "/none/sock").env("YARD_CHECKPOINT_DIR", directory.path());

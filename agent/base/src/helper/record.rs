@@ -14,32 +14,36 @@ use std::path::{Path, PathBuf};
 const RECORD_BYTES_MAX: u64 = 8 * 1024;
 
 /// The path or URI of a checkpoint, and its step.
-pub type Location = (Box<str>, u64);
+pub type CheckpointLocation = (Box<str>, u64);
 
 /// The last two checkpoints of one attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Record {
+pub struct CheckpointRecord {
     /// The newest checkpoint.
-    pub last: Location,
+    pub last: CheckpointLocation,
     /// The checkpoint before it.
-    pub previous: Option<Location>,
+    pub previous: Option<CheckpointLocation>,
 }
 
-impl Record {
+impl CheckpointRecord {
     /// Reads a record; `None` if the file is missing or damaged.
     #[must_use]
-    pub fn read(path: &Path) -> Option<Record> {
+    pub fn read(path: &Path) -> Option<CheckpointRecord> {
         // Opening a named pipe would block.
         if !path.is_file() {
             return None;
         }
         let file = File::open(path).ok()?;
         let text = io::read_to_string(file.take(RECORD_BYTES_MAX)).ok()?;
-        let mut checkpoints = text.split_inclusive('\n').map(|line| -> Option<Location> {
-            let (step, uri) = line.strip_suffix('\n')?.split_once(' ')?;
-            Some((uri.into(), step.parse().ok()?))
-        });
-        Some(Record { last: checkpoints.next()??, previous: checkpoints.next().flatten() })
+        let mut checkpoints =
+            text.split_inclusive('\n').map(|line| -> Option<CheckpointLocation> {
+                let (step, uri) = line.strip_suffix('\n')?.split_once(' ')?;
+                Some((uri.into(), step.parse().ok()?))
+            });
+        Some(CheckpointRecord {
+            last: checkpoints.next()??,
+            previous: checkpoints.next().flatten(),
+        })
     }
 
     /// Writes the record to a temporary file next to `path`, and calls `publish` to move it to
@@ -70,7 +74,7 @@ impl Record {
 /// The directory for a task's records: `$YARD_CHECKPOINT_DIR`, or its parent if it is a per-attempt
 /// directory.
 #[must_use]
-pub fn directory<'a>(checkpoint_dir: &'a Path, attempt: &str) -> &'a Path {
+pub fn records_directory<'a>(checkpoint_dir: &'a Path, attempt: &str) -> &'a Path {
     let is_per_attempt = checkpoint_dir.ends_with(format!("attempt-{attempt}"));
     checkpoint_dir.parent().filter(|_| is_per_attempt).unwrap_or(checkpoint_dir)
 }
@@ -78,7 +82,7 @@ pub fn directory<'a>(checkpoint_dir: &'a Path, attempt: &str) -> &'a Path {
 /// The file name prefix of the records of `task`, which is given as `JOB.INDEX`. A file name ends
 /// with the attempt's allocation id, which increases even across restores.
 #[must_use]
-pub fn prefix(task: &str) -> String {
+pub fn file_name_prefix(task: &str) -> String {
     format!(".yard-report-{task}-")
 }
 
@@ -90,29 +94,33 @@ pub fn prefix(task: &str) -> String {
 /// never create it.
 pub fn add(
     checkpoint_dir: &Path,
-    checkpoint: Location,
+    checkpoint: CheckpointLocation,
     read_env: impl Fn(&str) -> Option<String>,
 ) -> io::Result<()> {
     let path_and_writer_id = || -> Option<(PathBuf, String)> {
         let assignment = read_env("YARD_ASSIGNMENT")?;
         let (allocation, _) = assignment.rsplit('/').next()?.split_once('-')?;
         let task = format!("{}.{}", read_env("YARD_JOB_ID")?, read_env("YARD_TASK_INDEX")?);
-        let directory = directory(checkpoint_dir, &read_env("YARD_ATTEMPT")?);
+        let directory = records_directory(checkpoint_dir, &read_env("YARD_ATTEMPT")?);
         let writer_id = format!("{allocation}-{}", read_env("YARD_NODE_RANK")?);
-        Some((directory.join(prefix(&task) + allocation), writer_id))
+        Some((directory.join(file_name_prefix(&task) + allocation), writer_id))
     };
     // The process that reports for `checkpoint.format` is not a rank and lacks these variables. Its
     // checkpoints need no record.
     let Some((path, writer_id)) = path_and_writer_id() else { return Ok(()) };
     let (uri, step) = &checkpoint;
-    let previous = match Record::read(&path) {
+    let previous = match CheckpointRecord::read(&path) {
         // Another node of the gang has already recorded a later checkpoint.
-        Some(Record { last: (_, stored_step), .. }) if stored_step > *step => return Ok(()),
+        Some(CheckpointRecord { last: (_, stored_step), .. }) if stored_step > *step => {
+            return Ok(());
+        }
         // The same checkpoint is reported again, so it must not become its own predecessor.
-        Some(Record { last: (stored_uri, _), previous }) if stored_uri == *uri => previous,
+        Some(CheckpointRecord { last: (stored_uri, _), previous }) if stored_uri == *uri => {
+            previous
+        }
         stored => stored.map(|stored| stored.last),
     };
-    match (Record { last: checkpoint, previous })
+    match (CheckpointRecord { last: checkpoint, previous })
         .write(&path, &writer_id, |from, to| fs::rename(from, to))
     {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),

@@ -7,7 +7,7 @@
 use minicbor::{Decode, Encode};
 use std::io;
 use std::path::{Path, PathBuf};
-use yard_common::limits::LOG_EXPORT_NOTE_BYTES_MAX;
+use yard_common::limits::LOG_EXPORT_RECORD_BYTES_MAX;
 use yard_runtime::files;
 
 /// The start of a contiguous range of a stream in the exported file.
@@ -15,10 +15,10 @@ use yard_runtime::files;
 pub struct ExportOffset {
     /// The offset of the range in the stream.
     #[n(0)]
-    pub stream_at: u64,
+    pub stream_offset: u64,
     /// The offset of the range in the exported file.
     #[n(1)]
-    pub target_at: u64,
+    pub exported_file_offset: u64,
     /// The marker line that precedes the range in the exported file.
     #[n(2)]
     pub marker: String,
@@ -27,7 +27,7 @@ pub struct ExportOffset {
 impl ExportOffset {
     /// Reads the sidecar of a stream; `None` if nothing has been exported yet.
     pub fn read(stream_path: &Path) -> Option<ExportOffset> {
-        let bytes = files::read(&sidecar_path(stream_path), LOG_EXPORT_NOTE_BYTES_MAX).ok()?;
+        let bytes = files::read(&sidecar_path(stream_path), LOG_EXPORT_RECORD_BYTES_MAX).ok()?;
         minicbor::decode(&bytes).ok()
     }
 
@@ -44,8 +44,10 @@ impl ExportOffset {
 
     /// The stream offset to export next, given the exported file's length. `None` if that file was
     /// truncated.
-    pub fn next(&self, exported_len: u64) -> Option<u64> {
-        Some(self.stream_at.saturating_add(exported_len.checked_sub(self.target_at)?))
+    pub fn next_stream_offset(&self, exported_len: u64) -> Option<u64> {
+        Some(
+            self.stream_offset.saturating_add(exported_len.checked_sub(self.exported_file_offset)?),
+        )
     }
 }
 
@@ -64,10 +66,16 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let stream_path = directory.path().join("0.out");
         assert_eq!(ExportOffset::read(&stream_path), None);
-        let offset =
-            ExportOffset { stream_at: 1_000, target_at: 30, marker: "some are missing".into() };
+        let offset = ExportOffset {
+            stream_offset: 1_000,
+            exported_file_offset: 30,
+            marker: "some are missing".into(),
+        };
         offset.save(&stream_path).unwrap();
         assert_eq!(ExportOffset::read(&stream_path), Some(offset.clone()));
-        assert_eq!([29, 30, 37].map(|len| offset.next(len)), [None, Some(1_000), Some(1_007)]);
+        assert_eq!(
+            [29, 30, 37].map(|len| offset.next_stream_offset(len)),
+            [None, Some(1_000), Some(1_007)]
+        );
     }
 }

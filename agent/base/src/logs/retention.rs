@@ -12,13 +12,13 @@
 
 use crate::disk::STAT_BLOCK_BYTES;
 use crate::limits::{
-    ENDED_LIFE_MS, FILE_ENTRIES_SCAN_MAX, LOG_DISK_PERCENT_MAX, LOG_SPARED_PERCENT,
-    LOGS_REMOVED_MAX,
+    FILE_ENTRIES_SCAN_MAX, FINISHED_JOB_RETENTION_MS, LOG_DISK_PERCENT_MAX,
+    LOG_GUARANTEED_DISK_PERCENT, LOG_REMOVAL_BATCH_MAX,
 };
-use crate::output_record::Record;
-use crate::output_size::{is_empty, size_of};
-use crate::paths::{OUTPUTS, Paths};
-use crate::tree::{Entry, Removed, Root, WalkEvent, remove, stat_at, walk};
+use crate::output_record::OutputRecord;
+use crate::output_size::{directory_size, has_no_files};
+use crate::paths::{OUTPUTS_DIR, Paths};
+use crate::tree::{RemoveOutcome, TreeEntry, WalkEvent, WalkRoot, remove, stat_at, walk};
 use nix::sys::statvfs::statvfs;
 use rustix::fs::StatxFlags;
 use std::cmp::Reverse;
@@ -31,26 +31,26 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use yard_common::id::{AttemptNumber, JobId, TaskIndex};
 use yard_common::spec::storage::Logs;
 use yard_runtime::files;
-use yard_runtime::reserved_space::is_full;
+use yard_runtime::reserved_space::is_disk_full;
 
 /// The file with a job's log retention time, in milliseconds. It is absent for the default.
-const KEEP_FILE: &str = "keep";
+const RETENTION_FILE: &str = "keep";
 /// The size limit of `RETENTION_FILE`, which contains one number.
-const KEEP_BYTES_MAX: usize = 32;
+const RETENTION_FILE_BYTES_MAX: usize = 32;
 /// The depth to which an attempt's directory is measured, including log segments and outputs.
 const SCAN_DEPTH_MAX: usize = 16;
 /// A job directory that is unchanged for this long cannot belong to an assignment that is starting.
-const IDLE_AFTER: Duration = Duration::from_secs(3_600);
+const JOB_DIR_IDLE_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// The totals of a removal.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Freed {
+pub struct RemovalTotals {
     /// The number of attempts whose directories were removed.
     pub attempts: u64,
     /// The disk space that was freed, in bytes.
     pub bytes: u64,
     /// The number of removed files and directories, each of which frees an inode.
-    pub files: u64,
+    pub inodes: u64,
 }
 
 /// Removes the logs and outputs of jobs that have no assignment on this node.
@@ -65,7 +65,7 @@ struct FinishedAttempt {
     last_write_at: SystemTime,
     path: PathBuf,
     bytes: u64,
-    files: u64,
+    inodes: u64,
 }
 
 impl Retention {
@@ -80,8 +80,8 @@ impl Retention {
     ///
     /// # Errors
     /// If a file operation fails.
-    pub fn record_keep_time(&self, job: JobId, retention_ms: u64) -> io::Result<()> {
-        let path = self.paths.logs().join(job.to_string()).join(KEEP_FILE);
+    pub fn record_retention_time(&self, job: JobId, retention_ms: u64) -> io::Result<()> {
+        let path = self.paths.logs_root().join(job.to_string()).join(RETENTION_FILE);
         if retention_ms == Logs::DEFAULT.keep.ms() || path.exists() {
             return Ok(());
         }
@@ -92,22 +92,23 @@ impl Retention {
     ///
     /// # Errors
     /// If the log directory cannot be listed.
-    pub fn remove_expired(&self, now: SystemTime) -> io::Result<Freed> {
-        let mut freed = Freed::default();
-        for job_dir in self.finished_jobs()? {
+    pub fn remove_expired(&self, now: SystemTime) -> io::Result<RemovalTotals> {
+        let mut freed = RemovalTotals::default();
+        for job_dir in self.finished_job_dirs()? {
             // Outputs are guaranteed only while the cluster remembers the job, since `yard rm`
             // fails afterwards. If `logs.keep` is longer, they stay for the excess too, but may be
             // removed early when the disk fills up.
-            let unguaranteed_ms = keep_ms(&job_dir).saturating_sub(ENDED_LIFE_MS);
-            for attempt_dir in attempt_paths(&job_dir) {
-                let record = Record::read(&attempt_dir);
-                let guarantee_end_wall_ms = until_wall_ms(&attempt_dir, record.as_ref());
+            let unguaranteed_ms =
+                read_retention_ms(&job_dir).saturating_sub(FINISHED_JOB_RETENTION_MS);
+            for attempt_dir in attempt_dirs_of(&job_dir) {
+                let record = OutputRecord::read(&attempt_dir);
+                let guarantee_end_wall_ms = guaranteed_until_wall_ms(&attempt_dir, record.as_ref());
                 if guarantee_end_wall_ms.saturating_add(unguaranteed_ms) < wall_ms(now) {
-                    self.remove(&scan_attempt(attempt_dir), &mut freed);
+                    self.remove_attempt(&scan_attempt(attempt_dir), &mut freed);
                 } else if let Some(undeclared) = record.and_then(|record| record.undeclared)
-                    && undeclared.until_wall_ms < wall_ms(now)
+                    && undeclared.expiry_wall_ms < wall_ms(now)
                 {
-                    self.discard(&attempt_dir.join(OUTPUTS).join(undeclared.name));
+                    self.remove_via_trash(&attempt_dir.join(OUTPUTS_DIR).join(undeclared.name));
                 }
             }
             self.remove_empty_job(&job_dir, now);
@@ -121,23 +122,26 @@ impl Retention {
     ///
     /// # Errors
     /// If the disk cannot be queried, or the log directory cannot be listed.
-    pub fn remove_for_space(&self) -> io::Result<Freed> {
+    pub fn remove_for_space(&self) -> io::Result<RemovalTotals> {
         let needs_cleanup = |log_bytes, log_inodes| {
-            Disk::of(self.paths.root()).map(|disk| disk.needs_cleanup(log_bytes, log_inodes))
+            DiskCapacity::of(self.paths.root())
+                .map(|disk| disk.needs_cleanup(log_bytes, log_inodes))
         };
         // Skip the scan if the disk would need no cleanup even with logs of any size.
         if !needs_cleanup(u64::MAX, u64::MAX)? {
-            return Ok(Freed::default());
+            return Ok(RemovalTotals::default());
         }
         let mut log_bytes = 0u64;
         let mut log_inodes = 0u64;
-        for attempt in self.finished_jobs()?.iter().flat_map(|job_dir| expendable(job_dir)) {
+        for attempt in
+            self.finished_job_dirs()?.iter().flat_map(|job_dir| removable_attempts(job_dir))
+        {
             log_bytes = log_bytes.saturating_add(attempt.bytes);
-            log_inodes = log_inodes.saturating_add(attempt.files);
+            log_inodes = log_inodes.saturating_add(attempt.inodes);
         }
         self.remove_oldest_until(|freed| {
             let remaining_bytes = log_bytes.saturating_sub(freed.bytes);
-            let remaining_inodes = log_inodes.saturating_sub(freed.files);
+            let remaining_inodes = log_inodes.saturating_sub(freed.inodes);
             Ok(!needs_cleanup(remaining_bytes, remaining_inodes)?)
         })
     }
@@ -149,16 +153,16 @@ impl Retention {
     /// If the log directory cannot be listed, or `is_enough` fails.
     pub fn remove_oldest_until(
         &self,
-        mut is_enough: impl FnMut(Freed) -> io::Result<bool>,
-    ) -> io::Result<Freed> {
-        let mut freed = Freed::default();
+        mut is_enough: impl FnMut(RemovalTotals) -> io::Result<bool>,
+    ) -> io::Result<RemovalTotals> {
+        let mut freed = RemovalTotals::default();
         while !is_enough(freed)? {
             let freed_before = freed;
-            for attempt in self.oldest()? {
+            for attempt in self.oldest_removable_attempts()? {
                 if is_enough(freed)? {
                     return Ok(freed);
                 }
-                self.remove(&attempt, &mut freed);
+                self.remove_attempt(&attempt, &mut freed);
             }
             if freed == freed_before {
                 break;
@@ -168,12 +172,12 @@ impl Retention {
     }
 
     /// The oldest removable attempts, at most `LOG_REMOVAL_BATCH_MAX`.
-    fn oldest(&self) -> io::Result<BTreeSet<FinishedAttempt>> {
+    fn oldest_removable_attempts(&self) -> io::Result<BTreeSet<FinishedAttempt>> {
         let mut oldest = BTreeSet::new();
-        for job_dir in self.finished_jobs()? {
-            for attempt in expendable(&job_dir) {
+        for job_dir in self.finished_job_dirs()? {
+            for attempt in removable_attempts(&job_dir) {
                 oldest.insert(attempt);
-                if oldest.len() > LOGS_REMOVED_MAX {
+                if oldest.len() > LOG_REMOVAL_BATCH_MAX {
                     oldest.pop_last();
                 }
             }
@@ -182,8 +186,8 @@ impl Retention {
     }
 
     /// The log directories of the jobs that have no assignment on this node.
-    fn finished_jobs(&self) -> io::Result<Vec<PathBuf>> {
-        let entries = match fs::read_dir(self.paths.logs()) {
+    fn finished_job_dirs(&self) -> io::Result<Vec<PathBuf>> {
+        let entries = match fs::read_dir(self.paths.logs_root()) {
             Ok(entries) => entries,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             Err(error) => return Err(error),
@@ -202,8 +206,8 @@ impl Retention {
     ///
     /// # Errors
     /// If the log directory cannot be listed.
-    pub fn ended_attempts(&self) -> io::Result<Vec<(JobId, TaskIndex, AttemptNumber)>> {
-        let jobs = self.finished_jobs()?.into_iter().filter_map(|job_dir| job_of(&job_dir));
+    pub fn finished_attempts(&self) -> io::Result<Vec<(JobId, TaskIndex, AttemptNumber)>> {
+        let jobs = self.finished_job_dirs()?.into_iter().filter_map(|job_dir| job_of(&job_dir));
         let job_attempts = |job| {
             let attempts = self.attempts_of(job).into_iter();
             attempts.map(move |(task, attempt)| (job, task, attempt))
@@ -217,7 +221,7 @@ impl Retention {
             let (task, attempt) = path.file_name()?.to_str()?.split_once('.')?;
             Some((task.parse().ok()?, AttemptNumber(attempt.parse().ok()?)))
         };
-        let attempt_dirs = attempt_paths(&self.paths.logs().join(job.to_string()));
+        let attempt_dirs = attempt_dirs_of(&self.paths.logs_root().join(job.to_string()));
         let mut attempts: Vec<_> = attempt_dirs.filter_map(parse_dir_name).collect();
         attempts.sort_unstable();
         attempts
@@ -232,79 +236,87 @@ impl Retention {
         if self.has_assignment(job) {
             return Err(io::ErrorKind::ResourceBusy.into());
         }
-        let job_dir = self.paths.logs().join(job.to_string());
-        let trash_path = self.trash_path();
+        let job_dir = self.paths.logs_root().join(job.to_string());
+        let trash_path = self.new_trash_path();
         match fs::create_dir_all(self.paths.trash())
             .and_then(|()| fs::rename(&job_dir, &trash_path))
         {
             Ok(()) => Ok(Some(trash_path)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             // The disk is too full even for a rename, so the directory is removed in place.
-            Err(error) if is_full(&error) => Ok(Some(job_dir)),
+            Err(error) if is_disk_full(&error) => Ok(Some(job_dir)),
             Err(error) => Err(error),
         }
     }
 
     /// Until when an attempt's outputs are guaranteed to stay, in milliseconds since 1970.
-    pub fn until_wall_ms(&self, job: JobId, task: TaskIndex, attempt: AttemptNumber) -> u64 {
+    pub fn guaranteed_until_wall_ms(
+        &self,
+        job: JobId,
+        task: TaskIndex,
+        attempt: AttemptNumber,
+    ) -> u64 {
         let path = self.paths.attempt_logs(job, task, attempt);
-        until_wall_ms(&path, Record::read(&path).as_ref())
+        guaranteed_until_wall_ms(&path, OutputRecord::read(&path).as_ref())
     }
 
     /// The finished jobs that have outputs here, with their total size in bytes, largest first.
     pub fn jobs_with_outputs(&self) -> Vec<(JobId, u64)> {
         let job_with_output_bytes = |job_dir: &PathBuf| {
-            let output_paths = attempt_paths(job_dir).flat_map(|attempt_dir| outputs(&attempt_dir));
-            let sizes = output_paths.map(|output| size_of(&output)).filter(|size| size.files > 0);
+            let output_paths =
+                attempt_dirs_of(job_dir).flat_map(|attempt_dir| output_dirs_of(&attempt_dir));
+            let sizes = output_paths
+                .map(|output| directory_size(&output))
+                .filter(|size| size.file_count > 0);
             Some((job_of(job_dir)?, sizes.map(|size| size.bytes).reduce(u64::saturating_add)?))
         };
         let mut jobs: Vec<_> =
-            self.finished_jobs().iter().flatten().filter_map(job_with_output_bytes).collect();
+            self.finished_job_dirs().iter().flatten().filter_map(job_with_output_bytes).collect();
         jobs.sort_by_key(|(job, bytes)| (Reverse(*bytes), *job));
         jobs
     }
 
     /// A new, unique path in the trash.
-    fn trash_path(&self) -> PathBuf {
+    fn new_trash_path(&self) -> PathBuf {
         self.paths.trash().join(format!("logs-{:016x}", rand::random::<u64>()))
     }
 
     /// Whether a job has an assignment here. Also true if its scratch directory cannot be read.
     pub fn has_assignment(&self, job: JobId) -> bool {
-        match fs::read_dir(self.paths.jobs().join(job.to_string())) {
+        match fs::read_dir(self.paths.scratch_root().join(job.to_string())) {
             Ok(mut entries) => entries.next().is_some(),
             Err(error) => error.kind() != io::ErrorKind::NotFound,
         }
     }
 
     /// Removes a directory. Returns whether all of it is gone.
-    fn discard(&self, path: &Path) -> bool {
+    fn remove_via_trash(&self, path: &Path) -> bool {
         let trash = self.paths.trash();
-        let trash_path = self.trash_path();
+        let trash_path = self.new_trash_path();
         let target = match fs::create_dir_all(&trash).and_then(|()| fs::rename(path, &trash_path)) {
             Ok(()) => trash_path.as_path(),
             // The disk is too full even for a rename, so the directory is removed in place.
-            Err(error) if is_full(&error) => path,
+            Err(error) if is_disk_full(&error) => path,
             // The next cleanup tries again.
             Err(_) => return false,
         };
         // Leftovers in the trash are removed when the agent next starts.
-        remove(target, &mut || true) == Removed::All
+        remove(target, &mut || true) == RemoveOutcome::Complete
     }
 
-    fn remove(&self, attempt: &FinishedAttempt, freed: &mut Freed) {
-        if !self.discard(&attempt.path) {
+    fn remove_attempt(&self, attempt: &FinishedAttempt, freed: &mut RemovalTotals) {
+        if !self.remove_via_trash(&attempt.path) {
             return;
         }
         freed.attempts += 1;
         freed.bytes = freed.bytes.saturating_add(attempt.bytes);
-        freed.files = freed.files.saturating_add(attempt.files);
+        freed.inodes = freed.inodes.saturating_add(attempt.inodes);
         // The job's directory uses an inode too, so remove it with its last attempt.
         let Some(job_dir) = attempt.path.parent() else { return };
-        if attempt_paths(job_dir).next().is_none()
+        if attempt_dirs_of(job_dir).next().is_none()
             && job_of(job_dir).is_some_and(|job| !self.has_assignment(job))
         {
-            let _ = fs::remove_file(job_dir.join(KEEP_FILE));
+            let _ = fs::remove_file(job_dir.join(RETENTION_FILE));
             let _ = fs::remove_dir(job_dir);
         }
     }
@@ -314,10 +326,10 @@ impl Retention {
         let is_idle = |path: &Path| {
             let modified = path.metadata().and_then(|metadata| metadata.modified());
             modified.is_ok_and(|modified_at| {
-                now.duration_since(modified_at).is_ok_and(|age| age > IDLE_AFTER)
+                now.duration_since(modified_at).is_ok_and(|age| age > JOB_DIR_IDLE_TIMEOUT)
             })
         };
-        if attempt_paths(job_dir).next().is_some() || !is_idle(job_dir) {
+        if attempt_dirs_of(job_dir).next().is_some() || !is_idle(job_dir) {
             return;
         }
         let entries = fs::read_dir(job_dir).into_iter().flatten().flatten();
@@ -332,7 +344,7 @@ fn job_of(job_dir: &Path) -> Option<JobId> {
 }
 
 /// The directories of a job's attempts.
-fn attempt_paths(job_dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+fn attempt_dirs_of(job_dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     let entries = fs::read_dir(job_dir).into_iter().flatten().flatten();
     let is_attempt = |entry: &DirEntry| entry.file_type().is_ok_and(|file_type| file_type.is_dir());
     entries.filter(is_attempt).map(|entry| entry.path())
@@ -344,11 +356,11 @@ fn scan_attempt(path: PathBuf) -> FinishedAttempt {
     let mut last_write_at = modified.unwrap_or(UNIX_EPOCH);
     let mut bytes = 0u64;
     let mut inodes = 1;
-    let mut count_entry = |Entry { parent, name }: Entry<'_>, event| {
+    let mut count_entry = |TreeEntry { parent, name }: TreeEntry<'_>, event| {
         let fields = StatxFlags::BLOCKS | StatxFlags::MTIME;
         // A directory, such as that of a stream's segments, counts once, in addition to its
         // contents.
-        if matches!(event, WalkEvent::Directory | WalkEvent::Other)
+        if matches!(event, WalkEvent::Directory | WalkEvent::NonDirectory)
             && let Ok(stat) = stat_at(parent, name, fields)
         {
             bytes = bytes.saturating_add(stat.stx_blocks.saturating_mul(STAT_BLOCK_BYTES));
@@ -364,20 +376,20 @@ fn scan_attempt(path: PathBuf) -> FinishedAttempt {
             ControlFlow::Break(())
         }
     };
-    if let Ok(directory) = Root::of(&path).and_then(|root| root.entry().enter()) {
+    if let Ok(directory) = WalkRoot::open(&path).and_then(|root| root.entry().open_directory()) {
         // The totals are the result even if the walk stops early.
         let _ = walk(directory, SCAN_DEPTH_MAX, &mut count_entry);
     }
-    FinishedAttempt { last_write_at, path, bytes, files: inodes }
+    FinishedAttempt { last_write_at, path, bytes, inodes }
 }
 
 /// Whether an attempt has outputs or undeclared files.
 fn has_outputs(attempt_dir: &Path) -> bool {
-    outputs(attempt_dir).any(|output| !is_empty(&output))
+    output_dirs_of(attempt_dir).any(|output| !has_no_files(&output))
 }
 
-fn outputs(attempt_dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
-    fs::read_dir(attempt_dir.join(OUTPUTS))
+fn output_dirs_of(attempt_dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    fs::read_dir(attempt_dir.join(OUTPUTS_DIR))
         .into_iter()
         .flatten()
         .flatten()
@@ -386,22 +398,24 @@ fn outputs(attempt_dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
 
 /// The attempts of a job that may be removed early: those without outputs, or whose guarantee has
 /// expired.
-fn expendable(job_dir: &Path) -> impl Iterator<Item = FinishedAttempt> {
+fn removable_attempts(job_dir: &Path) -> impl Iterator<Item = FinishedAttempt> {
     let now_wall_ms = wall_ms(SystemTime::now());
     let is_removable = move |attempt_dir: &PathBuf| {
         !has_outputs(attempt_dir)
-            || until_wall_ms(attempt_dir, Record::read(attempt_dir).as_ref()) < now_wall_ms
+            || guaranteed_until_wall_ms(attempt_dir, OutputRecord::read(attempt_dir).as_ref())
+                < now_wall_ms
     };
-    attempt_paths(job_dir).filter(is_removable).map(scan_attempt)
+    attempt_dirs_of(job_dir).filter(is_removable).map(scan_attempt)
 }
 
 /// Until when an attempt's outputs are guaranteed to stay, in milliseconds since 1970.
-fn until_wall_ms(attempt_dir: &Path, record: Option<&Record>) -> u64 {
+fn guaranteed_until_wall_ms(attempt_dir: &Path, record: Option<&OutputRecord>) -> u64 {
     let from_last_write = || {
-        let guaranteed_ms = attempt_dir.parent().map_or(0, keep_ms).min(ENDED_LIFE_MS);
+        let guaranteed_ms =
+            attempt_dir.parent().map_or(0, read_retention_ms).min(FINISHED_JOB_RETENTION_MS);
         wall_ms(scan_attempt(attempt_dir.into()).last_write_at).saturating_add(guaranteed_ms)
     };
-    record.map_or_else(from_last_write, |record| record.until_wall_ms)
+    record.map_or_else(from_last_write, |record| record.guaranteed_until_wall_ms)
 }
 
 fn wall_ms(time: SystemTime) -> u64 {
@@ -410,8 +424,8 @@ fn wall_ms(time: SystemTime) -> u64 {
 }
 
 /// The job's `logs.keep`, as recorded in its directory.
-fn keep_ms(job_dir: &Path) -> u64 {
-    let text = files::read_text(&job_dir.join(KEEP_FILE), KEEP_BYTES_MAX);
+fn read_retention_ms(job_dir: &Path) -> u64 {
+    let text = files::read_text(&job_dir.join(RETENTION_FILE), RETENTION_FILE_BYTES_MAX);
     let recorded_ms = text.ok().and_then(|text| text.trim().parse().ok());
     recorded_ms.unwrap_or(Logs::DEFAULT.keep.ms())
 }
@@ -419,25 +433,25 @@ fn keep_ms(job_dir: &Path) -> u64 {
 /// The capacity of the disk that holds the logs. File systems without a fixed number of inodes
 /// report 0 `total_inodes`.
 #[derive(Clone, Copy, Debug)]
-struct Disk {
-    bytes: u64,
-    free: u64,
-    files: u64,
-    free_files: u64,
+struct DiskCapacity {
+    total_bytes: u64,
+    free_bytes: u64,
+    total_inodes: u64,
+    free_inodes: u64,
 }
 
-impl Disk {
-    fn of(path: &Path) -> io::Result<Disk> {
+impl DiskCapacity {
+    fn of(path: &Path) -> io::Result<DiskCapacity> {
         let stat = statvfs(path)?;
         let block_bytes = stat.fragment_size();
         let to_bytes = |blocks: u64| blocks.saturating_mul(block_bytes);
         let total_bytes = to_bytes(stat.blocks());
         let free_bytes = to_bytes(stat.blocks_available());
-        Ok(Disk {
-            bytes: total_bytes,
-            free: free_bytes,
-            files: stat.files(),
-            free_files: stat.files_available(),
+        Ok(DiskCapacity {
+            total_bytes,
+            free_bytes,
+            total_inodes: stat.files(),
+            free_inodes: stat.files_available(),
         })
     }
 
@@ -445,10 +459,10 @@ impl Disk {
     fn needs_cleanup(self, log_bytes: u64, log_inodes: u64) -> bool {
         let is_over_limit = |total: u64, free: u64, used_by_logs: u64| {
             used_percent(total, free) > LOG_DISK_PERCENT_MAX
-                && used_by_logs > total / 100 * LOG_SPARED_PERCENT
+                && used_by_logs > total / 100 * LOG_GUARANTEED_DISK_PERCENT
         };
-        is_over_limit(self.bytes, self.free, log_bytes)
-            || is_over_limit(self.files, self.free_files, log_inodes)
+        is_over_limit(self.total_bytes, self.free_bytes, log_bytes)
+            || is_over_limit(self.total_inodes, self.free_inodes, log_inodes)
     }
 }
 
@@ -460,29 +474,29 @@ fn used_percent(total: u64, free: u64) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::output_record::Undeclared;
+    use crate::output_record::UndeclaredFiles;
     use yard_common::id::AllocationId;
     use yard_core::agent::AssignmentId;
 
     const DAY: Duration = Duration::from_secs(24 * 3_600);
 
-    struct Node {
+    struct TestNode {
         _directory: tempfile::TempDir,
         paths: Paths,
         retention: Retention,
         now: SystemTime,
     }
 
-    fn node() -> Node {
+    fn test_node() -> TestNode {
         let directory = tempfile::tempdir().unwrap();
         let paths = Paths::new(directory.path());
         let retention = Retention::new(&paths);
-        Node { _directory: directory, paths, retention, now: SystemTime::now() }
+        TestNode { _directory: directory, paths, retention, now: SystemTime::now() }
     }
 
-    impl Node {
+    impl TestNode {
         /// Creates the logs of an attempt that last wrote `age` ago.
-        fn logs(&self, job: u64, attempt: u32, age: Duration) -> PathBuf {
+        fn create_logs(&self, job: u64, attempt: u32, age: Duration) -> PathBuf {
             let path = self.paths.attempt_logs(JobId(job), 0, AttemptNumber(attempt));
             fs::create_dir_all(&path).unwrap();
             let file = fs::File::create(path.join("0.out")).unwrap();
@@ -493,7 +507,7 @@ mod tests {
         }
 
         /// Creates a scratch directory, so that the job counts as having an assignment.
-        fn scratch(&self, job: u64) -> PathBuf {
+        fn create_scratch(&self, job: u64) -> PathBuf {
             let id = AssignmentId { allocation: AllocationId(7), group: 0 };
             let path = self.paths.scratch(JobId(job), id);
             fs::create_dir_all(&path).unwrap();
@@ -503,30 +517,30 @@ mod tests {
 
     #[test]
     fn logs_are_removed_only_after_they_expire() {
-        let node = node();
-        let expired = node.logs(8, 1, 15 * DAY);
-        let unexpired = node.logs(8, 2, 13 * DAY);
+        let node = test_node();
+        let expired = node.create_logs(8, 1, 15 * DAY);
+        let unexpired = node.create_logs(8, 2, 13 * DAY);
         let freed = node.retention.remove_expired(node.now).unwrap();
         assert_eq!((freed.attempts, expired.exists(), unexpired.exists()), (1, false, true));
         assert!(freed.bytes >= 8_192, "{freed:?}");
-        assert_eq!(node.retention.remove_expired(node.now).unwrap(), Freed::default());
+        assert_eq!(node.retention.remove_expired(node.now).unwrap(), RemovalTotals::default());
     }
 
     #[test]
     fn a_job_can_set_its_retention_time() {
-        let node = node();
-        let short_retention = node.logs(8, 1, 2 * DAY);
-        let default_retention = node.logs(9, 1, 2 * DAY);
-        node.retention.record_keep_time(JobId(8), DAY.as_millis() as u64).unwrap();
-        node.retention.record_keep_time(JobId(9), Logs::DEFAULT.keep.ms()).unwrap();
+        let node = test_node();
+        let short_retention = node.create_logs(8, 1, 2 * DAY);
+        let default_retention = node.create_logs(9, 1, 2 * DAY);
+        node.retention.record_retention_time(JobId(8), DAY.as_millis() as u64).unwrap();
+        node.retention.record_retention_time(JobId(9), Logs::DEFAULT.keep.ms()).unwrap();
         node.retention.remove_expired(node.now).unwrap();
         assert_eq!((short_retention.exists(), default_retention.exists()), (false, true));
     }
 
     #[test]
     fn the_directory_of_a_job_without_logs_is_removed() {
-        let node = node();
-        let path = node.logs(8, 1, 15 * DAY);
+        let node = test_node();
+        let path = node.create_logs(8, 1, 15 * DAY);
         let job_dir = path.parent().unwrap();
         fs::write(job_dir.join("7-0.first"), "3").unwrap();
         // The directory changed recently, so an assignment may still be starting.
@@ -539,11 +553,14 @@ mod tests {
 
     #[test]
     fn logs_of_a_job_with_an_assignment_are_kept() {
-        let node = node();
-        let path = node.logs(8, 1, 400 * DAY);
-        let scratch = node.scratch(8);
-        assert_eq!(node.retention.remove_expired(node.now).unwrap(), Freed::default());
-        assert_eq!(node.retention.remove_oldest_until(|_| Ok(false)).unwrap(), Freed::default());
+        let node = test_node();
+        let path = node.create_logs(8, 1, 400 * DAY);
+        let scratch = node.create_scratch(8);
+        assert_eq!(node.retention.remove_expired(node.now).unwrap(), RemovalTotals::default());
+        assert_eq!(
+            node.retention.remove_oldest_until(|_| Ok(false)).unwrap(),
+            RemovalTotals::default()
+        );
         assert!(path.exists());
         fs::remove_dir(scratch).unwrap();
         assert_eq!(node.retention.remove_oldest_until(|_| Ok(false)).unwrap().attempts, 1);
@@ -551,9 +568,9 @@ mod tests {
 
     #[test]
     fn outputs_are_not_removed_for_space() {
-        let node = node();
-        let with_output = node.logs(8, 1, 9 * DAY);
-        let with_empty_output = node.logs(9, 1, DAY);
+        let node = test_node();
+        let with_output = node.create_logs(8, 1, 9 * DAY);
+        let with_empty_output = node.create_logs(9, 1, DAY);
         fs::create_dir_all(with_output.join("outputs/model")).unwrap();
         fs::write(with_output.join("outputs/model/w"), [0; 5_000]).unwrap();
         fs::create_dir_all(with_empty_output.join("outputs/model")).unwrap();
@@ -564,23 +581,27 @@ mod tests {
 
     #[test]
     fn outputs_and_undeclared_files_expire_at_their_recorded_times() {
-        let node = node();
-        let path = node.logs(8, 1, 20 * DAY);
+        let node = test_node();
+        let path = node.create_logs(8, 1, 20 * DAY);
         let [model, workdir] = ["model", "workdir"].map(|name| path.join("outputs").join(name));
         [&model, &workdir].iter().for_each(|path| fs::create_dir_all(path.join("a")).unwrap());
         let in_days = |days: u32| node.now + days * DAY;
         let name = "workdir".into();
         let note = String::new();
-        let record = Record {
-            until_wall_ms: wall_ms(in_days(20)),
+        let record = OutputRecord {
+            guaranteed_until_wall_ms: wall_ms(in_days(20)),
             assignment: AssignmentId { allocation: AllocationId(7), group: 0 },
             login: None,
             outputs: Vec::new(),
-            undeclared: Some(Undeclared { name, note, until_wall_ms: wall_ms(in_days(3)) }),
+            undeclared: Some(UndeclaredFiles {
+                name,
+                collection_error: note,
+                expiry_wall_ms: wall_ms(in_days(3)),
+            }),
         };
-        Record::update(&path, |_| record).unwrap();
+        OutputRecord::update(&path, |_| record).unwrap();
         assert_eq!(
-            node.retention.until_wall_ms(JobId(8), 0, AttemptNumber(1)),
+            node.retention.guaranteed_until_wall_ms(JobId(8), 0, AttemptNumber(1)),
             wall_ms(in_days(20))
         );
         let exist_after_days = |days| {
@@ -592,12 +613,12 @@ mod tests {
     }
 
     #[test]
-    fn set_aside_moves_all_logs_of_a_finished_job_to_the_trash() {
-        let node = node();
-        let first_attempt = node.logs(8, 1, DAY);
-        let second_attempt = node.logs(8, 2, DAY);
-        let other_job = node.logs(9, 1, DAY);
-        let scratch = node.scratch(8);
+    fn all_logs_of_a_finished_job_are_moved_to_the_trash() {
+        let node = test_node();
+        let first_attempt = node.create_logs(8, 1, DAY);
+        let second_attempt = node.create_logs(8, 2, DAY);
+        let other_job = node.create_logs(9, 1, DAY);
+        let scratch = node.create_scratch(8);
         let busy_error = node.retention.move_to_trash(JobId(8)).unwrap_err();
         assert_eq!(
             (busy_error.kind(), first_attempt.exists()),
@@ -614,9 +635,9 @@ mod tests {
 
     #[test]
     fn the_oldest_logs_are_removed_first_and_only_as_needed() {
-        let node = node();
+        let node = test_node();
         let attempts: Vec<PathBuf> = [(8, 3), (9, 5), (10, 1), (11, 4)]
-            .map(|(job, age_days)| node.logs(job, 1, age_days * DAY))
+            .map(|(job, age_days)| node.create_logs(job, 1, age_days * DAY))
             .into();
         node.retention.remove_oldest_until(|freed| Ok(freed.attempts == 2)).unwrap();
         let still_exist: Vec<bool> = attempts.iter().map(|path| path.exists()).collect();
@@ -625,8 +646,8 @@ mod tests {
 
     #[test]
     fn small_logs_are_kept_even_on_a_full_disk() {
-        let node = node();
-        let path = node.logs(8, 1, DAY);
+        let node = test_node();
+        let path = node.create_logs(8, 1, DAY);
         // A few kilobytes are below `LOG_GUARANTEED_DISK_PERCENT`, however full this disk is.
         node.retention.remove_for_space().unwrap();
         assert!(path.exists());

@@ -4,7 +4,7 @@
 //!
 //! Bytes that cannot be written are dropped, so the job never blocks on them.
 
-use super::Piece;
+use super::LogPiece;
 use crate::limits::{LOG_LIMIT_BYTES_MIN, LOG_READ_BYTES_MAX};
 use crate::task_files::open_owned_stream;
 use std::fs::{self, File, Metadata, OpenOptions};
@@ -13,9 +13,9 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 /// Appended to a stream's file name to form the name of its segment directory.
-pub(super) const SUFFIX: &str = ".parts";
+pub(super) const DIRECTORY_SUFFIX: &str = ".parts";
 /// The number of tail segments that are kept.
-const SEGMENTS_KEPT: usize = 2;
+const TAIL_SEGMENTS_MAX: usize = 2;
 /// The most tries of a read whose segment is deleted concurrently.
 const READ_TRIES: u32 = 100;
 
@@ -23,7 +23,7 @@ const READ_TRIES: u32 = 100;
 #[derive(Debug)]
 pub struct SegmentWriter {
     /// The path of the stream's main file.
-    stream: PathBuf,
+    stream_path: PathBuf,
     /// The UID and GID of the files' owner.
     owner: (u32, u32),
     /// The size limit of the head, and of each tail segment.
@@ -32,9 +32,9 @@ pub struct SegmentWriter {
     len: u64,
     /// The file that is being written, and the stream offset at which it is full. `None` after a
     /// failure.
-    open: Option<(File, u64)>,
+    current_file: Option<(File, u64)>,
     /// The start offsets of the existing tail segments.
-    segments: Vec<u64>,
+    segment_starts: Vec<u64>,
 }
 
 impl SegmentWriter {
@@ -43,12 +43,12 @@ impl SegmentWriter {
         let segment_bytes_max = bytes_max.max(LOG_LIMIT_BYTES_MIN) / 4;
         let current_file = Some((open_owned_stream(stream_path, owner)?, segment_bytes_max));
         Ok(SegmentWriter {
-            stream: stream_path.into(),
+            stream_path: stream_path.into(),
             owner,
             segment_bytes_max,
             len: 0,
-            open: current_file,
-            segments: Vec::new(),
+            current_file,
+            segment_starts: Vec::new(),
         })
     }
 
@@ -61,10 +61,10 @@ impl SegmentWriter {
     /// Appends bytes, or drops them if they cannot be written.
     pub fn write(&mut self, mut data: &[u8]) {
         while !data.is_empty() {
-            if self.open.as_ref().is_none_or(|(_, end_offset)| *end_offset <= self.len) {
-                self.open = self.start_segment().ok();
+            if self.current_file.as_ref().is_none_or(|(_, end_offset)| *end_offset <= self.len) {
+                self.current_file = self.start_segment().ok();
             }
-            let Some((file, end_offset)) = &mut self.open else {
+            let Some((file, end_offset)) = &mut self.current_file else {
                 self.len += data.len() as u64;
                 return;
             };
@@ -77,7 +77,7 @@ impl SegmentWriter {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Ok(_) | Err(_) => {
                     // The next write starts a new segment after the gap.
-                    self.open = None;
+                    self.current_file = None;
                     self.len += data.len() as u64;
                     return;
                 }
@@ -87,45 +87,43 @@ impl SegmentWriter {
 
     /// Creates the next tail segment. Returns it with the stream offset at which it is full.
     fn start_segment(&mut self) -> io::Result<(File, u64)> {
-        let directory = segment_directory(&self.stream);
+        let directory = segment_directory(&self.stream_path);
         fs::create_dir_all(&directory)?;
-        while self.segments.len() >= SEGMENTS_KEPT {
-            let oldest_start = self.segments.remove(0);
+        while self.segment_starts.len() >= TAIL_SEGMENTS_MAX {
+            let oldest_start = self.segment_starts.remove(0);
             // If this fails, the segment is removed later with the attempt's logs.
-            let _ = fs::remove_file(directory.join(name(oldest_start)));
+            let _ = fs::remove_file(directory.join(segment_file_name(oldest_start)));
         }
-        let file = open_owned_stream(&directory.join(name(self.len)), self.owner)?;
-        self.segments.push(self.len);
+        let file = open_owned_stream(&directory.join(segment_file_name(self.len)), self.owner)?;
+        self.segment_starts.push(self.len);
         Ok((file, self.len + self.segment_bytes_max))
     }
 }
 
 /// Reads at an offset beyond the stream's main file; `None` if the stream has no segments.
-pub(super) fn piece(
+pub(super) fn read_piece(
     stream_path: &Path,
     offset: u64,
     bytes_max: usize,
-) -> io::Result<Option<Piece>> {
+) -> io::Result<Option<LogPiece>> {
     for _ in 0..READ_TRIES {
-        let segments = list(stream_path)?;
+        let segments = list_segments(stream_path)?;
         let next_index = segments.partition_point(|(start, _)| *start <= offset);
         let next_start = segments.get(next_index).map(|(start, _)| *start);
-        let gap_to_next = next_start.map(|resume_offset| Piece::Gap {
-            upto: resume_offset,
-            reason: super::SIZE_LIMIT_REASON,
-        });
+        let gap_to_next = next_start
+            .map(|resume_offset| LogPiece::Gap { resume_offset, reason: super::SIZE_LIMIT_REASON });
         let Some((start, path)) = next_index.checked_sub(1).and_then(|index| segments.get(index))
         else {
             return Ok(gap_to_next);
         };
         let mut bytes = vec![0; bytes_max.min(LOG_READ_BYTES_MAX)];
-        let open_result = super::open_plain(path, OpenOptions::new().read(true));
+        let open_result = super::open_regular_file(path, OpenOptions::new().read(true));
         let read_result = open_result.and_then(|file| file.read_at(&mut bytes, offset - start));
         match read_result {
-            Ok(0) => return Ok(gap_to_next.or(Some(Piece::Bytes(Vec::new())))),
+            Ok(0) => return Ok(gap_to_next.or(Some(LogPiece::Bytes(Vec::new())))),
             Ok(len) => {
                 bytes.truncate(len);
-                return Ok(Some(Piece::Bytes(bytes)));
+                return Ok(Some(LogPiece::Bytes(bytes)));
             }
             // The segment was deleted after the listing, so list again.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -136,15 +134,15 @@ pub(super) fn piece(
 }
 
 /// The end offset of a segmented stream, and the metadata of its last segment.
-pub(super) fn end(stream_path: &Path) -> Option<(u64, Metadata)> {
-    let segments = list(stream_path).ok()?;
+pub(super) fn stream_end(stream_path: &Path) -> Option<(u64, Metadata)> {
+    let segments = list_segments(stream_path).ok()?;
     let (start, path) = segments.last()?;
     let metadata = path.metadata().ok()?;
     Some((start.saturating_add(metadata.len()), metadata))
 }
 
 /// The segments in order, each with its start offset.
-fn list(stream_path: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
+fn list_segments(stream_path: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     let entries = match fs::read_dir(segment_directory(stream_path)) {
         Ok(entries) => entries,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -160,39 +158,39 @@ fn list(stream_path: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     Ok(segments)
 }
 
-fn name(start: u64) -> String {
+fn segment_file_name(start: u64) -> String {
     start.to_string()
 }
 
 /// The directory of a stream's segments.
 pub(super) fn segment_directory(stream_path: &Path) -> PathBuf {
     let mut name = stream_path.as_os_str().to_os_string();
-    name.push(SUFFIX);
+    name.push(DIRECTORY_SUFFIX);
     PathBuf::from(name)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::{AttemptLogs, Kind, Writer};
+    use super::super::{AttemptLogs, StreamKind, WriterId};
     use super::*;
     use crate::paths::Paths;
     use yard_common::id::{AttemptNumber, JobId};
 
-    const MAX: u64 = 1 << 20;
+    const LIMIT_BYTES: u64 = 1 << 20;
 
-    struct Node {
+    struct TestNode {
         _directory: tempfile::TempDir,
         logs: AttemptLogs,
-        path: PathBuf,
+        stream_path: PathBuf,
     }
 
-    fn node() -> Node {
+    fn test_node() -> TestNode {
         let directory = tempfile::tempdir().unwrap();
         let paths = Paths::new(directory.path());
         let logs = AttemptLogs::new(&paths, JobId(8), 3, AttemptNumber(1));
-        let path = logs.path(Writer::Rank(0), Kind::Out);
+        let path = logs.path(WriterId::Rank(0), StreamKind::Stdout);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
-        Node { _directory: directory, logs, path }
+        TestNode { _directory: directory, logs, stream_path: path }
     }
 
     fn own_ids() -> (u32, u32) {
@@ -200,29 +198,29 @@ mod tests {
     }
 
     /// The test stream's bytes in a range of offsets.
-    fn text(start: u64, end: u64) -> Vec<u8> {
+    fn stream_bytes(start: u64, end: u64) -> Vec<u8> {
         (start..end).map(|offset| (offset % 251) as u8).collect()
     }
 
-    impl Node {
+    impl TestNode {
         /// Reads the whole stream, and returns the contiguous ranges that are present.
         fn present_ranges(&self) -> Vec<(u64, u64)> {
-            let reader = self.logs.open(Writer::Rank(0), Kind::Out).unwrap();
+            let reader = self.logs.open(WriterId::Rank(0), StreamKind::Stdout).unwrap();
             let mut offset = 0;
             let mut ranges = Vec::<(u64, u64)>::new();
             loop {
                 match reader.read(offset, 100_000).unwrap() {
-                    Piece::Bytes(bytes) if bytes.is_empty() => break,
-                    Piece::Bytes(bytes) => {
+                    LogPiece::Bytes(bytes) if bytes.is_empty() => break,
+                    LogPiece::Bytes(bytes) => {
                         let end = offset + bytes.len() as u64;
-                        assert_eq!(bytes, text(offset, end), "at {offset}");
+                        assert_eq!(bytes, stream_bytes(offset, end), "at {offset}");
                         match ranges.last_mut().filter(|(_, last_end)| *last_end == offset) {
                             Some((_, last_end)) => *last_end = end,
                             None => ranges.push((offset, end)),
                         }
                         offset = end;
                     }
-                    Piece::Gap { upto: resume_offset, .. } => {
+                    LogPiece::Gap { resume_offset, .. } => {
                         assert!(resume_offset > offset);
                         offset = resume_offset;
                     }
@@ -236,42 +234,45 @@ mod tests {
 
     #[test]
     fn a_segmented_stream_keeps_its_head_and_tail() {
-        let node = node();
-        let mut writer = SegmentWriter::new(&node.path, MAX, own_ids()).unwrap();
+        let node = test_node();
+        let mut writer = SegmentWriter::new(&node.stream_path, LIMIT_BYTES, own_ids()).unwrap();
         assert_eq!(node.present_ranges(), []);
         let mut len = 0;
         let write_bytes = 33_333;
         let mut grow_to = |len_min: u64| {
             while len < len_min {
-                writer.write(&text(len, len + write_bytes));
+                writer.write(&stream_bytes(len, len + write_bytes));
                 len += write_bytes;
             }
             len
         };
-        let end = grow_to(MAX / 8);
+        let end = grow_to(LIMIT_BYTES / 8);
         assert_eq!(node.present_ranges(), [(0, end)]);
-        let end = grow_to(MAX / 2);
+        let end = grow_to(LIMIT_BYTES / 2);
         assert_eq!(node.present_ranges(), [(0, end)], "nothing is missing yet");
-        let end = grow_to(10 * MAX);
+        let end = grow_to(10 * LIMIT_BYTES);
         let ranges = node.present_ranges();
         assert_eq!(ranges.len(), 2);
-        assert_eq!(ranges[0], (0, MAX / 4));
+        assert_eq!(ranges[0], (0, LIMIT_BYTES / 4));
         let (tail_start, tail_end) = ranges[1];
         assert_eq!(tail_end, end);
         let tail_bytes = tail_end - tail_start;
-        assert!((MAX / 4..=MAX / 2).contains(&tail_bytes), "{tail_bytes}");
+        assert!((LIMIT_BYTES / 4..=LIMIT_BYTES / 2).contains(&tail_bytes), "{tail_bytes}");
     }
 
     #[test]
     fn bytes_that_cannot_be_written_become_a_gap() {
-        let node = node();
-        let mut writer = SegmentWriter::new(&node.path, MAX, own_ids()).unwrap();
-        writer.write(&text(0, MAX / 4));
+        let node = test_node();
+        let mut writer = SegmentWriter::new(&node.stream_path, LIMIT_BYTES, own_ids()).unwrap();
+        writer.write(&stream_bytes(0, LIMIT_BYTES / 4));
         // A file in place of the segment directory makes creating a segment fail.
-        fs::write(segment_directory(&node.path), "").unwrap();
-        writer.write(&text(MAX / 4, MAX / 4 + 1_000));
-        fs::remove_file(segment_directory(&node.path)).unwrap();
-        writer.write(&text(MAX / 4 + 1_000, MAX / 4 + 3_000));
-        assert_eq!(node.present_ranges(), [(0, MAX / 4), (MAX / 4 + 1_000, MAX / 4 + 3_000)]);
+        fs::write(segment_directory(&node.stream_path), "").unwrap();
+        writer.write(&stream_bytes(LIMIT_BYTES / 4, LIMIT_BYTES / 4 + 1_000));
+        fs::remove_file(segment_directory(&node.stream_path)).unwrap();
+        writer.write(&stream_bytes(LIMIT_BYTES / 4 + 1_000, LIMIT_BYTES / 4 + 3_000));
+        assert_eq!(
+            node.present_ranges(),
+            [(0, LIMIT_BYTES / 4), (LIMIT_BYTES / 4 + 1_000, LIMIT_BYTES / 4 + 3_000)]
+        );
     }
 }

@@ -2,7 +2,7 @@
 //! middle. Offsets do not change, and the writer is unaffected.
 
 use super::stream_layout::StreamLayout;
-use super::{AttemptLogs, Stream, open_plain};
+use super::{AttemptLogs, StreamInfo, open_regular_file};
 use crate::limits::{LOG_EXPORT_LAG_BYTES_MAX, LOG_LIMIT_BYTES_MIN};
 use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, fallocate};
@@ -11,7 +11,7 @@ use std::io;
 use std::path::Path;
 
 /// The alignment of holes, since file systems deallocate only whole blocks.
-const BLOCK: u64 = 4_096;
+const BLOCK_BYTES: u64 = 4_096;
 /// An export offset that lets a hole cover any bytes, as if all had been exported.
 const ALL_EXPORTED: u64 = u64::MAX;
 
@@ -20,7 +20,7 @@ const ALL_EXPORTED: u64 = u64::MAX;
 /// # Errors
 /// If a file operation fails; `Unsupported` if the file system has no holes. The file is then
 /// unchanged.
-pub fn enforce_limit(stream_path: &Path, bytes_max: u64) -> io::Result<bool> {
+pub fn enforce_size_limit(stream_path: &Path, bytes_max: u64) -> io::Result<bool> {
     punch_hole(stream_path, bytes_max, ALL_EXPORTED)
 }
 
@@ -29,7 +29,7 @@ pub fn enforce_limit(stream_path: &Path, bytes_max: u64) -> io::Result<bool> {
 ///
 /// # Errors
 /// As for [`enforce_size_limit`].
-pub fn enforce_limit_after_export(
+pub fn enforce_size_limit_after_export(
     stream_path: &Path,
     bytes_max: u64,
     exported_offset: u64,
@@ -41,17 +41,17 @@ pub fn enforce_limit_after_export(
 }
 
 fn punch_hole(stream_path: &Path, bytes_max: u64, exported_offset: u64) -> io::Result<bool> {
-    let file = open_plain(stream_path, OpenOptions::new().read(true).write(true))?;
+    let file = open_regular_file(stream_path, OpenOptions::new().read(true).write(true))?;
     let size = file.metadata()?.len();
     let layout = StreamLayout::read(stream_path)?;
     let Some(new_layout) =
-        plan_hole(layout, size, bytes_max.max(LOG_LIMIT_BYTES_MIN), exported_offset)
+        layout_with_larger_hole(layout, size, bytes_max.max(LOG_LIMIT_BYTES_MIN), exported_offset)
     else {
         return Ok(false);
     };
     // Record the hole first, so that a concurrent reader does not mistake its zeros for log data.
     let recorded_layout =
-        StreamLayout::change(stream_path, |current| (current == layout).then_some(new_layout))?;
+        StreamLayout::update(stream_path, |current| (current == layout).then_some(new_layout))?;
     if recorded_layout != new_layout {
         return Ok(false);
     }
@@ -60,12 +60,12 @@ fn punch_hole(stream_path: &Path, bytes_max: u64, exported_offset: u64) -> io::R
     let punch_result = fallocate(
         &file,
         flags,
-        to_off_t(new_layout.from)?,
-        to_off_t(new_layout.upto - new_layout.from)?,
+        to_off_t(new_layout.hole_start)?,
+        to_off_t(new_layout.hole_end - new_layout.hole_start)?,
     );
     if let Err(errno) = punch_result {
         // Undo the record, since the bytes are still there.
-        StreamLayout::change(stream_path, |current| (current == new_layout).then_some(layout))?;
+        StreamLayout::update(stream_path, |current| (current == new_layout).then_some(layout))?;
         let is_unsupported = errno == Errno::EOPNOTSUPP || errno == Errno::ENOSYS;
         return Err(if is_unsupported { io::ErrorKind::Unsupported.into() } else { errno.into() });
     }
@@ -74,7 +74,7 @@ fn punch_hole(stream_path: &Path, bytes_max: u64, exported_offset: u64) -> io::R
 
 /// The size limit of `streams[index]`. A rank's two streams, which are adjacent in the sorted list,
 /// share the per-rank limit `bytes_max`: each may use what the other leaves, and at least half.
-pub fn stream_limit(streams: &[Stream], index: usize, bytes_max: u64) -> u64 {
+pub fn stream_size_limit(streams: &[StreamInfo], index: usize, bytes_max: u64) -> u64 {
     let neighbor_indexes = [index.checked_sub(1), index.checked_add(1)];
     let neighbors = neighbor_indexes.iter().flatten().filter_map(|index| streams.get(*index));
     let writer = streams.get(index).map(|stream| stream.writer);
@@ -84,12 +84,12 @@ pub fn stream_limit(streams: &[Stream], index: usize, bytes_max: u64) -> u64 {
 }
 
 /// Applies the size limit to all streams of an attempt, and ignores errors.
-pub fn enforce_limits(logs: &AttemptLogs, bytes_max: u64) {
+pub fn enforce_attempt_size_limits(logs: &AttemptLogs, bytes_max: u64) {
     let streams = logs.streams().unwrap_or_default();
     for (index, stream) in streams.iter().enumerate() {
-        let limit_bytes = stream_limit(&streams, index, bytes_max);
+        let limit_bytes = stream_size_limit(&streams, index, bytes_max);
         if stream.size > limit_bytes {
-            let _ = enforce_limit(&logs.path(stream.writer, stream.kind), limit_bytes);
+            let _ = enforce_size_limit(&logs.path(stream.writer, stream.kind), limit_bytes);
         }
     }
 }
@@ -97,25 +97,26 @@ pub fn enforce_limits(logs: &AttemptLogs, bytes_max: u64) {
 /// The layout with a larger hole, for a file of this size. `None` if the file is within its limit,
 /// or if the hole would have to cover bytes that are not exported yet. The head keeps a quarter of
 /// the limit and the tail half of it, so that the hole need not grow again immediately.
-fn plan_hole(
+fn layout_with_larger_hole(
     layout: StreamLayout,
     file_bytes: u64,
     bytes_max: u64,
     exported_offset: u64,
 ) -> Option<StreamLayout> {
-    let hole_bytes = layout.upto.saturating_sub(layout.from);
+    let hole_bytes = layout.hole_end.saturating_sub(layout.hole_start);
     if file_bytes.saturating_sub(hole_bytes) <= bytes_max {
         return None;
     }
-    let align_down = |offset: u64| offset / BLOCK * BLOCK;
-    let hole_start = if hole_bytes > 0 { layout.from } else { align_down(bytes_max / 4) };
-    let hole_end =
-        file_bytes.saturating_sub(bytes_max / 2).min(exported_offset.saturating_sub(layout.base));
+    let align_down = |offset: u64| offset / BLOCK_BYTES * BLOCK_BYTES;
+    let hole_start = if hole_bytes > 0 { layout.hole_start } else { align_down(bytes_max / 4) };
+    let hole_end = file_bytes
+        .saturating_sub(bytes_max / 2)
+        .min(exported_offset.saturating_sub(layout.base_offset));
     let hole_end = align_down(hole_end);
-    (hole_end > layout.upto.max(hole_start)).then_some(StreamLayout {
-        base: layout.base,
-        from: hole_start,
-        upto: hole_end,
+    (hole_end > layout.hole_end.max(hole_start)).then_some(StreamLayout {
+        base_offset: layout.base_offset,
+        hole_start,
+        hole_end,
     })
 }
 
@@ -124,10 +125,14 @@ mod tests {
     use super::*;
     use std::os::unix::fs::MetadataExt;
 
-    const MAX: u64 = 1 << 20;
+    const LIMIT_BYTES: u64 = 1 << 20;
 
-    fn hole(layout: StreamLayout, size: u64, bytes_max: u64) -> Option<StreamLayout> {
-        super::plan_hole(layout, size, bytes_max, ALL_EXPORTED)
+    fn layout_without_export(
+        layout: StreamLayout,
+        size: u64,
+        bytes_max: u64,
+    ) -> Option<StreamLayout> {
+        super::layout_with_larger_hole(layout, size, bytes_max, ALL_EXPORTED)
     }
 
     #[test]
@@ -135,41 +140,52 @@ mod tests {
         let no_hole = StreamLayout::default();
         for (base_offset, exported_offset, expected_hole_end) in [
             (0, 0, None),
-            (0, MAX / 4, None),
-            (0, MAX / 2 + 1, Some(MAX / 2)),
-            (0, 9 * MAX, Some(7 * MAX / 2)),
-            (MAX, MAX + MAX / 2, Some(MAX / 2)),
+            (0, LIMIT_BYTES / 4, None),
+            (0, LIMIT_BYTES / 2 + 1, Some(LIMIT_BYTES / 2)),
+            (0, 9 * LIMIT_BYTES, Some(7 * LIMIT_BYTES / 2)),
+            (LIMIT_BYTES, LIMIT_BYTES + LIMIT_BYTES / 2, Some(LIMIT_BYTES / 2)),
         ] {
-            let layout = StreamLayout { base: base_offset, ..no_hole };
-            let hole_end =
-                super::plan_hole(layout, 4 * MAX, MAX, exported_offset).map(|layout| layout.upto);
+            let layout = StreamLayout { base_offset, ..no_hole };
+            let hole_end = super::layout_with_larger_hole(
+                layout,
+                4 * LIMIT_BYTES,
+                LIMIT_BYTES,
+                exported_offset,
+            )
+            .map(|layout| layout.hole_end);
             assert_eq!(hole_end, expected_hole_end, "{base_offset} {exported_offset}");
         }
         let directory = tempfile::tempdir().unwrap();
         let stream_path = directory.path().join("0.out");
         let file = std::fs::File::create(&stream_path).unwrap();
-        file.set_len(MAX + LOG_EXPORT_LAG_BYTES_MAX).unwrap();
-        assert!(!enforce_limit_after_export(&stream_path, MAX, 0).unwrap());
-        file.set_len(MAX + LOG_EXPORT_LAG_BYTES_MAX + 1).unwrap();
+        file.set_len(LIMIT_BYTES + LOG_EXPORT_LAG_BYTES_MAX).unwrap();
+        assert!(!enforce_size_limit_after_export(&stream_path, LIMIT_BYTES, 0).unwrap());
+        file.set_len(LIMIT_BYTES + LOG_EXPORT_LAG_BYTES_MAX + 1).unwrap();
         assert!(
-            enforce_limit_after_export(&stream_path, MAX, 0).unwrap(),
+            enforce_size_limit_after_export(&stream_path, LIMIT_BYTES, 0).unwrap(),
             "the export lag exceeds its limit"
         );
     }
 
     #[test]
-    fn head_and_tail_stay_and_holes_only_grow() {
+    fn head_and_tail_are_kept_and_holes_only_grow() {
         let no_hole = StreamLayout::default();
-        assert_eq!(hole(no_hole, MAX, MAX), None);
-        let first = hole(no_hole, MAX + 1, MAX).unwrap();
-        assert_eq!((first.from, first.upto), (MAX / 4, MAX / 2));
+        assert_eq!(layout_without_export(no_hole, LIMIT_BYTES, LIMIT_BYTES), None);
+        let first = layout_without_export(no_hole, LIMIT_BYTES + 1, LIMIT_BYTES).unwrap();
+        assert_eq!((first.hole_start, first.hole_end), (LIMIT_BYTES / 4, LIMIT_BYTES / 2));
         // A quarter of the limit is free again.
-        assert_eq!(hole(first, MAX + MAX / 4, MAX), None);
-        let second = hole(first, MAX + MAX / 4 + 1, MAX).unwrap();
-        assert_eq!(second.from, first.from);
-        assert_eq!(second.upto, (MAX / 4 + MAX / 2 + 1) / BLOCK * BLOCK);
-        let retained_bytes = 100 * MAX - (hole(second, 100 * MAX, MAX).unwrap().upto - second.from);
-        assert!(retained_bytes <= MAX, "{retained_bytes}");
+        assert_eq!(layout_without_export(first, LIMIT_BYTES + LIMIT_BYTES / 4, LIMIT_BYTES), None);
+        let second =
+            layout_without_export(first, LIMIT_BYTES + LIMIT_BYTES / 4 + 1, LIMIT_BYTES).unwrap();
+        assert_eq!(second.hole_start, first.hole_start);
+        assert_eq!(
+            second.hole_end,
+            (LIMIT_BYTES / 4 + LIMIT_BYTES / 2 + 1) / BLOCK_BYTES * BLOCK_BYTES
+        );
+        let retained_bytes = 100 * LIMIT_BYTES
+            - (layout_without_export(second, 100 * LIMIT_BYTES, LIMIT_BYTES).unwrap().hole_end
+                - second.hole_start);
+        assert!(retained_bytes <= LIMIT_BYTES, "{retained_bytes}");
     }
 
     #[test]
@@ -178,15 +194,15 @@ mod tests {
         let stream_path = directory.path().join("0.out");
         std::fs::write(&stream_path, vec![b'x'; 4 << 20]).unwrap();
         let metadata_before = std::fs::metadata(&stream_path).unwrap();
-        assert!(enforce_limit(&stream_path, MAX).unwrap());
+        assert!(enforce_size_limit(&stream_path, LIMIT_BYTES).unwrap());
         let metadata_after = std::fs::metadata(&stream_path).unwrap();
         assert_eq!(metadata_after.len(), metadata_before.len(), "the length is unchanged");
-        assert!(metadata_after.blocks() * 512 <= MAX, "{} blocks", metadata_after.blocks());
-        assert!(!enforce_limit(&stream_path, MAX).unwrap());
+        assert!(metadata_after.blocks() * 512 <= LIMIT_BYTES, "{} blocks", metadata_after.blocks());
+        assert!(!enforce_size_limit(&stream_path, LIMIT_BYTES).unwrap());
         let layout = StreamLayout::read(&stream_path).unwrap();
         let bytes = std::fs::read(&stream_path).unwrap();
-        let hole_start = layout.from as usize;
-        let hole_end = layout.upto as usize;
+        let hole_start = layout.hole_start as usize;
+        let hole_end = layout.hole_end as usize;
         assert!(bytes[..hole_start].iter().chain(&bytes[hole_end..]).all(|byte| *byte == b'x'));
         assert!(bytes[hole_start..hole_end].iter().all(|byte| *byte == 0));
     }

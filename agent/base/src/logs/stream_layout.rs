@@ -25,11 +25,11 @@ const READ_TRIES: u32 = 100;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct StreamLayout {
     /// The stream offset of the file's first byte; 0 unless the job has truncated the file.
-    pub(crate) base: u64,
+    pub(crate) base_offset: u64,
     /// The file offset at which the hole starts.
-    pub(crate) from: u64,
+    pub(crate) hole_start: u64,
     /// The file offset at which the hole ends; equal to `hole_start` if there is no hole.
-    pub(crate) upto: u64,
+    pub(crate) hole_end: u64,
 }
 
 impl StreamLayout {
@@ -57,7 +57,7 @@ impl StreamLayout {
 
     /// Derives the layout from the first hole in the log file.
     fn recover_from_file(stream_path: &Path) -> io::Result<StreamLayout> {
-        let file = super::open_plain(stream_path, OpenOptions::new().read(true))?;
+        let file = super::open_regular_file(stream_path, OpenOptions::new().read(true))?;
         let size = i64::try_from(file.metadata()?.len()).map_err(io::Error::other)?;
         let hole_start = match lseek(&file, 0, Whence::SeekHole) {
             Ok(hole_start) if hole_start < size => hole_start,
@@ -72,9 +72,9 @@ impl StreamLayout {
             Err(errno) => return Err(errno.into()),
         };
         Ok(StreamLayout {
-            base: 0,
-            from: hole_start.cast_unsigned(),
-            upto: hole_end.cast_unsigned(),
+            base_offset: 0,
+            hole_start: hole_start.cast_unsigned(),
+            hole_end: hole_end.cast_unsigned(),
         })
     }
 
@@ -83,7 +83,7 @@ impl StreamLayout {
     ///
     /// # Errors
     /// If the sidecar cannot be read or written.
-    pub(crate) fn change(
+    pub(crate) fn update(
         stream_path: &Path,
         change: impl FnOnce(StreamLayout) -> Option<StreamLayout>,
     ) -> io::Result<StreamLayout> {
@@ -100,13 +100,15 @@ impl StreamLayout {
             None => StreamLayout::recover_from_file(stream_path)?,
         };
         let Some(new_layout) = change(old_layout) else { return Ok(old_layout) };
-        file.write_all_at(&new_layout.bytes(), 0)?;
+        file.write_all_at(&new_layout.encode(), 0)?;
         Ok(new_layout)
     }
 
-    fn bytes(self) -> [u8; RECORD_BYTES] {
+    fn encode(self) -> [u8; RECORD_BYTES] {
         let mut bytes = [0; RECORD_BYTES];
-        for (index, number) in [self.base, self.from, self.upto].into_iter().enumerate() {
+        for (index, number) in
+            [self.base_offset, self.hole_start, self.hole_end].into_iter().enumerate()
+        {
             bytes[8 * index..8 * (index + 1)].copy_from_slice(&number.to_le_bytes());
         }
         let checksum = crc32fast::hash(&bytes[..CHECKSUM_OFFSET]);
@@ -122,7 +124,7 @@ impl StreamLayout {
         let number = |index: usize| {
             Some(u64::from_le_bytes(numbers.get(8 * index..8 * (index + 1))?.try_into().ok()?))
         };
-        Some(StreamLayout { base: number(0)?, from: number(1)?, upto: number(2)? })
+        Some(StreamLayout { base_offset: number(0)?, hole_start: number(1)?, hole_end: number(2)? })
     }
 }
 
@@ -156,10 +158,10 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let stream_path = directory.path().join("0.out");
         assert_eq!(StreamLayout::read(&stream_path).unwrap(), StreamLayout::default());
-        let layout = StreamLayout { base: 7, from: 4_096, upto: 8_192 };
-        assert_eq!(StreamLayout::change(&stream_path, |_| Some(layout)).unwrap(), layout);
+        let layout = StreamLayout { base_offset: 7, hole_start: 4_096, hole_end: 8_192 };
+        assert_eq!(StreamLayout::update(&stream_path, |_| Some(layout)).unwrap(), layout);
         assert_eq!(
-            StreamLayout::change(&stream_path, |current| (current != layout).then_some(layout))
+            StreamLayout::update(&stream_path, |current| (current != layout).then_some(layout))
                 .unwrap(),
             layout
         );
@@ -171,21 +173,21 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let stream_path = directory.path().join("0.out");
         std::fs::write(&stream_path, vec![b'x'; 4 << 20]).unwrap();
-        super::super::enforce_limit(&stream_path, 1 << 20).unwrap();
+        super::super::enforce_size_limit(&stream_path, 1 << 20).unwrap();
         let layout = StreamLayout::read(&stream_path).unwrap();
-        assert!(layout.upto > layout.from, "{layout:?}");
+        assert!(layout.hole_end > layout.hole_start, "{layout:?}");
         let mut bytes = std::fs::read(sidecar_path(&stream_path)).unwrap();
         bytes[9] ^= 1;
         std::fs::write(sidecar_path(&stream_path), bytes).unwrap();
         assert_eq!(StreamLayout::read(&stream_path).unwrap(), layout);
-        assert_eq!(StreamLayout::change(&stream_path, Some).unwrap(), layout);
+        assert_eq!(StreamLayout::update(&stream_path, Some).unwrap(), layout);
         assert_eq!(
             std::fs::read(sidecar_path(&stream_path)).unwrap(),
-            layout.bytes(),
+            layout.encode(),
             "the update repairs the sidecar"
         );
         // A sidecar that was created but not yet written means that there is no hole.
         std::fs::write(sidecar_path(&stream_path), "").unwrap();
-        assert_eq!(StreamLayout::change(&stream_path, |_| None).unwrap(), StreamLayout::default());
+        assert_eq!(StreamLayout::update(&stream_path, |_| None).unwrap(), StreamLayout::default());
     }
 }

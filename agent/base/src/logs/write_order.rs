@@ -6,8 +6,8 @@
 //! `LOG_TURNS_MAX`, every second record of the older half is dropped. The bytes of a dropped turn
 //! are then attributed to the stream's next turn.
 
-use super::times::Mark;
-use super::{Kind, Writer, parse_name};
+use super::timestamps::Mark;
+use super::{StreamKind, WriterId, parse_stream_file_name};
 use crate::limits::LOG_TURNS_MAX;
 use std::fs::OpenOptions;
 use std::io::{self, Write};
@@ -21,36 +21,38 @@ const FILE_NAME: &str = "turns";
 const TURN_BYTES: usize = 24;
 /// The number that encodes `WriterId::Launcher`; the next one encodes `WriterId::Prepare`. Both are
 /// above all rank numbers.
-const LAUNCHER: u64 = 1 << 32;
+const LAUNCHER_NUMBER: u64 = 1 << 32;
 
 /// A run of consecutive writes to one stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Turn {
+pub struct WriteTurn {
     /// The stream that was written.
-    pub stream: (Writer, Kind),
+    pub stream: (WriterId, StreamKind),
     /// The stream's length at the end of the turn.
-    pub upto: u64,
+    pub stream_len: u64,
     /// When the turn ended, in milliseconds since 1970; always later than the previous turn.
-    pub wall_ms: u64,
+    pub end_wall_ms: u64,
 }
 
-impl Turn {
-    fn bytes(&self) -> [u8; TURN_BYTES] {
+impl WriteTurn {
+    fn encode(&self) -> [u8; TURN_BYTES] {
         let (writer, kind) = self.stream;
         let writer_number = match writer {
-            Writer::Rank(rank) => rank.into(),
-            Writer::Launcher => LAUNCHER,
-            Writer::Prepare => LAUNCHER + 1,
+            WriterId::Rank(rank) => rank.into(),
+            WriterId::Launcher => LAUNCHER_NUMBER,
+            WriterId::Prepare => LAUNCHER_NUMBER + 1,
         };
-        let stream_number = 2 * writer_number + u64::from(kind == Kind::Err);
+        let stream_number = 2 * writer_number + u64::from(kind == StreamKind::Stderr);
         let mut bytes = [0; TURN_BYTES];
-        for (index, number) in [stream_number, self.upto, self.wall_ms].into_iter().enumerate() {
+        for (index, number) in
+            [stream_number, self.stream_len, self.end_wall_ms].into_iter().enumerate()
+        {
             bytes[8 * index..8 * (index + 1)].copy_from_slice(&number.to_le_bytes());
         }
         bytes
     }
 
-    fn decode(bytes: &[u8; TURN_BYTES]) -> Turn {
+    fn decode(bytes: &[u8; TURN_BYTES]) -> WriteTurn {
         let field =
             |index: usize| u64::from_le_bytes(std::array::from_fn(|byte| bytes[8 * index + byte]));
         let stream_number = field(0);
@@ -58,18 +60,18 @@ impl Turn {
         let end_wall_ms = field(2);
         let writer_number = stream_number / 2;
         let writer = match u32::try_from(writer_number) {
-            Ok(rank) => Writer::Rank(rank),
-            Err(_) if writer_number == LAUNCHER => Writer::Launcher,
-            Err(_) => Writer::Prepare,
+            Ok(rank) => WriterId::Rank(rank),
+            Err(_) if writer_number == LAUNCHER_NUMBER => WriterId::Launcher,
+            Err(_) => WriterId::Prepare,
         };
-        let kind = if stream_number % 2 == 1 { Kind::Err } else { Kind::Out };
-        Turn { stream: (writer, kind), upto: stream_len, wall_ms: end_wall_ms }
+        let kind = if stream_number % 2 == 1 { StreamKind::Stderr } else { StreamKind::Stdout };
+        WriteTurn { stream: (writer, kind), stream_len, end_wall_ms }
     }
 }
 
 /// The turns of one attempt, in order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct WriteOrder(Vec<Turn>);
+pub struct WriteOrder(Vec<WriteTurn>);
 
 impl WriteOrder {
     /// Reads the turns in an attempt's directory; empty if they cannot be read.
@@ -77,10 +79,10 @@ impl WriteOrder {
         let path = directory.join(FILE_NAME);
         let bytes = files::read(&path, 2 * LOG_TURNS_MAX * TURN_BYTES).unwrap_or_default();
         let (records, _) = bytes.as_chunks::<TURN_BYTES>();
-        let mut turns: Vec<Turn> = Vec::new();
-        for turn in records.iter().map(Turn::decode) {
+        let mut turns: Vec<WriteTurn> = Vec::new();
+        for turn in records.iter().map(WriteTurn::decode) {
             // Skip out-of-order records, which an interrupted write may leave.
-            if turns.last().is_none_or(|last| last.wall_ms < turn.wall_ms) {
+            if turns.last().is_none_or(|last| last.end_wall_ms < turn.end_wall_ms) {
                 turns.push(turn);
             }
         }
@@ -93,15 +95,15 @@ impl WriteOrder {
     }
 
     /// The end time of the last turn; 0 if there is none.
-    pub fn last_ms(&self) -> u64 {
-        self.0.last().map_or(0, |turn| turn.wall_ms)
+    pub fn last_turn_end_wall_ms(&self) -> u64 {
+        self.0.last().map_or(0, |turn| turn.end_wall_ms)
     }
 
     /// Appends turns, and thins out the older ones if there are too many.
     ///
     /// # Errors
     /// If a file operation fails.
-    pub fn append(&mut self, directory: &Path, new_turns: &[Turn]) -> io::Result<()> {
+    pub fn append(&mut self, directory: &Path, new_turns: &[WriteTurn]) -> io::Result<()> {
         self.0.extend_from_slice(new_turns);
         let path = directory.join(FILE_NAME);
         let options = || {
@@ -109,7 +111,8 @@ impl WriteOrder {
             options.create(true).mode(0o600).custom_flags(nix::libc::O_NOFOLLOW);
             options
         };
-        let encode_turns = |turns: &[Turn]| turns.iter().flat_map(Turn::bytes).collect::<Vec<u8>>();
+        let encode_turns =
+            |turns: &[WriteTurn]| turns.iter().flat_map(WriteTurn::encode).collect::<Vec<u8>>();
         if self.0.len() <= LOG_TURNS_MAX {
             return options().append(true).open(path)?.write_all(&encode_turns(new_turns));
         }
@@ -125,7 +128,7 @@ impl WriteOrder {
     }
 
     /// Merges a stream's turns with its coarser `marks`, and returns the combined timestamps.
-    pub(super) fn refine(&self, stream: (Writer, Kind), marks: Vec<Mark>) -> Vec<Mark> {
+    pub(super) fn refine(&self, stream: (WriterId, StreamKind), marks: Vec<Mark>) -> Vec<Mark> {
         // Processes that a launcher starts itself bypass the shim, so their streams have no turns.
         if self.0.iter().all(|turn| turn.stream != stream) {
             return marks;
@@ -137,15 +140,15 @@ impl WriteOrder {
             if turn.stream == stream {
                 // The agent reads all sizes under one timestamp, so a mark may include bytes that
                 // were written after its time. Clamp the time to the turn that wrote them.
-                while let Some(mark) = marks.next_if(|mark| mark.upto <= turn.upto) {
-                    let wall_ms = mark.wall_ms.clamp(previous_end_wall_ms + 1, turn.wall_ms);
-                    if mark.upto < turn.upto {
+                while let Some(mark) = marks.next_if(|mark| mark.stream_len <= turn.stream_len) {
+                    let wall_ms = mark.wall_ms.clamp(previous_end_wall_ms + 1, turn.end_wall_ms);
+                    if mark.stream_len < turn.stream_len {
                         refined.push(Mark { wall_ms, ..mark });
                     }
                 }
-                refined.push(Mark { upto: turn.upto, wall_ms: turn.wall_ms });
+                refined.push(Mark { stream_len: turn.stream_len, wall_ms: turn.end_wall_ms });
             }
-            previous_end_wall_ms = turn.wall_ms;
+            previous_end_wall_ms = turn.end_wall_ms;
         }
         let marks_after_last_turn =
             marks.map(|mark| Mark { wall_ms: mark.wall_ms.max(previous_end_wall_ms + 1), ..mark });
@@ -155,13 +158,13 @@ impl WriteOrder {
 }
 
 /// Splits the path of a log file into its attempt's directory and its stream.
-pub fn stream_of(path: &Path) -> Option<(PathBuf, (Writer, Kind))> {
-    let stream = parse_name(path.file_name()?.to_str()?)?;
+pub fn parse_stream_path(path: &Path) -> Option<(PathBuf, (WriterId, StreamKind))> {
+    let stream = parse_stream_file_name(path.file_name()?.to_str()?)?;
     Some((path.parent()?.to_path_buf(), stream))
 }
 
-impl From<Vec<Turn>> for WriteOrder {
-    fn from(turns: Vec<Turn>) -> WriteOrder {
+impl From<Vec<WriteTurn>> for WriteOrder {
+    fn from(turns: Vec<WriteTurn>) -> WriteOrder {
         WriteOrder(turns)
     }
 }
@@ -170,29 +173,29 @@ impl From<Vec<Turn>> for WriteOrder {
 mod tests {
     use super::*;
 
-    const OUT: (Writer, Kind) = (Writer::Rank(0), Kind::Out);
-    const ERR: (Writer, Kind) = (Writer::Rank(0), Kind::Err);
+    const RANK_STDOUT: (WriterId, StreamKind) = (WriterId::Rank(0), StreamKind::Stdout);
+    const RANK_STDERR: (WriterId, StreamKind) = (WriterId::Rank(0), StreamKind::Stderr);
 
-    fn turn(stream: (Writer, Kind), stream_len: u64, end_wall_ms: u64) -> Turn {
-        Turn { stream, upto: stream_len, wall_ms: end_wall_ms }
+    fn turn(stream: (WriterId, StreamKind), stream_len: u64, end_wall_ms: u64) -> WriteTurn {
+        WriteTurn { stream, stream_len, end_wall_ms }
     }
 
     #[test]
-    fn turns_are_kept_and_thinned_out() {
+    fn turns_are_stored_and_old_ones_are_thinned_out() {
         let directory = tempfile::tempdir().unwrap();
         let mut write_order = WriteOrder::default();
-        let launcher_stderr = (Writer::Launcher, Kind::Err);
-        let prepare_stdout = (Writer::Prepare, Kind::Out);
+        let launcher_stderr = (WriterId::Launcher, StreamKind::Stderr);
+        let prepare_stdout = (WriterId::Prepare, StreamKind::Stdout);
         let first_turns = [
-            turn(OUT, 4, 1),
-            turn(ERR, 9, 2),
+            turn(RANK_STDOUT, 4, 1),
+            turn(RANK_STDERR, 9, 2),
             turn(launcher_stderr, 1, 3),
             turn(prepare_stdout, 1, 5),
         ];
         write_order.append(directory.path(), &first_turns).unwrap();
         assert_eq!(WriteOrder::read(directory.path()), WriteOrder(first_turns.into()));
         for time in 10..10 + LOG_TURNS_MAX as u64 {
-            write_order.append(directory.path(), &[turn(OUT, time, time)]).unwrap();
+            write_order.append(directory.path(), &[turn(RANK_STDOUT, time, time)]).unwrap();
         }
         assert!(write_order.0.len() <= LOG_TURNS_MAX && write_order.0.len() > LOG_TURNS_MAX / 2);
         assert_eq!(WriteOrder::read(directory.path()), write_order);
@@ -200,15 +203,18 @@ mod tests {
 
     #[test]
     fn marks_are_clamped_to_their_turn() {
-        let write_order =
-            WriteOrder(vec![turn(OUT, 10, 100), turn(ERR, 5, 110), turn(OUT, 30, 200)]);
-        let mark = |stream_len, wall_ms| Mark { upto: stream_len, wall_ms };
+        let write_order = WriteOrder(vec![
+            turn(RANK_STDOUT, 10, 100),
+            turn(RANK_STDERR, 5, 110),
+            turn(RANK_STDOUT, 30, 200),
+        ]);
+        let mark = |stream_len, wall_ms| Mark { stream_len, wall_ms };
         // The second mark includes bytes written after the stderr turn, but has an earlier time.
         let marks = vec![mark(10, 105), mark(20, 106), mark(30, 250), mark(40, 190)];
         let expected = [mark(10, 100), mark(20, 111), mark(30, 200), mark(40, 201)];
-        assert_eq!(write_order.refine(OUT, marks), expected);
-        assert_eq!(write_order.refine(ERR, Vec::new()), [mark(5, 110)]);
+        assert_eq!(write_order.refine(RANK_STDOUT, marks), expected);
+        assert_eq!(write_order.refine(RANK_STDERR, Vec::new()), [mark(5, 110)]);
         let unrefined = vec![mark(10, 105)];
-        assert_eq!(WriteOrder::default().refine(OUT, unrefined.clone()), unrefined);
+        assert_eq!(WriteOrder::default().refine(RANK_STDOUT, unrefined.clone()), unrefined);
     }
 }

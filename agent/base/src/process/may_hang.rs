@@ -16,21 +16,21 @@ use std::time::Duration;
 /// second.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
 /// The most threads that may hang. At this limit, no more reads are started.
-const HANGING_MAX: usize = 64;
+const HANGING_THREADS_MAX: usize = 64;
 
 /// The PIDs on which an abandoned thread is still blocked. The set is global, since such a process
 /// would block any caller.
-static HANGING: Mutex<BTreeSet<i32>> = Mutex::new(BTreeSet::new());
+static HANGING_PIDS: Mutex<BTreeSet<i32>> = Mutex::new(BTreeSet::new());
 
-fn hanging<T>(operation: impl FnOnce(&mut BTreeSet<i32>) -> T) -> T {
+fn with_hanging_pids<T>(operation: impl FnOnce(&mut BTreeSet<i32>) -> T) -> T {
     // No code panics while it holds the lock.
-    operation(&mut HANGING.lock().unwrap_or_else(PoisonError::into_inner))
+    operation(&mut HANGING_PIDS.lock().unwrap_or_else(PoisonError::into_inner))
 }
 
 /// For tests: treats a process as if reading its memory hung.
 #[doc(hidden)]
 pub fn simulate_hang(pid: i32, is_hanging: bool) {
-    hanging(|pids| if is_hanging { pids.insert(pid) } else { pids.remove(&pid) });
+    with_hanging_pids(|pids| if is_hanging { pids.insert(pid) } else { pids.remove(&pid) });
 }
 
 /// Calls `read` for each process. Processes whose read times out are omitted from the result.
@@ -43,9 +43,9 @@ pub(super) fn read_each<T: Send + 'static>(
     pending.reverse();
     let mut results = Vec::new();
     loop {
-        let is_below_limit = hanging(|hanging_pids| {
+        let is_below_limit = with_hanging_pids(|hanging_pids| {
             pending.retain(|pid| !hanging_pids.contains(pid));
-            hanging_pids.len() < HANGING_MAX
+            hanging_pids.len() < HANGING_THREADS_MAX
         });
         if pending.is_empty() || !is_below_limit {
             return results;
@@ -58,7 +58,7 @@ pub(super) fn read_each<T: Send + 'static>(
         let read_pending = move || {
             for pid in pids.into_iter().rev() {
                 if result_tx.send((pid, read(pid))).is_err() {
-                    hanging(|hanging_pids| hanging_pids.remove(&pid));
+                    with_hanging_pids(|hanging_pids| hanging_pids.remove(&pid));
                     return;
                 }
             }
@@ -77,7 +77,7 @@ pub(super) fn read_each<T: Send + 'static>(
             }
         }
         if let Some(pid) = pending.pop() {
-            hanging(|hanging_pids| hanging_pids.insert(pid));
+            with_hanging_pids(|hanging_pids| hanging_pids.insert(pid));
         }
     }
 }
@@ -117,7 +117,7 @@ mod tests {
             read_pids.lock().unwrap().iter().filter(|pid| **pid == BLOCKED_PID).count();
         assert_eq!(blocked_read_count, 1, "a process is not read again while its read hangs");
         drop(unblock_tx);
-        while hanging(|hanging_pids| hanging_pids.contains(&BLOCKED_PID)) {
+        while with_hanging_pids(|hanging_pids| hanging_pids.contains(&BLOCKED_PID)) {
             std::thread::sleep(Duration::from_millis(2));
         }
         assert!(pids_of(read_each(&PIDS, read)).eq(PIDS));

@@ -10,8 +10,8 @@ mod sweep;
 #[cfg(test)]
 mod tests;
 
-pub use remove::{RemoveError, Removed, remove, remove_data_directory};
-pub use sweep::{IN_PROGRESS_SUFFIX, QUARANTINE_SUFFIX, RETRY_SUFFIX, is_pending, main};
+pub use remove::{RemoveError, RemoveOutcome, remove, remove_data_directory};
+pub use sweep::{IN_PROGRESS_SUFFIX, QUARANTINE_SUFFIX, RETRY_SUFFIX, is_pending_removal, main};
 
 use rustix::fs::{
     AtFlags, CWD, Dir, FileType, Mode, OFlags, ResolveFlags, Statx, StatxFlags, openat, openat2,
@@ -26,12 +26,12 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 /// The flags for opening directories. Opening any other type of file fails.
-const DIRECTORY: OFlags =
+const OPEN_DIRECTORY_FLAGS: OFlags =
     OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
 /// A name in an open directory.
 #[derive(Clone, Copy, Debug)]
-pub struct Entry<'a> {
+pub struct TreeEntry<'a> {
     /// The directory that contains the entry.
     pub parent: BorrowedFd<'a>,
     /// The entry's name in that directory.
@@ -44,7 +44,7 @@ pub enum WalkEvent {
     /// A directory, before its contents.
     Directory,
     /// Any entry that is not a directory.
-    Other,
+    NonDirectory,
     /// A directory whose contents have all been visited.
     DirectoryEnd,
     /// A directory that is too deep to be entered.
@@ -55,51 +55,51 @@ pub enum WalkEvent {
 
 /// The starting point of a walk. The path to its parent is trusted, since the agent controls it.
 #[derive(Debug)]
-pub struct Root {
-    above: OwnedFd,
+pub struct WalkRoot {
+    parent: OwnedFd,
     name: CString,
 }
 
-impl Root {
+impl WalkRoot {
     /// Opens the parent directory of a path.
-    pub fn of(path: &Path) -> Result<Root, Errno> {
+    pub fn open(path: &Path) -> Result<WalkRoot, Errno> {
         let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
             return Err(Errno::INVAL);
         };
         let parent = if parent.as_os_str().is_empty() { Path::new(".") } else { parent };
-        let flags_following_symlinks = DIRECTORY.difference(OFlags::NOFOLLOW);
+        let flags_following_symlinks = OPEN_DIRECTORY_FLAGS.difference(OFlags::NOFOLLOW);
         let parent = openat(CWD, parent, flags_following_symlinks, Mode::empty())?;
-        Ok(Root { above: parent, name: CString::new(name.as_bytes()).map_err(|_| Errno::INVAL)? })
+        Ok(WalkRoot { parent, name: CString::new(name.as_bytes()).map_err(|_| Errno::INVAL)? })
     }
 
     /// The path as an entry of its parent directory.
-    pub fn entry(&self) -> Entry<'_> {
-        Entry { parent: self.above.as_fd(), name: &self.name }
+    pub fn entry(&self) -> TreeEntry<'_> {
+        TreeEntry { parent: self.parent.as_fd(), name: &self.name }
     }
 }
 
-impl Entry<'_> {
+impl TreeEntry<'_> {
     /// Opens the entry as a directory, unless it is a mount point.
-    pub fn enter(self) -> Result<OwnedFd, Errno> {
+    pub fn open_directory(self) -> Result<OwnedFd, Errno> {
         let resolve_flags =
             ResolveFlags::BENEATH | ResolveFlags::NO_XDEV | ResolveFlags::NO_SYMLINKS;
-        match openat2(self.parent, self.name, DIRECTORY, Mode::empty(), resolve_flags) {
+        match openat2(self.parent, self.name, OPEN_DIRECTORY_FLAGS, Mode::empty(), resolve_flags) {
             // `openat2` needs Linux 5.6, and some containers block it.
-            Err(Errno::NOSYS | Errno::PERM) => self.enter_by_mount(),
+            Err(Errno::NOSYS | Errno::PERM) => self.open_directory_by_mount_id(),
             open_result => open_result,
         }
     }
 
     /// The fallback for `open_directory`, which compares mount ids. The first open uses `O_PATH`,
     /// so it sends no request to a mounted file system.
-    fn enter_by_mount(self) -> Result<OwnedFd, Errno> {
+    fn open_directory_by_mount_id(self) -> Result<OwnedFd, Errno> {
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let handle = openat(self.parent, self.name, flags, Mode::empty())?;
-        let parent_mount_id = mount_of(self.parent);
-        if parent_mount_id.is_none() || parent_mount_id != mount_of(handle.as_fd()) {
+        let parent_mount_id = mount_id_of(self.parent);
+        if parent_mount_id.is_none() || parent_mount_id != mount_id_of(handle.as_fd()) {
             return Err(Errno::XDEV);
         }
-        openat(&handle, c".", DIRECTORY, Mode::empty())
+        openat(&handle, c".", OPEN_DIRECTORY_FLAGS, Mode::empty())
     }
 
     fn is_directory(self, listed_type: FileType) -> bool {
@@ -114,7 +114,7 @@ impl Entry<'_> {
 }
 
 /// The kernel's id of the mount that an open file is on.
-fn mount_of(file: BorrowedFd<'_>) -> Option<String> {
+fn mount_id_of(file: BorrowedFd<'_>) -> Option<String> {
     let fdinfo = std::fs::read_to_string(format!("/proc/self/fdinfo/{}", file.as_raw_fd())).ok()?;
     let id = fdinfo.lines().find_map(|line| line.strip_prefix("mnt_id:"))?;
     Some(id.trim().to_string())
@@ -132,7 +132,7 @@ pub fn stat_at(parent: BorrowedFd<'_>, name: impl Arg, fields: StatxFlags) -> Re
 pub fn walk(
     root: OwnedFd,
     depth_max: usize,
-    visit: &mut dyn FnMut(Entry<'_>, WalkEvent) -> ControlFlow<()>,
+    visit: &mut dyn FnMut(TreeEntry<'_>, WalkEvent) -> ControlFlow<()>,
 ) -> ControlFlow<()> {
     let Ok(root) = Dir::new(root) else { return ControlFlow::Continue(()) };
     // The open directories from the root down, each with its name in its parent.
@@ -142,14 +142,14 @@ pub fn walk(
         let Some((directory, _)) = stack.last_mut() else { return ControlFlow::Continue(()) };
         let next_entry = directory.read();
         if let (Some(Err(errno)), Ok(parent)) = (&next_entry, directory.fd()) {
-            visit(Entry { parent, name: c"." }, WalkEvent::Unreadable(*errno))?;
+            visit(TreeEntry { parent, name: c"." }, WalkEvent::Unreadable(*errno))?;
         }
         let Some(Ok(dir_entry)) = next_entry else {
             let finished_directory = stack.pop();
             if let (Some((_, name)), Some((parent, _))) = (finished_directory, stack.last())
                 && let Ok(parent) = parent.fd()
             {
-                visit(Entry { parent, name: &name }, WalkEvent::DirectoryEnd)?;
+                visit(TreeEntry { parent, name: &name }, WalkEvent::DirectoryEnd)?;
             }
             continue;
         };
@@ -158,9 +158,9 @@ pub fn walk(
             continue;
         }
         let Ok(parent) = directory.fd() else { continue };
-        let entry = Entry { parent, name };
+        let entry = TreeEntry { parent, name };
         if !entry.is_directory(dir_entry.file_type()) {
-            visit(entry, WalkEvent::Other)?;
+            visit(entry, WalkEvent::NonDirectory)?;
             continue;
         }
         visit(entry, WalkEvent::Directory)?;
@@ -168,7 +168,7 @@ pub fn walk(
             visit(entry, WalkEvent::TooDeep)?;
             continue;
         }
-        match entry.enter().and_then(Dir::new) {
+        match entry.open_directory().and_then(Dir::new) {
             Ok(child) => stack.push((child, name.to_owned())),
             Err(errno) => visit(entry, WalkEvent::Unreadable(errno))?,
         }

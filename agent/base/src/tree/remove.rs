@@ -3,7 +3,7 @@
 //! Subtrees that exceed the depth limit are moved to the tree's root, and are removed by the next
 //! pass. So each pass terminates, and a tree of n levels takes n / `DEPTH_MAX` passes.
 
-use super::{Entry, Root, WalkEvent, stat_at, walk};
+use super::{TreeEntry, WalkEvent, WalkRoot, stat_at, walk};
 use rustix::fs::{AtFlags, FileType, Mode, StatxFlags, chmodat, renameat, unlinkat};
 use rustix::io::Errno;
 use rustix::process::geteuid;
@@ -22,9 +22,9 @@ const RETRIES_MAX: u32 = 8;
 
 /// The outcome of a removal.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Removed {
+pub enum RemoveOutcome {
     /// The whole tree is gone.
-    All,
+    Complete,
     /// The caller stopped the removal early.
     Interrupted,
     /// Some entries cannot be removed, for this human-readable reason. All others are gone.
@@ -39,47 +39,54 @@ pub enum RemoveError {
     Io(PathBuf, #[source] io::Error),
     /// An entry in the directory cannot be removed.
     #[error("cannot empty {}: {}", .0.display(), .1)]
-    Refused(PathBuf, String),
+    UnremovableEntry(PathBuf, String),
 }
 
 /// Removes a file or a directory tree. `should_continue` is called at each entry, and can stop the
 /// removal. Mount points and their ancestors remain.
-pub fn remove(path: &Path, should_continue: &mut dyn FnMut() -> bool) -> Removed {
-    let root = match Root::of(path) {
+pub fn remove(path: &Path, should_continue: &mut dyn FnMut() -> bool) -> RemoveOutcome {
+    let root = match WalkRoot::open(path) {
         Ok(root) => root,
-        Err(Errno::NOENT) => return Removed::All,
-        Err(errno) => return refused(errno),
+        Err(Errno::NOENT) => return RemoveOutcome::Complete,
+        Err(errno) => return failed_with(errno),
     };
     let entry = root.entry();
     make_accessible(entry);
     let mut retries = 0;
     loop {
-        let directory = match entry.enter() {
+        let directory = match entry.open_directory() {
             Ok(directory) => directory,
-            Err(Errno::NOENT) => return Removed::All,
+            Err(Errno::NOENT) => return RemoveOutcome::Complete,
             Err(Errno::NOTDIR | Errno::LOOP) => {
                 let unlink_result = unlinkat(entry.parent, entry.name, AtFlags::empty());
-                return unlink_result.map_or_else(refused, |()| Removed::All);
+                return unlink_result.map_or_else(failed_with, |()| RemoveOutcome::Complete);
             }
-            Err(errno) => return refused(errno),
+            Err(errno) => return failed_with(errno),
         };
-        let Ok(root_fd) = directory.try_clone() else { return refused(Errno::MFILE) };
-        let mut pass = Pass { top: root_fd.as_fd(), moved: false, progress_count: 0, reason: None };
-        let mut visit = |entry: Entry<'_>, event| {
+        let Ok(root_fd) = directory.try_clone() else { return failed_with(Errno::MFILE) };
+        let mut pass = RemovalPass {
+            root: root_fd.as_fd(),
+            has_moved_subtree: false,
+            progress_count: 0,
+            first_failure: None,
+        };
+        let mut visit = |entry: TreeEntry<'_>, event| {
             if !should_continue() {
                 return ControlFlow::Break(());
             }
-            pass.handle(entry, event);
+            pass.handle_event(entry, event);
             ControlFlow::Continue(())
         };
         if walk(directory, DEPTH_MAX, &mut visit).is_break() {
-            return Removed::Interrupted;
+            return RemoveOutcome::Interrupted;
         }
-        retries += u32::from(!pass.moved);
+        retries += u32::from(!pass.has_moved_subtree);
         match unlinkat(entry.parent, entry.name, AtFlags::REMOVEDIR) {
-            Ok(()) | Err(Errno::NOENT) => return Removed::All,
+            Ok(()) | Err(Errno::NOENT) => return RemoveOutcome::Complete,
             Err(errno) if pass.progress_count == 0 || retries > RETRIES_MAX => {
-                return pass.reason.map_or_else(|| refused(errno), Removed::Failed);
+                return pass
+                    .first_failure
+                    .map_or_else(|| failed_with(errno), RemoveOutcome::Failed);
             }
             // The next pass removes entries that were moved up, newly created or not listed.
             Err(_) => {}
@@ -100,12 +107,13 @@ pub fn remove_data_directory(directory: &Path) -> Result<(), RemoveError> {
     };
     let mut first_failure = None;
     for entry in entries {
-        if let Removed::Failed(reason) = remove(&entry.map_err(failed)?.path(), &mut || true) {
+        if let RemoveOutcome::Failed(reason) = remove(&entry.map_err(failed)?.path(), &mut || true)
+        {
             first_failure.get_or_insert(reason);
         }
     }
     if let Some(reason) = first_failure {
-        return Err(RemoveError::Refused(directory.to_path_buf(), reason));
+        return Err(RemoveError::UnremovableEntry(directory.to_path_buf(), reason));
     }
     match std::fs::remove_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::ResourceBusy => Ok(()),
@@ -114,26 +122,26 @@ pub fn remove_data_directory(directory: &Path) -> Result<(), RemoveError> {
 }
 
 /// The state of one removal pass over the tree.
-struct Pass<'a> {
+struct RemovalPass<'a> {
     /// The tree's root, to which subtrees that exceed the depth limit are moved.
-    top: BorrowedFd<'a>,
-    moved: bool,
+    root: BorrowedFd<'a>,
+    has_moved_subtree: bool,
     /// The number of entries that were removed or moved.
     progress_count: u64,
     /// The reason for the first failure.
-    reason: Option<String>,
+    first_failure: Option<String>,
 }
 
-impl Pass<'_> {
-    fn handle(&mut self, entry: Entry<'_>, event: WalkEvent) {
-        let Entry { parent, name } = entry;
-        self.moved |= event == WalkEvent::TooDeep;
+impl RemovalPass<'_> {
+    fn handle_event(&mut self, entry: TreeEntry<'_>, event: WalkEvent) {
+        let TreeEntry { parent, name } = entry;
+        self.has_moved_subtree |= event == WalkEvent::TooDeep;
         let result = match event {
             WalkEvent::Directory => return make_accessible(entry),
-            WalkEvent::Other => unlinkat(parent, name, AtFlags::empty()),
+            WalkEvent::NonDirectory => unlinkat(parent, name, AtFlags::empty()),
             WalkEvent::DirectoryEnd => unlinkat(parent, name, AtFlags::REMOVEDIR),
             WalkEvent::TooDeep => {
-                renameat(parent, name, self.top, format!("{:032x}", rand::random::<u128>()))
+                renameat(parent, name, self.root, format!("{:032x}", rand::random::<u128>()))
             }
             WalkEvent::Unreadable(errno) => Err(errno),
         };
@@ -143,7 +151,7 @@ impl Pass<'_> {
             // failure is already recorded.
             Err(Errno::NOENT | Errno::NOTEMPTY | Errno::EXIST) => {}
             Err(errno) => {
-                self.reason.get_or_insert_with(|| describe_errno(errno));
+                self.first_failure.get_or_insert_with(|| describe_errno(errno));
             }
         }
     }
@@ -151,7 +159,7 @@ impl Pass<'_> {
 
 /// Restores the owner's permissions on a directory, if this process owns it. Does nothing as root,
 /// which needs no permissions.
-fn make_accessible(entry: Entry<'_>) {
+fn make_accessible(entry: TreeEntry<'_>) {
     if geteuid().is_root() {
         return;
     }
@@ -165,8 +173,8 @@ fn make_accessible(entry: Entry<'_>) {
     }
 }
 
-fn refused(errno: Errno) -> Removed {
-    Removed::Failed(describe_errno(errno))
+fn failed_with(errno: Errno) -> RemoveOutcome {
+    RemoveOutcome::Failed(describe_errno(errno))
 }
 
 /// Describes an error without file names, because they are private to the job's user and other

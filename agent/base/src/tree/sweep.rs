@@ -6,8 +6,8 @@
 //! are skipped. The process prints the name and the reason for each entry that it cannot remove,
 //! and periodic empty lines as a heartbeat.
 
-use super::{Removed, remove};
-use crate::limits::{SWEEP_REPORTED_MAX, SWEEP_TURN_MS};
+use super::{RemoveOutcome, remove};
+use crate::limits::{SWEEP_REPORTED_FAILURES_MAX, SWEEP_TIME_SLICE_MS};
 use rustix::process::{Signal, nice, set_parent_process_death_signal};
 use std::collections::BTreeSet;
 use std::fs::rename;
@@ -24,7 +24,7 @@ pub const RETRY_SUFFIX: &str = ".again";
 /// The suffix of an entry that is quarantined, because removing it hung or crashed the sweeper.
 pub const QUARANTINE_SUFFIX: &str = ".aside";
 /// The most names that are listed at a time. The directory may be large, and changes meanwhile.
-const LISTED_MAX: usize = 1_024;
+const LISTED_NAMES_MAX: usize = 1_024;
 /// The time between heartbeats.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -54,7 +54,7 @@ fn sweep(trash: &Path, stdout: &mut dyn Write) -> io::Result<()> {
     let mut failed_names = BTreeSet::new();
     let mut last_heartbeat_at = Instant::now();
     loop {
-        let names = names(trash, |name| !failed_names.contains(name))?;
+        let names = pending_names(trash, |name| !failed_names.contains(name))?;
         if names.is_empty() {
             return Ok(());
         }
@@ -69,16 +69,16 @@ fn sweep(trash: &Path, stdout: &mut dyn Write) -> io::Result<()> {
                 // entry under its own name.
                 Err(_) => false,
             };
-            let outcome = remove_for_one_turn(
+            let outcome = remove_for_one_time_slice(
                 if is_renamed { &in_progress_path } else { &path },
                 &mut last_heartbeat_at,
                 stdout,
             );
-            if is_renamed && !matches!(outcome, Ok(Removed::All)) {
+            if is_renamed && !matches!(outcome, Ok(RemoveOutcome::Complete)) {
                 rename(&in_progress_path, &path)?;
             }
-            if let Removed::Failed(reason) = outcome? {
-                if failed_names.len() < SWEEP_REPORTED_MAX {
+            if let RemoveOutcome::Failed(reason) = outcome? {
+                if failed_names.len() < SWEEP_REPORTED_FAILURES_MAX {
                     writeln!(stdout, "{name} {reason}")?;
                 }
                 failed_names.insert(name);
@@ -91,11 +91,11 @@ fn sweep(trash: &Path, stdout: &mut dyn Write) -> io::Result<()> {
 ///
 /// # Errors
 /// If the heartbeat cannot be written, which means that the agent has exited.
-fn remove_for_one_turn(
+fn remove_for_one_time_slice(
     path: &Path,
     last_heartbeat_at: &mut Instant,
     stdout: &mut dyn Write,
-) -> io::Result<Removed> {
+) -> io::Result<RemoveOutcome> {
     let started_at = Instant::now();
     let mut heartbeat_result = Ok(());
     let outcome = remove(path, &mut || {
@@ -103,24 +103,28 @@ fn remove_for_one_turn(
             *last_heartbeat_at = Instant::now();
             heartbeat_result = writeln!(stdout).and_then(|()| stdout.flush());
         }
-        heartbeat_result.is_ok() && started_at.elapsed() < Duration::from_millis(SWEEP_TURN_MS)
+        heartbeat_result.is_ok()
+            && started_at.elapsed() < Duration::from_millis(SWEEP_TIME_SLICE_MS)
     });
     heartbeat_result.map(|()| outcome)
 }
 
 /// Whether a trash entry is waiting for removal: neither in progress nor quarantined.
-pub fn is_pending(name: &str) -> bool {
+pub fn is_pending_removal(name: &str) -> bool {
     !name.ends_with(IN_PROGRESS_SUFFIX) && !name.ends_with(QUARANTINE_SUFFIX)
 }
 
 /// Lists up to `LISTED_NAMES_MAX` entries to remove. Only the agent creates them, so their names
 /// are valid UTF-8.
-fn names(trash: &Path, should_include: impl Fn(&String) -> bool) -> io::Result<Vec<String>> {
+fn pending_names(
+    trash: &Path,
+    should_include: impl Fn(&String) -> bool,
+) -> io::Result<Vec<String>> {
     let names = std::fs::read_dir(trash)?.flatten().filter_map(|entry| {
         let name = entry.file_name().into_string().ok()?;
-        (is_pending(&name) && should_include(&name)).then_some(name)
+        (is_pending_removal(&name) && should_include(&name)).then_some(name)
     });
-    Ok(names.take(LISTED_MAX).collect())
+    Ok(names.take(LISTED_NAMES_MAX).collect())
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Tests with deep, wide and unusual trees. Each is removed, or the failure is reported, without a
 //! crash and without touching files outside the tree.
 
-use super::{Removed, remove, remove_data_directory, walk};
+use super::{RemoveOutcome, remove, remove_data_directory, walk};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::stat::{SFlag, makedev, mknod};
 use rustix::fs::{CWD, Mode, OFlags, mkdirat, openat};
@@ -20,24 +20,26 @@ type BuildTree = fn(&Path, &Path);
 
 const UNUSUAL_TREES: [(&str, BuildTree); 17] = [
     ("an empty tree", |_, _| ()),
-    ("16,000 nested directories", |path, _| deep(path, 16_000, "d")),
-    ("nested directories with long names", |path, _| deep(path, 200, &"n".repeat(255))),
+    ("16,000 nested directories", |path, _| create_nested_directories(path, 16_000, "d")),
+    ("nested directories with long names", |path, _| {
+        create_nested_directories(path, 200, &"n".repeat(255))
+    }),
     ("many files with long names", |path, _| {
         (0..2_000)
             .for_each(|index| drop(File::create(path.join(format!("{index:0255}"))).unwrap()));
     }),
-    ("very many files", |path, _| wide(path, wide_file_count())),
+    ("very many files", |path, _| create_files(path, many_files_count())),
     ("many directories on three levels", |path, _| {
         (0..1_600).for_each(|index| {
             fs::create_dir_all(path.join(format!("{}/{}/{index}", index % 7, index % 40))).unwrap();
         });
     }),
     ("nested directories with files on each level", |path, _| {
-        deep(path, 300, "d");
+        create_nested_directories(path, 300, "d");
         let mut child = path.to_path_buf();
         for _ in 0..300 {
             child.push("d");
-            wide(&child, 3);
+            create_files(&child, 3);
         }
     }),
     ("directories without permissions", |path, _| {
@@ -48,12 +50,12 @@ const UNUSUAL_TREES: [(&str, BuildTree); 17] = [
     }),
     ("read-only directories", |path, _| {
         fs::create_dir(path.join("a")).unwrap();
-        wide(&path.join("a"), 3);
+        create_files(&path.join("a"), 3);
         set_mode(&path.join("a"), 0o500);
         set_mode(path, 0o500);
     }),
     ("unreadable files", |path, _| {
-        wide(path, 3);
+        create_files(path, 3);
         set_mode(&path.join("0"), 0);
     }),
     ("sockets", |path, _| drop(UnixListener::bind(path.join("s")).unwrap())),
@@ -94,16 +96,16 @@ fn is_exhaustive() -> bool {
     std::env::var_os("YARD_ALL_MOMENTS").is_some()
 }
 
-fn wide_file_count() -> u32 {
+fn many_files_count() -> u32 {
     if is_exhaustive() { 1_000_000 } else { 5_000 }
 }
 
-fn wide(path: &Path, count: u32) {
+fn create_files(path: &Path, count: u32) {
     (0..count).for_each(|index| drop(File::create(path.join(index.to_string())).unwrap()));
 }
 
 /// Creates `depth` nested directories. Uses descriptors, since the path would exceed `PATH_MAX`.
-fn deep(path: &Path, depth: u32, name: &str) {
+fn create_nested_directories(path: &Path, depth: u32, name: &str) {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let mut directory: OwnedFd = openat(CWD, path, flags, Mode::empty()).unwrap();
     for _ in 0..depth {
@@ -148,14 +150,14 @@ fn unusual_trees_are_removed() {
     for (case, build) in UNUSUAL_TREES {
         let fixture = Fixture::new();
         build(&fixture.path("tree"), &fixture.path("other"));
-        assert_eq!(remove(&fixture.path("tree"), &mut || true), Removed::All, "{case}");
+        assert_eq!(remove(&fixture.path("tree"), &mut || true), RemoveOutcome::Complete, "{case}");
         assert!(!fixture.path("tree").exists(), "{case}");
         fixture.assert_sibling_intact(case);
     }
 }
 
 #[test]
-fn devices_are_removed_and_not_opened_as_root() {
+fn devices_are_removed_without_being_opened_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     let fixture = Fixture::new();
     // Opening the console could hang.
@@ -166,20 +168,20 @@ fn devices_are_removed_and_not_opened_as_root() {
         makedev(5, 1),
     );
     mknod_result.expect("this test needs CAP_MKNOD");
-    assert_eq!(remove(&fixture.path("tree"), &mut || true), Removed::All);
+    assert_eq!(remove(&fixture.path("tree"), &mut || true), RemoveOutcome::Complete);
 }
 
 /// A bind mount that is unmounted on drop.
-struct Mounted<'a>(&'a Path);
+struct BindMount<'a>(&'a Path);
 
-impl<'a> Mounted<'a> {
-    fn new(source: &Path, target: &'a Path) -> Mounted<'a> {
+impl<'a> BindMount<'a> {
+    fn new(source: &Path, target: &'a Path) -> BindMount<'a> {
         mount(Some(source), target, None::<&str>, MsFlags::MS_BIND, None::<&str>).unwrap();
-        Mounted(target)
+        BindMount(target)
     }
 }
 
-impl Drop for Mounted<'_> {
+impl Drop for BindMount<'_> {
     fn drop(&mut self) {
         let _ = umount2(self.0, MntFlags::MNT_DETACH);
     }
@@ -195,16 +197,20 @@ fn mount_points_in_a_tree_are_reported_and_kept_as_root() {
         fs::write(fixture.path("tree/a/f"), "").unwrap();
         fs::write(fixture.path("tree/more"), "").unwrap();
         let target_path = fixture.path(target);
-        let bind_mount = Mounted::new(&fixture.path(source), &target_path);
+        let bind_mount = BindMount::new(&fixture.path(source), &target_path);
         let outcome = remove(&fixture.path("tree"), &mut || true);
-        assert_eq!(outcome, Removed::Failed("it contains a mount point".into()), "{target}");
+        assert_eq!(outcome, RemoveOutcome::Failed("it contains a mount point".into()), "{target}");
         fixture.assert_sibling_intact(target);
         assert!(
             target == "tree" || !fixture.path("tree/more").exists(),
             "all other entries are removed"
         );
         drop(bind_mount);
-        assert_eq!(remove(&fixture.path("tree"), &mut || true), Removed::All, "{target}");
+        assert_eq!(
+            remove(&fixture.path("tree"), &mut || true),
+            RemoveOutcome::Complete,
+            "{target}"
+        );
         fixture.assert_sibling_intact(target);
     }
 }
@@ -212,7 +218,7 @@ fn mount_points_in_a_tree_are_reported_and_kept_as_root() {
 #[test]
 fn an_interrupted_removal_can_be_resumed() {
     let fixture = Fixture::new();
-    deep(&fixture.path("tree"), 1_000, "d");
+    create_nested_directories(&fixture.path("tree"), 1_000, "d");
     let mut interruptions = 0;
     loop {
         let mut entries_left = 300;
@@ -221,8 +227,8 @@ fn an_interrupted_removal_can_be_resumed() {
             entries_left > 0
         };
         match remove(&fixture.path("tree"), &mut should_continue) {
-            Removed::Interrupted => interruptions += 1,
-            outcome => break assert_eq!(outcome, Removed::All),
+            RemoveOutcome::Interrupted => interruptions += 1,
+            outcome => break assert_eq!(outcome, RemoveOutcome::Complete),
         }
     }
     assert!(interruptions > 3, "{interruptions}");
@@ -231,11 +237,11 @@ fn an_interrupted_removal_can_be_resumed() {
 #[test]
 fn removing_a_missing_path_or_a_symlink_succeeds() {
     let fixture = Fixture::new();
-    assert_eq!(remove(&fixture.path("missing"), &mut || true), Removed::All);
-    assert_eq!(remove(&fixture.path("missing/too"), &mut || true), Removed::All);
+    assert_eq!(remove(&fixture.path("missing"), &mut || true), RemoveOutcome::Complete);
+    assert_eq!(remove(&fixture.path("missing/too"), &mut || true), RemoveOutcome::Complete);
     symlink("other", fixture.path("link")).unwrap();
     for name in ["link", "tree"] {
-        assert_eq!(remove(&fixture.path(name), &mut || true), Removed::All);
+        assert_eq!(remove(&fixture.path(name), &mut || true), RemoveOutcome::Complete);
         assert!(fixture.path(name).symlink_metadata().is_err());
     }
     fixture.assert_sibling_intact("the target of a removed symlink");
@@ -244,14 +250,14 @@ fn removing_a_missing_path_or_a_symlink_succeeds() {
 #[test]
 fn a_walk_stops_at_its_depth_limit() {
     let fixture = Fixture::new();
-    deep(&fixture.path("tree"), 1_000, "d");
-    let root = super::Root::of(&fixture.path("tree")).unwrap();
+    create_nested_directories(&fixture.path("tree"), 1_000, "d");
+    let root = super::WalkRoot::open(&fixture.path("tree")).unwrap();
     let mut events = Vec::new();
-    let mut visit = |_: super::Entry<'_>, event| {
+    let mut visit = |_: super::TreeEntry<'_>, event| {
         events.push(event);
         ControlFlow::Continue(())
     };
-    assert!(walk(root.entry().enter().unwrap(), 2, &mut visit).is_continue());
+    assert!(walk(root.entry().open_directory().unwrap(), 2, &mut visit).is_continue());
     assert_eq!(
         events,
         [
@@ -269,7 +275,7 @@ fn an_unreadable_directory_is_reported() {
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let unreadable = openat(CWD, fixture.path("tree"), flags, Mode::empty()).unwrap();
     let mut events = Vec::new();
-    let mut visit = |_: super::Entry<'_>, event| {
+    let mut visit = |_: super::TreeEntry<'_>, event| {
         events.push(event);
         ControlFlow::Continue(())
     };
@@ -279,14 +285,14 @@ fn an_unreadable_directory_is_reported() {
 
 /// A daemon's data directory may be a mount point, or contain one.
 #[test]
-fn remove_whole_removes_everything_except_mount_points_as_root() {
+fn removing_a_data_directory_keeps_only_its_mount_points_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     let fixture = Fixture::new();
     let tree = fixture.path("tree");
     let mount_point = fixture.path("tree/disk");
-    wide(&tree, 20);
+    create_files(&tree, 20);
     fs::create_dir(&mount_point).unwrap();
-    let bind_mount = Mounted::new(&fixture.path("other"), &mount_point);
+    let bind_mount = BindMount::new(&fixture.path("other"), &mount_point);
     assert!(remove_data_directory(&tree).is_err());
     let remaining: Vec<_> =
         fs::read_dir(&tree).unwrap().map(|entry| entry.unwrap().path()).collect();
@@ -303,12 +309,12 @@ fn remove_whole_removes_everything_except_mount_points_as_root() {
 #[test]
 fn mount_points_are_detected_without_openat2_as_root() {
     let fixture = Fixture::new();
-    let root = super::Root::of(&fixture.path("tree")).unwrap();
-    assert!(root.entry().enter_by_mount().is_ok());
+    let root = super::WalkRoot::open(&fixture.path("tree")).unwrap();
+    assert!(root.entry().open_directory_by_mount_id().is_ok());
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     let path = fixture.path("tree");
     let sibling = fixture.path("other");
-    let _bind_mount = Mounted::new(&sibling, &path);
-    let open_result = root.entry().enter_by_mount();
+    let _bind_mount = BindMount::new(&sibling, &path);
+    let open_result = root.entry().open_directory_by_mount_id();
     assert_eq!(open_result.unwrap_err(), rustix::io::Errno::XDEV);
 }

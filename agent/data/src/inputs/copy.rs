@@ -6,7 +6,7 @@
 //! source directly, and a warning is printed.
 
 use super::tree::{Visit, walk_tree};
-use super::{Input, InputsRequest, PRESENT, cached_file_name};
+use super::{Input, InputsRequest, RESPONSE_PRESENT, cached_file_name};
 use std::fs::{self, DirBuilder, File, Metadata, OpenOptions, Permissions};
 use std::io::{self, Read};
 use std::os::unix::ffi::OsStrExt;
@@ -16,9 +16,9 @@ use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
-use yard_agent_base::cache::{Entry, ResponseWriter, key, read_request};
+use yard_agent_base::cache::{LockedEntry, ResponseWriter, compute_key, read_request};
 use yard_agent_base::disk;
-use yard_common::limits::CACHE_SPARED_PERCENT;
+use yard_common::limits::CACHE_FREE_DISK_PERCENT_MIN;
 use yard_runtime::digest::Sha256;
 
 /// The time between two progress reports.
@@ -43,7 +43,7 @@ pub fn main() -> ExitCode {
             request
                 .inputs
                 .iter()
-                .try_for_each(|input| copy_and_answer(&request, input, deadline, &mut response))
+                .try_for_each(|input| copy_and_respond(&request, input, deadline, &mut response))
         });
     match result {
         Ok(()) => ExitCode::SUCCESS,
@@ -56,7 +56,8 @@ pub fn main() -> ExitCode {
 
 /// The deadline for copying all inputs of the request.
 pub(super) fn copy_deadline(request: &InputsRequest) -> Instant {
-    Instant::now() + request.copy_ms.map_or(NO_TIMEOUT, Duration::from_millis).min(NO_TIMEOUT)
+    Instant::now()
+        + request.copy_timeout_ms.map_or(NO_TIMEOUT, Duration::from_millis).min(NO_TIMEOUT)
 }
 
 /// Prints why an input is not cached, and that the job reads its source instead.
@@ -72,7 +73,7 @@ pub(super) fn report_not_cached(request: &InputsRequest, input: &Input, reason: 
 /// Why an input could not be copied.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct CopyError {
-    pub(super) why: String,
+    pub(super) reason: String,
     /// Whether part of the input is missing or unreadable for the copying user.
     pub(super) is_inaccessible: bool,
 }
@@ -81,7 +82,7 @@ impl From<io::Error> for CopyError {
     fn from(error: io::Error) -> CopyError {
         let inaccessible_kinds = [io::ErrorKind::PermissionDenied, io::ErrorKind::NotFound];
         CopyError {
-            why: error.to_string(),
+            reason: error.to_string(),
             is_inaccessible: inaccessible_kinds.contains(&error.kind()),
         }
     }
@@ -89,43 +90,43 @@ impl From<io::Error> for CopyError {
 
 impl From<&str> for CopyError {
     fn from(reason: &str) -> CopyError {
-        CopyError { why: reason.into(), is_inaccessible: false }
+        CopyError { reason: reason.into(), is_inaccessible: false }
     }
 }
 
 /// Copies an input if the job asks for caching, and adds its line to the response.
-fn copy_and_answer(
+fn copy_and_respond(
     request: &InputsRequest,
     input: &Input,
     deadline: Instant,
     response: &mut ResponseWriter,
 ) -> io::Result<()> {
-    if !input.spec.cached {
-        return response.add(PRESENT);
+    if !input.spec.is_cached {
+        return response.write_line(RESPONSE_PRESENT);
     }
     // The entry stays locked until the response has recorded its use.
     let mut locked_entry = None;
-    match copy(request, input, deadline, &mut locked_entry) {
-        Ok(key) => response.add(&key),
-        Err(CopyError { why: reason, .. }) => {
+    match find_or_create_copy(request, input, deadline, &mut locked_entry) {
+        Ok(key) => response.write_line(&key),
+        Err(CopyError { reason, .. }) => {
             report_not_cached(request, input, &reason);
-            response.add(PRESENT)
+            response.write_line(RESPONSE_PRESENT)
         }
     }
 }
 
 /// Finds or creates the cached copy of an input. Returns its key, and leaves its locked cache entry
 /// in `locked_entry`.
-pub(super) fn copy(
+pub(super) fn find_or_create_copy(
     request: &InputsRequest,
     input: &Input,
     deadline: Instant,
-    locked_entry: &mut Option<Entry>,
+    locked_entry: &mut Option<LockedEntry>,
 ) -> Result<String, CopyError> {
     let source = Path::new(&input.path);
-    let cache = Path::new(&request.cache);
+    let cache = Path::new(&request.cache_directory);
     let fingerprint = Fingerprint::default();
-    let is_public = input.public.is_some();
+    let is_public = input.public_path.is_some();
     walk_tree(source, &|path, metadata| {
         if is_public && !is_world_readable(metadata) {
             Err(io::ErrorKind::PermissionDenied.into())
@@ -134,7 +135,7 @@ pub(super) fn copy(
         }
     })?;
     let (total_bytes, hash_before_copy) = fingerprint.finish();
-    let key = key([input.origin.as_bytes(), &hash_before_copy]);
+    let key = compute_key([input.origin.as_bytes(), &hash_before_copy]);
     let id = &input.spec.id;
     // Another user's job may be slow or suspended, so do not wait long for it.
     let (lock_deadline, timeout_reason) = if is_public {
@@ -147,7 +148,7 @@ pub(super) fn copy(
     };
     let on_wait =
         || println!("inputs.{id}: waiting for another job that is copying the same input");
-    let entry = Entry::lock_until(cache, &key, lock_deadline, on_wait).map_err(|error| {
+    let entry = LockedEntry::lock_until(cache, &key, lock_deadline, on_wait).map_err(|error| {
         if error.kind() == io::ErrorKind::TimedOut {
             timeout_reason.into()
         } else {
@@ -160,8 +161,8 @@ pub(super) fn copy(
         *locked_entry = Some(entry);
         return Ok(key);
     }
-    let free_bytes = disk::free_above_reserve(cache, CACHE_SPARED_PERCENT);
-    let available_bytes = request.bytes_max.min(free_bytes);
+    let free_bytes = disk::free_above_reserve(cache, CACHE_FREE_DISK_PERCENT_MIN);
+    let available_bytes = request.copy_bytes_max.min(free_bytes);
     if total_bytes > available_bytes {
         let reason = format!(
             "the input needs {} MiB, but only {} MiB of cache space is available",
@@ -181,9 +182,9 @@ pub(super) fn copy(
             Ok(())
         }
     });
-    if let Err(error) = copy_result.and_then(|()| entry.finish()) {
+    if let Err(error) = copy_result.and_then(|()| entry.mark_complete()) {
         let _ = entry.clear();
-        let timed_out = progress.timed_out.load(Ordering::Relaxed);
+        let timed_out = progress.has_timed_out.load(Ordering::Relaxed);
         return Err(if timed_out { TIMEOUT_REASON.into() } else { error.into() });
     }
     *locked_entry = Some(entry);
@@ -245,14 +246,14 @@ fn copy_file(
 
 /// The progress of a copy.
 struct Progress<'a> {
-    id: &'a str,
+    input_id: &'a str,
     target: &'a Path,
-    bytes: u64,
+    total_bytes: u64,
     started_at: Instant,
     deadline: Instant,
-    copied: AtomicU64,
+    copied_bytes: AtomicU64,
     last_report_at: Mutex<Instant>,
-    timed_out: AtomicBool,
+    has_timed_out: AtomicBool,
 }
 
 impl<'a> Progress<'a> {
@@ -267,33 +268,38 @@ impl<'a> Progress<'a> {
         let last_report_at = Mutex::new(started_at);
         let has_timed_out = AtomicBool::new(false);
         Progress {
-            id: input_id,
+            input_id,
             target,
-            bytes: total_bytes,
+            total_bytes,
             started_at,
             deadline,
-            copied: copied_bytes,
+            copied_bytes,
             last_report_at,
-            timed_out: has_timed_out,
+            has_timed_out,
         }
     }
 
     /// Counts copied bytes. Periodically reports the progress, and fails if the disk is nearly full
     /// or the copy would miss its deadline.
     fn add(&self, bytes: u64) -> io::Result<()> {
-        let copied_bytes = self.copied.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        let copied_bytes = self.copied_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
         let mut last_report_at = self.last_report_at.lock().unwrap_or_else(PoisonError::into_inner);
         if last_report_at.elapsed() < PROGRESS_INTERVAL {
             return Ok(());
         }
         *last_report_at = Instant::now();
-        println!("inputs.{}: copied {} of {} MiB", self.id, copied_bytes >> 20, self.bytes >> 20);
+        println!(
+            "inputs.{}: copied {} of {} MiB",
+            self.input_id,
+            copied_bytes >> 20,
+            self.total_bytes >> 20
+        );
         if disk::shortage(self.target).is_some() {
             return Err(io::ErrorKind::StorageFull.into());
         }
         let time_left = self.deadline.saturating_duration_since(Instant::now());
-        if is_too_slow(copied_bytes, self.bytes, self.started_at.elapsed(), time_left) {
-            self.timed_out.store(true, Ordering::Relaxed);
+        if is_too_slow(copied_bytes, self.total_bytes, self.started_at.elapsed(), time_left) {
+            self.has_timed_out.store(true, Ordering::Relaxed);
             return Err(io::ErrorKind::TimedOut.into());
         }
         Ok(())
@@ -393,9 +399,9 @@ mod tests {
         let spec = InputSpec {
             id: "sets".into(),
             path: (&*path).into(),
-            cached: true,
-            optional: false,
-            job: None,
+            is_cached: true,
+            is_optional: false,
+            producer_job: None,
         };
         let origin = path.clone();
         let input = Input {
@@ -404,27 +410,31 @@ mod tests {
             location: Location::OnNode,
             alternative_path: None,
             origin,
-            public: None,
+            public_path: None,
         };
         let request = InputsRequest {
             node: "n1".into(),
             inputs: Vec::new(),
-            cache: cache.path().display().to_string(),
-            bytes_max: u64::MAX,
-            copy_ms: None,
+            cache_directory: cache.path().display().to_string(),
+            copy_bytes_max: u64::MAX,
+            copy_timeout_ms: None,
         };
         let mut first_lock = None;
         let mut second_lock = None;
-        let key = copy(&request, &input, Instant::now() + NO_TIMEOUT, &mut first_lock).unwrap();
+        let key =
+            find_or_create_copy(&request, &input, Instant::now() + NO_TIMEOUT, &mut first_lock)
+                .unwrap();
         let copied_file = cache.path().join(&key).join("sets/one");
         assert!(copied_file.is_file());
         assert_eq!(
-            copy(&request, &input, Instant::now(), &mut second_lock).unwrap_err().why,
+            find_or_create_copy(&request, &input, Instant::now(), &mut second_lock)
+                .unwrap_err()
+                .reason,
             TIMEOUT_REASON
         );
         drop(first_lock);
         assert_eq!(
-            copy(&request, &input, Instant::now(), &mut second_lock),
+            find_or_create_copy(&request, &input, Instant::now(), &mut second_lock),
             Ok(key),
             "the copy is reused"
         );

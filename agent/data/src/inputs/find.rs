@@ -1,6 +1,8 @@
 //! `yard find-inputs`: checks that the inputs of a job exist and are readable, as the job's user.
 
-use super::{ABSENT, Input, InputsRequest, Location, MISSING_ON_NODE, PRESENT};
+use super::{
+    Input, InputsRequest, Location, RESPONSE_ABSENT, RESPONSE_MISSING_ON_NODE, RESPONSE_PRESENT,
+};
 use nix::unistd::{AccessFlags, access};
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -18,8 +20,9 @@ const LISTED_NAMES_MAX: usize = 3;
 /// Runs `yard find-inputs`.
 #[must_use]
 pub fn main() -> ExitCode {
-    let result = read_request()
-        .and_then(|(request, mut response)| find(&request, &mut |line| response.add(line)));
+    let result = read_request().and_then(|(request, mut response)| {
+        check_inputs(&request, &mut |line| response.write_line(line))
+    });
     match result {
         Ok(None) => ExitCode::SUCCESS,
         Ok(Some(job_error)) => {
@@ -36,7 +39,7 @@ pub fn main() -> ExitCode {
 /// Checks the inputs in order, and passes a response line for each to `respond`. Stops at the first
 /// error that is the job's fault, and returns its message. Also stops at the first required input
 /// that only this node may be missing.
-fn find(
+fn check_inputs(
     request: &InputsRequest,
     respond: &mut dyn FnMut(&str) -> io::Result<()>,
 ) -> io::Result<Option<String>> {
@@ -54,18 +57,20 @@ fn find(
                 let fix = "use an absolute path, or mount the volume elsewhere";
                 return Ok(Some(format!("inputs.{id}: {}: {reason}; {fix}", input.spec.path)));
             }
-            respond(PRESENT)?;
+            respond(RESPONSE_PRESENT)?;
             continue;
         };
-        let message = format!("inputs.{id}: {}", problem.why);
+        let message = format!("inputs.{id}: {}", problem.reason);
         match input.location {
             _ if problem.is_fatal => return Ok(Some(message)),
-            _ if input.spec.optional => respond(ABSENT)?,
+            _ if input.spec.is_optional => respond(RESPONSE_ABSENT)?,
             Location::OnNode => {
-                respond(&format!("{MISSING_ON_NODE} {position} {message}"))?;
+                respond(&format!("{RESPONSE_MISSING_ON_NODE} {position} {message}"))?;
                 return Ok(None);
             }
-            Location::OnVolume | Location::InCode | Location::InTemp => return Ok(Some(message)),
+            Location::OnVolume | Location::InStagedFiles | Location::InTempDirectory => {
+                return Ok(Some(message));
+            }
         }
     }
     Ok(None)
@@ -73,7 +78,7 @@ fn find(
 
 /// Why an input is unusable.
 struct InputProblem {
-    why: String,
+    reason: String,
     /// Whether the job must be changed: another node would not help, and `optional` does not apply.
     is_fatal: bool,
 }
@@ -81,10 +86,12 @@ struct InputProblem {
 /// Checks one input. Returns `None` if it is usable. An I/O error is the fault of the node or of a
 /// file server.
 fn check_input(path: &Path, input: &Input, node: &str) -> io::Result<Option<InputProblem>> {
-    let job_error = |reason: String| Ok(Some(InputProblem { why: reason, is_fatal: true }));
+    let job_error = |reason: String| Ok(Some(InputProblem { reason, is_fatal: true }));
     // Users know uploaded files by their relative path, so messages omit the code directory.
-    let code_directory =
-        input.path.strip_suffix(&*input.spec.path).filter(|_| input.location == Location::InCode);
+    let code_directory = input
+        .path
+        .strip_suffix(&*input.spec.path)
+        .filter(|_| input.location == Location::InStagedFiles);
     let strip_code_directory = |text: String| {
         code_directory.map_or(text.clone(), |code_directory| text.replace(code_directory, ""))
     };
@@ -96,8 +103,8 @@ fn check_input(path: &Path, input: &Input, node: &str) -> io::Result<Option<Inpu
             let absence = match input.location {
                 Location::OnNode => format!("does not exist on node {node}"),
                 Location::OnVolume => "does not exist on its volume".to_string(),
-                Location::InCode => "is not in the job's uploaded code".to_string(),
-                Location::InTemp => {
+                Location::InStagedFiles => "is not in the job's uploaded code".to_string(),
+                Location::InTempDirectory => {
                     let explanation =
                         "each job starts with its own empty /tmp, /var/tmp and /dev/shm";
                     return job_error(format!(
@@ -107,7 +114,7 @@ fn check_input(path: &Path, input: &Input, node: &str) -> io::Result<Option<Inpu
             };
             let reason =
                 format!("{shown_path} {absence}{}", strip_code_directory(missing_path_hint(path)));
-            return Ok(Some(InputProblem { why: reason, is_fatal: false }));
+            return Ok(Some(InputProblem { reason, is_fatal: false }));
         }
         Err(error) if error.kind() == ErrorKind::PermissionDenied => {
             return job_error(format!("{shown_path} is not accessible to the job's user"));
@@ -170,37 +177,49 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
     use yard_core::launch::InputSpec;
 
-    fn input(path: &Path, location: Location) -> Input {
+    fn test_input(path: &Path, location: Location) -> Input {
         let path = path.display().to_string();
         let spec = InputSpec {
             id: "sets".into(),
             path: (&*path).into(),
-            cached: false,
-            optional: false,
-            job: None,
+            is_cached: false,
+            is_optional: false,
+            producer_job: None,
         };
-        Input { spec, path, location, alternative_path: None, origin: String::new(), public: None }
+        Input {
+            spec,
+            path,
+            location,
+            alternative_path: None,
+            origin: String::new(),
+            public_path: None,
+        }
     }
 
     fn optional_input(path: &Path, location: Location) -> Input {
-        let mut optional = input(path, location);
-        optional.spec.optional = true;
+        let mut optional = test_input(path, location);
+        optional.spec.is_optional = true;
         optional
     }
 
     /// Returns the response lines, and the message of an error that is the job's fault.
-    fn run_find(inputs: Vec<Input>) -> (Vec<String>, Option<String>) {
+    fn run_check(inputs: Vec<Input>) -> (Vec<String>, Option<String>) {
         let mut response_lines = Vec::new();
         let cache = String::new();
         let bytes_max = 0;
         let copy_timeout_ms = None;
-        let request =
-            InputsRequest { node: "n1".into(), inputs, cache, bytes_max, copy_ms: copy_timeout_ms };
+        let request = InputsRequest {
+            node: "n1".into(),
+            inputs,
+            cache_directory: cache,
+            copy_bytes_max: bytes_max,
+            copy_timeout_ms,
+        };
         let mut respond = |line: &str| {
             response_lines.push(line.to_string());
             Ok(())
         };
-        let job_error = find(&request, &mut respond).unwrap();
+        let job_error = check_inputs(&request, &mut respond).unwrap();
         (response_lines, job_error)
     }
 
@@ -226,9 +245,9 @@ mod tests {
             ),
             ("a/sets", format!("{root}/a/sets does not exist on node n1; {root}/a is empty")),
         ] {
-            let (response_lines, job_error) = run_find(vec![
-                input(&path_of("mnist"), Location::OnNode),
-                input(&path_of(path), Location::OnNode),
+            let (response_lines, job_error) = run_check(vec![
+                test_input(&path_of("mnist"), Location::OnNode),
+                test_input(&path_of(path), Location::OnNode),
             ]);
             assert_eq!(
                 response_lines,
@@ -240,17 +259,17 @@ mod tests {
 
     #[test]
     fn an_inaccessible_input_is_a_job_error_even_if_optional() {
-        let in_temp = optional_input(Path::new("/tmp/no/such/sets"), Location::InTemp);
-        let (_, job_error) = run_find(vec![in_temp]);
+        let in_temp = optional_input(Path::new("/tmp/no/such/sets"), Location::InTempDirectory);
+        let (_, job_error) = run_check(vec![in_temp]);
         assert!(job_error.unwrap().contains("/tmp/no/such/sets is not visible to the job: "));
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("one");
         fs::write(&file, "").unwrap();
         fs::set_permissions(&file, fs::Permissions::from_mode(0o000)).unwrap();
-        let (response_lines, job_error) = run_find(vec![optional_input(&file, Location::OnNode)]);
+        let (response_lines, job_error) = run_check(vec![optional_input(&file, Location::OnNode)]);
         if nix::unistd::geteuid().is_root() {
             // Root can read a file of any mode.
-            assert_eq!((response_lines, job_error), (vec![PRESENT.to_string()], None));
+            assert_eq!((response_lines, job_error), (vec![RESPONSE_PRESENT.to_string()], None));
         } else {
             assert!(job_error.unwrap().contains("is not readable by the job's user"));
         }
@@ -262,18 +281,19 @@ mod tests {
         let missing = directory.path().join("gone");
         for (location, expected_reason) in [
             (Location::OnVolume, "does not exist on its volume"),
-            (Location::InCode, "is not in the job's uploaded code"),
+            (Location::InStagedFiles, "is not in the job's uploaded code"),
         ] {
-            let (_, job_error) = run_find(vec![input(&missing, location)]);
+            let (_, job_error) = run_check(vec![test_input(&missing, location)]);
             assert!(job_error.unwrap().contains(expected_reason));
             assert_eq!(
-                run_find(vec![optional_input(&missing, location)]),
+                run_check(vec![optional_input(&missing, location)]),
                 (vec!["!".into()], None)
             );
         }
         let alternative_path = Some(directory.path().display().to_string());
-        let ambiguous = Input { alternative_path, ..input(directory.path(), Location::OnVolume) };
-        let (_, job_error) = run_find(vec![ambiguous]);
+        let ambiguous =
+            Input { alternative_path, ..test_input(directory.path(), Location::OnVolume) };
+        let (_, job_error) = run_check(vec![ambiguous]);
         assert!(job_error.unwrap().contains("ambiguous path: both "));
     }
 }

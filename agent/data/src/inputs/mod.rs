@@ -17,7 +17,7 @@ pub use public::main as copy_public_main;
 use minicbor::{Decode, Encode};
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
-use yard_agent_base::shim_dir::JOB_INPUTS;
+use yard_agent_base::shim_dir::JOB_INPUTS_DIR;
 use yard_core::launch::InputSpec;
 
 /// An input, as it is passed to the helper programs.
@@ -40,7 +40,7 @@ pub struct Input {
     pub origin: String,
     /// The location on a public volume. If `None`, a copy is private to the account.
     #[n(5)]
-    pub public: Option<PublicVolumePath>,
+    pub public_path: Option<PublicVolumePath>,
 }
 
 /// A path on a public volume.
@@ -49,7 +49,7 @@ pub struct PublicVolumePath {
     /// The agent's directory for the volume on this node. The volume is mounted at its subdirectory
     /// `at`.
     #[n(0)]
-    pub volume: String,
+    pub volume_directory: String,
     /// The path within the volume, with a leading slash.
     #[n(1)]
     pub path: String,
@@ -73,10 +73,10 @@ pub enum Location {
     OnVolume,
     /// Among the files that the node fetched for the job: its code, or another job's output.
     #[n(2)]
-    InCode,
+    InStagedFiles,
     /// In one of the job's private directories, such as `/tmp`, which start empty.
     #[n(3)]
-    InTemp,
+    InTempDirectory,
 }
 
 /// A request to a helper program: the inputs to check or copy.
@@ -90,29 +90,29 @@ pub struct InputsRequest {
     pub inputs: Vec<Input>,
     /// The cache directory that holds the copies.
     #[n(2)]
-    pub cache: String,
+    pub cache_directory: String,
     /// The size limit of one copy.
     #[n(3)]
-    pub bytes_max: u64,
+    pub copy_bytes_max: u64,
     /// The timeout for all copies together, in milliseconds, if there is one.
     #[n(4)]
-    pub copy_ms: Option<u64>,
+    pub copy_timeout_ms: Option<u64>,
 }
 
 /// The response line for an input that exists, and that the job reads at its source.
-pub(crate) const PRESENT: &str = "-";
+pub(crate) const RESPONSE_PRESENT: &str = "-";
 /// The response line for an optional input that does not exist.
-pub const ABSENT: &str = "!";
+pub const RESPONSE_ABSENT: &str = "!";
 /// The response line for an input that cannot be shared, and may be copied only for the job's
 /// account.
-pub const PRIVATE: &str = "private";
+pub const RESPONSE_PRIVATE: &str = "private";
 /// The start of the response line for an input that this node lacks but others may have. The
 /// input's position and the reason follow it.
-pub const MISSING_ON_NODE: &str = "lacks";
+pub const RESPONSE_MISSING_ON_NODE: &str = "lacks";
 
 /// The path at which a job finds an input that is another job's output. It ends with the last
 /// component of the path that the job names, so that a file keeps its name.
 pub fn job_input_path(shim_dir: &Path, input: &InputSpec) -> PathBuf {
     let name = Path::new(&*input.path).file_name().unwrap_or_default();
-    shim_dir.join(JOB_INPUTS).join(&*input.id).join(name)
+    shim_dir.join(JOB_INPUTS_DIR).join(&*input.id).join(name)
 }

@@ -6,8 +6,8 @@
 //! and no mount of a job is visible. An input that is not world-readable is copied only for the
 //! job's account.
 
-use super::copy::{CopyError, copy, copy_deadline, report_not_cached};
-use super::{Input, InputsRequest, PRESENT, PRIVATE, PublicVolumePath};
+use super::copy::{CopyError, copy_deadline, find_or_create_copy, report_not_cached};
+use super::{Input, InputsRequest, PublicVolumePath, RESPONSE_PRESENT, RESPONSE_PRIVATE};
 use nix::fcntl::{OFlag, open};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::stat::{Mode, umask};
@@ -20,7 +20,7 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::Instant;
 use yard_agent_base::account::PUBLIC_CACHE_ID;
-use yard_agent_base::cache::{Entry, ResponseWriter, read_request};
+use yard_agent_base::cache::{LockedEntry, ResponseWriter, read_request};
 use yard_agent_sys::FsIdentityGuard;
 
 /// Runs `yard copy-public-inputs`.
@@ -33,7 +33,7 @@ pub fn main() -> ExitCode {
         request
             .inputs
             .iter()
-            .try_for_each(|input| copy_and_answer(&request, input, deadline, &mut response))
+            .try_for_each(|input| copy_and_respond(&request, input, deadline, &mut response))
     });
     match result {
         Ok(()) => ExitCode::SUCCESS,
@@ -45,44 +45,45 @@ pub fn main() -> ExitCode {
 }
 
 /// Copies a cached input of a public volume, and adds the input's line to the response.
-fn copy_and_answer(
+fn copy_and_respond(
     request: &InputsRequest,
     input: &Input,
     deadline: Instant,
     response: &mut ResponseWriter,
 ) -> io::Result<()> {
-    let Some(volume_path) = input.public.as_ref().filter(|_| input.spec.cached) else {
-        return response.add(PRIVATE);
+    let Some(volume_path) = input.public_path.as_ref().filter(|_| input.spec.is_cached) else {
+        return response.write_line(RESPONSE_PRIVATE);
     };
     // Use a separate thread, whose root directory and file system ids disappear when it exits.
-    let copy_in_thread = || copy_from(volume_path, request, input, deadline);
+    let copy_in_thread = || copy_from_volume(volume_path, request, input, deadline);
     let thread_result = std::thread::scope(|scope| scope.spawn(copy_in_thread).join());
     match thread_result.unwrap_or_else(|_| Err("the copy thread panicked".into())) {
         // The entry stays locked until the response has recorded its use.
-        Ok((key, _locked_entry)) => response.add(&key),
-        Err(CopyError { is_inaccessible: true, .. }) => response.add(PRIVATE),
-        Err(CopyError { why: reason, .. }) => {
+        Ok((key, _locked_entry)) => response.write_line(&key),
+        Err(CopyError { is_inaccessible: true, .. }) => response.write_line(RESPONSE_PRIVATE),
+        Err(CopyError { reason, .. }) => {
             report_not_cached(request, input, &reason);
-            response.add(PRESENT)
+            response.write_line(RESPONSE_PRESENT)
         }
     }
 }
 
 /// Finds or creates the public copy of an input. Returns its key and its locked cache entry.
 /// Changes the root directory of the calling thread.
-fn copy_from(
+fn copy_from_volume(
     volume_path: &PublicVolumePath,
     request: &InputsRequest,
     input: &Input,
     deadline: Instant,
-) -> Result<(String, Option<Entry>), CopyError> {
-    let enter_result = enter_volume(Path::new(&volume_path.volume), Path::new(&request.cache));
+) -> Result<(String, Option<LockedEntry>), CopyError> {
+    let enter_result =
+        enter_volume(Path::new(&volume_path.volume_directory), Path::new(&request.cache_directory));
     let _identity_guard =
         enter_result.map_err(|error| CopyError { is_inaccessible: true, ..error.into() })?;
     let input = Input { path: volume_path.path.clone(), ..input.clone() };
     let mut locked_entry = None;
-    let key = copy(
-        &InputsRequest { cache: ".".into(), ..request.clone() },
+    let key = find_or_create_copy(
+        &InputsRequest { cache_directory: ".".into(), ..request.clone() },
         &input,
         deadline,
         &mut locked_entry,
@@ -127,14 +128,14 @@ mod tests {
     use yard_core::launch::InputSpec;
 
     /// A temporary directory with a fake volume and a cache.
-    struct Node {
+    struct TestNode {
         directory: tempfile::TempDir,
     }
 
-    impl Node {
-        fn new() -> Node {
+    impl TestNode {
+        fn new() -> TestNode {
             assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
-            let node = Node { directory: tempfile::tempdir().unwrap() };
+            let node = TestNode { directory: tempfile::tempdir().unwrap() };
             for path in ["volume/at/sets/deep", "cache", "home"] {
                 fs::create_dir_all(node.path(path)).unwrap();
             }
@@ -148,57 +149,58 @@ mod tests {
             self.directory.path().join(path)
         }
 
-        fn copy(&self, path: &str) -> Result<String, CopyError> {
+        fn copy_input(&self, path: &str) -> Result<String, CopyError> {
             let path_string = |path: &str| self.path(path).display().to_string();
-            let volume_path = PublicVolumePath { volume: path_string("volume"), path: path.into() };
+            let volume_path =
+                PublicVolumePath { volume_directory: path_string("volume"), path: path.into() };
             let input = Input {
                 spec: InputSpec {
                     id: "sets".into(),
                     path: path.into(),
-                    cached: true,
-                    optional: false,
-                    job: None,
+                    is_cached: true,
+                    is_optional: false,
+                    producer_job: None,
                 },
                 path: "/where/the/job/has/it".into(),
                 location: Location::OnVolume,
                 alternative_path: None,
                 origin: path.into(),
-                public: Some(volume_path.clone()),
+                public_path: Some(volume_path.clone()),
             };
             let request = InputsRequest {
                 node: "n1".into(),
                 inputs: Vec::new(),
-                cache: path_string("cache"),
-                bytes_max: u64::MAX,
-                copy_ms: None,
+                cache_directory: path_string("cache"),
+                copy_bytes_max: u64::MAX,
+                copy_timeout_ms: None,
             };
             let deadline = Instant::now() + Duration::from_secs(60);
             let copy_in_thread =
-                || copy_from(&volume_path, &request, &input, deadline).map(|(key, _)| key);
+                || copy_from_volume(&volume_path, &request, &input, deadline).map(|(key, _)| key);
             std::thread::scope(|scope| scope.spawn(copy_in_thread).join().unwrap())
         }
     }
 
     #[test]
     fn a_public_copy_is_world_readable_and_owned_by_the_unprivileged_user_as_root() {
-        let node = Node::new();
-        let key = node.copy("/sets").unwrap();
+        let node = TestNode::new();
+        let key = node.copy_input("/sets").unwrap();
         let copied_file = node.path("cache").join(&key).join("sets/deep/one");
         assert_eq!(fs::read_to_string(&copied_file).unwrap(), "1");
         let metadata = copied_file.metadata().unwrap();
         assert_eq!((metadata.uid(), metadata.mode() & 0o777), (PUBLIC_CACHE_ID, 0o444));
         let entry_metadata = node.path("cache").join(&key).metadata().unwrap();
         assert_eq!(entry_metadata.mode() & 0o777, 0o711);
-        assert_eq!(node.copy("/sets"), Ok(key), "the copy is reused");
-        let volume_key = node.copy("/").unwrap();
+        assert_eq!(node.copy_input("/sets"), Ok(key), "the copy is reused");
+        let volume_key = node.copy_input("/").unwrap();
         assert!(node.path("cache").join(volume_key).join("all/sets/deep/one").exists());
         assert_eq!(nix::unistd::getcwd().unwrap(), std::env::current_dir().unwrap());
     }
 
     #[test]
     fn private_files_and_links_out_of_the_volume_are_not_copied_as_root() {
-        let node = Node::new();
-        let is_refused = |node: &Node| node.copy("/sets").unwrap_err().is_inaccessible;
+        let node = TestNode::new();
+        let is_refused = |node: &TestNode| node.copy_input("/sets").unwrap_err().is_inaccessible;
         let secret = node.path("home/secret");
         fs::write(&secret, "mine").unwrap();
         let link = node.path("volume/at/sets/link");

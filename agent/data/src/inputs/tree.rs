@@ -16,7 +16,7 @@ const BATCH_LEN: usize = 256;
 struct WorkQueue {
     items: Vec<WorkItem>,
     /// The number of workers that are processing an item, and so may add more.
-    busy: usize,
+    busy_workers: usize,
     first_error: Option<io::Error>,
 }
 
@@ -24,7 +24,7 @@ enum WorkItem {
     /// A directory to list, relative to the root.
     Directory(PathBuf),
     /// A batch of entries to visit, relative to the root.
-    Names(Vec<PathBuf>),
+    Entries(Vec<PathBuf>),
 }
 
 /// Called for each file and directory with its path relative to the root. A directory is visited
@@ -59,18 +59,18 @@ fn run_worker(
     let mut queue = shared_queue.lock().unwrap_or_else(PoisonError::into_inner);
     loop {
         let Some(item) = queue.items.pop().filter(|_| queue.first_error.is_none()) else {
-            if queue.busy == 0 || queue.first_error.is_some() {
+            if queue.busy_workers == 0 || queue.first_error.is_some() {
                 queue_changed.notify_all();
                 return;
             }
             queue = queue_changed.wait(queue).unwrap_or_else(PoisonError::into_inner);
             continue;
         };
-        queue.busy += 1;
+        queue.busy_workers += 1;
         drop(queue);
         let outcome = process_item(root, item, visit);
         queue = shared_queue.lock().unwrap_or_else(PoisonError::into_inner);
-        queue.busy -= 1;
+        queue.busy_workers -= 1;
         match outcome {
             Ok(items) => queue.items.extend(items),
             Err(error) => drop(queue.first_error.get_or_insert(error)),
@@ -88,21 +88,22 @@ fn process_item(root: &Path, item: WorkItem, visit: &Visit<'_>) -> io::Result<Ve
             for entry in fs::read_dir(root.join(&directory))? {
                 relative_paths.push(directory.join(entry?.file_name()));
                 if relative_paths.len() == BATCH_LEN {
-                    new_items.push(WorkItem::Names(std::mem::take(&mut relative_paths)));
+                    new_items.push(WorkItem::Entries(std::mem::take(&mut relative_paths)));
                 }
             }
-            new_items.push(WorkItem::Names(relative_paths));
+            new_items.push(WorkItem::Entries(relative_paths));
         }
-        WorkItem::Names(relative_paths) => {
+        WorkItem::Entries(relative_paths) => {
             for relative_path in relative_paths {
                 let path = root.join(&relative_path);
-                let metadata = fs::metadata(&path).map_err(|error| with_path(&path, &error))?;
+                let metadata =
+                    fs::metadata(&path).map_err(|error| error_with_path(&path, &error))?;
                 if metadata.is_dir() && is_symlink_loop(root, &relative_path) {
                     let loop_error =
                         io::Error::other("symlink loop: the link points to a parent directory");
-                    return Err(with_path(&path, &loop_error));
+                    return Err(error_with_path(&path, &loop_error));
                 }
-                visit(&relative_path, &metadata).map_err(|error| with_path(&path, &error))?;
+                visit(&relative_path, &metadata).map_err(|error| error_with_path(&path, &error))?;
                 if metadata.is_dir() {
                     new_items.push(WorkItem::Directory(relative_path));
                 }
@@ -121,7 +122,7 @@ fn is_symlink_loop(root: &Path, relative_path: &Path) -> bool {
 }
 
 /// Prefixes an error's message with a path.
-fn with_path(path: &Path, error: &io::Error) -> io::Error {
+fn error_with_path(path: &Path, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 
@@ -131,7 +132,7 @@ mod tests {
     use std::collections::BTreeSet;
     use std::os::unix::fs::symlink;
 
-    fn visited(root: &Path) -> io::Result<BTreeSet<String>> {
+    fn visited_paths(root: &Path) -> io::Result<BTreeSet<String>> {
         let visited = Mutex::new(BTreeSet::new());
         walk_tree(root, &|path, metadata| {
             let suffix = if metadata.is_dir() { "/" } else { "" };
@@ -153,14 +154,14 @@ mod tests {
         }
         fs::write(outside.path().join("x"), "").unwrap();
         symlink(outside.path(), path_of("out")).unwrap();
-        let paths = visited(root.path()).unwrap();
+        let paths = visited_paths(root.path()).unwrap();
         assert_eq!(paths.len(), 5 + 3 * BATCH_LEN);
         assert!(
             ["/", "a/", "a/b/", "a/b/7", "out/", "out/x"].iter().all(|path| paths.contains(*path))
         );
-        assert_eq!(visited(&path_of("a/b/7")).unwrap().len(), 1, "a file is visited alone");
+        assert_eq!(visited_paths(&path_of("a/b/7")).unwrap().len(), 1, "a file is visited alone");
         symlink("..", path_of("a/up")).unwrap();
-        let error = visited(root.path()).unwrap_err().to_string();
+        let error = visited_paths(root.path()).unwrap_err().to_string();
         assert!(
             error.contains("a/up: symlink loop: the link points to a parent directory"),
             "{error}"

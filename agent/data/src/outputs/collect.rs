@@ -4,9 +4,9 @@
 //! [`CollectionWarnings`] as JSON. The destination directories exist already and belong to the
 //! user.
 
-use super::new_files::{Baseline, skipped_in};
-use super::plan::{Base, BasedPath, PathOutput, Plan, Source};
-use super::transfer::{Transfer, retarget_links, transfer};
+use super::new_files::{Baseline, skipped_directories};
+use super::plan::{BaseDirectory, CollectionPlan, OutputSource, PathInBase, PathOutput};
+use super::transfer::{TransferMode, retarget_links, transfer};
 use nix::fcntl::{OFlag, open};
 use nix::sys::stat::Mode;
 use nix::unistd::fchdir;
@@ -17,24 +17,29 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::{fs, io};
-use yard_agent_base::output_size::is_empty;
-use yard_agent_base::tree::Root;
+use yard_agent_base::output_size::has_no_files;
+use yard_agent_base::tree::WalkRoot;
 use yard_agent_sys::{Identity, become_user};
 
 /// The exit code for invalid arguments: `EX_USAGE` of sysexits.h.
 const EXIT_USAGE: u8 = 64;
 
 /// Warnings for the user, by output name.
-pub type Notes = BTreeMap<String, String>;
+pub type CollectionWarnings = BTreeMap<String, String>;
 
 /// Whether there is anything to collect. Most jobs leave no files, and need no collector process.
-pub fn has_work(plan: &Plan, shim_dir: &Path) -> bool {
-    let has_new_files = |search_root: &BasedPath| -> io::Result<bool> {
-        let directory = search_root.enter(plan.open(shim_dir, search_root.base)?)?;
+pub fn has_files_to_collect(plan: &CollectionPlan, shim_dir: &Path) -> bool {
+    let has_new_files = |search_root: &PathInBase| -> io::Result<bool> {
+        let directory = search_root.open_below(plan.open_base(shim_dir, search_root.base)?)?;
         let stop_at_first = &mut |_: &Path| ControlFlow::Break(());
         let baseline = Baseline::open(shim_dir)?;
         Ok(baseline
-            .search(directory, Path::new(""), skipped_in(search_root), stop_at_first)
+            .for_each_new_file(
+                directory,
+                Path::new(""),
+                skipped_directories(search_root),
+                stop_at_first,
+            )
             .is_break())
     };
     !plan.outputs.is_empty()
@@ -51,7 +56,7 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
         eprintln!("usage: collect-outputs SHIM_DIRECTORY");
         return ExitCode::from(EXIT_USAGE);
     };
-    let result = Collector::open(Path::new(&shim_dir))
+    let result = Collector::open_and_drop_privileges(Path::new(&shim_dir))
         .and_then(|collector| Ok(serde_json::to_writer(io::stdout(), &collector.collect())?));
     match result {
         Ok(()) => ExitCode::SUCCESS,
@@ -64,28 +69,28 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
 
 /// Collects the outputs of one assignment.
 struct Collector {
-    plan: Plan,
+    plan: CollectionPlan,
     baseline: Baseline,
     /// The open base directories. Each is `None` if it could not be opened.
-    scratch: Option<OwnedFd>,
-    image: Option<OwnedFd>,
+    scratch_directory: Option<OwnedFd>,
+    writable_layer: Option<OwnedFd>,
 }
 
 /// An output's path with all symlinks resolved.
 struct ResolvedPath<'a> {
     output: &'a PathOutput,
-    base: Option<Base>,
+    base: Option<BaseDirectory>,
     /// Relative to `base`, or absolute if `base` is `None`.
     path: PathBuf,
 }
 
 impl Collector {
     /// Opens the directories that the plan names, and then switches this process to the job's user.
-    fn open(shim_dir: &Path) -> io::Result<Collector> {
-        let plan = Plan::read(shim_dir)
+    fn open_and_drop_privileges(shim_dir: &Path) -> io::Result<Collector> {
+        let plan = CollectionPlan::read(shim_dir)
             .ok_or_else(|| io::Error::other("cannot read the output collection plan"))?;
-        let scratch_directory = plan.open(shim_dir, Base::Scratch);
-        let writable_layer = plan.open(shim_dir, Base::Image);
+        let scratch_directory = plan.open_base(shim_dir, BaseDirectory::Scratch);
+        let writable_layer = plan.open_base(shim_dir, BaseDirectory::WritableLayer);
         let baseline = Baseline::open(shim_dir)?;
         if let Some((uid, gid, groups)) = plan.identity.clone() {
             become_user(&Identity { uid, gid, groups })?;
@@ -93,16 +98,16 @@ impl Collector {
         Ok(Collector {
             plan,
             baseline,
-            scratch: scratch_directory.ok(),
-            image: writable_layer.ok(),
+            scratch_directory: scratch_directory.ok(),
+            writable_layer: writable_layer.ok(),
         })
     }
 
-    fn collect(&self) -> Notes {
-        let mut warnings = Notes::new();
+    fn collect(&self) -> CollectionWarnings {
+        let mut warnings = CollectionWarnings::new();
         let mut resolved_paths = Vec::new();
         for output in &self.plan.outputs {
-            match self.find(output) {
+            match self.resolve_path(output) {
                 Ok(resolved) => resolved_paths.extend(resolved),
                 Err(warning) => drop(warnings.insert(output.name.clone(), warning)),
             }
@@ -115,27 +120,30 @@ impl Collector {
             };
             let should_move = resolved.base.is_some()
                 && !resolved_paths[position + 1..].iter().any(contains_output);
-            let mode = if should_move { Transfer::Move } else { Transfer::Copy };
+            let mode = if should_move { TransferMode::Move } else { TransferMode::Copy };
             if let Err(warning) = self.collect_output(resolved, mode) {
                 warnings.insert(resolved.output.name.clone(), warning);
             }
         }
-        self.plan.outputs.iter().for_each(|output| self.remove_link(output, &resolved_paths));
+        self.plan
+            .outputs
+            .iter()
+            .for_each(|output| self.remove_output_symlink(output, &resolved_paths));
         if let Some(search_root) = &self.plan.search_root
             && let Err(cause) = self.collect_undeclared(search_root)
         {
             let warning = format!("cannot collect some files: {cause}");
-            warnings.insert(self.plan.undeclared_name.clone(), warning);
+            warnings.insert(self.plan.undeclared_output_name.clone(), warning);
         }
         warnings
     }
 
     /// Changes into a base directory through its descriptor, since the user may have no access to
     /// its path.
-    fn enter(&self, base: Base) -> io::Result<&OwnedFd> {
+    fn change_directory(&self, base: BaseDirectory) -> io::Result<&OwnedFd> {
         let directory = match base {
-            Base::Scratch => self.scratch.as_ref(),
-            Base::Image => self.image.as_ref(),
+            BaseDirectory::Scratch => self.scratch_directory.as_ref(),
+            BaseDirectory::WritableLayer => self.writable_layer.as_ref(),
         };
         let directory = directory.ok_or(io::ErrorKind::NotFound)?;
         fchdir(directory)?;
@@ -144,24 +152,29 @@ impl Collector {
 
     /// Resolves an output's path. Returns `None` if the job did not create it, and a warning as the
     /// error if the output cannot be collected.
-    fn find<'a>(&self, output: &'a PathOutput) -> Result<Option<ResolvedPath<'a>>, String> {
-        let path = &output.path;
+    fn resolve_path<'a>(&self, output: &'a PathOutput) -> Result<Option<ResolvedPath<'a>>, String> {
+        let path = &output.declared_path;
         // The inner error is the target of a symlink that leaves the base directory.
         let resolved = match &output.source {
-            Source::Volume => return Err(format!("{path} is on a volume, so it is not collected")),
-            Source::Permanent => {
+            OutputSource::Volume => {
+                return Err(format!("{path} is on a volume, so it is not collected"));
+            }
+            OutputSource::Permanent => {
                 fs::canonicalize(&output.job_path).map(|canonical_path| Ok((None, canonical_path)))
             }
-            Source::Temporary(based_path) => self.enter(based_path.base).and_then(|base| {
-                let relative = Path::new(".").join(&based_path.path);
-                let canonical_path = real_path(&open(&relative, OFlag::O_PATH, Mode::empty())?)?;
-                Ok(match canonical_path.strip_prefix(real_path(base)?) {
-                    Ok(relative_to_base) => {
-                        Ok((Some(based_path.base), Path::new(".").join(relative_to_base)))
-                    }
-                    Err(_) => Err(canonical_path),
+            OutputSource::Temporary(based_path) => {
+                self.change_directory(based_path.base).and_then(|base| {
+                    let relative = Path::new(".").join(&based_path.path);
+                    let canonical_path =
+                        real_path(&open(&relative, OFlag::O_PATH, Mode::empty())?)?;
+                    Ok(match canonical_path.strip_prefix(real_path(base)?) {
+                        Ok(relative_to_base) => {
+                            Ok((Some(based_path.base), Path::new(".").join(relative_to_base)))
+                        }
+                        Err(_) => Err(canonical_path),
+                    })
                 })
-            }),
+            }
         };
         match resolved {
             Ok(Ok((base, path))) => Ok(Some(ResolvedPath { output, base, path })),
@@ -178,12 +191,16 @@ impl Collector {
 
     /// Transfers one output: the contents of a directory, or a single file. The error is a warning
     /// for the user.
-    fn collect_output(&self, resolved: &ResolvedPath<'_>, mode: Transfer) -> Result<(), String> {
-        let PathOutput { name, path, job_path, .. } = resolved.output;
+    fn collect_output(
+        &self,
+        resolved: &ResolvedPath<'_>,
+        mode: TransferMode,
+    ) -> Result<(), String> {
+        let PathOutput { name, declared_path: path, job_path, .. } = resolved.output;
         let failure_message =
             |cause: &dyn std::fmt::Display| format!("cannot collect all of {path}: {cause}");
         if let Some(base) = resolved.base {
-            self.enter(base).map_err(|error| failure_message(&error))?;
+            self.change_directory(base).map_err(|error| failure_message(&error))?;
         }
         let destination = Path::new(&self.plan.destination).join(name);
         if fs::canonicalize(&destination)
@@ -205,7 +222,7 @@ impl Collector {
             let links = format!("{}{others_suffix}", first.display());
             return Err(format!("the targets of symlinks that leave {path} are not kept: {links}"));
         }
-        if is_unchanged && !is_empty(&destination) {
+        if is_unchanged && !has_no_files(&destination) {
             return Err(format!("the job did not write to {path}; these files existed before"));
         }
         Ok(())
@@ -213,10 +230,10 @@ impl Collector {
 
     /// Removes the symlink that led to a collected output, so that it is not reported as
     /// undeclared.
-    fn remove_link(&self, output: &PathOutput, resolved_paths: &[ResolvedPath<'_>]) {
-        if let Source::Temporary(BasedPath { base, path }) = &output.source
+    fn remove_output_symlink(&self, output: &PathOutput, resolved_paths: &[ResolvedPath<'_>]) {
+        if let OutputSource::Temporary(PathInBase { base, path }) = &output.source
             && resolved_paths.iter().any(|resolved| resolved.output.name == output.name)
-            && self.enter(*base).is_ok()
+            && self.change_directory(*base).is_ok()
             && Path::new(path).is_symlink()
         {
             let _ = fs::remove_file(path);
@@ -228,35 +245,43 @@ impl Collector {
             self.plan.search_root.as_ref().map(|based_path| Path::new(".").join(&based_path.path));
         let prefix = search_root.and_then(|root| resolved.path.strip_prefix(root).ok());
         let prefix = prefix.unwrap_or(&resolved.path);
-        let root = Root::of(&resolved.path)?;
+        let root = WalkRoot::open(&resolved.path)?;
         if !resolved.path.is_dir() {
             return Ok(self.baseline.is_new(root.entry(), prefix));
         }
         let stop_at_first = &mut |_: &Path| ControlFlow::Break(());
-        Ok(self.baseline.search(root.entry().enter()?, prefix, &[], stop_at_first).is_break())
+        Ok(self
+            .baseline
+            .for_each_new_file(root.entry().open_directory()?, prefix, &[], stop_at_first)
+            .is_break())
     }
 
     /// Moves the remaining new files to the output for undeclared files, and keeps their relative
     /// paths.
-    fn collect_undeclared(&self, search_root: &BasedPath) -> Result<(), String> {
-        let directory =
-            self.enter(search_root.base).and_then(|base| search_root.enter(base.try_clone()?));
+    fn collect_undeclared(&self, search_root: &PathInBase) -> Result<(), String> {
+        let directory = self
+            .change_directory(search_root.base)
+            .and_then(|base| search_root.open_below(base.try_clone()?));
         // The job removed the directory, or wrote nothing to that part of its image.
         let Ok(directory) = directory else { return Ok(()) };
         fchdir(&directory).map_err(|errno| errno.to_string())?;
-        let destination = Path::new(&self.plan.destination).join(&self.plan.undeclared_name);
+        let destination = Path::new(&self.plan.destination).join(&self.plan.undeclared_output_name);
         let mut outcome = Ok(());
-        let _ =
-            self.baseline.search(directory, Path::new(""), skipped_in(search_root), &mut |path| {
+        let _ = self.baseline.for_each_new_file(
+            directory,
+            Path::new(""),
+            skipped_directories(search_root),
+            &mut |path| {
                 let target = destination.join(path);
                 // If this fails, so does the transfer, which reports it.
                 let _ = target.parent().map(fs::create_dir_all);
-                let move_result = transfer(path, &target, Transfer::Move);
+                let move_result = transfer(path, &target, TransferMode::Move);
                 if outcome.is_ok() {
                     outcome = move_result;
                 }
                 ControlFlow::Continue(())
-            });
+            },
+        );
         outcome
     }
 }

@@ -9,15 +9,18 @@
 //! **Invariant:** root only reads the names, sizes and hashes in a working directory, and follows
 //! no link there. Files are moved and copied by a process of the job's user.
 
-use yard_core::launch::{LaunchSpec, OutputPlace, OutputSpec};
+use yard_core::launch::{LaunchSpec, OutputDestination, OutputSpec};
 
 mod collect;
 mod new_files;
 mod plan;
 mod transfer;
 
-pub use collect::{Notes, has_work, main as collect_main};
-pub use plan::{Base, BasedPath, PARKED_SCRATCH, PLAN, PathOutput, Plan, Source};
+pub use collect::{CollectionWarnings, has_files_to_collect, main as collect_main};
+pub use plan::{
+    BaseDirectory, COLLECTION_PLAN_FILE, CollectionPlan, OutputSource, PathInBase, PathOutput,
+    RETAINED_SCRATCH_DIRECTORY,
+};
 
 /// Whether a job may leave files that the node must keep.
 pub fn needs_collection(launch: &LaunchSpec) -> bool {
@@ -26,5 +29,5 @@ pub fn needs_collection(launch: &LaunchSpec) -> bool {
 
 /// The outputs of a job that the cluster stores, rather than a volume or a directory of the user.
 pub fn kept_outputs(launch: &LaunchSpec) -> impl Iterator<Item = &OutputSpec> {
-    launch.outputs.iter().filter(|output| output.to == OutputPlace::Kept)
+    launch.outputs.iter().filter(|output| output.destination == OutputDestination::Cluster)
 }

@@ -3,7 +3,7 @@
 //! A file is new if its inode changed after the ranks were ready to start, unless it has the same
 //! content as the uploaded file of that name. So an untouched directory costs one `statx` per file.
 
-use super::plan::{Base, BasedPath, PLAN};
+use super::plan::{BaseDirectory, COLLECTION_PLAN_FILE, PathInBase};
 use rustix::fs::{FileType, Mode, OFlags, StatxFlags, openat, readlinkat};
 use std::cell::OnceCell;
 use std::collections::HashMap;
@@ -16,7 +16,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use yard_agent_base::shim_dir::CODE_BUNDLE;
-use yard_agent_base::tree::{Entry, WalkEvent, stat_at, walk};
+use yard_agent_base::tree::{TreeEntry, WalkEvent, stat_at, walk};
 use yard_common::limits::{CODE_LIST_BYTES_MAX, FILES_DEPTH_MAX};
 use yard_runtime::archive::{Content, Kind, StreamReader};
 use yard_runtime::digest::Sha256;
@@ -40,26 +40,30 @@ const SYSTEM_DIRECTORIES: [&str; 10] =
 /// The state of the working directory before the ranks started.
 pub(super) struct Baseline {
     /// When the collection plan was written, by the file system's clock: seconds and nanoseconds.
-    started: (i64, i64),
+    plan_ctime: (i64, i64),
     /// The job's code bundle, if it has one.
-    archive: Option<File>,
+    code_bundle: Option<File>,
     /// The bundle's entries by path, read when the first file needs a comparison.
-    uploaded: OnceCell<HashMap<Vec<u8>, Kind>>,
+    uploaded_entries: OnceCell<HashMap<Vec<u8>, Kind>>,
 }
 
 impl Baseline {
     /// The baseline of the assignment with this shim directory.
     pub(super) fn open(shim_dir: &Path) -> io::Result<Baseline> {
-        let plan_metadata = shim_dir.join(PLAN).metadata()?;
+        let plan_metadata = shim_dir.join(COLLECTION_PLAN_FILE).metadata()?;
         let plan_ctime = (plan_metadata.ctime(), plan_metadata.ctime_nsec());
         let code_bundle = File::open(shim_dir.join(CODE_BUNDLE));
-        Ok(Baseline { started: plan_ctime, archive: code_bundle.ok(), uploaded: OnceCell::new() })
+        Ok(Baseline {
+            plan_ctime,
+            code_bundle: code_bundle.ok(),
+            uploaded_entries: OnceCell::new(),
+        })
     }
 
     /// Calls `on_new_file` with each new file or symlink below an open directory, until the
     /// callback breaks. Paths start with `prefix`, the directory's own path among the uploaded
     /// files. The top-level directories in `skipped_names` are ignored.
-    pub(super) fn search(
+    pub(super) fn for_each_new_file(
         &self,
         directory: OwnedFd,
         prefix: &Path,
@@ -77,16 +81,18 @@ impl Baseline {
                 WalkEvent::Directory => {
                     let is_skipped = ancestors.is_empty()
                         && skipped_names.iter().any(|skipped_name| name == *skipped_name);
-                    ancestors
-                        .push((parent.join(name), is_ignored || is_skipped || is_cache(entry)));
+                    ancestors.push((
+                        parent.join(name),
+                        is_ignored || is_skipped || is_generated_directory(entry),
+                    ));
                 }
                 // The directory could not be read to its end, and `DirectoryEnd` follows.
                 WalkEvent::Unreadable(_) if name == "." => {}
                 WalkEvent::DirectoryEnd | WalkEvent::TooDeep | WalkEvent::Unreadable(_) => {
                     drop(ancestors.pop())
                 }
-                WalkEvent::Other if is_ignored => {}
-                WalkEvent::Other => {
+                WalkEvent::NonDirectory if is_ignored => {}
+                WalkEvent::NonDirectory => {
                     let path = parent.join(name);
                     if self.is_new(entry, &path) {
                         on_new_file(&path)?;
@@ -98,15 +104,15 @@ impl Baseline {
     }
 
     /// Whether an entry is a file or link that the job wrote.
-    pub(super) fn is_new(&self, entry: Entry<'_>, path: &Path) -> bool {
+    pub(super) fn is_new(&self, entry: TreeEntry<'_>, path: &Path) -> bool {
         let fields = StatxFlags::TYPE | StatxFlags::SIZE | StatxFlags::CTIME;
         let Ok(stat) = stat_at(entry.parent, entry.name, fields) else { return false };
         let kind = FileType::from_raw_mode(stat.stx_mode.into());
         let ctime = (stat.stx_ctime.tv_sec, i64::from(stat.stx_ctime.tv_nsec));
-        if ctime < self.started || !matches!(kind, FileType::RegularFile | FileType::Symlink) {
+        if ctime < self.plan_ctime || !matches!(kind, FileType::RegularFile | FileType::Symlink) {
             return false;
         }
-        match self.uploaded().get(path.as_os_str().as_bytes()) {
+        match self.uploaded_entries().get(path.as_os_str().as_bytes()) {
             Some(Kind::File { content, .. }) => {
                 stat.stx_size != content.len || !has_content(entry, content).unwrap_or(false)
             }
@@ -116,10 +122,10 @@ impl Baseline {
         }
     }
 
-    fn uploaded(&self) -> &HashMap<Vec<u8>, Kind> {
-        self.uploaded.get_or_init(|| {
+    fn uploaded_entries(&self) -> &HashMap<Vec<u8>, Kind> {
+        self.uploaded_entries.get_or_init(|| {
             let open_reader = |file| StreamReader::open(file, CODE_LIST_BYTES_MAX).ok();
-            let reader = self.archive.as_ref().and_then(open_reader);
+            let reader = self.code_bundle.as_ref().and_then(open_reader);
             let entries = reader.iter().flat_map(|reader| reader.manifest().entries());
             entries.map(|entry| (entry.path.clone(), entry.kind.clone())).collect()
         })
@@ -127,8 +133,8 @@ impl Baseline {
 }
 
 /// The names of the top-level directories of `search_root` that hold no results.
-pub(super) fn skipped_in(search_root: &BasedPath) -> &'static [&'static str] {
-    if search_root.base == Base::Image && search_root.path.is_empty() {
+pub(super) fn skipped_directories(search_root: &PathInBase) -> &'static [&'static str] {
+    if search_root.base == BaseDirectory::WritableLayer && search_root.path.is_empty() {
         &SYSTEM_DIRECTORIES
     } else {
         &[]
@@ -136,17 +142,17 @@ pub(super) fn skipped_in(search_root: &BasedPath) -> &'static [&'static str] {
 }
 
 /// Whether a directory is a cache, package metadata, or a Python virtual environment.
-fn is_cache(entry: Entry<'_>) -> bool {
+fn is_generated_directory(entry: TreeEntry<'_>) -> bool {
     let name = entry.name.to_bytes();
     let is_venv =
         |directory: OwnedFd| stat_at(directory.as_fd(), "pyvenv.cfg", StatxFlags::TYPE).is_ok();
     CACHE_DIRECTORIES.iter().any(|cache| name == cache.as_bytes())
         || name.ends_with(b".egg-info")
-        || entry.enter().is_ok_and(is_venv)
+        || entry.open_directory().is_ok_and(is_venv)
 }
 
 /// Whether a file starts with the content that `content` describes by its length and hash.
-fn has_content(entry: Entry<'_>, content: &Content) -> io::Result<bool> {
+fn has_content(entry: TreeEntry<'_>, content: &Content) -> io::Result<bool> {
     let flags =
         OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
     let mut file =
@@ -165,20 +171,24 @@ fn has_content(entry: Entry<'_>, content: &Content) -> io::Result<bool> {
 mod tests {
     use super::*;
     use std::fs;
-    use yard_agent_base::tree::Root;
-    use yard_runtime::archive::{Manifest, hash_file, list};
+    use yard_agent_base::tree::WalkRoot;
+    use yard_runtime::archive::{Manifest, build_manifest, hash_file};
 
-    fn write(root: &Path, files: &[(&str, &str)]) {
+    fn write_files(root: &Path, files: &[(&str, &str)]) {
         for (name, text) in files {
             fs::create_dir_all(root.join(name).parent().unwrap()).unwrap();
             fs::write(root.join(name), text).unwrap();
         }
     }
 
-    fn new_files(shim_dir: &Path, code_directory: &Path, skipped_names: &[&str]) -> Vec<String> {
-        let directory = Root::of(code_directory).unwrap().entry().enter().unwrap();
+    fn find_new_files(
+        shim_dir: &Path,
+        code_directory: &Path,
+        skipped_names: &[&str],
+    ) -> Vec<String> {
+        let directory = WalkRoot::open(code_directory).unwrap().entry().open_directory().unwrap();
         let mut paths = Vec::new();
-        let _ = Baseline::open(shim_dir).unwrap().search(
+        let _ = Baseline::open(shim_dir).unwrap().for_each_new_file(
             directory,
             Path::new(""),
             skipped_names,
@@ -197,24 +207,34 @@ mod tests {
         let code_directory = tempfile::tempdir().unwrap();
         let shim_dir = shim_dir.path();
         let code_directory = code_directory.path();
-        write(code_directory, &[("train.py", "a"), ("src/same.py", "b"), ("src/edited.py", "c")]);
+        write_files(
+            code_directory,
+            &[("train.py", "a"), ("src/same.py", "b"), ("src/edited.py", "c")],
+        );
         std::os::unix::fs::symlink("train.py", code_directory.join("main.py")).unwrap();
-        let manifest = list(code_directory, 100, hash_file).unwrap();
-        fs::write(shim_dir.join(CODE_BUNDLE), Manifest::head_of(&manifest.to_bytes())).unwrap();
-        fs::write(shim_dir.join(PLAN), "").unwrap();
-        assert_eq!(new_files(shim_dir, code_directory, &[]), [""; 0]);
+        let manifest = build_manifest(code_directory, 100, hash_file).unwrap();
+        fs::write(shim_dir.join(CODE_BUNDLE), Manifest::stream_prefix(&manifest.to_bytes()))
+            .unwrap();
+        fs::write(shim_dir.join(COLLECTION_PLAN_FILE), "").unwrap();
+        assert_eq!(find_new_files(shim_dir, code_directory, &[]), [""; 0]);
 
-        write(
+        write_files(
             code_directory,
             &[("src/same.py", "b"), ("src/edited.py", "d"), ("out/a/model.bin", "w")],
         );
-        write(code_directory, &[("src/__pycache__/same.pyc", "x"), ("pkg.egg-info/PKG-INFO", "x")]);
-        write(code_directory, &[("env/pyvenv.cfg", ""), ("env/lib/torch.py", "x"), ("usr/x", "x")]);
+        write_files(
+            code_directory,
+            &[("src/__pycache__/same.pyc", "x"), ("pkg.egg-info/PKG-INFO", "x")],
+        );
+        write_files(
+            code_directory,
+            &[("env/pyvenv.cfg", ""), ("env/lib/torch.py", "x"), ("usr/x", "x")],
+        );
         fs::create_dir(code_directory.join("empty")).unwrap();
         nix::unistd::mkfifo(&code_directory.join("pipe"), nix::sys::stat::Mode::S_IRWXU).unwrap();
         std::os::unix::fs::symlink("/etc", code_directory.join("link")).unwrap();
         assert_eq!(
-            new_files(shim_dir, code_directory, &SYSTEM_DIRECTORIES),
+            find_new_files(shim_dir, code_directory, &SYSTEM_DIRECTORIES),
             ["link", "out/a/model.bin", "src/edited.py"]
         );
     }

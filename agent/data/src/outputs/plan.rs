@@ -9,20 +9,20 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use yard_agent_base::shim_dir::WRITABLE_LAYER;
-use yard_agent_base::tree::{Entry, Root};
+use yard_agent_base::tree::{TreeEntry, WalkRoot};
 use yard_common::limits::DETAIL_BYTES_MAX;
 use yard_runtime::files;
 
 /// The name of the plan's file. Files that changed after the plan was written count as written by
 /// the job.
-pub const PLAN: &str = "collect";
+pub const COLLECTION_PLAN_FILE: &str = "collect";
 /// The scratch directory is moved to this name in the shim's directory if the assignment is
 /// released before its files are collected, for example after a reboot.
-pub const PARKED_SCRATCH: &str = "scratch";
+pub const RETAINED_SCRATCH_DIRECTORY: &str = "scratch";
 
 /// The files to collect for an assignment, and the user who collects them.
 #[derive(Clone, Debug, Encode, Decode)]
-pub struct Plan {
+pub struct CollectionPlan {
     /// The uid, primary gid and all groups to collect as. If `None`, those of the agent.
     #[n(0)]
     pub identity: Option<(u32, u32, Vec<u32>)>,
@@ -38,10 +38,10 @@ pub struct Plan {
     /// The directory to search for undeclared files; `None` if the working directory outlives the
     /// job.
     #[n(4)]
-    pub search_root: Option<BasedPath>,
+    pub search_root: Option<PathInBase>,
     /// The name of the output that receives the undeclared files.
     #[n(5)]
-    pub undeclared_name: String,
+    pub undeclared_output_name: String,
 }
 
 /// An output that is a path below the working directory.
@@ -52,21 +52,21 @@ pub struct PathOutput {
     pub name: String,
     /// The path as written in the job file, for messages.
     #[n(1)]
-    pub path: String,
+    pub declared_path: String,
     /// The absolute path as the job's processes see it.
     #[n(2)]
     pub job_path: String,
     /// Where the job writes the output.
     #[n(3)]
-    pub source: Source,
+    pub source: OutputSource,
 }
 
 /// Where the agent finds a path of the job.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum Source {
+pub enum OutputSource {
     /// In a directory that is deleted with the assignment: the files are moved.
     #[n(0)]
-    Temporary(#[n(0)] BasedPath),
+    Temporary(#[n(0)] PathInBase),
     /// In one of the user's own directories, at the same path: the files are copied.
     #[n(1)]
     Permanent,
@@ -77,10 +77,10 @@ pub enum Source {
 
 /// A relative path below one of the assignment's directories.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct BasedPath {
+pub struct PathInBase {
     /// The directory that `path` is relative to.
     #[n(0)]
-    pub base: Base,
+    pub base: BaseDirectory,
     /// The path below `base`.
     #[n(1)]
     pub path: String,
@@ -88,58 +88,66 @@ pub struct BasedPath {
 
 /// A directory that is deleted with the assignment. Only the agent can change the path to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum Base {
+pub enum BaseDirectory {
     /// The scratch directory of the assignment.
     #[n(0)]
     Scratch,
     /// The writable layer of the job's image.
     #[n(1)]
-    Image,
+    WritableLayer,
 }
 
-impl Plan {
+impl CollectionPlan {
     /// Reads the plan from a shim's directory. Returns `None` if there is no readable plan, as
     /// after a collection.
-    pub fn read(shim_dir: &Path) -> Option<Plan> {
-        minicbor::decode(&files::read(&shim_dir.join(PLAN), 2 * DETAIL_BYTES_MAX).ok()?).ok()
+    pub fn read(shim_dir: &Path) -> Option<CollectionPlan> {
+        minicbor::decode(
+            &files::read(&shim_dir.join(COLLECTION_PLAN_FILE), 2 * DETAIL_BYTES_MAX).ok()?,
+        )
+        .ok()
     }
 
     /// Writes the plan into the directory of a shim.
     pub fn write(&self, shim_dir: &Path) -> io::Result<()> {
-        std::fs::write(shim_dir.join(PLAN), minicbor::to_vec(self).map_err(io::Error::other)?)
+        std::fs::write(
+            shim_dir.join(COLLECTION_PLAN_FILE),
+            minicbor::to_vec(self).map_err(io::Error::other)?,
+        )
     }
 
     /// Opens a base directory.
-    pub(super) fn open(&self, shim_dir: &Path, base: Base) -> io::Result<OwnedFd> {
-        let retained_scratch = shim_dir.join(PARKED_SCRATCH);
+    pub(super) fn open_base(&self, shim_dir: &Path, base: BaseDirectory) -> io::Result<OwnedFd> {
+        let retained_scratch = shim_dir.join(RETAINED_SCRATCH_DIRECTORY);
         let path = match base {
-            Base::Scratch if retained_scratch.symlink_metadata().is_ok() => retained_scratch,
-            Base::Scratch => PathBuf::from(&self.scratch),
-            Base::Image => shim_dir.join(WRITABLE_LAYER).join("upper"),
+            BaseDirectory::Scratch if retained_scratch.symlink_metadata().is_ok() => {
+                retained_scratch
+            }
+            BaseDirectory::Scratch => PathBuf::from(&self.scratch),
+            BaseDirectory::WritableLayer => shim_dir.join(WRITABLE_LAYER).join("upper"),
         };
-        Ok(Root::of(&path)?.entry().enter()?)
+        Ok(WalkRoot::open(&path)?.entry().open_directory()?)
     }
 }
 
-impl Source {
+impl OutputSource {
     /// The source of a path relative to this one.
-    pub fn join(&self, relative_path: &str) -> Source {
+    pub fn join(&self, relative_path: &str) -> OutputSource {
         match self {
-            Source::Temporary(BasedPath { base, path }) => {
+            OutputSource::Temporary(PathInBase { base, path }) => {
                 let path = Path::new(path).join(relative_path).to_string_lossy().into_owned();
-                Source::Temporary(BasedPath { base: *base, path })
+                OutputSource::Temporary(PathInBase { base: *base, path })
             }
-            Source::Permanent | Source::Volume => self.clone(),
+            OutputSource::Permanent | OutputSource::Volume => self.clone(),
         }
     }
 }
 
-impl BasedPath {
+impl PathInBase {
     /// Opens this directory below the open `base`, without following a symlink or crossing a mount.
-    pub(super) fn enter(&self, base: OwnedFd) -> io::Result<OwnedFd> {
+    pub(super) fn open_below(&self, base: OwnedFd) -> io::Result<OwnedFd> {
         Path::new(&self.path).iter().try_fold(base, |parent, name| {
             let name = CString::new(name.as_bytes())?;
-            Ok(Entry { parent: parent.as_fd(), name: &name }.enter()?)
+            Ok(TreeEntry { parent: parent.as_fd(), name: &name }.open_directory()?)
         })
     }
 }

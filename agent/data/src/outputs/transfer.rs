@@ -7,7 +7,7 @@ use std::path::{Component, Path, PathBuf};
 
 /// Whether a transfer keeps the original.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Transfer {
+pub(super) enum TransferMode {
     /// The original is renamed where possible, and otherwise copied and removed.
     Move,
     Copy,
@@ -18,7 +18,7 @@ pub(super) enum Transfer {
 ///
 /// # Errors
 /// The first path that failed, with the cause. All other paths were transferred.
-pub(super) fn transfer(from: &Path, to: &Path, mode: Transfer) -> Result<(), String> {
+pub(super) fn transfer(from: &Path, to: &Path, mode: TransferMode) -> Result<(), String> {
     let mut pending = vec![(from.to_path_buf(), to.to_path_buf())];
     let mut outcome = Ok(());
     while let Some((from, to)) = pending.pop() {
@@ -34,13 +34,13 @@ pub(super) fn transfer(from: &Path, to: &Path, mode: Transfer) -> Result<(), Str
 fn transfer_entry(
     from: &Path,
     to: &Path,
-    mode: Transfer,
+    mode: TransferMode,
     pending: &mut Vec<(PathBuf, PathBuf)>,
 ) -> io::Result<()> {
     let kind = from.symlink_metadata()?.file_type();
     let should_merge =
         kind.is_dir() && to.symlink_metadata().is_ok_and(|metadata| metadata.is_dir());
-    if mode == Transfer::Move && !should_merge && fs::rename(from, to).is_ok() {
+    if mode == TransferMode::Move && !should_merge && fs::rename(from, to).is_ok() {
         return Ok(());
     }
     if kind.is_dir() {
@@ -63,7 +63,7 @@ fn transfer_entry(
         let _ = fs::remove_file(to);
         return Err(error);
     }
-    if mode == Transfer::Move {
+    if mode == TransferMode::Move {
         let _ = fs::remove_file(from);
     }
     Ok(())
@@ -119,7 +119,7 @@ mod tests {
         fs::write(from.join("epoch-2"), "2").unwrap();
         symlink(from.join("epoch-2"), from.join("a/last")).unwrap();
         symlink("/data/set", from.join("data")).unwrap();
-        transfer(&from, &to, Transfer::Move).unwrap();
+        transfer(&from, &to, TransferMode::Move).unwrap();
         symlink("../epoch-2", to.join("a/inside")).unwrap();
         symlink("../../cache", to.join("a/outside")).unwrap();
         assert_eq!(retarget_links(&to, &from), [Path::new("a/outside"), Path::new("data")]);
@@ -136,7 +136,7 @@ mod tests {
         fs::create_dir(&from).unwrap();
         fs::create_dir_all(to.join("b")).unwrap();
         ["a", "b", "c"].iter().for_each(|name| fs::write(from.join(name), name).unwrap());
-        let error = transfer(&from, &to, Transfer::Copy).unwrap_err();
+        let error = transfer(&from, &to, TransferMode::Copy).unwrap_err();
         assert!(error.contains("out/b: "), "{error}");
         assert!(to.join("a").exists() && to.join("c").exists() && from.join("a").exists());
     }

@@ -11,7 +11,7 @@ pub struct Activation {
     /// Whether it is a conda environment.
     pub is_conda: bool,
     /// Directories that precede the environment's own in `PATH`.
-    pub paths: Vec<String>,
+    pub path_entries: Vec<String>,
     /// Variables to set, as names and values.
     pub variables: Vec<(String, String)>,
     /// Warnings about how the environment differs from the job's request.
@@ -22,16 +22,22 @@ pub struct Activation {
 
 impl Activation {
     /// Serializes the activation as the line that `yard python-packages` reports to the shim.
-    pub(crate) fn line(&self) -> String {
-        serde_json::json!([self.is_conda, self.paths, self.variables, self.warnings, self.packages])
-            .to_string()
+    pub(crate) fn to_line(&self) -> String {
+        serde_json::json!([
+            self.is_conda,
+            self.path_entries,
+            self.variables,
+            self.warnings,
+            self.packages
+        ])
+        .to_string()
     }
 
     /// Parses the reported line for the environment in `directory`.
-    pub fn read(directory: PathBuf, line: &str) -> Option<Activation> {
+    pub fn from_line(directory: PathBuf, line: &str) -> Option<Activation> {
         let (is_conda, path_entries, variables, warnings, packages) =
             serde_json::from_str(line).ok()?;
-        Some(Activation { directory, is_conda, paths: path_entries, variables, warnings, packages })
+        Some(Activation { directory, is_conda, path_entries, variables, warnings, packages })
     }
 
     /// The warnings for the standard error of the first rank, where `yard run` shows them.

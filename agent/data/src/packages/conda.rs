@@ -2,7 +2,7 @@
 //! like a requirements file, so that the node's index and local projects work in the same way.
 
 use super::index::Variables;
-use super::{Activation, Failure};
+use super::{Activation, PackageFailure};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use yard_common::spec::python::parse_conda_file;
@@ -10,7 +10,7 @@ use yard_common::spec::tree::{Node, Value};
 
 /// A shell script that runs the activation scripts of the packages, as `conda activate` does, and
 /// prints the resulting environment.
-const ACTIVATE: &str = r#"for script in "$CONDA_PREFIX"/etc/conda/activate.d/*.sh; do
+const ACTIVATE_SCRIPT: &str = r#"for script in "$CONDA_PREFIX"/etc/conda/activate.d/*.sh; do
     [ ! -e "$script" ] || . "$script" >&2
 done
 exec env -0"#;
@@ -23,18 +23,22 @@ pub(super) struct CondaFile {
     channels: Vec<String>,
     packages: Vec<String>,
     /// The lines of its `pip:` list.
-    pub(super) pip: Vec<String>,
+    pub(super) pip_lines: Vec<String>,
     variables: Vec<(String, String)>,
 }
 
 impl CondaFile {
     /// Parses `text`, the contents of `file`. `needs_pip` is whether pip will run even if the file
     /// has no `pip:` list.
-    pub(super) fn parse(file: &str, text: &str, needs_pip: bool) -> Result<CondaFile, Failure> {
+    pub(super) fn parse(
+        file: &str,
+        text: &str,
+        needs_pip: bool,
+    ) -> Result<CondaFile, PackageFailure> {
         let root = parse_conda_file(text)
-            .map_err(|reason| Failure::job_error(format!("{file} {reason}")))?;
+            .map_err(|reason| PackageFailure::job_error(format!("{file} {reason}")))?;
         let error_at = |node: &Node, reason: &str| {
-            Failure::job_error(format!("{file} line {}: {reason}", node.at.line))
+            PackageFailure::job_error(format!("{file} line {}: {reason}", node.at.line))
         };
         let scalar_value = |node: &Node| match &node.value {
             Value::Scalar(text, _) => Ok(text.clone()),
@@ -48,7 +52,7 @@ impl CondaFile {
         let Some(Value::List(items)) = root.get("dependencies").map(|node| &node.value) else {
             let message =
                 format!("{file} is not a conda environment file: it lists no dependencies");
-            return Err(Failure::job_error(message));
+            return Err(PackageFailure::job_error(message));
         };
         let channels = root.get("channels").map_or(Ok(Vec::new()), list_values)?;
         let mut parsed = CondaFile { channels, ..CondaFile::default() };
@@ -59,7 +63,7 @@ impl CondaFile {
             };
             for (key, node) in entries {
                 match &*key.text {
-                    "pip" => parsed.pip.extend(list_values(node)?),
+                    "pip" => parsed.pip_lines.extend(list_values(node)?),
                     "sel(linux)" | "sel(unix)" => parsed.packages.push(scalar_value(node)?),
                     "sel(osx)" | "sel(win)" => {}
                     unknown_key => {
@@ -76,8 +80,9 @@ impl CondaFile {
                 parsed.variables.push((key.text.clone(), scalar_value(node)?));
             }
         }
-        if needs_pip || !parsed.pip.is_empty() {
-            let package_name = |spec: &str| spec.rsplit("::").next().map(super::pyproject::name_of);
+        if needs_pip || !parsed.pip_lines.is_empty() {
+            let package_name =
+                |spec: &str| spec.rsplit("::").next().map(super::pyproject::requirement_name);
             let is_pip = |spec: &String| package_name(spec).is_some_and(|name| name == "pip");
             if !parsed.packages.iter().any(is_pip) {
                 parsed.packages.push("pip".into());
@@ -87,7 +92,7 @@ impl CondaFile {
     }
 
     /// The environment file to pass to conda, without the `pip:` list.
-    pub(super) fn conda_part(&self) -> String {
+    pub(super) fn without_pip_list(&self) -> String {
         let json_list = |items: &[String]| serde_json::Value::from(items);
         let channels = if self.channels.is_empty() {
             String::new()
@@ -98,11 +103,11 @@ impl CondaFile {
     }
 
     /// Computes the changes that `conda activate` would make to the job's variables.
-    pub(super) fn activate(
+    pub(super) fn compute_activation(
         &self,
         prefix: &Path,
         job_variables: &Variables,
-    ) -> Result<Activation, Failure> {
+    ) -> Result<Activation, PackageFailure> {
         let mut variables_before = job_variables.clone();
         let search_path = format!(
             "{}/bin:{}",
@@ -113,7 +118,7 @@ impl CondaFile {
         variables_before.insert("CONDA_PREFIX".into(), prefix.display().to_string());
         let mut shell = Command::new("bash");
         shell
-            .args(["-c", ACTIVATE])
+            .args(["-c", ACTIVATE_SCRIPT])
             .env_clear()
             .envs(self.variables.clone())
             .envs(&variables_before);
@@ -123,11 +128,12 @@ impl CondaFile {
             job_variables.get("PYTHONNOUSERSITE").map_or("1", |value| value),
         );
         let output = shell.stdin(Stdio::null()).stderr(Stdio::inherit()).output();
-        let output = output.map_err(|error| Failure::node_error(format!("bash: {error}")))?;
+        let output =
+            output.map_err(|error| PackageFailure::node_error(format!("bash: {error}")))?;
         if !output.status.success() {
             let message =
                 format!("an activation script of a conda package failed: {}", output.status);
-            return Err(Failure::job_error(message));
+            return Err(PackageFailure::job_error(message));
         }
         let mut activation = Activation { is_conda: true, ..Activation::default() };
         let variables_after = String::from_utf8_lossy(&output.stdout);
@@ -136,7 +142,7 @@ impl CondaFile {
                 let added_entries = value
                     .split(':')
                     .filter(|entry| search_path.split(':').all(|old_entry| old_entry != *entry));
-                activation.paths.extend(added_entries.map(String::from));
+                activation.path_entries.extend(added_entries.map(String::from));
             } else if !SHELL_VARIABLES.contains(&name)
                 && variables_before.get(name).is_none_or(|old_value| old_value != value)
             {
@@ -151,15 +157,18 @@ impl CondaFile {
 mod tests {
     use super::*;
 
-    const FILE: &str = "name: mine\nchannels:\n  - conda-forge\ndependencies:\n  - python=3.10\n  \
+    const ENVIRONMENT_FILE: &str = "name: mine\nchannels:\n  - conda-forge\ndependencies:\n  - python=3.10\n  \
         - sel(win): pywin32\n  - pip:\n      - -e .\nvariables:\n  A: 1\n  B: 2\nprefix: C:\\e\n";
 
     #[test]
     fn conda_gets_the_file_without_its_pip_list() {
-        let file = CondaFile::parse("e.yml", FILE, false).unwrap();
+        let file = CondaFile::parse("e.yml", ENVIRONMENT_FILE, false).unwrap();
         let expected_text =
             "channels: [\"conda-forge\"]\ndependencies: [\"python=3.10\",\"pip\"]\n";
-        assert_eq!((&*file.conda_part(), &*file.pip), (expected_text, &["-e .".to_string()][..]));
+        assert_eq!(
+            (&*file.without_pip_list(), &*file.pip_lines),
+            (expected_text, &["-e .".to_string()][..])
+        );
     }
 
     #[test]
@@ -172,7 +181,7 @@ mod tests {
         ] {
             let failure = CondaFile::parse("e.yml", text, false).unwrap_err();
             assert!(
-                failure.is_job_error && failure.why.starts_with(expected_prefix),
+                failure.is_job_error && failure.message.starts_with(expected_prefix),
                 "{failure:?}"
             );
         }
@@ -186,11 +195,11 @@ mod tests {
         std::fs::write(scripts.join("a.sh"), "export CC=cc$A PATH=/nvvm:$PATH").unwrap();
         let job_variables = [("PATH", "/usr/bin:/bin"), ("B", "job")]
             .map(|(name, value)| (name.into(), value.into()));
-        let file = CondaFile::parse("e.yml", FILE, false).unwrap();
-        let mut activation = file.activate(prefix.path(), &job_variables.into()).unwrap();
+        let file = CondaFile::parse("e.yml", ENVIRONMENT_FILE, false).unwrap();
+        let mut activation = file.compute_activation(prefix.path(), &job_variables.into()).unwrap();
         activation.variables.sort();
         let expected = [("A", "1"), ("CC", "cc1"), ("PYTHONNOUSERSITE", "1")];
         assert_eq!(activation.variables, expected.map(|(name, value)| (name.into(), value.into())));
-        assert_eq!(activation.paths, ["/nvvm"]);
+        assert_eq!(activation.path_entries, ["/nvvm"]);
     }
 }

@@ -1,9 +1,9 @@
 //! Diagnoses an installer's failure from its output: finds a one-line cause, and decides whether
 //! the job or the node is at fault.
 
-use super::Failure;
-use super::pyproject::normalized;
-use super::request::PackageRequest;
+use super::PackageFailure;
+use super::pyproject::normalize_name;
+use super::request::RequestedPackages;
 
 /// The length limit of a message that quotes an installer, in characters.
 const MESSAGE_CHARS_MAX: usize = 400;
@@ -37,17 +37,17 @@ const NETWORK_ERRORS: [&str; 19] = [
 const DISK_FULL_ERRORS: [&str; 2] = ["no space left on device", "disk quota exceeded"];
 
 /// The phrase in a failure's message that marks an unreachable index.
-const UNREACHABLE: &str = "is unavailable";
+const INDEX_UNAVAILABLE_PHRASE: &str = "is unavailable";
 
 /// Known invalid requirements, and the fix for each.
-const FIXES: [(&str, &str); 2] = [
+const REQUIREMENT_FIXES: [(&str, &str); 2] = [
     ("pkg-resources==0.0.0", "delete that line: Debian's pip freeze adds it by mistake"),
     ("pkg_resources==0.0.0", "delete that line: Debian's pip freeze adds it by mistake"),
 ];
 
 /// Build plugins that take a project's version from git. Each pair has a phrase of the plugin's
 /// error, in lower case, and the variable that supplies the version instead.
-const FROM_GIT: [(&str, &str); 6] = [
+const GIT_VERSION_PLUGINS: [(&str, &str); 6] = [
     ("unable to detect version", "SETUPTOOLS_SCM_PRETEND_VERSION"),
     ("cannot find the version from scm", "PDM_BUILD_SCM_VERSION"),
     ("versioning for this project requires", "PBR_VERSION"),
@@ -57,15 +57,15 @@ const FROM_GIT: [(&str, &str); 6] = [
 ];
 
 /// Diagnoses a failure from the tail of an installer's output.
-pub(super) fn diagnose(packages: &PackageRequest, output: &str) -> Failure {
-    let lines = unwrap_lines(output);
+pub(super) fn diagnose(packages: &RequestedPackages, output: &str) -> PackageFailure {
+    let lines = rejoin_wrapped_lines(output);
     let lines: Vec<&str> = lines.iter().map(String::as_str).collect();
     let is_disk_full =
         |line: &&&str| DISK_FULL_ERRORS.iter().any(|phrase| line.to_lowercase().contains(phrase));
     if let Some(line) = lines.iter().rev().find(is_disk_full) {
-        return Failure::node_error(for_display(&format!(
+        return PackageFailure::node_error(for_display(&format!(
             "not enough disk space for packages: {}",
-            reason(line)
+            error_detail(line)
         )));
     }
     let is_network_error = |line: &&&str| {
@@ -81,41 +81,45 @@ pub(super) fn diagnose(packages: &PackageRequest, output: &str) -> Failure {
             Some(url.trim())
         });
         let index = index.map_or(String::new(), |index| format!(" at {index}"));
-        let message = format!("the package index{index} {UNREACHABLE}: {}", reason(line));
-        return Failure::node_error(for_display(&message));
+        let message =
+            format!("the package index{index} {INDEX_UNAVAILABLE_PHRASE}: {}", error_detail(line));
+        return PackageFailure::node_error(for_display(&message));
     }
-    let cause = for_display(&cause(&lines));
-    let fix = fix(packages, &cause, &lines).map_or(String::new(), |fix| format!("; {fix}"));
-    Failure::job_error(format!("{}: {cause}{fix}", packages.file))
+    let cause = for_display(&extract_cause(&lines));
+    let fix = suggest_fix(packages, &cause, &lines).map_or(String::new(), |fix| format!("; {fix}"));
+    PackageFailure::job_error(format!("{}: {cause}{fix}", packages.file))
 }
 
 /// Whether [`diagnose`] attributed a failure to an unreachable package index.
-pub(super) fn is_unreachable(failure: &Failure) -> bool {
-    !failure.is_job_error && failure.why.contains(UNREACHABLE)
+pub(super) fn is_index_unreachable(failure: &PackageFailure) -> bool {
+    !failure.is_job_error && failure.message.contains(INDEX_UNAVAILABLE_PHRASE)
 }
 
 /// Whether a variable gives a project the version that it would take from git.
-pub(super) fn sets_version(name: &str) -> bool {
-    let mut prefixes = FROM_GIT.iter().map(|(_, name)| *name).chain(["VCS_VERSIONING_PRETEND"]);
+pub(super) fn is_version_variable(name: &str) -> bool {
+    let mut prefixes =
+        GIT_VERSION_PLUGINS.iter().map(|(_, name)| *name).chain(["VCS_VERSIONING_PRETEND"]);
     prefixes.any(|prefix| name.starts_with(prefix))
 }
 
 /// Whether pip or uv has warned that a package has no such extra.
-pub(super) fn lacks_extra(output: &str, extra: &str) -> bool {
+pub(super) fn reports_unknown_extra(output: &str, extra: &str) -> bool {
     let prefixes = ["does not provide the extra ", "does not have an extra named "];
     let mut warnings = output
         .lines()
         .filter_map(|line| prefixes.iter().find_map(|prefix| line.split_once(prefix)));
-    warnings.any(|(_, name)| normalized(name.trim_matches(['\'', '`'])) == normalized(extra))
+    warnings
+        .any(|(_, name)| normalize_name(name.trim_matches(['\'', '`'])) == normalize_name(extra))
 }
 
 /// Suggests a fix for a failure with this cause. `lines` is the installer's output.
-fn fix(packages: &PackageRequest, cause: &str, lines: &[&str]) -> Option<String> {
-    if let Some(build_log) = build_output(lines) {
+fn suggest_fix(packages: &RequestedPackages, cause: &str, lines: &[&str]) -> Option<String> {
+    if let Some(build_log) = failed_build_output(lines) {
         let build_log = build_log.join("\n").to_lowercase();
         let needs_git =
             ["git", "version control", "scm"].iter().any(|word| build_log.contains(word));
-        let plugin = FROM_GIT.iter().find(|(phrase, _)| needs_git && build_log.contains(phrase));
+        let plugin =
+            GIT_VERSION_PLUGINS.iter().find(|(phrase, _)| needs_git && build_log.contains(phrase));
         if let Some((_, variable)) = plugin {
             return Some(format!(
                 "the package takes its version from git, but .git is not uploaded: add --env \
@@ -142,7 +146,10 @@ fn fix(packages: &PackageRequest, cause: &str, lines: &[&str]) -> Option<String>
         let fix = "versions with a + suffix are on a separate index: add it with --extra-index-url";
         return Some(fix.into());
     }
-    FIXES.iter().find(|(phrase, _)| cause.contains(phrase)).map(|(_, fix)| (*fix).into())
+    REQUIREMENT_FIXES
+        .iter()
+        .find(|(phrase, _)| cause.contains(phrase))
+        .map(|(_, fix)| (*fix).into())
 }
 
 /// The requirement for which pip found no versions: either none exist, or an index failed silently.
@@ -170,7 +177,7 @@ pub(super) fn redact_credentials(text: &str) -> String {
 }
 
 /// Splits output into lines, and rejoins those that uv wrapped in its tree of causes.
-fn unwrap_lines(output: &str) -> Vec<String> {
+fn rejoin_wrapped_lines(output: &str) -> Vec<String> {
     let mut lines = Vec::<String>::new();
     let mut is_in_cause_tree = false;
     for line in output.lines().map(str::trim_end) {
@@ -189,7 +196,7 @@ fn unwrap_lines(output: &str) -> Vec<String> {
 }
 
 /// The part of a line that gives the cause of a network or disk error.
-fn reason(line: &str) -> &str {
+fn error_detail(line: &str) -> &str {
     let line = strip_decoration(line.trim_start_matches("WARNING: "));
     // pip prints its library's exception, in which the cause follows a Python object's `<repr>`.
     match line.rsplit_once(">: ") {
@@ -199,9 +206,9 @@ fn reason(line: &str) -> &str {
 }
 
 /// Extracts the cause of a failure from the installer's output, as one line.
-fn cause(lines: &[&str]) -> String {
-    if let Some(build_error) = build_output(lines).and_then(error_of_build) {
-        let name = package(lines).unwrap_or("a package");
+fn extract_cause(lines: &[&str]) -> String {
+    if let Some(build_error) = failed_build_output(lines).and_then(build_error_line) {
+        let name = last_processed_package(lines).unwrap_or("a package");
         return format!("{name} cannot be built: {}", strip_decoration(build_error));
     }
     // The explanation follows one of these headings, and ends where pip's general advice starts.
@@ -246,7 +253,7 @@ fn cause(lines: &[&str]) -> String {
 
 /// The output of a build that failed. pip prints it between two marker lines, and uv below a
 /// heading.
-fn build_output<'a, 'b>(lines: &'b [&'a str]) -> Option<&'b [&'a str]> {
+fn failed_build_output<'a, 'b>(lines: &'b [&'a str]) -> Option<&'b [&'a str]> {
     let ends_with = |suffix: &'static str| move |line: &&str| line.trim().ends_with(suffix);
     if let Some(end) = lines.iter().position(ends_with("[end of output]")) {
         let start = lines[..end].iter().rposition(ends_with("lines of output]"));
@@ -264,7 +271,7 @@ fn build_output<'a, 'b>(lines: &'b [&'a str]) -> Option<&'b [&'a str]> {
 /// The line of a build's output that names the error: the first compiler error, else the last
 /// exception or error, else the last line. The last line is the worst choice, since advice often
 /// follows an exception.
-fn error_of_build<'a>(lines: &[&'a str]) -> Option<&'a str> {
+fn build_error_line<'a>(lines: &[&'a str]) -> Option<&'a str> {
     let is_compiler_error =
         |line: &&str| line.contains(": fatal error: ") || line.contains(": error: ");
     let is_error = |line: &&str| {
@@ -279,7 +286,7 @@ fn error_of_build<'a>(lines: &[&'a str]) -> Option<&'a str> {
 }
 
 /// The package that the installer processed last.
-fn package<'a>(lines: &[&'a str]) -> Option<&'a str> {
+fn last_processed_package<'a>(lines: &[&'a str]) -> Option<&'a str> {
     let uv_prefixes = ["Failed to build `", "Failed to download and build `"];
     let pip_prefixes = ["Building wheel for ", "Collecting ", "Processing ", "Obtaining "];
     let end = lines.iter().position(|line| line.ends_with("[end of output]"));
@@ -316,8 +323,11 @@ fn for_display(text: &str) -> String {
 mod tests {
     use super::*;
 
-    fn diagnose(file: &str, output: &str) -> Failure {
-        super::diagnose(&PackageRequest { file: file.into(), ..PackageRequest::default() }, output)
+    fn diagnose_file(file: &str, output: &str) -> PackageFailure {
+        super::diagnose(
+            &RequestedPackages { file: file.into(), ..RequestedPackages::default() },
+            output,
+        )
     }
 
     #[test]
@@ -370,8 +380,8 @@ mod tests {
             ),
             ("", "r.txt: the installer failed without any output"),
         ] {
-            let failure = diagnose("r.txt", output);
-            assert!(failure.is_job_error && failure.why.starts_with(expected), "{failure:?}");
+            let failure = diagnose_file("r.txt", output);
+            assert!(failure.is_job_error && failure.message.starts_with(expected), "{failure:?}");
         }
     }
 
@@ -417,8 +427,8 @@ mod tests {
             ),
             ("Using Python 3.11.2\n", "the installer failed, and its last line was: Using Python"),
         ] {
-            let failure = diagnose("r.txt", output);
-            assert!(failure.is_job_error && failure.why.contains(expected), "{failure:?}");
+            let failure = diagnose_file("r.txt", output);
+            assert!(failure.is_job_error && failure.message.contains(expected), "{failure:?}");
         }
     }
 
@@ -444,10 +454,10 @@ mod tests {
                 "at http://own/ is unavailable: HTTP status server error (503",
             ),
         ] {
-            let failure = diagnose("r.txt", output);
+            let failure = diagnose_file("r.txt", output);
             let expected_prefix = format!("the package index {expected}");
             assert!(
-                !failure.is_job_error && failure.why.starts_with(&expected_prefix),
+                !failure.is_job_error && failure.message.starts_with(&expected_prefix),
                 "{failure:?}"
             );
         }
@@ -455,7 +465,7 @@ mod tests {
 
     /// The outputs are from uv 0.5, uv 0.13 and pip 23.
     #[test]
-    fn an_interrupted_download_is_not_the_jobs_fault() {
+    fn an_interrupted_download_or_a_full_disk_is_not_the_jobs_fault() {
         for (output, expected) in [
             (
                 "  × Failed to download `a @ http://own/a.whl`\n  ├─▶ an upstream reader returned \
@@ -488,8 +498,8 @@ mod tests {
                  an OSError: [Errno 28] No space left on device",
             ),
         ] {
-            let failure = diagnose("r.txt", output);
-            assert!(!failure.is_job_error && failure.why.contains(expected), "{failure:?}");
+            let failure = diagnose_file("r.txt", output);
+            assert!(!failure.is_job_error && failure.message.contains(expected), "{failure:?}");
         }
     }
 
@@ -505,8 +515,8 @@ mod tests {
         ] {
             assert_eq!(redact_credentials(text), expected);
         }
-        let failure = diagnose("r.txt", "ERROR: https://t0@host/a.git is not there\n");
-        assert_eq!(failure.why, "r.txt: https://****@host/a.git is not there");
+        let failure = diagnose_file("r.txt", "ERROR: https://t0@host/a.git is not there\n");
+        assert_eq!(failure.message, "r.txt: https://****@host/a.git is not there");
     }
 
     #[test]

@@ -6,30 +6,30 @@
 //! hashed into the next key to try.
 
 use super::installer::{InstallDirs, Installer};
-use super::overlay::{self, Overlay, Project};
-use super::snapshot::Snapshot;
-use super::{ENVIRONMENT, EnvironmentRequest, Failure};
+use super::overlay::{self, LocalProject, Overlay};
+use super::snapshot::CodeSnapshot;
+use super::{ENVIRONMENT_DIRECTORY, EnvironmentRequest, PackageFailure};
 use minicbor::{Decode, Encode};
 use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use yard_agent_base::cache::{Entry, ResponseWriter, key};
+use yard_agent_base::cache::{LockedEntry, ResponseWriter, compute_key};
 
 /// The key of the cache entry that holds the installers' downloads, which all environments share.
-const DOWNLOADS: &str = "downloads";
+const DOWNLOADS_KEY: &str = "downloads";
 /// The name of the file with the [`EnvironmentRecord`], in the cache entry of an environment.
-const RECORD: &str = "record";
+const RECORD_FILE: &str = "record";
 /// How many keys are tried before the key that covers all of the job's code.
-const KEYS_MAX: usize = 3;
+const KEY_TRIES_MAX: usize = 3;
 
 /// Prepares the environment of one job.
-pub(super) struct Builder<'a> {
-    pub(super) order: &'a EnvironmentRequest,
+pub(super) struct EnvironmentBuilder<'a> {
+    pub(super) request: &'a EnvironmentRequest,
     /// Installs the packages in the job's package file.
-    pub(super) main: Installer<'a>,
+    pub(super) main_installer: Installer<'a>,
     /// Installs `python.preinstall`.
-    pub(super) preinstall: Option<Installer<'a>>,
+    pub(super) preinstaller: Option<Installer<'a>>,
 }
 
 /// An environment that satisfies the job's requirements.
@@ -40,10 +40,10 @@ pub(super) struct ReadyEnvironment {
 
 /// The metadata that is stored with a cached environment, for later jobs.
 #[derive(Default, Encode, Decode)]
-struct Record {
+struct EnvironmentRecord {
     /// The local projects that the installer selected.
     #[n(0)]
-    projects: Vec<Project>,
+    projects: Vec<LocalProject>,
     /// The requirements of these projects when the environment was created.
     #[n(1)]
     requirements: String,
@@ -52,39 +52,40 @@ struct Record {
 }
 
 /// The state that one job keeps while it tries different cache keys.
-struct JobState<'a> {
+struct BuildState<'a> {
     overlay: Overlay,
     cache: &'a Path,
     /// The job's files before any build. Taken when it is first needed.
-    snapshot: Option<Snapshot>,
+    snapshot: Option<CodeSnapshot>,
     warnings: Vec<String>,
 }
 
-impl Builder<'_> {
+impl EnvironmentBuilder<'_> {
     /// Finds or creates the environment. Adds the key of each environment that it tries to
     /// `response`; the job uses the last one.
     pub(super) fn prepare(
         &self,
         response: &mut ResponseWriter,
-    ) -> Result<ReadyEnvironment, Failure> {
-        let cache = Path::new(&self.order.cache);
-        let overlay = Overlay::beside(&self.main.wanted.code);
-        let mut state = JobState { overlay, cache, snapshot: None, warnings: Vec::new() };
+    ) -> Result<ReadyEnvironment, PackageFailure> {
+        let cache = Path::new(&self.request.cache_directory);
+        let overlay = Overlay::for_code_directory(&self.main_installer.packages.code_directory);
+        let mut state = BuildState { overlay, cache, snapshot: None, warnings: Vec::new() };
         let mut cache_key = self.first_key();
         let mut try_count = 0;
         loop {
             try_count += 1;
             let on_wait =
                 || println!("waiting for another job that is creating the same environment");
-            let entry = Entry::lock(cache, &cache_key, on_wait).map_err(Failure::at(cache))?;
-            response.add(&cache_key).map_err(Failure::at(cache))?;
+            let entry = LockedEntry::lock(cache, &cache_key, on_wait)
+                .map_err(PackageFailure::write_error_at(cache))?;
+            response.write_line(&cache_key).map_err(PackageFailure::write_error_at(cache))?;
             let entry_path = entry.path().to_path_buf();
             let (record, job_requirements) = if entry.is_complete() {
-                entry.touch().map_err(Failure::at(&entry_path))?;
+                entry.touch().map_err(PackageFailure::write_error_at(&entry_path))?;
                 // The response now protects the entry from eviction. Unlock it, so that other jobs
                 // need not wait for this job's build.
                 drop(entry);
-                let record = Record::read(&entry_path)?;
+                let record = EnvironmentRecord::read(&entry_path)?;
                 let job_requirements =
                     self.fill_overlay(&mut state, &entry_path, &record.projects)?;
                 (record, job_requirements)
@@ -93,70 +94,80 @@ impl Builder<'_> {
                 let job_requirements = record.requirements.clone();
                 (record, job_requirements)
             };
-            if job_requirements == record.requirements || try_count > KEYS_MAX {
+            if job_requirements == record.requirements || try_count > KEY_TRIES_MAX {
                 let mut warnings = [record.warnings, state.warnings].concat();
                 warnings.dedup();
-                return Ok(ReadyEnvironment { directory: entry_path.join(ENVIRONMENT), warnings });
+                return Ok(ReadyEnvironment {
+                    directory: entry_path.join(ENVIRONMENT_DIRECTORY),
+                    warnings,
+                });
             }
             println!(
                 "the dependencies of the job's local projects have changed since the last job"
             );
-            let code_hash: &[u8] = if try_count == KEYS_MAX { &self.order.code_hash } else { &[] };
-            cache_key = key([cache_key.as_bytes(), job_requirements.as_bytes(), code_hash]);
+            let code_hash: &[u8] =
+                if try_count == KEY_TRIES_MAX { &self.request.code_hash } else { &[] };
+            cache_key = compute_key([cache_key.as_bytes(), job_requirements.as_bytes(), code_hash]);
         }
     }
 
     fn first_key(&self) -> String {
-        let preinstall_key_parts = self.preinstall.iter().flat_map(Installer::key_parts);
-        let options = format!("{:?}", self.order.options);
+        let preinstall_key_parts = self.preinstaller.iter().flat_map(Installer::key_parts);
+        let options = format!("{:?}", self.request.options);
         let key_parts: Vec<String> =
-            self.main.key_parts().into_iter().chain(preinstall_key_parts).collect();
+            self.main_installer.key_parts().into_iter().chain(preinstall_key_parts).collect();
         // Preinstalled projects are copied into the environment.
         let has_copied_projects =
-            self.preinstall.iter().any(|installer| !installer.wanted.projects.is_empty());
-        let code_hash: &[u8] = if has_copied_projects { &self.order.code_hash } else { &[] };
-        key(key_parts.iter().map(String::as_bytes).chain([options.as_bytes(), code_hash]))
+            self.preinstaller.iter().any(|installer| !installer.packages.projects.is_empty());
+        let code_hash: &[u8] = if has_copied_projects { &self.request.code_hash } else { &[] };
+        compute_key(key_parts.iter().map(String::as_bytes).chain([options.as_bytes(), code_hash]))
     }
 
     /// Creates an environment in `entry`. Installs everything as the installer normally would, so
     /// that extras, sources and conflicts behave as usual. Then moves the local projects to the
     /// overlay.
-    fn create(&self, state: &mut JobState<'_>, entry: &Entry) -> Result<Record, Failure> {
-        let write_failure = Failure::at(entry.path());
+    fn create(
+        &self,
+        state: &mut BuildState<'_>,
+        entry: &LockedEntry,
+    ) -> Result<EnvironmentRecord, PackageFailure> {
+        let write_failure = PackageFailure::write_error_at(entry.path());
         entry.clear().map_err(&write_failure)?;
-        let packages = self.main.wanted;
-        state.snapshot.get_or_insert_with(|| Snapshot::of(&packages.code));
-        let directory = entry.path().join(ENVIRONMENT);
-        let downloads = share_downloads(state.cache)?;
-        let dirs = InstallDirs { entry: entry.path(), downloads: downloads.path() };
-        let mut record = Record::default();
-        self.main.create(dirs)?;
-        if let Some(installer) = &self.preinstall {
+        let packages = self.main_installer.packages;
+        state.snapshot.get_or_insert_with(|| CodeSnapshot::take(&packages.code_directory));
+        let directory = entry.path().join(ENVIRONMENT_DIRECTORY);
+        let downloads = lock_downloads(state.cache)?;
+        let dirs = InstallDirs { cache_entry: entry.path(), downloads: downloads.path() };
+        let mut record = EnvironmentRecord::default();
+        self.main_installer.create_environment(dirs)?;
+        if let Some(installer) = &self.preinstaller {
             record.warnings.extend(installer.install(dirs, &[])?);
         }
-        let preinstalled = overlay::distributions(&directory);
-        record.warnings.extend(self.main.install(dirs, &preinstalled)?);
-        if self.preinstall.is_some() {
-            record
-                .warnings
-                .extend(replacement_warning(&preinstalled, &overlay::distributions(&directory)));
+        let preinstalled = overlay::installed_distributions(&directory);
+        record.warnings.extend(self.main_installer.install(dirs, &preinstalled)?);
+        if self.preinstaller.is_some() {
+            record.warnings.extend(replacement_warning(
+                &preinstalled,
+                &overlay::installed_distributions(&directory),
+            ));
         }
         let copied_projects =
-            self.preinstall.iter().flat_map(|installer| &installer.wanted.projects);
+            self.preinstaller.iter().flat_map(|installer| &installer.packages.projects);
         let copied_projects: Vec<&Path> =
             copied_projects.map(|project| Path::new(&project.path)).collect();
-        let discovered = overlay::installed_from(&packages.code, &directory).into_iter();
+        let discovered =
+            overlay::projects_installed_from(&packages.code_directory, &directory).into_iter();
         let discovered =
             discovered.filter(|project| !copied_projects.contains(&Path::new(&project.path)));
-        record.projects = overlay::merged(&packages.projects, discovered);
+        record.projects = overlay::merge_projects(&packages.projects, discovered);
         record.requirements = self.fill_overlay(state, entry.path(), &record.projects)?;
         if !record.projects.is_empty() {
-            self.main.uninstall(dirs, &state.overlay.names())?;
-            overlay::add_hook(&directory).map_err(&write_failure)?;
+            self.main_installer.uninstall(dirs, &state.overlay.project_names())?;
+            overlay::add_import_hook(&directory).map_err(&write_failure)?;
         }
         let bytes = minicbor::to_vec(&record).expect("writing to memory does not fail");
-        fs::write(entry.path().join(RECORD), bytes).map_err(&write_failure)?;
-        make_read_only(&directory).and_then(|()| entry.finish()).map_err(&write_failure)?;
+        fs::write(entry.path().join(RECORD_FILE), bytes).map_err(&write_failure)?;
+        make_read_only(&directory).and_then(|()| entry.mark_complete()).map_err(&write_failure)?;
         Ok(record)
     }
 
@@ -164,12 +175,12 @@ impl Builder<'_> {
     /// Returns their requirements.
     fn fill_overlay(
         &self,
-        state: &mut JobState<'_>,
+        state: &mut BuildState<'_>,
         environment_entry: &Path,
-        projects: &[Project],
-    ) -> Result<String, Failure> {
-        let code_directory = &self.main.wanted.code;
-        state.overlay.clear().map_err(Failure::at(state.overlay.path()))?;
+        projects: &[LocalProject],
+    ) -> Result<String, PackageFailure> {
+        let code_directory = &self.main_installer.packages.code_directory;
+        state.overlay.clear().map_err(PackageFailure::write_error_at(state.overlay.path()))?;
         if projects.is_empty() {
             return Ok(String::new());
         }
@@ -179,44 +190,51 @@ impl Builder<'_> {
             // This text differs from the recorded requirements, so the caller tries the next key.
             return Ok(format!("without {}", missing.path));
         }
-        let version_variables = self.main.version_variables();
-        let cache_key = key([
+        let version_variables = self.main_installer.encoded_version_variables();
+        let cache_key = compute_key([
             environment_entry.as_os_str().as_encoded_bytes(),
-            &self.order.code_hash,
+            &self.request.code_hash,
             &version_variables,
         ]);
         let on_wait = || println!("waiting for another job that is building the same code");
-        let entry =
-            Entry::lock(state.cache, &cache_key, on_wait).map_err(Failure::at(state.cache))?;
-        let write_failure = Failure::at(entry.path());
+        let entry = LockedEntry::lock(state.cache, &cache_key, on_wait)
+            .map_err(PackageFailure::write_error_at(state.cache))?;
+        let write_failure = PackageFailure::write_error_at(entry.path());
         if entry.is_complete() {
-            Snapshot::restore(entry.path(), code_directory)
+            CodeSnapshot::restore_build(entry.path(), code_directory)
                 .and_then(|()| entry.touch())
                 .map_err(write_failure)?;
-            return Ok(state.overlay.requirements(projects));
+            return Ok(state.overlay.requirements_text(projects));
         }
         entry.clear().map_err(&write_failure)?;
-        let snapshot = state.snapshot.get_or_insert_with(|| Snapshot::of(code_directory));
-        let downloads = share_downloads(state.cache)?;
-        let dirs = InstallDirs { entry: environment_entry, downloads: downloads.path() };
-        state.overlay.create().map_err(Failure::at(state.overlay.path()))?;
-        state.warnings.extend(self.main.install_projects(dirs, projects, state.overlay.path())?);
-        state.overlay.link_eggs().map_err(Failure::at(state.overlay.path()))?;
-        if snapshot.save(state.overlay.path(), entry.path()).map_err(&write_failure)? {
-            entry.finish().map_err(&write_failure)?;
+        let snapshot = state.snapshot.get_or_insert_with(|| CodeSnapshot::take(code_directory));
+        let downloads = lock_downloads(state.cache)?;
+        let dirs = InstallDirs { cache_entry: environment_entry, downloads: downloads.path() };
+        state.overlay.create().map_err(PackageFailure::write_error_at(state.overlay.path()))?;
+        state.warnings.extend(self.main_installer.install_projects(
+            dirs,
+            projects,
+            state.overlay.path(),
+        )?);
+        state
+            .overlay
+            .write_egg_path_files()
+            .map_err(PackageFailure::write_error_at(state.overlay.path()))?;
+        if snapshot.save_build(state.overlay.path(), entry.path()).map_err(&write_failure)? {
+            entry.mark_complete().map_err(&write_failure)?;
         }
-        Ok(state.overlay.requirements(projects))
+        Ok(state.overlay.requirements_text(projects))
     }
 }
 
-impl Record {
-    fn read(entry: &Path) -> Result<Record, Failure> {
-        let bytes = fs::read(entry.join(RECORD)).map_err(|error| error.to_string());
+impl EnvironmentRecord {
+    fn read(entry: &Path) -> Result<EnvironmentRecord, PackageFailure> {
+        let bytes = fs::read(entry.join(RECORD_FILE)).map_err(|error| error.to_string());
         let record =
             bytes.and_then(|bytes| minicbor::decode(&bytes).map_err(|error| error.to_string()));
         record.map_err(|reason| {
             let entry = entry.display();
-            Failure::node_error(format!(
+            PackageFailure::node_error(format!(
                 "the cached environment {entry} is corrupt: {reason}; delete that directory"
             ))
         })
@@ -224,9 +242,10 @@ impl Record {
 }
 
 /// Takes a shared lock on the cache entry with the downloads, and marks the entry as used.
-fn share_downloads(cache: &Path) -> Result<Entry, Failure> {
-    let downloads = Entry::lock_shared(cache, DOWNLOADS).map_err(Failure::at(cache))?;
-    downloads.touch().map_err(Failure::at(cache))?;
+fn lock_downloads(cache: &Path) -> Result<LockedEntry, PackageFailure> {
+    let downloads = LockedEntry::lock_shared(cache, DOWNLOADS_KEY)
+        .map_err(PackageFailure::write_error_at(cache))?;
+    downloads.touch().map_err(PackageFailure::write_error_at(cache))?;
     Ok(downloads)
 }
 
@@ -246,7 +265,7 @@ fn replacement_warning(preinstalled: &[String], installed: &[String]) -> Option<
 /// Prevents accidental installs into an environment that other jobs use too. Modules can still be
 /// compiled on their first import.
 fn make_read_only(environment: &Path) -> io::Result<()> {
-    for site_packages in overlay::site_directories(environment) {
+    for site_packages in overlay::site_packages_directories(environment) {
         fs::create_dir_all(site_packages.join("__pycache__"))?;
         fs::set_permissions(site_packages, Permissions::from_mode(0o555))?;
     }

@@ -2,8 +2,8 @@
 //! agent's settings, and those over the node's pip configuration. uv reads none of pip's settings,
 //! so they are translated for it.
 
-use super::request::{Form, PackageRequest};
-use super::{Settings, local};
+use super::request::{DependencyFormat, RequestedPackages};
+use super::{PackageSettings, local};
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -21,29 +21,29 @@ const EQUIVALENT_SETTINGS: [(&str, &str, &str); 5] = [
 ];
 /// Variables by which a job replaces the node's index.
 const INDEX_OVERRIDES: [&str; 4] =
-    ["PIP_INDEX_URL", NO_INDEX, UV_INDEX_OVERRIDES[0], UV_INDEX_OVERRIDES[1]];
+    ["PIP_INDEX_URL", PIP_NO_INDEX, UV_INDEX_OVERRIDES[0], UV_INDEX_OVERRIDES[1]];
 /// The variables by which a job replaces the index of uv.
 const UV_INDEX_OVERRIDES: [&str; 2] = ["UV_INDEX_URL", "UV_DEFAULT_INDEX"];
-const NO_INDEX: &str = "PIP_NO_INDEX";
+const PIP_NO_INDEX: &str = "PIP_NO_INDEX";
 /// Variables that make uv trust the system's certificates instead of its bundled ones. Older
 /// versions of uv read the second.
-const SYSTEM_TRUST: [&str; 2] = ["UV_SYSTEM_CERTS", "UV_NATIVE_TLS"];
+const SYSTEM_TRUST_VARIABLES: [&str; 2] = ["UV_SYSTEM_CERTS", "UV_NATIVE_TLS"];
 /// Variables by which a job supplies its own certificates.
-const CERTIFICATES: [&str; 2] = ["SSL_CERT_FILE", "SSL_CERT_DIR"];
+const CERTIFICATE_VARIABLES: [&str; 2] = ["SSL_CERT_FILE", "SSL_CERT_DIR"];
 /// Variables by which a job adds an index to the default one.
-const EXTRA_INDEXES: [&str; 3] = ["PIP_EXTRA_INDEX_URL", "UV_EXTRA_INDEX_URL", "UV_INDEX"];
+const EXTRA_INDEX_VARIABLES: [&str; 3] = ["PIP_EXTRA_INDEX_URL", "UV_EXTRA_INDEX_URL", "UV_INDEX"];
 
 /// Adds the settings of the node to the variables of a job. Returns whether the node's directory of
 /// wheels is used together with an index that the job names.
-pub(super) fn add_settings(
-    settings: &Settings,
-    packages: &PackageRequest,
+pub(super) fn apply_node_settings(
+    settings: &PackageSettings,
+    packages: &RequestedPackages,
     variables: &mut Variables,
 ) -> bool {
     let mut set_default = |name: &str, value: &str| {
         variables.entry(name.into()).or_insert_with(|| value.into());
     };
-    if let Some(ca) = &settings.ca {
+    if let Some(ca) = &settings.ca_file {
         set_default("PIP_CERT", ca);
         set_default("SSL_CERT_FILE", ca);
     }
@@ -53,23 +53,23 @@ pub(super) fn add_settings(
         variables.insert("PIP_INDEX_URL".into(), index.clone());
         return false;
     }
-    append(variables, "PIP_FIND_LINKS", index);
+    append_to_list(variables, "PIP_FIND_LINKS", index);
     if let Some(links) = variables.get_mut("UV_FIND_LINKS") {
         *links = format!("{links},{index}");
     }
-    let job_names_index =
-        packages.names_index || EXTRA_INDEXES.iter().any(|name| variables.contains_key(*name));
+    let job_names_index = packages.names_index
+        || EXTRA_INDEX_VARIABLES.iter().any(|name| variables.contains_key(*name));
     // `--no-index` would also disable the job's index, so the directory replaces only the default.
     if job_names_index {
         variables.insert("PIP_INDEX_URL".into(), local::file_url(Path::new(index)));
     } else {
-        variables.insert(NO_INDEX.into(), "1".into());
+        variables.insert(PIP_NO_INDEX.into(), "1".into());
     }
     job_names_index
 }
 
 /// Passes the job's uv indexes to pip, and lets pip use the node's index even if it has no TLS.
-pub(super) fn configure_pip(settings: &Settings, variables: &mut Variables) {
+pub(super) fn configure_pip(settings: &PackageSettings, variables: &mut Variables) {
     let equivalents = UV_INDEX_OVERRIDES
         .map(|uv_variable| ("PIP_INDEX_URL", uv_variable))
         .into_iter()
@@ -81,12 +81,16 @@ pub(super) fn configure_pip(settings: &Settings, variables: &mut Variables) {
     }
     if let Some(rest) = settings.index.as_ref().and_then(|url| url.strip_prefix("http://")) {
         let authority = rest.split('/').next().unwrap_or(rest);
-        append(variables, "PIP_TRUSTED_HOST", authority.rsplit('@').next().unwrap_or(authority));
+        append_to_list(
+            variables,
+            "PIP_TRUSTED_HOST",
+            authority.rsplit('@').next().unwrap_or(authority),
+        );
     }
 }
 
 /// Expands each `${NAME}` in a text, as installers do.
-pub(super) fn expanded(text: &str, variables: &Variables) -> String {
+pub(super) fn expand_variables(text: &str, variables: &Variables) -> String {
     if !text.contains("${") {
         return text.into();
     }
@@ -96,7 +100,7 @@ pub(super) fn expanded(text: &str, variables: &Variables) -> String {
 }
 
 /// Appends an item to a variable that holds a space-separated list.
-fn append(variables: &mut Variables, name: &str, item: &str) {
+fn append_to_list(variables: &mut Variables, name: &str, item: &str) {
     let value = variables.entry(name.into()).or_default();
     *value = format!("{value} {item}").trim_start().into();
 }
@@ -104,7 +108,7 @@ fn append(variables: &mut Variables, name: &str, item: &str) {
 /// Translates pip's settings, from its variables and from `pip_config`, into uv's variables.
 /// Returns whether uv must run with `--no-index`.
 pub(super) fn configure_uv(
-    packages: &PackageRequest,
+    packages: &RequestedPackages,
     pip_config: &Variables,
     variables: &mut Variables,
 ) -> bool {
@@ -126,16 +130,21 @@ pub(super) fn configure_uv(
             variables.insert(uv_variable.into(), items.join(separator));
         }
     }
-    if matches!(packages.form, Form::Requirements | Form::Preinstall) {
+    if matches!(packages.format, DependencyFormat::Requirements | DependencyFormat::Preinstall) {
         // pip picks the best version across all indexes. uv must do the same, so that nodes with
         // either tool build the same environment.
         variables.entry("UV_INDEX_STRATEGY".into()).or_insert_with(|| "unsafe-best-match".into());
     }
-    if !CERTIFICATES.iter().chain(&SYSTEM_TRUST).any(|name| variables.contains_key(*name)) {
-        variables.extend(SYSTEM_TRUST.map(|name| (name.into(), "1".into())));
+    if !CERTIFICATE_VARIABLES
+        .iter()
+        .chain(&SYSTEM_TRUST_VARIABLES)
+        .any(|name| variables.contains_key(*name))
+    {
+        variables.extend(SYSTEM_TRUST_VARIABLES.map(|name| (name.into(), "1".into())));
     }
-    let no_index =
-        variables.get(NO_INDEX).or_else(|| pip_config.get("no-index").filter(|_| !has_job_index));
+    let no_index = variables
+        .get(PIP_NO_INDEX)
+        .or_else(|| pip_config.get("no-index").filter(|_| !has_job_index));
     no_index.is_some_and(|value| matches!(&*value.to_lowercase(), "1" | "true" | "yes" | "on"))
 }
 
@@ -151,7 +160,7 @@ fn config_files(home: &Path) -> ([PathBuf; 4], [PathBuf; 2]) {
 }
 
 /// The system's and the user's pip settings. Empty if uv has a configuration file of its own.
-pub(super) fn pip_config(home: &Path) -> Variables {
+pub(super) fn read_pip_config(home: &Path) -> Variables {
     let (pip_files, uv_files) = config_files(home);
     if uv_files.iter().any(|path| path.exists()) {
         return Variables::new();
@@ -161,7 +170,7 @@ pub(super) fn pip_config(home: &Path) -> Variables {
 }
 
 /// The contents of all configuration files of pip and uv.
-pub(super) fn config_texts(home: &Path) -> impl Iterator<Item = String> {
+pub(super) fn read_config_texts(home: &Path) -> impl Iterator<Item = String> {
     let (pip_files, uv_files) = config_files(home);
     let files = pip_files.into_iter().chain(uv_files);
     files.map(|path| fs::read_to_string(path).unwrap_or_default())
@@ -198,8 +207,8 @@ fn parse_pip_conf(text: &str) -> Variables {
 mod tests {
     use super::*;
 
-    fn requirements_file() -> PackageRequest {
-        PackageRequest::default()
+    fn default_packages() -> RequestedPackages {
+        RequestedPackages::default()
     }
 
     fn variables(pairs: &[(&str, &str)]) -> Variables {
@@ -208,10 +217,12 @@ mod tests {
 
     #[test]
     fn job_variables_override_node_settings() {
-        let settings =
-            Settings { index: Some("https://own/simple".into()), ca: Some("/ca".into()) };
+        let settings = PackageSettings {
+            index: Some("https://own/simple".into()),
+            ca_file: Some("/ca".into()),
+        };
         let mut without_overrides = Variables::new();
-        add_settings(&settings, &requirements_file(), &mut without_overrides);
+        apply_node_settings(&settings, &default_packages(), &mut without_overrides);
         let expected = [
             ("PIP_CERT", "/ca"),
             ("PIP_INDEX_URL", "https://own/simple"),
@@ -225,37 +236,37 @@ mod tests {
                 ("SSL_CERT_FILE", ""),
             ]);
             let original = job_variables.clone();
-            add_settings(&settings, &requirements_file(), &mut job_variables);
+            apply_node_settings(&settings, &default_packages(), &mut job_variables);
             assert_eq!(job_variables, original);
         }
     }
 
     #[test]
     fn a_wheel_directory_replaces_the_default_index() {
-        let settings = Settings { index: Some("/srv/wheels".into()), ca: None };
+        let settings = PackageSettings { index: Some("/srv/wheels".into()), ca_file: None };
         let mut job_variables = Variables::new();
-        add_settings(&settings, &requirements_file(), &mut job_variables);
+        apply_node_settings(&settings, &default_packages(), &mut job_variables);
         assert_eq!(
             job_variables,
             variables(&[("PIP_FIND_LINKS", "/srv/wheels"), ("PIP_NO_INDEX", "1")])
         );
-        assert!(configure_uv(&requirements_file(), &Variables::new(), &mut job_variables));
+        assert!(configure_uv(&default_packages(), &Variables::new(), &mut job_variables));
         assert_eq!(job_variables["UV_FIND_LINKS"], "/srv/wheels");
         let mut job_variables = variables(&[("PIP_FIND_LINKS", "own"), ("UV_FIND_LINKS", "own")]);
-        add_settings(&settings, &requirements_file(), &mut job_variables);
+        apply_node_settings(&settings, &default_packages(), &mut job_variables);
         assert_eq!(job_variables["PIP_FIND_LINKS"], "own /srv/wheels");
         assert_eq!(job_variables["UV_FIND_LINKS"], "own,/srv/wheels");
     }
 
     #[test]
     fn a_directory_does_not_disable_the_index_of_a_job() {
-        let settings = Settings { index: Some("/srv/wheels".into()), ca: None };
-        let with_index = PackageRequest { names_index: true, ..requirements_file() };
+        let settings = PackageSettings { index: Some("/srv/wheels".into()), ca_file: None };
+        let with_index = RequestedPackages { names_index: true, ..default_packages() };
         for (packages, mut job_variables) in [
             (with_index, variables(&[])),
-            (requirements_file(), variables(&[("PIP_EXTRA_INDEX_URL", "https://a")])),
+            (default_packages(), variables(&[("PIP_EXTRA_INDEX_URL", "https://a")])),
         ] {
-            assert!(add_settings(&settings, &packages, &mut job_variables));
+            assert!(apply_node_settings(&settings, &packages, &mut job_variables));
             assert!(!configure_uv(&packages, &Variables::new(), &mut job_variables));
             assert_eq!(
                 job_variables["UV_INDEX_URL"], "file:///srv/wheels",
@@ -269,7 +280,10 @@ mod tests {
         let trusted_hosts = |index: &str| {
             let mut job_variables =
                 variables(&[("PIP_TRUSTED_HOST", "a"), ("UV_INDEX_URL", "https://b")]);
-            configure_pip(&Settings { index: Some(index.into()), ca: None }, &mut job_variables);
+            configure_pip(
+                &PackageSettings { index: Some(index.into()), ca_file: None },
+                &mut job_variables,
+            );
             assert_eq!(job_variables["PIP_INDEX_URL"], "https://b");
             job_variables["PIP_TRUSTED_HOST"].clone()
         };
@@ -290,12 +304,12 @@ mod tests {
         ]);
         assert_eq!(pip_config, expected);
         let mut job_variables = variables(&[("PIP_EXTRA_INDEX_URL", "https://d")]);
-        assert!(!configure_uv(&requirements_file(), &pip_config, &mut job_variables));
+        assert!(!configure_uv(&default_packages(), &pip_config, &mut job_variables));
         let uv_settings = ["UV_INDEX_URL", "UV_EXTRA_INDEX_URL", "SSL_CERT_FILE"]
             .map(|name| &*job_variables[name]);
         assert_eq!(uv_settings, ["https://a/simple", "https://d", "/ca"]);
         let mut job_variables = variables(&[("UV_DEFAULT_INDEX", "https://e")]);
-        configure_uv(&requirements_file(), &pip_config, &mut job_variables);
+        configure_uv(&default_packages(), &pip_config, &mut job_variables);
         assert!(
             !job_variables.contains_key("UV_INDEX_URL")
                 && !job_variables.contains_key("UV_EXTRA_INDEX_URL")
@@ -304,27 +318,28 @@ mod tests {
 
     #[test]
     fn an_index_in_the_file_overrides_the_node_index() {
-        let configure = |job_variables: &[(&str, &str)], packages: &PackageRequest| {
+        let configure = |job_variables: &[(&str, &str)], packages: &RequestedPackages| {
             let mut job_variables = variables(job_variables);
-            add_settings(
-                &Settings { index: Some("https://own".into()), ca: None },
+            apply_node_settings(
+                &PackageSettings { index: Some("https://own".into()), ca_file: None },
                 packages,
                 &mut job_variables,
             );
             configure_uv(packages, &Variables::new(), &mut job_variables);
             job_variables
         };
-        let with_index = PackageRequest { replaces_index: true, ..requirements_file() };
+        let with_index = RequestedPackages { replaces_index: true, ..default_packages() };
         assert!(!configure(&[], &with_index).contains_key("UV_INDEX_URL"));
         for name in ["UV_INDEX", "UV_EXTRA_INDEX_URL", "UV_INDEX_A_PASSWORD"] {
             assert_eq!(
-                configure(&[(name, "x")], &requirements_file())["UV_INDEX_URL"],
+                configure(&[(name, "x")], &default_packages())["UV_INDEX_URL"],
                 "https://own",
                 "{name}"
             );
         }
-        assert_eq!(configure(&[], &requirements_file())["UV_INDEX_STRATEGY"], "unsafe-best-match");
-        let project = PackageRequest { form: Form::Package, ..requirements_file() };
+        assert_eq!(configure(&[], &default_packages())["UV_INDEX_STRATEGY"], "unsafe-best-match");
+        let project =
+            RequestedPackages { format: DependencyFormat::PackageProject, ..default_packages() };
         assert!(!configure(&[], &project).contains_key("UV_INDEX_STRATEGY"));
     }
 
@@ -332,8 +347,8 @@ mod tests {
     fn uv_trusts_the_system_certificates_by_default() {
         let trust_variables = |job_variables: &[(&str, &str)]| {
             let mut job_variables = variables(job_variables);
-            configure_uv(&requirements_file(), &Variables::new(), &mut job_variables);
-            SYSTEM_TRUST.map(|name| job_variables.get(name).cloned())
+            configure_uv(&default_packages(), &Variables::new(), &mut job_variables);
+            SYSTEM_TRUST_VARIABLES.map(|name| job_variables.get(name).cloned())
         };
         assert_eq!(trust_variables(&[]), [Some("1".into()), Some("1".into())]);
         assert_eq!(trust_variables(&[("PIP_CERT", "/ca")]), [None, None]);

@@ -2,16 +2,16 @@
 //! conda for conda environment files.
 
 use super::index::{self, Variables};
-use super::overlay::{self, Project};
+use super::overlay::{self, LocalProject};
 use super::process::{self, ProcessOutput};
 use super::python::Python;
-use super::request::{Form, PackageRequest, with_extras};
-use super::{ENVIRONMENT, EnvironmentRequest, Failure, diagnosis};
+use super::request::{DependencyFormat, RequestedPackages, project_requirement};
+use super::{ENVIRONMENT_DIRECTORY, EnvironmentRequest, PackageFailure, diagnosis};
 use std::fs;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use yard_agent_base::cache::key;
+use yard_agent_base::cache::compute_key;
 
 /// Temporary files for the installer. They are in its working directory, because a `-r` path in
 /// such a file is relative to that file.
@@ -71,13 +71,13 @@ pub(super) enum Tool {
 /// Installs one set of [`RequestedPackages`].
 pub(super) struct Installer<'a> {
     tool: &'a Tool,
-    pub(super) wanted: &'a PackageRequest,
-    order: &'a EnvironmentRequest,
+    pub(super) packages: &'a RequestedPackages,
+    request: &'a EnvironmentRequest,
     variables: Variables,
     /// Whether uv must run with `--no-index`.
-    is_offline: bool,
+    is_index_disabled: bool,
     /// Whether the node's directory of wheels can replace the job's index if that is unreachable.
-    has_fallback: bool,
+    has_wheel_fallback: bool,
 }
 
 /// The directories of an installation. An environment cannot be moved later, because its scripts
@@ -85,26 +85,27 @@ pub(super) struct Installer<'a> {
 #[derive(Clone, Copy)]
 pub(super) struct InstallDirs<'a> {
     /// The cache entry that holds the environment.
-    pub(super) entry: &'a Path,
+    pub(super) cache_entry: &'a Path,
     /// The caches of the installers.
     pub(super) downloads: &'a Path,
 }
 
 impl InstallDirs<'_> {
     fn python(self) -> PathBuf {
-        self.entry.join(ENVIRONMENT).join("bin/python")
+        self.cache_entry.join(ENVIRONMENT_DIRECTORY).join("bin/python")
     }
 }
 
 impl<'a> Installer<'a> {
     pub(super) fn new(
         tool: &'a Tool,
-        packages: &'a PackageRequest,
+        packages: &'a RequestedPackages,
         request: &'a EnvironmentRequest,
         mut variables: Variables,
     ) -> Installer<'a> {
-        let has_wheel_fallback = index::add_settings(&request.settings, packages, &mut variables);
-        let pip_config = index::pip_config(&home_of(&variables));
+        let has_wheel_fallback =
+            index::apply_node_settings(&request.settings, packages, &mut variables);
+        let pip_config = index::read_pip_config(&home_directory(&variables));
         let is_index_disabled = match tool {
             Tool::Uv(..) => index::configure_uv(packages, &pip_config, &mut variables),
             Tool::Pip(_) | Tool::Conda(_) => {
@@ -112,14 +113,7 @@ impl<'a> Installer<'a> {
                 false
             }
         };
-        Installer {
-            tool,
-            wanted: packages,
-            order: request,
-            variables,
-            is_offline: is_index_disabled,
-            has_fallback: has_wheel_fallback,
-        }
+        Installer { tool, packages, request, variables, is_index_disabled, has_wheel_fallback }
     }
 
     /// The inputs of the environment's cache key: everything that the environment depends on.
@@ -127,15 +121,16 @@ impl<'a> Installer<'a> {
         let affects_key = |name: &str| {
             let is_setting = SETTING_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
             let is_credential = CREDENTIAL_SUFFIXES.iter().any(|suffix| name.ends_with(suffix));
-            is_setting && !is_credential && !diagnosis::sets_version(name)
+            is_setting && !is_credential && !diagnosis::is_version_variable(name)
                 || is_build_variable(name)
         };
         let variables = self.variables.iter().filter(|(name, _)| affects_key(name));
         let variables = variables.map(|(name, value)| format!("{name}={value}"));
-        let home = home_of(&self.variables);
+        let home = home_directory(&self.variables);
         let files = FILE_VARIABLES.iter().filter_map(|name| self.variables.get(*name));
         let files = files.flat_map(|value| value.split_whitespace());
-        let mut files: Vec<PathBuf> = files.map(|path| self.wanted.directory.join(path)).collect();
+        let mut files: Vec<PathBuf> =
+            files.map(|path| self.packages.working_directory.join(path)).collect();
         let tool = match self.tool {
             Tool::Uv(_, python) => format!("uv {python:?}"),
             Tool::Pip(python) => format!("pip {python:?}"),
@@ -146,45 +141,50 @@ impl<'a> Installer<'a> {
         };
         let read_text =
             |path| String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned();
-        let texts = index::config_texts(&home).chain(self.wanted.texts.iter().cloned());
+        let texts =
+            index::read_config_texts(&home).chain(self.packages.cache_key_parts.iter().cloned());
         let parts =
             [tool].into_iter().chain(variables).chain(files.iter().map(read_text)).chain(texts);
         // Neither credentials nor the job's directory affect what is installed.
-        let code_directory = self.wanted.code.to_string_lossy();
-        let normalize =
-            |text: String| index::expanded(&text, &self.variables).replace(&*code_directory, "");
+        let code_directory = self.packages.code_directory.to_string_lossy();
+        let normalize = |text: String| {
+            index::expand_variables(&text, &self.variables).replace(&*code_directory, "")
+        };
         parts.map(|text| diagnosis::redact_credentials(&normalize(text))).collect()
     }
 
     /// The variables that give the job's own projects their version, encoded for a cache key.
-    pub(super) fn version_variables(&self) -> Vec<u8> {
-        let variables = self.variables.iter().filter(|(name, _)| diagnosis::sets_version(name));
+    pub(super) fn encoded_version_variables(&self) -> Vec<u8> {
+        let variables =
+            self.variables.iter().filter(|(name, _)| diagnosis::is_version_variable(name));
         variables.flat_map(|(name, value)| format!("{name}={value}\0").into_bytes()).collect()
     }
 
     /// Creates the environment, with its conda packages if it has any.
-    pub(super) fn create(&self, dirs: InstallDirs<'_>) -> Result<(), Failure> {
+    pub(super) fn create_environment(&self, dirs: InstallDirs<'_>) -> Result<(), PackageFailure> {
         let mut command = match self.tool {
             Tool::Uv(uv, python) => {
-                let mut command = self.command(uv, dirs, &[]);
+                let mut command = self.base_command(uv, dirs, &[]);
                 command.args(["venv", "--quiet", "--no-project", "--python"]).arg(&python.path);
                 command
             }
             Tool::Pip(python) => {
-                let mut command = self.command(&python.path, dirs, &[]);
+                let mut command = self.base_command(&python.path, dirs, &[]);
                 command.args(["-I", "-m", "venv"]);
                 command
             }
             Tool::Conda(conda) => {
-                let file = dirs.entry.join("environment.yml");
-                let text = self.wanted.conda.as_ref().map(|conda_file| conda_file.conda_part());
-                fs::write(&file, text.unwrap_or_default()).map_err(Failure::at(&file))?;
-                let mut command = self.command(conda, dirs, &[]);
+                let file = dirs.cache_entry.join("environment.yml");
+                let text =
+                    self.packages.conda.as_ref().map(|conda_file| conda_file.without_pip_list());
+                fs::write(&file, text.unwrap_or_default())
+                    .map_err(PackageFailure::write_error_at(&file))?;
+                let mut command = self.base_command(conda, dirs, &[]);
                 command.args(["env", "create", "--file"]).arg(file).arg("--prefix");
                 command
             }
         };
-        command.arg(dirs.entry.join(ENVIRONMENT));
+        command.arg(dirs.cache_entry.join(ENVIRONMENT_DIRECTORY));
         self.run(command, dirs).map(drop)
     }
 
@@ -194,19 +194,27 @@ impl<'a> Installer<'a> {
         &self,
         dirs: InstallDirs<'_>,
         installed: &[String],
-    ) -> Result<Option<String>, Failure> {
-        if self.wanted.form == Form::List && self.wanted.lines.is_empty() {
+    ) -> Result<Option<String>, PackageFailure> {
+        if self.packages.format == DependencyFormat::CondaPipList
+            && self.packages.requirement_lines.is_empty()
+        {
             return Ok(None);
         }
         let build_command = || self.install_command(dirs, installed);
-        let (output, warning) = self.run_install(&self.wanted.lines, dirs, build_command)?;
+        let (output, warning) =
+            self.run_install(&self.packages.requirement_lines, dirs, build_command)?;
         // Installers only warn about an unknown extra, and the job would run without its packages.
-        let mut extras =
-            self.order.options.extras.iter().filter(|_| self.wanted.form == Form::Package);
-        match extras.find(|extra| diagnosis::lacks_extra(&output, extra)) {
-            Some(extra) => {
-                Err(Failure::job_error(format!("{} has no extra {extra}", self.wanted.file)))
-            }
+        let mut extras = self
+            .request
+            .options
+            .extras
+            .iter()
+            .filter(|_| self.packages.format == DependencyFormat::PackageProject);
+        match extras.find(|extra| diagnosis::reports_unknown_extra(&output, extra)) {
+            Some(extra) => Err(PackageFailure::job_error(format!(
+                "{} has no extra {extra}",
+                self.packages.file
+            ))),
             None => Ok(warning),
         }
     }
@@ -215,15 +223,17 @@ impl<'a> Installer<'a> {
     pub(super) fn install_projects(
         &self,
         dirs: InstallDirs<'_>,
-        projects: &[Project],
+        projects: &[LocalProject],
         prefix: &Path,
-    ) -> Result<Option<String>, Failure> {
-        let project_lines = projects.iter().map(|project| project.requirement(&self.wanted.code));
+    ) -> Result<Option<String>, PackageFailure> {
+        let project_lines =
+            projects.iter().map(|project| project.requirement_line(&self.packages.code_directory));
         let lines: Vec<String> =
-            self.wanted.index_lines.iter().cloned().chain(project_lines).collect();
-        let installed = overlay::distributions(&dirs.entry.join(ENVIRONMENT));
+            self.packages.index_lines.iter().cloned().chain(project_lines).collect();
+        let installed =
+            overlay::installed_distributions(&dirs.cache_entry.join(ENVIRONMENT_DIRECTORY));
         let build_command = || {
-            let mut command = self.pip("install", dirs, &installed);
+            let mut command = self.pip_command("install", dirs, &installed);
             command.args(["--no-deps", "-r", REQUIREMENTS_FILE, "--prefix"]).arg(prefix);
             command.args(self.builds_without_isolation().then_some("--no-build-isolation"));
             // pip would otherwise uninstall a package of the same name from the environment.
@@ -236,11 +246,15 @@ impl<'a> Installer<'a> {
         Ok(warning)
     }
 
-    pub(super) fn uninstall(&self, dirs: InstallDirs<'_>, names: &[String]) -> Result<(), Failure> {
+    pub(super) fn uninstall(
+        &self,
+        dirs: InstallDirs<'_>,
+        names: &[String],
+    ) -> Result<(), PackageFailure> {
         if names.is_empty() {
             return Ok(());
         }
-        let mut command = self.pip("uninstall", dirs, &[]);
+        let mut command = self.pip_command("uninstall", dirs, &[]);
         command.args((!self.is_uv()).then_some("--yes")).args(names);
         self.run(command, dirs).map(drop)
     }
@@ -251,36 +265,39 @@ impl<'a> Installer<'a> {
 
     /// Whether build isolation is off, so that builds see the packages of the environment.
     fn builds_without_isolation(&self) -> bool {
-        self.order.options.no_build_isolation && self.wanted.form != Form::Preinstall
+        self.request.options.no_build_isolation
+            && self.packages.format != DependencyFormat::Preinstall
     }
 
     fn install_command(&self, dirs: InstallDirs<'_>, installed: &[String]) -> Command {
-        let packages = self.wanted;
-        let options = &self.order.options;
+        let packages = self.packages;
+        let options = &self.request.options;
         let extras = options.extras.iter().map(|name| format!("--extra={name}"));
         let groups = options.groups.iter().map(|name| format!("--group={name}"));
-        let mut command = match (self.tool, packages.form) {
-            (Tool::Uv(uv, python), Form::Lock) => {
-                let mut sync_command = self.command(uv, dirs, installed);
+        let mut command = match (self.tool, packages.format) {
+            (Tool::Uv(uv, python), DependencyFormat::UvLock) => {
+                let mut sync_command = self.base_command(uv, dirs, installed);
                 sync_command.args(["sync", "--frozen", "--inexact", "--python"]).arg(&python.path);
                 sync_command
             }
-            _ => self.pip("install", dirs, installed),
+            _ => self.pip_command("install", dirs, installed),
         };
-        match packages.form {
-            Form::Requirements => command.args(["-r", &packages.file]),
-            Form::Preinstall => command.args(["-r", REQUIREMENTS_FILE, "-c", CONSTRAINTS_FILE]),
-            Form::Lock => command.args(extras).args(groups),
-            // uv reads the project itself, to apply its sources.
-            Form::Package if self.is_uv() => {
-                command.args(["-e", &with_extras(&options.extras)]).args(groups)
+        match packages.format {
+            DependencyFormat::Requirements => command.args(["-r", &packages.file]),
+            DependencyFormat::Preinstall => {
+                command.args(["-r", REQUIREMENTS_FILE, "-c", CONSTRAINTS_FILE])
             }
-            Form::Dependencies if self.is_uv() => {
+            DependencyFormat::UvLock => command.args(extras).args(groups),
+            // uv reads the project itself, to apply its sources.
+            DependencyFormat::PackageProject if self.is_uv() => {
+                command.args(["-e", &project_requirement(&options.extras)]).args(groups)
+            }
+            DependencyFormat::ProjectDependencies if self.is_uv() => {
                 command.args(["-r", "pyproject.toml"]).args(extras).args(groups)
             }
-            Form::Package | Form::Dependencies | Form::List => {
-                command.args(["-r", REQUIREMENTS_FILE])
-            }
+            DependencyFormat::PackageProject
+            | DependencyFormat::ProjectDependencies
+            | DependencyFormat::CondaPipList => command.args(["-r", REQUIREMENTS_FILE]),
         };
         command.args(self.builds_without_isolation().then_some("--no-build-isolation"));
         // Without `--refresh`, uv would reuse its earlier build of a directory on the node.
@@ -290,13 +307,18 @@ impl<'a> Installer<'a> {
 
     /// Builds a `uv pip` or `pip` command. With `-I`, Python imports nothing from the job's code.
     /// The empty `--target` overrides a target in a configuration file.
-    fn pip(&self, subcommand: &str, dirs: InstallDirs<'_>, installed: &[String]) -> Command {
+    fn pip_command(
+        &self,
+        subcommand: &str,
+        dirs: InstallDirs<'_>,
+        installed: &[String],
+    ) -> Command {
         if let Tool::Uv(uv, _) = self.tool {
-            let mut command = self.command(uv, dirs, installed);
+            let mut command = self.base_command(uv, dirs, installed);
             command.args(["pip", subcommand, "--python"]).arg(dirs.python());
             return command;
         }
-        let mut command = self.command(&dirs.python(), dirs, installed);
+        let mut command = self.base_command(&dirs.python(), dirs, installed);
         command
             .args(["-I", "-m", "pip", subcommand])
             .args((subcommand == "install").then_some("--target="));
@@ -305,9 +327,9 @@ impl<'a> Installer<'a> {
 
     /// Builds a command with the environment variables of an installation. `installed` lists the
     /// distributions that the environment already has.
-    fn command(&self, program: &Path, dirs: InstallDirs<'_>, installed: &[String]) -> Command {
+    fn base_command(&self, program: &Path, dirs: InstallDirs<'_>, installed: &[String]) -> Command {
         let mut command = Command::new(program);
-        command.current_dir(&self.wanted.directory).envs(&self.variables);
+        command.current_dir(&self.packages.working_directory).envs(&self.variables);
         // Installers reuse cached wheels regardless of how those were built, so each combination of
         // build variables and visible packages gets its own cache directory.
         let build_inputs = self.variables.iter().filter(|(name, _)| is_build_variable(name));
@@ -318,7 +340,7 @@ impl<'a> Installer<'a> {
         let cache_suffix = if build_inputs.is_empty() {
             String::new()
         } else {
-            format!("-{}", key(build_inputs.iter().map(String::as_bytes)))
+            format!("-{}", compute_key(build_inputs.iter().map(String::as_bytes)))
         };
         let download_path = |name: &str| dirs.downloads.join(name).to_string_lossy().into_owned();
         let defaults = [
@@ -342,7 +364,7 @@ impl<'a> Installer<'a> {
         let link_mode =
             self.variables.get("UV_LINK_MODE").filter(|link_mode| *link_mode != "symlink");
         command.env("UV_LINK_MODE", link_mode.map_or("hardlink", String::as_str));
-        let environment = dirs.entry.join(ENVIRONMENT);
+        let environment = dirs.cache_entry.join(ENVIRONMENT_DIRECTORY);
         command.env("UV_PROJECT_ENVIRONMENT", &environment).env("PIP_USER", "0");
         for name in REMOVED_VARIABLES {
             command.env_remove(name);
@@ -360,49 +382,53 @@ impl<'a> Installer<'a> {
         lines: &[String],
         dirs: InstallDirs<'_>,
         build_command: impl Fn() -> Command,
-    ) -> Result<(String, Option<String>), Failure> {
-        let files = [(REQUIREMENTS_FILE, lines), (CONSTRAINTS_FILE, &self.wanted.pins[..])];
-        let files = files.map(|(name, lines)| (self.wanted.directory.join(name), lines));
+    ) -> Result<(String, Option<String>), PackageFailure> {
+        let files = [(REQUIREMENTS_FILE, lines), (CONSTRAINTS_FILE, &self.packages.pins[..])];
+        let files = files.map(|(name, lines)| (self.packages.working_directory.join(name), lines));
         for (path, lines) in &files {
-            fs::write(path, lines.join("\n") + "\n").map_err(Failure::at(path))?;
+            fs::write(path, lines.join("\n") + "\n")
+                .map_err(PackageFailure::write_error_at(path))?;
         }
         let run = |is_index_disabled: bool| {
             let mut command = build_command();
             command.args(is_index_disabled.then_some("--no-index"));
             self.run(command, dirs)
         };
-        let result = match run(self.is_offline) {
+        let result = match run(self.is_index_disabled) {
             // The node may have no network. Unlike uv, pip falls back to the wheel directory
             // automatically.
             Err(failure)
-                if self.has_fallback && self.is_uv() && diagnosis::is_unreachable(&failure) =>
+                if self.has_wheel_fallback
+                    && self.is_uv()
+                    && diagnosis::is_index_unreachable(&failure) =>
             {
                 let warning =
-                    format!("{}; the node's packages.index was used instead", failure.why);
+                    format!("{}; the node's packages.index was used instead", failure.message);
                 let is_index_disabled = true;
                 run(is_index_disabled).map(|output| (output, Some(warning))).map_err(|_| failure)
             }
             result => result.map(|output| (output, None)),
         };
         for (path, _) in &files {
-            fs::remove_file(path).map_err(Failure::at(path))?;
+            fs::remove_file(path).map_err(PackageFailure::write_error_at(path))?;
         }
         result
     }
 
     /// Runs a command, and returns its output.
-    fn run(&self, command: Command, dirs: InstallDirs<'_>) -> Result<String, Failure> {
-        let ProcessOutput { status, output } = process::run(command, dirs.entry, &self.order.node)?;
+    fn run(&self, command: Command, dirs: InstallDirs<'_>) -> Result<String, PackageFailure> {
+        let ProcessOutput { status, output } =
+            process::run(command, dirs.cache_entry, &self.request.node)?;
         if status.success() {
             return Ok(output);
         }
         if let Some(signal) = status.signal() {
             let name = yard_common::cause::signal_name(signal)
                 .map_or_else(|| format!("signal {signal}"), str::to_string);
-            let failure = Failure::node_error(format!("the installer was killed by {name}"));
-            return Err(Failure { is_killed: signal == nix::libc::SIGKILL, ..failure });
+            let failure = PackageFailure::node_error(format!("the installer was killed by {name}"));
+            return Err(PackageFailure { is_killed: signal == nix::libc::SIGKILL, ..failure });
         }
-        let diagnose = |output: &str| diagnosis::diagnose(self.wanted, output);
+        let diagnose = |output: &str| diagnosis::diagnose(self.packages, output);
         let mut failure = diagnose(&output);
         if let Some(requirement) =
             diagnosis::package_without_versions(&output).filter(|_| failure.is_job_error)
@@ -411,9 +437,12 @@ impl<'a> Installer<'a> {
                 self.query_index_verbosely(requirement, dirs).map(|output| diagnose(&output));
             failure = verbose_failure.filter(|verbose| !verbose.is_job_error).unwrap_or(failure);
         }
-        let has_node_index = self.order.settings.index.is_some();
-        if self.wanted.form == Form::Lock && has_node_index && diagnosis::is_unreachable(&failure) {
-            failure.why += "; the package URLs in uv.lock override the node's packages.index: \
+        let has_node_index = self.request.settings.index.is_some();
+        if self.packages.format == DependencyFormat::UvLock
+            && has_node_index
+            && diagnosis::is_index_unreachable(&failure)
+        {
+            failure.message += "; the package URLs in uv.lock override the node's packages.index: \
                  regenerate uv.lock with that index";
         }
         Err(failure)
@@ -422,19 +451,19 @@ impl<'a> Installer<'a> {
     /// Queries the job's indexes for one package, since pip reports a failing index only with
     /// `-vv`. No downloaded code is run.
     fn query_index_verbosely(&self, requirement: &str, dirs: InstallDirs<'_>) -> Option<String> {
-        let directory = self.wanted.code.with_file_name("pip-download");
+        let directory = self.packages.code_directory.with_file_name("pip-download");
         let requirements_path = directory.join("requirements.txt");
-        let lines = self.wanted.index_lines.iter().map(String::as_str).chain([requirement]);
+        let lines = self.packages.index_lines.iter().map(String::as_str).chain([requirement]);
         fs::create_dir_all(&directory).ok()?;
         fs::write(&requirements_path, lines.collect::<Vec<_>>().join("\n") + "\n").ok()?;
-        let mut download = self.pip("download", dirs, &[]);
+        let mut download = self.pip_command("download", dirs, &[]);
         download.args(["-vv", "--no-deps", "--only-binary=:all:", "-r"]).arg(requirements_path);
         let output = download.arg("--dest").arg(directory).stdin(Stdio::null()).output().ok()?;
         Some(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 }
 
-fn home_of(variables: &Variables) -> PathBuf {
+fn home_directory(variables: &Variables) -> PathBuf {
     variables.get("HOME").map(PathBuf::from).unwrap_or_default()
 }
 

@@ -49,7 +49,7 @@ pub(super) fn is_archive(name: &str) -> bool {
 
 /// The content hash of an uploaded file. Its modification time is useless, since it differs in each
 /// job.
-pub(super) fn hash(path: &Path) -> String {
+pub(super) fn hash_file(path: &Path) -> String {
     let Ok(mut file) = fs::File::open(path).map(BufReader::new) else { return String::new() };
     let mut hash = Sha256::default();
     while let Ok(bytes @ [_, ..]) = file.fill_buf() {
@@ -68,7 +68,7 @@ pub(super) fn find_links_fingerprint(path: &Path) -> String {
         entries.map(|entry| (entry.file_name().to_string_lossy().into_owned(), entry.path()));
     let packages = files.filter(|(name, file)| is_archive(name) || file == path);
     let mut lines: Vec<String> =
-        packages.map(|(name, file)| format!("{name} {}", hash(&file))).collect();
+        packages.map(|(name, file)| format!("{name} {}", hash_file(&file))).collect();
     lines.sort_unstable();
     lines.join("\n")
 }
@@ -84,7 +84,7 @@ pub(super) fn file_url(path: &Path) -> String {
 }
 
 /// Decodes the percent escapes in the path of a URL.
-pub(super) fn decoded(path: &str) -> String {
+pub(super) fn percent_decode(path: &str) -> String {
     let mut parts = path.split('%');
     let mut bytes = parts.next().unwrap_or_default().as_bytes().to_vec();
     for part in parts {

@@ -33,11 +33,11 @@ mod snapshot;
 
 pub use activation::Activation;
 
-use environment::Builder;
+use environment::EnvironmentBuilder;
 use index::Variables;
 use installer::{Installer, Tool};
 use minicbor::{Decode, Encode};
-use request::PackageRequest;
+use request::RequestedPackages;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -47,25 +47,25 @@ use yard_common::spec::python::PythonOptions;
 use yard_core::command::{Capability, capability};
 
 /// The directory of the environment, within its entry of the cache.
-pub const ENVIRONMENT: &str = "env";
+pub const ENVIRONMENT_DIRECTORY: &str = "env";
 /// The exit code that reports that the installer was killed by SIGKILL. The shim determines why.
 const EXIT_KILLED: u8 = 137;
 /// The programs that create environments.
-pub const PROGRAMS: [&str; 5] =
+pub const ENVIRONMENT_PROGRAMS: [&str; 5] =
     ["uv", "python3", CONDA_PROGRAMS[0], CONDA_PROGRAMS[1], CONDA_PROGRAMS[2]];
 /// The programs that read conda environment files, the fastest first.
 const CONDA_PROGRAMS: [&str; 3] = ["micromamba", "mamba", "conda"];
 
 /// The node's package sources, which a job may override.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Settings {
+pub struct PackageSettings {
     /// The URL of an index, or a directory with wheels. If `None`, the node's pip configuration
     /// applies.
     #[n(0)]
     pub index: Option<String>,
     /// A file with the CA certificates for the index.
     #[n(1)]
-    pub ca: Option<String>,
+    pub ca_file: Option<String>,
 }
 
 /// The request to `yard python-packages`.
@@ -73,19 +73,19 @@ pub struct Settings {
 pub struct EnvironmentRequest {
     /// The account's cache directory.
     #[n(0)]
-    pub cache: String,
+    pub cache_directory: String,
     /// The directory with the job's uploaded code.
     #[n(1)]
-    pub code: String,
+    pub code_directory: String,
     /// The hash of the uploaded code.
     #[n(2)]
     pub code_hash: [u8; 32],
     /// The file that lists the packages, relative to `code_directory`.
     #[n(3)]
-    pub file: String,
+    pub package_file: String,
     /// The node's package settings.
     #[n(4)]
-    pub settings: Settings,
+    pub settings: PackageSettings,
     /// The name of the node, for messages.
     #[n(5)]
     pub node: String,
@@ -96,40 +96,40 @@ pub struct EnvironmentRequest {
 
 /// Why the environment could not be prepared.
 #[derive(Debug, PartialEq, Eq)]
-struct Failure {
-    why: String,
+struct PackageFailure {
+    message: String,
     /// Whether the job is to blame, and not the node or the index.
     is_job_error: bool,
     /// Whether the installer was killed by SIGKILL.
     is_killed: bool,
 }
 
-impl Failure {
+impl PackageFailure {
     /// Returns a function that converts a write error at `path` into a failure of the node.
-    fn at(path: &Path) -> impl Fn(io::Error) -> Failure {
-        move |error| Failure::node_error(format!("cannot write {}: {error}", path.display()))
+    fn write_error_at(path: &Path) -> impl Fn(io::Error) -> PackageFailure {
+        move |error| PackageFailure::node_error(format!("cannot write {}: {error}", path.display()))
     }
 
-    fn job_error(message: impl Into<String>) -> Failure {
-        Failure { why: message.into(), is_job_error: true, is_killed: false }
+    fn job_error(message: impl Into<String>) -> PackageFailure {
+        PackageFailure { message: message.into(), is_job_error: true, is_killed: false }
     }
 
-    fn node_error(message: impl Into<String>) -> Failure {
-        Failure { why: message.into(), is_job_error: false, is_killed: false }
+    fn node_error(message: impl Into<String>) -> PackageFailure {
+        PackageFailure { message: message.into(), is_job_error: false, is_killed: false }
     }
 }
 
 /// Runs `yard python-packages`.
 #[must_use]
 pub fn main() -> ExitCode {
-    let result = read_request().map_err(|error| Failure::node_error(error.to_string())).and_then(
-        |(request, mut response): (EnvironmentRequest, ResponseWriter)| {
+    let result = read_request()
+        .map_err(|error| PackageFailure::node_error(error.to_string()))
+        .and_then(|(request, mut response): (EnvironmentRequest, ResponseWriter)| {
             prepare_environment(&request, &mut response)
-        },
-    );
+        });
     match result {
         Ok(()) => ExitCode::SUCCESS,
-        Err(Failure { why: message, is_job_error, is_killed }) => {
+        Err(PackageFailure { message, is_job_error, is_killed }) => {
             eprintln!("python: {message}");
             if is_job_error {
                 ExitCode::from(EXIT_JOB_ERROR)
@@ -145,50 +145,55 @@ pub fn main() -> ExitCode {
 fn prepare_environment(
     request: &EnvironmentRequest,
     response: &mut ResponseWriter,
-) -> Result<(), Failure> {
+) -> Result<(), PackageFailure> {
     // Installers record paths without symlinks, and `snapshot` must recognize them.
-    let code_directory = Path::new(&request.code);
-    let code_directory = code_directory.canonicalize().map_err(Failure::at(code_directory))?;
+    let code_directory = Path::new(&request.code_directory);
+    let code_directory =
+        code_directory.canonicalize().map_err(PackageFailure::write_error_at(code_directory))?;
     let to_string = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
     let inherited = std::env::vars_os().map(|(name, value)| (to_string(name), to_string(value)));
     let mut variables: Variables = inherited.collect();
     variables.insert("YARD_CODE_DIR".into(), code_directory.display().to_string());
-    let packages =
-        PackageRequest::read(&code_directory, &request.file, &request.options, &variables)?;
+    let packages = RequestedPackages::read(
+        &code_directory,
+        &request.package_file,
+        &request.options,
+        &variables,
+    )?;
     let uv = find_program("uv", variables.get("PATH").map_or("", String::as_str));
     let (tool, warning) = select_tool(&packages, uv.clone(), &variables, &request.node)?;
     let new_installer = |packages| Installer::new(&tool, packages, request, variables.clone());
-    let builder = Builder {
-        order: request,
-        main: new_installer(&packages),
-        preinstall: packages.preinstall.as_deref().map(new_installer),
+    let builder = EnvironmentBuilder {
+        request,
+        main_installer: new_installer(&packages),
+        preinstaller: packages.preinstall.as_deref().map(new_installer),
     };
     let environment = builder.prepare(response).map_err(|mut failure| {
-        failure.why.extend(warning.iter().map(|warning| format!("; {warning}")));
+        failure.message.extend(warning.iter().map(|warning| format!("; {warning}")));
         failure
     })?;
     let mut activation = match &packages.conda {
-        Some(conda_file) => conda_file.activate(&environment.directory, &variables)?,
+        Some(conda_file) => conda_file.compute_activation(&environment.directory, &variables)?,
         None => Default::default(),
     };
     activation.warnings.extend(warning.into_iter().chain(environment.warnings));
-    activation.packages = overlay::distributions(&environment.directory);
+    activation.packages = overlay::installed_distributions(&environment.directory);
     activation.packages.truncate(yard_metrics::limits::PACKAGE_NAMES_MAX);
-    let overlay = overlay::Overlay::beside(&code_directory);
+    let overlay = overlay::Overlay::for_code_directory(&code_directory);
     overlay.activate(&environment.directory, uv.as_deref(), &request.options, &mut activation)?;
     let report_failure =
-        |error| Failure::node_error(format!("cannot report the environment: {error}"));
-    response.add(&activation.line()).map_err(report_failure)
+        |error| PackageFailure::node_error(format!("cannot report the environment: {error}"));
+    response.write_line(&activation.to_line()).map_err(report_failure)
 }
 
 /// Selects the tool that creates the environment. Also returns a warning if its Python is not the
 /// requested version.
 fn select_tool(
-    packages: &PackageRequest,
+    packages: &RequestedPackages,
     uv: Option<PathBuf>,
     variables: &Variables,
     node: &str,
-) -> Result<(Tool, Option<String>), Failure> {
+) -> Result<(Tool, Option<String>), PackageFailure> {
     let search_path = variables.get("PATH").map_or("", String::as_str);
     if packages.conda.is_some() {
         let conda = CONDA_PROGRAMS
@@ -197,25 +202,27 @@ fn select_tool(
             .ok_or_else(|| {
                 let reason =
                     format!("node {node} has no micromamba, mamba or conda in {search_path}");
-                Failure::job_error(format!("{reason}; add its directory to env.PATH"))
+                PackageFailure::job_error(format!("{reason}; add its directory to env.PATH"))
             })?;
         return Ok((Tool::Conda(conda), None));
     }
-    let version_request = python::Request::of(packages, variables)?;
-    let (python, warning) = python::find(&version_request, search_path, uv.as_deref(), node)?;
+    let version_request = python::VersionRequest::read(packages, variables)?;
+    let (python, warning) =
+        python::find_interpreter(&version_request, search_path, uv.as_deref(), node)?;
     match (uv, packages.requires_uv) {
         (Some(uv), _) => Ok((Tool::Uv(uv, python), warning)),
         (None, None) => Ok((Tool::Pip(python), warning)),
-        (None, Some(feature)) => {
-            Err(Failure::job_error(format!("{feature} needs uv, which node {node} does not have")))
-        }
+        (None, Some(feature)) => Err(PackageFailure::job_error(format!(
+            "{feature} needs uv, which node {node} does not have"
+        ))),
     }
 }
 
 /// Finds an executable in the job's search path.
 fn find_program(name: &str, search_path: &str) -> Option<PathBuf> {
-    let candidates =
-        yard_agent_base::search_path::paths(name, search_path).into_iter().map(PathBuf::from);
+    let candidates = yard_agent_base::search_path::candidate_paths(name, search_path)
+        .into_iter()
+        .map(PathBuf::from);
     candidates
         .into_iter()
         .find(|candidate| nix::unistd::access(candidate, nix::unistd::AccessFlags::X_OK).is_ok())
@@ -228,8 +235,8 @@ pub fn capabilities(locate: impl Fn(&str) -> Option<String>) -> [Capability; 4] 
     let python = locate("python3");
     let capability = |name: &str, result: Result<String, String>| Capability {
         name: name.into(),
-        lacks: result.as_ref().err().map(|reason| reason.as_str().into()),
-        found: result.unwrap_or_default().into(),
+        unavailable_reason: result.as_ref().err().map(|reason| reason.as_str().into()),
+        details: result.unwrap_or_default().into(),
     };
     let lock_installer =
         uv.clone().ok_or("uv not found in job_path (agent.toml): install it".into());
@@ -237,7 +244,7 @@ pub fn capabilities(locate: impl Fn(&str) -> Option<String>) -> [Capability; 4] 
         (_, None) => Err("python3 not found in job_path (agent.toml): install it".into()),
         (Some(uv), Some(_)) => Ok(uv),
         (None, Some(python)) => {
-            if python::lacks_pip(Path::new(&python)) {
+            if python::lacks_ensurepip(Path::new(&python)) {
                 Err("python3 has no ensurepip module: install python3-venv or uv".into())
             } else {
                 Ok(python)

@@ -3,7 +3,7 @@
 //! The overlay is an installation prefix next to the code directory. A `.pth` file in the cached
 //! environment adds it to `sys.path`, so it also applies to that environment's console scripts.
 
-use super::{Activation, Failure, local, pyproject, requirements};
+use super::{Activation, PackageFailure, local, pyproject, requirements};
 use minicbor::{Decode, Encode};
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
@@ -19,7 +19,7 @@ const REQUIREMENT_FIELDS: [&str; 3] = ["Requires-Dist:", "Requires-Python:", "Pr
 
 /// A project that is installed from a directory of the job's code.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub(super) struct Project {
+pub(super) struct LocalProject {
     /// The project's directory, relative to the code directory.
     #[n(0)]
     pub(super) path: String,
@@ -34,14 +34,14 @@ pub(super) struct Project {
 /// The overlay of one job.
 pub(super) struct Overlay {
     /// The job's code directory.
-    code: PathBuf,
+    code_directory: PathBuf,
     /// The installation prefix that holds the overlay.
     prefix: PathBuf,
 }
 
-impl Project {
+impl LocalProject {
     /// The line of a requirements file that installs this project.
-    pub(super) fn requirement(&self, code_directory: &Path) -> String {
+    pub(super) fn requirement_line(&self, code_directory: &Path) -> String {
         let flag = if self.is_editable { "-e " } else { "" };
         let from_path = || format!("{flag}{}", local::file_url(&code_directory.join(&self.path)));
         self.line.clone().unwrap_or_else(from_path)
@@ -50,8 +50,11 @@ impl Project {
 
 impl Overlay {
     /// The overlay of the job with this code directory. Creates nothing.
-    pub(super) fn beside(code_directory: &Path) -> Overlay {
-        Overlay { code: code_directory.into(), prefix: code_directory.with_file_name("python") }
+    pub(super) fn for_code_directory(code_directory: &Path) -> Overlay {
+        Overlay {
+            code_directory: code_directory.into(),
+            prefix: code_directory.with_file_name("python"),
+        }
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -70,50 +73,56 @@ impl Overlay {
 
     /// Makes the projects importable that pip installed with `setup.py develop`. With `--prefix`,
     /// setuptools writes their links but no `.pth` file.
-    pub(super) fn link_eggs(&self) -> io::Result<()> {
+    pub(super) fn write_egg_path_files(&self) -> io::Result<()> {
         for link in site_entries(&self.prefix, "egg-link") {
-            fs::write(link.with_extension("yard.pth"), first_line(&link) + "\n")?;
+            fs::write(link.with_extension("yard.pth"), read_first_line(&link) + "\n")?;
         }
         Ok(())
     }
 
     /// The names of the installed projects.
-    pub(super) fn names(&self) -> Vec<String> {
+    pub(super) fn project_names(&self) -> Vec<String> {
         let name_in = |core_metadata: &String| {
             core_metadata
                 .lines()
                 .find_map(|line| Some(line.strip_prefix("Name:")?.trim().to_string()))
         };
-        self.metadata().iter().filter_map(|(core_metadata, _)| name_in(core_metadata)).collect()
+        self.read_metadata()
+            .iter()
+            .filter_map(|(core_metadata, _)| name_in(core_metadata))
+            .collect()
     }
 
     /// A text with everything about the installed projects that determines their dependencies. It
     /// does not contain the job's directory, so it can be compared between jobs.
-    pub(super) fn requirements(&self, projects: &[Project]) -> String {
-        let mut lines = self.names();
-        for (core_metadata, egg_requirements) in self.metadata() {
+    pub(super) fn requirements_text(&self, projects: &[LocalProject]) -> String {
+        let mut lines = self.project_names();
+        for (core_metadata, egg_requirements) in self.read_metadata() {
             let headers = core_metadata.lines().take_while(|line| !line.is_empty());
             let requirements =
                 headers.filter(|line| REQUIREMENT_FIELDS.iter().any(|name| line.starts_with(name)));
             lines.extend(requirements.map(String::from).chain([egg_requirements]));
         }
         lines.extend(
-            projects.iter().map(|project| pyproject::fingerprint(&self.code.join(&project.path))),
+            projects
+                .iter()
+                .map(|project| pyproject::fingerprint(&self.code_directory.join(&project.path))),
         );
-        lines.join("\n").replace(&*self.code.to_string_lossy(), "")
+        lines.join("\n").replace(&*self.code_directory.to_string_lossy(), "")
     }
 
     /// The core metadata of each installed project, and its `requires.txt` if it is an egg.
-    fn metadata(&self) -> Vec<(String, String)> {
+    fn read_metadata(&self) -> Vec<(String, String)> {
         let read_text =
             |path: PathBuf| String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into();
         let links = site_entries(&self.prefix, "egg-link").into_iter();
         let linked_eggs = links.flat_map(|link| {
             let name = link.file_stem().unwrap_or_default().to_string_lossy();
-            let name = pyproject::normalized(&name);
-            let eggs = with_extension(Path::new(&first_line(&link)), "egg-info").into_iter();
+            let name = pyproject::normalize_name(&name);
+            let eggs =
+                entries_with_extension(Path::new(&read_first_line(&link)), "egg-info").into_iter();
             eggs.filter(move |egg| {
-                pyproject::normalized(&egg.file_stem().unwrap_or_default().to_string_lossy())
+                pyproject::normalize_name(&egg.file_stem().unwrap_or_default().to_string_lossy())
                     == name
             })
         });
@@ -135,19 +144,19 @@ impl Overlay {
         uv: Option<&Path>,
         options: &PythonOptions,
         activation: &mut Activation,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), PackageFailure> {
         let environment_uv = Some(environment.join("bin/uv")).filter(|path| path.is_file());
         let bin = self.prefix.join("bin");
         if let Some(uv) = environment_uv.as_deref().or(uv).filter(|_| !bin.join("uv").exists()) {
             let write_wrapper = || {
                 fs::create_dir_all(&bin)?;
-                fs::write(bin.join("uv"), uv_wrapper(uv, environment, options))?;
+                fs::write(bin.join("uv"), uv_wrapper_script(uv, environment, options))?;
                 fs::set_permissions(bin.join("uv"), fs::Permissions::from_mode(0o755))
             };
-            write_wrapper().map_err(Failure::at(&bin))?;
+            write_wrapper().map_err(PackageFailure::write_error_at(&bin))?;
         }
         if self.prefix.exists() {
-            activation.paths.insert(0, bin.display().to_string());
+            activation.path_entries.insert(0, bin.display().to_string());
             activation.variables.push((OVERLAY_VARIABLE.into(), self.prefix.display().to_string()));
         }
         Ok(())
@@ -155,8 +164,8 @@ impl Overlay {
 }
 
 /// Makes the Python of an environment import from the overlay of whichever job runs it.
-pub(super) fn add_hook(environment: &Path) -> io::Result<()> {
-    for site_packages in site_directories(environment) {
+pub(super) fn add_import_hook(environment: &Path) -> io::Result<()> {
+    for site_packages in site_packages_directories(environment) {
         let relative_path =
             site_packages.strip_prefix(environment).unwrap_or(&site_packages).display();
         let hook = format!(
@@ -169,40 +178,43 @@ pub(super) fn add_hook(environment: &Path) -> io::Result<()> {
 }
 
 /// The projects of an environment that were installed from directories of the job (PEP 610).
-pub(super) fn installed_from(code_directory: &Path, environment: &Path) -> Vec<Project> {
+pub(super) fn projects_installed_from(
+    code_directory: &Path,
+    environment: &Path,
+) -> Vec<LocalProject> {
     let read_project = |dist_info: PathBuf| {
         let origin = fs::read(dist_info.join("direct_url.json")).ok()?;
         let origin: serde_json::Value = serde_json::from_slice(&origin).ok()?;
         let is_editable = origin.get("dir_info")?["editable"] == true;
-        let path = local::decoded(origin["url"].as_str()?.strip_prefix("file://")?);
+        let path = local::percent_decode(origin["url"].as_str()?.strip_prefix("file://")?);
         let path =
             requirements::normalize_path(Path::new(&path).strip_prefix(code_directory).ok()?)?;
         let path = path.to_str()?.into();
-        Some(Project { path, line: None, is_editable })
+        Some(LocalProject { path, line: None, is_editable })
     };
     site_entries(environment, "dist-info").into_iter().filter_map(read_project).collect()
 }
 
 /// The projects that the job's package file names, followed by the others that the installer
 /// discovered.
-pub(super) fn merged(
-    listed: &[Project],
-    discovered: impl Iterator<Item = Project>,
-) -> Vec<Project> {
+pub(super) fn merge_projects(
+    listed: &[LocalProject],
+    discovered: impl Iterator<Item = LocalProject>,
+) -> Vec<LocalProject> {
     let is_listed = |path: &str| listed.iter().any(|project| project.path == path);
     let unlisted = discovered.filter(|project| !is_listed(&project.path));
     listed.iter().cloned().chain(unlisted).collect()
 }
 
 /// The distributions that are installed in an environment, as `name-version`.
-pub(super) fn distributions(environment: &Path) -> Vec<String> {
+pub(super) fn installed_distributions(environment: &Path) -> Vec<String> {
     let dist_infos = site_entries(environment, "dist-info").into_iter();
     dist_infos.filter_map(|dist_info| Some(dist_info.file_stem()?.to_str()?.into())).collect()
 }
 
 /// The `site-packages` directories of a prefix. Skips symlinks such as conda's `lib/python3.1`,
 /// which would yield duplicates.
-pub(super) fn site_directories(prefix: &Path) -> Vec<PathBuf> {
+pub(super) fn site_packages_directories(prefix: &Path) -> Vec<PathBuf> {
     let versions = fs::read_dir(prefix.join("lib")).into_iter().flatten().flatten();
     let versions = versions.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
     versions.map(|entry| entry.path().join("site-packages")).filter(|path| path.is_dir()).collect()
@@ -210,10 +222,13 @@ pub(super) fn site_directories(prefix: &Path) -> Vec<PathBuf> {
 
 /// The entries with this extension in the `site-packages` directories of a prefix.
 fn site_entries(prefix: &Path, extension: &str) -> Vec<PathBuf> {
-    site_directories(prefix).iter().flat_map(|site| with_extension(site, extension)).collect()
+    site_packages_directories(prefix)
+        .iter()
+        .flat_map(|site| entries_with_extension(site, extension))
+        .collect()
 }
 
-fn with_extension(directory: &Path, extension: &str) -> Vec<PathBuf> {
+fn entries_with_extension(directory: &Path, extension: &str) -> Vec<PathBuf> {
     let paths = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
     let mut paths: Vec<PathBuf> =
         paths.filter(|path| path.extension() == Some(extension.as_ref())).collect();
@@ -221,11 +236,11 @@ fn with_extension(directory: &Path, extension: &str) -> Vec<PathBuf> {
     paths
 }
 
-fn first_line(path: &Path) -> String {
+fn read_first_line(path: &Path) -> String {
     fs::read_to_string(path).unwrap_or_default().lines().next().unwrap_or_default().into()
 }
 
-fn uv_wrapper(uv: &Path, environment: &Path, options: &PythonOptions) -> String {
+fn uv_wrapper_script(uv: &Path, environment: &Path, options: &PythonOptions) -> String {
     let shell_quote =
         |path: &Path| format!("'{}'", path.display().to_string().replace('\'', r"'\''"));
     let extras = options.extras.iter().map(|name| format!("--extra={name}"));
@@ -245,7 +260,7 @@ mod tests {
     fn uv_run_uses_the_prepared_environment_unless_it_asks_for_another() {
         let directory = tempfile::tempdir().unwrap();
         let options = PythonOptions { extras: vec!["gpu".into()], ..PythonOptions::default() };
-        let script = uv_wrapper(Path::new("/bin/echo"), Path::new("/it's"), &options);
+        let script = uv_wrapper_script(Path::new("/bin/echo"), Path::new("/it's"), &options);
         // Returns the arguments that reach uv, and whether the wrapper printed a warning.
         let run = |arguments: &str| {
             let mut shell = Command::new("/bin/bash");

@@ -1,7 +1,7 @@
 //! Runs an installer: prints its output with credentials redacted, keeps the tail of that output,
 //! and monitors free disk space.
 
-use super::{Failure, diagnosis};
+use super::{PackageFailure, diagnosis};
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::path::Path;
 use std::process::{Command, ExitStatus, Stdio};
@@ -33,15 +33,15 @@ pub(super) fn run(
     mut command: Command,
     directory: &Path,
     node: &str,
-) -> Result<ProcessOutput, Failure> {
+) -> Result<ProcessOutput, PackageFailure> {
     let name = command.get_program().to_string_lossy().into_owned();
-    let io_failure = |error: io::Error| Failure::node_error(format!("{name}: {error}"));
+    let io_failure = |error: io::Error| PackageFailure::node_error(format!("{name}: {error}"));
     let (reader, writer) = io::pipe().map_err(io_failure)?;
     command.stdin(Stdio::null()).stderr(writer.try_clone().map_err(io_failure)?).stdout(writer);
     let mut child = command.spawn().map_err(io_failure)?;
     // Closes this process's write ends, so that the pipe closes when the child's last writer exits.
     drop(command);
-    let lines = read_lines(reader);
+    let lines = spawn_line_reader(reader);
     let mut output_tail = Vec::new();
     let mut disk_low_since = None;
     let mut exited_at = None;
@@ -74,7 +74,7 @@ pub(super) fn run(
         };
         if disk_low_since.get_or_insert_with(Instant::now).elapsed() >= DISK_LOW_TIMEOUT {
             let _ = child.kill();
-            return Err(Failure::node_error(format!(
+            return Err(PackageFailure::node_error(format!(
                 "not enough disk space for packages: less than {DISK_RESERVE_PERCENT}% of \
                  the disk's {shortage} are free on node {node}"
             )));
@@ -85,7 +85,7 @@ pub(super) fn run(
 }
 
 /// Reads a pipe line by line on a new thread, and redacts the credentials in URLs.
-fn read_lines(pipe: io::PipeReader) -> Receiver<String> {
+fn spawn_line_reader(pipe: io::PipeReader) -> Receiver<String> {
     let (sender, receiver) = sync_channel(16);
     std::thread::spawn(move || {
         let mut pipe = BufReader::new(pipe);

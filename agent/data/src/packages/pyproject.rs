@@ -1,14 +1,14 @@
 //! `pyproject.toml` and `uv.lock`: what a project depends on, with its extras and groups.
 
-use super::request::read_text;
-use super::{Failure, local};
+use super::request::read_as_utf8;
+use super::{PackageFailure, local};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use toml::{Table, Value};
 use yard_common::decode;
 use yard_common::spec::python::PythonOptions;
 
-pub(super) const FILE: &str = "pyproject.toml";
+pub(super) const PYPROJECT_FILE: &str = "pyproject.toml";
 // The key paths of settings in the file.
 const NAME_KEY: [&str; 2] = ["project", "name"];
 const DEPENDENCIES_KEY: [&str; 2] = ["project", "dependencies"];
@@ -36,9 +36,10 @@ pub(super) struct Pyproject {
 }
 
 impl Pyproject {
-    pub(super) fn read(code_directory: &Path, file: &str) -> Result<Pyproject, Failure> {
-        let document = parse(file, &read_text(code_directory, file)?)?;
-        let package_setting = get(&document, &["tool", "uv", "package"]).and_then(Value::as_bool);
+    pub(super) fn read(code_directory: &Path, file: &str) -> Result<Pyproject, PackageFailure> {
+        let document = parse_toml(file, &read_as_utf8(code_directory, file)?)?;
+        let package_setting =
+            value_at(&document, &["tool", "uv", "package"]).and_then(Value::as_bool);
         let has_setup_py = || code_directory.join(file).with_file_name("setup.py").exists();
         let is_package = package_setting
             .unwrap_or_else(|| document.contains_key("build-system") || has_setup_py());
@@ -46,30 +47,34 @@ impl Pyproject {
     }
 
     pub(super) fn requires_python(&self) -> Option<String> {
-        Some(get(&self.document, &["project", "requires-python"])?.as_str()?.into())
+        Some(value_at(&self.document, &["project", "requires-python"])?.as_str()?.into())
     }
 
     /// Whether the file configures package sources for uv, which pip would ignore.
     pub(super) fn has_uv_sources(&self) -> bool {
         let keys = ["sources", "index", "index-url", "extra-index-url"];
-        keys.iter().any(|key| get(&self.document, &["tool", "uv", key]).is_some())
+        keys.iter().any(|key| value_at(&self.document, &["tool", "uv", key]).is_some())
     }
 
     /// Rejects a project that is not a package and lists nothing to install.
-    pub(super) fn check_not_empty(&self, options: &PythonOptions) -> Result<(), Failure> {
+    pub(super) fn check_not_empty(&self, options: &PythonOptions) -> Result<(), PackageFailure> {
         let has_selection = !options.extras.is_empty() || !options.groups.is_empty();
-        if self.is_package || has_selection || get(&self.document, &DEPENDENCIES_KEY).is_some() {
+        if self.is_package || has_selection || value_at(&self.document, &DEPENDENCIES_KEY).is_some()
+        {
             return Ok(());
         }
         let fix = "add dependencies = [...], or a [build-system] table if the project is a package";
-        Err(Failure::job_error(format!("{}: [project] lists no dependencies; {fix}", self.file)))
+        Err(PackageFailure::job_error(format!(
+            "{}: [project] lists no dependencies; {fix}",
+            self.file
+        )))
     }
 
     /// The project's dependencies and those of `extras`, as far as the file lists them.
-    pub(super) fn dependencies(&self, extras: &[String]) -> Result<Vec<String>, Failure> {
+    pub(super) fn dependencies(&self, extras: &[String]) -> Result<Vec<String>, PackageFailure> {
         let mut requirements: Vec<String> =
-            strings(get(&self.document, &DEPENDENCIES_KEY)).collect();
-        let mut dynamic_fields = strings(get(&self.document, &["project", "dynamic"]));
+            string_items(value_at(&self.document, &DEPENDENCIES_KEY)).collect();
+        let mut dynamic_fields = string_items(value_at(&self.document, &["project", "dynamic"]));
         // If the extras are dynamic, only the build backend knows them. The installer then reports
         // an unknown extra.
         if !self.document.contains_key("project")
@@ -77,16 +82,20 @@ impl Pyproject {
         {
             return Ok(requirements);
         }
-        let project_name = get(&self.document, &NAME_KEY).and_then(Value::as_str).map(normalized);
+        let project_name =
+            value_at(&self.document, &NAME_KEY).and_then(Value::as_str).map(normalize_name);
         let mut pending = extras.to_vec();
         let mut seen = BTreeSet::new();
         while let Some(extra) = pending.pop() {
-            if !seen.insert(normalized(&extra)) {
+            if !seen.insert(normalize_name(&extra)) {
                 continue;
             }
-            for line in strings(Some(self.lookup(&EXTRAS_KEY, "extra", &extra)?)) {
+            for line in string_items(Some(self.lookup(&EXTRAS_KEY, "extra", &extra)?)) {
                 // `all = ["project[a,b]"]` selects other extras, and nothing from an index.
-                match line.split(['[', ']']).nth(1).filter(|_| Some(name_of(&line)) == project_name)
+                match line
+                    .split(['[', ']'])
+                    .nth(1)
+                    .filter(|_| Some(requirement_name(&line)) == project_name)
                 {
                     Some(other_extras) => {
                         pending.extend(other_extras.split(',').map(|name| name.trim().to_string()));
@@ -99,19 +108,22 @@ impl Pyproject {
     }
 
     /// The requirements of dependency groups (PEP 735), which pip reads only since 25.1.
-    pub(super) fn groups(&self, groups: &[String]) -> Result<Vec<String>, Failure> {
+    pub(super) fn group_requirements(
+        &self,
+        groups: &[String],
+    ) -> Result<Vec<String>, PackageFailure> {
         let mut requirements = Vec::new();
         let mut pending = groups.to_vec();
         let mut seen = BTreeSet::new();
-        let uv_dev_dependencies = get(&self.document, &["tool", "uv", "dev-dependencies"]);
+        let uv_dev_dependencies = value_at(&self.document, &["tool", "uv", "dev-dependencies"]);
         while let Some(group) = pending.pop() {
-            if !seen.insert(normalized(&group)) {
+            if !seen.insert(normalize_name(&group)) {
                 continue;
             }
             let declared_group = self.lookup(&GROUPS_KEY, "dependency group", &group);
             let items = declared_group
                 .or_else(|failure| uv_dev_dependencies.filter(|_| group == "dev").ok_or(failure))?;
-            requirements.extend(strings(Some(items)));
+            requirements.extend(string_items(Some(items)));
             let items = items.as_array().into_iter().flatten();
             pending.extend(
                 items.filter_map(|item| Some(item.get("include-group")?.as_str()?.to_string())),
@@ -121,56 +133,71 @@ impl Pyproject {
     }
 
     /// Looks up an extra or a group by its normalized name. `kind` names it in the error.
-    fn lookup(&self, table_key: &[&str], kind: &str, name: &str) -> Result<&Value, Failure> {
+    fn lookup(&self, table_key: &[&str], kind: &str, name: &str) -> Result<&Value, PackageFailure> {
         let entries =
-            || get(&self.document, table_key).and_then(Value::as_table).into_iter().flatten();
-        let entry = entries().find(|(key, _)| normalized(key) == normalized(name));
+            || value_at(&self.document, table_key).and_then(Value::as_table).into_iter().flatten();
+        let entry = entries().find(|(key, _)| normalize_name(key) == normalize_name(name));
         entry.map(|(_, value)| value).ok_or_else(|| {
             let names = entries().map(|(key, _)| key.as_str()).collect::<Vec<_>>().join(", ");
             let names = if names.is_empty() { "none" } else { &names };
-            Failure::job_error(format!("{} has no {kind} {name}; it has: {names}", self.file))
+            PackageFailure::job_error(format!(
+                "{} has no {kind} {name}; it has: {names}",
+                self.file
+            ))
         })
     }
 }
 
 /// The packages of a `uv.lock`.
-pub(super) struct Lock {
+pub(super) struct UvLock {
     packages: Vec<Value>,
 }
 
-impl Lock {
-    pub(super) fn parse(file: &str, text: &str) -> Result<Lock, Failure> {
-        match parse(file, text)?.remove("package") {
-            Some(Value::Array(packages)) => Ok(Lock { packages }),
-            _ => Ok(Lock { packages: Vec::new() }),
+impl UvLock {
+    pub(super) fn parse(file: &str, text: &str) -> Result<UvLock, PackageFailure> {
+        match parse_toml(file, text)?.remove("package") {
+            Some(Value::Array(packages)) => Ok(UvLock { packages }),
+            _ => Ok(UvLock { packages: Vec::new() }),
         }
     }
 
     /// The first of these requirements that the lock file lacks, which uv would silently omit.
     pub(super) fn first_missing(&self, requirements: &[String]) -> Option<String> {
-        let locked_names: BTreeSet<String> = self.packages.iter().filter_map(name_in).collect();
+        let locked_names: BTreeSet<String> =
+            self.packages.iter().filter_map(locked_package_name).collect();
         // A requirement with a marker may apply only to other platforms.
-        let mut names =
-            requirements.iter().filter(|line| !line.contains(';')).map(|line| name_of(line));
+        let mut names = requirements
+            .iter()
+            .filter(|line| !line.contains(';'))
+            .map(|line| requirement_name(line));
         names.find(|name| !locked_names.contains(name))
     }
 
     /// `name==version` for each package from an index that has only one version.
     pub(super) fn pins(&self) -> Vec<String> {
         let mut versions: BTreeMap<String, Vec<&str>> = BTreeMap::new();
-        for package in self.packages.iter().filter(|package| source(package, "registry").is_some())
+        for package in self
+            .packages
+            .iter()
+            .filter(|package| locked_package_source(package, "registry").is_some())
         {
             let version = package.get("version").and_then(Value::as_str);
-            versions.entry(name_in(package).unwrap_or_default()).or_default().extend(version);
+            versions
+                .entry(locked_package_name(package).unwrap_or_default())
+                .or_default()
+                .extend(version);
         }
         let single_version = versions.into_iter().filter(|(_, versions)| versions.len() == 1);
         single_version.map(|(name, versions)| format!("{name}=={}", versions[0])).collect()
     }
 
     /// The paths of the locked packages that are local files or directories.
-    pub(super) fn paths(&self) -> Vec<PathBuf> {
-        let local_path =
-            |package| ["editable", "directory", "path"].iter().find_map(|key| source(package, key));
+    pub(super) fn local_paths(&self) -> Vec<PathBuf> {
+        let local_path = |package| {
+            ["editable", "directory", "path"]
+                .iter()
+                .find_map(|key| locked_package_source(package, key))
+        };
         self.packages.iter().filter_map(local_path).map(PathBuf::from).collect()
     }
 }
@@ -184,14 +211,14 @@ pub(super) struct UvIndexes {
 
 /// Reads the index settings in the `uv.toml` and `pyproject.toml` of a directory.
 pub(super) fn uv_indexes(directory: &Path) -> UvIndexes {
-    let uv_toml = table(&directory.join("uv.toml"));
-    let project = table(&directory.join(FILE));
-    let tool_uv = get(&project, &["tool", "uv"]).and_then(Value::as_table);
+    let uv_toml = read_optional_toml(&directory.join("uv.toml"));
+    let project = read_optional_toml(&directory.join(PYPROJECT_FILE));
+    let tool_uv = value_at(&project, &["tool", "uv"]).and_then(Value::as_table);
     let mut replaces_default = false;
     let mut adds_index = false;
     for settings in tool_uv.into_iter().chain([&uv_toml]) {
         let has_key =
-            |key: &str| settings.contains_key(key) || get(settings, &["pip", key]).is_some();
+            |key: &str| settings.contains_key(key) || value_at(settings, &["pip", key]).is_some();
         let is_default = |index: &Value| index.get("default") == Some(&Value::Boolean(true));
         let indexes = settings.get("index").and_then(Value::as_array);
         replaces_default |=
@@ -203,8 +230,8 @@ pub(super) fn uv_indexes(directory: &Path) -> UvIndexes {
 
 /// The files and directories that `[tool.uv.sources]` of the project in a directory names.
 pub(super) fn source_paths(directory: &Path) -> Vec<PathBuf> {
-    let project = table(&directory.join(FILE));
-    let sources = get(&project, &["tool", "uv", "sources"]).and_then(Value::as_table);
+    let project = read_optional_toml(&directory.join(PYPROJECT_FILE));
+    let sources = value_at(&project, &["tool", "uv", "sources"]).and_then(Value::as_table);
     // A package may have one source for each platform.
     let sources = sources
         .into_iter()
@@ -216,54 +243,54 @@ pub(super) fn source_paths(directory: &Path) -> Vec<PathBuf> {
 /// A fingerprint of the settings that determine the dependencies of the project in a directory. A
 /// new version number, a comment or the settings of another tool leave it unchanged.
 pub(super) fn fingerprint(directory: &Path) -> String {
-    let project = table(&directory.join(FILE));
-    let settings = DEPENDENCY_KEYS.map(|key_path| get(&project, key_path));
+    let project = read_optional_toml(&directory.join(PYPROJECT_FILE));
+    let settings = DEPENDENCY_KEYS.map(|key_path| value_at(&project, key_path));
     let files = source_paths(directory).into_iter().map(|path| directory.join(path));
     let file_hashes: Vec<String> =
-        files.filter(|file| file.is_file()).map(|file| local::hash(&file)).collect();
-    format!("{settings:?} {file_hashes:?} {:?}", table(&directory.join("uv.toml")))
+        files.filter(|file| file.is_file()).map(|file| local::hash_file(&file)).collect();
+    format!("{settings:?} {file_hashes:?} {:?}", read_optional_toml(&directory.join("uv.toml")))
 }
 
 /// Normalizes a package name for comparison (PEP 503).
-pub(super) fn normalized(name: &str) -> String {
+pub(super) fn normalize_name(name: &str) -> String {
     name.to_lowercase().replace(['_', '.'], "-")
 }
 
 /// The normalized name of the package in a requirement.
-pub(super) fn name_of(requirement: &str) -> String {
+pub(super) fn requirement_name(requirement: &str) -> String {
     let ends_name = |c: char| !c.is_ascii_alphanumeric() && !matches!(c, '-' | '_' | '.');
-    normalized(requirement.trim().split(ends_name).next().unwrap_or_default())
+    normalize_name(requirement.trim().split(ends_name).next().unwrap_or_default())
 }
 
-fn parse(file: &str, text: &str) -> Result<Table, Failure> {
+fn parse_toml(file: &str, text: &str) -> Result<Table, PackageFailure> {
     text.parse().map_err(|error: toml::de::Error| {
         let line = error.span().map_or(0, |span| text[..span.start].lines().count().max(1));
-        Failure::job_error(format!("{file} line {line}: {}", error.message()))
+        PackageFailure::job_error(format!("{file} line {line}: {}", error.message()))
     })
 }
 
 /// Reads an optional TOML file. A missing or invalid file counts as empty; the installer reports
 /// syntax errors.
-fn table(path: &Path) -> Table {
+fn read_optional_toml(path: &Path) -> Table {
     let bytes = std::fs::read(path).unwrap_or_default();
     decode::text(&bytes).ok().and_then(|text| text.parse().ok()).unwrap_or_default()
 }
 
 /// The value at a path of keys, such as `["tool", "uv"]`.
-fn get<'a>(table: &'a Table, key_path: &[&str]) -> Option<&'a Value> {
+fn value_at<'a>(table: &'a Table, key_path: &[&str]) -> Option<&'a Value> {
     let (first, rest) = key_path.split_first()?;
     rest.iter().try_fold(table.get(*first)?, |value, key| value.get(key))
 }
 
-fn strings(list: Option<&Value>) -> impl Iterator<Item = String> {
+fn string_items(list: Option<&Value>) -> impl Iterator<Item = String> {
     let items = list.and_then(Value::as_array).into_iter().flatten();
     items.filter_map(Value::as_str).map(String::from)
 }
 
-fn name_in(package: &Value) -> Option<String> {
-    Some(normalized(package.get("name")?.as_str()?))
+fn locked_package_name(package: &Value) -> Option<String> {
+    Some(normalize_name(package.get("name")?.as_str()?))
 }
 
-fn source<'a>(package: &'a Value, key: &str) -> Option<&'a str> {
+fn locked_package_source<'a>(package: &'a Value, key: &str) -> Option<&'a str> {
     package.get("source")?.get(key)?.as_str()
 }

@@ -2,17 +2,17 @@
 //! `python3` on the job's `PATH`, with a warning.
 
 use super::index::Variables;
-use super::request::{PackageRequest, read_text};
-use super::{Failure, find_program};
+use super::request::{RequestedPackages, read_as_utf8};
+use super::{PackageFailure, find_program};
 use std::cmp::Ordering;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 /// The file that pins the version of a project.
-const PIN_FILE: &str = ".python-version";
+const VERSION_FILE: &str = ".python-version";
 /// The minor versions that are searched as `python3.N`.
-const MINORS: RangeInclusive<u32> = 7..=20;
+const MINOR_VERSIONS: RangeInclusive<u32> = 7..=20;
 
 /// A Python interpreter on this node. Its `Debug` form is part of an environment's cache key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,70 +24,83 @@ pub(super) struct Python {
 
 /// The version that a job asks for.
 #[derive(Debug, Default)]
-pub(super) struct Request {
+pub(super) struct VersionRequest {
     /// A pinned version or path, and the name of the variable or file that pins it.
-    pinned: Option<(String, &'static str)>,
+    pin: Option<(String, &'static str)>,
     /// The range of versions that the job's project allows.
-    range: Option<String>,
+    requires_python: Option<String>,
 }
 
-impl Request {
+impl VersionRequest {
     /// Reads the request from `UV_PYTHON`, else from the nearest `.python-version` in the job's
     /// code.
-    pub(super) fn of(packages: &PackageRequest, variables: &Variables) -> Result<Request, Failure> {
+    pub(super) fn read(
+        packages: &RequestedPackages,
+        variables: &Variables,
+    ) -> Result<VersionRequest, PackageFailure> {
         let mut pin_and_source = variables.get("UV_PYTHON").map(|pin| (pin.clone(), "UV_PYTHON"));
-        let candidates = packages.directory.ancestors().map(|directory| directory.join(PIN_FILE));
+        let candidates =
+            packages.working_directory.ancestors().map(|directory| directory.join(VERSION_FILE));
         let file = candidates
-            .take_while(|path| path.starts_with(&packages.code))
+            .take_while(|path| path.starts_with(&packages.code_directory))
             .find(|path| path.is_file());
-        let file = file.as_ref().and_then(|file| file.strip_prefix(&packages.code).ok()?.to_str());
+        let file = file
+            .as_ref()
+            .and_then(|file| file.strip_prefix(&packages.code_directory).ok()?.to_str());
         if let Some(file) = file.filter(|_| pin_and_source.is_none()) {
-            let text = read_text(&packages.code, file)?;
+            let text = read_as_utf8(&packages.code_directory, file)?;
             let mut lines = text.lines().map(str::trim);
             let first_line = lines.find(|line| !line.is_empty() && !line.starts_with('#'));
             // `system` is pyenv's name for the default interpreter, so it pins nothing.
             pin_and_source =
-                first_line.filter(|pin| *pin != "system").map(|pin| (pin.into(), PIN_FILE));
+                first_line.filter(|pin| *pin != "system").map(|pin| (pin.into(), VERSION_FILE));
         }
-        Ok(Request { pinned: pin_and_source, range: packages.requires_python.clone() })
+        Ok(VersionRequest {
+            pin: pin_and_source,
+            requires_python: packages.requires_python.clone(),
+        })
     }
 }
 
 impl Python {
     /// The version number alone, such as `3.12.4`.
-    fn number(&self) -> &str {
+    fn version_number(&self) -> &str {
         self.version.split_whitespace().next().unwrap_or_default()
     }
 }
 
 /// Finds the interpreter. Also returns a warning if its version differs from the requested one.
-pub(super) fn find(
-    request: &Request,
+pub(super) fn find_interpreter(
+    request: &VersionRequest,
     search_path: &str,
     uv: Option<&Path>,
     node: &str,
-) -> Result<(Python, Option<String>), Failure> {
-    let pinned_path =
-        request.pinned.as_ref().and_then(|(pin, _)| find_pinned(pin, search_path, uv));
+) -> Result<(Python, Option<String>), PackageFailure> {
+    let pinned_path = request.pin.as_ref().and_then(|(pin, _)| find_pinned(pin, search_path, uv));
     let no_python =
         || format!("node {node} has no python3 in {search_path}; install Python, or set env.PATH");
     let chosen_path = pinned_path.clone().or_else(|| find_program("python3", search_path));
-    let mut python = query_version(chosen_path.ok_or_else(|| Failure::job_error(no_python()))?)
-        .map_err(|reason| {
-            Failure::node_error(format!("cannot run Python on node {node}: {reason}"))
-        })?;
-    let range = request.range.as_deref().unwrap_or_default();
-    if pinned_path.is_none() && !allows(range, python.number()) {
-        let versioned_paths =
-            MINORS.rev().filter_map(|minor| find_program(&format!("python3.{minor}"), search_path));
+    let mut python = query_version(
+        chosen_path.ok_or_else(|| PackageFailure::job_error(no_python()))?,
+    )
+    .map_err(|reason| {
+        PackageFailure::node_error(format!("cannot run Python on node {node}: {reason}"))
+    })?;
+    let range = request.requires_python.as_deref().unwrap_or_default();
+    if pinned_path.is_none() && !range_allows(range, python.version_number()) {
+        let versioned_paths = MINOR_VERSIONS
+            .rev()
+            .filter_map(|minor| find_program(&format!("python3.{minor}"), search_path));
         let candidates =
             versioned_paths.chain(std::iter::once_with(|| find_with_uv(uv?, range)).flatten());
         let mut candidates = candidates.filter_map(|path| query_version(path).ok());
-        python = candidates.find(|candidate| allows(range, candidate.number())).unwrap_or(python);
+        python = candidates
+            .find(|candidate| range_allows(range, candidate.version_number()))
+            .unwrap_or(python);
     }
-    let actual = numbers(python.number());
-    let unmet_pin = request.pinned.clone().filter(|(pin, _)| {
-        let requested = numbers(pin.trim_start_matches(|c: char| !c.is_ascii_digit()));
+    let actual = version_components(python.version_number());
+    let unmet_pin = request.pin.clone().filter(|(pin, _)| {
+        let requested = version_components(pin.trim_start_matches(|c: char| !c.is_ascii_digit()));
         // For a path or a range, only check that an interpreter was found.
         if requested.is_empty() || pin.starts_with(['/', '<', '>', '=', '~', '!']) {
             pinned_path.is_none()
@@ -95,31 +108,32 @@ pub(super) fn find(
             !actual.starts_with(&requested)
         }
     });
-    let unmet_range = (!allows(range, python.number())).then(|| (range.into(), "requires-python"));
+    let unmet_range =
+        (!range_allows(range, python.version_number())).then(|| (range.into(), "requires-python"));
     let warning = unmet_pin.or(unmet_range).map(|(requested, source)| {
         format!(
             "{source} asks for Python {requested}, but node {node} uses Python {}; install that \
              version there, or use an image or a conda environment file",
-            python.number()
+            python.version_number()
         )
     });
     Ok((python, warning))
 }
 
 /// The leading numbers of a version such as `3.12.0rc1`.
-fn numbers(version: &str) -> Vec<u32> {
+fn version_components(version: &str) -> Vec<u32> {
     let numeric_prefix =
         version.split(|c: char| !c.is_ascii_digit() && c != '.').next().unwrap_or_default();
     numeric_prefix.split('.').map_while(|part| part.parse().ok()).collect()
 }
 
 /// Whether a version is in a range such as `>=3.10,<3.13` (PEP 440).
-fn allows(range: &str, version: &str) -> bool {
-    let actual = numbers(version);
+fn range_allows(range: &str, version: &str) -> bool {
+    let actual = version_components(version);
     range.split(',').all(|clause| {
         let version_start = clause.find(|c: char| c.is_ascii_digit()).unwrap_or(clause.len());
         let operator = clause[..version_start].trim();
-        let requested = numbers(&clause[version_start..]);
+        let requested = version_components(&clause[version_start..]);
         let padded = |parts: &[u32]| [0, 1, 2].map(|index| parts.get(index).copied().unwrap_or(0));
         let ordering = padded(&actual).cmp(&padded(&requested));
         let is_equal = if clause.contains('*') {
@@ -182,7 +196,7 @@ fn query_version(path: PathBuf) -> Result<Python, String> {
 
 /// Whether a Python lacks `ensurepip`, which virtual environments need. Some Linux distributions
 /// ship it as a separate package.
-pub(super) fn lacks_pip(python: &Path) -> bool {
+pub(super) fn lacks_ensurepip(python: &Path) -> bool {
     let Ok(canonical_path) = python.canonicalize() else { return false };
     let (Some(name), Some(root)) =
         (canonical_path.file_name(), canonical_path.parent().and_then(Path::parent))
@@ -201,7 +215,7 @@ mod tests {
     use std::os::unix::fs::{PermissionsExt, symlink};
 
     #[test]
-    fn a_version_is_found_by_its_name() {
+    fn a_pinned_version_is_found_as_a_versioned_program() {
         let temp_dir = tempfile::tempdir().unwrap();
         let interpreter = temp_dir.path().join("python3.12");
         std::fs::write(&interpreter, "#!/bin/sh\n").unwrap();
@@ -235,12 +249,14 @@ mod tests {
             (None, Some("~=3.12"), "3.11.2", "requires-python asks for Python ~=3.12"),
             (None, Some("==3.11.*"), "3.11.2", ""),
         ] {
-            let pin_and_source = pin.map(|pin| (pin.to_string(), PIN_FILE));
-            let request = Request { pinned: pin_and_source, range: range.map(String::from) };
-            let (python, actual_warning) = find(&request, &search_path, None, "n1").unwrap();
+            let pin_and_source = pin.map(|pin| (pin.to_string(), VERSION_FILE));
+            let request =
+                VersionRequest { pin: pin_and_source, requires_python: range.map(String::from) };
+            let (python, actual_warning) =
+                find_interpreter(&request, &search_path, None, "n1").unwrap();
             let actual_warning = actual_warning.unwrap_or_default();
             assert_eq!(
-                (python.number(), actual_warning.is_empty()),
+                (python.version_number(), actual_warning.is_empty()),
                 (expected_version, expected_warning.is_empty())
             );
             assert!(actual_warning.starts_with(expected_warning), "{actual_warning}");
@@ -256,9 +272,9 @@ mod tests {
         std::fs::write(path_of("lib/python3.11/os.py"), "").unwrap();
         std::fs::write(path_of("bin/python3.11"), "").unwrap();
         symlink("python3.11", path_of("bin/python3")).unwrap();
-        assert!(lacks_pip(&path_of("bin/python3")));
+        assert!(lacks_ensurepip(&path_of("bin/python3")));
         std::fs::create_dir(path_of("lib/python3.11/ensurepip")).unwrap();
-        assert!(!lacks_pip(&path_of("bin/python3")));
+        assert!(!lacks_ensurepip(&path_of("bin/python3")));
     }
 
     #[test]
@@ -271,8 +287,8 @@ mod tests {
         for file in ["bin/python3.9", "lib64/python3.9/os.py"] {
             std::fs::write(path_of(file), "").unwrap();
         }
-        assert!(!lacks_pip(&path_of("bin/python3.9")));
+        assert!(!lacks_ensurepip(&path_of("bin/python3.9")));
         std::fs::remove_dir(path_of("lib64/python3.9/ensurepip")).unwrap();
-        assert!(lacks_pip(&path_of("bin/python3.9")));
+        assert!(lacks_ensurepip(&path_of("bin/python3.9")));
     }
 }

@@ -3,17 +3,17 @@
 //! The installer reads these files itself. They are parsed here to compute the cache key, and
 //! to explain a path that was not uploaded.
 
-use super::index::{Variables, expanded};
-use super::overlay::Project;
-use super::request::{read_text, replace};
-use super::{Failure, local};
+use super::index::{Variables, expand_variables};
+use super::overlay::LocalProject;
+use super::request::{read_as_utf8, replace_file};
+use super::{PackageFailure, local};
 use crate::limits::PACKAGE_FILES_MAX;
 use std::path::{Component, Path, PathBuf};
 
-const INCLUDE: [&str; 2] = ["-r", "--requirement"];
-const CONSTRAINT: [&str; 2] = ["-c", "--constraint"];
-const LINKS: [&str; 2] = ["-f", "--find-links"];
-const EDITABLE: [&str; 2] = ["-e", "--editable"];
+const INCLUDE_OPTIONS: [&str; 2] = ["-r", "--requirement"];
+const CONSTRAINT_OPTIONS: [&str; 2] = ["-c", "--constraint"];
+const FIND_LINKS_OPTIONS: [&str; 2] = ["-f", "--find-links"];
+const EDITABLE_OPTIONS: [&str; 2] = ["-e", "--editable"];
 /// Options that replace the default index.
 const INDEX_OPTIONS: [&str; 2] = ["-i", "--index-url"];
 /// Options that add an index to the default one.
@@ -23,11 +23,11 @@ const EXTRA_INDEX_OPTIONS: [&str; 1] = ["--extra-index-url"];
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Requirements {
     /// Each line without its comment, and the hashes of the job's files that are installed.
-    pub(super) texts: Vec<String>,
+    pub(super) cache_key_parts: Vec<String>,
     /// The requirements that can serve as constraints.
     pub(super) pins: Vec<String>,
     /// The directories of the job's code that are installed.
-    pub(super) projects: Vec<Project>,
+    pub(super) projects: Vec<LocalProject>,
     /// The lines that configure package sources.
     pub(super) index_lines: Vec<String>,
     /// The files on the node, outside the job's code, that are installed.
@@ -35,8 +35,8 @@ pub(super) struct Requirements {
 }
 
 /// Reads the requirements of a job.
-pub(super) struct Reader<'a> {
-    pub(super) code: &'a Path,
+pub(super) struct RequirementsReader<'a> {
+    pub(super) code_directory: &'a Path,
     /// Where the installer runs, relative to the code directory.
     pub(super) working_dir: &'a Path,
     pub(super) variables: &'a Variables,
@@ -44,7 +44,7 @@ pub(super) struct Reader<'a> {
 
 /// A requirements file or list to read.
 #[derive(Clone, PartialEq, Eq)]
-struct Source {
+struct RequirementsSource {
     name: String,
     /// The file's directory, relative to the code directory.
     directory: PathBuf,
@@ -52,55 +52,72 @@ struct Source {
     is_constraint: bool,
 }
 
-impl Reader<'_> {
-    pub(super) fn file(&self, file: &str) -> Result<Requirements, Failure> {
+impl RequirementsReader<'_> {
+    pub(super) fn read_file(&self, file: &str) -> Result<Requirements, PackageFailure> {
         let is_constraint = false;
-        self.read(Source::of(file.into(), is_constraint), self.text(file)?)
+        self.read_with_includes(
+            RequirementsSource::from_file(file.into(), is_constraint),
+            self.load_and_rewrite(file)?,
+        )
     }
 
     /// Reads requirements that are not in a file of their own. `name` identifies them in messages.
-    pub(super) fn list(&self, name: &str, lines: &[String]) -> Result<Requirements, Failure> {
+    pub(super) fn read_list(
+        &self,
+        name: &str,
+        lines: &[String],
+    ) -> Result<Requirements, PackageFailure> {
         let directory = self.working_dir.into();
-        self.read(Source { name: name.into(), directory, is_constraint: false }, lines.join("\n"))
+        self.read_with_includes(
+            RequirementsSource { name: name.into(), directory, is_constraint: false },
+            lines.join("\n"),
+        )
     }
 
     /// Returns the text of a file. uv rejects `-e git+...`, which `pip freeze` writes, so such an
     /// `-e` is removed, also from the job's copy of the file.
-    fn text(&self, file: &str) -> Result<String, Failure> {
-        let text = read_text(self.code, file)?;
+    fn load_and_rewrite(&self, file: &str) -> Result<String, PackageFailure> {
+        let text = read_as_utf8(self.code_directory, file)?;
         let is_editable = true;
         let is_remote = |target: &&str| local_path(target, is_editable).is_none();
-        let rewritten = text
-            .split('\n')
-            .map(|line| option(line.trim_start(), &EDITABLE).filter(is_remote).unwrap_or(line));
+        let rewritten = text.split('\n').map(|line| {
+            option_value(line.trim_start(), &EDITABLE_OPTIONS).filter(is_remote).unwrap_or(line)
+        });
         let rewritten = rewritten.collect::<Vec<_>>().join("\n");
         if rewritten != text {
-            replace(&self.code.join(file), &rewritten)?;
+            replace_file(&self.code_directory.join(file), &rewritten)?;
         }
         Ok(rewritten)
     }
 
     /// Reads `root`, whose contents are `text`, and then every file that it includes.
-    fn read(&self, root: Source, text: String) -> Result<Requirements, Failure> {
+    fn read_with_includes(
+        &self,
+        root: RequirementsSource,
+        text: String,
+    ) -> Result<Requirements, PackageFailure> {
         let mut requirements = Requirements::default();
         let mut sources = vec![root];
         let mut source_number = 0;
         let mut root_text = Some(text);
         while let Some(source) = sources.get(source_number).cloned() {
             source_number += 1;
-            let text = root_text.take().map_or_else(|| self.text(&source.name), Ok)?;
+            let text = root_text.take().map_or_else(|| self.load_and_rewrite(&source.name), Ok)?;
             for (line_number, line) in logical_lines(&text) {
                 let included =
                     self.read_line(&source, &line, &mut requirements).map_err(|reason| {
-                        Failure::job_error(format!("{} line {line_number}: {reason}", source.name))
+                        PackageFailure::job_error(format!(
+                            "{} line {line_number}: {reason}",
+                            source.name
+                        ))
                     })?;
                 sources.extend(included.filter(|file| !sources.contains(file)));
-                requirements.texts.push(format!("{source_number} {line}"));
+                requirements.cache_key_parts.push(format!("{source_number} {line}"));
             }
             if sources.len() > PACKAGE_FILES_MAX {
                 let reason =
                     format!("{} includes more than {PACKAGE_FILES_MAX} files", source.name);
-                return Err(Failure::job_error(reason));
+                return Err(PackageFailure::job_error(reason));
             }
         }
         Ok(requirements)
@@ -110,26 +127,32 @@ impl Reader<'_> {
     /// `raw_line` still has its `${NAME}` references.
     fn read_line(
         &self,
-        source: &Source,
+        source: &RequirementsSource,
         raw_line: &str,
         requirements: &mut Requirements,
-    ) -> Result<Option<Source>, String> {
-        let line = &*expanded(raw_line, self.variables);
-        let constraint = option(line, &CONSTRAINT);
-        if let Some(path) = option(line, &INCLUDE).or(constraint) {
+    ) -> Result<Option<RequirementsSource>, String> {
+        let line = &*expand_variables(raw_line, self.variables);
+        let constraint = option_value(line, &CONSTRAINT_OPTIONS);
+        if let Some(path) = option_value(line, &INCLUDE_OPTIONS).or(constraint) {
             if path.contains("://") {
                 return Ok(None);
             }
-            let file =
-                self.path_in_code(&source.directory, path).ok_or_else(|| not_uploaded(path))?;
-            return Ok(Some(Source::of(file, source.is_constraint || constraint.is_some())));
+            let file = self
+                .path_in_code(&source.directory, path)
+                .ok_or_else(|| not_uploaded_message(path))?;
+            return Ok(Some(RequirementsSource::from_file(
+                file,
+                source.is_constraint || constraint.is_some(),
+            )));
         }
-        if let Some(path) = option(line, &LINKS) {
+        if let Some(path) = option_value(line, &FIND_LINKS_OPTIONS) {
             // Installers resolve the path relative to the file first.
             let bases = [&*source.directory, self.working_dir].into_iter();
             let path_in_code = bases.filter_map(|base| self.path_in_code(base, path)).next();
-            let links_path = path_in_code.map(|path| self.code.join(path));
-            requirements.texts.extend(links_path.as_deref().map(local::find_links_fingerprint));
+            let links_path = path_in_code.map(|path| self.code_directory.join(path));
+            requirements
+                .cache_key_parts
+                .extend(links_path.as_deref().map(local::find_links_fingerprint));
             let absolute_option =
                 links_path.map(|path| format!("--find-links {}", local::file_url(&path)));
             requirements.index_lines.push(absolute_option.unwrap_or_else(|| raw_line.into()));
@@ -137,21 +160,21 @@ impl Reader<'_> {
             || ["--no-index", "--trusted-host"].iter().any(|flag| line.starts_with(flag))
         {
             requirements.index_lines.push(raw_line.into());
-        } else if let Some(target) = option(line, &EDITABLE) {
+        } else if let Some(target) = option_value(line, &EDITABLE_OPTIONS) {
             let is_editable = true;
-            self.package(source, raw_line, target, is_editable, requirements)?;
+            self.record_local_package(source, raw_line, target, is_editable, requirements)?;
         } else if !line.starts_with('-') {
-            requirements.pins.extend(pin(raw_line));
+            requirements.pins.extend(to_constraint(raw_line));
             let is_editable = false;
-            self.package(source, raw_line, line, is_editable, requirements)?;
+            self.record_local_package(source, raw_line, line, is_editable, requirements)?;
         }
         Ok(None)
     }
 
     /// Records the package that `target` names, if it is a local file or directory.
-    fn package(
+    fn record_local_package(
         &self,
-        source: &Source,
+        source: &RequirementsSource,
         raw_line: &str,
         target: &str,
         is_editable: bool,
@@ -163,12 +186,14 @@ impl Reader<'_> {
         }
         let node_path = Path::new(&path);
         match self.path_in_code(self.working_dir, &path) {
-            Some(file) if self.code.join(&file).is_file() => {
-                requirements.texts.push(local::hash(&self.code.join(file)));
+            Some(file) if self.code_directory.join(&file).is_file() => {
+                requirements
+                    .cache_key_parts
+                    .push(local::hash_file(&self.code_directory.join(file)));
             }
             Some(_) if source.is_constraint => {}
             Some(path) => {
-                requirements.projects.push(Project {
+                requirements.projects.push(LocalProject {
                     path,
                     line: Some(raw_line.into()),
                     is_editable,
@@ -184,8 +209,8 @@ impl Reader<'_> {
             }
             // An environment marker may exclude the package on this node.
             None if target.contains(';') => {}
-            None if node_path.is_absolute() => return Err(not_on_node(target, &path)),
-            None => return Err(not_uploaded(&path)),
+            None if node_path.is_absolute() => return Err(not_on_node_message(target, &path)),
+            None => return Err(not_uploaded_message(&path)),
         }
         Ok(())
     }
@@ -194,31 +219,34 @@ impl Reader<'_> {
     /// there.
     fn path_in_code(&self, base: &Path, path: &str) -> Option<String> {
         let joined = base.join(path);
-        let relative = normalize_path(joined.strip_prefix(self.code).unwrap_or(&joined))?;
-        self.code.join(&relative).exists().then(|| relative.to_string_lossy().into_owned())
+        let relative = normalize_path(joined.strip_prefix(self.code_directory).unwrap_or(&joined))?;
+        self.code_directory
+            .join(&relative)
+            .exists()
+            .then(|| relative.to_string_lossy().into_owned())
     }
 }
 
-impl Source {
-    fn of(name: String, is_constraint: bool) -> Source {
+impl RequirementsSource {
+    fn from_file(name: String, is_constraint: bool) -> RequirementsSource {
         let directory = Path::new(&name).parent().unwrap_or(Path::new("")).into();
-        Source { name, directory, is_constraint }
+        RequirementsSource { name, directory, is_constraint }
     }
 }
 
 /// Whether a line replaces the default index.
 pub(super) fn replaces_index(line: &str) -> bool {
-    option(line, &INDEX_OPTIONS).is_some()
+    option_value(line, &INDEX_OPTIONS).is_some()
 }
 
 /// Whether a line names an index.
 pub(super) fn names_index(line: &str) -> bool {
-    replaces_index(line) || option(line, &EXTRA_INDEX_OPTIONS).is_some()
+    replaces_index(line) || option_value(line, &EXTRA_INDEX_OPTIONS).is_some()
 }
 
 /// Converts a requirement into a constraint, which may have neither extras nor options. Returns
 /// `None` unless it restricts the version of a package from an index.
-pub(super) fn pin(line: &str) -> Option<String> {
+pub(super) fn to_constraint(line: &str) -> Option<String> {
     let line = line.split(" --").next()?.trim();
     let without_marker = line.split(';').next()?;
     if without_marker.contains(['@', '/', ':']) || !without_marker.contains(['=', '<', '>']) {
@@ -252,11 +280,11 @@ fn logical_lines(text: &str) -> Vec<(usize, String)> {
     trimmed.filter(|(_, line)| !line.is_empty()).collect()
 }
 
-fn not_uploaded(path: &str) -> String {
+fn not_uploaded_message(path: &str) -> String {
     format!("{path} is not in the job's code; check that `yard submit --dry-run` uploads it")
 }
 
-fn not_on_node(requirement: &str, path: &str) -> String {
+fn not_on_node_message(requirement: &str, path: &str) -> String {
     match requirement.split_once('@').map(|(name, _)| name.trim()).filter(|name| !name.is_empty()) {
         Some(name) => format!(
             "{name} refers to a local file on the machine that generated this list; write \
@@ -267,7 +295,7 @@ fn not_on_node(requirement: &str, path: &str) -> String {
 }
 
 /// The value of an option in any of its spellings, if the line has that option.
-fn option<'a>(line: &'a str, names: &[&str]) -> Option<&'a str> {
+fn option_value<'a>(line: &'a str, names: &[&str]) -> Option<&'a str> {
     names.iter().find_map(|name| {
         let rest = line.strip_prefix(name)?;
         let is_long = name.starts_with("--");
@@ -292,7 +320,7 @@ fn local_path(requirement: &str, is_editable: bool) -> Option<String> {
     let target = target.split(['[', '#']).next().unwrap_or(target).trim().trim_matches(['"', '\'']);
     if let Some(path) = target.strip_prefix("file:") {
         let path = path.strip_prefix("//").unwrap_or(path);
-        return Some(local::decoded(path.strip_prefix("localhost").unwrap_or(path)));
+        return Some(local::percent_decode(path.strip_prefix("localhost").unwrap_or(path)));
     }
     // The argument of `-e` is never the name of a package.
     let is_path = is_editable
@@ -326,7 +354,7 @@ mod tests {
     use super::*;
     use std::fs;
 
-    fn code(files: &[(&str, &[u8])]) -> tempfile::TempDir {
+    fn code_with_files(files: &[(&str, &[u8])]) -> tempfile::TempDir {
         let code = tempfile::tempdir().unwrap();
         for (name, bytes) in files {
             let path = code.path().join(name);
@@ -336,9 +364,17 @@ mod tests {
         code
     }
 
-    fn read(code: &tempfile::TempDir, file: &str) -> Result<Requirements, Failure> {
+    fn read_requirements(
+        code: &tempfile::TempDir,
+        file: &str,
+    ) -> Result<Requirements, PackageFailure> {
         let variables = [("YARD_CODE_DIR".into(), code.path().display().to_string())].into();
-        Reader { code: code.path(), working_dir: Path::new(""), variables: &variables }.file(file)
+        RequirementsReader {
+            code_directory: code.path(),
+            working_dir: Path::new(""),
+            variables: &variables,
+        }
+        .read_file(file)
     }
 
     fn utf16(text: &str) -> Vec<u8> {
@@ -359,12 +395,15 @@ mod tests {
             mac.into(),
             with_byte_order_marks.into(),
         ] {
-            let code = code(&[("r.txt", &bytes)]);
-            assert_eq!(read(&code, "r.txt").unwrap().pins, ["six==1.16.0", "torch>=2"]);
+            let code = code_with_files(&[("r.txt", &bytes)]);
+            assert_eq!(
+                read_requirements(&code, "r.txt").unwrap().pins,
+                ["six==1.16.0", "torch>=2"]
+            );
             assert_eq!(fs::read_to_string(code.path().join("r.txt")).unwrap(), plain);
         }
-        let mixed = code(&[("r.txt", b"six\nn\0u\0m\0p\0y\0\r\0\n\0")]);
-        let message = read(&mixed, "r.txt").unwrap_err().why;
+        let mixed = code_with_files(&[("r.txt", b"six\nn\0u\0m\0p\0y\0\r\0\n\0")]);
+        let message = read_requirements(&mixed, "r.txt").unwrap_err().message;
         assert!(message.starts_with("r.txt line 2: the file is UTF-32, or mixes"), "{message}");
     }
 
@@ -379,14 +418,14 @@ mod tests {
             "-e ${YARD_CODE_DIR}/mylib",
         ] {
             let text = format!("{line}\t# ours");
-            let code = code(&[("a/r.txt", text.as_bytes()), ("mylib/setup.py", b"")]);
+            let code = code_with_files(&[("a/r.txt", text.as_bytes()), ("mylib/setup.py", b"")]);
             let expected =
-                Project { path: "mylib".into(), line: Some(line.into()), is_editable: true };
-            assert_eq!(read(&code, "a/r.txt").unwrap().projects, [expected]);
+                LocalProject { path: "mylib".into(), line: Some(line.into()), is_editable: true };
+            assert_eq!(read_requirements(&code, "a/r.txt").unwrap().projects, [expected]);
         }
-        let code = code(&[("r.txt", b"mylib"), ("mylib/setup.py", b"")]);
+        let code = code_with_files(&[("r.txt", b"mylib"), ("mylib/setup.py", b"")]);
         assert_eq!(
-            read(&code, "r.txt").unwrap().projects,
+            read_requirements(&code, "r.txt").unwrap().projects,
             [],
             "without -e the line names a package of an index"
         );
@@ -394,14 +433,14 @@ mod tests {
 
     #[test]
     fn included_files_and_wheels_affect_the_key_and_other_files_do_not() {
-        let code = code(&[
+        let code = code_with_files(&[
             ("envs/all.txt", b"-r base.txt\n--constraint=../pins.txt\n-r https://a/b.txt\n-f .\n"),
             ("envs/base.txt", b"a[x]==1 \\\n  --hash=sha256:00\n-r all.txt\n./c-1.whl"),
             ("pins.txt", b"six==1.16.0\n./envs"),
             ("envs/b-1.whl", b""),
             ("c-1.whl", b""),
         ]);
-        let requirements = read(&code, "envs/all.txt").unwrap();
+        let requirements = read_requirements(&code, "envs/all.txt").unwrap();
         assert_eq!(
             (requirements.pins.join(" "), requirements.projects),
             ("a==1 six==1.16.0".into(), vec![])
@@ -409,10 +448,12 @@ mod tests {
         for (file, affects_key) in
             [("envs/a.py", false), ("envs/b-1.whl", true), ("c-1.whl", true), ("pins.txt", true)]
         {
-            let original_key_parts = read(&code, "envs/all.txt").unwrap().texts;
+            let original_key_parts =
+                read_requirements(&code, "envs/all.txt").unwrap().cache_key_parts;
             fs::write(code.path().join(file), "changed").unwrap();
             assert_eq!(
-                read(&code, "envs/all.txt").unwrap().texts != original_key_parts,
+                read_requirements(&code, "envs/all.txt").unwrap().cache_key_parts
+                    != original_key_parts,
                 affects_key,
                 "{file}"
             );
@@ -432,10 +473,10 @@ mod tests {
             ("-r more.txt", "more.txt is not in the job's code"),
             ("-r ../../more.txt", "../../more.txt is not in the job's code"),
         ] {
-            let code = code(&[("r.txt", format!("six\n{line}\n").as_bytes())]);
-            let failure = read(&code, "r.txt").unwrap_err();
+            let code = code_with_files(&[("r.txt", format!("six\n{line}\n").as_bytes())]);
+            let failure = read_requirements(&code, "r.txt").unwrap_err();
             let prefix = format!("r.txt line 2: {expected_message}");
-            assert!(failure.is_job_error && failure.why.starts_with(&prefix), "{failure:?}");
+            assert!(failure.is_job_error && failure.message.starts_with(&prefix), "{failure:?}");
         }
     }
 
@@ -444,9 +485,11 @@ mod tests {
     fn a_library_on_the_node_is_tracked_by_its_files() {
         let home = tempfile::tempdir().unwrap();
         let library = home.path().display();
-        let code =
-            code(&[("r.txt", format!("-e {library}\nmylib @ file://{library}\n").as_bytes())]);
-        let requirements = read(&code, "r.txt").unwrap();
+        let code = code_with_files(&[(
+            "r.txt",
+            format!("-e {library}\nmylib @ file://{library}\n").as_bytes(),
+        )]);
+        let requirements = read_requirements(&code, "r.txt").unwrap();
         let tracked = ["pyproject.toml", "setup.py", "setup.cfg", ""];
         assert_eq!(requirements.node_files, tracked.map(|name| home.path().join(name)));
         assert_eq!(requirements.projects, []);
@@ -464,16 +507,16 @@ mod tests {
             "uvicorn[standard]>=0.2 --hash=sha256:00/11",
             "six==1.16.0\\",
         ] {
-            let code = code(&[("r.txt", line.as_bytes())]);
-            assert_eq!(read(&code, "r.txt").unwrap().projects, []);
+            let code = code_with_files(&[("r.txt", line.as_bytes())]);
+            assert_eq!(read_requirements(&code, "r.txt").unwrap().projects, []);
             assert_eq!(fs::read_to_string(code.path().join("r.txt")).unwrap(), line);
         }
     }
 
     #[test]
     fn an_editable_repository_is_installed_as_a_copy() {
-        let code = code(&[("r.txt", b"six\n-e git+https://host/a.git#egg=a\n")]);
-        read(&code, "r.txt").unwrap();
+        let code = code_with_files(&[("r.txt", b"six\n-e git+https://host/a.git#egg=a\n")]);
+        read_requirements(&code, "r.txt").unwrap();
         let rewritten = fs::read_to_string(code.path().join("r.txt")).unwrap();
         assert_eq!(rewritten, "six\ngit+https://host/a.git#egg=a\n");
     }
@@ -481,9 +524,9 @@ mod tests {
     #[test]
     fn options_are_read_in_every_spelling() {
         for line in ["-r a", "-ra", "--requirement a", "--requirement=a", "-r  \"a\""] {
-            assert_eq!(option(line, &INCLUDE), Some("a"), "{line}");
+            assert_eq!(option_value(line, &INCLUDE_OPTIONS), Some("a"), "{line}");
         }
-        assert_eq!(option("--require-hashes", &INCLUDE), None);
-        assert_eq!(option("--extra-index-url a", &EDITABLE), None);
+        assert_eq!(option_value("--require-hashes", &INCLUDE_OPTIONS), None);
+        assert_eq!(option_value("--extra-index-url a", &EDITABLE_OPTIONS), None);
     }
 }

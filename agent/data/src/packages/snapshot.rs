@@ -12,16 +12,16 @@ use std::path::{Path, PathBuf};
 use yard_agent_base::elf;
 
 /// The directory in a cache entry that holds the saved files.
-const FILES: &str = "files";
+const SAVED_FILES_DIRECTORY: &str = "files";
 /// The file in a cache entry that records the original scratch directory.
-const ORIGIN: &str = "origin";
+const ORIGIN_FILE: &str = "origin";
 /// Larger files are not searched for paths.
 const TEXT_BYTES_MAX: u64 = 8 << 20;
 
 /// The files of a code directory before any build.
-pub(super) struct Snapshot {
-    code: PathBuf,
-    before: BTreeMap<PathBuf, FileStamp>,
+pub(super) struct CodeSnapshot {
+    code_directory: PathBuf,
+    original_stamps: BTreeMap<PathBuf, FileStamp>,
 }
 
 /// The metadata by which a change to a file is detected.
@@ -32,59 +32,66 @@ struct FileStamp {
     mtime_nsec: i64,
 }
 
-impl Snapshot {
+impl CodeSnapshot {
     /// Records the current state of a code directory.
-    pub(super) fn of(code_directory: &Path) -> Snapshot {
-        let original_stamps = files(code_directory)
+    pub(super) fn take(code_directory: &Path) -> CodeSnapshot {
+        let original_stamps = list_files(code_directory)
             .into_iter()
-            .map(|(path, metadata)| (path, stamp(&metadata)))
+            .map(|(path, metadata)| (path, file_stamp(&metadata)))
             .collect();
-        Snapshot { code: code_directory.into(), before: original_stamps }
+        CodeSnapshot { code_directory: code_directory.into(), original_stamps }
     }
 
     /// Copies the overlay, and the files that are new or changed since the snapshot, into a cache
     /// entry. Returns false, and saves nothing, if they would not work in another directory.
-    pub(super) fn save(&self, overlay: &Path, cache_entry: &Path) -> io::Result<bool> {
-        let scratch = scratch_of(&self.code);
-        let mut built_files = files(&self.code);
-        built_files.retain(|(path, metadata)| self.before.get(path) != Some(&stamp(metadata)));
-        built_files.extend(files(overlay));
-        // An absolute `RUNPATH` cannot be relocated. `$ORIGIN` paths can, so the placeholder
+    pub(super) fn save_build(&self, overlay: &Path, cache_entry: &Path) -> io::Result<bool> {
+        let scratch = scratch_directory(&self.code_directory);
+        let mut built_files = list_files(&self.code_directory);
+        built_files.retain(|(path, metadata)| {
+            self.original_stamps.get(path) != Some(&file_stamp(metadata))
+        });
+        built_files.extend(list_files(overlay));
+        // An absolute `RUNPATH` cannot be relocated. `$ORIGIN_FILE` paths can, so the placeholder
         // `/program` makes them expand outside the scratch directory.
         let has_scratch_run_path = |(path, metadata): &(PathBuf, Metadata)| {
             let is_in_scratch =
                 |library_directory: &PathBuf| library_directory.starts_with(scratch);
             metadata.is_file()
-                && elf::run_path(Path::new("/program"), path).iter().any(is_in_scratch)
+                && elf::run_path_directories(Path::new("/program"), path).iter().any(is_in_scratch)
         };
         if built_files.iter().any(has_scratch_run_path) {
             return Ok(false);
         }
-        copy(&built_files, scratch, &cache_entry.join(FILES), None)?;
-        fs::write(cache_entry.join(ORIGIN), scratch.as_os_str().as_encoded_bytes())?;
+        copy_files(&built_files, scratch, &cache_entry.join(SAVED_FILES_DIRECTORY), None)?;
+        fs::write(cache_entry.join(ORIGIN_FILE), scratch.as_os_str().as_encoded_bytes())?;
         Ok(true)
     }
 
     /// Copies the saved files into the scratch directory of another job with the same code.
-    pub(super) fn restore(cache_entry: &Path, code_directory: &Path) -> io::Result<()> {
-        let scratch = scratch_of(code_directory);
-        let saved_directory = cache_entry.join(FILES);
-        let old_prefix = fs::read_to_string(cache_entry.join(ORIGIN))? + "/";
+    pub(super) fn restore_build(cache_entry: &Path, code_directory: &Path) -> io::Result<()> {
+        let scratch = scratch_directory(code_directory);
+        let saved_directory = cache_entry.join(SAVED_FILES_DIRECTORY);
+        let old_prefix = fs::read_to_string(cache_entry.join(ORIGIN_FILE))? + "/";
         let new_prefix = format!("{}/", scratch.display());
-        copy(&files(&saved_directory), &saved_directory, scratch, Some((&old_prefix, &new_prefix)))
+        copy_files(
+            &list_files(&saved_directory),
+            &saved_directory,
+            scratch,
+            Some((&old_prefix, &new_prefix)),
+        )
     }
 }
 
-fn scratch_of(code_directory: &Path) -> &Path {
+fn scratch_directory(code_directory: &Path) -> &Path {
     code_directory.parent().unwrap_or(code_directory)
 }
 
-fn stamp(metadata: &Metadata) -> FileStamp {
+fn file_stamp(metadata: &Metadata) -> FileStamp {
     FileStamp { len: metadata.len(), mtime: metadata.mtime(), mtime_nsec: metadata.mtime_nsec() }
 }
 
 /// The files and symlinks below a directory, without bytecode and without mounted volumes.
-fn files(root: &Path) -> Vec<(PathBuf, Metadata)> {
+fn list_files(root: &Path) -> Vec<(PathBuf, Metadata)> {
     let device = root.metadata().map(|metadata| metadata.dev()).ok();
     let mut entries = Vec::new();
     let mut pending = vec![root.to_path_buf()];
@@ -103,7 +110,7 @@ fn files(root: &Path) -> Vec<(PathBuf, Metadata)> {
 
 /// Copies files from below `from` to below `to`. If `relocation` is given, its old path is replaced
 /// by its new path in text files and symlinks.
-fn copy(
+fn copy_files(
     entries: &[(PathBuf, Metadata)],
     from: &Path,
     to: &Path,
@@ -147,16 +154,16 @@ mod tests {
             fs::create_dir_all(path_of(directory)).unwrap();
         }
         fs::write(path_of("1/code/source.py"), "").unwrap();
-        let snapshot = Snapshot::of(&path_of("1/code"));
+        let snapshot = CodeSnapshot::take(&path_of("1/code"));
         let binary = format!("\0{}", path_of("1/code").display());
         fs::write(path_of("1/code/built.so"), &binary).unwrap();
         fs::write(path_of("1/python/bin/tool"), path_of("1/code").display().to_string()).unwrap();
         fs::set_permissions(path_of("1/python/bin/tool"), fs::Permissions::from_mode(0o755))
             .unwrap();
         symlink(path_of("1/code/source.py"), path_of("1/python/link")).unwrap();
-        assert!(snapshot.save(&path_of("1/python"), &path_of("entry")).unwrap());
+        assert!(snapshot.save_build(&path_of("1/python"), &path_of("entry")).unwrap());
 
-        Snapshot::restore(&path_of("entry"), &path_of("22/code")).unwrap();
+        CodeSnapshot::restore_build(&path_of("entry"), &path_of("22/code")).unwrap();
         let read_text = |path: &str| fs::read_to_string(path_of(path)).unwrap();
         assert_eq!(read_text("22/python/bin/tool"), path_of("22/code").display().to_string());
         assert_eq!(path_of("22/python/bin/tool").metadata().unwrap().mode() & 0o777, 0o755);

@@ -9,7 +9,7 @@ mod program;
 pub use program::main;
 
 use crate::limits::{
-    LOOK_PATH_BYTES_MAX, LOOKS_MAX, PATH_CHECK_TIMEOUT_MS, PATH_MISSING_INTERVAL_MS,
+    PATH_CHECK_PATH_BYTES_MAX, PATH_CHECK_TIMEOUT_MS, PATH_CHECKS_MAX, PATH_MISSING_INTERVAL_MS,
     PATH_PRESENT_INTERVAL_MS,
 };
 use std::collections::BTreeMap;
@@ -21,12 +21,12 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 use yard_agent_sys::wall_ms;
-use yard_core::command::{Lack, PathCheck, PathResult};
+use yard_core::command::{AbsentPath, PathCheck, PathResult};
 use yard_runtime::shutdown::CancellationToken;
 
 /// How many check processes may run concurrently. This exceeds the number of checks, since the
 /// process of a check that is no longer requested may still hang.
-const CHECK_PROCESSES_MAX: usize = 2 * LOOKS_MAX;
+const CHECK_PROCESSES_MAX: usize = 2 * PATH_CHECKS_MAX;
 
 /// Checks paths periodically, and publishes the results.
 #[derive(Debug)]
@@ -34,12 +34,12 @@ pub struct PathChecker {
     /// The path of the `yard` executable.
     pub program: PathBuf,
     /// The search path in which ranks find programs.
-    pub directories: String,
+    pub search_path: String,
     /// The groups that are removed from the credentials of ranks, and so also from those of a
     /// check.
     pub dropped_groups: Vec<String>,
     /// The checks to run; `None` until the first request since the agent started.
-    pub requested: watch::Receiver<Option<Vec<PathCheck>>>,
+    pub requested_checks: watch::Receiver<Option<Vec<PathCheck>>>,
     /// The latest results.
     pub results: watch::Sender<Vec<PathResult>>,
 }
@@ -48,30 +48,30 @@ pub struct PathChecker {
 #[derive(Debug)]
 struct CheckState {
     /// The latest result: `None` until there is one, and `Some(None)` if the path exists.
-    result: Option<Option<Lack>>,
+    result: Option<Option<AbsentPath>>,
     /// When the result last changed.
-    since_wall_ms: u64,
+    changed_wall_ms: u64,
     /// When the next check starts or, while one is running, when it times out.
-    due: Instant,
+    due_at: Instant,
     is_running: bool,
 }
 
 /// A check and its result. The result is `None` if the check process failed, and `Some(None)` if
 /// the path exists.
-type Outcome = (PathCheck, Option<Option<Lack>>);
+type CheckOutcome = (PathCheck, Option<Option<AbsentPath>>);
 
 impl PathChecker {
     /// Runs the requested checks until `stop` is cancelled.
     pub async fn run(mut self, stop: CancellationToken) {
         let mut states: BTreeMap<PathCheck, CheckState> = BTreeMap::new();
-        let mut running: JoinSet<Outcome> = JoinSet::new();
+        let mut running: JoinSet<CheckOutcome> = JoinSet::new();
         // Results that were published earlier remain valid until a new check replaces them.
         let previous_results = self.results.borrow().clone();
         loop {
-            let requested = self.requested.borrow_and_update().clone();
+            let requested = self.requested_checks.borrow_and_update().clone();
             if let Some(requested_checks) = &requested {
                 states.retain(|check, _| requested_checks.contains(check));
-                for check in requested_checks.iter().take(LOOKS_MAX) {
+                for check in requested_checks.iter().take(PATH_CHECKS_MAX) {
                     states
                         .entry(check.clone())
                         .or_insert_with(|| CheckState::new(check, &previous_results));
@@ -79,10 +79,10 @@ impl PathChecker {
                 self.start_due_checks(&mut states, &mut running);
                 self.publish(&states);
             }
-            let due_at = states.values().map(|state| state.due).min();
+            let due_at = states.values().map(|state| state.due_at).min();
             tokio::select! {
                 () = stop.cancelled() => return,
-                changed = self.requested.changed() => {
+                changed = self.requested_checks.changed() => {
                     if changed.is_err() {
                         return;
                     }
@@ -101,22 +101,26 @@ impl PathChecker {
     fn start_due_checks(
         &self,
         states: &mut BTreeMap<PathCheck, CheckState>,
-        running: &mut JoinSet<Outcome>,
+        running: &mut JoinSet<CheckOutcome>,
     ) {
         let now = Instant::now();
-        for (check, state) in states.iter_mut().filter(|(_, state)| state.due <= now) {
+        for (check, state) in states.iter_mut().filter(|(_, state)| state.due_at <= now) {
             if state.is_running {
                 let reason = "does not answer".into();
-                state.set_result(Some(Lack { from: check.path.clone(), why: reason }));
-                state.due = now + Duration::from_millis(PATH_CHECK_TIMEOUT_MS);
+                state.set_result(Some(AbsentPath { path: check.path.clone(), reason }));
+                state.due_at = now + Duration::from_millis(PATH_CHECK_TIMEOUT_MS);
             } else if running.len() < CHECK_PROCESSES_MAX {
                 state.is_running = true;
-                state.due = now + Duration::from_millis(PATH_CHECK_TIMEOUT_MS);
+                state.due_at = now + Duration::from_millis(PATH_CHECK_TIMEOUT_MS);
                 let mut command = Command::new(&self.program);
-                command.args(program::arguments(check, &self.directories, &self.dropped_groups));
+                command.args(program::command_arguments(
+                    check,
+                    &self.search_path,
+                    &self.dropped_groups,
+                ));
                 running.spawn(run_check(command, check.clone()));
             } else {
-                state.due = now + Duration::from_millis(PATH_MISSING_INTERVAL_MS);
+                state.due_at = now + Duration::from_millis(PATH_MISSING_INTERVAL_MS);
             }
         }
     }
@@ -126,9 +130,9 @@ impl PathChecker {
         let known_results = states.iter().filter_map(|(check, state)| {
             let absent_path = state.result.clone()?;
             Some(PathResult {
-                look: check.clone(),
-                lack: absent_path,
-                since_wall_ms: state.since_wall_ms,
+                check: check.clone(),
+                absent_path,
+                since_wall_ms: state.changed_wall_ms,
             })
         });
         let known_results: Vec<PathResult> = known_results.collect();
@@ -142,24 +146,24 @@ impl PathChecker {
 
 impl CheckState {
     fn new(check: &PathCheck, previous_results: &[PathResult]) -> CheckState {
-        let previous_result = previous_results.iter().find(|previous| previous.look == *check);
+        let previous_result = previous_results.iter().find(|previous| previous.check == *check);
         CheckState {
-            result: previous_result.map(|previous| previous.lack.clone()),
-            since_wall_ms: previous_result.map_or(0, |previous| previous.since_wall_ms),
-            due: Instant::now(),
+            result: previous_result.map(|previous| previous.absent_path.clone()),
+            changed_wall_ms: previous_result.map_or(0, |previous| previous.since_wall_ms),
+            due_at: Instant::now(),
             is_running: false,
         }
     }
 
-    fn set_result(&mut self, result: Option<Lack>) {
+    fn set_result(&mut self, result: Option<AbsentPath>) {
         if self.result.as_ref() != Some(&result) {
             self.result = Some(result);
-            self.since_wall_ms = wall_ms();
+            self.changed_wall_ms = wall_ms();
         }
     }
 
     /// Records the result of a check process that has exited, and schedules the next check.
-    fn finish(&mut self, result: Option<Option<Lack>>) {
+    fn finish(&mut self, result: Option<Option<AbsentPath>>) {
         self.is_running = false;
         if let Some(result) = result {
             self.set_result(result);
@@ -169,12 +173,12 @@ impl CheckState {
         } else {
             PATH_MISSING_INTERVAL_MS
         };
-        self.due = Instant::now() + Duration::from_millis(interval_ms);
+        self.due_at = Instant::now() + Duration::from_millis(interval_ms);
     }
 }
 
 /// Runs one check process to completion, without a timeout.
-async fn run_check(mut command: Command, check: PathCheck) -> Outcome {
+async fn run_check(mut command: Command, check: PathCheck) -> CheckOutcome {
     command.current_dir("/").env_clear().stdin(Stdio::null()).stderr(Stdio::null());
     let output = command.kill_on_drop(true).output().await;
     let stdout = output.ok().filter(|output| output.status.success()).map(|output| output.stdout);
@@ -183,10 +187,10 @@ async fn run_check(mut command: Command, check: PathCheck) -> Outcome {
 }
 
 /// Parses the output of a check process. Returns `None` if the path exists.
-fn parse_output(text: &str) -> Option<Lack> {
+fn parse_output(text: &str) -> Option<AbsentPath> {
     let (path, reason) = text.split_once('\0')?;
-    let truncate = |text: &str| text[..text.floor_char_boundary(LOOK_PATH_BYTES_MAX)].into();
-    Some(Lack { from: truncate(path), why: truncate(reason) })
+    let truncate = |text: &str| text[..text.floor_char_boundary(PATH_CHECK_PATH_BYTES_MAX)].into();
+    Some(AbsentPath { path: truncate(path), reason: truncate(reason) })
 }
 
 #[cfg(test)]

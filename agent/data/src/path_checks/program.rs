@@ -12,9 +12,9 @@ use std::fs;
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use yard_agent_base::account::{helper_argument, helper_identity};
+use yard_agent_base::account::{encode_account_argument, resolve_account_argument};
 use yard_agent_sys::become_user;
-use yard_core::command::{Lack, PathCheck};
+use yard_core::command::{AbsentPath, PathCheck};
 
 /// The exit code for invalid arguments: `EX_USAGE` of sysexits.h.
 const EXIT_USAGE: u8 = 64;
@@ -22,13 +22,13 @@ const EXIT_USAGE: u8 = 64;
 const MOUNT_POINT_FIELD: usize = 4;
 
 /// The command-line arguments of the process for a check.
-pub(super) fn arguments(
+pub(super) fn command_arguments(
     check: &PathCheck,
     search_path: &str,
     dropped_groups: &[String],
 ) -> [String; 5] {
-    let mounted_flag = if check.mounted { "mounted" } else { "" };
-    let login = helper_argument(check.login.as_deref().unwrap_or_default(), dropped_groups);
+    let mounted_flag = if check.must_be_mounted { "mounted" } else { "" };
+    let login = encode_account_argument(check.login.as_deref().unwrap_or_default(), dropped_groups);
     ["look", &login, mounted_flag, search_path, &check.path].map(str::to_string)
 }
 
@@ -42,7 +42,7 @@ pub fn main(arguments: impl Iterator<Item = String>) -> ExitCode {
     };
     match run_check(login, !mounted_flag.is_empty(), search_path, path) {
         Ok(None) => ExitCode::SUCCESS,
-        Ok(Some(Lack { from: absent_path, why: reason })) => {
+        Ok(Some(AbsentPath { path: absent_path, reason })) => {
             let write_result =
                 io::stdout().write_all(format!("{absent_path}\0{reason}").as_bytes());
             write_result.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
@@ -59,8 +59,8 @@ fn run_check(
     must_be_mounted: bool,
     search_path: &str,
     path: &str,
-) -> io::Result<Option<Lack>> {
-    if let Some(identity) = helper_identity(login).map_err(io::Error::other)? {
+) -> io::Result<Option<AbsentPath>> {
+    if let Some(identity) = resolve_account_argument(login).map_err(io::Error::other)? {
         become_user(&identity)?;
     }
     if must_be_mounted {
@@ -76,7 +76,7 @@ fn run_check(
 
 /// Finds the first missing component of a path. An empty parent directory is usually the mount
 /// point of an unmounted share, so everything below it is then reported as missing.
-fn check_path(path: &Path) -> Option<Lack> {
+fn check_path(path: &Path) -> Option<AbsentPath> {
     let mut ancestors: Vec<&Path> = path.ancestors().collect();
     ancestors.reverse();
     let mut parent = Path::new("/");
@@ -86,40 +86,40 @@ fn check_path(path: &Path) -> Option<Lack> {
             Err(error)
                 if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) =>
             {
-                let is_empty_mount_point = parent.parent().is_some() && is_empty(parent);
+                let is_empty_mount_point = parent.parent().is_some() && is_empty_directory(parent);
                 return Some(if is_empty_mount_point {
-                    lack_at(&format!("{}/", parent.display()), "is empty")
+                    absent_at(&format!("{}/", parent.display()), "is empty")
                 } else {
-                    lack_at(&ancestor.to_string_lossy(), "is not there")
+                    absent_at(&ancestor.to_string_lossy(), "is not there")
                 });
             }
             // A permission error is the user's problem, not a fault of the node.
             Err(error) if error.kind() == ErrorKind::PermissionDenied => return None,
             Err(error) => {
-                return Some(lack_at(&ancestor.to_string_lossy(), &cannot_be_read(&error)));
+                return Some(absent_at(&ancestor.to_string_lossy(), &unreadable_reason(&error)));
             }
         }
     }
     None
 }
 
-fn is_empty(directory: &Path) -> bool {
+fn is_empty_directory(directory: &Path) -> bool {
     fs::read_dir(directory).is_ok_and(|mut entries| entries.next().is_none())
 }
 
 /// Checks that a file system is mounted at `path` and responds. `mountinfo` is the text of
 /// `/proc/self/mountinfo`.
-fn check_mount(mountinfo: &str, path: &str) -> Option<Lack> {
+fn check_mount(mountinfo: &str, path: &str) -> Option<AbsentPath> {
     if !mountinfo
         .lines()
         .filter_map(|line| line.split(' ').nth(MOUNT_POINT_FIELD))
         .any(|mount_point| unescape(mount_point) == path)
     {
-        return Some(lack_at(path, "has nothing mounted"));
+        return Some(absent_at(path, "has nothing mounted"));
     }
     // Cached metadata may be stale, but `statvfs` reaches the server.
     let statistics = nix::sys::statvfs::statvfs(path).map_err(io::Error::from);
-    statistics.err().map(|error| lack_at(path, &cannot_be_read(&error)))
+    statistics.err().map(|error| absent_at(path, &unreadable_reason(&error)))
 }
 
 /// Decodes the octal escapes, such as `\040` for a space, in a path from `mountinfo`.
@@ -136,29 +136,29 @@ fn unescape(text: &str) -> String {
     decoded
 }
 
-fn check_program(search_path: &str, name: &str) -> Option<Lack> {
+fn check_program(search_path: &str, name: &str) -> Option<AbsentPath> {
     let mut candidates =
         search_path.split(':').map(|directory| PathBuf::from(directory).join(name));
     let exists =
         candidates.any(|candidate| candidate.metadata().is_ok_and(|metadata| metadata.is_file()));
-    (!exists).then(|| lack_at(name, "is not in PATH"))
+    (!exists).then(|| absent_at(name, "is not in PATH"))
 }
 
-fn cannot_be_read(error: &io::Error) -> String {
+fn unreadable_reason(error: &io::Error) -> String {
     let errno = Errno::from_raw(error.raw_os_error().unwrap_or(0));
     format!("cannot be read: {}", errno.desc())
 }
 
-fn lack_at(path: &str, reason: &str) -> Lack {
-    Lack { from: path.into(), why: reason.into() }
+fn absent_at(path: &str, reason: &str) -> AbsentPath {
+    AbsentPath { path: path.into(), reason: reason.into() }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn missing(path: &Path) -> Option<(String, String)> {
-        check_path(path).map(|absent| (absent.from.into(), absent.why.into()))
+    fn absent_path_and_reason(path: &Path) -> Option<(String, String)> {
+        check_path(path).map(|absent| (absent.path.into(), absent.reason.into()))
     }
 
     #[test]
@@ -168,21 +168,25 @@ mod tests {
         fs::create_dir_all(path_of("share")).unwrap();
         fs::write(path_of("file"), "").unwrap();
         let path_string = |path: &str| path_of(path).display().to_string();
-        assert_eq!(missing(&path_of("share")), None, "a job may start in an empty directory");
         assert_eq!(
-            missing(&path_of("share/ann/x")),
+            absent_path_and_reason(&path_of("share")),
+            None,
+            "a job may start in an empty directory"
+        );
+        assert_eq!(
+            absent_path_and_reason(&path_of("share/ann/x")),
             Some((path_string("share/"), "is empty".into()))
         );
         fs::create_dir_all(path_of("share/bob")).unwrap();
         assert_eq!(
-            missing(&path_of("share/ann/x")),
+            absent_path_and_reason(&path_of("share/ann/x")),
             Some((path_string("share/ann"), "is not there".into()))
         );
         assert_eq!(
-            missing(&path_of("file/x")),
+            absent_path_and_reason(&path_of("file/x")),
             Some((path_string("file/x"), "is not there".into()))
         );
-        assert_eq!(missing(&path_of("share/bob")), None);
+        assert_eq!(absent_path_and_reason(&path_of("share/bob")), None);
     }
 
     #[test]
@@ -190,7 +194,7 @@ mod tests {
         let mountinfo = "22 1 0:5 / / rw - ext4 /dev/sda rw\n30 22 0:9 / /tmp rw - tmpfs a rw\n\
                       31 22 0:9 / /my\\040data rw - tmpfs a rw\n";
         assert_eq!(check_mount(mountinfo, "/tmp"), None);
-        let reason_for = |path: &str| check_mount(mountinfo, path).map(|absent| absent.why);
+        let reason_for = |path: &str| check_mount(mountinfo, path).map(|absent| absent.reason);
         assert_eq!(reason_for("/share").as_deref(), Some("has nothing mounted"));
         assert_eq!(
             reason_for("/my data").as_deref(),
@@ -202,7 +206,7 @@ mod tests {
     fn a_program_is_searched_in_the_ranks_path() {
         assert_eq!(check_program("/nowhere:/bin", "sh"), None);
         assert_eq!(
-            check_program("/nowhere", "sh").map(|absent| absent.from).as_deref(),
+            check_program("/nowhere", "sh").map(|absent| absent.path).as_deref(),
             Some("sh")
         );
     }

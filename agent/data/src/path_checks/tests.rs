@@ -4,11 +4,14 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 fn path_check(path: &str) -> PathCheck {
-    PathCheck { path: path.into(), login: None, mounted: false, nth: 0 }
+    PathCheck { path: path.into(), login: None, must_be_mounted: false, sequence: 0 }
 }
 
 /// A checker whose check program is a shell script, and the sender of its requested checks.
-fn checker(directory: &Path, script: &str) -> (PathChecker, watch::Sender<Option<Vec<PathCheck>>>) {
+fn checker_with_script(
+    directory: &Path,
+    script: &str,
+) -> (PathChecker, watch::Sender<Option<Vec<PathCheck>>>) {
     let program = directory.join("look");
     fs::write(&program, format!("#!/bin/sh\n{script}\n")).unwrap();
     fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
@@ -16,9 +19,9 @@ fn checker(directory: &Path, script: &str) -> (PathChecker, watch::Sender<Option
     let results = watch::Sender::new(Vec::new());
     let checker = PathChecker {
         program,
-        directories: "/bin".into(),
+        search_path: "/bin".into(),
         dropped_groups: Vec::new(),
-        requested: requests_tx.subscribe(),
+        requested_checks: requests_tx.subscribe(),
         results,
     };
     (checker, requests_tx)
@@ -32,7 +35,7 @@ async fn wait_for_result(
 ) {
     let is_expected = |results: &Vec<PathResult>| {
         results.first().is_some_and(|result| {
-            result.lack.as_ref().map(|absent| &*absent.why) == expected_reason
+            result.absent_path.as_ref().map(|absent| &*absent.reason) == expected_reason
         })
     };
     let wait_result =
@@ -44,7 +47,7 @@ async fn wait_for_result(
 async fn a_path_that_appears_later_is_reported_as_present() {
     let directory = tempfile::tempdir().unwrap();
     let script = "[ -e \"$5\" ] || printf '%s\\0is not there' \"$5\"";
-    let (checker, requests_tx) = checker(directory.path(), script);
+    let (checker, requests_tx) = checker_with_script(directory.path(), script);
     let mut results = checker.results.subscribe();
     let stop = CancellationToken::new();
     let checker_task = tokio::spawn(checker.run(stop.clone()));
@@ -61,8 +64,10 @@ async fn a_path_that_appears_later_is_reported_as_present() {
 async fn a_hanging_check_reports_the_path_missing_and_is_not_restarted() {
     let directory = tempfile::tempdir().unwrap();
     let run_log = directory.path().join("ran");
-    let (checker, requests_tx) =
-        checker(directory.path(), &format!("echo x >> {}; exec sleep 60", run_log.display()));
+    let (checker, requests_tx) = checker_with_script(
+        directory.path(),
+        &format!("echo x >> {}; exec sleep 60", run_log.display()),
+    );
     let mut results = checker.results.subscribe();
     let stop = CancellationToken::new();
     let checker_task = tokio::spawn(checker.run(stop.clone()));

@@ -14,10 +14,10 @@ mod files;
 mod program;
 mod registry;
 
-pub(crate) use files::unsquashfs;
+pub(crate) use files::find_unsquashfs;
 pub use program::main;
 
-use crate::{Failure, Login, lock};
+use crate::{ImageFailure, RegistryCredentials, lock};
 use minicbor::bytes::ByteVec;
 use minicbor::{Decode, Encode};
 use rustix::process::{Pid, Signal, kill_process_group};
@@ -31,8 +31,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep, timeout};
-use yard_agent_base::cgroup::{CgroupSupport, GroupLimits};
-use yard_agent_base::wire::frame;
+use yard_agent_base::cgroup::{CgroupLimits, CgroupSupport};
+use yard_agent_base::wire::encode_frame;
 use yard_common::format_duration;
 
 /// The cgroup of all readers.
@@ -61,7 +61,7 @@ const INHERITED_VARIABLES: [&str; 8] = [
 
 /// The identity and the source of a reader.
 #[derive(Clone, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct Setup {
+pub(crate) struct ReaderSetup {
     /// The uid, gid and all groups to switch to. If `None`, the reader keeps the agent's identity.
     #[n(0)]
     pub(crate) identity: Option<(u32, u32, Vec<u32>)>,
@@ -70,23 +70,23 @@ pub(crate) struct Setup {
     pub(crate) registry: Option<RegistryAccess>,
     /// The volume that holds the files. If `None`, they are on the node's own file system.
     #[n(2)]
-    pub(crate) volume: Option<OnVolume>,
+    pub(crate) volume: Option<ImageVolume>,
 }
 
 /// The volume that holds a job's image file. The node mounts it at another path than the job sees.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct OnVolume {
+pub struct ImageVolume {
     /// The path at which the job sees the volume.
     #[n(0)]
-    pub target: String,
+    pub job_path: String,
     /// The mount point on the node, which the user may be unable to reach by its path. `None` if
     /// the volume is a directory of the node.
     #[n(1)]
-    pub mount: Option<String>,
+    pub mount_point: Option<String>,
     /// The path that corresponds to `job_path`: relative to `mount_point` if there is one, else an
     /// absolute path on the node.
     #[n(2)]
-    pub path: String,
+    pub source_path: String,
 }
 
 /// The settings for connecting to a registry.
@@ -95,51 +95,51 @@ pub(crate) struct RegistryAccess {
     #[n(0)]
     pub(crate) host: String,
     #[n(1)]
-    pub(crate) login: Option<Login>,
+    pub(crate) credentials: Option<RegistryCredentials>,
     /// Additional CA certificates, as PEM texts.
     #[n(2)]
-    pub(crate) authorities: Vec<String>,
+    pub(crate) ca_certificates: Vec<String>,
     /// The proxy, and the hosts that bypass it.
     #[n(3)]
-    pub(crate) proxy: (Option<String>, Option<String>),
+    pub(crate) proxy_and_no_proxy: (Option<String>, Option<String>),
     /// Whether to use plain HTTP.
     #[n(4)]
-    pub(crate) is_plain: bool,
+    pub(crate) is_plain_http: bool,
 }
 
 /// A request to a reader.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub(crate) enum Request {
+pub(crate) enum ReaderRequest {
     /// Resolves a tag or digest. The fields are the repository and the tag or digest. The response
     /// is the digest, as text.
     #[n(0)]
-    Digest(#[n(0)] String, #[n(1)] String),
+    ResolveDigest(#[n(0)] String, #[n(1)] String),
     /// Reads a manifest or an index. The fields are the repository and the digest.
     #[n(1)]
-    Manifest(#[n(0)] String, #[n(1)] String),
+    ReadManifest(#[n(0)] String, #[n(1)] String),
     /// Reads a blob. The fields are the repository, the digest and the offset to start at.
     #[n(2)]
-    Blob(#[n(0)] String, #[n(1)] String, #[n(2)] u64),
+    ReadBlob(#[n(0)] String, #[n(1)] String, #[n(2)] u64),
     /// Reads the file at a path or, if a name is given, that member of the directory or archive at
     /// the path.
     #[n(3)]
-    File(#[n(0)] String, #[n(1)] Option<String>),
+    ReadFile(#[n(0)] String, #[n(1)] Option<String>),
     /// Returns a file's size, a space, and its inode and timestamps, as text.
     #[n(4)]
-    Stamp(#[n(0)] String),
+    ReadFileStamp(#[n(0)] String),
     /// Returns a file's digest, as text.
     #[n(5)]
-    Hash(#[n(0)] String),
+    HashFile(#[n(0)] String),
     /// Unpacks a squashfs into the reader's working directory. The response is empty.
     #[n(6)]
     Unsquash(#[n(0)] String),
     /// Checks that a repository has blobs. The fields are the repository, the image's digest and
     /// the blobs' digests. The response is empty.
     #[n(7)]
-    Has(#[n(0)] String, #[n(1)] String, #[n(2)] Vec<String>),
+    CheckBlobs(#[n(0)] String, #[n(1)] String, #[n(2)] Vec<String>),
     /// Fails if an image file or layout is known to be missing. The response is empty.
     #[n(8)]
-    Exists(#[n(0)] String),
+    CheckFileExists(#[n(0)] String),
 }
 
 /// One message of a response.
@@ -155,19 +155,19 @@ enum Reply {
     End,
     /// Replaces `End` if the request failed.
     #[n(3)]
-    Failed(#[n(0)] Failure),
+    Failed(#[n(0)] ImageFailure),
 }
 
 /// Starts reader processes, and keeps a pool of idle ones.
 #[derive(Clone)]
-pub(crate) struct Readers {
+pub(crate) struct ReaderPool {
     program: PathBuf,
     cgroups: CgroupSupport,
     /// The idle readers, the oldest first, each with the time at which it expires.
     idle: Arc<Mutex<Vec<(Instant, Reader)>>>,
 }
 
-impl fmt::Debug for Readers {
+impl fmt::Debug for ReaderPool {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Readers")
     }
@@ -175,7 +175,7 @@ impl fmt::Debug for Readers {
 
 /// A reader process. Dropping it kills the process and its children.
 struct Reader {
-    setup: Setup,
+    setup: ReaderSetup,
     socket: UnixStream,
     child: Child,
 }
@@ -190,65 +190,71 @@ impl Drop for Reader {
 }
 
 /// A reader's streaming response to one request.
-pub(crate) struct Answer {
+pub(crate) struct ReplyStream {
     reader: Option<Reader>,
     /// The pool that the reader returns to afterwards. If `None`, the reader is killed.
-    pool: Option<Readers>,
+    pool: Option<ReaderPool>,
     /// The total size, if the reader has sent it. It arrives before the first bytes.
     pub(crate) size: Option<u64>,
 }
 
-fn connection_lost(error: io::Error) -> Failure {
-    Failure::of_source(format!("lost the connection to the image reader process: {error}"))
+fn connection_lost(error: io::Error) -> ImageFailure {
+    ImageFailure::source_error(format!("lost the connection to the image reader process: {error}"))
 }
 
-impl Readers {
-    pub(crate) fn new(program: PathBuf, cgroups: CgroupSupport) -> Readers {
-        Readers { program, cgroups, idle: Arc::default() }
+impl ReaderPool {
+    pub(crate) fn new(program: PathBuf, cgroups: CgroupSupport) -> ReaderPool {
+        ReaderPool { program, cgroups, idle: Arc::default() }
     }
 
     /// Sends a request to an idle reader with the same setup, or to a new one.
-    pub(crate) async fn ask(&self, setup: &Setup, request: &Request) -> Result<Answer, Failure> {
+    pub(crate) async fn send_request(
+        &self,
+        setup: &ReaderSetup,
+        request: &ReaderRequest,
+    ) -> Result<ReplyStream, ImageFailure> {
         let idle_reader = {
             let mut idle = lock(&self.idle);
             let position = idle.iter().rposition(|(_, reader)| reader.setup == *setup);
             position.map(|position| idle.remove(position)).map(|(_, reader)| reader)
         };
         if let Some(mut reader) = idle_reader
-            && reader.socket.write_all(&frame(request)).await.is_ok()
+            && reader.socket.write_all(&encode_frame(request)).await.is_ok()
         {
-            return Ok(Answer { reader: Some(reader), pool: Some(self.clone()), size: None });
+            return Ok(ReplyStream { reader: Some(reader), pool: Some(self.clone()), size: None });
         }
-        let replies = self.ask_in(Path::new("/"), setup, request).await?;
+        let replies = self.send_request_in(Path::new("/"), setup, request).await?;
         // Do not pool a reader with a volume, since it would keep the volume mounted.
-        Ok(Answer { pool: setup.volume.is_none().then(|| self.clone()), ..replies })
+        Ok(ReplyStream { pool: setup.volume.is_none().then(|| self.clone()), ..replies })
     }
 
     /// Sends a request to a new reader that starts in `directory`, which its user may be unable to
     /// reach by its path.
-    pub(crate) async fn ask_in(
+    pub(crate) async fn send_request_in(
         &self,
         directory: &Path,
-        setup: &Setup,
-        request: &Request,
-    ) -> Result<Answer, Failure> {
-        let start_result = self.start(directory, setup);
+        setup: &ReaderSetup,
+        request: &ReaderRequest,
+    ) -> Result<ReplyStream, ImageFailure> {
+        let start_result = self.start_reader(directory, setup);
         let mut reader = start_result.map_err(|error| {
-            Failure::of_node(format!("cannot start the image reader process: {error}"))
+            ImageFailure::node_error(format!("cannot start the image reader process: {error}"))
         })?;
-        let messages = [frame(setup), frame(request)].concat();
+        let messages = [encode_frame(setup), encode_frame(request)].concat();
         reader.socket.write_all(&messages).await.map_err(connection_lost)?;
-        Ok(Answer { reader: Some(reader), pool: None, size: None })
+        Ok(ReplyStream { reader: Some(reader), pool: None, size: None })
     }
 
-    fn start(&self, directory: &Path, setup: &Setup) -> io::Result<Reader> {
-        let cgroup =
-            self.cgroups.group(CGROUP, &GroupLimits::default()).map_err(io::Error::other)?;
+    fn start_reader(&self, directory: &Path, setup: &ReaderSetup) -> io::Result<Reader> {
+        let cgroup = self
+            .cgroups
+            .create_cgroup(CGROUP, &CgroupLimits::default())
+            .map_err(io::Error::other)?;
         let (agent_socket, reader_socket) = std::os::unix::net::UnixStream::pair()?;
         let variables =
             INHERITED_VARIABLES.iter().filter_map(|name| Some((name, std::env::var_os(name)?)));
         let mut command = Command::new(&self.program);
-        command.arg("image-reader").args(cgroup.v2()).current_dir(directory).env_clear();
+        command.arg("image-reader").args(cgroup.v2_directory()).current_dir(directory).env_clear();
         if setup.registry.is_some() {
             command.envs(variables);
         }
@@ -274,15 +280,15 @@ impl Readers {
     }
 }
 
-impl Answer {
+impl ReplyStream {
     /// The next bytes, which are empty for a keepalive. Returns `None` at the end of the response.
-    pub(crate) async fn next(&mut self) -> Result<Option<Vec<u8>>, Failure> {
+    pub(crate) async fn next(&mut self) -> Result<Option<Vec<u8>>, ImageFailure> {
         while let Some(reader) = &mut self.reader {
             let timed_out = |_| {
                 let limit = format_duration(READ_TIMEOUT.as_millis());
-                Failure::of_source(format!("no data received for {limit}"))
+                ImageFailure::source_error(format!("no data received for {limit}"))
             };
-            match timeout(READ_TIMEOUT, reader.reply())
+            match timeout(READ_TIMEOUT, reader.read_reply())
                 .await
                 .map_err(timed_out)?
                 .map_err(connection_lost)?
@@ -301,12 +307,12 @@ impl Answer {
     }
 
     /// Reads the whole response, and fails if it exceeds `bytes_max`.
-    pub(crate) async fn read_to_end(mut self, bytes_max: usize) -> Result<Vec<u8>, Failure> {
+    pub(crate) async fn read_to_end(mut self, bytes_max: usize) -> Result<Vec<u8>, ImageFailure> {
         let mut bytes = Vec::new();
         while let Some(data) = self.next().await? {
             bytes.extend(data);
             if bytes.len() > bytes_max {
-                return Err(Failure::of_job(format!(
+                return Err(ImageFailure::job_error(format!(
                     "the image metadata exceeds {bytes_max} bytes"
                 )));
             }
@@ -316,7 +322,7 @@ impl Answer {
 }
 
 impl Reader {
-    async fn reply(&mut self) -> io::Result<Reply> {
+    async fn read_reply(&mut self) -> io::Result<Reply> {
         let len = self.socket.read_u32_le().await? as usize;
         if len > MESSAGE_BYTES_MAX {
             return Err(io::ErrorKind::InvalidData.into());

@@ -1,8 +1,8 @@
 //! The reader process, `yard image-reader CGROUP`. Its standard input is a socket to the agent.
 
 use super::registry::Registry;
-use super::{MESSAGE_BYTES_MAX, PIECE_BYTES, Reply, Request, Setup, files};
-use crate::Failure;
+use super::{MESSAGE_BYTES_MAX, PIECE_BYTES, ReaderRequest, ReaderSetup, Reply, files};
+use crate::ImageFailure;
 use nix::sys::resource::{Resource, setrlimit};
 use std::io::{self, Write};
 use std::os::unix::net::UnixStream;
@@ -21,11 +21,11 @@ pub(super) struct ReplyWriter {
 }
 
 impl ReplyWriter {
-    fn send(&mut self, reply: &Reply) -> Result<(), Failure> {
+    fn send(&mut self, reply: &Reply) -> Result<(), ImageFailure> {
         // This failure never reaches the agent; it only stops the request.
         self.socket
-            .write_all(&wire::frame(reply))
-            .map_err(|_| Failure::of_node("lost the connection to the agent"))
+            .write_all(&wire::encode_frame(reply))
+            .map_err(|_| ImageFailure::node_error("lost the connection to the agent"))
     }
 
     /// Duplicates the socket.
@@ -34,19 +34,19 @@ impl ReplyWriter {
     }
 
     /// Sends the total size.
-    pub(super) fn size(&mut self, bytes: u64) -> Result<(), Failure> {
+    pub(super) fn send_size(&mut self, bytes: u64) -> Result<(), ImageFailure> {
         self.send(&Reply::Size(bytes))
     }
 
     /// Sends the next bytes.
-    pub(super) fn data(&mut self, bytes: &[u8]) -> Result<(), Failure> {
+    pub(super) fn send_data(&mut self, bytes: &[u8]) -> Result<(), ImageFailure> {
         bytes
             .chunks(PIECE_BYTES)
             .try_for_each(|piece| self.send(&Reply::Data(piece.to_vec().into())))
     }
 
     /// Sends a keepalive.
-    pub(super) fn keepalive(&mut self) -> Result<(), Failure> {
+    pub(super) fn send_keepalive(&mut self) -> Result<(), ImageFailure> {
         self.send(&Reply::Data(Vec::new().into()))
     }
 }
@@ -65,7 +65,8 @@ pub fn main(cgroups: impl Iterator<Item = String>) -> ExitCode {
 
 fn serve(mut cgroups: impl Iterator<Item = String>) -> io::Result<()> {
     let mut replies = ReplyWriter { socket: sys::take_stdin()?.into() };
-    let Setup { identity, registry, volume } = wire::read(&mut replies.socket, MESSAGE_BYTES_MAX)?;
+    let ReaderSetup { identity, registry, volume } =
+        wire::read_message(&mut replies.socket, MESSAGE_BYTES_MAX)?;
     cgroups
         .try_for_each(|cgroup_path| cgroup::enter(Path::new(&cgroup_path)))
         .map_err(io::Error::other)?;
@@ -82,13 +83,13 @@ fn serve(mut cgroups: impl Iterator<Item = String>) -> io::Result<()> {
     nix::sys::prctl::set_dumpable(false)?;
     let mut registry = registry.map(Registry::new);
     loop {
-        let request: Request = wire::read(&mut replies.socket, MESSAGE_BYTES_MAX)?;
+        let request: ReaderRequest = wire::read_message(&mut replies.socket, MESSAGE_BYTES_MAX)?;
         let result = match &mut registry {
-            Some(Ok(registry)) => registry.answer(&request, &mut replies),
+            Some(Ok(registry)) => registry.handle_request(&request, &mut replies),
             Some(Err(failure)) => Err(failure.clone()),
             None => match &volume {
-                Some(volume) => volume.answer(request, &mut replies),
-                None => files::answer(&request, &mut replies),
+                Some(volume) => volume.handle_request(request, &mut replies),
+                None => files::handle_request(&request, &mut replies),
             },
         };
         if replies.send(&result.map_or_else(Reply::Failed, |()| Reply::End)).is_err() {

@@ -1,8 +1,8 @@
 //! Handles registry requests in the reader process, with `oci-client`, and classifies their errors.
 
 use super::program::ReplyWriter;
-use super::{PIECE_BYTES, RegistryAccess, Request, certificates};
-use crate::Failure;
+use super::{PIECE_BYTES, ReaderRequest, RegistryAccess, certificates};
+use crate::ImageFailure;
 use futures_util::{StreamExt, stream};
 use oci_client::client::{
     BlobResponse, Certificate, CertificateEncoding, ClientConfig, ClientProtocol,
@@ -37,7 +37,7 @@ const BATCH_INTERVAL_MS: u128 = 100;
 /// How many characters of an error's cause a message quotes.
 const CAUSE_CHARS_MAX: usize = 160;
 /// The rustls error for a server that answers in plain HTTP.
-const NO_TLS: &str = "InvalidContentType";
+const NO_TLS_ERROR: &str = "InvalidContentType";
 
 /// A client for one registry, with one set of credentials.
 pub(super) struct Registry {
@@ -48,19 +48,20 @@ pub(super) struct Registry {
     authenticated_for: Option<String>,
 }
 
-fn client(access: &RegistryAccess) -> Result<Client, Failure> {
-    let invalid_settings =
-        |reason| Failure::of_node(format!("invalid [images] settings in agent.toml: {reason}"));
-    let pem_texts = access.authorities.iter();
+fn build_client(access: &RegistryAccess) -> Result<Client, ImageFailure> {
+    let invalid_settings = |reason| {
+        ImageFailure::node_error(format!("invalid [images] settings in agent.toml: {reason}"))
+    };
+    let pem_texts = access.ca_certificates.iter();
     let certificates_der =
         pem_texts.flat_map(|text| CertificateDer::pem_slice_iter(text.as_bytes()));
     let certificates_der = certificates_der.map(|der| {
         der.map(|der| Certificate { encoding: CertificateEncoding::Der, data: der.to_vec() })
     });
     let certificates_der = certificates_der.collect::<Result<_, _>>();
-    let (proxy, no_proxy) = access.proxy.clone();
+    let (proxy, no_proxy) = access.proxy_and_no_proxy.clone();
     let config = ClientConfig {
-        protocol: if access.is_plain { ClientProtocol::Http } else { ClientProtocol::Https },
+        protocol: if access.is_plain_http { ClientProtocol::Http } else { ClientProtocol::Https },
         extra_root_certificates: certificates_der
             .map_err(|error| invalid_settings(error.to_string()))?,
         connect_timeout: Some(CONNECT_TIMEOUT),
@@ -71,28 +72,30 @@ fn client(access: &RegistryAccess) -> Result<Client, Failure> {
         no_proxy,
         ..ClientConfig::default()
     };
-    Client::try_from(config).map_err(|error| invalid_settings(cause(&error)))
+    Client::try_from(config).map_err(|error| invalid_settings(root_cause(&error)))
 }
 
 impl Registry {
-    pub(super) fn new(access: RegistryAccess) -> Result<Registry, Failure> {
+    pub(super) fn new(access: RegistryAccess) -> Result<Registry, ImageFailure> {
         // The library includes no crypto provider, and uses the default one of the process.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let runtime = Arc::new(Builder::new_current_thread().enable_all().build()?);
-        Ok(Registry { runtime, client: client(&access)?, access, authenticated_for: None })
+        Ok(Registry { runtime, client: build_client(&access)?, access, authenticated_for: None })
     }
 
-    pub(super) fn answer(
+    pub(super) fn handle_request(
         &mut self,
-        request: &Request,
+        request: &ReaderRequest,
         replies: &mut ReplyWriter,
-    ) -> Result<(), Failure> {
-        let (Request::Digest(repository, tag_or_digest)
-        | Request::Manifest(repository, tag_or_digest)
-        | Request::Has(repository, tag_or_digest, _)
-        | Request::Blob(repository, tag_or_digest, _)) = request
+    ) -> Result<(), ImageFailure> {
+        let (ReaderRequest::ResolveDigest(repository, tag_or_digest)
+        | ReaderRequest::ReadManifest(repository, tag_or_digest)
+        | ReaderRequest::CheckBlobs(repository, tag_or_digest, _)
+        | ReaderRequest::ReadBlob(repository, tag_or_digest, _)) = request
         else {
-            return Err(Failure::of_node("internal error: file request sent to a registry reader"));
+            return Err(ImageFailure::node_error(
+                "internal error: file request sent to a registry reader",
+            ));
         };
         let host = self.access.host.clone();
         let path = repository.clone();
@@ -103,12 +106,12 @@ impl Registry {
         };
         Arc::clone(&self.runtime).block_on(async {
             let is_token_reused = self.authenticated_for.as_ref() == Some(repository);
-            match self.ask(&image, request, replies).await {
+            match self.try_request(&image, request, replies).await {
                 // The library falls back to anonymous access if it cannot renew a token, so
                 // authenticate again.
                 Err(failure) if is_token_reused && failure.blame.is_refusal() => {
                     self.authenticated_for = None;
-                    self.ask(&image, request, replies).await
+                    self.try_request(&image, request, replies).await
                 }
                 result => result,
             }
@@ -116,40 +119,42 @@ impl Registry {
     }
 
     /// Authenticates if necessary, and makes one try of a request.
-    async fn ask(
+    async fn try_request(
         &mut self,
         image: &Reference,
-        request: &Request,
+        request: &ReaderRequest,
         replies: &mut ReplyWriter,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), ImageFailure> {
         self.authenticate(image).await?;
-        let auth = self.login();
-        let to_failure = |error| failure(&self.access, &error);
+        let auth = self.registry_auth();
+        let to_failure = |error| classify_error(&self.access, &error);
         match request {
-            Request::Blob(_, digest, offset) => self.blob(image, digest, *offset, replies).await,
-            Request::Has(_, _, digests) => {
-                let checks = stream::iter(digests).map(|digest| self.has(image, digest));
+            ReaderRequest::ReadBlob(_, digest, offset) => {
+                self.send_blob(image, digest, *offset, replies).await
+            }
+            ReaderRequest::CheckBlobs(_, _, digests) => {
+                let checks = stream::iter(digests).map(|digest| self.check_blob(image, digest));
                 let mut checks = checks.buffer_unordered(CONCURRENT_BLOB_CHECKS);
                 while let Some(check_result) = checks.next().await {
-                    check_result.map_err(to_failure).and_then(|()| replies.keepalive())?;
+                    check_result.map_err(to_failure).and_then(|()| replies.send_keepalive())?;
                 }
                 Ok(())
             }
-            Request::Manifest(..) => {
+            ReaderRequest::ReadManifest(..) => {
                 let response =
                     self.client.pull_manifest_raw(image, &auth, &MANIFEST_MEDIA_TYPES).await;
                 let (manifest, _digest) = response.map_err(to_failure)?;
-                replies.data(&manifest)
+                replies.send_data(&manifest)
             }
             // Only `ResolveDigest` remains: `handle_request` has rejected file requests.
             _ => {
                 let response = self.client.fetch_manifest_digest(image, &auth).await;
-                replies.data(response.map_err(to_failure)?.as_bytes())
+                replies.send_data(response.map_err(to_failure)?.as_bytes())
             }
         }
     }
 
-    async fn has(&self, image: &Reference, digest: &str) -> Result<(), Error> {
+    async fn check_blob(&self, image: &Reference, digest: &str) -> Result<(), Error> {
         if matches!(self.client.blob_exists(image, digest).await, Ok(true)) {
             return Ok(());
         }
@@ -159,8 +164,8 @@ impl Registry {
         self.client.pull_blob_stream_partial(image, digest, offset, len).await.map(drop)
     }
 
-    fn login(&self) -> RegistryAuth {
-        let credentials = self.access.login.clone();
+    fn registry_auth(&self) -> RegistryAuth {
+        let credentials = self.access.credentials.clone();
         credentials.map_or(RegistryAuth::Anonymous, |credentials| {
             RegistryAuth::Basic(credentials.user, credentials.password)
         })
@@ -168,34 +173,35 @@ impl Registry {
 
     /// Authenticates for the image's repository. The library would do so automatically, but would
     /// mistake an unavailable token service for a refusal.
-    async fn authenticate(&mut self, image: &Reference) -> Result<(), Failure> {
+    async fn authenticate(&mut self, image: &Reference) -> Result<(), ImageFailure> {
         while self.authenticated_for.as_deref() != Some(image.repository()) {
-            match self.client.auth(image, &self.login(), RegistryOperation::Pull).await {
+            match self.client.auth(image, &self.registry_auth(), RegistryOperation::Pull).await {
                 Ok(_) => self.authenticated_for = Some(image.repository().into()),
                 // Fall back to plain HTTP, as Docker does: loopback traffic cannot be intercepted.
                 Err(error)
-                    if cause(&error).contains(NO_TLS) && may_use_plain_http(&self.access) =>
+                    if root_cause(&error).contains(NO_TLS_ERROR)
+                        && may_use_plain_http(&self.access) =>
                 {
-                    self.access.is_plain = true;
-                    self.client = client(&self.access)?;
+                    self.access.is_plain_http = true;
+                    self.client = build_client(&self.access)?;
                 }
-                Err(error) => return Err(failure(&self.access, &error)),
+                Err(error) => return Err(classify_error(&self.access, &error)),
             }
         }
         Ok(())
     }
 
-    async fn blob(
+    async fn send_blob(
         &self,
         image: &Reference,
         digest: &str,
         offset: u64,
         replies: &mut ReplyWriter,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), ImageFailure> {
         let response = self.client.pull_blob_stream_partial(image, digest, offset, None).await;
         // A registry that ignores the range sends the whole blob.
         let (mut pieces, mut bytes_to_skip) =
-            match response.map_err(|error| failure(&self.access, &error))? {
+            match response.map_err(|error| classify_error(&self.access, &error))? {
                 BlobResponse::Partial(rest) => (rest, 0),
                 BlobResponse::Full(body) => (body, offset),
             };
@@ -205,10 +211,10 @@ impl Registry {
             let piece = match piece {
                 Ok(piece) => piece,
                 Err(error) => {
-                    replies.data(&buffer)?;
+                    replies.send_data(&buffer)?;
                     let host = &self.access.host;
-                    let reason = cause(&error);
-                    return Err(Failure::of_source(format!(
+                    let reason = root_cause(&error);
+                    return Err(ImageFailure::source_error(format!(
                         "the download from {host} was interrupted: {reason}"
                     )));
                 }
@@ -221,12 +227,16 @@ impl Registry {
             if buffer.len() >= PIECE_BYTES
                 || last_sent_at.elapsed().as_millis() >= BATCH_INTERVAL_MS
             {
-                if buffer.is_empty() { replies.keepalive() } else { replies.data(&buffer) }?;
+                if buffer.is_empty() {
+                    replies.send_keepalive()
+                } else {
+                    replies.send_data(&buffer)
+                }?;
                 buffer.clear();
                 last_sent_at = std::time::Instant::now();
             }
         }
-        replies.data(&buffer)
+        replies.send_data(&buffer)
     }
 }
 
@@ -234,11 +244,11 @@ impl Registry {
 fn may_use_plain_http(access: &RegistryAccess) -> bool {
     let name = access.host.split(':').next().unwrap_or_default();
     let is_loopback = name.parse::<std::net::Ipv4Addr>().is_ok_and(|address| address.is_loopback());
-    !access.is_plain && (name == "localhost" || is_loopback)
+    !access.is_plain_http && (name == "localhost" || is_loopback)
 }
 
 /// The root cause of an error. The outer errors contain URLs, which may be signed.
-fn cause(mut error: &dyn std::error::Error) -> String {
+fn root_cause(mut error: &dyn std::error::Error) -> String {
     while let Some(source) = error.source() {
         error = source;
     }
@@ -258,17 +268,18 @@ fn is_refusal(text: &str) -> bool {
 }
 
 /// Converts an error into a failure for the user. It includes no text from the server.
-fn failure(access: &RegistryAccess, error: &Error) -> Failure {
+fn classify_error(access: &RegistryAccess, error: &Error) -> ImageFailure {
     let host = &access.host;
     let refused = || {
-        Failure::of_credentials(match access.login {
+        ImageFailure::credentials_error(match access.credentials {
             Some(_) => format!("{host} rejected the credentials, or has no such image"),
             None => format!("{host} has no such image, or requires credentials: set image.login"),
         })
     };
-    let missing = || Failure::of_job(format!("{host} has no such image; check its name and tag"));
+    let missing =
+        || ImageFailure::job_error(format!("{host} has no such image; check its name and tag"));
     let rate_limited = || {
-        Failure::of_source(format!(
+        ImageFailure::source_error(format!(
             "{host} is rate-limiting requests; authenticate with image.login, or retry later"
         ))
     };
@@ -277,12 +288,12 @@ fn failure(access: &RegistryAccess, error: &Error) -> Failure {
         Error::ServerError { code: 404, .. } => missing(),
         Error::ServerError { code: 429, .. } => rate_limited(),
         Error::ServerError { code, .. } => {
-            Failure::of_source(format!("{host} returned HTTP status {code}"))
+            ImageFailure::source_error(format!("{host} returned HTTP status {code}"))
         }
         Error::AuthenticationFailure(text) if is_refusal(text) => refused(),
-        Error::AuthenticationFailure(_) => {
-            Failure::of_source(format!("cannot get an access token for {host}; retry later"))
-        }
+        Error::AuthenticationFailure(_) => ImageFailure::source_error(format!(
+            "cannot get an access token for {host}; retry later"
+        )),
         Error::RegistryError { envelope, .. } => {
             match envelope.errors.first().map(|error| &error.code) {
                 Some(OciErrorCode::Unauthorized | OciErrorCode::Denied) => refused(),
@@ -290,17 +301,17 @@ fn failure(access: &RegistryAccess, error: &Error) -> Failure {
                 _ => missing(),
             }
         }
-        Error::RequestError(_) => match cause(error) {
-            reason if reason.contains(NO_TLS) => Failure::of_node(format!(
+        Error::RequestError(_) => match root_cause(error) {
+            reason if reason.contains(NO_TLS_ERROR) => ImageFailure::node_error(format!(
                 "{host} does not use TLS; an operator can allow plain HTTP with \
                  images.plain_http in agent.toml"
             )),
             reason if reason.contains("certificate") => {
-                Failure::of_node(certificates::advice(host, &reason))
+                ImageFailure::node_error(certificates::advice(host, &reason))
             }
-            reason => Failure::of_source(format!("{host} does not respond: {reason}")),
+            reason => ImageFailure::source_error(format!("{host} does not respond: {reason}")),
         },
-        _ => Failure::of_source(format!("{host} does not respond like an OCI registry")),
+        _ => ImageFailure::source_error(format!("{host} does not respond like an OCI registry")),
     }
 }
 

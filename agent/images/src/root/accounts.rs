@@ -2,7 +2,7 @@
 //! resolution.
 
 use super::tree::Tree;
-use super::{Failure, RootInfo, RootRequest};
+use super::{ImageFailure, RootInfo, RootRequest};
 use nix::unistd::{Gid, Group};
 use std::path::Path;
 
@@ -20,26 +20,27 @@ pub(super) const ID_COLUMN: usize = 2;
 
 /// Writes the network and account files. Stores the image's shell in `info`, and for a squashfs
 /// image also its environment variables.
-pub(super) fn write(
+pub(super) fn write_etc_files(
     tree: &Tree,
     request: &RootRequest,
     info: &mut RootInfo,
-) -> Result<(), Failure> {
-    info.shell = if tree.has("/bin/bash") { "/bin/bash" } else { "/bin/sh" }.into();
+) -> Result<(), ImageFailure> {
+    info.shell = if tree.exists("/bin/bash") { "/bin/bash" } else { "/bin/sh" }.into();
     for path in NETWORK_FILES.map(Path::new) {
         if let Ok(bytes) = std::fs::read(path) {
-            tree.write(path, &bytes)?;
+            tree.write_file(path, &bytes)?;
         }
     }
     let user = &request.user;
-    let (user_name, (uid, gid), group_ids) = if request.as_root {
+    let (user_name, (uid, gid), group_ids) = if request.runs_as_root {
         ("root", (0, 0), &[0][..])
     } else {
         (&*user.name, user.ids, &*user.groups)
     };
-    let passwd_line = format!("{user_name}:x:{uid}:{gid}::{}:{}", home(request), info.shell);
-    let passwd_text = with_entries(&tree.read("/etc/passwd"), &[passwd_line]);
-    tree.write(Path::new("/etc/passwd"), passwd_text.as_bytes())?;
+    let passwd_line =
+        format!("{user_name}:x:{uid}:{gid}::{}:{}", home_directory(request), info.shell);
+    let passwd_text = merge_entries(&tree.read_text("/etc/passwd"), &[passwd_line]);
+    tree.write_file(Path::new("/etc/passwd"), passwd_text.as_bytes())?;
     let group_line = |gid: &u32| {
         let group_name =
             if *gid == 0 { "root".into() } else { Group::from_gid(Gid::from(*gid)).ok()??.name };
@@ -47,22 +48,22 @@ pub(super) fn write(
     };
     let group_lines: Vec<String> =
         group_ids.iter().take(GROUPS_MAX).filter_map(group_line).collect();
-    let group_text = with_entries(&tree.read("/etc/group"), &group_lines);
-    tree.write(Path::new("/etc/group"), group_text.as_bytes())?;
-    if request.is_squashed {
-        info.env = variables(&tree.read("/etc/environment"));
+    let group_text = merge_entries(&tree.read_text("/etc/group"), &group_lines);
+    tree.write_file(Path::new("/etc/group"), group_text.as_bytes())?;
+    if request.is_squashfs {
+        info.env = parse_environment(&tree.read_text("/etc/environment"));
     }
     Ok(())
 }
 
 /// The user's home directory in the container.
-pub(super) fn home(request: &RootRequest) -> &str {
-    if request.as_root { "/root" } else { &request.user.home }
+pub(super) fn home_directory(request: &RootRequest) -> &str {
+    if request.runs_as_root { "/root" } else { &request.user.home }
 }
 
 /// Returns the text of a `passwd` or `group` file with `new_lines` appended, and without the old
 /// entries that have the same name or id.
-fn with_entries(file_text: &str, new_lines: &[String]) -> String {
+fn merge_entries(file_text: &str, new_lines: &[String]) -> String {
     let field = |line: &'_ str, column| line.split(':').nth(column).map(str::to_string);
     let is_replaced = |old_line: &&str| {
         new_lines.iter().any(|new_line| {
@@ -76,7 +77,7 @@ fn with_entries(file_text: &str, new_lines: &[String]) -> String {
 }
 
 /// Parses the `ENV` of an image, as enroot writes it to `/etc/environment`.
-fn variables(text: &str) -> Vec<(String, String)> {
+fn parse_environment(text: &str) -> Vec<(String, String)> {
     let is_valid_name = |name: &str| {
         !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
     };
@@ -104,14 +105,14 @@ mod tests {
             "root:x:0:0::/root:/bin/sh\nubuntu:x:1000:1000::/:/bin/sh\nann:x:5:5::/:/bin/sh";
         let entry = "ann:x:1000:7::/home/ann:/bin/sh".to_string();
         assert_eq!(
-            with_entries(passwd_text, std::slice::from_ref(&entry)),
+            merge_entries(passwd_text, std::slice::from_ref(&entry)),
             format!("root:x:0:0::/root:/bin/sh\n{entry}\n")
         );
     }
 
     #[test]
-    fn variables_of_a_squashfs_are_read_with_and_without_quotes() {
-        let parsed = variables("# a=b\nPATH=\"/opt/bin:/bin\"\nFLAGS=-a=1 -b\n");
+    fn squashfs_environment_is_parsed_with_and_without_quotes() {
+        let parsed = parse_environment("# a=b\nPATH=\"/opt/bin:/bin\"\nFLAGS=-a=1 -b\n");
         let parsed: Vec<_> = parsed.iter().map(|(name, value)| format!("{name} {value}")).collect();
         assert_eq!(parsed, ["PATH /opt/bin:/bin", "FLAGS -a=1 -b"]);
     }

@@ -2,7 +2,7 @@
 //! and hooks that a container needs to use it (CDI 1.0, `SPEC.md`).
 
 use super::tree::Bind;
-use super::{Failure, step};
+use super::{ImageFailure, node_failure};
 use saphyr_parser::{Event, Parser};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -11,9 +11,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 /// The only CDI `kind` that is supported.
-const KIND: &str = "nvidia.com/gpu";
+const GPU_KIND: &str = "nvidia.com/gpu";
 /// The hook stages that run before `pivot_root`.
-const BEFORE_PIVOT: [&str; 3] = ["prestart", "createRuntime", "createContainer"];
+const STAGES_BEFORE_PIVOT: [&str; 3] = ["prestart", "createRuntime", "createContainer"];
 /// Hooks of NVIDIA's toolkit that are skipped:
 ///
 /// - `enable-cuda-compat` does not check whether the GPU model supports forward compatibility. The
@@ -69,7 +69,7 @@ struct Mount {
 pub(super) struct Hook {
     /// The stage of the container's lifecycle at which the hook runs, such as `createContainer`.
     #[serde(rename = "hookName")]
-    name: String,
+    stage: String,
     path: String,
     #[serde(default)]
     args: Vec<String>,
@@ -98,7 +98,7 @@ pub(super) struct Edits {
 
 /// Reads the GPU specs in these directories, and returns each with its path. Specs of later
 /// directories come first. A spec that cannot be parsed is returned as an error message.
-pub(super) fn read(directories: &[String]) -> Vec<(PathBuf, Result<Spec, String>)> {
+pub(super) fn read_specs(directories: &[String]) -> Vec<(PathBuf, Result<Spec, String>)> {
     let paths = directories.iter().rev().flat_map(|directory| {
         let entries = fs::read_dir(directory).into_iter().flatten().flatten();
         let mut paths: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
@@ -111,11 +111,11 @@ pub(super) fn read(directories: &[String]) -> Vec<(PathBuf, Result<Spec, String>
     let mut specs = Vec::new();
     for path in paths.filter(has_spec_extension) {
         let Ok(text) = fs::read_to_string(&path) else { continue };
-        if !text.contains(KIND) {
+        if !text.contains(GPU_KIND) {
             continue;
         }
-        let spec = parse(&text);
-        let is_other_kind = spec.as_ref().is_ok_and(|spec| spec.kind != KIND);
+        let spec = parse_spec(&text);
+        let is_other_kind = spec.as_ref().is_ok_and(|spec| spec.kind != GPU_KIND);
         if !is_other_kind {
             specs.push((path, spec));
         }
@@ -125,7 +125,7 @@ pub(super) fn read(directories: &[String]) -> Vec<(PathBuf, Result<Spec, String>
 
 /// Parses a spec as YAML, which includes JSON. Only strings are needed, so every scalar is read as
 /// a string.
-fn parse(text: &str) -> Result<Spec, String> {
+fn parse_spec(text: &str) -> Result<Spec, String> {
     // The stack of open collections; the bottom one collects the file's documents. A mapping is
     // paired with its latest key, until that key's value has been parsed.
     let mut stack: Vec<(Value, Option<String>)> = vec![(json!([]), None)];
@@ -167,7 +167,7 @@ impl Spec {
     /// as its UUID and the minor number of its device file, and is matched by either. Devices that
     /// the spec names by index are not matched by that name, since indexes change with the bus
     /// order.
-    pub(super) fn edits(&self, gpus: &[(&str, Option<u32>)]) -> Option<Edits> {
+    pub(super) fn edits_for(&self, gpus: &[(&str, Option<u32>)]) -> Option<Edits> {
         let find_device = |(uuid, minor): &(&str, Option<u32>)| {
             let by_uuid = self.devices.iter().find(|device| device.name == *uuid);
             by_uuid.or_else(|| {
@@ -177,8 +177,8 @@ impl Spec {
         };
         let devices = gpus.iter().map(find_device).collect::<Option<Vec<_>>>()?;
         let mut edits = Edits::default();
-        edits.add(&self.container_edits);
-        devices.iter().for_each(|device| edits.add(&device.container_edits));
+        edits.merge(&self.container_edits);
+        devices.iter().for_each(|device| edits.merge(&device.container_edits));
         Some(edits)
     }
 }
@@ -194,7 +194,7 @@ impl Device {
 
 impl Edits {
     /// Adds the edits of a spec or of one of its devices. The first mount for each target wins.
-    fn add(&mut self, spec_edits: &ContainerEdits) {
+    fn merge(&mut self, spec_edits: &ContainerEdits) {
         let devices =
             spec_edits.device_nodes.iter().map(|DeviceNode { path, host_path }| FileMount {
                 source: host_path.as_ref().unwrap_or(path).clone(),
@@ -217,20 +217,20 @@ impl Edits {
         let env = spec_edits.env.iter().filter_map(|variable| variable.split_once('='));
         self.env.extend(env.map(|(name, value)| (name.into(), value.into())));
         let should_run = |hook: &&Hook| {
-            BEFORE_PIVOT.contains(&&*hook.name)
+            STAGES_BEFORE_PIVOT.contains(&&*hook.stage)
                 && hook.args.iter().all(|argument| !SKIPPED_HOOKS.contains(&&**argument))
         };
         self.hooks.extend(spec_edits.hooks.iter().filter(should_run).cloned());
     }
 
     /// Opens the files as detached bind mounts.
-    pub(super) fn binds(&self) -> Result<Vec<Bind>, Failure> {
+    pub(super) fn open_binds(&self) -> Result<Vec<Bind>, ImageFailure> {
         let open_bind = |FileMount { source, target, is_read_only }: &FileMount| {
             let action = format!(
                 "open {} (after a driver upgrade, run `nvidia-ctk cdi generate`)",
                 source.display()
             );
-            Bind::of(source, target, *is_read_only).map_err(step(&action))
+            Bind::of_trusted_path(source, target, *is_read_only).map_err(node_failure(&action))
         };
         self.files.iter().map(open_bind).collect()
     }
@@ -242,7 +242,7 @@ impl Hook {
     ///
     /// The hook gets only the variables from its spec, and starts outside the image: otherwise an
     /// image's `LD_PRELOAD` would run as root (CVE-2025-23266).
-    pub(super) fn run(&self, oci_bundle: &Path, root: &Path) -> Result<(), Failure> {
+    pub(super) fn run(&self, oci_bundle: &Path, root: &Path) -> Result<(), ImageFailure> {
         let action = format!("run the CDI hook {}", self.path);
         let oci_version = "1.0.2";
         let config =
@@ -261,10 +261,13 @@ impl Hook {
             std::os::unix::process::CommandExt::arg0(&mut command, program_name).args(arguments);
         }
         command.env_clear().envs(self.env.iter().filter_map(|variable| variable.split_once('=')));
-        command.current_dir("/").stdin(state_file.map_err(step(&action))?).stdout(Stdio::null());
-        match command.status().map_err(step(&action))? {
+        command
+            .current_dir("/")
+            .stdin(state_file.map_err(node_failure(&action))?)
+            .stdout(Stdio::null());
+        match command.status().map_err(node_failure(&action))? {
             status if status.success() => Ok(()),
-            status => Err(Failure::of_node(format!("the node cannot {action}: {status}"))),
+            status => Err(ImageFailure::node_error(format!("the node cannot {action}: {status}"))),
         }
     }
 }
@@ -300,7 +303,7 @@ devices:
     /// The file names that `SPEC` mounts for these GPUs, without those that every container gets.
     fn gpu_file_names(gpus: &[(&str, Option<u32>)]) -> Option<String> {
         let common_file_count = 2;
-        let edits = parse(SPEC).unwrap().edits(gpus)?;
+        let edits = parse_spec(SPEC).unwrap().edits_for(gpus)?;
         let names =
             edits.files.iter().map(|file| file.target.file_name().unwrap().to_str().unwrap());
         Some(names.skip(common_file_count).collect::<Vec<_>>().join(" "))
@@ -311,7 +314,7 @@ devices:
         assert_eq!(gpu_file_names(&[("GPU-b", Some(1))]).unwrap(), "nvidia1 card1");
         assert_eq!(gpu_file_names(&[("MIG-a", None)]).unwrap(), "nvidia2 nvidia-cap21");
         assert_eq!(gpu_file_names(&[("GPU-b", Some(1)), ("GPU-c", Some(2))]), None);
-        let edits = parse(SPEC).unwrap().edits(&[("MIG-a", None)]).unwrap();
+        let edits = parse_spec(SPEC).unwrap().edits_for(&[("MIG-a", None)]).unwrap();
         let libcuda = FileMount {
             source: "/host/libcuda.so.570.1".into(),
             target: "/lib/libcuda.so.570.1".into(),

@@ -9,27 +9,27 @@ use serde::Deserialize;
 use yard_agent_base::elf;
 
 /// Where images have a newer `libcuda`, for nodes with older drivers.
-const DIRECTORIES: [&str; 2] = ["/usr/local/cuda/compat", "/usr/local/cuda/compat/lib.real"];
+const COMPAT_DIRECTORIES: [&str; 2] = ["/usr/local/cuda/compat", "/usr/local/cuda/compat/lib.real"];
 /// GPU models without forward compatibility: CUDA fails on them with error 804.
-const CONSUMER: [&str; 4] = ["GeForce", "TITAN", "Quadro", "RTX"];
+const CONSUMER_MODELS: [&str; 4] = ["GeForce", "TITAN", "Quadro", "RTX"];
 /// The ELF section in which the library lists the driver branches that it supports.
-const NOTE: &str = ".note.cuda.fwd_compatibility";
+const NOTE_SECTION: &str = ".note.cuda.fwd_compatibility";
 /// The size of the header of an ELF note.
 const NOTE_HEADER_BYTES: usize = 12;
 
 /// The compatibility library of an image.
 #[derive(Debug)]
-pub(super) struct Library {
+pub(super) struct CompatLibrary {
     directory: &'static str,
     /// The driver branch that the library belongs to, such as 575.
     branch: u32,
     /// The driver branches that the library supports; `None` if it predates the note.
-    drivers: Option<Vec<u32>>,
+    supported_branches: Option<Vec<u32>>,
 }
 
 /// Which `libcuda` ranks use.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Choice {
+pub(super) enum LibcudaChoice {
     /// The node's, which is new enough.
     Node,
     /// The image's, in this directory.
@@ -42,64 +42,68 @@ pub(super) enum Choice {
 #[derive(Deserialize)]
 struct Note {
     #[serde(rename = "driver", alias = "Driver")]
-    drivers: Vec<u32>,
+    supported_branches: Vec<u32>,
 }
 
-impl Library {
+impl CompatLibrary {
     /// Finds the newest compatibility library in an image.
-    pub(super) fn find(tree: &Tree) -> Option<Library> {
-        let files = DIRECTORIES.into_iter().rev().flat_map(|directory| {
-            tree.list(directory).into_iter().map(move |name| (directory, name))
+    pub(super) fn find(tree: &Tree) -> Option<CompatLibrary> {
+        let files = COMPAT_DIRECTORIES.into_iter().rev().flat_map(|directory| {
+            tree.list_directory(directory).into_iter().map(move |name| (directory, name))
         });
         let candidates = files.filter_map(|(directory, name)| {
-            Some((branch(name.strip_prefix("libcuda.so.")?)?, directory, name))
+            Some((parse_branch(name.strip_prefix("libcuda.so.")?)?, directory, name))
         });
         let (branch, directory, name) = candidates.max_by_key(|(branch, ..)| *branch)?;
         let file = tree.open_file(&format!("{directory}/{name}"));
-        let note = file.and_then(|file| elf::section(file, NOTE));
-        Some(Library { directory, branch, drivers: note.and_then(|note| drivers(&note)) })
+        let note = file.and_then(|file| elf::read_section(file, NOTE_SECTION));
+        Some(CompatLibrary {
+            directory,
+            branch,
+            supported_branches: note.and_then(|note| parse_supported_branches(&note)),
+        })
     }
 
     /// Selects the `libcuda` to use. `version_text` is the text of `/proc/driver/nvidia/version`,
     /// and `models` are the model names of the job's GPUs.
-    pub(super) fn choose(&self, version_text: &str, models: &[&str]) -> Choice {
-        let node_branch = version_text.split_whitespace().find_map(branch);
+    pub(super) fn choose(&self, version_text: &str, models: &[&str]) -> LibcudaChoice {
+        let node_branch = version_text.split_whitespace().find_map(parse_branch);
         let Some(node_branch) = node_branch.filter(|node_branch| *node_branch < self.branch) else {
-            return Choice::Node;
+            return LibcudaChoice::Node;
         };
-        let is_consumer = |model: &&&str| CONSUMER.iter().any(|word| model.contains(word));
+        let is_consumer = |model: &&&str| CONSUMER_MODELS.iter().any(|word| model.contains(word));
         if let Some(model) = models.iter().find(is_consumer) {
-            return Choice::Unsupported(format!(
+            return LibcudaChoice::Unsupported(format!(
                 "a {model} does not support CUDA forward compatibility"
             ));
         }
-        match &self.drivers {
+        match &self.supported_branches {
             Some(supported_branches) if !supported_branches.contains(&node_branch) => {
                 let supported_branches: Vec<String> =
                     supported_branches.iter().map(u32::to_string).collect();
-                Choice::Unsupported(format!(
+                LibcudaChoice::Unsupported(format!(
                     "its compatibility library supports the drivers {}, but not {node_branch}",
                     supported_branches.join(", ")
                 ))
             }
-            Some(_) | None => Choice::Image(self.directory),
+            Some(_) | None => LibcudaChoice::Image(self.directory),
         }
     }
 }
 
 /// The driver branch of a version: 575 for `575.57.08`.
-fn branch(version: &str) -> Option<u32> {
+fn parse_branch(version: &str) -> Option<u32> {
     let (major, _) = version.split_once('.')?;
     major.parse().ok()
 }
 
 /// Parses the driver branches in an ELF note, which consists of a header, the vendor's name,
 /// padding, and JSON.
-fn drivers(note: &[u8]) -> Option<Vec<u32>> {
+fn parse_supported_branches(note: &[u8]) -> Option<Vec<u32>> {
     let text = String::from_utf8_lossy(note.get(NOTE_HEADER_BYTES..)?);
     let json = text.strip_prefix("NVIDIA Corporation")?.trim_matches('\0');
     let note: Note = serde_json::from_str(json).ok()?;
-    Some(note.drivers).filter(|branches| !branches.is_empty())
+    Some(note.supported_branches).filter(|branches| !branches.is_empty())
 }
 
 #[cfg(test)]
@@ -107,27 +111,27 @@ mod tests {
     use super::*;
 
     /// The content of the note of `libcuda.so.575.57.08`, as in the toolkit's test data.
-    const JSON: &str = r#"{"format":1,"CUDA version":"12.9","driver":[535,550,560,565,570,575],
+    const NOTE_JSON: &str = r#"{"format":1,"CUDA version":"12.9","driver":[535,550,560,565,570,575],
         "device":[1,2,7,8,9,10,11,12,13,14]}"#;
 
     /// Creates an image with the layout of NVIDIA's, whose library is an ELF file with this note,
     /// and finds the library in it.
-    fn find_in_image(note: &[u8]) -> Library {
+    fn library_with_note(note: &[u8]) -> CompatLibrary {
         let image = tempfile::tempdir().unwrap();
         let usr_local = image.path().join("usr/local");
         std::fs::create_dir_all(usr_local.join("cuda-12.9/compat")).unwrap();
         std::os::unix::fs::symlink("/usr/local/cuda-12.9", usr_local.join("cuda")).unwrap();
         std::fs::write(usr_local.join("note"), note).unwrap();
         let objcopy_status = std::process::Command::new("objcopy")
-            .args(["--add-section", &format!("{NOTE}=note"), "/bin/sh"])
+            .args(["--add-section", &format!("{NOTE_SECTION}=note"), "/bin/sh"])
             .arg("cuda-12.9/compat/libcuda.so.575.57.08")
             .current_dir(usr_local)
             .status();
         assert!(objcopy_status.unwrap().success());
-        Library::find(&Tree::of_directory(image.path())).unwrap()
+        CompatLibrary::find(&Tree::of_directory(image.path())).unwrap()
     }
 
-    fn choice(note_json: &str, driver_version: &str, model: &str) -> Choice {
+    fn choose_for(note_json: &str, driver_version: &str, model: &str) -> LibcudaChoice {
         let note = [
             &[b'{'; NOTE_HEADER_BYTES][..],
             b"NVIDIA Corporation\0\0",
@@ -135,7 +139,7 @@ mod tests {
             b"\0\0",
         ]
         .concat();
-        let library = find_in_image(&note);
+        let library = library_with_note(&note);
         let version_text =
             format!("NVRM version: NVIDIA UNIX x86_64 Kernel Module  {driver_version}  Tue");
         library.choose(&version_text, &[model])
@@ -143,25 +147,31 @@ mod tests {
 
     #[test]
     fn the_compat_library_is_used_only_on_older_drivers_that_it_lists() {
-        let choice_on_driver = |version| choice(JSON, version, "NVIDIA H100");
-        assert_eq!(choice_on_driver("550.54.15"), Choice::Image(DIRECTORIES[0]));
+        let choice_on_driver = |version| choose_for(NOTE_JSON, version, "NVIDIA H100");
+        assert_eq!(choice_on_driver("550.54.15"), LibcudaChoice::Image(COMPAT_DIRECTORIES[0]));
         assert_eq!(
             [choice_on_driver("575.51.03"), choice_on_driver("580.65.06"), choice_on_driver("")],
-            [const { Choice::Node }; 3]
+            [const { LibcudaChoice::Node }; 3]
         );
         for version in ["525.60.13", "545.23.06", "555.42.06"] {
-            let Choice::Unsupported(reason) = choice_on_driver(version) else {
+            let LibcudaChoice::Unsupported(reason) = choice_on_driver(version) else {
                 panic!("{version}")
             };
             assert!(reason.ends_with(&format!("570, 575, but not {}", &version[..3])), "{reason}");
         }
-        assert!(matches!(choice(JSON, "550.1", "GeForce RTX 4090"), Choice::Unsupported(_)));
+        assert!(matches!(
+            choose_for(NOTE_JSON, "550.1", "GeForce RTX 4090"),
+            LibcudaChoice::Unsupported(_)
+        ));
     }
 
     #[test]
-    fn a_library_without_a_list_is_used_on_any_older_driver() {
+    fn a_library_that_lists_no_branches_is_used_on_any_older_driver() {
         for json in ["", "{", r#"{"format":1,"CUDA version":"13.2"}"#] {
-            assert_eq!(choice(json, "555.42.06", "NVIDIA H100"), Choice::Image(DIRECTORIES[0]));
+            assert_eq!(
+                choose_for(json, "555.42.06", "NVIDIA H100"),
+                LibcudaChoice::Image(COMPAT_DIRECTORIES[0])
+            );
         }
     }
 }

@@ -2,9 +2,9 @@
 //! not include.
 
 use super::cdi::{self, Edits, FileMount};
-use super::compat::{self, Choice};
+use super::compat::{self, LibcudaChoice};
 use super::tree::Tree;
-use super::{Failure, RootInfo};
+use super::{ImageFailure, RootInfo};
 use minicbor::{Decode, Encode};
 use std::env::consts::ARCH;
 use std::path::{Path, PathBuf};
@@ -13,7 +13,7 @@ use yard_agent_base::cgroup::GpuDeviceFiles;
 
 /// The name prefixes of the driver's compute, video and management libraries, as in NVIDIA's
 /// container toolkit.
-const LIBRARIES: [&str; 16] = [
+const DRIVER_LIBRARY_PREFIXES: [&str; 16] = [
     "libcuda.so",
     "libcudadebugger.so",
     "libnvcuvid.so",
@@ -32,7 +32,7 @@ const LIBRARIES: [&str; 16] = [
     "libnvidia-ptxjitcompiler.so",
 ];
 /// The driver's programs.
-const PROGRAMS: [&str; 4] = [
+const DRIVER_PROGRAMS: [&str; 4] = [
     "/usr/bin/nvidia-smi",
     "/usr/bin/nvidia-debugdump",
     "/usr/bin/nvidia-cuda-mps-control",
@@ -45,7 +45,7 @@ const GRAPHICS_DEVICES: [&str; 2] = ["/dev/nvidia-modeset", "/dev/dri"];
 /// The node's files that cuFile reads, if there is a device for GPUDirect Storage.
 const GDS_FILES: [&str; 2] = ["/run/udev", "/etc/cufile.json"];
 /// The command that regenerates the node's CDI spec, for error messages.
-const GENERATE_COMMAND: &str = "nvidia-ctk cdi generate --output=/etc/cdi/nvidia.yaml";
+const CDI_GENERATE_COMMAND: &str = "nvidia-ctk cdi generate --output=/etc/cdi/nvidia.yaml";
 
 /// The GPUs of an assignment.
 #[derive(Clone, Debug, Encode, Decode)]
@@ -55,7 +55,7 @@ pub struct Gpus {
     pub uuids: Vec<String>,
     /// The GPU device files of the node.
     #[n(1)]
-    pub nodes: GpuDeviceFiles,
+    pub device_files: GpuDeviceFiles,
     /// Directories with specs of the Container Device Interface (CDI).
     #[n(2)]
     pub cdi_dirs: Vec<String>,
@@ -64,25 +64,29 @@ pub struct Gpus {
 impl Gpus {
     /// Returns the edits that give a container these GPUs. Adds the choice of `libcuda` and notes
     /// for the user to `info`.
-    pub(super) fn edits(&self, tree: &Tree, info: &mut RootInfo) -> Result<Edits, Failure> {
+    pub(super) fn container_edits(
+        &self,
+        tree: &Tree,
+        info: &mut RootInfo,
+    ) -> Result<Edits, ImageFailure> {
         self.choose_libcuda(tree, info);
         let mut edits = self.driver_edits(tree, info)?;
-        match_devices(&mut edits, &Path::exists, &mut info.notes)?;
+        adapt_to_existing_devices(&mut edits, &Path::exists, &mut info.notes)?;
         Ok(edits)
     }
 
     fn choose_libcuda(&self, tree: &Tree, info: &mut RootInfo) {
-        let Some(library) = compat::Library::find(tree) else { return };
+        let Some(library) = compat::CompatLibrary::find(tree) else { return };
         let version_text =
-            std::fs::read_to_string(Path::new(&self.nodes.directory).join("../version"));
+            std::fs::read_to_string(Path::new(&self.device_files.directory).join("../version"));
         // MIG instances are not listed here, but no consumer model supports MIG.
-        let node_gpus = self.nodes.list();
+        let node_gpus = self.device_files.list_gpus();
         let granted_gpus = node_gpus.iter().filter(|gpu| self.uuids.contains(&gpu.uuid));
         let models: Vec<&str> = granted_gpus.map(|gpu| gpu.model.as_str()).collect();
         match library.choose(version_text.as_deref().unwrap_or_default(), &models) {
-            Choice::Node => {}
-            Choice::Image(directory) => info.libraries = Some(directory.into()),
-            Choice::Unsupported(reason) => info.notes.push(format!(
+            LibcudaChoice::Node => {}
+            LibcudaChoice::Image(directory) => info.library_directory = Some(directory.into()),
+            LibcudaChoice::Unsupported(reason) => info.notes.push(format!(
                 "image: the image's CUDA is newer than the node's driver, and {reason}; ranks use \
                  the node's libcuda, so if CUDA fails, use an older image"
             )),
@@ -90,14 +94,14 @@ impl Gpus {
     }
 
     /// The devices and driver files, from a CDI spec or else located by name.
-    fn driver_edits(&self, tree: &Tree, info: &mut RootInfo) -> Result<Edits, Failure> {
-        let node_gpus = self.nodes.list();
+    fn driver_edits(&self, tree: &Tree, info: &mut RootInfo) -> Result<Edits, ImageFailure> {
+        let node_gpus = self.device_files.list_gpus();
         let minor_of =
             |uuid: &str| node_gpus.iter().find(|gpu| gpu.uuid == uuid).map(|gpu| gpu.minor);
         let gpus: Vec<_> = self.uuids.iter().map(|uuid| (&**uuid, minor_of(uuid))).collect();
         let mut no_spec_reason = "the node has no CDI spec".to_string();
-        for (path, spec) in cdi::read(&self.cdi_dirs) {
-            no_spec_reason = match spec.map(|spec| spec.edits(&gpus)) {
+        for (path, spec) in cdi::read_specs(&self.cdi_dirs) {
+            no_spec_reason = match spec.map(|spec| spec.edits_for(&gpus)) {
                 Ok(Some(edits)) => return Ok(edits),
                 Ok(None) => format!("the CDI spec {} does not list the job's GPUs", path.display()),
                 Err(error) => format!("cannot read the CDI spec {}: {error}", path.display()),
@@ -113,9 +117,9 @@ impl Gpus {
         // A MIG instance has no minor number of its own.
         let minors = gpus.iter().map(|(_, minor)| *minor).collect::<Option<Vec<u32>>>();
         let mig_failure = || {
-            Failure::of_node(format!(
+            ImageFailure::node_error(format!(
                 "{no_spec_reason}; MIG requires a valid CDI spec: ask an operator to run \
-                 `{GENERATE_COMMAND}`"
+                 `{CDI_GENERATE_COMMAND}`"
             ))
         };
         let edits = edits_without_cdi(&minors.ok_or_else(mig_failure)?, tree);
@@ -127,15 +131,18 @@ impl Gpus {
 
 /// Adds the devices of `images.devices`, and the node's files that their libraries read.
 pub(super) fn add_devices(edits: &mut Edits, devices: &[String]) {
-    devices.iter().for_each(|path| add(edits, path));
+    devices.iter().for_each(|path| add_node_file(edits, path));
     if devices.iter().any(|path| path.starts_with("/dev/nvidia-fs")) {
-        GDS_FILES.iter().filter(|path| Path::new(path).exists()).for_each(|path| add(edits, path));
+        GDS_FILES
+            .iter()
+            .filter(|path| Path::new(path).exists())
+            .for_each(|path| add_node_file(edits, path));
     }
 }
 
 /// Mounts a file of the node at the same path, unless the edits already have a mount there. Only
 /// devices are writable.
-fn add(edits: &mut Edits, path: &str) {
+fn add_node_file(edits: &mut Edits, path: &str) {
     if edits.files.iter().all(|file| file.target != Path::new(path)) {
         let is_read_only = !path.starts_with("/dev/");
         edits.files.push(FileMount { source: path.into(), target: path.into(), is_read_only });
@@ -144,22 +151,25 @@ fn add(edits: &mut Edits, path: &str) {
 
 /// Adapts edits to the devices that exist now. The driver creates them on demand, so a CDI spec
 /// lists those that happened to exist when it was generated.
-fn match_devices(
+fn adapt_to_existing_devices(
     edits: &mut Edits,
     exists: &dyn Fn(&Path) -> bool,
     notes: &mut Vec<String>,
-) -> Result<(), Failure> {
-    CONTROL_DEVICES.iter().filter(|path| exists(Path::new(path))).for_each(|path| add(edits, path));
+) -> Result<(), ImageFailure> {
+    CONTROL_DEVICES
+        .iter()
+        .filter(|path| exists(Path::new(path)))
+        .for_each(|path| add_node_file(edits, path));
     let sources = edits.files.iter().map(|file| file.source.clone());
     let missing_devices: Vec<_> =
         sources.filter(|source| source.starts_with("/dev") && !exists(source)).collect();
     for device in &missing_devices {
         let name = device.display();
         if !GRAPHICS_DEVICES.iter().any(|graphics_path| device.starts_with(graphics_path)) {
-            return Err(Failure::of_node(format!(
+            return Err(ImageFailure::node_error(format!(
                 "the device {name} does not exist on the node; an operator can create the GPU \
                  devices with `nvidia-smi && nvidia-modprobe -u -c 0`, and after a hardware or \
-                 MIG change run `{GENERATE_COMMAND}`"
+                 MIG change run `{CDI_GENERATE_COMMAND}`"
             )));
         }
         notes.push(format!("image: the node lacks the graphics device {name} of its CDI spec"));
@@ -174,13 +184,13 @@ fn edits_without_cdi(minors: &[u32], tree: &Tree) -> Edits {
     let debian_directory = format!("/usr/lib/{ARCH}-linux-gnu");
     let directory = [&*debian_directory, "/usr/lib64"]
         .into_iter()
-        .find(|directory| tree.has(directory))
+        .find(|directory| tree.exists(directory))
         .unwrap_or("/usr/lib");
     let ldconfig_output = Command::new("/sbin/ldconfig").arg("-p").env_clear().output();
     let listing =
         ldconfig_output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned());
     let mut files = Vec::new();
-    for (name, source) in libraries(listing.as_deref().unwrap_or_default()) {
+    for (name, source) in parse_driver_libraries(listing.as_deref().unwrap_or_default()) {
         files.push(FileMount {
             source,
             target: Path::new(directory).join(name),
@@ -188,7 +198,9 @@ fn edits_without_cdi(minors: &[u32], tree: &Tree) -> Edits {
         });
     }
     let devices = minors.iter().map(|minor| PathBuf::from(format!("/dev/nvidia{minor}")));
-    for path in PROGRAMS.iter().map(PathBuf::from).filter(|path| path.exists()).chain(devices) {
+    for path in
+        DRIVER_PROGRAMS.iter().map(PathBuf::from).filter(|path| path.exists()).chain(devices)
+    {
         let is_read_only = !path.starts_with("/dev");
         files.push(FileMount { source: path.clone(), target: path, is_read_only });
     }
@@ -199,7 +211,7 @@ fn edits_without_cdi(minors: &[u32], tree: &Tree) -> Edits {
 }
 
 /// The driver's libraries in the output of `ldconfig -p`: each name, and its path on the node.
-fn libraries(listing: &str) -> Vec<(&str, PathBuf)> {
+fn parse_driver_libraries(listing: &str) -> Vec<(&str, PathBuf)> {
     let mut driver_libraries: Vec<(&str, PathBuf)> = Vec::new();
     for (description, path) in listing.lines().filter_map(|line| line.trim().split_once(" => ")) {
         let (name, abi) = description.split_once(' ').unwrap_or_default();
@@ -208,7 +220,10 @@ fn libraries(listing: &str) -> Vec<(&str, PathBuf)> {
         let is_driver_file =
             abi.contains("64") && !path.contains("/stubs/") && !path.contains("/compat/");
         let is_new = driver_libraries.iter().all(|(listed_name, _)| *listed_name != name);
-        if is_driver_file && is_new && LIBRARIES.iter().any(|prefix| name.starts_with(prefix)) {
+        if is_driver_file
+            && is_new
+            && DRIVER_LIBRARY_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+        {
             driver_libraries.push((name, path.into()));
         }
     }
@@ -221,7 +236,10 @@ mod tests {
 
     /// Adapts a spec that lists `spec_paths` to a mock node that has `node_paths`. Returns the
     /// mount targets followed by the notes.
-    fn matched(spec_paths: &[&str], node_paths: &[&str]) -> Result<String, Failure> {
+    fn adapted_targets_and_notes(
+        spec_paths: &[&str],
+        node_paths: &[&str],
+    ) -> Result<String, ImageFailure> {
         let to_mount = |path: &&str| FileMount {
             source: path.into(),
             target: path.into(),
@@ -231,20 +249,25 @@ mod tests {
         let mut edits = Edits { files, ..Edits::default() };
         let mut notes = Vec::new();
         let exists = |path: &Path| node_paths.iter().any(|existing| path == Path::new(existing));
-        match_devices(&mut edits, &exists, &mut notes)?;
+        adapt_to_existing_devices(&mut edits, &exists, &mut notes)?;
         let targets = edits.files.iter().map(|file| file.target.display().to_string());
         Ok(targets.chain(notes).collect::<Vec<_>>().join(" "))
     }
 
     #[test]
-    fn a_spec_from_another_boot_is_matched_to_the_devices_that_exist() {
+    fn a_spec_from_another_boot_is_adapted_to_the_existing_devices() {
         let node_paths = ["/dev/nvidiactl", "/dev/nvidia-uvm"];
-        assert_eq!(matched(&node_paths[..1], &node_paths).unwrap(), node_paths.join(" "));
-        let adapted = matched(&["/dev/nvidia-modeset", "/dev/nvidia-uvm"], &node_paths).unwrap();
+        assert_eq!(
+            adapted_targets_and_notes(&node_paths[..1], &node_paths).unwrap(),
+            node_paths.join(" ")
+        );
+        let adapted =
+            adapted_targets_and_notes(&["/dev/nvidia-modeset", "/dev/nvidia-uvm"], &node_paths)
+                .unwrap();
         assert!(adapted.starts_with("/dev/nvidia-uvm /dev/nvidiactl image: "), "{adapted}");
         assert!(adapted.contains("/dev/nvidia-modeset"), "{adapted}");
-        let failure = matched(&node_paths, &node_paths[..1]).unwrap_err();
-        assert!(failure.why.contains("nvidia-modprobe -u -c 0"), "{}", failure.why);
+        let failure = adapted_targets_and_notes(&node_paths, &node_paths[..1]).unwrap_err();
+        assert!(failure.message.contains("nvidia-modprobe -u -c 0"), "{}", failure.message);
     }
 
     #[test]
@@ -259,6 +282,6 @@ mod tests {
             ("libcuda.so.1", "/lib/x86_64-linux-gnu/libcuda.so.1".into()),
             ("libnvidia-ml.so.1", "/lib/libnvidia-ml.so.1".into()),
         ];
-        assert_eq!(libraries(listing), expected);
+        assert_eq!(parse_driver_libraries(listing), expected);
     }
 }

@@ -5,7 +5,7 @@
 //! one node with a broken share would fail each job that is placed on it, without a retry.
 
 use super::tree::{Bind, Tree};
-use super::{Failure, ImageWorkdir, RootRequest, SetupError, accounts};
+use super::{ImageFailure, ImageWorkdir, RootRequest, SetupError, accounts};
 use rustix::io::Errno;
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -13,19 +13,20 @@ use std::path::Path;
 use yard_agent_sys::FsIdentityGuard;
 
 /// Directories that belong to the image with everything below them, although the node has them too.
-const SYSTEM: [&str; 9] =
+const SYSTEM_DIRECTORIES: [&str; 9] =
     ["/bin", "/etc", "/lib", "/lib32", "/lib64", "/proc", "/sbin", "/sys", "/usr"];
 /// Directories that belong to the image, but below which paths of the node may be mounted.
-const SHARED: [&str; 8] = ["/", "/dev", "/dev/shm", "/opt", "/run", "/tmp", "/var", "/var/tmp"];
+const MOUNT_PARENT_DIRECTORIES: [&str; 8] =
+    ["/", "/dev", "/dev/shm", "/opt", "/run", "/tmp", "/var", "/var/tmp"];
 
 /// The node's paths, opened as the job's user.
 pub(super) struct HostPaths {
     pub(super) binds: Vec<Bind>,
-    pub(super) workdir: Workdir,
+    pub(super) workdir: WorkdirMount,
 }
 
 /// Whether the job's working directory on the node is mounted in the container.
-pub(super) enum Workdir {
+pub(super) enum WorkdirMount {
     /// The directory is among the binds.
     Mounted,
     /// The directory is not mounted, because it would hide a part of the image or expose the home
@@ -42,15 +43,15 @@ impl HostPaths {
     pub(super) fn open(request: &RootRequest) -> Result<HostPaths, SetupError> {
         let mut binds = Vec::new();
         for path in request.host_paths.iter().map(Path::new) {
-            if is_shared(path) {
-                return Err(SetupError::Other(Failure::of_job(format!(
+            if would_hide_image_directory(path) {
+                return Err(SetupError::Other(ImageFailure::job_error(format!(
                     "the host path {} would hide the same directory in the image; mount a \
                      subdirectory instead",
                     path.display()
                 ))));
             }
-            let path_binds = Bind::as_user(path, request.user.ids);
-            binds.extend(path_binds.map_err(|error| unusable_path(request, path, &error))?);
+            let path_binds = Bind::open_as_user(path, request.user.ids);
+            binds.extend(path_binds.map_err(|error| host_path_error(request, path, &error))?);
         }
         let workdir_path = Path::new(&request.workdir);
         // A home directory is mounted only on request, or as the directory in which ranks start.
@@ -59,17 +60,17 @@ impl HostPaths {
         let is_skipped = belongs_to_image(workdir_path)
             || starts_in_image_workdir && Path::new(&request.user.home).starts_with(workdir_path);
         let workdir = if is_skipped {
-            Workdir::Skipped
+            WorkdirMount::Skipped
         } else {
-            match Bind::as_user(workdir_path, request.user.ids) {
-                Err(error) => Workdir::from_open_error(workdir_path, request.user.ids, error),
+            match Bind::open_as_user(workdir_path, request.user.ids) {
+                Err(error) => WorkdirMount::from_open_error(workdir_path, request.user.ids, error),
                 Ok(workdir_binds) => {
                     binds.extend(workdir_binds);
-                    Workdir::Mounted
+                    WorkdirMount::Mounted
                 }
             }
         };
-        binds.retain(|bind| !is_shared(&bind.target));
+        binds.retain(|bind| !would_hide_image_directory(&bind.target));
         binds.sort_by(|first, second| first.target.cmp(&second.target));
         // Drop binds below another bind, which already includes them.
         binds.dedup_by(|below, above| below.target.starts_with(&above.target));
@@ -77,22 +78,24 @@ impl HostPaths {
     }
 }
 
-impl Workdir {
+impl WorkdirMount {
     /// Classifies the error that the user got when opening the working directory. An absent
     /// directory is no fault of the node: a job may be submitted from a directory that no node has,
     /// or may name a directory of its image, such as one under `/root`.
-    fn from_open_error(path: &Path, user_ids: (u32, u32), error: io::Error) -> Workdir {
+    fn from_open_error(path: &Path, user_ids: (u32, u32), error: io::Error) -> WorkdirMount {
         match Errno::from_io_error(&error) {
-            Some(Errno::NOENT) => Workdir::Absent(error),
-            Some(Errno::ACCESS) if is_private(path, user_ids) => Workdir::Absent(error),
-            _ => Workdir::Broken(error),
+            Some(Errno::NOENT) => WorkdirMount::Absent(error),
+            Some(Errno::ACCESS) if is_in_private_directory(path, user_ids) => {
+                WorkdirMount::Absent(error)
+            }
+            _ => WorkdirMount::Broken(error),
         }
     }
 
     /// Chooses the directory in which ranks start, and creates it if it is the image's `WORKDIR`.
     /// Call this before the job's home directory is created in the image: otherwise that empty
     /// directory could stand in for a working directory that the node lacks.
-    pub(super) fn choose(
+    pub(super) fn prepare_start_directory(
         &self,
         tree: &Tree,
         request: &RootRequest,
@@ -105,19 +108,19 @@ impl Workdir {
             (Some(ImageWorkdir(Some(image_workdir))), _) => {
                 tree.make_directory(Path::new(image_workdir))?;
                 match self {
-                    Workdir::Mounted if !request.host_paths.contains(workdir) => notes.push(format!(
+                    WorkdirMount::Mounted if !request.host_paths.contains(workdir) => notes.push(format!(
                         "image: ranks start in {image_workdir}, the image's WORKDIR; to start in \
                          {workdir}, pass `--workdir .`"
                     )),
-                    Workdir::Broken(error) => notes.push(format!(
+                    WorkdirMount::Broken(error) => notes.push(format!(
                         "image: the host path {workdir} is not mounted in the container: {error}"
                     )),
-                    Workdir::Mounted | Workdir::Skipped | Workdir::Absent(_) => {}
+                    WorkdirMount::Mounted | WorkdirMount::Skipped | WorkdirMount::Absent(_) => {}
                 }
                 Ok(image_workdir.clone())
             }
-            (_, Workdir::Mounted) => {
-                let home = accounts::home(request);
+            (_, WorkdirMount::Mounted) => {
+                let home = accounts::home_directory(request);
                 if Path::new(home).starts_with(workdir)
                     && request.host_paths.iter().all(|host_path| host_path != home)
                 {
@@ -127,8 +130,9 @@ impl Workdir {
                 }
                 Ok(workdir.clone())
             }
-            (_, Workdir::Broken(error)) => {
-                Err(Failure::of_node(cannot_mount(Path::new(workdir), error)).into())
+            (_, WorkdirMount::Broken(error)) => {
+                Err(ImageFailure::node_error(cannot_mount_message(Path::new(workdir), error))
+                    .into())
             }
             (Some(ImageWorkdir(None)), _) => {
                 if workdir != "/" {
@@ -139,51 +143,53 @@ impl Workdir {
                 }
                 Ok("/".into())
             }
-            (None, _) if tree.has(workdir) || binds.iter().any(is_in_workdir) => {
+            (None, _) if tree.exists(workdir) || binds.iter().any(is_in_workdir) => {
                 Ok(workdir.clone())
             }
-            (None, _) if request.as_root && workdir == accounts::home(request) => {
+            (None, _) if request.runs_as_root && workdir == accounts::home_directory(request) => {
                 Ok(workdir.clone())
             }
-            (None, Workdir::Absent(error)) if !is_missing(error) => Err(SetupError::Workdir(
+            (None, WorkdirMount::Absent(error)) if !is_missing(error) => Err(SetupError::Workdir(
                 format!("cannot enter the working directory {workdir}: {error}"),
             )),
-            (None, Workdir::Absent(_)) => Err(SetupError::Workdir(format!(
+            (None, WorkdirMount::Absent(_)) => Err(SetupError::Workdir(format!(
                 "the working directory {workdir} does not exist on the node or in the image; set \
                  workdir"
             ))),
             // A skipped directory is not mounted on any node, so a retry elsewhere cannot help.
-            (None, Workdir::Skipped) => Err(SetupError::Other(Failure::of_job(format!(
-                "the working directory {workdir} does not exist in the image, and system \
+            (None, WorkdirMount::Skipped) => {
+                Err(SetupError::Other(ImageFailure::job_error(format!(
+                    "the working directory {workdir} does not exist in the image, and system \
                  directories of the node are not mounted; set workdir"
-            )))),
+                ))))
+            }
         }
     }
 }
 
 /// Assigns the blame for a path that cannot be opened.
-fn unusable_path(request: &RootRequest, path: &Path, error: &io::Error) -> SetupError {
-    let message = cannot_mount(path, error);
+fn host_path_error(request: &RootRequest, path: &Path, error: &io::Error) -> SetupError {
+    let message = cannot_mount_message(path, error);
     // The job does not choose its home: if that is missing, the account is not set up on this node.
     let lacks_home = is_missing(error) && path == Path::new(&request.user.home);
     if is_missing(error) && Path::new(&request.workdir).starts_with(path) {
         // The coordinator checks whether other nodes have the working directory.
         SetupError::Workdir(message)
     } else if lacks_home || is_node_fault(error) {
-        Failure::of_node(message).into()
+        ImageFailure::node_error(message).into()
     } else {
-        Failure::of_job(message).into()
+        ImageFailure::job_error(message).into()
     }
 }
 
-fn cannot_mount(path: &Path, error: &io::Error) -> String {
+fn cannot_mount_message(path: &Path, error: &io::Error) -> String {
     format!("the host path {} cannot be mounted in the container: {error}", path.display())
 }
 
 /// Whether a private directory of another account keeps the user from reaching `path`. This tells
 /// that case from other causes of `EACCES`: a file server that rejects the node, and an unmounted
 /// mount point with mode 0.
-fn is_private(path: &Path, user_ids: (u32, u32)) -> bool {
+fn is_in_private_directory(path: &Path, user_ids: (u32, u32)) -> bool {
     let (user_uid, _) = user_ids;
     let fs_identity = FsIdentityGuard::switch_to(user_ids);
     // Compare uids only if the agent is root: in the user namespace of a non-root agent, file
@@ -210,12 +216,16 @@ fn is_node_fault(error: &io::Error) -> bool {
 
 /// Whether the container shows the image's version of `path`, even if it is the working directory.
 fn belongs_to_image(path: &Path) -> bool {
-    SYSTEM.iter().any(|system| path.starts_with(system)) || is_shared(path)
+    SYSTEM_DIRECTORIES.iter().any(|system| path.starts_with(system))
+        || would_hide_image_directory(path)
 }
 
 /// Whether mounting the node's `path` would hide a standard directory of the image.
-fn is_shared(path: &Path) -> bool {
-    SHARED.iter().chain(&SYSTEM).any(|directory| path == Path::new(directory))
+fn would_hide_image_directory(path: &Path) -> bool {
+    MOUNT_PARENT_DIRECTORIES
+        .iter()
+        .chain(&SYSTEM_DIRECTORIES)
+        .any(|directory| path == Path::new(directory))
 }
 
 #[cfg(test)]
@@ -240,15 +250,15 @@ mod tests {
         let is_broken = |name: &str| {
             let path = path_of(name).join("project");
             let user_ids = (60_001, 60_001);
-            let error = Bind::as_user(&path, user_ids).err().unwrap();
-            matches!(Workdir::from_open_error(&path, user_ids, error), Workdir::Broken(_))
+            let error = Bind::open_as_user(&path, user_ids).err().unwrap();
+            matches!(WorkdirMount::from_open_error(&path, user_ids, error), WorkdirMount::Broken(_))
         };
         assert_eq!(["missing", "private"].map(is_broken), [false; 2]);
         assert_eq!(["unmounted", "loop", "file"].map(is_broken), [true; 3]);
     }
 
     #[test]
-    fn a_path_is_the_fault_of_the_job_only_if_no_node_could_open_it() {
+    fn a_host_path_error_blames_the_job_only_if_no_node_could_open_the_path() {
         let user = User { home: "/home/ann".into(), ..User::default() };
         // `None` stands for a working directory error, whose blame the coordinator decides.
         let blame = |workdir: &str, path: &str, errno: Errno| {
@@ -257,7 +267,7 @@ mod tests {
                 workdir: workdir.into(),
                 ..RootRequest::default()
             };
-            match unusable_path(&request, Path::new(path), &errno.into()) {
+            match host_path_error(&request, Path::new(path), &errno.into()) {
                 SetupError::Workdir(_) => None,
                 SetupError::Other(failure) => Some(failure.blame),
             }

@@ -27,8 +27,8 @@ mod tree;
 pub use gpus::Gpus;
 pub use probe::capabilities;
 
-use crate::store::{self, ROOT};
-use crate::{Blame, Failure, Pulled};
+use crate::store::{self, LAYER_ROOT_DIRECTORY};
+use crate::{Blame, ImageFailure, PulledImage};
 use host_paths::HostPaths;
 use minicbor::{Decode, Encode};
 use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
@@ -47,7 +47,7 @@ use yard_agent_sys::JobMounts;
 /// The size limit of the [`RootInfo`] message to the shim.
 const ROOT_INFO_BYTES_MAX: usize = 128 * 1024;
 /// The directories of the image that the job's own temporary directory replaces.
-const TEMPORARY: [&str; 2] = ["/var/tmp", "/tmp"];
+const TMP_DIRECTORIES: [&str; 2] = ["/var/tmp", "/tmp"];
 /// How many of the image's files in a replaced temporary directory are named in the note to the
 /// user.
 const HIDDEN_NAMES_MAX: usize = 4;
@@ -59,7 +59,7 @@ pub const EXIT_NO_WORKDIR: u8 = 66;
 pub struct StagedImage {
     /// The pulled image.
     #[n(0)]
-    pub image: Pulled,
+    pub image: PulledImage,
     /// A note for the user about the pull.
     #[n(1)]
     pub note: Option<String>,
@@ -77,14 +77,14 @@ pub struct StagedImage {
 pub struct RootRequest {
     /// The directory that contains all layers.
     #[n(0)]
-    pub store: String,
+    pub store_directory: String,
     /// The layers' directories, relative to `store_directory`, the lowest first.
     #[n(1)]
     pub layers: Vec<String>,
     /// Whether the image is a squashfs: its files belong to the user, and its variables are in
     /// `/etc/environment`.
     #[n(2)]
-    pub is_squashed: bool,
+    pub is_squashfs: bool,
     /// The directory to create for the writable layer.
     #[n(3)]
     pub writable_layer: String,
@@ -93,10 +93,10 @@ pub struct RootRequest {
     pub user: User,
     /// Whether the user is root in the container.
     #[n(5)]
-    pub as_root: bool,
+    pub runs_as_root: bool,
     /// The node's directory that becomes the container's `/tmp`.
     #[n(6)]
-    pub tmp: String,
+    pub tmp_directory: String,
     /// The size of `/dev/shm`. If `None`, the kernel's default applies.
     #[n(7)]
     pub shm_bytes: Option<u64>,
@@ -115,7 +115,7 @@ pub struct RootRequest {
     pub gpus: Option<Gpus>,
     /// Whether the container gets the InfiniBand devices.
     #[n(12)]
-    pub rdma: bool,
+    pub has_rdma: bool,
     /// Whether the job has a mount namespace, in which `host_paths` and `workdir` are resolved.
     #[n(13)]
     pub has_job_mounts: bool,
@@ -154,7 +154,7 @@ pub struct User {
 pub struct RootInfo {
     /// The directory in which ranks start.
     #[n(0)]
-    pub directory: String,
+    pub start_directory: String,
     /// `/bin/bash` if the image has it, otherwise `/bin/sh`.
     #[n(1)]
     pub shell: String,
@@ -163,7 +163,7 @@ pub struct RootInfo {
     pub env: Vec<(String, String)>,
     /// A directory to put first in the library search path.
     #[n(3)]
-    pub libraries: Option<String>,
+    pub library_directory: Option<String>,
     /// Notes for the user.
     #[n(4)]
     pub notes: Vec<String>,
@@ -172,7 +172,7 @@ pub struct RootInfo {
 /// The root file system of an attempt's container and its namespaces, as descriptors that the shim
 /// holds.
 #[derive(Debug)]
-pub struct Root {
+pub struct ContainerRoot {
     /// The information that `yard image-root` reported.
     pub info: RootInfo,
     /// The container's root directory.
@@ -188,38 +188,42 @@ pub struct Root {
 enum SetupError {
     /// The working directory cannot be used on this node. Other nodes may have it.
     Workdir(String),
-    Other(Failure),
+    Other(ImageFailure),
 }
 
-impl From<Failure> for SetupError {
-    fn from(failure: Failure) -> SetupError {
+impl From<ImageFailure> for SetupError {
+    fn from(failure: ImageFailure) -> SetupError {
         SetupError::Other(failure)
     }
 }
 
 impl RootRequest {
     /// A request for an image in the node's store, with defaults for all other fields.
-    pub fn of(paths: &Paths, image: &Pulled) -> RootRequest {
+    pub fn for_image(paths: &Paths, image: &PulledImage) -> RootRequest {
         RootRequest {
-            store: store::directory(paths).to_string_lossy().into(),
-            layers: image.mounted().iter().map(|key| format!("{key}/{ROOT}")).collect(),
-            is_squashed: image.is_squashed,
+            store_directory: store::directory(paths).to_string_lossy().into(),
+            layers: image
+                .keys_to_mount()
+                .iter()
+                .map(|key| format!("{key}/{LAYER_ROOT_DIRECTORY}"))
+                .collect(),
+            is_squashfs: image.is_squashfs,
             image_user: image.config.user.clone(),
             ..RootRequest::default()
         }
     }
 }
 
-impl Root {
+impl ContainerRoot {
     /// Receives the namespaces from `yard image-root`, after that process has exited.
-    pub fn receive(socket: BorrowedFd<'_>) -> io::Result<Root> {
+    pub fn receive(socket: BorrowedFd<'_>) -> io::Result<ContainerRoot> {
         let mut bytes = vec![0; ROOT_INFO_BYTES_MAX];
         let (len, descriptors) = sys::receive_files(socket, &mut bytes)?;
         let info = minicbor::decode(&bytes[..len]).map_err(io::Error::other)?;
         let mut descriptors = descriptors.into_iter();
         let (directory, mount_namespace) =
             descriptors.next().zip(descriptors.next()).ok_or(io::ErrorKind::InvalidData)?;
-        Ok(Root { info, directory, mount_namespace, user_namespace: descriptors.next() })
+        Ok(ContainerRoot { info, directory, mount_namespace, user_namespace: descriptors.next() })
     }
 
     /// Sends the information and the descriptors to the shim, over the socket on standard input.
@@ -245,27 +249,29 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     let request =
         std::fs::read(path).and_then(|bytes| minicbor::decode(&bytes).map_err(io::Error::other));
     let build_and_send = || -> Result<(), SetupError> {
-        let root = build_root(&request.map_err(step("read the container configuration"))?)?;
-        Ok(root.send().map_err(step("send the container root to the shim"))?)
+        let root = build_root(&request.map_err(node_failure("read the container configuration"))?)?;
+        Ok(root.send().map_err(node_failure("send the container root to the shim"))?)
     };
     let (exit_code, message) = match build_and_send() {
         Ok(()) => return ExitCode::SUCCESS,
         Err(SetupError::Workdir(message)) => (EXIT_NO_WORKDIR, message),
-        Err(SetupError::Other(Failure { blame: Blame::Job, why })) => (EXIT_JOB_ERROR, why),
-        Err(SetupError::Other(Failure { why, .. })) => (1, why),
+        Err(SetupError::Other(ImageFailure { blame: Blame::Job, message: why })) => {
+            (EXIT_JOB_ERROR, why)
+        }
+        Err(SetupError::Other(ImageFailure { message: why, .. })) => (1, why),
     };
     eprintln!("image: {message}");
     ExitCode::from(exit_code)
 }
 
 /// Returns a function that converts an error into the node's failure to perform `action`.
-fn step<E: Into<io::Error>>(action: &str) -> impl Fn(E) -> Failure {
-    move |error| Failure::of_node(format!("the node cannot {action}: {}", error.into()))
+fn node_failure<E: Into<io::Error>>(action: &str) -> impl Fn(E) -> ImageFailure {
+    move |error| ImageFailure::node_error(format!("the node cannot {action}: {}", error.into()))
 }
 
 /// The note that tells the user about `names`, the image's files in a temporary directory that the
 /// job's own hides. Returns `None` if there are no such files.
-fn hidden_note(directory: &str, mut names: Vec<String>) -> Option<String> {
+fn hidden_files_note(directory: &str, mut names: Vec<String>) -> Option<String> {
     names.sort_unstable();
     let listed_names =
         names.iter().take(HIDDEN_NAMES_MAX).map(|name| name.escape_debug().to_string());
@@ -278,39 +284,45 @@ fn hidden_note(directory: &str, mut names: Vec<String>) -> Option<String> {
     ))
 }
 
-fn build_root(request: &RootRequest) -> Result<Root, SetupError> {
+fn build_root(request: &RootRequest) -> Result<ContainerRoot, SetupError> {
     let is_rootless = !geteuid().is_root();
     if !is_rootless {
         let groups: Vec<Gid> = request.user.groups.iter().copied().map(Gid::from_raw).collect();
-        setgroups(&groups).map_err(step("set the user's supplementary groups"))?;
+        setgroups(&groups).map_err(node_failure("set the user's supplementary groups"))?;
     }
-    let job_mounts = request.has_job_mounts.then(JobMounts::take).transpose();
-    let job_mounts = job_mounts.map_err(step("open the job's mount namespace"))?;
-    let image_user = ImageUser::of(request);
+    let job_mounts = request.has_job_mounts.then(JobMounts::take_inherited).transpose();
+    let job_mounts = job_mounts.map_err(node_failure("open the job's mount namespace"))?;
+    let image_user = ImageUser::look_up(request);
     let (mount_namespace, user_namespace) = namespaces::enter(request)?;
     // Open the host paths before mounting anything, or their recursive binds would include the new
     // mounts.
     let open_host_paths = || HostPaths::open(request);
     let HostPaths { binds: job_binds, workdir } = match job_mounts {
         Some(job_mounts) => job_mounts
-            .within(open_host_paths)
-            .map_err(step("enter the job's mount namespace"))??,
+            .run_inside(open_host_paths)
+            .map_err(node_failure("enter the job's mount namespace"))??,
         None => open_host_paths()?,
     };
     let mut info = RootInfo::default();
-    let tree = owners::mount(request, image_user.as_ref(), is_rootless, &mut info.notes)?;
-    accounts::write(&tree, request, &mut info)?;
+    let tree = owners::mount_image(request, image_user.as_ref(), is_rootless, &mut info.notes)?;
+    accounts::write_etc_files(&tree, request, &mut info)?;
     // The job's own temporary directories are about to hide the image's.
-    info.notes.extend(TEMPORARY.iter().filter_map(|path| hidden_note(path, tree.list(path))));
-    let system_binds = tree.mount_private(request)?;
-    info.directory = workdir.choose(&tree, request, &job_binds, &mut info.notes)?;
+    info.notes.extend(
+        TMP_DIRECTORIES
+            .iter()
+            .filter_map(|path| hidden_files_note(path, tree.list_directory(path))),
+    );
+    let system_binds = tree.mount_private_directories(request)?;
+    info.start_directory =
+        workdir.prepare_start_directory(&tree, request, &job_binds, &mut info.notes)?;
     // The home directory may be in `/tmp`, which is only now mounted. Ignore errors: some accounts
     // have a home directory that cannot be created, such as `/dev/null`.
-    let _ = tree.make_home(Path::new(accounts::home(request)));
-    let edits = request.gpus.as_ref().map(|gpus| gpus.edits(&tree, &mut info)).transpose()?;
+    let _ = tree.make_home(Path::new(accounts::home_directory(request)));
+    let edits =
+        request.gpus.as_ref().map(|gpus| gpus.container_edits(&tree, &mut info)).transpose()?;
     let mut edits = edits.unwrap_or_default();
     gpus::add_devices(&mut edits, &request.devices);
-    let gpu_binds = edits.binds()?;
+    let gpu_binds = edits.open_binds()?;
     let hooks = edits.hooks;
     info.env.extend(edits.env);
     let system_binds = tree.create_mount_points(system_binds)?;
@@ -318,15 +330,18 @@ fn build_root(request: &RootRequest) -> Result<Root, SetupError> {
     let gpu_binds = tree.create_mount_points(gpu_binds)?;
     let (proc_binds, system_binds) =
         system_binds.into_iter().partition(|(bind, _)| bind.target == Path::new("/proc"));
-    tree::attach(system_binds)?;
-    tree::attach(gpu_binds)?;
+    tree::attach_binds(system_binds)?;
+    tree::attach_binds(gpu_binds)?;
     if is_rootless && !hooks.is_empty() {
-        namespaces::pass_capabilities_on().map_err(step("pass capabilities to the CDI hooks"))?;
+        namespaces::make_capabilities_ambient()
+            .map_err(node_failure("pass capabilities to the CDI hooks"))?;
     }
     // Hooks run as root and follow the image's symlinks. Mount `/proc` only afterwards, since links
     // through it would lead to the node.
-    hooks.iter().try_for_each(|hook| hook.run(Path::new(&request.writable_layer), tree.path()))?;
-    tree::attach(proc_binds)?;
-    tree::attach(job_binds)?;
-    Ok(Root { info, directory: tree.become_root()?, mount_namespace, user_namespace })
+    hooks
+        .iter()
+        .try_for_each(|hook| hook.run(Path::new(&request.writable_layer), tree.mount_point()))?;
+    tree::attach_binds(proc_binds)?;
+    tree::attach_binds(job_binds)?;
+    Ok(ContainerRoot { info, directory: tree.become_root()?, mount_namespace, user_namespace })
 }

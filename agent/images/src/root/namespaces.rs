@@ -1,6 +1,6 @@
 //! The namespaces that an image is mounted in.
 
-use super::{Failure, RootRequest, step};
+use super::{ImageFailure, RootRequest, node_failure};
 use nix::sched::{CloneFlags, unshare};
 use nix::unistd::geteuid;
 use rustix::io::Errno;
@@ -16,9 +16,9 @@ use std::process::{Command, ExitCode, Stdio};
 
 /// Enters a new mount namespace. Returns that namespace, and the ranks' user namespace if they need
 /// one: because the agent is not root, or because they run as root in the container.
-pub(super) fn enter(request: &RootRequest) -> Result<(OwnedFd, Option<OwnedFd>), Failure> {
+pub(super) fn enter(request: &RootRequest) -> Result<(OwnedFd, Option<OwnedFd>), ImageFailure> {
     let (uid, gid) = request.user.ids;
-    let (container_uid, container_gid) = if request.as_root { (0, 0) } else { (uid, gid) };
+    let (container_uid, container_gid) = if request.runs_as_root { (0, 0) } else { (uid, gid) };
     let user_namespace = if !geteuid().is_root() {
         let id_maps = (map_line(container_uid, uid), map_line(container_gid, gid));
         unshare(CloneFlags::CLONE_NEWUSER)
@@ -31,8 +31,8 @@ pub(super) fn enter(request: &RootRequest) -> Result<(OwnedFd, Option<OwnedFd>),
         create_user_namespace((map_line(0, uid), map_line(0, gid))).map(Some)
     };
     let user_namespace =
-        user_namespace.map_err(step("create a user namespace (run the agent as root)"))?;
-    let to_failure = step("create a mount namespace (run the agent outside a container)");
+        user_namespace.map_err(node_failure("create a user namespace (run the agent as root)"))?;
+    let to_failure = node_failure("create a mount namespace (run the agent outside a container)");
     unshare(CloneFlags::CLONE_NEWNS).map_err(|errno| to_failure(io::Error::from(errno)))?;
     // Later mounts on the node propagate into this namespace, but none propagate out of it.
     let propagation = MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC;
@@ -43,15 +43,15 @@ pub(super) fn enter(request: &RootRequest) -> Result<(OwnedFd, Option<OwnedFd>),
 
 /// Creates a user namespace for an ID-mapped mount that swaps two owners, each a uid and a gid. All
 /// other ids stay mapped, because nothing can be created in a directory with an unmapped owner.
-pub(super) fn swapped(
+pub(super) fn create_swapping_namespace(
     (uid_a, gid_a): (u32, u32),
     (uid_b, gid_b): (u32, u32),
 ) -> io::Result<OwnedFd> {
-    create_user_namespace((swap(uid_a, uid_b), swap(gid_a, gid_b)))
+    create_user_namespace((swapping_id_map(uid_a, uid_b), swapping_id_map(gid_a, gid_b)))
 }
 
 /// The text of an ID map that exchanges two ids, and maps every other id to itself.
-fn swap(id_a: u32, id_b: u32) -> String {
+fn swapping_id_map(id_a: u32, id_b: u32) -> String {
     let identity_range = |start: u32, end: u32| match end.saturating_sub(start) {
         0 => String::new(),
         count => format!("{start} {start} {count}\n"),
@@ -76,7 +76,7 @@ fn swap(id_a: u32, id_b: u32) -> String {
 /// A non-root agent has them only within its own user namespace, and would lose them at `exec`
 /// unless its uid there is 0. NVIDIA's `update-ldcache` hook needs them to create namespaces and to
 /// mount. Ranks are not children of this process.
-pub(super) fn pass_capabilities_on() -> Result<(), Errno> {
+pub(super) fn make_capabilities_ambient() -> Result<(), Errno> {
     let current = capabilities(None)?;
     set_capabilities(None, CapabilitySets { inheritable: current.permitted, ..current })?;
     let all_capabilities = (0..u64::BITS).map(|bit| CapabilitySet::from_bits_retain(1 << bit));
@@ -134,9 +134,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_swap_maps_every_id_once() {
-        assert_eq!(swap(0, 7), "0 7 1\n1 1 6\n7 0 1\n8 8 4294967287\n");
-        assert_eq!(swap(6, 5), "0 0 5\n5 6 1\n6 5 1\n7 7 4294967288\n");
-        assert_eq!(swap(5, 5), "0 0 5\n5 5 1\n6 6 4294967289\n");
+    fn a_swapping_id_map_covers_every_id_once() {
+        assert_eq!(swapping_id_map(0, 7), "0 7 1\n1 1 6\n7 0 1\n8 8 4294967287\n");
+        assert_eq!(swapping_id_map(6, 5), "0 0 5\n5 6 1\n6 5 1\n7 7 4294967288\n");
+        assert_eq!(swapping_id_map(5, 5), "0 0 5\n5 5 1\n6 6 4294967289\n");
     }
 }

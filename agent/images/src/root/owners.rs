@@ -6,8 +6,8 @@
 
 use super::accounts::{ID_COLUMN, NAME_COLUMN};
 use super::tree::{TEXT_BYTES_MAX, Tree};
-use super::{Failure, ImageWorkdir, RootRequest, namespaces, step};
-use crate::unpack::Stack;
+use super::{ImageFailure, ImageWorkdir, RootRequest, namespaces, node_failure};
+use crate::unpack::LayerStack;
 use std::path::{Path, PathBuf};
 
 /// The column of the primary gid in a `passwd` file.
@@ -25,12 +25,14 @@ pub(super) struct ImageUser {
 
 impl ImageUser {
     /// Looks the `USER` up in the image's account files.
-    pub(super) fn of(request: &RootRequest) -> Option<ImageUser> {
+    pub(super) fn look_up(request: &RootRequest) -> Option<ImageUser> {
         // Skip reading the account files if `USER` is absent or root.
-        named_user(request)?;
-        let layers = request.layers.iter().map(|layer| Path::new(&request.store).join(layer));
-        let stack = Stack(layers.collect());
-        let read = |path: &str| stack.read(Path::new(path), TEXT_BYTES_MAX).unwrap_or_default();
+        non_root_user_name(request)?;
+        let layers =
+            request.layers.iter().map(|layer| Path::new(&request.store_directory).join(layer));
+        let stack = LayerStack(layers.collect());
+        let read =
+            |path: &str| stack.read_text(Path::new(path), TEXT_BYTES_MAX).unwrap_or_default();
         ImageUser::parse(&request.image_user, &read("/etc/passwd"), &read("/etc/group"))
     }
 
@@ -38,11 +40,14 @@ impl ImageUser {
     /// describes. A user without an entry in `passwd` has group 0.
     fn parse(text: &str, passwd_text: &str, group_text: &str) -> Option<ImageUser> {
         let (user, group) = text.split_once(':').unwrap_or((text, ""));
-        let account = entry(passwd_text, user);
-        let uid = id(user).or_else(|| id(account.get(ID_COLUMN)?)).filter(|uid| *uid != 0)?;
+        let account = find_entry(passwd_text, user);
+        let uid =
+            parse_id(user).or_else(|| parse_id(account.get(ID_COLUMN)?)).filter(|uid| *uid != 0)?;
         let gid = match group {
-            "" => account.get(PRIMARY_GID_COLUMN).and_then(|gid| id(gid)),
-            group => id(group).or_else(|| id(entry(group_text, group).get(ID_COLUMN)?)),
+            "" => account.get(PRIMARY_GID_COLUMN).and_then(|gid| parse_id(gid)),
+            group => {
+                parse_id(group).or_else(|| parse_id(find_entry(group_text, group).get(ID_COLUMN)?))
+            }
         };
         let home = account.get(HOME_COLUMN).map(PathBuf::from);
         Some(ImageUser { ids: (uid, gid.unwrap_or(0)), home })
@@ -50,35 +55,36 @@ impl ImageUser {
 }
 
 /// Mounts the image with the file ownership that the job should see.
-pub(super) fn mount(
+pub(super) fn mount_image(
     request: &RootRequest,
     image_user: Option<&ImageUser>,
     is_rootless: bool,
     notes: &mut Vec<String>,
-) -> Result<Tree, Failure> {
+) -> Result<Tree, ImageFailure> {
     let job_ids = request.user.ids;
     let (job_uid, _) = job_ids;
     let mount_unmapped = || Tree::mount(request, None, is_rootless);
-    let mount_swapped = |image_ids: (u32, u32)| -> Result<Tree, Failure> {
-        let idmap_namespace =
-            namespaces::swapped(image_ids, job_ids).map_err(step("create a user namespace"))?;
+    let mount_swapped = |image_ids: (u32, u32)| -> Result<Tree, ImageFailure> {
+        let idmap_namespace = namespaces::create_swapping_namespace(image_ids, job_ids)
+            .map_err(node_failure("create a user namespace"))?;
         Tree::mount(request, Some(&idmap_namespace), is_rootless)
     };
     let mut add_note = |suffix: &str| {
-        let user = named_user(request).unwrap_or_default();
+        let user = non_root_user_name(request).unwrap_or_default();
         let name = &request.user.name;
         notes.push(format!("image: USER {user} is ignored; ranks run as {name}{suffix}"));
     };
-    let image_names_other_user = named_user(request).is_some_and(|name| name != request.user.name);
+    let image_names_other_user =
+        non_root_user_name(request).is_some_and(|name| name != request.user.name);
     let (tree, note_suffix) = match image_user {
         // The job's user unpacked these layers, and owns all files.
-        _ if is_rootless || request.is_squashed => (mount_unmapped()?, ""),
-        _ if request.as_root => {
+        _ if is_rootless || request.is_squashfs => (mount_unmapped()?, ""),
+        _ if request.runs_as_root => {
             let tree = if job_uid == 0 { mount_unmapped()? } else { mount_swapped((0, 0))? };
             if let Some(image_user) = image_user {
                 let (image_uid, _) = image_user.ids;
                 let mapped_image_uid = if image_uid == job_uid { 0 } else { image_uid };
-                take_over_directories(&tree, request, image_user, mapped_image_uid)?;
+                chown_home_and_work_directories(&tree, request, image_user, mapped_image_uid)?;
             }
             (tree, "")
         }
@@ -87,12 +93,12 @@ pub(super) fn mount(
                 if job_uid == 0 {
                     // After the swap, root's directories appear to belong to the image's user.
                     let (image_uid, _) = image_user.ids;
-                    take_over_directories(&tree, request, image_user, image_uid)?;
+                    chown_home_and_work_directories(&tree, request, image_user, image_uid)?;
                 }
                 (tree, " and own that user's files in the image")
             }
             // Continue without the ID map: most images work without access to that user's files.
-            Err(Failure { why, .. }) => {
+            Err(ImageFailure { message: why, .. }) => {
                 let tree = mount_unmapped()?;
                 add_note(&format!(
                     " and cannot access that user's private files, which requires Linux 5.19 \
@@ -113,38 +119,38 @@ pub(super) fn mount(
 ///
 /// A job with uid 0 expects the access of both root and `USER`, but an ID map can give it the files
 /// of only one of them. This covers the most important directories of the other.
-fn take_over_directories(
+fn chown_home_and_work_directories(
     tree: &Tree,
     request: &RootRequest,
     image_user: &ImageUser,
     owner_uid: u32,
-) -> Result<(), Failure> {
+) -> Result<(), ImageFailure> {
     let workdir = match &request.default_workdir {
         Some(ImageWorkdir(Some(image_workdir))) => image_workdir,
         Some(ImageWorkdir(None)) | None => &request.workdir,
     };
-    let homes = tree.list("/home").into_iter().map(|name| Path::new("/home").join(name));
+    let homes = tree.list_directory("/home").into_iter().map(|name| Path::new("/home").join(name));
     let paths =
         homes.chain(image_user.home.clone()).chain([PathBuf::from("/root"), workdir.into()]);
     for path in paths {
-        path.ancestors().try_for_each(|directory| tree.take_over(directory, owner_uid))?;
+        path.ancestors().try_for_each(|directory| tree.chown_if_owned_by(directory, owner_uid))?;
     }
     Ok(())
 }
 
 /// The user part of `USER`, unless it is absent or root.
-fn named_user(request: &RootRequest) -> Option<&str> {
+fn non_root_user_name(request: &RootRequest) -> Option<&str> {
     request.image_user.split(':').next().filter(|user| !["", "0", "root"].contains(user))
 }
 
 /// Parses a uid or gid. `u32::MAX` is not a valid id.
-fn id(text: &str) -> Option<u32> {
+fn parse_id(text: &str) -> Option<u32> {
     text.parse().ok().filter(|id| *id != u32::MAX)
 }
 
 /// The fields of the `passwd` or `group` entry with this id or name; empty if there is none.
-fn entry<'a>(file_text: &'a str, key: &str) -> Vec<&'a str> {
-    let column = if id(key).is_some() { ID_COLUMN } else { NAME_COLUMN };
+fn find_entry<'a>(file_text: &'a str, key: &str) -> Vec<&'a str> {
+    let column = if parse_id(key).is_some() { ID_COLUMN } else { NAME_COLUMN };
     let mut entries = file_text.lines().map(|line| line.split(':').collect::<Vec<_>>());
     entries.find(|fields| fields.get(column).is_some_and(|field| *field == key)).unwrap_or_default()
 }

@@ -2,7 +2,7 @@
 
 use super::{RootRequest, User};
 use crate::lock;
-use crate::reader::unsquashfs;
+use crate::reader::find_unsquashfs;
 use nix::unistd::{getegid, geteuid};
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder};
@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
-use yard_agent_base::helper::PROGRAM;
+use yard_agent_base::helper::EXECUTABLE;
 use yard_agent_base::paths::Paths;
 use yard_agent_base::tree::remove;
 use yard_common::limits::LABEL_BYTES_MAX;
@@ -23,9 +23,9 @@ use yard_core::command::{Capability, capability};
 /// How long a failed probe is cached. Its cause, such as a full disk, may be temporary.
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 /// The user and group that the probe uses if the agent is root.
-const NOBODY: (u32, u32) = (65_534, 65_534);
+const NOBODY_IDS: (u32, u32) = (65_534, 65_534);
 /// Why images are unavailable if this binary does not embed the standalone helper program.
-const NO_HELPER: &str =
+const NO_HELPER_REASON: &str =
     "this yard binary was built without a static C library; install one and rebuild";
 
 /// The outcome of probing a node.
@@ -60,10 +60,11 @@ pub fn capabilities(data_directory: &Path, program: &Path) -> [Capability; 3] {
     });
     let new_capability = |name: &str, detail: Option<String>, error: Option<String>| Capability {
         name: name.into(),
-        found: detail.unwrap_or_default().into(),
-        lacks: error.map(|error| error[..error.floor_char_boundary(LABEL_BYTES_MAX)].into()),
+        details: detail.unwrap_or_default().into(),
+        unavailable_reason: error
+            .map(|error| error[..error.floor_char_boundary(LABEL_BYTES_MAX)].into()),
     };
-    let unsquashfs_path = unsquashfs();
+    let unsquashfs_path = find_unsquashfs();
     let squashfs_error =
         unsquashfs_path.is_none().then(|| "unsquashfs not found: install squashfs-tools".into());
     [
@@ -74,8 +75,8 @@ pub fn capabilities(data_directory: &Path, program: &Path) -> [Capability; 3] {
 }
 
 fn probe_node(data_directory: &Path, program: &Path) -> ProbeResult {
-    if PROGRAM.is_empty() {
-        let error = Some(NO_HELPER.to_string());
+    if EXECUTABLE.is_empty() {
+        let error = Some(NO_HELPER_REASON.to_string());
         return ProbeResult {
             probed_at: Instant::now(),
             image_error: error.clone(),
@@ -99,15 +100,16 @@ fn run_probe(data_directory: &Path, program: &Path, as_root: bool) -> io::Result
     DirBuilder::new().recursive(true).mode(0o700).create(directory.join("store/layer"))?;
     let path = |name: &str| directory.join(name).to_string_lossy().into_owned();
     fs::create_dir(path("tmp"))?;
-    let ids = if geteuid().is_root() { NOBODY } else { (geteuid().as_raw(), getegid().as_raw()) };
+    let ids =
+        if geteuid().is_root() { NOBODY_IDS } else { (geteuid().as_raw(), getegid().as_raw()) };
     let request = RootRequest {
-        store: path("store"),
+        store_directory: path("store"),
         layers: vec!["layer".into()],
         writable_layer: path("top"),
-        tmp: path("tmp"),
+        tmp_directory: path("tmp"),
         user: User { name: "nobody".into(), home: "/".into(), ids, groups: Vec::new() },
         workdir: "/".into(),
-        as_root,
+        runs_as_root: as_root,
         ..RootRequest::default()
     };
     fs::write(path("order"), minicbor::to_vec(request).map_err(io::Error::other)?)?;

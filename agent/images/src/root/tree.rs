@@ -1,8 +1,8 @@
 //! The mounts of a container: an overlay of the image's layers, the standard Linux file systems,
 //! and bind mounts from the node.
 
-use super::{Failure, RootRequest, TEMPORARY, step};
-use crate::unpack::open_in;
+use super::{ImageFailure, RootRequest, TMP_DIRECTORIES, node_failure};
+use crate::unpack::open_in_root;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::unistd::{fchdir, pivot_root};
 use rustix::fs::{
@@ -21,28 +21,28 @@ use std::path::{Path, PathBuf};
 use yard_agent_sys as sys;
 use yard_agent_sys::FsIdentityGuard;
 
-const PATH_ONLY: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
-const DIRECTORY: OFlags = PATH_ONLY.union(OFlags::DIRECTORY);
+const PATH_FLAGS: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
+const DIRECTORY_FLAGS: OFlags = PATH_FLAGS.union(OFlags::DIRECTORY);
 /// The standard devices that programs rely on.
-const DEVICES: [&str; 6] = ["null", "zero", "full", "random", "urandom", "tty"];
+const STANDARD_DEVICES: [&str; 6] = ["null", "zero", "full", "random", "urandom", "tty"];
 /// The symlinks in `/dev`, and their targets.
-const LINKS: [(&str, &str); 4] = [
+const DEV_SYMLINKS: [(&str, &str); 4] = [
     ("fd", "/proc/self/fd"),
     ("stdin", "/proc/self/fd/0"),
     ("stdout", "/proc/self/fd/1"),
     ("stderr", "/proc/self/fd/2"),
 ];
 /// The parts of `/proc` that root could change without any capability.
-const KERNEL_SETTINGS: [&str; 5] =
+const KERNEL_SETTINGS_PATHS: [&str; 5] =
     ["/proc/sys", "/proc/sysrq-trigger", "/proc/irq", "/proc/bus", "/proc/fs"];
-const PTS: &str = "/dev/pts";
-const RDMA: &str = "/dev/infiniband";
+const PTS_DIRECTORY: &str = "/dev/pts";
+const RDMA_DIRECTORY: &str = "/dev/infiniband";
 /// How many dangling symlinks are followed when a directory is created.
-const LINKS_MAX: u32 = 8;
+const DANGLING_SYMLINKS_MAX: u32 = 8;
 /// How many bytes are read from a text file of the image.
 pub(super) const TEXT_BYTES_MAX: u64 = 1 << 20;
 /// How many names are read from a directory of the image.
-const NAMES_MAX: usize = 4_096;
+const DIRECTORY_ENTRIES_MAX: usize = 4_096;
 /// The device number of `/dev/ptmx`.
 const PTMX_MAJOR: u32 = 5;
 const PTMX_MINOR: u32 = 2;
@@ -51,8 +51,8 @@ const GROUP_AND_OTHER_EXECUTE: u32 = 0o011;
 
 /// The directory tree of a mounted image.
 pub(super) struct Tree {
-    path: PathBuf,
-    root: OwnedFd,
+    mount_point: PathBuf,
+    root_fd: OwnedFd,
     /// The uid and gid that own the files that are created in the image. If `None`, this process
     /// owns them.
     owner: Option<(u32, u32)>,
@@ -66,8 +66,12 @@ pub(super) struct Bind {
 
 impl Bind {
     /// Creates a bind of a trusted path of the node, to be attached at `target`.
-    pub(super) fn of(source: &Path, target: &Path, is_read_only: bool) -> io::Result<Bind> {
-        let mount = clone_mount(&open(source, PATH_ONLY, Mode::empty())?)?;
+    pub(super) fn of_trusted_path(
+        source: &Path,
+        target: &Path,
+        is_read_only: bool,
+    ) -> io::Result<Bind> {
+        let mount = clone_mount(&open(source, PATH_FLAGS, Mode::empty())?)?;
         if is_read_only {
             sys::make_read_only(mount.as_fd())?;
         }
@@ -76,15 +80,15 @@ impl Bind {
 
     /// Creates a bind of a path that a job names, which is opened as the job's user. If symlinks
     /// lead elsewhere, the resolved path gets a second bind.
-    pub(super) fn as_user(path: &Path, user_ids: (u32, u32)) -> io::Result<Vec<Bind>> {
+    pub(super) fn open_as_user(path: &Path, user_ids: (u32, u32)) -> io::Result<Vec<Bind>> {
         let fs_identity = FsIdentityGuard::switch_to(user_ids);
         // Refuse the magic links in `/proc`, through which root could reach other users'
         // directories.
         let open = |flags| openat2(CWD, path, flags, Mode::empty(), ResolveFlags::NO_MAGICLINKS);
         // Try `O_DIRECTORY` first, since only that flag triggers the automounter.
-        let source = open(DIRECTORY).or_else(|_| open(PATH_ONLY))?;
+        let source = open(DIRECTORY_FLAGS).or_else(|_| open(PATH_FLAGS))?;
         drop(fs_identity);
-        let resolved_path = fs::read_link(path_of(&source))?;
+        let resolved_path = fs::read_link(proc_fd_path(&source))?;
         let second_target = (resolved_path != path).then_some(resolved_path);
         let targets = std::iter::once(path.into()).chain(second_target);
         targets.map(|target| Ok(Bind { mount: clone_mount(&source)?, target })).collect()
@@ -98,29 +102,29 @@ fn clone_mount(source: &OwnedFd) -> io::Result<OwnedFd> {
 }
 
 /// A path that refers to an open file, even if the file is renamed or replaced.
-fn path_of(file: &OwnedFd) -> String {
+fn proc_fd_path(file: &OwnedFd) -> String {
     format!("/proc/self/fd/{}", file.as_raw_fd())
 }
 
 /// Attaches each bind to its open mount point.
-pub(super) fn attach(binds: Vec<(Bind, OwnedFd)>) -> Result<(), Failure> {
+pub(super) fn attach_binds(binds: Vec<(Bind, OwnedFd)>) -> Result<(), ImageFailure> {
     let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
     binds.iter().try_for_each(|(Bind { mount, target }, mount_point)| {
-        move_mount(mount, "", mount_point, "", flags).map_err(create_failure(target))
+        move_mount(mount, "", mount_point, "", flags).map_err(creation_failure(target))
     })
 }
 
 /// Returns a function that converts an error in creating `path` into a failure. A conflicting file
 /// in the image is the job's fault.
-fn create_failure(path: &Path) -> impl Fn(Errno) -> Failure {
+fn creation_failure(path: &Path) -> impl Fn(Errno) -> ImageFailure {
     move |errno| match errno {
         Errno::NOTDIR | Errno::ISDIR | Errno::LOOP | Errno::EXIST | Errno::INVAL => {
-            Failure::of_job(format!(
+            ImageFailure::job_error(format!(
                 "cannot create {} in the container: a conflicting file exists in the image",
                 path.display()
             ))
         }
-        errno => step(&format!("create {} in the container", path.display()))(errno),
+        errno => node_failure(&format!("create {} in the container", path.display()))(errno),
     }
 }
 
@@ -129,11 +133,12 @@ fn create_failure(path: &Path) -> impl Fn(Errno) -> Failure {
 fn open_layers(
     request: &RootRequest,
     idmap_namespace: Option<&OwnedFd>,
-) -> Result<Vec<OwnedFd>, Failure> {
-    let mut store =
-        open(&request.store, DIRECTORY, Mode::empty()).map_err(step("open the image layers"))?;
+) -> Result<Vec<OwnedFd>, ImageFailure> {
+    let mut store = open(&request.store_directory, DIRECTORY_FLAGS, Mode::empty())
+        .map_err(node_failure("open the image layers"))?;
     if let Some(idmap_namespace) = idmap_namespace {
-        let to_failure = step("create an ID-mapped mount of the image (requires Linux 5.19)");
+        let to_failure =
+            node_failure("create an ID-mapped mount of the image (requires Linux 5.19)");
         store = clone_mount(&store).map_err(&to_failure)?;
         sys::map_ids(store.as_fd(), idmap_namespace.as_fd()).map_err(&to_failure)?;
         // overlayfs accepts only mounts that are attached.
@@ -143,16 +148,20 @@ fn open_layers(
         move_result.map_err(|errno| to_failure(errno.into()))?;
     }
     let open_layer =
-        |layer: &String| openat(&store, layer, DIRECTORY | OFlags::NOFOLLOW, Mode::empty());
+        |layer: &String| openat(&store, layer, DIRECTORY_FLAGS | OFlags::NOFOLLOW, Mode::empty());
     let layers: Result<Vec<OwnedFd>, Errno> = request.layers.iter().rev().map(open_layer).collect();
-    layers.map_err(step("open the image layers"))
+    layers.map_err(node_failure("open the image layers"))
 }
 
 impl Tree {
     /// A plain directory in place of a mounted image.
     #[cfg(test)]
     pub(super) fn of_directory(path: &Path) -> Tree {
-        Tree { path: path.into(), root: open(path, DIRECTORY, Mode::empty()).unwrap(), owner: None }
+        Tree {
+            mount_point: path.into(),
+            root_fd: open(path, DIRECTORY_FLAGS, Mode::empty()).unwrap(),
+            owner: None,
+        }
     }
 
     /// Mounts the layers, with an empty writable layer on top.
@@ -163,7 +172,7 @@ impl Tree {
         request: &RootRequest,
         idmap_namespace: Option<&OwnedFd>,
         is_rootless: bool,
-    ) -> Result<Tree, Failure> {
+    ) -> Result<Tree, ImageFailure> {
         let writable_layer = Path::new(&request.writable_layer);
         // A failed mount leaves a marker in `work` that would make the next mount fail.
         let _ = fs::remove_dir_all(writable_layer.join("work"));
@@ -174,22 +183,22 @@ impl Tree {
                     .iter()
                     .try_for_each(|name| fs::create_dir_all(writable_layer.join(name)))
             });
-        create_result.map_err(step("create the writable layer"))?;
+        create_result.map_err(node_failure("create the writable layer"))?;
         let owner = Some(request.user.ids).filter(|_| !is_rootless);
-        if request.as_root || request.is_squashed {
+        if request.runs_as_root || request.is_squashfs {
             let (uid, gid) = owner.unzip();
             std::os::unix::fs::chown(writable_layer.join("upper"), uid, gid)
-                .map_err(step("change the owner of the writable layer"))?;
+                .map_err(node_failure("change the owner of the writable layer"))?;
         }
         let layers = open_layers(request, idmap_namespace)?;
         let open_subdirectory =
-            |name: &str| open(writable_layer.join(name), DIRECTORY, Mode::empty());
+            |name: &str| open(writable_layer.join(name), DIRECTORY_FLAGS, Mode::empty());
         let upper_and_work =
             open_subdirectory("upper").and_then(|upper| Ok([upper, open_subdirectory("work")?]));
-        let upper_and_work = upper_and_work.map_err(step("open the writable layer"))?;
+        let upper_and_work = upper_and_work.map_err(node_failure("open the writable layer"))?;
         // Mount options are limited to one page and have no quoting, so directories are named by
         // their descriptor numbers.
-        std::env::set_current_dir("/proc/self/fd").map_err(step("enter /proc"))?;
+        std::env::set_current_dir("/proc/self/fd").map_err(node_failure("enter /proc"))?;
         let lower: Vec<String> = layers.iter().map(|layer| layer.as_raw_fd().to_string()).collect();
         let lower = lower.join(":");
         let [upper, work] = upper_and_work.each_ref().map(AsRawFd::as_raw_fd);
@@ -198,27 +207,33 @@ impl Tree {
         options.push_str(if is_rootless { ",userxattr" } else { ",index=off" });
         let path = writable_layer.join("root");
         let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
-        mount(Some("overlay"), &path, Some("overlay"), flags, Some(&*options)).map_err(step(
-            "mount an overlay (the agent's directory must be on ext4, XFS, Btrfs or tmpfs)",
-        ))?;
-        Ok(Tree { root: open_subdirectory("root").map_err(step("open the overlay"))?, path, owner })
+        mount(Some("overlay"), &path, Some("overlay"), flags, Some(&*options)).map_err(
+            node_failure(
+                "mount an overlay (the agent's directory must be on ext4, XFS, Btrfs or tmpfs)",
+            ),
+        )?;
+        Ok(Tree {
+            root_fd: open_subdirectory("root").map_err(node_failure("open the overlay"))?,
+            mount_point: path,
+            owner,
+        })
     }
 
     /// The mount point of the image, until it becomes the root.
-    pub(super) fn path(&self) -> &Path {
-        &self.path
+    pub(super) fn mount_point(&self) -> &Path {
+        &self.mount_point
     }
 
     /// Whether a path exists in the image.
-    pub(super) fn has(&self, path: &str) -> bool {
-        open_in(&self.root, Path::new(path), PATH_ONLY).is_ok()
+    pub(super) fn exists(&self, path: &str) -> bool {
+        open_in_root(&self.root_fd, Path::new(path), PATH_FLAGS).is_ok()
     }
 
     /// Reads a text file of the image; empty if it does not exist.
-    pub(super) fn read(&self, path: &str) -> String {
+    pub(super) fn read_text(&self, path: &str) -> String {
         let mut bytes = Vec::new();
         // Do not block if it is a FIFO.
-        let file = open_in(&self.root, Path::new(path), OFlags::RDONLY | OFlags::NONBLOCK);
+        let file = open_in_root(&self.root_fd, Path::new(path), OFlags::RDONLY | OFlags::NONBLOCK);
         let _ = file.map(|file| File::from(file).take(TEXT_BYTES_MAX).read_to_end(&mut bytes));
         String::from_utf8_lossy(&bytes).into_owned()
     }
@@ -226,31 +241,34 @@ impl Tree {
     /// Opens a regular file of the image for reading.
     pub(super) fn open_file(&self, path: &str) -> Option<File> {
         // Do not block if it is a FIFO.
-        let file = open_in(&self.root, Path::new(path), OFlags::RDONLY | OFlags::NONBLOCK);
+        let file = open_in_root(&self.root_fd, Path::new(path), OFlags::RDONLY | OFlags::NONBLOCK);
         file.ok()
             .map(File::from)
             .filter(|file| file.metadata().is_ok_and(|metadata| metadata.is_file()))
     }
 
     /// The names in a directory of the image.
-    pub(super) fn list(&self, path: &str) -> Vec<String> {
-        let Ok(directory) = open_in(&self.root, Path::new(path), DIRECTORY) else {
+    pub(super) fn list_directory(&self, path: &str) -> Vec<String> {
+        let Ok(directory) = open_in_root(&self.root_fd, Path::new(path), DIRECTORY_FLAGS) else {
             return Vec::new();
         };
-        let entries = fs::read_dir(path_of(&directory)).into_iter().flatten().flatten();
-        entries.take(NAMES_MAX).filter_map(|entry| entry.file_name().into_string().ok()).collect()
+        let entries = fs::read_dir(proc_fd_path(&directory)).into_iter().flatten().flatten();
+        entries
+            .take(DIRECTORY_ENTRIES_MAX)
+            .filter_map(|entry| entry.file_name().into_string().ok())
+            .collect()
     }
 
     /// Writes a file, replacing any file or symlink that the image has at that path.
-    pub(super) fn write(&self, path: &Path, bytes: &[u8]) -> Result<(), Failure> {
+    pub(super) fn write_file(&self, path: &Path, bytes: &[u8]) -> Result<(), ImageFailure> {
         let parent = self.make_directory(path.parent().unwrap_or(path))?;
         let name = path.file_name().unwrap_or_default();
         let _ = unlinkat(&parent, name, AtFlags::empty());
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
         let file = openat(&parent, name, flags, Mode::from_raw_mode(0o644))
-            .map_err(create_failure(path))?;
-        self.chown_to_user(&parent, name).map_err(create_failure(path))?;
-        File::from(file).write_all(bytes).map_err(step("write a file in the container"))
+            .map_err(creation_failure(path))?;
+        self.chown_to_user(&parent, name).map_err(creation_failure(path))?;
+        File::from(file).write_all(bytes).map_err(node_failure("write a file in the container"))
     }
 
     fn chown_to_user(&self, parent: &OwnedFd, name: &OsStr) -> Result<(), Errno> {
@@ -261,51 +279,60 @@ impl Tree {
     }
 
     /// Opens a directory, and creates its missing components, owned by the user.
-    pub(super) fn make_directory(&self, path: &Path) -> Result<OwnedFd, Failure> {
-        self.create_directory_all(path, LINKS_MAX).map_err(create_failure(path))
+    pub(super) fn make_directory(&self, path: &Path) -> Result<OwnedFd, ImageFailure> {
+        self.create_directory_all(path, DANGLING_SYMLINKS_MAX).map_err(creation_failure(path))
     }
 
     /// Creates the home directory. An existing one in `/home` is given to the user, whoever owns it
     /// in the image.
-    pub(super) fn make_home(&self, path: &Path) -> Result<(), Failure> {
+    pub(super) fn make_home(&self, path: &Path) -> Result<(), ImageFailure> {
         let home = self.make_directory(path)?;
         if path.parent() == Some(Path::new("/home")) {
-            self.chown_to_user(&home, OsStr::new(".")).map_err(create_failure(path))?;
+            self.chown_to_user(&home, OsStr::new(".")).map_err(creation_failure(path))?;
         }
         self.allow_traversal(path)
     }
 
     /// Gives a directory of the image to the user, if it exists and belongs to `owner_uid`.
-    pub(super) fn take_over(&self, path: &Path, owner_uid: u32) -> Result<(), Failure> {
-        let Ok(directory) = open_in(&self.root, path, DIRECTORY) else { return Ok(()) };
-        if fstat(&directory).map_err(create_failure(path))?.st_uid != owner_uid {
+    pub(super) fn chown_if_owned_by(
+        &self,
+        path: &Path,
+        owner_uid: u32,
+    ) -> Result<(), ImageFailure> {
+        let Ok(directory) = open_in_root(&self.root_fd, path, DIRECTORY_FLAGS) else {
+            return Ok(());
+        };
+        if fstat(&directory).map_err(creation_failure(path))?.st_uid != owner_uid {
             return Ok(());
         }
-        self.chown_to_user(&directory, OsStr::new(".")).map_err(create_failure(path))
+        self.chown_to_user(&directory, OsStr::new(".")).map_err(creation_failure(path))
     }
 
     /// Lets the user traverse the ancestors of a path. For example, the home directory in Ubuntu's
     /// image is accessible to only one uid.
-    fn allow_traversal(&self, path: &Path) -> Result<(), Failure> {
+    fn allow_traversal(&self, path: &Path) -> Result<(), ImageFailure> {
         let Some((uid, _)) = self.owner else { return Ok(()) };
         path.ancestors().skip(1).try_for_each(|ancestor| {
-            let directory =
-                open_in(&self.root, ancestor, DIRECTORY).map_err(create_failure(ancestor))?;
-            let stat = fstat(&directory).map_err(create_failure(ancestor))?;
+            let directory = open_in_root(&self.root_fd, ancestor, DIRECTORY_FLAGS)
+                .map_err(creation_failure(ancestor))?;
+            let stat = fstat(&directory).map_err(creation_failure(ancestor))?;
             if stat.st_uid == uid
                 || stat.st_mode & GROUP_AND_OTHER_EXECUTE == GROUP_AND_OTHER_EXECUTE
             {
                 return Ok(());
             }
-            chmod(path_of(&directory), Mode::from_raw_mode(stat.st_mode | GROUP_AND_OTHER_EXECUTE))
-                .map_err(create_failure(ancestor))
+            chmod(
+                proc_fd_path(&directory),
+                Mode::from_raw_mode(stat.st_mode | GROUP_AND_OTHER_EXECUTE),
+            )
+            .map_err(creation_failure(ancestor))
         })
     }
 
     /// Creates a directory and its parents. Follows at most `symlinks_max` dangling symlinks, and
     /// creates their targets.
     fn create_directory_all(&self, path: &Path, symlinks_max: u32) -> Result<OwnedFd, Errno> {
-        let open_result = open_in(&self.root, path, DIRECTORY);
+        let open_result = open_in_root(&self.root_fd, path, DIRECTORY_FLAGS);
         let (Err(Errno::NOENT), Some(parent)) = (&open_result, path.parent()) else {
             return open_result;
         };
@@ -323,25 +350,25 @@ impl Tree {
                 Err(errno) => return Err(errno),
             }
         }
-        open_in(&self.root, path, DIRECTORY)
+        open_in_root(&self.root_fd, path, DIRECTORY_FLAGS)
     }
 
     /// Creates and opens a mount point for each bind.
     pub(super) fn create_mount_points(
         &self,
         binds: Vec<Bind>,
-    ) -> Result<Vec<(Bind, OwnedFd)>, Failure> {
+    ) -> Result<Vec<(Bind, OwnedFd)>, ImageFailure> {
         let with_mount_point = |bind: Bind| {
             let path = &*bind.target;
-            let stat = fstat(&bind.mount).map_err(step("stat a mount source"))?;
+            let stat = fstat(&bind.mount).map_err(node_failure("stat a mount source"))?;
             let mount_point = if FileType::from_raw_mode(stat.st_mode) == FileType::Directory {
                 self.make_directory(path)?
             } else {
                 // Replace a symlink rather than follow it: its target may be another version of the
                 // same library.
-                self.write(path, b"")?;
-                open_in(&self.root, path, PATH_ONLY | OFlags::NOFOLLOW)
-                    .map_err(create_failure(path))?
+                self.write_file(path, b"")?;
+                open_in_root(&self.root_fd, path, PATH_FLAGS | OFlags::NOFOLLOW)
+                    .map_err(creation_failure(path))?
             };
             self.allow_traversal(path)?;
             Ok((bind, mount_point))
@@ -351,7 +378,10 @@ impl Tree {
 
     /// Mounts the attempt's private `/dev`, `/dev/shm` and temporary directories. Returns the binds
     /// for the node's standard devices, `/proc` and `/sys`.
-    pub(super) fn mount_private(&self, request: &RootRequest) -> Result<Vec<Bind>, Failure> {
+    pub(super) fn mount_private_directories(
+        &self,
+        request: &RootRequest,
+    ) -> Result<Vec<Bind>, ImageFailure> {
         let shm = request.shm_bytes.map_or(String::new(), |bytes| format!(",size={bytes}"));
         let with_devices = MsFlags::MS_NOSUID;
         let without_devices = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
@@ -360,72 +390,82 @@ impl Tree {
             ("/dev/shm", "tmpfs", without_devices, &format!("mode=1777{shm}")),
         ] {
             let mount_point = self.make_directory(Path::new(path))?;
-            let mount_result =
-                mount(Some(fs_type), &*path_of(&mount_point), Some(fs_type), flags, Some(options));
-            mount_result.map_err(step(&format!("mount {path}")))?;
+            let mount_result = mount(
+                Some(fs_type),
+                &*proc_fd_path(&mount_point),
+                Some(fs_type),
+                flags,
+                Some(options),
+            );
+            mount_result.map_err(node_failure(&format!("mount {path}")))?;
         }
         let dev = self.make_directory(Path::new("/dev"))?;
         let create_symlink = |(name, target): &(&str, &str)| symlinkat(*target, &dev, *name);
-        LINKS.iter().try_for_each(create_symlink).map_err(step("create symlinks in /dev"))?;
-        let node_pts = self.terminals(&dev)?;
-        let to_failure = step("mount devices and kernel file systems in the container");
+        DEV_SYMLINKS
+            .iter()
+            .try_for_each(create_symlink)
+            .map_err(node_failure("create symlinks in /dev"))?;
+        let node_pts = self.set_up_terminals(&dev)?;
+        let to_failure = node_failure("mount devices and kernel file systems in the container");
         // Do not follow a symlink: the user owns the parent directory, and could have replaced the
         // job's temporary directory with one.
-        let tmp = open(&request.tmp, DIRECTORY | OFlags::NOFOLLOW, Mode::empty());
-        let tmp = tmp.map_err(step("open the job's /tmp"))?;
+        let tmp = open(&request.tmp_directory, DIRECTORY_FLAGS | OFlags::NOFOLLOW, Mode::empty());
+        let tmp = tmp.map_err(node_failure("open the job's /tmp"))?;
         let bind_tmp = |path: &str| Ok(Bind { mount: clone_mount(&tmp)?, target: path.into() });
-        let tmp_binds = TEMPORARY.into_iter().map(bind_tmp).collect::<io::Result<_>>();
-        attach(self.create_mount_points(tmp_binds.map_err(&to_failure)?)?)?;
+        let tmp_binds = TMP_DIRECTORIES.into_iter().map(bind_tmp).collect::<io::Result<_>>();
+        attach_binds(self.create_mount_points(tmp_binds.map_err(&to_failure)?)?)?;
         let mut paths: Vec<PathBuf> =
-            DEVICES.iter().map(|name| Path::new("/dev").join(name)).collect();
-        let other_paths = ["/proc", "/sys"].into_iter().chain(request.rdma.then_some(RDMA));
+            STANDARD_DEVICES.iter().map(|name| Path::new("/dev").join(name)).collect();
+        let other_paths =
+            ["/proc", "/sys"].into_iter().chain(request.has_rdma.then_some(RDMA_DIRECTORY));
         paths.extend(other_paths.chain(node_pts).map(Into::into));
         paths.retain(|path| path.exists());
         let bind_in_place = |path: PathBuf| {
             let is_read_only = path == Path::new("/sys");
-            Bind::of(&path, &path, is_read_only)
+            Bind::of_trusted_path(&path, &path, is_read_only)
         };
         paths.into_iter().map(bind_in_place).collect::<io::Result<_>>().map_err(to_failure)
     }
 
     /// Sets up `/dev/ptmx`. Returns the node's `/dev/pts` if it is to be mounted, so that the
     /// terminal of `yard exec` has a name in the container.
-    fn terminals(&self, dev: &OwnedFd) -> Result<Option<&'static str>, Failure> {
+    fn set_up_terminals(&self, dev: &OwnedFd) -> Result<Option<&'static str>, ImageFailure> {
         let mode = Mode::from_raw_mode(0o666);
-        let to_failure = step("set up /dev/ptmx");
+        let to_failure = node_failure("set up /dev/ptmx");
         if mknodat(dev, "ptmx", FileType::CharacterDevice, mode, makedev(PTMX_MAJOR, PTMX_MINOR))
             .is_ok()
         {
             return chmodat(dev, "ptmx", mode, AtFlags::empty())
-                .map(|()| Some(PTS))
+                .map(|()| Some(PTS_DIRECTORY))
                 .map_err(to_failure);
         }
         // An unprivileged process cannot create devices, and the node's `ptmx` does not work at
         // another path. So the container gets a devpts instance of its own.
         symlinkat("pts/ptmx", dev, "ptmx").map_err(to_failure)?;
-        let mount_point = self.make_directory(Path::new(PTS))?;
+        let mount_point = self.make_directory(Path::new(PTS_DIRECTORY))?;
         let fs_type = Some("devpts");
         let options = Some("newinstance,ptmxmode=0666,mode=0620");
         let mount_result =
-            mount(fs_type, &*path_of(&mount_point), fs_type, MsFlags::MS_NOSUID, options);
-        mount_result.map(|()| None).map_err(step("mount /dev/pts"))
+            mount(fs_type, &*proc_fd_path(&mount_point), fs_type, MsFlags::MS_NOSUID, options);
+        mount_result.map(|()| None).map_err(node_failure("mount /dev/pts"))
     }
 
     /// Makes the kernel settings read-only, makes the image the root of the mount namespace, and
     /// detaches the old root. Returns the new root directory.
-    pub(super) fn become_root(self) -> Result<OwnedFd, Failure> {
-        for path in KERNEL_SETTINGS.map(Path::new) {
-            let Ok(mount_point) = open_in(&self.root, path, PATH_ONLY) else { continue };
+    pub(super) fn become_root(self) -> Result<OwnedFd, ImageFailure> {
+        for path in KERNEL_SETTINGS_PATHS.map(Path::new) {
+            let Ok(mount_point) = open_in_root(&self.root_fd, path, PATH_FLAGS) else { continue };
             let mount = clone_mount(&mount_point)
                 .and_then(|copy| sys::make_read_only(copy.as_fd()).map(|()| copy));
-            let mount =
-                mount.map_err(step("make the kernel settings read-only in the container"))?;
-            attach(vec![(Bind { mount, target: path.into() }, mount_point)])?;
+            let mount = mount
+                .map_err(node_failure("make the kernel settings read-only in the container"))?;
+            attach_binds(vec![(Bind { mount, target: path.into() }, mount_point)])?;
         }
-        let pivot_result = fchdir(&self.root)
+        let pivot_result = fchdir(&self.root_fd)
             .and_then(|()| pivot_root(".", "."))
             .and_then(|()| umount2(".", MntFlags::MNT_DETACH));
-        pivot_result.map_err(step("pivot_root (the node must not run from its initramfs)"))?;
-        Ok(self.root)
+        pivot_result
+            .map_err(node_failure("pivot_root (the node must not run from its initramfs)"))?;
+        Ok(self.root_fd)
     }
 }

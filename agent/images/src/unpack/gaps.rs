@@ -11,22 +11,24 @@ use std::{fs, io};
 
 /// The name of the file that stores a layer's gaps. Each gap has three NUL-terminated fields: its
 /// kind, a path, and a link target.
-const FILE: &str = "gaps";
+const GAPS_FILE: &str = "gaps";
 
 /// The gaps of one layer. All paths are relative to the layer's root.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Gaps {
     /// Directories that have no entry in the archive, and exist only as parents of other entries.
-    pub(super) implicit: BTreeSet<PathBuf>,
+    pub(super) implicit_directories: BTreeSet<PathBuf>,
     /// Directories that contain whiteouts.
-    pub(super) with_whiteouts: BTreeSet<PathBuf>,
+    pub(super) whiteout_directories: BTreeSet<PathBuf>,
     /// Hard links whose target is not in the layer: a map from the link's path to its target.
-    pub(super) links: BTreeMap<PathBuf, PathBuf>,
+    pub(super) hard_links: BTreeMap<PathBuf, PathBuf>,
 }
 
 impl Gaps {
     pub(super) fn is_empty(&self) -> bool {
-        self.implicit.is_empty() && self.with_whiteouts.is_empty() && self.links.is_empty()
+        self.implicit_directories.is_empty()
+            && self.whiteout_directories.is_empty()
+            && self.hard_links.is_empty()
     }
 
     /// Stores the gaps next to the directory `layer`.
@@ -41,16 +43,16 @@ impl Gaps {
                 bytes.push(0);
             }
         };
-        self.implicit.iter().for_each(|path| append_gap(b"i", path, Path::new("")));
-        self.with_whiteouts.iter().for_each(|path| append_gap(b"w", path, Path::new("")));
-        self.links.iter().for_each(|(path, target)| append_gap(b"l", path, target));
-        fs::write(layer.with_file_name(FILE), bytes)
+        self.implicit_directories.iter().for_each(|path| append_gap(b"i", path, Path::new("")));
+        self.whiteout_directories.iter().for_each(|path| append_gap(b"w", path, Path::new("")));
+        self.hard_links.iter().for_each(|(path, target)| append_gap(b"l", path, target));
+        fs::write(layer.with_file_name(GAPS_FILE), bytes)
     }
 
     /// Loads the gaps of the layer in the directory `layer`.
     pub(super) fn load(layer: &Path) -> io::Result<Gaps> {
         let mut gaps = Gaps::default();
-        let bytes = match fs::read(layer.with_file_name(FILE)) {
+        let bytes = match fs::read(layer.with_file_name(GAPS_FILE)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(gaps),
             bytes => bytes?,
         };
@@ -60,9 +62,9 @@ impl Gaps {
             (fields.next(), fields.next(), fields.next())
         {
             match kind {
-                b"i" => gaps.implicit.extend([path_of(path)]),
-                b"w" => gaps.with_whiteouts.extend([path_of(path)]),
-                b"l" => gaps.links.extend([(path_of(path), path_of(target))]),
+                b"i" => gaps.implicit_directories.extend([path_of(path)]),
+                b"w" => gaps.whiteout_directories.extend([path_of(path)]),
+                b"l" => gaps.hard_links.extend([(path_of(path), path_of(target))]),
                 _ => return Err(io::ErrorKind::InvalidData.into()),
             }
         }

@@ -12,10 +12,10 @@ mod gaps;
 mod patch;
 mod stack;
 
-pub(crate) use patch::{patch_keys, patch_layers};
-pub(crate) use stack::Stack;
+pub(crate) use patch::{create_patches, patch_keys};
+pub(crate) use stack::LayerStack;
 
-use crate::Failure;
+use crate::ImageFailure;
 use crate::limits::IMAGE_HEADER_BYTES_MAX;
 use gaps::Gaps;
 use rustix::fs::{
@@ -35,61 +35,61 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 use tar::EntryType;
 use yard_agent_base::disk;
-use yard_agent_base::tree::{self, Removed};
+use yard_agent_base::tree::{self, RemoveOutcome};
 
 /// An archive entry named `.wh.NAME` deletes `NAME` from the lower layers.
-const WHITEOUT: &[u8] = b".wh.";
+const WHITEOUT_PREFIX: &[u8] = b".wh.";
 /// A file with this name hides the contents of its directory in the lower layers.
-const OPAQUE: &[u8] = b".wh..wh..opq";
+const OPAQUE_WHITEOUT_NAME: &[u8] = b".wh..wh..opq";
 /// The size of the buffer for writing files.
 const BUFFER_BYTES: usize = 256 * 1024;
 /// How many bytes are written between two checks of the free disk space.
-const DISK_CHECK_BYTES: u64 = 4 << 20;
+const DISK_CHECK_INTERVAL_BYTES: u64 = 4 << 20;
 /// The disk space that each entry counts as, in addition to its contents.
-const BLOCK_BYTES: u64 = 4_096;
+const ENTRY_OVERHEAD_BYTES: u64 = 4_096;
 /// The memory limit for the paths that are kept until a layer is fully unpacked: enough for about a
 /// million directories.
-const REMEMBERED_BYTES_MAX: usize = 256 << 20;
+const PATH_MEMORY_BYTES_MAX: usize = 256 << 20;
 /// The memory that such a path takes in addition to its text.
 const PATH_OVERHEAD_BYTES: usize = 128;
 /// How often `open_in` tries to open a path.
 const OPEN_TRIES_MAX: usize = 1_000;
 /// How many characters of a path an error message shows.
 const MESSAGE_PATH_CHARS_MAX: usize = 200;
-const DIRECTORY: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
+const DIRECTORY_FLAGS: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
 
 /// The file attributes of an archive entry.
 struct Attributes {
     mode: u32,
     uid: u32,
     gid: u32,
-    modified_s: i64,
+    mtime_s: i64,
     /// The names and values of the extended attributes.
-    extended: Vec<(Vec<u8>, Vec<u8>)>,
+    xattrs: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
 /// A layer that is being unpacked.
 struct Layer<'a> {
     path: &'a Path,
-    root: OwnedFd,
+    root_fd: OwnedFd,
     /// Whether the agent is root, so that files get their owners. Otherwise the agent owns all
     /// files, and keeps them readable.
-    is_root: bool,
+    is_agent_root: bool,
     /// The parent of the last entry, as the archive names it. The next entry is usually there too.
-    last_parent: Option<(PathBuf, Parent)>,
+    last_parent: Option<(PathBuf, OpenDirectory)>,
     /// The mode and the mtime, in seconds, of each directory. They are applied last, after the
     /// directory's contents are written.
-    directories: BTreeMap<PathBuf, (u32, i64)>,
+    deferred_attributes: BTreeMap<PathBuf, (u32, i64)>,
     gaps: Gaps,
     /// The memory that the paths in `deferred_attributes` and `gaps` take.
-    remembered_bytes: usize,
+    path_memory_bytes: usize,
     /// Bytes written since the last check of the free disk space.
-    unchecked_bytes: u64,
+    bytes_since_disk_check: u64,
     buffer: Vec<u8>,
 }
 
 /// An open directory of the layer.
-struct Parent {
+struct OpenDirectory {
     /// The directory's path in the layer, without symlinks.
     path: PathBuf,
     dir_fd: OwnedFd,
@@ -132,18 +132,18 @@ impl<R: Read> Read for LimitedReader<'_, R> {
 }
 
 /// Unpacks an archive into an empty directory, and stores its `Gaps` next to that directory.
-pub(crate) fn unpack(archive: impl Read, destination: &Path) -> Result<(), Failure> {
+pub(crate) fn unpack(archive: impl Read, destination: &Path) -> Result<(), ImageFailure> {
     let corrupt_layer =
-        |error| Failure::of_job(format!("a layer is corrupt ({error}); rebuild the image"));
+        |error| ImageFailure::job_error(format!("a layer is corrupt ({error}); rebuild the image"));
     let mut layer = Layer {
         path: destination,
-        root: open(destination, DIRECTORY, Mode::empty()).map_err(io::Error::from)?,
-        is_root: rustix::process::geteuid().is_root(),
+        root_fd: open(destination, DIRECTORY_FLAGS, Mode::empty()).map_err(io::Error::from)?,
+        is_agent_root: rustix::process::geteuid().is_root(),
         last_parent: None,
-        directories: BTreeMap::from([(PathBuf::new(), (0o755, 0))]),
+        deferred_attributes: BTreeMap::from([(PathBuf::new(), (0o755, 0))]),
         gaps: Gaps::default(),
-        remembered_bytes: 0,
-        unchecked_bytes: 0,
+        path_memory_bytes: 0,
+        bytes_since_disk_check: 0,
         buffer: vec![0; BUFFER_BYTES],
     };
     let read_limit = Cell::new(IMAGE_HEADER_BYTES_MAX);
@@ -153,15 +153,15 @@ pub(crate) fn unpack(archive: impl Read, destination: &Path) -> Result<(), Failu
         let mut entry = entry.map_err(corrupt_layer)?;
         // Only headers are limited, not the contents of a file.
         read_limit.set(u64::MAX);
-        let path = confine(OsStr::from_bytes(&entry.path_bytes()).as_ref());
-        layer.add(&path, &mut entry).map_err(|extract_error| match extract_error {
+        let path = confine_path(OsStr::from_bytes(&entry.path_bytes()).as_ref());
+        layer.extract_entry(&path, &mut entry).map_err(|extract_error| match extract_error {
             ExtractError::Read(error) => corrupt_layer(error),
-            ExtractError::Write(error) => failure(&path, error),
+            ExtractError::Write(error) => extraction_failure(&path, error),
         })?;
-        if layer.remembered_bytes > REMEMBERED_BYTES_MAX {
-            return Err(Failure::of_job(format!(
+        if layer.path_memory_bytes > PATH_MEMORY_BYTES_MAX {
+            return Err(ImageFailure::job_error(format!(
                 "the directory names of a layer exceed {} MiB; split it into several layers",
-                REMEMBERED_BYTES_MAX >> 20
+                PATH_MEMORY_BYTES_MAX >> 20
             )));
         }
         io::copy(&mut entry, &mut io::sink()).map_err(corrupt_layer)?;
@@ -171,7 +171,7 @@ pub(crate) fn unpack(archive: impl Read, destination: &Path) -> Result<(), Failu
 }
 
 /// Converts an error in extracting `path` into a failure of the image or of the node.
-fn failure(path: &Path, error: io::Error) -> Failure {
+fn extraction_failure(path: &Path, error: io::Error) -> ImageFailure {
     let structure_errors = [Errno::NOENT, Errno::NOTDIR, Errno::ISDIR, Errno::LOOP, Errno::EXIST];
     let name_errors = [Errno::NAMETOOLONG, Errno::INVAL, Errno::NOTEMPTY, Errno::PERM];
     let errno = Errno::from_io_error(&error);
@@ -181,11 +181,13 @@ fn failure(path: &Path, error: io::Error) -> Failure {
         return error.into();
     }
     let path: String = path.to_string_lossy().chars().take(MESSAGE_PATH_CHARS_MAX).collect();
-    Failure::of_job(format!("cannot extract {path:?} from a layer: {error}; rebuild the image"))
+    ImageFailure::job_error(format!(
+        "cannot extract {path:?} from a layer: {error}; rebuild the image"
+    ))
 }
 
 /// Normalizes a name from an archive into a relative path that cannot escape its root.
-pub(crate) fn confine(name: &Path) -> PathBuf {
+pub(crate) fn confine_path(name: &Path) -> PathBuf {
     let mut path = PathBuf::new();
     for component in name.components() {
         match component {
@@ -198,7 +200,7 @@ pub(crate) fn confine(name: &Path) -> PathBuf {
 }
 
 /// Opens a path with `root` as the root directory, as after `chroot`.
-pub(crate) fn open_in(root: impl AsFd, path: &Path, flags: OFlags) -> Result<OwnedFd, Errno> {
+pub(crate) fn open_in_root(root: impl AsFd, path: &Path, flags: OFlags) -> Result<OwnedFd, Errno> {
     let path = if path.as_os_str().is_empty() { Path::new(".") } else { path };
     let resolve_flags = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
     // Retry, since the kernel fails `..` with `EAGAIN` if any rename or mount happened
@@ -208,7 +210,7 @@ pub(crate) fn open_in(root: impl AsFd, path: &Path, flags: OFlags) -> Result<Own
     results.find(|result| !matches!(result, Err(Errno::AGAIN))).unwrap_or(Err(Errno::AGAIN))
 }
 
-fn attributes<R: Read>(entry: &mut tar::Entry<'_, R>) -> io::Result<Attributes> {
+fn read_attributes<R: Read>(entry: &mut tar::Entry<'_, R>) -> io::Result<Attributes> {
     let header = entry.header();
     let id_or_root = |header_id: io::Result<u64>| {
         let id = header_id.ok().and_then(|id| u32::try_from(id).ok());
@@ -218,13 +220,13 @@ fn attributes<R: Read>(entry: &mut tar::Entry<'_, R>) -> io::Result<Attributes> 
         mode: header.mode().unwrap_or(0o755) & 0o7777,
         uid: id_or_root(header.uid()),
         gid: id_or_root(header.gid()),
-        modified_s: header.mtime().ok().and_then(|time| time.try_into().ok()).unwrap_or(0),
-        extended: Vec::new(),
+        mtime_s: header.mtime().ok().and_then(|time| time.try_into().ok()).unwrap_or(0),
+        xattrs: Vec::new(),
     };
     for record in entry.pax_extensions()?.into_iter().flatten().flatten() {
         let Some(name) = record.key_bytes().strip_prefix(b"SCHILY.xattr.") else { continue };
-        if is_kept_attribute(name) {
-            parsed.extended.push((name.into(), record.value_bytes().into()));
+        if is_preserved_xattr(name) {
+            parsed.xattrs.push((name.into(), record.value_bytes().into()));
         }
     }
     Ok(parsed)
@@ -232,18 +234,18 @@ fn attributes<R: Read>(entry: &mut tar::Entry<'_, R>) -> io::Result<Attributes> 
 
 /// Whether an extended attribute is copied from the archive. Only those that describe the file
 /// itself are: others could control overlayfs.
-fn is_kept_attribute(name: &[u8]) -> bool {
+fn is_preserved_xattr(name: &[u8]) -> bool {
     let is_user_attribute = name.starts_with(b"user.") && !name.starts_with(b"user.overlay.");
     is_user_attribute || name == b"security.capability" || name.starts_with(b"system.posix_acl_")
 }
 
-fn times(mtime_s: i64) -> Timestamps {
+fn timestamps_from_mtime(mtime_s: i64) -> Timestamps {
     let time = Timespec { tv_sec: mtime_s, tv_nsec: 0 };
     Timestamps { last_access: time, last_modification: time }
 }
 
 impl Layer<'_> {
-    fn add<R: Read>(
+    fn extract_entry<R: Read>(
         &mut self,
         path: &Path,
         entry: &mut tar::Entry<'_, R>,
@@ -257,33 +259,37 @@ impl Layer<'_> {
         if (is_device && path.starts_with("dev")) || kind == EntryType::XGlobalHeader {
             return Ok(());
         }
-        let attributes = attributes(entry).map_err(ExtractError::Read)?;
-        self.count_written(BLOCK_BYTES)?;
+        let attributes = read_attributes(entry).map_err(ExtractError::Read)?;
+        self.count_written(ENTRY_OVERHEAD_BYTES)?;
         let parent = match self.last_parent.take() {
             Some((last_path, parent)) if last_path == parent_path => parent,
-            _ => self.directory(parent_path)?,
+            _ => self.ensure_directory(parent_path)?,
         };
         let dir_fd = &parent.dir_fd;
-        if !self.gaps.links.is_empty() {
-            self.gaps.links.remove(&parent.path.join(name));
+        if !self.gaps.hard_links.is_empty() {
+            self.gaps.hard_links.remove(&parent.path.join(name));
         }
         let target = entry.link_name_bytes().unwrap_or_default().into_owned();
         let is_directory = kind == EntryType::Directory || entry.path_bytes().ends_with(b"/");
         match kind {
-            _ if name.as_bytes().starts_with(WHITEOUT) => self.apply_whiteout(&parent, name)?,
+            _ if name.as_bytes().starts_with(WHITEOUT_PREFIX) => {
+                self.apply_whiteout(&parent, name)?
+            }
             _ if is_directory => self.make_directory(&parent, name, &attributes)?,
             // The device is not created, but still replaces the file of a lower layer.
             _ if is_device => self.make_whiteout(&parent, name)?,
             EntryType::Link => {
-                self.make_link(&parent, name, &confine(OsStr::from_bytes(&target).as_ref()))?;
+                self.make_link(&parent, name, &confine_path(OsStr::from_bytes(&target).as_ref()))?;
             }
             EntryType::Symlink => {
-                replace(dir_fd, name, || symlinkat(&*target, dir_fd, name))?;
-                self.set_by_name(dir_fd, name, &attributes)?;
+                create_or_replace(dir_fd, name, || symlinkat(&*target, dir_fd, name))?;
+                self.set_owner_and_mtime_at(dir_fd, name, &attributes)?;
             }
             EntryType::Fifo => {
-                replace(dir_fd, name, || mknodat(dir_fd, name, FileType::Fifo, Mode::RUSR, 0))?;
-                self.set_by_name(dir_fd, name, &attributes)?;
+                create_or_replace(dir_fd, name, || {
+                    mknodat(dir_fd, name, FileType::Fifo, Mode::RUSR, 0)
+                })?;
+                self.set_owner_and_mtime_at(dir_fd, name, &attributes)?;
                 chmodat(dir_fd, name, Mode::from_raw_mode(attributes.mode), AtFlags::empty())?;
             }
             _ => self.make_file(dir_fd, name, entry, &attributes)?,
@@ -293,21 +299,21 @@ impl Layer<'_> {
     }
 
     /// Counts `path` toward the memory limit for paths, and returns an owned copy.
-    fn remember(&mut self, path: &Path) -> PathBuf {
-        self.remembered_bytes += path.as_os_str().len() + PATH_OVERHEAD_BYTES;
+    fn count_and_copy_path(&mut self, path: &Path) -> PathBuf {
+        self.path_memory_bytes += path.as_os_str().len() + PATH_OVERHEAD_BYTES;
         path.into()
     }
 
     /// Opens a directory whose path has no symlinks.
-    fn open_real(&self, path: &Path) -> Result<OwnedFd, Errno> {
+    fn open_resolved_directory(&self, path: &Path) -> Result<OwnedFd, Errno> {
         let flags = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS;
-        openat2(&self.root, Path::new(".").join(path), DIRECTORY, Mode::empty(), flags)
+        openat2(&self.root_fd, Path::new(".").join(path), DIRECTORY_FLAGS, Mode::empty(), flags)
     }
 
     /// Resolves the layer's own symlinks in `path`, even if the result exists only in a lower
     /// layer.
-    fn real_path(&self, path: &Path) -> io::Result<PathBuf> {
-        resolve(path, |prefix| match readlinkat(&self.root, prefix, Vec::new()) {
+    fn resolve_symlinks(&self, path: &Path) -> io::Result<PathBuf> {
+        resolve(path, |prefix| match readlinkat(&self.root_fd, prefix, Vec::new()) {
             Ok(target) => Ok(Some(OsStr::from_bytes(target.as_bytes()).into())),
             Err(Errno::INVAL | Errno::NOENT | Errno::NOTDIR) => Ok(None),
             Err(errno) => Err(errno.into()),
@@ -315,23 +321,23 @@ impl Layer<'_> {
     }
 
     /// Opens a directory, and creates the missing parts of its path.
-    fn directory(&mut self, path: &Path) -> io::Result<Parent> {
-        if let Ok(dir_fd) = self.open_real(path) {
-            return Ok(Parent { path: path.into(), dir_fd });
+    fn ensure_directory(&mut self, path: &Path) -> io::Result<OpenDirectory> {
+        if let Ok(dir_fd) = self.open_resolved_directory(path) {
+            return Ok(OpenDirectory { path: path.into(), dir_fd });
         }
-        let mut parent = Parent { path: PathBuf::new(), dir_fd: self.root.try_clone()? };
-        for name in &self.real_path(path)? {
+        let mut parent = OpenDirectory { path: PathBuf::new(), dir_fd: self.root_fd.try_clone()? };
+        for name in &self.resolve_symlinks(path)? {
             parent.path.push(name);
-            parent.dir_fd = match kind_of(&parent.dir_fd, name)? {
+            parent.dir_fd = match file_type_at(&parent.dir_fd, name)? {
                 None => {
-                    let path = self.remember(&parent.path);
-                    self.gaps.implicit.insert(path);
-                    new_directory(&parent.dir_fd, name)?
+                    let path = self.count_and_copy_path(&parent.path);
+                    self.gaps.implicit_directories.insert(path);
+                    create_directory(&parent.dir_fd, name)?
                 }
                 // The only character devices in a layer are whiteouts.
-                Some(FileType::CharacterDevice) => new_directory(&parent.dir_fd, name)?,
+                Some(FileType::CharacterDevice) => create_directory(&parent.dir_fd, name)?,
                 Some(_) => {
-                    openat(&parent.dir_fd, name, DIRECTORY | OFlags::NOFOLLOW, Mode::empty())?
+                    openat(&parent.dir_fd, name, DIRECTORY_FLAGS | OFlags::NOFOLLOW, Mode::empty())?
                 }
             };
         }
@@ -340,44 +346,45 @@ impl Layer<'_> {
 
     fn make_directory(
         &mut self,
-        parent: &Parent,
+        parent: &OpenDirectory,
         name: &OsStr,
         attributes: &Attributes,
     ) -> io::Result<()> {
-        let open_result = openat(&parent.dir_fd, name, DIRECTORY | OFlags::NOFOLLOW, Mode::empty());
-        let directory = open_result.or_else(|_| new_directory(&parent.dir_fd, name))?;
-        self.set_owner(&directory, attributes)?;
-        let path = self.remember(&parent.path.join(name));
-        self.gaps.implicit.remove(&path);
-        self.directories.insert(path, (attributes.mode, attributes.modified_s));
+        let open_result =
+            openat(&parent.dir_fd, name, DIRECTORY_FLAGS | OFlags::NOFOLLOW, Mode::empty());
+        let directory = open_result.or_else(|_| create_directory(&parent.dir_fd, name))?;
+        self.set_owner_and_xattrs(&directory, attributes)?;
+        let path = self.count_and_copy_path(&parent.path.join(name));
+        self.gaps.implicit_directories.remove(&path);
+        self.deferred_attributes.insert(path, (attributes.mode, attributes.mtime_s));
         Ok(())
     }
 
     /// Creates a hard link, or records it if only a lower layer can have its target.
-    fn make_link(&mut self, parent: &Parent, name: &OsStr, target: &Path) -> io::Result<()> {
+    fn make_link(&mut self, parent: &OpenDirectory, name: &OsStr, target: &Path) -> io::Result<()> {
         let (target_parent, target_name) =
             target.parent().zip(target.file_name()).ok_or(Errno::INVAL)?;
-        let (target_parent, target_dir) = match self.open_real(target_parent) {
+        let (target_parent, target_dir) = match self.open_resolved_directory(target_parent) {
             Ok(target_dir) => (target_parent.to_path_buf(), Some(target_dir)),
             Err(_) => self
-                .real_path(target_parent)
-                .map(|resolved| (resolved.clone(), self.open_real(&resolved).ok()))?,
+                .resolve_symlinks(target_parent)
+                .map(|resolved| (resolved.clone(), self.open_resolved_directory(&resolved).ok()))?,
         };
         let target = target_parent.join(target_name);
         let is_whiteout = |kind: FileType| kind == FileType::CharacterDevice;
         if let Some(target_dir) = target_dir
-            && kind_of(&target_dir, target_name)?.is_some_and(|kind| !is_whiteout(kind))
+            && file_type_at(&target_dir, target_name)?.is_some_and(|kind| !is_whiteout(kind))
         {
             let dir_fd = &parent.dir_fd;
-            return replace(dir_fd, name, || {
+            return create_or_replace(dir_fd, name, || {
                 linkat(&target_dir, target_name, dir_fd, name, AtFlags::empty())
             });
         }
         // If the target is itself a recorded link, use that link's target.
-        let target = self.gaps.links.get(&target).cloned().unwrap_or(target);
-        let path = self.remember(&parent.path.join(name));
-        let target = self.remember(&target);
-        self.gaps.links.insert(path, target);
+        let target = self.gaps.hard_links.get(&target).cloned().unwrap_or(target);
+        let path = self.count_and_copy_path(&parent.path.join(name));
+        let target = self.count_and_copy_path(&target);
+        self.gaps.hard_links.insert(path, target);
         Ok(())
     }
 
@@ -389,8 +396,9 @@ impl Layer<'_> {
         attributes: &Attributes,
     ) -> Result<(), ExtractError> {
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
-        let mut file =
-            File::from(replace(dir_fd, name, || openat(dir_fd, name, flags, Mode::RWXU))?);
+        let mut file = File::from(create_or_replace(dir_fd, name, || {
+            openat(dir_fd, name, flags, Mode::RWXU)
+        })?);
         loop {
             let count = content.read(&mut self.buffer).map_err(ExtractError::Read)?;
             if count == 0 {
@@ -400,21 +408,21 @@ impl Layer<'_> {
             self.count_written(count as u64)?;
         }
         // Set the owner first, since `chown` clears the setuid bits.
-        self.set_owner(&file, attributes)?;
-        let agent_access_bits = if self.is_root { 0 } else { 0o400 };
+        self.set_owner_and_xattrs(&file, attributes)?;
+        let agent_access_bits = if self.is_agent_root { 0 } else { 0o400 };
         fchmod(&file, Mode::from_raw_mode(attributes.mode | agent_access_bits))?;
-        Ok(futimens(&file, &times(attributes.modified_s))?)
+        Ok(futimens(&file, &timestamps_from_mtime(attributes.mtime_s))?)
     }
 
-    fn set_owner(&self, file: impl AsFd, attributes: &Attributes) -> Result<(), Errno> {
-        if self.is_root {
+    fn set_owner_and_xattrs(&self, file: impl AsFd, attributes: &Attributes) -> Result<(), Errno> {
+        if self.is_agent_root {
             fchown(
                 &file,
                 Some(Uid::from_raw(attributes.uid)),
                 Some(Gid::from_raw(attributes.gid)),
             )?;
         }
-        for (name, value) in &attributes.extended {
+        for (name, value) in &attributes.xattrs {
             // Ignore errors: not every file system supports extended attributes, and some need
             // root.
             let _ = fsetxattr(&file, &**name, value, XattrFlags::empty());
@@ -423,26 +431,31 @@ impl Layer<'_> {
     }
 
     /// Sets the owner and the time of a symlink or FIFO, which cannot be opened.
-    fn set_by_name(
+    fn set_owner_and_mtime_at(
         &self,
         dir_fd: &OwnedFd,
         name: &OsStr,
         attributes: &Attributes,
     ) -> Result<(), Errno> {
-        if self.is_root {
+        if self.is_agent_root {
             let uid = Uid::from_raw(attributes.uid);
             let gid = Gid::from_raw(attributes.gid);
             chownat(dir_fd, name, Some(uid), Some(gid), AtFlags::SYMLINK_NOFOLLOW)?;
         }
-        utimensat(dir_fd, name, &times(attributes.modified_s), AtFlags::SYMLINK_NOFOLLOW)
+        utimensat(
+            dir_fd,
+            name,
+            &timestamps_from_mtime(attributes.mtime_s),
+            AtFlags::SYMLINK_NOFOLLOW,
+        )
     }
 
     /// Applies an archive entry whose name starts with `.wh.`.
-    fn apply_whiteout(&mut self, parent: &Parent, entry_name: &OsStr) -> Result<(), Errno> {
-        if entry_name.as_bytes() == OPAQUE {
+    fn apply_whiteout(&mut self, parent: &OpenDirectory, entry_name: &OsStr) -> Result<(), Errno> {
+        if entry_name.as_bytes() == OPAQUE_WHITEOUT_NAME {
             return make_opaque(&parent.dir_fd);
         }
-        let name = OsStr::from_bytes(&entry_name.as_bytes()[WHITEOUT.len()..]);
+        let name = OsStr::from_bytes(&entry_name.as_bytes()[WHITEOUT_PREFIX.len()..]);
         if matches!(name.as_bytes(), b"" | b"." | b"..") {
             return Err(Errno::INVAL);
         }
@@ -451,17 +464,17 @@ impl Layer<'_> {
 
     /// Hides `name` in the lower layers. If this layer already has a file of that name, the file
     /// stays, and a directory becomes opaque.
-    fn make_whiteout(&mut self, parent: &Parent, name: &OsStr) -> Result<(), Errno> {
+    fn make_whiteout(&mut self, parent: &OpenDirectory, name: &OsStr) -> Result<(), Errno> {
         match mknodat(&parent.dir_fd, name, FileType::CharacterDevice, Mode::empty(), 0) {
             Err(Errno::EXIST) => {
-                self.gaps.implicit.remove(&parent.path.join(name));
+                self.gaps.implicit_directories.remove(&parent.path.join(name));
                 let existing =
-                    openat(&parent.dir_fd, name, DIRECTORY | OFlags::NOFOLLOW, Mode::empty());
+                    openat(&parent.dir_fd, name, DIRECTORY_FLAGS | OFlags::NOFOLLOW, Mode::empty());
                 existing.map_or(Ok(()), make_opaque)
             }
-            Ok(()) if !self.gaps.with_whiteouts.contains(&parent.path) => {
-                let path = self.remember(&parent.path);
-                self.gaps.with_whiteouts.insert(path);
+            Ok(()) if !self.gaps.whiteout_directories.contains(&parent.path) => {
+                let path = self.count_and_copy_path(&parent.path);
+                self.gaps.whiteout_directories.insert(path);
                 Ok(())
             }
             result => result,
@@ -471,29 +484,30 @@ impl Layer<'_> {
     /// Counts written bytes, and fails if the disk is nearly full: a small archive can expand to
     /// any size, and the last free space is reserved for running jobs.
     fn count_written(&mut self, bytes: u64) -> Result<(), Errno> {
-        self.unchecked_bytes += bytes;
-        if self.unchecked_bytes < DISK_CHECK_BYTES {
+        self.bytes_since_disk_check += bytes;
+        if self.bytes_since_disk_check < DISK_CHECK_INTERVAL_BYTES {
             return Ok(());
         }
-        self.unchecked_bytes = 0;
+        self.bytes_since_disk_check = 0;
         disk::shortage(self.path).map_or(Ok(()), |_shortage| Err(Errno::NOSPC))
     }
 
     /// Applies the deferred attributes of directories, and saves the gaps.
     fn finish(self) -> io::Result<()> {
-        for (path, (mode, mtime_s)) in &self.directories {
+        for (path, (mode, mtime_s)) in &self.deferred_attributes {
             // A later entry may have replaced the directory.
-            let Ok(directory) = self.open_real(path) else { continue };
-            let agent_access_bits = if self.is_root { 0 } else { 0o700 };
+            let Ok(directory) = self.open_resolved_directory(path) else { continue };
+            let agent_access_bits = if self.is_agent_root { 0 } else { 0o700 };
             let mode = Mode::from_raw_mode(mode | agent_access_bits);
-            let _ = fchmod(&directory, mode).and(futimens(&directory, &times(*mtime_s)));
+            let _ = fchmod(&directory, mode)
+                .and(futimens(&directory, &timestamps_from_mtime(*mtime_s)));
         }
         self.gaps.save(self.path)
     }
 }
 
 /// The type of a directory entry, or `None` if it does not exist.
-fn kind_of(dir_fd: &OwnedFd, name: &OsStr) -> Result<Option<FileType>, Errno> {
+fn file_type_at(dir_fd: &OwnedFd, name: &OsStr) -> Result<Option<FileType>, Errno> {
     match statat(dir_fd, name, AtFlags::SYMLINK_NOFOLLOW) {
         Err(Errno::NOENT) => Ok(None),
         stat => Ok(Some(FileType::from_raw_mode(stat?.st_mode))),
@@ -502,12 +516,12 @@ fn kind_of(dir_fd: &OwnedFd, name: &OsStr) -> Result<Option<FileType>, Errno> {
 
 /// Creates a directory. If it replaces a file or a whiteout, it is made opaque, so that the lower
 /// layers stay hidden.
-fn new_directory(dir_fd: &OwnedFd, name: &OsStr) -> io::Result<OwnedFd> {
+fn create_directory(dir_fd: &OwnedFd, name: &OsStr) -> io::Result<OwnedFd> {
     let was_name_free = mkdirat(dir_fd, name, Mode::RWXU).is_ok();
     if !was_name_free {
-        replace(dir_fd, name, || mkdirat(dir_fd, name, Mode::RWXU))?;
+        create_or_replace(dir_fd, name, || mkdirat(dir_fd, name, Mode::RWXU))?;
     }
-    let directory = openat(dir_fd, name, DIRECTORY | OFlags::NOFOLLOW, Mode::empty())?;
+    let directory = openat(dir_fd, name, DIRECTORY_FLAGS | OFlags::NOFOLLOW, Mode::empty())?;
     fchmod(&directory, Mode::from_raw_mode(0o755))?;
     if !was_name_free {
         make_opaque(&directory)?;
@@ -516,7 +530,7 @@ fn new_directory(dir_fd: &OwnedFd, name: &OsStr) -> io::Result<OwnedFd> {
 }
 
 /// Creates a file with `make`, replacing any earlier entry of that name.
-fn replace<T>(
+fn create_or_replace<T>(
     dir_fd: &OwnedFd,
     name: &OsStr,
     make: impl Fn() -> Result<T, Errno>,
@@ -537,8 +551,8 @@ fn replace<T>(
 /// Removes a file or a whole directory, if it exists. A symlink is removed, not followed.
 fn remove_tree(path: &Path) -> io::Result<()> {
     match tree::remove(path, &mut || true) {
-        Removed::Failed(message) => Err(io::Error::other(message)),
-        Removed::All | Removed::Interrupted => Ok(()),
+        RemoveOutcome::Failed(message) => Err(io::Error::other(message)),
+        RemoveOutcome::Complete | RemoveOutcome::Interrupted => Ok(()),
     }
 }
 

@@ -8,10 +8,10 @@
 //! its parents a real directory, so no symlink of an image can redirect a write outside.
 
 use super::gaps::Gaps;
-use super::stack::{Stack, VisibleFile, is_opaque, make_opaque};
-use super::{failure, is_kept_attribute, remove_tree, times};
-use crate::Failure;
-use crate::store::{self, ROOT, Store};
+use super::stack::{LayerStack, VisibleFile, is_opaque, make_opaque};
+use super::{extraction_failure, is_preserved_xattr, remove_tree, timestamps_from_mtime};
+use crate::ImageFailure;
+use crate::store::{self, LAYER_ROOT_DIRECTORY, Store};
 use rustix::fs::{XattrFlags, fsetxattr, futimens, lgetxattr, llistxattr};
 use std::collections::BTreeMap;
 use std::fs::{self, File, Permissions};
@@ -34,7 +34,7 @@ pub(crate) fn patch_keys(layer_keys: &[String]) -> Vec<String> {
         let mut hash = Sha256::default();
         hash.update(latest_key.as_bytes());
         hash.update(layer_key.as_bytes());
-        latest_key = store::key("patch", Digest(hash.finish()));
+        latest_key = store::cache_key("patch", Digest(hash.finish()));
         latest_key.clone()
     };
     layer_keys.iter().map(next_patch_key).collect()
@@ -42,8 +42,12 @@ pub(crate) fn patch_keys(layer_keys: &[String]) -> Vec<String> {
 
 /// Creates the patches that these unpacked layers need. Returns the keys of the entries to mount,
 /// the lowest first. Blocks.
-pub(crate) fn patch_layers(store: &Store, layer_keys: &[String]) -> Result<Vec<String>, Failure> {
-    let layer_directory = |layer_key: &String| store.path(layer_key).join(ROOT);
+pub(crate) fn create_patches(
+    store: &Store,
+    layer_keys: &[String],
+) -> Result<Vec<String>, ImageFailure> {
+    let layer_directory =
+        |layer_key: &String| store.entry_path(layer_key).join(LAYER_ROOT_DIRECTORY);
     let mut mount_keys: Vec<String> = Vec::new();
     for (layer_key, patch_key) in layer_keys.iter().zip(patch_keys(layer_keys)) {
         let layer = layer_directory(layer_key);
@@ -51,18 +55,19 @@ pub(crate) fn patch_layers(store: &Store, layer_keys: &[String]) -> Result<Vec<S
         if is_opaque(&layer) {
             mount_keys.clear();
         }
-        let lower = Stack(mount_keys.iter().map(layer_directory).collect());
+        let lower = LayerStack(mount_keys.iter().map(layer_directory).collect());
         mount_keys.push(layer_key.clone());
         let gaps = Gaps::load(&layer)?;
         if gaps.is_empty() {
             continue;
         }
-        let entry = store.take(&patch_key)?;
+        let entry = store.lock_entry(&patch_key)?;
         if !entry.is_complete() {
             let keeps_blob = false;
-            let patch_directory = entry.clear(keeps_blob).and_then(|()| entry.part())?;
-            let has_content =
-                fill(&lower, &layer, &gaps, &patch_directory).inspect_err(|_| entry.discard())?;
+            let patch_directory =
+                entry.clear(keeps_blob).and_then(|()| entry.create_unpack_directory())?;
+            let has_content = write_patch(&lower, &layer, &gaps, &patch_directory)
+                .inspect_err(|_| entry.discard())?;
             if !has_content {
                 entry.discard();
                 continue;
@@ -72,7 +77,7 @@ pub(crate) fn patch_layers(store: &Store, layer_keys: &[String]) -> Result<Vec<S
         mount_keys.push(patch_key);
     }
     if mount_keys.len() > STACK_LAYERS_MAX {
-        return Err(Failure::of_job(format!(
+        return Err(ImageFailure::job_error(format!(
             "the image needs {} overlayfs layers, and the limit is {STACK_LAYERS_MAX}; rebuild \
              it with fewer layers",
             mount_keys.len()
@@ -82,21 +87,22 @@ pub(crate) fn patch_layers(store: &Store, layer_keys: &[String]) -> Result<Vec<S
 }
 
 /// Writes the patch of a layer into an empty directory. Returns whether it has any content.
-fn fill(lower: &Stack, layer: &Path, gaps: &Gaps, patch_directory: &Path) -> Result<bool, Failure> {
-    let Stack(lower_directories) = lower;
-    let merged =
-        Stack([lower_directories.clone(), vec![layer.into(), patch_directory.into()]].concat());
-    let mut patch = Patch {
-        root: patch_directory,
-        lower,
-        layer,
-        gaps,
-        view: merged,
-        directories: BTreeMap::new(),
-    };
+fn write_patch(
+    lower: &LayerStack,
+    layer: &Path,
+    gaps: &Gaps,
+    patch_directory: &Path,
+) -> Result<bool, ImageFailure> {
+    let LayerStack(lower_directories) = lower;
+    let merged = LayerStack(
+        [lower_directories.clone(), vec![layer.into(), patch_directory.into()]].concat(),
+    );
+    let mut patch =
+        Patch { patch_directory, lower, layer, gaps, merged, attribute_sources: BTreeMap::new() };
     let mut restored_symlinks = Vec::new();
-    for path in &gaps.implicit {
-        let is_symlink_restored = patch.inherit(path).map_err(|error| failure(path, error))?;
+    for path in &gaps.implicit_directories {
+        let is_symlink_restored =
+            patch.restore_hidden_entry(path).map_err(|error| extraction_failure(path, error))?;
         if is_symlink_restored {
             restored_symlinks.push(path);
         }
@@ -104,15 +110,15 @@ fn fill(lower: &Stack, layer: &Path, gaps: &Gaps, patch_directory: &Path) -> Res
     // Redirect contents only after all symlinks are restored, because one symlink may lead to
     // another.
     for path in restored_symlinks {
-        patch.redirect(path).map_err(|error| failure(path, error))?;
+        patch.redirect_contents(path).map_err(|error| extraction_failure(path, error))?;
     }
-    for (path, target) in &gaps.links {
-        patch.link_to_lower(path, target).map_err(|error| failure(path, error))?;
+    for (path, target) in &gaps.hard_links {
+        patch.link_to_lower(path, target).map_err(|error| extraction_failure(path, error))?;
     }
-    for path in &gaps.with_whiteouts {
-        patch.hide_whiteouts(path).map_err(|error| failure(path, error))?;
+    for path in &gaps.whiteout_directories {
+        patch.hide_whiteouts(path).map_err(|error| extraction_failure(path, error))?;
     }
-    for (path, source) in &patch.directories {
+    for (path, source) in &patch.attribute_sources {
         copy_attributes(source.as_deref(), &patch_directory.join(path))?;
     }
     Ok(fs::read_dir(patch_directory)?.next().is_some())
@@ -121,26 +127,26 @@ fn fill(lower: &Stack, layer: &Path, gaps: &Gaps, patch_directory: &Path) -> Res
 /// A patch layer that is being written.
 struct Patch<'a> {
     /// The directory that the patch is written to.
-    root: &'a Path,
+    patch_directory: &'a Path,
     /// The layers below `layer`, with their patches.
-    lower: &'a Stack,
+    lower: &'a LayerStack,
     /// The directory of the layer that is being patched.
     layer: &'a Path,
     gaps: &'a Gaps,
     /// The stack of `lower`, `layer`, and this patch.
-    view: Stack,
+    merged: LayerStack,
     /// For each directory of the patch, the path on the node from which it gets its attributes;
     /// `None` for default attributes.
-    directories: BTreeMap<PathBuf, Option<PathBuf>>,
+    attribute_sources: BTreeMap<PathBuf, Option<PathBuf>>,
 }
 
 impl Patch<'_> {
     /// An implicit directory wrongly hides the lower layers' entry at `path`. Restores that entry:
     /// the attributes of a directory, or a symlink to a directory. Returns whether a symlink was
     /// restored.
-    fn inherit(&mut self, path: &Path) -> io::Result<bool> {
+    fn restore_hidden_entry(&mut self, path: &Path) -> io::Result<bool> {
         let Some(lower_file) = self.lower.find(path)? else { return Ok(false) };
-        let upper_file = Stack(vec![self.layer.into()]).find(path)?;
+        let upper_file = LayerStack(vec![self.layer.into()]).find(path)?;
         let Some(upper_file) = upper_file.filter(|upper_file| upper_file.metadata.is_dir()) else {
             return Ok(false);
         };
@@ -149,8 +155,8 @@ impl Patch<'_> {
         }
         if lower_file.metadata.is_dir() {
             if !has_same_attributes(&upper_file, &lower_file) {
-                self.directory(path)?;
-                self.directories.insert(path.into(), Some(lower_file.path));
+                self.ensure_directory(path)?;
+                self.attribute_sources.insert(path.into(), Some(lower_file.path));
             }
             return Ok(false);
         }
@@ -158,18 +164,18 @@ impl Patch<'_> {
         if !matches!(target, Ok(Some(file)) if file.metadata.is_dir()) {
             return Ok(false);
         }
-        self.link(&lower_file.path, path).map(|()| true)
+        self.hard_link(&lower_file.path, path).map(|()| true)
     }
 
     /// Moves the contents of an implicit directory to the target of the restored symlink, by hard
     /// links.
-    fn redirect(&mut self, path: &Path) -> io::Result<()> {
+    fn redirect_contents(&mut self, path: &Path) -> io::Result<()> {
         let mut pending_directories = vec![(path.to_path_buf(), path.to_path_buf())];
         while let Some((from, to)) = pending_directories.pop() {
             let source = self.layer.join(&from);
-            let is_implicit = self.gaps.implicit.contains(&from);
-            let to = if is_implicit { self.view.resolve(&to)? } else { to };
-            let directory = self.directory(&to)?;
+            let is_implicit = self.gaps.implicit_directories.contains(&from);
+            let to = if is_implicit { self.merged.resolve(&to)? } else { to };
+            let directory = self.ensure_directory(&to)?;
             if is_opaque(&source) {
                 make_opaque(File::open(directory)?)?;
             }
@@ -179,11 +185,11 @@ impl Patch<'_> {
                 if entry.file_type()?.is_dir() {
                     pending_directories.push((from.join(&name), to.join(&name)));
                 } else {
-                    self.link(&entry.path(), &to.join(&name))?;
+                    self.hard_link(&entry.path(), &to.join(&name))?;
                 }
             }
             if !is_implicit {
-                self.directories.insert(to, Some(source));
+                self.attribute_sources.insert(to, Some(source));
             }
         }
         Ok(())
@@ -194,15 +200,15 @@ impl Patch<'_> {
         let file = self.lower.find(&self.lower.resolve_parent(target)?)?;
         let file = file.filter(|file| !file.metadata.is_dir());
         let file = file.ok_or(rustix::io::Errno::NOENT)?;
-        let path = self.view.resolve_parent(path)?;
-        self.link(&file.path, &path)
+        let path = self.merged.resolve_parent(path)?;
+        self.hard_link(&file.path, &path)
     }
 
     /// Adds a directory with whiteouts to the patch if only one layer has it. overlayfs would
     /// otherwise list the whiteouts as files.
     fn hide_whiteouts(&mut self, path: &Path) -> io::Result<()> {
-        if self.view.find(path)?.is_some_and(|file| file.layers == 1) {
-            self.directory(path)?;
+        if self.merged.find(path)?.is_some_and(|file| file.layer_count == 1) {
+            self.ensure_directory(path)?;
         }
         Ok(())
     }
@@ -210,27 +216,27 @@ impl Patch<'_> {
     /// Creates a directory and its parents in the patch, if they are missing. Each is to get the
     /// attributes of the directory that is visible at its path. Returns the directory's path on the
     /// node.
-    fn directory(&mut self, path: &Path) -> io::Result<PathBuf> {
+    fn ensure_directory(&mut self, path: &Path) -> io::Result<PathBuf> {
         let mut prefix = PathBuf::new();
         for name in path {
             prefix.push(name);
-            if !self.directories.contains_key(&prefix) {
-                let source = self.view.find(&prefix)?.filter(|file| file.metadata.is_dir());
-                let full_path = self.root.join(&prefix);
+            if !self.attribute_sources.contains_key(&prefix) {
+                let source = self.merged.find(&prefix)?.filter(|file| file.metadata.is_dir());
+                let full_path = self.patch_directory.join(&prefix);
                 remove_tree(&full_path).and_then(|()| fs::create_dir(&full_path))?;
-                self.directories.insert(prefix.clone(), source.map(|file| file.path));
+                self.attribute_sources.insert(prefix.clone(), source.map(|file| file.path));
             }
         }
-        Ok(self.root.join(path))
+        Ok(self.patch_directory.join(path))
     }
 
     /// Hard-links a file of a layer into the patch.
-    fn link(&mut self, source: &Path, path: &Path) -> io::Result<()> {
-        self.directory(path.parent().unwrap_or(path))?;
-        if self.directories.contains_key(path) {
-            self.directories.retain(|directory, _| !directory.starts_with(path));
+    fn hard_link(&mut self, source: &Path, path: &Path) -> io::Result<()> {
+        self.ensure_directory(path.parent().unwrap_or(path))?;
+        if self.attribute_sources.contains_key(path) {
+            self.attribute_sources.retain(|directory, _| !directory.starts_with(path));
         }
-        let full_path = self.root.join(path);
+        let full_path = self.patch_directory.join(path);
         remove_tree(&full_path).and_then(|()| fs::hard_link(source, &full_path))
     }
 }
@@ -253,7 +259,7 @@ fn extended_attributes(path: &Path) -> BTreeMap<Vec<u8>, Vec<u8>> {
         Some((name.to_vec(), value[..len].to_vec()))
     };
     let names = names[..len].split(|byte| *byte == 0);
-    names.filter(|name| is_kept_attribute(name)).filter_map(with_value).collect()
+    names.filter(|name| is_preserved_xattr(name)).filter_map(with_value).collect()
 }
 
 /// Gives a directory the owner, mode, time and extended attributes of another, or the default mode.
@@ -270,5 +276,5 @@ fn copy_attributes(source: Option<&Path>, directory: &Path) -> io::Result<()> {
         fsetxattr(&directory, &*name, &value, XattrFlags::empty())?;
     }
     directory.set_permissions(metadata.permissions())?;
-    Ok(futimens(&directory, &times(metadata.mtime()))?)
+    Ok(futimens(&directory, &timestamps_from_mtime(metadata.mtime()))?)
 }

@@ -13,11 +13,11 @@ use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 
 /// How many symlinks are followed in one path, as in Linux.
-const LINKS_MAX: usize = 40;
+const SYMLINKS_MAX: usize = 40;
 
 /// The directories of layers, the lowest first.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Stack(pub(crate) Vec<PathBuf>);
+pub(crate) struct LayerStack(pub(crate) Vec<PathBuf>);
 
 /// The file or directory that overlayfs would show at a path.
 #[derive(Debug)]
@@ -26,13 +26,13 @@ pub(super) struct VisibleFile {
     pub(super) path: PathBuf,
     pub(super) metadata: Metadata,
     /// For a directory: how many layers contribute entries.
-    pub(super) layers: usize,
+    pub(super) layer_count: usize,
 }
 
-impl Stack {
+impl LayerStack {
     /// Looks up a relative path without following any symlink.
     pub(super) fn find(&self, path: &Path) -> io::Result<Option<VisibleFile>> {
-        let Stack(all_layers) = self;
+        let LayerStack(all_layers) = self;
         // The layers that contribute to the directory `prefix`, the highest first.
         let mut layers: Vec<&PathBuf> = all_layers.iter().rev().collect();
         let mut prefix = PathBuf::new();
@@ -60,7 +60,11 @@ impl Stack {
                 }
             }
         }
-        Ok(visible.map(|(path, metadata)| VisibleFile { path, metadata, layers: layers.len() }))
+        Ok(visible.map(|(path, metadata)| VisibleFile {
+            path,
+            metadata,
+            layer_count: layers.len(),
+        }))
     }
 
     /// Resolves the symlinks in `path`, and returns a relative path. The result need not exist.
@@ -71,14 +75,14 @@ impl Stack {
         })
     }
 
-    /// Like [`Stack::resolve`], except that the last component is not followed.
+    /// Like [`LayerStack::resolve`], except that the last component is not followed.
     pub(super) fn resolve_parent(&self, path: &Path) -> io::Result<PathBuf> {
         let (parent, name) = path.parent().zip(path.file_name()).ok_or(Errno::INVAL)?;
         Ok(self.resolve(parent)?.join(name))
     }
 
     /// Reads at most `bytes_max` bytes of a regular file. Returns `None` if there is no such file.
-    pub(crate) fn read(&self, path: &Path, bytes_max: u64) -> Option<String> {
+    pub(crate) fn read_text(&self, path: &Path, bytes_max: u64) -> Option<String> {
         let visible = self.find(&self.resolve(path).ok()?).ok()?;
         let regular_file = visible.filter(|visible| visible.metadata.is_file())?;
         let file = File::open(regular_file.path).ok()?;
@@ -105,7 +109,7 @@ pub(super) fn resolve(
             b"." => {}
             b".." => drop(resolved.pop()),
             _ => match read_link(&resolved.join(&name))? {
-                Some(_) if symlink_count == LINKS_MAX => return Err(Errno::LOOP.into()),
+                Some(_) if symlink_count == SYMLINKS_MAX => return Err(Errno::LOOP.into()),
                 Some(target) => {
                     symlink_count += 1;
                     pending_components.extend(reversed_components(&target));

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::Blame;
-use crate::store::{ROOT, Store};
+use crate::store::{LAYER_ROOT_DIRECTORY, Store};
 use std::fs;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use tar::{Builder, Header};
@@ -10,7 +10,7 @@ use tempfile::TempDir;
 use yard_agent_base::paths::Paths;
 
 /// Appends an entry. `text` is its content or its link target. The name is not normalized.
-fn add(archive: &mut Builder<Vec<u8>>, kind: EntryType, name: &str, text: &str) {
+fn append_entry(archive: &mut Builder<Vec<u8>>, kind: EntryType, name: &str, text: &str) {
     let mut header = Header::new_ustar();
     let content = if kind == EntryType::Regular { text } else { "" };
     archive.append_pax_extensions([("path", name.as_bytes())]).unwrap();
@@ -32,44 +32,46 @@ type Entries<'a> = &'a [(EntryType, &'a str, &'a str)];
 
 fn archive_of(entries: Entries<'_>) -> Vec<u8> {
     let mut archive = Builder::new(Vec::new());
-    entries.iter().for_each(|(kind, name, text)| add(&mut archive, *kind, name, text));
+    entries.iter().for_each(|(kind, name, text)| append_entry(&mut archive, *kind, name, text));
     archive.into_inner().unwrap()
 }
 
 /// Returns a temporary directory, the layer's directory in it, and the result of unpacking.
-fn unpacked(entries: Entries<'_>) -> (TempDir, PathBuf, Result<(), Failure>) {
+fn unpack_entries(entries: Entries<'_>) -> (TempDir, PathBuf, Result<(), ImageFailure>) {
     unpack_bytes(&archive_of(entries))
 }
 
 /// Unpacks and patches the layers of an image in a store, where equal layers share an entry.
-fn image(directory: &TempDir, layers: &[Entries<'_>]) -> Result<Stack, Failure> {
+fn build_image(directory: &TempDir, layers: &[Entries<'_>]) -> Result<LayerStack, ImageFailure> {
     let store = Store::new(&Paths::new(directory.path()));
     let mut keys = Vec::new();
     for entries in layers {
         let archive = archive_of(entries);
         let key = crc32fast::hash(&archive).to_string();
-        let entry = store.take(&key)?;
+        let entry = store.lock_entry(&key)?;
         if !entry.is_complete() {
-            let unpack_directory = entry.part()?;
+            let unpack_directory = entry.create_unpack_directory()?;
             unpack(&archive[..], &unpack_directory)?;
             let keeps_blob = false;
             entry.finish(Some(&unpack_directory), keeps_blob)?;
         }
         keys.push(key);
     }
-    let keys = patch_layers(&store, &keys)?;
-    Ok(Stack(keys.iter().map(|key| store.path(key).join(ROOT)).collect()))
+    let keys = create_patches(&store, &keys)?;
+    Ok(LayerStack(
+        keys.iter().map(|key| store.entry_path(key).join(LAYER_ROOT_DIRECTORY)).collect(),
+    ))
 }
 
-fn text_in(image: &Stack, path: &str) -> Option<String> {
-    image.read(Path::new(path), 100)
+fn text_in(image: &LayerStack, path: &str) -> Option<String> {
+    image.read_text(Path::new(path), 100)
 }
 
-fn metadata_in(image: &Stack, path: &str) -> fs::Metadata {
+fn metadata_in(image: &LayerStack, path: &str) -> fs::Metadata {
     image.find(Path::new(path)).unwrap().unwrap().metadata
 }
 
-fn unpack_bytes(archive: &[u8]) -> (TempDir, PathBuf, Result<(), Failure>) {
+fn unpack_bytes(archive: &[u8]) -> (TempDir, PathBuf, Result<(), ImageFailure>) {
     let directory = tempfile::tempdir().unwrap();
     let root = directory.path().join("root");
     fs::create_dir(&root).unwrap();
@@ -77,7 +79,7 @@ fn unpack_bytes(archive: &[u8]) -> (TempDir, PathBuf, Result<(), Failure>) {
     (directory, root, outcome)
 }
 
-fn attribute(path: &Path, name: &str) -> Option<Vec<u8>> {
+fn read_xattr(path: &Path, name: &str) -> Option<Vec<u8>> {
     let mut value = [0; 64];
     rustix::fs::getxattr(path, name, &mut value).ok().map(|len| value[..len].to_vec())
 }
@@ -85,13 +87,13 @@ fn attribute(path: &Path, name: &str) -> Option<Vec<u8>> {
 fn is_opaque(path: &Path) -> bool {
     ["trusted", "user"]
         .iter()
-        .any(|namespace| attribute(path, &format!("{namespace}.overlay.opaque")).is_some())
+        .any(|namespace| read_xattr(path, &format!("{namespace}.overlay.opaque")).is_some())
 }
 
 #[test]
-fn files_have_their_names_links_modes_and_times_as_root() {
+fn unpacking_preserves_names_links_modes_and_times_as_root() {
     let long_path = format!("usr/{}/{}", "d".repeat(200), "f".repeat(250));
-    let (_directory, root, outcome) = unpacked(&[
+    let (_directory, root, outcome) = unpack_entries(&[
         (EntryType::Directory, "./usr/", ""),
         (EntryType::Regular, &long_path, "long"),
         (EntryType::Regular, "usr/a", "first"),
@@ -116,7 +118,7 @@ fn files_have_their_names_links_modes_and_times_as_root() {
 
 #[test]
 fn deletions_become_overlayfs_whiteouts_and_opaque_marks() {
-    let (_directory, root, outcome) = unpacked(&[
+    let (_directory, root, outcome) = unpack_entries(&[
         (EntryType::Regular, "a/.wh.gone", ""),
         (EntryType::Regular, "b/.wh..wh..opq", ""),
         (EntryType::Regular, ".wh.c", ""),
@@ -144,13 +146,13 @@ fn extended_attributes_are_kept_except_those_of_overlayfs() {
     archive.append_data(&mut header, "file", io::empty()).unwrap();
     let (_directory, root, outcome) = unpack_bytes(&archive.into_inner().unwrap());
     outcome.unwrap();
-    let values = names.map(|name| attribute(&root.join("file"), name));
+    let values = names.map(|name| read_xattr(&root.join("file"), name));
     assert_eq!(values, [Some(b"/etc".to_vec()), None, None]);
 }
 
 #[test]
-fn no_name_and_no_link_leads_out_of_the_layer() {
-    let (directory, root, outcome) = unpacked(&[
+fn names_and_links_cannot_escape_the_layer() {
+    let (directory, root, outcome) = unpack_entries(&[
         (EntryType::Regular, "../../a", ""),
         (EntryType::Symlink, "up", "../.."),
         (EntryType::Regular, "up/b", ""),
@@ -168,7 +170,7 @@ fn no_name_and_no_link_leads_out_of_the_layer() {
     for target in [path, path_through_symlink.as_str()] {
         let layers: [Entries<'_>; 2] =
             [&[(EntryType::Symlink, "host", "/")], &[(EntryType::Link, "a", target)]];
-        assert_eq!(image(&directory, &layers).unwrap_err().blame, Blame::Job);
+        assert_eq!(build_image(&directory, &layers).unwrap_err().blame, Blame::Job);
     }
     assert_eq!(outside_file.path().metadata().unwrap().nlink(), 1);
 }
@@ -176,29 +178,29 @@ fn no_name_and_no_link_leads_out_of_the_layer() {
 #[test]
 fn an_overlong_name_is_rejected() {
     let name = "a".repeat(2 * IMAGE_HEADER_BYTES_MAX as usize);
-    let (_, _, outcome) = unpacked(&[(EntryType::Regular, &name, "")]);
-    assert!(outcome.unwrap_err().why.contains("too long"));
+    let (_, _, outcome) = unpack_entries(&[(EntryType::Regular, &name, "")]);
+    assert!(outcome.unwrap_err().message.contains("too long"));
 }
 
 #[test]
-fn a_directory_without_an_entry_keeps_the_attributes_of_the_lower_layer() {
+fn an_implicit_directory_keeps_the_attributes_of_the_lower_layer() {
     let store = tempfile::tempdir().unwrap();
     let directories = ["a", "a/b", "emptied", "emptied/b", "removed"];
     let lower = directories.map(|name| (EntryType::Directory, name, ""));
     let files = ["a/b/x", "emptied/.wh..wh..opq", "emptied/b/x", ".wh.removed", "removed/x"];
     let upper = files.map(|name| (EntryType::Regular, name, "upper"));
     let highest = [(EntryType::Regular, "a/b/y", "highest")];
-    let patched = image(&store, &[&lower, &upper, &highest]).unwrap();
+    let patched = build_image(&store, &[&lower, &upper, &highest]).unwrap();
     let modes = directories.map(|name| metadata_in(&patched, name).mode() & 0o7077);
     assert_eq!(modes, [0o1050, 0o1050, 0o1050, 0o055, 0o055]);
-    let Stack(layer_directories) = &patched;
+    let LayerStack(layer_directories) = &patched;
     let original = layer_directories[0].join("a/b").metadata().unwrap();
     assert_eq!(metadata_in(&patched, "a/b").uid(), original.uid());
     assert_eq!(text_in(&patched, "a/b/x").unwrap(), "upper");
 
     // The same layer in another image inherits nothing from this one, and needs no patch.
-    let other_image = image(&store, &[&[(EntryType::Regular, "other", "")], &upper]).unwrap();
-    let Stack(other_layers) = &other_image;
+    let other_image = build_image(&store, &[&[(EntryType::Regular, "other", "")], &upper]).unwrap();
+    let LayerStack(other_layers) = &other_image;
     assert_eq!((metadata_in(&other_image, "a").mode() & 0o7777, other_layers.len()), (0o755, 2));
 }
 
@@ -222,7 +224,7 @@ fn files_follow_a_symlink_of_a_lower_layer_unless_a_directory_replaces_it() {
         (EntryType::Symlink, "own", "usr/lib"),
         (EntryType::Regular, "own/libz", "upper"),
     ];
-    let patched = image(&store, &[&lower, &upper]).unwrap();
+    let patched = build_image(&store, &[&lower, &upper]).unwrap();
     for (path, text) in [
         ("bin/sh", Some("lower")),
         ("usr/bin/tools/new", Some("upper")),
@@ -237,7 +239,7 @@ fn files_follow_a_symlink_of_a_lower_layer_unless_a_directory_replaces_it() {
 }
 
 #[test]
-fn a_hard_link_gets_the_file_that_the_layers_below_it_have() {
+fn a_hard_link_resolves_its_target_in_the_lower_layers() {
     let store = tempfile::tempdir().unwrap();
     let lower = [(EntryType::Regular, "usr/a", "old"), (EntryType::Symlink, "lib", "usr")];
     let links = [
@@ -247,7 +249,7 @@ fn a_hard_link_gets_the_file_that_the_layers_below_it_have() {
         (EntryType::Regular, "d", "own"),
     ];
     let highest = [(EntryType::Regular, "usr/a", "new")];
-    let patched = image(&store, &[&lower, &links, &highest]).unwrap();
+    let patched = build_image(&store, &[&lower, &links, &highest]).unwrap();
     let texts = ["usr/a", "b", "opt/c", "d"].map(|path| text_in(&patched, path).unwrap());
     assert_eq!(texts, ["new", "old", "old", "own"]);
     assert_eq!(metadata_in(&patched, "b").ino(), metadata_in(&patched, "opt/c").ino());
@@ -265,11 +267,11 @@ fn an_entry_replaces_a_file_of_any_type() {
         (EntryType::Regular, "file", "upper"),
         (EntryType::Fifo, "fifo", ""),
     ];
-    let patched = image(&store, &[&lower, &upper]).unwrap();
+    let patched = build_image(&store, &[&lower, &upper]).unwrap();
     let texts = ["device", "tree/old", "kept", "file"].map(|path| text_in(&patched, path));
     assert_eq!(texts, [None, None, Some("lower".into()), Some("upper".into())]);
     assert_eq!(metadata_in(&patched, "fifo").mode() & 0o7777, 0o4750);
     let opaque_root = [(EntryType::Regular, ".wh..wh..opq", "")];
-    let Stack(visible_layers) = image(&store, &[&lower, &opaque_root]).unwrap();
+    let LayerStack(visible_layers) = build_image(&store, &[&lower, &opaque_root]).unwrap();
     assert_eq!(visible_layers.len(), 1);
 }

@@ -8,7 +8,7 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
 /// The signature of each entry of a zip archive, the format that `torch.save` writes.
-const ZIP_ENTRY: &[u8] = b"PK\x03\x04";
+const ZIP_ENTRY_SIGNATURE: &[u8] = b"PK\x03\x04";
 /// The signature of the record that ends a zip archive.
 const ZIP_END_SIGNATURE: &[u8] = b"PK\x05\x06";
 /// The length of that record, without the comment that may follow it. Its last two bytes are the
@@ -23,7 +23,7 @@ const JSON_BYTES_MAX: u64 = 100_000_000;
 const PICKLE_BYTES_MAX: u64 = 4 << 20;
 
 /// Opens a file for reading, without blocking if it is a named pipe.
-pub(super) fn open(path: &Path) -> io::Result<File> {
+pub(super) fn open_nonblocking(path: &Path) -> io::Result<File> {
     OpenOptions::new().read(true).custom_flags(nix::libc::O_NONBLOCK).open(path)
 }
 
@@ -35,7 +35,7 @@ pub(super) fn is_complete(path: &Path) -> io::Result<bool> {
         Some("json") => is_complete_json,
         _ => return path.metadata().map(|_| true),
     };
-    let file = open(path)?;
+    let file = open_nonblocking(path)?;
     let len = file.metadata()?.len();
     Ok(len > 0 && is_complete_in_format(&file, len)?)
 }
@@ -46,8 +46,8 @@ fn read_at(file: &File, offset: u64, len: u64) -> io::Result<Vec<u8>> {
 }
 
 fn is_complete_archive(file: &File, len: u64) -> io::Result<bool> {
-    let first_bytes = read_at(file, 0, len.min(ZIP_ENTRY.len() as u64))?;
-    if !ZIP_ENTRY.starts_with(&first_bytes) {
+    let first_bytes = read_at(file, 0, len.min(ZIP_ENTRY_SIGNATURE.len() as u64))?;
+    if !ZIP_ENTRY_SIGNATURE.starts_with(&first_bytes) {
         // Not a zip archive but a plain pickle or raw data, which cannot be checked.
         return Ok(true);
     }
@@ -111,23 +111,23 @@ impl Pickle {
     /// compressed.
     pub(super) fn read(path: &Path) -> io::Result<Pickle> {
         let mut bytes = Vec::new();
-        open(path)?.take(PICKLE_BYTES_MAX).read_to_end(&mut bytes)?;
-        let second_entry_offset = positions(&bytes, ZIP_ENTRY).nth(1);
+        open_nonblocking(path)?.take(PICKLE_BYTES_MAX).read_to_end(&mut bytes)?;
+        let second_entry_offset = match_offsets(&bytes, ZIP_ENTRY_SIGNATURE).nth(1);
         bytes.truncate(second_entry_offset.unwrap_or(bytes.len()));
         Ok(Pickle { bytes, is_whole: second_entry_offset.is_some() })
     }
 
     /// Whether it is certain that no dictionary has this key.
-    pub(super) fn lacks(&self, key: &str) -> bool {
-        self.is_whole && positions(&self.bytes, key.as_bytes()).next().is_none()
+    pub(super) fn lacks_key(&self, key: &str) -> bool {
+        self.is_whole && match_offsets(&self.bytes, key.as_bytes()).next().is_none()
     }
 
     /// The first integer that is stored under this key. Opcodes are named as in Python's
     /// `pickletools`.
-    pub(super) fn integer(&self, key: &str) -> Option<u64> {
+    pub(super) fn find_integer(&self, key: &str) -> Option<u64> {
         // `X` is BINUNICODE.
         let encoded_key = [b"X", &(key.len() as u32).to_le_bytes()[..], key.as_bytes()].concat();
-        positions(&self.bytes, &encoded_key).find_map(|offset| {
+        match_offsets(&self.bytes, &encoded_key).find_map(|offset| {
             let value = match &self.bytes[offset + encoded_key.len()..] {
                 // BINPUT and LONG_BINPUT store the key in the memo.
                 [b'q', _, rest @ ..] | [b'r', _, _, _, _, rest @ ..] => rest,
@@ -146,7 +146,7 @@ impl Pickle {
     }
 }
 
-fn positions<'a>(bytes: &'a [u8], needle: &'a [u8]) -> impl Iterator<Item = usize> + 'a {
+fn match_offsets<'a>(bytes: &'a [u8], needle: &'a [u8]) -> impl Iterator<Item = usize> + 'a {
     bytes
         .windows(needle.len())
         .enumerate()

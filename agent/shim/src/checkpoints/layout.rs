@@ -12,7 +12,7 @@ use std::time::SystemTime;
 use yard_common::spec::policy::CheckpointFormat;
 
 /// The file that Lightning overwrites at each save.
-pub(super) const LAST: &str = "last.ckpt";
+pub(super) const LAST_CKPT: &str = "last.ckpt";
 /// How many bytes of a sharded model's index file are read.
 const INDEX_BYTES_MAX: u64 = 64 << 20;
 
@@ -24,13 +24,13 @@ pub(super) struct Candidate {
     pub(super) step: Option<u64>,
     /// The modification time, if `step` is `None`. A file that is overwritten is thus a new
     /// candidate.
-    modified: Option<SystemTime>,
+    modified_at: Option<SystemTime>,
     pub(super) path: PathBuf,
 }
 
 /// A checkpoint that training can resume from.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Complete {
+pub(super) struct CompleteCheckpoint {
     pub(super) path: PathBuf,
     pub(super) step: u64,
 }
@@ -39,24 +39,24 @@ pub(super) struct Complete {
 #[derive(Debug, Default)]
 pub(super) struct Scan {
     /// The complete checkpoints, best first.
-    pub(super) complete: Vec<Complete>,
+    pub(super) complete: Vec<CompleteCheckpoint>,
     /// Incomplete checkpoints that a program might load instead of the best one, with their
     /// defects.
     pub(super) incomplete: Vec<(PathBuf, String)>,
 }
 
-impl Complete {
+impl CompleteCheckpoint {
     /// The key by which checkpoints are ranked: the best has the greatest. Within one step,
     /// `last.ckpt` and then other `last*.ckpt` files are preferred, because a run that resumes from
     /// one of them keeps writing to it, while a run that resumes from another file may start a new
     /// one.
-    pub(super) fn key(&self) -> (u64, bool, bool) {
-        (self.step, name(&self.path) == LAST, name(&self.path).starts_with("last"))
+    pub(super) fn preference_key(&self) -> (u64, bool, bool) {
+        (self.step, file_name(&self.path) == LAST_CKPT, file_name(&self.path).starts_with("last"))
     }
 }
 
 /// The last component of a path; empty if there is none, or if it is not UTF-8.
-pub(super) fn name(path: &Path) -> &str {
+pub(super) fn file_name(path: &Path) -> &str {
     path.file_name().and_then(|component| component.to_str()).unwrap_or_default()
 }
 
@@ -64,7 +64,7 @@ pub(super) fn name(path: &Path) -> &str {
 /// two complete ones are found.
 pub(super) fn scan(format: &CheckpointFormat, directory: &Path) -> io::Result<Scan> {
     let mut scan = Scan::default();
-    for candidate in candidates(format, directory)? {
+    for candidate in list_candidates(format, directory)? {
         let is_older_than_best = candidate.step.is_some() && !scan.complete.is_empty();
         if is_older_than_best && scan.complete.len() > 1 {
             break;
@@ -75,35 +75,35 @@ pub(super) fn scan(format: &CheckpointFormat, directory: &Path) -> io::Result<Sc
             Err(defect) => scan.incomplete.push((candidate.path, defect)),
         }
     }
-    scan.complete.sort_by_key(|checkpoint| Reverse(checkpoint.key()));
+    scan.complete.sort_by_key(|checkpoint| Reverse(checkpoint.preference_key()));
     Ok(scan)
 }
 
 /// Lists the entries that are named like a checkpoint, newest first.
-pub(super) fn candidates(
+pub(super) fn list_candidates(
     format: &CheckpointFormat,
     directory: &Path,
 ) -> io::Result<Vec<Candidate>> {
     let mut candidates = Vec::new();
     let mut add_candidate = |path: PathBuf, step: Option<u64>| {
         let modified_at = step.is_none().then(|| path.metadata().ok()?.modified().ok()).flatten();
-        candidates.push(Candidate { step, modified: modified_at, path });
+        candidates.push(Candidate { step, modified_at, path });
     };
     // The closure returns whether to enter a subdirectory.
     walk(directory, |path| {
         let step = match format {
             CheckpointFormat::HuggingFace => {
-                let digits = name(path).strip_prefix("checkpoint-");
+                let digits = file_name(path).strip_prefix("checkpoint-");
                 digits.and_then(|digits| digits.parse().ok()).filter(|_| path.is_dir())
             }
-            CheckpointFormat::Pattern(pattern) => pattern.step_of(name(path)),
-            CheckpointFormat::Lightning if name(path).ends_with(".ckpt") => {
+            CheckpointFormat::Pattern(pattern) => pattern.step_of(file_name(path)),
+            CheckpointFormat::Lightning if file_name(path).ends_with(".ckpt") => {
                 add_candidate(path.into(), None);
                 return false;
             }
             // Search subdirectories: Lightning's default location is
             // `lightning_logs/version_N/checkpoints`.
-            CheckpointFormat::Lightning => return !name(path).starts_with('.'),
+            CheckpointFormat::Lightning => return !file_name(path).starts_with('.'),
         };
         if let Some(step) = step {
             add_candidate(path.into(), Some(step));
@@ -146,7 +146,7 @@ fn is_inaccessible(error: &io::Error) -> bool {
 }
 
 /// The files of a checkpoint, which is a directory or a single file.
-pub(super) fn files(checkpoint: &Path) -> io::Result<Vec<PathBuf>> {
+pub(super) fn list_files(checkpoint: &Path) -> io::Result<Vec<PathBuf>> {
     if !checkpoint.is_dir() {
         return Ok(vec![checkpoint.into()]);
     }
@@ -166,59 +166,59 @@ pub(super) fn files(checkpoint: &Path) -> io::Result<Vec<PathBuf>> {
 pub(super) fn examine(
     format: &CheckpointFormat,
     candidate: &Candidate,
-) -> Result<Option<Complete>, String> {
+) -> Result<Option<CompleteCheckpoint>, String> {
     let path = &candidate.path;
     if path.metadata().is_ok_and(|metadata| metadata.is_file() && metadata.len() == 0) {
-        return Err(format!("{} is truncated", name(path)));
+        return Err(format!("{} is truncated", file_name(path)));
     }
     match format {
         CheckpointFormat::HuggingFace => check_trainer_files(path)?,
         CheckpointFormat::Pattern(pattern) => {
             if let Some(marker) = pattern.marker() {
-                require(path, marker)?;
+                require_file(path, marker)?;
             }
         }
         // The file that is written last is `latest` with DeepSpeed, and `meta.pt` with sharded
         // FSDP.
         CheckpointFormat::Lightning if path.is_dir() => {
-            require(path, "latest").or_else(|_| require(path, "meta.pt"))?;
+            require_file(path, "latest").or_else(|_| require_file(path, "meta.pt"))?;
         }
         CheckpointFormat::Lightning => {}
     }
-    for file in files(path).map_err(|error| format!("cannot list the directory: {error}"))? {
+    for file in list_files(path).map_err(|error| format!("cannot list the directory: {error}"))? {
         match integrity::is_complete(&file) {
             Ok(true) => {}
-            Ok(false) => return Err(format!("{} is truncated", name(&file))),
-            Err(error) => return Err(format!("cannot read {}: {error}", name(&file))),
+            Ok(false) => return Err(format!("{} is truncated", file_name(&file))),
+            Err(error) => return Err(format!("cannot read {}: {error}", file_name(&file))),
         }
     }
     let step = match candidate.step {
         Some(step) => Some(step),
         None => lightning_step(path)?,
     };
-    Ok(step.map(|step| Complete { path: path.clone(), step }))
+    Ok(step.map(|step| CompleteCheckpoint { path: path.clone(), step }))
 }
 
-fn require(checkpoint: &Path, file: &str) -> Result<(), String> {
+fn require_file(checkpoint: &Path, file: &str) -> Result<(), String> {
     if checkpoint.join(file).exists() { Ok(()) } else { Err(format!("{file} is missing")) }
 }
 
 /// The `global_step` of a Lightning checkpoint; `None` if the checkpoint has no optimizer state.
 fn lightning_step(path: &Path) -> Result<Option<u64>, String> {
     let step_in_name = || {
-        let (_, rest) = name(path).split_once("step=")?;
+        let (_, rest) = file_name(path).split_once("step=")?;
         rest.split(|character: char| !character.is_ascii_digit()).next()?.parse().ok()
     };
     if path.is_dir() {
         let pickle = Pickle::read(&path.join("meta.pt")).ok();
-        let stored_step = pickle.and_then(|pickle| pickle.integer("global_step"));
+        let stored_step = pickle.and_then(|pickle| pickle.find_integer("global_step"));
         return Ok(Some(stored_step.or_else(step_in_name).unwrap_or(0)));
     }
     let pickle =
         Pickle::read(path).map_err(|error| format!("cannot read the checkpoint: {error}"))?;
-    let step = pickle.integer("global_step").or_else(step_in_name);
+    let step = pickle.find_integer("global_step").or_else(step_in_name);
     let step = step.ok_or("global_step is missing")?;
-    Ok((!pickle.lacks("optimizer_states")).then_some(step))
+    Ok((!pickle.lacks_key("optimizer_states")).then_some(step))
 }
 
 /// Checks that a checkpoint of Hugging Face's Trainer has all its files.
@@ -228,7 +228,7 @@ fn lightning_step(path: &Path) -> Result<Option<u64>, String> {
 /// state, with no barrier afterwards, and a volume that uploads files in the background keeps no
 /// order at all.
 fn check_trainer_files(checkpoint: &Path) -> Result<(), String> {
-    require(checkpoint, "trainer_state.json")?;
+    require_file(checkpoint, "trainer_state.json")?;
     let entries =
         fs::read_dir(checkpoint).map_err(|error| format!("cannot list the directory: {error}"));
     let names: Vec<String> =
@@ -250,7 +250,9 @@ fn check_trainer_files(checkpoint: &Path) -> Result<(), String> {
             .ok_or("the model weights are missing")?;
     }
     for index in names.iter().filter(|name| name.ends_with(".index.json")) {
-        shards(&checkpoint.join(index)).iter().try_for_each(|shard| require(checkpoint, shard))?;
+        shard_file_names(&checkpoint.join(index))
+            .iter()
+            .try_for_each(|shard| require_file(checkpoint, shard))?;
     }
     // With `save_only_model`, none of these files is written.
     if !(has_name_containing("rng_state")
@@ -261,7 +263,7 @@ fn check_trainer_files(checkpoint: &Path) -> Result<(), String> {
         return Ok(());
     }
     if !is_deepspeed {
-        require(checkpoint, "scheduler.pt")?;
+        require_file(checkpoint, "scheduler.pt")?;
         has_name_containing("optimizer").then_some(()).ok_or("optimizer.pt is missing")?;
     }
     if has_name_containing("rng_state.pth") {
@@ -270,20 +272,20 @@ fn check_trainer_files(checkpoint: &Path) -> Result<(), String> {
     // Expect one RNG file per rank of the run that saved the checkpoint. This attempt's world size
     // may differ: the job may have been resized, and a launcher may start any number of workers.
     let arguments = Pickle::read(&checkpoint.join("training_args.bin")).ok();
-    let world_size = arguments.and_then(|pickle| pickle.integer("num_processes"));
+    let world_size = arguments.and_then(|pickle| pickle.find_integer("num_processes"));
     let rng_file_count = names.iter().filter(|name| name.starts_with("rng_state_")).count() as u64;
     let rank_count = world_size.unwrap_or(rng_file_count).max(2);
-    (0..rank_count).try_for_each(|rank| require(checkpoint, &format!("rng_state_{rank}.pth")))
+    (0..rank_count).try_for_each(|rank| require_file(checkpoint, &format!("rng_state_{rank}.pth")))
 }
 
 /// The files that the index of a sharded model names.
-fn shards(index_path: &Path) -> Vec<String> {
+fn shard_file_names(index_path: &Path) -> Vec<String> {
     #[derive(serde::Deserialize)]
     struct Index {
         weight_map: BTreeMap<String, String>,
     }
-    let file =
-        integrity::open(index_path).map(|file| io::BufReader::new(file.take(INDEX_BYTES_MAX)));
+    let file = integrity::open_nonblocking(index_path)
+        .map(|file| io::BufReader::new(file.take(INDEX_BYTES_MAX)));
     let index = file.ok().and_then(|file| serde_json::from_reader::<_, Index>(file).ok());
     let mut shards: Vec<String> =
         index.into_iter().flat_map(|index| index.weight_map.into_values()).collect();

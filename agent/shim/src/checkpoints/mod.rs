@@ -19,7 +19,7 @@ mod sharing;
 mod tests;
 mod watch;
 
-pub(crate) use watch::{FINISH_SIGNAL, NODES_DISAGREE};
+pub(crate) use watch::{EXIT_NODES_DISAGREE, FINISH_SIGNAL};
 
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
@@ -27,7 +27,7 @@ use std::io::ErrorKind;
 use std::path::Path;
 use std::process::ExitCode;
 use yard_agent_base::cache::read_request;
-use yard_agent_base::helper::record::Location;
+use yard_agent_base::helper::record::CheckpointLocation;
 use yard_common::limits::CHECKPOINT_NOTE_PREFIX;
 use yard_common::spec::policy::CheckpointFormat;
 
@@ -36,7 +36,7 @@ use yard_common::spec::policy::CheckpointFormat;
 pub(crate) struct CheckpointFilesInput {
     /// The job's `checkpoint.dir`.
     #[n(0)]
-    pub(crate) root: String,
+    pub(crate) root_directory: String,
     /// `$YARD_CHECKPOINT_DIR`: `root_directory`, or a directory below it.
     #[n(1)]
     pub(crate) directory: String,
@@ -46,16 +46,16 @@ pub(crate) struct CheckpointFilesInput {
     /// Whether `checkpoint.mode` is `published`, in which each attempt has its own directory. The
     /// other mode is `simple`.
     #[n(3)]
-    pub(crate) published: bool,
+    pub(crate) is_published_mode: bool,
     /// Identifies the task among all that may use `root_directory`: the job's id, a dot, and the
     /// task's position in the job.
     #[n(4)]
-    pub(crate) task: String,
+    pub(crate) task_id: String,
     #[n(5)]
     pub(crate) attempt: u32,
     /// The names of the attempt's nodes.
     #[n(6)]
-    pub(crate) nodes: Vec<String>,
+    pub(crate) node_names: Vec<String>,
     /// The position of this node among them.
     #[n(7)]
     pub(crate) node_rank: usize,
@@ -65,10 +65,10 @@ pub(crate) struct CheckpointFilesInput {
     /// The task's last checkpoint that the cluster knows. For `watch`, the checkpoint that `resume`
     /// chose.
     #[n(9)]
-    pub(crate) last: Option<Location>,
+    pub(crate) last_checkpoint: Option<CheckpointLocation>,
     /// The checkpoint before `last_checkpoint`.
     #[n(10)]
-    pub(crate) previous: Option<Location>,
+    pub(crate) previous_checkpoint: Option<CheckpointLocation>,
     /// The node that reported the last checkpoint.
     #[n(11)]
     pub(crate) reported_by: Option<Box<str>>,
@@ -76,11 +76,11 @@ pub(crate) struct CheckpointFilesInput {
     /// newest checkpoint.
     #[n(12)]
     #[cbor(default)]
-    pub(crate) restored: bool,
+    pub(crate) is_cluster_restored: bool,
     /// The task as users see it: `$YARD_JOB_ID.$YARD_TASK_INDEX`.
     #[n(13)]
     #[cbor(default)]
-    pub(crate) display_task: String,
+    pub(crate) display_task_id: String,
     /// The id of the attempt's allocation.
     #[n(14)]
     #[cbor(default)]
@@ -89,12 +89,12 @@ pub(crate) struct CheckpointFilesInput {
 
 /// The result of the `resume` subcommand.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Resume {
+pub(crate) struct ResumeChoice {
     /// The checkpoint to resume from, `$YARD_RESUME_FROM`.
     #[serde(rename = "from")]
-    pub(crate) from: Option<Location>,
+    pub(crate) resume_from: Option<CheckpointLocation>,
     /// The checkpoint before that, `$YARD_RESUME_PREVIOUS`.
-    pub(crate) previous: Option<Location>,
+    pub(crate) previous: Option<CheckpointLocation>,
     /// Lines for the user.
     pub(crate) notes: Vec<String>,
 }
@@ -108,13 +108,13 @@ impl CheckpointFilesInput {
         self.format.as_ref()?.parse().ok()
     }
 
-    fn node(&self) -> &str {
-        self.nodes.get(self.node_rank).map_or("", String::as_str)
+    fn node_name(&self) -> &str {
+        self.node_names.get(self.node_rank).map_or("", String::as_str)
     }
 }
 
 /// Whether a checkpoint may exist. A URI cannot be checked, and is assumed to exist.
-fn exists((uri, _): &Location) -> bool {
+fn may_exist((uri, _): &CheckpointLocation) -> bool {
     !uri.starts_with('/')
         || !std::fs::metadata(&**uri).is_err_and(|error| error.kind() == ErrorKind::NotFound)
 }
@@ -130,7 +130,7 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
                 let line =
                     serde_json::to_string(&resume).expect("strings and numbers serialize to JSON");
                 result_file
-                    .add(&line)
+                    .write_line(&line)
                     .map_err(|error| format!("cannot store the result: {error}").into())
             });
             let Err(failure) = result else { return ExitCode::SUCCESS };
@@ -138,7 +138,7 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
         }
         _ => "usage: checkpoint-files resume|watch <ORDER".to_string().into(),
     };
-    eprintln!("{CHECKPOINT_NOTE_PREFIX}{}", failure.why);
+    eprintln!("{CHECKPOINT_NOTE_PREFIX}{}", failure.reason);
     if failure.is_job_fault {
         yard_agent_base::prepare_error::EXIT_JOB_ERROR.into()
     } else {

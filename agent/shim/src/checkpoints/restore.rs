@@ -1,35 +1,36 @@
 //! Finds the checkpoints that a task reported after the backup from which the cluster was restored
 //! (docs/adr/0068). Each report leaves a record next to the checkpoints for this purpose.
 
-use super::{CheckpointFilesInput, Location, Resume, exists};
+use super::{CheckpointFilesInput, CheckpointLocation, ResumeChoice, may_exist};
 use std::fs;
 use std::path::{Path, PathBuf};
-use yard_agent_base::helper::record::{self, Record};
+use yard_agent_base::helper::record::{self, CheckpointRecord};
 
 /// The checkpoint to resume from, if the storage has a better one than the cluster knows.
-pub(super) fn newer_checkpoint(input: &CheckpointFilesInput) -> Option<Resume> {
-    let directory = record::directory(input.directory(), &input.attempt.to_string());
-    let known_checkpoint = input.last.clone().filter(exists);
-    let is_at_least_known = |record: &Record| {
+pub(super) fn newer_checkpoint(input: &CheckpointFilesInput) -> Option<ResumeChoice> {
+    let directory = record::records_directory(input.directory(), &input.attempt.to_string());
+    let known_checkpoint = input.last_checkpoint.clone().filter(may_exist);
+    let is_at_least_known = |record: &CheckpointRecord| {
         let (_, recorded_step) = &record.last;
         known_checkpoint.as_ref().is_none_or(|(_, known_step)| recorded_step >= known_step)
     };
-    let local_choice = match recorded(input, directory).filter(is_at_least_known) {
-        None if known_checkpoint.is_none() => successor(input, directory),
+    let local_choice = match newest_recorded_checkpoints(input, directory).filter(is_at_least_known)
+    {
+        None if known_checkpoint.is_none() => infer_successors(input, directory),
         record => record,
     };
-    let Record { last, previous } = agree(input, directory, local_choice?);
+    let CheckpointRecord { last, previous } = agree_with_gang(input, directory, local_choice?);
     let (path, step) = &last;
     let note = format!(
         "the cluster was restored from a backup; attempt {} resumes from {} (step {})",
         input.attempt, path, step
     );
-    Some(Resume { from: Some(last), previous, notes: vec![note] })
+    Some(ResumeChoice { resume_from: Some(last), previous, notes: vec![note] })
 }
 
 /// The entries of a directory whose names are a number between a prefix and a suffix, with their
 /// numbers, in ascending order.
-fn numbered(directory: &Path, prefix: &str, suffix: &str) -> Vec<(u64, PathBuf)> {
+fn numbered_entries(directory: &Path, prefix: &str, suffix: &str) -> Vec<(u64, PathBuf)> {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     let mut matches: Vec<(u64, PathBuf)> = entries
         .filter_map(|entry| {
@@ -44,16 +45,20 @@ fn numbered(directory: &Path, prefix: &str, suffix: &str) -> Vec<(u64, PathBuf)>
 
 /// The attempt numbers and directories of a task in published mode, in ascending order.
 pub(super) fn attempt_directories(task_directory: &Path) -> Vec<(u64, PathBuf)> {
-    numbered(task_directory, "attempt-", "")
+    numbered_entries(task_directory, "attempt-", "")
 }
 
 /// The newest recorded checkpoints that still exist, from the last attempt that has any.
-fn recorded(input: &CheckpointFilesInput, directory: &Path) -> Option<Record> {
-    let records = numbered(directory, &record::prefix(&input.display_task), "");
+fn newest_recorded_checkpoints(
+    input: &CheckpointFilesInput,
+    directory: &Path,
+) -> Option<CheckpointRecord> {
+    let records =
+        numbered_entries(directory, &record::file_name_prefix(&input.display_task_id), "");
     records.iter().rev().find_map(|(_, path)| {
-        let Record { last, previous } = Record::read(path)?;
-        let mut existing = std::iter::once(last).chain(previous).filter(exists);
-        Some(Record { last: existing.next()?, previous: existing.next() })
+        let CheckpointRecord { last, previous } = CheckpointRecord::read(path)?;
+        let mut existing = std::iter::once(last).chain(previous).filter(may_exist);
+        Some(CheckpointRecord { last: existing.next()?, previous: existing.next() })
     })
 }
 
@@ -62,40 +67,46 @@ fn recorded(input: &CheckpointFilesInput, directory: &Path) -> Option<Record> {
 /// If the checkpoint that the cluster knows is gone, the job has replaced it, and the later ones
 /// have the same name with a higher step. The highest is skipped because it may be incomplete,
 /// unless it is the only one: a job deletes a checkpoint only after it has completed the next.
-fn successor(input: &CheckpointFilesInput, directory: &Path) -> Option<Record> {
-    let (uri, step) = input.last.as_ref()?;
+fn infer_successors(input: &CheckpointFilesInput, directory: &Path) -> Option<CheckpointRecord> {
+    let (uri, step) = input.last_checkpoint.as_ref()?;
     let path = Path::new(&**uri);
     let (prefix, suffix) = path.file_name()?.to_str()?.rsplit_once(&step.to_string())?;
     let prefix = prefix.trim_end_matches('0');
-    let directories = if input.published {
+    let directories = if input.is_published_mode {
         attempt_directories(directory).into_iter().map(|(_, path)| path).collect()
     } else {
         vec![path.parent()?.to_path_buf()]
     };
-    let entries = directories.iter().flat_map(|parent| numbered(parent, prefix, suffix));
+    let entries = directories.iter().flat_map(|parent| numbered_entries(parent, prefix, suffix));
     let mut successors: Vec<(u64, PathBuf)> = entries.filter(|(number, _)| number > step).collect();
     successors.sort_unstable();
     if successors.len() > 1 {
         successors.pop();
     }
-    let to_location =
-        |(step, path): (u64, PathBuf)| -> Location { (path.to_string_lossy().into(), step) };
+    let to_location = |(step, path): (u64, PathBuf)| -> CheckpointLocation {
+        (path.to_string_lossy().into(), step)
+    };
     let mut newest_first = successors.into_iter().rev().map(to_location);
-    Some(Record { last: newest_first.next()?, previous: newest_first.next() })
+    Some(CheckpointRecord { last: newest_first.next()?, previous: newest_first.next() })
 }
 
 /// Returns the choice of whichever node of the gang recorded one first. Ranks from before the
 /// restore may still be reporting, so each node could find a different checkpoint.
-fn agree(input: &CheckpointFilesInput, directory: &Path, local_choice: Record) -> Record {
-    if input.nodes.len() < 2 {
+fn agree_with_gang(
+    input: &CheckpointFilesInput,
+    directory: &Path,
+    local_choice: CheckpointRecord,
+) -> CheckpointRecord {
+    if input.node_names.len() < 2 {
         return local_choice;
     }
-    let path = directory.join(format!(".yard-resume-{}-{}", input.display_task, input.allocation));
+    let path =
+        directory.join(format!(".yard-resume-{}-{}", input.display_task_id, input.allocation));
     let writer_id = format!("{}-{}", input.allocation, input.node_rank);
     // Linking fails if the file exists, so the first writer wins. Buckets have no hard links, so
     // their nodes keep their own choices.
     let _ = local_choice.write(&path, &writer_id, |source, target| fs::hard_link(source, target));
-    Record::read(&path).unwrap_or(local_choice)
+    CheckpointRecord::read(&path).unwrap_or(local_choice)
 }
 
 #[cfg(test)]
@@ -106,24 +117,26 @@ mod tests {
 
     /// Task 3 of job 7 in published mode, after a restore from a backup that knows
     /// `attempt-1/step-010`.
-    struct Task {
+    struct RestoredTask {
         root: TempDir,
-        order: CheckpointFilesInput,
+        input: CheckpointFilesInput,
     }
 
-    impl Task {
-        fn new() -> Task {
-            let mut task =
-                Task { root: tempfile::tempdir().unwrap(), order: CheckpointFilesInput::default() };
-            task.order = CheckpointFilesInput {
+    impl RestoredTask {
+        fn new() -> RestoredTask {
+            let mut task = RestoredTask {
+                root: tempfile::tempdir().unwrap(),
+                input: CheckpointFilesInput::default(),
+            };
+            task.input = CheckpointFilesInput {
                 directory: task.directory(1_002).display().to_string(),
-                published: true,
-                display_task: "7.3".into(),
+                is_published_mode: true,
+                display_task_id: "7.3".into(),
                 attempt: 1_002,
                 allocation: 9_000,
-                restored: true,
-                nodes: vec!["n1".into()],
-                last: Some(task.report(1, 10)),
+                is_cluster_restored: true,
+                node_names: vec!["n1".into()],
+                last_checkpoint: Some(task.save_and_report(1, 10)),
                 ..CheckpointFilesInput::default()
             };
             task
@@ -134,7 +147,7 @@ mod tests {
         }
 
         /// Writes a checkpoint without reporting it.
-        fn save(&self, attempt: u32, step: u64) -> Location {
+        fn save(&self, attempt: u32, step: u64) -> CheckpointLocation {
             fs::create_dir_all(self.directory(attempt)).unwrap();
             let path = self.directory(attempt).join(format!("step-{step:03}"));
             fs::write(&path, "").unwrap();
@@ -142,7 +155,7 @@ mod tests {
         }
 
         /// Writes a checkpoint, and records it as a report does.
-        fn report(&self, attempt: u32, step: u64) -> Location {
+        fn save_and_report(&self, attempt: u32, step: u64) -> CheckpointLocation {
             let get_variable = |name: &str| match name {
                 "YARD_ASSIGNMENT" => Some(format!("/var/lib/a-b/{}-0", attempt * 5)),
                 "YARD_ATTEMPT" => Some(attempt.to_string()),
@@ -155,77 +168,81 @@ mod tests {
         }
 
         /// The steps of the checkpoint to resume from, and of the one before it.
-        fn steps(&self) -> [Option<u64>; 2] {
-            let Resume { from: resume_from, previous, .. } = prepare(&self.order).unwrap();
+        fn chosen_steps(&self) -> [Option<u64>; 2] {
+            let ResumeChoice { resume_from, previous, .. } = prepare(&self.input).unwrap();
             [resume_from, previous].map(|location| location.map(|(_, step)| step))
         }
 
         fn resume_step(&self) -> Option<u64> {
-            let [resume_step, _] = self.steps();
+            let [resume_step, _] = self.chosen_steps();
             resume_step
         }
     }
 
     #[test]
     fn the_last_report_of_the_last_attempt_is_chosen() {
-        let mut task = Task::new();
-        task.report(1, 50);
-        task.report(2, 30);
-        let (newest, _) = task.report(2, 40);
-        task.report(2, 35);
+        let mut task = RestoredTask::new();
+        task.save_and_report(1, 50);
+        task.save_and_report(2, 30);
+        let (newest, _) = task.save_and_report(2, 40);
+        task.save_and_report(2, 35);
         task.save(2, 45);
-        assert_eq!(task.steps(), [Some(40), Some(30)]);
+        assert_eq!(task.chosen_steps(), [Some(40), Some(30)]);
         fs::remove_file(&*newest).unwrap();
-        assert_eq!(task.steps(), [Some(30), None]);
-        task.order.display_task = "7.4".into();
-        assert_eq!(task.steps(), [Some(10), None], "the records of another task");
-        task.order.display_task = "7.3".into();
-        task.order.restored = false;
-        assert_eq!(task.steps(), [Some(10), None], "without a restore, the cluster decides");
+        assert_eq!(task.chosen_steps(), [Some(30), None]);
+        task.input.display_task_id = "7.4".into();
+        assert_eq!(task.chosen_steps(), [Some(10), None], "the records of another task");
+        task.input.display_task_id = "7.3".into();
+        task.input.is_cluster_restored = false;
+        assert_eq!(task.chosen_steps(), [Some(10), None], "without a restore, the cluster decides");
     }
 
     #[test]
     fn a_task_that_started_after_the_backup_resumes() {
-        let mut task = Task::new();
-        task.order.last = None;
-        assert_eq!(task.steps(), [Some(10), None]);
+        let mut task = RestoredTask::new();
+        task.input.last_checkpoint = None;
+        assert_eq!(task.chosen_steps(), [Some(10), None]);
     }
 
     #[test]
     fn a_start_from_the_beginning_after_a_restore_does_not_blame_the_job() {
-        let mut task = Task::new();
+        let mut task = RestoredTask::new();
         fs::remove_dir_all(task.directory(1)).unwrap();
         task.save(1, 20);
-        task.order.last = None;
-        let Resume { from: resume_from, notes, .. } = prepare(&task.order).unwrap();
+        task.input.last_checkpoint = None;
+        let ResumeChoice { resume_from, notes, .. } = prepare(&task.input).unwrap();
         assert_eq!(resume_from, None);
         assert!(notes[0].contains("restored from a backup") && notes[0].contains("attempt-1"));
-        task.order.restored = false;
-        assert!(prepare(&task.order).unwrap().notes[0].contains("reported no checkpoint"));
+        task.input.is_cluster_restored = false;
+        assert!(prepare(&task.input).unwrap().notes[0].contains("reported no checkpoint"));
     }
 
     #[test]
     fn without_records_a_deleted_checkpoint_is_replaced_by_a_complete_successor() {
-        let task = Task::new();
+        let task = RestoredTask::new();
         task.save(1, 120);
-        assert_eq!(task.steps(), [Some(10), None], "nothing shows that step 120 is complete");
+        assert_eq!(
+            task.chosen_steps(),
+            [Some(10), None],
+            "nothing shows that step 120 is complete"
+        );
         fs::remove_file(task.directory(1).join("step-010")).unwrap();
-        assert_eq!(task.steps(), [Some(120), None]);
+        assert_eq!(task.chosen_steps(), [Some(120), None]);
         task.save(2, 130);
         task.save(2, 140);
-        assert_eq!(task.steps(), [Some(130), Some(120)]);
+        assert_eq!(task.chosen_steps(), [Some(130), Some(120)]);
     }
 
     #[test]
     fn the_nodes_of_a_gang_agree_while_old_ranks_still_report() {
-        let mut task = Task::new();
-        task.order.nodes.push("n2".into());
-        task.report(1, 20);
+        let mut task = RestoredTask::new();
+        task.input.node_names.push("n2".into());
+        task.save_and_report(1, 20);
         assert_eq!(task.resume_step(), Some(20));
-        task.report(1, 30);
-        task.order.node_rank = 1;
+        task.save_and_report(1, 30);
+        task.input.node_rank = 1;
         assert_eq!(task.resume_step(), Some(20));
-        task.order.allocation += 1;
+        task.input.allocation += 1;
         assert_eq!(task.resume_step(), Some(30));
     }
 }

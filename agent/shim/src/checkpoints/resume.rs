@@ -3,94 +3,100 @@
 //! Every node chooses by the same rules. The first node also repairs the directory, so that a
 //! program that searches the directory itself finds the same checkpoint. No other node moves files.
 
-use super::layout::{self, Complete, LAST, Scan, name};
-use super::{CheckpointFilesInput, Location, Resume, exists, restore, sharing};
+use super::layout::{self, CompleteCheckpoint, LAST_CKPT, Scan, file_name};
+use super::{CheckpointFilesInput, CheckpointLocation, ResumeChoice, may_exist, restore, sharing};
 use crate::limits::CHECKPOINT_NOTES_MAX;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
-use yard_agent_volumes::mounts::Failure;
+use yard_agent_volumes::mounts::MountFailure;
 use yard_common::spec::policy::CheckpointFormat;
 
 /// The subdirectory for checkpoints that must not be loaded. No framework searches it.
-const SET_ASIDE: &str = ".set-aside";
+const SET_ASIDE_DIRECTORY: &str = ".set-aside";
 /// How long a FUSE client may show a file that another node has moved.
-const STALE_LISTING: Duration = Duration::from_secs(15);
+const STALE_LISTING_TIMEOUT: Duration = Duration::from_secs(15);
 /// How often another node checks whether the first node has moved the files.
 const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Chooses the checkpoint, and prepares the directory.
-pub(super) fn prepare(input: &CheckpointFilesInput) -> Result<Resume, Failure> {
+pub(super) fn prepare(input: &CheckpointFilesInput) -> Result<ResumeChoice, MountFailure> {
     let mut notes = Vec::new();
-    if input.directory != input.root && !input.published {
+    if input.directory != input.root_directory && !input.is_published_mode {
         // Ignore errors: in simple mode, the job itself reports a directory that cannot be created.
         let _ = fs::create_dir_all(input.directory());
         notes.extend(shared_files_note(input));
     }
     let mut resume = match input.format() {
-        Some(format) => from_directory(input, &format)?,
-        None => from_reports(input)?,
+        Some(format) => choose_from_directory(input, &format)?,
+        None => choose_from_reports(input)?,
     };
     resume.notes.splice(0..0, notes);
     resume.notes.truncate(CHECKPOINT_NOTES_MAX);
-    sharing::write_marker(input, &resume.from);
+    sharing::write_marker(input, &resume.resume_from);
     Ok(resume)
 }
 
 /// A warning if `checkpoint.dir` holds files outside the per-task directories: the job may expect
 /// all its tasks to share one directory.
 fn shared_files_note(input: &CheckpointFilesInput) -> Option<String> {
-    let entries = fs::read_dir(&input.root).ok().filter(|_| input.node_rank == 0)?;
+    let entries = fs::read_dir(&input.root_directory).ok().filter(|_| input.node_rank == 0)?;
     let mut names = entries.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned());
     let other_name = names
         .find(|name| !["task-", "search-", "."].iter().any(|prefix| name.starts_with(prefix)))?;
     Some(format!(
         "this task has its own directory, {}, and does not use {}/{other_name}; to share one \
          directory between all tasks, set checkpoint.per_task: false",
-        input.directory, input.root
+        input.directory, input.root_directory
     ))
 }
 
 /// Chooses the checkpoint for a job that reports its checkpoints itself.
-fn from_reports(input: &CheckpointFilesInput) -> Result<Resume, Failure> {
-    if input.restored
+fn choose_from_reports(input: &CheckpointFilesInput) -> Result<ResumeChoice, MountFailure> {
+    if input.is_cluster_restored
         && let Some(resume) = restore::newer_checkpoint(input)
     {
         return Ok(resume);
     }
-    let previous = input.previous.clone().filter(exists);
-    let Some(missing_last) = input.last.as_ref().filter(|last| !exists(last)) else {
+    let previous = input.previous_checkpoint.clone().filter(may_exist);
+    let Some(missing_last) = input.last_checkpoint.as_ref().filter(|last| !may_exist(last)) else {
         let notes = unreported_note(input).into_iter().collect();
-        return Ok(Resume { from: input.last.clone(), previous, notes });
+        return Ok(ResumeChoice { resume_from: input.last_checkpoint.clone(), previous, notes });
     };
-    let problem =
-        format!("{} does not exist on node {}", describe(input, missing_last), input.node());
-    let Some((path, step)) = &previous else { return Err(cannot_resume(input, &problem)) };
+    let problem = format!(
+        "{} does not exist on node {}",
+        describe_last_checkpoint(input, missing_last),
+        input.node_name()
+    );
+    let Some((path, step)) = &previous else { return Err(cannot_resume_failure(input, &problem)) };
     let notes = vec![format!("{problem}; resuming from the previous one, {path} (step {step})")];
-    Ok(Resume { from: previous, previous: None, notes })
+    Ok(ResumeChoice { resume_from: previous, previous: None, notes })
 }
 
-fn describe(input: &CheckpointFilesInput, (path, step): &Location) -> String {
+fn describe_last_checkpoint(
+    input: &CheckpointFilesInput,
+    (path, step): &CheckpointLocation,
+) -> String {
     let node_text = input.reported_by.as_ref().map(|node| format!(", saved on node {node}"));
     format!("the last checkpoint, {path} (step {step}{}),", node_text.unwrap_or_default())
 }
 
-fn cannot_resume(input: &CheckpointFilesInput, problem: &str) -> Failure {
-    let fix = if input.reported_by.as_deref() == Some(input.node()) {
+fn cannot_resume_failure(input: &CheckpointFilesInput, problem: &str) -> MountFailure {
+    let fix = if input.reported_by.as_deref() == Some(input.node_name()) {
         "Restore it from a backup, or submit the job again to start from the beginning"
     } else {
         "Put checkpoint.dir on storage that all nodes share, and submit the job again"
     };
-    Failure { why: format!("cannot resume: {problem}. {fix}"), is_job_fault: true }
+    MountFailure { reason: format!("cannot resume: {problem}. {fix}"), is_job_fault: true }
 }
 
 /// A warning for a retry without a reported checkpoint, if earlier attempts seem to have saved
 /// checkpoints that the job did not report.
 fn unreported_note(input: &CheckpointFilesInput) -> Option<String> {
-    if input.last.is_some() || input.attempt < 2 || input.node_rank > 0 {
+    if input.last_checkpoint.is_some() || input.attempt < 2 || input.node_rank > 0 {
         return None;
     }
-    if !input.published {
+    if !input.is_published_mode {
         let scan = layout::scan(&CheckpointFormat::HuggingFace, input.directory()).ok()?;
         let (path, defect) = scan.incomplete.first().filter(|_| !scan.complete.is_empty())?;
         return Some(format!(
@@ -104,7 +110,7 @@ fn unreported_note(input: &CheckpointFilesInput) -> Option<String> {
     let has_files =
         |path: &Path| fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_some());
     let (attempt, path) = earlier_attempts.into_iter().rfind(|(_, path)| has_files(path))?;
-    if input.restored {
+    if input.is_cluster_restored {
         return Some(format!(
             "attempt {} starts from the beginning: the cluster was restored from a backup that \
              has no checkpoint of this task, and no report was recorded next to the files in {}. \
@@ -124,35 +130,35 @@ fn unreported_note(input: &CheckpointFilesInput) -> Option<String> {
 
 /// Chooses the checkpoint by scanning the directory. Reports are not enough: a node may die between
 /// a save and its report.
-fn from_directory(
+fn choose_from_directory(
     input: &CheckpointFilesInput,
     format: &CheckpointFormat,
-) -> Result<Resume, Failure> {
+) -> Result<ResumeChoice, MountFailure> {
     let scan = layout::scan(format, input.directory());
     let scan = scan.map_err(|error| format!("cannot list {}: {error}", input.directory))?;
-    if let Some(last) = input.last.as_ref().filter(|_| scan.complete.is_empty()) {
+    if let Some(last) = input.last_checkpoint.as_ref().filter(|_| scan.complete.is_empty()) {
         let (last_path, _) = last;
         let incomplete_last =
             scan.incomplete.iter().find(|(path, _)| path == Path::new(&**last_path));
         let state = incomplete_last
             .map_or("does not exist".into(), |(_, defect)| format!("is corrupt ({defect})"));
-        let description = describe(input, last);
-        let node = input.node();
+        let description = describe_last_checkpoint(input, last);
+        let node = input.node_name();
         let problem = format!("{description} {state} on node {node}, and no other one is complete");
-        return Err(cannot_resume(input, &problem));
+        return Err(cannot_resume_failure(input, &problem));
     }
-    let stale_last = stale_last(format, &scan);
+    let stale_last = stale_last_ckpt(format, &scan);
     let mut notes = Vec::new();
     if input.node_rank == 0 {
-        notes = repair(input, &scan, stale_last.as_deref())?;
+        notes = repair_directory(input, &scan, stale_last.as_deref())?;
     } else if sharing::is_on_fuse(input.directory()) {
-        await_repair(&scan);
+        wait_for_directory_repair(&scan);
     }
     let to_location = |path: &Path, step| (path.to_string_lossy().into(), step);
     let best = scan.complete.first();
     let resume_from =
         best.map(|best| to_location(stale_last.as_deref().unwrap_or(&best.path), best.step));
-    let is_older = |checkpoint: &&Complete| {
+    let is_older = |checkpoint: &&CompleteCheckpoint| {
         best.is_some_and(|best| checkpoint.step < best.step)
             && stale_last.as_ref() != Some(&checkpoint.path)
     };
@@ -164,7 +170,7 @@ fn from_directory(
     if input.node_rank == 0 {
         notes.splice(0..0, start_note(input, format, resume_from.as_ref()));
     }
-    Ok(Resume { from: resume_from, previous, notes })
+    Ok(ResumeChoice { resume_from, previous, notes })
 }
 
 /// The note that tells the user where the attempt starts; `None` for a first attempt that starts
@@ -172,7 +178,7 @@ fn from_directory(
 fn start_note(
     input: &CheckpointFilesInput,
     format: &CheckpointFormat,
-    resume_from: Option<&Location>,
+    resume_from: Option<&CheckpointLocation>,
 ) -> Option<String> {
     let CheckpointFilesInput { attempt, directory, .. } = input;
     let Some((path, step)) = resume_from else {
@@ -183,14 +189,14 @@ fn start_note(
             )
         });
     };
-    let remark = match &input.last {
+    let remark = match &input.last_checkpoint {
         _ if *attempt == 1 => {
             "; an earlier job saved it, so use another checkpoint.dir to start from the \
              beginning"
                 .into()
         }
         Some(last @ (_, last_step)) if last_step > step => {
-            format!("; {} is not usable", describe(input, last))
+            format!("; {} is not usable", describe_last_checkpoint(input, last))
         }
         Some(_) | None => String::new(),
     };
@@ -199,9 +205,9 @@ fn start_note(
 
 /// The path of the `last.ckpt` next to the best checkpoint, if that file is incomplete or older.
 /// Scripts load that name, so it has to become a copy of the best checkpoint.
-fn stale_last(format: &CheckpointFormat, scan: &Scan) -> Option<PathBuf> {
+fn stale_last_ckpt(format: &CheckpointFormat, scan: &Scan) -> Option<PathBuf> {
     let best = scan.complete.first().filter(|_| *format == CheckpointFormat::Lightning)?;
-    let last_ckpt = best.path.with_file_name(LAST);
+    let last_ckpt = best.path.with_file_name(LAST_CKPT);
     let is_incomplete = scan.incomplete.iter().any(|(path, _)| *path == last_ckpt);
     let is_older = scan
         .complete
@@ -211,7 +217,7 @@ fn stale_last(format: &CheckpointFormat, scan: &Scan) -> Option<PathBuf> {
 }
 
 /// Sets incomplete checkpoints aside, and restores `last.ckpt`. Returns notes for the user.
-fn repair(
+fn repair_directory(
     input: &CheckpointFilesInput,
     scan: &Scan,
     stale_last: Option<&Path>,
@@ -229,14 +235,14 @@ fn repair(
         let set_aside_path = set_aside(input, last_ckpt)?;
         fs::rename(&temporary_copy, last_ckpt).map_err(to_message)?;
         notes.push(format!(
-            "{LAST} was incomplete or outdated, and is now a copy of {}; the old file is {}",
-            name(&best.path),
+            "{LAST_CKPT} was incomplete or outdated, and is now a copy of {}; the old file is {}",
+            file_name(&best.path),
             set_aside_path.display()
         ));
     }
     for (path, defect) in scan.incomplete.iter().filter(|(path, _)| Some(&**path) != stale_last) {
         let set_aside_path = set_aside(input, path)?;
-        let name = name(path);
+        let name = file_name(path);
         let set_aside_path = set_aside_path.display();
         notes.push(format!("{name} is incomplete ({defect}), and was moved to {set_aside_path}"));
     }
@@ -245,8 +251,8 @@ fn repair(
 
 /// Moves a checkpoint to an unused name in [`SET_ASIDE_DIRECTORY`], and returns the new path.
 fn set_aside(input: &CheckpointFilesInput, path: &Path) -> Result<PathBuf, String> {
-    let directory = input.directory().join(SET_ASIDE);
-    let numbered_path = |number: u32| directory.join(format!("{}.{number}", name(path)));
+    let directory = input.directory().join(SET_ASIDE_DIRECTORY);
+    let numbered_path = |number: u32| directory.join(format!("{}.{number}", file_name(path)));
     let unused_path =
         (1..u32::MAX).map(numbered_path).find(|path| path.symlink_metadata().is_err());
     let destination = unused_path.unwrap_or_default();
@@ -257,8 +263,8 @@ fn set_aside(input: &CheckpointFilesInput, path: &Path) -> Result<PathBuf, Strin
 }
 
 /// Waits until this node's cached listing shows that the first node has moved the checkpoints.
-fn await_repair(scan: &Scan) {
-    let deadline = Instant::now() + STALE_LISTING;
+fn wait_for_directory_repair(scan: &Scan) {
+    let deadline = Instant::now() + STALE_LISTING_TIMEOUT;
     while Instant::now() < deadline && scan.incomplete.iter().any(|(path, _)| path.exists()) {
         std::thread::sleep(REPAIR_POLL_INTERVAL);
     }

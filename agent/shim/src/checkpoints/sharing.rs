@@ -3,7 +3,7 @@
 //! Each node writes a marker file while it prepares. Ranks start only when all nodes are prepared,
 //! so from then on the first node must find every marker.
 
-use super::{CheckpointFilesInput, Location};
+use super::{CheckpointFilesInput, CheckpointLocation};
 use nix::sys::statfs::{FUSE_SUPER_MAGIC, statfs};
 use std::fs;
 use std::io::{self, Read, Write};
@@ -11,19 +11,19 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 /// How long a network file system may take to show a file that another node has closed.
-const VISIBLE_WITHIN: Duration = Duration::from_secs(1);
+const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(1);
 /// The most nodes that a message names.
-const NAMED_MAX: usize = 4;
+const MESSAGE_NODES_MAX: usize = 4;
 /// How many bytes of a marker are read.
 const MARKER_BYTES_MAX: u64 = 32;
 
 /// A problem that the markers reveal. Each variant holds the names of the affected nodes, as text.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Problem {
+pub(super) enum SharingProblem {
     /// These nodes see a different directory at the same path.
     NotShared(String),
     /// These nodes chose a different checkpoint than the first node.
-    OtherStep(String),
+    DifferentStep(String),
 }
 
 /// Whether a path is on a FUSE file system. FUSE clients serve remote storage, and cache listings
@@ -32,50 +32,51 @@ pub(super) fn is_on_fuse(path: &Path) -> bool {
     statfs(path).is_ok_and(|stats| stats.filesystem_type() == FUSE_SUPER_MAGIC)
 }
 
-fn marker(input: &CheckpointFilesInput, attempt: u32, node_rank: usize) -> String {
-    format!(".yard-node-{}-{attempt}-{node_rank}", input.task)
+fn marker_file_name(input: &CheckpointFilesInput, attempt: u32, node_rank: usize) -> String {
+    format!(".yard-node-{}-{attempt}-{node_rank}", input.task_id)
 }
 
-fn content(resume_from: &Option<Location>) -> String {
+fn marker_content(resume_from: &Option<CheckpointLocation>) -> String {
     format!("{}\n", resume_from.as_ref().map_or(0, |(_, step)| *step))
 }
 
 /// Writes this node's marker. In simple mode the job creates the directory, so the marker may have
 /// to go into a directory above it. A node that cannot write its marker is reported as not sharing
 /// the directory.
-pub(super) fn write_marker(input: &CheckpointFilesInput, resume_from: &Option<Location>) {
+pub(super) fn write_marker(input: &CheckpointFilesInput, resume_from: &Option<CheckpointLocation>) {
     if !input.checks_sharing {
         return;
     }
-    let directory = Path::new(&input.root).ancestors().find(|path| path.is_dir());
+    let directory = Path::new(&input.root_directory).ancestors().find(|path| path.is_dir());
     let Some(directory) = directory.filter(|directory| !is_on_fuse(directory)) else { return };
-    let marker_path = |attempt| directory.join(marker(input, attempt, input.node_rank));
+    let marker_path = |attempt| directory.join(marker_file_name(input, attempt, input.node_rank));
     // The previous attempt may have stopped before its marker was checked and removed.
     let _ = fs::remove_file(marker_path(input.attempt.saturating_sub(1)));
     let _ = fs::File::create_new(marker_path(input.attempt))
-        .and_then(|mut file| file.write_all(content(resume_from).as_bytes()));
+        .and_then(|mut file| file.write_all(marker_content(resume_from).as_bytes()));
 }
 
 /// Reads a node's marker, and removes it.
 fn take_marker(input: &CheckpointFilesInput, node_rank: usize) -> Option<String> {
-    let name = marker(input, input.attempt, node_rank);
+    let name = marker_file_name(input, input.attempt, node_rank);
     let read_and_remove = |path: PathBuf| -> io::Result<String> {
-        let text = io::read_to_string(super::integrity::open(&path)?.take(MARKER_BYTES_MAX))?;
+        let text =
+            io::read_to_string(super::integrity::open_nonblocking(&path)?.take(MARKER_BYTES_MAX))?;
         let _ = fs::remove_file(path);
         Ok(text)
     };
-    Path::new(&input.root)
+    Path::new(&input.root_directory)
         .ancestors()
         .find_map(|directory| read_and_remove(directory.join(&name)).ok())
 }
 
 /// Checks and removes the markers of all nodes. Runs on the first node.
-pub(super) fn check(input: &CheckpointFilesInput) -> Option<Problem> {
+pub(super) fn check_markers(input: &CheckpointFilesInput) -> Option<SharingProblem> {
     // If this node wrote no marker, for example on FUSE, it cannot expect markers from the others.
     let own_marker = input.checks_sharing.then(|| take_marker(input, 0)).flatten()?;
-    let mut missing_nodes: Vec<usize> = (1..input.nodes.len()).collect();
+    let mut missing_nodes: Vec<usize> = (1..input.node_names.len()).collect();
     let mut differing_nodes = vec![];
-    let deadline = Instant::now() + VISIBLE_WITHIN;
+    let deadline = Instant::now() + VISIBILITY_TIMEOUT;
     loop {
         missing_nodes.retain(|node_rank| {
             let marker_text = take_marker(input, *node_rank);
@@ -87,18 +88,21 @@ pub(super) fn check(input: &CheckpointFilesInput) -> Option<Problem> {
         if missing_nodes.is_empty() || Instant::now() >= deadline {
             break;
         }
-        std::thread::sleep(VISIBLE_WITHIN / 10);
+        std::thread::sleep(VISIBILITY_TIMEOUT / 10);
     }
     let list_names = |node_ranks: &[usize]| {
-        let node_names: Vec<&str> =
-            node_ranks.iter().take(NAMED_MAX).map(|node_rank| &*input.nodes[*node_rank]).collect();
-        let suffix = if node_ranks.len() > NAMED_MAX { " and others" } else { "" };
+        let node_names: Vec<&str> = node_ranks
+            .iter()
+            .take(MESSAGE_NODES_MAX)
+            .map(|node_rank| &*input.node_names[*node_rank])
+            .collect();
+        let suffix = if node_ranks.len() > MESSAGE_NODES_MAX { " and others" } else { "" };
         format!("{}{suffix}", node_names.join(", "))
     };
     if !missing_nodes.is_empty() {
-        Some(Problem::NotShared(list_names(&missing_nodes)))
+        Some(SharingProblem::NotShared(list_names(&missing_nodes)))
     } else if !differing_nodes.is_empty() {
-        Some(Problem::OtherStep(list_names(&differing_nodes)))
+        Some(SharingProblem::DifferentStep(list_names(&differing_nodes)))
     } else {
         None
     }

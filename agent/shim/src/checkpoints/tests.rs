@@ -1,14 +1,14 @@
 //! Tests of choosing a checkpoint, of detecting damaged ones, and of the sharing check.
 
-use super::sharing::{self, Problem};
-use super::{CheckpointFilesInput, Resume, integrity, resume};
+use super::sharing::{self, SharingProblem};
+use super::{CheckpointFilesInput, ResumeChoice, integrity, resume};
 use std::fs;
 use std::path::PathBuf;
 use tempfile::TempDir;
 
 /// The archive that `torch.save` writes for a dictionary of small integers, reduced to the parts
 /// that are read.
-fn archive(entries: &[(&str, u8)]) -> Vec<u8> {
+fn torch_archive(entries: &[(&str, u8)]) -> Vec<u8> {
     let mut bytes = b"PK\x03\x04archive/data.pkl\x80\x02}(".to_vec();
     for (key, value) in entries {
         let len = (key.len() as u32).to_le_bytes();
@@ -17,7 +17,7 @@ fn archive(entries: &[(&str, u8)]) -> Vec<u8> {
     [&bytes[..], b"u.PK\x03\x04archive/data/0PK\x05\x06", &[0; 18]].concat()
 }
 
-fn safetensors() -> Vec<u8> {
+fn safetensors_file() -> Vec<u8> {
     let header = br#"{"__metadata__":{},"w":{"dtype":"U8","shape":[4],"data_offsets":[0,4]}}"#;
     [&(header.len() as u64).to_le_bytes()[..], header, b"data"].concat()
 }
@@ -26,7 +26,7 @@ const TRAINER_STATE: &[u8] = br#"{"log": [{"loss": NaN, "note": "\"}]}"}]}"#;
 
 struct Fixture {
     directory: TempDir,
-    order: CheckpointFilesInput,
+    input: CheckpointFilesInput,
 }
 
 impl Fixture {
@@ -35,13 +35,13 @@ impl Fixture {
         let root = directory.path().display().to_string();
         let input = CheckpointFilesInput {
             directory: root.clone(),
-            root,
+            root_directory: root,
             format: format.map(Into::into),
             attempt: 2,
-            nodes: vec!["n1".into(), "n2".into()],
+            node_names: vec!["n1".into(), "n2".into()],
             ..CheckpointFilesInput::default()
         };
-        Fixture { directory, order: input }
+        Fixture { directory, input }
     }
 
     fn path_of(&self, name: &str) -> PathBuf {
@@ -53,7 +53,7 @@ impl Fixture {
         fs::write(self.path_of(name), bytes).unwrap();
     }
 
-    fn truncate(&self, name: &str) {
+    fn remove_last_byte(&self, name: &str) {
         let bytes = fs::read(self.path_of(name)).unwrap();
         self.write(name, &bytes[..bytes.len() - 1]);
     }
@@ -62,16 +62,16 @@ impl Fixture {
         Some((self.path_of(name).to_string_lossy().into(), step))
     }
 
-    fn resume(&self) -> Resume {
-        resume::prepare(&self.order).unwrap()
+    fn choose_checkpoint(&self) -> ResumeChoice {
+        resume::prepare(&self.input).unwrap()
     }
 
     /// Saves a checkpoint as the Trainer does with three ranks. Returns the names of the required
     /// files.
     fn save_trainer(&self, step: u64) -> Vec<&'static str> {
         let write = |name, bytes: &[u8]| self.write(&format!("checkpoint-{step}/{name}"), bytes);
-        write("training_args.bin", &archive(&[("num_processes", 3)]));
-        write("model.safetensors", &safetensors());
+        write("training_args.bin", &torch_archive(&[("num_processes", 3)]));
+        write("model.safetensors", &safetensors_file());
         write("trainer_state.json", TRAINER_STATE);
         let archives = vec![
             "optimizer.pt",
@@ -80,21 +80,23 @@ impl Fixture {
             "rng_state_1.pth",
             "rng_state_2.pth",
         ];
-        archives.iter().for_each(|name| write(name, &archive(&[])));
+        archives.iter().for_each(|name| write(name, &torch_archive(&[])));
         [archives, vec!["model.safetensors", "trainer_state.json"]].concat()
     }
 
     fn save_lightning(&self, name: &str, step: u8) {
-        self.write(name, &archive(&[("global_step", step), ("optimizer_states", 0)]));
+        self.write(name, &torch_archive(&[("global_step", step), ("optimizer_states", 0)]));
     }
 }
 
 #[test]
 fn a_file_that_is_truncated_at_any_byte_is_incomplete() {
     let fixture = Fixture::new(None);
-    for (name, bytes) in
-        [("a.pt", archive(&[])), ("a.safetensors", safetensors()), ("a.json", TRAINER_STATE.into())]
-    {
+    for (name, bytes) in [
+        ("a.pt", torch_archive(&[])),
+        ("a.safetensors", safetensors_file()),
+        ("a.json", TRAINER_STATE.into()),
+    ] {
         for len in 0..=bytes.len() {
             fixture.write(name, &bytes[..len]);
             let is_complete = integrity::is_complete(&fixture.path_of(name)).unwrap();
@@ -112,21 +114,24 @@ fn a_trainer_checkpoint_with_any_file_missing_or_truncated_is_set_aside() {
     let cases = files.iter().flat_map(|file| [(file, true), (file, false)]);
     for (set_aside_number, (file, is_missing)) in (1..).zip(cases) {
         fixture.save_trainer(100);
-        assert_eq!(fixture.resume().from, fixture.location("checkpoint-100", 100));
+        assert_eq!(
+            fixture.choose_checkpoint().resume_from,
+            fixture.location("checkpoint-100", 100)
+        );
         let name = format!("checkpoint-100/{file}");
         if is_missing {
             fs::remove_file(fixture.path_of(&name)).unwrap();
         } else {
-            fixture.truncate(&name);
+            fixture.remove_last_byte(&name);
         }
         let second_node_choice =
-            resume::prepare(&CheckpointFilesInput { node_rank: 1, ..fixture.order.clone() })
+            resume::prepare(&CheckpointFilesInput { node_rank: 1, ..fixture.input.clone() })
                 .unwrap();
         assert!(fixture.path_of("checkpoint-100").exists(), "only the first node moves it");
-        let Resume { from: resume_from, previous, notes } = fixture.resume();
+        let ResumeChoice { resume_from, previous, notes } = fixture.choose_checkpoint();
         assert_eq!(resume_from, fixture.location("checkpoint-10", 10), "{name}");
         assert_eq!(
-            (second_node_choice.from, previous),
+            (second_node_choice.resume_from, previous),
             (resume_from, fixture.location("checkpoint-9", 9))
         );
         assert!(notes[1].contains("checkpoint-100 is incomplete"), "{notes:?}");
@@ -145,11 +150,11 @@ fn every_shard_of_a_model_is_required_and_optimizer_state_is_optional() {
     fixture.write("checkpoint-5/trainer_state.json", TRAINER_STATE);
     let index = br#"{"weight_map": {"a": "1.safetensors", "b": "2.safetensors"}}"#;
     fixture.write("checkpoint-5/model.safetensors.index.json", index);
-    fixture.write("checkpoint-5/1.safetensors", &safetensors());
-    fixture.write("checkpoint-5/2.safetensors", &safetensors());
-    assert_eq!(fixture.resume().from, fixture.location("checkpoint-5", 5));
+    fixture.write("checkpoint-5/1.safetensors", &safetensors_file());
+    fixture.write("checkpoint-5/2.safetensors", &safetensors_file());
+    assert_eq!(fixture.choose_checkpoint().resume_from, fixture.location("checkpoint-5", 5));
     fs::remove_file(fixture.path_of("checkpoint-5/2.safetensors")).unwrap();
-    let Resume { from: resume_from, notes, .. } = fixture.resume();
+    let ResumeChoice { resume_from, notes, .. } = fixture.choose_checkpoint();
     assert!(resume_from.is_none() && notes[0].contains("starts from the beginning"), "{notes:?}");
 }
 
@@ -158,16 +163,16 @@ fn a_truncated_or_outdated_last_ckpt_becomes_a_copy_of_the_newest_checkpoint() {
     let fixture = Fixture::new(Some("lightning"));
     let last_ckpt = "logs/version_0/last.ckpt";
     let epoch_ckpt = "logs/version_0/epoch=1.ckpt";
-    fixture.write("logs/version_0/weights-only.ckpt", &archive(&[("global_step", 99)]));
+    fixture.write("logs/version_0/weights-only.ckpt", &torch_archive(&[("global_step", 99)]));
     fixture.save_lightning(epoch_ckpt, 20);
     // `last.ckpt` is first truncated, and then intact but older.
     for (set_aside_number, step, is_truncated) in [(1, 20, true), (2, 10, false)] {
         fixture.save_lightning(last_ckpt, step);
         if is_truncated {
-            fixture.truncate(last_ckpt);
+            fixture.remove_last_byte(last_ckpt);
         }
         let old_content = fs::read(fixture.path_of(last_ckpt)).unwrap();
-        assert_eq!(fixture.resume().from, fixture.location(last_ckpt, 20));
+        assert_eq!(fixture.choose_checkpoint().resume_from, fixture.location(last_ckpt, 20));
         assert_eq!(
             fs::read(fixture.path_of(last_ckpt)).unwrap(),
             fs::read(fixture.path_of(epoch_ckpt)).unwrap()
@@ -178,8 +183,8 @@ fn a_truncated_or_outdated_last_ckpt_becomes_a_copy_of_the_newest_checkpoint() {
         );
     }
     fixture.save_lightning("logs/version_1/epoch=2.ckpt", 30);
-    fixture.truncate("logs/version_1/epoch=2.ckpt");
-    assert_eq!(fixture.resume().from, fixture.location(last_ckpt, 20));
+    fixture.remove_last_byte("logs/version_1/epoch=2.ckpt");
+    assert_eq!(fixture.choose_checkpoint().resume_from, fixture.location(last_ckpt, 20));
     assert!(fixture.path_of(".set-aside/epoch=2.ckpt.1").exists());
 }
 
@@ -187,19 +192,19 @@ fn a_truncated_or_outdated_last_ckpt_becomes_a_copy_of_the_newest_checkpoint() {
 fn a_lost_checkpoint_is_an_error_that_names_its_node_unless_the_previous_one_exists() {
     for format in [None, Some("s*")] {
         let mut fixture = Fixture::new(format);
-        fixture.order.last = fixture.location("s2", 2);
-        fixture.order.previous = fixture.location("s1", 1);
-        fixture.order.reported_by = Some("n7".into());
-        let failure = resume::prepare(&fixture.order).unwrap_err();
+        fixture.input.last_checkpoint = fixture.location("s2", 2);
+        fixture.input.previous_checkpoint = fixture.location("s1", 1);
+        fixture.input.reported_by = Some("n7".into());
+        let failure = resume::prepare(&fixture.input).unwrap_err();
         let expected_phrases = ["saved on node n7", "does not exist on node n1", "all nodes share"];
         assert!(
             failure.is_job_fault
-                && expected_phrases.iter().all(|phrase| failure.why.contains(phrase))
+                && expected_phrases.iter().all(|phrase| failure.reason.contains(phrase))
         );
         fixture.write("s1", b"weights");
-        let Resume { from: resume_from, notes, .. } = fixture.resume();
+        let ResumeChoice { resume_from, notes, .. } = fixture.choose_checkpoint();
         assert!(
-            resume_from == fixture.order.previous && notes[0].contains("s2 (step 2"),
+            resume_from == fixture.input.previous_checkpoint && notes[0].contains("s2 (step 2"),
             "{notes:?}"
         );
     }
@@ -209,22 +214,25 @@ fn a_lost_checkpoint_is_an_error_that_names_its_node_unless_the_previous_one_exi
 fn markers_reveal_an_unshared_directory_or_a_different_step_and_are_removed() {
     let mut fixture = Fixture::new(None);
     let unshared = Fixture::new(None);
-    fixture.order.checks_sharing = true;
+    fixture.input.checks_sharing = true;
     let check_with_second_node = |root: &str, step| {
-        sharing::write_marker(&fixture.order, &fixture.location("s", 1));
-        let second_node_input =
-            CheckpointFilesInput { node_rank: 1, root: root.into(), ..fixture.order.clone() };
+        sharing::write_marker(&fixture.input, &fixture.location("s", 1));
+        let second_node_input = CheckpointFilesInput {
+            node_rank: 1,
+            root_directory: root.into(),
+            ..fixture.input.clone()
+        };
         sharing::write_marker(&second_node_input, &fixture.location("s", step));
-        sharing::check(&fixture.order)
+        sharing::check_markers(&fixture.input)
     };
-    assert_eq!(check_with_second_node(&fixture.order.root, 1), None);
+    assert_eq!(check_with_second_node(&fixture.input.root_directory, 1), None);
     assert_eq!(
-        check_with_second_node(&fixture.order.root, 2),
-        Some(Problem::OtherStep("n2".into()))
+        check_with_second_node(&fixture.input.root_directory, 2),
+        Some(SharingProblem::DifferentStep("n2".into()))
     );
     assert_eq!(
-        check_with_second_node(&unshared.order.root, 1),
-        Some(Problem::NotShared("n2".into()))
+        check_with_second_node(&unshared.input.root_directory, 1),
+        Some(SharingProblem::NotShared("n2".into()))
     );
     assert_eq!(fs::read_dir(fixture.path_of("")).unwrap().count(), 0);
 }
@@ -234,6 +242,6 @@ fn an_empty_file_of_any_type_is_not_a_checkpoint() {
     let fixture = Fixture::new(Some("step-*.pkl"));
     fixture.write("step-1.pkl", b"weights");
     fixture.write("step-2.pkl", b"");
-    let _ = fixture.resume();
+    let _ = fixture.choose_checkpoint();
     assert!(fixture.path_of("step-1.pkl").exists() && !fixture.path_of("step-2.pkl").exists());
 }

@@ -1,10 +1,10 @@
 //! Runs next to the ranks of the first node: checks once that the directory is shared, and then
 //! reports each new complete checkpoint as `yard report` would.
 
-use super::layout::{self, Candidate, Complete};
-use super::sharing::{self, Problem};
+use super::layout::{self, Candidate, CompleteCheckpoint};
+use super::sharing::{self, SharingProblem};
 use super::{CheckpointFilesInput, integrity};
-use crate::limits::{CHECKPOINT_NOTE_PREFIX, CHECKPOINT_PAUSE_MS};
+use crate::limits::{CHECKPOINT_INTERVAL_MS_MIN, CHECKPOINT_NOTE_PREFIX};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::SignalFd;
@@ -23,9 +23,9 @@ use yard_common::spec::policy::CheckpointFormat;
 /// exits. The signal is ignored by default, so it is harmless while the process starts.
 pub(crate) const FINISH_SIGNAL: Signal = Signal::SIGURG;
 /// The exit code if the nodes chose different checkpoints. Another attempt may succeed.
-pub(crate) const NODES_DISAGREE: u8 = 75;
+pub(crate) const EXIT_NODES_DISAGREE: u8 = 75;
 /// The pause between two scans is this many times as long as a scan, up to [`PAUSE_MAX`].
-const PAUSE_PER_SCAN: u32 = 20;
+const PAUSE_TO_SCAN_RATIO: u32 = 20;
 /// The longest pause between two scans.
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 
@@ -34,11 +34,11 @@ pub(super) fn run(input: &CheckpointFilesInput) -> ExitCode {
     let _ = SigSet::all().thread_block();
     let shim_pid = getppid();
     let format = input.format();
-    let root = &input.root;
-    let node = input.node();
-    match sharing::check(input) {
-        Some(Problem::NotShared(other_nodes)) => {
-            warn(&format!(
+    let root = &input.root_directory;
+    let node = input.node_name();
+    match sharing::check_markers(input) {
+        Some(SharingProblem::NotShared(other_nodes)) => {
+            print_warning(&format!(
                 "{root} is not shared: node {node} does not see a file written there by \
                  {other_nodes}. The job cannot resume after a node fails. Put checkpoint.dir on \
                  storage that all nodes share"
@@ -49,94 +49,95 @@ pub(super) fn run(input: &CheckpointFilesInput) -> ExitCode {
                 return EXIT_JOB_ERROR.into();
             }
         }
-        Some(Problem::OtherStep(other_nodes)) => {
-            warn(&format!(
+        Some(SharingProblem::DifferentStep(other_nodes)) => {
+            print_warning(&format!(
                 "{other_nodes} and node {node} disagree on the latest checkpoint in {root}"
             ));
-            return NODES_DISAGREE.into();
+            return EXIT_NODES_DISAGREE.into();
         }
         None => {}
     }
     let Some(format) = format else { return ExitCode::SUCCESS };
     let Ok(finish_signal) = SignalFd::new(&FINISH_SIGNAL.into()) else { return ExitCode::FAILURE };
-    let mut watcher = Watcher { order: input, format, step: None, settled: BTreeSet::new() };
-    if let Some((path, step)) = &input.last {
-        watcher.report(&Complete { path: PathBuf::from(&**path), step: *step });
+    let mut watcher =
+        Watcher { input, format, last_reported_step: None, intact_candidates: BTreeSet::new() };
+    if let Some((path, step)) = &input.last_checkpoint {
+        watcher.report(&CompleteCheckpoint { path: PathBuf::from(&**path), step: *step });
     }
     let mut is_final_scan = false;
     while getppid() == shim_pid {
         let scan_started_at = Instant::now();
         let newest = watcher.scan();
-        let pause = (scan_started_at.elapsed() * PAUSE_PER_SCAN).min(PAUSE_MAX);
+        let pause = (scan_started_at.elapsed() * PAUSE_TO_SCAN_RATIO).min(PAUSE_MAX);
         if let Some(newest) = &newest {
             watcher.report(newest);
         }
         if is_final_scan {
             break;
         }
-        let pause = pause.max(Duration::from_millis(CHECKPOINT_PAUSE_MS));
+        let pause = pause.max(Duration::from_millis(CHECKPOINT_INTERVAL_MS_MIN));
         let timeout = PollTimeout::try_from(pause).unwrap_or(PollTimeout::MAX);
         let ready_count =
             poll(&mut [PollFd::new(finish_signal.as_fd(), PollFlags::POLLIN)], timeout);
         is_final_scan = ready_count == Ok(1);
     }
-    if is_final_scan && watcher.step.is_none() {
+    if is_final_scan && watcher.last_reported_step.is_none() {
         let directory = &input.directory;
         let format = &watcher.format;
-        note(&format!("{directory} has no complete checkpoint in {format} format"));
+        print_note(&format!("{directory} has no complete checkpoint in {format} format"));
     }
     ExitCode::SUCCESS
 }
 
 /// Prints a note to standard output, which is the log of the prepare steps. `yard why` quotes from
 /// that log.
-fn note(text: &str) {
+fn print_note(text: &str) {
     let _ = writeln!(std::io::stdout(), "{CHECKPOINT_NOTE_PREFIX}{text}");
 }
 
 /// Prints a note, and repeats it on standard error, which is shared with the first rank.
-fn warn(text: &str) {
-    note(text);
+fn print_warning(text: &str) {
+    print_note(text);
     let line = format!("yard: {CHECKPOINT_NOTE_PREFIX}{text}\n");
     let _ = std::io::stderr().write_all(line.as_bytes());
 }
 
 struct Watcher<'a> {
-    order: &'a CheckpointFilesInput,
+    input: &'a CheckpointFilesInput,
     format: CheckpointFormat,
     /// The step that was reported last.
-    step: Option<u64>,
+    last_reported_step: Option<u64>,
     /// Candidates that were found intact, and are not examined again.
-    settled: BTreeSet<Candidate>,
+    intact_candidates: BTreeSet<Candidate>,
 }
 
 impl Watcher<'_> {
     /// Scans the directory, and returns the best complete checkpoint that is newer than the one
     /// reported last.
-    fn scan(&mut self) -> Option<Complete> {
-        let is_new = |step: u64| self.step.is_none_or(|last_step| step > last_step);
-        let candidates = layout::candidates(&self.format, self.order.directory()).ok()?;
+    fn scan(&mut self) -> Option<CompleteCheckpoint> {
+        let is_new = |step: u64| self.last_reported_step.is_none_or(|last_step| step > last_step);
+        let candidates = layout::list_candidates(&self.format, self.input.directory()).ok()?;
         let mut intact_candidates = BTreeSet::new();
         let mut new_checkpoints = Vec::new();
         for candidate in
             candidates.into_iter().filter(|candidate| candidate.step.is_none_or(is_new))
         {
-            if !self.settled.contains(&candidate) {
+            if !self.intact_candidates.contains(&candidate) {
                 let Ok(complete) = layout::examine(&self.format, &candidate) else { continue };
                 new_checkpoints.extend(complete.filter(|checkpoint| is_new(checkpoint.step)));
             }
             intact_candidates.insert(candidate);
         }
-        self.settled = intact_candidates;
-        new_checkpoints.into_iter().max_by_key(Complete::key)
+        self.intact_candidates = intact_candidates;
+        new_checkpoints.into_iter().max_by_key(CompleteCheckpoint::preference_key)
     }
 
-    fn report(&mut self, checkpoint: &Complete) {
+    fn report(&mut self, checkpoint: &CompleteCheckpoint) {
         // Flush the files, the checkpoint and its parent directory: frameworks do not call fsync,
         // and a reported checkpoint must survive a power failure.
-        let files = layout::files(&checkpoint.path).unwrap_or_default();
+        let files = layout::list_files(&checkpoint.path).unwrap_or_default();
         for path in files.iter().map(|file| &**file).chain(checkpoint.path.ancestors().take(2)) {
-            let _ = integrity::open(path).and_then(|file| file.sync_all());
+            let _ = integrity::open_nonblocking(path).and_then(|file| file.sync_all());
         }
         let path = checkpoint.path.to_string_lossy();
         let report = Report {
@@ -147,9 +148,9 @@ impl Watcher<'_> {
         match call::report(report) {
             // The job has already replaced the checkpoint with a newer one.
             Err(error) if error.exit == call::ReportError::NOT_FOUND => return,
-            Err(error) => note(&format!("cannot report {path}: {}", error.message)),
+            Err(error) => print_note(&format!("cannot report {path}: {}", error.message)),
             Ok(()) => {}
         }
-        self.step = Some(checkpoint.step);
+        self.last_reported_step = Some(checkpoint.step);
     }
 }

@@ -2,61 +2,64 @@
 //! of the job's own `python3`.
 
 use super::sandbox::Sandbox;
-use super::task::{Process, process};
+use super::task::{Process, new_process};
 use yard_agent_base::prepare_error::PrepareError;
 
 /// The Python program that runs on each node.
-const PROGRAM: &str = include_str!("../prepare/all_reduce.py");
+const ALL_REDUCE_SCRIPT: &str = include_str!("../prepare/all_reduce.py");
 /// A Python program that exits with 0 if PyTorch is installed. It does not import PyTorch, which
 /// takes seconds. `has_location` rules out a directory that is merely called `torch`.
-const PROBE: &str = "import importlib.util as u, sys; s = u.find_spec('torch'); \
+const TORCH_PROBE_SCRIPT: &str = "import importlib.util as u, sys; s = u.find_spec('torch'); \
                      sys.exit(0 if s and s.has_location else 1)";
 /// The most nodes that a message names.
-const NAMED_MAX: usize = 8;
+const MESSAGE_NODES_MAX: usize = 8;
 
 impl Sandbox {
     fn has_preflight(&self) -> bool {
-        self.launch.preflight && self.orders.assignment.nodes.len() > 1
+        self.launch.has_preflight_check && self.input.assignment.nodes.len() > 1
     }
 
     /// The process that checks whether `python3` has PyTorch; `None` without a preflight.
-    pub(crate) fn torch_probe(&self) -> Result<Option<Process>, PrepareError> {
-        self.has_preflight().then(|| self.python(&["-c", PROBE])).transpose()
+    pub(crate) fn torch_probe_process(&self) -> Result<Option<Process>, PrepareError> {
+        self.has_preflight().then(|| self.python_process(&["-c", TORCH_PROBE_SCRIPT])).transpose()
     }
 
     /// A note for the first node's log that names the nodes without PyTorch; `None` on other nodes,
     /// without a preflight, or if the all-reduce runs.
-    pub(crate) fn why_no_all_reduce(&self) -> Option<String> {
-        let assignment = &self.orders.assignment;
-        let nodes_without_torch =
-            assignment.nodes.iter().zip(&self.offers).filter(|(_, offer)| !offer.all_reduce);
+    pub(crate) fn all_reduce_skipped_note(&self) -> Option<String> {
+        let assignment = &self.input.assignment;
+        let nodes_without_torch = assignment
+            .nodes
+            .iter()
+            .zip(&self.gang_offers)
+            .filter(|(_, offer)| !offer.can_all_reduce);
         let names: Vec<&str> = nodes_without_torch.map(|(node, _)| node.name.as_str()).collect();
-        let suffix = if names.len() > NAMED_MAX { " and others" } else { "" };
+        let suffix = if names.len() > MESSAGE_NODES_MAX { " and others" } else { "" };
         (self.has_preflight() && assignment.node_rank == 0 && !names.is_empty()).then(|| {
             format!(
                 "the preflight skipped the all-reduce: the job's PATH has no python3 with PyTorch \
                  on {}{suffix}",
-                names[..names.len().min(NAMED_MAX)].join(", ")
+                names[..names.len().min(MESSAGE_NODES_MAX)].join(", ")
             )
         })
     }
 
     /// This node's all-reduce process; `None` unless all nodes can take part.
-    pub(crate) fn all_reduce(&self) -> Result<Option<Process>, PrepareError> {
-        let nodes = &self.orders.assignment.nodes;
+    pub(crate) fn all_reduce_process(&self) -> Result<Option<Process>, PrepareError> {
+        let nodes = &self.input.assignment.nodes;
         let all_have_torch =
-            self.offers.len() > 1 && self.offers.iter().all(|offer| offer.all_reduce);
+            self.gang_offers.len() > 1 && self.gang_offers.iter().all(|offer| offer.can_all_reduce);
         // Reuse the first node's preflight port, with which the network check has finished.
-        let port = self.offers.first().and_then(|offer| offer.ports.first());
+        let port = self.gang_offers.first().and_then(|offer| offer.preflight_ports.first());
         let (Some(port), Some(first_node)) = (port, nodes.first()) else { return Ok(None) };
         if !all_have_torch {
             return Ok(None);
         }
-        let node_rank = self.orders.assignment.node_rank.to_string();
+        let node_rank = self.input.assignment.node_rank.to_string();
         let node_count = nodes.len().to_string();
-        self.python(&[
+        self.python_process(&[
             "-c",
-            PROGRAM,
+            ALL_REDUCE_SCRIPT,
             &node_rank,
             &node_count,
             &first_node.address,
@@ -65,10 +68,15 @@ impl Sandbox {
         .map(Some)
     }
 
-    fn python(&self, arguments: &[&str]) -> Result<Process, PrepareError> {
+    fn python_process(&self, arguments: &[&str]) -> Result<Process, PrepareError> {
         let argv: Vec<String> =
             ["python3"].iter().chain(arguments).map(|argument| (*argument).into()).collect();
-        let context = self.before_first_task()?;
-        process(None, &argv, &self.environment(&context, None), context.files.streams("prepare"))
+        let context = self.first_task_context()?;
+        new_process(
+            None,
+            &argv,
+            &self.environment(&context, None),
+            context.files.stream_paths("prepare"),
+        )
     }
 }

@@ -7,7 +7,7 @@ use yard_agent_base::prepare_error::PrepareError;
 use yard_common::egress::Policy;
 use yard_common::id::{FeatureLevel, JobId, NodeId, TaskIndex, TaskRange};
 use yard_common::{Amounts, ExitCause};
-use yard_core::launch::{LaunchSpec, Starts};
+use yard_core::launch::{LaunchSpec, StartMode};
 
 /// The details of one assignment that the desired set does not contain.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -32,13 +32,13 @@ pub struct Assignment {
     pub login: Option<String>,
     /// The job file in canonical form, for agents that predate launch specs.
     #[n(6)]
-    pub spec: String,
+    pub job_file_json: String,
     /// The number of tasks in the job.
     #[n(7)]
     pub task_count: u32,
     /// The index of the job's node group that this node belongs to.
     #[n(8)]
-    pub group: u8,
+    pub group_index: u8,
     /// The group's name.
     #[n(9)]
     pub group_name: String,
@@ -59,16 +59,16 @@ pub struct Assignment {
     pub params: Vec<TaskParams>,
     /// Always empty. Older agents require the field.
     #[n(15)]
-    pub inherited: Vec<(String, String)>,
+    pub legacy_inherited_variables: Vec<(String, String)>,
     /// Always `None`: the job's code is described by [`LaunchSpec::code`].
     #[n(16)]
-    pub code_dir: Option<String>,
+    pub legacy_code_dir: Option<String>,
     /// The directory from which the job was submitted.
     #[n(17)]
     pub submit_dir: Option<String>,
     /// How the task's previous attempt ended.
     #[n(18)]
-    pub last_cause: Option<ExitCause>,
+    pub last_exit_cause: Option<ExitCause>,
     /// The user-visible indexes of those tasks of the chain whose index differs from their position
     /// within the job.
     #[n(19)]
@@ -85,7 +85,7 @@ pub struct Assignment {
     /// records only exit causes that an agent of this level can read.
     #[n(22)]
     #[cbor(default)]
-    pub level: FeatureLevel,
+    pub feature_level: FeatureLevel,
     /// The launch spec; `None` from an older coordinator, which sends only
     /// [`Assignment::job_file_json`].
     #[n(23)]
@@ -102,7 +102,7 @@ pub struct Assignment {
 pub struct GangNode {
     /// The index of the job's node group that the node belongs to.
     #[n(0)]
-    pub group: u8,
+    pub group_index: u8,
     /// The node's name.
     #[n(1)]
     pub name: String,
@@ -111,15 +111,15 @@ pub struct GangNode {
     pub address: String,
     /// The number of ranks on the node.
     #[n(3)]
-    pub ranks: u32,
+    pub rank_count: u32,
     /// The node's id; `None` if an older agent wrote this record.
     #[n(4)]
     #[cbor(default)]
-    pub node: Option<NodeId>,
+    pub node_id: Option<NodeId>,
     /// The port on which its agent listens for other agents; 0 if it does not listen.
     #[n(5)]
     #[cbor(default)]
-    pub port: u16,
+    pub agent_port: u16,
     /// The address of its agent, which may be on another network than its ranks.
     #[n(6)]
     #[cbor(default)]
@@ -142,10 +142,10 @@ pub struct TaskParams {
 pub struct TaskIndexRun {
     /// The tasks' positions within the job.
     #[n(0)]
-    pub tasks: TaskRange,
+    pub positions: TaskRange,
     /// The user-visible index of the first task.
     #[n(1)]
-    pub first: TaskIndex,
+    pub first_display_index: TaskIndex,
 }
 
 impl Assignment {
@@ -154,66 +154,73 @@ impl Assignment {
     #[must_use]
     pub fn display_index(&self, position: TaskIndex) -> TaskIndex {
         let index_run =
-            self.display_indexes.iter().find(|index_run| index_run.tasks.contains(position));
+            self.display_indexes.iter().find(|index_run| index_run.positions.contains(position));
         index_run.map_or(position, |index_run| {
-            index_run.first.saturating_add(position - index_run.tasks.first)
+            index_run.first_display_index.saturating_add(position - index_run.positions.first)
         })
     }
 
     /// This node's entry in `nodes`; `None` if it is missing, or belongs to another group.
     #[must_use]
-    pub fn node(&self) -> Option<&GangNode> {
-        self.nodes.get(self.node_rank as usize).filter(|node| node.group == self.group)
+    pub fn this_node(&self) -> Option<&GangNode> {
+        self.nodes.get(self.node_rank as usize).filter(|node| node.group_index == self.group_index)
     }
 
     /// Whether this shim communicates with the shims of the other nodes. `is_single_host` means
     /// that all nodes run on this host, as in `yard dev`.
     pub fn needs_gang_link(&self, is_single_host: bool) -> bool {
-        let needs_link = |launch: LaunchSpec| match launch.starts {
-            Starts::Program(_) => true,
+        let needs_link = |launch: LaunchSpec| match launch.start_mode {
+            StartMode::Program(_) => true,
             // The first rank may have its own way to reach the other nodes. So the link is optional
             // here, and is skipped if some agent does not listen.
-            Starts::FirstRank => {
-                launch.preflight || is_single_host || self.nodes.iter().all(|node| node.port > 0)
+            StartMode::FirstRank => {
+                launch.has_preflight_check
+                    || is_single_host
+                    || self.nodes.iter().all(|node| node.agent_port > 0)
             }
-            Starts::Ranks => launch.preflight,
+            StartMode::Ranks => launch.has_preflight_check,
         };
         self.nodes.len() > 1 && self.launch_spec().is_ok_and(needs_link)
     }
 
     /// A node that other nodes must connect to, but whose agent does not listen.
-    pub(super) fn unreachable_node(&self) -> Option<&GangNode> {
+    pub(super) fn non_listening_node(&self) -> Option<&GangNode> {
         let last_node_rank = (self.nodes.len() as u32).checked_sub(1)?;
         // In the gang's tree, the nodes up to the last node's parent have children.
         let is_single_host = false;
         let last_parent =
             parent(last_node_rank).filter(|_| self.needs_gang_link(is_single_host))?;
-        self.nodes.iter().take(last_parent as usize + 1).find(|node| node.port == 0)
+        self.nodes.iter().take(last_parent as usize + 1).find(|node| node.agent_port == 0)
     }
 
     /// The error for an assignment whose node or gang is inconsistent with the job.
-    pub(super) fn shape_error(&self) -> PrepareError {
-        PrepareError::Shape { node: self.node_rank, nodes: self.nodes.len(), group: self.group }
+    pub(super) fn inconsistency_error(&self) -> PrepareError {
+        PrepareError::AssignmentMismatch {
+            node_rank: self.node_rank,
+            node_count: self.nodes.len(),
+            group: self.group_index,
+        }
     }
 
     /// The global number of the first rank on this node.
     #[must_use]
     pub fn first_rank(&self) -> u32 {
         let preceding_nodes = self.nodes.iter().take(self.node_rank as usize);
-        preceding_nodes.fold(0, |sum: u32, node| sum.saturating_add(node.ranks))
+        preceding_nodes.fold(0, |sum: u32, node| sum.saturating_add(node.rank_count))
     }
 
     /// The number of the first rank on this node, counted within the node's group.
     #[must_use]
-    pub fn first_role_rank(&self) -> u32 {
+    pub fn first_rank_in_group(&self) -> u32 {
         let preceding_nodes = self.nodes.iter().take(self.node_rank as usize);
-        let preceding_in_group = preceding_nodes.filter(|node| node.group == self.group);
-        preceding_in_group.fold(0, |sum: u32, node| sum.saturating_add(node.ranks))
+        let preceding_in_group =
+            preceding_nodes.filter(|node| node.group_index == self.group_index);
+        preceding_in_group.fold(0, |sum: u32, node| sum.saturating_add(node.rank_count))
     }
 
     /// The number of ranks in the whole gang.
     #[must_use]
     pub fn world_size(&self) -> u32 {
-        self.nodes.iter().fold(0, |sum: u32, node| sum.saturating_add(node.ranks))
+        self.nodes.iter().fold(0, |sum: u32, node| sum.saturating_add(node.rank_count))
     }
 }

@@ -13,25 +13,25 @@ use std::path::Path;
 use yard_core::launch::{BRIDGE_PREFIXES, is_local_interface};
 
 /// The sysfs directory of RDMA devices.
-pub(super) const RDMA_CLASS: &str = "/sys/class/infiniband";
+pub(super) const RDMA_SYSFS_DIRECTORY: &str = "/sys/class/infiniband";
 
 /// The network devices of a node.
 #[derive(Debug, Default)]
-pub(super) struct Devices {
+pub(super) struct NetworkDevices {
     /// Interfaces that lead only to the node's containers and VMs.
     bridges: BTreeSet<String>,
     /// The node's other interfaces, and its RDMA ports in the form `mlx5_0:1`.
-    others: BTreeSet<String>,
+    non_bridges: BTreeSet<String>,
     /// Whether the node's address in the gang is assigned to one of its interfaces, and is not a
     /// loopback address.
-    has_own_address: bool,
+    has_gang_address: bool,
 }
 
-impl Devices {
+impl NetworkDevices {
     /// Lists the devices that are up. The interface with `gang_address` never counts as a bridge.
-    pub(super) fn detect(gang_address: &str) -> Devices {
+    pub(super) fn detect(gang_address: &str) -> NetworkDevices {
         let gang_address = gang_address.parse::<IpAddr>().ok();
-        let mut devices = Devices::default();
+        let mut devices = NetworkDevices::default();
         let interfaces = getifaddrs().into_iter().flatten();
         for interface in
             interfaces.filter(|interface| interface.flags.contains(InterfaceFlags::IFF_UP))
@@ -41,17 +41,17 @@ impl Devices {
             let v6 = address.as_sockaddr_in6().map(|address| address.ip());
             let v6 = v6.filter(|address| !address.is_unicast_link_local()).map(IpAddr::from);
             let Some(address) = v4.or(v6) else { continue };
-            devices.has_own_address |= Some(address) == gang_address && !address.is_loopback();
+            devices.has_gang_address |= Some(address) == gang_address && !address.is_loopback();
             // A name such as `eth0:1` labels an additional address of `eth0`.
             let name = interface.interface_name.split(':').next().unwrap_or_default().to_string();
             if is_local_interface(&name) && Some(address) != gang_address {
                 devices.bridges.insert(name);
             } else if interface.flags.contains(InterfaceFlags::IFF_RUNNING) {
-                devices.others.insert(name);
+                devices.non_bridges.insert(name);
             }
         }
-        devices.bridges.retain(|name| !devices.others.contains(name));
-        devices.others.extend(rdma_ports(Path::new(RDMA_CLASS)));
+        devices.bridges.retain(|name| !devices.non_bridges.contains(name));
+        devices.non_bridges.extend(rdma_ports(Path::new(RDMA_SYSFS_DIRECTORY)));
         devices
     }
 
@@ -66,7 +66,8 @@ impl Devices {
     ) {
         // If `lo` is the only other interface, the node must reach the other nodes through a
         // bridge. The exception is a node whose address in the gang is a routed address on `lo`.
-        let needs_bridge = !self.has_own_address && self.others.iter().all(|name| name == "lo");
+        let needs_bridge =
+            !self.has_gang_address && self.non_bridges.iter().all(|name| name == "lo");
         if self.bridges.is_empty() || needs_bridge {
             return;
         }
@@ -75,12 +76,12 @@ impl Devices {
         // to nodes that have other bridges. The TCP transport matches names by prefix.
         let prefixes = BRIDGE_PREFIXES.iter().copied();
         let prefixes =
-            prefixes.filter(|prefix| !self.others.iter().any(|name| name.starts_with(prefix)));
+            prefixes.filter(|prefix| !self.non_bridges.iter().any(|name| name.starts_with(prefix)));
         // Setting the variable replaces Open MPI's default, so repeat that default.
         let default_exclusions = ["127.0.0.1/8", "sppp"];
         let transport_exclusions =
-            list(default_exclusions.into_iter().chain(prefixes).chain(bridges.clone()));
-        let daemon_exclusions = list(bridges);
+            comma_separated(default_exclusions.into_iter().chain(prefixes).chain(bridges.clone()));
+        let daemon_exclusions = comma_separated(bridges);
         for (setting, value) in
             [("OMPI_MCA_btl_tcp", &transport_exclusions), ("OMPI_MCA_oob_tcp", &daemon_exclusions)]
         {
@@ -97,12 +98,13 @@ impl Devices {
         let gang_non_bridges =
             gang_devices.iter().map(|name| &**name).filter(|name| !self.bridges.contains(*name));
         let usable_devices: BTreeSet<_> =
-            self.others.iter().map(String::as_str).chain(gang_non_bridges).collect();
-        env.entry("UCX_NET_DEVICES".into()).or_insert_with(|| list(usable_devices.into_iter()));
+            self.non_bridges.iter().map(String::as_str).chain(gang_non_bridges).collect();
+        env.entry("UCX_NET_DEVICES".into())
+            .or_insert_with(|| comma_separated(usable_devices.into_iter()));
     }
 }
 
-fn list<'a>(names: impl Iterator<Item = &'a str>) -> String {
+fn comma_separated<'a>(names: impl Iterator<Item = &'a str>) -> String {
     names.collect::<Vec<_>>().join(",")
 }
 
@@ -129,7 +131,7 @@ mod tests {
     use super::*;
 
     /// The variables after excluding the bridges, for a job that sets `job_variables` itself.
-    fn variables(
+    fn env_without_bridges(
         bridges: &str,
         non_bridges: &str,
         command: &str,
@@ -138,20 +140,24 @@ mod tests {
         let names = |text: &str| text.split_whitespace().map(String::from).collect();
         let mut env =
             job_variables.iter().map(|name| (name.to_string(), "own".to_string())).collect();
-        Devices { bridges: names(bridges), others: names(non_bridges), has_own_address: false }
-            .exclude_bridges(command, &[], &mut env);
+        NetworkDevices {
+            bridges: names(bridges),
+            non_bridges: names(non_bridges),
+            has_gang_address: false,
+        }
+        .exclude_bridges(command, &[], &mut env);
         env
     }
 
     #[test]
     fn bridges_are_excluded_and_other_devices_stay() {
-        let env = variables("br-5f docker0", "eth0 lo mlx5_0:1", "./ring", &[]);
+        let env = env_without_bridges("br-5f docker0", "eth0 lo mlx5_0:1", "./ring", &[]);
         assert!(env["OMPI_MCA_btl_tcp_if_exclude"].starts_with("127.0.0.1/8,sppp,docker,"));
         assert!(env["OMPI_MCA_btl_tcp_if_exclude"].ends_with(",br-5f,docker0"));
         assert_eq!(env["OMPI_MCA_oob_tcp_if_exclude"], "br-5f,docker0");
         assert_eq!(env["UCX_NET_DEVICES"], "eth0,lo,mlx5_0:1");
-        assert!(variables("", "eth0 lo", "./ring", &[]).is_empty());
-        assert!(variables("br-ex", "lo", "./ring", &[]).is_empty());
+        assert!(env_without_bridges("", "eth0 lo", "./ring", &[]).is_empty());
+        assert!(env_without_bridges("br-ex", "lo", "./ring", &[]).is_empty());
     }
 
     #[test]
@@ -159,7 +165,7 @@ mod tests {
         let bridges = ["docker0".to_string()].into();
         let non_bridges = ["lo".to_string()].into();
         let mut env = Variables::new();
-        Devices { bridges, others: non_bridges, has_own_address: true }.exclude_bridges(
+        NetworkDevices { bridges, non_bridges, has_gang_address: true }.exclude_bridges(
             "./ring",
             &[],
             &mut env,
@@ -168,12 +174,13 @@ mod tests {
     }
 
     #[test]
-    fn a_selection_by_the_job_is_kept() {
+    fn interfaces_selected_by_the_job_are_kept() {
         let job_variables = ["OMPI_MCA_btl_tcp_if_include", "UCX_NET_DEVICES"];
-        let env = variables("docker0", "eth0", "./ring", &job_variables);
+        let env = env_without_bridges("docker0", "eth0", "./ring", &job_variables);
         assert!(!env.contains_key("OMPI_MCA_btl_tcp_if_exclude"));
         assert_eq!(env["UCX_NET_DEVICES"], "own");
-        let env = variables("docker0", "eth0", "mpirun --mca btl_tcp_if_include eth0 a", &[]);
+        let env =
+            env_without_bridges("docker0", "eth0", "mpirun --mca btl_tcp_if_include eth0 a", &[]);
         assert!(!env.contains_key("OMPI_MCA_btl_tcp_if_exclude"));
     }
 
@@ -193,7 +200,7 @@ mod tests {
         let mut env: Variables = job_variables.map(|name| (name.to_string(), String::new())).into();
         let bridges = ["docker0".to_string()].into();
         let non_bridges = ["eth0".to_string()].into();
-        let devices = Devices { bridges, others: non_bridges, has_own_address: true };
+        let devices = NetworkDevices { bridges, non_bridges, has_gang_address: true };
         devices.exclude_bridges("mpiexec ./ring", &["ens5".into(), "eth0".into()], &mut env);
         assert_eq!(env["UCX_NET_DEVICES"], "ens5,eth0");
     }

@@ -3,7 +3,7 @@
 
 use super::Sandbox;
 use super::task::{Process, c_string};
-use crate::checkpoints::{CheckpointFilesInput, Resume};
+use crate::checkpoints::{CheckpointFilesInput, ResumeChoice};
 use nix::fcntl::{OFlag, open, openat};
 use nix::sys::stat::Mode;
 use nix::unistd::{Gid, Uid, UnlinkatFlags, fchown, geteuid, unlinkat};
@@ -21,12 +21,12 @@ use yard_core::launch::Checkpoint;
 const REQUEST_FILE: &str = "checkpoint-request";
 /// The subcommand of `yard checkpoint-files` that chooses a checkpoint. Its input file in the
 /// shim's directory has the same name, and the program overwrites that file with its result.
-const RESUME: &str = "resume";
+const RESUME_SUBCOMMAND: &str = "resume";
 /// How many bytes of that result are read.
-const RESUME_BYTES_MAX: u64 = 64 * 1024;
+const RESUME_RESULT_BYTES_MAX: u64 = 64 * 1024;
 
 /// The path of the request file, which the job polls.
-pub(super) fn path(scratch_dir: &Path) -> PathBuf {
+pub(super) fn request_file_path(scratch_dir: &Path) -> PathBuf {
     scratch_dir.join(REQUEST_FILE)
 }
 
@@ -39,21 +39,21 @@ impl Sandbox {
         attempt: AttemptNumber,
     ) -> PathBuf {
         let root = Path::new(&*checkpoint.dir);
-        self.attempt_checkpoints(task, attempt).unwrap_or_else(|| {
+        self.attempt_checkpoint_directory(task, attempt).unwrap_or_else(|| {
             if !checkpoint.per_task {
                 root.into()
             } else if self.launch.trial.is_some() {
                 // Include the job's id, since the same trial index in another search has different
                 // parameters.
-                root.join(format!("search-{}/task-{task}", self.orders.assignment.job))
+                root.join(format!("search-{}/task-{task}", self.input.assignment.job))
             } else {
-                root.join(format!("task-{}", self.orders.assignment.display_index(task)))
+                root.join(format!("task-{}", self.input.assignment.display_index(task)))
             }
         })
     }
 
     /// The program that chooses the checkpoint to resume from; `None` if there is nothing to check.
-    pub(crate) fn resume_chooser(&self) -> Result<Option<Process>, PrepareError> {
+    pub(crate) fn resume_chooser_process(&self) -> Result<Option<Process>, PrepareError> {
         let (_, AttemptNumber(attempt)) = self.first_task()?;
         let is_needed = |spec: &&Checkpoint| {
             spec.format.is_some()
@@ -62,20 +62,20 @@ impl Sandbox {
                 || spec.reports && (attempt > 1 || spec.restored)
         };
         let checkpoint = self.launch.checkpoint.as_ref().filter(is_needed);
-        checkpoint.map(|spec| self.checkpoint_program(spec, RESUME)).transpose()
+        checkpoint.map(|spec| self.checkpoint_files_process(spec, RESUME_SUBCOMMAND)).transpose()
     }
 
     /// Applies the result of the process from `resume_chooser_process`, if it ran.
-    pub(crate) fn adopt_resume(&mut self) -> Result<(), PrepareError> {
+    pub(crate) fn apply_resume_choice(&mut self) -> Result<(), PrepareError> {
         let Some(checkpoint) = &mut self.launch.checkpoint else { return Ok(()) };
-        let path = self.shim_dir.join(RESUME);
+        let path = self.shim_dir.join(RESUME_SUBCOMMAND);
         let result = match File::open(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-            file => file.and_then(|file| io::read_to_string(file.take(RESUME_BYTES_MAX))),
+            file => file.and_then(|file| io::read_to_string(file.take(RESUME_RESULT_BYTES_MAX))),
         };
-        let result = result.and_then(|text| Ok(serde_json::from_str::<Resume>(&text)?));
-        let choice = result.map_err(|source| PrepareError::Scratch { path, source })?;
-        checkpoint.resume = choice.from;
+        let result = result.and_then(|text| Ok(serde_json::from_str::<ResumeChoice>(&text)?));
+        let choice = result.map_err(|source| PrepareError::CreatePath { path, source })?;
+        checkpoint.resume = choice.resume_from;
         checkpoint.previous = choice.previous;
         let notes = choice.notes.iter().map(|note| format!("{CHECKPOINT_NOTE_PREFIX}{note}"));
         self.notes.extend(notes);
@@ -83,38 +83,38 @@ impl Sandbox {
     }
 
     /// The program that watches for new checkpoints; `None` if this node needs none.
-    pub(crate) fn checkpoint_watcher(&self) -> Result<Option<Process>, PrepareError> {
-        let is_first_node = self.orders.assignment.node_rank == 0;
+    pub(crate) fn checkpoint_watcher_process(&self) -> Result<Option<Process>, PrepareError> {
+        let is_first_node = self.input.assignment.node_rank == 0;
         let is_needed =
             |spec: &&Checkpoint| is_first_node && (spec.format.is_some() || spec.checks_sharing);
         let checkpoint = self.launch.checkpoint.as_ref().filter(is_needed);
-        checkpoint.map(|spec| self.checkpoint_program(spec, "watch")).transpose()
+        checkpoint.map(|spec| self.checkpoint_files_process(spec, "watch")).transpose()
     }
 
     /// Writes the input file for a subcommand of `yard checkpoint-files`, and returns its process.
-    fn checkpoint_program(
+    fn checkpoint_files_process(
         &self,
         spec: &Checkpoint,
         subcommand: &str,
     ) -> Result<Process, PrepareError> {
         let (task, attempt) = self.first_task()?;
-        let assignment = &self.orders.assignment;
+        let assignment = &self.input.assignment;
         let program_input = CheckpointFilesInput {
-            root: spec.dir.to_string(),
+            root_directory: spec.dir.to_string(),
             directory: self.checkpoint_directory(spec, task, attempt).to_string_lossy().into(),
             format: spec.format.clone(),
-            published: spec.published,
-            task: format!("{}.{task}", assignment.job),
+            is_published_mode: spec.published,
+            task_id: format!("{}.{task}", assignment.job),
             attempt: attempt.0,
-            nodes: assignment.nodes.iter().map(|node| node.name.clone()).collect(),
+            node_names: assignment.nodes.iter().map(|node| node.name.clone()).collect(),
             node_rank: assignment.node_rank as usize,
             checks_sharing: spec.checks_sharing,
-            last: spec.resume.clone(),
-            previous: spec.previous.clone(),
+            last_checkpoint: spec.resume.clone(),
+            previous_checkpoint: spec.previous.clone(),
             reported_by: spec.reported_by.clone(),
-            restored: spec.restored,
-            display_task: format!("{}.{}", assignment.job, assignment.display_index(task)),
-            allocation: self.orders.id.allocation.0,
+            is_cluster_restored: spec.restored,
+            display_task_id: format!("{}.{}", assignment.job, assignment.display_index(task)),
+            allocation: self.input.id.allocation.0,
         };
         let bytes = minicbor::to_vec(&program_input).expect("writing to memory does not fail");
         let path = self.shim_dir.join(subcommand);
@@ -122,18 +122,21 @@ impl Sandbox {
         let file =
             options.read(true).write(true).create(true).truncate(true).mode(0o600).open(&path);
         let file = file.and_then(|mut file| file.write_all(&bytes).map(|()| file));
-        let stdin = Some(file.map_err(|source| PrepareError::Scratch { path, source })?);
+        let stdin = Some(file.map_err(|source| PrepareError::CreatePath { path, source })?);
         // The watcher reports checkpoints with the same variables as `yard report`.
         let variables = vec![
-            c_string(&format!("YARD_SOCKET={}", self.socket().unwrap_or_default().display()))?,
+            c_string(&format!(
+                "YARD_SOCKET={}",
+                self.job_socket_path().unwrap_or_default().display()
+            ))?,
             c_string(&format!("YARD_CHECKPOINT_DIR={}", program_input.directory))?,
             c_string(&super::assignment_marker(
-                &self.orders.settings,
-                &yard_agent_base::paths::tag(self.orders.id),
+                &self.input.settings,
+                &yard_agent_base::paths::assignment_tag(self.input.id),
             ))?,
         ];
-        let base = self.own_tool(&["yard", "checkpoint-files", subcommand])?;
-        Ok(Process { input: stdin, variables, directory: Some(c"/".into()), ..base })
+        let base = self.yard_tool_process(&["yard", "checkpoint-files", subcommand])?;
+        Ok(Process { stdin, variables, workdir: Some(c"/".into()), ..base })
     }
 
     /// The job's `checkpoint.resume_flag` with the checkpoint to resume from as its value; `None`
@@ -158,32 +161,36 @@ impl Sandbox {
 
 /// Requests checkpoints from the ranks of one assignment.
 #[derive(Debug)]
-pub(crate) struct CheckpointRequest<'a> {
-    pub(super) scratch: &'a Path,
+pub(crate) struct CheckpointRequester<'a> {
+    pub(super) scratch_dir: &'a Path,
     /// The uid and gid of the job's user.
-    pub(super) owner: (u32, u32),
+    pub(super) owner_ids: (u32, u32),
     /// The signal to send to the ranks' main processes.
     pub(crate) signal: Option<i32>,
 }
 
-impl CheckpointRequest<'_> {
+impl CheckpointRequester<'_> {
     /// Opens the scratch directory. The user owns it but not its parent, so the job cannot replace
     /// it with a symlink.
-    fn directory(&self) -> io::Result<OwnedFd> {
+    fn open_scratch_dir(&self) -> io::Result<OwnedFd> {
         let flags = OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
-        Ok(open(self.scratch, flags, Mode::empty())?)
+        Ok(open(self.scratch_dir, flags, Mode::empty())?)
     }
 
     /// Creates the request file, which contains the reason. An existing file is left untouched: it
     /// is either a pending request or something that the job put there.
-    pub(crate) fn write(&self, reason: &str) -> io::Result<()> {
-        let (uid, gid) = self.owner;
+    pub(crate) fn write_request(&self, reason: &str) -> io::Result<()> {
+        let (uid, gid) = self.owner_ids;
         let flags = OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_WRONLY | OFlag::O_CLOEXEC;
-        let file =
-            match openat(self.directory()?, REQUEST_FILE, flags, Mode::from_bits_truncate(0o600)) {
-                Err(nix::errno::Errno::EEXIST) => return Ok(()),
-                file => file?,
-            };
+        let file = match openat(
+            self.open_scratch_dir()?,
+            REQUEST_FILE,
+            flags,
+            Mode::from_bits_truncate(0o600),
+        ) {
+            Err(nix::errno::Errno::EEXIST) => return Ok(()),
+            file => file?,
+        };
         if geteuid().is_root() {
             fchown(&file, Some(Uid::from_raw(uid)), Some(Gid::from_raw(gid)))?;
         }
@@ -191,8 +198,8 @@ impl CheckpointRequest<'_> {
     }
 
     /// Removes a request that was answered, or that was meant for an earlier task.
-    pub(crate) fn clear(&self) {
-        if let Ok(directory) = self.directory() {
+    pub(crate) fn remove_request(&self) {
+        if let Ok(directory) = self.open_scratch_dir() {
             let _ = unlinkat(directory, REQUEST_FILE, UnlinkatFlags::NoRemoveDir);
         }
     }
@@ -212,21 +219,21 @@ mod tests {
         fs::create_dir(&scratch_dir).unwrap();
         fs::write(&victim_file, "kept").unwrap();
         let owner_ids = (geteuid().as_raw(), nix::unistd::getegid().as_raw());
-        let requester = CheckpointRequest { scratch: &scratch_dir, owner: owner_ids, signal: None };
-        symlink(&victim_file, path(&scratch_dir)).unwrap();
-        requester.write("user").unwrap();
+        let requester = CheckpointRequester { scratch_dir: &scratch_dir, owner_ids, signal: None };
+        symlink(&victim_file, request_file_path(&scratch_dir)).unwrap();
+        requester.write_request("user").unwrap();
         assert_eq!(fs::read_to_string(&victim_file).unwrap(), "kept");
-        requester.clear();
-        assert!(victim_file.exists() && !path(&scratch_dir).exists());
-        requester.write("user").unwrap();
-        requester.write("time limit").unwrap();
-        assert_eq!(fs::read_to_string(path(&scratch_dir)).unwrap(), "user\n");
+        requester.remove_request();
+        assert!(victim_file.exists() && !request_file_path(&scratch_dir).exists());
+        requester.write_request("user").unwrap();
+        requester.write_request("time limit").unwrap();
+        assert_eq!(fs::read_to_string(request_file_path(&scratch_dir)).unwrap(), "user\n");
         // The directory itself must not be a symlink either.
         let link = directory.path().join("link");
         symlink(&scratch_dir, &link).unwrap();
-        requester.clear();
-        let requester = CheckpointRequest { scratch: &link, ..requester };
-        assert!(requester.write("user").is_err());
-        assert!(!path(&scratch_dir).exists());
+        requester.remove_request();
+        let requester = CheckpointRequester { scratch_dir: &link, ..requester };
+        assert!(requester.write_request("user").is_err());
+        assert!(!request_file_path(&scratch_dir).exists());
     }
 }

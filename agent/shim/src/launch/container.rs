@@ -5,23 +5,23 @@ use super::environment::Variables;
 use super::sandbox::Sandbox;
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
-use yard_agent_images::Config;
-use yard_agent_images::root::Root;
+use yard_agent_images::ImageConfig;
+use yard_agent_images::root::ContainerRoot;
 
 /// The default `PATH` for an image that sets none, as in Docker.
-const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// The image of an assignment, once it is mounted.
 #[derive(Debug)]
 pub(crate) struct Container {
-    pub(crate) root: Root,
-    pub(crate) config: Config,
+    pub(crate) root: ContainerRoot,
+    pub(crate) config: ImageConfig,
 }
 
 impl Container {
     /// The path by which the shim reaches a symlink-free path of the image. The shim accesses it
     /// only as the job's user.
-    pub(super) fn translate(&self, path: &Path) -> PathBuf {
+    pub(super) fn to_shim_path(&self, path: &Path) -> PathBuf {
         let root = format!("/proc/self/fd/{}/", self.root.directory.as_raw_fd());
         Path::new(&root).join(path.strip_prefix("/").unwrap_or(path))
     }
@@ -29,28 +29,33 @@ impl Container {
 
 impl Sandbox {
     /// Overrides the account's default variables with the image's.
-    pub(super) fn set_image(&self, variables: &mut Variables) {
+    pub(super) fn set_image_variables(&self, variables: &mut Variables) {
         let (Some(Container { root, config }), Some(image)) = (&self.container, &self.launch.image)
         else {
             return;
         };
         let mut set = |name: &str, value: &str| drop(variables.insert(name.into(), value.into()));
-        let (user_name, user_home) =
-            if image.root { ("root", "/root") } else { (&*self.account.name, &*self.account.home) };
-        set("PATH", PATH);
+        let (user_name, user_home) = if image.runs_as_root {
+            ("root", "/root")
+        } else {
+            (&*self.account.name, &*self.account.home)
+        };
+        set("PATH", DEFAULT_PATH);
         set("SHELL", &root.info.shell);
         config.env.iter().chain(&root.info.env).for_each(|(name, value)| set(name, value));
         set("USER", user_name);
         set("LOGNAME", user_name);
         // Override the image's `HOME`, which belongs to its `USER` and is not writable for others.
-        set("HOME", if image.home { &self.account.home } else { user_home });
+        set("HOME", if image.mounts_home { &self.account.home } else { user_home });
     }
 
     /// Adds the image's compatibility libraries for an older GPU driver to `LD_LIBRARY_PATH`. They
     /// come first, unless the job sets that variable itself.
-    pub(super) fn set_libraries(&self, variables: &mut Variables) {
-        let compat_directory =
-            self.container.as_ref().and_then(|container| container.root.info.libraries.as_ref());
+    pub(super) fn add_compat_library_path(&self, variables: &mut Variables) {
+        let compat_directory = self
+            .container
+            .as_ref()
+            .and_then(|container| container.root.info.library_directory.as_ref());
         let Some(compat_directory) = compat_directory else { return };
         let existing_path =
             variables.get("LD_LIBRARY_PATH").filter(|existing_path| !existing_path.is_empty());
@@ -80,8 +85,8 @@ impl Sandbox {
 
     /// The command line of a rank with these variables, including the entrypoint, wrappers and the
     /// resume flag.
-    pub(super) fn rank_words(&self, variables: &Variables) -> Vec<String> {
-        let uses_entrypoint = self.launch.image.as_ref().is_some_and(|image| image.entrypoint);
+    pub(super) fn rank_command_line(&self, variables: &Variables) -> Vec<String> {
+        let uses_entrypoint = self.launch.image.as_ref().is_some_and(|image| image.uses_entrypoint);
         let entrypoint = self
             .container
             .iter()
@@ -91,7 +96,7 @@ impl Sandbox {
             .cloned()
             .chain(self.tracker_wrapper())
             .chain(self.worker_wrapper())
-            .chain(self.words(self.program(), variables))
+            .chain(self.program_arguments(self.rank_program(), variables))
             .chain(self.resume_arguments().into_iter().flatten())
             .collect()
     }

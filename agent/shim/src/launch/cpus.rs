@@ -6,13 +6,13 @@ use yard_agent_sys::CpuShare;
 use yard_core::launch::{CpuGroup, Mpi};
 
 /// The sysfs directory that describes the CPU topology.
-const DEVICES: &str = "/sys/devices/system";
+const SYSFS_TOPOLOGY_DIRECTORY: &str = "/sys/devices/system";
 
 /// The CPU share of one of a node's `rank_count` ranks; `None` if the rank may use all CPUs.
-pub(super) fn share(mpi: &Mpi, local_rank: u32, rank_count: u32) -> Option<CpuShare> {
+pub(super) fn rank_cpu_share(mpi: &Mpi, local_rank: u32, rank_count: u32) -> Option<CpuShare> {
     let groups = match (mpi.within, mpi.binds) {
         (Some(kind), _) => {
-            let detected_groups = groups(kind, Path::new(DEVICES));
+            let detected_groups = read_cpu_groups(kind, Path::new(SYSFS_TOPOLOGY_DIRECTORY));
             // If the kernel reports no topology, the rank is not bound.
             if detected_groups.is_empty() {
                 return None;
@@ -23,11 +23,11 @@ pub(super) fn share(mpi: &Mpi, local_rank: u32, rank_count: u32) -> Option<CpuSh
         (None, false) => return None,
     };
     let groups = groups.iter().map(|group| group.numbers().collect()).collect();
-    Some(CpuShare { part: local_rank, parts: rank_count, groups })
+    Some(CpuShare { index: local_rank, count: rank_count, groups })
 }
 
 /// The CPUs of each socket, or of each NUMA node.
-fn groups(kind: CpuGroup, sysfs_directory: &Path) -> Vec<CpuList> {
+fn read_cpu_groups(kind: CpuGroup, sysfs_directory: &Path) -> Vec<CpuList> {
     let read_list = |name: &str| -> Option<CpuList> {
         std::fs::read_to_string(sysfs_directory.join(name)).ok()?.parse().ok()
     };
@@ -67,11 +67,11 @@ mod tests {
             write(&format!("cpu/cpu{cpu}/topology/core_siblings_list"), "0-7\n");
         }
         let cpu_lists = |kind| {
-            let groups = groups(kind, sysfs.path());
+            let groups = read_cpu_groups(kind, sysfs.path());
             groups.iter().map(ToString::to_string).collect::<Vec<_>>()
         };
         assert_eq!(cpu_lists(CpuGroup::Numa), ["0-3", "4-7"]);
         assert_eq!(cpu_lists(CpuGroup::Socket), ["0-7"]);
-        assert_eq!(groups(CpuGroup::Numa, Path::new("/nowhere")), []);
+        assert_eq!(read_cpu_groups(CpuGroup::Numa, Path::new("/nowhere")), []);
     }
 }

@@ -2,8 +2,8 @@
 //! first, then those of the prepare steps ([`crate::prepare`]), the launcher's, and the job's.
 //! Later ones override earlier ones.
 
-use super::orders::NodeSettings;
 use super::sandbox::Sandbox;
+use super::shim_input::NodeSettings;
 use super::task::TaskContext;
 use super::{checkpoint, virtual_env};
 use std::collections::BTreeMap;
@@ -19,7 +19,7 @@ pub(crate) type Variables = BTreeMap<String, String>;
 /// The `NAME=value` variable that marks every process of an assignment. Without a cgroup, the
 /// processes are found by searching `/proc` for it.
 pub fn assignment_marker(settings: &NodeSettings, tag: &str) -> String {
-    format!("YARD_ASSIGNMENT={}/{tag}", settings.root)
+    format!("YARD_ASSIGNMENT={}/{tag}", settings.data_directory)
 }
 
 /// The common prefix of the markers of all assignments of the agent with this data directory.
@@ -31,75 +31,82 @@ impl Sandbox {
     /// The variables of one rank, or, without `local_rank`, of a process that is not a rank.
     pub(super) fn environment(&self, context: &TaskContext, local_rank: Option<u32>) -> Variables {
         let mut env = Variables::new();
-        self.set_account(&mut env);
-        self.set_image(&mut env);
-        self.set_job(context, &mut env);
-        self.set_tracker(context.task, &mut env);
-        self.set_gang(&mut env);
-        self.set_gpus(local_rank, &mut env);
+        self.set_account_variables(&mut env);
+        self.set_image_variables(&mut env);
+        self.set_job_variables(context, &mut env);
+        self.set_tracker_variables(context.task, &mut env);
+        self.set_gang_variables(&mut env);
+        self.set_gpu_variables(local_rank, &mut env);
         if let Some(local_rank) = local_rank {
-            let rank = self.orders.assignment.first_rank().saturating_add(local_rank);
+            let rank = self.input.assignment.first_rank().saturating_add(local_rank);
             set(&mut env, "YARD_RANK", rank);
             set(&mut env, "YARD_LOCAL_RANK", local_rank);
-            let first_rank_in_group = self.orders.assignment.first_role_rank();
+            let first_rank_in_group = self.input.assignment.first_rank_in_group();
             set(&mut env, "YARD_ROLE_RANK", first_rank_in_group.saturating_add(local_rank));
         }
         env.extend(self.variables.clone());
         if self.launch.port.is_some() {
-            set(&mut env, "YARD_MASTER_PORT", context.port);
+            set(&mut env, "YARD_MASTER_PORT", context.rendezvous_port);
         }
-        fill(&self.launch.variables, &mut env);
+        add_expanded_variables(&self.launch.launcher_variables, &mut env);
         let job_env = self.launch.env.iter();
         env.extend(job_env.map(|variable| (variable.name.to_string(), variable.value.to_string())));
         match &self.virtual_env {
-            Some(activation) => virtual_env::enter(activation, &mut env),
+            Some(activation) => virtual_env::activate_prepared(activation, &mut env),
             // Ignore a virtual environment that was active at submission: it has different
             // packages.
-            None if self.launch.packages.is_some() || self.launch.image.is_some() => {}
+            None if self.launch.packages_file.is_some() || self.launch.image.is_some() => {}
             None => {
-                virtual_env::activate(&self.launch.env, |path| self.host_path(path), &mut env);
+                virtual_env::activate_submitted(
+                    &self.launch.env,
+                    |path| self.to_shim_path(path),
+                    &mut env,
+                );
             }
         }
-        self.set_libraries(&mut env);
+        self.add_compat_library_path(&mut env);
         // Put `yard` on the `PATH`, for `yard report`. It comes last, so that it hides no program
         // of the job.
         if let Some(path) = env.get_mut("PATH") {
-            path.push_str(&format!(":{}", self.programs().display()));
+            path.push_str(&format!(":{}", self.yard_program_directory().display()));
         }
-        if let Some(wrapper_directory) = self.wrappers() {
+        if let Some(wrapper_directory) = self.wrapper_directory() {
             let existing_path = env.get("PATH").map_or("", String::as_str);
             let path = format!("{}:{existing_path}", wrapper_directory.display());
             env.insert("PATH".into(), path);
         }
-        let yard_package_path = python_package::search_path(&self.programs()).display().to_string();
+        let yard_package_path =
+            python_package::search_path(&self.yard_program_directory()).display().to_string();
         let job_path = env.remove("PYTHONPATH").filter(|path| !path.is_empty());
-        let module_directory = self.modules().map(str::to_string);
+        let module_directory = self.script_module_directory().map(str::to_string);
         let python_paths = [module_directory, job_path, Some(yard_package_path)];
         set(&mut env, "PYTHONPATH", Vec::from_iter(python_paths.into_iter().flatten()).join(":"));
-        let marker =
-            assignment_marker(&self.orders.settings, &yard_agent_base::paths::tag(self.orders.id));
+        let marker = assignment_marker(
+            &self.input.settings,
+            &yard_agent_base::paths::assignment_tag(self.input.id),
+        );
         let (name, value) = marker.split_once('=').unwrap_or_default();
         set(&mut env, name, value);
         env
     }
 
-    fn set_account(&self, env: &mut Variables) {
+    fn set_account_variables(&self, env: &mut Variables) {
         let account = &self.account;
-        let assignment = &self.orders.assignment;
+        let assignment = &self.input.assignment;
         set(env, "HOME", &account.home);
         set(env, "USER", &account.name);
         set(env, "LOGNAME", &account.name);
         set(env, "SHELL", &account.shell);
         set(env, "LANG", "C.UTF-8");
-        set(env, "PATH", &self.orders.settings.path);
+        set(env, "PATH", &self.input.settings.job_search_path);
         set(env, "PYTHONUNBUFFERED", 1);
-        let rank_count = assignment.node().map_or(1, |node| node.ranks.max(1));
+        let rank_count = assignment.this_node().map_or(1, |node| node.rank_count.max(1));
         let cpus_per_rank = assignment.amounts.cpu_milli / 1_000 / u64::from(rank_count);
         set(env, "OMP_NUM_THREADS", cpus_per_rank.max(1));
     }
 
-    fn set_job(&self, context: &TaskContext, env: &mut Variables) {
-        let assignment = &self.orders.assignment;
+    fn set_job_variables(&self, context: &TaskContext, env: &mut Variables) {
+        let assignment = &self.input.assignment;
         set(env, "YARD_JOB_ID", assignment.job);
         set(env, "YARD_JOB_NAME", &assignment.job_name);
         set(env, "YARD_WORKSPACE", &assignment.workspace);
@@ -108,7 +115,8 @@ impl Sandbox {
         set(env, "YARD_TASK_INDEX", assignment.display_index(context.task));
         set(env, "YARD_TASK_COUNT", assignment.task_count);
         set(env, "YARD_ATTEMPT", context.attempt);
-        let last_cause = assignment.last_cause.map_or(String::new(), |cause| cause.to_string());
+        let last_cause =
+            assignment.last_exit_cause.map_or(String::new(), |cause| cause.to_string());
         set(env, "YARD_LAST_CAUSE", last_cause);
         set(env, "YARD_ROLE", &assignment.group_name);
         let log_directory = context.files.directory.display();
@@ -124,13 +132,13 @@ impl Sandbox {
             let (previous, step) = checkpoint.previous.clone().unwrap_or_default();
             set(env, "YARD_RESUME_PREVIOUS", previous);
             set(env, "YARD_RESUME_PREVIOUS_STEP", step);
-            let request_file = checkpoint::path(&self.scratch);
+            let request_file = checkpoint::request_file_path(&self.scratch_dir);
             set(env, "YARD_CHECKPOINT_REQUEST", request_file.display());
         }
         if let Some(trial) = &self.launch.trial {
             set(env, "YARD_SEARCH_METRIC", &trial.objective.metric);
         }
-        if let Some(time_limit_wall_s) = context.end_s {
+        if let Some(time_limit_wall_s) = context.time_limit_wall_s {
             set(env, "YARD_END_TIME", time_limit_wall_s);
         }
         let task_params = assignment.params.iter().find(|params| params.task == context.task);
@@ -139,14 +147,14 @@ impl Sandbox {
         }
     }
 
-    fn set_gang(&self, env: &mut Variables) {
-        let assignment = &self.orders.assignment;
+    fn set_gang_variables(&self, env: &mut Variables) {
+        let assignment = &self.input.assignment;
         let nodes = &assignment.nodes;
         set(env, "YARD_WORLD_SIZE", assignment.world_size());
-        set(env, "YARD_LOCAL_WORLD_SIZE", assignment.node().map_or(0, |node| node.ranks));
+        set(env, "YARD_LOCAL_WORLD_SIZE", assignment.this_node().map_or(0, |node| node.rank_count));
         set(env, "YARD_NODE_RANK", assignment.node_rank);
-        set(env, "YARD_NODE_NAME", &self.orders.settings.node);
-        if self.orders.settings.is_managed {
+        set(env, "YARD_NODE_NAME", &self.input.settings.node_name);
+        if self.input.settings.is_managed {
             set(env, "YARD_MANAGED_NODE", "true");
         }
         set(env, "YARD_NUM_NODES", nodes.len());
@@ -162,16 +170,17 @@ impl Sandbox {
         set(env, "AZ_BATCHAI_MOUNT_ROOT", yard_common::environment::BATCH_AI_MOUNT_ROOT);
     }
 
-    fn set_gpus(&self, local_rank: Option<u32>, env: &mut Variables) {
-        let assignment = &self.orders.assignment;
+    fn set_gpu_variables(&self, local_rank: Option<u32>, env: &mut Variables) {
+        let assignment = &self.input.assignment;
         let mut visible_gpus = assignment.gpus.as_slice();
         set(env, "YARD_NUM_GPUS", visible_gpus.len());
         set(env, "AZ_BATCHAI_NUM_GPUS", visible_gpus.len());
         set(env, "AZ_BATCHAI_NUM_GPUS_PER_NODE", visible_gpus.len());
-        if self.launch.gpus.by_rank
+        if self.launch.gpu_view.by_rank
             && let Some(local_rank) = local_rank
         {
-            let rank_count = assignment.node().map_or(1, |node| node.ranks.max(1)) as usize;
+            let rank_count =
+                assignment.this_node().map_or(1, |node| node.rank_count.max(1)) as usize;
             // With more ranks than GPUs, adjacent ranks share a GPU.
             let first_gpu_of = |rank: u32| visible_gpus.len() * rank as usize / rank_count;
             let first_gpu = first_gpu_of(local_rank);
@@ -182,26 +191,26 @@ impl Sandbox {
         let device_names: Vec<String> = visible_gpus
             .iter()
             .map(|gpu| {
-                if self.launch.gpus.by_index {
-                    self.index_of(gpu).to_string()
+                if self.launch.gpu_view.by_index {
+                    self.cuda_index_of(gpu).to_string()
                 } else {
                     gpu.uuid.clone()
                 }
             })
             .collect();
         set(env, "CUDA_VISIBLE_DEVICES", device_names.join(","));
-        if self.launch.gpus.by_index {
+        if self.launch.gpu_view.by_index {
             // By default, CUDA numbers the GPUs fastest first.
             set(env, "CUDA_DEVICE_ORDER", "PCI_BUS_ID");
         }
     }
 
     /// The CUDA device index of a GPU. CUDA counts only the GPUs that the process can open.
-    fn index_of(&self, gpu: &GrantedGpu) -> usize {
-        let settings = &self.orders.settings;
-        let granted_gpus = &self.orders.assignment.gpus;
-        let are_others_hidden =
-            settings.cgroups().isolates_gpus() && settings.gpu_nodes.rule(granted_gpus).is_some();
+    fn cuda_index_of(&self, gpu: &GrantedGpu) -> usize {
+        let settings = &self.input.settings;
+        let granted_gpus = &self.input.assignment.gpus;
+        let are_others_hidden = settings.cgroups().isolates_gpus()
+            && settings.gpu_device_files.device_rule(granted_gpus).is_some();
         if are_others_hidden || self.launch.image.is_some() {
             granted_gpus.iter().filter(|other| other.index < gpu.index).count()
         } else {
@@ -212,9 +221,9 @@ impl Sandbox {
 
 /// Adds variables whose values are templates that refer to other variables. Skips a template that
 /// refers to an unset variable.
-pub(super) fn fill(templates: &[Variable], env: &mut Variables) {
+pub(super) fn add_expanded_variables(templates: &[Variable], env: &mut Variables) {
     for template in templates {
-        let value = template.fill(|name| env.get(name).map(String::as_str));
+        let value = template.expand(|name| env.get(name).map(String::as_str));
         env.extend(value.map(|value| (template.name.to_string(), value)));
     }
 }

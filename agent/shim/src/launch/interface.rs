@@ -1,6 +1,6 @@
 //! Checks the network interface that a job names. With a wrong one, NCCL and MPI abort or hang.
 
-use super::bridges::{RDMA_CLASS, rdma_ports};
+use super::bridges::{RDMA_SYSFS_DIRECTORY, rdma_ports};
 use super::sandbox::Sandbox;
 use nix::ifaddrs::getifaddrs;
 use nix::net::if_::InterfaceFlags;
@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::Path;
 use yard_agent_base::prepare_error::PrepareError;
-use yard_core::launch::{Starts, is_local_interface};
+use yard_core::launch::{StartMode, is_local_interface};
 
 /// Name prefixes of interfaces that cannot reach other nodes. The interfaces of overlay networks
 /// can, and are not listed.
@@ -17,7 +17,7 @@ const HOST_ONLY_PREFIXES: [&str; 4] = ["docker", "virbr", "podman", "lxcbr"];
 const SUGGESTIONS_MAX: usize = 8;
 
 /// An address of an interface that is up.
-pub(crate) struct Address {
+pub(crate) struct InterfaceAddress {
     interface: String,
     pub(crate) ip: IpAddr,
 }
@@ -38,20 +38,20 @@ impl Sandbox {
     /// Checks `launch_options.interface` against the interfaces of this node.
     pub(crate) fn check_interface(&mut self) -> Result<(), PrepareError> {
         let Some(name) = self.launch.interface.as_deref() else { return Ok(()) };
-        let is_mpi = self.launch.starts != Starts::Ranks;
+        let is_mpi = self.launch.start_mode != StartMode::Ranks;
         // UCX also accepts an RDMA port.
-        if is_mpi && rdma_ports(Path::new(RDMA_CLASS)).iter().any(|port| port == name) {
+        if is_mpi && rdma_ports(Path::new(RDMA_SYSFS_DIRECTORY)).iter().any(|port| port == name) {
             return Ok(());
         }
-        let Some(addresses) = addresses() else { return Ok(()) };
-        let assignment = &self.orders.assignment;
-        let gang_address = assignment.node().map_or("", |node| node.address.as_str());
+        let Some(addresses) = list_addresses() else { return Ok(()) };
+        let assignment = &self.input.assignment;
+        let gang_address = assignment.this_node().map_or("", |node| node.address.as_str());
         let is_distributed = assignment.nodes.iter().any(|node| node.address != gang_address);
         let requirement =
             Requirement { name, is_mpi, is_distributed, gang_address: gang_address.parse().ok() };
-        let Some(reason) = problem(requirement, &addresses) else { return Ok(()) };
-        let node = self.orders.settings.node.clone();
-        let error = PrepareError::Interface { name: name.into(), node, why: reason };
+        let Some(reason) = unusable_reason(requirement, &addresses) else { return Ok(()) };
+        let node = self.input.settings.node_name.clone();
+        let error = PrepareError::UnusableInterface { name: name.into(), node, reason };
         if is_mpi || assignment.nodes.len() > 1 {
             return Err(error);
         }
@@ -62,26 +62,26 @@ impl Sandbox {
 }
 
 /// The addresses of all interfaces that are up; `None` if they cannot be listed.
-pub(crate) fn addresses() -> Option<Vec<Address>> {
+pub(crate) fn list_addresses() -> Option<Vec<InterfaceAddress>> {
     let up_entries =
         getifaddrs().ok()?.filter(|entry| entry.flags.contains(InterfaceFlags::IFF_UP));
     let interface_addresses = up_entries.filter_map(|entry| {
         let address = entry.address?;
         let v4 = address.as_sockaddr_in().map(|address| IpAddr::from(address.ip()));
         let v6 = address.as_sockaddr_in6().map(|address| IpAddr::from(address.ip()));
-        Some(Address { interface: entry.interface_name, ip: v4.or(v6)? })
+        Some(InterfaceAddress { interface: entry.interface_name, ip: v4.or(v6)? })
     });
     Some(interface_addresses.collect())
 }
 
 /// Why ranks cannot use the interface, followed by the interfaces that they can use; `None` if the
 /// interface is usable.
-fn problem(requirement: Requirement<'_>, addresses: &[Address]) -> Option<String> {
-    let matches_name = |entry: &Address| {
+fn unusable_reason(requirement: Requirement<'_>, addresses: &[InterfaceAddress]) -> Option<String> {
+    let matches_name = |entry: &InterfaceAddress| {
         entry.interface == requirement.name
             || !requirement.is_mpi && entry.interface.starts_with(requirement.name)
     };
-    let is_usable = |entry: &Address| {
+    let is_usable = |entry: &InterfaceAddress| {
         let is_host_only = entry.ip.is_loopback()
             || HOST_ONLY_PREFIXES.iter().any(|prefix| entry.interface.starts_with(prefix));
         !requirement.is_distributed || !is_host_only || Some(entry.ip) == requirement.gang_address
@@ -113,7 +113,7 @@ mod tests {
     #[test]
     fn a_missing_or_host_only_interface_is_rejected() {
         let addresses = [("lo", "127.0.0.1"), ("eth0", "10.0.0.1"), ("docker0", "172.17.0.1")]
-            .map(|(name, ip)| Address { interface: name.into(), ip: ip.parse().unwrap() });
+            .map(|(name, ip)| InterfaceAddress { interface: name.into(), ip: ip.parse().unwrap() });
         let gang_address = "10.0.0.1".parse().ok();
         let mpi_requirement = |name: &'static str| Requirement {
             name,
@@ -121,8 +121,9 @@ mod tests {
             is_distributed: true,
             gang_address,
         };
-        let check =
-            |requirement: Requirement<'_>| problem(requirement, &addresses).unwrap_or_default();
+        let check = |requirement: Requirement<'_>| {
+            unusable_reason(requirement, &addresses).unwrap_or_default()
+        };
         assert_eq!(check(mpi_requirement("eth0")), "");
         assert!(check(mpi_requirement("ib0")).ends_with("has no IP address (the node has eth0)"));
         assert!(check(mpi_requirement("eth")).contains("does not exist"));

@@ -6,7 +6,7 @@
 use super::assignment::Assignment;
 use yard_agent_base::prepare_error::PrepareError;
 use yard_common::spec::JobSpec;
-use yard_core::launch::{Gang, GangNode, LaunchSpec, Sources, compile};
+use yard_core::launch::{DataSources, Gang, GangNode, LaunchSpec, compile};
 
 impl Assignment {
     /// The launch spec, compiled from the job file if the assignment has none.
@@ -17,14 +17,19 @@ impl Assignment {
         if let Some(launch) = &self.launch {
             return Ok(launch.clone());
         }
-        let spec = JobSpec::from_json(&self.spec)
-            .map_err(|problems| PrepareError::Spec(problems.to_string()))?;
+        let spec = JobSpec::from_json(&self.job_file_json)
+            .map_err(|problems| PrepareError::UnsupportedSpec(problems.to_string()))?;
         let nodes: Vec<GangNode<'_>> = self
             .nodes
             .iter()
-            .map(|node| GangNode { group: node.group, address: &node.address, ranks: node.ranks })
+            .map(|node| GangNode {
+                group_index: node.group_index,
+                address: &node.address,
+                rank_count: node.rank_count,
+            })
             .collect();
         let gang = Gang::new(&nodes, self.node_rank as usize, self.amounts);
-        compile(&spec, &gang, &Sources::NONE).map_err(|error| PrepareError::Spec(error.to_string()))
+        compile(&spec, &gang, &DataSources::NONE)
+            .map_err(|error| PrepareError::UnsupportedSpec(error.to_string()))
     }
 }

@@ -3,36 +3,36 @@
 use super::Sandbox;
 use super::environment::Variables;
 use super::task::{Process, c_string};
-use crate::metric_reader::ReaderConfig;
+use crate::metric_reader::MetricReaderConfig;
 use std::fs::File;
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use yard_agent_base::paths::tag;
+use yard_agent_base::paths::assignment_tag;
 use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_base::shim_dir::METRICS_SOCKET;
 use yard_agent_sys::EXTRA_FD;
 use yard_core::launch::MetricSources;
 
 /// The file with the reader's input, in the shim's directory.
-const ORDER: &str = "metric-sources";
+const READER_CONFIG_FILE: &str = "metric-sources";
 
 impl Sandbox {
     /// The job's metric sources, if the rank that they name runs on this node. If that rank does
     /// not exist, the last node gets the sources and reports the problem.
     fn metric_sources(&self) -> Option<&MetricSources> {
-        let assignment = &self.orders.assignment;
+        let assignment = &self.input.assignment;
         let sources = self.launch.metrics.as_deref()?;
         let rank = sources.rank.min(assignment.world_size().saturating_sub(1));
         let local_rank = rank.checked_sub(assignment.first_rank())?;
-        (local_rank < assignment.node()?.ranks).then_some(sources)
+        (local_rank < assignment.this_node()?.rank_count).then_some(sources)
     }
 
     /// Writes the metric reader's input file, if this node runs a reader.
-    pub(crate) fn write_metric_order(&self) -> Result<(), PrepareError> {
+    pub(crate) fn write_metric_reader_config(&self) -> Result<(), PrepareError> {
         let Some(mut sources) = self.metric_sources().cloned() else { return Ok(()) };
-        let context = self.before_first_task()?;
-        let assignment = &self.orders.assignment;
+        let context = self.first_task_context()?;
+        let assignment = &self.input.assignment;
         let variables = self.environment(&context, Some(sources.rank - assignment.first_rank()));
         let mut problems = Vec::new();
         for path in sources.file.iter_mut().chain(&mut sources.tensorboard) {
@@ -47,25 +47,25 @@ impl Sandbox {
                 ));
             }
             let absolute_path =
-                Path::new(&*self.workdir.to_string_lossy()).join(expand(path, &variables));
+                Path::new(&*self.workdir.to_string_lossy()).join(expand_path(path, &variables));
             *path = absolute_path.components().collect::<PathBuf>().to_string_lossy().into();
         }
-        let config = ReaderConfig {
+        let config = MetricReaderConfig {
             sources,
-            root: if self.container.is_some() {
+            rank_root: if self.container.is_some() {
                 format!("/proc/self/fd/{EXTRA_FD}")
             } else {
                 String::new()
             },
-            socket: self.shim_dir.join(METRICS_SOCKET),
-            agent_directory: self.orders.settings.root.clone(),
+            metrics_socket: self.shim_dir.join(METRICS_SOCKET),
+            agent_directory: self.input.settings.data_directory.clone(),
             job: assignment.job,
             task: context.task,
             attempt: context.attempt,
             problems,
             baseline: Default::default(),
         };
-        let path = self.shim_dir.join(ORDER);
+        let path = self.shim_dir.join(READER_CONFIG_FILE);
         let write_result =
             minicbor::to_vec(config).map_err(std::io::Error::other).and_then(|bytes| {
                 File::options()
@@ -75,32 +75,35 @@ impl Sandbox {
                     .open(&path)?
                     .write_all(&bytes)
             });
-        write_result.map_err(|source| PrepareError::Scratch { path, source })
+        write_result.map_err(|source| PrepareError::CreatePath { path, source })
     }
 
     /// The metric reader's process for a subcommand; `None` if this node runs no reader.
-    pub(crate) fn metric_reader(&self, subcommand: &str) -> Result<Option<Process>, PrepareError> {
+    pub(crate) fn metric_reader_process(
+        &self,
+        subcommand: &str,
+    ) -> Result<Option<Process>, PrepareError> {
         if self.metric_sources().is_none() {
             return Ok(None);
         }
-        let path = self.shim_dir.join(ORDER);
+        let path = self.shim_dir.join(READER_CONFIG_FILE);
         let config_file = File::options().read(true).write(true).open(&path);
         Ok(Some(Process {
-            input: Some(config_file.map_err(|source| PrepareError::Scratch { path, source })?),
+            stdin: Some(config_file.map_err(|source| PrepareError::CreatePath { path, source })?),
             variables: vec![c_string(&super::assignment_marker(
-                &self.orders.settings,
-                &tag(self.orders.id),
+                &self.input.settings,
+                &assignment_tag(self.input.id),
             ))?],
-            directory: Some(c"/".into()),
-            reads_image: true,
-            ..self.own_tool(&["yard", "read-metrics", subcommand])?
+            workdir: Some(c"/".into()),
+            gets_image_root: true,
+            ..self.yard_tool_process(&["yard", "read-metrics", subcommand])?
         }))
     }
 }
 
 /// Expands `~/`, `$NAME` and `${NAME}`. An unknown variable is left as it is, so that it shows up
 /// in warnings.
-fn expand(path: &str, variables: &Variables) -> String {
+fn expand_path(path: &str, variables: &Variables) -> String {
     let path = path.strip_prefix("~/").map_or(path.into(), |rest| format!("$HOME/{rest}"));
     let mut parts = path.split('$');
     let mut expanded = parts.next().unwrap_or_default().to_string();
@@ -125,6 +128,6 @@ mod tests {
     #[test]
     fn paths_may_contain_variables() {
         let variables = [("HOME".into(), "/h".into()), ("I".into(), "$7".into())].into();
-        assert_eq!(expand("~/${I}a/$I.x/$NONE/$", &variables), "/h/$7a/$7.x/$NONE/$");
+        assert_eq!(expand_path("~/${I}a/$I.x/$NONE/$", &variables), "/h/$7a/$7.x/$NONE/$");
     }
 }

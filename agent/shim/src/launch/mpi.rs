@@ -3,12 +3,12 @@
 //! The shim starts MPI ranks like any others, and serves the protocol by which they find each
 //! other. `mpirun` is used only for Open MPI, and only if some node lacks a usable PMIx library.
 
-use super::bridges::Devices;
+use super::bridges::NetworkDevices;
 use super::cpus;
 use super::environment::Variables;
 use super::mpi_kind::{self, DetectedMpi, SearchContext};
 use super::sandbox::Sandbox;
-use super::task::{Process, TaskContext, own_process};
+use super::task::{Process, TaskContext, yard_process};
 use std::ffi::OsStr;
 use std::fs::File;
 use std::os::unix::ffi::OsStrExt;
@@ -16,15 +16,15 @@ use std::path::{Path, PathBuf};
 use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_sys::{CpuShare, EXTRA_FD, FsIdentityGuard, Namespace};
 use yard_common::id::{AttemptNumber, TaskIndex};
-use yard_core::launch::{Mpi, MpiKind, Starts};
+use yard_core::launch::{Mpi, MpiKind, StartMode};
 
 /// The sysfs directories of high-speed network devices. Without such devices, Open MPI wastes a
 /// quarter of a second probing for them, or longer with some libraries.
-const FABRICS: [&str; 2] = ["/sys/class/infiniband", "/sys/class/cxi"];
+const FABRIC_SYSFS_DIRECTORIES: [&str; 2] = ["/sys/class/infiniband", "/sys/class/cxi"];
 
 /// The protocol by which MPI ranks that the shim starts find each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Protocol {
+pub(crate) enum MpiBootstrapProtocol {
     /// PMI, for MPICH and its derivatives: see [`crate::pmi`].
     Pmi,
     /// PMIx, for Open MPI: see [`crate::pmix`].
@@ -34,104 +34,109 @@ pub(crate) enum Protocol {
 /// The PMIx setup for Open MPI ranks. It exists only if all nodes of the gang can run a PMIx
 /// server.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Pmix {
+pub(crate) struct PmixSetup {
     /// The path of the PMIx library, as the job sees it.
     library: PathBuf,
     /// The PMIx namespace, which the ranks of all nodes share.
-    space: String,
+    namespace: String,
 }
 
 impl Sandbox {
     /// The job's MPI settings; `None` if it is not an MPI job.
-    fn mpi(&self) -> Option<&Mpi> {
-        match &self.launch.starts {
-            Starts::Program(starter) => starter.mpi.as_ref(),
-            Starts::Ranks | Starts::FirstRank => None,
+    fn mpi_settings(&self) -> Option<&Mpi> {
+        match &self.launch.start_mode {
+            StartMode::Program(starter) => starter.mpi.as_ref(),
+            StartMode::Ranks | StartMode::FirstRank => None,
         }
     }
 
     /// Detects the MPI that a task's ranks use; `None` if it is not an MPI job.
-    pub(super) fn find_mpi(
+    pub(super) fn detect_mpi(
         &self,
         context: &TaskContext,
     ) -> Result<Option<DetectedMpi>, PrepareError> {
-        let Some(mpi) = self.mpi() else { return Ok(None) };
+        let Some(mpi) = self.mpi_settings() else { return Ok(None) };
         let variables = self.environment(context, None);
-        let arguments = self.words(self.program(), &variables);
+        let arguments = self.program_arguments(self.rank_program(), &variables);
         let value_of = |name: &str| variables.get(name).map_or("", String::as_str);
         let workdir = Path::new(OsStr::from_bytes(self.workdir.to_bytes()));
         // All nodes use the MPI family of the first node.
-        let required_kind = self.offers.first().and_then(|offer| offer.mpi).or(mpi.kind);
+        let required_kind = self.gang_offers.first().and_then(|offer| offer.mpi_kind).or(mpi.kind);
         // Search as the job's user, who may have more access to a share than root.
-        let fs_identity = FsIdentityGuard::switch_to(self.owner());
-        let to_shim_path = &|path: &Path| self.host_path(path);
+        let fs_identity = FsIdentityGuard::switch_to(self.owner_ids());
+        let to_shim_path = &|path: &Path| self.to_shim_path(path);
         let path = value_of("PATH");
         let library_path = value_of("LD_LIBRARY_PATH");
-        let detected = mpi_kind::find(
+        let detected = mpi_kind::detect(
             required_kind,
             &arguments,
-            SearchContext {
-                path,
-                libraries: library_path,
-                directory: workdir,
-                outside: to_shim_path,
-            },
+            SearchContext { path, library_path, workdir, to_shim_path },
         )?;
         drop(fs_identity);
         // A single rank works with any MPI, so a wrong guess is harmless.
-        let is_single_rank = self.orders.assignment.world_size() == 1;
+        let is_single_rank = self.input.assignment.world_size() == 1;
         // The PMIx server cannot load an image's library, so the image's `mpirun` starts the ranks.
-        let servable_open_mpi = detected.served.filter(|_| self.container.is_none());
+        let servable_open_mpi = detected.servable_open_mpi.filter(|_| self.container.is_none());
         Ok(Some(DetectedMpi {
-            is_sure: detected.is_sure || is_single_rank,
-            served: servable_open_mpi,
+            is_certain: detected.is_certain || is_single_rank,
+            servable_open_mpi,
             ..detected
         }))
     }
 
     /// The MPI to name in this node's `GangOffer`. Errors are ignored here, and reported when the
     /// ranks start.
-    pub(super) fn offered_mpi(&self) -> Option<DetectedMpi> {
-        self.mpi()?;
+    pub(super) fn detect_mpi_for_offer(&self) -> Option<DetectedMpi> {
+        self.mpi_settings()?;
         let (task, attempt) = self.first_task().ok()?;
-        self.before_task(task, attempt).and_then(|context| self.find_mpi(&context)).ok()?
+        self.pre_start_context(task, attempt).and_then(|context| self.detect_mpi(&context)).ok()?
     }
 
     /// Decides for all tasks whether the shims or `mpirun` start Open MPI ranks. Each node has the
     /// `GangOffer` of every node, so all reach the same decision.
     pub(crate) fn choose_mpi_launcher(&mut self) {
-        if self.mpi().is_none() {
+        if self.mpi_settings().is_none() {
             return;
         }
-        let offers = if self.offers.is_empty() { vec![self.offer()] } else { self.offers.clone() };
-        let nonces = offers.iter().map(|offer| offer.pmix).collect::<Option<Vec<u64>>>();
+        let offers = if self.gang_offers.is_empty() {
+            vec![self.build_offer()]
+        } else {
+            self.gang_offers.clone()
+        };
+        let nonces = offers.iter().map(|offer| offer.pmix_nonce).collect::<Option<Vec<u64>>>();
         // `build_offer` has stored this node's libraries in `servable_open_mpi`.
-        let nonces_and_libraries = nonces.zip(self.served.take());
-        self.pmix = nonces_and_libraries.map(|(nonces, libraries)| {
+        let nonces_and_libraries = nonces.zip(self.servable_open_mpi.take());
+        self.pmix_setup = nonces_and_libraries.map(|(nonces, libraries)| {
             let first_node_nonce = nonces[0];
-            Pmix { library: libraries.pmix, space: format!("yard-{first_node_nonce:016x}") }
+            PmixSetup {
+                library: libraries.pmix_library,
+                namespace: format!("yard-{first_node_nonce:016x}"),
+            }
         });
     }
 
     /// The protocol that the shim serves; `None` if `mpirun` starts the ranks, or they use no MPI.
-    pub(super) fn protocol(&self, mpi: Option<&DetectedMpi>) -> Option<Protocol> {
+    pub(super) fn bootstrap_protocol(
+        &self,
+        mpi: Option<&DetectedMpi>,
+    ) -> Option<MpiBootstrapProtocol> {
         match mpi?.kind {
-            MpiKind::Mpich => Some(Protocol::Pmi),
-            MpiKind::Openmpi => self.pmix.as_ref().map(|_| Protocol::Pmix),
+            MpiKind::Mpich => Some(MpiBootstrapProtocol::Pmi),
+            MpiKind::Openmpi => self.pmix_setup.as_ref().map(|_| MpiBootstrapProtocol::Pmix),
         }
     }
 
     /// The PMIx server process and the description of its namespace. `socket` is its standard
     /// input.
-    pub(crate) fn pmix_server(
+    pub(crate) fn pmix_server_process(
         &self,
         (task, attempt): (TaskIndex, AttemptNumber),
         socket: File,
     ) -> Result<(Process, Namespace), PrepareError> {
-        let Some(Pmix { library, space: namespace_name }) = &self.pmix else {
-            return Err(self.orders.assignment.shape_error());
+        let Some(PmixSetup { library, namespace: namespace_name }) = &self.pmix_setup else {
+            return Err(self.input.assignment.inconsistency_error());
         };
-        let context = self.before_task(task, attempt)?;
+        let context = self.pre_start_context(task, attempt)?;
         let job_env = self.environment(&context, None);
         let job_variable = |name: &str| Some((name.to_string(), job_env.get(name)?.clone()));
         let mut variables: Variables =
@@ -146,11 +151,11 @@ impl Sandbox {
             variables.insert(name.into(), value.into());
         }
         let argv = ["yard".into(), "pmix-server".into(), library.to_string_lossy().into_owned()];
-        let server = own_process(&argv, &variables, context.files.streams("prepare"))?;
-        let assignment = &self.orders.assignment;
+        let server = yard_process(&argv, &variables, context.files.stream_paths("prepare"))?;
+        let assignment = &self.input.assignment;
         let node_index = assignment.node_rank;
         let tmp_directory = job_env.get("TMPDIR").map_or("/tmp", String::as_str);
-        let nodes = assignment.nodes.iter().map(|node| (node.name.clone(), node.ranks));
+        let nodes = assignment.nodes.iter().map(|node| (node.name.clone(), node.rank_count));
         let namespace = Namespace {
             name: namespace_name.clone(),
             nodes: nodes.collect(),
@@ -160,41 +165,46 @@ impl Sandbox {
         };
         // Start in `/`: in the job's working directory, the server would keep a volume busy.
         let directory = Some(c"/".into());
-        Ok((Process { input: Some(socket), directory, ..server }, namespace))
+        Ok((Process { stdin: Some(socket), workdir: directory, ..server }, namespace))
     }
 
     /// Keeps the processes of a multi-node job that may use MPI off this node's bridges.
     pub(super) fn avoid_bridges(&self, env: &mut Variables) {
-        let assignment = &self.orders.assignment;
-        let may_use_mpi = self.launch.starts != Starts::Ranks && assignment.nodes.len() > 1;
-        let Some(node) = assignment.node().filter(|_| may_use_mpi) else { return };
+        let assignment = &self.input.assignment;
+        let may_use_mpi = self.launch.start_mode != StartMode::Ranks && assignment.nodes.len() > 1;
+        let Some(node) = assignment.this_node().filter(|_| may_use_mpi) else { return };
         let script = self.launch.program.script.iter().map(|script| script.text.to_string());
-        let command: String = self.rank_words(env).into_iter().chain(script).collect();
+        let command: String = self.rank_command_line(env).into_iter().chain(script).collect();
         let gang_devices = self.launch.gang_devices.as_deref().unwrap_or_default();
-        Devices::detect(&node.address).exclude_bridges(&command, gang_devices, env);
+        NetworkDevices::detect(&node.address).exclude_bridges(&command, gang_devices, env);
     }
 
     /// The CPUs that a rank is bound to; `None` if it may use all.
-    pub(super) fn cpus(&self, local_rank: u32) -> Option<CpuShare> {
-        let rank_count = self.orders.assignment.node().map_or(1, |node| node.ranks);
-        cpus::share(self.mpi()?, local_rank, rank_count)
+    pub(super) fn rank_cpu_share(&self, local_rank: u32) -> Option<CpuShare> {
+        let rank_count = self.input.assignment.this_node().map_or(1, |node| node.rank_count);
+        cpus::rank_cpu_share(self.mpi_settings()?, local_rank, rank_count)
     }
 
     /// Sets the variables that a rank's MPI library reads for the protocol.
-    pub(super) fn set_protocol(&self, protocol: Protocol, local_rank: u32, env: &mut Variables) {
+    pub(super) fn set_protocol_variables(
+        &self,
+        protocol: MpiBootstrapProtocol,
+        local_rank: u32,
+        env: &mut Variables,
+    ) {
         // Remove another launcher's variables, or the library would try to contact that launcher.
         let foreign_prefixes = ["PMI_", "PMIX_", "I_MPI_PMI", "HYDRA_", "HYDI_"];
         let is_pmix_setting = |name: &str| name.starts_with("PMIX_MCA_");
         env.retain(|name, _| {
             is_pmix_setting(name) || !foreign_prefixes.iter().any(|prefix| name.starts_with(prefix))
         });
-        let assignment = &self.orders.assignment;
-        let local_size: i64 = assignment.node().map_or(0, |node| node.ranks).into();
+        let assignment = &self.input.assignment;
+        let local_size: i64 = assignment.this_node().map_or(0, |node| node.rank_count).into();
         let rank = assignment.first_rank().saturating_add(local_rank).into();
         let world_size = assignment.world_size().into();
         let local_rank = local_rank.into();
         let variables = match protocol {
-            Protocol::Pmi => [
+            MpiBootstrapProtocol::Pmi => [
                 ("PMI_FD", i64::from(EXTRA_FD)),
                 ("PMI_RANK", rank),
                 ("PMI_SIZE", world_size),
@@ -203,7 +213,7 @@ impl Sandbox {
                 ("MPI_LOCALNRANKS", local_size),
             ]
             .to_vec(),
-            Protocol::Pmix => vec![
+            MpiBootstrapProtocol::Pmix => vec![
                 ("OMPI_COMM_WORLD_RANK", rank),
                 ("OMPI_COMM_WORLD_SIZE", world_size),
                 ("OMPI_COMM_WORLD_LOCAL_RANK", local_rank),
@@ -223,11 +233,11 @@ impl Sandbox {
 }
 
 /// Stops Open MPI from probing for high-speed networks if this node has none.
-pub(super) fn skip_fabrics(env: &mut Variables) {
+pub(super) fn skip_fabric_probing(env: &mut Variables) {
     let has_devices = |directory: &&str| {
         std::fs::read_dir(directory).is_ok_and(|mut devices| devices.next().is_some())
     };
-    if !FABRICS.iter().any(has_devices) {
+    if !FABRIC_SYSFS_DIRECTORIES.iter().any(has_devices) {
         env.entry("OMPI_MCA_mtl".into()).or_insert_with(|| "^ofi,psm,psm2".into());
     }
 }

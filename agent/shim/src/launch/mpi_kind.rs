@@ -5,29 +5,29 @@
 //! fallback is the `mpirun` on its `PATH`, which usually belongs to the MPI that a Python binding
 //! was built for.
 
-use super::open_mpi::{self, Served};
+use super::open_mpi::{self, ServableOpenMpi};
 use std::path::{Path, PathBuf};
 use yard_agent_base::elf;
 use yard_agent_base::prepare_error::MpiError;
-use yard_agent_base::search_path::paths;
+use yard_agent_base::search_path::candidate_paths;
 use yard_core::launch::MpiKind;
 
 /// The most words of a command that are tried as program names.
-const WORDS_MAX: usize = 64;
+const PROGRAM_CANDIDATES_MAX: usize = 64;
 
 /// The error for a program that has a library of one MPI family and is started for another.
-pub(crate) fn mismatch(
+pub(crate) fn family_mismatch_error(
     program: PathBuf,
     library: String,
     linked_kind: MpiKind,
     launched_kind: MpiKind,
 ) -> MpiError {
-    MpiError::Other {
+    MpiError::WrongImplementation {
         program,
         library,
-        built: name(linked_kind),
-        word: word(linked_kind),
-        started: name(launched_kind),
+        linked_mpi: display_name(linked_kind),
+        option_value: name_in_job_files(linked_kind),
+        launched_mpi: display_name(launched_kind),
     }
 }
 
@@ -37,9 +37,9 @@ pub(crate) struct DetectedMpi {
     pub(crate) kind: MpiKind,
     /// Whether `kind` is certain, because the program is linked against this MPI or has only one
     /// rank. Otherwise the program may load a different MPI.
-    pub(crate) is_sure: bool,
+    pub(crate) is_certain: bool,
     /// For Open MPI, the libraries with which the shim can start the ranks without `mpirun`.
-    pub(crate) served: Option<Served>,
+    pub(crate) servable_open_mpi: Option<ServableOpenMpi>,
 }
 
 /// The environment in which a job's programs and libraries are resolved.
@@ -48,24 +48,24 @@ pub(super) struct SearchContext<'a> {
     /// The job's `PATH`.
     pub(super) path: &'a str,
     /// The job's `LD_LIBRARY_PATH`.
-    pub(super) libraries: &'a str,
+    pub(super) library_path: &'a str,
     /// The job's working directory.
-    pub(super) directory: &'a Path,
+    pub(super) workdir: &'a Path,
     /// Maps a path of the job to the shim's path for it; `None` if the shim cannot reach it.
-    pub(super) outside: &'a dyn Fn(&Path) -> Option<PathBuf>,
+    pub(super) to_shim_path: &'a dyn Fn(&Path) -> Option<PathBuf>,
 }
 
 /// Detects the MPI of a command.
 ///
 /// # Errors
 /// If the program is linked against another family than `required_kind`.
-pub(super) fn find(
+pub(super) fn detect(
     required_kind: Option<MpiKind>,
     arguments: &[String],
     context: SearchContext<'_>,
 ) -> Result<DetectedMpi, MpiError> {
-    let linked_program = programs(arguments, context).find_map(|program| {
-        let mut libraries = elf::needed(&(context.outside)(&program)?).into_iter();
+    let linked_program = named_files(arguments, context).find_map(|program| {
+        let mut libraries = elf::needed_libraries(&(context.to_shim_path)(&program)?).into_iter();
         let (library, kind) = libraries.find_map(|library| {
             let kind = family_of_library(&library)?;
             Some((library, kind))
@@ -74,7 +74,7 @@ pub(super) fn find(
     });
     let (kind, program) = match (required_kind, linked_program) {
         (Some(required_kind), Some((program, library, kind))) if kind != required_kind => {
-            return Err(mismatch(program, library, kind, required_kind));
+            return Err(family_mismatch_error(program, library, kind, required_kind));
         }
         (_, Some((program, _, kind))) => (kind, Some(program)),
         // Default to Open MPI: starting it then reports that `mpirun` is missing.
@@ -83,10 +83,10 @@ pub(super) fn find(
         }
     };
     let servable_open_mpi = match kind {
-        MpiKind::Openmpi => open_mpi::find(program.as_deref(), context),
+        MpiKind::Openmpi => open_mpi::find_servable(program.as_deref(), context),
         MpiKind::Mpich => None,
     };
-    Ok(DetectedMpi { kind, is_sure: program.is_some(), served: servable_open_mpi })
+    Ok(DetectedMpi { kind, is_certain: program.is_some(), servable_open_mpi })
 }
 
 /// The family of an MPI library, by its soname version. All MPICH derivatives share one version.
@@ -102,7 +102,7 @@ pub(crate) fn family_of_library(name: &str) -> Option<MpiKind> {
 }
 
 /// The family's display name.
-fn name(kind: MpiKind) -> &'static str {
+fn display_name(kind: MpiKind) -> &'static str {
     match kind {
         MpiKind::Openmpi => "Open MPI",
         MpiKind::Mpich => "MPICH",
@@ -111,11 +111,11 @@ fn name(kind: MpiKind) -> &'static str {
 
 /// Parses a family's name as job files spell it.
 pub(crate) fn parse_family(text: &str) -> Option<MpiKind> {
-    [MpiKind::Openmpi, MpiKind::Mpich].into_iter().find(|kind| word(*kind) == text)
+    [MpiKind::Openmpi, MpiKind::Mpich].into_iter().find(|kind| name_in_job_files(*kind) == text)
 }
 
 /// The family's name as job files spell it.
-pub(super) fn word(kind: MpiKind) -> &'static str {
+pub(super) fn name_in_job_files(kind: MpiKind) -> &'static str {
     match kind {
         MpiKind::Openmpi => "openmpi",
         MpiKind::Mpich => "mpich",
@@ -124,7 +124,7 @@ pub(super) fn word(kind: MpiKind) -> &'static str {
 
 /// The files that a command names, in order. The MPI program is one of them: it may follow a
 /// wrapper such as `env`, or be part of a shell command line.
-fn programs<'a>(
+fn named_files<'a>(
     arguments: &'a [String],
     context: SearchContext<'a>,
 ) -> impl Iterator<Item = PathBuf> + 'a {
@@ -135,19 +135,20 @@ fn programs<'a>(
         |character: char| character.is_ascii_alphanumeric() || "_-+./".contains(character);
     let names =
         parts.filter(move |part| !part.is_empty() && part.chars().all(is_file_name_character));
-    names.take(WORDS_MAX).filter_map(move |name| {
-        let files = paths(name, context.path).into_iter();
-        let mut files = files.map(|file| context.directory.join(file));
-        files.find(|file| (context.outside)(file).is_some_and(|file| file.is_file()))
+    names.take(PROGRAM_CANDIDATES_MAX).filter_map(move |name| {
+        let files = candidate_paths(name, context.path).into_iter();
+        let mut files = files.map(|file| context.workdir.join(file));
+        files.find(|file| (context.to_shim_path)(file).is_some_and(|file| file.is_file()))
     })
 }
 
 /// The family of the `mpirun` or `mpiexec` on the job's `PATH`.
 fn mpirun_kind(context: SearchContext<'_>) -> Option<MpiKind> {
-    let mut files = ["mpirun", "mpiexec"].into_iter().flat_map(|name| paths(name, context.path));
+    let mut files =
+        ["mpirun", "mpiexec"].into_iter().flat_map(|name| candidate_paths(name, context.path));
     files.find_map(|file| {
         // If several MPIs are installed, `mpirun` is a symlink to the selected one.
-        let file = (context.outside)(Path::new(&file)).filter(|file| file.is_file())?;
+        let file = (context.to_shim_path)(Path::new(&file)).filter(|file| file.is_file())?;
         let file = if file.is_symlink() { file.canonicalize().ok()? } else { file };
         let name = file.file_name()?.to_string_lossy().into_owned();
         let has_sibling = |sibling: &str| file.with_file_name(sibling).is_file();
@@ -204,11 +205,11 @@ mod tests {
             let to_shim_path = &|path: &Path| Some(path.to_path_buf());
             let context = SearchContext {
                 path: &path,
-                libraries: "",
-                directory: directory.path(),
-                outside: to_shim_path,
+                library_path: "",
+                workdir: directory.path(),
+                to_shim_path,
             };
-            programs(&arguments, context).collect::<Vec<_>>() == [train.clone()]
+            named_files(&arguments, context).collect::<Vec<_>>() == [train.clone()]
         };
         for line in ["train/-x", ".%train", "bash/-c/cd x && train --rank 1 > out", "env/A=1/train"]
         {
@@ -228,12 +229,12 @@ mod tests {
             let to_shim_path = &|path: &Path| Some(path.to_path_buf());
             let context = SearchContext {
                 path: &path,
-                libraries: "",
-                directory: Path::new("/"),
-                outside: to_shim_path,
+                library_path: "",
+                workdir: Path::new("/"),
+                to_shim_path,
             };
-            let detected = find(required_kind, &["python3".into()], context)?;
-            assert!(!detected.is_sure);
+            let detected = detect(required_kind, &["python3".into()], context)?;
+            assert!(!detected.is_certain);
             Ok::<_, MpiError>(detected.kind)
         };
         assert_eq!(detect_kind(None), Ok(MpiKind::Openmpi));

@@ -6,21 +6,21 @@ use yard_core::launch::MpiKind;
 /// A node's offer to the rest of its gang: the ports and features that it can provide. It is sent
 /// in round 0 of the gang's all-gather, before the first task. The launcher uses later rounds.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct Offer {
+pub(crate) struct GangOffer {
     /// Ports that the node has reserved for the preflight.
     #[n(0)]
-    pub(crate) ports: Vec<u16>,
+    pub(crate) preflight_ports: Vec<u16>,
     /// The MPI family of its ranks. All nodes use the first node's.
     #[n(1)]
     #[cbor(default)]
-    pub(crate) mpi: Option<MpiKind>,
+    pub(crate) mpi_kind: Option<MpiKind>,
     /// A random number, if the node can serve PMIx. If all nodes can, Open MPI ranks start without
     /// `mpirun`, and the first node's number names their namespace.
     #[n(2)]
     #[cbor(default)]
-    pub(crate) pmix: Option<u64>,
+    pub(crate) pmix_nonce: Option<u64>,
     /// Whether the node can take part in the preflight all-reduce.
     #[n(3)]
     #[cbor(default)]
-    pub(crate) all_reduce: bool,
+    pub(crate) can_all_reduce: bool,
 }

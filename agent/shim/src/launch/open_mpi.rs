@@ -1,5 +1,5 @@
 //! Finds the PMIx library for a job's Open MPI, without running anything. With that library the
-//! shims start the ranks themselves ([`crate::pmix`]), and need no `mpirun`.
+//! shims start the ranks themselves ([`crate::pmix_library`]), and need no `mpirun`.
 //!
 //! Open MPI 5 works with any PMIx library. Version 4.1 does so only if it was built against the
 //! system's PMIx, as distributions build it. Such a build is recognized by two of its plugins (MCA
@@ -10,68 +10,72 @@ use super::mpi_kind::SearchContext;
 use std::env::consts::ARCH;
 use std::path::{Path, PathBuf};
 use yard_agent_base::elf;
-use yard_agent_base::search_path::paths;
-use yard_agent_sys::is_known_pmix;
+use yard_agent_base::search_path::candidate_paths;
+use yard_agent_sys::is_supported_pmix;
 
-const MPI: &str = "libmpi.so.40";
-const PMIX: &str = "libpmix.so.2";
+const MPI_LIBRARY: &str = "libmpi.so.40";
+const PMIX_LIBRARY: &str = "libpmix.so.2";
 /// The MCA components for an external PMIx library, and for ranks that `mpirun` did not start.
-const COMPONENTS: [&str; 2] = ["mca_pmix_ext3x.so", "mca_schizo_jsm.so"];
+const REQUIRED_COMPONENTS: [&str; 2] = ["mca_pmix_ext3x.so", "mca_schizo_jsm.so"];
 /// The directories of MCA components, relative to an installation's library directory.
 const COMPONENT_DIRECTORIES: [&str; 2] = ["openmpi", "openmpi/lib/openmpi3"];
 
 /// An Open MPI installation for whose ranks the shim can run a PMIx server. Paths are as the job
 /// sees them.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Served {
+pub(crate) struct ServableOpenMpi {
     /// The Open MPI library.
-    pub(crate) mpi: PathBuf,
+    pub(crate) mpi_library: PathBuf,
     /// The matching PMIx library.
-    pub(crate) pmix: PathBuf,
+    pub(crate) pmix_library: PathBuf,
 }
 
 /// Finds the job's Open MPI and PMIx libraries. `program`, if given, is linked against Open MPI.
 ///
 /// Returns `None` if the installation needs `mpirun`. Also returns `None` if the search reaches a
 /// directory on a volume, which only the job can see.
-pub(super) fn find(program: Option<&Path>, context: SearchContext<'_>) -> Option<Served> {
-    let to_shim_path = context.outside;
+pub(super) fn find_servable(
+    program: Option<&Path>,
+    context: SearchContext<'_>,
+) -> Option<ServableOpenMpi> {
+    let to_shim_path = context.to_shim_path;
     let is_file = |path: &Path| to_shim_path(path).is_some_and(|file| file.is_file());
     // List the directories in the search order of the dynamic loader.
     let library_path_directories =
-        context.libraries.split(':').filter(|dir| dir.starts_with('/')).map(PathBuf::from);
-    let run_path =
-        program.and_then(|program| Some(elf::run_path(program, &to_shim_path(program)?)));
+        context.library_path.split(':').filter(|dir| dir.starts_with('/')).map(PathBuf::from);
+    let run_path = program
+        .and_then(|program| Some(elf::run_path_directories(program, &to_shim_path(program)?)));
     let directories = library_path_directories
         .chain(run_path.unwrap_or_default())
-        .chain(libraries(&prefix(context)?));
+        .chain(library_directories(&installation_prefix(context)?));
     let mut installation = None;
     for directory in directories {
-        let library = to_shim_path(&directory.join(MPI))?;
+        let library = to_shim_path(&directory.join(MPI_LIBRARY))?;
         if library.is_file() {
             installation = Some((directory, library));
             break;
         }
     }
     let (directory, library) = installation?;
-    let links_pmix = elf::needed(&library).iter().any(|name| name == PMIX);
+    let links_pmix = elf::needed_libraries(&library).iter().any(|name| name == PMIX_LIBRARY);
     let has_components = |dir: &&str| {
-        COMPONENTS.iter().all(|component| is_file(&directory.join(dir).join(component)))
+        REQUIRED_COMPONENTS.iter().all(|component| is_file(&directory.join(dir).join(component)))
     };
     if !links_pmix && !COMPONENT_DIRECTORIES.iter().any(has_components) {
         return None;
     }
     let bundled_directories = [directory.clone(), directory.join("openmpi")];
-    let mut candidates = bundled_directories.into_iter().chain(libraries(Path::new("/usr")));
-    let pmix_library = candidates.find(|dir| is_file(&dir.join(PMIX)))?.join(PMIX);
-    is_known_pmix(&to_shim_path(&pmix_library)?)
-        .then(|| Served { mpi: directory.join(MPI), pmix: pmix_library })
+    let mut candidates =
+        bundled_directories.into_iter().chain(library_directories(Path::new("/usr")));
+    let pmix_library = candidates.find(|dir| is_file(&dir.join(PMIX_LIBRARY)))?.join(PMIX_LIBRARY);
+    is_supported_pmix(&to_shim_path(&pmix_library)?)
+        .then(|| ServableOpenMpi { mpi_library: directory.join(MPI_LIBRARY), pmix_library })
 }
 
 /// The installation prefix of the first `mpirun` on the job's `PATH`, or `/usr` without one.
-fn prefix(context: SearchContext<'_>) -> Option<PathBuf> {
-    for path in paths("mpirun", context.path) {
-        let file = (context.outside)(Path::new(&path))?;
+fn installation_prefix(context: SearchContext<'_>) -> Option<PathBuf> {
+    for path in candidate_paths("mpirun", context.path) {
+        let file = (context.to_shim_path)(Path::new(&path))?;
         if file.is_file() {
             // A symlink in /usr/bin leads to the selected installation. Other paths are used
             // unresolved.
@@ -83,7 +87,7 @@ fn prefix(context: SearchContext<'_>) -> Option<PathBuf> {
 }
 
 /// The possible library directories of an installation.
-fn libraries(prefix: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+fn library_directories(prefix: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     let multiarch = format!("lib/{ARCH}-linux-gnu");
     [&*multiarch, "lib64", "lib"].map(|dir| prefix.join(dir)).into_iter()
 }
@@ -106,18 +110,14 @@ mod tests {
         let path = root.join("bin").display().to_string();
         let to_shim_path =
             &|path: &Path| (!path.starts_with("/volume")).then(|| path.to_path_buf());
-        let context = SearchContext {
-            path: &path,
-            libraries: library_path,
-            directory: Path::new("/"),
-            outside: to_shim_path,
-        };
-        let library = find(None, context)?.pmix;
+        let context =
+            SearchContext { path: &path, library_path, workdir: Path::new("/"), to_shim_path };
+        let library = find_servable(None, context)?.pmix_library;
         Some(library.strip_prefix(root).unwrap_or(&library).display().to_string())
     }
 
     #[test]
-    fn only_open_mpi_built_for_an_external_pmix_is_served() {
+    fn only_open_mpi_built_for_an_external_pmix_is_servable() {
         let directory = tempfile::tempdir().unwrap();
         let root = directory.path();
         install(root, &["bin/mpirun"]);
@@ -199,14 +199,17 @@ mod tests {
         let program = directory.path().join("bin/solve");
         fs::write(&program, elf_file(&[(DT_RUNPATH, "/nowhere:$ORIGIN/../own")])).unwrap();
         let run_path_directory = directory.path().join("bin/../own");
-        assert_eq!(elf::run_path(&program, &program), [Path::new("/nowhere"), &run_path_directory]);
+        assert_eq!(
+            elf::run_path_directories(&program, &program),
+            [Path::new("/nowhere"), &run_path_directory]
+        );
         let path = "/usr/bin";
         let to_shim_path = &|path: &Path| Some(path.to_path_buf());
         let context =
-            SearchContext { path, libraries: "", directory: Path::new("/"), outside: to_shim_path };
-        assert_eq!(find(Some(&program), context), None, "its MPI lacks the components");
+            SearchContext { path, library_path: "", workdir: Path::new("/"), to_shim_path };
+        assert_eq!(find_servable(Some(&program), context), None, "its MPI lacks the components");
         assert!(
-            find(None, context).is_some(),
+            find_servable(None, context).is_some(),
             "Debian's Open MPI has the components; install it with apt-get install openmpi-bin"
         );
     }

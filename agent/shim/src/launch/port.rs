@@ -10,11 +10,11 @@
 use std::io::{self, ErrorKind};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use tokio::net::TcpSocket;
-use yard_core::launch::PORTS;
+use yard_core::launch::RENDEZVOUS_PORTS;
 
 /// How many times the kernel is asked for a port outside [`RENDEZVOUS_PORTS`]. The kernel's
 /// ephemeral range overlaps those ports only if an operator has widened it.
-const TRIES: usize = 64;
+const RESERVE_TRIES_MAX: usize = 64;
 
 /// A port that the kernel gives to no other program while this value exists. A program that sets
 /// `SO_REUSEADDR`, as servers do, can listen on it.
@@ -32,7 +32,9 @@ impl SparePort {
                 wildcard_addresses(0).into_iter().find_map(|address| bind(address).ok())?;
             Some(SparePort { number: socket.local_addr().ok()?.port(), _socket: socket })
         };
-        (0..TRIES).filter_map(try_reserve).find(|port| !PORTS.contains(&port.number))
+        (0..RESERVE_TRIES_MAX)
+            .filter_map(try_reserve)
+            .find(|port| !RENDEZVOUS_PORTS.contains(&port.number))
     }
 }
 
@@ -65,7 +67,7 @@ mod tests {
     use super::*;
     use std::net::TcpListener;
     use yard_common::id::AllocationId;
-    use yard_core::launch::usual_port;
+    use yard_core::launch::default_port;
 
     #[test]
     fn a_port_with_a_listener_is_not_free() {
@@ -74,16 +76,16 @@ mod tests {
         assert!(!is_free(port));
         drop(listener);
         assert!(is_free(port));
-        assert_eq!(usual_port(AllocationId(24_007)), 20_007);
+        assert_eq!(default_port(AllocationId(24_007)), 20_007);
     }
 
     #[test]
-    fn spare_ports_differ_from_each_other_and_from_those_of_allocations() {
+    fn spare_ports_are_distinct_and_outside_the_rendezvous_range() {
         let ports: Vec<SparePort> = (0..200).map(|_| SparePort::reserve().unwrap()).collect();
         let numbers: std::collections::BTreeSet<u16> =
             ports.iter().map(|port| port.number).collect();
         assert_eq!(numbers.len(), ports.len());
-        assert!(!numbers.iter().any(|number| PORTS.contains(number)));
+        assert!(!numbers.iter().any(|number| RENDEZVOUS_PORTS.contains(number)));
         TcpListener::bind((Ipv4Addr::LOCALHOST, ports[0].number)).unwrap();
     }
 }

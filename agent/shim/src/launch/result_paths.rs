@@ -7,18 +7,20 @@ use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_base::result_paths;
 use yard_agent_base::shim_dir::log;
 use yard_common::id::{AttemptNumber, TaskIndex};
-use yard_core::launch::{OutputPlace, OutputSpec};
+use yard_core::launch::{OutputDestination, OutputSpec};
 
 impl Sandbox {
     /// The directory of an output. On a volume, the path does not contain the attempt number, so
     /// that the next attempt finds the files of the previous one.
     pub(crate) fn output_directory(&self, output: &OutputSpec) -> Result<PathBuf, PrepareError> {
         let (task, attempt) = self.first_task()?;
-        let assignment = &self.orders.assignment;
-        Ok(match &output.to {
-            OutputPlace::Kept => self.outputs(task, attempt).join(&*output.id),
-            OutputPlace::At(path) => PathBuf::from(&**path),
-            OutputPlace::Below { prefix, suffix } => {
+        let assignment = &self.input.assignment;
+        Ok(match &output.destination {
+            OutputDestination::Cluster => {
+                self.stored_outputs_directory(task, attempt).join(&*output.id)
+            }
+            OutputDestination::ExactPath(path) => PathBuf::from(&**path),
+            OutputDestination::UnderPrefix { prefix, suffix } => {
                 let experiment = assignment.experiment.as_deref().unwrap_or("_");
                 let job_directory = format!("{}-{}", assignment.job_name, assignment.job);
                 let mut path = PathBuf::from(&**prefix);
@@ -39,9 +41,13 @@ impl Sandbox {
         let checkpoints = self.launch.checkpoint.iter();
         let checkpoints =
             checkpoints.map(|checkpoint| self.checkpoint_directory(checkpoint, task, attempt));
-        let outputs = self.launch.outputs.iter().filter(|output| output.to != OutputPlace::Kept);
+        let outputs = self
+            .launch
+            .outputs
+            .iter()
+            .filter(|output| output.destination != OutputDestination::Cluster);
         let outputs = outputs.filter_map(|output| self.output_directory(output).ok());
-        let scores = self.launch.worker.iter().map(|worker| PathBuf::from(&worker.output));
+        let scores = self.launch.worker.iter().map(|worker| PathBuf::from(&worker.output_dir));
         for path in checkpoints.chain(outputs).chain(scores) {
             self.record_result_path(task, attempt, &path);
         }

@@ -1,38 +1,38 @@
 //! The sandbox of an assignment. The prepare steps ([`crate::prepare`]) build it before the first
 //! task, and all of the assignment's processes run in it.
 
-use super::Offer;
-use super::checkpoint::CheckpointRequest;
+use super::GangOffer;
+use super::checkpoint::CheckpointRequester;
 use super::container::Container;
 use super::environment::Variables;
-use super::mpi::Pmix;
-use super::open_mpi::Served;
-use super::orders::Orders;
+use super::mpi::PmixSetup;
+use super::open_mpi::ServableOpenMpi;
 use super::port::SparePort;
+use super::shim_input::ShimInput;
 use std::ffi::{CString, OsString};
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use yard_agent_base::account::{self, Account};
 use yard_agent_base::cgroup::{Cgroup, OomCause};
-use yard_agent_base::paths::{Paths, tag};
+use yard_agent_base::paths::{Paths, assignment_tag};
 use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_sys as sys;
 use yard_agent_sys::{CgroupHandle, ProcessLimit};
 use yard_common::ExitCause;
 use yard_common::id::{AttemptNumber, FeatureLevel, TaskIndex};
-use yard_core::launch::{LaunchSpec, Program, Reader, Script, Starts};
+use yard_core::launch::{InterpreterKind, LaunchSpec, Program, Script, StartMode};
 use yard_runtime::mask::Masker;
 
 /// The subdirectory of the shim's directory for the job's scripts.
-const SCRIPTS: &str = "scripts";
+const SCRIPTS_DIRECTORY: &str = "scripts";
 /// The subdirectory for wrapper programs, which come first on the job's `PATH`.
-const WRAPPERS: &str = "bin";
+const WRAPPERS_DIRECTORY: &str = "bin";
 /// The most symlinks that are followed in one path, as in the kernel.
-const LINKS_MAX: usize = 40;
+const SYMLINKS_MAX: usize = 40;
 /// The name of the `prepare` script. It cannot collide with a job name, which begins with a letter
 /// or a digit.
-const PREPARE: &str = "_prepare";
+const PREPARE_SCRIPT_NAME: &str = "_prepare";
 
 /// A program of the job, and the name of its script without extension.
 #[derive(Clone, Copy, Debug)]
@@ -45,20 +45,20 @@ pub(super) struct NamedProgram<'a> {
 /// in it even before the remaining steps have run.
 #[derive(Debug)]
 pub(crate) struct Sandbox {
-    pub(crate) orders: Orders,
+    pub(crate) input: ShimInput,
     pub(crate) launch: LaunchSpec,
     /// The account that the job's processes run as.
     pub(crate) account: Account,
     /// The directory of the shim, which the job cannot change.
     pub(crate) shim_dir: PathBuf,
     /// The job's scratch directory, which is deleted with the assignment.
-    pub(crate) scratch: PathBuf,
+    pub(crate) scratch_dir: PathBuf,
     /// The working directory of the job's processes.
     pub(crate) workdir: CString,
     /// The environment variables that the prepare steps add.
     pub(crate) variables: Variables,
     /// Per-process resource limits.
-    pub(crate) limits: Vec<ProcessLimit>,
+    pub(crate) process_limits: Vec<ProcessLimit>,
     /// Notes for the user, such as requests that this node could not satisfy.
     pub(crate) notes: Vec<String>,
     /// The cgroup of the job's processes. `cgroup_handle` has the descriptors for entering it.
@@ -66,12 +66,12 @@ pub(crate) struct Sandbox {
     pub(crate) cgroup_handle: Option<CgroupHandle>,
     /// The mount namespace that the job's processes enter, and the shim does not; `None` if they
     /// share the shim's.
-    pub(crate) mounts: Option<OwnedFd>,
+    pub(crate) mount_namespace: Option<OwnedFd>,
     /// Directories that are bind-mounted in that namespace, each as the job's path and the shim's.
     pub(crate) bind_mounts: Vec<(&'static str, PathBuf)>,
     /// While the image is being mounted, the socket pair over which the shim receives its
     /// namespace. The shim's end is first.
-    pub(crate) handover: Option<[OwnedFd; 2]>,
+    pub(crate) image_handover_sockets: Option<[OwnedFd; 2]>,
     /// The mounted image; `None` if the job has none, or until it is mounted.
     pub(crate) container: Option<Container>,
     /// The virtual environment of the job's packages; `None` if it has none, or until it exists.
@@ -79,17 +79,17 @@ pub(crate) struct Sandbox {
     /// Masks secret values in the job's logs; `None` if logs are stored as written.
     pub(crate) masker: Option<Arc<Masker>>,
     /// The information that each node of the gang has sent, by node rank; empty until the exchange.
-    pub(crate) offers: Vec<Offer>,
+    pub(crate) gang_offers: Vec<GangOffer>,
     /// The PMIx setup for Open MPI ranks; `None` if `mpirun` starts them.
-    pub(crate) pmix: Option<Pmix>,
+    pub(crate) pmix_setup: Option<PmixSetup>,
     /// The Open MPI installation for which this node has offered to run a PMIx server.
-    pub(super) served: Option<Served>,
+    pub(super) servable_open_mpi: Option<ServableOpenMpi>,
     /// Whether the job's `python3` has PyTorch. Checked only for a preflight.
     pub(crate) has_torch: bool,
     /// The port that is reserved for the preflight.
     preflight_port: Option<SparePort>,
     /// When the sandbox was created, in milliseconds on the boot clock.
-    since_ms: u64,
+    created_at_ms: u64,
 }
 
 impl Sandbox {
@@ -97,16 +97,17 @@ impl Sandbox {
     ///
     /// # Errors
     /// If the assignment is invalid, a required agent does not listen, or the account is unusable.
-    pub(crate) fn new(input: Orders, shim_dir: &Path) -> Result<Sandbox, PrepareError> {
-        let Orders { id, assignment, settings, .. } = &input;
-        assignment.node().ok_or_else(|| assignment.shape_error())?;
+    pub(crate) fn new(input: ShimInput, shim_dir: &Path) -> Result<Sandbox, PrepareError> {
+        let ShimInput { id, assignment, settings, .. } = &input;
+        assignment.this_node().ok_or_else(|| assignment.inconsistency_error())?;
         let launch = assignment.launch_spec()?;
-        if let Some(node) = assignment.unreachable_node().filter(|_| settings.gang_dir.is_none()) {
-            return Err(PrepareError::Unlinked { node: node.name.clone() });
+        if let Some(node) = assignment.non_listening_node().filter(|_| settings.gang_dir.is_none())
+        {
+            return Err(PrepareError::PeerNotListening { node: node.name.clone() });
         }
-        let policy = account::Policy {
-            node: &settings.node,
-            as_agent: settings.jobs_as_agent,
+        let policy = account::AccountPolicyRef {
+            node: &settings.node_name,
+            allows_agent_account: settings.runs_jobs_as_agent,
             root_logins: &settings.root_logins,
             dropped_groups: &settings.dropped_groups,
         };
@@ -123,61 +124,63 @@ impl Sandbox {
         Ok(Sandbox {
             account,
             shim_dir: shim_dir.into(),
-            scratch: Paths::new(&settings.root).scratch(assignment.job, *id),
+            scratch_dir: Paths::new(&settings.data_directory).scratch(assignment.job, *id),
             workdir: c"/".into(),
             variables: Variables::new(),
-            limits: Vec::new(),
+            process_limits: Vec::new(),
             notes,
-            cgroup: settings.cgroups().find(&tag(*id)),
+            cgroup: settings.cgroups().cgroup_named(&assignment_tag(*id)),
             cgroup_handle: None,
-            mounts: None,
+            mount_namespace: None,
             bind_mounts: Vec::new(),
-            handover: None,
+            image_handover_sockets: None,
             container: None,
             virtual_env: None,
-            offers: Vec::new(),
-            pmix: None,
-            served: None,
+            gang_offers: Vec::new(),
+            pmix_setup: None,
+            servable_open_mpi: None,
             has_torch: false,
             preflight_port: None,
             masker: None,
-            since_ms: sys::boot_ms(),
+            created_at_ms: sys::boot_ms(),
             launch,
-            orders: input,
+            input,
         })
     }
 
     /// Sets a variable in the environment of all processes.
-    pub(crate) fn set(&mut self, name: &str, value: impl ToString) {
+    pub(crate) fn set_variable(&mut self, name: &str, value: impl ToString) {
         self.variables.insert(name.into(), value.to_string());
     }
 
     /// The remaining time of the job's prepare timeout, in milliseconds.
     pub(crate) fn remaining_prepare_ms(&self) -> u64 {
-        let elapsed_ms = sys::boot_ms().saturating_sub(self.since_ms);
-        self.launch.prepare_ms.map_or(u64::MAX, |timeout_ms| timeout_ms.saturating_sub(elapsed_ms))
+        let elapsed_ms = sys::boot_ms().saturating_sub(self.created_at_ms);
+        self.launch
+            .prepare_timeout_ms
+            .map_or(u64::MAX, |timeout_ms| timeout_ms.saturating_sub(elapsed_ms))
     }
 
     /// Whether a path is on one of the job's volumes.
     pub(crate) fn is_on_volume(&self, path: &Path) -> bool {
-        let volumes_root = self.scratch.join(yard_agent_volumes::mounts::ROOT);
+        let volumes_root = self.scratch_dir.join(yard_agent_volumes::mounts::JOB_MOUNT_ROOT_DIR);
         let mut targets = self.launch.mounts.iter().map(|mount| volumes_root.join(&*mount.target));
         targets.any(|target| path.starts_with(target))
     }
 
     /// Translates a path of the job into the shim's path for it, and resolves symlinks. Returns
     /// `None` for a path on a volume, which only the job sees and which may hang.
-    pub(super) fn host_path(&self, path: &Path) -> Option<PathBuf> {
-        follow(path, |path| self.translate(path))
+    pub(super) fn to_shim_path(&self, path: &Path) -> Option<PathBuf> {
+        resolve_and_translate(path, |path| self.translate_resolved_path(path))
     }
 
     /// Like `to_shim_path`, for a path without symlinks.
-    fn translate(&self, path: &Path) -> Option<PathBuf> {
+    fn translate_resolved_path(&self, path: &Path) -> Option<PathBuf> {
         if self.is_on_volume(path) {
             return None;
         }
         if let Some(container) = &self.container {
-            return Some(container.translate(path));
+            return Some(container.to_shim_path(path));
         }
         let bind_source = self.bind_mounts.iter().find_map(|(job_path, shim_path)| {
             let relative_path = path.strip_prefix(job_path).ok()?;
@@ -191,7 +194,7 @@ impl Sandbox {
     /// Later processes join the cgroup themselves instead of being cloned into it: Linux 6.14 and
     /// later, and kernels with that backport, immediately kill a process that is cloned into a
     /// cgroup on which `cgroup.kill` was ever used.
-    pub(crate) fn kill(&mut self) {
+    pub(crate) fn kill_processes(&mut self) {
         self.cgroup.kill();
         if let Some(cgroup_handle) = &mut self.cgroup_handle {
             cgroup_handle.directory = None;
@@ -199,7 +202,7 @@ impl Sandbox {
     }
 
     /// The job's uid and gid.
-    pub(crate) fn owner(&self) -> (u32, u32) {
+    pub(crate) fn owner_ids(&self) -> (u32, u32) {
         (self.account.uid, self.account.gid)
     }
 
@@ -210,97 +213,108 @@ impl Sandbox {
 
     /// The error for a working directory that does not exist on this node.
     pub(crate) fn missing_workdir_error(&self, path: &Path) -> PrepareError {
-        PrepareError::Workdir { path: path.into(), node: self.orders.settings.node.clone() }
+        PrepareError::MissingWorkdir {
+            path: path.into(),
+            node: self.input.settings.node_name.clone(),
+        }
     }
 
     /// The socket on which the job's processes call the shim; `None` unless the job starts
     /// processes on other nodes or has checkpoints.
-    pub(crate) fn socket(&self) -> Option<PathBuf> {
-        let is_needed = self.launch.starts != Starts::Ranks || self.launch.checkpoint.is_some();
+    pub(crate) fn job_socket_path(&self) -> Option<PathBuf> {
+        let is_needed =
+            self.launch.start_mode != StartMode::Ranks || self.launch.checkpoint.is_some();
         is_needed.then(|| self.shim_dir.join("job.sock"))
     }
 
     /// Reserves the preflight port, detects the job's MPI, and builds the offer that this node
     /// sends to the rest of its gang before the start.
-    pub(crate) fn offer(&mut self) -> Offer {
-        self.preflight_port = self.launch.preflight.then(SparePort::reserve).flatten();
-        let (mpi_kind, servable_open_mpi) =
-            self.offered_mpi().map(|detected| (detected.kind, detected.served)).unzip();
-        self.served = servable_open_mpi.flatten();
-        Offer {
-            ports: self.preflight_port.iter().map(|port| port.number).collect(),
-            mpi: mpi_kind,
-            pmix: self.served.as_ref().map(|_| rand::random()),
-            all_reduce: self.has_torch,
+    pub(crate) fn build_offer(&mut self) -> GangOffer {
+        self.preflight_port = self.launch.has_preflight_check.then(SparePort::reserve).flatten();
+        let (mpi_kind, servable_open_mpi) = self
+            .detect_mpi_for_offer()
+            .map(|detected| (detected.kind, detected.servable_open_mpi))
+            .unzip();
+        self.servable_open_mpi = servable_open_mpi.flatten();
+        GangOffer {
+            preflight_ports: self.preflight_port.iter().map(|port| port.number).collect(),
+            mpi_kind,
+            pmix_nonce: self.servable_open_mpi.as_ref().map(|_| rand::random()),
+            can_all_reduce: self.has_torch,
         }
     }
 
     /// The program that the ranks run.
-    pub(super) fn program(&self) -> NamedProgram<'_> {
-        NamedProgram { program: &self.launch.program, name: &self.orders.assignment.job_name }
+    pub(super) fn rank_program(&self) -> NamedProgram<'_> {
+        NamedProgram { program: &self.launch.program, name: &self.input.assignment.job_name }
     }
 
     /// The job's `prepare` program, which runs before the ranks.
-    pub(super) fn prepare(&self) -> Option<NamedProgram<'_>> {
+    pub(super) fn prepare_program(&self) -> Option<NamedProgram<'_>> {
         let prepare = self.launch.prepare.as_ref()?;
-        Some(NamedProgram { program: &prepare.program, name: PREPARE })
+        Some(NamedProgram { program: &prepare.program, name: PREPARE_SCRIPT_NAME })
     }
 
     /// The scripts that must be written to files, with their paths.
     pub(crate) fn scripts(&self) -> impl Iterator<Item = (&Script, PathBuf)> {
-        let programs = self.prepare().into_iter().chain([self.program()]);
+        let programs = self.prepare_program().into_iter().chain([self.rank_program()]);
         programs.filter_map(move |named_program| {
-            Some((named_program.program.script.as_ref()?, self.script(named_program)?))
+            Some((named_program.program.script.as_ref()?, self.script_path(named_program)?))
         })
     }
 
     /// The path of a program's script; `None` if it has no script.
-    pub(super) fn script(
+    pub(super) fn script_path(
         &self,
         NamedProgram { program, name }: NamedProgram<'_>,
     ) -> Option<PathBuf> {
-        let name = script_name(name, &program.script.as_ref()?.extension);
-        Some(self.shim_dir.join(SCRIPTS).join(name))
+        let name = script_file_name(name, &program.script.as_ref()?.extension);
+        Some(self.shim_dir.join(SCRIPTS_DIRECTORY).join(name))
     }
 
     /// The directory of wrapper programs; `None` if the job needs none.
-    pub(crate) fn wrappers(&self) -> Option<PathBuf> {
+    pub(crate) fn wrapper_directory(&self) -> Option<PathBuf> {
         let has_wrappers = !self.launch.wrappers.is_empty() || self.launch.checkpoint.is_some();
-        has_wrappers.then(|| self.shim_dir.join(WRAPPERS))
+        has_wrappers.then(|| self.shim_dir.join(WRAPPERS_DIRECTORY))
     }
 
     /// A directory in which the job finds a program named `yard`.
-    pub(crate) fn programs(&self) -> PathBuf {
+    pub(crate) fn yard_program_directory(&self) -> PathBuf {
         match self.launch.image {
-            Some(_) => self.shim_dir.join(WRAPPERS),
-            None => Paths::new(&self.orders.settings.root).programs(),
+            Some(_) => self.shim_dir.join(WRAPPERS_DIRECTORY),
+            None => Paths::new(&self.input.settings.data_directory).bin_dir(),
         }
     }
 
     /// The path by which the job's processes run `yard`. An image gets a small static helper.
-    pub(crate) fn own_program(&self) -> PathBuf {
+    pub(crate) fn yard_program_path(&self) -> PathBuf {
         match self.launch.image {
-            Some(_) => self.shim_dir.join(WRAPPERS).join("yard"),
-            None => self.orders.settings.program.clone().into(),
+            Some(_) => self.shim_dir.join(WRAPPERS_DIRECTORY).join("yard"),
+            None => self.input.settings.yard_executable.clone().into(),
         }
     }
 
     /// The directory to add to `PYTHONPATH` if the job has a Python script: the working directory.
     /// The script is copied elsewhere, but must still find the modules that were next to it.
-    pub(super) fn modules(&self) -> Option<&str> {
-        let is_python = self.scripts().any(|(script, _)| script.reader == Reader::Python);
+    pub(super) fn script_module_directory(&self) -> Option<&str> {
+        let is_python =
+            self.scripts().any(|(script, _)| script.interpreter_kind == InterpreterKind::Python);
         self.workdir.to_str().ok().filter(|_| is_python)
     }
 
     /// The means to request a checkpoint; `None` if the job has no checkpoints.
-    pub(crate) fn checkpoint(&self) -> Option<CheckpointRequest<'_>> {
+    pub(crate) fn checkpoint_requester(&self) -> Option<CheckpointRequester<'_>> {
         let checkpoint = self.launch.checkpoint.as_ref()?;
         let signal = checkpoint.signal;
-        Some(CheckpointRequest { scratch: &self.scratch, owner: self.owner(), signal })
+        Some(CheckpointRequester {
+            scratch_dir: &self.scratch_dir,
+            owner_ids: self.owner_ids(),
+            signal,
+        })
     }
 
     /// The attempt's own checkpoint directory; `None` if all attempts share one.
-    pub(crate) fn attempt_checkpoints(
+    pub(crate) fn attempt_checkpoint_directory(
         &self,
         task: TaskIndex,
         attempt: AttemptNumber,
@@ -311,9 +325,9 @@ impl Sandbox {
 
     /// The attempt's subdirectory within a directory that jobs share.
     pub(super) fn attempt_subdirectory(&self, task: TaskIndex, attempt: AttemptNumber) -> String {
-        let assignment = &self.orders.assignment;
+        let assignment = &self.input.assignment;
         let job = assignment.job;
-        if self.launch.output.by_task {
+        if self.launch.logs.by_task {
             format!("{job}/task-{}/attempt-{attempt}", assignment.display_index(task))
         } else {
             format!("{job}/attempt-{attempt}")
@@ -322,14 +336,14 @@ impl Sandbox {
 
     /// Whether the job has its own retry rule for this exit cause, and so expects it.
     pub(crate) fn expects_cause(&self, cause: ExitCause) -> bool {
-        self.launch.expected.iter().any(|pattern| pattern.matches(cause))
+        self.launch.expected_exits.iter().any(|pattern| pattern.matches(cause))
     }
 
     /// The exit cause of an OOM kill, depending on whether the node or the job ran out of memory.
-    pub(crate) fn oom_cause(&self, oom_cause: OomCause) -> ExitCause {
+    pub(crate) fn oom_exit_cause(&self, oom_cause: OomCause) -> ExitCause {
         match oom_cause {
             // Agents of feature level 0 cannot read this exit cause.
-            OomCause::Node if self.orders.assignment.level >= FeatureLevel(1) => {
+            OomCause::Node if self.input.assignment.feature_level >= FeatureLevel(1) => {
                 ExitCause::NodeOutOfMemory
             }
             OomCause::Node | OomCause::Limit => ExitCause::OutOfMemory,
@@ -337,8 +351,8 @@ impl Sandbox {
     }
 
     /// The node rank of a host, given by name or by an address that is unique in the gang.
-    pub(crate) fn node_of(&self, host: &str) -> Option<u32> {
-        let nodes = || (0..).zip(&self.orders.assignment.nodes);
+    pub(crate) fn node_rank_of(&self, host: &str) -> Option<u32> {
+        let nodes = || (0..).zip(&self.input.assignment.nodes);
         let by_name = nodes().find(|(_, node)| node.name == host);
         let mut by_address = nodes().filter(|(_, node)| node.address == host);
         let unique_by_address = || by_address.next().filter(|_| by_address.next().is_none());
@@ -347,21 +361,28 @@ impl Sandbox {
     }
 
     /// The directory of those outputs of an attempt that the cluster stores.
-    pub(crate) fn outputs(&self, task: TaskIndex, attempt: AttemptNumber) -> PathBuf {
-        let paths = Paths::new(&self.orders.settings.root);
-        paths.outputs(self.orders.assignment.job, task, attempt)
+    pub(crate) fn stored_outputs_directory(
+        &self,
+        task: TaskIndex,
+        attempt: AttemptNumber,
+    ) -> PathBuf {
+        let paths = Paths::new(&self.input.settings.data_directory);
+        paths.outputs(self.input.assignment.job, task, attempt)
     }
 
     /// The directory of an attempt's logs.
     pub(crate) fn log_directory(&self, task: TaskIndex, attempt: AttemptNumber) -> PathBuf {
-        let paths = Paths::new(&self.orders.settings.root);
-        paths.attempt_logs(self.orders.assignment.job, task, attempt)
+        let paths = Paths::new(&self.input.settings.data_directory);
+        paths.attempt_logs(self.input.assignment.job, task, attempt)
     }
 }
 
 /// Resolves symlinks as a process in another mount namespace would, and returns this process's path
 /// for the result. `translate` maps the other process's paths to this one's.
-fn follow(path: &Path, translate: impl Fn(&Path) -> Option<PathBuf>) -> Option<PathBuf> {
+fn resolve_and_translate(
+    path: &Path,
+    translate: impl Fn(&Path) -> Option<PathBuf>,
+) -> Option<PathBuf> {
     let reversed_components =
         |path: &Path| path.iter().rev().map(OsString::from).collect::<Vec<_>>();
     let mut resolved = PathBuf::new();
@@ -375,7 +396,7 @@ fn follow(path: &Path, translate: impl Fn(&Path) -> Option<PathBuf>) -> Option<P
         // Joining the root component of an absolute path discards the path so far.
         let extended_path = resolved.join(&component);
         match std::fs::read_link(translate(&extended_path)?) {
-            Ok(target) if symlink_count < LINKS_MAX => {
+            Ok(target) if symlink_count < SYMLINKS_MAX => {
                 symlink_count += 1;
                 pending_components.extend(reversed_components(&target));
             }
@@ -386,7 +407,7 @@ fn follow(path: &Path, translate: impl Fn(&Path) -> Option<PathBuf>) -> Option<P
 }
 
 /// A script's file name. Its stem is the job's name, which users recognize in tracebacks.
-fn script_name(job_name: &str, extension: &str) -> String {
+fn script_file_name(job_name: &str, extension: &str) -> String {
     // Do not trust the name to be a single path component.
     let stem = if job_name.is_empty() || job_name.contains('/') { "script" } else { job_name };
     match extension {
@@ -414,7 +435,7 @@ mod tests {
             Ok(relative_path) => Some(job_tmp.path().join(relative_path)),
             Err(_) => (!path.starts_with("/data")).then(|| path.to_path_buf()),
         };
-        let resolve = |path: &str| follow(Path::new(path), translate);
+        let resolve = |path: &str| resolve_and_translate(Path::new(path), translate);
         assert_eq!(resolve("/tmp/env/bin/python"), Some(path_of("python3")));
         assert_eq!(resolve("/tmp/env/../none"), Some(path_of("none")));
         assert_eq!(resolve("/tmp/loop"), Some(path_of("loop")));

@@ -1,13 +1,13 @@
 //! Builds the processes of a task on this node from the launch spec.
 
-use super::command::words;
+use super::command::expand_arguments;
 use super::environment::{self, Variables};
-use super::mpi::{self, Protocol};
+use super::mpi::{self, MpiBootstrapProtocol};
 use super::mpi_kind::{self, DetectedMpi};
-use super::orders::Orders;
 use super::sandbox::{NamedProgram, Sandbox};
+use super::shim_input::ShimInput;
 use super::{port, virtual_env};
-use crate::log_export::{LogExport, Target};
+use crate::log_export::{ExportTarget, LogExport};
 use crate::pmix;
 use std::ffi::CString;
 use std::fs::File;
@@ -16,20 +16,20 @@ use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_base::search_path;
-use yard_agent_base::task_files::{self, TaskFiles};
+use yard_agent_base::task_files::{self, TaskLogFiles};
 use yard_agent_sys::CpuShare;
 use yard_common::id::{AttemptNumber, TaskIndex};
-use yard_core::launch::{RANK_OUTPUT, Starts, usual_port};
+use yard_core::launch::{RANK_PIPES_DIR, StartMode, default_port};
 
 /// This node's role in a task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum NodeRole {
     /// The shim starts this node's ranks.
-    Ranks,
+    StartsRanks,
     /// The shim starts a launcher, which starts the ranks of the whole gang.
-    Launcher,
+    StartsLauncher,
     /// The shim runs the remote commands that the launcher on the first node requests.
-    Helpers,
+    RunsRemoteCommands,
 }
 
 /// One process to start.
@@ -38,36 +38,36 @@ pub(crate) struct Process {
     /// Its rank on this node; `None` for a process that is not a rank, such as a launcher.
     pub(crate) local_rank: Option<u32>,
     /// The executable's candidate paths, in search order.
-    pub(crate) paths: Vec<CString>,
+    pub(crate) executable_paths: Vec<CString>,
     /// The argument vector, starting with the program's name.
     pub(crate) argv: Vec<CString>,
     /// The environment, as `NAME=value` strings.
     pub(crate) variables: Vec<CString>,
     /// The log files for stdout and stderr.
-    pub(crate) streams: [PathBuf; 2],
+    pub(crate) log_files: [PathBuf; 2],
     /// The CPUs that it is bound to; `None` if it may use all.
     pub(crate) cpus: Option<CpuShare>,
     /// Text to write at the start of its stderr, such as a warning about a missing virtual
     /// environment.
     pub(crate) stderr_preamble: Option<String>,
     /// Its standard input, if any.
-    pub(crate) input: Option<File>,
+    pub(crate) stdin: Option<File>,
     /// Its working directory; `None` for that of the ranks.
-    pub(crate) directory: Option<CString>,
+    pub(crate) workdir: Option<CString>,
     /// Whether it keeps the agent's user and privileges, instead of running as the job's user.
     pub(crate) is_privileged: bool,
     /// Whether the executable is on the node, so that it runs outside the job's image.
     pub(crate) runs_outside_image: bool,
     /// Whether it gets the root directory of the job's image as the file descriptor `EXTRA_FD`.
-    pub(crate) reads_image: bool,
+    pub(crate) gets_image_root: bool,
 }
 
 /// A named pipe for the stdout or stderr of a rank that a launcher starts.
 #[derive(Debug)]
-pub(crate) struct OutputPipe {
-    pub(crate) name: PathBuf,
+pub(crate) struct LogPipe {
+    pub(crate) pipe_path: PathBuf,
     /// The log file to which the pipe is copied.
-    pub(crate) stream: PathBuf,
+    pub(crate) log_file: PathBuf,
 }
 
 /// What all processes of a task on this node have in common.
@@ -75,57 +75,61 @@ pub(crate) struct OutputPipe {
 pub(super) struct TaskContext {
     pub(super) task: TaskIndex,
     pub(super) attempt: AttemptNumber,
-    pub(super) files: TaskFiles,
+    pub(super) files: TaskLogFiles,
     /// The rendezvous port of the first rank.
-    pub(super) port: u16,
+    pub(super) rendezvous_port: u16,
     /// When the time limit expires, in seconds since the Unix epoch.
-    pub(super) end_s: Option<u64>,
+    pub(super) time_limit_wall_s: Option<u64>,
 }
 
 /// The processes of one task on this node.
 #[derive(Debug)]
 pub(crate) struct TaskPlan {
     /// This node's role.
-    pub(crate) part: NodeRole,
+    pub(crate) role: NodeRole,
     /// The processes to start immediately.
     pub(crate) processes: Vec<Process>,
     /// The MPI of the ranks; `None` if they use none.
     mpi: Option<DetectedMpi>,
     /// The MPI bootstrap protocol that the shim serves, if any.
-    pub(crate) protocol: Option<Protocol>,
+    pub(crate) protocol: Option<MpiBootstrapProtocol>,
     /// Whether the gang has one rank.
-    is_alone: bool,
+    is_single_rank: bool,
     /// The log pipes of ranks that a launcher starts.
-    pub(crate) output_pipes: Vec<OutputPipe>,
+    pub(crate) log_pipes: Vec<LogPipe>,
     /// The pipes on which those ranks report how they failed, by local rank.
     pub(crate) exit_pipes: Vec<(u32, PathBuf)>,
     context: TaskContext,
     /// The variables of the gang's launcher and of its remote commands; `None` if the shim starts
     /// the ranks.
-    launcher: Option<Variables>,
+    launcher_variables: Option<Variables>,
 }
 
 impl Sandbox {
     /// The attempt's log export; `None` unless the job sets `logs.dir`.
-    fn export(&self, task: TaskIndex, attempt: AttemptNumber) -> Option<LogExport> {
-        let Orders { settings, .. } = &self.orders;
-        let log_settings = &self.launch.output;
+    fn log_export(&self, task: TaskIndex, attempt: AttemptNumber) -> Option<LogExport> {
+        let ShimInput { settings, .. } = &self.input;
+        let log_settings = &self.launch.logs;
         let dir = log_settings.dir.as_ref()?.to_string();
         let subdirectory = self.attempt_subdirectory(task, attempt);
-        let target = Target::new(dir, self.account.identity.as_ref(), self.umask());
+        let target = ExportTarget::new(dir, self.account.identity.as_ref(), self.umask());
         Some(LogExport {
             target,
             subdirectory,
-            node: settings.node.clone(),
+            node: settings.node_name.clone(),
             bytes_max: log_settings.bytes_max,
         })
     }
 
     /// Creates the log directory of a task, and records its log export and result paths there.
-    fn files(&self, task: TaskIndex, attempt: AttemptNumber) -> Result<TaskFiles, PrepareError> {
+    fn create_task_files(
+        &self,
+        task: TaskIndex,
+        attempt: AttemptNumber,
+    ) -> Result<TaskLogFiles, PrepareError> {
         let files = task_files::create_task_logs(self.log_directory(task, attempt), &self.account)?;
-        if let Some(export) = self.export(task, attempt) {
-            export.save(&files.directory).map_err(|source| PrepareError::Scratch {
+        if let Some(export) = self.log_export(task, attempt) {
+            export.save(&files.directory).map_err(|source| PrepareError::CreatePath {
                 path: files.directory.clone(),
                 source,
             })?;
@@ -140,285 +144,327 @@ impl Sandbox {
     }
 
     /// The rendezvous port that all nodes derive independently.
-    fn usual_port(&self) -> u16 {
-        self.fixed_port().unwrap_or_else(|| usual_port(self.orders.id.allocation))
+    fn agreed_port(&self) -> u16 {
+        self.fixed_port().unwrap_or_else(|| default_port(self.input.id.allocation))
     }
 
     /// Whether the first rank runs on this node and listens on a rendezvous port.
     fn hosts_rendezvous(&self) -> bool {
-        self.launch.port.is_some() && self.orders.assignment.node_rank == 0
+        self.launch.port.is_some() && self.input.assignment.node_rank == 0
     }
 
     /// Chooses the rendezvous port. On the first node, checks that the port is free.
-    fn port(&self) -> Result<u16, PrepareError> {
-        let agreed_port = self.usual_port();
+    fn choose_rendezvous_port(&self) -> Result<u16, PrepareError> {
+        let agreed_port = self.agreed_port();
         if !self.hosts_rendezvous() || port::is_free(agreed_port) {
             return Ok(agreed_port);
         }
         // If no other node needs to know the port, any free port will do.
-        let is_single_node = self.orders.assignment.nodes.len() == 1;
+        let is_single_node = self.input.assignment.nodes.len() == 1;
         let may_use_spare = is_single_node && self.fixed_port().is_none();
         let spare_port =
             may_use_spare.then(port::SparePort::reserve).flatten().map(|spare| spare.number);
-        spare_port.ok_or_else(|| PrepareError::Port {
+        spare_port.ok_or_else(|| PrepareError::PortInUse {
             port: agreed_port,
-            node: self.orders.settings.node.clone(),
+            node: self.input.settings.node_name.clone(),
         })
     }
 
     /// The arguments of a program, expanded with these variables.
-    pub(super) fn words(&self, program: NamedProgram<'_>, variables: &Variables) -> Vec<String> {
-        let script_path = self.script(program).unwrap_or_default();
-        words(&program.program.words, &script_path.to_string_lossy(), variables)
+    pub(super) fn program_arguments(
+        &self,
+        program: NamedProgram<'_>,
+        variables: &Variables,
+    ) -> Vec<String> {
+        let script_path = self.script_path(program).unwrap_or_default();
+        expand_arguments(&program.program.arguments, &script_path.to_string_lossy(), variables)
     }
 
     /// Plans this node's processes for a task of the chain.
-    pub(crate) fn task(
+    pub(crate) fn plan_task(
         &self,
         task: TaskIndex,
         attempt: AttemptNumber,
     ) -> Result<TaskPlan, PrepareError> {
-        let assignment = &self.orders.assignment;
-        let files = self.files(task, attempt)?;
-        files.note(&self.notes, &self.account);
-        let time_limit_wall_s =
-            assignment.time_limit_ms.and_then(|limit_ms| wall_s()?.checked_add(limit_ms / 1_000));
-        let context =
-            TaskContext { task, attempt, files, port: self.port()?, end_s: time_limit_wall_s };
-        let mpi = self.find_mpi(&context)?;
-        let protocol = self.protocol(mpi.as_ref());
+        let assignment = &self.input.assignment;
+        let files = self.create_task_files(task, attempt)?;
+        files.append_notes(&self.notes, &self.account);
+        let time_limit_wall_s = assignment
+            .time_limit_ms
+            .and_then(|limit_ms| now_wall_s()?.checked_add(limit_ms / 1_000));
+        let context = TaskContext {
+            task,
+            attempt,
+            files,
+            rendezvous_port: self.choose_rendezvous_port()?,
+            time_limit_wall_s,
+        };
+        let mpi = self.detect_mpi(&context)?;
+        let protocol = self.bootstrap_protocol(mpi.as_ref());
         let role = self.node_role(protocol);
         let mut launcher_variables =
-            (role != NodeRole::Ranks).then(|| self.environment(&context, None));
-        if let (Starts::FirstRank, Some(variables)) = (&self.launch.starts, &mut launcher_variables)
+            (role != NodeRole::StartsRanks).then(|| self.environment(&context, None));
+        if let (StartMode::FirstRank, Some(variables)) =
+            (&self.launch.start_mode, &mut launcher_variables)
         {
             self.avoid_bridges(variables);
         }
         let mut processes = Vec::new();
         let mut log_pipes = Vec::new();
         let mut exit_pipes = Vec::new();
-        if let (Starts::Program(starter), Some(variables)) =
-            (&self.launch.starts, &mut launcher_variables)
+        if let (StartMode::Program(starter), Some(variables)) =
+            (&self.launch.start_mode, &mut launcher_variables)
         {
-            environment::fill(&starter.variables, variables);
+            environment::add_expanded_variables(&starter.variables, variables);
             if starter.mpi.is_some() {
-                mpi::skip_fabrics(variables);
+                mpi::skip_fabric_probing(variables);
             }
             self.avoid_bridges(variables);
-            log_pipes = self.output_pipes(&context.files)?;
-            exit_pipes = self.end_pipes();
-            if role == NodeRole::Launcher {
-                let mut argv = words(&starter.words, "", variables);
-                argv.extend(self.rank_words(variables));
-                processes.push(process(None, &argv, variables, context.files.streams("launcher"))?);
+            log_pipes = self.log_pipes(&context.files)?;
+            exit_pipes = self.exit_pipes();
+            if role == NodeRole::StartsLauncher {
+                let mut argv = expand_arguments(&starter.arguments, "", variables);
+                argv.extend(self.rank_command_line(variables));
+                processes.push(new_process(
+                    None,
+                    &argv,
+                    variables,
+                    context.files.stream_paths("launcher"),
+                )?);
             }
         }
-        for local_rank in self.ranks().filter(|_| role == NodeRole::Ranks) {
+        for local_rank in self.local_ranks().filter(|_| role == NodeRole::StartsRanks) {
             let mut variables = self.environment(&context, Some(local_rank));
-            if let (Some(protocol), Starts::Program(starter)) = (protocol, &self.launch.starts) {
-                environment::fill(&starter.variables, &mut variables);
-                mpi::skip_fabrics(&mut variables);
-                self.set_protocol(protocol, local_rank, &mut variables);
+            if let (Some(protocol), StartMode::Program(starter)) =
+                (protocol, &self.launch.start_mode)
+            {
+                environment::add_expanded_variables(&starter.variables, &mut variables);
+                mpi::skip_fabric_probing(&mut variables);
+                self.set_protocol_variables(protocol, local_rank, &mut variables);
             }
             self.avoid_bridges(&mut variables);
-            let argv = self.rank_words(&variables);
-            let log_files = context.files.streams(&self.log_name(local_rank));
-            let process = process(Some(local_rank), &argv, &variables, log_files)?;
-            processes.push(Process { cpus: self.cpus(local_rank), ..process });
+            let argv = self.rank_command_line(&variables);
+            let log_files = context.files.stream_paths(&self.log_name(local_rank));
+            let process = new_process(Some(local_rank), &argv, &variables, log_files)?;
+            processes.push(Process { cpus: self.rank_cpu_share(local_rank), ..process });
         }
         if let Some(first_process) = processes.first_mut() {
             first_process.stderr_preamble = self.stderr_preamble();
         }
         Ok(TaskPlan {
-            part: role,
+            role,
             processes,
             mpi,
             protocol,
-            is_alone: assignment.world_size() == 1,
-            output_pipes: log_pipes,
+            is_single_rank: assignment.world_size() == 1,
+            log_pipes,
             exit_pipes,
             context,
-            launcher: launcher_variables,
+            launcher_variables,
         })
     }
 
     /// This node's role, given the MPI bootstrap protocol that its shim serves.
-    fn node_role(&self, protocol: Option<Protocol>) -> NodeRole {
-        let is_first_node = self.orders.assignment.node_rank == 0;
-        match &self.launch.starts {
-            Starts::Ranks => NodeRole::Ranks,
-            Starts::Program(_) if protocol.is_some() => NodeRole::Ranks,
-            Starts::FirstRank if is_first_node => NodeRole::Ranks,
-            Starts::Program(_) if is_first_node => NodeRole::Launcher,
-            Starts::FirstRank | Starts::Program(_) => NodeRole::Helpers,
+    fn node_role(&self, protocol: Option<MpiBootstrapProtocol>) -> NodeRole {
+        let is_first_node = self.input.assignment.node_rank == 0;
+        match &self.launch.start_mode {
+            StartMode::Ranks => NodeRole::StartsRanks,
+            StartMode::Program(_) if protocol.is_some() => NodeRole::StartsRanks,
+            StartMode::FirstRank if is_first_node => NodeRole::StartsRanks,
+            StartMode::Program(_) if is_first_node => NodeRole::StartsLauncher,
+            StartMode::FirstRank | StartMode::Program(_) => NodeRole::RunsRemoteCommands,
         }
     }
 
     /// The text that starts the stderr of this node's first process: warnings about the virtual
     /// environment, and notes about checkpoints.
     fn stderr_preamble(&self) -> Option<String> {
-        let to_shim_path = |path: &Path| self.host_path(path);
+        let to_shim_path = |path: &Path| self.to_shim_path(path);
         let mut preamble = match &self.virtual_env {
             _ if self.container.is_some() => None,
             Some(activation) => activation.warnings_text(),
-            None => virtual_env::remark(&self.launch.env, to_shim_path, &self.orders.settings.node),
+            None => virtual_env::missing_environment_warning(
+                &self.launch.env,
+                to_shim_path,
+                &self.input.settings.node_name,
+            ),
         };
         self.add_checkpoint_notes(&mut preamble);
         preamble
     }
 
     /// The log pipes for ranks that a launcher starts. Creates their directory.
-    fn output_pipes(&self, files: &TaskFiles) -> Result<Vec<OutputPipe>, PrepareError> {
-        let directory = self.shim_dir.join(RANK_OUTPUT);
-        task_files::make_dir(&directory, 0o711)?;
-        let log_files =
-            self.ranks().flat_map(|local_rank| files.streams(&self.log_name(local_rank)));
+    fn log_pipes(&self, files: &TaskLogFiles) -> Result<Vec<LogPipe>, PrepareError> {
+        let directory = self.shim_dir.join(RANK_PIPES_DIR);
+        task_files::create_directories(&directory, 0o711)?;
+        let log_files = self
+            .local_ranks()
+            .flat_map(|local_rank| files.stream_paths(&self.log_name(local_rank)));
         let to_pipe = |log_file: PathBuf| {
-            Some(OutputPipe { name: directory.join(log_file.file_name()?), stream: log_file })
+            Some(LogPipe { pipe_path: directory.join(log_file.file_name()?), log_file })
         };
         Ok(log_files.filter_map(to_pipe).collect())
     }
 
     /// The pipes on which the ranks that a launcher starts report their exit, by local rank.
-    fn end_pipes(&self) -> Vec<(u32, PathBuf)> {
-        let directory = self.shim_dir.join(RANK_OUTPUT);
+    fn exit_pipes(&self) -> Vec<(u32, PathBuf)> {
+        let directory = self.shim_dir.join(RANK_PIPES_DIR);
         let pipe_path = |local_rank| directory.join(format!("{}.end", self.log_name(local_rank)));
-        self.ranks().map(|local_rank| (local_rank, pipe_path(local_rank))).collect()
+        self.local_ranks().map(|local_rank| (local_rank, pipe_path(local_rank))).collect()
     }
 
     /// The local ranks that the shim starts, or creates pipes for.
-    fn ranks(&self) -> std::ops::Range<u32> {
-        let rank_count = self.orders.assignment.node().map_or(0, |node| node.ranks);
-        match self.launch.starts {
-            Starts::FirstRank => 0..1,
-            Starts::Ranks | Starts::Program(_) => 0..rank_count,
+    fn local_ranks(&self) -> std::ops::Range<u32> {
+        let rank_count = self.input.assignment.this_node().map_or(0, |node| node.rank_count);
+        match self.launch.start_mode {
+            StartMode::FirstRank => 0..1,
+            StartMode::Ranks | StartMode::Program(_) => 0..rank_count,
         }
     }
 
     /// The base name of a rank's log files: its global rank.
     fn log_name(&self, local_rank: u32) -> String {
-        self.orders.assignment.first_rank().saturating_add(local_rank).to_string()
+        self.input.assignment.first_rank().saturating_add(local_rank).to_string()
     }
 
     /// The context of the first task, for programs that run before it starts.
-    pub(super) fn before_first_task(&self) -> Result<TaskContext, PrepareError> {
+    pub(super) fn first_task_context(&self) -> Result<TaskContext, PrepareError> {
         let (task, attempt) = self.first_task()?;
-        self.before_task(task, attempt)
+        self.pre_start_context(task, attempt)
     }
 
     /// The context of a task, for programs that run before it starts.
-    pub(super) fn before_task(
+    pub(super) fn pre_start_context(
         &self,
         task: TaskIndex,
         attempt: AttemptNumber,
     ) -> Result<TaskContext, PrepareError> {
-        let files = self.files(task, attempt)?;
-        Ok(TaskContext { task, attempt, files, port: self.usual_port(), end_s: None })
+        let files = self.create_task_files(task, attempt)?;
+        Ok(TaskContext {
+            task,
+            attempt,
+            files,
+            rendezvous_port: self.agreed_port(),
+            time_limit_wall_s: None,
+        })
     }
 
     /// The job's `prepare` command. It has the first task's environment, without the per-rank
     /// variables.
-    pub(crate) fn preparation(&self) -> Result<Option<Process>, PrepareError> {
-        let Some(program) = self.prepare() else { return Ok(None) };
-        let context = self.before_first_task()?;
+    pub(crate) fn prepare_command_process(&self) -> Result<Option<Process>, PrepareError> {
+        let Some(program) = self.prepare_program() else { return Ok(None) };
+        let context = self.first_task_context()?;
         let variables = self.environment(&context, None);
-        let argv = self.words(program, &variables);
-        process(None, &argv, &variables, context.files.streams("prepare")).map(Some)
+        let argv = self.program_arguments(program, &variables);
+        new_process(None, &argv, &variables, context.files.stream_paths("prepare")).map(Some)
     }
 
     /// The process that creates the log export directory; `None` without a log export.
-    pub(crate) fn log_directory_creator(&self) -> Result<Option<Process>, PrepareError> {
+    pub(crate) fn log_export_mkdir_process(&self) -> Result<Option<Process>, PrepareError> {
         let (task, attempt) = self.first_task()?;
-        let Some(export) = self.export(task, attempt) else { return Ok(None) };
+        let Some(export) = self.log_export(task, attempt) else { return Ok(None) };
         let LogExport { target, subdirectory, node, .. } = export;
         let argv = ["yard".into(), "deliver".into(), target.dir, subdirectory, node];
-        own_process(&argv, &Variables::new(), self.files(task, attempt)?.streams("prepare"))
-            .map(Some)
+        yard_process(
+            &argv,
+            &Variables::new(),
+            self.create_task_files(task, attempt)?.stream_paths("prepare"),
+        )
+        .map(Some)
     }
 
     /// A `yard` subcommand that runs as root, before any of the job's own programs.
-    pub(crate) fn root_helper(
+    pub(crate) fn root_helper_process(
         &self,
         subcommand: &str,
         stdin: File,
     ) -> Result<Process, PrepareError> {
         let (task, attempt) = self.first_task()?;
         let argv = ["yard", subcommand].map(str::to_string);
-        let base =
-            own_process(&argv, &Variables::new(), self.files(task, attempt)?.streams("prepare"))?;
+        let base = yard_process(
+            &argv,
+            &Variables::new(),
+            self.create_task_files(task, attempt)?.stream_paths("prepare"),
+        )?;
         let directory = Some(c"/".into());
-        Ok(Process { input: Some(stdin), directory, is_privileged: true, ..base })
+        Ok(Process { stdin: Some(stdin), workdir: directory, is_privileged: true, ..base })
     }
 
     /// The process that unpacks the job's code from `archive` into `destination`.
-    pub(crate) fn unpacker(
+    pub(crate) fn code_unpacker_process(
         &self,
         destination: &Path,
         archive: File,
     ) -> Result<Process, PrepareError> {
         let (task, attempt) = self.first_task()?;
         let argv = ["yard".into(), "unpack".into(), destination.to_string_lossy().into_owned()];
-        let base =
-            own_process(&argv, &Variables::new(), self.files(task, attempt)?.streams("prepare"))?;
+        let base = yard_process(
+            &argv,
+            &Variables::new(),
+            self.create_task_files(task, attempt)?.stream_paths("prepare"),
+        )?;
         // The ranks' working directory does not exist until this program has created it.
-        Ok(Process { input: Some(archive), directory: Some(c"/".into()), ..base })
+        Ok(Process { stdin: Some(archive), workdir: Some(c"/".into()), ..base })
     }
 
     /// A `yard` subcommand that runs with the job's environment.
-    pub(crate) fn job_helper(
+    pub(crate) fn job_helper_process(
         &self,
         subcommand: &str,
         stdin: File,
         workdir: CString,
     ) -> Result<Process, PrepareError> {
-        let context = self.before_first_task()?;
+        let context = self.first_task_context()?;
         let variables = self.environment(&context, None);
         let argv = ["yard".to_string(), subcommand.to_string()];
-        let base = process(None, &argv, &variables, context.files.streams("prepare"))?;
+        let base = new_process(None, &argv, &variables, context.files.stream_paths("prepare"))?;
         let paths = vec![c"/proc/self/exe".into()];
-        Ok(Process { paths, input: Some(stdin), directory: Some(workdir), ..base })
+        Ok(Process { executable_paths: paths, stdin: Some(stdin), workdir: Some(workdir), ..base })
     }
 
     /// The process that checks whether this node can reach all nodes listed in `endpoints_file`.
-    pub(crate) fn network_check(&self, endpoints_file: &Path) -> Result<Process, PrepareError> {
+    pub(crate) fn network_check_process(
+        &self,
+        endpoints_file: &Path,
+    ) -> Result<Process, PrepareError> {
         let (task, attempt) = self.first_task()?;
-        let node_rank = self.orders.assignment.node_rank.to_string();
+        let node_rank = self.input.assignment.node_rank.to_string();
         let endpoints_file = endpoints_file.to_string_lossy().into_owned();
         let argv = ["yard".into(), "network-check".into(), node_rank, endpoints_file];
-        let log_files = self.files(task, attempt)?.streams("prepare");
-        own_process(&argv, &Variables::new(), log_files)
+        let log_files = self.create_task_files(task, attempt)?.stream_paths("prepare");
+        yard_process(&argv, &Variables::new(), log_files)
     }
 
     /// A program of the node that runs as the job's user before the first task, outside any image.
     /// `argv[0]` is its path.
-    pub(crate) fn tool(&self, argv: &[&str]) -> Result<Process, PrepareError> {
+    pub(crate) fn tool_process(&self, argv: &[&str]) -> Result<Process, PrepareError> {
         let (task, attempt) = self.first_task()?;
         let argv: Vec<String> = argv.iter().map(ToString::to_string).collect();
-        let log_files = self.files(task, attempt)?.streams("prepare");
+        let log_files = self.create_task_files(task, attempt)?.stream_paths("prepare");
         Ok(Process {
             runs_outside_image: true,
-            ..process(None, &argv, &Variables::new(), log_files)?
+            ..new_process(None, &argv, &Variables::new(), log_files)?
         })
     }
 
     /// Like `tool_process`, but runs the `yard` executable.
-    pub(crate) fn own_tool(&self, argv: &[&str]) -> Result<Process, PrepareError> {
-        Ok(Process { paths: vec![c"/proc/self/exe".into()], ..self.tool(argv)? })
+    pub(crate) fn yard_tool_process(&self, argv: &[&str]) -> Result<Process, PrepareError> {
+        Ok(Process { executable_paths: vec![c"/proc/self/exe".into()], ..self.tool_process(argv)? })
     }
 
     /// The log directory of the first task. Creates it if necessary.
-    pub(crate) fn first_logs(&self) -> Result<PathBuf, PrepareError> {
-        Ok(self.before_first_task()?.files.directory)
+    pub(crate) fn ensure_first_log_directory(&self) -> Result<PathBuf, PrepareError> {
+        Ok(self.first_task_context()?.files.directory)
     }
 
     /// The first task of the chain, and its attempt.
     pub(crate) fn first_task(&self) -> Result<(TaskIndex, AttemptNumber), PrepareError> {
-        let first = self.orders.chain.tasks().next();
-        first.ok_or_else(|| self.orders.assignment.shape_error())
+        let first = self.input.chain.tasks().next();
+        first.ok_or_else(|| self.input.assignment.inconsistency_error())
     }
 
     /// The shell of an exec session: the user's login shell, or the job's if logins are disabled.
-    fn shell(&self) -> String {
+    fn exec_shell(&self) -> String {
         if let Some(container) = &self.container {
             return container.root.info.shell.clone();
         }
@@ -426,21 +472,21 @@ impl Sandbox {
         let allows_login = login_shell.starts_with('/')
             && !login_shell.ends_with("/nologin")
             && !login_shell.ends_with("/false");
-        if allows_login { login_shell.into() } else { self.launch.shell.to_string() }
+        if allows_login { login_shell.into() } else { self.launch.exec_shell.to_string() }
     }
 }
 
 impl TaskPlan {
     /// The port on which the first rank listens, if the job's launcher uses a rendezvous.
     pub(crate) fn rendezvous_port(&self) -> u16 {
-        self.context.port
+        self.context.rendezvous_port
     }
 
     /// Appends a line to the findings of this task, see [`yard_core::launch::Finding`].
     pub(crate) fn log_finding(&self, line: &str) {
         // A full disk is no reason to fail the task.
         let file = task_files::open_stream(
-            &self.context.files.directory.join(yard_agent_base::logs::FINDINGS),
+            &self.context.files.directory.join(yard_agent_base::logs::FINDINGS_FILE),
         );
         let _ = file.and_then(|mut file| file.write_all(format!("{line}\n").as_bytes()));
     }
@@ -448,16 +494,16 @@ impl TaskPlan {
     /// An error if another program holds the rendezvous port. Call this after all ranks have
     /// exited.
     pub(crate) fn port_conflict(&self, sandbox: &Sandbox) -> Option<PrepareError> {
-        let port = self.context.port;
-        let node = &sandbox.orders.settings.node;
+        let port = self.context.rendezvous_port;
+        let node = &sandbox.input.settings.node_name;
         let is_taken = sandbox.hosts_rendezvous() && !port::is_free(port);
-        is_taken.then(|| PrepareError::Port { port, node: node.clone() })
+        is_taken.then(|| PrepareError::PortInUse { port, node: node.clone() })
     }
 
     /// Adds variables to the ranks of this node. `per_rank` is indexed by local rank.
     pub(crate) fn add_variables(
         &mut self,
-        per_rank: &[pmix::Variables],
+        per_rank: &[pmix::RankVariables],
     ) -> Result<(), PrepareError> {
         for (process, variables) in self.processes.iter_mut().zip(per_rank) {
             for (name, value) in variables {
@@ -470,34 +516,45 @@ impl TaskPlan {
     /// Whether the ranks may load a different MPI than they were started for. With PMIx they always
     /// may, since a node can have several Open MPI installations.
     pub(crate) fn may_load_other_mpi(&self) -> bool {
-        let is_multi_rank_pmix = self.protocol == Some(Protocol::Pmix) && !self.is_alone;
-        is_multi_rank_pmix || self.mpi.as_ref().is_some_and(|mpi| !mpi.is_sure)
+        let is_multi_rank_pmix =
+            self.protocol == Some(MpiBootstrapProtocol::Pmix) && !self.is_single_rank;
+        is_multi_rank_pmix || self.mpi.as_ref().is_some_and(|mpi| !mpi.is_certain)
     }
 
     /// The process that checks which MPI library the ranks load.
-    pub(crate) fn mpi_watch(&self) -> Result<Option<Process>, PrepareError> {
+    pub(crate) fn mpi_watch_process(&self) -> Result<Option<Process>, PrepareError> {
         let Some(mpi) = &self.mpi else { return Ok(None) };
-        let mut argv = ["yard", "mpi-watch", mpi_kind::word(mpi.kind)].map(String::from).to_vec();
-        let expected_open_mpi =
-            mpi.served.as_ref().filter(|_| self.protocol == Some(Protocol::Pmix));
-        argv.extend(expected_open_mpi.map(|open_mpi| open_mpi.mpi.to_string_lossy().into_owned()));
-        own_process(&argv, &Variables::new(), self.context.files.streams("prepare")).map(Some)
+        let mut argv =
+            ["yard", "mpi-watch", mpi_kind::name_in_job_files(mpi.kind)].map(String::from).to_vec();
+        let expected_open_mpi = mpi
+            .servable_open_mpi
+            .as_ref()
+            .filter(|_| self.protocol == Some(MpiBootstrapProtocol::Pmix));
+        argv.extend(
+            expected_open_mpi.map(|open_mpi| open_mpi.mpi_library.to_string_lossy().into_owned()),
+        );
+        yard_process(&argv, &Variables::new(), self.context.files.stream_paths("prepare")).map(Some)
     }
 
     /// The process for a remote command, which the gang's launcher asks this node to run.
-    pub(crate) fn helper(
+    pub(crate) fn remote_command_process(
         &self,
         sandbox: &Sandbox,
         arguments: &[String],
     ) -> Result<Process, PrepareError> {
         // The launcher quotes its arguments for a shell, so join them as `ssh` does.
         let argv = ["/bin/sh".to_string(), "-c".to_string(), arguments.join(" ")];
-        process(None, &argv, &self.variables(sandbox), self.context.files.streams("launcher"))
+        new_process(
+            None,
+            &argv,
+            &self.non_rank_variables(sandbox),
+            self.context.files.stream_paths("launcher"),
+        )
     }
 
     /// The variables of a process that is not a rank.
-    fn variables(&self, sandbox: &Sandbox) -> Variables {
-        self.launcher.clone().unwrap_or_else(|| sandbox.environment(&self.context, None))
+    fn non_rank_variables(&self, sandbox: &Sandbox) -> Variables {
+        self.launcher_variables.clone().unwrap_or_else(|| sandbox.environment(&self.context, None))
     }
 
     /// The process of an exec session, with a rank's variables. If `arguments` is empty, the
@@ -514,7 +571,7 @@ impl TaskPlan {
         // For a rank that a launcher such as `mpirun` starts, use the variables common to all
         // ranks.
         let mut variables =
-            rank_process.map_or_else(|| self.variables(sandbox), Process::variables);
+            rank_process.map_or_else(|| self.non_rank_variables(sandbox), Process::parse_variables);
         // The exec session must not use the rank's MPI connection or identity.
         let mpi_prefixes = ["PMI_", "PMIX_", "OMPI_COMM_WORLD_", "JSM_"];
         variables.retain(|name, _| !mpi_prefixes.iter().any(|prefix| name.starts_with(prefix)));
@@ -526,14 +583,14 @@ impl TaskPlan {
             && matches!(arguments, [shell, flag, _] if shell == "/bin/bash" && flag == "-c");
         let mut argv = arguments.to_vec();
         if argv.is_empty() || replaces_bash {
-            argv = [sandbox.shell()].into_iter().chain(argv.into_iter().skip(1)).collect();
+            argv = [sandbox.exec_shell()].into_iter().chain(argv.into_iter().skip(1)).collect();
         }
-        process(Some(local_rank), &argv, &variables, Default::default())
+        new_process(Some(local_rank), &argv, &variables, Default::default())
     }
 }
 
 impl Process {
-    fn variables(&self) -> Variables {
+    fn parse_variables(&self) -> Variables {
         let texts = self.variables.iter().map(|text| text.to_string_lossy());
         texts
             .filter_map(|text| {
@@ -544,17 +601,21 @@ impl Process {
 }
 
 /// A process that runs the shim's own executable, even if that file has since been replaced.
-pub(super) fn own_process(
+pub(super) fn yard_process(
     argv: &[String],
     variables: &Variables,
     log_files: [PathBuf; 2],
 ) -> Result<Process, PrepareError> {
-    let base = process(None, argv, variables, log_files)?;
-    Ok(Process { paths: vec![c"/proc/self/exe".into()], runs_outside_image: true, ..base })
+    let base = new_process(None, argv, variables, log_files)?;
+    Ok(Process {
+        executable_paths: vec![c"/proc/self/exe".into()],
+        runs_outside_image: true,
+        ..base
+    })
 }
 
 /// A process with default settings, whose executable is searched on the `PATH` in `variables`.
-pub(super) fn process(
+pub(super) fn new_process(
     local_rank: Option<u32>,
     argv: &[String],
     variables: &Variables,
@@ -566,29 +627,30 @@ pub(super) fn process(
         |list: Vec<String>| list.iter().map(|item| c_string(item)).collect::<Result<_, _>>();
     let to_env_entry = |(name, value): (&String, &String)| {
         let bytes = [name, "=", value, "\0"].concat().into_bytes();
-        CString::from_vec_with_nul(bytes).map_err(|_| PrepareError::Nul(format!("{name}={value}")))
+        CString::from_vec_with_nul(bytes)
+            .map_err(|_| PrepareError::NulByte(format!("{name}={value}")))
     };
     Ok(Process {
         local_rank,
-        paths: to_c_strings(search_path::paths(program, path))?,
+        executable_paths: to_c_strings(search_path::candidate_paths(program, path))?,
         argv: to_c_strings(argv.to_vec())?,
         variables: variables.iter().map(to_env_entry).collect::<Result<_, _>>()?,
-        streams: log_files,
+        log_files,
         cpus: None,
         stderr_preamble: None,
-        input: None,
-        directory: None,
+        stdin: None,
+        workdir: None,
         is_privileged: false,
         runs_outside_image: false,
-        reads_image: false,
+        gets_image_root: false,
     })
 }
 
 /// Converts a string for `execve`. Fails if it contains a NUL byte.
 pub(crate) fn c_string(text: &str) -> Result<CString, PrepareError> {
-    CString::new(text).map_err(|_| PrepareError::Nul(text.to_string()))
+    CString::new(text).map_err(|_| PrepareError::NulByte(text.to_string()))
 }
 
-fn wall_s() -> Option<u64> {
+fn now_wall_s() -> Option<u64> {
     Some(SystemTime::now().duration_since(UNIX_EPOCH).ok()?.as_secs())
 }

@@ -8,7 +8,7 @@ use yard_common::spec::metrics::Tracker;
 /// A shell script that wraps a rank's command. MLflow chooses the id of a run itself, so rank 0
 /// looks the id up first, with the job's own client and credentials. `$0` is the Python program
 /// that does the lookup.
-const FIND_MLFLOW_RUN: &str = r#"if [ "${YARD_RANK:-0}" = 0 ] && [ -z "$MLFLOW_RUN_ID" ]; then
+const FIND_MLFLOW_RUN_SCRIPT: &str = r#"if [ "${YARD_RANK:-0}" = 0 ] && [ -z "$MLFLOW_RUN_ID" ]; then
   if id=$(python3 -c "$0"); then export MLFLOW_RUN_ID="$id"
   else echo "yard: tracker: cannot find the task's MLflow run; this attempt starts a new one" >&2
   fi
@@ -17,14 +17,14 @@ exec "$@""#;
 
 impl Sandbox {
     /// Sets the tracker's variables. The job's own `env` overrides them.
-    pub(super) fn set_tracker(&self, task: TaskIndex, env: &mut Variables) {
+    pub(super) fn set_tracker_variables(&self, task: TaskIndex, env: &mut Variables) {
         let Some(tracker) = &self.launch.tracker else { return };
-        let assignment = &self.orders.assignment;
+        let assignment = &self.input.assignment;
         let mut set = |name: &str, value: &str| drop(env.insert(name.into(), value.into()));
         let job = assignment.job;
         let task = assignment.display_index(task);
         let run_id = format!("yard-{}-{job}-{task}", tracker.cluster);
-        let run_name = if self.launch.output.by_task {
+        let run_name = if self.launch.logs.by_task {
             format!("{}-{job}-{task}", assignment.job_name)
         } else {
             format!("{}-{job}", assignment.job_name)
@@ -46,6 +46,7 @@ impl Sandbox {
         let mlflow =
             self.launch.tracker.iter().filter(|tracker| &*tracker.name == Tracker::Mlflow.as_str());
         let program = include_str!("../prepare/mlflow_run.py");
-        mlflow.flat_map(move |_| ["/bin/sh", "-c", FIND_MLFLOW_RUN, program].map(String::from))
+        mlflow
+            .flat_map(move |_| ["/bin/sh", "-c", FIND_MLFLOW_RUN_SCRIPT, program].map(String::from))
     }
 }

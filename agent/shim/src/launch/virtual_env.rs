@@ -8,19 +8,21 @@ use yard_agent_data::packages::Activation;
 use yard_core::launch::Variable;
 
 /// The variables that name a virtual environment, in order of precedence on `PATH`.
-const NAMES: [&str; 2] = ["VIRTUAL_ENV", "CONDA_PREFIX"];
+const ENVIRONMENT_VARIABLE_NAMES: [&str; 2] = ["VIRTUAL_ENV", "CONDA_PREFIX"];
 
 /// Activates the virtual environments that were active at submission: prepends their `bin`
 /// directories to `PATH`, unless the job sets `PATH` itself. `to_shim_path` maps a path of the job
 /// to the shim's path for it, or to `None` if only the job sees it.
-pub(super) fn activate(
+pub(super) fn activate_submitted(
     job_env: &[Variable],
     to_shim_path: impl Fn(&Path) -> Option<PathBuf>,
     variables: &mut Variables,
 ) {
     let is_usable =
         |directory: &str| unusable_reason(Path::new(directory), &to_shim_path).is_none();
-    for (_, directory) in named(job_env).filter(|(_, directory)| is_usable(directory)).rev() {
+    for (_, directory) in
+        submitted_environments(job_env).filter(|(_, directory)| is_usable(directory)).rev()
+    {
         let path = variables.get("PATH").map_or("", String::as_str);
         let path = format!("{directory}/bin:{path}");
         variables.insert("PATH".into(), path);
@@ -28,14 +30,15 @@ pub(super) fn activate(
 }
 
 /// Activates the virtual environment that the node prepared for the job.
-pub(super) fn enter(activation: &Activation, variables: &mut Variables) {
+pub(super) fn activate_prepared(activation: &Activation, variables: &mut Variables) {
     // Remove the variables of other installations: Python fails to start with their modules.
-    for name in NAMES.into_iter().chain(["PYTHONHOME"]) {
+    for name in ENVIRONMENT_VARIABLE_NAMES.into_iter().chain(["PYTHONHOME"]) {
         variables.remove(name);
     }
     variables.extend(activation.variables.iter().cloned());
     let directory = activation.directory.display();
-    let extra_paths: String = activation.paths.iter().map(|path| format!("{path}:")).collect();
+    let extra_paths: String =
+        activation.path_entries.iter().map(|path| format!("{path}:")).collect();
     let existing_path = variables.get("PATH").map_or("", String::as_str);
     variables.insert("PATH".into(), format!("{extra_paths}{directory}/bin:{existing_path}"));
     let name = if activation.is_conda { "CONDA_PREFIX" } else { "VIRTUAL_ENV" };
@@ -43,7 +46,7 @@ pub(super) fn enter(activation: &Activation, variables: &mut Variables) {
 }
 
 /// A warning about the first submitted virtual environment that this node lacks.
-pub(super) fn remark(
+pub(super) fn missing_environment_warning(
     job_env: &[Variable],
     to_shim_path: impl Fn(&Path) -> Option<PathBuf>,
     node: &str,
@@ -52,7 +55,7 @@ pub(super) fn remark(
         let reason = unusable_reason(Path::new(directory), &to_shim_path)?;
         Some((name, directory, reason))
     };
-    let (name, directory, reason) = named(job_env).find_map(with_reason)?;
+    let (name, directory, reason) = submitted_environments(job_env).find_map(with_reason)?;
     Some(format!(
         "yard: the virtual environment {directory} was active at submission, but {reason} node \
          {node}: the node's own programs run instead. Put it on shared storage, create it \
@@ -62,12 +65,14 @@ pub(super) fn remark(
 
 /// The virtual environments that were active at submission, each as a variable's name and a
 /// directory. Yields none if the job sets `PATH` itself.
-fn named(job_env: &[Variable]) -> impl DoubleEndedIterator<Item = (&'static str, &str)> {
+fn submitted_environments(
+    job_env: &[Variable],
+) -> impl DoubleEndedIterator<Item = (&'static str, &str)> {
     let value_of = |name: &str| {
         let variable = job_env.iter().find(|variable| &*variable.name == name);
         variable.map(|variable| &*variable.value)
     };
-    let names = NAMES.into_iter().filter(move |_| value_of("PATH").is_none());
+    let names = ENVIRONMENT_VARIABLE_NAMES.into_iter().filter(move |_| value_of("PATH").is_none());
     let environments = names.filter_map(move |name| Some((name, value_of(name)?)));
     environments.filter(|(_, directory)| directory.starts_with('/'))
 }
@@ -100,13 +105,13 @@ mod tests {
     use super::*;
 
     /// The resulting `PATH` and warning for a job whose variables are given as `NAME: value, ...`.
-    fn path(env: &str) -> (String, Option<String>) {
+    fn path_and_warning(env: &str) -> (String, Option<String>) {
         let pairs = env.split(", ").map(|pair| pair.split_once(": ").unwrap());
         let env: Vec<Variable> = pairs.map(|(name, value)| Variable::new(name, value)).collect();
         let mut variables = Variables::from([("PATH".to_string(), "/bin".to_string())]);
         let to_shim_path = |path: &Path| Some(path.to_path_buf());
-        activate(&env, to_shim_path, &mut variables);
-        (variables["PATH"].clone(), remark(&env, to_shim_path, "n1"))
+        activate_submitted(&env, to_shim_path, &mut variables);
+        (variables["PATH"].clone(), missing_environment_warning(&env, to_shim_path, "n1"))
     }
 
     #[test]
@@ -120,10 +125,10 @@ mod tests {
         let venv = venv.display();
         let conda = conda.display();
         let both = format!("VIRTUAL_ENV: {venv}, CONDA_PREFIX: {conda}");
-        assert_eq!(path(&both), (format!("{venv}/bin:{conda}/bin:/bin"), None));
-        assert_eq!(path(&format!("{both}, PATH: /own")), ("/bin".into(), None));
+        assert_eq!(path_and_warning(&both), (format!("{venv}/bin:{conda}/bin:/bin"), None));
+        assert_eq!(path_and_warning(&format!("{both}, PATH: /own")), ("/bin".into(), None));
         let (search_path, warning) =
-            path(&format!("VIRTUAL_ENV: /nowhere/v, CONDA_PREFIX: {conda}"));
+            path_and_warning(&format!("VIRTUAL_ENV: /nowhere/v, CONDA_PREFIX: {conda}"));
         assert_eq!(search_path, format!("{conda}/bin:/bin"));
         let warning = warning.unwrap();
         assert!(
@@ -131,7 +136,7 @@ mod tests {
             "{warning}"
         );
         assert!(warning.contains("--env VIRTUAL_ENV="), "{warning}");
-        let (_, warning) = path("CONDA_PREFIX: /nowhere/c");
+        let (_, warning) = path_and_warning("CONDA_PREFIX: /nowhere/c");
         assert!(warning.unwrap().contains("--env CONDA_PREFIX="));
     }
 
@@ -140,7 +145,10 @@ mod tests {
         let pairs = [("PATH", "/bin"), ("PYTHONHOME", "/opt/python"), ("CONDA_PREFIX", "/c")];
         let mut variables: Variables =
             pairs.map(|(name, value)| (name.into(), value.into())).into();
-        enter(&Activation { directory: "/env".into(), ..Activation::default() }, &mut variables);
+        activate_prepared(
+            &Activation { directory: "/env".into(), ..Activation::default() },
+            &mut variables,
+        );
         let expected = [("PATH", "/env/bin:/bin"), ("VIRTUAL_ENV", "/env")];
         assert_eq!(variables, expected.map(|(name, value)| (name.into(), value.into())).into());
     }
@@ -151,7 +159,8 @@ mod tests {
         let bin = root.path().join("bin");
         std::fs::create_dir(&bin).unwrap();
         std::os::unix::fs::symlink("/nowhere/python3", bin.join("python")).unwrap();
-        let (search_path, warning) = path(&format!("VIRTUAL_ENV: {}", root.path().display()));
+        let (search_path, warning) =
+            path_and_warning(&format!("VIRTUAL_ENV: {}", root.path().display()));
         assert_eq!(search_path, "/bin");
         assert!(warning.unwrap().contains("its Python is not on node n1"));
     }

@@ -8,14 +8,14 @@ impl Sandbox {
     pub(super) fn worker_wrapper(&self) -> impl Iterator<Item = String> {
         self.launch.worker.iter().flat_map(|worker| {
             [
-                self.own_program().to_string_lossy().into(),
+                self.yard_program_path().to_string_lossy().into(),
                 "run-batches".into(),
                 self.shim_dir.join(WORK_SOCKET).to_string_lossy().into(),
-                self.orders.assignment.job.to_string(),
+                self.input.assignment.job.to_string(),
                 worker.items.clone(),
-                worker.output.clone(),
-                worker.size.to_string(),
-                worker.retries.to_string(),
+                worker.output_dir.clone(),
+                worker.batch_size.to_string(),
+                worker.retries_per_item.to_string(),
                 worker.timeout_ms.to_string(),
             ]
         })

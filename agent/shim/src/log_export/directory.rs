@@ -3,7 +3,7 @@
 //! **Invariant:** no symlink is followed below the directory that the job names, and only regular
 //! files are written.
 
-use super::is_below;
+use super::is_safe_relative_path;
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, openat};
 use nix::sys::stat::{Mode, mkdirat};
@@ -16,7 +16,7 @@ use std::path::Path;
 /// An open `logs.dir`.
 #[derive(Debug)]
 pub(super) struct ExportDirectory {
-    dir: OwnedFd,
+    dir_fd: OwnedFd,
 }
 
 impl ExportDirectory {
@@ -25,16 +25,16 @@ impl ExportDirectory {
         std::fs::create_dir_all(path)?;
         let mut options = OpenOptions::new();
         options.read(true).custom_flags(nix::libc::O_DIRECTORY);
-        Ok(ExportDirectory { dir: options.open(path)?.into() })
+        Ok(ExportDirectory { dir_fd: options.open(path)?.into() })
     }
 
     /// Opens a subdirectory, and creates the missing components of its path.
-    pub(super) fn subdirectory(&self, path: &str) -> io::Result<OwnedFd> {
-        if !is_below(path) {
+    pub(super) fn open_subdirectory(&self, path: &str) -> io::Result<OwnedFd> {
+        if !is_safe_relative_path(path) {
             return Err(Errno::EINVAL.into());
         }
         let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
-        let mut dir_fd = self.dir.try_clone()?;
+        let mut dir_fd = self.dir_fd.try_clone()?;
         for component in path.split('/') {
             match mkdirat(&dir_fd, component, Mode::S_IRWXU | Mode::S_IRWXG | Mode::S_IRWXO) {
                 // The open below rejects an existing entry that is not a directory.
@@ -47,10 +47,10 @@ impl ExportDirectory {
     }
 
     /// Opens a file below the directory for writing, and creates it if necessary.
-    pub(super) fn file(&self, path: &str) -> io::Result<File> {
+    pub(super) fn open_file(&self, path: &str) -> io::Result<File> {
         let (parent, name) = path.rsplit_once('/').ok_or(Errno::EINVAL)?;
-        let parent = self.subdirectory(parent)?;
-        if !is_below(name) {
+        let parent = self.open_subdirectory(parent)?;
+        if !is_safe_relative_path(name) {
             return Err(Errno::EINVAL.into());
         }
         // `O_NONBLOCK`: opening a named pipe must not wait for a reader.
@@ -76,8 +76,9 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let logs_dir = directory.path().join("new/logs");
         let export_directory = ExportDirectory::open(&logs_dir).unwrap();
-        export_directory.file("8/attempt-1/0.out").unwrap().write_all_at(b"abc", 0).unwrap();
-        let file = ExportDirectory::open(&logs_dir).unwrap().file("8/attempt-1/0.out").unwrap();
+        export_directory.open_file("8/attempt-1/0.out").unwrap().write_all_at(b"abc", 0).unwrap();
+        let file =
+            ExportDirectory::open(&logs_dir).unwrap().open_file("8/attempt-1/0.out").unwrap();
         assert_eq!(file.metadata().unwrap().len(), 3);
         file.write_all_at(b"de", 3).unwrap();
         assert_eq!(std::fs::read(logs_dir.join("8/attempt-1/0.out")).unwrap(), b"abcde");
@@ -110,7 +111,7 @@ mod tests {
             "0.out",
             "8/",
         ] {
-            assert!(export_directory.file(path).is_err(), "{path}");
+            assert!(export_directory.open_file(path).is_err(), "{path}");
         }
         assert_eq!(std::fs::read(outside.join("f")).unwrap(), b"kept");
         assert_eq!(std::fs::read_dir(&outside).unwrap().count(), 1);

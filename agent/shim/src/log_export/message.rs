@@ -7,7 +7,7 @@ use yard_common::limits::LOG_EXPORT_MESSAGE_BYTES_MAX;
 
 /// A request to the log export process.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum ToWriter {
+pub enum WriterRequest {
     /// Creates a file if it is missing, and returns its size.
     #[n(0)]
     Open {
@@ -37,20 +37,20 @@ pub enum ToWriter {
     Close(#[n(0)] String),
 }
 
-impl ToWriter {
+impl WriterRequest {
     /// The path of the file that the request is about.
     pub fn path(&self) -> &str {
         match self {
-            ToWriter::Open { path, .. } | ToWriter::Write { path, .. } | ToWriter::Close(path) => {
-                path
-            }
+            WriterRequest::Open { path, .. }
+            | WriterRequest::Write { path, .. }
+            | WriterRequest::Close(path) => path,
         }
     }
 }
 
 /// The reply to a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum FromWriter {
+pub enum WriterReply {
     /// The size of the opened file, after any truncation.
     #[n(0)]
     Size(#[n(0)] u64),

@@ -13,23 +13,23 @@ mod directory;
 mod message;
 mod program;
 
-pub use message::{FromWriter, ToWriter, read_frame, write_frame};
+pub use message::{WriterReply, WriterRequest, read_frame, write_frame};
 pub use program::main;
 
 use minicbor::{Decode, Encode};
 use std::path::Path;
 use std::{fs, io};
-use yard_agent_base::logs::{Kind, Writer};
+use yard_agent_base::logs::{StreamKind, WriterId};
 use yard_agent_sys::Identity;
-use yard_common::limits::{FILE_PATH_BYTES_MAX, LOG_EXPORT_NOTE_BYTES_MAX};
+use yard_common::limits::{FILE_PATH_BYTES_MAX, LOG_EXPORT_RECORD_BYTES_MAX};
 use yard_runtime::files;
 
 /// The file that stores a [`LogExport`] next to an attempt's logs until all of them are exported.
-const MARKER_FILE: &str = "delivery";
+const PENDING_EXPORT_FILE: &str = "delivery";
 
 /// The directory to which logs are exported, and the user who writes them.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
-pub struct Target {
+pub struct ExportTarget {
     /// The absolute path of the directory.
     #[n(0)]
     pub dir: String,
@@ -41,11 +41,11 @@ pub struct Target {
     pub(crate) umask: u32,
 }
 
-impl Target {
+impl ExportTarget {
     /// The target directory, with the identity and umask that files are written with.
-    pub fn new(dir: String, identity: Option<&Identity>, umask: u32) -> Target {
+    pub fn new(dir: String, identity: Option<&Identity>, umask: u32) -> ExportTarget {
         let ids = identity.map(|identity| (identity.uid, identity.gid, identity.groups.clone()));
-        Target { dir, identity: ids, umask }
+        ExportTarget { dir, identity: ids, umask }
     }
 }
 
@@ -54,7 +54,7 @@ impl Target {
 pub struct LogExport {
     /// The destination.
     #[n(0)]
-    pub target: Target,
+    pub target: ExportTarget,
     /// The attempt's subdirectory of the destination.
     #[n(1)]
     pub subdirectory: String,
@@ -69,7 +69,7 @@ pub struct LogExport {
 impl LogExport {
     /// Saves this export in the attempt's log directory, unless one is saved there already.
     pub fn save(&self, attempt_log_dir: &Path) -> io::Result<()> {
-        let path = attempt_log_dir.join(MARKER_FILE);
+        let path = attempt_log_dir.join(PENDING_EXPORT_FILE);
         if path.exists() {
             return Ok(());
         }
@@ -79,13 +79,14 @@ impl LogExport {
     /// Loads the export saved in an attempt's log directory; `None` if no export is pending.
     pub fn load(attempt_log_dir: &Path) -> Option<LogExport> {
         let bytes =
-            files::read(&attempt_log_dir.join(MARKER_FILE), LOG_EXPORT_NOTE_BYTES_MAX).ok()?;
+            files::read(&attempt_log_dir.join(PENDING_EXPORT_FILE), LOG_EXPORT_RECORD_BYTES_MAX)
+                .ok()?;
         minicbor::decode(&bytes).ok()
     }
 
     /// Marks the attempt's export as finished, by removing the saved file.
     pub fn mark_finished(attempt_log_dir: &Path) -> io::Result<()> {
-        match fs::remove_file(attempt_log_dir.join(MARKER_FILE)) {
+        match fs::remove_file(attempt_log_dir.join(PENDING_EXPORT_FILE)) {
             // The attempt's logs were deleted in the meantime.
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             result => result,
@@ -95,22 +96,22 @@ impl LogExport {
     /// The path of a log file, relative to the target directory. Rank numbers are unique in the
     /// gang. The launcher and the prepare steps write logs on every node, so their paths include
     /// the node's name.
-    pub fn path(&self, writer: Writer, kind: Kind) -> String {
+    pub fn relative_path(&self, writer: WriterId, kind: StreamKind) -> String {
         let LogExport { subdirectory, node, .. } = self;
         let extension = match kind {
-            Kind::Out => "out",
-            Kind::Err => "err",
+            StreamKind::Stdout => "out",
+            StreamKind::Stderr => "err",
         };
         match writer {
-            Writer::Rank(rank) => format!("{subdirectory}/{rank}.{extension}"),
-            Writer::Launcher => format!("{subdirectory}/launcher-{node}.{extension}"),
-            Writer::Prepare => format!("{subdirectory}/prepare-{node}.{extension}"),
+            WriterId::Rank(rank) => format!("{subdirectory}/{rank}.{extension}"),
+            WriterId::Launcher => format!("{subdirectory}/launcher-{node}.{extension}"),
+            WriterId::Prepare => format!("{subdirectory}/prepare-{node}.{extension}"),
         }
     }
 }
 
 /// Whether a path is relative, within the length limit, and cannot escape its base directory.
-fn is_below(path: &str) -> bool {
+fn is_safe_relative_path(path: &str) -> bool {
     let is_plain =
         |component: &str| !matches!(component, "" | "." | "..") && !component.contains('\0');
     path.len() <= FILE_PATH_BYTES_MAX && path.split('/').all(is_plain)
@@ -126,7 +127,7 @@ mod tests {
         let logs_dir = directory.path();
         assert_eq!(LogExport::load(logs_dir), None);
         let identity = Identity { uid: 7, gid: 8, groups: vec![8, 9] };
-        let target = Target::new("/share".into(), Some(&identity), 0o022);
+        let target = ExportTarget::new("/share".into(), Some(&identity), 0o022);
         let subdirectory = "8/attempt-1".into();
         let node = "n1".into();
         let export = LogExport { target, subdirectory, node, bytes_max: 1 << 20 };
@@ -139,21 +140,21 @@ mod tests {
     }
 
     #[test]
-    fn no_two_nodes_write_one_file() {
-        let target = Target::new("/share".into(), None, 0);
+    fn log_paths_are_unique_per_node_and_cannot_escape() {
+        let target = ExportTarget::new("/share".into(), None, 0);
         let subdirectory = "8/attempt-1".into();
         let node = "n1".into();
         let export = LogExport { target, subdirectory, node, bytes_max: 1 << 20 };
         for (writer, kind, path) in [
-            (Writer::Rank(12), Kind::Out, "8/attempt-1/12.out"),
-            (Writer::Launcher, Kind::Err, "8/attempt-1/launcher-n1.err"),
-            (Writer::Prepare, Kind::Out, "8/attempt-1/prepare-n1.out"),
+            (WriterId::Rank(12), StreamKind::Stdout, "8/attempt-1/12.out"),
+            (WriterId::Launcher, StreamKind::Stderr, "8/attempt-1/launcher-n1.err"),
+            (WriterId::Prepare, StreamKind::Stdout, "8/attempt-1/prepare-n1.out"),
         ] {
-            assert_eq!(export.path(writer, kind), path);
-            assert!(is_below(path));
+            assert_eq!(export.relative_path(writer, kind), path);
+            assert!(is_safe_relative_path(path));
         }
         for path in ["", "/a", "a//b", "../a", "a/..", "./a", "a\0b"] {
-            assert!(!is_below(path), "{path:?}");
+            assert!(!is_safe_relative_path(path), "{path:?}");
         }
     }
 }

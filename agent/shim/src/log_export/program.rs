@@ -5,9 +5,9 @@
 //! is flushed. A file's size then never includes missing data, and a hung share pins at most one
 //! chunk per export directory in the node's memory, which the ranks need.
 
-use super::Target;
+use super::ExportTarget;
 use super::directory::ExportDirectory;
-use super::message::{FromWriter, ToWriter, read_frame, write_frame};
+use super::message::{WriterReply, WriterRequest, read_frame, write_frame};
 use crate::limits::LOG_EXPORT_FILES_MAX;
 use nix::errno::Errno;
 use nix::sys::stat::{Mode, umask};
@@ -41,7 +41,7 @@ pub fn main(arguments: impl Iterator<Item = String>) -> ExitCode {
 /// attempt: the logs stay on the node in the meantime.
 fn create_subdirectory(dir: &str, subdirectory: &str, node: &str) -> ExitCode {
     let result = ExportDirectory::open(Path::new(dir))
-        .and_then(|directory| directory.subdirectory(subdirectory).map(drop));
+        .and_then(|directory| directory.open_subdirectory(subdirectory).map(drop));
     let Err(error) = result else { return ExitCode::SUCCESS };
     let errno = Errno::from_raw(error.raw_os_error().unwrap_or(0));
     let is_transient = matches!(errno, Errno::ENOSPC | Errno::EDQUOT | Errno::EROFS);
@@ -70,23 +70,23 @@ fn serve() -> io::Result<()> {
     let mut input = io::stdin().lock();
     let mut output = io::stdout().lock();
     let agent_pid = getppid();
-    let Some(target) = read_frame::<Target>(&mut input)? else { return Ok(()) };
+    let Some(target) = read_frame::<ExportTarget>(&mut input)? else { return Ok(()) };
     if let Some((uid, gid, groups)) = target.identity {
         become_user(&Identity { uid, gid, groups })?;
     }
     umask(Mode::from_bits_truncate(target.umask));
     let mut files = ExportFiles {
-        agent: agent_pid,
-        dir: target.dir,
+        agent_pid,
+        directory_path: target.dir,
         directory: None,
-        open: BTreeMap::new(),
+        open_files: BTreeMap::new(),
         use_count: 0,
     };
-    while let Some(request) = read_frame::<ToWriter>(&mut input)? {
+    while let Some(request) = read_frame::<WriterRequest>(&mut input)? {
         let reply = files.handle(&request).unwrap_or_else(|error| {
             // Reopen the directory for the next request: its share may have been unmounted.
             files.directory = None;
-            FromWriter::Failed(error.raw_os_error().unwrap_or(nix::libc::EIO))
+            WriterReply::Failed(error.raw_os_error().unwrap_or(nix::libc::EIO))
         });
         write_frame(&mut output, &reply)?;
     }
@@ -117,33 +117,33 @@ struct OpenFile {
 /// The files being written. The most recently used ones stay open.
 struct ExportFiles {
     /// The agent that started this process.
-    agent: Pid,
-    dir: String,
+    agent_pid: Pid,
+    directory_path: String,
     /// The open directory; `None` until it is first needed, and after an error.
     directory: Option<ExportDirectory>,
     /// Open files by path.
-    open: BTreeMap<String, OpenFile>,
+    open_files: BTreeMap<String, OpenFile>,
     /// Counts the accesses to files, as a clock for finding the least recently used one.
     use_count: u64,
 }
 
 impl ExportFiles {
-    fn handle(&mut self, request: &ToWriter) -> io::Result<FromWriter> {
+    fn handle(&mut self, request: &WriterRequest) -> io::Result<WriterReply> {
         match request {
-            ToWriter::Open { path, len_max } => {
-                self.open.remove(path);
-                let agent_pid = self.agent;
-                let file = self.file(path)?;
+            WriterRequest::Open { path, len_max } => {
+                self.open_files.remove(path);
+                let agent_pid = self.agent_pid;
+                let file = self.ensure_file_open(path)?;
                 let len = file.metadata()?.len();
                 let len_max = len_max.unwrap_or(len);
                 if len > len_max {
                     truncate_file(file, len_max, agent_pid)?;
                 }
-                Ok(FromWriter::Size(len.min(len_max)))
+                Ok(WriterReply::Size(len.min(len_max)))
             }
-            ToWriter::Write { path, offset, data } => {
-                let agent_pid = self.agent;
-                let file = self.file(path)?;
+            WriterRequest::Write { path, offset, data } => {
+                let agent_pid = self.agent_pid;
+                let file = self.ensure_file_open(path)?;
                 ensure_parent_is(agent_pid)?;
                 let write_result = file.write_all_at(data, *offset).and_then(|()| file.sync_data());
                 if let Err(error) = write_result {
@@ -152,41 +152,41 @@ impl ExportFiles {
                     let _ = truncate_file(file, *offset, agent_pid);
                     return Err(error);
                 }
-                Ok(FromWriter::Done)
+                Ok(WriterReply::Done)
             }
-            ToWriter::Close(path) => {
-                let file = match self.open.remove(path) {
+            WriterRequest::Close(path) => {
+                let file = match self.open_files.remove(path) {
                     Some(OpenFile { file, .. }) => file,
-                    None => self.directory()?.file(path)?,
+                    None => self.ensure_directory_open()?.open_file(path)?,
                 };
                 file.sync_all()?;
-                Ok(FromWriter::Done)
+                Ok(WriterReply::Done)
             }
         }
     }
 
-    fn directory(&mut self) -> io::Result<&ExportDirectory> {
+    fn ensure_directory_open(&mut self) -> io::Result<&ExportDirectory> {
         if self.directory.is_none() {
-            self.directory = Some(ExportDirectory::open(Path::new(&self.dir))?);
+            self.directory = Some(ExportDirectory::open(Path::new(&self.directory_path))?);
         }
         self.directory.as_ref().ok_or_else(|| Errno::ENOENT.into())
     }
 
-    fn file(&mut self, path: &str) -> io::Result<&File> {
+    fn ensure_file_open(&mut self, path: &str) -> io::Result<&File> {
         self.use_count += 1;
-        if !self.open.contains_key(path) {
-            let file = self.directory()?.file(path)?;
-            self.open.insert(path.to_string(), OpenFile { file, last_use: 0 });
+        if !self.open_files.contains_key(path) {
+            let file = self.ensure_directory_open()?.open_file(path)?;
+            self.open_files.insert(path.to_string(), OpenFile { file, last_use: 0 });
         }
-        if let Some(open_file) = self.open.get_mut(path) {
+        if let Some(open_file) = self.open_files.get_mut(path) {
             open_file.last_use = self.use_count;
         }
-        while self.open.len() > LOG_EXPORT_FILES_MAX {
-            let oldest = self.open.iter().min_by_key(|(_, open_file)| open_file.last_use);
+        while self.open_files.len() > LOG_EXPORT_FILES_MAX {
+            let oldest = self.open_files.iter().min_by_key(|(_, open_file)| open_file.last_use);
             let Some(oldest_path) = oldest.map(|(path, _)| path.clone()) else { break };
-            self.open.remove(&oldest_path);
+            self.open_files.remove(&oldest_path);
         }
-        let file = self.open.get(path).map(|open_file| &open_file.file);
+        let file = self.open_files.get(path).map(|open_file| &open_file.file);
         file.ok_or_else(|| Errno::ENOENT.into())
     }
 }
@@ -195,42 +195,48 @@ impl ExportFiles {
 mod tests {
     use super::*;
 
-    fn files(dir: &Path, agent_pid: Pid) -> ExportFiles {
+    fn export_files(dir: &Path, agent_pid: Pid) -> ExportFiles {
         let dir = dir.display().to_string();
-        ExportFiles { agent: agent_pid, dir, directory: None, open: BTreeMap::new(), use_count: 0 }
+        ExportFiles {
+            agent_pid,
+            directory_path: dir,
+            directory: None,
+            open_files: BTreeMap::new(),
+            use_count: 0,
+        }
     }
 
-    fn write(offset: u64, data: &[u8]) -> ToWriter {
-        ToWriter::Write { path: "8/0.out".into(), offset, data: data.into() }
+    fn write_request(offset: u64, data: &[u8]) -> WriterRequest {
+        WriterRequest::Write { path: "8/0.out".into(), offset, data: data.into() }
     }
 
-    fn open(len_max: Option<u64>) -> ToWriter {
-        ToWriter::Open { path: "8/0.out".into(), len_max }
+    fn open_request(len_max: Option<u64>) -> WriterRequest {
+        WriterRequest::Open { path: "8/0.out".into(), len_max }
     }
 
     #[test]
     fn unacknowledged_bytes_are_truncated() {
         let directory = tempfile::tempdir().unwrap();
-        let mut files = files(directory.path(), getppid());
-        assert_eq!(files.handle(&open(None)).unwrap(), FromWriter::Size(0));
-        assert_eq!(files.handle(&write(0, b"abc")).unwrap(), FromWriter::Done);
+        let mut files = export_files(directory.path(), getppid());
+        assert_eq!(files.handle(&open_request(None)).unwrap(), WriterReply::Size(0));
+        assert_eq!(files.handle(&write_request(0, b"abc")).unwrap(), WriterReply::Done);
         // Simulate a write of which the share stored the end, but not the beginning.
         let path = directory.path().join("8/0.out");
         std::fs::write(&path, b"abc\0\0\0gh").unwrap();
-        assert_eq!(files.handle(&open(Some(3))).unwrap(), FromWriter::Size(3));
+        assert_eq!(files.handle(&open_request(Some(3))).unwrap(), WriterReply::Size(3));
         assert_eq!(std::fs::read(&path).unwrap(), b"abc");
         // A file that is shorter than the limit is not extended.
-        assert_eq!(files.handle(&open(Some(9))).unwrap(), FromWriter::Size(3));
-        assert_eq!(files.handle(&open(None)).unwrap(), FromWriter::Size(3));
+        assert_eq!(files.handle(&open_request(Some(9))).unwrap(), WriterReply::Size(3));
+        assert_eq!(files.handle(&open_request(None)).unwrap(), WriterReply::Size(3));
     }
 
     #[test]
     fn a_writer_whose_agent_has_exited_changes_no_file() {
         let directory = tempfile::tempdir().unwrap();
-        let mut files = files(directory.path(), getppid());
-        files.handle(&write(0, b"abcdef")).unwrap();
-        files.agent = nix::unistd::getpid();
-        for request in [write(2, b"xx"), open(Some(2))] {
+        let mut files = export_files(directory.path(), getppid());
+        files.handle(&write_request(0, b"abcdef")).unwrap();
+        files.agent_pid = nix::unistd::getpid();
+        for request in [write_request(2, b"xx"), open_request(Some(2))] {
             let error = files.handle(&request).unwrap_err();
             assert_eq!(error.raw_os_error(), Some(nix::libc::ESRCH), "{request:?}");
         }

@@ -8,21 +8,21 @@ const ASSIGNMENT_VARIABLE: &str = "YARD_ASSIGNMENT";
 
 /// The writer of an event file, according to the file's name.
 #[derive(Debug, PartialEq, Eq)]
-enum Writer {
+enum EventFileWriter {
     /// The name has no host, or has this host but no process id.
     Unknown,
     OtherHost,
     /// The process with this id on this host.
-    Process(u32),
+    LocalProcess(u32),
 }
 
 /// Describes the writer of an event file if it is another host or another job. Returns `None` if
 /// the writer may be this job.
-pub(super) fn other_writer(path: &str) -> Option<&'static str> {
-    match parse(path, nix::unistd::gethostname().ok()?.to_str()?) {
-        Writer::Unknown => None,
-        Writer::OtherHost => Some("another host"),
-        Writer::Process(pid) => {
+pub(super) fn describe_other_writer(path: &str) -> Option<&'static str> {
+    match writer_from_path(path, nix::unistd::gethostname().ok()?.to_str()?) {
+        EventFileWriter::Unknown => None,
+        EventFileWriter::OtherHost => Some("another host"),
+        EventFileWriter::LocalProcess(pid) => {
             let environment = fs::read(format!("/proc/{pid}/environ")).ok()?;
             let writer_assignment = environment.split(|byte| *byte == 0).find_map(|variable| {
                 variable.strip_prefix(ASSIGNMENT_VARIABLE.as_bytes())?.strip_prefix(b"=")
@@ -33,16 +33,18 @@ pub(super) fn other_writer(path: &str) -> Option<&'static str> {
     }
 }
 
-fn parse(path: &str, own_host: &str) -> Writer {
+fn writer_from_path(path: &str, own_host: &str) -> EventFileWriter {
     let Some((_, suffix)) = path.rsplit_once("/events.out.tfevents.") else {
-        return Writer::Unknown;
+        return EventFileWriter::Unknown;
     };
-    let Some((_time, host_and_pid)) = suffix.split_once('.') else { return Writer::Unknown };
+    let Some((_time, host_and_pid)) = suffix.split_once('.') else {
+        return EventFileWriter::Unknown;
+    };
     let after_host =
         host_and_pid.strip_prefix(own_host).filter(|rest| !rest.starts_with(char::is_alphanumeric));
-    let Some(after_host) = after_host else { return Writer::OtherHost };
+    let Some(after_host) = after_host else { return EventFileWriter::OtherHost };
     let pid = after_host.split('.').nth(1).and_then(|pid| pid.parse().ok());
-    pid.map_or(Writer::Unknown, Writer::Process)
+    pid.map_or(EventFileWriter::Unknown, EventFileWriter::LocalProcess)
 }
 
 #[cfg(test)]
@@ -52,9 +54,12 @@ mod tests {
     #[test]
     fn a_file_name_identifies_its_writer() {
         let writer_of =
-            |suffix| parse(&format!("/runs/events.out.tfevents.1798{suffix}"), "gpu.n1");
-        assert_eq!(writer_of(".gpu.n1.77.0.v2"), Writer::Process(77));
-        assert_eq!(writer_of(".gpu.n12.77.0"), Writer::OtherHost);
-        assert_eq!([writer_of(".gpu.n1"), writer_of("")], [Writer::Unknown, Writer::Unknown]);
+            |suffix| writer_from_path(&format!("/runs/events.out.tfevents.1798{suffix}"), "gpu.n1");
+        assert_eq!(writer_of(".gpu.n1.77.0.v2"), EventFileWriter::LocalProcess(77));
+        assert_eq!(writer_of(".gpu.n12.77.0"), EventFileWriter::OtherHost);
+        assert_eq!(
+            [writer_of(".gpu.n1"), writer_of("")],
+            [EventFileWriter::Unknown, EventFileWriter::Unknown]
+        );
     }
 }

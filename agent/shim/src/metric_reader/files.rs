@@ -1,7 +1,7 @@
 //! Follows a JSON Lines file, and the event files below a TensorBoard directory.
 
-use super::event_writer::other_writer;
-use super::{READ_BYTES, ReaderConfig, Sink};
+use super::event_writer::describe_other_writer;
+use super::{MetricReaderConfig, READ_CHUNK_BYTES, ReportSink};
 use crate::limits::METRIC_DIRECTORY_ENTRIES_MAX;
 use minicbor::{Decode, Encode};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -9,18 +9,18 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use yard_metrics::limits::SERIES_MAX;
-use yard_metrics::report::{Lines, Report};
+use yard_metrics::report::{LineSplitter, Report};
 use yard_metrics::tfevents::{EventReader, name_prefix};
 
 /// How many bytes before the read position are checksummed to detect a rewritten file.
-const TAIL_BYTES: u64 = 256;
+const CHECKSUMMED_TAIL_BYTES: u64 = 256;
 /// The warning for a metric whose steps appear in several event files.
-const OVERLAP: &str = "several event files have the same steps of a metric, so its series mixes \
+const OVERLAPPING_STEPS_WARNING: &str = "several event files have the same steps of a metric, so its series mixes \
                        them; give each job its own directory, and each run in it its own name";
 
 /// How far a file was read.
 #[derive(Clone, Copy, Debug, Default, Encode, Decode)]
-pub(crate) struct Position {
+pub(crate) struct ReadPosition {
     #[n(0)]
     offset: u64,
     /// The CRC-32 of the bytes just before `offset`.
@@ -29,14 +29,14 @@ pub(crate) struct Position {
     /// The modification time of a file that existed before the ranks started. `None` for other
     /// files, and once the job has written to the file.
     #[n(2)]
-    modified_ns: Option<i64>,
+    modified_at_ns: Option<i64>,
 }
 
 /// Reads the metric files of one attempt as they grow.
-pub(super) struct Files<'a> {
-    order: &'a ReaderConfig,
+pub(super) struct MetricFiles<'a> {
+    config: &'a MetricReaderConfig,
     /// The read state of each file, by path.
-    followed: BTreeMap<String, FollowedFile>,
+    followed_files: BTreeMap<String, FollowedFile>,
     /// The fields below the job's `metrics` (`file`, `tensorboard`) whose files have had values.
     fields_with_values: BTreeSet<&'static str>,
     /// For each metric, the event file and the step of its last value.
@@ -45,37 +45,37 @@ pub(super) struct Files<'a> {
 
 #[derive(Default)]
 struct FollowedFile {
-    position: Position,
-    lines: Lines,
-    events: EventReader,
+    position: ReadPosition,
+    line_buffer: LineSplitter,
+    event_reader: EventReader,
     /// Describes the writer of this event file, if that is not this attempt.
     other_writer: Option<&'static str>,
 }
 
 /// A metrics file, with its path as the ranks see it.
-struct Source {
+struct MetricFile {
     path: String,
     /// For an event file, the prefix of its metric names. `None` for a JSON Lines file.
     event_prefix: Option<String>,
 }
 
 /// Returns the current end position of every metric file, by path.
-pub(super) fn baseline(config: &ReaderConfig) -> BTreeMap<String, Position> {
-    let end_position = |metric_file: Source| {
-        let file = open(config, &metric_file).ok()?;
+pub(super) fn end_positions(config: &MetricReaderConfig) -> BTreeMap<String, ReadPosition> {
+    let end_position = |metric_file: MetricFile| {
+        let file = open_metric_file(config, &metric_file).ok()?;
         let metadata = file.metadata().ok()?;
         let offset = metadata.len();
-        let modified_at_ns = Some(modified_ns(&metadata));
+        let modified_at_ns = Some(modification_time_ns(&metadata));
         let tail_checksum = tail_checksum(&file, offset).ok()?;
-        Some((metric_file.path, Position { offset, tail_checksum, modified_ns: modified_at_ns }))
+        Some((metric_file.path, ReadPosition { offset, tail_checksum, modified_at_ns }))
     };
     let mut ignored_problems = Vec::new();
-    list(config, &mut ignored_problems).into_iter().filter_map(end_position).collect()
+    list_metric_files(config, &mut ignored_problems).into_iter().filter_map(end_position).collect()
 }
 
-impl Files<'_> {
-    pub(super) fn new(config: &ReaderConfig) -> Files<'_> {
-        let follow_from_baseline = |(path, position): (&String, &Position)| {
+impl MetricFiles<'_> {
+    pub(super) fn new(config: &MetricReaderConfig) -> MetricFiles<'_> {
+        let follow_from_baseline = |(path, position): (&String, &ReadPosition)| {
             // A TensorBoard writer always starts a new file, so this attempt never appends to an
             // event file that existed before it.
             let is_event_file = config.sources.file.as_ref() != Some(path);
@@ -85,19 +85,23 @@ impl Files<'_> {
                 FollowedFile { position: *position, other_writer, ..FollowedFile::default() },
             )
         };
-        Files {
-            order: config,
-            followed: config.baseline.iter().map(follow_from_baseline).collect(),
+        MetricFiles {
+            config,
+            followed_files: config.baseline.iter().map(follow_from_baseline).collect(),
             fields_with_values: BTreeSet::new(),
             last_events: BTreeMap::new(),
         }
     }
 
     /// Reads all files to their current end. `is_last_read` means that the ranks have exited.
-    pub(super) fn read(&mut self, is_last_read: bool, sink: &mut Sink<'_>) -> io::Result<()> {
+    pub(super) fn read_to_end(
+        &mut self,
+        is_last_read: bool,
+        sink: &mut ReportSink<'_>,
+    ) -> io::Result<()> {
         let mut problems = Vec::new();
-        for metric_file in list(self.order, &mut problems) {
-            let Source { path, event_prefix } = &metric_file;
+        for metric_file in list_metric_files(self.config, &mut problems) {
+            let MetricFile { path, event_prefix } = &metric_file;
             let field = if event_prefix.is_some() { "tensorboard" } else { "file" };
             let mut send = |mut report: Report| {
                 for (name, _) in &mut report.values {
@@ -107,17 +111,20 @@ impl Files<'_> {
                 for problem in &mut report.problems {
                     *problem = format!("{path}: {problem}");
                 }
-                if event_prefix.is_some() && overlaps(&mut self.last_events, path, &report) {
-                    report.problems.push(OVERLAP.into());
+                if event_prefix.is_some()
+                    && record_step_and_detect_overlap(&mut self.last_events, path, &report)
+                {
+                    report.problems.push(OVERLAPPING_STEPS_WARNING.into());
                 }
                 sink(report)
             };
-            let followed_file = self.followed.entry(path.clone()).or_insert_with(|| FollowedFile {
-                other_writer: event_prefix.as_ref().and_then(|_| other_writer(path)),
-                ..FollowedFile::default()
-            });
-            let read_result = open(self.order, &metric_file)
-                .and_then(|file| followed_file.read(&file, &metric_file, &mut send));
+            let followed_file =
+                self.followed_files.entry(path.clone()).or_insert_with(|| FollowedFile {
+                    other_writer: event_prefix.as_ref().and_then(|_| describe_other_writer(path)),
+                    ..FollowedFile::default()
+                });
+            let read_result = open_metric_file(self.config, &metric_file)
+                .and_then(|file| followed_file.read_new_data(&file, &metric_file, &mut send));
             match read_result {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
                     problems.push(format!("cannot read {path}: {error}"))
@@ -126,11 +133,11 @@ impl Files<'_> {
             }
             if is_last_read {
                 // The file's last line may lack a newline.
-                let last_lines = followed_file.lines.push(b"\n");
+                let last_lines = followed_file.line_buffer.push(b"\n");
                 last_lines.iter().try_for_each(|line| send(Report::parse(line)))?;
             }
         }
-        let sources = &self.order.sources;
+        let sources = &self.config.sources;
         for (field, path) in [("file", &sources.file), ("tensorboard", &sources.tensorboard)] {
             if let Some(path) = path
                 && is_last_read
@@ -146,20 +153,25 @@ impl Files<'_> {
 
 impl FollowedFile {
     /// Parses the bytes after the read position. A file that was rewritten is read from its start.
-    fn read(&mut self, file: &File, metric_file: &Source, sink: &mut Sink<'_>) -> io::Result<()> {
+    fn read_new_data(
+        &mut self,
+        file: &File,
+        metric_file: &MetricFile,
+        sink: &mut ReportSink<'_>,
+    ) -> io::Result<()> {
         let metadata = file.metadata()?;
         let previous_position = self.position;
         if let Some(writer) = self.other_writer {
             let problem = (metadata.len() != previous_position.offset)
                 .then(|| format!("ignored, because {writer} writes it"));
             self.position.offset = metadata.len();
-            return problem.map(Report::problem).map_or(Ok(()), sink);
+            return problem.map(Report::from_problem).map_or(Ok(()), sink);
         }
         // A job that runs again may rewrite the file with identical bytes.
         let is_rewritten = metadata.len() == previous_position.offset
             && previous_position
-                .modified_ns
-                .is_some_and(|baseline_ns| baseline_ns != modified_ns(&metadata));
+                .modified_at_ns
+                .is_some_and(|baseline_ns| baseline_ns != modification_time_ns(&metadata));
         if is_rewritten
             || tail_checksum(file, previous_position.offset).ok()
                 != Some(previous_position.tail_checksum)
@@ -168,16 +180,21 @@ impl FollowedFile {
         }
         while self.position.offset < metadata.len() {
             let unread_bytes = metadata.len() - self.position.offset;
-            let mut bytes = vec![0; unread_bytes.min(READ_BYTES as u64) as usize];
+            let mut bytes = vec![0; unread_bytes.min(READ_CHUNK_BYTES as u64) as usize];
             file.read_exact_at(&mut bytes, self.position.offset)?;
             let offset = self.position.offset + bytes.len() as u64;
-            self.position =
-                Position { offset, tail_checksum: tail_checksum(file, offset)?, modified_ns: None };
+            self.position = ReadPosition {
+                offset,
+                tail_checksum: tail_checksum(file, offset)?,
+                modified_at_ns: None,
+            };
             match metric_file.event_prefix {
-                Some(_) => self.events.push(&bytes).into_iter().try_for_each(&mut *sink)?,
-                None => {
-                    self.lines.push(&bytes).iter().try_for_each(|line| sink(Report::parse(line)))?
-                }
+                Some(_) => self.event_reader.push(&bytes).into_iter().try_for_each(&mut *sink)?,
+                None => self
+                    .line_buffer
+                    .push(&bytes)
+                    .iter()
+                    .try_for_each(|line| sink(Report::parse(line)))?,
             }
         }
         Ok(())
@@ -186,7 +203,7 @@ impl FollowedFile {
 
 /// Records an event's step for each of its metrics. Returns whether the previous value of one of
 /// those metrics came from another file, at the same or a later step.
-fn overlaps(
+fn record_step_and_detect_overlap(
     last_events: &mut BTreeMap<String, (String, Option<u64>)>,
     path: &str,
     event: &Report,
@@ -205,15 +222,18 @@ fn overlaps(
 
 /// Lists the metric files, sorted by path. That sorts the event files of a directory by age, since
 /// their names start with the creation time.
-fn list(config: &ReaderConfig, problems: &mut Vec<String>) -> Vec<Source> {
-    let json_lines_file =
-        config.sources.file.iter().map(|path| Source { path: path.clone(), event_prefix: None });
-    let mut metric_files: Vec<Source> = json_lines_file.collect();
+fn list_metric_files(config: &MetricReaderConfig, problems: &mut Vec<String>) -> Vec<MetricFile> {
+    let json_lines_file = config
+        .sources
+        .file
+        .iter()
+        .map(|path| MetricFile { path: path.clone(), event_prefix: None });
+    let mut metric_files: Vec<MetricFile> = json_lines_file.collect();
     let Some(tensorboard_dir) = &config.sources.tensorboard else { return metric_files };
     let mut directories = VecDeque::from([String::new()]);
     let mut remaining_entries = METRIC_DIRECTORY_ENTRIES_MAX;
     while let Some(subdirectory) = directories.pop_front().filter(|_| remaining_entries > 0) {
-        let directory = format!("{}{tensorboard_dir}{subdirectory}", config.root);
+        let directory = format!("{}{tensorboard_dir}{subdirectory}", config.rank_root);
         let entries = fs::read_dir(directory).into_iter().flatten();
         for entry in entries.flatten().take(remaining_entries) {
             remaining_entries -= 1;
@@ -221,7 +241,7 @@ fn list(config: &ReaderConfig, problems: &mut Vec<String>) -> Vec<Source> {
             if entry.file_type().is_ok_and(|file_type| file_type.is_dir()) {
                 directories.push_back(format!("{subdirectory}/{name}"));
             } else if name.contains("tfevents") {
-                metric_files.push(Source {
+                metric_files.push(MetricFile {
                     path: format!("{tensorboard_dir}{subdirectory}/{name}"),
                     event_prefix: Some(name_prefix(&subdirectory)),
                 });
@@ -238,21 +258,21 @@ fn list(config: &ReaderConfig, problems: &mut Vec<String>) -> Vec<Source> {
     metric_files
 }
 
-fn open(config: &ReaderConfig, metric_file: &Source) -> io::Result<File> {
+fn open_metric_file(config: &MetricReaderConfig, metric_file: &MetricFile) -> io::Result<File> {
     // Without `O_NONBLOCK`, opening a named pipe would wait for a writer.
     File::options()
         .read(true)
         .custom_flags(nix::libc::O_NONBLOCK)
-        .open(format!("{}{}", config.root, metric_file.path))
+        .open(format!("{}{}", config.rank_root, metric_file.path))
 }
 
-fn modified_ns(metadata: &fs::Metadata) -> i64 {
+fn modification_time_ns(metadata: &fs::Metadata) -> i64 {
     metadata.mtime().wrapping_mul(1_000_000_000).wrapping_add(metadata.mtime_nsec())
 }
 
 /// Computes the CRC-32 of up to `CHECKSUMMED_TAIL_BYTES` bytes before `offset`.
 fn tail_checksum(file: &File, offset: u64) -> io::Result<u32> {
-    let mut tail = vec![0; offset.min(TAIL_BYTES) as usize];
-    file.read_exact_at(&mut tail, offset.saturating_sub(TAIL_BYTES))?;
+    let mut tail = vec![0; offset.min(CHECKSUMMED_TAIL_BYTES) as usize];
+    file.read_exact_at(&mut tail, offset.saturating_sub(CHECKSUMMED_TAIL_BYTES))?;
     Ok(crc32fast::hash(&tail))
 }

@@ -10,8 +10,8 @@ mod files;
 mod logs;
 
 use crate::checkpoints::FINISH_SIGNAL;
-use files::{Files, Position};
-use logs::Logs;
+use files::{MetricFiles, ReadPosition};
+use logs::LogFollower;
 use minicbor::{Decode, Encode};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::SigSet;
@@ -34,28 +34,28 @@ use yard_core::launch::MetricSources;
 use yard_metrics::report::Report;
 
 /// The shortest pause between two scans of the logs and files.
-const PAUSE_MIN: Duration = Duration::from_millis(500);
+const SCAN_PAUSE_MIN: Duration = Duration::from_millis(500);
 /// The pause is this multiple of the last scan's duration, to spare a slow file system.
 const PAUSE_TO_SCAN_RATIO: u32 = 20;
-const PAUSE_MAX: Duration = Duration::from_secs(10);
+const SCAN_PAUSE_MAX: Duration = Duration::from_secs(10);
 /// The most bytes that one read returns.
-const READ_BYTES: usize = 256 * 1024;
+const READ_CHUNK_BYTES: usize = 256 * 1024;
 
 /// Receives reports. An error means that the shim is gone.
-type Sink<'a> = dyn FnMut(Report) -> io::Result<()> + 'a;
+type ReportSink<'a> = dyn FnMut(Report) -> io::Result<()> + 'a;
 
 /// The metric reader's configuration, which it reads from stdin.
 #[derive(Debug, Encode, Decode)]
-pub(crate) struct ReaderConfig {
+pub(crate) struct MetricReaderConfig {
     /// The logs and files to read. Paths are absolute, as the ranks see them.
     #[n(0)]
     pub(crate) sources: MetricSources,
     /// The path by which this process reaches the ranks' root directory, without a trailing slash.
     #[n(1)]
-    pub(crate) root: String,
+    pub(crate) rank_root: String,
     /// The job's metrics socket, on which the shim listens.
     #[n(2)]
-    pub(crate) socket: PathBuf,
+    pub(crate) metrics_socket: PathBuf,
     /// The agent's data directory, which contains the logs.
     #[n(3)]
     pub(crate) agent_directory: String,
@@ -70,7 +70,7 @@ pub(crate) struct ReaderConfig {
     pub(crate) problems: Vec<String>,
     /// The end positions of the files before the ranks started.
     #[n(8)]
-    pub(crate) baseline: BTreeMap<String, Position>,
+    pub(crate) baseline: BTreeMap<String, ReadPosition>,
 }
 
 /// Runs the program with the arguments after its name.
@@ -81,7 +81,7 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     let _ = SigSet::all().thread_block();
     let result = read_request().and_then(|(config, _)| match arguments.next().as_deref() {
         Some("baseline") => save_baseline(config),
-        _ => follow(&config),
+        _ => follow_sources(&config),
     });
     let Err(error) = result else { return ExitCode::SUCCESS };
     eprintln!("metrics: cannot read the job's metrics: {error}");
@@ -90,8 +90,8 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
 
 /// Adds the files' current end positions to the configuration, and writes it back to the file that
 /// is stdin. The mode `follow` later reads the same file.
-fn save_baseline(mut config: ReaderConfig) -> io::Result<()> {
-    config.baseline = files::baseline(&config);
+fn save_baseline(mut config: MetricReaderConfig) -> io::Result<()> {
+    config.baseline = files::end_positions(&config);
     let bytes = minicbor::to_vec(config).map_err(io::Error::other)?;
     let config_file = File::from(io::stdin().as_fd().try_clone_to_owned()?);
     config_file.write_all_at(&bytes, 0)
@@ -99,32 +99,33 @@ fn save_baseline(mut config: ReaderConfig) -> io::Result<()> {
 
 /// Scans the logs and files periodically until the shim exits. After `FINISH_SIGNAL`, scans them
 /// once more and returns.
-fn follow(config: &ReaderConfig) -> io::Result<()> {
+fn follow_sources(config: &MetricReaderConfig) -> io::Result<()> {
     let shim_pid = getppid();
     let finish_signal = SignalFd::new(&FINISH_SIGNAL.into())?;
-    let mut socket = BufWriter::new(connect(&config.socket)?);
+    let mut socket = BufWriter::new(connect(&config.metrics_socket)?);
     let attempt_logs = AttemptLogs::new(
         &Paths::new(&config.agent_directory),
         config.job,
         config.task,
         config.attempt,
     );
-    let mut logs = Logs::new(attempt_logs, &config.sources);
-    let mut files = Files::new(config);
+    let mut logs = LogFollower::new(attempt_logs, &config.sources);
+    let mut files = MetricFiles::new(config);
     let mut problems = config.problems.clone();
     let mut is_last_read = false;
     while getppid() == shim_pid {
         let scan_started_at = Instant::now();
         let rank = Some(config.sources.rank);
         let mut send = |report| socket.write_all(Report { rank, ..report }.to_lines().as_bytes());
-        problems.drain(..).try_for_each(|problem| send(Report::problem(problem)))?;
-        logs.iter_mut().try_for_each(|logs| logs.read(is_last_read, &mut send))?;
-        files.read(is_last_read, &mut send)?;
+        problems.drain(..).try_for_each(|problem| send(Report::from_problem(problem)))?;
+        logs.iter_mut().try_for_each(|logs| logs.read_to_end(is_last_read, &mut send))?;
+        files.read_to_end(is_last_read, &mut send)?;
         socket.flush()?;
         if is_last_read {
             break;
         }
-        let pause = (scan_started_at.elapsed() * PAUSE_TO_SCAN_RATIO).clamp(PAUSE_MIN, PAUSE_MAX);
+        let pause =
+            (scan_started_at.elapsed() * PAUSE_TO_SCAN_RATIO).clamp(SCAN_PAUSE_MIN, SCAN_PAUSE_MAX);
         let timeout = PollTimeout::try_from(pause).unwrap_or(PollTimeout::MAX);
         let ready_count =
             poll(&mut [PollFd::new(finish_signal.as_fd(), PollFlags::POLLIN)], timeout);

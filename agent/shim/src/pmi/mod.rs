@@ -6,7 +6,7 @@
 //! reply comes when every rank of the gang has sent it. Tested with MPICH 4.0 and 5.0, and with
 //! Intel MPI 2021.
 //!
-//! [`Server`] serves the ranks of one node, and does no I/O. For each barrier, the nodes run one
+//! [`PmiServer`] serves the ranks of one node, and does no I/O. For each barrier, the nodes run one
 //! all-gather *round*. Each node contributes a *part*: the values that its ranks have published
 //! since the last barrier.
 
@@ -15,4 +15,4 @@ mod server;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use server::{Action, Server};
+pub(crate) use server::{PmiAction, PmiServer};

@@ -1,10 +1,10 @@
 //! Replays transcripts of ranks and the PMI servers of their nodes. Each line is a rank's request
 //! or action, and the indented lines below it are the expected results.
 
-use super::{Action, Server};
+use super::{PmiAction, PmiServer};
 
 /// The name and the text of each transcript.
-const CONVERSATIONS: [(&str, &str); 6] = [
+const TRANSCRIPTS: [(&str, &str); 6] = [
     ("mpich", include_str!("conversations/mpich.txt")),
     ("two_nodes", include_str!("conversations/two_nodes.txt")),
     ("refused", include_str!("conversations/refused.txt")),
@@ -14,103 +14,103 @@ const CONVERSATIONS: [(&str, &str); 6] = [
 ];
 
 /// The servers of all nodes of a gang, and the exchange between them.
-struct Gang {
-    servers: Vec<Server>,
+struct SimulatedGang {
+    servers: Vec<PmiServer>,
     /// The first global rank of each node.
-    first: Vec<u32>,
+    first_ranks: Vec<u32>,
     /// Each node's contribution to the current all-gather round, once it has sent one.
     parts: Vec<Option<Vec<u8>>>,
     /// The results since the last step, as transcript lines.
-    output: String,
+    result_lines: String,
 }
 
-impl Gang {
-    fn new(rank_counts: &[u32]) -> Gang {
+impl SimulatedGang {
+    fn new(rank_counts: &[u32]) -> SimulatedGang {
         let first_ranks = (0..rank_counts.len()).map(|node| rank_counts[..node].iter().sum());
-        Gang {
-            servers: (0..rank_counts.len()).map(|node| Server::new(rank_counts, node)).collect(),
-            first: first_ranks.collect(),
+        SimulatedGang {
+            servers: (0..rank_counts.len()).map(|node| PmiServer::new(rank_counts, node)).collect(),
+            first_ranks: first_ranks.collect(),
             parts: vec![None; rank_counts.len()],
-            output: String::new(),
+            result_lines: String::new(),
         }
     }
 
     /// The node and the local rank of a global rank.
-    fn locate(&self, rank: u32) -> (usize, u32) {
-        let node = self.first.partition_point(|first_rank| *first_rank <= rank) - 1;
-        (node, rank - self.first[node])
+    fn locate_rank(&self, rank: u32) -> (usize, u32) {
+        let node = self.first_ranks.partition_point(|first_rank| *first_rank <= rank) - 1;
+        (node, rank - self.first_ranks[node])
     }
 
     /// Records the actions of a node's server as result lines. Completes the round once every node
     /// has contributed.
-    fn act(&mut self, node: usize, actions: Vec<Action>) {
+    fn perform_actions(&mut self, node: usize, actions: Vec<PmiAction>) {
         for action in actions {
-            let first_rank = self.first[node];
+            let first_rank = self.first_ranks[node];
             let text = match action {
-                Action::Reply(rank, line) => format!("{} <- {line}", first_rank + rank),
-                Action::Disconnect(rank, reason) => {
+                PmiAction::Reply(rank, line) => format!("{} <- {line}", first_rank + rank),
+                PmiAction::Disconnect(rank, reason) => {
                     format!("{} is hung up on: {reason}", first_rank + rank)
                 }
-                Action::Abort(rank, exit_code) => {
+                PmiAction::Abort(rank, exit_code) => {
                     format!("{} ends the gang with {exit_code}", first_rank + rank)
                 }
-                Action::ExitedWithoutFinalize(rank) => {
+                PmiAction::ExitedWithoutFinalize(rank) => {
                     format!("{} has left without MPI_Finalize", first_rank + rank)
                 }
-                Action::AllExited => format!("node {node} knows that all have ended"),
-                Action::Share(part) => {
+                PmiAction::AllExited => format!("node {node} knows that all have ended"),
+                PmiAction::Contribute(part) => {
                     assert!(self.parts[node].is_none(), "a node has one part in a round");
                     self.parts[node] = Some(part);
                     continue;
                 }
             };
-            self.output += &format!("    {text}\n");
+            self.result_lines += &format!("    {text}\n");
         }
         if self.parts.iter().all(Option::is_some) {
             let parts: Vec<Vec<u8>> = self.parts.iter_mut().filter_map(Option::take).collect();
             for node in 0..self.servers.len() {
                 let actions = self.servers[node].on_round_complete(&parts);
-                self.act(node, actions);
+                self.perform_actions(node, actions);
             }
         }
     }
 
     /// Runs one transcript line: a global rank, followed by its PMI request or by an event such as
     /// its exit.
-    fn step(&mut self, line: &str) {
+    fn run_line(&mut self, line: &str) {
         let (rank, event) = line.split_once(' ').expect("a line has a rank and a request or event");
         let (node, local_rank) =
-            self.locate(rank.parse().expect("a line starts with a rank number"));
+            self.locate_rank(rank.parse().expect("a line starts with a rank number"));
         let actions = match event {
             "ends" => self.servers[node].on_exit(local_rank),
-            "waits for long" => self.servers[node].release(),
+            "waits for long" => self.servers[node].release_barrier_early(),
             request => self.servers[node].on_line(local_rank, request),
         };
-        self.act(node, actions);
+        self.perform_actions(node, actions);
     }
 }
 
 /// Runs the unindented lines of a transcript, and returns the transcript with the actual results.
 fn replay(expected_transcript: &str) -> String {
-    let mut gang = Gang::new(&[]);
+    let mut gang = SimulatedGang::new(&[]);
     let mut transcript = String::new();
     for line in expected_transcript.lines().filter(|line| !line.starts_with("    ")) {
         transcript += &format!("{line}\n");
         if let Some(counts_text) = line.strip_prefix("ranks on each node: ") {
             let rank_counts =
                 counts_text.split(' ').map(|count| count.parse().expect("a rank count"));
-            gang = Gang::new(&rank_counts.collect::<Vec<u32>>());
+            gang = SimulatedGang::new(&rank_counts.collect::<Vec<u32>>());
         } else if !line.is_empty() && !line.starts_with('#') {
-            gang.step(line);
-            transcript += &std::mem::take(&mut gang.output);
+            gang.run_line(line);
+            transcript += &std::mem::take(&mut gang.result_lines);
         }
     }
     transcript
 }
 
 #[test]
-fn ranks_are_answered_as_their_library_expects() {
-    for (name, transcript) in CONVERSATIONS {
+fn server_replies_match_the_transcripts() {
+    for (name, transcript) in TRANSCRIPTS {
         assert_eq!(replay(transcript), transcript, "{name}");
     }
 }

@@ -19,14 +19,14 @@ mod program;
 mod ranks;
 
 pub use program::main;
-pub(crate) use ranks::{Action, Ranks};
+pub(crate) use ranks::{PmixAction, RankTracker};
 
 use minicbor::bytes::ByteVec;
 use minicbor::{Decode, Encode};
 use yard_agent_sys::Namespace;
 
 /// The environment variables with which a rank finds the server.
-pub(crate) type Variables = Vec<(String, String)>;
+pub(crate) type RankVariables = Vec<(String, String)>;
 
 /// A message from the shim to the server. If a reply's data is `None`, the server fails the rank's
 /// request.
@@ -51,7 +51,7 @@ pub(crate) enum ToServer {
 pub(crate) enum FromServer {
     /// The ranks may start. Has the environment variables of each local rank.
     #[n(0)]
-    Ready(#[n(0)] Vec<Variables>),
+    Ready(#[n(0)] Vec<RankVariables>),
     /// The server failed to start, for this reason.
     #[n(1)]
     Failed(#[n(0)] String),
@@ -89,9 +89,9 @@ mod tests {
             node_index: 2,
             directory: "/t".into(),
         };
-        assert_eq!(namespace.ranks(), 2..3);
+        assert_eq!(namespace.local_ranks(), 2..3);
         assert_eq!(
-            [0, 1, 2, 3].map(|rank| namespace.node_of(rank)),
+            [0, 1, 2, 3].map(|rank| namespace.node_index_of(rank)),
             [Some(0), Some(0), Some(2), None]
         );
     }

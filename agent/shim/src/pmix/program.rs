@@ -15,7 +15,7 @@ use std::process::ExitCode;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use yard_agent_base::wire;
 use yard_agent_sys as sys;
-use yard_agent_sys::{Event, Namespace, PmixError, Reply, Server};
+use yard_agent_sys::{Namespace, PmixError, PmixEvent, PmixLibraryServer, PmixReply};
 
 /// Signals that are meant for the ranks, which need their server until they exit.
 const IGNORED_SIGNALS: [Signal; 6] = [
@@ -47,17 +47,17 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
 
 fn run(library: &Path) -> io::Result<()> {
     for signal in IGNORED_SIGNALS {
-        sys::ignore(signal)?;
+        sys::ignore_signal(signal)?;
     }
     let mut stream = UnixStream::from(sys::take_stdin()?);
-    let shim = Arc::new(Shim::new(stream.try_clone()?));
-    let ToServer::Begin(namespace) = wire::read(&mut stream, PMI_BYTES_MAX)? else {
+    let shim = Arc::new(ShimConnection::new(stream.try_clone()?));
+    let ToServer::Begin(namespace) = wire::read_message(&mut stream, PMI_BYTES_MAX)? else {
         return Err(io::Error::other("the shim's first message did not describe the job's ranks"));
     };
     for directory in [namespace.server_directory(), namespace.ranks_directory()] {
         std::fs::create_dir_all(directory)?;
     }
-    let server = match start(library, &namespace, &shim) {
+    let server = match start_server(library, &namespace, &shim) {
         Ok(server) => server,
         Err(error) => {
             shim.send(&FromServer::Failed(error.to_string()));
@@ -65,17 +65,17 @@ fn run(library: &Path) -> io::Result<()> {
         }
     };
     loop {
-        match wire::read(&mut stream, PMI_BYTES_MAX) {
+        match wire::read_message(&mut stream, PMI_BYTES_MAX) {
             Ok(ToServer::Begin(_)) => {}
             Ok(ToServer::FenceComplete(data)) => {
-                let reply = shim.waiting().fences.pop_front();
+                let reply = shim.lock_pending_requests().fences.pop_front();
                 if let Some(reply) = reply {
                     reply.send(data.map(Into::into));
                 }
             }
             Ok(ToServer::Lookup(request_id, rank)) => server.request_data(rank, request_id),
             Ok(ToServer::LookupResult(request_id, data)) => {
-                let reply = shim.waiting().lookups.remove(&request_id);
+                let reply = shim.lock_pending_requests().lookups.remove(&request_id);
                 if let Some(reply) = reply {
                     reply.send(data.map(Into::into));
                 }
@@ -94,68 +94,75 @@ fn run(library: &Path) -> io::Result<()> {
 }
 
 /// Starts the library's server, and sends each rank's environment variables to the shim.
-fn start(library: &Path, namespace: &Namespace, shim: &Arc<Shim>) -> Result<Server, PmixError> {
-    let ranks = namespace.ranks();
+fn start_server(
+    library: &Path,
+    namespace: &Namespace,
+    shim: &Arc<ShimConnection>,
+) -> Result<PmixLibraryServer, PmixError> {
+    let ranks = namespace.local_ranks();
     let callback_shim = shim.clone();
     let first_rank = ranks.start;
-    let server =
-        Server::start(library, namespace, move |event| callback_shim.on_event(event, first_rank))?;
-    let variables = ranks.map(|rank| server.variables(rank)).collect::<Result<_, _>>()?;
+    let server = PmixLibraryServer::start(library, namespace, move |event| {
+        callback_shim.on_event(event, first_rank)
+    })?;
+    let variables = ranks.map(|rank| server.rank_variables(rank)).collect::<Result<_, _>>()?;
     shim.send(&FromServer::Ready(variables));
     Ok(server)
 }
 
 /// The connection to the shim, and the requests that wait for its replies.
-struct Shim {
+struct ShimConnection {
     stream: Mutex<UnixStream>,
-    waiting: Mutex<Waiting>,
+    pending_requests: Mutex<PendingRequests>,
 }
 
 /// The library's requests that the shim has not answered yet, each with the handle for its reply.
 #[derive(Default)]
-struct Waiting {
+struct PendingRequests {
     /// Oldest first.
-    fences: VecDeque<Reply>,
+    fences: VecDeque<PmixReply>,
     /// By request id.
-    lookups: BTreeMap<u64, Reply>,
+    lookups: BTreeMap<u64, PmixReply>,
     last_request_id: u64,
 }
 
-impl Shim {
-    fn new(stream: UnixStream) -> Shim {
-        Shim { stream: Mutex::new(stream), waiting: Mutex::default() }
+impl ShimConnection {
+    fn new(stream: UnixStream) -> ShimConnection {
+        ShimConnection { stream: Mutex::new(stream), pending_requests: Mutex::default() }
     }
 
-    fn waiting(&self) -> MutexGuard<'_, Waiting> {
+    fn lock_pending_requests(&self) -> MutexGuard<'_, PendingRequests> {
         // No code panics while it holds the lock.
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pending_requests.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn send(&self, message: &FromServer) {
         let mut stream = self.stream.lock().unwrap_or_else(PoisonError::into_inner);
         // Ignore errors: this process exits when the shim is gone.
-        let _ = stream.write_all(&wire::frame(message));
+        let _ = stream.write_all(&wire::encode_frame(message));
     }
 
     /// Forwards a library event to the shim. `first_rank` is this node's first global rank.
-    fn on_event(&self, event: Event, first_rank: u32) {
+    fn on_event(&self, event: PmixEvent, first_rank: u32) {
         let to_local_rank = |rank: u32| rank.saturating_sub(first_rank);
         let message = match event {
-            Event::Connected(rank) => FromServer::Initialized(to_local_rank(rank)),
-            Event::Finalized(rank) => FromServer::Finalized(to_local_rank(rank)),
-            Event::Aborted(rank, exit_code) => FromServer::Aborted(to_local_rank(rank), exit_code),
-            Event::Fence(data, reply) => {
-                self.waiting().fences.push_back(reply);
+            PmixEvent::Connected(rank) => FromServer::Initialized(to_local_rank(rank)),
+            PmixEvent::Finalized(rank) => FromServer::Finalized(to_local_rank(rank)),
+            PmixEvent::Aborted(rank, exit_code) => {
+                FromServer::Aborted(to_local_rank(rank), exit_code)
+            }
+            PmixEvent::Fence(data, reply) => {
+                self.lock_pending_requests().fences.push_back(reply);
                 FromServer::Fence(data.into())
             }
-            Event::DataRequested(rank, reply) => {
-                let mut pending_requests = self.waiting();
+            PmixEvent::DataRequested(rank, reply) => {
+                let mut pending_requests = self.lock_pending_requests();
                 pending_requests.last_request_id += 1;
                 let request_id = pending_requests.last_request_id;
                 pending_requests.lookups.insert(request_id, reply);
                 FromServer::Lookup(request_id, rank)
             }
-            Event::DataReady(request_id, data) => {
+            PmixEvent::DataReady(request_id, data) => {
                 FromServer::LookupResult(request_id, data.map(ByteVec::from))
             }
         };

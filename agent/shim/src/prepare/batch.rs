@@ -2,19 +2,19 @@
 //! exist on the node are bind-mounted into the image, and results in the image's writable layer
 //! would be deleted with the attempt.
 
-use super::{Step, StepProgram, create_directory};
+use super::{Step, StepProgram, mkdir_program};
 use crate::launch::Sandbox;
 use yard_agent_base::prepare_error::PrepareError;
 
-pub(super) struct BatchOutput;
+pub(super) struct CreateBatchOutput;
 
-impl Step for BatchOutput {
+impl Step for CreateBatchOutput {
     fn name(&self) -> &'static str {
         "batch.output"
     }
 
-    fn program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
+    fn build_program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
         let worker = sandbox.launch.worker.as_ref().filter(|_| sandbox.launch.image.is_some());
-        worker.map(|worker| create_directory(sandbox, self.name(), &worker.output)).transpose()
+        worker.map(|worker| mkdir_program(sandbox, self.name(), &worker.output_dir)).transpose()
     }
 }

@@ -1,18 +1,18 @@
 //! Prepares a job with checkpoints: provides the `yard` command that reports them, creates their
 //! directory, and chooses the checkpoint to resume from.
 
-use super::{Step, StepProgram, create_directory, scripts};
+use super::{Step, StepProgram, mkdir_program, scripts};
 use crate::launch::Sandbox;
-use crate::limits::CHECKPOINT_DIR_MS;
+use crate::limits::CHECKPOINT_DIR_TIMEOUT_MS;
 use yard_agent_base::prepare_error::PrepareError;
 use yard_common::cause::PrepareStep;
 use yard_common::format_duration;
 use yard_core::launch::Checkpoint;
 
 /// Provides the `yard` command, and creates the checkpoint directory.
-pub(super) struct Checkpoints;
+pub(super) struct SetUpCheckpoints;
 
-impl Step for Checkpoints {
+impl Step for SetUpCheckpoints {
     fn name(&self) -> &'static str {
         "checkpoint.dir"
     }
@@ -21,13 +21,15 @@ impl Step for Checkpoints {
     /// image, the image step does this.
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
         let needs_wrapper = sandbox.launch.checkpoint.is_some() && sandbox.launch.image.is_none();
-        let Some(directory) = sandbox.wrappers().filter(|_| needs_wrapper) else { return Ok(()) };
-        let quoted_program = sandbox.orders.settings.program.replace('\'', "'\\''");
+        let Some(directory) = sandbox.wrapper_directory().filter(|_| needs_wrapper) else {
+            return Ok(());
+        };
+        let quoted_program = sandbox.input.settings.yard_executable.replace('\'', "'\\''");
         let script = format!("#!/bin/sh\nexec '{quoted_program}' \"$@\"\n");
-        scripts::write(&directory.join("yard"), &script, 0o500, &sandbox.account)
+        scripts::write_executable(&directory.join("yard"), &script, 0o500, &sandbox.account)
     }
 
-    fn program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
+    fn build_program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
         let (task, attempt) = sandbox.first_task()?;
         // The directory must exist beforehand if yard reads or writes it, or if the job has an
         // image: a directory that is created inside the image is deleted with the attempt. In all
@@ -39,23 +41,24 @@ impl Step for Checkpoints {
             return Ok(None);
         };
         let path = sandbox.checkpoint_directory(checkpoint, task, attempt);
-        create_directory(sandbox, self.name(), &path.to_string_lossy()).map(Some)
+        mkdir_program(sandbox, self.name(), &path.to_string_lossy()).map(Some)
     }
 }
 
 /// Chooses the checkpoint to resume from. This step follows the job's `prepare` command, which may
 /// download a checkpoint.
-pub(super) struct ChooseResume;
+pub(super) struct ChooseResumeCheckpoint;
 
-impl Step for ChooseResume {
+impl Step for ChooseResumeCheckpoint {
     fn name(&self) -> &'static str {
         "checkpoint"
     }
 
-    fn program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
+    fn build_program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
         // Allow at least the prepare timeout, since the program may have to copy a checkpoint.
-        let timeout_ms = sandbox.launch.prepare_ms.unwrap_or(0).max(CHECKPOINT_DIR_MS);
-        Ok(sandbox.resume_chooser()?.map(|process| StepProgram {
+        let timeout_ms =
+            sandbox.launch.prepare_timeout_ms.unwrap_or(0).max(CHECKPOINT_DIR_TIMEOUT_MS);
+        Ok(sandbox.resume_chooser_process()?.map(|process| StepProgram {
             process,
             name: "checkpoint selection",
             timeout_ms,
@@ -63,21 +66,21 @@ impl Step for ChooseResume {
                 "scanning checkpoint.dir timed out after {}",
                 format_duration(timeout_ms)
             ),
-            step: PrepareStep::Mount,
+            failure_kind: PrepareStep::Mount,
             prints_own_error: true,
         }))
     }
 }
 
 /// Passes the chosen checkpoint to the ranks.
-pub(super) struct AdoptResume;
+pub(super) struct PassResumeCheckpoint;
 
-impl Step for AdoptResume {
+impl Step for PassResumeCheckpoint {
     fn name(&self) -> &'static str {
         "checkpoint"
     }
 
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
-        sandbox.adopt_resume()
+        sandbox.apply_resume_choice()
     }
 }

@@ -10,39 +10,40 @@ use yard_agent_base::shim_dir::CODE_BUNDLE;
 use yard_common::cause::PrepareStep;
 use yard_common::format_duration;
 
-const TIMEOUT_MS: u64 = 5 * 60 * 1_000;
+const UNPACK_TIMEOUT_MS: u64 = 5 * 60 * 1_000;
 
-pub(super) struct Code;
+pub(super) struct UnpackCode;
 
 /// The directory of the job's code; `None` if the job has no code bundle.
-pub(super) fn directory(sandbox: &Sandbox) -> Option<PathBuf> {
-    sandbox.launch.code.is_some().then(|| sandbox.scratch.join("code"))
+pub(super) fn code_directory(sandbox: &Sandbox) -> Option<PathBuf> {
+    sandbox.launch.code.is_some().then(|| sandbox.scratch_dir.join("code"))
 }
 
-impl Step for Code {
+impl Step for UnpackCode {
     fn name(&self) -> &'static str {
         "code"
     }
 
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
-        if let Some(directory) = directory(sandbox) {
-            sandbox.set("YARD_CODE_DIR", directory.display());
+        if let Some(directory) = code_directory(sandbox) {
+            sandbox.set_variable("YARD_CODE_DIR", directory.display());
         }
         Ok(())
     }
 
-    fn program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
-        let Some(directory) = directory(sandbox) else { return Ok(None) };
-        let bundle = File::open(sandbox.shim_dir.join(CODE_BUNDLE)).map_err(PrepareError::Code)?;
+    fn build_program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
+        let Some(directory) = code_directory(sandbox) else { return Ok(None) };
+        let bundle =
+            File::open(sandbox.shim_dir.join(CODE_BUNDLE)).map_err(PrepareError::MissingCode)?;
         Ok(Some(StepProgram {
-            process: sandbox.unpacker(&directory, bundle)?,
+            process: sandbox.code_unpacker_process(&directory, bundle)?,
             name: "the code unpacker",
-            timeout_ms: TIMEOUT_MS,
+            timeout_ms: UNPACK_TIMEOUT_MS,
             timeout_message: format!(
                 "unpacking the job's code timed out after {}",
-                format_duration(TIMEOUT_MS)
+                format_duration(UNPACK_TIMEOUT_MS)
             ),
-            step: PrepareStep::Code,
+            failure_kind: PrepareStep::Code,
             prints_own_error: true,
         }))
     }

@@ -6,15 +6,15 @@ use yard_agent_base::prepare_error::PrepareError;
 use yard_common::cause::PrepareStep;
 use yard_common::format_duration;
 
-pub(super) struct Command;
+pub(super) struct RunPrepareCommand;
 
-impl Step for Command {
+impl Step for RunPrepareCommand {
     fn name(&self) -> &'static str {
         "prepare"
     }
 
-    fn program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
-        let Some(process) = sandbox.preparation()? else { return Ok(None) };
+    fn build_program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
+        let Some(process) = sandbox.prepare_command_process()? else { return Ok(None) };
         let timeout_ms = sandbox.launch.prepare.as_ref().map_or(0, |prepare| prepare.timeout_ms);
         let timeout = format_duration(timeout_ms);
         Ok(Some(StepProgram {
@@ -24,7 +24,7 @@ impl Step for Command {
             timeout_message: format!(
                 "the prepare command took longer than its prepare_timeout of {timeout}"
             ),
-            step: PrepareStep::Setup,
+            failure_kind: PrepareStep::Setup,
             prints_own_error: false,
         }))
     }

@@ -7,10 +7,10 @@ use yard_agent_sys::EgressFilter;
 
 /// Attaches the pool's egress filter, if it has one. The addresses of the gang's nodes and of this
 /// node stay reachable.
-pub(super) fn restrict(sandbox: &mut Sandbox) -> io::Result<()> {
-    let Some((policy, gang_addresses)) = &sandbox.orders.assignment.egress else { return Ok(()) };
+pub(super) fn restrict_egress(sandbox: &mut Sandbox) -> io::Result<()> {
+    let Some((policy, gang_addresses)) = &sandbox.input.assignment.egress else { return Ok(()) };
     let interfaces =
-        interface::addresses().ok_or_else(|| io::Error::other("cannot list interfaces"))?;
+        interface::list_addresses().ok_or_else(|| io::Error::other("cannot list interfaces"))?;
     let local_ips = interfaces.iter().map(|address| address.ip);
     let gang_ips = gang_addresses.iter().filter_map(|address| address.parse().ok());
     let rules = policy.rules(gang_ips.chain(local_ips));
@@ -19,10 +19,12 @@ pub(super) fn restrict(sandbox: &mut Sandbox) -> io::Result<()> {
         .iter()
         .map(|(network, is_allowed)| (network.address, network.prefix, *is_allowed))
         .collect();
-    let cgroup_path =
-        sandbox.cgroup.v2().ok_or_else(|| io::Error::other("the job has no cgroup v2"))?;
+    let cgroup_path = sandbox
+        .cgroup
+        .v2_directory()
+        .ok_or_else(|| io::Error::other("the job has no cgroup v2"))?;
     EgressFilter::new(&filter_rules)?.attach(std::fs::File::open(cgroup_path)?.as_fd())?;
-    if sandbox.orders.assignment.node_rank == 0 {
+    if sandbox.input.assignment.node_rank == 0 {
         sandbox.notes.push(format!("network: jobs in this pool {policy}"));
     }
     Ok(())

@@ -9,56 +9,56 @@ use super::{Step, scripts};
 use crate::launch::{GangNode, Sandbox};
 use std::fs;
 use yard_agent_base::prepare_error::PrepareError;
-use yard_core::launch::Starts;
+use yard_core::launch::StartMode;
 
-pub(super) struct Gang;
+pub(super) struct SetUpGangFiles;
 
-impl Step for Gang {
+impl Step for SetUpGangFiles {
     fn name(&self) -> &'static str {
         "gang"
     }
 
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
         sandbox.check_interface()?;
-        let open_mpi_line = |node: &GangNode| format!("{} slots={}\n", node.name, node.ranks);
+        let open_mpi_line = |node: &GangNode| format!("{} slots={}\n", node.name, node.rank_count);
         let variables = ["YARD_HOSTFILE", "AZ_BATCHAI_MPI_HOST_FILE"];
-        write_hosts(sandbox, "hostfile", variables, open_mpi_line)?;
-        let is_single_node = sandbox.orders.assignment.nodes.len() == 1;
-        if sandbox.launch.starts == Starts::FirstRank && !is_single_node {
-            let mpich_line = |node: &GangNode| format!("{}:{}\n", node.address, node.ranks);
+        write_hostfile(sandbox, "hostfile", variables, open_mpi_line)?;
+        let is_single_node = sandbox.input.assignment.nodes.len() == 1;
+        if sandbox.launch.start_mode == StartMode::FirstRank && !is_single_node {
+            let mpich_line = |node: &GangNode| format!("{}:{}\n", node.address, node.rank_count);
             let variables = ["HYDRA_HOST_FILE", "I_MPI_HYDRA_HOST_FILE"];
-            write_hosts(sandbox, "hydra.hosts", variables, mpich_line)?;
+            write_hostfile(sandbox, "hydra.hosts", variables, mpich_line)?;
         }
-        if let Some(socket) = sandbox.socket() {
-            sandbox.set("YARD_SOCKET", socket.display());
+        if let Some(socket) = sandbox.job_socket_path() {
+            sandbox.set_variable("YARD_SOCKET", socket.display());
         }
-        if sandbox.launch.starts != Starts::Ranks {
+        if sandbox.launch.start_mode != StartMode::Ranks {
             let path = sandbox.shim_dir.join("rsh");
-            let script = remote_shell(&sandbox.own_program().to_string_lossy());
-            scripts::write(&path, &script, 0o755, &sandbox.account)?;
-            sandbox.set("YARD_RSH", path.display());
+            let script = remote_shell_script(&sandbox.yard_program_path().to_string_lossy());
+            scripts::write_executable(&path, &script, 0o755, &sandbox.account)?;
+            sandbox.set_variable("YARD_RSH", path.display());
         }
         Ok(())
     }
 }
 
 /// Writes a hostfile with one line per node, and sets two variables to its path.
-fn write_hosts(
+fn write_hostfile(
     sandbox: &mut Sandbox,
     file_name: &str,
     variables: [&str; 2],
     format_line: impl Fn(&GangNode) -> String,
 ) -> Result<(), PrepareError> {
     let path = sandbox.shim_dir.join(file_name);
-    let lines: String = sandbox.orders.assignment.nodes.iter().map(format_line).collect();
+    let lines: String = sandbox.input.assignment.nodes.iter().map(format_line).collect();
     let write_result = fs::write(&path, lines);
-    write_result.map_err(|source| PrepareError::Scratch { path: path.clone(), source })?;
-    variables.iter().for_each(|variable| sandbox.set(variable, path.display()));
+    write_result.map_err(|source| PrepareError::CreatePath { path: path.clone(), source })?;
+    variables.iter().for_each(|variable| sandbox.set_variable(variable, path.display()));
     Ok(())
 }
 
 /// The text of the script that replaces `ssh`. `program` is the path of `yard`.
-fn remote_shell(program: &str) -> String {
+fn remote_shell_script(program: &str) -> String {
     let quoted_program = program.replace('\'', "'\\''");
     format!("#!/bin/sh\nexec '{quoted_program}' shim-dial \"$@\"\n")
 }
@@ -69,6 +69,9 @@ mod tests {
 
     #[test]
     fn the_remote_shell_quotes_the_program_path() {
-        assert_eq!(remote_shell("/a b/y'd"), "#!/bin/sh\nexec '/a b/y'\\''d' shim-dial \"$@\"\n");
+        assert_eq!(
+            remote_shell_script("/a b/y'd"),
+            "#!/bin/sh\nexec '/a b/y'\\''d' shim-dial \"$@\"\n"
+        );
     }
 }

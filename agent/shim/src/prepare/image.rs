@@ -9,144 +9,163 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
-use yard_agent_base::helper::PROGRAM;
+use yard_agent_base::helper::EXECUTABLE;
 use yard_agent_base::paths::Paths;
 use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_base::python_package;
 use yard_agent_base::secret_files::SecretDirectory;
 use yard_agent_base::shim_dir::{STAGED_IMAGE, WRITABLE_LAYER};
-use yard_agent_images::root::{Gpus, ImageWorkdir, Root, RootRequest, StagedImage, User};
+use yard_agent_images::root::{ContainerRoot, Gpus, ImageWorkdir, RootRequest, StagedImage, User};
 use yard_common::cause::PrepareStep;
 use yard_common::format_duration;
 use yard_core::launch::{ImageSpec, SHARED_TEMP};
 
 /// Generous, since a bind-mounted path may be on a slow share, and GPU hooks take time.
-const TIMEOUT_MS: u64 = 120_000;
+const MOUNT_TIMEOUT_MS: u64 = 120_000;
 /// The file with the helper's input, in the shim's directory.
-const ORDER: &str = "image-order";
+const ROOT_REQUEST_FILE: &str = "image-order";
 /// The prefixes of the variables that hold the paths of the job's inputs and outputs.
 const PATH_VARIABLE_PREFIXES: [&str; 2] = ["YARD_INPUT_", "YARD_OUTPUT_"];
 
 /// Runs the helper that creates the namespace.
-pub(super) struct Mount;
+pub(super) struct MountImage;
 
-impl Step for Mount {
+impl Step for MountImage {
     fn name(&self) -> &'static str {
         "image"
     }
 
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
         let Some(image) = sandbox.launch.image.clone() else { return Ok(()) };
-        scripts::write(&sandbox.own_program(), PROGRAM, 0o500, &sandbox.account)?;
-        let path = sandbox.programs();
-        python_package::install(&path).map_err(|source| PrepareError::Scratch { path, source })?;
-        let request = order(sandbox, &image, read_staged_image(sandbox)?)?;
+        scripts::write_executable(
+            &sandbox.yard_program_path(),
+            EXECUTABLE,
+            0o500,
+            &sandbox.account,
+        )?;
+        let path = sandbox.yard_program_directory();
+        python_package::install(&path)
+            .map_err(|source| PrepareError::CreatePath { path, source })?;
+        let request = build_root_request(sandbox, &image, read_staged_image(sandbox)?)?;
         let bytes = minicbor::to_vec(request).expect("writing to memory does not fail");
-        let path = sandbox.shim_dir.join(ORDER);
-        fs::write(&path, bytes).map_err(|source| PrepareError::Scratch { path, source })?;
-        let (shim_socket, helper_socket) = UnixDatagram::pair().map_err(PrepareError::Image)?;
-        shim_socket.set_nonblocking(true).map_err(PrepareError::Image)?;
-        sandbox.handover = Some([shim_socket, helper_socket].map(OwnedFd::from));
+        let path = sandbox.shim_dir.join(ROOT_REQUEST_FILE);
+        fs::write(&path, bytes).map_err(|source| PrepareError::CreatePath { path, source })?;
+        let (shim_socket, helper_socket) =
+            UnixDatagram::pair().map_err(PrepareError::MissingImage)?;
+        shim_socket.set_nonblocking(true).map_err(PrepareError::MissingImage)?;
+        sandbox.image_handover_sockets = Some([shim_socket, helper_socket].map(OwnedFd::from));
         Ok(())
     }
 
-    fn program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
-        let Some([_, helper_socket]) = &sandbox.handover else { return Ok(None) };
-        let helper_stdin = File::from(helper_socket.try_clone().map_err(PrepareError::Image)?);
-        let mut process = sandbox.root_helper("image-root", helper_stdin)?;
-        process.argv.push(c_string(&sandbox.shim_dir.join(ORDER).to_string_lossy())?);
+    fn build_program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
+        let Some([_, helper_socket]) = &sandbox.image_handover_sockets else { return Ok(None) };
+        let helper_stdin =
+            File::from(helper_socket.try_clone().map_err(PrepareError::MissingImage)?);
+        let mut process = sandbox.root_helper_process("image-root", helper_stdin)?;
+        process.argv.push(c_string(&sandbox.shim_dir.join(ROOT_REQUEST_FILE).to_string_lossy())?);
         Ok(Some(StepProgram {
             process,
             name: "container setup",
-            timeout_ms: TIMEOUT_MS,
+            timeout_ms: MOUNT_TIMEOUT_MS,
             timeout_message: format!(
                 "image: mounting the image timed out after {}",
-                format_duration(TIMEOUT_MS)
+                format_duration(MOUNT_TIMEOUT_MS)
             ),
-            step: PrepareStep::Image,
+            failure_kind: PrepareStep::Image,
             prints_own_error: true,
         }))
     }
 }
 
 /// Receives the namespace from the helper.
-pub(super) struct Mounted;
+pub(super) struct ReceiveImageNamespace;
 
-impl Step for Mounted {
+impl Step for ReceiveImageNamespace {
     fn name(&self) -> &'static str {
         "image"
     }
 
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
-        let Some([shim_socket, _]) = sandbox.handover.take() else { return Ok(()) };
-        let root = Root::receive(shim_socket.as_fd()).map_err(PrepareError::Image)?;
+        let Some([shim_socket, _]) = sandbox.image_handover_sockets.take() else { return Ok(()) };
+        let root =
+            ContainerRoot::receive(shim_socket.as_fd()).map_err(PrepareError::MissingImage)?;
         let StagedImage { image, note, .. } = read_staged_image(sandbox)?;
-        sandbox.workdir = c_string(&root.info.directory)?;
-        sandbox.set("TMPDIR", "/tmp");
-        sandbox.set("YARD_IMAGE_DIGEST", image.digest);
+        sandbox.workdir = c_string(&root.info.start_directory)?;
+        sandbox.set_variable("TMPDIR", "/tmp");
+        sandbox.set_variable("YARD_IMAGE_DIGEST", image.digest);
         sandbox.notes.extend(note.map(|note| format!("image: {note}")));
         sandbox.notes.extend(root.info.notes.clone());
         let locality_key = sandbox.launch.locality.as_ref().and_then(|keys| keys.image);
-        let store = RootRequest::of(&Paths::new(&sandbox.orders.settings.root), &image).store;
-        let largest_layer = Path::new(&store).join(&image.largest);
-        super::note_kept(sandbox, locality_key, &largest_layer);
+        let store =
+            RootRequest::for_image(&Paths::new(&sandbox.input.settings.data_directory), &image)
+                .store_directory;
+        let largest_layer = Path::new(&store).join(&image.largest_layer_key);
+        super::record_cache_locality(sandbox, locality_key, &largest_layer);
         sandbox.container = Some(Container { root, config: image.config });
         Ok(())
     }
 }
 
 fn read_staged_image(sandbox: &Sandbox) -> Result<StagedImage, PrepareError> {
-    let bytes = fs::read(sandbox.shim_dir.join(STAGED_IMAGE)).map_err(PrepareError::Image)?;
-    minicbor::decode(&bytes).map_err(|error| PrepareError::Image(io::Error::other(error)))
+    let bytes =
+        fs::read(sandbox.shim_dir.join(STAGED_IMAGE)).map_err(PrepareError::MissingImage)?;
+    minicbor::decode(&bytes).map_err(|error| PrepareError::MissingImage(io::Error::other(error)))
 }
 
 /// Builds the input of the helper that mounts the image.
-fn order(
+fn build_root_request(
     sandbox: &Sandbox,
     image: &ImageSpec,
     staged_image: StagedImage,
 ) -> Result<RootRequest, PrepareError> {
     let account = &sandbox.account;
-    let assignment = &sandbox.orders.assignment;
-    let settings = &sandbox.orders.settings;
+    let assignment = &sandbox.input.assignment;
+    let settings = &sandbox.input.settings;
     let path_to_string = |path: &Path| path.to_string_lossy().into();
     let groups =
         account.identity.as_ref().map_or(vec![account.gid], |identity| identity.groups.clone());
     let name = account.name.clone();
     let home = account.home.clone();
     let gpu_uuids: Vec<String> = assignment.gpus.iter().map(|gpu| gpu.uuid.clone()).collect();
-    let gpu_device_files = settings.gpu_nodes.clone();
+    let gpu_device_files = settings.gpu_device_files.clone();
     let cdi_dirs = staged_image.cdi_dirs;
     let memory_bytes = Some(assignment.amounts.memory_bytes).filter(|bytes| *bytes > 0);
     Ok(RootRequest {
         writable_layer: path_to_string(&sandbox.shim_dir.join(WRITABLE_LAYER)),
-        user: User { name, home, ids: sandbox.owner(), groups },
-        as_root: image.root,
-        tmp: path_to_string(&scratch::tmp(&sandbox.scratch)),
+        user: User { name, home, ids: sandbox.owner_ids(), groups },
+        runs_as_root: image.runs_as_root,
+        tmp_directory: path_to_string(&scratch::tmp_directory(&sandbox.scratch_dir)),
         shm_bytes: image.shm_bytes.or(memory_bytes),
-        host_paths: bind_paths(sandbox, image)?.iter().map(|path| path_to_string(path)).collect(),
-        has_job_mounts: sandbox.mounts.is_some(),
+        host_paths: paths_to_bind_mount(sandbox, image)?
+            .iter()
+            .map(|path| path_to_string(path))
+            .collect(),
+        has_job_mounts: sandbox.mount_namespace.is_some(),
         workdir: sandbox.workdir.to_string_lossy().into(),
         default_workdir: image
-            .use_workdir
+            .uses_image_workdir
             .then(|| ImageWorkdir(staged_image.image.config.workdir.clone())),
         devices: staged_image.devices,
-        rdma: !gpu_uuids.is_empty() || assignment.nodes.len() > 1,
+        has_rdma: !gpu_uuids.is_empty() || assignment.nodes.len() > 1,
         gpus: (!gpu_uuids.is_empty()).then_some(Gpus {
             uuids: gpu_uuids,
-            nodes: gpu_device_files,
+            device_files: gpu_device_files,
             cdi_dirs,
         }),
-        ..RootRequest::of(&Paths::new(&settings.root), &staged_image.image)
+        ..RootRequest::for_image(&Paths::new(&settings.data_directory), &staged_image.image)
     })
 }
 
 /// The paths on the node that the job's settings or variables refer to, and that must therefore be
 /// visible in the image.
-fn bind_paths(sandbox: &Sandbox, image: &ImageSpec) -> Result<Vec<PathBuf>, PrepareError> {
+fn paths_to_bind_mount(sandbox: &Sandbox, image: &ImageSpec) -> Result<Vec<PathBuf>, PrepareError> {
     let launch = &sandbox.launch;
-    let shim_input = &sandbox.orders;
-    let mut paths = vec![sandbox.scratch.clone(), sandbox.shim_dir.clone(), sandbox.first_logs()?];
+    let shim_input = &sandbox.input;
+    let mut paths = vec![
+        sandbox.scratch_dir.clone(),
+        sandbox.shim_dir.clone(),
+        sandbox.ensure_first_log_directory()?,
+    ];
     // Relative targets are removed below. They are in the scratch directory, which is listed
     // already.
     paths.extend(launch.mounts.iter().map(|mount| PathBuf::from(&*mount.target)));
@@ -155,17 +174,17 @@ fn bind_paths(sandbox: &Sandbox, image: &ImageSpec) -> Result<Vec<PathBuf>, Prep
     let path_variables = sandbox.variables.iter().filter(|(name, _)| is_path_variable(name));
     paths.extend(path_variables.map(|(_, path)| path.into()));
     let shared_temp_variables =
-        launch.variables.iter().filter(|variable| *variable.name == *SHARED_TEMP);
+        launch.launcher_variables.iter().filter(|variable| *variable.name == *SHARED_TEMP);
     paths.extend(shared_temp_variables.map(|variable| PathBuf::from(&*variable.value)));
     paths.extend(launch.checkpoint.as_ref().map(|checkpoint| PathBuf::from(&*checkpoint.dir)));
-    paths.extend(launch.worker.as_ref().map(|worker| PathBuf::from(&worker.output)));
-    if launch.secrets.iter().any(|secret| !secret.as_value) {
+    paths.extend(launch.worker.as_ref().map(|worker| PathBuf::from(&worker.output_dir)));
+    if launch.secrets.iter().any(|secret| !secret.is_passed_by_value) {
         paths.extend(
-            SecretDirectory::of(Path::new(&shim_input.settings.root), shim_input.id)
-                .map(|secret_directory| secret_directory.files()),
+            SecretDirectory::of(Path::new(&shim_input.settings.data_directory), shim_input.id)
+                .map(|secret_directory| secret_directory.files_dir()),
         );
     }
-    paths.extend(image.home.then(|| PathBuf::from(&sandbox.account.home)));
+    paths.extend(image.mounts_home.then(|| PathBuf::from(&sandbox.account.home)));
     paths.retain(|path| path.is_absolute());
     Ok(paths)
 }

@@ -1,62 +1,62 @@
 //! Creates the assignment's cgroup, and computes the per-process limits that this node allows.
 
 use super::Step;
-use crate::launch::{Orders, Sandbox};
+use crate::launch::{Sandbox, ShimInput};
 use crate::limits::ASSIGNMENT_PIDS_MIN;
 use nix::libc;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
-use yard_agent_base::cgroup::{Cgroup, CpuLimit, GroupLimits};
-use yard_agent_base::paths::tag;
+use yard_agent_base::cgroup::{Cgroup, CgroupLimits, CpuLimit};
+use yard_agent_base::paths::assignment_tag;
 use yard_agent_base::prepare_error::PrepareError;
-use yard_agent_base::shim_dir::CPUS;
+use yard_agent_base::shim_dir::CPUS_FILE;
 use yard_agent_sys::ProcessLimit;
-use yard_core::launch::{self, Bound};
+use yard_core::launch::{self, LimitValue};
 
 /// The open file limit of a job that requests `max`: more than any program needs, but low enough
 /// for programs that close every possible descriptor before `exec`. Some systems allow 10^9.
-const FILES_MAX: u64 = 1 << 20;
+const OPEN_FILES_MAX: u64 = 1 << 20;
 
-pub(super) struct Limits;
+pub(super) struct ApplyLimits;
 
-impl Step for Limits {
+impl Step for ApplyLimits {
     fn name(&self) -> &'static str {
         "limits"
     }
 
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
-        sandbox.cgroup = make_group(sandbox)?;
+        sandbox.cgroup = create_assignment_cgroup(sandbox)?;
         sandbox.cgroup_handle = sandbox.cgroup.open_v2()?;
         let (limits, notes) = process_limits(&sandbox.launch.limits);
-        sandbox.limits = limits;
+        sandbox.process_limits = limits;
         sandbox.notes.extend(notes);
-        super::egress::restrict(sandbox).map_err(PrepareError::Egress)
+        super::egress::restrict_egress(sandbox).map_err(PrepareError::Egress)
     }
 }
 
-fn make_group(sandbox: &Sandbox) -> Result<Cgroup, PrepareError> {
-    let Orders { id, assignment, settings, .. } = &sandbox.orders;
+fn create_assignment_cgroup(sandbox: &Sandbox) -> Result<Cgroup, PrepareError> {
+    let ShimInput { id, assignment, settings, .. } = &sandbox.input;
     let amounts = &assignment.amounts;
-    let cpu_list = std::fs::read_to_string(sandbox.shim_dir.join(CPUS)).ok();
-    let limits = GroupLimits {
+    let cpu_list = std::fs::read_to_string(sandbox.shim_dir.join(CPUS_FILE)).ok();
+    let limits = CgroupLimits {
         memory_bytes: Some(amounts.memory_bytes).filter(|bytes| *bytes > 0),
         pids: match sandbox.launch.limits.pids {
             None => Some(default_pids_max()),
-            Some(Bound::Max) => None,
-            Some(Bound::At(count)) => u32::try_from(count).ok(),
+            Some(LimitValue::Max) => None,
+            Some(LimitValue::At(count)) => u32::try_from(count).ok(),
         },
         cpu_milli: Some(amounts.cpu_milli).filter(|cpu_milli| *cpu_milli > 0),
-        cpus: match cpu_list.and_then(|text| text.parse().ok()) {
+        cpu_limit: match cpu_list.and_then(|text| text.parse().ok()) {
             Some(cpus) => CpuLimit::Pinned(cpus),
-            None if settings.cpus_bound && amounts.cpu_milli > 0 => CpuLimit::Quota,
+            None if settings.has_cpu_quota && amounts.cpu_milli > 0 => CpuLimit::Quota,
             None => CpuLimit::Unlimited,
         },
     };
-    let cgroup = settings.cgroups().group(&tag(*id), &limits)?;
+    let cgroup = settings.cgroups().create_cgroup(&assignment_tag(*id), &limits)?;
     if sandbox.launch.worker.is_some() {
         cgroup.disable_oom_group()?;
     }
-    if let Some(rule) = settings.gpu_nodes.rule(&assignment.gpus) {
-        cgroup.allow_devices(&rule, settings.cgroup_programs)?;
+    if let Some(rule) = settings.gpu_device_files.device_rule(&assignment.gpus) {
+        cgroup.apply_device_rule(&rule, settings.has_device_bpf)?;
     }
     Ok(cgroup)
 }
@@ -65,7 +65,7 @@ fn make_group(sandbox: &Sandbox) -> Result<Cgroup, PrepareError> {
 /// request for `max` never causes a note.
 fn process_limits(requested_limits: &launch::Limits) -> (Vec<ProcessLimit>, Vec<String>) {
     // The kernel's maximum, which even root cannot exceed.
-    let kernel_open_files_max = read_number("/proc/sys/fs/nr_open").unwrap_or(FILES_MAX);
+    let kernel_open_files_max = read_number("/proc/sys/fs/nr_open").unwrap_or(OPEN_FILES_MAX);
     let requests = [
         ("nofile", Resource::RLIMIT_NOFILE, libc::RLIMIT_NOFILE, Some(requested_limits.nofile)),
         ("memlock", Resource::RLIMIT_MEMLOCK, libc::RLIMIT_MEMLOCK, Some(requested_limits.memlock)),
@@ -78,11 +78,11 @@ fn process_limits(requested_limits: &launch::Limits) -> (Vec<ProcessLimit>, Vec<
         let Some(request) = request else { continue };
         let ceiling = if name == "nofile" { kernel_open_files_max } else { libc::RLIM_INFINITY };
         let value = match request {
-            Bound::Max if name == "nofile" => ceiling.min(FILES_MAX),
-            Bound::Max => ceiling,
-            Bound::At(value) => value.min(ceiling),
+            LimitValue::Max if name == "nofile" => ceiling.min(OPEN_FILES_MAX),
+            LimitValue::Max => ceiling,
+            LimitValue::At(value) => value.min(ceiling),
         };
-        if let Bound::At(requested_value) = request {
+        if let LimitValue::At(requested_value) = request {
             let (granted_value, reason) = match try_raise_hard_limit(nix_resource, value) {
                 Some(hard_limit) => {
                     (hard_limit, "the agent lacks CAP_SYS_RESOURCE to raise its own limit")
@@ -124,15 +124,15 @@ fn read_number(path: &str) -> Option<u64> {
 mod tests {
     use super::*;
 
-    fn limits(nofile: Bound) -> (Vec<ProcessLimit>, Vec<String>) {
-        let memlock = Bound::Max;
-        let core = Bound::At(0);
+    fn limits_with_nofile(nofile: LimitValue) -> (Vec<ProcessLimit>, Vec<String>) {
+        let memlock = LimitValue::Max;
+        let core = LimitValue::At(0);
         process_limits(&launch::Limits { nofile, memlock, core, stack: None, pids: None })
     }
 
     #[test]
     fn a_request_for_the_maximum_causes_no_note() {
-        let (limits, notes) = limits(Bound::Max);
+        let (limits, notes) = limits_with_nofile(LimitValue::Max);
         assert_eq!(notes, Vec::<String>::new());
         let core_limit = limits.iter().find(|limit| limit.resource == libc::RLIMIT_CORE).unwrap();
         assert_eq!((limits.len(), core_limit.value), (3, 0));
@@ -143,7 +143,7 @@ mod tests {
 
     #[test]
     fn a_file_limit_above_the_kernel_maximum_causes_a_note() {
-        let (_, notes) = limits(Bound::At(4_000_000_000));
+        let (_, notes) = limits_with_nofile(LimitValue::At(4_000_000_000));
         assert_eq!(notes.len(), 1, "{notes:?}");
         assert!(notes[0].starts_with("limits.nofile: 4000000000 was requested"), "{notes:?}");
     }

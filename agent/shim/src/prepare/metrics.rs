@@ -5,24 +5,24 @@ use crate::launch::Sandbox;
 use yard_agent_base::prepare_error::PrepareError;
 use yard_common::cause::PrepareStep;
 
-pub(super) struct Baseline;
+pub(super) struct RecordMetricBaseline;
 
-impl Step for Baseline {
+impl Step for RecordMetricBaseline {
     fn name(&self) -> &'static str {
         "metrics"
     }
 
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
-        sandbox.write_metric_order()
+        sandbox.write_metric_reader_config()
     }
 
-    fn program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
-        Ok(sandbox.metric_reader("baseline")?.map(|process| StepProgram {
+    fn build_program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
+        Ok(sandbox.metric_reader_process("baseline")?.map(|process| StepProgram {
             process,
             name: "the scan of the metric files",
-            timeout_ms: sandbox.launch.prepare_ms.unwrap_or(u64::MAX),
+            timeout_ms: sandbox.launch.prepare_timeout_ms.unwrap_or(u64::MAX),
             timeout_message: "metrics: scanning the files took longer than prepare_timeout".into(),
-            step: PrepareStep::Mount,
+            failure_kind: PrepareStep::Mount,
             prints_own_error: true,
         }))
     }

@@ -1,7 +1,7 @@
 //! Prepare steps: they set up a node for an assignment before its first task, and clean up after
 //! its last.
 //!
-//! **A step** is a type in this directory with an entry in `STEPS`. The shim completes each step in
+//! **A step** is a type in this directory with an entry in `PREPARE_STEPS`. The shim completes each step in
 //! order: first the step's `prepare` method, then its program. The first failure fails the attempt.
 //! The agent undoes all steps in reverse order once no process is left. The shim's directory is
 //! deleted last: as long as it exists, a restarted agent finds the assignment, releases it and
@@ -36,8 +36,8 @@ mod wrappers;
 
 pub use namespaces::are_possible as namespaces_are_possible;
 
-use crate::launch::{Orders, Process, Sandbox};
-use crate::limits::CHECKPOINT_DIR_MS;
+use crate::launch::{Process, Sandbox, ShimInput};
+use crate::limits::CHECKPOINT_DIR_TIMEOUT_MS;
 use std::path::Path;
 use yard_agent_base::cache;
 use yard_agent_base::paths::Paths;
@@ -52,39 +52,39 @@ use yard_core::locality::LocalityKey;
 /// The cgroup is first, so that the programs of all other steps run in it. Root owns the scratch
 /// directory until `CreateNamespaces` has mounted it, so the job cannot replace any path that root
 /// creates or mounts there. After that, root opens nothing that the job can write.
-pub(crate) const STEPS: &[&dyn Step] = &[
-    &limits::Limits,
-    &scratch::Scratch,
-    &workdir::Workdir,
-    &namespaces::Namespaces,
-    &mounts::Mounts,
-    &code::Code,
-    &secrets::Secrets,
-    &outputs::Outputs,
-    &gang::Gang,
-    &scripts::Scripts,
-    &wrappers::Wrappers,
-    &log_directory::OutputDirectory,
-    &checkpoints::Checkpoints,
-    &batch::BatchOutput,
-    &shared_temp::Shared,
-    &inputs::Find,
-    &inputs::CopyPublic,
-    &inputs::Copy,
-    &inputs::Copied,
-    &packages::Packages,
-    &packages::Environment,
-    &image::Mount,
-    &image::Mounted,
-    &path_outputs::Variables,
-    &command::Command,
-    &checkpoints::ChooseResume,
-    &checkpoints::AdoptResume,
-    &metrics::Baseline,
-    &network_check::TorchProbe,
-    &network_check::NetworkCheck,
-    &network_check::AllReduce,
-    &path_outputs::Collection,
+pub(crate) const PREPARE_STEPS: &[&dyn Step] = &[
+    &limits::ApplyLimits,
+    &scratch::CreateScratch,
+    &workdir::ChooseWorkdir,
+    &namespaces::CreateNamespaces,
+    &mounts::MountVolumes,
+    &code::UnpackCode,
+    &secrets::PassSecrets,
+    &outputs::CreateOutputDirectories,
+    &gang::SetUpGangFiles,
+    &scripts::WriteScripts,
+    &wrappers::WriteWrappers,
+    &log_directory::CreateLogExportDirectory,
+    &checkpoints::SetUpCheckpoints,
+    &batch::CreateBatchOutput,
+    &shared_temp::CreateSharedTemp,
+    &inputs::CheckInputs,
+    &inputs::CopyToSharedCache,
+    &inputs::CopyToAccountCache,
+    &inputs::UseCachedCopies,
+    &packages::InstallPackages,
+    &packages::ActivateEnvironment,
+    &image::MountImage,
+    &image::ReceiveImageNamespace,
+    &path_outputs::SetOutputVariables,
+    &command::RunPrepareCommand,
+    &checkpoints::ChooseResumeCheckpoint,
+    &checkpoints::PassResumeCheckpoint,
+    &metrics::RecordMetricBaseline,
+    &network_check::ProbeTorch,
+    &network_check::CheckNetwork,
+    &network_check::MeasureAllReduce,
+    &path_outputs::WriteCollectionPlan,
 ];
 
 /// One step in preparing a node for an assignment.
@@ -106,19 +106,19 @@ pub(crate) trait Step: Sync {
     /// Builds the step's program, if it has one, which must succeed before the next step. The
     /// program runs like a rank: as the job's user, in the job's cgroup and under the lease.
     /// Processes that it leaves behind are killed when it exits.
-    fn program(&self, _: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
+    fn build_program(&self, _: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
         Ok(None)
     }
 
     /// For a step whose program is only a probe: the sandbox's field that receives whether the
     /// probe succeeded. A probe may fail, time out or not exist; the result is then `false`, and
     /// the preparation continues.
-    fn answer<'a>(&self, _: &'a mut Sandbox) -> Option<&'a mut bool> {
+    fn probe_result_slot<'a>(&self, _: &'a mut Sandbox) -> Option<&'a mut bool> {
         None
     }
 
     /// Removes everything that the step created, even if it failed halfway. Must be idempotent.
-    fn undo(&self, _: &Finished<'_>) {}
+    fn undo(&self, _: &FinishedAssignment<'_>) {}
 }
 
 /// A program that a step runs.
@@ -131,25 +131,25 @@ pub(crate) struct StepProgram {
     /// The error message for a timeout.
     pub(crate) timeout_message: String,
     /// The kind of failure that the attempt's exit cause reports if the program fails.
-    pub(crate) step: PrepareStep,
+    pub(crate) failure_kind: PrepareStep,
     /// Whether the program prints its own error message.
     pub(crate) prints_own_error: bool,
 }
 
 /// An assignment whose processes have all exited.
-pub struct Finished<'a> {
+pub struct FinishedAssignment<'a> {
     /// The input that the assignment's shim received.
-    pub orders: &'a Orders,
+    pub input: &'a ShimInput,
     /// The paths in the agent's data directory.
     pub paths: &'a Paths,
     /// Removes a directory in the background.
-    pub remove: &'a dyn Fn(&Path),
+    pub remove_directory: &'a dyn Fn(&Path),
 }
 
 /// Records the locality key of a cache entry. Without that record, later jobs may be placed on
 /// nodes that lack the entry.
-fn note_kept(sandbox: &Sandbox, key: Option<LocalityKey>, entry: &Path) {
-    let paths = Paths::new(&sandbox.orders.settings.root);
+fn record_cache_locality(sandbox: &Sandbox, key: Option<LocalityKey>, entry: &Path) {
+    let paths = Paths::new(&sandbox.input.settings.data_directory);
     let result = key.map_or(Ok(()), |key| cache::record_locality_key(&paths, key, entry));
     if let Err(error) = result {
         log(format_args!(
@@ -160,29 +160,25 @@ fn note_kept(sandbox: &Sandbox, key: Option<LocalityKey>, entry: &Path) {
 }
 
 /// Undoes all steps, in reverse order.
-pub fn undo(finished_assignment: &Finished<'_>) {
-    STEPS.iter().rev().for_each(|step| step.undo(finished_assignment));
+pub fn undo_all_steps(finished_assignment: &FinishedAssignment<'_>) {
+    PREPARE_STEPS.iter().rev().for_each(|step| step.undo(finished_assignment));
 }
 
 /// Builds a program that creates the directory that the job's `field` names, as the job's user and
 /// with the job's volumes mounted.
-fn create_directory(
-    sandbox: &Sandbox,
-    field: &str,
-    path: &str,
-) -> Result<StepProgram, PrepareError> {
+fn mkdir_program(sandbox: &Sandbox, field: &str, path: &str) -> Result<StepProgram, PrepareError> {
     // A refused path is the job's mistake. If the storage hangs, the attempt is retried.
     let hint = format!("yard: {field} must be writable by the user who runs the job");
     let script = format!("mkdir -p -- \"$0\" || {{ echo '{hint}' >&2; exit {EXIT_JOB_ERROR}; }}");
     Ok(StepProgram {
-        process: sandbox.tool(&["/bin/sh", "-c", &script, path])?,
+        process: sandbox.tool_process(&["/bin/sh", "-c", &script, path])?,
         name: "mkdir",
-        timeout_ms: CHECKPOINT_DIR_MS,
+        timeout_ms: CHECKPOINT_DIR_TIMEOUT_MS,
         timeout_message: format!(
             "{field} did not respond within {}",
-            format_duration(CHECKPOINT_DIR_MS)
+            format_duration(CHECKPOINT_DIR_TIMEOUT_MS)
         ),
-        step: PrepareStep::Mount,
+        failure_kind: PrepareStep::Mount,
         prints_own_error: true,
     })
 }

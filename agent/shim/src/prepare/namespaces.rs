@@ -16,9 +16,9 @@ use yard_agent_base::shim_dir::log;
 /// The node's world-writable temporary directories. The first is the job's `TMPDIR`.
 const TEMP_DIRECTORIES: [&str; 2] = ["/tmp", "/var/tmp"];
 /// POSIX shared memory.
-pub(super) const MEMORY: &str = "/dev/shm";
+pub(super) const SHARED_MEMORY_DIRECTORY: &str = "/dev/shm";
 /// POSIX message queues.
-const QUEUES: &str = "/dev/mqueue";
+const MESSAGE_QUEUE_DIRECTORY: &str = "/dev/mqueue";
 
 /// The sysctls that limit shared memory, semaphores and message queues.
 const IPC_SYSCTLS: [&str; 12] = [
@@ -36,9 +36,9 @@ const IPC_SYSCTLS: [&str; 12] = [
     "fs/mqueue/queues_max",
 ];
 
-pub(super) struct Namespaces;
+pub(super) struct CreateNamespaces;
 
-impl Step for Namespaces {
+impl Step for CreateNamespaces {
     fn name(&self) -> &'static str {
         "namespaces"
     }
@@ -47,30 +47,31 @@ impl Step for Namespaces {
     /// switches to another user. Afterwards, the scratch directory is given to the job's user.
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
         let switches_user = sandbox.account.identity.is_some();
-        let is_isolated = switches_user && !sandbox.orders.settings.jobs_as_agent;
+        let is_isolated = switches_user && !sandbox.input.settings.runs_jobs_as_agent;
         // System V shared memory outlives its processes, and could exhaust the node's limit. A
         // private IPC namespace frees it with the attempt. The ranks of a node have one shim, so
         // they share that namespace.
         if is_isolated && let Err(errno) = unshare_ipc() {
             log(format_args!("shim: cannot create a private IPC namespace for the job: {errno}"));
         }
-        let private_tmp =
-            (is_isolated && !needs_shared(sandbox)).then(|| scratch::tmp(&sandbox.scratch));
+        let private_tmp = (is_isolated && !needs_node_temp_directories(sandbox))
+            .then(|| scratch::tmp_directory(&sandbox.scratch_dir));
         let has_mounts = !sandbox.launch.mounts.is_empty() && geteuid().is_root();
         if private_tmp.is_some() || has_mounts {
             set_up_mounts(sandbox, private_tmp);
         }
-        scratch::give(&sandbox.scratch, &sandbox.account)
+        scratch::chown_to_job_user(&sandbox.scratch_dir, &sandbox.account)
     }
 }
 
 /// Whether the job needs a path in the node's temporary directories or `/dev/shm`. If so, private
 /// mounts must not hide them.
-fn needs_shared(sandbox: &Sandbox) -> bool {
-    let settings = &sandbox.orders.settings;
+fn needs_node_temp_directories(sandbox: &Sandbox) -> bool {
+    let settings = &sandbox.input.settings;
     let workdir = sandbox.workdir.to_string_lossy();
-    let needed_paths = [&*settings.root, &*settings.program, &*sandbox.account.home, &*workdir];
-    needed_paths.into_iter().any(|path| is_shared(Path::new(path)))
+    let needed_paths =
+        [&*settings.data_directory, &*settings.yard_executable, &*sandbox.account.home, &*workdir];
+    needed_paths.into_iter().any(|path| is_in_node_temp_directory(Path::new(path)))
 }
 
 /// Creates the job's mount namespace. `private_tmp` is mounted over the temporary directories; with
@@ -86,9 +87,9 @@ fn set_up_mounts(sandbox: &mut Sandbox, private_tmp: Option<PathBuf>) {
                         .into();
                 }
                 let [default_temp_directory, _] = TEMP_DIRECTORIES;
-                sandbox.set("TMPDIR", default_temp_directory);
+                sandbox.set_variable("TMPDIR", default_temp_directory);
             }
-            sandbox.mounts = mount_namespace;
+            sandbox.mount_namespace = mount_namespace;
         }
         Err(errno) => log(format_args!("shim: cannot create a private /tmp for the job: {errno}")),
     }
@@ -111,11 +112,11 @@ fn unshare_ipc() -> nix::Result<()> {
 
 /// Whether a path, with symlinks resolved, is in one of the node's temporary directories or in
 /// `/dev/shm`.
-fn is_shared(path: &Path) -> bool {
+fn is_in_node_temp_directory(path: &Path) -> bool {
     let resolved_path = std::fs::canonicalize(path).unwrap_or_else(|_| path.to_path_buf());
     TEMP_DIRECTORIES
         .iter()
-        .chain([&MEMORY])
+        .chain([&SHARED_MEMORY_DIRECTORY])
         .any(|temp_directory| resolved_path.starts_with(temp_directory))
 }
 
@@ -125,13 +126,14 @@ fn is_shared(path: &Path) -> bool {
 fn create_mount_namespace(private_tmp: Option<&Path>) -> nix::Result<Option<OwnedFd>> {
     let original_namespace = open_mount_namespace()?;
     let working_directory = open_directory(".")?;
-    let can_reenter = can_reenter(&original_namespace)?;
+    let can_reenter = try_reenter_namespace(&original_namespace)?;
     fchdir(&working_directory)?;
     unshare(CloneFlags::CLONE_NEWNS)?;
     if !can_reenter {
-        return mount_private(private_tmp).map(|()| None);
+        return mount_private_directories(private_tmp).map(|()| None);
     }
-    let job_namespace = mount_private(private_tmp).and_then(|()| open_mount_namespace());
+    let job_namespace =
+        mount_private_directories(private_tmp).and_then(|()| open_mount_namespace());
     setns(&original_namespace, CloneFlags::CLONE_NEWNS)?;
     fchdir(&working_directory)?;
     job_namespace.map(Some)
@@ -152,7 +154,7 @@ pub fn are_possible() -> bool {
 /// Re-enters this process's own mount namespace, and returns whether that works and keeps the root
 /// directory. `setns` moves a process to the namespace's root, which differs under `chroot`, and
 /// some sandboxes forbid `setns`. Restores the root directory, but not the working directory.
-fn can_reenter(namespace: &OwnedFd) -> nix::Result<bool> {
+fn try_reenter_namespace(namespace: &OwnedFd) -> nix::Result<bool> {
     let root = open_directory("/")?;
     if setns(namespace, CloneFlags::CLONE_NEWNS).is_err() {
         return Ok(false);
@@ -176,7 +178,7 @@ fn open_directory(path: &str) -> nix::Result<OwnedFd> {
 }
 
 /// Mounts the job's private directories in the current mount namespace.
-fn mount_private(private_tmp: Option<&Path>) -> nix::Result<()> {
+fn mount_private_directories(private_tmp: Option<&Path>) -> nix::Result<()> {
     const NONE: Option<&str> = None;
     // Later mounts on the node propagate into this namespace, but not the other way.
     mount(NONE, "/", NONE, MsFlags::MS_SLAVE | MsFlags::MS_REC, NONE)?;
@@ -184,12 +186,12 @@ fn mount_private(private_tmp: Option<&Path>) -> nix::Result<()> {
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
     // The pages of a tmpfs are charged to the cgroup that writes them, so the job's memory limit
     // applies.
-    if Path::new(MEMORY).is_dir() {
-        mount(Some("tmpfs"), MEMORY, Some("tmpfs"), flags, Some("mode=1777"))?;
+    if Path::new(SHARED_MEMORY_DIRECTORY).is_dir() {
+        mount(Some("tmpfs"), SHARED_MEMORY_DIRECTORY, Some("tmpfs"), flags, Some("mode=1777"))?;
     }
     // The mount shows the queues of this IPC namespace. Queues also work without it.
-    if Path::new(QUEUES).is_dir() {
-        let _ = mount(Some("mqueue"), QUEUES, Some("mqueue"), flags, NONE);
+    if Path::new(MESSAGE_QUEUE_DIRECTORY).is_dir() {
+        let _ = mount(Some("mqueue"), MESSAGE_QUEUE_DIRECTORY, Some("mqueue"), flags, NONE);
     }
     // Mount over /tmp last, in reverse order. Both mounts show the same directory, whose usual name
     // is /tmp.
@@ -208,13 +210,13 @@ mod tests {
     /// Runs in a thread with its own IPC namespace, so that the node's limits stay unchanged.
     #[test]
     fn a_new_ipc_namespace_inherits_the_limits_of_the_node() {
-        const LIMIT: &str = "/proc/sys/fs/mqueue/msg_max";
-        let read_limit = || std::fs::read_to_string(LIMIT).unwrap_or_default();
+        const LIMIT_PATH: &str = "/proc/sys/fs/mqueue/msg_max";
+        let read_limit = || std::fs::read_to_string(LIMIT_PATH).unwrap_or_default();
         let node_limit = read_limit();
         let test_thread = std::thread::spawn(move || {
             // Only root can create the namespace. For other users, the thread returns `None`.
             unshare(CloneFlags::CLONE_NEWIPC).ok()?;
-            std::fs::write(LIMIT, "77").ok()?;
+            std::fs::write(LIMIT_PATH, "77").ok()?;
             unshare_ipc().unwrap();
             Some(read_limit())
         });
@@ -223,13 +225,16 @@ mod tests {
     }
 
     #[test]
-    fn a_symlink_into_a_shared_directory_counts_as_shared() {
+    fn a_symlink_into_a_temp_directory_of_the_node_is_detected() {
         let directory = tempfile::tempdir_in("/tmp").unwrap();
-        assert!(is_shared(directory.path()));
-        assert!(!is_shared(Path::new("/usr")) && !is_shared(Path::new("/tmpfiles")));
+        assert!(is_in_node_temp_directory(directory.path()));
+        assert!(
+            !is_in_node_temp_directory(Path::new("/usr"))
+                && !is_in_node_temp_directory(Path::new("/tmpfiles"))
+        );
         let outside_directory = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
         let link = outside_directory.path().join("link");
         std::os::unix::fs::symlink(directory.path(), &link).unwrap();
-        assert!(is_shared(&link));
+        assert!(is_in_node_temp_directory(&link));
     }
 }

@@ -3,71 +3,71 @@
 
 use super::{Step, StepProgram};
 use crate::launch::{GangNode, Sandbox};
-use crate::network_check::{NodeEndpoint, format_table};
+use crate::network_check::{NodeEndpoint, format_node_table};
 use std::fs;
 use yard_agent_base::prepare_error::PrepareError;
 use yard_common::cause::PrepareStep;
 
 /// Longer than the network check ever takes.
-const TIMEOUT_MS: u64 = 60_000;
+const NETWORK_CHECK_TIMEOUT_MS: u64 = 60_000;
 
 /// Checks whether the job's Python has PyTorch. The result is sent to the gang's other nodes at the
 /// barrier before the network check.
-pub(super) struct TorchProbe;
+pub(super) struct ProbeTorch;
 
 /// Waits for all nodes of the gang, and checks that they can connect to each other.
-pub(super) struct NetworkCheck;
+pub(super) struct CheckNetwork;
 
 /// Measures an all-reduce with PyTorch, after the network check. A failed all-reduce is only
 /// reported and does not fail the job, which may use another communication library.
-pub(super) struct AllReduce;
+pub(super) struct MeasureAllReduce;
 
-impl Step for TorchProbe {
+impl Step for ProbeTorch {
     fn name(&self) -> &'static str {
         "check for PyTorch"
     }
 
-    fn program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
-        Ok(sandbox.torch_probe()?.map(|process| StepProgram {
+    fn build_program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
+        Ok(sandbox.torch_probe_process()?.map(|process| StepProgram {
             process,
             name: "the check for PyTorch",
-            timeout_ms: TIMEOUT_MS / 2,
+            timeout_ms: NETWORK_CHECK_TIMEOUT_MS / 2,
             timeout_message: String::new(),
-            step: PrepareStep::Barrier,
+            failure_kind: PrepareStep::Barrier,
             prints_own_error: true,
         }))
     }
 
-    fn answer<'a>(&self, sandbox: &'a mut Sandbox) -> Option<&'a mut bool> {
+    fn probe_result_slot<'a>(&self, sandbox: &'a mut Sandbox) -> Option<&'a mut bool> {
         Some(&mut sandbox.has_torch)
     }
 }
 
-impl Step for AllReduce {
+impl Step for MeasureAllReduce {
     fn name(&self) -> &'static str {
         "all-reduce"
     }
 
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
-        sandbox.notes.extend(sandbox.why_no_all_reduce());
+        sandbox.notes.extend(sandbox.all_reduce_skipped_note());
         Ok(())
     }
 
-    fn program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
-        let process = sandbox.all_reduce()?;
+    fn build_program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
+        let process = sandbox.all_reduce_process()?;
         Ok(process.map(|process| StepProgram {
             process,
             name: "the all-reduce",
             // The program has its own shorter timeout, but importing PyTorch can be slow.
-            timeout_ms: 5 * TIMEOUT_MS,
+            timeout_ms: 5 * NETWORK_CHECK_TIMEOUT_MS,
             timeout_message: "the all-reduce took longer than five minutes".into(),
-            step: PrepareStep::Barrier,
+            failure_kind: PrepareStep::Barrier,
             prints_own_error: false,
         }))
     }
 }
 
-impl Step for NetworkCheck {
+impl Step for CheckNetwork {
     fn name(&self) -> &'static str {
         "network check"
     }
@@ -76,16 +76,16 @@ impl Step for NetworkCheck {
         true
     }
 
-    fn program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
+    fn build_program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
         // A node's offer is the data that it has sent to all other nodes at the barrier. It
         // includes the port that the node has reserved for the check.
-        let ports = sandbox.offers.iter().map(|offer| offer.ports.first().copied());
+        let ports = sandbox.gang_offers.iter().map(|offer| offer.preflight_ports.first().copied());
         // A node without a port runs a version that lacks the check.
         let Some(ports) = ports.collect::<Option<Vec<u16>>>() else { return Ok(None) };
-        if !sandbox.launch.preflight || ports.len() < 2 {
+        if !sandbox.launch.has_preflight_check || ports.len() < 2 {
             return Ok(None);
         }
-        let nodes = sandbox.orders.assignment.nodes.iter().zip(ports);
+        let nodes = sandbox.input.assignment.nodes.iter().zip(ports);
         let to_endpoint = |(node, port): (&GangNode, u16)| NodeEndpoint {
             name: node.name.clone(),
             address: node.address.clone(),
@@ -93,14 +93,14 @@ impl Step for NetworkCheck {
         };
         let path = sandbox.shim_dir.join("network");
         let endpoints: Vec<NodeEndpoint> = nodes.map(to_endpoint).collect();
-        fs::write(&path, format_table(&endpoints))
-            .map_err(|source| PrepareError::Scratch { path: path.clone(), source })?;
+        fs::write(&path, format_node_table(&endpoints))
+            .map_err(|source| PrepareError::CreatePath { path: path.clone(), source })?;
         Ok(Some(StepProgram {
-            process: sandbox.network_check(&path)?,
+            process: sandbox.network_check_process(&path)?,
             name: "the network check",
-            timeout_ms: TIMEOUT_MS,
+            timeout_ms: NETWORK_CHECK_TIMEOUT_MS,
             timeout_message: "the network check took longer than a minute".into(),
-            step: PrepareStep::Barrier,
+            failure_kind: PrepareStep::Barrier,
             prints_own_error: true,
         }))
     }

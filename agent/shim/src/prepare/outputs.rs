@@ -6,12 +6,12 @@ use super::{Step, StepProgram};
 use crate::launch::Sandbox;
 use std::path::Path;
 use yard_agent_base::prepare_error::{EXIT_JOB_ERROR, PrepareError};
-use yard_agent_base::task_files::make_dir;
+use yard_agent_base::task_files::create_directories;
 use yard_common::cause::PrepareStep;
 use yard_common::format_duration;
-use yard_core::launch::OutputPlace;
+use yard_core::launch::OutputDestination;
 
-const TIMEOUT_MS: u64 = 60_000;
+const MKDIR_TIMEOUT_MS: u64 = 60_000;
 
 /// A shell script that creates directories with the `mkdir` program in `$0`. The arguments are the
 /// exit code for the job's own errors, then the name, path and location (`volume`, `image` or
@@ -20,7 +20,7 @@ const TIMEOUT_MS: u64 = 60_000;
 /// A refused path is the job's error, unless it is below an empty directory: that is probably the
 /// mount point of a share which this node lacks. `/home`, `/opt` and `/srv` do not count, since
 /// they are often empty.
-const CREATE: &str = r#"
+const MKDIR_SCRIPT: &str = r#"
 job_error=$1
 shift
 is_empty() {
@@ -54,9 +54,9 @@ outputs: [$name], and write to \$YARD_OUTPUT_<NAME>"
 done
 "#;
 
-pub(super) struct Outputs;
+pub(super) struct CreateOutputDirectories;
 
-impl Step for Outputs {
+impl Step for CreateOutputDirectories {
     fn name(&self) -> &'static str {
         "outputs"
     }
@@ -66,22 +66,26 @@ impl Step for Outputs {
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
         for output in sandbox.launch.outputs.clone() {
             let path = sandbox.output_directory(&output)?;
-            if output.to == OutputPlace::Kept {
-                path.parent().map_or(Ok(()), |parent| make_dir(parent, 0o711))?;
-                make_dir(&path, 0o700)?;
+            if output.destination == OutputDestination::Cluster {
+                path.parent().map_or(Ok(()), |parent| create_directories(parent, 0o711))?;
+                create_directories(&path, 0o700)?;
                 sandbox.account.chown(&path)?;
             }
-            if output.from.is_none() {
-                set_variables(sandbox, &output.id, &path);
+            if output.workdir_path.is_none() {
+                set_output_variables(sandbox, &output.id, &path);
             }
         }
         Ok(())
     }
 
     /// Creates the directories of all other outputs, as the job's user.
-    fn program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
+    fn build_program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
         let mut output_arguments = Vec::new();
-        for output in sandbox.launch.outputs.iter().filter(|output| output.to != OutputPlace::Kept)
+        for output in sandbox
+            .launch
+            .outputs
+            .iter()
+            .filter(|output| output.destination != OutputDestination::Cluster)
         {
             let path = sandbox.output_directory(output)?;
             let location = if sandbox.is_on_volume(&path) {
@@ -101,27 +105,27 @@ impl Step for Outputs {
             return Ok(None);
         }
         let job_error_code = EXIT_JOB_ERROR.to_string();
-        let argv = ["/bin/sh", "-c", CREATE, "/bin/mkdir", job_error_code.as_str()];
+        let argv = ["/bin/sh", "-c", MKDIR_SCRIPT, "/bin/mkdir", job_error_code.as_str()];
         let argv = argv.into_iter().chain(output_arguments.iter().map(String::as_str));
         Ok(Some(StepProgram {
-            process: sandbox.tool(&argv.collect::<Vec<_>>())?,
+            process: sandbox.tool_process(&argv.collect::<Vec<_>>())?,
             name: "mkdir for the output directories",
-            timeout_ms: TIMEOUT_MS,
+            timeout_ms: MKDIR_TIMEOUT_MS,
             timeout_message: format!(
                 "creating the output directories timed out after {}",
-                format_duration(TIMEOUT_MS)
+                format_duration(MKDIR_TIMEOUT_MS)
             ),
-            step: PrepareStep::Mount,
+            failure_kind: PrepareStep::Mount,
             prints_own_error: true,
         }))
     }
 }
 
 /// Sets the variables by which the job finds an output.
-pub(super) fn set_variables(sandbox: &mut Sandbox, output_id: &str, path: &Path) {
+pub(super) fn set_output_variables(sandbox: &mut Sandbox, output_id: &str, path: &Path) {
     let name = output_id.to_ascii_uppercase();
-    sandbox.set(&format!("YARD_OUTPUT_{name}"), path.display());
-    sandbox.set(&format!("AZ_BATCHAI_OUTPUT_{name}"), path.display());
+    sandbox.set_variable(&format!("YARD_OUTPUT_{name}"), path.display());
+    sandbox.set_variable(&format!("AZ_BATCHAI_OUTPUT_{name}"), path.display());
 }
 
 #[cfg(test)]
@@ -132,8 +136,8 @@ mod tests {
 
     /// Runs the script with a `mkdir` that fails with `error`, or with the real one if `error` is
     /// empty. Returns the exit code and stderr.
-    fn create(error: &str, path: &Path, location: &str) -> (Option<i32>, String) {
-        let script = format!("fail() {{ echo 'mkdir: a: {error}' >&2; return 1; }}{CREATE}");
+    fn run_script(error: &str, path: &Path, location: &str) -> (Option<i32>, String) {
+        let script = format!("fail() {{ echo 'mkdir: a: {error}' >&2; return 1; }}{MKDIR_SCRIPT}");
         let mkdir = if error.is_empty() { "/bin/mkdir" } else { "fail" };
         let mut command = Command::new("/bin/sh");
         command.env_clear().args(["-c", &script, mkdir, "65", "model"]).arg(path).arg(location);
@@ -142,13 +146,13 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_path_is_the_error_of_the_job_unless_a_share_may_be_missing() {
+    fn a_refused_path_is_a_job_error_unless_a_share_may_be_missing() {
         let root = tempfile::tempdir().unwrap();
         let path_of = |path: &str| root.path().join(path);
-        assert_eq!(create("", &path_of("empty"), "node"), (Some(0), String::new()));
+        assert_eq!(run_script("", &path_of("empty"), "node"), (Some(0), String::new()));
         assert!(path_of("empty").is_dir());
         fs::write(path_of("file"), "").unwrap();
-        let (exit_code, stderr) = create("", &path_of("file/model"), "image");
+        let (exit_code, stderr) = run_script("", &path_of("file/model"), "image");
         assert_eq!(exit_code, Some(65), "{stderr}");
         let expected_message =
             format!("outputs.model: cannot create {}", path_of("file/model").display());
@@ -165,7 +169,7 @@ mod tests {
             ("Read-only file system", "model", "node", 1),
             ("Stale file handle", "model", "volume", 1),
         ] {
-            let (exit_code, _) = create(error, &path_of(path), location);
+            let (exit_code, _) = run_script(error, &path_of(path), location);
             assert_eq!(exit_code, Some(expected_code), "{error}, {path}, {location}");
         }
     }

@@ -4,41 +4,41 @@
 use super::{Step, StepProgram, code};
 use crate::launch::{Sandbox, c_string};
 use std::path::PathBuf;
-use yard_agent_base::cache::{self, Kind, directory_of};
+use yard_agent_base::cache::{self, CacheKind, create_account_directory};
 use yard_agent_base::paths::Paths;
 use yard_agent_base::prepare_error::PrepareError;
-use yard_agent_data::packages::{Activation, ENVIRONMENT, EnvironmentRequest};
+use yard_agent_data::packages::{Activation, ENVIRONMENT_DIRECTORY, EnvironmentRequest};
 use yard_common::cause::PrepareStep;
 use yard_common::format_duration;
 
-pub(super) struct Packages;
+pub(super) struct InstallPackages;
 
-impl Step for Packages {
+impl Step for InstallPackages {
     fn name(&self) -> &'static str {
         "packages"
     }
 
-    fn program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
+    fn build_program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
         let (Some(package_file), Some(code_directory)) =
-            (&sandbox.launch.packages, code::directory(sandbox))
+            (&sandbox.launch.packages_file, code::code_directory(sandbox))
         else {
             return Ok(None);
         };
-        let cache_directory = directory(sandbox)?;
+        let cache_directory = ensure_cache_directory(sandbox)?;
         let code_directory = code_directory.to_string_lossy();
         let request = EnvironmentRequest {
-            cache: cache_directory.to_string_lossy().into_owned(),
-            code: code_directory.to_string(),
-            code_hash: sandbox.launch.code.as_ref().map_or([0; 32], |code| code.tree),
-            file: package_file.to_string(),
-            settings: sandbox.orders.settings.packages.clone(),
-            node: sandbox.orders.settings.node.clone(),
-            options: sandbox.launch.python.as_deref().cloned().unwrap_or_default(),
+            cache_directory: cache_directory.to_string_lossy().into_owned(),
+            code_directory: code_directory.to_string(),
+            code_hash: sandbox.launch.code.as_ref().map_or([0; 32], |code| code.manifest_sha256),
+            package_file: package_file.to_string(),
+            settings: sandbox.input.settings.packages.clone(),
+            node: sandbox.input.settings.node_name.clone(),
+            options: sandbox.launch.python_options.as_deref().cloned().unwrap_or_default(),
         };
-        let request_file = cache::write_request(&sandbox.shim_dir, Kind::Packages, &request)?;
-        let timeout = format_duration(sandbox.launch.prepare_ms.unwrap_or(0));
+        let request_file = cache::write_request(&sandbox.shim_dir, CacheKind::Packages, &request)?;
+        let timeout = format_duration(sandbox.launch.prepare_timeout_ms.unwrap_or(0));
         Ok(Some(StepProgram {
-            process: sandbox.job_helper(
+            process: sandbox.job_helper_process(
                 "python-packages",
                 request_file,
                 c_string(&code_directory)?,
@@ -49,36 +49,37 @@ impl Step for Packages {
                 "python: the packages were not installed within the job's prepare_timeout of \
                  {timeout}; raise it"
             ),
-            step: PrepareStep::Code,
+            failure_kind: PrepareStep::Code,
             prints_own_error: true,
         }))
     }
 }
 
 /// Activates the virtual environment for all later steps and the ranks.
-pub(super) struct Environment;
+pub(super) struct ActivateEnvironment;
 
-impl Step for Environment {
+impl Step for ActivateEnvironment {
     fn name(&self) -> &'static str {
         "environment"
     }
 
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
-        if sandbox.launch.packages.is_some() {
+        if sandbox.launch.packages_file.is_some() {
             // The installer's last cache key names the environment, and its last line describes the
             // activation.
-            let response_lines = cache::read_response(&sandbox.shim_dir, Kind::Packages);
+            let response_lines = cache::read_response(&sandbox.shim_dir, CacheKind::Packages);
             let cache_key = response_lines.iter().rfind(|line| cache::is_key(line));
-            let cache_directory = directory(sandbox)?;
+            let cache_directory = ensure_cache_directory(sandbox)?;
             if let Some(entry) = cache_key.map(|cache_key| cache_directory.join(cache_key)) {
                 let locality_key = sandbox.launch.locality.as_ref().and_then(|keys| keys.packages);
-                super::note_kept(sandbox, locality_key, &entry);
+                super::record_cache_locality(sandbox, locality_key, &entry);
                 let activation_line = response_lines.last().map_or("", String::as_str);
-                sandbox.virtual_env = Activation::read(entry.join(ENVIRONMENT), activation_line);
+                sandbox.virtual_env =
+                    Activation::from_line(entry.join(ENVIRONMENT_DIRECTORY), activation_line);
             }
             if sandbox.virtual_env.is_none() {
                 let source = std::io::Error::other("the installer reported no Python environment");
-                return Err(PrepareError::Code(source));
+                return Err(PrepareError::MissingCode(source));
             }
         }
         Ok(())
@@ -86,7 +87,7 @@ impl Step for Environment {
 }
 
 /// Returns the directory of the account's package cache, and creates it if necessary.
-fn directory(sandbox: &Sandbox) -> Result<PathBuf, PrepareError> {
-    let paths = Paths::new(&sandbox.orders.settings.root);
-    directory_of(&paths, Kind::Packages, &sandbox.account)
+fn ensure_cache_directory(sandbox: &Sandbox) -> Result<PathBuf, PrepareError> {
+    let paths = Paths::new(&sandbox.input.settings.data_directory);
+    create_account_directory(&paths, CacheKind::Packages, &sandbox.account)
 }

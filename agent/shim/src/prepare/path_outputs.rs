@@ -10,21 +10,23 @@ use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use yard_agent_base::prepare_error::PrepareError;
-use yard_agent_data::outputs::{Base, BasedPath, PLAN, PathOutput, Plan, Source};
+use yard_agent_data::outputs::{
+    BaseDirectory, COLLECTION_PLAN_FILE, CollectionPlan, OutputSource, PathInBase, PathOutput,
+};
 
 /// Sets `YARD_OUTPUT_<ID>` for each output below the working directory.
-pub(super) struct Variables;
+pub(super) struct SetOutputVariables;
 
-impl Step for Variables {
+impl Step for SetOutputVariables {
     fn name(&self) -> &'static str {
         "outputs"
     }
 
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
         for output in sandbox.launch.outputs.clone() {
-            if let Some(relative_path) = &output.from {
-                let path = job_path(sandbox, relative_path);
-                super::outputs::set_variables(sandbox, &output.id, &path);
+            if let Some(relative_path) = &output.workdir_path {
+                let path = absolute_job_path(sandbox, relative_path);
+                super::outputs::set_output_variables(sandbox, &output.id, &path);
             }
         }
         Ok(())
@@ -33,9 +35,9 @@ impl Step for Variables {
 
 /// Writes the collection plan. This step comes last, because only files that are newer than the
 /// plan count as the job's results.
-pub(super) struct Collection;
+pub(super) struct WriteCollectionPlan;
 
-impl Step for Collection {
+impl Step for WriteCollectionPlan {
     fn name(&self) -> &'static str {
         "outputs"
     }
@@ -44,28 +46,30 @@ impl Step for Collection {
         if !yard_agent_data::outputs::needs_collection(&sandbox.launch) {
             return Ok(());
         }
-        let write_result = plan(sandbox)?.write(&sandbox.shim_dir);
-        write_result
-            .map_err(|source| PrepareError::Scratch { path: sandbox.shim_dir.join(PLAN), source })
+        let write_result = build_collection_plan(sandbox)?.write(&sandbox.shim_dir);
+        write_result.map_err(|source| PrepareError::CreatePath {
+            path: sandbox.shim_dir.join(COLLECTION_PLAN_FILE),
+            source,
+        })
     }
 }
 
-fn plan(sandbox: &Sandbox) -> Result<Plan, PrepareError> {
+fn build_collection_plan(sandbox: &Sandbox) -> Result<CollectionPlan, PrepareError> {
     let (task, attempt) = sandbox.first_task()?;
     let path_to_string = |path: &Path| path.to_string_lossy().into_owned();
-    let workdir_source = locate(sandbox, &job_path(sandbox, ""));
+    let workdir_source = locate_directory(sandbox, &absolute_job_path(sandbox, ""));
     let outputs = sandbox.launch.outputs.iter().filter_map(|output| {
-        let relative_path = output.from.as_deref()?;
-        let absolute_path = job_path(sandbox, relative_path);
+        let relative_path = output.workdir_path.as_deref()?;
+        let absolute_path = absolute_job_path(sandbox, relative_path);
         let source = if sandbox.is_on_volume(&absolute_path) {
-            Source::Volume
+            OutputSource::Volume
         } else {
             workdir_source.join(relative_path)
         };
         let name = output.id.to_string();
         Some(PathOutput {
             name,
-            path: relative_path.into(),
+            declared_path: relative_path.into(),
             job_path: path_to_string(&absolute_path),
             source,
         })
@@ -73,11 +77,11 @@ fn plan(sandbox: &Sandbox) -> Result<Plan, PrepareError> {
     let outputs = outputs.collect();
     // Undeclared files are searched for in the code directory, or else in the working directory,
     // but only if they would be deleted with the attempt.
-    let search_source =
-        code::directory(sandbox).map_or(workdir_source, |directory| locate(sandbox, &directory));
+    let search_source = code::code_directory(sandbox)
+        .map_or(workdir_source, |directory| locate_directory(sandbox, &directory));
     let search_root = match search_source {
-        Source::Temporary(path) => Some(path),
-        Source::Permanent | Source::Volume => None,
+        OutputSource::Temporary(path) => Some(path),
+        OutputSource::Permanent | OutputSource::Volume => None,
     };
     // They are stored as one more output, whose name must differ from the declared ones.
     let mut undeclared_name = "workdir".to_string();
@@ -85,45 +89,47 @@ fn plan(sandbox: &Sandbox) -> Result<Plan, PrepareError> {
         undeclared_name.push('_');
     }
     let identity = sandbox.account.identity.clone();
-    Ok(Plan {
+    Ok(CollectionPlan {
         identity: identity.map(|identity| (identity.uid, identity.gid, identity.groups)),
-        scratch: path_to_string(&sandbox.scratch),
-        destination: path_to_string(&sandbox.outputs(task, attempt)),
+        scratch: path_to_string(&sandbox.scratch_dir),
+        destination: path_to_string(&sandbox.stored_outputs_directory(task, attempt)),
         outputs,
         search_root,
-        undeclared_name,
+        undeclared_output_name: undeclared_name,
     })
 }
 
 /// Converts a path relative to the working directory to an absolute one, as the job sees it,
 /// without `.` and trailing slashes.
-fn job_path(sandbox: &Sandbox, relative_path: &str) -> PathBuf {
+fn absolute_job_path(sandbox: &Sandbox, relative_path: &str) -> PathBuf {
     Path::new(&*sandbox.workdir.to_string_lossy()).join(relative_path).components().collect()
 }
 
 /// Determines where the agent will find one of the job's directories when it collects outputs.
-fn locate(sandbox: &Sandbox, directory: &Path) -> Source {
+fn locate_directory(sandbox: &Sandbox, directory: &Path) -> OutputSource {
     let temporary_source = |base, path: &Path| {
-        Source::Temporary(BasedPath { base, path: path.to_string_lossy().into_owned() })
+        OutputSource::Temporary(PathInBase { base, path: path.to_string_lossy().into_owned() })
     };
     if sandbox.is_on_volume(directory) {
-        return Source::Volume;
+        return OutputSource::Volume;
     }
-    if let Ok(relative_path) = directory.strip_prefix(&sandbox.scratch) {
-        return temporary_source(Base::Scratch, relative_path);
+    if let Ok(relative_path) = directory.strip_prefix(&sandbox.scratch_dir) {
+        return temporary_source(BaseDirectory::Scratch, relative_path);
     }
-    let Some(container) = &sandbox.container else { return Source::Permanent };
-    match in_image(&container.root.directory, directory) {
-        Some(relative_path) => temporary_source(Base::Image, &relative_path),
-        None if directory == Path::new("/tmp") => temporary_source(Base::Scratch, Path::new("tmp")),
-        None => Source::Permanent,
+    let Some(container) = &sandbox.container else { return OutputSource::Permanent };
+    match path_in_image(&container.root.directory, directory) {
+        Some(relative_path) => temporary_source(BaseDirectory::WritableLayer, &relative_path),
+        None if directory == Path::new("/tmp") => {
+            temporary_source(BaseDirectory::Scratch, Path::new("tmp"))
+        }
+        None => OutputSource::Permanent,
     }
 }
 
 /// The path of a directory relative to the image's root, with symlinks resolved within the image.
 /// Returns `None` if the directory is on another mount, such as one from the node, or cannot be
 /// opened.
-fn in_image(root: &OwnedFd, directory: &Path) -> Option<PathBuf> {
+fn path_in_image(root: &OwnedFd, directory: &Path) -> Option<PathBuf> {
     let resolve_flags = ResolveFlags::IN_ROOT | ResolveFlags::NO_XDEV | ResolveFlags::NO_MAGICLINKS;
     let open_flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let directory_fd = openat2(root, directory, open_flags, Mode::empty(), resolve_flags).ok()?;

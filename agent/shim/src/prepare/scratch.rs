@@ -1,48 +1,50 @@
 //! The job's scratch directory on the node. Root owns it until all mounts in it are done, so that
 //! the job cannot replace a mount target.
 
-use super::{Finished, Step};
+use super::{FinishedAssignment, Step};
 use crate::launch::Sandbox;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 use yard_agent_base::account::Account;
 use yard_agent_base::prepare_error::PrepareError;
-use yard_agent_base::task_files::make_dir;
-use yard_agent_data::outputs::{PARKED_SCRATCH, PLAN};
+use yard_agent_base::task_files::create_directories;
+use yard_agent_data::outputs::{COLLECTION_PLAN_FILE, RETAINED_SCRATCH_DIRECTORY};
 
 /// How many times to try creating a directory whose parent is removed concurrently.
-const NEW_TRIES: u32 = 100;
+const CREATE_TRIES_MAX: u32 = 100;
 
-pub(super) struct Scratch;
+pub(super) struct CreateScratch;
 
-impl Step for Scratch {
+impl Step for CreateScratch {
     fn name(&self) -> &'static str {
         "scratch"
     }
 
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
-        let path = sandbox.scratch.clone();
-        make(&path)?;
-        sandbox.set("TMPDIR", tmp(&path).display());
-        sandbox.set("YARD_JOB_TEMP", path.display());
-        sandbox.set("AZ_BATCHAI_JOB_TEMP", path.display());
+        let path = sandbox.scratch_dir.clone();
+        create_scratch_directory(&path)?;
+        sandbox.set_variable("TMPDIR", tmp_directory(&path).display());
+        sandbox.set_variable("YARD_JOB_TEMP", path.display());
+        sandbox.set_variable("AZ_BATCHAI_JOB_TEMP", path.display());
         if let Some(parent) = path.parent() {
-            sandbox.set("AZ_BATCHAI_JOB_TEMP_DIR", parent.display());
+            sandbox.set_variable("AZ_BATCHAI_JOB_TEMP_DIR", parent.display());
         }
         Ok(())
     }
 
-    fn undo(&self, finished_assignment: &Finished<'_>) {
+    fn undo(&self, finished_assignment: &FinishedAssignment<'_>) {
         let scratch = finished_assignment
             .paths
-            .scratch(finished_assignment.orders.assignment.job, finished_assignment.orders.id);
-        let shim_dir = finished_assignment.paths.shim(finished_assignment.orders.id);
+            .scratch(finished_assignment.input.assignment.job, finished_assignment.input.id);
+        let shim_dir = finished_assignment.paths.shim_dir(finished_assignment.input.id);
         // If outputs have not been collected yet, move the scratch directory into the shim's
         // directory, which is removed last.
-        let awaits_collection = shim_dir.join(PLAN).exists();
-        if !awaits_collection || fs::rename(&scratch, shim_dir.join(PARKED_SCRATCH)).is_err() {
-            (finished_assignment.remove)(&scratch);
+        let awaits_collection = shim_dir.join(COLLECTION_PLAN_FILE).exists();
+        if !awaits_collection
+            || fs::rename(&scratch, shim_dir.join(RETAINED_SCRATCH_DIRECTORY)).is_err()
+        {
+            (finished_assignment.remove_directory)(&scratch);
         }
         // Removing the parent fails if other tasks of the job still have scratch directories in it.
         let _ = scratch.parent().map(fs::remove_dir);
@@ -50,34 +52,35 @@ impl Step for Scratch {
 }
 
 /// The job's temporary directory.
-pub(super) fn tmp(scratch: &Path) -> PathBuf {
+pub(super) fn tmp_directory(scratch: &Path) -> PathBuf {
     scratch.join("tmp")
 }
 
 /// Transfers ownership to the job's user. From then on, root must not trust the contents.
-pub(super) fn give(scratch: &Path, account: &Account) -> Result<(), PrepareError> {
-    account.chown(&tmp(scratch))?;
+pub(super) fn chown_to_job_user(scratch: &Path, account: &Account) -> Result<(), PrepareError> {
+    account.chown(&tmp_directory(scratch))?;
     account.chown(scratch)
 }
 
 /// Creates the scratch directory and its `tmp`. Fails if the directory exists, since its contents
 /// are not trusted.
-fn make(path: &Path) -> Result<(), PrepareError> {
-    make_new(path)?;
-    let tmp_path = tmp(path);
-    make_new(&tmp_path)?;
+fn create_scratch_directory(path: &Path) -> Result<(), PrepareError> {
+    create_new_directory(path)?;
+    let tmp_path = tmp_directory(path);
+    create_new_directory(&tmp_path)?;
     // Some programs expect the mode of /tmp. The parent directory keeps other users out.
     let result = fs::set_permissions(&tmp_path, fs::Permissions::from_mode(0o1777));
-    result.map_err(|source| PrepareError::Scratch { path: tmp_path, source })
+    result.map_err(|source| PrepareError::CreatePath { path: tmp_path, source })
 }
 
 /// Creates a directory that must not exist yet. The agent removes the parent whenever it is empty,
 /// which races with this function if another task of the job has just finished.
-fn make_new(path: &Path) -> Result<(), PrepareError> {
-    let scratch_error = |source| PrepareError::Scratch { path: path.into(), source };
+fn create_new_directory(path: &Path) -> Result<(), PrepareError> {
+    let scratch_error = |source| PrepareError::CreatePath { path: path.into(), source };
     let mut last_result = Ok(());
-    for _ in 0..NEW_TRIES {
-        let parent_result = path.parent().map_or(Ok(()), |parent| make_dir(parent, 0o711));
+    for _ in 0..CREATE_TRIES_MAX {
+        let parent_result =
+            path.parent().map_or(Ok(()), |parent| create_directories(parent, 0o711));
         match fs::DirBuilder::new().mode(0o700).create(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 last_result = parent_result.and(Err(scratch_error(error)));
@@ -96,17 +99,17 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn ownership_changes_only_after_creation() {
+    fn the_directories_belong_to_their_creator_until_they_are_chowned() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("812/57-0");
         let account = Account::nobody();
-        let owners = || [&path, &tmp(&path)].map(|path| path.metadata().unwrap().uid());
+        let owners = || [&path, &tmp_directory(&path)].map(|path| path.metadata().unwrap().uid());
         let mode = |path: &Path| path.metadata().unwrap().mode() & 0o7777;
-        make(&path).unwrap();
+        create_scratch_directory(&path).unwrap();
         assert_eq!(owners(), [nix::unistd::geteuid().as_raw(); 2]);
-        give(&path, &account).unwrap();
+        chown_to_job_user(&path, &account).unwrap();
         assert_eq!(owners(), [account.uid; 2]);
-        assert_eq!((mode(&path), mode(&tmp(&path))), (0o700, 0o1777));
+        assert_eq!((mode(&path), mode(&tmp_directory(&path))), (0o700, 0o1777));
     }
 
     /// A planted symlink must not redirect the mode or ownership change.
@@ -118,7 +121,7 @@ mod tests {
         fs::create_dir_all(&path).unwrap();
         fs::DirBuilder::new().mode(0o700).create(&link_target).unwrap();
         symlink(&link_target, path.join("tmp")).unwrap();
-        assert!(matches!(make(&path), Err(PrepareError::Scratch { .. })));
+        assert!(matches!(create_scratch_directory(&path), Err(PrepareError::CreatePath { .. })));
         assert_eq!(link_target.metadata().unwrap().mode() & 0o7777, 0o700);
     }
 
@@ -137,7 +140,7 @@ mod tests {
             });
             for number in 0..300 {
                 let path = job_directory.join(format!("{number}-0"));
-                let create_result = make(&path);
+                let create_result = create_scratch_directory(&path);
                 let remove_result = fs::remove_dir_all(&path);
                 if create_result.is_err() || remove_result.is_err() {
                     is_done.store(true, Ordering::Relaxed);

@@ -6,17 +6,17 @@ use crate::launch::Sandbox;
 use std::io;
 use std::path::Path;
 use yard_agent_base::prepare_error::PrepareError;
-use yard_agent_base::secret_files::{NO_TMPFS_MESSAGE, SecretDirectory, Values};
-use yard_agent_base::task_files::make_dir;
+use yard_agent_base::secret_files::{NO_TMPFS_MESSAGE, SecretDirectory, Secrets};
+use yard_agent_base::task_files::create_directories;
 use yard_common::cause::PrepareStep;
 use yard_runtime::mask::Masker;
 
 /// The timeout of the helper, which only writes a few files to a tmpfs.
-const TIMEOUT_MS: u64 = 60_000;
+const WRITE_TIMEOUT_MS: u64 = 60_000;
 
-pub(super) struct Secrets;
+pub(super) struct PassSecrets;
 
-impl Step for Secrets {
+impl Step for PassSecrets {
     fn name(&self) -> &'static str {
         "secrets"
     }
@@ -25,15 +25,16 @@ impl Step for Secrets {
         if sandbox.launch.secrets.is_empty() {
             return Ok(());
         }
-        let directory = place(sandbox)?;
-        let Values(values) = directory.read().map_err(failed)?;
-        if sandbox.launch.secrets.iter().any(|secret| secret.masked) {
+        let directory = secret_directory(sandbox)?;
+        let Secrets(values) = directory.read_values().map_err(secret_error)?;
+        if sandbox.launch.secrets.iter().any(|secret| secret.is_masked) {
             let masker = Masker::new(values.iter().map(|value| value.data.as_slice()));
             sandbox.masker = Some(masker.into());
         }
         for secret in sandbox.launch.secrets.clone() {
-            if !secret.as_value {
-                sandbox.set(&secret.variable, directory.file(&secret.name).display());
+            if !secret.is_passed_by_value {
+                sandbox
+                    .set_variable(&secret.variable, directory.secret_path(&secret.name).display());
                 continue;
             }
             let secret_value = values.iter().find(|value| value.name == *secret.name);
@@ -41,49 +42,51 @@ impl Step for Secrets {
             // Reject NUL here: the error for an invalid variable would reveal the value.
             let text = text.filter(|text| !text.contains('\0')).ok_or_else(|| {
                 let name = &secret.name;
-                failed(io::Error::other(format!(
+                secret_error(io::Error::other(format!(
                     "{name} is binary, so it cannot be an environment variable: use `as: \
                      file`"
                 )))
             })?;
-            sandbox.set(&secret.variable, text);
+            sandbox.set_variable(&secret.variable, text);
         }
         // Create the directory for the secret files here: a job that shares the node's tmpfs lacks
         // the permission to do so.
-        make_dir(&directory.files(), 0o700)?;
-        sandbox.account.chown(&directory.files())
+        create_directories(&directory.files_dir(), 0o700)?;
+        sandbox.account.chown(&directory.files_dir())
     }
 
-    fn program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
-        let file_secrets = sandbox.launch.secrets.iter().filter(|secret| !secret.as_value);
+    fn build_program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
+        let file_secrets =
+            sandbox.launch.secrets.iter().filter(|secret| !secret.is_passed_by_value);
         let names: Vec<&str> = file_secrets.map(|secret| &*secret.name).collect();
         if names.is_empty() {
             return Ok(None);
         }
-        let directory = place(sandbox)?;
-        let files_path = directory.files();
+        let directory = secret_directory(sandbox)?;
+        let files_path = directory.files_dir();
         let files_path = files_path.to_string_lossy();
         let arguments = [&["yard", "secret-files", &*files_path], &names[..]].concat();
-        let mut process = sandbox.own_tool(&arguments)?;
-        process.input = Some(directory.open().map_err(failed)?);
-        process.directory = Some(c"/".into());
+        let mut process = sandbox.yard_tool_process(&arguments)?;
+        process.stdin = Some(directory.open_values().map_err(secret_error)?);
+        process.workdir = Some(c"/".into());
         Ok(Some(StepProgram {
             process,
             name: "the secret file writer",
-            timeout_ms: TIMEOUT_MS,
+            timeout_ms: WRITE_TIMEOUT_MS,
             timeout_message: "writing the secret files timed out after one minute".into(),
-            step: PrepareStep::Secret,
+            failure_kind: PrepareStep::Secret,
             prints_own_error: true,
         }))
     }
 }
 
-fn place(sandbox: &Sandbox) -> Result<SecretDirectory, PrepareError> {
-    let shim_input = &sandbox.orders;
-    let directory = SecretDirectory::of(Path::new(&shim_input.settings.root), shim_input.id);
-    directory.ok_or_else(|| failed(io::Error::other(NO_TMPFS_MESSAGE)))
+fn secret_directory(sandbox: &Sandbox) -> Result<SecretDirectory, PrepareError> {
+    let shim_input = &sandbox.input;
+    let directory =
+        SecretDirectory::of(Path::new(&shim_input.settings.data_directory), shim_input.id);
+    directory.ok_or_else(|| secret_error(io::Error::other(NO_TMPFS_MESSAGE)))
 }
 
-fn failed(error: io::Error) -> PrepareError {
+fn secret_error(error: io::Error) -> PrepareError {
     PrepareError::Secret(error)
 }

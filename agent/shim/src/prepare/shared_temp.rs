@@ -1,9 +1,9 @@
 //! The directory that all nodes of a gang share, `YARD_SHARED_TEMP`. It is on network storage,
 //! which may hang or deny root access, so programs that run as the job's user create and remove it.
 
-use super::{Finished, Step, StepProgram};
+use super::{FinishedAssignment, Step, StepProgram};
 use crate::launch::Sandbox;
-use crate::limits::LOG_EXPORT_DIR_MS;
+use crate::limits::LOG_EXPORT_DIR_TIMEOUT_MS;
 use std::fs;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
@@ -16,63 +16,73 @@ use yard_core::launch::SHARED_TEMP;
 const LOG_TARGET: &str = "yard_agent::prepare::shared";
 
 /// The file in the shim's directory that records the uid, gid and path for `undo`.
-const NOTE: &str = "shared";
+const UNDO_FILE: &str = "shared";
 
 /// A shell script that creates the directory `$1`, and a marker file for the node with rank `$2`.
 /// It checks the directory's type and owner, since the parent may be world-writable. It retries,
 /// since a node that finishes may remove the directory concurrently.
-const MAKE: &str = "for try in 1 2 3; do mkdir -m 700 \"$1\" 2>/dev/null; \
+const CREATE_SCRIPT: &str = "for try in 1 2 3; do mkdir -m 700 \"$1\" 2>/dev/null; \
     [ -d \"$1\" ] && [ ! -L \"$1\" ] && [ -O \"$1\" ] || continue; \
     mkdir \"$1/.nodes\" 2>/dev/null; : 2>/dev/null >\"$1/.nodes/$2\" && exit; done; \
     echo \"shared_dir: cannot create $1: make shared_dir writable by all users\" >&2; exit 1";
 /// A shell script that removes this node's marker file, and the directory if that was the last
 /// marker. It runs in the background, since it may be slow.
-const REMOVE: &str = "{ rm -f \"$1/.nodes/$2\"; \
+const REMOVE_SCRIPT: &str = "{ rm -f \"$1/.nodes/$2\"; \
     [ -n \"$(ls -A \"$1/.nodes\")\" ] || rm -rf -- \"$1\"; } >/dev/null 2>&1 &";
 
-pub(super) struct Shared;
+pub(super) struct CreateSharedTemp;
 
-impl Step for Shared {
+impl Step for CreateSharedTemp {
     fn name(&self) -> &'static str {
         "shared_dir"
     }
 
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
-        let Some(directory) = directory(sandbox) else { return Ok(()) };
-        let (uid, gid) = sandbox.owner();
-        let path = sandbox.shim_dir.join(NOTE);
+        let Some(directory) = shared_temp_path(sandbox) else { return Ok(()) };
+        let (uid, gid) = sandbox.owner_ids();
+        let path = sandbox.shim_dir.join(UNDO_FILE);
         let write_result = fs::write(&path, format!("{uid} {gid} {directory}"));
-        write_result.map_err(|source| PrepareError::Scratch { path, source })
+        write_result.map_err(|source| PrepareError::CreatePath { path, source })
     }
 
-    fn program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
-        let Some(directory) = directory(sandbox) else { return Ok(None) };
-        let node_rank = sandbox.orders.assignment.node_rank.to_string();
+    fn build_program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
+        let Some(directory) = shared_temp_path(sandbox) else { return Ok(None) };
+        let node_rank = sandbox.input.assignment.node_rank.to_string();
         Ok(Some(StepProgram {
-            process: sandbox.tool(&["/bin/sh", "-c", MAKE, "sh", directory, &node_rank])?,
+            process: sandbox.tool_process(&[
+                "/bin/sh",
+                "-c",
+                CREATE_SCRIPT,
+                "sh",
+                directory,
+                &node_rank,
+            ])?,
             name: "the creation of YARD_SHARED_TEMP",
-            timeout_ms: LOG_EXPORT_DIR_MS,
+            timeout_ms: LOG_EXPORT_DIR_TIMEOUT_MS,
             timeout_message: format!(
                 "shared_dir did not respond within {}",
-                format_duration(LOG_EXPORT_DIR_MS)
+                format_duration(LOG_EXPORT_DIR_TIMEOUT_MS)
             ),
-            step: PrepareStep::Mount,
+            failure_kind: PrepareStep::Mount,
             prints_own_error: true,
         }))
     }
 
-    fn undo(&self, finished_assignment: &Finished<'_>) {
+    fn undo(&self, finished_assignment: &FinishedAssignment<'_>) {
         let undo_text = fs::read_to_string(
-            finished_assignment.paths.shim(finished_assignment.orders.id).join(NOTE),
+            finished_assignment.paths.shim_dir(finished_assignment.input.id).join(UNDO_FILE),
         );
         let undo_text = undo_text.unwrap_or_default();
         let mut fields = undo_text.splitn(3, ' ');
         let mut next_id = || fields.next()?.parse::<u32>().ok();
         let (Some(uid), Some(gid)) = (next_id(), next_id()) else { return };
         let Some(directory) = fields.next() else { return };
-        let node_rank = finished_assignment.orders.assignment.node_rank.to_string();
+        let node_rank = finished_assignment.input.assignment.node_rank.to_string();
         let mut command = Command::new("/bin/sh");
-        command.args(["-c", REMOVE, "sh", directory, &node_rank]).env_clear().current_dir("/");
+        command
+            .args(["-c", REMOVE_SCRIPT, "sh", directory, &node_rank])
+            .env_clear()
+            .current_dir("/");
         if nix::unistd::geteuid().is_root() {
             command.uid(uid).gid(gid);
         }
@@ -87,7 +97,7 @@ impl Step for Shared {
     }
 }
 
-fn directory(sandbox: &Sandbox) -> Option<&str> {
-    let mut variables = sandbox.launch.variables.iter();
+fn shared_temp_path(sandbox: &Sandbox) -> Option<&str> {
+    let mut variables = sandbox.launch.launcher_variables.iter();
     variables.find(|variable| *variable.name == *SHARED_TEMP).map(|variable| &*variable.value)
 }

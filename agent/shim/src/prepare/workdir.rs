@@ -6,9 +6,9 @@ use std::io::ErrorKind;
 use std::path::Path;
 use yard_agent_base::prepare_error::PrepareError;
 
-pub(super) struct Workdir;
+pub(super) struct ChooseWorkdir;
 
-impl Step for Workdir {
+impl Step for ChooseWorkdir {
     fn name(&self) -> &'static str {
         "workdir"
     }
@@ -17,9 +17,9 @@ impl Step for Workdir {
     /// with `root_squash`. Whether the job's user may enter the directory is only known when a rank
     /// starts.
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
-        let code_directory = code::directory(sandbox);
-        let submit_directory = sandbox.orders.assignment.submit_dir.as_ref().map(Path::new);
-        let base = code_directory.as_deref().or(submit_directory).unwrap_or(&sandbox.scratch);
+        let code_directory = code::code_directory(sandbox);
+        let submit_directory = sandbox.input.assignment.submit_dir.as_ref().map(Path::new);
+        let base = code_directory.as_deref().or(submit_directory).unwrap_or(&sandbox.scratch_dir);
         let workdir = sandbox.launch.workdir.as_deref();
         let path = workdir.map_or_else(|| base.to_path_buf(), |workdir| base.join(workdir));
         let is_in_code = code_directory.is_some_and(|directory| path.starts_with(directory));

@@ -6,9 +6,9 @@ use crate::launch::Sandbox;
 use std::path::Path;
 use yard_agent_base::prepare_error::PrepareError;
 
-pub(super) struct Wrappers;
+pub(super) struct WriteWrappers;
 
-impl Step for Wrappers {
+impl Step for WriteWrappers {
     fn name(&self) -> &'static str {
         "wrappers"
     }
@@ -17,20 +17,20 @@ impl Step for Wrappers {
     /// comes before them. So each is also exported as a bash function, which takes precedence over
     /// `PATH`.
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
-        let Some(directory) = sandbox.wrappers() else { return Ok(()) };
+        let Some(directory) = sandbox.wrapper_directory() else { return Ok(()) };
         for wrapper in sandbox.launch.wrappers.clone() {
             // Do not trust the name to be a single path component.
             let Some(name) = Path::new(&*wrapper.name).file_name() else { continue };
             let path = directory.join(name);
-            scripts::write(&path, &*wrapper.text, 0o500, &sandbox.account)?;
+            scripts::write_executable(&path, &*wrapper.text, 0o500, &sandbox.account)?;
             let function_variable = format!("BASH_FUNC_{}%%", name.to_string_lossy());
-            sandbox.set(&function_variable, function_of(&path.to_string_lossy()));
+            sandbox.set_variable(&function_variable, bash_function_body(&path.to_string_lossy()));
         }
         Ok(())
     }
 }
 
 /// The body of a bash function that calls a program.
-fn function_of(path: &str) -> String {
+fn bash_function_body(path: &str) -> String {
     format!("() {{ '{}' \"$@\"; }}", path.replace('\'', "'\\''"))
 }

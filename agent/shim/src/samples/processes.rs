@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use yard_agent_base::process;
 use yard_common::limits::RANKS_PER_NODE_MAX;
-use yard_core::stall::Activity;
+use yard_core::stall::ActivityCounters;
 
 /// The environment variables that name a process's rank, in order of precedence. Processes that
 /// Open MPI starts have only the second.
@@ -15,14 +15,14 @@ const ANCESTORS_MAX: usize = 64;
 /// environment, which only the process itself could overwrite.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ProcessRanks {
-    by_pid: BTreeMap<i32, Member>,
+    by_pid: BTreeMap<i32, KnownProcess>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Member {
+struct KnownProcess {
     /// The start time in clock ticks since boot, which distinguishes the process from a later one
     /// with the same id.
-    started: u64,
+    start_ticks: u64,
     rank: Option<u32>,
 }
 
@@ -30,11 +30,11 @@ struct Member {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct ProcessSample {
     /// The id of each process, with its rank.
-    pub(super) pids: Vec<(i32, Option<u32>)>,
+    pub(super) pids_with_ranks: Vec<(i32, Option<u32>)>,
     /// The activity of all processes, excluding logs and network traffic.
-    pub(super) total: Activity,
+    pub(super) total_activity: ActivityCounters,
     /// The activity of each rank that has a process.
-    pub(super) ranks: BTreeMap<u32, Activity>,
+    pub(super) activity_by_rank: BTreeMap<u32, ActivityCounters>,
     /// Bytes read from disks.
     pub(super) read_bytes: u64,
     /// Bytes written to disks.
@@ -46,23 +46,24 @@ impl ProcessRanks {
     pub(super) fn sample(&mut self, pids: &[i32]) -> ProcessSample {
         let usages = pids.iter().filter_map(|pid| Some((*pid, process::usage(*pid)?)));
         let usages: BTreeMap<i32, process::ProcessUsage> = usages.collect();
-        let is_same_process = |pid: i32, known_process: &Member| {
-            usages.get(&pid).is_some_and(|usage| usage.started == known_process.started)
+        let is_same_process = |pid: i32, known_process: &KnownProcess| {
+            usages.get(&pid).is_some_and(|usage| usage.start_ticks == known_process.start_ticks)
         };
         self.by_pid.retain(|pid, known_process| is_same_process(*pid, known_process));
         let mut sample = ProcessSample::default();
         for (pid, usage) in &usages {
             let rank = self.rank_of(*pid, &usages);
-            self.by_pid.insert(*pid, Member { started: usage.started, rank });
-            sample.pids.push((*pid, rank));
-            add(&mut sample.total, usage);
+            self.by_pid.insert(*pid, KnownProcess { start_ticks: usage.start_ticks, rank });
+            sample.pids_with_ranks.push((*pid, rank));
+            add_usage(&mut sample.total_activity, usage);
             sample.read_bytes = sample.read_bytes.saturating_add(usage.read_bytes);
             sample.written_bytes = sample.written_bytes.saturating_add(usage.written_bytes);
-            let rank_count = sample.ranks.len();
+            let rank_count = sample.activity_by_rank.len();
             if let Some(rank) = rank
-                && (sample.ranks.contains_key(&rank) || rank_count < RANKS_PER_NODE_MAX as usize)
+                && (sample.activity_by_rank.contains_key(&rank)
+                    || rank_count < RANKS_PER_NODE_MAX as usize)
             {
-                add(sample.ranks.entry(rank).or_default(), usage);
+                add_usage(sample.activity_by_rank.entry(rank).or_default(), usage);
             }
         }
         sample
@@ -74,20 +75,19 @@ impl ProcessRanks {
         for _ in 0..ANCESTORS_MAX {
             let rank = match self.by_pid.get(&ancestor) {
                 Some(known_process) => known_process.rank,
-                None => {
-                    process::variable(ancestor, &RANK_VARIABLES).and_then(|rank| rank.parse().ok())
-                }
+                None => process::environment_variable(ancestor, &RANK_VARIABLES)
+                    .and_then(|rank| rank.parse().ok()),
             };
             if rank.is_some() {
                 return rank;
             }
-            ancestor = usages.get(&ancestor)?.parent;
+            ancestor = usages.get(&ancestor)?.parent_pid;
         }
         None
     }
 }
 
-fn add(activity: &mut Activity, usage: &process::ProcessUsage) {
+fn add_usage(activity: &mut ActivityCounters, usage: &process::ProcessUsage) {
     activity.cpu_us = activity.cpu_us.saturating_add(usage.cpu_us);
     activity.io_bytes = activity.io_bytes.saturating_add(usage.io_bytes);
 }
@@ -100,7 +100,7 @@ mod tests {
 
     /// Starts a rank with a child that lacks the rank variable. Both exit when stdin is closed.
     /// Returns the rank's process and the id of its child.
-    fn rank(rank_number: u32) -> (Child, i32) {
+    fn spawn_rank(rank_number: u32) -> (Child, i32) {
         let script = "env -u YARD_RANK cat <&0 & echo $!; wait";
         let mut child = Command::new("bash")
             .args(["-c", script])
@@ -116,18 +116,18 @@ mod tests {
 
     #[test]
     fn processes_belong_to_the_rank_that_started_them() {
-        let (mut rank_3, rank_3_child) = rank(3);
-        let (mut rank_4, rank_4_child) = rank(4);
+        let (mut rank_3, rank_3_child) = spawn_rank(3);
+        let (mut rank_4, rank_4_child) = spawn_rank(4);
         let pids = [rank_3.id() as i32, rank_3_child, rank_4.id() as i32, rank_4_child];
         let mut process_ranks = ProcessRanks::default();
         let sample = process_ranks.sample(&pids);
-        let ranks: BTreeMap<i32, Option<u32>> = sample.pids.iter().copied().collect();
+        let ranks: BTreeMap<i32, Option<u32>> = sample.pids_with_ranks.iter().copied().collect();
         let expected = pids.into_iter().zip([3, 3, 4, 4].map(Some)).collect();
         assert_eq!(ranks, expected);
-        assert_eq!(sample.ranks.keys().copied().collect::<Vec<_>>(), [3, 4]);
+        assert_eq!(sample.activity_by_rank.keys().copied().collect::<Vec<_>>(), [3, 4]);
         // The I/O of a child counts only for its own rank.
         rank_3.stdin.as_mut().unwrap().write_all(&[b'x'; 50_000]).unwrap();
-        let io_bytes = |sample: &ProcessSample, rank: u32| sample.ranks[&rank].io_bytes;
+        let io_bytes = |sample: &ProcessSample, rank: u32| sample.activity_by_rank[&rank].io_bytes;
         let later_sample = loop {
             let later_sample = process_ranks.sample(&pids);
             if io_bytes(&later_sample, 3) >= io_bytes(&sample, 3) + 50_000 {
@@ -140,7 +140,7 @@ mod tests {
         rank_3.wait().unwrap();
         let later_sample = process_ranks.sample(&pids);
         assert_eq!(
-            later_sample.ranks.keys().copied().collect::<Vec<_>>(),
+            later_sample.activity_by_rank.keys().copied().collect::<Vec<_>>(),
             [4],
             "rank 3 has exited"
         );

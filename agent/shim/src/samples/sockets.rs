@@ -21,25 +21,25 @@ const REPLY_BYTES_MAX: usize = 64 * 1024;
 const RECEIVE_TIMEOUT_S: i64 = 2;
 
 // From linux/netlink.h, linux/sock_diag.h and linux/inet_diag.h.
-const HEADER_BYTES: usize = 16;
+const NLMSG_HEADER_BYTES: usize = 16;
 const NLMSG_ERROR: u16 = 2;
 const NLMSG_DONE: u16 = 3;
 const NLM_F_REQUEST_DUMP: u16 = 0x301;
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const INET_DIAG_INFO: u16 = 2;
-const TCP: u8 = 6;
+const IPPROTO_TCP: u8 = 6;
 /// The size of `struct inet_diag_msg`, and the offset of its inode.
-const MESSAGE_BYTES: usize = 72;
+const INET_DIAG_MSG_BYTES: usize = 72;
 const INODE_OFFSET: usize = 68;
 /// The offsets of `tcpi_bytes_acked` and `tcpi_bytes_received` in `struct tcp_info`.
-const ACKED_OFFSET: usize = 120;
-const RECEIVED_OFFSET: usize = 128;
+const BYTES_ACKED_OFFSET: usize = 120;
+const BYTES_RECEIVED_OFFSET: usize = 128;
 
 /// The bytes sent and received by every TCP connection of this node, by socket inode.
 ///
 /// # Errors
 /// If the kernel does not answer.
-pub(super) fn bytes_by_inode() -> io::Result<BTreeMap<u64, u64>> {
+pub(super) fn read_bytes_by_inode() -> io::Result<BTreeMap<u64, u64>> {
     let mut totals = BTreeMap::new();
     for family in [nix::libc::AF_INET, nix::libc::AF_INET6] {
         dump_family(family as u8, &mut totals)?;
@@ -54,7 +54,7 @@ fn dump_family(family: u8, totals: &mut BTreeMap<u64, u64>) -> io::Result<()> {
     let protocol = SockProtocol::NetlinkSockDiag;
     let socket = socket(AddressFamily::Netlink, socket_type, flags, protocol)?;
     setsockopt(&socket, ReceiveTimeout, &TimeVal::seconds(RECEIVE_TIMEOUT_S))?;
-    send(socket.as_raw_fd(), &dump_request(family), MsgFlags::empty())?;
+    send(socket.as_raw_fd(), &encode_dump_request(family), MsgFlags::empty())?;
     let mut reply = vec![0; REPLY_BYTES_MAX];
     loop {
         let len = recv(socket.as_raw_fd(), &mut reply, MsgFlags::empty())?;
@@ -66,16 +66,16 @@ fn dump_family(family: u8, totals: &mut BTreeMap<u64, u64>) -> io::Result<()> {
 }
 
 /// The request for all TCP sockets except listening ones, with their counters.
-fn dump_request(family: u8) -> Vec<u8> {
+fn encode_dump_request(family: u8) -> Vec<u8> {
     const ALL_STATES: u32 = 0xfff;
     const LISTEN_STATE: u32 = 1 << 10;
     // `struct inet_diag_req_v2`: family, protocol, requested attributes, padding and TCP states.
-    let mut body = vec![family, TCP, 1 << (INET_DIAG_INFO - 1), 0];
+    let mut body = vec![family, IPPROTO_TCP, 1 << (INET_DIAG_INFO - 1), 0];
     body.extend_from_slice(&(ALL_STATES & !LISTEN_STATE).to_ne_bytes());
     // A zeroed socket id matches every address.
     body.extend_from_slice(&[0; 48]);
     // `struct nlmsghdr`: length, type, flags, and a zero sequence number and port id.
-    let len = (HEADER_BYTES + body.len()) as u32;
+    let len = (NLMSG_HEADER_BYTES + body.len()) as u32;
     let mut message = len.to_ne_bytes().to_vec();
     message.extend_from_slice(&SOCK_DIAG_BY_FAMILY.to_ne_bytes());
     message.extend_from_slice(&NLM_F_REQUEST_DUMP.to_ne_bytes());
@@ -89,7 +89,7 @@ fn parse_reply(mut reply: &[u8], totals: &mut BTreeMap<u64, u64>) -> io::Result<
     // A message's header starts with its length and its type.
     while let (Some(len), Some(message_type)) = (u32_at(reply, 0), u16_at(reply, 4)) {
         let len = len as usize;
-        let Some(message) = reply.get(HEADER_BYTES..len) else { break };
+        let Some(message) = reply.get(NLMSG_HEADER_BYTES..len) else { break };
         match message_type {
             NLMSG_DONE => return Ok(false),
             NLMSG_ERROR => {
@@ -105,7 +105,7 @@ fn parse_reply(mut reply: &[u8], totals: &mut BTreeMap<u64, u64>) -> io::Result<
                 }
             }
         }
-        reply = reply.get(aligned(len)..).unwrap_or_default();
+        reply = reply.get(aligned_len(len)..).unwrap_or_default();
     }
     Ok(true)
 }
@@ -113,22 +113,22 @@ fn parse_reply(mut reply: &[u8], totals: &mut BTreeMap<u64, u64>) -> io::Result<
 /// The inode and byte count of one connection. A socket that its process has closed has no inode.
 fn parse_connection(message: &[u8]) -> Option<(u64, u64)> {
     let inode = u64::from(u32_at(message, INODE_OFFSET)?);
-    let mut attributes = message.get(MESSAGE_BYTES..)?;
+    let mut attributes = message.get(INET_DIAG_MSG_BYTES..)?;
     // Each attribute has a header of four bytes: its length and its type.
     while let (Some(len), Some(attribute_type)) = (u16_at(attributes, 0), u16_at(attributes, 2)) {
         let value = attributes.get(4..usize::from(len))?;
         if attribute_type == INET_DIAG_INFO {
-            let bytes =
-                u64_at(value, ACKED_OFFSET)?.saturating_add(u64_at(value, RECEIVED_OFFSET)?);
+            let bytes = u64_at(value, BYTES_ACKED_OFFSET)?
+                .saturating_add(u64_at(value, BYTES_RECEIVED_OFFSET)?);
             return (inode > 0).then_some((inode, bytes));
         }
-        attributes = attributes.get(aligned(len.into())..)?;
+        attributes = attributes.get(aligned_len(len.into())..)?;
     }
     None
 }
 
 /// Rounds a length up to netlink's alignment of four bytes.
-fn aligned(len: usize) -> usize {
+fn aligned_len(len: usize) -> usize {
     len.saturating_add(3) & !3
 }
 
@@ -156,14 +156,14 @@ fn socket_inodes(pid: i32, files_max: usize) -> Vec<u64> {
 
 /// The accumulated TCP traffic of one assignment, over the periods in which it was sampled.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Traffic {
+pub(super) struct TrafficCounter {
     /// The counters at the last sample, by inode; `None` if the next sample only sets the baseline.
-    previous: Option<BTreeMap<u64, u64>>,
+    previous_counters: Option<BTreeMap<u64, u64>>,
     total_bytes: u64,
-    by_rank: BTreeMap<u32, u64>,
+    bytes_by_rank: BTreeMap<u32, u64>,
 }
 
-impl Traffic {
+impl TrafficCounter {
     /// Samples the connections of these processes. `bytes_by_inode` has the counters of all of the
     /// node's connections.
     pub(super) fn sample(
@@ -182,31 +182,31 @@ impl Traffic {
                 connections.entry(inode).or_insert((*bytes, *rank));
             }
         }
-        self.count(&connections);
+        self.add_traffic(&connections);
     }
 
     /// Suspends sampling. Traffic until the next sample is not counted.
     pub(super) fn pause(&mut self) {
-        self.previous = None;
+        self.previous_counters = None;
     }
 
     /// Whether a sample was taken since the last pause.
     pub(super) fn is_sampling(&self) -> bool {
-        self.previous.is_some()
+        self.previous_counters.is_some()
     }
 
     /// Adds the traffic since the previous sample. `connections` has the byte counter and the rank
     /// of each connection, by socket inode.
-    fn count(&mut self, connections: &BTreeMap<u64, (u64, Option<u32>)>) {
+    fn add_traffic(&mut self, connections: &BTreeMap<u64, (u64, Option<u32>)>) {
         let counters = connections.iter().map(|(inode, (bytes, _))| (*inode, *bytes)).collect();
-        let Some(previous_counters) = self.previous.replace(counters) else { return };
+        let Some(previous_counters) = self.previous_counters.replace(counters) else { return };
         for (inode, (bytes, rank)) in connections {
             // A connection that is new since the last sample counts with all its bytes.
             let new_bytes =
                 bytes.saturating_sub(previous_counters.get(inode).copied().unwrap_or(0));
             self.total_bytes = self.total_bytes.saturating_add(new_bytes);
             if let Some(rank) = rank {
-                let rank_total = self.by_rank.entry(*rank).or_default();
+                let rank_total = self.bytes_by_rank.entry(*rank).or_default();
                 *rank_total = rank_total.saturating_add(new_bytes);
             }
         }
@@ -219,7 +219,7 @@ impl Traffic {
 
     /// The traffic of one rank.
     pub(super) fn rank_bytes(&self, rank: u32) -> u64 {
-        self.by_rank.get(&rank).copied().unwrap_or(0)
+        self.bytes_by_rank.get(&rank).copied().unwrap_or(0)
     }
 }
 
@@ -235,15 +235,15 @@ mod tests {
         let mut client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let (mut server, _) = listener.accept().unwrap();
         let own_process = [(std::process::id() as i32, Some(7))];
-        let mut traffic = Traffic::default();
-        traffic.sample(&own_process, &bytes_by_inode().unwrap());
+        let mut traffic = TrafficCounter::default();
+        traffic.sample(&own_process, &read_bytes_by_inode().unwrap());
         let initial_bytes = traffic.total_bytes();
         client.write_all(&[b'x'; 50_000]).unwrap();
         server.read_exact(&mut [0; 50_000]).unwrap();
         // The reply ensures that all data has been acknowledged.
         server.write_all(b"y").unwrap();
         client.read_exact(&mut [0]).unwrap();
-        traffic.sample(&own_process, &bytes_by_inode().unwrap());
+        traffic.sample(&own_process, &read_bytes_by_inode().unwrap());
         // Both ends belong to this process.
         let transferred_bytes = traffic.total_bytes() - initial_bytes;
         assert!(transferred_bytes >= 100_000, "{transferred_bytes}");
@@ -256,24 +256,24 @@ mod tests {
 
     #[test]
     fn a_new_connection_counts_fully_and_a_known_one_by_its_increase() {
-        let mut traffic = Traffic::default();
-        traffic.count(&BTreeMap::from([(1, (100, Some(0))), (2, (5, None))]));
+        let mut traffic = TrafficCounter::default();
+        traffic.add_traffic(&BTreeMap::from([(1, (100, Some(0))), (2, (5, None))]));
         assert_eq!(traffic.total_bytes(), 0, "the first sample is only the baseline");
-        traffic.count(&BTreeMap::from([(1, (130, Some(0))), (3, (7, Some(1)))]));
+        traffic.add_traffic(&BTreeMap::from([(1, (130, Some(0))), (3, (7, Some(1)))]));
         assert_eq!(
             (traffic.total_bytes(), traffic.rank_bytes(0), traffic.rank_bytes(1)),
             (37, 30, 7)
         );
         traffic.pause();
-        traffic.count(&BTreeMap::from([(1, (900, Some(0)))]));
+        traffic.add_traffic(&BTreeMap::from([(1, (900, Some(0)))]));
         assert_eq!(traffic.total_bytes(), 37, "traffic during a pause is not counted");
     }
 
     #[test]
-    fn malformed_netlink_replies_are_ignored() {
+    fn malformed_netlink_replies_are_ignored_but_error_and_done_messages_are_handled() {
         let mut totals = BTreeMap::new();
         // Parse the message truncated at every offset, and then with an invalid length.
-        let mut message = vec![0; HEADER_BYTES + MESSAGE_BYTES + 4];
+        let mut message = vec![0; NLMSG_HEADER_BYTES + INET_DIAG_MSG_BYTES + 4];
         let len = message.len() as u32;
         message[..4].copy_from_slice(&len.to_ne_bytes());
         message[4..6].copy_from_slice(&SOCK_DIAG_BY_FAMILY.to_ne_bytes());

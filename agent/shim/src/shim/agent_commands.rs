@@ -30,25 +30,27 @@ impl Shim {
     fn handle_command(&mut self, message: &ToShim) -> Result<(), ShimError> {
         match message {
             ToShim::Start(task_count) => {
-                if !self.journal.history.start_given && self.journal.history.failed.is_none() {
+                if !self.journal.recorded_state.has_received_start
+                    && self.journal.recorded_state.prepare_failure.is_none()
+                {
                     let task_count = if self.journal.is_stopping() { 0 } else { *task_count };
-                    self.journal.write(&Entry::StartGiven(task_count))?;
+                    self.journal.write(&Entry::StartReceived(task_count))?;
                 }
                 Ok(())
             }
             ToShim::TruncateChain(task_count) => self.truncate_chain(*task_count),
-            ToShim::SignalStop => self.stop(),
+            ToShim::SignalStop => self.begin_stop(),
             ToShim::Kill => {
-                if self.journal.history.reaped {
+                if self.journal.recorded_state.is_reaped {
                     self.journal.report(FromShim::Reaped);
                     return Ok(());
                 }
-                self.kill(KillReason::Ordered)
+                self.begin_kill(KillReason::Requested)
             }
-            ToShim::DiskQuotaExceeded if self.journal.history.reaped => Ok(()),
-            ToShim::DiskQuotaExceeded => self.kill(KillReason::Disk),
-            ToShim::Saved(exit_count) => {
-                self.journal.on_saved(*exit_count);
+            ToShim::DiskQuotaExceeded if self.journal.recorded_state.is_reaped => Ok(()),
+            ToShim::DiskQuotaExceeded => self.begin_kill(KillReason::DiskQuota),
+            ToShim::ExitsSaved(exit_count) => {
+                self.journal.on_exits_saved(*exit_count);
                 Ok(())
             }
             ToShim::TimeLimit(limit_ms) => {
@@ -59,8 +61,8 @@ impl Shim {
                 self.request_checkpoint_before_stop(*cause, *stop_signal_at_ms);
                 Ok(())
             }
-            ToShim::Published(checkpoint_number) => {
-                self.reports.published = *checkpoint_number;
+            ToShim::CheckpointPublished(checkpoint_number) => {
+                self.reports.published_number = *checkpoint_number;
                 Ok(())
             }
             ToShim::Permit(permit) => {
@@ -73,7 +75,7 @@ impl Shim {
                 Ok(())
             }
             ToShim::Exit => {
-                self.should_exit = self.journal.history.reaped;
+                self.should_exit = self.journal.recorded_state.is_reaped;
                 Ok(())
             }
         }
@@ -82,33 +84,39 @@ impl Shim {
     /// Limits the chain to `requested_len` tasks, and reports its final length. Tasks that have
     /// started are not affected.
     fn truncate_chain(&mut self, requested_len: u32) -> Result<(), ShimError> {
-        let len =
-            requested_len.max(self.journal.history.started).max(self.journal.history.starting);
-        if self.journal.history.start_given && len < self.journal.history.len {
+        let len = requested_len
+            .max(self.journal.recorded_state.started_count)
+            .max(self.journal.recorded_state.starting_count);
+        if self.journal.recorded_state.has_received_start
+            && len < self.journal.recorded_state.effective_len
+        {
             self.journal.write(&Entry::ChainTruncated(len))?;
         }
-        let final_len =
-            if self.journal.history.start_given { self.journal.history.len } else { len };
+        let final_len = if self.journal.recorded_state.has_received_start {
+            self.journal.recorded_state.effective_len
+        } else {
+            len
+        };
         self.journal.report(FromShim::ChainTruncated(final_len));
         Ok(())
     }
 
     /// Sends the stop signal once, and starts no further task.
-    fn stop(&mut self) -> Result<(), ShimError> {
-        if !self.journal.history.signalled {
-            self.journal.write(&Entry::Signalled)?;
+    fn begin_stop(&mut self) -> Result<(), ShimError> {
+        if !self.journal.recorded_state.has_sent_stop_signal {
+            self.journal.write(&Entry::StopSignalSent)?;
             // A task that was waiting for the lease has not started.
             self.cancel_pending_start()?;
-            if let (Some(running), Some(sandbox)) = (&mut self.running, &self.sandbox) {
-                running.signal(sandbox);
+            if let (Some(running), Some(sandbox)) = (&mut self.running_task, &self.sandbox) {
+                running.send_stop_signal(sandbox);
             }
         }
         self.truncate_chain(0)
     }
 
     /// Starts killing all processes of the assignment.
-    pub(super) fn kill(&mut self, reason: KillReason) -> Result<(), ShimError> {
-        if self.journal.history.killing.is_none() {
+    pub(super) fn begin_kill(&mut self, reason: KillReason) -> Result<(), ShimError> {
+        if self.journal.recorded_state.kill_reason.is_none() {
             self.journal.write(&Entry::Killing(reason))?;
             self.cancel_pending_start()?;
         }
@@ -118,10 +126,13 @@ impl Shim {
 
     /// Abandons the start of a task that is waiting for a valid lease.
     fn cancel_pending_start(&mut self) -> Result<(), ShimError> {
-        if self.waits_for_lease && self.running.is_none() {
-            self.waits_for_lease = false;
-            if self.journal.history.starting > self.journal.history.started {
-                self.journal.write(&Entry::StartCancelled(self.journal.history.started))?;
+        if self.is_waiting_for_lease && self.running_task.is_none() {
+            self.is_waiting_for_lease = false;
+            if self.journal.recorded_state.starting_count
+                > self.journal.recorded_state.started_count
+            {
+                self.journal
+                    .write(&Entry::StartCancelled(self.journal.recorded_state.started_count))?;
             }
         }
         Ok(())

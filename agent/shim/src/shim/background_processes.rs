@@ -9,9 +9,9 @@ use nix::libc;
 use yard_agent_base::process;
 
 /// How long the processes have to exit before SIGTERM, in milliseconds.
-const TERMINATE_AFTER_MS: u64 = 1_000;
+const SIGTERM_DELAY_MS: u64 = 1_000;
 /// How long they have between SIGTERM and SIGKILL, in milliseconds.
-const TERMINATE_GRACE_MS: u64 = 2_000;
+const SIGTERM_GRACE_MS: u64 = 2_000;
 /// The most program names that the warning lists.
 const LISTED_NAMES_MAX: usize = 4;
 
@@ -19,41 +19,41 @@ const LISTED_NAMES_MAX: usize = 4;
 #[derive(Debug)]
 pub(super) struct BackgroundProcesses {
     /// When the last main process exited, by the boot clock.
-    since_ms: u64,
+    main_processes_exited_at_ms: u64,
     /// The names of the processes that got SIGTERM; `None` until it is sent.
-    terminated: Option<Vec<String>>,
+    terminated_names: Option<Vec<String>>,
 }
 
 impl BackgroundProcesses {
     pub(super) fn new(main_processes_exited_at_ms: u64) -> BackgroundProcesses {
-        BackgroundProcesses { since_ms: main_processes_exited_at_ms, terminated: None }
+        BackgroundProcesses { main_processes_exited_at_ms, terminated_names: None }
     }
 
     /// Sends SIGTERM to the remaining processes once it is due. Returns whether the caller must
     /// kill them now.
-    pub(super) fn advance(&mut self, remaining_pids: &[i32], now_ms: u64) -> bool {
-        if now_ms < self.since_ms + TERMINATE_AFTER_MS {
+    pub(super) fn terminate_if_due(&mut self, remaining_pids: &[i32], now_ms: u64) -> bool {
+        if now_ms < self.main_processes_exited_at_ms + SIGTERM_DELAY_MS {
             return false;
         }
-        if self.terminated.is_none() {
-            self.terminated =
+        if self.terminated_names.is_none() {
+            self.terminated_names =
                 Some(remaining_pids.iter().filter_map(|pid| process::name(*pid)).collect());
             for pid in remaining_pids {
-                process::send(*pid, libc::SIGTERM);
+                process::send_signal(*pid, libc::SIGTERM);
             }
         }
-        now_ms >= self.since_ms + TERMINATE_AFTER_MS + TERMINATE_GRACE_MS
+        now_ms >= self.main_processes_exited_at_ms + SIGTERM_DELAY_MS + SIGTERM_GRACE_MS
     }
 
     /// When SIGTERM or the kill is due.
-    pub(super) fn due_ms(&self) -> u64 {
-        let grace_ms = if self.terminated.is_some() { TERMINATE_GRACE_MS } else { 0 };
-        self.since_ms + TERMINATE_AFTER_MS + grace_ms
+    pub(super) fn due_at_ms(&self) -> u64 {
+        let grace_ms = if self.terminated_names.is_some() { SIGTERM_GRACE_MS } else { 0 };
+        self.main_processes_exited_at_ms + SIGTERM_DELAY_MS + grace_ms
     }
 
     /// The warning for the user, if processes had to be terminated.
     pub(super) fn warning(&self) -> Option<String> {
-        let mut names = self.terminated.clone().filter(|names| !names.is_empty())?;
+        let mut names = self.terminated_names.clone().filter(|names| !names.is_empty())?;
         names.sort_unstable();
         names.dedup();
         let suffix = if names.len() > LISTED_NAMES_MAX { " and others" } else { "" };
@@ -81,15 +81,16 @@ mod tests {
         while std::fs::read_to_string(&name_path).unwrap() != "sleep\n" {}
         let mut background = BackgroundProcesses::new(EXITED_AT_MS);
         assert!(
-            !background.advance(&remaining_pids, EXITED_AT_MS) && background.warning().is_none()
+            !background.terminate_if_due(&remaining_pids, EXITED_AT_MS)
+                && background.warning().is_none()
         );
-        let sigterm_at_ms = EXITED_AT_MS + TERMINATE_AFTER_MS;
-        assert_eq!(background.due_ms(), sigterm_at_ms);
-        assert!(!background.advance(&remaining_pids, sigterm_at_ms));
+        let sigterm_at_ms = EXITED_AT_MS + SIGTERM_DELAY_MS;
+        assert_eq!(background.due_at_ms(), sigterm_at_ms);
+        assert!(!background.terminate_if_due(&remaining_pids, sigterm_at_ms));
         assert_eq!(child.wait().unwrap().code(), None, "SIGTERM terminated the child");
-        let kill_at_ms = sigterm_at_ms + TERMINATE_GRACE_MS;
-        assert_eq!(background.due_ms(), kill_at_ms);
-        assert!(background.advance(&remaining_pids, kill_at_ms));
+        let kill_at_ms = sigterm_at_ms + SIGTERM_GRACE_MS;
+        assert_eq!(background.due_at_ms(), kill_at_ms);
+        assert!(background.terminate_if_due(&remaining_pids, kill_at_ms));
         let warning = background.warning().unwrap();
         assert!(warning.contains("the command exited: sleep. A job"), "{warning}");
     }

@@ -1,9 +1,9 @@
 //! Checkpoint requests: from a user, periodic, shortly before the time limit, or before a stop.
 
 use super::run::Shim;
-use super::task::Running;
+use super::task::RunningTask;
 use crate::launch::{NodeRole, Sandbox};
-use crate::limits::CHECKPOINT_PAUSE_MS;
+use crate::limits::CHECKPOINT_INTERVAL_MS_MIN;
 use std::io::Write;
 use yard_agent_base::shim_dir::log;
 use yard_agent_base::task_files::open_owned_stream;
@@ -11,7 +11,7 @@ use yard_agent_sys as sys;
 use yard_common::ExitCause;
 use yard_common::id::TaskRange;
 
-const EARLY_SUCCESS: &str = "warning: the job exited with 0 after the checkpoint request that \
+const EARLY_SUCCESS_WARNING: &str = "warning: the job exited with 0 after the checkpoint request that \
     precedes its time limit, and counts as Succeeded. If it only saved its state, it is not done: \
     keep running after that request, or exit with another code";
 
@@ -19,38 +19,39 @@ const EARLY_SUCCESS: &str = "warning: the job exited with 0 after the checkpoint
 #[derive(Debug, Default)]
 pub(super) struct TimedRequests {
     /// The task's run time at the last request for `checkpoint.every`.
-    every_ms: u64,
+    run_time_at_last_periodic_ms: u64,
     /// The time limit that has triggered a request. A changed limit triggers another.
-    limit_ms: Option<u64>,
+    handled_time_limit_ms: Option<u64>,
 }
 
 /// The reason for a timed request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Trigger {
     /// This time limit, in milliseconds, is near.
-    Limit(u64),
+    TimeLimit(u64),
     /// The interval of `checkpoint.every` has passed.
-    Every,
+    Periodic,
 }
 
 impl TimedRequests {
     /// The task's run time at which the next request is due, and its trigger. The nodes of a gang
     /// start together and count from their start, so they request checkpoints simultaneously
     /// without communicating.
-    fn next(
+    fn next_request(
         &self,
         interval_ms: Option<u64>,
         time_limit_ms: Option<u64>,
         notice_ms: u64,
     ) -> Option<(u64, Trigger)> {
         let periodic_request = interval_ms.map(|interval_ms| {
-            let interval_ms = interval_ms.max(CHECKPOINT_PAUSE_MS);
-            let next_period = self.every_ms / interval_ms + 1;
-            (next_period.saturating_mul(interval_ms), Trigger::Every)
+            let interval_ms = interval_ms.max(CHECKPOINT_INTERVAL_MS_MIN);
+            let next_period = self.run_time_at_last_periodic_ms / interval_ms + 1;
+            (next_period.saturating_mul(interval_ms), Trigger::Periodic)
         });
-        let unhandled_limit_ms = time_limit_ms.filter(|limit_ms| self.limit_ms != Some(*limit_ms));
+        let unhandled_limit_ms =
+            time_limit_ms.filter(|limit_ms| self.handled_time_limit_ms != Some(*limit_ms));
         let time_limit_request = unhandled_limit_ms
-            .map(|limit_ms| (limit_ms.saturating_sub(notice_ms), Trigger::Limit(limit_ms)));
+            .map(|limit_ms| (limit_ms.saturating_sub(notice_ms), Trigger::TimeLimit(limit_ms)));
         periodic_request.into_iter().chain(time_limit_request).min()
     }
 }
@@ -71,37 +72,43 @@ fn stop_reason(cause: ExitCause) -> &'static str {
 
 impl Shim {
     /// When the next timed request is due by the boot clock, and its trigger.
-    fn timed_request(&self) -> Option<(u64, Trigger)> {
-        let (sandbox, running) = self.sandbox.as_ref().zip(self.running.as_ref())?;
+    fn next_timed_request(&self) -> Option<(u64, Trigger)> {
+        let (sandbox, running) = self.sandbox.as_ref().zip(self.running_task.as_ref())?;
         let checkpoint = sandbox.launch.checkpoint.as_ref()?;
-        if self.stop_signal_by_ms.is_some() || self.journal.is_stopping() || self.is_killing {
+        if self.stop_signal_at_ms.is_some() || self.journal.is_stopping() || self.is_killing {
             return None;
         }
-        let limit_ms = self.time_limit_ms.or(sandbox.orders.assignment.time_limit_ms);
-        let (due_run_time_ms, trigger) =
-            running.timed_requests.next(checkpoint.every_ms, limit_ms, checkpoint.notice_ms)?;
-        Some((running.started_ms.saturating_add(due_run_time_ms), trigger))
+        let limit_ms = self.time_limit_ms.or(sandbox.input.assignment.time_limit_ms);
+        let (due_run_time_ms, trigger) = running.timed_requests.next_request(
+            checkpoint.every_ms,
+            limit_ms,
+            checkpoint.notice_ms,
+        )?;
+        Some((running.started_at_ms.saturating_add(due_run_time_ms), trigger))
     }
 
     /// When the next timed request is due.
-    pub(super) fn checkpoint_due_ms(&self) -> Option<u64> {
-        self.timed_request().map(|(due_at_ms, _)| due_at_ms)
+    pub(super) fn checkpoint_due_at_ms(&self) -> Option<u64> {
+        self.next_timed_request().map(|(due_at_ms, _)| due_at_ms)
     }
 
     /// Requests a checkpoint from the running task if a timed request is due.
     pub(super) fn request_due_checkpoint(&mut self) {
         let now_ms = sys::boot_ms();
-        let due_request = self.timed_request().filter(|(due_at_ms, _)| now_ms >= *due_at_ms);
-        let Some(((_, trigger), running)) = due_request.zip(self.running.as_mut()) else { return };
+        let due_request = self.next_timed_request().filter(|(due_at_ms, _)| now_ms >= *due_at_ms);
+        let Some(((_, trigger), running)) = due_request.zip(self.running_task.as_mut()) else {
+            return;
+        };
         match trigger {
-            Trigger::Limit(limit_ms) => {
-                running.timed_requests.limit_ms = Some(limit_ms);
+            Trigger::TimeLimit(limit_ms) => {
+                running.timed_requests.handled_time_limit_ms = Some(limit_ms);
                 // This reason differs from the "timed out" of a stop: a job that exits with 0 after
                 // this request counts as succeeded.
                 self.request_checkpoint_or_log("time limit");
             }
-            Trigger::Every => {
-                running.timed_requests.every_ms = now_ms - running.started_ms;
+            Trigger::Periodic => {
+                running.timed_requests.run_time_at_last_periodic_ms =
+                    now_ms - running.started_at_ms;
                 self.request_checkpoint_or_log("every");
             }
         }
@@ -114,7 +121,7 @@ impl Shim {
         cause: ExitCause,
         stop_signal_at_ms: u64,
     ) {
-        if self.stop_signal_by_ms.replace(stop_signal_at_ms).is_none() {
+        if self.stop_signal_at_ms.replace(stop_signal_at_ms).is_none() {
             self.request_checkpoint_or_log(stop_reason(cause));
         }
     }
@@ -134,28 +141,31 @@ impl Shim {
         tasks: Option<TaskRange>,
         reason: &str,
     ) -> Result<u32, String> {
-        let (Some(sandbox), Some(running)) = (&self.sandbox, &self.running) else { return Ok(0) };
-        let task = sandbox.orders.chain.tasks().nth(running.position as usize);
+        let (Some(sandbox), Some(running)) = (&self.sandbox, &self.running_task) else {
+            return Ok(0);
+        };
+        let task = sandbox.input.chain.tasks().nth(running.position as usize);
         let is_selected = |range: TaskRange| task.is_some_and(|(task, _)| range.contains(task));
         if !tasks.is_none_or(is_selected) {
             return Ok(0);
         }
         let request = sandbox
-            .checkpoint()
+            .checkpoint_requester()
             .ok_or("the job has no checkpoints configured: add checkpoint: { dir: /path }")?;
         if self.journal.is_stopping() || self.is_killing {
             return Err("the attempt is being stopped on this node".into());
         }
         request
-            .write(reason)
+            .write_request(reason)
             .map_err(|error| format!("cannot write the checkpoint request file: {error}"))?;
-        let main_process_count = running.mains.len() as u32;
+        let main_process_count = running.main_processes.len() as u32;
         let has_signal = request.signal.is_some();
-        let root_pids = match running.plan.part {
-            NodeRole::Ranks | NodeRole::Launcher => running.live_mains(),
-            NodeRole::Helpers => self.helpers(),
+        let root_pids = match running.plan.role {
+            NodeRole::StartsRanks | NodeRole::StartsLauncher => running.live_main_pids(),
+            NodeRole::RunsRemoteCommands => self.remote_command_pids(),
         };
-        if let Some(running) = self.running.as_mut().filter(|_| has_signal && !root_pids.is_empty())
+        if let Some(running) =
+            self.running_task.as_mut().filter(|_| has_signal && !root_pids.is_empty())
         {
             running.checkpoint_signal.request(&root_pids);
             self.deliver_checkpoint_signal();
@@ -165,37 +175,39 @@ impl Shim {
 
     /// When the delivery of the pending checkpoint signal is tried again. A task that is stopping
     /// gets no such signal.
-    pub(super) fn checkpoint_signal_due_ms(&self) -> Option<u64> {
+    pub(super) fn checkpoint_signal_due_at_ms(&self) -> Option<u64> {
         let is_stopping = self.journal.is_stopping() || self.is_killing;
-        let running =
-            self.running.as_ref().filter(|running| running.failure.is_none() && !is_stopping)?;
-        running.checkpoint_signal.due_ms()
+        let running = self
+            .running_task
+            .as_ref()
+            .filter(|running| running.failure.is_none() && !is_stopping)?;
+        running.checkpoint_signal.due_at_ms()
     }
 
     /// Sends the pending checkpoint signal to the processes that have installed a handler for it.
     pub(super) fn deliver_checkpoint_signal(&mut self) {
-        let is_pending = self.checkpoint_signal_due_ms().is_some();
+        let is_pending = self.checkpoint_signal_due_at_ms().is_some();
         if is_pending
-            && let (Some(running), Some(sandbox)) = (&mut self.running, &self.sandbox)
-            && let Some(signal) = sandbox.checkpoint().and_then(|request| request.signal)
+            && let (Some(running), Some(sandbox)) = (&mut self.running_task, &self.sandbox)
+            && let Some(signal) = sandbox.checkpoint_requester().and_then(|request| request.signal)
             && let Some(warning) =
                 running.checkpoint_signal.deliver(signal, &sandbox.launch.program)
         {
-            running.report(sandbox, None, &warning);
+            running.write_warning(sandbox, None, &warning);
         }
     }
 }
 
-impl Running {
+impl RunningTask {
     /// Warns if the checkpoint signal was never delivered, or if it terminated the job. Called
     /// after the task has exited.
     pub(super) fn explain_checkpoint_signal(&mut self, sandbox: &Sandbox) {
         let (cause, rank) = self.failure.unwrap_or((ExitCause::Exited(0), None));
-        let signal = sandbox.checkpoint().and_then(|request| request.signal);
+        let signal = sandbox.checkpoint_requester().and_then(|request| request.signal);
         if let Some(warning) =
-            signal.and_then(|signal| self.checkpoint_signal.at_exit(signal, cause))
+            signal.and_then(|signal| self.checkpoint_signal.on_task_exit(signal, cause))
         {
-            self.report(sandbox, rank, &warning);
+            self.write_warning(sandbox, rank, &warning);
         }
     }
 
@@ -203,22 +215,22 @@ impl Running {
     /// which cannot be distinguished from finishing its work. Called after an exit that no stop
     /// caused.
     pub(super) fn warn_of_early_success(&self, sandbox: &Sandbox) {
-        if self.failure.is_none() && self.timed_requests.limit_ms.is_some() {
-            self.report(sandbox, None, EARLY_SUCCESS);
+        if self.failure.is_none() && self.timed_requests.handled_time_limit_ms.is_some() {
+            self.write_warning(sandbox, None, EARLY_SUCCESS_WARNING);
         }
     }
 
     /// Writes a line to the task's findings, and to the stderr of this local rank, or else of the
     /// first process.
-    fn report(&self, sandbox: &Sandbox, local_rank: Option<u32>, text: &str) {
+    fn write_warning(&self, sandbox: &Sandbox, local_rank: Option<u32>, text: &str) {
         self.plan.log_finding(text);
         let processes = &self.plan.processes;
         let process =
             processes.iter().find(|process| process.local_rank == local_rank).or(processes.first());
         if let Some(process) = process {
-            let [_, stderr_path] = &process.streams;
+            let [_, stderr_path] = &process.log_files;
             // A full disk is no reason to fail the task.
-            let stderr = open_owned_stream(stderr_path, sandbox.owner());
+            let stderr = open_owned_stream(stderr_path, sandbox.owner_ids());
             let _ =
                 stderr.and_then(|mut file| file.write_all(format!("yard: {text}\n").as_bytes()));
         }
@@ -233,26 +245,26 @@ mod tests {
     fn periodic_requests_stay_aligned_and_a_new_time_limit_triggers_a_request() {
         const NOTICE_MS: u64 = 500;
         let mut timed_requests = TimedRequests::default();
-        assert_eq!(timed_requests.next(None, None, NOTICE_MS), None);
+        assert_eq!(timed_requests.next_request(None, None, NOTICE_MS), None);
         assert_eq!(
-            timed_requests.next(Some(1), None, NOTICE_MS),
-            Some((CHECKPOINT_PAUSE_MS, Trigger::Every))
+            timed_requests.next_request(Some(1), None, NOTICE_MS),
+            Some((CHECKPOINT_INTERVAL_MS_MIN, Trigger::Periodic))
         );
         // A node that was frozen for two periods makes only one request.
-        timed_requests.every_ms = 6_100;
+        timed_requests.run_time_at_last_periodic_ms = 6_100;
         assert_eq!(
-            timed_requests.next(Some(2_000), Some(9_000), NOTICE_MS),
-            Some((8_000, Trigger::Every))
+            timed_requests.next_request(Some(2_000), Some(9_000), NOTICE_MS),
+            Some((8_000, Trigger::Periodic))
         );
         assert_eq!(
-            timed_requests.next(Some(2_000), Some(8_000), NOTICE_MS),
-            Some((7_500, Trigger::Limit(8_000)))
+            timed_requests.next_request(Some(2_000), Some(8_000), NOTICE_MS),
+            Some((7_500, Trigger::TimeLimit(8_000)))
         );
-        timed_requests.limit_ms = Some(8_000);
-        assert_eq!(timed_requests.next(None, Some(8_000), NOTICE_MS), None);
+        timed_requests.handled_time_limit_ms = Some(8_000);
+        assert_eq!(timed_requests.next_request(None, Some(8_000), NOTICE_MS), None);
         assert_eq!(
-            timed_requests.next(None, Some(9_000), NOTICE_MS),
-            Some((8_500, Trigger::Limit(9_000)))
+            timed_requests.next_request(None, Some(9_000), NOTICE_MS),
+            Some((8_500, Trigger::TimeLimit(9_000)))
         );
     }
 }

@@ -4,7 +4,7 @@
 
 use super::run::Shim;
 use super::task::start_with_stdio;
-use crate::checkpoints::{FINISH_SIGNAL, NODES_DISAGREE};
+use crate::checkpoints::{EXIT_NODES_DISAGREE, FINISH_SIGNAL};
 use crate::launch::{Process, Sandbox};
 use std::fs::File;
 use std::io;
@@ -19,26 +19,26 @@ use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
 
 /// How long the watcher has for its last scan after the ranks have exited.
-pub(super) const FINISH_MS: u64 = 3_000;
+pub(super) const WATCHER_FINISH_TIMEOUT_MS: u64 = 3_000;
 /// How often the signal for the last scan is repeated. A process misses a signal that arrives while
 /// it starts.
-const SIGNAL_EVERY_MS: u64 = 20;
+const FINISH_SIGNAL_INTERVAL_MS: u64 = 20;
 
 /// The state of a process that scans files next to the ranks: the checkpoint watcher or the metric
 /// reader. A task that has one never shares its assignment with other tasks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Watcher {
+pub(super) enum WatcherState {
     #[default]
     NotStarted,
     /// The process runs with this id.
     Running(i32),
     /// The process was signalled to do its last scan, and the task waits for it until the deadline.
-    Finishing { pid: i32, until_ms: u64 },
+    Finishing { pid: i32, deadline_at_ms: u64 },
     /// The process has exited, could not start, or is not needed.
-    Ended,
+    Done,
 }
 
-impl Watcher {
+impl WatcherState {
     /// Whether the watcher runs with this process id.
     pub(super) fn has_pid(self, expected_pid: i32) -> bool {
         matches!(self, Self::Running(pid) | Self::Finishing { pid, .. } if pid == expected_pid)
@@ -46,48 +46,50 @@ impl Watcher {
 
     /// Signals the process to do its last scan, once the ranks have exited. Returns whether the
     /// task still has to wait for the process.
-    pub(super) fn finish(&mut self, timeout_ms: u64) -> bool {
+    pub(super) fn request_last_scan(&mut self, timeout_ms: u64) -> bool {
         let now_ms = sys::boot_ms();
         if let Self::Running(pid) = *self {
-            *self = Self::Finishing { pid, until_ms: now_ms + timeout_ms };
+            *self = Self::Finishing { pid, deadline_at_ms: now_ms + timeout_ms };
         }
-        let Self::Finishing { pid, until_ms: deadline_at_ms } = *self else { return false };
-        process::send(pid, FINISH_SIGNAL as i32);
+        let Self::Finishing { pid, deadline_at_ms } = *self else { return false };
+        process::send_signal(pid, FINISH_SIGNAL as i32);
         now_ms < deadline_at_ms
     }
 
     /// When [`WatcherState::request_last_scan`] has to be called again.
-    pub(super) fn due_ms(self) -> Option<u64> {
-        matches!(self, Self::Finishing { .. }).then(|| sys::boot_ms() + SIGNAL_EVERY_MS)
+    pub(super) fn due_at_ms(self) -> Option<u64> {
+        matches!(self, Self::Finishing { .. }).then(|| sys::boot_ms() + FINISH_SIGNAL_INTERVAL_MS)
     }
 }
 
 impl Shim {
     /// Starts the watcher once the ranks run, if the job needs one on this node.
     pub(super) fn start_checkpoint_watcher(&mut self) {
-        let (Some(sandbox), Some(running)) = (&self.sandbox, &self.running) else { return };
-        if self.reports.watcher != Watcher::NotStarted {
+        let (Some(sandbox), Some(running)) = (&self.sandbox, &self.running_task) else { return };
+        if self.reports.watcher != WatcherState::NotStarted {
             return;
         }
-        let pid = start(sandbox, running.plan.processes.first()).unwrap_or_else(|error| {
-            log(format_args!("cannot start the checkpoint watcher: {error}"));
-            None
-        });
-        self.reports.watcher = pid.map_or(Watcher::Ended, Watcher::Running);
+        let pid = start_watcher_process(sandbox, running.plan.processes.first()).unwrap_or_else(
+            |error| {
+                log(format_args!("cannot start the checkpoint watcher: {error}"));
+                None
+            },
+        );
+        self.reports.watcher = pid.map_or(WatcherState::Done, WatcherState::Running);
     }
 
     /// Handles a reaped process. Returns whether it is the watcher, whose exit code may fail the
     /// attempt.
-    pub(super) fn checkpoint_watcher_ended(&mut self, pid: i32, status: WaitStatus) -> bool {
+    pub(super) fn handle_checkpoint_watcher_exit(&mut self, pid: i32, status: WaitStatus) -> bool {
         if !self.reports.watcher.has_pid(pid) {
             return false;
         }
-        self.reports.watcher = Watcher::Ended;
+        self.reports.watcher = WatcherState::Done;
         let fatal_exit_codes =
-            [(EXIT_JOB_ERROR, PrepareStep::Setup), (NODES_DISAGREE, PrepareStep::Mount)];
+            [(EXIT_JOB_ERROR, PrepareStep::Setup), (EXIT_NODES_DISAGREE, PrepareStep::Mount)];
         for (exit_code, step) in fatal_exit_codes {
             if status == WaitStatus::Exited(exit_code.into()) {
-                self.rank_failed(ExitCause::PrepareFailed(step), None);
+                self.on_rank_failed(ExitCause::PrepareFailed(step), None);
             }
         }
         true
@@ -95,25 +97,28 @@ impl Shim {
 }
 
 /// Starts the watcher, and returns its process id; `None` if the job needs none on this node.
-fn start(sandbox: &Sandbox, first_rank: Option<&Process>) -> io::Result<Option<i32>> {
-    let Some(watcher) = sandbox.checkpoint_watcher().map_err(io::Error::other)? else {
+fn start_watcher_process(
+    sandbox: &Sandbox,
+    first_rank: Option<&Process>,
+) -> io::Result<Option<i32>> {
+    let Some(watcher) = sandbox.checkpoint_watcher_process().map_err(io::Error::other)? else {
         return Ok(None);
     };
-    let [_, watcher_log_path] = &watcher.streams;
-    let watcher_log = open_owned_stream(watcher_log_path, sandbox.owner())?;
+    let [_, watcher_log_path] = &watcher.log_files;
+    let watcher_log = open_owned_stream(watcher_log_path, sandbox.owner_ids())?;
     // The watcher's warnings go to the first rank's stderr. Without hole punching, they are
     // discarded: the log is then split into segment files, which allow only one writer.
-    let warnings = match first_rank.filter(|_| !sandbox.orders.settings.lacks_hole_punching) {
-        Some(Process { streams: [_, stderr_path], .. }) => {
-            open_owned_stream(stderr_path, sandbox.owner())?
+    let warnings = match first_rank.filter(|_| !sandbox.input.settings.lacks_hole_punching) {
+        Some(Process { log_files: [_, stderr_path], .. }) => {
+            open_owned_stream(stderr_path, sandbox.owner_ids())?
         }
         None => File::options().write(true).open("/dev/null")?,
     };
-    let config_file = watcher.input.as_ref().ok_or(io::ErrorKind::InvalidInput)?;
+    let config_file = watcher.stdin.as_ref().ok_or(io::ErrorKind::InvalidInput)?;
     let stdio = [config_file.as_fd(), watcher_log.as_fd(), warnings.as_fd()];
     // The start needs no lease deadline: the ranks have just started under the lease, and fencing
     // kills the watcher together with them.
     let start_result =
-        start_with_stdio(sandbox, &watcher, (stdio, None), SessionKind::Group, u64::MAX);
+        start_with_stdio(sandbox, &watcher, (stdio, None), SessionKind::ProcessGroup, u64::MAX);
     start_result.map(Some).map_err(|error| io::Error::from_raw_os_error(error.errno))
 }

@@ -14,17 +14,17 @@ use std::io::{BufRead, BufReader};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use yard_agent_base::process;
 use yard_agent_sys as sys;
-use yard_core::launch::{Finding, Starts};
+use yard_core::launch::{Finding, StartMode};
 
 /// The shortest pause between two samples. The pause grows with the task's run time.
 const SAMPLE_INTERVAL_MS_MIN: u64 = 500;
 /// The longest pause. It is shorter than `TIME_WAIT`, so that no connection is missed.
 const SAMPLE_INTERVAL_MS_MAX: u64 = 20_000;
 /// After how long a running job without a connection is reported, in milliseconds.
-const REPORT_AFTER_MS: u64 = 60_000;
+const REPORT_DELAY_MS: u64 = 60_000;
 /// The most entries that one sample reads from each TCP table, and from the job's open files.
 const ENTRIES_MAX: usize = 100_000;
-/// States of the TCP table in which a socket has no peer: `SYN_SENT`, `CLOSE` and `LISTEN`.
+/// States of the TCP table in which a socket has no peer: `SYN_SENT`, `CLOSE` and `DEFAULT_LISTEN`.
 const UNCONNECTED_STATES: [&str; 3] = ["02", "07", "0A"];
 
 /// Watches one task until this node has connected to another node of the gang.
@@ -32,19 +32,19 @@ const UNCONNECTED_STATES: [&str; 3] = ["02", "07", "0A"];
 pub(super) struct ConnectionWatch {
     peers: Peers,
     /// Connections on the rendezvous port that remain from an earlier job.
-    earlier: BTreeSet<Connection>,
-    since_ms: u64,
+    stale_connections: BTreeSet<Connection>,
+    started_at_ms: u64,
     /// When the next sample is taken.
-    pub(super) due_ms: u64,
+    pub(super) next_sample_at_ms: u64,
     /// Whether the finding has been raised.
-    is_reported: bool,
+    is_finding_raised: bool,
 }
 
 /// How the other nodes appear in the TCP table.
 #[derive(Debug)]
 struct Peers {
     /// The rendezvous port, on which the first node listens; `None` if the launcher uses none.
-    port: Option<u16>,
+    rendezvous_port: Option<u16>,
     addresses: Vec<IpAddr>,
     /// Whether another node runs on this host, as in `yard dev`.
     shares_host: bool,
@@ -60,14 +60,15 @@ struct Connection {
 impl ConnectionWatch {
     /// Creates the watch for a task that is about to start; `None` if this node does not watch it.
     pub(super) fn new(plan: &TaskPlan, sandbox: &Sandbox) -> Option<ConnectionWatch> {
-        let assignment = &sandbox.orders.assignment;
+        let assignment = &sandbox.input.assignment;
         let rendezvous_port = sandbox.launch.port.map(|_| plan.rendezvous_port());
-        let should_watch = match sandbox.launch.starts {
-            Starts::Ranks => rendezvous_port.is_some() && assignment.node_rank < 2,
-            Starts::FirstRank => assignment.node_rank == 0,
-            Starts::Program(_) => false,
+        let should_watch = match sandbox.launch.start_mode {
+            StartMode::Ranks => rendezvous_port.is_some() && assignment.node_rank < 2,
+            StartMode::FirstRank => assignment.node_rank == 0,
+            StartMode::Program(_) => false,
         };
-        let own_node = assignment.node().filter(|_| should_watch && assignment.nodes.len() > 1)?;
+        let own_node =
+            assignment.this_node().filter(|_| should_watch && assignment.nodes.len() > 1)?;
         let other_nodes = (0..)
             .zip(&assignment.nodes)
             .filter(|(node_rank, _)| *node_rank != assignment.node_rank);
@@ -76,34 +77,35 @@ impl ConnectionWatch {
             other_hosts.iter().filter_map(|host| host.parse().ok()).collect();
         let shares_host = other_hosts.contains(&own_node.address.as_str())
             || addresses.iter().any(IpAddr::is_loopback);
-        let peers = Peers { port: rendezvous_port, addresses, shares_host };
-        let connections = tcp_table()?.into_iter().map(|(connection, _)| connection);
+        let peers = Peers { rendezvous_port, addresses, shares_host };
+        let connections = read_tcp_table()?.into_iter().map(|(connection, _)| connection);
         let stale_connections =
             connections.filter(|connection| peers.is_rendezvous(connection)).collect();
         let now_ms = sys::boot_ms();
         Some(ConnectionWatch {
             peers,
-            earlier: stale_connections,
-            since_ms: now_ms,
-            due_ms: now_ms + SAMPLE_INTERVAL_MS_MIN,
-            is_reported: false,
+            stale_connections,
+            started_at_ms: now_ms,
+            next_sample_at_ms: now_ms + SAMPLE_INTERVAL_MS_MIN,
+            is_finding_raised: false,
         })
     }
 
     fn has_connected(&self) -> bool {
-        let Some(table) = tcp_table() else { return false };
+        let Some(table) = read_tcp_table() else { return false };
         let is_new_rendezvous = |connection: &Connection| {
-            self.peers.is_rendezvous(connection) && !self.earlier.contains(connection)
+            self.peers.is_rendezvous(connection) && !self.stale_connections.contains(connection)
         };
         table.iter().any(|(connection, _)| is_new_rendezvous(connection))
-            || self.peers.is_job_connected(&table, &sockets())
+            || self.peers.is_job_connected(&table, &job_socket_inodes())
     }
 }
 
 impl Peers {
     /// Whether a connection uses the rendezvous port, and may lead to another node.
     fn is_rendezvous(&self, Connection { local, remote }: &Connection) -> bool {
-        let has_port = self.port.is_some_and(|port| local.port() == port || remote.port() == port);
+        let has_port =
+            self.rendezvous_port.is_some_and(|port| local.port() == port || remote.port() == port);
         has_port && (self.shares_host || local.ip() != remote.ip() && !remote.ip().is_loopback())
     }
 
@@ -124,26 +126,28 @@ impl Peers {
 impl Shim {
     /// Takes a sample if one is due, or if the task has just exited.
     pub(super) fn watch_connections(&mut self, has_exited: bool) {
-        let Some(running) = &mut self.running else { return };
+        let Some(running) = &mut self.running_task else { return };
         let now_ms = sys::boot_ms();
-        let watch = running.connections.as_mut();
-        let Some(watch) = watch.filter(|watch| has_exited || now_ms >= watch.due_ms) else {
+        let watch = running.connection_watch.as_mut();
+        let Some(watch) = watch.filter(|watch| has_exited || now_ms >= watch.next_sample_at_ms)
+        else {
             return;
         };
-        let age_ms = now_ms - watch.since_ms;
-        watch.due_ms = now_ms + (age_ms / 8).clamp(SAMPLE_INTERVAL_MS_MIN, SAMPLE_INTERVAL_MS_MAX);
+        let age_ms = now_ms - watch.started_at_ms;
+        watch.next_sample_at_ms =
+            now_ms + (age_ms / 8).clamp(SAMPLE_INTERVAL_MS_MIN, SAMPLE_INTERVAL_MS_MAX);
         let finding_line = if self.remote_exec.has_used_other_nodes || watch.has_connected() {
-            let was_finding_raised = watch.is_reported;
-            running.connections = None;
-            was_finding_raised.then_some(Finding::UNCONNECTED.cleared)
-        } else if !watch.is_reported && age_ms >= REPORT_AFTER_MS {
-            watch.is_reported = true;
-            Some(Finding::UNCONNECTED.raised)
+            let was_finding_raised = watch.is_finding_raised;
+            running.connection_watch = None;
+            was_finding_raised.then_some(Finding::UNCONNECTED.cleared_prefix)
+        } else if !watch.is_finding_raised && age_ms >= REPORT_DELAY_MS {
+            watch.is_finding_raised = true;
+            Some(Finding::UNCONNECTED.raised_prefix)
         } else {
             // A task that failed or was stopped early may not have had the time to connect.
             let has_succeeded = running.failure.is_none() && !self.journal.is_stopping();
-            (has_exited && has_succeeded && !watch.is_reported)
-                .then_some(Finding::UNCONNECTED.raised)
+            (has_exited && has_succeeded && !watch.is_finding_raised)
+                .then_some(Finding::UNCONNECTED.raised_prefix)
         };
         if let Some(finding_line) = finding_line {
             running.plan.log_finding(finding_line);
@@ -152,14 +156,21 @@ impl Shim {
 }
 
 /// The connections of this host, each with its socket's inode; `None` if they cannot be read.
-fn tcp_table() -> Option<Vec<(Connection, u64)>> {
+fn read_tcp_table() -> Option<Vec<(Connection, u64)>> {
     let files = [Some(File::open("/proc/net/tcp").ok()?), File::open("/proc/net/tcp6").ok()];
     let read_lines = |file| BufReader::new(file).lines().map_while(Result::ok).take(ENTRIES_MAX);
-    Some(files.into_iter().flatten().flat_map(read_lines).filter_map(|line| parse(&line)).collect())
+    Some(
+        files
+            .into_iter()
+            .flatten()
+            .flat_map(read_lines)
+            .filter_map(|line| parse_table_line(&line))
+            .collect(),
+    )
 }
 
 /// Parses a line of the table, see `proc_net(5)`; `None` for the heading or an unconnected socket.
-fn parse(line: &str) -> Option<(Connection, u64)> {
+fn parse_table_line(line: &str) -> Option<(Connection, u64)> {
     let fields: Vec<&str> = line.split_whitespace().collect();
     let &[_, local, remote, state, _, _, _, _, _, inode, ..] = fields.as_slice() else {
         return None;
@@ -184,7 +195,7 @@ fn parse_address(text: &str) -> Option<SocketAddr> {
 }
 
 /// The inodes of the sockets that the job's processes have open.
-fn sockets() -> BTreeSet<u64> {
+fn job_socket_inodes() -> BTreeSet<u64> {
     let pids = process::descendants(std::process::id() as i32).into_iter();
     let files = pids.filter_map(|pid| fs::read_dir(format!("/proc/{pid}/fd")).ok()).flatten();
     let socket_inode_of = |file: fs::DirEntry| {
@@ -204,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn a_closed_connection_stays_in_the_table_and_a_listener_is_not_one() {
+    fn the_table_has_closed_connections_but_no_listeners() {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let remote = listener.local_addr().unwrap();
         let client = TcpStream::connect(remote).unwrap();
@@ -212,7 +223,7 @@ mod tests {
         drop(client);
         drop(listener.accept().unwrap());
         let read_connections =
-            || tcp_table().unwrap().into_iter().map(|(connection, _)| connection);
+            || read_tcp_table().unwrap().into_iter().map(|(connection, _)| connection);
         // The kernel may skip an entry while other tests change the table.
         assert!((0..5).any(|_| read_connections().any(|connection| connection == expected)));
         assert!(read_connections().all(|connection| connection.remote.port() != 0));
@@ -221,7 +232,7 @@ mod tests {
     #[test]
     fn only_connections_that_leave_the_node_count() {
         let addresses = vec!["10.0.0.2".parse().unwrap()];
-        let peers = Peers { port: Some(20_001), addresses, shares_host: false };
+        let peers = Peers { rendezvous_port: Some(20_001), addresses, shares_host: false };
         assert!(peers.is_rendezvous(&connection("10.0.0.1:20001", "10.0.0.2:40000")));
         assert!(!peers.is_rendezvous(&connection("10.0.0.1:20001", "10.0.0.1:40000")));
         let custom_port_connection = connection("10.0.0.1:29500", "10.0.0.2:40000");

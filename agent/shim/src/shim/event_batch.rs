@@ -5,40 +5,40 @@
 //! immediately, with all delayed events before it.
 
 use super::message::{FromShim, TaskExit};
-use crate::limits::SHIM_HOLD_MS;
+use crate::limits::SHIM_BATCH_DELAY_MS;
 use yard_agent_sys as sys;
 
 /// The events that have not been sent yet.
 #[derive(Debug, Default)]
 pub(super) struct EventBatch {
     /// The total number of tasks that have started, if it has changed since the last batch.
-    started: Option<u32>,
+    started_count: Option<u32>,
     /// The position of the first exited task, and the exits from that position on.
-    ends: Option<(u32, Vec<TaskExit>)>,
+    exits: Option<(u32, Vec<TaskExit>)>,
     /// When the batch must be sent.
-    pub(super) due_ms: Option<u64>,
+    pub(super) due_at_ms: Option<u64>,
 }
 
 impl EventBatch {
     /// Records that `count` tasks have started in total.
-    pub(super) fn started(&mut self, count: u32) {
-        self.started = Some(count);
-        self.due_ms.get_or_insert_with(|| sys::boot_ms() + SHIM_HOLD_MS);
+    pub(super) fn record_started(&mut self, count: u32) {
+        self.started_count = Some(count);
+        self.due_at_ms.get_or_insert_with(|| sys::boot_ms() + SHIM_BATCH_DELAY_MS);
     }
 
     /// Records a task's exit. Exits must be added in chain order.
-    pub(super) fn ended(&mut self, position: u32, exit: TaskExit) {
-        let (_, exits) = self.ends.get_or_insert_with(|| (position, Vec::new()));
+    pub(super) fn record_exit(&mut self, position: u32, exit: TaskExit) {
+        let (_, exits) = self.exits.get_or_insert_with(|| (position, Vec::new()));
         exits.push(exit);
-        self.due_ms.get_or_insert_with(|| sys::boot_ms() + SHIM_HOLD_MS);
+        self.due_at_ms.get_or_insert_with(|| sys::boot_ms() + SHIM_BATCH_DELAY_MS);
     }
 
     /// Empties the batch, and returns its messages: starts before exits.
-    pub(super) fn take(&mut self) -> impl Iterator<Item = FromShim> + use<> {
+    pub(super) fn take_messages(&mut self) -> impl Iterator<Item = FromShim> + use<> {
         let batch = std::mem::take(self);
         let exits_message =
-            batch.ends.map(|(first_position, exits)| FromShim::Ended(first_position, exits));
-        batch.started.map(FromShim::Started).into_iter().chain(exits_message)
+            batch.exits.map(|(first_position, exits)| FromShim::Exited(first_position, exits));
+        batch.started_count.map(FromShim::Started).into_iter().chain(exits_message)
     }
 }
 
@@ -50,20 +50,20 @@ mod tests {
     #[test]
     fn many_starts_and_exits_become_one_message_each() {
         let mut events = EventBatch::default();
-        assert_eq!(events.take().count(), 0);
+        assert_eq!(events.take_messages().count(), 0);
         let exit_with_code = |code: u8| TaskExit {
             status: ExitCause::Exited(code.into()),
-            stopped: false,
+            was_stopped: false,
             rank: None,
         };
         for position in 3..6u8 {
-            events.started(u32::from(position) + 1);
-            events.ended(u32::from(position), exit_with_code(position));
+            events.record_started(u32::from(position) + 1);
+            events.record_exit(u32::from(position), exit_with_code(position));
         }
-        assert!(events.due_ms.is_some());
-        let messages: Vec<FromShim> = events.take().collect();
+        assert!(events.due_at_ms.is_some());
+        let messages: Vec<FromShim> = events.take_messages().collect();
         let exits = (3..6).map(exit_with_code).collect();
-        assert_eq!(messages, [FromShim::Started(6), FromShim::Ended(3, exits)]);
-        assert_eq!((events.take().count(), events.due_ms), (0, None));
+        assert_eq!(messages, [FromShim::Started(6), FromShim::Exited(3, exits)]);
+        assert_eq!((events.take_messages().count(), events.due_at_ms), (0, None));
     }
 }

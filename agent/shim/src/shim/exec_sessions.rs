@@ -8,7 +8,7 @@
 use super::message::{ExecProgram, ExecReply, ExecRequest};
 use super::run::Shim;
 use super::task::{start_with_stdio, step_name};
-use crate::limits::{EXEC_SESSIONS_MAX, EXEC_WORDS_MAX};
+use crate::limits::{EXEC_ARGUMENTS_MAX, EXEC_SESSIONS_MAX};
 use nix::libc;
 use nix::poll::{PollFd, PollFlags};
 use std::collections::BTreeSet;
@@ -17,7 +17,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
 use yard_agent_base::lease_file::LeaseFile;
 use yard_agent_base::process;
-use yard_agent_base::wire::{Wire, is_trusted};
+use yard_agent_base::wire::{Wire, is_peer_trusted};
 use yard_agent_sys as sys;
 use yard_agent_sys::{SessionKind, WaitStatus};
 
@@ -28,17 +28,17 @@ const HANG_UP_GRACE_MS: u64 = 2_000;
 #[derive(Default)]
 pub(super) struct ExecSessions {
     listener: Option<UnixListener>,
-    connections: Vec<ExecSession>,
+    sessions: Vec<ExecSession>,
     /// The Unix session ids of the started programs, which also identify their leftover processes.
-    unix_sessions: BTreeSet<i32>,
+    unix_session_ids: BTreeSet<i32>,
 }
 
 /// The state of one connection.
 enum ExecSession {
     /// The file descriptors have not arrived.
-    AwaitsFiles(UnixStream),
+    AwaitingFileDescriptors(UnixStream),
     /// The request has not arrived.
-    AwaitsRequest(Wire, Vec<OwnedFd>),
+    AwaitingRequest(Wire, Vec<OwnedFd>),
     /// The program runs with this process id.
     Running(Wire, i32),
     /// The client has disconnected, and the program with this process id got SIGHUP. The second
@@ -60,10 +60,12 @@ impl ExecSessions {
         if let Some(listener) = &self.listener {
             add(listener.as_fd(), PollFlags::POLLIN);
         }
-        for session in &self.connections {
+        for session in &self.sessions {
             match session {
-                ExecSession::AwaitsFiles(stream) => add(stream.as_fd(), PollFlags::POLLIN),
-                ExecSession::AwaitsRequest(wire, _)
+                ExecSession::AwaitingFileDescriptors(stream) => {
+                    add(stream.as_fd(), PollFlags::POLLIN)
+                }
+                ExecSession::AwaitingRequest(wire, _)
                 | ExecSession::Running(wire, _)
                 | ExecSession::Done(wire) => {
                     let has_unsent = wire.has_pending_output();
@@ -76,8 +78,8 @@ impl ExecSessions {
     }
 
     /// When the next program that got SIGHUP must be killed.
-    pub(super) fn due_ms(&self) -> Option<u64> {
-        let kill_times = self.connections.iter().filter_map(|session| match session {
+    pub(super) fn due_at_ms(&self) -> Option<u64> {
+        let kill_times = self.sessions.iter().filter_map(|session| match session {
             ExecSession::HungUp(_, kill_at_ms) => *kill_at_ms,
             _ => None,
         });
@@ -85,38 +87,39 @@ impl ExecSessions {
     }
 
     /// Whether this Unix session belongs to an exec session.
-    pub(super) fn has_session(&self, unix_session_id: i32) -> bool {
-        self.unix_sessions.contains(&unix_session_id)
+    pub(super) fn owns_unix_session(&self, unix_session_id: i32) -> bool {
+        self.unix_session_ids.contains(&unix_session_id)
     }
 
     /// Handles a reaped process. If it is an exec program, its client gets the exit code.
-    pub(super) fn on_ended(&mut self, pid: i32, status: WaitStatus) {
+    pub(super) fn on_process_exit(&mut self, pid: i32, status: WaitStatus) {
         let has_pid = |session: &ExecSession| match session {
             ExecSession::Running(_, session_pid) | ExecSession::HungUp(session_pid, _) => {
                 *session_pid == pid
             }
-            ExecSession::AwaitsFiles(_) | ExecSession::AwaitsRequest(..) | ExecSession::Done(_) => {
-                false
-            }
+            ExecSession::AwaitingFileDescriptors(_)
+            | ExecSession::AwaitingRequest(..)
+            | ExecSession::Done(_) => false,
         };
-        let Some(index) = self.connections.iter().position(has_pid) else { return };
+        let Some(index) = self.sessions.iter().position(has_pid) else { return };
         let exit_code = match status {
             WaitStatus::Exited(exit_code) => exit_code,
             WaitStatus::Signaled(signal) => 128 + signal,
         };
-        if let ExecSession::Running(mut wire, _) = self.connections.swap_remove(index) {
+        if let ExecSession::Running(mut wire, _) = self.sessions.swap_remove(index) {
             // The client may have disconnected.
             let _ = wire.send(&ExecReply::Exited(exit_code));
-            self.connections.push(ExecSession::Done(wire));
+            self.sessions.push(ExecSession::Done(wire));
         }
     }
 
-    fn accept(&mut self) {
+    fn accept_connections(&mut self) {
         let Some(listener) = &self.listener else { return };
         while let Some(stream) = yard_agent_base::wire::accept(listener) {
-            let is_accepted = is_trusted(&stream, None) && stream.set_nonblocking(true).is_ok();
-            if is_accepted && self.connections.len() < EXEC_SESSIONS_MAX {
-                self.connections.push(ExecSession::AwaitsFiles(stream));
+            let is_accepted =
+                is_peer_trusted(&stream, None) && stream.set_nonblocking(true).is_ok();
+            if is_accepted && self.sessions.len() < EXEC_SESSIONS_MAX {
+                self.sessions.push(ExecSession::AwaitingFileDescriptors(stream));
             }
         }
     }
@@ -125,10 +128,10 @@ impl ExecSessions {
 impl Shim {
     /// Serves exec sessions.
     pub(super) fn serve_exec_sessions(&mut self) {
-        self.exec_sessions.accept();
-        for session in std::mem::take(&mut self.exec_sessions.connections) {
+        self.exec_sessions.accept_connections();
+        for session in std::mem::take(&mut self.exec_sessions.sessions) {
             let session = self.advance_session(session);
-            self.exec_sessions.connections.extend(session);
+            self.exec_sessions.sessions.extend(session);
         }
     }
 
@@ -136,24 +139,24 @@ impl Shim {
     /// finished.
     fn advance_session(&mut self, session: ExecSession) -> Option<ExecSession> {
         match session {
-            ExecSession::AwaitsFiles(stream) => {
+            ExecSession::AwaitingFileDescriptors(stream) => {
                 // The file descriptors arrive together with one byte of data.
                 let mut byte = [0];
                 match sys::receive_files(stream.as_fd(), &mut byte) {
-                    Ok((1, stdio_fds)) => self.advance_session(ExecSession::AwaitsRequest(
+                    Ok((1, stdio_fds)) => self.advance_session(ExecSession::AwaitingRequest(
                         Wire::new(stream).ok()?,
                         stdio_fds,
                     )),
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                        Some(ExecSession::AwaitsFiles(stream))
+                        Some(ExecSession::AwaitingFileDescriptors(stream))
                     }
                     Ok(_) | Err(_) => None,
                 }
             }
-            ExecSession::AwaitsRequest(mut wire, stdio_fds) => {
+            ExecSession::AwaitingRequest(mut wire, stdio_fds) => {
                 match wire.receive::<ExecRequest>().ok()?.into_iter().next() {
                     Some(request) => Some(self.handle_request(wire, stdio_fds, &request)),
-                    None => Some(ExecSession::AwaitsRequest(wire, stdio_fds)),
+                    None => Some(ExecSession::AwaitingRequest(wire, stdio_fds)),
                 }
             }
             ExecSession::Running(mut wire, pid) => {
@@ -163,11 +166,11 @@ impl Shim {
                 }
                 // The program leads a Unix session and thus a process group, so its children get
                 // the signal too.
-                process::send(-pid, libc::SIGHUP);
+                process::send_signal(-pid, libc::SIGHUP);
                 Some(ExecSession::HungUp(pid, Some(sys::boot_ms() + HANG_UP_GRACE_MS)))
             }
             ExecSession::HungUp(pid, Some(kill_at_ms)) if sys::boot_ms() >= kill_at_ms => {
-                process::send(-pid, libc::SIGKILL);
+                process::send_signal(-pid, libc::SIGKILL);
                 Some(ExecSession::HungUp(pid, None))
             }
             ExecSession::Done(mut wire) => {
@@ -185,7 +188,7 @@ impl Shim {
         request: &ExecRequest,
     ) -> ExecSession {
         let (reply, pid) = match request {
-            ExecRequest::Members => (ExecReply::Members(self.members()), None),
+            ExecRequest::ListProcesses => (ExecReply::ProcessIds(self.assignment_pids()), None),
             ExecRequest::Run(program) => match self.start_exec_program(program, stdio_fds) {
                 Ok(pid) => (ExecReply::Started, Some(pid)),
                 Err(problem) => (ExecReply::Refused(problem), None),
@@ -204,8 +207,8 @@ impl Shim {
     }
 
     /// The ids of all processes of the assignment: the shim's descendants, and those in the cgroup.
-    fn members(&self) -> Vec<i32> {
-        let cgroup_pids = self.sandbox.as_ref().map(|sandbox| sandbox.cgroup.members());
+    fn assignment_pids(&self) -> Vec<i32> {
+        let cgroup_pids = self.sandbox.as_ref().map(|sandbox| sandbox.cgroup.pids());
         let descendants = process::descendants(std::process::id() as i32);
         let unique_pids: BTreeSet<i32> =
             descendants.into_iter().chain(cgroup_pids.unwrap_or_default()).collect();
@@ -220,16 +223,16 @@ impl Shim {
         let stdio_fds = <[OwnedFd; 3]>::try_from(stdio_fds).map_err(|stdio_fds| {
             format!("expected 3 file descriptors, received {}", stdio_fds.len())
         })?;
-        if program.arguments.len() > EXEC_WORDS_MAX {
+        if program.arguments.len() > EXEC_ARGUMENTS_MAX {
             return Err(format!(
-                "the command has {} arguments; at most {EXEC_WORDS_MAX} are allowed",
+                "the command has {} arguments; at most {EXEC_ARGUMENTS_MAX} are allowed",
                 program.arguments.len()
             ));
         }
-        let (Some(running), Some(sandbox)) = (&self.running, &self.sandbox) else {
+        let (Some(running), Some(sandbox)) = (&self.running_task, &self.sandbox) else {
             return Err("the job's ranks are not running".into());
         };
-        let running_task = sandbox.orders.chain.tasks().nth(running.position as usize);
+        let running_task = sandbox.input.chain.tasks().nth(running.position as usize);
         if running_task != Some((program.task, program.attempt)) {
             return Err("this attempt of the task is not running".into());
         }
@@ -240,10 +243,13 @@ impl Shim {
         let process =
             running.plan.exec_process(sandbox, program.local_rank, &program.arguments, term);
         let process = process.map_err(|error| error.to_string())?;
-        let lease_expires_at_ms =
-            self.lease.as_ref().and_then(LeaseFile::read).map_or(0, |lease| lease.strict_ms);
+        let lease_expires_at_ms = self
+            .lease_file
+            .as_ref()
+            .and_then(LeaseFile::read)
+            .map_or(0, |lease| lease.strict_until_ms);
         let session_kind =
-            if program.on_terminal { SessionKind::Terminal } else { SessionKind::Session };
+            if program.is_on_terminal { SessionKind::Terminal } else { SessionKind::Session };
         let [stdin, stdout, stderr] = &stdio_fds;
         let stdio = [stdin.as_fd(), stdout.as_fd(), stderr.as_fd()];
         let start_result =
@@ -260,8 +266,10 @@ impl Shim {
             .into_iter()
             .filter_map(|pid| Some(process::stat(pid)?.session))
             .collect();
-        self.exec_sessions.unix_sessions.retain(|session_id| live_session_ids.contains(session_id));
-        self.exec_sessions.unix_sessions.insert(pid);
+        self.exec_sessions
+            .unix_session_ids
+            .retain(|session_id| live_session_ids.contains(session_id));
+        self.exec_sessions.unix_session_ids.insert(pid);
         Ok(pid)
     }
 }

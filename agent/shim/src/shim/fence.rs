@@ -15,17 +15,17 @@ const DEADLINE_RECORD_STEP_MS: u64 = 600_000;
 
 /// The fencing deadlines, as last read from the lease file. All times are by the boot clock.
 #[derive(Debug, Default)]
-pub(super) struct Fence {
+pub(super) struct FencingDeadlines {
     /// When the ranks get the stop signal; 0 until the lease has been read.
-    signal_ms: u64,
+    signal_at_ms: u64,
     /// When the ranks must be dead; 0 until the lease has been read.
-    deadline_ms: u64,
+    deadline_at_ms: u64,
     /// When the lease is read again. By then it has been renewed, or the signal or kill is due.
     pub(super) check_at_ms: u64,
     /// Whether the agent has reported a lease change, which may have made a deadline earlier.
     pub(super) has_lease_changed: bool,
     /// The last deadline that was written to the shim's record.
-    recorded_deadline_ms: u64,
+    recorded_deadline_at_ms: u64,
 }
 
 impl Shim {
@@ -39,28 +39,28 @@ impl Shim {
             return Ok(());
         };
         let fence = &mut self.fence;
-        match self.lease.as_ref().and_then(LeaseFile::read) {
+        match self.lease_file.as_ref().and_then(LeaseFile::read) {
             Some(lease) => {
-                let isolation = sandbox.orders.isolation;
-                let lease_extra_ms = sandbox.orders.lease_extra_ms;
-                fence.deadline_ms = lease.deadline_ms(isolation, lease_extra_ms);
-                fence.signal_ms =
-                    lease.signal_ms(isolation, lease_extra_ms, sandbox.launch.stop.grace_ms);
+                let isolation = sandbox.input.isolation;
+                let lease_extra_ms = sandbox.input.lease_extra_ms;
+                fence.deadline_at_ms = lease.deadline_ms(isolation, lease_extra_ms);
+                fence.signal_at_ms =
+                    lease.signal_at_ms(isolation, lease_extra_ms, sandbox.launch.stop.grace_ms);
             }
             // An unreadable lease counts as not renewed, so the last deadlines still apply.
-            None if fence.deadline_ms > 0 => {}
+            None if fence.deadline_at_ms > 0 => {}
             None => return Ok(()),
         }
-        let Fence { signal_ms: signal_at_ms, deadline_ms: deadline_at_ms, .. } = *fence;
+        let FencingDeadlines { signal_at_ms, deadline_at_ms, .. } = *fence;
         fence.check_at_ms = if now_ms < signal_at_ms { signal_at_ms } else { deadline_at_ms };
         if now_ms >= deadline_at_ms {
-            self.kill(KillReason::Deadline)?;
+            self.begin_kill(KillReason::FenceDeadline)?;
         } else if now_ms >= signal_at_ms {
             self.stop_for_fence(deadline_at_ms);
         }
-        if deadline_at_ms >= self.fence.recorded_deadline_ms + DEADLINE_RECORD_STEP_MS {
-            self.fence.recorded_deadline_ms = deadline_at_ms;
-            self.journal.write(&Entry::Deadline(deadline_at_ms))?;
+        if deadline_at_ms >= self.fence.recorded_deadline_at_ms + DEADLINE_RECORD_STEP_MS {
+            self.fence.recorded_deadline_at_ms = deadline_at_ms;
+            self.journal.write(&Entry::FenceDeadline(deadline_at_ms))?;
         }
         Ok(())
     }
@@ -68,13 +68,18 @@ impl Shim {
     /// Sends the stop signal. The stop stands even if the lease is regained: the ranks may already
     /// have acted on the signal.
     fn stop_for_fence(&mut self, kill_at_ms: u64) {
-        let (Some(running), Some(sandbox)) = (&mut self.running, &self.sandbox) else { return };
-        if self.journal.history.signalled || running.failure.is_some() || running.is_over() {
+        let (Some(running), Some(sandbox)) = (&mut self.running_task, &self.sandbox) else {
+            return;
+        };
+        if self.journal.recorded_state.has_sent_stop_signal
+            || running.failure.is_some()
+            || running.have_main_processes_exited()
+        {
             return;
         }
         // Record the failure now: a rank that exits with 0 on the signal has not finished its work.
         running.failure = Some((ExitCause::Lost(LostReason::LeaseExpired), None));
-        running.signal(sandbox);
+        running.send_stop_signal(sandbox);
         running.is_fenced = true;
         running.kill_at_ms = Some(kill_at_ms);
     }

@@ -6,9 +6,9 @@
 
 use super::ShimError;
 use super::event_batch::EventBatch;
-use super::message::{FromShim, State};
-use super::record::{Entry, History, Writer};
-use crate::limits::SHIM_FLUSH_MS;
+use super::message::{FromShim, ShimState};
+use super::record::{Entry, RecordWriter, RecordedState};
+use crate::limits::SHIM_FLUSH_DELAY_MS;
 use yard_agent_base::wire::Wire;
 use yard_agent_sys as sys;
 use yard_core::agent::{CheckpointReport, Progress};
@@ -18,34 +18,34 @@ const DISK_FULL_RETRY_MS: u64 = 500;
 
 /// A shim's record, and its connection to the agent.
 pub(super) struct Journal {
-    record: Writer,
+    record: RecordWriter,
     /// The state that the record's entries add up to.
-    pub(super) history: History,
+    pub(super) recorded_state: RecordedState,
     /// The connected agent, if any.
     pub(super) agent: Option<Wire>,
     /// Starts and exits that have not been sent to the agent yet.
-    pub(super) events: EventBatch,
+    pub(super) unsent_events: EventBatch,
     /// The number of task exits that are durable, in this record or in the agent's.
-    pub(super) durable: u32,
+    pub(super) durable_exit_count: u32,
     /// When the record is flushed, unless the agent makes the exits durable first.
     pub(super) flush_at_ms: Option<u64>,
     /// The last checkpoint that the job has reported.
-    pub(super) checkpoint: Option<CheckpointReport>,
+    pub(super) last_checkpoint: Option<CheckpointReport>,
     /// The last progress of a trial or a batch worker.
-    pub(super) progress: Option<Progress>,
+    pub(super) last_progress: Option<Progress>,
 }
 
 impl Journal {
-    pub(super) fn new(record: Writer, recorded_state: History, agent: Wire) -> Journal {
+    pub(super) fn new(record: RecordWriter, recorded_state: RecordedState, agent: Wire) -> Journal {
         Journal {
             record,
-            history: recorded_state,
+            recorded_state,
             agent: Some(agent),
-            events: EventBatch::default(),
-            durable: 0,
+            unsent_events: EventBatch::default(),
+            durable_exit_count: 0,
             flush_at_ms: None,
-            checkpoint: None,
-            progress: None,
+            last_checkpoint: None,
+            last_progress: None,
         }
     }
 
@@ -57,39 +57,39 @@ impl Journal {
     /// Whether the stop signal was sent or the kill has begun. In either case, no further task
     /// starts.
     pub(super) fn is_stopping(&self) -> bool {
-        self.history.signalled || self.history.killing.is_some()
+        self.recorded_state.has_sent_stop_signal || self.recorded_state.kill_reason.is_some()
     }
 
     /// The number of tasks that have exited.
-    pub(super) fn ended(&self) -> u32 {
-        self.history.endings.len() as u32
+    pub(super) fn exit_count(&self) -> u32 {
+        self.recorded_state.exits.len() as u32
     }
 
     /// Appends an entry to the record, and applies it to the recorded state.
     pub(super) fn write(&mut self, entry: &Entry) -> Result<(), ShimError> {
         self.record.append(entry).map_err(ShimError::Record)?;
-        self.history.apply(entry);
+        self.recorded_state.apply(entry);
         Ok(())
     }
 
     /// Sends the batched events and then this message, if an agent is connected.
     pub(super) fn report(&mut self, message: FromShim) {
-        let events = self.events.take();
-        self.send(events.chain([message]));
+        let events = self.unsent_events.take_messages();
+        self.send_to_agent(events.chain([message]));
     }
 
     /// Sends the batched events if they are due, or if no more are expected.
-    pub(super) fn flush_events(&mut self, expects_more: bool) {
-        let Some(due_at_ms) = self.events.due_ms else { return };
+    pub(super) fn send_events_if_due(&mut self, expects_more: bool) {
+        let Some(due_at_ms) = self.unsent_events.due_at_ms else { return };
         if !expects_more || sys::boot_ms() >= due_at_ms {
-            let events = self.events.take();
-            self.send(events);
+            let events = self.unsent_events.take_messages();
+            self.send_to_agent(events);
         }
     }
 
     /// Sends the messages in one write. An agent that does not read them is disconnected: it
     /// receives the whole state when it reconnects.
-    fn send(&mut self, mut messages: impl Iterator<Item = FromShim>) {
+    fn send_to_agent(&mut self, mut messages: impl Iterator<Item = FromShim>) {
         let Some(agent) = &mut self.agent else { return };
         let queue_result = messages.try_for_each(|message| agent.queue(&message));
         if queue_result.and_then(|()| agent.flush()).is_err() {
@@ -101,58 +101,58 @@ impl Journal {
     pub(super) fn attach_agent(&mut self, agent: Wire) {
         self.agent = Some(agent);
         // The state includes the batched events, so drop them.
-        self.events = EventBatch::default();
-        self.report(FromShim::State(self.state()));
+        self.unsent_events = EventBatch::default();
+        self.report(FromShim::State(self.shim_state()));
     }
 
-    fn state(&self) -> State {
-        let recorded_state = &self.history;
-        State {
-            prepared: recorded_state.prepared,
-            failed: recorded_state.failed,
-            start_given: recorded_state.start_given,
-            started: recorded_state.started,
-            len: recorded_state.len,
-            endings: recorded_state.endings.iter().map(|exit| (*exit).into()).collect(),
-            reaped: recorded_state.reaped,
+    fn shim_state(&self) -> ShimState {
+        let recorded_state = &self.recorded_state;
+        ShimState {
+            is_prepared: recorded_state.is_prepared,
+            prepare_failure: recorded_state.prepare_failure,
+            has_received_start: recorded_state.has_received_start,
+            started_count: recorded_state.started_count,
+            effective_len: recorded_state.effective_len,
+            exits: recorded_state.exits.iter().map(|exit| (*exit).into()).collect(),
+            is_reaped: recorded_state.is_reaped,
             version: env!("CARGO_PKG_VERSION").to_string(),
-            checkpoint: self.checkpoint.clone(),
-            progress: self.progress.clone(),
+            checkpoint: self.last_checkpoint.clone(),
+            progress: self.last_progress.clone(),
         }
     }
 
     /// Flushes the record when that is due. `has_zombies` means that exited processes wait to be
     /// reaped, which is allowed only once their exits are durable.
-    pub(super) fn make_durable(&mut self, has_zombies: bool) -> Result<(), ShimError> {
-        let exit_count = self.ended();
-        if self.durable < exit_count {
+    pub(super) fn flush_if_due(&mut self, has_zombies: bool) -> Result<(), ShimError> {
+        let exit_count = self.exit_count();
+        if self.durable_exit_count < exit_count {
             let now_ms = sys::boot_ms();
-            let flush_at_ms = *self.flush_at_ms.get_or_insert(now_ms + SHIM_FLUSH_MS);
+            let flush_at_ms = *self.flush_at_ms.get_or_insert(now_ms + SHIM_FLUSH_DELAY_MS);
             // Without an agent, only the shim can make the exits durable.
             let has_no_agent = self.agent.is_none();
-            let is_final_flush = self.history.killing.is_some() && has_zombies;
+            let is_final_flush = self.recorded_state.kill_reason.is_some() && has_zombies;
             if has_no_agent || is_final_flush || now_ms >= flush_at_ms {
                 let is_flushed = self.record.sync().map_err(ShimError::Record)?;
                 if is_flushed {
-                    self.durable = exit_count;
+                    self.durable_exit_count = exit_count;
                 } else {
                     // The disk is full. The agent has reserved space, and may save the exits first.
                     self.flush_at_ms = Some(now_ms + DISK_FULL_RETRY_MS);
                 }
             }
         }
-        if self.durable >= exit_count {
+        if self.durable_exit_count >= exit_count {
             self.flush_at_ms = None;
         }
         Ok(())
     }
 
     /// Records that the agent has made `saved_count` exits durable.
-    pub(super) fn on_saved(&mut self, saved_count: u32) {
-        let durable_exit_count = saved_count.min(self.ended());
-        if durable_exit_count > self.durable {
+    pub(super) fn on_exits_saved(&mut self, saved_count: u32) {
+        let durable_exit_count = saved_count.min(self.exit_count());
+        if durable_exit_count > self.durable_exit_count {
             // Later exits get a new flush deadline.
-            self.durable = durable_exit_count;
+            self.durable_exit_count = durable_exit_count;
             self.flush_at_ms = None;
         }
     }

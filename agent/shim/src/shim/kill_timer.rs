@@ -2,10 +2,10 @@
 //! kernel, such as on a hung file system, may take arbitrarily long. It is polled at growing
 //! intervals, and reported as stuck.
 
-use yard_common::limits::{KILL_LOOK_MS_MAX, STUCK_MS};
+use yard_common::limits::{KILL_POLL_INTERVAL_MS_MAX, STUCK_AFTER_KILL_MS};
 
 /// The initial interval between polls.
-const POLL_MS_MIN: u64 = 2;
+const POLL_INTERVAL_MS_MIN: u64 = 2;
 /// How often stuck processes are reported again.
 const REPORT_INTERVAL_MS: u64 = 60_000;
 
@@ -13,9 +13,9 @@ const REPORT_INTERVAL_MS: u64 = 60_000;
 #[derive(Debug, Default)]
 pub(super) struct KillTimer {
     /// When killed processes were first found to remain.
-    since_ms: Option<u64>,
+    started_at_ms: Option<u64>,
     /// When they were last reported as stuck.
-    reported_ms: Option<u64>,
+    reported_at_ms: Option<u64>,
 }
 
 impl KillTimer {
@@ -26,27 +26,29 @@ impl KillTimer {
 
     /// Called while killed processes remain, which starts the timer. Returns whether to report them
     /// as stuck now, and if so, records the report.
-    pub(super) fn should_report(&mut self, now_ms: u64) -> bool {
-        let started_at_ms = *self.since_ms.get_or_insert(now_ms);
-        let due_at_ms = self
-            .reported_ms
-            .map_or(started_at_ms + STUCK_MS, |reported_at_ms| reported_at_ms + REPORT_INTERVAL_MS);
+    pub(super) fn take_due_report(&mut self, now_ms: u64) -> bool {
+        let started_at_ms = *self.started_at_ms.get_or_insert(now_ms);
+        let due_at_ms =
+            self.reported_at_ms.map_or(started_at_ms + STUCK_AFTER_KILL_MS, |reported_at_ms| {
+                reported_at_ms + REPORT_INTERVAL_MS
+            });
         let is_due = now_ms >= due_at_ms;
         if is_due {
-            self.reported_ms = Some(now_ms);
+            self.reported_at_ms = Some(now_ms);
         }
         is_due
     }
 
     /// Makes the next poll repeat the report, for a new agent.
     pub(super) fn report_again(&mut self) {
-        self.reported_ms = None;
+        self.reported_at_ms = None;
     }
 
     /// How long to wait until the next poll: a sixteenth of the kill's age, within limits.
-    pub(super) fn pause_ms(&self, now_ms: u64) -> u64 {
-        let age_ms = self.since_ms.map_or(0, |started_at_ms| now_ms.saturating_sub(started_at_ms));
-        (age_ms / 16).clamp(POLL_MS_MIN, KILL_LOOK_MS_MAX)
+    pub(super) fn poll_interval_ms(&self, now_ms: u64) -> u64 {
+        let age_ms =
+            self.started_at_ms.map_or(0, |started_at_ms| now_ms.saturating_sub(started_at_ms));
+        (age_ms / 16).clamp(POLL_INTERVAL_MS_MIN, KILL_POLL_INTERVAL_MS_MAX)
     }
 }
 
@@ -61,19 +63,19 @@ mod tests {
         let mut now_ms = 7;
         let mut poll_count = 0;
         while now_ms < 200_000 {
-            if kill_timer.should_report(now_ms) {
+            if kill_timer.take_due_report(now_ms) {
                 report_times_s.push(now_ms / 1_000);
             }
-            now_ms += kill_timer.pause_ms(now_ms);
+            now_ms += kill_timer.poll_interval_ms(now_ms);
             poll_count += 1;
         }
         assert_eq!(report_times_s, [5, 65, 125, 185]);
         assert!(poll_count < 1_000, "{poll_count}");
         kill_timer.report_again();
-        assert!(kill_timer.should_report(now_ms) && !kill_timer.should_report(now_ms + 1));
+        assert!(kill_timer.take_due_report(now_ms) && !kill_timer.take_due_report(now_ms + 1));
         kill_timer.reset();
-        assert_eq!(kill_timer.pause_ms(now_ms), POLL_MS_MIN);
+        assert_eq!(kill_timer.poll_interval_ms(now_ms), POLL_INTERVAL_MS_MIN);
         kill_timer.report_again();
-        assert!(!kill_timer.should_report(now_ms), "the new kill is not stuck yet");
+        assert!(!kill_timer.take_due_report(now_ms), "the new kill is not stuck yet");
     }
 }

@@ -1,7 +1,7 @@
 //! Enforces the size limits of logs while no agent is connected to do so.
 
 use super::run::Shim;
-use yard_agent_base::logs::{AttemptLogs, enforce_limits};
+use yard_agent_base::logs::{AttemptLogs, enforce_attempt_size_limits};
 use yard_agent_base::paths::Paths;
 use yard_agent_sys as sys;
 use yard_common::limits::LOG_EXPORT_LAG_BYTES_MAX;
@@ -12,7 +12,7 @@ const CHECK_INTERVAL_MS: u64 = 1_000;
 impl Shim {
     /// Trims the logs of the running task periodically, unless an agent is connected.
     pub(super) fn enforce_log_limits(&mut self) {
-        let (Some(running), Some(sandbox)) = (&self.running, &self.sandbox) else {
+        let (Some(running), Some(sandbox)) = (&self.running_task, &self.sandbox) else {
             self.log_check_at_ms = None;
             return;
         };
@@ -26,14 +26,17 @@ impl Shim {
             return;
         }
         self.log_check_at_ms = Some(now_ms + CHECK_INTERVAL_MS);
-        if let Some((task, attempt)) = sandbox.orders.chain.tasks().nth(running.position as usize) {
-            let paths = Paths::new(&sandbox.orders.settings.root);
-            let logs = AttemptLogs::new(&paths, sandbox.orders.assignment.job, task, attempt);
+        if let Some((task, attempt)) = sandbox.input.chain.tasks().nth(running.position as usize) {
+            let paths = Paths::new(&sandbox.input.settings.data_directory);
+            let logs = AttemptLogs::new(&paths, sandbox.input.assignment.job, task, attempt);
             // Only an agent exports logs to `logs.dir`. Raise the limit, so that the next agent
             // finds the bytes that have not been exported yet.
             let export_lag_bytes =
-                if sandbox.launch.output.dir.is_some() { LOG_EXPORT_LAG_BYTES_MAX } else { 0 };
-            enforce_limits(&logs, sandbox.launch.output.bytes_max.saturating_add(export_lag_bytes));
+                if sandbox.launch.logs.dir.is_some() { LOG_EXPORT_LAG_BYTES_MAX } else { 0 };
+            enforce_attempt_size_limits(
+                &logs,
+                sandbox.launch.logs.bytes_max.saturating_add(export_lag_bytes),
+            );
         }
     }
 }

@@ -6,7 +6,7 @@
 use minicbor::{Decode, Encode};
 use yard_common::ExitCause;
 use yard_common::id::{AttemptNumber, TaskIndex, TaskRange};
-use yard_core::agent::{CheckpointReport, Ending, Permit, Progress};
+use yard_core::agent::{CheckpointReport, ObservedExit, Permit, Progress};
 
 /// A command from the agent to a shim.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -25,7 +25,7 @@ pub enum ToShim {
     Kill,
     /// The agent has made this many task exits durable.
     #[n(4)]
-    Saved(#[n(0)] u32),
+    ExitsSaved(#[n(0)] u32),
     /// The lease was regained, or one of its deadlines became earlier. Also sent on every connect.
     #[n(5)]
     LeaseChanged,
@@ -45,7 +45,7 @@ pub enum ToShim {
     CheckpointBeforeStop(#[n(0)] ExitCause, #[n(1)] u64),
     /// The checkpoint with this number has been published.
     #[n(10)]
-    Published(#[n(0)] u64),
+    CheckpointPublished(#[n(0)] u64),
     /// Allows a trial or a batch worker to continue.
     #[n(11)]
     Permit(#[n(0)] Permit),
@@ -56,19 +56,19 @@ pub enum ToShim {
 pub enum FromShim {
     /// The whole state.
     #[n(0)]
-    State(#[n(0)] State),
+    State(#[n(0)] ShimState),
     /// Ready for the first task.
     #[n(1)]
     Prepared,
     /// Preparation failed.
     #[n(2)]
-    Failed(#[n(0)] ExitCause),
+    PrepareFailed(#[n(0)] ExitCause),
     /// This many tasks have started.
     #[n(3)]
     Started(#[n(0)] u32),
     /// The exits of consecutive tasks, starting at this position.
     #[n(4)]
-    Ended(#[n(0)] u32, #[n(1)] Vec<TaskExit>),
+    Exited(#[n(0)] u32, #[n(1)] Vec<TaskExit>),
     /// The chain was truncated to this many tasks, including those that have started.
     #[n(5)]
     ChainTruncated(#[n(0)] u32),
@@ -83,7 +83,7 @@ pub enum FromShim {
     Stuck(#[n(0)] String),
     /// A prepare step is slow: its name, and its start time in milliseconds since the Unix epoch.
     #[n(9)]
-    Preparing(#[n(0)] String, #[n(1)] u64),
+    SlowPrepareStep(#[n(0)] String, #[n(1)] u64),
     /// The job has reported a checkpoint.
     #[n(10)]
     Checkpoint(#[n(0)] CheckpointReport),
@@ -97,28 +97,28 @@ pub enum FromShim {
 
 /// The state of a shim.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct State {
+pub struct ShimState {
     /// Whether preparation has succeeded.
     #[n(0)]
-    pub prepared: bool,
+    pub is_prepared: bool,
     /// Why preparation failed, if it did.
     #[n(1)]
-    pub failed: Option<ExitCause>,
+    pub prepare_failure: Option<ExitCause>,
     /// Whether the shim has received [`ToShim::Start`].
     #[n(2)]
-    pub start_given: bool,
+    pub has_received_start: bool,
     /// The number of tasks that have started.
     #[n(3)]
-    pub started: u32,
+    pub started_count: u32,
     /// The number of tasks of the chain that have started or may still start.
     #[n(4)]
-    pub len: u32,
+    pub effective_len: u32,
     /// The exits of the finished tasks, in chain order.
     #[n(5)]
-    pub endings: Vec<TaskExit>,
+    pub exits: Vec<TaskExit>,
     /// Whether no process of the assignment is left.
     #[n(6)]
-    pub reaped: bool,
+    pub is_reaped: bool,
     /// The shim's release, for display.
     #[n(7)]
     pub version: String,
@@ -138,21 +138,21 @@ pub struct TaskExit {
     pub status: ExitCause,
     /// Whether a stop had been requested.
     #[n(1)]
-    pub stopped: bool,
+    pub was_stopped: bool,
     /// The local rank that caused the exit, if any.
     #[n(2)]
     pub rank: Option<u32>,
 }
 
-impl From<Ending> for TaskExit {
-    fn from(exit: Ending) -> TaskExit {
-        TaskExit { status: exit.status, stopped: exit.stopped, rank: exit.rank }
+impl From<ObservedExit> for TaskExit {
+    fn from(exit: ObservedExit) -> TaskExit {
+        TaskExit { status: exit.status, was_stopped: exit.was_stopped, rank: exit.rank }
     }
 }
 
-impl From<TaskExit> for Ending {
-    fn from(exit: TaskExit) -> Ending {
-        Ending { status: exit.status, stopped: exit.stopped, rank: exit.rank }
+impl From<TaskExit> for ObservedExit {
+    fn from(exit: TaskExit) -> ObservedExit {
+        ObservedExit { status: exit.status, was_stopped: exit.was_stopped, rank: exit.rank }
     }
 }
 
@@ -164,7 +164,7 @@ pub enum ExecRequest {
     Run(#[n(0)] ExecProgram),
     /// Lists the processes of the assignment.
     #[n(1)]
-    Members,
+    ListProcesses,
     /// Requests a checkpoint from the running task, unless the range excludes it.
     #[n(2)]
     Checkpoint(#[n(0)] Option<TaskRange>),
@@ -187,7 +187,7 @@ pub struct ExecProgram {
     pub arguments: Vec<String>,
     /// Whether its stdin, stdout and stderr are a terminal.
     #[n(4)]
-    pub on_terminal: bool,
+    pub is_on_terminal: bool,
     /// The value of `TERM`; `None` keeps the rank's.
     #[n(5)]
     pub term: Option<String>,
@@ -207,7 +207,7 @@ pub enum ExecReply {
     Refused(#[n(0)] String),
     /// The process ids of the assignment.
     #[n(3)]
-    Members(#[n(0)] Vec<i32>),
+    ProcessIds(#[n(0)] Vec<i32>),
     /// A checkpoint was requested from this many main processes.
     #[n(4)]
     CheckpointRequested(#[n(0)] u32),

@@ -63,19 +63,19 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use yard_agent_base::shim_dir::log;
-use yard_runtime::reserved_space::is_full;
+use yard_runtime::reserved_space::is_disk_full;
 
 /// The file, in the directory of the shim, with the last checkpoint that the job has reported.
-const CHECKPOINT: &str = "checkpoint";
+const CHECKPOINT_REPORT_FILE: &str = "checkpoint";
 /// The name of the cgroup of all shims, which is separate from the cgroups of their ranks.
-pub const GROUP: &str = "shims";
+pub const SHIMS_CGROUP: &str = "shims";
 
 /// Enters these cgroups, and waits for an assignment from the agent, whose connection is stdin.
 /// Then runs the assignment until the agent commands the shim to exit.
 #[must_use]
 pub fn main(cgroups: impl Iterator<Item = OsString>) -> ExitCode {
     let run = || match startup::stand_by(cgroups.map(PathBuf::from).collect())? {
-        Some(shim_startup) => startup::setup(shim_startup)?.run(),
+        Some(shim_startup) => startup::start_assignment(shim_startup)?.run(),
         None => Ok(()),
     };
     match run() {
@@ -113,9 +113,9 @@ pub(crate) enum ShimError {
 
 impl ShimError {
     /// Whether the cause is a full disk.
-    fn is_full(&self) -> bool {
+    fn is_disk_full(&self) -> bool {
         match self {
-            ShimError::Setup { source, .. } | ShimError::Record(source) => is_full(source),
+            ShimError::Setup { source, .. } | ShimError::Record(source) => is_disk_full(source),
             ShimError::Wait(_) | ShimError::Poll(_) => false,
         }
     }

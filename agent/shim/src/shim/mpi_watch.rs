@@ -63,29 +63,34 @@ impl MpiWatch {
     /// Kills the watcher, once the ranks have exited.
     pub(super) fn kill(&self) {
         if let Some(pid) = self.pid {
-            process::send(pid, libc::SIGKILL);
+            process::send_signal(pid, libc::SIGKILL);
         }
     }
 }
 
 impl Shim {
     /// Starts the watcher when it is due, unless all ranks have connected.
-    pub(super) fn watch_mpi(&mut self) {
-        let (Some(running), Some(sandbox)) = (&mut self.running, &self.sandbox) else { return };
+    pub(super) fn start_mpi_watcher_if_due(&mut self) {
+        let (Some(running), Some(sandbox)) = (&mut self.running_task, &self.sandbox) else {
+            return;
+        };
         let Some(start_at_ms) = running.mpi_watch.start_at_ms else { return };
         if sys::boot_ms() < start_at_ms {
             return;
         }
         running.mpi_watch.start_at_ms = None;
         let all_ranks_connected =
-            self.rank_server.as_ref().is_some_and(RankServer::all_ranks_connected);
+            self.rank_server.as_ref().is_some_and(RankServer::have_all_ranks_connected);
         if all_ranks_connected || running.failure.is_some() {
             return;
         }
-        let lease_expires_at_ms =
-            self.lease.as_ref().and_then(LeaseFile::read).map_or(0, |lease| lease.strict_ms);
+        let lease_expires_at_ms = self
+            .lease_file
+            .as_ref()
+            .and_then(LeaseFile::read)
+            .map_or(0, |lease| lease.strict_until_ms);
         // The ranks keep running even if the watcher cannot start.
-        let process = running.plan.mpi_watch().ok().flatten();
+        let process = running.plan.mpi_watch_process().ok().flatten();
         let pid = process
             .and_then(|process| start_with_log_files(sandbox, &process, lease_expires_at_ms).ok());
         running.mpi_watch.pid = pid;
@@ -93,16 +98,16 @@ impl Shim {
 
     /// Handles a reaped process. Returns whether it is the watcher, whose exit code may fail the
     /// task.
-    pub(super) fn mpi_watch_ended(&mut self, pid: i32, status: WaitStatus) -> bool {
-        let running = self.running.as_mut().filter(|running| running.mpi_watch.has_pid(pid));
+    pub(super) fn handle_mpi_watcher_exit(&mut self, pid: i32, status: WaitStatus) -> bool {
+        let running = self.running_task.as_mut().filter(|running| running.mpi_watch.has_pid(pid));
         let Some(running) = running else { return false };
         running.mpi_watch.pid = None;
         // A rank that has loaded a different Open MPI installation may have connected to the server
         // anyway, which is no failure.
         let all_ranks_connected =
-            self.rank_server.as_ref().is_some_and(RankServer::all_ranks_connected);
+            self.rank_server.as_ref().is_some_and(RankServer::have_all_ranks_connected);
         if status == WaitStatus::Exited(EXIT_MISMATCH.into()) && !all_ranks_connected {
-            self.rank_failed(ExitCause::PrepareFailed(PrepareStep::Setup), None);
+            self.on_rank_failed(ExitCause::PrepareFailed(PrepareStep::Setup), None);
         }
         true
     }
@@ -125,7 +130,10 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
         {
             let library_name =
                 library.file_name().unwrap_or_default().to_string_lossy().into_owned();
-            eprintln!("{}", mpi_kind::mismatch(program, library_name, kind, expected_kind));
+            eprintln!(
+                "{}",
+                mpi_kind::family_mismatch_error(program, library_name, kind, expected_kind)
+            );
             return ExitCode::from(EXIT_MISMATCH);
         }
         if let Some(expected_library) = &expected_library
@@ -136,7 +144,11 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
             std::thread::sleep(CONNECT_GRACE);
             eprintln!(
                 "{}",
-                MpiError::Elsewhere { program, library, known: expected_library.clone() }
+                MpiError::WrongInstallation {
+                    program,
+                    loaded_library: library,
+                    detected_library: expected_library.clone()
+                }
             );
             return ExitCode::from(EXIT_MISMATCH);
         }
@@ -156,16 +168,16 @@ struct LoadedMpi {
 
 /// Finds a rank below `ancestor_pid` that has loaded an MPI family other than `expected_kind`.
 fn find_other_family(ancestor_pid: i32, expected_kind: MpiKind) -> Option<LoadedMpi> {
-    ranks(ancestor_pid).find(|loaded_mpi| loaded_mpi.kind != expected_kind)
+    loaded_mpi_of_ranks(ancestor_pid).find(|loaded_mpi| loaded_mpi.kind != expected_kind)
 }
 
 /// Finds a rank below `ancestor_pid` that has loaded an MPI library other than `expected_library`.
 fn find_other_library(ancestor_pid: i32, expected_library: &Path) -> Option<LoadedMpi> {
-    ranks(ancestor_pid).find(|loaded_mpi| loaded_mpi.library != expected_library)
+    loaded_mpi_of_ranks(ancestor_pid).find(|loaded_mpi| loaded_mpi.library != expected_library)
 }
 
 /// The MPI library of each rank below `ancestor_pid` that has loaded one.
-fn ranks(ancestor_pid: i32) -> impl Iterator<Item = LoadedMpi> {
+fn loaded_mpi_of_ranks(ancestor_pid: i32) -> impl Iterator<Item = LoadedMpi> {
     // The filter excludes the processes of exec sessions.
     let rank_pids = process::descendants(ancestor_pid).into_iter().filter(|pid| is_rank(*pid));
     rank_pids.filter_map(|pid| {

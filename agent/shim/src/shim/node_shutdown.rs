@@ -17,32 +17,32 @@ use yard_common::cause::LostReason;
 
 /// For this long after the shim's SIGTERM, exits are attributed to a shutdown. Init systems send
 /// SIGKILL sooner.
-const SHUTDOWN_MS: u64 = 120_000;
+const SHUTDOWN_DURATION_MS_MAX: u64 = 120_000;
 /// How much later than a rank the shim may be signaled, if init signals processes one by one.
-const SIGNAL_DELAY: Duration = Duration::from_millis(100);
+const SIGNAL_DELAY_MAX: Duration = Duration::from_millis(100);
 
 /// Detects a shutdown of the node from the shim's own SIGTERM.
 #[derive(Debug, Default)]
-pub(super) struct NodeShutdown {
+pub(super) struct ShutdownDetector {
     /// When the shim last received SIGTERM, by the boot clock.
-    signaled_ms: Option<u64>,
+    sigterm_at_ms: Option<u64>,
 }
 
-impl NodeShutdown {
+impl ShutdownDetector {
     pub(super) fn on_signal(&mut self, signal: u32) {
         if signal == SIGTERM as u32 {
-            self.signaled_ms = Some(boot_ms());
+            self.sigterm_at_ms = Some(boot_ms());
         }
     }
 
     /// Forgets the SIGTERM. An agent has started, so the node is not shutting down: the signal came
     /// from a command such as `pkill yard`.
     pub(super) fn on_agent_connected(&mut self) {
-        self.signaled_ms = None;
+        self.sigterm_at_ms = None;
     }
 
     /// Reads a SIGTERM that has arrived since the shim's loop read its signals.
-    fn poll(&mut self) {
+    fn poll_sigterm(&mut self) {
         let flags = SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC;
         let signal_fd = SignalFd::with_flags(&SigSet::from(Signal::SIGTERM), flags);
         if let Ok(Some(signal)) = signal_fd.and_then(|signal_fd| signal_fd.read_signal()) {
@@ -57,12 +57,12 @@ impl Shim {
     /// SIGTERM, it waits briefly for the shim's own signal.
     pub(super) fn cause_unless_shut_down(&mut self, cause: ExitCause) -> ExitCause {
         let sigterm_causes = [ExitCause::Signaled(SIGTERM), ExitCause::Exited(128 + SIGTERM)];
-        if self.node_shutdown.signaled_ms.is_none() && sigterm_causes.contains(&cause) {
-            std::thread::sleep(SIGNAL_DELAY);
+        if self.node_shutdown.sigterm_at_ms.is_none() && sigterm_causes.contains(&cause) {
+            std::thread::sleep(SIGNAL_DELAY_MAX);
         }
-        self.node_shutdown.poll();
-        match self.node_shutdown.signaled_ms {
-            Some(sigterm_at_ms) if boot_ms() < sigterm_at_ms + SHUTDOWN_MS => {
+        self.node_shutdown.poll_sigterm();
+        match self.node_shutdown.sigterm_at_ms {
+            Some(sigterm_at_ms) if boot_ms() < sigterm_at_ms + SHUTDOWN_DURATION_MS_MAX => {
                 ExitCause::Lost(LostReason::Reboot)
             }
             Some(_) | None => cause,

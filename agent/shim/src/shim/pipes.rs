@@ -4,8 +4,8 @@
 //! truncate the log and overwrite later writes. Reopening a pipe is harmless.
 
 use super::run::Shim;
-use super::write_order::OrderRecorder;
-use crate::launch::{OutputPipe, Sandbox};
+use super::write_order::WriteOrderRecorder;
+use crate::launch::{LogPipe, Sandbox};
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::poll::{PollFd, PollFlags};
@@ -18,13 +18,13 @@ use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use yard_agent_base::logs::{Kind, SegmentWriter, Writer, stream_of};
+use yard_agent_base::logs::{SegmentWriter, StreamKind, WriterId, parse_stream_path};
 use yard_agent_base::task_files::open_owned_stream;
 use yard_agent_sys as sys;
 use yard_runtime::mask::MaskedStream;
 
 /// The size of one read, which is the capacity of a pipe.
-const READ_BYTES: usize = 64 * 1024;
+const READ_CHUNK_BYTES: usize = 64 * 1024;
 /// The most bytes that are buffered from all pipes together; the last read may exceed it. Further
 /// data stays in the pipes, where it counts as the job's memory.
 const BUFFERED_BYTES_MAX: usize = 1024 * 1024;
@@ -38,7 +38,7 @@ const INOTIFY_BUFFER_BYTES: usize = 4 * 1024;
 
 /// The log pipes of the running processes.
 #[derive(Debug, Default)]
-pub(super) struct Pipes {
+pub(super) struct LogPipes {
     pipes: Vec<Pipe>,
     /// The `inotify` instance, which reports the order in which the pipes are written to. It is
     /// reused by the next task, because closing it synchronizes with all CPUs, which takes tens of
@@ -47,10 +47,10 @@ pub(super) struct Pipes {
     /// The `inotify` watches that were added for the current task.
     watches: Vec<i32>,
     /// Records the order in which the streams were written.
-    order: Option<OrderRecorder>,
+    order_recorder: Option<WriteOrderRecorder>,
     /// The directory of the logs. It is moved into `order_recorder`, which is created with the
     /// first byte.
-    directory: Option<PathBuf>,
+    log_directory: Option<PathBuf>,
     /// The write ends of the last process's pipes; see [`LogPipes::keep_open`].
     write_ends: Option<[OwnedFd; 2]>,
 }
@@ -58,21 +58,21 @@ pub(super) struct Pipes {
 #[derive(Debug)]
 struct Pipe {
     reader: File,
-    sink: Sink,
+    sink: LogSink,
     /// The process and the stream (stdout or stderr) that the log belongs to, if its file name
     /// identifies them.
-    stream: Option<(Writer, Kind)>,
+    stream_id: Option<(WriterId, StreamKind)>,
     /// The pipe's `inotify` watch descriptor.
     watch: Option<i32>,
     /// Bytes that were read, but not yet written to the log.
     buffered: Vec<u8>,
     /// Present if the job's secrets are masked in its logs.
-    masked: Option<MaskedStream>,
+    masker: Option<MaskedStream>,
 }
 
 impl Drop for Pipe {
     fn drop(&mut self) {
-        if let Some(masker) = &mut self.masked {
+        if let Some(masker) = &mut self.masker {
             self.sink.write(&masker.finish());
         }
     }
@@ -80,7 +80,7 @@ impl Drop for Pipe {
 
 /// The files to which a stream is written.
 #[derive(Debug)]
-enum Sink {
+enum LogSink {
     /// One file, in which a hole is punched when it exceeds its size limit.
     SingleFile(SingleFile),
     /// Segment files, for file systems that cannot punch holes.
@@ -92,7 +92,7 @@ enum Sink {
 struct SingleFile {
     path: PathBuf,
     /// The uid and gid that own the file.
-    owner: (u32, u32),
+    owner_ids: (u32, u32),
     /// Usually created on the first write: most tasks write no stderr, and a small disk has few
     /// inodes.
     file: Option<File>,
@@ -104,17 +104,18 @@ impl SingleFile {
     /// Creates the file immediately if its existence matters: a rank's stdout shows which ranks
     /// exist, and users expect every file in `logs.dir`.
     fn new(path: &Path, sandbox: &Sandbox) -> io::Result<SingleFile> {
-        let is_rank_stdout = matches!(stream_of(path), Some((_, (Writer::Rank(_), Kind::Out))));
-        let should_create_now = is_rank_stdout || sandbox.launch.output.dir.is_some();
-        let owner_ids = sandbox.owner();
+        let is_rank_stdout =
+            matches!(parse_stream_path(path), Some((_, (WriterId::Rank(_), StreamKind::Stdout))));
+        let should_create_now = is_rank_stdout || sandbox.launch.logs.dir.is_some();
+        let owner_ids = sandbox.owner_ids();
         let file = should_create_now.then(|| open_owned_stream(path, owner_ids)).transpose()?;
-        Ok(SingleFile { path: path.into(), owner: owner_ids, file, lost_bytes: 0 })
+        Ok(SingleFile { path: path.into(), owner_ids, file, lost_bytes: 0 })
     }
 
-    fn file(&mut self) -> io::Result<&mut File> {
+    fn ensure_file(&mut self) -> io::Result<&mut File> {
         match &mut self.file {
             Some(file) => Ok(file),
-            slot => Ok(slot.insert(open_owned_stream(&self.path, self.owner)?)),
+            slot => Ok(slot.insert(open_owned_stream(&self.path, self.owner_ids)?)),
         }
     }
 
@@ -124,7 +125,7 @@ impl SingleFile {
             let lost_bytes = self.lost_bytes;
             let notice =
                 format!("\n[yard: {lost_bytes} bytes are missing here: the disk was full]\n");
-            if self.file().and_then(|file| file.write_all(notice.as_bytes())).is_err() {
+            if self.ensure_file().and_then(|file| file.write_all(notice.as_bytes())).is_err() {
                 self.lost_bytes += bytes.len() as u64;
                 return;
             }
@@ -132,7 +133,7 @@ impl SingleFile {
         }
         let mut remaining = bytes;
         while !remaining.is_empty() {
-            match self.file().and_then(|file| file.write(remaining)) {
+            match self.ensure_file().and_then(|file| file.write(remaining)) {
                 Ok(count) if count > 0 => remaining = &remaining[count..],
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Ok(_) | Err(_) => {
@@ -144,36 +145,36 @@ impl SingleFile {
     }
 }
 
-impl Sink {
-    fn new(log_path: &Path, sandbox: &Sandbox) -> io::Result<Sink> {
+impl LogSink {
+    fn new(log_path: &Path, sandbox: &Sandbox) -> io::Result<LogSink> {
         // The two streams of a rank share its size limit.
-        let bytes_max = sandbox.launch.output.bytes_max / 2;
-        if sandbox.orders.settings.lacks_hole_punching {
-            SegmentWriter::new(log_path, bytes_max, sandbox.owner()).map(Sink::Segmented)
+        let bytes_max = sandbox.launch.logs.bytes_max / 2;
+        if sandbox.input.settings.lacks_hole_punching {
+            SegmentWriter::new(log_path, bytes_max, sandbox.owner_ids()).map(LogSink::Segmented)
         } else {
-            SingleFile::new(log_path, sandbox).map(Sink::SingleFile)
+            SingleFile::new(log_path, sandbox).map(LogSink::SingleFile)
         }
     }
 
     /// The number of bytes in the stream so far.
     fn len(&mut self) -> u64 {
         match self {
-            Sink::SingleFile(SingleFile { file, .. }) => {
+            LogSink::SingleFile(SingleFile { file, .. }) => {
                 file.as_mut().and_then(|file| file.stream_position().ok()).unwrap_or(0)
             }
-            Sink::Segmented(segments) => segments.len(),
+            LogSink::Segmented(segments) => segments.len(),
         }
     }
 
     fn write(&mut self, bytes: &[u8]) {
         match self {
-            Sink::SingleFile(single_file) => single_file.write(bytes),
-            Sink::Segmented(segments) => segments.write(bytes),
+            LogSink::SingleFile(single_file) => single_file.write(bytes),
+            LogSink::Segmented(segments) => segments.write(bytes),
         }
     }
 }
 
-impl Pipes {
+impl LogPipes {
     /// Creates a pipe to the log at `log_path`, and writes `preamble` to that log. Returns the
     /// pipe's write end.
     pub(super) fn open(
@@ -185,9 +186,9 @@ impl Pipes {
         let (read_end, write_end) = pipe2(OFlag::O_CLOEXEC)?;
         chown_to_job_user(&write_end, sandbox)?;
         fcntl(&read_end, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
-        let mut sink = Sink::new(log_path, sandbox)?;
+        let mut sink = LogSink::new(log_path, sandbox)?;
         sink.write(preamble.as_bytes());
-        self.add(File::from(read_end), sink, log_path, sandbox);
+        self.add_pipe(File::from(read_end), sink, log_path, sandbox);
         Ok(write_end)
     }
 
@@ -196,21 +197,22 @@ impl Pipes {
     pub(super) fn keep_open(&mut self, write_ends: [OwnedFd; 2]) {
         // Do not keep masked pipes open: a masked stream writes its last bytes only when its pipe
         // closes.
-        self.write_ends = self.pipes.iter().all(|pipe| pipe.masked.is_none()).then_some(write_ends);
+        self.write_ends = self.pipes.iter().all(|pipe| pipe.masker.is_none()).then_some(write_ends);
     }
 
     /// Creates a named pipe for a process that the job's launcher starts.
-    pub(super) fn open_named(
-        &mut self,
-        log_pipe: &OutputPipe,
-        sandbox: &Sandbox,
-    ) -> io::Result<()> {
-        let reader = make_pipe(&log_pipe.name, sandbox)?;
-        self.add(reader, Sink::new(&log_pipe.stream, sandbox)?, &log_pipe.stream, sandbox);
+    pub(super) fn open_named(&mut self, log_pipe: &LogPipe, sandbox: &Sandbox) -> io::Result<()> {
+        let reader = create_named_pipe(&log_pipe.pipe_path, sandbox)?;
+        self.add_pipe(
+            reader,
+            LogSink::new(&log_pipe.log_file, sandbox)?,
+            &log_pipe.log_file,
+            sandbox,
+        );
         Ok(())
     }
 
-    fn add(&mut self, reader: File, sink: Sink, log_path: &Path, sandbox: &Sandbox) {
+    fn add_pipe(&mut self, reader: File, sink: LogSink, log_path: &Path, sandbox: &Sandbox) {
         if self.inotify_fd.is_none() {
             self.inotify_fd = create_inotify(sandbox);
         }
@@ -220,17 +222,10 @@ impl Pipes {
             inotify::add_watch(inotify_fd, fd_path.as_str(), WatchFlags::MODIFY).ok()
         });
         self.watches.extend(watch);
-        let (log_directory, stream_id) = stream_of(log_path).unzip();
-        self.directory = self.directory.take().or(log_directory);
+        let (log_directory, stream_id) = parse_stream_path(log_path).unzip();
+        self.log_directory = self.log_directory.take().or(log_directory);
         let masker = sandbox.masker.clone().map(MaskedStream::new);
-        self.pipes.push(Pipe {
-            reader,
-            sink,
-            stream: stream_id,
-            watch,
-            buffered: Vec::new(),
-            masked: masker,
-        });
+        self.pipes.push(Pipe { reader, sink, stream_id, watch, buffered: Vec::new(), masker });
     }
 
     /// Adds the descriptors to poll.
@@ -242,13 +237,13 @@ impl Pipes {
     /// Copies pending data to the logs in the order in which it was written, so that a merged view
     /// shows a line of stderr next to the stdout that preceded it. Returns whether there was any
     /// data.
-    fn pump(&mut self) -> bool {
+    fn copy_to_logs(&mut self) -> bool {
         let mut write_order = Vec::new();
         self.read_write_order(&mut write_order);
-        self.read();
+        self.read_pipes();
         let active_pipe_count = self.pipes.iter().filter(|pipe| !pipe.buffered.is_empty()).count();
-        if active_pipe_count > 0 && self.order.is_none() {
-            self.order = self.directory.take().map(OrderRecorder::new);
+        if active_pipe_count > 0 && self.order_recorder.is_none() {
+            self.order_recorder = self.log_directory.take().map(WriteOrderRecorder::new);
         }
         if active_pipe_count > 1 {
             // Also collect the writes that happened during the read.
@@ -258,14 +253,14 @@ impl Pipes {
                 let Some(pipe) = self.pipes.iter_mut().find(has_watch) else { continue };
                 // Assume one line per write. A pipe's last write gets all its remaining data.
                 let writes_again = write_order[index + 1..].contains(watch);
-                let len = if writes_again { pipe.line_len() } else { pipe.buffered.len() };
-                pipe.write(len, &mut self.order);
+                let len = if writes_again { pipe.first_line_len() } else { pipe.buffered.len() };
+                pipe.write_to_log(len, &mut self.order_recorder);
             }
         }
         for pipe in &mut self.pipes {
-            pipe.write(pipe.buffered.len(), &mut self.order);
+            pipe.write_to_log(pipe.buffered.len(), &mut self.order_recorder);
         }
-        if let Some(order_recorder) = &mut self.order {
+        if let Some(order_recorder) = &mut self.order_recorder {
             order_recorder.flush();
         }
         active_pipe_count > 0
@@ -274,22 +269,22 @@ impl Pipes {
     /// Copies all remaining data from the pipes to the logs.
     pub(super) fn drain(&mut self) {
         for _ in 0..DRAIN_READS_MAX {
-            if !self.pump() {
+            if !self.copy_to_logs() {
                 break;
             }
         }
     }
 
     /// Reads the pipes round-robin, up to the buffer limit, and removes the closed ones.
-    fn read(&mut self) {
-        let mut read_buffer = [MaybeUninit::uninit(); READ_BYTES];
+    fn read_pipes(&mut self) {
+        let mut read_buffer = [MaybeUninit::uninit(); READ_CHUNK_BYTES];
         let mut buffered_bytes = 0;
         let mut read_pipe_count = 0;
         self.pipes.retain_mut(|pipe| {
             if buffered_bytes >= BUFFERED_BYTES_MAX {
                 return true;
             }
-            let is_open = pipe.read(&mut read_buffer);
+            let is_open = pipe.read_into_buffer(&mut read_buffer);
             buffered_bytes += pipe.buffered.len();
             read_pipe_count += usize::from(is_open);
             is_open
@@ -313,7 +308,7 @@ impl Pipes {
     /// Drains and closes the pipes, once their processes have exited.
     pub(super) fn finish(&mut self) {
         self.drain();
-        let Pipes { inotify_fd, watches, order: order_recorder, .. } = std::mem::take(self);
+        let LogPipes { inotify_fd, watches, order_recorder, .. } = std::mem::take(self);
         // Remove the watches, since each would keep its pipe in kernel memory.
         for watch in watches {
             let _ = inotify_fd.as_ref().map(|inotify_fd| inotify::remove_watch(inotify_fd, watch));
@@ -327,7 +322,7 @@ impl Pipes {
 
 impl Pipe {
     /// Reads from the pipe into `buffered`. Returns whether the pipe is still open.
-    fn read(&mut self, buffer: &mut [MaybeUninit<u8>]) -> bool {
+    fn read_into_buffer(&mut self, buffer: &mut [MaybeUninit<u8>]) -> bool {
         loop {
             match rustix::io::read(&self.reader, &mut *buffer) {
                 Ok((bytes, _)) => {
@@ -341,16 +336,16 @@ impl Pipe {
     }
 
     /// The length of the first complete line in `buffered`, or 0.
-    fn line_len(&self) -> usize {
+    fn first_line_len(&self) -> usize {
         self.buffered.iter().position(|byte| *byte == b'\n').map_or(0, |index| index + 1)
     }
 
     /// Writes the first `len` buffered bytes to the log.
-    fn write(&mut self, len: usize, order_recorder: &mut Option<OrderRecorder>) {
+    fn write_to_log(&mut self, len: usize, order_recorder: &mut Option<WriteOrderRecorder>) {
         if len == 0 {
             return;
         }
-        match &mut self.masked {
+        match &mut self.masker {
             Some(masker) => self.sink.write(&masker.push(&self.buffered[..len])),
             None => self.sink.write(&self.buffered[..len]),
         }
@@ -358,7 +353,7 @@ impl Pipe {
         if self.buffered.is_empty() {
             self.buffered = Vec::new();
         }
-        if let (Some(order_recorder), Some(stream_id)) = (order_recorder, self.stream) {
+        if let (Some(order_recorder), Some(stream_id)) = (order_recorder, self.stream_id) {
             order_recorder.record_write(
                 stream_id,
                 self.sink.len(),
@@ -369,7 +364,7 @@ impl Pipe {
 }
 
 /// Creates and opens a named pipe, for processes that the job's launcher starts.
-pub(super) fn make_pipe(path: &Path, sandbox: &Sandbox) -> io::Result<File> {
+pub(super) fn create_named_pipe(path: &Path, sandbox: &Sandbox) -> io::Result<File> {
     match mkfifo(path, Mode::S_IRUSR | Mode::S_IWUSR) {
         Ok(()) | Err(Errno::EEXIST) => {}
         Err(errno) => return Err(errno.into()),
@@ -387,7 +382,7 @@ pub(super) fn make_pipe(path: &Path, sandbox: &Sandbox) -> io::Result<File> {
 fn create_inotify(sandbox: &Sandbox) -> Option<OwnedFd> {
     let own_uid = geteuid();
     if own_uid.is_root() {
-        let (job_uid, _) = sandbox.owner();
+        let (job_uid, _) = sandbox.owner_ids();
         seteuid(Uid::from_raw(job_uid)).ok()?;
     }
     let inotify_fd = inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC).ok();
@@ -398,7 +393,7 @@ fn create_inotify(sandbox: &Sandbox) -> Option<OwnedFd> {
 /// Changes the owner of a pipe, so that the job can reopen it.
 fn chown_to_job_user(pipe: impl AsFd, sandbox: &Sandbox) -> io::Result<()> {
     if geteuid().is_root() {
-        let (uid, gid) = sandbox.owner();
+        let (uid, gid) = sandbox.owner_ids();
         fchown(pipe, Some(Uid::from_raw(uid)), Some(Gid::from_raw(gid)))?;
     }
     Ok(())
@@ -406,8 +401,8 @@ fn chown_to_job_user(pipe: impl AsFd, sandbox: &Sandbox) -> io::Result<()> {
 
 impl Shim {
     /// Copies the ranks' pending stdout and stderr to their logs.
-    pub(super) fn pump_logs(&mut self) {
-        self.pipes.pump();
+    pub(super) fn copy_rank_logs(&mut self) {
+        self.pipes.copy_to_logs();
     }
 }
 
@@ -417,37 +412,37 @@ mod tests {
 
     #[test]
     fn many_busy_pipes_are_all_served_within_the_buffer_limit() {
-        const COUNT: usize = 40;
+        const PIPE_COUNT: usize = 40;
         let directory = tempfile::tempdir().unwrap();
-        let mut pipes = Pipes::default();
+        let mut pipes = LogPipes::default();
         let mut writers = Vec::new();
-        for number in 0..COUNT {
+        for number in 0..PIPE_COUNT {
             let (read_end, write_end) = pipe2(OFlag::O_NONBLOCK | OFlag::O_CLOEXEC).unwrap();
             let mut write_end = File::from(write_end);
-            write_end.write_all(&[b'x'; READ_BYTES]).unwrap();
+            write_end.write_all(&[b'x'; READ_CHUNK_BYTES]).unwrap();
             writers.push(write_end);
             let path = directory.path().join(number.to_string());
             let owner_ids = (geteuid().as_raw(), nix::unistd::getegid().as_raw());
             let sink =
-                Sink::SingleFile(SingleFile { path, owner: owner_ids, file: None, lost_bytes: 0 });
+                LogSink::SingleFile(SingleFile { path, owner_ids, file: None, lost_bytes: 0 });
             let reader = File::from(read_end);
             let buffered = Vec::new();
             pipes.pipes.push(Pipe {
                 reader,
                 sink,
-                stream: None,
+                stream_id: None,
                 watch: None,
                 buffered,
-                masked: None,
+                masker: None,
             });
         }
-        pipes.read();
+        pipes.read_pipes();
         let buffered_bytes: usize = pipes.pipes.iter().map(|pipe| pipe.buffered.len()).sum();
         assert_eq!(buffered_bytes, BUFFERED_BYTES_MAX);
-        while pipes.pump() {}
-        for number in 0..COUNT {
+        while pipes.copy_to_logs() {}
+        for number in 0..PIPE_COUNT {
             let metadata = directory.path().join(number.to_string()).metadata().unwrap();
-            assert_eq!(metadata.len(), READ_BYTES as u64, "{number}");
+            assert_eq!(metadata.len(), READ_CHUNK_BYTES as u64, "{number}");
         }
     }
 }

@@ -6,7 +6,7 @@
 use super::rank_server::ShimAction;
 use crate::launch::Sandbox;
 use crate::limits::PMI_LINE_BYTES_MAX;
-use crate::pmi::{Action, Server};
+use crate::pmi::{PmiAction, PmiServer};
 use nix::poll::{PollFd, PollFlags};
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind, Read, Write};
@@ -15,179 +15,183 @@ use std::os::unix::net::UnixStream;
 use yard_agent_sys as sys;
 
 /// The most bytes that are read from one rank before the others are served.
-const READ_BYTES: usize = 16 * 1024;
+const READ_CHUNK_BYTES: usize = 16 * 1024;
 /// How long a rank waits in a barrier before it is released early: see
 /// [`PmiServer::release_barrier_early`].
 const BARRIER_TIMEOUT_MS: u64 = 1_000;
 /// A rank with this many bytes of unread replies is not served until it reads them.
-const BACKLOG_BYTES: usize = 64 * 1024;
+const REPLY_BACKLOG_BYTES_MAX: usize = 64 * 1024;
 
 /// The PMI server of one node, and its connections to the ranks.
 #[derive(Debug)]
-pub(super) struct PmiRanks {
-    server: Server,
+pub(super) struct PmiService {
+    server: PmiServer,
     /// The connections by local rank; `None` once closed.
-    links: Vec<Option<Link>>,
+    connections: Vec<Option<RankConnection>>,
     is_single_node: bool,
     /// The number of the gang's next all-gather round. Round 0 is the barrier before the start.
-    round: u32,
+    next_round: u32,
     /// Whether the ranks of all nodes have exited.
-    all_ranks_exited: bool,
+    have_all_ranks_exited: bool,
     /// When the ranks that wait in a barrier are released.
     release_at_ms: Option<u64>,
     /// Actions for the shim to perform.
-    pub(super) pending: VecDeque<ShimAction>,
+    pub(super) pending_actions: VecDeque<ShimAction>,
 }
 
 /// The connection to one rank.
 #[derive(Debug)]
-struct Link {
+struct RankConnection {
     stream: UnixStream,
     /// The start of a request line that is not complete yet.
-    input: Vec<u8>,
+    partial_line: Vec<u8>,
     /// Replies that the socket has not accepted yet.
-    output: Vec<u8>,
+    unsent_replies: Vec<u8>,
 }
 
 /// Why a rank's connection is closed.
 #[derive(Debug)]
-enum LinkError {
+enum ConnectionError {
     Closed,
-    TooLong,
+    LineTooLong,
 }
 
-impl PmiRanks {
+impl PmiService {
     /// Creates the server for a task of this sandbox.
-    pub(super) fn for_task(sandbox: &Sandbox) -> PmiRanks {
-        let assignment = &sandbox.orders.assignment;
-        let rank_counts: Vec<u32> = assignment.nodes.iter().map(|node| node.ranks).collect();
-        PmiRanks::new(&rank_counts, assignment.node_rank as usize)
+    pub(super) fn for_task(sandbox: &Sandbox) -> PmiService {
+        let assignment = &sandbox.input.assignment;
+        let rank_counts: Vec<u32> = assignment.nodes.iter().map(|node| node.rank_count).collect();
+        PmiService::new(&rank_counts, assignment.node_rank as usize)
     }
 
     /// `rank_counts` has the number of ranks on each node of the gang.
-    fn new(rank_counts: &[u32], node_rank: usize) -> PmiRanks {
-        let server = Server::new(rank_counts, node_rank);
-        PmiRanks {
+    fn new(rank_counts: &[u32], node_rank: usize) -> PmiService {
+        let server = PmiServer::new(rank_counts, node_rank);
+        PmiService {
             server,
-            links: Vec::new(),
+            connections: Vec::new(),
             is_single_node: rank_counts.len() == 1,
-            round: 1,
-            all_ranks_exited: false,
+            next_round: 1,
+            have_all_ranks_exited: false,
             release_at_ms: None,
-            pending: VecDeque::new(),
+            pending_actions: VecDeque::new(),
         }
     }
 
     /// Creates the socket for the next rank that starts, and returns the rank's end.
-    pub(super) fn open(&mut self) -> io::Result<OwnedFd> {
+    pub(super) fn create_rank_socket(&mut self) -> io::Result<OwnedFd> {
         let (shim_socket, rank_socket) = UnixStream::pair()?;
         shim_socket.set_nonblocking(true)?;
-        let connection = Link { stream: shim_socket, input: Vec::new(), output: Vec::new() };
-        self.links.push(Some(connection));
+        let connection = RankConnection {
+            stream: shim_socket,
+            partial_line: Vec::new(),
+            unsent_replies: Vec::new(),
+        };
+        self.connections.push(Some(connection));
         Ok(rank_socket.into())
     }
 
     /// Adds the descriptors to poll.
     pub(super) fn add_poll_fds<'a>(&'a self, fds: &mut Vec<PollFd<'a>>) {
-        for connection in self.links.iter().flatten() {
+        for connection in self.connections.iter().flatten() {
             let mut events = PollFlags::empty();
             events.set(PollFlags::POLLIN, connection.accepts_requests());
-            events.set(PollFlags::POLLOUT, !connection.output.is_empty());
+            events.set(PollFlags::POLLOUT, !connection.unsent_replies.is_empty());
             fds.push(PollFd::new(connection.stream.as_fd(), events));
         }
     }
 
     /// When the barrier times out.
-    pub(super) fn due_ms(&self) -> Option<u64> {
+    pub(super) fn due_at_ms(&self) -> Option<u64> {
         self.release_at_ms
     }
 
     /// Releases the ranks whose barrier has timed out.
     pub(super) fn release_expired_barrier(&mut self) {
         if self.release_at_ms.is_some_and(|release_at_ms| sys::boot_ms() >= release_at_ms) {
-            let actions = self.server.release();
-            self.perform(actions);
+            let actions = self.server.release_barrier_early();
+            self.perform_actions(actions);
         }
     }
 
     /// Whether ranks on other nodes may still be running.
     pub(super) fn has_running_remote_ranks(&self) -> bool {
-        !self.is_single_node && !self.all_ranks_exited
+        !self.is_single_node && !self.have_all_ranks_exited
     }
 
     /// Whether every rank of this node has connected to the server.
-    pub(super) fn all_ranks_connected(&self) -> bool {
-        self.server.all_initialized()
+    pub(super) fn have_all_ranks_connected(&self) -> bool {
+        self.server.have_all_ranks_initialized()
     }
 
     /// Answers the ranks' requests.
     pub(super) fn serve(&mut self) {
-        for index in 0..self.links.len() {
-            let Some(connection) = &mut self.links[index] else { continue };
+        for index in 0..self.connections.len() {
+            let Some(connection) = &mut self.connections[index] else { continue };
             let local_rank = index as u32;
             match connection.receive() {
                 Ok(lines) => {
                     for line in lines {
                         let actions = self.server.on_line(local_rank, &line);
-                        self.perform(actions);
+                        self.perform_actions(actions);
                     }
                 }
-                Err(LinkError::Closed) => self.links[index] = None,
-                Err(LinkError::TooLong) => {
+                Err(ConnectionError::Closed) => self.connections[index] = None,
+                Err(ConnectionError::LineTooLong) => {
                     let reason =
                         format!("the rank sent a PMI line longer than {PMI_LINE_BYTES_MAX} bytes");
-                    self.perform(vec![Action::Disconnect(local_rank, reason)]);
+                    self.perform_actions(vec![PmiAction::Disconnect(local_rank, reason)]);
                 }
             }
         }
     }
 
     /// Handles the exit of a rank.
-    pub(super) fn ended(&mut self, rank: u32) {
+    pub(super) fn on_rank_exit(&mut self, rank: u32) {
         let actions = self.server.on_exit(rank);
-        self.perform(actions);
+        self.perform_actions(actions);
     }
 
     /// Handles a completed all-gather round, with the part of every node.
-    pub(super) fn shared(&mut self, parts: &[Vec<u8>]) {
+    pub(super) fn on_round_complete(&mut self, parts: &[Vec<u8>]) {
         let actions = self.server.on_round_complete(parts);
-        self.perform(actions);
+        self.perform_actions(actions);
     }
 
-    fn perform(&mut self, actions: Vec<Action>) {
+    fn perform_actions(&mut self, actions: Vec<PmiAction>) {
         let mut actions = VecDeque::from(actions);
         while let Some(action) = actions.pop_front() {
             match action {
-                Action::Reply(rank, line) => {
-                    if let Some(Some(connection)) = self.links.get_mut(rank as usize) {
-                        connection.output.extend_from_slice(line.as_bytes());
-                        connection.output.push(b'\n');
+                PmiAction::Reply(rank, line) => {
+                    if let Some(Some(connection)) = self.connections.get_mut(rank as usize) {
+                        connection.unsent_replies.extend_from_slice(line.as_bytes());
+                        connection.unsent_replies.push(b'\n');
                         // The next receive detects a closed connection.
                         let _ = connection.flush();
                     }
                 }
-                Action::Share(part) if self.is_single_node => {
+                PmiAction::Contribute(part) if self.is_single_node => {
                     actions.extend(self.server.on_round_complete(&[part]))
                 }
-                Action::Share(part) => {
-                    self.pending.push_back(ShimAction::Share(self.round, part));
-                    self.round += 1;
+                PmiAction::Contribute(part) => {
+                    self.pending_actions.push_back(ShimAction::Contribute(self.next_round, part));
+                    self.next_round += 1;
                 }
-                Action::Disconnect(rank, reason) => {
-                    if let Some(connection) = self.links.get_mut(rank as usize) {
+                PmiAction::Disconnect(rank, reason) => {
+                    if let Some(connection) = self.connections.get_mut(rank as usize) {
                         *connection = None;
                     }
-                    self.pending.push_back(ShimAction::Warn(rank, reason));
+                    self.pending_actions.push_back(ShimAction::Warn(rank, reason));
                 }
-                Action::Abort(rank, exit_code) => {
-                    self.pending.push_back(ShimAction::Abort(rank, exit_code))
+                PmiAction::Abort(rank, exit_code) => {
+                    self.pending_actions.push_back(ShimAction::Abort(rank, exit_code))
                 }
-                Action::ExitedWithoutFinalize(rank) => {
-                    self.pending.push_back(ShimAction::Left(rank))
+                PmiAction::ExitedWithoutFinalize(rank) => {
+                    self.pending_actions.push_back(ShimAction::ExitedWithoutFinalize(rank))
                 }
-                Action::AllExited => {
-                    self.all_ranks_exited = true;
-                    self.pending.push_back(ShimAction::Wake);
+                PmiAction::AllExited => {
+                    self.have_all_ranks_exited = true;
+                    self.pending_actions.push_back(ShimAction::WakeMainLoop);
                 }
             }
         }
@@ -200,32 +204,32 @@ impl PmiRanks {
     }
 }
 
-impl Link {
+impl RankConnection {
     /// Whether the backlog of unread replies is small enough to read further requests.
     fn accepts_requests(&self) -> bool {
-        self.output.len() < BACKLOG_BYTES
+        self.unsent_replies.len() < REPLY_BACKLOG_BYTES_MAX
     }
 
     /// Sends the queued replies, and returns the complete request lines that have arrived.
-    fn receive(&mut self) -> Result<Vec<String>, LinkError> {
-        self.flush().map_err(|_| LinkError::Closed)?;
+    fn receive(&mut self) -> Result<Vec<String>, ConnectionError> {
+        self.flush().map_err(|_| ConnectionError::Closed)?;
         if !self.accepts_requests() {
             return Ok(Vec::new());
         }
-        let mut bytes = [0; READ_BYTES];
+        let mut bytes = [0; READ_CHUNK_BYTES];
         match self.stream.read(&mut bytes) {
-            Ok(0) => return Err(LinkError::Closed),
-            Ok(count) => self.input.extend_from_slice(&bytes[..count]),
+            Ok(0) => return Err(ConnectionError::Closed),
+            Ok(count) => self.partial_line.extend_from_slice(&bytes[..count]),
             Err(error) if is_retryable(&error) => {}
-            Err(_) => return Err(LinkError::Closed),
+            Err(_) => return Err(ConnectionError::Closed),
         }
-        let last_newline = self.input.iter().rposition(|byte| *byte == b'\n');
+        let last_newline = self.partial_line.iter().rposition(|byte| *byte == b'\n');
         let complete_len = last_newline.map_or(0, |offset| offset + 1);
-        let complete_bytes: Vec<u8> = self.input.drain(..complete_len).collect();
+        let complete_bytes: Vec<u8> = self.partial_line.drain(..complete_len).collect();
         let is_too_long = |line: &[u8]| line.len() > PMI_LINE_BYTES_MAX;
         let lines = complete_bytes.split(|byte| *byte == b'\n');
-        if is_too_long(&self.input) || lines.clone().any(is_too_long) {
-            return Err(LinkError::TooLong);
+        if is_too_long(&self.partial_line) || lines.clone().any(is_too_long) {
+            return Err(ConnectionError::LineTooLong);
         }
         // The split yields an empty item after the last newline.
         let lines = lines.filter(|line| !line.is_empty());
@@ -233,10 +237,10 @@ impl Link {
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        while !self.output.is_empty() {
-            match self.stream.write(&self.output) {
+        while !self.unsent_replies.is_empty() {
+            match self.stream.write(&self.unsent_replies) {
                 Ok(0) => return Err(ErrorKind::WriteZero.into()),
-                Ok(count) => drop(self.output.drain(..count)),
+                Ok(count) => drop(self.unsent_replies.drain(..count)),
                 Err(error) if is_retryable(&error) => break,
                 Err(error) => return Err(error),
             }
@@ -255,9 +259,9 @@ mod tests {
     use std::io::{BufRead, BufReader};
 
     /// Creates a server for `count` ranks, and the ranks' ends of their sockets.
-    fn ranks(count: u32) -> (PmiRanks, Vec<BufReader<UnixStream>>) {
-        let mut pmi = PmiRanks::new(&[count], 0);
-        let connect_rank = |_| BufReader::new(UnixStream::from(pmi.open().unwrap()));
+    fn server_with_ranks(count: u32) -> (PmiService, Vec<BufReader<UnixStream>>) {
+        let mut pmi = PmiService::new(&[count], 0);
+        let connect_rank = |_| BufReader::new(UnixStream::from(pmi.create_rank_socket().unwrap()));
         let rank_sockets = (0..count).map(connect_rank).collect();
         (pmi, rank_sockets)
     }
@@ -274,7 +278,7 @@ mod tests {
 
     #[test]
     fn lines_are_answered_however_they_are_split() {
-        let (mut pmi, mut rank_sockets) = ranks(2);
+        let (mut pmi, mut rank_sockets) = server_with_ranks(2);
         send(&rank_sockets[0], "cmd=get_app");
         pmi.serve();
         send(&rank_sockets[0], "num\ncmd=barrier_in\n");
@@ -284,15 +288,15 @@ mod tests {
         for rank_socket in &mut rank_sockets {
             assert_eq!(receive_line(rank_socket), "cmd=barrier_out rc=0\n");
         }
-        assert!(pmi.pending.is_empty());
+        assert!(pmi.pending_actions.is_empty());
     }
 
     #[test]
     fn a_rank_that_sends_long_lines_or_reads_no_replies_uses_limited_memory() {
-        let (mut pmi, rank_sockets) = ranks(2);
+        let (mut pmi, rank_sockets) = server_with_ranks(2);
         send(&rank_sockets[0], &"x".repeat(PMI_LINE_BYTES_MAX + 1));
         pmi.serve();
-        assert!(matches!(pmi.pending.pop_front(), Some(ShimAction::Warn(0, _))));
+        assert!(matches!(pmi.pending_actions.pop_front(), Some(ShimAction::Warn(0, _))));
         rank_sockets[1].get_ref().set_nonblocking(true).unwrap();
         let requests = "cmd=get_maxes\n".repeat(1_000);
         let mut offset = 0;
@@ -302,13 +306,13 @@ mod tests {
             offset = (offset + written_bytes) % requests.len();
             pmi.serve();
         }
-        let connection = pmi.links[1].as_ref().unwrap();
+        let connection = pmi.connections[1].as_ref().unwrap();
         // The replies to one more read may exceed the limit. Each has fewer than 100 bytes.
-        let reply_bytes_per_read = READ_BYTES / "cmd=get_maxes\n".len() * 100;
+        let reply_bytes_per_read = READ_CHUNK_BYTES / "cmd=get_maxes\n".len() * 100;
         assert!(
-            connection.output.len() <= BACKLOG_BYTES + reply_bytes_per_read,
+            connection.unsent_replies.len() <= REPLY_BACKLOG_BYTES_MAX + reply_bytes_per_read,
             "{}",
-            connection.output.len()
+            connection.unsent_replies.len()
         );
     }
 }

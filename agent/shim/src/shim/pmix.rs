@@ -6,7 +6,7 @@ use super::run::Shim;
 use super::task::start_with_log_files;
 use crate::launch::Sandbox;
 use crate::limits::PMI_BYTES_MAX;
-use crate::pmix::{Action, FromServer, Ranks, ToServer, Variables};
+use crate::pmix::{FromServer, PmixAction, RankTracker, RankVariables, ToServer};
 use minicbor::bytes::ByteVec;
 use nix::libc;
 use nix::poll::{PollFd, PollFlags};
@@ -41,34 +41,34 @@ pub(super) struct PmixServer {
     pid: Option<i32>,
     /// `None` once the connection is closed.
     wire: Option<Wire>,
-    space: Namespace,
-    state: State,
+    namespace: Namespace,
+    state: ServerState,
     /// When the server is killed for not becoming ready or not exiting. `None` if no timeout
     /// applies, or if it has been killed.
     kill_at_ms: Option<u64>,
     /// Whether the shim has closed the connection to make the server exit.
-    is_dismissed: bool,
-    ranks: Ranks,
+    is_exit_requested: bool,
+    rank_tracker: RankTracker,
     /// The number of the gang's next all-gather round. Round 0 is the barrier before the start.
-    round: u32,
+    next_round: u32,
     /// Whether the ranks of all nodes have exited.
-    all_ranks_exited: bool,
+    have_all_ranks_exited: bool,
     /// Unanswered requests of other nodes, by the id under which the server has received them. Each
     /// has the requester's node rank, and the id that the requester has chosen.
     incoming_requests: BTreeMap<u64, (u32, u64)>,
     /// The number of unanswered requests to other nodes.
-    outgoing_requests: usize,
+    outgoing_request_count: usize,
     /// The last id that was used for `incoming_requests`.
-    last_request_number: u64,
+    last_request_id: u64,
     /// Actions for the shim to perform.
-    pub(super) pending: VecDeque<ShimAction>,
+    pub(super) pending_actions: VecDeque<ShimAction>,
 }
 
 #[derive(Debug)]
-enum State {
+enum ServerState {
     Starting,
     /// Ready, with the environment variables for each rank.
-    Ready(Vec<Variables>),
+    Ready(Vec<RankVariables>),
     /// The server failed to start, for this reason.
     Failed(String),
     /// The ranks have started.
@@ -80,26 +80,26 @@ impl PmixServer {
         PmixServer {
             pid: Some(pid),
             wire: Some(wire),
-            ranks: Ranks::new(namespace.ranks().len() as u32),
-            space: namespace,
-            state: State::Starting,
+            rank_tracker: RankTracker::new(namespace.local_ranks().len() as u32),
+            namespace,
+            state: ServerState::Starting,
             kill_at_ms: Some(sys::boot_ms() + READY_TIMEOUT_MS),
-            is_dismissed: false,
-            round: 1,
-            all_ranks_exited: false,
+            is_exit_requested: false,
+            next_round: 1,
+            have_all_ranks_exited: false,
             incoming_requests: BTreeMap::new(),
-            outgoing_requests: 0,
-            last_request_number: 0,
-            pending: VecDeque::new(),
+            outgoing_request_count: 0,
+            last_request_id: 0,
+            pending_actions: VecDeque::new(),
         }
     }
 
     /// Takes the environment variables with which the ranks find the server, and counts the ranks
     /// as started.
-    pub(super) fn take_variables(&mut self) -> Vec<Variables> {
-        match std::mem::replace(&mut self.state, State::Serving) {
-            State::Ready(variables) => variables,
-            State::Starting | State::Failed(_) | State::Serving => Vec::new(),
+    pub(super) fn take_variables(&mut self) -> Vec<RankVariables> {
+        match std::mem::replace(&mut self.state, ServerState::Serving) {
+            ServerState::Ready(variables) => variables,
+            ServerState::Starting | ServerState::Failed(_) | ServerState::Serving => Vec::new(),
         }
     }
 
@@ -111,7 +111,7 @@ impl PmixServer {
         }
     }
 
-    pub(super) fn due_ms(&self) -> Option<u64> {
+    pub(super) fn due_at_ms(&self) -> Option<u64> {
         self.kill_at_ms.filter(|_| self.pid.is_some())
     }
 
@@ -120,11 +120,11 @@ impl PmixServer {
     }
 
     pub(super) fn has_running_remote_ranks(&self) -> bool {
-        self.space.nodes.len() > 1 && !self.all_ranks_exited
+        self.namespace.nodes.len() > 1 && !self.have_all_ranks_exited
     }
 
-    pub(super) fn all_ranks_connected(&self) -> bool {
-        self.ranks.all_initialized()
+    pub(super) fn have_all_ranks_connected(&self) -> bool {
+        self.rank_tracker.have_all_ranks_initialized()
     }
 
     /// Handles the server's messages.
@@ -142,7 +142,7 @@ impl PmixServer {
     fn disconnect(&mut self, reason: &str) {
         if self.wire.take().is_some() {
             // The warning goes to the stderr of local rank 0.
-            self.pending.push_back(ShimAction::Warn(
+            self.pending_actions.push_back(ShimAction::Warn(
                 0,
                 format!("disconnected from the PMIx server: {reason}"),
             ));
@@ -151,52 +151,55 @@ impl PmixServer {
 
     fn on_message(&mut self, message: FromServer) {
         let actions = match message {
-            FromServer::Ready(variables) => return self.set_state(State::Ready(variables)),
-            FromServer::Failed(reason) => return self.set_state(State::Failed(reason)),
-            FromServer::Initialized(rank) => self.ranks.on_init(rank),
+            FromServer::Ready(variables) => {
+                return self.finish_startup(ServerState::Ready(variables));
+            }
+            FromServer::Failed(reason) => return self.finish_startup(ServerState::Failed(reason)),
+            FromServer::Initialized(rank) => self.rank_tracker.on_init(rank),
             FromServer::Finalized(rank) => {
-                self.ranks.on_finalize(rank);
+                self.rank_tracker.on_finalize(rank);
                 Vec::new()
             }
             FromServer::Aborted(rank, exit_code) => {
-                return self.pending.push_back(ShimAction::Abort(rank, exit_code));
+                return self.pending_actions.push_back(ShimAction::Abort(rank, exit_code));
             }
             FromServer::Fence(data) => {
-                let (fence_count, fence_bytes) = self.ranks.open_fences();
+                let (fence_count, fence_bytes) = self.rank_tracker.queued_fence_count_and_bytes();
                 if fence_count >= QUEUED_FENCES_MAX || fence_bytes + data.len() > PMI_BYTES_MAX {
                     return self.disconnect("the ranks exceeded the limit on pending barriers");
                 }
-                self.ranks.fence(data.into())
+                self.rank_tracker.on_fence(data.into())
             }
             FromServer::Lookup(request_id, rank) => {
                 return self.request_remote_data(request_id, rank);
             }
             FromServer::LookupResult(request_id, data) => {
                 let requester = self.incoming_requests.remove(&request_id);
-                self.pending.extend(requester.map(|requester| reply_action(requester, data)));
+                self.pending_actions
+                    .extend(requester.map(|requester| reply_action(requester, data)));
                 return;
             }
         };
-        self.perform(actions);
+        self.perform_actions(actions);
     }
 
     /// Records whether the server has started, and cancels the timeout for that.
-    fn set_state(&mut self, state: State) {
+    fn finish_startup(&mut self, state: ServerState) {
         self.state = state;
         self.kill_at_ms = None;
-        self.pending.push_back(ShimAction::Wake);
+        self.pending_actions.push_back(ShimAction::WakeMainLoop);
     }
 
     /// Requests the data that a rank on another node has published.
     fn request_remote_data(&mut self, request_id: u64, rank: u32) {
-        match self.space.node_of(rank) {
-            Some(_) if self.outgoing_requests >= OUTGOING_REQUESTS_MAX => {
+        match self.namespace.node_index_of(rank) {
+            Some(_) if self.outgoing_request_count >= OUTGOING_REQUESTS_MAX => {
                 self.disconnect("the ranks have too many pending requests to other nodes");
             }
-            Some(node_rank) if node_rank != self.space.node_index => {
-                self.outgoing_requests += 1;
+            Some(node_rank) if node_rank != self.namespace.node_index => {
+                self.outgoing_request_count += 1;
                 let body = minicbor::to_vec(rank).expect("writing to memory does not fail");
-                self.pending.push_back(ShimAction::Ask(
+                self.pending_actions.push_back(ShimAction::SendRequest(
                     node_rank,
                     PMIX_REQUEST_BIT | request_id,
                     body,
@@ -207,37 +210,39 @@ impl PmixServer {
     }
 
     /// Handles the exit of a rank.
-    pub(super) fn ended(&mut self, rank: u32) {
+    pub(super) fn on_rank_exit(&mut self, rank: u32) {
         // First handle the messages that the rank caused before it exited.
         self.serve();
-        let actions = self.ranks.on_exit(rank);
-        self.perform(actions);
+        let actions = self.rank_tracker.on_exit(rank);
+        self.perform_actions(actions);
     }
 
     /// Handles a completed all-gather round, with the part of every node.
-    pub(super) fn shared(&mut self, parts: &[Vec<u8>]) {
-        let actions = self.ranks.on_round_complete(parts);
-        self.perform(actions);
+    pub(super) fn on_round_complete(&mut self, parts: &[Vec<u8>]) {
+        let actions = self.rank_tracker.on_round_complete(parts);
+        self.perform_actions(actions);
     }
 
-    fn perform(&mut self, actions: Vec<Action>) {
+    fn perform_actions(&mut self, actions: Vec<PmixAction>) {
         let mut actions = VecDeque::from(actions);
         while let Some(action) = actions.pop_front() {
             match action {
-                Action::Share(part) if self.space.nodes.len() == 1 => {
-                    actions.extend(self.ranks.on_round_complete(&[part]));
+                PmixAction::Contribute(part) if self.namespace.nodes.len() == 1 => {
+                    actions.extend(self.rank_tracker.on_round_complete(&[part]));
                 }
-                Action::Share(part) => {
-                    self.pending.push_back(ShimAction::Share(self.round, part));
-                    self.round += 1;
+                PmixAction::Contribute(part) => {
+                    self.pending_actions.push_back(ShimAction::Contribute(self.next_round, part));
+                    self.next_round += 1;
                 }
-                Action::CompleteFence(data) => {
+                PmixAction::CompleteFence(data) => {
                     self.send(&ToServer::FenceComplete(data.map(ByteVec::from)))
                 }
-                Action::Missing(rank) => self.pending.push_back(ShimAction::Left(rank)),
-                Action::AllExited => {
-                    self.all_ranks_exited = true;
-                    self.pending.push_back(ShimAction::Wake);
+                PmixAction::RankMissing(rank) => {
+                    self.pending_actions.push_back(ShimAction::ExitedWithoutFinalize(rank))
+                }
+                PmixAction::AllExited => {
+                    self.have_all_ranks_exited = true;
+                    self.pending_actions.push_back(ShimAction::WakeMainLoop);
                 }
             }
         }
@@ -245,7 +250,7 @@ impl PmixServer {
 
     fn send(&mut self, message: &ToServer) {
         match self.wire.as_mut().map(|wire| wire.send(message)) {
-            Some(Err(error @ (WireError::TooLong(_) | WireError::Backlog))) => {
+            Some(Err(error @ (WireError::TooLong(_) | WireError::SendQueueFull))) => {
                 self.disconnect(&error.to_string());
             }
             // The server's exit is handled when it is reaped.
@@ -256,13 +261,13 @@ impl PmixServer {
 
     /// Closes the connection, so that the server cleans up and exits. Returns whether its process
     /// still exists.
-    pub(super) fn dismiss(&mut self) -> bool {
+    pub(super) fn request_exit(&mut self) -> bool {
         if self.pid.is_none() {
             return false;
         }
         self.wire = None;
-        if !self.is_dismissed {
-            self.is_dismissed = true;
+        if !self.is_exit_requested {
+            self.is_exit_requested = true;
             self.kill_at_ms = Some(sys::boot_ms() + EXIT_TIMEOUT_MS);
         }
         self.kill_if_overdue();
@@ -270,8 +275,8 @@ impl PmixServer {
     }
 
     /// Requests the server's exit. Returns its process id while it still has time to exit.
-    pub(super) fn dismiss_and_get_pid(&mut self) -> Option<i32> {
-        self.dismiss();
+    pub(super) fn request_exit_and_get_pid(&mut self) -> Option<i32> {
+        self.request_exit();
         self.pid.filter(|_| self.kill_at_ms.is_some())
     }
 
@@ -279,7 +284,7 @@ impl PmixServer {
     fn kill_if_overdue(&mut self) -> bool {
         let is_overdue = self.kill_at_ms.is_some_and(|kill_at_ms| sys::boot_ms() >= kill_at_ms);
         if let Some(pid) = self.pid.filter(|_| is_overdue) {
-            process::send(pid, libc::SIGKILL);
+            process::send_signal(pid, libc::SIGKILL);
             self.kill_at_ms = None;
         }
         is_overdue
@@ -289,15 +294,18 @@ impl PmixServer {
 /// The reply to another node's request: the data that the rank has published, if any.
 fn reply_action((node_rank, request_id): (u32, u64), data: Option<ByteVec>) -> ShimAction {
     let body = minicbor::to_vec(data).expect("writing to memory does not fail");
-    ShimAction::Answer(node_rank, request_id, body)
+    ShimAction::SendReply(node_rank, request_id, body)
 }
 
 impl Shim {
     /// Starts the server for the first task, before the agent commands that task's start. Errors
     /// are reported when the task starts.
     pub(super) fn start_pmix_ahead(&mut self) {
-        let lease_expires_at_ms =
-            self.lease.as_ref().and_then(LeaseFile::read).map_or(0, |lease| lease.strict_ms);
+        let lease_expires_at_ms = self
+            .lease_file
+            .as_ref()
+            .and_then(LeaseFile::read)
+            .map_or(0, |lease| lease.strict_until_ms);
         if !self.journal.is_stopping() && sys::boot_ms() < lease_expires_at_ms {
             let _ = self.ensure_pmix_server(0, lease_expires_at_ms);
         }
@@ -310,24 +318,27 @@ impl Shim {
         position: u32,
         lease_expires_at_ms: u64,
     ) -> Result<bool, PrepareError> {
-        let Some(sandbox) = self.sandbox.as_ref().filter(|sandbox| sandbox.pmix.is_some()) else {
+        let Some(sandbox) = self.sandbox.as_ref().filter(|sandbox| sandbox.pmix_setup.is_some())
+        else {
             return Ok(true);
         };
         let server_error = |reason: String| {
-            Err(PrepareError::RankServer {
-                node: sandbox.orders.settings.node.clone(),
-                why: reason,
+            Err(PrepareError::OpenMpiServer {
+                node: sandbox.input.settings.node_name.clone(),
+                reason,
             })
         };
-        if let Some(server) = self.rank_server.as_mut().and_then(RankServer::pmix) {
-            if matches!(server.state, State::Starting) && server.kill_if_overdue() {
-                server.state =
-                    State::Failed(format!("not ready after {}", format_duration(READY_TIMEOUT_MS)));
+        if let Some(server) = self.rank_server.as_mut().and_then(RankServer::as_pmix_mut) {
+            if matches!(server.state, ServerState::Starting) && server.kill_if_overdue() {
+                server.state = ServerState::Failed(format!(
+                    "not ready after {}",
+                    format_duration(READY_TIMEOUT_MS)
+                ));
             }
             match &server.state {
-                State::Starting => return Ok(false),
-                State::Ready(_) => return Ok(true),
-                State::Failed(reason) => {
+                ServerState::Starting => return Ok(false),
+                ServerState::Ready(_) => return Ok(true),
+                ServerState::Failed(reason) => {
                     let reason = reason.clone();
                     // The next task starts a new server.
                     self.rank_server = None;
@@ -335,18 +346,18 @@ impl Shim {
                 }
                 // This is the server of the previous task, or of one whose ranks did not start. It
                 // must exit before a new one starts.
-                State::Serving => {
-                    if server.dismiss() {
+                ServerState::Serving => {
+                    if server.request_exit() {
                         return Ok(false);
                     }
                 }
             }
         }
-        match start(sandbox, position, lease_expires_at_ms) {
+        match start_server_process(sandbox, position, lease_expires_at_ms) {
             Ok(server) => self.rank_server = Some(RankServer::Pmix(server)),
             Err(StartFailure::Prepare(error)) => return Err(error),
             Err(StartFailure::Process(StartError { step: StartStep::Deadline, .. })) => {
-                self.waits_for_lease = true;
+                self.is_waiting_for_lease = true;
             }
             Err(StartFailure::Process(error)) => {
                 return server_error(std::io::Error::from_raw_os_error(error.errno).to_string());
@@ -356,8 +367,8 @@ impl Shim {
     }
 
     /// Handles a reaped process. Returns whether it is the PMIx server.
-    pub(super) fn rank_server_ended(&mut self, pid: i32, status: WaitStatus) -> bool {
-        let server = self.rank_server.as_mut().and_then(RankServer::pmix);
+    pub(super) fn handle_pmix_server_exit(&mut self, pid: i32, status: WaitStatus) -> bool {
+        let server = self.rank_server.as_mut().and_then(RankServer::as_pmix_mut);
         let Some(server) = server.filter(|server| server.has_pid(pid)) else { return false };
         // The server's last message may give the reason for its exit.
         server.serve();
@@ -366,7 +377,9 @@ impl Shim {
         server.wire = None;
         // Unblock the nodes that wait for a reply.
         let incoming_requests = std::mem::take(&mut server.incoming_requests).into_values();
-        server.pending.extend(incoming_requests.map(|requester| reply_action(requester, None)));
+        server
+            .pending_actions
+            .extend(incoming_requests.map(|requester| reply_action(requester, None)));
         let reason = match status {
             WaitStatus::Exited(code) => format!("the process exited with code {code}"),
             WaitStatus::Signaled(signal) => match yard_common::cause::signal_name(signal) {
@@ -375,40 +388,42 @@ impl Shim {
             },
         };
         match server.state {
-            State::Starting | State::Ready(_) => server.state = State::Failed(reason),
-            State::Serving if !server.is_dismissed && !self.is_killing => {
+            ServerState::Starting | ServerState::Ready(_) => {
+                server.state = ServerState::Failed(reason)
+            }
+            ServerState::Serving if !server.is_exit_requested && !self.is_killing => {
                 // The warning goes to the stderr of local rank 0.
-                server.pending.push_back(ShimAction::Warn(
+                server.pending_actions.push_back(ShimAction::Warn(
                     0,
                     format!("the PMIx server stopped unexpectedly: {reason}"),
                 ));
             }
-            State::Serving | State::Failed(_) => {}
+            ServerState::Serving | ServerState::Failed(_) => {}
         }
         true
     }
 
     /// Handles another node's request for the data that a local rank has published.
     pub(super) fn on_pmix_request(&mut self, node_rank: u32, request_id: u64, body: &[u8]) {
-        let server = self.rank_server.as_mut().and_then(RankServer::pmix);
+        let server = self.rank_server.as_mut().and_then(RankServer::as_pmix_mut);
         let server = server.filter(|server| server.wire.is_some());
         if let (Some(server), Ok(rank)) = (server, minicbor::decode(body)) {
-            server.last_request_number += 1;
-            server.incoming_requests.insert(server.last_request_number, (node_rank, request_id));
-            server.send(&ToServer::Lookup(server.last_request_number, rank));
-        } else if let ShimAction::Answer(node_rank, request_id, empty_reply) =
+            server.last_request_id += 1;
+            server.incoming_requests.insert(server.last_request_id, (node_rank, request_id));
+            server.send(&ToServer::Lookup(server.last_request_id, rank));
+        } else if let ShimAction::SendReply(node_rank, request_id, empty_reply) =
             reply_action((node_rank, request_id), None)
         {
             self.gang
                 .iter_mut()
-                .for_each(|gang| gang.answer(node_rank, request_id, empty_reply.clone()));
+                .for_each(|gang| gang.send_reply(node_rank, request_id, empty_reply.clone()));
         }
     }
 
     /// Handles another node's reply to a request for a rank's data.
     pub(super) fn on_pmix_reply(&mut self, request_id: u64, body: Option<Vec<u8>>) {
-        if let Some(server) = self.rank_server.as_mut().and_then(RankServer::pmix) {
-            server.outgoing_requests = server.outgoing_requests.saturating_sub(1);
+        if let Some(server) = self.rank_server.as_mut().and_then(RankServer::as_pmix_mut) {
+            server.outgoing_request_count = server.outgoing_request_count.saturating_sub(1);
             let data = body.and_then(|body| minicbor::decode::<Option<ByteVec>>(&body).ok()?);
             server.send(&ToServer::LookupResult(request_id & !PMIX_REQUEST_BIT, data));
         }
@@ -421,7 +436,7 @@ enum StartFailure {
     Process(StartError),
 }
 
-fn start(
+fn start_server_process(
     sandbox: &Sandbox,
     position: u32,
     lease_expires_at_ms: u64,
@@ -431,14 +446,14 @@ fn start(
         StartFailure::Process(StartError { step: StartStep::Setup, errno })
     };
     let (shim_socket, server_socket) = UnixStream::pair().map_err(setup_error)?;
-    let task = sandbox.orders.chain.tasks().nth(position as usize);
+    let task = sandbox.input.chain.tasks().nth(position as usize);
     let task = task.map_or_else(|| sandbox.first_task(), Ok).map_err(StartFailure::Prepare)?;
-    let process = sandbox.pmix_server(task, File::from(OwnedFd::from(server_socket)));
+    let process = sandbox.pmix_server_process(task, File::from(OwnedFd::from(server_socket)));
     let (process, namespace) = process.map_err(StartFailure::Prepare)?;
     let pid = start_with_log_files(sandbox, &process, lease_expires_at_ms)
         .map_err(StartFailure::Process)?;
     let wire = Wire::with_limit(shim_socket, PMI_BYTES_MAX).map_err(setup_error)?;
     let mut server = PmixServer::new(pid, wire, namespace);
-    server.send(&ToServer::Begin(server.space.clone()));
+    server.send(&ToServer::Begin(server.namespace.clone()));
     Ok(server)
 }

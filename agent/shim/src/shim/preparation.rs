@@ -7,8 +7,8 @@ use super::ShimError;
 use super::message::FromShim;
 use super::record::Entry;
 use super::run::Shim;
-use super::task::{cause_of, cause_of_start, start_piped};
-use crate::prepare::{STEPS, StepProgram};
+use super::task::{exit_cause_of, exit_cause_of_start_error, start_piped};
+use crate::prepare::{PREPARE_STEPS, StepProgram};
 use std::io::Write;
 use yard_agent_base::cgroup::{OomCause, OomCounters};
 use yard_agent_base::lease_file::LeaseFile;
@@ -23,47 +23,47 @@ use yard_common::cause::PrepareStep;
 use yard_common::format_duration;
 
 /// Steps that take longer than this are reported to the agent and logged.
-pub(super) const SLOW_STEP_MS: u64 = 500;
+pub(super) const SLOW_STEP_THRESHOLD_MS: u64 = 500;
 
 /// The program of a prepare step, which is about to start or is running.
 #[derive(Debug)]
-pub(super) struct Preparation {
+pub(super) struct StepExecution {
     /// The step's index in [`PREPARE_STEPS`].
     step_index: usize,
     program: StepProgram,
     /// The uid and gid that own the program's logs.
-    owner: (u32, u32),
+    owner_ids: (u32, u32),
     /// `None` until the program has started.
     pid: Option<i32>,
     /// When the program started, by the boot clock.
-    since_ms: u64,
+    started_at_ms: u64,
     /// Whether the step has been reported to the agent as slow.
-    is_reported: bool,
+    is_reported_slow: bool,
     has_timed_out: bool,
     /// The cgroup's out-of-memory counters before the program started.
-    out_of_memory: OomCounters,
+    oom_counters_at_start: OomCounters,
     /// `None` until the program has exited.
-    status: Option<WaitStatus>,
+    exit_status: Option<WaitStatus>,
 }
 
-impl Preparation {
-    fn new(step_index: usize, program: StepProgram, owner_ids: (u32, u32)) -> Preparation {
-        Preparation {
+impl StepExecution {
+    fn new(step_index: usize, program: StepProgram, owner_ids: (u32, u32)) -> StepExecution {
+        StepExecution {
             step_index,
             program,
-            owner: owner_ids,
+            owner_ids,
             pid: None,
-            since_ms: 0,
-            is_reported: false,
+            started_at_ms: 0,
+            is_reported_slow: false,
             has_timed_out: false,
-            out_of_memory: OomCounters::default(),
-            status: None,
+            oom_counters_at_start: OomCounters::default(),
+            exit_status: None,
         }
     }
 
     /// Whether the program has this process id, and has not been reaped.
     pub(super) fn has_pid(&self, pid: i32) -> bool {
-        self.pid == Some(pid) && self.status.is_none()
+        self.pid == Some(pid) && self.exit_status.is_none()
     }
 
     /// Whether the program has started.
@@ -72,28 +72,31 @@ impl Preparation {
     }
 
     /// When the program times out.
-    fn deadline_ms(&self) -> u64 {
-        self.since_ms.saturating_add(self.program.timeout_ms)
+    fn deadline_at_ms(&self) -> u64 {
+        self.started_at_ms.saturating_add(self.program.timeout_ms)
     }
 
     /// When the program times out, or must be reported as slow.
-    pub(super) fn due_ms(&self) -> Option<u64> {
-        let is_running = self.pid.is_some() && self.status.is_none() && !self.has_timed_out;
-        let report_at_ms =
-            if self.is_reported { u64::MAX } else { self.since_ms.saturating_add(SLOW_STEP_MS) };
-        is_running.then(|| self.deadline_ms().min(report_at_ms))
+    pub(super) fn due_at_ms(&self) -> Option<u64> {
+        let is_running = self.pid.is_some() && self.exit_status.is_none() && !self.has_timed_out;
+        let report_at_ms = if self.is_reported_slow {
+            u64::MAX
+        } else {
+            self.started_at_ms.saturating_add(SLOW_STEP_THRESHOLD_MS)
+        };
+        is_running.then(|| self.deadline_at_ms().min(report_at_ms))
     }
 
     /// Makes the shim report a slow step again, for a new agent.
     pub(super) fn report_again(&mut self) {
-        self.is_reported = false;
+        self.is_reported_slow = false;
     }
 
     /// Appends an explanation of the failure to the program's stderr.
     fn write_to_stderr(&self, text: &str) {
-        let [_, stderr_path] = &self.program.process.streams;
+        let [_, stderr_path] = &self.program.process.log_files;
         // The cause is reported to the agent even if this write fails.
-        let stderr = open_owned_stream(stderr_path, self.owner);
+        let stderr = open_owned_stream(stderr_path, self.owner_ids);
         let _ = stderr.and_then(|mut file| writeln!(file, "{text}"));
     }
 }
@@ -102,16 +105,17 @@ impl Shim {
     /// Runs the steps from `first_step_index` on, until the end, the gang's barrier, or a step with
     /// a program. The main loop starts that program.
     pub(super) fn prepare_from(&mut self, first_step_index: usize) -> Result<(), ShimError> {
-        for (step_index, step) in STEPS.iter().enumerate().skip(first_step_index) {
-            if step.needs_gang_barrier() && self.enters_barrier(step_index) {
+        for (step_index, step) in PREPARE_STEPS.iter().enumerate().skip(first_step_index) {
+            if step.needs_gang_barrier() && self.enter_barrier_if_needed(step_index) {
                 return self.handle_gang_events();
             }
             let Some(sandbox) = &mut self.sandbox else { return Ok(()) };
             let started_at_ms = sys::boot_ms();
-            match step.prepare(sandbox).and_then(|()| step.program(sandbox)) {
+            match step.prepare(sandbox).and_then(|()| step.build_program(sandbox)) {
                 Ok(None) => log_if_slow(step_index, started_at_ms),
                 Ok(Some(program)) => {
-                    self.preparation = Some(Preparation::new(step_index, program, sandbox.owner()));
+                    self.preparation =
+                        Some(StepExecution::new(step_index, program, sandbox.owner_ids()));
                     return Ok(());
                 }
                 Err(error) => return self.fail_and_explain(&error),
@@ -130,7 +134,7 @@ impl Shim {
     pub(super) fn fail_and_explain(&mut self, error: &PrepareError) -> Result<(), ShimError> {
         // The exit cause alone does not say which value was wrong.
         if let Some(sandbox) = &self.sandbox
-            && let Some((task, attempt)) = sandbox.orders.chain.tasks().next()
+            && let Some((task, attempt)) = sandbox.input.chain.tasks().next()
         {
             write_prepare_error(&sandbox.log_directory(task, attempt), &error.to_string());
         }
@@ -140,20 +144,20 @@ impl Shim {
     /// Fails the preparation: no task will run.
     pub(super) fn fail_preparation(&mut self, error: &PrepareError) -> Result<(), ShimError> {
         log(format_args!("{error}"));
-        self.preparation_failed(error.cause())
+        self.fail_preparation_with_cause(error.cause())
     }
 
     /// Reaps the step's program if it has exited.
-    pub(super) fn poll_preparation(&mut self) -> Result<(), ShimError> {
+    pub(super) fn reap_step_program(&mut self) -> Result<(), ShimError> {
         let Some(preparation) = &mut self.preparation else { return Ok(()) };
-        let Some(pid) = preparation.pid.filter(|_| preparation.status.is_none()) else {
+        let Some(pid) = preparation.pid.filter(|_| preparation.exit_status.is_none()) else {
             return Ok(());
         };
         let should_reap = true;
         if let WaitResult::Terminated(_, status) =
-            sys::wait(Some(pid), should_reap).map_err(ShimError::Wait)?
+            sys::poll_child(Some(pid), should_reap).map_err(ShimError::Wait)?
         {
-            preparation.status = Some(status);
+            preparation.exit_status = Some(status);
         }
         Ok(())
     }
@@ -169,8 +173,8 @@ impl Shim {
             }
             return self.start_step_program();
         }
-        let Some(status) = preparation.status else {
-            if !preparation.has_timed_out && sys::boot_ms() >= preparation.deadline_ms() {
+        let Some(status) = preparation.exit_status else {
+            if !preparation.has_timed_out && sys::boot_ms() >= preparation.deadline_at_ms() {
                 preparation.has_timed_out = true;
                 self.is_killing = true;
             }
@@ -193,87 +197,93 @@ impl Shim {
     /// Reports a slow step. Fast steps are not reported, since each report wakes the agent.
     fn report_slow_step(&mut self) {
         let Some(preparation) =
-            self.preparation.as_mut().filter(|preparation| !preparation.is_reported)
+            self.preparation.as_mut().filter(|preparation| !preparation.is_reported_slow)
         else {
             return;
         };
-        let elapsed_ms = sys::boot_ms().saturating_sub(preparation.since_ms);
-        if elapsed_ms >= SLOW_STEP_MS {
-            preparation.is_reported = true;
+        let elapsed_ms = sys::boot_ms().saturating_sub(preparation.started_at_ms);
+        if elapsed_ms >= SLOW_STEP_THRESHOLD_MS {
+            preparation.is_reported_slow = true;
             let started_wall_ms = sys::wall_ms().saturating_sub(elapsed_ms);
-            let name = STEPS[preparation.step_index].name().to_string();
-            self.journal.report(FromShim::Preparing(name, started_wall_ms));
+            let name = PREPARE_STEPS[preparation.step_index].name().to_string();
+            self.journal.report(FromShim::SlowPrepareStep(name, started_wall_ms));
         }
     }
 
     fn start_step_program(&mut self) -> Result<(), ShimError> {
-        let lease = self.lease.as_ref().and_then(LeaseFile::read);
-        let lease_expires_at_ms = lease.map_or(0, |lease| lease.strict_ms);
+        let lease = self.lease_file.as_ref().and_then(LeaseFile::read);
+        let lease_expires_at_ms = lease.map_or(0, |lease| lease.strict_until_ms);
         let (Some(sandbox), Some(preparation)) = (&mut self.sandbox, &mut self.preparation) else {
             return Ok(());
         };
         if sys::boot_ms() >= lease_expires_at_ms {
-            self.waits_for_lease = true;
+            self.is_waiting_for_lease = true;
             return Ok(());
         }
-        preparation.out_of_memory = sandbox.cgroup.out_of_memory();
+        preparation.oom_counters_at_start = sandbox.cgroup.oom_counters();
         let program = &preparation.program;
         match start_piped(sandbox, &program.process, None, lease_expires_at_ms, &mut self.pipes) {
             Ok(pid) => {
-                self.waits_for_lease = false;
+                self.is_waiting_for_lease = false;
                 preparation.pid = Some(pid);
-                preparation.since_ms = sys::boot_ms();
+                preparation.started_at_ms = sys::boot_ms();
                 Ok(())
             }
             Err(StartError { step: StartStep::Deadline, .. }) => {
-                self.waits_for_lease = true;
+                self.is_waiting_for_lease = true;
                 Ok(())
             }
             // A probe that cannot start has a negative result, and the preparation continues.
-            Err(_) if STEPS[preparation.step_index].answer(sandbox).is_some() => {
+            Err(_)
+                if PREPARE_STEPS[preparation.step_index].probe_result_slot(sandbox).is_some() =>
+            {
                 let next_step_index = preparation.step_index + 1;
                 self.preparation = None;
-                self.waits_for_lease = false;
+                self.is_waiting_for_lease = false;
                 self.continue_preparing(next_step_index)
             }
             Err(error) => {
-                let cause = match cause_of_start(error) {
-                    ExitCause::StartFailed(_) => ExitCause::PrepareFailed(program.step),
+                let cause = match exit_cause_of_start_error(error) {
+                    ExitCause::StartFailed(_) => ExitCause::PrepareFailed(program.failure_kind),
                     cause => cause,
                 };
                 let os_error = std::io::Error::from_raw_os_error(error.errno);
                 let hint = sandbox.start_error_hint(&program.process, error.errno);
                 preparation
                     .write_to_stderr(&format!("{} did not start: {os_error}{hint}", program.name));
-                self.preparation_failed(cause)
+                self.fail_preparation_with_cause(cause)
             }
         }
     }
 
     fn finish_step_program(
         &mut self,
-        execution: &Preparation,
+        execution: &StepExecution,
         status: WaitStatus,
     ) -> Result<(), ShimError> {
-        let cause = cause_of(status);
+        let cause = exit_cause_of(status);
         let has_succeeded = cause.is_success() && !execution.has_timed_out;
-        let probe_slot =
-            self.sandbox.as_mut().and_then(|sandbox| STEPS[execution.step_index].answer(sandbox));
+        let probe_slot = self
+            .sandbox
+            .as_mut()
+            .and_then(|sandbox| PREPARE_STEPS[execution.step_index].probe_result_slot(sandbox));
         let is_probe = probe_slot.is_some();
         if let Some(probe_slot) = probe_slot {
             *probe_slot = has_succeeded;
         }
         if is_probe || has_succeeded {
-            log_if_slow(execution.step_index, execution.since_ms);
+            log_if_slow(execution.step_index, execution.started_at_ms);
             // A program that was killed for its timeout is gone; the next one must not be killed.
             self.is_killing &= !execution.has_timed_out;
             return self.continue_preparing(execution.step_index + 1);
         }
-        let oom_counters = self.sandbox.as_ref().map(|sandbox| sandbox.cgroup.out_of_memory());
+        let oom_counters = self.sandbox.as_ref().map(|sandbox| sandbox.cgroup.oom_counters());
         // SIGKILL, directly or as a shell's exit code.
         let was_killed = matches!(cause, ExitCause::Signaled(9) | ExitCause::Exited(137));
-        let oom_cause =
-            oom_counters.unwrap_or_default().since(execution.out_of_memory).filter(|_| was_killed);
+        let oom_cause = oom_counters
+            .unwrap_or_default()
+            .oom_cause_since(execution.oom_counters_at_start)
+            .filter(|_| was_killed);
         let name = execution.program.name;
         match oom_cause {
             _ if execution.has_timed_out => {
@@ -294,12 +304,16 @@ impl Shim {
             .sandbox
             .as_ref()
             .zip(oom_cause)
-            .map(|(sandbox, oom_cause)| sandbox.oom_cause(oom_cause));
+            .map(|(sandbox, oom_cause)| sandbox.oom_exit_cause(oom_cause));
         let node_oom = oom_exit_cause
             .filter(|cause| *cause == ExitCause::NodeOutOfMemory && !execution.has_timed_out);
-        let failure_kind =
-            failed_step(execution.program.step, execution.has_timed_out, cause, oom_cause);
-        self.preparation_failed(node_oom.unwrap_or(ExitCause::PrepareFailed(failure_kind)))
+        let failure_kind = classify_failure(
+            execution.program.failure_kind,
+            execution.has_timed_out,
+            cause,
+            oom_cause,
+        );
+        self.fail_preparation_with_cause(node_oom.unwrap_or(ExitCause::PrepareFailed(failure_kind)))
     }
 
     fn continue_preparing(&mut self, next_step_index: usize) -> Result<(), ShimError> {
@@ -307,9 +321,9 @@ impl Shim {
         if self.preparation.is_some() { self.start_step_program() } else { Ok(()) }
     }
 
-    fn preparation_failed(&mut self, cause: ExitCause) -> Result<(), ShimError> {
+    fn fail_preparation_with_cause(&mut self, cause: ExitCause) -> Result<(), ShimError> {
         self.preparation = None;
-        self.waits_for_lease = false;
+        self.is_waiting_for_lease = false;
         let cause = self.cause_unless_shut_down(cause);
         self.on_prepare_failed(cause)
     }
@@ -318,7 +332,7 @@ impl Shim {
 /// Returns the kind of failure to report for a step's program, which is usually `default_kind`. A
 /// failure that the job itself causes is reported like one of its `prepare` command, which a retry
 /// would not fix.
-fn failed_step(
+fn classify_failure(
     default_kind: PrepareStep,
     has_timed_out: bool,
     cause: ExitCause,
@@ -341,9 +355,9 @@ fn failed_step(
 /// Logs the duration of a slow step.
 fn log_if_slow(step_index: usize, started_at_ms: u64) {
     let duration_ms = sys::boot_ms().saturating_sub(started_at_ms);
-    if duration_ms >= SLOW_STEP_MS {
+    if duration_ms >= SLOW_STEP_THRESHOLD_MS {
         let duration = format_duration(duration_ms);
-        log(format_args!("preparing: {} took {duration}", STEPS[step_index].name()));
+        log(format_args!("preparing: {} took {duration}", PREPARE_STEPS[step_index].name()));
     }
 }
 
@@ -352,7 +366,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn package_installs_that_exceed_the_jobs_limits_are_not_retried() {
+    fn failures_that_the_job_causes_are_attributed_to_the_job() {
         let sigkill = ExitCause::Signaled(9);
         let job_error = ExitCause::Exited(EXIT_JOB_ERROR.into());
         let job_oom = Some(OomCause::Limit);
@@ -370,7 +384,7 @@ mod tests {
             (mount_failure, true, sigkill, None, mount_failure),
         ] {
             assert_eq!(
-                failed_step(default_kind, has_timed_out, cause, oom_cause),
+                classify_failure(default_kind, has_timed_out, cause, oom_cause),
                 expected_kind,
                 "{default_kind:?} {cause:?}"
             );

@@ -4,7 +4,7 @@
 //! others. So a failing rank writes its own exit code to a named pipe. From that, the shim of its
 //! node learns immediately which rank failed, and fails the task.
 
-use super::pipes::make_pipe;
+use super::pipes::create_named_pipe;
 use super::run::Shim;
 use crate::launch::{Sandbox, TaskPlan};
 use nix::poll::{PollFd, PollFlags};
@@ -24,7 +24,7 @@ impl RankExitPipes {
     /// Creates the exit code pipes that `plan` lists.
     pub(super) fn new(plan: &TaskPlan, sandbox: &Sandbox) -> RankExitPipes {
         let pipes = plan.exit_pipes.iter().filter_map(|(rank, path)| {
-            let pipe = make_pipe(path, sandbox);
+            let pipe = create_named_pipe(path, sandbox);
             // Without the pipe, only the launcher's exit code is known.
             let log_error = |error| {
                 log(format_args!("cannot create the exit status pipe {}: {error}", path.display()))
@@ -52,11 +52,11 @@ impl RankExitPipes {
 
 impl Shim {
     /// Fails the task if a rank has written a failure to its pipe.
-    pub(super) fn check_rank_exits(&mut self) {
+    pub(super) fn poll_rank_exit_pipes(&mut self) {
         let failure =
-            self.running.as_mut().and_then(|running| running.rank_exit_pipes.take_failure());
+            self.running_task.as_mut().and_then(|running| running.rank_exit_pipes.take_failure());
         if let Some((rank, exit_code)) = failure {
-            self.rank_failed(ExitCause::Exited(exit_code), Some(rank));
+            self.on_rank_failed(ExitCause::Exited(exit_code), Some(rank));
         }
     }
 }

@@ -6,10 +6,10 @@
 
 use super::ShimError;
 use super::gang::FRAME_BYTES_MAX;
-use super::pmi::PmiRanks;
+use super::pmi::PmiService;
 use super::pmix::PmixServer;
 use super::run::Shim;
-use crate::launch::{Protocol, Sandbox, TaskPlan};
+use crate::launch::{MpiBootstrapProtocol, Sandbox, TaskPlan};
 use nix::poll::PollFd;
 use std::io::Write;
 use yard_agent_base::prepare_error::PrepareError;
@@ -25,7 +25,7 @@ const UNFINALIZED_GRACE_MS: u64 = 2_000;
 #[derive(Debug)]
 pub(super) enum RankServer {
     /// PMI, which the shim serves itself.
-    Pmi(PmiRanks),
+    Pmi(PmiService),
     /// PMIx, which a separate process serves.
     Pmix(PmixServer),
 }
@@ -34,19 +34,19 @@ pub(super) enum RankServer {
 #[derive(Debug)]
 pub(super) enum ShimAction {
     /// Contribute this node's data to the gang's all-gather round with this number.
-    Share(u32, Vec<u8>),
+    Contribute(u32, Vec<u8>),
     /// Write a message to the stderr of this local rank.
     Warn(u32, String),
     /// This local rank has aborted with this exit code, so the task fails.
     Abort(u32, i32),
     /// This local rank has exited without `MPI_Finalize`. The others may wait for it forever.
-    Left(u32),
+    ExitedWithoutFinalize(u32),
     /// Send a request to a node of the gang: node rank, request id and body.
-    Ask(u32, u64, Vec<u8>),
+    SendRequest(u32, u64, Vec<u8>),
     /// Reply to a node's request: node rank, request id and body.
-    Answer(u32, u64, Vec<u8>),
+    SendReply(u32, u64, Vec<u8>),
     /// Run the main loop, because the server's state has changed.
-    Wake,
+    WakeMainLoop,
 }
 
 impl RankServer {
@@ -58,18 +58,20 @@ impl RankServer {
         sandbox: &Sandbox,
     ) -> Result<TaskPlan, PrepareError> {
         *server_slot = match (plan.protocol, server_slot.take()) {
-            (Some(Protocol::Pmi), _) => Some(RankServer::Pmi(PmiRanks::for_task(sandbox))),
-            (Some(Protocol::Pmix), Some(RankServer::Pmix(mut server))) => {
+            (Some(MpiBootstrapProtocol::Pmi), _) => {
+                Some(RankServer::Pmi(PmiService::for_task(sandbox)))
+            }
+            (Some(MpiBootstrapProtocol::Pmix), Some(RankServer::Pmix(mut server))) => {
                 plan.add_variables(&server.take_variables())?;
                 Some(RankServer::Pmix(server))
             }
-            (Some(Protocol::Pmix) | None, _) => None,
+            (Some(MpiBootstrapProtocol::Pmix) | None, _) => None,
         };
         Ok(plan)
     }
 
     /// The PMI server, if this is one.
-    pub(super) fn pmi(&mut self) -> Option<&mut PmiRanks> {
+    pub(super) fn as_pmi_mut(&mut self) -> Option<&mut PmiService> {
         match self {
             RankServer::Pmi(pmi) => Some(pmi),
             RankServer::Pmix(_) => None,
@@ -77,7 +79,7 @@ impl RankServer {
     }
 
     /// The PMIx server, if this is one.
-    pub(super) fn pmix(&mut self) -> Option<&mut PmixServer> {
+    pub(super) fn as_pmix_mut(&mut self) -> Option<&mut PmixServer> {
         match self {
             RankServer::Pmi(_) => None,
             RankServer::Pmix(pmix) => Some(pmix),
@@ -93,10 +95,10 @@ impl RankServer {
     }
 
     /// When the server's next timeout expires.
-    pub(super) fn due_ms(&self) -> Option<u64> {
+    pub(super) fn due_at_ms(&self) -> Option<u64> {
         match self {
-            RankServer::Pmi(pmi) => pmi.due_ms(),
-            RankServer::Pmix(pmix) => pmix.due_ms(),
+            RankServer::Pmi(pmi) => pmi.due_at_ms(),
+            RankServer::Pmix(pmix) => pmix.due_at_ms(),
         }
     }
 
@@ -114,25 +116,25 @@ impl RankServer {
     }
 
     /// Whether every rank of this node has connected to the server.
-    pub(super) fn all_ranks_connected(&self) -> bool {
+    pub(super) fn have_all_ranks_connected(&self) -> bool {
         match self {
-            RankServer::Pmi(pmi) => pmi.all_ranks_connected(),
-            RankServer::Pmix(pmix) => pmix.all_ranks_connected(),
+            RankServer::Pmi(pmi) => pmi.have_all_ranks_connected(),
+            RankServer::Pmix(pmix) => pmix.have_all_ranks_connected(),
         }
     }
 
     /// Handles the exit of a rank.
-    pub(super) fn ended(&mut self, rank: u32) {
+    pub(super) fn on_rank_exit(&mut self, rank: u32) {
         match self {
-            RankServer::Pmi(pmi) => pmi.ended(rank),
-            RankServer::Pmix(pmix) => pmix.ended(rank),
+            RankServer::Pmi(pmi) => pmi.on_rank_exit(rank),
+            RankServer::Pmix(pmix) => pmix.on_rank_exit(rank),
         }
     }
 
     /// Requests the exit of the server's process, if it has one. Returns whether that process still
     /// exists.
-    pub(super) fn dismiss(&mut self) -> bool {
-        self.pmix().is_some_and(PmixServer::dismiss)
+    pub(super) fn request_exit(&mut self) -> bool {
+        self.as_pmix_mut().is_some_and(PmixServer::request_exit)
     }
 
     /// Answers the ranks' requests. Returns whether actions are pending.
@@ -140,33 +142,33 @@ impl RankServer {
         match self {
             RankServer::Pmi(pmi) => {
                 pmi.serve();
-                !pmi.pending.is_empty()
+                !pmi.pending_actions.is_empty()
             }
             RankServer::Pmix(pmix) => {
                 pmix.serve();
-                !pmix.pending.is_empty()
+                !pmix.pending_actions.is_empty()
             }
         }
     }
 
     fn take_action(&mut self) -> Option<ShimAction> {
         match self {
-            RankServer::Pmi(pmi) => pmi.pending.pop_front(),
-            RankServer::Pmix(pmix) => pmix.pending.pop_front(),
+            RankServer::Pmi(pmi) => pmi.pending_actions.pop_front(),
+            RankServer::Pmix(pmix) => pmix.pending_actions.pop_front(),
         }
     }
 }
 
 impl Shim {
     /// Answers the ranks' requests. Returns whether actions are pending.
-    pub(super) fn answer_ranks(&mut self) -> bool {
+    pub(super) fn answer_rank_requests(&mut self) -> bool {
         self.rank_server.as_mut().is_some_and(RankServer::serve)
     }
 
     /// Answers the ranks' requests, and performs the pending actions.
     pub(super) fn serve_ranks(&mut self) -> Result<(), ShimError> {
-        self.answer_ranks();
-        if let Some(pmi) = self.rank_server.as_mut().and_then(RankServer::pmi) {
+        self.answer_rank_requests();
+        if let Some(pmi) = self.rank_server.as_mut().and_then(RankServer::as_pmi_mut) {
             pmi.release_expired_barrier();
         }
         while let Some(action) = self.rank_server.as_mut().and_then(RankServer::take_action) {
@@ -174,49 +176,49 @@ impl Shim {
                 ShimAction::Abort(rank, abort_code) => {
                     // An abort is a failure, even with exit code 0.
                     let exit_code = Some(abort_code & 0xff).filter(|exit_code| *exit_code != 0);
-                    self.rank_failed(ExitCause::Exited(exit_code.unwrap_or(1)), Some(rank));
+                    self.on_rank_failed(ExitCause::Exited(exit_code.unwrap_or(1)), Some(rank));
                 }
                 ShimAction::Warn(rank, message) => self.write_to_rank_stderr(rank, &message),
-                ShimAction::Left(rank) => self.on_unfinalized_exit(rank),
-                ShimAction::Share(round, part) => {
-                    self.gang.iter_mut().for_each(|gang| gang.share(round, part.clone()));
+                ShimAction::ExitedWithoutFinalize(rank) => self.on_unfinalized_exit(rank),
+                ShimAction::Contribute(round, part) => {
+                    self.gang.iter_mut().for_each(|gang| gang.contribute(round, part.clone()));
                     // This part may have completed the round.
                     self.handle_gang_events()?;
                 }
-                ShimAction::Ask(node_rank, request_id, body) => {
+                ShimAction::SendRequest(node_rank, request_id, body) => {
                     self.gang
                         .iter_mut()
-                        .for_each(|gang| gang.ask(node_rank, request_id, body.clone()));
+                        .for_each(|gang| gang.send_request(node_rank, request_id, body.clone()));
                 }
-                ShimAction::Answer(node_rank, request_id, body) => {
+                ShimAction::SendReply(node_rank, request_id, body) => {
                     self.gang
                         .iter_mut()
-                        .for_each(|gang| gang.answer(node_rank, request_id, body.clone()));
+                        .for_each(|gang| gang.send_reply(node_rank, request_id, body.clone()));
                 }
-                ShimAction::Wake => {}
+                ShimAction::WakeMainLoop => {}
             }
         }
         Ok(())
     }
 
     /// Passes a completed all-gather round, with the data of every node, to the server.
-    pub(super) fn on_exchange_complete(&mut self, parts: &[Vec<u8>]) {
+    pub(super) fn on_mpi_round_complete(&mut self, parts: &[Vec<u8>]) {
         match &mut self.rank_server {
-            Some(RankServer::Pmi(pmi)) => pmi.shared(parts),
-            Some(RankServer::Pmix(pmix)) => pmix.shared(parts),
+            Some(RankServer::Pmi(pmi)) => pmi.on_round_complete(parts),
+            Some(RankServer::Pmix(pmix)) => pmix.on_round_complete(parts),
             None => {}
         }
     }
 
     /// Fails the task, because its ranks would wait forever for an all-gather round whose data
     /// exceeds the size limit.
-    pub(super) fn on_exchange_too_large(&mut self, bytes: usize) {
+    pub(super) fn on_round_too_large(&mut self, bytes: usize) {
         let message = format!(
             "the ranks tried to exchange {bytes} bytes in one MPI barrier; the limit is \
              {FRAME_BYTES_MAX}"
         );
         self.write_to_rank_stderr(0, &message);
-        self.rank_failed(ExitCause::Exited(1), None);
+        self.on_rank_failed(ExitCause::Exited(1), None);
     }
 
     /// Handles a rank that exited without `MPI_Finalize`. The others get a short time to succeed
@@ -226,7 +228,7 @@ impl Shim {
         if self.journal.is_stopping() {
             return;
         }
-        let running = self.running.as_mut().filter(|running| running.failure.is_none());
+        let running = self.running_task.as_mut().filter(|running| running.failure.is_none());
         if let Some(running) = running {
             running.unfinalized_rank = running.unfinalized_rank.or(Some(rank));
             running.kill_at_ms.get_or_insert_with(|| sys::boot_ms() + UNFINALIZED_GRACE_MS);
@@ -236,12 +238,13 @@ impl Shim {
     /// Called when `kill_at_ms` has passed. Returns whether to kill the remaining ranks: a rank has
     /// failed, or has exited without `MPI_Finalize` while others still run. In the second case, it
     /// records the failure. If there is no reason to kill, it cancels the deadline.
-    pub(super) fn should_kill_ranks(&mut self) -> bool {
+    pub(super) fn handle_kill_deadline(&mut self) -> bool {
         let has_running_remote_ranks =
             self.rank_server.as_ref().is_some_and(RankServer::has_running_remote_ranks);
-        let Some(running) = &mut self.running else { return true };
+        let Some(running) = &mut self.running_task else { return true };
         if let (None, Some(rank)) = (running.failure, running.unfinalized_rank.take()) {
-            let have_all_ranks_exited = running.is_over() && !has_running_remote_ranks;
+            let have_all_ranks_exited =
+                running.have_main_processes_exited() && !has_running_remote_ranks;
             if have_all_ranks_exited || self.journal.is_stopping() {
                 // All ranks have succeeded after all, or a stop has begun since.
                 running.kill_at_ms = None;
@@ -259,13 +262,13 @@ impl Shim {
 
     /// Appends a message to the stderr of a local rank.
     pub(super) fn write_to_rank_stderr(&self, rank: u32, message: &str) {
-        let (Some(running), Some(sandbox)) = (&self.running, &self.sandbox) else { return };
+        let (Some(running), Some(sandbox)) = (&self.running_task, &self.sandbox) else { return };
         let mut processes = running.plan.processes.iter();
         let Some(process) = processes.find(|process| process.local_rank == Some(rank)) else {
             return;
         };
-        let [_, stderr_path] = &process.streams;
-        let stderr = open_owned_stream(stderr_path, sandbox.owner());
+        let [_, stderr_path] = &process.log_files;
+        let stderr = open_owned_stream(stderr_path, sandbox.owner_ids());
         let write_result = stderr.and_then(|mut file| writeln!(file, "yard: {message}"));
         if let Err(error) = write_result {
             log(format_args!(

@@ -4,18 +4,18 @@
 
 use super::ShimError;
 use super::background_processes::BackgroundProcesses;
-use super::checkpoint_watcher::FINISH_MS;
+use super::checkpoint_watcher::WATCHER_FINISH_TIMEOUT_MS;
 use super::message::FromShim;
 use super::rank_server::RankServer;
 use super::record::{Entry, KillReason};
 use super::run::Shim;
-use super::task::{Running, cause_of};
+use super::task::{RunningTask, exit_cause_of};
 use crate::launch::NodeRole;
 use yard_agent_base::process;
 use yard_agent_base::shim_dir::log;
 use yard_agent_sys as sys;
 use yard_agent_sys::{WaitResult, WaitStatus};
-use yard_core::launch::Starts;
+use yard_core::launch::StartMode;
 
 /// The values for the second argument of `sys::wait`: reap an exited child, or leave it a zombie.
 const REAP: bool = true;
@@ -25,50 +25,51 @@ impl Shim {
     /// Handles exited children. Main processes are recorded here, but reaped only once their exit
     /// is durable.
     pub(super) fn poll_children(&mut self) -> Result<(), ShimError> {
-        self.poll_preparation()?;
-        let main_count = self.running.as_ref().map_or(0, |running| running.mains.len());
+        self.reap_step_program()?;
+        let main_count =
+            self.running_task.as_ref().map_or(0, |running| running.main_processes.len());
         for index in 0..main_count {
-            let Some(running) = &self.running else { break };
-            let main_process = &running.mains[index];
+            let Some(running) = &self.running_task else { break };
+            let main_process = &running.main_processes[index];
             if main_process.status.is_some() {
                 continue;
             }
             if let WaitResult::Terminated(_, status) =
-                sys::wait(Some(main_process.pid), KEEP_ZOMBIE).map_err(ShimError::Wait)?
+                sys::poll_child(Some(main_process.pid), KEEP_ZOMBIE).map_err(ShimError::Wait)?
             {
-                self.main_ended(index, status)?;
+                self.on_main_process_exited(index, status)?;
             }
         }
-        self.reap_others()?;
-        self.end_task_if_over()
+        self.reap_other_children()?;
+        self.finish_task_if_done()
     }
 
     /// Reaps the children that are not main processes: remote commands of the gang's launcher,
     /// auxiliary processes, and orphans of the ranks.
-    fn reap_others(&mut self) -> Result<(), ShimError> {
+    fn reap_other_children(&mut self) -> Result<(), ShimError> {
         while let WaitResult::Terminated(pid, status) =
-            sys::wait(None, KEEP_ZOMBIE).map_err(ShimError::Wait)?
+            sys::poll_child(None, KEEP_ZOMBIE).map_err(ShimError::Wait)?
         {
             if self.must_not_reap(pid) {
                 // `waitid` keeps returning this zombie until it is reaped, so query the others by
                 // id.
-                return self.reap_others_by_pid();
+                return self.reap_other_children_by_pid();
             }
-            sys::wait(Some(pid), REAP).map_err(ShimError::Wait)?;
-            self.on_other_reaped(pid, status);
+            sys::poll_child(Some(pid), REAP).map_err(ShimError::Wait)?;
+            self.on_other_child_reaped(pid, status);
         }
         Ok(())
     }
 
-    fn reap_others_by_pid(&mut self) -> Result<(), ShimError> {
+    fn reap_other_children_by_pid(&mut self) -> Result<(), ShimError> {
         for pid in process::children(std::process::id() as i32) {
             if self.must_not_reap(pid) {
                 continue;
             }
             if let WaitResult::Terminated(_, status) =
-                sys::wait(Some(pid), REAP).map_err(ShimError::Wait)?
+                sys::poll_child(Some(pid), REAP).map_err(ShimError::Wait)?
             {
-                self.on_other_reaped(pid, status);
+                self.on_other_child_reaped(pid, status);
             }
         }
         Ok(())
@@ -79,29 +80,29 @@ impl Shim {
     /// A remote command of the gang's launcher may start a daemon, which the shim inherits when the
     /// command exits. If such a daemon fails, the task fails, since the launcher might wait for it
     /// forever.
-    fn on_other_reaped(&mut self, pid: i32, status: WaitStatus) {
-        if self.mpi_watch_ended(pid, status)
-            || self.checkpoint_watcher_ended(pid, status)
-            || self.metric_reader_ended(pid, status)
-            || self.rank_server_ended(pid, status)
+    fn on_other_child_reaped(&mut self, pid: i32, status: WaitStatus) {
+        if self.handle_mpi_watcher_exit(pid, status)
+            || self.handle_checkpoint_watcher_exit(pid, status)
+            || self.handle_metric_reader_exit(pid, status)
+            || self.handle_pmix_server_exit(pid, status)
         {
             return;
         }
-        self.exec_sessions.on_ended(pid, status);
-        if self.remote_exec.on_ended(pid, status) {
+        self.exec_sessions.on_process_exit(pid, status);
+        if self.remote_exec.on_process_exited(pid, status) {
             let mut inherited_pids = self.live_children();
             inherited_pids.retain(|pid| !self.is_auxiliary(*pid));
-            if let Some(running) = &mut self.running {
+            if let Some(running) = &mut self.running_task {
                 running.daemons.extend(inherited_pids);
             }
         }
         let is_stopping = self.journal.is_stopping();
-        if let Some(running) = &mut self.running
+        if let Some(running) = &mut self.running_task
             && running.daemons.remove(&pid)
             && status != WaitStatus::Exited(0)
             && !is_stopping
         {
-            running.failure = running.failure.or(Some((cause_of(status), None)));
+            running.failure = running.failure.or(Some((exit_cause_of(status), None)));
         }
     }
 
@@ -116,9 +117,9 @@ impl Shim {
     }
 
     fn is_main(&self, pid: i32) -> bool {
-        self.running
+        self.running_task
             .iter()
-            .flat_map(|running| &running.mains)
+            .flat_map(|running| &running.main_processes)
             .any(|main_process| main_process.pid == pid)
     }
 
@@ -130,45 +131,48 @@ impl Shim {
     }
 
     /// Whether a remote command, or a process that it has left behind, is still running.
-    fn has_helpers(&self) -> bool {
-        !self.helpers().is_empty()
+    fn has_remote_command_processes(&self) -> bool {
+        !self.remote_command_pids().is_empty()
     }
 
     /// On a node that runs remote commands for the gang's launcher: the children that come from
     /// those commands. Exec sessions and other auxiliary processes do not count.
-    pub(super) fn helpers(&self) -> Vec<i32> {
+    pub(super) fn remote_command_pids(&self) -> Vec<i32> {
         self.live_children().into_iter().filter(|pid| !self.is_auxiliary(*pid)).collect()
     }
 
     /// Whether a process belongs to an exec session, or serves or monitors the ranks.
     fn is_auxiliary(&self, pid: i32) -> bool {
         let is_mpi_watcher =
-            self.running.as_ref().is_some_and(|running| running.mpi_watch.has_pid(pid));
+            self.running_task.as_ref().is_some_and(|running| running.mpi_watch.has_pid(pid));
         let is_rank_server = self.rank_server.as_ref().is_some_and(|server| server.has_pid(pid));
         is_mpi_watcher
             || is_rank_server
             || self.reports.watcher.has_pid(pid)
             || self.metrics.reader.has_pid(pid)
-            || process::stat(pid).is_some_and(|stat| self.exec_sessions.has_session(stat.session))
+            || process::stat(pid)
+                .is_some_and(|stat| self.exec_sessions.owns_unix_session(stat.session))
     }
 
     /// Finishes the task once its main processes, and then their leftover processes, have exited.
-    pub(super) fn end_task_if_over(&mut self) -> Result<(), ShimError> {
+    pub(super) fn finish_task_if_done(&mut self) -> Result<(), ShimError> {
         let is_stopping = self.journal.is_stopping();
-        let Some(running) = &self.running else { return Ok(()) };
-        let start_mode = self.sandbox.as_ref().map(|sandbox| &sandbox.launch.starts);
-        let is_launched_by_script = start_mode == Some(&Starts::FirstRank);
-        let is_finished = match running.plan.part {
+        let Some(running) = &self.running_task else { return Ok(()) };
+        let start_mode = self.sandbox.as_ref().map(|sandbox| &sandbox.launch.start_mode);
+        let is_launched_by_script = start_mode == Some(&StartMode::FirstRank);
+        let is_finished = match running.plan.role {
             // A node that runs remote commands is finished when all of their processes have exited.
             // A launch script may send further commands, so then only a stop finishes the node.
-            NodeRole::Helpers => {
-                let expects_no_more_commands = running.has_run_helper && !is_launched_by_script;
-                (expects_no_more_commands || is_stopping) && !self.has_helpers()
+            NodeRole::RunsRemoteCommands => {
+                let expects_no_more_commands =
+                    running.has_run_remote_command && !is_launched_by_script;
+                (expects_no_more_commands || is_stopping) && !self.has_remote_command_processes()
             }
             // The attempt finishes when its first node does, so wait for ranks on other nodes,
             // which may still be writing.
-            NodeRole::Ranks | NodeRole::Launcher => {
-                running.is_over() && (is_stopping || !self.waits_for_remote_ranks(running))
+            NodeRole::StartsRanks | NodeRole::StartsLauncher => {
+                running.have_main_processes_exited()
+                    && (is_stopping || !self.waits_for_remote_ranks(running))
             }
         };
         if !is_finished {
@@ -176,13 +180,14 @@ impl Shim {
         }
         running.mpi_watch.kill();
         if !self.is_killing {
-            let waits_for_watcher = self.reports.watcher.finish(FINISH_MS);
+            let waits_for_watcher =
+                self.reports.watcher.request_last_scan(WATCHER_FINISH_TIMEOUT_MS);
             let waits_for_reader = self.metrics.finish_reader(&mut self.pipes);
             if waits_for_watcher || waits_for_reader {
                 return Ok(());
             }
         }
-        if self.rank_server.as_mut().is_some_and(RankServer::dismiss) {
+        if self.rank_server.as_mut().is_some_and(RankServer::request_exit) {
             // The server is cleaning up the ranks' files, and exits shortly.
             return Ok(());
         }
@@ -192,21 +197,21 @@ impl Shim {
                 return Ok(());
             }
             // A kill of the whole assignment continues until `Reaped` has been reported.
-            self.is_killing = self.journal.history.killing.is_some();
+            self.is_killing = self.journal.recorded_state.kill_reason.is_some();
             return self.finish_task();
         }
         // Leftover processes that got the stop signal have the grace period. They are killed
         // afterwards by the agent's command, or by the timer that began the stop.
-        let all_have_grace =
-            running.has_signalled_all && (self.journal.history.signalled || running.is_fenced);
-        let has_grace =
-            (all_have_grace || running.stop.is_waiting()) && self.journal.history.killing.is_none();
-        self.is_killing |= !has_grace && (is_stopping || self.should_kill_background());
+        let all_have_grace = running.has_signalled_all
+            && (self.journal.recorded_state.has_sent_stop_signal || running.is_fenced);
+        let has_grace = (all_have_grace || running.graceful_stop.is_waiting())
+            && self.journal.recorded_state.kill_reason.is_none();
+        self.is_killing |= !has_grace && (is_stopping || self.advance_background_termination());
         Ok(())
     }
 
     /// Whether the local ranks have not failed, and ranks on other nodes still need this shim.
-    fn waits_for_remote_ranks(&self, running: &Running) -> bool {
+    fn waits_for_remote_ranks(&self, running: &RunningTask) -> bool {
         running.failure.is_none()
             && self.rank_server.as_ref().is_some_and(RankServer::has_running_remote_ranks)
     }
@@ -214,20 +219,21 @@ impl Shim {
     /// Gives the task's background processes time to exit, and sends them SIGTERM when that is due.
     /// Returns whether to kill all processes now. Exec sessions get no such time: they are killed
     /// with the task.
-    fn should_kill_background(&mut self) -> bool {
+    fn advance_background_termination(&mut self) -> bool {
         let remaining_pids: Vec<i32> = process::descendants(std::process::id() as i32)
             .into_iter()
             .filter(|pid| !self.is_auxiliary(*pid))
             .collect();
         let now_ms = sys::boot_ms();
-        let Some(running) = &mut self.running else { return false };
-        let background = running.background.get_or_insert_with(|| BackgroundProcesses::new(now_ms));
-        remaining_pids.is_empty() || background.advance(&remaining_pids, now_ms)
+        let Some(running) = &mut self.running_task else { return false };
+        let background =
+            running.background_processes.get_or_insert_with(|| BackgroundProcesses::new(now_ms));
+        remaining_pids.is_empty() || background.terminate_if_due(&remaining_pids, now_ms)
     }
 
     /// Whether all processes have exited, apart from zombies that wait to be reaped.
     pub(super) fn has_no_processes(&self) -> bool {
-        let cgroup_pids = self.sandbox.as_ref().map(|sandbox| sandbox.cgroup.members());
+        let cgroup_pids = self.sandbox.as_ref().map(|sandbox| sandbox.cgroup.pids());
         let is_zombie = |pid: &i32| self.zombies.iter().any(|(_, zombie)| zombie == pid);
         cgroup_pids.is_none_or(|pids| pids.iter().all(is_zombie)) && self.live_children().is_empty()
     }
@@ -239,28 +245,28 @@ impl Shim {
             return Ok(());
         }
         if !self.has_no_processes() {
-            let spared_pid = self.spared_server();
+            let spared_pid = self.spare_pmix_server();
             if let (None, Some(sandbox)) = (spared_pid, &mut self.sandbox) {
-                sandbox.kill();
+                sandbox.kill_processes();
             }
             let mut remaining_pids = process::descendants(std::process::id() as i32);
             remaining_pids.retain(|pid| spared_pid != Some(*pid));
             process::kill_all(&remaining_pids);
-            if self.kill_timer.should_report(sys::boot_ms()) {
+            if self.kill_timer.take_due_report(sys::boot_ms()) {
                 self.report_stuck(remaining_pids);
             }
         }
         self.poll_children()?;
-        if !self.has_no_processes() || self.running.is_some() {
+        if !self.has_no_processes() || self.running_task.is_some() {
             return Ok(());
         }
-        if self.journal.history.killing.is_none() {
+        if self.journal.recorded_state.kill_reason.is_none() {
             self.is_killing = false;
             return Ok(());
         }
         // The order is: make the statuses durable, reap the zombies, report `Reaped`.
-        if self.zombies.is_empty() && !self.journal.history.reaped {
-            if sys::wait(None, KEEP_ZOMBIE).map_err(ShimError::Wait)? != WaitResult::NoChild {
+        if self.zombies.is_empty() && !self.journal.recorded_state.is_reaped {
+            if sys::poll_child(None, KEEP_ZOMBIE).map_err(ShimError::Wait)? != WaitResult::NoChild {
                 return Ok(());
             }
             self.is_killing = false;
@@ -272,25 +278,25 @@ impl Shim {
 
     /// Requests the exit of the PMIx server, and returns its process id while it has time to clean
     /// up the ranks' files. Fencing does not spare it.
-    fn spared_server(&mut self) -> Option<i32> {
-        let has_grace = self.journal.history.killing != Some(KillReason::Deadline);
-        self.rank_server.as_mut().filter(|_| has_grace)?.pmix()?.dismiss_and_get_pid()
+    fn spare_pmix_server(&mut self) -> Option<i32> {
+        let has_grace = self.journal.recorded_state.kill_reason != Some(KillReason::FenceDeadline);
+        self.rank_server.as_mut().filter(|_| has_grace)?.as_pmix_mut()?.request_exit_and_get_pid()
     }
 
     fn report_stuck(&mut self, mut remaining_pids: Vec<i32>) {
-        remaining_pids.extend(self.sandbox.iter().flat_map(|sandbox| sandbox.cgroup.members()));
+        remaining_pids.extend(self.sandbox.iter().flat_map(|sandbox| sandbox.cgroup.pids()));
         let description = process::describe(&remaining_pids);
         log(format_args!("processes have not exited after SIGKILL: {description}"));
         self.journal.report(FromShim::Stuck(description));
     }
 
     /// Reaps the main processes of tasks whose exits are durable.
-    pub(super) fn reap_durable(&mut self) -> Result<(), ShimError> {
-        let durable_exit_count = self.journal.durable;
+    pub(super) fn reap_durable_exits(&mut self) -> Result<(), ShimError> {
+        let durable_exit_count = self.journal.durable_exit_count;
         let mut remaining_zombies = Vec::new();
         for (position, pid) in std::mem::take(&mut self.zombies) {
             if position < durable_exit_count {
-                sys::wait(Some(pid), REAP).map_err(ShimError::Wait)?;
+                sys::poll_child(Some(pid), REAP).map_err(ShimError::Wait)?;
             } else {
                 remaining_zombies.push((position, pid));
             }

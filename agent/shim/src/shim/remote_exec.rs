@@ -11,14 +11,17 @@ use super::ShimError;
 use super::run::Shim;
 use super::task::{start_with_log_files, step_name};
 use crate::launch::NodeRole;
-use crate::limits::{HELPER_BYTES_MAX, HELPER_WORDS_MAX, HELPERS_BUFFERED_MAX, HELPERS_MAX};
+use crate::limits::{
+    REMOTE_COMMAND_ARGUMENTS_MAX, REMOTE_COMMAND_BYTES_MAX, REMOTE_COMMANDS_BUFFERED_MAX,
+    REMOTE_COMMANDS_MAX,
+};
 use nix::poll::{PollFd, PollFlags};
 use std::collections::BTreeMap;
 use std::os::fd::AsFd;
 use std::os::unix::net::{UnixListener, UnixStream};
-use yard_agent_base::helper::message::{JobReport, RshReply, RshRequest};
+use yard_agent_base::helper::message::{JobReport, JobSocketReply, JobSocketRequest};
 use yard_agent_base::lease_file::LeaseFile;
-use yard_agent_base::wire::{Wire, WireError, is_trusted};
+use yard_agent_base::wire::{Wire, WireError, is_peer_trusted};
 use yard_agent_sys::WaitStatus;
 
 /// The exit code for a program that did not run, the same as that of `ssh`.
@@ -37,9 +40,9 @@ pub(super) struct RemoteExec {
     pub(super) has_used_other_nodes: bool,
     listener: Option<UnixListener>,
     clients: Vec<Client>,
-    last_number: u64,
+    last_client_number: u64,
     /// The sizes of unanswered requests to other nodes, by client number.
-    forwarded: BTreeMap<u64, usize>,
+    forwarded_bytes: BTreeMap<u64, usize>,
 }
 
 /// A requester and the state of its single request.
@@ -55,7 +58,7 @@ enum Requester {
     Process(Wire),
     /// Another node, with its node rank, the number of its request, and the reply until that is
     /// sent.
-    Node { node: u32, number: u64, reply: Option<RshReply> },
+    Node { node_rank: u32, request_number: u64, reply: Option<JobSocketReply> },
 }
 
 /// The state of a request.
@@ -64,13 +67,13 @@ enum ClientState {
     Reading,
     /// The request is complete but cannot be served yet, for example because the task has not
     /// started on this node.
-    Queued(RshRequest),
+    Queued(JobSocketRequest),
     /// The program runs on this node with this process id.
     Running(i32),
     /// The request was forwarded to another node.
     Forwarded,
     /// The request has been answered.
-    Done,
+    Answered,
 }
 
 impl RemoteExec {
@@ -84,8 +87,8 @@ impl RemoteExec {
         if let Some(listener) = &self.listener {
             fds.push(PollFd::new(listener.as_fd(), PollFlags::POLLIN));
         }
-        let is_buffer_full = self.buffered() >= HELPERS_BUFFERED_MAX;
-        for client in self.clients.iter().filter(|client| !is_buffer_full || !client.is_new()) {
+        let is_buffer_full = self.buffered_count() >= REMOTE_COMMANDS_BUFFERED_MAX;
+        for client in self.clients.iter().filter(|client| !is_buffer_full || !client.is_unread()) {
             let Requester::Process(wire) = &client.requester else { continue };
             let write_flags =
                 if wire.has_pending_output() { PollFlags::POLLOUT } else { PollFlags::empty() };
@@ -100,7 +103,7 @@ impl RemoteExec {
 
     /// Handles a reaped process. If it ran a remote command, sends the exit code to the requester
     /// and returns `true`.
-    pub(super) fn on_ended(&mut self, pid: i32, status: WaitStatus) -> bool {
+    pub(super) fn on_process_exited(&mut self, pid: i32, status: WaitStatus) -> bool {
         let code = match status {
             WaitStatus::Exited(code) => code,
             WaitStatus::Signaled(signal) => 128 + signal,
@@ -110,47 +113,47 @@ impl RemoteExec {
             ClientState::Reading
             | ClientState::Queued(_)
             | ClientState::Forwarded
-            | ClientState::Done => false,
+            | ClientState::Answered => false,
         };
         let Some(client) = self.clients.iter_mut().find(has_this_pid) else { return false };
-        client.answer(RshReply { code, problem: None });
+        client.send_reply(JobSocketReply { exit_code: code, error_message: None });
         true
     }
 
-    fn add(&mut self, requester: Requester, state: ClientState) {
-        self.last_number += 1;
-        self.clients.push(Client { number: self.last_number, requester, state });
+    fn add_client(&mut self, requester: Requester, state: ClientState) {
+        self.last_client_number += 1;
+        self.clients.push(Client { number: self.last_client_number, requester, state });
     }
 
     /// The number of requests that occupy the shim's memory.
-    fn buffered(&self) -> usize {
+    fn buffered_count(&self) -> usize {
         self.clients.iter().filter(|client| client.is_buffered()).count()
     }
 
     /// Reads the requests of local processes, up to the limit on buffered requests.
-    fn receive(&mut self) {
-        let mut buffered_count = self.buffered();
+    fn receive_requests(&mut self) {
+        let mut buffered_count = self.buffered_count();
         self.clients.retain_mut(|client| {
-            if client.is_new() && buffered_count >= HELPERS_BUFFERED_MAX {
+            if client.is_unread() && buffered_count >= REMOTE_COMMANDS_BUFFERED_MAX {
                 return true;
             }
             let was_buffered = client.is_buffered();
-            let is_open = client.receive();
+            let is_open = client.receive_request();
             buffered_count += usize::from(is_open && !was_buffered && client.is_buffered());
             is_open
         });
     }
 
-    fn accept(&mut self, job_uid: u32) {
+    fn accept_clients(&mut self, job_uid: u32) {
         let Some(listener) = &self.listener else { return };
         let accept_stream = || listener.accept().ok().map(|(stream, _address)| stream);
         let streams: Vec<UnixStream> =
-            std::iter::from_fn(accept_stream).take(HELPERS_MAX).collect();
-        for stream in streams.into_iter().filter(|stream| is_trusted(stream, Some(job_uid))) {
-            if self.clients.len() < HELPERS_MAX
-                && let Ok(wire) = Wire::with_receive_limit(stream, HELPER_BYTES_MAX)
+            std::iter::from_fn(accept_stream).take(REMOTE_COMMANDS_MAX).collect();
+        for stream in streams.into_iter().filter(|stream| is_peer_trusted(stream, Some(job_uid))) {
+            if self.clients.len() < REMOTE_COMMANDS_MAX
+                && let Ok(wire) = Wire::with_receive_limit(stream, REMOTE_COMMAND_BYTES_MAX)
             {
-                self.add(Requester::Process(wire), ClientState::Reading);
+                self.add_client(Requester::Process(wire), ClientState::Reading);
             }
         }
     }
@@ -171,16 +174,14 @@ impl RemoteExec {
     }
 
     /// Takes the replies that are ready for other nodes: node rank, request number and reply.
-    fn take_replies(&mut self) -> Vec<(u32, u64, RshReply)> {
+    fn take_replies(&mut self) -> Vec<(u32, u64, JobSocketReply)> {
         let mut replies = Vec::new();
         self.clients.retain_mut(|client| {
-            let Requester::Node { node: node_rank, number: request_number, reply } =
-                &mut client.requester
-            else {
+            let Requester::Node { node_rank, request_number, reply } = &mut client.requester else {
                 return true;
             };
             replies.extend(reply.take().map(|reply| (*node_rank, *request_number, reply)));
-            !matches!(client.state, ClientState::Done)
+            !matches!(client.state, ClientState::Answered)
         });
         replies
     }
@@ -188,25 +189,25 @@ impl RemoteExec {
 
 impl Client {
     /// Whether the client has connected, but no byte of its request has been read.
-    fn is_new(&self) -> bool {
-        matches!(self.state, ClientState::Reading) && !self.has_begun()
+    fn is_unread(&self) -> bool {
+        matches!(self.state, ClientState::Reading) && !self.has_partial_message()
     }
 
     /// Whether the request, or a part of it, occupies the shim's memory.
     fn is_buffered(&self) -> bool {
-        matches!(self.state, ClientState::Queued(_)) || self.has_begun()
+        matches!(self.state, ClientState::Queued(_)) || self.has_partial_message()
     }
 
     /// Whether a part of a message has been read.
-    fn has_begun(&self) -> bool {
+    fn has_partial_message(&self) -> bool {
         matches!(&self.requester, Requester::Process(wire) if wire.has_partial_message())
     }
 
     /// Reads from a local client. Returns whether to keep the connection.
-    fn receive(&mut self) -> bool {
+    fn receive_request(&mut self) -> bool {
         let is_reading = matches!(self.state, ClientState::Reading);
         let Requester::Process(wire) = &mut self.requester else { return true };
-        match wire.flush().and_then(|()| wire.receive::<RshRequest>()) {
+        match wire.flush().and_then(|()| wire.receive::<JobSocketRequest>()) {
             Ok(requests) => {
                 let request = requests.into_iter().next();
                 // A connection carries only one request.
@@ -219,7 +220,7 @@ impl Client {
             }
             Err(WireError::TooLong(len)) => {
                 self.refuse(format!(
-                    "the request has {len} bytes; at most {HELPER_BYTES_MAX} are allowed"
+                    "the request has {len} bytes; at most {REMOTE_COMMAND_BYTES_MAX} are allowed"
                 ));
                 false
             }
@@ -227,8 +228,8 @@ impl Client {
         }
     }
 
-    fn answer(&mut self, reply: RshReply) {
-        self.state = ClientState::Done;
+    fn send_reply(&mut self, reply: JobSocketReply) {
+        self.state = ClientState::Answered;
         match &mut self.requester {
             // The client may have disconnected.
             Requester::Process(wire) => drop(wire.send(&reply)),
@@ -237,7 +238,7 @@ impl Client {
     }
 
     fn refuse(&mut self, reason: String) {
-        self.answer(RshReply { code: EXIT_NOT_RUN, problem: Some(reason) });
+        self.send_reply(JobSocketReply { exit_code: EXIT_NOT_RUN, error_message: Some(reason) });
     }
 }
 
@@ -246,18 +247,18 @@ impl Shim {
     /// runs or forwards commands, and sends replies.
     pub(super) fn serve_remote_exec(&mut self) -> Result<(), ShimError> {
         let Some(sandbox) = &self.sandbox else { return Ok(()) };
-        let (job_uid, _gid) = sandbox.owner();
-        self.remote_exec.accept(job_uid);
-        self.remote_exec.receive();
+        let (job_uid, _gid) = sandbox.owner_ids();
+        self.remote_exec.accept_clients(job_uid);
+        self.remote_exec.receive_requests();
         for (wire, report) in self.remote_exec.take_reports() {
             self.on_report(wire, &report);
         }
-        self.serve_queued()?;
+        self.serve_queued_requests()?;
         for (node_rank, request_number, reply) in self.remote_exec.take_replies() {
             let reply = minicbor::to_vec(&reply).expect("writing to memory does not fail");
             self.gang
                 .iter_mut()
-                .for_each(|gang| gang.answer(node_rank, request_number, reply.clone()));
+                .for_each(|gang| gang.send_reply(node_rank, request_number, reply.clone()));
         }
         Ok(())
     }
@@ -270,27 +271,26 @@ impl Shim {
         body: &[u8],
     ) {
         let refusal = match minicbor::decode(body) {
-            Ok(_) if self.remote_exec.clients.len() >= HELPERS_MAX => {
-                format!("too many remote commands on this node; the limit is {HELPERS_MAX}")
+            Ok(_) if self.remote_exec.clients.len() >= REMOTE_COMMANDS_MAX => {
+                format!("too many remote commands on this node; the limit is {REMOTE_COMMANDS_MAX}")
             }
             // These requests cannot be left in a socket: they are already in memory.
-            Ok(_) if self.remote_exec.buffered() >= NODE_REQUESTS_MAX => {
+            Ok(_) if self.remote_exec.buffered_count() >= NODE_REQUESTS_MAX => {
                 format!(
                     "too many remote commands are waiting for the task to start on this \
                      node; the limit is {NODE_REQUESTS_MAX}"
                 )
             }
             Ok(request) => {
-                let requester =
-                    Requester::Node { node: node_rank, number: request_number, reply: None };
-                return self.remote_exec.add(requester, ClientState::Queued(request));
+                let requester = Requester::Node { node_rank, request_number, reply: None };
+                return self.remote_exec.add_client(requester, ClientState::Queued(request));
             }
             Err(error) => format!("cannot decode the request: {error}"),
         };
-        let reply = Some(RshReply { code: EXIT_NOT_RUN, problem: Some(refusal) });
-        self.remote_exec.add(
-            Requester::Node { node: node_rank, number: request_number, reply },
-            ClientState::Done,
+        let reply = Some(JobSocketReply { exit_code: EXIT_NOT_RUN, error_message: Some(refusal) });
+        self.remote_exec.add_client(
+            Requester::Node { node_rank, request_number, reply },
+            ClientState::Answered,
         );
     }
 
@@ -302,39 +302,42 @@ impl Shim {
     ) {
         let reply =
             body.and_then(|body| minicbor::decode(&body).map_err(|error| error.to_string()));
-        let failure_reply = |reason| RshReply { code: EXIT_NOT_RUN, problem: Some(reason) };
-        self.remote_exec.forwarded.remove(&client_number);
+        let failure_reply =
+            |reason| JobSocketReply { exit_code: EXIT_NOT_RUN, error_message: Some(reason) };
+        self.remote_exec.forwarded_bytes.remove(&client_number);
         if let Some(client) =
             self.remote_exec.clients.iter_mut().find(|client| client.number == client_number)
         {
-            client.answer(reply.unwrap_or_else(failure_reply));
+            client.send_reply(reply.unwrap_or_else(failure_reply));
         }
     }
 
     /// Runs or forwards the queued requests that can be served now.
-    fn serve_queued(&mut self) -> Result<(), ShimError> {
+    fn serve_queued_requests(&mut self) -> Result<(), ShimError> {
         for client_index in 0..self.remote_exec.clients.len() {
             let client = &mut self.remote_exec.clients[client_index];
             let ClientState::Queued(request) = &client.state else { continue };
             let request = request.clone();
-            if request.arguments.is_empty() || request.arguments.len() > HELPER_WORDS_MAX {
+            if request.arguments.is_empty()
+                || request.arguments.len() > REMOTE_COMMAND_ARGUMENTS_MAX
+            {
                 client.refuse(format!(
                     "the command has {} arguments; expected at least 1 and at most \
-                     {HELPER_WORDS_MAX}",
+                     {REMOTE_COMMAND_ARGUMENTS_MAX}",
                     request.arguments.len()
                 ));
                 continue;
             }
             let own_node_rank =
-                self.sandbox.as_ref().map(|sandbox| sandbox.orders.assignment.node_rank);
+                self.sandbox.as_ref().map(|sandbox| sandbox.input.assignment.node_rank);
             let target_node_rank = match (&request.host, &self.sandbox) {
-                (Some(host), Some(sandbox)) => sandbox.node_of(host),
+                (Some(host), Some(sandbox)) => sandbox.node_rank_of(host),
                 _ => own_node_rank,
             };
             match target_node_rank {
                 None => client.refuse("the host is not a node of this gang".to_string()),
                 Some(node_rank) if Some(node_rank) == own_node_rank => {
-                    self.run_helper(client_index, &request)?;
+                    self.run_remote_command(client_index, &request)?;
                 }
                 Some(node_rank) => self.forward_request(client_index, node_rank, request),
             }
@@ -343,8 +346,8 @@ impl Shim {
     }
 
     /// Forwards a request to another node of the gang.
-    fn forward_request(&mut self, client_index: usize, node_rank: u32, request: RshRequest) {
-        let RemoteExec { clients, forwarded: forwarded_bytes, .. } = &mut self.remote_exec;
+    fn forward_request(&mut self, client_index: usize, node_rank: u32, request: JobSocketRequest) {
+        let RemoteExec { clients, forwarded_bytes, .. } = &mut self.remote_exec;
         let client = &mut clients[client_index];
         if forwarded_bytes.values().sum::<usize>() >= FORWARDED_BYTES_MAX {
             // The request stays queued until others have been answered.
@@ -354,30 +357,35 @@ impl Shim {
             client.refuse("the gang has no other nodes".to_string());
             return;
         };
-        let request = RshRequest { host: None, ..request };
+        let request = JobSocketRequest { host: None, ..request };
         let request = minicbor::to_vec(&request).expect("writing to memory does not fail");
         forwarded_bytes.insert(client.number, request.len());
-        gang.ask(node_rank, client.number, request);
+        gang.send_request(node_rank, client.number, request);
         client.state = ClientState::Forwarded;
         self.remote_exec.has_used_other_nodes = true;
     }
 
     /// Runs a remote command on this node. If the task has not started here yet, the request stays
     /// queued.
-    fn run_helper(&mut self, client_index: usize, request: &RshRequest) -> Result<(), ShimError> {
+    fn run_remote_command(
+        &mut self,
+        client_index: usize,
+        request: &JobSocketRequest,
+    ) -> Result<(), ShimError> {
         let client = &mut self.remote_exec.clients[client_index];
         let is_stopping = self.journal.is_stopping();
-        let have_all_tasks_exited = self.journal.ended() >= self.journal.history.len;
-        if is_stopping || self.journal.history.start_given && have_all_tasks_exited {
+        let have_all_tasks_exited =
+            self.journal.exit_count() >= self.journal.recorded_state.effective_len;
+        if is_stopping || self.journal.recorded_state.has_received_start && have_all_tasks_exited {
             client.refuse("the attempt is being stopped on this node".to_string());
             return Ok(());
         }
-        let (Some(running), Some(sandbox)) = (&mut self.running, &self.sandbox) else {
+        let (Some(running), Some(sandbox)) = (&mut self.running_task, &self.sandbox) else {
             return Ok(());
         };
-        let lease = self.lease.as_ref().and_then(LeaseFile::read);
-        let lease_expires_at_ms = lease.map_or(0, |lease| lease.strict_ms);
-        let process = match running.plan.helper(sandbox, &request.arguments) {
+        let lease = self.lease_file.as_ref().and_then(LeaseFile::read);
+        let lease_expires_at_ms = lease.map_or(0, |lease| lease.strict_until_ms);
+        let process = match running.plan.remote_command_process(sandbox, &request.arguments) {
             Ok(process) => process,
             Err(error) => {
                 client.refuse(error.to_string());
@@ -386,7 +394,7 @@ impl Shim {
         };
         match start_with_log_files(sandbox, &process, lease_expires_at_ms) {
             Ok(pid) => {
-                running.has_run_helper |= running.plan.part == NodeRole::Helpers;
+                running.has_run_remote_command |= running.plan.role == NodeRole::RunsRemoteCommands;
                 client.state = ClientState::Running(pid);
             }
             Err(error) => {
@@ -403,42 +411,43 @@ impl Shim {
 mod tests {
     use super::*;
     use std::io::Write;
-    use yard_agent_base::wire::frame;
+    use yard_agent_base::wire::encode_frame;
 
-    fn add_client(remote_exec: &mut RemoteExec, stream: UnixStream) {
-        let wire = Wire::with_receive_limit(stream, HELPER_BYTES_MAX).unwrap();
-        remote_exec.add(Requester::Process(wire), ClientState::Reading);
+    fn add_process_client(remote_exec: &mut RemoteExec, stream: UnixStream) {
+        let wire = Wire::with_receive_limit(stream, REMOTE_COMMAND_BYTES_MAX).unwrap();
+        remote_exec.add_client(Requester::Process(wire), ClientState::Reading);
     }
 
     /// Adds a client that has sent the first half of its request. Returns its socket and the second
     /// half.
-    fn half_sent_request(remote_exec: &mut RemoteExec) -> (UnixStream, Vec<u8>) {
+    fn add_client_with_half_request(remote_exec: &mut RemoteExec) -> (UnixStream, Vec<u8>) {
         let (mut client_socket, shim_socket) = UnixStream::pair().unwrap();
-        let arguments = vec!["x".repeat(HELPER_BYTES_MAX / 2)];
-        let request = frame(&RshRequest { host: None, arguments, report: None });
+        let arguments = vec!["x".repeat(REMOTE_COMMAND_BYTES_MAX / 2)];
+        let request = encode_frame(&JobSocketRequest { host: None, arguments, report: None });
         let (first_half, second_half) = request.split_at(request.len() / 2);
         client_socket.write_all(first_half).unwrap();
-        add_client(remote_exec, shim_socket);
+        add_process_client(remote_exec, shim_socket);
         (client_socket, second_half.to_vec())
     }
 
     #[test]
     fn only_a_few_requests_are_buffered_and_the_others_wait() {
         let mut remote_exec = RemoteExec::default();
-        let senders: Vec<_> =
-            (0..3 * HELPERS_BUFFERED_MAX).map(|_| half_sent_request(&mut remote_exec)).collect();
+        let senders: Vec<_> = (0..3 * REMOTE_COMMANDS_BUFFERED_MAX)
+            .map(|_| add_client_with_half_request(&mut remote_exec))
+            .collect();
         for (mut client_socket, second_half) in senders {
-            remote_exec.receive();
-            assert!(remote_exec.buffered() <= HELPERS_BUFFERED_MAX);
+            remote_exec.receive_requests();
+            assert!(remote_exec.buffered_count() <= REMOTE_COMMANDS_BUFFERED_MAX);
             client_socket.write_all(&second_half).unwrap();
-            remote_exec.receive();
+            remote_exec.receive_requests();
             let is_queued = |client: &&mut Client| matches!(client.state, ClientState::Queued(_));
             let client = remote_exec
                 .clients
                 .iter_mut()
                 .find(is_queued)
                 .expect("the completed request is queued");
-            client.answer(RshReply { code: 0, problem: None });
+            client.send_reply(JobSocketReply { exit_code: 0, error_message: None });
         }
     }
 
@@ -446,12 +455,12 @@ mod tests {
     fn a_request_that_is_too_long_is_refused() {
         let mut remote_exec = RemoteExec::default();
         let (mut client_socket, shim_socket) = UnixStream::pair().unwrap();
-        add_client(&mut remote_exec, shim_socket);
-        client_socket.write_all(&(HELPER_BYTES_MAX as u32 + 1).to_le_bytes()).unwrap();
-        remote_exec.receive();
+        add_process_client(&mut remote_exec, shim_socket);
+        client_socket.write_all(&(REMOTE_COMMAND_BYTES_MAX as u32 + 1).to_le_bytes()).unwrap();
+        remote_exec.receive_requests();
         assert!(remote_exec.clients.is_empty());
         let mut wire = Wire::new(client_socket).unwrap();
-        let reply = wire.receive::<RshReply>().unwrap().remove(0);
-        assert!(reply.problem.unwrap().ends_with("at most 131072 are allowed"));
+        let reply = wire.receive::<JobSocketReply>().unwrap().remove(0);
+        assert!(reply.error_message.unwrap().ends_with("at most 131072 are allowed"));
     }
 }

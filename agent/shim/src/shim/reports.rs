@@ -7,27 +7,28 @@
 //!
 //! A checkpoint is *published* once the coordinators have committed it to the log.
 
-use super::CHECKPOINT;
-use super::checkpoint_watcher::Watcher;
+use super::CHECKPOINT_REPORT_FILE;
+use super::checkpoint_watcher::WatcherState;
 use super::message::FromShim;
 use super::run::Shim;
 use super::saved_report;
 use crate::limits::{
-    CHECKPOINT_PAUSE_MS, CHECKPOINT_URI_BYTES_MAX, CHECKPOINT_WAIT_MS_MAX, CHECKPOINT_WAITERS_MAX,
+    CHECKPOINT_INTERVAL_MS_MIN, CHECKPOINT_URI_BYTES_MAX, CHECKPOINT_WAIT_MS_MAX,
+    CHECKPOINT_WAITERS_MAX,
 };
 use std::path::{Component, Path};
-use yard_agent_base::helper::message::{JobReport, RshReply};
+use yard_agent_base::helper::message::{JobReport, JobSocketReply};
 use yard_agent_base::process;
 use yard_agent_base::shim_dir::log;
 use yard_agent_base::wire::Wire;
 use yard_agent_sys as sys;
-use yard_agent_volumes::mounts::Uploads;
+use yard_agent_volumes::mounts::PendingUploads;
 use yard_common::format_duration;
 use yard_core::agent::CheckpointReport;
 
 /// While a stop waits for a checkpoint, progress is sent at most this many times per notice period.
 /// That is often enough to keep the period from expiring.
-const PROGRESS_PER_NOTICE: u64 = 4;
+const PROGRESS_REPORTS_PER_NOTICE: u64 = 4;
 /// How often pending uploads are checked.
 const UPLOAD_POLL_MS: u64 = 100;
 
@@ -39,28 +40,28 @@ pub(super) struct Reports {
     /// Whether that checkpoint answered a stop's checkpoint request.
     is_stop_answered: bool,
     /// The number of the last published checkpoint.
-    pub(super) published: u64,
+    pub(super) published_number: u64,
     /// Whether the job has reported progress that has not been sent yet.
-    has_progress: bool,
+    has_unsent_progress: bool,
     /// When progress was last sent.
-    progress_sent_ms: Option<u64>,
+    progress_sent_at_ms: Option<u64>,
     waiters: Vec<Waiter>,
     /// Reports that wait for a write-back volume to upload their files, in order of arrival.
-    uploading: Vec<Uploading>,
+    awaiting_upload: Vec<ReportAwaitingUpload>,
     /// The process that finds and reports checkpoints for a job with `checkpoint.format`.
-    pub(super) watcher: Watcher,
+    pub(super) watcher: WatcherState,
 }
 
 /// A report that is accepted once the files written before it are uploaded. Its process waits
 /// meanwhile, so that the job neither deletes an older checkpoint nor exits.
 #[derive(Debug)]
-struct Uploading {
+struct ReportAwaitingUpload {
     /// The connection to the reporting process. `None` if the process got its reply early, because
     /// a file is still open and is uploaded only once the process closes it.
     wire: Option<Wire>,
     report: JobReport,
-    uploads: Uploads,
-    until_ms: u64,
+    uploads: PendingUploads,
+    timeout_at_ms: u64,
 }
 
 /// A process that waits for the reply to its report.
@@ -68,15 +69,15 @@ struct Uploading {
 struct Waiter {
     wire: Wire,
     /// The number of the checkpoint that must be published first; 0 for none.
-    published: u64,
+    awaited_number: u64,
     /// Whether the report answers a stop's checkpoint request. The reply is then delayed until the
     /// stop signal, since any training step that the job made in the meantime would be lost.
-    awaits_signal: bool,
+    is_awaiting_stop_signal: bool,
 }
 
 impl Reports {
     /// When to send the latest checkpoint; `None` if it was sent, or the previous one is in flight.
-    fn checkpoint_due_ms(&self, latest: &CheckpointReport) -> Option<u64> {
+    fn checkpoint_due_at_ms(&self, latest: &CheckpointReport) -> Option<u64> {
         let Some((sent_number, sent_at_ms)) = self.last_sent else { return Some(0) };
         let is_urgent = latest.answers_stop && !self.is_stop_answered;
         if sent_number >= latest.number {
@@ -84,17 +85,21 @@ impl Reports {
         } else if is_urgent {
             Some(0)
         } else {
-            (self.published >= sent_number).then_some(sent_at_ms + CHECKPOINT_PAUSE_MS)
+            (self.published_number >= sent_number)
+                .then_some(sent_at_ms + CHECKPOINT_INTERVAL_MS_MIN)
         }
     }
 
     /// When to send progress; `None` if none is to be sent. Unless a stop is waiting for a
     /// checkpoint, progress is sent only once, to show that the job uses `yard report`.
-    fn progress_due_ms(&self, notice_ms: u64, is_stop_waiting: bool) -> Option<u64> {
-        let interval_ms = (notice_ms / PROGRESS_PER_NOTICE).max(CHECKPOINT_PAUSE_MS / 2);
+    fn progress_due_at_ms(&self, notice_ms: u64, is_stop_waiting: bool) -> Option<u64> {
+        let interval_ms =
+            (notice_ms / PROGRESS_REPORTS_PER_NOTICE).max(CHECKPOINT_INTERVAL_MS_MIN / 2);
         let next_due_at_ms =
             |sent_at_ms: u64| is_stop_waiting.then_some(sent_at_ms.saturating_add(interval_ms));
-        self.progress_sent_ms.map_or(Some(0), next_due_at_ms).filter(|_| self.has_progress)
+        self.progress_sent_at_ms
+            .map_or(Some(0), next_due_at_ms)
+            .filter(|_| self.has_unsent_progress)
     }
 }
 
@@ -124,16 +129,16 @@ fn check_uri(uri: &str, attempt_directory: Option<&Path>) -> Result<(), String> 
     }
 }
 
-fn answer(mut wire: Wire, error_message: Option<String>) {
+fn send_reply(mut wire: Wire, error_message: Option<String>) {
     // The client may have disconnected.
     let _ =
-        wire.send(&RshReply { code: i32::from(error_message.is_some()), problem: error_message });
+        wire.send(&JobSocketReply { exit_code: i32::from(error_message.is_some()), error_message });
 }
 
 /// Refuses a report. If its process already got a reply, the refusal is only logged.
 fn refuse(wire: Option<Wire>, reason: String) {
     match wire {
-        Some(wire) => answer(wire, Some(reason)),
+        Some(wire) => send_reply(wire, Some(reason)),
         None => log(format_args!("checkpoint report rejected: {reason}")),
     }
 }
@@ -149,20 +154,20 @@ impl Shim {
         let needs_upload = checkpoint_path.map_or(report.wait_for_publish, Path::is_absolute);
         let sandbox = self.sandbox.as_ref().filter(|_| needs_upload);
         let job_pids = || process::descendants(std::process::id() as i32);
-        let uploads =
-            sandbox.map(|sandbox| Uploads::find(&sandbox.shim_dir, checkpoint_path, job_pids));
+        let uploads = sandbox
+            .map(|sandbox| PendingUploads::find(&sandbox.shim_dir, checkpoint_path, job_pids));
         let mut uploads = uploads.unwrap_or_default();
-        if uploads.are_done() {
+        if uploads.poll_done() {
             return self.accept_report(Some(wire), report);
         }
-        if self.reports.uploading.len() >= CHECKPOINT_WAITERS_MAX {
+        if self.reports.awaiting_upload.len() >= CHECKPOINT_WAITERS_MAX {
             let max = CHECKPOINT_WAITERS_MAX;
             return refuse(
                 Some(wire),
                 format!("{max} reports are already waiting for uploads; report less often"),
             );
         }
-        let wire = match &uploads.still_open {
+        let wire = match &uploads.open_checkpoint_file {
             Some(open_file) if report.wait_for_publish => {
                 let open_file = open_file.display();
                 let reason =
@@ -170,14 +175,19 @@ impl Shim {
                 return refuse(Some(wire), reason);
             }
             Some(_) => {
-                answer(wire, None);
+                send_reply(wire, None);
                 None
             }
             None => Some(wire),
         };
         let report = report.clone();
         let timeout_at_ms = sys::boot_ms() + CHECKPOINT_WAIT_MS_MAX;
-        self.reports.uploading.push(Uploading { wire, report, uploads, until_ms: timeout_at_ms });
+        self.reports.awaiting_upload.push(ReportAwaitingUpload {
+            wire,
+            report,
+            uploads,
+            timeout_at_ms,
+        });
     }
 
     fn accept_report(&mut self, wire: Option<Wire>, report: &JobReport) {
@@ -185,40 +195,36 @@ impl Shim {
             (Ok(Some(checkpoint)), Some(wire)) => {
                 let awaited_number = if report.wait_for_publish { checkpoint.number } else { 0 };
                 let is_awaiting_stop_signal = checkpoint.answers_stop;
-                self.reports.waiters.push(Waiter {
-                    wire,
-                    published: awaited_number,
-                    awaits_signal: is_awaiting_stop_signal,
-                });
+                self.reports.waiters.push(Waiter { wire, awaited_number, is_awaiting_stop_signal });
             }
-            (Ok(_), wire) => wire.into_iter().for_each(|wire| answer(wire, None)),
+            (Ok(_), wire) => wire.into_iter().for_each(|wire| send_reply(wire, None)),
             (Err(reason), wire) => refuse(wire, reason),
         }
     }
 
     /// Accepts the reports whose files have been uploaded, and refuses those whose uploads have
     /// timed out.
-    fn serve_uploads(&mut self, now_ms: u64) {
-        for mut pending in std::mem::take(&mut self.reports.uploading) {
-            if self.running.is_none() || pending.uploads.are_done() {
+    fn poll_uploads(&mut self, now_ms: u64) {
+        for mut pending in std::mem::take(&mut self.reports.awaiting_upload) {
+            if self.running_task.is_none() || pending.uploads.poll_done() {
                 self.accept_report(pending.wire, &pending.report);
-            } else if now_ms >= pending.until_ms {
+            } else if now_ms >= pending.timeout_at_ms {
                 let limit = format_duration(CHECKPOINT_WAIT_MS_MAX);
                 let reason = format!("uploading the files to the volume timed out after {limit}");
                 refuse(pending.wire, reason);
             } else {
                 // An upload counts as progress, so that a stop waits for it as it does for the
                 // save.
-                self.reports.has_progress = true;
-                self.reports.uploading.push(pending);
+                self.reports.has_unsent_progress = true;
+                self.reports.awaiting_upload.push(pending);
             }
         }
     }
 
     /// Validates and records a report. Returns its checkpoint, if it has one.
     fn record_report(&mut self, report: &JobReport) -> Result<Option<CheckpointReport>, String> {
-        let is_killed = self.journal.history.killing.is_some();
-        let Some((sandbox, running)) = self.sandbox.as_ref().zip(self.running.as_ref()) else {
+        let is_killed = self.journal.recorded_state.kill_reason.is_some();
+        let Some((sandbox, running)) = self.sandbox.as_ref().zip(self.running_task.as_ref()) else {
             return Err("no rank of the job is running on this node; run `yard report` from the \
                  job's command"
                 .into());
@@ -240,17 +246,17 @@ impl Shim {
                 "this attempt has been stopped; the task may have restarted on another node".into(),
             );
         }
-        self.reports.has_progress |= report.progress;
+        self.reports.has_unsent_progress |= report.is_making_progress;
         let Some((uri, step)) = report.checkpoint.clone() else { return Ok(None) };
-        let task = sandbox.orders.chain.tasks().nth(running.position as usize);
+        let task = sandbox.input.chain.tasks().nth(running.position as usize);
         let attempt_directory =
-            task.and_then(|(task, attempt)| sandbox.attempt_checkpoints(task, attempt));
+            task.and_then(|(task, attempt)| sandbox.attempt_checkpoint_directory(task, attempt));
         // A job that has made no progress may report the checkpoint that it resumed from.
         let mut inherited_checkpoints =
             checkpoint_spec.resume.iter().chain(&checkpoint_spec.previous);
         let is_inherited = inherited_checkpoints.any(|(inherited_uri, _)| *inherited_uri == uri);
         check_uri(&uri, attempt_directory.as_deref().filter(|_| !is_inherited))?;
-        let previous = self.journal.checkpoint.as_ref();
+        let previous = self.journal.last_checkpoint.as_ref();
         if let Some(previous) = previous.filter(|previous| previous.step > step) {
             return Err(format!(
                 "--step {step} is below {}, which this attempt already reported; steps must \
@@ -269,69 +275,78 @@ impl Shim {
         }
         let number = previous.map_or(0, |previous| previous.number) + 1;
         let accepted =
-            CheckpointReport { number, uri, step, answers_stop: self.stop_signal_by_ms.is_some() };
-        if let Err(error) = saved_report::write(&sandbox.shim_dir.join(CHECKPOINT), &accepted) {
+            CheckpointReport { number, uri, step, answers_stop: self.stop_signal_at_ms.is_some() };
+        if let Err(error) =
+            saved_report::write_report(&sandbox.shim_dir.join(CHECKPOINT_REPORT_FILE), &accepted)
+        {
             log(format_args!(
                 "cannot save the checkpoint report for step {step}, keeping it in memory: \
                  {error}"
             ));
         }
-        sandbox.checkpoint().iter().for_each(|request| request.clear());
-        self.running.iter_mut().for_each(|running| running.checkpoint_signal.cancel());
-        self.journal.checkpoint = Some(accepted.clone());
+        sandbox.checkpoint_requester().iter().for_each(|request| request.remove_request());
+        self.running_task.iter_mut().for_each(|running| running.checkpoint_signal.cancel());
+        self.journal.last_checkpoint = Some(accepted.clone());
         Ok(Some(accepted))
     }
 
-    fn checkpoint_report_due_ms(&self) -> Option<u64> {
-        self.reports.checkpoint_due_ms(self.journal.checkpoint.as_ref()?)
+    fn checkpoint_report_due_at_ms(&self) -> Option<u64> {
+        self.reports.checkpoint_due_at_ms(self.journal.last_checkpoint.as_ref()?)
     }
 
-    fn progress_report_due_ms(&self) -> Option<u64> {
+    fn progress_report_due_at_ms(&self) -> Option<u64> {
         let notice_ms = self.sandbox.as_ref()?.launch.checkpoint.as_ref()?.notice_ms;
-        let is_stop_waiting = self.stop_signal_by_ms.is_some() && !self.journal.is_stopping();
+        let is_stop_waiting = self.stop_signal_at_ms.is_some() && !self.journal.is_stopping();
         // Progress is not part of the state that is sent to a new agent. So it is kept until an
         // agent is connected.
         self.journal.agent.as_ref()?;
-        self.reports.progress_due_ms(notice_ms, is_stop_waiting)
+        self.reports.progress_due_at_ms(notice_ms, is_stop_waiting)
     }
 
     /// When the next report, upload check or watcher signal is due.
-    pub(super) fn reports_due_ms(&self) -> Option<u64> {
+    pub(super) fn reports_due_at_ms(&self) -> Option<u64> {
         let upload_poll_at_ms =
-            self.reports.uploading.first().map(|_| sys::boot_ms() + UPLOAD_POLL_MS);
-        let due_times =
-            [self.checkpoint_report_due_ms(), self.progress_report_due_ms(), upload_poll_at_ms];
-        due_times.into_iter().chain([self.reports.watcher.due_ms()]).flatten().min()
+            self.reports.awaiting_upload.first().map(|_| sys::boot_ms() + UPLOAD_POLL_MS);
+        let due_times = [
+            self.checkpoint_report_due_at_ms(),
+            self.progress_report_due_at_ms(),
+            upload_poll_at_ms,
+        ];
+        due_times.into_iter().chain([self.reports.watcher.due_at_ms()]).flatten().min()
     }
 
     /// Sends the due reports to the agent, and replies to the processes that need not wait any
     /// longer.
     pub(super) fn serve_reports(&mut self) {
         let now_ms = sys::boot_ms();
-        self.serve_uploads(now_ms);
-        if self.checkpoint_report_due_ms().is_some_and(|due_at_ms| now_ms >= due_at_ms) {
+        self.poll_uploads(now_ms);
+        if self.checkpoint_report_due_at_ms().is_some_and(|due_at_ms| now_ms >= due_at_ms) {
             self.report_checkpoint();
         }
-        if self.progress_report_due_ms().is_some_and(|due_at_ms| now_ms >= due_at_ms) {
-            self.reports.has_progress = false;
-            self.reports.progress_sent_ms = Some(now_ms);
+        if self.progress_report_due_at_ms().is_some_and(|due_at_ms| now_ms >= due_at_ms) {
+            self.reports.has_unsent_progress = false;
+            self.reports.progress_sent_at_ms = Some(now_ms);
             self.journal.report(FromShim::CheckpointProgress);
         }
-        let is_healthy = self.running.as_ref().is_some_and(|running| running.failure.is_none());
+        let is_healthy =
+            self.running_task.as_ref().is_some_and(|running| running.failure.is_none());
         let is_stop_signal_pending = is_healthy && !self.journal.is_stopping();
-        let published_number = self.reports.published;
+        let published_number = self.reports.published_number;
         let can_reply = |waiter: &mut Waiter| {
-            waiter.published <= published_number
-                && !(waiter.awaits_signal && is_stop_signal_pending)
+            waiter.awaited_number <= published_number
+                && !(waiter.is_awaiting_stop_signal && is_stop_signal_pending)
         };
-        self.reports.waiters.extract_if(.., can_reply).for_each(|waiter| answer(waiter.wire, None));
+        self.reports
+            .waiters
+            .extract_if(.., can_reply)
+            .for_each(|waiter| send_reply(waiter.wire, None));
     }
 
     /// Sends the latest checkpoint to the agent, unless it has been sent.
     pub(super) fn report_checkpoint(&mut self) {
         let last_sent_number = self.reports.last_sent.map_or(0, |(number, _)| number);
         if let Some(latest) =
-            self.journal.checkpoint.clone().filter(|latest| latest.number > last_sent_number)
+            self.journal.last_checkpoint.clone().filter(|latest| latest.number > last_sent_number)
         {
             self.reports.last_sent = Some((latest.number, sys::boot_ms()));
             self.reports.is_stop_answered = latest.answers_stop;
@@ -344,40 +359,47 @@ impl Shim {
 mod tests {
     use super::*;
 
-    fn numbered(number: u64) -> CheckpointReport {
+    fn checkpoint_report(number: u64) -> CheckpointReport {
         CheckpointReport { number, uri: "/c/a".into(), step: number, answers_stop: false }
     }
 
     fn stop_answer(number: u64) -> CheckpointReport {
-        CheckpointReport { answers_stop: true, ..numbered(number) }
+        CheckpointReport { answers_stop: true, ..checkpoint_report(number) }
     }
 
     #[test]
-    fn one_checkpoint_is_in_flight_and_only_a_stop_overtakes_it() {
+    fn only_the_answer_to_a_stop_is_sent_while_a_checkpoint_is_in_flight() {
         let mut reports = Reports::default();
-        assert_eq!(reports.checkpoint_due_ms(&numbered(1)), Some(0));
+        assert_eq!(reports.checkpoint_due_at_ms(&checkpoint_report(1)), Some(0));
         reports.last_sent = Some((1, 50));
-        assert_eq!(reports.checkpoint_due_ms(&numbered(900)), None);
-        assert_eq!(reports.checkpoint_due_ms(&stop_answer(900)), Some(0));
-        reports.published = 1;
-        assert_eq!(reports.checkpoint_due_ms(&numbered(1)), None);
-        assert_eq!(reports.checkpoint_due_ms(&numbered(900)), Some(50 + CHECKPOINT_PAUSE_MS));
+        assert_eq!(reports.checkpoint_due_at_ms(&checkpoint_report(900)), None);
+        assert_eq!(reports.checkpoint_due_at_ms(&stop_answer(900)), Some(0));
+        reports.published_number = 1;
+        assert_eq!(reports.checkpoint_due_at_ms(&checkpoint_report(1)), None);
+        assert_eq!(
+            reports.checkpoint_due_at_ms(&checkpoint_report(900)),
+            Some(50 + CHECKPOINT_INTERVAL_MS_MIN)
+        );
         reports.last_sent = Some((900, 60));
         reports.is_stop_answered = true;
-        assert_eq!(reports.checkpoint_due_ms(&stop_answer(901)), None, "a stop is answered once");
+        assert_eq!(
+            reports.checkpoint_due_at_ms(&stop_answer(901)),
+            None,
+            "a stop is answered once"
+        );
     }
 
     #[test]
     fn progress_is_sent_once_unless_a_stop_waits() {
         let notice_ms = 8_000;
         let due_during_stop =
-            |reports: &Reports, notice_ms| reports.progress_due_ms(notice_ms, true);
-        let due_without_stop = |reports: &Reports| reports.progress_due_ms(notice_ms, false);
+            |reports: &Reports, notice_ms| reports.progress_due_at_ms(notice_ms, true);
+        let due_without_stop = |reports: &Reports| reports.progress_due_at_ms(notice_ms, false);
         let mut reports = Reports::default();
         assert_eq!(due_during_stop(&reports, notice_ms), None);
-        reports.has_progress = true;
+        reports.has_unsent_progress = true;
         assert_eq!(due_without_stop(&reports), Some(0));
-        reports.progress_sent_ms = Some(70);
+        reports.progress_sent_at_ms = Some(70);
         assert_eq!(due_without_stop(&reports), None);
         assert_eq!(due_during_stop(&reports, notice_ms), Some(2_070));
         assert_eq!(due_during_stop(&reports, 1), Some(570), "the interval has a minimum");
@@ -402,13 +424,17 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_file_names_no_checkpoint() {
+    fn a_damaged_checkpoint_file_is_ignored() {
         let shim_dir = tempfile::tempdir().unwrap();
-        saved_report::write(&shim_dir.path().join(CHECKPOINT), &numbered(3)).unwrap();
-        assert_eq!(saved_report::read_checkpoint(shim_dir.path()), Some(numbered(3)));
-        let mut bytes = std::fs::read(shim_dir.path().join(CHECKPOINT)).unwrap();
+        saved_report::write_report(
+            &shim_dir.path().join(CHECKPOINT_REPORT_FILE),
+            &checkpoint_report(3),
+        )
+        .unwrap();
+        assert_eq!(saved_report::read_checkpoint(shim_dir.path()), Some(checkpoint_report(3)));
+        let mut bytes = std::fs::read(shim_dir.path().join(CHECKPOINT_REPORT_FILE)).unwrap();
         bytes[8] ^= 1;
-        std::fs::write(shim_dir.path().join(CHECKPOINT), bytes).unwrap();
+        std::fs::write(shim_dir.path().join(CHECKPOINT_REPORT_FILE), bytes).unwrap();
         assert_eq!(saved_report::read_checkpoint(shim_dir.path()), None);
     }
 }

@@ -2,24 +2,24 @@
 
 use super::background_processes::BackgroundProcesses;
 use super::exec_sessions::ExecSessions;
-use super::fence::Fence;
-use super::gang::{Barrier, Gang};
+use super::fence::FencingDeadlines;
+use super::gang::{Barrier, GangNetwork};
 use super::journal::Journal;
 use super::kill_timer::KillTimer;
 use super::message::FromShim;
-use super::metrics::Metrics;
-use super::node_shutdown::NodeShutdown;
-use super::pipes::Pipes;
-use super::preparation::Preparation;
+use super::metrics::MetricsCollector;
+use super::node_shutdown::ShutdownDetector;
+use super::pipes::LogPipes;
+use super::preparation::StepExecution;
 use super::rank_server::RankServer;
 use super::record::Entry;
 use super::remote_exec::RemoteExec;
 use super::reports::Reports;
-use super::startup::Assigned;
-use super::task::Running;
+use super::startup::AssignmentResources;
+use super::task::RunningTask;
 use super::trial::Trial;
 use super::work::WorkSocket;
-use super::{GROUP, ShimError};
+use super::{SHIMS_CGROUP, ShimError};
 use crate::launch::Sandbox;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signalfd::SignalFd;
@@ -30,7 +30,7 @@ use std::path::PathBuf;
 use yard_agent_base::cgroup::OomCounters;
 use yard_agent_base::lease_file::LeaseFile;
 use yard_agent_base::prepare_error::PrepareError;
-use yard_agent_base::shim_dir::RECORD;
+use yard_agent_base::shim_dir::RECORD_FILE;
 use yard_agent_base::wire::Wire;
 use yard_agent_sys as sys;
 use yard_common::ExitCause;
@@ -45,50 +45,50 @@ const POLL_TIMEOUT_MS: u64 = 60_000;
 pub(super) struct Shim {
     /// The lock on the shim's directory, which is held until the shim exits.
     _lock: OwnedFd,
-    signals: SignalFd,
-    listener: UnixListener,
+    signal_fd: SignalFd,
+    agent_listener: UnixListener,
     /// The record, and the connection to the agent.
     pub(super) journal: Journal,
-    pub(super) lease: Option<LeaseFile>,
+    pub(super) lease_file: Option<LeaseFile>,
     /// The environment of the job's processes; `None` if it could not be created from the shim's
     /// input.
     pub(super) sandbox: Option<Sandbox>,
     /// The prepare step whose program is about to start or is running, if any.
-    pub(super) preparation: Option<Preparation>,
+    pub(super) preparation: Option<StepExecution>,
     pub(super) remote_exec: RemoteExec,
     /// The connections to the other nodes; `None` if this shim needs none.
-    pub(super) gang: Option<Gang>,
+    pub(super) gang: Option<GangNetwork>,
     /// Present while the shim waits for the other nodes to be prepared.
     pub(super) barrier: Option<Barrier>,
     /// The pipes that carry the ranks' stdout and stderr.
-    pub(super) pipes: Pipes,
+    pub(super) pipes: LogPipes,
     pub(super) exec_sessions: ExecSessions,
     /// The running task.
-    pub(super) running: Option<Running>,
+    pub(super) running_task: Option<RunningTask>,
     /// The PMI or PMIx server of the last task, if it needs one. The server outlives the local
     /// ranks, because ranks on other nodes may still request their data.
     pub(super) rank_server: Option<RankServer>,
     /// The cgroup's out-of-memory counters when the last task finished.
-    pub(super) out_of_memory: Option<OomCounters>,
+    pub(super) oom_counters: Option<OomCounters>,
     /// Main processes that have exited but are not reaped: task position and process id.
     pub(super) zombies: Vec<(u32, i32)>,
     /// When log sizes are checked next, while no agent is connected.
     pub(super) log_check_at_ms: Option<u64>,
-    pub(super) fence: Fence,
-    pub(super) node_shutdown: NodeShutdown,
+    pub(super) fence: FencingDeadlines,
+    pub(super) node_shutdown: ShutdownDetector,
     /// How long a task may run, as set by the agent.
     pub(super) time_limit_ms: Option<u64>,
     /// When the stop signal is sent at the latest. Set once a stop has requested a checkpoint.
-    pub(super) stop_signal_by_ms: Option<u64>,
+    pub(super) stop_signal_at_ms: Option<u64>,
     /// The job's checkpoint reports.
     pub(super) reports: Reports,
-    pub(super) metrics: Metrics,
+    pub(super) metrics: MetricsCollector,
     pub(super) trial: Trial,
-    pub(super) work: WorkSocket,
+    pub(super) work_socket: WorkSocket,
     /// The cluster's permission for a trial or a batch worker to continue.
     pub(super) permit: Option<Permit>,
     /// Whether a start is waiting for a valid lease.
-    pub(super) waits_for_lease: bool,
+    pub(super) is_waiting_for_lease: bool,
     /// Whether processes are being killed, and polled until they are gone.
     pub(super) is_killing: bool,
     pub(super) kill_timer: KillTimer,
@@ -109,32 +109,32 @@ impl Shim {
     ) -> Shim {
         Shim {
             _lock: lock,
-            signals: signal_fd,
-            listener: agent_listener,
+            signal_fd,
+            agent_listener,
             journal,
-            lease: lease_file,
+            lease_file,
             sandbox: None,
             preparation: None,
             remote_exec: RemoteExec::default(),
             gang: None,
             barrier: None,
-            pipes: Pipes::default(),
+            pipes: LogPipes::default(),
             exec_sessions: ExecSessions::default(),
-            running: None,
+            running_task: None,
             rank_server: None,
-            out_of_memory: None,
+            oom_counters: None,
             zombies: Vec::new(),
             log_check_at_ms: None,
-            fence: Fence::default(),
-            node_shutdown: NodeShutdown::default(),
+            fence: FencingDeadlines::default(),
+            node_shutdown: ShutdownDetector::default(),
             time_limit_ms: None,
-            stop_signal_by_ms: None,
+            stop_signal_at_ms: None,
             reports: Reports::default(),
-            metrics: Metrics::default(),
+            metrics: MetricsCollector::default(),
             trial: Trial::default(),
-            work: WorkSocket::default(),
+            work_socket: WorkSocket::default(),
             permit: None,
-            waits_for_lease: false,
+            is_waiting_for_lease: false,
             is_killing: false,
             kill_timer: KillTimer::default(),
             should_exit: false,
@@ -144,17 +144,17 @@ impl Shim {
     }
 
     /// Takes over an assignment whose input is valid, and starts preparing it.
-    pub(super) fn on_assigned(&mut self, resources: Assigned) -> Result<(), ShimError> {
-        let Assigned {
+    pub(super) fn on_assigned(&mut self, resources: AssignmentResources) -> Result<(), ShimError> {
+        let AssignmentResources {
             sandbox,
-            jobs: job_listener,
+            job_listener,
             gang,
-            exec_sessions: exec_listener,
-            metrics: metrics_listener,
-            work: work_listener,
+            exec_listener,
+            metrics_listener,
+            work_listener,
         } = resources;
-        self.work.listener = work_listener;
-        self.metrics = Metrics::new(metrics_listener);
+        self.work_socket.listener = work_listener;
+        self.metrics = MetricsCollector::new(metrics_listener);
         self.remote_exec = RemoteExec::new(job_listener);
         self.gang = gang;
         self.exec_sessions = ExecSessions::new(exec_listener);
@@ -164,16 +164,16 @@ impl Shim {
 
     /// Records and reports that preparation has failed. No task will run.
     pub(super) fn on_prepare_failed(&mut self, cause: ExitCause) -> Result<(), ShimError> {
-        self.journal.write(&Entry::Failed(cause))?;
-        self.journal.report(FromShim::Failed(cause));
+        self.journal.write(&Entry::PrepareFailed(cause))?;
+        self.journal.report(FromShim::PrepareFailed(cause));
         Ok(())
     }
 
     /// Runs the main loop until the agent sends the exit command.
     pub(super) fn run(mut self) -> Result<(), ShimError> {
         while !self.should_exit {
-            self.wait()?;
-            while let Ok(Some(signal)) = self.signals.read_signal() {
+            self.wait_for_event()?;
+            while let Ok(Some(signal)) = self.signal_fd.read_signal() {
                 self.node_shutdown.on_signal(signal.ssi_signo);
             }
             // Poll the children first, so that an earlier exit is not attributed to a new stop or
@@ -183,8 +183,8 @@ impl Shim {
             self.serve_gang()?;
             self.serve_remote_exec()?;
             self.serve_ranks()?;
-            self.check_rank_exits();
-            self.watch_mpi();
+            self.poll_rank_exit_pipes();
+            self.start_mpi_watcher_if_due();
             self.serve_exec_sessions();
             self.enforce_fence()?;
             self.enforce_time_limit();
@@ -199,14 +199,14 @@ impl Shim {
             self.serve_metrics();
             self.serve_work();
             self.enforce_log_limits();
-            self.make_durable()?;
-            let expects_more_events = self.running.is_some() || self.may_start();
-            self.journal.flush_events(expects_more_events);
+            self.flush_record_and_reap()?;
+            let expects_more_events = self.running_task.is_some() || self.may_start_task();
+            self.journal.send_events_if_due(expects_more_events);
             self.leave_agent_cgroup();
         }
         self.remote_exec.close();
         self.finish_metrics();
-        self.gang.iter_mut().for_each(Gang::close);
+        self.gang.iter_mut().for_each(GangNetwork::close);
         Ok(())
     }
 
@@ -214,24 +214,30 @@ impl Shim {
     /// a process can take milliseconds. So a shim that did not move while on standby moves only
     /// after its first process has started, or while it waits for the lease.
     fn leave_agent_cgroup(&mut self) {
-        let is_preparing = self.preparation.as_ref().is_some_and(Preparation::has_started);
-        let has_started = self.running.is_some() || self.journal.history.started > 0;
-        let is_due = is_preparing || has_started || self.waits_for_lease;
+        let is_preparing = self.preparation.as_ref().is_some_and(StepExecution::has_started);
+        let has_started =
+            self.running_task.is_some() || self.journal.recorded_state.started_count > 0;
+        let is_due = is_preparing || has_started || self.is_waiting_for_lease;
         if let Some(sandbox) =
             self.sandbox.as_ref().filter(|_| is_due && !self.has_left_agent_cgroup)
         {
             // The shim works even if it cannot move.
-            let _ = sandbox.orders.settings.cgroups().find(GROUP).enter_v2(&self.entered_cgroups);
+            let _ = sandbox
+                .input
+                .settings
+                .cgroups()
+                .cgroup_named(SHIMS_CGROUP)
+                .enter_v2(&self.entered_cgroups);
             self.has_left_agent_cgroup = true;
         }
     }
 
     /// Fails if entries of the record are waiting for disk space. No task may start then, since its
     /// start would be unknown if the shim died. Running tasks are not affected.
-    pub(super) fn check_record(&self) -> Result<(), PrepareError> {
+    pub(super) fn check_record_is_written(&self) -> Result<(), PrepareError> {
         let disk_full_error = || io::ErrorKind::StorageFull.into();
         if self.journal.has_unwritten_entries() {
-            Err(PrepareError::Scratch { path: RECORD.into(), source: disk_full_error() })
+            Err(PrepareError::CreatePath { path: RECORD_FILE.into(), source: disk_full_error() })
         } else {
             Ok(())
         }
@@ -239,27 +245,27 @@ impl Shim {
 
     /// Whether the shim still enforces the fencing deadline.
     pub(super) fn is_fence_armed(&self) -> bool {
-        self.journal.history.killing.is_none() && !self.journal.history.reaped
+        self.journal.recorded_state.kill_reason.is_none() && !self.journal.recorded_state.is_reaped
     }
 
     /// Sleeps until an event arrives or a timer is due. Meanwhile, copies the ranks' logs, reads
     /// their metrics and answers their MPI requests, none of which needs a pass of the main loop.
-    fn wait(&mut self) -> Result<(), ShimError> {
-        let mut due_at_ms = self.due_ms();
+    fn wait_for_event(&mut self) -> Result<(), ShimError> {
+        let mut due_at_ms = self.next_timer_at_ms();
         while self.poll_finds_only_rank_io(due_at_ms)? {
-            self.pump_logs();
+            self.copy_rank_logs();
             self.serve_metrics();
-            if self.answer_ranks() {
+            if self.answer_rank_requests() {
                 break;
             }
             // A rank may have entered a barrier, whose timeout must wake the loop. The wakeup time
             // only moves earlier, because ranks that write constantly would otherwise postpone it
             // forever.
-            let server_due_at_ms = self.rank_server.as_ref().and_then(RankServer::due_ms);
+            let server_due_at_ms = self.rank_server.as_ref().and_then(RankServer::due_at_ms);
             due_at_ms =
-                due_at_ms.into_iter().chain(server_due_at_ms).chain(self.metrics.due_ms()).min();
+                due_at_ms.into_iter().chain(server_due_at_ms).chain(self.metrics.due_at_ms()).min();
         }
-        self.pump_logs();
+        self.copy_rank_logs();
         Ok(())
     }
 
@@ -272,19 +278,19 @@ impl Shim {
             PollTimeout::try_from(remaining_ms).unwrap_or(PollTimeout::MAX)
         });
         let mut fds = vec![
-            PollFd::new(self.signals.as_fd(), PollFlags::POLLIN),
-            PollFd::new(self.listener.as_fd(), PollFlags::POLLIN),
+            PollFd::new(self.signal_fd.as_fd(), PollFlags::POLLIN),
+            PollFd::new(self.agent_listener.as_fd(), PollFlags::POLLIN),
         ];
         if let Some(agent) = &self.journal.agent {
             let write_flags =
                 if agent.has_pending_output() { PollFlags::POLLOUT } else { PollFlags::empty() };
             fds.push(PollFd::new(agent.fd(), PollFlags::POLLIN | write_flags));
         }
-        self.work.add_poll_fds(&mut fds);
+        self.work_socket.add_poll_fds(&mut fds);
         self.remote_exec.add_poll_fds(&mut fds);
         self.gang.iter().for_each(|gang| gang.add_poll_fds(&mut fds));
         self.exec_sessions.add_poll_fds(&mut fds);
-        if let Some(running) = &self.running {
+        if let Some(running) = &self.running_task {
             running.rank_exit_pipes.add_poll_fds(&mut fds);
         }
         let control_fd_count = fds.len();
@@ -304,59 +310,62 @@ impl Shim {
     }
 
     /// When the earliest timer is due.
-    fn due_ms(&self) -> Option<u64> {
+    fn next_timer_at_ms(&self) -> Option<u64> {
         let now_ms = sys::boot_ms();
         let fence_check_at_ms =
             Some(self.fence.check_at_ms).filter(|at_ms| *at_ms > 0 && self.is_fence_armed());
         // Before the first renewal there is no fencing deadline to wait for, so poll the lease.
-        let has_begun_work = self.journal.history.start_given || self.preparation.is_some();
+        let has_begun_work =
+            self.journal.recorded_state.has_received_start || self.preparation.is_some();
         let is_deadline_unknown =
             self.fence.check_at_ms == 0 && has_begun_work && self.is_fence_armed();
         let lease_poll_at_ms =
-            (self.waits_for_lease || is_deadline_unknown).then(|| now_ms + LEASE_POLL_MS);
-        let kill_poll_at_ms = self.is_killing.then(|| now_ms + self.kill_timer.pause_ms(now_ms));
-        let task = self.running.as_ref();
+            (self.is_waiting_for_lease || is_deadline_unknown).then(|| now_ms + LEASE_POLL_MS);
+        let kill_poll_at_ms =
+            self.is_killing.then(|| now_ms + self.kill_timer.poll_interval_ms(now_ms));
+        let task = self.running_task.as_ref();
         // During a stop, the agent decides when background processes are killed.
-        let is_stopping = self.is_killing || self.journal.history.signalled;
+        let is_stopping = self.is_killing || self.journal.recorded_state.has_sent_stop_signal;
         let background_processes =
-            task.and_then(|task| task.background.as_ref()).filter(|_| !is_stopping);
+            task.and_then(|task| task.background_processes.as_ref()).filter(|_| !is_stopping);
         let due_times = [
             fence_check_at_ms,
             lease_poll_at_ms,
             kill_poll_at_ms,
-            background_processes.map(BackgroundProcesses::due_ms),
+            background_processes.map(BackgroundProcesses::due_at_ms),
             task.and_then(|task| task.kill_at_ms),
-            self.preparation.as_ref().and_then(Preparation::due_ms),
-            self.journal.events.due_ms,
+            self.preparation.as_ref().and_then(StepExecution::due_at_ms),
+            self.journal.unsent_events.due_at_ms,
             self.log_check_at_ms,
-            self.exec_sessions.due_ms(),
-            self.checkpoint_due_ms(),
-            self.time_limit_due_ms(),
+            self.exec_sessions.due_at_ms(),
+            self.checkpoint_due_at_ms(),
+            self.time_limit_due_at_ms(),
             self.journal.flush_at_ms,
-            self.gang.as_ref().and_then(Gang::due_ms),
-            self.barrier.as_ref().and_then(Barrier::due_ms),
-            self.rank_server.as_ref().and_then(RankServer::due_ms),
+            self.gang.as_ref().and_then(GangNetwork::due_at_ms),
+            self.barrier.as_ref().and_then(Barrier::due_at_ms),
+            self.rank_server.as_ref().and_then(RankServer::due_at_ms),
             task.and_then(|task| task.mpi_watch.start_at_ms),
-            task.and_then(|task| task.stop.due_ms()),
-            task.and_then(|task| task.connections.as_ref()).map(|watch| watch.due_ms),
-            self.checkpoint_signal_due_ms(),
-            self.reports_due_ms(),
-            self.metrics.due_ms(),
+            task.and_then(|task| task.graceful_stop.due_at_ms()),
+            task.and_then(|task| task.connection_watch.as_ref())
+                .map(|watch| watch.next_sample_at_ms),
+            self.checkpoint_signal_due_at_ms(),
+            self.reports_due_at_ms(),
+            self.metrics.due_at_ms(),
         ];
         due_times.into_iter().flatten().min()
     }
 
     /// Flushes the record when that is due, and reaps the processes whose exits are durable.
-    fn make_durable(&mut self) -> Result<(), ShimError> {
-        self.journal.make_durable(!self.zombies.is_empty())?;
-        self.reap_durable()
+    fn flush_record_and_reap(&mut self) -> Result<(), ShimError> {
+        self.journal.flush_if_due(!self.zombies.is_empty())?;
+        self.reap_durable_exits()
     }
 
     /// Accepts connections from agents. A new agent replaces the old one, whose pending commands
     /// are executed first, so that none takes effect after the new agent has received the state.
     pub(super) fn accept_agents(&mut self) -> Result<(), ShimError> {
-        while let Some(stream) = yard_agent_base::wire::accept(&self.listener) {
-            if !yard_agent_base::wire::is_trusted(&stream, None) {
+        while let Some(stream) = yard_agent_base::wire::accept(&self.agent_listener) {
+            if !yard_agent_base::wire::is_peer_trusted(&stream, None) {
                 continue;
             }
             self.receive_agent_commands()?;
@@ -369,9 +378,9 @@ impl Shim {
             // The state that the new agent receives does not include stuck processes and slow
             // steps, so report them again.
             self.kill_timer.report_again();
-            self.preparation.iter_mut().for_each(Preparation::report_again);
+            self.preparation.iter_mut().for_each(StepExecution::report_again);
             self.barrier.iter_mut().for_each(Barrier::report_again);
-            self.gang.iter_mut().for_each(Gang::reset_unreachable);
+            self.gang.iter_mut().for_each(GangNetwork::reset_parent_unreachable);
         }
         Ok(())
     }

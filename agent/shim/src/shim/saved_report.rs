@@ -1,7 +1,7 @@
 //! Saves the job's latest checkpoint and progress in files, for an agent that finds the shim dead.
 //! Each file holds a CRC-32 checksum, followed by the report in CBOR.
 
-use super::CHECKPOINT;
+use super::CHECKPOINT_REPORT_FILE;
 use super::message::FromShim;
 use super::run::Shim;
 use minicbor::{Decode, Encode};
@@ -12,35 +12,35 @@ use std::path::Path;
 use yard_agent_base::shim_dir::log;
 use yard_core::agent::{CheckpointReport, Progress};
 
-const PROGRESS: &str = "progress";
+const PROGRESS_FILE: &str = "progress";
 
 /// Reads the job's last reported checkpoint from a shim's directory.
 pub fn read_checkpoint(shim_dir: &Path) -> Option<CheckpointReport> {
-    read(&shim_dir.join(CHECKPOINT))
+    read_report(&shim_dir.join(CHECKPOINT_REPORT_FILE))
 }
 
 /// Reads the job's last reported progress from a shim's directory.
 pub fn read_progress(shim_dir: &Path) -> Option<Progress> {
-    read(&shim_dir.join(PROGRESS))
+    read_report(&shim_dir.join(PROGRESS_FILE))
 }
 
 impl Shim {
     /// Saves the progress of a trial or a batch worker, and sends it to the agent.
     pub(super) fn report_progress(&mut self, progress: Progress) {
-        let is_new = self.journal.progress.as_ref() != Some(&progress);
+        let is_new = self.journal.last_progress.as_ref() != Some(&progress);
         let Some(sandbox) = self.sandbox.as_ref().filter(|_| is_new) else { return };
-        if let Err(error) = write(&sandbox.shim_dir.join(PROGRESS), &progress) {
+        if let Err(error) = write_report(&sandbox.shim_dir.join(PROGRESS_FILE), &progress) {
             // Remove the outdated file, or an agent that finds the shim dead would use it instead
             // of the newer report that it received.
-            let _ = fs::remove_file(sandbox.shim_dir.join(PROGRESS));
+            let _ = fs::remove_file(sandbox.shim_dir.join(PROGRESS_FILE));
             log(format_args!("cannot save the job's progress, keeping it in memory: {error}"));
         }
-        self.journal.progress = Some(progress.clone());
+        self.journal.last_progress = Some(progress.clone());
         self.journal.report(FromShim::Progress(progress));
     }
 }
 
-fn read<T: for<'b> Decode<'b, ()>>(path: &Path) -> Option<T> {
+fn read_report<T: for<'b> Decode<'b, ()>>(path: &Path) -> Option<T> {
     let bytes = fs::read(path).ok()?;
     let (checksum, body) = bytes.split_first_chunk::<4>()?;
     // The file is not flushed, so a power loss may leave it corrupt.
@@ -48,7 +48,7 @@ fn read<T: for<'b> Decode<'b, ()>>(path: &Path) -> Option<T> {
     minicbor::decode(body).ok().filter(|_| is_intact)
 }
 
-pub(super) fn write(path: &Path, report: &impl Encode<()>) -> io::Result<()> {
+pub(super) fn write_report(path: &Path, report: &impl Encode<()>) -> io::Result<()> {
     let body = minicbor::to_vec(report).map_err(io::Error::other)?;
     let temporary_path = path.with_extension("new");
     let mut file = fs::File::options()

@@ -20,12 +20,12 @@ use yard_agent_base::wire;
 use yard_agent_sys as sys;
 
 /// A shim that waits for an assignment.
-pub(super) struct Standby {
-    pub(super) stream: UnixStream,
+pub(super) struct StandbyShim {
+    pub(super) agent_stream: UnixStream,
     /// The cgroups that the agent told it to enter.
-    pub(super) groups: Vec<PathBuf>,
+    pub(super) cgroups: Vec<PathBuf>,
     /// The result of entering them.
-    pub(super) entered: Result<(), CgroupError>,
+    pub(super) enter_result: Result<(), CgroupError>,
 }
 
 /// The assignment that the agent hands over to a standby shim.
@@ -33,22 +33,23 @@ pub(super) struct Handover {
     pub(super) directory: PathBuf,
     pub(super) lock: OwnedFd,
     pub(super) log: OwnedFd,
-    pub(super) standby: Standby,
+    pub(super) standby: StandbyShim,
 }
 
-impl Standby {
+impl StandbyShim {
     /// Enters the cgroups. A failure is reported once the shim has an assignment.
-    pub(super) fn new(agent_stream: OwnedFd, cgroups: Vec<PathBuf>) -> Standby {
+    pub(super) fn new(agent_stream: OwnedFd, cgroups: Vec<PathBuf>) -> StandbyShim {
         let enter_result = cgroups.iter().try_for_each(|path| cgroup::enter(path));
-        Standby { stream: UnixStream::from(agent_stream), groups: cgroups, entered: enter_result }
+        StandbyShim { agent_stream: UnixStream::from(agent_stream), cgroups, enter_result }
     }
 
     /// Waits for an assignment. Returns `None` if the agent has exited.
-    pub(super) fn wait(mut self) -> io::Result<Option<Handover>> {
+    pub(super) fn wait_for_assignment(mut self) -> io::Result<Option<Handover>> {
         // If the agent has exited already, the read below detects that.
-        let _ = self.stream.write_all(&wire::frame(&FromShim::Standby));
+        let _ = self.agent_stream.write_all(&wire::encode_frame(&FromShim::Standby));
         let mut header = [0; 4];
-        let (received_bytes, fds) = match sys::receive_files(self.stream.as_fd(), &mut header) {
+        let (received_bytes, fds) = match sys::receive_files(self.agent_stream.as_fd(), &mut header)
+        {
             // The agent died without reading the `Standby` message.
             Err(error) if error.kind() == io::ErrorKind::ConnectionReset => return Ok(None),
             result => result?,
@@ -56,7 +57,7 @@ impl Standby {
         if received_bytes == 0 {
             return Ok(None);
         }
-        self.stream.read_exact(&mut header[received_bytes..])?;
+        self.agent_stream.read_exact(&mut header[received_bytes..])?;
         let path_len = u32::from_le_bytes(header) as usize;
         let [lock, log] = <[OwnedFd; 2]>::try_from(fds).map_err(|fds| {
             io::Error::other(format!("expected 2 file descriptors, received {}", fds.len()))
@@ -65,7 +66,7 @@ impl Standby {
             return Err(io::Error::other(format!("assignment path too long: {path_len} bytes")));
         }
         let mut path = vec![0; path_len];
-        self.stream.read_exact(&mut path)?;
+        self.agent_stream.read_exact(&mut path)?;
         let directory = PathBuf::from(OsString::from_vec(path));
         Ok(Some(Handover { directory, lock, log, standby: self }))
     }
@@ -102,16 +103,16 @@ mod tests {
     use super::*;
     use std::os::unix::fs::MetadataExt;
 
-    fn pair() -> (UnixStream, Standby) {
+    fn connected_standby() -> (UnixStream, StandbyShim) {
         let (agent_socket, shim_socket) = UnixStream::pair().unwrap();
-        (agent_socket, Standby::new(shim_socket.into(), Vec::new()))
+        (agent_socket, StandbyShim::new(shim_socket.into(), Vec::new()))
     }
 
     #[test]
     fn the_lock_is_held_throughout_the_handover() {
         let directory = tempfile::tempdir().unwrap();
         let create_file = |name| File::create(directory.path().join(name)).unwrap();
-        let (agent_socket, standby) = pair();
+        let (agent_socket, standby) = connected_standby();
         let lock = create_file("lock");
         let log = create_file("log");
         lock.try_lock().unwrap();
@@ -119,7 +120,7 @@ mod tests {
         drop(lock);
         let is_free = || create_file("lock").try_lock().is_ok();
         assert!(!is_free(), "the message holds the lock");
-        let handover = standby.wait().unwrap().unwrap();
+        let handover = standby.wait_for_assignment().unwrap().unwrap();
         assert_eq!(handover.directory, directory.path());
         let inode = File::from(handover.log).metadata().unwrap().ino();
         assert_eq!(inode, log.metadata().unwrap().ino());
@@ -132,7 +133,7 @@ mod tests {
     fn an_unread_handover_releases_the_lock() {
         let directory = tempfile::tempdir().unwrap();
         let lock = File::create(directory.path().join("lock")).unwrap();
-        let (agent_socket, standby) = pair();
+        let (agent_socket, standby) = connected_standby();
         lock.try_lock().unwrap();
         assign_standby(agent_socket.as_fd(), directory.path(), &lock, &lock).unwrap();
         drop(lock);
@@ -143,20 +144,20 @@ mod tests {
 
     #[test]
     fn a_standby_shim_stops_waiting_when_the_agent_exits() {
-        let (agent_socket, standby) = pair();
+        let (agent_socket, standby) = connected_standby();
         drop(agent_socket);
-        assert!(standby.wait().unwrap().is_none());
+        assert!(standby.wait_for_assignment().unwrap().is_none());
     }
 
     #[test]
     fn a_malformed_handover_is_an_error() {
-        let (mut agent_socket, standby) = pair();
+        let (mut agent_socket, standby) = connected_standby();
         // A header without file descriptors.
         agent_socket.write_all(&7u32.to_le_bytes()).unwrap();
-        assert!(standby.wait().is_err());
+        assert!(standby.wait_for_assignment().is_err());
         let long_path = PathBuf::from("x".repeat(SHIM_PATH_BYTES_MAX + 1));
         let file = File::open("/dev/null").unwrap();
-        let (agent_socket, _standby) = pair();
+        let (agent_socket, _standby) = connected_standby();
         assert!(assign_standby(agent_socket.as_fd(), &long_path, &file, &file).is_err());
     }
 }

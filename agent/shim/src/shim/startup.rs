@@ -2,14 +2,14 @@
 //! it creates its record, its sockets and an empty sandbox.
 
 use super::ShimError;
-use super::gang::Gang;
+use super::gang::GangNetwork;
 use super::journal::Journal;
 use super::message::FromShim;
-use super::record::{Entry, History, Writer};
+use super::record::{Entry, RecordWriter, RecordedState};
 use super::run::Shim;
-use super::standby::{Handover, Standby};
+use super::standby::{Handover, StandbyShim};
 use crate::gang::LocalGang;
-use crate::launch::{Orders, Sandbox};
+use crate::launch::{Sandbox, ShimInput};
 use nix::sys::signal::{SigSet, SigmaskHow, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use std::fs::{File, Permissions};
@@ -22,10 +22,11 @@ use yard_agent_base::lease_file::LeaseFile;
 use yard_agent_base::paths::Paths;
 use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_base::shim_dir::{
-    DETAIL, EXEC_SOCKET, GANG, METRICS_SOCKET, RECORD, SOCKET, WORK_SOCKET,
+    AGENT_SOCKET, EXEC_SOCKET, GANG_SOCKET, METRICS_SOCKET, RECORD_FILE, SHIM_INPUT_FILE,
+    WORK_SOCKET,
 };
 use yard_agent_base::task_files::write_prepare_error;
-use yard_agent_base::wire::{self, Wire, short_path};
+use yard_agent_base::wire::{self, Wire, short_socket_path};
 use yard_agent_sys as sys;
 use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
@@ -34,7 +35,7 @@ use yard_common::limits::DETAIL_BYTES_MAX;
 /// A shim that has received an assignment, with the descriptor that signals its children's exits.
 pub(super) struct Startup {
     handover: Handover,
-    signals: SignalFd,
+    signal_fd: SignalFd,
 }
 
 fn io_error(step: &'static str) -> impl Fn(io::Error) -> ShimError {
@@ -52,48 +53,50 @@ pub(super) fn stand_by(cgroups: Vec<PathBuf>) -> Result<Option<Startup>, ShimErr
     let _ = nix::unistd::setsid();
     let agent_stream = sys::take_stdin().map_err(io_error("take over the agent connection"))?;
     nix::sys::prctl::set_child_subreaper(true).map_err(errno_error("become a subreaper"))?;
-    let signal_fd = signals().map_err(errno_error("set up signals"))?;
+    let signal_fd = set_up_signals().map_err(errno_error("set up signals"))?;
     // The OOM killer should choose the shim last. An unprivileged shim cannot set this.
     let _ = std::fs::write("/proc/self/oom_score_adj", "-999");
-    sys::leave_keyring();
+    sys::join_new_session_keyring();
     // Other users must be able to traverse new directories, whatever the agent's umask is.
     nix::sys::stat::umask(nix::sys::stat::Mode::from_bits_truncate(0o022));
-    let standby = Standby::new(agent_stream, cgroups);
-    let handover = standby.wait().map_err(io_error("wait for an assignment"))?;
-    Ok(handover.map(|handover| Startup { handover, signals: signal_fd }))
+    let standby = StandbyShim::new(agent_stream, cgroups);
+    let handover = standby.wait_for_assignment().map_err(io_error("wait for an assignment"))?;
+    Ok(handover.map(|handover| Startup { handover, signal_fd }))
 }
 
 /// Does the setup between the handover and the main loop. A full disk is reported to the agent.
-pub(super) fn setup(startup: Startup) -> Result<Shim, ShimError> {
-    let agent_stream = startup.handover.standby.stream.try_clone();
+pub(super) fn start_assignment(startup: Startup) -> Result<Shim, ShimError> {
+    let agent_stream = startup.handover.standby.agent_stream.try_clone();
     create_shim(startup).inspect_err(|error| {
-        if error.is_full()
+        if error.is_disk_full()
             && let Ok(mut agent_stream) = agent_stream
         {
             // The shim cannot run without a record, but it can still report the reason.
-            let failure_message = FromShim::Failed(ExitCause::PrepareFailed(PrepareStep::Disk));
-            let _ = agent_stream.write_all(&wire::frame(&failure_message));
+            let failure_message =
+                FromShim::PrepareFailed(ExitCause::PrepareFailed(PrepareStep::Disk));
+            let _ = agent_stream.write_all(&wire::encode_frame(&failure_message));
         }
     })
 }
 
 fn create_shim(startup: Startup) -> Result<Shim, ShimError> {
-    let Startup { handover, signals: signal_fd } = startup;
+    let Startup { handover, signal_fd } = startup;
     let Handover { directory, lock, log, standby } = handover;
     let directory = directory.as_path();
     nix::unistd::dup2_stderr(log).map_err(errno_error("open the log"))?;
     std::env::set_current_dir(directory).map_err(io_error("enter the shim directory"))?;
     let directory_fd = File::open(directory).map_err(io_error("open the shim directory"))?;
-    let input = read_orders(directory);
-    let mut record = Writer::create(&directory.join(RECORD)).map_err(ShimError::Record)?;
-    let mut recorded_state = History::default();
-    let agent_listener =
-        listen(&directory_fd, directory, SOCKET).map_err(io_error("listen on the shim socket"))?;
+    let input = read_input(directory);
+    let mut record =
+        RecordWriter::create(&directory.join(RECORD_FILE)).map_err(ShimError::Record)?;
+    let mut recorded_state = RecordedState::default();
+    let agent_listener = listen(&directory_fd, directory, AGENT_SOCKET)
+        .map_err(io_error("listen on the shim socket"))?;
     let first_entry = input.as_ref().map(|input| Entry::Created {
         id: input.id,
         job: input.assignment.job,
-        boot: input.settings.boot,
-        at_ms: sys::boot_ms(),
+        boot_id: input.settings.boot_id,
+        created_at_ms: sys::boot_ms(),
     });
     if let Ok(first_entry) = &first_entry {
         record.append(first_entry).map_err(ShimError::Record)?;
@@ -102,9 +105,9 @@ fn create_shim(startup: Startup) -> Result<Shim, ShimError> {
         }
         recorded_state.apply(first_entry);
     }
-    let open_lease_file = |input: &Orders| {
-        let path = Paths::new(&input.settings.root).lease();
-        LeaseFile::create(&path, input.settings.boot)
+    let open_lease_file = |input: &ShimInput| {
+        let path = Paths::new(&input.settings.data_directory).lease_file();
+        LeaseFile::open_or_create(&path, input.settings.boot_id)
     };
     // Without the lease file, no task could ever start, and no error would be reported.
     let lease_file = input
@@ -113,12 +116,14 @@ fn create_shim(startup: Startup) -> Result<Shim, ShimError> {
         .map(open_lease_file)
         .transpose()
         .map_err(io_error("open the lease file"))?;
-    let resources =
-        input.and_then(|input| assign(input, directory, &directory_fd, standby.entered));
-    let agent_wire = Wire::new(standby.stream).map_err(io_error("set up the agent connection"))?;
+    let resources = input.and_then(|input| {
+        create_resources_or_log_error(input, directory, &directory_fd, standby.enter_result)
+    });
+    let agent_wire =
+        Wire::new(standby.agent_stream).map_err(io_error("set up the agent connection"))?;
     let journal = Journal::new(record, recorded_state, agent_wire);
     let mut shim = Shim::new(lock, signal_fd, agent_listener, journal, lease_file);
-    shim.entered_cgroups = standby.groups;
+    shim.entered_cgroups = standby.cgroups;
     match resources {
         Ok(resources) => shim.on_assigned(resources)?,
         Err(error) => shim.fail_preparation(&error)?,
@@ -127,38 +132,38 @@ fn create_shim(startup: Startup) -> Result<Shim, ShimError> {
 }
 
 /// The sandbox and the sockets of an assignment whose input is valid.
-pub(super) struct Assigned {
+pub(super) struct AssignmentResources {
     pub(super) sandbox: Sandbox,
     /// The job socket, for remote commands and reports.
-    pub(super) jobs: Option<UnixListener>,
-    pub(super) gang: Option<Gang>,
-    pub(super) exec_sessions: UnixListener,
-    pub(super) metrics: UnixListener,
-    pub(super) work: Option<UnixListener>,
+    pub(super) job_listener: Option<UnixListener>,
+    pub(super) gang: Option<GangNetwork>,
+    pub(super) exec_listener: UnixListener,
+    pub(super) metrics_listener: UnixListener,
+    pub(super) work_listener: Option<UnixListener>,
 }
 
-fn read_orders(directory: &Path) -> Result<Orders, PrepareError> {
-    let bytes = std::fs::read(directory.join(DETAIL))
-        .map_err(|error| PrepareError::Details(error.to_string()))?;
+fn read_input(directory: &Path) -> Result<ShimInput, PrepareError> {
+    let bytes = std::fs::read(directory.join(SHIM_INPUT_FILE))
+        .map_err(|error| PrepareError::UnreadableShimInput(error.to_string()))?;
     if bytes.len() > 2 * DETAIL_BYTES_MAX {
-        return Err(PrepareError::Details(format!("{} bytes", bytes.len())));
+        return Err(PrepareError::UnreadableShimInput(format!("{} bytes", bytes.len())));
     }
-    Orders::from_bytes(&bytes)
+    ShimInput::from_bytes(&bytes)
 }
 
 /// Creates the assignment's resources, unless the shim could not enter its cgroups. Writes any
 /// error to the logs of the first task.
-fn assign(
-    input: Orders,
+fn create_resources_or_log_error(
+    input: ShimInput,
     directory: &Path,
     directory_fd: &File,
     enter_result: Result<(), CgroupError>,
-) -> Result<Assigned, PrepareError> {
+) -> Result<AssignmentResources, PrepareError> {
     let log_directory = input.chain.tasks().next().map(|(task, attempt)| {
-        Paths::new(&input.settings.root).attempt_logs(input.assignment.job, task, attempt)
+        Paths::new(&input.settings.data_directory).attempt_logs(input.assignment.job, task, attempt)
     });
     let enter_result = enter_result.map_err(PrepareError::from);
-    let resources = enter_result.and_then(|()| create_assigned(input, directory, directory_fd));
+    let resources = enter_result.and_then(|()| create_resources(input, directory, directory_fd));
     // The agent receives only the failed step, which does not show the user which value was wrong.
     if let (Err(error), Some(log_directory)) = (&resources, log_directory) {
         write_prepare_error(&log_directory, &error.to_string());
@@ -166,16 +171,16 @@ fn assign(
     resources
 }
 
-fn create_assigned(
-    input: Orders,
+fn create_resources(
+    input: ShimInput,
     directory: &Path,
     directory_fd: &File,
-) -> Result<Assigned, PrepareError> {
+) -> Result<AssignmentResources, PrepareError> {
     let sandbox = Sandbox::new(input, directory)?;
-    let input = &sandbox.orders;
+    let input = &sandbox.input;
     let mut job_listener = None;
-    if let Some(path) = sandbox.socket() {
-        let scratch_error = |source| PrepareError::Scratch { path: path.clone(), source };
+    if let Some(path) = sandbox.job_socket_path() {
+        let scratch_error = |source| PrepareError::CreatePath { path: path.clone(), source };
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or("job.sock");
         job_listener = Some(listen(directory_fd, directory, name).map_err(scratch_error)?);
         sandbox.account.chown(&path)?;
@@ -183,45 +188,50 @@ fn create_assigned(
     let needs_gang_link = input.assignment.needs_gang_link(input.settings.gang_dir.is_some());
     let gang = needs_gang_link.then(|| join_gang(input, directory_fd, directory)).transpose()?;
     let scratch_error =
-        |source| PrepareError::Scratch { path: directory.join(EXEC_SOCKET), source };
+        |source| PrepareError::CreatePath { path: directory.join(EXEC_SOCKET), source };
     let exec_listener = listen(directory_fd, directory, EXEC_SOCKET).map_err(scratch_error)?;
     let listen_for_job = |name| {
         let path = directory.join(name);
-        let scratch_error = |source| PrepareError::Scratch { path: path.clone(), source };
+        let scratch_error = |source| PrepareError::CreatePath { path: path.clone(), source };
         let listener = listen(directory_fd, directory, name).map_err(scratch_error)?;
         sandbox.account.chown(&path).map(|()| listener)
     };
     let metrics_listener = listen_for_job(METRICS_SOCKET)?;
     let work_listener =
         sandbox.launch.worker.as_ref().map(|_| listen_for_job(WORK_SOCKET)).transpose()?;
-    Ok(Assigned {
+    Ok(AssignmentResources {
         sandbox,
-        jobs: job_listener,
+        job_listener,
         gang,
-        exec_sessions: exec_listener,
-        metrics: metrics_listener,
-        work: work_listener,
+        exec_listener,
+        metrics_listener,
+        work_listener,
     })
 }
 
 /// Listens for the other nodes of the gang. They connect directly if all run on one host, and
 /// otherwise through the agents.
-fn join_gang(input: &Orders, directory_fd: &File, directory: &Path) -> Result<Gang, PrepareError> {
-    let Orders { id, assignment, settings, .. } = input;
+fn join_gang(
+    input: &ShimInput,
+    directory_fd: &File,
+    directory: &Path,
+) -> Result<GangNetwork, PrepareError> {
+    let ShimInput { id, assignment, settings, .. } = input;
     let local_gang =
         settings.gang_dir.as_ref().map(|path| LocalGang::new(path.into(), id.allocation));
     let listener = match &local_gang {
         Some(local_gang) => local_gang.listen(assignment.node_rank),
-        None => listen(directory_fd, directory, GANG),
+        None => listen(directory_fd, directory, GANG_SOCKET),
     };
-    let scratch_error = |source| PrepareError::Scratch { path: directory.join(GANG), source };
+    let scratch_error =
+        |source| PrepareError::CreatePath { path: directory.join(GANG_SOCKET), source };
     // A gang has at most 10,000 nodes, so the cast is safe.
     let rank_and_gang_size = (assignment.node_rank, assignment.nodes.len() as u32);
-    Ok(Gang::new(rank_and_gang_size, Some(listener.map_err(scratch_error)?), local_gang))
+    Ok(GangNetwork::new(rank_and_gang_size, Some(listener.map_err(scratch_error)?), local_gang))
 }
 
 fn listen(directory_fd: &File, directory: &Path, name: &str) -> io::Result<UnixListener> {
-    let listener = UnixListener::bind(short_path(directory_fd, name))?;
+    let listener = UnixListener::bind(short_socket_path(directory_fd, name))?;
     std::fs::set_permissions(directory.join(name), Permissions::from_mode(0o600))?;
     listener.set_nonblocking(true)?;
     Ok(listener)
@@ -230,9 +240,9 @@ fn listen(directory_fd: &File, directory: &Path, name: &str) -> io::Result<UnixL
 /// Ignores the signals that stop services, and returns a descriptor for SIGCHLD. The descriptor
 /// also receives SIGTERM, for `node_shutdown`, because Linux queues a blocked signal even if it is
 /// ignored.
-fn signals() -> nix::Result<SignalFd> {
+fn set_up_signals() -> nix::Result<SignalFd> {
     for signal in [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP, Signal::SIGQUIT] {
-        sys::ignore(signal)?;
+        sys::ignore_signal(signal)?;
     }
     let mask = SigSet::from_iter([Signal::SIGCHLD, Signal::SIGTERM]);
     nix::sys::signal::sigprocmask(SigmaskHow::SIG_BLOCK, Some(&mask), None)?;

@@ -5,15 +5,15 @@ use super::background_processes::BackgroundProcesses;
 use super::checkpoint::TimedRequests;
 use super::connections::ConnectionWatch;
 use super::mpi_watch::MpiWatch;
-use super::pipes::Pipes;
-use super::pmi::PmiRanks;
+use super::pipes::LogPipes;
+use super::pmi::PmiService;
 use super::rank_exit_pipes::RankExitPipes;
 use super::rank_server::RankServer;
 use super::record::{Entry, KillReason, MainProcess};
 use super::run::Shim;
 use super::signals::{CheckpointSignal, GracefulStop};
-use crate::launch::{CheckpointRequest, NodeRole, Process, Sandbox, TaskPlan};
-use crate::limits::{SHIM_STARTS_AHEAD, SIBLING_GRACE_MS};
+use crate::launch::{CheckpointRequester, NodeRole, Process, Sandbox, TaskPlan};
+use crate::limits::{SHIM_STARTS_AHEAD_MAX, SIBLING_RANK_GRACE_MS};
 use nix::libc;
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -29,7 +29,7 @@ use yard_agent_base::task_files::{open_owned_stream, write_prepare_error};
 use yard_agent_sys as sys;
 use yard_agent_sys::{Program, SessionKind, StartError, StartStep, WaitStatus};
 use yard_common::ExitCause;
-use yard_common::cause::{LostReason, PrepareStep, start_words};
+use yard_common::cause::{LostReason, PrepareStep, start_error_text};
 use yard_common::id::AttemptNumber;
 
 /// How long after the start a failure may be due to a port conflict. After that, the ranks are
@@ -37,7 +37,7 @@ use yard_common::id::AttemptNumber;
 const RENDEZVOUS_WINDOW_MS: u64 = 600_000;
 
 /// The minimum size of the stderr tail that users are shown.
-const LAST_LINES_BYTES: u64 = 1_000;
+const STDERR_TAIL_BYTES: u64 = 1_000;
 
 /// The index of stdout among the log files of a [`Process`].
 const STDOUT: usize = 0;
@@ -46,28 +46,28 @@ const STDERR: usize = 1;
 
 /// The running task.
 #[derive(Debug)]
-pub(super) struct Running {
+pub(super) struct RunningTask {
     /// The task's position in the chain.
     pub(super) position: u32,
     pub(super) plan: TaskPlan,
-    pub(super) mains: Vec<Main>,
+    pub(super) main_processes: Vec<TaskProcess>,
     /// When the task started, by the boot clock.
-    pub(super) started_ms: u64,
+    pub(super) started_at_ms: u64,
     /// The first failure, which becomes the task's exit cause, and the local rank responsible.
     pub(super) failure: Option<(ExitCause, Option<u32>)>,
     /// When the remaining ranks are killed, after a failure, a timeout or fencing.
     pub(super) kill_at_ms: Option<u64>,
     /// Whether a remote command was run for the gang's launcher.
-    pub(super) has_run_helper: bool,
+    pub(super) has_run_remote_command: bool,
     /// Whether every process got the stop signal (`stop.to: all`).
     pub(super) has_signalled_all: bool,
     /// Tracks the descendants of the main processes that got the stop signal.
-    pub(super) stop: GracefulStop,
+    pub(super) graceful_stop: GracefulStop,
     /// Whether the task was stopped because the node lost its lease. It is killed at the fencing
     /// deadline.
     pub(super) is_fenced: bool,
     /// The processes that outlive the main processes; `None` until there are any.
-    pub(super) background: Option<BackgroundProcesses>,
+    pub(super) background_processes: Option<BackgroundProcesses>,
     /// The daemons that remote commands left behind to serve the launcher.
     pub(super) daemons: BTreeSet<i32>,
     /// The first local rank that exited without `MPI_Finalize`.
@@ -77,17 +77,17 @@ pub(super) struct Running {
     /// Checks that the ranks load the expected MPI library.
     pub(super) mpi_watch: MpiWatch,
     /// The cgroup's out-of-memory counters before the task started.
-    out_of_memory: OomCounters,
+    oom_counters_at_start: OomCounters,
     /// The timed checkpoint requests that the task has received.
     pub(super) timed_requests: TimedRequests,
     pub(super) checkpoint_signal: CheckpointSignal,
     /// Checks that the gang's nodes connect to each other; `None` once they have.
-    pub(super) connections: Option<ConnectionWatch>,
+    pub(super) connection_watch: Option<ConnectionWatch>,
 }
 
 /// A process that the shim itself started for the task: a rank or a launcher.
 #[derive(Debug)]
-pub(super) struct Main {
+pub(super) struct TaskProcess {
     /// Its local rank; `None` for a launcher.
     pub(super) rank: Option<u32>,
     pub(super) pid: i32,
@@ -95,26 +95,31 @@ pub(super) struct Main {
     pub(super) status: Option<WaitStatus>,
 }
 
-impl Running {
+impl RunningTask {
     /// Creates a task that is about to start, and removes any earlier checkpoint request file.
     /// `oom_counters` are the cgroup's current counters.
-    fn new(position: u32, plan: TaskPlan, sandbox: &Sandbox, oom_counters: OomCounters) -> Running {
-        sandbox.checkpoint().iter().for_each(CheckpointRequest::clear);
-        Running {
+    fn new(
+        position: u32,
+        plan: TaskPlan,
+        sandbox: &Sandbox,
+        oom_counters: OomCounters,
+    ) -> RunningTask {
+        sandbox.checkpoint_requester().iter().for_each(CheckpointRequester::remove_request);
+        RunningTask {
             position,
-            started_ms: sys::boot_ms(),
+            started_at_ms: sys::boot_ms(),
             timed_requests: TimedRequests::default(),
             checkpoint_signal: CheckpointSignal::default(),
-            connections: ConnectionWatch::new(&plan, sandbox),
-            stop: GracefulStop::default(),
-            out_of_memory: oom_counters,
-            mains: Vec::new(),
+            connection_watch: ConnectionWatch::new(&plan, sandbox),
+            graceful_stop: GracefulStop::default(),
+            oom_counters_at_start: oom_counters,
+            main_processes: Vec::new(),
             failure: None,
             kill_at_ms: None,
             is_fenced: false,
-            has_run_helper: false,
+            has_run_remote_command: false,
             has_signalled_all: false,
-            background: None,
+            background_processes: None,
             daemons: BTreeSet::new(),
             unfinalized_rank: None,
             rank_exit_pipes: RankExitPipes::new(&plan, sandbox),
@@ -125,164 +130,172 @@ impl Running {
 
     /// Whether every main process has exited. Always false on a node that only runs remote
     /// commands, which is finished when those have exited; see `reap`.
-    pub(super) fn is_over(&self) -> bool {
-        self.plan.part != NodeRole::Helpers && self.mains.iter().all(|main| main.status.is_some())
+    pub(super) fn have_main_processes_exited(&self) -> bool {
+        self.plan.role != NodeRole::RunsRemoteCommands
+            && self.main_processes.iter().all(|main| main.status.is_some())
     }
 
     /// The pids of the main processes that still run.
-    pub(super) fn live_mains(&self) -> Vec<i32> {
-        self.mains.iter().filter(|main| main.status.is_none()).map(|main| main.pid).collect()
+    pub(super) fn live_main_pids(&self) -> Vec<i32> {
+        self.main_processes
+            .iter()
+            .filter(|main| main.status.is_none())
+            .map(|main| main.pid)
+            .collect()
     }
 
     /// Sends the stop signal.
-    pub(super) fn signal(&mut self, sandbox: &Sandbox) {
+    pub(super) fn send_stop_signal(&mut self, sandbox: &Sandbox) {
         self.has_signalled_all |= sandbox.launch.stop.to_all;
-        self.stop.begin(sandbox, self.plan.part, &self.live_mains());
+        self.graceful_stop.begin(sandbox, self.plan.role, &self.live_main_pids());
     }
 }
 
 impl Shim {
     /// Advances the assignment: stops, kills, prepare steps and the start of the next task.
     pub(super) fn advance(&mut self) -> Result<(), ShimError> {
-        let kill_at_ms = self.running.as_ref().and_then(|running| running.kill_at_ms);
+        let kill_at_ms = self.running_task.as_ref().and_then(|running| running.kill_at_ms);
         if kill_at_ms.is_some_and(|at_ms| sys::boot_ms() >= at_ms) {
-            self.is_killing |= self.should_kill_ranks();
+            self.is_killing |= self.handle_kill_deadline();
         }
-        if let (Some(running), Some(sandbox)) = (&mut self.running, &self.sandbox) {
-            running.stop.poll(sandbox.launch.stop.signal);
+        if let (Some(running), Some(sandbox)) = (&mut self.running_task, &self.sandbox) {
+            running.graceful_stop.poll(sandbox.launch.stop.signal);
         }
         // The task may have been waiting only for the processes that got the stop signal.
-        self.end_task_if_over()?;
+        self.finish_task_if_done()?;
         self.advance_preparation()?;
         self.advance_kill()?;
         // The kill may just have removed the leftover processes of a step's program.
         self.advance_preparation()?;
         // If a task fails to start, try the next one.
-        while self.may_start() && !self.start_next()? {}
+        while self.may_start_task() && !self.try_start_next_task()? {}
         Ok(())
     }
 
-    pub(super) fn may_start(&self) -> bool {
-        let history = &self.journal.history;
-        history.prepared
-            && history.start_given
-            && !history.signalled
-            && history.killing.is_none()
-            && self.running.is_none()
+    pub(super) fn may_start_task(&self) -> bool {
+        let history = &self.journal.recorded_state;
+        history.is_prepared
+            && history.has_received_start
+            && !history.has_sent_stop_signal
+            && history.kill_reason.is_none()
+            && self.running_task.is_none()
             && !self.is_killing
-            && (history.endings.len() as u32) < history.len
-            && (history.endings.len() as u32) < self.journal.durable + SHIM_STARTS_AHEAD
+            && (history.exits.len() as u32) < history.effective_len
+            && (history.exits.len() as u32)
+                < self.journal.durable_exit_count + SHIM_STARTS_AHEAD_MAX
     }
 
     /// Starts the next task, if the lease allows it. Returns `false` if the task failed without
     /// starting, and `true` if it runs or has to wait.
-    fn start_next(&mut self) -> Result<bool, ShimError> {
-        let lease = self.lease.as_ref().and_then(LeaseFile::read);
-        let lease_expires_at_ms = lease.map_or(0, |lease| lease.strict_ms);
+    fn try_start_next_task(&mut self) -> Result<bool, ShimError> {
+        let lease = self.lease_file.as_ref().and_then(LeaseFile::read);
+        let lease_expires_at_ms = lease.map_or(0, |lease| lease.strict_until_ms);
         if sys::boot_ms() >= lease_expires_at_ms {
-            self.waits_for_lease = true;
+            self.is_waiting_for_lease = true;
             return Ok(true);
         }
-        let position = self.journal.ended();
+        let position = self.journal.exit_count();
         let server_readiness = self.ensure_pmix_server(position, lease_expires_at_ms);
         if matches!(server_readiness, Ok(false)) {
             return Ok(true);
         }
-        if self.journal.history.starting <= position {
+        if self.journal.recorded_state.starting_count <= position {
             self.journal.write(&Entry::Starting(position))?;
         }
         let Some(sandbox) = &self.sandbox else { return Ok(true) };
-        let Some((task, attempt)) = sandbox.orders.chain.tasks().nth(position as usize) else {
+        let Some((task, attempt)) = sandbox.input.chain.tasks().nth(position as usize) else {
             return Ok(true);
         };
         let plan_result = server_readiness
-            .and_then(|_| self.check_record())
-            .and_then(|()| sandbox.task(task, attempt))
+            .and_then(|_| self.check_record_is_written())
+            .and_then(|()| sandbox.plan_task(task, attempt))
             .and_then(|plan| RankServer::install(plan, &mut self.rank_server, sandbox));
         let plan = match plan_result {
             Ok(plan) => plan,
             Err(error) => {
                 explain_prepare_error(sandbox, task, attempt, &error);
-                self.waits_for_lease = false;
+                self.is_waiting_for_lease = false;
                 self.record_start_failure(position, ExitCause::PrepareFailed(error.step()), None)?;
                 return Ok(false);
             }
         };
         // No process of the job runs between two tasks, so the last counters are still current.
-        let oom_counters = self.out_of_memory.unwrap_or_else(|| sandbox.cgroup.out_of_memory());
-        let mut running = Running::new(position, plan, sandbox, oom_counters);
-        let pmi = self.rank_server.as_mut().and_then(RankServer::pmi);
+        let oom_counters = self.oom_counters.unwrap_or_else(|| sandbox.cgroup.oom_counters());
+        let mut running = RunningTask::new(position, plan, sandbox, oom_counters);
+        let pmi = self.rank_server.as_mut().and_then(RankServer::as_pmi_mut);
         let (first_error, failed_rank) =
-            start_all(sandbox, &mut running, lease_expires_at_ms, (&mut self.pipes, pmi)).unzip();
+            start_all_processes(sandbox, &mut running, lease_expires_at_ms, (&mut self.pipes, pmi))
+                .unzip();
         let failed_rank = failed_rank.flatten();
-        if running.mains.is_empty()
+        if running.main_processes.is_empty()
             && first_error.is_some_and(|error| error.step == StartStep::Deadline)
         {
             self.journal.write(&Entry::StartCancelled(position))?;
-            self.waits_for_lease = true;
+            self.is_waiting_for_lease = true;
             return Ok(true);
         }
-        self.waits_for_lease = false;
-        if running.mains.is_empty()
+        self.is_waiting_for_lease = false;
+        if running.main_processes.is_empty()
             && let Some(error) = first_error
         {
-            self.record_start_failure(position, cause_of_start(error), failed_rank)?;
+            self.record_start_failure(position, exit_cause_of_start_error(error), failed_rank)?;
             return Ok(false);
         }
         if let Some(error) = first_error {
             // Only some processes started: the task has failed, and they are killed.
-            running.failure = Some((cause_of_start(error), failed_rank));
+            running.failure = Some((exit_cause_of_start_error(error), failed_rank));
             self.is_killing = true;
         }
-        let processes = running.mains.iter().map(|main| MainProcess {
+        let processes = running.main_processes.iter().map(|main| MainProcess {
             rank: main.rank,
             pid: main.pid,
-            started: process::stat(main.pid).map_or(0, |stat| stat.started),
+            start_ticks: process::stat(main.pid).map_or(0, |stat| stat.start_ticks),
         });
         let processes = processes.collect();
-        self.running = Some(running);
+        self.running_task = Some(running);
         self.journal.write(&Entry::Started { position, processes })?;
-        self.journal.events.started(position + 1);
+        self.journal.unsent_events.record_started(position + 1);
         Ok(true)
     }
 
     /// Records the exit of a main process.
-    pub(super) fn main_ended(&mut self, index: usize, status: WaitStatus) -> Result<(), ShimError> {
-        let Some(running) = &mut self.running else { return Ok(()) };
-        let main = &mut running.mains[index];
+    pub(super) fn on_main_process_exited(
+        &mut self,
+        index: usize,
+        status: WaitStatus,
+    ) -> Result<(), ShimError> {
+        let Some(running) = &mut self.running_task else { return Ok(()) };
+        let main = &mut running.main_processes[index];
         main.status = Some(status);
         let position = running.position;
         let pid = main.pid;
         let rank = main.rank;
-        let cause = cause_of(status);
+        let cause = exit_cause_of(status);
         let exited_at_ms = sys::boot_ms();
-        self.journal.write(&Entry::RankEnded {
-            position,
-            rank,
-            status: cause,
-            at_ms: exited_at_ms,
-        })?;
+        self.journal.write(&Entry::RankExited { position, rank, status: cause, exited_at_ms })?;
         self.zombies.push((position, pid));
         if !cause.is_success() {
-            self.rank_failed(cause, rank);
+            self.on_rank_failed(cause, rank);
         }
         if let (Some(server), Some(rank)) = (&mut self.rank_server, rank) {
-            server.ended(rank);
+            server.on_rank_exit(rank);
         }
         Ok(())
     }
 
     /// Records the task's first failure, and stops the other ranks, whose exits are not blamed.
-    pub(super) fn rank_failed(&mut self, cause: ExitCause, rank: Option<u32>) {
+    pub(super) fn on_rank_failed(&mut self, cause: ExitCause, rank: Option<u32>) {
         let is_stopping = self.journal.is_stopping();
-        let (Some(running), Some(sandbox)) = (&mut self.running, &self.sandbox) else { return };
+        let (Some(running), Some(sandbox)) = (&mut self.running_task, &self.sandbox) else {
+            return;
+        };
         if running.failure.is_some() {
             return;
         }
         running.failure = Some((cause, rank));
-        if !is_stopping && !running.is_over() {
-            running.signal(sandbox);
-            let grace_ms = sandbox.launch.stop.grace_ms.min(SIBLING_GRACE_MS);
+        if !is_stopping && !running.have_main_processes_exited() {
+            running.send_stop_signal(sandbox);
+            let grace_ms = sandbox.launch.stop.grace_ms.min(SIBLING_RANK_GRACE_MS);
             running.kill_at_ms = Some(sys::boot_ms() + grace_ms);
         }
     }
@@ -290,36 +303,37 @@ impl Shim {
     /// Determines and records the exit cause of the task, once all its processes have exited.
     pub(super) fn finish_task(&mut self) -> Result<(), ShimError> {
         self.watch_connections(true);
-        let Some(mut running) = self.running.take() else { return Ok(()) };
+        let Some(mut running) = self.running_task.take() else { return Ok(()) };
         // The logs must be complete before the exit is reported.
         self.pipes.finish();
         self.sandbox.iter().for_each(|sandbox| running.explain_checkpoint_signal(sandbox));
         self.report_checkpoint();
         self.report_trial();
         // A task that saves its state for a stop, and exits with 0, has not finished its work.
-        let was_stopped = self.journal.is_stopping() || self.stop_signal_by_ms.is_some();
+        let was_stopped = self.journal.is_stopping() || self.stop_signal_at_ms.is_some();
         self.sandbox
             .iter()
             .filter(|_| !was_stopped)
             .for_each(|sandbox| running.warn_of_early_success(sandbox));
-        if let Some(warning) = running.background.as_ref().and_then(BackgroundProcesses::warning)
+        if let Some(warning) =
+            running.background_processes.as_ref().and_then(BackgroundProcesses::warning)
             && let Some(sandbox) = &self.sandbox
         {
             let first_process = running.plan.processes.first();
             let open_stderr = |process: &Process| {
-                open_owned_stream(&process.streams[STDERR], sandbox.owner()).ok()
+                open_owned_stream(&process.log_files[STDERR], sandbox.owner_ids()).ok()
             };
             let stderr = first_process.and_then(open_stderr);
             // A log that cannot be written is no reason to fail the task.
             let _ = stderr.map(|mut file| file.write_all(warning.as_bytes()));
         }
-        if let Some(error) = self.port_conflict(&running).filter(|_| !was_stopped) {
+        if let Some(error) = self.diagnose_port_conflict(&running).filter(|_| !was_stopped) {
             let cause = ExitCause::PrepareFailed(error.step());
             return self.record_start_failure(running.position, cause, None);
         }
-        let oom_counters = self.sandbox.as_ref().map(|sandbox| sandbox.cgroup.out_of_memory());
+        let oom_counters = self.sandbox.as_ref().map(|sandbox| sandbox.cgroup.oom_counters());
         let oom_counters = oom_counters.unwrap_or_default();
-        self.out_of_memory = Some(oom_counters);
+        self.oom_counters = Some(oom_counters);
         let (mut status, mut rank) = running.failure.unwrap_or((ExitCause::Exited(0), None));
         // Programs report an OOM-killed worker in different ways, such as exit code 137 or 1. So
         // any failure may be an OOM kill, unless it follows a stop or the job expects that exit
@@ -330,19 +344,21 @@ impl Shim {
         let was_killed =
             matches!(status, ExitCause::Signaled(libc::SIGKILL) | ExitCause::Exited(137));
         let oom_kind = oom_counters
-            .since(running.out_of_memory)
+            .oom_cause_since(running.oom_counters_at_start)
             .filter(|_| is_unexpected_failure || was_killed);
         if let (Some(oom_kind), Some(sandbox)) = (oom_kind, &self.sandbox) {
-            status = sandbox.oom_cause(oom_kind);
+            status = sandbox.oom_exit_cause(oom_kind);
             // If the whole cgroup is killed together, the first rank to exit is arbitrary.
-            rank = rank.filter(|_| running.mains.len() == 1 || !sandbox.cgroup.has_oom_group());
+            rank = rank
+                .filter(|_| running.main_processes.len() == 1 || !sandbox.cgroup.has_oom_group());
         }
-        match self.journal.history.killing {
-            Some(KillReason::Deadline) if status == ExitCause::Signaled(libc::SIGKILL) => {
+        match self.journal.recorded_state.kill_reason {
+            Some(KillReason::FenceDeadline) if status == ExitCause::Signaled(libc::SIGKILL) => {
                 status = ExitCause::Lost(LostReason::LeaseExpired);
             }
-            Some(KillReason::Disk) if !status.is_success() => status = ExitCause::DiskFull,
-            Some(KillReason::Deadline | KillReason::Disk | KillReason::Ordered) | None => {}
+            Some(KillReason::DiskQuota) if !status.is_success() => status = ExitCause::DiskFull,
+            Some(KillReason::FenceDeadline | KillReason::DiskQuota | KillReason::Requested)
+            | None => {}
         }
         if !was_stopped {
             status = self.cause_unless_shut_down(status);
@@ -350,16 +366,16 @@ impl Shim {
         if let Some(sandbox) =
             self.sandbox.as_ref().filter(|_| !status.is_success() && !was_stopped)
         {
-            repeat_remark(&running, rank, sandbox.owner());
+            repeat_stderr_preamble(&running, rank, sandbox.owner_ids());
         }
         self.record_exit(running.position, status, rank, was_stopped)
     }
 
     /// Detects a task that failed because another program took its rendezvous port after the port
     /// was checked, which is not the job's fault. Also writes the explanation to the logs.
-    fn port_conflict(&self, running: &Running) -> Option<PrepareError> {
+    fn diagnose_port_conflict(&self, running: &RunningTask) -> Option<PrepareError> {
         let has_started_recently =
-            sys::boot_ms().saturating_sub(running.started_ms) < RENDEZVOUS_WINDOW_MS;
+            sys::boot_ms().saturating_sub(running.started_at_ms) < RENDEZVOUS_WINDOW_MS;
         // A program that cannot listen exits with an error, or aborts, as C++ programs do.
         let may_be_listen_failure = matches!(
             running.failure,
@@ -368,7 +384,7 @@ impl Shim {
         let sandbox =
             self.sandbox.as_ref().filter(|_| has_started_recently && may_be_listen_failure)?;
         let error = running.plan.port_conflict(sandbox)?;
-        let (task, attempt) = sandbox.orders.chain.tasks().nth(running.position as usize)?;
+        let (task, attempt) = sandbox.input.chain.tasks().nth(running.position as usize)?;
         explain_prepare_error(sandbox, task, attempt, &error);
         Some(error)
     }
@@ -391,9 +407,14 @@ impl Shim {
         rank: Option<u32>,
         was_stopped: bool,
     ) -> Result<(), ShimError> {
-        self.journal.write(&Entry::Ended { position, status, stopped: was_stopped, rank })?;
-        let exit = super::message::TaskExit { status, stopped: was_stopped, rank };
-        self.journal.events.ended(position, exit);
+        self.journal.write(&Entry::TaskExited {
+            position,
+            status,
+            was_stopped,
+            failed_rank: rank,
+        })?;
+        let exit = super::message::TaskExit { status, was_stopped, rank };
+        self.journal.unsent_events.record_exit(position, exit);
         Ok(())
     }
 }
@@ -401,7 +422,7 @@ impl Shim {
 /// Repeats the first process's stderr preamble, such as a warning about a missing environment, at
 /// the end of the failed rank's stderr. Users see only the tail of that file, so this is skipped if
 /// the tail already has the preamble.
-fn repeat_remark(running: &Running, failed_rank: Option<u32>, owner: (u32, u32)) {
+fn repeat_stderr_preamble(running: &RunningTask, failed_rank: Option<u32>, owner: (u32, u32)) {
     let processes = &running.plan.processes;
     let Some((first_process, preamble)) =
         processes.first().and_then(|process| Some((process, process.stderr_preamble.as_ref()?)))
@@ -410,10 +431,10 @@ fn repeat_remark(running: &Running, failed_rank: Option<u32>, owner: (u32, u32))
     };
     let failed_process =
         processes.iter().find(|process| process.local_rank == failed_rank).unwrap_or(first_process);
-    let stderr = &failed_process.streams[STDERR];
+    let stderr = &failed_process.log_files[STDERR];
     let stderr_bytes = std::fs::metadata(stderr).map_or(0, |metadata| metadata.len());
     if failed_process.local_rank != first_process.local_rank
-        || stderr_bytes > preamble.len() as u64 + LAST_LINES_BYTES
+        || stderr_bytes > preamble.len() as u64 + STDERR_TAIL_BYTES
     {
         let _ = open_owned_stream(stderr, owner)
             .and_then(|mut file| file.write_all(preamble.as_bytes()));
@@ -422,33 +443,41 @@ fn repeat_remark(running: &Running, failed_rank: Option<u32>, owner: (u32, u32))
 
 /// Starts every process of a task, and adds it to `running`. Stops at the first error, and returns
 /// it with the rank that is at fault, if any.
-fn start_all(
+fn start_all_processes(
     sandbox: &Sandbox,
-    running: &mut Running,
+    running: &mut RunningTask,
     lease_expires_at_ms: u64,
-    (pipes, mut pmi): (&mut Pipes, Option<&mut PmiRanks>),
+    (pipes, mut pmi): (&mut LogPipes, Option<&mut PmiService>),
 ) -> Option<(StartError, Option<u32>)> {
-    for output_pipe in &running.plan.output_pipes {
+    for output_pipe in &running.plan.log_pipes {
         // A rank without a pipe writes to its launcher's logs.
         if let Err(error) = pipes.open_named(output_pipe, sandbox) {
-            log(format_args!("cannot create the log pipe {}: {error}", output_pipe.name.display()));
+            log(format_args!(
+                "cannot create the log pipe {}: {error}",
+                output_pipe.pipe_path.display()
+            ));
         }
     }
     for process in &running.plan.processes {
-        let pmi_socket = pmi.as_mut().map(|pmi| pmi.open()).transpose();
+        let pmi_socket = pmi.as_mut().map(|pmi| pmi.create_rank_socket()).transpose();
         let start_result =
-            pmi_socket.map_err(start_error(StartStep::Setup)).and_then(|pmi_socket| {
+            pmi_socket.map_err(start_error_at(StartStep::Setup)).and_then(|pmi_socket| {
                 let pmi_fd = pmi_socket.as_ref().map(AsFd::as_fd);
                 start_piped(sandbox, process, pmi_fd, lease_expires_at_ms, pipes)
             });
         match start_result {
-            Ok(pid) => running.mains.push(Main { rank: process.local_rank, pid, status: None }),
+            Ok(pid) => running.main_processes.push(TaskProcess {
+                rank: process.local_rank,
+                pid,
+                status: None,
+            }),
             Err(error) => {
-                if running.mains.is_empty() {
+                if running.main_processes.is_empty() {
                     pipes.finish();
                 }
                 explain_start_error(sandbox, process, error);
-                let is_rank_at_fault = matches!(cause_of_start(error), ExitCause::StartFailed(_));
+                let is_rank_at_fault =
+                    matches!(exit_cause_of_start_error(error), ExitCause::StartFailed(_));
                 return Some((error, process.local_rank.filter(|_| is_rank_at_fault)));
             }
         }
@@ -460,7 +489,7 @@ fn start_all(
 /// and problems with its environment to `prepare.err`.
 fn explain_start_error(sandbox: &Sandbox, process: &Process, error: StartError) {
     let os_error = || std::io::Error::from_raw_os_error(error.errno).to_string();
-    let stderr = &process.streams[STDERR];
+    let stderr = &process.log_files[STDERR];
     let (path, text) = match error.step {
         StartStep::Deadline => return,
         StartStep::Directory => {
@@ -481,13 +510,14 @@ fn explain_start_error(sandbox: &Sandbox, process: &Process, error: StartError) 
         StartStep::Fork | StartStep::Setup | StartStep::Exec => {
             let program = process.argv.first().map(|word| word.to_string_lossy());
             let program = program.unwrap_or_default();
-            let reason = start_words(error.errno).map_or_else(os_error, str::to_string);
+            let reason = start_error_text(error.errno).map_or_else(os_error, str::to_string);
             let hint = sandbox.start_error_hint(process, error.errno);
             (stderr.clone(), format!("yard: {program} did not start: {reason}{hint}"))
         }
     };
     // The cause is reported to the agent even if this write fails.
-    let _ = open_owned_stream(&path, sandbox.owner()).and_then(|mut file| writeln!(file, "{text}"));
+    let _ =
+        open_owned_stream(&path, sandbox.owner_ids()).and_then(|mut file| writeln!(file, "{text}"));
 }
 
 /// Starts a process whose stdout and stderr are pipes. It also inherits the descriptor `extra_fd`.
@@ -496,28 +526,28 @@ pub(super) fn start_piped(
     process: &Process,
     extra_fd: Option<BorrowedFd<'_>>,
     lease_expires_at_ms: u64,
-    pipes: &mut Pipes,
+    pipes: &mut LogPipes,
 ) -> Result<i32, StartError> {
-    let dev_null = File::open("/dev/null").map_err(start_error(StartStep::Setup))?;
+    let dev_null = File::open("/dev/null").map_err(start_error_at(StartStep::Setup))?;
     let stderr_preamble = process.stderr_preamble.as_deref().unwrap_or_default();
     let mut open_pipe =
-        |index: usize, preamble: &str| pipes.open(&process.streams[index], sandbox, preamble);
-    let stdout = open_pipe(STDOUT, "").map_err(start_error(StartStep::Setup))?;
-    let stderr = open_pipe(STDERR, stderr_preamble).map_err(start_error(StartStep::Setup))?;
-    let stdin = process.input.as_ref().unwrap_or(&dev_null);
+        |index: usize, preamble: &str| pipes.open(&process.log_files[index], sandbox, preamble);
+    let stdout = open_pipe(STDOUT, "").map_err(start_error_at(StartStep::Setup))?;
+    let stderr = open_pipe(STDERR, stderr_preamble).map_err(start_error_at(StartStep::Setup))?;
+    let stdin = process.stdin.as_ref().unwrap_or(&dev_null);
     let stdio = [stdin.as_fd(), stdout.as_fd(), stderr.as_fd()];
     let pid = start_with_stdio(
         sandbox,
         process,
         (stdio, extra_fd),
-        SessionKind::Group,
+        SessionKind::ProcessGroup,
         lease_expires_at_ms,
     )?;
     pipes.keep_open([stdout, stderr]);
     Ok(pid)
 }
 
-fn start_error(step: StartStep) -> impl Fn(std::io::Error) -> StartError {
+fn start_error_at(step: StartStep) -> impl Fn(std::io::Error) -> StartError {
     move |error| StartError { step, errno: error.raw_os_error().unwrap_or(libc::EIO) }
 }
 
@@ -527,13 +557,19 @@ pub(super) fn start_with_log_files(
     process: &Process,
     lease_expires_at_ms: u64,
 ) -> Result<i32, StartError> {
-    let dev_null = File::open("/dev/null").map_err(start_error(StartStep::Setup))?;
-    let open_log = |index: usize| open_owned_stream(&process.streams[index], sandbox.owner());
-    let stdout = open_log(STDOUT).map_err(start_error(StartStep::Setup))?;
-    let stderr = open_log(STDERR).map_err(start_error(StartStep::Setup))?;
-    let stdin = process.input.as_ref().unwrap_or(&dev_null);
+    let dev_null = File::open("/dev/null").map_err(start_error_at(StartStep::Setup))?;
+    let open_log = |index: usize| open_owned_stream(&process.log_files[index], sandbox.owner_ids());
+    let stdout = open_log(STDOUT).map_err(start_error_at(StartStep::Setup))?;
+    let stderr = open_log(STDERR).map_err(start_error_at(StartStep::Setup))?;
+    let stdin = process.stdin.as_ref().unwrap_or(&dev_null);
     let stdio = [stdin.as_fd(), stdout.as_fd(), stderr.as_fd()];
-    start_with_stdio(sandbox, process, (stdio, None), SessionKind::Group, lease_expires_at_ms)
+    start_with_stdio(
+        sandbox,
+        process,
+        (stdio, None),
+        SessionKind::ProcessGroup,
+        lease_expires_at_ms,
+    )
 }
 
 /// Starts a process with this stdin, stdout and stderr, unless the lease expires first.
@@ -556,19 +592,19 @@ pub(super) fn start_with_stdio(
     let identity = sandbox.account.identity.as_ref().filter(|_| !process.is_privileged);
     let mount_namespace = image_root
         .map(|image_root| &image_root.mount_namespace)
-        .or(sandbox.mounts.as_ref())
+        .or(sandbox.mount_namespace.as_ref())
         .map(AsFd::as_fd);
-    let readable_image = sandbox.container.as_ref().filter(|_| process.reads_image);
+    let readable_image = sandbox.container.as_ref().filter(|_| process.gets_image_root);
     let extra_fd = readable_image.map(|container| container.root.directory.as_fd()).or(extra_fd);
     // Privileged processes start outside of the job's mounts, and get the namespace as a descriptor
     // instead: see `sys::JobMounts`.
     let (mount_namespace, extra_fd) =
         if process.is_privileged { (None, mount_namespace) } else { (mount_namespace, extra_fd) };
     sys::start(&Program {
-        paths: &process.paths,
+        paths: &process.executable_paths,
         arguments: &process.argv,
         variables: &process.variables,
-        directory: process.directory.as_deref().unwrap_or(directory),
+        directory: process.workdir.as_deref().unwrap_or(directory),
         stdio,
         extra_fd,
         cpus: process.cpus.as_ref(),
@@ -578,23 +614,23 @@ pub(super) fn start_with_stdio(
         user_namespace: image_root
             .and_then(|image_root| image_root.user_namespace.as_ref())
             .map(AsFd::as_fd),
-        limits: &sandbox.limits,
+        limits: &sandbox.process_limits,
         umask: sandbox.umask(),
         identity,
         is_privileged,
-        not_after_ms: lease_expires_at_ms,
+        deadline_at_ms: lease_expires_at_ms,
     })
 }
 
 /// Converts a wait status to an exit cause.
-pub(super) fn cause_of(status: WaitStatus) -> ExitCause {
+pub(super) fn exit_cause_of(status: WaitStatus) -> ExitCause {
     match status {
         WaitStatus::Exited(code) => ExitCause::Exited(code),
         WaitStatus::Signaled(signal) => ExitCause::Signaled(signal),
     }
 }
 
-pub(super) fn cause_of_start(error: StartError) -> ExitCause {
+pub(super) fn exit_cause_of_start_error(error: StartError) -> ExitCause {
     let is_disk_full = matches!(error.errno, libc::ENOSPC | libc::EDQUOT);
     match error.step {
         // The process's log files cannot be created.

@@ -4,7 +4,7 @@
 //! sends the stop signal, and kills the ranks after the same grace period.
 
 use super::run::Shim;
-use super::task::Running;
+use super::task::RunningTask;
 use yard_agent_sys as sys;
 use yard_common::ExitCause;
 
@@ -14,38 +14,42 @@ const COORDINATOR_LEAD_MS: u64 = 2_000;
 
 impl Shim {
     /// When the shim stops or kills the running task for exceeding its time limit.
-    pub(super) fn time_limit_due_ms(&self) -> Option<u64> {
-        let is_killing = self.journal.history.killing.is_some() || self.is_killing;
-        let is_active = |running: &&Running| {
-            running.failure.is_none() && running.kill_at_ms.is_none() && !running.is_over()
+    pub(super) fn time_limit_due_at_ms(&self) -> Option<u64> {
+        let is_killing = self.journal.recorded_state.kill_reason.is_some() || self.is_killing;
+        let is_active = |running: &&RunningTask| {
+            running.failure.is_none()
+                && running.kill_at_ms.is_none()
+                && !running.have_main_processes_exited()
         };
-        let running = self.running.as_ref().filter(is_active).filter(|_| !is_killing)?;
+        let running = self.running_task.as_ref().filter(is_active).filter(|_| !is_killing)?;
         // A task that already got the stop signal keeps its grace period. Normally the agent kills
         // it afterwards; the shim does so in case the agent has died.
-        let grace_ms = match (self.journal.history.signalled, &self.sandbox) {
+        let grace_ms = match (self.journal.recorded_state.has_sent_stop_signal, &self.sandbox) {
             (true, Some(sandbox)) => sandbox.launch.stop.grace_ms,
             (true, None) | (false, _) => 0,
         };
         let limit_ms = self.time_limit_ms?.saturating_add(COORDINATOR_LEAD_MS);
         // A stop that waits for a checkpoint may delay the signal beyond the limit.
-        let signal_at_ms = running.started_ms.saturating_add(limit_ms);
-        Some(signal_at_ms.max(self.stop_signal_by_ms.unwrap_or(0)).saturating_add(grace_ms))
+        let signal_at_ms = running.started_at_ms.saturating_add(limit_ms);
+        Some(signal_at_ms.max(self.stop_signal_at_ms.unwrap_or(0)).saturating_add(grace_ms))
     }
 
     /// Stops the running task if it has exceeded its time limit, or kills it after the grace
     /// period.
     pub(super) fn enforce_time_limit(&mut self) {
         let now_ms = sys::boot_ms();
-        if self.time_limit_due_ms().is_none_or(|due_at_ms| now_ms < due_at_ms) {
+        if self.time_limit_due_at_ms().is_none_or(|due_at_ms| now_ms < due_at_ms) {
             return;
         }
-        let (Some(running), Some(sandbox)) = (&mut self.running, &self.sandbox) else { return };
-        if self.journal.history.signalled {
+        let (Some(running), Some(sandbox)) = (&mut self.running_task, &self.sandbox) else {
+            return;
+        };
+        if self.journal.recorded_state.has_sent_stop_signal {
             running.kill_at_ms = Some(now_ms);
             return;
         }
         running.failure = Some((ExitCause::TimedOut, None));
-        running.signal(sandbox);
+        running.send_stop_signal(sandbox);
         running.kill_at_ms = Some(now_ms.saturating_add(sandbox.launch.stop.grace_ms));
     }
 }

@@ -3,7 +3,7 @@
 use super::run::Shim;
 use yard_agent_sys as sys;
 use yard_core::agent::{Permit, Progress};
-use yard_core::search::{Observation, Score, TrialReport};
+use yard_core::search::{MetricObservation, Score, TrialReport};
 
 /// How long `yard report` waits at a rung. The trial continues if no coordinator decides by then.
 const DECISION_WAIT_MS: u64 = 10_000;
@@ -14,7 +14,7 @@ pub(super) struct Trial {
     report: TrialReport,
     total_steps: Option<u64>,
     /// When the wait for the coordinators' decision at a rung times out.
-    until_ms: u64,
+    decision_timeout_at_ms: u64,
 }
 
 impl Shim {
@@ -26,32 +26,37 @@ impl Shim {
         };
         let trial = &mut self.trial;
         trial.total_steps = total_steps.or(trial.total_steps);
-        let Some(point) = self.metrics.latest(&spec.objective.metric, spec.rank) else { return };
-        let observation = Observation { step: point.step, score: Score::new(point.value) };
+        let Some(point) = self.metrics.latest_point(&spec.objective.metric, spec.rank) else {
+            return;
+        };
+        let observation = MetricObservation { step: point.step, score: Score::new(point.value) };
         let should_report = trial.report.observe(&spec.objective, observation);
         if should_report {
             trial.report.is_finished = trial.total_steps.is_some_and(|total| point.step >= total)
-                || self.running.as_ref().is_some_and(|running| running.is_over());
-            trial.until_ms = sys::boot_ms() + DECISION_WAIT_MS;
+                || self
+                    .running_task
+                    .as_ref()
+                    .is_some_and(|running| running.have_main_processes_exited());
+            trial.decision_timeout_at_ms = sys::boot_ms() + DECISION_WAIT_MS;
             self.report_trial();
         }
     }
 
     /// Reports the trial's results, if the task is a trial and has reported its objective metric.
     pub(super) fn report_trial(&mut self) {
-        if self.trial.report.last.is_some() {
+        if self.trial.report.last_observation.is_some() {
             self.report_progress(Progress::Trial(self.trial.report.clone()));
         }
     }
 
     /// When processes in `yard report` stop waiting for the decision at a rung; `None` if they do
     /// not wait.
-    pub(super) fn decision_due_ms(&self) -> Option<u64> {
+    pub(super) fn decision_due_at_ms(&self) -> Option<u64> {
         let Some(Permit::Rungs(passed_rungs)) = self.permit else { return None };
-        let is_stopping = self.journal.is_stopping() || self.stop_signal_by_ms.is_some();
+        let is_stopping = self.journal.is_stopping() || self.stop_signal_at_ms.is_some();
         let is_awaiting_decision =
-            self.trial.report.rungs.len() > passed_rungs.into() && !is_stopping;
-        Some(self.trial.until_ms)
+            self.trial.report.rung_scores.len() > passed_rungs.into() && !is_stopping;
+        Some(self.trial.decision_timeout_at_ms)
             .filter(|timeout_at_ms| is_awaiting_decision && sys::boot_ms() < *timeout_at_ms)
     }
 }

@@ -7,17 +7,17 @@ use std::io::{ErrorKind, Read, Write};
 use std::os::fd::AsFd;
 use std::os::unix::net::{UnixListener, UnixStream};
 use yard_core::agent::{Permit, Progress};
-use yard_core::batch::{Unit, WorkGrant, WorkReport};
-use yard_metrics::report::Lines;
+use yard_core::batch::{WorkGrant, WorkReport, WorkUnit};
+use yard_metrics::report::LineSplitter;
 
 /// The worker's socket. It accepts one connection, which the worker opens before its command runs.
 #[derive(Default)]
 pub(super) struct WorkSocket {
     pub(super) listener: Option<UnixListener>,
     stream: Option<UnixStream>,
-    lines: Lines,
+    line_buffer: LineSplitter,
     /// The number of work units that have been sent to the worker.
-    sent: u32,
+    sent_units: u32,
     /// Whether the worker has reported on its last unit, and waits for the next one.
     is_waiting: bool,
 }
@@ -31,14 +31,14 @@ impl WorkSocket {
 
     /// Reads the worker's report. Only the first report for each unit is returned, so that a job
     /// cannot flood the Raft log.
-    fn receive(&mut self) -> Option<WorkReport> {
+    fn receive_report(&mut self) -> Option<WorkReport> {
         if let Some(Ok((stream, _))) = self.listener.as_ref().map(UnixListener::accept) {
             self.listener = None;
             self.stream = stream.set_nonblocking(true).ok().map(|()| stream);
         }
         let mut buffer = [0; 64];
         let line = match self.stream.as_ref()?.read(&mut buffer) {
-            Ok(len @ 1..) => self.lines.push(&buffer[..len]).pop()?,
+            Ok(len @ 1..) => self.line_buffer.push(&buffer[..len]).pop()?,
             Err(error) if error.kind() == ErrorKind::WouldBlock => return None,
             Ok(0) | Err(_) => {
                 self.stream = None;
@@ -47,31 +47,31 @@ impl WorkSocket {
         };
         let (listed_items, failed_items) = line.split_once(' ')?;
         let report = WorkReport {
-            completed: self.sent,
-            listed: listed_items.parse().ok()?,
-            failed: failed_items.parse().ok()?,
+            completed_units: self.sent_units,
+            listed_items: listed_items.parse().ok()?,
+            failed_items: failed_items.parse().ok()?,
         };
         let was_waiting = std::mem::replace(&mut self.is_waiting, true);
         (!was_waiting).then_some(report)
     }
 
     /// Sends the next unit of `grant`, or the command to exit, if the worker is waiting.
-    fn send(&mut self, grant: &WorkGrant) {
+    fn send_next_unit(&mut self, grant: &WorkGrant) {
         let Some(mut stream) = self.stream.as_ref().filter(|_| self.is_waiting) else { return };
-        let next_index = self.sent.checked_sub(grant.completed);
+        let next_index = self.sent_units.checked_sub(grant.completed_units);
         let next_unit = next_index.and_then(|index| grant.units.get(index as usize));
         let command = match next_unit {
-            Some(Unit::List) => "list".into(),
-            Some(Unit::Score(batch)) => batch.to_string(),
-            Some(Unit::Merge) => "merge".into(),
+            Some(WorkUnit::List) => "list".into(),
+            Some(WorkUnit::Score(batch)) => batch.to_string(),
+            Some(WorkUnit::Merge) => "merge".into(),
             // The worker exits only once all its work is committed, so its exit cannot overtake a
             // report.
             None if grant.is_last && grant.units.is_empty() => "exit".into(),
             None => return,
         };
-        self.sent += 1;
+        self.sent_units += 1;
         self.is_waiting = false;
-        if stream.write_all(format!("{} {command}\n", grant.list).as_bytes()).is_err()
+        if stream.write_all(format!("{} {command}\n", grant.list_writer).as_bytes()).is_err()
             || command == "exit"
         {
             self.stream = None;
@@ -83,13 +83,13 @@ impl Shim {
     /// Passes the worker's report to the agent, and the next granted unit to the worker.
     /// Disconnects the worker during a stop.
     pub(super) fn serve_work(&mut self) {
-        if let Some(report) = self.work.receive() {
+        if let Some(report) = self.work_socket.receive_report() {
             self.report_progress(Progress::Work(report));
         }
         if self.journal.is_stopping() {
-            self.work.stream = None;
+            self.work_socket.stream = None;
         } else if let Some(Permit::Work(grant)) = &self.permit {
-            self.work.send(grant);
+            self.work_socket.send_next_unit(grant);
         }
     }
 }

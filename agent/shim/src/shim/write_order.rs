@@ -3,78 +3,79 @@
 //! stream.
 
 use std::path::PathBuf;
-use yard_agent_base::logs::{Kind, Turn, WriteOrder, Writer};
+use yard_agent_base::logs::{StreamKind, WriteOrder, WriteTurn, WriterId};
 
 /// How far the timestamps of turns may run ahead of the clock, in milliseconds.
 const CLOCK_LEAD_MS_MAX: u64 = 1_000;
 
 /// Records the write order for one log directory.
 #[derive(Debug)]
-pub(super) struct OrderRecorder {
+pub(super) struct WriteOrderRecorder {
     directory: PathBuf,
-    recorded: WriteOrder,
+    recorded_order: WriteOrder,
     /// Finished turns that have not been written yet.
-    finished: Vec<Turn>,
+    finished_turns: Vec<WriteTurn>,
     /// The latest turn, which may continue.
-    current: Option<Turn>,
+    current_turn: Option<WriteTurn>,
     /// The timestamp of the last finished turn.
-    last_ms: u64,
+    last_turn_wall_ms: u64,
     /// The last millisecond of the boot clock that was assigned to a turn.
-    used_ms: u64,
+    last_assigned_at_ms: u64,
 }
 
-impl OrderRecorder {
+impl WriteOrderRecorder {
     /// Creates a recorder that appends to the write order already stored in `directory`.
-    pub(super) fn new(directory: PathBuf) -> OrderRecorder {
+    pub(super) fn new(directory: PathBuf) -> WriteOrderRecorder {
         let recorded_order = WriteOrder::read(&directory);
-        let last_turn_wall_ms = recorded_order.last_ms();
-        OrderRecorder {
+        let last_turn_wall_ms = recorded_order.last_turn_end_wall_ms();
+        WriteOrderRecorder {
             directory,
-            recorded: recorded_order,
-            finished: Vec::new(),
-            current: None,
-            last_ms: last_turn_wall_ms,
-            used_ms: 0,
+            recorded_order,
+            finished_turns: Vec::new(),
+            current_turn: None,
+            last_turn_wall_ms,
+            last_assigned_at_ms: 0,
         }
     }
 
     /// Records a write after which the stream is `end_offset` bytes long.
     pub(super) fn record_write(
         &mut self,
-        stream: (Writer, Kind),
+        stream: (WriterId, StreamKind),
         end_offset: u64,
         (wall_ms, now_ms): (u64, u64),
     ) {
-        if let Some(finished_turn) = self.current.take_if(|turn| turn.stream != stream) {
+        if let Some(finished_turn) = self.current_turn.take_if(|turn| turn.stream != stream) {
             // Each turn gets its own millisecond. If streams alternate faster than that, the
             // timestamps would run too far ahead of the clock, so some turns are merged into later
             // ones.
-            let assigned_at_ms = self.used_ms.max(now_ms) + 1;
+            let assigned_at_ms = self.last_assigned_at_ms.max(now_ms) + 1;
             if assigned_at_ms <= now_ms + CLOCK_LEAD_MS_MAX {
-                self.used_ms = assigned_at_ms;
-                self.last_ms = finished_turn.wall_ms;
-                self.finished.push(finished_turn);
+                self.last_assigned_at_ms = assigned_at_ms;
+                self.last_turn_wall_ms = finished_turn.end_wall_ms;
+                self.finished_turns.push(finished_turn);
             }
         }
         // Timestamps keep increasing even if the clock is set back.
-        let wall_ms = wall_ms.max(self.last_ms + 1);
-        self.current = Some(Turn { stream, upto: end_offset, wall_ms });
+        let wall_ms = wall_ms.max(self.last_turn_wall_ms + 1);
+        self.current_turn =
+            Some(WriteTurn { stream, stream_len: end_offset, end_wall_ms: wall_ms });
     }
 
     /// Writes the finished turns.
     pub(super) fn flush(&mut self) {
-        if !self.finished.is_empty() {
+        if !self.finished_turns.is_empty() {
             // Errors are ignored, because the logs are complete without the write order.
-            let _ = self.recorded.append(&self.directory, &self.finished);
-            self.finished.clear();
+            let _ = self.recorded_order.append(&self.directory, &self.finished_turns);
+            self.finished_turns.clear();
         }
     }
 
     /// Writes all remaining turns, after the last write.
     pub(super) fn finish(mut self) {
         // A single stream needs no order.
-        let is_single_stream = self.recorded.is_empty() && self.finished.is_empty();
-        self.finished.extend(self.current.take().filter(|_| !is_single_stream));
+        let is_single_stream = self.recorded_order.is_empty() && self.finished_turns.is_empty();
+        self.finished_turns.extend(self.current_turn.take().filter(|_| !is_single_stream));
         self.flush();
     }
 }
@@ -83,17 +84,17 @@ impl OrderRecorder {
 mod tests {
     use super::*;
 
-    const OUT: (Writer, Kind) = (Writer::Rank(0), Kind::Out);
-    const ERR: (Writer, Kind) = (Writer::Rank(0), Kind::Err);
+    const OUT: (WriterId, StreamKind) = (WriterId::Rank(0), StreamKind::Stdout);
+    const ERR: (WriterId, StreamKind) = (WriterId::Rank(0), StreamKind::Stderr);
 
-    fn turn(stream: (Writer, Kind), end_offset: u64, wall_ms: u64) -> Turn {
-        Turn { stream, upto: end_offset, wall_ms }
+    fn turn(stream: (WriterId, StreamKind), end_offset: u64, wall_ms: u64) -> WriteTurn {
+        WriteTurn { stream, stream_len: end_offset, end_wall_ms: wall_ms }
     }
 
     #[test]
-    fn turns_follow_each_other_in_time() {
+    fn turn_timestamps_increase_across_clock_changes_and_recorders() {
         let directory = tempfile::tempdir().unwrap();
-        let new_recorder = || OrderRecorder::new(directory.path().into());
+        let new_recorder = || WriteOrderRecorder::new(directory.path().into());
         let read_order = || WriteOrder::read(directory.path());
         let mut single_stream = new_recorder();
         single_stream.record_write(OUT, 4, (700, 10));
@@ -118,16 +119,16 @@ mod tests {
     }
 
     #[test]
-    fn streams_that_take_turns_all_the_time_do_not_run_ahead() {
+    fn rapidly_alternating_streams_keep_timestamps_near_the_clock() {
         let directory = tempfile::tempdir().unwrap();
-        let mut recorder = OrderRecorder::new(directory.path().into());
+        let mut recorder = WriteOrderRecorder::new(directory.path().into());
         for index in 0..50_000 {
             let stream = if index % 2 == 0 { OUT } else { ERR };
             // Ten writes per millisecond.
             recorder.record_write(stream, index, (1_000_000 + index / 10, 7 + index / 10));
         }
         recorder.finish();
-        let last_wall_ms = WriteOrder::read(directory.path()).last_ms();
+        let last_wall_ms = WriteOrder::read(directory.path()).last_turn_end_wall_ms();
         assert!(
             (1_005_000..=1_005_000 + CLOCK_LEAD_MS_MAX).contains(&last_wall_ms),
             "{last_wall_ms}"

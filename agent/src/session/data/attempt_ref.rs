@@ -8,11 +8,11 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::PathBuf;
 use std::sync::Arc;
-use yard_agent_base::logs::{AttemptLogs, LogError, Stream, Writer};
-use yard_agent_base::paths::{Paths, tag};
-use yard_agent_base::shim_dir::DETAIL;
-use yard_agent_base::tree::Root;
-use yard_agent_shim::launch::{Assignment, Orders};
+use yard_agent_base::logs::{AttemptLogs, LogError, StreamInfo, WriterId};
+use yard_agent_base::paths::{Paths, assignment_tag};
+use yard_agent_base::shim_dir::SHIM_INPUT_FILE;
+use yard_agent_base::tree::WalkRoot;
+use yard_agent_shim::launch::{Assignment, ShimInput};
 use yard_common::id::{AllocationId, AttemptNumber, JobId, TaskIndex};
 use yard_common::limits::{DETAIL_BYTES_MAX, RANKS_PER_NODE_MAX};
 use yard_common::state::AssignmentState;
@@ -27,12 +27,12 @@ const FIRST_RANK_BYTES_MAX: usize = 32;
 #[derive(Clone, Debug)]
 pub(super) struct AttemptRef {
     shared: Arc<Shared>,
-    pub(super) id: AssignmentId,
+    pub(super) assignment_id: AssignmentId,
     pub(super) job: JobId,
     pub(super) task: TaskIndex,
     pub(super) attempt: AttemptNumber,
     /// The task's position in the assignment's chain, once that is known.
-    position: Option<u32>,
+    chain_position: Option<u32>,
 }
 
 /// The state of an attempt on this node.
@@ -59,40 +59,42 @@ impl AttemptRef {
         let allocation = AllocationId(reference.allocation_id);
         Ok(AttemptRef {
             shared: shared.clone(),
-            id: AssignmentId { allocation, group },
+            assignment_id: AssignmentId { allocation, group },
             job: JobId(reference.job_id),
             task: reference.task_index,
             attempt: AttemptNumber(reference.attempt),
-            position: None,
+            chain_position: None,
         })
     }
 
     /// The directory of the attempt's logs.
-    pub(super) fn logs(&self) -> PathBuf {
+    pub(super) fn logs_dir(&self) -> PathBuf {
         self.shared.paths.attempt_logs(self.job, self.task, self.attempt)
     }
 
     /// The directory of the attempt's outputs.
-    pub(super) fn outputs(&self) -> PathBuf {
+    pub(super) fn outputs_dir(&self) -> PathBuf {
         self.shared.paths.outputs(self.job, self.task, self.attempt)
     }
 
     /// The scratch directory of the assignment.
-    pub(super) fn scratch(&self) -> PathBuf {
-        self.shared.paths.scratch(self.job, self.id)
+    pub(super) fn scratch_dir(&self) -> PathBuf {
+        self.shared.paths.scratch(self.job, self.assignment_id)
     }
 
     /// Reads the input of the assignment's shim; `None` once the assignment is released.
-    pub(super) fn orders(&self) -> Option<Orders> {
-        let path = self.shared.paths.shim(self.id).join(DETAIL);
+    pub(super) fn read_shim_input(&self) -> Option<ShimInput> {
+        let path = self.shared.paths.shim_dir(self.assignment_id).join(SHIM_INPUT_FILE);
         let bytes = files::read(&path, 2 * DETAIL_BYTES_MAX).ok()?;
-        Orders::from_bytes(&bytes).ok()
+        ShimInput::from_bytes(&bytes).ok()
     }
 
     /// The uid of the ranks, who own the scratch directory; `None` if it is unknown. A file system
     /// that the ranks mounted over that directory is not accessed, since it may hang.
-    pub(super) fn owner(&self) -> Option<u32> {
-        let scratch_fd = Root::of(&self.scratch()).and_then(|root| root.entry().enter()).ok()?;
+    pub(super) fn owner_uid(&self) -> Option<u32> {
+        let scratch_fd = WalkRoot::open(&self.scratch_dir())
+            .and_then(|root| root.entry().open_directory())
+            .ok()?;
         Some(File::from(scratch_fd).metadata().ok()?.uid())
     }
 
@@ -102,10 +104,10 @@ impl AttemptRef {
     /// with the logs. Without that file, all logs of the attempt on this node belong to one
     /// assignment, so the lowest rank that has a log is the first.
     pub(super) fn first_rank(&self) -> Result<Option<u32>, DataError> {
-        if let Some(shim_input) = self.orders() {
+        if let Some(shim_input) = self.read_shim_input() {
             return Ok(Some(shim_input.assignment.first_rank()));
         }
-        let path = first_rank_path(&self.shared.paths, self.id, self.job);
+        let path = first_rank_path(&self.shared.paths, self.assignment_id, self.job);
         if let Ok(text) = files::read_text(&path, FIRST_RANK_BYTES_MAX)
             && let Ok(first_rank) = text.trim().parse()
         {
@@ -117,19 +119,20 @@ impl AttemptRef {
             Err(LogError::Missing) => return Ok(None),
             Err(error) => return Err(DataError::io(error.to_string())),
         };
-        let rank_of_stream = |stream: &Stream| match stream.writer {
-            Writer::Rank(rank) => Some(rank),
-            Writer::Launcher | Writer::Prepare => None,
+        let rank_of_stream = |stream: &StreamInfo| match stream.writer {
+            WriterId::Rank(rank) => Some(rank),
+            WriterId::Launcher | WriterId::Prepare => None,
         };
         Ok(streams.iter().filter_map(rank_of_stream).min())
     }
 
     /// Asks the driver for the state of the attempt.
-    pub(super) async fn phase(&mut self) -> Result<AttemptPhase, DataError> {
+    pub(super) async fn fetch_phase(&mut self) -> Result<AttemptPhase, DataError> {
         let statuses = self.shared.driver.statuses().await;
         let (_fence, statuses) = statuses.map_err(|error| DataError::io(error.to_string()))?;
-        let Some(status) = statuses.into_iter().find(|status| status.id == self.id) else {
-            let has_logs = self.logs().exists();
+        let Some(status) = statuses.into_iter().find(|status| status.id == self.assignment_id)
+        else {
+            let has_logs = self.logs_dir().exists();
             return Ok(if has_logs { AttemptPhase::Finished } else { AttemptPhase::Unknown });
         };
         let has_exited = match status.state {
@@ -139,16 +142,18 @@ impl AttemptRef {
         if has_exited {
             return Ok(AttemptPhase::Finished);
         }
-        if self.position.is_none() {
+        if self.chain_position.is_none() {
             let attempt_ref = self.clone();
-            self.position = super::blocking(move || Ok(attempt_ref.find_position())).await?;
+            self.chain_position =
+                super::run_blocking(move || Ok(attempt_ref.find_chain_position())).await?;
         }
-        let has_finished = self.position.is_some_and(|position| status.ended > position);
+        let has_finished =
+            self.chain_position.is_some_and(|position| status.exited_count > position);
         Ok(if has_finished { AttemptPhase::Finished } else { AttemptPhase::Active })
     }
 
-    fn find_position(&self) -> Option<u32> {
-        let shim_input = self.orders()?;
+    fn find_chain_position(&self) -> Option<u32> {
+        let shim_input = self.read_shim_input()?;
         let position =
             shim_input.chain.tasks().position(|entry| entry == (self.task, self.attempt))?;
         u32::try_from(position).ok()
@@ -164,13 +169,13 @@ impl AttemptRef {
 }
 
 fn first_rank_path(paths: &Paths, id: AssignmentId, job: JobId) -> PathBuf {
-    paths.logs().join(job.to_string()).join(format!("{}.first", tag(id)))
+    paths.logs_root().join(job.to_string()).join(format!("{}.first", assignment_tag(id)))
 }
 
 /// Whether this node has several assignments of the gang. Their logs share a directory, so the logs
 /// alone do not show the first rank of each.
 pub(in crate::session) fn needs_first_rank_file(assignment: &Assignment) -> bool {
-    let this_node_name = assignment.node().map(|node| &node.name);
+    let this_node_name = assignment.this_node().map(|node| &node.name);
     assignment.nodes.iter().filter(|node| Some(&node.name) == this_node_name).count() > 1
 }
 

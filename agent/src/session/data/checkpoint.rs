@@ -1,7 +1,7 @@
 //! Requests for checkpoints of running jobs.
 
 use super::attempt_ref::AttemptRef;
-use super::{DataError, ReplySender, ServeError, blocking};
+use super::{DataError, ReplySender, ServeError, run_blocking};
 use crate::session::Shared;
 use std::sync::Arc;
 use yard_agent_shim::exec_client::{self, ExecClient, ExecError};
@@ -13,7 +13,7 @@ use yard_proto::internal::{AssignmentRef, CheckpointAsked, CheckpointWant};
 
 /// Requests a checkpoint from each assignment, and skips those that no longer run. The reply has
 /// the first error; an error does not stop the remaining requests.
-pub(super) async fn answer(
+pub(super) async fn handle_request(
     shared: &Arc<Shared>,
     request: CheckpointWant,
     replies: &ReplySender,
@@ -39,9 +39,9 @@ async fn request_checkpoint(
     request: ExecRequest,
 ) -> Result<u32, String> {
     let attempt_ref = AttemptRef::new(shared, Some(reference)).map_err(|error| error.message)?;
-    let shim_dir = shared.paths.shim(attempt_ref.id);
+    let shim_dir = shared.paths.shim_dir(attempt_ref.assignment_id);
     let connect_to_shim =
-        blocking(move || match exec_client::send_request(&shim_dir, &request, &[]) {
+        run_blocking(move || match exec_client::send_request(&shim_dir, &request, &[]) {
             Ok(stream) => Ok(Some(stream)),
             Err(ExecError::NoShim) => Ok(None),
             Err(error) => Err(error.into()),
@@ -51,7 +51,7 @@ async fn request_checkpoint(
     match reply.map_err(|error| DataError::from(error).message)? {
         ExecReply::CheckpointRequested(rank_count) => Ok(rank_count),
         ExecReply::Refused(problem) => Err(problem),
-        ExecReply::Started | ExecReply::Exited(_) | ExecReply::Members(_) => {
+        ExecReply::Started | ExecReply::Exited(_) | ExecReply::ProcessIds(_) => {
             Err(ExecError::InvalidReply.to_string())
         }
     }

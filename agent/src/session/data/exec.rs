@@ -1,8 +1,8 @@
 //! `yard exec`: runs a program next to a rank, and relays its input and output.
 
 use super::attempt_ref::AttemptRef;
-use super::flow_control::{self, Received, Sink};
-use super::{DataError, Disconnected, ReplySender, ServeError, blocking};
+use super::flow_control::{self, ClientInput, Sink};
+use super::{DataError, Disconnected, ReplySender, ServeError, run_blocking};
 use crate::session::Shared;
 use bytes::Bytes;
 use nix::errno::Errno;
@@ -34,25 +34,25 @@ const DRAIN_BYTES_MAX: usize = 1 << 20;
 /// The agent's ends of a program's standard streams.
 #[derive(Debug)]
 struct AsyncStdio {
-    input: AsyncFd<File>,
-    output: AsyncFd<File>,
+    stdin: AsyncFd<File>,
+    stdout: AsyncFd<File>,
     /// `None` on a terminal, where stderr is merged with stdout.
-    errors: Option<AsyncFd<File>>,
+    stderr: Option<AsyncFd<File>>,
     /// The terminal's master side, for resizing.
-    terminal: Option<File>,
+    terminal_master: Option<File>,
 }
 
 /// The descriptors of [`AsyncStdio`], before they are registered with the runtime.
 #[derive(Debug)]
 struct StdioFds {
-    input: OwnedFd,
-    output: OwnedFd,
-    errors: Option<OwnedFd>,
-    terminal: Option<OwnedFd>,
+    stdin: OwnedFd,
+    stdout: OwnedFd,
+    stderr: Option<OwnedFd>,
+    terminal_master: Option<OwnedFd>,
 }
 
 /// Runs a program until it exits or the client disconnects.
-pub(super) async fn answer(
+pub(super) async fn handle_request(
     shared: &Arc<Shared>,
     request: ExecWant,
     replies: &ReplySender,
@@ -65,15 +65,15 @@ pub(super) async fn answer(
         attempt: attempt_ref.attempt,
         local_rank: request.local_rank,
         arguments: start_request.words,
-        on_terminal: start_request.terminal.is_some(),
+        is_on_terminal: start_request.terminal.is_some(),
         term: Some(start_request.term).filter(|term| !term.is_empty()),
     };
-    let shim_dir = shared.paths.shim(attempt_ref.id);
-    let owner_uid = attempt_ref.owner();
-    let send_to_shim = blocking(move || {
+    let shim_dir = shared.paths.shim_dir(attempt_ref.assignment_id);
+    let owner_uid = attempt_ref.owner_uid();
+    let send_to_shim = run_blocking(move || {
         let (agent_fds, child_fds) = match start_request.terminal {
-            Some(size) => terminal(size, owner_uid),
-            None => pipes(owner_uid),
+            Some(size) => open_terminal(size, owner_uid),
+            None => open_pipes(owner_uid),
         }
         .map_err(|error| {
             DataError::io(format!("cannot create the command's terminal or pipes: {error}"))
@@ -86,14 +86,14 @@ pub(super) async fn answer(
     match shim.receive().await.map_err(DataError::from)? {
         ExecReply::Started => {}
         ExecReply::Refused(problem) => return Err(DataError::not_found(problem).into()),
-        ExecReply::Exited(_) | ExecReply::Members(_) | ExecReply::CheckpointRequested(_) => {
+        ExecReply::Exited(_) | ExecReply::ProcessIds(_) | ExecReply::CheckpointRequested(_) => {
             return Err(DataError::from(ExecError::InvalidReply).into());
         }
     }
     let stdio = AsyncStdio::new(agent_fds).map_err(|error| DataError::io(error.to_string()))?;
     let started_reply = ExecStarted { attempt: attempt_ref.attempt.0, node: String::new() };
     send_reply(replies, Output::Started(started_reply)).await?;
-    let exit_code = relay(stdio, &mut shim, replies, inputs).await?;
+    let exit_code = relay_stdio(stdio, &mut shim, replies, inputs).await?;
     send_reply(replies, Output::Ended(ExecEnded { code: exit_code })).await?;
     Ok(())
 }
@@ -103,15 +103,14 @@ async fn send_reply(replies: &ReplySender, output: Output) -> Result<(), Disconn
 }
 
 /// Relays input and output. Returns the exit code once all output has been queued.
-async fn relay(
+async fn relay_stdio(
     stdio: AsyncStdio,
     shim: &mut ExecClient,
     replies: &ReplySender,
     inputs: &mut Streaming<MemberData>,
 ) -> Result<i32, ServeError> {
     let exited = CancellationToken::new();
-    let AsyncStdio { input: stdin, output: stdout, errors: stderr, terminal: terminal_master } =
-        stdio;
+    let AsyncStdio { stdin, stdout, stderr, terminal_master } = stdio;
     let send_streams = async {
         let send_stdout = send_output(&stdout, &exited, Output::Stdout, replies);
         let send_stderr = async {
@@ -190,23 +189,23 @@ async fn send_output(
 }
 
 /// Classifies a message from the client, and applies a terminal resize.
-fn classify_input(message: MemberData, terminal: Option<&File>) -> Received {
+fn classify_input(message: MemberData, terminal: Option<&File>) -> ClientInput {
     // A message from a newer version decodes without an input.
     let Some(Request::ExecInput(ExecInput { what: Some(input) })) = message.what else {
-        return Received::Ignored;
+        return ClientInput::Ignored;
     };
     match input {
-        Input::Stdin(bytes) => Received::Bytes(bytes),
+        Input::Stdin(bytes) => ClientInput::Bytes(bytes),
         // A terminal stays open after the end of the input.
-        Input::End(_) if terminal.is_none() => Received::End,
+        Input::End(_) if terminal.is_none() => ClientInput::End,
         Input::Size(size) => {
             if let Some(terminal) = terminal {
                 // A failed resize is harmless.
-                let _ = sys::set_terminal_size(terminal.as_fd(), &window(size));
+                let _ = sys::set_terminal_size(terminal.as_fd(), &to_winsize(size));
             }
-            Received::Ignored
+            ClientInput::Ignored
         }
-        Input::End(_) | Input::Start(_) => Received::Ignored,
+        Input::End(_) | Input::Start(_) => ClientInput::Ignored,
     }
 }
 
@@ -214,7 +213,7 @@ fn grant_reply(bytes: u64) -> Reply {
     Reply::Exec(ExecOutput { what: Some(Output::Grant(VisitGrant { bytes })) })
 }
 
-fn window(size: TerminalSize) -> Winsize {
+fn to_winsize(size: TerminalSize) -> Winsize {
     let clamp = |value: u32| u16::try_from(value.min(TERMINAL_SIZE_MAX)).unwrap_or(u16::MAX);
     let ws_col = clamp(size.columns);
     let ws_row = clamp(size.rows);
@@ -223,10 +222,13 @@ fn window(size: TerminalSize) -> Winsize {
 
 /// Opens a pseudo-terminal that belongs to the job's user. Returns the agent's ends, and the
 /// program's stdin, stdout and stderr.
-fn terminal(size: TerminalSize, owner_uid: Option<u32>) -> io::Result<(StdioFds, [OwnedFd; 3])> {
-    let pty = openpty(Some(&window(size)), None)?;
-    close_on_exec(&pty.master)?;
-    close_on_exec(&pty.slave)?;
+fn open_terminal(
+    size: TerminalSize,
+    owner_uid: Option<u32>,
+) -> io::Result<(StdioFds, [OwnedFd; 3])> {
+    let pty = openpty(Some(&to_winsize(size)), None)?;
+    set_close_on_exec(&pty.master)?;
+    set_close_on_exec(&pty.slave)?;
     if let Some(uid) = owner_uid
         && nix::unistd::geteuid().is_root()
     {
@@ -235,17 +237,17 @@ fn terminal(size: TerminalSize, owner_uid: Option<u32>) -> io::Result<(StdioFds,
     }
     let child_fds = [pty.slave.try_clone()?, pty.slave.try_clone()?, pty.slave];
     let agent_fds = StdioFds {
-        input: pty.master.try_clone()?,
-        terminal: Some(pty.master.try_clone()?),
-        output: pty.master,
-        errors: None,
+        stdin: pty.master.try_clone()?,
+        terminal_master: Some(pty.master.try_clone()?),
+        stdout: pty.master,
+        stderr: None,
     };
     Ok((agent_fds, child_fds))
 }
 
 /// Creates pipes that belong to the job's user, so that the program can reopen `/dev/stdout`.
 /// Returns the agent's ends, and the program's stdin, stdout and stderr.
-fn pipes(owner_uid: Option<u32>) -> io::Result<(StdioFds, [OwnedFd; 3])> {
+fn open_pipes(owner_uid: Option<u32>) -> io::Result<(StdioFds, [OwnedFd; 3])> {
     let owner_uid = owner_uid.filter(|_| nix::unistd::geteuid().is_root()).map(Uid::from_raw);
     let open_pipe = || {
         let (read_end, write_end) = pipe2(OFlag::O_CLOEXEC)?;
@@ -258,25 +260,25 @@ fn pipes(owner_uid: Option<u32>) -> io::Result<(StdioFds, [OwnedFd; 3])> {
     let (stdout_reader, stdout) = open_pipe()?;
     let (stderr_reader, stderr) = open_pipe()?;
     let agent_fds = StdioFds {
-        input: stdin_writer,
-        output: stdout_reader,
-        errors: Some(stderr_reader),
-        terminal: None,
+        stdin: stdin_writer,
+        stdout: stdout_reader,
+        stderr: Some(stderr_reader),
+        terminal_master: None,
     };
     Ok((agent_fds, [stdin, stdout, stderr]))
 }
 
-fn close_on_exec(fd: &OwnedFd) -> Result<(), Errno> {
+fn set_close_on_exec(fd: &OwnedFd) -> Result<(), Errno> {
     fcntl(fd, FcntlArg::F_SETFD(nix::fcntl::FdFlag::FD_CLOEXEC)).map(drop)
 }
 
 impl AsyncStdio {
     fn new(fds: StdioFds) -> io::Result<AsyncStdio> {
         Ok(AsyncStdio {
-            input: sys::register_async(fds.input)?,
-            output: sys::register_async(fds.output)?,
-            errors: fds.errors.map(sys::register_async).transpose()?,
-            terminal: fds.terminal.map(File::from),
+            stdin: sys::register_async(fds.stdin)?,
+            stdout: sys::register_async(fds.stdout)?,
+            stderr: fds.stderr.map(sys::register_async).transpose()?,
+            terminal_master: fds.terminal_master.map(File::from),
         })
     }
 }

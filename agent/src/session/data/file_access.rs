@@ -7,8 +7,8 @@
 //! interrupted upload resumes.
 
 use super::DataError;
-use super::files::{FileReader, entries};
-use super::safe_open::{Creator, Root};
+use super::files::{FileReader, list_entries};
+use super::safe_open::{Creator, SafeRoot};
 use bytes::Bytes;
 use minicbor::{Decode, Encode};
 use nix::errno::Errno;
@@ -76,7 +76,7 @@ pub(super) enum Operation {
         path: String,
         /// Only names that sort after this one are listed.
         #[n(1)]
-        after: String,
+        after_name: String,
         #[n(2)]
         count_max: u32,
     },
@@ -90,7 +90,7 @@ pub(super) enum Operation {
         #[n(2)]
         len: u64,
         #[n(3)]
-        follow: bool,
+        should_follow: bool,
     },
     /// Writes the files that follow on stdin into this directory.
     #[n(2)]
@@ -163,30 +163,31 @@ pub(super) fn read_frame(reader: &mut dyn Read) -> io::Result<Option<Vec<u8>>> {
 }
 
 /// Prefixes a message with its length.
-pub(super) fn frame(message: &[u8]) -> Vec<u8> {
+pub(super) fn encode_frame(message: &[u8]) -> Vec<u8> {
     let len = u32::try_from(message.len()).unwrap_or(u32::MAX);
     [&len.to_le_bytes()[..], message].concat()
 }
 
 fn send_reply(output: &mut dyn Write, reply: Reply) -> io::Result<()> {
-    output.write_all(&frame(&AgentData { what: Some(reply) }.encode_to_vec()))?;
+    output.write_all(&encode_frame(&AgentData { what: Some(reply) }.encode_to_vec()))?;
     output.flush()
 }
 
 impl FileRequest {
     fn execute(self, input: &mut dyn Read, output: &mut dyn Write) -> Result<(), AccessError> {
         let is_volume = !matches!(self.base, BaseDir::Attempt(_));
-        let root = open(self.base, self.identity)?;
+        let root = open_base_and_switch_user(self.base, self.identity)?;
         match self.operation {
-            Operation::List { path, after: after_name, count_max } => {
-                let list = entries(&root.directory(&path)?, &after_name, count_max as usize)?;
+            Operation::List { path, after_name, count_max } => {
+                let list =
+                    list_entries(&root.open_directory(&path)?, &after_name, count_max as usize)?;
                 Ok(send_reply(output, Reply::Files(list))?)
             }
-            Operation::Read { path, offset, len, follow: should_follow } => {
-                read(FileReader::open(root, path, offset)?, len, should_follow, output)
+            Operation::Read { path, offset, len, should_follow } => {
+                send_file(FileReader::open(root, path, offset)?, len, should_follow, output)
             }
             Operation::Write(path) => {
-                Writer { root, path, is_volume, file: None }.run(input, output)
+                UploadWriter { root, path, is_volume, current_upload: None }.run(input, output)
             }
         }
     }
@@ -194,7 +195,10 @@ impl FileRequest {
 
 /// Opens the base directory and switches to the user. A directory that only root can access is
 /// opened before the switch, and a local one after it.
-fn open(base: BaseDir, identity: Option<(u32, u32, Vec<u32>)>) -> Result<Root, DataError> {
+fn open_base_and_switch_user(
+    base: BaseDir,
+    identity: Option<(u32, u32, Vec<u32>)>,
+) -> Result<SafeRoot, DataError> {
     let switch_user = |identity: Option<(u32, u32, Vec<u32>)>| {
         let Some((uid, gid, groups)) = identity.filter(|_| geteuid().is_root()) else {
             return Ok(());
@@ -205,8 +209,8 @@ fn open(base: BaseDir, identity: Option<(u32, u32, Vec<u32>)>) -> Result<Root, D
     };
     match base {
         BaseDir::Attempt(base_path) => {
-            let root = Root::open(base_path.as_ref(), Creator::Agent)?;
-            let metadata = root.directory("")?.metadata();
+            let root = SafeRoot::open(base_path.as_ref(), Creator::Agent)?;
+            let metadata = root.open_directory("")?.metadata();
             let metadata = metadata.map_err(|error| DataError::io(error.to_string()))?;
             let uid = metadata.uid();
             let gid = metadata.gid();
@@ -222,20 +226,20 @@ fn open(base: BaseDir, identity: Option<(u32, u32, Vec<u32>)>) -> Result<Root, D
             Ok(root)
         }
         BaseDir::Volume(base_path) => {
-            let root = Root::of_volume(base_path.as_ref())?;
+            let root = SafeRoot::open_volume(base_path.as_ref())?;
             switch_user(identity)?;
             Ok(root)
         }
         BaseDir::Local(base_path) => {
             switch_user(identity)?;
-            Root::of_volume(base_path.as_ref())
+            SafeRoot::open_volume(base_path.as_ref())
         }
     }
 }
 
 /// Sends up to `len` bytes of a file, or all if `len` is 0. With `should_follow`, also sends
 /// appended data until the agent closes the pipe.
-fn read(
+fn send_file(
     mut reader: FileReader,
     len: u64,
     should_follow: bool,
@@ -263,7 +267,7 @@ fn read(
             return Ok(());
         }
         if last_sent_at.elapsed() >= HEARTBEAT_INTERVAL {
-            output.write_all(&frame(&[])).and_then(|()| output.flush())?;
+            output.write_all(&encode_frame(&[])).and_then(|()| output.flush())?;
             last_sent_at = Instant::now();
         }
         std::thread::sleep(POLL_INTERVAL);
@@ -272,12 +276,12 @@ fn read(
 }
 
 /// Writes uploaded files below a directory.
-struct Writer {
-    root: Root,
+struct UploadWriter {
+    root: SafeRoot,
     /// The destination directory, relative to the root.
     path: String,
     is_volume: bool,
-    file: Option<PartialFile>,
+    current_upload: Option<PartialFile>,
 }
 
 /// An upload in progress.
@@ -292,7 +296,7 @@ struct PartialFile {
     mode: u32,
 }
 
-impl Writer {
+impl UploadWriter {
     fn run(mut self, input: &mut dyn Read, output: &mut dyn Write) -> Result<(), AccessError> {
         let mut respond = |response| {
             send_reply(output, Reply::FileWritten(WriteFilesResponse { what: Some(response) }))
@@ -305,10 +309,10 @@ impl Writer {
                     self.make_directory(&begin)?;
                     respond(Written::Stored(FileStored {}))?;
                 }
-                Some(Input::Begin(begin)) => respond(Written::Offset(self.begin(&begin)?))?,
-                Some(Input::Data(data)) => self.write(&data)?,
+                Some(Input::Begin(begin)) => respond(Written::Offset(self.begin_upload(&begin)?))?,
+                Some(Input::Data(data)) => self.append_to_upload(&data)?,
                 Some(Input::End(end)) => {
-                    self.end(&end.sha256)?;
+                    self.finish_upload(&end.sha256)?;
                     respond(Written::Stored(FileStored {}))?;
                 }
                 // A message from a newer version, or the header that the agent has already handled.
@@ -319,7 +323,7 @@ impl Writer {
     }
 
     /// Returns the open parent directory of a path, the file name, and the path from the root.
-    fn locate(&self, path: &str) -> Result<(File, String, String), DataError> {
+    fn open_parent(&self, path: &str) -> Result<(File, String, String), DataError> {
         let parts = [self.path.trim_matches('/'), path.trim_matches('/')];
         let parts: Vec<&str> = parts.into_iter().filter(|part| !part.is_empty()).collect();
         let full_path = parts.join("/");
@@ -328,28 +332,28 @@ impl Writer {
             return Err(DataError::not_allowed(format!("{path:?} is not a file name")));
         }
         let name = name.to_string();
-        Ok((self.root.directory(parent)?, name, full_path))
+        Ok((self.root.open_directory(parent)?, name, full_path))
     }
 
     fn make_directory(&self, header: &FileBegin) -> Result<(), DataError> {
-        let (parent, name, display_path) = self.locate(&header.path)?;
+        let (parent, name, display_path) = self.open_parent(&header.path)?;
         let mode = if header.is_private { 0o700 } else { 0o777 };
         match mkdirat(&parent, &*name, Mode::from_bits_truncate(mode)) {
             Ok(()) => Ok(()),
             // Fails if the existing entry is not a directory.
-            Err(Errno::EEXIST) => self.root.directory(&display_path).map(drop),
+            Err(Errno::EEXIST) => self.root.open_directory(&display_path).map(drop),
             Err(errno) => Err(write_error(&display_path, errno)),
         }
     }
 
     /// Starts or resumes an upload. Returns the number of bytes that are already stored.
-    fn begin(&mut self, header: &FileBegin) -> Result<u64, DataError> {
+    fn begin_upload(&mut self, header: &FileBegin) -> Result<u64, DataError> {
         if header.id.len() != UPLOAD_ID_BYTES {
             return Err(DataError::not_allowed(format!(
                 "an upload id must be {UPLOAD_ID_BYTES} bytes long"
             )));
         }
-        let (parent, final_name, display_path) = self.locate(&header.path)?;
+        let (parent, final_name, display_path) = self.open_parent(&header.path)?;
         let upload_id: String = header.id.iter().map(|byte| format!("{byte:02x}")).collect();
         let temporary_name = format!(".yard-{upload_id}.part");
         let flags = OFlag::O_RDWR | OFlag::O_CREAT | OFlag::O_NOFOLLOW | OFlag::O_NONBLOCK;
@@ -377,7 +381,7 @@ impl Writer {
         }
         let mode = if header.is_executable { 0o777 } else { 0o666 };
         let mode = if header.is_private { mode & 0o700 } else { mode };
-        self.file = Some(PartialFile {
+        self.current_upload = Some(PartialFile {
             parent,
             temporary_name,
             final_name,
@@ -389,17 +393,21 @@ impl Writer {
         Ok(stored_bytes)
     }
 
-    fn write(&mut self, data: &Bytes) -> Result<(), DataError> {
-        let upload =
-            self.file.as_mut().ok_or_else(|| DataError::not_allowed("no upload is in progress"))?;
+    fn append_to_upload(&mut self, data: &Bytes) -> Result<(), DataError> {
+        let upload = self
+            .current_upload
+            .as_mut()
+            .ok_or_else(|| DataError::not_allowed("no upload is in progress"))?;
         upload.hash.update(data);
         upload.file.write_all(data).map_err(|error| io_write_error(&upload.display_path, &error))
     }
 
     /// Verifies the hash of the upload, and renames it to its final name.
-    fn end(&mut self, expected_sha256: &[u8]) -> Result<(), DataError> {
-        let upload =
-            self.file.take().ok_or_else(|| DataError::not_allowed("no upload is in progress"))?;
+    fn finish_upload(&mut self, expected_sha256: &[u8]) -> Result<(), DataError> {
+        let upload = self
+            .current_upload
+            .take()
+            .ok_or_else(|| DataError::not_allowed("no upload is in progress"))?;
         let PartialFile { parent, temporary_name, final_name, display_path, file, hash, mode } =
             upload;
         let actual_sha256: Hash = hash.finish();
@@ -440,7 +448,7 @@ fn write_error(display_path: &str, errno: Errno) -> DataError {
         }
         Errno::EROFS => DataError::not_allowed(format!("{display_path}: the volume is read-only")),
         Errno::ENOSPC | Errno::EDQUOT => {
-            DataError::limit(format!("{display_path}: {}", errno.desc()))
+            DataError::limit_exceeded(format!("{display_path}: {}", errno.desc()))
         }
         errno => DataError::io(format!("cannot write {display_path}: {}", errno.desc())),
     }
@@ -461,12 +469,12 @@ mod tests {
     use yard_proto::internal::DataErrorKind;
 
     /// Runs a write request with these messages in a directory, and returns the replies.
-    fn write(
+    fn run_upload(
         base_path: &std::path::Path,
         messages: &[Input],
     ) -> Result<Vec<Written>, DataErrorKind> {
         let encode_message = |message: &Input| {
-            frame(&WriteFilesRequest { what: Some(message.clone()) }.encode_to_vec())
+            encode_frame(&WriteFilesRequest { what: Some(message.clone()) }.encode_to_vec())
         };
         let input: Vec<u8> = messages.iter().flat_map(encode_message).collect();
         let request = FileRequest {
@@ -493,7 +501,7 @@ mod tests {
         Ok(replies)
     }
 
-    fn begin(path: &str) -> Input {
+    fn begin_message(path: &str) -> Input {
         Input::Begin(FileBegin {
             path: path.into(),
             id: vec![7; UPLOAD_ID_BYTES].into(),
@@ -501,11 +509,11 @@ mod tests {
         })
     }
 
-    fn data(text: &'static str) -> Input {
+    fn data_message(text: &'static str) -> Input {
         Input::Data(Bytes::from_static(text.as_bytes()))
     }
 
-    fn end(text: &str) -> Input {
+    fn end_message(text: &str) -> Input {
         let mut hash = Sha256::default();
         hash.update(text.as_bytes());
         Input::End(yard_proto::v1::FileEnd { sha256: hash.finish().to_vec().into() })
@@ -516,22 +524,28 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let base_path = temp.path().join("root");
         std::fs::create_dir(&base_path).unwrap();
-        assert_eq!(write(&base_path, &[begin("a"), data("abc")]), Ok(vec![Written::Offset(0)]));
+        assert_eq!(
+            run_upload(&base_path, &[begin_message("a"), data_message("abc")]),
+            Ok(vec![Written::Offset(0)])
+        );
         assert!(!base_path.join("a").exists());
         let stored_reply = Written::Stored(FileStored {});
-        let resumed_upload = [begin("a"), data("de"), end("abcde")];
-        assert_eq!(write(&base_path, &resumed_upload), Ok(vec![Written::Offset(3), stored_reply]));
+        let resumed_upload = [begin_message("a"), data_message("de"), end_message("abcde")];
+        assert_eq!(
+            run_upload(&base_path, &resumed_upload),
+            Ok(vec![Written::Offset(3), stored_reply])
+        );
         assert_eq!(std::fs::read_to_string(base_path.join("a")).unwrap(), "abcde");
         assert_eq!(base_path.join("a").metadata().unwrap().permissions().mode() & 0o777, 0o644);
         let path = "b".into();
         let id = vec![8; UPLOAD_ID_BYTES].into();
         let private_file = FileBegin { path, id, is_private: true, ..FileBegin::default() };
-        write(&base_path, &[Input::Begin(private_file), end("")]).unwrap();
+        run_upload(&base_path, &[Input::Begin(private_file), end_message("")]).unwrap();
         assert_eq!(base_path.join("b").metadata().unwrap().permissions().mode() & 0o777, 0o600);
         std::fs::remove_file(base_path.join("b")).unwrap();
         // A damaged upload does not replace the existing file.
-        let damaged_upload = [begin("a"), data("xy"), end("x")];
-        assert_eq!(write(&base_path, &damaged_upload), Err(DataErrorKind::Io));
+        let damaged_upload = [begin_message("a"), data_message("xy"), end_message("x")];
+        assert_eq!(run_upload(&base_path, &damaged_upload), Err(DataErrorKind::Io));
         assert_eq!(std::fs::read_to_string(base_path.join("a")).unwrap(), "abcde");
         assert_eq!(std::fs::read_dir(&base_path).unwrap().count(), 1, "no partial file remains");
     }
@@ -545,17 +559,24 @@ mod tests {
         symlink("sub", base_path.join("dir")).unwrap();
         for path in ["../a", "out/a", "dir/a", "sub/../../a", "", "..", "sub/.."] {
             assert_eq!(
-                write(&base_path, &[begin(path)]),
+                run_upload(&base_path, &[begin_message(path)]),
                 Err(DataErrorKind::NotAllowed),
                 "{path:?}"
             );
         }
-        assert_eq!(write(&base_path, &[begin("none/a")]), Err(DataErrorKind::NotFound));
-        assert_eq!(write(&base_path, &[begin("sub"), end("")]), Err(DataErrorKind::NotAllowed));
+        assert_eq!(
+            run_upload(&base_path, &[begin_message("none/a")]),
+            Err(DataErrorKind::NotFound)
+        );
+        assert_eq!(
+            run_upload(&base_path, &[begin_message("sub"), end_message("")]),
+            Err(DataErrorKind::NotAllowed)
+        );
         // A symlink at the destination is replaced, not followed.
         std::fs::write(temp.path().join("kept"), "kept").unwrap();
         symlink("../kept", base_path.join("link")).unwrap();
-        write(&base_path, &[begin("link"), data("new"), end("new")]).unwrap();
+        run_upload(&base_path, &[begin_message("link"), data_message("new"), end_message("new")])
+            .unwrap();
         assert_eq!(std::fs::read_to_string(base_path.join("link")).unwrap(), "new");
         assert_eq!(std::fs::read_to_string(temp.path().join("kept")).unwrap(), "kept");
     }

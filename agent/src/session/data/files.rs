@@ -2,9 +2,9 @@
 
 use super::attempt_ref::{AttemptPhase, AttemptRef};
 use super::file_access::{BaseDir, FileRequest, Operation};
-use super::safe_open::{Creator, Root, path_of};
-use super::temporary_mounts::{run, visit};
-use super::{DataError, Reply, ReplySender, ServeError, blocking};
+use super::safe_open::{Creator, SafeRoot, proc_fd_path};
+use super::temporary_mounts::{run_helper, run_on_volume};
+use super::{DataError, Reply, ReplySender, ServeError, run_blocking};
 use crate::limits::{FILE_ENTRIES_MAX, FILE_ENTRIES_SCAN_MAX, LOG_READ_BYTES_MAX};
 use crate::session::Shared;
 use rustix::fs::{FileType, StatxFlags, readlinkat};
@@ -19,17 +19,17 @@ use std::time::Duration;
 use tokio::time::sleep;
 use tonic::Streaming;
 use yard_agent_base::account::identity_of;
-use yard_agent_base::paths::OUTPUTS;
+use yard_agent_base::paths::OUTPUTS_DIR;
 use yard_agent_base::tree::stat_at;
-use yard_agent_volumes::mounts::ROOT as MOUNTS;
+use yard_agent_volumes::mounts::JOB_MOUNT_ROOT_DIR as MOUNTS;
 use yard_proto::internal::{FileData, FileList, FileListWant, FileWant, FileWriteWant, MemberData};
 use yard_proto::v1::{FileEntry, FileKind, FileRoot};
-use yard_runtime::download::relative_to_link;
+use yard_runtime::download::make_target_relative;
 
 /// How often a followed file is checked for new data.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A page of a listing ends after this many bytes of link targets, so that it fits in one message.
-const LINK_BYTES_MAX: usize = 256 * 1024;
+const PAGE_LINK_BYTES_MAX: usize = 256 * 1024;
 
 /// Maps a requested root and path to three values: the base directory, the creator of its entries,
 /// and the path relative to the base directory.
@@ -41,24 +41,28 @@ fn resolve_root(
     let first_component = Path::new(path).components().find(|part| *part != Component::CurDir);
     match root {
         // The job controls the entries of `outputs`, so they need the checks of `FileRoot::Output`.
-        FileRoot::Logs if first_component.is_some_and(|part| part.as_os_str() == OUTPUTS) => {
+        FileRoot::Logs if first_component.is_some_and(|part| part.as_os_str() == OUTPUTS_DIR) => {
             Err(DataError::not_allowed(
                 "outputs cannot be read through the log directory; use the output's name",
             ))
         }
-        FileRoot::Logs => Ok((attempt_ref.logs(), Creator::Agent, path.into())),
-        FileRoot::Temp => Ok((attempt_ref.scratch(), Creator::Job, path.into())),
+        FileRoot::Logs => Ok((attempt_ref.logs_dir(), Creator::Agent, path.into())),
+        FileRoot::Temp => Ok((attempt_ref.scratch_dir(), Creator::Job, path.into())),
         // Each output is a directory that the job's user owns, inside one that root owns.
         FileRoot::Output => match path.trim_matches('/').split_once('/') {
             _ if path.trim_matches('/').is_empty() => {
-                Ok((attempt_ref.outputs(), Creator::Agent, String::new()))
+                Ok((attempt_ref.outputs_dir(), Creator::Agent, String::new()))
             }
             split => {
                 let (output_name, path_in_output) = split.unwrap_or((path.trim_matches('/'), ""));
                 if matches!(output_name, "." | "..") {
                     return Err(DataError::not_allowed("the path escapes its directory"));
                 }
-                Ok((attempt_ref.outputs().join(output_name), Creator::Job, path_in_output.into()))
+                Ok((
+                    attempt_ref.outputs_dir().join(output_name),
+                    Creator::Job,
+                    path_in_output.into(),
+                ))
             }
         },
         FileRoot::Code => Err(DataError::not_allowed(
@@ -73,7 +77,7 @@ fn resolve_root(
 }
 
 /// Lists a directory, sorted by name.
-pub(super) async fn list(
+pub(super) async fn handle_list(
     shared: &Arc<Shared>,
     request: FileListWant,
     replies: &ReplySender,
@@ -82,18 +86,18 @@ pub(super) async fn list(
         let path = request.path;
         let after_name = request.after_name;
         let count_max = request.entries_max;
-        let operation = Operation::List { path, after: after_name, count_max };
-        return visit(shared, volume, operation, replies, None).await;
+        let operation = Operation::List { path, after_name, count_max };
+        return run_on_volume(shared, volume, operation, replies, None).await;
     }
     let attempt_ref = AttemptRef::new(shared, request.assignment)?;
     let (base_path, creator, path) = resolve_root(&attempt_ref, request.root(), &request.path)?;
-    let read_directory = blocking(move || {
-        let directory = Root::open(&base_path, creator)?.directory(&path)?;
-        let mut list = entries(&directory, &request.after_name, request.entries_max as usize)?;
+    let read_directory = run_blocking(move || {
+        let directory = SafeRoot::open(&base_path, creator)?.open_directory(&path)?;
+        let mut list = list_entries(&directory, &request.after_name, request.entries_max as usize)?;
         for entry in &mut list.entries {
             // Jobs write symlinks with absolute paths, which would break once downloaded.
             if let Some(target) =
-                relative_to_link(&base_path, path.as_ref(), entry.link_target.as_ref())
+                make_target_relative(&base_path, path.as_ref(), entry.link_target.as_ref())
             {
                 entry.link_target = target.to_string_lossy().into_owned();
             }
@@ -106,7 +110,7 @@ pub(super) async fn list(
 
 /// Lists up to `count_max` entries whose names sort after `after_name`; 0 selects the default
 /// limit. Names that are not UTF-8 are escaped.
-pub(super) fn entries(
+pub(super) fn list_entries(
     directory: &File,
     after_name: &str,
     count_max: usize,
@@ -114,13 +118,13 @@ pub(super) fn entries(
     let count_max = if count_max == 0 { FILE_ENTRIES_MAX } else { count_max.min(FILE_ENTRIES_MAX) };
     let list_error =
         |error: std::io::Error| DataError::io(format!("cannot list the directory: {error}"));
-    let directory_path = path_of(directory);
+    let directory_path = proc_fd_path(directory);
     let mut raw_names = BTreeMap::new();
     for (scanned_count, entry) in
         std::fs::read_dir(&directory_path).map_err(list_error)?.enumerate()
     {
         if scanned_count >= FILE_ENTRIES_SCAN_MAX {
-            return Err(DataError::limit(format!(
+            return Err(DataError::limit_exceeded(format!(
                 "the directory has more than {FILE_ENTRIES_SCAN_MAX} entries"
             )));
         }
@@ -138,12 +142,12 @@ pub(super) fn entries(
     let mut list = FileList::default();
     let mut link_bytes = 0;
     for (name, raw_name) in raw_names {
-        list.more = list.entries.len() >= count_max || link_bytes > LINK_BYTES_MAX;
+        list.more = list.entries.len() >= count_max || link_bytes > PAGE_LINK_BYTES_MAX;
         if list.more {
             break;
         }
         // An entry that was removed in the meantime is left out.
-        let Some(entry) = entry(directory, name, &raw_name) else { continue };
+        let Some(entry) = describe_entry(directory, name, &raw_name) else { continue };
         link_bytes += entry.link_target.len();
         list.entries.push(entry);
     }
@@ -152,7 +156,7 @@ pub(super) fn entries(
     Ok(list)
 }
 
-fn entry(directory: &File, name: String, raw_name: &OsStr) -> Option<FileEntry> {
+fn describe_entry(directory: &File, name: String, raw_name: &OsStr) -> Option<FileEntry> {
     let stat = stat_at(directory.as_fd(), raw_name, StatxFlags::BASIC_STATS).ok()?;
     let kind = match FileType::from_raw_mode(stat.stx_mode.into()) {
         FileType::RegularFile => FileKind::File,
@@ -179,7 +183,7 @@ fn entry(directory: &File, name: String, raw_name: &OsStr) -> Option<FileEntry> 
 
 /// Reads a file sequentially, even while it grows.
 pub(super) struct FileReader {
-    root: Root,
+    root: SafeRoot,
     path: String,
     file: File,
     /// The offset of the next byte to read.
@@ -187,8 +191,8 @@ pub(super) struct FileReader {
 }
 
 impl FileReader {
-    pub(super) fn open(root: Root, path: String, offset: u64) -> Result<FileReader, DataError> {
-        let file = root.file(&path)?;
+    pub(super) fn open(root: SafeRoot, path: String, offset: u64) -> Result<FileReader, DataError> {
+        let file = root.open_file(&path)?;
         Ok(FileReader { root, path, file, offset })
     }
 
@@ -208,7 +212,7 @@ impl FileReader {
     /// Restarts at offset 0 if the file was truncated, or replaced by another one.
     pub(super) fn reopen_if_replaced(&mut self) -> Result<(), DataError> {
         // A missing file may be about to be replaced.
-        let Ok(current_file) = self.root.file(&self.path) else { return Ok(()) };
+        let Ok(current_file) = self.root.open_file(&self.path) else { return Ok(()) };
         let read_error =
             |error: std::io::Error| DataError::io(format!("cannot read the file: {error}"));
         let old_metadata = self.file.metadata().map_err(read_error)?;
@@ -224,20 +228,20 @@ impl FileReader {
 }
 
 /// Sends the bytes of a file. With `follow`, also sends appended data until the attempt finishes.
-pub(super) async fn read(
+pub(super) async fn handle_read(
     shared: &Arc<Shared>,
     request: FileWant,
     replies: &ReplySender,
 ) -> Result<(), ServeError> {
     let FileWant { offset, len, follow: should_follow, .. } = request;
     if let Some(volume) = request.volume {
-        let operation = Operation::Read { path: request.path, offset, len, follow: should_follow };
-        return visit(shared, volume, operation, replies, None).await;
+        let operation = Operation::Read { path: request.path, offset, len, should_follow };
+        return run_on_volume(shared, volume, operation, replies, None).await;
     }
     let mut attempt_ref = AttemptRef::new(shared, request.assignment)?;
     let (base_path, creator, path) = resolve_root(&attempt_ref, request.root(), &request.path)?;
-    let open_reader = move || FileReader::open(Root::open(&base_path, creator)?, path, offset);
-    let mut reader = blocking(open_reader).await?;
+    let open_reader = move || FileReader::open(SafeRoot::open(&base_path, creator)?, path, offset);
+    let mut reader = run_blocking(open_reader).await?;
     let end_offset = if len == 0 { u64::MAX } else { offset.saturating_add(len) };
     let mut is_first_reply = true;
     let mut has_finished = false;
@@ -250,7 +254,7 @@ pub(super) async fn read(
             let chunk = reader.read_chunk(chunk_len)?;
             Ok((reader, chunk))
         };
-        let (returned_reader, (data, size_bytes)) = blocking(read_chunk).await?;
+        let (returned_reader, (data, size_bytes)) = run_blocking(read_chunk).await?;
         reader = returned_reader;
         let is_empty = data.is_empty();
         // The first reply is sent even if it is empty, to report the size.
@@ -266,24 +270,31 @@ pub(super) async fn read(
         if !should_follow || has_finished {
             return Ok(());
         }
-        has_finished = attempt_ref.phase().await? != AttemptPhase::Active;
+        has_finished = attempt_ref.fetch_phase().await? != AttemptPhase::Active;
         if !has_finished {
             sleep(POLL_INTERVAL).await;
         }
         let reopen = move || reader.reopen_if_replaced().map(|()| reader);
-        reader = blocking(reopen).await?;
+        reader = run_blocking(reopen).await?;
     }
 }
 
 /// Receives files for a running attempt or a volume.
-pub(super) async fn write(
+pub(super) async fn handle_write(
     shared: &Arc<Shared>,
     request: FileWriteWant,
     replies: &ReplySender,
     inputs: &mut Streaming<MemberData>,
 ) -> Result<(), ServeError> {
     if let Some(volume) = request.volume {
-        return visit(shared, volume, Operation::Write(request.path), replies, Some(inputs)).await;
+        return run_on_volume(
+            shared,
+            volume,
+            Operation::Write(request.path),
+            replies,
+            Some(inputs),
+        )
+        .await;
     }
     let attempt_ref = AttemptRef::new(shared, request.assignment)?;
     if request.root() == FileRoot::Logs {
@@ -302,7 +313,7 @@ pub(super) async fn write(
     if creator == Creator::Agent {
         return Err(DataError::not_allowed("the destination must be an output or scratch").into());
     }
-    let Some(shim_input) = attempt_ref.orders() else {
+    let Some(shim_input) = attempt_ref.read_shim_input() else {
         return Err(DataError::not_found("cannot write to an attempt that has finished").into());
     };
     let login = shim_input.assignment.login;
@@ -312,12 +323,12 @@ pub(super) async fn write(
         let identity = login.map_or(Ok(None), |login| identity_of(&login, &dropped_groups));
         identity.map_err(|error| DataError::not_allowed(error.to_string()))
     };
-    let identity = blocking(look_up_identity)
+    let identity = run_blocking(look_up_identity)
         .await?
         .map(|identity| (identity.uid, identity.gid, identity.groups));
     let base = BaseDir::Attempt(base_path.to_string_lossy().into_owned());
     let file_request = FileRequest { base, identity, operation: Operation::Write(path) };
-    run(&shared.program, &file_request, None, replies, Some(inputs)).await
+    run_helper(&shared.agent_executable, &file_request, None, replies, Some(inputs)).await
 }
 
 #[cfg(test)]
@@ -332,7 +343,7 @@ mod tests {
         let file = root.join("a");
         std::fs::write(&file, "abc").unwrap();
         let mut reader =
-            FileReader::open(Root::open(&root, Creator::Job).unwrap(), "a".into(), 1).unwrap();
+            FileReader::open(SafeRoot::open(&root, Creator::Job).unwrap(), "a".into(), 1).unwrap();
         let read_next = |reader: &mut FileReader| {
             reader.reopen_if_replaced().unwrap();
             let offset = reader.offset;
@@ -360,7 +371,7 @@ mod tests {
         std::os::unix::fs::symlink("a", directory.path().join("e")).unwrap();
         let open_directory = File::open(directory.path()).unwrap();
         let page_after = |after_name: &str| {
-            let list = entries(&open_directory, after_name, 2).unwrap();
+            let list = list_entries(&open_directory, after_name, 2).unwrap();
             let names: Vec<_> =
                 list.entries.iter().map(|entry| (entry.name.clone(), entry.kind())).collect();
             (names, list.more)
@@ -374,6 +385,6 @@ mod tests {
         assert_eq!(page_after("b"), with_more(vec![subdirectory, file("d")]));
         assert_eq!(page_after("d"), last_page(vec![link]));
         assert_eq!(page_after("e"), last_page(vec![]));
-        assert_eq!(entries(&open_directory, "", 9).unwrap().entries[0].size_bytes, 2);
+        assert_eq!(list_entries(&open_directory, "", 9).unwrap().entries[0].size_bytes, 2);
     }
 }

@@ -29,7 +29,7 @@ pub(super) enum Sink {
 
 /// A message from the client.
 #[derive(Debug)]
-pub(super) enum Received {
+pub(super) enum ClientInput {
     Bytes(bytes::Bytes),
     /// The end of the input.
     End,
@@ -42,30 +42,30 @@ pub(super) enum Received {
 struct Window {
     buffered: VecDeque<u8>,
     /// Bytes that the client may still send.
-    credit: usize,
+    credit_bytes: usize,
     /// Bytes that have left the buffer, and are not yet granted again.
-    consumed: usize,
+    consumed_bytes: usize,
 }
 
 impl Window {
     fn new() -> Window {
-        Window { buffered: VecDeque::new(), credit: 0, consumed: EXEC_WINDOW_BYTES }
+        Window { buffered: VecDeque::new(), credit_bytes: 0, consumed_bytes: EXEC_WINDOW_BYTES }
     }
 
     /// Buffers received bytes, or discards them if the sink is closed.
     fn receive(&mut self, bytes: &[u8], is_sink_open: bool) -> Result<(), DataError> {
-        let Some(credit) = self.credit.checked_sub(bytes.len()) else {
-            return Err(DataError::limit(format!(
+        let Some(credit) = self.credit_bytes.checked_sub(bytes.len()) else {
+            return Err(DataError::limit_exceeded(format!(
                 "received {} bytes, but the flow control window allows only {}",
                 bytes.len(),
-                self.credit
+                self.credit_bytes
             )));
         };
-        self.credit = credit;
+        self.credit_bytes = credit;
         if is_sink_open {
             self.buffered.extend(bytes);
         } else {
-            self.consumed += bytes.len();
+            self.consumed_bytes += bytes.len();
         }
         Ok(())
     }
@@ -73,19 +73,19 @@ impl Window {
     /// Removes bytes that were written to the sink.
     fn consume(&mut self, count: usize) {
         self.buffered.drain(..count);
-        self.consumed += count;
+        self.consumed_bytes += count;
     }
 
     /// Discards the buffer after the sink has closed.
     fn discard_buffered(&mut self) {
-        self.consumed += self.buffered.len();
+        self.consumed_bytes += self.buffered.len();
         self.buffered = VecDeque::new();
     }
 
     /// Turns the consumed bytes into credit, and returns their number.
-    fn grant(&mut self) -> u64 {
-        let granted_bytes = std::mem::take(&mut self.consumed);
-        self.credit += granted_bytes;
+    fn grant_consumed(&mut self) -> u64 {
+        let granted_bytes = std::mem::take(&mut self.consumed_bytes);
+        self.credit_bytes += granted_bytes;
         granted_bytes as u64
     }
 }
@@ -96,7 +96,7 @@ pub(super) async fn forward_input(
     inputs: &mut Streaming<MemberData>,
     replies: &ReplySender,
     grant_reply: fn(u64) -> Reply,
-    mut classify: impl FnMut(MemberData) -> Received,
+    mut classify: impl FnMut(MemberData) -> ClientInput,
 ) -> ServeError {
     let mut sink = Some(sink);
     let mut window = Window::new();
@@ -108,18 +108,18 @@ pub(super) async fn forward_input(
         tokio::select! {
             message = inputs.message() => match message {
                 Ok(Some(data)) => match classify(data) {
-                    Received::Bytes(bytes) => {
+                    ClientInput::Bytes(bytes) => {
                         let is_sink_open = sink.is_some() && !has_input_ended;
                         if let Err(error) = window.receive(&bytes, is_sink_open) {
                             return error.into();
                         }
                     }
-                    Received::End => has_input_ended = true,
-                    Received::Ignored => {}
+                    ClientInput::End => has_input_ended = true,
+                    ClientInput::Ignored => {}
                 },
                 Ok(None) | Err(_) => return ServeError::Disconnected,
             },
-            write_result = write(&mut sink, front_slice(&window.buffered)),
+            write_result = write_to_sink(&mut sink, front_slice(&window.buffered)),
                 if !window.buffered.is_empty() =>
             {
                 match write_result {
@@ -131,8 +131,8 @@ pub(super) async fn forward_input(
                     }
                 }
             }
-            permit = replies.reserve(), if window.consumed >= GRANT_BYTES_MIN => match permit {
-                Ok(permit) => permit.fill(grant_reply(window.grant())),
+            permit = replies.reserve(), if window.consumed_bytes >= GRANT_BYTES_MIN => match permit {
+                Ok(permit) => permit.send(grant_reply(window.grant_consumed())),
                 Err(Disconnected) => return ServeError::Disconnected,
             },
         }
@@ -146,7 +146,7 @@ fn front_slice(buffer: &VecDeque<u8>) -> &[u8] {
 }
 
 /// Writes at least one byte, and as many as fit. Cancel-safe.
-async fn write(sink: &mut Option<Sink>, bytes: &[u8]) -> io::Result<usize> {
+async fn write_to_sink(sink: &mut Option<Sink>, bytes: &[u8]) -> io::Result<usize> {
     let written_bytes = match sink {
         None => return Err(io::ErrorKind::BrokenPipe.into()),
         Some(Sink::Port(port)) => port.write(bytes).await?,
@@ -175,23 +175,23 @@ mod tests {
         let mut window = Window::new();
         assert!(window.receive(b"x", SINK_OPEN).is_err(), "nothing was granted");
         let window_bytes = EXEC_WINDOW_BYTES as u64;
-        assert_eq!(window.grant(), window_bytes);
+        assert_eq!(window.grant_consumed(), window_bytes);
         let full_window = vec![7; EXEC_WINDOW_BYTES];
         window.receive(&full_window[1..], SINK_OPEN).unwrap();
         let error = window.receive(b"xy", SINK_OPEN).unwrap_err();
         assert_eq!(error.message, "received 2 bytes, but the flow control window allows only 1");
         window.receive(b"x", SINK_OPEN).unwrap();
         assert!(window.receive(b"y", SINK_OPEN).is_err());
-        assert_eq!((window.buffered.len(), window.grant()), (EXEC_WINDOW_BYTES, 0));
+        assert_eq!((window.buffered.len(), window.grant_consumed()), (EXEC_WINDOW_BYTES, 0));
         // Consumed bytes are granted again.
         window.consume(10);
-        assert_eq!(window.grant(), 10);
+        assert_eq!(window.grant_consumed(), 10);
         window.receive(b"0123456789", SINK_OPEN).unwrap();
-        assert_eq!((window.buffered.len(), window.credit), (EXEC_WINDOW_BYTES, 0));
+        assert_eq!((window.buffered.len(), window.credit_bytes), (EXEC_WINDOW_BYTES, 0));
         // Nothing is buffered for a closed sink.
         window.discard_buffered();
-        assert_eq!(window.grant(), window_bytes);
+        assert_eq!(window.grant_consumed(), window_bytes);
         window.receive(&full_window, SINK_CLOSED).unwrap();
-        assert_eq!((window.buffered.len(), window.grant()), (0, window_bytes));
+        assert_eq!((window.buffered.len(), window.grant_consumed()), (0, window_bytes));
     }
 }

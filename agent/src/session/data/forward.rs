@@ -4,8 +4,8 @@
 //! those of other processes on the node.
 
 use super::attempt_ref::AttemptRef;
-use super::flow_control::{self, Received, Sink};
-use super::{DataError, Disconnected, ReplySender, ServeError, blocking};
+use super::flow_control::{self, ClientInput, Sink};
+use super::{DataError, Disconnected, ReplySender, ServeError, run_blocking};
 use crate::session::Shared;
 use bytes::Bytes;
 use std::net::SocketAddr;
@@ -35,7 +35,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const LISTED_PORTS_MAX: usize = 16;
 
 /// Connects to the port, and relays data until the process closes it or the client disconnects.
-pub(super) async fn answer(
+pub(super) async fn handle_request(
     shared: &Arc<Shared>,
     request: ForwardWant,
     replies: &ReplySender,
@@ -82,15 +82,16 @@ async fn wait_for_listener(
 ) -> Result<SocketAddr, ServeError> {
     let started_at = Instant::now();
     loop {
-        let shim_dir = shared.paths.shim(attempt_ref.id);
-        let connect_to_shim =
-            blocking(move || Ok(exec_client::send_request(&shim_dir, &ExecRequest::Members, &[])?));
+        let shim_dir = shared.paths.shim_dir(attempt_ref.assignment_id);
+        let connect_to_shim = run_blocking(move || {
+            Ok(exec_client::send_request(&shim_dir, &ExecRequest::ListProcesses, &[])?)
+        });
         let mut shim = ExecClient::new(connect_to_shim.await?).map_err(DataError::from)?;
-        let ExecReply::Members(pids) = shim.receive().await.map_err(DataError::from)? else {
+        let ExecReply::ProcessIds(pids) = shim.receive().await.map_err(DataError::from)? else {
             return Err(DataError::from(ExecError::InvalidReply).into());
         };
         let listening_addresses =
-            blocking(move || Ok(listening_ports::listening_addresses(&pids))).await?;
+            run_blocking(move || Ok(listening_ports::listening_addresses(&pids))).await?;
         if let Some(address) = listening_addresses.iter().find(|address| address.port() == port) {
             return Ok(*address);
         }
@@ -139,15 +140,15 @@ async fn send_output(
 }
 
 /// Classifies a message from the client.
-fn classify_input(message: MemberData) -> Received {
+fn classify_input(message: MemberData) -> ClientInput {
     // A message from a newer version decodes without an input.
     let Some(Request::ForwardInput(ForwardInput { what: Some(input) })) = message.what else {
-        return Received::Ignored;
+        return ClientInput::Ignored;
     };
     match input {
-        Input::Data(bytes) => Received::Bytes(bytes),
-        Input::End(_) => Received::End,
-        Input::Start(_) => Received::Ignored,
+        Input::Data(bytes) => ClientInput::Bytes(bytes),
+        Input::End(_) => ClientInput::End,
+        Input::Start(_) => ClientInput::Ignored,
     }
 }
 

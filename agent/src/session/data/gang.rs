@@ -17,7 +17,7 @@ use yard_proto::internal::{GangWant, MemberData};
 
 /// Relays data between an assignment's shim and that of another node, until either disconnects. The
 /// coordinator has authenticated the other node.
-pub(super) async fn answer(
+pub(super) async fn handle_request(
     shared: &Arc<Shared>,
     request: GangWant,
     replies: &ReplySender,

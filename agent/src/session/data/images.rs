@@ -5,27 +5,27 @@ use crate::node_images;
 use crate::session::Shared;
 use std::sync::Arc;
 use yard_agent_images as images;
-use yard_agent_images::{Failure, ImageInfo};
+use yard_agent_images::{ImageFailure, ImageInfo};
 use yard_proto::internal::agent_data::What as Reply;
 use yard_proto::internal::image_want::What as ImageRequest;
 use yard_proto::internal::{AgentData, ImageWant};
 use yard_proto::v1;
 
-pub(super) async fn answer(
+pub(super) async fn handle_request(
     shared: &Arc<Shared>,
     request: ImageWant,
     replies: &ReplySender,
 ) -> Result<(), ServeError> {
-    let to_data_error = |name: &str, failure: Failure| {
-        let Failure { blame, why: reason } = failure;
+    let to_data_error = |name: &str, failure: ImageFailure| {
+        let ImageFailure { blame, message: reason } = failure;
         let build_error = if blame.is_refusal() { DataError::not_found } else { DataError::io };
         build_error(format!("{name}: {reason}"))
     };
     let reply = match request.what {
         Some(ImageRequest::List(_)) => {
-            let images = images::list(shared.images.clone(), shared.cache.clone()).await;
+            let images = images::list_images(shared.images.clone(), shared.cache.clone()).await;
             let images = images.map_err(|failure| to_data_error("images", failure))?;
-            let images = images.into_iter().map(node_image).collect();
+            let images = images.into_iter().map(image_to_proto).collect();
             Reply::Images(v1::ListImagesResponse { images })
         }
         Some(ImageRequest::Pull(v1::PullImageRequest { reference, .. })) => {
@@ -35,7 +35,7 @@ pub(super) async fn answer(
                 // If the queue is full, this update is dropped; a later one supersedes it.
                 let _ = replies.0.try_send(AgentData { what: Some(Reply::ImagePulled(progress)) });
             };
-            let digest = node_images::pull_for_all(
+            let digest = node_images::pull_shared_image(
                 &shared.images,
                 &shared.cluster,
                 &reference,
@@ -49,7 +49,8 @@ pub(super) async fn answer(
             let images = shared.images.clone();
             let cache = shared.cache.clone();
             let remove_result =
-                images::remove(images, cache, shared.name.clone(), reference.clone()).await;
+                images::remove_image(images, cache, shared.node_name.clone(), reference.clone())
+                    .await;
             let freed_bytes =
                 remove_result.map_err(|failure| to_data_error(&reference, failure))?;
             Reply::ImageRemoved(v1::RemoveImageResponse { freed_bytes })
@@ -59,8 +60,15 @@ pub(super) async fn answer(
     Ok(replies.send(reply).await?)
 }
 
-fn node_image(image: ImageInfo) -> v1::NodeImage {
-    let ImageInfo { reference, digest, layers, size_bytes, used_wall_ms, in_use, preloaded } =
-        image;
+fn image_to_proto(image: ImageInfo) -> v1::NodeImage {
+    let ImageInfo {
+        reference,
+        digest,
+        layer_count: layers,
+        size_bytes,
+        last_used_wall_ms: used_wall_ms,
+        is_in_use: in_use,
+        is_preloaded: preloaded,
+    } = image;
     v1::NodeImage { reference, digest, layers, size_bytes, used_wall_ms, in_use, preloaded }
 }

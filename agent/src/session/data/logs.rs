@@ -5,14 +5,16 @@
 //! is missed.
 
 use super::attempt_ref::{AttemptPhase, AttemptRef};
-use super::merged::{NextPiece, Source, next};
-use super::{DataError, Reply, ReplySender, ServeError, blocking};
+use super::log_merge::{LogCursor, NextPiece, read_next_piece};
+use super::{DataError, Reply, ReplySender, ServeError, run_blocking};
 use crate::limits::{LOG_READ_BYTES_MAX, LOG_STREAMS_MAX, TAIL_BYTES_MAX};
 use crate::session::Shared;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
-use yard_agent_base::logs::{AttemptLogs, Kind, LogError, Piece, Reader, Writer};
+use yard_agent_base::logs::{
+    AttemptLogs, LogError, LogPiece, LogStreamReader, StreamKind, WriterId,
+};
 use yard_core::launch::Finding;
 use yard_proto::internal::{LogData, LogEnd, LogGap, LogSource, LogWant};
 use yard_proto::v1::LogStream;
@@ -22,10 +24,10 @@ const POLL_INTERVAL_MS_MIN: u64 = 20;
 const POLL_INTERVAL_MS_MAX: u64 = 500;
 /// How long to wait for an assignment that this node does not know: its desired set may be in
 /// transit.
-const UNKNOWN_TIMEOUT: Duration = Duration::from_secs(5);
+const UNKNOWN_ASSIGNMENT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Serves a request for logs.
-pub(super) async fn answer(
+pub(super) async fn handle_request(
     shared: &Arc<Shared>,
     request: LogWant,
     replies: &ReplySender,
@@ -33,35 +35,36 @@ pub(super) async fn answer(
     let attempt_ref = AttemptRef::new(shared, request.assignment)?;
     let logs =
         AttemptLogs::new(&shared.paths, attempt_ref.job, attempt_ref.task, attempt_ref.attempt);
-    let sources = sources(&request.sources)?;
+    let sources = parse_sources(&request.sources)?;
     let start_filter =
-        StartFilter { tail: request.tail_lines, since_wall_ms: request.since_wall_ms };
+        StartFilter { tail_lines: request.tail_lines, since_wall_ms: request.since_wall_ms };
     let follower = LogFollower {
         attempt_ref,
         logs,
         sources,
         start_filter,
-        follow: request.follow,
-        times: request.times,
-        prepare: request.prepare,
+        should_follow: request.follow,
+        should_split_by_time: request.times,
+        is_prepare_log: request.prepare,
         first_rank: None,
-        has_scanned: false,
+        has_opened_existing_files: false,
     };
     follower.run(replies).await
 }
 
-fn sources(requested: &[LogSource]) -> Result<Vec<Source>, DataError> {
+fn parse_sources(requested: &[LogSource]) -> Result<Vec<LogCursor>, DataError> {
     let mut sources = Vec::new();
     for source in requested {
-        let kinds: &[Kind] = match source.stream() {
-            LogStream::Stdout => &[Kind::Out],
-            LogStream::Stderr => &[Kind::Err],
-            LogStream::Unspecified => &[Kind::Out, Kind::Err],
+        let kinds: &[StreamKind] = match source.stream() {
+            LogStream::Stdout => &[StreamKind::Stdout],
+            LogStream::Stderr => &[StreamKind::Stderr],
+            LogStream::Unspecified => &[StreamKind::Stdout, StreamKind::Stderr],
         };
-        sources
-            .extend(kinds.iter().map(|kind| Source::new(source.local_rank, *kind, source.offset)));
+        sources.extend(
+            kinds.iter().map(|kind| LogCursor::new(source.local_rank, *kind, source.offset)),
+        );
         if sources.len() > LOG_STREAMS_MAX {
-            return Err(DataError::limit(format!(
+            return Err(DataError::limit_exceeded(format!(
                 "the request has more than {LOG_STREAMS_MAX} streams"
             )));
         }
@@ -76,23 +79,23 @@ fn sources(requested: &[LogSource]) -> Result<Vec<Source>, DataError> {
 struct LogFollower {
     attempt_ref: AttemptRef,
     logs: AttemptLogs,
-    sources: Vec<Source>,
+    sources: Vec<LogCursor>,
     start_filter: StartFilter,
-    follow: bool,
+    should_follow: bool,
     /// Whether pieces are split where the timestamp changes.
-    times: bool,
+    should_split_by_time: bool,
     /// Whether the request is for the preparation log, instead of the ranks' logs.
-    prepare: bool,
+    is_prepare_log: bool,
     first_rank: Option<u32>,
     /// Whether the existing files have been opened. Files that appear later are sent in full.
-    has_scanned: bool,
+    has_opened_existing_files: bool,
 }
 
 /// Selects how much of the beginning of a log is skipped.
 #[derive(Clone, Copy, Debug)]
 struct StartFilter {
     /// The number of last lines to send; 0 sends all.
-    tail: u32,
+    tail_lines: u32,
     /// Skips bytes that were written before this time; 0 skips none.
     since_wall_ms: u64,
 }
@@ -101,18 +104,21 @@ impl LogFollower {
     async fn run(mut self, replies: &ReplySender) -> Result<(), ServeError> {
         let started_at = Instant::now();
         let mut poll_interval_ms = POLL_INTERVAL_MS_MIN;
-        let mut phase = self.attempt_ref.phase().await?;
+        let mut phase = self.attempt_ref.fetch_phase().await?;
         loop {
             let is_unknown = phase == AttemptPhase::Unknown;
-            if is_unknown && (!self.follow || started_at.elapsed() > UNKNOWN_TIMEOUT) {
+            if is_unknown
+                && (!self.should_follow || started_at.elapsed() > UNKNOWN_ASSIGNMENT_TIMEOUT)
+            {
                 let message = "the node has no logs of this attempt: it has not started, \
                                or its logs were deleted";
                 return Err(DataError::not_found(message).into());
             }
-            let is_last_poll = !is_unknown && (!self.follow || phase == AttemptPhase::Finished);
-            let has_sent_data = self.poll_streams(phase, replies).await?;
+            let is_last_poll =
+                !is_unknown && (!self.should_follow || phase == AttemptPhase::Finished);
+            let has_sent_data = self.send_next_piece(phase, replies).await?;
             if is_last_poll && !has_sent_data {
-                return self.end(phase, replies).await;
+                return self.send_end_markers(phase, replies).await;
             }
             if has_sent_data {
                 poll_interval_ms = POLL_INTERVAL_MS_MIN;
@@ -120,42 +126,42 @@ impl LogFollower {
             }
             sleep(Duration::from_millis(poll_interval_ms)).await;
             poll_interval_ms = (poll_interval_ms * 2).min(POLL_INTERVAL_MS_MAX);
-            phase = self.attempt_ref.phase().await?;
+            phase = self.attempt_ref.fetch_phase().await?;
         }
     }
 
     /// Sends the next piece in write order. Returns whether there was one.
-    async fn poll_streams(
+    async fn send_next_piece(
         &mut self,
         phase: AttemptPhase,
         replies: &ReplySender,
     ) -> Result<bool, ServeError> {
         for index in 0..self.sources.len() {
             if self.sources[index].reader.is_none() {
-                self.open(index, phase == AttemptPhase::Finished).await?;
+                self.open_source(index, phase == AttemptPhase::Finished).await?;
             }
         }
-        self.has_scanned |= self.prepare || self.first_rank.is_some();
+        self.has_opened_existing_files |= self.is_prepare_log || self.first_rank.is_some();
         let mut sources = std::mem::take(&mut self.sources);
-        let should_split_by_time = self.times;
+        let should_split_by_time = self.should_split_by_time;
         let read_piece = move || {
-            let next_piece = next(&mut sources, should_split_by_time)?;
+            let next_piece = read_next_piece(&mut sources, should_split_by_time)?;
             Ok((sources, next_piece))
         };
-        let (sources, next_piece) = blocking(read_piece).await?;
+        let (sources, next_piece) = run_blocking(read_piece).await?;
         self.sources = sources;
         let Some(NextPiece { local_rank, kind, offset, piece, written_wall_ms }) = next_piece
         else {
             return Ok(false);
         };
-        let stream = stream_of(kind);
+        let stream = stream_to_proto(kind);
         let reply = match piece {
-            Piece::Bytes(bytes) => {
+            LogPiece::Bytes(bytes) => {
                 let data = bytes.into();
                 let written_wall_ms = written_wall_ms.unwrap_or(0);
                 Reply::Log(LogData { local_rank, stream, offset, data, written_wall_ms })
             }
-            Piece::Gap { upto: end_offset, reason } => {
+            LogPiece::Gap { resume_offset: end_offset, reason } => {
                 let len = end_offset.saturating_sub(offset);
                 let reason = reason.to_string();
                 Reply::LogGap(LogGap { local_rank, stream, offset, len, reason })
@@ -166,10 +172,14 @@ impl LogFollower {
     }
 
     /// Sends the end marker of each stream.
-    async fn end(&self, phase: AttemptPhase, replies: &ReplySender) -> Result<(), ServeError> {
+    async fn send_end_markers(
+        &self,
+        phase: AttemptPhase,
+        replies: &ReplySender,
+    ) -> Result<(), ServeError> {
         let is_complete = phase == AttemptPhase::Finished;
-        for Source { local_rank, kind, offset, .. } in &self.sources {
-            let stream = stream_of(*kind);
+        for LogCursor { local_rank, kind, offset, .. } in &self.sources {
+            let stream = stream_to_proto(*kind);
             let end =
                 LogEnd { local_rank: *local_rank, stream, offset: *offset, complete: is_complete };
             replies.send(Reply::LogEnd(end)).await?;
@@ -178,24 +188,30 @@ impl LogFollower {
     }
 
     /// Opens the file of a stream, if it exists yet.
-    async fn open(&mut self, source_index: usize, has_finished: bool) -> Result<(), DataError> {
+    async fn open_source(
+        &mut self,
+        source_index: usize,
+        has_finished: bool,
+    ) -> Result<(), DataError> {
         if self.first_rank.is_none() {
             let attempt_ref = self.attempt_ref.clone();
-            self.first_rank = blocking(move || attempt_ref.first_rank()).await?;
+            self.first_rank = run_blocking(move || attempt_ref.first_rank()).await?;
         }
-        let Source { local_rank, kind, offset, .. } = self.sources[source_index];
+        let LogCursor { local_rank, kind, offset, .. } = self.sources[source_index];
         let logs = self.logs.clone();
         let start_filter = self.start_filter;
         let first_rank = self.first_rank;
-        let is_prepare_log = self.prepare;
-        let has_opened_existing_files = self.has_scanned;
-        let open_reader = blocking(move || {
+        let is_prepare_log = self.is_prepare_log;
+        let has_opened_existing_files = self.has_opened_existing_files;
+        let open_reader = run_blocking(move || {
             let requested_log = match first_rank {
-                _ if is_prepare_log && local_rank == Finding::LOG_SOURCE => logs.findings(),
-                _ if is_prepare_log => open(&logs, Writer::Prepare, kind)?,
-                Some(first_rank) => open(
+                _ if is_prepare_log && local_rank == Finding::LOG_LOCAL_RANK => {
+                    logs.open_findings()
+                }
+                _ if is_prepare_log => open_if_exists(&logs, WriterId::Prepare, kind)?,
+                Some(first_rank) => open_if_exists(
                     &logs,
-                    Writer::Rank(AttemptRef::global_rank(first_rank, local_rank)?),
+                    WriterId::Rank(AttemptRef::global_rank(first_rank, local_rank)?),
                     kind,
                 )?,
                 None => None,
@@ -209,7 +225,7 @@ impl LogFollower {
             // file is new to the reader, so the start filter does not apply.
             let is_new = has_opened_existing_files && fallback.is_none();
             let Some(reader) = fallback.or(requested_log) else { return Ok(None) };
-            let start_offset = if is_new { 0 } else { start_filter.offset(&reader)? };
+            let start_offset = if is_new { 0 } else { start_filter.start_offset(&reader)? };
             let offset = offset.max(start_offset);
             Ok(Some((reader, offset)))
         });
@@ -221,11 +237,15 @@ impl LogFollower {
     }
 }
 
-fn open(logs: &AttemptLogs, writer: Writer, kind: Kind) -> Result<Option<Reader>, DataError> {
+fn open_if_exists(
+    logs: &AttemptLogs,
+    writer: WriterId,
+    kind: StreamKind,
+) -> Result<Option<LogStreamReader>, DataError> {
     match logs.open(writer, kind) {
         Ok(reader) => Ok(Some(reader)),
         Err(LogError::Missing) => Ok(None),
-        Err(error) => Err(data_error(error)),
+        Err(error) => Err(log_error_to_data_error(error)),
     }
 }
 
@@ -233,20 +253,20 @@ fn open(logs: &AttemptLogs, writer: Writer, kind: Kind) -> Result<Option<Reader>
 /// anything. Such a log explains why the job failed to start.
 fn fallback_log(
     logs: &AttemptLogs,
-    rank_log: Option<&Reader>,
+    rank_log: Option<&LogStreamReader>,
     local_rank: u32,
-    kind: Kind,
+    kind: StreamKind,
     has_finished: bool,
-) -> Result<Option<Reader>, DataError> {
+) -> Result<Option<LogStreamReader>, DataError> {
     let has_rank_written = match rank_log {
-        Some(reader) => reader.size().map_err(data_error)? > 0,
+        Some(reader) => reader.size().map_err(log_error_to_data_error)? > 0,
         None => false,
     };
     if has_rank_written || !has_finished || local_rank != 0 {
         return Ok(None);
     }
-    for writer in [Writer::Launcher, Writer::Prepare] {
-        if let Some(reader) = open(logs, writer, kind)? {
+    for writer in [WriterId::Launcher, WriterId::Prepare] {
+        if let Some(reader) = open_if_exists(logs, writer, kind)? {
             return Ok(Some(reader));
         }
     }
@@ -255,8 +275,8 @@ fn fallback_log(
 
 impl StartFilter {
     /// The offset of the first byte to send.
-    fn offset(self, reader: &Reader) -> Result<u64, DataError> {
-        let tail_start = match self.tail {
+    fn start_offset(self, reader: &LogStreamReader) -> Result<u64, DataError> {
+        let tail_start = match self.tail_lines {
             0 => 0,
             lines => tail_offset(reader, lines)?,
         };
@@ -270,31 +290,31 @@ impl StartFilter {
 
 /// The offset of the first byte written at or after `wall_ms`. A stream without timestamps was
 /// written within about a second, so its file's modification time applies to all of its bytes.
-fn since_offset(reader: &Reader, wall_ms: u64) -> Result<u64, DataError> {
+fn since_offset(reader: &LogStreamReader, wall_ms: u64) -> Result<u64, DataError> {
     if reader.modified_wall_ms().is_some_and(|modified_wall_ms| modified_wall_ms < wall_ms) {
-        return reader.size().map_err(data_error);
+        return reader.size().map_err(log_error_to_data_error);
     }
-    Ok(reader.times().since(wall_ms).unwrap_or(0))
+    Ok(reader.timestamps().offset_since(wall_ms).unwrap_or(0))
 }
 
-fn stream_of(kind: Kind) -> i32 {
+fn stream_to_proto(kind: StreamKind) -> i32 {
     match kind {
-        Kind::Out => LogStream::Stdout,
-        Kind::Err => LogStream::Stderr,
+        StreamKind::Stdout => LogStream::Stdout,
+        StreamKind::Stderr => LogStream::Stderr,
     }
     .into()
 }
 
 /// The offset of the last `lines` lines. It is at most `TAIL_BYTES_MAX` before the end, and after
 /// any gap.
-fn tail_offset(reader: &Reader, lines: u32) -> Result<u64, DataError> {
-    let size = reader.size().map_err(data_error)?;
+fn tail_offset(reader: &LogStreamReader, lines: u32) -> Result<u64, DataError> {
+    let size = reader.size().map_err(log_error_to_data_error)?;
     let mut min_offset = size.saturating_sub(TAIL_BYTES_MAX);
     let mut chunk_end = size;
     let mut newline_count = 0u32;
     while chunk_end > min_offset {
         let chunk_start = chunk_end.saturating_sub(LOG_READ_BYTES_MAX as u64).max(min_offset);
-        let (bytes_start, bytes) = contiguous_tail(reader, chunk_start, chunk_end)?;
+        let (bytes_start, bytes) = read_after_last_gap(reader, chunk_start, chunk_end)?;
         if bytes_start > chunk_start {
             min_offset = bytes_start;
         }
@@ -314,7 +334,11 @@ fn tail_offset(reader: &Reader, lines: u32) -> Result<u64, DataError> {
 }
 
 /// Reads a range of a stream. Returns the offset and the bytes of the part after its last gap.
-fn contiguous_tail(reader: &Reader, mut start: u64, end: u64) -> Result<(u64, Vec<u8>), DataError> {
+fn read_after_last_gap(
+    reader: &LogStreamReader,
+    mut start: u64,
+    end: u64,
+) -> Result<(u64, Vec<u8>), DataError> {
     let mut bytes = Vec::new();
     loop {
         let offset = start + bytes.len() as u64;
@@ -322,11 +346,11 @@ fn contiguous_tail(reader: &Reader, mut start: u64, end: u64) -> Result<(u64, Ve
         if len == 0 {
             return Ok((start, bytes));
         }
-        match reader.read(offset, len).map_err(data_error)? {
-            Piece::Bytes(chunk) if chunk.is_empty() => return Ok((start, bytes)),
-            Piece::Bytes(chunk) => bytes.extend_from_slice(&chunk),
+        match reader.read(offset, len).map_err(log_error_to_data_error)? {
+            LogPiece::Bytes(chunk) if chunk.is_empty() => return Ok((start, bytes)),
+            LogPiece::Bytes(chunk) => bytes.extend_from_slice(&chunk),
             // Restart after the gap. A file that was just truncated yields no bytes.
-            Piece::Gap { upto: gap_end, .. } => {
+            LogPiece::Gap { resume_offset: gap_end, .. } => {
                 start = gap_end.max(offset + 1);
                 bytes = Vec::new();
             }
@@ -334,7 +358,7 @@ fn contiguous_tail(reader: &Reader, mut start: u64, end: u64) -> Result<(u64, Ve
     }
 }
 
-pub(super) fn data_error(error: LogError) -> DataError {
+pub(super) fn log_error_to_data_error(error: LogError) -> DataError {
     match error {
         LogError::Missing => DataError::not_found(error.to_string()),
         LogError::Io(source) => DataError::io(format!("cannot read the log: {source}")),
@@ -344,11 +368,11 @@ pub(super) fn data_error(error: LogError) -> DataError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use yard_agent_base::logs::Times;
+    use yard_agent_base::logs::StreamTimestamps;
     use yard_agent_base::paths::Paths;
     use yard_common::id::{AttemptNumber, JobId};
 
-    fn logs(files: &[(&str, &str)]) -> (tempfile::TempDir, AttemptLogs) {
+    fn create_logs(files: &[(&str, &str)]) -> (tempfile::TempDir, AttemptLogs) {
         let directory = tempfile::tempdir().unwrap();
         let paths = Paths::new(directory.path());
         let log_dir = paths.attempt_logs(JobId(8), 3, AttemptNumber(1));
@@ -369,8 +393,8 @@ mod tests {
             ("\n\n\n", 2, 1),
             ("", 3, 0),
         ] {
-            let (_directory, logs) = logs(&[("0.out", text)]);
-            let reader = logs.open(Writer::Rank(0), Kind::Out).unwrap();
+            let (_directory, logs) = create_logs(&[("0.out", text)]);
+            let reader = logs.open(WriterId::Rank(0), StreamKind::Stdout).unwrap();
             assert_eq!(tail_offset(&reader, lines).unwrap(), expected_offset, "{text:?}, {lines}");
         }
     }
@@ -379,42 +403,45 @@ mod tests {
     fn the_tail_search_spans_several_reads() {
         let long_line = "x".repeat(LOG_READ_BYTES_MAX);
         let text = format!("a\n{long_line}\nb\n");
-        let (_directory, logs) = logs(&[("0.out", &text)]);
-        let reader = logs.open(Writer::Rank(0), Kind::Out).unwrap();
+        let (_directory, logs) = create_logs(&[("0.out", &text)]);
+        let reader = logs.open(WriterId::Rank(0), StreamKind::Stdout).unwrap();
         assert_eq!(tail_offset(&reader, 2).unwrap(), 2);
     }
 
     #[test]
     fn the_tail_starts_after_a_gap() {
         let text: String = (0..400_000).map(|number| format!("line {number}\n")).collect();
-        let (_directory, logs) = logs(&[("0.out", &text)]);
-        yard_agent_base::logs::enforce_limit(&logs.path(Writer::Rank(0), Kind::Out), 1 << 20)
-            .unwrap();
-        let reader = logs.open(Writer::Rank(0), Kind::Out).unwrap();
+        let (_directory, logs) = create_logs(&[("0.out", &text)]);
+        yard_agent_base::logs::enforce_size_limit(
+            &logs.path(WriterId::Rank(0), StreamKind::Stdout),
+            1 << 20,
+        )
+        .unwrap();
+        let reader = logs.open(WriterId::Rank(0), StreamKind::Stdout).unwrap();
         let offset = tail_offset(&reader, 3).unwrap() as usize;
         assert_eq!(&text[offset..], "line 399997\nline 399998\nline 399999\n");
         // A request for more lines than remain starts right after the gap.
         let offset = tail_offset(&reader, 399_999).unwrap();
-        let Piece::Bytes(bytes) = reader.read(offset, 100).unwrap() else { panic!() };
+        let LogPiece::Bytes(bytes) = reader.read(offset, 100).unwrap() else { panic!() };
         assert_eq!(bytes, text.as_bytes()[offset as usize..][..100]);
-        assert!(matches!(reader.read(offset - 1, 100).unwrap(), Piece::Gap { .. }));
+        assert!(matches!(reader.read(offset - 1, 100).unwrap(), LogPiece::Gap { .. }));
     }
 
     #[test]
-    fn since_skips_older_bytes() {
-        let (_directory, logs) = logs(&[("0.out", "old new")]);
-        let path = logs.path(Writer::Rank(0), Kind::Out);
-        let reader = logs.open(Writer::Rank(0), Kind::Out).unwrap();
+    fn the_since_filter_skips_older_bytes() {
+        let (_directory, logs) = create_logs(&[("0.out", "old new")]);
+        let path = logs.path(WriterId::Rank(0), StreamKind::Stdout);
+        let reader = logs.open(WriterId::Rank(0), StreamKind::Stdout).unwrap();
         let modified_wall_ms = reader.modified_wall_ms().unwrap();
         let start_offset = |tail_lines, since_wall_ms| {
-            StartFilter { tail: tail_lines, since_wall_ms }.offset(&reader).unwrap()
+            StartFilter { tail_lines, since_wall_ms }.start_offset(&reader).unwrap()
         };
         assert_eq!(
             start_offset(0, modified_wall_ms - 5_000),
             0,
             "without timestamps nothing is skipped"
         );
-        let mut times = Times::default();
+        let mut times = StreamTimestamps::default();
         times.record(&path, 4, modified_wall_ms - 9_000).unwrap();
         times.record(&path, 7, modified_wall_ms).unwrap();
         assert_eq!(start_offset(0, modified_wall_ms - 5_000), 4);
@@ -423,23 +450,27 @@ mod tests {
 
     #[test]
     fn a_rank_without_logs_shows_the_launchers_log() {
-        let (_directory, logs) =
-            logs(&[("0.err", ""), ("1.err", ""), ("launcher.err", "no mpirun"), ("0.out", "x")]);
+        let (_directory, logs) = create_logs(&[
+            ("0.err", ""),
+            ("1.err", ""),
+            ("launcher.err", "no mpirun"),
+            ("0.out", "x"),
+        ]);
         let shown_text = |rank: u32, kind, has_finished| {
-            let rank_log = open(&logs, Writer::Rank(rank), kind).unwrap();
+            let rank_log = open_if_exists(&logs, WriterId::Rank(rank), kind).unwrap();
             let fallback =
                 fallback_log(&logs, rank_log.as_ref(), rank, kind, has_finished).unwrap();
             let shown_log = fallback.or(rank_log).unwrap();
             match shown_log.read(0, 100).unwrap() {
-                Piece::Bytes(bytes) => String::from_utf8(bytes).unwrap(),
-                gap @ Piece::Gap { .. } => panic!("{gap:?}"),
+                LogPiece::Bytes(bytes) => String::from_utf8(bytes).unwrap(),
+                gap @ LogPiece::Gap { .. } => panic!("{gap:?}"),
             }
         };
         let finished = true;
         let running = false;
-        assert_eq!(shown_text(0, Kind::Err, finished), "no mpirun");
-        assert_eq!(shown_text(0, Kind::Err, running), "");
-        assert_eq!(shown_text(1, Kind::Err, finished), "");
-        assert_eq!(shown_text(0, Kind::Out, finished), "x");
+        assert_eq!(shown_text(0, StreamKind::Stderr, finished), "no mpirun");
+        assert_eq!(shown_text(0, StreamKind::Stderr, running), "");
+        assert_eq!(shown_text(1, StreamKind::Stderr, finished), "");
+        assert_eq!(shown_text(0, StreamKind::Stdout, finished), "x");
     }
 }

@@ -7,33 +7,33 @@ mod attempt_ref;
 mod checkpoint;
 mod exec;
 mod file_access;
+mod file_server_exports;
 mod files;
 mod flow_control;
 mod forward;
 mod gang;
 mod images;
+mod log_merge;
 mod logs;
-mod merged;
 mod output_listing;
+mod request_limits;
 mod retained_output;
 mod safe_open;
 mod samples;
-mod serve;
 mod setup;
-mod stream_limits;
 mod temporary_mounts;
 mod uncopied;
 
 pub(super) use attempt_ref::{needs_first_rank_file, save_first_rank};
 pub(crate) use file_access::main as file_access_main;
-pub(super) use output_listing::of_attempt as list_outputs;
+pub(super) use output_listing::list_for_attempt as list_outputs;
 pub(crate) use temporary_mounts::TemporaryMounts;
 
 use super::Shared;
 use crate::cluster::link;
+use request_limits::{LimitReached, Quota, RequestLimits, RequestPermit, Requester};
 use std::sync::Arc;
 use std::time::Duration;
-use stream_limits::{LimitReached, Quota, Requester, StreamLimits, StreamPermit};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -50,7 +50,7 @@ use yard_proto::internal::{self, AgentData, DataCall, DataEnd, DataErrorKind, Me
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The delay before a "limit reached" error, since a client that follows a job retries immediately.
-const BUSY_DELAY: Duration = Duration::from_secs(1);
+const LIMIT_ERROR_DELAY: Duration = Duration::from_secs(1);
 
 /// The error that the coordinator receives for a failed request.
 #[derive(Debug)]
@@ -68,7 +68,7 @@ impl DataError {
         DataError { kind: DataErrorKind::NotAllowed, message: message.into() }
     }
 
-    fn limit(message: impl Into<String>) -> DataError {
+    fn limit_exceeded(message: impl Into<String>) -> DataError {
         DataError { kind: DataErrorKind::Limit, message: message.into() }
     }
 
@@ -115,7 +115,7 @@ impl ReplySender {
 struct ReplyPermit<'a>(mpsc::Permit<'a, AgentData>);
 
 impl ReplyPermit<'_> {
-    fn fill(self, reply: Reply) {
+    fn send(self, reply: Reply) {
         self.0.send(AgentData { what: Some(reply) });
     }
 }
@@ -124,14 +124,14 @@ impl ReplyPermit<'_> {
 #[derive(Debug)]
 enum ServeError {
     /// The request failed, and the coordinator receives this error.
-    Error(DataError),
+    Failed(DataError),
     /// The coordinator can receive no further reply.
     Disconnected,
 }
 
 impl From<DataError> for ServeError {
     fn from(error: DataError) -> ServeError {
-        ServeError::Error(error)
+        ServeError::Failed(error)
     }
 }
 
@@ -143,35 +143,35 @@ impl From<Disconnected> for ServeError {
 
 /// The data requests in progress. They outlive the control stream that announced them.
 #[derive(Debug)]
-pub(super) struct DataCalls {
+pub(super) struct DataRequests {
     shared: Arc<Shared>,
-    requests: StreamLimits,
+    request_limits: RequestLimits,
     /// Limits the requests that are over the limit, while their rejection is being sent.
-    refusals: StreamLimits,
+    rejection_limits: RequestLimits,
     /// Limits `exec` and `forward` sessions, which also count as requests.
-    sessions: StreamLimits,
-    running: JoinSet<()>,
+    session_limits: RequestLimits,
+    handlers: JoinSet<()>,
 }
 
-impl DataCalls {
-    pub(super) fn new(shared: Arc<Shared>) -> DataCalls {
-        DataCalls {
+impl DataRequests {
+    pub(super) fn new(shared: Arc<Shared>) -> DataRequests {
+        DataRequests {
             shared,
-            requests: StreamLimits::new(Quota::REQUESTS),
-            refusals: StreamLimits::new(Quota::REFUSALS),
-            sessions: StreamLimits::new(Quota::SESSIONS),
-            running: JoinSet::new(),
+            request_limits: RequestLimits::new(Quota::REQUESTS),
+            rejection_limits: RequestLimits::new(Quota::REJECTIONS),
+            session_limits: RequestLimits::new(Quota::SESSIONS),
+            handlers: JoinSet::new(),
         }
     }
 
     /// Spawns a Tokio task that serves the announced request, or reports that a limit is reached.
-    pub(super) fn answer(&mut self, call: DataCall) {
-        while let Some(result) = self.running.try_join_next() {
+    pub(super) fn spawn_handler(&mut self, call: DataCall) {
+        while let Some(result) = self.handlers.try_join_next() {
             log_panic(result);
         }
-        let (permit, reached_limit) = match self.requests.take(call.user_id) {
+        let (permit, reached_limit) = match self.request_limits.try_acquire(call.user_id) {
             Ok(permit) => (permit, None),
-            Err(reached_limit) => match self.refusals.take(call.user_id) {
+            Err(reached_limit) => match self.rejection_limits.try_acquire(call.user_id) {
                 Ok(permit) => (permit, Some(reached_limit)),
                 Err(_) => {
                     // The request times out on the coordinator.
@@ -184,10 +184,11 @@ impl DataCalls {
             },
         };
         let shared = self.shared.clone();
-        let session_limits = self.sessions.clone();
-        self.running.spawn(async move {
+        let session_limits = self.session_limits.clone();
+        self.handlers.spawn(async move {
             let member = call.member_id;
-            if let Err(error) = serve(&shared, call, (permit, reached_limit), &session_limits).await
+            if let Err(error) =
+                connect_and_serve(&shared, call, (permit, reached_limit), &session_limits).await
             {
                 tracing::warn!(member, error, "cannot serve a data request");
             }
@@ -196,8 +197,8 @@ impl DataCalls {
 
     /// Aborts all requests, and waits for their Tokio tasks.
     pub(super) async fn stop(&mut self) {
-        self.running.abort_all();
-        while let Some(result) = self.running.join_next().await {
+        self.handlers.abort_all();
+        while let Some(result) = self.handlers.join_next().await {
             log_panic(result);
         }
     }
@@ -212,11 +213,11 @@ fn log_panic(result: Result<(), tokio::task::JoinError>) {
 }
 
 /// Connects to the coordinator and serves its request, or reports which limit is reached.
-async fn serve(
+async fn connect_and_serve(
     shared: &Arc<Shared>,
     call: DataCall,
-    (permit, reached_limit): (StreamPermit, Option<LimitReached>),
-    session_limits: &StreamLimits,
+    (permit, reached_limit): (RequestPermit, Option<LimitReached>),
+    session_limits: &RequestLimits,
 ) -> Result<(), String> {
     let mut client = client_for(shared, &call)?;
     let (reply_tx, reply_rx) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
@@ -238,32 +239,34 @@ async fn serve(
     // it early, since the connection lasts as long as its job. The coordinator limits the number of
     // gang connections.
     let _permit = Some(permit).filter(|_| !matches!(request, Request::Gang(_)));
-    let node_name = &shared.name;
+    let node_name = &shared.node_name;
     let handle_request = async {
         if let Some(reached_limit) = reached_limit {
-            sleep(BUSY_DELAY).await;
-            return Err(limit_reached(node_name, "questions", reached_limit));
+            sleep(LIMIT_ERROR_DELAY).await;
+            return Err(limit_error(node_name, "questions", reached_limit));
         }
         let acquire_session_permit = |requester: Requester| {
             session_limits
-                .take(requester)
-                .map_err(|limit| limit_reached(node_name, "sessions", limit))
+                .try_acquire(requester)
+                .map_err(|limit| limit_error(node_name, "sessions", limit))
         };
         match request {
             Request::Exec(request) => {
                 let _permit = acquire_session_permit(call.user_id)?;
-                exec::answer(shared, request, &replies, &mut inputs).await
+                exec::handle_request(shared, request, &replies, &mut inputs).await
             }
             Request::Forward(request) => {
                 let _permit = acquire_session_permit(call.user_id)?;
-                forward::answer(shared, request, &replies, &mut inputs).await
+                forward::handle_request(shared, request, &replies, &mut inputs).await
             }
-            Request::Gang(request) => gang::answer(shared, request, &replies, &mut inputs).await,
+            Request::Gang(request) => {
+                gang::handle_request(shared, request, &replies, &mut inputs).await
+            }
             Request::WriteFiles(request) => {
-                files::write(shared, request, &replies, &mut inputs).await
+                files::handle_write(shared, request, &replies, &mut inputs).await
             }
             request => tokio::select! {
-                result = answer(shared, request, &replies) => result,
+                result = dispatch_without_input(shared, request, &replies) => result,
                 () = wait_for_cancel(&mut inputs) => Err(ServeError::Disconnected),
             },
         }
@@ -276,7 +279,7 @@ async fn serve(
     };
     let final_reply = match result {
         Ok(()) => Reply::End(DataEnd {}),
-        Err(ServeError::Error(DataError { kind, message })) => {
+        Err(ServeError::Failed(DataError { kind, message })) => {
             tracing::debug!(?kind, message, "data request failed");
             Reply::Error(internal::DataError { kind: kind.into(), message })
         }
@@ -293,19 +296,19 @@ async fn serve(
 
 /// The connection to the coordinator that holds a request.
 fn client_for(shared: &Shared, call: &DataCall) -> Result<link::Client, String> {
-    let address = shared.cluster.rosters.reachable(&call.address);
+    let address = shared.cluster.rosters.effective_address(&call.address);
     let member = MemberId(call.member_id);
     let relay_address = shared.cluster.relay_for(&address);
     let connections = &shared.cluster.connections;
-    let client = if call.is_small && connections.reached_at(&address) == Some(member) {
-        connections.persistent(member, &address)
+    let client = if call.is_small && connections.reachable_member_at(&address) == Some(member) {
+        connections.persistent_client(member, &address)
     } else {
         link::client_for_member(relay_address.as_deref(), member, &address, &shared.cluster.tls)
     };
     client.map_err(|error| error.to_string())
 }
 
-fn limit_reached(node_name: &str, request_kind: &str, reached_limit: LimitReached) -> ServeError {
+fn limit_error(node_name: &str, request_kind: &str, reached_limit: LimitReached) -> ServeError {
     DataError::busy(format!(
         "node {node_name} cannot accept more {request_kind} from you now: {reached_limit}"
     ))
@@ -319,25 +322,29 @@ async fn wait_for_cancel(inputs: &mut Streaming<MemberData>) {
 }
 
 /// Serves a request that needs no further input from the client.
-async fn answer(
+async fn dispatch_without_input(
     shared: &Arc<Shared>,
     request: Request,
     replies: &ReplySender,
 ) -> Result<(), ServeError> {
     match request {
-        Request::Log(request) => logs::answer(shared, request, replies).await,
-        Request::Files(request) => files::list(shared, request, replies).await,
-        Request::File(request) => files::read(shared, request, replies).await,
-        Request::Samples(request) => samples::answer(shared, request, replies).await,
-        Request::Checkpoint(request) => checkpoint::answer(shared, request, replies).await,
-        Request::SetupLog(request) => setup::answer(shared, request, replies).await,
+        Request::Log(request) => logs::handle_request(shared, request, replies).await,
+        Request::Files(request) => files::handle_list(shared, request, replies).await,
+        Request::File(request) => files::handle_read(shared, request, replies).await,
+        Request::Samples(request) => samples::handle_request(shared, request, replies).await,
+        Request::Checkpoint(request) => checkpoint::handle_request(shared, request, replies).await,
+        Request::SetupLog(request) => setup::handle_request(shared, request, replies).await,
         Request::RemoveOutput(request) => {
-            retained_output::remove_all(shared, request, replies).await
+            retained_output::handle_remove(shared, request, replies).await
         }
-        Request::OutputSizes(request) => retained_output::sizes(shared, request, replies).await,
-        Request::Uncopied(request) => uncopied::answer(shared, request, replies).await,
-        Request::Serve(request) => serve::answer(shared, request, replies).await,
-        Request::Image(request) => images::answer(shared, request, replies).await,
+        Request::OutputSizes(request) => {
+            retained_output::handle_list_sizes(shared, request, replies).await
+        }
+        Request::Uncopied(request) => uncopied::handle_request(shared, request, replies).await,
+        Request::Serve(request) => {
+            file_server_exports::handle_request(shared, request, replies).await
+        }
+        Request::Image(request) => images::handle_request(shared, request, replies).await,
         Request::Exec(_)
         | Request::Forward(_)
         | Request::Gang(_)
@@ -352,7 +359,7 @@ async fn answer(
 }
 
 /// Runs work that may block on the blocking thread pool.
-async fn blocking<T: Send + 'static>(
+async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, DataError> + Send + 'static,
 ) -> Result<T, DataError> {
     tokio::task::spawn_blocking(work)

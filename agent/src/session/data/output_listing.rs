@@ -4,8 +4,10 @@ use std::cmp::Reverse;
 use std::fs;
 use std::path::Path;
 use yard_agent_base::logs::Retention;
-use yard_agent_base::output_record::Record;
-use yard_agent_base::output_size::{DirectorySize, EntryKind, is_empty, size_of, visit_sizes};
+use yard_agent_base::output_record::OutputRecord;
+use yard_agent_base::output_size::{
+    DirectorySize, EntryKind, directory_size, has_no_files, visit_entry_sizes,
+};
 use yard_agent_base::paths::Paths;
 use yard_common::id::{AttemptNumber, JobId, TaskIndex};
 use yard_common::limits::{OUTPUT_ROWS_MAX, UNDECLARED_NAMES_MAX};
@@ -13,7 +15,7 @@ use yard_proto::internal::{OutputSize, OutputSizes};
 use yard_proto::v1::{FileEntry, FileKind};
 
 /// Lists all outputs and undeclared files of one attempt on this node.
-pub(crate) fn of_attempt(
+pub(crate) fn list_for_attempt(
     paths: &Paths,
     job: JobId,
     (task, attempt): (TaskIndex, AttemptNumber),
@@ -22,23 +24,25 @@ pub(crate) fn of_attempt(
     // Check this before reading the record: once the job has no assignment here, the record is
     // final.
     let has_assignment = retention.has_assignment(job);
-    let record = Record::read(&paths.attempt_logs(job, task, attempt));
-    let mut listing = rows(paths, job, (task, attempt), record.as_ref(), RowFilter::All);
+    let record = OutputRecord::read(&paths.attempt_logs(job, task, attempt));
+    let mut listing = build_rows(paths, job, (task, attempt), record.as_ref(), RowFilter::All);
     listing.is_held = has_assignment;
-    listing.until_wall_ms = retention.until_wall_ms(job, task, attempt);
+    listing.until_wall_ms = retention.guaranteed_until_wall_ms(job, task, attempt);
     listing
 }
 
 /// Lists the warnings for all finished attempts of a job: undeclared files, and outputs that are
 /// empty or have a note.
-pub(crate) fn of_job(paths: &Paths, job: JobId) -> OutputSizes {
+pub(crate) fn list_warnings_for_job(paths: &Paths, job: JobId) -> OutputSizes {
     let retention = Retention::new(paths);
     let mut listing =
         OutputSizes { is_held: retention.has_assignment(job), ..OutputSizes::default() };
     for (task, attempt) in retention.attempts_of(job) {
-        let Some(record) = Record::read(&paths.attempt_logs(job, task, attempt)) else { continue };
+        let Some(record) = OutputRecord::read(&paths.attempt_logs(job, task, attempt)) else {
+            continue;
+        };
         let attempt_rows =
-            rows(paths, job, (task, attempt), Some(&record), RowFilter::WarningsOnly);
+            build_rows(paths, job, (task, attempt), Some(&record), RowFilter::WarningsOnly);
         listing.outputs.extend(attempt_rows.outputs);
         listing.undeclared.extend(attempt_rows.undeclared);
         if listing.outputs.len() + listing.undeclared.len() >= OUTPUT_ROWS_MAX {
@@ -56,11 +60,11 @@ enum RowFilter {
     WarningsOnly,
 }
 
-fn rows(
+fn build_rows(
     paths: &Paths,
     job: JobId,
     (task, attempt): (TaskIndex, AttemptNumber),
-    record: Option<&Record>,
+    record: Option<&OutputRecord>,
     filter: RowFilter,
 ) -> OutputSizes {
     let outputs_dir = paths.outputs(job, task, attempt);
@@ -69,7 +73,8 @@ fn rows(
         entries.filter_map(|entry| entry.file_name().into_string().ok()).collect();
     names.sort();
     let build_row = |name: &str, note: &str| {
-        let DirectorySize { bytes: size_bytes, files } = size_of(&outputs_dir.join(name));
+        let DirectorySize { bytes: size_bytes, file_count: files } =
+            directory_size(&outputs_dir.join(name));
         OutputSize {
             name: name.into(),
             size_bytes,
@@ -84,24 +89,24 @@ fn rows(
     let undeclared = record.and_then(|record| record.undeclared.as_ref());
     if let Some(undeclared) = undeclared {
         names.retain(|name| *name != undeclared.name);
-        let until_wall_ms = undeclared.until_wall_ms;
-        let largest = largest(&outputs_dir.join(&undeclared.name));
+        let until_wall_ms = undeclared.expiry_wall_ms;
+        let largest = largest_entries(&outputs_dir.join(&undeclared.name));
         listing.undeclared.push(OutputSize {
             until_wall_ms,
             largest,
-            ..build_row(&undeclared.name, &undeclared.note)
+            ..build_row(&undeclared.name, &undeclared.collection_error)
         });
     }
     for name in names {
         let output_record =
             record.and_then(|record| record.output(&name)).cloned().unwrap_or_default();
         if filter == RowFilter::All
-            || !output_record.note.is_empty()
-            || is_empty(&outputs_dir.join(&name))
+            || !output_record.collection_error.is_empty()
+            || has_no_files(&outputs_dir.join(&name))
         {
             listing.outputs.push(OutputSize {
-                copy_problem: output_record.copy_problem,
-                ..build_row(&name, &output_record.note)
+                copy_problem: output_record.copy_error,
+                ..build_row(&name, &output_record.collection_error)
             });
         }
     }
@@ -109,9 +114,9 @@ fn rows(
 }
 
 /// The largest top-level entries of a directory, each with the size of all files below it.
-fn largest(path: &Path) -> Vec<FileEntry> {
+fn largest_entries(path: &Path) -> Vec<FileEntry> {
     let mut entries: Vec<FileEntry> = Vec::new();
-    visit_sizes(path, &mut |top_level_name, kind, size_bytes| match (
+    visit_entry_sizes(path, &mut |top_level_name, kind, size_bytes| match (
         top_level_name,
         entries.last_mut(),
     ) {
@@ -145,11 +150,11 @@ mod tests {
         for (name, len) in [("out/a/w", 5_000), ("out/b", 7), ("log", 20)] {
             fs::write(temp.path().join(name), vec![0; len]).unwrap();
         }
-        assert_eq!(size_of(temp.path()), DirectorySize { bytes: 5_027, files: 3 });
+        assert_eq!(directory_size(temp.path()), DirectorySize { bytes: 5_027, file_count: 3 });
         fs::create_dir_all(temp.path().join("none/a")).unwrap();
-        assert!(is_empty(&temp.path().join("none")) && !is_empty(temp.path()));
+        assert!(has_no_files(&temp.path().join("none")) && !has_no_files(temp.path()));
         fs::remove_dir_all(temp.path().join("none")).unwrap();
-        let entries = largest(temp.path());
+        let entries = largest_entries(temp.path());
         let entries: Vec<_> =
             entries.iter().map(|entry| (&*entry.name, entry.kind(), entry.size_bytes)).collect();
         assert_eq!(entries, [("out", FileKind::Directory, 5_007), ("log", FileKind::File, 20)]);

@@ -2,7 +2,7 @@
 //! them at the owner's request.
 
 use super::attempt_ref::AttemptRef;
-use super::{DataError, Reply, ReplySender, ServeError, blocking, output_listing};
+use super::{DataError, Reply, ReplySender, ServeError, output_listing, run_blocking};
 use crate::session::Shared;
 use std::io;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Removes a job's logs and outputs. They are moved to the trash before the reply, and deleted in
 /// the background.
-pub(super) async fn remove_all(
+pub(super) async fn handle_remove(
     shared: &Arc<Shared>,
     request: OutputRemoveWant,
     replies: &ReplySender,
@@ -31,11 +31,11 @@ pub(super) async fn remove_all(
     let deadline = Instant::now() + RELEASE_TIMEOUT;
     let trash_path = loop {
         let retention = Retention::new(&shared.paths);
-        match blocking(move || Ok(retention.move_to_trash(job))).await? {
+        match run_blocking(move || Ok(retention.move_to_trash(job))).await? {
             Ok(trash_path) => break trash_path,
             Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
                 if Instant::now() > deadline {
-                    let message = format!("job {job} is still active on node {}", shared.name);
+                    let message = format!("job {job} is still active on node {}", shared.node_name);
                     return Err(DataError::busy(message).into());
                 }
                 sleep(POLL_INTERVAL).await;
@@ -58,7 +58,7 @@ pub(super) async fn remove_all(
 }
 
 /// Lists the outputs and undeclared files of an attempt or a job, and until when they are kept.
-pub(super) async fn sizes(
+pub(super) async fn handle_list_sizes(
     shared: &Arc<Shared>,
     request: OutputSizesWant,
     replies: &ReplySender,
@@ -67,15 +67,15 @@ pub(super) async fn sizes(
     let paths = shared.paths.clone();
     let list_sizes = move || {
         if request.warnings_only {
-            Ok(output_listing::of_job(&paths, attempt_ref.job))
+            Ok(output_listing::list_warnings_for_job(&paths, attempt_ref.job))
         } else {
-            Ok(output_listing::of_attempt(
+            Ok(output_listing::list_for_attempt(
                 &paths,
                 attempt_ref.job,
                 (attempt_ref.task, attempt_ref.attempt),
             ))
         }
     };
-    let sizes = blocking(list_sizes).await?;
+    let sizes = run_blocking(list_sizes).await?;
     Ok(replies.send(Reply::OutputSizes(sizes)).await?)
 }

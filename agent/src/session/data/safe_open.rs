@@ -27,12 +27,12 @@ pub(super) enum Creator {
 
 /// An open directory, beneath which paths are resolved.
 #[derive(Debug)]
-pub(super) struct Root {
+pub(super) struct SafeRoot {
     directory: File,
     /// The uid and gid with which files are opened. If set, files must belong to this uid.
     owner: Option<(u32, u32)>,
     /// The restrictions on path resolution.
-    resolve: ResolveFlag,
+    resolve_flags: ResolveFlag,
 }
 
 /// Paths must stay beneath the directory.
@@ -41,10 +41,10 @@ const BENEATH: ResolveFlag = ResolveFlag::RESOLVE_BENEATH.union(ResolveFlag::RES
 const STRICT: ResolveFlag =
     BENEATH.union(ResolveFlag::RESOLVE_NO_SYMLINKS).union(ResolveFlag::RESOLVE_NO_XDEV);
 
-impl Root {
+impl SafeRoot {
     /// Opens a directory whose parents only the agent can change.
-    pub(super) fn open(path: &Path, creator: Creator) -> Result<Root, DataError> {
-        let open_result = tree::Root::of(path).and_then(|root| root.entry().enter());
+    pub(super) fn open(path: &Path, creator: Creator) -> Result<SafeRoot, DataError> {
+        let open_result = tree::WalkRoot::open(path).and_then(|root| root.entry().open_directory());
         let directory = File::from(open_result.map_err(|errno| match errno {
             rustix::io::Errno::NOENT => {
                 DataError::not_found("the attempt has no such directory on this node")
@@ -55,11 +55,11 @@ impl Root {
         })?);
         let metadata = directory.metadata().map_err(|error| DataError::io(error.to_string()))?;
         let owner = (creator == Creator::Job).then(|| (metadata.uid(), metadata.gid()));
-        Ok(Root { directory, owner, resolve: STRICT })
+        Ok(SafeRoot { directory, owner, resolve_flags: STRICT })
     }
 
     /// Opens a volume, in which symlinks are followed. The process must run as the volume's user.
-    pub(super) fn of_volume(path: &Path) -> Result<Root, DataError> {
+    pub(super) fn open_volume(path: &Path) -> Result<SafeRoot, DataError> {
         let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
         let open_result = nix::fcntl::open(path, flags, nix::sys::stat::Mode::empty());
         let directory = open_result.map_err(|errno| match errno {
@@ -71,18 +71,19 @@ impl Root {
             ),
             errno => DataError::io(format!("cannot open the volume: {}", errno.desc())),
         })?;
-        Ok(Root { directory: File::from(directory), owner: None, resolve: BENEATH })
+        Ok(SafeRoot { directory: File::from(directory), owner: None, resolve_flags: BENEATH })
     }
 
     /// Opens a directory beneath the root.
-    pub(super) fn directory(&self, path: &str) -> Result<File, DataError> {
-        self.resolve(path, OFlag::O_RDONLY | OFlag::O_DIRECTORY)
+    pub(super) fn open_directory(&self, path: &str) -> Result<File, DataError> {
+        self.open_beneath(path, OFlag::O_RDONLY | OFlag::O_DIRECTORY)
     }
 
     /// Opens a regular file beneath the root.
-    pub(super) fn file(&self, path: &str) -> Result<File, DataError> {
+    pub(super) fn open_file(&self, path: &str) -> Result<File, DataError> {
         // `O_NONBLOCK` keeps the open of a FIFO from hanging.
-        let file = self.resolve(path, OFlag::O_RDONLY | OFlag::O_NONBLOCK | OFlag::O_NOCTTY)?;
+        let file =
+            self.open_beneath(path, OFlag::O_RDONLY | OFlag::O_NONBLOCK | OFlag::O_NOCTTY)?;
         let metadata = file.metadata().map_err(|error| DataError::io(error.to_string()))?;
         if !metadata.is_file() {
             return Err(DataError::not_allowed(format!("{path} is not a regular file")));
@@ -93,9 +94,9 @@ impl Root {
         Ok(file)
     }
 
-    fn resolve(&self, path: &str, flags: OFlag) -> Result<File, DataError> {
-        let path = relative(path)?;
-        let how = OpenHow::new().flags(flags | OFlag::O_CLOEXEC).resolve(self.resolve);
+    fn open_beneath(&self, path: &str, flags: OFlag) -> Result<File, DataError> {
+        let path = validate_relative_path(path)?;
+        let how = OpenHow::new().flags(flags | OFlag::O_CLOEXEC).resolve(self.resolve_flags);
         let display_path = path.display();
         let _identity_guard = self.owner.and_then(FsIdentityGuard::switch_to);
         match openat2(&self.directory, &path, how) {
@@ -111,7 +112,7 @@ impl Root {
             )),
             Err(Errno::EACCES | Errno::EPERM) => {
                 let account =
-                    if self.resolve == STRICT { "the job's user" } else { "your account" };
+                    if self.resolve_flags == STRICT { "the job's user" } else { "your account" };
                 Err(DataError::not_allowed(format!("{account} may not read {display_path}")))
             }
             Err(errno) => Err(DataError::io(format!("cannot open {display_path}: {errno}"))),
@@ -120,14 +121,14 @@ impl Root {
 }
 
 /// The `/proc/self/fd` path of an open directory, for listing it without resolving it again.
-pub(super) fn path_of(directory: &File) -> PathBuf {
+pub(super) fn proc_fd_path(directory: &File) -> PathBuf {
     PathBuf::from(format!("/proc/self/fd/{}", directory.as_raw_fd()))
 }
 
 /// Validates a relative path. An empty path means the root itself.
-fn relative(path: &str) -> Result<PathBuf, DataError> {
+fn validate_relative_path(path: &str) -> Result<PathBuf, DataError> {
     if path.len() > FILE_PATH_BYTES_MAX {
-        return Err(DataError::limit(format!(
+        return Err(DataError::limit_exceeded(format!(
             "the path is longer than {FILE_PATH_BYTES_MAX} bytes"
         )));
     }
@@ -150,11 +151,11 @@ mod tests {
     use std::os::unix::fs::symlink;
     use yard_proto::internal::DataErrorKind;
 
-    fn root() -> (tempfile::TempDir, Root) {
-        root_of(Creator::Job)
+    fn create_job_root() -> (tempfile::TempDir, SafeRoot) {
+        create_root(Creator::Job)
     }
 
-    fn root_of(creator: Creator) -> (tempfile::TempDir, Root) {
+    fn create_root(creator: Creator) -> (tempfile::TempDir, SafeRoot) {
         let directory = tempfile::tempdir().unwrap();
         let root_path = directory.path().join("root");
         std::fs::create_dir_all(root_path.join("sub")).unwrap();
@@ -163,30 +164,30 @@ mod tests {
         symlink("../secret", root_path.join("link")).unwrap();
         symlink("sub", root_path.join("dir")).unwrap();
         nix::unistd::mkfifo(&root_path.join("pipe"), nix::sys::stat::Mode::S_IRWXU).unwrap();
-        let root = Root::open(&root_path, creator).unwrap();
+        let root = SafeRoot::open(&root_path, creator).unwrap();
         (directory, root)
     }
 
     #[test]
-    fn files_inside_are_read() {
-        let (_directory, root) = root();
+    fn files_beneath_the_root_are_readable() {
+        let (_directory, root) = create_job_root();
         for path in ["sub/a", "./sub/a", "sub//a"] {
             let mut text = String::new();
-            root.file(path).unwrap().read_to_string(&mut text).unwrap();
+            root.open_file(path).unwrap().read_to_string(&mut text).unwrap();
             assert_eq!(text, "inside", "{path}");
         }
-        root.directory("").unwrap();
-        root.directory("sub").unwrap();
+        root.open_directory("").unwrap();
+        root.open_directory("sub").unwrap();
     }
 
     #[test]
     fn another_users_file_is_readable_only_in_an_agent_directory() {
         for (creator, is_readable) in [(Creator::Agent, true), (Creator::Job, false)] {
-            let (_directory, mut root) = root_of(creator);
+            let (_directory, mut root) = create_root(creator);
             // Pretend that another user owns the directory: only root could change the file's
             // owner.
             root.owner = root.owner.map(|(uid, gid)| (uid + 1, gid));
-            assert_eq!(root.file("sub/a").is_ok(), is_readable, "{creator:?}");
+            assert_eq!(root.open_file("sub/a").is_ok(), is_readable, "{creator:?}");
         }
     }
 
@@ -194,17 +195,17 @@ mod tests {
     fn files_are_opened_with_the_job_users_permissions_as_root() {
         assert!(geteuid().is_root(), "this test needs root: run it with sudo");
         let nobody_id = 65_534;
-        let (_directory, root) = root();
-        let path = path_of(&root.directory);
+        let (_directory, root) = create_job_root();
+        let path = proc_fd_path(&root.directory);
         for name in ["sub/a", "sub", ""] {
             std::os::unix::fs::chown(path.join(name), Some(nobody_id), Some(nobody_id)).unwrap();
         }
         std::fs::write(path.join("sub/kept"), "of root alone").unwrap();
         let mode = std::os::unix::fs::PermissionsExt::from_mode(0o600);
         std::fs::set_permissions(path.join("sub/kept"), mode).unwrap();
-        let root = Root { owner: Some((nobody_id, nobody_id)), ..root };
-        root.file("sub/a").unwrap();
-        let error = root.file("sub/kept").unwrap_err();
+        let root = SafeRoot { owner: Some((nobody_id, nobody_id)), ..root };
+        root.open_file("sub/a").unwrap();
+        let error = root.open_file("sub/kept").unwrap_err();
         assert_eq!(error.message, "the job's user may not read sub/kept");
         // The thread is root again afterwards.
         assert!(path.join("sub/kept").metadata().is_ok() && geteuid().is_root());
@@ -217,12 +218,12 @@ mod tests {
     fn a_hard_link_to_another_users_file_is_rejected_as_root() {
         assert!(geteuid().is_root(), "this test needs root: run it with sudo");
         let nobody_id = 65_534;
-        let (directory, root) = root();
-        let path = path_of(&root.directory);
+        let (directory, root) = create_job_root();
+        let path = proc_fd_path(&root.directory);
         for name in ["sub", ""] {
             std::os::unix::fs::chown(path.join(name), Some(nobody_id), Some(nobody_id)).unwrap();
         }
-        let root = Root { owner: Some((nobody_id, nobody_id)), ..root };
+        let root = SafeRoot { owner: Some((nobody_id, nobody_id)), ..root };
         // The file is rejected whether only root or all users can read it: the job does not own it.
         for (mode, expected_message) in [
             (0o600, "the job's user may not read sub/hard"),
@@ -231,18 +232,18 @@ mod tests {
             let mode = std::os::unix::fs::PermissionsExt::from_mode(mode);
             std::fs::set_permissions(directory.path().join("secret"), mode).unwrap();
             std::fs::hard_link(directory.path().join("secret"), path.join("sub/hard")).unwrap();
-            assert_eq!(root.file("sub/hard").unwrap_err().message, expected_message);
+            assert_eq!(root.open_file("sub/hard").unwrap_err().message, expected_message);
             std::fs::remove_file(path.join("sub/hard")).unwrap();
         }
         // A hard link to the job's own file is allowed.
         std::os::unix::fs::chown(path.join("sub/a"), Some(nobody_id), Some(nobody_id)).unwrap();
         std::fs::hard_link(path.join("sub/a"), path.join("sub/second")).unwrap();
-        root.file("sub/second").unwrap();
+        root.open_file("sub/second").unwrap();
     }
 
     #[test]
     fn no_path_escapes_the_root() {
-        let (directory, root) = root();
+        let (directory, root) = create_job_root();
         let absolute_path = directory.path().join("secret").display().to_string();
         let long_path = "x/".repeat(FILE_PATH_BYTES_MAX);
         for (path, expected_kind) in [
@@ -259,11 +260,11 @@ mod tests {
             ("none", DataErrorKind::NotFound),
             ("sub/a/b", DataErrorKind::NotFound),
         ] {
-            assert_eq!(root.file(path).unwrap_err().kind, expected_kind, "{path}");
+            assert_eq!(root.open_file(path).unwrap_err().kind, expected_kind, "{path}");
         }
-        assert_eq!(root.directory("dir").unwrap_err().kind, DataErrorKind::NotAllowed);
+        assert_eq!(root.open_directory("dir").unwrap_err().kind, DataErrorKind::NotAllowed);
         // A symlink in place of the root directory is rejected.
         symlink(directory.path(), directory.path().join("planted")).unwrap();
-        assert!(Root::open(&directory.path().join("planted"), Creator::Job).is_err());
+        assert!(SafeRoot::open(&directory.path().join("planted"), Creator::Job).is_err());
     }
 }

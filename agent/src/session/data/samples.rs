@@ -9,7 +9,7 @@ use yard_proto::internal::agent_data::What as Reply;
 use yard_proto::internal::{AssignmentRef, AssignmentSample, RankSample, SampleList, SamplesWant};
 
 /// Sends the latest sample of each running assignment, and skips the others.
-pub(super) async fn answer(
+pub(super) async fn handle_request(
     shared: &Arc<Shared>,
     request: SamplesWant,
     replies: &ReplySender,
@@ -17,7 +17,9 @@ pub(super) async fn answer(
     let mut samples = Vec::new();
     for reference in request.assignments.into_iter().take(SAMPLES_MAX) {
         let attempt_ref = AttemptRef::new(shared, Some(reference))?;
-        let Some(usage_report) = shared.samples.latest(attempt_ref.id) else { continue };
+        let Some(usage_report) = shared.samples.query_usage(attempt_ref.assignment_id) else {
+            continue;
+        };
         let rates = usage_report.rates;
         let usage = &usage_report.usage;
         let should_include_ranks = request.ranks;
@@ -34,20 +36,24 @@ pub(super) async fn answer(
             read_bytes_per_s: usage.read_bytes.and(rates).map(|rates| rates.read_bytes_per_s),
             write_bytes_per_s: usage.written_bytes.and(rates).map(|rates| rates.write_bytes_per_s),
             log_bytes_per_s: rates.map(|rates| rates.log_bytes_per_s),
-            processes: usage.processes,
+            processes: usage.process_count,
             // The protocol calls the time without any activity `silent_ms`.
             silent_ms: usage_report.idle_ms,
-            gpu_busy_percent: usage_report.gpu.and_then(|gpu| gpu.busy_percent),
-            gpu_memory_bytes: usage_report.gpu.map(|gpu| gpu.used_bytes),
-            gpus: usage_report.gpu.map_or(0, |gpu| gpu.count),
+            gpu_busy_percent: usage_report.gpu_usage.and_then(|gpu| gpu.busy_percent),
+            gpu_memory_bytes: usage_report.gpu_usage.map(|gpu| gpu.used_bytes),
+            gpus: usage_report.gpu_usage.map_or(0, |gpu| gpu.count),
             net_bytes_per_s: rates.and_then(|rates| rates.net_bytes_per_s),
-            ranks: if should_include_ranks { ranks(&usage_report.ranks) } else { Vec::new() },
+            ranks: if should_include_ranks {
+                rank_samples(&usage_report.idle_ms_by_rank)
+            } else {
+                Vec::new()
+            },
         });
     }
     replies.send(Reply::Samples(SampleList { samples })).await?;
     Ok(())
 }
 
-fn ranks(idle_ms_by_rank: &[(u32, u64)]) -> Vec<RankSample> {
+fn rank_samples(idle_ms_by_rank: &[(u32, u64)]) -> Vec<RankSample> {
     idle_ms_by_rank.iter().map(|&(rank, idle_ms)| RankSample { rank, silent_ms: idle_ms }).collect()
 }

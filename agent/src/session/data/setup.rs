@@ -1,6 +1,6 @@
 //! The log of the pool's setup script.
 
-use super::{DataError, ReplySender, ServeError, blocking};
+use super::{DataError, ReplySender, ServeError, run_blocking};
 use crate::session::Shared;
 use crate::setup::output;
 use std::io;
@@ -10,7 +10,7 @@ use yard_proto::internal::agent_data::What as Reply;
 use yard_proto::internal::{SetupLog, SetupLogWant};
 
 /// Sends the log of one run of the script.
-pub(super) async fn answer(
+pub(super) async fn handle_request(
     shared: &Arc<Shared>,
     request: SetupLogWant,
     replies: &ReplySender,
@@ -19,7 +19,7 @@ pub(super) async fn answer(
     // 0 selects the last run, and 1 the run before it.
     let runs_ago = request.back;
     let read_log = move || output::read(&paths, runs_ago).map_err(|error| read_error(&error));
-    let bytes = bytes::Bytes::from(blocking(read_log).await?);
+    let bytes = bytes::Bytes::from(run_blocking(read_log).await?);
     for start in (0..bytes.len()).step_by(LOG_READ_BYTES_MAX) {
         let end = bytes.len().min(start + LOG_READ_BYTES_MAX);
         replies.send(Reply::SetupLog(SetupLog { data: bytes.slice(start..end) })).await?;

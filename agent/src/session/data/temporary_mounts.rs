@@ -4,8 +4,8 @@
 //! A volume stays mounted for a while, for the next request. Such a temporary mount is registered
 //! under a name that belongs to no assignment, so the next agent releases it if this one crashes.
 
-use super::file_access::{BaseDir, FileRequest, Operation, frame};
-use super::{DataError, Reply, ReplySender, ServeError, blocking};
+use super::file_access::{BaseDir, FileRequest, Operation, encode_frame};
+use super::{DataError, Reply, ReplySender, ServeError, run_blocking};
 use crate::session::Shared;
 use prost::Message;
 use std::collections::BTreeMap;
@@ -21,8 +21,8 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::Streaming;
 use yard_agent_base::account::{Account, AccountPolicy, account_of};
 use yard_agent_base::cgroup::CgroupSupport;
-use yard_agent_volumes::mounts::{failed_uploads, flush, kind_of, release};
-use yard_agent_volumes::temporary_mounts::{VolumeSource, volume_for};
+use yard_agent_volumes::mounts::{failed_uploads, find_kind, flush, release};
+use yard_agent_volumes::temporary_mounts::{VolumeSource, resolve_volume};
 use yard_common::format_duration;
 use yard_common::limits::INTERNAL_FRAME_BYTES_MAX;
 use yard_core::launch::MountSpec;
@@ -33,7 +33,7 @@ use yard_proto::v1::write_files_request::What as Input;
 use yard_proto::v1::write_files_response::What as Written;
 
 /// How long a volume stays mounted after the last request.
-const LINGER: Duration = Duration::from_secs(60);
+const IDLE_UNMOUNT_DELAY: Duration = Duration::from_secs(60);
 /// How long the helper process may take to respond.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a file server may take to store a complete file.
@@ -44,22 +44,22 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The temporary volume mounts of this node, and the settings for creating them.
 #[derive(Debug)]
 pub(crate) struct TemporaryMounts {
-    pub(crate) policy: AccountPolicy,
+    pub(crate) account_policy: AccountPolicy,
     pub(crate) cgroups: CgroupSupport,
     /// The mount programs for custom volumes, by name.
-    pub(crate) programs: Vec<(String, String)>,
+    pub(crate) mount_programs: Vec<(String, String)>,
     /// The current mounts, by directory.
-    open: Mutex<BTreeMap<String, Visit>>,
+    mounts: Mutex<BTreeMap<String, TemporaryMount>>,
 }
 
 /// The temporary mount of one volume.
 #[derive(Clone, Debug)]
-struct Visit {
+struct TemporaryMount {
     /// The name under which this use of the mount is registered.
-    name: String,
+    registration_name: String,
     /// The number of requests in progress.
-    requests: usize,
-    last_used: Instant,
+    request_count: usize,
+    last_used_at: Instant,
 }
 
 /// Keeps a volume mounted during one request. Dropping it schedules the release.
@@ -74,61 +74,62 @@ impl TemporaryMounts {
         cgroups: CgroupSupport,
         mount_programs: Vec<(String, String)>,
     ) -> TemporaryMounts {
-        TemporaryMounts {
-            policy: account_policy,
-            cgroups,
-            programs: mount_programs,
-            open: Mutex::default(),
-        }
+        TemporaryMounts { account_policy, cgroups, mount_programs, mounts: Mutex::default() }
     }
 
-    fn open(&self) -> MutexGuard<'_, BTreeMap<String, Visit>> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_mounts(&self) -> MutexGuard<'_, BTreeMap<String, TemporaryMount>> {
+        self.mounts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Counts a new request. Returns the name under which the mount is registered.
-    fn enter(&self, directory: &str) -> String {
-        let mut mounts = self.open();
+    fn register_request(&self, directory: &str) -> String {
+        let mut mounts = self.lock_mounts();
         let mount = mounts.entry(directory.to_string()).or_insert_with(|| {
             let name = format!("visit-{:08x}", rand::random::<u32>());
-            Visit { name, requests: 0, last_used: Instant::now() }
+            TemporaryMount {
+                registration_name: name,
+                request_count: 0,
+                last_used_at: Instant::now(),
+            }
         });
-        mount.requests += 1;
-        mount.name.clone()
+        mount.request_count += 1;
+        mount.registration_name.clone()
     }
 
     /// Removes a mount's entry and returns its registration name, if the mount has been idle for
     /// `IDLE_UNMOUNT_DELAY`.
-    fn expire(&self, directory: &str) -> Option<String> {
-        let mut mounts = self.open();
+    fn remove_if_expired(&self, directory: &str) -> Option<String> {
+        let mut mounts = self.lock_mounts();
         let mount = mounts.get(directory)?;
-        let is_expired = mount.requests == 0 && mount.last_used.elapsed() >= LINGER;
-        is_expired.then(|| mounts.remove(directory)).flatten().map(|mount| mount.name)
+        let is_expired =
+            mount.request_count == 0 && mount.last_used_at.elapsed() >= IDLE_UNMOUNT_DELAY;
+        is_expired.then(|| mounts.remove(directory)).flatten().map(|mount| mount.registration_name)
     }
 }
 
 impl Drop for MountGuard {
     fn drop(&mut self) {
-        if let Some(mount) = self.shared.temporary_mounts.open().get_mut(&self.directory) {
-            mount.requests -= 1;
-            mount.last_used = Instant::now();
+        if let Some(mount) = self.shared.temporary_mounts.lock_mounts().get_mut(&self.directory) {
+            mount.request_count -= 1;
+            mount.last_used_at = Instant::now();
         }
         let shared = Arc::clone(&self.shared);
         let directory = std::mem::take(&mut self.directory);
         // If the agent is exiting, the next one releases the mount.
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         runtime.spawn(async move {
-            sleep(LINGER).await;
-            if let Some(registration_name) = shared.temporary_mounts.expire(&directory) {
+            sleep(IDLE_UNMOUNT_DELAY).await;
+            if let Some(registration_name) = shared.temporary_mounts.remove_if_expired(&directory) {
                 let is_unresponsive = shared.volumes.is_unresponsive(&directory);
-                release(&shared.program, &directory, &registration_name, is_unresponsive).await;
+                release(&shared.agent_executable, &directory, &registration_name, is_unresponsive)
+                    .await;
             }
         });
     }
 }
 
 /// Mounts a volume for a user, and runs a file operation on it.
-pub(super) async fn visit(
+pub(super) async fn run_on_volume(
     shared: &Arc<Shared>,
     volume: VolumeVisit,
     operation: Operation,
@@ -141,41 +142,41 @@ pub(super) async fn visit(
     if spec.read_only && matches!(operation, Operation::Write(_)) {
         return Err(DataError::not_allowed("the volume is read-only").into());
     }
-    let policy = shared.temporary_mounts.policy.clone();
+    let policy = shared.temporary_mounts.account_policy.clone();
     let login = Some(volume.unix_login).filter(|login| !login.is_empty());
     if let (Some(accounts), Some(login)) = (&shared.accounts, &login) {
-        accounts.ensure(login).await.map_err(DataError::not_allowed)?;
+        accounts.ensure_account(login).await.map_err(DataError::not_allowed)?;
     }
     // The user lookup (NSS) may block.
     let look_up_account = move || {
         let account = account_of(login.as_deref(), &policy);
         account.map_err(|error| DataError::not_allowed(error.to_string()))
     };
-    let account: Account = blocking(look_up_account).await?;
+    let account: Account = run_blocking(look_up_account).await?;
     let credentials = volume.credentials.map(|secret| String::from_utf8(secret.data.into()));
     let credentials = credentials.transpose();
     let credentials = credentials
         .map_err(|_| DataError::not_allowed("the volume's secret is not valid UTF-8"))?;
     let owner = (account.uid, account.gid);
-    let TemporaryMounts { cgroups, programs: mount_programs, .. } = &shared.temporary_mounts;
-    let source = volume_for(&shared.paths, cgroups, mount_programs, &spec, owner, credentials);
-    let is_write_back = kind_of(&spec.kind).is_ok_and(|kind| kind.is_write_back(&spec));
+    let TemporaryMounts { cgroups, mount_programs, .. } = &shared.temporary_mounts;
+    let source = resolve_volume(&shared.paths, cgroups, mount_programs, &spec, owner, credentials);
+    let is_write_back = find_kind(&spec.kind).is_ok_and(|kind| kind.is_write_back(&spec));
     let (base, guard) = match source.map_err(DataError::not_allowed)? {
         VolumeSource::Local(path) => {
-            let check_result = shared.file_server.check(&path, shared.paths.root()).await;
+            let check_result = shared.file_server.check_directory(&path, shared.paths.root()).await;
             check_result.map_err(DataError::io)?;
             (BaseDir::Local(path), None)
         }
-        VolumeSource::Mounted(mut mount_request) => {
+        VolumeSource::NeedsMount(mut mount_request) => {
             let directory = mount_request.directory.clone();
-            mount_request.user = shared.temporary_mounts.enter(&directory);
+            mount_request.consumer = shared.temporary_mounts.register_request(&directory);
             let guard = MountGuard { shared: Arc::clone(shared), directory };
-            let mount_result = shared.volumes.mount(&shared.program, &mount_request).await;
+            let mount_result = shared.volumes.mount(&shared.agent_executable, &mount_request).await;
             mount_result.map_err(|failure| {
                 if failure.is_job_fault {
-                    DataError::not_allowed(failure.why)
+                    DataError::not_allowed(failure.reason)
                 } else {
-                    DataError::io(failure.why)
+                    DataError::io(failure.reason)
                 }
             })?;
             let mount_point =
@@ -185,8 +186,14 @@ pub(super) async fn visit(
     };
     let identity = account.identity.map(|identity| (identity.uid, identity.gid, identity.groups));
     let flush_dir = guard.as_ref().filter(|_| is_write_back).map(|guard| &*guard.directory);
-    run(&shared.program, &FileRequest { base, identity, operation }, flush_dir, replies, inputs)
-        .await
+    run_helper(
+        &shared.agent_executable,
+        &FileRequest { base, identity, operation },
+        flush_dir,
+        replies,
+        inputs,
+    )
+    .await
 }
 
 /// Waits until a volume's server has stored all writes. Unflushed data is lost on unmount.
@@ -216,9 +223,9 @@ async fn flush_to_server(program: &Path, directory: &str) -> Result<(), DataErro
 
 /// When the helper process started its current work, and the timeout for that work; `None` while
 /// the process waits for input.
-struct Busy(Mutex<Option<(Instant, Duration)>>);
+struct HelperTimer(Mutex<Option<(Instant, Duration)>>);
 
-impl Busy {
+impl HelperTimer {
     fn get(&self) -> Option<(Instant, Duration)> {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -230,7 +237,7 @@ impl Busy {
 
 /// Runs the helper process, and forwards its replies and the client's input. `flush_dir` is the
 /// directory of a volume that uploads files only after they are closed.
-pub(super) async fn run(
+pub(super) async fn run_helper(
     program: &Path,
     request: &FileRequest,
     flush_dir: Option<&str>,
@@ -247,8 +254,8 @@ pub(super) async fn run(
         return Err(DataError::io("the file access process has no pipes").into());
     };
     let bytes = minicbor::to_vec(request).expect("writing to memory does not fail");
-    stdin.write_all(&frame(&bytes)).await.map_err(start_error)?;
-    let timer = Busy(Mutex::new(Some((Instant::now(), RESPONSE_TIMEOUT))));
+    stdin.write_all(&encode_frame(&bytes)).await.map_err(start_error)?;
+    let timer = HelperTimer(Mutex::new(Some((Instant::now(), RESPONSE_TIMEOUT))));
     let flush_target = flush_dir.map(|directory| (program, directory));
     let forwarding = forward_replies(stdout, replies, &timer, flush_target);
     let Some(inputs) = inputs else { return forwarding.await };
@@ -263,7 +270,7 @@ pub(super) async fn run(
 async fn forward_replies(
     mut stdout: ChildStdout,
     replies: &ReplySender,
-    timer: &Busy,
+    timer: &HelperTimer,
     flush_target: Option<(&Path, &str)>,
 ) -> Result<(), ServeError> {
     loop {
@@ -303,7 +310,9 @@ async fn forward_replies(
                 return Err(DataError { kind, message }.into());
             }
             Some(reply) => {
-                if let Some((program, directory)) = flush_target.filter(|_| is_stored(&reply)) {
+                if let Some((program, directory)) =
+                    flush_target.filter(|_| is_file_stored_reply(&reply))
+                {
                     flush_to_server(program, directory).await?;
                 }
                 replies.send(reply).await?;
@@ -313,7 +322,7 @@ async fn forward_replies(
     }
 }
 
-fn is_stored(reply: &Reply) -> bool {
+fn is_file_stored_reply(reply: &Reply) -> bool {
     matches!(reply, Reply::FileWritten(WriteFilesResponse { what: Some(Written::Stored(_)) }))
 }
 
@@ -336,7 +345,7 @@ async fn read_frame(stdout: &mut ChildStdout) -> io::Result<Option<Vec<u8>>> {
 async fn forward_input(
     mut stdin: ChildStdin,
     inputs: &mut Streaming<MemberData>,
-    timer: &Busy,
+    timer: &HelperTimer,
 ) -> DataError {
     timer.set(None);
     while let Ok(Some(message)) = inputs.message().await {
@@ -344,7 +353,9 @@ async fn forward_input(
         if matches!(input.what, Some(Input::Begin(_) | Input::End(_))) {
             timer.set(Some((Instant::now(), STORE_TIMEOUT)));
         }
-        match timeout(RESPONSE_TIMEOUT, stdin.write_all(&frame(&input.encode_to_vec()))).await {
+        match timeout(RESPONSE_TIMEOUT, stdin.write_all(&encode_frame(&input.encode_to_vec())))
+            .await
+        {
             Ok(Ok(())) => {}
             // The process has exited, and its last reply has the reason.
             Ok(Err(_)) => break,

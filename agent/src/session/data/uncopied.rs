@@ -1,18 +1,18 @@
 //! Outputs and logs of which the coordinators have no copy: reports which of them exist on this
 //! node, and sends them again on request.
 
-use super::{Reply, ReplySender, ServeError, blocking};
+use super::{Reply, ReplySender, ServeError, run_blocking};
 use crate::session::Shared;
-use crate::staging::copy_again;
+use crate::staging::requeue_output;
 use std::sync::Arc;
-use yard_agent_base::logs::{AttemptLogs, Writer};
-use yard_agent_base::output_record::Record;
-use yard_agent_base::output_size::is_empty;
+use yard_agent_base::logs::{AttemptLogs, WriterId};
+use yard_agent_base::output_record::OutputRecord;
+use yard_agent_base::output_size::has_no_files;
 use yard_common::id::{AttemptNumber, JobId};
 use yard_proto::EVACUATED_LOGS;
 use yard_proto::internal::{UncopiedItem, UncopiedPresent, UncopiedWant};
 
-pub(super) async fn answer(
+pub(super) async fn handle_request(
     shared: &Arc<Shared>,
     request: UncopiedWant,
     replies: &ReplySender,
@@ -20,16 +20,17 @@ pub(super) async fn answer(
     let shared = Arc::clone(shared);
     let find_present = move || {
         let items = (0u32..).zip(&request.items);
-        let present_items = items.filter(|(_, item)| check(&shared, item, request.copy_again));
+        let present_items =
+            items.filter(|(_, item)| find_and_requeue(&shared, item, request.copy_again));
         Ok(present_items.map(|(position, _)| position).collect::<Vec<u32>>())
     };
-    let positions = blocking(find_present).await?;
+    let positions = run_blocking(find_present).await?;
     Ok(replies.send(Reply::Uncopied(UncopiedPresent { positions })).await?)
 }
 
 /// Returns whether an item has files on this node, and then queues it for copying if `should_copy`
 /// is set. Blocks.
-fn check(shared: &Shared, item: &UncopiedItem, should_copy: bool) -> bool {
+fn find_and_requeue(shared: &Shared, item: &UncopiedItem, should_copy: bool) -> bool {
     let job = JobId(item.job_id);
     let task = item.task_index;
     let attempt = AttemptNumber(item.attempt);
@@ -38,19 +39,21 @@ fn check(shared: &Shared, item: &UncopiedItem, should_copy: bool) -> bool {
         let streams = AttemptLogs::new(paths, job, task, attempt).streams().unwrap_or_default();
         let exists = streams
             .iter()
-            .any(|stream| matches!(stream.writer, Writer::Rank(_)) && stream.size > 0);
+            .any(|stream| matches!(stream.writer, WriterId::Rank(_)) && stream.size > 0);
         if exists && should_copy {
-            shared.lost_logs.add(job, task, attempt);
+            shared.lost_logs.enqueue(job, task, attempt);
         }
         return exists;
     }
     // A requested name is used as a path only if the attempt's record lists it.
-    let Some(record) = Record::read(&paths.attempt_logs(job, task, attempt)) else { return false };
+    let Some(record) = OutputRecord::read(&paths.attempt_logs(job, task, attempt)) else {
+        return false;
+    };
     let exists = record.output(&item.name).is_some()
-        && !is_empty(&paths.outputs(job, task, attempt).join(&item.name));
+        && !has_no_files(&paths.outputs(job, task, attempt).join(&item.name));
     if exists
         && should_copy
-        && let Err(error) = copy_again(paths, (job, task, attempt), record, &item.name)
+        && let Err(error) = requeue_output(paths, (job, task, attempt), record, &item.name)
     {
         tracing::warn!(%job, %error, "cannot queue an output for a new copy");
     }

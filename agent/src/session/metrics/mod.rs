@@ -39,32 +39,32 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 const REFUSED_AGE_MAX: Duration = Duration::from_secs(60);
 
 /// One round of resource usage samples.
-pub(crate) struct Sampled {
+pub(crate) struct SampleRound {
     pub(crate) reports: Vec<UsageReport>,
-    pub(crate) wall_ms: u64,
+    pub(crate) sampled_wall_ms: u64,
 }
 
 /// Creates the spool, and installs the `yard` link and the `yardwork` package with which jobs
 /// report metrics.
-pub(crate) fn prepare(paths: &Paths, program: &Path) -> io::Result<()> {
-    for (directory, mode) in [(paths.metric_spool(), 0o700), (paths.programs(), 0o755)] {
+pub(crate) fn set_up_job_metrics(paths: &Paths, program: &Path) -> io::Result<()> {
+    for (directory, mode) in [(paths.metric_spool(), 0o700), (paths.bin_dir(), 0o755)] {
         fs::create_dir_all(&directory)?;
         fs::set_permissions(directory, fs::Permissions::from_mode(mode))?;
     }
-    let temp_link = paths.programs().join(".yard");
+    let temp_link = paths.bin_dir().join(".yard");
     let _ = fs::remove_file(&temp_link);
     symlink(program, &temp_link)?;
-    fs::rename(temp_link, paths.programs().join("yard"))?;
-    yard_agent_base::python_package::install(&paths.programs())
+    fs::rename(temp_link, paths.bin_dir().join("yard"))?;
+    yard_agent_base::python_package::install(&paths.bin_dir())
 }
 
 /// Uploads metrics until `stop` is cancelled.
 pub(crate) async fn run(
     shared: Arc<Shared>,
-    mut samples: mpsc::Receiver<Sampled>,
+    mut samples: mpsc::Receiver<SampleRound>,
     stop: CancellationToken,
 ) {
-    let spool_watch = watch(&shared.paths.metric_spool()).ok();
+    let spool_watch = watch_spool(&shared.paths.metric_spool()).ok();
     let mut uploader = Uploader::default();
     let mut system_series = SystemSeries::default();
     let mut next_upload_at = Instant::now();
@@ -73,11 +73,11 @@ pub(crate) async fn run(
         loop {
             let delay = tokio::select! {
                 Some(round) = samples.recv() => {
-                    system_series.add(&round.reports, round.wall_ms);
+                    system_series.add_samples(&round.reports, round.sampled_wall_ms);
                     let is_idle = round.reports.is_empty();
-                    if is_idle { IDLE_INTERVAL } else { sample_delay(&shared.cluster) }
+                    if is_idle { IDLE_INTERVAL } else { sample_upload_delay(&shared.cluster) }
                 }
-                delay = next_file(spool_watch.as_ref()), if last_error.is_none() => delay,
+                delay = wait_for_spool_file(spool_watch.as_ref()), if last_error.is_none() => delay,
                 () = sleep_until(next_upload_at) => {
                     let outcome = upload_once(&shared, &mut uploader, &mut system_series).await;
                     if let Some(error) = outcome.as_ref().err().filter(|_| last_error.is_none()) {
@@ -95,18 +95,18 @@ pub(crate) async fn run(
 }
 
 /// How long resource samples wait for their upload. A large fleet sends several at a time.
-pub(crate) fn sample_delay(cluster: &Cluster) -> Duration {
-    BATCH_DELAY + 16 * cluster.connections.stagger()
+pub(crate) fn sample_upload_delay(cluster: &Cluster) -> Duration {
+    BATCH_DELAY + 16 * cluster.connections.random_stagger_delay()
 }
 
-fn watch(spool: &Path) -> io::Result<AsyncFd<fs::File>> {
+fn watch_spool(spool: &Path) -> io::Result<AsyncFd<fs::File>> {
     let events = inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC)?;
     inotify::add_watch(&events, spool, WatchFlags::MOVED_TO)?;
     yard_agent_sys::register_async(events)
 }
 
 /// Waits for a new file, and returns how long its upload may be delayed. Without inotify, it polls.
-async fn next_file(spool_watch: Option<&AsyncFd<fs::File>>) -> Duration {
+async fn wait_for_spool_file(spool_watch: Option<&AsyncFd<fs::File>>) -> Duration {
     if let Some(spool_watch) = spool_watch
         && let Ok(mut ready) = spool_watch.readable().await
     {
@@ -135,7 +135,7 @@ async fn upload_once(
         spawn_blocking(move || read_spool(&spool)).await.map_err(|error| error.to_string())?;
     let Upload { mut request, files, has_more } =
         read_result.map_err(|error| format!("cannot read the spool: {error}"))?;
-    system_series.add_to(&mut request);
+    system_series.add_unsent_to(&mut request);
     if request.batches.is_empty() {
         return Ok(IDLE_INTERVAL);
     }
@@ -198,7 +198,7 @@ fn read_spool(spool: &Path) -> io::Result<Upload> {
             job_id: file.job.0,
             task: file.task,
             attempt: file.attempt.0,
-            rank: file.rank,
+            rank: file.first_rank,
             recording: recording.into(),
             ..MetricBatch::default()
         });

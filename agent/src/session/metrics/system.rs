@@ -11,11 +11,11 @@ use yard_proto::internal::{GpuIdleTime, MetricBatch, PutMetricsRequest};
 const DAY_MS: u64 = 86_400_000;
 /// The most idle time that one sample adds per GPU. A longer time between two samples means that
 /// the node was paused, or that its clock was changed.
-const SAMPLE_GAP_MS: u64 = 60_000;
+const SAMPLE_GAP_MS_MAX: u64 = 60_000;
 
 /// Identifies the recording of one attempt on this node. `rank` is its first rank here.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Key {
+struct RecordingKey {
     job_id: u64,
     task: u32,
     attempt: u32,
@@ -25,59 +25,59 @@ struct Key {
 /// The samples that no coordinator has stored yet.
 #[derive(Debug, Default)]
 pub(crate) struct SystemSeries {
-    running: BTreeMap<Key, Running>,
-    unsent: BTreeMap<Key, Recording>,
+    last_samples: BTreeMap<RecordingKey, LastSample>,
+    unsent_recordings: BTreeMap<RecordingKey, Recording>,
     /// Idle GPU times, by recording and by `since_wall_ms`.
-    unsent_idle: BTreeMap<(Key, u64), GpuIdleTime>,
+    unsent_idle_times: BTreeMap<(RecordingKey, u64), GpuIdleTime>,
 }
 
 /// The state of a running attempt after its last sample.
 #[derive(Debug)]
-struct Running {
-    sampled_ms: u64,
-    idle: Option<GpuIdleTime>,
+struct LastSample {
+    sampled_wall_ms: u64,
+    idle_time_today: Option<GpuIdleTime>,
 }
 
 impl SystemSeries {
     /// Adds one round of samples. A task is recorded from its second sample on, so short tasks
     /// cost nothing.
-    pub(crate) fn add(&mut self, samples: &[UsageReport], wall_ms: u64) {
-        let mut previous_round = std::mem::take(&mut self.running);
+    pub(crate) fn add_samples(&mut self, samples: &[UsageReport], wall_ms: u64) {
+        let mut previous_round = std::mem::take(&mut self.last_samples);
         for sample in samples {
-            let key = Key {
+            let key = RecordingKey {
                 job_id: sample.job.0,
                 task: sample.task,
                 attempt: sample.attempt.0,
                 rank: sample.first_rank,
             };
-            let has_capacity =
-                self.unsent.len() < SYSTEM_RECORDINGS_MAX || self.unsent.contains_key(&key);
+            let has_capacity = self.unsent_recordings.len() < SYSTEM_RECORDINGS_MAX
+                || self.unsent_recordings.contains_key(&key);
             let previous = previous_round
                 .remove(&key)
-                .filter(|last_sample| has_capacity && last_sample.sampled_ms < wall_ms);
+                .filter(|last_sample| has_capacity && last_sample.sampled_wall_ms < wall_ms);
             let idle_time_today =
                 previous.and_then(|previous| self.record(key, sample, previous, wall_ms));
-            self.running.insert(key, Running { sampled_ms: wall_ms, idle: idle_time_today });
+            self.last_samples.insert(key, LastSample { sampled_wall_ms: wall_ms, idle_time_today });
         }
     }
 
     /// Records one sample. Returns the task's idle GPU time of the current day.
     fn record(
         &mut self,
-        key: Key,
+        key: RecordingKey,
         sample: &UsageReport,
-        previous: Running,
+        previous: LastSample,
         wall_ms: u64,
     ) -> Option<GpuIdleTime> {
-        let Key { job_id, task, attempt, rank } = key;
-        let recording = self.unsent.entry(key).or_default();
+        let RecordingKey { job_id, task, attempt, rank } = key;
+        let recording = self.unsent_recordings.entry(key).or_default();
         // Batches are identified by time, since sequence numbers would restart with the agent.
-        recording.add_batches(Some(previous.sampled_ms..wall_ms));
+        recording.add_batches(Some(previous.sampled_wall_ms..wall_ms));
         for (name, value) in [
             ("cpus", sample.rates.map(|rates| rates.cpu_milli as f64 / 1e3)),
             ("memory_bytes", sample.usage.memory_bytes.map(|bytes| bytes as f64)),
-            ("gpu_percent", sample.gpu.and_then(|gpu| gpu.busy_percent).map(f64::from)),
-            ("gpu_memory_bytes", sample.gpu.map(|gpu| gpu.used_bytes as f64)),
+            ("gpu_percent", sample.gpu_usage.and_then(|gpu| gpu.busy_percent).map(f64::from)),
+            ("gpu_memory_bytes", sample.gpu_usage.map(|gpu| gpu.used_bytes as f64)),
         ] {
             let Some(value) = value else { continue };
             let series_key = SeriesKey { name: format!("{SYSTEM_PREFIX}{name}"), rank };
@@ -91,8 +91,9 @@ impl SystemSeries {
         }
         recording.downsample(SYSTEM_POINTS_UNSENT_MAX);
 
-        let idle_time_today =
-            previous.idle.filter(|idle_time| idle_time.since_wall_ms / DAY_MS == wall_ms / DAY_MS);
+        let idle_time_today = previous
+            .idle_time_today
+            .filter(|idle_time| idle_time.since_wall_ms / DAY_MS == wall_ms / DAY_MS);
         let Some(gpu_uuid) = sample.idle_gpus.first().cloned() else { return idle_time_today };
         let mut idle_time = idle_time_today.unwrap_or(GpuIdleTime {
             job_id,
@@ -103,15 +104,15 @@ impl SystemSeries {
             idle_ms: 0,
             gpu_uuid,
         });
-        idle_time.idle_ms +=
-            (wall_ms - previous.sampled_ms).min(SAMPLE_GAP_MS) * sample.idle_gpus.len() as u64;
-        self.unsent_idle.insert((key, idle_time.since_wall_ms), idle_time.clone());
+        idle_time.idle_ms += (wall_ms - previous.sampled_wall_ms).min(SAMPLE_GAP_MS_MAX)
+            * sample.idle_gpus.len() as u64;
+        self.unsent_idle_times.insert((key, idle_time.since_wall_ms), idle_time.clone());
         Some(idle_time)
     }
 
     /// Adds all unsent samples and idle times to a request.
-    pub(crate) fn add_to(&self, request: &mut PutMetricsRequest) {
-        for (&Key { job_id, task, attempt, rank }, recording) in &self.unsent {
+    pub(crate) fn add_unsent_to(&self, request: &mut PutMetricsRequest) {
+        for (&RecordingKey { job_id, task, attempt, rank }, recording) in &self.unsent_recordings {
             let recording = recording.to_bytes().into();
             request.batches.push(MetricBatch {
                 job_id,
@@ -123,11 +124,11 @@ impl SystemSeries {
                 owner: String::new(),
             });
         }
-        request.idle.extend(self.unsent_idle.values().cloned());
+        request.idle.extend(self.unsent_idle_times.values().cloned());
     }
 
     pub(crate) fn mark_sent(&mut self) {
-        self.unsent.clear();
-        self.unsent_idle.clear();
+        self.unsent_recordings.clear();
+        self.unsent_idle_times.clear();
     }
 }

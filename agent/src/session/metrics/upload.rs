@@ -9,12 +9,12 @@ use tokio::time::{Instant, timeout_at};
 use yard_common::id::MemberId;
 use yard_proto::internal::PutMetricsRequest;
 
-const TIMEOUT: Duration = Duration::from_secs(20);
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long to wait for the other coordinators once the first has responded. A coordinator that
 /// misses an upload copies it from its peers.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(500);
 /// Larger uploads have connections of their own, so that they do not delay lease renewals.
-const SMALL_BYTES: usize = 16 << 10;
+const SMALL_UPLOAD_BYTES_MAX: usize = 16 << 10;
 
 /// Uploads metrics to the coordinators.
 #[derive(Default)]
@@ -31,15 +31,15 @@ impl Uploader {
         cluster: &Cluster,
         request: &PutMetricsRequest,
     ) -> Result<BTreeSet<u32>, String> {
-        let members = cluster.rosters.watch().borrow().members.clone();
-        let is_small = prost::Message::encoded_len(request) <= SMALL_BYTES;
+        let members = cluster.rosters.subscribe().borrow().members.clone();
+        let is_small = prost::Message::encoded_len(request) <= SMALL_UPLOAD_BYTES_MAX;
         self.clients.retain(|member, _| members.contains(member));
         let mut calls = FuturesUnordered::new();
         let is_paused = |address: &str| cluster.connections.pacing.is_paused(address);
         for member in members.into_iter().filter(|(_, address)| !is_paused(address)) {
             let (member_id, address) = &member;
             let client = if is_small {
-                cluster.connections.to(address)
+                cluster.connections.client_for_address(address)
             } else {
                 // The client returns to the cache only if the coordinator responds.
                 match self.clients.remove(&member) {
@@ -51,7 +51,7 @@ impl Uploader {
             calls.push(async move { (client.put_metrics(request.clone()).await, member, client) });
         }
         let mut outcome: Result<BTreeSet<u32>, _> = Err("no coordinator responds".to_string());
-        let mut deadline = Instant::now() + TIMEOUT;
+        let mut deadline = Instant::now() + UPLOAD_TIMEOUT;
         while let Ok(Some((response, member, client))) = timeout_at(deadline, calls.next()).await {
             match response {
                 Ok(response) => {

@@ -5,20 +5,20 @@
 //! resumes it.
 
 use super::WorkResult;
-use super::export_worker::{ExportRound, ExportWorker, Item};
+use super::export_progress::ExportProgress;
+use super::export_worker::{ExportItem, ExportRoundResult, ExportWorker};
 use super::monitor::Attempt;
-use super::progress::Progress;
-use crate::limits::{LOG_EXPORT_FINISHED_MAX, LOG_EXPORT_STALL_MS};
+use crate::limits::{LOG_EXPORT_FINISHED_MAX, LOG_EXPORT_STALL_TIMEOUT_MS};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::path::PathBuf;
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
-use yard_agent_base::logs::{AttemptLogs, Kind, Retention, Writer};
+use yard_agent_base::logs::{AttemptLogs, Retention, StreamKind, WriterId};
 use yard_agent_base::paths::Paths;
 use yard_agent_base::task_files::open_stream;
-use yard_agent_shim::log_export::{LogExport, Target};
+use yard_agent_shim::log_export::{ExportTarget, LogExport};
 
 /// The delay before a worker's next round after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -26,57 +26,61 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// All log exports of the node.
 pub(super) struct LogExporter {
     paths: Paths,
-    program: PathBuf,
-    progress: Progress,
-    workers: BTreeMap<Target, WorkerSlot>,
+    agent_executable: PathBuf,
+    progress: ExportProgress,
+    workers: BTreeMap<ExportTarget, WorkerSlot>,
     /// Finished attempts whose export is incomplete.
-    finishing: BTreeMap<Attempt, LogExport>,
+    pending_finished: BTreeMap<Attempt, LogExport>,
     /// Whether attempts were left out of `pending_finished` because it was full.
     has_overflowed: bool,
     /// Attempts whose logs already have a warning about their export.
-    warned: BTreeSet<Attempt>,
+    warned_attempts: BTreeSet<Attempt>,
     /// The current problem of each stalled or failing export.
-    late: BTreeMap<Attempt, String>,
+    problems: BTreeMap<Attempt, String>,
 }
 
 /// A worker and its schedule.
 struct WorkerSlot {
     /// `None` while the worker runs a round.
     worker: Option<ExportWorker>,
-    round_start: Instant,
+    round_started_at: Instant,
     /// The earliest start of the next round.
-    next_round: Instant,
+    next_round_at: Instant,
 }
 
 impl LogExporter {
-    pub(super) fn new(paths: &Paths, agent_executable: PathBuf, progress: Progress) -> LogExporter {
+    pub(super) fn new(
+        paths: &Paths,
+        agent_executable: PathBuf,
+        progress: ExportProgress,
+    ) -> LogExporter {
         LogExporter {
             paths: paths.clone(),
-            program: agent_executable,
+            agent_executable,
             progress,
             workers: BTreeMap::new(),
-            finishing: BTreeMap::new(),
+            pending_finished: BTreeMap::new(),
             has_overflowed: false,
-            warned: BTreeSet::new(),
-            late: BTreeMap::new(),
+            warned_attempts: BTreeSet::new(),
+            problems: BTreeMap::new(),
         }
     }
 
     /// Attempts whose export is stalled or failing, with the reason.
-    pub(super) fn late(&self) -> &BTreeMap<Attempt, String> {
-        &self.late
+    pub(super) fn problems(&self) -> &BTreeMap<Attempt, String> {
+        &self.problems
     }
 
     /// Resumes exports that an earlier agent left, or that did not fit into `pending_finished`.
     pub(super) fn resume(&mut self, pending: Vec<(Attempt, LogExport)>) {
         for (attempt, export) in pending {
-            self.add_finished(attempt, export);
+            self.add_pending_finished(attempt, export);
         }
     }
 
-    fn add_finished(&mut self, attempt: Attempt, export: LogExport) {
-        if self.finishing.len() < LOG_EXPORT_FINISHED_MAX {
-            self.finishing.insert(attempt, export);
+    fn add_pending_finished(&mut self, attempt: Attempt, export: LogExport) {
+        if self.pending_finished.len() < LOG_EXPORT_FINISHED_MAX {
+            self.pending_finished.insert(attempt, export);
         } else {
             self.has_overflowed = true;
         }
@@ -84,9 +88,9 @@ impl LogExporter {
 
     /// Returns whether to scan for the exports that were left out, now that there is capacity. If
     /// so, clears the overflow flag.
-    pub(super) fn should_rescan(&mut self) -> bool {
+    pub(super) fn take_rescan_request(&mut self) -> bool {
         let should_rescan =
-            self.has_overflowed && self.finishing.len() < LOG_EXPORT_FINISHED_MAX / 2;
+            self.has_overflowed && self.pending_finished.len() < LOG_EXPORT_FINISHED_MAX / 2;
         self.has_overflowed &= !should_rescan;
         should_rescan
     }
@@ -94,23 +98,23 @@ impl LogExporter {
     /// Starts a round of each idle worker that has work. Returns the new problems to warn about.
     pub(super) fn start_rounds(
         &mut self,
-        scanned_items: Vec<Item>,
+        scanned_items: Vec<ExportItem>,
         work: &mut JoinSet<WorkResult>,
     ) -> Vec<(Attempt, String)> {
         let now = Instant::now();
-        let mut items_by_target: BTreeMap<Target, Vec<Item>> = BTreeMap::new();
-        let mut add_item = |item: Item| {
+        let mut items_by_target: BTreeMap<ExportTarget, Vec<ExportItem>> = BTreeMap::new();
+        let mut add_item = |item: ExportItem| {
             items_by_target.entry(item.export.target.clone()).or_default().push(item);
         };
         for item in scanned_items {
             if item.is_finished {
-                self.add_finished(item.attempt, item.export);
+                self.add_pending_finished(item.attempt, item.export);
             } else {
                 add_item(item);
             }
         }
-        for (attempt, export) in &self.finishing {
-            add_item(Item { attempt: *attempt, export: export.clone(), is_finished: true });
+        for (attempt, export) in &self.pending_finished {
+            add_item(ExportItem { attempt: *attempt, export: export.clone(), is_finished: true });
         }
         let exporting_attempts: BTreeSet<Attempt> =
             items_by_target.values().flatten().map(|item| item.attempt).collect();
@@ -122,33 +126,36 @@ impl LogExporter {
             let slot = self.workers.entry(target).or_insert_with_key(|target| WorkerSlot {
                 worker: Some(ExportWorker::new(
                     target,
-                    self.program.clone(),
+                    self.agent_executable.clone(),
                     &self.paths,
                     &self.progress,
                 )),
-                round_start: now,
-                next_round: now,
+                round_started_at: now,
+                next_round_at: now,
             });
-            if slot.next_round > now {
+            if slot.next_round_at > now {
                 continue;
             }
             if let Some(worker) = slot.worker.take() {
-                slot.round_start = now;
+                slot.round_started_at = now;
                 work.spawn(
-                    async move { WorkResult::Exported(Box::new(worker.round(items).await)) },
+                    async move { WorkResult::Exported(Box::new(worker.run_round(items).await)) },
                 );
             }
         }
-        self.late.extend(problems.iter().cloned());
-        self.late.retain(|attempt, _| exporting_attempts.contains(attempt));
-        self.unwarned(problems)
+        self.problems.extend(problems.iter().cloned());
+        self.problems.retain(|attempt, _| exporting_attempts.contains(attempt));
+        self.take_new_warnings(problems)
     }
 
     /// All attempts whose worker is stalled, including those added after its round began.
-    fn stalled_attempts(&self, items: &BTreeMap<Target, Vec<Item>>) -> Vec<(Attempt, String)> {
+    fn stalled_attempts(
+        &self,
+        items: &BTreeMap<ExportTarget, Vec<ExportItem>>,
+    ) -> Vec<(Attempt, String)> {
         let is_stalled = |slot: &WorkerSlot| {
             slot.worker.is_none()
-                && slot.round_start.elapsed().as_millis() > LOG_EXPORT_STALL_MS.into()
+                && slot.round_started_at.elapsed().as_millis() > LOG_EXPORT_STALL_TIMEOUT_MS.into()
         };
         let stalled_workers = self.workers.iter().filter(|(_, slot)| is_stalled(slot));
         let problems = stalled_workers.flat_map(|(target, _)| {
@@ -160,23 +167,24 @@ impl LogExporter {
     }
 
     /// Takes back a worker after its round. Returns the new problems to warn about.
-    pub(super) fn on_round_finished(&mut self, round: ExportRound) -> Vec<(Attempt, String)> {
-        let ExportRound { worker, progressed, complete, failed } = round;
+    pub(super) fn on_round_finished(&mut self, round: ExportRoundResult) -> Vec<(Attempt, String)> {
+        let ExportRoundResult { worker, error_free: progressed, completed: complete, failed } =
+            round;
         for attempt in progressed {
-            self.late.remove(&attempt);
+            self.problems.remove(&attempt);
         }
         for attempt in complete {
-            self.finishing.remove(&attempt);
-            self.warned.remove(&attempt);
+            self.pending_finished.remove(&attempt);
+            self.warned_attempts.remove(&attempt);
         }
-        self.late.extend(failed.iter().cloned());
+        self.problems.extend(failed.iter().cloned());
         if let Some(slot) = self.workers.get_mut(worker.target()) {
             if !failed.is_empty() {
-                slot.next_round = Instant::now() + RETRY_DELAY;
+                slot.next_round_at = Instant::now() + RETRY_DELAY;
             }
             slot.worker = Some(worker);
         }
-        self.unwarned(failed)
+        self.take_new_warnings(failed)
     }
 
     /// Forgets the workers that are in a round, after a Tokio task of the log maintenance was
@@ -187,20 +195,20 @@ impl LogExporter {
 
     /// Marks the attempts of these problems as warned. Returns the problems of those that had no
     /// warning yet.
-    fn unwarned(&mut self, problems: Vec<(Attempt, String)>) -> Vec<(Attempt, String)> {
-        if self.warned.len() > 2 * LOG_EXPORT_FINISHED_MAX {
-            self.warned.clear();
+    fn take_new_warnings(&mut self, problems: Vec<(Attempt, String)>) -> Vec<(Attempt, String)> {
+        if self.warned_attempts.len() > 2 * LOG_EXPORT_FINISHED_MAX {
+            self.warned_attempts.clear();
         }
-        problems.into_iter().filter(|(attempt, _)| self.warned.insert(*attempt)).collect()
+        problems.into_iter().filter(|(attempt, _)| self.warned_attempts.insert(*attempt)).collect()
     }
 }
 
 /// The pending exports of jobs that have no assignment on this node any more.
 pub(super) fn find_pending(paths: &Paths) -> Vec<(Attempt, LogExport)> {
-    let attempts = Retention::new(paths).ended_attempts().unwrap_or_default();
+    let attempts = Retention::new(paths).finished_attempts().unwrap_or_default();
     let pending_exports = attempts.into_iter().filter_map(|(job, task, attempt)| {
         let attempt = Attempt { job, task, attempt };
-        Some((attempt, attempt.export(paths)?))
+        Some((attempt, attempt.pending_export(paths)?))
     });
     // One extra entry signals the overflow.
     pending_exports.take(LOG_EXPORT_FINISHED_MAX + 1).collect()
@@ -212,7 +220,7 @@ pub(super) fn write_warnings(paths: &Paths, problems: Vec<(Attempt, String)>) {
         let Attempt { job, task, .. } = attempt;
         tracing::warn!(%job, task, why = reason, "cannot write logs to the job's logs.dir");
         let logs = AttemptLogs::new(paths, attempt.job, attempt.task, attempt.attempt);
-        let file = open_stream(&logs.path(Writer::Prepare, Kind::Err));
+        let file = open_stream(&logs.path(WriterId::Prepare, StreamKind::Stderr));
         let text = format!(
             "logs.dir: cannot write logs to {reason}; they stay on the node, and are copied \
              when the directory is writable\n"

@@ -5,8 +5,8 @@
 //! interrupted writer and its successor write the same bytes. A marker line replaces missing data.
 //! A round may hang as long as the directory does; no other Tokio task waits for it.
 
+use super::export_progress::{ExportProgress, StreamId};
 use super::monitor::Attempt;
-use super::progress::{Progress, StreamId};
 use nix::errno::Errno;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -18,11 +18,11 @@ use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 use yard_agent_base::logs::{
-    AttemptLogs, ExportOffset, Piece, SIZE_LIMIT_REASON, Stream, enforce_limits,
+    AttemptLogs, ExportOffset, LogPiece, SIZE_LIMIT_REASON, StreamInfo, enforce_attempt_size_limits,
 };
 use yard_agent_base::paths::Paths;
 use yard_agent_shim::log_export::{
-    FromWriter, LogExport, Target, ToWriter, read_frame, write_frame,
+    ExportTarget, LogExport, WriterReply, WriterRequest, read_frame, write_frame,
 };
 use yard_common::limits::{
     LOG_EXPORT_MESSAGE_BYTES_MAX, LOG_EXPORT_PIECE_BYTES_MAX, LOG_READ_BYTES_MAX,
@@ -37,7 +37,7 @@ const FRAME_PREFIX_BYTES: usize = 4;
 
 /// An attempt whose logs are exported.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Item {
+pub(super) struct ExportItem {
     pub(super) attempt: Attempt,
     pub(super) export: LogExport,
     /// Whether the attempt has finished, so that its logs no longer grow.
@@ -46,11 +46,11 @@ pub(super) struct Item {
 
 /// The worker of one target.
 pub(super) struct ExportWorker {
-    target: Target,
+    target: ExportTarget,
     /// The path of the agent's own executable.
-    program: PathBuf,
+    agent_executable: PathBuf,
     paths: Paths,
-    progress: Progress,
+    progress: ExportProgress,
     writer: Option<WriterProcess>,
     /// The streams whose position in the destination is known.
     positions: BTreeMap<StreamId, StreamPosition>,
@@ -61,20 +61,20 @@ struct StreamPosition {
     /// The path of the destination file, relative to the target directory.
     path: String,
     /// Maps offsets in the destination file to offsets in the stream.
-    sent: ExportOffset,
+    export_offset: ExportOffset,
     /// The size of the destination file.
-    len: u64,
+    file_len: u64,
     /// Set after an error: the file may end with a partial write beyond `file_len`.
     needs_reopen: bool,
 }
 
 /// The result of a round.
-pub(super) struct ExportRound {
+pub(super) struct ExportRoundResult {
     pub(super) worker: ExportWorker,
     /// Attempts that had no error in this round.
-    pub(super) progressed: Vec<Attempt>,
+    pub(super) error_free: Vec<Attempt>,
     /// Finished attempts whose logs are completely exported.
-    pub(super) complete: Vec<Attempt>,
+    pub(super) completed: Vec<Attempt>,
     /// Attempts whose export failed, with the reason.
     pub(super) failed: Vec<(Attempt, String)>,
 }
@@ -82,7 +82,7 @@ pub(super) struct ExportRound {
 /// Why a piece could not be exported.
 enum ExportError {
     /// An error from the destination's file system, with the path of the file.
-    Refused(Errno, String),
+    Destination(Errno, String),
     /// An error of the writer process or of the node's own disk.
     Local(io::Error),
 }
@@ -95,14 +95,14 @@ impl From<io::Error> for ExportError {
 
 impl ExportWorker {
     pub(super) fn new(
-        target: &Target,
+        target: &ExportTarget,
         agent_executable: PathBuf,
         paths: &Paths,
-        progress: &Progress,
+        progress: &ExportProgress,
     ) -> ExportWorker {
         ExportWorker {
             target: target.clone(),
-            program: agent_executable,
+            agent_executable,
             paths: paths.clone(),
             progress: progress.clone(),
             writer: None,
@@ -111,12 +111,12 @@ impl ExportWorker {
     }
 
     /// The directory and user of this worker.
-    pub(super) fn target(&self) -> &Target {
+    pub(super) fn target(&self) -> &ExportTarget {
         &self.target
     }
 
     /// Exports new data until none remains or `ROUND_DURATION` has passed.
-    pub(super) async fn round(mut self, items: Vec<Item>) -> ExportRound {
+    pub(super) async fn run_round(mut self, items: Vec<ExportItem>) -> ExportRoundResult {
         let deadline = Instant::now() + ROUND_DURATION;
         let mut failed: BTreeMap<Attempt, String> = BTreeMap::new();
         let mut with_more_data: BTreeSet<Attempt> = items.iter().map(|item| item.attempt).collect();
@@ -125,7 +125,7 @@ impl ExportWorker {
                 if !with_more_data.contains(&item.attempt) {
                     continue;
                 }
-                match self.export_some(item).await {
+                match self.export_pieces(item).await {
                     Ok(has_sent_data) => {
                         if !has_sent_data {
                             with_more_data.remove(&item.attempt);
@@ -133,40 +133,40 @@ impl ExportWorker {
                     }
                     Err(error) => {
                         with_more_data.remove(&item.attempt);
-                        failed.insert(item.attempt, self.describe(&error));
+                        failed.insert(item.attempt, self.describe_error(&error));
                     }
                 }
             }
         }
         let mut completed = Vec::new();
-        let is_drained = |item: &&Item| {
+        let is_drained = |item: &&ExportItem| {
             item.is_finished
                 && !with_more_data.contains(&item.attempt)
                 && !failed.contains_key(&item.attempt)
         };
-        let drained_items: Vec<&Item> = items.iter().filter(is_drained).collect();
+        let drained_items: Vec<&ExportItem> = items.iter().filter(is_drained).collect();
         for item in drained_items {
-            match self.finish(item).await {
+            match self.finish_export(item).await {
                 Ok(()) => completed.push(item.attempt),
-                Err(error) => drop(failed.insert(item.attempt, self.describe(&error))),
+                Err(error) => drop(failed.insert(item.attempt, self.describe_error(&error))),
             }
         }
         let error_free = items.iter().map(|item| item.attempt);
         let error_free = error_free.filter(|attempt| !failed.contains_key(attempt)).collect();
-        ExportRound {
+        ExportRoundResult {
             worker: self,
-            progressed: error_free,
-            complete: completed,
+            error_free,
+            completed,
             failed: failed.into_iter().collect(),
         }
     }
 
     /// Exports a few pieces of each stream of an attempt. Returns whether there was new data.
-    async fn export_some(&mut self, item: &Item) -> Result<bool, ExportError> {
+    async fn export_pieces(&mut self, item: &ExportItem) -> Result<bool, ExportError> {
         let attempt = item.attempt;
         let logs = AttemptLogs::new(&self.paths, attempt.job, attempt.task, attempt.attempt);
         let logs_to_list = logs.clone();
-        let streams = blocking(move || Ok(logs_to_list.streams().unwrap_or_default())).await?;
+        let streams = run_blocking(move || Ok(logs_to_list.streams().unwrap_or_default())).await?;
         let mut has_sent_data = false;
         let mut destination_error = None;
         for stream in streams {
@@ -179,7 +179,7 @@ impl ExportWorker {
                     Ok(true) => has_sent_data = true,
                     Ok(false) => break,
                     // The files of other streams may still be writable.
-                    Err(error @ ExportError::Refused(..)) => {
+                    Err(error @ ExportError::Destination(..)) => {
                         destination_error.get_or_insert(error);
                         break;
                     }
@@ -193,54 +193,65 @@ impl ExportWorker {
     /// Exports the next piece of a stream. Returns whether there was one.
     async fn export_piece(
         &mut self,
-        item: &Item,
+        item: &ExportItem,
         stream_id: StreamId,
         logs: &AttemptLogs,
-        stream: Stream,
+        stream: StreamInfo,
     ) -> Result<bool, ExportError> {
         let local_path = logs.path(stream.writer, stream.kind);
         let position = self.positions.get(&stream_id);
         if position.is_none_or(|position| position.needs_reopen) {
-            let len_max = position.map(|position| position.len);
-            let path = item.export.path(stream.writer, stream.kind);
-            let position = self.open(path, len_max, local_path.clone()).await?;
+            let len_max = position.map(|position| position.file_len);
+            let path = item.export.relative_path(stream.writer, stream.kind);
+            let position = self.open_destination(path, len_max, local_path.clone()).await?;
             self.positions.insert(stream_id, position);
         }
         let Some(position) = self.positions.get(&stream_id) else { return Ok(false) };
-        let Some(stream_offset) = position.sent.next(position.len) else { return Ok(false) };
-        self.progress.set(stream_id, stream_offset);
+        let Some(stream_offset) = position.export_offset.next_stream_offset(position.file_len)
+        else {
+            return Ok(false);
+        };
+        self.progress.set_exported_offset(stream_id, stream_offset);
         if stream_offset >= stream.size {
             return Ok(false);
         }
         let path = position.path.clone();
-        let file_offset = position.len;
+        let file_offset = position.file_len;
         let logs = logs.clone();
-        let piece = blocking(move || next_piece(&logs, stream, stream_offset)).await?;
+        let piece = run_blocking(move || read_next_piece(&logs, stream, stream_offset)).await?;
         let (new_export_offset, data) = match piece {
-            Piece::Bytes(data) if data.is_empty() => return Ok(false),
-            Piece::Bytes(data) => (None, data),
-            Piece::Gap { upto: gap_end, reason } => {
-                let marker = marker(gap_end - stream_offset, reason);
+            LogPiece::Bytes(data) if data.is_empty() => return Ok(false),
+            LogPiece::Bytes(data) => (None, data),
+            LogPiece::Gap { resume_offset: gap_end, reason } => {
+                let marker = gap_marker(gap_end - stream_offset, reason);
                 let target_at = file_offset + marker.len() as u64;
-                let new_export_offset =
-                    ExportOffset { stream_at: gap_end, target_at, marker: marker.clone() };
+                let new_export_offset = ExportOffset {
+                    stream_offset: gap_end,
+                    exported_file_offset: target_at,
+                    marker: marker.clone(),
+                };
                 // Record the offset first, so that a restarted agent can account for the marker.
                 let offset_to_save = new_export_offset.clone();
-                blocking(move || offset_to_save.save(&local_path)).await?;
+                run_blocking(move || offset_to_save.save(&local_path)).await?;
                 (Some(new_export_offset), marker.into_bytes())
             }
         };
         let len = data.len() as u64;
-        let response = self.request(&ToWriter::Write { path, offset: file_offset, data }).await;
+        let response = self
+            .request_from_writer(&WriterRequest::Write { path, offset: file_offset, data })
+            .await;
         let Some(position) = self.positions.get_mut(&stream_id) else {
             return response.map(|_| false);
         };
         match response {
             Ok(_) => {
-                position.len = file_offset + len;
-                position.sent = new_export_offset.unwrap_or_else(|| position.sent.clone());
-                if let Some(next_stream_offset) = position.sent.next(position.len) {
-                    self.progress.set(stream_id, next_stream_offset);
+                position.file_len = file_offset + len;
+                position.export_offset =
+                    new_export_offset.unwrap_or_else(|| position.export_offset.clone());
+                if let Some(next_stream_offset) =
+                    position.export_offset.next_stream_offset(position.file_len)
+                {
+                    self.progress.set_exported_offset(stream_id, next_stream_offset);
                 }
                 Ok(true)
             }
@@ -253,54 +264,57 @@ impl ExportWorker {
 
     /// Opens a destination file and recovers the stream's position. Bytes beyond `len_max` are not
     /// trusted.
-    async fn open(
+    async fn open_destination(
         &mut self,
         path: String,
         len_max: Option<u64>,
         local_path: PathBuf,
     ) -> Result<StreamPosition, ExportError> {
-        let open_request = ToWriter::Open { path: path.clone(), len_max };
-        let FromWriter::Size(file_len) = self.request(&open_request).await? else {
-            return Err(ExportError::Refused(Errno::EPROTO, path));
+        let open_request = WriterRequest::Open { path: path.clone(), len_max };
+        let WriterReply::Size(file_len) = self.request_from_writer(&open_request).await? else {
+            return Err(ExportError::Destination(Errno::EPROTO, path));
         };
         let needs_reopen = false;
         let offset_path = local_path.clone();
-        let saved_offset = blocking(move || Ok(ExportOffset::read(&offset_path))).await?;
+        let saved_offset = run_blocking(move || Ok(ExportOffset::read(&offset_path))).await?;
         if let Some(export_offset) = saved_offset {
-            if export_offset.next(file_len).is_some() {
-                return Ok(StreamPosition {
-                    path,
-                    sent: export_offset,
-                    len: file_len,
-                    needs_reopen,
-                });
+            if export_offset.next_stream_offset(file_len).is_some() {
+                return Ok(StreamPosition { path, export_offset, file_len, needs_reopen });
             }
-            let marker_start = export_offset.target_at
-                - (export_offset.marker.len() as u64).min(export_offset.target_at);
+            let marker_start = export_offset.exported_file_offset
+                - (export_offset.marker.len() as u64).min(export_offset.exported_file_offset);
             if file_len >= marker_start && !export_offset.marker.is_empty() {
                 // The marker line was written only in part.
                 let data = export_offset.marker.clone().into_bytes();
                 let offset = marker_start;
-                self.request(&ToWriter::Write { path: path.clone(), offset, data }).await?;
+                self.request_from_writer(&WriterRequest::Write {
+                    path: path.clone(),
+                    offset,
+                    data,
+                })
+                .await?;
                 return Ok(StreamPosition {
                     path,
-                    len: export_offset.target_at,
-                    sent: export_offset,
+                    file_len: export_offset.exported_file_offset,
+                    export_offset,
                     needs_reopen,
                 });
             }
             // The file was removed or truncated: export the stream from its start.
         }
         // Append, to preserve existing content of the file.
-        let export_offset =
-            ExportOffset { stream_at: 0, target_at: file_len, marker: String::new() };
+        let export_offset = ExportOffset {
+            stream_offset: 0,
+            exported_file_offset: file_len,
+            marker: String::new(),
+        };
         let offset_to_save = export_offset.clone();
-        blocking(move || offset_to_save.save(&local_path)).await?;
-        Ok(StreamPosition { path, sent: export_offset, len: file_len, needs_reopen })
+        run_blocking(move || offset_to_save.save(&local_path)).await?;
+        Ok(StreamPosition { path, export_offset, file_len, needs_reopen })
     }
 
     /// Closes the files of a completely exported attempt, and removes its pending record.
-    async fn finish(&mut self, item: &Item) -> Result<(), ExportError> {
+    async fn finish_export(&mut self, item: &ExportItem) -> Result<(), ExportError> {
         let belongs_to_attempt = |(attempt, ..): &StreamId| *attempt == item.attempt;
         let paths: Vec<String> = self
             .positions
@@ -309,52 +323,55 @@ impl ExportWorker {
             .map(|(_, position)| position.path.clone())
             .collect();
         for path in paths {
-            self.request(&ToWriter::Close(path)).await?;
+            self.request_from_writer(&WriterRequest::Close(path)).await?;
         }
         self.positions.retain(|id, _| !belongs_to_attempt(id));
-        self.progress.forget(item.attempt);
+        self.progress.remove_attempt(item.attempt);
         let attempt = item.attempt;
         let bytes_max = item.export.bytes_max;
         let directory = attempt.directory(&self.paths);
         let logs = AttemptLogs::new(&self.paths, attempt.job, attempt.task, attempt.attempt);
         let mark_finished = move || {
             // Until now, the size limit did not remove unexported data.
-            enforce_limits(&logs, bytes_max);
+            enforce_attempt_size_limits(&logs, bytes_max);
             LogExport::mark_finished(&directory)
         };
-        Ok(blocking(mark_finished).await?)
+        Ok(run_blocking(mark_finished).await?)
     }
 
-    async fn request(&mut self, message: &ToWriter) -> Result<FromWriter, ExportError> {
+    async fn request_from_writer(
+        &mut self,
+        message: &WriterRequest,
+    ) -> Result<WriterReply, ExportError> {
         let mut writer = match self.writer.take() {
             Some(writer) => writer,
             None => {
                 self.positions.values_mut().for_each(|position| position.needs_reopen = true);
-                WriterProcess::start(&self.program, &self.target).await?
+                WriterProcess::start(&self.agent_executable, &self.target).await?
             }
         };
         let response = writer.request(message).await?;
         self.writer = Some(writer);
         match response {
-            FromWriter::Failed(errno) => {
-                Err(ExportError::Refused(Errno::from_raw(errno), message.path().to_string()))
+            WriterReply::Failed(errno) => {
+                Err(ExportError::Destination(Errno::from_raw(errno), message.path().to_string()))
             }
-            response @ (FromWriter::Size(_) | FromWriter::Done) => Ok(response),
+            response @ (WriterReply::Size(_) | WriterReply::Done) => Ok(response),
         }
     }
 
     /// Describes an error for users.
-    fn describe(&self, error: &ExportError) -> String {
+    fn describe_error(&self, error: &ExportError) -> String {
         let dir = &self.target.dir;
         match error {
             // The system's messages for symlinks and FIFOs would be confusing.
-            ExportError::Refused(
+            ExportError::Destination(
                 Errno::ELOOP | Errno::EINVAL | Errno::EISDIR | Errno::ENOTDIR | Errno::ENXIO,
                 path,
             ) => format!(
                 "{dir}/{path}: the file or its directory was replaced by another type of file"
             ),
-            ExportError::Refused(errno, _) => format!("{dir}: {}", errno.desc()),
+            ExportError::Destination(errno, _) => format!("{dir}: {}", errno.desc()),
             ExportError::Local(error) => format!("{dir}: {error}"),
         }
     }
@@ -363,12 +380,12 @@ impl ExportWorker {
 /// The process that writes to the destination. It exits when its stdin closes.
 struct WriterProcess {
     _child: Child,
-    input: ChildStdin,
-    output: ChildStdout,
+    stdin: ChildStdin,
+    stdout: ChildStdout,
 }
 
 impl WriterProcess {
-    async fn start(program: &PathBuf, target: &Target) -> io::Result<WriterProcess> {
+    async fn start(program: &PathBuf, target: &ExportTarget) -> io::Result<WriterProcess> {
         let mut command = Command::new(program);
         command.arg("deliver").env_clear().current_dir("/").process_group(0).kill_on_drop(true);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
@@ -376,49 +393,53 @@ impl WriterProcess {
         let broken_pipe = || io::Error::from(io::ErrorKind::BrokenPipe);
         let stdin = child.stdin.take().ok_or_else(broken_pipe)?;
         let stdout = child.stdout.take().ok_or_else(broken_pipe)?;
-        let mut process = WriterProcess { _child: child, input: stdin, output: stdout };
+        let mut process = WriterProcess { _child: child, stdin, stdout };
         let mut frame = Vec::new();
         write_frame(&mut frame, target)?;
-        process.input.write_all(&frame).await?;
+        process.stdin.write_all(&frame).await?;
         Ok(process)
     }
 
-    async fn request(&mut self, message: &ToWriter) -> io::Result<FromWriter> {
+    async fn request(&mut self, message: &WriterRequest) -> io::Result<WriterReply> {
         let mut frame = Vec::new();
         write_frame(&mut frame, message)?;
-        self.input.write_all(&frame).await?;
+        self.stdin.write_all(&frame).await?;
         let mut response = vec![0; FRAME_PREFIX_BYTES];
-        self.output.read_exact(&mut response).await?;
+        self.stdout.read_exact(&mut response).await?;
         let prefix = response.first_chunk::<FRAME_PREFIX_BYTES>().copied().unwrap_or_default();
         let len = u32::from_le_bytes(prefix) as usize;
         if len > LOG_EXPORT_MESSAGE_BYTES_MAX {
             return Err(io::ErrorKind::InvalidData.into());
         }
         response.resize(FRAME_PREFIX_BYTES + len, 0);
-        self.output.read_exact(&mut response[FRAME_PREFIX_BYTES..]).await?;
+        self.stdout.read_exact(&mut response[FRAME_PREFIX_BYTES..]).await?;
         read_frame(&mut response.as_slice())?.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
     }
 }
 
 /// Reads the next gap of a stream, or as many bytes as fit into one write.
-fn next_piece(logs: &AttemptLogs, stream: Stream, start_offset: u64) -> io::Result<Piece> {
+fn read_next_piece(
+    logs: &AttemptLogs,
+    stream: StreamInfo,
+    start_offset: u64,
+) -> io::Result<LogPiece> {
     let reader = logs.open(stream.writer, stream.kind).map_err(io::Error::other)?;
     let mut data = Vec::new();
     while data.len() + LOG_READ_BYTES_MAX <= LOG_EXPORT_PIECE_BYTES_MAX {
         let offset = start_offset.saturating_add(data.len() as u64);
         match reader.read(offset, LOG_READ_BYTES_MAX).map_err(io::Error::other)? {
-            Piece::Bytes(bytes) if !bytes.is_empty() => data.extend(bytes),
-            Piece::Gap { upto, reason } if data.is_empty() => {
-                return Ok(Piece::Gap { upto, reason });
+            LogPiece::Bytes(bytes) if !bytes.is_empty() => data.extend(bytes),
+            LogPiece::Gap { resume_offset: upto, reason } if data.is_empty() => {
+                return Ok(LogPiece::Gap { resume_offset: upto, reason });
             }
-            Piece::Bytes(_) | Piece::Gap { .. } => break,
+            LogPiece::Bytes(_) | LogPiece::Gap { .. } => break,
         }
     }
-    Ok(Piece::Bytes(data))
+    Ok(LogPiece::Bytes(data))
 }
 
 /// The line that replaces missing bytes.
-fn marker(missing_bytes: u64, reason: &str) -> String {
+fn gap_marker(missing_bytes: u64, reason: &str) -> String {
     let reason = match reason {
         SIZE_LIMIT_REASON => "the job wrote them faster than this directory accepted them",
         other => other,
@@ -430,7 +451,7 @@ fn marker(missing_bytes: u64, reason: &str) -> String {
 }
 
 /// Runs disk I/O on the blocking thread pool.
-async fn blocking<T: Send + 'static>(
+async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     spawn_blocking(work).await.unwrap_or_else(|error| Err(io::Error::other(error)))

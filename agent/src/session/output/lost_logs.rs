@@ -12,7 +12,7 @@ pub(crate) struct LostLogs(Mutex<BTreeSet<Attempt>>);
 
 impl LostLogs {
     /// Queues an attempt, unless the queue is full.
-    pub(in crate::session) fn add(&self, job: JobId, task: TaskIndex, attempt: AttemptNumber) {
+    pub(in crate::session) fn enqueue(&self, job: JobId, task: TaskIndex, attempt: AttemptNumber) {
         let mut queue = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if queue.len() < LOST_LOGS_MAX {
             queue.insert(Attempt { job, task, attempt });
@@ -21,7 +21,7 @@ impl LostLogs {
 
     /// Removes and returns the newest attempts, as many as fit into a round of replication that
     /// already has `backlog_len` finished attempts.
-    pub(super) fn take(&self, backlog_len: usize) -> Vec<Attempt> {
+    pub(super) fn take_for_round(&self, backlog_len: usize) -> Vec<Attempt> {
         let mut queue = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         (backlog_len..LOST_LOGS_ROUND_MAX).map_while(|_| queue.pop_last()).collect()
     }

@@ -7,22 +7,22 @@
 
 mod evacuate;
 mod export;
+mod export_progress;
 mod export_worker;
 mod lost_logs;
 mod monitor;
-mod progress;
 mod replicate;
 
-pub(crate) use evacuate::{Evacuations, only_copy};
+pub(crate) use evacuate::{EvacuationState, describe_uncopied_data};
 pub(crate) use lost_logs::LostLogs;
 
 use super::Shared;
-use crate::fatal::Fatal;
-use crate::limits::{LATE_TOLD_MAX, LOG_REPLICA_FINISHED_MAX};
+use crate::fatal::FatalError;
+use crate::limits::{LOG_REPLICA_FINISHED_MAX, REPORTED_DELAYED_EXPORTS_MAX};
 use export::LogExporter;
-use export_worker::ExportRound;
-use monitor::{Attempt, LogScan, OutputMonitor};
-use progress::Progress;
+use export_progress::ExportProgress;
+use export_worker::ExportRoundResult;
+use monitor::{Attempt, LogMonitor, LogScan};
 use replicate::LogReplicator;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -48,7 +48,7 @@ const RETENTION_INTERVAL: Duration = Duration::from_secs(600);
 ///
 /// # Errors
 /// If the driver has exited.
-pub(crate) async fn run(shared: Arc<Shared>, stop: CancellationToken) -> Result<(), Fatal> {
+pub(crate) async fn run(shared: Arc<Shared>, stop: CancellationToken) -> Result<(), FatalError> {
     let mut work = JoinSet::new();
     let flush_timeout = async {
         stop.cancelled().await;
@@ -67,70 +67,70 @@ pub(crate) async fn run(shared: Arc<Shared>, stop: CancellationToken) -> Result<
 /// The result of a Tokio task that runs concurrently with the scans.
 enum WorkResult {
     Replicated(LogReplicator),
-    Exported(Box<ExportRound>),
+    Exported(Box<ExportRoundResult>),
     /// Old logs were removed. Holds the pending exports among the remaining ones.
-    Removed(Vec<(Attempt, LogExport)>),
-    Warned,
+    OldLogsRemoved(Vec<(Attempt, LogExport)>),
+    WarningsWritten,
 }
 
 async fn maintain_logs(
     shared: &Arc<Shared>,
     work: &mut JoinSet<WorkResult>,
     stop: &CancellationToken,
-) -> Result<(), Fatal> {
-    let progress = Progress::default();
-    let mut monitor = OutputMonitor::new(&shared.paths, progress.clone());
-    let mut exporter = LogExporter::new(&shared.paths, shared.program.clone(), progress);
+) -> Result<(), FatalError> {
+    let progress = ExportProgress::default();
+    let mut monitor = LogMonitor::new(&shared.paths, progress.clone());
+    let mut exporter = LogExporter::new(&shared.paths, shared.agent_executable.clone(), progress);
     let mut replicator = Some(LogReplicator::new(shared));
     // Attempts that finished since the last round of replication.
     let mut finished_attempts: BTreeSet<Attempt> = BTreeSet::new();
     let mut running_attempts: Vec<Attempt> = Vec::new();
-    let mut scans = every(SCAN_INTERVAL);
-    let mut replications = every(REPLICATION_INTERVAL);
-    let mut removals = every(RETENTION_INTERVAL);
+    let mut scans = delaying_interval(SCAN_INTERVAL);
+    let mut replications = delaying_interval(REPLICATION_INTERVAL);
+    let mut removals = delaying_interval(RETENTION_INTERVAL);
     let mut is_removing = false;
     loop {
         tokio::select! {
             () = stop.cancelled() => break,
             _ = scans.tick() => {
                 let log_scan;
-                (monitor, log_scan) = scan(shared, monitor).await?;
+                (monitor, log_scan) = scan_logs(shared, monitor).await?;
                 running_attempts = log_scan.running;
                 let capacity = LOG_REPLICA_FINISHED_MAX.saturating_sub(finished_attempts.len());
-                finished_attempts.extend(log_scan.ended.into_iter().take(capacity));
-                let problems = exporter.start_rounds(log_scan.exported, work);
+                finished_attempts.extend(log_scan.finished.into_iter().take(capacity));
+                let problems = exporter.start_rounds(log_scan.pending_exports, work);
                 warn_users(shared, problems, work);
-                publish_late_exports(shared, &exporter);
-                if !is_removing && exporter.should_rescan() {
+                publish_export_problems(shared, &exporter);
+                if !is_removing && exporter.take_rescan_request() {
                     removals.reset_immediately();
                 }
             }
             _ = replications.tick(), if replicator.is_some() => {
                 if let Some(replicator) = replicator.take() {
-                    let backlog_len = replicator.backlog() + finished_attempts.len();
-                    finished_attempts.extend(shared.lost_logs.take(backlog_len));
+                    let backlog_len = replicator.backlog_len() + finished_attempts.len();
+                    finished_attempts.extend(shared.lost_logs.take_for_round(backlog_len));
                     let running_attempts = running_attempts.clone();
                     let finished_attempts = std::mem::take(&mut finished_attempts);
-                    let round = replicator.round(running_attempts, finished_attempts);
+                    let round = replicator.run_round(running_attempts, finished_attempts);
                     work.spawn(async move { WorkResult::Replicated(round.await) });
                 }
             }
             _ = removals.tick(), if !is_removing => {
                 is_removing = true;
-                begin_removal(shared, work);
+                spawn_old_log_removal(shared, work);
             }
             Some(result) = work.join_next(), if !work.is_empty() => match result {
                 Ok(WorkResult::Replicated(idle_replicator)) => replicator = Some(idle_replicator),
                 Ok(WorkResult::Exported(round)) => {
                     let problems = exporter.on_round_finished(*round);
                     warn_users(shared, problems, work);
-                    publish_late_exports(shared, &exporter);
+                    publish_export_problems(shared, &exporter);
                 }
-                Ok(WorkResult::Removed(pending)) => {
+                Ok(WorkResult::OldLogsRemoved(pending)) => {
                     is_removing = false;
                     exporter.resume(pending);
                 }
-                Ok(WorkResult::Warned) => {}
+                Ok(WorkResult::WarningsWritten) => {}
                 Err(error) => {
                     tracing::error!(%error, "a log maintenance task was interrupted");
                     replicator.get_or_insert_with(|| LogReplicator::new(shared));
@@ -141,32 +141,35 @@ async fn maintain_logs(
         }
     }
     // Replicate one last time: a drained node may be removed before its agent starts again.
-    let (_monitor, last_scan) = scan(shared, monitor).await?;
-    finished_attempts.extend(last_scan.ended);
+    let (_monitor, last_scan) = scan_logs(shared, monitor).await?;
+    finished_attempts.extend(last_scan.finished);
     let replicator = match replicator {
         Some(idle_replicator) => idle_replicator,
-        None => finish_round(work).await.unwrap_or_else(|| LogReplicator::new(shared)),
+        None => {
+            wait_for_replication_round(work).await.unwrap_or_else(|| LogReplicator::new(shared))
+        }
     };
-    replicator.round(Vec::new(), finished_attempts).await;
+    replicator.run_round(Vec::new(), finished_attempts).await;
     Ok(())
 }
 
 /// Checks the logs of the current assignments, and of those released since the last scan.
-async fn scan(
+async fn scan_logs(
     shared: &Shared,
-    mut monitor: OutputMonitor,
-) -> Result<(OutputMonitor, LogScan), Fatal> {
-    let (_fence, statuses) = shared.driver.statuses().await.map_err(|_| Fatal::Driver)?;
-    let released = shared.driver.released().await.map_err(|_| Fatal::Driver)?;
+    mut monitor: LogMonitor,
+) -> Result<(LogMonitor, LogScan), FatalError> {
+    let (_fence, statuses) =
+        shared.driver.statuses().await.map_err(|_| FatalError::DriverStopped)?;
+    let released = shared.driver.take_released().await.map_err(|_| FatalError::DriverStopped)?;
     let run_scan = move || {
         let log_scan = monitor.scan(&statuses, released, wall_ms());
         (monitor, log_scan)
     };
-    spawn_blocking(run_scan).await.map_err(|_| Fatal::Driver)
+    spawn_blocking(run_scan).await.map_err(|_| FatalError::DriverStopped)
 }
 
 /// Waits for the round of replication that is in progress.
-async fn finish_round(work: &mut JoinSet<WorkResult>) -> Option<LogReplicator> {
+async fn wait_for_replication_round(work: &mut JoinSet<WorkResult>) -> Option<LogReplicator> {
     loop {
         if let WorkResult::Replicated(replicator) = work.join_next().await?.ok()? {
             return Some(replicator);
@@ -175,15 +178,15 @@ async fn finish_round(work: &mut JoinSet<WorkResult>) -> Option<LogReplicator> {
 }
 
 /// Spawns a Tokio task that removes old logs, and finds the pending exports among the rest.
-fn begin_removal(shared: &Arc<Shared>, work: &mut JoinSet<WorkResult>) {
+fn spawn_old_log_removal(shared: &Arc<Shared>, work: &mut JoinSet<WorkResult>) {
     let paths = shared.paths.clone();
     work.spawn(async move {
         // A failed removal is retried at the next interval.
         let pending_exports = spawn_blocking(move || {
-            remove(&Retention::new(&paths));
+            remove_old_logs(&Retention::new(&paths));
             export::find_pending(&paths)
         });
-        WorkResult::Removed(pending_exports.await.unwrap_or_default())
+        WorkResult::OldLogsRemoved(pending_exports.await.unwrap_or_default())
     });
 }
 
@@ -198,29 +201,30 @@ fn warn_users(
         work.spawn(async move {
             // Ignore a failure: the warning is only informational.
             let _ = spawn_blocking(move || export::write_warnings(&paths, problems)).await;
-            WorkResult::Warned
+            WorkResult::WarningsWritten
         });
     }
 }
 
 /// Publishes the stalled and failing exports, which are shown with the node and with the job.
-fn publish_late_exports(shared: &Shared, exporter: &LogExporter) {
+fn publish_export_problems(shared: &Shared, exporter: &LogExporter) {
     let to_proto = |(attempt, reason): (&Attempt, &String)| v1::LateOutput {
         job_id: attempt.job.0,
         task_index: attempt.task,
         attempt: attempt.attempt.0,
         text: reason.clone(),
-        node: shared.name.clone(),
+        node: shared.node_name.clone(),
     };
-    let problems: Vec<_> = exporter.late().iter().map(to_proto).take(LATE_TOLD_MAX).collect();
-    shared.late_exports.send_if_modified(|published| {
+    let problems: Vec<_> =
+        exporter.problems().iter().map(to_proto).take(REPORTED_DELAYED_EXPORTS_MAX).collect();
+    shared.export_problems.send_if_modified(|published| {
         let has_changed = *published != problems;
         *published = problems;
         has_changed
     });
 }
 
-fn remove(retention: &Retention) {
+fn remove_old_logs(retention: &Retention) {
     for freed in [retention.remove_expired(SystemTime::now()), retention.remove_for_space()] {
         match freed {
             Ok(freed) if freed.attempts > 0 => {
@@ -235,7 +239,7 @@ fn remove(retention: &Retention) {
 }
 
 /// An interval that delays its later ticks after a missed one, instead of catching up.
-fn every(period: Duration) -> Interval {
+fn delaying_interval(period: Duration) -> Interval {
     let mut ticks = interval(period);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     ticks

@@ -9,7 +9,7 @@ use super::monitor::Attempt;
 use crate::cluster::link;
 use crate::limits::{
     LOG_READ_BYTES_MAX, LOG_REPLICA_BYTES_MAX, LOG_REPLICA_FINISHED_MAX, LOG_REPLICA_HEAD_BYTES,
-    LOG_REPLICA_PIECES_MAX, LOG_REPLICA_ROUND_BYTES, LOG_REPLICA_TAIL_BYTES, LOG_REPLICAS,
+    LOG_REPLICA_PIECES_MAX, LOG_REPLICA_ROUND_BYTES_MAX, LOG_REPLICA_TAIL_BYTES, REPLICA_COUNT,
 };
 use crate::session::Shared;
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,14 +17,14 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, timeout};
-use yard_agent_base::logs::{AttemptLogs, Kind, Piece, Reader, Writer};
+use yard_agent_base::logs::{AttemptLogs, LogPiece, LogStreamReader, StreamKind, WriterId};
 use yard_agent_base::paths::Paths;
 use yard_common::id::MemberId;
-use yard_core::agent::log_replica_members;
+use yard_core::agent::coordinators_by_log_replica_preference;
 use yard_proto::internal::{CopyLogsRequest, LogCopy};
 use yard_proto::v1::LogStream;
 use yard_runtime::identity::Principal;
-use yard_runtime::tls::{ClientTls, Expect};
+use yard_runtime::tls::{ClientTls, ExpectedServer};
 
 /// How long a coordinator may take to accept one message.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -34,7 +34,7 @@ const FINAL_RETRY_PERIOD: Duration = Duration::from_secs(60);
 const PIECE_BYTES_MIN: u64 = 64 * 1024;
 
 /// A stream of a rank: the attempt, the rank, and stdout or stderr.
-type StreamId = (Attempt, u32, Kind);
+type RankStreamId = (Attempt, u32, StreamKind);
 
 /// Sends log replicas in rounds.
 pub(super) struct LogReplicator {
@@ -42,15 +42,15 @@ pub(super) struct LogReplicator {
     /// The replication state of each coordinator.
     replicas: BTreeMap<MemberId, Replica>,
     /// Finished attempts that may not be completely replicated, with the deadline for retries.
-    finishing: BTreeMap<Attempt, Instant>,
-    rounds: usize,
+    pending_finished: BTreeMap<Attempt, Instant>,
+    round_count: usize,
 }
 
 /// The replication state of one coordinator.
 #[derive(Debug, Default)]
 struct Replica {
     /// How far each stream was sent.
-    sent: BTreeMap<StreamId, u64>,
+    sent_offsets: BTreeMap<RankStreamId, u64>,
     /// The cached connection, with the address that it leads to.
     client: Option<(String, link::Client)>,
 }
@@ -62,9 +62,9 @@ struct Transfer {
     replica: Replica,
     attempts: Vec<Attempt>,
     /// Attempts whose logs no longer grow.
-    finished: BTreeSet<Attempt>,
+    finished_attempts: BTreeSet<Attempt>,
     /// The result: attempts for which the coordinator has accepted all new data.
-    complete: BTreeSet<Attempt>,
+    up_to_date: BTreeSet<Attempt>,
 }
 
 impl LogReplicator {
@@ -72,25 +72,25 @@ impl LogReplicator {
         LogReplicator {
             shared: shared.clone(),
             replicas: BTreeMap::new(),
-            finishing: BTreeMap::new(),
-            rounds: 0,
+            pending_finished: BTreeMap::new(),
+            round_count: 0,
         }
     }
 
     /// The number of finished attempts that are still being sent.
-    pub(super) fn backlog(&self) -> usize {
-        self.finishing.len()
+    pub(super) fn backlog_len(&self) -> usize {
+        self.pending_finished.len()
     }
 
     /// Sends the new data of each attempt to the coordinators that store its replicas.
-    pub(super) async fn round(
+    pub(super) async fn run_round(
         mut self,
         running: Vec<Attempt>,
         newly_finished: BTreeSet<Attempt>,
     ) -> LogReplicator {
         let now = Instant::now();
-        let capacity = LOG_REPLICA_FINISHED_MAX.saturating_sub(self.finishing.len());
-        self.finishing.extend(
+        let capacity = LOG_REPLICA_FINISHED_MAX.saturating_sub(self.pending_finished.len());
+        self.pending_finished.extend(
             newly_finished
                 .into_iter()
                 .take(capacity)
@@ -98,18 +98,18 @@ impl LogReplicator {
         );
         // An attempt may be listed twice: two assignments of a gang can share a node.
         let running: BTreeSet<Attempt> = running.into_iter().collect();
-        let finished = self.finishing.keys().filter(|attempt| !running.contains(attempt));
+        let finished = self.pending_finished.keys().filter(|attempt| !running.contains(attempt));
         let finished: BTreeSet<Attempt> = finished.copied().collect();
         let active_attempts: BTreeSet<Attempt> =
-            running.into_iter().chain(self.finishing.keys().copied()).collect();
+            running.into_iter().chain(self.pending_finished.keys().copied()).collect();
         let attempts: Vec<Attempt> = active_attempts.iter().copied().collect();
         if attempts.is_empty() {
             return self;
         }
-        self.rounds = self.rounds.wrapping_add(1);
-        let transfers = self.plan_transfers(&attempts, &finished);
+        self.round_count = self.round_count.wrapping_add(1);
+        let transfers = self.build_transfers(&attempts, &finished);
         let mut missing_replicas: BTreeMap<Attempt, usize> =
-            self.finishing.keys().map(|attempt| (*attempt, 0)).collect();
+            self.pending_finished.keys().map(|attempt| (*attempt, 0)).collect();
         for attempt in transfers.iter().flat_map(|transfer| &transfer.attempts) {
             missing_replicas.entry(*attempt).and_modify(|count| *count += 1);
         }
@@ -120,23 +120,23 @@ impl LogReplicator {
         while let Some(result) = work.join_next().await {
             // An interrupted transfer loses its offsets, and restarts in the next round.
             let Ok(transfer) = result else { continue };
-            for attempt in &transfer.complete {
+            for attempt in &transfer.up_to_date {
                 if let Some(count) = missing_replicas.get_mut(attempt) {
                     *count -= 1;
                 }
             }
             self.replicas.insert(transfer.member, transfer.replica);
         }
-        self.finishing.retain(|attempt, deadline| {
+        self.pending_finished.retain(|attempt, deadline| {
             *deadline > now && missing_replicas.get(attempt) != Some(&0)
         });
-        let finishing = &self.finishing;
+        let finishing = &self.pending_finished;
         for replica in self.replicas.values_mut() {
             let is_done = |attempt: &Attempt| {
                 missing_replicas.contains_key(attempt) && !finishing.contains_key(attempt)
             };
             replica
-                .sent
+                .sent_offsets
                 .retain(|(attempt, ..), _| active_attempts.contains(attempt) && !is_done(attempt));
         }
         self
@@ -144,19 +144,20 @@ impl LogReplicator {
 
     /// Assigns attempts to coordinators. Each round starts with a different attempt, so that none
     /// is starved.
-    fn plan_transfers(
+    fn build_transfers(
         &mut self,
         attempts: &[Attempt],
         finished: &BTreeSet<Attempt>,
     ) -> Vec<Transfer> {
-        let roster = self.shared.cluster.rosters.watch().borrow().clone();
+        let roster = self.shared.cluster.rosters.subscribe().borrow().clone();
         let members: Vec<MemberId> = roster.members.iter().map(|(member, _)| *member).collect();
         self.replicas.retain(|member, _| members.contains(member));
         let mut attempts_by_member: BTreeMap<MemberId, Vec<Attempt>> = BTreeMap::new();
-        let first_index = self.rounds % attempts.len().max(1);
+        let first_index = self.round_count % attempts.len().max(1);
         for attempt in attempts[first_index..].iter().chain(&attempts[..first_index]) {
-            let preferred_members = log_replica_members(attempt.job, members.iter().copied());
-            for member in preferred_members.into_iter().take(LOG_REPLICAS) {
+            let preferred_members =
+                coordinators_by_log_replica_preference(attempt.job, members.iter().copied());
+            for member in preferred_members.into_iter().take(REPLICA_COUNT) {
                 attempts_by_member.entry(member).or_default().push(*attempt);
             }
         }
@@ -171,8 +172,8 @@ impl LogReplicator {
                     address,
                     replica,
                     attempts,
-                    finished,
-                    complete: up_to_date,
+                    finished_attempts: finished,
+                    up_to_date,
                 });
             }
         }
@@ -184,19 +185,19 @@ impl Transfer {
     /// Sends the new data. Holds no reference to `Shared`, since the agent does not wait for this
     /// Tokio task when it stops.
     async fn send(mut self, paths: Paths, tls: Arc<ClientTls>) -> Transfer {
-        let sent_offsets = std::mem::take(&mut self.replica.sent);
+        let sent_offsets = std::mem::take(&mut self.replica.sent_offsets);
         let attempts = self.attempts.clone();
-        let finished = std::mem::take(&mut self.finished);
+        let finished = std::mem::take(&mut self.finished_attempts);
         let read_logs = move || {
-            let unsent = collect(&paths, &sent_offsets, &attempts, &finished);
+            let unsent = read_unsent(&paths, &sent_offsets, &attempts, &finished);
             (sent_offsets, unsent)
         };
         let Ok((sent_offsets, unsent)) = spawn_blocking(read_logs).await else { return self };
-        self.replica.sent = sent_offsets;
+        self.replica.sent_offsets = sent_offsets;
         let mut incomplete_attempts = BTreeSet::new();
         let mut messages = unsent.messages.into_iter();
         for message in messages.by_ref() {
-            let pieces: Vec<(StreamId, u64)> = message.iter().map(stream_and_end).collect();
+            let pieces: Vec<(RankStreamId, u64)> = message.iter().map(stream_and_end).collect();
             match self.send_message(&tls, message.clone()).await {
                 Ok(refused_positions) => {
                     for (index, (stream, end_offset)) in pieces.into_iter().enumerate() {
@@ -205,7 +206,7 @@ impl Transfer {
                             incomplete_attempts.insert(attempt);
                         } else {
                             // An earlier piece that was refused becomes a gap in the replica.
-                            self.replica.sent.insert(stream, end_offset);
+                            self.replica.sent_offsets.insert(stream, end_offset);
                         }
                     }
                 }
@@ -224,7 +225,7 @@ impl Transfer {
         }
         let unsent_pieces = messages.flatten().map(|copy| stream_and_end(&copy));
         incomplete_attempts.extend(unsent_pieces.map(|((attempt, ..), _)| attempt));
-        self.complete = unsent.complete.difference(&incomplete_attempts).copied().collect();
+        self.up_to_date = unsent.up_to_date.difference(&incomplete_attempts).copied().collect();
         self
     }
 
@@ -238,8 +239,8 @@ impl Transfer {
         let mut client = match cached {
             Some((_, client)) => client,
             None => {
-                let expected_peer = Expect::Only(Principal::Member(self.member));
-                link::client(&self.address, tls, expected_peer)
+                let expected_peer = ExpectedServer::Only(Principal::Member(self.member));
+                link::direct_client(&self.address, tls, expected_peer)
                     .map_err(|error| error.to_string())?
             }
         };
@@ -254,13 +255,13 @@ impl Transfer {
 
 /// The messages that a round has to send.
 #[derive(Debug, Default)]
-struct Unsent {
+struct UnsentLogs {
     messages: Vec<Vec<LogCopy>>,
     /// Attempts that are up to date once these messages are accepted.
-    complete: BTreeSet<Attempt>,
+    up_to_date: BTreeSet<Attempt>,
 }
 
-impl Unsent {
+impl UnsentLogs {
     fn push(&mut self, copy: LogCopy) {
         let fits = self.messages.last().is_some_and(|message| {
             let bytes: usize = message.iter().map(|copy| copy.data.len()).sum();
@@ -277,20 +278,20 @@ impl Unsent {
 }
 
 /// Reads new log data, up to the byte budget of one round.
-fn collect(
+fn read_unsent(
     paths: &Paths,
-    sent_offsets: &BTreeMap<StreamId, u64>,
+    sent_offsets: &BTreeMap<RankStreamId, u64>,
     attempts: &[Attempt],
     finished: &BTreeSet<Attempt>,
-) -> Unsent {
-    let mut unsent = Unsent::default();
-    let mut budget_bytes = LOG_REPLICA_ROUND_BYTES;
+) -> UnsentLogs {
+    let mut unsent = UnsentLogs::default();
+    let mut budget_bytes = LOG_REPLICA_ROUND_BYTES_MAX;
     for attempt in attempts {
         let logs = AttemptLogs::new(paths, attempt.job, attempt.task, attempt.attempt);
         let mut is_up_to_date = true;
         let mut sizes = BTreeMap::new();
         for stream in logs.streams().unwrap_or_default() {
-            let Writer::Rank(rank) = stream.writer else { continue };
+            let WriterId::Rank(rank) = stream.writer else { continue };
             let stream_id = (*attempt, rank, stream.kind);
             if stream.size > 0 {
                 sizes.insert(stream_id, stream.size);
@@ -305,13 +306,13 @@ fn collect(
             }
             // The stream may have been removed meanwhile.
             let Ok(reader) = logs.open(stream.writer, stream.kind) else { continue };
-            for (start, end) in ranges(sent_offset, stream.size, budget_bytes) {
+            for (start, end) in ranges_to_send(sent_offset, stream.size, budget_bytes) {
                 budget_bytes = budget_bytes.saturating_sub(end - start);
-                read(&reader, stream_id, (start, end), &mut unsent);
+                read_range(&reader, stream_id, (start, end), &mut unsent);
             }
         }
         if is_up_to_date {
-            unsent.complete.insert(*attempt);
+            unsent.up_to_date.insert(*attempt);
         }
         if is_up_to_date && finished.contains(attempt) {
             end_markers(&sizes).for_each(|marker| unsent.push(marker));
@@ -322,19 +323,19 @@ fn collect(
 
 /// Pieces without data that give the final size of each non-empty stream. A coordinator needs them
 /// to know that its replica is complete.
-fn end_markers(sizes: &BTreeMap<StreamId, u64>) -> impl Iterator<Item = LogCopy> {
+fn end_markers(sizes: &BTreeMap<RankStreamId, u64>) -> impl Iterator<Item = LogCopy> {
     sizes.iter().map(|(&(attempt, rank, kind), size)| {
         let has_data = |kind| sizes.contains_key(&(attempt, rank, kind));
-        let other_is_empty = !(has_data(Kind::Out) && has_data(Kind::Err));
-        LogCopy { is_end: true, other_is_empty, ..piece((attempt, rank, kind), *size) }
+        let other_is_empty = !(has_data(StreamKind::Stdout) && has_data(StreamKind::Stderr));
+        LogCopy { is_end: true, other_is_empty, ..empty_piece((attempt, rank, kind), *size) }
     })
 }
 
 /// A piece of a stream, without data.
-fn piece((attempt, rank, kind): StreamId, offset: u64) -> LogCopy {
+fn empty_piece((attempt, rank, kind): RankStreamId, offset: u64) -> LogCopy {
     let stream = match kind {
-        Kind::Out => LogStream::Stdout,
-        Kind::Err => LogStream::Stderr,
+        StreamKind::Stdout => LogStream::Stdout,
+        StreamKind::Stderr => LogStream::Stderr,
     };
     LogCopy {
         job_id: attempt.job.0,
@@ -349,7 +350,7 @@ fn piece((attempt, rank, kind): StreamId, offset: u64) -> LogCopy {
 
 /// The byte ranges of a stream to send: all new data if the budget allows, or else the new parts of
 /// its head and its tail.
-fn ranges(sent_offset: u64, size: u64, budget_bytes: u64) -> Vec<(u64, u64)> {
+fn ranges_to_send(sent_offset: u64, size: u64, budget_bytes: u64) -> Vec<(u64, u64)> {
     let head_end = LOG_REPLICA_HEAD_BYTES.min(sent_offset.saturating_add(budget_bytes)).min(size);
     let head_len = head_end.saturating_sub(sent_offset);
     let tail_len = LOG_REPLICA_TAIL_BYTES.min(budget_bytes - head_len);
@@ -361,16 +362,21 @@ fn ranges(sent_offset: u64, size: u64, budget_bytes: u64) -> Vec<(u64, u64)> {
 }
 
 /// Adds the bytes of a range to `unsent`, and skips its gaps.
-fn read(reader: &Reader, stream_id: StreamId, (mut start, end): (u64, u64), unsent: &mut Unsent) {
+fn read_range(
+    reader: &LogStreamReader,
+    stream_id: RankStreamId,
+    (mut start, end): (u64, u64),
+    unsent: &mut UnsentLogs,
+) {
     while start < end {
         let len = usize::try_from(end - start).unwrap_or(usize::MAX).min(LOG_READ_BYTES_MAX);
         match reader.read(start, len) {
-            Ok(Piece::Bytes(bytes)) if !bytes.is_empty() => {
+            Ok(LogPiece::Bytes(bytes)) if !bytes.is_empty() => {
                 let offset = start;
                 start += bytes.len() as u64;
-                unsent.push(LogCopy { data: bytes.into(), ..piece(stream_id, offset) });
+                unsent.push(LogCopy { data: bytes.into(), ..empty_piece(stream_id, offset) });
             }
-            Ok(Piece::Gap { upto: gap_end, .. }) if gap_end > start => start = gap_end,
+            Ok(LogPiece::Gap { resume_offset: gap_end, .. }) if gap_end > start => start = gap_end,
             // The stream was truncated or cannot be read. The next round checks it again.
             Ok(_) | Err(_) => return,
         }
@@ -378,15 +384,15 @@ fn read(reader: &Reader, stream_id: StreamId, (mut start, end): (u64, u64), unse
 }
 
 /// The stream of a piece, and the offset at which the piece ends.
-fn stream_and_end(copy: &LogCopy) -> (StreamId, u64) {
+fn stream_and_end(copy: &LogCopy) -> (RankStreamId, u64) {
     let attempt = Attempt {
         job: yard_common::id::JobId(copy.job_id),
         task: copy.task_index,
         attempt: yard_common::id::AttemptNumber(copy.attempt),
     };
     let kind = match copy.stream() {
-        LogStream::Stderr => Kind::Err,
-        LogStream::Stdout | LogStream::Unspecified => Kind::Out,
+        LogStream::Stderr => StreamKind::Stderr,
+        LogStream::Stdout | LogStream::Unspecified => StreamKind::Stdout,
     };
     ((attempt, copy.rank, kind), copy.offset + copy.data.len() as u64)
 }
@@ -396,23 +402,28 @@ mod tests {
     use super::*;
     use yard_common::id::{AttemptNumber, JobId};
 
-    const HEAD: u64 = LOG_REPLICA_HEAD_BYTES;
-    const TAIL: u64 = LOG_REPLICA_TAIL_BYTES;
-    const BUDGET: u64 = LOG_REPLICA_ROUND_BYTES;
+    const HEAD_BYTES: u64 = LOG_REPLICA_HEAD_BYTES;
+    const TAIL_BYTES: u64 = LOG_REPLICA_TAIL_BYTES;
+    const BUDGET_BYTES: u64 = LOG_REPLICA_ROUND_BYTES_MAX;
 
     #[test]
     fn new_data_is_sent_in_full_or_as_head_and_tail() {
         for (sent_offset, size, budget_bytes, expected) in [
-            (0, 10, BUDGET, vec![(0, 10)]),
-            (10, 10, BUDGET, vec![]),
-            (0, HEAD + 5, BUDGET, vec![(0, HEAD), (HEAD, HEAD + 5)]),
-            (HEAD + 5, HEAD + 9, BUDGET, vec![(HEAD + 5, HEAD + 9)]),
-            (7, 9 * TAIL, BUDGET, vec![(7, HEAD), (8 * TAIL, 9 * TAIL)]),
-            (TAIL, 9 * TAIL, 100, vec![(9 * TAIL - 100, 9 * TAIL)]),
-            (0, 9 * TAIL, 100, vec![(0, 100)]),
+            (0, 10, BUDGET_BYTES, vec![(0, 10)]),
+            (10, 10, BUDGET_BYTES, vec![]),
+            (0, HEAD_BYTES + 5, BUDGET_BYTES, vec![(0, HEAD_BYTES), (HEAD_BYTES, HEAD_BYTES + 5)]),
+            (HEAD_BYTES + 5, HEAD_BYTES + 9, BUDGET_BYTES, vec![(HEAD_BYTES + 5, HEAD_BYTES + 9)]),
+            (
+                7,
+                9 * TAIL_BYTES,
+                BUDGET_BYTES,
+                vec![(7, HEAD_BYTES), (8 * TAIL_BYTES, 9 * TAIL_BYTES)],
+            ),
+            (TAIL_BYTES, 9 * TAIL_BYTES, 100, vec![(9 * TAIL_BYTES - 100, 9 * TAIL_BYTES)]),
+            (0, 9 * TAIL_BYTES, 100, vec![(0, 100)]),
         ] {
             assert_eq!(
-                ranges(sent_offset, size, budget_bytes),
+                ranges_to_send(sent_offset, size, budget_bytes),
                 expected,
                 "{sent_offset} {size} {budget_bytes}"
             );
@@ -430,25 +441,30 @@ mod tests {
             std::fs::write(log_dir.join(name), vec![b'x'; len as usize]).unwrap();
         };
         for name in ["0.out", "1.out", "2.err"] {
-            write_log(0, name, 2 * TAIL);
+            write_log(0, name, 2 * TAIL_BYTES);
         }
         write_log(1, "0.out", 5);
         write_log(1, "launcher.err", 5);
         let attempts = [attempt(1), attempt(0), attempt(2)];
         let mut sent_offsets = BTreeMap::new();
-        let unsent = collect(&paths, &sent_offsets, &attempts, &BTreeSet::new());
+        let unsent = read_unsent(&paths, &sent_offsets, &attempts, &BTreeSet::new());
         let bytes: usize = unsent.messages.iter().flatten().map(|copy| copy.data.len()).sum();
-        assert!(bytes as u64 <= BUDGET && bytes as u64 > BUDGET - TAIL, "{bytes}");
-        assert_eq!(unsent.complete, [attempt(1), attempt(2)].into());
+        assert!(
+            bytes as u64 <= BUDGET_BYTES && bytes as u64 > BUDGET_BYTES - TAIL_BYTES,
+            "{bytes}"
+        );
+        assert_eq!(unsent.up_to_date, [attempt(1), attempt(2)].into());
         for message in &unsent.messages {
             let bytes: usize = message.iter().map(|copy| copy.data.len()).sum();
             assert!(bytes <= LOG_REPLICA_BYTES_MAX && message.len() <= LOG_REPLICA_PIECES_MAX);
         }
         sent_offsets.extend(unsent.messages.iter().flatten().map(stream_and_end));
         // The next round sends the rest.
-        let unsent = collect(&paths, &sent_offsets, &attempts, &BTreeSet::new());
-        assert_eq!(unsent.complete.len(), 3);
+        let unsent = read_unsent(&paths, &sent_offsets, &attempts, &BTreeSet::new());
+        assert_eq!(unsent.up_to_date.len(), 3);
         sent_offsets.extend(unsent.messages.iter().flatten().map(stream_and_end));
-        assert!(collect(&paths, &sent_offsets, &attempts, &BTreeSet::new()).messages.is_empty());
+        assert!(
+            read_unsent(&paths, &sent_offsets, &attempts, &BTreeSet::new()).messages.is_empty()
+        );
     }
 }

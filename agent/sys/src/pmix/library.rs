@@ -1,4 +1,4 @@
-//! Bindings to the PMIx library, following its headers `pmix.h` and `pmix_server.h`.
+//! Bindings to the PMIx library, following its headers `pmix.h` and `pmix_server_process.h`.
 //!
 //! **Invariant:** only interfaces that are identical from version 4.1 to 5 are declared here. The
 //! library builds the attribute arrays itself, so this code need not know the size of an attribute.
@@ -29,96 +29,104 @@ pub(super) const SUCCESS: Status = 0;
 pub(super) const ERROR: Status = -1;
 pub(super) const NOT_SUPPORTED: Status = -47;
 /// The operation completed synchronously, so its callback is not called.
-pub(super) const DONE: Status = -157;
+pub(super) const OPERATION_SUCCEEDED: Status = -157;
 
 // PMIx data types.
-pub(super) const FLAG: u16 = 1;
-pub(super) const TEXT: u16 = 3;
-pub(super) const NUMBER: u16 = 14;
-pub(super) const MAP: u16 = 49;
+pub(super) const TYPE_BOOL: u16 = 1;
+pub(super) const TYPE_STRING: u16 = 3;
+pub(super) const TYPE_UINT32: u16 = 14;
+pub(super) const TYPE_REGEX: u16 = 49;
 
 /// The wildcard for all ranks of a namespace.
-pub(super) const EVERY_RANK: u32 = u32::MAX - 1;
+pub(super) const RANK_WILDCARD: u32 = u32::MAX - 1;
 
 /// `pmix_proc_t`: identifies a rank. The namespace is NUL-terminated.
 #[repr(C)]
-pub(super) struct Process {
+pub(super) struct ProcessId {
     pub(super) namespace: [c_char; 256],
     pub(super) rank: u32,
 }
 
 /// `pmix_data_array_t`: an array of attributes.
 #[repr(C)]
-pub(super) struct Attributes {
-    pub(super) kind: u16,
+pub(super) struct AttributeArray {
+    pub(super) element_type: u16,
     pub(super) len: usize,
-    pub(super) first: *mut c_void,
+    pub(super) elements: *mut c_void,
 }
 
 /// The completion callback of an operation.
 // SAFETY: callers must call it only once, with the context pointer that came with it.
 pub(super) type OnDone = Option<unsafe extern "C" fn(Status, *mut c_void)>;
 /// The callback that releases a buffer when the library no longer needs it.
-pub(super) type OnRead = Option<extern "C" fn(*mut c_void)>;
+pub(super) type OnRelease = Option<extern "C" fn(*mut c_void)>;
 /// The callback through which this server passes data to the library.
 // SAFETY: callers must call it only once, and keep the data valid until it is released.
-pub(super) type OnBytes = Option<BytesCallback>;
+pub(super) type OnReplyData = Option<ReplyDataCallback>;
 // SAFETY: callers must meet the requirements above.
-type BytesCallback = unsafe extern "C" fn(Status, *const c_char, usize, Context, OnRead, Context);
+type ReplyDataCallback =
+    unsafe extern "C" fn(Status, *const c_char, usize, Context, OnRelease, Context);
 /// An opaque pointer that is passed back unchanged.
 type Context = *mut c_void;
 /// The callback through which the library returns the data that a local rank has published. The
 /// library keeps ownership of the data.
-pub(super) type OnFound = extern "C" fn(Status, *const c_char, usize, *mut c_void);
+pub(super) type OnRankData = extern "C" fn(Status, *const c_char, usize, *mut c_void);
 
 /// `pmix_server_module_t`: the callbacks that the library calls. Unimplemented ones are null, which
 /// the library tolerates where possible.
 #[repr(C)]
 pub(super) struct Module {
     /// The old form of `client_connected2`.
-    pub(super) connected: Absent,
-    pub(super) finalized: extern "C" fn(*const Process, *mut c_void, OnDone, *mut c_void) -> Status,
+    pub(super) client_connected: Unimplemented,
+    pub(super) finalized:
+        extern "C" fn(*const ProcessId, *mut c_void, OnDone, *mut c_void) -> Status,
     pub(super) abort: OnAbort,
     pub(super) fence: OnFence,
     /// `direct_modex`: a request for the data that a rank of another node has published.
     pub(super) modex: OnModex,
-    pub(super) unused_before_job_control: [Absent; 14],
+    pub(super) unused_before_job_control: [Unimplemented; 14],
     pub(super) job_control: OnJobControl,
-    pub(super) unused_after_job_control: [Absent; 7],
-    pub(super) connected_2: OnConnected,
+    pub(super) unused_after_job_control: [Unimplemented; 7],
+    pub(super) client_connected2: OnConnected,
     /// Slots for callbacks that later versions add.
-    pub(super) reserved: [Absent; 36],
+    pub(super) reserved: [Unimplemented; 36],
 }
 
 /// A callback that is not implemented.
-pub(super) type Absent = Option<extern "C" fn()>;
-pub(super) type OnConnected =
-    extern "C" fn(*const Process, *mut c_void, *const c_void, usize, OnDone, *mut c_void) -> Status;
+pub(super) type Unimplemented = Option<extern "C" fn()>;
+pub(super) type OnConnected = extern "C" fn(
+    *const ProcessId,
+    *mut c_void,
+    *const c_void,
+    usize,
+    OnDone,
+    *mut c_void,
+) -> Status;
 pub(super) type OnAbort = extern "C" fn(
-    *const Process,
+    *const ProcessId,
     *mut c_void,
     Status,
     *const c_char,
-    *const Process,
+    *const ProcessId,
     usize,
     OnDone,
     *mut c_void,
 ) -> Status;
 pub(super) type OnFence = extern "C" fn(
-    *const Process,
+    *const ProcessId,
     usize,
     *const c_void,
     usize,
     *const c_char,
     usize,
-    OnBytes,
+    OnReplyData,
     *mut c_void,
 ) -> Status;
 pub(super) type OnModex =
-    extern "C" fn(*const Process, *const c_void, usize, OnBytes, *mut c_void) -> Status;
+    extern "C" fn(*const ProcessId, *const c_void, usize, OnReplyData, *mut c_void) -> Status;
 pub(super) type OnJobControl = extern "C" fn(
-    *const Process,
-    *const Process,
+    *const ProcessId,
+    *const ProcessId,
     usize,
     *const c_void,
     usize,
@@ -134,10 +142,10 @@ pub enum PmixError {
     Load(String),
     /// The library has an untested version.
     #[error("unsupported PMIx library version {0:?}; versions 4.1 to 5 are supported")]
-    Version(String),
+    UnsupportedVersion(String),
     /// A library call returned an error.
     #[error("PMIx call {0} failed with status {1}")]
-    Refused(&'static str, Status),
+    CallFailed(&'static str, Status),
 }
 
 /// Declares the library's functions, and generates the code that resolves their symbols.
@@ -176,7 +184,7 @@ functions! {
     /// Adds an attribute to a list, given its name, value and type. The value is copied.
     add, c"PMIx_Info_list_add", (*mut c_void, *const c_char, *const c_void, u16) -> Status;
     /// Copies a list into an array.
-    convert, c"PMIx_Info_list_convert", (*mut c_void, *mut Attributes) -> Status;
+    convert, c"PMIx_Info_list_convert", (*mut c_void, *mut AttributeArray) -> Status;
     /// Frees an attribute list.
     release, c"PMIx_Info_list_release", (*mut c_void);
     /// Encodes a list of node names as a node map.
@@ -191,13 +199,13 @@ functions! {
         (*const c_char, c_int, *const c_void, usize, OnDone, *mut c_void) -> Status;
     /// Registers a local rank, with its UID and GID.
     register_rank, c"PMIx_server_register_client",
-        (*const Process, u32, u32, *mut c_void, OnDone, *mut c_void) -> Status;
+        (*const ProcessId, u32, u32, *mut c_void, OnDone, *mut c_void) -> Status;
     /// Deregisters a namespace.
     deregister, c"PMIx_server_deregister_nspace", (*const c_char, OnDone, *mut c_void);
     /// Returns the environment variables of a rank, in memory that is never freed.
-    variables, c"PMIx_server_setup_fork", (*const Process, *mut *mut *mut c_char) -> Status;
+    variables, c"PMIx_server_setup_fork", (*const ProcessId, *mut *mut *mut c_char) -> Status;
     /// Requests the data that a local rank has published.
-    find, c"PMIx_server_dmodex_request", (*const Process, OnFound, *mut c_void) -> Status;
+    find, c"PMIx_server_dmodex_request", (*const ProcessId, OnRankData, *mut c_void) -> Status;
 }
 
 /// Loads the library from a file, and checks its version.
@@ -209,7 +217,7 @@ pub(super) fn load(path: &Path) -> Result<Library, PmixError> {
     // SAFETY: this process exists to run the library's code; see the parent module.
     let library = unsafe { libc::dlopen(c_path.as_ptr(), flags) };
     if library.is_null() {
-        return Err(PmixError::Load(format!("cannot be loaded: {}", last_error())));
+        return Err(PmixError::Load(format!("cannot be loaded: {}", last_dl_error())));
     }
     let library = resolve_functions(library)?;
     // SAFETY: the result is a static C string, such as `OpenPMIx 4.2.2 (PMIx Standard: ...)`.
@@ -219,13 +227,13 @@ pub(super) fn load(path: &Path) -> Result<Library, PmixError> {
     {
         Ok(library)
     } else {
-        Err(PmixError::Version(version))
+        Err(PmixError::UnsupportedVersion(version))
     }
 }
 
 /// Whether a file is a PMIx library of a supported version, according to its version text. The job
 /// chooses the file, so it may have any size or be a FIFO.
-pub fn is_known_pmix(path: &Path) -> bool {
+pub fn is_supported_pmix(path: &Path) -> bool {
     let file =
         OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK | libc::O_NOCTTY).open(path);
     let file = file.ok().filter(|file| file.metadata().is_ok_and(|metadata| metadata.is_file()));
@@ -256,7 +264,7 @@ fn find_version(library: impl Read) -> Option<(u32, u32)> {
     }
 }
 
-fn symbol(library: *mut c_void, name: &CStr) -> Result<*mut c_void, PmixError> {
+fn resolve_symbol(library: *mut c_void, name: &CStr) -> Result<*mut c_void, PmixError> {
     // SAFETY: the library is loaded, and the name is a valid C string.
     let address = unsafe { libc::dlsym(library, name.as_ptr()) };
     if address.is_null() {
@@ -265,7 +273,7 @@ fn symbol(library: *mut c_void, name: &CStr) -> Result<*mut c_void, PmixError> {
     Ok(address)
 }
 
-fn last_error() -> String {
+fn last_dl_error() -> String {
     // SAFETY: the call has no preconditions.
     let error = unsafe { libc::dlerror() };
     if error.is_null() {
@@ -315,7 +323,7 @@ mod tests {
             assert_eq!(version_after_padding(padding_bytes), Some((5, 10)), "{padding_bytes}");
         }
         assert_eq!(version_after_padding(SEARCHED_BYTES_MAX), None);
-        assert!(!is_known_pmix(Path::new("/dev/zero")));
+        assert!(!is_supported_pmix(Path::new("/dev/zero")));
     }
 
     #[test]

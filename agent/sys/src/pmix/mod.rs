@@ -6,12 +6,13 @@
 mod library;
 mod namespace;
 
-pub use library::{PmixError, is_known_pmix};
+pub use library::{PmixError, is_supported_pmix};
 pub use namespace::Namespace;
 
 use library::{
-    Attributes, DONE, ERROR, EVERY_RANK, FLAG, Library, MAP, Module, NOT_SUPPORTED, NUMBER,
-    OnBytes, OnDone, Process, SUCCESS, Status, TEXT,
+    AttributeArray, ERROR, Library, Module, NOT_SUPPORTED, OPERATION_SUCCEEDED, OnDone,
+    OnReplyData, ProcessId, RANK_WILDCARD, SUCCESS, Status, TYPE_BOOL, TYPE_REGEX, TYPE_STRING,
+    TYPE_UINT32,
 };
 use nix::libc::{c_char, c_void};
 use nix::unistd::{getgid, getuid};
@@ -21,7 +22,7 @@ use std::ptr;
 use std::sync::OnceLock;
 
 /// A notification or request from the ranks.
-pub enum Event {
+pub enum PmixEvent {
     /// This rank has initialized MPI. A rank may do so repeatedly, in consecutive programs.
     Connected(u32),
     /// This rank has finalized MPI.
@@ -30,23 +31,23 @@ pub enum Event {
     Aborted(u32, i32),
     /// All ranks of this node have entered a PMIx fence (a barrier), with this data for the other
     /// nodes.
-    Fence(Vec<u8>, Reply),
+    Fence(Vec<u8>, PmixReply),
     /// A local rank requests the data that the given rank, on another node, has published.
-    DataRequested(u32, Reply),
-    /// The result of [`Server::request_data`], with the request's id.
+    DataRequested(u32, PmixReply),
+    /// The result of [`PmixLibraryServer::request_data`], with the request's id.
     DataReady(u64, Option<Vec<u8>>),
 }
 
 /// A handle for replying to a request that waits for data.
-pub struct Reply {
-    callback: OnBytes,
+pub struct PmixReply {
+    callback: OnReplyData,
     context: *mut c_void,
 }
 
 // SAFETY: the pointer is opaque to this code, and the library accepts replies from any thread.
-unsafe impl Send for Reply {}
+unsafe impl Send for PmixReply {}
 
-impl Reply {
+impl PmixReply {
     /// Sends the reply. `None` means that the data is permanently unavailable.
     pub fn send(self, bytes: Option<Vec<u8>>) {
         extern "C" fn drop_bytes(bytes: *mut c_void) {
@@ -73,27 +74,27 @@ impl Reply {
 
 /// The receiver of events. It is global, since the library's callbacks get no pointer that could
 /// identify a server.
-struct Host {
+struct EventSink {
     /// The number of ranks on all nodes.
     world_size: usize,
-    on_event: Box<dyn Fn(Event) + Send + Sync>,
+    on_event: Box<dyn Fn(PmixEvent) + Send + Sync>,
 }
 
-static HOST: OnceLock<Host> = OnceLock::new();
+static EVENT_SINK: OnceLock<EventSink> = OnceLock::new();
 
-fn emit(event: Event) {
-    if let Some(sink) = HOST.get() {
+fn emit(event: PmixEvent) {
+    if let Some(sink) = EVENT_SINK.get() {
         (sink.on_event)(event);
     }
 }
 
 /// The PMIx server. A process can have only one.
-pub struct Server {
+pub struct PmixLibraryServer {
     library: Library,
-    space: CString,
+    namespace_name: CString,
 }
 
-impl Server {
+impl PmixLibraryServer {
     /// Starts the server for the ranks of this node. `on_event` is called on another thread, and
     /// may block.
     ///
@@ -103,25 +104,25 @@ impl Server {
     pub fn start(
         library_path: &Path,
         namespace: &Namespace,
-        on_event: impl Fn(Event) + Send + Sync + 'static,
-    ) -> Result<Server, PmixError> {
+        on_event: impl Fn(PmixEvent) + Send + Sync + 'static,
+    ) -> Result<PmixLibraryServer, PmixError> {
         let library = library::load(library_path)?;
         let world_size = namespace.nodes.iter().map(|(_, rank_count)| *rank_count as usize).sum();
-        HOST.get_or_init(|| Host { world_size, on_event: Box::new(on_event) });
-        let directory = text(&namespace.server_directory());
+        EVENT_SINK.get_or_init(|| EventSink { world_size, on_event: Box::new(on_event) });
+        let directory = to_c_string(&namespace.server_directory());
         let (node_name, _) = &namespace.nodes[namespace.node_index as usize];
-        let settings = library.attributes(&[
-            (c"pmix.srvr.tmpdir", Value::Text(&directory)),
-            (c"pmix.sys.tmpdir", Value::Text(&directory)),
-            (c"pmix.hname", Value::Text(&text(node_name))),
+        let settings = library.build_attributes(&[
+            (c"pmix.srvr.tmpdir", AttributeValue::Text(&directory)),
+            (c"pmix.sys.tmpdir", AttributeValue::Text(&directory)),
+            (c"pmix.hname", AttributeValue::Text(&to_c_string(node_name))),
             // Share the hardware topology, which each rank would otherwise discover for itself.
-            (c"pmix.srvr.share", Value::Flag(true)),
+            (c"pmix.srvr.share", AttributeValue::Flag(true)),
         ])?;
         // SAFETY: the library reads both arguments before the call returns.
-        check("PMIx_server_init", unsafe {
-            (library.init)(&MODULE, settings.first, settings.len)
+        check_status("PMIx_server_init", unsafe {
+            (library.init)(&CALLBACKS, settings.elements, settings.len)
         })?;
-        let server = Server { library, space: text(&namespace.name) };
+        let server = PmixLibraryServer { library, namespace_name: to_c_string(&namespace.name) };
         server.register(namespace)?;
         Ok(server)
     }
@@ -136,42 +137,42 @@ impl Server {
             ..
         } = self.library;
         let node_names: Vec<&str> = namespace.nodes.iter().map(|(name, _)| name.as_str()).collect();
-        let node_list = text(&node_names.join(","));
-        let rank_list = text(&ranks_of_nodes(namespace));
+        let node_list = to_c_string(&node_names.join(","));
+        let rank_list = to_c_string(&format_ranks_by_node(namespace));
         let mut node_map = ptr::null_mut();
         let mut rank_map = ptr::null_mut();
         // SAFETY: the input is a valid C string, and the library allocates the map.
         let node_map_status = unsafe { encode_node_map(node_list.as_ptr(), &mut node_map) };
         // SAFETY: as above.
         let rank_map_status = unsafe { encode_rank_map(rank_list.as_ptr(), &mut rank_map) };
-        check("PMIx_generate_regex", node_map_status)?;
-        check("PMIx_generate_ppn", rank_map_status)?;
+        check_status("PMIx_generate_regex", node_map_status)?;
+        check_status("PMIx_generate_ppn", rank_map_status)?;
         let world_size = namespace.nodes.iter().map(|(_, rank_count)| *rank_count).sum();
-        let directory = text(&namespace.ranks_directory());
-        let job_info = self.library.attributes(&[
-            (c"pmix.jobid", Value::Text(&self.space)),
-            (c"pmix.nmap", Value::Map(node_map)),
-            (c"pmix.pmap", Value::Map(rank_map)),
-            (c"pmix.job.size", Value::Number(world_size)),
-            (c"pmix.univ.size", Value::Number(world_size)),
-            (c"pmix.max.size", Value::Number(world_size)),
-            (c"pmix.num.nodes", Value::Number(namespace.nodes.len() as u32)),
-            (c"pmix.tmpdir", Value::Text(&directory)),
-            (c"pmix.nsdir", Value::Text(&directory)),
+        let directory = to_c_string(&namespace.ranks_directory());
+        let job_info = self.library.build_attributes(&[
+            (c"pmix.jobid", AttributeValue::Text(&self.namespace_name)),
+            (c"pmix.nmap", AttributeValue::Map(node_map)),
+            (c"pmix.pmap", AttributeValue::Map(rank_map)),
+            (c"pmix.job.size", AttributeValue::Number(world_size)),
+            (c"pmix.univ.size", AttributeValue::Number(world_size)),
+            (c"pmix.max.size", AttributeValue::Number(world_size)),
+            (c"pmix.num.nodes", AttributeValue::Number(namespace.nodes.len() as u32)),
+            (c"pmix.tmpdir", AttributeValue::Text(&directory)),
+            (c"pmix.nsdir", AttributeValue::Text(&directory)),
         ])?;
-        let local_ranks = namespace.ranks();
+        let local_ranks = namespace.local_ranks();
         // SAFETY: without a callback, the library reads the name and attributes before it returns.
-        check("PMIx_server_register_nspace", unsafe {
-            let name = self.space.as_ptr();
+        check_status("PMIx_server_register_nspace", unsafe {
+            let name = self.namespace_name.as_ptr();
             let count = local_ranks.len() as i32;
-            register_namespace(name, count, job_info.first, job_info.len, None, ptr::null_mut())
+            register_namespace(name, count, job_info.elements, job_info.len, None, ptr::null_mut())
         })?;
         for rank in local_ranks {
             let uid = getuid().as_raw();
             let gid = getgid().as_raw();
             // SAFETY: as above.
-            check("PMIx_server_register_client", unsafe {
-                let process_id = self.rank(rank);
+            check_status("PMIx_server_register_client", unsafe {
+                let process_id = self.process_id(rank);
                 let null = ptr::null_mut();
                 register_rank(&process_id, uid, gid, null, None, null)
             })?;
@@ -180,24 +181,24 @@ impl Server {
     }
 
     /// The library's identifier for a rank of the gang.
-    fn rank(&self, rank: u32) -> Process {
+    fn process_id(&self, rank: u32) -> ProcessId {
         let mut namespace = [0; 256];
         // The last byte remains the NUL terminator.
-        for (c_byte, byte) in namespace[..255].iter_mut().zip(self.space.to_bytes()) {
+        for (c_byte, byte) in namespace[..255].iter_mut().zip(self.namespace_name.to_bytes()) {
             *c_byte = *byte as c_char;
         }
-        Process { namespace, rank }
+        ProcessId { namespace, rank }
     }
 
     /// The environment variables through which a rank finds the server.
     ///
     /// # Errors
     /// If the library call fails.
-    pub fn variables(&self, rank: u32) -> Result<Vec<(String, String)>, PmixError> {
+    pub fn rank_variables(&self, rank: u32) -> Result<Vec<(String, String)>, PmixError> {
         let mut cursor = ptr::null_mut();
         // SAFETY: the library allocates the list, and terminates it with a null pointer.
-        check("PMIx_server_setup_fork", unsafe {
-            (self.library.variables)(&self.rank(rank), &mut cursor)
+        check_status("PMIx_server_setup_fork", unsafe {
+            (self.library.variables)(&self.process_id(rank), &mut cursor)
         })?;
         let mut variables = Vec::new();
         // SAFETY: the list ends with a null pointer, and each string with a NUL.
@@ -213,35 +214,35 @@ impl Server {
     }
 
     /// Requests the data that a local rank has published. The result arrives as
-    /// [`Event::DataReady`] with `request_id`, once the rank has published it.
+    /// [`PmixEvent::DataReady`] with `request_id`, once the rank has published it.
     pub fn request_data(&self, rank: u32, request_id: u64) {
-        extern "C" fn on_found(
+        extern "C" fn on_rank_data(
             status: Status,
             data: *const c_char,
             len: usize,
             context: *mut c_void,
         ) {
             // SAFETY: the library keeps `len` bytes valid at `data` until this function returns.
-            let bytes = (status == SUCCESS).then(|| unsafe { bytes(data, len) });
-            emit(Event::DataReady(context as u64, bytes));
+            let bytes = (status == SUCCESS).then(|| unsafe { copy_bytes(data, len) });
+            emit(PmixEvent::DataReady(context as u64, bytes));
         }
         let context = request_id as *mut c_void;
         // SAFETY: the context is an integer, and is never dereferenced.
-        let status = unsafe { (self.library.find)(&self.rank(rank), on_found, context) };
+        let status = unsafe { (self.library.find)(&self.process_id(rank), on_rank_data, context) };
         if status != SUCCESS {
-            emit(Event::DataReady(request_id, None));
+            emit(PmixEvent::DataReady(request_id, None));
         }
     }
 
     /// Deregisters the namespace, which removes shared memory that the ranks failed to clean up.
     pub fn deregister(&self) {
         // SAFETY: without a callback, the library reads the name before the call returns.
-        unsafe { (self.library.deregister)(self.space.as_ptr(), None, ptr::null_mut()) }
+        unsafe { (self.library.deregister)(self.namespace_name.as_ptr(), None, ptr::null_mut()) }
     }
 }
 
 /// The value of an attribute.
-enum Value<'a> {
+enum AttributeValue<'a> {
     Flag(bool),
     Number(u32),
     Text(&'a CStr),
@@ -251,31 +252,37 @@ enum Value<'a> {
 
 impl Library {
     /// Builds an attribute array, in memory that is never freed.
-    fn attributes(&self, attributes: &[(&CStr, Value<'_>)]) -> Result<Attributes, PmixError> {
-        let mut array = Attributes { kind: 0, len: 0, first: ptr::null_mut() };
+    fn build_attributes(
+        &self,
+        attributes: &[(&CStr, AttributeValue<'_>)],
+    ) -> Result<AttributeArray, PmixError> {
+        let mut array = AttributeArray { element_type: 0, len: 0, elements: ptr::null_mut() };
         // SAFETY: the list is created and released here. Each value has the declared type, and is
         // copied.
         unsafe {
             let list = (self.list)();
             for (name, value) in attributes {
                 let (data_type, value): (u16, *const c_void) = match value {
-                    Value::Flag(flag) => (FLAG, ptr::from_ref(flag).cast()),
-                    Value::Number(number) => (NUMBER, ptr::from_ref(number).cast()),
-                    Value::Text(text) => (TEXT, text.as_ptr().cast()),
-                    Value::Map(map) => (MAP, map.cast()),
+                    AttributeValue::Flag(flag) => (TYPE_BOOL, ptr::from_ref(flag).cast()),
+                    AttributeValue::Number(number) => (TYPE_UINT32, ptr::from_ref(number).cast()),
+                    AttributeValue::Text(text) => (TYPE_STRING, text.as_ptr().cast()),
+                    AttributeValue::Map(map) => (TYPE_REGEX, map.cast()),
                 };
-                check("PMIx_Info_list_add", (self.add)(list, name.as_ptr(), value, data_type))?;
+                check_status(
+                    "PMIx_Info_list_add",
+                    (self.add)(list, name.as_ptr(), value, data_type),
+                )?;
             }
             let convert_status = (self.convert)(list, &mut array);
             (self.release)(list);
-            check("PMIx_Info_list_convert", convert_status)?;
+            check_status("PMIx_Info_list_convert", convert_status)?;
         }
         Ok(array)
     }
 }
 
 /// Lists the ranks of each node, as in `0,1;2,3`.
-fn ranks_of_nodes(namespace: &Namespace) -> String {
+fn format_ranks_by_node(namespace: &Namespace) -> String {
     let mut first_rank: u32 = 0;
     let format_ranks = |(_, rank_count): &(String, u32)| {
         let ranks: Vec<_> =
@@ -286,15 +293,15 @@ fn ranks_of_nodes(namespace: &Namespace) -> String {
     namespace.nodes.iter().map(format_ranks).collect::<Vec<_>>().join(";")
 }
 
-fn check(function: &'static str, status: Status) -> Result<(), PmixError> {
+fn check_status(function: &'static str, status: Status) -> Result<(), PmixError> {
     match status {
-        SUCCESS | DONE => Ok(()),
-        status => Err(PmixError::Refused(function, status)),
+        SUCCESS | OPERATION_SUCCEEDED => Ok(()),
+        status => Err(PmixError::CallFailed(function, status)),
     }
 }
 
 /// Converts a string for C, truncating it at the first NUL. Node and directory names contain none.
-fn text(text: &str) -> CString {
+fn to_c_string(text: &str) -> CString {
     let before_nul = text.split('\0').next().unwrap_or_default();
     CString::new(before_nul).unwrap_or_default()
 }
@@ -304,7 +311,7 @@ fn text(text: &str) -> CString {
 /// # Safety
 /// `data` must be null or point to `len` readable bytes.
 // SAFETY: callers must meet the requirements above.
-unsafe fn bytes(data: *const c_char, len: usize) -> Vec<u8> {
+unsafe fn copy_bytes(data: *const c_char, len: usize) -> Vec<u8> {
     if data.is_null() || len == 0 {
         return Vec::new();
     }
@@ -313,8 +320,8 @@ unsafe fn bytes(data: *const c_char, len: usize) -> Vec<u8> {
 }
 
 /// The callbacks that the library calls, on its own thread.
-static MODULE: Module = Module {
-    connected: None,
+static CALLBACKS: Module = Module {
+    client_connected: None,
     finalized,
     abort,
     fence,
@@ -322,100 +329,100 @@ static MODULE: Module = Module {
     unused_before_job_control: [None; 14],
     job_control,
     unused_after_job_control: [None; 7],
-    connected_2: connected,
+    client_connected2: on_connected,
     reserved: [None; 36],
 };
 
-fn rank(process: *const Process) -> u32 {
+fn rank_of(process: *const ProcessId) -> u32 {
     // SAFETY: the library passes a process that stays valid until the callback returns.
     unsafe { process.as_ref() }.map_or(0, |process| process.rank)
 }
 
 /// Completes a request, so that the calling rank continues.
-fn finish(on_done: OnDone, context: *mut c_void) -> Status {
-    let Some(on_done) = on_done else { return DONE };
+fn complete_request(on_done: OnDone, context: *mut c_void) -> Status {
+    let Some(on_done) = on_done else { return OPERATION_SUCCEEDED };
     // SAFETY: the callback is called once, with the context that came with it.
     unsafe { on_done(SUCCESS, context) };
     SUCCESS
 }
 
-extern "C" fn connected(
-    process: *const Process,
+extern "C" fn on_connected(
+    process: *const ProcessId,
     _: *mut c_void,
     _: *const c_void,
     _: usize,
     _: OnDone,
     _: *mut c_void,
 ) -> Status {
-    emit(Event::Connected(rank(process)));
-    DONE
+    emit(PmixEvent::Connected(rank_of(process)));
+    OPERATION_SUCCEEDED
 }
 
-extern "C" fn finalized(
-    process: *const Process,
+extern "C" fn on_finalized(
+    process: *const ProcessId,
     _: *mut c_void,
     on_done: OnDone,
     context: *mut c_void,
 ) -> Status {
     // A call without a callback means that the rank disconnected without finalizing.
     if on_done.is_some() {
-        emit(Event::Finalized(rank(process)));
+        emit(PmixEvent::Finalized(rank_of(process)));
     }
-    finish(on_done, context)
+    complete_request(on_done, context)
 }
 
-extern "C" fn abort(
-    process: *const Process,
+extern "C" fn on_abort(
+    process: *const ProcessId,
     _: *mut c_void,
     code: Status,
     _: *const c_char,
-    _: *const Process,
+    _: *const ProcessId,
     _: usize,
     on_done: OnDone,
     context: *mut c_void,
 ) -> Status {
-    emit(Event::Aborted(rank(process), code));
-    finish(on_done, context)
+    emit(PmixEvent::Aborted(rank_of(process), code));
+    complete_request(on_done, context)
 }
 
-extern "C" fn fence(
-    processes: *const Process,
+extern "C" fn on_fence(
+    processes: *const ProcessId,
     process_count: usize,
     _: *const c_void,
     _: usize,
     data: *const c_char,
     len: usize,
-    callback: OnBytes,
+    callback: OnReplyData,
     context: *mut c_void,
 ) -> Status {
     // Only fences over all ranks are supported, which is all that MPI uses. A fence over some of
     // the ranks would need its own exchange between their nodes.
-    let is_wildcard = process_count == 1 && rank(processes) == EVERY_RANK;
-    if !is_wildcard && HOST.get().is_none_or(|sink| sink.world_size != process_count) {
+    let is_wildcard = process_count == 1 && rank_of(processes) == RANK_WILDCARD;
+    if !is_wildcard && EVENT_SINK.get().is_none_or(|sink| sink.world_size != process_count) {
         return NOT_SUPPORTED;
     }
     // SAFETY: the library keeps `len` bytes valid at `data` until this function returns.
-    let bytes = unsafe { bytes(data, len) };
-    emit(Event::Fence(bytes, Reply { callback, context }));
+    let bytes = unsafe { copy_bytes(data, len) };
+    emit(PmixEvent::Fence(bytes, PmixReply { callback, context }));
     SUCCESS
 }
 
 /// Called when a local rank needs the data that a rank of another node has published.
-extern "C" fn modex(
-    process: *const Process,
+extern "C" fn on_direct_modex(
+    process: *const ProcessId,
     _: *const c_void,
     _: usize,
-    callback: OnBytes,
+    callback: OnReplyData,
     context: *mut c_void,
 ) -> Status {
-    emit(Event::DataRequested(rank(process), Reply { callback, context }));
+    emit(PmixEvent::DataRequested(rank_of(process), PmixReply { callback, context }));
     SUCCESS
 }
 
 /// Without this callback, the library would not delete the files that ranks register for cleanup.
-extern "C" fn job_control(
-    _: *const Process,
-    _: *const Process,
+extern "C" fn on_job_control(
+    _: *const ProcessId,
+    _: *const ProcessId,
     _: usize,
     _: *const c_void,
     _: usize,
@@ -434,7 +441,7 @@ mod tests {
         let nodes = vec![("a".into(), 2), ("b".into(), 1), ("c".into(), 3)];
         let namespace =
             Namespace { name: "x".into(), nodes, node_index: 1, directory: "/tmp".into() };
-        assert_eq!(ranks_of_nodes(&namespace), "0,1;2;3,4,5");
-        assert_eq!(namespace.ranks(), 2..3);
+        assert_eq!(format_ranks_by_node(&namespace), "0,1;2;3,4,5");
+        assert_eq!(namespace.local_ranks(), 2..3);
     }
 }

@@ -22,7 +22,7 @@ pub struct Namespace {
 
 impl Namespace {
     /// The ranks of this node.
-    pub fn ranks(&self) -> std::ops::Range<u32> {
+    pub fn local_ranks(&self) -> std::ops::Range<u32> {
         let rank_count_of = |(_, rank_count): &(String, u32)| *rank_count;
         let first_rank = self.nodes.iter().take(self.node_index as usize).map(rank_count_of).sum();
         first_rank..first_rank + self.nodes.get(self.node_index as usize).map_or(0, rank_count_of)
@@ -39,7 +39,7 @@ impl Namespace {
     }
 
     /// The index of the node that runs a rank.
-    pub fn node_of(&self, rank: u32) -> Option<u32> {
+    pub fn node_index_of(&self, rank: u32) -> Option<u32> {
         let mut end_rank = 0;
         let end_ranks = self.nodes.iter().map(|(_, rank_count)| {
             end_rank += rank_count;

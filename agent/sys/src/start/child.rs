@@ -4,25 +4,25 @@
 //! its suspended parent. The child changes only its own state and the `failure` field that the
 //! parent reads.
 
-use super::{EXTRA_FD, Layout, ProcessLimit, SIGSET_BYTES, SessionKind, StartStep};
+use super::{ChildArgs, EXTRA_FD, ProcessLimit, SIGSET_BYTES, SessionKind, StartStep};
 use crate::boot_ms;
-use crate::cpu_share::choose;
+use crate::cpu_share::select_cpus;
 use nix::libc;
 use std::os::fd::RawFd;
 use std::ptr;
 
 /// Why a child failed before or at `exec`.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Failure {
+pub(super) struct ChildFailure {
     pub(super) step: StartStep,
     pub(super) errno: i32,
 }
 
 /// The child's entry point.
-pub(super) extern "C" fn child(args: &Layout) -> ! {
+pub(super) extern "C" fn child_main(args: &ChildArgs) -> ! {
     // SAFETY: `start` runs this function only in the child.
-    let (step, errno) = unsafe { run(args) };
-    args.failure.set(Some(Failure { step, errno }));
+    let (step, errno) = unsafe { set_up_and_exec(args) };
+    args.failure.set(Some(ChildFailure { step, errno }));
     // SAFETY: `_exit` never returns and runs no exit handlers.
     unsafe { libc::_exit(127) }
 }
@@ -38,17 +38,17 @@ fn errno() -> i32 {
 /// # Safety
 /// Must be called only in the child.
 // SAFETY: callers must meet the requirements above.
-unsafe fn run(args: &Layout) -> (StartStep, i32) {
+unsafe fn set_up_and_exec(args: &ChildArgs) -> (StartStep, i32) {
     // SAFETY: plain system calls on numbers and on pointers that `args` keeps valid.
     unsafe {
         match args.session_kind {
-            SessionKind::Group => libc::setpgid(0, 0),
+            SessionKind::ProcessGroup => libc::setpgid(0, 0),
             SessionKind::Session | SessionKind::Terminal => libc::setsid(),
         };
         // Kill the ranks if the shim dies, since nothing would supervise them.
         libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL, 0, 0, 0);
-        reset_signals(args.ignored);
-        if let Some(cgroup_procs_fd) = args.procs
+        reset_signals(args.ignored_signals);
+        if let Some(cgroup_procs_fd) = args.cgroup_procs
             && libc::write(cgroup_procs_fd, c"0".as_ptr().cast(), 1) != 1
         {
             return (StartStep::Cgroup, errno());
@@ -56,7 +56,7 @@ unsafe fn run(args: &Layout) -> (StartStep, i32) {
         // Do this before entering the mount namespace: it opens a path as root, which must not
         // resolve in a job's image.
         reset_priority();
-        if !enter_mounts(args) {
+        if !enter_mount_namespace(args) {
             return (StartStep::Mounts, errno());
         }
         for (target, fd) in args.stdio.iter().enumerate() {
@@ -73,12 +73,12 @@ unsafe fn run(args: &Layout) -> (StartStep, i32) {
             set_limit(limit);
         }
         libc::umask(args.umask);
-        if !become_owner(args) {
+        if !switch_identity(args) {
             return (StartStep::Identity, errno());
         }
         // Set the parent-death signal again, since a change of identity clears it.
         libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL, 0, 0, 0);
-        if libc::getppid() != args.parent {
+        if libc::getppid() != args.parent_pid {
             return (StartStep::Setup, libc::ESRCH);
         }
         if libc::chdir(args.directory) != 0 {
@@ -92,20 +92,20 @@ unsafe fn run(args: &Layout) -> (StartStep, i32) {
             libc::c_uint::MAX,
             libc::CLOSE_RANGE_CLOEXEC as libc::c_int,
         );
-        if !inherit_descriptor(args.keeps) {
+        if !inherit_descriptor(args.extra_fd) {
             return (StartStep::Setup, errno());
         }
-        if let Some((share_index, share_count)) = args.cpus {
+        if let Some((share_index, share_count)) = args.cpu_share {
             bind_cpus(share_index as usize, share_count as usize, &args.cpu_groups);
         }
         // Check the deadline here rather than before the fork, since the node may have been paused
         // in between.
-        if boot_ms() >= args.not_after_ms {
+        if boot_ms() >= args.deadline_at_ms {
             return (StartStep::Deadline, libc::ETIME);
         }
         let mut exec_errno = libc::ENOENT;
         for path in args.paths.iter().filter(|path| !path.is_null()) {
-            libc::execve(*path, args.words.as_ptr(), args.variables.as_ptr());
+            libc::execve(*path, args.arguments.as_ptr(), args.variables.as_ptr());
             match errno() {
                 libc::ENOENT | libc::ENOTDIR => {}
                 other_errno => exec_errno = other_errno,
@@ -120,16 +120,16 @@ unsafe fn run(args: &Layout) -> (StartStep, i32) {
 /// # Safety
 /// Must be called only in the child.
 // SAFETY: callers must meet the requirements above.
-unsafe fn enter_mounts(args: &Layout) -> bool {
+unsafe fn enter_mount_namespace(args: &ChildArgs) -> bool {
     // An unprivileged agent created the mount namespace inside a user namespace, which must be
     // entered first.
-    let user_namespace = args.users.filter(|_| args.identity.is_none());
+    let user_namespace = args.user_namespace.filter(|_| args.identity.is_none());
     // SAFETY: the system calls take no pointers.
     unsafe {
         user_namespace
             .is_none_or(|user_namespace| libc::setns(user_namespace, libc::CLONE_NEWUSER) == 0)
             && args
-                .mounts
+                .mount_namespace
                 .is_none_or(|mount_namespace| libc::setns(mount_namespace, libc::CLONE_NEWNS) == 0)
     }
 }
@@ -139,11 +139,11 @@ unsafe fn enter_mounts(args: &Layout) -> bool {
 /// # Safety
 /// Must be called only in the child.
 // SAFETY: callers must meet the requirements above.
-unsafe fn become_owner(args: &Layout) -> bool {
+unsafe fn switch_identity(args: &ChildArgs) -> bool {
     let identity = args.identity.as_ref().map(|(uid, gid, groups)| (*uid, *gid, &groups[..]));
     // SAFETY: the only pointer is to the group list, which `args` keeps valid.
     unsafe {
-        let (Some(user_namespace), Some((_, _, groups))) = (args.users, identity) else {
+        let (Some(user_namespace), Some((_, _, groups))) = (args.user_namespace, identity) else {
             return become_user(identity, args.is_privileged);
         };
         // The user becomes root in the namespace, but keeps no capabilities.
@@ -310,7 +310,7 @@ unsafe fn bind_cpus(share_index: usize, share_count: usize, groups: &[libc::cpu_
         let mut allowed: libc::cpu_set_t = std::mem::zeroed();
         let size = size_of::<libc::cpu_set_t>();
         if libc::sched_getaffinity(0, size, &mut allowed) == 0
-            && let Some(selected) = choose(&allowed, (share_index, share_count), groups)
+            && let Some(selected) = select_cpus(&allowed, (share_index, share_count), groups)
         {
             libc::sched_setaffinity(0, size, &selected);
         }

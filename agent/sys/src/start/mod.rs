@@ -8,7 +8,7 @@ pub(crate) mod child;
 
 use crate::cpu_share::{CpuShare, cpu_set};
 use crate::spawn::{self, Stack};
-use child::{Failure, child};
+use child::{ChildFailure, child_main};
 use nix::errno::Errno;
 use nix::libc;
 use std::cell::Cell;
@@ -42,7 +42,7 @@ pub struct Identity {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SessionKind {
     /// A new process group.
-    Group,
+    ProcessGroup,
     /// A new session.
     Session,
     /// A new session, with standard input as its controlling terminal.
@@ -94,7 +94,7 @@ pub struct Program<'a> {
     /// Whether the process keeps root's capabilities. Otherwise it has none, and cannot gain any.
     pub is_privileged: bool,
     /// The time on the boot clock, in milliseconds, from which the program must not be executed.
-    pub not_after_ms: u64,
+    pub deadline_at_ms: u64,
 }
 
 /// Where a start failed.
@@ -128,34 +128,34 @@ pub struct StartError {
 }
 
 /// A [`Program`] converted to raw pointers and numbers, so that the child need not allocate.
-pub(crate) struct Layout {
+pub(crate) struct ChildArgs {
     pub(crate) paths: Vec<*const libc::c_char>,
-    pub(crate) words: Vec<*const libc::c_char>,
+    pub(crate) arguments: Vec<*const libc::c_char>,
     pub(crate) variables: Vec<*const libc::c_char>,
     pub(crate) directory: *const libc::c_char,
     pub(crate) stdio: [RawFd; 3],
-    pub(crate) keeps: Option<RawFd>,
+    pub(crate) extra_fd: Option<RawFd>,
     /// The index of the process's [`CpuShare`], and the number of shares.
-    pub(crate) cpus: Option<(u32, u32)>,
+    pub(crate) cpu_share: Option<(u32, u32)>,
     /// See [`CpuShare`].
     pub(crate) cpu_groups: Vec<libc::cpu_set_t>,
     pub(crate) session_kind: SessionKind,
     /// The `cgroup.procs` file that the child must write to, if the kernel did not start it in its
     /// cgroup.
-    pub(crate) procs: Option<RawFd>,
-    pub(crate) mounts: Option<RawFd>,
-    pub(crate) users: Option<RawFd>,
+    pub(crate) cgroup_procs: Option<RawFd>,
+    pub(crate) mount_namespace: Option<RawFd>,
+    pub(crate) user_namespace: Option<RawFd>,
     pub(crate) limits: Vec<ProcessLimit>,
     pub(crate) umask: libc::mode_t,
     /// The UID, the GID and the supplementary groups.
     pub(crate) identity: Option<(u32, u32, Vec<libc::gid_t>)>,
     pub(crate) is_privileged: bool,
-    pub(crate) not_after_ms: u64,
-    pub(crate) parent: libc::pid_t,
+    pub(crate) deadline_at_ms: u64,
+    pub(crate) parent_pid: libc::pid_t,
     /// The signals that the parent ignores, and that the child must reset.
-    pub(crate) ignored: &'static [libc::c_int],
+    pub(crate) ignored_signals: &'static [libc::c_int],
     /// Written by the child if it fails before or at `exec`.
-    failure: Cell<Option<Failure>>,
+    failure: Cell<Option<ChildFailure>>,
 }
 
 /// Starts a process, waits until it has called `exec`, and returns its PID. The caller must be
@@ -168,14 +168,14 @@ pub fn start(program: &Program<'_>) -> Result<i32, StartError> {
         let pointers = strings.iter().map(|text| text.as_ptr());
         pointers.chain(std::iter::once(ptr::null())).collect::<Vec<_>>()
     };
-    let mut args = Layout {
+    let mut args = ChildArgs {
         paths: to_c_array(program.paths),
-        words: to_c_array(program.arguments),
+        arguments: to_c_array(program.arguments),
         variables: to_c_array(program.variables),
         directory: program.directory.as_ptr(),
         stdio: program.stdio.map(|fd| fd.as_raw_fd()),
-        keeps: program.extra_fd.map(|fd| fd.as_raw_fd()),
-        cpus: program.cpus.map(|share| (share.part, share.parts)),
+        extra_fd: program.extra_fd.map(|fd| fd.as_raw_fd()),
+        cpu_share: program.cpus.map(|share| (share.index, share.count)),
         cpu_groups: program
             .cpus
             .iter()
@@ -183,25 +183,25 @@ pub fn start(program: &Program<'_>) -> Result<i32, StartError> {
             .map(|group| cpu_set(group))
             .collect(),
         session_kind: program.session_kind,
-        procs: None,
-        mounts: program.mount_namespace.map(|fd| fd.as_raw_fd()),
-        users: program.user_namespace.map(|fd| fd.as_raw_fd()),
+        cgroup_procs: None,
+        mount_namespace: program.mount_namespace.map(|fd| fd.as_raw_fd()),
+        user_namespace: program.user_namespace.map(|fd| fd.as_raw_fd()),
         limits: program.limits.to_vec(),
         umask: program.umask as libc::mode_t,
         identity: program
             .identity
             .map(|identity| (identity.uid, identity.gid, identity.groups.clone())),
         is_privileged: program.is_privileged,
-        not_after_ms: program.not_after_ms,
-        parent: nix::unistd::getpid().as_raw(),
-        ignored: ignored(),
+        deadline_at_ms: program.deadline_at_ms,
+        parent_pid: nix::unistd::getpid().as_raw(),
+        ignored_signals: ignored_signals(),
         failure: Cell::new(None),
     };
     let mut stack = Stack::new();
     // SAFETY: this process is single-threaded, and is suspended while the child uses its memory.
     // Everything that `args` points to outlives the call.
-    let spawn_child = |args: &Layout, stack: &mut Stack, cgroup_dir| unsafe {
-        spawn::spawn(cgroup_dir, stack, child, args)
+    let spawn_child = |args: &ChildArgs, stack: &mut Stack, cgroup_dir| unsafe {
+        spawn::spawn(cgroup_dir, stack, child_main, args)
     };
     let cgroup_dir = program.cgroup.and_then(|cgroup| cgroup.directory.as_ref());
     let spawn_result = match cgroup_dir {
@@ -211,7 +211,7 @@ pub fn start(program: &Program<'_>) -> Result<i32, StartError> {
     // `CLONE_INTO_CGROUP` needs Linux 5.7, and some sandboxes block it. The child then enters the
     // cgroup itself.
     let spawn_result = spawn_result.or_else(|_| {
-        args.procs = program.cgroup.map(|cgroup| cgroup.procs.as_raw_fd());
+        args.cgroup_procs = program.cgroup.map(|cgroup| cgroup.procs.as_raw_fd());
         spawn_child(&args, &mut stack, None)
     });
     let fork_error = |errno: Errno| StartError { step: StartStep::Fork, errno: errno as i32 };
@@ -219,7 +219,7 @@ pub fn start(program: &Program<'_>) -> Result<i32, StartError> {
     match args.failure.get() {
         // If the child was killed before `exec`, its wait status shows that later.
         None => Ok(pid),
-        Some(Failure { step, errno }) => {
+        Some(ChildFailure { step, errno }) => {
             let pid = nix::unistd::Pid::from_raw(pid);
             while let Err(Errno::EINTR) = nix::sys::wait::waitpid(pid, None) {}
             Err(StartError { step, errno })
@@ -229,7 +229,7 @@ pub fn start(program: &Program<'_>) -> Result<i32, StartError> {
 
 /// The signals that this process ignores, which programs would inherit. The result is cached, since
 /// the set does not change after the first program starts.
-fn ignored() -> &'static [libc::c_int] {
+fn ignored_signals() -> &'static [libc::c_int] {
     static IGNORED: OnceLock<Vec<libc::c_int>> = OnceLock::new();
     IGNORED.get_or_init(|| {
         let is_ignored = |signal: &libc::c_int| {

@@ -7,7 +7,7 @@
 //! point.
 
 use super::mount_point::MountPoint;
-use super::table;
+use super::mount_table;
 use super::volume::MOUNT_POINT_DIR;
 use minicbor::{Decode, Encode};
 use nix::errno::Errno;
@@ -23,12 +23,12 @@ use yard_agent_base::prepare_error::EXIT_JOB_ERROR;
 use yard_agent_sys::{FsIdentityGuard, JobMounts};
 
 /// The flags that open a directory without following a symlink in the last path component.
-pub(super) const DIRECTORY: OFlag =
+pub(super) const DIRECTORY_OPEN_FLAGS: OFlag =
     OFlag::O_PATH.union(OFlag::O_DIRECTORY).union(OFlag::O_NOFOLLOW).union(OFlag::O_CLOEXEC);
 
 /// All bind mounts of a job: the input of `yard bind-volumes`.
 #[derive(Debug, PartialEq, Encode, Decode)]
-pub struct Binds {
+pub struct BindList {
     /// The uid and gid of the job's user.
     #[n(0)]
     pub owner: (u32, u32),
@@ -37,7 +37,7 @@ pub struct Binds {
     pub groups: Vec<u32>,
     /// The job's scratch directory, against which relative targets are resolved.
     #[n(2)]
-    pub scratch: String,
+    pub scratch_dir: String,
     /// The mounts, each before the mounts that are nested in it.
     #[n(3)]
     pub mounts: Vec<Bind>,
@@ -48,16 +48,16 @@ pub struct Binds {
 pub struct Bind {
     /// The volume, directory or tmpfs to mount.
     #[n(0)]
-    pub source: Source,
+    pub source: BindSource,
     /// A directory below the source, to mount instead of the whole source.
     #[n(1)]
-    pub sub: Option<String>,
+    pub subdirectory: Option<String>,
     /// The mount point; a relative path is below the scratch directory.
     #[n(2)]
     pub target: String,
     /// Whether the mount is read-only.
     #[n(3)]
-    pub read_only: bool,
+    pub is_read_only: bool,
     /// Whether the job itself requests the mount. False for a volume that the pool mounts for all
     /// jobs, which this job may not need.
     #[n(4)]
@@ -67,7 +67,7 @@ pub struct Bind {
 
 /// The source of a bind mount.
 #[derive(Debug, PartialEq, Encode, Decode)]
-pub enum Source {
+pub enum BindSource {
     /// A mounted volume, identified by its directory on this node (the parent of its mount point).
     #[n(0)]
     Volume(#[n(0)] String),
@@ -76,32 +76,32 @@ pub enum Source {
     Local(#[n(0)] String),
     /// A tmpfs that is private to the job, with an optional size limit.
     #[n(2)]
-    Memory(#[n(0)] Option<String>),
+    Tmpfs(#[n(0)] Option<String>),
 }
 
 /// Why a volume cannot be mounted, on the node or into a job.
 #[derive(Debug)]
-pub struct Failure {
+pub struct MountFailure {
     /// The message for the user.
-    pub why: String,
+    pub reason: String,
     /// Whether the job or its volume is to blame, rather than the node or a server. If so, the
     /// mount would fail on every other node too.
     pub is_job_fault: bool,
 }
 
-impl From<String> for Failure {
-    fn from(reason: String) -> Failure {
-        Failure { why: reason, is_job_fault: false }
+impl From<String> for MountFailure {
+    fn from(reason: String) -> MountFailure {
+        MountFailure { reason, is_job_fault: false }
     }
 }
 
-impl Failure {
+impl MountFailure {
     /// The failure to open a path that the job specifies. `description` identifies that path.
-    fn open(description: &str, errno: Errno) -> Failure {
+    fn from_open_error(description: &str, errno: Errno) -> MountFailure {
         let job_fault_errnos =
             [Errno::ENOENT, Errno::ENOTDIR, Errno::ELOOP, Errno::EACCES, Errno::EXDEV];
-        Failure {
-            why: format!("{description}: {}", errno.desc()),
+        MountFailure {
+            reason: format!("{description}: {}", errno.desc()),
             is_job_fault: job_fault_errnos.contains(&errno),
         }
     }
@@ -113,76 +113,79 @@ pub fn main() -> ExitCode {
     // This process inherits the job's umask, which must not make the directories that it creates
     // for mount points inaccessible.
     umask(Mode::from_bits_truncate(0o022));
-    let bind_list = read_binds().map_err(Failure::from);
+    let bind_list = read_bind_list().map_err(MountFailure::from);
     match bind_list.and_then(|bind_list| bind_list.mount_in_job_namespace()) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(Failure { why: reason, is_job_fault }) => {
+        Err(MountFailure { reason, is_job_fault }) => {
             eprintln!("{reason}");
             if is_job_fault { ExitCode::from(EXIT_JOB_ERROR) } else { ExitCode::FAILURE }
         }
     }
 }
 
-fn read_binds() -> Result<Binds, String> {
+fn read_bind_list() -> Result<BindList, String> {
     // Reopen stdin to read it from the start, even after an earlier failed run.
     let bytes = std::fs::read("/proc/self/fd/0").map_err(|error| error.to_string())?;
     minicbor::decode(&bytes).map_err(|error| error.to_string())
 }
 
-impl Binds {
-    fn mount_in_job_namespace(&self) -> Result<(), Failure> {
+impl BindList {
+    fn mount_in_job_namespace(&self) -> Result<(), MountFailure> {
         let groups: Vec<Gid> = self.groups.iter().copied().map(Gid::from_raw).collect();
         setgroups(&groups).map_err(|errno| format!("cannot set the user's groups: {errno}"))?;
-        let result = JobMounts::take().and_then(|mounts| mounts.within(|| self.mount_all()));
+        let result =
+            JobMounts::take_inherited().and_then(|mounts| mounts.run_inside(|| self.mount_all()));
         result.map_err(|error| format!("mounts: cannot enter the job's namespace: {error}"))?
     }
 
-    fn mount_all(&self) -> Result<(), Failure> {
+    fn mount_all(&self) -> Result<(), MountFailure> {
         // Open the scratch directory first: a mount that the user controls may later cover its
         // path.
-        let scratch_dir = open_trusted_dir(&self.scratch)?;
+        let scratch_dir = open_trusted_dir(&self.scratch_dir)?;
         self.mounts.iter().enumerate().try_for_each(|(index, bind)| {
             let contains_target =
                 |earlier_bind: &Bind| Path::new(&bind.target).starts_with(&earlier_bind.target);
             let is_nested = self.mounts[..index].iter().any(contains_target);
-            let prefix_with_target = |failure: Failure| {
-                let reason = format!("mounts: {}: {}", bind.target, failure.why);
-                Failure { why: reason, ..failure }
+            let prefix_with_target = |failure: MountFailure| {
+                let reason = format!("mounts: {}: {}", bind.target, failure.reason);
+                MountFailure { reason, ..failure }
             };
-            let mount_point = MountPoint::find(&bind.target, &scratch_dir, self.owner, is_nested);
+            let mount_point =
+                MountPoint::find_or_create(&bind.target, &scratch_dir, self.owner, is_nested);
             mount_point
                 .and_then(|mount_point| self.mount_one(bind, &mount_point))
                 .map_err(prefix_with_target)
         })
     }
 
-    fn mount_one(&self, bind: &Bind, mount_point: &MountPoint) -> Result<(), Failure> {
-        let to_failure = |errno: Errno| Failure::from(errno.desc().to_string());
+    fn mount_one(&self, bind: &Bind, mount_point: &MountPoint) -> Result<(), MountFailure> {
+        let to_failure = |errno: Errno| MountFailure::from(errno.desc().to_string());
         let mut flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
-        if bind.read_only {
+        if bind.is_read_only {
             flags |= MsFlags::MS_RDONLY;
         }
         const NONE: Option<&str> = None;
         let (uid, gid) = self.owner;
         let source = match &bind.source {
-            Source::Memory(size_limit) => {
+            BindSource::Tmpfs(size_limit) => {
                 let size_option =
                     size_limit.as_ref().map_or(String::new(), |bytes| format!(",size={bytes}"));
                 let options = format!("mode=0700,uid={uid},gid={gid}{size_option}");
                 let tmpfs = Some("tmpfs");
                 let target = mount_point.open().map_err(to_failure)?;
-                return mount(tmpfs, &*path_of(&target), tmpfs, flags, Some(&*options))
+                return mount(tmpfs, &*proc_fd_path(&target), tmpfs, flags, Some(&*options))
                     .map_err(to_failure);
             }
-            Source::Volume(directory) => open_mounted_volume(directory)?,
-            Source::Local(path) => {
+            BindSource::Volume(directory) => open_mounted_volume(directory)?,
+            BindSource::Local(path) => {
                 let _identity_guard = FsIdentityGuard::switch_to(self.owner);
                 let open_flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
-                open(&**path, open_flags, Mode::empty())
-                    .map_err(|errno| Failure::open(&format!("{path} on this node"), errno))?
+                open(&**path, open_flags, Mode::empty()).map_err(|errno| {
+                    MountFailure::from_open_error(&format!("{path} on this node"), errno)
+                })?
             }
         };
-        let source = match &bind.sub {
+        let source = match &bind.subdirectory {
             Some(subdirectory) => self.open_subdirectory(&source, subdirectory)?,
             None => source,
         };
@@ -201,19 +204,19 @@ impl Binds {
             }
         }
         let target = mount_point.open().map_err(to_failure)?;
-        let source_path = path_of(&source);
-        mount(Some(&*source_path), &*path_of(&target), NONE, MsFlags::MS_BIND, NONE)
+        let source_path = proc_fd_path(&source);
+        mount(Some(&*source_path), &*proc_fd_path(&target), NONE, MsFlags::MS_BIND, NONE)
             .map_err(to_failure)?;
         // Open the target again, to get the new mount instead of the directory under it.
         let target = mount_point.open().map_err(to_failure)?;
         let flags = flags | MsFlags::MS_BIND | MsFlags::MS_REMOUNT;
-        mount(NONE, &*path_of(&target), NONE, flags, NONE).map_err(to_failure)
+        mount(NONE, &*proc_fd_path(&target), NONE, flags, NONE).map_err(to_failure)
     }
 
     /// Fails if the job's user cannot enter a required volume; for other volumes, prints a note. A
     /// directory that can be entered but not listed is usable, as is common for the parent of home
     /// directories.
-    fn check_access(&self, bind: &Bind, source: &OwnedFd) -> Result<(), Failure> {
+    fn check_access(&self, bind: &Bind, source: &OwnedFd) -> Result<(), MountFailure> {
         let _identity_guard = FsIdentityGuard::switch_to(self.owner);
         let is_denied = |flags: OFlag| {
             let open_result = openat(source, ".", flags | OFlag::O_CLOEXEC, Mode::empty());
@@ -227,7 +230,7 @@ impl Binds {
                  give that account access to the directory"
             );
             if bind.is_required {
-                return Err(Failure { why: reason, is_job_fault: true });
+                return Err(MountFailure { reason, is_job_fault: true });
             }
             eprintln!("mounts: {target}: note: {reason}");
         } else if is_denied(OFlag::O_RDONLY) {
@@ -237,25 +240,29 @@ impl Binds {
     }
 
     /// Opens a subdirectory of a volume as the job's user, without leaving the volume.
-    fn open_subdirectory(&self, source: &OwnedFd, subdirectory: &str) -> Result<OwnedFd, Failure> {
+    fn open_subdirectory(
+        &self,
+        source: &OwnedFd,
+        subdirectory: &str,
+    ) -> Result<OwnedFd, MountFailure> {
         let _identity_guard = FsIdentityGuard::switch_to(self.owner);
         let resolve_flags = ResolveFlag::RESOLVE_BENEATH | ResolveFlag::RESOLVE_NO_MAGICLINKS;
         let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
         openat2(source, subdirectory, OpenHow::new().flags(flags).resolve(resolve_flags))
-            .map_err(|errno| Failure::open(&format!("sub: {subdirectory}"), errno))
+            .map_err(|errno| MountFailure::from_open_error(&format!("sub: {subdirectory}"), errno))
     }
 }
 
 /// Opens the mount point of the volume in `directory`, and checks that the volume is mounted there.
-fn open_mounted_volume(directory: &str) -> Result<OwnedFd, Failure> {
+fn open_mounted_volume(directory: &str) -> Result<OwnedFd, MountFailure> {
     let mount_point = Path::new(directory).join(MOUNT_POINT_DIR);
-    let volume_fd = open(&mount_point, DIRECTORY, Mode::empty())
-        .map_err(|errno| Failure::from(errno.desc().to_string()))?;
+    let volume_fd = open(&mount_point, DIRECTORY_OPEN_FLAGS, Mode::empty())
+        .map_err(|errno| MountFailure::from(errno.desc().to_string()))?;
     // While a volume is being remounted, its mount point is an empty directory that root owns.
     // Anything that a job wrote there would be lost.
     let to_message = |error: std::io::Error| error.to_string();
-    let current_mount = table::find(&mount_point);
-    let opened_mount_id = table::mount_id_of(&volume_fd);
+    let current_mount = mount_table::find(&mount_point);
+    let opened_mount_id = mount_table::mount_id_of(&volume_fd);
     match current_mount.map_err(to_message)? {
         Some(entry) if opened_mount_id.map_err(to_message)? == Some(entry.id) => Ok(volume_fd),
         _ => Err("the volume was unmounted while the job was starting".to_string().into()),
@@ -263,25 +270,25 @@ fn open_mounted_volume(directory: &str) -> Result<OwnedFd, Failure> {
 }
 
 /// Opens a directory whose path only root can change.
-pub(super) fn open_trusted_dir(path: &str) -> Result<OwnedFd, Failure> {
+pub(super) fn open_trusted_dir(path: &str) -> Result<OwnedFd, MountFailure> {
     let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
     open(path, flags, Mode::empty()).map_err(|errno| format!("{path}: {}", errno.desc()).into())
 }
 
 /// A path that refers to an open directory, even if the directory is renamed or replaced.
-fn path_of(directory: &OwnedFd) -> String {
+fn proc_fd_path(directory: &OwnedFd) -> String {
     format!("/proc/self/fd/{}", directory.as_raw_fd())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mounts::force::in_private_namespace;
+    use crate::mounts::force_unmount::in_private_namespace;
     use std::fs::{self, Permissions};
     use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 
-    const USER: u32 = 60_001;
-    const OTHER: u32 = 60_002;
+    const JOB_UID: u32 = 60_001;
+    const OTHER_UID: u32 = 60_002;
     /// The values of `is_required`.
     const REQUIRED: bool = true;
     const OPTIONAL: bool = false;
@@ -298,7 +305,7 @@ mod tests {
         result.unwrap();
     }
 
-    fn directory(path: &str, owner: u32, mode: u32) {
+    fn create_directory(path: &str, owner: u32, mode: u32) {
         fs::create_dir(path).unwrap();
         chown(path, Some(owner), Some(owner)).unwrap();
         fs::set_permissions(path, Permissions::from_mode(mode)).unwrap();
@@ -308,31 +315,31 @@ mod tests {
     /// failure, which must be the job's fault.
     fn mount_all(mounts: &[(&str, &str)], is_required: bool) -> Result<(), String> {
         let to_bind = |(source, target): &(&str, &str)| Bind {
-            source: Source::Local(source.to_string()),
-            sub: None,
+            source: BindSource::Local(source.to_string()),
+            subdirectory: None,
             target: target.to_string(),
-            read_only: false,
+            is_read_only: false,
             is_required,
         };
         let binds = mounts.iter().map(to_bind).collect();
         let scratch_dir = "/mnt".into();
         let result =
-            Binds { owner: (USER, USER), groups: Vec::new(), scratch: scratch_dir, mounts: binds }
+            BindList { owner: (JOB_UID, JOB_UID), groups: Vec::new(), scratch_dir, mounts: binds }
                 .mount_all();
         result.map_err(|failure| {
-            assert!(failure.is_job_fault, "{}", failure.why);
-            failure.why
+            assert!(failure.is_job_fault, "{}", failure.reason);
+            failure.reason
         })
     }
 
     #[test]
-    fn mount_points_are_not_created_or_probed_in_directories_of_others_as_root() {
+    fn mount_points_are_not_created_or_probed_in_other_users_directories_as_root() {
         with_empty_mnt(|| {
-            directory("/mnt/source", 0, 0o755);
-            directory("/mnt/private", OTHER, 0o700);
-            directory("/mnt/private/there", OTHER, 0o755);
-            directory("/mnt/open", OTHER, 0o755);
-            directory("/mnt/shared", 0, 0o1777);
+            create_directory("/mnt/source", 0, 0o755);
+            create_directory("/mnt/private", OTHER_UID, 0o700);
+            create_directory("/mnt/private/there", OTHER_UID, 0o755);
+            create_directory("/mnt/open", OTHER_UID, 0o755);
+            create_directory("/mnt/shared", 0, 0o1777);
             let mount_at = |target: &str| mount_all(&[("/mnt/source", target)], REQUIRED);
             for private_target in ["/mnt/private/new", "/mnt/private/there"] {
                 assert!(
@@ -347,7 +354,7 @@ mod tests {
             for parent in ["private", "open", "source"] {
                 assert!(!Path::new("/mnt").join(parent).join("new").exists(), "{parent}");
             }
-            for (parent, owner) in [("/mnt/shared/new", USER), ("/mnt/sets/new", 0)] {
+            for (parent, owner) in [("/mnt/shared/new", JOB_UID), ("/mnt/sets/new", 0)] {
                 mount_at(&format!("{parent}/deep")).unwrap();
                 assert_eq!(fs::metadata(parent).unwrap().uid(), owner, "{parent}");
             }
@@ -357,8 +364,8 @@ mod tests {
     #[test]
     fn a_volume_that_the_user_cannot_enter_fails_before_the_start_as_root() {
         with_empty_mnt(|| {
-            directory("/mnt/closed", OTHER, 0o700);
-            directory("/mnt/homes", OTHER, 0o711);
+            create_directory("/mnt/closed", OTHER_UID, 0o700);
+            create_directory("/mnt/homes", OTHER_UID, 0o711);
             let error = mount_all(&[("/mnt/closed", "/mnt/a")], REQUIRED).unwrap_err();
             assert!(error.contains("/mnt/a: the volume is not accessible"), "{error}");
             mount_all(&[("/mnt/closed", "/mnt/of-pool")], OPTIONAL).unwrap();

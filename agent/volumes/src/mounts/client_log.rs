@@ -3,36 +3,39 @@
 //! A failed upload is often invisible to a job: rclone uploads after `close`, and shells and many
 //! programs ignore the error of `close`. The log is in memory, so reading it cannot hang.
 
-use super::running::Running;
+use super::client_record::ClientRecord;
 use nix::fcntl::{FallocateFlags, fallocate};
 use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 /// The name of the log in a volume's directory.
-pub(super) const LOG: &str = "said";
+pub(super) const CLIENT_LOG_FILE: &str = "said";
 /// How many bytes at the end of the log are kept.
 const LOG_BYTES_MAX: u64 = 64 * 1024;
 /// The length limit of a quote from the log.
 const QUOTE_CHARS_MAX: usize = 300;
 /// A substring of the line that rclone logs when the upload of a file has failed three times.
 /// rclone keeps retrying after that.
-const UPLOAD_FAILED: &str = "failed to upload try #3,";
+const RCLONE_UPLOAD_FAILED_PATTERN: &str = "failed to upload try #3,";
 
-const DENIED: &str = "the server denied a request: check that the volume's key is still valid";
-const FAILED: &str = "a request to the server failed";
-const RETRIED: &str = "an upload keeps failing, and is retried until the final flush times out";
-const TOO_LARGE: &str = "a file has more than 10,000 parts: raise the volume's option part_size";
+const CAUSE_DENIED: &str =
+    "the server denied a request: check that the volume's key is still valid";
+const CAUSE_REQUEST_FAILED: &str = "a request to the server failed";
+const CAUSE_UPLOAD_RETRYING: &str =
+    "an upload keeps failing, and is retried until the final flush times out";
+const CAUSE_FILE_TOO_LARGE: &str =
+    "a file has more than 10,000 parts: raise the volume's option part_size";
 
 /// Each entry has a client's program, a substring of a line in its log, and the cause to report.
-const ERRORS: &[(&str, &str, &str)] = &[
+const ERROR_PATTERNS: &[(&str, &str, &str)] = &[
     ("gcsfuse", "FlushFile: ", "a file could not be uploaded"),
-    ("rclone", UPLOAD_FAILED, RETRIED),
-    ("s3fs", "Part count exceeds", TOO_LARGE),
-    ("s3fs", "returning EPERM", DENIED),
-    ("s3fs", "returning EIO", FAILED),
-    ("s3fs", "### giving up", FAILED),
-    ("s3fs", "###curlCode", FAILED),
+    ("rclone", RCLONE_UPLOAD_FAILED_PATTERN, CAUSE_UPLOAD_RETRYING),
+    ("s3fs", "Part count exceeds", CAUSE_FILE_TOO_LARGE),
+    ("s3fs", "returning EPERM", CAUSE_DENIED),
+    ("s3fs", "returning EIO", CAUSE_REQUEST_FAILED),
+    ("s3fs", "### giving up", CAUSE_REQUEST_FAILED),
+    ("s3fs", "###curlCode", CAUSE_REQUEST_FAILED),
 ];
 
 /// An error in the log of a client, after which writes may be missing.
@@ -48,7 +51,7 @@ impl ClientError {
     /// Whether the client retries the write, so that nothing is lost if a later flush succeeds.
     #[must_use]
     pub fn is_retried(&self) -> bool {
-        self.cause == RETRIED
+        self.cause == CAUSE_UPLOAD_RETRYING
     }
 }
 
@@ -57,32 +60,37 @@ impl ClientError {
 #[must_use]
 pub fn client_errors(directory: &str, consumer: &str) -> Vec<ClientError> {
     let directory = Path::new(directory);
-    let offset_text = fs::read_to_string(start_file(directory, consumer)).ok();
+    let offset_text = fs::read_to_string(start_offset_file(directory, consumer)).ok();
     let Some(start_offset) = offset_text.and_then(|text| text.parse().ok()) else {
         return Vec::new();
     };
-    let log = read_from(directory, start_offset);
+    let log = read_from_offset(directory, start_offset);
     if log.is_empty() {
         return Vec::new();
     }
-    Running::read(directory).map_or_else(Vec::new, |record| find_errors(&record.client, &log))
+    ClientRecord::read(directory).map_or_else(Vec::new, |record| find_errors(&record.program, &log))
 }
 
 /// rclone's messages about files whose upload keeps failing, oldest first.
 #[must_use]
 pub fn failed_uploads(directory: &str) -> Vec<String> {
-    let log = read_from(Path::new(directory), 0);
-    log.lines().filter(|line| line.contains(UPLOAD_FAILED)).map(quote).collect()
+    let log = read_from_offset(Path::new(directory), 0);
+    log.lines()
+        .filter(|line| line.contains(RCLONE_UPLOAD_FAILED_PATTERN))
+        .map(quote_last_lines)
+        .collect()
 }
 
 /// The file that holds the length that the log had when `consumer` began to use the volume.
-pub(super) fn start_file(directory: &Path, consumer: &str) -> PathBuf {
+pub(super) fn start_offset_file(directory: &Path, consumer: &str) -> PathBuf {
     directory.join(format!("log-start.{consumer}"))
 }
 
 /// Frees the memory of all but the end of the log. The offsets of later lines do not change.
 pub(super) fn trim(directory: &Path) {
-    let Ok(file) = OpenOptions::new().write(true).open(directory.join(LOG)) else { return };
+    let Ok(file) = OpenOptions::new().write(true).open(directory.join(CLIENT_LOG_FILE)) else {
+        return;
+    };
     let excess_bytes =
         file.metadata().map_or(0, |metadata| metadata.len().saturating_sub(LOG_BYTES_MAX));
     if let Ok(excess_bytes @ 1..) = i64::try_from(excess_bytes) {
@@ -94,13 +102,13 @@ pub(super) fn trim(directory: &Path) {
 
 /// Quotes the last two informative lines of a client's output, without credentials. Two are needed
 /// because the cause usually precedes the last line.
-pub(super) fn quote(output: &str) -> String {
+pub(super) fn quote_last_lines(output: &str) -> String {
     let is_useful = |line: &&str| {
         !line.is_empty() && !line.contains("[INF]") && !line.starts_with("Refer to the ")
     };
-    let lines: Vec<&str> = output.lines().map(message_of).filter(is_useful).collect();
+    let lines: Vec<&str> = output.lines().map(extract_message).filter(is_useful).collect();
     let last_lines = lines[lines.len().saturating_sub(2)..].join("; ");
-    let redacted = without_logins(&without_queries(&last_lines));
+    let redacted = mask_url_logins(&remove_url_queries(&last_lines));
     let printable: String =
         redacted.chars().filter(|c| !c.is_control()).take(QUOTE_CHARS_MAX).collect();
     if printable.is_empty() { "failed without any output".into() } else { printable }
@@ -108,19 +116,22 @@ pub(super) fn quote(output: &str) -> String {
 
 fn find_errors(client: &str, log: &str) -> Vec<ClientError> {
     let mut errors: Vec<ClientError> = Vec::new();
-    for &(_, pattern, cause) in ERRORS.iter().filter(|(program, ..)| *program == client) {
+    for &(_, pattern, cause) in ERROR_PATTERNS.iter().filter(|(program, ..)| *program == client) {
         if let Some(line) = log.lines().find(|line| line.contains(pattern))
             && errors.iter().all(|error| error.cause != cause)
         {
-            errors.push(ClientError { cause, quote: format!("{client}: {}", quote(line)) });
+            errors.push(ClientError {
+                cause,
+                quote: format!("{client}: {}", quote_last_lines(line)),
+            });
         }
     }
     errors
 }
 
 /// Reads the log from `start_offset`, or from the oldest byte that is still kept.
-pub(super) fn read_from(directory: &Path, start_offset: u64) -> String {
-    let Ok(file) = File::open(directory.join(LOG)) else { return String::new() };
+pub(super) fn read_from_offset(directory: &Path, start_offset: u64) -> String {
+    let Ok(file) = File::open(directory.join(CLIENT_LOG_FILE)) else { return String::new() };
     let end_offset = file.metadata().map_or(0, |metadata| metadata.len());
     let start_offset = start_offset.max(end_offset.saturating_sub(LOG_BYTES_MAX));
     let mut bytes = vec![0; usize::try_from(end_offset.saturating_sub(start_offset)).unwrap_or(0)];
@@ -130,7 +141,7 @@ pub(super) fn read_from(directory: &Path, start_offset: u64) -> String {
 
 /// A line without its timestamp, and without the source location and the response body that s3fs
 /// adds. The body of a rejected request repeats its signature.
-fn message_of(line: &str) -> &str {
+fn extract_message(line: &str) -> &str {
     let line = line.split(" Body Text:").next().unwrap_or_default().trim();
     if let Some((_, message)) =
         line.split_once("[ERR] ").and_then(|(_, rest)| rest.split_once("): "))
@@ -144,7 +155,7 @@ fn message_of(line: &str) -> &str {
 }
 
 /// Removes the query strings of URLs, which may contain tokens.
-fn without_queries(text: &str) -> String {
+fn remove_url_queries(text: &str) -> String {
     let mut is_in_query = false;
     let kept_chars = text.chars().filter(|c| {
         is_in_query &= !c.is_whitespace() && !"\"'".contains(*c);
@@ -156,7 +167,7 @@ fn without_queries(text: &str) -> String {
 }
 
 /// Masks the user name and password of URLs, such as that of a proxy.
-fn without_logins(text: &str) -> String {
+fn mask_url_logins(text: &str) -> String {
     let mask = |word: &str| {
         let (scheme, rest) = word.split_once("://")?;
         let (_login, host_and_path) = rest.rsplit_once('@')?;
@@ -180,10 +191,11 @@ mod tests {
                    exceeds 10000.\n";
         let errors = find_errors("s3fs", log);
         let causes: Vec<&str> = errors.iter().map(|error| error.cause).collect();
-        assert_eq!(causes, [TOO_LARGE, DENIED]);
+        assert_eq!(causes, [CAUSE_FILE_TOO_LARGE, CAUSE_DENIED]);
         assert_eq!(errors[1].quote, "s3fs: HTTP response code 403, returning EPERM.");
         assert_eq!(find_errors("sshfs", log), []);
-        let proxy_quote = quote("invalid proxy \"http://ann:s@same@proxy:3128\": no route");
+        let proxy_quote =
+            quote_last_lines("invalid proxy \"http://ann:s@same@proxy:3128\": no route");
         assert_eq!(proxy_quote, "invalid proxy \"http://***@proxy:3128\": no route");
     }
 
@@ -191,10 +203,10 @@ mod tests {
     fn trimming_keeps_the_end_of_the_log_at_its_offset() {
         let directory = tempfile::tempdir().unwrap();
         let old_text = "x".repeat(4 * usize::try_from(LOG_BYTES_MAX).unwrap());
-        fs::write(directory.path().join(LOG), format!("{old_text}new")).unwrap();
+        fs::write(directory.path().join(CLIENT_LOG_FILE), format!("{old_text}new")).unwrap();
         trim(directory.path());
-        assert_eq!(fs::read(directory.path().join(LOG)).unwrap()[0], 0);
-        assert_eq!(read_from(directory.path(), 4 * LOG_BYTES_MAX), "new");
-        assert_eq!(read_from(directory.path(), 5 * LOG_BYTES_MAX), "");
+        assert_eq!(fs::read(directory.path().join(CLIENT_LOG_FILE)).unwrap()[0], 0);
+        assert_eq!(read_from_offset(directory.path(), 4 * LOG_BYTES_MAX), "new");
+        assert_eq!(read_from_offset(directory.path(), 5 * LOG_BYTES_MAX), "");
     }
 }

@@ -24,23 +24,24 @@
 
 mod bind;
 mod client_log;
-mod force;
+mod client_record;
+mod force_unmount;
 mod kind;
 mod mount_point;
+pub mod mount_table;
 mod rotation;
-mod running;
-pub mod table;
 mod uploads;
 mod volume;
 
-pub use bind::{Bind, Binds, Failure, Source, main as bind_main};
+pub use bind::{Bind, BindList, BindSource, MountFailure, main as bind_main};
 pub use client_log::{ClientError, client_errors, failed_uploads};
-pub use kind::{KINDS, kind_of};
-pub use rotation::{Rotation, rotate};
-pub use running::limitation;
-pub use uploads::{Uploads, pending_files};
+pub use client_record::client_limitation;
+pub use kind::{KINDS, find_kind};
+pub use rotation::{RotationOutcome, rotate_secret};
+pub use uploads::{PendingUploads, pending_files};
 pub use volume::{
-    Capacity, HelperRequest, MountRequest, Operation, SPEC_FILE, UNRESPONSIVE, main as volume_main,
+    Capacity, HelperRequest, MountRequest, Operation, PROBLEM_UNRESPONSIVE, SPEC_FILE,
+    main as volume_main,
 };
 
 use std::path::Path;
@@ -50,7 +51,7 @@ use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 use tokio::time::{Instant, sleep, timeout};
-use yard_agent_base::paths::{Paths, from_tag};
+use yard_agent_base::paths::{Paths, parse_assignment_tag};
 use yard_agent_base::prepare_error::EXIT_JOB_ERROR;
 use yard_agent_base::process;
 use yard_core::launch::MountSpec;
@@ -60,12 +61,12 @@ use yard_runtime::digest::Sha256;
 const LOG_TARGET: &str = "yard_agent::mounts";
 
 /// The file in a shim's directory that lists the job's mounts.
-pub const BINDS: &str = "volumes";
+pub const BIND_LIST_FILE: &str = "volumes";
 /// The directory, below the job's scratch directory, for volumes without an absolute path.
-pub const ROOT: &str = "mounts";
+pub const JOB_MOUNT_ROOT_DIR: &str = "mounts";
 
 /// The placeholder consumer of a volume that has none. It equals no assignment's tag.
-const NO_USER: &str = "nobody";
+const NO_CONSUMER: &str = "nobody";
 
 /// The timeout of a mount.
 pub const MOUNT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -88,7 +89,10 @@ const SELF_KILL_MARGIN: Duration = Duration::from_secs(5);
 ///
 /// # Errors
 /// The mount client's error, and how to fix it.
-pub async fn mount(yard_executable: &Path, request: &HelperRequest) -> Option<Result<(), Failure>> {
+pub async fn mount(
+    yard_executable: &Path,
+    request: &HelperRequest,
+) -> Option<Result<(), MountFailure>> {
     run_helper(yard_executable, request, MOUNT_TIMEOUT).await.map(|result| result.map(drop))
 }
 
@@ -100,8 +104,8 @@ pub async fn mount(yard_executable: &Path, request: &HelperRequest) -> Option<Re
 pub async fn flush(yard_executable: &Path, directory: &str) -> Result<(), String> {
     let request_for = |operation| HelperRequest {
         directory: directory.into(),
-        user: String::new(),
-        task: operation,
+        consumer: String::new(),
+        operation,
     };
     let deadline = Instant::now() + RECOVERY_TIMEOUT;
     loop {
@@ -109,7 +113,7 @@ pub async fn flush(yard_executable: &Path, directory: &str) -> Result<(), String
             run_helper(yard_executable, &request_for(Operation::Probe), PROBE_TIMEOUT).await;
         let reason = match probe_outcome {
             Some(Ok(_)) => break,
-            Some(Err(failure)) => format!("the volume {}", failure.why),
+            Some(Err(failure)) => format!("the volume {}", failure.reason),
             None => "the volume's server does not respond".to_string(),
         };
         if Instant::now() > deadline || pending_files(directory).is_empty() {
@@ -122,7 +126,7 @@ pub async fn flush(yard_executable: &Path, directory: &str) -> Result<(), String
     let flush_result = flush_result.unwrap_or_else(|| {
         Err("timed out flushing writes to the volume's server".to_string().into())
     });
-    flush_result.map(drop).map_err(|failure| failure.why)
+    flush_result.map(drop).map_err(|failure| failure.reason)
 }
 
 /// Removes `consumer` from the volume in `directory`, and unmounts the volume if it has no other
@@ -135,8 +139,8 @@ pub async fn release(
 ) {
     let request_for = |operation| HelperRequest {
         directory: directory.into(),
-        user: consumer.into(),
-        task: operation,
+        consumer: consumer.into(),
+        operation,
     };
     let graceful_outcome = if is_unresponsive {
         None
@@ -153,7 +157,7 @@ pub async fn release(
     };
     match outcome {
         Some(Ok(_)) => {}
-        Some(Err(Failure { why: reason, .. })) => {
+        Some(Err(MountFailure { reason, .. })) => {
             tracing::warn!(target: LOG_TARGET, directory, why = reason, "cannot unmount a volume");
         }
         None => tracing::warn!(target: LOG_TARGET, directory, "volume unmount timed out"),
@@ -162,14 +166,14 @@ pub async fn release(
 
 /// Lists the (volume directory, consumer) pairs of an agent. A volume without consumers is listed
 /// with [`NO_CONSUMER`].
-fn uses(paths: &Paths) -> Vec<(String, String)> {
+fn list_consumers(paths: &Paths) -> Vec<(String, String)> {
     let list_entries = |path: &Path| std::fs::read_dir(path).into_iter().flatten().flatten();
     let mut pairs = Vec::new();
-    for volume_dir in list_entries(&paths.volumes()).map(|entry| entry.path()) {
+    for volume_dir in list_entries(&paths.volume_mounts()).map(|entry| entry.path()) {
         let mut consumers: Vec<_> =
             list_entries(&volume_dir.join("uses")).map(|entry| entry.file_name()).collect();
         if consumers.is_empty() {
-            consumers.push(NO_USER.into());
+            consumers.push(NO_CONSUMER.into());
         }
         let directory = volume_dir.to_string_lossy().into_owned();
         for consumer in consumers {
@@ -181,27 +185,27 @@ fn uses(paths: &Paths) -> Vec<(String, String)> {
 
 /// Releases the volumes of consumers that this agent does not know, such as assignments from before
 /// its data directory was lost or restored. Also deletes leftover caches.
-pub async fn sweep(paths: &Paths, yard_executable: &Path) {
-    for (directory, consumer) in uses(paths) {
-        if from_tag(&consumer).is_none_or(|id| !paths.shim(id).exists()) {
+pub async fn clean_up_leftovers(paths: &Paths, yard_executable: &Path) {
+    for (directory, consumer) in list_consumers(paths) {
+        if parse_assignment_tag(&consumer).is_none_or(|id| !paths.shim_dir(id).exists()) {
             let is_unresponsive = false;
             release(yard_executable, &directory, &consumer, is_unresponsive).await;
         }
     }
     let paths = paths.clone();
     // Deleting large caches may take long.
-    let _ = tokio::task::spawn_blocking(move || kind::sweep(&paths)).await;
+    let _ = tokio::task::spawn_blocking(move || kind::remove_unlinked_caches(&paths)).await;
 }
 
 /// Force-unmounts all volumes of an agent whose processes have all exited.
 pub fn unmount_all(paths: &Paths) {
-    for (directory, consumer) in uses(paths) {
+    for (directory, consumer) in list_consumers(paths) {
         let request = HelperRequest {
             directory,
-            user: consumer,
-            task: Operation::Release { is_forced: true },
+            consumer,
+            operation: Operation::Release { is_forced: true },
         };
-        if let Err(Failure { why: reason, .. }) = request.execute() {
+        if let Err(MountFailure { reason, .. }) = request.execute() {
             tracing::warn!(
                 target: LOG_TARGET,
                 volume = request.directory,
@@ -214,7 +218,7 @@ pub fn unmount_all(paths: &Paths) {
 
 /// The result of a helper process; `None` if it timed out or was killed. Only a probe returns a
 /// capacity.
-pub type TaskOutcome = Option<Result<Option<Capacity>, Failure>>;
+pub type HelperOutcome = Option<Result<Option<Capacity>, MountFailure>>;
 
 /// Executes a request in a helper process, which is killed after `time_limit`. Does not wait for a
 /// killed helper to exit.
@@ -222,20 +226,20 @@ async fn run_helper(
     yard_executable: &Path,
     request: &HelperRequest,
     time_limit: Duration,
-) -> TaskOutcome {
+) -> HelperOutcome {
     let should_await_exit = false;
-    run_helper_with(yard_executable, request, time_limit, should_await_exit).await
+    run_helper_process(yard_executable, request, time_limit, should_await_exit).await
 }
 
 /// Executes a request in a helper process, which is killed after `time_limit`. If
 /// `should_await_exit`, also waits for the killed helper to exit, which may take long: the helper
 /// may ignore the signal while its server hangs.
-pub async fn run_helper_with(
+pub async fn run_helper_process(
     yard_executable: &Path,
     request: &HelperRequest,
     time_limit: Duration,
     should_await_exit: bool,
-) -> TaskOutcome {
+) -> HelperOutcome {
     let mut command = Command::new(yard_executable);
     command.arg("mount-volume").arg((time_limit + SELF_KILL_MARGIN).as_secs().to_string());
     command.env_clear().current_dir("/").process_group(0).kill_on_drop(true);
@@ -255,14 +259,14 @@ pub async fn run_helper_with(
     });
     match timeout(time_limit, helper_output.as_mut()).await {
         Ok(Ok(output)) if output.status.success() => {
-            Some(Ok(Capacity::read(&String::from_utf8_lossy(&output.stdout))))
+            Some(Ok(Capacity::parse(&String::from_utf8_lossy(&output.stdout))))
         }
         // A signal killed the helper, for example when its own timeout expired.
         Ok(Ok(output)) if output.status.code().is_none() => None,
         Ok(Ok(output)) => {
             let reason = String::from_utf8_lossy(&output.stderr).trim().to_string();
-            Some(Err(Failure {
-                why: reason,
+            Some(Err(MountFailure {
+                reason,
                 is_job_fault: output.status.code() == Some(EXIT_JOB_ERROR.into()),
             }))
         }
@@ -270,7 +274,7 @@ pub async fn run_helper_with(
         Err(_) => {
             // Kill the whole process group, which includes the client.
             if let Some(process_group) = process_group {
-                process::send(-process_group, nix::libc::SIGKILL);
+                process::send_signal(-process_group, nix::libc::SIGKILL);
             }
             if should_await_exit {
                 let _ = helper_output.await;
@@ -294,15 +298,7 @@ pub fn mount_key(
     credentials: Option<&str>,
     exclusive_to: (Option<(u32, u32)>, Option<String>),
 ) -> String {
-    let MountSpec {
-        kind,
-        source,
-        options,
-        secret,
-        read_only,
-        answers: reachability_capability,
-        ..
-    } = spec;
+    let MountSpec { kind, source, options, secret, read_only, reachability_capability, .. } = spec;
     // The name of `reachability_capability` depends on the workspace of the secret, so hashing it
     // separates workspaces. Two workspaces must not share a mount even if their secrets are equal
     // now: one of them may rotate its secret.

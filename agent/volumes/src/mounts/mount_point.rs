@@ -5,7 +5,7 @@
 //! below these two where only root can write. So a job can neither probe nor change the directories
 //! of other users.
 
-use super::bind::{DIRECTORY, Failure, open_trusted_dir};
+use super::bind::{DIRECTORY_OPEN_FLAGS, MountFailure, open_trusted_dir};
 use nix::errno::Errno;
 use nix::fcntl::openat;
 use nix::sys::stat::{Mode, fstat, mkdirat};
@@ -14,7 +14,7 @@ use std::path::{Component, Path};
 use yard_agent_sys::FsIdentityGuard;
 
 /// The directories below which missing mount points are created.
-const MOUNT_ROOTS: [&str; 2] = ["/mnt", "/data"];
+const AUTO_CREATE_ROOTS: [&str; 2] = ["/mnt", "/data"];
 
 /// A directory, held as its open parent and its name. A descriptor of the directory itself would
 /// not show a later mount on it: only a new lookup in the parent does.
@@ -27,30 +27,30 @@ impl MountPoint {
     /// Finds or creates `target` for the uid and gid `owner`. A relative path starts at
     /// `scratch_dir`. `is_nested` means that the path is inside another volume of the job, where
     /// root creates nothing.
-    pub(super) fn find(
+    pub(super) fn find_or_create(
         target: &str,
         scratch_dir: &OwnedFd,
         owner: (u32, u32),
         is_nested: bool,
-    ) -> Result<MountPoint, Failure> {
+    ) -> Result<MountPoint, MountFailure> {
         let is_relative = !target.starts_with('/');
         let may_create =
-            is_relative || MOUNT_ROOTS.iter().any(|root| Path::new(target).starts_with(root));
-        let mut parent_names = components(target)?;
+            is_relative || AUTO_CREATE_ROOTS.iter().any(|root| Path::new(target).starts_with(root));
+        let mut parent_names = split_path(target)?;
         let name =
-            parent_names.pop().ok_or_else(|| invalid("the mount path must name a directory"))?;
+            parent_names.pop().ok_or_else(|| job_fault("the mount path must name a directory"))?;
         let open_or_create = |parent: &OwnedFd, component: &str, depth: usize| {
             let open_as_owner = || {
                 let _identity_guard = FsIdentityGuard::switch_to(owner);
-                openat(parent, component, DIRECTORY, Mode::empty())
+                openat(parent, component, DIRECTORY_OPEN_FLAGS, Mode::empty())
             };
             if may_create && matches!(open_as_owner(), Err(Errno::ENOENT)) {
                 // The parents at depths 0 and 1 are `/` and one of `AUTO_CREATE_ROOTS`.
                 let should_create_as_root =
-                    !is_nested && (is_relative || depth <= 1 || only_root_writes(parent));
-                create(parent, component, (!should_create_as_root).then_some(owner))?;
+                    !is_nested && (is_relative || depth <= 1 || is_writable_only_by_root(parent));
+                create_directory(parent, component, (!should_create_as_root).then_some(owner))?;
             }
-            open_as_owner().map_err(|errno| explain(component, errno))
+            open_as_owner().map_err(|errno| explain_open_error(component, errno))
         };
         let mut parent = if is_relative {
             scratch_dir.try_clone().map_err(|error| error.to_string())?
@@ -66,18 +66,18 @@ impl MountPoint {
 
     /// Opens the directory, or the root of the topmost mount on it.
     pub(super) fn open(&self) -> nix::Result<OwnedFd> {
-        openat(&self.parent, &*self.name, DIRECTORY, Mode::empty())
+        openat(&self.parent, &*self.name, DIRECTORY_OPEN_FLAGS, Mode::empty())
     }
 }
 
-fn components(target: &str) -> Result<Vec<String>, Failure> {
+fn split_path(target: &str) -> Result<Vec<String>, MountFailure> {
     let mut names = Vec::new();
     for component in Path::new(target).components() {
         match component {
             Component::Normal(name) => names.push(name.to_string_lossy().into_owned()),
             Component::RootDir | Component::CurDir => {}
             Component::ParentDir | Component::Prefix(_) => {
-                return Err(invalid("the mount path must not contain `..`"));
+                return Err(job_fault("the mount path must not contain `..`"));
             }
         }
     }
@@ -86,17 +86,21 @@ fn components(target: &str) -> Result<Vec<String>, Failure> {
 
 /// Whether only root can create entries in a directory. This also covers an ACL, since the group
 /// bits are then its mask.
-fn only_root_writes(directory: &OwnedFd) -> bool {
+fn is_writable_only_by_root(directory: &OwnedFd) -> bool {
     fstat(directory).is_ok_and(|stat| stat.st_uid == 0 && stat.st_mode & 0o022 == 0)
 }
 
 /// Creates a directory as `owner`, or as root if that is `None`.
-fn create(parent: &OwnedFd, name: &str, owner: Option<(u32, u32)>) -> Result<(), Failure> {
+fn create_directory(
+    parent: &OwnedFd,
+    name: &str,
+    owner: Option<(u32, u32)>,
+) -> Result<(), MountFailure> {
     let _identity_guard = owner.and_then(FsIdentityGuard::switch_to);
     match mkdirat(parent, name, Mode::from_bits_truncate(0o755)) {
         Ok(()) | Err(Errno::EEXIST) => Ok(()),
         Err(errno @ (Errno::EACCES | Errno::EPERM | Errno::EROFS)) if owner.is_some() => {
-            Err(invalid(&format!(
+            Err(job_fault(&format!(
                 "cannot create {name} as the job's user: {}; mount on an existing directory, or \
                  on a relative path",
                 errno.desc()
@@ -106,16 +110,16 @@ fn create(parent: &OwnedFd, name: &str, owner: Option<(u32, u32)>) -> Result<(),
     }
 }
 
-fn explain(component: &str, errno: Errno) -> Failure {
+fn explain_open_error(component: &str, errno: Errno) -> MountFailure {
     match errno {
-        Errno::ENOENT => invalid(&format!(
+        Errno::ENOENT => job_fault(&format!(
             "this node has no such directory; ask an operator to create it, or mount under {}",
-            MOUNT_ROOTS.join(" or ")
+            AUTO_CREATE_ROOTS.join(" or ")
         )),
-        Errno::ENOTDIR | Errno::ELOOP => invalid(&format!(
+        Errno::ENOTDIR | Errno::ELOOP => job_fault(&format!(
             "{component} is a symlink or not a directory; use the real directory path"
         )),
-        Errno::EACCES => invalid(&format!(
+        Errno::EACCES => job_fault(&format!(
             "the parent of {component} is not accessible to the job's user: Permission denied; \
              choose another path"
         )),
@@ -123,6 +127,6 @@ fn explain(component: &str, errno: Errno) -> Failure {
     }
 }
 
-fn invalid(reason: &str) -> Failure {
-    Failure { why: reason.into(), is_job_fault: true }
+fn job_fault(reason: &str) -> MountFailure {
+    MountFailure { reason: reason.into(), is_job_fault: true }
 }

@@ -1,7 +1,7 @@
 //! Passes the current value of a volume's secret to its running client.
 
-use super::kind::reload_of;
-use super::running::Running;
+use super::client_record::ClientRecord;
+use super::kind::find_reload_method;
 use super::{HelperRequest, Operation, run_helper};
 use std::path::Path;
 use std::time::Duration;
@@ -12,37 +12,48 @@ const RELOAD_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// The outcome of passing the current value of a secret to a mount.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Rotation {
+pub enum RotationOutcome {
     /// The mount already has this value.
     Unchanged,
     /// The client received the new value. The message explains when that value takes effect.
     Switched(&'static str),
     /// The mount keeps the previous value, for this reason.
-    Kept(String),
+    NotApplied(String),
 }
 
 /// Passes `secret` to the client of the volume in `directory`. `secret` is `None` if the volume's
 /// definition no longer refers to the secret that the volume was mounted with.
-pub async fn rotate(yard_executable: &Path, directory: &str, secret: Option<&[u8]>) -> Rotation {
-    let Some(record) = Running::read(Path::new(directory)) else { return Rotation::Unchanged };
+pub async fn rotate_secret(
+    yard_executable: &Path,
+    directory: &str,
+    secret: Option<&[u8]>,
+) -> RotationOutcome {
+    let Some(record) = ClientRecord::read(Path::new(directory)) else {
+        return RotationOutcome::Unchanged;
+    };
     let Some(secret) = secret else {
-        return Rotation::Kept("it was removed, or the job's volume no longer names it".into());
+        return RotationOutcome::NotApplied(
+            "it was removed, or the job's volume no longer names it".into(),
+        );
     };
     if record.request.credentials.as_deref().map(str::as_bytes) == Some(secret) {
-        return Rotation::Unchanged;
+        return RotationOutcome::Unchanged;
     }
     let Ok(secret) = std::str::from_utf8(secret) else {
-        return Rotation::Kept("the new value is not valid UTF-8".into());
+        return RotationOutcome::NotApplied("the new value is not valid UTF-8".into());
     };
-    let Some(reload_method) = reload_of(&record, secret) else {
-        return Rotation::Kept(format!("{} cannot reload it", record.client));
+    let Some(reload_method) = find_reload_method(&record, secret) else {
+        return RotationOutcome::NotApplied(format!("{} cannot reload it", record.program));
     };
-    let operation = Operation::Reload(secret.into());
-    let request =
-        HelperRequest { directory: directory.into(), user: String::new(), task: operation };
+    let operation = Operation::ReloadSecret(secret.into());
+    let request = HelperRequest { directory: directory.into(), consumer: String::new(), operation };
     match run_helper(yard_executable, &request, RELOAD_TIMEOUT).await {
-        Some(Ok(_)) => Rotation::Switched(reload_method.effect),
-        Some(Err(failure)) => Rotation::Kept(format!("cannot use the new value: {}", failure.why)),
-        None => Rotation::Kept("the server did not respond when the new value was tried".into()),
+        Some(Ok(_)) => RotationOutcome::Switched(reload_method.effect_message),
+        Some(Err(failure)) => {
+            RotationOutcome::NotApplied(format!("cannot use the new value: {}", failure.reason))
+        }
+        None => RotationOutcome::NotApplied(
+            "the server did not respond when the new value was tried".into(),
+        ),
     }
 }

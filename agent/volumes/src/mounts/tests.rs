@@ -1,6 +1,6 @@
 //! Mounts volumes from servers that the tests start. These tests need root.
 
-use super::{HelperRequest, MountRequest, Operation, force, table};
+use super::{HelperRequest, MountRequest, Operation, force_unmount, mount_table};
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -51,7 +51,7 @@ impl Sshd {
         Sshd { directory, port, process }
     }
 
-    fn read(&self, name: &str) -> String {
+    fn read_file(&self, name: &str) -> String {
         fs::read_to_string(self.directory.path().join(name)).unwrap()
     }
 
@@ -59,13 +59,13 @@ impl Sshd {
     fn freeze(&self) {
         let sshd_pid = i32::try_from(self.process.id()).unwrap();
         for pid in yard_agent_base::process::descendants(sshd_pid) {
-            yard_agent_base::process::send(pid, nix::libc::SIGSTOP);
+            yard_agent_base::process::send_signal(pid, nix::libc::SIGSTOP);
         }
     }
 
     /// The server's public key, without its comment.
     fn host_key(&self) -> String {
-        self.read("host.pub").split(' ').take(2).collect::<Vec<_>>().join(" ")
+        self.read_file("host.pub").split(' ').take(2).collect::<Vec<_>>().join(" ")
     }
 }
 
@@ -84,22 +84,22 @@ struct Node {
 }
 
 impl Node {
-    fn base(&self) -> PathBuf {
+    fn volumes_dir(&self) -> PathBuf {
         self.directory.path().join("volumes")
     }
 
     fn execute(&self, volume: &str, consumer: &str, operation: Operation) -> Result<(), String> {
-        let directory = self.base().join(volume).to_string_lossy().into_owned();
-        let result = HelperRequest { directory, user: consumer.into(), task: operation }.execute();
-        result.map(drop).map_err(|failure| failure.why)
+        let directory = self.volumes_dir().join(volume).to_string_lossy().into_owned();
+        let result = HelperRequest { directory, consumer: consumer.into(), operation }.execute();
+        result.map(drop).map_err(|failure| failure.reason)
     }
 
     fn mount_point(&self, volume: &str) -> PathBuf {
-        self.base().join(volume).join("at")
+        self.volumes_dir().join(volume).join("at")
     }
 }
 
-fn mount_task(sshd: &Sshd, path: &Path, host_key: &str) -> Operation {
+fn mount_operation(sshd: &Sshd, path: &Path, host_key: &str) -> Operation {
     let options = [("host_key", host_key), ("port", &sshd.port.to_string())]
         .map(|(name, value)| (name.into(), value.into()))
         .into();
@@ -109,19 +109,19 @@ fn mount_task(sshd: &Sshd, path: &Path, host_key: &str) -> Operation {
         options,
         secret: Some("key".into()),
         target: "d".into(),
-        sub: None,
+        subdirectory: None,
         read_only: false,
-        answers: None,
-        public: false,
+        reachability_capability: None,
+        is_public: false,
     };
-    let credentials = Some(sshd.read("user"));
+    let credentials = Some(sshd.read_file("user"));
     let request = MountRequest {
         spec,
         owner: (NOBODY_ID, NOBODY_ID),
         credentials,
         cgroups: Vec::new(),
-        cache: String::new(),
-        program: None,
+        cache_prefix: String::new(),
+        custom_program: None,
         proxy: None,
     };
     Operation::Mount(Box::new(request))
@@ -130,13 +130,13 @@ fn mount_task(sshd: &Sshd, path: &Path, host_key: &str) -> Operation {
 const RELEASE: Operation = Operation::Release { is_forced: false };
 
 #[test]
-fn a_share_is_mounted_once_and_unmounted_with_its_last_user_as_root() {
+fn a_share_is_mounted_once_and_unmounted_with_its_last_consumer_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     let sshd = Sshd::start();
     let share = tempfile::tempdir().unwrap();
     let node = Node { directory: tempfile::tempdir().unwrap() };
     let mount = |volume, consumer, path: &Path, host_key: &str| {
-        node.execute(volume, consumer, mount_task(&sshd, path, host_key))
+        node.execute(volume, consumer, mount_operation(&sshd, path, host_key))
     };
     let host_key = sshd.host_key();
     for consumer in ["57-0", "58-0"] {
@@ -147,21 +147,21 @@ fn a_share_is_mounted_once_and_unmounted_with_its_last_user_as_root() {
     node.execute("a", "", Operation::Flush).unwrap();
     assert_eq!(fs::read_to_string(share.path().join("made")).unwrap(), "x");
     assert_eq!(node.mount_point("a").join("made").metadata().unwrap().uid(), NOBODY_ID);
-    let entry = table::find(&node.mount_point("a")).unwrap().unwrap();
+    let entry = mount_table::find(&node.mount_point("a")).unwrap().unwrap();
     assert!(entry.options.contains(&"nosuid".into()) && entry.options.contains(&"nodev".into()));
-    let permissions = fs::metadata(node.base()).unwrap().permissions();
+    let permissions = fs::metadata(node.volumes_dir()).unwrap().permissions();
     assert_eq!(permissions, Permissions::from_mode(0o40_700), "only root has access");
     node.execute("a", "57-0", RELEASE).unwrap();
     assert!(node.mount_point("a").join("made").exists(), "the volume has another consumer");
     // A failed mount reports its cause, and leaves no files.
-    let wrong_key = sshd.read("user.pub").split(' ').take(2).collect::<Vec<_>>().join(" ");
+    let wrong_key = sshd.read_file("user.pub").split(' ').take(2).collect::<Vec<_>>().join(" ");
     let error = mount("b", "59-0", share.path(), &wrong_key).unwrap_err();
     assert!(error.contains("host_key must be the server's key"), "{error}");
     let error = mount("c", "59-0", &share.path().join("none"), &host_key).unwrap_err();
     assert!(error.contains("the server has no such directory"), "{error}");
-    assert!(!node.base().join("b").exists() && !node.base().join("c").exists());
+    assert!(!node.volumes_dir().join("b").exists() && !node.volumes_dir().join("c").exists());
     node.execute("a", "58-0", RELEASE).unwrap();
-    assert!(!node.base().exists());
+    assert!(!node.volumes_dir().exists());
     // Releasing again is harmless.
     node.execute("a", "58-0", RELEASE).unwrap();
 }
@@ -178,10 +178,10 @@ fn failing_pending_io_keeps_the_mount_as_root() {
     let mount_status =
         Command::new("mount").args(["-t", "tmpfs", "tmpfs"]).arg(&mount_point).status().unwrap();
     assert!(mount_status.success());
-    let entry = table::find(&mount_point).unwrap().unwrap();
+    let entry = mount_table::find(&mount_point).unwrap().unwrap();
     assert!(
-        !table::is_shared(&entry, &mount_point).unwrap()
-            && !table::is_mounted_in_job(&entry, &mount_point)
+        !mount_table::is_mounted_elsewhere(&entry, &mount_point).unwrap()
+            && !mount_table::is_mounted_in_job(&entry, &mount_point)
     );
     let mut job_command = Command::new("unshare");
     job_command.args(["--mount", "sh", "-c", "mount --bind \"$0\" \"$1\" && echo && exec cat"]);
@@ -194,16 +194,16 @@ fn failing_pending_io_keeps_the_mount_as_root() {
     // The job prints a newline once it has bind-mounted the volume.
     std::io::Read::read_exact(job.stdout.as_mut().unwrap(), &mut [0]).unwrap();
     for _ in 0..2 {
-        force::fail_pending_io(&mount_point).unwrap();
-        assert_eq!(table::find(&mount_point).unwrap().as_ref(), Some(&entry));
+        force_unmount::fail_pending_io(&mount_point).unwrap();
+        assert_eq!(mount_table::find(&mount_point).unwrap().as_ref(), Some(&entry));
         assert!(
-            !table::is_shared(&entry, &mount_point).unwrap()
-                && table::is_mounted_in_job(&entry, &mount_point)
+            !mount_table::is_mounted_elsewhere(&entry, &mount_point).unwrap()
+                && mount_table::is_mounted_in_job(&entry, &mount_point)
         );
     }
     drop(job.stdin.take());
     job.wait().unwrap();
-    assert!(!table::is_mounted_in_job(&entry, &mount_point));
+    assert!(!mount_table::is_mounted_in_job(&entry, &mount_point));
     assert!(Command::new("umount").arg(&mount_point).status().unwrap().success());
 }
 
@@ -214,7 +214,7 @@ fn a_hung_share_can_be_force_unmounted_as_root() {
     let sshd = Sshd::start();
     let share = tempfile::tempdir().unwrap();
     let node = Node { directory: tempfile::tempdir().unwrap() };
-    node.execute("a", "57-0", mount_task(&sshd, share.path(), &sshd.host_key())).unwrap();
+    node.execute("a", "57-0", mount_operation(&sshd, share.path(), &sshd.host_key())).unwrap();
     std::fs::write(share.path().join("file"), "").unwrap();
     sshd.freeze();
     // List a file, not the directory: the empty mount point briefly exists after the unmount.
@@ -222,5 +222,5 @@ fn a_hung_share_can_be_force_unmounted_as_root() {
     let mut blocked_reader = Command::new("ls").arg(file).stderr(Stdio::null()).spawn().unwrap();
     node.execute("a", "57-0", Operation::Release { is_forced: true }).unwrap();
     assert!(!blocked_reader.wait().unwrap().success());
-    assert!(!node.base().exists());
+    assert!(!node.volumes_dir().exists());
 }

@@ -4,7 +4,7 @@
 //! whether the file is *dirty*: not uploaded yet. Only state files are read here: nothing touches
 //! the mount, which may hang.
 
-use super::{BINDS, Binds, Source, kind};
+use super::{BIND_LIST_FILE, BindList, BindSource, kind};
 use serde_json::Value;
 use std::fs;
 use std::io::ErrorKind;
@@ -12,11 +12,11 @@ use std::path::{Path, PathBuf};
 
 /// The uploads that a checkpoint waits for.
 #[derive(Debug, Default)]
-pub struct Uploads {
+pub struct PendingUploads {
     /// The files to wait for.
-    pending: Vec<DirtyFile>,
+    files: Vec<DirtyFile>,
     /// A file of the checkpoint that the job has not closed. Its upload starts only after that.
-    pub still_open: Option<PathBuf>,
+    pub open_checkpoint_file: Option<PathBuf>,
 }
 
 /// A cached file that is not uploaded yet.
@@ -27,7 +27,7 @@ struct DirtyFile {
     modified_at: Value,
 }
 
-impl Uploads {
+impl PendingUploads {
     /// Finds the pending uploads of the assignment in `shim_dir`. `list_job_pids` lists its
     /// processes.
     ///
@@ -37,20 +37,23 @@ impl Uploads {
         shim_dir: &Path,
         checkpoint: Option<&Path>,
         list_job_pids: impl FnOnce() -> Vec<i32>,
-    ) -> Uploads {
-        let bytes = fs::read(shim_dir.join(BINDS)).unwrap_or_default();
-        let Ok(bind_list) = minicbor::decode::<Binds>(&bytes) else { return Uploads::default() };
+    ) -> PendingUploads {
+        let bytes = fs::read(shim_dir.join(BIND_LIST_FILE)).unwrap_or_default();
+        let Ok(bind_list) = minicbor::decode::<BindList>(&bytes) else {
+            return PendingUploads::default();
+        };
         let mut dirty_by_mount = Vec::new();
-        for bind in bind_list.mounts.iter().filter(|bind| !bind.read_only) {
-            let Source::Volume(directory) = &bind.source else { continue };
-            let target = Path::new(&bind_list.scratch).join(&bind.target);
-            let states_dir = kind::upload_states(Path::new(directory));
-            dirty_by_mount
-                .extend(dirty_files(&states_dir).into_iter().map(|file| (target.clone(), file)));
+        for bind in bind_list.mounts.iter().filter(|bind| !bind.is_read_only) {
+            let BindSource::Volume(directory) = &bind.source else { continue };
+            let target = Path::new(&bind_list.scratch_dir).join(&bind.target);
+            let states_dir = kind::upload_states_dir(Path::new(directory));
+            dirty_by_mount.extend(
+                find_dirty_files(&states_dir).into_iter().map(|file| (target.clone(), file)),
+            );
         }
         let open_paths =
-            if dirty_by_mount.is_empty() { Vec::new() } else { open_files(&list_job_pids()) };
-        Uploads::select(dirty_by_mount, &open_paths, checkpoint)
+            if dirty_by_mount.is_empty() { Vec::new() } else { list_open_files(&list_job_pids()) };
+        PendingUploads::select(dirty_by_mount, &open_paths, checkpoint)
     }
 
     /// Selects the files to wait for. `dirty_by_mount` pairs each file with its volume's path in
@@ -59,8 +62,8 @@ impl Uploads {
         dirty_by_mount: Vec<(PathBuf, DirtyFile)>,
         open_paths: &[PathBuf],
         checkpoint: Option<&Path>,
-    ) -> Uploads {
-        let mut uploads = Uploads::default();
+    ) -> PendingUploads {
+        let mut uploads = PendingUploads::default();
         for (target, DirtyFile { state_path, modified_at }) in dirty_by_mount {
             // Skip Trainyard's own files, such as the record of the previous checkpoint report.
             if state_path
@@ -78,11 +81,11 @@ impl Uploads {
             };
             match open_paths.iter().find(is_this_file) {
                 Some(path) if checkpoint.is_some_and(|checkpoint| path.starts_with(checkpoint)) => {
-                    uploads.still_open = Some(path.clone());
-                    uploads.pending.push(DirtyFile { state_path, modified_at: Value::Null });
+                    uploads.open_checkpoint_file = Some(path.clone());
+                    uploads.files.push(DirtyFile { state_path, modified_at: Value::Null });
                 }
                 Some(_) => {}
-                None => uploads.pending.push(DirtyFile { state_path, modified_at }),
+                None => uploads.files.push(DirtyFile { state_path, modified_at }),
             }
         }
         uploads
@@ -91,17 +94,17 @@ impl Uploads {
     /// Forgets the files that need no more waiting, and returns whether none remains. A file that
     /// the job has deleted or rewritten meanwhile is not waited for: a file that changes every
     /// second is never uploaded.
-    pub fn are_done(&mut self) -> bool {
-        while let Some(DirtyFile { state_path, modified_at }) = self.pending.last() {
+    pub fn poll_done(&mut self) -> bool {
+        while let Some(DirtyFile { state_path, modified_at }) = self.files.last() {
             let is_unchanged = |current_modified_at: Value| {
                 current_modified_at.is_null()
                     || modified_at.is_null()
                     || current_modified_at == *modified_at
             };
-            if modified_if_dirty(state_path).is_some_and(is_unchanged) {
+            if modified_at_if_dirty(state_path).is_some_and(is_unchanged) {
                 return false;
             }
-            self.pending.pop();
+            self.files.pop();
         }
         true
     }
@@ -110,7 +113,7 @@ impl Uploads {
 /// The files of the volume in `directory` that are not uploaded yet, as sorted `BUCKET/PATH`.
 #[must_use]
 pub fn pending_files(directory: &str) -> Vec<String> {
-    let states_dir = kind::upload_states(Path::new(directory));
+    let states_dir = kind::upload_states_dir(Path::new(directory));
     let to_bucket_path = |file: DirtyFile| {
         // The first component is the name of rclone's remote.
         let path: PathBuf =
@@ -118,14 +121,14 @@ pub fn pending_files(directory: &str) -> Vec<String> {
         Some(path.to_string_lossy().into_owned())
     };
     let mut bucket_paths: Vec<String> =
-        dirty_files(&states_dir).into_iter().filter_map(to_bucket_path).collect();
+        find_dirty_files(&states_dir).into_iter().filter_map(to_bucket_path).collect();
     bucket_paths.sort();
     bucket_paths
 }
 
 /// The modification time in a state file; `None` if the cached file is uploaded or deleted. The
 /// time is null while rclone is rewriting the state file.
-fn modified_if_dirty(state_path: &Path) -> Option<Value> {
+fn modified_at_if_dirty(state_path: &Path) -> Option<Value> {
     let bytes = match fs::read(state_path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return None,
         bytes => bytes.unwrap_or_default(),
@@ -134,14 +137,14 @@ fn modified_if_dirty(state_path: &Path) -> Option<Value> {
     (state["Dirty"] != false).then(|| state["ModTime"].clone())
 }
 
-fn dirty_files(states_dir: &Path) -> Vec<DirtyFile> {
+fn find_dirty_files(states_dir: &Path) -> Vec<DirtyFile> {
     let mut directories = vec![states_dir.to_path_buf()];
     let mut files = Vec::new();
     while let Some(directory) = directories.pop() {
         for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
             if entry.file_type().is_ok_and(|file_type| file_type.is_dir()) {
                 directories.push(entry.path());
-            } else if let Some(modified_at) = modified_if_dirty(&entry.path()) {
+            } else if let Some(modified_at) = modified_at_if_dirty(&entry.path()) {
                 files.push(DirtyFile { state_path: entry.path(), modified_at });
             }
         }
@@ -151,7 +154,7 @@ fn dirty_files(states_dir: &Path) -> Vec<DirtyFile> {
 
 /// The paths of the files that these processes have open. Reading a link in `/proc` does not touch
 /// the file that it refers to, so this cannot hang.
-fn open_files(pids: &[i32]) -> Vec<PathBuf> {
+fn list_open_files(pids: &[i32]) -> Vec<PathBuf> {
     let fd_directories = pids.iter().filter_map(|pid| fs::read_dir(format!("/proc/{pid}/fd")).ok());
     fd_directories
         .flatten()
@@ -178,8 +181,8 @@ mod tests {
         };
         let find_uploads = |open_path: &str| {
             let dirty_by_mount =
-                dirty_files(states_dir.path()).into_iter().map(|file| ("/data".into(), file));
-            Uploads::select(
+                find_dirty_files(states_dir.path()).into_iter().map(|file| ("/data".into(), file));
+            PendingUploads::select(
                 dirty_by_mount.collect(),
                 &[open_path.into()],
                 Some(Path::new("/data/ck")),
@@ -189,15 +192,18 @@ mod tests {
         for name in ["ck/weights", "log", "metrics"] {
             write_state(name, is_dirty, 1);
         }
-        assert_eq!(find_uploads("/data/ck/weights").still_open, Some("/data/ck/weights".into()));
+        assert_eq!(
+            find_uploads("/data/ck/weights").open_checkpoint_file,
+            Some("/data/ck/weights".into())
+        );
         let mut uploads = find_uploads("/data/log");
-        assert!(uploads.still_open.is_none() && !uploads.are_done());
+        assert!(uploads.open_checkpoint_file.is_none() && !uploads.poll_done());
         // The job rewrites one file, and rclone has truncated the state file of another.
         write_state("metrics", is_dirty, 2);
         fs::write(state_path("ck/weights"), "").unwrap();
-        assert!(!uploads.are_done(), "a state file that is being rewritten proves nothing");
+        assert!(!uploads.poll_done(), "a state file that is being rewritten proves nothing");
         let is_dirty = false;
         write_state("ck/weights", is_dirty, 1);
-        assert!(uploads.are_done());
+        assert!(uploads.poll_done());
     }
 }

@@ -6,12 +6,12 @@
 //! mount that uses the volume) as a file in `uses/`, so that no other helper removes the volume's
 //! directory meanwhile. Probes and flushes hold no lock, since they may hang.
 
-use super::bind::Failure;
-use super::client_log::{self, LOG};
-use super::force;
+use super::bind::MountFailure;
+use super::client_log::{self, CLIENT_LOG_FILE};
+use super::client_record::{CLIENT_RECORD_FILE, ClientRecord};
+use super::force_unmount;
 use super::kind::{self, PreparedClient};
-use super::running::{RUNNING, Running};
-use super::table::{self, MountEntry};
+use super::mount_table::{self, MountEntry};
 use crate::proxy::Proxy;
 use minicbor::{Decode, Encode};
 use nix::errno::Errno;
@@ -33,9 +33,9 @@ pub(super) const MOUNT_POINT_DIR: &str = "at";
 /// The file that holds a volume's spec.
 pub const SPEC_FILE: &str = "what";
 /// The phrase that describes a volume whose server does not respond.
-pub const UNRESPONSIVE: &str = "does not answer";
+pub const PROBLEM_UNRESPONSIVE: &str = "does not answer";
 /// The phrase that describes a volume whose server rejects its credentials.
-pub(super) const REJECTED: &str = "refuses its credentials";
+pub(super) const PROBLEM_CREDENTIALS_REJECTED: &str = "refuses its credentials";
 /// How often to check whether a client has mounted its volume, or whether a lock is free.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// How long a forced unmount waits for the volume's lock, whose holder may hang.
@@ -50,10 +50,10 @@ pub struct HelperRequest {
     /// The tag of the assignment, or the name of the temporary mount, that uses the volume. Only
     /// mounts and releases need it.
     #[n(1)]
-    pub user: String,
+    pub consumer: String,
     /// What to do with the volume.
     #[n(2)]
-    pub task: Operation,
+    pub operation: Operation,
 }
 
 /// An operation on a volume.
@@ -77,23 +77,26 @@ pub enum Operation {
     Flush,
     /// Passes a new value of the volume's secret to the client.
     #[n(4)]
-    Reload(#[n(0)] String),
+    ReloadSecret(#[n(0)] String),
 }
 
 /// The size of a volume and its free space.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Capacity {
     /// The total size.
-    pub bytes: u64,
+    pub total_bytes: u64,
     /// The free space.
-    pub free: u64,
+    pub free_bytes: u64,
 }
 
 impl Capacity {
     /// Parses the output of a probe.
-    pub fn read(text: &str) -> Option<Capacity> {
+    pub fn parse(text: &str) -> Option<Capacity> {
         let (total_bytes, free_bytes) = text.trim().split_once(' ')?;
-        Some(Capacity { bytes: total_bytes.parse().ok()?, free: free_bytes.parse().ok()? })
+        Some(Capacity {
+            total_bytes: total_bytes.parse().ok()?,
+            free_bytes: free_bytes.parse().ok()?,
+        })
     }
 }
 
@@ -116,10 +119,10 @@ pub struct MountRequest {
     /// The path prefix of the client's write-back cache, on the agent's disk.
     #[n(4)]
     #[cbor(default)]
-    pub cache: String,
+    pub cache_prefix: String,
     /// The program of a custom volume.
     #[n(5)]
-    pub program: Option<String>,
+    pub custom_program: Option<String>,
     /// The node's proxy for buckets.
     #[n(6)]
     pub proxy: Option<Proxy>,
@@ -137,13 +140,13 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
         io::stdin().read_to_end(&mut request_bytes).map_err(|error| error.to_string());
     let request = read_result
         .and_then(|_| minicbor::decode(&request_bytes).map_err(|error| error.to_string()));
-    match request.map_err(Failure::from).and_then(|request: HelperRequest| request.execute()) {
-        Ok(Some(Capacity { bytes: total_bytes, free: free_bytes })) => {
+    match request.map_err(MountFailure::from).and_then(|request: HelperRequest| request.execute()) {
+        Ok(Some(Capacity { total_bytes, free_bytes })) => {
             println!("{total_bytes} {free_bytes}");
             ExitCode::SUCCESS
         }
         Ok(None) => ExitCode::SUCCESS,
-        Err(Failure { why: reason, is_job_fault }) => {
+        Err(MountFailure { reason, is_job_fault }) => {
             eprintln!("{reason}");
             if is_job_fault { ExitCode::from(EXIT_JOB_ERROR) } else { ExitCode::FAILURE }
         }
@@ -155,27 +158,27 @@ fn kill_self_after(delay: Duration) {
     let kill_group = move || {
         std::thread::sleep(delay);
         // Pid 0 addresses the caller's own process group.
-        process::send(0, nix::libc::SIGKILL);
+        process::send_signal(0, nix::libc::SIGKILL);
     };
     // If the thread cannot be spawned, the agent's own timeout still applies.
     let _ = std::thread::Builder::new().name("yard-end".into()).spawn(kill_group);
 }
 
 impl HelperRequest {
-    pub(super) fn execute(&self) -> Result<Option<Capacity>, Failure> {
-        let volume = Volume { directory: Path::new(&self.directory) };
-        match &self.task {
+    pub(super) fn execute(&self) -> Result<Option<Capacity>, MountFailure> {
+        let volume = VolumeDirectory { directory: Path::new(&self.directory) };
+        match &self.operation {
             Operation::Mount(request) => {
-                let mount_result = volume.mount(&self.user, request);
+                let mount_result = volume.mount(&self.consumer, request);
                 if mount_result.is_err() {
                     // Clean up the partial mount, unless the volume has other consumers.
                     let is_forced = false;
-                    let _ = volume.release(&self.user, is_forced);
+                    let _ = volume.release(&self.consumer, is_forced);
                 }
                 mount_result.map(|()| None)
             }
             Operation::Release { is_forced } => {
-                volume.release(&self.user, *is_forced)?;
+                volume.release(&self.consumer, *is_forced)?;
                 Ok(None)
             }
             Operation::Probe => Ok(volume.probe()?),
@@ -183,21 +186,21 @@ impl HelperRequest {
                 volume.flush()?;
                 Ok(None)
             }
-            Operation::Reload(secret) => volume.reload(secret).map(|()| None),
+            Operation::ReloadSecret(secret) => volume.reload_secret(secret).map(|()| None),
         }
     }
 }
 
 /// The directory of a volume, with its mount point, its consumers and the files of its client.
 #[derive(Clone, Copy)]
-pub(super) struct Volume<'a> {
+pub(super) struct VolumeDirectory<'a> {
     directory: &'a Path,
 }
 
-impl<'a> Volume<'a> {
+impl<'a> VolumeDirectory<'a> {
     #[cfg(test)]
-    pub(super) fn at_directory(directory: &'a Path) -> Volume<'a> {
-        Volume { directory }
+    pub(super) fn new(directory: &'a Path) -> VolumeDirectory<'a> {
+        VolumeDirectory { directory }
     }
 
     /// The path at which the volume is mounted.
@@ -206,64 +209,69 @@ impl<'a> Volume<'a> {
     }
 
     /// The path of a file in the volume's directory, next to the mount point.
-    pub(super) fn file(self, name: &str) -> PathBuf {
+    pub(super) fn file_path(self, name: &str) -> PathBuf {
         self.directory.join(name)
     }
 
     /// Writes a file that only root can read into the volume's directory. Returns its path.
-    pub(super) fn write(self, name: &str, text: &str) -> Result<String, String> {
+    pub(super) fn write_file(self, name: &str, text: &str) -> Result<String, String> {
         let path = self.directory.join(name);
         let mut options = OpenOptions::new();
         let file = options.write(true).create(true).truncate(true).mode(0o600).open(&path);
         let write_result = file.and_then(|mut file| file.write_all(text.as_bytes()));
-        write_result.map_err(io_message("write", &path))?;
+        write_result.map_err(io_error_formatter("write", &path))?;
         Ok(path.to_string_lossy().into_owned())
     }
 
     /// Like [`VolumeDirectory::write_file`], but atomically, for a file that another process may be
     /// reading.
-    pub(super) fn replace(self, name: &str, bytes: impl AsRef<[u8]>) -> Result<String, String> {
-        let path = self.file(name);
-        let temp_path = self.file(&format!("{name}.part"));
+    pub(super) fn replace_file(
+        self,
+        name: &str,
+        bytes: impl AsRef<[u8]>,
+    ) -> Result<String, String> {
+        let path = self.file_path(name);
+        let temp_path = self.file_path(&format!("{name}.part"));
         let mut options = OpenOptions::new();
         let file = options.write(true).create(true).truncate(true).mode(0o600).open(&temp_path);
         let write_result = file.and_then(|mut file| file.write_all(bytes.as_ref()));
         write_result
             .and_then(|()| fs::rename(temp_path, &path))
-            .map_err(io_message("write", &path))?;
+            .map_err(io_error_formatter("write", &path))?;
         Ok(path.to_string_lossy().into_owned())
     }
 
-    fn mount(self, consumer: &str, request: &MountRequest) -> Result<(), Failure> {
+    fn mount(self, consumer: &str, request: &MountRequest) -> Result<(), MountFailure> {
         for cgroup_path in &request.cgroups {
             drop(cgroup::enter(Path::new(cgroup_path)));
         }
-        let is_new_consumer = !self.file(&format!("uses/{consumer}")).exists();
+        let is_new_consumer = !self.file_path(&format!("uses/{consumer}")).exists();
         {
-            let _base_lock = self.lock_base()?;
-            make_base(self.base())?;
-            make_dir(self.directory).map_err(io_message("make", self.directory))?;
+            let _base_lock = self.lock_base_dir()?;
+            create_base_dir(self.base_dir())?;
+            create_private_dir(self.directory)
+                .map_err(io_error_formatter("make", self.directory))?;
             for path in [self.mount_point(), self.directory.join("uses")] {
                 // Do not stat an existing mount point: its server may hang.
                 match DirBuilder::new().mode(0o700).create(&path) {
                     Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
-                        return Err(io_message("make", &path)(error).into());
+                        return Err(io_error_formatter("make", &path)(error).into());
                     }
                     _ => {}
                 }
             }
-            self.write(&format!("uses/{consumer}"), &request.spec.target)?;
+            self.write_file(&format!("uses/{consumer}"), &request.spec.target)?;
             let spec_bytes =
                 minicbor::to_vec(&request.spec).expect("writing to memory does not fail");
-            self.replace(SPEC_FILE, spec_bytes)?;
+            self.replace_file(SPEC_FILE, spec_bytes)?;
         }
         let _volume_lock = self.lock()?;
         if self.is_mounted()? {
             // A mount whose client has died fails every call, and must be replaced.
-            if self.check_client().is_ok() {
+            if self.check_client_alive().is_ok() {
                 if is_new_consumer {
                     self.mark_log_start(consumer)?;
-                    kind::forget_directories(self);
+                    kind::clear_directory_cache(self);
                 }
                 return Ok(());
             }
@@ -272,7 +280,7 @@ impl<'a> Volume<'a> {
         }
         let client = kind::prepare_client(request, self)?;
         let pid = self.start_client(&client)?;
-        self.replace(RUNNING, client.record(request, pid).to_bytes())?;
+        self.replace_file(CLIENT_RECORD_FILE, client.to_record(request, pid).to_bytes())?;
         self.mark_log_start(consumer)?;
         let entry = self.find_mount()?.ok_or_else(|| {
             "the mount client reported success, but nothing is mounted".to_string()
@@ -292,40 +300,45 @@ impl<'a> Volume<'a> {
     /// Records the current length of the client's log, since earlier errors do not concern
     /// `consumer`.
     fn mark_log_start(self, consumer: &str) -> Result<(), String> {
-        let log_len = fs::metadata(self.file(LOG)).map_or(0, |metadata| metadata.len());
-        let path = client_log::start_file(self.directory, consumer);
-        fs::write(&path, log_len.to_string()).map_err(io_message("write", &path))
+        let log_len =
+            fs::metadata(self.file_path(CLIENT_LOG_FILE)).map_or(0, |metadata| metadata.len());
+        let path = client_log::start_offset_file(self.directory, consumer);
+        fs::write(&path, log_len.to_string()).map_err(io_error_formatter("write", &path))
     }
 
     /// Reads the record of the volume's client.
-    pub(super) fn running(self) -> Option<Running> {
-        Running::read(self.directory)
+    pub(super) fn client_record(self) -> Option<ClientRecord> {
+        ClientRecord::read(self.directory)
     }
 
     /// Passes a new secret to the client. The lock prevents writes to a directory that is being
     /// removed.
-    fn reload(self, secret: &str) -> Result<(), Failure> {
+    fn reload_secret(self, secret: &str) -> Result<(), MountFailure> {
         let _volume_lock = self.lock()?;
         let unsupported_message = || "the client cannot reload it".to_string();
-        let record = self.running().ok_or_else(unsupported_message)?;
-        let reload_method = kind::reload_of(&record, secret).ok_or_else(unsupported_message)?;
+        let record = self.client_record().ok_or_else(unsupported_message)?;
+        let reload_method =
+            kind::find_reload_method(&record, secret).ok_or_else(unsupported_message)?;
         let request = MountRequest { credentials: Some(secret.into()), ..record.request.clone() };
         (reload_method.apply)(&record, &request, self)?;
-        self.replace(RUNNING, Running { request, ..record }.to_bytes())?;
+        self.replace_file(CLIENT_RECORD_FILE, ClientRecord { request, ..record }.to_bytes())?;
         Ok(())
     }
 
     /// Starts the client, and waits until the volume is mounted. Returns the client's process id.
-    fn start_client(self, client: &PreparedClient) -> Result<u32, Failure> {
-        let log_path = self.file(LOG);
+    fn start_client(self, client: &PreparedClient) -> Result<u32, MountFailure> {
+        let log_path = self.file_path(CLIENT_LOG_FILE);
         // Append to the log: the other consumers of a mount whose client died keep their offsets in
         // it.
         let start_offset = fs::metadata(&log_path).map_or(0, |metadata| metadata.len());
         let log = OpenOptions::new().append(true).create(true).mode(0o600).open(&log_path);
-        let log = log.map_err(io_message("open", &log_path))?;
-        let stderr_log = log.try_clone().map_err(io_message("open", &log_path))?;
-        let mut command =
-            kind::command(client.program(), &client.invocation.args, &client.invocation.variables);
+        let log = log.map_err(io_error_formatter("open", &log_path))?;
+        let stderr_log = log.try_clone().map_err(io_error_formatter("open", &log_path))?;
+        let mut command = kind::client_command(
+            client.program(),
+            &client.invocation.args,
+            &client.invocation.variables,
+        );
         // Log to a file: a pipe would stay open for as long as the client's daemon runs.
         command.stdout(log).stderr(stderr_log);
         let to_message = |error| format!("{}: {error}", client.program());
@@ -340,7 +353,7 @@ impl<'a> Volume<'a> {
                 }
                 None if client.stays_in_foreground()
                     && self.is_mounted()?
-                    && self.check_client().is_ok() =>
+                    && self.check_client_alive().is_ok() =>
                 {
                     break true;
                 }
@@ -350,7 +363,7 @@ impl<'a> Volume<'a> {
         if is_ready {
             return Ok(process.id());
         }
-        Err(client.failure(&client_log::read_from(self.directory, start_offset)))
+        Err(client.explain_failure(&client_log::read_from_offset(self.directory, start_offset)))
     }
 
     /// Removes a consumer. After the last one, unmounts the volume and removes its directory.
@@ -368,26 +381,27 @@ impl<'a> Volume<'a> {
             }
         };
         let _ = fs::remove_file(self.directory.join("uses").join(consumer));
-        let _ = fs::remove_file(client_log::start_file(self.directory, consumer));
-        if self.is_used() {
+        let _ = fs::remove_file(client_log::start_offset_file(self.directory, consumer));
+        if self.has_consumers() {
             return Ok(());
         }
         self.unmount(is_forced)?;
         if !is_forced {
             // This may take long, so do it while only this volume is locked.
-            kind::remove_cache(self).map_err(io_message("remove the cache of", self.directory))?;
+            kind::remove_cache(self)
+                .map_err(io_error_formatter("remove the cache of", self.directory))?;
         }
-        let _base_lock = self.lock_base()?;
+        let _base_lock = self.lock_base_dir()?;
         // Another helper may have recorded a consumer meanwhile, and be waiting for the volume's
         // lock.
-        if !self.is_used() && !self.is_mounted()? {
-            self.remove().map_err(io_message("remove", self.directory))?;
+        if !self.has_consumers() && !self.is_mounted()? {
+            self.remove().map_err(io_error_formatter("remove", self.directory))?;
         }
         Ok(())
     }
 
     /// Checks that the mount's client is alive.
-    fn check_client(self) -> Result<(), String> {
+    fn check_client_alive(self) -> Result<(), String> {
         let stats = nix::sys::statvfs::statvfs(&self.mount_point());
         stats.map(drop).map_err(|errno| format!("the volume is disconnected: {}", errno.desc()))
     }
@@ -409,22 +423,25 @@ impl<'a> Volume<'a> {
         let stats = stats.map_err(|errno| describe_problem(errno.into(), entry))?;
         // Many clients answer `statvfs` without contacting their server, so send a real request
         // too.
-        match self.running().filter(|record| record.check.is_some()) {
+        match self.client_record().filter(|record| record.check_args.is_some()) {
             Some(record) => kind::probe_server(&record)?,
-            None => self.look_up_new_name(entry)?,
+            None => self.look_up_uncached_name(entry)?,
         }
         let to_bytes = |blocks: u64| blocks.saturating_mul(stats.fragment_size());
-        Ok(Capacity { bytes: to_bytes(stats.blocks()), free: to_bytes(stats.blocks_available()) })
+        Ok(Capacity {
+            total_bytes: to_bytes(stats.blocks()),
+            free_bytes: to_bytes(stats.blocks_available()),
+        })
     }
 
     /// Looks up a unique file name, which no client can have cached.
-    fn look_up_new_name(self, entry: &MountEntry) -> Result<(), String> {
+    fn look_up_uncached_name(self, entry: &MountEntry) -> Result<(), String> {
         let now_wall_ns =
             SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
         let name = format!(".yard-look-{}-{now_wall_ns}", std::process::id());
         match fs::symlink_metadata(self.mount_point().join(name)) {
             // s3fs reports a name as an existing file if the server answers with status 403.
-            Ok(_) if entry.kind == "fuse.s3fs" => Err(REJECTED.into()),
+            Ok(_) if entry.fs_type == "fuse.s3fs" => Err(PROBLEM_CREDENTIALS_REJECTED.into()),
             Err(error) if !is_healthy_response(&error, entry) => {
                 Err(describe_problem(error, entry))
             }
@@ -438,15 +455,16 @@ impl<'a> Volume<'a> {
                 "the volume was already unmounted because its server did not respond".into()
             );
         }
-        let mount_dir =
-            File::open(self.mount_point()).map_err(io_message("open", &self.mount_point()))?;
+        let mount_dir = File::open(self.mount_point())
+            .map_err(io_error_formatter("open", &self.mount_point()))?;
         let sync_result = nix::unistd::syncfs(&mount_dir);
-        sync_result.map_err(|errno| io_message("write to", &self.mount_point())(errno.into()))?;
-        kind::flush(self);
+        sync_result
+            .map_err(|errno| io_error_formatter("write to", &self.mount_point())(errno.into()))?;
+        kind::wait_for_uploads(self);
         Ok(())
     }
 
-    fn is_used(self) -> bool {
+    fn has_consumers(self) -> bool {
         let consumer_files = fs::read_dir(self.directory.join("uses"));
         consumer_files.is_ok_and(|mut consumer_files| consumer_files.next().is_some())
     }
@@ -457,7 +475,8 @@ impl<'a> Volume<'a> {
 
     /// The topmost mount at the volume's mount point.
     fn find_mount(self) -> Result<Option<MountEntry>, String> {
-        table::find(&self.mount_point()).map_err(io_message("read", &self.mount_point()))
+        mount_table::find(&self.mount_point())
+            .map_err(io_error_formatter("read", &self.mount_point()))
     }
 
     /// Deletes the volume's files one by one, so that nothing is ever deleted inside a mount.
@@ -470,13 +489,13 @@ impl<'a> Volume<'a> {
         }
         fs::remove_dir(self.directory)?;
         // After the last volume, remove the base directory too.
-        if fs::read_dir(self.base())?.next().is_none() {
+        if fs::read_dir(self.base_dir())?.next().is_none() {
             // Detach lazily, since this process still has its lock file open there.
-            umount2(self.base(), MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW)?;
-            fs::remove_dir(self.base())?;
+            umount2(self.base_dir(), MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW)?;
+            fs::remove_dir(self.base_dir())?;
             // A helper that waits for this lock notices the removal, and creates everything again.
-            fs::remove_file(self.base().with_extension("lock"))?;
-            let _ = self.base().parent().map(fs::remove_dir);
+            fs::remove_file(self.base_dir().with_extension("lock"))?;
+            let _ = self.base_dir().parent().map(fs::remove_dir);
         }
         Ok(())
     }
@@ -486,7 +505,7 @@ impl<'a> Volume<'a> {
         for _ in 0..STACKED_MOUNTS_MAX {
             let Some(entry) = self.find_mount()? else { return Ok(()) };
             if is_forced {
-                force::detach(&mount_point, &entry, self.is_used())?;
+                force_unmount::detach(&mount_point, &entry, self.has_consumers())?;
                 continue;
             }
             let result = match umount2(&mount_point, MntFlags::UMOUNT_NOFOLLOW) {
@@ -495,13 +514,13 @@ impl<'a> Volume<'a> {
                 Err(Errno::EBUSY) => umount2(&mount_point, MntFlags::MNT_DETACH),
                 result => result,
             };
-            result.map_err(|errno| io_message("unmount", &mount_point)(errno.into()))?;
+            result.map_err(|errno| io_error_formatter("unmount", &mount_point)(errno.into()))?;
         }
         Err(format!("cannot unmount {}: too many stacked mounts", mount_point.display()))
     }
 
     /// The *base directory*: the parent of all volume directories.
-    fn base(self) -> &'a Path {
+    fn base_dir(self) -> &'a Path {
         self.directory.parent().unwrap_or(self.directory)
     }
 
@@ -509,7 +528,7 @@ impl<'a> Volume<'a> {
     /// mount.
     fn lock(self) -> Result<File, String> {
         let path = self.directory.join("lock");
-        lock(&path).map_err(io_message("lock", &path))
+        lock_file(&path).map_err(io_error_formatter("lock", &path))
     }
 
     /// Takes the volume's lock; returns `None` if its holder hangs. A forced unmount tries this
@@ -519,7 +538,7 @@ impl<'a> Volume<'a> {
         let path = self.directory.join("lock");
         let deadline = Instant::now() + FORCED_LOCK_TIMEOUT;
         loop {
-            let file = open_lock(&path).ok()?;
+            let file = open_lock_file(&path).ok()?;
             match file.try_lock() {
                 Ok(()) if is_same_file(&path, &file) => return Some(file),
                 _ if Instant::now() > deadline => return None,
@@ -529,14 +548,16 @@ impl<'a> Volume<'a> {
     }
 
     /// Takes the lock of the base directory, which is held briefly to create or remove directories.
-    fn lock_base(self) -> Result<File, String> {
-        let path = self.base().with_extension("lock");
+    fn lock_base_dir(self) -> Result<File, String> {
+        let path = self.base_dir().with_extension("lock");
         loop {
-            path.parent().map_or(Ok(()), make_dir).map_err(io_message("make", &path))?;
-            match lock(&path) {
+            path.parent()
+                .map_or(Ok(()), create_private_dir)
+                .map_err(io_error_formatter("make", &path))?;
+            match lock_file(&path) {
                 // The helper that released the last volume has removed the directory meanwhile.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                lock_result => return lock_result.map_err(io_message("lock", &path)),
+                lock_result => return lock_result.map_err(io_error_formatter("lock", &path)),
             }
         }
     }
@@ -558,8 +579,12 @@ fn describe_problem(error: io::Error, entry: &MountEntry) -> String {
     match error.raw_os_error().map(Errno::from_raw) {
         Some(Errno::ENOTCONN | Errno::ECONNABORTED) => "has lost its client".into(),
         Some(Errno::ESTALE) => "has a stale file handle".into(),
-        Some(Errno::EACCES | Errno::EPERM) if entry.is_single_user() => REJECTED.into(),
-        Some(Errno::ETIMEDOUT | Errno::EHOSTDOWN | Errno::EHOSTUNREACH) => UNRESPONSIVE.into(),
+        Some(Errno::EACCES | Errno::EPERM) if entry.is_single_user() => {
+            PROBLEM_CREDENTIALS_REJECTED.into()
+        }
+        Some(Errno::ETIMEDOUT | Errno::EHOSTDOWN | Errno::EHOSTUNREACH) => {
+            PROBLEM_UNRESPONSIVE.into()
+        }
         Some(errno) => format!("fails: {}", errno.desc()),
         None => format!("fails: {error}"),
     }
@@ -567,9 +592,9 @@ fn describe_problem(error: io::Error, entry: &MountEntry) -> String {
 
 /// Creates the base directory of all volumes: a tmpfs with shared propagation. So an unmount there
 /// propagates to the mount namespaces of all jobs, which would otherwise keep the mount.
-fn make_base(base_dir: &Path) -> Result<(), String> {
-    make_dir(base_dir).map_err(io_message("make", base_dir))?;
-    if table::find(base_dir).map_err(io_message("read", base_dir))?.is_some() {
+fn create_base_dir(base_dir: &Path) -> Result<(), String> {
+    create_private_dir(base_dir).map_err(io_error_formatter("make", base_dir))?;
+    if mount_table::find(base_dir).map_err(io_error_formatter("read", base_dir))?.is_some() {
         return Ok(());
     }
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
@@ -577,17 +602,17 @@ fn make_base(base_dir: &Path) -> Result<(), String> {
     let result = mount(Some("tmpfs"), base_dir, Some("tmpfs"), flags, options);
     const NONE: Option<&str> = None;
     let result = result.and_then(|()| mount(NONE, base_dir, NONE, MsFlags::MS_SHARED, NONE));
-    result.map_err(|errno| io_message("mount", base_dir)(errno.into()))
+    result.map_err(|errno| io_error_formatter("mount", base_dir)(errno.into()))
 }
 
-fn make_dir(path: &Path) -> io::Result<()> {
+fn create_private_dir(path: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(path)
 }
 
 /// Waits for the lock of a file. Retries if another helper has removed the file meanwhile.
-fn lock(path: &Path) -> io::Result<File> {
+fn lock_file(path: &Path) -> io::Result<File> {
     loop {
-        let file = open_lock(path)?;
+        let file = open_lock_file(path)?;
         file.lock()?;
         if is_same_file(path, &file) {
             return Ok(file);
@@ -595,7 +620,7 @@ fn lock(path: &Path) -> io::Result<File> {
     }
 }
 
-fn open_lock(path: &Path) -> io::Result<File> {
+fn open_lock_file(path: &Path) -> io::Result<File> {
     OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(path)
 }
 
@@ -606,7 +631,10 @@ fn is_same_file(path: &Path, file: &File) -> bool {
 }
 
 /// Returns a function that turns an I/O error into the message `cannot <action> <path>: <error>`.
-pub(super) fn io_message(action: &'static str, path: &Path) -> impl Fn(io::Error) -> String {
+pub(super) fn io_error_formatter(
+    action: &'static str,
+    path: &Path,
+) -> impl Fn(io::Error) -> String {
     let path = path.to_path_buf();
     move |error| format!("cannot {action} {}: {error}", path.display())
 }

@@ -90,7 +90,7 @@ pub struct DrainArgs {
     pub after: Option<DurationMs>,
     /// Start the drain at this time, e.g. 2027-01-31T08:00+01:00, or "mon 09:00" in your time
     /// zone; until then, only jobs that will finish in time start
-    #[arg(long, value_name = "TIME", conflicts_with = "after", value_parser = start_time)]
+    #[arg(long, value_name = "TIME", conflicts_with = "after", value_parser = parse_start_time)]
     pub at: Option<Time>,
     /// Evict jobs that still run this long after the drain starts [default: let them finish]
     #[arg(long, value_name = "DURATION")]
@@ -104,7 +104,7 @@ pub struct DrainArgs {
 }
 
 /// Parses the start time of a drain or a reservation, ignoring case.
-pub(crate) fn start_time(text: &str) -> Result<Time, String> {
+pub(crate) fn parse_start_time(text: &str) -> Result<Time, String> {
     Time::parse(&text.to_lowercase(), Direction::Future)
 }
 
@@ -219,7 +219,7 @@ pub enum QueueCommand {
         #[command(flatten)]
         queue: QueueArgs,
         #[command(flatten)]
-        limits: LimitArgs,
+        limits: QuotaArgs,
         /// Apply the quotas to each user's jobs in the queue instead of the whole queue
         #[arg(long)]
         each_user: bool,
@@ -266,7 +266,7 @@ pub struct QueueArgs {
 
 /// Quotas of a user, queue or workspace.
 #[derive(Debug, Default, Args)]
-pub struct LimitArgs {
+pub struct QuotaArgs {
     /// Quota on the number of unfinished jobs; `none` restores the default
     #[arg(long, value_name = "N")]
     pub jobs_max: Option<String>,
@@ -300,7 +300,7 @@ pub enum WorkspaceCommand {
         /// Workspace name
         workspace: String,
         #[command(flatten)]
-        limits: LimitArgs,
+        limits: QuotaArgs,
     },
     /// Delete an empty workspace
     Rm {

@@ -73,7 +73,7 @@ pub struct UninstallArgs {
 
 /// The locations of a coordinator's configuration and data.
 #[derive(Debug, Args)]
-pub struct SettingsArgs {
+pub struct CoordinatorPathArgs {
     /// Configuration file [default: /etc/yard/coordinator.toml, if it exists]
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
@@ -84,13 +84,13 @@ pub struct SettingsArgs {
 
 /// The advertised address and the local files of a new coordinator.
 #[derive(Debug, Args)]
-pub struct PlaceArgs {
+pub struct NewCoordinatorArgs {
     /// Address at which other machines reach this coordinator; for a restore, use a former
     /// coordinator's [default: the host name and the listening port]
     #[arg(long, value_name = "HOST:PORT")]
     pub address: Option<String>,
     #[command(flatten)]
-    pub settings: SettingsArgs,
+    pub settings: CoordinatorPathArgs,
 }
 
 #[derive(Debug, Args)]
@@ -101,7 +101,7 @@ pub struct CoordinatorJoinArgs {
     /// Token from `yard cluster token`; `-` reads it from stdin, which hides it from `ps`
     pub token: String,
     #[command(flatten)]
-    pub place: PlaceArgs,
+    pub place: NewCoordinatorArgs,
     /// How long to retry while no coordinator is reachable
     #[arg(long, value_name = "DURATION", default_value = "1m")]
     pub patience: DurationMs,
@@ -119,22 +119,22 @@ pub struct CoordinatorLoginArgs {
     #[arg(long, default_value = "default", value_name = "NAME")]
     pub name: String,
     #[command(flatten)]
-    pub settings: SettingsArgs,
+    pub settings: CoordinatorPathArgs,
 }
 
 #[derive(Debug, Args)]
 pub struct CoordinatorAddressArgs {
     /// New addresses: HOST:PORT for this coordinator, ID=HOST:PORT for others [default: print the
     /// stored addresses]
-    #[arg(value_name = "[ID=]HOST:PORT", value_parser = new_address)]
+    #[arg(value_name = "[ID=]HOST:PORT", value_parser = parse_coordinator_address)]
     pub addresses: Vec<(Option<u64>, String)>,
     #[command(flatten)]
-    pub settings: SettingsArgs,
+    pub settings: CoordinatorPathArgs,
 }
 
 /// Parses `[ID=]HOST:PORT` into a coordinator id and an address. The id is `None` if it is omitted,
 /// which selects the local coordinator.
-fn new_address(text: &str) -> Result<(Option<u64>, String), String> {
+fn parse_coordinator_address(text: &str) -> Result<(Option<u64>, String), String> {
     match text.split_once('=') {
         None => Ok((None, text.into())),
         Some((id, address)) => match id.parse() {
@@ -150,7 +150,7 @@ pub struct CoordinatorRestoreArgs {
     /// the quorum is permanently lost
     pub file: PathBuf,
     #[command(flatten)]
-    pub place: PlaceArgs,
+    pub place: NewCoordinatorArgs,
     /// Do not ask for confirmation
     #[arg(long, short)]
     pub yes: bool,
@@ -186,7 +186,7 @@ pub struct CoordinatorExtractArgs {
 #[derive(Debug, Args)]
 pub struct CoordinatorResetArgs {
     #[command(flatten)]
-    pub settings: SettingsArgs,
+    pub settings: CoordinatorPathArgs,
     /// Do not ask for confirmation
     #[arg(long, short)]
     pub yes: bool,
@@ -198,7 +198,7 @@ pub struct CoordinatorInitArgs {
     #[arg(value_name = "HOST:PORT")]
     pub address: String,
     #[command(flatten)]
-    pub settings: SettingsArgs,
+    pub settings: CoordinatorPathArgs,
     /// User name of the first administrator
     #[arg(long, default_value = "admin")]
     pub admin: String,
@@ -214,7 +214,7 @@ pub struct CoordinatorInitArgs {
 #[derive(Debug, Args)]
 pub struct CoordinatorRunArgs {
     #[command(flatten)]
-    pub settings: SettingsArgs,
+    pub settings: CoordinatorPathArgs,
     /// IP address and port to listen on [default: from the configuration]
     #[arg(long, value_name = "ADDRESS:PORT")]
     pub listen: Option<SocketAddr>,
@@ -346,7 +346,7 @@ pub struct DevArgs {
     pub nodes: Option<u16>,
     /// Number of coordinators: 1, 3 or 5; existing ones are kept [default: 1, or the existing
     /// number]
-    #[arg(long, value_name = "N", value_parser = odd)]
+    #[arg(long, value_name = "N", value_parser = parse_coordinator_count)]
     pub coordinators: Option<u16>,
     /// Return once the cluster is up, and leave it running in the background
     #[arg(long)]
@@ -361,7 +361,7 @@ pub struct DevArgs {
 }
 
 /// Parses the number of coordinators, which must be 1, 3 or 5.
-fn odd(text: &str) -> Result<u16, String> {
+fn parse_coordinator_count(text: &str) -> Result<u16, String> {
     match text {
         "1" => Ok(1),
         "3" => Ok(3),

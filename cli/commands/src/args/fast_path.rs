@@ -1,7 +1,7 @@
 //! A fast parser for the commands that scripts run in loops: it builds only the clap definition of
 //! the requested command. Errors and help always come from the complete parser.
 
-use super::{Cli, Command, Global};
+use super::{Cli, Command, GlobalArgs};
 use clap::{Args, FromArgMatches, Subcommand};
 use std::ffi::OsString;
 
@@ -10,34 +10,37 @@ use std::ffi::OsString;
 pub(super) fn parse(arguments: &[OsString]) -> Option<Cli> {
     let command_line = arguments.get(1..)?;
     match command_line.first()?.to_str()? {
-        "run" => single(command_line, Command::Run),
-        "submit" => single(command_line, Command::Submit),
-        "ls" => single(command_line, Command::Ls),
-        "show" => single(command_line, Command::Show),
-        "why" => single(command_line, Command::Why),
-        "logs" => single(command_line, Command::Logs),
-        "wait" => single(command_line, Command::Wait),
-        "cancel" => single(command_line, Command::Cancel),
-        "results" => single(command_line, Command::Results),
-        "metrics" => single(command_line, Command::Metrics),
-        "files" => group(command_line, Command::Files),
-        "node" => group(command_line, Command::Node),
-        "pool" => group(command_line, Command::Pool),
-        "queue" => group(command_line, Command::Queue),
-        "user" => group(command_line, Command::User),
-        "machine" => group(command_line, Command::Machine),
-        "cluster" => group(command_line, Command::Cluster),
+        "run" => parse_command(command_line, Command::Run),
+        "submit" => parse_command(command_line, Command::Submit),
+        "ls" => parse_command(command_line, Command::Ls),
+        "show" => parse_command(command_line, Command::Show),
+        "why" => parse_command(command_line, Command::Why),
+        "logs" => parse_command(command_line, Command::Logs),
+        "wait" => parse_command(command_line, Command::Wait),
+        "cancel" => parse_command(command_line, Command::Cancel),
+        "results" => parse_command(command_line, Command::Results),
+        "metrics" => parse_command(command_line, Command::Metrics),
+        "files" => parse_command_group(command_line, Command::Files),
+        "node" => parse_command_group(command_line, Command::Node),
+        "pool" => parse_command_group(command_line, Command::Pool),
+        "queue" => parse_command_group(command_line, Command::Queue),
+        "user" => parse_command_group(command_line, Command::User),
+        "machine" => parse_command_group(command_line, Command::Machine),
+        "cluster" => parse_command_group(command_line, Command::Cluster),
         _ => None,
     }
 }
 
 /// Parses a command without subcommands, such as `yard ls`.
-fn single<T: Args>(arguments: &[OsString], to_command: fn(T) -> Command) -> Option<Cli> {
+fn parse_command<T: Args>(arguments: &[OsString], to_command: fn(T) -> Command) -> Option<Cli> {
     parse_with(T::augment_args, arguments, to_command)
 }
 
 /// Parses a command with subcommands, such as `yard node`.
-fn group<T: Subcommand>(arguments: &[OsString], to_command: fn(T) -> Command) -> Option<Cli> {
+fn parse_command_group<T: Subcommand>(
+    arguments: &[OsString],
+    to_command: fn(T) -> Command,
+) -> Option<Cli> {
     parse_with(T::augment_subcommands, arguments, to_command)
 }
 
@@ -49,8 +52,8 @@ fn parse_with<T: FromArgMatches>(
     arguments: &[OsString],
     to_command: fn(T) -> Command,
 ) -> Option<Cli> {
-    let parser = add_arguments(Global::augment_args(clap::Command::new("yard")));
+    let parser = add_arguments(GlobalArgs::augment_args(clap::Command::new("yard")));
     let matches = parser.try_get_matches_from(arguments).ok()?;
     let command = to_command(T::from_arg_matches(&matches).ok()?);
-    Some(Cli { global: Global::from_arg_matches(&matches).ok()?, command })
+    Some(Cli { global: GlobalArgs::from_arg_matches(&matches).ok()?, command })
 }

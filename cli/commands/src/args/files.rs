@@ -7,7 +7,7 @@ use yard_sdk::files::FileScope;
 #[derive(Debug, Subcommand)]
 pub enum FilesCommand {
     /// List a directory of a job or volume, merged from all nodes
-    Ls(FilesArgs),
+    Ls(FilesLsArgs),
     /// Download a file or directory from all nodes and tasks; resumes if interrupted
     Get(FilesGetArgs),
     /// Upload a file or directory to a running job or a volume; resumes if interrupted
@@ -19,13 +19,13 @@ pub enum FilesCommand {
 }
 
 #[derive(Debug, Args)]
-pub struct FilesArgs {
+pub struct FilesLsArgs {
     /// Remote path, as JOB:PATH or mount:VOLUME/PATH. A job's paths start with an output name,
     /// `code`, `logs` or `scratch`
     #[arg(value_name = "PLACE", required = true, num_args = 1..=2)]
     pub place: Vec<String>,
     #[command(flatten)]
-    pub spot: FilesSpot,
+    pub spot: FileScopeArgs,
 }
 
 #[derive(Debug, Args)]
@@ -38,7 +38,7 @@ pub struct FilesGetArgs {
     #[arg(long)]
     pub per_node: bool,
     #[command(flatten)]
-    pub spot: FilesSpot,
+    pub spot: FileScopeArgs,
 }
 
 #[derive(Debug, Args)]
@@ -50,7 +50,7 @@ pub struct FilesPutArgs {
     #[arg(value_name = "PLACE")]
     pub to: String,
     #[command(flatten)]
-    pub spot: FilesSpot,
+    pub spot: FileScopeArgs,
 }
 
 #[derive(Debug, Args)]
@@ -66,7 +66,7 @@ pub struct FilesCatArgs {
     #[arg(long, value_name = "BYTES")]
     pub len: Option<u64>,
     #[command(flatten)]
-    pub spot: FilesSpot,
+    pub spot: FileScopeArgs,
 }
 
 #[derive(Debug, Args)]
@@ -79,12 +79,12 @@ pub struct FilesFollowArgs {
     #[arg(long, value_name = "LINES", default_value_t = 10)]
     pub tail: usize,
     #[command(flatten)]
-    pub spot: FilesSpot,
+    pub spot: FileScopeArgs,
 }
 
 /// Selects the attempt, node and workspace of a remote path.
 #[derive(Debug, Default, Args)]
-pub struct FilesSpot {
+pub struct FileScopeArgs {
     /// Attempt whose files to use [default: the latest]
     #[arg(long, value_name = "NUMBER")]
     pub attempt: Option<u32>,
@@ -96,7 +96,7 @@ pub struct FilesSpot {
     pub workspace: Option<String>,
 }
 
-impl FilesSpot {
+impl FileScopeArgs {
     /// Converts the flags to the SDK's [`FileScope`].
     pub(crate) fn scope(&self) -> FileScope {
         FileScope {

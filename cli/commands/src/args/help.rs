@@ -19,7 +19,7 @@ Example: yard run --gpus 1 --code . -- python3 train.py
 const GROUP_EXAMPLES_MAX: usize = 3;
 
 /// The headings of `yard --help` in order, each with the space-separated names of its commands.
-pub(super) const GROUPS: [(&str, &str); 6] = [
+pub(super) const HELP_CATEGORIES: [(&str, &str); 6] = [
     (
         "Run jobs",
         "run submit plan wait cancel retry set hold release suspend resume requeue checkpoint \
@@ -42,7 +42,7 @@ const EXAMPLES: &str = include_str!("examples.txt");
 /// The summary of `yard help`, a command that clap adds only while it parses.
 const HELP_SUMMARY: &str = "Print this overview, or the help and examples of a command";
 
-const FOOTER: &str = "\
+const OVERVIEW_FOOTER: &str = "\
 Examples:
   # Start a cluster on this machine, and run a job on two nodes
   yard dev --detach
@@ -59,21 +59,21 @@ Exit codes: 0 success, 1 rejected, 64 usage error or invalid job file, 66 not fo
 /// Returns the definition of all commands with their examples and help templates. If `arguments`
 /// contain `--help` or `help`, the top-level help is the overview of all commands. Otherwise it is
 /// the short first page.
-pub(super) fn documented(arguments: &[OsString]) -> Command {
+pub(super) fn command_with_help(arguments: &[OsString]) -> Command {
     let root = super::command().mut_subcommands(|command| with_examples(command, ""));
     let heading = "{about-with-newline}\n{usage-heading} {usage}\n";
     if arguments.iter().any(|argument| argument == "--help" || argument == "help") {
-        let commands = overview(&root);
+        let commands = render_overview(&root);
         let template =
             format!("{heading}\nCommands:\n{commands}\nOptions:\n{{options}}{{after-help}}");
-        root.help_template(template).after_help(FOOTER)
+        root.help_template(template).after_help(OVERVIEW_FOOTER)
     } else {
-        let commands = common_commands(&root);
+        let commands = render_common_commands(&root);
         root.help_template(format!("{heading}\nCommon commands:\n{commands}\n{FIRST_PAGE_FOOTER}"))
     }
 }
 
-fn common_commands(root: &Command) -> String {
+fn render_common_commands(root: &Command) -> String {
     let commands = COMMON_COMMANDS.iter().filter_map(|name| root.find_subcommand(name));
     let rows =
         commands.map(|command| format!("  {:<7} {}\n", command.get_name(), summary(command)));
@@ -82,9 +82,9 @@ fn common_commands(root: &Command) -> String {
 
 /// Renders all commands by category. Scripts can parse the result like clap's own list: it has no
 /// blank line, and only commands are indented by two spaces.
-fn overview(root: &Command) -> String {
+fn render_overview(root: &Command) -> String {
     let mut lines = Vec::new();
-    for (title, names) in GROUPS {
+    for (title, names) in HELP_CATEGORIES {
         lines.push(format!(" {title}:\n"));
         for name in names.split(' ') {
             let description =
@@ -128,23 +128,28 @@ fn group_examples(group: &Command, path: &str) -> String {
 
 /// The examples of the command with this path, such as `node drain`.
 pub(super) fn examples(path: &str) -> Option<&'static str> {
-    sections().find(|(name, _)| *name == path).map(|(_, text)| text)
+    example_sections().find(|(name, _)| *name == path).map(|(_, text)| text)
 }
 
 /// The command path and the text of each section of the examples.
-fn sections() -> impl Iterator<Item = (&'static str, &'static str)> {
+fn example_sections() -> impl Iterator<Item = (&'static str, &'static str)> {
     let sections = EXAMPLES.trim_end().split("\n\n");
     sections.filter_map(|section| section.strip_prefix('[')?.split_once("]\n"))
 }
 
 /// A command and all visible commands below it except `help`, each with its path.
 #[cfg(test)]
-pub(super) fn descendants<'a>(command: &'a Command, path: &str) -> Vec<(String, &'a Command)> {
+pub(super) fn command_and_descendants<'a>(
+    command: &'a Command,
+    path: &str,
+) -> Vec<(String, &'a Command)> {
     let mut commands = vec![(path.to_string(), command)];
     for child in command.get_subcommands() {
         if !child.is_hide_set() && child.get_name() != "help" {
-            commands
-                .extend(descendants(child, format!("{path} {}", child.get_name()).trim_start()));
+            commands.extend(command_and_descendants(
+                child,
+                format!("{path} {}", child.get_name()).trim_start(),
+            ));
         }
     }
     commands
@@ -157,13 +162,13 @@ mod tests {
     use clap::error::ErrorKind;
 
     /// Parses a command line that must fail. Clap also returns the help text as an error.
-    fn printed(line: &str) -> clap::Error {
-        Cli::of("1", "1", line.split(' ').map(OsString::from)).unwrap_err()
+    fn parse_error(line: &str) -> clap::Error {
+        Cli::parse_arguments("1", "1", line.split(' ').map(OsString::from)).unwrap_err()
     }
 
     /// Extracts the arguments of each `yard` command from a shell line, which may have single
     /// quotes, pipes and redirections.
-    fn invocations(line: &str) -> Vec<Vec<String>> {
+    fn yard_invocations(line: &str) -> Vec<Vec<String>> {
         let mut is_quoted = false;
         let words = line.split(|c: char| {
             is_quoted ^= c == '\'';
@@ -180,7 +185,7 @@ mod tests {
     }
 
     /// The path of the command that the arguments select.
-    fn selected(arguments: &[String]) -> String {
+    fn selected_command_path(arguments: &[String]) -> String {
         let parsed = command().try_get_matches_from(arguments);
         let matches = parsed.unwrap_or_else(|error| panic!("{arguments:?}: {error}"));
         let levels =
@@ -189,9 +194,9 @@ mod tests {
     }
 
     #[test]
-    fn every_command_and_argument_has_help_that_stands_alone() {
+    fn every_command_and_argument_has_self_contained_help() {
         let root = command();
-        for (path, command) in descendants(&root, "") {
+        for (path, command) in command_and_descendants(&root, "") {
             let arguments = command
                 .get_arguments()
                 .map(|argument| (argument.get_id().as_str(), argument.get_help()));
@@ -208,8 +213,8 @@ mod tests {
 
     #[test]
     fn every_command_shows_examples_that_the_parser_accepts() {
-        let root = documented(&[]);
-        for (path, command) in descendants(&root, "").into_iter().skip(1) {
+        let root = command_with_help(&[]);
+        for (path, command) in command_and_descendants(&root, "").into_iter().skip(1) {
             let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
             let text = help.strip_prefix("Examples:\n").unwrap_or_default();
             let lines = text.lines().map(str::trim);
@@ -218,9 +223,11 @@ mod tests {
             assert!(!lines.is_empty(), "yard {path} has no example");
             for line in lines {
                 let runs_command = |arguments: &Vec<String>| {
-                    format!("{} ", selected(arguments)).starts_with(&format!("{path} "))
+                    format!("{} ", selected_command_path(arguments))
+                        .starts_with(&format!("{path} "))
                 };
-                let invocation_count = invocations(line).into_iter().filter(runs_command).count();
+                let invocation_count =
+                    yard_invocations(line).into_iter().filter(runs_command).count();
                 assert!(invocation_count > 0, "not an example of {path}: {line}");
             }
         }
@@ -228,10 +235,14 @@ mod tests {
 
     #[test]
     fn each_section_of_the_examples_belongs_to_one_command() {
-        assert_eq!(sections().count(), EXAMPLES.split("\n\n").count(), "a section has no header");
+        assert_eq!(
+            example_sections().count(),
+            EXAMPLES.split("\n\n").count(),
+            "a section has no header"
+        );
         let root = command();
-        let commands = descendants(&root, "");
-        for (path, text) in sections() {
+        let commands = command_and_descendants(&root, "");
+        for (path, text) in example_sections() {
             assert_eq!(examples(path), Some(text), "yard {path} has two sections");
             assert!(
                 commands.iter().any(|(command_path, _)| command_path == path),
@@ -242,7 +253,9 @@ mod tests {
 
     #[test]
     fn the_parser_accepts_the_examples_of_the_overview() {
-        for arguments in FOOTER.lines().flat_map(|line| invocations(line.trim_start())) {
+        for arguments in
+            OVERVIEW_FOOTER.lines().flat_map(|line| yard_invocations(line.trim_start()))
+        {
             if let Err(error) = command().try_get_matches_from(arguments) {
                 assert_eq!(error.kind(), ErrorKind::DisplayHelp, "{error}");
             }
@@ -252,7 +265,7 @@ mod tests {
     #[test]
     fn the_fast_path_parses_the_examples_like_the_complete_parser() {
         let mut compared_count = 0;
-        for example in EXAMPLES.lines().flat_map(invocations) {
+        for example in EXAMPLES.lines().flat_map(yard_invocations) {
             let mut arguments: Vec<OsString> = example.iter().map(Into::into).collect();
             arguments.insert(2, "--context=other".into());
             let Some(fast) = crate::args::fast_path::parse(&arguments) else { continue };
@@ -264,13 +277,13 @@ mod tests {
     }
 
     #[test]
-    fn every_command_is_in_exactly_one_group() {
+    fn every_command_is_in_exactly_one_help_category() {
         let root = command();
         let mut defined: Vec<&str> = root.get_subcommands().map(Command::get_name).collect();
         defined.push("help");
         defined.sort_unstable();
         let mut categorized: Vec<&str> =
-            GROUPS.iter().flat_map(|(_, names)| names.split(' ')).collect();
+            HELP_CATEGORIES.iter().flat_map(|(_, names)| names.split(' ')).collect();
         categorized.sort_unstable();
         assert_eq!(categorized, defined);
     }
@@ -278,7 +291,7 @@ mod tests {
     #[test]
     fn the_first_page_fits_one_screen_and_points_to_the_complete_list() {
         for (line, is_error) in [("yard", true), ("yard -h", false)] {
-            let error = printed(line);
+            let error = parse_error(line);
             assert_eq!(error.use_stderr(), is_error, "{line}");
             let help = error.to_string();
             // The command line and the next prompt take two of the 24 rows.
@@ -289,21 +302,21 @@ mod tests {
             assert_eq!(listed_commands, COMMON_COMMANDS);
             assert!(help.contains("`yard --help`"), "{help}");
             let example = help.lines().find_map(|row| row.strip_prefix("Example: ")).unwrap();
-            assert_eq!(selected(&invocations(example)[0]), "run");
+            assert_eq!(selected_command_path(&yard_invocations(example)[0]), "run");
         }
     }
 
     #[test]
     fn the_overview_lists_every_command_in_one_block() {
         for line in ["yard --help", "yard help"] {
-            let help = printed(line).to_string();
+            let help = parse_error(line).to_string();
             let (_, after_heading) = help.split_once("\nCommands:\n").unwrap();
             let (block, options) = after_heading.split_once("\n\n").unwrap();
             let rows = block.lines().filter_map(|row| row.strip_prefix("  "));
             let listed_commands: Vec<&str> = rows.filter_map(|row| row.split(' ').next()).collect();
             assert_eq!(
                 listed_commands.join(" "),
-                GROUPS.map(|(_, names)| names).join(" "),
+                HELP_CATEGORIES.map(|(_, names)| names).join(" "),
                 "{line}"
             );
             assert!(block.lines().all(|row| row.len() <= 100), "{block}");
@@ -313,10 +326,10 @@ mod tests {
 
     #[test]
     fn the_help_command_prints_the_help_of_a_nested_command() {
-        let help = printed("yard help node drain");
+        let help = parse_error("yard help node drain");
         assert_eq!(help.kind(), ErrorKind::DisplayHelp);
         assert!(help.to_string().contains("\nExamples:\n"), "{help}");
-        assert_eq!(help.to_string(), printed("yard node drain --help").to_string());
-        assert_eq!(printed("yard help nothing").kind(), ErrorKind::InvalidSubcommand);
+        assert_eq!(help.to_string(), parse_error("yard node drain --help").to_string());
+        assert_eq!(parse_error("yard help nothing").kind(), ErrorKind::InvalidSubcommand);
     }
 }

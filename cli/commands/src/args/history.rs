@@ -182,7 +182,7 @@ mod tests {
     const DAY_MS: u64 = 24 * HOUR_MS;
 
     #[test]
-    fn a_time_is_a_month_a_date_a_timestamp_or_a_duration() {
+    fn past_time_parses_months_dates_timestamps_and_durations() {
         for text in ["1971-01", "1971-01-01", "1971-01-01T00:00:00", "1971-01-01T02:00:00+02:00"] {
             assert_eq!(text.parse(), Ok(PastTime::At(365 * DAY_MS)), "{text}");
         }
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn a_duration_may_reach_back_for_years() {
+    fn past_time_accepts_durations_of_many_years() {
         for (text, days) in
             [("3650d", 3_650), ("3650 days ago", 3_650), ("100w", 700), ("1d24h", 2)]
         {

@@ -7,23 +7,23 @@ pub enum ImageCommand {
     /// List the images cached on nodes (by default, on all nodes that are up)
     Ls {
         #[command(flatten)]
-        nodes: ImageNodes,
+        nodes: ImageNodeSelection,
     },
     /// Pull an image from a registry to nodes
-    #[command(group = ImageNodes::are_named())]
+    #[command(group = ImageNodeSelection::required_group())]
     Pull {
         /// Image reference, e.g. python:3.12
         image: String,
         #[command(flatten)]
-        nodes: ImageNodes,
+        nodes: ImageNodeSelection,
     },
     /// Delete an image from nodes, with the layers that no other image uses
-    #[command(group = ImageNodes::are_named())]
+    #[command(group = ImageNodeSelection::required_group())]
     Rm {
         /// Image reference, or a prefix of the image's digest
         image: String,
         #[command(flatten)]
-        nodes: ImageNodes,
+        nodes: ImageNodeSelection,
     },
     /// Store registry credentials for all jobs; reads USER:PASSWORD from stdin or a prompt
     Login {
@@ -40,7 +40,7 @@ pub enum ImageCommand {
 }
 
 #[derive(Debug, Args)]
-pub struct ImageNodes {
+pub struct ImageNodeSelection {
     /// Select these nodes, by name
     #[arg(long, value_name = "NODE,...", value_delimiter = ',', conflicts_with = "pool")]
     pub node: Vec<String>,
@@ -49,10 +49,10 @@ pub struct ImageNodes {
     pub pool: Option<String>,
 }
 
-impl ImageNodes {
+impl ImageNodeSelection {
     /// Returns an argument group that requires `--node` or `--pool`. Commands that modify nodes use
     /// it, so that a forgotten flag does not select the whole cluster.
-    fn are_named() -> ArgGroup {
+    fn required_group() -> ArgGroup {
         ArgGroup::new("nodes").args(["node", "pool"]).required(true)
     }
 }

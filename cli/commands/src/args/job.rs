@@ -127,7 +127,7 @@ pub struct FieldFlags {
 
 impl SubmissionArgs {
     /// Converts the arguments to the SDK's description of a job to submit.
-    pub(crate) fn source(&self) -> yard_sdk::JobSource {
+    pub(crate) fn to_job_source(&self) -> yard_sdk::JobSource {
         let SubmissionArgs {
             file,
             words,
@@ -234,8 +234,8 @@ pub struct ExecArgs {
 
 impl ExecArgs {
     /// Returns whether the remote program gets a pseudo-terminal.
-    pub(crate) fn is_on_terminal(&self) -> bool {
-        self.pty || (!self.no_pty && crate::terminal::is_there())
+    pub(crate) fn uses_pty(&self) -> bool {
+        self.pty || (!self.no_pty && crate::terminal::is_interactive())
     }
 }
 
@@ -279,9 +279,9 @@ pub struct TopArgs {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PortPair {
     /// The local port; 0 picks a free one.
-    pub here: u16,
+    pub local: u16,
     /// The port on the job's node.
-    pub there: u16,
+    pub remote: u16,
 }
 
 impl FromStr for PortPair {
@@ -294,9 +294,7 @@ impl FromStr for PortPair {
             text.parse::<u16>().ok().filter(|_| is_all_digits)
         };
         match (parse_port(local), parse_port(remote)) {
-            (Some(local), Some(remote)) if remote > 0 => {
-                Ok(PortPair { here: local, there: remote })
-            }
+            (Some(local), Some(remote)) if remote > 0 => Ok(PortPair { local, remote }),
             _ => Err("write PORT or LOCAL:PORT, such as 8888 or 9000:8888".into()),
         }
     }
@@ -483,7 +481,7 @@ pub struct SetArgs {
     #[arg(long, value_name = "DURATION", allow_hyphen_values = true)]
     pub time_limit: Option<String>,
     /// New priority within the queue: -1000 to 1000, low, normal or high
-    #[arg(long, allow_hyphen_values = true, value_parser = priority)]
+    #[arg(long, allow_hyphen_values = true, value_parser = parse_priority)]
     pub priority: Option<i32>,
     /// Maximum number of array tasks that run concurrently; 0 removes the limit
     #[arg(long, value_name = "COUNT")]
@@ -492,7 +490,7 @@ pub struct SetArgs {
 
 /// Parses a priority: a number, or a name such as `high` as in a job file. The coordinator checks
 /// the range of a number.
-fn priority(text: &str) -> Result<i32, String> {
+fn parse_priority(text: &str) -> Result<i32, String> {
     let parse_name = |_| text.parse::<Priority>().map(|priority| priority.get().into());
     text.parse().or_else(parse_name)
 }

@@ -36,7 +36,7 @@ pub struct ProvisioningArgs {
     pub boot_timeout: Option<DurationMs>,
     /// Action for running jobs if --max removes their machines [default: requeue]
     #[arg(long, value_enum, value_name = "ACTION", requires = "max")]
-    pub running: Option<RunningJobs>,
+    pub running: Option<RunningJobsAction>,
     /// Use spot VMs, which the cloud may reclaim at any time
     #[arg(long, conflicts_with_all = ["reserved", "dedicated"])]
     pub spot: bool,
@@ -76,7 +76,7 @@ pub struct ProvisioningArgs {
     /// Time after which a machine that cannot save its outputs, logs or checkpoints is deleted with
     /// them, or `none` [new pool: none]
     #[arg(long, value_name = "DURATION")]
-    pub keep_at_most: Option<KeepLimit>,
+    pub keep_at_most: Option<MachineRetentionLimit>,
     /// Order machines again now: end the back-offs, close the circuit breaker, and discard what was
     /// measured about the shapes
     #[arg(long)]
@@ -86,22 +86,22 @@ pub struct ProvisioningArgs {
 /// The value of `--keep-at-most`: how long a machine that cannot save its data is kept before it is
 /// deleted. `None` means no limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct KeepLimit(pub Option<DurationMs>);
+pub struct MachineRetentionLimit(pub Option<DurationMs>);
 
-impl FromStr for KeepLimit {
+impl FromStr for MachineRetentionLimit {
     type Err = String;
 
-    fn from_str(text: &str) -> Result<KeepLimit, String> {
+    fn from_str(text: &str) -> Result<MachineRetentionLimit, String> {
         if ["none", "off", "unlimited", ""].contains(&text.trim().to_lowercase().as_str()) {
-            return Ok(KeepLimit(None));
+            return Ok(MachineRetentionLimit(None));
         }
-        text.parse().map(Some).map(KeepLimit)
+        text.parse().map(Some).map(MachineRetentionLimit)
     }
 }
 
 /// What happens to the jobs of a machine that is removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum RunningJobs {
+pub enum RunningJobsAction {
     /// Request a checkpoint, stop the jobs, and queue them again
     Requeue,
     /// Let the jobs finish, and start no new ones on the machine
@@ -119,7 +119,7 @@ pub struct ScaleArgs {
     pub count: u32,
     /// Action for jobs that run on the machines to remove
     #[arg(long, value_enum, value_name = "ACTION", default_value = "requeue")]
-    pub running: RunningJobs,
+    pub running: RunningJobsAction,
     #[command(flatten)]
     pub wait: MachineWaitArgs,
 }
@@ -135,7 +135,7 @@ pub struct StopPoolsArgs {
     pub all: bool,
     /// Action for jobs that run in the pools
     #[arg(long, value_enum, value_name = "ACTION", default_value = "requeue")]
-    pub running: RunningJobs,
+    pub running: RunningJobsAction,
     /// Delete the machines immediately: jobs get no checkpoint request, and outputs, logs and file
     /// server data that exist only there are lost; unknown VMs are only listed
     #[arg(long, conflicts_with = "running")]
@@ -186,7 +186,7 @@ pub struct MachineRmArgs {
     pub machines: Vec<String>,
     /// Action for jobs that run on the machines
     #[arg(long, value_enum, value_name = "ACTION", default_value = "requeue")]
-    pub running: RunningJobs,
+    pub running: RunningJobsAction,
     /// Delete the VMs immediately: jobs get no checkpoint request, and outputs and logs that exist
     /// only there are lost
     #[arg(long, conflicts_with = "running")]

@@ -49,7 +49,7 @@ use yard_present::output::Format;
 #[command(name = "yard", version = "")]
 pub struct Cli {
     #[command(flatten)]
-    pub global: Global,
+    pub global: GlobalArgs,
     #[command(subcommand)]
     pub command: Command,
 }
@@ -60,12 +60,12 @@ impl Cli {
     ///
     /// # Errors
     /// If the arguments are invalid, or request the help or the version.
-    pub fn of(
+    pub fn parse_arguments(
         version: &'static str,
         long_version: &'static str,
         arguments: impl IntoIterator<Item = OsString>,
     ) -> Result<Cli, clap::Error> {
-        let arguments = typos::with_flag_dashes(arguments);
+        let arguments = typos::normalize_flags(arguments);
         if let Some(cli) = fast_path::parse(&arguments) {
             return Ok(cli);
         }
@@ -75,7 +75,7 @@ impl Cli {
         // The examples and the help categories are added only when help is about to be printed.
         let matches = parse(command()).or_else(|error| match error.kind() {
             ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
-                parse(help::documented(&arguments))
+                parse(help::command_with_help(&arguments))
             }
             _ => Err(error),
         })?;
@@ -85,7 +85,7 @@ impl Cli {
 
 /// Flags of every command.
 #[derive(Clone, Debug, Default, Args)]
-pub struct Global {
+pub struct GlobalArgs {
     /// Output format: table, wide, json, jsonl, yaml, csv or name [default: table]
     #[arg(
         short,
@@ -339,18 +339,18 @@ mod tests {
     }
 
     #[test]
-    fn the_tree_is_consistent() {
+    fn clap_definition_passes_its_debug_assertions() {
         command().debug_assert();
     }
 
     #[test]
-    fn both_parsers_of_submit_agree() {
+    fn fast_and_complete_parsers_agree_on_submit() {
         for line in [
             "yard submit -o json --wait -- true -o x",
             "yard submit a.yaml --context b",
             "yard submit",
         ] {
-            let fast = Cli::of("1", "1", line.split(' ').map(OsString::from)).ok();
+            let fast = Cli::parse_arguments("1", "1", line.split(' ').map(OsString::from)).ok();
             let complete = parse(line).ok();
             assert_eq!(format!("{fast:?}"), format!("{complete:?}"), "{line}");
         }
@@ -366,12 +366,12 @@ mod tests {
     fn the_workspace_flag_sets_the_job_field() {
         let cli = parse("yard submit --workspace vision -- true").unwrap();
         let Command::Submit(args) = cli.command else { panic!("submit") };
-        assert_eq!(args.submit.source().fields.workspace.as_deref(), Some("vision"));
+        assert_eq!(args.submit.to_job_source().fields.workspace.as_deref(), Some("vision"));
     }
 
     #[test]
     fn the_help_states_the_maximum_token_lifetime() {
-        let lifetime_max = yard_present::text::duration(yard_common::limits::TOKEN_LIFE_MS_MAX);
+        let lifetime_max = yard_present::text::duration(yard_common::limits::TOKEN_LIFETIME_MS_MAX);
         for line in ["yard node invite --help", "yard user invite ann --help"] {
             let help = parse(line).unwrap_err().to_string();
             assert!(help.contains(&format!("at most {lifetime_max}")), "{help}");
@@ -379,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_follows_two_dashes_untouched() {
+    fn arguments_after_two_dashes_are_passed_unchanged() {
         let cli = parse("yard run --nodes 2 -- python3 train.py --lr 3 -o x").unwrap();
         let Command::Run(args) = cli.command else { panic!("run") };
         assert_eq!(args.submit.words, ["python3", "train.py", "--lr", "3", "-o", "x"]);
@@ -398,17 +398,19 @@ mod tests {
     }
 
     #[test]
-    fn the_version_is_that_of_the_program() {
+    fn version_flags_print_the_short_and_the_long_version() {
         let version_output = |flag: &str| {
             let arguments = ["yard", flag].map(OsString::from);
-            Cli::of("9.0.0", "9.0.0 (feature level 12)", arguments).unwrap_err().to_string()
+            Cli::parse_arguments("9.0.0", "9.0.0 (feature level 12)", arguments)
+                .unwrap_err()
+                .to_string()
         };
         assert_eq!(version_output("-V"), "yard 9.0.0\n");
         assert_eq!(version_output("--version"), "yard 9.0.0 (feature level 12)\n");
     }
 
     #[test]
-    fn global_flags_go_anywhere() {
+    fn global_flags_are_accepted_before_and_after_the_command() {
         for line in ["yard -o json ls", "yard ls -o json", "yard ls --output json"] {
             assert_eq!(parse(line).unwrap().global.output, Some(Format::Json), "{line}");
         }

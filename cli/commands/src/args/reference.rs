@@ -1,6 +1,6 @@
 //! Generates `docs/reference/cli.md` from the argument definitions, and checks that it is current.
 
-use super::help::{GROUPS, descendants, examples, summary};
+use super::help::{HELP_CATEGORIES, command_and_descendants, examples, summary};
 use clap::{Arg, Command};
 use std::path::Path;
 
@@ -14,31 +14,35 @@ prints the same text. The [command line guide](../cli.md) explains job selectors
 exit codes.
 ";
 
-fn page() -> String {
+fn render_page() -> String {
     let mut root = super::command();
     root.build();
     let mut parts = vec![INTRODUCTION.to_string()];
     let mut index_rows = vec!["| Task | Commands |\n|---|---|\n".to_string()];
     let mut sections = Vec::new();
-    for (title, names) in GROUPS {
+    for (title, names) in HELP_CATEGORIES {
         let command_names = || names.split(' ').filter(|name| *name != "help");
         let links: Vec<String> =
             command_names().map(|name| format!("[`{name}`](#yard-{name})")).collect();
         index_rows.push(format!("| {title} | {} |\n", links.join(", ")));
         sections.push(format!("## {title}\n"));
         for name in command_names() {
-            let commands = descendants(root.find_subcommand(name).unwrap(), name);
-            sections.extend(commands.iter().map(|(path, command)| section(path, command)));
+            let commands = command_and_descendants(root.find_subcommand(name).unwrap(), name);
+            sections.extend(
+                commands.iter().map(|(path, command)| render_command_section(path, command)),
+            );
         }
     }
     parts.push(index_rows.concat());
     parts.push("## Global options\n".into());
-    parts.extend(table(root.get_arguments().filter(|argument| argument.is_global_set())));
+    parts.extend(render_argument_table(
+        root.get_arguments().filter(|argument| argument.is_global_set()),
+    ));
     parts.extend(sections);
     parts.join("\n")
 }
 
-fn section(path: &str, command: &Command) -> String {
+fn render_command_section(path: &str, command: &Command) -> String {
     let heading_marker = if path.contains(' ') { "####" } else { "###" };
     let usage = command.clone().render_usage().to_string();
     let usage: Vec<&str> = usage.trim_start_matches("Usage:").lines().map(str::trim).collect();
@@ -50,20 +54,20 @@ fn section(path: &str, command: &Command) -> String {
     let is_listed = |argument: &&Arg| {
         !argument.is_global_set() && !argument.is_hide_set() && argument.get_id() != "help"
     };
-    parts.extend(table(command.get_arguments().filter(is_listed)));
+    parts.extend(render_argument_table(command.get_arguments().filter(is_listed)));
     parts.extend(examples(path).map(|text| format!("```sh\n{text}\n```\n")));
     parts.join("\n")
 }
 
 /// Renders a table of the arguments, positional ones first. Returns `None` if there are none.
-fn table<'a>(arguments: impl Iterator<Item = &'a Arg>) -> Option<String> {
+fn render_argument_table<'a>(arguments: impl Iterator<Item = &'a Arg>) -> Option<String> {
     let mut arguments: Vec<&Arg> = arguments.collect();
     arguments.sort_by_key(|argument| !argument.is_positional());
-    let rows: String = arguments.into_iter().map(row).collect();
+    let rows: String = arguments.into_iter().map(render_argument_row).collect();
     (!rows.is_empty()).then(|| format!("| Argument | Description |\n|---|---|\n{rows}"))
 }
 
-fn row(argument: &Arg) -> String {
+fn render_argument_row(argument: &Arg) -> String {
     let short_flag = argument.get_short().map(|letter| format!("-{letter}, ")).unwrap_or_default();
     let mut description_parts = vec![argument.get_help().unwrap().to_string()];
     if argument.get_action().takes_values() {
@@ -86,7 +90,7 @@ fn row(argument: &Arg) -> String {
 #[test]
 fn the_command_reference_is_current() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/cli.md");
-    let page = page();
+    let page = render_page();
     if std::env::var_os("UPDATE").is_some() {
         std::fs::write(&path, &page).unwrap();
     }

@@ -15,7 +15,7 @@ pub struct PolicyArgs {
     #[arg(long, value_name = "true|false")]
     pub fair_share: Option<bool>,
     /// Wait after which a user's oldest job goes first, or none [default: 1d with fair share]
-    #[arg(long, value_name = "DURATION", value_parser = period_or_none)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_period_ms_or_none)]
     pub aging: Option<u64>,
     /// Let this queue's jobs preempt preemptible jobs of any queue [default: false]
     #[arg(long, value_name = "true|false")]
@@ -24,16 +24,16 @@ pub struct PolicyArgs {
     #[arg(long, value_name = "true|false")]
     pub preemptible: Option<bool>,
     /// Run time before this queue's jobs may be preempted, or none [default: 10m]
-    #[arg(long, value_name = "DURATION", value_parser = optional_ms)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration_ms_or_none)]
     pub min_run: Option<u64>,
     /// Utilization below which a job's GPUs count as idle [default: 5]
-    #[arg(long, value_name = "PERCENT", value_parser = percent)]
+    #[arg(long, value_name = "PERCENT", value_parser = parse_percent)]
     pub idle_gpu_below: Option<u32>,
     /// Idle time until a warning, or none [default: half of --idle-gpu-stop]
-    #[arg(long, value_name = "DURATION", value_parser = period_or_none)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_period_ms_or_none)]
     pub idle_gpu_warn: Option<u64>,
     /// Idle time until the job is checkpointed, stopped and held, or none [default: none]
-    #[arg(long, value_name = "DURATION", value_parser = period_or_none)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_period_ms_or_none)]
     pub idle_gpu_stop: Option<u64>,
 }
 
@@ -47,13 +47,13 @@ pub enum ShareCommand {
         /// Workspace name
         workspace: String,
         /// Share relative to other workspaces [default: 1]
-        #[arg(long, group = "change", value_parser = weight)]
+        #[arg(long, group = "change", value_parser = parse_weight)]
         weight: Option<u32>,
         /// Number of guaranteed GPUs, or none
-        #[arg(long, group = "change", value_parser = guarantee)]
+        #[arg(long, group = "change", value_parser = parse_guarantee)]
         gpus: Option<u32>,
         /// Number of guaranteed CPUs, or none
-        #[arg(long, group = "change", value_parser = guarantee)]
+        #[arg(long, group = "change", value_parser = parse_guarantee)]
         cpus: Option<u32>,
     },
 }
@@ -64,10 +64,10 @@ pub struct ReserveArgs {
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..))]
     pub nodes: u32,
     /// Start in your time zone: "mon 09:00", "tomorrow 9:00", "2027-01-31 09:00", +2h or now
-    #[arg(long, value_name = "TIME", value_parser = super::start_time)]
+    #[arg(long, value_name = "TIME", value_parser = super::parse_start_time)]
     pub from: Time,
     /// Length, such as 4h
-    #[arg(long = "for", value_name = "DURATION", value_parser = period)]
+    #[arg(long = "for", value_name = "DURATION", value_parser = parse_period)]
     pub length: DurationMs,
     /// Workspace whose jobs may use the nodes
     #[arg(long)]
@@ -102,7 +102,7 @@ pub enum SchedulerCommand {
     #[command(group = clap::ArgGroup::new("change").required(true).multiple(true))]
     Set {
         /// Time after which past usage counts half [default: 7d]
-        #[arg(long, group = "change", value_name = "DURATION", value_parser = period)]
+        #[arg(long, group = "change", value_name = "DURATION", value_parser = parse_period)]
         half_life: Option<DurationMs>,
         /// Up to four node labels, tightest level first, or none [default: nvlink,rack,block]
         #[arg(long, group = "change", value_name = "LABELS", value_delimiter = ',')]
@@ -111,7 +111,7 @@ pub enum SchedulerCommand {
 }
 
 /// Parses a duration into milliseconds. Zero is allowed, and `none` and its synonyms also yield 0.
-fn optional_ms(text: &str) -> Result<u64, String> {
+fn parse_duration_ms_or_none(text: &str) -> Result<u64, String> {
     match text {
         "none" | "off" | "never" | "0" | "0s" => Ok(0),
         _ => text.parse().map(DurationMs::ms).map_err(|error| format!("{error}, or none")),
@@ -120,31 +120,31 @@ fn optional_ms(text: &str) -> Result<u64, String> {
 
 /// Parses a duration of at least 1s into milliseconds. `none` and its synonyms yield 0, which
 /// disables the setting. A literal 0 is rejected, because the user could mean "immediately".
-fn period_or_none(text: &str) -> Result<u64, String> {
+fn parse_period_ms_or_none(text: &str) -> Result<u64, String> {
     match text {
         "none" | "off" | "never" => Ok(0),
-        _ => period(text).map(DurationMs::ms).map_err(|error| format!("{error}, or none")),
+        _ => parse_period(text).map(DurationMs::ms).map_err(|error| format!("{error}, or none")),
     }
 }
 
 /// Parses a duration of at least 1s.
-fn period(text: &str) -> Result<DurationMs, String> {
+fn parse_period(text: &str) -> Result<DurationMs, String> {
     let period: DurationMs = text.parse()?;
     if period.ms() < 1_000 { Err("write a duration of at least 1s".into()) } else { Ok(period) }
 }
 
-fn weight(text: &str) -> Result<u32, &'static str> {
+fn parse_weight(text: &str) -> Result<u32, &'static str> {
     let number = text.parse().ok().filter(|number| (1..=10_000).contains(number));
     number.ok_or("write a whole number from 1 to 10000; for half a share, double the others")
 }
 
 /// Parses a guaranteed number of GPUs or CPUs. `none` yields 0.
-fn guarantee(text: &str) -> Result<u32, &'static str> {
+fn parse_guarantee(text: &str) -> Result<u32, &'static str> {
     let number = if text == "none" { Ok(0) } else { text.parse() };
     number.map_err(|_| "write a whole number without a model or unit, or none")
 }
 
-fn percent(text: &str) -> Result<u32, &'static str> {
+fn parse_percent(text: &str) -> Result<u32, &'static str> {
     let number = text.trim_end_matches('%').trim().parse().ok();
     number.filter(|number| (1..=100).contains(number)).ok_or("write a whole number from 1 to 100")
 }

@@ -62,11 +62,11 @@ pub struct BudgetSetArgs {
     #[arg(value_name = "AMOUNT/PERIOD")]
     pub limit: String,
     /// Share of the limit at which a warning is raised, e.g. 90% [new budget: 80%]
-    #[arg(long, value_name = "PERCENT", value_parser = percent)]
+    #[arg(long, value_name = "PERCENT", value_parser = parse_percent)]
     pub warn_at: Option<u32>,
     /// Action for jobs that run on paid VMs when the limit is reached [new budget: wait]
     #[arg(long, value_enum, value_name = "ACTION")]
-    pub running: Option<OverBudget>,
+    pub running: Option<OverBudgetAction>,
     /// Webhook of the portal that is notified at the warning and at the limit; '' removes it
     #[arg(long, value_name = "NAME")]
     pub webhook: Option<String>,
@@ -93,14 +93,14 @@ pub enum BudgetPeriod {
 
 /// What happens to running jobs when a budget is exhausted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum OverBudget {
+pub enum OverBudgetAction {
     /// Let the jobs finish, even if that exceeds the limit
     Wait,
     /// Request a checkpoint, stop the jobs, and queue them again
     Requeue,
 }
 
-fn percent(text: &str) -> Result<u32, String> {
+fn parse_percent(text: &str) -> Result<u32, String> {
     let number = text.trim().trim_end_matches('%').trim_end().parse().ok();
     let valid_number = number.filter(|percent| (1..=100).contains(percent));
     valid_number.ok_or_else(|| "write a whole percentage from 1 to 100, such as 80%".into())

@@ -11,11 +11,11 @@ use yard_common::spec::{Draft, Features};
 use yard_present::text::quoted;
 
 /// The characters that chat programs and web pages substitute for `-` and `--`.
-const DASHES: [char; 7] =
+const TYPOGRAPHIC_DASHES: [char; 7] =
     ['\u{2010}', '\u{2011}', '\u{2012}', '\u{2013}', '\u{2014}', '\u{2015}', '\u{2212}'];
 
 /// Flags of Slurm, Docker and launchers, with their equivalents in `yard`.
-const FOREIGN: [(&str, &str); 29] = [
+const FOREIGN_FLAGS: [(&str, &str); 29] = [
     ("-N", "--nodes"),
     ("-J", "--name"),
     ("--job-name", "--name"),
@@ -47,10 +47,10 @@ const FOREIGN: [(&str, &str); 29] = [
     ("--pip", "--python"),
 ];
 /// Foreign flags that count per job or per process, while their equivalents count per node.
-const PER_NODE: [&str; 4] = ["-n", "--ntasks", "-c", "--cpus-per-task"];
+const FLAGS_WITH_PER_NODE_EQUIVALENT: [&str; 4] = ["-n", "--ntasks", "-c", "--cpus-per-task"];
 /// Subcommands and flags that users expect but that do not exist. Each entry has the parent
 /// command, the unknown argument, and the hint to print.
-const GUESSES: [(&str, &str, &str); 3] = [
+const COMMON_MISTAKES: [(&str, &str, &str); 3] = [
     ("node", "resume", "yard node undrain NODE"),
     ("cluster", "backup", "yard cluster snapshot save FILE"),
     ("logs", "--failed", "find failed tasks with yard results JOB, then: yard logs 'JOB[INDEX]'"),
@@ -58,37 +58,37 @@ const GUESSES: [(&str, &str, &str); 3] = [
 
 /// The role of a command-line argument before `--`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind {
+enum ArgumentKind {
     /// The program's name or a subcommand.
     Command,
     Flag,
     /// The value of the preceding flag.
     Value,
-    Plain,
+    Positional,
 }
 
 /// Returns the kind of each argument before `--`, and the name of the innermost subcommand.
-fn kinds(root: &Command, arguments: &[String]) -> (Vec<Kind>, String) {
+fn classify_arguments(root: &Command, arguments: &[String]) -> (Vec<ArgumentKind>, String) {
     let mut current_command = root;
-    let mut kinds = vec![Kind::Command];
+    let mut kinds = vec![ArgumentKind::Command];
     let mut expects_value = false;
     for argument in arguments.iter().skip(1).take_while(|argument| *argument != "--") {
         let kind = if expects_value {
             expects_value = false;
-            Kind::Value
+            ArgumentKind::Value
         } else if let Some(flag) = argument.strip_prefix('-').filter(|flag| !flag.is_empty()) {
             let matches_flag = |arg: &&Arg| match flag.strip_prefix('-') {
-                Some(long) => arg.get_long() == Some(&with_dashes(long)),
+                Some(long) => arg.get_long() == Some(&normalize_flag_name(long)),
                 None => flag.chars().count() == 1 && arg.get_short() == flag.chars().next(),
             };
             let definition = current_command.get_arguments().find(matches_flag);
             expects_value = definition.is_some_and(|arg| arg.get_action().takes_values());
-            Kind::Flag
+            ArgumentKind::Flag
         } else if let Some(subcommand) = current_command.find_subcommand(argument) {
             current_command = subcommand;
-            Kind::Command
+            ArgumentKind::Command
         } else {
-            Kind::Plain
+            ArgumentKind::Positional
         };
         kinds.push(kind);
     }
@@ -96,7 +96,7 @@ fn kinds(root: &Command, arguments: &[String]) -> (Vec<Kind>, String) {
 }
 
 /// Returns the definition of all commands, with the global flags added to every subcommand.
-fn whole() -> Command {
+fn built_command() -> Command {
     let mut root = command();
     // Clap propagates global flags to the subcommands only in `build`.
     root.build();
@@ -104,7 +104,7 @@ fn whole() -> Command {
 }
 
 /// Joins the arguments into a shell command line, with quotes and without the program's directory.
-fn line(arguments: &[String]) -> String {
+fn format_command_line(arguments: &[String]) -> String {
     let program = arguments.first().and_then(|path| path.rsplit('/').next()).unwrap_or("yard");
     let quoted_arguments = arguments.iter().skip(1).map(|argument| quoted(argument));
     std::iter::once(program.into()).chain(quoted_arguments).collect::<Vec<_>>().join(" ")
@@ -112,12 +112,12 @@ fn line(arguments: &[String]) -> String {
 
 /// Rewrites `--time_limit` as `--time-limit` in the arguments before `--`. No flag of `yard`
 /// contains `_`.
-pub(super) fn with_flag_dashes(arguments: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
+pub(super) fn normalize_flags(arguments: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
     let mut is_before_separator = true;
     let normalize = |argument: OsString| {
         is_before_separator &= argument != "--";
         match argument.to_str().filter(|_| is_before_separator) {
-            Some(text) if text.starts_with("--") => with_dashes(text).into(),
+            Some(text) if text.starts_with("--") => normalize_flag_name(text).into(),
             _ => argument,
         }
     };
@@ -125,7 +125,7 @@ pub(super) fn with_flag_dashes(arguments: impl IntoIterator<Item = OsString>) ->
 }
 
 /// Replaces `_` by `-` in a flag's name, but not in a value after `=`.
-fn with_dashes(flag: &str) -> String {
+fn normalize_flag_name(flag: &str) -> String {
     match flag.split_once('=') {
         Some((flag, value)) => format!("{}={value}", flag.replace('_', "-")),
         None => flag.replace('_', "-"),
@@ -137,12 +137,14 @@ fn with_dashes(flag: &str) -> String {
 /// # Errors
 /// If a flag is written with a typographic dash.
 pub fn check_dashes(arguments: &[String]) -> Result<(), Failure> {
-    let is_dash = |c: char| c == '-' || DASHES.contains(&c);
-    if !arguments.iter().any(|argument| argument.starts_with(is_dash) && argument.contains(DASHES))
+    let is_dash = |c: char| c == '-' || TYPOGRAPHIC_DASHES.contains(&c);
+    if !arguments
+        .iter()
+        .any(|argument| argument.starts_with(is_dash) && argument.contains(TYPOGRAPHIC_DASHES))
     {
         return Ok(());
     }
-    let (kinds, _) = kinds(&whole(), arguments);
+    let (kinds, _) = classify_arguments(&built_command(), arguments);
     let mut corrected = arguments.to_vec();
     let mut first_correction = None;
     for (argument, kind) in corrected.iter_mut().zip(kinds) {
@@ -150,7 +152,10 @@ pub fn check_dashes(arguments: &[String]) -> Result<(), Failure> {
         let is_flag =
             flag_name.is_empty() || flag_name.starts_with(|c: char| c.is_ascii_alphabetic());
         let dashes = &argument[..argument.len() - flag_name.len()];
-        if matches!(kind, Kind::Command | Kind::Value) || !is_flag || !dashes.contains(DASHES) {
+        if matches!(kind, ArgumentKind::Command | ArgumentKind::Value)
+            || !is_flag
+            || !dashes.contains(TYPOGRAPHIC_DASHES)
+        {
             continue;
         }
         let replacement = if flag_name.chars().count() == 1 {
@@ -167,17 +172,19 @@ pub fn check_dashes(arguments: &[String]) -> Result<(), Failure> {
     }
     let Some((original, replacement)) = first_correction else { return Ok(()) };
     let message = format!("{original} begins with a typographic dash; write {replacement}");
-    Err(Failure::usage(message, line(&corrected)))
+    Err(Failure::usage(message, format_command_line(&corrected)))
 }
 
 /// Returns an error that suggests a correction for the arguments that clap rejected, or `None` if
 /// there is no better suggestion than clap's own. `is_file` returns whether a file exists.
-pub fn advice(
+pub fn suggest_correction(
     arguments: &[String],
     error: &clap::Error,
     is_file: impl Fn(&str) -> bool,
 ) -> Option<Failure> {
-    if let Some(failure) = output_format(arguments, error).or_else(|| guess(arguments, error)) {
+    if let Some(failure) = suggest_outputs_flag(arguments, error)
+        .or_else(|| suggest_for_common_mistake(arguments, error))
+    {
         return Some(failure);
     }
     let (ErrorKind::UnknownArgument, Some(ContextValue::String(unknown_argument))) =
@@ -185,13 +192,15 @@ pub fn advice(
     else {
         return None;
     };
-    let (kinds, subcommand) = kinds(&whole(), arguments);
+    let (kinds, subcommand) = classify_arguments(&built_command(), arguments);
     let is_submission = matches!(subcommand.as_str(), "run" | "submit");
-    let positional_index = |(index, kind): (usize, &Kind)| (*kind == Kind::Plain).then_some(index);
+    let positional_index = |(index, kind): (usize, &ArgumentKind)| {
+        (*kind == ArgumentKind::Positional).then_some(index)
+    };
     let mut positional_indices = kinds.iter().enumerate().filter_map(positional_index);
     let first_positional_index = positional_indices.next();
     let is_rejected = |argument: &String| match argument.strip_prefix("--") {
-        Some(_) => with_dashes(argument).split('=').next() == Some(unknown_argument),
+        Some(_) => normalize_flag_name(argument).split('=').next() == Some(unknown_argument),
         // For combined short flags such as `-la`, clap reports only the unknown one, `-l`.
         None => {
             argument == unknown_argument
@@ -204,11 +213,12 @@ pub fn advice(
     // A flag after a program's name belongs to that program, even if Slurm has the same flag.
     let belongs_to_program = !has_separator
         && first_positional_index < rejected_index
-        && first_positional_index
-            .is_some_and(|index| is_program(&arguments[index]) && !is_file(&arguments[index]));
+        && first_positional_index.is_some_and(|index| {
+            looks_like_program(&arguments[index]) && !is_file(&arguments[index])
+        });
     if is_submission
         && !belongs_to_program
-        && let Some(failure) = foreign(arguments, &kinds, unknown_argument)
+        && let Some(failure) = suggest_for_foreign_flag(arguments, &kinds, unknown_argument)
     {
         return Some(failure);
     }
@@ -216,7 +226,7 @@ pub fn advice(
     let precedes_positionals =
         |index: usize| first_positional_index.is_none_or(|positional| index < positional);
     if is_submission && rejected_index.is_some_and(precedes_positionals) {
-        return as_field(unknown_argument);
+        return suggest_set_flag(unknown_argument);
     }
     let has_clap_suggestion = error.get(ContextKind::SuggestedArg).is_some();
     if has_separator || !is_submission && subcommand != "exec" {
@@ -241,28 +251,29 @@ pub fn advice(
     corrected.insert(separator_index, "--".into());
     Some(Failure::usage(
         format!("unexpected argument {unknown_argument}: {message}"),
-        line(&corrected),
+        format_command_line(&corrected),
     ))
 }
 
-/// Returns the correction for an unknown argument that is listed in [`GUESSES`].
-fn guess(arguments: &[String], error: &clap::Error) -> Option<Failure> {
+/// Returns the correction for an unknown argument that is listed in [`COMMON_MISTAKES`].
+fn suggest_for_common_mistake(arguments: &[String], error: &clap::Error) -> Option<Failure> {
     let unknown_subcommand = error.get(ContextKind::InvalidSubcommand);
     let unknown_argument =
         unknown_subcommand.or_else(|| error.get(ContextKind::InvalidArg))?.to_string();
-    let (parent, _, hint) = GUESSES.iter().find(|(_, mistake, _)| *mistake == unknown_argument)?;
+    let (parent, _, hint) =
+        COMMON_MISTAKES.iter().find(|(_, mistake, _)| *mistake == unknown_argument)?;
     let message = format!("yard {parent} has no {unknown_argument}");
-    let (_, subcommand) = kinds(&whole(), arguments);
+    let (_, subcommand) = classify_arguments(&built_command(), arguments);
     (subcommand == *parent).then(|| Failure::usage(message, *hint))
 }
 
 /// Suggests `--outputs` for `--output model`: the user wanted to declare an output, but `--output`
 /// selects a format.
-fn output_format(arguments: &[String], error: &clap::Error) -> Option<Failure> {
+fn suggest_outputs_flag(arguments: &[String], error: &clap::Error) -> Option<Failure> {
     let flag = error.get(ContextKind::InvalidArg)?.to_string();
     let value = error.get(ContextKind::InvalidValue)?.to_string();
     let is_submission = || {
-        let (_, subcommand) = kinds(&whole(), arguments);
+        let (_, subcommand) = classify_arguments(&built_command(), arguments);
         matches!(subcommand.as_str(), "run" | "submit")
     };
     let message = format!("--output selects a format, such as json or yaml, not {value}");
@@ -271,7 +282,7 @@ fn output_format(arguments: &[String], error: &clap::Error) -> Option<Failure> {
 }
 
 /// Suggests `--set` for an unknown flag that is named after a field of the job file.
-fn as_field(flag: &str) -> Option<Failure> {
+fn suggest_set_flag(flag: &str) -> Option<Failure> {
     let field = flag.strip_prefix("--")?.replace('-', "_");
     // Validation reports whether the field exists; the value does not matter.
     let mut draft = Draft::empty();
@@ -284,8 +295,13 @@ fn as_field(flag: &str) -> Option<Failure> {
 
 /// If `unknown_flag` belongs to another program, such as Slurm, suggests the command line with all
 /// such flags replaced by their `yard` equivalents.
-fn foreign(arguments: &[String], kinds: &[Kind], unknown_flag: &str) -> Option<Failure> {
-    let find_foreign = |flag: &str| FOREIGN.iter().find(|(foreign_flag, _)| *foreign_flag == flag);
+fn suggest_for_foreign_flag(
+    arguments: &[String],
+    kinds: &[ArgumentKind],
+    unknown_flag: &str,
+) -> Option<Failure> {
+    let find_foreign =
+        |flag: &str| FOREIGN_FLAGS.iter().find(|(foreign_flag, _)| *foreign_flag == flag);
     let (foreign_flag, yard_flag) = find_foreign(unknown_flag)?;
     let mut corrected = Vec::new();
     let mut expects_value = false;
@@ -302,33 +318,38 @@ fn foreign(arguments: &[String], kinds: &[Kind], unknown_flag: &str) -> Option<F
             Some(short_flag) => (short_flag, Some(&argument[2..])),
             None => (flag, value),
         };
-        match find_foreign(flag).filter(|_| kinds.get(index) == Some(&Kind::Flag)) {
+        match find_foreign(flag).filter(|_| kinds.get(index) == Some(&ArgumentKind::Flag)) {
             Some((_, replacement)) => {
                 corrected.push((*replacement).to_string());
-                corrected.extend(value.map(as_ours));
+                corrected.extend(value.map(strip_slurm_prefix));
                 expects_value = value.is_none();
             }
             None => {
-                corrected.push(if expects_value { as_ours(argument) } else { argument.clone() });
+                corrected.push(if expects_value {
+                    strip_slurm_prefix(argument)
+                } else {
+                    argument.clone()
+                });
                 expects_value = false;
             }
         }
     }
-    let per_node_note = if PER_NODE.contains(foreign_flag) { ", per node" } else { "" };
+    let per_node_note =
+        if FLAGS_WITH_PER_NODE_EQUIVALENT.contains(foreign_flag) { ", per node" } else { "" };
     let message = format!("{foreign_flag} is {yard_flag} here{per_node_note}");
-    Some(Failure::usage(message, line(&corrected)))
+    Some(Failure::usage(message, format_command_line(&corrected)))
 }
 
 /// Removes Slurm's prefixes from a flag's value: `gpu:2` becomes `2`, and `afterok:812` becomes
 /// `812`.
-fn as_ours(value: &str) -> String {
+fn strip_slurm_prefix(value: &str) -> String {
     let stripped = ["gpu:", "afterok:"].iter().find_map(|prefix| value.strip_prefix(prefix));
     stripped.unwrap_or(value).to_string()
 }
 
 /// Returns whether an argument looks like a program's name or a whole shell command, rather than
 /// like the path of a job file.
-fn is_program(argument: &str) -> bool {
+fn looks_like_program(argument: &str) -> bool {
     // A version suffix, as in `python3.12`, does not count as an extension.
     let has_extension = || {
         let extension = argument.rsplit_once('.').map(|(_, extension)| extension);
@@ -339,7 +360,7 @@ fn is_program(argument: &str) -> bool {
 
 /// Returns the hint for a job file that does not exist. The user may have meant the argument as a
 /// command, or as the value of a flag.
-pub(crate) fn missing_file(args: &SubmissionArgs, failure: &Failure) -> String {
+pub(crate) fn missing_job_file_hint(args: &SubmissionArgs, failure: &Failure) -> String {
     let file = args.file.as_ref().map(|path| path.display().to_string()).unwrap_or_default();
     // The failure concerns another file, such as the parameter file of `--each`.
     if file.is_empty() || !failure.message.contains(&file) {
@@ -350,7 +371,7 @@ pub(crate) fn missing_file(args: &SubmissionArgs, failure: &Failure) -> String {
         format!("a variable needs its own flag: --env {file}")
     } else if has_command {
         format!("put values that contain spaces in quotes; {file} was read as a job file")
-    } else if is_program(&file) {
+    } else if looks_like_program(&file) {
         format!("to run a command: yard run -- {}; for a job file, check the path", quoted(&file))
     } else {
         "check the path".into()
@@ -364,23 +385,24 @@ mod tests {
 
     /// Returns the hint for a command line: `fine` if it is valid, and `usage` if only clap's own
     /// error applies. Only `job.yaml` and `train.py` exist as files.
-    fn advice_for(line: &str) -> String {
+    fn hint_for(line: &str) -> String {
         let arguments: Vec<String> = line.split(' ').map(String::from).collect();
         if let Err(failure) = check_dashes(&arguments) {
             return failure.hint;
         }
-        match Cli::of("1", "1", arguments.iter().map(OsString::from)) {
+        match Cli::parse_arguments("1", "1", arguments.iter().map(OsString::from)) {
             Ok(_) => "fine".into(),
             Err(error) => {
                 let is_file = |file: &str| matches!(file, "job.yaml" | "train.py");
-                advice(&arguments, &error, is_file).map_or("usage".into(), |failure| failure.hint)
+                suggest_correction(&arguments, &error, is_file)
+                    .map_or("usage".into(), |failure| failure.hint)
             }
         }
     }
 
     #[test]
     fn a_typo_gets_the_corrected_command_line() {
-        let (_, _, failed_logs_hint) = GUESSES[2];
+        let (_, _, failed_logs_hint) = COMMON_MISTAKES[2];
         for (command_line, expected_hint) in [
             ("yard run python3 train.py", "yard run -- python3 train.py"),
             ("yard run --gpus 1 python3 a.py --lr 3", "yard run --gpus 1 -- python3 a.py --lr 3"),
@@ -419,7 +441,7 @@ mod tests {
             ("yard ls --al-users", "usage"),
             ("yard cancel 8 --reason –later", "fine"),
         ] {
-            assert_eq!(advice_for(command_line), expected_hint, "{command_line}");
+            assert_eq!(hint_for(command_line), expected_hint, "{command_line}");
         }
     }
 
@@ -429,7 +451,7 @@ mod tests {
             let words = words.iter().map(|word| (*word).to_string()).collect();
             let args =
                 SubmissionArgs { file: Some(file.into()), words, ..SubmissionArgs::default() };
-            missing_file(&args, &Failure::usage(format!("cannot open {file}"), ""))
+            missing_job_file_hint(&args, &Failure::usage(format!("cannot open {file}"), ""))
         };
         assert!(hint("hostname", &[]).contains("yard run -- hostname;"));
         assert!(hint("python3 a.py", &[]).contains("yard run -- 'python3 a.py';"));

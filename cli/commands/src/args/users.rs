@@ -1,6 +1,6 @@
 //! Arguments of `yard user`, which manages users, their roles and their credentials.
 
-use super::LimitArgs;
+use super::QuotaArgs;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
@@ -22,7 +22,7 @@ pub enum UserCommand {
         #[command(flatten)]
         user: UserArgs,
         #[command(flatten)]
-        limits: LimitArgs,
+        limits: QuotaArgs,
     },
     /// Reject all of a user's requests, and hold their jobs; running attempts continue
     Disable {
@@ -67,7 +67,7 @@ pub struct UserArgs {
     #[arg(long, value_enum)]
     pub role: Option<RoleName>,
     /// Workspace in which the role applies; repeatable [default: all workspaces]
-    #[arg(long, value_delimiter = ',', value_parser = workspace_name)]
+    #[arg(long, value_delimiter = ',', value_parser = parse_workspace_name)]
     pub workspace: Vec<String>,
 }
 
@@ -93,7 +93,7 @@ pub struct SsoArgs {
 }
 
 /// Parses a workspace name. Rejects the empty name, which the API would read as "all workspaces".
-fn workspace_name(text: &str) -> Result<String, &'static str> {
+fn parse_workspace_name(text: &str) -> Result<String, &'static str> {
     match text {
         "" => Err("name a workspace, or omit --workspace for a role in all workspaces"),
         name => Ok(name.into()),

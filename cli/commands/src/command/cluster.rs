@@ -4,7 +4,7 @@ use super::raise_level::raise_level;
 use crate::args::ClusterCommand;
 use crate::failure::{Failure, exit};
 use crate::input::confirm;
-use crate::output::say;
+use crate::output::print_message;
 use crate::session::Session;
 use yard_client::{ClientError, UNIMPLEMENTED};
 use yard_present::view;
@@ -13,7 +13,7 @@ use yard_proto::v1;
 /// Runs a subcommand of `yard cluster`.
 pub(crate) async fn cluster(session: &Session, command: &ClusterCommand) -> Result<u8, Failure> {
     match command {
-        ClusterCommand::Status => status(session).await?,
+        ClusterCommand::Status => show_status(session).await?,
         ClusterCommand::Token { life } => {
             let request = v1::CreateMemberTokenRequest { life_ms: life.ms(), ..Default::default() };
             let response = session.client.member_token(request).await?;
@@ -22,10 +22,10 @@ pub(crate) async fn cluster(session: &Session, command: &ClusterCommand) -> Resu
         ClusterCommand::Add { member } => {
             let request = v1::AddMemberRequest { member_id: *member };
             session.client.add_member(request).await?;
-            say(&format!("coordinator {member} is now a voter"));
+            print_message(&format!("coordinator {member} is now a voter"));
         }
         ClusterCommand::Remove { member, force, yes } => {
-            remove(session, *member, *force, *yes).await?
+            remove_coordinator(session, *member, *force, *yes).await?
         }
         // The package `yard` implements these, because they need the coordinator's backup format.
         ClusterCommand::Snapshot(_) => {}
@@ -33,7 +33,7 @@ pub(crate) async fn cluster(session: &Session, command: &ClusterCommand) -> Resu
             // Id 0 selects the most up-to-date coordinator.
             let request = v1::TransferLeaderRequest { member_id: member.unwrap_or(0) };
             let response = session.client.transfer_leader(request).await?;
-            say(&format!(
+            print_message(&format!(
                 "coordinator {} is now the leader",
                 response.leader.unwrap_or_default().member_id
             ));
@@ -43,7 +43,7 @@ pub(crate) async fn cluster(session: &Session, command: &ClusterCommand) -> Resu
     Ok(0)
 }
 
-async fn status(session: &Session) -> Result<(), Failure> {
+async fn show_status(session: &Session) -> Result<(), Failure> {
     let status = session.client.status(v1::StatusRequest::default()).await?;
     let replication =
         match session.client.replication_status(v1::ReplicationStatusRequest::default()).await {
@@ -53,15 +53,22 @@ async fn status(session: &Session) -> Result<(), Failure> {
             Err(ClientError::Denied(_)) => None,
             Err(ClientError::Refused(refusal)) if refusal.status == UNIMPLEMENTED => None,
             Err(error) => {
-                say(&format!("warning: the replication of stored data is unknown: {error}"));
+                print_message(&format!(
+                    "warning: the replication of stored data is unknown: {error}"
+                ));
                 None
             }
         };
-    session.show(&view::cluster::cluster_with_data(&status, replication.as_ref()))
+    session.print_item(&view::cluster::cluster_with_data(&status, replication.as_ref()))
 }
 
 /// Moves a coordinator's data to the others, and removes it.
-async fn remove(session: &Session, member_id: u64, force: bool, yes: bool) -> Result<(), Failure> {
+async fn remove_coordinator(
+    session: &Session,
+    member_id: u64,
+    force: bool,
+    yes: bool,
+) -> Result<(), Failure> {
     // With `--yes`, skip the check for an unknown id, so that repeating a removal is not an error.
     if !yes {
         let members = session.client.status(v1::StatusRequest { brief: true }).await?.members;
@@ -81,7 +88,7 @@ async fn remove(session: &Session, member_id: u64, force: bool, yes: bool) -> Re
     let removal = loop {
         let removal = match session.client.decommission_member(request).await {
             Err(ClientError::Refused(refusal)) if refusal.status == UNIMPLEMENTED => {
-                return remove_unchecked(session, member_id).await;
+                return remove_with_legacy_rpc(session, member_id).await;
             }
             result => result?,
         };
@@ -90,33 +97,39 @@ async fn remove(session: &Session, member_id: u64, force: bool, yes: bool) -> Re
         }
         let progress = view::replication::progress(member_id, &removal);
         if progress != last_progress {
-            say(&progress);
+            print_message(&progress);
             last_progress = progress;
         }
     };
     for lost_item in &removal.lost {
-        say(&format!("lost: {lost_item}"));
+        print_message(&format!("lost: {lost_item}"));
     }
     for warning in &removal.warnings {
-        say(&format!("warning: {warning}"));
+        print_message(&format!("warning: {warning}"));
     }
-    say_removed(member_id);
+    print_removal_notes(member_id);
     Ok(())
 }
 
 /// Removes a coordinator with `RemoveMember`, for clusters that do not support
 /// `DecommissionMember`. A leader of such a version does not move the coordinator's data first.
-async fn remove_unchecked(session: &Session, member_id: u64) -> Result<(), Failure> {
-    say("warning: a coordinator runs a version that does not move stored data; if it is the \
-         leader, outputs and logs that only the removed coordinator has are lost");
+async fn remove_with_legacy_rpc(session: &Session, member_id: u64) -> Result<(), Failure> {
+    print_message(
+        "warning: a coordinator runs a version that does not move stored data; if it is the \
+         leader, outputs and logs that only the removed coordinator has are lost",
+    );
     session.client.remove_member(v1::RemoveMemberRequest { member_id }).await?;
-    say_removed(member_id);
+    print_removal_notes(member_id);
     Ok(())
 }
 
-fn say_removed(member_id: u64) {
-    say(&format!("coordinator {member_id} removed"));
-    say("next: stop it, and run `yard coordinator reset` on its machine to delete its data");
-    say("note: service accounts know only the coordinators that existed when their credentials \
-         were created; run `yard user credential NAME` again, or set YARD_ADDR for them");
+fn print_removal_notes(member_id: u64) {
+    print_message(&format!("coordinator {member_id} removed"));
+    print_message(
+        "next: stop it, and run `yard coordinator reset` on its machine to delete its data",
+    );
+    print_message(
+        "note: service accounts know only the coordinators that existed when their credentials \
+         were created; run `yard user credential NAME` again, or set YARD_ADDR for them",
+    );
 }

@@ -3,13 +3,13 @@
 
 use crate::args::ConfigCommand;
 use crate::failure::Failure;
-use crate::output::say;
+use crate::output::print_message;
 use crate::session::{Session, all_pages};
 use yard_present::view;
 use yard_proto::v1;
 use yard_sdk::pages::Rows;
 
-const NO_EFFECT: &str = "cluster settings are deprecated and have no effect";
+const NO_EFFECT_MESSAGE: &str = "cluster settings are deprecated and have no effect";
 
 /// Runs `yard config ls`, `set` or `unset`. `set` accepts only `valid_names`.
 pub(crate) async fn config(
@@ -25,17 +25,17 @@ pub(crate) async fn config(
                 Ok((response.settings, response.page))
             })
             .await?;
-            session.list(&view::admin::settings(&settings))?;
-            say(&format!("warning: {NO_EFFECT}"));
+            session.print_list(&view::admin::settings(&settings))?;
+            print_message(&format!("warning: {NO_EFFECT_MESSAGE}"));
         }
         ConfigCommand::Set { name, value } => {
             check_name(name, valid_names)?;
             set_setting(session, name, Some(value.clone())).await?;
-            say(&format!("{name} = {value}"));
+            print_message(&format!("{name} = {value}"));
         }
         ConfigCommand::Unset { name } => {
             set_setting(session, name, None).await?;
-            say(&format!("{name} removed; {NO_EFFECT}"));
+            print_message(&format!("{name} removed; {NO_EFFECT_MESSAGE}"));
         }
         // These need no cluster, so `command::run` has already handled them.
         ConfigCommand::Contexts | ConfigCommand::Use { .. } => {}
@@ -57,7 +57,7 @@ fn check_name(name: &str, valid_names: &[&str]) -> Result<(), Failure> {
     }
     let hint = "use `yard pool set`, `yard queue set`, `yard workspace set`, or the configuration \
                 file of the daemon";
-    Err(Failure::usage(format!("cannot set {name:?}: {NO_EFFECT}"), hint))
+    Err(Failure::usage(format!("cannot set {name:?}: {NO_EFFECT_MESSAGE}"), hint))
 }
 
 #[cfg(test)]
@@ -66,10 +66,10 @@ mod tests {
     use crate::failure::exit;
 
     #[test]
-    fn a_setting_that_nothing_reads_is_refused_with_the_alternatives() {
+    fn unknown_setting_is_rejected_with_alternative_commands() {
         assert_eq!(check_name("a", &["a"]), Ok(()));
         let failure = check_name("c", &[]).unwrap_err();
-        assert_eq!(failure.exit, exit::USAGE);
+        assert_eq!(failure.exit_code, exit::USAGE);
         assert!(failure.message.contains("\"c\"") && failure.message.ends_with("have no effect"));
         assert!(failure.hint.contains("yard pool set"));
     }

@@ -3,7 +3,7 @@
 use crate::args::CredentialArgs;
 use crate::failure::{Failure, exit};
 use crate::input;
-use crate::output::say;
+use crate::output::print_message;
 use crate::session::Session;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -34,12 +34,12 @@ struct IssuedCredential<'a> {
 /// Creates a credential, and prints it or writes it to a file.
 pub(super) async fn create(session: &Session, args: &CredentialArgs) -> Result<(), Failure> {
     let user_name = &args.user;
-    check(args)?;
+    validate_args(args)?;
     let user = session.client.user(v1::GetUserRequest { user: user_name.clone() }).await?.user;
     if args.rotate {
         let request = v1::RevokeRequest { user: user_name.clone(), ..Default::default() };
         session.client.revoke(request).await?;
-        say(&format!("all earlier credentials and certificates of {user_name} revoked"));
+        print_message(&format!("all earlier credentials and certificates of {user_name} revoked"));
     }
     let credential = issue(session, user_name, args.life.ms()).await?;
     let secret = credential.reveal();
@@ -47,7 +47,7 @@ pub(super) async fn create(session: &Session, args: &CredentialArgs) -> Result<(
     let usage_hint = match &args.file {
         Some(file) => {
             let line = Zeroizing::new(format!("{}\n", *secret));
-            files::write_durably(file, line.as_bytes(), files::PRIVATE).map_err(|error| {
+            files::write_durably(file, line.as_bytes(), files::PRIVATE_MODE).map_err(|error| {
                 Failure::local(&error, "run the command again with another --file")
             })?;
             format!("set YARD_CREDENTIAL_FILE={}", text::quoted(&file.display().to_string()))
@@ -59,20 +59,20 @@ pub(super) async fn create(session: &Session, args: &CredentialArgs) -> Result<(
                 expires_wall_ms,
             });
             let line = format!("{}\n", *secret);
-            session.show(&Item::new("Credential", secret.to_string(), value, line))?;
+            session.print_item(&Item::new("Credential", secret.to_string(), value, line))?;
             "store it as a secret, and pass it in YARD_CREDENTIAL".into()
         }
     };
     let expiry = text::moment(expires_wall_ms);
-    say(&format!(
+    print_message(&format!(
         "anyone who has this credential can act as {user_name} until {expiry}; {usage_hint}"
     ));
-    say(&access::roles_line(user_name, &user.unwrap_or_default().grants));
+    print_message(&access::roles_line(user_name, &user.unwrap_or_default().grants));
     Ok(())
 }
 
 /// Rejects bad arguments before `--rotate` revokes anything.
-fn check(args: &CredentialArgs) -> Result<(), Failure> {
+fn validate_args(args: &CredentialArgs) -> Result<(), Failure> {
     if !CREDENTIAL_LIFE_MS.contains(&args.life.ms()) {
         let message = format!("--life {} is out of range", text::duration(args.life.ms()));
         return Err(Failure::usage(message, "give a lifetime from 1m to 365d"));
@@ -124,7 +124,7 @@ pub(super) async fn revoke(session: &Session, user: &v1::User, file: &Path) -> R
     let display_path = file.display();
     let revoke_all_hint =
         format!("to revoke all of the user's credentials: yard user revoke {user_name}");
-    let bytes = Zeroizing::new(input::read(file, JOB_FILE_BYTES_MAX)?);
+    let bytes = Zeroizing::new(input::read_file_or_stdin(file, JOB_FILE_BYTES_MAX)?);
     let credential = Credential::parse(&String::from_utf8_lossy(&bytes)).map_err(|error| {
         Failure::usage(format!("cannot read {display_path}: {error}"), &revoke_all_hint)
     })?;
@@ -143,6 +143,6 @@ pub(super) async fn revoke(session: &Session, user: &v1::User, file: &Path) -> R
         ..Default::default()
     };
     session.client.revoke(request).await?;
-    say(&format!("credential revoked; other credentials of {user_name} stay valid"));
+    print_message(&format!("credential revoked; other credentials of {user_name} stay valid"));
     Ok(())
 }

@@ -2,7 +2,7 @@
 
 use crate::args::DiffArgs;
 use crate::failure::Failure;
-use crate::output::{put, say};
+use crate::output::{print_message, print_to_stdout};
 use crate::session::Session;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -28,16 +28,18 @@ pub(crate) async fn diff(session: &Session, args: &DiffArgs) -> Result<u8, Failu
     if !args.no_code && has_different_code {
         match compare_code(session, &sides).await {
             Ok(file_differences) => differences.extend(file_differences),
-            Err(failure) => say(&format!("warning: cannot compare the files: {}", failure.message)),
+            Err(failure) => {
+                print_message(&format!("warning: cannot compare the files: {}", failure.message))
+            }
         }
     }
     let is_table = matches!(session.format, Format::Table | Format::Wide);
-    session.list(&diff::listing(&sides, &differences, is_table))?;
+    session.print_list(&diff::listing(&sides, &differences, is_table))?;
     if is_table {
-        put(&diff::patches(&differences))?;
+        print_to_stdout(&diff::patches(&differences))?;
     }
     if differences.is_empty() {
-        say("no differences");
+        print_message("no differences");
     }
     Ok(0)
 }
@@ -53,22 +55,23 @@ async fn compare_code(session: &Session, sides: &[Side; 2]) -> Result<Vec<Differ
         session.job(&job.id.to_string()).await?.download("code", root).await?;
     }
     let [first_root, second_root] = &roots;
-    let first_files = list(first_root).map_err(to_failure)?;
-    let second_files = list(second_root).map_err(to_failure)?;
+    let first_files = list_files(first_root).map_err(to_failure)?;
+    let second_files = list_files(second_root).map_err(to_failure)?;
     let file_difference = |path: &PathBuf| {
         let first_entry = first_files.get(path);
         let second_entry = second_files.get(path);
         // `None` for a large, binary or unreadable file, which gets no patch.
-        let text_for_patch = |root: &Path, entry: Option<&Entry>| match entry {
+        let text_for_patch = |root: &Path, entry: Option<&FileEntry>| match entry {
             None => Some(String::new()),
-            Some(Entry::Link(target)) => Some(format!("symlink to {}\n", target.display())),
-            Some(Entry::File { bytes: ..=PATCH_BYTES_MAX, .. }) => {
+            Some(FileEntry::Symlink(target)) => Some(format!("symlink to {}\n", target.display())),
+            Some(FileEntry::File { size_bytes: ..=PATCH_BYTES_MAX, .. }) => {
                 fs::read_to_string(root.join(path)).ok().filter(|text| !text.contains('\0'))
             }
-            Some(Entry::File { .. }) => None,
+            Some(FileEntry::File { .. }) => None,
         };
-        let size_bytes =
-            |entry: &Entry| if let Entry::File { bytes, .. } = entry { *bytes } else { 0 };
+        let size_bytes = |entry: &FileEntry| {
+            if let FileEntry::File { size_bytes: bytes, .. } = entry { *bytes } else { 0 }
+        };
         let sizes = [first_entry.map(size_bytes), second_entry.map(size_bytes)];
         let first_text = text_for_patch(first_root.as_path(), first_entry);
         let second_text = text_for_patch(second_root.as_path(), second_entry);
@@ -86,13 +89,13 @@ async fn compare_code(session: &Session, sides: &[Side; 2]) -> Result<Vec<Differ
 
 /// The properties by which a file or symlink is compared.
 #[derive(PartialEq)]
-enum Entry {
-    File { bytes: u64, mode: u32, hash: Hash },
-    Link(PathBuf),
+enum FileEntry {
+    File { size_bytes: u64, mode: u32, hash: Hash },
+    Symlink(PathBuf),
 }
 
 /// Returns all files and symlinks below `root`, by their relative paths.
-fn list(root: &Path) -> io::Result<BTreeMap<PathBuf, Entry>> {
+fn list_files(root: &Path) -> io::Result<BTreeMap<PathBuf, FileEntry>> {
     let mut files = BTreeMap::new();
     let mut pending_directories = vec![PathBuf::new()];
     while let Some(directory) = pending_directories.pop() {
@@ -103,13 +106,13 @@ fn list(root: &Path) -> io::Result<BTreeMap<PathBuf, Entry>> {
             if metadata.is_dir() {
                 pending_directories.push(path);
             } else if metadata.is_symlink() {
-                files.insert(path, Entry::Link(fs::read_link(entry.path())?));
+                files.insert(path, FileEntry::Symlink(fs::read_link(entry.path())?));
             } else {
                 let size_bytes = metadata.len();
                 let mode = metadata.permissions().mode();
                 files.insert(
                     path,
-                    Entry::File { bytes: size_bytes, mode, hash: hash(&entry.path())? },
+                    FileEntry::File { size_bytes, mode, hash: hash_file(&entry.path())? },
                 );
             }
         }
@@ -117,7 +120,7 @@ fn list(root: &Path) -> io::Result<BTreeMap<PathBuf, Entry>> {
     Ok(files)
 }
 
-fn hash(path: &Path) -> io::Result<Hash> {
+fn hash_file(path: &Path) -> io::Result<Hash> {
     let mut file = BufReader::new(File::open(path)?);
     let mut hasher = Sha256::default();
     while let len @ 1.. = file.fill_buf()?.len() {

@@ -1,10 +1,10 @@
 //! `node drain` and `node undrain`.
 
-use super::nodes::only_copies;
+use super::nodes::describe_unreplicated_files;
 use super::{file_servers, local_time};
 use crate::args::DrainArgs;
 use crate::failure::{Failure, exit};
-use crate::output::say;
+use crate::output::print_message;
 use crate::session::Session;
 use std::time::Duration;
 use yard_common::spec::time::Time;
@@ -22,7 +22,10 @@ pub(super) async fn drain(session: &Session, args: &DrainArgs) -> Result<(), Fai
             Some(Time::After(delay)) => delay.ms(),
             Some(time) => {
                 let start_wall_ms = local_time::wall_ms(&local_time::resolve("--at", time, &now)?);
-                until(start_wall_ms, &get(session, node).await?.now.unwrap_or_default())?
+                delay_until_ms(
+                    start_wall_ms,
+                    &get_node(session, node).await?.now.unwrap_or_default(),
+                )?
             }
             None => args.after.map_or(0, |delay| delay.ms()),
         };
@@ -38,41 +41,41 @@ pub(super) async fn drain(session: &Session, args: &DrainArgs) -> Result<(), Fai
         };
         session.client.drain(request).await?;
         if let Some(gpu) = &args.gpu {
-            say(&format!("{node}: accepts no new jobs on {gpu}"));
+            print_message(&format!("{node}: accepts no new jobs on {gpu}"));
             continue;
         }
         let start_text =
             if delay_ms == 0 { "now".into() } else { format!("in {}", text::duration(delay_ms)) };
-        say(&format!("{node}: accepts no new jobs, starting {start_text}"));
+        print_message(&format!("{node}: accepts no new jobs, starting {start_text}"));
         if delay_ms > 0 {
-            say(&format!(
+            print_message(&format!(
                 "{node}: until then, accepts only jobs whose time limit expires before the \
                  drain"
             ));
         }
-        let job_ids = get(session, node).await?.node.unwrap_or_default().job_ids;
+        let job_ids = get_node(session, node).await?.node.unwrap_or_default().job_ids;
         if !job_ids.is_empty() {
-            say(&format!(
+            print_message(&format!(
                 "{node}: {}: {}",
                 view::vm::jobs(&job_ids),
-                fate(delay_ms, evict_after_ms)
+                describe_effect_on_jobs(delay_ms, evict_after_ms)
             ));
         }
-        let served_volumes = file_servers::of_node(session, node).await;
+        let served_volumes = file_servers::volumes_served_by(session, node).await;
         if !served_volumes.is_empty() {
-            say(&format!(
+            print_message(&format!(
                 "note: the node keeps serving {} to jobs on other nodes",
                 served_volumes.join(", ")
             ));
         }
     }
     for node in args.nodes.iter().filter(|_| args.wait) {
-        await_empty(session, node).await?;
+        wait_until_empty(session, node).await?;
     }
     // Check last, so that the warning includes the files of the jobs that `--wait` waited for.
     for node in args.nodes.iter().filter(|_| args.gpu.is_none()) {
-        if let Some(file_list) = only_copies(session, node).await {
-            say(&format!(
+        if let Some(file_list) = describe_unreplicated_files(session, node).await {
+            print_message(&format!(
                 "warning: {file_list}. Before you remove the node, download them with `yard files \
                  get` or `yard logs`"
             ));
@@ -92,24 +95,27 @@ pub(super) async fn undrain(
         let gpu = gpu.unwrap_or_default().into();
         let request = v1::UndrainRequest { node: node.clone(), gpu, ..Default::default() };
         session.client.undrain(request).await?;
-        let response = get(session, node).await?;
+        let response = get_node(session, node).await?;
         let conditions = response.node.unwrap_or_default().conditions;
         if conditions.contains(&v1::NodeCondition::Notice.into()) {
-            say(&format!("{node}: undrained, but {}", view::lines_of(&response.leaving).trim()))
+            print_message(&format!(
+                "{node}: undrained, but {}",
+                view::lines_of(&response.leaving).trim()
+            ))
         } else {
-            say(&format!("{node}: accepts jobs again{gpu_suffix}"))
+            print_message(&format!("{node}: accepts jobs again{gpu_suffix}"))
         }
     }
     Ok(())
 }
 
-async fn get(session: &Session, node: &str) -> Result<v1::GetNodeResponse, Failure> {
+async fn get_node(session: &Session, node: &str) -> Result<v1::GetNodeResponse, Failure> {
     Ok(session.client.node(v1::GetNodeRequest { node: node.into() }).await?)
 }
 
 /// Returns the milliseconds from the cluster's time `now` until `start_wall_ms`. Fails if the start
 /// is in the past.
-fn until(start_wall_ms: u64, now: &v1::Stamp) -> Result<u64, Failure> {
+fn delay_until_ms(start_wall_ms: u64, now: &v1::Stamp) -> Result<u64, Failure> {
     start_wall_ms.checked_sub(now.wall_ms).ok_or_else(|| {
         let start_text = text::moment(start_wall_ms);
         let now_text = text::moment(now.wall_ms);
@@ -122,7 +128,7 @@ fn until(start_wall_ms: u64, now: &v1::Stamp) -> Result<u64, Failure> {
 
 /// Describes what happens to the running jobs of a node whose drain starts in `delay_ms`, and
 /// evicts them `evict_after_ms` later.
-fn fate(delay_ms: u64, evict_after_ms: Option<u64>) -> String {
+fn describe_effect_on_jobs(delay_ms: u64, evict_after_ms: Option<u64>) -> String {
     match evict_after_ms.map(|evict_after_ms| delay_ms.saturating_add(evict_after_ms)) {
         None => "left to finish; use --evict to stop and requeue".into(),
         Some(0) => "stopped and requeued".into(),
@@ -136,9 +142,9 @@ fn fate(delay_ms: u64, evict_after_ms: Option<u64>) -> String {
 }
 
 /// Waits until the drain has started, and no attempt holds resources on the node.
-async fn await_empty(session: &Session, name: &str) -> Result<(), Failure> {
+async fn wait_until_empty(session: &Session, name: &str) -> Result<(), Failure> {
     loop {
-        let response = get(session, name).await?;
+        let response = get_node(session, name).await?;
         let node = response.node.unwrap_or_default();
         let now = response.now.unwrap_or_default();
         let Some(drain) = &node.drain else {
@@ -150,7 +156,7 @@ async fn await_empty(session: &Session, name: &str) -> Result<(), Failure> {
         };
         let is_empty = node.shares.is_empty() && node.leftovers.is_empty();
         if is_empty && drain.at_cluster_ms <= now.cluster_ms {
-            say(&format!("{name}: empty"));
+            print_message(&format!("{name}: empty"));
             return Ok(());
         }
         if !is_empty && node.state() == v1::NodeState::Lost {

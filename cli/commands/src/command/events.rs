@@ -2,7 +2,7 @@
 
 use crate::args::EventsArgs;
 use crate::failure::Failure;
-use crate::output::put;
+use crate::output::print_to_stdout;
 use crate::session::Session;
 use yard_client::WatchItem;
 use yard_present::output::Format;
@@ -32,7 +32,7 @@ pub(crate) async fn events(session: &Session, args: &EventsArgs) -> Result<u8, F
         match item {
             WatchItem::Event(event) if event.index > last_index => return Ok(0),
             WatchItem::Event(event) => {
-                put(&view::event::item(&event).render(format))?;
+                print_to_stdout(&view::event::item(&event).render(format))?;
             }
             WatchItem::Progress(index) if index >= last_index => return Ok(0),
             WatchItem::Progress(_) => {}

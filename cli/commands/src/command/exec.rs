@@ -1,12 +1,12 @@
 //! Interactive access to a running job: `exec`, `forward`, and `run --pty`.
 
 use super::exec_pipes;
-use crate::args::{ExecArgs, ForwardArgs, Global, SubmissionArgs};
+use crate::args::{ExecArgs, ForwardArgs, GlobalArgs, SubmissionArgs};
 use crate::failure::{Failure, exit};
-use crate::output::say;
+use crate::output::print_message;
 use crate::output_writer::{OutputWriter, Pipe};
 use crate::session::Session;
-use crate::terminal::{self, Raw, Signals, TerminalSignal};
+use crate::terminal::{self, RawModeGuard, SignalListener, TerminalSignal};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -24,20 +24,20 @@ const CHUNK_BYTES: usize = 32 * 1024;
 const SIGPIPE: u8 = 13;
 /// After waiting this long for a port, `forward` prints a note with the ports that the job has
 /// opened instead.
-const PORT_NOTES: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(10)];
+const PORT_NOTE_DELAYS: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(10)];
 /// How long `run --pty` waits for its job to finish after the terminal session is over.
-const END_PATIENCE: Duration = Duration::from_secs(30);
+const JOB_END_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The command of a `run --pty` job: a placeholder that keeps the allocation while the user's
 /// program runs in an exec session. It reads the program's exit code from a FIFO, and exits with
 /// that code. If the session is killed, the FIFO closes, and it exits with 129 (SIGHUP). It also
 /// exits if no session attaches within 5 minutes, for example because the terminal was closed.
-const HOLDS: &str = "f=\"$YARD_JOB_TEMP/.terminal-$YARD_ATTEMPT\"; mkfifo -m 600 \"$f\" || exit 1; \
+const PLACEHOLDER_SCRIPT: &str = "f=\"$YARD_JOB_TEMP/.terminal-$YARD_ATTEMPT\"; mkfifo -m 600 \"$f\" || exit 1; \
                      (sleep 300; [ -e \"$f.on\" ] || : > \"$f\") & \
                      read -r code < \"$f\" || code=129; exit \"$code\"";
 /// The command of the exec session: it opens the placeholder's FIFO, runs the user's program, and
 /// writes the program's exit code to the FIFO.
-const ATTACHES: &str = "f=\"$YARD_JOB_TEMP/.terminal-$YARD_ATTEMPT\"; \
+const ATTACH_SCRIPT: &str = "f=\"$YARD_JOB_TEMP/.terminal-$YARD_ATTEMPT\"; \
                         until [ -p \"$f\" ]; do sleep 0.02; done; : > \"$f.on\"; \
                         exec 9> \"$f\"; \"$@\" 9>&-; code=$?; echo \"$code\" >&9; \
                         exit \"$code\"";
@@ -45,15 +45,15 @@ const ATTACHES: &str = "f=\"$YARD_JOB_TEMP/.terminal-$YARD_ATTEMPT\"; \
 /// Runs `yard exec`: a program in the environment of a running rank.
 pub(crate) async fn exec(session: &Session, args: &ExecArgs) -> Result<u8, Failure> {
     if let Some(parent_pid) = args.behind {
-        exec_pipes::follow(parent_pid);
+        exec_pipes::exit_with_parent(parent_pid);
     }
-    let target = place(session, &args.job, args.rank, args.attempt).await?;
-    beside(&session.client, target, for_shell(&args.words), args.is_on_terminal()).await
+    let target = resolve_rank(session, &args.job, args.rank, args.attempt).await?;
+    run_exec_session(&session.client, target, wrap_shell_line(&args.words), args.uses_pty()).await
 }
 
 /// Returns the command to execute. As in `yard run`, a single argument that contains whitespace is
 /// run by Bash.
-fn for_shell(command: &[String]) -> Vec<String> {
+fn wrap_shell_line(command: &[String]) -> Vec<String> {
     match command {
         [line] if line.contains(char::is_whitespace) => {
             ["/bin/bash", "-c", line].map(String::from).into()
@@ -64,7 +64,7 @@ fn for_shell(command: &[String]) -> Vec<String> {
 
 /// Resolves a job selector to the address of one rank. Without `attempt`, the address refers to the
 /// running attempt.
-pub(super) async fn place(
+pub(super) async fn resolve_rank(
     session: &Session,
     job: &str,
     rank: u32,
@@ -78,7 +78,7 @@ pub(super) async fn place(
 }
 
 /// Runs a program in an exec session of the `target` rank, and returns its exit code.
-pub(super) async fn beside(
+pub(super) async fn run_exec_session(
     client: &Client,
     target: v1::RankPlace,
     command: Vec<String>,
@@ -106,10 +106,10 @@ pub(super) async fn beside(
 async fn receive_output(
     exec: &mut Exec,
     writer: &mut OutputWriter,
-    stdin_forwarder: &mut Option<Typing>,
+    stdin_forwarder: &mut Option<StdinForwarder>,
     uses_pty: bool,
 ) -> Result<u8, Failure> {
-    let mut signals = uses_pty.then(Signals::new).transpose()?;
+    let mut signals = uses_pty.then(SignalListener::new).transpose()?;
     loop {
         let next_output = async {
             // Backpressure: wait for a slow reader of the local output, without a timeout.
@@ -125,11 +125,11 @@ async fn receive_output(
         let received = tokio::select! {
             received = next_output => received,
             signal = next_signal => {
-                obey(signal, exec, stdin_forwarder.as_mut()).await?;
+                handle_terminal_signal(signal, exec, stdin_forwarder.as_mut()).await?;
                 continue;
             }
         };
-        writer.check()?;
+        writer.check_write_errors()?;
         let output = match received {
             Ok(Some(output)) => output,
             Ok(None) => {
@@ -138,7 +138,7 @@ async fn receive_output(
             }
             // The program has started, so its exit status is now unknown.
             Err(error) if stdin_forwarder.is_some() => {
-                return Err(Failure { exit: exit::NO_STATUS, ..error.into() });
+                return Err(Failure { exit_code: exit::NO_STATUS, ..error.into() });
             }
             Err(error) => return Err(error.into()),
         };
@@ -146,7 +146,7 @@ async fn receive_output(
             exec_output::What::Started(_) => {
                 // Read stdin only now: if the session is rejected, typed-ahead input must remain
                 // for the local shell.
-                *stdin_forwarder = Some(Typing::new(exec, uses_pty));
+                *stdin_forwarder = Some(StdinForwarder::new(exec, uses_pty));
             }
             exec_output::What::Stdout(bytes) => writer.push(Pipe::Out, bytes),
             exec_output::What::Stderr(bytes) => writer.push(Pipe::Err, bytes),
@@ -165,22 +165,22 @@ async fn receive_output(
 
 /// Handles a signal that this process receives while it relays a terminal. After a resize or a
 /// resume, sends the terminal's size to the remote program.
-async fn obey(
+async fn handle_terminal_signal(
     signal: TerminalSignal,
     exec: &Exec,
-    stdin_forwarder: Option<&mut Typing>,
+    stdin_forwarder: Option<&mut StdinForwarder>,
 ) -> Result<(), Failure> {
     match signal {
         TerminalSignal::Resize => {}
-        TerminalSignal::GoOn => {
-            stdin_forwarder.iter().for_each(|forwarder| forwarder.raw.take_again())
+        TerminalSignal::Resume => {
+            stdin_forwarder.iter().for_each(|forwarder| forwarder.raw_mode.set_raw_mode())
         }
-        TerminalSignal::Stop => {
-            stdin_forwarder.iter().for_each(|forwarder| forwarder.raw.give_back());
-            terminal::stop();
+        TerminalSignal::Suspend => {
+            stdin_forwarder.iter().for_each(|forwarder| forwarder.raw_mode.restore_modes());
+            terminal::suspend_process();
             return Ok(());
         }
-        TerminalSignal::End(signal) => {
+        TerminalSignal::Terminate(signal) => {
             let name = yard_present::text::signal_name(signal);
             let name = name.unwrap_or_else(|| format!("signal {signal}"));
             let message = format!("received {name}; the remote program is terminated too");
@@ -194,22 +194,22 @@ async fn obey(
 
 /// Forwards local stdin to the remote program. Dropping it stops the forwarding, and restores the
 /// terminal mode.
-struct Typing {
-    _tasks: JoinSet<()>,
-    raw: Raw,
+struct StdinForwarder {
+    _tokio_tasks: JoinSet<()>,
+    raw_mode: RawModeGuard,
 }
 
-impl Typing {
-    fn new(exec: &Exec, uses_pty: bool) -> Typing {
+impl StdinForwarder {
+    fn new(exec: &Exec, uses_pty: bool) -> StdinForwarder {
         let mut tokio_tasks = JoinSet::new();
-        let raw_mode = if uses_pty { Raw::take() } else { Raw::none() };
-        tokio_tasks.spawn(type_on(exec.inputs(), uses_pty));
-        Typing { _tasks: tokio_tasks, raw: raw_mode }
+        let raw_mode = if uses_pty { RawModeGuard::enable() } else { RawModeGuard::inactive() };
+        tokio_tasks.spawn(forward_stdin(exec.inputs(), uses_pty));
+        StdinForwarder { _tokio_tasks: tokio_tasks, raw_mode }
     }
 }
 
-async fn type_on(inputs: Inputs<v1::ExecInput>, is_raw: bool) {
-    let mut stdin_chunks = terminal::typed(is_raw);
+async fn forward_stdin(inputs: Inputs<v1::ExecInput>, is_raw: bool) {
+    let mut stdin_chunks = terminal::spawn_stdin_reader(is_raw);
     while let Some(bytes) = stdin_chunks.recv().await {
         if inputs.write(bytes.into()).await.is_err() {
             return;
@@ -221,19 +221,22 @@ async fn type_on(inputs: Inputs<v1::ExecInput>, is_raw: bool) {
 
 /// Runs `yard run --pty`: submits a placeholder job, and runs the user's program in it on this
 /// terminal.
-pub(crate) async fn run_on_terminal(global: &Global, args: &SubmissionArgs) -> Result<u8, Failure> {
-    if !terminal::is_there() {
+pub(crate) async fn run_on_terminal(
+    global: &GlobalArgs,
+    args: &SubmissionArgs,
+) -> Result<u8, Failure> {
+    if !terminal::is_interactive() {
         let hint = "omit --pty: `yard run` streams the logs without it";
         return Err(Failure::usage("--pty needs a terminal", hint));
     }
-    let (prepared, program) = prepare_holder(global, args).await?;
+    let (prepared, program) = prepare_placeholder_job(global, args).await?;
     let session = Session::open(global).await?;
     let response = yard_sdk::submit::send(&session, &prepared, args.strict).await?;
     let job_id = response.job_id;
-    say(&format!("job {job_id} ({}) is submitted", prepared.spec.name()));
-    let mut interrupts = super::run::interrupts()?;
+    print_message(&format!("job {job_id} ({}) is submitted", prepared.spec.name()));
+    let mut interrupts = super::run::listen_for_interrupts()?;
     let has_started = tokio::select! {
-        has_started = until_it_runs(&session, job_id) => has_started,
+        has_started = wait_until_running(&session, job_id) => has_started,
         _ = interrupts.recv() => Ok(false),
     };
     if !matches!(has_started, Ok(true)) {
@@ -244,11 +247,11 @@ pub(crate) async fn run_on_terminal(global: &Global, args: &SubmissionArgs) -> R
         return wait_for_job_end(&session, job_id).await;
     }
     drop(interrupts);
-    let attach_command = ["/bin/sh", "-c", ATTACHES, "yard"].map(String::from);
+    let attach_command = ["/bin/sh", "-c", ATTACH_SCRIPT, "yard"].map(String::from);
     let command = attach_command.into_iter().chain(program).collect();
     let target = v1::RankPlace { job_id, ..v1::RankPlace::default() };
     let uses_pty = true;
-    let exec_result = beside(&session.client, target, command, uses_pty).await;
+    let exec_result = run_exec_session(&session.client, target, command, uses_pty).await;
     if exec_result.is_err() {
         let reason = "the job's terminal could not be opened, or was disconnected".to_string();
         let request = v1::CancelRequest { job_id, reason, ..v1::CancelRequest::default() };
@@ -257,22 +260,28 @@ pub(crate) async fn run_on_terminal(global: &Global, args: &SubmissionArgs) -> R
     session.remember_members();
     let program_exit_code = exec_result?;
     let job_exit_code = wait_for_job_end(&session, job_id).await?;
-    super::output_report::warn(&session, job_id).await?;
+    super::output_report::print_warnings(&session, job_id).await?;
     Ok(if job_exit_code == exit::TIMED_OUT { program_exit_code } else { job_exit_code })
 }
 
 /// Waits for the job of `run --pty` to finish, and returns its exit code, or `exit::TIMED_OUT`.
 async fn wait_for_job_end(session: &Session, job_id: u64) -> Result<u8, Failure> {
     let returns_after_any_job = false;
-    super::wait::until_ended(session, &[job_id], returns_after_any_job, Some(END_PATIENCE)).await
+    super::wait::wait_for_exit_code(
+        session,
+        &[job_id],
+        returns_after_any_job,
+        Some(JOB_END_TIMEOUT),
+    )
+    .await
 }
 
 /// Returns the placeholder job of `run --pty`, and the user's command to run on the terminal.
-async fn prepare_holder(
-    global: &Global,
+async fn prepare_placeholder_job(
+    global: &GlobalArgs,
     args: &SubmissionArgs,
 ) -> Result<(PreparedJob, Vec<String>), Failure> {
-    let placeholder_command = ["/bin/sh", "-c", HOLDS];
+    let placeholder_command = ["/bin/sh", "-c", PLACEHOLDER_SCRIPT];
     let mut placeholder_args = args.clone();
     let sets_launcher = |assignment: &String| assignment.starts_with("launch=");
     if placeholder_args.fields.launch.is_some() || placeholder_args.set.iter().any(sets_launcher) {
@@ -284,9 +293,9 @@ async fn prepare_holder(
     }
     let (None, [program, ..]) = (&args.file, &args.words[..]) else {
         // The command comes from a job file, so the SDK replaces it after it has read the file.
-        let mut unchecked_job = super::submit::read(args)?;
+        let mut unchecked_job = super::submit::read_job(args)?;
         unchecked_job.hold_terminal(&placeholder_command);
-        let prepared = super::submit::check(global, unchecked_job).await?;
+        let prepared = super::submit::validate_job(global, unchecked_job).await?;
         let program = prepared.on_terminal.clone();
         return Ok((prepared, program));
     };
@@ -297,20 +306,20 @@ async fn prepare_holder(
     if placeholder_args.fields.name.is_none()
         && !placeholder_args.set.iter().any(|assignment| assignment.starts_with("name="))
     {
-        placeholder_args.fields.name = name_of(program);
+        placeholder_args.fields.name = job_name_from_program(program);
     }
-    Ok((super::submit::prepare(global, &placeholder_args).await?, for_shell(&args.words)))
+    Ok((super::submit::prepare(global, &placeholder_args).await?, wrap_shell_line(&args.words)))
 }
 
 /// Derives a job name from a program's path, or returns `None` if the result is not a valid name.
-fn name_of(program: &str) -> Option<String> {
+fn job_name_from_program(program: &str) -> Option<String> {
     let name = program.rsplit('/').next().unwrap_or(program).to_lowercase();
     Some(name).filter(|name| yard_common::name::is_name(name))
 }
 
 /// Waits until a job is running, and prints each change of its phase. Returns false if the job has
 /// finished instead.
-pub(super) async fn until_it_runs(session: &Session, job_id: u64) -> Result<bool, Failure> {
+pub(super) async fn wait_until_running(session: &Session, job_id: u64) -> Result<bool, Failure> {
     let mut last_phase = String::new();
     loop {
         let response = session.client.job(v1::GetJobRequest { job_id }).await?;
@@ -319,7 +328,7 @@ pub(super) async fn until_it_runs(session: &Session, job_id: u64) -> Result<bool
         let phase = yard_present::view::job::summary(&job);
         // Print nothing if the job was already running at the first check.
         if phase != last_phase && !(last_phase.is_empty() && is_running) {
-            say(&format!("job {job_id} is {phase}"));
+            print_message(&format!("job {job_id} is {phase}"));
         }
         last_phase = phase;
         if yard_present::view::state::has_ended(&job) {
@@ -336,20 +345,20 @@ pub(super) async fn until_it_runs(session: &Session, job_id: u64) -> Result<bool
 
 /// Runs `yard forward`: forwards local ports to ports of a job, until it is interrupted.
 pub(crate) async fn forward(session: &Session, args: &ForwardArgs) -> Result<u8, Failure> {
-    let target = place(session, &args.job, args.rank, args.attempt).await?;
+    let target = resolve_rank(session, &args.job, args.rank, args.attempt).await?;
     // Ignore the result: for a finished job, the forward request fails with the reason.
-    until_it_runs(session, target.job_id).await?;
+    wait_until_running(session, target.job_id).await?;
     let mut listeners = Vec::new();
     for port in &args.ports {
-        let listener = TcpListener::bind(("127.0.0.1", port.here)).await.map_err(|error| {
-            let message = format!("cannot listen on local port {}: {error}", port.here);
+        let listener = TcpListener::bind(("127.0.0.1", port.local)).await.map_err(|error| {
+            let message = format!("cannot listen on local port {}: {error}", port.local);
             let hint = format!(
                 "let the system choose a free port: yard forward {} 0:{}",
-                args.job, port.there
+                args.job, port.remote
             );
             Failure::usage(message, hint)
         })?;
-        let port = port.there.into();
+        let port = port.remote.into();
         let start = v1::ForwardStart { place: Some(target), port, ..v1::ForwardStart::default() };
         listeners.push((listener, start));
     }
@@ -359,13 +368,13 @@ pub(crate) async fn forward(session: &Session, args: &ForwardArgs) -> Result<u8,
     for (listener, start) in listeners {
         let client = session.client.clone();
         forwarders.spawn(async move {
-            match announce(&client, start, &listener, timeout).await {
-                Ok(()) => listen(client, start, listener).await,
+            match announce_when_open(&client, start, &listener, timeout).await {
+                Ok(()) => serve_connections(client, start, listener).await,
                 Err(failure) => failure,
             }
         });
     }
-    let mut interrupts = super::run::interrupts()?;
+    let mut interrupts = super::run::listen_for_interrupts()?;
     tokio::select! {
         joined = forwarders.join_next() => match joined {
             Some(Ok(failure)) => Err(failure),
@@ -376,7 +385,7 @@ pub(crate) async fn forward(session: &Session, args: &ForwardArgs) -> Result<u8,
 }
 
 /// Waits until the job has opened the port, then prints the local URL.
-async fn announce(
+async fn announce_when_open(
     client: &Client,
     start: v1::ForwardStart,
     listener: &TcpListener,
@@ -385,7 +394,10 @@ async fn announce(
     let node = wait_for_port(client, start, timeout).await?;
     let local_address = listener.local_addr().map_err(|error| Failure::local(&error, ""))?;
     let job_id = start.place.unwrap_or_default().job_id;
-    say(&format!("http://{local_address} is port {} of job {job_id} on {node}", start.port));
+    print_message(&format!(
+        "http://{local_address} is port {} of job {job_id} on {node}",
+        start.port
+    ));
     Ok(())
 }
 
@@ -397,13 +409,15 @@ pub(super) async fn wait_for_port(
 ) -> Result<String, Failure> {
     let mut elapsed = Duration::ZERO;
     let mut last_reason = String::new();
-    for note_delay in PORT_NOTES.into_iter().filter(|note_delay| *note_delay < timeout) {
-        match probe(client, start, note_delay - elapsed).await {
-            Err(failure) if failure.exit == exit::NOT_FOUND => {
+    for note_delay in PORT_NOTE_DELAYS.into_iter().filter(|note_delay| *note_delay < timeout) {
+        match probe_port(client, start, note_delay - elapsed).await {
+            Err(failure) if failure.exit_code == exit::NOT_FOUND => {
                 if failure.message != last_reason {
                     let port = start.port;
                     let reason = &failure.message;
-                    say(&format!("note: waiting until the job opens port {port} ({reason})"));
+                    print_message(&format!(
+                        "note: waiting until the job opens port {port} ({reason})"
+                    ));
                 }
                 elapsed = note_delay;
                 last_reason = failure.message;
@@ -411,12 +425,12 @@ pub(super) async fn wait_for_port(
             result => return result,
         }
     }
-    probe(client, start, timeout - elapsed).await
+    probe_port(client, start, timeout - elapsed).await
 }
 
 /// Waits up to `timeout` for a process of the job to listen on the port, without connecting to it.
 /// Returns the name of the node.
-async fn probe(
+async fn probe_port(
     client: &Client,
     start: v1::ForwardStart,
     timeout: Duration,
@@ -430,7 +444,7 @@ async fn probe(
 }
 
 /// Accepts local connections and forwards each to the job. Returns the first permanent failure.
-pub(super) async fn listen(
+pub(super) async fn serve_connections(
     client: Client,
     start: v1::ForwardStart,
     listener: TcpListener,
@@ -441,15 +455,15 @@ pub(super) async fn listen(
         tokio::select! {
             Some(joined) = connections.join_next() => {
                 if let Ok(Err(failure)) = joined {
-                    if !passes(failure.exit) {
+                    if !is_transient(failure.exit_code) {
                         return failure;
                     }
-                    say(&format!("note: a forwarded connection failed: {}", failure.message));
+                    print_message(&format!("note: a forwarded connection failed: {}", failure.message));
                 }
             }
             accepted = listener.accept(), if !is_at_limit => {
                 if let Ok((stream, _)) = accepted {
-                    connections.spawn(carry(client.clone(), start, stream));
+                    connections.spawn(relay_connection(client.clone(), start, stream));
                 }
             }
         }
@@ -458,12 +472,16 @@ pub(super) async fn listen(
 
 /// Returns whether a later connection may succeed after a failure with this exit code: the job's
 /// server may restart, and the coordinators may elect a new leader.
-fn passes(exit_code: u8) -> bool {
+fn is_transient(exit_code: u8) -> bool {
     matches!(exit_code, exit::REFUSED | exit::NOT_FOUND | exit::UNREACHABLE)
 }
 
 /// Relays one connection in both directions, until the job closes it or the local socket fails.
-async fn carry(client: Client, start: v1::ForwardStart, stream: TcpStream) -> Result<(), Failure> {
+async fn relay_connection(
+    client: Client,
+    start: v1::ForwardStart,
+    stream: TcpStream,
+) -> Result<(), Failure> {
     let _ = stream.set_nodelay(true);
     let mut tunnel = client.forward(start).await?;
     let inputs = tunnel.inputs();

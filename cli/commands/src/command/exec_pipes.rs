@@ -19,15 +19,15 @@ use std::process::{Command, Stdio};
 
 /// Returns whether this process should start a child for the connection: it is not that child
 /// itself, it uses pipes, and it has a controlling terminal that could suspend it.
-pub(crate) fn is_due(args: &ExecArgs) -> bool {
-    let is_parent_on_pipes = args.behind.is_none() && !args.is_on_terminal();
+pub(crate) fn needs_child_process(args: &ExecArgs) -> bool {
+    let is_parent_on_pipes = args.behind.is_none() && !args.uses_pty();
     // Only Linux has the parent-death signal that terminates the child with its parent.
     cfg!(target_os = "linux") && is_parent_on_pipes && File::open("/dev/tty").is_ok()
 }
 
 /// Runs the same command line in a child process, relays its standard streams, and returns its exit
 /// code.
-pub(crate) fn lead() -> Result<u8, Failure> {
+pub(crate) fn run_in_child_process() -> Result<u8, Failure> {
     let mut arguments: Vec<OsString> = std::env::args_os().skip(1).collect();
     let separator_index =
         arguments.iter().position(|argument| argument == "--").unwrap_or(arguments.len());
@@ -41,15 +41,15 @@ pub(crate) fn lead() -> Result<u8, Failure> {
         // This thread is never joined, because a blocking read from a terminal cannot be cancelled.
         std::thread::spawn(move || {
             let is_raw = false;
-            terminal::read_typed(is_raw, |bytes| child_stdin.write_all(&bytes).is_ok())
+            terminal::read_stdin_chunks(is_raw, |bytes| child_stdin.write_all(&bytes).is_ok())
         });
     }
     let duplicate_fd =
         |fd: BorrowedFd<'_>| fd.try_clone_to_owned().map(File::from).map_err(to_failure);
     let stdout = duplicate_fd(io::stdout().as_fd())?;
     let stderr = duplicate_fd(io::stderr().as_fd())?;
-    let stdout_copier = child.stdout.take().map(|pipe| carry(pipe, stdout));
-    let stderr_copier = child.stderr.take().map(|pipe| carry(pipe, stderr));
+    let stdout_copier = child.stdout.take().map(|pipe| spawn_copier(pipe, stdout));
+    let stderr_copier = child.stderr.take().map(|pipe| spawn_copier(pipe, stderr));
     let status = child.wait().map_err(to_failure)?;
     for copier in [stdout_copier, stderr_copier].into_iter().flatten() {
         match copier.join() {
@@ -65,7 +65,7 @@ pub(crate) fn lead() -> Result<u8, Failure> {
 
 /// Starts a thread that copies one of the child's streams, until it ends or `destination` is
 /// closed.
-fn carry(
+fn spawn_copier(
     mut source: impl Read + Send + 'static,
     mut destination: File,
 ) -> std::thread::JoinHandle<io::Result<u64>> {
@@ -73,7 +73,7 @@ fn carry(
 }
 
 /// Makes this child process terminate when its parent exits.
-pub(crate) fn follow(parent_pid: u32) {
+pub(crate) fn exit_with_parent(parent_pid: u32) {
     #[cfg(target_os = "linux")]
     let _ = rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::TERM));
     let parent_pid = i32::try_from(parent_pid).ok().and_then(Pid::from_raw);

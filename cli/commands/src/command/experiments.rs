@@ -1,7 +1,7 @@
 //! `yard experiment`. An experiment is the set of a workspace's jobs that have the same value in
 //! the job field `experiment`.
 
-use super::history::{self, Page};
+use super::history::{self, PageResponse};
 use super::{metrics, remove};
 use crate::args::{ExperimentArgs, ExperimentCommand, JobsArgs, SortArgs};
 use crate::failure::{Failure, exit};
@@ -17,7 +17,7 @@ const EXPERIMENTS_MAX: usize = 200_000;
 /// The most runs (tasks of all its jobs) that `experiment show` accepts.
 const RUNS_MAX: u64 = 200_000;
 /// The most jobs that `experiment rm` passes to one call of `yard rm`.
-const REMOVALS_PER_CALL: usize = 1_000;
+const REMOVAL_BATCH_LEN: usize = 1_000;
 
 /// Runs a subcommand of `yard experiment`.
 pub(crate) async fn experiment(
@@ -32,14 +32,14 @@ pub(crate) async fn experiment(
                     workspace: workspace.clone().unwrap_or_default(),
                 };
                 let response = session.client.experiment_summaries(request).await?;
-                Ok(Page {
+                Ok(PageResponse {
                     rows: response.experiments,
                     info: response.page,
                     warnings: response.warnings,
                 })
             };
-            let experiments = history::collect(EXPERIMENTS_MAX, fetch_page).await?.rows;
-            session.list(&view::history::experiments(&experiments)).map(|()| 0)
+            let experiments = history::collect_pages(EXPERIMENTS_MAX, fetch_page).await?.rows;
+            session.print_list(&view::history::experiments(&experiments)).map(|()| 0)
         }
         ExperimentCommand::Show { experiment, sort } => show(session, experiment, sort).await,
         ExperimentCommand::Rm { experiment, yes } => rm(session, experiment, *yes).await,
@@ -48,7 +48,7 @@ pub(crate) async fn experiment(
 
 /// Returns the current and archived jobs of the experiment `name`. An empty `workspace` searches
 /// all workspaces.
-pub(super) async fn jobs_named(
+pub(super) async fn list_experiment_jobs(
     session: &Session,
     name: &str,
     workspace: &str,
@@ -59,16 +59,17 @@ pub(super) async fn jobs_named(
         history: true,
         ..Default::default()
     };
-    Ok(history::jobs(session, request, None).await?.rows)
+    Ok(history::list_newest_jobs(session, request, None).await?.rows)
 }
 
 /// Returns the jobs of exactly one experiment. Fails if the name matches none, or is used in
 /// several workspaces.
-async fn jobs_of(
+async fn resolve_experiment_jobs(
     session: &Session,
     ExperimentArgs { name, workspace }: &ExperimentArgs,
 ) -> Result<Vec<v1::Job>, Failure> {
-    let jobs = jobs_named(session, name, workspace.as_deref().unwrap_or_default()).await?;
+    let jobs =
+        list_experiment_jobs(session, name, workspace.as_deref().unwrap_or_default()).await?;
     let workspaces: BTreeSet<&str> = jobs.iter().map(|job| &*job.workspace).collect();
     match workspaces.len() {
         0 => Err(Failure::new(
@@ -92,7 +93,7 @@ async fn show(
     experiment: &ExperimentArgs,
     sort: &SortArgs,
 ) -> Result<u8, Failure> {
-    let jobs = jobs_of(session, experiment).await?;
+    let jobs = resolve_experiment_jobs(session, experiment).await?;
     if jobs.iter().map(|job| u64::from(job.task_count)).sum::<u64>() > RUNS_MAX {
         let message = format!("experiment {} has more than {RUNS_MAX} runs", experiment.name);
         return Err(Failure::usage(message, "show one job at a time: yard results JOB"));
@@ -110,11 +111,12 @@ async fn show(
         runs.iter().map(|run| metrics_by_task.get(&task_key(run)).copied()).collect();
     let listing = view::history::runs(&runs);
     let insert_index = listing.columns.len();
-    metrics::print_table(session, listing, insert_index, &row_metrics, sort, None).map(|()| 0)
+    metrics::print_with_metric_columns(session, listing, insert_index, &row_metrics, sort, None)
+        .map(|()| 0)
 }
 
 async fn rm(session: &Session, experiment: &ExperimentArgs, yes: bool) -> Result<u8, Failure> {
-    let jobs = jobs_of(session, experiment).await?;
+    let jobs = resolve_experiment_jobs(session, experiment).await?;
     let name = &experiment.name;
     if let Some(v1::Job { id, .. }) = jobs.iter().find(|job| job.ended.is_none()) {
         let message = format!("cannot remove experiment {name}: job {id} has not finished");
@@ -130,7 +132,7 @@ async fn rm(session: &Session, experiment: &ExperimentArgs, yes: bool) -> Result
         yes,
     )?;
     let mut exit_code = 0;
-    for batch in jobs.chunks(REMOVALS_PER_CALL) {
+    for batch in jobs.chunks(REMOVAL_BATCH_LEN) {
         let jobs = batch.iter().map(|job| job.id.to_string()).collect();
         exit_code = remove::rm(session, &JobsArgs { jobs, yes: true }).await?.max(exit_code);
     }

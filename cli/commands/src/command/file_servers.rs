@@ -2,7 +2,7 @@
 
 use crate::args::{FileserverArgs, FileserverCommand};
 use crate::failure::{Failure, exit};
-use crate::output::say;
+use crate::output::print_message;
 use crate::session::{Session, all_pages};
 use serde_json::json;
 use std::time::{Duration, Instant};
@@ -12,7 +12,7 @@ use yard_proto::v1;
 use yard_sdk::pages::Rows;
 
 /// How long `fileserver create` waits for the node to start serving the volume.
-const READY_MAX: Duration = Duration::from_secs(30);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time between two status requests during that wait.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -27,26 +27,26 @@ pub(crate) async fn file_server(
             // `look` makes the coordinator query the nodes for each server's status.
             let request =
                 v1::ListFileServersRequest { workspace, look: true, ..Default::default() };
-            session.list(&view::listing(&all(session, &request).await?))?;
+            session.print_list(&view::listing(&list_file_servers(session, &request).await?))?;
         }
         FileserverCommand::Show { volume, workspace } => {
             let workspace = session.workspace(workspace.as_deref()).await?;
-            let server = one(session, &workspace, volume).await?;
+            let server = get_file_server(session, &workspace, volume).await?;
             let listing = view::listing(std::slice::from_ref(&server));
             let row = listing.rows.into_iter().next().unwrap_or_default();
-            session.one(listing.kind, &row, &view::describe(&server))?;
+            session.print_row(listing.kind, &row, &view::describe(&server))?;
         }
         FileserverCommand::Create(args) => create(session, args).await?,
         FileserverCommand::Rm { volumes, workspace } => {
             let workspace = &session.workspace(workspace.as_deref()).await?;
             for name in volumes {
-                let server = one(session, workspace, name).await?;
+                let server = get_file_server(session, workspace, name).await?;
                 let workspace = workspace.clone();
                 let name = name.clone();
                 let request = v1::RemoveVolumeRequest { workspace, name, ..Default::default() };
                 session.client.remove_volume(request).await?;
                 let v1::FileServer { name, node, directory, .. } = server;
-                say(&format!(
+                print_message(&format!(
                     "file server {name} removed; its files remain on {node}, in {directory}"
                 ));
             }
@@ -73,7 +73,7 @@ async fn create(session: &Session, args: &FileserverArgs) -> Result<(), Failure>
         ..Default::default()
     };
     session.client.create_volume(request).await?;
-    let server = ready(session, &workspace, name).await?;
+    let server = wait_for_startup(session, &workspace, name).await?;
     if !server.problem.is_empty() {
         let message = format!("{node} does not serve {path} yet: {}", server.problem);
         let hint = format!(
@@ -83,20 +83,24 @@ async fn create(session: &Session, args: &FileserverArgs) -> Result<(), Failure>
         return Err(Failure::new(exit::REFUSED, message, &hint));
     }
     let free_space = text::bytes(server.free_bytes);
-    say(&format!("{node} serves {path}, {free_space} free; to mount it in a job:"));
-    say(&format!("  mounts: [{{name: {name}, path: /{name}}}]"));
+    print_message(&format!("{node} serves {path}, {free_space} free; to mount it in a job:"));
+    print_message(&format!("  mounts: [{{name: {name}, path: /{name}}}]"));
     if !args.read_only {
-        say(&format!("to upload files: yard files put FILE mount:{name}/"));
+        print_message(&format!("to upload files: yard files put FILE mount:{name}/"));
     }
     Ok(())
 }
 
 /// Waits until a file server is no longer starting, or until the timeout. In the result, `problem`
 /// is empty if the server is ready.
-async fn ready(session: &Session, workspace: &str, name: &str) -> Result<v1::FileServer, Failure> {
-    let deadline = Instant::now() + READY_MAX;
+async fn wait_for_startup(
+    session: &Session,
+    workspace: &str,
+    name: &str,
+) -> Result<v1::FileServer, Failure> {
+    let deadline = Instant::now() + STARTUP_TIMEOUT;
     loop {
-        let server = one(session, workspace, name).await?;
+        let server = get_file_server(session, workspace, name).await?;
         if !server.starts || Instant::now() > deadline {
             return Ok(server);
         }
@@ -105,14 +109,18 @@ async fn ready(session: &Session, workspace: &str, name: &str) -> Result<v1::Fil
 }
 
 /// Returns a file server with the status that its node reports.
-async fn one(session: &Session, workspace: &str, name: &str) -> Result<v1::FileServer, Failure> {
+async fn get_file_server(
+    session: &Session,
+    workspace: &str,
+    name: &str,
+) -> Result<v1::FileServer, Failure> {
     let request = v1::ListFileServersRequest {
         workspace: workspace.into(),
         name: name.into(),
         look: true,
         ..Default::default()
     };
-    let server = all(session, &request).await?.into_iter().next();
+    let server = list_file_servers(session, &request).await?.into_iter().next();
     server.ok_or_else(|| {
         let message = format!("workspace {workspace} has no file server {name}");
         Failure::new(exit::NOT_FOUND, message, "list the file servers: yard fileserver ls")
@@ -121,13 +129,13 @@ async fn one(session: &Session, workspace: &str, name: &str) -> Result<v1::FileS
 
 /// Returns the names of the volumes that a node serves. The list is empty if the request fails, for
 /// example because the coordinator is too old.
-pub(super) async fn of_node(session: &Session, node: &str) -> Vec<String> {
+pub(super) async fn volumes_served_by(session: &Session, node: &str) -> Vec<String> {
     let request = v1::ListFileServersRequest { node: node.into(), ..Default::default() };
-    let servers = all(session, &request).await.unwrap_or_default();
+    let servers = list_file_servers(session, &request).await.unwrap_or_default();
     servers.into_iter().map(|server| server.name).collect()
 }
 
-async fn all(
+async fn list_file_servers(
     session: &Session,
     request: &v1::ListFileServersRequest,
 ) -> Result<Vec<v1::FileServer>, Failure> {

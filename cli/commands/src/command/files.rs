@@ -1,15 +1,15 @@
 //! `yard files`: the files of volumes, and of a job on all nodes that it ran on.
 
-use super::{download, follow, upload};
-use crate::args::{FilesArgs, FilesCatArgs, FilesCommand};
+use super::{download, follow_file, upload};
+use crate::args::{FilesCatArgs, FilesCommand, FilesLsArgs};
 use crate::failure::{Failure, exit};
-use crate::output::say;
+use crate::output::print_message;
 use crate::output_writer::{OutputWriter, Pipe};
 use crate::session::{Session, all_pages, on_stream_wait};
 use std::collections::BTreeMap;
 use yard_present::{text, view};
 use yard_proto::v1;
-use yard_runtime::download::{Kind, Remote};
+use yard_runtime::download::{Kind, RemoteDirectory};
 use yard_sdk::files::{Place, RemoteFiles, TaskFiles};
 use yard_sdk::pages::Rows;
 use yard_sdk::select::resolve_one;
@@ -21,11 +21,11 @@ pub(crate) async fn files(session: &Session, command: &FilesCommand) -> Result<u
         FilesCommand::Get(args) => download::get(session, args).await,
         FilesCommand::Put(args) => upload::put(session, args).await,
         FilesCommand::Cat(args) => cat(session, args).await,
-        FilesCommand::Follow(args) => follow::follow(session, args).await,
+        FilesCommand::Follow(args) => follow_file::follow(session, args).await,
     }
 }
 
-async fn ls(session: &Session, args: &FilesArgs) -> Result<u8, Failure> {
+async fn ls(session: &Session, args: &FilesLsArgs) -> Result<u8, Failure> {
     let remote_path = Place::read_all(&args.place)?;
     if let Place::Job { job, .. } = &remote_path
         && remote_path.is_whole_job()
@@ -37,7 +37,7 @@ async fn ls(session: &Session, args: &FilesArgs) -> Result<u8, Failure> {
     let mut all_entries = Vec::new();
     let mut missing_notes = Vec::new();
     for TaskFiles { index, is_alone: is_only_task, files } in &tasks {
-        let list_task = async { merged(session, files.as_ref().map_err(Clone::clone)?).await };
+        let list_task = async { list_merged(session, files.as_ref().map_err(Clone::clone)?).await };
         match list_task.await {
             result if *is_only_task => (all_entries, missing_notes) = result?,
             Ok((task_entries, task_notes)) => {
@@ -51,12 +51,12 @@ async fn ls(session: &Session, args: &FilesArgs) -> Result<u8, Failure> {
             Err(failure) => missing_notes.push(format!("task {index}: {}", failure.message)),
         }
     }
-    session.list(&view::file::listing(&all_entries))?;
-    Ok(print_missing(&missing_notes))
+    session.print_list(&view::file::listing(&all_entries))?;
+    Ok(report_missing(&missing_notes))
 }
 
 /// Lists the top-level directories of a job: its outputs and its code.
-async fn ls_roots(session: &Session, job: &str, args: &FilesArgs) -> Result<u8, Failure> {
+async fn ls_roots(session: &Session, job: &str, args: &FilesLsArgs) -> Result<u8, Failure> {
     // Resolving the path `logs` yields the nodes that the job's first selected task ran on.
     let logs_path = Place::Job { job: job.into(), path: "logs".into() };
     let all_tasks_by_default = false;
@@ -64,10 +64,10 @@ async fn ls_roots(session: &Session, job: &str, args: &FilesArgs) -> Result<u8, 
     let mut roots = BTreeMap::new();
     // A task that has not run has no outputs.
     if let Some(TaskFiles { files: Ok(files), .. }) = tasks.first() {
-        for node_index in 0..files.nodes().len() {
+        for node_index in 0..files.node_names().len() {
             let outputs_directory =
                 v1::FilePlace { root: v1::FileRoot::Output.into(), ..files.place(node_index, "") };
-            for entry in entries(session, &outputs_directory).await.unwrap_or_default() {
+            for entry in list_on_node(session, &outputs_directory).await.unwrap_or_default() {
                 roots.entry(entry.name.clone()).or_insert(entry);
             }
         }
@@ -78,20 +78,20 @@ async fn ls_roots(session: &Session, job: &str, args: &FilesArgs) -> Result<u8, 
         let kind = v1::FileKind::Directory.into();
         roots.entry(name.clone()).or_insert(v1::FileEntry { name, kind, ..Default::default() });
     }
-    session.list(&view::file::roots(&roots.into_values().collect::<Vec<_>>()))?;
+    session.print_list(&view::file::roots(&roots.into_values().collect::<Vec<_>>()))?;
     Ok(0)
 }
 
 /// Lists a directory on all nodes. Returns the entries, with each name once, and a note for each
 /// part that could not be listed.
-async fn merged(
+async fn list_merged(
     session: &Session,
     files: &RemoteFiles<'_>,
 ) -> Result<(Vec<v1::FileEntry>, Vec<String>), Failure> {
     let location = files.locate().await?;
     let mut entries_by_name = BTreeMap::new();
     for node_index in &location.nodes {
-        for entry in entries(session, &files.place(*node_index, &location.path)).await? {
+        for entry in list_on_node(session, &files.place(*node_index, &location.path)).await? {
             entries_by_name.entry(entry.name.clone()).or_insert(entry);
         }
     }
@@ -99,7 +99,7 @@ async fn merged(
 }
 
 /// Lists a directory on one node.
-async fn entries(
+async fn list_on_node(
     session: &Session,
     directory: &v1::FilePlace,
 ) -> Result<Vec<v1::FileEntry>, Failure> {
@@ -127,7 +127,7 @@ async fn cat(session: &Session, args: &FilesCatArgs) -> Result<u8, Failure> {
     for TaskFiles { index, files, .. } in &tasks {
         let result = match files {
             _ if writer.is_closed(Pipe::Out) => break,
-            Ok(files) => print(session, files, args, &mut writer).await,
+            Ok(files) => print_file(session, files, args, &mut writer).await,
             Err(error) => Err(error.clone().into()),
         };
         writer.flush().await?;
@@ -138,11 +138,11 @@ async fn cat(session: &Session, args: &FilesCatArgs) -> Result<u8, Failure> {
             result => result?,
         }
     }
-    Ok(print_missing(&missing_notes))
+    Ok(report_missing(&missing_notes))
 }
 
 /// Prints a file from the first node that has it.
-async fn print(
+async fn print_file(
     session: &Session,
     files: &RemoteFiles<'_>,
     args: &FilesCatArgs,
@@ -161,7 +161,7 @@ async fn print(
     // Stop early if the reader of stdout closes the pipe.
     while !writer.is_closed(Pipe::Out) {
         writer.ready().await;
-        writer.check()?;
+        writer.check_write_errors()?;
         let Some(chunk) = file.next().await? else { break };
         writer.push(Pipe::Out, chunk.data);
     }
@@ -170,7 +170,9 @@ async fn print(
 
 /// Prints the notes about files that could not be read. Returns the exit code, which is 0 only if
 /// there are none.
-fn print_missing(missing_notes: &[String]) -> u8 {
-    missing_notes.iter().for_each(|note| say(&format!("missing: {}", text::harmless(note))));
+fn report_missing(missing_notes: &[String]) -> u8 {
+    missing_notes
+        .iter()
+        .for_each(|note| print_message(&format!("missing: {}", text::harmless(note))));
     if missing_notes.is_empty() { 0 } else { exit::REFUSED }
 }

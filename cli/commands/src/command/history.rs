@@ -2,7 +2,7 @@
 
 use crate::args::{AuditArgs, PastTime, UsageArgs};
 use crate::failure::{Failure, exit};
-use crate::output::{say, warn};
+use crate::output::{print_message, print_warnings};
 use crate::session::Session;
 use std::collections::BTreeSet;
 use yard_present::view;
@@ -15,7 +15,7 @@ const JOBS_MAX: usize = 200_000;
 
 /// Converts `--since` and `--until` to milliseconds since the Unix epoch, and checks their order.
 /// Without `--since`, the period starts at 0.
-pub(super) fn period(
+pub(super) fn resolve_period(
     since: Option<PastTime>,
     until: Option<PastTime>,
 ) -> Result<(u64, Option<u64>), Failure> {
@@ -34,7 +34,7 @@ pub(super) fn period(
 
 /// Runs `yard usage`.
 pub(crate) async fn usage(session: &Session, args: &UsageArgs) -> Result<u8, Failure> {
-    let (since_wall_ms, until_wall_ms) = period(Some(args.since), args.until)?;
+    let (since_wall_ms, until_wall_ms) = resolve_period(Some(args.since), args.until)?;
     let group = v1::UsageGroup::from_str_name(&format!("USAGE_GROUP_{}", args.by.to_uppercase()));
     let group = group.unwrap_or_default().into();
     let workspace = args.workspace.clone().unwrap_or_default();
@@ -42,15 +42,15 @@ pub(crate) async fn usage(session: &Session, args: &UsageArgs) -> Result<u8, Fai
         .client
         .usage_report(v1::UsageReportRequest { group, since_wall_ms, until_wall_ms, workspace })
         .await?;
-    session.list(&view::history::usage(&args.by, &report.rows, session.format))?;
-    view::history::usage_notes(&report).iter().for_each(|note| say(note));
-    warn(&report.warnings);
+    session.print_list(&view::history::usage(&args.by, &report.rows, session.format))?;
+    view::history::usage_notes(&report).iter().for_each(|note| print_message(note));
+    print_warnings(&report.warnings);
     Ok(0)
 }
 
 /// Runs `yard audit`, which prints the newest matching records, oldest first.
 pub(crate) async fn audit(session: &Session, args: &AuditArgs) -> Result<u8, Failure> {
-    let (since_wall_ms, until_wall_ms) = period(args.since, args.until)?;
+    let (since_wall_ms, until_wall_ms) = resolve_period(args.since, args.until)?;
     let user = args.user.clone().unwrap_or_default();
     let mut object = args.object.join(" ");
     if let Some(job) = object.strip_prefix("job ") {
@@ -60,18 +60,24 @@ pub(crate) async fn audit(session: &Session, args: &AuditArgs) -> Result<u8, Fai
     let fetch_page = async |page| {
         let response =
             session.client.audit(v1::AuditRequest { page: Some(page), ..request.clone() }).await?;
-        Ok(Page { rows: response.records, info: response.page, warnings: response.warnings })
+        Ok(PageResponse {
+            rows: response.records,
+            info: response.page,
+            warnings: response.warnings,
+        })
     };
-    let mut records = collect(args.limit as usize, fetch_page).await?.rows;
+    let mut records = collect_pages(args.limit as usize, fetch_page).await?.rows;
     records.reverse();
     if records.is_empty() {
-        say("note: no records match; `yard audit` without filters shows the users and objects");
+        print_message(
+            "note: no records match; `yard audit` without filters shows the users and objects",
+        );
     }
-    session.list(&view::history::audit(&records)).map(|()| 0)
+    session.print_list(&view::history::audit(&records)).map(|()| 0)
 }
 
 /// Returns the newest `limit` jobs that match `request`, oldest first.
-pub(super) async fn jobs(
+pub(super) async fn list_newest_jobs(
     session: &Session,
     request: v1::ListJobsRequest,
     limit: Option<u32>,
@@ -87,15 +93,16 @@ pub(super) async fn jobs(
             let message = "the coordinator cannot filter by label or date";
             return Err(Failure::new(exit::REFUSED, message, "upgrade it to version 0.6.0"));
         }
-        Ok(Page { rows: response.jobs, info: response.page, warnings: response.warnings })
+        Ok(PageResponse { rows: response.jobs, info: response.page, warnings: response.warnings })
     };
-    let mut jobs = collect(limit.map_or(JOBS_MAX, |limit| limit as usize), fetch_page).await?;
+    let mut jobs =
+        collect_pages(limit.map_or(JOBS_MAX, |limit| limit as usize), fetch_page).await?;
     jobs.rows.reverse();
     Ok(jobs)
 }
 
 /// One response of a paged call.
-pub(super) struct Page<T> {
+pub(super) struct PageResponse<T> {
     pub(super) rows: Vec<T>,
     pub(super) info: Option<v1::PageInfo>,
     pub(super) warnings: Vec<String>,
@@ -103,9 +110,9 @@ pub(super) struct Page<T> {
 
 /// Fetches pages until it has `limit` rows or the last page. Prints the pages' warnings, and a note
 /// if there are more rows.
-pub(super) async fn collect<T>(
+pub(super) async fn collect_pages<T>(
     limit: usize,
-    fetch_page: impl AsyncFn(v1::Page) -> Result<Page<T>, Failure>,
+    fetch_page: impl AsyncFn(v1::Page) -> Result<PageResponse<T>, Failure>,
 ) -> Result<Rows<T>, Failure> {
     let mut rows = Vec::new();
     let mut warnings = BTreeSet::new();
@@ -124,11 +131,11 @@ pub(super) async fn collect<T>(
         page_info = page.info.unwrap_or_default();
         if rows.len() > limit {
             rows.truncate(limit);
-            say(&format!("note: more than {limit} rows match; the others are not shown"));
+            print_message(&format!("note: more than {limit} rows match; the others are not shown"));
         } else if !page_info.next_key.is_empty() {
             continue;
         }
-        warn(&warnings);
+        print_warnings(&warnings);
         return Ok(Rows { rows, now: page_info.now.unwrap_or_default() });
     }
 }

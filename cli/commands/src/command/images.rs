@@ -1,10 +1,10 @@
 //! `yard image`: the images that nodes have cached, and the cluster's registry credentials.
 
-use super::Program;
-use super::secrets::typed;
-use crate::args::{ImageCommand, ImageNodes};
+use super::ProgramHooks;
+use super::secrets::read_cleaned_value;
+use crate::args::{ImageCommand, ImageNodeSelection};
 use crate::failure::{Failure, exit};
-use crate::output::say;
+use crate::output::print_message;
 use crate::session::Session;
 use futures_util::{StreamExt, stream};
 use std::io::{self, IsTerminal};
@@ -15,13 +15,13 @@ use yard_proto::v1;
 use yard_sdk::now_wall_ms;
 
 /// The most nodes that are called concurrently.
-const NODES_AT_ONCE: usize = 16;
+const CONCURRENT_NODES_MAX: usize = 16;
 
 /// Runs a subcommand of `yard image`.
 pub(crate) async fn image(
     session: &Session,
     command: &ImageCommand,
-    program: Program,
+    program: ProgramHooks,
 ) -> Result<u8, Failure> {
     match command {
         ImageCommand::Ls { nodes } => {
@@ -33,27 +33,32 @@ pub(crate) async fn image(
             let collect_images = |node: &str, images: Vec<_>| {
                 node_images.extend(images.into_iter().map(|image| (node.to_string(), image)));
             };
-            let result = on_each(&chosen(session, nodes).await?, list_images, collect_images).await;
+            let result =
+                call_each_node(&select_nodes(session, nodes).await?, list_images, collect_images)
+                    .await;
             if result.is_ok() || !node_images.is_empty() {
-                session.list(&view::images::list(&node_images, now_wall_ms()))?;
+                session.print_list(&view::images::list(&node_images, now_wall_ms()))?;
             }
             result?;
         }
         ImageCommand::Pull { image, nodes } => {
-            let nodes = chosen(session, nodes).await?;
+            let nodes = select_nodes(session, nodes).await?;
             let shows_progress = nodes.len() == 1 && io::stderr().is_terminal();
             let pull_to_node = async |node: &str| pull(session, node, image, shows_progress).await;
-            let print_result = |node: &str, digest| say(&format!("{node} has {image}: {digest}"));
-            on_each(&nodes, pull_to_node, print_result).await?;
+            let print_result =
+                |node: &str, digest| print_message(&format!("{node} has {image}: {digest}"));
+            call_each_node(&nodes, pull_to_node, print_result).await?;
         }
         ImageCommand::Rm { image, nodes } => {
             let remove_from_node = async |node: &str| {
                 let request = v1::RemoveImageRequest { node: node.into(), reference: image.into() };
                 Ok(text::bytes(session.client.remove_image(request).await?.freed_bytes))
             };
-            let print_result =
-                |node: &str, freed_size| say(&format!("{node}: image removed, {freed_size} freed"));
-            on_each(&chosen(session, nodes).await?, remove_from_node, print_result).await?;
+            let print_result = |node: &str, freed_size| {
+                print_message(&format!("{node}: image removed, {freed_size} freed"))
+            };
+            call_each_node(&select_nodes(session, nodes).await?, remove_from_node, print_result)
+                .await?;
         }
         ImageCommand::Login { registry } => login(session, registry, program).await?,
         ImageCommand::Logout { registry } => {
@@ -61,7 +66,7 @@ pub(crate) async fn image(
             let request = v1::SetRegistryLoginRequest { host, ..Default::default() };
             session.client.set_registry_login(request).await.map_err(
                 |error| match Failure::from(error) {
-                    Failure { exit: exit::NOT_FOUND, .. } => {
+                    Failure { exit_code: exit::NOT_FOUND, .. } => {
                         let message = format!("no credentials are stored for registry {registry}");
                         Failure::new(
                             exit::NOT_FOUND,
@@ -72,14 +77,14 @@ pub(crate) async fn image(
                     other => other,
                 },
             )?;
-            say(&format!(
+            print_message(&format!(
                 "credentials for {registry} removed; pulls are anonymous unless a job has \
                  its own"
             ));
         }
         ImageCommand::Logins => {
             let response = session.client.registry_logins(v1::ListRegistryLoginsRequest {}).await?;
-            session.list(&view::admin::secrets(&response.secrets))?;
+            session.print_list(&view::admin::secrets(&response.secrets))?;
         }
     }
     Ok(0)
@@ -87,12 +92,15 @@ pub(crate) async fn image(
 
 /// Returns the nodes of `--node`. Without that flag, returns the nodes that are up, in `--pool` or
 /// in the whole cluster.
-async fn chosen(session: &Session, selection: &ImageNodes) -> Result<Vec<String>, Failure> {
+async fn select_nodes(
+    session: &Session,
+    selection: &ImageNodeSelection,
+) -> Result<Vec<String>, Failure> {
     if !selection.node.is_empty() {
         return Ok(selection.node.clone());
     }
     let pool = selection.pool.as_deref().unwrap_or_default();
-    let pool_nodes = super::nodes::all(&session.client, pool).await?;
+    let pool_nodes = super::nodes::list_nodes(&session.client, pool).await?;
     let (up_nodes, skipped_nodes): (Vec<_>, Vec<_>) =
         pool_nodes.into_iter().partition(|node| node.state() == v1::NodeState::Up);
     if up_nodes.is_empty() && selection.pool.is_some() {
@@ -100,7 +108,7 @@ async fn chosen(session: &Session, selection: &ImageNodes) -> Result<Vec<String>
         return Err(Failure::new(exit::NOT_FOUND, message, "`yard node ls` shows the nodes"));
     }
     if !skipped_nodes.is_empty() {
-        say(&format!("note: skipping nodes that are not up: {}", skipped_nodes.len()));
+        print_message(&format!("note: skipping nodes that are not up: {}", skipped_nodes.len()));
     }
     Ok(up_nodes.into_iter().map(|node| node.name).collect())
 }
@@ -108,21 +116,21 @@ async fn chosen(session: &Session, selection: &ImageNodes) -> Result<Vec<String>
 /// Runs `call` for the nodes concurrently, and passes each success to `on_success`, in the order of
 /// `nodes`. A failure does not stop the other calls: the last one is returned, and earlier ones are
 /// printed.
-async fn on_each<T>(
+async fn call_each_node<T>(
     nodes: &[String],
     call: impl AsyncFn(&str) -> Result<T, Failure>,
     mut on_success: impl FnMut(&str, T),
 ) -> Result<(), Failure> {
     let call = &call;
     let calls = stream::iter(nodes).map(|node| async move { (node, call(node).await) });
-    let mut results = calls.buffered(NODES_AT_ONCE);
+    let mut results = calls.buffered(CONCURRENT_NODES_MAX);
     let mut outcome = Ok(());
     while let Some((node, result)) = results.next().await {
         match result {
             Ok(response) => on_success(node, response),
             Err(failure) => {
                 if let Err(earlier_failure) = std::mem::replace(&mut outcome, Err(failure)) {
-                    say(earlier_failure.render().trim_end());
+                    print_message(earlier_failure.render().trim_end());
                 }
             }
         }
@@ -155,10 +163,10 @@ async fn pull(
     }
 }
 
-async fn login(session: &Session, registry: &str, program: Program) -> Result<(), Failure> {
+async fn login(session: &Session, registry: &str, program: ProgramHooks) -> Result<(), Failure> {
     let host = registry_host(registry);
     let host = host.map_err(|problem| Failure::usage(problem.message, problem.fix))?;
-    let credentials = typed(&format!("USER:PASSWORD for {host}"))?;
+    let credentials = read_cleaned_value(&format!("USER:PASSWORD for {host}"))?;
     (program.check_registry_login)(&credentials, &host).map_err(|reason| {
         Failure::usage(
             format!("the registry login {reason}"),
@@ -172,7 +180,7 @@ async fn login(session: &Session, registry: &str, program: Program) -> Result<()
         ..Default::default()
     };
     session.client.set_registry_login(request).await?;
-    say(&format!(
+    print_message(&format!(
         "credentials for {host} stored; all users' jobs use them unless they have their own"
     ));
     Ok(())

@@ -1,8 +1,8 @@
 //! `yard import`: translates the job files of another system.
 
-use crate::args::{Global, ImportCommand};
+use crate::args::{GlobalArgs, ImportCommand};
 use crate::failure::{Failure, exit};
-use crate::output::{put, say};
+use crate::output::{print_message, print_to_stdout};
 use serde_json::Value;
 use std::io::IsTerminal;
 use std::path::Path;
@@ -14,26 +14,29 @@ use yard_sdk::error::chain;
 const FILE_BYTES_MAX: usize = 1 << 20;
 
 /// Prints the translated job file.
-pub(super) fn import(global: &Global, command: &ImportCommand) -> Result<u8, Failure> {
+pub(super) fn import(global: &GlobalArgs, command: &ImportCommand) -> Result<u8, Failure> {
     let ImportCommand::Batchai { job, cluster, provider } = command;
-    let job_json = read(job)?;
-    let cluster_json = cluster.as_deref().map(read).transpose()?;
+    let job_json = read_json(job)?;
+    let cluster_json = cluster.as_deref().map(read_json).transpose()?;
     let translation = yard_sdk::batchai::import(job_json, cluster_json, provider);
     let translation = translation.map_err(|problem| Failure::new(exit::USAGE, problem, ""))?;
-    put(&translation.item().render(global.output.unwrap_or(Format::Table)))?;
+    print_to_stdout(&translation.item().render(global.output.unwrap_or(Format::Table)))?;
     // Repeat the notes on stderr, because a redirected job file may be submitted without being
     // read.
     if global.output.is_none() && !std::io::stdout().is_terminal() {
-        translation.notes.iter().for_each(|note| say(&format!("note: {}", text::harmless(note))));
+        translation
+            .notes
+            .iter()
+            .for_each(|note| print_message(&format!("note: {}", text::harmless(note))));
         translation
             .commands
             .iter()
-            .for_each(|line| say(&format!("run once: {}", text::harmless(line))));
+            .for_each(|line| print_message(&format!("run once: {}", text::harmless(line))));
     }
     Ok(0)
 }
 
-fn read(path: &Path) -> Result<Value, Failure> {
+fn read_json(path: &Path) -> Result<Value, Failure> {
     let invalid_file =
         |problem: String, fix| Failure::usage(format!("{}: {problem}", path.display()), fix);
     let bytes = yard_runtime::files::read(path, FILE_BYTES_MAX);

@@ -3,7 +3,7 @@
 use super::{history, metrics};
 use crate::args::{LsArgs, PastTime, ResultsArgs, ShowArgs, SortArgs, WhyArgs};
 use crate::failure::Failure;
-use crate::output::{put, say};
+use crate::output::{print_message, print_to_stdout};
 use crate::session::Session;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::spec::JobSpec;
@@ -15,12 +15,12 @@ use yard_sdk::pages::Rows;
 use yard_sdk::select::{resolve, resolve_one};
 
 /// By default, `yard ls` includes the jobs that finished within this time: one day.
-const DAY_MS: u64 = 86_400_000;
+const FINISHED_WITHIN_MS_DEFAULT: u64 = 86_400_000;
 
 /// Lists jobs.
 pub(crate) async fn ls(session: &Session, args: &LsArgs) -> Result<u8, Failure> {
     let Rows { rows: jobs, now } = if args.jobs.is_empty() {
-        listed(session, args).await?
+        list_matching_jobs(session, args).await?
     } else {
         let mut jobs = Vec::new();
         let mut now = v1::Stamp::default();
@@ -35,7 +35,9 @@ pub(crate) async fn ls(session: &Session, args: &LsArgs) -> Result<u8, Failure> 
     // The coordinator does not reveal whether a user exists, so the note also covers a mistyped
     // name.
     if let Some(owner) = args.owner.as_ref().filter(|_| jobs.is_empty()) {
-        say(&format!("note: no matching jobs of a user named {owner:?} are visible to you"));
+        print_message(&format!(
+            "note: no matching jobs of a user named {owner:?} are visible to you"
+        ));
     }
     let mut listing = view::job::listing(&jobs, &now);
     let format =
@@ -52,20 +54,22 @@ pub(crate) async fn ls(session: &Session, args: &LsArgs) -> Result<u8, Failure> 
             view::metrics::add_brief_columns(&mut listing, &row_metrics);
         }
     }
-    put(&listing.render(format))?;
+    print_to_stdout(&listing.render(format))?;
     Ok(0)
 }
 
 /// Returns the jobs that match the filter flags of `yard ls`.
-async fn listed(session: &Session, args: &LsArgs) -> Result<Rows<v1::Job>, Failure> {
+async fn list_matching_jobs(session: &Session, args: &LsArgs) -> Result<Rows<v1::Job>, Failure> {
     let states: Result<Vec<i32>, _> = args.state.iter().map(|name| state(name)).collect();
-    let (since_wall_ms, ended_until_wall_ms) = history::period(args.since, args.until)?;
+    let (since_wall_ms, ended_until_wall_ms) = history::resolve_period(args.since, args.until)?;
     let includes_history = args.all || args.since.is_some() || args.until.is_some();
     // Send a duration unchanged, so that it counts back from the cluster's clock, not the local
     // one.
     let (ended_within_ms, ended_since_wall_ms) = match args.since {
         Some(PastTime::Ago(age_ms)) => (Some(age_ms), 0),
-        Some(PastTime::At(_)) | None => ((!includes_history).then_some(DAY_MS), since_wall_ms),
+        Some(PastTime::At(_)) | None => {
+            ((!includes_history).then_some(FINISHED_WITHIN_MS_DEFAULT), since_wall_ms)
+        }
     };
     let request = v1::ListJobsRequest {
         mine: !args.all_users && args.owner.is_none(),
@@ -81,7 +85,7 @@ async fn listed(session: &Session, args: &LsArgs) -> Result<Rows<v1::Job>, Failu
         history: includes_history,
         ..v1::ListJobsRequest::default()
     };
-    history::jobs(session, request, args.limit).await
+    history::list_newest_jobs(session, request, args.limit).await
 }
 
 /// Shows one job.
@@ -90,16 +94,16 @@ pub(crate) async fn show(session: &Session, args: &ShowArgs) -> Result<u8, Failu
     if args.attempts {
         let response = session.client.job(v1::GetJobRequest { job_id }).await?;
         let attempts = attempts(session, job_id).await?.rows;
-        session.list(&view::job::attempts(&attempts, &response.now.unwrap_or_default()))?;
+        session.print_list(&view::job::attempts(&attempts, &response.now.unwrap_or_default()))?;
         return Ok(0);
     }
     if args.tasks {
         let states = if args.failed { vec![v1::TaskState::Failed.into()] } else { Vec::new() };
         let tasks = task_runs(session, job_id, &states).await?;
-        session.list(&view::job::tasks(&tasks))?;
+        session.print_list(&view::job::tasks(&tasks))?;
         return Ok(0);
     }
-    session.show(&inspect::details(session, job_id).await?)?;
+    session.print_item(&inspect::details(session, job_id).await?)?;
     Ok(0)
 }
 
@@ -113,7 +117,7 @@ pub(crate) async fn why(session: &Session, args: &WhyArgs) -> Result<u8, Failure
     let value = view::explain::value(&response);
     let row = Row { value, name: selected.to_string(), ..Row::default() };
     let text = view::explain::render(&response) + &files_note.unwrap_or_default();
-    session.one("Explanation", &row, &text)?;
+    session.print_row("Explanation", &row, &text)?;
     Ok(0)
 }
 
@@ -148,11 +152,11 @@ pub(super) async fn print_results(
     // Insert the metrics before the last column, but append them in CSV, so that the other columns
     // keep their positions for scripts.
     let insert_index = listing.columns.len() - usize::from(session.format != Format::Csv);
-    metrics::print_table(session, listing, insert_index, &row_metrics, sort, None)?;
+    metrics::print_with_metric_columns(session, listing, insert_index, &row_metrics, sort, None)?;
     let omitted_count =
         response.job.map_or(0, |job| (job.task_count as usize).saturating_sub(row_metrics.len()));
     if omitted_count > 0 {
-        say(&format!("note: {omitted_count} further tasks are not shown"));
+        print_message(&format!("note: {omitted_count} further tasks are not shown"));
     }
     Ok(())
 }
@@ -172,5 +176,12 @@ async fn print_trials(
         search.trials.iter().map(|trial| metrics_by_task.get(&trial.task).copied()).collect();
     let listing = view::search::listing(&search, session.format);
     let insert_index = listing.columns.len();
-    metrics::print_table(session, listing, insert_index, &row_metrics, sort, Some(&search.metric))
+    metrics::print_with_metric_columns(
+        session,
+        listing,
+        insert_index,
+        &row_metrics,
+        sort,
+        Some(&search.metric),
+    )
 }

@@ -1,7 +1,7 @@
 //! The warnings that `wait` prints about finished jobs: lost writes, and problems with outputs.
 
 use super::output_report;
-use crate::output::say;
+use crate::output::print_message;
 use crate::session::Session;
 use futures_util::{StreamExt, stream};
 use std::pin::pin;
@@ -11,44 +11,46 @@ use yard_present::view::remark::Remark;
 use yard_proto::v1;
 
 /// How long the checks of all jobs may take together.
-const TIMEOUT: Duration = Duration::from_secs(20);
+const TOTAL_TIMEOUT: Duration = Duration::from_secs(20);
 /// The most jobs that are checked concurrently.
-const CONCURRENT_MAX: usize = 4;
+const CONCURRENT_JOBS_MAX: usize = 4;
 /// The prefix of a note about a volume.
-const MOUNTS: &str = "mounts: ";
+const VOLUME_NOTE_PREFIX: &str = "mounts: ";
 
 /// Prints the warnings of finished jobs on stderr. With `shows_job_ids`, a line with the job's id
 /// precedes each job's warnings.
 pub(super) async fn print(session: &Session, jobs: &[v1::Job], shows_job_ids: bool) {
-    let deadline = Instant::now() + TIMEOUT;
+    let deadline = Instant::now() + TOTAL_TIMEOUT;
     let job_ids: Vec<u64> = jobs.iter().filter(|job| job.attempt > 0).map(|job| job.id).collect();
-    let checks = stream::iter(job_ids.clone()).map(|job_id| warnings(session, job_id));
-    let mut checks = pin!(checks.buffered(CONCURRENT_MAX));
+    let checks = stream::iter(job_ids.clone()).map(|job_id| fetch_warnings(session, job_id));
+    let mut checks = pin!(checks.buffered(CONCURRENT_JOBS_MAX));
     for (checked_count, job_id) in job_ids.iter().enumerate() {
         let Ok(Some(lines)) = timeout_at(deadline, checks.next()).await else {
             let others = match job_ids.len() - checked_count - 1 {
                 0 => String::new(),
                 other_count => format!(" and {other_count} more"),
             };
-            say(&format!(
+            print_message(&format!(
                 "note: cannot check job {job_id}{others} for warnings in time: yard why {job_id}"
             ));
             return;
         };
         if shows_job_ids && !lines.is_empty() {
-            say(&format!("job {job_id}:"));
+            print_message(&format!("job {job_id}:"));
         }
-        lines.iter().for_each(|line| say(line));
+        lines.iter().for_each(|line| print_message(line));
     }
 }
 
 /// Returns the lines to print for one job, including a note if a check failed.
-async fn warnings(session: &Session, job_id: u64) -> Vec<String> {
+async fn fetch_warnings(session: &Session, job_id: u64) -> Vec<String> {
     let request = v1::ExplainRequest { job_id, task_index: None };
-    let (explain_result, output_warnings) =
-        tokio::join!(session.client.explain(request), output_report::warnings(session, job_id));
+    let (explain_result, output_warnings) = tokio::join!(
+        session.client.explain(request),
+        output_report::fetch_warnings(session, job_id)
+    );
     let explanation = explain_result.ok().and_then(|response| response.explanation);
-    let mut lines = explanation.as_ref().map(explained_warnings).unwrap_or_default();
+    let mut lines = explanation.as_ref().map(extract_warnings).unwrap_or_default();
     lines.extend(
         output_warnings.iter().filter(|text| !text.is_empty()).map(|text| text.trim_end().into()),
     );
@@ -60,14 +62,16 @@ async fn warnings(session: &Session, job_id: u64) -> Vec<String> {
 
 /// Extracts the warnings and the notes about volumes from a job's explanation: from its remarks,
 /// and from the lines that `yard` itself wrote to the failed rank's stderr.
-fn explained_warnings(explanation: &v1::Explanation) -> Vec<String> {
+fn extract_warnings(explanation: &v1::Explanation) -> Vec<String> {
     let stderr_tail = explanation.failure.as_ref().map(|failure| &*failure.stderr_tail);
     let stderr_tail = String::from_utf8_lossy(stderr_tail.unwrap_or_default());
     let yard_lines = stderr_tail.lines().filter_map(|line| line.strip_prefix("yard: "));
     let remarks = explanation.remarks.iter().map(String::as_str);
     let to_warning = |line: &str| match Remark::decode(line) {
         Remark::Warning(text) => Some(format!("warning: {text}")),
-        Remark::Note(text) => text.starts_with(MOUNTS).then(|| format!("warning: {text}")),
+        Remark::Note(text) => {
+            text.starts_with(VOLUME_NOTE_PREFIX).then(|| format!("warning: {text}"))
+        }
     };
     remarks.chain(yard_lines).filter_map(to_warning).collect()
 }
@@ -77,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn volume_notices_and_warnings_are_selected() {
+    fn volume_notes_and_warnings_are_extracted() {
         let remarks = ["mounts: /a: writes may be lost", "checkpoint: resumed", "warning: alone"];
         let tail = b"mounts: mine\nyard: mounts: /b: the flush timed out\n".to_vec();
         let explanation = v1::Explanation {
@@ -90,6 +94,6 @@ mod tests {
             "warning: alone",
             "warning: mounts: /b: the flush timed out",
         ];
-        assert_eq!(explained_warnings(&explanation), expected);
+        assert_eq!(extract_warnings(&explanation), expected);
     }
 }

@@ -1,7 +1,7 @@
 //! Checks a pool's new lease duration against the settings of all coordinators.
 
 use crate::args::PoolArgs;
-use crate::output::say;
+use crate::output::print_message;
 use crate::session::Session;
 use yard_present::view::lease::refused;
 use yard_proto::v1;
@@ -13,9 +13,11 @@ pub(super) async fn warn_if_refused(session: &Session, args: &PoolArgs) {
     match session.client.status(v1::StatusRequest::default()).await {
         Ok(status) => {
             if let Some(finding) = refused(&args.pool, lease.ms(), &status.members) {
-                say(&format!("warning: {}\n  fix: {}", finding.problem, finding.fix));
+                print_message(&format!("warning: {}\n  fix: {}", finding.problem, finding.fix));
             }
         }
-        Err(error) => say(&format!("note: cannot check the lease on all coordinators: {error}")),
+        Err(error) => {
+            print_message(&format!("note: cannot check the lease on all coordinators: {error}"))
+        }
     }
 }

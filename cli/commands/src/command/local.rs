@@ -1,10 +1,10 @@
 //! The commands that run without a `Session`: `login`, `doctor`, and those that need no cluster.
 
-use crate::args::{self, Global, LoginArgs};
+use crate::args::{self, GlobalArgs, LoginArgs};
 use crate::error_pages;
 use crate::failure::{Failure, exit};
-use crate::input::all_of_standard_input;
-use crate::output::{put, say};
+use crate::input::read_stdin_text;
+use crate::output::{print_message, print_to_stdout};
 use crate::session::on_wait;
 use std::path::Path;
 use yard_client::{Client, Options};
@@ -41,7 +41,7 @@ pub(crate) async fn login(args: &LoginArgs) -> Result<u8, Failure> {
     let approval_from_token =
         |token| Approval { token, coordinators: vec![args.address.clone()], warnings: Vec::new() };
     let Approval { token, coordinators, .. } = match args.token.as_deref() {
-        Some("-") => approval_from_token(all_of_standard_input()?),
+        Some("-") => approval_from_token(read_stdin_text()?),
         Some(token) => approval_from_token(token.into()),
         None => super::portal::authorize(&args.address).await?,
     };
@@ -49,10 +49,16 @@ pub(crate) async fn login(args: &LoginArgs) -> Result<u8, Failure> {
     let context_directory = contexts.add(&config_directory, &name, coordinators);
     login_result.identity.save(&context_directory).map_err(|error| Failure::local(&error, ""))?;
     contexts.save(&config_directory)?;
-    say(&format!("logged in as {} at {}; the context is {name}", login_result.name, args.address));
+    print_message(&format!(
+        "logged in as {} at {}; the context is {name}",
+        login_result.name, args.address
+    ));
     let peer = login_result.identity.peer();
     if !peer.is_renewable() {
-        say(&format!("note: log in again after {}", text::moment(peer.not_after_wall_ms)));
+        print_message(&format!(
+            "note: log in again after {}",
+            text::moment(peer.not_after_wall_ms)
+        ));
     }
     Ok(0)
 }
@@ -72,12 +78,12 @@ fn context_name(host: &str) -> String {
 
 /// Prints the page of an error code.
 pub(crate) fn explain(code: &str) -> Result<u8, Failure> {
-    put(error_pages::page(code)?)?;
+    print_to_stdout(error_pages::page(code)?)?;
     Ok(0)
 }
 
 /// Lists the contexts (saved cluster logins) on this machine.
-pub(crate) fn contexts(global: &Global) -> Result<u8, Failure> {
+pub(crate) fn list_contexts(global: &GlobalArgs) -> Result<u8, Failure> {
     let contexts = Contexts::load(&Environment::of_process().folder()?)?;
     let summaries = contexts.contexts.iter().map(|(name, context)| view::admin::ContextSummary {
         name,
@@ -85,7 +91,7 @@ pub(crate) fn contexts(global: &Global) -> Result<u8, Failure> {
         addresses: &context.addresses,
     });
     let summaries: Vec<_> = summaries.collect();
-    put(&view::admin::contexts(&summaries).render(global.output.unwrap_or_default()))?;
+    print_to_stdout(&view::admin::contexts(&summaries).render(global.output.unwrap_or_default()))?;
     Ok(0)
 }
 
@@ -95,12 +101,12 @@ pub(crate) fn use_context(name: &str) -> Result<u8, Failure> {
     let mut contexts = Contexts::load(&config_directory)?;
     contexts.switch(name)?;
     contexts.save(&config_directory)?;
-    say(&format!("switched to context {name}"));
+    print_message(&format!("switched to context {name}"));
     Ok(0)
 }
 
 /// The job file that `yard init` writes.
-const JOB_FILE: &str = "\
+const JOB_FILE_TEMPLATE: &str = "\
 # A job for `yard run job.yaml`. `yard schema` prints every field with its default.
 name: hello
 nodes: 1
@@ -120,9 +126,9 @@ pub(crate) fn init(path: &Path) -> Result<u8, Failure> {
             "choose another file name: yard init FILE",
         ));
     }
-    files::write_durably(path, JOB_FILE.as_bytes(), files::PUBLIC)
+    files::write_durably(path, JOB_FILE_TEMPLATE.as_bytes(), files::PUBLIC_MODE)
         .map_err(|error| Failure::local(&error, ""))?;
-    say(&format!("wrote {}; next: yard run {}", path.display(), path.display()));
+    print_message(&format!("wrote {}; next: yard run {}", path.display(), path.display()));
     Ok(0)
 }
 
@@ -130,26 +136,26 @@ pub(crate) fn init(path: &Path) -> Result<u8, Failure> {
 pub(crate) fn completion(shell: clap_complete::Shell) -> Result<u8, Failure> {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut args::command(), "yard", &mut script);
-    put(&String::from_utf8_lossy(&script))?;
+    print_to_stdout(&String::from_utf8_lossy(&script))?;
     Ok(0)
 }
 
 /// Diagnoses the login and the cluster. The exit code is 1 if a problem is found.
-pub(crate) async fn doctor(global: &Global) -> Result<u8, Failure> {
+pub(crate) async fn doctor(global: &GlobalArgs) -> Result<u8, Failure> {
     let mut findings = Vec::new();
     // An error stops the checks, and is reported as the last finding.
-    if let Err(failure) = examine(global, &mut findings).await {
+    if let Err(failure) = run_checks(global, &mut findings).await {
         findings.push(finding(failure.message, failure.hint));
-        say("note: the remaining checks did not run");
+        print_message("note: the remaining checks did not run");
     }
-    put(&view::doctor::render(&findings, global.output.unwrap_or_default()))?;
+    print_to_stdout(&view::doctor::render(&findings, global.output.unwrap_or_default()))?;
     Ok(u8::from(!findings.is_empty()))
 }
 
 /// Returns a description of the login's source (a credential or a context), and the connection
 /// options that other commands would use.
 pub(super) fn client_options(
-    global: &Global,
+    global: &GlobalArgs,
     environment: &Environment,
 ) -> Result<(String, Options), Failure> {
     let context_flag = global.context.as_deref();
@@ -167,19 +173,19 @@ pub(super) fn client_options(
 }
 
 /// Runs the checks of `yard doctor`, and appends each problem to `findings`.
-async fn examine(global: &Global, findings: &mut Vec<Finding>) -> Result<(), Failure> {
+async fn run_checks(global: &GlobalArgs, findings: &mut Vec<Finding>) -> Result<(), Failure> {
     let environment = Environment::of_process();
     let (login_source, options) = client_options(global, &environment)?;
     let identity = options.identity.clone();
     let expires_wall_ms = identity.peer().not_after_wall_ms;
     findings.extend(expiry(expires_wall_ms, now_wall_ms()));
-    say(&format!("{login_source}: {}", options.addresses.join(", ")));
+    print_message(&format!("{login_source}: {}", options.addresses.join(", ")));
     let client = Client::connect(&options)?;
     let status = client.status(v1::StatusRequest::default()).await?;
     // All other checks need a quorum, and so do their fixes.
     if let Some(alarm) = view::cluster::quorum_alarm(&status) {
         findings.push(of_alarm(alarm));
-        say("note: the remaining checks did not run, because they need a quorum");
+        print_message("note: the remaining checks did not run, because they need a quorum");
         return Ok(());
     }
     let now_local_wall_ms = now_wall_ms();
@@ -188,7 +194,8 @@ async fn examine(global: &Global, findings: &mut Vec<Finding>) -> Result<(), Fai
     findings.extend(of_versions(&status.members));
     findings.extend(status.alarms.iter().map(of_alarm));
     let replication = client.replication_status(v1::ReplicationStatusRequest::default()).await;
-    if let Some(replication) = checked("stored data", replication.map_err(Failure::from), findings)
+    if let Some(replication) =
+        data_or_finding("stored data", replication.map_err(Failure::from), findings)
     {
         findings.extend(view::replication::findings(&replication));
     }
@@ -200,32 +207,36 @@ async fn examine(global: &Global, findings: &mut Vec<Finding>) -> Result<(), Fai
     let addresses = leader_address.into_iter().chain(options.addresses.clone()).collect();
     let leader_client = Client::connect(&Options { addresses, ..options })?;
     let any_pool = "";
-    let nodes = super::nodes::all(&leader_client, any_pool).await?;
+    let nodes = super::nodes::list_nodes(&leader_client, any_pool).await?;
     findings.extend(of_cordons(&nodes));
     findings.extend(of_shortages(&nodes));
     findings.extend(of_health(&nodes));
     findings.extend(of_detours(&nodes, &status));
     findings.extend(view::old_agents::findings(&nodes, &status.version));
-    if let Some(pools) = checked("pools", super::pools::all(&leader_client).await, findings) {
+    if let Some(pools) =
+        data_or_finding("pools", super::pools::list_pools(&leader_client).await, findings)
+    {
         findings.extend(view::lease::findings(&pools, &status.members));
         for member in status.members.iter().filter(|member| member.longest_lease_ms.is_none()) {
-            say(&format!(
+            print_message(&format!(
                 "note: did not check longest_lease_ms of coordinator {}, which did not report it",
                 member.id
             ));
         }
-        view::doctor::lease_notes(&pools).iter().for_each(|note| say(note));
+        view::doctor::lease_notes(&pools).iter().for_each(|note| print_message(note));
     }
     let includes_deleted = false;
-    let machines = super::scale::list(&leader_client, any_pool, includes_deleted).await;
-    if let Some(machines) = checked("machines", machines, findings) {
+    let machines = super::scale::list_machines(&leader_client, any_pool, includes_deleted).await;
+    if let Some(machines) = data_or_finding("machines", machines, findings) {
         let retention_problems = machines.rows.iter().filter_map(view::vm::kept);
         findings.extend(retention_problems.map(|(problem, fix)| finding(problem, fix)));
     }
-    if let Some(users) = checked("administrators", super::users::all(&client).await, findings) {
+    if let Some(users) =
+        data_or_finding("administrators", super::users::list_users(&client).await, findings)
+    {
         let certificate_remaining_ms = expires_wall_ms.saturating_sub(now_wall_ms());
-        let own_user_id = identity.peer().principal.number();
-        findings.extend(of_administrators(&users, own_user_id, certificate_remaining_ms));
+        let own_user_id = identity.peer().principal.numeric_id();
+        findings.extend(check_sole_administrator(&users, own_user_id, certificate_remaining_ms));
         findings.extend(view::sso::findings(&users));
     }
     Ok(())
@@ -233,11 +244,15 @@ async fn examine(global: &Global, findings: &mut Vec<Finding>) -> Result<(), Fai
 
 /// Returns the data that a check needs. If fetching it failed, adds a finding that `subject` could
 /// not be checked. A missing role is not a problem of the cluster, so it only prints a note.
-fn checked<T>(subject: &str, result: Result<T, Failure>, findings: &mut Vec<Finding>) -> Option<T> {
+fn data_or_finding<T>(
+    subject: &str,
+    result: Result<T, Failure>,
+    findings: &mut Vec<Finding>,
+) -> Option<T> {
     match result {
         Ok(data) => return Some(data),
-        Err(Failure { exit: exit::DENIED, message, .. }) => {
-            say(&format!("note: did not check {subject}: {message}"));
+        Err(Failure { exit_code: exit::DENIED, message, .. }) => {
+            print_message(&format!("note: did not check {subject}: {message}"));
         }
         Err(Failure { message, hint, .. }) => {
             findings.push(finding(format!("cannot check {subject}: {message}"), hint));
@@ -249,7 +264,7 @@ fn checked<T>(subject: &str, result: Result<T, Failure>, findings: &mut Vec<Find
 /// Checks for the risk of losing all administrative access. Returns a finding if the caller is the
 /// only administrator, and their certificate expires soon. Otherwise a single administrator only
 /// causes a note, because that is usual on a one-person cluster.
-fn of_administrators(
+fn check_sole_administrator(
     users: &[v1::User],
     own_user_id: u64,
     certificate_remaining_ms: u64,
@@ -267,7 +282,7 @@ fn of_administrators(
             format!("the certificate of {name}, the only administrator, expires in {remaining}");
         return Some(finding(problem, fix));
     }
-    say(&format!(
+    print_message(&format!(
         "note: {name} is the only administrator; add a second one in case those credentials \
          are lost"
     ));
@@ -280,18 +295,18 @@ mod tests {
     use yard_common::spec::{Draft, Features};
 
     #[test]
-    fn the_first_job_file_is_valid() {
-        let draft = Draft::read(JOB_FILE.as_bytes(), Some("job.yaml"));
+    fn template_job_file_is_valid() {
+        let draft = Draft::read(JOB_FILE_TEMPLATE.as_bytes(), Some("job.yaml"));
         let spec = draft.validate(&Features::NONE).unwrap();
         assert_eq!(spec.name(), "hello");
     }
 
     #[test]
-    fn a_check_that_fails_is_a_finding_unless_it_needs_another_role() {
+    fn failed_check_is_a_finding_unless_permission_is_denied() {
         let mut findings = Vec::new();
         for code in [exit::DENIED, exit::UNREACHABLE] {
             let failure = Failure::new(code, "no answer", "retry");
-            assert_eq!(checked::<()>("pools", Err(failure), &mut findings), None);
+            assert_eq!(data_or_finding::<()>("pools", Err(failure), &mut findings), None);
         }
         assert_eq!(findings, [finding("cannot check pools: no answer", "retry")]);
     }
@@ -301,12 +316,12 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("job.yaml");
         assert_eq!(init(&path), Ok(0));
-        assert_eq!(init(&path).unwrap_err().exit, exit::REFUSED);
-        assert_eq!(std::fs::read_to_string(&path).unwrap(), JOB_FILE);
+        assert_eq!(init(&path).unwrap_err().exit_code, exit::REFUSED);
+        assert_eq!(std::fs::read_to_string(&path).unwrap(), JOB_FILE_TEMPLATE);
     }
 
     #[test]
-    fn contexts_get_legal_names() {
+    fn derived_context_names_are_valid() {
         for (host, name) in [
             ("10.0.0.1", "10-0-0-1"),
             ("Head.Example.org", "head-example-org"),
@@ -319,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn the_only_administrator_is_found_before_the_login_ends() {
+    fn sole_administrator_is_warned_before_their_certificate_expires() {
         let admin_id: u32 = 0;
         let operator_id: u32 = 1;
         let user = |id, role: v1::Role, disabled| {
@@ -331,24 +346,25 @@ mod tests {
             user(operator_id, v1::Role::Operator, false),
             user(2, v1::Role::Admin, true),
         ];
-        let expiry_finding = of_administrators(&users, admin_id.into(), EXPIRY_MS - 1).unwrap();
+        let expiry_finding =
+            check_sole_administrator(&users, admin_id.into(), EXPIRY_MS - 1).unwrap();
         assert_eq!(
             expiry_finding.problem,
             "the certificate of u0, the only administrator, expires in 2d23h"
         );
-        assert_eq!(of_administrators(&users, admin_id.into(), EXPIRY_MS), None);
+        assert_eq!(check_sole_administrator(&users, admin_id.into(), EXPIRY_MS), None);
         assert_eq!(
-            of_administrators(&users, operator_id.into(), 0),
+            check_sole_administrator(&users, operator_id.into(), 0),
             None,
             "the caller is only an operator"
         );
         // Enable the second administrator.
         users[2].disabled = false;
-        assert_eq!(of_administrators(&users, admin_id.into(), 0), None);
+        assert_eq!(check_sole_administrator(&users, admin_id.into(), 0), None);
     }
 
     #[test]
-    fn completions_know_the_commands() {
+    fn completion_script_contains_commands_and_flags() {
         let mut script = Vec::new();
         clap_complete::generate(
             clap_complete::Shell::Bash,

@@ -12,31 +12,41 @@ pub(super) fn resolve(
     time: Time,
     now: &ZonedDateTime,
 ) -> Result<ZonedDateTime, Failure> {
-    moment(time, now).ok_or_else(|| {
+    to_zoned(time, now).ok_or_else(|| {
         Failure::usage(format!("{flag} is too far in the future"), "write an earlier time")
     })
 }
 
 /// Like [`resolve`], but returns `None` if the result is out of range.
-fn moment(time: Time, now: &ZonedDateTime) -> Option<ZonedDateTime> {
+fn to_zoned(time: Time, now: &ZonedDateTime) -> Option<ZonedDateTime> {
     let zone = now.time_zone().clone();
     match time {
-        Time::At(wall_ms) => Some(at(wall_ms)?.to_zoned_datetime(zone)),
+        Time::At(wall_ms) => Some(timestamp_from_ms(wall_ms)?.to_zoned_datetime(zone)),
         Time::Civil(civil_ms) => {
             // `civil_ms` encodes a date and time as if in UTC. Decode it, then apply the local
             // zone.
-            at(civil_ms)?.to_zoned_datetime(TimeZone::UTC).datetime().to_zoned_datetime(zone).ok()
+            timestamp_from_ms(civil_ms)?
+                .to_zoned_datetime(TimeZone::UTC)
+                .datetime()
+                .to_zoned_datetime(zone)
+                .ok()
         }
-        Time::After(delay) => now.checked_add(duration(delay.ms())?).ok(),
-        Time::Ago(age_ms) => now.checked_sub(duration(age_ms)?).ok(),
-        Time::OfDay { day, clock_ms } => {
-            on_day(day, ClockTime::midnight().checked_add(duration(clock_ms)?).ok()?, now)
-        }
+        Time::After(delay) => now.checked_add(duration_from_ms(delay.ms())?).ok(),
+        Time::Ago(age_ms) => now.checked_sub(duration_from_ms(age_ms)?).ok(),
+        Time::OfDay { day, clock_ms } => resolve_time_of_day(
+            day,
+            ClockTime::midnight().checked_add(duration_from_ms(clock_ms)?).ok()?,
+            now,
+        ),
     }
 }
 
 /// Returns the instant at which the local clock shows `clock_time` on `day`.
-fn on_day(day: Day, clock_time: ClockTime, now: &ZonedDateTime) -> Option<ZonedDateTime> {
+fn resolve_time_of_day(
+    day: Day,
+    clock_time: ClockTime,
+    now: &ZonedDateTime,
+) -> Option<ZonedDateTime> {
     let at_clock_time =
         |date: Date| date.to_datetime(clock_time).to_zoned_datetime(now.time_zone().clone()).ok();
     // Eight days, because today's weekday means next week once the time has passed.
@@ -59,24 +69,25 @@ pub(super) fn wall_ms(instant: &ZonedDateTime) -> u64 {
     instant.timestamp().as_millisecond().max(1).unsigned_abs()
 }
 
-fn duration(ms: u64) -> Option<SignedDuration> {
+fn duration_from_ms(ms: u64) -> Option<SignedDuration> {
     Some(SignedDuration::from_millis(ms.try_into().ok()?))
 }
 
 /// Formats a time in the local time zone, such as `Mon 2027-01-04 09:00 CET`.
 pub(super) fn format(wall_ms: u64) -> String {
-    let local = at(wall_ms).unwrap_or_default().to_zoned_datetime(TimeZone::system());
+    let local =
+        timestamp_from_ms(wall_ms).unwrap_or_default().to_zoned_datetime(TimeZone::system());
     local.strftime("%a %F %H:%M %Z").to_string()
 }
 
-fn at(wall_ms: u64) -> Option<Timestamp> {
+fn timestamp_from_ms(wall_ms: u64) -> Option<Timestamp> {
     Timestamp::from_millisecond(wall_ms.try_into().ok()?).ok()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::args::start_time;
+    use crate::args::parse_start_time;
 
     #[test]
     fn times_are_local_and_follow_daylight_saving() {
@@ -97,11 +108,12 @@ mod tests {
             ("+5M", "03-26 11:05"),
             ("Now", "03-26 11:00"),
         ] {
-            let resolved = moment(start_time(text).expect(text), &now).expect(text).timestamp();
+            let resolved =
+                to_zoned(parse_start_time(text).expect(text), &now).expect(text).timestamp();
             assert_eq!(resolved.strftime("%m-%d %H:%M").to_string(), expected_utc, "{text}");
         }
         for text in ["mon", "s 09:00", "mon 25:00", "2027-02-30 09:00", "someday 09:00", ""] {
-            assert!(start_time(text).is_err(), "{text}");
+            assert!(parse_start_time(text).is_err(), "{text}");
         }
     }
 }

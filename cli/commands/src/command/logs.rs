@@ -1,10 +1,10 @@
 //! `yard logs`: prints the stdout and stderr of ranks. With `--follow`, it continues with each new
 //! attempt.
 
-use super::printer::{PrintOptions, Printer};
+use super::printer::{LogPrinter, PrintOptions};
 use crate::args::{LogsArgs, PastTime};
 use crate::failure::{Failure, exit};
-use crate::output::say;
+use crate::output::print_message;
 use crate::output_writer::Pipe;
 use crate::session::{Session, on_stream_wait};
 use yard_client::LogItem;
@@ -15,15 +15,15 @@ use yard_sdk::select::{SelectedJob, resolve_one};
 use yard_sdk::tasks::{Task, selected};
 
 /// By default, all ranks are shown only for gangs of up to this many ranks.
-const ALL_RANKS_MAX: u32 = 8;
+const SHOW_ALL_RANKS_MAX: u32 = 8;
 /// The most ranks that `--rank` may list.
-const RANKS_MAX: usize = 1_024;
+const RANK_LIST_LEN_MAX: usize = 1_024;
 
 /// Whether an unavailable log is requested again for a few seconds.
 #[derive(Clone, Copy, PartialEq)]
 enum Retries {
-    Allowed,
-    None,
+    Enabled,
+    Disabled,
 }
 
 /// Whether the process that reads the printed logs still has its pipe open.
@@ -37,18 +37,18 @@ pub(crate) async fn logs(session: &Session, args: &LogsArgs) -> Result<u8, Failu
     let since_wall_ms = args.since.map_or(0, PastTime::wall_ms);
     let selected_job = resolve_one(session, &args.job).await?;
     let Ok(task) = selected_job.only_task() else {
-        return logs_of_tasks(session, args, &selected_job, since_wall_ms).await;
+        return print_logs_of_tasks(session, args, &selected_job, since_wall_ms).await;
     };
     if task.is_none() {
         note_other_tasks(session, selected_job.job).await?;
     }
-    logs_of_task(session, args, selected_job.job, task, since_wall_ms, Retries::Allowed)
+    print_logs_of_task(session, args, selected_job.job, task, since_wall_ms, Retries::Enabled)
         .await
         .map(|_| 0)
 }
 
 /// Prints several tasks one after the other, each after a line on standard error that names it.
-async fn logs_of_tasks(
+async fn print_logs_of_tasks(
     session: &Session,
     args: &LogsArgs,
     selected_job: &SelectedJob,
@@ -57,39 +57,41 @@ async fn logs_of_tasks(
     let job_id = selected_job.job;
     let mut exit_code = 0;
     let mut failed_count = 0;
-    let mut retries = Retries::Allowed;
+    let mut retries = Retries::Enabled;
     for Task { index, attempt, .. } in selected(session, selected_job).await? {
-        say(&format!("==> {job_id}[{index}] <=="));
+        print_message(&format!("==> {job_id}[{index}] <=="));
         if attempt == 0 && !args.follow {
-            say("note: this task has not run");
+            print_message("note: this task has not run");
             continue;
         }
-        match logs_of_task(session, args, job_id, Some(index), since_wall_ms, retries).await {
+        match print_logs_of_task(session, args, job_id, Some(index), since_wall_ms, retries).await {
             Ok(ReaderState::Open) => {}
             Ok(ReaderState::Closed) => break,
             Err(failure) => {
-                if failure.exit == exit::UNREACHABLE {
+                if failure.exit_code == exit::UNREACHABLE {
                     // Probe the coordinators. If they respond, only a node is down. That node may
                     // have run thousands of these tasks, so stop retrying for each.
                     session.client.job(v1::GetJobRequest { job_id }).await?;
                     if !args.follow {
-                        retries = Retries::None;
+                        retries = Retries::Disabled;
                     }
                 }
                 failed_count += 1;
-                say(failure.render().trim_end());
-                exit_code = failure.exit;
+                print_message(failure.render().trim_end());
+                exit_code = failure.exit_code;
             }
         }
     }
     if failed_count > 0 {
-        say(&format!("error: cannot read the logs of {failed_count} of the selected tasks"));
+        print_message(&format!(
+            "error: cannot read the logs of {failed_count} of the selected tasks"
+        ));
     }
     Ok(exit_code)
 }
 
 /// Prints the logs of one task.
-async fn logs_of_task(
+async fn print_logs_of_task(
     session: &Session,
     args: &LogsArgs,
     job_id: u64,
@@ -113,20 +115,20 @@ async fn logs_of_task(
         Some(requested_attempt)
     };
     let Some(mut attempt) = first_attempt else {
-        say("note: no logs: the job finished without starting an attempt");
+        print_message("note: no logs: the job finished without starting an attempt");
         return Ok(ReaderState::Open);
     };
     let listed_ranks =
         args.rank.as_deref().filter(|list| *list != "all").map(parse_ranks).transpose()?;
-    let mut printer = printer(args, listed_ranks.as_deref())?;
+    let mut printer = create_printer(args, listed_ranks.as_deref())?;
     let mut tail_lines = args.tail.unwrap_or(0);
     loop {
         let ranks = match &listed_ranks {
             Some(ranks) => ranks.clone(),
             None if args.prepare || args.rank.is_some() => Vec::new(),
             None => {
-                let selection = relevant_ranks(session, job_id, task).await?;
-                selection.note.iter().for_each(|note| printer.say(note));
+                let selection = choose_default_ranks(session, job_id, task).await?;
+                selection.note.iter().for_each(|note| printer.print_message(note));
                 selection.ranks
             }
         };
@@ -148,9 +150,9 @@ async fn logs_of_task(
             prepare: args.prepare,
             ..v1::LogsRequest::default()
         };
-        let result = show(session, &mut printer, request, retries).await;
+        let result = print_attempt(session, &mut printer, request, retries).await;
         // Flush the logs received so far, so that they precede any error message.
-        printer.end();
+        printer.finish();
         printer.flush().await?;
         let Some(printed_attempt) = result? else { return Ok(ReaderState::Closed) };
         if !follows_new_attempts {
@@ -158,7 +160,7 @@ async fn logs_of_task(
         }
         match next_attempt(session, job_id, task, printed_attempt).await? {
             Some(new_attempt) => {
-                printer.say(&format!(
+                printer.print_message(&format!(
                     "note: attempt {printed_attempt} finished; following attempt {new_attempt}"
                 ));
                 attempt = new_attempt;
@@ -180,14 +182,18 @@ async fn resolve_attempt(
 ) -> Result<u32, Failure> {
     match args.attempt {
         Some(attempt) => Ok(attempt),
-        None if args.previous => previous(session, job_id, task).await,
+        None if args.previous => previous_attempt(session, job_id, task).await,
         None => Ok(0),
     }
 }
 
-fn printer(args: &LogsArgs, ranks: Option<&[u32]>) -> Result<Printer, Failure> {
+fn create_printer(args: &LogsArgs, ranks: Option<&[u32]>) -> Result<LogPrinter, Failure> {
     let is_single_rank = ranks.is_some_and(|ranks| ranks.len() == 1);
-    Printer::new(PrintOptions { raw: args.raw, times: args.timestamps, one_rank: is_single_rank })
+    LogPrinter::new(PrintOptions {
+        is_raw: args.raw,
+        shows_timestamps: args.timestamps,
+        is_single_rank,
+    })
 }
 
 /// Prints a note if the job is an array, of which only the first task is shown.
@@ -196,7 +202,7 @@ async fn note_other_tasks(session: &Session, job_id: u64) -> Result<(), Failure>
     let job = response.job.unwrap_or_default();
     if job.is_array && job.task_count > 1 {
         let task_count = job.task_count;
-        say(&format!(
+        print_message(&format!(
             "note: showing the first of {task_count} tasks; for another: yard logs \
              '{job_id}[INDEX]'"
         ));
@@ -206,16 +212,16 @@ async fn note_other_tasks(session: &Session, job_id: u64) -> Result<(), Failure>
 
 /// Prints the logs of one attempt. Returns the attempt's number, or `None` if the reader has closed
 /// the pipe.
-async fn show(
+async fn print_attempt(
     session: &Session,
-    printer: &mut Printer,
+    printer: &mut LogPrinter,
     request: v1::LogsRequest,
     retries: Retries,
 ) -> Result<Option<u32>, Failure> {
     let mut attempt = request.attempt;
     let main_pipe = if request.stream() == v1::LogStream::Stderr { Pipe::Err } else { Pipe::Out };
     let mut logs = session.client.logs(request).on_wait(on_stream_wait);
-    if retries == Retries::None {
+    if retries == Retries::Disabled {
         logs = logs.without_retries();
     }
     while let Some(item) = logs.next().await? {
@@ -232,7 +238,11 @@ async fn show(
 }
 
 /// Returns the number of the attempt before the latest.
-async fn previous(session: &Session, job_id: u64, task: Option<u32>) -> Result<u32, Failure> {
+async fn previous_attempt(
+    session: &Session,
+    job_id: u64,
+    task: Option<u32>,
+) -> Result<u32, Failure> {
     let latest_attempt = last_run(session, job_id, task).await?.run.attempt;
     let hint = "list the attempts: yard show JOB --attempts";
     let no_such_attempt =
@@ -242,7 +252,7 @@ async fn previous(session: &Session, job_id: u64, task: Option<u32>) -> Result<u
 
 /// The ranks whose logs are shown if the user selects none.
 #[derive(Debug, Default)]
-pub(super) struct RelevantRanks {
+pub(super) struct DefaultRanks {
     /// For a large gang, rank 0 and the rank that failed first. Empty means all ranks.
     pub(super) ranks: Vec<u32>,
     /// The note for the user if some ranks are omitted.
@@ -250,11 +260,11 @@ pub(super) struct RelevantRanks {
 }
 
 /// Chooses the ranks to show by default, from the size and the failure of the latest attempt.
-pub(super) async fn relevant_ranks(
+pub(super) async fn choose_default_ranks(
     session: &Session,
     job_id: u64,
     task_index: Option<u32>,
-) -> Result<RelevantRanks, Failure> {
+) -> Result<DefaultRanks, Failure> {
     let tasks = task_index.map(|first| v1::TaskRange { first, len: 1 });
     let page = Some(v1::Page { size: 1, ..v1::Page::default() });
     let request = v1::AttemptsRequest { job_id, tasks, page };
@@ -262,10 +272,10 @@ pub(super) async fn relevant_ranks(
     let rank_count = attempts
         .first()
         .map_or(0, |attempt| attempt.shares.iter().map(|assignment| assignment.ranks).sum::<u32>());
-    if rank_count <= ALL_RANKS_MAX {
-        return Ok(RelevantRanks::default());
+    if rank_count <= SHOW_ALL_RANKS_MAX {
+        return Ok(DefaultRanks::default());
     }
-    let ranks = relevant(first_failed(session, job_id, task_index).await?);
+    let ranks = ranks_for_large_gang(first_failed_rank(session, job_id, task_index).await?);
     let rank_texts: Vec<String> = ranks.iter().map(u32::to_string).collect();
     let (noun, verb) = if ranks.len() == 1 { ("rank", "is") } else { ("ranks", "are") };
     let rank_list = rank_texts.join(" and ");
@@ -273,11 +283,11 @@ pub(super) async fn relevant_ranks(
     let note = format!(
         "note: {noun} {rank_list} of {rank_count} {verb} shown; yard logs {selector} --rank all"
     );
-    Ok(RelevantRanks { ranks, note: Some(note) })
+    Ok(DefaultRanks { ranks, note: Some(note) })
 }
 
 /// Returns the rank that failed first in the latest failed attempt.
-pub(super) async fn first_failed(
+pub(super) async fn first_failed_rank(
     session: &Session,
     job_id: u64,
     task_index: Option<u32>,
@@ -289,17 +299,18 @@ pub(super) async fn first_failed(
         .and_then(|failure| failure.rank))
 }
 
-fn relevant(failed_rank: Option<u32>) -> Vec<u32> {
+fn ranks_for_large_gang(failed_rank: Option<u32>) -> Vec<u32> {
     let mut ranks = vec![0];
     ranks.extend(failed_rank.filter(|rank| *rank != 0));
     ranks
 }
 
 fn parse_ranks(list: &str) -> Result<Vec<u32>, Failure> {
-    let ranks: Result<Vec<u32>, _> = list.split(',').take(RANKS_MAX + 1).map(str::parse).collect();
+    let ranks: Result<Vec<u32>, _> =
+        list.split(',').take(RANK_LIST_LEN_MAX + 1).map(str::parse).collect();
     let invalid_list = || Failure::usage(format!("invalid rank list {list:?}"), "write 0,3 or all");
     match ranks {
-        Ok(ranks) if ranks.len() <= RANKS_MAX => Ok(ranks),
+        Ok(ranks) if ranks.len() <= RANK_LIST_LEN_MAX => Ok(ranks),
         Ok(_) | Err(_) => Err(invalid_list()),
     }
 }
@@ -309,17 +320,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_large_gang_is_told_by_its_first_rank_and_the_one_that_failed() {
-        assert_eq!(relevant(None), [0]);
-        assert_eq!(relevant(Some(0)), [0]);
-        assert_eq!(relevant(Some(7)), [0, 7]);
+    fn large_gang_shows_rank_zero_and_the_failed_rank() {
+        assert_eq!(ranks_for_large_gang(None), [0]);
+        assert_eq!(ranks_for_large_gang(Some(0)), [0]);
+        assert_eq!(ranks_for_large_gang(Some(7)), [0, 7]);
     }
 
     #[test]
-    fn ranks_are_a_list_of_numbers() {
+    fn rank_list_accepts_only_comma_separated_numbers() {
         assert_eq!(parse_ranks("0,3").unwrap(), [0, 3]);
-        for invalid_list in ["", "x", "0,", "-1", &vec!["1"; RANKS_MAX + 1].join(",")] {
-            assert_eq!(parse_ranks(invalid_list).unwrap_err().exit, exit::USAGE, "{invalid_list}");
+        for invalid_list in ["", "x", "0,", "-1", &vec!["1"; RANK_LIST_LEN_MAX + 1].join(",")] {
+            assert_eq!(
+                parse_ranks(invalid_list).unwrap_err().exit_code,
+                exit::USAGE,
+                "{invalid_list}"
+            );
         }
     }
 }

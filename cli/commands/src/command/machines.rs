@@ -2,12 +2,12 @@
 
 use super::pools::get_pool;
 use super::provisioning;
-use super::scale::{self, Progress};
+use super::scale::{self, WaitProgress};
 use super::unknown_vms::{self, UnknownVm};
 use crate::args::{MachineCommand, MachineRmArgs};
 use crate::failure::{Failure, exit};
 use crate::input::confirm;
-use crate::output::say;
+use crate::output::print_message;
 use crate::session::Session;
 use yard_present::text;
 use yard_present::view::{managed_pool, vm};
@@ -17,31 +17,31 @@ use yard_proto::v1::{self, MachineState};
 pub(crate) async fn machine(session: &Session, command: &MachineCommand) -> Result<u8, Failure> {
     match command {
         MachineCommand::Ls { pool, all: includes_deleted } => {
-            let machines = scale::list(
+            let machines = scale::list_machines(
                 &session.client,
                 pool.as_deref().unwrap_or_default(),
                 *includes_deleted,
             )
             .await?;
-            session.list(&vm::listing(&machines.rows, &machines.now))?;
+            session.print_list(&vm::listing(&machines.rows, &machines.now))?;
         }
         MachineCommand::Show { machine } => {
             let request = v1::GetMachineRequest { machine: machine.clone() };
-            session.show(&vm::details(session.client.machine(request).await?))?;
+            session.print_item(&vm::details(session.client.machine(request).await?))?;
         }
         MachineCommand::Rm(args) => remove(session, args).await?,
     }
     Ok(0)
 }
 
-async fn get(session: &Session, name: &str) -> Result<v1::Machine, Failure> {
+async fn get_machine(session: &Session, name: &str) -> Result<v1::Machine, Failure> {
     let response = session.client.machine(v1::GetMachineRequest { machine: name.into() }).await?;
     Ok(response.machine.unwrap_or_default())
 }
 
 /// Resolves the names into machines and, with `--force`, VMs that the cluster has no record of. All
 /// names are resolved first, so that a mistyped one fails the command before anything is removed.
-async fn resolve(
+async fn resolve_removal_targets(
     session: &Session,
     args: &MachineRmArgs,
 ) -> Result<(Vec<v1::Machine>, Vec<UnknownVm>), Failure> {
@@ -49,13 +49,13 @@ async fn resolve(
     let mut unrecorded_vms = Vec::new();
     for name in &args.machines {
         // `Ok` if the machine is already deleted, and `Err` if there is no such machine.
-        let deleted_or_not_found = match get(session, name).await {
+        let deleted_or_not_found = match get_machine(session, name).await {
             Ok(machine) if machine.state() != MachineState::Deleted => {
                 machines.push(machine);
                 continue;
             }
             Ok(_) => Ok(()),
-            Err(failure) if failure.exit == exit::NOT_FOUND => Err(failure),
+            Err(failure) if failure.exit_code == exit::NOT_FOUND => Err(failure),
             Err(failure) => return Err(failure),
         };
         if args.force
@@ -65,18 +65,18 @@ async fn resolve(
             continue;
         }
         deleted_or_not_found?;
-        say(&format!("{name}: already deleted"));
+        print_message(&format!("{name}: already deleted"));
     }
     Ok((machines, unrecorded_vms))
 }
 
 async fn remove(session: &Session, args: &MachineRmArgs) -> Result<(), Failure> {
-    let (machines, unrecorded_vms) = resolve(session, args).await?;
+    let (machines, unrecorded_vms) = resolve_removal_targets(session, args).await?;
     if args.forget {
         return forget(session, &machines, args.yes).await;
     }
     let mut loss_warnings: Vec<String> =
-        machines.iter().filter(|_| args.force).filter_map(loss).collect();
+        machines.iter().filter(|_| args.force).filter_map(describe_forced_removal).collect();
     loss_warnings.extend(unrecorded_vms.iter().map(|UnknownVm { name, provider }| {
         format!(
             "{name}: the cluster has no record of this VM of provider {provider}; all data on it \
@@ -84,10 +84,10 @@ async fn remove(session: &Session, args: &MachineRmArgs) -> Result<(), Failure> 
         )
     }));
     if !loss_warnings.is_empty() {
-        loss_warnings.iter().for_each(|warning| say(warning));
+        loss_warnings.iter().for_each(|warning| print_message(warning));
         confirm("Delete without draining?", args.yes)?;
     }
-    let running_jobs_action = provisioning::running(args.running);
+    let running_jobs_action = provisioning::running_jobs_to_proto(args.running);
     for machine in &machines {
         let name = &machine.name;
         let request = v1::RemoveMachineRequest {
@@ -98,10 +98,13 @@ async fn remove(session: &Session, args: &MachineRmArgs) -> Result<(), Failure> 
         };
         session.client.remove_machine(request).await?;
         if args.force || !machine.has_node || machine.state() == MachineState::Deleting {
-            say(&format!("{name}: deleting"));
+            print_message(&format!("{name}: deleting"));
         } else {
-            let effect_on_jobs = scale::fate(&machine.job_ids, running_jobs_action);
-            say(&format!("{name}: draining and saving its outputs and logs; {effect_on_jobs}"));
+            let effect_on_jobs =
+                scale::describe_effect_on_jobs(&machine.job_ids, running_jobs_action);
+            print_message(&format!(
+                "{name}: draining and saving its outputs and logs; {effect_on_jobs}"
+            ));
         }
     }
     for vm in &unrecorded_vms {
@@ -113,9 +116,9 @@ async fn remove(session: &Session, args: &MachineRmArgs) -> Result<(), Failure> 
         note_replacements(session, pool).await?;
     }
     if args.wait.wait {
-        let mut progress = Progress::new(&args.wait);
+        let mut progress = WaitProgress::new(&args.wait);
         for machine in &machines {
-            await_deleted(session, &machine.name, &mut progress).await?;
+            wait_until_deleted(session, &machine.name, &mut progress).await?;
         }
         for vm in &unrecorded_vms {
             unknown_vms::await_deleted(session, vm, &mut progress).await?;
@@ -131,14 +134,14 @@ async fn forget(session: &Session, machines: &[v1::Machine], yes: bool) -> Resul
         let machine = name.clone();
         let request = v1::RemoveMachineRequest { machine, forget: true, ..Default::default() };
         session.client.remove_machine(request).await?;
-        say(&format!("{name}: recorded as deleted"));
+        print_message(&format!("{name}: recorded as deleted"));
     }
     Ok(())
 }
 
 /// Describes the data and jobs that a forced removal loses. Returns `None` if the machine has no
 /// node, or is already being deleted.
-pub(super) fn loss(machine: &v1::Machine) -> Option<String> {
+pub(super) fn describe_forced_removal(machine: &v1::Machine) -> Option<String> {
     if !machine.has_node || machine.state() == MachineState::Deleting {
         return None;
     }
@@ -158,25 +161,27 @@ pub(super) fn loss(machine: &v1::Machine) -> Option<String> {
 async fn note_replacements(session: &Session, name: &str) -> Result<(), Failure> {
     let pool = get_pool(session, name).await?.managed.unwrap_or_default();
     let min = pool.settings.as_ref().map_or(0, |settings| settings.min);
-    if min > 0 && scale::staying(&pool) <= min {
+    if min > 0 && scale::count_staying_machines(&pool) <= min {
         let minimum_text = text::count(min.into(), "machine");
-        say(&format!("note: pool {name} keeps at least {minimum_text}, and orders replacements"));
+        print_message(&format!(
+            "note: pool {name} keeps at least {minimum_text}, and orders replacements"
+        ));
     }
     if let Some((problem, fix)) = managed_pool::no_provider(&pool) {
-        say(&format!("warning: {problem}\n  fix: {fix}"));
+        print_message(&format!("warning: {problem}\n  fix: {fix}"));
     }
     Ok(())
 }
 
-async fn await_deleted(
+async fn wait_until_deleted(
     session: &Session,
     name: &str,
-    progress: &mut Progress,
+    progress: &mut WaitProgress,
 ) -> Result<(), Failure> {
     loop {
-        let machine = get(session, name).await?;
+        let machine = get_machine(session, name).await?;
         if machine.state() == MachineState::Deleted {
-            say(&format!("{name}: deleted"));
+            print_message(&format!("{name}: deleted"));
             return Ok(());
         }
         if !vm::is_leaving(machine.state()) {
@@ -189,6 +194,8 @@ async fn await_deleted(
         let error = machine.retrying.as_ref().map(vm::provider_error);
         let retry_suffix = error.map(|error| format!("; retrying: {error}")).unwrap_or_default();
         let state = text::machine_state(machine.state).to_lowercase();
-        progress.pause(format!("{name}: waiting while it is {state}{retry_suffix}")).await?;
+        progress
+            .print_and_sleep(format!("{name}: waiting while it is {state}{retry_suffix}"))
+            .await?;
     }
 }

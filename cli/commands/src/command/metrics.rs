@@ -2,7 +2,7 @@
 
 use crate::args::{MetricsArgs, SortArgs};
 use crate::failure::{Failure, exit};
-use crate::output::{put, say, warn};
+use crate::output::{print_message, print_to_stdout, print_warnings};
 use crate::output_writer::{OutputWriter, Pipe};
 use crate::session::Session;
 use crate::terminal;
@@ -18,9 +18,9 @@ use yard_sdk::metrics::MetricReader;
 use yard_sdk::select::{SelectedJob, resolve_one};
 
 /// The time between two requests for new points with `--follow`.
-const POLL: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The time between two redraws of the charts with `--follow`.
-const REDRAW: Duration = Duration::from_secs(1);
+const REDRAW_INTERVAL: Duration = Duration::from_secs(1);
 /// Enough points for every column of a chart to show its extremes.
 const CHART_POINTS: u32 = 2_000;
 /// The most points in a JSON or YAML document, which is built in memory.
@@ -51,9 +51,10 @@ pub(crate) async fn metrics(
     };
     let default_format = if std::io::stdout().is_terminal() { Format::Table } else { Format::Csv };
     let printed_names = match requested_format.unwrap_or(default_format) {
-        Format::Table | Format::Wide => draw(session, &job, filter, args.follow).await?,
+        Format::Table | Format::Wide => draw_charts(session, &job, filter, args.follow).await?,
         format => {
-            print(MetricReader::new(session, job.clone(), filter), format, args.follow).await?
+            print_points(MetricReader::new(session, job.clone(), filter), format, args.follow)
+                .await?
         }
     };
     let missing_name =
@@ -77,13 +78,13 @@ pub(crate) async fn metrics(
         } else {
             "a job reports them with `yard report`, or with the job field `metrics`"
         };
-        say(&format!("note: job {job} has no matching metrics; {hint}"));
+        print_message(&format!("note: job {job} has no matching metrics; {hint}"));
     }
     Ok(0)
 }
 
 /// Draws charts, and returns the names of the metrics.
-async fn draw(
+async fn draw_charts(
     session: &Session,
     job: &SelectedJob,
     filter: v1::ReadMetricsRequest,
@@ -112,23 +113,26 @@ async fn draw(
             rows_per_metric.saturating_sub(CHART_MARGIN_ROWS).clamp(CHART_ROWS_MIN, CHART_ROWS_MAX);
         let charts =
             chart::render(&all_series, chart::Size { columns: screen.columns as usize, rows });
-        put(&format!("{}{charts}", if follow { super::top::CLEAR } else { "" }))?;
+        print_to_stdout(&format!(
+            "{}{charts}",
+            if follow { super::top::CLEAR_SCREEN } else { "" }
+        ))?;
         if let Some(hidden_task) = first_hidden_task {
-            say(&format!(
+            print_message(&format!(
                 "note: tasks from {hidden_task} on are not drawn; select some: '{}[{hidden_task}]'",
                 job.job
             ));
         }
-        warn(&reader.warnings);
+        print_warnings(&reader.warnings);
         if !follow || job_status.is_none_or(|job| job.ended.is_some()) {
             return Ok(names);
         }
-        sleep(REDRAW).await;
+        sleep(REDRAW_INTERVAL).await;
     }
 }
 
 /// Prints all points, and returns the names of the metrics.
-async fn print(
+async fn print_points(
     mut reader: MetricReader,
     format: Format,
     follow: bool,
@@ -146,7 +150,7 @@ async fn print(
             if !follow || reader.is_finished() {
                 break;
             }
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
             continue;
         };
         is_downsampled |= page.iter().any(|series| series.downsampled);
@@ -170,18 +174,20 @@ async fn print(
         writer.flush().await?;
     }
     if is_document && !follow {
-        put(&document.render(format))?;
+        print_to_stdout(&document.render(format))?;
     }
     if is_downsampled && format != Format::Name {
-        say("note: long series are downsampled; their first, last and extreme values are exact");
+        print_message(
+            "note: long series are downsampled; their first, last and extreme values are exact",
+        );
     }
-    warn(&reader.warnings);
+    print_warnings(&reader.warnings);
     Ok(names)
 }
 
 /// Prints `listing` with a column for each metric, inserted at `insert_index`. `row_metrics` has an
 /// entry for each row. `already_shown` names a metric that `listing` has a column for.
-pub(super) fn print_table(
+pub(super) fn print_with_metric_columns(
     session: &Session,
     mut listing: Listing,
     insert_index: usize,
@@ -191,7 +197,7 @@ pub(super) fn print_table(
 ) -> Result<(), Failure> {
     let mut names = view::metrics::names(row_metrics);
     let sort_metric = sort_args.sort.as_deref();
-    warn(&view::metrics::warnings(row_metrics.iter().flatten().copied()));
+    print_warnings(&view::metrics::warnings(row_metrics.iter().flatten().copied()));
     if let Some(name) = sort_metric.filter(|name| !names.contains(name)) {
         let hint = if names.is_empty() {
             "no metrics were reported so far; leave out --sort".into()
@@ -218,9 +224,9 @@ pub(super) fn print_table(
     if let Some(name) = sort_metric {
         view::metrics::sort(&mut listing, row_metrics, name, sort_args.desc);
     }
-    session.list(&listing)?;
+    session.print_list(&listing)?;
     if let Some(format) = fuller_format.filter(|_| names.len() > column_count_max) {
-        say(&format!(
+        print_message(&format!(
             "note: {column_count_max} of {} metrics are shown; -o {format} shows more",
             names.len()
         ));

@@ -1,7 +1,5 @@
 //! The implementations of the client commands, and the dispatch from parsed arguments to them.
 
-mod admin;
-mod change;
 mod cluster;
 mod config;
 mod credentials;
@@ -14,14 +12,14 @@ mod exec_pipes;
 mod experiments;
 mod file_servers;
 mod files;
-mod follow;
+mod follow_file;
 mod history;
 mod images;
 mod import;
 mod inspect;
+mod job_control;
 mod job_warnings;
 mod lease;
-mod limits;
 mod local;
 mod local_time;
 mod logs;
@@ -40,6 +38,8 @@ mod portal;
 mod printer;
 mod progress;
 mod provisioning;
+mod queues_and_workspaces;
+mod quotas;
 mod raise_level;
 mod references;
 mod remove;
@@ -62,15 +62,15 @@ mod upload;
 mod users;
 mod wait;
 
-use crate::args::{Cli, ClusterCommand, Command, Global, PortalCommand, RunArgs, SubmitArgs};
+use crate::args::{Cli, ClusterCommand, Command, GlobalArgs, PortalCommand, RunArgs, SubmitArgs};
 use crate::failure::Failure;
 use crate::session::Session;
 
 /// The values that the client commands need from the binary that links them.
 #[derive(Clone, Copy, Debug)]
-pub struct Program {
+pub struct ProgramHooks {
     /// The names that `yard config set` accepts.
-    pub settings: &'static [&'static str],
+    pub setting_names: &'static [&'static str],
     /// Checks that an agent can use the credentials (first argument) for the registry host (second
     /// argument).
     pub check_registry_login: fn(&[u8], &str) -> Result<(), String>,
@@ -80,7 +80,7 @@ pub struct Program {
 ///
 /// # Errors
 /// If the command fails, or is one that only the package `yard` implements.
-pub async fn run(cli: Cli, program: Program) -> Result<u8, Failure> {
+pub async fn run(cli: Cli, program: ProgramHooks) -> Result<u8, Failure> {
     let global = cli.global;
     // These commands need no session, or open their own.
     match &cli.command {
@@ -94,11 +94,15 @@ pub async fn run(cli: Cli, program: Program) -> Result<u8, Failure> {
         | Command::Provider(_)
         | Command::Cluster(ClusterCommand::Snapshot(_))
         | Command::Schema { .. }
-        | Command::Report(_) => return Err(needs_linux()),
-        Command::Exec(args) if exec_pipes::is_due(args) => return exec_pipes::lead(),
+        | Command::Report(_) => return Err(client_only_error()),
+        Command::Exec(args) if exec_pipes::needs_child_process(args) => {
+            return exec_pipes::run_in_child_process();
+        }
         Command::Explain { code } => return local::explain(code),
         Command::Completion(completion) => return local::completion(completion.shell),
-        Command::Config(crate::args::ConfigCommand::Contexts) => return local::contexts(&global),
+        Command::Config(crate::args::ConfigCommand::Contexts) => {
+            return local::list_contexts(&global);
+        }
         Command::Config(crate::args::ConfigCommand::Use { context }) => {
             return local::use_context(context);
         }
@@ -138,9 +142,9 @@ pub async fn run(cli: Cli, program: Program) -> Result<u8, Failure> {
 #[expect(clippy::too_many_lines, reason = "wiring: one arm per command")]
 async fn run_on_cluster(
     session: &Session,
-    global: &Global,
+    global: &GlobalArgs,
     command: &Command,
-    program: Program,
+    program: ProgramHooks,
 ) -> Result<u8, Failure> {
     match command {
         Command::Ls(args) => inspect::ls(session, args).await,
@@ -154,7 +158,7 @@ async fn run_on_cluster(
         Command::Portal(args) => match &args.command {
             Some(PortalCommand::Link) => portal::link(session).await,
             Some(PortalCommand::Token { life }) => portal::token(session, global, *life).await,
-            _ => Err(needs_linux()),
+            _ => Err(client_only_error()),
         },
         Command::Experiment(command) => experiments::experiment(session, command).await,
         Command::Usage(args) => history::usage(session, args).await,
@@ -170,14 +174,14 @@ async fn run_on_cluster(
         Command::Notebook(args) => notebook::notebook(session, global, args).await,
         Command::Ssh(args) => ssh::ssh(session, global, args).await,
         Command::Events(args) => events::events(session, args).await,
-        Command::Checkpoint(args) => change::checkpoint(session, args).await,
-        Command::Cancel(args) => change::cancel(session, args).await,
-        Command::Hold(args) => change::hold(session, args).await,
-        Command::Release(args) => change::release(session, args).await,
-        Command::Suspend(args) => change::suspend(session, args).await,
-        Command::Resume(args) => change::resume(session, args).await,
-        Command::Requeue(args) => change::requeue(session, args).await,
-        Command::Set(args) => change::set(session, args).await,
+        Command::Checkpoint(args) => job_control::checkpoint(session, args).await,
+        Command::Cancel(args) => job_control::cancel(session, args).await,
+        Command::Hold(args) => job_control::hold(session, args).await,
+        Command::Release(args) => job_control::release(session, args).await,
+        Command::Suspend(args) => job_control::suspend(session, args).await,
+        Command::Resume(args) => job_control::resume(session, args).await,
+        Command::Requeue(args) => job_control::requeue(session, args).await,
+        Command::Set(args) => job_control::set(session, args).await,
         Command::Wait(args) => wait::wait(session, args).await,
         Command::Retry(args) => retry::retry(session, args).await,
         Command::Node(command) => nodes::node(session, command).await,
@@ -188,9 +192,9 @@ async fn run_on_cluster(
         Command::Reservation(command) => scheduling::reservation(session, command).await,
         Command::Scheduler(command) => scheduling::scheduler(session, command).await,
         Command::Plan(args) => submit::plan(session, global, args).await,
-        Command::Queue(command) => admin::queue(session, command).await,
-        Command::Config(command) => config::config(session, command, program.settings).await,
-        Command::Workspace(command) => admin::workspace(session, command).await,
+        Command::Queue(command) => queues_and_workspaces::queue(session, command).await,
+        Command::Config(command) => config::config(session, command, program.setting_names).await,
+        Command::Workspace(command) => queues_and_workspaces::workspace(session, command).await,
         Command::Mount(command) => mounts::mount(session, command).await,
         Command::Fileserver(command) => file_servers::file_server(session, command).await,
         Command::Image(command) => images::image(session, command, program).await,
@@ -217,6 +221,6 @@ async fn run_on_cluster(
 }
 
 /// Returns the error for a command that only the full program, the package `yard`, implements.
-fn needs_linux() -> Failure {
+fn client_only_error() -> Failure {
     Failure::usage("this program has only the client commands", "run this command on Linux")
 }

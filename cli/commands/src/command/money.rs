@@ -12,7 +12,7 @@ pub(super) enum Error {
 }
 
 /// Parses an amount such as `3.06`, `$3.06` or `3.06 EUR` into millionths.
-pub(super) fn micros(amount: &str) -> Result<u64, Error> {
+pub(super) fn parse_micros(amount: &str) -> Result<u64, Error> {
     let is_currency_char = |c: char| "$€£¥₹ ".contains(c) || c.is_ascii_uppercase();
     // A currency code such as `EUR` has exactly three uppercase letters. Any other number of them,
     // as in `5K`, must not be stripped.

@@ -3,7 +3,7 @@
 use super::references;
 use crate::args::{MountArgs, MountCommand};
 use crate::failure::Failure;
-use crate::output::say;
+use crate::output::print_message;
 use crate::session::{Session, all_pages};
 use serde_json::{Map, Value, json};
 use yard_present::view;
@@ -21,29 +21,29 @@ pub(crate) async fn mount(session: &Session, command: &MountCommand) -> Result<u
     let workspace = &session.workspace(workspace.as_deref()).await?;
     match command {
         MountCommand::Ls { .. } => {
-            let volumes = all(session, workspace).await?;
-            session.list(&view::admin::volumes(&volumes))?;
+            let volumes = list_volumes(session, workspace).await?;
+            session.print_list(&view::admin::volumes(&volumes))?;
         }
         MountCommand::Show { volume, .. } => {
-            let mut volumes = all(session, workspace).await?;
+            let mut volumes = list_volumes(session, workspace).await?;
             volumes.retain(|candidate| candidate.name == *volume);
             if volumes.is_empty() {
                 let message = format!("workspace {workspace} has no volume {volume}");
                 let hint = "list the volumes: yard mount ls";
                 return Err(Failure::new(crate::failure::exit::NOT_FOUND, message, hint));
             }
-            session.show(&view::volume::details(&volumes[0]))?;
+            session.print_item(&view::volume::details(&volumes[0]))?;
         }
         MountCommand::Create(args) => {
             let request = v1::CreateVolumeRequest {
                 workspace: workspace.clone(),
                 name: args.volume.clone(),
-                definition: definition(args)?,
+                definition: definition_json(args)?,
                 ..Default::default()
             };
             session.client.create_volume(request).await?;
             let name = &args.volume;
-            say(&format!(
+            print_message(&format!(
                 "volume {name} created; to mount it in a job: mounts: [{{name: {name}, path: \
                  /data}}]"
             ));
@@ -52,15 +52,20 @@ pub(crate) async fn mount(session: &Session, command: &MountCommand) -> Result<u
             let request = v1::SetVolumeRequest {
                 workspace: workspace.clone(),
                 name: args.volume.clone(),
-                definition: definition(args)?,
+                definition: definition_json(args)?,
                 ..Default::default()
             };
             session.client.set_volume(request).await?;
-            say(&format!("volume {} updated; the change applies to new attempts", args.volume));
-            let volumes = all(session, workspace).await.unwrap_or_default();
+            print_message(&format!(
+                "volume {} updated; the change applies to new attempts",
+                args.volume
+            ));
+            let volumes = list_volumes(session, workspace).await.unwrap_or_default();
             let volume = volumes.iter().find(|candidate| candidate.name == args.volume);
             if let Some(used_by) = volume.and_then(view::volume::users) {
-                say(&format!("note: running mounts keep their settings and their key: {used_by}"));
+                print_message(&format!(
+                    "note: running mounts keep their settings and their key: {used_by}"
+                ));
             }
         }
         MountCommand::Rm { volumes, .. } => {
@@ -71,9 +76,16 @@ pub(crate) async fn mount(session: &Session, command: &MountCommand) -> Result<u
                     ..Default::default()
                 };
                 session.client.remove_volume(request).await?;
-                references::warn(session, workspace, Target::Volume(name.clone())).await;
+                references::warn_about_remaining_uses(
+                    session,
+                    workspace,
+                    Target::Volume(name.clone()),
+                )
+                .await;
             }
-            say("volume removed; its data is not deleted, and running jobs keep their mounts");
+            print_message(
+                "volume removed; its data is not deleted, and running jobs keep their mounts",
+            );
         }
     }
     Ok(0)
@@ -81,11 +93,13 @@ pub(crate) async fn mount(session: &Session, command: &MountCommand) -> Result<u
 
 /// Prints a note for each volume that running jobs have mounted with the previous value of
 /// `secret`.
-pub(super) async fn warn_of_rotation(session: &Session, workspace: &str, secret: &str) {
+pub(super) async fn note_secret_rotation(session: &Session, workspace: &str, secret: &str) {
     match rotation_notes(session, workspace, secret).await {
-        Ok(notes) => notes.iter().for_each(|note| say(note)),
+        Ok(notes) => notes.iter().for_each(|note| print_message(note)),
         // The secret is already set, so this failure must not fail the command.
-        Err(_) => say("note: cannot check whether running jobs use it for a volume: yard mount ls"),
+        Err(_) => print_message(
+            "note: cannot check whether running jobs use it for a volume: yard mount ls",
+        ),
     }
 }
 
@@ -94,18 +108,18 @@ async fn rotation_notes(
     workspace: &str,
     secret: &str,
 ) -> Result<Vec<String>, Failure> {
-    let volumes = all(session, workspace).await?;
+    let volumes = list_volumes(session, workspace).await?;
     let notes = view::volume::rotation_notes(&volumes, &[], secret);
     // Skip listing the nodes, which may be many: most secrets belong to no mounted volume.
     if notes.is_empty() {
         return Ok(notes);
     }
     let any_pool = "";
-    let nodes = super::nodes::all(&session.client, any_pool).await;
+    let nodes = super::nodes::list_nodes(&session.client, any_pool).await;
     Ok(nodes.map_or(notes, |nodes| view::volume::rotation_notes(&volumes, &nodes, secret)))
 }
 
-async fn all(session: &Session, workspace: &str) -> Result<Vec<v1::Volume>, Failure> {
+async fn list_volumes(session: &Session, workspace: &str) -> Result<Vec<v1::Volume>, Failure> {
     let Rows { rows: volumes, .. } = all_pages(|page| async move {
         let workspace = workspace.to_string();
         let request = v1::ListVolumesRequest { page: Some(page), workspace };
@@ -117,7 +131,7 @@ async fn all(session: &Session, workspace: &str) -> Result<Vec<v1::Volume>, Fail
 }
 
 /// Returns the volume's definition as JSON.
-fn definition(args: &MountArgs) -> Result<String, Failure> {
+fn definition_json(args: &MountArgs) -> Result<String, Failure> {
     let mut options = Map::new();
     for option in &args.option {
         let Some((name, value)) = option.split_once('=') else {

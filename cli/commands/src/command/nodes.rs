@@ -4,7 +4,7 @@ use super::{drain, file_servers, setup};
 use crate::args::NodeCommand;
 use crate::failure::Failure;
 use crate::input::confirm;
-use crate::output::{say, warn};
+use crate::output::{print_message, print_warnings};
 use crate::session::{Session, all_pages};
 use std::io::{self, IsTerminal};
 use yard_client::{Client, ClientError};
@@ -25,10 +25,12 @@ pub(crate) async fn node(session: &Session, command: &NodeCommand) -> Result<u8,
             for node in nodes {
                 let request = v1::CheckNodeRequest { node: node.clone(), ..Default::default() };
                 session.client.check_node(request).await?;
-                say(&format!("{node}: health checks requested; see `yard node show {node}`"));
+                print_message(&format!(
+                    "{node}: health checks requested; see `yard node show {node}`"
+                ));
             }
         }
-        NodeCommand::Logs { node, previous } => setup::log(session, node, *previous).await?,
+        NodeCommand::Logs { node, previous } => setup::print_log(session, node, *previous).await?,
         NodeCommand::ConfirmDead { nodes, yes } => {
             let question = "If one of these nodes is still running, two attempts of a job may run \
                  concurrently. Are they powered off:";
@@ -36,7 +38,7 @@ pub(crate) async fn node(session: &Session, command: &NodeCommand) -> Result<u8,
             for node in nodes {
                 let request = v1::ConfirmDeadRequest { node: node.clone(), ..Default::default() };
                 session.client.confirm_dead(request).await?;
-                say(&format!("{node}: confirmed dead"));
+                print_message(&format!("{node}: confirmed dead"));
             }
         }
         NodeCommand::Rm { nodes, yes } => {
@@ -58,9 +60,9 @@ pub(crate) async fn node(session: &Session, command: &NodeCommand) -> Result<u8,
 }
 
 async fn remove(session: &Session, node: &str, yes: bool) -> Result<(), Failure> {
-    let served_volumes = file_servers::of_node(session, node).await;
-    if let Some(summary) = only_copies(session, node).await {
-        say(&format!(
+    let served_volumes = file_servers::volumes_served_by(session, node).await;
+    if let Some(summary) = describe_unreplicated_files(session, node).await {
+        print_message(&format!(
             "warning: {summary}. The cluster cannot read them once the node is removed; they stay \
              in logs/JOB/ in the agent's data directory"
         ));
@@ -70,10 +72,10 @@ async fn remove(session: &Session, node: &str, yes: bool) -> Result<(), Failure>
     }
     let request = v1::RemoveNodeRequest { node: node.into(), ..Default::default() };
     session.client.remove_node(request).await?;
-    say(&format!("{node}: removed"));
+    print_message(&format!("{node}: removed"));
     if !served_volumes.is_empty() {
         let names = served_volumes.join(", ");
-        say(&format!(
+        print_message(&format!(
             "note: the node served {names}, which jobs can no longer mount. To restore them, join \
              a machine with the same disk as {node}"
         ));
@@ -83,26 +85,26 @@ async fn remove(session: &Session, node: &str, yes: bool) -> Result<(), Failure>
 
 /// Describes the outputs and logs whose only copy is on this node. Returns `None` if there are
 /// none, or if the check fails.
-pub(super) async fn only_copies(session: &Session, node: &str) -> Option<String> {
+pub(super) async fn describe_unreplicated_files(session: &Session, node: &str) -> Option<String> {
     let request = v1::ReplicationStatusRequest { node: node.into() };
     match session.client.replication_status(request).await {
         Ok(status) => view::replication::only_on_node(node, &status),
         // The node does not exist, the coordinator is too old, or the user has no role for it.
         Err(ClientError::Refused(_) | ClientError::Denied(_)) => None,
         Err(error) => {
-            say(&format!("warning: cannot check which files only {node} has: {error}"));
+            print_message(&format!("warning: cannot check which files only {node} has: {error}"));
             None
         }
     }
 }
 
 async fn ls(session: &Session, pool: Option<&str>) -> Result<(), Failure> {
-    let nodes = all(&session.client, pool.unwrap_or_default()).await?;
-    session.list(&view::node::listing(&nodes))
+    let nodes = list_nodes(&session.client, pool.unwrap_or_default()).await?;
+    session.print_list(&view::node::listing(&nodes))
 }
 
 /// Returns all nodes of a pool, or of all pools if `pool` is empty.
-pub(super) async fn all(client: &Client, pool: &str) -> Result<Vec<v1::Node>, Failure> {
+pub(super) async fn list_nodes(client: &Client, pool: &str) -> Result<Vec<v1::Node>, Failure> {
     let Rows { rows: nodes, .. } = all_pages(|page| async move {
         let request = v1::ListNodesRequest {
             page: Some(page),
@@ -110,7 +112,7 @@ pub(super) async fn all(client: &Client, pool: &str) -> Result<Vec<v1::Node>, Fa
             ..v1::ListNodesRequest::default()
         };
         let response = client.nodes(request).await?;
-        warn(&response.warnings);
+        print_warnings(&response.warnings);
         Ok((response.nodes, response.page))
     })
     .await?;
@@ -119,6 +121,6 @@ pub(super) async fn all(client: &Client, pool: &str) -> Result<Vec<v1::Node>, Fa
 
 async fn show(session: &Session, name: &str) -> Result<(), Failure> {
     let response = session.client.node(v1::GetNodeRequest { node: name.to_string() }).await?;
-    warn(&response.warnings);
-    session.show(&view::node::details(response))
+    print_warnings(&response.warnings);
+    session.print_item(&view::node::details(response))
 }

@@ -2,12 +2,12 @@
 //!
 //! **Invariant:** the token is created on the node, and is in no job spec, log or argument list.
 
-use super::exec::{listen, place, until_it_runs, wait_for_port};
+use super::exec::{resolve_rank, serve_connections, wait_for_port, wait_until_running};
 use super::notebook_idle::{self, IdlePolicy};
 use super::{pools, run, submit};
-use crate::args::{Global, NotebookArgs, SubmissionArgs};
+use crate::args::{GlobalArgs, NotebookArgs, SubmissionArgs};
 use crate::failure::{Failure, exit};
-use crate::output::{put, say};
+use crate::output::{print_message, print_to_stdout};
 use crate::session::Session;
 use serde_json::Value;
 use std::io::{self, Write};
@@ -18,17 +18,17 @@ use tokio::net::TcpListener;
 use yard_proto::v1::{self, exec_output};
 
 /// The job label that marks a job as a notebook.
-const LABEL: &str = "yard-notebook";
+const NOTEBOOK_LABEL: &str = "yard-notebook";
 /// How long to wait for JupyterLab to listen on its port.
 const PORT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Reading Jupyter's server info file stops after this many bytes.
-const INFO_BYTES_MAX: usize = 64 * 1024;
+const SERVER_INFO_BYTES_MAX: usize = 64 * 1024;
 /// How long to wait for the job to finish after the connection has failed.
 const JOB_END_GRACE: Duration = Duration::from_secs(3);
 
 /// The job's command, which starts JupyterLab on a free port. The script generates the token,
 /// because Jupyter would log a token that it generated itself.
-const SERVE: &str = r#"command -v jupyter-lab >/dev/null || {
+const START_JUPYTER_SCRIPT: &str = r#"command -v jupyter-lab >/dev/null || {
   echo "jupyter-lab is not installed: list jupyterlab in the file of --python, or use --image" >&2
   exit 127
 }
@@ -37,7 +37,7 @@ export JUPYTER_TOKEN JUPYTER_RUNTIME_DIR="$YARD_JOB_TEMP/jupyter"
 [ ${#JUPYTER_TOKEN} = 48 ] && exec jupyter-lab --no-browser --ip=127.0.0.1 --allow-root"#;
 
 /// Waits for Jupyter's server info file, which has the port and the token, and prints it.
-const READ_INFO: &str = r#"until grep -qs '}' "$YARD_JOB_TEMP"/jupyter/jpserver-*.json
+const READ_SERVER_INFO_SCRIPT: &str = r#"until grep -qs '}' "$YARD_JOB_TEMP"/jupyter/jpserver-*.json
 do sleep 1; done
 set -- "$YARD_JOB_TEMP"/jupyter/jpserver-*.json; cat "$1""#;
 
@@ -45,22 +45,22 @@ set -- "$YARD_JOB_TEMP"/jupyter/jpserver-*.json; cat "$1""#;
 /// it.
 pub(super) async fn notebook(
     session: &Session,
-    global: &Global,
+    global: &GlobalArgs,
     args: &NotebookArgs,
 ) -> Result<u8, Failure> {
     let listener = TcpListener::bind(("127.0.0.1", args.port.unwrap_or(0))).await;
     let listener = listener.map_err(|error| Failure::local(&error, "choose another --port"))?;
     let job = match &args.job {
         Some(job) => job.clone(),
-        None => start(session, global, args).await?.to_string(),
+        None => submit_notebook_job(session, global, args).await?.to_string(),
     };
     let rank = 0;
-    let target = place(session, &job, rank, None).await?;
-    let mut interrupts = run::interrupts()?;
+    let target = resolve_rank(session, &job, rank, None).await?;
+    let mut interrupts = run::listen_for_interrupts()?;
     let job_id = target.job_id;
     let request = v1::GetJobRequest { job_id };
     let spec: Value = session.client.job(request).await?.spec.parse().unwrap_or_default();
-    if spec["labels"][LABEL].is_null() {
+    if spec["labels"][NOTEBOOK_LABEL].is_null() {
         let message = format!("job {job_id} was not started by yard notebook");
         return Err(Failure::usage(message, format!("yard forward {job_id} PORT")));
     }
@@ -76,36 +76,40 @@ pub(super) async fn notebook(
         outcome = serve => outcome,
         _ = interrupts.recv() => Ok(0),
         Ok(finished_job) = job_handle.wait() => {
-            say(job_handle.why().await?.trim_end());
+            print_message(job_handle.why().await?.trim_end());
             if finished_job.state() == v1::JobState::Succeeded {
-                say(&format!(
+                print_message(&format!(
                     "JupyterLab was shut down or reached its idle limit; see yard logs {job_id}"
                 ));
             }
-            super::output_report::warn(session, job_id).await?;
+            super::output_report::print_warnings(session, job_id).await?;
             return Ok(crate::outcome::exit_code(&finished_job));
         }
     };
-    say(&format!(
+    print_message(&format!(
         "job {job_id} continues; reconnect: yard notebook {job_id}; stop it: yard cancel {job_id}"
     ));
     outcome
 }
 
 /// Submits the notebook job, and returns its id.
-async fn start(session: &Session, global: &Global, args: &NotebookArgs) -> Result<u64, Failure> {
+async fn submit_notebook_job(
+    session: &Session,
+    global: &GlobalArgs,
+    args: &NotebookArgs,
+) -> Result<u64, Failure> {
     let mut fields = args.fields.clone();
     fields.name.get_or_insert_with(|| "notebook".into());
     fields.launch.get_or_insert_with(|| "custom".into());
-    let set = [&args.set[..], &[format!("labels.{LABEL}=jupyterlab")]].concat();
+    let set = [&args.set[..], &[format!("labels.{NOTEBOOK_LABEL}=jupyterlab")]].concat();
     let idle_policy = IdlePolicy::choose(args.idle_limit, &possible_pools(session, args).await?);
     let mut command = vec!["/bin/sh".to_string(), "-c".to_string()];
     match &idle_policy {
         Some(idle_policy) => {
-            command.push(format!("{}{SERVE}", notebook_idle::INSTALL));
-            command.extend(idle_policy.arguments());
+            command.push(format!("{}{START_JUPYTER_SCRIPT}", notebook_idle::INSTALL_SCRIPT));
+            command.extend(idle_policy.script_arguments());
         }
-        None => command.push(SERVE.into()),
+        None => command.push(START_JUPYTER_SCRIPT.into()),
     }
     let prepared = submit::prepare(
         global,
@@ -114,12 +118,12 @@ async fn start(session: &Session, global: &Global, args: &NotebookArgs) -> Resul
     .await?;
     let is_strict = false;
     let job_id = yard_sdk::submit::send(session, &prepared, is_strict).await?.job_id;
-    say(&format!("job {job_id} ({}) is submitted", prepared.spec.name()));
+    print_message(&format!("job {job_id} ({}) is submitted", prepared.spec.name()));
     if let Some(idle_policy) = idle_policy {
-        say(&idle_policy.describe());
+        print_message(&idle_policy.describe());
     }
     if prepared.spec.code.is_some() || prepared.spec.container().is_some() {
-        say(&format!(
+        print_message(&format!(
             "note: notebooks are saved on the node; save them on a volume, or download them after \
              the job has finished: yard files get {job_id}:workdir"
         ));
@@ -129,7 +133,7 @@ async fn start(session: &Session, global: &Global, args: &NotebookArgs) -> Resul
 
 /// Returns the pools in which the job may run: the pool of `--pool`, or else all pools.
 async fn possible_pools(session: &Session, args: &NotebookArgs) -> Result<Vec<v1::Pool>, Failure> {
-    let mut pools = pools::all(&session.client).await?;
+    let mut pools = pools::list_pools(&session.client).await?;
     pools.retain(|pool| args.fields.pool.as_ref().is_none_or(|name| *name == pool.name));
     Ok(pools)
 }
@@ -141,8 +145,8 @@ async fn connect(
     listener: TcpListener,
     should_open_browser: bool,
 ) -> Result<u8, Failure> {
-    until_it_runs(session, target.job_id).await?;
-    let server_info = read_info(session, target).await?;
+    wait_until_running(session, target.job_id).await?;
+    let server_info = read_server_info(session, target).await?;
     let token = server_info["token"]
         .as_str()
         .filter(|token| token.bytes().all(|byte| byte.is_ascii_alphanumeric()));
@@ -155,22 +159,22 @@ async fn connect(
     let node = wait_for_port(&session.client, start, PORT_TIMEOUT).await?;
     let address = listener.local_addr().map_err(|error| Failure::local(&error, ""))?;
     let url = format!("http://{address}/lab?token={token}");
-    say(&format!("JupyterLab runs on {node}; Ctrl-C disconnects"));
-    put(&format!("{url}\n"))?;
+    print_message(&format!("JupyterLab runs on {node}; Ctrl-C disconnects"));
+    print_to_stdout(&format!("{url}\n"))?;
     // If no browser opens, the user can still use the printed URL.
-    let _redirect_page = should_open_browser.then(|| open(&url));
-    Err(listen(session.client.clone(), start, listener).await)
+    let _redirect_page = should_open_browser.then(|| open_in_browser(&url));
+    Err(serve_connections(session.client.clone(), start, listener).await)
 }
 
 /// Reads Jupyter's server info file through an exec session. Returns JSON `null` if it is invalid.
-async fn read_info(session: &Session, target: v1::RankPlace) -> Result<Value, Failure> {
-    let command = ["/bin/sh", "-c", READ_INFO].map(String::from).into();
+async fn read_server_info(session: &Session, target: v1::RankPlace) -> Result<Value, Failure> {
+    let command = ["/bin/sh", "-c", READ_SERVER_INFO_SCRIPT].map(String::from).into();
     let mut exec = session
         .client
         .exec(v1::ExecStart { place: Some(target), words: command, ..Default::default() })
         .await?;
     let mut stdout = Vec::new();
-    while let Some(output) = exec.next().await?.filter(|_| stdout.len() < INFO_BYTES_MAX) {
+    while let Some(output) = exec.next().await?.filter(|_| stdout.len() < SERVER_INFO_BYTES_MAX) {
         if let exec_output::What::Stdout(bytes) = output {
             stdout.extend(bytes);
         }
@@ -180,7 +184,7 @@ async fn read_info(session: &Session, target: v1::RankPlace) -> Result<Value, Fa
 
 /// Opens the URL in a browser, through a private temporary page that redirects to it. This keeps
 /// the URL's token out of the argument list. Dropping the result deletes the page.
-pub(super) fn open(url: &str) -> io::Result<NamedTempFile> {
+pub(super) fn open_in_browser(url: &str) -> io::Result<NamedTempFile> {
     let mut page = NamedTempFile::with_suffix(".html")?;
     write!(page, "<meta http-equiv=\"refresh\" content=\"0;url={url}\">")?;
     let mut opener = Command::new(if cfg!(target_os = "macos") { "open" } else { "xdg-open" });

@@ -1,8 +1,8 @@
 //! Holds and reports the unfinished jobs of a user whose access has changed.
 
 use crate::failure::{Failure, exit};
-use crate::input::ASK_ABOVE;
-use crate::output::say;
+use crate::input::UNCONFIRMED_JOBS_MAX;
+use crate::output::print_message;
 use crate::session::{Session, all_pages};
 use std::collections::BTreeSet;
 use yard_present::text;
@@ -10,7 +10,7 @@ use yard_present::view::access::{listed, role_in};
 use yard_proto::v1::{self, JobState};
 
 /// The states of jobs that have a task on a node.
-const RUNNING: [JobState; 3] = [JobState::Preparing, JobState::Running, JobState::Stopping];
+const ACTIVE_STATES: [JobState; 3] = [JobState::Preparing, JobState::Running, JobState::Stopping];
 
 /// Holds the unfinished jobs in workspaces where `grants` no longer let `owner` submit jobs, and
 /// prints how to cancel them. From feature level 12 on, the coordinators have already held them.
@@ -23,9 +23,9 @@ pub(super) async fn hold_and_report(
     if role_in(grants, "") >= v1::Role::User {
         return Ok(());
     }
-    let mut jobs = match unfinished(session, owner).await {
+    let mut jobs = match list_unfinished_jobs(session, owner).await {
         // Listing is denied if an administrator has just removed their own access.
-        Err(failure) if failure.exit == exit::DENIED => return Ok(()),
+        Err(failure) if failure.exit_code == exit::DENIED => return Ok(()),
         result => result?,
     };
     jobs.retain(|job| role_in(grants, &job.workspace) < v1::Role::User);
@@ -33,33 +33,43 @@ pub(super) async fn hold_and_report(
         let reason = "its owner can no longer run jobs in this workspace".into();
         let request = v1::HoldRequest { job_id: job.id, reason, ..Default::default() };
         if let Err(error) = session.client.hold(request).await {
-            say(&format!("warning: cannot hold job {}: {}", job.id, Failure::from(error).message));
+            print_message(&format!(
+                "warning: cannot hold job {}: {}",
+                job.id,
+                Failure::from(error).message
+            ));
         }
     }
-    report(owner, &jobs).iter().for_each(|line| say(line));
+    report_lines(owner, &jobs).iter().for_each(|line| print_message(line));
     Ok(())
 }
 
 /// Prints a note if a user who was enabled again still has held jobs.
-pub(super) async fn note_held(session: &Session, owner: &str) {
-    let jobs = unfinished(session, owner).await.unwrap_or_default();
+pub(super) async fn note_held_jobs(session: &Session, owner: &str) {
+    let jobs = list_unfinished_jobs(session, owner).await.unwrap_or_default();
     let held_jobs: Vec<&v1::Job> = jobs.iter().filter(|job| job.held.is_some()).collect();
     if !held_jobs.is_empty() {
-        say(&format!("note: still held: {}; `yard release JOB` releases one", summary(&held_jobs)));
+        print_message(&format!(
+            "note: still held: {}; `yard release JOB` releases one",
+            summarize_jobs(&held_jobs)
+        ));
     }
 }
 
 /// Prints a note that revoking a user's credentials does not stop their unfinished jobs.
-pub(super) async fn note_unaffected(session: &Session, owner: &str) {
-    let jobs = unfinished(session, owner).await.unwrap_or_default();
+pub(super) async fn note_unaffected_jobs(session: &Session, owner: &str) {
+    let jobs = list_unfinished_jobs(session, owner).await.unwrap_or_default();
     if !jobs.is_empty() {
-        let job_list = summary(&jobs.iter().collect::<Vec<_>>());
-        say(&format!("note: not affected: {job_list}; `yard user disable {owner}` holds them"));
+        let job_list = summarize_jobs(&jobs.iter().collect::<Vec<_>>());
+        print_message(&format!(
+            "note: not affected: {job_list}; `yard user disable {owner}` holds them"
+        ));
     }
 }
 
-async fn unfinished(session: &Session, owner: &str) -> Result<Vec<v1::Job>, Failure> {
-    let states: Vec<i32> = RUNNING.into_iter().chain([JobState::Queued]).map(i32::from).collect();
+async fn list_unfinished_jobs(session: &Session, owner: &str) -> Result<Vec<v1::Job>, Failure> {
+    let states: Vec<i32> =
+        ACTIVE_STATES.into_iter().chain([JobState::Queued]).map(i32::from).collect();
     let request = v1::ListJobsRequest { owner: owner.into(), states, ..Default::default() };
     let jobs = all_pages(|page| {
         let request = v1::ListJobsRequest { page: Some(page), ..request.clone() };
@@ -72,19 +82,19 @@ async fn unfinished(session: &Session, owner: &str) -> Result<Vec<v1::Job>, Fail
 }
 
 /// Returns lines that list the queued and the running jobs, each with a command to cancel them.
-fn report(owner: &str, jobs: &[v1::Job]) -> Vec<String> {
+fn report_lines(owner: &str, jobs: &[v1::Job]) -> Vec<String> {
     let (running, queued): (Vec<&v1::Job>, Vec<&v1::Job>) =
-        jobs.iter().partition(|job| RUNNING.contains(&job.state()));
+        jobs.iter().partition(|job| ACTIVE_STATES.contains(&job.state()));
     let mut lines = Vec::new();
     if !queued.is_empty() {
-        lines.push(format!("queued, and now held: {}", summary(&queued)));
+        lines.push(format!("queued, and now held: {}", summarize_jobs(&queued)));
         lines.push(format!("  to cancel: {}", cancel_command(owner, &queued, "queued")));
     }
     if !running.is_empty() {
         let command = cancel_command(owner, &running, "preparing,running,stopping");
         lines.push(format!(
             "warning: still running: {}; retries and waiting array tasks are held",
-            summary(&running)
+            summarize_jobs(&running)
         ));
         lines.push(format!("  to stop: {command}"));
     }
@@ -92,7 +102,7 @@ fn report(owner: &str, jobs: &[v1::Job]) -> Vec<String> {
 }
 
 /// Returns the number of jobs and their ids, such as `2 jobs (7, 9)`.
-fn summary(jobs: &[&v1::Job]) -> String {
+fn summarize_jobs(jobs: &[&v1::Job]) -> String {
     let count = text::count(jobs.len() as u64, "job");
     format!("{count} ({})", listed(jobs.iter().map(|job| job.id)))
 }
@@ -100,7 +110,7 @@ fn summary(jobs: &[&v1::Job]) -> String {
 /// Returns a command line that cancels `jobs`. A few jobs are listed by id. Many are selected by
 /// owner, workspace and `states`, the comma-separated states that they are in.
 fn cancel_command(owner: &str, jobs: &[&v1::Job], states: &str) -> String {
-    if jobs.len() <= ASK_ABOVE {
+    if jobs.len() <= UNCONFIRMED_JOBS_MAX {
         let ids: Vec<String> = jobs.iter().map(|job| job.id.to_string()).collect();
         return format!("yard cancel {}", ids.join(" "));
     }
@@ -120,17 +130,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_report_has_a_command_for_any_number_of_jobs() {
+    fn report_cancels_few_jobs_by_id_and_many_by_filter() {
         let job = |id, state: JobState| v1::Job {
             id,
             state: state.into(),
             workspace: "speech".into(),
             ..v1::Job::default()
         };
-        assert!(report("ben", &[]).is_empty());
+        assert!(report_lines("ben", &[]).is_empty());
         let mut jobs: Vec<v1::Job> = (0..12).map(|id| job(id, JobState::Queued)).collect();
         jobs.extend([job(12, JobState::Running), job(13, JobState::Preparing)]);
-        let lines = report("ben", &jobs);
+        let lines = report_lines("ben", &jobs);
         let [queued, cancel_queued, _running, stop_running] = &lines[..] else {
             panic!("{lines:?}")
         };

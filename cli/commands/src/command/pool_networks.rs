@@ -2,14 +2,14 @@
 
 use crate::args::PoolArgs;
 use crate::failure::Failure;
-use crate::output::say;
+use crate::output::print_message;
 use crate::session::{Session, all_pages};
 use yard_common::egress::{Cidr, Policy};
 use yard_proto::v1;
 
 /// Returns the `current` restrictions with the two flags applied, or `None` if neither flag is
 /// given.
-pub(super) fn changed(
+pub(super) fn apply_network_flags(
     current: Option<v1::PoolNetworks>,
     args: &PoolArgs,
 ) -> Result<Option<v1::PoolNetworks>, Failure> {
@@ -20,9 +20,11 @@ pub(super) fn changed(
     let allow = args
         .allow_networks
         .as_ref()
-        .map_or(Ok(current.allow), |entries| parse("allow", entries))?;
-    let deny =
-        args.deny_networks.as_ref().map_or(Ok(current.deny), |entries| parse("deny", entries))?;
+        .map_or(Ok(current.allow), |entries| parse_networks("allow", entries))?;
+    let deny = args
+        .deny_networks
+        .as_ref()
+        .map_or(Ok(current.deny), |entries| parse_networks("deny", entries))?;
     if let Some(conflicting_network) = allow.iter().find(|network| deny.contains(network)) {
         return Err(Failure::usage(
             format!("{conflicting_network} is both allowed and denied"),
@@ -33,7 +35,7 @@ pub(super) fn changed(
 }
 
 /// Validates and normalizes the networks of one flag. `list_name` is `allow` or `deny`.
-fn parse(list_name: &str, values: &[String]) -> Result<Vec<String>, Failure> {
+fn parse_networks(list_name: &str, values: &[String]) -> Result<Vec<String>, Failure> {
     let networks = values.iter().flat_map(|value| value.split_whitespace()).map(|text| {
         let invalid = |fix: &str| {
             Failure::usage(format!("--{list_name}-networks: invalid entry {text:?}"), fix)
@@ -50,21 +52,21 @@ fn parse(list_name: &str, values: &[String]) -> Result<Vec<String>, Failure> {
 
 /// Prints the pool's resulting restrictions, and warns about IPv6 that is still allowed and about
 /// nodes that cannot start jobs. Does nothing if neither flag is given.
-pub(super) async fn report(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
-    let Some(requested) = changed(None, args)? else { return Ok(()) };
+pub(super) async fn report_restrictions(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
+    let Some(requested) = apply_network_flags(None, args)? else { return Ok(()) };
     let pool = super::pools::get_pool(session, &args.pool).await?;
     let v1::PoolNetworks { allow, deny } =
         pool.settings.and_then(|settings| settings.networks).unwrap_or_default();
     let policy = Policy { allow, deny };
     if policy.is_empty() && requested != v1::PoolNetworks::default() {
-        return Err(super::pools::ignored("the network restrictions"));
+        return Err(super::pools::ignored_setting_error("the network restrictions"));
     }
-    say(&format!(
+    print_message(&format!(
         "new jobs {policy}\nnote: jobs that are already on a node keep their previous rules"
     ));
     let denies = |network: &str| policy.deny.iter().any(|denied| denied == network);
     if policy.allow.is_empty() && denies("0.0.0.0/0") && !denies("::/0") {
-        say("warning: IPv6 is still allowed; add ::/0 to --deny-networks");
+        print_message("warning: IPv6 is still allowed; add ::/0 to --deny-networks");
     }
     let nodes = all_pages(|page| async move {
         let request = v1::ListNodesRequest {
@@ -79,7 +81,7 @@ pub(super) async fn report(session: &Session, args: &PoolArgs) -> Result<(), Fai
         .iter()
         .filter(|node| node.conditions().any(|condition| condition == v1::NodeCondition::Unwell));
     if let Some(first_node) = unhealthy_nodes.next() {
-        say(&format!(
+        print_message(&format!(
             "warning: no jobs start on {} (unhealthy, or unable to enforce this); see `yard node \
              show {}`",
             yard_present::text::count(1 + unhealthy_nodes.count() as u64, "node"),

@@ -3,7 +3,7 @@
 use super::{lease, pool_networks, provisioning, scale, setup, stop_pools, unknown_vms};
 use crate::args::{PoolArgs, PoolCommand};
 use crate::failure::{Failure, exit};
-use crate::output::say;
+use crate::output::print_message;
 use crate::session::{Session, all_pages};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -15,16 +15,16 @@ use yard_present::view::{self, managed_pool};
 use yard_proto::v1;
 
 /// How long to wait for a connected provider to describe the shapes.
-const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(10);
+const SHAPE_DESCRIPTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait instead if no provider is connected, since one may just be starting.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+const PROVIDER_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long to wait for the first node's check of a new default image.
-const IMAGE_TIMEOUT: Duration = Duration::from_secs(3);
+const IMAGE_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 /// The time between two requests for the pool during these waits.
-const DESCRIBE_INTERVAL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Returns all pools of the cluster.
-pub(super) async fn all(client: &Client) -> Result<Vec<v1::Pool>, Failure> {
+pub(super) async fn list_pools(client: &Client) -> Result<Vec<v1::Pool>, Failure> {
     let pools = all_pages(|page| async move {
         let response = client.pools(v1::ListPoolsRequest { page: Some(page) }).await?;
         Ok((response.pools, response.page))
@@ -36,9 +36,9 @@ pub(super) async fn all(client: &Client) -> Result<Vec<v1::Pool>, Failure> {
 pub(crate) async fn pool(session: &Session, command: &PoolCommand) -> Result<u8, Failure> {
     match command {
         PoolCommand::Ls => {
-            let pools = all(&session.client).await?;
-            session.list(&view::admin::pools(&pools))?;
-            pools.iter().for_each(warn_of_images);
+            let pools = list_pools(&session.client).await?;
+            session.print_list(&view::admin::pools(&pools))?;
+            pools.iter().for_each(print_image_warnings);
         }
         PoolCommand::Show { pool } => show(session, pool).await?,
         PoolCommand::Create(args) => {
@@ -46,15 +46,15 @@ pub(crate) async fn pool(session: &Session, command: &PoolCommand) -> Result<u8,
             note_shared_volumes(args);
             lease::warn_if_refused(session, args).await;
             check_fallback(session, args).await?;
-            pool_networks::report(session, args).await?;
+            pool_networks::report_restrictions(session, args).await?;
         }
         PoolCommand::Set(args) => {
             set(session, args).await?;
             note_shared_volumes(args);
             lease::warn_if_refused(session, args).await;
             check_fallback(session, args).await?;
-            pool_networks::report(session, args).await?;
-            check_image(session, args).await?;
+            pool_networks::report_restrictions(session, args).await?;
+            wait_for_image_check(session, args).await?;
         }
         PoolCommand::Check { pool } => return check(session, pool).await,
         PoolCommand::Scale(args) => scale::scale(session, args).await?,
@@ -65,12 +65,12 @@ pub(crate) async fn pool(session: &Session, command: &PoolCommand) -> Result<u8,
             if let Err(failure) = remove(session, pool).await {
                 return Err(with_emptying_hint(session, pool, failure).await);
             }
-            say(&format!("pool {pool} removed"));
+            print_message(&format!("pool {pool} removed"));
             if let Some(note) = super::spending::removed_budget_note(had_budget) {
-                say(&note);
+                print_message(&note);
             }
             if let Some(settings) = managed.and_then(|managed| managed.settings) {
-                unknown_vms::warn(session, &settings.provider).await;
+                unknown_vms::warn_about_leftover_vms(session, &settings.provider).await;
             }
         }
     }
@@ -83,7 +83,7 @@ pub(super) async fn get_pool(session: &Session, name: &str) -> Result<v1::Pool, 
 }
 
 /// Replaces the provisioning settings of an existing pool, and orders `initial_count` machines.
-pub(super) async fn configure(
+pub(super) async fn set_provisioning(
     session: &Session,
     pool: &str,
     settings: &v1::Provisioning,
@@ -112,8 +112,8 @@ async fn show(session: &Session, name: &str) -> Result<(), Failure> {
         + &managed_lines.unwrap_or_default()
         + &view::isolation::of_pool(&pool)
         + &view::setup::describe(&pool);
-    session.one(listing.kind, &row, &text)?;
-    warn_of_images(&pool);
+    session.print_row(listing.kind, &row, &text)?;
+    print_image_warnings(&pool);
     Ok(())
 }
 
@@ -122,12 +122,12 @@ async fn check(session: &Session, pool: &str) -> Result<u8, Failure> {
     session.client.prefer_leader().await?;
     let findings =
         session.client.check_pool(v1::CheckPoolRequest { pool: pool.into() }).await?.findings;
-    session.list(&view::pool_check::listing(&findings))?;
+    session.print_list(&view::pool_check::listing(&findings))?;
     Ok(findings.iter().any(|finding| finding.outcome() == v1::FindingOutcome::Failed).into())
 }
 
 /// Returns the error for a setting that an older coordinator has silently dropped.
-pub(super) fn ignored(setting: &str) -> Failure {
+pub(super) fn ignored_setting_error(setting: &str) -> Failure {
     Failure::new(
         exit::REFUSED,
         format!("the cluster ignored {setting}"),
@@ -144,22 +144,22 @@ async fn check_fallback(session: &Session, args: &PoolArgs) -> Result<(), Failur
         get_pool(session, &args.pool).await?.managed.and_then(|managed| managed.settings);
     let settings = settings
         .filter(|settings| settings.on_demand_fallback)
-        .ok_or_else(|| ignored("--on-demand-fallback"))?;
+        .ok_or_else(|| ignored_setting_error("--on-demand-fallback"))?;
     let lacks_fallback_price = |shape: &v1::ShapeChoice| {
         shape.price_micros.is_some() && shape.fallback_price_micros.is_none()
     };
     if settings.shapes.iter().any(lacks_fallback_price) {
-        say("warning: the cost will omit on-demand machines; add --fallback-price");
+        print_message("warning: the cost will omit on-demand machines; add --fallback-price");
     }
     Ok(())
 }
 
-fn warn_of_images(pool: &v1::Pool) {
-    view::images::pool_warnings(pool).iter().for_each(|warning| say(warning));
+fn print_image_warnings(pool: &v1::Pool) {
+    view::images::pool_warnings(pool).iter().for_each(|warning| print_message(warning));
 }
 
 /// Waits briefly for a node's check of a default image that was just set, and prints the result.
-async fn check_image(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
+async fn wait_for_image_check(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
     if args.image.as_deref().is_none_or(str::is_empty) {
         return Ok(());
     }
@@ -168,37 +168,39 @@ async fn check_image(session: &Session, args: &PoolArgs) -> Result<(), Failure> 
         let pool = get_pool(session, &args.pool).await?;
         let image = pool.settings.as_ref().and_then(|settings| settings.image.as_ref());
         if pool.image_status.iter().any(|status| Some(&status.reference) == image) {
-            warn_of_images(&pool);
+            print_image_warnings(&pool);
             return Ok(());
         }
-        if pool.nodes == 0 || started_at.elapsed() >= IMAGE_TIMEOUT {
-            say(&format!(
+        if pool.nodes == 0 || started_at.elapsed() >= IMAGE_CHECK_TIMEOUT {
+            print_message(&format!(
                 "note: no node has checked the image yet; `yard pool show {}` warns if it is \
                  unusable",
                 args.pool
             ));
             return Ok(());
         }
-        sleep(DESCRIBE_INTERVAL).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 async fn create(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
     let pool = &args.pool;
-    let settings = pool_settings(v1::PoolSettings::default(), args)?;
-    let Some(new_provisioning) = provisioning::changed(pool, None, &args.provisioning)? else {
+    let settings = apply_pool_flags(v1::PoolSettings::default(), args)?;
+    let Some(new_provisioning) =
+        provisioning::apply_provisioning_flags(pool, None, &args.provisioning)?
+    else {
         let name = pool.clone();
         let settings = Some(settings);
         let request = v1::CreatePoolRequest { pool: name, settings, ..Default::default() };
         session.client.create_pool(request).await?;
-        setup::change(session, args).await?;
-        say(&format!("pool {pool} created"));
+        setup::update_setup(session, args).await?;
+        print_message(&format!("pool {pool} created"));
         return Ok(());
     };
     let initial_count = args.provisioning.initial.unwrap_or(0);
     // No machine may start a job before the setup script is set. So a pool with a script is created
     // with a maximum of 0 machines, and gets its real size afterwards.
-    let has_setup_flag = setup::is_named(&args.setup);
+    let has_setup_flag = setup::has_setup_flags(&args.setup);
     let without_machines = v1::Provisioning { min: 0, max: 0, ..new_provisioning.clone() };
     let request = v1::ConfigurePoolRequest {
         pool: pool.clone(),
@@ -214,18 +216,20 @@ async fn create(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
     session.client.configure_pool(request).await?;
     if has_setup_flag {
         let finish_setup = async {
-            setup::change(session, args).await?;
-            configure(session, pool, &new_provisioning, initial_count).await
+            setup::update_setup(session, args).await?;
+            set_provisioning(session, pool, &new_provisioning, initial_count).await
         };
         if let Err(failure) = finish_setup.await {
             if remove(session, pool).await.is_err() {
-                say(&format!("note: pool {pool} was created with --max 0; use `yard pool set`"));
+                print_message(&format!(
+                    "note: pool {pool} was created with --max 0; use `yard pool set`"
+                ));
             }
             return Err(failure);
         }
     }
-    say(&format!("pool {pool} created"));
-    report(session, args).await
+    print_message(&format!("pool {pool} created"));
+    report_provisioning(session, args).await
 }
 
 async fn set(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
@@ -233,10 +237,11 @@ async fn set(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
     let current_pool = get_pool(session, &args.pool).await?;
     let current_settings = current_pool.settings.unwrap_or_default();
     let managed = current_pool.managed;
-    let settings = pool_settings(current_settings.clone(), args)?;
+    let settings = apply_pool_flags(current_settings.clone(), args)?;
     let old_provisioning = managed.as_ref().and_then(|managed| managed.settings.as_ref());
-    let new_provisioning = provisioning::changed(pool, old_provisioning, &args.provisioning)?;
-    let has_setup_flag = setup::is_named(&args.setup);
+    let new_provisioning =
+        provisioning::apply_provisioning_flags(pool, old_provisioning, &args.provisioning)?;
+    let has_setup_flag = setup::has_setup_flags(&args.setup);
     // Skip this request if only the setup script or the provisioning changes.
     if settings != current_settings || !(has_setup_flag || new_provisioning.is_some()) {
         let name = pool.clone();
@@ -244,19 +249,22 @@ async fn set(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
         let request = v1::SetPoolRequest { pool: name, settings, ..Default::default() };
         session.client.set_pool(request).await?;
     }
-    setup::change(session, args).await?;
+    setup::update_setup(session, args).await?;
     // A new setup script may fix the failures that opened the circuit breaker. So send the
     // provisioning again even if it is unchanged, which makes the pool order machines again.
-    let may_fix_failures = has_setup_flag && managed.as_ref().is_some_and(has_setbacks);
+    let may_fix_failures =
+        has_setup_flag && managed.as_ref().is_some_and(has_provisioning_failures);
     let Some(new_provisioning) =
         new_provisioning.or_else(|| old_provisioning.filter(|_| may_fix_failures).cloned())
     else {
-        say(&format!("pool {pool} updated"));
+        print_message(&format!("pool {pool} updated"));
         return Ok(());
     };
-    let machine_count = managed.as_ref().map_or(0, scale::staying);
+    let machine_count = managed.as_ref().map_or(0, scale::count_staying_machines);
     let removal_candidates = match managed.as_ref().filter(|_| args.provisioning.max.is_some()) {
-        Some(managed) => scale::removable(session, pool, managed, new_provisioning.max).await?,
+        Some(managed) => {
+            scale::removal_candidates(session, pool, managed, new_provisioning.max).await?
+        }
         None => Vec::new(),
     };
     let pending_initial_count =
@@ -269,12 +277,14 @@ async fn set(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
         ..v1::ConfigurePoolRequest::default()
     };
     session.client.configure_pool(request).await?;
-    say(&format!("pool {pool} updated"));
+    print_message(&format!("pool {pool} updated"));
     let changed_settings = old_provisioning
-        .map(|old_provisioning| provisioning::for_new_machines(old_provisioning, &new_provisioning))
+        .map(|old_provisioning| {
+            provisioning::changes_for_new_machines(old_provisioning, &new_provisioning)
+        })
         .unwrap_or_default();
     if machine_count > 0 && !changed_settings.is_empty() {
-        say(&format!(
+        print_message(&format!(
             "note: the change of {} applies only to new machines, and the pool has {}; replace \
              one with `yard machine rm MACHINE`",
             changed_settings.join(", "),
@@ -282,38 +292,42 @@ async fn set(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
         ));
     }
     if let Some(old_provisioning) = old_provisioning {
-        for warning in provisioning::unpriced(pool, old_provisioning, &new_provisioning) {
-            say(&warning);
+        for warning in
+            provisioning::unpriced_shape_warnings(pool, old_provisioning, &new_provisioning)
+        {
+            print_message(&warning);
         }
     }
     scale::report_removals(session, pool, &new_provisioning, &removal_candidates).await?;
-    report(session, args).await
+    report_provisioning(session, args).await
 }
 
 /// Prints the size and the shapes of a managed pool that was just configured.
 ///
 /// # Errors
 /// If the provider rejects a shape that the command line named.
-async fn report(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
+async fn report_provisioning(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
     let name = &args.pool;
-    let pool = await_shapes(session, &args.pool).await?;
+    let pool = wait_for_shape_descriptions(session, &args.pool).await?;
     let settings = pool.settings.clone().unwrap_or_default();
     let capacity = text::capacity(settings.capacity).to_lowercase();
-    say(&format!("size: {}", managed_pool::size(&settings)));
+    print_message(&format!("size: {}", managed_pool::size(&settings)));
     for line in managed_pool::shapes(&pool) {
-        say(&format!("{capacity} shape {line}"));
+        print_message(&format!("{capacity} shape {line}"));
     }
     if let Some((problem, fix)) = managed_pool::no_provider(&pool) {
-        say(&format!("warning: {problem}, and shapes are not checked\n  fix: {fix}"));
-    } else if is_pending(&pool) {
-        say(&format!("warning: the provider has not answered yet; see `yard pool show {name}`"));
+        print_message(&format!("warning: {problem}, and shapes are not checked\n  fix: {fix}"));
+    } else if has_undescribed_shape(&pool) {
+        print_message(&format!(
+            "warning: the provider has not answered yet; see `yard pool show {name}`"
+        ));
     }
     if args.provisioning.keep_at_most.is_some() && settings.keep_limit.is_none() {
         let fix = "upgrade all coordinators to 0.11.0 or later";
         return Err(Failure::new(exit::REFUSED, "the cluster ignored --keep-at-most", fix));
     }
     if args.setup.setup_timeout.is_some_and(|timeout| timeout.ms() >= settings.boot_timeout_ms) {
-        say(&format!(
+        print_message(&format!(
             "warning: a machine has only {} to boot and run the setup script\n  fix: raise \
              --boot-timeout above --setup-timeout",
             text::duration(settings.boot_timeout_ms)
@@ -339,7 +353,7 @@ async fn report(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
 
 /// Returns whether the pool has recent machine failures, a circuit breaker that is not closed, or
 /// gangs for which it could not get machines.
-fn has_setbacks(pool: &v1::ManagedPool) -> bool {
+fn has_provisioning_failures(pool: &v1::ManagedPool) -> bool {
     let is_breaker_tripped = pool
         .waste
         .as_ref()
@@ -348,7 +362,7 @@ fn has_setbacks(pool: &v1::ManagedPool) -> bool {
 }
 
 /// Returns whether the provider still has to describe a shape.
-fn is_pending(pool: &v1::ManagedPool) -> bool {
+fn has_undescribed_shape(pool: &v1::ManagedPool) -> bool {
     let choices = pool.settings.iter().flat_map(|settings| &settings.shapes);
     choices.zip(&pool.shapes).any(|(choice, status)| {
         choice.resources.is_none() && status.described.is_none() && status.error.is_none()
@@ -356,15 +370,22 @@ fn is_pending(pool: &v1::ManagedPool) -> bool {
 }
 
 /// Returns the pool once its provider has described all shapes, or after a timeout.
-async fn await_shapes(session: &Session, name: &str) -> Result<v1::ManagedPool, Failure> {
+async fn wait_for_shape_descriptions(
+    session: &Session,
+    name: &str,
+) -> Result<v1::ManagedPool, Failure> {
     let started_at = Instant::now();
     loop {
         let pool = get_pool(session, name).await?.managed.unwrap_or_default();
-        let timeout = if pool.instance.is_some() { DESCRIBE_TIMEOUT } else { CONNECT_TIMEOUT };
-        if !is_pending(&pool) || started_at.elapsed() >= timeout {
+        let timeout = if pool.instance.is_some() {
+            SHAPE_DESCRIPTION_TIMEOUT
+        } else {
+            PROVIDER_CONNECT_TIMEOUT
+        };
+        if !has_undescribed_shape(&pool) || started_at.elapsed() >= timeout {
             return Ok(pool);
         }
-        sleep(DESCRIBE_INTERVAL).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -377,7 +398,7 @@ async fn remove(session: &Session, pool: &str) -> Result<(), Failure> {
 /// If `failure` is the refusal to remove a pool that still has machines, replaces its message and
 /// hint by ones that explain how to empty the pool.
 async fn with_emptying_hint(session: &Session, name: &str, failure: Failure) -> Failure {
-    let pool = match failure.exit {
+    let pool = match failure.exit_code {
         exit::REFUSED => get_pool(session, name).await.ok().and_then(|pool| pool.managed),
         _ => None,
     };
@@ -390,9 +411,13 @@ async fn with_emptying_hint(session: &Session, name: &str, failure: Failure) -> 
 }
 
 /// Returns the `current` settings of a pool with the given flags applied.
-fn pool_settings(current: v1::PoolSettings, args: &PoolArgs) -> Result<v1::PoolSettings, Failure> {
+fn apply_pool_flags(
+    current: v1::PoolSettings,
+    args: &PoolArgs,
+) -> Result<v1::PoolSettings, Failure> {
     let mounts = args.mount.as_ref().map(|mounts| {
-        let mounts = mounts.iter().filter(|text| !text.is_empty()).map(|text| pool_mount(text));
+        let mounts =
+            mounts.iter().filter(|text| !text.is_empty()).map(|text| parse_pool_mount(text));
         mounts.collect::<Result<_, _>>().map(|mounts| v1::PoolMounts { mounts })
     });
     let class = args.isolation.as_ref().and_then(|class| {
@@ -409,7 +434,7 @@ fn pool_settings(current: v1::PoolSettings, args: &PoolArgs) -> Result<v1::PoolS
         fence_ms: args.fence.map(|fence| fence.ms()).or(current.fence_ms),
         isolation: class.map_or(current.isolation, Into::into),
         image: args.image.clone().or(current.image),
-        networks: pool_networks::changed(current.networks, args)?,
+        networks: pool_networks::apply_network_flags(current.networks, args)?,
         preload: args.preload.as_ref().map_or(current.preload, |images| {
             let references =
                 images.iter().filter(|reference| !reference.is_empty()).cloned().collect();
@@ -420,8 +445,8 @@ fn pool_settings(current: v1::PoolSettings, args: &PoolArgs) -> Result<v1::PoolS
 
 /// Prints a note that the volumes of `--mount` are no longer private to their workspaces.
 fn note_shared_volumes(args: &PoolArgs) {
-    for mount in args.mount.iter().flatten().filter_map(|text| pool_mount(text).ok()) {
-        say(&format!(
+    for mount in args.mount.iter().flatten().filter_map(|text| parse_pool_mount(text).ok()) {
+        print_message(&format!(
             "note: jobs of all workspaces in pool {} can access volume {} of workspace {}",
             args.pool, mount.name, mount.workspace
         ));
@@ -429,7 +454,7 @@ fn note_shared_volumes(args: &PoolArgs) {
 }
 
 /// Parses one entry of `--mount`: `[WORKSPACE/]VOLUME:PATH`, such as `sets:/data`.
-fn pool_mount(text: &str) -> Result<v1::PoolMount, Failure> {
+fn parse_pool_mount(text: &str) -> Result<v1::PoolMount, Failure> {
     let (volume, path) = text.split_once(':').ok_or_else(|| {
         Failure::usage(format!("invalid mount {text:?}"), "write VOLUME:PATH, such as sets:/data")
     })?;
@@ -444,11 +469,11 @@ mod tests {
     use clap::Parser;
 
     #[test]
-    fn volumes_of_pools_are_named_with_their_place() {
+    fn mount_flag_sets_keeps_and_clears_pool_volumes() {
         let apply_flags = |flags: &str, current: &v1::PoolSettings| {
             let line = format!("yard pool set gpu {flags}");
             match Cli::try_parse_from(line.split_whitespace()).unwrap().command {
-                Command::Pool(PoolCommand::Set(args)) => pool_settings(current.clone(), &args),
+                Command::Pool(PoolCommand::Set(args)) => apply_pool_flags(current.clone(), &args),
                 other => panic!("{other:?}"),
             }
         };
@@ -464,6 +489,6 @@ mod tests {
             with_mounts.mounts
         );
         assert!(apply_flags("--mount=", &with_mounts).unwrap().mounts.unwrap().mounts.is_empty());
-        assert_eq!(apply_flags("--mount sets", &defaults).unwrap_err().exit, exit::USAGE);
+        assert_eq!(apply_flags("--mount sets", &defaults).unwrap_err().exit_code, exit::USAGE);
     }
 }

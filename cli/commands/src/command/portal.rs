@@ -1,12 +1,12 @@
 //! `yard ui`, and access to the shared portal: links, API tokens and single sign-on.
 
-use crate::args::{Global, UiArgs};
+use crate::args::{GlobalArgs, UiArgs};
 use crate::failure::{Failure, exit};
-use crate::output::{put, say};
+use crate::output::{print_message, print_to_stdout};
 use crate::session::Session;
 use schemars::JsonSchema;
 use serde::Serialize;
-use yard_common::limits::SESSION_LIFE_MS;
+use yard_common::limits::SESSION_LIFETIME_RANGE_MS;
 use yard_common::spec::time::DurationMs;
 use yard_portal::device::{self, Approval};
 use yard_present::json::to_value;
@@ -17,7 +17,7 @@ use yard_runtime::identity::Credential;
 use yard_sdk::context::Environment;
 
 /// The default lifetime of a portal session or an API token: one day.
-const DAY_MS: u64 = 86_400_000;
+const SESSION_LIFETIME_MS_DEFAULT: u64 = 86_400_000;
 
 /// The JSON of a single-use link that signs in to the portal.
 #[derive(Serialize, JsonSchema)]
@@ -32,10 +32,13 @@ struct PortalLink {
 pub(super) async fn ui(session: &Session, args: &UiArgs) -> Result<u8, Failure> {
     let user = session.client.who_am_i(v1::WhoAmIRequest {}).await?.user.unwrap_or_default();
     let (url, server) = yard_portal::local::listen(session, args.port, args.url.clone()).await?;
-    say(&format!("this address signs you in as {}, so keep it private; Ctrl-C stops", user.name));
-    put(&format!("{url}\n"))?;
-    let _redirect_page = (!args.no_browser).then(|| super::notebook::open(&url));
-    let mut interrupts = super::run::interrupts()?;
+    print_message(&format!(
+        "this address signs you in as {}, so keep it private; Ctrl-C stops",
+        user.name
+    ));
+    print_to_stdout(&format!("{url}\n"))?;
+    let _redirect_page = (!args.no_browser).then(|| super::notebook::open_in_browser(&url));
+    let mut interrupts = super::run::listen_for_interrupts()?;
     tokio::select! {
         never = server => match never {},
         _ = interrupts.recv() => Ok(0),
@@ -44,7 +47,7 @@ pub(super) async fn ui(session: &Session, args: &UiArgs) -> Result<u8, Failure> 
 
 /// Runs `yard portal link`: prints a single-use sign-in link for the shared portal.
 pub(super) async fn link(session: &Session) -> Result<u8, Failure> {
-    let response = session_token(session, DAY_MS).await?;
+    let response = create_session_token(session, SESSION_LIFETIME_MS_DEFAULT).await?;
     if response.portal_url.is_empty() {
         let fix = "use `yard ui`, or ask an admin to run `yard service add portal --kind portal`";
         return Err(Failure::new(exit::NOT_FOUND, "this cluster has no shared portal", fix));
@@ -52,22 +55,29 @@ pub(super) async fn link(session: &Session) -> Result<u8, Failure> {
     let url = format!("{}login#{}", response.portal_url, response.token.unwrap_or_default().text);
     let value =
         to_value(PortalLink { url: url.clone(), expires_wall_ms: response.expires_wall_ms });
-    session.show(&Item::new("PortalLink", url.clone(), value, url + "\n"))?;
-    say(&format!("note: the link works once, until {}", text::moment(response.expires_wall_ms)));
+    session.print_item(&Item::new("PortalLink", url.clone(), value, url + "\n"))?;
+    print_message(&format!(
+        "note: the link works once, until {}",
+        text::moment(response.expires_wall_ms)
+    ));
     Ok(0)
 }
 
 /// Runs `yard portal token`: prints a bearer token for the REST API.
 pub(super) async fn token(
     session: &Session,
-    global: &Global,
+    global: &GlobalArgs,
     lifetime: Option<DurationMs>,
 ) -> Result<u8, Failure> {
     let (_, options) = super::local::client_options(global, &Environment::of_process())?;
     // A renewable login gets a separate, short-lived certificate as its token. A non-renewable
     // login, such as one from single sign-on, is itself used as the token.
     let identity = if options.identity.peer().is_renewable() {
-        let response = session_token(session, lifetime.map_or(DAY_MS, DurationMs::ms)).await?;
+        let response = create_session_token(
+            session,
+            lifetime.map_or(SESSION_LIFETIME_MS_DEFAULT, DurationMs::ms),
+        )
+        .await?;
         let login_token = response.token.unwrap_or_default();
         yard_client::login_at_any(&options.addresses, &login_token.text).await?.identity
     } else if lifetime.is_none() {
@@ -77,11 +87,11 @@ pub(super) async fn token(
         return Err(Failure::usage(message, "omit --life"));
     };
     let expires_wall_ms = identity.peer().not_after_wall_ms;
-    session.show(&view::admin::token(
+    session.print_item(&view::admin::token(
         &Credential { addresses: options.addresses, identity }.reveal(),
         expires_wall_ms,
     ))?;
-    say(&format!(
+    print_message(&format!(
         "note: anyone with this token can act as you until {}",
         text::moment(expires_wall_ms)
     ));
@@ -89,8 +99,11 @@ pub(super) async fn token(
 }
 
 /// Creates a single-use token that can be redeemed for a certificate with this lifetime.
-async fn session_token(session: &Session, lifetime_ms: u64) -> Result<v1::SessionToken, Failure> {
-    if !SESSION_LIFE_MS.contains(&lifetime_ms) {
+async fn create_session_token(
+    session: &Session,
+    lifetime_ms: u64,
+) -> Result<v1::SessionToken, Failure> {
+    if !SESSION_LIFETIME_RANGE_MS.contains(&lifetime_ms) {
         let message = format!("--life {} is out of range", text::duration(lifetime_ms));
         return Err(Failure::usage(message, "give a lifetime from 1m to 30d"));
     }
@@ -109,14 +122,14 @@ pub(super) async fn authorize(address: &str) -> Result<Approval, Failure> {
     let print_prompt = |prompt: &device::Prompt| {
         let verification_url =
             prompt.verification_uri_complete.as_ref().unwrap_or(&prompt.verification_uri);
-        say(&format!(
+        print_message(&format!(
             "open {verification_url}\nand confirm the code {}; waiting",
             prompt.user_code
         ));
     };
     let approval = device::authorize(&url, print_prompt).await?;
     for warning in &approval.warnings {
-        say(&format!("warning: {}", text::harmless(warning)));
+        print_message(&format!("warning: {}", text::harmless(warning)));
     }
     Ok(approval)
 }

@@ -17,38 +17,38 @@ use yard_present::view::lines::{Lines, Style};
 use yard_proto::v1;
 
 /// Moves the cursor to the start of its line, and clears the line.
-const CLEAR: &str = "\r\x1b[K";
-const LINE_UP: &str = "\x1b[A";
-const BOTH: [Pipe; 2] = [Pipe::Out, Pipe::Err];
+const CLEAR_LINE: &str = "\r\x1b[K";
+const CURSOR_UP: &str = "\x1b[A";
+const BOTH_PIPES: [Pipe; 2] = [Pipe::Out, Pipe::Err];
 
 /// How logs are printed.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct PrintOptions {
     /// Whether to print the exact bytes, even on a terminal.
-    pub(crate) raw: bool,
+    pub(crate) is_raw: bool,
     /// Whether to prefix each line with its time.
-    pub(crate) times: bool,
+    pub(crate) shows_timestamps: bool,
     /// Whether the user selected exactly one rank, so that redirected stdout needs no rank prefix.
-    pub(crate) one_rank: bool,
+    pub(crate) is_single_rank: bool,
 }
 
 /// Prints the logs of an attempt's ranks, together with notes and progress.
-pub(crate) struct Printer {
+pub(crate) struct LogPrinter {
     options: PrintOptions,
     writer: OutputWriter,
     /// The format of stdout and of stderr, indexed by `Pipe`.
-    forms: [Form; 2],
-    screen: Screen,
+    formats: [StreamFormat; 2],
+    cursor: CursorState,
     /// The progress text that is currently shown at the bottom of the terminal.
-    progress: String,
+    progress_text: String,
     /// The messages and progress phases that must not be printed a second time.
-    phases: BTreeSet<String>,
+    printed_keys: BTreeSet<String>,
     /// Whether bytes of stdout are missing from the logs of the latest attempt.
-    lacks: bool,
+    has_stdout_gap: bool,
     /// Whether the note about a split line has been printed.
     has_noted_long_line: bool,
     /// The gaps of unknown length that have been reported.
-    interruptions: BTreeSet<Interruption>,
+    reported_interruptions: BTreeSet<Interruption>,
 }
 
 /// A gap of unknown length in one stream of a rank.
@@ -60,9 +60,9 @@ struct Interruption {
 }
 
 /// How the logs are formatted on stdout or on stderr.
-enum Form {
+enum StreamFormat {
     /// The exact bytes. `is_mid_line` is true if the last chunk did not end with a newline.
-    Exact { within: bool },
+    Exact { is_mid_line: bool },
     /// The text of a single rank on a terminal. Control sequences are filtered, but carriage
     /// returns are kept.
     Text(Escapes),
@@ -72,35 +72,35 @@ enum Form {
 
 /// Tracks unfinished lines on a terminal that the stdout and stderr of a single rank share.
 #[derive(Clone, Copy, Debug, Default)]
-struct Screen {
+struct CursorState {
     /// The stream whose last line is unfinished, if any.
-    within: Option<Pipe>,
+    mid_line_pipe: Option<Pipe>,
     /// For each stream, indexed by `Pipe`: whether a newline was inserted to end its line, so that
     /// other text could be printed.
-    ended: [bool; 2],
+    has_inserted_newline: [bool; 2],
 }
 
-impl Printer {
+impl LogPrinter {
     /// Creates a printer for this process's stdout and stderr.
     ///
     /// # Errors
     /// If a file descriptor cannot be duplicated, or a thread cannot be started.
-    pub(crate) fn new(options: PrintOptions) -> Result<Printer, Failure> {
-        let formats = BOTH.map(|_| Form::Exact { within: false });
+    pub(crate) fn new(options: PrintOptions) -> Result<LogPrinter, Failure> {
+        let formats = BOTH_PIPES.map(|_| StreamFormat::Exact { is_mid_line: false });
         let writer = OutputWriter::open()?;
-        let cursor = Screen::default();
+        let cursor = CursorState::default();
         let progress_text = String::new();
         let printed_keys = BTreeSet::new();
-        Ok(Printer {
+        Ok(LogPrinter {
             options,
             writer,
-            forms: formats,
-            screen: cursor,
-            progress: progress_text,
-            phases: printed_keys,
-            lacks: false,
+            formats,
+            cursor,
+            progress_text,
+            printed_keys,
+            has_stdout_gap: false,
             has_noted_long_line: false,
-            interruptions: BTreeSet::new(),
+            reported_interruptions: BTreeSet::new(),
         })
     }
 
@@ -108,17 +108,17 @@ impl Printer {
     pub(crate) fn print(&mut self, item: &LogItem) {
         match item {
             LogItem::Head(head) => {
-                self.lacks = false;
-                self.interruptions.clear();
-                self.forms = BOTH.map(|pipe| self.form(pipe, head.ranks));
+                self.has_stdout_gap = false;
+                self.reported_interruptions.clear();
+                self.formats = BOTH_PIPES.map(|pipe| self.choose_format(pipe, head.ranks));
             }
-            LogItem::Chunk(chunk) => self.chunk(chunk),
-            LogItem::Gap(gap) => self.gap(gap),
+            LogItem::Chunk(chunk) => self.print_chunk(chunk),
+            LogItem::Gap(gap) => self.report_gap(gap),
             LogItem::End(end) => {
-                let pipe = pipe(end.stream);
-                self.lacks |= pipe == Pipe::Out && !end.complete;
-                self.write(pipe, |format, out| {
-                    if let Form::Lines(lines) = format {
+                let pipe = pipe_for_stream(end.stream);
+                self.has_stdout_gap |= pipe == Pipe::Out && !end.complete;
+                self.write_formatted(pipe, |format, out| {
+                    if let StreamFormat::Lines(lines) = format {
                         lines.end(Some(end.rank), out);
                     }
                 });
@@ -126,25 +126,24 @@ impl Printer {
         }
     }
 
-    fn form(&self, pipe: Pipe, rank_count: u32) -> Form {
-        let PrintOptions { raw: is_raw, times: shows_timestamps, one_rank: is_single_rank } =
-            self.options;
+    fn choose_format(&self, pipe: Pipe, rank_count: u32) -> StreamFormat {
+        let PrintOptions { is_raw, shows_timestamps, is_single_rank } = self.options;
         let is_on_terminal = is_terminal(pipe);
         // On stderr and on a terminal, the logs mix with messages from `yard`, so even a single
         // selected rank keeps its prefix.
         let is_rank_implied =
             rank_count <= 1 || (is_single_rank && pipe == Pipe::Out && !is_on_terminal);
         if is_raw {
-            Form::Exact { within: false }
+            StreamFormat::Exact { is_mid_line: false }
         } else if is_rank_implied && !shows_timestamps {
             if is_on_terminal {
-                Form::Text(Escapes::default())
+                StreamFormat::Text(Escapes::default())
             } else {
-                Form::Exact { within: false }
+                StreamFormat::Exact { is_mid_line: false }
             }
         } else {
             let columns = if is_on_terminal { terminal::size().columns as usize } else { 0 };
-            Form::Lines(Lines::new(Style {
+            StreamFormat::Lines(Lines::new(Style {
                 tags: !is_rank_implied,
                 times: shows_timestamps,
                 columns,
@@ -152,34 +151,36 @@ impl Printer {
         }
     }
 
-    fn chunk(&mut self, chunk: &v1::LogChunk) {
+    fn print_chunk(&mut self, chunk: &v1::LogChunk) {
         let v1::LogChunk { rank, data, written_wall_ms, .. } = chunk;
-        let pipe = pipe(chunk.stream);
+        let pipe = pipe_for_stream(chunk.stream);
         let mut is_line_split = false;
-        match &mut self.forms[pipe as usize] {
-            Form::Exact { within: is_mid_line } => {
+        match &mut self.formats[pipe as usize] {
+            StreamFormat::Exact { is_mid_line } => {
                 *is_mid_line = !data.ends_with(b"\n");
                 self.writer.push(pipe, data.clone());
             }
-            Form::Text(escapes) => {
+            StreamFormat::Text(escapes) => {
                 let text = escapes.filter(data);
-                let text = self.screen.write(pipe, &text);
+                let text = self.cursor.render_text(pipe, &text);
                 self.writer.push(pipe, text);
             }
-            Form::Lines(_) => self.write(pipe, |format, out| {
-                if let Form::Lines(lines) = format {
+            StreamFormat::Lines(_) => self.write_formatted(pipe, |format, out| {
+                if let StreamFormat::Lines(lines) = format {
                     is_line_split = lines.take(*rank, *written_wall_ms, data, out);
                 }
             }),
         }
         if is_line_split && !std::mem::replace(&mut self.has_noted_long_line, true) {
-            self.say(&format!("note: a log line of rank {rank} is too long, and is split"));
+            self.print_message(&format!(
+                "note: a log line of rank {rank} is too long, and is split"
+            ));
         }
     }
 
-    fn gap(&mut self, gap: &v1::LogGap) {
-        let pipe = pipe(gap.stream);
-        let is_raw = self.options.raw;
+    fn report_gap(&mut self, gap: &v1::LogGap) {
+        let pipe = pipe_for_stream(gap.stream);
+        let is_raw = self.options.is_raw;
         let rank = gap.rank;
         let missing_bytes = gap.len;
         let reason = text::harmless(&gap.reason);
@@ -189,46 +190,54 @@ impl Printer {
             let is_stderr = pipe == Pipe::Err;
             let in_other_stream =
                 Interruption { rank, is_stderr: !is_stderr, reason: reason.clone() };
-            if !self.interruptions.contains(&in_other_stream) {
-                self.say(&format!("note: the logs of rank {rank} may be incomplete: {reason}"));
-                self.interruptions.insert(Interruption { rank, is_stderr, reason });
+            if !self.reported_interruptions.contains(&in_other_stream) {
+                self.print_message(&format!(
+                    "note: the logs of rank {rank} may be incomplete: {reason}"
+                ));
+                self.reported_interruptions.insert(Interruption { rank, is_stderr, reason });
             }
             return;
         }
-        self.lacks |= pipe == Pipe::Out;
+        self.has_stdout_gap |= pipe == Pipe::Out;
         // End the current line, because the bytes before and after a gap do not form one line.
-        self.write(pipe, |format, out| match format {
-            Form::Exact { within: is_mid_line } if *is_mid_line && !is_raw => {
+        self.write_formatted(pipe, |format, out| match format {
+            StreamFormat::Exact { is_mid_line } if *is_mid_line && !is_raw => {
                 out.push(b'\n');
                 *is_mid_line = false;
             }
-            Form::Lines(lines) => lines.end(Some(rank), out),
-            Form::Exact { .. } | Form::Text(_) => {}
+            StreamFormat::Lines(lines) => lines.end(Some(rank), out),
+            StreamFormat::Exact { .. } | StreamFormat::Text(_) => {}
         });
-        self.say(&format!("note: {missing_bytes} bytes of rank {rank} is missing: {reason}"));
+        self.print_message(&format!(
+            "note: {missing_bytes} bytes of rank {rank} is missing: {reason}"
+        ));
     }
 
     /// Writes the bytes that `render` produces to `pipe`. Both streams may share a terminal, so the
     /// other stream's unfinished line is hidden meanwhile.
-    fn write(&mut self, pipe: Pipe, render: impl FnOnce(&mut Form, &mut Vec<u8>)) {
+    fn write_formatted(
+        &mut self,
+        pipe: Pipe,
+        render: impl FnOnce(&mut StreamFormat, &mut Vec<u8>),
+    ) {
         let other_pipe = if pipe == Pipe::Out { Pipe::Err } else { Pipe::Out };
-        self.hide(other_pipe);
+        self.hide_unfinished_line(other_pipe);
         let mut out = Vec::new();
-        render(&mut self.forms[pipe as usize], &mut out);
+        render(&mut self.formats[pipe as usize], &mut out);
         self.writer.push(pipe, out);
-        self.show(other_pipe);
+        self.restore_unfinished_line(other_pipe);
     }
 
-    fn hide(&mut self, pipe: Pipe) {
-        if let Form::Lines(lines) = &self.forms[pipe as usize] {
+    fn hide_unfinished_line(&mut self, pipe: Pipe) {
+        if let StreamFormat::Lines(lines) = &self.formats[pipe as usize] {
             let mut out = Vec::new();
             lines.hide(&mut out);
             self.writer.push(pipe, out);
         }
     }
 
-    fn show(&mut self, pipe: Pipe) {
-        if let Form::Lines(lines) = &mut self.forms[pipe as usize] {
+    fn restore_unfinished_line(&mut self, pipe: Pipe) {
+        if let StreamFormat::Lines(lines) = &mut self.formats[pipe as usize] {
             let mut out = Vec::new();
             lines.show(&mut out);
             self.writer.push(pipe, out);
@@ -236,25 +245,25 @@ impl Printer {
     }
 
     /// Prints a message from `yard` on stderr, on a line of its own between the logs.
-    pub(crate) fn say(&mut self, text: &str) {
-        if message_file::send(text) {
+    pub(crate) fn print_message(&mut self, text: &str) {
+        if message_file::append_messages(text) {
             return;
         }
-        BOTH.into_iter().for_each(|pipe| self.hide(pipe));
+        BOTH_PIPES.into_iter().for_each(|pipe| self.hide_unfinished_line(pipe));
         if is_terminal(Pipe::Err) {
-            let line_end = self.screen.end_line();
+            let line_end = self.cursor.end_line();
             self.writer.push(Pipe::Err, line_end);
         }
         self.erase_progress();
         self.writer.push(Pipe::Err, text::harmless(text) + "\n");
-        self.writer.push(Pipe::Err, self.progress.clone());
-        BOTH.into_iter().for_each(|pipe| self.show(pipe));
+        self.writer.push(Pipe::Err, self.progress_text.clone());
+        BOTH_PIPES.into_iter().for_each(|pipe| self.restore_unfinished_line(pipe));
     }
 
     /// Prints a message, unless this method has printed the same text before.
-    pub(crate) fn say_once(&mut self, text: &str) {
-        if self.phases.insert(text.into()) {
-            self.say(text);
+    pub(crate) fn print_message_once(&mut self, text: &str) {
+        if self.printed_keys.insert(text.into()) {
+            self.print_message(text);
         }
     }
 
@@ -269,33 +278,36 @@ impl Printer {
             let lines: Vec<String> =
                 text.lines().take(size.rows.max(1) as usize).map(clip).collect();
             self.erase_progress();
-            self.progress = lines.join("\n");
-            self.writer.push(Pipe::Err, format!("{CLEAR}{}", self.progress));
-        } else if self.phases.insert(phase.into()) {
-            self.say(text);
+            self.progress_text = lines.join("\n");
+            self.writer.push(Pipe::Err, format!("{CLEAR_LINE}{}", self.progress_text));
+        } else if self.printed_keys.insert(phase.into()) {
+            self.print_message(text);
         }
     }
 
     fn erase_progress(&mut self) {
-        if !self.progress.is_empty() {
-            self.writer.push(Pipe::Err, vec![CLEAR; self.progress.lines().count()].join(LINE_UP));
+        if !self.progress_text.is_empty() {
+            self.writer.push(
+                Pipe::Err,
+                vec![CLEAR_LINE; self.progress_text.lines().count()].join(CURSOR_UP),
+            );
         }
     }
 
     /// Finishes an attempt's logs: writes all unfinished lines, and erases the progress text.
-    pub(crate) fn end(&mut self) {
-        for pipe in BOTH {
-            self.write(pipe, |format, out| {
-                if let Form::Lines(lines) = format {
+    pub(crate) fn finish(&mut self) {
+        for pipe in BOTH_PIPES {
+            self.write_formatted(pipe, |format, out| {
+                if let StreamFormat::Lines(lines) = format {
                     lines.end(None, out);
                 }
             });
         }
         self.erase_progress();
-        self.progress.clear();
-        if let Some(pipe) = self.screen.within {
+        self.progress_text.clear();
+        if let Some(pipe) = self.cursor.mid_line_pipe {
             // End the line, so that later output on the terminal starts on a new one.
-            let line_end = self.screen.end_line();
+            let line_end = self.cursor.end_line();
             self.writer.push(pipe, line_end);
         }
     }
@@ -306,7 +318,7 @@ impl Printer {
     /// If an earlier write has failed.
     pub(crate) async fn ready(&mut self) -> Result<(), Failure> {
         self.writer.ready().await;
-        self.writer.check()
+        self.writer.check_write_errors()
     }
 
     /// Waits until all queued data is written. Cancel-safe.
@@ -324,45 +336,45 @@ impl Printer {
 
     /// Returns whether stdout is redirected to a file or an open pipe, and is missing bytes of the
     /// latest attempt.
-    pub(crate) fn lacks(&self) -> bool {
-        self.lacks && !is_terminal(Pipe::Out) && !self.is_closed(Pipe::Out)
+    pub(crate) fn is_redirected_stdout_incomplete(&self) -> bool {
+        self.has_stdout_gap && !is_terminal(Pipe::Out) && !self.is_closed(Pipe::Out)
     }
 }
 
-impl Screen {
+impl CursorState {
     /// Returns the bytes to write for `text` on `pipe`, preceded by a newline if the other stream's
     /// line is unfinished.
-    fn write(&mut self, pipe: Pipe, text: &[u8]) -> Vec<u8> {
+    fn render_text(&mut self, pipe: Pipe, text: &[u8]) -> Vec<u8> {
         if text.is_empty() {
             return Vec::new();
         }
-        let mut out = match self.within {
+        let mut out = match self.mid_line_pipe {
             Some(other_pipe) if other_pipe != pipe => self.end_line(),
             Some(_) | None => Vec::new(),
         };
         // If a newline was inserted for this stream, drop the stream's own one, to avoid a blank
         // line.
-        let text = if std::mem::take(&mut self.ended[pipe as usize]) {
+        let text = if std::mem::take(&mut self.has_inserted_newline[pipe as usize]) {
             text.strip_prefix(b"\r\n").or(text.strip_prefix(b"\n")).unwrap_or(text)
         } else {
             text
         };
         out.extend_from_slice(text);
         if let Some(last_byte) = out.last() {
-            self.within = (*last_byte != b'\n').then_some(pipe);
+            self.mid_line_pipe = (*last_byte != b'\n').then_some(pipe);
         }
         out
     }
 
     /// Returns a newline if a stream's line is unfinished, and records that it was inserted.
     fn end_line(&mut self) -> Vec<u8> {
-        let Some(pipe) = self.within.take() else { return Vec::new() };
-        self.ended[pipe as usize] = true;
+        let Some(pipe) = self.mid_line_pipe.take() else { return Vec::new() };
+        self.has_inserted_newline[pipe as usize] = true;
         b"\n".to_vec()
     }
 }
 
-fn pipe(stream: i32) -> Pipe {
+fn pipe_for_stream(stream: i32) -> Pipe {
     if stream == i32::from(v1::LogStream::Stderr) { Pipe::Err } else { Pipe::Out }
 }
 
@@ -378,8 +390,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn on_a_terminal_nothing_stands_within_a_line_of_another() {
-        let mut cursor = Screen::default();
+    fn stdout_and_stderr_never_share_a_terminal_line() {
+        let mut cursor = CursorState::default();
         let mut rendered = Vec::new();
         for (pipe, text) in [
             (Pipe::Out, "epoch 1"),
@@ -390,11 +402,11 @@ mod tests {
             (Pipe::Out, "epoch 3\n"),
             (Pipe::Err, "\r20%\n"),
         ] {
-            rendered.extend(cursor.write(pipe, text.as_bytes()));
+            rendered.extend(cursor.render_text(pipe, text.as_bytes()));
         }
         let rendered = String::from_utf8(rendered).unwrap();
         assert_eq!(rendered, "epoch 1\nwarning\nepoch 2\n\r10%\nepoch 3\n\r20%\n");
-        cursor.write(Pipe::Out, b"last");
+        cursor.render_text(Pipe::Out, b"last");
         assert_eq!((cursor.end_line(), cursor.end_line()), (b"\n".to_vec(), Vec::new()));
     }
 }

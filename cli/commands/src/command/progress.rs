@@ -1,34 +1,34 @@
 //! The live leaderboard of a search, and the progress line of a batch scoring job.
 
-use super::printer::Printer;
+use super::printer::LogPrinter;
 use crate::session::Session;
 use std::time::Duration;
 use tokio::time::Instant;
 use yard_present::{text, view};
 use yard_proto::v1;
 
-const REFRESH: Duration = Duration::from_secs(1);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The progress that `yard run` shows for a search or a batch scoring job.
 #[derive(Default)]
 pub(super) struct LiveProgress {
     /// When to fetch the metrics again. `None` for other kinds of jobs, and once the job has
     /// finished.
-    pub(super) due: Option<Instant>,
+    pub(super) refresh_at: Option<Instant>,
     /// A line with the job's state and the counts of its trials or items.
     pub(super) summary: Option<String>,
     /// A line that names the best trial of a search, or the results of a batch scoring job.
-    pub(super) result: Option<String>,
-    latest: Vec<v1::TaskMetrics>,
+    pub(super) result_line: Option<String>,
+    latest_metrics: Vec<v1::TaskMetrics>,
 }
 
 impl LiveProgress {
     /// Updates the progress from `details`, and prints it unless the job has finished. Does nothing
     /// for other kinds of jobs.
-    pub(super) async fn show(
+    pub(super) async fn update_and_show(
         &mut self,
         session: &Session,
-        printer: &mut Printer,
+        printer: &mut LogPrinter,
         details: &mut v1::GetJobResponse,
     ) {
         let (Some(progress), Some(job)) = (view::progress::summary(details), &details.job) else {
@@ -43,28 +43,28 @@ impl LiveProgress {
             _ if job.ended.is_none() => "Running".into(),
             _ => text::job_state(job.state),
         };
-        self.result = view::progress::result(details);
+        self.result_line = view::progress::result(details);
         let summary = self.summary.insert(format!("{state}: {progress}"));
         let mut text = format!("job {} is {summary}", job.id);
         if job.ended.is_some() {
-            self.due = None;
+            self.refresh_at = None;
             return;
         }
-        if self.due.is_none_or(|refresh_at| refresh_at <= Instant::now()) {
-            self.latest = yard_sdk::metrics::latest_or_warn(session, &[job.id]).await;
-            self.due = Some(Instant::now() + REFRESH);
+        if self.refresh_at.is_none_or(|refresh_at| refresh_at <= Instant::now()) {
+            self.latest_metrics = yard_sdk::metrics::latest_or_warn(session, &[job.id]).await;
+            self.refresh_at = Some(Instant::now() + REFRESH_INTERVAL);
             if details.batch.is_some() {
-                for warning in view::metrics::warnings(&self.latest) {
-                    printer.say_once(&format!("warning: {warning}"));
+                for warning in view::metrics::warnings(&self.latest_metrics) {
+                    printer.print_message_once(&format!("warning: {warning}"));
                 }
             }
         }
         // Without a terminal, each tenth of the items and each new best trial is printed once.
         let tenths_done =
             details.batch.map(|batch| u64::from(batch.done) * 10 / u64::from(batch.items.max(1)));
-        let phase_key = format!("{:?}", (tenths_done, &self.result, job.attempt > 0));
+        let phase_key = format!("{:?}", (tenths_done, &self.result_line, job.attempt > 0));
         if let Some(search) = details.search.as_mut().filter(|search| !search.trials.is_empty()) {
-            view::search::update(search, &self.latest);
+            view::search::update(search, &self.latest_metrics);
             text = format!("{text}\n{}", view::search::leaderboard(search).trim_end());
         }
         printer.show_progress(&text, &phase_key);

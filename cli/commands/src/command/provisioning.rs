@@ -2,7 +2,7 @@
 //! requests.
 
 use super::money;
-use crate::args::{KeepLimit, ProvisioningArgs, RunningJobs};
+use crate::args::{MachineRetentionLimit, ProvisioningArgs, RunningJobsAction};
 use crate::failure::Failure;
 use std::ops::RangeInclusive;
 use yard_common::gpu::model_name;
@@ -12,27 +12,27 @@ use yard_present::text::quoted;
 use yard_proto::v1;
 
 /// The maximum size of a new pool, unless `--min` or `--initial` is larger.
-const MAX_DEFAULT: u32 = 4;
+const POOL_SIZE_MAX_DEFAULT: u32 = 4;
 /// The idle time after which a new pool removes a machine.
-const IDLE_MS_DEFAULT: u64 = 10 * 60_000;
+const IDLE_TIMEOUT_MS_DEFAULT: u64 = 10 * 60_000;
 /// The boot timeout of a new pool: five minutes to boot, and the setup script's default time limit.
 const BOOT_TIMEOUT_MS_DEFAULT: u64 = 20 * 60_000;
 /// The boot timeouts that coordinators accept: one second to one day.
-const BOOT_TIMEOUTS_MS: RangeInclusive<u64> = 1_000..=24 * 3_600_000;
+const BOOT_TIMEOUT_MS_RANGE: RangeInclusive<u64> = 1_000..=24 * 3_600_000;
 /// The keys of `--resources`.
 const RESOURCE_KEYS: [&str; 6] = ["cpus", "memory", "disk", "gpus", "gpu-model", "gpu-memory"];
 
 /// Returns the settings of `pool` with the given flags applied, or `None` if no flag for managed
 /// pools is given. `current` is `None` for a pool that has no provider yet.
-pub(super) fn changed(
+pub(super) fn apply_provisioning_flags(
     pool: &str,
     current: Option<&v1::Provisioning>,
     args: &ProvisioningArgs,
 ) -> Result<Option<v1::Provisioning>, Failure> {
-    let Some(flag) = first_flag(args) else { return Ok(None) };
+    let Some(flag) = first_given_flag(args) else { return Ok(None) };
     let current = match current {
         Some(current) => current.clone(),
-        None => defaults(pool, flag, args)?,
+        None => default_settings(pool, flag, args)?,
     };
     let capacity_flags = [
         (args.spot, v1::Capacity::Spot),
@@ -43,11 +43,12 @@ pub(super) fn changed(
     // `--max` always resets the action for running jobs, so that an earlier `--running terminate`
     // does not cancel jobs when the maximum is lowered later.
     let running_jobs_action =
-        args.max.map(|_| running(args.running.unwrap_or(RunningJobs::Requeue)));
-    let zones = args.zone.as_deref().map(|zones| names("--zone", zones)).transpose()?;
+        args.max.map(|_| running_jobs_to_proto(args.running.unwrap_or(RunningJobsAction::Requeue)));
+    let zones =
+        args.zone.as_deref().map(|zones| parse_unique_names("--zone", zones)).transpose()?;
     let settings = v1::Provisioning {
         provider: args.provider.clone().unwrap_or(current.provider),
-        shapes: shapes(current.shapes, args)?,
+        shapes: apply_shape_flags(current.shapes, args)?,
         zones: zones.unwrap_or(current.zones),
         capacity: capacity.map_or(current.capacity, |(_, capacity)| capacity.into()),
         min: args.min.unwrap_or(current.min),
@@ -60,7 +61,7 @@ pub(super) fn changed(
             || (current.create_accounts && !args.no_create_accounts),
         on_demand_fallback: args.on_demand_fallback
             || (current.on_demand_fallback && !args.no_on_demand_fallback),
-        keep_limit: args.keep_at_most.map_or(current.keep_limit, |KeepLimit(limit)| {
+        keep_limit: args.keep_at_most.map_or(current.keep_limit, |MachineRetentionLimit(limit)| {
             Some(v1::KeepLimit { for_ms: limit.map(|duration| duration.ms()) })
         }),
     };
@@ -71,7 +72,7 @@ pub(super) fn changed(
     let has_fallback_price = args
         .fallback_price
         .iter()
-        .flat_map(|text| prices(text))
+        .flat_map(|text| split_prices(text))
         .any(|(_, amount)| amount != "none");
     if has_fallback_price && !settings.on_demand_fallback {
         let message = format!("--fallback-price has no effect: pool {pool} has no fallback");
@@ -79,7 +80,7 @@ pub(super) fn changed(
     }
     check_sizes(&settings, args)?;
     if let Some(timeout) =
-        args.boot_timeout.filter(|timeout| !BOOT_TIMEOUTS_MS.contains(&timeout.ms()))
+        args.boot_timeout.filter(|timeout| !BOOT_TIMEOUT_MS_RANGE.contains(&timeout.ms()))
     {
         let message = format!("--boot-timeout {timeout} is out of range");
         return Err(Failure::usage(message, "give a time from 1s to 24h"));
@@ -88,16 +89,16 @@ pub(super) fn changed(
 }
 
 /// Converts the value of `--running` to its API type.
-pub(super) fn running(action: RunningJobs) -> v1::RunningJobs {
+pub(super) fn running_jobs_to_proto(action: RunningJobsAction) -> v1::RunningJobs {
     match action {
-        RunningJobs::Requeue => v1::RunningJobs::Requeue,
-        RunningJobs::Wait => v1::RunningJobs::Wait,
-        RunningJobs::Terminate => v1::RunningJobs::Terminate,
+        RunningJobsAction::Requeue => v1::RunningJobs::Requeue,
+        RunningJobsAction::Wait => v1::RunningJobs::Wait,
+        RunningJobsAction::Terminate => v1::RunningJobs::Terminate,
     }
 }
 
 /// Returns the names of the changed settings that apply only to new machines.
-pub(super) fn for_new_machines(
+pub(super) fn changes_for_new_machines(
     old: &v1::Provisioning,
     new: &v1::Provisioning,
 ) -> Vec<&'static str> {
@@ -120,7 +121,11 @@ pub(super) fn for_new_machines(
 }
 
 /// Returns a warning for each added shape without a price, if the pool had prices before.
-pub(super) fn unpriced(pool: &str, old: &v1::Provisioning, new: &v1::Provisioning) -> Vec<String> {
+pub(super) fn unpriced_shape_warnings(
+    pool: &str,
+    old: &v1::Provisioning,
+    new: &v1::Provisioning,
+) -> Vec<String> {
     let had_prices = old.shapes.iter().any(|shape| shape.price_micros.is_some());
     let is_added =
         |shape: &&v1::ShapeChoice| old.shapes.iter().all(|old_shape| old_shape.name != shape.name);
@@ -137,7 +142,7 @@ pub(super) fn unpriced(pool: &str, old: &v1::Provisioning, new: &v1::Provisionin
 }
 
 /// Returns the first flag for managed pools that is given, if any.
-fn first_flag(args: &ProvisioningArgs) -> Option<&'static str> {
+fn first_given_flag(args: &ProvisioningArgs) -> Option<&'static str> {
     let flags = [
         (args.provider.is_some(), "--provider"),
         (args.shape.is_some(), "--shape"),
@@ -166,7 +171,11 @@ fn first_flag(args: &ProvisioningArgs) -> Option<&'static str> {
 
 /// Returns the default settings of a pool that gets its first provider. `flag` is one of the given
 /// flags, for the error if `--provider` is missing.
-fn defaults(pool: &str, flag: &str, args: &ProvisioningArgs) -> Result<v1::Provisioning, Failure> {
+fn default_settings(
+    pool: &str,
+    flag: &str,
+    args: &ProvisioningArgs,
+) -> Result<v1::Provisioning, Failure> {
     if args.provider.is_none() {
         return Err(Failure::usage(
             format!("{flag} applies only to managed pools, and pool {pool} has no provider"),
@@ -175,9 +184,9 @@ fn defaults(pool: &str, flag: &str, args: &ProvisioningArgs) -> Result<v1::Provi
     }
     Ok(v1::Provisioning {
         capacity: v1::Capacity::Dedicated.into(),
-        max: MAX_DEFAULT.max(args.min.max(args.initial).unwrap_or(0)),
+        max: POOL_SIZE_MAX_DEFAULT.max(args.min.max(args.initial).unwrap_or(0)),
         running: v1::RunningJobs::Requeue.into(),
-        idle_ms: IDLE_MS_DEFAULT,
+        idle_ms: IDLE_TIMEOUT_MS_DEFAULT,
         boot_timeout_ms: BOOT_TIMEOUT_MS_DEFAULT,
         ..v1::Provisioning::default()
     })
@@ -204,7 +213,7 @@ fn check_sizes(settings: &v1::Provisioning, args: &ProvisioningArgs) -> Result<(
 }
 
 /// Returns the trimmed, nonempty entries of a list such as `a, b,`. Rejects duplicates.
-fn names(flag: &str, list: &[String]) -> Result<Vec<String>, Failure> {
+fn parse_unique_names(flag: &str, list: &[String]) -> Result<Vec<String>, Failure> {
     let mut names: Vec<String> = Vec::new();
     for name in list.iter().map(|name| name.trim()).filter(|name| !name.is_empty()) {
         if names.iter().any(|earlier| earlier == name) {
@@ -217,7 +226,7 @@ fn names(flag: &str, list: &[String]) -> Result<Vec<String>, Failure> {
 
 /// Returns the `current` shapes with `--shape`, `--price`, `--fallback-price` and `--resources`
 /// applied. A shape that stays in the list keeps its price and resources.
-fn shapes(
+fn apply_shape_flags(
     current: Vec<v1::ShapeChoice>,
     args: &ProvisioningArgs,
 ) -> Result<Vec<v1::ShapeChoice>, Failure> {
@@ -226,7 +235,9 @@ fn shapes(
         existing.unwrap_or(v1::ShapeChoice { name, ..v1::ShapeChoice::default() })
     };
     let mut shapes: Vec<v1::ShapeChoice> = match &args.shape {
-        Some(list) => names("--shape", list)?.into_iter().map(current_or_new_shape).collect(),
+        Some(list) => {
+            parse_unique_names("--shape", list)?.into_iter().map(current_or_new_shape).collect()
+        }
         None => current.clone(),
     };
     if shapes.is_empty() {
@@ -236,15 +247,17 @@ fn shapes(
         ));
     }
     for text in &args.price {
-        for (shape_name, amount) in prices(text) {
-            let price_micros = (amount != "none").then(|| price(amount)).transpose()?;
-            select(&mut shapes, "--price", shape_name)?
+        for (shape_name, amount) in split_prices(text) {
+            let price_micros =
+                (amount != "none").then(|| parse_hourly_price_micros(amount)).transpose()?;
+            select_shapes(&mut shapes, "--price", shape_name)?
                 .for_each(|shape| shape.price_micros = price_micros);
         }
     }
-    for (shape_name, amount) in args.fallback_price.iter().flat_map(|text| prices(text)) {
-        let price_micros = (amount != "none").then(|| price(amount)).transpose()?;
-        select(&mut shapes, "--fallback-price", shape_name)?
+    for (shape_name, amount) in args.fallback_price.iter().flat_map(|text| split_prices(text)) {
+        let price_micros =
+            (amount != "none").then(|| parse_hourly_price_micros(amount)).transpose()?;
+        select_shapes(&mut shapes, "--fallback-price", shape_name)?
             .for_each(|shape| shape.fallback_price_micros = price_micros);
     }
     for text in &args.resources {
@@ -256,20 +269,20 @@ fn shapes(
             None => (None, text.as_str()),
         };
         let shape_resources =
-            (resource_list != "none").then(|| resources(resource_list)).transpose()?;
+            (resource_list != "none").then(|| parse_resources(resource_list)).transpose()?;
         if shape_resources.is_some() && shape_name.is_none() && shapes.len() > 1 {
             let message = format!("--resources {text:?} names no shape, and the pool has several");
             let example = quoted(&format!("{}:{text}", shapes[0].name));
             return Err(Failure::usage(message, format!("write --resources {example}")));
         }
-        select(&mut shapes, "--resources", shape_name)?
+        select_shapes(&mut shapes, "--resources", shape_name)?
             .for_each(|shape| shape.resources.clone_from(&shape_resources));
     }
     Ok(shapes)
 }
 
 /// Returns the shape with this name, or all shapes if `name` is `None`.
-fn select<'a>(
+fn select_shapes<'a>(
     shapes: &'a mut [v1::ShapeChoice],
     flag: &str,
     name: Option<&'a str>,
@@ -283,7 +296,7 @@ fn select<'a>(
 }
 
 /// Splits `a=1,b=2` into shapes and amounts. Any other text is one amount for all shapes.
-fn prices(text: &str) -> Vec<(Option<&str>, &str)> {
+fn split_prices(text: &str) -> Vec<(Option<&str>, &str)> {
     let pairs = text.split(',').map(|part| part.rsplit_once('='));
     let shape_prices =
         pairs.map(|pair| pair.map(|(shape, amount)| (Some(shape.trim()), amount.trim())));
@@ -291,14 +304,14 @@ fn prices(text: &str) -> Vec<(Option<&str>, &str)> {
 }
 
 /// Parses an hourly price such as `3.06`, `$3.06` or `3.06 EUR/h` into millionths.
-fn price(text: &str) -> Result<u64, Failure> {
+fn parse_hourly_price_micros(text: &str) -> Result<u64, Failure> {
     let invalid =
         |reason: &str, fix: &str| Failure::usage(format!("--price {text:?}: {reason}"), fix);
     let (amount, period) = text.split_once('/').unwrap_or((text, "h"));
     if !["h", "hr", "hour"].contains(&period.trim().to_lowercase().as_str()) {
         return Err(invalid("not a price per hour", "give the price of one machine-hour"));
     }
-    money::micros(amount).map_err(|error| match error {
+    money::parse_micros(amount).map_err(|error| match error {
         money::Error::Comma => invalid(
             "not a price",
             "write one price with a decimal point, such as 3.06, or SHAPE=PRICE for each shape",
@@ -314,7 +327,7 @@ fn price(text: &str) -> Result<u64, Failure> {
 }
 
 /// Parses `cpus=8,memory=64GiB,gpus=1`.
-fn resources(list: &str) -> Result<v1::ShapeResources, Failure> {
+fn parse_resources(list: &str) -> Result<v1::ShapeResources, Failure> {
     let example = "write for example cpus=96,memory=1TiB,gpus=8,gpu-model=h100";
     let mut parsed = v1::ShapeResources::default();
     let mut amounts = v1::ResourceAmounts::default();

@@ -2,7 +2,7 @@
 
 use crate::failure::Failure;
 use crate::input::confirm;
-use crate::output::say;
+use crate::output::print_message;
 use crate::session::Session;
 use std::ops::RangeInclusive;
 use yard_present::view::cluster::highest_level;
@@ -18,13 +18,13 @@ pub(super) async fn raise_level(
 ) -> Result<(), Failure> {
     let status = session.client.status(v1::StatusRequest::default()).await?;
     let all_pools = "";
-    let nodes = super::nodes::all(&session.client, all_pools).await?;
+    let nodes = super::nodes::list_nodes(&session.client, all_pools).await?;
     for finding in old_agents::findings(&nodes, &status.version) {
-        say(&format!("warning: {}\n    fix: {}", finding.problem, finding.fix));
+        print_message(&format!("warning: {}\n    fix: {}", finding.problem, finding.fix));
     }
     let current = status.feature_level;
     let highest = highest_level(&status);
-    let levels = steps(current, highest, requested_level);
+    let levels = levels_to_request(current, highest, requested_level);
     let target = *levels.end();
     if !levels.is_empty() {
         let question = format!(
@@ -38,17 +38,24 @@ pub(super) async fn raise_level(
         let request = v1::RaiseFeatureLevelRequest { level, ..Default::default() };
         let result = session.client.raise_level(request).await;
         if result.is_err() && level > first_level {
-            say(&format!("the cluster reached feature level {}; run this again", level - 1));
+            print_message(&format!(
+                "the cluster reached feature level {}; run this again",
+                level - 1
+            ));
         }
         result?;
     }
-    say(&format!("the cluster is at feature level {}", target.max(current)));
+    print_message(&format!("the cluster is at feature level {}", target.max(current)));
     Ok(())
 }
 
 /// The levels to request, in order. An unsupported level is requested without the levels below it,
 /// so that the leader rejects it with an explanation and nothing changes.
-fn steps(current: u32, highest: u32, requested_level: Option<u32>) -> RangeInclusive<u32> {
+fn levels_to_request(
+    current: u32,
+    highest: u32,
+    requested_level: Option<u32>,
+) -> RangeInclusive<u32> {
     let next_level = current.saturating_add(1);
     let target = requested_level.unwrap_or(highest.max(next_level));
     if target > highest { target..=target } else { next_level..=target }
@@ -59,12 +66,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_supported_levels_are_raised_and_none_for_an_unsupported_one() {
+    fn levels_are_requested_in_order_and_an_unsupported_level_alone() {
         // Arguments: the current level, the highest supported level, the requested level.
-        assert_eq!(steps(0, 12, None), 1..=12);
-        assert_eq!(steps(3, 12, Some(9)), 4..=9);
-        assert_eq!(steps(3, 12, Some(99)), 99..=99);
-        assert_eq!(steps(12, 12, None), 13..=13);
-        assert!(steps(9, 12, Some(9)).is_empty());
+        assert_eq!(levels_to_request(0, 12, None), 1..=12);
+        assert_eq!(levels_to_request(3, 12, Some(9)), 4..=9);
+        assert_eq!(levels_to_request(3, 12, Some(99)), 99..=99);
+        assert_eq!(levels_to_request(12, 12, None), 13..=13);
+        assert!(levels_to_request(9, 12, Some(9)).is_empty());
     }
 }

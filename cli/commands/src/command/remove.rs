@@ -2,8 +2,8 @@
 
 use crate::args::JobsArgs;
 use crate::failure::{Failure, exit};
-use crate::input::{ASK_ABOVE, confirm};
-use crate::output::say;
+use crate::input::{UNCONFIRMED_JOBS_MAX, confirm};
+use crate::output::print_message;
 use crate::session::Session;
 use yard_common::spec::JobSpec;
 use yard_common::spec::storage::Output;
@@ -14,20 +14,20 @@ use yard_sdk::select::{SelectedJob, resolve};
 
 /// A job that is about to be removed.
 #[derive(Debug, Default)]
-struct Candidate {
+struct JobToRemove {
     id: u64,
     name: String,
     /// The names of the outputs that the cluster stores. They are deleted with the job.
-    kept: Vec<String>,
+    stored_outputs: Vec<String>,
     /// The paths outside the cluster's storage that the job could write to. They are not deleted.
-    elsewhere: Vec<String>,
+    external_paths: Vec<String>,
 }
 
-impl Candidate {
-    fn new(job: &v1::Job, spec_json: &str) -> Candidate {
+impl JobToRemove {
+    fn new(job: &v1::Job, spec_json: &str) -> JobToRemove {
         // A spec that cannot be parsed comes from a later version. The job is still removed.
         let Ok(spec) = JobSpec::from_json(spec_json) else {
-            return Candidate { id: job.id, name: job.name.clone(), ..Candidate::default() };
+            return JobToRemove { id: job.id, name: job.name.clone(), ..JobToRemove::default() };
         };
         let mut stored_outputs = Vec::new();
         let mut external_paths = Vec::new();
@@ -44,24 +44,20 @@ impl Candidate {
         external_paths.extend(writable_mounts.map(|mount| mount.path.to_string()));
         external_paths.sort();
         external_paths.dedup();
-        Candidate {
-            id: job.id,
-            name: job.name.clone(),
-            kept: stored_outputs,
-            elsewhere: external_paths,
-        }
+        JobToRemove { id: job.id, name: job.name.clone(), stored_outputs, external_paths }
     }
 }
 
 /// The question to confirm before `jobs` are removed; `None` if they are few and have no stored
 /// outputs.
-fn question(jobs: &[Candidate]) -> Option<String> {
-    let with_outputs: Vec<&Candidate> = jobs.iter().filter(|job| !job.kept.is_empty()).collect();
+fn confirmation_question(jobs: &[JobToRemove]) -> Option<String> {
+    let with_outputs: Vec<&JobToRemove> =
+        jobs.iter().filter(|job| !job.stored_outputs.is_empty()).collect();
     match (jobs, with_outputs.as_slice()) {
-        (_, []) if jobs.len() <= ASK_ABOVE => None,
+        (_, []) if jobs.len() <= UNCONFIRMED_JOBS_MAX => None,
         (_, []) => Some(format!("remove {} jobs with their logs?", jobs.len())),
         ([job], _) => {
-            let Candidate { id, name, kept: stored_outputs, .. } = job;
+            let JobToRemove { id, name, stored_outputs, .. } = job;
             Some(format!(
                 "remove job {id} ({name}) and its outputs: {}?",
                 stored_outputs.join(", ")
@@ -70,7 +66,7 @@ fn question(jobs: &[Candidate]) -> Option<String> {
         (_, [job]) => {
             let count = jobs.len();
             let id = job.id;
-            let outputs = job.kept.join(", ");
+            let outputs = job.stored_outputs.join(", ");
             Some(format!("remove {count} jobs, including job {id} and its outputs: {outputs}?"))
         }
         _ => {
@@ -92,21 +88,21 @@ pub(crate) async fn rm(session: &Session, args: &JobsArgs) -> Result<u8, Failure
     let mut exit_code = 0;
     let mut report_failure = |failure: Failure, id: &dyn std::fmt::Display| {
         // If no coordinator is reachable, the remaining jobs would fail too.
-        if !has_several_jobs || failure.exit == exit::UNREACHABLE {
+        if !has_several_jobs || failure.exit_code == exit::UNREACHABLE {
             return Err(failure);
         }
         let separator = if failure.hint.is_empty() { "" } else { "; " };
-        say(&format!("{id}: {}{separator}{}", failure.message, failure.hint));
-        exit_code = failure.exit;
+        print_message(&format!("{id}: {}{separator}{}", failure.message, failure.hint));
+        exit_code = failure.exit_code;
         Ok(())
     };
     for selected in &selected_jobs {
-        match candidate(session, selected).await {
+        match fetch_finished_job(session, selected).await {
             Ok(job) => jobs.push(job),
             Err(failure) => report_failure(failure, selected)?,
         }
     }
-    if let Some(question) = question(&jobs) {
+    if let Some(question) = confirmation_question(&jobs) {
         confirm(&question, args.yes)?;
     }
     for job in &jobs {
@@ -120,7 +116,10 @@ pub(crate) async fn rm(session: &Session, args: &JobsArgs) -> Result<u8, Failure
 }
 
 /// Fetches a selected job, and checks that it has finished.
-async fn candidate(session: &Session, selected: &SelectedJob) -> Result<Candidate, Failure> {
+async fn fetch_finished_job(
+    session: &Session,
+    selected: &SelectedJob,
+) -> Result<JobToRemove, Failure> {
     let job_id = selected.whole("rm")?;
     let response = session.client.job(v1::GetJobRequest { job_id }).await?;
     let job = response.job.unwrap_or_default();
@@ -133,27 +132,27 @@ async fn candidate(session: &Session, selected: &SelectedJob) -> Result<Candidat
         ));
     }
     if response.search.is_some_and(|search| search.has_best) {
-        say(&format!(
+        print_message(&format!(
             "note: a search that extends job {job_id} also loses the files of its trials"
         ));
     }
-    Ok(Candidate::new(&job, &response.spec))
+    Ok(JobToRemove::new(&job, &response.spec))
 }
 
-fn report_removal(job: &Candidate, response: &v1::RemoveJobResponse) {
-    say(&format!("{}: removed", job.id));
+fn report_removal(job: &JobToRemove, response: &v1::RemoveJobResponse) {
+    print_message(&format!("{}: removed", job.id));
     if !response.missing_nodes.is_empty() {
         let nodes = response.missing_nodes.join(", ");
-        say(&format!(
+        print_message(&format!(
             "{}: its logs remain on {nodes} until they expire (logs.keep): {}",
             job.id, response.problem
         ));
     } else if !response.problem.is_empty() {
-        say(&format!("{}: {}", job.id, response.problem));
+        print_message(&format!("{}: {}", job.id, response.problem));
     }
-    if !job.elsewhere.is_empty() {
-        let paths = job.elsewhere.join(", ");
-        say(&format!("{}: the files that it wrote to {paths} are not deleted", job.id));
+    if !job.external_paths.is_empty() {
+        let paths = job.external_paths.join(", ");
+        print_message(&format!("{}: the files that it wrote to {paths} are not deleted", job.id));
     }
 }
 
@@ -161,16 +160,16 @@ fn report_removal(job: &Candidate, response: &v1::RemoveJobResponse) {
 mod tests {
     use super::*;
 
-    fn job(id: u64, yaml: &str) -> Candidate {
+    fn job(id: u64, yaml: &str) -> JobToRemove {
         let job = v1::Job { id, name: "a".into(), ..v1::Job::default() };
-        Candidate::new(&job, &JobSpec::from_yaml(yaml).unwrap().to_json())
+        JobToRemove::new(&job, &JobSpec::from_yaml(yaml).unwrap().to_json())
     }
 
     #[test]
-    fn what_is_of_value_is_asked_for() {
+    fn stored_outputs_or_many_jobs_need_confirmation() {
         let without_outputs = |id| job(id, "command: x");
         let with_outputs = |id| job(id, "command: x\noutputs: [log, model]");
-        let question_for = |jobs: &[Candidate]| question(jobs).unwrap_or_default();
+        let question_for = |jobs: &[JobToRemove]| confirmation_question(jobs).unwrap_or_default();
         assert_eq!(question_for(&[without_outputs(1), without_outputs(2)]), "");
         assert_eq!(
             question_for(&[with_outputs(1)]),
@@ -184,17 +183,18 @@ mod tests {
             question_for(&[with_outputs(1), with_outputs(2)])
                 .starts_with("remove 2 jobs, including the outputs of 2")
         );
-        let many_jobs: Vec<Candidate> = (0..=ASK_ABOVE as u64).map(without_outputs).collect();
+        let many_jobs: Vec<JobToRemove> =
+            (0..=UNCONFIRMED_JOBS_MAX as u64).map(without_outputs).collect();
         assert_eq!(question_for(&many_jobs), "remove 11 jobs with their logs?");
     }
 
     #[test]
-    fn what_lies_where_the_user_wanted_it_is_named() {
+    fn external_paths_are_listed_apart_from_stored_outputs() {
         let yaml = "command: x\noutputs: {a: {under: /runs}, b: {path: /data/b}, c: }\n\
                     mounts: [{name: sets, path: /sets, read_only: true}, {name: w, path: /w}]\n\
                     logs: {dir: /runs}";
         let job = job(1, yaml);
-        assert_eq!(job.elsewhere, ["/data/b", "/runs", "/w"]);
-        assert_eq!(job.kept, ["c"]);
+        assert_eq!(job.external_paths, ["/data/b", "/runs", "/w"]);
+        assert_eq!(job.stored_outputs, ["c"]);
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::args::RetryArgs;
 use crate::failure::Failure;
-use crate::output::say;
+use crate::output::print_message;
 use crate::session::Session;
 use yard_present::view::submission;
 use yard_sdk::retry::{self, Retried, Retry};
@@ -18,8 +18,8 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Result<u8, Fai
     };
     let mut print_outcome = Ok(());
     let on_retried = |retried: Retried| {
-        say(&retried.summary);
-        print_outcome = session.show(&submission::retried(&retried.response, retried.of));
+        print_message(&retried.summary);
+        print_outcome = session.print_item(&submission::retried(&retried.response, retried.of));
     };
     retry::retry(session, &request, on_retried).await?;
     print_outcome.map(|()| 0)

@@ -7,13 +7,13 @@
 
 use super::download;
 use super::inspect::print_results;
-use super::logs::{first_failed, relevant_ranks};
-use super::printer::{PrintOptions, Printer};
+use super::logs::{choose_default_ranks, first_failed_rank};
+use super::printer::{LogPrinter, PrintOptions};
 use super::progress::LiveProgress;
 use crate::args::RunArgs;
 use crate::failure::{Failure, exit};
 use crate::outcome::exit_code;
-use crate::output::say;
+use crate::output::print_message;
 use crate::output_writer::Pipe;
 use crate::session::Session;
 use std::io::{self, BufRead, IsTerminal};
@@ -32,21 +32,21 @@ use yard_sdk::submit::send;
 
 /// How long to wait for the remaining logs of a finished attempt before its end is reported. Its
 /// node may be unreachable.
-const OUTPUT_PATIENCE: Duration = Duration::from_secs(2);
+const LOG_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a job may wait for its placement before a note says that its files were not copied.
-const START_PATIENCE: Duration = Duration::from_secs(2);
+const LIVE_FILES_NOTE_DELAY: Duration = Duration::from_secs(2);
 /// How long a job may be `Preparing` before its current prepare step is shown.
-const STEP_PATIENCE: Duration = Duration::from_secs(3);
+const STEP_REPORT_DELAY: Duration = Duration::from_secs(3);
 /// The time between updates of the prepare step, or of the reason for a wait in a managed pool.
-const STEP_AGAIN: Duration = Duration::from_secs(5);
+const STATUS_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 /// The pause before a retry when no coordinator is reachable.
-const AGAIN: Duration = Duration::from_secs(1);
+const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 /// How long to wait for queued logs to be written before the Ctrl-C prompt is shown.
-const READER_PATIENCE: Duration = Duration::from_secs(1);
+const PROMPT_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long to wait for the image notes of a failed job. Its node may be busy.
-const NOTES_PATIENCE: Duration = Duration::from_secs(8);
+const IMAGE_NOTES_TIMEOUT: Duration = Duration::from_secs(8);
 /// The most tasks that an array may have for its table of results to be printed.
-const ROWS_MAX: u32 = 200;
+const RESULT_ROWS_MAX: u32 = 200;
 
 /// Submits a job, follows it until it finishes, and downloads its outputs if `--fetch` is given.
 pub(crate) async fn run(
@@ -58,13 +58,13 @@ pub(crate) async fn run(
         download::check_fetch(prepared, fetch_directory)?;
     }
     let response = send(session, prepared, args.submit.strict).await?;
-    let mut follower = Running::new(session, response.job_id, response.applied_index)?;
+    let mut follower = JobFollower::new(session, response.job_id, response.applied_index)?;
     // Uploaded code is a snapshot. Only a job without it runs the files as they are at its start.
     if prepared.code.is_none() {
         let directory = prepared.spec.workdir.as_ref().map(|path| path.as_str());
-        follower.directory = directory.unwrap_or(&prepared.submit_dir).to_string();
+        follower.live_files_directory = directory.unwrap_or(&prepared.submit_dir).to_string();
     }
-    follower.printer.say(&format!(
+    follower.printer.print_message(&format!(
         "job {} ({}) is submitted",
         response.job_id,
         prepared.spec.name()
@@ -74,11 +74,11 @@ pub(crate) async fn run(
             // For a failed job, the explanation has already included the warnings.
             if job_exit_code == 0 {
                 for warning in warnings(session, response.job_id, &prepared.spec).await {
-                    follower.printer.say_once(&format!("warning: {warning}"));
+                    follower.printer.print_message_once(&format!("warning: {warning}"));
                 }
             }
-            follower.close().await?;
-            super::output_report::warn(session, response.job_id).await?;
+            follower.finish_printing().await?;
+            super::output_report::print_warnings(session, response.job_id).await?;
             let Some(fetch_directory) = &args.fetch else { return Ok(job_exit_code) };
             let selector_suffix = if prepared.spec.search.is_some() { ":best" } else { "" };
             let fetch_exit_code = download::fetch(
@@ -90,19 +90,19 @@ pub(crate) async fn run(
             .await?;
             Ok(if job_exit_code == 0 { fetch_exit_code } else { job_exit_code })
         }
-        Err(Stop::Detached) => Ok(0),
-        Err(Stop::Failed(failure)) => {
+        Err(StopReason::Detached) => Ok(0),
+        Err(StopReason::Failed(failure)) => {
             // Write the queued logs first, so that the error is printed after them.
-            follower.close().await?;
+            follower.finish_printing().await?;
             Err(failure)
         }
     }
 }
 
 /// Follows a submitted job, and prints its phases and logs.
-struct Running<'a> {
+struct JobFollower<'a> {
     session: &'a Session,
-    job: u64,
+    job_id: u64,
     watch: Watch,
     /// The phase that was printed last, so that it is not printed twice.
     last_phase: String,
@@ -111,34 +111,34 @@ struct Running<'a> {
     /// The open log stream of the current attempt.
     logs: Option<Logs>,
     /// The last attempt whose placement was printed; 0 before the first.
-    placed: u32,
+    placed_attempt: u32,
     /// The last attempt whose logs were opened or skipped; 0 before the first.
-    opened: u32,
+    logs_attempt: u32,
     /// The ranks of that attempt whose logs are shown; empty means all ranks.
-    ranks: Vec<u32>,
+    shown_ranks: Vec<u32>,
     /// Whether the logs of those ranks were received to their end.
-    complete: bool,
+    are_logs_complete: bool,
     /// Whether those logs included the [`image_notes`], so that they need not be fetched.
-    has_notes: bool,
+    has_shown_image_notes: bool,
     /// Whether the user was notified that no coordinator is reachable, and none has answered since.
-    is_lost: bool,
+    is_disconnected: bool,
     /// The working directory of a job without uploaded code; empty for other jobs.
-    directory: String,
+    live_files_directory: String,
     /// When to note that a waiting job's files were not copied; `None` once that time has passed.
-    start_due: Option<Instant>,
+    live_files_note_at: Option<Instant>,
     /// When to show the current prepare step next; `None` unless the job is `Preparing`.
-    step_due: Option<Instant>,
+    step_report_at: Option<Instant>,
     /// When to refresh the reason why the job waits in a managed pool; `None` if it does not.
-    pool_due: Option<Instant>,
+    pool_wait_refresh_at: Option<Instant>,
     /// When to note that outputs are being saved. Set when the logs end, until the attempt ends.
-    end_due: Option<Instant>,
+    saving_note_at: Option<Instant>,
     progress: LiveProgress,
-    printer: Printer,
+    printer: LogPrinter,
     interrupts: Signal,
 }
 
 /// The lines of a chunk in which the node describes how it runs the job's container image.
-fn notes(chunk: &v1::LogChunk) -> Vec<String> {
+fn image_notes(chunk: &v1::LogChunk) -> Vec<String> {
     if chunk.stream() != v1::LogStream::Stderr {
         return Vec::new();
     }
@@ -149,9 +149,9 @@ fn notes(chunk: &v1::LogChunk) -> Vec<String> {
 /// An input of the loop in [`JobFollower::follow`].
 enum RunEvent {
     /// An item of the job's watch stream; `None` if the stream has ended.
-    Item(Option<WatchItem>),
+    Watch(Option<WatchItem>),
     /// An item of the log stream; `None` if the stream has ended.
-    Output(Option<LogItem>),
+    Log(Option<LogItem>),
     /// The user pressed Ctrl-C.
     Interrupt,
 }
@@ -164,94 +164,100 @@ enum LogsEnd {
 }
 
 /// Why the command stops following a job that may still be running.
-enum Stop {
+enum StopReason {
     Failed(Failure),
     /// The user detached from the job.
     Detached,
 }
 
-impl<E: Into<Failure>> From<E> for Stop {
-    fn from(error: E) -> Stop {
-        Stop::Failed(error.into())
+impl<E: Into<Failure>> From<E> for StopReason {
+    fn from(error: E) -> StopReason {
+        StopReason::Failed(error.into())
     }
 }
 
-impl<'a> Running<'a> {
-    fn new(session: &'a Session, job_id: u64, applied_index: u64) -> Result<Running<'a>, Failure> {
-        Ok(Running {
+impl<'a> JobFollower<'a> {
+    fn new(
+        session: &'a Session,
+        job_id: u64,
+        applied_index: u64,
+    ) -> Result<JobFollower<'a>, Failure> {
+        Ok(JobFollower {
             session,
-            job: job_id,
+            job_id,
             watch: watch(session, job_id, applied_index),
             last_phase: String::new(),
             is_array: false,
             logs: None,
-            placed: 0,
-            opened: 0,
-            ranks: Vec::new(),
-            complete: false,
-            has_notes: false,
-            is_lost: false,
-            directory: String::new(),
-            start_due: Some(Instant::now() + START_PATIENCE),
-            step_due: None,
-            pool_due: None,
-            end_due: None,
+            placed_attempt: 0,
+            logs_attempt: 0,
+            shown_ranks: Vec::new(),
+            are_logs_complete: false,
+            has_shown_image_notes: false,
+            is_disconnected: false,
+            live_files_directory: String::new(),
+            live_files_note_at: Some(Instant::now() + LIVE_FILES_NOTE_DELAY),
+            step_report_at: None,
+            pool_wait_refresh_at: None,
+            saving_note_at: None,
             progress: LiveProgress::default(),
-            printer: Printer::new(PrintOptions::default())?,
-            interrupts: interrupts()?,
+            printer: LogPrinter::new(PrintOptions::default())?,
+            interrupts: listen_for_interrupts()?,
         })
     }
 
     /// Follows the job until it finishes, and returns the command's exit code.
-    async fn follow(&mut self) -> Result<u8, Stop> {
+    async fn follow(&mut self) -> Result<u8, StopReason> {
         self.refresh().await?;
         // Only the watch stream decides that the job has finished, so that all earlier events have
         // been printed by then.
         let mut finished_job = None;
         while finished_job.is_none() {
-            match self.next().await? {
-                RunEvent::Item(Some(WatchItem::Event(event))) => {
+            match self.next_event().await? {
+                RunEvent::Watch(Some(WatchItem::Event(event))) => {
                     finished_job = self.handle_event(&event).await?
                 }
-                RunEvent::Item(Some(WatchItem::Progress(_))) => {}
+                RunEvent::Watch(Some(WatchItem::Progress(_))) => {}
                 // Events were lost: fetch the job again, and watch from that index.
-                RunEvent::Item(Some(WatchItem::Compacted { .. }) | None) => {
+                RunEvent::Watch(Some(WatchItem::Compacted { .. }) | None) => {
                     let (job, applied_index) = self.refresh().await?;
-                    self.watch = watch(self.session, self.job, applied_index);
+                    self.watch = watch(self.session, self.job_id, applied_index);
                     finished_job = Some(job).filter(has_ended);
                 }
-                RunEvent::Output(Some(item)) => self.output(&item),
-                RunEvent::Output(None) => {
-                    self.end_output(LogsEnd::Complete);
-                    self.end_due = Some(Instant::now() + QUIET);
+                RunEvent::Log(Some(item)) => self.print_log_item(&item),
+                RunEvent::Log(None) => {
+                    self.close_logs(LogsEnd::Complete);
+                    self.saving_note_at = Some(Instant::now() + QUIET);
                 }
-                RunEvent::Interrupt => self.ask().await?,
+                RunEvent::Interrupt => self.handle_interrupt().await?,
             }
         }
         let job = finished_job.unwrap_or_default();
-        let mut interrupts = interrupts()?;
+        let mut interrupts = listen_for_interrupts()?;
         tokio::select! {
-            result = self.rest(&job) => result?,
+            result = self.print_remaining_logs(&job) => result?,
             // The job has finished, so Ctrl-C only skips the remaining logs.
             _ = interrupts.recv() => {
-                self.complete = false;
-                say(&format!("note: for the remaining logs: yard logs {}", self.job));
+                self.are_logs_complete = false;
+                print_message(&format!("note: for the remaining logs: yard logs {}", self.job_id));
             }
         }
-        self.printer.end();
+        self.printer.finish();
         let summary = self.progress.summary.take().unwrap_or_else(|| view::job::summary(&job));
-        self.printer.say(&format!("job {} is {summary}", self.job));
+        self.printer.print_message(&format!("job {} is {summary}", self.job_id));
         if self.is_array {
-            self.table(&job).await?;
+            self.print_array_results(&job).await?;
         }
-        self.progress.result.iter().for_each(|line| self.printer.say(line));
+        self.progress.result_line.iter().for_each(|line| self.printer.print_message(line));
         match exit_code(&job) {
-            0 if self.opened > 0 && (self.printer.lacks() || !self.complete) => {
-                Ok(self.incomplete())
+            0 if self.logs_attempt > 0
+                && (self.printer.is_redirected_stdout_incomplete() || !self.are_logs_complete) =>
+            {
+                Ok(self.report_incomplete_logs())
             }
             0 => Ok(0),
             code => {
-                self.explain().await?;
+                self.print_explanation().await?;
                 Ok(code)
             }
         }
@@ -260,37 +266,37 @@ impl<'a> Running<'a> {
     /// Returns the exit code for a job that succeeded, but whose logs are incomplete. On a terminal
     /// the user has seen the gaps, and a closed pipe needs no more logs. Otherwise this prints an
     /// error, so that a script does not mistake a partial file for a complete one.
-    fn incomplete(&mut self) -> u8 {
+    fn report_incomplete_logs(&mut self) -> u8 {
         if io::stdout().is_terminal() || self.printer.is_closed(Pipe::Out) {
             return 0;
         }
         let text = format!(
             "error: the job succeeded, but the logs shown here are incomplete\n  fix: read \
              the stored logs: yard logs {}",
-            self.job
+            self.job_id
         );
-        self.printer.say(&text);
+        self.printer.print_message(&text);
         exit::INCOMPLETE
     }
 
     /// Prints an event, and refreshes the job. Returns the job if this event finished it.
-    async fn handle_event(&mut self, event: &v1::Event) -> Result<Option<v1::Job>, Stop> {
+    async fn handle_event(&mut self, event: &v1::Event) -> Result<Option<v1::Job>, StopReason> {
         match &event.what {
-            Some(What::Granted(granted)) => self.place(granted.attempt, &granted.nodes),
+            Some(What::Granted(granted)) => self.print_placement(granted.attempt, &granted.nodes),
             // For an array, the table of results reports on each task instead.
             Some(What::AttemptEnded(ended)) if !self.is_array => {
-                self.end_due = None;
+                self.saving_note_at = None;
                 if ended.cause.is_some_and(|cause| cause.kind() == v1::ExitKind::Cancelled) {
-                    self.pass_if_unstarted(ended.attempt).await?;
+                    self.skip_logs_if_unstarted(ended.attempt).await?;
                 }
                 // A short attempt may end before it was seen running. Print its logs before its
                 // end.
-                self.open(ended.attempt).await?;
-                if let Ok(drain_result) = timeout(OUTPUT_PATIENCE, self.drain()).await {
+                self.open_logs(ended.attempt).await?;
+                if let Ok(drain_result) = timeout(LOG_DRAIN_TIMEOUT, self.drain_logs()).await {
                     drain_result?;
                 }
                 let cause = ended.cause.as_ref().map_or(String::new(), text::cause);
-                self.printer.say(&format!("attempt {} ended: {cause}", ended.attempt));
+                self.printer.print_message(&format!("attempt {} ended: {cause}", ended.attempt));
             }
             _ => {}
         }
@@ -305,12 +311,12 @@ impl<'a> Running<'a> {
     }
 
     /// Waits for the next event. Meanwhile, handles the timers and reconnects to a coordinator.
-    async fn next(&mut self) -> Result<RunEvent, Stop> {
+    async fn next_event(&mut self) -> Result<RunEvent, StopReason> {
         loop {
-            let live_files_note_at = self.start_due;
-            let step_report_at = self.step_due;
-            let saving_note_at = self.end_due;
-            let refresh_at = self.progress.due.or(self.pool_due);
+            let live_files_note_at = self.live_files_note_at;
+            let step_report_at = self.step_report_at;
+            let saving_note_at = self.saving_note_at;
+            let refresh_at = self.progress.refresh_at.or(self.pool_wait_refresh_at);
             let next_log_item = async {
                 match &mut self.logs {
                     Some(logs) => {
@@ -323,58 +329,61 @@ impl<'a> Running<'a> {
             };
             let connection_error = tokio::select! {
                 item = self.watch.next() => match item {
-                    Err(error) if is_lost(&error) => error,
-                    item => return Ok(self.answered(RunEvent::Item(item?))),
+                    Err(error) if is_connection_error(&error) => error,
+                    item => return Ok(self.mark_connected(RunEvent::Watch(item?))),
                 },
                 item = next_log_item => match item? {
-                    Ok(item) => return Ok(self.answered(RunEvent::Output(item))),
-                    Err(error) if is_lost(&error) => error,
+                    Ok(item) => return Ok(self.mark_connected(RunEvent::Log(item))),
+                    Err(error) if is_connection_error(&error) => error,
                     Err(error) => {
                         // The job is not affected, and `yard logs` can be tried later.
-                        self.printer.say(&format!("note: cannot show the logs: {error}"));
-                        self.end_output(LogsEnd::Incomplete);
+                        self.printer.print_message(&format!("note: cannot show the logs: {error}"));
+                        self.close_logs(LogsEnd::Incomplete);
                         continue;
                     }
                 },
                 _ = self.interrupts.recv() => return Ok(RunEvent::Interrupt),
-                () = passed(live_files_note_at) => {
+                () = sleep_until_or_forever(live_files_note_at) => {
                     self.note_live_files();
                     continue;
                 }
-                () = passed(step_report_at) => {
+                () = sleep_until_or_forever(step_report_at) => {
                     self.report_step().await?;
                     continue;
                 }
-                () = passed(refresh_at) => {
+                () = sleep_until_or_forever(refresh_at) => {
                     self.refresh().await?;
                     continue;
                 }
-                () = passed(saving_note_at) => {
-                    self.end_due = None;
-                    self.printer.say(&format!("note: {SAVING}"));
+                () = sleep_until_or_forever(saving_note_at) => {
+                    self.saving_note_at = None;
+                    self.printer.print_message(&format!("note: {SAVING}"));
                     continue;
                 }
             };
             // Both streams resume at the position where they broke.
-            self.await_coordinator(&connection_error).await?;
+            self.pause_before_reconnect(&connection_error).await?;
         }
     }
 
     /// Notes that the files of a waiting job were not copied, so edits before its start affect it.
     fn note_live_files(&mut self) {
-        self.start_due = None;
-        if self.placed == 0 && self.opened == 0 && !self.directory.is_empty() {
-            let directory = &self.directory;
+        self.live_files_note_at = None;
+        if self.placed_attempt == 0
+            && self.logs_attempt == 0
+            && !self.live_files_directory.is_empty()
+        {
+            let directory = &self.live_files_directory;
             let text =
                 format!("note: the job runs the files in {directory} as they are when it starts");
-            self.printer.say(&text);
+            self.printer.print_message(&text);
         }
     }
 
     /// Shows the prepare step that is in progress, such as the installation of packages.
-    async fn report_step(&mut self) -> Result<(), Stop> {
-        self.step_due = Some(Instant::now() + STEP_AGAIN);
-        let request = v1::ExplainRequest { job_id: self.job, task_index: None };
+    async fn report_step(&mut self) -> Result<(), StopReason> {
+        self.step_report_at = Some(Instant::now() + STATUS_REFRESH_INTERVAL);
+        let request = v1::ExplainRequest { job_id: self.job_id, task_index: None };
         let response =
             self.retry_call(async |session| Ok(session.client.explain(request).await?)).await?;
         let progress =
@@ -390,48 +399,51 @@ impl<'a> Running<'a> {
     async fn retry_call<T>(
         &mut self,
         call: impl AsyncFn(&Session) -> Result<T, Failure>,
-    ) -> Result<T, Stop> {
+    ) -> Result<T, StopReason> {
         loop {
             match call(self.session).await {
-                Err(failure) if failure.exit == exit::UNREACHABLE => {
-                    self.await_coordinator(&failure.message).await?;
+                Err(failure) if failure.exit_code == exit::UNREACHABLE => {
+                    self.pause_before_reconnect(&failure.message).await?;
                 }
-                result => return Ok(self.answered(result?)),
+                result => return Ok(self.mark_connected(result?)),
             }
         }
     }
 
     /// Notes, once per outage, that no coordinator is reachable, and pauses before the next retry.
-    async fn await_coordinator(&mut self, reason: &dyn std::fmt::Display) -> Result<(), Stop> {
-        if !std::mem::replace(&mut self.is_lost, true) {
-            let job_id = self.job;
-            self.printer.say(&format!(
+    async fn pause_before_reconnect(
+        &mut self,
+        reason: &dyn std::fmt::Display,
+    ) -> Result<(), StopReason> {
+        if !std::mem::replace(&mut self.is_disconnected, true) {
+            let job_id = self.job_id;
+            self.printer.print_message(&format!(
                 "note: {reason}\nnote: job {job_id} is not affected; waiting for a coordinator; \
                  Ctrl-C detaches"
             ));
         }
         tokio::select! {
-            () = sleep(AGAIN) => Ok(()),
+            () = sleep(RECONNECT_DELAY) => Ok(()),
             _ = self.interrupts.recv() => Err(self.detach()),
         }
     }
 
     /// Records that a coordinator has answered, notes the end of an outage, and returns `value`.
-    fn answered<T>(&mut self, value: T) -> T {
-        if std::mem::take(&mut self.is_lost) {
-            self.printer.say("note: reconnected to a coordinator");
+    fn mark_connected<T>(&mut self, value: T) -> T {
+        if std::mem::take(&mut self.is_disconnected) {
+            self.printer.print_message("note: reconnected to a coordinator");
         }
         value
     }
 
     /// Fetches the job, prints its phase if it changed, and opens the logs of a new attempt.
     /// Returns the job, and the Raft log index at which it was read.
-    async fn refresh(&mut self) -> Result<(v1::Job, u64), Stop> {
-        let job_id = self.job;
+    async fn refresh(&mut self) -> Result<(v1::Job, u64), StopReason> {
+        let job_id = self.job_id;
         let request = v1::GetJobRequest { job_id };
         let mut response =
             self.retry_call(async |session| Ok(session.client.job(request).await?)).await?;
-        self.progress.show(self.session, &mut self.printer, &mut response).await;
+        self.progress.update_and_show(self.session, &mut self.printer, &mut response).await;
         let job = response.job.unwrap_or_default();
         self.is_array = job.is_array;
         let phase = view::job::summary(&job);
@@ -440,11 +452,12 @@ impl<'a> Running<'a> {
             if self.is_array {
                 self.printer.show_progress(&text, &text::job_state(job.state))
             } else {
-                self.printer.say(&text)
+                self.printer.print_message(&text)
             }
             self.last_phase = phase;
         }
-        self.pool_due = job.pool_wait.as_ref().map(|_| Instant::now() + STEP_AGAIN);
+        self.pool_wait_refresh_at =
+            job.pool_wait.as_ref().map(|_| Instant::now() + STATUS_REFRESH_INTERVAL);
         // An array's progress line counts its tasks.
         if let Some(wait) = job.pool_wait.as_ref().filter(|_| !self.is_array) {
             let text = view::pool_wait::cause(wait, response.now.unwrap_or_default().cluster_ms);
@@ -452,55 +465,58 @@ impl<'a> Running<'a> {
                 .show_progress(&text, &format!("{} {} {}", wait.pool, wait.kind, wait.error));
         }
         let is_preparing = v1::JobState::try_from(job.state) == Ok(v1::JobState::Preparing);
-        let first_report_at = || Instant::now() + STEP_PATIENCE;
-        self.step_due =
-            (is_preparing && !self.is_array).then(|| self.step_due.unwrap_or_else(first_report_at));
+        let first_report_at = || Instant::now() + STEP_REPORT_DELAY;
+        self.step_report_at = (is_preparing && !self.is_array)
+            .then(|| self.step_report_at.unwrap_or_else(first_report_at));
         let is_running = v1::JobState::try_from(job.state) == Ok(v1::JobState::Running);
         if is_running {
-            self.open(job.attempt).await?;
+            self.open_logs(job.attempt).await?;
         }
         Ok((job, response.applied_index))
     }
 
     /// Opens the logs of an attempt, unless those of this or a later attempt were opened before.
-    async fn open(&mut self, attempt: u32) -> Result<(), Stop> {
-        if self.is_array || attempt <= self.opened {
+    async fn open_logs(&mut self, attempt: u32) -> Result<(), StopReason> {
+        if self.is_array || attempt <= self.logs_attempt {
             return Ok(());
         }
-        self.end_output(LogsEnd::Incomplete);
-        self.opened = attempt;
-        let job_id = self.job;
+        self.close_logs(LogsEnd::Incomplete);
+        self.logs_attempt = attempt;
+        let job_id = self.job_id;
         // If the submit was retried, the watch may have started after the placement event.
-        if attempt > self.placed
-            && let Some(last_attempt) = self.last_attempt(attempt).await?
+        if attempt > self.placed_attempt
+            && let Some(last_attempt) = self.fetch_last_attempt(attempt).await?
         {
             let nodes: Vec<String> =
                 last_attempt.shares.iter().map(|assignment| assignment.node.clone()).collect();
-            self.place(attempt, &nodes);
+            self.print_placement(attempt, &nodes);
         }
-        let selection =
-            self.retry_call(async |session| relevant_ranks(session, job_id, None).await).await?;
-        selection.note.iter().for_each(|note| self.printer.say(note));
-        self.ranks = selection.ranks;
-        self.follow_ranks(self.ranks.clone());
+        let selection = self
+            .retry_call(async |session| choose_default_ranks(session, job_id, None).await)
+            .await?;
+        selection.note.iter().for_each(|note| self.printer.print_message(note));
+        self.shown_ranks = selection.ranks;
+        self.follow_ranks(self.shown_ranks.clone());
         Ok(())
     }
 
     /// Skips the logs of an attempt whose ranks never started: its node may have no record of it.
-    async fn pass_if_unstarted(&mut self, attempt: u32) -> Result<(), Stop> {
+    async fn skip_logs_if_unstarted(&mut self, attempt: u32) -> Result<(), StopReason> {
         // A missing start time is conclusive only in a record that still has the placement time.
         let is_unstarted =
             |record: v1::Attempt| record.granted.is_some() && record.started.is_none();
-        if attempt > self.opened && self.last_attempt(attempt).await?.is_some_and(is_unstarted) {
-            self.opened = attempt;
+        if attempt > self.logs_attempt
+            && self.fetch_last_attempt(attempt).await?.is_some_and(is_unstarted)
+        {
+            self.logs_attempt = attempt;
         }
         Ok(())
     }
 
     /// Fetches the job's last attempt; `None` unless it has this number.
-    async fn last_attempt(&mut self, number: u32) -> Result<Option<v1::Attempt>, Stop> {
+    async fn fetch_last_attempt(&mut self, number: u32) -> Result<Option<v1::Attempt>, StopReason> {
         let page = Some(v1::Page { size: 1, ..v1::Page::default() });
-        let request = v1::AttemptsRequest { job_id: self.job, page, ..Default::default() };
+        let request = v1::AttemptsRequest { job_id: self.job_id, page, ..Default::default() };
         let list_attempts =
             async |session: &Session| Ok(session.client.attempts(request.clone()).await?.attempts);
         let attempts = self.retry_call(list_attempts).await?;
@@ -508,17 +524,18 @@ impl<'a> Running<'a> {
     }
 
     /// Prints the nodes of an attempt, once.
-    fn place(&mut self, attempt: u32, nodes: &[String]) {
-        if attempt > self.placed && !self.is_array {
-            self.placed = attempt;
-            self.printer.say(&format!("attempt {attempt} placed on {}", nodes.join(", ")));
+    fn print_placement(&mut self, attempt: u32, nodes: &[String]) {
+        if attempt > self.placed_attempt && !self.is_array {
+            self.placed_attempt = attempt;
+            self.printer
+                .print_message(&format!("attempt {attempt} placed on {}", nodes.join(", ")));
         }
     }
 
     fn follow_ranks(&mut self, ranks: Vec<u32>) {
         let request = v1::LogsRequest {
-            job_id: self.job,
-            attempt: self.opened,
+            job_id: self.job_id,
+            attempt: self.logs_attempt,
             ranks,
             follow: true,
             ..v1::LogsRequest::default()
@@ -526,14 +543,15 @@ impl<'a> Running<'a> {
         self.logs = Some(self.session.client.logs(request).on_wait(crate::session::on_stream_wait));
     }
 
-    fn end_output(&mut self, end: LogsEnd) {
+    fn close_logs(&mut self, end: LogsEnd) {
         self.logs = None;
-        self.complete = matches!(end, LogsEnd::Complete);
-        self.printer.end();
+        self.are_logs_complete = matches!(end, LogsEnd::Complete);
+        self.printer.finish();
     }
 
-    fn output(&mut self, item: &LogItem) {
-        self.has_notes |= matches!(item, LogItem::Chunk(chunk) if !notes(chunk).is_empty());
+    fn print_log_item(&mut self, item: &LogItem) {
+        self.has_shown_image_notes |=
+            matches!(item, LogItem::Chunk(chunk) if !image_notes(chunk).is_empty());
         self.printer.print(item);
         if self.printer.is_closed(Pipe::Out) {
             // The reader of standard output has exited. Keep following the job for its exit code.
@@ -542,40 +560,42 @@ impl<'a> Running<'a> {
     }
 
     /// Prints the remaining logs of a finished job.
-    async fn rest(&mut self, job: &v1::Job) -> Result<(), Stop> {
+    async fn print_remaining_logs(&mut self, job: &v1::Job) -> Result<(), StopReason> {
         // If events were lost, the logs of the last attempt may not have been opened yet.
-        self.open(job.attempt).await?;
-        self.drain().await?;
+        self.open_logs(job.attempt).await?;
+        self.drain_logs().await?;
         // Only some ranks of a large gang are shown, so the rank that failed first may be missing.
-        if exit_code(job) != 0 && !self.ranks.is_empty() {
-            let job_id = self.job;
-            let first_failed_rank =
-                self.retry_call(async |session| first_failed(session, job_id, None).await).await?;
-            if let Some(rank) = first_failed_rank.filter(|rank| !self.ranks.contains(rank)) {
-                self.printer.say(&format!("note: logs of rank {rank}, which failed first:"));
-                self.ranks.push(rank);
+        if exit_code(job) != 0 && !self.shown_ranks.is_empty() {
+            let job_id = self.job_id;
+            let first_failed_rank = self
+                .retry_call(async |session| first_failed_rank(session, job_id, None).await)
+                .await?;
+            if let Some(rank) = first_failed_rank.filter(|rank| !self.shown_ranks.contains(rank)) {
+                self.printer
+                    .print_message(&format!("note: logs of rank {rank}, which failed first:"));
+                self.shown_ranks.push(rank);
                 self.follow_ranks(vec![rank]);
-                self.drain().await?;
+                self.drain_logs().await?;
             }
         }
-        if exit_code(job) != 0 && !job.image_digests.is_empty() && !self.has_notes {
+        if exit_code(job) != 0 && !job.image_digests.is_empty() && !self.has_shown_image_notes {
             // The job's result is printed even if the notes do not arrive.
-            let _ = timeout(NOTES_PATIENCE, self.report_image()).await;
+            let _ = timeout(IMAGE_NOTES_TIMEOUT, self.print_image_notes()).await;
         }
         Ok(())
     }
 
     /// Prints the image notes from the prepare log. They list what is different inside the image,
     /// such as the working directory, which explains most failures.
-    async fn report_image(&mut self) {
-        let job_id = self.job;
-        let attempt = self.opened;
+    async fn print_image_notes(&mut self) {
+        let job_id = self.job_id;
+        let attempt = self.logs_attempt;
         let request = v1::LogsRequest { job_id, attempt, prepare: true, ..Default::default() };
         let mut logs = self.session.client.logs(request);
         while let Ok(Some(item)) = logs.next().await {
             let LogItem::Chunk(chunk) = item else { continue };
-            let lines = notes(&chunk);
-            lines.iter().for_each(|line| self.printer.say(line));
+            let lines = image_notes(&chunk);
+            lines.iter().for_each(|line| self.printer.print_message(line));
             if !lines.is_empty() {
                 return;
             }
@@ -583,16 +603,18 @@ impl<'a> Running<'a> {
     }
 
     /// Prints the open log stream to its end.
-    async fn drain(&mut self) -> Result<(), Stop> {
+    async fn drain_logs(&mut self) -> Result<(), StopReason> {
         while let Some(logs) = &mut self.logs {
             self.printer.ready().await?;
             match logs.next().await {
-                Ok(Some(item)) => self.output(&item),
-                Ok(None) => self.end_output(LogsEnd::Complete),
-                Err(error) if is_lost(&error) => self.await_coordinator(&error).await?,
+                Ok(Some(item)) => self.print_log_item(&item),
+                Ok(None) => self.close_logs(LogsEnd::Complete),
+                Err(error) if is_connection_error(&error) => {
+                    self.pause_before_reconnect(&error).await?
+                }
                 Err(ClientError::Refused(refusal)) => {
-                    self.printer.say(&format!("note: cannot show the logs: {refusal}"));
-                    self.end_output(LogsEnd::Incomplete);
+                    self.printer.print_message(&format!("note: cannot show the logs: {refusal}"));
+                    self.close_logs(LogsEnd::Incomplete);
                 }
                 Err(error) => return Err(error.into()),
             }
@@ -601,12 +623,13 @@ impl<'a> Running<'a> {
     }
 
     /// Prints the table of an array's results, or only a note if it has too many tasks.
-    async fn table(&mut self, job: &v1::Job) -> Result<(), Stop> {
-        let job_id = self.job;
-        if job.task_count > ROWS_MAX {
+    async fn print_array_results(&mut self, job: &v1::Job) -> Result<(), StopReason> {
+        let job_id = self.job_id;
+        if job.task_count > RESULT_ROWS_MAX {
             let count = job.task_count;
-            self.printer
-                .say(&format!("note: yard results {job_id} has a row for each of {count} tasks"));
+            self.printer.print_message(&format!(
+                "note: yard results {job_id} has a row for each of {count} tasks"
+            ));
             return Ok(());
         }
         self.printer.flush().await?;
@@ -615,15 +638,15 @@ impl<'a> Running<'a> {
     }
 
     /// Prints why the job did not succeed, as `yard why` does.
-    async fn explain(&mut self) -> Result<(), Stop> {
-        let request = v1::ExplainRequest { job_id: self.job, task_index: None };
+    async fn print_explanation(&mut self) -> Result<(), StopReason> {
+        let request = v1::ExplainRequest { job_id: self.job_id, task_index: None };
         let mut response =
             self.retry_call(async |session| Ok(session.client.explain(request).await?)).await?;
         yard_sdk::hints::add(self.session, &mut response).await;
         // Do not repeat the last lines of standard error if they were printed with the logs.
         let failure =
             response.explanation.as_mut().and_then(|explanation| explanation.failure.as_mut());
-        if let Some(failure) = failure.filter(|failure| self.has_shown(failure)) {
+        if let Some(failure) = failure.filter(|failure| self.has_shown_logs_of(failure)) {
             failure.stderr_tail = Default::default();
         }
         // For an array, the explanation is about one task, so it needs the heading that names it.
@@ -632,25 +655,27 @@ impl<'a> Running<'a> {
         } else {
             view::explain::details(&response)
         };
-        self.printer.say(text.trim_end());
+        self.printer.print_message(text.trim_end());
         Ok(())
     }
 
     /// Whether the logs of the rank that failed were shown to their end.
-    fn has_shown(&self, failure: &v1::FailureReport) -> bool {
-        let is_shown = |rank: u32| self.ranks.is_empty() || self.ranks.contains(&rank);
-        self.complete && failure.attempt == self.opened && is_shown(failure.rank.unwrap_or(0))
+    fn has_shown_logs_of(&self, failure: &v1::FailureReport) -> bool {
+        let is_shown = |rank: u32| self.shown_ranks.is_empty() || self.shown_ranks.contains(&rank);
+        self.are_logs_complete
+            && failure.attempt == self.logs_attempt
+            && is_shown(failure.rank.unwrap_or(0))
     }
 
     /// Handles Ctrl-C: asks whether to detach, cancel the job, or keep watching. Without a
     /// terminal, detaches.
-    async fn ask(&mut self) -> Result<(), Stop> {
+    async fn handle_interrupt(&mut self) -> Result<(), StopReason> {
         if !io::stdin().is_terminal() {
             return Err(self.detach());
         }
         // Show the prompt even if the reader of standard output is blocked.
-        let _ = timeout(READER_PATIENCE, self.printer.flush()).await;
-        say("\n[d]etach, [c]ancel the job, or keep watching?");
+        let _ = timeout(PROMPT_FLUSH_TIMEOUT, self.printer.flush()).await;
+        print_message("\n[d]etach, [c]ancel the job, or keep watching?");
         let read_answer = tokio::task::spawn_blocking(|| {
             let mut line = String::new();
             io::stdin().lock().read_line(&mut line).map(|_| line)
@@ -663,7 +688,7 @@ impl<'a> Running<'a> {
         match answer.unwrap_or_default().trim() {
             "d" | "detach" => Err(self.detach()),
             "c" | "cancel" => {
-                let request = v1::CancelRequest { job_id: self.job, ..Default::default() };
+                let request = v1::CancelRequest { job_id: self.job_id, ..Default::default() };
                 self.retry_call(async |session| Ok(session.client.cancel(request.clone()).await?))
                     .await?;
                 Ok(())
@@ -672,30 +697,30 @@ impl<'a> Running<'a> {
         }
     }
 
-    fn detach(&self) -> Stop {
-        say(&format!("detached; to follow the logs again: yard logs {} -f", self.job));
-        Stop::Detached
+    fn detach(&self) -> StopReason {
+        print_message(&format!("detached; to follow the logs again: yard logs {} -f", self.job_id));
+        StopReason::Detached
     }
 
     /// Waits until all queued logs and messages are written.
-    async fn close(&mut self) -> Result<(), Failure> {
-        self.printer.end();
+    async fn finish_printing(&mut self) -> Result<(), Failure> {
+        self.printer.finish();
         self.printer.flush().await
     }
 }
 
 /// Whether a call failed because it reached no coordinator. That does not affect the job.
-fn is_lost(error: &ClientError) -> bool {
+fn is_connection_error(error: &ClientError) -> bool {
     matches!(error, ClientError::Unreachable(_) | ClientError::TimedOut(_))
 }
 
 /// Listens for Ctrl-C from now on. A signal that arrives during another await is not lost.
-pub(super) fn interrupts() -> Result<Signal, Failure> {
+pub(super) fn listen_for_interrupts() -> Result<Signal, Failure> {
     signal(SignalKind::interrupt()).map_err(|error| Failure::local(&error, ""))
 }
 
 /// Sleeps until `deadline`, or forever if there is none.
-async fn passed(deadline: Option<Instant>) {
+async fn sleep_until_or_forever(deadline: Option<Instant>) {
     match deadline {
         Some(deadline) => sleep_until(deadline).await,
         None => std::future::pending().await,

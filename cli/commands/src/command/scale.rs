@@ -1,10 +1,10 @@
 //! `yard pool scale`, and waiting for machines.
 
-use super::pools::{configure, get_pool};
+use super::pools::{get_pool, set_provisioning};
 use super::provisioning;
 use crate::args::{MachineWaitArgs, ScaleArgs};
 use crate::failure::{Failure, exit};
-use crate::output::say;
+use crate::output::print_message;
 use crate::session::{Session, all_pages};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -37,8 +37,8 @@ pub(super) async fn scale(session: &Session, args: &ScaleArgs) -> Result<(), Fai
             ),
         ));
     };
-    let candidates = removable(session, name, &pool, count).await?;
-    let running_policy = provisioning::running(args.running).into();
+    let candidates = removal_candidates(session, name, &pool, count).await?;
+    let running_policy = provisioning::running_jobs_to_proto(args.running).into();
     let settings = v1::Provisioning {
         min: count,
         max: count,
@@ -46,14 +46,14 @@ pub(super) async fn scale(session: &Session, args: &ScaleArgs) -> Result<(), Fai
         ..old_settings.clone()
     };
     let initial_count = 0;
-    configure(session, name, &settings, initial_count).await?;
+    set_provisioning(session, name, &settings, initial_count).await?;
     // A pool that already had a fixed size has no range to return to.
     let (min, max) = if old_settings.min < old_settings.max {
         (old_settings.min, old_settings.max.to_string())
     } else {
         (0, "COUNT".into())
     };
-    say(&format!(
+    print_message(&format!(
         "pool {name} is now {}; to autoscale again: yard pool set {name} --min {min} --max {max}",
         managed_pool::size(&settings)
     ));
@@ -62,18 +62,18 @@ pub(super) async fn scale(session: &Session, args: &ScaleArgs) -> Result<(), Fai
         return await_size(session, args, &pool).await;
     }
     if let Some((problem, fix)) = managed_pool::no_provider(&pool) {
-        say(&format!("warning: {problem}\n  fix: {fix}"));
+        print_message(&format!("warning: {problem}\n  fix: {fix}"));
     }
     Ok(())
 }
 
 /// The number of machines that are neither draining nor being deleted.
-pub(super) fn staying(pool: &v1::ManagedPool) -> u32 {
+pub(super) fn count_staying_machines(pool: &v1::ManagedPool) -> u32 {
     managed_pool::count(pool, |state| !vm::is_leaving(state))
 }
 
 /// The machines whose jobs a new maximum can affect; empty if the pool is within that maximum.
-pub(super) async fn removable(
+pub(super) async fn removal_candidates(
     session: &Session,
     name: &str,
     pool: &v1::ManagedPool,
@@ -88,13 +88,13 @@ pub(super) async fn removable(
         return Ok(Vec::new());
     }
     let include_deleted = false;
-    let mut machines = list(&session.client, name, include_deleted).await?.rows;
+    let mut machines = list_machines(&session.client, name, include_deleted).await?.rows;
     machines.retain(|machine| is_candidate(machine.state()));
     Ok(machines)
 }
 
 /// The machines of a pool, or of all pools if `pool` is empty, with the cluster's time.
-pub(super) async fn list(
+pub(super) async fn list_machines(
     client: &Client,
     pool: &str,
     include_deleted: bool,
@@ -126,7 +126,7 @@ pub(super) async fn report_removals(
     let deadline = Instant::now() + CHOICE_TIMEOUT;
     let include_deleted = false;
     let (machines_after, is_within_max) = loop {
-        let machines = list(&session.client, pool, include_deleted).await?.rows;
+        let machines = list_machines(&session.client, pool, include_deleted).await?.rows;
         let staying_count =
             machines.iter().filter(|machine| !vm::is_leaving(machine.state())).count();
         let is_within_max = staying_count <= settings.max as usize;
@@ -135,24 +135,27 @@ pub(super) async fn report_removals(
         }
         sleep(POLL_INTERVAL / 5).await;
     };
-    let removed_machines = removed(machines_before, &machines_after);
+    let removed_machines = removed_by_resize(machines_before, &machines_after);
     if !removed_machines.is_empty() {
         let job_ids: BTreeSet<u64> =
             removed_machines.iter().flat_map(|machine| &machine.job_ids).copied().collect();
-        let effect = fate(&job_ids.into_iter().collect::<Vec<_>>(), settings.running());
-        say(&format!(
+        let effect =
+            describe_effect_on_jobs(&job_ids.into_iter().collect::<Vec<_>>(), settings.running());
+        print_message(&format!(
             "removing {}; {effect}",
             text::count(removed_machines.len() as u64, "machine")
         ));
     }
     if !is_within_max {
-        say(&format!("note: the pool is still above its maximum; see `yard pool show {pool}`"));
+        print_message(&format!(
+            "note: the pool is still above its maximum; see `yard pool show {pool}`"
+        ));
     }
     Ok(())
 }
 
 /// The machines in `machines_before` that the resize removes.
-fn removed<'a>(
+fn removed_by_resize<'a>(
     machines_before: &'a [v1::Machine],
     machines_after: &[v1::Machine],
 ) -> Vec<&'a v1::Machine> {
@@ -168,7 +171,7 @@ fn removed<'a>(
 }
 
 /// Describes what happens to the jobs on machines that are being removed.
-pub(super) fn fate(job_ids: &[u64], running_policy: v1::RunningJobs) -> String {
+pub(super) fn describe_effect_on_jobs(job_ids: &[u64], running_policy: v1::RunningJobs) -> String {
     if job_ids.is_empty() {
         return "no job is affected".into();
     }
@@ -193,31 +196,31 @@ async fn await_size(
 ) -> Result<(), Failure> {
     let name = &args.pool;
     let count = args.count;
-    let mut progress = Progress::new(&args.wait);
+    let mut progress = WaitProgress::new(&args.wait);
     let mut known_errors = pool_before.errors.clone();
     let mut last_progress_at = Instant::now();
     loop {
         let pool = get_pool(session, name).await?.managed.unwrap_or_default();
         let is_known =
-            |error: &v1::MachineError| known_errors.iter().any(|known| is_same(known, error));
+            |error: &v1::MachineError| known_errors.iter().any(|known| is_same_error(known, error));
         for error in pool.errors.iter().filter(|error| !is_known(error)) {
-            say(&format!("warning: {}", managed_pool::error(error)));
+            print_message(&format!("warning: {}", managed_pool::error(error)));
         }
         known_errors.clone_from(&pool.errors);
         let is_ready = |state| matches!(state, MachineState::Idle | MachineState::Busy);
         let machine_count = managed_pool::count(&pool, |_| true);
         let ready_count = managed_pool::count(&pool, is_ready);
         if ready_count == count && machine_count == count {
-            say(&format!("pool {name} has {}", text::count(count.into(), "machine")));
+            print_message(&format!("pool {name} has {}", text::count(count.into(), "machine")));
             return Ok(());
         }
         let to_failure =
             |(problem, fix): (String, String)| Failure::new(exit::REFUSED, problem, fix);
-        if let Some(obstacle) = dead_end(name, &pool, count) {
+        if let Some(obstacle) = blocking_problem(name, &pool, count) {
             return Err(to_failure(obstacle));
         }
         // The pool is stuck if it is too large, and none of its machines is being removed.
-        if machine_count <= count || staying(&pool) < machine_count {
+        if machine_count <= count || count_staying_machines(&pool) < machine_count {
             last_progress_at = Instant::now();
         } else if last_progress_at.elapsed() >= STUCK_TIMEOUT {
             return Err(to_failure(pool.stuck.iter().find_map(vm::kept).unwrap_or_else(|| {
@@ -230,24 +233,24 @@ async fn await_size(
         let note =
             note.or_else(|| Some(format!("; retrying: {}", vm::provider_error(retried_error?))));
         let summary = managed_pool::machines(&pool) + &note.unwrap_or_default();
-        progress.pause(format!("pool {name}: {summary}")).await?;
+        progress.print_and_sleep(format!("pool {name}: {summary}")).await?;
     }
 }
 
 /// Whether two entries describe the same error. The boot log is ignored: it is added later.
-fn is_same(a: &v1::MachineError, b: &v1::MachineError) -> bool {
+fn is_same_error(a: &v1::MachineError, b: &v1::MachineError) -> bool {
     (&a.machine, a.wall_ms, a.reason) == (&b.machine, b.wall_ms, b.reason)
 }
 
 /// The problem and its fix, if the pool cannot reach `count` machines unless an operator acts.
-fn dead_end(name: &str, pool: &v1::ManagedPool, count: u32) -> Option<(String, String)> {
+fn blocking_problem(name: &str, pool: &v1::ManagedPool, count: u32) -> Option<(String, String)> {
     let fix = format!("see `yard pool show {name}`");
     let settings =
         pool.settings.as_ref().filter(|settings| (settings.min, settings.max) == (count, count));
     let Some(settings) = settings else {
         return Some((format!("the size of pool {name} was changed by another command"), fix));
     };
-    if staying(pool) >= count {
+    if count_staying_machines(pool) >= count {
         return None;
     }
     let is_invalid = |error: &v1::ProviderError| error.kind() == v1::ProviderErrorKind::Invalid;
@@ -271,28 +274,28 @@ fn dead_end(name: &str, pool: &v1::ManagedPool, count: u32) -> Option<(String, S
 }
 
 /// Prints the status line of a wait whenever it changes, and enforces `--timeout`.
-pub(super) struct Progress {
+pub(super) struct WaitProgress {
     deadline: Option<Instant>,
-    line: String,
+    last_line: String,
 }
 
-impl Progress {
+impl WaitProgress {
     /// Starts the timer of `--timeout`.
-    pub(super) fn new(args: &MachineWaitArgs) -> Progress {
+    pub(super) fn new(args: &MachineWaitArgs) -> WaitProgress {
         let deadline =
             args.timeout.map(|timeout| Instant::now() + Duration::from_millis(timeout.ms()));
-        Progress { deadline, line: String::new() }
+        WaitProgress { deadline, last_line: String::new() }
     }
 
     /// Prints `line` if it changed, and sleeps until the next poll. Fails once `--timeout` expires.
-    pub(super) async fn pause(&mut self, line: String) -> Result<(), Failure> {
+    pub(super) async fn print_and_sleep(&mut self, line: String) -> Result<(), Failure> {
         if self.deadline.is_some_and(|deadline| Instant::now() >= deadline) {
             let hint = "the change continues; follow it with `yard machine ls`";
             return Err(Failure::new(exit::TIMED_OUT, format!("timed out: {line}"), hint));
         }
-        if line != self.line {
-            say(&line);
-            self.line = line;
+        if line != self.last_line {
+            print_message(&line);
+            self.last_line = line;
         }
         sleep(POLL_INTERVAL).await;
         Ok(())
@@ -317,7 +320,7 @@ mod tests {
         let machines_before = [busy("stays"), busy("drains"), busy("gone"), idle.clone()];
         let machines_after =
             [busy("stays"), machine("drains", MachineState::Draining, Resized), idle];
-        let names: Vec<&str> = removed(&machines_before, &machines_after)
+        let names: Vec<&str> = removed_by_resize(&machines_before, &machines_after)
             .iter()
             .map(|machine| &*machine.name)
             .collect();
@@ -349,11 +352,11 @@ mod tests {
             ..v1::ManagedPool::default()
         };
         let out_of_capacity = pool(v1::ProviderErrorKind::Capacity);
-        assert_eq!(dead_end("gpu", &out_of_capacity, 2), None);
-        let (problem, _fix) = dead_end("gpu", &out_of_capacity, 3).unwrap();
+        assert_eq!(blocking_problem("gpu", &out_of_capacity, 2), None);
+        let (problem, _fix) = blocking_problem("gpu", &out_of_capacity, 3).unwrap();
         assert!(problem.contains("changed by another command"));
         let rejected = pool(v1::ProviderErrorKind::Invalid);
-        let (problem, _fix) = dead_end("gpu", &rejected, 2).unwrap();
+        let (problem, _fix) = blocking_problem("gpu", &rejected, 2).unwrap();
         assert!(problem.ends_with("no image"));
     }
 }

@@ -3,22 +3,22 @@
 use super::local_time;
 use crate::args::{QueueArgs, ReservationCommand, ReserveArgs, SchedulerCommand, ShareCommand};
 use crate::failure::Failure;
-use crate::output::say;
+use crate::output::print_message;
 use crate::session::Session;
 use yard_common::gpu::GPU_PARTS;
 use yard_present::view::scheduling as view;
 use yard_proto::v1;
 
-async fn read(session: &Session) -> Result<v1::GetSchedulingResponse, Failure> {
+async fn get_scheduling(session: &Session) -> Result<v1::GetSchedulingResponse, Failure> {
     Ok(session.client.scheduling(v1::GetSchedulingRequest {}).await?)
 }
 
-fn warn(warnings: impl IntoIterator<Item = String>) {
-    warnings.into_iter().for_each(|text| say(&format!("warning: {text}")));
+fn print_warnings(warnings: impl IntoIterator<Item = String>) {
+    warnings.into_iter().for_each(|text| print_message(&format!("warning: {text}")));
 }
 
 /// The policy in the scheduling flags of `queue create` and `queue set`; `None` without such flags.
-pub(super) fn policy_of(queue: &QueueArgs) -> Option<v1::QueuePolicy> {
+pub(super) fn policy_from_flags(queue: &QueueArgs) -> Option<v1::QueuePolicy> {
     let args = &queue.policy;
     let backfill = match args.backfill.as_deref() {
         None => v1::Backfill::Unspecified,
@@ -42,7 +42,7 @@ pub(super) fn policy_of(queue: &QueueArgs) -> Option<v1::QueuePolicy> {
 
 /// Sets the policy of a queue, if any scheduling flag is given.
 pub(super) async fn set_policy(session: &Session, queue: &QueueArgs) -> Result<(), Failure> {
-    let Some(policy) = policy_of(queue) else { return Ok(()) };
+    let Some(policy) = policy_from_flags(queue) else { return Ok(()) };
     let request = v1::SetQueuePolicyRequest {
         queue: queue.queue.clone(),
         policy: Some(policy),
@@ -63,14 +63,14 @@ pub(super) async fn share(session: &Session, command: &ShareCommand) -> Result<u
             ..Default::default()
         };
         session.client.set_share(request).await?;
-        say(&format!("share of workspace {workspace} updated"));
+        print_message(&format!("share of workspace {workspace} updated"));
     }
-    let scheduling = read(session).await?;
+    let scheduling = get_scheduling(session).await?;
     if let ShareCommand::Ls = command {
-        session.list(&view::shares(&scheduling.shares))?;
-        warn(scheduling.more.then(|| "the list of users is truncated".into()));
+        session.print_list(&view::shares(&scheduling.shares))?;
+        print_warnings(scheduling.more.then(|| "the list of users is truncated".into()));
     }
-    warn(scheduling.warnings);
+    print_warnings(scheduling.warnings);
     Ok(0)
 }
 
@@ -95,10 +95,14 @@ pub(super) async fn reserve(session: &Session, args: &ReserveArgs) -> Result<u8,
         ..Default::default()
     };
     session.client.create_reservation(request).await?;
-    let mut reservations = read(session).await?.reservations;
+    let mut reservations = get_scheduling(session).await?.reservations;
     reservations.retain(|reservation| reservation.name == name);
-    super::admin::show_one(session, view::reservations(&reservations, local_time::format), "")?;
-    warn(reservations.iter().flat_map(view::reservation_warnings));
+    super::queues_and_workspaces::show_with_quotas(
+        session,
+        view::reservations(&reservations, local_time::format),
+        "",
+    )?;
+    print_warnings(reservations.iter().flat_map(view::reservation_warnings));
     Ok(0)
 }
 
@@ -109,15 +113,15 @@ pub(super) async fn reservation(
 ) -> Result<u8, Failure> {
     match command {
         ReservationCommand::Ls => {
-            let mut reservations = read(session).await?.reservations;
+            let mut reservations = get_scheduling(session).await?.reservations;
             reservations.sort_by_key(|reservation| reservation.from_wall_ms);
-            session.list(&view::reservations(&reservations, local_time::format))?;
-            warn(reservations.iter().flat_map(view::reservation_warnings));
+            session.print_list(&view::reservations(&reservations, local_time::format))?;
+            print_warnings(reservations.iter().flat_map(view::reservation_warnings));
         }
         ReservationCommand::Rm { name } => {
             let request = v1::RemoveReservationRequest { name: name.clone(), ..Default::default() };
             session.client.remove_reservation(request).await?;
-            say(&format!("reservation {name} removed"));
+            print_message(&format!("reservation {name} removed"));
         }
     }
     Ok(0)
@@ -137,11 +141,11 @@ pub(super) async fn scheduler(
         };
         session.client.set_scheduler(request).await?;
     }
-    let scheduling = read(session).await?;
-    session.show(&view::settings(&scheduling))?;
+    let scheduling = get_scheduling(session).await?;
+    session.print_item(&view::settings(&scheduling))?;
     if let SchedulerCommand::Set { topology: Some(_), .. } = command {
         let unused_levels = scheduling.topology.iter().filter(|level| level.nodes == 0);
-        warn(
+        print_warnings(
             unused_levels
                 .map(|level| format!("no node has a label with the key {:?}", level.label)),
         );

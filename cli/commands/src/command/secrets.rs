@@ -3,9 +3,9 @@
 use super::references;
 use crate::args::SecretCommand;
 use crate::failure::Failure;
-use crate::output::say;
+use crate::output::print_message;
 use crate::session::{Session, all_pages};
-use crate::terminal::Silent;
+use crate::terminal::EchoGuard;
 use crate::{input, secret_value};
 use std::io::{self, BufRead, IsTerminal};
 use std::path::Path;
@@ -30,11 +30,15 @@ pub(crate) async fn secret(session: &Session, command: &SecretCommand) -> Result
                 Ok((response.secrets, response.page))
             })
             .await?;
-            session.list(&view::admin::secrets(&secrets))?;
+            session.print_list(&view::admin::secrets(&secrets))?;
         }
         SecretCommand::Set { secret, raw, .. } => {
             let description = format!("the value of {secret}");
-            let value = if *raw { read(&description)? } else { typed(&description)? };
+            let value = if *raw {
+                read_raw_value(&description)?
+            } else {
+                read_cleaned_value(&description)?
+            };
             let request = v1::SetSecretRequest {
                 workspace: workspace.clone(),
                 name: secret.clone(),
@@ -42,13 +46,13 @@ pub(crate) async fn secret(session: &Session, command: &SecretCommand) -> Result
                 ..Default::default()
             };
             session.client.set_secret(request).await?;
-            say(&format!(
+            print_message(&format!(
                 "{secret} is set; to use it in a job:\n  \
                  its value in a variable: --secret VARIABLE={secret}, or \
                  secrets: {{VARIABLE: {{secret: {secret}, as: env}}}}\n  \
                  the path of a file with the value: secrets: {{VARIABLE_FILE: {secret}}}"
             ));
-            super::mounts::warn_of_rotation(session, workspace, secret).await;
+            super::mounts::note_secret_rotation(session, workspace, secret).await;
         }
         SecretCommand::Rm { secrets, .. } => {
             for name in secrets {
@@ -58,9 +62,14 @@ pub(crate) async fn secret(session: &Session, command: &SecretCommand) -> Result
                     ..Default::default()
                 };
                 session.client.remove_secret(request).await?;
-                references::warn(session, workspace, Target::Secret(name.clone())).await;
+                references::warn_about_remaining_uses(
+                    session,
+                    workspace,
+                    Target::Secret(name.clone()),
+                )
+                .await;
             }
-            say("secret removed; running jobs keep their copy");
+            print_message("secret removed; running jobs keep their copy");
         }
     }
     Ok(0)
@@ -68,23 +77,23 @@ pub(crate) async fn secret(session: &Session, command: &SecretCommand) -> Result
 
 /// Reads a secret, and removes the characters that an editor or a shell added. Prints a note for
 /// each change. `description` names the value in the prompt.
-pub(super) fn typed(description: &str) -> Result<Vec<u8>, Failure> {
-    let cleaned = secret_value::clean(read(description)?);
-    cleaned.notes.iter().for_each(|note| say(&format!("note: {note}")));
+pub(super) fn read_cleaned_value(description: &str) -> Result<Vec<u8>, Failure> {
+    let cleaned = secret_value::clean(read_raw_value(description)?);
+    cleaned.notes.iter().for_each(|note| print_message(&format!("note: {note}")));
     Ok(cleaned.value)
 }
 
 /// Reads standard input; on a terminal, prompts for one line without echo.
-fn read(description: &str) -> Result<Vec<u8>, Failure> {
+fn read_raw_value(description: &str) -> Result<Vec<u8>, Failure> {
     Ok(if io::stdin().is_terminal() {
-        say(&format!("enter {description} (input is hidden):"));
-        let _echo_guard = Silent::take();
+        print_message(&format!("enter {description} (input is hidden):"));
+        let _echo_guard = EchoGuard::disable_echo();
         let mut line = Vec::new();
         let result = io::stdin().lock().read_until(b'\n', &mut line);
         result.map_err(|error| Failure::local(&error, ""))?;
         line.pop_if(|last| *last == b'\n');
         line
     } else {
-        input::read(Path::new("-"), SECRET_BYTES_MAX)?
+        input::read_file_or_stdin(Path::new("-"), SECRET_BYTES_MAX)?
     })
 }

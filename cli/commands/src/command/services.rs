@@ -1,9 +1,9 @@
 //! `yard service`: manages the identities of services, such as providers and portals.
 
-use super::unknown_vms::{self, Leftovers};
+use super::unknown_vms::{self, LeftoverVms};
 use crate::args::{ServiceCommand, ServiceKindName, ServiceTokenArgs};
 use crate::failure::{Failure, exit};
-use crate::output::say;
+use crate::output::print_message;
 use crate::session::Session;
 use yard_present::{text, view};
 use yard_proto::v1;
@@ -16,9 +16,9 @@ pub(crate) async fn service(session: &Session, command: &ServiceCommand) -> Resu
         ServiceCommand::Ls => {
             let response = session.client.services(v1::ListServicesRequest {}).await?;
             let now_wall_ms = response.now.map_or(0, |now| now.wall_ms);
-            session.list(&view::service::listing(&response.services, now_wall_ms))?;
+            session.print_list(&view::service::listing(&response.services, now_wall_ms))?;
             let warnings = response.services.iter().filter_map(view::service::unknown_machines);
-            warnings.for_each(|warning| say(&warning));
+            warnings.for_each(|warning| print_message(&warning));
         }
         ServiceCommand::Add { token: args, kind } => {
             let request = v1::AddServiceRequest {
@@ -32,12 +32,12 @@ pub(crate) async fn service(session: &Session, command: &ServiceCommand) -> Resu
             };
             session.client.add_service(request).await?;
             let name = &args.service;
-            say(&format!("service {name} added"));
-            token(session, args).await.inspect_err(|_| {
-                say(&format!("note: create its token with `yard service token {name}`"));
+            print_message(&format!("service {name} added"));
+            create_token(session, args).await.inspect_err(|_| {
+                print_message(&format!("note: create its token with `yard service token {name}`"));
             })?;
         }
-        ServiceCommand::Token(args) => token(session, args).await?,
+        ServiceCommand::Token(args) => create_token(session, args).await?,
         ServiceCommand::Revoke { service } => revoke(session, service).await?,
         ServiceCommand::Rm { service, force } => remove(session, service, *force).await?,
     }
@@ -45,7 +45,7 @@ pub(crate) async fn service(session: &Session, command: &ServiceCommand) -> Resu
 }
 
 /// Creates a token, and prints the command that uses it.
-async fn token(session: &Session, args: &ServiceTokenArgs) -> Result<(), Failure> {
+async fn create_token(session: &Session, args: &ServiceTokenArgs) -> Result<(), Failure> {
     let status = session.client.status(v1::StatusRequest { brief: true }).await?;
     let addresses: Vec<_> = status.members.iter().map(|member| member.address.as_str()).collect();
     let coordinators = addresses.join(",");
@@ -63,7 +63,7 @@ async fn token(session: &Session, args: &ServiceTokenArgs) -> Result<(), Failure
     let token = Zeroizing::new(response.token.unwrap_or_default().text);
     let (file, printed_token, instruction) = match &args.token_file {
         Some(file) => {
-            files::write_durably(file, token.as_bytes(), files::PRIVATE).map_err(|error| {
+            files::write_durably(file, token.as_bytes(), files::PRIVATE_MODE).map_err(|error| {
                 Failure::local(&error, "give --token-file a file in a directory that you can write")
             })?;
             (file.display().to_string(), None, "Start the instance with:".to_string())
@@ -75,7 +75,7 @@ async fn token(session: &Session, args: &ServiceTokenArgs) -> Result<(), Failure
             (file, Some(token.as_str()), instruction)
         }
     };
-    session.show(&view::service::token(
+    session.print_item(&view::service::token(
         &args.service,
         printed_token,
         response.expires_wall_ms,
@@ -84,8 +84,10 @@ async fn token(session: &Session, args: &ServiceTokenArgs) -> Result<(), Failure
     let expiry = text::moment(response.expires_wall_ms);
     let coordinators = text::quoted(&coordinators);
     let file = text::quoted(&file);
-    say(&format!("The token can be used once, and expires at {expiry}.\n{instruction}"));
-    say(&format!("  yard {kind} --config {kind}.toml --server {coordinators} --token-file {file}"));
+    print_message(&format!("The token can be used once, and expires at {expiry}.\n{instruction}"));
+    print_message(&format!(
+        "  yard {kind} --config {kind}.toml --server {coordinators} --token-file {file}"
+    ));
     Ok(())
 }
 
@@ -98,12 +100,12 @@ async fn remove(session: &Session, name: &str, force: bool) -> Result<(), Failur
             && service.kind() == v1::ServiceKind::Provider
             && service.pools.is_empty()
     });
-    let Leftovers { exist: has_vms, findings } = if is_unused_provider {
-        unknown_vms::leftovers(session, name).await?
+    let LeftoverVms { has_vms, findings } = if is_unused_provider {
+        unknown_vms::find_leftover_vms(session, name).await?
     } else {
-        Leftovers::default()
+        LeftoverVms::default()
     };
-    unknown_vms::print(&findings);
+    unknown_vms::print_findings(&findings);
     if has_vms && !force {
         return Err(Failure::new(
             exit::REFUSED,
@@ -116,9 +118,11 @@ async fn remove(session: &Session, name: &str, force: bool) -> Result<(), Failur
     }
     let request = v1::RemoveServiceRequest { service: name.into(), force, ..Default::default() };
     session.client.remove_service(request).await?;
-    say(&format!("service {name} removed"));
+    print_message(&format!("service {name} removed"));
     if !findings.is_empty() {
-        say("warning: the cluster no longer reports or deletes its VMs; use the cloud's tools");
+        print_message(
+            "warning: the cluster no longer reports or deletes its VMs; use the cloud's tools",
+        );
     }
     Ok(())
 }
@@ -132,7 +136,7 @@ async fn revoke(session: &Session, name: &str) -> Result<(), Failure> {
         return Err(Failure::new(exit::NOT_FOUND, message, "`yard service ls` lists the services"));
     }
     session.client.revoke(v1::RevokeRequest { user: name.into(), ..Default::default() }).await?;
-    say(&format!(
+    print_message(&format!(
         "credentials of service {name} revoked; create a token for each instance with `yard \
          service token {name}`"
     ));

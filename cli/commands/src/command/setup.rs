@@ -3,7 +3,7 @@
 use super::pools::get_pool;
 use crate::args::{PoolArgs, SetupArgs};
 use crate::failure::Failure;
-use crate::output::say;
+use crate::output::print_message;
 use crate::session::Session;
 use std::io::{self, Read, Write};
 use yard_common::limits::SETUP_BYTES_MAX;
@@ -12,32 +12,32 @@ use yard_proto::v1;
 use yard_sdk::input::text;
 
 /// Updates the setup of a pool, if any setup flag is given.
-pub(super) async fn change(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
+pub(super) async fn update_setup(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
     let pool = &args.pool;
     let flags = &args.setup;
-    if !is_named(flags) {
+    if !has_setup_flags(flags) {
         return Ok(());
     }
     let current = get_pool(session, pool).await?.setup;
     let had_setup = current.is_some();
-    let setup = changed(current.and_then(|status| status.setup), had_setup, flags)?;
+    let setup = apply_flags(current.and_then(|status| status.setup), had_setup, flags)?;
     let has_setup = setup.is_some();
     let request =
         v1::SetPoolSetupRequest { pool: pool.clone(), setup, ..v1::SetPoolSetupRequest::default() };
     session.client.set_pool_setup(request).await?;
     match (had_setup, has_setup) {
-        (_, true) => say(&format!(
+        (_, true) => print_message(&format!(
             "the pool's nodes accept new jobs once they have run the setup; see `yard pool \
              show {pool}`"
         )),
-        (true, false) => say("the pool's nodes now accept jobs without a setup"),
+        (true, false) => print_message("the pool's nodes now accept jobs without a setup"),
         (false, false) => {}
     }
     Ok(())
 }
 
 /// Whether any setup flag is given.
-pub(super) fn is_named(args: &SetupArgs) -> bool {
+pub(super) fn has_setup_flags(args: &SetupArgs) -> bool {
     args.no_setup
         || args.setup.is_some()
         || args.setup_command.is_some()
@@ -47,7 +47,7 @@ pub(super) fn is_named(args: &SetupArgs) -> bool {
 
 /// A pool's setup after the flags are applied; `None` means no setup. If `had_setup` is true
 /// although `current` is `None`, the caller is not allowed to read the setup.
-fn changed(
+fn apply_flags(
     current: Option<v1::Setup>,
     had_setup: bool,
     args: &SetupArgs,
@@ -56,7 +56,7 @@ fn changed(
         return Ok(None);
     }
     let new_script = match (&args.setup, &args.setup_command) {
-        (Some(file), _) => Some(read(file)?),
+        (Some(file), _) => Some(read_script(file)?),
         (None, command) => command.clone(),
     };
     if new_script.as_ref().is_some_and(|text| text.trim().is_empty()) {
@@ -78,13 +78,13 @@ fn changed(
     setup.command = new_script.unwrap_or(setup.command);
     setup.timeout_ms = args.setup_timeout.map_or(setup.timeout_ms, |timeout| timeout.ms());
     if !args.setup_env.is_empty() {
-        let variables = args.setup_env.iter().map(|text| variable(text));
+        let variables = args.setup_env.iter().map(|text| parse_variable(text));
         setup.variables = variables.collect::<Result<_, _>>()?;
     }
     Ok(Some(setup))
 }
 
-fn variable(text: &str) -> Result<v1::SetupVariable, Failure> {
+fn parse_variable(text: &str) -> Result<v1::SetupVariable, Failure> {
     let (name, value) = text.split_once('=').ok_or_else(|| {
         Failure::usage(
             format!("invalid variable {text:?}: missing ="),
@@ -94,7 +94,7 @@ fn variable(text: &str) -> Result<v1::SetupVariable, Failure> {
     Ok(v1::SetupVariable { name: name.into(), value: value.into() })
 }
 
-fn read(path: &std::path::Path) -> Result<String, Failure> {
+fn read_script(path: &std::path::Path) -> Result<String, Failure> {
     let to_failure =
         |error: io::Error| Failure::local(&error, format!("check that {} exists", path.display()));
     let reader = std::fs::File::open(path).map_err(to_failure)?;
@@ -106,7 +106,11 @@ fn read(path: &std::path::Path) -> Result<String, Failure> {
 }
 
 /// Prints the log of the setup script on a node; with `previous`, the log of its previous run.
-pub(super) async fn log(session: &Session, node: &str, previous: bool) -> Result<(), Failure> {
+pub(super) async fn print_log(
+    session: &Session,
+    node: &str,
+    previous: bool,
+) -> Result<(), Failure> {
     let request = v1::SetupLogRequest { node: node.to_string(), previous };
     let mut chunks = session.client.setup_log(request).await?;
     while let Some(chunk) = chunks.message().await.map_err(yard_client::ClientError::from)? {
@@ -127,7 +131,7 @@ mod tests {
     use crate::args::{Cli, Command, PoolCommand};
     use clap::Parser;
 
-    fn args(flags: &[&str]) -> SetupArgs {
+    fn parse_flags(flags: &[&str]) -> SetupArgs {
         let arguments = [&["yard", "pool", "set", "gpu"][..], flags].concat();
         match Cli::try_parse_from(arguments).unwrap().command {
             Command::Pool(PoolCommand::Set(args)) => args.setup,
@@ -136,15 +140,16 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_named_stays() {
+    fn flags_change_only_their_part_of_the_setup() {
         let current = v1::Setup {
             command: "one".into(),
             variables: vec![v1::SetupVariable { name: "A".into(), value: "1".into() }],
             timeout_ms: 5_000,
         };
-        assert!(!is_named(&args(&["--description", "x"])));
+        assert!(!has_setup_flags(&parse_flags(&["--description", "x"])));
         let had_setup = true;
-        let with_flags = |flags: &[&str]| changed(Some(current.clone()), had_setup, &args(flags));
+        let with_flags =
+            |flags: &[&str]| apply_flags(Some(current.clone()), had_setup, &parse_flags(flags));
         let with_command = with_flags(&["--setup-command", "two"]).unwrap().unwrap();
         assert_eq!(with_command, v1::Setup { command: "two".into(), ..current.clone() });
         let with_timeout =
@@ -155,9 +160,9 @@ mod tests {
         assert_eq!(with_flags(&["--no-setup"]).unwrap(), None);
         assert_eq!(with_flags(&["--setup-command", " "]).unwrap(), None);
         assert!(with_flags(&["--setup-env", "B"]).is_err());
-        let timeout_only = args(&["--setup-timeout", "1h"]);
+        let timeout_only = parse_flags(&["--setup-timeout", "1h"]);
         for had_setup in [false, true] {
-            assert!(changed(None, had_setup, &timeout_only).is_err());
+            assert!(apply_flags(None, had_setup, &timeout_only).is_err());
         }
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("setup.sh");

@@ -2,28 +2,29 @@
 
 use super::{history, money, pools};
 use crate::args::{
-    BudgetCommand, BudgetPeriod, BudgetScopeArgs, BudgetSetArgs, CostArgs, CostGroup, OverBudget,
+    BudgetCommand, BudgetPeriod, BudgetScopeArgs, BudgetSetArgs, CostArgs, CostGroup,
+    OverBudgetAction,
 };
 use crate::failure::{Failure, exit};
-use crate::output::{say, warn};
+use crate::output::{print_message, print_warnings};
 use crate::session::Session;
 use yard_client::{ClientError, UNIMPLEMENTED};
 use yard_present::view::{budget, cost};
 use yard_proto::v1;
 
 /// The feature level that introduced budgets.
-const BUDGETS_LEVEL: u32 = 18;
+const BUDGETS_FEATURE_LEVEL: u32 = 18;
 
 /// Runs `yard cost`.
 pub(super) async fn cost(session: &Session, args: &CostArgs) -> Result<u8, Failure> {
-    let (since_wall_ms, until_wall_ms) = history::period(Some(args.since), args.until)?;
+    let (since_wall_ms, until_wall_ms) = history::resolve_period(Some(args.since), args.until)?;
     if since_wall_ms > yard_sdk::now_wall_ms() {
         let since = yard_present::text::moment(since_wall_ms);
         let message = format!("--since ({since}) is in the future");
         return Err(Failure::usage(message, "give an earlier --since"));
     }
     let mut groups = Vec::new();
-    for group in args.by.iter().map(|group| cost_group(*group)) {
+    for group in args.by.iter().map(|group| cost_group_to_proto(*group)) {
         if !groups.contains(&group) {
             groups.push(group);
         }
@@ -36,11 +37,11 @@ pub(super) async fn cost(session: &Session, args: &CostArgs) -> Result<u8, Failu
         groups: groups.iter().map(|group| (*group).into()).collect(),
     };
     let report = session.client.costs(request).await?;
-    session.list(&cost::listing(&groups, &report.rows, session.format))?;
-    cost::notes(&report).iter().for_each(|note| say(note));
+    session.print_list(&cost::listing(&groups, &report.rows, session.format))?;
+    cost::notes(&report).iter().for_each(|note| print_message(note));
     // The report is still useful if this call fails, for example for lack of permission.
     let services = session.client.services(v1::ListServicesRequest {}).await;
-    warn(&unknown_vms_warning(services.map_err(Failure::from)));
+    print_warnings(&unknown_vms_warning(services.map_err(Failure::from)));
     Ok(0)
 }
 
@@ -48,27 +49,27 @@ pub(super) async fn cost(session: &Session, args: &CostArgs) -> Result<u8, Failu
 pub(super) async fn budget(session: &Session, command: &BudgetCommand) -> Result<u8, Failure> {
     match command {
         BudgetCommand::Ls => {
-            let response = list(session).await?;
-            session.list(&budget::listing(&response.budgets, session.format))?;
+            let response = list_budgets(session).await?;
+            session.print_list(&budget::listing(&response.budgets, session.format))?;
             response.budgets.iter().for_each(|entry| print_findings(entry, &response));
             if response.budgets.is_empty() {
                 let status = session.client.status(v1::StatusRequest::default()).await;
                 let level = status.map(|status| status.feature_level).map_err(Failure::from);
-                warn(&level_warning(level));
+                print_warnings(&level_warning(level));
             }
         }
-        BudgetCommand::Set(args) => set(session, args).await?,
-        BudgetCommand::Rm { scope, period } => remove(session, scope, *period).await?,
+        BudgetCommand::Set(args) => set_budget(session, args).await?,
+        BudgetCommand::Rm { scope, period } => remove_budgets(session, scope, *period).await?,
     }
     Ok(0)
 }
 
 /// Creates or updates a budget, and prints the warnings for its scope.
-async fn set(session: &Session, args: &BudgetSetArgs) -> Result<(), Failure> {
-    let (limit_micros, period) = limit(&args.limit)?;
-    let key = key_of(&args.scope, period);
+async fn set_budget(session: &Session, args: &BudgetSetArgs) -> Result<(), Failure> {
+    let (limit_micros, period) = parse_limit(&args.limit)?;
+    let key = budget_key(&args.scope, period);
     let has_key = |entry: &&v1::Budget| entry.key.as_ref() == Some(&key);
-    let old_budgets = list(session).await?.budgets;
+    let old_budgets = list_budgets(session).await?.budgets;
     let old_settings = old_budgets.iter().find(has_key).and_then(|entry| entry.settings.clone());
     let old_settings = old_settings.unwrap_or_default();
     let settings = v1::BudgetSettings {
@@ -76,13 +77,13 @@ async fn set(session: &Session, args: &BudgetSetArgs) -> Result<(), Failure> {
         warn_percent: args.warn_at.unwrap_or(old_settings.warn_percent),
         stops_jobs: args
             .running
-            .map_or(old_settings.stops_jobs, |action| action == OverBudget::Requeue),
+            .map_or(old_settings.stops_jobs, |action| action == OverBudgetAction::Requeue),
         webhook: args.webhook.clone().unwrap_or(old_settings.webhook),
     };
-    change(session, &key, Some(settings)).await?;
-    let response = list(session).await?;
+    write_budget(session, &key, Some(settings)).await?;
+    let response = list_budgets(session).await?;
     if let Some(new_budget) = response.budgets.iter().find(has_key) {
-        say(&format!(
+        print_message(&format!(
             "budget set: {} has spent {}",
             budget::scope(&key),
             budget::summary(new_budget)
@@ -96,26 +97,26 @@ async fn set(session: &Session, args: &BudgetSetArgs) -> Result<(), Failure> {
     {
         print_findings(budget, &response);
     }
-    for warning in unpriced(&key, &pools::all(&session.client).await?) {
-        say(&warning);
+    for warning in missing_price_warnings(&key, &pools::list_pools(&session.client).await?) {
+        print_message(&warning);
     }
     Ok(())
 }
 
 /// Removes a scope's budget for `period`, or else for both periods.
-async fn remove(
+async fn remove_budgets(
     session: &Session,
     scope: &BudgetScopeArgs,
     period: Option<BudgetPeriod>,
 ) -> Result<(), Failure> {
     let periods =
         period.map_or(vec![BudgetPeriod::Day, BudgetPeriod::Month], |period| vec![period]);
-    let mut keys: Vec<_> = periods.into_iter().map(|period| key_of(scope, period)).collect();
+    let mut keys: Vec<_> = periods.into_iter().map(|period| budget_key(scope, period)).collect();
     let not_found_message = match keys.as_slice() {
         [key] => format!("{} does not exist", budget::name(key)),
         both_keys => format!("{} has no budget", budget::scope(&both_keys[0])),
     };
-    let existing_budgets = list(session).await?.budgets;
+    let existing_budgets = list_budgets(session).await?.budgets;
     keys.retain(|key| existing_budgets.iter().any(|entry| entry.key.as_ref() == Some(key)));
     if keys.is_empty() {
         return Err(Failure::new(
@@ -125,13 +126,13 @@ async fn remove(
         ));
     }
     for key in &keys {
-        change(session, key, None).await?;
-        say(&format!("removed {}", budget::name(key)));
+        write_budget(session, key, None).await?;
+        print_message(&format!("removed {}", budget::name(key)));
     }
     Ok(())
 }
 
-async fn list(session: &Session) -> Result<v1::ListBudgetsResponse, Failure> {
+async fn list_budgets(session: &Session) -> Result<v1::ListBudgetsResponse, Failure> {
     Ok(session.client.budgets(v1::ListBudgetsRequest {}).await?)
 }
 
@@ -175,9 +176,9 @@ fn unknown_vms_warning(services: Result<v1::ListServicesResponse, Failure>) -> O
 /// A warning if the cluster's feature level is too low for budgets, or may be.
 fn level_warning(feature_level: Result<u32, Failure>) -> Option<String> {
     match feature_level {
-        Ok(BUDGETS_LEVEL..) => None,
+        Ok(BUDGETS_FEATURE_LEVEL..) => None,
         Ok(level) => Some(format!(
-            "budgets need feature level {BUDGETS_LEVEL}, and the cluster is at level {level}\n  \
+            "budgets need feature level {BUDGETS_FEATURE_LEVEL}, and the cluster is at level {level}\n  \
              fix: upgrade all coordinators, then run `yard cluster raise-level`"
         )),
         Err(Failure { message, .. }) => {
@@ -187,7 +188,7 @@ fn level_warning(feature_level: Result<u32, Failure>) -> Option<String> {
 }
 
 /// Stores the settings of a budget; `None` removes the budget.
-async fn change(
+async fn write_budget(
     session: &Session,
     key: &v1::BudgetKey,
     settings: Option<v1::BudgetSettings>,
@@ -199,12 +200,12 @@ async fn change(
 
 fn print_findings(entry: &v1::Budget, response: &v1::ListBudgetsResponse) {
     for finding in budget::findings(entry, response.now.unwrap_or_default().wall_ms) {
-        say(&format!("warning: {}\n  fix: {}", finding.problem, finding.fix));
+        print_message(&format!("warning: {}\n  fix: {}", finding.problem, finding.fix));
     }
 }
 
 /// A warning for each pool in a budget's scope whose VMs have no price, and so are not counted.
-fn unpriced(key: &v1::BudgetKey, pools: &[v1::Pool]) -> Vec<String> {
+fn missing_price_warnings(key: &v1::BudgetKey, pools: &[v1::Pool]) -> Vec<String> {
     let pools_in_scope = pools.iter().filter(|pool| key.pool.is_empty() || pool.name == key.pool);
     let warning = |pool: &v1::Pool| {
         let settings = pool.managed.as_ref()?.settings.as_ref()?;
@@ -227,7 +228,7 @@ fn unpriced(key: &v1::BudgetKey, pools: &[v1::Pool]) -> Vec<String> {
 }
 
 /// Parses a limit such as `5000/month` into millionths of the currency unit, and a period.
-fn limit(text: &str) -> Result<(u64, BudgetPeriod), Failure> {
+fn parse_limit(text: &str) -> Result<(u64, BudgetPeriod), Failure> {
     let invalid =
         |reason: &str, fix: &str| Failure::usage(format!("budget {text:?}: {reason}"), fix);
     let example = "write for example 200/day or 5000/month";
@@ -238,7 +239,7 @@ fn limit(text: &str) -> Result<(u64, BudgetPeriod), Failure> {
         "mo" | "month" | "monthly" => BudgetPeriod::Month,
         _ => return Err(invalid("the period must be day or month", example)),
     };
-    let micros = money::micros(amount).map_err(|error| match error {
+    let micros = money::parse_micros(amount).map_err(|error| match error {
         money::Error::Comma => invalid("not an amount", "omit the comma, or use a decimal point"),
         money::Error::Malformed => {
             invalid("not an amount", &format!("{example}; omit the $, which your shell expands"))
@@ -261,7 +262,7 @@ fn limit(text: &str) -> Result<(u64, BudgetPeriod), Failure> {
     Ok((micros, period))
 }
 
-fn key_of(scope: &BudgetScopeArgs, period: BudgetPeriod) -> v1::BudgetKey {
+fn budget_key(scope: &BudgetScopeArgs, period: BudgetPeriod) -> v1::BudgetKey {
     let period = match period {
         BudgetPeriod::Day => v1::BudgetPeriod::Day,
         BudgetPeriod::Month => v1::BudgetPeriod::Month,
@@ -273,7 +274,7 @@ fn key_of(scope: &BudgetScopeArgs, period: BudgetPeriod) -> v1::BudgetKey {
     }
 }
 
-fn cost_group(group: CostGroup) -> v1::CostGroup {
+fn cost_group_to_proto(group: CostGroup) -> v1::CostGroup {
     match group {
         CostGroup::Day => v1::CostGroup::Day,
         CostGroup::Month => v1::CostGroup::Month,
@@ -287,7 +288,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_check_that_fails_is_reported_with_its_cause() {
+    fn failed_check_is_reported_with_its_cause() {
         let failure = || Failure::new(exit::UNREACHABLE, "no coordinator answers", "");
         for warning in [
             removed_budget_note(Err(failure())),
@@ -302,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_list_of_budgets_is_explained_below_their_feature_level() {
+    fn feature_level_without_budgets_causes_a_warning() {
         assert!(
             level_warning(Ok(17)).unwrap().contains("level 18, and the cluster is at level 17")
         );
@@ -310,16 +311,16 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_is_read_as_people_write_it() {
+    fn limit_parses_in_common_notations() {
         for text in ["5000/month", "$5000/month", "5000 EUR / Month", "5000.00 per month"] {
-            assert_eq!(limit(text).unwrap(), (5_000_000_000, BudgetPeriod::Month), "{text}");
+            assert_eq!(parse_limit(text).unwrap(), (5_000_000_000, BudgetPeriod::Month), "{text}");
         }
-        assert_eq!(limit("0/day").unwrap(), (0, BudgetPeriod::Day));
-        assert_eq!(limit("0.50/d").unwrap(), (500_000, BudgetPeriod::Day));
+        assert_eq!(parse_limit("0/day").unwrap(), (0, BudgetPeriod::Day));
+        assert_eq!(parse_limit("0.50/d").unwrap(), (500_000, BudgetPeriod::Day));
     }
 
     #[test]
-    fn a_limit_that_could_be_misread_is_refused() {
+    fn malformed_or_ambiguous_limit_is_rejected() {
         for (text, reason) in [
             ("5000", "the period is missing"),
             ("5000/week", "must be day or month"),
@@ -330,7 +331,7 @@ mod tests {
             ("000/month", "starts with 0"),
             ("/month", "not an amount"),
         ] {
-            let failure = limit(text).unwrap_err();
+            let failure = parse_limit(text).unwrap_err();
             assert!(failure.message.contains(reason), "{text}: {}", failure.message);
         }
     }

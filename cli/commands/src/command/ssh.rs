@@ -1,10 +1,10 @@
 //! `ssh`: an OpenSSH `ProxyCommand`. It runs `sshd` in inetd mode as an exec session, so no port is
 //! opened, and mutual TLS has authenticated both ends before SSH begins.
 
-use super::exec::{beside, place, until_it_runs};
-use crate::args::{Global, SshArgs};
+use super::exec::{resolve_rank, run_exec_session, wait_until_running};
+use crate::args::{GlobalArgs, SshArgs};
 use crate::failure::Failure;
-use crate::output::put;
+use crate::output::print_to_stdout;
 use crate::session::Session;
 use std::io::IsTerminal;
 use std::process::{Command, Stdio};
@@ -12,14 +12,18 @@ use yard_present::text::quoted;
 use yard_proto::v1;
 
 /// The shell script that starts `sshd` inside the job.
-const SERVER: &str = include_str!("sshd.sh");
+const SSHD_SCRIPT: &str = include_str!("sshd.sh");
 /// The most public keys that are authorized for one session.
 const KEYS_MAX: usize = 32;
-const KEY_BYTES_MAX: usize = 16 * 1024;
+const KEY_FILE_BYTES_MAX: usize = 16 * 1024;
 
 /// Runs `yard ssh`. Without a job, prints the SSH configuration instead.
-pub(super) async fn ssh(session: &Session, global: &Global, args: &SshArgs) -> Result<u8, Failure> {
-    let Some(job) = &args.job else { return config(session, global).await };
+pub(super) async fn ssh(
+    session: &Session,
+    global: &GlobalArgs,
+    args: &SshArgs,
+) -> Result<u8, Failure> {
+    let Some(job) = &args.job else { return print_ssh_config(session, global).await };
     let job = job.strip_suffix(".yard").unwrap_or(job);
     if std::io::stdin().is_terminal() {
         let hint =
@@ -31,17 +35,17 @@ pub(super) async fn ssh(session: &Session, global: &Global, args: &SshArgs) -> R
         let message = "there is no SSH key in ~/.ssh/*.pub or in ssh-agent";
         return Err(Failure::usage(message, "create one: ssh-keygen -t ed25519"));
     }
-    let rank_place = place(session, job, args.rank, None).await?;
-    until_it_runs(session, rank_place.job_id).await?;
+    let rank_place = resolve_rank(session, job, args.rank, None).await?;
+    wait_until_running(session, rank_place.job_id).await?;
     let login = args.login.as_deref().unwrap_or_default();
-    let arguments = ["/bin/sh", "-c", SERVER, "yard-ssh", login];
+    let arguments = ["/bin/sh", "-c", SSHD_SCRIPT, "yard-ssh", login];
     let command = arguments.map(String::from).into_iter().chain(keys).collect();
     let use_terminal = false;
-    beside(&session.client, rank_place, command, use_terminal).await
+    run_exec_session(&session.client, rank_place, command, use_terminal).await
 }
 
 /// Prints a `Host *.yard` block for `~/.ssh/config`.
-async fn config(session: &Session, global: &Global) -> Result<u8, Failure> {
+async fn print_ssh_config(session: &Session, global: &GlobalArgs) -> Result<u8, Failure> {
     let user = session.client.who_am_i(v1::WhoAmIRequest {}).await?.user.unwrap_or_default();
     // Use the absolute path: an editor that runs `ssh` lacks the `PATH` of a virtual environment.
     let program = std::env::current_exe().map_err(|error| Failure::local(&error, ""))?;
@@ -58,7 +62,7 @@ async fn config(session: &Session, global: &Global) -> Result<u8, Failure> {
     let is_login_safe_unquoted =
         !user.unix_login.is_empty() && quoted(&user.unix_login) == user.unix_login;
     lines.extend(is_login_safe_unquoted.then(|| format!("User {}", user.unix_login)));
-    put(&(lines.join("\n  ") + "\n")).map(|()| 0)
+    print_to_stdout(&(lines.join("\n  ") + "\n")).map(|()| 0)
 }
 
 /// The user's public keys, from `~/.ssh/*.pub` and from `ssh-agent`.
@@ -67,7 +71,7 @@ fn public_keys() -> Vec<String> {
     let paths = entries.into_iter().flatten().flatten().map(|entry| entry.path());
     let paths = paths.filter(|path| path.extension().is_some_and(|extension| extension == "pub"));
     let mut key_lists: Vec<_> =
-        paths.filter_map(|path| yard_sdk::input::read(&path, KEY_BYTES_MAX).ok()).collect();
+        paths.filter_map(|path| yard_sdk::input::read(&path, KEY_FILE_BYTES_MAX).ok()).collect();
     let agent_output = Command::new("ssh-add").arg("-L").stdin(Stdio::null()).output();
     key_lists.extend(agent_output.ok().map(|output| output.stdout));
     let is_key =

@@ -2,7 +2,7 @@
 
 use crate::args::SsoArgs;
 use crate::failure::Failure;
-use crate::output::say;
+use crate::output::print_message;
 use crate::session::Session;
 use yard_client::{ClientError, UNIMPLEMENTED};
 use yard_present::{text, view};
@@ -12,8 +12,10 @@ use yard_proto::v1;
 pub(super) async fn run(session: &Session, args: &SsoArgs) -> Result<(), Failure> {
     let name = &args.user;
     if args.off {
-        set(session, name, v1::Sso::Unspecified).await?;
-        say(&format!("{name} is unlinked; to end current sign-ins: yard user revoke {name}"));
+        set_sso_mode(session, name, v1::Sso::Unspecified).await?;
+        print_message(&format!(
+            "{name} is unlinked; to end current sign-ins: yard user revoke {name}"
+        ));
         return Ok(());
     }
     let (sso, roles_note) = if args.groups {
@@ -29,7 +31,7 @@ pub(super) async fn run(session: &Session, args: &SsoArgs) -> Result<(), Failure
         life_ms: args.life.ms(),
         ..Default::default()
     };
-    let user_before = super::users::get(session, name).await?;
+    let user_before = super::users::get_user(session, name).await?;
     let response = match session.client.link_sso(request).await {
         // Older coordinators have only `SetSso`, which lets any account with a matching name claim
         // the user. Fall back to it only for a user who already has single sign-on.
@@ -38,46 +40,48 @@ pub(super) async fn run(session: &Session, args: &SsoArgs) -> Result<(), Failure
                 && args.subject.is_none()
                 && user_before.sso() != v1::Sso::Unspecified =>
         {
-            set(session, name, sso).await?;
-            say(&format!("{name} has single sign-on, and {roles_note}"));
-            say("warning: these coordinators let a name claim a user who has not signed in yet; \
-                 upgrade them");
+            set_sso_mode(session, name, sso).await?;
+            print_message(&format!("{name} has single sign-on, and {roles_note}"));
+            print_message(
+                "warning: these coordinators let a name claim a user who has not signed in yet; \
+                 upgrade them",
+            );
             return Ok(());
         }
         result => result?,
     };
     if response.token.is_some() {
-        session.show(&view::sso::link(&response))?;
-        say(&format!(
+        session.print_item(&view::sso::link(&response))?;
+        print_message(&format!(
             "send this privately to {name}: the account that signs in with it becomes {name}, and \
              {roles_note}\nnote: it works once, until {}",
             text::moment(response.expires_wall_ms)
         ));
     } else {
-        say(&format!(
+        print_message(&format!(
             "{name} is linked to {}; {roles_note}",
             view::sso::account(&response.sso_subject)
         ));
         if args.subject.is_none() {
-            say(&format!(
+            print_message(&format!(
                 "note: for a link to another account, first run: yard user sso {name} --off"
             ));
         } else if !user_before.sso_subject.is_empty()
             && user_before.sso_subject != response.sso_subject
         {
-            say(&format!(
+            print_message(&format!(
                 "note: this replaces {}; to end its sign-ins: yard user revoke {name}",
                 view::sso::account(&user_before.sso_subject)
             ));
         }
     }
     if let Some(warning) = view::sso::portal_warning(&response) {
-        say(&format!("warning: {warning}"));
+        print_message(&format!("warning: {warning}"));
     }
     Ok(())
 }
 
-async fn set(session: &Session, name: &str, sso: v1::Sso) -> Result<(), Failure> {
+async fn set_sso_mode(session: &Session, name: &str, sso: v1::Sso) -> Result<(), Failure> {
     let request = v1::SetSsoRequest { user: name.into(), sso: sso.into(), ..Default::default() };
     session.client.set_sso(request).await?;
     Ok(())

@@ -7,7 +7,7 @@ use super::{machines, pools, provisioning, scale, unknown_vms};
 use crate::args::StopPoolsArgs;
 use crate::failure::{Failure, exit};
 use crate::input::confirm;
-use crate::output::say;
+use crate::output::print_message;
 use crate::session::Session;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -20,7 +20,7 @@ use yard_proto::v1::{self, MachineState};
 /// The time between two requests to the coordinators.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The longest time between two polls of the clouds. Polls back off, since clouds throttle them.
-const CLOUD_INTERVAL_MAX: Duration = Duration::from_secs(5);
+const CLOUD_POLL_INTERVAL_MAX: Duration = Duration::from_secs(5);
 /// How long to keep waiting when progress seems to need an operator. The autoscaler may not have
 /// seen the change yet.
 const BLOCKED_TIMEOUT: Duration = Duration::from_millis(500);
@@ -41,24 +41,26 @@ pub(super) async fn stop(session: &Session, args: &StopPoolsArgs) -> Result<u8, 
             ));
         }
     }
-    let (pools, machines) = current(session, args).await?;
-    let has_changes = announce(args, &pools, &machines);
+    let (pools, machines) = fetch_selected_pools(session, args).await?;
+    let has_changes = print_planned_changes(args, &pools, &machines);
     if has_changes {
         let count = text::count(pools.len() as u64, "pool");
         confirm(&format!("Stop {count}, and delete all of their VMs?"), args.yes)?;
     }
     let mut previous_sizes = Vec::new();
     for v1::Pool { name, .. } in &pools {
-        match close(session, args, name).await {
+        match scale_to_zero(session, args, name).await {
             Ok(size) => previous_sizes.push(size),
-            Err(failure) if failure.exit == exit::DENIED => return Err(failure),
+            Err(failure) if failure.exit_code == exit::DENIED => return Err(failure),
             // Continue with the other pools, which cost money too. The final report names this
             // pool.
-            Err(failure) => say(&format!("warning: cannot stop pool {name}: {}", failure.message)),
+            Err(failure) => {
+                print_message(&format!("warning: cannot stop pool {name}: {}", failure.message))
+            }
         }
     }
     let (survey, exit_code) = await_empty(session, args).await?;
-    session.show(&survey.report(&previous_sizes))?;
+    session.print_item(&survey.report(&previous_sizes))?;
     if exit_code == exit::TIMED_OUT {
         let message = format!("timed out after {}: {}", args.timeout, survey.summary());
         return Err(Failure::new(exit_code, message, "repeat the command to keep waiting"));
@@ -67,15 +69,16 @@ pub(super) async fn stop(session: &Session, args: &StopPoolsArgs) -> Result<u8, 
 }
 
 /// Fetches the managed pools that the arguments select, and their machines.
-async fn current(
+async fn fetch_selected_pools(
     session: &Session,
     args: &StopPoolsArgs,
 ) -> Result<(Vec<v1::Pool>, Vec<v1::Machine>), Failure> {
-    let mut pools = pools::all(&session.client).await?;
+    let mut pools = pools::list_pools(&session.client).await?;
     pools.retain(|pool| pool.managed.is_some() && (args.all || args.pools.contains(&pool.name)));
     let include_deleted = false;
     let all_pools = "";
-    let mut machines = scale::list(&session.client, all_pools, include_deleted).await?.rows;
+    let mut machines =
+        scale::list_machines(&session.client, all_pools, include_deleted).await?.rows;
     machines.retain(|machine| pools.iter().any(|pool| pool.name == machine.pool));
     Ok((pools, machines))
 }
@@ -85,48 +88,60 @@ fn settings_of(pool: &v1::Pool) -> Option<&v1::Provisioning> {
 }
 
 /// Prints what the command will do. Returns false, and prints nothing, if it will change nothing.
-fn announce(args: &StopPoolsArgs, pools: &[v1::Pool], machines: &[v1::Machine]) -> bool {
+fn print_planned_changes(
+    args: &StopPoolsArgs,
+    pools: &[v1::Pool],
+    machines: &[v1::Machine],
+) -> bool {
     let can_grow = pools.iter().filter_map(settings_of).any(|settings| settings.max > 0);
     if !can_grow && machines.iter().all(|machine| machine.state() == MachineState::Deleting) {
         return false;
     }
     for v1::Pool { name, managed, .. } in pools {
         let counts = managed.as_ref().map(managed_pool::machines).unwrap_or_default();
-        say(&format!("machines of pool {name}: {counts}"));
+        print_message(&format!("machines of pool {name}: {counts}"));
     }
     if args.force {
-        machines.iter().filter_map(machines::loss).for_each(|loss| say(&loss));
-        say("all other data on their disks will be lost too, including that of file servers");
+        machines
+            .iter()
+            .filter_map(machines::describe_forced_removal)
+            .for_each(|loss| print_message(&loss));
+        print_message(
+            "all other data on their disks will be lost too, including that of file servers",
+        );
     } else {
         let (kept_machines, leaving_machines): (Vec<_>, Vec<_>) =
             machines.iter().partition(|machine| vm::is_kept(machine));
         for v1::Machine { name, .. } in kept_machines {
-            say(&format!(
+            print_message(&format!(
                 "warning: machine {name} is kept for its data, and runs jobs until it has saved it"
             ));
         }
         let job_ids: BTreeSet<u64> =
             leaving_machines.iter().flat_map(|machine| &machine.job_ids).copied().collect();
         if !job_ids.is_empty() {
-            say(&scale::fate(&Vec::from_iter(job_ids), provisioning::running(args.running)));
+            print_message(&scale::describe_effect_on_jobs(
+                &Vec::from_iter(job_ids),
+                provisioning::running_jobs_to_proto(args.running),
+            ));
         }
-        say("each machine saves its outputs and logs first, and is kept if it cannot");
+        print_message("each machine saves its outputs and logs first, and is kept if it cannot");
         for machine in machines.iter().filter(|machine| machine.state() == MachineState::Unhealthy)
         {
-            say(&format!(
+            print_message(&format!(
                 "warning: machine {} is unhealthy; if it stays unreachable after a reboot, it is \
                  deleted with its outputs and logs",
                 machine.name
             ));
         }
     }
-    say("queued jobs stay queued, and get no new VMs in these pools");
+    print_message("queued jobs stay queued, and get no new VMs in these pools");
     true
 }
 
 /// Sets a pool's size to zero. Prints the undo command immediately, in case this process is
 /// interrupted.
-async fn close(
+async fn scale_to_zero(
     session: &Session,
     args: &StopPoolsArgs,
     name: &str,
@@ -134,16 +149,16 @@ async fn close(
     // The settings may have changed while the command waited for confirmation.
     let old_settings =
         settings_of(&pools::get_pool(session, name).await?).cloned().unwrap_or_default();
-    let running_policy = provisioning::running(args.running).into();
+    let running_policy = provisioning::running_jobs_to_proto(args.running).into();
     let settings =
         v1::Provisioning { min: 0, max: 0, running: running_policy, ..old_settings.clone() };
     if settings != old_settings {
         let initial_count = 0;
-        pools::configure(session, name, &settings, initial_count).await?;
+        pools::set_provisioning(session, name, &settings, initial_count).await?;
     }
     let previous_size =
         PreviousSize { pool: name.into(), min: old_settings.min, max: old_settings.max };
-    say(&match previous_size.undo() {
+    print_message(&match previous_size.undo() {
         Some(undo_command) => format!("pool {name} is stopping; to undo: {undo_command}"),
         None => {
             format!("pool {name} already has a maximum of 0; `yard audit` has its earlier size")
@@ -164,27 +179,31 @@ async fn await_empty(session: &Session, args: &StopPoolsArgs) -> Result<(Survey,
     loop {
         let is_timed_out = started_at.elapsed() >= timeout;
         if args.force {
-            delete_machines(session, args).await?;
+            force_delete_machines(session, args).await?;
         }
-        let (pools, machines) = current(session, args).await?;
+        let (pools, machines) = fetch_selected_pools(session, args).await?;
         let mut survey = Survey::of_pools(&pools, &machines);
         if is_timed_out || survey.outlook() != Some(Outlook::InProgress) {
             // With `--all`, the list of providers stays empty, which selects all of them.
             let providers = pools.iter().filter_map(settings_of).filter(|_| !args.all);
             let providers = providers.map(|settings| settings.provider.clone()).collect();
-            let vm_lists = unknown_vms::list(session, providers).await?;
+            let vm_lists = unknown_vms::list_vms(session, providers).await?;
             survey.add_listed(&vm_lists, |vm| is_selected(args, vm));
             if vm_lists.is_empty() {
-                say("warning: the cluster has no provider, so no cloud was checked for VMs");
+                print_message(
+                    "warning: the cluster has no provider, so no cloud was checked for VMs",
+                );
             }
             let vms = vm_lists.iter().flat_map(|list| &list.vms);
             for other_vm in vms.filter(|vm| vm.unknown && !is_selected(args, vm)) {
                 if reported_vms.insert(other_vm.name.clone()) {
                     let name = text::harmless(&other_vm.name);
-                    say(&format!("warning: unknown VM {name} of another pool still exists"));
+                    print_message(&format!(
+                        "warning: unknown VM {name} of another pool still exists"
+                    ));
                 }
             }
-            interval = CLOUD_INTERVAL_MAX.min(interval * 2);
+            interval = CLOUD_POLL_INTERVAL_MAX.min(interval * 2);
         } else {
             interval = POLL_INTERVAL;
         }
@@ -201,7 +220,7 @@ async fn await_empty(session: &Session, args: &StopPoolsArgs) -> Result<(Survey,
         }
         let line = survey.progress();
         if line != last_line {
-            say(&line);
+            print_message(&line);
             last_line = line;
         }
         sleep(interval.min(timeout.saturating_sub(started_at.elapsed()))).await;
@@ -225,8 +244,8 @@ fn is_named_after(vm: &v1::Vm, pool: &str) -> bool {
 }
 
 /// Deletes the machines of the stopped pools without draining them.
-async fn delete_machines(session: &Session, args: &StopPoolsArgs) -> Result<(), Failure> {
-    let (pools, machines) = current(session, args).await?;
+async fn force_delete_machines(session: &Session, args: &StopPoolsArgs) -> Result<(), Failure> {
+    let (pools, machines) = fetch_selected_pools(session, args).await?;
     // Skip pools that can still grow: they would replace the deleted machines.
     let stopped_pools =
         pools.iter().filter(|pool| settings_of(pool).is_some_and(|settings| settings.max == 0));
@@ -249,7 +268,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_unknown_vm_belongs_to_the_pool_that_it_is_named_after() {
+    fn unknown_vm_is_matched_to_a_pool_by_its_name() {
         for (name, pool, expected) in [
             ("gpu-a100-99d5xt4jnexte", "GPU_a100", true),
             ("vm-8x-99d5xt4jnexte", "8x", true),

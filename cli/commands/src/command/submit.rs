@@ -1,9 +1,9 @@
 //! `yard submit`, and the steps that `yard run` shares with it.
 
-use crate::args::{Global, SubmissionArgs, SubmitArgs, typos};
+use crate::args::{GlobalArgs, SubmissionArgs, SubmitArgs, typos};
 use crate::failure::{Failure, exit};
 use crate::input;
-use crate::output::{put, say};
+use crate::output::{print_message, print_to_stdout};
 use crate::session::{Session, connect, print_notice};
 use std::io::IsTerminal;
 use yard_common::limits::JOB_FILE_BYTES_MAX;
@@ -18,37 +18,46 @@ use yard_sdk::{Error, ErrorKind};
 
 /// Builds a job from its file and flags, and validates it.
 pub(crate) async fn prepare(
-    global: &Global,
+    global: &GlobalArgs,
     args: &SubmissionArgs,
 ) -> Result<PreparedJob, Failure> {
-    let prepared = check(global, read(args)?).await?;
+    let prepared = validate_job(global, read_job(args)?).await?;
     let flags = &args.fields;
     let size_flags = [&flags.nodes, &flags.gpus, &flags.cpus, &flags.memory];
     if !prepared.spec.any_of.is_empty() && size_flags.iter().any(|flag| flag.is_some()) {
-        say("warning: --nodes, --gpus, --cpus and --memory do not apply to the entries of any_of");
+        print_message(
+            "warning: --nodes, --gpus, --cpus and --memory do not apply to the entries of any_of",
+        );
     }
     Ok(prepared)
 }
 
 /// Builds a job from its file and flags, without validating it.
-pub(super) fn read(args: &SubmissionArgs) -> Result<UncheckedJob, Failure> {
-    let job = draft::read_with(&args.source(), |path| input::read(path, JOB_FILE_BYTES_MAX));
-    job.map_err(Failure::from).map_err(|failure| match failure.exit {
-        exit::NOT_FOUND => Failure { hint: typos::missing_file(args, &failure), ..failure },
+pub(super) fn read_job(args: &SubmissionArgs) -> Result<UncheckedJob, Failure> {
+    let job = draft::read_with(&args.to_job_source(), |path| {
+        input::read_file_or_stdin(path, JOB_FILE_BYTES_MAX)
+    });
+    job.map_err(Failure::from).map_err(|failure| match failure.exit_code {
+        exit::NOT_FOUND => {
+            Failure { hint: typos::missing_job_file_hint(args, &failure), ..failure }
+        }
         _ => failure,
     })
 }
 
 /// Validates a job, and prints its notes. Connects to the cluster only if validation needs it.
-pub(super) async fn check(global: &Global, job: UncheckedJob) -> Result<PreparedJob, Failure> {
+pub(super) async fn validate_job(
+    global: &GlobalArgs,
+    job: UncheckedJob,
+) -> Result<PreparedJob, Failure> {
     let prepared = yard_sdk::submit::prepare(job, || connect(global)).await?;
-    prepared.unchecked.notes().for_each(|note| say(&format!("note: {note}")));
+    prepared.unchecked.notes().for_each(|note| print_message(&format!("note: {note}")));
     Ok(prepared)
 }
 
 /// Prints the job with all defaults filled in. If a coordinator is reachable, it validates the job
 /// too.
-pub(crate) async fn dry_run(global: &Global, args: &SubmissionArgs) -> Result<u8, Failure> {
+pub(crate) async fn dry_run(global: &GlobalArgs, args: &SubmissionArgs) -> Result<u8, Failure> {
     let mut prepared = prepare(global, args).await?;
     let code_scan = yard_sdk::submit::scan(&prepared);
     let remote_check = async {
@@ -70,7 +79,7 @@ pub(crate) async fn dry_run(global: &Global, args: &SubmissionArgs) -> Result<u8
             let resolved_image = spec.and_then(|spec| spec.image.clone());
             if let Some(image) = resolved_image.filter(|_| prepared.spec.image.is_none()) {
                 let image = image.reference;
-                say(&format!(
+                print_message(&format!(
                     "note: the job uses its pool's image, {image}; to run without one, set \
                      image: host"
                 ));
@@ -78,7 +87,9 @@ pub(crate) async fn dry_run(global: &Global, args: &SubmissionArgs) -> Result<u8
             response.warnings
         }
         Err(Error { kind: ErrorKind::Unreachable, message, .. }) => {
-            say(&format!("note: validated locally only, not by a coordinator: {message}"));
+            print_message(&format!(
+                "note: validated locally only, not by a coordinator: {message}"
+            ));
             // A job file may be checked on a machine that does not have its code.
             let to_warning = |error: Error| v1::Warning {
                 message: error.message,
@@ -101,14 +112,14 @@ pub(crate) async fn dry_run(global: &Global, args: &SubmissionArgs) -> Result<u8
     let text = format!("{}{listing}", prepared.resolved);
     let item =
         view::submission::dry_run(&prepared.spec, bundle.as_deref().map(CodeBundle::value), text);
-    put(&item.render(format))?;
+    print_to_stdout(&item.render(format))?;
     Ok(0)
 }
 
 /// Shows when and where the scheduler would start a job, without submitting it.
 pub(crate) async fn plan(
     session: &Session,
-    global: &Global,
+    global: &GlobalArgs,
     args: &SubmissionArgs,
 ) -> Result<u8, Failure> {
     let prepared = prepare(global, args).await?;
@@ -119,10 +130,14 @@ pub(crate) async fn plan(
     report_warnings(print_notice, &prepared, bundle.as_deref(), &response.warnings, args.strict)?;
     let too_old_error =
         || Error::invalid("the coordinators cannot plan a job", "upgrade them to 0.9.0 or later");
-    session
-        .show(&view::start::plan(prepared.spec.name(), response.plan.ok_or_else(too_old_error)?))?;
+    session.print_item(&view::start::plan(
+        prepared.spec.name(),
+        response.plan.ok_or_else(too_old_error)?,
+    ))?;
     if prepared.spec.array.is_some() || prepared.spec.sweep.is_some() {
-        say("note: the start and the nodes are those of the first task; others may start later");
+        print_message(
+            "note: the start and the nodes are those of the first task; others may start later",
+        );
     }
     Ok(0)
 }
@@ -135,7 +150,7 @@ pub(crate) async fn submit(
 ) -> Result<u8, Failure> {
     let response = send(session, prepared, args.submit.strict).await?;
     print_isolation(&response);
-    session.show(&view::submission::submitted(&response))?;
+    session.print_item(&view::submission::submitted(&response))?;
     if args.wait {
         let wait_for_any = false;
         return super::wait::wait_and_warn(session, &[response.job_id], wait_for_any, None).await;
@@ -147,6 +162,6 @@ pub(crate) async fn submit(
 fn print_isolation(response: &v1::SubmitResponse) {
     let description = view::isolation::bound(response.isolation, response.cut_off_ms);
     if let Some(description) = description.filter(|_| std::io::stderr().is_terminal()) {
-        say(&format!("isolation: {description}"));
+        print_message(&format!("isolation: {description}"));
     }
 }

@@ -1,9 +1,9 @@
 //! `tensorboard`: writes the metrics of jobs to event files, and runs TensorBoard on them.
 
-use super::experiments::jobs_named;
+use super::experiments::list_experiment_jobs;
 use crate::args::TensorboardArgs;
 use crate::failure::{Failure, exit};
-use crate::output::{say, warn};
+use crate::output::{print_message, print_warnings};
 use crate::session::Session;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -20,13 +20,13 @@ use yard_proto::v1;
 use yard_sdk::metrics::MetricReader;
 use yard_sdk::select::{self, JobRef, SelectedJob, Selector};
 
-const REFRESH: Duration = Duration::from_secs(5);
-const FILE: &str = "events.out.tfevents.0.yard";
+const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
+const EVENT_FILE_NAME: &str = "events.out.tfevents.0.yard";
 /// The workspace filter that matches every workspace.
 const ALL_WORKSPACES: &str = "";
 
 /// Writes the metrics of the selected jobs to TensorBoard event files.
-struct Export<'a> {
+struct MetricsExporter<'a> {
     session: &'a Session,
     directory: &'a Path,
     /// The selected experiments. Jobs that are added to them later are exported too.
@@ -34,7 +34,7 @@ struct Export<'a> {
     /// The exported jobs with their readers, by job selector.
     jobs: BTreeMap<String, (v1::Job, MetricReader)>,
     /// The number of metric points written so far.
-    points: u64,
+    point_count: u64,
 }
 
 /// Runs `yard tensorboard`. With `--export`, only writes the event files.
@@ -50,22 +50,27 @@ pub(crate) async fn tensorboard(session: &Session, args: &TensorboardArgs) -> Re
             "name a new directory",
         ));
     }
-    let mut exporter =
-        Export { session, directory, experiments: Vec::new(), jobs: BTreeMap::new(), points: 0 };
+    let mut exporter = MetricsExporter {
+        session,
+        directory,
+        experiments: Vec::new(),
+        jobs: BTreeMap::new(),
+        point_count: 0,
+    };
     for name in &args.runs {
         exporter.select(name).await?;
     }
-    exporter.update().await?;
-    exporter.jobs.values().for_each(|(_, reader)| warn(&reader.warnings));
-    say(&format!(
+    exporter.export_new_points().await?;
+    exporter.jobs.values().for_each(|(_, reader)| print_warnings(&reader.warnings));
+    print_message(&format!(
         "exported {} of {}",
-        count(exporter.points, "value"),
+        count(exporter.point_count, "value"),
         count(exporter.jobs.len() as u64, "job")
     ));
     if args.export.is_some() {
         return Ok(0);
     }
-    let mut interrupts = super::run::interrupts()?;
+    let mut interrupts = super::run::listen_for_interrupts()?;
     let mut terminations = signal(SignalKind::terminate()).map_err(to_failure)?;
     let spawn_result = Command::new("tensorboard")
         .arg("--logdir")
@@ -84,26 +89,28 @@ pub(crate) async fn tensorboard(session: &Session, args: &TensorboardArgs) -> Re
         }
         _ = interrupts.recv() => Ok(0),
         _ = terminations.recv() => Ok(0),
-        never = exporter.follow() => match never {},
+        never = exporter.export_forever() => match never {},
     }
 }
 
-impl<'a> Export<'a> {
+impl<'a> MetricsExporter<'a> {
     /// Selects the experiment that `selector` names if there is one, and otherwise the job.
     async fn select(&mut self, selector: &'a str) -> Result<(), Failure> {
         let Selector { job, tasks, is_best } = select::parse(selector)?;
         let is_plain_name = matches!(job, JobRef::Name(_)) && tasks.is_empty() && !is_best;
-        if is_plain_name && !jobs_named(self.session, selector, ALL_WORKSPACES).await?.is_empty() {
+        if is_plain_name
+            && !list_experiment_jobs(self.session, selector, ALL_WORKSPACES).await?.is_empty()
+        {
             self.experiments.push(selector);
             return Ok(());
         }
         let selected = select::resolve_one(self.session, selector).await?;
         let job = self.session.client.job(v1::GetJobRequest { job_id: selected.job }).await?.job;
-        self.add(selected, job.unwrap_or_default());
+        self.add_job(selected, job.unwrap_or_default());
         Ok(())
     }
 
-    fn add(&mut self, selected: SelectedJob, job: v1::Job) {
+    fn add_job(&mut self, selected: SelectedJob, job: v1::Job) {
         let entry = self.jobs.entry(selected.to_string());
         entry.or_insert_with(|| {
             (job, MetricReader::new(self.session, selected, Default::default()))
@@ -111,34 +118,34 @@ impl<'a> Export<'a> {
     }
 
     /// Exports new points periodically. Repeats of the same error are printed only once.
-    async fn follow(&mut self) -> Infallible {
+    async fn export_forever(&mut self) -> Infallible {
         let mut last_problem = None;
         loop {
-            tokio::time::sleep(REFRESH).await;
+            tokio::time::sleep(REFRESH_INTERVAL).await;
             let problem = self
-                .update()
+                .export_new_points()
                 .await
                 .err()
                 .map(|failure| format!("cannot update the metrics: {}", failure.message));
-            warn(problem.iter().filter(|_| problem != last_problem));
+            print_warnings(problem.iter().filter(|_| problem != last_problem));
             last_problem = problem;
         }
     }
 
     /// Adds the new jobs of the experiments, and appends all new points to the event files.
-    async fn update(&mut self) -> Result<(), Failure> {
+    async fn export_new_points(&mut self) -> Result<(), Failure> {
         for name in self.experiments.clone() {
-            for job in jobs_named(self.session, name, ALL_WORKSPACES).await? {
-                self.add(SelectedJob { job: job.id, tasks: Vec::new() }, job);
+            for job in list_experiment_jobs(self.session, name, ALL_WORKSPACES).await? {
+                self.add_job(SelectedJob { job: job.id, tasks: Vec::new() }, job);
             }
         }
         for (job, reader) in self.jobs.values_mut().filter(|(_, reader)| !reader.is_finished()) {
             while let Some(page) = reader.next_page().await? {
                 for series in &page {
                     let hint = || format!("check that {} is writable", self.directory.display());
-                    append(self.directory, job, series)
+                    append_series(self.directory, job, series)
                         .map_err(|error| Failure::local(&error, hint()))?;
-                    self.points += series.points.len() as u64;
+                    self.point_count += series.points.len() as u64;
                 }
             }
         }
@@ -147,11 +154,12 @@ impl<'a> Export<'a> {
 }
 
 /// Appends a series to the event file of its job, or of its task in an array.
-fn append(root: &Path, job: &v1::Job, series: &v1::MetricSeries) -> io::Result<()> {
+fn append_series(root: &Path, job: &v1::Job, series: &v1::MetricSeries) -> io::Result<()> {
     let mut run_directory = root.join(format!("{}-{}", job.id, job.name.replace('/', "_")));
     run_directory.extend(job.is_array.then(|| format!("task-{}", series.task)));
     fs::create_dir_all(&run_directory)?;
-    let mut file = File::options().append(true).create(true).open(run_directory.join(FILE))?;
+    let mut file =
+        File::options().append(true).create(true).open(run_directory.join(EVENT_FILE_NAME))?;
     let mut bytes = if file.metadata()?.len() == 0 { tfevents::file_header() } else { Vec::new() };
     for point in &series.points {
         bytes.extend(tfevents::scalar_record(&series.name, point.step, point.wall_ms, point.value));

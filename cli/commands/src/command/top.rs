@@ -2,7 +2,7 @@
 
 use crate::args::TopArgs;
 use crate::failure::Failure;
-use crate::output::{put, say};
+use crate::output::{print_message, print_to_stdout};
 use crate::session::Session;
 use crate::terminal;
 use std::time::Duration;
@@ -12,9 +12,9 @@ use yard_proto::v1;
 use yard_sdk::select::resolve;
 
 /// The time between two refreshes of the table.
-const EVERY: Duration = Duration::from_secs(2);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 /// The escape sequence that clears a terminal's screen.
-pub(super) const CLEAR: &str = "\x1b[H\x1b[2J";
+pub(super) const CLEAR_SCREEN: &str = "\x1b[H\x1b[2J";
 
 /// Runs `yard top`. On a terminal, refreshes the table until Ctrl-C; otherwise prints it once.
 pub(crate) async fn top(session: &Session, args: &TopArgs) -> Result<u8, Failure> {
@@ -24,28 +24,28 @@ pub(crate) async fn top(session: &Session, args: &TopArgs) -> Result<u8, Failure
         selected_jobs.iter().map(|selected| selected.whole("top")).collect();
     let request = v1::LatestSamplesRequest { job_ids: job_ids?, all_users: args.all_users };
     let is_table = matches!(session.format, Format::Table | Format::Wide);
-    if args.once || !is_table || !terminal::is_there() {
+    if args.once || !is_table || !terminal::is_interactive() {
         let response = session.client.samples(request).await?;
-        session.list(&view::top::listing(&response.samples, args.nodes))?;
-        remarks(&response).iter().for_each(|note| say(note));
+        session.print_list(&view::top::listing(&response.samples, args.nodes))?;
+        missing_row_notes(&response).iter().for_each(|note| print_message(note));
         return Ok(0);
     }
-    let mut interrupts = super::run::interrupts()?;
+    let mut interrupts = super::run::listen_for_interrupts()?;
     loop {
         let response = session.client.samples(request.clone()).await?;
         let table = view::top::listing(&response.samples, args.nodes).render(session.format);
         let footer: String =
-            remarks(&response).into_iter().map(|note| format!("{note}\n")).collect();
-        put(&format!("{CLEAR}{table}{footer}"))?;
+            missing_row_notes(&response).into_iter().map(|note| format!("{note}\n")).collect();
+        print_to_stdout(&format!("{CLEAR_SCREEN}{table}{footer}"))?;
         tokio::select! {
-            () = tokio::time::sleep(EVERY) => {}
+            () = tokio::time::sleep(REFRESH_INTERVAL) => {}
             _ = interrupts.recv() => return Ok(0),
         }
     }
 }
 
 /// Notes about rows that are missing from the table.
-fn remarks(response: &v1::LatestSamplesResponse) -> Vec<String> {
+fn missing_row_notes(response: &v1::LatestSamplesResponse) -> Vec<String> {
     let mut notes = Vec::new();
     if !response.missing_nodes.is_empty() {
         let nodes = response.missing_nodes.join(", ");

@@ -1,8 +1,8 @@
 //! Lists and deletes unknown VMs: those that have the cluster's tag, but no record in its state.
 
-use super::scale::Progress;
+use super::scale::WaitProgress;
 use crate::failure::{Failure, exit};
-use crate::output::say;
+use crate::output::print_message;
 use crate::session::Session;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -16,7 +16,7 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(15);
 /// The time between two polls of the unknown VMs that providers have reported to the cluster.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The time between two requests that make a provider query its cloud.
-const CLOUD_INTERVAL: Duration = Duration::from_secs(3);
+const CLOUD_POLL_INTERVAL: Duration = Duration::from_secs(3);
 
 /// A VM that the cluster has no record of.
 pub(super) struct UnknownVm {
@@ -26,7 +26,7 @@ pub(super) struct UnknownVm {
 
 /// Lists all VMs of `providers`, or of every provider if that is empty. With coordinators that lack
 /// this call, returns only the unknown VMs that were reported earlier.
-pub(super) async fn list(
+pub(super) async fn list_vms(
     session: &Session,
     providers: Vec<String>,
 ) -> Result<Vec<v1::ProviderVms>, Failure> {
@@ -51,42 +51,47 @@ pub(super) async fn list(
 
 /// The VMs of a provider that no existing pool accounts for.
 #[derive(Default)]
-pub(super) struct Leftovers {
+pub(super) struct LeftoverVms {
     /// Whether at least one such VM is known to exist.
-    pub(super) exist: bool,
+    pub(super) has_vms: bool,
     /// Findings that name these VMs, or explain why the list may be incomplete.
     pub(super) findings: Vec<Finding>,
 }
 
 /// Queries a provider for its leftover VMs.
-pub(super) async fn leftovers(session: &Session, provider: &str) -> Result<Leftovers, Failure> {
-    let mut vm_lists = list(session, vec![provider.into()]).await?;
+pub(super) async fn find_leftover_vms(
+    session: &Session,
+    provider: &str,
+) -> Result<LeftoverVms, Failure> {
+    let mut vm_lists = list_vms(session, vec![provider.into()]).await?;
     // The request makes the provider recheck VMs that are on record but no longer listed by the
     // cloud. Wait for that result, and list again.
     if vm_lists.iter().any(|list| list.error.is_empty() && list.vms.iter().any(|vm| !vm.listed)) {
-        sleep(CLOUD_INTERVAL).await;
-        vm_lists = list(session, vec![provider.into()]).await?;
+        sleep(CLOUD_POLL_INTERVAL).await;
+        vm_lists = list_vms(session, vec![provider.into()]).await?;
     }
     let mut survey = Survey::default();
     survey.add_listed(&vm_lists, |vm| vm.pool.is_empty());
     let has_vms = vm_lists.iter().flat_map(|list| &list.vms).any(|vm| vm.pool.is_empty());
-    Ok(Leftovers { exist: has_vms, findings: survey.findings() })
+    Ok(LeftoverVms { has_vms, findings: survey.findings() })
 }
 
 /// Prints a warning about each leftover VM of a provider.
-pub(super) async fn warn(session: &Session, provider: &str) {
-    match leftovers(session, provider).await {
-        Ok(leftovers) => print(&leftovers.findings),
+pub(super) async fn warn_about_leftover_vms(session: &Session, provider: &str) {
+    match find_leftover_vms(session, provider).await {
+        Ok(leftovers) => print_findings(&leftovers.findings),
         Err(Failure { message, .. }) => {
-            say(&format!("warning: cannot check which VMs provider {provider} has: {message}"));
+            print_message(&format!(
+                "warning: cannot check which VMs provider {provider} has: {message}"
+            ));
         }
     }
 }
 
 /// Prints findings as warnings.
-pub(super) fn print(findings: &[Finding]) {
+pub(super) fn print_findings(findings: &[Finding]) {
     for Finding { problem, fix } in findings {
-        say(&format!("warning: {problem}\n  fix: {fix}"));
+        print_message(&format!("warning: {problem}\n  fix: {fix}"));
     }
 }
 
@@ -96,7 +101,7 @@ pub(super) fn print(findings: &[Finding]) {
 /// # Errors
 /// If the VM's name shows that the cluster did not create it.
 pub(super) async fn find(session: &Session, name: &str) -> Result<Option<UnknownVm>, Failure> {
-    let vm_lists = list(session, Vec::new()).await?;
+    let vm_lists = list_vms(session, Vec::new()).await?;
     let provider_and_vm = vm_lists.iter().find_map(|list| {
         Some((&list.provider, list.vms.iter().find(|vm| vm.unknown && vm.name == name)?))
     });
@@ -124,10 +129,12 @@ pub(super) async fn delete(session: &Session, vm: &UnknownVm) -> Result<(), Fail
     let request =
         v1::RemoveMachineRequest { machine: name.clone(), force: true, ..Default::default() };
     session.client.remove_machine(request).await?;
-    say(&format!("{name}: deleting"));
+    print_message(&format!("{name}: deleting"));
     let services = session.client.services(v1::ListServicesRequest {}).await?.services;
     if services.iter().any(|service| service.name == *provider && service.active.is_none()) {
-        say(&format!("warning: the VM runs until an instance of provider {provider} is connected"));
+        print_message(&format!(
+            "warning: the VM runs until an instance of provider {provider} is connected"
+        ));
     }
     Ok(())
 }
@@ -136,22 +143,22 @@ pub(super) async fn delete(session: &Session, vm: &UnknownVm) -> Result<(), Fail
 pub(super) async fn await_deleted(
     session: &Session,
     vm: &UnknownVm,
-    progress: &mut Progress,
+    progress: &mut WaitProgress,
 ) -> Result<(), Failure> {
     let name = &vm.name;
     let mut line = format!("{name}: waiting while it is deleting");
     let mut last_cloud_poll_at = Instant::now();
     while is_reported(session, name).await? {
-        if last_cloud_poll_at.elapsed() >= CLOUD_INTERVAL {
+        if last_cloud_poll_at.elapsed() >= CLOUD_POLL_INTERVAL {
             let mut survey = Survey::default();
-            let vm_lists = list(session, vec![vm.provider.clone()]).await?;
+            let vm_lists = list_vms(session, vec![vm.provider.clone()]).await?;
             survey.add_listed(&vm_lists, |listed_vm| listed_vm.name == *name);
             line = survey.findings().pop().map_or(line, |finding| finding.problem);
             last_cloud_poll_at = Instant::now();
         }
-        progress.pause(line.clone()).await?;
+        progress.print_and_sleep(line.clone()).await?;
     }
-    say(&format!("{name}: deleted"));
+    print_message(&format!("{name}: deleted"));
     Ok(())
 }
 

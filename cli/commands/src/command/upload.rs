@@ -2,7 +2,7 @@
 
 use crate::args::FilesPutArgs;
 use crate::failure::{Failure, exit};
-use crate::output::say;
+use crate::output::print_message;
 use crate::session::Session;
 use bytes::Bytes;
 use std::fs::File;
@@ -18,7 +18,7 @@ use yard_runtime::digest::Sha256;
 use yard_sdk::files::{Place, is_directory};
 
 /// The error code for an upload to a job that is not running.
-const WRONG_STATE: &str = "Y2004";
+const WRONG_STATE_CODE: &str = "Y2004";
 
 /// Runs `yard files put`. A file is uploaded into the destination if that is an existing directory,
 /// and otherwise under the destination's name. The contents of a directory are uploaded to the
@@ -46,64 +46,64 @@ pub(super) async fn put(session: &Session, args: &FilesPutArgs) -> Result<u8, Fa
         || (!is_source_directory && is_directory(session, &destination).await?)
     {
         (destination, source_name)
-    } else if is_top(&destination) {
+    } else if is_top_level_directory(&destination) {
         (destination, String::new())
     } else {
-        above(destination)
+        split_parent(destination)
     };
-    let mut uploader = Copy::new(session.client.write_files(directory));
+    let mut uploader = Uploader::new(session.client.write_files(directory));
     if is_source_directory {
-        uploader.directory(&source, name).await?
+        uploader.upload_directory(&source, name).await?
     } else {
-        uploader.file(&source, &name).await?
+        uploader.upload_file(&source, &name).await?
     }
-    let Copy { files: file_count, bytes: byte_count, left_out: skipped_count, .. } = uploader;
+    let Uploader { file_count, byte_count, skipped_count, .. } = uploader;
     let noun = if file_count == 1 { "file" } else { "files" };
-    say(&format!("{}: {file_count} {noun}, {}", args.to, text::bytes(byte_count)));
+    print_message(&format!("{}: {file_count} {noun}, {}", args.to, text::bytes(byte_count)));
     if skipped_count > 0 {
-        say(&format!("note: skipped symlinks and special files: {skipped_count}"));
+        print_message(&format!("note: skipped symlinks and special files: {skipped_count}"));
     }
     Ok(0)
 }
 
 /// Whether a place is a top-level directory, which always exists: a volume, an output or `scratch`.
-fn is_top(place: &v1::FilePlace) -> bool {
+fn is_top_level_directory(place: &v1::FilePlace) -> bool {
     let path = place.path.trim_matches('/');
     path.is_empty() || (place.root() == v1::FileRoot::Output && !path.contains('/'))
 }
 
 /// Splits a place into its parent directory and its file name.
-fn above(place: v1::FilePlace) -> (v1::FilePlace, String) {
+fn split_parent(place: v1::FilePlace) -> (v1::FilePlace, String) {
     let path = place.path.trim_end_matches('/').to_string();
     let (parent, name) = path.rsplit_once('/').unwrap_or(("", &path));
     (v1::FilePlace { path: parent.into(), ..place }, name.to_string())
 }
 
 /// Uploads files, and counts them.
-struct Copy {
+struct Uploader {
     writer: FileWriter,
-    files: usize,
-    bytes: u64,
+    file_count: usize,
+    byte_count: u64,
     /// The number of skipped entries: symlinks, special files, and names that are not UTF-8.
-    left_out: usize,
+    skipped_count: usize,
 }
 
-impl Copy {
-    fn new(writer: FileWriter) -> Copy {
-        Copy { writer, files: 0, bytes: 0, left_out: 0 }
+impl Uploader {
+    fn new(writer: FileWriter) -> Uploader {
+        Uploader { writer, file_count: 0, byte_count: 0, skipped_count: 0 }
     }
 
     /// Uploads the directory `source` recursively as `target`. If `target` is empty, uploads only
     /// its contents.
-    async fn directory(&mut self, source: &Path, target: String) -> Result<(), Failure> {
+    async fn upload_directory(&mut self, source: &Path, target: String) -> Result<(), Failure> {
         let mut pending_directories = vec![(source.to_path_buf(), target)];
         let mut entry_count = 0;
         while let Some((source, target)) = pending_directories.pop() {
-            let to_failure = |error: io::Error| unreadable(&source, &error);
+            let to_failure = |error: io::Error| read_failure(&source, &error);
             if !target.is_empty() {
                 let mode = source.metadata().map_err(to_failure)?.permissions().mode();
                 let result = self.writer.make_directory(&target, mode).await;
-                result.map_err(|error| refused(error, &source))?;
+                result.map_err(|error| upload_failure(error, &source))?;
             }
             let entries: io::Result<Vec<_>> = source.read_dir().map_err(to_failure)?.collect();
             let mut entries = entries.map_err(to_failure)?;
@@ -124,17 +124,17 @@ impl Copy {
                         pending_directories.push((entry.path(), target))
                     }
                     Some(target) if file_type.is_file() => {
-                        self.file(&entry.path(), &target).await?
+                        self.upload_file(&entry.path(), &target).await?
                     }
-                    Some(_) | None => self.left_out += 1,
+                    Some(_) | None => self.skipped_count += 1,
                 }
             }
         }
         Ok(())
     }
 
-    async fn file(&mut self, source: &Path, target: &str) -> Result<(), Failure> {
-        let to_failure = |error: io::Error| unreadable(source, &error);
+    async fn upload_file(&mut self, source: &Path, target: &str) -> Result<(), Failure> {
+        let to_failure = |error: io::Error| read_failure(source, &error);
         let file = File::open(source).map_err(to_failure)?;
         let metadata = file.metadata().map_err(to_failure)?;
         let mode = metadata.permissions().mode();
@@ -146,18 +146,18 @@ impl Copy {
             size_bytes = offset + read_len as u64;
             Ok(Bytes::from(chunk))
         };
-        let upload_id = id_of(source, &metadata);
+        let upload_id = file_version_id(source, &metadata);
         let result = self.writer.write((target, mode), upload_id, &mut read_chunk).await;
-        result.map_err(|error| refused(error, source))?;
-        self.files += 1;
-        self.bytes += size_bytes;
+        result.map_err(|error| upload_failure(error, source))?;
+        self.file_count += 1;
+        self.byte_count += size_bytes;
         Ok(())
     }
 }
 
 /// Identifies the current version of a file, so that an upload resumes only if the file is
 /// unchanged.
-fn id_of(path: &Path, metadata: &std::fs::Metadata) -> [u8; 16] {
+fn file_version_id(path: &Path, metadata: &std::fs::Metadata) -> [u8; 16] {
     let mut hasher = Sha256::default();
     hasher.update(path.as_os_str().as_bytes());
     for attribute in [metadata.len().cast_signed(), metadata.mtime(), metadata.mtime_nsec()] {
@@ -169,20 +169,20 @@ fn id_of(path: &Path, metadata: &std::fs::Metadata) -> [u8; 16] {
     id
 }
 
-fn refused(error: WriteError, source: &Path) -> Failure {
+fn upload_failure(error: WriteError, source: &Path) -> Failure {
     match error {
         WriteError::Client(error) => {
             let mut failure = Failure::from(error);
-            if failure.code.as_deref() == Some(WRONG_STATE) && failure.hint.is_empty() {
+            if failure.code.as_deref() == Some(WRONG_STATE_CODE) && failure.hint.is_empty() {
                 failure.hint = "upload to a running job, or to a volume".into();
             }
             failure
         }
-        WriteError::Source(error) => unreadable(source, &error),
+        WriteError::Source(error) => read_failure(source, &error),
     }
 }
 
-fn unreadable(path: &Path, error: &io::Error) -> Failure {
+fn read_failure(path: &Path, error: &io::Error) -> Failure {
     Failure::new(exit::REFUSED, format!("cannot read {}: {error}", path.display()), "")
 }
 
@@ -191,7 +191,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_that_is_always_there_gets_what_is_in_another() {
+    fn roots_and_whole_outputs_are_top_level_directories() {
         let scratch = v1::FileRoot::Temp;
         let output = v1::FileRoot::Output;
         for (root, path, expected) in [
@@ -204,7 +204,7 @@ mod tests {
             let root = root.into();
             let path = path.into();
             let place = v1::FilePlace { root, path, ..v1::FilePlace::default() };
-            assert_eq!(is_top(&place), expected, "{place:?}");
+            assert_eq!(is_top_level_directory(&place), expected, "{place:?}");
         }
     }
 }

@@ -1,10 +1,10 @@
 //! `yard user`: users and their roles.
 
-use super::{credentials, limits, owned_jobs};
-use crate::args::{LimitArgs, RoleName, UserArgs, UserCommand};
-use crate::command::admin::show_one;
+use super::{credentials, owned_jobs, quotas};
+use crate::args::{QuotaArgs, RoleName, UserArgs, UserCommand};
+use crate::command::queues_and_workspaces::show_with_quotas;
 use crate::failure::{Failure, exit};
-use crate::output::say;
+use crate::output::print_message;
 use crate::session::{Session, all_pages};
 use yard_client::Client;
 use yard_present::view::access;
@@ -20,20 +20,20 @@ pub(crate) async fn user(session: &Session, command: &UserCommand) -> Result<u8,
         UserCommand::Show { user } => show(session, user.as_deref()).await?,
         UserCommand::Add(args) => add(session, args).await?,
         UserCommand::Set { user, limits } => set(session, user, limits).await?,
-        UserCommand::Disable { user } => disable(session, user, /* disabled */ true).await?,
-        UserCommand::Enable { user } => disable(session, user, /* disabled */ false).await?,
+        UserCommand::Disable { user } => set_disabled(session, user, /* disabled */ true).await?,
+        UserCommand::Enable { user } => set_disabled(session, user, /* disabled */ false).await?,
         UserCommand::Credential(args) => credentials::create(session, args).await?,
         UserCommand::Revoke { user, credential: Some(file) } => {
-            credentials::revoke(session, &get(session, user).await?, file).await?;
+            credentials::revoke(session, &get_user(session, user).await?, file).await?;
         }
         UserCommand::Revoke { user, credential: None } => {
             let request = v1::RevokeRequest { user: user.clone(), ..Default::default() };
             session.client.revoke(request).await?;
-            say(&format!(
+            print_message(&format!(
                 "credentials of {user} revoked; create a new login token with `yard user \
                  invite {user}`"
             ));
-            owned_jobs::note_unaffected(session, user).await;
+            owned_jobs::note_unaffected_jobs(session, user).await;
         }
         UserCommand::Sso(args) => super::sso::run(session, args).await?,
         UserCommand::Invite { user, life: lifetime } => {
@@ -56,16 +56,16 @@ pub(super) fn print_token(
     expires_wall_ms: u64,
 ) -> Result<(), Failure> {
     let token_text = token.unwrap_or_default().text;
-    session.show(&view::admin::token(&token_text, expires_wall_ms))?;
+    session.print_item(&view::admin::token(&token_text, expires_wall_ms))?;
     let expiry = text::moment(expires_wall_ms);
-    say(&format!(
+    print_message(&format!(
         "note: the token can be used once, expires at {expiry}, and cannot be shown again"
     ));
     Ok(())
 }
 
 /// Lists all users, in the order of their ids.
-pub(super) async fn all(client: &Client) -> Result<Vec<v1::User>, Failure> {
+pub(super) async fn list_users(client: &Client) -> Result<Vec<v1::User>, Failure> {
     let Rows { rows: users, .. } = all_pages(|page| async move {
         let response = client.users(v1::ListUsersRequest { page: Some(page) }).await?;
         Ok((response.users, response.page))
@@ -75,14 +75,14 @@ pub(super) async fn all(client: &Client) -> Result<Vec<v1::User>, Failure> {
 }
 
 async fn ls(session: &Session) -> Result<(), Failure> {
-    session.list(&view::admin::users(&all(&session.client).await?))
+    session.print_list(&view::admin::users(&list_users(&session.client).await?))
 }
 
 /// Fetches a user by name.
-pub(super) async fn get(session: &Session, name: &str) -> Result<v1::User, Failure> {
+pub(super) async fn get_user(session: &Session, name: &str) -> Result<v1::User, Failure> {
     let result = session.client.user(v1::GetUserRequest { user: name.to_string() }).await;
     let response = result.map_err(|error| match Failure::from(error) {
-        failure if failure.exit == exit::NOT_FOUND => {
+        failure if failure.exit_code == exit::NOT_FOUND => {
             let hint = "check the name with `yard user ls`; only cluster-wide operators and admins \
                         can see or change other users";
             Failure { hint: hint.into(), ..failure }
@@ -94,12 +94,12 @@ pub(super) async fn get(session: &Session, name: &str) -> Result<v1::User, Failu
 
 async fn show(session: &Session, name: Option<&str>) -> Result<(), Failure> {
     let user = match name {
-        Some(name) => get(session, name).await?,
+        Some(name) => get_user(session, name).await?,
         None => session.client.who_am_i(v1::WhoAmIRequest {}).await?.user.unwrap_or_default(),
     };
     let quotas = view::quota::details(user.limit.as_ref(), user.held.as_ref());
     let details = view::sso::details(&user) + &quotas;
-    show_one(session, view::admin::users(std::slice::from_ref(&user)), &details)
+    show_with_quotas(session, view::admin::users(std::slice::from_ref(&user)), &details)
 }
 
 async fn add(session: &Session, args: &UserArgs) -> Result<(), Failure> {
@@ -107,47 +107,49 @@ async fn add(session: &Session, args: &UserArgs) -> Result<(), Failure> {
     let request = v1::AddUserRequest {
         user: name.clone(),
         unix_login: args.unix.clone().unwrap_or_default(),
-        grants: with_role(&[], &scopes(args), args.role.unwrap_or(RoleName::User)),
+        grants: grants_with_role(&[], &role_scopes(args), args.role.unwrap_or(RoleName::User)),
         ..v1::AddUserRequest::default()
     };
     session.client.add_user(request.clone()).await?;
-    say(&format!("user {name} added; create a login token with `yard user invite {name}`"));
-    say(&access::roles_line(name, &request.grants));
+    print_message(&format!(
+        "user {name} added; create a login token with `yard user invite {name}`"
+    ));
+    print_message(&access::roles_line(name, &request.grants));
     if args.workspace.is_empty() && args.role.is_none() {
-        say(&format!(
+        print_message(&format!(
             "note: to restrict {name} to one workspace: yard user set {name} --role none; yard \
              user set {name} --workspace NAME --role user"
         ));
     }
-    warn_about_account(session, name).await;
+    warn_about_unix_account(session, name).await;
     Ok(())
 }
 
-async fn set(session: &Session, args: &UserArgs, limits: &LimitArgs) -> Result<(), Failure> {
+async fn set(session: &Session, args: &UserArgs, limits: &QuotaArgs) -> Result<(), Failure> {
     let name = &args.user;
-    let scopes = scopes(args);
+    let scopes = role_scopes(args);
     if !args.workspace.is_empty() && args.role.is_none() {
         let fix = "add --role ROLE, or --role none; --unix and quotas apply in all workspaces";
         return Err(Failure::usage("--workspace needs --role", fix));
     }
     let changes_access = args.unix.is_some() || args.role.is_some();
-    if !changes_access && !limits::is_named(limits) {
+    if !changes_access && !quotas::has_quota_flag(limits) {
         let fix = "give --role, --unix, or a quota such as --jobs-max";
         return Err(Failure::usage("nothing to change", fix));
     }
-    let user_before = get(session, name).await?;
+    let user_before = get_user(session, name).await?;
     if args.role == Some(RoleName::None) {
-        check_removal(&user_before, &scopes)?;
+        check_role_removal(&user_before, &scopes)?;
     }
     // Operators may change quotas, but only admins may change roles and Unix accounts. So skip that
     // call if it is not needed.
     if changes_access {
         set_access(session, args, &user_before).await?;
     } else {
-        say(&access::roles_line(name, &user_before.grants));
+        print_message(&access::roles_line(name, &user_before.grants));
     }
-    limits::change(session, What::Owner(name.clone()), user_before.limit, limits).await?;
-    say(&format!("user {name} updated"));
+    quotas::update_quota(session, What::Owner(name.clone()), user_before.limit, limits).await?;
+    print_message(&format!("user {name} updated"));
     Ok(())
 }
 
@@ -158,9 +160,9 @@ async fn set_access(
     user_before: &v1::User,
 ) -> Result<(), Failure> {
     let name = &args.user;
-    let scopes = scopes(args);
+    let scopes = role_scopes(args);
     let grants = match args.role {
-        Some(role) => with_role(&user_before.grants, &scopes, role),
+        Some(role) => grants_with_role(&user_before.grants, &scopes, role),
         None => user_before.grants.clone(),
     };
     let request = v1::SetUserRequest {
@@ -170,24 +172,28 @@ async fn set_access(
         ..v1::SetUserRequest::default()
     };
     session.client.set_user(request).await?;
-    say(&access::roles_line(name, &grants));
+    print_message(&access::roles_line(name, &grants));
     if args.role.is_some() {
         for warning in access::warnings(name, &user_before.grants, &grants, &scopes) {
-            say(&format!("warning: {warning}"));
+            print_message(&format!("warning: {warning}"));
         }
         owned_jobs::hold_and_report(session, name, &grants).await?;
     }
-    warn_about_account(session, name).await;
+    warn_about_unix_account(session, name).await;
     Ok(())
 }
 
 /// The workspaces that `--role` applies to. The empty name stands for the whole cluster.
-fn scopes(args: &UserArgs) -> Vec<String> {
+fn role_scopes(args: &UserArgs) -> Vec<String> {
     if args.workspace.is_empty() { vec![String::new()] } else { args.workspace.clone() }
 }
 
 /// Replaces the role in each of `scopes` by `role`. [`RoleName::None`] removes it.
-fn with_role(current_grants: &[v1::Grant], scopes: &[String], role: RoleName) -> Vec<v1::Grant> {
+fn grants_with_role(
+    current_grants: &[v1::Grant],
+    scopes: &[String],
+    role: RoleName,
+) -> Vec<v1::Grant> {
     let role = match role {
         RoleName::Viewer => Some(v1::Role::Viewer),
         RoleName::User => Some(v1::Role::User),
@@ -207,7 +213,7 @@ fn with_role(current_grants: &[v1::Grant], scopes: &[String], role: RoleName) ->
 }
 
 /// Rejects the removal of a role that the user does not have: another role was probably meant.
-fn check_removal(user: &v1::User, scopes: &[String]) -> Result<(), Failure> {
+fn check_role_removal(user: &v1::User, scopes: &[String]) -> Result<(), Failure> {
     let has_role_in = |scope: &&String| user.grants.iter().any(|grant| grant.workspace == **scope);
     let missing_role = match scopes.iter().find(|scope| !has_role_in(scope)).map(String::as_str) {
         None => return Ok(()),
@@ -225,28 +231,30 @@ fn check_removal(user: &v1::User, scopes: &[String]) -> Result<(), Failure> {
 }
 
 /// Warns if a user has no Unix account, or shares it with another user.
-async fn warn_about_account(session: &Session, name: &str) {
+async fn warn_about_unix_account(session: &Session, name: &str) {
     // Ignore errors: the change has succeeded, even if the caller may no longer list users.
-    let users = all(&session.client).await.unwrap_or_default();
+    let users = list_users(&session.client).await.unwrap_or_default();
     let Some(user) = users.iter().find(|user| user.name == name) else { return };
     let missing_account_warning = access::missing_account_warning(user);
     if let Some(warning) =
         missing_account_warning.or_else(|| access::shared_account_warning(user, &users))
     {
-        say(&format!("warning: {warning}"));
+        print_message(&format!("warning: {warning}"));
     }
 }
 
-async fn disable(session: &Session, name: &str, disabled: bool) -> Result<(), Failure> {
+async fn set_disabled(session: &Session, name: &str, disabled: bool) -> Result<(), Failure> {
     let request = v1::DisableUserRequest { user: name.to_string(), disabled, ..Default::default() };
     session.client.disable_user(request).await?;
     if disabled {
-        say(&format!("user {name} disabled"));
+        print_message(&format!("user {name} disabled"));
         return owned_jobs::hold_and_report(session, name, &[]).await;
     }
-    say(&format!("user {name} enabled; create a login token with `yard user invite {name}`"));
-    say(&access::roles_line(name, &get(session, name).await?.grants));
-    owned_jobs::note_held(session, name).await;
+    print_message(&format!(
+        "user {name} enabled; create a login token with `yard user invite {name}`"
+    ));
+    print_message(&access::roles_line(name, &get_user(session, name).await?.grants));
+    owned_jobs::note_held_jobs(session, name).await;
     Ok(())
 }
 
@@ -264,7 +272,7 @@ mod tests {
         let team_admin = grant("team", v1::Role::Admin);
         let current_grants = [cluster_wide_user.clone(), team_admin.clone()];
         let after_setting = |scopes: &[&str], role| {
-            with_role(
+            grants_with_role(
                 &current_grants,
                 &scopes.iter().map(ToString::to_string).collect::<Vec<_>>(),
                 role,

@@ -27,29 +27,29 @@ pub(crate) async fn wait_and_warn(
     wait_for_any: bool,
     timeout: Option<Duration>,
 ) -> Result<u8, Failure> {
-    let Some(finished_jobs) = ended_within(session, job_ids, wait_for_any, timeout).await? else {
+    let Some(finished_jobs) = wait_for_jobs(session, job_ids, wait_for_any, timeout).await? else {
         return Ok(exit::TIMED_OUT);
     };
     let has_several_jobs = job_ids.len() > 1;
     job_warnings::print(session, &finished_jobs, has_several_jobs).await;
-    Ok(verdict(finished_jobs.iter().map(exit_code), wait_for_any))
+    Ok(combined_exit_code(finished_jobs.iter().map(exit_code), wait_for_any))
 }
 
 /// Like [`wait_and_warn`], but prints no warnings.
-pub(crate) async fn until_ended(
+pub(crate) async fn wait_for_exit_code(
     session: &Session,
     job_ids: &[u64],
     wait_for_any: bool,
     timeout: Option<Duration>,
 ) -> Result<u8, Failure> {
-    let finished_jobs = ended_within(session, job_ids, wait_for_any, timeout).await?;
+    let finished_jobs = wait_for_jobs(session, job_ids, wait_for_any, timeout).await?;
     Ok(finished_jobs.map_or(exit::TIMED_OUT, |finished_jobs| {
-        verdict(finished_jobs.iter().map(exit_code), wait_for_any)
+        combined_exit_code(finished_jobs.iter().map(exit_code), wait_for_any)
     }))
 }
 
 /// Waits for the jobs, and returns those that have finished; `None` if `timeout` expired first.
-async fn ended_within(
+async fn wait_for_jobs(
     session: &Session,
     job_ids: &[u64],
     wait_for_any: bool,
@@ -65,7 +65,7 @@ async fn ended_within(
 
 /// Combines the exit codes of finished jobs, given in the order of the command line. Returns the
 /// first nonzero code, or with `wait_for_any` the first code.
-fn verdict(codes: impl IntoIterator<Item = u8>, wait_for_any: bool) -> u8 {
+fn combined_exit_code(codes: impl IntoIterator<Item = u8>, wait_for_any: bool) -> u8 {
     codes.into_iter().find(|code| wait_for_any || *code != 0).unwrap_or(0)
 }
 
@@ -74,12 +74,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_failure_in_order_decides() {
+    fn first_failure_in_order_is_the_exit_code() {
         let wait_for_any = false;
-        assert_eq!(verdict([0, 9, 7], wait_for_any), 9);
-        assert_eq!(verdict([0], wait_for_any), 0);
+        assert_eq!(combined_exit_code([0, 9, 7], wait_for_any), 9);
+        assert_eq!(combined_exit_code([0], wait_for_any), 0);
         let wait_for_any = true;
-        assert_eq!(verdict([7], wait_for_any), 7);
-        assert_eq!(verdict([0, 7], wait_for_any), 0);
+        assert_eq!(combined_exit_code([7], wait_for_any), 7);
+        assert_eq!(combined_exit_code([0, 7], wait_for_any), 0);
     }
 }

@@ -49,7 +49,7 @@ impl From<&v1::StatusResponse> for Cluster {
     fn from(status: &v1::StatusResponse) -> Self {
         let counts = status.counts.unwrap_or_default();
         Self {
-            cluster_id: view::cluster::id(status),
+            cluster_id: view::cluster::cluster_id_hex(status),
             incarnation: status.incarnation,
             leader: status.leader.as_ref().map(|leader| leader.member_id),
             term: status.leader.as_ref().map(|leader| leader.term),
@@ -163,22 +163,23 @@ impl Replication {
         let convert_storage = |storage: &v1::MemberStorage| {
             let member = members.iter().find(|member| member.id == storage.member_id);
             let data_blocking_vote =
-                member.and_then(|member| view::replication::blocks_vote(member, storage));
+                member.and_then(|member| view::replication::data_blocking_vote(member, storage));
             CoordinatorStorage {
                 id: storage.member_id,
                 listed: storage.unreachable.is_empty() && !storage.is_partly_listed,
-                lacks_required: affected(storage.lacks_required.as_ref()),
+                lacks_required: affected_data_or_empty(storage.lacks_required.as_ref()),
                 vote_blocked: data_blocking_vote.is_some(),
                 problems: storage.problems.clone(),
             }
         };
         // For each kind of data: its lost, its unavailable and its under-replicated items.
-        let mut problem_groups = status.kinds.iter().flat_map(view::replication::states);
+        let mut problem_groups =
+            status.kinds.iter().flat_map(view::replication::affected_data_by_state);
         Self {
             healthy: problem_groups.all(|(_, data)| data.is_none_or(|data| data.items == 0)),
             kinds: status.kinds.iter().map(|kind| (kind.name.clone(), kind.into())).collect(),
             members: status.members.iter().map(convert_storage).collect(),
-            uncopied: affected(status.uncopied.as_ref()),
+            uncopied: affected_data_or_empty(status.uncopied.as_ref()),
         }
     }
 }
@@ -200,9 +201,9 @@ impl From<&v1::StoredKind> for StoredData {
     fn from(kind: &v1::StoredKind) -> Self {
         Self {
             items: kind.items,
-            lost: affected(kind.lost.as_ref()),
-            unavailable: affected(kind.unavailable.as_ref()),
-            under_replicated: affected(kind.under_replicated.as_ref()),
+            lost: affected_data_or_empty(kind.lost.as_ref()),
+            unavailable: affected_data_or_empty(kind.unavailable.as_ref()),
+            under_replicated: affected_data_or_empty(kind.under_replicated.as_ref()),
         }
     }
 }
@@ -250,7 +251,7 @@ impl From<&v1::AffectedData> for AffectedData {
 }
 
 /// Converts the message. If it is absent, all counts are 0.
-fn affected(data: Option<&v1::AffectedData>) -> AffectedData {
+fn affected_data_or_empty(data: Option<&v1::AffectedData>) -> AffectedData {
     AffectedData::from(&data.cloned().unwrap_or_default())
 }
 
@@ -279,7 +280,7 @@ pub struct Service {
 
 impl From<&v1::Service> for Service {
     fn from(service: &v1::Service) -> Self {
-        let (state, _tone) = view::service::state(service);
+        let (state, _tone) = view::service::state_and_tone(service);
         Self {
             name: service.name.clone(),
             service_kind: view::service::kind_name(service),

@@ -1,6 +1,6 @@
 //! Events, audit records, usage and experiments.
 
-use super::{Stamp, nonempty};
+use super::{Stamp, none_if_empty};
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -46,7 +46,7 @@ impl From<&v1::AuditRecord> for AuditRecord {
             action: record.action.clone(),
             object: record.object.clone(),
             detail: record.detail.clone(),
-            error: nonempty(&record.error),
+            error: none_if_empty(&record.error),
         }
     }
 }

@@ -1,6 +1,6 @@
 //! A job with its spec, timeline and outputs, and the files in those outputs.
 
-use super::{Attempt, Job, LatestMetrics, SearchSummary, Stamp, all, nonempty};
+use super::{Attempt, Job, LatestMetrics, SearchSummary, Stamp, all, none_if_empty};
 use crate::view;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -60,12 +60,12 @@ impl JobDetails {
             warnings: warnings.to_vec(),
             spec: serde_json::from_str(&response.spec).unwrap_or_default(),
             code: response.code.as_ref().map(Code::from),
-            outputs: JobOutput::of_job(&job, &response.spec, output_list),
+            outputs: JobOutput::from_job(&job, &response.spec, output_list),
             undeclared_files: all(&output_list.undeclared),
-            timeline: view::timeline::entries(&job, attempts),
-            attempts: all(view::timeline::latest(attempts)),
+            timeline: view::timeline::json_entries(&job, attempts),
+            attempts: all(view::timeline::shown_attempts(attempts)),
             search: response.search.as_ref().map(SearchSummary::from),
-            batch: BatchProgress::of_job(response),
+            batch: BatchProgress::from_response(response),
             utilization: None,
         }
     }
@@ -87,7 +87,7 @@ pub struct Code {
 impl From<&v1::CodeRef> for Code {
     fn from(code: &v1::CodeRef) -> Self {
         Self {
-            hash: view::job::hash(code),
+            hash: view::job::code_hash_hex(code),
             files: code.files,
             bytes: code.bytes,
             revision: code.revision.clone(),
@@ -164,7 +164,7 @@ impl From<&v1::JobOutput> for JobOutput {
 impl JobOutput {
     /// The outputs of the job's last attempt. Empty for an array, and for a job that declares no
     /// stored output.
-    pub(crate) fn of_job(
+    pub(crate) fn from_job(
         job: &v1::Job,
         spec_json: &str,
         output_list: &v1::ListOutputsResponse,
@@ -231,7 +231,7 @@ impl From<&v1::FileEntry> for File {
             size_bytes: entry.size_bytes,
             modified_wall_ms: entry.modified_wall_ms,
             executable: entry.executable,
-            link_target: nonempty(&entry.link_target),
+            link_target: none_if_empty(&entry.link_target),
         }
     }
 }
@@ -255,7 +255,7 @@ pub struct BatchProgress {
 
 impl BatchProgress {
     /// The job's progress; `None` unless it is a batch scoring job.
-    fn of_job(response: &v1::GetJobResponse) -> Option<Self> {
+    fn from_response(response: &v1::GetJobResponse) -> Option<Self> {
         let batch = response.batch.filter(|_| response.search.is_none())?;
         Some(Self {
             items: (batch.items > 0).then_some(batch.items),

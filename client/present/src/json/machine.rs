@@ -1,6 +1,6 @@
 //! The machines of managed pools, their costs, and budgets.
 
-use super::{all, nonempty};
+use super::{all, none_if_empty};
 use crate::text;
 use crate::view;
 use schemars::JsonSchema;
@@ -188,7 +188,7 @@ pub struct MachineErrorWithLog {
 
 impl From<&v1::MachineError> for MachineErrorWithLog {
     fn from(error: &v1::MachineError) -> Self {
-        Self { error: error.into(), boot_log: nonempty(&error.boot_log) }
+        Self { error: error.into(), boot_log: none_if_empty(&error.boot_log) }
     }
 }
 
@@ -249,8 +249,8 @@ impl From<&v1::BudgetKey> for BudgetScope {
     fn from(key: &v1::BudgetKey) -> Self {
         Self {
             period: view::budget::period_name(key.period()),
-            pool: nonempty(&key.pool),
-            workspace: nonempty(&key.workspace),
+            pool: none_if_empty(&key.pool),
+            workspace: none_if_empty(&key.workspace),
         }
     }
 }
@@ -285,7 +285,7 @@ impl From<&v1::Budget> for Budget {
             limit_micros: settings.limit_micros,
             warn_percent: settings.warn_percent,
             stops_jobs: settings.stops_jobs,
-            webhook: nonempty(&settings.webhook),
+            webhook: none_if_empty(&settings.webhook),
             state: text::budget_level(budget.level),
             spent: budget.spent.as_ref().map(MachineTime::from),
             period_end_wall_ms: budget.period_end_wall_ms,

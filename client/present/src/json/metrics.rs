@@ -21,7 +21,7 @@ impl From<f64> for MetricValue {
         if value.is_finite() {
             Self::Finite(value)
         } else {
-            Self::NotFinite(view::metrics::exact(value))
+            Self::NotFinite(view::metrics::format_exact(value))
         }
     }
 }

@@ -17,7 +17,7 @@ mod machine;
 mod managed_pool;
 mod metrics;
 mod node;
-mod node_facts;
+mod node_inventory;
 mod pool;
 mod queue;
 mod volume;
@@ -33,7 +33,7 @@ pub use machine::*;
 pub use managed_pool::*;
 pub use metrics::*;
 pub use node::*;
-pub use node_facts::*;
+pub use node_inventory::*;
 pub use pool::*;
 pub use queue::*;
 pub use volume::*;
@@ -50,7 +50,7 @@ pub fn to_value(object: impl Serialize) -> Value {
 }
 
 /// Serializes `extra_fields`, and adds its keys to the JSON `object`.
-pub(crate) fn extend(object: &mut Value, extra_fields: impl Serialize) {
+pub(crate) fn add_fields(object: &mut Value, extra_fields: impl Serialize) {
     if let Value::Object(fields) = to_value(extra_fields) {
         for (key, value) in fields {
             object[key] = value;
@@ -64,7 +64,7 @@ pub fn all<M, T: From<M>>(messages: impl IntoIterator<Item = M>) -> Vec<T> {
 }
 
 /// Maps an empty string, which in protobuf means an absent value, to `None`.
-fn nonempty(text: &str) -> Option<String> {
+fn none_if_empty(text: &str) -> Option<String> {
     (!text.is_empty()).then(|| text.to_string())
 }
 

@@ -1,6 +1,6 @@
 //! Queues, workspaces, users, their quotas, and scheduler settings.
 
-use super::{Amounts, all, nonempty};
+use super::{Amounts, all, none_if_empty};
 use crate::text;
 use crate::view;
 use schemars::JsonSchema;
@@ -102,7 +102,7 @@ pub struct QueuePolicy {
 impl From<&v1::QueuePolicy> for QueuePolicy {
     fn from(policy: &v1::QueuePolicy) -> Self {
         Self {
-            backfill: view::scheduling::backfill(policy),
+            backfill: view::scheduling::backfill_name(policy),
             backfill_depth: policy.backfill_depth,
             fair_share: policy.fair_share,
             aging_ms: policy.aging_ms,
@@ -312,7 +312,7 @@ impl From<&v1::FairShare> for FairShare {
     fn from(share: &v1::FairShare) -> Self {
         Self {
             workspace: share.workspace.clone(),
-            user: nonempty(&share.user),
+            user: none_if_empty(&share.user),
             weight: share.user.is_empty().then_some(share.weight),
             guaranteed_gpus: share.guaranteed_gpu_parts as f64 / f64::from(GPU_PARTS),
             guaranteed_cpus: share.guaranteed_cpu_milli as f64 / MILLI_PER_UNIT,

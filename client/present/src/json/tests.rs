@@ -44,7 +44,7 @@ fn type_name(schema: &Value) -> String {
 
 /// Lists the current keys in the format of `released_keys.txt`: a line per type, with its keys as
 /// `key:type`. A `?` marks a key that may be absent.
-fn keys() -> String {
+fn current_key_listing() -> String {
     let mut text = String::new();
     for (name, schema) in schemas() {
         text += &name;
@@ -64,7 +64,7 @@ fn keys() -> String {
 fn released_keys_keep_their_names_and_types() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/src/json/released_keys.txt");
     let released_listing = std::fs::read_to_string(path).unwrap();
-    let current_listing = keys();
+    let current_listing = current_key_listing();
     for released_line in released_listing.lines() {
         let name = released_line.split(' ').next().unwrap();
         let current_line =
@@ -85,7 +85,7 @@ fn released_keys_keep_their_names_and_types() {
 }
 
 #[test]
-fn a_setup_script_that_is_hidden_has_no_keys() {
+fn hidden_setup_script_adds_no_keys() {
     let setup = v1::PoolSetup { revision: 2, ..Default::default() };
     let text = to_value(PoolSetup::from(&setup)).to_string();
     assert_eq!(text, r#"{"nodes_done":0,"nodes_due":0,"nodes_failed":0,"revision":2}"#);

@@ -89,7 +89,7 @@ pub struct FileServer {
 
 impl From<&v1::FileServer> for FileServer {
     fn from(server: &v1::FileServer) -> Self {
-        let (state, _tone) = view::file_servers::state(server);
+        let (state, _tone) = view::file_servers::state_name_and_tone(server);
         Self {
             name: server.name.clone(),
             workspace: server.workspace.clone(),

@@ -42,8 +42,8 @@ pub fn choose_workspace(grants: &[Grant]) -> String {
 /// The line that lists all roles of a user.
 pub fn roles_line(user: &str, grants: &[Grant]) -> String {
     let describe_grant = |grant: &Grant| match grant.workspace.as_str() {
-        "" => format!("{} in all workspaces (cluster-wide)", name_of(grant.role())),
-        workspace => format!("{} in workspace {workspace}", name_of(grant.role())),
+        "" => format!("{} in all workspaces (cluster-wide)", role_name(grant.role())),
+        workspace => format!("{} in workspace {workspace}", role_name(grant.role())),
     };
     let roles: Vec<String> = grants.iter().map(describe_grant).collect();
     format!("roles of {user}: {}", if roles.is_empty() { "none".into() } else { roles.join(", ") })
@@ -62,12 +62,12 @@ pub fn warnings(
     let old_cluster_role = role_in(old_grants, "");
     let cluster_role = role_in(new_grants, "");
     let remove_command = format!("yard user set {user} --role none");
-    let role = name_of(cluster_role);
+    let role = role_name(cluster_role);
     if cluster_role > old_cluster_role {
         let old_role_name = if old_cluster_role == Role::Unspecified {
             "none".into()
         } else {
-            name_of(old_cluster_role)
+            role_name(old_cluster_role)
         };
         lines.push(format!(
             "this widens access: {user} is now {role} in all workspaces; to undo it: yard user set \
@@ -91,7 +91,7 @@ pub fn warnings(
         // remaining roles need no warning then.
         if cluster_role != Role::Unspecified {
             for grant in new_grants.iter().filter(|grant| grant.role() > cluster_role) {
-                let role = name_of(grant.role());
+                let role = role_name(grant.role());
                 let workspace = &grant.workspace;
                 lines.push(format!(
                     "{user} is still {role} in workspace {workspace}; to remove that role: \
@@ -172,7 +172,7 @@ pub fn listed(mut items: impl Iterator<Item = impl ToString>) -> String {
     }
 }
 
-fn name_of(role: Role) -> String {
+fn role_name(role: Role) -> String {
     text::role(role.into()).to_lowercase()
 }
 
@@ -181,7 +181,7 @@ mod tests {
     use super::*;
 
     /// Parses roles such as `user admin@vision`.
-    fn grants(text: &str) -> Vec<Grant> {
+    fn parse_grants(text: &str) -> Vec<Grant> {
         let parse_grant = |text: &str| {
             let (role, workspace) = text.split_once('@').unwrap_or((text, ""));
             let role = Role::from_str_name(&format!("ROLE_{}", role.to_uppercase())).unwrap();
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn the_default_workspace_is_the_only_one_that_makes_sense() {
+    fn default_workspace_is_default_or_the_only_usable_one() {
         for (roles, expected) in [
             ("user", Some("default")),
             ("viewer", Some("default")),
@@ -204,12 +204,12 @@ mod tests {
             ("user@speech user@vision", None),
             ("", None),
         ] {
-            assert_eq!(default_workspace(&grants(roles)), expected, "{roles}");
+            assert_eq!(default_workspace(&parse_grants(roles)), expected, "{roles}");
         }
     }
 
     #[test]
-    fn surprising_changes_of_roles_get_a_warning() {
+    fn surprising_role_changes_get_a_warning() {
         for (old_roles, new_roles, changed_workspace, expected_parts) in [
             ("", "user", "", &["widens"][..]),
             ("", "user@speech", "speech", &[]),
@@ -223,8 +223,8 @@ mod tests {
         ] {
             let lines = warnings(
                 "cat",
-                &grants(old_roles),
-                &grants(new_roles),
+                &parse_grants(old_roles),
+                &parse_grants(new_roles),
                 &[changed_workspace.into()],
             );
             assert_eq!(lines.len(), expected_parts.len(), "{old_roles} to {new_roles}: {lines:?}");
@@ -238,7 +238,8 @@ mod tests {
     #[test]
     fn a_user_who_can_submit_needs_a_unix_account() {
         let has_warning = |login: &str, roles: &str| {
-            let user = User { unix_login: login.into(), grants: grants(roles), ..User::default() };
+            let user =
+                User { unix_login: login.into(), grants: parse_grants(roles), ..User::default() };
             missing_account_warning(&user).is_some()
         };
         assert!(has_warning("", "user@vision"));
@@ -250,7 +251,7 @@ mod tests {
         let user = |name: &str, login: &str, roles: &str| User {
             name: name.into(),
             unix_login: login.into(),
-            grants: grants(roles),
+            grants: parse_grants(roles),
             ..User::default()
         };
         let ann = user("ann", "lab", "user@vision");

@@ -8,11 +8,11 @@ use crate::text::{self, NONE};
 use serde_json::Value;
 use yard_proto::v1;
 
-fn yes(flag: bool) -> String {
+fn yes_or_no(flag: bool) -> String {
     if flag { "yes".into() } else { "no".into() }
 }
 
-fn limit_ms(time_limit_ms: Option<u64>) -> String {
+fn time_limit_cell(time_limit_ms: Option<u64>) -> String {
     time_limit_ms.map_or(NONE.into(), text::duration)
 }
 
@@ -40,12 +40,12 @@ pub fn queues(queues: &[v1::Queue]) -> Listing {
             cells: vec![
                 queue.name.clone(),
                 settings.priority.to_string(),
-                yes(settings.accepts),
-                yes(settings.starts),
+                yes_or_no(settings.accepts),
+                yes_or_no(settings.starts),
                 queue.jobs_pending.to_string(),
                 usage.tasks.to_string(),
                 text::gpus(usage.gpu_parts),
-                limit_ms(settings.time_limit_max_ms),
+                time_limit_cell(settings.time_limit_max_ms),
                 if pools.is_empty() { "any".into() } else { pools },
                 quota::cell(queue.limit.as_ref(), Some(&usage)),
                 quota::cell(queue.limit_each_owner.as_ref(), None),
@@ -201,7 +201,7 @@ pub fn users(users: &[v1::User]) -> Listing {
         column("QUOTA").wide(),
     ];
     let to_row = |user: &v1::User| {
-        let grants: Vec<String> = user.grants.iter().map(grant).collect();
+        let grants: Vec<String> = user.grants.iter().map(format_grant).collect();
         let usage = user.held.unwrap_or_default();
         let state = if user.disabled { "disabled" } else { "enabled" };
         Row {
@@ -224,7 +224,7 @@ pub fn users(users: &[v1::User]) -> Listing {
 }
 
 /// Formats a role: `admin` if it is cluster-wide, or `user@team` if it is for one workspace.
-fn grant(grant: &v1::Grant) -> String {
+fn format_grant(grant: &v1::Grant) -> String {
     let role = text::role(grant.role).to_lowercase();
     match grant.workspace.as_str() {
         "" => role,
@@ -283,7 +283,7 @@ mod tests {
     use crate::output::Format;
 
     #[test]
-    fn queues_say_what_they_do() {
+    fn queue_row_shows_settings_and_usage() {
         let queue = v1::Queue {
             name: "gpu".into(),
             settings: Some(v1::QueueSettings {

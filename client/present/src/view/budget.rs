@@ -9,9 +9,9 @@ use serde_json::Value;
 use yard_proto::v1::{self, BudgetLevel, BudgetPeriod};
 
 /// An alert is reported as overdue once it has waited this long for delivery to its webhook.
-const OVERDUE_MS: u64 = 60_000;
+const ALERT_OVERDUE_AFTER_MS: u64 = 60_000;
 /// Machine time without a price causes a warning only if it exceeds this duration.
-const UNPRICED_MS_MIN: u64 = 10 * 60_000;
+const UNPRICED_WARNING_THRESHOLD_MS: u64 = 10 * 60_000;
 
 /// The listing of budgets. Except in CSV, the last column is a bar that shows the spent fraction.
 pub fn listing(budgets: &[v1::Budget], format: Format) -> Listing {
@@ -33,7 +33,7 @@ pub fn listing(budgets: &[v1::Budget], format: Format) -> Listing {
             period_name(key.period()).into(),
             text::price(settings.limit_micros),
             text::cost(spent_micros),
-            format!("{}%", percent(spent_micros, settings.limit_micros)),
+            format!("{}%", spent_percent(spent_micros, settings.limit_micros)),
             text::budget_level(budget.level),
             if settings.stops_jobs { "requeue" } else { "wait" }.into(),
             format!("{}%", settings.warn_percent),
@@ -70,7 +70,7 @@ pub fn summary(budget: &v1::Budget) -> String {
         text::cost(spent_micros),
         text::price(limit_micros(budget)),
         period_name(period),
-        percent(spent_micros, limit_micros(budget))
+        spent_percent(spent_micros, limit_micros(budget))
     )
 }
 
@@ -82,14 +82,18 @@ pub fn findings(budget: &v1::Budget, now_wall_ms: u64) -> Vec<Finding> {
         BudgetLevel::Ok | BudgetLevel::Unspecified => {}
         BudgetLevel::Warning => findings.push(finding(
             format!("{} has spent {}", scope(&key), summary(budget)),
-            format!("it gets no more VMs at 100%; to raise the limit, run `{}`", raise(&key)),
+            format!(
+                "it gets no more VMs at 100%; to raise the limit, run `{}`",
+                raise_limit_command(&key)
+            ),
         )),
         BudgetLevel::Exhausted => findings.push(finding(exhausted(budget), raise_hint(&key))),
     }
     let v1::MachineTime { unpriced_ms, total_ms, .. } = budget.spent.unwrap_or_default();
     // VMs often run briefly before their pool gets a price. That should not raise an alarm for the
     // rest of the month, so the unpriced time must also exceed 1% of the total.
-    let has_significant_unpriced_time = unpriced_ms > UNPRICED_MS_MIN.max(total_ms / 100);
+    let has_significant_unpriced_time =
+        unpriced_ms > UNPRICED_WARNING_THRESHOLD_MS.max(total_ms / 100);
     if has_significant_unpriced_time && !key.pool.is_empty() {
         findings.push(finding(
             format!("{} omits {} of VMs without a price", name(&key), text::duration(unpriced_ms)),
@@ -102,7 +106,7 @@ pub fn findings(budget: &v1::Budget, now_wall_ms: u64) -> Vec<Finding> {
     }
     let is_overdue = budget
         .undelivered_wall_ms
-        .is_some_and(|queued_wall_ms| queued_wall_ms + OVERDUE_MS < now_wall_ms);
+        .is_some_and(|queued_wall_ms| queued_wall_ms + ALERT_OVERDUE_AFTER_MS < now_wall_ms);
     if is_overdue || !budget.delivery_failure.is_empty() {
         let reason = if is_overdue { "it is still waiting" } else { &budget.delivery_failure };
         findings.push(finding(
@@ -125,7 +129,7 @@ pub fn exhausted(budget: &v1::Budget) -> String {
 
 /// The hint on how to raise the limit of an exhausted budget.
 pub fn raise_hint(key: &v1::BudgetKey) -> String {
-    format!("an operator can raise the limit with `{}`", raise(key))
+    format!("an operator can raise the limit with `{}`", raise_limit_command(key))
 }
 
 /// The text of the event or webhook alert for a budget whose level has changed.
@@ -163,7 +167,7 @@ pub fn scope(key: &v1::BudgetKey) -> String {
     }
 }
 
-fn raise(key: &v1::BudgetKey) -> String {
+fn raise_limit_command(key: &v1::BudgetKey) -> String {
     format!("yard budget set --{} AMOUNT/{}", scope(key), period_name(key.period()))
 }
 
@@ -181,6 +185,6 @@ fn limit_micros(budget: &v1::Budget) -> u64 {
 
 /// The spent percentage of a limit, rounded down so that 100% means exhausted. A limit of 0 is
 /// always exhausted.
-fn percent(spent_micros: u64, limit_micros: u64) -> u128 {
+fn spent_percent(spent_micros: u64, limit_micros: u64) -> u128 {
     (u128::from(spent_micros) * 100).checked_div(limit_micros.into()).unwrap_or(100)
 }

@@ -9,7 +9,7 @@ use yard_proto::v1::{MetricPoint, MetricSeries};
 /// The ANSI color codes of the tasks' curves. A chart shows at most one task per color.
 pub const COLORS: [u8; 6] = [36, 33, 35, 32, 34, 31];
 /// The width of the y-axis labels, in characters.
-const LABEL_COLUMNS: usize = 10;
+const LABEL_WIDTH: usize = 10;
 /// The width of the y-axis and the margins, in characters.
 const AXIS_WIDTH: usize = 3;
 /// The code point of the Braille character without dots. Each dot adds a bit to it.
@@ -55,7 +55,7 @@ fn render_chart(name: &str, curves: &Curves, size: Size) -> String {
     let (Some((low, high)), Some((first_step, last_step))) = (value_range, step_range) else {
         return out;
     };
-    let columns = size.columns.saturating_sub(LABEL_COLUMNS + AXIS_WIDTH).clamp(10, 200);
+    let columns = size.columns.saturating_sub(LABEL_WIDTH + AXIS_WIDTH).clamp(10, 200);
     let rows = size.rows.max(2);
     let x_max = (DOT_COLUMNS_PER_CELL * columns - 1) as f64;
     let y_max = (DOT_ROWS_PER_CELL * rows - 1) as f64;
@@ -71,7 +71,7 @@ fn render_chart(name: &str, curves: &Curves, size: Size) -> String {
     };
     let mut cells = vec![vec![Cell::default(); columns]; rows];
     for (points, color) in curves.values().zip(COLORS) {
-        draw(&mut cells, points.iter().map(dot_position), color);
+        draw_curve(&mut cells, points.iter().map(dot_position), color);
     }
     // If the range is so narrow that both labels would be equal, they need more digits.
     let needs_more_digits = !is_system_metric(name)
@@ -89,7 +89,7 @@ fn render_chart(name: &str, curves: &Curves, size: Size) -> String {
             (String::new(), '│')
         };
         let line: String = row.iter().map(Cell::render).collect();
-        let _ = writeln!(out, "{label:>LABEL_COLUMNS$} {axis}{}", line.trim_end());
+        let _ = writeln!(out, "{label:>LABEL_WIDTH$} {axis}{}", line.trim_end());
     }
     let (start_label, end_label) = if is_system_metric(name) {
         ("0s".into(), text::duration((last_step - first_step).saturating_mul(1_000)))
@@ -97,8 +97,8 @@ fn render_chart(name: &str, curves: &Curves, size: Size) -> String {
         (format!("step {first_step}"), last_step.to_string())
     };
     let end_label_width = columns.saturating_sub(start_label.len() + 1);
-    let _ = writeln!(out, "{:LABEL_COLUMNS$} └{}", "", "─".repeat(columns));
-    let _ = writeln!(out, "{:LABEL_COLUMNS$}  {start_label} {end_label:>end_label_width$}", "");
+    let _ = writeln!(out, "{:LABEL_WIDTH$} └{}", "", "─".repeat(columns));
+    let _ = writeln!(out, "{:LABEL_WIDTH$}  {start_label} {end_label:>end_label_width$}", "");
     out
 }
 
@@ -134,20 +134,20 @@ fn format_value(metric_name: &str, value: f64) -> String {
 /// One character of the plot area.
 #[derive(Clone, Copy, Default)]
 struct Cell {
-    dots: u8,
+    dot_bits: u8,
     color: u8,
 }
 
 impl Cell {
     fn render(&self) -> String {
         let braille =
-            char::from_u32(BRAILLE_BLANK + u32::from(self.dots)).filter(|_| self.dots > 0);
+            char::from_u32(BRAILLE_BLANK + u32::from(self.dot_bits)).filter(|_| self.dot_bits > 0);
         braille.map_or(" ".into(), |braille| format!("\x1b[{}m{braille}\x1b[0m", self.color))
     }
 }
 
 /// Connects consecutive `[x, y]` dot positions with lines. A `None` leaves a gap.
-fn draw(cells: &mut [Vec<Cell>], dots: impl Iterator<Item = Option<[f64; 2]>>, color: u8) {
+fn draw_curve(cells: &mut [Vec<Cell>], dots: impl Iterator<Item = Option<[f64; 2]>>, color: u8) {
     let mut previous_dot = None;
     for dot in dots {
         let segment_start = std::mem::replace(&mut previous_dot, dot);
@@ -163,7 +163,7 @@ fn draw(cells: &mut [Vec<Cell>], dots: impl Iterator<Item = Option<[f64; 2]>>, c
             let row = cells.get_mut(y / DOT_ROWS_PER_CELL);
             if let Some(cell) = row.and_then(|row| row.get_mut(x / DOT_COLUMNS_PER_CELL)) {
                 let dot_bit = DOT_BITS[x % DOT_COLUMNS_PER_CELL][y % DOT_ROWS_PER_CELL];
-                *cell = Cell { dots: cell.dots | dot_bit, color };
+                *cell = Cell { dot_bits: cell.dot_bits | dot_bit, color };
             }
         }
     }
@@ -174,7 +174,7 @@ mod tests {
     use super::*;
 
     /// Renders the smallest possible chart of `values`, without colors.
-    fn plain(values: &[f64]) -> String {
+    fn render_uncolored(values: &[f64]) -> String {
         let point =
             |(step, value): (u64, &f64)| MetricPoint { step, value: *value, ..Default::default() };
         let series = MetricSeries {
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_that_is_not_finite_is_named_and_leaves_a_gap() {
+    fn non_finite_value_is_shown_in_the_title_and_leaves_a_gap() {
         let expected_lines = [
             "loss  last 1 (NaN at step 2)",
             "         2 ┤⠉⠉⠉",
@@ -196,15 +196,15 @@ mod tests {
             "            step 0   4",
         ];
         assert_eq!(
-            plain(&[2.0, 2.0, f64::NAN, 1.0, 1.0]).lines().collect::<Vec<_>>(),
+            render_uncolored(&[2.0, 2.0, f64::NAN, 1.0, 1.0]).lines().collect::<Vec<_>>(),
             expected_lines
         );
     }
 
     #[test]
-    fn single_constant_and_huge_values_are_drawn() {
-        assert_eq!(plain(&[3.0]), "loss  last 3\n");
-        assert!(plain(&[3.0, 3.0]).contains("⠉⠉⠉"));
-        assert!(plain(&[f64::MAX, f64::MIN]).contains("-1.798e308 ┤"));
+    fn single_value_constant_series_and_extreme_values_are_rendered() {
+        assert_eq!(render_uncolored(&[3.0]), "loss  last 3\n");
+        assert!(render_uncolored(&[3.0, 3.0]).contains("⠉⠉⠉"));
+        assert!(render_uncolored(&[f64::MAX, f64::MIN]).contains("-1.798e308 ┤"));
     }
 }

@@ -5,7 +5,11 @@ use yard_proto::v1;
 
 /// Describes a checkpoint in one line: its step, age, attempt and URI, and optionally its task
 /// index.
-pub(crate) fn line(checkpoint: &v1::Checkpoint, should_show_task: bool, now: &v1::Stamp) -> String {
+pub(crate) fn describe(
+    checkpoint: &v1::Checkpoint,
+    should_show_task: bool,
+    now: &v1::Stamp,
+) -> String {
     let reported_at_ms = checkpoint.reported.map_or(now.cluster_ms, |stamp| stamp.cluster_ms);
     let age = text::duration(now.cluster_ms.saturating_sub(reported_at_ms));
     let task_prefix =

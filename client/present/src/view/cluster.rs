@@ -16,7 +16,7 @@ pub fn quorum_alarm(status: &v1::StatusResponse) -> Option<&v1::Alarm> {
 
 /// The cluster's status. Its text includes the table of coordinators, the alarms and notes.
 pub fn cluster(status: &v1::StatusResponse) -> Item {
-    let id = id(status);
+    let id = cluster_id_hex(status);
     let has_quorum = quorum_alarm(status).is_none();
     let stale_suffix = if has_quorum { "" } else { " (last known)" };
     let leader = match &status.leader {
@@ -33,7 +33,7 @@ pub fn cluster(status: &v1::StatusResponse) -> Item {
         ("gpus", format!("{} free of {}{stale_suffix}", counts.gpus_free, counts.gpus)),
         ("jobs", format!("{} live of {} known{stale_suffix}", counts.jobs_live, counts.jobs)),
         ("version", format!("{}, feature level {}", status.version, status.feature_level)),
-        ("life", life(status.incarnation)),
+        ("life", describe_incarnation(status.incarnation)),
     ]);
     out.push('\n');
     let now_wall_ms = status.now.as_ref().map_or(0, |now| now.wall_ms);
@@ -67,14 +67,15 @@ pub fn cluster_with_data(
         replication: replication_status
             .map(|response| json::Replication::new(response, &status.members)),
     });
-    item.text
-        .extend(replication_status.map(|response| replication::lines(response, &status.members)));
+    item.text.extend(
+        replication_status.map(|response| replication::status_lines(response, &status.members)),
+    );
     item
 }
 
 /// Describes the incarnation of a restored cluster, whose number is the Unix time of the restore in
 /// seconds. Empty for a cluster that was never restored.
-fn life(incarnation: u32) -> String {
+fn describe_incarnation(incarnation: u32) -> String {
     match incarnation {
         0 | 1 => String::new(),
         unix_seconds => {
@@ -83,7 +84,7 @@ fn life(incarnation: u32) -> String {
     }
 }
 
-fn columns() -> Vec<Column> {
+fn member_columns() -> Vec<Column> {
     vec![
         column("MEMBER").right(),
         column("ROLE"),
@@ -98,11 +99,11 @@ fn columns() -> Vec<Column> {
 
 /// The listing of coordinators. `now_wall_ms` is used for their certificates' remaining lifetime.
 pub fn members(members: &[v1::Member], now_wall_ms: u64) -> Listing {
-    let rows = members.iter().map(|member| row(member, now_wall_ms));
-    Listing { kind: "Member", columns: columns(), rows: rows.collect() }
+    let rows = members.iter().map(|member| member_row(member, now_wall_ms));
+    Listing { kind: "Member", columns: member_columns(), rows: rows.collect() }
 }
 
-fn row(member: &v1::Member, now_wall_ms: u64) -> Row {
+fn member_row(member: &v1::Member, now_wall_ms: u64) -> Row {
     const ROLE_COLUMN: usize = 1;
     let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".into());
     let time_until =
@@ -121,10 +122,10 @@ fn row(member: &v1::Member, now_wall_ms: u64) -> Row {
             role,
             member.address.clone(),
             or_dash(member.lag_entries.map(|lag| lag.to_string())),
-            or_dash(member.flush_p99_us.map(millis)),
+            or_dash(member.flush_p99_us.map(format_as_milliseconds)),
             or_dash(member.certificate_expires_wall_ms.map(time_until)),
             member.version.clone(),
-            or_dash(member.feature_level_max.map(levels)),
+            or_dash(member.feature_level_max.map(format_level_range)),
         ],
         value: to_value(json::Coordinator::from(member)),
         name: member.id.to_string(),
@@ -136,7 +137,7 @@ fn row(member: &v1::Member, now_wall_ms: u64) -> Row {
 }
 
 /// Formats microseconds as milliseconds, with one decimal place below 10 ms.
-fn millis(duration_us: u64) -> String {
+fn format_as_milliseconds(duration_us: u64) -> String {
     match duration_us {
         0..10_000 => format!("{}.{} ms", duration_us / 1_000, duration_us % 1_000 / 100),
         _ => format!("{} ms", duration_us / 1_000),
@@ -144,7 +145,7 @@ fn millis(duration_us: u64) -> String {
 }
 
 /// Formats the range of feature levels that a coordinator supports.
-fn levels(level_max: u32) -> String {
+fn format_level_range(level_max: u32) -> String {
     if level_max == 0 { "0".into() } else { format!("0-{level_max}") }
 }
 
@@ -158,7 +159,7 @@ pub fn highest_level(status: &v1::StatusResponse) -> u32 {
 
 /// A note that the feature level can be raised. If only some coordinators support the next level,
 /// the note lists the others.
-fn level_note(status: &v1::StatusResponse) -> Option<String> {
+fn feature_level_note(status: &v1::StatusResponse) -> Option<String> {
     let staying_members = || status.members.iter().filter(|member| !member.leaves);
     let next_level = status.feature_level + 1;
     let supports_next_level = |member: &v1::Member| {
@@ -191,7 +192,7 @@ fn level_note(status: &v1::StatusResponse) -> Option<String> {
 /// Notes for operators on the feature level, unreachable coordinators, voters and learners.
 fn notes(status: &v1::StatusResponse) -> Vec<String> {
     let mut notes = Vec::new();
-    notes.extend(level_note(status));
+    notes.extend(feature_level_note(status));
     for member in &status.members {
         if !member.unreachable.is_empty() {
             notes.push(format!("coordinator {} is unreachable: {}", member.id, member.unreachable));
@@ -220,7 +221,7 @@ fn notes(status: &v1::StatusResponse) -> Vec<String> {
 }
 
 /// The cluster's id in hexadecimal.
-pub(crate) fn id(status: &v1::StatusResponse) -> String {
+pub(crate) fn cluster_id_hex(status: &v1::StatusResponse) -> String {
     status.cluster_id.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
@@ -230,7 +231,7 @@ mod tests {
     use serde_json::Value;
 
     #[test]
-    fn a_cluster_without_a_leader_says_so() {
+    fn status_reports_a_missing_leader() {
         let member = v1::Member {
             id: 1,
             address: "10.0.0.1:7100".into(),
@@ -251,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn members_show_how_they_are() {
+    fn coordinator_rows_show_role_lag_and_reachability() {
         let healthy_member = v1::Member {
             id: 1,
             address: "a:7100".into(),
@@ -288,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn the_level_can_be_raised_once_all_understand_more() {
+    fn level_can_be_raised_once_all_coordinators_support_the_next_one() {
         let note_for = |highest_levels: &[Option<u32>]| {
             let member = |(id, level_max): (u64, &Option<u32>)| v1::Member {
                 id,
@@ -296,7 +297,7 @@ mod tests {
                 ..v1::Member::default()
             };
             let members = (1..).zip(highest_levels).map(member).collect();
-            level_note(&v1::StatusResponse { members, ..Default::default() })
+            feature_level_note(&v1::StatusResponse { members, ..Default::default() })
         };
         assert_eq!(note_for(&[Some(0), Some(0), None]), None);
         let mixed_note = note_for(&[Some(1), Some(0), None]).unwrap();

@@ -36,29 +36,33 @@ pub fn describe(constraint: &What, now_ms: u64) -> String {
             let visible_jobs = dependencies.job_ids.iter().map(u64::to_string).collect();
             let hidden_jobs =
                 v1::HiddenJobs { jobs: dependencies.hidden, ..v1::HiddenJobs::default() };
-            format!("waits for {}", jobs(visible_jobs, Some(hidden_jobs)))
+            format!("waits for {}", describe_jobs(visible_jobs, Some(hidden_jobs)))
         }
-        What::NotBeforeClusterMs(at_ms) => format!("not before: {}", when(*at_ms, now_ms)),
-        What::BackoffClusterMs(at_ms) => format!("next attempt: {}", when(*at_ms, now_ms)),
+        What::NotBeforeClusterMs(at_ms) => format!("not before: {}", relative_time(*at_ms, now_ms)),
+        What::BackoffClusterMs(at_ms) => format!("next attempt: {}", relative_time(*at_ms, now_ms)),
         What::QueueClosed(queue) => format!("queue {queue} is closed and starts no jobs"),
         What::Throttle(v1::Throttle { running, max }) => {
             format!("{running} of at most {max} tasks of the array hold resources")
         }
-        What::Limit(limit) => exceeded_limit(limit),
+        What::Limit(limit) => describe_exceeded_limit(limit),
         What::Nodes(group_list) => {
-            group_list.groups.iter().map(group).collect::<Vec<_>>().join("\n")
+            group_list.groups.iter().map(describe_group).collect::<Vec<_>>().join("\n")
         }
         What::Claimed(claims) => {
             let describe_claim =
-                |claim: &v1::Claim| format!("{}{}", claim.job_id, usage(claim.nodes, 0));
+                |claim: &v1::Claim| format!("{}{}", claim.job_id, usage_suffix(claim.nodes, 0));
             let visible_jobs = claims.claims.iter().map(describe_claim).collect();
-            format!("reserved for jobs ahead in the queue: {}", jobs(visible_jobs, claims.hidden))
+            format!(
+                "reserved for jobs ahead in the queue: {}",
+                describe_jobs(visible_jobs, claims.hidden)
+            )
         }
         What::HeldBy(occupants) => {
-            let describe_job =
-                |job: &v1::Holder| format!("{}{}", job.job_id, usage(job.nodes, job.gpu_parts));
+            let describe_job = |job: &v1::Holder| {
+                format!("{}{}", job.job_id, usage_suffix(job.nodes, job.gpu_parts))
+            };
             let visible_jobs = occupants.holders.iter().map(describe_job).collect();
-            format!("held by {}", jobs(visible_jobs, occupants.hidden))
+            format!("held by {}", describe_jobs(visible_jobs, occupants.hidden))
         }
         What::InDoubt(v1::InDoubt { silent: unreachable, unreaped }) => format!(
             "nodes in doubt: {unreachable} unreachable, {unreaped} with processes that may still \
@@ -89,11 +93,11 @@ pub fn describe(constraint: &What, now_ms: u64) -> String {
 pub fn change(change: &v1::change::What) -> String {
     use v1::change::What as Change;
     match change {
-        Change::Nodes(count) => format!("request {}", nodes(*count)),
+        Change::Nodes(count) => format!("request {}", format_nodes(*count)),
         Change::Gpus(1) => "request 1 GPU per node".into(),
         Change::Gpus(count) => format!("request {count} GPUs per node"),
         Change::Limit(v1::HigherLimit { what: resource, bound: new_limit }) => {
-            format!("raise the limit on {resource} to {}", quantity(resource, *new_limit))
+            format!("raise the limit on {resource} to {}", format_quantity(resource, *new_limit))
         }
         Change::Release(_) => "release or resume the job".into(),
         Change::OpenQueue(_) => "open the job's queue".into(),
@@ -128,7 +132,7 @@ pub enum CapabilityCause<'a> {
 /// Describes nodes that lack a capability, with the fix.
 pub fn missing_capability(missing: &MissingCapability<'_>) -> String {
     let name = missing.name;
-    let node_names = node_list(&missing.nodes);
+    let node_names = format_node_list(&missing.nodes);
     let (subject, possessive, verb) = match missing.nodes.len() {
         1 => (node_names, "its", "lacks"),
         count => (format!("{count} nodes ({node_names})"), "their", "lack"),
@@ -176,7 +180,7 @@ pub fn avoided(nodes: &[v1::AvoidedNode], excluded_node: Option<&str>) -> String
 pub fn repair(repair: &v1::Repair, nodes_min: Option<u32>, now_ms: u64) -> String {
     let cause = text::cause(&repair.cause.unwrap_or_default());
     let reserved_count = u32::try_from(repair.nodes.len()).unwrap_or(u32::MAX);
-    let needed_nodes = nodes(repair.needed);
+    let needed_nodes = format_nodes(repair.needed);
     let mut lines = vec![match repair.needed.saturating_sub(reserved_count) {
         0 => format!("repair after {cause}: it has the {needed_nodes} that it needs"),
         missing_count => format!(
@@ -185,27 +189,30 @@ pub fn repair(repair: &v1::Repair, nodes_min: Option<u32>, now_ms: u64) -> Strin
         ),
     }];
     if reserved_count > 0 {
-        lines.push(format!("reserved for the job: {}", node_list(&repair.nodes)));
+        lines.push(format!("reserved for the job: {}", format_node_list(&repair.nodes)));
     }
     if repair.reaping > 0 {
-        let reaping_nodes = nodes(repair.reaping);
+        let reaping_nodes = format_nodes(repair.reaping);
         lines.push(format!("processes of the last attempt have not exited yet on {reaping_nodes}"));
     }
     if let Some(at_ms) = repair.smaller_cluster_ms {
         let minimum_suffix =
             nodes_min.map(|count| format!(" (at least {count})")).unwrap_or_default();
-        lines.push(format!("restarts with fewer nodes{minimum_suffix}: {}", when(at_ms, now_ms)));
+        lines.push(format!(
+            "restarts with fewer nodes{minimum_suffix}: {}",
+            relative_time(at_ms, now_ms)
+        ));
     }
-    lines.push(format!("returns to its queue: {}", when(repair.until_cluster_ms, now_ms)));
+    lines.push(format!("returns to its queue: {}", relative_time(repair.until_cluster_ms, now_ms)));
     lines.join("\n")
 }
 
-fn exceeded_limit(limit: &v1::LimitPassed) -> String {
+fn describe_exceeded_limit(limit: &v1::LimitPassed) -> String {
     let resource = &limit.what;
-    let used = quantity(resource, limit.held);
-    let requested = quantity(resource, limit.asked);
-    let allowed = quantity(resource, limit.limit);
-    let scope = quota_scope(limit);
+    let used = format_quantity(resource, limit.held);
+    let requested = format_quantity(resource, limit.asked);
+    let allowed = format_quantity(resource, limit.limit);
+    let scope = quota_scope_suffix(limit);
     let line = format!(
         "limit on {resource}{scope}: {used} in use, {requested} requested, {allowed} allowed"
     );
@@ -219,9 +226,9 @@ fn exceeded_limit(limit: &v1::LimitPassed) -> String {
 /// The message and the fix of the warning about a new job whose request alone exceeds a quota.
 pub fn exceeds_whole_quota(limit: &v1::LimitPassed) -> (String, String) {
     let resource = &limit.what;
-    let requested = quantity(resource, limit.asked);
-    let allowed = quantity(resource, limit.limit);
-    let scope = quota_scope(limit);
+    let requested = format_quantity(resource, limit.asked);
+    let allowed = format_quantity(resource, limit.limit);
+    let scope = quota_scope_suffix(limit);
     let message = format!(
         "the job can never start: the quota on {resource}{scope} is {allowed}, and the job alone \
          needs {requested}"
@@ -229,7 +236,7 @@ pub fn exceeds_whole_quota(limit: &v1::LimitPassed) -> (String, String) {
     (message, quota_fix(limit))
 }
 
-fn quota_scope(limit: &v1::LimitPassed) -> String {
+fn quota_scope_suffix(limit: &v1::LimitPassed) -> String {
     use v1::limit_scope::What as Scope;
     match limit.scope.as_ref().and_then(|scope| scope.what.as_ref()) {
         Some(Scope::Queue(name)) => format!(" of queue {name}"),
@@ -260,7 +267,7 @@ fn quota_command(limit: &v1::LimitPassed) -> Option<String> {
 }
 
 /// Formats the amount of a limited resource in its usual unit.
-fn quantity(resource: &str, value: u64) -> String {
+fn format_quantity(resource: &str, value: u64) -> String {
     match resource {
         "gpus" => text::gpus(value),
         "cpus" => text::cpus(value),
@@ -270,7 +277,7 @@ fn quantity(resource: &str, value: u64) -> String {
 }
 
 /// Formats a future cluster time as `in 5m`, rounded up to the second. A past time is `now`.
-pub(super) fn when(at_ms: u64, now_ms: u64) -> String {
+pub(super) fn relative_time(at_ms: u64, now_ms: u64) -> String {
     match at_ms.saturating_sub(now_ms) {
         0 => "now".into(),
         remaining_ms => format!("in {}", text::duration(remaining_ms.saturating_add(999))),
@@ -278,28 +285,28 @@ pub(super) fn when(at_ms: u64, now_ms: u64) -> String {
 }
 
 /// Lists the jobs that the caller may see, and counts the others.
-fn jobs(visible_jobs: Vec<String>, hidden_jobs: Option<v1::HiddenJobs>) -> String {
+fn describe_jobs(visible_jobs: Vec<String>, hidden_jobs: Option<v1::HiddenJobs>) -> String {
     let qualifier = if visible_jobs.is_empty() { "" } else { "other " };
     let visible_text =
         (!visible_jobs.is_empty()).then(|| format!("job {}", visible_jobs.join(", ")));
     let hidden_text = hidden_jobs.filter(|hidden| hidden.jobs > 0).map(|hidden| {
         let plural = if hidden.jobs == 1 { "" } else { "s" };
-        let usage = usage(hidden.nodes, hidden.gpu_parts);
+        let usage = usage_suffix(hidden.nodes, hidden.gpu_parts);
         format!("{} {qualifier}job{plural} that you may not see{usage}", hidden.jobs)
     });
     visible_text.into_iter().chain(hidden_text).collect::<Vec<_>>().join(" and ")
 }
 
 /// The nodes and GPUs of a job, in parentheses.
-fn usage(node_count: u32, gpu_parts: u64) -> String {
+fn usage_suffix(node_count: u32, gpu_parts: u64) -> String {
     match (node_count, gpu_parts) {
         (0, _) => String::new(),
-        (_, 0) => format!(" ({})", nodes(node_count)),
-        _ => format!(" ({}, {})", nodes(node_count), gpus(gpu_parts)),
+        (_, 0) => format!(" ({})", format_nodes(node_count)),
+        _ => format!(" ({}, {})", format_nodes(node_count), format_gpus(gpu_parts)),
     }
 }
 
-fn node_list(names: &[String]) -> String {
+fn format_node_list(names: &[String]) -> String {
     let listed_names = names[..names.len().min(NODE_NAMES_MAX)].join(", ");
     match names.len().saturating_sub(NODE_NAMES_MAX) {
         0 => listed_names,
@@ -309,16 +316,16 @@ fn node_list(names: &[String]) -> String {
 
 /// Describes the request of a group (the nodes of one role in a gang), how many nodes match it, and
 /// why the others do not.
-fn group(group: &v1::GroupNumbers) -> String {
+fn describe_group(group: &v1::GroupNumbers) -> String {
     let mut out = match group.name.as_str() {
-        "main" => format!("the job needs {}", request(group)),
-        role => format!("role {role} needs {}", request(group)),
+        "main" => format!("the job needs {}", describe_request(group)),
+        role => format!("role {role} needs {}", describe_request(group)),
     };
     if group.lacks_gpus {
         return out + ", and no node has a GPU";
     }
     let suitable_count = group.ever;
-    let all_nodes = nodes(group.nodes);
+    let all_nodes = format_nodes(group.nodes);
     let free_count = group.free;
     out.push_str(&format!(
         "\n{suitable_count} of {all_nodes} could ever run it, {free_count} can now"
@@ -327,13 +334,14 @@ fn group(group: &v1::GroupNumbers) -> String {
         out.push_str(&format!(", {free_in_one_domain} of them together"));
     }
     if !group.unfit.is_empty() {
-        out.push_str(&format!("\nother nodes: {}", unfit(group)));
+        out.push_str(&format!("\nother nodes: {}", describe_unfit_nodes(group)));
     }
     if let Some(most_free) = &group.most_free {
-        let mut parts = vec![cpus(most_free.cpu_milli), memory(most_free.memory_bytes)];
-        parts.extend((most_free.disk_bytes > 0).then(|| disk(most_free.disk_bytes)));
+        let mut parts =
+            vec![format_cpus(most_free.cpu_milli), format_memory(most_free.memory_bytes)];
+        parts.extend((most_free.disk_bytes > 0).then(|| format_disk(most_free.disk_bytes)));
         let free_gpus = u64::from(group.most_free_gpus) * u64::from(GPU_PARTS);
-        parts.extend((group.gpu_parts > 0).then(|| gpus(free_gpus)));
+        parts.extend((group.gpu_parts > 0).then(|| format_gpus(free_gpus)));
         // The maximum is taken over the nodes that could ever run the group. If there are none, it
         // is taken over the nodes that are merely too small.
         let node_phrase = if group.ever > 0 { "one matching node" } else { "any one node" };
@@ -350,53 +358,53 @@ fn group(group: &v1::GroupNumbers) -> String {
 }
 
 /// The request of a group, such as `2 nodes with 6 CPUs, 8 GPUs each`.
-pub(super) fn request(group: &v1::GroupNumbers) -> String {
+pub(super) fn describe_request(group: &v1::GroupNumbers) -> String {
     let amounts = group.amounts.unwrap_or_default();
     // If no node exists from which to derive a default amount, the default is the smallest valid
     // one: a thousandth of a CPU and no memory. The user did not request that, so it is omitted.
     let parts = [
-        (amounts.cpu_milli > 1).then(|| cpus(amounts.cpu_milli)),
-        (amounts.memory_bytes > 0).then(|| memory(amounts.memory_bytes)),
-        (amounts.disk_bytes > 0).then(|| disk(amounts.disk_bytes)),
+        (amounts.cpu_milli > 1).then(|| format_cpus(amounts.cpu_milli)),
+        (amounts.memory_bytes > 0).then(|| format_memory(amounts.memory_bytes)),
+        (amounts.disk_bytes > 0).then(|| format_disk(amounts.disk_bytes)),
         (group.gpu_parts > 0).then(|| match group.mig_profile.as_str() {
-            "" => gpus(group.gpu_parts),
+            "" => format_gpus(group.gpu_parts),
             profile => format!("{} of {profile}", text::gpus(group.gpu_parts)),
         }),
     ];
     let parts: Vec<String> = parts.into_iter().flatten().collect();
     if parts.is_empty() {
-        return nodes(group.wanted);
+        return format_nodes(group.wanted);
     }
     let each_suffix = if group.wanted == 1 { "" } else { " each" };
-    format!("{} with {}{each_suffix}", nodes(group.wanted), parts.join(", "))
+    format!("{} with {}{each_suffix}", format_nodes(group.wanted), parts.join(", "))
 }
 
 /// The nodes that cannot run a group, counted by reason.
-pub(super) fn unfit(group: &v1::GroupNumbers) -> String {
+pub(super) fn describe_unfit_nodes(group: &v1::GroupNumbers) -> String {
     let counts = group
         .unfit
         .iter()
-        .map(|unfit_count| format!("{} {}", unfit_count.nodes, unfit_of(unfit_count)));
+        .map(|unfit_count| format!("{} {}", unfit_count.nodes, unfit_reason(unfit_count)));
     counts.collect::<Vec<_>>().join(", ")
 }
 
-pub(super) fn nodes(count: u32) -> String {
+pub(super) fn format_nodes(count: u32) -> String {
     if count == 1 { "1 node".into() } else { format!("{count} nodes") }
 }
 
-pub(super) fn cpus(cpu_milli: u64) -> String {
+pub(super) fn format_cpus(cpu_milli: u64) -> String {
     format!("{} {}", text::cpus(cpu_milli), if cpu_milli == 1_000 { "CPU" } else { "CPUs" })
 }
 
-pub(super) fn memory(bytes: u64) -> String {
+pub(super) fn format_memory(bytes: u64) -> String {
     format!("{} memory", text::bytes(bytes))
 }
 
-pub(super) fn disk(bytes: u64) -> String {
+pub(super) fn format_disk(bytes: u64) -> String {
     format!("{} disk", text::bytes(bytes))
 }
 
-pub(super) fn gpus(gpu_parts: u64) -> String {
+pub(super) fn format_gpus(gpu_parts: u64) -> String {
     format!(
         "{} {}",
         text::gpus(gpu_parts),
@@ -404,7 +412,7 @@ pub(super) fn gpus(gpu_parts: u64) -> String {
     )
 }
 
-fn unfit_of(unfit_count: &v1::UnfitCount) -> &'static str {
+fn unfit_reason(unfit_count: &v1::UnfitCount) -> &'static str {
     match unfit_count.why() {
         v1::Unfit::Unspecified => "for a reason unknown to this version",
         v1::Unfit::Pool => "in another pool",

@@ -1,6 +1,6 @@
 //! The table of `yard cost`.
 
-use super::managed_pool::hours;
+use super::managed_pool::format_hours;
 use super::{bar, vm};
 use crate::json::{self, to_value};
 use crate::output::{Format, Listing, Row, Tone, column};
@@ -11,14 +11,15 @@ use yard_proto::v1::{self, CostGroup};
 /// bar that compares the rows' costs.
 pub fn listing(groups: &[CostGroup], rows: &[v1::CostRow], format: Format) -> Listing {
     let is_csv = format == Format::Csv;
-    let largest_cost_micros = rows.iter().map(|row| time_of(row).cost_micros).max().unwrap_or(0);
-    let mut columns: Vec<_> = groups.iter().map(|group| column(title(*group))).collect();
+    let largest_cost_micros =
+        rows.iter().map(|row| machine_time(row).cost_micros).max().unwrap_or(0);
+    let mut columns: Vec<_> = groups.iter().map(|group| column(group_title(*group))).collect();
     let amount_titles = ["MACHINE-HOURS", "BUSY", "IDLE", "BOOTING", "COST"];
     columns.extend(amount_titles.map(|title| column(title).right()));
     columns.extend((!is_csv).then(|| column("")));
     let to_row = |row: &v1::CostRow| {
-        let time = time_of(row);
-        let labels: Vec<String> = groups.iter().map(|group| label(*group, row)).collect();
+        let time = machine_time(row);
+        let labels: Vec<String> = groups.iter().map(|group| group_label(*group, row)).collect();
         let label_cell =
             |label: &String| if label.is_empty() && !is_csv { NONE.into() } else { label.clone() };
         let mut cells: Vec<String> = labels.iter().map(label_cell).collect();
@@ -29,12 +30,12 @@ pub fn listing(groups: &[CostGroup], rows: &[v1::CostRow], format: Format) -> Li
             cells.extend(durations_ms.map(precise_hours));
             cells.push(text::price(time.cost_micros));
         } else {
-            cells.extend(durations_ms.map(hours));
+            cells.extend(durations_ms.map(format_hours));
             cells.push(text::cost(time.cost_micros));
             cells.push(bar(time.cost_micros, largest_cost_micros));
         }
         let to_json_entry = |(group, label): (&CostGroup, &String)| {
-            (title(*group).to_lowercase(), (!label.is_empty()).then(|| label.clone()))
+            (group_title(*group).to_lowercase(), (!label.is_empty()).then(|| label.clone()))
         };
         let value = to_value(json::Cost {
             groups: groups.iter().zip(&labels).map(to_json_entry).collect(),
@@ -55,11 +56,11 @@ pub fn notes(report: &v1::GetCostsResponse) -> Vec<String> {
     };
     let mut notes = vec![format!(
         "total: {} from {} to {}",
-        text::cost(sum_rows(|row| time_of(row).cost_micros)),
+        text::cost(sum_rows(|row| machine_time(row).cost_micros)),
         text::moment(report.since_wall_ms),
         text::moment(report.until_wall_ms)
     )];
-    let unpriced_ms = sum_rows(|row| time_of(row).unpriced_ms);
+    let unpriced_ms = sum_rows(|row| machine_time(row).unpriced_ms);
     if unpriced_ms > 0 {
         notes.push(format!(
             "note: the cost omits {} of VMs without a price; see `yard pool set --price`",
@@ -93,16 +94,16 @@ fn precise_hours(duration_ms: u64) -> String {
     format!("{}.{:06}", microhours / 1_000_000, microhours % 1_000_000)
 }
 
-fn time_of(row: &v1::CostRow) -> v1::MachineTime {
+fn machine_time(row: &v1::CostRow) -> v1::MachineTime {
     row.time.unwrap_or_default()
 }
 
-fn title(group: CostGroup) -> &'static str {
+fn group_title(group: CostGroup) -> &'static str {
     group.as_str_name().trim_start_matches("COST_GROUP_")
 }
 
 /// The row's value for one grouping, such as its day or its pool; empty if it has none.
-fn label(group: CostGroup, row: &v1::CostRow) -> String {
+fn group_label(group: CostGroup, row: &v1::CostRow) -> String {
     let date_prefix = |length: usize| {
         let timestamp = row.period_wall_ms.map(text::moment).unwrap_or_default();
         timestamp.chars().take(length).collect()

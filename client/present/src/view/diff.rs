@@ -46,7 +46,7 @@ impl Difference {
     pub fn of_file(path: &str, sizes: [Option<u64>; 2], texts: Option<[String; 2]>) -> Difference {
         let field = format!("code/{path}");
         Difference {
-            patch: texts.map(|texts| patch(&field, &texts)),
+            patch: texts.map(|texts| unified_diff(&field, &texts)),
             values: sizes.map(|size_bytes| size_bytes.map(text::bytes)),
             field,
         }
@@ -59,15 +59,15 @@ impl Difference {
 pub fn compare(sides: &[Side; 2]) -> Vec<Difference> {
     let [left, right] = sides;
     let mut differences = Vec::new();
-    for (left_fields, right_fields) in sections(left).iter().zip(&sections(right)) {
+    for (left_fields, right_fields) in field_sections(left).iter().zip(&field_sections(right)) {
         for field in left_fields.keys().chain(right_fields.keys()).collect::<BTreeSet<_>>() {
             let left_value = left_fields.get(field);
             let right_value = right_fields.get(field);
             if left_value != right_value {
                 let values = [left_value.cloned(), right_value.cloned()];
                 let texts = [patch_input(left_value), patch_input(right_value)];
-                let needs_patch = values.iter().flatten().any(|value| is_long(value));
-                let patch = needs_patch.then(|| patch(field, &texts));
+                let needs_patch = values.iter().flatten().any(|value| exceeds_cell(value));
+                let patch = needs_patch.then(|| unified_diff(field, &texts));
                 differences.push(Difference { field: field.clone(), values, patch });
             }
         }
@@ -85,7 +85,7 @@ type Fields = BTreeMap<String, String>;
 
 /// The fields of one side, in display order: spec, parameters, code and image, packages, result,
 /// and metrics.
-fn sections(side: &Side) -> [Fields; 6] {
+fn field_sections(side: &Side) -> [Fields; 6] {
     let job = side.details.job.clone().unwrap_or_default();
     let mut spec_value = serde_json::from_str(&side.details.spec).unwrap_or_default();
     job::hide_confidential(&mut spec_value);
@@ -163,11 +163,11 @@ fn flatten(path: &str, value: &Value, fields: &mut Fields) {
     }
 }
 
-fn is_long(value: &str) -> bool {
+fn exceeds_cell(value: &str) -> bool {
     value.chars().count() > CELL_CHARS_MAX || value.contains('\n')
 }
 
-fn patch(name: &str, [left_text, right_text]: &[String; 2]) -> String {
+fn unified_diff(name: &str, [left_text, right_text]: &[String; 2]) -> String {
     let diff = similar::TextDiff::configure()
         .timeout(Duration::from_secs(1))
         .diff_lines(left_text, right_text);
@@ -178,7 +178,7 @@ fn patch(name: &str, [left_text, right_text]: &[String; 2]) -> String {
 #[must_use]
 pub fn listing(sides: &[Side; 2], differences: &[Difference], is_table: bool) -> Listing {
     let to_cell = |value: &Option<String>| match value {
-        Some(value) if is_table && is_long(value) => "(see below)".into(),
+        Some(value) if is_table && exceeds_cell(value) => "(see below)".into(),
         // In CSV, a leading apostrophe keeps a spreadsheet from evaluating the value as a formula.
         Some(value)
             if !is_table

@@ -5,17 +5,17 @@ use crate::output::{Format, Listing, Row, column};
 use crate::text;
 use std::collections::BTreeMap;
 use yard_common::heartbeat;
-use yard_common::limits::LEASE_MS;
+use yard_common::limits::LEASE_MS_DEFAULT;
 use yard_proto::v1;
 
 /// A larger clock difference between the client and the coordinator is a finding.
-const SKEW_MS_MAX: u64 = 5_000;
+const CLOCK_SKEW_MS_MAX: u64 = 5_000;
 
 /// A certificate whose remaining lifetime is shorter than this (three days) is a finding.
 pub const EXPIRY_MS: u64 = 3 * 24 * 3_600 * 1_000;
 
 /// The maximum number of findings or notes of one kind, so that the report stays readable.
-const FINDINGS_MAX: usize = 16;
+const FINDINGS_PER_KIND_MAX: usize = 16;
 
 /// A problem with its fix.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -82,7 +82,7 @@ pub fn of_cluster(status: &v1::StatusResponse, now_wall_ms: u64) -> Vec<Finding>
     }
     let coordinator_wall_ms = status.now.as_ref().map_or(now_wall_ms, |now| now.wall_ms);
     let skew_ms = coordinator_wall_ms.abs_diff(now_wall_ms);
-    if skew_ms > SKEW_MS_MAX {
+    if skew_ms > CLOCK_SKEW_MS_MAX {
         let skew = text::duration(skew_ms);
         let problem = format!("the clocks of this machine and of the coordinator differ by {skew}");
         findings.push(finding(problem, "synchronize both clocks with NTP (chrony, timesyncd)"));
@@ -111,7 +111,7 @@ pub fn lease_notes(pools: &[v1::Pool]) -> Vec<String> {
     let Some(recommended_ms) = heartbeat::recommended_lease_ms(nodes) else { return Vec::new() };
     let note_for = |pool: &v1::Pool| {
         let configured_ms = pool.settings.as_ref().map(|settings| settings.lease_ms);
-        let lease_ms = configured_ms.filter(|lease_ms| *lease_ms > 0).unwrap_or(LEASE_MS);
+        let lease_ms = configured_ms.filter(|lease_ms| *lease_ms > 0).unwrap_or(LEASE_MS_DEFAULT);
         let name = &pool.name;
         let recommended = text::duration(recommended_ms);
         (pool.nodes > 0 && lease_ms < recommended_ms).then(|| {
@@ -124,11 +124,11 @@ pub fn lease_notes(pools: &[v1::Pool]) -> Vec<String> {
             )
         })
     };
-    pools.iter().filter_map(note_for).take(FINDINGS_MAX).collect()
+    pools.iter().filter_map(note_for).take(FINDINGS_PER_KIND_MAX).collect()
 }
 
 /// The commands that make a cloned machine, which shares a node's identity, join as a new node.
-const COPY_JOINS_ANEW: &str = "on the copy: systemctl stop yard-agent; \
+const REJOIN_CLONE_COMMANDS: &str = "on the copy: systemctl stop yard-agent; \
                                mv /var/lib/yard/agent /var/lib/yard/agent.copy; \
                                yard agent join HOST:PORT TOKEN --name NEW; \
                                systemctl start yard-agent";
@@ -141,7 +141,7 @@ pub fn of_cordons(nodes: &[v1::Node]) -> Vec<Finding> {
         let undrain_command = format!("yard node undrain {}", node.name);
         let is_cloned = node.cordon.as_ref().is_some_and(|cordon| !cordon.machines.is_empty());
         let fix = if is_cloned {
-            format!("{COPY_JOINS_ANEW}; then: {undrain_command}")
+            format!("{REJOIN_CLONE_COMMANDS}; then: {undrain_command}")
         } else {
             format!("once the node is healthy: {undrain_command}")
         };
@@ -161,7 +161,7 @@ pub fn of_shortages(nodes: &[v1::Node]) -> Vec<Finding> {
         );
         finding(format!("node {name} {shortage}"), fix)
     };
-    shortages.take(FINDINGS_MAX).map(to_finding).collect()
+    shortages.take(FINDINGS_PER_KIND_MAX).map(to_finding).collect()
 }
 
 /// Findings for coordinators that are unreachable, or whose certificate expires soon.
@@ -241,7 +241,7 @@ pub fn of_detours(nodes: &[v1::Node], status: &v1::StatusResponse) -> Vec<Findin
             format!("repair the network between {name} ({address}) and coordinator {leader_id}");
         finding(problem, fix)
     };
-    relayed_nodes.take(FINDINGS_MAX).map(to_finding).collect()
+    relayed_nodes.take(FINDINGS_PER_KIND_MAX).map(to_finding).collect()
 }
 
 /// Findings for the nodes' health conditions. Nodes with the same condition share one finding.
@@ -266,7 +266,7 @@ pub fn of_health(nodes: &[v1::Node]) -> Vec<Finding> {
         let problem = format!("{first_node}{others_suffix}: {kind}: {reason}");
         finding(problem, format!("`yard node show {first_node}` {advice} {first_node}"))
     };
-    names_by_condition.into_iter().take(FINDINGS_MAX).map(to_finding).collect()
+    names_by_condition.into_iter().take(FINDINGS_PER_KIND_MAX).map(to_finding).collect()
 }
 
 #[cfg(test)]
@@ -274,7 +274,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_that_is_reached_through_another_coordinator_is_told_of() {
+    fn node_relayed_through_another_coordinator_is_reported() {
         let direct_node = v1::Node { name: "n1".into(), ..v1::Node::default() };
         let relayed_node =
             v1::Node { through_member_id: Some(2), address: "a1".into(), ..direct_node.clone() };
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cordon_is_found_with_its_reason_and_the_way_out() {
+    fn cordoned_node_is_reported_with_reason_and_fix() {
         let cordon = v1::Cordon { reason: "attempts failed".into(), ..v1::Cordon::default() };
         let healthy_node = v1::Node { name: "n1".into(), ..v1::Node::default() };
         let cordoned_node = v1::Node {
@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn coordinators_of_different_versions_are_named() {
+    fn coordinators_with_different_versions_are_listed() {
         let member =
             |id, version: &str| v1::Member { id, version: version.into(), ..Default::default() };
         let members = [member(1, "0.11.0"), member(2, ""), member(3, "0.10.0")];
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn an_alarm_leads_to_its_page() {
+    fn alarm_fix_points_to_the_error_code_page() {
         let code = "Y3009".to_string();
         let message = "entry 7 of the log breaks a rule".into();
         let alarm_finding = of_alarm(&v1::Alarm { member_id: 2, code, message });
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_that_shrank_is_found() {
+    fn node_with_less_disk_than_allocated_is_reported() {
         let amounts = |disk_bytes| Some(v1::ResourceAmounts { disk_bytes, ..Default::default() });
         let idle_node = v1::Node { name: "n1".into(), amounts: amounts(9), ..v1::Node::default() };
         let overcommitted_node =
@@ -361,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn a_doctor_names_problem_and_fix() {
+    fn certificate_expiry_clock_skew_and_unreachable_coordinators_are_reported() {
         let now_wall_ms = 1_800_000_000_000;
         assert_eq!(expiry(now_wall_ms + EXPIRY_MS, now_wall_ms), None);
         assert!(expiry(now_wall_ms - 1, now_wall_ms).unwrap().problem.contains("expired"));
@@ -393,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_with_machines_is_told_once() {
+    fn same_health_condition_on_several_nodes_is_reported_once() {
         let node = |name: &str, reason: &str| v1::Node {
             name: name.into(),
             health: vec![v1::HealthCondition {
@@ -414,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn findings_come_in_pairs_or_as_objects() {
+    fn findings_render_as_text_or_json() {
         let findings = [finding("no leader\n", "start one"), finding("no certificate", "")];
         let text = render(&findings, Format::Table);
         assert_eq!(text, "problem: no leader\n    fix: start one\n\nproblem: no certificate\n");

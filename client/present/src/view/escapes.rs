@@ -4,26 +4,26 @@
 
 /// The state of the escape sequence parser.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum State {
+enum ParserState {
     /// Outside of any sequence.
     #[default]
     Text,
     /// After an ESC byte.
-    Escape,
+    AfterEscape,
     /// Inside a control sequence (CSI), before its final byte.
-    Control,
+    ControlSequence,
     /// Inside a control string (OSC, DCS, SOS, PM or APC), before its terminator.
-    Message,
+    ControlString,
     /// After an ESC byte inside a control string, which may begin the terminator `ESC \`.
-    MessageEnd,
+    ControlStringEscape,
     /// After [`C1_LEAD_BYTE`]. The next byte decides whether the character is a C1 control.
-    Half,
+    AfterC1LeadByte,
 }
 
 /// A filter that strips escape sequences from one byte stream. A sequence may span chunks.
 #[derive(Clone, Debug, Default)]
 pub struct Escapes {
-    state: State,
+    state: ParserState,
 }
 
 const ESCAPE: u8 = 0x1b;
@@ -31,7 +31,7 @@ const BELL: u8 = 0x07;
 const DELETE: u8 = 0x7f;
 /// The first byte of U+0080 to U+00BF in UTF-8. That range includes the C1 control characters,
 /// U+0080 to U+009F.
-const HALF: u8 = 0xc2;
+const C1_LEAD_BYTE: u8 = 0xc2;
 
 impl Escapes {
     /// Returns the next chunk of the stream without escape sequences and control characters.
@@ -40,69 +40,77 @@ impl Escapes {
         // parser.
         let is_plain = |byte: &u8| match *byte {
             b'\t' | b'\n' | b'\r' => true,
-            0..=0x1f | DELETE | HALF => false,
+            0..=0x1f | DELETE | C1_LEAD_BYTE => false,
             _ => true,
         };
-        if self.state == State::Text && bytes.iter().all(is_plain) {
+        if self.state == ParserState::Text && bytes.iter().all(is_plain) {
             return bytes.to_vec();
         }
         let mut output = Vec::with_capacity(bytes.len());
         for byte in bytes {
-            self.state = self.step(*byte, &mut output);
+            self.state = self.parse_byte(*byte, &mut output);
         }
         output
     }
 
     /// Parses one byte, appends it to `output` if it is text, and returns the next state.
-    fn step(&self, byte: u8, output: &mut Vec<u8>) -> State {
+    fn parse_byte(&self, byte: u8, output: &mut Vec<u8>) -> ParserState {
         match (self.state, byte) {
             // A newline ends every sequence, so an unterminated one cannot hide the following
             // lines.
             (_, b'\n') => {
                 output.push(byte);
-                State::Text
+                ParserState::Text
             }
-            (State::Text, _) => text(byte, output),
+            (ParserState::Text, _) => parse_text_byte(byte, output),
             // C1 control characters: CSI (0x9b) starts a control sequence. DCS (0x90), SOS (0x98),
             // OSC, PM and APC (0x9d to 0x9f) start a control string.
-            (State::Half, 0x80..=0x9f) => match byte {
-                0x9b => State::Control,
-                0x90 | 0x98 | 0x9d..=0x9f => State::Message,
-                _ => State::Text,
+            (ParserState::AfterC1LeadByte, 0x80..=0x9f) => match byte {
+                0x9b => ParserState::ControlSequence,
+                0x90 | 0x98 | 0x9d..=0x9f => ParserState::ControlString,
+                _ => ParserState::Text,
             },
-            (State::Half, _) => {
-                output.push(HALF);
-                text(byte, output)
+            (ParserState::AfterC1LeadByte, _) => {
+                output.push(C1_LEAD_BYTE);
+                parse_text_byte(byte, output)
             }
-            (State::Escape | State::MessageEnd, b'[') => State::Control,
-            (State::Escape | State::MessageEnd, b']' | b'P' | b'X' | b'^' | b'_') => State::Message,
-            (State::Escape | State::MessageEnd, b' '..=b'/' | ESCAPE) => State::Escape,
-            (State::Escape | State::MessageEnd, _) => State::Text,
-            (State::Control, b'@'..=b'~') => State::Text,
-            (State::Control | State::Message, ESCAPE) => match self.state {
-                State::Message => State::MessageEnd,
-                _ => State::Escape,
+            (ParserState::AfterEscape | ParserState::ControlStringEscape, b'[') => {
+                ParserState::ControlSequence
+            }
+            (
+                ParserState::AfterEscape | ParserState::ControlStringEscape,
+                b']' | b'P' | b'X' | b'^' | b'_',
+            ) => ParserState::ControlString,
+            (ParserState::AfterEscape | ParserState::ControlStringEscape, b' '..=b'/' | ESCAPE) => {
+                ParserState::AfterEscape
+            }
+            (ParserState::AfterEscape | ParserState::ControlStringEscape, _) => ParserState::Text,
+            (ParserState::ControlSequence, b'@'..=b'~') => ParserState::Text,
+            (ParserState::ControlSequence | ParserState::ControlString, ESCAPE) => match self.state
+            {
+                ParserState::ControlString => ParserState::ControlStringEscape,
+                _ => ParserState::AfterEscape,
             },
-            (State::Control, _) => State::Control,
-            (State::Message, BELL) => State::Text,
-            (State::Message, _) => State::Message,
+            (ParserState::ControlSequence, _) => ParserState::ControlSequence,
+            (ParserState::ControlString, BELL) => ParserState::Text,
+            (ParserState::ControlString, _) => ParserState::ControlString,
         }
     }
 }
 
 /// Parses one byte outside of any sequence, and returns the next state.
-fn text(byte: u8, output: &mut Vec<u8>) -> State {
+fn parse_text_byte(byte: u8, output: &mut Vec<u8>) -> ParserState {
     match byte {
-        ESCAPE => State::Escape,
-        HALF => State::Half,
+        ESCAPE => ParserState::AfterEscape,
+        C1_LEAD_BYTE => ParserState::AfterC1LeadByte,
         b'\t' | b'\r' => {
             output.push(byte);
-            State::Text
+            ParserState::Text
         }
-        0..=0x1f | DELETE => State::Text,
+        0..=0x1f | DELETE => ParserState::Text,
         _ => {
             output.push(byte);
-            State::Text
+            ParserState::Text
         }
     }
 }
@@ -112,7 +120,7 @@ mod tests {
     use super::*;
 
     /// Filters `text` as one chunk, and asserts that filtering byte by byte gives the same result.
-    fn filtered(text: &str) -> String {
+    fn filter_text(text: &str) -> String {
         let output = Escapes::default().filter(text.as_bytes());
         let mut escapes = Escapes::default();
         let bytewise_output = text.as_bytes().iter().flat_map(|byte| escapes.filter(&[*byte]));
@@ -121,14 +129,14 @@ mod tests {
     }
 
     #[test]
-    fn text_stays_as_it_is() {
+    fn plain_text_is_unchanged() {
         for text in ["plain\ttext\r\n", "50%\r100%\n", "grüße £5 日本 …\n", "", "[31m]0;x"] {
-            assert_eq!(filtered(text), text);
+            assert_eq!(filter_text(text), text);
         }
     }
 
     #[test]
-    fn nothing_is_left_that_a_terminal_obeys() {
+    fn escape_sequences_and_control_characters_are_stripped() {
         for (text, expected) in [
             ("\x1b[31mred\x1b[0m\n", "red\n"),
             ("\x1b[2J\x1b[1;1Hgone", "gone"),
@@ -141,7 +149,7 @@ mod tests {
             // An unterminated sequence ends at the newline.
             ("\x1b]0;open\nnext \x1b[12\nlast", "\nnext \nlast"),
         ] {
-            assert_eq!(filtered(text), expected, "{text:?}");
+            assert_eq!(filter_text(text), expected, "{text:?}");
         }
     }
 }

@@ -8,7 +8,7 @@ use yard_proto::v1::event::What;
 use yard_proto::v1::{Event, ExitCause};
 
 /// Returns the event's kind and its description.
-fn parts(event: &Event) -> (&'static str, String) {
+fn kind_and_description(event: &Event) -> (&'static str, String) {
     match &event.what {
         Some(What::Changed(change)) => {
             let kind = text::object_kind(change.kind).to_lowercase();
@@ -19,20 +19,20 @@ fn parts(event: &Event) -> (&'static str, String) {
             ("job", format!("{} is {}", transition.job_id, text::job_state(transition.state)))
         }
         Some(What::Tasks(transition)) => {
-            let tasks = range(transition.tasks.as_ref());
+            let tasks = task_range_suffix(transition.tasks.as_ref());
             let state = text::task_state(transition.state);
-            let cause_text = because(transition.cause.as_ref());
+            let cause_text = cause_suffix(transition.cause.as_ref());
             ("tasks", format!("{}{tasks} are {state}{cause_text}", transition.job_id))
         }
         Some(What::Granted(grant)) => {
-            let tasks = range(grant.tasks.as_ref());
+            let tasks = task_range_suffix(grant.tasks.as_ref());
             let nodes = grant.nodes.join(",");
             let attempt = grant.attempt;
             ("granted", format!("{}{tasks} attempt {attempt} on {nodes}", grant.job_id))
         }
         Some(What::AttemptEnded(attempt_end)) => {
-            let tasks = range(attempt_end.tasks.as_ref());
-            let cause_text = because(attempt_end.cause.as_ref());
+            let tasks = task_range_suffix(attempt_end.tasks.as_ref());
+            let cause_text = cause_suffix(attempt_end.cause.as_ref());
             (
                 "ended",
                 format!(
@@ -48,7 +48,7 @@ fn parts(event: &Event) -> (&'static str, String) {
             ("node", format!("{name} is {}", text::node_state(transition.state)))
         }
         Some(What::Silence(stall)) => {
-            let tasks = range(stall.tasks.as_ref());
+            let tasks = task_range_suffix(stall.tasks.as_ref());
             let activity = match stall.since_cluster_ms {
                 Some(stalled_at_ms) => {
                     let event_at_ms =
@@ -62,7 +62,7 @@ fn parts(event: &Event) -> (&'static str, String) {
         }
         Some(What::Checkpoint(checkpoint)) => {
             let job_id = checkpoint.job_id;
-            let tasks = range(checkpoint.tasks.as_ref());
+            let tasks = task_range_suffix(checkpoint.tasks.as_ref());
             let attempt = checkpoint.attempt;
             (
                 "saved",
@@ -79,18 +79,18 @@ fn parts(event: &Event) -> (&'static str, String) {
 }
 
 /// Formats task indices to follow a job id, such as `[3-4]`; empty if there are none.
-fn range(range: Option<&yard_proto::v1::TaskRange>) -> String {
+fn task_range_suffix(range: Option<&yard_proto::v1::TaskRange>) -> String {
     let Some(range) = range.filter(|range| range.len > 0) else { return String::new() };
     format!("[{}]", TaskRange { first: range.first, len: range.len })
 }
 
-fn because(cause: Option<&ExitCause>) -> String {
+fn cause_suffix(cause: Option<&ExitCause>) -> String {
     cause.map_or(String::new(), |cause| format!(": {}", text::cause_code(cause)))
 }
 
 /// Converts an event to a line of text and a JSON object.
 pub fn item(event: &Event) -> Item {
-    let (kind, description) = parts(event);
+    let (kind, description) = kind_and_description(event);
     let timestamp = event.at.as_ref().map_or(String::new(), |stamp| text::moment(stamp.wall_ms));
     let displayed_description = text::with_signal_name(&description);
     let line = format!("{timestamp}  {:>8}  {kind:<9}  {displayed_description}\n", event.index);

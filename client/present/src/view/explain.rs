@@ -28,10 +28,10 @@ impl From<&v1::ExplainResponse> for Report {
         let explanation = response.explanation.clone().unwrap_or_default();
         let job = response.job.clone().unwrap_or_default();
         let state = text::task_state(explanation.state);
-        let mut blocks = blocks(response);
-        blocks.extend(other_failures(&job, &explanation).map(Block::Statement));
+        let mut blocks = build_blocks(response);
+        blocks.extend(other_failures_line(&job, &explanation).map(Block::Statement));
         Report {
-            headline: format!("job {} ({}) is {state}", name(&job, &explanation), job.name),
+            headline: format!("job {} ({}) is {state}", task_label(&job, &explanation), job.name),
             blocks,
             has_start_estimate: explanation.start.is_some(),
         }
@@ -45,7 +45,7 @@ pub fn render(response: &v1::ExplainResponse) -> String {
 }
 
 /// A line about the other failed tasks of an array, if there are any.
-fn other_failures(job: &v1::Job, explanation: &v1::Explanation) -> Option<String> {
+fn other_failures_line(job: &v1::Job, explanation: &v1::Explanation) -> Option<String> {
     let failed_count = job.counts.as_ref().map_or(0, |counts| counts.failed);
     let is_failed = explanation.state == v1::TaskState::Failed as i32;
     let other_failed_count = failed_count.saturating_sub(u32::from(is_failed));
@@ -60,7 +60,7 @@ fn other_failures(job: &v1::Job, explanation: &v1::Explanation) -> Option<String
 }
 
 /// The explained job or task as commands name it: `8`, or `8[6]` in an array.
-fn name(job: &v1::Job, explanation: &v1::Explanation) -> String {
+fn task_label(job: &v1::Job, explanation: &v1::Explanation) -> String {
     if job.is_array {
         format!("{}[{}]", job.id, explanation.task_index)
     } else {
@@ -70,10 +70,10 @@ fn name(job: &v1::Job, explanation: &v1::Explanation) -> String {
 
 /// The explanation without the state, for callers that have just printed it.
 pub fn details(response: &v1::ExplainResponse) -> String {
-    report::render(&blocks(response))
+    report::render(&build_blocks(response))
 }
 
-fn blocks(response: &v1::ExplainResponse) -> Vec<Block> {
+fn build_blocks(response: &v1::ExplainResponse) -> Vec<Block> {
     let explanation = response.explanation.clone().unwrap_or_default();
     let now = response.now.unwrap_or_default();
     let job = response.job.clone().unwrap_or_default();
@@ -82,42 +82,47 @@ fn blocks(response: &v1::ExplainResponse) -> Vec<Block> {
         Ok(v1::Outlook::Starts) => {
             out.push(Block::Statement("the job starts in the next scheduling round".into()))
         }
-        Ok(v1::Outlook::Waits) => waits(&mut out, &job, &explanation, now),
+        Ok(v1::Outlook::Waits) => push_pending_reason(&mut out, &job, &explanation, now),
         Ok(v1::Outlook::NotPending | v1::Outlook::Unspecified) | Err(_) => {}
     }
     for remark in &explanation.remarks {
         out.push(match Remark::decode(remark) {
-            Remark::Note(note) => item(note),
+            Remark::Note(note) => sanitized_item(note),
             Remark::Warning(warning) => Block::Warning(text::harmless(warning)),
         });
     }
-    out.extend(explanation.start.iter().flat_map(super::start::lines));
+    out.extend(explanation.start.iter().flat_map(super::start::estimate_blocks));
     // The changes come after the remarks, which would otherwise look like further changes.
     if explanation.outlook == v1::Outlook::Waits as i32 && !explanation.changes.is_empty() {
         out.push(Block::Statement("any of these would let it start immediately:".into()));
         for change in &explanation.changes {
-            out.push(item(&change_text(change)));
+            out.push(sanitized_item(&change_text(change)));
         }
     }
     if let Some(progress) = &explanation.progress {
-        progress_lines(&mut out, progress, now);
-        size_lines(&mut out, &job, progress);
+        push_progress(&mut out, progress, now);
+        push_size_and_spares(&mut out, &job, progress);
     }
     if let Some(checkpoint) = &explanation.checkpoint {
         let should_show_task = false;
-        let description = super::checkpoint::line(checkpoint, should_show_task, &now);
+        let description = super::checkpoint::describe(checkpoint, should_show_task, &now);
         out.push(Block::Statement(format!("last checkpoint: {description}")));
     }
     if let Some(failure) = &explanation.failure {
-        failure_lines(&mut out, failure, now, &name(&job, &explanation));
+        push_failure(&mut out, failure, now, &task_label(&job, &explanation));
     }
     out
 }
 
-fn waits(out: &mut Vec<Block>, job: &v1::Job, explanation: &v1::Explanation, now: v1::Stamp) {
+fn push_pending_reason(
+    out: &mut Vec<Block>,
+    job: &v1::Job,
+    explanation: &v1::Explanation,
+    now: v1::Stamp,
+) {
     out.push(Block::Statement(format!("pending reason: {}", text::reason(explanation.reason))));
     for constraint in &explanation.constraints {
-        out.push(item(&constraint::text(constraint, now.cluster_ms)));
+        out.push(sanitized_item(&constraint::text(constraint, now.cluster_ms)));
     }
     let constraint_kinds =
         || explanation.constraints.iter().flat_map(|constraint| &constraint.what);
@@ -125,11 +130,11 @@ fn waits(out: &mut Vec<Block>, job: &v1::Job, explanation: &v1::Explanation, now
     let is_in_repair = constraint_kinds().any(|kind| matches!(kind, What::Repair(_)));
     let node_counts_include_spares = has_node_counts && !is_in_repair;
     if job.spares > 0 && node_counts_include_spares {
-        out.push(item(&format!("the requested nodes include spares: {}", job.spares)));
+        out.push(sanitized_item(&format!("the requested nodes include spares: {}", job.spares)));
     }
 }
 
-fn item(text: &str) -> Block {
+fn sanitized_item(text: &str) -> Block {
     Block::Item(text::harmless(text))
 }
 
@@ -142,7 +147,7 @@ pub(crate) fn change_text(change: &v1::Change) -> String {
     }
 }
 
-fn progress_lines(out: &mut Vec<Block>, progress: &v1::ProgressReport, now: v1::Stamp) {
+fn push_progress(out: &mut Vec<Block>, progress: &v1::ProgressReport, now: v1::Stamp) {
     let state = text::attempt_state(progress.state).to_lowercase();
     let age_ms = progress
         .granted_cluster_ms
@@ -168,7 +173,7 @@ fn progress_lines(out: &mut Vec<Block>, progress: &v1::ProgressReport, now: v1::
         };
         out.push(Block::Detail(format!("{remaining_time} left until its {limit_name}")));
     }
-    out.extend(progress.unheard.iter().flat_map(super::isolation::unreachable_nodes));
+    out.extend(progress.unheard.iter().flat_map(super::isolation::unreachable_node_blocks));
     let checkpoint_deadlines =
         progress.checkpoint_until_cluster_ms.zip(progress.checkpoint_until_max_cluster_ms);
     if let Some((deadline_at_ms, latest_deadline_at_ms)) = checkpoint_deadlines {
@@ -185,8 +190,8 @@ fn progress_lines(out: &mut Vec<Block>, progress: &v1::ProgressReport, now: v1::
     for preparing_step in &progress.preparing {
         out.push(Block::Detail(step(preparing_step, now)));
     }
-    out.extend(super::mounts::away(&progress.mounts, now.wall_ms));
-    silence_lines(out, progress, now);
+    out.extend(super::mounts::unavailable_details(&progress.mounts, now.wall_ms));
+    push_stall_details(out, progress, now);
     for stuck_processes in &progress.stuck {
         let description = text::harmless(&stuck_processes.text);
         out.push(Block::Detail(format!(
@@ -204,7 +209,7 @@ fn progress_lines(out: &mut Vec<Block>, progress: &v1::ProgressReport, now: v1::
 }
 
 /// Adds a line if the attempt has fewer nodes than its job could use, and one for its spares.
-fn size_lines(out: &mut Vec<Block>, job: &v1::Job, progress: &v1::ProgressReport) {
+fn push_size_and_spares(out: &mut Vec<Block>, job: &v1::Job, progress: &v1::ProgressReport) {
     let nodes_max: u32 = job.groups.iter().map(|group| group.nodes_max).sum();
     if progress.shares < nodes_max {
         let node_count = progress.shares;
@@ -213,7 +218,7 @@ fn size_lines(out: &mut Vec<Block>, job: &v1::Job, progress: &v1::ProgressReport
         )));
     }
     if job.spares > 0 {
-        out.push(Block::Detail(format!("spares: {}", super::job::spares(job))));
+        out.push(Block::Detail(format!("spares: {}", super::job::describe_spares(job))));
     }
 }
 
@@ -233,7 +238,7 @@ pub fn step(preparing_step: &v1::PreparingStep, now: v1::Stamp) -> String {
 
 /// Adds the details of a stall: its duration, when the attempt will be killed, and which ranks
 /// behave differently from the rest.
-fn silence_lines(out: &mut Vec<Block>, progress: &v1::ProgressReport, now: v1::Stamp) {
+fn push_stall_details(out: &mut Vec<Block>, progress: &v1::ProgressReport, now: v1::Stamp) {
     if let Some(stall_duration_ms) = progress.silent_ms {
         let duration = text::duration(stall_duration_ms);
         let stalled_at = text::moment(now.wall_ms.saturating_sub(stall_duration_ms));
@@ -250,7 +255,7 @@ fn silence_lines(out: &mut Vec<Block>, progress: &v1::ProgressReport, now: v1::S
         out.push(Block::Detail(format!("all ranks on {nodes} are stalled; others are not")));
     }
     let Some(contrast) = &progress.contrast else { return };
-    let ranks: Vec<String> = contrast.ranks.iter().map(silent_rank).collect();
+    let ranks: Vec<String> = contrast.ranks.iter().map(describe_stalled_rank).collect();
     let ranks = ranks.join(", ");
     let rank_count = contrast.ranks_known;
     match v1::RankContrastKind::try_from(contrast.kind) {
@@ -270,12 +275,12 @@ fn silence_lines(out: &mut Vec<Block>, progress: &v1::ProgressReport, now: v1::S
     }
 }
 
-fn silent_rank(rank: &v1::SilentRank) -> String {
+fn describe_stalled_rank(rank: &v1::SilentRank) -> String {
     let duration = text::duration(rank.silent_ms);
     format!("rank {} on {} (stalled for {duration})", rank.rank, text::harmless(&rank.node))
 }
 
-fn failure_lines(
+fn push_failure(
     out: &mut Vec<Block>,
     failure: &v1::FailureReport,
     now: v1::Stamp,
@@ -359,19 +364,19 @@ pub fn value(response: &v1::ExplainResponse) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::view::job::tests::{now, sample};
+    use crate::view::job::tests::{sample_job, sample_now};
 
-    fn answer(explanation: v1::Explanation) -> v1::ExplainResponse {
+    fn explain_response(explanation: v1::Explanation) -> v1::ExplainResponse {
         v1::ExplainResponse {
             explanation: Some(explanation),
-            job: Some(sample()),
+            job: Some(sample_job()),
             applied_index: 1,
-            now: Some(now()),
+            now: Some(sample_now()),
         }
     }
 
     #[test]
-    fn a_waiting_job_gets_numbers_and_the_way_out() {
+    fn pending_job_shows_constraints_remarks_and_changes() {
         let explanation = v1::Explanation {
             job_id: 812,
             state: v1::TaskState::Queued.into(),
@@ -386,7 +391,7 @@ mod tests {
             ..v1::Explanation::default()
         };
         assert_eq!(
-            render(&answer(explanation)),
+            render(&explain_response(explanation)),
             "job 812 (llama-ft) is Queued\npending reason: Unsatisfiable\n  - it needs 4 \
              nodes\n    2 could ever run it\n  - n1 is drained\nany of these would let it start \
              immediately:\n  - ask for 2 nodes\n"
@@ -396,7 +401,7 @@ mod tests {
     #[test]
     fn a_report_distinguishes_warnings_from_logs_that_resemble_them() {
         let stderr_tail = b"estimated start: never".to_vec().into();
-        let report = Report::from(&answer(v1::Explanation {
+        let report = Report::from(&explain_response(v1::Explanation {
             remarks: vec!["warning: the GPUs\nare idle".into(), "n1 is drained".into()],
             failure: Some(v1::FailureReport { stderr_tail, ..Default::default() }),
             ..Default::default()
@@ -413,7 +418,7 @@ mod tests {
         let explanation = v1::Explanation { state, ..v1::Explanation::default() };
         let line_for = |failed_count| {
             let counts = Some(v1::TaskCounts { failed: failed_count, ..v1::TaskCounts::default() });
-            other_failures(&v1::Job { is_array: true, counts, ..sample() }, &explanation)
+            other_failures_line(&v1::Job { is_array: true, counts, ..sample_job() }, &explanation)
                 .unwrap_or_default()
         };
         assert_eq!(line_for(1), "");
@@ -422,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_job_says_who_where_and_what_next() {
+    fn failed_job_shows_cause_fault_stderr_and_next_step() {
         let stderr_lines: String = (0..30).map(|line| format!("line {line}\n")).collect();
         let failure = v1::FailureReport {
             attempt: 2,
@@ -434,7 +439,7 @@ mod tests {
             }),
             rank: Some(5),
             node: "n1".into(),
-            ended: Some(v1::Stamp { cluster_ms: 0, wall_ms: now().wall_ms - 60_000 }),
+            ended: Some(v1::Stamp { cluster_ms: 0, wall_ms: sample_now().wall_ms - 60_000 }),
             stderr_tail: format!("{stderr_lines}\x1b[31mred\n").into_bytes().into(),
             facts: vec!["what happened\x1b".into()],
             memory_peak_bytes: Some(1 << 30),
@@ -442,7 +447,7 @@ mod tests {
             next: v1::NextStep::None.into(),
             ..v1::FailureReport::default()
         };
-        let text = render(&answer(v1::Explanation {
+        let text = render(&explain_response(v1::Explanation {
             state: v1::TaskState::Failed.into(),
             failure: Some(failure),
             ..v1::Explanation::default()
@@ -463,7 +468,7 @@ mod tests {
     }
 
     #[test]
-    fn what_never_started_names_no_attempt_and_no_logs() {
+    fn task_that_never_started_shows_no_attempt_and_no_logs() {
         let failure = v1::FailureReport {
             cause: Some(v1::ExitCause {
                 kind: v1::ExitKind::DependencyFailed.into(),
@@ -474,7 +479,7 @@ mod tests {
             next: v1::NextStep::None.into(),
             ..v1::FailureReport::default()
         };
-        let text = render(&answer(v1::Explanation {
+        let text = render(&explain_response(v1::Explanation {
             state: v1::TaskState::Failed.into(),
             failure: Some(failure),
             ..v1::Explanation::default()
@@ -488,22 +493,22 @@ mod tests {
     }
 
     #[test]
-    fn a_running_job_shows_its_progress() {
+    fn preparing_job_shows_its_progress() {
         let progress = v1::ProgressReport {
             attempt: 2,
             state: v1::AttemptState::Preparing.into(),
-            granted_cluster_ms: Some(now().cluster_ms - 5_000),
+            granted_cluster_ms: Some(sample_now().cluster_ms - 5_000),
             ready: 1,
             shares: 4,
             preparing: vec![v1::PreparingStep {
                 step: "mounts".into(),
                 node: "n3".into(),
-                since_wall_ms: now().wall_ms - 4_000,
+                since_wall_ms: sample_now().wall_ms - 4_000,
                 ..v1::PreparingStep::default()
             }],
             ..v1::ProgressReport::default()
         };
-        let text = render(&answer(v1::Explanation {
+        let text = render(&explain_response(v1::Explanation {
             state: v1::TaskState::Preparing.into(),
             progress: Some(progress),
             ..v1::Explanation::default()
@@ -516,7 +521,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_that_does_nothing_names_the_odd_rank() {
+    fn stalled_job_shows_the_rank_that_differs() {
         let render_stall = |kind: v1::RankContrastKind| {
             let outlier_rank = v1::SilentRank { rank: 3, node: "n7".into(), silent_ms: 130_000 };
             let contrast = v1::RankContrast {
@@ -527,16 +532,16 @@ mod tests {
             };
             let progress = v1::ProgressReport {
                 silent_ms: Some(90_000),
-                stall_cluster_ms: Some(now().cluster_ms + 60_000),
+                stall_cluster_ms: Some(sample_now().cluster_ms + 60_000),
                 silent_nodes: vec!["n7".into()],
                 contrast: Some(contrast),
                 ..v1::ProgressReport::default()
             };
             let mut out = Vec::new();
-            silence_lines(&mut out, &progress, now());
+            push_stall_details(&mut out, &progress, sample_now());
             report::render(&out)
         };
-        let stalled_at = text::moment(now().wall_ms - 90_000);
+        let stalled_at = text::moment(sample_now().wall_ms - 90_000);
         let rendered = render_stall(v1::RankContrastKind::FellSilentFirst);
         let expected_lines = [
             format!("  no rank wrote, computed or moved anything for 1m30s, since {stalled_at}\n"),

@@ -1,7 +1,7 @@
 //! The wording of failure reports: what happened to an attempt, and what to try.
 
 use crate::text;
-use yard_common::cause::{Fault, PrepareStep, start_words};
+use yard_common::cause::{Fault, PrepareStep, start_error_text};
 use yard_common::spec::time::DurationMs;
 use yard_common::{Amounts, Bytes, ExitCause};
 
@@ -171,7 +171,8 @@ impl Failure {
                     Program::Launcher(name) => *name,
                     Program::Command(name) => name.as_str(),
                 };
-                let reason = start_words(errno).map_or(format!("errno {errno}"), str::to_string);
+                let reason =
+                    start_error_text(errno).map_or(format!("errno {errno}"), str::to_string);
                 format!("the program {program}: {reason}")
             }
             _ => return None,
@@ -211,7 +212,7 @@ impl Failure {
         match (self.cause, self.cause.fault()) {
             _ if self.next == Next::Move => self.general_hint().into(),
             (ExitCause::Stalled, _) => {
-                format!("read the last log lines: {}; or raise stall.kill", self.logs(""))
+                format!("read the last log lines: {}; or raise stall.kill", self.logs_command(""))
             }
             (ExitCause::DependencyFailed, _) => match &self.dependency {
                 Some(Dependency::Visible { name, .. }) => {
@@ -244,14 +245,14 @@ impl Failure {
                 "submit the job again from its source directory, which uploads the code".into()
             }
             (ExitCause::PrepareFailed(_) | ExitCause::InputMissing(_), _) => {
-                format!("read the preparation log: {}", self.logs(" --prepare"))
+                format!("read the preparation log: {}", self.logs_command(" --prepare"))
             }
             (ExitCause::Signaled(signal), _) if crash_description(signal).is_some() => {
-                let logs_command = self.logs(" --stderr");
+                let logs_command = self.logs_command(" --stderr");
                 format!("look for a bug in native code or a library; read stderr: {logs_command}")
             }
             (_, Fault::User) if self.general_hint().is_empty() => {
-                format!("read the end of stderr: {}", self.logs(" --stderr"))
+                format!("read the end of stderr: {}", self.logs_command(" --stderr"))
             }
             _ => self.general_hint().into(),
         }
@@ -309,7 +310,7 @@ impl Failure {
     }
 
     /// The command that shows the attempt's logs. `flag` is empty, or starts with a space.
-    fn logs(&self, flag: &str) -> String {
+    fn logs_command(&self, flag: &str) -> String {
         let attempt_flag = self.earlier_attempt.map(|attempt| format!(" --attempt {attempt}"));
         format!("yard logs {}{flag}{}", text::quoted(&self.task), attempt_flag.unwrap_or_default())
     }

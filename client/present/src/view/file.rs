@@ -11,13 +11,13 @@ fn columns() -> Vec<Column> {
 
 /// The listing of a directory's entries.
 pub fn listing(entries: &[v1::FileEntry]) -> Listing {
-    Listing { kind: "File", columns: columns(), rows: entries.iter().map(row).collect() }
+    Listing { kind: "File", columns: columns(), rows: entries.iter().map(entry_row).collect() }
 }
 
 /// The listing of a job's top-level directories: `logs`, `scratch` and its outputs.
 pub fn roots(outputs: &[v1::FileEntry]) -> Listing {
     let directory_row = |name: &str| {
-        row(&v1::FileEntry {
+        entry_row(&v1::FileEntry {
             name: name.into(),
             kind: v1::FileKind::Directory.into(),
             ..v1::FileEntry::default()
@@ -25,11 +25,11 @@ pub fn roots(outputs: &[v1::FileEntry]) -> Listing {
     };
     let rows = [directory_row("logs"), directory_row("scratch")]
         .into_iter()
-        .chain(outputs.iter().map(row));
+        .chain(outputs.iter().map(entry_row));
     Listing { kind: "File", columns: columns(), rows: rows.collect() }
 }
 
-fn row(entry: &v1::FileEntry) -> Row {
+fn entry_row(entry: &v1::FileEntry) -> Row {
     let is_file = entry.kind() == v1::FileKind::File;
     let size = if is_file { text::bytes(entry.size_bytes) } else { NONE.into() };
     let modified_wall_ms = entry.modified_wall_ms;

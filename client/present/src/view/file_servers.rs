@@ -14,12 +14,12 @@ const NONE: &str = "-";
 pub fn listing(servers: &[v1::FileServer]) -> Listing {
     let titles = ["NAME", "NODE", "PATH", "STATE", "FREE", "USED BY", "REASON"];
     let columns = titles.map(column).into_iter().chain([column("WORKSPACE").wide()]).collect();
-    Listing { kind: "FileServer", columns, rows: servers.iter().map(row).collect() }
+    Listing { kind: "FileServer", columns, rows: servers.iter().map(server_row).collect() }
 }
 
-fn row(server: &v1::FileServer) -> Row {
+fn server_row(server: &v1::FileServer) -> Row {
     const STATE_COLUMN: usize = 3;
-    let (state_name, tone) = state(server);
+    let (state_name, tone) = state_name_and_tone(server);
     let or_placeholder = |text: String| if text.is_empty() { NONE.to_string() } else { text };
     Row {
         cells: vec![
@@ -27,8 +27,8 @@ fn row(server: &v1::FileServer) -> Row {
             server.node.clone(),
             server.directory.clone(),
             state_name.into(),
-            or_placeholder(room(server)),
-            or_placeholder(users(server)),
+            or_placeholder(free_space(server)),
+            or_placeholder(mounting_jobs_and_pools(server)),
             or_placeholder(server.problem.clone()),
             server.workspace.clone(),
         ],
@@ -38,7 +38,7 @@ fn row(server: &v1::FileServer) -> Row {
     }
 }
 
-pub(crate) fn state(server: &v1::FileServer) -> (&'static str, Tone) {
+pub(crate) fn state_name_and_tone(server: &v1::FileServer) -> (&'static str, Tone) {
     if server.problem.is_empty() {
         ("Serving", Tone::Good)
     } else if server.starts {
@@ -49,7 +49,7 @@ pub(crate) fn state(server: &v1::FileServer) -> (&'static str, Tone) {
 }
 
 /// The free space and the capacity, such as `1TiB of 4TiB`; empty if the capacity is unknown.
-fn room(server: &v1::FileServer) -> String {
+fn free_space(server: &v1::FileServer) -> String {
     match server.bytes {
         0 => String::new(),
         capacity_bytes => {
@@ -59,7 +59,7 @@ fn room(server: &v1::FileServer) -> String {
 }
 
 /// Lists the jobs and pools that mount the server: `812, 813 and 4 others; pool gpu`.
-fn users(server: &v1::FileServer) -> String {
+fn mounting_jobs_and_pools(server: &v1::FileServer) -> String {
     let mut out: String =
         server.job_ids.iter().map(u64::to_string).collect::<Vec<String>>().join(", ");
     let unlisted_count = (server.jobs as usize).saturating_sub(server.job_ids.len());
@@ -80,7 +80,7 @@ fn users(server: &v1::FileServer) -> String {
 
 /// Describes one file server, with a line per property.
 pub fn describe(server: &v1::FileServer) -> String {
-    let (state_name, _tone) = state(server);
+    let (state_name, _tone) = state_name_and_tone(server);
     facts(&[
         ("name", server.name.clone()),
         ("workspace", server.workspace.clone()),
@@ -88,14 +88,14 @@ pub fn describe(server: &v1::FileServer) -> String {
         ("path", server.directory.clone()),
         ("state", state_name.into()),
         ("reason", server.problem.clone()),
-        ("free", room(server)),
+        ("free", free_space(server)),
         ("jobs may", if server.read_only { "read" } else { "read and write" }.into()),
-        ("used by", users(server)),
+        ("used by", mounting_jobs_and_pools(server)),
     ])
 }
 
 /// A line for each directory that a node serves.
-pub(super) fn lines(served_directories: &[v1::ServedDirectory]) -> String {
+pub(super) fn served_directory_lines(served_directories: &[v1::ServedDirectory]) -> String {
     let to_line = |served: &v1::ServedDirectory| {
         let status_suffix = match (served.problem.as_str(), served.bytes) {
             ("", 0) => String::new(),
@@ -119,7 +119,7 @@ mod tests {
     use crate::output::Format;
 
     #[test]
-    fn a_list_says_how_each_is_and_who_has_it() {
+    fn listing_shows_state_free_space_and_mounting_jobs() {
         let healthy_server = v1::FileServer {
             workspace: "default".into(),
             name: "data".into(),
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_says_what_it_serves() {
+    fn served_directory_line_shows_free_space_or_the_problem() {
         let healthy_directory = v1::ServedDirectory {
             directory: "/srv/data".into(),
             bytes: 4 << 30,
@@ -162,6 +162,6 @@ mod tests {
             v1::ServedDirectory { problem: "its disk is full".into(), ..healthy_directory.clone() };
         let expected =
             "serves  /srv/data, 1GiB of 4GiB free\nserves  /srv/data: its disk is full\n";
-        assert_eq!(lines(&[healthy_directory, full_directory]), expected);
+        assert_eq!(served_directory_lines(&[healthy_directory, full_directory]), expected);
     }
 }

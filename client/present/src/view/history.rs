@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use yard_proto::v1;
 
 /// The length of the bar of the largest row of a usage report, in characters.
-const BAR_COLUMNS: f64 = 20.0;
+const BAR_WIDTH: f64 = 20.0;
 
 /// The listing of audit records.
 #[must_use]
@@ -87,7 +87,7 @@ pub fn usage(group: &str, rows: &[v1::UsageReportRow], format: Format) -> Listin
         ];
         let bar_fraction =
             fraction_of(bar_hours(amounts), bar_hours(largest_amounts)).unwrap_or(0.0);
-        let bar_length = (bar_fraction * BAR_COLUMNS).round() as usize;
+        let bar_length = (bar_fraction * BAR_WIDTH).round() as usize;
         cells.extend((!is_csv).then(|| "█".repeat(bar_length)));
         let value = to_value(json::Usage::from(row));
         Row { cells, value, name: row.name.clone(), tones: vec![(BAR_COLUMN_INDEX, Tone::Busy)] }

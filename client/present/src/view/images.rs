@@ -7,7 +7,7 @@ use crate::text;
 use yard_proto::v1;
 
 /// The width of a progress bar, in characters.
-const BAR: u64 = 20;
+const BAR_WIDTH: u64 = 20;
 
 /// The listing of cached images, from pairs of a node's name and an image.
 pub fn list(images: &[(String, v1::NodeImage)], now_wall_ms: u64) -> Listing {
@@ -66,7 +66,7 @@ pub fn pool_warnings(pool: &v1::Pool) -> Vec<String> {
 }
 
 /// Lists the digests to which a job's image was pinned, newest first.
-pub(super) fn line(digests: &[v1::ImageDigest]) -> String {
+pub(super) fn describe_digests(digests: &[v1::ImageDigest]) -> String {
     let descriptions = digests.iter().rev().map(|pin| match digests.len() {
         1 => pin.digest.clone(),
         _ => format!("{} from attempt {}", pin.digest, pin.first_attempt),
@@ -76,8 +76,9 @@ pub(super) fn line(digests: &[v1::ImageDigest]) -> String {
 
 /// A progress bar with the transferred and the total size: `[#######-------------] 3.1 of 8.2GiB`.
 pub fn progress(done_bytes: u64, total_bytes: u64) -> String {
-    let filled_width = (done_bytes.saturating_mul(BAR) / total_bytes.max(1)).min(BAR) as usize;
-    let bar = "#".repeat(filled_width) + &"-".repeat(BAR as usize - filled_width);
+    let filled_width =
+        (done_bytes.saturating_mul(BAR_WIDTH) / total_bytes.max(1)).min(BAR_WIDTH) as usize;
+    let bar = "#".repeat(filled_width) + &"-".repeat(BAR_WIDTH as usize - filled_width);
     let done_size = text::bytes(done_bytes);
     let total_size = text::bytes(total_bytes);
     let unit = total_size.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.');

@@ -39,10 +39,10 @@ pub fn of_pool(pool: &v1::Pool) -> String {
 
 /// The unreachable nodes of an attempt, as lines of `yard why`.
 pub fn unheard(unreachable: &v1::UnheardNodes) -> String {
-    report::render(&unreachable_nodes(unreachable))
+    report::render(&unreachable_node_blocks(unreachable))
 }
 
-pub(super) fn unreachable_nodes(unreachable: &v1::UnheardNodes) -> [Block; 3] {
+pub(super) fn unreachable_node_blocks(unreachable: &v1::UnheardNodes) -> [Block; 3] {
     let names: Vec<String> = unreachable.nodes.iter().map(|name| text::harmless(name)).collect();
     let unlisted_count = (unreachable.count as usize).saturating_sub(names.len());
     let unlisted_suffix =

@@ -10,9 +10,9 @@ use yard_common::spec::confidential::{HIDDEN, is_confidential};
 use yard_proto::v1;
 
 /// A description shows the rows of `array.each` only if there are at most this many.
-const ROWS_SHOWN: usize = 10;
+const PARAMETER_ROWS_SHOWN_MAX: usize = 10;
 /// The maximum number of metrics that `yard show` lists.
-const METRICS_SHOWN: usize = 12;
+const METRICS_SHOWN_MAX: usize = 12;
 /// The number of hexadecimal digits of an abbreviated hash.
 const SHORT_HASH_LEN: usize = 12;
 
@@ -51,7 +51,7 @@ pub fn row(job: &v1::Job, now: &v1::Stamp) -> Row {
         why(job, Some(now)),
         job.queue.clone(),
         job.priority.to_string(),
-        size(job),
+        format_size(job),
         if job.attempt == 0 { NONE.into() } else { job.attempt.to_string() },
         age(job, now),
         left(job, now).unwrap_or_else(|| NONE.into()),
@@ -60,15 +60,15 @@ pub fn row(job: &v1::Job, now: &v1::Stamp) -> Row {
         if job.is_array { counts(job) } else { NONE.into() },
         on(job),
     ];
-    let mut tones = vec![(STATE_COLUMN, tone(job.state))];
-    if is_silent(job) {
+    let mut tones = vec![(STATE_COLUMN, state_tone(job.state))];
+    if is_stalled(job) {
         tones.push((REASON_COLUMN, Tone::Bad));
     }
     Row { cells, value: value(job), name: job.id.to_string(), tones }
 }
 
 /// The color of a job state.
-fn tone(state: i32) -> Tone {
+fn state_tone(state: i32) -> Tone {
     match v1::JobState::try_from(state) {
         Ok(v1::JobState::Running | v1::JobState::Preparing) => Tone::Busy,
         Ok(v1::JobState::Succeeded) => Tone::Good,
@@ -79,14 +79,14 @@ fn tone(state: i32) -> Tone {
 }
 
 /// Whether the job is running and has a stalled attempt.
-fn is_silent(job: &v1::Job) -> bool {
+fn is_stalled(job: &v1::Job) -> bool {
     job.state == v1::JobState::Running as i32 && job.silent_attempts > 0
 }
 
 /// The `REASON/CAUSE` cell: the job's stall, its pending reason, or its exit cause. The duration of
 /// a stall is included only if `now` is given.
 pub fn why(job: &v1::Job, now: Option<&v1::Stamp>) -> String {
-    if is_silent(job) {
+    if is_stalled(job) {
         let count_prefix = match job.silent_attempts {
             1 => String::new(),
             count => format!("{count} "),
@@ -128,7 +128,7 @@ pub fn explained(job: &v1::Job, now: Option<&v1::Stamp>) -> String {
 
 /// The node count and the per-node GPUs: `4x8`, or `4` without GPUs. An elastic job has a range of
 /// nodes: `2..4x8`.
-fn size(job: &v1::Job) -> String {
+fn format_size(job: &v1::Job) -> String {
     let nodes_min = job.nodes.max(1);
     let nodes_max: u32 = job.groups.iter().map(|group| group.nodes_max).sum();
     let nodes = if nodes_max > nodes_min {
@@ -189,7 +189,7 @@ pub fn on(job: &v1::Job) -> String {
 
 /// Describes the job's spare nodes: those that it holds, and how many it requests if it holds
 /// fewer.
-pub(super) fn spares(job: &v1::Job) -> String {
+pub(super) fn describe_spares(job: &v1::Job) -> String {
     let held_count = job.spares_held_count;
     // `job.spares` is per allocation, so this is 0 while the job has no allocation.
     let requested_count = job.spares.saturating_mul(job.allocations);
@@ -236,8 +236,8 @@ pub fn describe(
     let checkpoint_line = job
         .checkpoint
         .as_ref()
-        .map(|checkpoint| super::checkpoint::line(checkpoint, job.is_array, now));
-    let metrics_line = metrics.map(|metrics| super::metrics::brief(metrics, METRICS_SHOWN));
+        .map(|checkpoint| super::checkpoint::describe(checkpoint, job.is_array, now));
+    let metrics_line = metrics.map(|metrics| super::metrics::brief(metrics, METRICS_SHOWN_MAX));
     let mut out = facts(&[
         ("job", format!("{}  {}", job.id, job.name)),
         ("state", explained(job, Some(now))),
@@ -246,19 +246,19 @@ pub fn describe(
         ("pool", job.pool.clone()),
         ("experiment", job.experiment.clone()),
         ("code", code.map_or(String::new(), self::code)),
-        ("image", super::images::line(&job.image_digests)),
-        ("size", format!("{} (nodes x GPUs)", size(job))),
+        ("image", super::images::describe_digests(&job.image_digests)),
+        ("size", format!("{} (nodes x GPUs)", format_size(job))),
         ("tasks", if job.is_array { counts(job) } else { String::new() }),
         ("attempt", if job.attempt == 0 { String::new() } else { job.attempt.to_string() }),
         ("on", on(job).trim_matches('-').to_string()),
-        ("spares", spares(job)),
+        ("spares", describe_spares(job)),
         ("isolation", super::isolation::bound(job.isolation, job.cut_off_ms).unwrap_or_default()),
         ("progress", metrics.map(super::metrics::progress).unwrap_or_default()),
         ("metrics", metrics_line.unwrap_or_default()),
         ("checkpoint", checkpoint_line.unwrap_or_default()),
         ("held", reason_or_yes(&job.held)),
         ("suspended", reason_or_yes(&job.suspended)),
-        ("cancelled", cancelled(job)),
+        ("cancelled", describe_cancellation(job)),
         ("submitted", format_stamp(&job.submitted)),
         ("granted", allocation_age.map_or(String::new(), |age| format!("{age} ago"))),
         ("time left", left(job, now).unwrap_or_default()),
@@ -270,7 +270,7 @@ pub fn describe(
     ]);
     out.push_str(timeline);
     if let Ok(mut spec) = serde_json::from_str::<Value>(spec) {
-        shorten_rows(&mut spec, job.id);
+        elide_parameter_rows(&mut spec, job.id);
         hide_confidential(&mut spec);
         out.push_str("\nspec (what differs from the defaults)\n");
         for line in crate::output::yaml(&spec).lines() {
@@ -281,7 +281,7 @@ pub fn describe(
 }
 
 /// Abbreviates a Git revision. A trailing `+`, which marks uncommitted changes, is kept.
-fn short(revision: &str) -> String {
+fn abbreviate_revision(revision: &str) -> String {
     let hash: String = revision.trim_end_matches('+').chars().take(SHORT_HASH_LEN).collect();
     if revision.ends_with('+') { hash + "+" } else { hash }
 }
@@ -292,9 +292,9 @@ pub fn code(code: &v1::CodeRef) -> String {
     let bytes = text::bytes(code.bytes);
     let revision = match code.revision.as_str() {
         "" => String::new(),
-        revision => format!(", git {}", short(revision)),
+        revision => format!(", git {}", abbreviate_revision(revision)),
     };
-    let hash: String = hash(code).chars().take(SHORT_HASH_LEN).collect();
+    let hash: String = code_hash_hex(code).chars().take(SHORT_HASH_LEN).collect();
     format!("{hash}: {files}, {bytes}{revision}")
 }
 
@@ -303,12 +303,12 @@ pub fn code_value(code: Option<&v1::CodeRef>) -> Value {
     to_value(code.map(json::Code::from))
 }
 
-pub(crate) fn hash(code: &v1::CodeRef) -> String {
+pub(crate) fn code_hash_hex(code: &v1::CodeRef) -> String {
     code.tree.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// The user who last cancelled the job, and the reason; empty if no user did.
-fn cancelled(job: &v1::Job) -> String {
+fn describe_cancellation(job: &v1::Job) -> String {
     match (job.cancelled_by.as_str(), job.cancel_reason.as_str()) {
         ("", _) => String::new(),
         (user, "") => format!("by {user}"),
@@ -317,11 +317,11 @@ fn cancelled(job: &v1::Job) -> String {
 }
 
 /// Replaces a long `array.each` list with its length and a pointer to `yard results`.
-fn shorten_rows(spec: &mut Value, job_id: u64) {
+fn elide_parameter_rows(spec: &mut Value, job_id: u64) {
     let parameter_rows = spec.pointer_mut("/array/each");
     if let Some(parameter_rows) = parameter_rows
         && let Some(row_count) = parameter_rows.as_array().map(Vec::len)
-        && row_count > ROWS_SHOWN
+        && row_count > PARAMETER_ROWS_SHOWN_MAX
     {
         *parameter_rows = format!("{row_count} rows; yard results {job_id} shows them").into();
     }
@@ -335,7 +335,7 @@ pub fn hide_confidential(spec: &mut Value) {
     }
 }
 
-fn range(range: Option<&v1::TaskRange>) -> String {
+fn task_range_cell(range: Option<&v1::TaskRange>) -> String {
     let Some(range) = range.filter(|range| range.len > 0) else { return NONE.into() };
     TaskRange { first: range.first, len: range.len }.to_string()
 }
@@ -351,7 +351,7 @@ pub fn tasks(task_runs: &[v1::TaskRun]) -> Listing {
         column("PARAMETERS"),
     ];
     let to_row = |task_run: &v1::TaskRun| {
-        let tasks = range(task_run.tasks.as_ref());
+        let tasks = task_range_cell(task_run.tasks.as_ref());
         let parameters = task_run
             .parameters
             .iter()
@@ -392,7 +392,7 @@ pub fn attempts(attempts: &[v1::Attempt], now: &v1::Stamp) -> Listing {
     columns.extend(has_varying_size.then(|| column("NODES").right()));
     columns.extend(has_spares.then(|| column("SPARES")));
     let to_row = |attempt: &v1::Attempt| {
-        let tasks = range(attempt.tasks.as_ref());
+        let tasks = task_range_cell(attempt.tasks.as_ref());
         let age = attempt
             .granted_cluster_ms
             .map(|granted_at_ms| text::duration(now.cluster_ms.saturating_sub(granted_at_ms)));
@@ -430,9 +430,9 @@ pub fn attempt(attempt: &v1::Attempt) -> Value {
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use crate::output::{Format, plain};
+    use crate::output::{Format, strip_colors};
 
-    pub(crate) fn sample() -> v1::Job {
+    pub(crate) fn sample_job() -> v1::Job {
         v1::Job {
             id: 812,
             name: "llama-ft".into(),
@@ -451,12 +451,12 @@ pub(crate) mod tests {
         }
     }
 
-    pub(crate) fn now() -> v1::Stamp {
+    pub(crate) fn sample_now() -> v1::Stamp {
         v1::Stamp { cluster_ms: 2_800_000, wall_ms: 1_800_002_800_000 }
     }
 
     #[test]
-    fn a_list_of_jobs_reads_well() {
+    fn job_table_has_aligned_columns() {
         let queued_job = v1::Job {
             id: 7,
             name: "a".into(),
@@ -468,7 +468,9 @@ pub(crate) mod tests {
             nodes: 1,
             ..v1::Job::default()
         };
-        let text = plain(&listing(&[sample(), queued_job], &now()).render(Format::Table));
+        let text = strip_colors(
+            &listing(&[sample_job(), queued_job], &sample_now()).render(Format::Table),
+        );
         let expected = "\
  ID  NAME      STATE    REASON/CAUSE   QUEUE    PRIO  NODESxGPU  TRY    AGE  LEFT
 812  llama-ft  Running  -              gpu         0        4x8    2  46m40s  2h
@@ -485,25 +487,28 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_job_that_does_nothing_is_marked() {
-        let stalled_at_ms = now().cluster_ms - 754_000;
+    fn stalled_job_is_marked_as_silent() {
+        let stalled_at_ms = sample_now().cluster_ms - 754_000;
         let stalled_job =
-            v1::Job { silent_attempts: 1, silent_cluster_ms: Some(stalled_at_ms), ..sample() };
-        assert_eq!(row(&stalled_job, &now()).cells[REASON_COLUMN], "silent 12m34s");
+            v1::Job { silent_attempts: 1, silent_cluster_ms: Some(stalled_at_ms), ..sample_job() };
+        assert_eq!(row(&stalled_job, &sample_now()).cells[REASON_COLUMN], "silent 12m34s");
         assert_eq!(summary(&stalled_job), "Running (silent)");
         assert!(
-            describe(&stalled_job, "{}", None, None, "", &now())
+            describe(&stalled_job, "{}", None, None, "", &sample_now())
                 .contains("Running (silent 12m34s)")
         );
         let job_with_three_stalls = v1::Job { silent_attempts: 3, ..stalled_job.clone() };
-        assert_eq!(row(&job_with_three_stalls, &now()).cells[REASON_COLUMN], "3 silent 12m34s");
+        assert_eq!(
+            row(&job_with_three_stalls, &sample_now()).cells[REASON_COLUMN],
+            "3 silent 12m34s"
+        );
         let finished_job = v1::Job { state: v1::JobState::Succeeded.into(), ..stalled_job };
-        assert_eq!(row(&finished_job, &now()).cells[REASON_COLUMN], "-");
+        assert_eq!(row(&finished_job, &sample_now()).cells[REASON_COLUMN], "-");
     }
 
     #[test]
-    fn a_job_for_machines_has_its_numbers() {
-        let value = value(&sample());
+    fn job_json_has_typed_values_and_nulls() {
+        let value = value(&sample_job());
         assert_eq!(value["id"], 812);
         assert_eq!(value["state"], "Running");
         assert_eq!(value["gpus"], "32");
@@ -512,26 +517,27 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_description_leaves_out_what_is_not_there() {
-        let text = describe(&sample(), r#"{"command":"x","nodes":4}"#, None, None, "", &now());
+    fn description_omits_empty_properties_and_masks_secrets() {
+        let text =
+            describe(&sample_job(), r#"{"command":"x","nodes":4}"#, None, None, "", &sample_now());
         assert!(text.starts_with("job        812  llama-ft\nstate      Running"), "{text}");
         assert!(text.contains("on         n1,n2 and 2 more\n"), "{text}");
         assert!(text.ends_with("  command: \"x\"\n  nodes: 4\n"), "{text}");
         assert!(!text.contains("ended") && !text.contains("held"), "{text}");
         assert!(!text.contains("cancelled"), "{text}");
         let spec = r#"{"command":"x","env":{"HF_TOKEN":"hf_1","LR":"3"}}"#;
-        let text = describe(&sample(), spec, None, None, "", &now());
+        let text = describe(&sample_job(), spec, None, None, "", &sample_now());
         assert!(text.contains("HF_TOKEN: \"***\"") && text.contains("LR: \"3\""), "{text}");
         let describe_cancelled = |reason: &str| {
             let cancelled_by = "bob".into();
             let cancel_reason = reason.into();
             describe(
-                &v1::Job { cancelled_by, cancel_reason, ..sample() },
+                &v1::Job { cancelled_by, cancel_reason, ..sample_job() },
                 "{}",
                 None,
                 None,
                 "",
-                &now(),
+                &sample_now(),
             )
         };
         assert!(
@@ -567,7 +573,7 @@ pub(crate) mod tests {
             shares: vec![v1::AttemptShare { node: "n1".into(), ranks: 8, ..Default::default() }],
             ..v1::Attempt::default()
         };
-        let text = attempts(&[attempt], &now()).render(Format::Csv);
+        let text = attempts(&[attempt], &sample_now()).render(Format::Csv);
         assert_eq!(text, "tasks,try,state,cause,since,ranks,on\n0,2,Running,-,1m,8,n1\n");
     }
 }

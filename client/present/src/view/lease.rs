@@ -7,7 +7,8 @@ use yard_proto::v1;
 
 /// A finding if the `longest_lease_ms` of a coordinator is below the lease of a pool.
 pub fn refused(pool: &str, lease_ms: u64, members: &[v1::Member]) -> Option<Finding> {
-    let (member_id, longest_ms) = limits(members).min_by_key(|(_, longest_ms)| *longest_ms)?;
+    let (member_id, longest_ms) =
+        lease_limits(members).min_by_key(|(_, longest_ms)| *longest_ms)?;
     if lease_ms <= longest_ms {
         return None;
     }
@@ -31,9 +32,9 @@ pub fn findings(pools: &[v1::Pool], members: &[v1::Member]) -> Vec<Finding> {
     let check_pool =
         |pool: &v1::Pool| refused(&pool.name, pool.settings.as_ref()?.lease_ms, members);
     let mut findings: Vec<Finding> = pools.iter().filter_map(check_pool).collect();
-    let limits_ms = || limits(members).map(|(_, longest_ms)| longest_ms);
+    let limits_ms = || lease_limits(members).map(|(_, longest_ms)| longest_ms);
     if findings.is_empty() && limits_ms().min() != limits_ms().max() {
-        let descriptions = limits(members)
+        let descriptions = lease_limits(members)
             .map(|(member_id, longest_ms)| format!("{longest_ms} on coordinator {member_id}"));
         findings.push(finding(
             format!("longest_lease_ms differs: {}", descriptions.collect::<Vec<_>>().join(", ")),
@@ -44,7 +45,7 @@ pub fn findings(pools: &[v1::Pool], members: &[v1::Member]) -> Vec<Finding> {
 }
 
 /// The id and the `longest_lease_ms` of each coordinator that has reported it.
-fn limits(members: &[v1::Member]) -> impl Iterator<Item = (u64, u64)> {
+fn lease_limits(members: &[v1::Member]) -> impl Iterator<Item = (u64, u64)> {
     members.iter().filter_map(|member| Some((member.id, member.longest_lease_ms?)))
 }
 
@@ -53,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_lowest_limit_of_any_coordinator_counts() {
+    fn pool_lease_is_checked_against_the_lowest_coordinator_limit() {
         let member =
             |id, longest_lease_ms| v1::Member { id, longest_lease_ms, ..Default::default() };
         let members = [member(1, Some(20_000)), member(2, Some(3_000)), member(3, None)];

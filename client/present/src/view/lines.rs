@@ -10,9 +10,9 @@ use std::collections::BTreeMap;
 
 /// The limit on the total size of all ranks' unfinished lines. A line that would exceed it is
 /// written in parts.
-const HELD_BYTES_MAX: usize = 64 << 20;
+const BUFFERED_BYTES_MAX: usize = 64 << 20;
 /// Moves a terminal's cursor to the first column, and clears the line.
-const CLEAR: &[u8] = b"\r\x1b[K";
+const CLEAR_LINE: &[u8] = b"\r\x1b[K";
 
 /// How lines are written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,77 +29,77 @@ pub struct Style {
 #[derive(Debug)]
 pub struct Lines {
     style: Style,
-    ranks: BTreeMap<u32, Rank>,
+    ranks: BTreeMap<u32, RankBuffer>,
     /// The total size of the ranks' unfinished lines.
-    held: usize,
+    buffered_bytes: usize,
     /// The rank whose progress bar is on the last line of the terminal.
-    shown: Option<u32>,
+    progress_bar_rank: Option<u32>,
 }
 
 /// The bytes of one rank that have not been written as a line yet.
 #[derive(Debug, Default)]
-struct Rank {
+struct RankBuffer {
     escapes: Escapes,
     /// The bytes since the last line break.
-    line: Vec<u8>,
+    unfinished_line: Vec<u8>,
     /// The time and rank tag of the unfinished line.
-    head: Vec<u8>,
+    prefix: Vec<u8>,
     /// Whether the unfinished line was rewritten with `\r`. Set only on a terminal.
-    changes: bool,
+    is_progress_bar: bool,
 }
 
 impl Lines {
     /// An empty buffer.
     pub fn new(style: Style) -> Lines {
-        Lines { style, ranks: BTreeMap::new(), held: 0, shown: None }
+        Lines { style, ranks: BTreeMap::new(), buffered_bytes: 0, progress_bar_rank: None }
     }
 
     /// Consumes bytes that a rank wrote at `wall_ms`, and appends the lines that they complete to
     /// `out`. Returns whether the buffers were full, so that an unfinished line was written too.
     pub fn take(&mut self, rank: u32, wall_ms: u64, bytes: &[u8], out: &mut Vec<u8>) -> bool {
         let mut buffer = self.ranks.remove(&rank).unwrap_or_default();
-        self.held -= buffer.line.len();
-        let filtered = if self.on_terminal() { buffer.escapes.filter(bytes) } else { Vec::new() };
-        let bytes = if self.on_terminal() { &filtered } else { bytes };
+        self.buffered_bytes -= buffer.unfinished_line.len();
+        let filtered = if self.is_terminal() { buffer.escapes.filter(bytes) } else { Vec::new() };
+        let bytes = if self.is_terminal() { &filtered } else { bytes };
         // All lines that begin in these bytes share this prefix.
-        let prefix = self.head(rank, wall_ms);
+        let prefix = self.line_prefix(rank, wall_ms);
         let mut rest = bytes;
         if bytes.contains(&b'\n') {
             self.hide(out);
         }
         while let Some(line_end) = rest.iter().position(|byte| *byte == b'\n') {
             let (line, from_line_break) = rest.split_at(line_end);
-            if buffer.line.is_empty() {
-                self.write(&prefix, line, out)
+            if buffer.unfinished_line.is_empty() {
+                self.write_line(&prefix, line, out)
             } else {
-                buffer.line.extend_from_slice(line);
-                self.write(&buffer.head, &buffer.line, out);
-                buffer.line.clear();
+                buffer.unfinished_line.extend_from_slice(line);
+                self.write_line(&buffer.prefix, &buffer.unfinished_line, out);
+                buffer.unfinished_line.clear();
             }
-            buffer.changes = false;
+            buffer.is_progress_bar = false;
             rest = &from_line_break[1..];
         }
         if !rest.is_empty() {
-            if buffer.line.is_empty() {
-                buffer.head = prefix;
+            if buffer.unfinished_line.is_empty() {
+                buffer.prefix = prefix;
             }
-            buffer.line.extend_from_slice(rest);
-            if self.on_terminal() {
-                buffer.changes |= rest.contains(&b'\r');
-                forget_states(&mut buffer.line);
+            buffer.unfinished_line.extend_from_slice(rest);
+            if self.is_terminal() {
+                buffer.is_progress_bar |= rest.contains(&b'\r');
+                drop_overwritten_text(&mut buffer.unfinished_line);
             }
         }
-        let is_over_limit = self.held + buffer.line.len() > HELD_BYTES_MAX;
+        let is_over_limit = self.buffered_bytes + buffer.unfinished_line.len() > BUFFERED_BYTES_MAX;
         if is_over_limit {
             self.hide(out);
-            self.write(&buffer.head, &buffer.line, out);
-            buffer.line.clear();
+            self.write_line(&buffer.prefix, &buffer.unfinished_line, out);
+            buffer.unfinished_line.clear();
         }
-        self.held += buffer.line.len();
-        let is_progress_bar = buffer.changes;
+        self.buffered_bytes += buffer.unfinished_line.len();
+        let is_progress_bar = buffer.is_progress_bar;
         self.ranks.insert(rank, buffer);
         if is_progress_bar {
-            self.shown = Some(rank);
+            self.progress_bar_rank = Some(rank);
         }
         self.show(out);
         is_over_limit
@@ -114,10 +114,10 @@ impl Lines {
         };
         for rank in ranks {
             let Some(buffer) = self.ranks.remove(&rank) else { continue };
-            self.held -= buffer.line.len();
-            if !buffer.line.is_empty() {
+            self.buffered_bytes -= buffer.unfinished_line.len();
+            if !buffer.unfinished_line.is_empty() {
                 self.hide(out);
-                self.write(&buffer.head, &buffer.line, out);
+                self.write_line(&buffer.prefix, &buffer.unfinished_line, out);
             }
         }
         self.show(out);
@@ -125,32 +125,32 @@ impl Lines {
 
     /// Erases the progress bar from the terminal, so that the caller can write other text there.
     pub fn hide(&self, out: &mut Vec<u8>) {
-        if self.shown.is_some() {
-            out.extend_from_slice(CLEAR);
+        if self.progress_bar_rank.is_some() {
+            out.extend_from_slice(CLEAR_LINE);
         }
     }
 
     /// Redraws the progress bar, if there is one.
     pub fn show(&mut self, out: &mut Vec<u8>) {
-        let Some(rank) = self.shown else { return };
-        let Some(buffer) = self.ranks.get(&rank).filter(|buffer| buffer.changes) else {
-            self.shown = None;
+        let Some(rank) = self.progress_bar_rank else { return };
+        let Some(buffer) = self.ranks.get(&rank).filter(|buffer| buffer.is_progress_bar) else {
+            self.progress_bar_rank = None;
             return;
         };
-        let text = [&buffer.head, last_state(&buffer.line)].concat();
+        let text = [&buffer.prefix, visible_text(&buffer.unfinished_line)].concat();
         let text = String::from_utf8_lossy(&text);
         // A longer line would wrap, and only its last row would be cleared later.
         let line: String = text.chars().take(self.style.columns.saturating_sub(1)).collect();
-        out.extend_from_slice(CLEAR);
+        out.extend_from_slice(CLEAR_LINE);
         out.extend_from_slice(line.as_bytes());
     }
 
-    fn on_terminal(&self) -> bool {
+    fn is_terminal(&self) -> bool {
         self.style.columns > 0
     }
 
     /// The time and the rank tag that begin a line, as far as the style enables them.
-    fn head(&self, rank: u32, wall_ms: u64) -> Vec<u8> {
+    fn line_prefix(&self, rank: u32, wall_ms: u64) -> Vec<u8> {
         let mut prefix = String::new();
         if self.style.times {
             let time = if wall_ms > 0 { text::moment(wall_ms) } else { text::NONE.into() };
@@ -162,8 +162,8 @@ impl Lines {
         prefix.into_bytes()
     }
 
-    fn write(&self, prefix: &[u8], line: &[u8], out: &mut Vec<u8>) {
-        let line = if self.on_terminal() { last_state(line) } else { line };
+    fn write_line(&self, prefix: &[u8], line: &[u8], out: &mut Vec<u8>) {
+        let line = if self.is_terminal() { visible_text(line) } else { line };
         out.extend_from_slice(prefix);
         out.extend_from_slice(line);
         out.push(b'\n');
@@ -172,7 +172,7 @@ impl Lines {
 
 /// The text that a terminal would finally show for a line: the part after the last `\r`, ignoring
 /// trailing ones.
-fn last_state(line: &[u8]) -> &[u8] {
+fn visible_text(line: &[u8]) -> &[u8] {
     let end = line.iter().rposition(|byte| *byte != b'\r').map_or(0, |index| index + 1);
     let line = &line[..end];
     line.rsplit(|byte| *byte == b'\r').next().unwrap_or(line)
@@ -180,7 +180,7 @@ fn last_state(line: &[u8]) -> &[u8] {
 
 /// Drops the text that was overwritten after a `\r`, since a progress bar may run for days without
 /// a line break.
-fn forget_states(line: &mut Vec<u8>) {
+fn drop_overwritten_text(line: &mut Vec<u8>) {
     let last_text_index = line.iter().rposition(|byte| *byte != b'\r').unwrap_or(0);
     if let Some(return_index) = line[..last_text_index].iter().rposition(|byte| *byte == b'\r') {
         line.drain(..=return_index);
@@ -195,7 +195,7 @@ mod tests {
     const TERMINAL: Style = Style { columns: 80, ..TAGGED };
 
     /// The bytes that `Lines` writes for these chunks, each of which is a rank and its text.
-    fn written(style: Style, chunks: &[(u32, &str)]) -> String {
+    fn merge_chunks(style: Style, chunks: &[(u32, &str)]) -> String {
         let mut lines = Lines::new(style);
         let mut out = Vec::new();
         for (rank, text) in chunks {
@@ -227,47 +227,50 @@ mod tests {
     #[test]
     fn lines_of_ranks_do_not_mix() {
         let chunks = [(0, "a"), (1, "x\ny"), (0, "b\n"), (1, "z\n"), (0, "end")];
-        assert_eq!(written(TAGGED, &chunks), "[r1] x\n[r0] ab\n[r1] yz\n[r0] end\n");
+        assert_eq!(merge_chunks(TAGGED, &chunks), "[r1] x\n[r0] ab\n[r1] yz\n[r0] end\n");
     }
 
     #[test]
-    fn in_a_pipe_a_line_has_all_its_bytes() {
+    fn line_in_a_pipe_keeps_all_its_bytes() {
         let chunks = [(0, "a,b\r\n10%\r"), (1, "\x1b[31mred\n"), (0, "20%\n\0\x07")];
         let expected = "[r0] a,b\r\n[r1] \x1b[31mred\n[r0] 10%\r20%\n[r0] \0\x07\n";
-        assert_eq!(written(TAGGED, &chunks), expected);
+        assert_eq!(merge_chunks(TAGGED, &chunks), expected);
         // Even a very long line is not split.
         let long_line = "x".repeat(1 << 20);
-        let merged = written(TAGGED, &[(0, &long_line), (1, "y\n"), (0, "z\n")]);
+        let merged = merge_chunks(TAGGED, &[(0, &long_line), (1, "y\n"), (0, "z\n")]);
         assert_eq!(merged.len(), long_line.len() + "[r1] y\n[r0] z\n".len());
     }
 
     #[test]
-    fn on_a_terminal_a_progress_bar_leaves_its_last_state() {
+    fn terminal_shows_only_the_final_text_of_a_progress_bar() {
         // Progress bars write the `\r` either after or before each update.
         for chunks in
             [[(0, "10%\r20%\r"), (0, "100%\r\nnext\n")], [(0, "\r10%"), (0, "\r100%\nnext\n")]]
         {
-            let text = written(TERMINAL, &chunks);
+            let text = merge_chunks(TERMINAL, &chunks);
             assert_eq!(screen(&text), "[r0] 100%\n[r0] next\n", "{text:?}");
         }
     }
 
     #[test]
-    fn a_bar_that_goes_on_for_days_takes_no_room() {
+    fn progress_bar_updates_do_not_grow_the_buffer() {
         let mut lines = Lines::new(TERMINAL);
         let mut out = Vec::new();
         for step in 0..100_000 {
             out.clear();
             lines.take(0, 0, format!("\rstep {step}").as_bytes(), &mut out);
         }
-        assert!(lines.held < 100 && lines.held == lines.ranks[&0].line.len());
+        assert!(
+            lines.buffered_bytes < 100
+                && lines.buffered_bytes == lines.ranks[&0].unfinished_line.len()
+        );
         out.clear();
         lines.end(None, &mut out);
         assert_eq!(screen(std::str::from_utf8(&out).unwrap()), "[r0] step 99999\n");
     }
 
     #[test]
-    fn on_a_terminal_the_newest_bar_stands_below_the_lines() {
+    fn terminal_shows_the_newest_progress_bar_below_complete_lines() {
         let mut lines = Lines::new(TERMINAL);
         let mut out = Vec::new();
         for (rank, text, expected_screen) in [
@@ -289,13 +292,13 @@ mod tests {
     }
 
     #[test]
-    fn what_would_move_the_cursor_of_a_terminal_is_left_out() {
+    fn escape_sequences_are_removed_on_a_terminal() {
         let chunks = [(0, "\x1b[2Jcl"), (0, "ean\x1b[0m\n")];
-        assert_eq!(written(TERMINAL, &chunks), "[r0] clean\n");
+        assert_eq!(merge_chunks(TERMINAL, &chunks), "[r0] clean\n");
     }
 
     #[test]
-    fn a_line_tells_when_it_began() {
+    fn line_is_prefixed_with_the_time_of_its_first_byte() {
         let mut lines = Lines::new(Style { times: true, ..TAGGED });
         let mut out = Vec::new();
         lines.take(3, 1_000, b"ab", &mut out);
@@ -307,10 +310,10 @@ mod tests {
     }
 
     #[test]
-    fn lines_without_end_are_held_up_to_a_bound() {
+    fn unfinished_lines_are_buffered_up_to_the_limit() {
         let mut lines = Lines::new(TAGGED);
         let mut out = Vec::new();
-        let half_of_limit = vec![b'x'; HELD_BYTES_MAX / 2];
+        let half_of_limit = vec![b'x'; BUFFERED_BYTES_MAX / 2];
         assert!(
             !lines.take(0, 0, &half_of_limit, &mut out)
                 && !lines.take(1, 0, &half_of_limit, &mut out)
@@ -318,8 +321,8 @@ mod tests {
         assert!(out.is_empty());
         assert!(lines.take(1, 0, b"y", &mut out), "exceeding the limit is reported");
         assert_eq!(out.len(), half_of_limit.len() + "[r1] y\n".len());
-        assert_eq!(lines.held, half_of_limit.len());
+        assert_eq!(lines.buffered_bytes, half_of_limit.len());
         lines.end(Some(0), &mut out);
-        assert_eq!(lines.held, 0);
+        assert_eq!(lines.buffered_bytes, 0);
     }
 }

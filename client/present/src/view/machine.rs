@@ -8,7 +8,7 @@ use serde_json::Value;
 use yard_proto::v1;
 
 /// With more GPUs than this, the topology table would be wider than a screen, and is omitted.
-const WAYS_SHOWN_MAX: usize = 16;
+const TOPOLOGY_GPUS_MAX: usize = 16;
 
 /// A node's inventory, as JSON.
 pub fn value(inventory: &v1::NodeFacts) -> Value {
@@ -78,12 +78,12 @@ pub fn describe(inventory: &v1::NodeFacts) -> String {
         out.push('\n');
     }
     out.push_str(&super::mounts::lines(&inventory.mounts, inventory.told_wall_ms));
-    out.push_str(&super::file_servers::lines(&inventory.served));
+    out.push_str(&super::file_servers::served_directory_lines(&inventory.served));
     for gpu in &inventory.gpus {
         out.push_str(&harmless(&format!("now  {}", gpu_line(gpu))));
         out.push('\n');
     }
-    out.push_str(&ways(&inventory.gpus));
+    out.push_str(&topology_table(&inventory.gpus));
     for processes in &inventory.stuck {
         let line =
             format!("killed but has not exited: job {}, {}", processes.job_id, processes.text);
@@ -104,9 +104,9 @@ pub fn describe(inventory: &v1::NodeFacts) -> String {
 /// A matrix of the connections between GPUs, which are numbered by their position in the list.
 /// `NV18` means 18 NVLinks; without NVLinks, a cell names the closest common ancestor in the PCI
 /// topology. MIG instances are omitted, and the table is empty for a single GPU.
-fn ways(gpus: &[v1::GpuFacts]) -> String {
+fn topology_table(gpus: &[v1::GpuFacts]) -> String {
     let physical_gpus: Vec<_> = gpus.iter().filter(|gpu| gpu.parent_uuid.is_empty()).collect();
-    if !(2..=WAYS_SHOWN_MAX).contains(&physical_gpus.len())
+    if !(2..=TOPOLOGY_GPUS_MAX).contains(&physical_gpus.len())
         || physical_gpus.iter().all(|gpu| gpu.peers.is_empty())
     {
         return String::new();
@@ -179,7 +179,7 @@ fn gpu_line(gpu: &v1::GpuFacts) -> String {
 mod tests {
     use super::*;
 
-    fn machine() -> v1::NodeFacts {
+    fn sample_inventory() -> v1::NodeFacts {
         v1::NodeFacts {
             kernel: "6.8".into(),
             gpu_source: "NVML".into(),
@@ -222,8 +222,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_known_is_left_out() {
-        let text = describe(&machine());
+    fn description_omits_unknown_values() {
+        let text = describe(&sample_inventory());
         assert!(text.contains("gpus by  NVML (driver 550.54)\n"), "{text}");
         assert!(text.contains("4GiB of memory, for the system\n"), "{text}");
         assert!(text.contains("network  eth0, up, 25 Gbit/s\nnetwork  ib0, down, RDMA mlx5_0\n"));
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn ways_between_gpus_are_a_table() {
+    fn topology_table_shows_the_connection_between_each_pair_of_gpus() {
         let peer = |uuid: &str, path: &str, links| v1::GpuPeer {
             uuid: uuid.into(),
             path: path.into(),
@@ -256,13 +256,13 @@ mod tests {
                      0       -       NV12    system\n\
                      1       NV12    -       system\n\
                      2       system  ?       -\n";
-        assert_eq!(ways(&gpus), table);
-        assert_eq!(ways(&gpus[..1]), "");
+        assert_eq!(topology_table(&gpus), table);
+        assert_eq!(topology_table(&gpus[..1]), "");
     }
 
     #[test]
-    fn machines_read_all_of_it() {
-        let value = value(&machine());
+    fn json_includes_gpu_peers_and_rdma_devices() {
+        let value = value(&sample_inventory());
         assert_eq!(value["gpus"][0]["peers"][0]["links"], 18);
         assert_eq!(value["networks"][1]["rdma"], "mlx5_0");
     }

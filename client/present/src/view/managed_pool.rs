@@ -65,9 +65,13 @@ pub fn shapes(pool: &v1::ManagedPool) -> Vec<String> {
     let choices = pool.settings.iter().flat_map(|settings| &settings.shapes);
     let line = |(choice, status): (&v1::ShapeChoice, &v1::ShapeStatus)| {
         let resources_text = match (&status.measured, &choice.resources, &status.described) {
-            (Some(measured), ..) => format!("{} ({})", resources(measured), measurement(status)),
-            (None, Some(declared), _) => format!("{} (from --resources)", resources(declared)),
-            (None, None, Some(described)) => resources(described),
+            (Some(measured), ..) => {
+                format!("{} ({})", describe_resources(measured), describe_measurement(status))
+            }
+            (None, Some(declared), _) => {
+                format!("{} (from --resources)", describe_resources(declared))
+            }
+            (None, None, Some(described)) => describe_resources(described),
             (None, None, None) if status.error.is_some() => "unusable".into(),
             (None, None, None) => "not described by the provider yet".into(),
         };
@@ -85,7 +89,7 @@ pub fn shapes(pool: &v1::ManagedPool) -> Vec<String> {
 }
 
 /// Where and when a shape was measured.
-fn measurement(status: &v1::ShapeStatus) -> String {
+fn describe_measurement(status: &v1::ShapeStatus) -> String {
     match status.measured_wall_ms {
         Some(wall_ms) => {
             format!("measured on {} at {}", status.measured_machine, text::moment(wall_ms))
@@ -94,7 +98,7 @@ fn measurement(status: &v1::ShapeStatus) -> String {
     }
 }
 
-fn resources(resources: &v1::ShapeResources) -> String {
+fn describe_resources(resources: &v1::ShapeResources) -> String {
     let amounts = resources.amounts.unwrap_or_default();
     let plural = if amounts.cpu_milli == 1_000 { "" } else { "s" };
     let mut parts = vec![
@@ -141,7 +145,7 @@ pub fn describe(name: &str, pool: &v1::ManagedPool) -> String {
         ("accounts", accounts.unwrap_or_default().into()),
         ("boot timeout", text::duration(settings.boot_timeout_ms)),
         ("size", size(settings)),
-        ("keep at most", keep_ms(settings).map(text::duration).unwrap_or_default()),
+        ("keep at most", keep_limit_ms(settings).map(text::duration).unwrap_or_default()),
         ("target", pool.target.map(|target| target.to_string()).unwrap_or_default()),
         ("machines", machines(pool)),
         ("running jobs", running_jobs_policy.unwrap_or_default()),
@@ -149,17 +153,18 @@ pub fn describe(name: &str, pool: &v1::ManagedPool) -> String {
         ("cost", cost(&machine_time, pool.hourly_micros)),
     ]);
     fields.extend(pool.budgets.iter().map(|pool_budget| ("budget", budget::summary(pool_budget))));
-    fields.push(("avoiding", pool_waste::avoided(pool)));
+    fields.push(("avoiding", pool_waste::describe_avoided_offerings(pool)));
     let mut out = facts(&fields);
     for (problem, fix) in obstacles(name, pool) {
         out += &format!("{problem}\n  fix: {fix}\n");
     }
     out.extend(pool.stuck.iter().map(vm::problem_lines));
-    out + &unknown_vms(&settings.provider, &pool.unknown_vms) + &errors(&pool.errors)
+    out + &unknown_vms_warning(&settings.provider, &pool.unknown_vms)
+        + &recent_error_lines(&pool.errors)
 }
 
 /// How long a machine is kept for data that exists only there; `None` if there is no limit.
-pub(crate) fn keep_ms(settings: &v1::Provisioning) -> Option<u64> {
+pub(crate) fn keep_limit_ms(settings: &v1::Provisioning) -> Option<u64> {
     settings.keep_limit?.for_ms
 }
 
@@ -172,7 +177,7 @@ fn usage(time: &v1::MachineTime) -> String {
     let percent = |ms: u64| (u128::from(ms) * 100 + total_ms / 2) / total_ms;
     format!(
         "{} machine-hours: {}% busy, {}% idle, {}% booting",
-        hours(time.total_ms),
+        format_hours(time.total_ms),
         percent(time.busy_ms),
         percent(vm::idle_ms(time)),
         percent(time.boot_ms)
@@ -180,7 +185,7 @@ fn usage(time: &v1::MachineTime) -> String {
 }
 
 /// Hours with two decimal places.
-pub(super) fn hours(ms: u64) -> String {
+pub(super) fn format_hours(ms: u64) -> String {
     let hundredths = ms.saturating_add(HOUR_MS / 200) / (HOUR_MS / 100);
     format!("{}.{:02}", hundredths / 100, hundredths % 100)
 }
@@ -194,7 +199,9 @@ fn cost(time: &v1::MachineTime, hourly_micros: u64) -> String {
     let rate = text::price(hourly_micros);
     match time.unpriced_ms {
         0 => format!("{spent} so far, now {rate}/h"),
-        ms => format!("{spent} so far, now {rate}/h; {} machine-hours had no price", hours(ms)),
+        ms => {
+            format!("{spent} so far, now {rate}/h; {} machine-hours had no price", format_hours(ms))
+        }
     }
 }
 
@@ -233,7 +240,7 @@ pub fn obstacles(name: &str, pool: &v1::ManagedPool) -> Vec<(String, String)> {
         let error = backoff.error.as_ref().map(vm::provider_error).unwrap_or_default();
         let problem = format!(
             "backing off from {} for {} after {}: {error}",
-            vm::offering(&backoff.shape, &backoff.zone)
+            vm::describe_offering(&backoff.shape, &backoff.zone)
                 + if backoff.fallback { " (on demand)" } else { "" },
             text::duration(backoff.for_ms),
             text::count(backoff.failures.into(), "failed order")
@@ -253,7 +260,7 @@ pub fn obstacles(name: &str, pool: &v1::ManagedPool) -> Vec<(String, String)> {
     pool_problems.chain(pool.backoffs.iter().map(describe_backoff)).collect()
 }
 
-fn unknown_vms(provider: &str, names: &[String]) -> String {
+fn unknown_vms_warning(provider: &str, names: &[String]) -> String {
     if names.is_empty() {
         return String::new();
     }
@@ -269,11 +276,11 @@ fn unknown_vms(provider: &str, names: &[String]) -> String {
 
 /// One failure of a machine, without its time.
 pub fn error(error: &v1::MachineError) -> String {
-    let offering = vm::offering(&error.shape, &error.zone);
+    let offering = vm::describe_offering(&error.shape, &error.zone);
     format!("{} ({offering}): {}", error.machine, vm::reason(error.reason, error.error.as_ref()))
 }
 
-fn errors(errors: &[v1::MachineError]) -> String {
+fn recent_error_lines(errors: &[v1::MachineError]) -> String {
     if errors.is_empty() {
         return String::new();
     }

@@ -29,13 +29,13 @@ pub fn number(value: f64) -> String {
         }
         _ => match format!("{value:.3e}").split_once('e') {
             Some((digits, exponent)) => format!("{}e{exponent}", trim_zeros(digits)),
-            None => exact(value),
+            None => format_exact(value),
         },
     }
 }
 
 /// Formats a value so that Python's `float` and JavaScript's `Number` parse it without loss.
-pub(crate) fn exact(value: f64) -> String {
+pub(crate) fn format_exact(value: f64) -> String {
     format!("{value:?}").replace("inf", "Infinity")
 }
 
@@ -50,7 +50,7 @@ pub fn points(all_series: &[MetricSeries]) -> Listing {
             series.name.clone(),
             point.step.to_string(),
             point.wall_ms.to_string(),
-            exact(point.value),
+            format_exact(point.value),
         ],
         value: to_value(json::MetricPoint::new(series, point)),
         ..Row::default()
@@ -78,7 +78,7 @@ pub fn progress(task: &TaskMetrics) -> String {
 }
 
 /// A sort key that puts `loss` first, then other common quality metrics, then the rest.
-fn prominence(name: &str) -> (bool, bool) {
+fn display_order(name: &str) -> (bool, bool) {
     let name = name.to_lowercase();
     let is_loss = name == "loss";
     let is_quality_metric =
@@ -91,7 +91,7 @@ fn prominence(name: &str) -> (bool, bool) {
 #[must_use]
 pub fn brief(task: &TaskMetrics, count: usize) -> String {
     let mut values: Vec<&MetricValue> = task.values.iter().collect();
-    values.sort_by_key(|metric| prominence(&metric.name));
+    values.sort_by_key(|metric| display_order(&metric.name));
     let shown =
         values.iter().take(count).map(|metric| format!("{}={}", metric.name, number(metric.value)));
     let more = (values.len() > count).then(|| format!("({} more)", values.len() - count));
@@ -100,7 +100,7 @@ pub fn brief(task: &TaskMetrics, count: usize) -> String {
 
 /// Adds the keys `metrics` and `progress` to the JSON of a job or task.
 pub fn add_json(value: &mut Value, task: Option<&TaskMetrics>) {
-    json::extend(value, json::LatestMetrics::from(task));
+    json::add_fields(value, json::LatestMetrics::from(task));
 }
 
 /// Adds the columns of `ls -o wide`. `tasks` has an entry per row.
@@ -121,12 +121,12 @@ pub fn names<'a>(tasks: &[Option<&'a TaskMetrics>]) -> Vec<&'a str> {
     let metrics = tasks.iter().flatten().flat_map(|task| &task.values);
     let distinct_names: BTreeSet<&str> = metrics.map(|metric| metric.name.as_str()).collect();
     let mut names = Vec::from_iter(distinct_names);
-    names.sort_by_key(|name| prominence(name));
+    names.sort_by_key(|name| display_order(name));
     names
 }
 
 /// The latest value of the metric `name`. A task's values are sorted by name.
-fn value_of(task: Option<&TaskMetrics>, name: &str) -> Option<f64> {
+fn latest_value(task: Option<&TaskMetrics>, name: &str) -> Option<f64> {
     let values = &task?.values;
     let index = values.binary_search_by(|metric| metric.name.as_str().cmp(name)).ok()?;
     Some(values[index].value)
@@ -152,8 +152,8 @@ pub fn add_columns(
     listing.columns.splice(column_index..column_index, columns);
     for (row, task) in listing.rows.iter_mut().zip(tasks) {
         let cell = |name: &&str| match format {
-            Format::Csv => value_of(*task, name).map(exact).unwrap_or_default(),
-            _ => value_of(*task, name).map_or(NONE.into(), number),
+            Format::Csv => latest_value(*task, name).map(format_exact).unwrap_or_default(),
+            _ => latest_value(*task, name).map_or(NONE.into(), number),
         };
         row.cells.splice(column_index..column_index, names.iter().map(cell));
         add_json(&mut row.value, *task);
@@ -164,7 +164,7 @@ pub fn add_columns(
 /// `tasks` has an entry per row.
 pub fn sort(listing: &mut Listing, tasks: &[Option<&TaskMetrics>], name: &str, descending: bool) {
     let sort_key = |task: &Option<&TaskMetrics>| {
-        let value = value_of(*task, name).filter(|value| value.is_finite());
+        let value = latest_value(*task, name).filter(|value| value.is_finite());
         value.map_or(f64::INFINITY, |value| if descending { -value } else { value })
     };
     let mut rows: Vec<_> = tasks.iter().map(sort_key).zip(listing.rows.drain(..)).collect();
@@ -202,7 +202,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_short() {
+    fn numbers_have_about_four_significant_digits() {
         let values =
             [0.0, 0.31, -2.345_67, 100.0, 999.99, 123_456.7, 5e-5, 1e12, f64::NEG_INFINITY];
         assert_eq!(

@@ -14,7 +14,7 @@ pub(super) fn lines(mounts: &[v1::MountFacts], now_wall_ms: u64) -> String {
             "" => {
                 format!(", {} of {} free", text::bytes(mount.free_bytes), text::bytes(mount.bytes))
             }
-            problem => format!(" {problem}, for {}", span(mount, now_wall_ms)),
+            problem => format!(" {problem}, for {}", problem_duration(mount, now_wall_ms)),
         };
         let mut job_ids: Vec<u64> = mount.uses.iter().map(|mount_use| mount_use.job_id).collect();
         job_ids.sort_unstable();
@@ -32,12 +32,12 @@ pub(super) fn lines(mounts: &[v1::MountFacts], now_wall_ms: u64) -> String {
 
 /// A line for each unavailable volume that a job waits for, such as `/data: 10.0.0.4:/sets does not
 /// answer on n1, for 40s`.
-pub(super) fn away(mounts: &[v1::MountFacts], now_wall_ms: u64) -> Vec<Block> {
+pub(super) fn unavailable_details(mounts: &[v1::MountFacts], now_wall_ms: u64) -> Vec<Block> {
     let mut out = Vec::new();
     for mount in mounts {
         let paths: Vec<&str> = mount.uses.iter().map(|mount_use| mount_use.path.as_str()).collect();
         let paths = paths.join(", ");
-        let duration = span(mount, now_wall_ms);
+        let duration = problem_duration(mount, now_wall_ms);
         let v1::MountFacts { source, problem, node, .. } = mount;
         let line = format!("{paths}: {source} {problem} on {node}, for {duration}");
         out.push(Block::Detail(harmless(&line)));
@@ -45,7 +45,7 @@ pub(super) fn away(mounts: &[v1::MountFacts], now_wall_ms: u64) -> Vec<Block> {
     out
 }
 
-fn span(mount: &v1::MountFacts, now_wall_ms: u64) -> String {
+fn problem_duration(mount: &v1::MountFacts, now_wall_ms: u64) -> String {
     text::duration(now_wall_ms.saturating_sub(mount.since_wall_ms))
 }
 
@@ -72,13 +72,15 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_answer_is_told_with_its_time() {
+    fn unresponsive_mount_is_shown_with_the_duration_of_its_problem() {
         let rendered = lines(&[mount("", &[8, 8, 9]), mount("does not answer", &[])], 50_000);
         let expected = "volume  nfs nas:/sets, 1TiB of 4TiB free, 2 jobs\n\
                         volume  nfs nas:/sets does not answer, for 40s, not in use\n";
         assert_eq!(rendered, expected);
-        let rendered =
-            crate::view::report::render(&away(&[mount("does not answer", &[8])], 50_000));
+        let rendered = crate::view::report::render(&unavailable_details(
+            &[mount("does not answer", &[8])],
+            50_000,
+        ));
         assert_eq!(rendered, "  /data: nas:/sets does not answer on n1, for 40s\n");
         assert_eq!(crate::json::Mount::from(&mount("", &[8])).uses[0].path, "/data");
     }

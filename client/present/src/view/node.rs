@@ -49,18 +49,18 @@ fn row(node: &v1::Node) -> Row {
     let cells = vec![
         node.name.clone(),
         text::node_state(node.state),
-        conditions(node),
+        reason_cell(node),
         node.pool.clone(),
         format!("{}/{}/{}", node.gpus_free, node.gpus.len(), node.gpus_bad),
         cpus,
         memory,
         node.job_ids.len().to_string(),
         node.agent_version.clone(),
-        seen(node),
+        last_seen(node),
         node.id.to_string(),
         node.address.clone(),
-        models(node),
-        kinds(&node.health, |_| true),
+        gpu_models(node),
+        health_kinds(&node.health, |_| true),
     ];
     let tone = match v1::NodeState::try_from(node.state) {
         Ok(v1::NodeState::Up) if node.conditions.is_empty() => Tone::Good,
@@ -72,7 +72,7 @@ fn row(node: &v1::Node) -> Row {
 }
 
 /// The `REASON` cell: the node's conditions, followed by the most informative cause.
-fn conditions(node: &v1::Node) -> String {
+fn reason_cell(node: &v1::Node) -> String {
     let names: Vec<String> =
         node.conditions.iter().map(|condition| text::node_condition(*condition)).collect();
     if names.is_empty() {
@@ -89,7 +89,7 @@ fn conditions(node: &v1::Node) -> String {
         }
         None if node.conditions.contains(&v1::NodeCondition::Unwell.into()) => {
             let blocks_node = |condition: &v1::HealthCondition| condition.bars() == v1::Bars::Node;
-            format!("{names}: {}", kinds(&node.health, blocks_node))
+            format!("{names}: {}", health_kinds(&node.health, blocks_node))
         }
         None if node.cordon.is_some() => {
             let reason = node.cordon.as_ref().map(|cordon| cordon.reason.as_str());
@@ -101,7 +101,7 @@ fn conditions(node: &v1::Node) -> String {
 }
 
 /// The kinds of the health conditions that satisfy `is_included`, without consecutive duplicates.
-fn kinds(
+fn health_kinds(
     health: &[v1::HealthCondition],
     is_included: impl Fn(&v1::HealthCondition) -> bool,
 ) -> String {
@@ -116,7 +116,7 @@ fn kinds(
 
 /// The age of the node's last heartbeat, and the coordinator that relays its control stream, if
 /// any.
-fn seen(node: &v1::Node) -> String {
+fn last_seen(node: &v1::Node) -> String {
     let ago = node.silent_ms.map_or(NONE.into(), |ms| format!("{} ago", text::duration(ms)));
     match node.through_member_id {
         Some(member_id) => format!("{ago} through m{member_id}"),
@@ -125,7 +125,7 @@ fn seen(node: &v1::Node) -> String {
 }
 
 /// The node's GPU models with their counts, such as `2 h100, 6 h200`.
-fn models(node: &v1::Node) -> String {
+fn gpu_models(node: &v1::Node) -> String {
     let mut counts = std::collections::BTreeMap::new();
     for gpu in &node.gpus {
         *counts.entry(gpu.model.as_str()).or_insert(0_u32) += 1;
@@ -159,19 +159,19 @@ pub fn describe(node: &v1::Node) -> String {
     let mut out = facts(&[
         ("node", format!("{} (id {})", node.name, node.id)),
         ("state", text::node_state(node.state)),
-        ("reason", conditions(node).trim_matches('-').to_string()),
+        ("reason", reason_cell(node).trim_matches('-').to_string()),
         ("pool", node.pool.clone()),
         ("has", format_amounts(&node.amounts)),
         ("used", format_amounts(&node.used)),
         ("labels", labels.join(" ")),
         ("address", node.address.clone()),
         ("agent", node.agent_version.clone()),
-        ("seen", seen(node).trim_matches('-').to_string()),
+        ("seen", last_seen(node).trim_matches('-').to_string()),
         ("jobs", jobs.join(" ")),
         ("setup", super::setup::node_line(node)),
         ("can", first_capability_line),
     ]);
-    out.push_str(&continue_last_fact(&out, remaining_capability_lines));
+    out.push_str(&continue_last_field(&out, remaining_capability_lines));
     for gpu in &node.gpus {
         let health = match (gpu.held_back, gpu.healthy) {
             (true, _) => ", held back",
@@ -215,7 +215,7 @@ pub fn describe(node: &v1::Node) -> String {
 }
 
 /// Indents `lines` so that they continue the value of the last `NAME   value` line in `fields`.
-fn continue_last_fact(fields: &str, lines: impl Iterator<Item = String>) -> String {
+fn continue_last_field(fields: &str, lines: impl Iterator<Item = String>) -> String {
     let last_field = fields.lines().last().unwrap_or_default();
     let value = last_field.split_once(' ').map_or("", |(_, value)| value.trim_start());
     let indent = " ".repeat(last_field.len() - value.len());
@@ -316,7 +316,7 @@ pub fn details(response: v1::GetNodeResponse) -> Item {
     let value = to_value(json::NodeDetails::from(&response));
     let node = response.node.unwrap_or_default();
     let inventory = response.facts.as_ref();
-    let vm_lines = response.machine.as_ref().map(super::vm::of_node).unwrap_or_default();
+    let vm_lines = response.machine.as_ref().map(super::vm::node_vm_lines).unwrap_or_default();
     let cache_line = match response.kept_bytes {
         0 => String::new(),
         bytes => format!("has  {} of cached inputs, packages and job code\n", text::bytes(bytes)),
@@ -335,7 +335,7 @@ mod tests {
     use super::*;
     use crate::output::Format;
 
-    fn sample() -> v1::Node {
+    fn sample_node() -> v1::Node {
         let gpu = |uuid: &str, healthy| v1::GpuDevice {
             uuid: uuid.into(),
             model: "h100".into(),
@@ -367,22 +367,22 @@ mod tests {
     }
 
     #[test]
-    fn a_list_says_why_a_node_takes_nothing() {
-        let text = listing(&[sample()]).render(Format::Csv);
+    fn listing_shows_why_a_node_accepts_no_jobs() {
+        let text = listing(&[sample_node()]).render(Format::Csv);
         let row = text.lines().nth(1).unwrap();
         assert_eq!(
             row,
             "n7,Up,Draining: new disk,default,1/2/1,56/64,512GiB,2,0.1.0,1s ago,7,,2 h100,-"
         );
-        assert_eq!(value(&sample())["gpus"][1]["healthy"], false);
-        let relayed = v1::Node { through_member_id: Some(2), ..sample() };
+        assert_eq!(value(&sample_node())["gpus"][1]["healthy"], false);
+        let relayed = v1::Node { through_member_id: Some(2), ..sample_node() };
         let text = listing(std::slice::from_ref(&relayed)).render(Format::Csv);
         assert!(text.contains(",1s ago through m2,"), "{text}");
         assert_eq!(value(&relayed)["through_member"], 2);
     }
 
     #[test]
-    fn what_its_agent_can_do_stands_with_what_it_lacks() {
+    fn description_lists_present_and_missing_capabilities() {
         let capability = |name: &str, found: &str, lacks: &str| v1::NodeCapability {
             name: name.into(),
             found: found.into(),
@@ -393,7 +393,7 @@ mod tests {
             capability("launch.mpi", "/usr/bin/mpirun", ""),
             capability("mount.blob", "", "install blobfuse2 or rclone"),
         ];
-        let node = v1::Node { capabilities, ..sample() };
+        let node = v1::Node { capabilities, ..sample_node() };
         let expected =
             "can     launch; launch.mpi (/usr/bin/mpirun)\n        not mount.blob: install blob";
         assert!(describe(&node).contains(expected), "{}", describe(&node));
@@ -401,17 +401,17 @@ mod tests {
 
         let mut capabilities = vec![capability("mount.nfs", "", ""); 100];
         capabilities.push(capability("image", "", &"reason ".repeat(40)));
-        let text = describe(&v1::Node { capabilities, ..sample() });
+        let text = describe(&v1::Node { capabilities, ..sample_node() });
         assert!(text.lines().all(|line| line.len() <= 100), "{text}");
         assert_eq!(text.matches("mount.nfs").count(), 100, "{text}");
     }
 
     #[test]
-    fn a_machine_that_has_less_than_its_jobs_hold_says_so() {
+    fn node_with_less_than_its_jobs_hold_reports_the_shortage() {
         let amounts = |memory_bytes, disk_bytes| {
             Some(v1::ResourceAmounts { cpu_milli: 8_000, memory_bytes, disk_bytes })
         };
-        let node = |total, allocated| v1::Node { amounts: total, used: allocated, ..sample() };
+        let node = |total, allocated| v1::Node { amounts: total, used: allocated, ..sample_node() };
         assert_eq!(shortage(&node(amounts(8, 9), amounts(8, 9))), None);
         let shrunk = node(amounts(8 << 30, 300 << 20), amounts(1 << 30, 600 << 20));
         let expected = "has 300MiB of the 600MiB disk that jobs hold: running jobs continue, but \
@@ -421,7 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_told_with_what_it_bars() {
+    fn health_conditions_are_shown_with_their_effect_on_new_jobs() {
         let condition = |kind: v1::ConditionKind, bars: v1::Bars, gpu: &str| v1::HealthCondition {
             kind: kind.into(),
             bars: bars.into(),
@@ -429,14 +429,14 @@ mod tests {
             why: "why".into(),
             ..v1::HealthCondition::default()
         };
-        let mut node = sample();
+        let mut node = sample_node();
         node.drain = None;
         node.conditions = vec![v1::NodeCondition::Unwell.into()];
         node.health = vec![
             condition(v1::ConditionKind::GpuSlow, v1::Bars::Nothing, "GPU-1"),
             condition(v1::ConditionKind::CheckFailed, v1::Bars::Node, ""),
         ];
-        assert_eq!(conditions(&node), "Unwell: CheckFailed");
+        assert_eq!(reason_cell(&node), "Unwell: CheckFailed");
         assert_eq!(value(&node)["health"][0]["kind"], "GpuSlow");
         let text = describe(&node);
         assert!(text.contains(": why  GPU-1\n"), "{text}");
@@ -445,7 +445,7 @@ mod tests {
 
     #[test]
     fn a_description_lists_each_device() {
-        let text = describe(&sample());
+        let text = describe(&sample_node());
         assert!(text.contains("gpu  h100, 80GiB, 0 used  GPU-1\n"), "{text}");
         assert!(text.contains("0 used, bad  GPU-2\n"), "{text}");
         assert!(text.contains("jobs    8 9\n"), "{text}");

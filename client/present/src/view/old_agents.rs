@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn old_agents_are_named_with_what_they_lack() {
+    fn old_agents_are_listed_with_their_missing_features() {
         let versions = ["0.1.0", "0.2.0", "0.2.0", "0.3.0", "0.3.1", "0.10.0", ""];
         let nodes =
             (1..).zip(versions).map(|(number, version)| node(&format!("n{number}"), version));
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_list_is_shortened() {
+    fn long_node_list_is_truncated() {
         let reported = findings(&vec![node("n", "0.3.0"); NAMES_MAX + 2], "0.4.0");
         assert!(reported[0].problem.ends_with("n, n and 2 more"), "{reported:?}");
     }

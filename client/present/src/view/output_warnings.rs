@@ -4,7 +4,7 @@
 //! A row (`JobOutput`) describes one output on one node. A row without a name stands for a node
 //! whose outputs are unknown.
 
-use super::outputs::{day, line, no_copy_reason};
+use super::outputs::{location_line, no_copy_reason, until_date};
 use crate::json::{self, to_value};
 use crate::text;
 use crate::view::state::has_ended;
@@ -28,21 +28,23 @@ pub fn render(job: &v1::Job, spec: &JobSpec, response: &v1::ListOutputsResponse)
     for (name, output) in &spec.outputs.0 {
         let rows: Vec<_> =
             response.outputs.iter().filter(|row| row.name == name.as_str()).collect();
-        let problems = problems(job, (name.as_str(), output), &rows, &response.outputs);
+        let problems = output_problems(job, (name.as_str(), output), &rows, &response.outputs);
         lines.extend(problems.iter().map(|problem| format!("warning: output {name}: {problem}")));
         let uncopied = rows.iter().filter(|row| !job.is_array && row.files > 0 && row.copies == 0);
         lines.extend(uncopied.take(LISTED_MAX).map(|row| {
             if row.evacuated {
                 // A node is evacuated only after its jobs have ended.
                 let has_job_ended = true;
-                return format!("warning: output {name}: {}", line(row, has_job_ended));
+                return format!("warning: output {name}: {}", location_line(row, has_job_ended));
             }
             let node = &row.node;
-            let until = day(row.node_until_wall_ms);
+            let until = until_date(row.node_until_wall_ms);
             format!("note: output {name} is only on node {node}{until}: {}", no_copy_reason(row))
         }));
     }
-    lines.extend(undeclared(job, spec, response).iter().map(|text| format!("warning: {text}")));
+    lines.extend(
+        undeclared_paragraphs(job, spec, response).iter().map(|text| format!("warning: {text}")),
+    );
     if let Some(row) = response.outputs.iter().find(|row| row.name.is_empty()) {
         let node = if row.node.is_empty() { "its nodes" } else { &row.node };
         lines.push(format!("note: cannot check the job's files on {node}: {}", row.problem));
@@ -52,7 +54,7 @@ pub fn render(job: &v1::Job, spec: &JobSpec, response: &v1::ListOutputsResponse)
 
 /// The problems of one output. `rows` are those of this output, and `job_rows` those of all outputs
 /// of the job.
-pub(super) fn problems(
+pub(super) fn output_problems(
     job: &v1::Job,
     (name, output): (&str, &Output),
     rows: &[&v1::JobOutput],
@@ -76,7 +78,7 @@ pub(super) fn problems(
     let are_all_nodes_known = job_rows.iter().all(|row| !row.name.is_empty());
     if job.is_array && !rows_without_note.is_empty() {
         let tasks: BTreeSet<u32> = rows_without_note.iter().map(|row| row.task).collect();
-        let tasks = listed(tasks.iter().map(u32::to_string).collect(), job_rows.len());
+        let tasks = abbreviated_list(tasks.iter().map(u32::to_string).collect(), job_rows.len());
         problems.push(format!("empty in task {tasks}: nothing was written to {location}"));
     } else if are_all_nodes_known
         && rows_with_note.is_empty()
@@ -89,24 +91,24 @@ pub(super) fn problems(
 }
 
 /// Joins the first few items, and counts the others. `response_rows` is as for `format_count`.
-fn listed(mut items: Vec<String>, response_rows: usize) -> String {
+fn abbreviated_list(mut items: Vec<String>, response_rows: usize) -> String {
     let omitted = items.len().saturating_sub(LISTED_MAX);
     items.truncate(LISTED_MAX);
     match omitted {
         0 => items.join(", "),
-        _ => format!("{} and {} more", items.join(", "), at_least(omitted, response_rows)),
+        _ => format!("{} and {} more", items.join(", "), format_count(omitted, response_rows)),
     }
 }
 
 /// Formats a count that was derived from `response_rows` rows of the coordinator's response. If
 /// they reach the row limit, the response may be truncated, and the count is only a lower bound.
-fn at_least(count: usize, response_rows: usize) -> String {
+fn format_count(count: usize, response_rows: usize) -> String {
     if response_rows < OUTPUT_ROWS_MAX { count.to_string() } else { format!("at least {count}") }
 }
 
 /// One paragraph for each of the first few attempts that left undeclared files, ordered by task and
 /// with a task's latest attempt first.
-pub(super) fn undeclared(
+pub(super) fn undeclared_paragraphs(
     job: &v1::Job,
     spec: &JobSpec,
     response: &v1::ListOutputsResponse,
@@ -117,22 +119,22 @@ pub(super) fn undeclared(
     }
     let shown_attempts = rows_by_attempt.values().take(LISTED_MAX);
     let mut paragraphs: Vec<String> =
-        shown_attempts.map(|rows| paragraph(job, spec, rows)).collect();
+        shown_attempts.map(|rows| describe_attempt_files(job, spec, rows)).collect();
     let job_id = job.id;
     if rows_by_attempt.len() > LISTED_MAX {
-        let omitted = at_least(rows_by_attempt.len() - LISTED_MAX, response.undeclared.len());
+        let omitted = format_count(rows_by_attempt.len() - LISTED_MAX, response.undeclared.len());
         paragraphs
             .push(format!("{omitted} more attempts left such files: yard show {job_id} -o json"));
     }
     if has_ended(job) && !response.busy_nodes.is_empty() {
-        let nodes = listed(response.busy_nodes.clone(), COMPLETE_LIST);
+        let nodes = abbreviated_list(response.busy_nodes.clone(), COMPLETE_LIST);
         paragraphs.push(format!("files are still being collected on {nodes}: yard show {job_id}"));
     }
     paragraphs
 }
 
 /// Describes the undeclared files of one attempt, which has one row per node.
-fn paragraph(job: &v1::Job, spec: &JobSpec, rows: &[&v1::JobOutput]) -> String {
+fn describe_attempt_files(job: &v1::Job, spec: &JobSpec, rows: &[&v1::JobOutput]) -> String {
     let v1::JobOutput { name, task, attempt, .. } = rows[0];
     let (writer, target) = match (job.is_array, job.attempt) {
         // Tasks that run in turn on a node share a working directory, whose files are listed under
@@ -160,9 +162,9 @@ fn paragraph(job: &v1::Job, spec: &JobSpec, rows: &[&v1::JobOutput]) -> String {
             row.node.clone()
         }
     };
-    let nodes = listed(rows.iter().map(location).collect(), COMPLETE_LIST);
-    let (written_files, largest_name) = written(rows);
-    let fix = misplaced_checkpoints(spec, rows).unwrap_or_else(|| {
+    let nodes = abbreviated_list(rows.iter().map(location).collect(), COMPLETE_LIST);
+    let (written_files, largest_name) = summarize_files(rows);
+    let fix = misplaced_checkpoints_fix(spec, rows).unwrap_or_else(|| {
         let path = Value::from(largest_name);
         format!("to keep such files, declare them: outputs: {{results: {{path: {path}}}}}")
     });
@@ -177,7 +179,7 @@ fn paragraph(job: &v1::Job, spec: &JobSpec, rows: &[&v1::JobOutput]) -> String {
 /// The fix for a job that appears to have saved checkpoints to a relative path, instead of the
 /// absolute `checkpoint.dir`: an undeclared entry has the name that `checkpoint.dir` had in the
 /// directory of the submission.
-fn misplaced_checkpoints(spec: &JobSpec, rows: &[&v1::JobOutput]) -> Option<String> {
+fn misplaced_checkpoints_fix(spec: &JobSpec, rows: &[&v1::JobOutput]) -> Option<String> {
     let dir = Path::new(spec.checkpoint.as_ref()?.dir.as_str());
     let relative =
         spec.workdir.as_ref().and_then(|workdir| dir.strip_prefix(workdir.as_str()).ok());
@@ -193,7 +195,7 @@ fn misplaced_checkpoints(spec: &JobSpec, rows: &[&v1::JobOutput]) -> Option<Stri
 
 /// Returns a summary such as "5MiB in out/, which is not an output", and the name of the largest
 /// entry.
-fn written(rows: &[&v1::JobOutput]) -> (String, String) {
+fn summarize_files(rows: &[&v1::JobOutput]) -> (String, String) {
     let mut sizes: BTreeMap<(&str, &str), u64> = BTreeMap::new();
     for entry in rows.iter().flat_map(|row| &row.largest) {
         let slash = if entry.kind() == v1::FileKind::Directory { "/" } else { "" };

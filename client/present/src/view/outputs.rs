@@ -3,7 +3,7 @@
 //! A row (`JobOutput`) describes one output on one node. A row without a name stands for a node
 //! whose outputs are unknown.
 
-use super::output_warnings::{LISTED_MAX, problems, undeclared};
+use super::output_warnings::{LISTED_MAX, output_problems, undeclared_paragraphs};
 use crate::json::{self, to_value};
 use crate::text;
 use crate::view::state::has_ended;
@@ -30,20 +30,22 @@ pub fn render(
                 let suffix = suffix.as_ref().map_or(String::new(), |suffix| format!("/{suffix}"));
                 vec![format!(
                     "{}/{name}{suffix}, the path set in the job",
-                    below(job, under.as_str())
+                    job_directory(job, under.as_str())
                 )]
             }
-            Output::Default | Output::Workdir(_) => kept(job, (name, output), &response.outputs),
+            Output::Default | Output::Workdir(_) => {
+                stored_output_lines(job, (name, output), &response.outputs)
+            }
         };
         if lines.is_empty() && has_ended(job) {
-            lines.push(missing(job, spec, now_wall_ms));
+            lines.push(missing_output_reason(job, spec, now_wall_ms));
         }
         text.extend(lines.iter().map(|line| format!("  {name:width$}  {line}\n")));
     }
     if !text.is_empty() {
         text.insert_str(0, "\noutputs\n");
     }
-    let undeclared = undeclared(job, spec, response).join("\n");
+    let undeclared = undeclared_paragraphs(job, spec, response).join("\n");
     if !undeclared.is_empty() {
         text.push_str("\nundeclared files\n");
         text.extend(undeclared.lines().map(|line| format!("  {line}\n")));
@@ -53,15 +55,20 @@ pub fn render(
 
 /// The lines for an output that the cluster stores, as opposed to one at a path of the user's
 /// choice. `job_rows` are the rows of all outputs of the job.
-fn kept(job: &v1::Job, (name, output): (&str, &Output), job_rows: &[v1::JobOutput]) -> Vec<String> {
+fn stored_output_lines(
+    job: &v1::Job,
+    (name, output): (&str, &Output),
+    job_rows: &[v1::JobOutput],
+) -> Vec<String> {
     let rows: Vec<_> = job_rows.iter().filter(|row| row.name == name).collect();
     let job_id = job.id;
     let has_ended = has_ended(job);
     if job.is_array {
         let command = format!("of all tasks: yard files get {job_id}:{name}");
         let mut unknown_nodes = job_rows.iter().filter(|row| row.name.is_empty());
-        let mut lines = [vec![command], problems(job, (name, output), &rows, job_rows)].concat();
-        lines.extend(unknown_nodes.by_ref().take(LISTED_MAX).map(not_known));
+        let mut lines =
+            [vec![command], output_problems(job, (name, output), &rows, job_rows)].concat();
+        lines.extend(unknown_nodes.by_ref().take(LISTED_MAX).map(unknown_status_line));
         if let more @ 1.. = unknown_nodes.count() as u64 {
             lines.push(format!("status unknown on {}", text::count(more, "more node")));
         }
@@ -74,25 +81,25 @@ fn kept(job: &v1::Job, (name, output): (&str, &Output), job_rows: &[v1::JobOutpu
     {
         return vec![format!("collected from {path} when the attempt ends")];
     }
-    let mut lines: Vec<String> = rows.iter().map(|row| line(row, has_ended)).collect();
+    let mut lines: Vec<String> = rows.iter().map(|row| location_line(row, has_ended)).collect();
     if let Some(last_line) = lines.last_mut().filter(|_| !is_empty) {
         last_line.push_str(&format!("\n    yard files get {job_id}:{name}"));
     }
     if has_ended {
-        let problems = problems(job, (name, output), &rows, job_rows);
+        let problems = output_problems(job, (name, output), &rows, job_rows);
         if is_empty && !problems.is_empty() {
             lines.clear();
         }
         let is_listed = |node: &str| rows.iter().any(|row| row.node == node);
         let unknown_nodes =
             job_rows.iter().filter(|row| row.name.is_empty() && !is_listed(&row.node));
-        lines.extend(problems.into_iter().chain(unknown_nodes.map(not_known)));
+        lines.extend(problems.into_iter().chain(unknown_nodes.map(unknown_status_line)));
     }
     lines
 }
 
 /// Explains why no node has an output of a job that has ended.
-fn missing(job: &v1::Job, spec: &JobSpec, now_wall_ms: u64) -> String {
+fn missing_output_reason(job: &v1::Job, spec: &JobSpec, now_wall_ms: u64) -> String {
     let retention = spec.logs.keep;
     match job.ended.map(|ended| ended.wall_ms.saturating_add(retention.ms())) {
         Some(expires_wall_ms) if job.attempt > 0 && expires_wall_ms <= now_wall_ms => {
@@ -106,7 +113,7 @@ fn missing(job: &v1::Job, spec: &JobSpec, now_wall_ms: u64) -> String {
 }
 
 /// The job's directory below the output's `under` path, with the layout that its nodes use.
-fn below(job: &v1::Job, under: &str) -> String {
+fn job_directory(job: &v1::Job, under: &str) -> String {
     let experiment = if job.experiment.is_empty() { "_" } else { &job.experiment };
     let task = if job.is_array && job.task_count > 1 { "/TASK" } else { "" };
     let under = under.trim_end_matches('/');
@@ -115,7 +122,7 @@ fn below(job: &v1::Job, under: &str) -> String {
 
 /// The line for a node whose outputs are unknown. If the row names no node, the problem applies to
 /// all of them.
-fn not_known(row: &v1::JobOutput) -> String {
+fn unknown_status_line(row: &v1::JobOutput) -> String {
     match row.node.as_str() {
         "" => format!("status unknown: {}", row.problem),
         node => format!("status on {node} unknown: {}", row.problem),
@@ -123,7 +130,7 @@ fn not_known(row: &v1::JobOutput) -> String {
 }
 
 /// The size and location of an output on one node.
-pub(super) fn line(row: &v1::JobOutput, has_ended: bool) -> String {
+pub(super) fn location_line(row: &v1::JobOutput, has_ended: bool) -> String {
     if row.files == 0 {
         return format!("empty on {}", row.node);
     }
@@ -134,8 +141,8 @@ pub(super) fn line(row: &v1::JobOutput, has_ended: bool) -> String {
     };
     let node = &row.node;
     let node_until_wall_ms = row.node_until_wall_ms;
-    let node_until = day(node_until_wall_ms);
-    let copies_until = day(row.copies_until_wall_ms);
+    let node_until = until_date(node_until_wall_ms);
+    let copies_until = until_date(row.copies_until_wall_ms);
     let location = match (node_until_wall_ms, row.copies) {
         (Some(_), 0) if !has_ended => format!("on {node}; copied when the attempt finishes"),
         (Some(_), 0) => format!("only on {node}{node_until}: {}", no_copy_reason(row)),
@@ -159,7 +166,7 @@ pub(super) fn line(row: &v1::JobOutput, has_ended: bool) -> String {
 }
 
 /// The expiry date as a suffix, such as " until 2027-01-15"; empty without a time.
-pub(super) fn day(wall_ms: Option<u64>) -> String {
+pub(super) fn until_date(wall_ms: Option<u64>) -> String {
     wall_ms.map_or(String::new(), |wall_ms| format!(" until {:.10}", text::moment(wall_ms)))
 }
 
@@ -180,7 +187,7 @@ pub(super) fn no_copy_reason(row: &v1::JobOutput) -> String {
 
 /// The outputs of the last attempt as JSON; empty for an array job.
 pub fn value(job: &v1::Job, spec: &str, response: &v1::ListOutputsResponse) -> Value {
-    to_value(json::JobOutput::of_job(job, spec, response))
+    to_value(json::JobOutput::from_job(job, spec, response))
 }
 
 #[cfg(test)]
@@ -188,13 +195,13 @@ mod tests {
     use super::*;
 
     /// A time on 2027-01-15.
-    const DAY: Option<u64> = Some(1_800_000_000_000);
+    const EXPIRES_WALL_MS: Option<u64> = Some(1_800_000_000_000);
 
     fn output(name: &str, size_bytes: u64, copies: u32) -> v1::JobOutput {
         let name = name.into();
         let node = "n3".into();
-        let copies_until_wall_ms = DAY.filter(|_| copies > 0);
-        let node_until_wall_ms = DAY;
+        let copies_until_wall_ms = EXPIRES_WALL_MS.filter(|_| copies > 0);
+        let node_until_wall_ms = EXPIRES_WALL_MS;
         v1::JobOutput {
             name,
             node,
@@ -219,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn each_output_says_where_it_is_and_how_to_get_it() {
+    fn each_output_is_shown_with_its_location_and_download_command() {
         let yaml = "command: x\noutputs: {big: , gone: , model: , runs: {under: /data/runs}}";
         let spec = JobSpec::from_yaml(yaml).unwrap();
         let workspace = "default".into();
@@ -260,7 +267,7 @@ coordinators
             let copy_problem = copy_problem.into();
             let row = output("big", 9, copies);
             let row = v1::JobOutput { evacuated, copy_problem, node_until_wall_ms: None, ..row };
-            line(&row, has_ended(&job))
+            location_line(&row, has_ended(&job))
         };
         assert!(
             evacuated_line(2, "").ends_with("on 2 coordinators until 2027-01-15, moved from n3")

@@ -1,6 +1,8 @@
 //! Explains why a job waits in managed pools: its VMs are not ready, or none can be ordered.
 
-use super::constraint::{cpus, disk, gpus, memory, nodes, when};
+use super::constraint::{
+    format_cpus, format_disk, format_gpus, format_memory, format_nodes, relative_time,
+};
 use super::{budget, pool_waste};
 use crate::text;
 use yard_common::gpu::GPU_PARTS;
@@ -20,7 +22,7 @@ pub fn describe(waits: &v1::PoolWaits, now_ms: u64) -> String {
 /// A short phrase for the list of jobs; `None` if it would add nothing to the job's pending reason.
 pub fn brief(wait: &v1::PoolWait) -> Option<String> {
     Some(match wait.kind() {
-        Kind::Machines => format!("waiting for {}", vms(wait.machines)),
+        Kind::Machines => format!("waiting for {}", vm_count(wait.machines)),
         Kind::Measuring => "waiting for the first VM".into(),
         Kind::AtMax => "pool at maximum".into(),
         Kind::Backoff => "provider error".into(),
@@ -51,7 +53,7 @@ pub fn warning(waits: &[v1::PoolWait]) -> Option<v1::Warning> {
 /// The cause of a wait in one line. `now_ms` is the cluster time.
 pub fn cause(wait: &v1::PoolWait, now_ms: u64) -> String {
     let v1::PoolWait { pool, shape, provider, error, machines, max, .. } = wait;
-    let next_try = when(wait.retry_cluster_ms.unwrap_or(0), now_ms);
+    let next_try = relative_time(wait.retry_cluster_ms.unwrap_or(0), now_ms);
     match wait.kind() {
         Kind::Machines => {
             let request_age_ms =
@@ -64,7 +66,7 @@ pub fn cause(wait: &v1::PoolWait, now_ms: u64) -> String {
             let error = (!error.is_empty()).then(|| format!("; the provider retries: {error}"));
             format!(
                 "waiting for {} of pool {pool}{requested}{}",
-                vms(*machines),
+                vm_count(*machines),
                 error.unwrap_or_default()
             )
         }
@@ -72,24 +74,31 @@ pub fn cause(wait: &v1::PoolWait, now_ms: u64) -> String {
             "waiting for the first VM of shape {shape} in pool {pool}; the job might not fit it, \
              so more are ordered only once it has joined"
         ),
-        Kind::AtMax if machines >= max => format!("pool {pool} is at its maximum of {}", vms(*max)),
+        Kind::AtMax if machines >= max => {
+            format!("pool {pool} is at its maximum of {}", vm_count(*max))
+        }
         Kind::AtMax => format!(
             "pool {pool} has {machines} of at most {}, and the rest is too few for this job and \
              those ahead of it",
-            vms(*max)
+            vm_count(*max)
         ),
         Kind::TooLarge if *max == 0 => format!("pool {pool} is stopped: its maximum is 0 VMs"),
         Kind::TooLarge => {
-            format!("the job needs {}, and pool {pool} has at most {}", nodes(*machines), vms(*max))
+            format!(
+                "the job needs {}, and pool {pool} has at most {}",
+                format_nodes(*machines),
+                vm_count(*max)
+            )
         }
         Kind::Backoff => {
             let zone = (!wait.zone.is_empty()).then(|| format!(" in zone {}", wait.zone));
             let zone = zone.unwrap_or_default();
             format!("pool {pool} could not get shape {shape}{zone}: {error}; next try {next_try}")
         }
-        Kind::Paused => paused(wait, &next_try),
+        Kind::Paused => circuit_breaker_cause(wait, &next_try),
         Kind::FailedOrders => {
-            let orders = pool_waste::failed_orders(&wait.failed_orders.clone().unwrap_or_default());
+            let orders =
+                pool_waste::describe_failed_orders(&wait.failed_orders.clone().unwrap_or_default());
             format!("pool {pool} has had trouble getting all VMs for a job of this size: {orders}")
         }
         Kind::OverBudget => budget::exhausted(&wait.budget.clone().unwrap_or_default()),
@@ -102,7 +111,7 @@ pub fn cause(wait: &v1::PoolWait, now_ms: u64) -> String {
         Kind::Undescribed => {
             format!("provider {provider} cannot describe shape {shape} of pool {pool}: {error}")
         }
-        Kind::Unfit => unfit(wait),
+        Kind::Unfit => shape_misfit_cause(wait),
         Kind::SpotOnly => format!("pool {pool} has only spot VMs, and the job has spot: false"),
         Kind::NotSpot => format!("pool {pool} has no spot VMs, and the job has spot: true"),
         Kind::MissingPath => format!(
@@ -113,7 +122,7 @@ pub fn cause(wait: &v1::PoolWait, now_ms: u64) -> String {
     }
 }
 
-fn paused(wait: &v1::PoolWait, next_try: &str) -> String {
+fn circuit_breaker_cause(wait: &v1::PoolWait, next_try: &str) -> String {
     let waste = wait.waste.clone().unwrap_or_default();
     let cause = pool_waste::breaker_cause(&waste, wait.machines);
     if waste.stopped {
@@ -123,17 +132,19 @@ fn paused(wait: &v1::PoolWait, next_try: &str) -> String {
     }
 }
 
-fn unfit(wait: &v1::PoolWait) -> String {
+fn shape_misfit_cause(wait: &v1::PoolWait) -> String {
     let v1::PoolWait { pool, shape, .. } = wait;
     let details = wait.misfit.clone().unwrap_or_default();
     if let Some(missing) = &details.missing_gpus {
         return format!(
             "the VMs of pool {pool} lack GPUs: {}",
-            pool_waste::missing_gpus(shape, missing)
+            pool_waste::describe_missing_gpus(shape, missing)
         );
     }
-    let mut cause =
-        format!("the job does not fit shape {shape} of pool {pool}: {}", misfit(&details));
+    let mut cause = format!(
+        "the job does not fit shape {shape} of pool {pool}: {}",
+        compare_request_with_shape(&details)
+    );
     if !details.advice.is_empty() {
         cause += &format!(" ({})", text::harmless(&details.advice));
     }
@@ -145,7 +156,7 @@ fn unfit(wait: &v1::PoolWait) -> String {
     cause
 }
 
-fn vms(count: u32) -> String {
+fn vm_count(count: u32) -> String {
     text::count(count.into(), "VM")
 }
 
@@ -192,21 +203,25 @@ fn fix(wait: &v1::PoolWait) -> Option<String> {
 }
 
 /// Compares the job's per-node request with one VM of the shape.
-fn misfit(misfit: &v1::ShapeMisfit) -> String {
+fn compare_request_with_shape(misfit: &v1::ShapeMisfit) -> String {
     let requested = misfit.requested.unwrap_or_default();
     let offered = misfit.offers.unwrap_or_default();
     let verb = if misfit.measured { "offers" } else { "has" };
     let compare = |requested: String, offered: String| {
         format!("it needs {requested} per node, and a VM {verb} {offered}")
     };
-    let requested_gpus = gpus(misfit.requested_gpu_parts);
-    let offered_gpus = gpus(u64::from(misfit.gpus) * u64::from(GPU_PARTS));
+    let requested_gpus = format_gpus(misfit.requested_gpu_parts);
+    let offered_gpus = format_gpus(u64::from(misfit.gpus) * u64::from(GPU_PARTS));
     match misfit.why() {
-        v1::Unfit::CpusEver => compare(cpus(requested.cpu_milli), cpus(offered.cpu_milli)),
-        v1::Unfit::MemoryEver => {
-            compare(memory(requested.memory_bytes), memory(offered.memory_bytes))
+        v1::Unfit::CpusEver => {
+            compare(format_cpus(requested.cpu_milli), format_cpus(offered.cpu_milli))
         }
-        v1::Unfit::DiskEver => compare(disk(requested.disk_bytes), disk(offered.disk_bytes)),
+        v1::Unfit::MemoryEver => {
+            compare(format_memory(requested.memory_bytes), format_memory(offered.memory_bytes))
+        }
+        v1::Unfit::DiskEver => {
+            compare(format_disk(requested.disk_bytes), format_disk(offered.disk_bytes))
+        }
         v1::Unfit::GpuKind if misfit.gpus > 0 => format!(
             "it needs another GPU model, memory size or MIG profile than {}",
             misfit.gpu_model
@@ -231,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn waits_name_the_pool_and_the_time() {
+    fn waits_are_described_with_their_pool_and_time() {
         let waiting_for_vms =
             v1::PoolWait { requested_cluster_ms: Some(5_000), ..wait(Kind::Machines) };
         let zone = "a".into();

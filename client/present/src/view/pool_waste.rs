@@ -13,13 +13,13 @@ pub fn findings(pool_name: &str, pool: &v1::ManagedPool) -> Vec<Finding> {
     let gang_findings = paused_gangs.map(|gang| {
         let job = gang.job_id.map_or("a multi-node job".into(), |id| format!("job {id}"));
         finding(
-            format!("{job} cannot get all of its VMs: {}", failed_orders(gang)),
-            fix(pool_name, pool),
+            format!("{job} cannot get all of its VMs: {}", describe_failed_orders(gang)),
+            inspect_and_reset_fix(pool_name, pool),
         )
     });
     let deletion_finding = (pool.undeleted > 0).then(|| {
         finding(
-            format!("the provider keeps failing to delete {}", vms(pool.undeleted)),
+            format!("the provider keeps failing to delete {}", vm_count(pool.undeleted)),
             format!("they may still cost money; `yard pool show {pool_name}` prints the errors"),
         )
     });
@@ -47,7 +47,7 @@ pub fn circuit_breaker(pool_name: &str, pool: &v1::ManagedPool) -> Option<Findin
         ),
         None => format!("the circuit breaker is half-open, so VMs are ordered one by one: {cause}"),
     };
-    Some(finding(problem, fix(pool_name, pool)))
+    Some(finding(problem, inspect_and_reset_fix(pool_name, pool)))
 }
 
 /// Why a circuit breaker has opened, and the cost of the waste. `consecutive_failures` is the
@@ -72,15 +72,17 @@ pub(super) fn breaker_cause(waste: &v1::PoolWaste, consecutive_failures: u32) ->
     };
     match waste.machines {
         0 => cause,
-        count => format!("{cause}; {} did no work{}", vms(count), at_cost(waste.cost_micros)),
+        count => {
+            format!("{cause}; {} did no work{}", vm_count(count), cost_suffix(waste.cost_micros))
+        }
     }
 }
 
 /// Summarizes a gang's failed orders: their number and cost, and when the pool orders again.
-pub(super) fn failed_orders(gang: &v1::FailedOrders) -> String {
+pub(super) fn describe_failed_orders(gang: &v1::FailedOrders) -> String {
     let mut counts = Vec::new();
     if gang.failed_machines > 0 {
-        counts.push(format!("{} failed", vms(gang.failed_machines)));
+        counts.push(format!("{} failed", vm_count(gang.failed_machines)));
     }
     if gang.releases > 0 {
         let verb = if gang.releases == 1 { "was" } else { "were" };
@@ -93,21 +95,21 @@ pub(super) fn failed_orders(gang: &v1::FailedOrders) -> String {
         None => String::new(),
     };
     let reason = vm::reason(gang.reason, gang.error.as_ref());
-    format!("{}{} (last: {reason}){next_try}", counts.join(" and "), at_cost(gang.cost_micros))
+    format!("{}{} (last: {reason}){next_try}", counts.join(" and "), cost_suffix(gang.cost_micros))
 }
 
 /// A finding for each shape whose VMs have fewer GPUs than expected, which indicates a faulty
 /// image.
 pub fn image_faults(pool_name: &str, pool: &v1::ManagedPool) -> Vec<Finding> {
     let fault = |shape: &v1::ShapeStatus| {
-        let problem = missing_gpus(&shape.name, shape.missing_gpus.as_ref()?);
+        let problem = describe_missing_gpus(&shape.name, shape.missing_gpus.as_ref()?);
         Some(finding(problem, image_fix(pool_name)))
     };
     pool.shapes.iter().filter_map(fault).collect()
 }
 
 /// The message that a machine has fewer GPUs than its shape should have.
-pub(super) fn missing_gpus(shape: &str, missing: &v1::MissingGpus) -> String {
+pub(super) fn describe_missing_gpus(shape: &str, missing: &v1::MissingGpus) -> String {
     let machine = match missing.machine.as_str() {
         "" => "its last machine".into(),
         name => format!("machine {name}"),
@@ -127,11 +129,11 @@ pub(super) fn image_fix(pool_name: &str) -> String {
 }
 
 /// Lists the offerings that the pool orders only as a last resort; empty if there are none.
-pub(super) fn avoided(pool: &v1::ManagedPool) -> String {
+pub(super) fn describe_avoided_offerings(pool: &v1::ManagedPool) -> String {
     let offerings = pool.waste.as_ref().map_or(&[][..], |waste| &waste.avoided);
     let Some(first) = offerings.first() else { return String::new() };
     let offering_name = |offering: &v1::AvoidedOffering| {
-        vm::offering(&offering.shape, &offering.zone)
+        vm::describe_offering(&offering.shape, &offering.zone)
             + if offering.fallback { " (on demand)" } else { "" }
     };
     let names: Vec<String> = offerings.iter().map(offering_name).collect();
@@ -139,7 +141,7 @@ pub(super) fn avoided(pool: &v1::ManagedPool) -> String {
     format!("{}, for {duration}: VMs were lost there soon after their boot", names.join(", "))
 }
 
-fn fix(pool_name: &str, pool: &v1::ManagedPool) -> String {
+fn inspect_and_reset_fix(pool_name: &str, pool: &v1::ManagedPool) -> String {
     let command = match pool.errors.last() {
         Some(error) => format!("yard machine show {}", error.machine),
         None => format!("yard pool show {pool_name}"),
@@ -150,10 +152,10 @@ fn fix(pool_name: &str, pool: &v1::ManagedPool) -> String {
     )
 }
 
-fn at_cost(micros: u64) -> String {
+fn cost_suffix(micros: u64) -> String {
     if micros == 0 { String::new() } else { format!(", at a cost of {}", text::cost(micros)) }
 }
 
-fn vms(count: u32) -> String {
+fn vm_count(count: u32) -> String {
     text::count(count.into(), "VM")
 }

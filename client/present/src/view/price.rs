@@ -33,17 +33,19 @@ fn note(price: &v1::VmPrice) -> String {
         "the job may start {vms} in pool {} ({}, {capacity}): {}",
         price.pool,
         one_line(&price.shape),
-        rate(price.price_micros, price.vms_max)
+        hourly_price(price.price_micros, price.vms_max)
     );
     if price.fallback {
-        note +=
-            &format!("; on-demand fallback: {}", rate(price.fallback_price_micros, price.vms_max));
+        note += &format!(
+            "; on-demand fallback: {}",
+            hourly_price(price.fallback_price_micros, price.vms_max)
+        );
     }
     note
 }
 
 /// The hourly price per VM, and the total for `vm_count` VMs if there are several.
-fn rate(price_micros: Option<u64>, vm_count: u32) -> String {
+fn hourly_price(price_micros: Option<u64>, vm_count: u32) -> String {
     let Some(micros) = price_micros else { return "no price is set".into() };
     let per_vm = text::price(micros);
     if vm_count == 1 {

@@ -12,7 +12,7 @@ use yard_proto::v1::{BatchStatus, GetJobResponse};
 pub fn summary(details: &GetJobResponse) -> Option<String> {
     let job = details.job.as_ref()?;
     if let Some(status) = &details.search {
-        return Some(search::counts(job, status));
+        return Some(search::trial_counts(job, status));
     }
     let BatchStatus { items, done, failed, items_per_second, merged } = details.batch?;
     if items == 0 {
@@ -31,7 +31,8 @@ pub fn summary(details: &GetJobResponse) -> Option<String> {
 #[must_use]
 pub fn result(details: &GetJobResponse) -> Option<String> {
     let merged_batch = details.batch.filter(|batch| batch.merged);
-    let results_line = merged_batch.map(|_| format!("results: {}", file(details, "results.jsonl")));
+    let results_line =
+        merged_batch.map(|_| format!("results: {}", batch_output_path(details, "results.jsonl")));
     results_line.or_else(|| search::best_line(details.search.as_ref()?))
 }
 
@@ -42,11 +43,14 @@ pub fn warnings(details: &GetJobResponse) -> Vec<String> {
     let Some(job) = &details.job else { return Vec::new() };
     let Some(batch) = details.batch else {
         let trial_warnings = details.search.iter().flat_map(|status| search::warnings(job, status));
-        return trial_warnings.chain(failure_limit(details)).collect();
+        return trial_warnings.chain(failure_limit_warning(details)).collect();
     };
     let failed_workers = job.counts.map_or(0, |counts| counts.failed);
-    let failure_location =
-        if batch.merged { file(details, "failed.jsonl") } else { "the workers' logs".into() };
+    let failure_location = if batch.merged {
+        batch_output_path(details, "failed.jsonl")
+    } else {
+        "the workers' logs".into()
+    };
     let candidates = [
         (batch.failed > 0).then(|| {
             format!("{} failed; see {failure_location}", text::count(batch.failed.into(), "item"))
@@ -61,7 +65,7 @@ pub fn warnings(details: &GetJobResponse) -> Vec<String> {
         (job.ended.is_some() && !batch.merged && batch.done > 0).then(|| {
             format!(
                 "the results were not merged; finished batches are in {}",
-                file(details, &format!(".yard-{}", job.id))
+                batch_output_path(details, &format!(".yard-{}", job.id))
             )
         }),
     ];
@@ -82,7 +86,7 @@ pub(super) fn describe(details: &GetJobResponse) -> String {
     text::harmless(&format!("{title}\n  {}\n", lines.join("\n  ")))
 }
 
-fn failure_limit(details: &GetJobResponse) -> Option<String> {
+fn failure_limit_warning(details: &GetJobResponse) -> Option<String> {
     details.search.as_ref()?;
     let failed_trials = details.job.as_ref()?.counts?.failed;
     let limit = JobSpec::from_json(&details.spec).ok()?.search.as_ref()?.max_failures?.get();
@@ -99,7 +103,7 @@ pub(crate) fn remaining_ms(details: &GetJobResponse) -> Option<u64> {
 }
 
 /// The path of the file `name` in the output directory of a batch scoring job.
-fn file(details: &GetJobResponse, name: &str) -> String {
+fn batch_output_path(details: &GetJobResponse, name: &str) -> String {
     let batch = JobSpec::from_json(&details.spec).ok().and_then(|spec| spec.batch.clone());
     let Some(batch) = batch else { return name.into() };
     format!("{}/{name}", batch.output.as_str().trim_end_matches('/'))

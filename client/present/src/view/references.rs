@@ -16,9 +16,9 @@ pub fn warnings(
     });
     let dependents = [
         (volumes, "new mounts will fail"),
-        (jobs("waiting", references.waiting.as_ref()), "tasks that start will fail"),
+        (job_list("waiting", references.waiting.as_ref()), "tasks that start will fail"),
         (
-            jobs("running", references.running.as_ref()),
+            job_list("running", references.running.as_ref()),
             "running attempts continue, but retries will fail",
         ),
     ];
@@ -32,7 +32,7 @@ pub fn warnings(
 }
 
 /// Lists the sampled jobs, such as `waiting jobs 3, 4 and 3 more`; `None` if there are none.
-fn jobs(state: &str, sample: Option<&v1::JobSample>) -> Option<String> {
+fn job_list(state: &str, sample: Option<&v1::JobSample>) -> Option<String> {
     let sample = sample.filter(|sample| sample.count > 0)?;
     let ids: Vec<String> = sample.job_ids.iter().map(u64::to_string).collect();
     let noun = if sample.count == 1 { "job" } else { "jobs" };
@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_kind_of_user_gets_a_line() {
+    fn each_kind_of_dependent_gets_a_warning() {
         let references = v1::GetReferencesResponse {
             volumes: vec!["sets".into()],
             waiting: Some(v1::JobSample { count: 5, job_ids: vec![3, 4] }),

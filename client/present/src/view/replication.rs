@@ -9,15 +9,15 @@ use yard_proto::v1;
 pub fn affected_text(affected: &v1::AffectedData) -> String {
     let job_ids: Vec<String> = affected.job_ids.iter().map(u64::to_string).collect();
     let lists = [
-        names("secret", affected.secrets, &affected.secret_names),
-        names("job", affected.jobs, &job_ids),
+        sample_list("secret", affected.secrets, &affected.secret_names),
+        sample_list("job", affected.jobs, &job_ids),
     ];
     lists.into_iter().flatten().collect::<Vec<String>>().join("; ")
 }
 
 /// Lists `names`, which are a sample of `total` objects, and counts the rest. `None` if `total` is
 /// 0.
-fn names(noun: &str, total: u64, sampled_names: &[String]) -> Option<String> {
+fn sample_list(noun: &str, total: u64, sampled_names: &[String]) -> Option<String> {
     let list = sampled_names.join(", ");
     match (total, total.saturating_sub(sampled_names.len() as u64)) {
         (0, _) => None,
@@ -99,10 +99,13 @@ pub fn only_on_node(node: &str, status: &v1::ReplicationStatusResponse) -> Optio
 
 /// The lines of `yard cluster status` about stored data, and about learners that have yet to fetch
 /// required data.
-pub(super) fn lines(status: &v1::ReplicationStatusResponse, members: &[v1::Member]) -> String {
+pub(super) fn status_lines(
+    status: &v1::ReplicationStatusResponse,
+    members: &[v1::Member],
+) -> String {
     let mut lines = Vec::new();
     for kind in &status.kinds {
-        for (state, affected) in states(kind) {
+        for (state, affected) in affected_data_by_state(kind) {
             if let Some(affected) = affected.filter(|affected| affected.items > 0) {
                 let items = count(affected.items, &kind.noun);
                 let owners = affected_text(affected);
@@ -124,7 +127,7 @@ pub(super) fn lines(status: &v1::ReplicationStatusResponse, members: &[v1::Membe
     for storage in &status.members {
         let id = storage.member_id;
         let member = members.iter().find(|member| member.id == id);
-        if let Some(missing_data) = member.and_then(|member| blocks_vote(member, storage)) {
+        if let Some(missing_data) = member.and_then(|member| data_blocking_vote(member, storage)) {
             lines.push(format!(
                 "note: coordinator {id} cannot vote until it has fetched the keys and code of: {}",
                 affected_text(missing_data)
@@ -159,7 +162,9 @@ fn replication_problems(storage: &v1::MemberStorage) -> impl Iterator<Item = &St
 }
 
 /// The items of one kind that are not fully replicated, by the JSON name of their state.
-pub(crate) fn states(kind: &v1::StoredKind) -> [(&'static str, Option<&v1::AffectedData>); 3] {
+pub(crate) fn affected_data_by_state(
+    kind: &v1::StoredKind,
+) -> [(&'static str, Option<&v1::AffectedData>); 3] {
     [
         ("lost", kind.lost.as_ref()),
         ("unavailable", kind.unavailable.as_ref()),
@@ -169,7 +174,7 @@ pub(crate) fn states(kind: &v1::StoredKind) -> [(&'static str, Option<&v1::Affec
 
 /// The data that a learner must still fetch before it can vote; `None` if nothing is missing, or if
 /// `member` is not a learner or is being removed.
-pub(crate) fn blocks_vote<'a>(
+pub(crate) fn data_blocking_vote<'a>(
     member: &v1::Member,
     storage: &'a v1::MemberStorage,
 ) -> Option<&'a v1::AffectedData> {
@@ -182,34 +187,34 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    fn jobs(total: u64, job_ids: &[u64]) -> v1::AffectedData {
+    fn affected_jobs(total: u64, job_ids: &[u64]) -> v1::AffectedData {
         v1::AffectedData { items: 2, jobs: total, job_ids: job_ids.into(), ..Default::default() }
     }
 
     #[test]
     fn jobs_are_named_or_counted() {
-        assert_eq!(affected_text(&jobs(1, &[4])), "job 4");
-        assert_eq!(affected_text(&jobs(2, &[4, 7])), "jobs 4, 7");
-        assert_eq!(affected_text(&jobs(11, &[4, 7])), "jobs 4, 7 and 9 more");
-        assert_eq!(affected_text(&jobs(11, &[])), "11 jobs");
+        assert_eq!(affected_text(&affected_jobs(1, &[4])), "job 4");
+        assert_eq!(affected_text(&affected_jobs(2, &[4, 7])), "jobs 4, 7");
+        assert_eq!(affected_text(&affected_jobs(11, &[4, 7])), "jobs 4, 7 and 9 more");
+        assert_eq!(affected_text(&affected_jobs(11, &[])), "11 jobs");
     }
 
     #[test]
-    fn files_without_a_copy_are_named_with_their_certainty() {
+    fn uncopied_files_are_reported_as_certain_only_if_the_node_confirms_them() {
         let mut status = v1::ReplicationStatusResponse::default();
         assert_eq!(only_on_node("n1", &status), None);
-        status.uncopied = Some(jobs(1, &[4]));
-        assert!(lines(&status, &[]).contains("a copy of some outputs of job 4"));
+        status.uncopied = Some(affected_jobs(1, &[4]));
+        assert!(status_lines(&status, &[]).contains("a copy of some outputs of job 4"));
         let unconfirmed = "n1 cannot be queried, and may have the only copy of outputs of job 4";
         assert_eq!(only_on_node("n1", &status).unwrap(), unconfirmed);
-        status.uncopied_logs = Some(jobs(2, &[4, 7]));
+        status.uncopied_logs = Some(affected_jobs(2, &[4, 7]));
         status.is_confirmed_by_node = true;
         let confirmed = "n1 has the only copy of outputs of job 4 and logs of jobs 4, 7";
         assert_eq!(only_on_node("n1", &status).unwrap(), confirmed);
     }
 
     #[test]
-    fn the_status_says_what_is_missing_and_why_a_learner_does_not_vote() {
+    fn status_reports_missing_data_and_why_a_learner_cannot_vote() {
         let kind = |name: &str, noun: &str| v1::StoredKind {
             name: name.into(),
             noun: noun.into(),
@@ -220,11 +225,11 @@ mod tests {
             kinds: vec![kind("code", "code bundle")],
             ..Default::default()
         };
-        assert_eq!(lines(&status, &[]), "stored data: 3 items, fully replicated\n");
+        assert_eq!(status_lines(&status, &[]), "stored data: 3 items, fully replicated\n");
         assert!(crate::json::Replication::new(&status, &[]).healthy);
         assert_eq!(findings(&status), []);
 
-        status.kinds[0].lost = Some(jobs(1, &[4]));
+        status.kinds[0].lost = Some(affected_jobs(1, &[4]));
         let secret_names = vec!["default/hub".to_string()];
         let affected_key =
             v1::AffectedData { items: 1, secrets: 1, secret_names, ..Default::default() };
@@ -239,7 +244,7 @@ mod tests {
         let role = v1::MemberRole::Learner.into();
         let members = [v1::Member { id: 2, role, ..Default::default() }];
         assert_eq!(
-            lines(&status, &members),
+            status_lines(&status, &members),
             "lost: 2 code bundles (job 4)\n\
              under-replicated: 1 encryption key (secret default/hub)\n\
              note: coordinator 2 cannot vote until it has fetched the keys and code of: \

@@ -9,11 +9,11 @@ use yard_proto::v1;
 
 /// How long an attempt took.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Took {
+struct AttemptDuration {
     ms: u64,
     /// Whether `ms` covers several tasks of a chain, and so is only an upper bound for each of
     /// them.
-    together: bool,
+    is_upper_bound: bool,
 }
 
 /// A row for each task. The durations come from `attempts`; a task whose last attempt is not among
@@ -73,13 +73,13 @@ pub fn parameters(
 }
 
 /// The durations of finished attempts, by task index and attempt number.
-fn durations(attempts: &[v1::Attempt]) -> BTreeMap<(u32, u32), Took> {
+fn durations(attempts: &[v1::Attempt]) -> BTreeMap<(u32, u32), AttemptDuration> {
     let mut durations = BTreeMap::new();
     for attempt in attempts {
         let (Some(started), Some(ended)) = (&attempt.started, &attempt.ended) else { continue };
         let range = attempt.tasks.unwrap_or_default();
         let ms = ended.cluster_ms.saturating_sub(started.cluster_ms);
-        let duration = Took { ms, together: range.len > 1 };
+        let duration = AttemptDuration { ms, is_upper_bound: range.len > 1 };
         for task in range.first..range.first.saturating_add(range.len) {
             durations.insert((task, attempt.attempt), duration);
         }
@@ -93,7 +93,7 @@ fn row(
     task: u32,
     run: &v1::TaskRun,
     parameters: &[(&str, String)],
-    duration: Option<Took>,
+    duration: Option<AttemptDuration>,
     parameter_columns: &[(&str, String)],
 ) -> Row {
     let value_of = |name: &str| {
@@ -102,7 +102,7 @@ fn row(
     };
     let state = text::task_state(run.state);
     let duration_cell = duration.map_or(NONE.into(), |duration| {
-        let less_than = if duration.together { "<" } else { "" };
+        let less_than = if duration.is_upper_bound { "<" } else { "" };
         format!("{less_than}{}", text::span(duration.ms))
     });
     // The `OUTPUT` column has the command that prints the logs, rather than their path on a node.
@@ -127,7 +127,7 @@ fn row(
             cause: run.cause.as_ref().map(json::Cause::from),
             attempt: run.attempt,
             duration_ms: duration.map(|duration| duration.ms),
-            duration_is_bound: duration.is_some_and(|duration| duration.together),
+            duration_is_bound: duration.is_some_and(|duration| duration.is_upper_bound),
             parameters: parameters
                 .iter()
                 .map(|(name, value)| (name.to_string(), value.clone()))
@@ -177,7 +177,7 @@ task,lr,seed,state,exit,try,duration,output
     }
 
     #[test]
-    fn rows_of_parameters_are_columns() {
+    fn parameters_of_an_each_array_become_columns() {
         let yaml = "command: x\narray: { each: [{a: 1, b: x}, {b: z, a: 2}] }\n";
         let spec = JobSpec::from_yaml(yaml).unwrap();
         let results =

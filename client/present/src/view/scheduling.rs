@@ -1,15 +1,15 @@
 //! Queue policies, scheduler settings, fair shares and reservations.
 
-use super::start::some_of;
+use super::start::abbreviated_list;
 use crate::json::{self, to_value};
 use crate::output::{Item, Listing, Row, column};
 use crate::text::{self, NONE};
 use yard_proto::v1;
 
 /// The width of the longest usage bar, in characters.
-const BAR: u64 = 20;
+const BAR_WIDTH_MAX: u64 = 20;
 
-pub(crate) fn backfill(policy: &v1::QueuePolicy) -> &'static str {
+pub(crate) fn backfill_name(policy: &v1::QueuePolicy) -> &'static str {
     match policy.backfill() {
         v1::Backfill::Easy | v1::Backfill::Unspecified => "easy",
         v1::Backfill::ShortestFirst => "shortest-first",
@@ -31,7 +31,7 @@ pub fn policy_lines(queue: &v1::Queue) -> String {
     let warn_delay = describe_delay(policy.idle_gpu_warn_ms());
     let stop_delay = describe_delay(policy.idle_gpu_stop_ms());
     [
-        format!("backfill: {}, depth {}\n", backfill(policy), policy.backfill_depth()),
+        format!("backfill: {}, depth {}\n", backfill_name(policy), policy.backfill_depth()),
         format!(
             "fair share: {}; aging: {}\n",
             on_off(policy.fair_share()),
@@ -94,12 +94,13 @@ pub fn shares(shares: &[v1::FairShare]) -> Listing {
             cells: vec![
                 share.workspace.clone(),
                 or_none(share.user.clone()),
-                or_none(some_of(weight)),
-                or_none(some_of(guarantees.into_iter().flatten())),
+                or_none(abbreviated_list(weight)),
+                or_none(abbreviated_list(guarantees.into_iter().flatten())),
                 format!("{running:.2}"),
                 format!("{average:.2}"),
                 "#".repeat(
-                    (usage_per_weight(share).unwrap_or(0) * BAR).div_ceil(highest_usage) as usize
+                    (usage_per_weight(share).unwrap_or(0) * BAR_WIDTH_MAX).div_ceil(highest_usage)
+                        as usize,
                 ),
             ],
             value: to_value(json::FairShare::from(share)),
@@ -127,7 +128,7 @@ pub fn reservations(
             format_time(reservation.from_wall_ms),
             text::span(reservation.until_wall_ms.saturating_sub(reservation.from_wall_ms)),
             reservation.pool.clone(),
-            some_of(&reservation.nodes),
+            abbreviated_list(&reservation.nodes),
         ],
         value: to_value(json::Reservation::from(reservation)),
         name: reservation.name.clone(),
@@ -142,7 +143,7 @@ pub fn reservation_warnings(reservation: &v1::Reservation) -> impl Iterator<Item
     let reserved = reservation.nodes.len();
     let requested = reservation.nodes_requested as usize;
     let name = if name.is_empty() { "of another workspace" } else { name };
-    let jobs = some_of(&reservation.conflicting_job_ids);
+    let jobs = abbreviated_list(&reservation.conflicting_job_ids);
     let shortage = (reserved < requested)
         .then(|| format!("reservation {name} has only {reserved} of {requested} nodes"));
     let preemption = (!jobs.is_empty()).then(|| {

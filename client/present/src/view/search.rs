@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use yard_proto::v1::{self, SearchStatus, Trial, TrialState};
 
 /// The number of best trials that a leaderboard shows. It adds at most as many running trials.
-const LEADERS: usize = 5;
+const LEADERBOARD_TRIALS: usize = 5;
 /// The number of trials with identical results from which the program is suspected of ignoring its
 /// parameters.
 const SUSPICIOUS_TIES: usize = 3;
@@ -57,7 +57,9 @@ pub fn listing(search: &SearchStatus, format: Format) -> Listing {
     columns.extend(search.parameters.iter().cloned().map(column));
     let row = |trial: &Trial| {
         let value_and_step = match (trial.value, format) {
-            (Some(value), Format::Csv) => [super::metrics::exact(value), trial.step.to_string()],
+            (Some(value), Format::Csv) => {
+                [super::metrics::format_exact(value), trial.step.to_string()]
+            }
             (Some(value), _) => [number(value), trial.step.to_string()],
             (None, Format::Csv) => Default::default(),
             (None, _) => [NONE.into(), NONE.into()],
@@ -76,7 +78,7 @@ pub fn listing(search: &SearchStatus, format: Format) -> Listing {
 
 /// Counts the trials by state, as in `2 running, 9 stopped of 60 trials`. Trials of other jobs in
 /// `search` are not counted.
-pub(super) fn counts(job: &v1::Job, search: &SearchStatus) -> String {
+pub(super) fn trial_counts(job: &v1::Job, search: &SearchStatus) -> String {
     let mut counts: BTreeMap<_, u32> = BTreeMap::new();
     for trial in search.trials.iter().filter(|trial| trial.job_id == job.id) {
         *counts.entry((trial.state, state(trial).to_lowercase())).or_default() += 1;
@@ -112,9 +114,18 @@ pub fn best_line(search: &SearchStatus) -> Option<String> {
 /// The table of the best trials, followed by running ones, without colors.
 #[must_use]
 pub fn leaderboard(search: &SearchStatus) -> String {
-    let running =
-        search.trials.iter().skip(LEADERS).filter(|trial| trial.state() == TrialState::Running);
-    let trials = search.trials.iter().take(LEADERS).chain(running.take(LEADERS)).cloned().collect();
+    let running = search
+        .trials
+        .iter()
+        .skip(LEADERBOARD_TRIALS)
+        .filter(|trial| trial.state() == TrialState::Running);
+    let trials = search
+        .trials
+        .iter()
+        .take(LEADERBOARD_TRIALS)
+        .chain(running.take(LEADERBOARD_TRIALS))
+        .cloned()
+        .collect();
     let listing = listing(&SearchStatus { trials, ..search.clone() }, Format::Table);
     anstream::adapter::strip_str(&listing.render(Format::Table)).to_string()
 }

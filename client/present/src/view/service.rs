@@ -50,7 +50,7 @@ pub fn token(service: &str, token: Option<&str>, expires_wall_ms: u64, server: &
 }
 
 fn row(service: &v1::Service, now_wall_ms: u64) -> Row {
-    let (state, tone) = state(service);
+    let (state, tone) = state_and_tone(service);
     let time_in_state = match service.changed_wall_ms {
         0 => String::new(),
         changed_wall_ms => text::duration(now_wall_ms.saturating_sub(changed_wall_ms)),
@@ -79,7 +79,7 @@ pub(crate) fn kind_name(service: &v1::Service) -> String {
     text::word(name, service.kind, "SERVICE_KIND_").to_lowercase()
 }
 
-pub(crate) fn state(service: &v1::Service) -> (&'static str, Tone) {
+pub(crate) fn state_and_tone(service: &v1::Service) -> (&'static str, Tone) {
     if service.active.is_some() { ("Active", Tone::Good) } else { ("Down", Tone::Bad) }
 }
 

@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pool_shows_what_its_machines_do_and_how_far_they_are() {
+    fn pool_shows_its_setup_script_and_progress() {
         assert_eq!(cell(&pool()), "2/4, 1 failed");
         assert_eq!(cell(&v1::Pool::default()), "-");
         assert_eq!(
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_shows_how_far_it_is() {
+    fn node_shows_its_setup_stage() {
         let mut setup = v1::NodeSetup { revision: 3, due: true, ..v1::NodeSetup::default() };
         let line = |setup: &v1::NodeSetup| {
             node_line(&v1::Node { setup: Some(*setup), ..v1::Node::default() })

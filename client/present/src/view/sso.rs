@@ -21,7 +21,10 @@ pub fn details(user: &User) -> String {
         text += &format!("single sign-on: {}\n", account(&user.sso_subject));
     }
     if user.sso_needs_link {
-        text += &format!("single sign-on needs a new link: {}\n", command(&user.name, user.sso()));
+        text += &format!(
+            "single sign-on needs a new link: {}\n",
+            relink_command(&user.name, user.sso())
+        );
     }
     text
 }
@@ -70,7 +73,7 @@ pub fn findings(users: &[User]) -> Vec<Finding> {
             );
             let fix = format!(
                 "send each user the link from `{}`, or run `yard user sso NAME --off`",
-                command("NAME", role_source)
+                relink_command("NAME", role_source)
             );
             finding(problem, fix)
         })
@@ -79,7 +82,7 @@ pub fn findings(users: &[User]) -> Vec<Finding> {
 }
 
 /// The command that links a user's account again, without changing the source of their roles.
-fn command(user_name: &str, role_source: Sso) -> String {
+fn relink_command(user_name: &str, role_source: Sso) -> String {
     format!(
         "yard user sso {user_name}{}",
         if role_source == Sso::Groups { " --groups" } else { "" }

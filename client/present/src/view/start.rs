@@ -7,7 +7,7 @@ use crate::text;
 use yard_proto::v1::{self, StartBasis};
 
 /// The most items, such as nodes or preempted jobs, that a text lists. The JSON has all of them.
-const NAMED_MAX: usize = 8;
+const LISTED_MAX: usize = 8;
 
 /// The advice to lower a job's time limit to `limit_ms`, so that the job can be backfilled.
 #[must_use]
@@ -16,9 +16,9 @@ pub fn shorter_limit(limit_ms: u64) -> String {
 }
 
 /// The first few items, and how many more there are.
-pub(super) fn some_of(items: impl IntoIterator<Item = impl ToString>) -> String {
+pub(super) fn abbreviated_list(items: impl IntoIterator<Item = impl ToString>) -> String {
     let mut items = items.into_iter().map(|item| item.to_string());
-    let listed = items.by_ref().take(NAMED_MAX).collect::<Vec<_>>().join(", ");
+    let listed = items.by_ref().take(LISTED_MAX).collect::<Vec<_>>().join(", ");
     match items.count() {
         0 => listed,
         more => format!("{listed} and {more} more"),
@@ -26,7 +26,7 @@ pub(super) fn some_of(items: impl IntoIterator<Item = impl ToString>) -> String 
 }
 
 /// Describes a start estimate: its time, its nodes, and the jobs that it would preempt.
-pub(super) fn lines(start: &v1::StartEstimate) -> Vec<Block> {
+pub(super) fn estimate_blocks(start: &v1::StartEstimate) -> Vec<Block> {
     let wait = start.in_ms.map(text::duration);
     let when = match (start.basis(), wait) {
         (StartBasis::Free, _) => "now".into(),
@@ -43,7 +43,8 @@ pub(super) fn lines(start: &v1::StartEstimate) -> Vec<Block> {
             format!("in {wait} or later, by time limits and reservations")
         }
         (StartBasis::NoTimeLimit, _) if !start.unlimited_job_ids.is_empty() => {
-            let jobs = some_of(start.unlimited_job_ids.iter().map(|id| format!("job {id}")));
+            let jobs =
+                abbreviated_list(start.unlimited_job_ids.iter().map(|id| format!("job {id}")));
             format!("unknown; it waits for jobs without a time limit: {jobs}")
         }
         (StartBasis::NoTimeLimit, _) => {
@@ -53,7 +54,7 @@ pub(super) fn lines(start: &v1::StartEstimate) -> Vec<Block> {
     };
     let mut out = vec![Block::Statement(format!("estimated start: {when}"))];
     if !start.nodes.is_empty() {
-        out.push(Block::Detail(format!("nodes: {}", some_of(&start.nodes))));
+        out.push(Block::Detail(format!("nodes: {}", abbreviated_list(&start.nodes))));
     }
     if start.alternative > 0 {
         out.push(Block::Detail(format!("with entry {} of any_of", start.alternative)));
@@ -64,7 +65,8 @@ pub(super) fn lines(start: &v1::StartEstimate) -> Vec<Block> {
     });
     let hidden_victims =
         format!("{} of other workspaces", text::count(start.hidden_victims.into(), "task"));
-    let victims = some_of(victims.chain((start.hidden_victims > 0).then_some(hidden_victims)));
+    let victims =
+        abbreviated_list(victims.chain((start.hidden_victims > 0).then_some(hidden_victims)));
     if !victims.is_empty() {
         out.push(Block::Detail(format!("preempts: {victims}")));
     }
@@ -76,7 +78,7 @@ pub(super) fn lines(start: &v1::StartEstimate) -> Vec<Block> {
 pub fn plan(name: &str, explanation: v1::Explanation) -> Item {
     let immediate_start =
         explanation.start.as_ref().filter(|start| start.basis() == StartBasis::Free);
-    let text = immediate_start.map(|start| report::render(&lines(start)));
+    let text = immediate_start.map(|start| report::render(&estimate_blocks(start)));
     let response = v1::ExplainResponse { explanation: Some(explanation), ..Default::default() };
     let value = to_value(json::Plan::from(json::Explanation::from(&response)));
     Item::new(

@@ -15,7 +15,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_terminal_states_have_ended() {
+    fn only_jobs_in_terminal_states_have_ended() {
         let job = |state: i32| v1::Job { state, ..v1::Job::default() };
         assert!(!has_ended(&job(v1::JobState::Stopping.into())));
         assert!(has_ended(&job(v1::JobState::Cancelled.into())));

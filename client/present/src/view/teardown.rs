@@ -41,7 +41,7 @@ pub enum Outlook {
 
 /// A VM that still exists, or may exist, during a teardown.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Remaining {
+struct RemainingVm {
     name: String,
     /// Empty if the pool is not known.
     pool: String,
@@ -52,13 +52,13 @@ struct Remaining {
     price_micros: Option<u64>,
     outlook: Outlook,
     /// Why the VM still exists, and the fix.
-    why: Finding,
+    finding: Finding,
 }
 
 /// The obstacles to a complete teardown: remaining VMs, and reasons why there may be more.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Survey {
-    vms: Vec<Remaining>,
+    vms: Vec<RemainingVm>,
     /// Reasons why further VMs may exist, now or later.
     problems: Vec<(Outlook, Finding)>,
 }
@@ -78,7 +78,7 @@ impl Survey {
             }
             let pool_machines = machines.iter().filter(|machine| machine.pool == *name);
             survey.vms.extend(
-                pool_machines.map(|machine| of_machine(machine, managed.instance.is_some())),
+                pool_machines.map(|machine| remaining_machine(machine, managed.instance.is_some())),
             );
         }
         survey
@@ -91,7 +91,7 @@ impl Survey {
         for list in lists {
             let new_vms =
                 list.vms.iter().filter(|vm| is_wanted(vm) && seen_names.insert(vm.name.clone()));
-            self.vms.extend(new_vms.map(|vm| of_listed(vm, list)));
+            self.vms.extend(new_vms.map(|vm| remaining_listed_vm(vm, list)));
             if !list.error.is_empty() {
                 let problem = format!(
                     "cannot check which VMs provider {} has: {}",
@@ -113,7 +113,7 @@ impl Survey {
     /// Each obstacle with its fix.
     pub fn findings(&self) -> Vec<Finding> {
         let problem_findings = self.problems.iter().map(|(_, problem)| problem);
-        self.vms.iter().map(|vm| &vm.why).chain(problem_findings).cloned().collect()
+        self.vms.iter().map(|vm| &vm.finding).chain(problem_findings).cloned().collect()
     }
 
     /// The number of VMs by status, and whether there may be more.
@@ -137,7 +137,7 @@ impl Survey {
     /// The summary, with the obstacle that most needs attention.
     pub fn progress(&self) -> String {
         let problems = self.problems.iter().map(|(outlook, problem)| (*outlook, problem));
-        let obstacles = self.vms.iter().map(|vm| (vm.outlook, &vm.why)).chain(problems);
+        let obstacles = self.vms.iter().map(|vm| (vm.outlook, &vm.finding)).chain(problems);
         match obstacles.min_by_key(|(outlook, _)| *outlook) {
             Some((_, most_urgent)) => format!("{}; {}", self.summary(), most_urgent.problem),
             None => self.summary(),
@@ -158,7 +158,7 @@ impl Survey {
             provider: vm.provider.clone(),
             status: vm.status,
             price_micros: vm.price_micros,
-            why: (&vm.why).into(),
+            why: (&vm.finding).into(),
         });
         let value = to_value(json::PoolStop {
             complete: self.outlook().is_none(),
@@ -176,7 +176,7 @@ impl Survey {
 }
 
 /// Classifies a machine that the cluster has a record of.
-fn of_machine(machine: &v1::Machine, is_provider_connected: bool) -> Remaining {
+fn remaining_machine(machine: &v1::Machine, is_provider_connected: bool) -> RemainingVm {
     let v1::Machine { name, provider, .. } = machine;
     let state = machine.state();
     let (status, outlook, reason) = if let Some((problem, fix)) = vm::kept(machine) {
@@ -198,7 +198,7 @@ fn of_machine(machine: &v1::Machine, is_provider_connected: bool) -> Remaining {
         let is_refused = machine.retrying.as_ref().map(v1::ProviderError::kind)
             == Some(v1::ProviderErrorKind::Invalid);
         let outlook = if is_refused { Outlook::Doubtful } else { Outlook::InProgress };
-        ("Deleting", outlook, deletion(name, &error))
+        ("Deleting", outlook, pending_deletion(name, &error))
     } else {
         let problem = format!("cannot delete VM {name}: provider {provider} is not connected");
         let fix = format!(
@@ -207,24 +207,24 @@ fn of_machine(machine: &v1::Machine, is_provider_connected: bool) -> Remaining {
         );
         ("Deleting", Outlook::Doubtful, finding(problem, fix))
     };
-    Remaining {
+    RemainingVm {
         name: name.clone(),
         pool: machine.pool.clone(),
         provider: provider.clone(),
         status,
         price_micros: machine.price_micros,
         outlook,
-        why: reason,
+        finding: reason,
     }
 }
 
 /// Classifies a VM from a provider's list.
-fn of_listed(listed_vm: &v1::Vm, list: &v1::ProviderVms) -> Remaining {
+fn remaining_listed_vm(listed_vm: &v1::Vm, list: &v1::ProviderVms) -> RemainingVm {
     let name = one_line(&listed_vm.name);
     let provider = &list.provider;
     let (status, outlook, reason) = if listed_vm.deleting {
         let outlook = if list.error.is_empty() { Outlook::InProgress } else { Outlook::Doubtful };
-        ("Deleting", outlook, deletion(&name, &one_line(&listed_vm.delete_error)))
+        ("Deleting", outlook, pending_deletion(&name, &one_line(&listed_vm.delete_error)))
     } else if listed_vm.unknown {
         let zone = one_line(&listed_vm.zone);
         let zone = if zone.is_empty() { zone } else { format!(" in zone {zone}") };
@@ -245,20 +245,20 @@ fn of_listed(listed_vm: &v1::Vm, list: &v1::ProviderVms) -> Remaining {
             finding(problem, format!("yard pool stop {}", listed_vm.pool)),
         )
     };
-    Remaining {
+    RemainingVm {
         name: listed_vm.name.clone(),
         pool: listed_vm.pool.clone(),
         provider: provider.clone(),
         status,
         price_micros: None,
         outlook,
-        why: reason,
+        finding: reason,
     }
 }
 
 /// The finding for a deletion that the provider has not confirmed. `error` is the error of the last
 /// call to delete the VM, or empty.
-fn deletion(name: &str, error: &str) -> Finding {
+fn pending_deletion(name: &str, error: &str) -> Finding {
     if error.is_empty() {
         let problem = format!("the deletion of VM {name} is not confirmed yet");
         return finding(problem, "wait; if `yard provider` is not running, start it");

@@ -12,39 +12,44 @@ pub const ATTEMPTS_SHOWN: usize = 5;
 const NODES_SHOWN: usize = 8;
 
 /// One event of a timeline.
-struct Moment {
+struct TimelineEvent {
     at: v1::Stamp,
     /// The event's name in the JSON.
-    event: &'static str,
+    kind: &'static str,
     text: String,
     attempt: Option<u32>,
     /// The first task of the event's attempt, which orders simultaneous events.
-    task: u32,
+    first_task: u32,
 }
 
 /// The attempts that a timeline shows, oldest first. `attempts` is ordered newest first.
-pub(crate) fn latest(attempts: &[v1::Attempt]) -> impl Iterator<Item = &v1::Attempt> {
+pub(crate) fn shown_attempts(attempts: &[v1::Attempt]) -> impl Iterator<Item = &v1::Attempt> {
     attempts[..attempts.len().min(ATTEMPTS_SHOWN)].iter().rev()
 }
 
-fn moments(job: &v1::Job, attempts: &[v1::Attempt]) -> Vec<Moment> {
+fn timeline_events(job: &v1::Job, attempts: &[v1::Attempt]) -> Vec<TimelineEvent> {
     let submitted = job.submitted.unwrap_or_default();
     let mut events = Vec::new();
     let mut add = |at: v1::Stamp, event, text: String, attempt: Option<&v1::Attempt>| {
         let task = attempt.and_then(|attempt| attempt.tasks).map_or(0, |tasks| tasks.first);
         let attempt = attempt.map(|attempt| attempt.attempt);
-        events.push(Moment { at, event, text, attempt, task });
+        events.push(TimelineEvent { at, kind: event, text, attempt, first_task: task });
     };
     add(submitted, "submitted", "submitted".into(), None);
-    for attempt in latest(attempts) {
-        let label = name(job, attempt);
+    for attempt in shown_attempts(attempts) {
+        let label = attempt_label(job, attempt);
         if let Some(cluster_ms) = attempt.granted_cluster_ms {
             // Older coordinators report only the cluster time of the grant, so its wall time is
             // estimated from that of the submission.
             let since_submit_ms = cluster_ms.saturating_sub(submitted.cluster_ms);
             let wall_ms = submitted.wall_ms.saturating_add(since_submit_ms);
             let at = attempt.granted.unwrap_or(v1::Stamp { cluster_ms, wall_ms });
-            add(at, "placed", format!("{label} placed on {}", placed(attempt)), Some(attempt));
+            add(
+                at,
+                "placed",
+                format!("{label} placed on {}", describe_placement(attempt)),
+                Some(attempt),
+            );
         }
         if let Some(at) = attempt.started {
             add(at, "running", format!("{label} running"), Some(attempt));
@@ -54,11 +59,11 @@ fn moments(job: &v1::Job, attempts: &[v1::Attempt]) -> Vec<Moment> {
             add(at, "attempt_ended", format!("{label} ended: {cause}"), Some(attempt));
         }
     }
-    events.sort_by_key(|event| (event.at.cluster_ms, event.task));
+    events.sort_by_key(|event| (event.at.cluster_ms, event.first_task));
     // The job's end is added after sorting, so that it is always the last event.
     if let Some(at) = job.ended {
         let text = format!("job ended: {}", text::job_state(job.state));
-        events.push(Moment { at, event: "ended", text, attempt: None, task: 0 });
+        events.push(TimelineEvent { at, kind: "ended", text, attempt: None, first_task: 0 });
     }
     // The clocks of two leaders may differ slightly, so keep the wall times from going backward.
     let mut latest_wall_ms = 0;
@@ -71,13 +76,13 @@ fn moments(job: &v1::Job, attempts: &[v1::Attempt]) -> Vec<Moment> {
 
 /// The time from the submission to an event. It is measured in wall time, like the date next to it,
 /// because the cluster time stands still while all coordinators are down.
-fn since_ms(job: &v1::Job, event: &Moment) -> u64 {
+fn ms_since_submission(job: &v1::Job, event: &TimelineEvent) -> u64 {
     event.at.wall_ms.saturating_sub(job.submitted.unwrap_or_default().wall_ms)
 }
 
 /// An attempt's label, such as `attempt 2`. For an array job, the label includes the attempt's
 /// tasks.
-fn name(job: &v1::Job, attempt: &v1::Attempt) -> String {
+fn attempt_label(job: &v1::Job, attempt: &v1::Attempt) -> String {
     let tasks = attempt.tasks.unwrap_or_default();
     match (job.is_array, tasks.len) {
         (false, _) => format!("attempt {}", attempt.attempt),
@@ -91,7 +96,7 @@ fn name(job: &v1::Job, attempt: &v1::Attempt) -> String {
 
 /// The nodes of an attempt, each with its ranks if the attempt has several, and the attempt's
 /// network.
-fn placed(attempt: &v1::Attempt) -> String {
+fn describe_placement(attempt: &v1::Attempt) -> String {
     let total_ranks: u32 = attempt.shares.iter().map(|assignment| assignment.ranks).sum();
     let describe_assignment = |assignment: &v1::AttemptShare| match (total_ranks, assignment.ranks)
     {
@@ -117,8 +122,9 @@ fn placed(attempt: &v1::Attempt) -> String {
 
 /// The timeline as text. `has_earlier_attempts` means that `attempts` is not the complete list.
 pub fn render(job: &v1::Job, attempts: &[v1::Attempt], has_earlier_attempts: bool) -> String {
-    let events = moments(job, attempts);
-    let format_offset = |event: &Moment| format!("+{}", text::span(since_ms(job, event)));
+    let events = timeline_events(job, attempts);
+    let format_offset =
+        |event: &TimelineEvent| format!("+{}", text::span(ms_since_submission(job, event)));
     let width = events.iter().map(|event| format_offset(event).len()).max().unwrap_or(0);
     let mut out = String::from("\ntimeline\n");
     for event in &events {
@@ -136,30 +142,30 @@ pub fn render(job: &v1::Job, attempts: &[v1::Attempt], has_earlier_attempts: boo
 
 /// The timeline as JSON.
 pub fn value(job: &v1::Job, attempts: &[v1::Attempt]) -> Value {
-    to_value(entries(job, attempts))
+    to_value(json_entries(job, attempts))
 }
 
 /// The shown attempts as JSON, oldest first.
 pub fn attempts(attempts: &[v1::Attempt]) -> Value {
-    to_value(json::all::<_, json::Attempt>(latest(attempts)))
+    to_value(json::all::<_, json::Attempt>(shown_attempts(attempts)))
 }
 
 /// The timeline's events as JSON entries.
-pub(crate) fn entries(job: &v1::Job, attempts: &[v1::Attempt]) -> Vec<json::TimelineEntry> {
-    let entry = |event: Moment| json::TimelineEntry {
-        event: event.event,
+pub(crate) fn json_entries(job: &v1::Job, attempts: &[v1::Attempt]) -> Vec<json::TimelineEntry> {
+    let entry = |event: TimelineEvent| json::TimelineEntry {
+        event: event.kind,
         attempt: event.attempt,
         at: (&event.at).into(),
-        since_submit_ms: since_ms(job, &event),
+        since_submit_ms: ms_since_submission(job, &event),
         text: event.text,
     };
-    moments(job, attempts).into_iter().map(entry).collect()
+    timeline_events(job, attempts).into_iter().map(entry).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::view::job::tests::sample;
+    use crate::view::job::tests::sample_job;
 
     /// The `has_earlier_attempts` argument for a complete list of attempts.
     const NO_EARLIER_ATTEMPTS: bool = false;
@@ -189,10 +195,10 @@ mod tests {
     }
 
     #[test]
-    fn a_timeline_tells_attempts_in_order() {
+    fn timeline_lists_attempts_oldest_first() {
         let network = "n".into();
         let running = v1::Attempt { network, ended: None, ..attempt(2, 80_040) };
-        let text = render(&sample(), &[running, attempt(1, 40)], NO_EARLIER_ATTEMPTS);
+        let text = render(&sample_job(), &[running, attempt(1, 40)], NO_EARLIER_ATTEMPTS);
         let expected = "
 timeline
   +0.00s  2027-01-15T08:00:00Z  submitted
@@ -206,14 +212,14 @@ timeline
     }
 
     #[test]
-    fn a_time_in_which_nothing_was_counted_leaves_the_dates_in_order() {
+    fn offsets_include_the_time_in_which_all_coordinators_were_down() {
         // All coordinators were off for an hour between the submission and the placement.
         let an_hour_later = |ms: u64| v1::Stamp { cluster_ms: ms, wall_ms: 1_800_003_600_000 + ms };
         let granted = Some(an_hour_later(40));
         let started = Some(an_hour_later(290));
         let ended = None;
         let running = v1::Attempt { granted, started, ended, ..attempt(1, 40) };
-        let text = render(&sample(), &[running], NO_EARLIER_ATTEMPTS);
+        let text = render(&sample_job(), &[running], NO_EARLIER_ATTEMPTS);
         let expected = "
 timeline
   +0.00s  2027-01-15T08:00:00Z  submitted
@@ -224,23 +230,23 @@ timeline
     }
 
     #[test]
-    fn only_the_last_attempts_are_told() {
+    fn only_the_latest_attempts_are_shown() {
         let newest_first: Vec<v1::Attempt> =
             (1..=7).rev().map(|number| attempt(number, u64::from(number) * 100_000)).collect();
-        let text = render(&sample(), &newest_first, NO_EARLIER_ATTEMPTS);
+        let text = render(&sample_job(), &newest_first, NO_EARLIER_ATTEMPTS);
         assert!(!text.contains("attempt 2 ") && text.contains("attempt 3 placed"), "{text}");
         assert!(text.contains("yard show 812 --attempts"), "{text}");
-        let value = value(&sample(), &newest_first);
+        let value = value(&sample_job(), &newest_first);
         assert_eq!(value[1]["event"], "placed");
         assert_eq!(value[1]["since_submit_ms"], 300_000);
         assert_eq!(attempts(&newest_first)[0]["attempt"], 3);
     }
 
     #[test]
-    fn what_is_not_remembered_is_said() {
-        let text = render(&sample(), &[], NO_EARLIER_ATTEMPTS);
+    fn missing_attempt_history_is_reported() {
+        let text = render(&sample_job(), &[], NO_EARLIER_ATTEMPTS);
         assert!(text.contains("no attempt history"), "{text}");
-        let text = render(&v1::Job { attempt: 0, ..sample() }, &[], NO_EARLIER_ATTEMPTS);
+        let text = render(&v1::Job { attempt: 0, ..sample_job() }, &[], NO_EARLIER_ATTEMPTS);
         assert!(!text.contains("no attempt history"), "{text}");
     }
 }

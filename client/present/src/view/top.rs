@@ -7,9 +7,9 @@ use crate::text::{self, NONE};
 use yard_proto::v1::Sample;
 
 /// The inactivity after which a task is highlighted: 10 minutes, the default of `stall.warn`.
-const SILENT_MS: u64 = 10 * 60 * 1_000;
+const STALL_WARNING_MS: u64 = 10 * 60 * 1_000;
 /// The percentage of its granted memory at which a task's memory use is highlighted.
-const FULL_PERCENT: u64 = 90;
+const MEMORY_WARNING_PERCENT: u64 = 90;
 /// The index of the `MEMORY` column in [`listing`].
 const MEMORY_COLUMN: usize = 6;
 /// The index of the `SILENT` column in [`listing`].
@@ -17,9 +17,9 @@ const SILENT_COLUMN: usize = 15;
 
 /// The usage in one row: the sum of a task's per-node samples, or a single sample.
 #[derive(Clone, Debug, Default, PartialEq)]
-struct Sum {
+struct UsageTotal {
     /// The first sample, which identifies the job and the task.
-    first: Sample,
+    first_sample: Sample,
     nodes: Vec<String>,
     ranks: u32,
     cpu_milli: Option<u64>,
@@ -33,27 +33,31 @@ struct Sum {
     net_bytes_per_s: Option<u64>,
     gpus: u32,
     /// The sum of the utilization percentages of all GPUs.
-    gpu_busy_percent: Option<u64>,
+    gpu_busy_percent_sum: Option<u64>,
     gpu_memory_bytes: Option<u64>,
     processes: u32,
     /// The shortest time for which any of the nodes has been inactive.
-    silent_ms: u64,
+    inactive_ms: u64,
 }
 
 /// A row for each running task, or with `by_node` for each node of a task. A task's samples must be
 /// adjacent in `samples`.
 pub fn listing(samples: &[Sample], by_node: bool) -> Listing {
-    let mut totals: Vec<Sum> = Vec::new();
+    let mut totals: Vec<UsageTotal> = Vec::new();
     for sample in samples {
-        let is_same_row = |total: &&mut Sum| {
+        let is_same_row = |total: &&mut UsageTotal| {
             let key = |sample: &Sample| (sample.job_id, sample.task_index, sample.attempt);
-            !by_node && key(&total.first) == key(sample)
+            !by_node && key(&total.first_sample) == key(sample)
         };
         match totals.last_mut().filter(is_same_row) {
             Some(total) => total.add(sample),
             None => {
                 let first = sample.clone();
-                let mut total = Sum { first, silent_ms: u64::MAX, ..Sum::default() };
+                let mut total = UsageTotal {
+                    first_sample: first,
+                    inactive_ms: u64::MAX,
+                    ..UsageTotal::default()
+                };
                 total.add(sample);
                 totals.push(total);
             }
@@ -82,13 +86,13 @@ pub fn listing(samples: &[Sample], by_node: bool) -> Listing {
 }
 
 /// Adds an optional measurement to an optional total.
-fn add(total: &mut Option<u64>, value: Option<u64>) {
+fn accumulate(total: &mut Option<u64>, value: Option<u64>) {
     if let Some(value) = value {
         *total = Some(total.unwrap_or(0).saturating_add(value));
     }
 }
 
-impl Sum {
+impl UsageTotal {
     fn add(&mut self, sample: &Sample) {
         self.nodes.push(sample.node.clone());
         self.ranks = self.ranks.saturating_add(sample.ranks);
@@ -96,28 +100,31 @@ impl Sum {
         self.granted_cpu_milli = self.granted_cpu_milli.saturating_add(sample.granted_cpu_milli);
         self.granted_memory_bytes =
             self.granted_memory_bytes.saturating_add(sample.granted_memory_bytes);
-        add(&mut self.cpu_milli, sample.cpu_milli);
-        add(&mut self.memory_bytes, sample.memory_bytes);
-        add(&mut self.memory_peak_bytes, sample.memory_peak_bytes);
-        add(&mut self.read_bytes_per_s, sample.read_bytes_per_s);
-        add(&mut self.write_bytes_per_s, sample.write_bytes_per_s);
-        add(&mut self.log_bytes_per_s, sample.log_bytes_per_s);
-        add(&mut self.net_bytes_per_s, sample.net_bytes_per_s);
-        add(&mut self.gpu_memory_bytes, sample.gpu_memory_bytes);
+        accumulate(&mut self.cpu_milli, sample.cpu_milli);
+        accumulate(&mut self.memory_bytes, sample.memory_bytes);
+        accumulate(&mut self.memory_peak_bytes, sample.memory_peak_bytes);
+        accumulate(&mut self.read_bytes_per_s, sample.read_bytes_per_s);
+        accumulate(&mut self.write_bytes_per_s, sample.write_bytes_per_s);
+        accumulate(&mut self.log_bytes_per_s, sample.log_bytes_per_s);
+        accumulate(&mut self.net_bytes_per_s, sample.net_bytes_per_s);
+        accumulate(&mut self.gpu_memory_bytes, sample.gpu_memory_bytes);
         let gpus = u64::from(sample.gpus);
         let busy_percent = sample.gpu_busy_percent;
-        add(&mut self.gpu_busy_percent, busy_percent.map(|percent| u64::from(percent) * gpus));
+        accumulate(
+            &mut self.gpu_busy_percent_sum,
+            busy_percent.map(|percent| u64::from(percent) * gpus),
+        );
         self.gpus = self.gpus.saturating_add(sample.gpus);
-        self.silent_ms = self.silent_ms.min(sample.silent_ms);
+        self.inactive_ms = self.inactive_ms.min(sample.silent_ms);
     }
 
     /// The average utilization of the GPUs.
-    fn gpu_busy(&self) -> Option<u64> {
-        self.gpu_busy_percent.map(|sum| sum / u64::from(self.gpus.max(1)))
+    fn mean_gpu_busy_percent(&self) -> Option<u64> {
+        self.gpu_busy_percent_sum.map(|sum| sum / u64::from(self.gpus.max(1)))
     }
 
     fn row(&self, by_node: bool) -> Row {
-        let sample = &self.first;
+        let sample = &self.first_sample;
         let used_of_granted = |used: Option<String>, granted: String| match used {
             Some(used) => format!("{used}/{granted}"),
             None => format!("{NONE}/{granted}"),
@@ -148,30 +155,31 @@ impl Sum {
                 text::bytes(self.granted_memory_bytes),
             ),
             optional_bytes(self.memory_peak_bytes),
-            self.gpu_busy().map_or(NONE.into(), |percent| format!("{percent}%")),
+            self.mean_gpu_busy_percent().map_or(NONE.into(), |percent| format!("{percent}%")),
             optional_bytes(self.gpu_memory_bytes),
             optional_bytes(self.read_bytes_per_s),
             optional_bytes(self.write_bytes_per_s),
             optional_bytes(self.net_bytes_per_s),
             optional_bytes(self.log_bytes_per_s),
             self.processes.to_string(),
-            if self.silent_ms == 0 { NONE.into() } else { text::span(self.silent_ms) },
+            if self.inactive_ms == 0 { NONE.into() } else { text::span(self.inactive_ms) },
         ];
         let mut tones = Vec::new();
         let is_near_memory_limit = self.memory_bytes.is_some_and(|bytes| {
-            bytes.saturating_mul(100) >= self.granted_memory_bytes.saturating_mul(FULL_PERCENT)
+            bytes.saturating_mul(100)
+                >= self.granted_memory_bytes.saturating_mul(MEMORY_WARNING_PERCENT)
         });
         if is_near_memory_limit && self.granted_memory_bytes > 0 {
             tones.push((MEMORY_COLUMN, Tone::Bad));
         }
-        if self.silent_ms >= SILENT_MS {
+        if self.inactive_ms >= STALL_WARNING_MS {
             tones.push((SILENT_COLUMN, Tone::Bad));
         }
-        Row { cells, value: to_value(self.sample()), name, tones }
+        Row { cells, value: to_value(self.to_json()), name, tones }
     }
 
-    fn sample(&self) -> json::Sample {
-        let sample = &self.first;
+    fn to_json(&self) -> json::Sample {
+        let sample = &self.first_sample;
         json::Sample {
             job: sample.job_id,
             task: sample.task_index,
@@ -179,7 +187,7 @@ impl Sum {
             name: sample.job_name.clone(),
             owner: sample.owner.clone(),
             nodes: self.nodes.clone(),
-            gpu_busy_percent: self.gpu_busy(),
+            gpu_busy_percent: self.mean_gpu_busy_percent(),
             ranks: self.ranks,
             cpu_milli: self.cpu_milli,
             granted_cpu_milli: self.granted_cpu_milli,
@@ -193,7 +201,7 @@ impl Sum {
             gpu_memory_bytes: self.gpu_memory_bytes,
             log_bytes_per_s: self.log_bytes_per_s,
             processes: self.processes,
-            silent_ms: self.silent_ms,
+            silent_ms: self.inactive_ms,
             age_ms: sample.age_ms,
         }
     }
@@ -229,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn the_machines_of_a_task_are_one_row_or_many() {
+    fn nodes_of_a_task_share_a_row_unless_listed_by_node() {
         let samples = [sample("n1", 0, 0), sample("n2", 0, 900_000), sample("n1", 1, 700_000)];
         let table = listing(&samples, BY_TASK).render(Format::Csv);
         let lines: Vec<&str> = table.lines().collect();
@@ -248,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn gpus_of_several_machines_are_busy_on_average() {
+    fn gpu_utilization_is_averaged_over_the_gpus_of_all_nodes() {
         let gpu_sample = |node: &str, gpus, percent| Sample {
             gpus,
             gpu_busy_percent: Some(percent),

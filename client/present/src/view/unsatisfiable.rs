@@ -4,7 +4,7 @@ use super::constraint::{self, CapabilityCause, MissingCapability};
 use yard_proto::v1;
 use yard_proto::v1::constraint::What;
 
-const ADD_NODES: &str = "request fewer resources or nodes, or add nodes";
+const TOO_FEW_NODES_FIX: &str = "request fewer resources or nodes, or add nodes";
 
 /// The warning for a group (one role of a gang) that too few nodes match. `largest` has the most
 /// CPUs, memory and disk of any node that the job may use. `missing_capability` names a node that
@@ -29,8 +29,8 @@ pub fn too_few_nodes(
     });
     v1::Warning {
         field: if group.name == "main" { String::new() } else { format!("roles.{}", group.name) },
-        message: shortage(group, largest),
-        fix: fix.unwrap_or_else(|| format!("{ADD_NODES}; `yard why` shows the details")),
+        message: shortage_message(group, largest),
+        fix: fix.unwrap_or_else(|| format!("{TOO_FEW_NODES_FIX}; `yard why` shows the details")),
     }
 }
 
@@ -47,7 +47,7 @@ pub fn from_explanation(
     } else if missing_capabilities.is_some() {
         "upgrade the agents, or install what the nodes lack".into()
     } else {
-        ADD_NODES.into()
+        TOO_FEW_NODES_FIX.into()
     };
     let first_constraint = explanation.constraints.first().map(|constraint| {
         // `ever` counts the nodes that could run the group if they were empty.
@@ -55,24 +55,26 @@ pub fn from_explanation(
             Some(What::Nodes(list)) => list.groups.iter().find(|group| group.ever < group.wanted),
             _ => None,
         };
-        unsatisfiable_group
-            .map_or_else(|| constraint.text.replace('\n', "; "), |group| shortage(group, None))
+        unsatisfiable_group.map_or_else(
+            || constraint.text.replace('\n', "; "),
+            |group| shortage_message(group, None),
+        )
     });
     let message = missing_capabilities.or(first_constraint).unwrap_or_default();
     v1::Warning { field: String::new(), message, fix }
 }
 
 /// A message that compares a group's request with the cluster's nodes.
-fn shortage(group: &v1::GroupNumbers, largest: Option<v1::ResourceAmounts>) -> String {
+fn shortage_message(group: &v1::GroupNumbers, largest: Option<v1::ResourceAmounts>) -> String {
     let requested = group.amounts.unwrap_or_default();
     // The largest node's amount of the first resource that the request exceeds.
     let exceeded_amount = largest.and_then(|largest| {
         if requested.cpu_milli > largest.cpu_milli {
-            Some(constraint::cpus(largest.cpu_milli))
+            Some(constraint::format_cpus(largest.cpu_milli))
         } else if requested.memory_bytes > largest.memory_bytes {
-            Some(constraint::memory(largest.memory_bytes))
+            Some(constraint::format_memory(largest.memory_bytes))
         } else if requested.disk_bytes > largest.disk_bytes {
-            Some(constraint::disk(largest.disk_bytes))
+            Some(constraint::format_disk(largest.disk_bytes))
         } else {
             None
         }
@@ -82,13 +84,13 @@ fn shortage(group: &v1::GroupNumbers, largest: Option<v1::ResourceAmounts>) -> S
         _ if group.lacks_gpus => "no node has a GPU".into(),
         (0, Some(amount)) => format!("the largest node has {amount}"),
         (0, None) if group.unfit.is_empty() => "no node matches".into(),
-        (0, None) => format!("no node matches ({})", constraint::unfit(group)),
-        (count, _) => format!("only {} could ever run it", constraint::nodes(count)),
+        (0, None) => format!("no node matches ({})", constraint::describe_unfit_nodes(group)),
+        (count, _) => format!("only {} could ever run it", constraint::format_nodes(count)),
     };
     let subject = if group.name == "main" { "it".into() } else { format!("role {}", group.name) };
     format!(
         "the job will stay queued: {subject} needs {}, and {reason}",
-        constraint::request(group)
+        constraint::describe_request(group)
     )
 }
 

@@ -24,7 +24,7 @@ pub fn add(item: &mut Item, attempt: &v1::Attempt, series: &[v1::MetricSeries]) 
             .memory_bytes
             .map(|bytes| format!("at most {}{of_requested_memory} memory", text::bytes(bytes))),
     ];
-    let parts = super::start::some_of(parts.into_iter().flatten());
+    let parts = super::start::abbreviated_list(parts.into_iter().flatten());
     item.text += &format!("\nused per node in the latest attempt: {parts}\n");
     item.row.value["utilization"] = to_value(utilization);
 }

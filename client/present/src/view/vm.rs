@@ -38,7 +38,7 @@ fn row(machine: &v1::Machine, now: &v1::Stamp) -> Row {
     let reason_cell = match (&machine.retrying, &machine.unsaved) {
         (Some(error), _) => format!("retrying: {}", provider_error(error)),
         (None, Some(_)) if is_kept(machine) => "kept: holds the only copy of data".into(),
-        (None, _) => why(machine),
+        (None, _) => state_reason(machine),
     };
     let cells = vec![
         machine.name.clone(),
@@ -82,7 +82,7 @@ pub fn is_kept(machine: &v1::Machine) -> bool {
 }
 
 /// Why a machine is leaving, or was last rebooted; empty if neither applies.
-fn why(machine: &v1::Machine) -> String {
+fn state_reason(machine: &v1::Machine) -> String {
     let reason = reason(machine.reason, machine.error.as_ref());
     match machine.state() {
         state if is_leaving(state) || state == MachineState::Rebooting => reason,
@@ -135,7 +135,7 @@ pub(super) fn one_line(text: &str) -> String {
 }
 
 /// `SHAPE in zone ZONE`, or the shape alone in the default zone.
-pub(super) fn offering(shape: &str, zone: &str) -> String {
+pub(super) fn describe_offering(shape: &str, zone: &str) -> String {
     one_line(&if zone.is_empty() { shape.into() } else { format!("{shape} in zone {zone}") })
 }
 
@@ -215,7 +215,12 @@ pub fn details(response: v1::GetMachineResponse) -> Item {
         text += &format!("error at {time}{of_other_machine}: {cause}\n");
         if !error.boot_log.is_empty() {
             text += "  boot log:\n";
-            text.extend(error.boot_log.lines().map(|line| format!("  | {}\n", escaped(line))));
+            text.extend(
+                error
+                    .boot_log
+                    .lines()
+                    .map(|line| format!("  | {}\n", escape_control_characters(line))),
+            );
         } else if error.has_boot_log {
             text += "  only operators can read the boot log\n";
         }
@@ -234,7 +239,7 @@ pub fn details(response: v1::GetMachineResponse) -> Item {
 }
 
 /// A line of console output with its control characters as escapes, such as `\x1b`.
-fn escaped(line: &str) -> String {
+fn escape_control_characters(line: &str) -> String {
     let escape = |c: char| {
         if c.is_control() && c != '\t' { format!("\\x{:02x}", u32::from(c)) } else { c.to_string() }
     };
@@ -259,10 +264,10 @@ fn describe(machine: &v1::Machine) -> String {
     facts(&[
         ("machine", machine.name.clone()),
         ("state", text::machine_state(machine.state)),
-        ("reason", why(machine)),
+        ("reason", state_reason(machine)),
         ("pool", machine.pool.clone()),
         ("provider", machine.provider.clone()),
-        ("shape", offering(&machine.shape, &machine.zone)),
+        ("shape", describe_offering(&machine.shape, &machine.zone)),
         ("capacity", capacity.unwrap_or_default()),
         ("VM image", machine.vm_image.clone()),
         ("ordered for", machine.gang_job_id.map(|job| format!("job {job}")).unwrap_or_default()),
@@ -278,9 +283,9 @@ fn describe(machine: &v1::Machine) -> String {
 }
 
 /// The lines of `yard node show` about the node's VM.
-pub(super) fn of_node(machine: &v1::Machine) -> String {
+pub(super) fn node_vm_lines(machine: &v1::Machine) -> String {
     let capacity = text::capacity(machine.capacity).to_lowercase();
-    let shape = offering(&machine.shape, &machine.zone);
+    let shape = describe_offering(&machine.shape, &machine.zone);
     let name = &machine.name;
     let provider = &machine.provider;
     format!("{capacity} VM of provider {provider}, shape {shape}: yard machine show {name}\n")
@@ -302,7 +307,7 @@ mod tests {
     use super::*;
     use crate::output::Format;
 
-    fn failed(boot_log: &str) -> v1::GetMachineResponse {
+    fn failed_machine_response(boot_log: &str) -> v1::GetMachineResponse {
         let reason = MachineReason::NotJoined.into();
         let machine = v1::Machine {
             name: "gpu-1".into(),
@@ -317,7 +322,7 @@ mod tests {
 
     #[test]
     fn a_boot_log_cannot_control_the_terminal() {
-        let item = details(failed("\x1b[2Jpanic\r\nfake\rline\u{9b}\n"));
+        let item = details(failed_machine_response("\x1b[2Jpanic\r\nfake\rline\u{9b}\n"));
         let log = "  boot log:\n  | \\x1b[2Jpanic\n  | fake\\x0dline\\x9b\n";
         assert!(item.text.ends_with(log), "{}", item.text);
         assert!(item.text.contains("reason   the agent did not join"), "{}", item.text);
@@ -327,11 +332,15 @@ mod tests {
 
     #[test]
     fn a_withheld_boot_log_is_mentioned() {
-        assert!(details(failed("")).text.ends_with("only operators can read the boot log\n"));
+        assert!(
+            details(failed_machine_response(""))
+                .text
+                .ends_with("only operators can read the boot log\n")
+        );
     }
 
     #[test]
-    fn a_row_says_why_a_machine_is_kept_until_it_drains_again() {
+    fn row_shows_why_a_machine_is_kept_until_it_drains_again() {
         let mut machine = v1::Machine {
             name: "gpu-1".into(),
             pool: "gpu".into(),

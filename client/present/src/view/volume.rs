@@ -13,7 +13,7 @@ use yard_proto::v1;
 /// The time from closing a small file until a bucket has it.
 const UPLOAD_DELAY_S: u32 = 2;
 /// The first version whose agents pass a new key to running mounts.
-const ROTATION_SINCE: [u32; 3] = [0, 5, 0];
+const KEY_ROTATION_MIN_VERSION: [u32; 3] = [0, 5, 0];
 /// The most nodes with an older agent that one warning names.
 const OLD_NODES_MAX: usize = 16;
 
@@ -23,7 +23,7 @@ pub fn details(volume: &v1::Volume) -> Item {
     let mut text = listing.render(Format::Wide);
     let mut row = listing.rows.into_iter().next().unwrap_or_default();
     let abilities = abilities(&row.value);
-    text.extend(abilities.as_ref().map(describe));
+    text.extend(abilities.as_ref().map(describe_abilities));
     if let Some(users) = users(volume) {
         text += &format!("mounted by       {users}\n");
     }
@@ -64,7 +64,7 @@ pub fn rotation_notes(volumes: &[v1::Volume], nodes: &[v1::Node], secret: &str) 
             ("custom", _) => "Running mounts switch only if their program reads its secret again",
             _ => "Running mounts keep the old key",
         };
-        let old_agents_note = on_old_agents(volume, nodes).map_or(String::new(), |list| {
+        let old_agents_note = jobs_on_old_agents(volume, nodes).map_or(String::new(), |list| {
             format!("Agents before 0.5.0 keep the old key, and do not report that: {list}.\n  ")
         });
         Some(format!(
@@ -90,11 +90,13 @@ pub fn users(volume: &v1::Volume) -> Option<String> {
 
 /// Lists the jobs that may mount a volume on nodes whose agents cannot rotate keys; `None` if there
 /// are no such jobs.
-fn on_old_agents(volume: &v1::Volume, nodes: &[v1::Node]) -> Option<String> {
+fn jobs_on_old_agents(volume: &v1::Volume, nodes: &[v1::Node]) -> Option<String> {
     let listed_job_ids = &volume.running_job_ids;
     let has_unlisted_jobs = u64::from(volume.running_jobs) > listed_job_ids.len() as u64;
     let describe = |node: &v1::Node| {
-        if version_numbers(&node.agent_version)? >= ROTATION_SINCE || node.job_ids.is_empty() {
+        if version_numbers(&node.agent_version)? >= KEY_ROTATION_MIN_VERSION
+            || node.job_ids.is_empty()
+        {
             return None;
         }
         let jobs = node.job_ids.iter().filter(|id| listed_job_ids.contains(id));
@@ -131,7 +133,7 @@ fn abilities(volume: &Value) -> Option<Abilities> {
     Some(Abilities { seen_after_s, ..abilities })
 }
 
-fn describe(abilities: &Abilities) -> String {
+fn describe_abilities(abilities: &Abilities) -> String {
     let Abilities { renames, appends, overwrites, locks, seen_after_s } = *abilities;
     let yes_or = |is_supported: bool, otherwise: &str| {
         if is_supported { "yes".to_string() } else { otherwise.to_string() }
@@ -167,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rotation_names_the_running_jobs_of_volumes_with_that_secret() {
+    fn rotation_note_names_the_running_jobs_of_volumes_with_that_secret() {
         let gcs = json!({"kind": "gcs", "secret": "key"});
         let volumes = [volume(gcs.clone(), 5), volume(gcs, 0)];
         let notes = rotation_notes(&volumes, &[], "key");
@@ -186,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rotation_names_the_jobs_on_agents_that_cannot_switch() {
+    fn rotation_note_names_the_jobs_on_agents_that_cannot_rotate_keys() {
         let node = |name: &str, version: &str, job: u64| v1::Node {
             name: name.into(),
             agent_version: version.into(),

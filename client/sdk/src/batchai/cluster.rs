@@ -1,17 +1,17 @@
 //! Translates a Batch AI cluster into the `yard pool create` command for an equivalent pool.
 
 use super::source::Field;
-use super::{Import, expanding, volumes};
+use super::{Import, quote_with_expansion, volumes};
 use yard_common::environment::BATCH_AI_MOUNT_ROOT;
 use yard_present::text::quoted;
 
 /// The properties of a Batch AI cluster that the translation of a job depends on.
 #[derive(Default)]
-pub(super) struct Facts {
+pub(super) struct ClusterProperties {
     /// `None` if the number is not known for the VM size.
-    pub(super) gpus: Option<u32>,
+    pub(super) gpus_per_node: Option<u32>,
     /// The relative paths of the cluster's volumes.
-    pub(super) mounts: Vec<String>,
+    pub(super) mount_paths: Vec<String>,
 }
 
 /// Adds the commands that create the pool and its volumes to `import`.
@@ -20,25 +20,25 @@ pub(super) fn translate(
     pool: &str,
     provider: &str,
     import: &mut Import,
-) -> Result<Facts, String> {
-    let vm_size = cluster.get("vmSize").required()?;
+) -> Result<ClusterProperties, String> {
+    let vm_size = cluster.get("vmSize").read_required()?;
     let mut flags = vec![format!("--provider {} --shape {}", quoted(provider), quoted(&vm_size))];
-    let gpus = gpus(&vm_size);
+    let gpus = gpus_of_vm_size(&vm_size);
     if gpus.is_some_and(|count| count > 0) {
-        import.note(
+        import.add_note(
             &cluster.get("vmSize"),
             &format!("Azure has retired most GPU sizes of that time; run `yard pool check {pool}`"),
         );
     }
     let priority = cluster
         .get("vmPriority")
-        .choice(&[("dedicated", "--dedicated"), ("lowpriority", "--spot")])?;
+        .read_choice(&[("dedicated", "--dedicated"), ("lowpriority", "--spot")])?;
     flags.extend(priority.map(String::from));
-    flags.push(scale(&cluster.get("scaleSettings"), import)?);
+    flags.push(size_flags(&cluster.get("scaleSettings"), import)?);
     flags.push("--create-accounts".into());
     let image = cluster.get("virtualMachineConfiguration.imageReference");
-    if image.take() {
-        let image_field = |key| image.get(key).required();
+    if image.mark_read() {
+        let image_field = |key| image.get(key).read_required();
         let version = image_field("version").unwrap_or("latest".into());
         let name = match image_field("virtualMachineImageId") {
             Ok(id) => id,
@@ -48,7 +48,7 @@ pub(super) fn translate(
             }
         };
         flags.push(format!("--vm-image {}", quoted(&name)));
-        import.note(
+        import.add_note(
             &image,
             "the image needs cloud-init, its own GPU driver, and Ubuntu 20.04 or the like",
         );
@@ -61,66 +61,74 @@ pub(super) fn translate(
     flags.extend(
         (!mount_specs.is_empty()).then(|| format!("--mount {}", quoted(&mount_specs.join(",")))),
     );
-    flags.extend(setup(&cluster.get("nodeSetup.setupTask"), import)?);
-    import.command(format!("yard pool create {pool} {}", flags.join(" ")));
+    flags.extend(setup_flag(&cluster.get("nodeSetup.setupTask"), import)?);
+    import.add_command(format!("yard pool create {pool} {}", flags.join(" ")));
     for (path, key, table) in [
         ("subnet.id", "subnet", &*format!("azure.pools.{pool}")),
         ("location", "location", "azure"),
     ] {
-        if let Some(value) = cluster.get(path).text() {
-            import.note(
+        if let Some(value) = cluster.get(path).read_text() {
+            import.add_note(
                 &cluster.get(path),
                 &format!("set {key} = {value:?} in [{table}] of provider.toml"),
             );
         }
     }
-    import.skip(
+    import.note_unsupported(
         &cluster.get("userAccountSettings"),
         "use `yard exec`, or set ssh_public_key in provider.toml",
     );
-    import.skip(
+    import.note_unsupported(
         &cluster.get("nodeSetup.performanceCountersSettings"),
         "use `yard top`, the portal or Prometheus",
     );
-    Ok(Facts { gpus, mounts: mounts.into_iter().map(|mount| mount.path).collect() })
+    Ok(ClusterProperties {
+        gpus_per_node: gpus,
+        mount_paths: mounts.into_iter().map(|mount| mount.path).collect(),
+    })
 }
 
 /// The `--min`, `--max` and `--initial` flags for a cluster's `scaleSettings`.
-fn scale(settings: &Field<'_>, import: &mut Import) -> Result<String, String> {
+fn size_flags(settings: &Field<'_>, import: &mut Import) -> Result<String, String> {
     let auto_scale = settings.get("autoScale");
     let manual = settings.get("manual");
     if auto_scale.exists() {
-        let count = |key| auto_scale.get(key).count(0, 0);
+        let count = |key| auto_scale.get(key).read_count(0, 0);
         let min = count("minimumNodeCount")?;
         let max = count("maximumNodeCount")?;
         return Ok(format!("--min {min} --max {max} --initial {}", count("initialNodeCount")?));
     }
-    let count = manual.get("targetNodeCount").count(0, 0)?;
+    let count = manual.get("targetNodeCount").read_count(0, 0)?;
     if count == 0 {
-        import.note(settings, "the pool has no nodes until you raise --max");
+        import.add_note(settings, "the pool has no nodes until you raise --max");
     }
-    import.skip(&manual.get("nodeDeallocationOption"), "pass --running to each `yard pool scale`");
+    import.note_unsupported(
+        &manual.get("nodeDeallocationOption"),
+        "pass --running to each `yard pool scale`",
+    );
     Ok(format!("--min {count} --max {count}"))
 }
 
 /// The `--setup-command` flag for a cluster's setup task, if it has one.
-fn setup(task: &Field<'_>, import: &mut Import) -> Result<Option<String>, String> {
-    let Some(command_line) = task.get("commandLine").text() else { return Ok(None) };
+fn setup_flag(task: &Field<'_>, import: &mut Import) -> Result<Option<String>, String> {
+    let Some(command_line) = task.get("commandLine").read_text() else { return Ok(None) };
     let mut script = String::new();
     for variable in task.get("environmentVariables").items() {
-        let value = expanding(&variable.get("value").text().unwrap_or_default());
-        script += &format!("export {}={value}; ", quoted(&variable.get("name").required()?));
+        let value = quote_with_expansion(&variable.get("value").read_text().unwrap_or_default());
+        script += &format!("export {}={value}; ", quoted(&variable.get("name").read_required()?));
     }
     script += &command_line;
     if script.contains("AZ_BATCH") {
-        import
-            .note(task, "it gets no volumes or AZ_BATCHAI variables; pass its script with --setup");
+        import.add_note(
+            task,
+            "it gets no volumes or AZ_BATCHAI variables; pass its script with --setup",
+        );
     }
-    import.skip(
+    import.note_unsupported(
         &task.get("secrets"),
         "a setup script gets no secrets; use the VM's managed identity",
     );
-    import.skip(
+    import.note_unsupported(
         &task.get("stdOutErrPathPrefix"),
         "not needed; `yard node logs` prints the setup log",
     );
@@ -131,7 +139,7 @@ fn setup(task: &Field<'_>, import: &mut Import) -> Result<Option<String>, String
 ///
 /// Only the N series has GPUs: one for every six CPUs, except for the ND40 with eight. NVv3 sizes
 /// have another ratio, and are treated as unknown.
-fn gpus(size: &str) -> Option<u32> {
+fn gpus_of_vm_size(size: &str) -> Option<u32> {
     let size = size.to_lowercase();
     let Some(series) = size.strip_prefix("standard_")?.strip_prefix('n') else { return Some(0) };
     let model = series.trim_end_matches("_promo").trim_end_matches("_v2").trim_end_matches("_v3");

@@ -1,9 +1,9 @@
 //! Translates the settings of a Batch AI job into job fields. The toolkit's settings are left to
 //! `toolkit`.
 
-use super::cluster::Facts;
+use super::cluster::ClusterProperties;
 use super::source::Field;
-use super::{Import, expanding, name, toolkit, volumes};
+use super::{Import, quote_with_expansion, toolkit, valid_name, volumes};
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -19,45 +19,54 @@ const OUTPUT_ROOT: &str = "/mnt/outputs";
 pub(super) fn translate(
     job: &Field<'_>,
     pool: Option<&str>,
-    cluster: &Facts,
+    cluster: &ClusterProperties,
     import: &mut Import,
 ) -> Result<(), String> {
-    import.set("name", job.get("name").text().map(|text| name(&text)));
-    import.set("experiment", job.get("experimentName").text().map(|text| name(&text)));
-    import.set("pool", pool);
+    import.set_field("name", job.get("name").read_text().map(|text| valid_name(&text)));
+    import.set_field(
+        "experiment",
+        job.get("experimentName").read_text().map(|text| valid_name(&text)),
+    );
+    import.set_field("pool", pool);
     let priority = job
         .get("schedulingPriority")
-        .choice(&["low", "normal", "high"].map(|level| (level, level)))?;
-    import.set("priority", priority.map(String::from).or_else(|| job.get("priority").text()));
+        .read_choice(&["low", "normal", "high"].map(|level| (level, level)))?;
+    import.set_field(
+        "priority",
+        priority.map(String::from).or_else(|| job.get("priority").read_text()),
+    );
     let time_limit = job.get("constraints.maxWallClockTime");
-    let time_limit_s = time_limit.text().map(|text| {
-        seconds(&text).ok_or_else(|| {
-            time_limit.invalid("a duration of at most 400d, such as PT2H or 1.12:00:00")
+    let time_limit_s = time_limit.read_text().map(|text| {
+        parse_duration_s(&text).ok_or_else(|| {
+            time_limit
+                .invalid_value_message("a duration of at most 400d, such as PT2H or 1.12:00:00")
         })
     });
-    import.set("time_limit", time_limit_s.transpose()?.map(|limit_s| format!("{limit_s}s")));
+    import.set_field("time_limit", time_limit_s.transpose()?.map(|limit_s| format!("{limit_s}s")));
     // Shell statements that precede each command, for settings that a job file cannot express.
     let mut prelude = String::new();
     if job.get("containerSettings").exists() {
-        image(job, import)?;
+        translate_image(job, import)?;
     } else {
         // The directory of the submission does not exist on a VM.
-        import.set("workdir", "/");
+        import.set_field("workdir", "/");
         prelude += "cd \"$AZ_BATCHAI_JOB_TEMP\"; ";
     }
     let mounts = volumes::translate(&job.get("mountVolumes"), import)?;
-    prelude += &directories(job, cluster, &mounts, import)?;
-    prelude += &variables(job, import)?;
-    import.set(
+    prelude += &translate_directories(job, cluster, &mounts, import)?;
+    prelude += &translate_variables(job, import)?;
+    import.set_field(
         "prepare",
-        job.get("jobPreparation.commandLine").text().map(|command| format!("{prelude}{command}")),
+        job.get("jobPreparation.commandLine")
+            .read_text()
+            .map(|command| format!("{prelude}{command}")),
     );
-    toolkit::translate(job, &prelude, cluster.gpus, import)?;
-    import.skip(
+    toolkit::translate(job, &prelude, cluster.gpus_per_node, import)?;
+    import.note_unsupported(
         &job.get("stdOutErrPathPrefix"),
         "logs are not written there; read them with `yard logs`",
     );
-    if cluster.mounts.is_empty()
+    if cluster.mount_paths.is_empty()
         && import
             .fields
             .iter()
@@ -71,14 +80,15 @@ pub(super) fn translate(
     Ok(())
 }
 
-fn image(job: &Field<'_>, import: &mut Import) -> Result<(), String> {
+fn translate_image(job: &Field<'_>, import: &mut Import) -> Result<(), String> {
     let registry = job.get("containerSettings.imageSourceRegistry");
-    let mut reference = registry.get("image").required()?;
+    let mut reference = registry.get("image").read_required()?;
     let host_of = |reference: &str| {
         let (first_component, _) = reference.split_once('/')?;
         first_component.contains(['.', ':']).then(|| first_component.to_string())
     };
-    if let Some(server) = registry.get("serverUrl").text().filter(|_| host_of(&reference).is_none())
+    if let Some(server) =
+        registry.get("serverUrl").read_text().filter(|_| host_of(&reference).is_none())
     {
         let host = server.rsplit("://").next().and_then(|address| address.split('/').next());
         reference = format!("{}/{reference}", host.unwrap_or_default());
@@ -86,25 +96,28 @@ fn image(job: &Field<'_>, import: &mut Import) -> Result<(), String> {
     let host = host_of(&reference).unwrap_or("docker.io".into());
     let login = registry
         .get("credentials")
-        .take()
-        .then(|| import.secret(&host, "USER:PASSWORD of the registry"));
+        .mark_read()
+        .then(|| import.add_secret(&host, "USER:PASSWORD of the registry"));
     let shm_field = job.get("containerSettings.shmSize");
     let shm_size = shm_field
-        .text()
-        .map(|text| docker_size(&text).ok_or_else(|| shm_field.invalid("a size such as 16g")))
+        .read_text()
+        .map(|text| {
+            translate_docker_size(&text)
+                .ok_or_else(|| shm_field.invalid_value_message("a size such as 16g"))
+        })
         .transpose()?;
     let prepare = job.get("jobPreparation.commandLine");
     if prepare
-        .text()
+        .read_text()
         .is_some_and(|command| command.contains("apt ") || command.contains("apt-get "))
     {
-        import.note(
+        import.add_note(
             &prepare,
             "apt cannot switch users in a container; install these packages in the image",
         );
     }
     // Batch AI ran containers as root, which preparation commands rely on.
-    import.set(
+    import.set_field(
         "image",
         json!({"ref": reference, "login": login, "shm_size": shm_size, "root": true}),
     );
@@ -113,9 +126,9 @@ fn image(job: &Field<'_>, import: &mut Import) -> Result<(), String> {
 
 /// Sets `inputs`, `outputs` and `mounts`, and returns the shell statements that they need before a
 /// command.
-fn directories(
+fn translate_directories(
     job: &Field<'_>,
-    cluster: &Facts,
+    cluster: &ClusterProperties,
     mounts: &[volumes::Mount],
     import: &mut Import,
 ) -> Result<String, String> {
@@ -128,10 +141,10 @@ fn directories(
     ] {
         let mut entries = Map::new();
         for entry in job.get(list_key).items() {
-            let id = entry.get("id").required()?;
-            let path_text = entry.get(path_key).required()?;
+            let id = entry.get("id").read_required()?;
+            let path_text = entry.get(path_key).read_required()?;
             let variable = format!("AZ_BATCHAI_{kind}_{id}");
-            let value = match (path(&path_text, cluster, mounts), kind) {
+            let value = match (resolve_path(&path_text, cluster, mounts), kind) {
                 (Some(path), "INPUT") => json!({"path": path}),
                 (Some(path), _) => {
                     for mount in
@@ -141,18 +154,18 @@ fn directories(
                             .insert(format!("{OUTPUT_ROOT}/{}", mount.path), &mount.volume);
                     }
                     let path = Path::new(OUTPUT_ROOT).join(path);
-                    match entry.get("pathSuffix").text() {
+                    match entry.get("pathSuffix").read_text() {
                         Some(suffix) => json!({"under": path, "suffix": suffix.trim_matches('/')}),
                         None => json!({"under": path}),
                     }
                 }
                 (None, "INPUT") => {
-                    prelude += &export(&variable, &path_text);
+                    prelude += &export_statement(&variable, &path_text);
                     continue;
                 }
                 (None, _) => {
-                    entry.get("pathSuffix").take();
-                    import.note(
+                    entry.get("pathSuffix").mark_read();
+                    import.add_note(
                         &entry,
                         &format!(
                             "{path_text} is on no known volume, so get this output with \
@@ -165,15 +178,17 @@ fn directories(
             // Trainyard sets the variable with the id in upper case, while Batch AI kept the id's
             // case.
             if variable != variable.to_uppercase() {
-                prelude += &export(&variable, &format!("${}", variable.to_uppercase()));
+                prelude += &export_statement(&variable, &format!("${}", variable.to_uppercase()));
             }
             if entries.insert(id.to_lowercase(), value).is_some() {
-                return Err(entry.get("id").invalid("an id that no other directory has"));
+                return Err(entry
+                    .get("id")
+                    .invalid_value_message("an id that no other directory has"));
             }
         }
-        import.set(job_field, entries);
+        import.set_field(job_field, entries);
     }
-    import.set(
+    import.set_field(
         "mounts",
         Value::from_iter(
             volumes_by_path.iter().map(|(path, name)| json!({"name": name, "path": path})),
@@ -185,7 +200,11 @@ fn directories(
 /// Resolves the mount root variable at the start of a path. The result is relative for a volume of
 /// the job, and absolute otherwise. `None` if the path is neither on a known volume nor a plain
 /// absolute path.
-fn path(text: &str, cluster: &Facts, mounts: &[volumes::Mount]) -> Option<String> {
+fn resolve_path(
+    text: &str,
+    cluster: &ClusterProperties,
+    mounts: &[volumes::Mount],
+) -> Option<String> {
     let (root, rest) =
         text.trim_end_matches('/').split_once('/').filter(|(_, rest)| !rest.contains('$'))?;
     let is_below = |mount_path: &String| Path::new(rest).starts_with(mount_path);
@@ -194,7 +213,7 @@ fn path(text: &str, cluster: &Facts, mounts: &[volumes::Mount]) -> Option<String
         "AZ_BATCHAI_JOB_MOUNT_ROOT" if mounts.iter().any(|mount| is_below(&mount.path)) => {
             Some(rest.into())
         }
-        "AZ_BATCHAI_MOUNT_ROOT" if cluster.mounts.iter().any(is_below) => {
+        "AZ_BATCHAI_MOUNT_ROOT" if cluster.mount_paths.iter().any(is_below) => {
             Some(format!("{BATCH_AI_MOUNT_ROOT}/{rest}"))
         }
         _ => None,
@@ -203,36 +222,39 @@ fn path(text: &str, cluster: &Facts, mounts: &[volumes::Mount]) -> Option<String
 
 /// Sets `env` and `secrets`, and returns the `export` statements for values that refer to other
 /// variables.
-fn variables(job: &Field<'_>, import: &mut Import) -> Result<String, String> {
+fn translate_variables(job: &Field<'_>, import: &mut Import) -> Result<String, String> {
     let mut to_export = Vec::new();
     let mut env = Map::new();
     let mut secrets = Map::new();
     for entry in job.get("environmentVariables").items() {
-        let name = entry.get("name").required()?;
-        let value = entry.get("value").text().unwrap_or_default();
+        let name = entry.get("name").read_required()?;
+        let value = entry.get("value").read_text().unwrap_or_default();
         let starts_with_variable =
             |rest: &str| rest.starts_with(|c: char| c.is_ascii_uppercase() || c == '{');
         if is_confidential(&name) {
-            let secret = import.secret(&name, "the value of this secret variable");
-            import.note(&entry, &format!("{name} looks like a credential, so it is now a secret"));
+            let secret = import.add_secret(&name, "the value of this secret variable");
+            import.add_note(
+                &entry,
+                &format!("{name} looks like a credential, so it is now a secret"),
+            );
             secrets.insert(name, json!({"secret": secret, "as": "env"}));
         } else if value.contains('$') && value.split('$').skip(1).all(starts_with_variable) {
-            import.note(&entry, &format!("the shell expands the variables in {name}"));
+            import.add_note(&entry, &format!("the shell expands the variables in {name}"));
             to_export.push((name, value));
         } else {
             if value.contains('$') {
-                import.note(&entry, &format!("the $ in {name} is taken literally"));
+                import.add_note(&entry, &format!("the $ in {name} is taken literally"));
             }
             env.insert(name, value.into());
         }
     }
-    for entry in job.get("secrets").items().iter().filter(|entry| entry.take()) {
-        let name = entry.get("name").required()?;
-        let secret = import.secret(&name, "the value of this secret variable");
+    for entry in job.get("secrets").items().iter().filter(|entry| entry.mark_read()) {
+        let name = entry.get("name").read_required()?;
+        let secret = import.add_secret(&name, "the value of this secret variable");
         secrets.insert(name, json!({"secret": secret, "as": "env"}));
     }
-    import.set("env", env);
-    import.set("secrets", secrets);
+    import.set_field("env", env);
+    import.set_field("secrets", secrets);
     let mut prelude = String::new();
     while !to_export.is_empty() {
         // Export a variable only after the variables that its value refers to.
@@ -243,18 +265,18 @@ fn variables(job: &Field<'_>, import: &mut Import) -> Result<String, String> {
             })
         };
         let (name, value) = to_export.remove(to_export.iter().position(is_ready).unwrap_or(0));
-        prelude += &export(&name, &value);
+        prelude += &export_statement(&name, &value);
     }
     Ok(prelude)
 }
 
-fn export(name: &str, value: &str) -> String {
-    format!("export {}={}; ", quoted(name), expanding(value))
+fn export_statement(name: &str, value: &str) -> String {
+    format!("export {}={}; ", quoted(name), quote_with_expansion(value))
 }
 
 /// Converts a Docker size such as `16g` to a job file's `16GiB`. Docker's units are binary, however
 /// they are written.
-fn docker_size(text: &str) -> Option<String> {
+fn translate_docker_size(text: &str) -> Option<String> {
     let text = text.to_uppercase();
     let (number, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
     let number: f64 = number.trim().parse().ok()?;
@@ -266,7 +288,7 @@ fn docker_size(text: &str) -> Option<String> {
 }
 
 /// Parses a duration: `P1DT2H` (ISO 8601), `1.02:00:00` (.NET) or `1 day, 2:00:00` (Azure's CLI).
-pub(super) fn seconds(text: &str) -> Option<u64> {
+pub(super) fn parse_duration_s(text: &str) -> Option<u64> {
     // The job file's parser accepts no `.` after the days, and limits each field of `HH:MM:SS`. So
     // the last two formats are converted to ISO 8601, for which it has neither restriction.
     let has_no_fraction = text.rfind('.') < text.find(':');

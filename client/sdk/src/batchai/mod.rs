@@ -64,17 +64,21 @@ pub fn import(job: Value, cluster: Option<Value>, provider: &str) -> Result<Impo
         return Err("the first file describes a cluster; name the job file first".into());
     }
     let referenced_cluster_name =
-        job.get("cluster.id").text().map(|id| last_segment(&id).to_string());
+        job.get("cluster.id").read_text().map(|id| last_segment(&id).to_string());
     let cluster_name = cluster.as_ref().map(|cluster| {
-        cluster.get("name").text().or(referenced_cluster_name.clone()).unwrap_or("batchai".into())
+        cluster
+            .get("name")
+            .read_text()
+            .or(referenced_cluster_name.clone())
+            .unwrap_or("batchai".into())
     });
-    let pool = cluster_name.or(referenced_cluster_name).map(|text| name(&text));
-    let mut cluster_properties = cluster::Facts::default();
+    let pool = cluster_name.or(referenced_cluster_name).map(|text| valid_name(&text));
+    let mut cluster_properties = cluster::ClusterProperties::default();
     if let (Some(cluster), Some(pool)) = (&cluster, &pool) {
         cluster_properties = cluster::translate(cluster, pool, provider, &mut result)?;
     }
     job::translate(&job, pool.as_deref(), &cluster_properties, &mut result)?;
-    for path in std::iter::once(job).chain(cluster).flat_map(|file| file.unread()) {
+    for path in std::iter::once(job).chain(cluster).flat_map(|file| file.unread_paths()) {
         result.notes.push(format!("{path}: not imported, because it has no equivalent"));
     }
     JobSpec::from_yaml(&result.job_file())
@@ -84,7 +88,7 @@ pub fn import(job: Value, cluster: Option<Value>, provider: &str) -> Result<Impo
 
 impl Import {
     /// Adds a field to the job file, without its null members. A null or empty field is omitted.
-    fn set(&mut self, key: &'static str, value: impl Into<Value>) {
+    fn set_field(&mut self, key: &'static str, value: impl Into<Value>) {
         let mut value = value.into();
         if let Some(object) = value.as_object_mut() {
             object.retain(|_, member| !member.is_null());
@@ -94,27 +98,27 @@ impl Import {
         }
     }
 
-    fn command(&mut self, line: String) {
+    fn add_command(&mut self, line: String) {
         if !self.commands.contains(&line) {
             self.commands.push(line);
         }
     }
 
-    fn note(&mut self, field: &Field<'_>, text: &str) {
+    fn add_note(&mut self, field: &Field<'_>, text: &str) {
         self.notes.push(format!("{}: {text}", field.path));
     }
 
     /// For a setting that has no equivalent: marks it as read, and adds a note if it is present.
-    fn skip(&mut self, field: &Field<'_>, text: &str) {
-        if field.take() {
-            self.note(field, text);
+    fn note_unsupported(&mut self, field: &Field<'_>, text: &str) {
+        if field.mark_read() {
+            self.add_note(field, text);
         }
     }
 
     /// Adds the command that prompts for a secret, and returns the secret's name.
-    fn secret(&mut self, stem: &str, description: &str) -> String {
-        let secret = name(stem);
-        self.command(format!("yard secret set {secret}  # {description}"));
+    fn add_secret(&mut self, stem: &str, description: &str) -> String {
+        let secret = valid_name(stem);
+        self.add_command(format!("yard secret set {secret}  # {description}"));
         secret
     }
 
@@ -158,7 +162,7 @@ impl Import {
 }
 
 /// Converts a text to a valid name for a job, pool, volume or secret.
-fn name(text: &str) -> String {
+fn valid_name(text: &str) -> String {
     let words = text.split(|c: char| !c.is_ascii_alphanumeric()).filter(|word| !word.is_empty());
     let name = words.collect::<Vec<_>>().join("-").to_lowercase();
     // Truncate from the start, since long names tend to differ only at their end.
@@ -173,7 +177,7 @@ fn last_segment(path: &str) -> &str {
 
 /// Quotes a text as one shell word in which variables are still expanded, as Batch AI did in paths
 /// and values. Command substitution is escaped.
-fn expanding(text: &str) -> String {
+fn quote_with_expansion(text: &str) -> String {
     let escaped =
         text.replace('\\', "\\\\").replace('"', "\\\"").replace('`', "\\`").replace("$(", "\\$(");
     if text.contains('$') { format!("\"{escaped}\"") } else { text::quoted(text) }

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 pub(super) struct Source {
     value: Value,
     /// The paths of the fields that were read.
-    read: RefCell<BTreeSet<String>>,
+    read_paths: RefCell<BTreeSet<String>>,
 }
 
 /// A value in a [`Source`]; null if it is absent.
@@ -29,7 +29,7 @@ impl Source {
             }
             object.retain(|key, _| !["$schema", "id", "type", "apiVersion"].contains(&&**key));
         }
-        Source { value, read: RefCell::default() }
+        Source { value, read_paths: RefCell::default() }
     }
 
     pub(super) fn root(&self) -> Field<'_> {
@@ -62,64 +62,67 @@ impl<'a> Field<'a> {
     }
 
     /// Marks the field and everything below it as read. Returns whether the field exists.
-    pub(super) fn take(&self) -> bool {
-        self.source.read.borrow_mut().insert(self.path.clone());
+    pub(super) fn mark_read(&self) -> bool {
+        self.source.read_paths.borrow_mut().insert(self.path.clone());
         self.exists()
     }
 
     /// Reads a string, number or boolean as text. `None` if the field is absent, empty or of
     /// another type.
-    pub(super) fn text(&self) -> Option<String> {
+    pub(super) fn read_text(&self) -> Option<String> {
         let text = match self.value {
             Value::String(text) => text.clone(),
             Value::Number(_) | Value::Bool(_) => self.value.to_string(),
             Value::Null | Value::Array(_) | Value::Object(_) => return None,
         };
-        (self.take() && !text.is_empty()).then_some(text)
+        (self.mark_read() && !text.is_empty()).then_some(text)
     }
 
-    pub(super) fn required(&self) -> Result<String, String> {
-        self.text().ok_or_else(|| format!("{} is required", self.path))
+    pub(super) fn read_required(&self) -> Result<String, String> {
+        self.read_text().ok_or_else(|| format!("{} is required", self.path))
     }
 
     /// Reads a number of at least `min`, or returns `default` if the field is absent.
-    pub(super) fn count(&self, min: u32, default: u32) -> Result<u32, String> {
+    pub(super) fn read_count(&self, min: u32, default: u32) -> Result<u32, String> {
         let parse =
             |text: String| text.parse().ok().filter(|count| (min..=100_000).contains(count));
-        self.text()
+        self.read_text()
             .map_or(Some(default), parse)
-            .ok_or_else(|| self.invalid(&format!("a number from {min} to 100000")))
+            .ok_or_else(|| self.invalid_value_message(&format!("a number from {min} to 100000")))
     }
 
     /// Reads an enum, and returns its translation. `choices` pairs each valid value with its
     /// translation.
-    pub(super) fn choice(
+    pub(super) fn read_choice(
         &self,
         choices: &[(&str, &'static str)],
     ) -> Result<Option<&'static str>, String> {
-        let Some(text) = self.text() else { return Ok(None) };
+        let Some(text) = self.read_text() else { return Ok(None) };
         match choices.iter().find(|(name, _)| name.eq_ignore_ascii_case(&text)) {
             Some(&(_, translation)) => Ok(Some(translation)),
             None => {
                 let names: Vec<&str> = choices.iter().map(|(name, _)| *name).collect();
-                Err(self.invalid(&names.join(" or ")))
+                Err(self.invalid_value_message(&names.join(" or ")))
             }
         }
     }
 
     /// The error message for a field whose value is not the `expected` one.
-    pub(super) fn invalid(&self, expected: &str) -> String {
+    pub(super) fn invalid_value_message(&self, expected: &str) -> String {
         format!("{} is {}; write {expected}", self.path, self.value)
     }
 
     /// The paths of the values that were not read.
-    pub(super) fn unread(&self) -> Vec<String> {
+    pub(super) fn unread_paths(&self) -> Vec<String> {
         match self.value {
-            _ if !self.exists() || self.source.read.borrow().contains(&self.path) => Vec::new(),
-            Value::Object(object) => {
-                object.iter().flat_map(|(key, value)| self.child(key, value).unread()).collect()
+            _ if !self.exists() || self.source.read_paths.borrow().contains(&self.path) => {
+                Vec::new()
             }
-            Value::Array(_) => self.items().iter().flat_map(Field::unread).collect(),
+            Value::Object(object) => object
+                .iter()
+                .flat_map(|(key, value)| self.child(key, value).unread_paths())
+                .collect(),
+            Value::Array(_) => self.items().iter().flat_map(Field::unread_paths).collect(),
             _ => vec![self.path.clone()],
         }
     }

@@ -1,36 +1,37 @@
 use super::*;
 
 /// A two-node Batch AI job that runs a Python script with the given toolkit.
-fn script(toolkit: &str, mut settings: Value) -> Value {
+fn python_job(toolkit: &str, mut settings: Value) -> Value {
     settings["pythonScriptFilePath"] = "$AZ_BATCHAI_INPUT_CODE/my train.py".into();
     let container = json!({"imageSourceRegistry": {"image": "a/b:C"}});
     json!({"nodeCount": 2, toolkit: settings, "containerSettings": container})
 }
 
 /// The job fields that result from importing `job` with a cluster of this VM size.
-fn translated(job: Value, vm_size: &str) -> Value {
+fn import_job_fields(job: Value, vm_size: &str) -> Value {
     import(job, Some(json!({"vmSize": vm_size})), "azure").unwrap().item().to_json()["job"].take()
 }
 
 #[test]
 fn processes_are_spread_over_the_nodes_and_get_all_gpus() {
     for toolkit in ["cntk", "chainer", "horovod", "caffe", "pyTorch"] {
-        let job = script(
+        let job = python_job(
             &format!("{toolkit}Settings"),
             json!({"processCount": 8, "commandLineArgs": "-g"}),
         );
-        let job = translated(job, "STANDARD_NC24rs_v3");
+        let job = import_job_fields(job, "STANDARD_NC24rs_v3");
         assert_eq!([&job["nodes"], &job["ranks_per_node"], &job["resources"]["gpus"]], [2, 4, 4]);
         assert_eq!(job["command"], "python \"$AZ_BATCHAI_INPUT_CODE/my train.py\" -g");
     }
-    let uneven = import(script("cntkSettings", json!({"processCount": 3})), None, "azure").unwrap();
+    let uneven =
+        import(python_job("cntkSettings", json!({"processCount": 3})), None, "azure").unwrap();
     assert!(uneven.notes.iter().any(|note| note.contains("uses 1 of 2 nodes")));
 }
 
 #[test]
-fn the_master_of_tensorflow_is_one_of_its_workers() {
+fn tensorflow_master_counts_as_one_of_the_workers() {
     let settings = json!({"masterCommandLineArgs": "m", "parameterServerCommandLineArgs": "p"});
-    let job = translated(script("tensorFlowSettings", settings), "Standard_NC6");
+    let job = import_job_fields(python_job("tensorFlowSettings", settings), "Standard_NC6");
     let roles = job["roles"].as_array().unwrap().iter().map(|role| {
         let last_argument = role["command"].as_str().unwrap().rsplit(' ').next();
         json!([role["name"], role["nodes"], role["resources"]["gpus"], last_argument])
@@ -80,17 +81,17 @@ fn every_setting_is_translated_or_noted_and_no_secret_is_printed() {
 }
 
 #[test]
-fn durations_have_three_formats() {
+fn durations_are_parsed_in_iso_dotnet_and_azure_cli_formats() {
     for text in ["P1DT2H3M", "PT1563M", "1.02:03:00", "26:03:00", "0:1563:00", "1 day, 2:03:00"] {
-        assert_eq!(job::seconds(text), Some(93_780), "{text}");
+        assert_eq!(job::parse_duration_s(text), Some(93_780), "{text}");
     }
     for text in ["P1M", "P401D", "10", "01:00:00.5", "PT5"] {
-        assert_eq!(job::seconds(text), None, "{text}");
+        assert_eq!(job::parse_duration_s(text), None, "{text}");
     }
 }
 
 #[test]
-fn variables_keep_their_meaning_and_read_only_mounts_stay_so() {
+fn variable_expansion_and_read_only_mounts_are_preserved() {
     let variables = [("A", "$B/y"), ("B", "${HOME}"), ("P", "pa$$w"), ("STORAGE_KEY", "HIDDEN")];
     let variables = variables.map(|(name, value)| json!({"name": name, "value": value}));
     let blob = json!({"container_name": "c", "relative_mount_path": "c", "mount_options": "-o ro"});

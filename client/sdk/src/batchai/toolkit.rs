@@ -2,7 +2,7 @@
 //! number of ranks and a command.
 
 use super::source::Field;
-use super::{Import, expanding};
+use super::{Import, quote_with_expansion};
 use serde_json::{Value, json};
 
 /// The key of each toolkit's settings, with the launcher that replaces it.
@@ -34,14 +34,15 @@ pub(super) fn translate(
         ));
     };
     let toolkit = job.get(key);
-    let nodes = job.get("nodeCount").count(1, 1)?;
-    let program = program(&toolkit, launcher)?;
+    let nodes = job.get("nodeCount").read_count(1, 1)?;
+    let program = base_command(&toolkit, launcher)?;
     // The arguments are taken from the first of these keys that is set.
     let build_command = |argument_keys: &[&str]| {
-        let args = argument_keys.iter().find_map(|key| toolkit.get(key).text()).unwrap_or_default();
+        let args =
+            argument_keys.iter().find_map(|key| toolkit.get(key).read_text()).unwrap_or_default();
         format!("{prelude}{program} {args}").trim_end().to_string()
     };
-    import.set("launch", launcher);
+    import.set_field("launch", launcher);
     if gpus_per_node.is_none() {
         import.notes.push(
             "resources.gpus: the VMs' GPUs are not known, so each process requests one".into(),
@@ -52,52 +53,61 @@ pub(super) fn translate(
     let processes = if matches!(launcher, "custom" | "caffe2") {
         nodes
     } else {
-        count_field.count(1, nodes)?
+        count_field.read_count(1, nodes)?
     };
     if launcher == "tensorflow" {
         let parameter_servers =
-            toolkit.get("parameterServerCount").count(0, u32::from(processes > 1))?;
+            toolkit.get("parameterServerCount").read_count(0, u32::from(processes > 1))?;
         if processes + parameter_servers > 1 {
-            import.set(
+            import.set_field(
                 "roles",
-                roles(nodes, processes, parameter_servers, gpus_per_node, &build_command),
+                tensorflow_roles(
+                    nodes,
+                    processes,
+                    parameter_servers,
+                    gpus_per_node,
+                    &build_command,
+                ),
             );
-            import
-                .note(&toolkit, "the roles share nodes; fit their nodes and resources to your VMs");
+            import.add_note(
+                &toolkit,
+                "the roles share nodes; fit their nodes and resources to your VMs",
+            );
             return Ok(());
         }
     }
     let used_nodes = largest_divisor(processes, nodes);
     if used_nodes < nodes {
-        import.note(
+        import.add_note(
             &count_field,
             &format!(
                 "all nodes run equally many ranks, so the job uses {used_nodes} of {nodes} nodes"
             ),
         );
     }
-    import.set("nodes", used_nodes);
-    import.set("ranks_per_node", (launcher != "custom").then_some(processes / used_nodes));
-    import.set("exclusive", true);
-    import.set("resources", json!({"gpus": gpus_per_node.unwrap_or(processes / used_nodes)}));
+    import.set_field("nodes", used_nodes);
+    import.set_field("ranks_per_node", (launcher != "custom").then_some(processes / used_nodes));
+    import.set_field("exclusive", true);
+    import.set_field("resources", json!({"gpus": gpus_per_node.unwrap_or(processes / used_nodes)}));
     if launcher == "torch" {
         let backend = toolkit
             .get("communicationBackend")
-            .choice(&["gloo", "nccl", "mpi", "tcp"].map(|name| (name, name)))?;
-        import.set("launch_options", json!({"backend": backend}));
+            .read_choice(&["gloo", "nccl", "mpi", "tcp"].map(|name| (name, name)))?;
+        import.set_field("launch_options", json!({"backend": backend}));
     }
-    import.set("command", build_command(&["commandLineArgs", "masterCommandLineArgs"]));
+    import.set_field("command", build_command(&["commandLineArgs", "masterCommandLineArgs"]));
     Ok(())
 }
 
 /// The toolkit's command without the user's arguments.
-fn program(toolkit: &Field<'_>, launcher: &str) -> Result<String, String> {
-    let quoted_path = |key| toolkit.get(key).required().map(|path| expanding(&path));
+fn base_command(toolkit: &Field<'_>, launcher: &str) -> Result<String, String> {
+    let quoted_path =
+        |key| toolkit.get(key).read_required().map(|path| quote_with_expansion(&path));
     let has_config = toolkit.get("configFilePath").exists();
     // The language is implied by which path is set, so this setting needs no note.
-    toolkit.get("languageType").take();
+    toolkit.get("languageType").mark_read();
     Ok(match launcher {
-        "mpi" | "custom" => toolkit.get("commandLine").required()?,
+        "mpi" | "custom" => toolkit.get("commandLine").read_required()?,
         "cntk" if has_config => format!("cntk configFile={}", quoted_path("configFilePath")?),
         "caffe" if has_config => format!("caffe train --solver={}", quoted_path("configFilePath")?),
         _ => format!(
@@ -110,7 +120,7 @@ fn program(toolkit: &Field<'_>, launcher: &str) -> Result<String, String> {
 
 /// The roles of a distributed TensorFlow job. The master counts as one of the `workers`, and the
 /// job ends when the master exits.
-fn roles(
+fn tensorflow_roles(
     nodes: u32,
     workers: u32,
     parameter_servers: u32,

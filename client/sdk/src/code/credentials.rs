@@ -14,10 +14,10 @@ const FILE_BYTES_MAX: u64 = 64 * 1024;
 /// The most candidates that are read in one submission.
 const CANDIDATES_MAX: usize = 200;
 /// The most files that the warning names.
-const NAMED_MAX: usize = 5;
+const LISTED_FILES_MAX: usize = 5;
 
 /// Configuration files of tools that store logins.
-const NAMES: [&str; 16] = [
+const CREDENTIAL_FILE_NAMES: [&str; 16] = [
     ".envrc",
     ".netrc",
     "_netrc",
@@ -36,14 +36,15 @@ const NAMES: [&str; 16] = [
     "config.local",
 ];
 /// The configuration directories of such tools. Every file directly in one is a candidate.
-const DIRECTORIES: [&str; 7] =
+const CREDENTIAL_DIRECTORIES: [&str; 7] =
     [".ssh", ".aws", ".azure", ".docker", ".kube", ".kaggle", ".huggingface"];
 /// Substrings that make a file name a candidate, if it also has one of the `DATA_EXTENSIONS`.
-const PARTS: [&str; 5] = ["credential", "secret", "key", "service-account", "service_account"];
+const SUSPICIOUS_NAME_PARTS: [&str; 5] =
+    ["credential", "secret", "key", "service-account", "service_account"];
 /// Extensions of data files that may hold credentials. The empty string stands for no extension.
-const EXTENSIONS: [&str; 9] = ["", "json", "yaml", "yml", "toml", "ini", "cfg", "txt", "sh"];
+const DATA_EXTENSIONS: [&str; 9] = ["", "json", "yaml", "yml", "toml", "ini", "cfg", "txt", "sh"];
 /// Substrings of the names of template files, which only show the format.
-const TEMPLATES: [&str; 4] = ["example", "sample", "template", ".dist"];
+const TEMPLATE_NAME_PARTS: [&str; 4] = ["example", "sample", "template", ".dist"];
 /// The prefixes of the tokens of well-known services.
 const TOKEN_PREFIXES: [&str; 7] = ["hf_", "ghp_", "github_pat_", "glpat-", "sk-", "AKIA", "xoxb-"];
 /// A shorter string is not taken for a generated token or key.
@@ -54,7 +55,7 @@ const TOKEN_LEN_MIN: usize = 20;
 pub(super) fn warning(root: &Path, selected: &[SelectedEntry]) -> Option<String> {
     let is_small =
         |entry: &&SelectedEntry| entry.metadata.is_file() && entry.metadata.len() <= FILE_BYTES_MAX;
-    let files = selected.iter().filter(is_small).filter(|entry| !entry.is_requested);
+    let files = selected.iter().filter(is_small).filter(|entry| !entry.is_explicitly_included);
     let candidates = files.filter(|entry| is_candidate(&entry.path)).take(CANDIDATES_MAX);
     let contains_secret = |entry: &&SelectedEntry| {
         let bytes = std::fs::read(root.join(&entry.path)).unwrap_or_default();
@@ -63,9 +64,9 @@ pub(super) fn warning(root: &Path, selected: &[SelectedEntry]) -> Option<String>
     let names: Vec<String> =
         candidates.filter(contains_secret).map(|entry| entry.path.display().to_string()).collect();
     let first_name = names.first()?;
-    let mut list = names[..names.len().min(NAMED_MAX)].join(", ");
-    if names.len() > NAMED_MAX {
-        list.push_str(&format!(" and {} more", names.len() - NAMED_MAX));
+    let mut list = names[..names.len().min(LISTED_FILES_MAX)].join(", ");
+    if names.len() > LISTED_FILES_MAX {
+        list.push_str(&format!(" and {} more", names.len() - LISTED_FILES_MAX));
     }
     Some(format!(
         "code: files that appear to contain credentials are uploaded, and stored unencrypted: \
@@ -80,16 +81,17 @@ fn is_candidate(path: &Path) -> bool {
     let extension =
         Path::new(&name).extension().and_then(|extension| extension.to_str()).unwrap_or_default();
     let is_credential_directory =
-        |parent: &Path| DIRECTORIES.iter().any(|name| parent.ends_with(name));
+        |parent: &Path| CREDENTIAL_DIRECTORIES.iter().any(|name| parent.ends_with(name));
     let has_token_word = name.split(|c: char| !c.is_ascii_alphabetic()).any(|word| word == "token");
-    let has_suspicious_part = has_token_word || PARTS.iter().any(|part| name.contains(part));
-    let is_suspicious = NAMES.contains(&name.as_str())
+    let has_suspicious_part =
+        has_token_word || SUSPICIOUS_NAME_PARTS.iter().any(|part| name.contains(part));
+    let is_suspicious = CREDENTIAL_FILE_NAMES.contains(&name.as_str())
         || name.starts_with(".env")
         || name.starts_with("id_") && extension.is_empty()
         || matches!(extension, "env" | "pem" | "key" | "token")
-        || has_suspicious_part && EXTENSIONS.contains(&extension)
+        || has_suspicious_part && DATA_EXTENSIONS.contains(&extension)
         || path.parent().is_some_and(is_credential_directory);
-    is_suspicious && !TEMPLATES.iter().any(|part| name.contains(part))
+    is_suspicious && !TEMPLATE_NAME_PARTS.iter().any(|part| name.contains(part))
 }
 
 fn has_secret(text: &str) -> bool {
@@ -111,8 +113,9 @@ fn has_login(line: &str) -> bool {
     let mut words_after_password =
         line.split_whitespace().skip_while(|word| *word != "password").skip(1);
     let is_netrc = ["machine ", "password "].iter().any(|word| line.trim_start().starts_with(word));
-    login.is_some_and(|(_, password)| is_value(password))
-        || is_netrc && words_after_password.next().is_some_and(|word| word != "=" && is_value(word))
+    login.is_some_and(|(_, password)| is_real_value(password))
+        || is_netrc
+            && words_after_password.next().is_some_and(|word| word != "=" && is_real_value(word))
 }
 
 /// Whether a line is `NAME=value` or `"name": "value"`, with a name that is typical of secrets.
@@ -124,12 +127,12 @@ fn sets_secret(line: &str) -> bool {
     // These names are also common in ordinary data, where their values are short.
     let is_long_generic_key =
         ["key", "auth"].contains(&name.as_str()) && value.len() >= TOKEN_LEN_MIN;
-    (is_confidential(&name) || name == "KEY" || is_long_generic_key) && is_value(value)
+    (is_confidential(&name) || name == "KEY" || is_long_generic_key) && is_real_value(value)
 }
 
 /// Whether a value could be a real secret: it is not empty, a boolean, a placeholder or a reference
 /// to a variable.
-fn is_value(value: &str) -> bool {
+fn is_real_value(value: &str) -> bool {
     let lower = value.to_lowercase();
     let is_placeholder = ["your", "xxx", "...", "changeme"].iter().any(|part| lower.contains(part));
     let is_trivial = ["", "null", "none", "true", "false"].contains(&lower.as_str());

@@ -16,15 +16,15 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The files and submodules that git tracks, as absolute paths.
 #[derive(Debug, Default)]
-pub(super) struct Tracked(BTreeSet<PathBuf>);
+pub(super) struct TrackedPaths(BTreeSet<PathBuf>);
 
-impl Tracked {
+impl TrackedPaths {
     pub(super) fn contains(&self, path: &Path) -> bool {
         self.0.contains(path)
     }
 
     /// Whether a directory contains a tracked file, at any depth.
-    pub(super) fn any_below(&self, directory: &Path) -> bool {
+    pub(super) fn has_any_below(&self, directory: &Path) -> bool {
         let mut following_paths =
             self.0.range::<Path, _>((Bound::Excluded(directory), Bound::Unbounded));
         following_paths.next().is_some_and(|path| path.starts_with(directory))
@@ -36,7 +36,7 @@ impl Tracked {
 #[derive(Debug)]
 pub(super) struct Repository {
     /// `None` if git is not installed, refuses the repository, or times out.
-    pub(super) tracked: Option<Tracked>,
+    pub(super) tracked: Option<TrackedPaths>,
     /// `core.excludesFile` and `info/exclude`, in order of increasing precedence. They need not
     /// exist.
     pub(super) exclude_files: Vec<PathBuf>,
@@ -53,7 +53,7 @@ impl Repository {
             Query::start(work_tree, &["rev-parse", "--git-path", "info/exclude"]),
         ];
         let [tracked, global_excludes, local_excludes] =
-            queries.map(|query| query?.output(deadline));
+            queries.map(|query| query?.wait_for_stdout(deadline));
         let to_path = |bytes: Vec<u8>| work_tree.join(OsStr::from_bytes(bytes.trim_ascii_end()));
         let global_excludes =
             global_excludes.map(to_path).or_else(ignore::gitignore::gitconfig_excludes_path);
@@ -61,7 +61,7 @@ impl Repository {
             local_excludes.map_or_else(|| work_tree.join(".git/info/exclude"), to_path);
         let tracked = tracked.map(|list| {
             let names = list.split(|byte| *byte == 0).filter(|name| !name.is_empty());
-            Tracked(names.map(|name| directory.join(OsStr::from_bytes(name))).collect())
+            TrackedPaths(names.map(|name| directory.join(OsStr::from_bytes(name))).collect())
         });
         Repository {
             tracked,
@@ -73,7 +73,7 @@ impl Repository {
 /// A git process that runs in the background, and the channel that delivers its stdout.
 struct Query {
     process: Child,
-    output: mpsc::Receiver<Vec<u8>>,
+    stdout_rx: mpsc::Receiver<Vec<u8>>,
 }
 
 impl Query {
@@ -94,14 +94,14 @@ impl Query {
                 let _ = stdout_tx.send(bytes);
             }
         });
-        Some(Query { process, output: stdout_rx })
+        Some(Query { process, stdout_rx })
     }
 
     /// Waits for the process, and returns its stdout. `None` if it fails, or is killed at the
     /// deadline.
-    fn output(mut self, deadline: Instant) -> Option<Vec<u8>> {
+    fn wait_for_stdout(mut self, deadline: Instant) -> Option<Vec<u8>> {
         let timeout = deadline.saturating_duration_since(Instant::now());
-        let stdout = self.output.recv_timeout(timeout).ok();
+        let stdout = self.stdout_rx.recv_timeout(timeout).ok();
         if stdout.is_none() {
             let _ = self.process.kill();
         }
@@ -111,16 +111,16 @@ impl Query {
 }
 
 /// The running git queries that determine the revision of the uploaded files.
-pub(super) struct Revision {
-    name: Query,
+pub(super) struct RevisionQuery {
+    commit: Query,
     changes: Query,
     tracked: Query,
 }
 
-impl Revision {
-    pub(super) fn start(root: &Path) -> Option<Revision> {
-        Some(Revision {
-            name: Query::start(root, &["rev-parse", "--verify", "HEAD"])?,
+impl RevisionQuery {
+    pub(super) fn start(root: &Path) -> Option<RevisionQuery> {
+        Some(RevisionQuery {
+            commit: Query::start(root, &["rev-parse", "--verify", "HEAD"])?,
             // Unlike `describe --dirty`, `status` obeys `GIT_OPTIONAL_LOCKS`.
             changes: Query::start(root, &["status", "--porcelain", "--untracked-files=no"])?,
             tracked: Query::start(root, &["ls-files", "-z", "--recurse-submodules"])?,
@@ -136,8 +136,8 @@ impl Revision {
         timeout: Duration,
     ) -> Option<String> {
         let deadline = Instant::now() + timeout;
-        let queries = [self.name, self.changes, self.tracked];
-        let [commit, changes, tracked] = queries.map(|query| query.output(deadline));
+        let queries = [self.commit, self.changes, self.tracked];
+        let [commit, changes, tracked] = queries.map(|query| query.wait_for_stdout(deadline));
         let commit = String::from_utf8(commit?).ok()?;
         let changes = changes?;
         let tracked = tracked?;

@@ -13,7 +13,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use yard_runtime::archive::Content;
 
 /// How long a file must have been unchanged for its hash to be cached.
-const REST_S: i64 = 2;
+const UNCHANGED_MIN_S: i64 = 2;
 
 /// The metadata that reveals a change to a file: its size, inode, ctime and mtime.
 type Fingerprint = [i64; 6];
@@ -26,13 +26,13 @@ fn fingerprint(metadata: &Metadata) -> Fingerprint {
 
 /// The contents of a cache file.
 #[derive(Debug, Default, Encode, Decode)]
-struct Stored {
+struct StoredCache {
     #[n(0)]
-    files: Vec<File>,
+    entries: Vec<CacheEntry>,
 }
 
 #[derive(Clone, Debug, Encode, Decode)]
-struct File {
+struct CacheEntry {
     #[cbor(n(0), with = "minicbor::bytes")]
     path: Vec<u8>,
     #[n(1)]
@@ -45,13 +45,13 @@ struct File {
 #[derive(Debug)]
 pub(super) struct HashCache {
     /// The cache file; `None` if the cache is not saved.
-    at: Option<PathBuf>,
+    cache_path: Option<PathBuf>,
     /// The entries that were loaded from the cache file, by path.
-    before: BTreeMap<Vec<u8>, File>,
+    loaded_entries: BTreeMap<Vec<u8>, CacheEntry>,
     /// The entries of this scan, which replace the loaded ones when the cache is saved.
-    now: Vec<File>,
+    new_entries: Vec<CacheEntry>,
     /// Files that changed at or after this Unix time are too recent to be cached.
-    fresh_s: i64,
+    cutoff_wall_s: i64,
 }
 
 impl HashCache {
@@ -61,51 +61,46 @@ impl HashCache {
             .as_deref()
             .and_then(|cache_path| std::fs::read(cache_path).ok())
             .unwrap_or_default();
-        let stored: Stored = minicbor::decode(&bytes).unwrap_or_default();
+        let stored: StoredCache = minicbor::decode(&bytes).unwrap_or_default();
         let loaded_entries =
-            stored.files.into_iter().map(|entry| (entry.path.clone(), entry)).collect();
+            stored.entries.into_iter().map(|entry| (entry.path.clone(), entry)).collect();
         let now_s = SystemTime::now()
             .duration_since(UNIX_EPOCH)
             .map_or(0, |since_epoch| since_epoch.as_secs());
-        let cutoff_wall_s = i64::try_from(now_s).unwrap_or(i64::MAX) - REST_S;
-        HashCache {
-            at: cache_path,
-            before: loaded_entries,
-            now: Vec::new(),
-            fresh_s: cutoff_wall_s,
-        }
+        let cutoff_wall_s = i64::try_from(now_s).unwrap_or(i64::MAX) - UNCHANGED_MIN_S;
+        HashCache { cache_path, loaded_entries, new_entries: Vec::new(), cutoff_wall_s }
     }
 
     /// The hash and length of a file: from the cache if its fingerprint is unchanged, and otherwise
     /// from `hash_file`. Also records the result for the next scan.
-    pub(super) fn content(
+    pub(super) fn get_or_hash(
         &mut self,
         path: &[u8],
         metadata: &Metadata,
         hash_file: impl FnOnce() -> std::io::Result<Content>,
     ) -> std::io::Result<Content> {
         let fingerprint = fingerprint(metadata);
-        let cached = self.before.get(path).filter(|entry| entry.fingerprint == fingerprint);
+        let cached = self.loaded_entries.get(path).filter(|entry| entry.fingerprint == fingerprint);
         let content = match cached {
             Some(entry) => entry.content,
             None => hash_file()?,
         };
-        if metadata.ctime().max(metadata.mtime()) < self.fresh_s {
-            self.now.push(File { path: path.to_vec(), fingerprint, content });
+        if metadata.ctime().max(metadata.mtime()) < self.cutoff_wall_s {
+            self.new_entries.push(CacheEntry { path: path.to_vec(), fingerprint, content });
         }
         Ok(content)
     }
 
     /// Writes the cache file. Errors are ignored, since the cache only saves time.
     pub(super) fn save(self) {
-        let Some(cache_path) = self.at else { return };
-        let bytes = minicbor::to_vec(Stored { files: self.now }).unwrap_or_default();
-        replace(&cache_path, &bytes);
+        let Some(cache_path) = self.cache_path else { return };
+        let bytes = minicbor::to_vec(StoredCache { entries: self.new_entries }).unwrap_or_default();
+        replace_file(&cache_path, &bytes);
     }
 }
 
 /// Replaces a file in the cache directory atomically. On an error, the file is left unchanged.
-pub(super) fn replace(path: &Path, bytes: &[u8]) {
+pub(super) fn replace_file(path: &Path, bytes: &[u8]) {
     let temporary_path = path.with_extension(format!("{}", std::process::id()));
     let created = path.parent().map_or(Ok(()), std::fs::create_dir_all);
     let written = created.and_then(|()| std::fs::write(&temporary_path, bytes));
@@ -115,7 +110,7 @@ pub(super) fn replace(path: &Path, bytes: &[u8]) {
 }
 
 /// The user's cache directory for `yard`.
-pub(super) fn cache() -> Option<PathBuf> {
+pub(super) fn cache_dir() -> Option<PathBuf> {
     let path_from_env =
         |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
     let cache_home =
@@ -124,8 +119,8 @@ pub(super) fn cache() -> Option<PathBuf> {
 }
 
 /// The path of the cache file for the directory `root`.
-pub(super) fn path_for(root: &Path) -> Option<PathBuf> {
+pub(super) fn cache_path_for(root: &Path) -> Option<PathBuf> {
     let mut hasher = yard_runtime::digest::Sha256::default();
     hasher.update(root.as_os_str().as_encoded_bytes());
-    Some(cache()?.join("code").join(yard_runtime::digest::hex(&hasher.finish())))
+    Some(cache_dir()?.join("code").join(yard_runtime::digest::hex(&hasher.finish())))
 }

@@ -12,7 +12,7 @@ use yard_common::limits::JOB_FILE_BYTES_MAX;
 pub(super) const YARDIGNORE: &str = ".yardignore";
 
 /// Git's named character classes, which the glob library lacks, each with equivalent ranges.
-const CLASSES: [(&str, &str); 10] = [
+const CHARACTER_CLASSES: [(&str, &str); 10] = [
     ("[:alnum:]", "a-zA-Z0-9"),
     ("[:alpha:]", "a-zA-Z"),
     ("[:blank:]", " \t"),
@@ -31,7 +31,7 @@ pub(super) struct Rule {
     /// File and line, such as `.gitignore:3`.
     pub(super) source: String,
     /// Whether the line begins with `!`, and so includes the path instead of excluding it.
-    pub(super) includes: bool,
+    pub(super) is_include: bool,
     /// Whether the pattern has no wildcard.
     pub(super) is_literal: bool,
 }
@@ -39,10 +39,10 @@ pub(super) struct Rule {
 /// The patterns of one ignore file. They match absolute paths.
 #[derive(Debug)]
 pub(super) struct IgnoreFile {
-    all: Gitignore,
+    all_patterns: Gitignore,
     /// The patterns that apply inside an excluded directory: all except `!` lines without a `/`.
     /// Otherwise `!*.json` would upload parts of every ignored virtual environment.
-    inside_excluded: Gitignore,
+    patterns_inside_excluded: Gitignore,
     /// The ancestor directories of the paths that `!` lines name.
     parents_of_included: Gitignore,
     pub(super) warnings: Vec<String>,
@@ -77,10 +77,10 @@ impl IgnoreFile {
             let mut warn = |problem: &str, fix: &str| {
                 warnings.push(format!("{source}: the pattern \"{line}\" {problem}\n  fix: {fix}"));
             };
-            if let Some((problem, fix)) = mistake(line, is_yardignore) {
+            if let Some((problem, fix)) = find_mistake(line, is_yardignore) {
                 warn(problem, fix);
             }
-            let pattern = for_glob_library(line);
+            let pattern = to_glob_syntax(line);
             if all_patterns.add_line(Some(source.clone().into()), &pattern).is_err() {
                 warn("is invalid and has no effect", "check its brackets and backslashes");
                 continue;
@@ -106,8 +106,8 @@ impl IgnoreFile {
             })
         };
         Ok(IgnoreFile {
-            all: build(all_patterns)?,
-            inside_excluded: build(patterns_inside_excluded)?,
+            all_patterns: build(all_patterns)?,
+            patterns_inside_excluded: build(patterns_inside_excluded)?,
             parents_of_included: build(parents_of_included)?,
             warnings,
         })
@@ -115,11 +115,17 @@ impl IgnoreFile {
 
     /// The rule that matches a path, if any. `is_inside_excluded` is whether one of the path's
     /// ancestors is excluded.
-    pub(super) fn rule(&self, path: &Path, is_dir: bool, is_inside_excluded: bool) -> Option<Rule> {
-        let patterns = if is_inside_excluded { &self.inside_excluded } else { &self.all };
+    pub(super) fn matching_rule(
+        &self,
+        path: &Path,
+        is_dir: bool,
+        is_inside_excluded: bool,
+    ) -> Option<Rule> {
+        let patterns =
+            if is_inside_excluded { &self.patterns_inside_excluded } else { &self.all_patterns };
         let to_rule = |glob: &Glob| Rule {
             source: glob.from().map(|source| source.display().to_string()).unwrap_or_default(),
-            includes: glob.is_whitelist(),
+            is_include: glob.is_whitelist(),
             is_literal: !glob.original().contains(['*', '?', '[']),
         };
         match patterns.matched(path, is_dir) {
@@ -135,8 +141,8 @@ impl IgnoreFile {
     }
 
     /// Whether the file has `!` lines without a `/`, such as `!*.json`.
-    pub(super) fn includes_by_name(&self) -> bool {
-        self.all.num_whitelists() > self.inside_excluded.num_whitelists()
+    pub(super) fn has_includes_by_name(&self) -> bool {
+        self.all_patterns.num_whitelists() > self.patterns_inside_excluded.num_whitelists()
     }
 }
 
@@ -166,7 +172,7 @@ fn decode(bytes: &[u8], name: &str) -> Result<String, Error> {
 
 /// The problem and the fix, if a line cannot match what its author evidently meant. Only the check
 /// for trailing comments applies to git's own files, whose other mistakes `git status` reveals.
-fn mistake(line: &str, is_yardignore: bool) -> Option<(&'static str, &'static str)> {
+fn find_mistake(line: &str, is_yardignore: bool) -> Option<(&'static str, &'static str)> {
     let pattern = line.strip_prefix('!').unwrap_or(line);
     let mut after_backslashes = pattern.split('\\').skip(1);
     if pattern.contains(" #") || pattern.contains("\t#") {
@@ -191,9 +197,9 @@ fn mistake(line: &str, is_yardignore: bool) -> Option<(&'static str, &'static st
 
 /// Translates a git pattern to the syntax of the glob library, which lacks named character classes
 /// and treats braces as alternatives.
-fn for_glob_library(line: &str) -> String {
+fn to_glob_syntax(line: &str) -> String {
     let mut line = line.to_string();
-    for (name, ranges) in CLASSES {
+    for (name, ranges) in CHARACTER_CLASSES {
         line = line.replace(name, ranges);
     }
     let mut pattern = String::new();
@@ -243,7 +249,7 @@ mod tests {
             let file = IgnoreFile::parse(&text, Path::new("/r"), YARDIGNORE).unwrap();
             let has_rule = |path: &str, is_dir| {
                 let is_inside_excluded = false;
-                file.rule(Path::new(path), is_dir, is_inside_excluded).is_some()
+                file.matching_rule(Path::new(path), is_dir, is_inside_excluded).is_some()
             };
             for (path, is_dir) in [("/r/keys.env", false), ("/r/data", true)] {
                 assert!(has_rule(path, is_dir), "{path}: {bytes:?}");

@@ -31,11 +31,11 @@ use yard_runtime::archive::{self, ArchiveError};
 use yard_runtime::digest::Hash;
 
 /// How often an upload is tried before its error is returned.
-const TRIES: u32 = 3;
+const UPLOAD_TRIES_MAX: u32 = 3;
 /// The most bytes in one upload message. Coordinators refuse much larger messages.
-const PIECE_BYTES_MAX: usize = 1 << 20;
+const CHUNK_BYTES_MAX: usize = 1 << 20;
 /// The pause before a failed upload is retried.
-const AGAIN: Duration = Duration::from_millis(500);
+const UPLOAD_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Submits a job. If the cluster lacks the job's code bundle, uploads the missing files and submits
 /// the job again.
@@ -53,23 +53,23 @@ pub async fn submit(
             UploadRecord::save(bundle);
         }
         match cluster.client.submit(request.clone()).await {
-            Err(error) if is_missing(&error) => upload(cluster, bundle).await?,
+            Err(error) if is_bundle_missing(&error) => upload_with_retries(cluster, bundle).await?,
             answer => return Ok(answer?),
         }
     }
     Ok(cluster.client.submit(request).await?)
 }
 
-async fn upload(cluster: &Cluster, bundle: &Arc<CodeBundle>) -> Result<(), Error> {
+async fn upload_with_retries(cluster: &Cluster, bundle: &Arc<CodeBundle>) -> Result<(), Error> {
     let mut tries = 1;
     loop {
         match try_upload(cluster, bundle).await {
             Err(error)
                 if !matches!(error.kind, ErrorKind::Denied | ErrorKind::Invalid)
-                    && tries < TRIES =>
+                    && tries < UPLOAD_TRIES_MAX =>
             {
                 tries += 1;
-                tokio::time::sleep(AGAIN).await;
+                tokio::time::sleep(UPLOAD_RETRY_DELAY).await;
             }
             outcome => return outcome,
         }
@@ -77,7 +77,7 @@ async fn upload(cluster: &Cluster, bundle: &Arc<CodeBundle>) -> Result<(), Error
 }
 
 async fn try_upload(cluster: &Cluster, bundle: &Arc<CodeBundle>) -> Result<(), Error> {
-    let upload = cluster.client.upload(bundle.list.clone()).await?;
+    let upload = cluster.client.upload(bundle.manifest_bytes.clone()).await?;
     let contents = bundle.manifest.contents();
     let missing_contents = upload.missing.iter().filter_map(|index| contents.get(*index as usize));
     let bytes =
@@ -89,7 +89,13 @@ async fn try_upload(cluster: &Cluster, bundle: &Arc<CodeBundle>) -> Result<(), E
     let write_archive = move || {
         let should_send = |content: &archive::Content| missing_hashes.contains(&content.sha256);
         let CodeBundle { root, manifest, generated, .. } = &*bundle;
-        archive::write_with(root, manifest, generated, should_send, &mut Pieces(sender))
+        archive::write_contents_with_overrides(
+            root,
+            manifest,
+            generated,
+            should_send,
+            &mut ChunkWriter(sender),
+        )
     };
     let write_result = tokio::task::spawn_blocking(write_archive).await;
     let write_result = write_result.map_err(|error| Error::local(&error, ""))?;
@@ -109,11 +115,11 @@ async fn try_upload(cluster: &Cluster, bundle: &Arc<CodeBundle>) -> Result<(), E
 }
 
 /// A writer that sends its bytes as the chunks of an upload.
-struct Pieces(UploadInputs);
+struct ChunkWriter(UploadInputs);
 
-impl Write for Pieces {
+impl Write for ChunkWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let bytes = &bytes[..bytes.len().min(PIECE_BYTES_MAX)];
+        let bytes = &bytes[..bytes.len().min(CHUNK_BYTES_MAX)];
         if self.0.send(bytes.to_vec().into()) {
             Ok(bytes.len())
         } else {
@@ -127,6 +133,6 @@ impl Write for Pieces {
 }
 
 /// Whether a submission was refused because the cluster lacks its code bundle.
-fn is_missing(error: &ClientError) -> bool {
+fn is_bundle_missing(error: &ClientError) -> bool {
     matches!(error, ClientError::Refused(refusal) if refusal.code.as_deref() == Some("Y2016"))
 }

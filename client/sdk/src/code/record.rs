@@ -23,7 +23,7 @@ pub(crate) struct UploadRecord {
 impl UploadRecord {
     /// The record of a job's code, if this local user submitted it recently.
     pub(crate) fn load(code: &CodeRef) -> Option<UploadRecord> {
-        serde_json::from_slice(&std::fs::read(path(code)?).ok()?).ok()
+        serde_json::from_slice(&std::fs::read(record_path(code)?).ok()?).ok()
     }
 
     /// Saves the record of an upload. Errors are ignored, since a missing record only means that a
@@ -32,10 +32,10 @@ impl UploadRecord {
         let notable = bundle.excluded.iter().filter(|exclusion| exclusion.is_notable());
         let excluded = notable.take(EXCLUDED_MAX).cloned().collect();
         let record = UploadRecord { root: bundle.root.clone(), excluded };
-        if let (Some(path), Ok(bytes)) = (path(&bundle.code), serde_json::to_vec(&record)) {
-            hash_cache::replace(&path, &bytes);
+        if let (Some(path), Ok(bytes)) = (record_path(&bundle.code), serde_json::to_vec(&record)) {
+            hash_cache::replace_file(&path, &bytes);
             if let Some(directory) = path.parent() {
-                prune(directory);
+                prune_records(directory);
             }
         }
     }
@@ -54,13 +54,13 @@ impl UploadRecord {
 }
 
 /// The file of a record, which is named after the hash of the upload's manifest.
-fn path(code: &CodeRef) -> Option<PathBuf> {
+fn record_path(code: &CodeRef) -> Option<PathBuf> {
     let name: String = code.tree.iter().map(|byte| format!("{byte:02x}")).collect();
-    Some(hash_cache::cache()?.join("uploads").join(name))
+    Some(hash_cache::cache_dir()?.join("uploads").join(name))
 }
 
 /// Deletes the oldest records in excess of [`RECORDS_MAX`].
-fn prune(directory: &Path) {
+fn prune_records(directory: &Path) {
     let mut records: Vec<_> =
         std::fs::read_dir(directory).into_iter().flatten().flatten().collect();
     if records.len() <= RECORDS_MAX {

@@ -1,7 +1,7 @@
 //! Reports which files are uploaded and which are left out.
 
 use super::CodeBundle;
-use super::select::{ALWAYS, Excluded};
+use super::select::{ALWAYS_EXCLUDED, Excluded};
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::Value;
@@ -29,10 +29,10 @@ impl Excluded {
     /// Whether the exclusion is worth reporting: it results from an ignore rule or from the file's
     /// type, unlike that of `.git` and `__pycache__`.
     pub(super) fn is_notable(&self) -> bool {
-        self.reason != ALWAYS
+        self.reason != ALWAYS_EXCLUDED
     }
 
-    fn line(&self) -> String {
+    fn describe(&self) -> String {
         let part = if self.partial { "part of " } else { "" };
         let tracked = if self.tracked { ", tracked by git" } else { "" };
         format!("{part}{} ({}{tracked})", self.path, self.reason)
@@ -51,7 +51,7 @@ impl CodeBundle {
             (!exclusion.tracked, is_hidden, is_nested)
         });
         let lines: Vec<String> =
-            notable.iter().take(SUMMARIZED_MAX).map(|exclusion| exclusion.line()).collect();
+            notable.iter().take(SUMMARIZED_MAX).map(|exclusion| exclusion.describe()).collect();
         let more = match notable.len() - lines.len() {
             0 => String::new(),
             more => format!(" and {more} more; --dry-run lists them"),
@@ -63,20 +63,20 @@ impl CodeBundle {
     pub fn listing(&self) -> String {
         let root = self.root.display();
         let bytes = text::bytes(self.code.bytes);
-        let count = self.uploaded().count();
+        let count = self.uploaded_files().count();
         let noun = if count == 1 { "file" } else { "files" };
         let mut lines = vec![format!("uploaded from {root}: {count} {noun}, {bytes}")];
-        lines.extend(self.uploaded().map(|entry| match &entry.kind {
+        lines.extend(self.uploaded_files().map(|entry| match &entry.kind {
             Kind::File { content, .. } => {
-                format!("  {} ({})", name(entry), text::bytes(content.len))
+                format!("  {} ({})", display_path(entry), text::bytes(content.len))
             }
             Kind::Link(target) => {
-                format!("  {} -> {}", name(entry), String::from_utf8_lossy(target))
+                format!("  {} -> {}", display_path(entry), String::from_utf8_lossy(target))
             }
             Kind::Directory => String::new(),
         }));
         lines.push(if self.excluded.is_empty() { "left out: nothing" } else { "left out:" }.into());
-        lines.extend(self.excluded.iter().map(|exclusion| format!("  {}", exclusion.line())));
+        lines.extend(self.excluded.iter().map(|exclusion| format!("  {}", exclusion.describe())));
         // A line break in a file name must not end the comment.
         let comment = |line: &String| format!("# {}\n", text::harmless(line).replace('\n', "\\n"));
         lines.iter().map(comment).collect()
@@ -87,17 +87,17 @@ impl CodeBundle {
         to_value(CodeListing {
             root: self.root.to_string_lossy().into_owned(),
             bytes: self.code.bytes,
-            uploaded: self.uploaded().map(name).collect(),
+            uploaded: self.uploaded_files().map(display_path).collect(),
             excluded: self.excluded.clone(),
         })
     }
 
     /// The uploaded files and symlinks, without directories.
-    fn uploaded(&self) -> impl Iterator<Item = &Entry> {
+    fn uploaded_files(&self) -> impl Iterator<Item = &Entry> {
         self.manifest.entries().iter().filter(|entry| entry.kind != Kind::Directory)
     }
 }
 
-fn name(entry: &Entry) -> String {
+fn display_path(entry: &Entry) -> String {
     String::from_utf8_lossy(&entry.path).into_owned()
 }

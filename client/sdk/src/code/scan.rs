@@ -1,10 +1,10 @@
 //! Builds the manifest of the files that are uploaded with a job.
 
 use super::credentials;
-use super::git::Revision;
+use super::git::RevisionQuery;
 use super::hash_cache::{self, HashCache};
 use super::ignore_file::YARDIGNORE;
-use super::select::{Excluded, SelectedEntry, Selection, select, unreadable};
+use super::select::{Excluded, SelectedEntry, Selection, select, unreadable_error};
 use crate::error::Error;
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -21,7 +21,7 @@ use yard_runtime::digest::Sha256;
 /// How long to wait after the scan for git to report the revision.
 const REVISION_TIMEOUT: Duration = Duration::from_millis(200);
 /// The number of largest paths that the error names when a limit is exceeded.
-const NAMED: usize = 10;
+const LARGEST_PATHS_SHOWN: usize = 10;
 
 /// The contents of the files that `yard` adds to an upload, by their path in the upload.
 pub type GeneratedFiles = BTreeMap<PathBuf, Vec<u8>>;
@@ -34,7 +34,7 @@ pub struct CodeBundle {
     /// Every file, directory and symlink, with the hash of each file.
     pub manifest: Manifest,
     /// The encoded manifest, as it is sent to the coordinator.
-    pub(crate) list: Bytes,
+    pub(crate) manifest_bytes: Bytes,
     /// The hash, size and revision by which a submission refers to the bundle.
     pub code: CodeRef,
     pub(crate) generated: GeneratedFiles,
@@ -55,22 +55,22 @@ pub fn scan(root: &Path, generated: &GeneratedFiles) -> Result<CodeBundle, Error
     };
     let root = root.canonicalize().map_err(invalid_root)?;
     std::fs::read_dir(&root).map_err(invalid_root)?;
-    let revision_query = Revision::start(&root);
+    let revision_query = RevisionQuery::start(&root);
     let selection = select(&root)?;
     if selection.selected.is_empty() {
         let message = format!("code: {} has no files to upload", root.display());
         let fix = format!("if they are ignored, include them in {YARDIGNORE}: !train.py");
         return Err(Error::invalid(message, fix));
     }
-    check(&root, &selection.selected)?;
-    let entries = entries(&root, &selection.selected)?;
+    check_limits(&root, &selection.selected)?;
+    let entries = build_entries(&root, &selection.selected)?;
     let symlink_warnings = link_warnings(&entries, &selection);
     let Selection { selected, excluded, mut warnings } = selection;
     warnings.extend(symlink_warnings.into_iter().chain(credentials::warning(&root, &selected)));
     let mut bundle = CodeBundle { excluded, warnings, ..build_bundle(root, entries, generated)? };
     let omits_tracked = bundle.excluded.iter().any(|exclusion| exclusion.tracked);
     let finish_query =
-        |query: Revision| query.finish(&bundle.manifest, omits_tracked, REVISION_TIMEOUT);
+        |query: RevisionQuery| query.finish(&bundle.manifest, omits_tracked, REVISION_TIMEOUT);
     bundle.code.revision = revision_query.and_then(finish_query).unwrap_or_default();
     Ok(bundle)
 }
@@ -109,7 +109,7 @@ pub(crate) fn build_bundle(
     Ok(CodeBundle {
         root,
         manifest,
-        list: manifest_bytes.into(),
+        manifest_bytes: manifest_bytes.into(),
         code,
         generated,
         excluded,
@@ -118,13 +118,13 @@ pub(crate) fn build_bundle(
 }
 
 /// The manifest entries for the selected files. Hashes the files, and updates the hash cache.
-fn entries(root: &Path, selected: &[SelectedEntry]) -> Result<Vec<Entry>, Error> {
-    let mut cache = HashCache::load(hash_cache::path_for(root));
+fn build_entries(root: &Path, selected: &[SelectedEntry]) -> Result<Vec<Entry>, Error> {
+    let mut cache = HashCache::load(hash_cache::cache_path_for(root));
     let mut entries = Vec::new();
     for SelectedEntry { path, metadata, .. } in selected {
         let absolute_path = root.join(path);
         let path_bytes = path.as_os_str().as_bytes();
-        let read_error = |error| unreadable(&absolute_path, &error);
+        let read_error = |error| unreadable_error(&absolute_path, &error);
         let kind = if metadata.is_dir() {
             Kind::Directory
         } else if metadata.is_symlink() {
@@ -133,7 +133,7 @@ fn entries(root: &Path, selected: &[SelectedEntry]) -> Result<Vec<Entry>, Error>
             )
         } else {
             let content = cache
-                .content(path_bytes, metadata, || hash_file(&absolute_path))
+                .get_or_hash(path_bytes, metadata, || hash_file(&absolute_path))
                 .map_err(read_error)?;
             Kind::File { content, executable: metadata.permissions().mode() & 0o111 != 0 }
         };
@@ -154,7 +154,7 @@ fn link_warnings(entries: &[Entry], selection: &Selection) -> Vec<String> {
                 .iter()
                 .any(|exclusion| !exclusion.partial && target.starts_with(&exclusion.path))
         };
-        target(path, link_text).is_none_or(is_excluded).then(|| {
+        resolve_link_target(path, link_text).is_none_or(is_excluded).then(|| {
             format!(
                 "code: {} links to {}, which is not uploaded",
                 path.display(),
@@ -166,7 +166,7 @@ fn link_warnings(entries: &[Entry], selection: &Selection) -> Vec<String> {
 }
 
 /// Enforces the limits on the number and total size of files, before any file is read.
-fn check(root: &Path, selected: &[SelectedEntry]) -> Result<(), Error> {
+fn check_limits(root: &Path, selected: &[SelectedEntry]) -> Result<(), Error> {
     let file_len =
         |entry: &SelectedEntry| if entry.metadata.is_file() { entry.metadata.len() } else { 0 };
     let bytes = selected.iter().map(file_len).fold(0, u64::saturating_add);
@@ -189,7 +189,7 @@ fn check(root: &Path, selected: &[SelectedEntry]) -> Result<(), Error> {
             format!("\n  {weight} files {}", path.display())
         }
     };
-    let largest: String = weights.iter().take(NAMED).map(line).collect();
+    let largest: String = weights.iter().take(LARGEST_PATHS_SHOWN).map(line).collect();
     let message = format!(
         "code: {} has {} files with {}; the limit is {CODE_FILES_MAX} files with {}. \
          The largest parts:{largest}",
@@ -204,7 +204,7 @@ fn check(root: &Path, selected: &[SelectedEntry]) -> Result<(), Error> {
 
 /// The target of a symlink, relative to the uploaded directory; `None` if it is absolute or outside
 /// of that directory.
-fn target(link_path: &Path, link_text: &Path) -> Option<PathBuf> {
+fn resolve_link_target(link_path: &Path, link_text: &Path) -> Option<PathBuf> {
     let mut target = link_path.parent()?.to_path_buf();
     for component in link_text.components() {
         match component {

@@ -4,7 +4,7 @@
 //! git tracks are uploaded; git's ignore files decide. `__pycache__` is uploaded only if git tracks
 //! it.
 
-use super::git::{Repository, Tracked};
+use super::git::{Repository, TrackedPaths};
 use super::ignore_file::{IgnoreFile, Rule, YARDIGNORE};
 use crate::error::Error;
 use schemars::JsonSchema;
@@ -15,10 +15,10 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 /// The exclusion reason for `.git` and `__pycache__`.
-pub(super) const ALWAYS: &str = "always excluded";
+pub(super) const ALWAYS_EXCLUDED: &str = "always excluded";
 /// The most entries of excluded directories that are searched for the target of an ineffective `!`
 /// line.
-const SEARCHED_MAX: usize = 2_000;
+const SEARCHED_ENTRIES_MAX: usize = 2_000;
 
 /// A file, directory or symlink that is uploaded.
 #[derive(Debug)]
@@ -27,7 +27,7 @@ pub(super) struct SelectedEntry {
     pub(super) path: PathBuf,
     pub(super) metadata: Metadata,
     /// Whether a `!` line of `.yardignore` names this entry without a wildcard.
-    pub(super) is_requested: bool,
+    pub(super) is_explicitly_included: bool,
 }
 
 /// A file or directory that is not uploaded.
@@ -54,11 +54,11 @@ pub(super) struct Selection {
 /// The rules that apply to the entries of one directory. Later files take precedence.
 #[derive(Clone, Default)]
 struct Scope {
-    yard: Vec<Rc<IgnoreFile>>,
-    git: Vec<Rc<IgnoreFile>>,
-    tracked: Rc<Tracked>,
+    yardignore_files: Vec<Rc<IgnoreFile>>,
+    gitignore_files: Vec<Rc<IgnoreFile>>,
+    tracked: Rc<TrackedPaths>,
     /// Why the directory itself is excluded, if it is.
-    inherited: Option<Exclusion>,
+    inherited_exclusion: Option<Exclusion>,
 }
 
 /// Why a path is excluded.
@@ -74,16 +74,16 @@ struct Exclusion {
 struct Walk<'a> {
     root: &'a Path,
     /// Whether the root is inside a git repository.
-    in_repository: bool,
+    is_in_repository: bool,
     selection: Selection,
     /// The work trees of repositories whose tracked files git could not list.
-    unlisted: Vec<PathBuf>,
+    unlisted_repositories: Vec<PathBuf>,
     /// The sources (`FILE:LINE`) of the `!` lines that need no warning, because they included an
     /// entry or already have one.
-    effective: BTreeSet<String>,
+    handled_includes: BTreeSet<String>,
     /// Excluded directories that a `!` line without a `/` might be meant for, each with the
     /// `.yardignore` files that apply to it.
-    to_search: VecDeque<(PathBuf, Vec<Rc<IgnoreFile>>)>,
+    directories_to_search: VecDeque<(PathBuf, Vec<Rc<IgnoreFile>>)>,
 }
 
 /// Selects the files to upload from the directory `root`, which must be a canonical path.
@@ -91,11 +91,11 @@ pub(super) fn select(root: &Path) -> Result<Selection, Error> {
     let work_tree = root.ancestors().find(|ancestor| ancestor.join(".git").exists());
     let mut walk = Walk {
         root,
-        in_repository: work_tree.is_some(),
+        is_in_repository: work_tree.is_some(),
         selection: Selection::default(),
-        unlisted: Vec::new(),
-        effective: BTreeSet::new(),
-        to_search: VecDeque::new(),
+        unlisted_repositories: Vec::new(),
+        handled_includes: BTreeSet::new(),
+        directories_to_search: VecDeque::new(),
     };
     let mut scope = Scope::default();
     match work_tree {
@@ -103,54 +103,65 @@ pub(super) fn select(root: &Path) -> Result<Selection, Error> {
             walk.enter_repository(work_tree, root, &mut scope)?;
             let ancestors: Vec<&Path> = root.ancestors().skip(1).collect();
             for directory in ancestors.into_iter().rev() {
-                walk.load(&directory.join(YARDIGNORE), directory, &mut scope.yard)?;
+                walk.load_ignore_file(
+                    &directory.join(YARDIGNORE),
+                    directory,
+                    &mut scope.yardignore_files,
+                )?;
                 if directory.starts_with(work_tree) {
-                    walk.load(&directory.join(".gitignore"), directory, &mut scope.git)?;
+                    walk.load_ignore_file(
+                        &directory.join(".gitignore"),
+                        directory,
+                        &mut scope.gitignore_files,
+                    )?;
                 }
             }
         }
         None => {
             if let Some(global_excludes) = ignore::gitignore::gitconfig_excludes_path() {
-                walk.load(&global_excludes, root, &mut scope.git)?;
+                walk.load_ignore_file(&global_excludes, root, &mut scope.gitignore_files)?;
             }
         }
     }
-    walk.directory(root, scope)?;
-    walk.warn_of_unlisted();
+    walk.visit_directory(root, scope)?;
+    walk.warn_of_unlisted_repositories();
     walk.warn_of_ineffective_includes();
     Ok(walk.selection)
 }
 
-pub(super) fn unreadable(path: &Path, error: &dyn std::error::Error) -> Error {
+pub(super) fn unreadable_error(path: &Path, error: &dyn std::error::Error) -> Error {
     let message = format!("code: cannot read {}: {error}", path.display());
     Error::invalid(message, format!("make it readable, or exclude it in {YARDIGNORE}"))
 }
 
 impl Scope {
-    fn yard_rule(&self, path: &Path, is_dir: bool) -> Option<Rule> {
-        let is_inside_excluded = self.inherited.is_some();
-        self.yard.iter().rev().find_map(|file| file.rule(path, is_dir, is_inside_excluded))
+    fn yardignore_rule(&self, path: &Path, is_dir: bool) -> Option<Rule> {
+        let is_inside_excluded = self.inherited_exclusion.is_some();
+        self.yardignore_files
+            .iter()
+            .rev()
+            .find_map(|file| file.matching_rule(path, is_dir, is_inside_excluded))
     }
 
     /// Why a path is excluded, given the `.yardignore` rule that matches it; `None` if it is
     /// uploaded.
     fn exclusion(&self, path: &Path, is_dir: bool, rule: Option<&Rule>) -> Option<Exclusion> {
         let unless_tracked = |reason: String| Exclusion { reason, overrides_git: false };
-        let inherited = self.inherited.as_ref();
+        let inherited = self.inherited_exclusion.as_ref();
         let exclusion = match rule {
             _ if path.ends_with("__pycache__") => {
-                inherited.cloned().or(Some(unless_tracked(ALWAYS.into())))
+                inherited.cloned().or(Some(unless_tracked(ALWAYS_EXCLUDED.into())))
             }
-            Some(Rule { includes: true, .. }) => None,
+            Some(Rule { is_include: true, .. }) => None,
             Some(rule) => Some(Exclusion { reason: rule.source.clone(), overrides_git: true }),
             None => inherited.cloned().or_else(|| {
                 let is_inside_excluded = false;
                 let rule = self
-                    .git
+                    .gitignore_files
                     .iter()
                     .rev()
-                    .find_map(|file| file.rule(path, is_dir, is_inside_excluded))?;
-                (!rule.includes).then(|| unless_tracked(rule.source))
+                    .find_map(|file| file.matching_rule(path, is_dir, is_inside_excluded))?;
+                (!rule.is_include).then(|| unless_tracked(rule.source))
             }),
         };
         exclusion.filter(|exclusion| exclusion.overrides_git || !self.tracked.contains(path))
@@ -160,7 +171,7 @@ impl Scope {
 impl Walk<'_> {
     /// The path as messages show it: relative to the root if it is below the root or is an ignore
     /// file of an ancestor, and absolute otherwise.
-    fn name(&self, path: &Path) -> String {
+    fn display_path(&self, path: &Path) -> String {
         let mut ancestors = self.root.ancestors().enumerate();
         let is_ignore_file = path.ends_with(".gitignore") || path.ends_with(YARDIGNORE);
         let relative = ancestors.find_map(|(levels_up, ancestor)| {
@@ -173,13 +184,13 @@ impl Walk<'_> {
     }
 
     /// Reads the ignore file at `path`, if it exists, and appends it to `files`.
-    fn load(
+    fn load_ignore_file(
         &mut self,
         path: &Path,
         base: &Path,
         files: &mut Vec<Rc<IgnoreFile>>,
     ) -> Result<(), Error> {
-        if let Some(mut file) = IgnoreFile::read(path, base, &self.name(path))? {
+        if let Some(mut file) = IgnoreFile::read(path, base, &self.display_path(path))? {
             // The global excludes file is loaded again for each repository, so drop repeated
             // warnings.
             file.warnings.retain(|warning| !self.selection.warnings.contains(warning));
@@ -198,57 +209,68 @@ impl Walk<'_> {
     ) -> Result<(), Error> {
         let Repository { tracked, exclude_files } = Repository::read(work_tree, directory);
         if tracked.is_none() {
-            self.unlisted.push(work_tree.to_path_buf());
+            self.unlisted_repositories.push(work_tree.to_path_buf());
         }
         scope.tracked = Rc::new(tracked.unwrap_or_default());
         // The ignore rules of a repository do not apply inside its submodules.
-        if self.in_repository {
-            scope.git.clear();
+        if self.is_in_repository {
+            scope.gitignore_files.clear();
         }
-        exclude_files.iter().try_for_each(|path| self.load(path, work_tree, &mut scope.git))
+        exclude_files
+            .iter()
+            .try_for_each(|path| self.load_ignore_file(path, work_tree, &mut scope.gitignore_files))
     }
 
-    fn directory(&mut self, directory: &Path, mut scope: Scope) -> Result<(), Error> {
+    fn visit_directory(&mut self, directory: &Path, mut scope: Scope) -> Result<(), Error> {
         let entries = std::fs::read_dir(directory).and_then(Iterator::collect);
-        let mut entries: Vec<DirEntry> = entries.map_err(|error| unreadable(directory, &error))?;
+        let mut entries: Vec<DirEntry> =
+            entries.map_err(|error| unreadable_error(directory, &error))?;
         entries.sort_by_cached_key(DirEntry::file_name);
         let names = [".git", ".gitignore", YARDIGNORE];
         let [has_git, has_gitignore, has_yardignore] =
             names.map(|name| entries.iter().any(|entry| entry.file_name() == name));
-        if has_git && directory != self.root && scope.inherited.is_none() {
+        if has_git && directory != self.root && scope.inherited_exclusion.is_none() {
             self.enter_repository(directory, directory, &mut scope)?;
         }
-        if has_gitignore && scope.inherited.is_none() {
-            self.load(&directory.join(".gitignore"), directory, &mut scope.git)?;
+        if has_gitignore && scope.inherited_exclusion.is_none() {
+            self.load_ignore_file(
+                &directory.join(".gitignore"),
+                directory,
+                &mut scope.gitignore_files,
+            )?;
         }
         if has_yardignore {
-            self.load(&directory.join(YARDIGNORE), directory, &mut scope.yard)?;
+            self.load_ignore_file(
+                &directory.join(YARDIGNORE),
+                directory,
+                &mut scope.yardignore_files,
+            )?;
         }
-        entries.iter().try_for_each(|entry| self.entry(entry, &scope))
+        entries.iter().try_for_each(|entry| self.visit_entry(entry, &scope))
     }
 
-    fn entry(&mut self, entry: &DirEntry, scope: &Scope) -> Result<(), Error> {
+    fn visit_entry(&mut self, entry: &DirEntry, scope: &Scope) -> Result<(), Error> {
         let path = entry.path();
-        let kind = entry.file_type().map_err(|error| unreadable(&path, &error))?;
+        let kind = entry.file_type().map_err(|error| unreadable_error(&path, &error))?;
         let is_dir = kind.is_dir();
-        let rule = scope.yard_rule(&path, is_dir);
+        let rule = scope.yardignore_rule(&path, is_dir);
         let exclusion = scope.exclusion(&path, is_dir, rule.as_ref());
         let is_special = !is_dir && !kind.is_file() && !kind.is_symlink();
         if entry.file_name() == ".git" || is_special && exclusion.is_none() {
-            let reason = if is_special { "not a regular file" } else { ALWAYS };
-            let path = self.shown(&path, is_dir);
+            let reason = if is_special { "not a regular file" } else { ALWAYS_EXCLUDED };
+            let path = self.display_path_with_slash(&path, is_dir);
             let excluded = Excluded { path, reason: reason.into(), ..Excluded::default() };
-            self.selection.excluded.extend(scope.inherited.is_none().then_some(excluded));
+            self.selection.excluded.extend(scope.inherited_exclusion.is_none().then_some(excluded));
             return Ok(());
         }
         if let Some(exclusion) = exclusion {
-            return self.excluded(entry, is_dir, exclusion, scope);
+            return self.visit_excluded_entry(entry, is_dir, exclusion, scope);
         }
         let is_explicitly_included = rule.as_ref().is_some_and(|rule| rule.is_literal);
-        self.add(entry, is_explicitly_included)?;
-        self.effective.extend(rule.map(|rule| rule.source));
+        self.select_entry(entry, is_explicitly_included)?;
+        self.handled_includes.extend(rule.map(|rule| rule.source));
         if is_dir {
-            self.directory(&path, Scope { inherited: None, ..scope.clone() })
+            self.visit_directory(&path, Scope { inherited_exclusion: None, ..scope.clone() })
         } else {
             Ok(())
         }
@@ -256,7 +278,7 @@ impl Walk<'_> {
 
     /// Records an excluded entry. If it is a directory, still selects the files in it that git
     /// tracks or that `.yardignore` includes.
-    fn excluded(
+    fn visit_excluded_entry(
         &mut self,
         entry: &DirEntry,
         is_dir: bool,
@@ -265,34 +287,41 @@ impl Walk<'_> {
     ) -> Result<(), Error> {
         let path = entry.path();
         let has_tracked_files =
-            scope.tracked.contains(&path) || is_dir && scope.tracked.any_below(&path);
+            scope.tracked.contains(&path) || is_dir && scope.tracked.has_any_below(&path);
         let selected_start = self.selection.selected.len();
         let excluded_start = self.selection.excluded.len();
-        let is_always_excluded = exclusion.reason == ALWAYS;
+        let is_always_excluded = exclusion.reason == ALWAYS_EXCLUDED;
         let may_include =
             |file: &Rc<IgnoreFile>| !is_always_excluded && file.may_include_below(&path);
         if is_dir
-            && (has_tracked_files && !exclusion.overrides_git || scope.yard.iter().any(may_include))
+            && (has_tracked_files && !exclusion.overrides_git
+                || scope.yardignore_files.iter().any(may_include))
         {
-            self.directory(&path, Scope { inherited: Some(exclusion.clone()), ..scope.clone() })?;
+            self.visit_directory(
+                &path,
+                Scope { inherited_exclusion: Some(exclusion.clone()), ..scope.clone() },
+            )?;
         }
         let is_partial = self.selection.selected.len() > selected_start;
         if is_partial {
             let is_explicitly_included = false;
-            self.add(entry, is_explicitly_included)?;
+            self.select_entry(entry, is_explicitly_included)?;
         }
         let overrides_tracked = has_tracked_files && exclusion.overrides_git;
         // The record of an excluded ancestor covers this entry, unless only this entry's exclusion
         // overrides git.
         let is_covered = |outer: &Exclusion| outer.overrides_git || !overrides_tracked;
-        if scope.inherited.as_ref().is_some_and(is_covered) {
+        if scope.inherited_exclusion.as_ref().is_some_and(is_covered) {
             return Ok(());
         }
-        if is_dir && !is_always_excluded && scope.yard.iter().any(|file| file.includes_by_name()) {
-            self.to_search.push_back((path.clone(), scope.yard.clone()));
+        if is_dir
+            && !is_always_excluded
+            && scope.yardignore_files.iter().any(|file| file.has_includes_by_name())
+        {
+            self.directories_to_search.push_back((path.clone(), scope.yardignore_files.clone()));
         }
-        if !is_partial || !self.is_accounted_for(selected_start, excluded_start) {
-            let path = self.shown(&path, is_dir);
+        if !is_partial || !self.are_all_entries_recorded(selected_start, excluded_start) {
+            let path = self.display_path_with_slash(&path, is_dir);
             let excluded = Excluded {
                 path,
                 reason: exclusion.reason,
@@ -308,7 +337,7 @@ impl Walk<'_> {
     /// excluded, so that the directory needs no record of its own. `selected[selected_start..]` is
     /// the directory with its uploaded contents, and `excluded[excluded_start..]` has the
     /// exclusions inside it.
-    fn is_accounted_for(&self, selected_start: usize, excluded_start: usize) -> bool {
+    fn are_all_entries_recorded(&self, selected_start: usize, excluded_start: usize) -> bool {
         let selected = &self.selection.selected[selected_start..];
         let excluded =
             self.selection.excluded[excluded_start..].iter().filter(|excluded| !excluded.partial);
@@ -322,30 +351,30 @@ impl Walk<'_> {
         directories.map(count_children).sum::<usize>() < recorded_count
     }
 
-    fn add(&mut self, entry: &DirEntry, is_explicitly_included: bool) -> Result<(), Error> {
+    fn select_entry(
+        &mut self,
+        entry: &DirEntry,
+        is_explicitly_included: bool,
+    ) -> Result<(), Error> {
         let path = entry.path();
-        let metadata = entry.metadata().map_err(|error| unreadable(&path, &error))?;
+        let metadata = entry.metadata().map_err(|error| unreadable_error(&path, &error))?;
         let path = path.strip_prefix(self.root).unwrap_or(&path).to_path_buf();
-        self.selection.selected.push(SelectedEntry {
-            path,
-            metadata,
-            is_requested: is_explicitly_included,
-        });
+        self.selection.selected.push(SelectedEntry { path, metadata, is_explicitly_included });
         Ok(())
     }
 
     /// The displayed path, with a trailing `/` for a directory.
-    fn shown(&self, path: &Path, is_dir: bool) -> String {
-        format!("{}{}", self.name(path), if is_dir { "/" } else { "" })
+    fn display_path_with_slash(&self, path: &Path, is_dir: bool) -> String {
+        format!("{}{}", self.display_path(path), if is_dir { "/" } else { "" })
     }
 
     /// Warns if git could not list a repository's tracked files, and git's rules have excluded
     /// files that might be tracked.
-    fn warn_of_unlisted(&mut self) {
+    fn warn_of_unlisted_repositories(&mut self) {
         let is_excluded_by_git = |excluded: &Excluded| {
-            excluded.reason != ALWAYS && !excluded.reason.contains(YARDIGNORE)
+            excluded.reason != ALWAYS_EXCLUDED && !excluded.reason.contains(YARDIGNORE)
         };
-        let Some(work_tree) = self.unlisted.first() else { return };
+        let Some(work_tree) = self.unlisted_repositories.first() else { return };
         if self.selection.excluded.iter().any(is_excluded_by_git) {
             self.selection.warnings.push(format!(
                 "code: cannot list the files that git tracks in {}, so tracked files that match \
@@ -357,8 +386,8 @@ impl Walk<'_> {
 
     /// Warns about `!NAME` lines that match only inside excluded directories.
     fn warn_of_ineffective_includes(&mut self) {
-        let mut remaining_entries = SEARCHED_MAX;
-        while let Some((directory, files)) = self.to_search.pop_front() {
+        let mut remaining_entries = SEARCHED_ENTRIES_MAX;
+        while let Some((directory, files)) = self.directories_to_search.pop_front() {
             let entries = std::fs::read_dir(&directory).into_iter().flatten().flatten();
             for entry in entries.take(remaining_entries) {
                 remaining_entries -= 1;
@@ -369,17 +398,17 @@ impl Walk<'_> {
                 let rule = files
                     .iter()
                     .rev()
-                    .find_map(|file| file.rule(&path, is_dir, is_inside_excluded));
-                match rule.filter(|rule| rule.includes) {
-                    Some(Rule { source, .. }) if !self.effective.contains(&source) => {
-                        let name = self.name(&path);
+                    .find_map(|file| file.matching_rule(&path, is_dir, is_inside_excluded));
+                match rule.filter(|rule| rule.is_include) {
+                    Some(Rule { source, .. }) if !self.handled_includes.contains(&source) => {
+                        let name = self.display_path(&path);
                         self.selection.warnings.push(format!(
                             "{source}: the line does not include {name}, because its directory \
                              is excluded\n  fix: write the path, as in !{name}"
                         ));
-                        self.effective.insert(source);
+                        self.handled_includes.insert(source);
                     }
-                    _ if is_dir => self.to_search.push_back((path, files.clone())),
+                    _ if is_dir => self.directories_to_search.push_back((path, files.clone())),
                     _ => {}
                 }
             }

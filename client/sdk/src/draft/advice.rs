@@ -6,27 +6,28 @@ use yard_common::spec::interpreter::{self, Interpreter};
 use yard_common::spec::run::Command;
 
 /// Shell syntax that reads a script's arguments.
-const ARGUMENTS: [&str; 8] = ["$@", "${@", "$*", "${*", "$#", "getopts", "BASH_ARGV", "$argv"];
+const ARGUMENT_REFERENCES: [&str; 8] =
+    ["$@", "${@", "$*", "${*", "$#", "getopts", "BASH_ARGV", "$argv"];
 
 /// The warnings about a job's command.
 ///
 /// # Errors
 /// If the job's `command` has several lines and would ignore the job's arguments. For a script
 /// file, that is only a warning.
-pub(super) fn advice(spec: &JobSpec, is_script: bool) -> Result<Vec<String>, Error> {
+pub(super) fn command_warnings(spec: &JobSpec, is_script: bool) -> Result<Vec<String>, Error> {
     let mut warnings = Vec::new();
     match &spec.command {
         Some(Command::Exec(words)) => {
             let words = words.iter().chain(&spec.args).map(|word| word.as_str());
-            warnings.extend(not_replaced(&words.collect::<Vec<_>>()));
+            warnings.extend(unexpanded_placeholder_warning(&words.collect::<Vec<_>>()));
         }
         Some(Command::Shell(text)) => {
             let interpreter = interpreter_of(spec);
             let are_arguments_ignored =
-                !spec.args.is_empty() && drops_arguments(interpreter, text.as_str());
+                !spec.args.is_empty() && ignores_arguments(interpreter, text.as_str());
             if are_arguments_ignored {
                 if !is_script {
-                    return Err(dropped(spec, text.as_str()));
+                    return Err(ignored_arguments_error(spec, text.as_str()));
                 }
                 warnings.push(
                     "the script does not use its arguments; a shell script receives them in \
@@ -34,7 +35,7 @@ pub(super) fn advice(spec: &JobSpec, is_script: bool) -> Result<Vec<String>, Err
                         .into(),
                 );
             }
-            if is_script && looks_beside_itself(interpreter, text.as_str()) {
+            if is_script && uses_own_directory(interpreter, text.as_str()) {
                 warnings.push(
                     "the script refers to files relative to its own location, but the job \
                      runs a copy of it: use paths relative to the working directory, or run \
@@ -55,7 +56,7 @@ fn interpreter_of(spec: &JobSpec) -> Option<&'static Interpreter> {
 
 /// A warning if `${YARD_...}` occurs in inline code that no local shell runs. Placeholders are not
 /// replaced in inline code, so only a shell would expand them, from its environment.
-fn not_replaced(words: &[&str]) -> Option<String> {
+fn unexpanded_placeholder_warning(words: &[&str]) -> Option<String> {
     let code_arguments = interpreter::code(words);
     let mut with_placeholder =
         code_arguments.iter().filter(|code| words[code.at].contains("${YARD_"));
@@ -82,19 +83,19 @@ fn not_replaced(words: &[&str]) -> Option<String> {
 
 /// Whether `text` is a shell script of several lines, none of which reads the arguments. A single
 /// line is fine, because the arguments are appended to it.
-fn drops_arguments(interpreter: Option<&Interpreter>, text: &str) -> bool {
+fn ignores_arguments(interpreter: Option<&Interpreter>, text: &str) -> bool {
     let is_shell = interpreter.is_some_and(Interpreter::is_shell);
     let is_positional_parameter = |(dollar_index, _): (usize, &str)| {
         let rest = text[dollar_index + 1..].trim_start_matches('{');
         rest.starts_with(|letter: char| ('1'..='9').contains(&letter))
     };
-    let reads_arguments = ARGUMENTS.iter().any(|name| text.contains(name))
+    let reads_arguments = ARGUMENT_REFERENCES.iter().any(|name| text.contains(name))
         || text.match_indices('$').any(is_positional_parameter)
         || text.split_whitespace().any(|word| word.trim_end_matches(';') == "shift");
     is_shell && text.trim().contains('\n') && !reads_arguments
 }
 
-fn dropped(spec: &JobSpec, text: &str) -> Error {
+fn ignored_arguments_error(spec: &JobSpec, text: &str) -> Error {
     let arguments: Vec<&str> = spec.args.iter().map(|word| word.as_str()).collect();
     let last_line = text.trim().lines().last().unwrap_or_default().trim();
     let message = format!(
@@ -105,7 +106,7 @@ fn dropped(spec: &JobSpec, text: &str) -> Error {
 }
 
 /// Whether a script determines its own directory, presumably to open files there.
-fn looks_beside_itself(interpreter: Option<&Interpreter>, text: &str) -> bool {
+fn uses_own_directory(interpreter: Option<&Interpreter>, text: &str) -> bool {
     let Some(interpreter) = interpreter else { return false };
     let lines = text.lines().filter(|line| !line.trim_start().starts_with('#'));
     let mut lines = lines.map(|line| line.replace("${", "$").replace(['"', '}'], ""));
@@ -130,16 +131,16 @@ mod tests {
 
     fn warnings_as_job_file(yaml: &str) -> Result<Vec<String>, Error> {
         let is_script = false;
-        advice(&JobSpec::from_yaml(yaml).unwrap(), is_script)
+        command_warnings(&JobSpec::from_yaml(yaml).unwrap(), is_script)
     }
 
     fn warnings_as_script(yaml: &str) -> Result<Vec<String>, Error> {
         let is_script = true;
-        advice(&JobSpec::from_yaml(yaml).unwrap(), is_script)
+        command_warnings(&JobSpec::from_yaml(yaml).unwrap(), is_script)
     }
 
     #[test]
-    fn arguments_that_no_line_takes_are_refused_with_what_to_write() {
+    fn ignored_arguments_are_reported_with_a_fix() {
         let two_lines = "command: |\n  cd src\n  python3 train.py\nargs: [--lr, '0.1']";
         let error = warnings_as_job_file(two_lines).unwrap_err();
         assert!(error.message.ends_with("--lr 0.1"), "{}", error.message);
@@ -156,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn placeholders_in_programs_are_told_where_no_shell_reads_them() {
+    fn placeholders_in_inline_code_warn_unless_a_local_shell_expands_them() {
         let warnings_for =
             |command: &str| warnings_as_job_file(&format!("command: {command}")).unwrap();
         assert_eq!(warnings_for("[bash, -c, 'echo ${YARD_RANK}']"), [""; 0]);
@@ -168,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn a_script_that_asks_where_it_lies_is_told_of_its_copy() {
+    fn script_that_uses_its_own_directory_gets_a_warning() {
         for (text, warning_count) in [
             ("cd \"$(dirname \"$0\")\"", 1),
             ("D=${BASH_SOURCE[0]%/*}", 1),

@@ -6,16 +6,21 @@ use crate::input;
 use std::path::{Path, PathBuf};
 
 /// The directory of the attached files within the upload.
-const DIRECTORY: &str = ".yard-attached";
+const ATTACHMENT_DIRECTORY: &str = ".yard-attached";
 /// The size limit of one attached file, which is held in memory.
-const BYTES_MAX: usize = 512 << 20;
+const ATTACHMENT_BYTES_MAX: usize = 512 << 20;
 
 impl UncheckedJob {
     /// Reads the files and adds them to the job's upload.
     pub(super) fn attach(mut self, files: &[PathBuf]) -> Result<UncheckedJob, Error> {
         for file in files {
-            let path = Path::new(DIRECTORY).join(file.file_name().unwrap_or_default());
-            if self.grouped.files.insert(path, input::read(file, BYTES_MAX)?).is_some() {
+            let path = Path::new(ATTACHMENT_DIRECTORY).join(file.file_name().unwrap_or_default());
+            if self
+                .extra_files
+                .files
+                .insert(path, input::read(file, ATTACHMENT_BYTES_MAX)?)
+                .is_some()
+            {
                 let message = format!("--attach: {} has the name of another file", file.display());
                 return Err(Error::invalid(message, "rename one"));
             }

@@ -33,7 +33,7 @@ pub(super) fn apply_flags(draft: &mut Draft, flags: &JobFields) -> Result<(), Er
         draft.set("hold", "true", "--hold");
     }
     for assignment in &flags.env {
-        let (name, value) = split(assignment, "--env")?;
+        let (name, value) = split_assignment(assignment, "--env")?;
         draft.set(&format!("env.{name}"), value, "--env");
     }
     flags.outputs.iter().for_each(|output| draft.add_output(output, "--outputs"));
@@ -42,7 +42,10 @@ pub(super) fn apply_flags(draft: &mut Draft, flags: &JobFields) -> Result<(), Er
 }
 
 /// Splits the `NAME=VALUE` argument of `flag` into the name and the value.
-pub(super) fn split<'a>(assignment: &'a str, flag: &str) -> Result<(&'a str, &'a str), Error> {
+pub(super) fn split_assignment<'a>(
+    assignment: &'a str,
+    flag: &str,
+) -> Result<(&'a str, &'a str), Error> {
     let fix = format!("write {flag} NAME=VALUE");
     let missing_equals_sign =
         || Error::invalid(format!("invalid {flag} {assignment:?}: missing ="), fix);

@@ -4,13 +4,13 @@ use yard_common::spec::run::InheritEnv;
 use yard_common::spec::text::{EnvName, EnvPattern, Text};
 
 /// Variables that describe the submitter's login session, and are meaningless on a node.
-const OF_SESSION: [&str; 14] = [
+const SESSION_VARIABLES: [&str; 14] = [
     "PATH", "HOME", "USER", "LOGNAME", "SHELL", "PWD", "OLDPWD", "SHLVL", "_", "TERM", "TMPDIR",
     "HOSTNAME", "DISPLAY", "MAIL",
 ];
 /// Variables that a launcher or scheduler sets for each rank. If one job submits another, the new
 /// job must get its own values.
-const OF_RANK: [&str; 11] = [
+const RANK_VARIABLES: [&str; 11] = [
     "RANK",
     "LOCAL_RANK",
     "WORLD_SIZE",
@@ -24,7 +24,7 @@ const OF_RANK: [&str; 11] = [
     "TMP",
 ];
 /// Prefixes of further session and rank variables.
-const BELOW: [&str; 10] = [
+const SESSION_AND_RANK_PREFIXES: [&str; 10] = [
     "SSH_",
     "XDG_",
     "DBUS_",
@@ -37,27 +37,27 @@ const BELOW: [&str; 10] = [
     "AZ_BATCHAI_",
 ];
 /// The suffix of the variables that select a process's GPUs, such as `CUDA_VISIBLE_DEVICES`.
-const VISIBLE_GPUS: &str = "_VISIBLE_DEVICES";
+const VISIBLE_GPUS_SUFFIX: &str = "_VISIBLE_DEVICES";
 /// Substrings that suggest that a variable holds a secret. Such variables are inherited only by
 /// their full names, because anyone who can see a job can read its variables.
-const SECRET: [&str; 9] =
+const SECRET_NAME_PARTS: [&str; 9] =
     ["TOKEN", "SECRET", "PASS", "PWD", "CREDENTIAL", "KEY", "AUTH", "_PAT", "COOKIE"];
 /// The maximum number of names that the warning lists.
-const NAMED: usize = 5;
+const WARNING_NAMES_MAX: usize = 5;
 
 /// The variables that a job inherits, and a warning about those omitted as possible secrets.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Inherited {
+pub(super) struct InheritedVariables {
     pub(super) variables: Vec<(String, String)>,
     pub(super) warning: Option<String>,
 }
 
 /// Selects the shell variables that `inherit_env` requests. A variable that is listed by its full
 /// name is always selected.
-pub(super) fn inherited(
+pub(super) fn select_variables(
     inherit_env: &InheritEnv,
     shell_variables: &[(String, String)],
-) -> Inherited {
+) -> InheritedVariables {
     let patterns: Vec<&str> = match inherit_env {
         InheritEnv::Names(names) => names.iter().map(EnvPattern::as_str).collect(),
         InheritEnv::All => vec!["*"],
@@ -65,19 +65,19 @@ pub(super) fn inherited(
     let mut variables = Vec::new();
     let mut secrets = Vec::new();
     for variable @ (name, value) in shell_variables {
-        let is_matched = patterns.iter().any(|pattern| matches(pattern, name));
+        let is_matched = patterns.iter().any(|pattern| matches_pattern(pattern, name));
         if patterns.contains(&name.as_str()) {
             variables.push(variable.clone());
-        } else if is_matched && is_of_job(name, value) {
+        } else if is_matched && is_inheritable(name, value) {
             let list = if may_be_secret(name, value) { &mut secrets } else { &mut variables };
             list.push(variable.clone());
         }
     }
-    Inherited { variables, warning: warning(&secrets) }
+    InheritedVariables { variables, warning: omitted_secrets_warning(&secrets) }
 }
 
 /// Whether a name matches a pattern, in which `*` stands for any characters.
-fn matches(pattern: &str, name: &str) -> bool {
+fn matches_pattern(pattern: &str, name: &str) -> bool {
     let Some((prefix, rest)) = pattern.split_once('*') else { return pattern == name };
     let (middle, suffix) = rest.rsplit_once('*').unwrap_or(("", rest));
     let inner = name.strip_prefix(prefix).and_then(|name| name.strip_suffix(suffix));
@@ -90,13 +90,13 @@ fn matches(pattern: &str, name: &str) -> bool {
 
 /// Whether `all` and patterns may select a variable. They never select session and rank variables,
 /// nor invalid names, such as those of shell functions and those that begin with `YARD_`.
-fn is_of_job(name: &str, value: &str) -> bool {
-    let is_excluded = OF_SESSION.contains(&name)
-        || OF_RANK.contains(&name)
-        || BELOW.iter().any(|prefix| name.starts_with(prefix))
-        || name.ends_with(VISIBLE_GPUS)
+fn is_inheritable(name: &str, value: &str) -> bool {
+    let is_excluded = SESSION_VARIABLES.contains(&name)
+        || RANK_VARIABLES.contains(&name)
+        || SESSION_AND_RANK_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+        || name.ends_with(VISIBLE_GPUS_SUFFIX)
         // Active virtual environments are sent separately, even without `inherit_env`.
-        || crate::submit_context::ENVIRONMENTS.contains(&name);
+        || crate::submit_context::VIRTUAL_ENV_VARIABLES.contains(&name);
     !is_excluded && name.parse::<EnvName>().is_ok() && value.parse::<Text>().is_ok()
 }
 
@@ -108,16 +108,17 @@ fn may_be_secret(name: &str, value: &str) -> bool {
         authority.contains('@')
     });
     // `_PAT` (personal access token) counts only as a suffix, to exclude `_PATH` and `_PATTERN`.
-    let has_secret_name = SECRET.iter().any(|part| match *part {
+    let has_secret_name = SECRET_NAME_PARTS.iter().any(|part| match *part {
         "_PAT" => name.ends_with(part),
         part => name.contains(part),
     });
     has_secret_name || has_url_credentials
 }
 
-fn warning(secrets: &[(String, String)]) -> Option<String> {
-    let names: Vec<&str> = secrets.iter().take(NAMED).map(|(name, _)| name.as_str()).collect();
-    let suffix = match secrets.len().saturating_sub(NAMED) {
+fn omitted_secrets_warning(secrets: &[(String, String)]) -> Option<String> {
+    let names: Vec<&str> =
+        secrets.iter().take(WARNING_NAMES_MAX).map(|(name, _)| name.as_str()).collect();
+    let suffix = match secrets.len().saturating_sub(WARNING_NAMES_MAX) {
         0 => String::new(),
         unlisted_count => format!(" and {unlisted_count} more"),
     };
@@ -134,7 +135,7 @@ fn warning(secrets: &[(String, String)]) -> Option<String> {
 mod tests {
     use super::*;
 
-    fn shell() -> Vec<(String, String)> {
+    fn shell_variables() -> Vec<(String, String)> {
         let variables = [
             ("LANG", "de_DE.UTF-8"),
             ("LD_LIBRARY_PATH", "/opt/lib"),
@@ -155,33 +156,37 @@ mod tests {
         variables.map(|(name, value)| (name.to_string(), value.to_string())).to_vec()
     }
 
-    fn names(selection: &Inherited) -> String {
+    fn joined_names(selection: &InheritedVariables) -> String {
         let names: Vec<&str> = selection.variables.iter().map(|(name, _)| name.as_str()).collect();
         names.join(" ")
     }
 
     #[test]
-    fn all_is_what_means_something_elsewhere_and_is_no_secret() {
-        let selection = inherited(&InheritEnv::All, &shell());
-        assert_eq!(names(&selection), "LANG LD_LIBRARY_PATH HF_ENDPOINT");
+    fn all_omits_session_variables_rank_variables_and_secrets() {
+        let selection = select_variables(&InheritEnv::All, &shell_variables());
+        assert_eq!(joined_names(&selection), "LANG LD_LIBRARY_PATH HF_ENDPOINT");
         let warning = selection.warning.unwrap();
         let secrets = "HF_TOKEN, aws_secret_access_key, DB_PASS, DATABASE_URL, which";
         assert!(warning.contains(secrets), "{warning}");
     }
 
     #[test]
-    fn what_is_named_is_taken_whatever_it_is() {
+    fn variables_listed_by_full_name_are_always_inherited() {
         let full_names = ["HF_TOKEN", "PATH", "MISSING"].map(|name| name.parse().unwrap());
-        let selection = inherited(&InheritEnv::Names(full_names.to_vec()), &shell());
-        assert_eq!((names(&selection), selection.warning), ("PATH HF_TOKEN".to_string(), None));
+        let selection =
+            select_variables(&InheritEnv::Names(full_names.to_vec()), &shell_variables());
+        assert_eq!(
+            (joined_names(&selection), selection.warning),
+            ("PATH HF_TOKEN".to_string(), None)
+        );
     }
 
     #[test]
     fn patterns_select_variables_but_no_secrets() {
         let patterns =
             ["HF_*", "*_LIB*_PATH", "CUDA_*", "LAN*ANG"].map(|name| name.parse().unwrap());
-        let selection = inherited(&InheritEnv::Names(patterns.to_vec()), &shell());
-        assert_eq!(names(&selection), "LD_LIBRARY_PATH HF_ENDPOINT");
+        let selection = select_variables(&InheritEnv::Names(patterns.to_vec()), &shell_variables());
+        assert_eq!(joined_names(&selection), "LD_LIBRARY_PATH HF_ENDPOINT");
         assert!(selection.warning.unwrap().contains("left out HF_TOKEN, which"));
     }
 }

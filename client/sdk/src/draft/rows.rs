@@ -3,7 +3,7 @@
 //! The files are added to the job's code, and the job gets their directory as an input. So the rows
 //! do not count towards the size of the spec, and the cluster needs no new feature.
 
-use super::{HERE, UncheckedJob};
+use super::{SUBMIT_CONTEXT_ORIGIN, UncheckedJob};
 use crate::code::GeneratedFiles;
 use crate::error::Error;
 use serde_json::{Map, Value};
@@ -16,30 +16,30 @@ use yard_common::spec::{Draft, JobSpec};
 /// The directory of the row files, relative to the root of the code. As the value of a job's
 /// `code`, it means that only in-memory files are uploaded, and no local directory.
 pub const ROWS_DIRECTORY: &str = ".yard-rows";
-pub(super) const FLAG: &str = "--rows-per-task";
+pub(super) const ROWS_PER_TASK_FLAG: &str = "--rows-per-task";
 
 /// In-memory files that are added to a job's upload: one row file per task, and any attachments.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Grouped {
+pub(super) struct ExtraFiles {
     pub(super) files: GeneratedFiles,
     /// The number of row files, one per task; 0 if the rows are not grouped.
-    pub(super) tasks: usize,
+    pub(super) row_file_count: usize,
     /// A note for the user on where a task finds its rows.
     pub(super) note: Option<String>,
 }
 
 /// Replaces the rows of a draft with an array that has one task for every `rows_per_task` rows.
 /// Returns the row files.
-pub(super) fn group(draft: &mut Draft, rows_per_task: NonZeroUsize) -> Grouped {
+pub(super) fn group_rows(draft: &mut Draft, rows_per_task: NonZeroUsize) -> ExtraFiles {
     let rows = draft.take_rows();
     let task_count = rows.len().div_ceil(rows_per_task.get());
     if task_count == 0 {
-        return Grouped::default();
+        return ExtraFiles::default();
     }
     if !draft.has_path("array.indices") {
-        draft.set("array.indices", &format!("0-{}", task_count - 1), FLAG);
+        draft.set("array.indices", &format!("0-{}", task_count - 1), ROWS_PER_TASK_FLAG);
     }
-    draft.set_text("inputs.rows", ROWS_DIRECTORY, FLAG);
+    draft.set_text("inputs.rows", ROWS_DIRECTORY, ROWS_PER_TASK_FLAG);
     let is_single_line_value =
         |row: &Row| matches!(row.params(), [(_, value)] if !value.as_str().contains('\n'));
     let is_plain_text = rows.iter().all(is_single_line_value);
@@ -50,7 +50,7 @@ pub(super) fn group(draft: &mut Draft, rows_per_task: NonZeroUsize) -> Grouped {
             let (_, value) = &row.params()[0];
             value.to_string()
         } else {
-            object(row)
+            row_to_json(row)
         }
     };
     let row_file = |(task_index, task_rows): (usize, &[Row])| {
@@ -62,9 +62,9 @@ pub(super) fn group(draft: &mut Draft, rows_per_task: NonZeroUsize) -> Grouped {
          $YARD_INPUT_ROWS/$YARD_TASK_INDEX.{extension}, {line_format} per line",
         rows.len()
     );
-    Grouped {
+    ExtraFiles {
         files: rows.chunks(rows_per_task.get()).enumerate().map(row_file).collect(),
-        tasks: task_count,
+        row_file_count: task_count,
         note: Some(note),
     }
 }
@@ -72,27 +72,27 @@ pub(super) fn group(draft: &mut Draft, rows_per_task: NonZeroUsize) -> Grouped {
 impl UncheckedJob {
     /// Makes the row files the only code of a job that had no `code`. The job keeps the working
     /// directory that it would have without an upload.
-    pub(super) fn upload_rows_alone(&mut self) {
-        self.draft.set_text("code", ROWS_DIRECTORY, FLAG);
+    pub(super) fn use_row_files_as_code(&mut self) {
+        self.draft.set_text("code", ROWS_DIRECTORY, ROWS_PER_TASK_FLAG);
         if self.submit_dir.is_empty() {
             return;
         }
-        self.draft.set_text("workdir", &self.submit_dir, HERE);
+        self.draft.set_text("workdir", &self.submit_dir, SUBMIT_CONTEXT_ORIGIN);
         let image = self.draft.text("image").or(self.draft.text("image.ref"));
         if image.is_some_and(|image| image != HOST) && !self.draft.has_path("image.use_workdir") {
-            self.draft.set("image.use_workdir", "true", HERE);
+            self.draft.set("image.use_workdir", "true", SUBMIT_CONTEXT_ORIGIN);
         }
     }
 
     /// Fails if `--array` has an index for which `--rows-per-task` created no row file.
-    pub(super) fn check_groups(&self, spec: &JobSpec) -> Result<(), Error> {
+    pub(super) fn check_indices_have_rows(&self, spec: &JobSpec) -> Result<(), Error> {
         let last_range =
             spec.array.as_ref().and_then(|array| array.indices.as_ref()?.ranges().last());
-        let task_count = self.grouped.tasks;
+        let task_count = self.extra_files.row_file_count;
         if task_count > 0 && last_range.is_some_and(|range| range.end() as usize > task_count) {
             let message = format!(
                 "{} creates tasks 0 to {}, but the array has other indices",
-                FLAG,
+                ROWS_PER_TASK_FLAG,
                 task_count - 1
             );
             return Err(Error::invalid(message, "the indices count tasks, not rows"));
@@ -101,7 +101,7 @@ impl UncheckedJob {
     }
 }
 
-fn object(row: &Row) -> String {
+fn row_to_json(row: &Row) -> String {
     let fields = row.params().iter().map(|(name, value)| (name.to_string(), value.as_str().into()));
     Value::Object(fields.collect::<Map<_, _>>()).to_string()
 }

@@ -22,7 +22,7 @@ const INTERPRETERS: [(&str, &str); 12] = [
 
 /// File extensions, each with the interpreter for a script that has no shebang line. Scripts with
 /// other extensions run under bash.
-const EXTENSIONS: [(&str, &str); 10] = [
+const INTERPRETERS_BY_EXTENSION: [(&str, &str); 10] = [
     ("py", "python3"),
     ("pl", "perl"),
     ("rb", "ruby"),
@@ -35,7 +35,7 @@ const EXTENSIONS: [(&str, &str); 10] = [
     ("fish", "fish"),
 ];
 
-fn extension(name: Option<&str>) -> Option<&str> {
+fn file_extension(name: Option<&str>) -> Option<&str> {
     name.and_then(|name| name.rsplit_once('.')).map(|(_, extension)| extension)
 }
 
@@ -43,10 +43,14 @@ fn extension(name: Option<&str>) -> Option<&str> {
 /// directive in its first 100 lines.
 pub(super) fn is_script(name: Option<&str>, bytes: &[u8]) -> bool {
     let is_directive = |line: &[u8]| line.starts_with(b"#YARD") || line.starts_with(b"#SBATCH");
-    match extension(name) {
+    match file_extension(name) {
         Some("yaml" | "yml" | "json") => false,
         Some("sh" | "bash") => true,
-        Some(other) if EXTENSIONS.iter().any(|(known_extension, _)| *known_extension == other) => {
+        Some(other)
+            if INTERPRETERS_BY_EXTENSION
+                .iter()
+                .any(|(known_extension, _)| *known_extension == other) =>
+        {
             true
         }
         _ => {
@@ -57,11 +61,15 @@ pub(super) fn is_script(name: Option<&str>, bytes: &[u8]) -> bool {
 }
 
 /// Makes the whole script the job's command, and sets `shell` to the script's interpreter.
-pub(super) fn add_script(draft: &mut Draft, name: Option<&str>, bytes: &[u8]) -> Result<(), Error> {
+pub(super) fn set_script_as_command(
+    draft: &mut Draft,
+    name: Option<&str>,
+    bytes: &[u8],
+) -> Result<(), Error> {
     let text = String::from_utf8_lossy(bytes);
     let text = &*plain_text(&text);
     let shebang = text.lines().next().and_then(|first_line| first_line.strip_prefix("#!"));
-    let shebang = shebang.map_or_else(|| without_shebang(name), str::to_string);
+    let shebang = shebang.map_or_else(|| default_interpreter(name), str::to_string);
     // Drop `-` and `--`, which end the options: the `-c` or `-e` that is appended below would no
     // longer be read as an option.
     let is_not_end_of_options = |word: &&str| !matches!(*word, "-" | "--");
@@ -84,8 +92,10 @@ pub(super) fn add_script(draft: &mut Draft, name: Option<&str>, bytes: &[u8]) ->
 }
 
 /// The interpreter command for a script without a shebang line: by its extension, or else bash.
-fn without_shebang(name: Option<&str>) -> String {
-    let extension = extension(name);
-    let entry = EXTENSIONS.iter().find(|(known_extension, _)| Some(*known_extension) == extension);
+fn default_interpreter(name: Option<&str>) -> String {
+    let extension = file_extension(name);
+    let entry = INTERPRETERS_BY_EXTENSION
+        .iter()
+        .find(|(known_extension, _)| Some(*known_extension) == extension);
     entry.map_or("/bin/bash".into(), |(_, program)| format!("/usr/bin/env {program}"))
 }

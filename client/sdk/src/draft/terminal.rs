@@ -11,24 +11,26 @@ use yard_present::text::quoted;
 
 /// Shell code that writes `$1` to the file named `$0` in the job's scratch directory, and stores
 /// that file's path in `$f`. A debugger needs a file to list the source.
-const FROM_FILE: &str = "f=\"$YARD_JOB_TEMP/$0\"; printf %s \"$1\" > \"$f\" || exit 1; shift; ";
+const WRITE_SCRIPT_FILE: &str =
+    "f=\"$YARD_JOB_TEMP/$0\"; printf %s \"$1\" > \"$f\" || exit 1; shift; ";
 
 impl UncheckedJob {
     /// Makes the job run `keepalive_command`, which only keeps it running. The job's original
     /// command moves to [`super::PreparedJob::on_terminal`].
     pub fn hold_terminal(&mut self, keepalive_command: &[&str]) {
-        self.holder = Some(keepalive_command.iter().map(|word| (*word).to_string()).collect());
+        self.keepalive_command =
+            Some(keepalive_command.iter().map(|word| (*word).to_string()).collect());
     }
 
     /// Applies [`UncheckedJob::hold_terminal`] to a draft, and returns the job's original command.
     /// Without `--pty`, it changes nothing and returns an empty list.
-    pub(super) fn swap_command(
+    pub(super) fn swap_in_keepalive_command(
         &self,
         draft: &mut Draft,
         spec: &JobSpec,
     ) -> Result<Vec<String>, Error> {
-        let Some(keepalive_command) = &self.holder else { return Ok(Vec::new()) };
-        let original_command = words(spec)?;
+        let Some(keepalive_command) = &self.keepalive_command else { return Ok(Vec::new()) };
+        let original_command = exec_command(spec)?;
         draft.set_words(
             "command",
             &keepalive_command.iter().map(String::as_str).collect::<Vec<_>>(),
@@ -45,7 +47,7 @@ impl UncheckedJob {
 }
 
 /// The program and arguments that run the job's command as its first rank would.
-fn words(spec: &JobSpec) -> Result<Vec<String>, Error> {
+fn exec_command(spec: &JobSpec) -> Result<Vec<String>, Error> {
     let is_single_task = !spec.is_array();
     let has_launcher = !matches!(spec.launch, Launch::Plain | Launch::Custom);
     let Some(command) = spec.command.as_ref().filter(|_| is_single_task && !has_launcher) else {
@@ -56,10 +58,14 @@ fn words(spec: &JobSpec) -> Result<Vec<String>, Error> {
     Ok(match command {
         Command::Exec(words) => {
             let words: Vec<&str> = words.iter().map(|word| word.as_str()).chain(args).collect();
-            vec!["/bin/sh".into(), "-c".into(), format!("exec {}", with_variables(&words))]
+            vec![
+                "/bin/sh".into(),
+                "-c".into(),
+                format!("exec {}", quote_except_placeholders(&words)),
+            ]
         }
         Command::Shell(text) => {
-            let mut words = of_text(spec, &plain_text(text.as_str()));
+            let mut words = script_command(spec, &plain_text(text.as_str()));
             words.extend(args.map(String::from));
             words
         }
@@ -68,7 +74,7 @@ fn words(spec: &JobSpec) -> Result<Vec<String>, Error> {
 
 /// Quotes the words as a shell command line in which only placeholders are expanded. Inline code is
 /// quoted as a whole.
-fn with_variables(words: &[&str]) -> String {
+fn quote_except_placeholders(words: &[&str]) -> String {
     let code_arguments = interpreter::code(words);
     let quote_piece = |piece: Piece<'_>| match piece {
         Piece::Text(text) => quoted(text),
@@ -87,7 +93,7 @@ fn with_variables(words: &[&str]) -> String {
 
 /// The program and arguments that run the script `text`: from a file if its interpreter supports
 /// that, and otherwise inline.
-fn of_text(spec: &JobSpec, text: &str) -> Vec<String> {
+fn script_command(spec: &JobSpec, text: &str) -> Vec<String> {
     let shell: Vec<&str> = spec.shell.iter().map(|word| word.as_str()).collect();
     let is_shell = shell.iter().filter_map(|word| Interpreter::of(word)).any(Interpreter::is_shell);
     let shebang = text.lines().next().and_then(|line| line.strip_prefix("#!"));
@@ -102,8 +108,10 @@ fn of_text(spec: &JobSpec, text: &str) -> Vec<String> {
     // Python finds modules next to a script file, but not in the working directory, so add that.
     let python_path_prefix =
         if extension == "py" { "PYTHONPATH=\"${PYTHONPATH:+$PYTHONPATH:}$PWD\" " } else { "" };
-    let line =
-        format!("{FROM_FILE}{python_path_prefix}exec {} \"$f\" \"$@\"", file_runner.join(" "));
+    let line = format!(
+        "{WRITE_SCRIPT_FILE}{python_path_prefix}exec {} \"$f\" \"$@\"",
+        file_runner.join(" ")
+    );
     let file_name = format!("yard-script.{extension}").trim_end_matches('.').to_string();
     let text = if is_shell && !spec.args.is_empty() && !text.trim().contains('\n') {
         format!("{} \"$@\"", text.trim())
@@ -118,8 +126,8 @@ mod tests {
     use super::*;
 
     /// Runs the job's exec command locally, and returns its standard output.
-    fn output(yaml: &str) -> String {
-        let words = words(&JobSpec::from_yaml(yaml).unwrap()).unwrap();
+    fn run_locally(yaml: &str) -> String {
+        let words = exec_command(&JobSpec::from_yaml(yaml).unwrap()).unwrap();
         let scratch = tempfile::tempdir().unwrap();
         let mut command = std::process::Command::new(&words[0]);
         command.args(&words[1..]).env("YARD_JOB_TEMP", scratch.path()).env("YARD_RANK", "a  b");
@@ -130,12 +138,12 @@ mod tests {
     fn every_kind_of_command_runs_with_its_arguments() {
         let argument_list =
             "command: [printf, '%s|', 'r${YARD_RANK}', $HOME]\nargs: ['', \"it's\"]";
-        assert_eq!(output(argument_list), "ra  b|$HOME||it's|");
-        assert_eq!(output("command: echo one\nargs: [two]"), "one two\n");
-        assert_eq!(output("command: |\n  #!/bin/sh\n  echo \"$1\"\nargs: [x]"), "x\n");
+        assert_eq!(run_locally(argument_list), "ra  b|$HOME||it's|");
+        assert_eq!(run_locally("command: echo one\nargs: [two]"), "one two\n");
+        assert_eq!(run_locally("command: |\n  #!/bin/sh\n  echo \"$1\"\nargs: [x]"), "x\n");
         let python = "shell: [/usr/bin/env, python3, -c]\nargs: [x]\n\
                       command: import sys; print(sys.argv[1], __file__[-3:])";
-        assert_eq!(output(python), "x .py\n");
-        assert!(words(&JobSpec::from_yaml("command: a\nlaunch: mpi").unwrap()).is_err());
+        assert_eq!(run_locally(python), "x .py\n");
+        assert!(exec_command(&JobSpec::from_yaml("command: a\nlaunch: mpi").unwrap()).is_err());
     }
 }

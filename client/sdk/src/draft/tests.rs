@@ -4,7 +4,7 @@
 use super::*;
 use crate::error::ErrorKind;
 
-fn source(file: Option<&str>, words: &[&str]) -> JobSource {
+fn job_source(file: Option<&str>, words: &[&str]) -> JobSource {
     JobSource {
         file: file.map(PathBuf::from),
         words: words.iter().map(|word| (*word).to_string()).collect(),
@@ -13,15 +13,15 @@ fn source(file: Option<&str>, words: &[&str]) -> JobSource {
 }
 
 /// The loader of the parameter file, for jobs that must not have one.
-fn no_rows(path: &Path) -> Result<Vec<u8>, Error> {
+fn reject_parameter_file(path: &Path) -> Result<Vec<u8>, Error> {
     panic!("{} is asked for", path.display())
 }
 
-fn checked(source: &JobSource, content: Option<&[u8]>) -> Result<PreparedJob, Error> {
-    checked_with(source, content, no_rows)
+fn try_prepare(source: &JobSource, content: Option<&[u8]>) -> Result<PreparedJob, Error> {
+    try_prepare_with_rows(source, content, reject_parameter_file)
 }
 
-fn checked_with(
+fn try_prepare_with_rows(
     source: &JobSource,
     content: Option<&[u8]>,
     load_rows: impl Fn(&Path) -> Result<Vec<u8>, Error>,
@@ -29,23 +29,23 @@ fn checked_with(
     assemble(source, content, load_rows)?.check(&Features::all())
 }
 
-fn job(source: &JobSource, content: &str) -> PreparedJob {
-    checked(source, Some(content.as_bytes())).unwrap()
+fn prepare_job(source: &JobSource, content: &str) -> PreparedJob {
+    try_prepare(source, Some(content.as_bytes())).unwrap()
 }
 
-fn json(prepared: &PreparedJob) -> String {
+fn spec_json(prepared: &PreparedJob) -> String {
     prepared.spec.to_json()
 }
 
 #[test]
-fn a_command_is_a_job() {
-    let mut source = source(None, &["python3", "train.py", "--lr", "1e-4", "[x]"]);
+fn command_and_flags_define_a_job() {
+    let mut source = job_source(None, &["python3", "train.py", "--lr", "1e-4", "[x]"]);
     source.fields.nodes = Some("2".into());
     source.fields.gpus = Some("h100:8".into());
     source.fields.env = vec!["A=b=c".into()];
     source.set = vec!["resources.memory=64GiB".into(), "labels.team=x".into()];
-    let prepared = checked(&source, None).unwrap();
-    let text = json(&prepared);
+    let prepared = try_prepare(&source, None).unwrap();
+    let text = spec_json(&prepared);
     for part in [
         r#""name":"train""#,
         r#""labels":{"team":"x"}"#,
@@ -60,12 +60,12 @@ fn a_command_is_a_job() {
 }
 
 #[test]
-fn flags_go_over_the_file_and_words_behind_its_command() {
-    let mut source = source(Some("job.yaml"), &["--lr", "3"]);
+fn flags_and_arguments_override_the_job_file() {
+    let mut source = job_source(Some("job.yaml"), &["--lr", "3"]);
     source.array = Some("0-9%2".into());
     source.fields.priority = Some("high".into());
-    let prepared = job(&source, "command: python3 a.py\npriority: low\nargs: [x]\n");
-    let text = json(&prepared);
+    let prepared = prepare_job(&source, "command: python3 a.py\npriority: low\nargs: [x]\n");
+    let text = spec_json(&prepared);
     assert!(text.contains(r#""priority":500"#) || text.contains(r#""priority":"high""#), "{text}");
     assert!(text.contains(r#""args":["--lr","3"]"#), "{text}");
     assert_eq!(prepared.spec.task_count(), Some(10));
@@ -73,11 +73,11 @@ fn flags_go_over_the_file_and_words_behind_its_command() {
 }
 
 #[test]
-fn every_problem_comes_with_its_line_and_nothing_is_sent() {
-    let mut source = source(Some("job.yaml"), &[]);
+fn all_problems_are_reported_with_their_source_lines() {
+    let mut source = job_source(Some("job.yaml"), &[]);
     source.fields.memory = Some("64".into());
     let text = "command: x\nndoes: 2\npriority: 2000\n";
-    let error = checked(&source, Some(text.as_bytes())).unwrap_err();
+    let error = try_prepare(&source, Some(text.as_bytes())).unwrap_err();
     assert_eq!(error.kind, ErrorKind::Invalid);
     assert!(error.message.starts_with("3 problems in the job\n"), "{}", error.message);
     for part in ["job.yaml:2:1  ndoes", "  2 | ndoes: 2", "  3 | priority: 2000", "--memory  "] {
@@ -86,10 +86,11 @@ fn every_problem_comes_with_its_line_and_nothing_is_sent() {
 }
 
 #[test]
-fn what_a_cluster_cannot_do_stands_among_the_other_problems() {
+fn unsupported_features_are_reported_with_the_other_problems() {
     let text = "ndoes: 4\nimage: debian:13\ncommand: x\n";
     let unchecked =
-        assemble(&source(Some("job.yaml"), &[]), Some(text.as_bytes()), no_rows).unwrap();
+        assemble(&job_source(Some("job.yaml"), &[]), Some(text.as_bytes()), reject_parameter_file)
+            .unwrap();
     let with_all_features = unchecked.check(&Features::all()).unwrap_err();
     assert!(
         with_all_features.message.starts_with("1 problem in the job\n"),
@@ -103,148 +104,161 @@ fn what_a_cluster_cannot_do_stands_among_the_other_problems() {
 }
 
 #[test]
-fn a_script_is_stored_whole_and_run_by_its_first_line() {
+fn script_becomes_the_command_and_its_shebang_selects_the_interpreter() {
     let script = "#!/usr/bin/env python3\n#YARD time_limit=2h\n#SBATCH --mem=3\nprint('\"hi\"')\n";
-    let prepared = job(&source(Some("train.py"), &[]), script);
-    let text = json(&prepared);
+    let prepared = prepare_job(&job_source(Some("train.py"), &[]), script);
+    let text = spec_json(&prepared);
     assert!(text.contains(r#""shell":["/usr/bin/env","python3","-c"]"#), "{text}");
     assert!(text.contains(r##""command":"#!/usr/bin/env python3\n#YARD"##), "{text}");
     assert!(text.contains(r#""time_limit":"2h""#) && text.contains(r#""name":"train""#), "{text}");
     assert!(!text.contains("launch"), "a single node needs no launcher: {text}");
     assert_eq!(prepared.warnings.len(), 1);
     assert!(prepared.warnings[0].contains("1 #SBATCH line is ignored"));
-    let gang = job(&source(Some("a.sh"), &[]), "#!/bin/bash\n#YARD nodes=4\nsrun x\n");
-    assert!(json(&gang).contains(r#""launch":"custom""#));
-    let mpi = job(&source(Some("a.sh"), &[]), "#!/bin/bash\n#YARD nodes=4\n#YARD launch=mpi\nx\n");
-    assert!(json(&mpi).contains(r#""launch":"mpi""#));
+    let gang = prepare_job(&job_source(Some("a.sh"), &[]), "#!/bin/bash\n#YARD nodes=4\nsrun x\n");
+    assert!(spec_json(&gang).contains(r#""launch":"custom""#));
+    let mpi = prepare_job(
+        &job_source(Some("a.sh"), &[]),
+        "#!/bin/bash\n#YARD nodes=4\n#YARD launch=mpi\nx\n",
+    );
+    assert!(spec_json(&mpi).contains(r#""launch":"mpi""#));
     // An explicit `launch=plain` is respected. As the default, it is omitted from the JSON.
     let script = "#!/bin/bash\n#YARD nodes=4\n#YARD launch=plain\nx\n";
-    let plain = job(&source(Some("a.sh"), &[]), script);
-    assert!(!json(&plain).contains(r#""launch":"#), "{}", json(&plain));
-    let mut source_with_flag = source(Some("a.sh"), &[]);
+    let plain = prepare_job(&job_source(Some("a.sh"), &[]), script);
+    assert!(!spec_json(&plain).contains(r#""launch":"#), "{}", spec_json(&plain));
+    let mut source_with_flag = job_source(Some("a.sh"), &[]);
     source_with_flag.fields.launch = Some("plain".into());
-    let plain = job(&source_with_flag, "#!/bin/bash\n#YARD nodes=4\nx\n");
-    assert!(!json(&plain).contains(r#""launch":"#), "{}", json(&plain));
+    let plain = prepare_job(&source_with_flag, "#!/bin/bash\n#YARD nodes=4\nx\n");
+    assert!(!spec_json(&plain).contains(r#""launch":"#), "{}", spec_json(&plain));
 }
 
 #[test]
-fn a_script_is_read_as_editors_save_it() {
+fn script_may_have_a_bom_crlf_line_endings_or_utf16_encoding() {
     let script = "#!/bin/bash\n#YARD nodes=2\necho größe\n";
-    let expected = json(&job(&source(Some("a"), &[]), script));
+    let expected = spec_json(&prepare_job(&job_source(Some("a"), &[]), script));
     let with_bom_and_crlf = format!("\u{feff}{}", script.replace('\n', "\r\n"));
     let utf16: Vec<u8> = with_bom_and_crlf.encode_utf16().flat_map(u16::to_le_bytes).collect();
     for bytes in [with_bom_and_crlf.as_bytes(), &utf16] {
-        assert_eq!(json(&checked(&source(Some("a"), &[]), Some(bytes)).unwrap()), expected);
+        assert_eq!(
+            spec_json(&try_prepare(&job_source(Some("a"), &[]), Some(bytes)).unwrap()),
+            expected
+        );
     }
-    let error = checked(&source(Some("a.sh"), &[]), Some(b"echo gr\xf6\xdfe\n")).unwrap_err();
+    let error =
+        try_prepare(&job_source(Some("a.sh"), &[]), Some(b"echo gr\xf6\xdfe\n")).unwrap_err();
     assert!(error.message.contains("a.sh:1:8  [Y1001]"), "{}", error.message);
 }
 
 #[test]
-fn a_script_without_a_first_line_runs_under_bash_unless_its_name_says_otherwise() {
+fn script_without_shebang_runs_under_bash_unless_its_extension_selects_an_interpreter() {
     for name in ["a.sh", "a.slurm", "a", "-"] {
-        let prepared = job(&source(Some(name), &[]), "#YARD nodes=1\necho\n");
-        assert!(json(&prepared).contains("#YARD nodes=1"), "{name}: {}", json(&prepared));
+        let prepared = prepare_job(&job_source(Some(name), &[]), "#YARD nodes=1\necho\n");
+        assert!(spec_json(&prepared).contains("#YARD nodes=1"), "{name}: {}", spec_json(&prepared));
     }
     for (name, shell) in [
         ("train.py", r#""shell":["/usr/bin/env","python3","-c"]"#),
         ("dir.d/a.R", r#""shell":["/usr/bin/env","Rscript","-e"]"#),
         ("a.pl", r#""shell":["/usr/bin/env","perl","-e"]"#),
     ] {
-        let prepared = job(&source(Some(name), &[]), "#YARD nodes=1\n");
-        assert!(json(&prepared).contains(shell), "{name}: {}", json(&prepared));
+        let prepared = prepare_job(&job_source(Some(name), &[]), "#YARD nodes=1\n");
+        assert!(spec_json(&prepared).contains(shell), "{name}: {}", spec_json(&prepared));
     }
 }
 
 #[test]
-fn a_script_for_an_unknown_program_is_refused() {
-    let source = source(Some("a.awk"), &[]);
-    let error = checked(&source, Some(b"#!/usr/bin/awk -f\n{}\n")).unwrap_err();
+fn script_for_an_unknown_interpreter_is_refused() {
+    let source = job_source(Some("a.awk"), &[]);
+    let error = try_prepare(&source, Some(b"#!/usr/bin/awk -f\n{}\n")).unwrap_err();
     assert!(error.message.contains("awk") && error.fix.contains("yard submit -- awk"));
 }
 
 #[test]
-fn yaml_that_begins_with_a_comment_is_no_script() {
-    let prepared = job(&source(Some("job.yaml"), &[]), "#!yaml\ncommand: x\n");
-    assert!(json(&prepared).contains(r#""command":"x""#));
-    let prepared = job(&source(Some("-"), &[]), "# a job\ncommand: train\n");
+fn yaml_that_begins_with_a_comment_is_not_a_script() {
+    let prepared = prepare_job(&job_source(Some("job.yaml"), &[]), "#!yaml\ncommand: x\n");
+    assert!(spec_json(&prepared).contains(r#""command":"x""#));
+    let prepared = prepare_job(&job_source(Some("-"), &[]), "# a job\ncommand: train\n");
     assert_eq!(prepared.spec.name(), "train");
 }
 
 #[test]
-fn an_assignment_needs_its_sign() {
-    let mut source = source(None, &["x"]);
+fn set_flag_requires_an_equals_sign() {
+    let mut source = job_source(None, &["x"]);
     source.set = vec!["nodes".into()];
-    let error = checked(&source, None).unwrap_err();
+    let error = try_prepare(&source, None).unwrap_err();
     assert_eq!((error.kind, error.fix.as_str()), (ErrorKind::Invalid, "write --set NAME=VALUE"));
 }
 
 #[test]
-fn each_file_makes_a_task_for_each_row() {
-    let mut source_with_flags = source(None, &["train", "--lr", "${YARD_PARAM_LR}"]);
+fn parameter_file_creates_one_task_per_row() {
+    let mut source_with_flags = job_source(None, &["train", "--lr", "${YARD_PARAM_LR}"]);
     source_with_flags.each = Some("p.csv".into());
     source_with_flags.array = Some("%2".into());
     let load_rows = |path: &Path| {
         assert_eq!(path, Path::new("p.csv"));
         Ok(b"lr,name\n1e-4,\"a, b\"\n3e-4,\n".to_vec())
     };
-    let prepared = checked_with(&source_with_flags, None, load_rows).unwrap();
+    let prepared = try_prepare_with_rows(&source_with_flags, None, load_rows).unwrap();
     assert_eq!(prepared.spec.task_count(), Some(2));
     assert_eq!(prepared.spec.parameters(0), [("lr", "1e-4".into()), ("name", "a, b".into())]);
     let rows = r#""array":{"max_running":2,"each":[{"lr":"1e-4","name":"a, b"},{"lr":"3e-4""#;
-    assert!(json(&prepared).contains(rows), "{}", json(&prepared));
+    assert!(spec_json(&prepared).contains(rows), "{}", spec_json(&prepared));
     // A parameter file that the job file names is relative to the job file.
-    let job_file_source = source(Some("dir/job.yaml"), &[]);
+    let job_file_source = job_source(Some("dir/job.yaml"), &[]);
     let load_rows = |path: &Path| {
         assert_eq!(path, Path::new("dir/p.jsonl"));
         Ok(b"{\"lr\": 1}\n\n{\"lr\": 2}\n".to_vec())
     };
     let content = b"command: x\narray: { each: p.jsonl, indices: 1 }\n";
-    let prepared = checked_with(&job_file_source, Some(content), load_rows).unwrap();
+    let prepared = try_prepare_with_rows(&job_file_source, Some(content), load_rows).unwrap();
     assert_eq!(prepared.spec.task_count(), Some(1));
     assert_eq!(prepared.spec.parameters(1), [("lr", "2".into())]);
 }
 
 #[test]
-fn the_flag_of_an_array_leaves_the_rest_of_the_array_and_set_goes_over_it() {
-    let mut source_with_flags = source(Some("job.yaml"), &[]);
+fn array_flag_merges_with_array_fields_from_set_and_the_job_file() {
+    let mut source_with_flags = job_source(Some("job.yaml"), &[]);
     source_with_flags.array = Some("0-11%1".into());
     source_with_flags.set = vec!["array.max_failures=2".into()];
-    let prepared = job(&source_with_flags, "command: x\n");
+    let prepared = prepare_job(&source_with_flags, "command: x\n");
     let array = r#""array":{"indices":"0-11","max_running":1,"max_failures":2}"#;
-    assert!(json(&prepared).contains(array), "{}", json(&prepared));
+    assert!(spec_json(&prepared).contains(array), "{}", spec_json(&prepared));
     source_with_flags.set.clear();
-    let prepared = job(&source_with_flags, "command: x\narray: { indices: 5, max_failures: 2 }\n");
-    assert!(json(&prepared).contains(array), "{}", json(&prepared));
+    let prepared =
+        prepare_job(&source_with_flags, "command: x\narray: { indices: 5, max_failures: 2 }\n");
+    assert!(spec_json(&prepared).contains(array), "{}", spec_json(&prepared));
 }
 
 #[test]
-fn problems_of_rows_come_with_file_and_line_beside_those_of_the_job() {
-    let mut source = source(Some("job.yaml"), &[]);
+fn parameter_file_problems_are_reported_with_those_of_the_job_file() {
+    let mut source = job_source(Some("job.yaml"), &[]);
     source.each = Some("p.jsonl".into());
     let rows = b"{\"lr\": 1}\n{\"lr\": [1]}\n{\"l r\": 1}\n{\"lr\" 1}\n{\"seed\": 1}\n";
     let error =
-        checked_with(&source, Some(b"command: x\nndoes: 2\n"), |_| Ok(rows.to_vec())).unwrap_err();
+        try_prepare_with_rows(&source, Some(b"command: x\nndoes: 2\n"), |_| Ok(rows.to_vec()))
+            .unwrap_err();
     assert_eq!(error.kind, ErrorKind::Invalid);
     for part in ["job.yaml:2:1  ndoes", "p.jsonl:2:8  array.each[1].lr", "p.jsonl:3", "p.jsonl:4"] {
         assert!(error.message.contains(part), "{part}: {}", error.message);
     }
     source.file = Some("-".into());
     source.each = Some("-".into());
-    let error = checked(&source, Some(b"command: x\n")).unwrap_err();
+    let error = try_prepare(&source, Some(b"command: x\n")).unwrap_err();
     assert!(error.message.contains("standard input"), "{}", error.message);
 }
 
 #[test]
-fn relative_paths_count_from_here_and_those_of_another_system_nowhere() {
+fn relative_workdir_is_made_absolute_and_windows_paths_are_refused() {
     let prepare_with_workdir = |workdir: &str| {
-        let mut source = source(None, &["a"]);
+        let mut source = job_source(None, &["a"]);
         source.fields.workdir = Some(workdir.into());
-        let unchecked = assemble(&source, None, no_rows).unwrap();
-        unchecked.within(SubmitContext::at("/nowhere/ann")).unwrap().check(&Features::all())
+        let unchecked = assemble(&source, None, reject_parameter_file).unwrap();
+        unchecked
+            .with_submit_context(SubmitContext::in_directory("/nowhere/ann"))
+            .unwrap()
+            .check(&Features::all())
     };
     assert!(
-        json(&prepare_with_workdir("exp").unwrap()).contains(r#""workdir":"/nowhere/ann/exp""#)
+        spec_json(&prepare_with_workdir("exp").unwrap())
+            .contains(r#""workdir":"/nowhere/ann/exp""#)
     );
     for windows_path in [r"C:\Users\ann", "c:/Users/ann", r"\\nas\ann"] {
         let error = prepare_with_workdir(windows_path).unwrap_err();
@@ -253,18 +267,21 @@ fn relative_paths_count_from_here_and_those_of_another_system_nowhere() {
 }
 
 #[test]
-fn inherited_variables_are_sent_as_those_of_the_job() {
+fn inherited_variables_are_sent_as_ordinary_env_entries() {
     let shell = [("LANG", "C"), ("LR", "1"), ("PATH", "/own"), ("PYTHONPATH", "/lib")];
     let variables = shell.map(|(name, value)| (name.to_string(), value.to_string())).to_vec();
-    let mut context = SubmitContext::at("/nowhere/ann");
+    let mut context = SubmitContext::in_directory("/nowhere/ann");
     context.variables = variables;
-    context.environments = vec![("VIRTUAL_ENV", "/v".to_string())];
+    context.virtual_envs = vec![("VIRTUAL_ENV", "/v".to_string())];
     let sent_env = |file: &str, text: &str| {
-        let unchecked = assemble(&source(Some(file), &[]), Some(text.as_bytes()), no_rows).unwrap();
+        let unchecked =
+            assemble(&job_source(Some(file), &[]), Some(text.as_bytes()), reject_parameter_file)
+                .unwrap();
         // Even a cluster without the `inherit_env` feature accepts the job.
-        let prepared = unchecked.within(context.clone()).unwrap().check(&Features::NONE).unwrap();
+        let prepared =
+            unchecked.with_submit_context(context.clone()).unwrap().check(&Features::NONE).unwrap();
         let env = prepared.spec.env.iter().map(|(name, value)| format!("{name}={value}"));
-        assert!(!json(&prepared).contains(r#""inherit_env":"#), "{}", json(&prepared));
+        assert!(!spec_json(&prepared).contains(r#""inherit_env":"#), "{}", spec_json(&prepared));
         env.collect::<Vec<_>>().join(" ")
     };
     assert_eq!(
@@ -283,13 +300,14 @@ fn inherited_variables_are_sent_as_those_of_the_job() {
 }
 
 #[test]
-fn a_script_runs_among_the_files_that_travel_with_it() {
+fn python_script_inside_the_code_runs_from_its_uploaded_path() {
     let json_for_script = |file: &str| {
-        let mut source = source(Some(file), &["--lr", "1"]);
+        let mut source = job_source(Some(file), &["--lr", "1"]);
         source.fields.code = Some(".".into());
-        let unchecked = assemble(&source, Some(b"print(__file__)\n"), no_rows).unwrap();
-        let context = SubmitContext::at("/nowhere/ann");
-        json(&unchecked.within(context).unwrap().check(&Features::all()).unwrap())
+        let unchecked =
+            assemble(&source, Some(b"print(__file__)\n"), reject_parameter_file).unwrap();
+        let context = SubmitContext::in_directory("/nowhere/ann");
+        spec_json(&unchecked.with_submit_context(context).unwrap().check(&Features::all()).unwrap())
     };
     let expected_command = r#""command":["/usr/bin/env","python3","${YARD_CODE_DIR}/src/a.py"]"#;
     assert!(
@@ -303,7 +321,7 @@ fn a_script_runs_among_the_files_that_travel_with_it() {
 }
 
 #[test]
-fn one_word_with_spaces_is_a_line_for_the_shell() {
+fn single_argument_with_white_space_is_a_shell_command_line() {
     for (words, command) in [
         (&["hostname; echo $YARD_RANK"][..], r#""command":"hostname; echo $YARD_RANK""#),
         (&["a\tb"], r#""command":"a\tb""#),
@@ -311,39 +329,43 @@ fn one_word_with_spaces_is_a_line_for_the_shell() {
         (&["echo", "a b"], r#""command":["echo","a b"]"#),
         (&["/opt/my program", "x"], r#""command":["/opt/my program","x"]"#),
     ] {
-        let prepared = checked(&source(None, words), None).unwrap();
-        assert!(json(&prepared).contains(command), "{command}: {}", json(&prepared));
+        let prepared = try_prepare(&job_source(None, words), None).unwrap();
+        assert!(spec_json(&prepared).contains(command), "{command}: {}", spec_json(&prepared));
     }
     // With a job file, the same text is an argument of the file's command.
-    let prepared = job(&source(Some("job.yaml"), &["a b"]), "command: x\n");
-    assert!(json(&prepared).contains(r#""args":["a b"]"#), "{}", json(&prepared));
+    let prepared = prepare_job(&job_source(Some("job.yaml"), &["a b"]), "command: x\n");
+    assert!(spec_json(&prepared).contains(r#""args":["a b"]"#), "{}", spec_json(&prepared));
 }
 
 #[test]
 fn flags_add_outputs_packages_and_secrets_to_the_file() {
-    let mut source = source(Some("job.yaml"), &[]);
+    let mut source = job_source(Some("job.yaml"), &[]);
     source.fields.outputs = ["logs", "ck=/data/ck", "/runs/best-model/"].map(String::from).into();
     source.fields.python = Some("requirements.txt".into());
     source.fields.secret = vec!["HF_TOKEN=hub".into()];
     for outputs in ["[model]", "model", "{model: {}}"] {
-        let prepared = job(&source, &format!("command: x\ncode: .\noutputs: {outputs}"));
+        let prepared = prepare_job(&source, &format!("command: x\ncode: .\noutputs: {outputs}"));
         for part in [
             r#""best_model":{"path":"/runs/best-model"},"ck":{"path":"/data/ck"},"logs":{}"#,
             r#""model":{}"#,
             r#""python":"requirements.txt""#,
             r#""HF_TOKEN":{"secret":"hub","as":"env"}"#,
         ] {
-            assert!(json(&prepared).contains(part), "{part} is not in {}", json(&prepared));
+            assert!(
+                spec_json(&prepared).contains(part),
+                "{part} is not in {}",
+                spec_json(&prepared)
+            );
         }
         assert_eq!(prepared.warnings, [""; 0]);
     }
     let script = "#YARD --secret A=hub\n#YARD --outputs a\n#YARD --outputs b=/b\nx";
-    let text = json(&job(&self::source(Some("a.sh"), &[]), script));
+    let text = spec_json(&prepare_job(&self::job_source(Some("a.sh"), &[]), script));
     assert!(text.contains(r#""as":"env""#) && text.contains(r#""a":{},"b":{"path""#), "{text}");
 
     source.fields.secret = vec!["X".into()];
     source.fields.outputs = vec!["/a/out".into(), "/b/out".into()];
-    let error = checked(&source, Some(b"command: x\ncode: .")).unwrap_err();
+    let error = try_prepare(&source, Some(b"command: x\ncode: .")).unwrap_err();
     for part in ["--secret VARIABLE=SECRET", "two outputs are named out"] {
         assert!(error.message.contains(part), "{}", error.message);
     }
@@ -351,22 +373,22 @@ fn flags_add_outputs_packages_and_secrets_to_the_file() {
 
 #[test]
 fn a_single_output_needs_no_brackets() {
-    let mut source = source(None, &["train", "${YARD_OUTPUT_MODEL}"]);
+    let mut source = job_source(None, &["train", "${YARD_OUTPUT_MODEL}"]);
     source.set = vec!["outputs=model".into()];
-    assert!(json(&checked(&source, None).unwrap()).contains(r#""outputs":{"model":{}}"#));
+    assert!(spec_json(&try_prepare(&source, None).unwrap()).contains(r#""outputs":{"model":{}}"#));
 }
 
 #[test]
 fn dots_in_parameter_names_become_underscores() {
-    let mut source = source(Some("job.yaml"), &[]);
+    let mut source = job_source(Some("job.yaml"), &[]);
     let command = "command: [train, '${YARD_PARAM_MODEL_LR}']";
-    let sweep = job(&source, &format!("{command}\nsweep: {{model.lr: [1, 2]}}"));
+    let sweep = prepare_job(&source, &format!("{command}\nsweep: {{model.lr: [1, 2]}}"));
     assert_eq!(sweep.spec.parameters(1), [("model_lr", "2".into())]);
     let clashing_names = format!("{command}\nsweep: {{model.lr: [1], model_lr: [2]}}");
-    assert!(checked(&source, Some(clashing_names.as_bytes())).is_err());
+    assert!(try_prepare(&source, Some(clashing_names.as_bytes())).is_err());
     source.each = Some("p.csv".into());
     let prepare_with_csv =
-        |text: &str| checked_with(&source, Some(command.as_bytes()), |_| Ok(text.into()));
+        |text: &str| try_prepare_with_rows(&source, Some(command.as_bytes()), |_| Ok(text.into()));
     let prepared = prepare_with_csv("model.lr\n0.1\n").unwrap();
     let parameters = prepared.spec.parameters(0);
     let (first_name, _) = &parameters[0];
@@ -377,17 +399,21 @@ fn dots_in_parameter_names_become_underscores() {
 
 #[test]
 fn grouped_rows_become_one_file_for_each_task() {
-    let mut source = source(None, &["score", "${YARD_INPUT_ROWS}"]);
+    let mut source = job_source(None, &["score", "${YARD_INPUT_ROWS}"]);
     source.each = Some("p.csv".into());
     source.rows_per_task = 2.try_into().ok();
     let prepare_grouped = |source: &JobSource| {
         let unchecked = assemble(source, None, |_| Ok(b"a,b\n1,x\n2,y\n3,z\n".to_vec()))?;
-        unchecked.within(SubmitContext::at("/nowhere/ann"))?.check(&Features::all())
+        unchecked
+            .with_submit_context(SubmitContext::in_directory("/nowhere/ann"))?
+            .check(&Features::all())
     };
     let prepared = prepare_grouped(&source).unwrap();
     assert_eq!((prepared.spec.task_count(), prepared.generated.len()), (Some(2), 2));
     assert_eq!(prepared.generated[Path::new(".yard-rows/1.jsonl")], b"{\"a\":\"3\",\"b\":\"z\"}\n");
-    assert!(prepared.code.is_none() && json(&prepared).contains(r#""workdir":"/nowhere/ann""#));
+    assert!(
+        prepared.code.is_none() && spec_json(&prepared).contains(r#""workdir":"/nowhere/ann""#)
+    );
     source.array = Some("2".into());
     assert!(prepare_grouped(&source).unwrap_err().message.contains("creates tasks 0 to 1"));
 }
@@ -396,12 +422,14 @@ fn grouped_rows_become_one_file_for_each_task() {
 fn a_script_that_hides_a_failure_gets_a_warning_however_it_is_run() {
     let script = "#!/bin/bash\npython3 train.py\necho done\n";
     assert!(
-        job(&source(Some("a.sh"), &[]), script).warnings[0].contains("`python3 train.py` fails")
+        prepare_job(&job_source(Some("a.sh"), &[]), script).warnings[0]
+            .contains("`python3 train.py` fails")
     );
     let directory = tempfile::tempdir().unwrap();
     std::fs::write(directory.path().join("a.sh"), script).unwrap();
-    let unchecked = assemble(&source(None, &["bash", "a.sh"]), None, no_rows).unwrap();
-    let context = SubmitContext::at(directory.path().to_str().unwrap());
-    let prepared = unchecked.within(context).unwrap().check(&Features::all()).unwrap();
+    let unchecked =
+        assemble(&job_source(None, &["bash", "a.sh"]), None, reject_parameter_file).unwrap();
+    let context = SubmitContext::in_directory(directory.path().to_str().unwrap());
+    let prepared = unchecked.with_submit_context(context).unwrap().check(&Features::all()).unwrap();
     assert!(prepared.warnings[0].contains("in a.sh fails"), "{:?}", prepared.warnings);
 }

@@ -9,7 +9,9 @@ use crate::notice::Notice;
 use crate::select::resolve_one;
 use std::path::{Component, Path, PathBuf};
 use yard_present::text;
-use yard_runtime::download::{Kind, Located, Options, Remote, Report, download, download_file};
+use yard_runtime::download::{
+    DownloadOptions, Kind, Located, RemoteDirectory, Report, download, download_file,
+};
 
 /// The totals of a download. [`Notice`]s report the same numbers for each directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -37,7 +39,7 @@ struct Layout {
     /// One directory for each node that has files, instead of a merged tree.
     per_node: bool,
     /// Whether to create no directory for an empty output.
-    skips_empty: bool,
+    skip_empty: bool,
 }
 
 /// Downloads a file, a directory, or all outputs of a job, by default into the current directory.
@@ -57,19 +59,19 @@ pub async fn get(
     {
         return outputs(cluster, job, scope, to.unwrap_or(Path::new(".")), per_node).await;
     }
-    let layout = Layout { per_node, skips_empty: false };
+    let layout = Layout { per_node, skip_empty: false };
     let all_by_default = true;
     let tasks = place.tasks(cluster, scope, all_by_default).await?;
     let name = place.name();
     let [TaskFiles { files, is_alone: true, .. }] = tasks.as_slice() else {
         let is_directory = true;
         let target = destination(to, name, is_directory);
-        return each_task(cluster, &tasks, name, &target, layout).await;
+        return download_tasks(cluster, &tasks, name, &target, layout).await;
     };
     let files = files.as_ref().map_err(Clone::clone)?;
     let located = files.locate().await?;
     let target = destination(to, name, located.kind == Kind::Directory);
-    copy(cluster, files, &located, &target, layout).await
+    download_path(cluster, files, &located, &target, layout).await
 }
 
 /// Downloads every output that the cluster stores for a job into `to/NAME`.
@@ -84,13 +86,13 @@ pub async fn outputs(
     per_node: bool,
 ) -> Result<Summary, Error> {
     let selected_job = resolve_one(cluster, job).await?;
-    let layout = Layout { per_node, skips_empty: true };
+    let layout = Layout { per_node, skip_empty: true };
     let mut total = Summary::default();
     for name in stored_outputs(cluster, selected_job.job).await? {
         let place = Place::Job { job: selected_job.to_string(), path: name.clone() };
         let all_by_default = true;
         let tasks = place.tasks(cluster, scope, all_by_default).await?;
-        total.add(each_task(cluster, &tasks, &name, &to.join(&name), layout).await?);
+        total.add(download_tasks(cluster, &tasks, &name, &to.join(&name), layout).await?);
     }
     Ok(total)
 }
@@ -99,7 +101,7 @@ pub async fn outputs(
 fn destination(to: Option<&Path>, name: &str, is_directory: bool) -> PathBuf {
     match to {
         // Use `to` itself even if it exists, since it may hold an interrupted download to resume.
-        Some(to) if is_directory && !goes_into(to) => to.into(),
+        Some(to) if is_directory && !names_parent_directory(to) => to.into(),
         Some(to) if to.is_dir() || is_directory => to.join(name),
         Some(to) => to.into(),
         None => name.into(),
@@ -107,7 +109,7 @@ fn destination(to: Option<&Path>, name: &str, is_directory: bool) -> PathBuf {
 }
 
 /// Whether `to` names the parent of the downloaded directory, as `copies/`, `.` and `..` do.
-fn goes_into(to: &Path) -> bool {
+fn names_parent_directory(to: &Path) -> bool {
     let last_component = to.components().next_back();
     to.to_string_lossy().ends_with('/')
         || matches!(last_component, Some(Component::CurDir | Component::ParentDir))
@@ -115,7 +117,7 @@ fn goes_into(to: &Path) -> bool {
 
 /// Downloads each of several tasks into `to/INDEX`, and a single one into `to`. A task that fails
 /// does not stop the others.
-async fn each_task(
+async fn download_tasks(
     cluster: &Cluster,
     tasks: &[TaskFiles<'_>],
     name: &str,
@@ -130,11 +132,11 @@ async fn each_task(
             let files = files.as_ref().map_err(Clone::clone)?;
             let located = files.locate().await?;
             if located.kind == Kind::Directory {
-                return copy(cluster, files, &located, &to, layout).await;
+                return download_path(cluster, files, &located, &to, layout).await;
             }
             let fix = format!("check that {} is writable", to.display());
             std::fs::create_dir_all(&to).map_err(|error| Error::local(&error, fix))?;
-            copy(cluster, files, &located, &to.join(name), layout).await
+            download_path(cluster, files, &located, &to.join(name), layout).await
         };
         let summary = match task_download.await {
             Ok(summary) => summary,
@@ -164,7 +166,7 @@ async fn each_task(
 }
 
 /// Downloads one file or directory, and sends a notice with the result.
-async fn copy(
+async fn download_path(
     cluster: &Cluster,
     files: &RemoteFiles<'_>,
     located: &Located,
@@ -173,7 +175,8 @@ async fn copy(
 ) -> Result<Summary, Error> {
     if located.kind != Kind::Directory {
         files.note_other_versions(located);
-        let (bytes, resumed_bytes) = download_file(files, located, to, Options::default()).await?;
+        let (bytes, resumed_bytes) =
+            download_file(files, located, to, DownloadOptions::default()).await?;
         if resumed_bytes > 0 {
             cluster.note(format!(
                 "resumed after {} that were already downloaded",
@@ -184,24 +187,28 @@ async fn copy(
         return Ok(Summary { files: 1, bytes, missing: Vec::new() });
     }
     let mut nodes_with_files = located.nodes.clone();
-    if layout.per_node || layout.skips_empty {
+    if layout.per_node || layout.skip_empty {
         nodes_with_files.clear();
         for node in &located.nodes {
             let first_page = files.list(*node, &located.path, "", 1).await?;
-            if first_page.more || !first_page.entries.is_empty() {
+            if first_page.has_more || !first_page.entries.is_empty() {
                 nodes_with_files.push(*node);
             }
         }
     }
-    if nodes_with_files.is_empty() && layout.skips_empty {
-        return Ok(report(
+    if nodes_with_files.is_empty() && layout.skip_empty {
+        return Ok(notify_and_summarize(
             cluster,
             to,
             Report { missing: located.missing.clone(), ..Report::default() },
         ));
     }
     if !layout.per_node || nodes_with_files.len() < 2 {
-        return Ok(report(cluster, to, download(files, located, to, Options::default()).await?));
+        return Ok(notify_and_summarize(
+            cluster,
+            to,
+            download(files, located, to, DownloadOptions::default()).await?,
+        ));
     }
     let mut total = Summary::default();
     // Report the nodes that could not be read only once, with the first directory.
@@ -209,18 +216,18 @@ async fn copy(
     for node in nodes_with_files {
         let missing = std::mem::take(&mut missing);
         let on_single_node = Located { nodes: vec![node], missing, ..located.clone() };
-        let to = to.join(&files.nodes()[node]);
-        total.add(report(
+        let to = to.join(&files.node_names()[node]);
+        total.add(notify_and_summarize(
             cluster,
             &to,
-            download(files, &on_single_node, &to, Options::default()).await?,
+            download(files, &on_single_node, &to, DownloadOptions::default()).await?,
         ));
     }
     Ok(total)
 }
 
 /// Sends the notice for a downloaded directory, and returns its summary.
-fn report(cluster: &Cluster, to: &Path, mut report: Report) -> Summary {
+fn notify_and_summarize(cluster: &Cluster, to: &Path, mut report: Report) -> Summary {
     if report.files == 0 && report.missing.is_empty() {
         report.notes.push("no files were downloaded: the directory is empty".into());
     }

@@ -16,7 +16,7 @@ use yard_common::spec::text::Ident;
 use yard_proto::v1;
 
 /// The text before the colon in the path of a volume.
-const MOUNT: &str = "mount";
+const VOLUME_PREFIX: &str = "mount";
 /// The directory name that refers to a job's uploaded code, unless the job has an output of this
 /// name.
 pub const CODE: &str = "code";
@@ -66,7 +66,7 @@ impl Place {
             let (path, rest) = rest.split_first().map_or(("", rest), |(path, rest)| (path, rest));
             return Ok((Place::Job { job: first.clone(), path: path.into() }, rest));
         };
-        if prefix != MOUNT {
+        if prefix != VOLUME_PREFIX {
             return Ok((Place::Job { job: prefix.into(), path: path.into() }, rest));
         }
         let (name, path) = path.split_once('/').unwrap_or((path, ""));
@@ -129,7 +129,7 @@ impl Place {
             }
             Place::Job { job, path } => (job, path),
         };
-        let (root, path) = split(path)?;
+        let (root, path) = split_root(path)?;
         let selected_job = resolve_one(cluster, job).await?;
         let task = selected_job.only_task()?;
         Ok(v1::FilePlace {
@@ -162,7 +162,7 @@ impl Place {
         let Place::Job { job, path } = self else {
             return single_source(self.find(cluster, scope).await?);
         };
-        let (root, path) = split(path)?;
+        let (root, path) = split_root(path)?;
         let selected_job = resolve_one(cluster, job).await?;
         let job_id = selected_job.job;
         let node = scope.node.clone().unwrap_or_default();
@@ -172,7 +172,7 @@ impl Place {
         let mut is_declared = true;
         if place.root() == v1::FileRoot::Output {
             let (name, relative_path) = place.path.split_once('/').unwrap_or((&place.path, ""));
-            is_declared = declares(cluster, job_id, name).await?;
+            is_declared = declares_output(cluster, job_id, name).await?;
             if name == CODE && !is_declared {
                 let root = v1::FileRoot::Code.into();
                 let path = relative_path.into();
@@ -180,14 +180,19 @@ impl Place {
             }
         }
         let task_files =
-            files_of(cluster, &selected_job, place, scope.attempt, all_by_default).await?;
-        Ok(if is_declared { task_files } else { with_undeclared_files(task_files).await })
+            selected_task_files(cluster, &selected_job, place, scope.attempt, all_by_default)
+                .await?;
+        Ok(if is_declared {
+            task_files
+        } else {
+            keep_tasks_with_undeclared_files(task_files).await
+        })
     }
 }
 
 /// Keeps the tasks that have undeclared files: files that a job wrote outside its declared outputs.
 /// If no task has any, keeps the first one, whose read then reports the error.
-async fn with_undeclared_files(tasks: Vec<TaskFiles<'_>>) -> Vec<TaskFiles<'_>> {
+async fn keep_tasks_with_undeclared_files(tasks: Vec<TaskFiles<'_>>) -> Vec<TaskFiles<'_>> {
     let mut tasks_with_files = Vec::new();
     let mut first_task_without_files = None;
     for mut task in tasks {
@@ -208,7 +213,7 @@ async fn with_undeclared_files(tasks: Vec<TaskFiles<'_>>) -> Vec<TaskFiles<'_>> 
     }
 }
 
-async fn files_of<'a>(
+async fn selected_task_files<'a>(
     cluster: &'a Cluster,
     selected_job: &SelectedJob,
     place: v1::FilePlace,
@@ -231,7 +236,7 @@ async fn files_of<'a>(
     if all_by_default && place.root() == v1::FileRoot::Output && tasks.iter().any(is_writing) {
         cluster.note(format!("job {job_id} is still running, so its outputs may not be final"));
     }
-    let mut nodes_by_attempt = tasks::nodes(cluster, job_id, &tasks).await?;
+    let mut nodes_by_attempt = tasks::attempt_nodes(cluster, job_id, &tasks).await?;
     let files_of_task = |task: &tasks::Task| {
         let index = task.index;
         let attempt = attempt.filter(|number| *number > 0).unwrap_or(task.attempt);
@@ -253,15 +258,15 @@ async fn files_of<'a>(
 
 /// Fetches the spec of a job. Returns `None` if the spec has fields that this client version does
 /// not know.
-async fn spec_of(cluster: &Cluster, job_id: u64) -> Result<Option<JobSpec>, Error> {
+async fn fetch_spec(cluster: &Cluster, job_id: u64) -> Result<Option<JobSpec>, Error> {
     let response = cluster.client.job(v1::GetJobRequest { job_id }).await?;
     Ok(JobSpec::from_json(&response.spec).ok())
 }
 
 /// Whether a job declares the output `name`. Fails if the job writes that output to a path of its
 /// own, so that the cluster does not store it.
-async fn declares(cluster: &Cluster, job_id: u64, name: &str) -> Result<bool, Error> {
-    let Some(spec) = spec_of(cluster, job_id).await? else { return Ok(false) };
+async fn declares_output(cluster: &Cluster, job_id: u64, name: &str) -> Result<bool, Error> {
+    let Some(spec) = fetch_spec(cluster, job_id).await? else { return Ok(false) };
     match spec.outputs.0.iter().find(|(output_name, _)| output_name.as_str() == name) {
         Some((_, output)) if !output.is_stored() => {
             let message = format!("job {job_id} writes {name} to a path of its own");
@@ -277,7 +282,7 @@ async fn declares(cluster: &Cluster, job_id: u64, name: &str) -> Result<bool, Er
 
 /// The names of the job's outputs that the cluster stores. Sends a note for each other output.
 pub(crate) async fn stored_outputs(cluster: &Cluster, job_id: u64) -> Result<Vec<String>, Error> {
-    let Some(spec) = spec_of(cluster, job_id).await?.filter(|spec| !spec.outputs.0.is_empty())
+    let Some(spec) = fetch_spec(cluster, job_id).await?.filter(|spec| !spec.outputs.0.is_empty())
     else {
         let fix = format!("give one of the directories that yard files ls {job_id} lists");
         return Err(Error::invalid(format!("job {job_id} has no outputs"), fix));
@@ -292,7 +297,7 @@ pub(crate) async fn stored_outputs(cluster: &Cluster, job_id: u64) -> Result<Vec
 
 /// Splits a path into the job directory that it is in, and the path relative to that directory. The
 /// path of an output keeps the output's name.
-fn split(path: &str) -> Result<(v1::FileRoot, &str), Error> {
+fn split_root(path: &str) -> Result<(v1::FileRoot, &str), Error> {
     let path = path.trim_start_matches("./");
     let (root, rest) = path.split_once('/').unwrap_or((path, ""));
     match root {
@@ -313,7 +318,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_place_is_of_a_job_or_of_a_volume() {
+    fn job_and_volume_paths_are_parsed() {
         let job = |job: &str, path: &str| Place::Job { job: job.into(), path: path.into() };
         for (line, expected, remaining_count) in [
             ("812:model/a home", job("812", "model/a"), 1),
@@ -342,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_is_called_as_what_it_is_of() {
+    fn local_copy_is_named_after_the_last_path_component() {
         let name = |argument: &str| {
             let (place, _) = Place::read(&[argument.into()]).unwrap();
             place.name().to_string()
@@ -367,10 +372,10 @@ mod tests {
             // The node, not the client, checks whether a path leaves its root.
             ("scratch/../x", (scratch, "../x")),
         ] {
-            assert_eq!(split(path).unwrap(), expected, "{path}");
+            assert_eq!(split_root(path).unwrap(), expected, "{path}");
         }
         for path in ["/etc/passwd", "../x", "0.out", ""] {
-            assert_eq!(split(path).unwrap_err().kind, ErrorKind::Invalid, "{path}");
+            assert_eq!(split_root(path).unwrap_err().kind, ErrorKind::Invalid, "{path}");
         }
     }
 }

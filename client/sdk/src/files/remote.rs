@@ -8,7 +8,7 @@ use futures_util::stream::{self, LocalBoxStream};
 use yard_present::text;
 use yard_proto::v1;
 use yard_runtime::download::{
-    DownloadError, Kind, Located, Page, Remote, RemoteError, join, locate,
+    DownloadError, Kind, ListingPage, Located, RemoteDirectory, RemoteError, join_relative, locate,
 };
 
 /// The entries of an attempt's log directory that hold its outputs and the node's record of them.
@@ -94,7 +94,7 @@ impl<'a> RemoteFiles<'a> {
     /// The API's form of `path`, which is relative to the root, on the node with this index.
     pub fn place(&self, node_index: usize, path: &str) -> v1::FilePlace {
         let node = self.nodes[node_index].clone();
-        let path = join(&self.root.path, path);
+        let path = join_relative(&self.root.path, path);
         v1::FilePlace { node, path, ..self.root.clone() }
     }
 
@@ -117,10 +117,10 @@ impl<'a> RemoteFiles<'a> {
     }
 }
 
-impl Remote for RemoteFiles<'_> {
+impl RemoteDirectory for RemoteFiles<'_> {
     type Error = Error;
 
-    fn nodes(&self) -> &[String] {
+    fn node_names(&self) -> &[String] {
         &self.nodes
     }
 
@@ -130,7 +130,7 @@ impl Remote for RemoteFiles<'_> {
         path: &str,
         start_after: &str,
         count_max: u32,
-    ) -> Result<Page, Error> {
+    ) -> Result<ListingPage, Error> {
         let page = Some(v1::Page {
             size: count_max,
             after_key: start_after.into(),
@@ -143,7 +143,10 @@ impl Remote for RemoteFiles<'_> {
             response.entries.retain(|entry| !OUTPUTS_IN_LOGS.contains(&entry.name.as_str()));
         }
         let has_more = response.page.is_some_and(|page| !page.next_key.is_empty());
-        Ok(Page { entries: response.entries.into_iter().map(named_kind).collect(), more: has_more })
+        Ok(ListingPage {
+            entries: response.entries.into_iter().map(name_and_kind).collect(),
+            has_more,
+        })
     }
 
     fn read(
@@ -161,7 +164,7 @@ impl Remote for RemoteFiles<'_> {
     }
 }
 
-fn named_kind(entry: v1::FileEntry) -> (String, Kind) {
+fn name_and_kind(entry: v1::FileEntry) -> (String, Kind) {
     let kind = match entry.kind() {
         _ if entry.not_utf8 => Kind::NotUtf8,
         v1::FileKind::Directory => Kind::Directory,

@@ -1,37 +1,37 @@
 //! Flags that do more than set one field: `--outputs`, `--secret` and `--rows-per-task`.
 
-use super::{Draft, flag_at};
+use super::{Draft, flag_location};
 use crate::ErrorCode;
 use crate::spec::Features;
 use crate::spec::each::{Each, Row};
 use crate::spec::problem::{Issue, shown};
-use crate::spec::tree::{At, Key, Node, Style, Value, place};
-use crate::spec::walk::{Part, Walk, long_form};
+use crate::spec::tree::{At, Key, Node, Style, Value, issue_to_problem};
+use crate::spec::walk::{SpecValue, Walk, long_form};
 
 impl Draft {
     /// Adds an output to those of the job file. `output` is `NAME`, `NAME=PATH`, or a path from
     /// which the name is derived.
     pub fn add_output(&mut self, output: &str, flag: &str) {
-        self.add_output_at(output, flag_at(flag));
+        self.add_output_with_origin(output, flag_location(flag));
     }
 
-    pub(super) fn add_output_at(&mut self, output: &str, at: At) {
+    pub(super) fn add_output_with_origin(&mut self, output: &str, at: At) {
         let (name, path) = match output.split_once('=') {
             Some((name, path)) => (name.to_string(), Some(path)),
-            None if output.contains(['/', '.']) => (name_of_path(output), Some(output)),
+            None if output.contains(['/', '.']) => (output_name_from_path(output), Some(output)),
             None => (output.to_string(), None),
         };
         let node = match path {
             Some(path) => {
                 let trimmed_path = path.trim_start_matches("./").trim_end_matches('/');
                 long_form(
-                    &text(if trimmed_path.is_empty() { path } else { trimmed_path }, &at),
+                    &quoted_scalar(if trimmed_path.is_empty() { path } else { trimmed_path }, &at),
                     "path",
                 )
             }
             None => Node { at: at.clone(), ..Node::empty_map() },
         };
-        self.lengthen_outputs();
+        self.expand_outputs_short_form();
         let existing_output = self.root.get("outputs").and_then(|outputs| outputs.get(&name));
         // The flag may replace an output of the file, but must not silently drop the output of an
         // earlier flag.
@@ -40,13 +40,18 @@ impl Draft {
         }) {
             let message = format!("two outputs are named {}", shown(&name));
             let issue = Issue::new(ErrorCode::Conflict, message, "name them: NAME=PATH");
-            return self.problems.push(place(issue, at, "outputs".into(), shown(output)));
+            return self.problems.push(issue_to_problem(
+                issue,
+                at,
+                "outputs".into(),
+                shown(output),
+            ));
         }
-        self.put(&format!("outputs.{name}"), node);
+        self.set_node(&format!("outputs.{name}"), node);
     }
 
     /// Rewrites `outputs: a` and `outputs: [a, b]` as a mapping.
-    pub(super) fn lengthen_outputs(&mut self) {
+    pub(super) fn expand_outputs_short_form(&mut self) {
         let Value::Map(fields) = &mut self.root.value else { return };
         let outputs_entry =
             fields.iter_mut().find(|(key, node)| key.text == "outputs" && !node.is_null());
@@ -76,23 +81,28 @@ impl Draft {
     /// Passes a secret's value to the job in an environment variable. `assignment` is
     /// `VARIABLE=SECRET`.
     pub fn add_secret(&mut self, assignment: &str, flag: &str) {
-        self.add_secret_at(assignment, flag_at(flag));
+        self.add_secret_with_origin(assignment, flag_location(flag));
     }
 
-    pub(super) fn add_secret_at(&mut self, assignment: &str, at: At) {
+    pub(super) fn add_secret_with_origin(&mut self, assignment: &str, at: At) {
         let Some((variable, secret)) = assignment.split_once('=') else {
             let fix = "write --secret VARIABLE=SECRET, such as --secret HF_TOKEN=hub, after you \
                        have stored the value with `yard secret set hub`";
             let message = "the flag needs a variable and the name of a secret";
             let issue = Issue::new(ErrorCode::Syntax, message, fix);
             // The problem does not quote the text, which may be the secret's value.
-            return self.problems.push(place(issue, at, "secrets".into(), String::new()));
+            return self.problems.push(issue_to_problem(
+                issue,
+                at,
+                "secrets".into(),
+                String::new(),
+            ));
         };
         let to_entry = |(key, value): (&str, &str)| {
-            (Key { text: key.into(), at: at.clone() }, text(value, &at))
+            (Key { text: key.into(), at: at.clone() }, quoted_scalar(value, &at))
         };
         let value = Value::Map([("secret", secret), ("as", "env")].map(to_entry).into());
-        self.put(&format!("secrets.{variable}"), Node { value, at });
+        self.set_node(&format!("secrets.{variable}"), Node { value, at });
     }
 
     /// Removes the rows of `array.each` from the draft, and returns them. Invalid rows stay in the
@@ -118,17 +128,20 @@ impl Draft {
     /// Whether the draft has a field at `path`.
     #[must_use]
     pub fn has_path(&self, path: &str) -> bool {
-        super::steps(path).iter().try_fold(&self.root, |node, segment| node.get(segment)).is_some()
+        super::path_segments(path)
+            .iter()
+            .try_fold(&self.root, |node, segment| node.get(segment))
+            .is_some()
     }
 }
 
-fn text(text: &str, at: &At) -> Node {
+fn quoted_scalar(text: &str, at: &At) -> Node {
     Node { value: Value::Scalar(text.into(), Style::Quoted), at: at.clone() }
 }
 
 /// Derives an output's name from the last component of its path: `runs/best-model.pt` gives
 /// `best_model_pt`.
-fn name_of_path(path: &str) -> String {
+fn output_name_from_path(path: &str) -> String {
     let last_component =
         path.rsplit('/').find(|part| !matches!(*part, "" | ".")).unwrap_or("workdir");
     let to_name_char = |c: char| if c.is_ascii_alphanumeric() { c } else { '_' };

@@ -1,7 +1,7 @@
 //! Lints of the commands, arguments and secrets of a job. They run only at submission.
 
 use super::steps::{self, ReadScript};
-use super::variables::{self, Finding};
+use super::variables::{self, LintWarning};
 use crate::spec::confidential::is_confidential;
 use crate::spec::interpreter::{self, plain_text};
 use crate::spec::job::JobFields;
@@ -12,7 +12,7 @@ use crate::spec::walk::Walk;
 
 /// Suffixes of variables that programs read as values, in addition to those that
 /// [`is_confidential`] recognizes.
-const VALUE_ENDINGS: [&str; 6] = ["_KEY_ID", "_URL", "_URI", "_DSN", "_USERNAME", "_WEBHOOK"];
+const VALUE_SUFFIXES: [&str; 6] = ["_KEY_ID", "_URL", "_URI", "_DSN", "_USERNAME", "_WEBHOOK"];
 /// Variables that look like secrets, but that programs read as paths.
 const PATH_VARIABLES: [&str; 3] = ["GOOGLE_APPLICATION_CREDENTIALS", "SSH_KEY", "PGSSLKEY"];
 
@@ -32,7 +32,7 @@ pub(in crate::spec) fn check(
     }
     for (field, node, command, args) in commands {
         let (Some(node), Some(command)) = (node, command) else { continue };
-        for (message, fix) in of_command(job, command, args, read_script) {
+        for (message, fix) in lint_command(job, command, args, read_script) {
             walk.within(&field, |walk| walk.warn(&node.at, message, fix));
         }
     }
@@ -43,48 +43,56 @@ pub(in crate::spec) fn check(
     for (field, words) in [("command", command_words), ("args", &job.args)] {
         // The words after `--` on the command line have passed through the user's own shell.
         let is_from_command_line = |node: &&Node| node.at.origin == Origin::Flag("--".into());
-        let finding = words.iter().find_map(|word| variables::of_typed_argument(word.as_str()));
+        let finding =
+            words.iter().find_map(|word| variables::lint_command_line_argument(word.as_str()));
         if let (Some(node), Some((message, fix))) =
             (root.get(field).filter(is_from_command_line), finding)
         {
             walk.within(field, |walk| walk.warn(&node.at, message, fix));
         }
     }
-    secrets(job, root, walk);
+    lint_secrets(job, root, walk);
     super::launchers::check(job, root, read_script, walk);
 }
 
-fn of_command(
+fn lint_command(
     job: &JobFields,
     command: &Command,
     args: &[Text],
     read_script: ReadScript<'_>,
-) -> Vec<Finding> {
+) -> Vec<LintWarning> {
     let args = args.iter().map(Text::as_str);
     let (hidden_failure, findings) = match command {
         Command::Shell(text) => {
             let shell: Vec<&str> = job.shell.iter().map(|word| word.as_str()).collect();
             let text = plain_text(text.as_str());
             let is_shell = !steps::effective_shell(&shell, &text).is_empty();
-            let unset_variable = is_shell.then(|| variables::of_script(job, &text)).flatten();
+            let unset_variable = is_shell.then(|| variables::lint_script(job, &text)).flatten();
             let replaces_placeholders = false;
-            let literal_variable =
-                args.filter_map(|word| variables::of_argument(word, replaces_placeholders)).next();
-            (steps::of_text(&shell, &text, read_script), [unset_variable, literal_variable, None])
+            let literal_variable = args
+                .filter_map(|word| variables::lint_literal_argument(word, replaces_placeholders))
+                .next();
+            (
+                steps::find_in_shell_text(&shell, &text, read_script),
+                [unset_variable, literal_variable, None],
+            )
         }
         Command::Exec(words) => {
             let words: Vec<&str> = words.iter().map(Text::as_str).chain(args).collect();
             let code_arguments = interpreter::code(&words);
-            let mut scripts = code_arguments.iter().filter(|code| steps::is_posix(code.by.name()));
-            let unset_variable = scripts.find_map(|code| variables::of_script(job, words[code.at]));
+            let mut scripts =
+                code_arguments.iter().filter(|code| steps::is_posix_shell(code.by.name()));
+            let unset_variable =
+                scripts.find_map(|code| variables::lint_script(job, words[code.at]));
             let mut data_indexes = (0..words.len())
                 .filter(|index| code_arguments.iter().all(|code| code.at != *index));
             let replaces_placeholders = true;
-            let literal_variable = data_indexes
-                .find_map(|index| variables::of_argument(words[index], replaces_placeholders));
-            let leading_assignment = words.first().and_then(|word| assignment_as_program(word));
+            let literal_variable = data_indexes.find_map(|index| {
+                variables::lint_literal_argument(words[index], replaces_placeholders)
+            });
+            let leading_assignment = words.first().and_then(|word| lint_leading_assignment(word));
             (
-                steps::of_words(&words, read_script),
+                steps::find_in_arguments(&words, read_script),
                 [unset_variable, literal_variable, leading_assignment],
             )
         }
@@ -95,7 +103,7 @@ fn of_command(
 }
 
 /// Warns if the first item of an argument list is `NAME=value`, which only a shell would interpret.
-fn assignment_as_program(program: &str) -> Option<Finding> {
+fn lint_leading_assignment(program: &str) -> Option<LintWarning> {
     let (name, _) = program.split_once('=').filter(|_| !program.contains(' '))?;
     name.parse::<crate::spec::text::EnvName>().ok()?;
     let message = format!("{name}=... is run as a program: no shell reads an argument list");
@@ -103,7 +111,7 @@ fn assignment_as_program(program: &str) -> Option<Finding> {
 }
 
 /// Warns about variables that will hold the path of a secret, although programs expect its value.
-fn secrets(job: &JobFields, root: &Node, walk: &mut Walk<'_>) {
+fn lint_secrets(job: &JobFields, root: &Node, walk: &mut Walk<'_>) {
     for (variable, secret) in &job.secrets {
         let name = variable.as_str();
         let uppercase_name = variable.as_str().to_ascii_uppercase();
@@ -112,7 +120,7 @@ fn secrets(job: &JobFields, root: &Node, walk: &mut Walk<'_>) {
         };
         let expects_value = is_confidential(name)
             || uppercase_name == "KEY"
-            || VALUE_ENDINGS.iter().any(|suffix| uppercase_name.ends_with(suffix));
+            || VALUE_SUFFIXES.iter().any(|suffix| uppercase_name.ends_with(suffix));
         let is_file_by_default = secret.delivery == SecretAs::File && node.get("as").is_none();
         if expects_value && is_file_by_default && !PATH_VARIABLES.contains(&name) {
             let message = format!("{name} will hold the path of a file, not the secret's value");
@@ -131,17 +139,17 @@ mod tests {
     use crate::environment;
     use crate::spec::{Draft, Features};
 
-    fn warnings(draft: &Draft) -> Vec<String> {
+    fn draft_warnings(draft: &Draft) -> Vec<String> {
         draft.validate(&Features::all()).unwrap_or_else(|problems| panic!("{problems}"));
         draft.warnings().iter().map(ToString::to_string).collect()
     }
 
-    fn of(yaml: &str) -> Vec<String> {
-        warnings(&Draft::read(yaml.as_bytes(), None))
+    fn yaml_warnings(yaml: &str) -> Vec<String> {
+        draft_warnings(&Draft::read(yaml.as_bytes(), None))
     }
 
-    fn assert_one(yaml: &str, expected_parts: &[&str]) {
-        let actual = of(yaml);
+    fn assert_one_warning(yaml: &str, expected_parts: &[&str]) {
+        let actual = yaml_warnings(yaml);
         let is_expected =
             actual.len() == 1 && expected_parts.iter().all(|part| actual[0].contains(part));
         assert!(is_expected, "{yaml}: {actual:?}");
@@ -155,10 +163,13 @@ mod tests {
             ("roles: [{name: a, command: 'train; date'}]", "roles[0].command: ", "pipefail"),
             ("command: [env, A=1, sh, -c, 'train; date']", "command: ", "`set -eu`"),
         ] {
-            assert_one(yaml, &[field, "`train` fails", fix]);
+            assert_one_warning(yaml, &[field, "`train` fails", fix]);
         }
         for shell in ["[/bin/bash, -eo, pipefail, -c]", "[/usr/bin/python3, -c]"] {
-            assert_eq!(of(&format!("shell: {shell}\ncommand: train | tee; date")), [""; 0]);
+            assert_eq!(
+                yaml_warnings(&format!("shell: {shell}\ncommand: train | tee; date")),
+                [""; 0]
+            );
         }
     }
 
@@ -176,7 +187,7 @@ mod tests {
             ("command: train\nargs: ['${YARD_OUTPUT_MODEL}']", "passed literally"),
             ("command: [LR=3, python3, t.py]", "--env LR="),
         ] {
-            assert_one(&format!("{yaml}\noutputs: [model]"), &[expected_part]);
+            assert_one_warning(&format!("{yaml}\noutputs: [model]"), &[expected_part]);
         }
         for yaml in [
             "command: train $YARD_OUTPUT_MODEL ${YARD_RANK}_a $YARD_MASTER_PORT # $YARD_NONE",
@@ -185,7 +196,7 @@ mod tests {
             "command: python3 -c \"open('$YARD_OUTPUT_MODEL/w')\"",
             "command: [sh, -c, 'train $YARD_RANK', '', '${YARD_RANK}']",
         ] {
-            assert_eq!(of(&format!("{yaml}\noutputs: [model]")), [""; 0], "{yaml}");
+            assert_eq!(yaml_warnings(&format!("{yaml}\noutputs: [model]")), [""; 0], "{yaml}");
         }
     }
 
@@ -196,15 +207,15 @@ mod tests {
         {
             let mut draft = Draft::empty();
             draft.set_words("command", &["train", word], "--");
-            assert_eq!(warnings(&draft).len(), warning_count, "{word:?}");
+            assert_eq!(draft_warnings(&draft).len(), warning_count, "{word:?}");
         }
     }
 
     #[test]
     fn every_documented_variable_is_known() {
-        let names = environment::JOB.iter().flat_map(|group| group.names());
+        let names = environment::JOB_VARIABLES.iter().flat_map(|group| group.names());
         for name in names.filter(|name| name.starts_with("YARD_") && !name.contains('<')) {
-            let warning_text = of(&format!("command: train ${name}")).concat();
+            let warning_text = yaml_warnings(&format!("command: train ${name}")).concat();
             assert!(!warning_text.contains("no such variable"), "add {name} to placeholder.rs");
         }
     }
@@ -213,7 +224,10 @@ mod tests {
     fn a_token_variable_that_will_hold_a_path_gets_a_warning() {
         for name in ["HF_TOKEN", "WANDB_API_KEY", "AWS_ACCESS_KEY_ID", "PIP_INDEX_URL"] {
             let fix = format!("--secret {name}=hub");
-            assert_one(&format!("command: a\nsecrets: {{{name}: hub}}"), &["path of a file", &fix]);
+            assert_one_warning(
+                &format!("command: a\nsecrets: {{{name}: hub}}"),
+                &["path of a file", &fix],
+            );
         }
         for secret in [
             "HF_TOKEN_PATH: hub",
@@ -221,7 +235,11 @@ mod tests {
             "HF_TOKEN: {secret: hub, as: env}",
             "HF_TOKEN: {secret: hub, as: file}",
         ] {
-            assert_eq!(of(&format!("command: a\nsecrets: {{{secret}}}")), [""; 0], "{secret}");
+            assert_eq!(
+                yaml_warnings(&format!("command: a\nsecrets: {{{secret}}}")),
+                [""; 0],
+                "{secret}"
+            );
         }
     }
 }

@@ -7,10 +7,10 @@
 
 use super::shell;
 use super::steps::ReadScript;
-use super::variables::Finding;
+use super::variables::LintWarning;
 use crate::spec::interpreter::{Interpreter, plain_text};
 use crate::spec::job::JobFields;
-use crate::spec::nested::{FRONT, STAGE, is_assignment};
+use crate::spec::nested::{SETUP_COMMANDS, WRAPPER_COMMANDS, is_assignment};
 use crate::spec::policy::{Signal, SignalName};
 use crate::spec::run::{Command, Launch};
 use crate::spec::tree::{Node, Origin};
@@ -20,41 +20,41 @@ use crate::spec::walk::Walk;
 struct Launcher {
     launch: Launch,
     /// The usual invocation: the program, and its subcommand if it has one.
-    call: &'static str,
+    invocation: &'static str,
     /// Other names of its program, and its Python modules.
     aliases: &'static [&'static str],
     /// Whether the launcher gets its flags from Trainyard's wrapper on `PATH`, rather than from
     /// variables.
     is_wrapped: bool,
     /// Flags, as `--name` or `--name=value`, that confine the launcher to one node.
-    single_node: &'static [&'static str],
+    single_node_flags: &'static [&'static str],
 }
 
 const LAUNCHERS: [Launcher; 3] = [
     Launcher {
         launch: Launch::Torchrun,
-        call: "torchrun",
+        invocation: "torchrun",
         aliases: &["torch.distributed.run", "torch.distributed.launch"],
         is_wrapped: false,
-        single_node: &["--standalone", "--nnodes=1", "--nnodes=1:1"],
+        single_node_flags: &["--standalone", "--nnodes=1", "--nnodes=1:1"],
     },
     Launcher {
         launch: Launch::Accelerate,
-        call: "accelerate launch",
+        invocation: "accelerate launch",
         aliases: &[
             "accelerate-launch",
             "accelerate.commands.launch",
             "accelerate.commands.accelerate_cli",
         ],
         is_wrapped: true,
-        single_node: &["--cpu", "--num_machines=1"],
+        single_node_flags: &["--cpu", "--num_machines=1"],
     },
     Launcher {
         launch: Launch::Deepspeed,
-        call: "deepspeed",
+        invocation: "deepspeed",
         aliases: &["deepspeed.launcher.runner"],
         is_wrapped: true,
-        single_node: &["--num_nodes=1"],
+        single_node_flags: &["--num_nodes=1"],
     },
 ];
 
@@ -63,7 +63,7 @@ const UTILITIES: [&str; 10] =
     ["echo", "printf", "pip", "pip3", "ls", "cat", "tee", "cp", "date", "nvidia-smi"];
 
 /// Words that suggest that a script starts processes on other nodes.
-const REMOTE_STARTS: [&str; 8] =
+const REMOTE_START_MARKERS: [&str; 8] =
     ["mpirun", "mpiexec", "orterun", "horovodrun", "ssh", "pdsh", "YARD_RSH", "YARD_HOST"];
 
 pub(super) fn check(
@@ -81,9 +81,9 @@ pub(super) fn check(
         let commands = job_commands(job, read_script);
         let finding = if job.launch == Launch::Custom && root.get("launch").is_some_and(is_implied)
         {
-            of_script(node_count, &commands.concat())
+            lint_first_node_script(node_count, &commands.concat())
         } else {
-            of_commands(job.launch, node_count, &commands)
+            lint_launcher_use(job.launch, node_count, &commands)
         };
         if let Some((message, fix)) = finding {
             walk.within("command", |walk| walk.warn(&node.at, message, fix));
@@ -97,9 +97,9 @@ pub(super) fn check(
 }
 
 /// Warns if a script that runs only on the first node seems to start nothing on the other nodes.
-fn of_script(node_count: u32, words: &[String]) -> Option<Finding> {
+fn lint_first_node_script(node_count: u32, words: &[String]) -> Option<LintWarning> {
     let uses_other_nodes =
-        words.iter().any(|word| REMOTE_STARTS.iter().any(|marker| word.contains(marker)));
+        words.iter().any(|word| REMOTE_START_MARKERS.iter().any(|marker| word.contains(marker)));
     (!uses_other_nodes).then(|| {
         let message = format!(
             "the script runs once, on the first of {node_count} nodes, and starts nothing on the \
@@ -112,16 +112,16 @@ fn of_script(node_count: u32, words: &[String]) -> Option<Finding> {
 }
 
 /// Warns if the commands call the launcher of `launch` incorrectly, or clearly do not call it.
-fn of_commands(launch: Launch, nodes: u32, commands: &[Vec<String>]) -> Option<Finding> {
+fn lint_launcher_use(launch: Launch, nodes: u32, commands: &[Vec<String>]) -> Option<LintWarning> {
     let launcher = LAUNCHERS.iter().find(|launcher| launcher.launch == launch)?;
-    let invocation = launcher.call;
+    let invocation = launcher.invocation;
     let mut is_called = false;
     let mut is_env_activated = false;
     for words in commands {
-        if let Some(launcher_index) = launcher.position(words) {
+        if let Some(launcher_index) = launcher.find_in_command(words) {
             is_called = true;
             if let Some(finding) =
-                launcher.check_call(words, launcher_index, is_env_activated, nodes)
+                launcher.lint_invocation(words, launcher_index, is_env_activated, nodes)
             {
                 return Some(finding);
             }
@@ -141,18 +141,19 @@ fn of_commands(launch: Launch, nodes: u32, commands: &[Vec<String>]) -> Option<F
 
 impl Launcher {
     fn program(&self) -> &'static str {
-        self.call.split(' ').next().unwrap_or_default()
+        self.invocation.split(' ').next().unwrap_or_default()
     }
 
     /// The index of the word that starts this launcher, if a command has one.
-    fn position(&self, words: &[String]) -> Option<usize> {
+    fn find_in_command(&self, words: &[String]) -> Option<usize> {
         (0..words.len()).find(|index| {
             let preceding_words = &words[..*index];
             let name = base_name(&words[*index]);
             let next_word = words.get(index + 1).map_or("", String::as_str);
-            let is_invocation = name == self.call || format!("{name} {next_word}") == self.call;
-            let is_in_program_position =
-                preceding_words.iter().all(|word| is_prefix(word)) || has_runner(preceding_words);
+            let is_invocation =
+                name == self.invocation || format!("{name} {next_word}") == self.invocation;
+            let is_in_program_position = preceding_words.iter().all(|word| is_command_prefix(word))
+                || has_runner(preceding_words);
             let is_module = preceding_words.last().is_some_and(|word| word == "-m");
             is_invocation && is_in_program_position
                 || self.aliases.contains(&name) && (is_in_program_position || is_module)
@@ -161,17 +162,17 @@ impl Launcher {
 
     /// Warns if the launcher at `launcher_index` is confined to one node, or bypasses its wrapper.
     /// `is_env_activated` means that an earlier command activated a Python environment.
-    fn check_call(
+    fn lint_invocation(
         &self,
         words: &[String],
         launcher_index: usize,
         is_env_activated: bool,
         nodes: u32,
-    ) -> Option<Finding> {
-        let invocation = self.call;
-        let flags = flags(&words[launcher_index + 1..]);
+    ) -> Option<LintWarning> {
+        let invocation = self.invocation;
+        let flags = launcher_flags(&words[launcher_index + 1..]);
         let is_set = |flag: &&&str| flags.iter().any(|given_flag| given_flag == **flag);
-        if let Some(flag) = self.single_node.iter().find(is_set) {
+        if let Some(flag) = self.single_node_flags.iter().find(is_set) {
             let message = format!(
                 "{invocation} {flag} is for one node: the {nodes} nodes of this job would hang or \
                  train separately"
@@ -202,7 +203,7 @@ impl Launcher {
 }
 
 /// The flags before the training script, each as `--name` and as `--name=value`.
-fn flags(words: &[String]) -> Vec<String> {
+fn launcher_flags(words: &[String]) -> Vec<String> {
     let words: Vec<&String> = words.iter().take_while(|word| !word.ends_with(".py")).collect();
     let mut flags = Vec::new();
     for (index, word) in words.iter().enumerate() {
@@ -219,12 +220,12 @@ fn flags(words: &[String]) -> Vec<String> {
 fn runs_only_python(commands: &[Vec<String>]) -> bool {
     let mut has_script = false;
     for words in commands {
-        let mut words = words.iter().map(String::as_str).skip_while(|word| is_prefix(word));
+        let mut words = words.iter().map(String::as_str).skip_while(|word| is_command_prefix(word));
         let Some(program) = words.next() else { continue };
         let is_python = Interpreter::of(program).is_some_and(Interpreter::is_python);
         if is_python && words.find(|word| *word != "-u").is_some_and(|word| word.ends_with(".py")) {
             has_script = true;
-        } else if !STAGE.contains(&program) && !UTILITIES.contains(&program) {
+        } else if !SETUP_COMMANDS.contains(&program) && !UTILITIES.contains(&program) {
             return false;
         }
     }
@@ -244,7 +245,7 @@ fn job_commands(job: &JobFields, read_script: ReadScript<'_>) -> Vec<Vec<String>
     }
     let expand_script = |words: Vec<String>| {
         let is_shell = |word: &str| Interpreter::of(word).is_some_and(Interpreter::is_shell);
-        let script = words.iter().find(|word| !is_prefix(word) && !is_shell(word));
+        let script = words.iter().find(|word| !is_command_prefix(word) && !is_shell(word));
         let text = script.filter(|path| path.ends_with(".sh")).and_then(|path| read_script(path));
         text.map_or_else(|| vec![words], |text| simple_commands(&text))
     };
@@ -254,15 +255,15 @@ fn job_commands(job: &JobFields, read_script: ReadScript<'_>) -> Vec<Vec<String>
 /// Splits a shell text into the words of its simple commands. Redirections stay among the words. A
 /// text that cannot be tokenized counts as one command.
 fn simple_commands(text: &str) -> Vec<Vec<String>> {
-    let Some(tokens) = shell::tokens(&plain_text(text)) else { return vec![vec![text.into()]] };
+    let Some(tokens) = shell::tokenize(&plain_text(text)) else { return vec![vec![text.into()]] };
     let commands = tokens.split(|token| token.is_operator && !token.raw.contains(['<', '>']));
     let commands = commands.filter(|tokens| !tokens.is_empty());
     commands.map(|tokens| tokens.iter().map(|token| token.text.clone()).collect()).collect()
 }
 
 /// Whether a word may precede the program: a wrapper such as `exec`, or a variable assignment.
-fn is_prefix(word: &str) -> bool {
-    FRONT.contains(&word) || is_assignment(word)
+fn is_command_prefix(word: &str) -> bool {
+    WRAPPER_COMMANDS.contains(&word) || is_assignment(word)
 }
 
 /// Whether the words contain `uv run`, `conda run` or a similar runner, which puts its environment
@@ -321,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_that_uses_its_launcher_or_may_do_so_gets_none() {
+    fn a_command_that_may_use_its_launcher_gets_no_warning() {
         for (launch, command) in [
             ("torchrun", "/env/bin/torchrun w.py --standalone"),
             ("torchrun", "python prepare.py && uv run torchrun --nnodes 2 w.py"),

@@ -35,13 +35,13 @@ impl Token {
 }
 
 /// Commands that run in sequence.
-pub(super) type List = Vec<Chain>;
+pub(super) type CommandList = Vec<AndOrList>;
 
 /// Pipelines that are joined by `&&` and `||`.
 #[derive(Clone, Debug)]
-pub(super) struct Chain {
+pub(super) struct AndOrList {
     pub(super) pipelines: Vec<Pipeline>,
-    pub(super) in_background: bool,
+    pub(super) is_background: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -55,19 +55,19 @@ pub(super) struct Pipeline {
 pub(super) enum Statement {
     /// The words of a simple command, without its redirections.
     Simple(Vec<Token>),
-    Group(List),
-    Subshell(List),
+    Group(CommandList),
+    Subshell(CommandList),
     /// `if` or `case`: the tokens of the first condition or of the subject, and the body of each
     /// branch.
-    Branches(Vec<Token>, Vec<List>),
+    Branches(Vec<Token>, Vec<CommandList>),
     /// The body of `for`, `while` and `until`.
-    Loop(List),
-    Function(String, List),
+    Loop(CommandList),
+    Function(String, CommandList),
 }
 
 /// Splits a script into tokens, without comments and here-documents. Returns `None` if a quote or
 /// bracket is not closed.
-pub(super) fn tokens(script: &str) -> Option<Vec<Token>> {
+pub(super) fn tokenize(script: &str) -> Option<Vec<Token>> {
     let mut rest = script;
     let mut tokens = Vec::<Token>::new();
     let mut here_document_delimiters: Vec<String> = Vec::new();
@@ -96,7 +96,7 @@ pub(super) fn tokens(script: &str) -> Option<Vec<Token>> {
                     .fold(rest, |rest, delimiter| after_here_document(rest, &delimiter));
             }
         } else {
-            let word = word(rest)?;
+            let word = scan_word(rest)?;
             rest = &rest[word.raw.len()..];
             if tokens.last().is_some_and(|last| matches!(last.raw.as_str(), "<<" | "<<-")) {
                 here_document_delimiters.push(word.text.clone());
@@ -120,7 +120,7 @@ fn after_here_document<'a>(text: &'a str, delimiter: &str) -> &'a str {
 
 /// Scans the word at the start of `source`, which is never empty. Returns `None` if a quote or
 /// bracket is not closed.
-fn word(source: &str) -> Option<Token> {
+fn scan_word(source: &str) -> Option<Token> {
     let mut offset = 0;
     let mut text = String::new();
     let mut in_double_quotes = false;
@@ -151,9 +151,9 @@ fn word(source: &str) -> Option<Token> {
                 continue;
             }
             '`' => rest.find('`')? + 2,
-            '$' if rest.starts_with('{') => 1 + enclosed(rest, '{', '}')?,
-            '(' if offset == 0 => enclosed(source, '(', ')')?,
-            _ if takes_parenthesis && rest.starts_with('(') => 1 + enclosed(rest, '(', ')')?,
+            '$' if rest.starts_with('{') => 1 + bracketed_len(rest, '{', '}')?,
+            '(' if offset == 0 => bracketed_len(source, '(', ')')?,
+            _ if takes_parenthesis && rest.starts_with('(') => 1 + bracketed_len(rest, '(', ')')?,
             _ if offset > 0 && !in_double_quotes && " \t\r\n;&|()<>".contains(c) => break,
             _ => c.len_utf8(),
         };
@@ -164,7 +164,7 @@ fn word(source: &str) -> Option<Token> {
 }
 
 /// The length of `text` up to and including the bracket that matches its first one.
-fn enclosed(text: &str, open: char, close: char) -> Option<usize> {
+fn bracketed_len(text: &str, open: char, close: char) -> Option<usize> {
     let mut depth = 0_usize;
     let mut open_quote = None;
     let mut is_escaped = false;
@@ -184,10 +184,10 @@ fn enclosed(text: &str, open: char, close: char) -> Option<usize> {
 }
 
 /// Parses a script. Returns `None` if its syntax is invalid or not supported.
-pub(super) fn parse(script: &str) -> Option<List> {
-    let tokens = tokens(script)?;
+pub(super) fn parse(script: &str) -> Option<CommandList> {
+    let tokens = tokenize(script)?;
     let mut parser = Parser { rest: &tokens, depth: 0 };
-    parser.list().filter(|_| parser.rest.is_empty())
+    parser.parse_list().filter(|_| parser.rest.is_empty())
 }
 
 struct Parser<'a> {
@@ -201,86 +201,86 @@ impl<'a> Parser<'a> {
     }
 
     /// Consumes the next token if it is one of `candidates`. Returns whether it did.
-    fn eat(&mut self, candidates: &[&str]) -> bool {
+    fn consume(&mut self, candidates: &[&str]) -> bool {
         let is_match = self.is_at(candidates);
         self.rest = &self.rest[usize::from(is_match)..];
         is_match
     }
 
-    fn next(&mut self) -> Option<&'a Token> {
+    fn next_token(&mut self) -> Option<&'a Token> {
         let (first, rest) = self.rest.split_first()?;
         self.rest = rest;
         Some(first)
     }
 
     fn skip_newlines(&mut self) {
-        while self.eat(&["\n"]) {}
+        while self.consume(&["\n"]) {}
     }
 
     /// Consumes and returns the tokens up to and including `end`.
-    fn through(&mut self, end: &str) -> Option<Vec<Token>> {
+    fn consume_through(&mut self, end: &str) -> Option<Vec<Token>> {
         let end_index = self.rest.iter().position(|token| token.raw == end)?;
         let (consumed, rest) = self.rest.split_at(end_index + 1);
         self.rest = rest;
         Some(consumed.to_vec())
     }
 
-    fn list(&mut self) -> Option<List> {
+    fn parse_list(&mut self) -> Option<CommandList> {
         let mut list = Vec::new();
         loop {
-            while self.eat(&["\n", ";"]) {}
+            while self.consume(&["\n", ";"]) {}
             if self.rest.is_empty() || self.is_at(&LIST_ENDS) {
                 return Some(list);
             }
             let is_fallback = false;
-            let mut pipelines = vec![self.pipeline(is_fallback)?];
+            let mut pipelines = vec![self.parse_pipeline(is_fallback)?];
             while self.is_at(&["&&", "||"]) {
-                let is_fallback = self.next()?.raw == "||";
-                pipelines.push(self.pipeline(is_fallback)?);
+                let is_fallback = self.next_token()?.raw == "||";
+                pipelines.push(self.parse_pipeline(is_fallback)?);
             }
-            list.push(Chain { pipelines, in_background: self.eat(&["&"]) });
+            list.push(AndOrList { pipelines, is_background: self.consume(&["&"]) });
         }
     }
 
-    fn list_until(&mut self, end: &str) -> Option<List> {
-        self.list().filter(|_| self.eat(&[end]))
+    fn parse_list_until(&mut self, end: &str) -> Option<CommandList> {
+        self.parse_list().filter(|_| self.consume(&[end]))
     }
 
-    fn pipeline(&mut self, is_fallback: bool) -> Option<Pipeline> {
-        let mut commands = vec![self.statement()?];
-        while self.eat(&["|", "|&"]) {
-            commands.push(self.statement()?);
+    fn parse_pipeline(&mut self, is_fallback: bool) -> Option<Pipeline> {
+        let mut commands = vec![self.parse_statement()?];
+        while self.consume(&["|", "|&"]) {
+            commands.push(self.parse_statement()?);
         }
         Some(Pipeline { commands, is_fallback })
     }
 
-    fn statement(&mut self) -> Option<Statement> {
+    fn parse_statement(&mut self) -> Option<Statement> {
         self.skip_newlines();
-        self.eat(&["time"]);
+        self.consume(&["time"]);
         if self.depth == DEPTH_MAX {
             return None;
         }
         self.depth += 1;
         let is_function = self.rest.get(1).is_some_and(|second| second.raw == "(");
-        let statement = if self.eat(&["("]) {
-            Statement::Subshell(self.list_until(")")?)
-        } else if self.eat(&["{"]) {
-            Statement::Group(self.list_until("}")?)
+        let statement = if self.consume(&["("]) {
+            Statement::Subshell(self.parse_list_until(")")?)
+        } else if self.consume(&["{"]) {
+            Statement::Group(self.parse_list_until("}")?)
         } else if self.is_at(&["[["]) {
-            Statement::Simple(self.through("]]")?)
-        } else if self.eat(&["if"]) {
-            self.conditional()?
-        } else if self.eat(&["case"]) {
-            self.case()?
-        } else if self.eat(&["for", "select", "while", "until"]) {
-            self.through("do")?;
-            Statement::Loop(self.list_until("done")?)
-        } else if self.eat(&["function"]) || is_function {
-            let name = self.next()?.text.clone();
-            self.through("{")?;
-            Statement::Function(name, self.list_until("}")?)
+            Statement::Simple(self.consume_through("]]")?)
+        } else if self.consume(&["if"]) {
+            self.parse_if()?
+        } else if self.consume(&["case"]) {
+            self.parse_case()?
+        } else if self.consume(&["for", "select", "while", "until"]) {
+            self.consume_through("do")?;
+            Statement::Loop(self.parse_list_until("done")?)
+        } else if self.consume(&["function"]) || is_function {
+            let name = self.next_token()?.text.clone();
+            self.consume_through("{")?;
+            Statement::Function(name, self.parse_list_until("}")?)
         } else {
-            self.simple()?
+            self.parse_simple_command()?
         };
         while self.rest.first().is_some_and(Token::is_redirection) {
             // Skip the operator and its target.
@@ -290,7 +290,7 @@ impl<'a> Parser<'a> {
         Some(statement)
     }
 
-    fn simple(&mut self) -> Option<Statement> {
+    fn parse_simple_command(&mut self) -> Option<Statement> {
         let initial_token_count = self.rest.len();
         let mut words = Vec::new();
         while let Some(token) = self.rest.first() {
@@ -300,32 +300,34 @@ impl<'a> Parser<'a> {
             } else if token.is_operator {
                 break;
             } else {
-                words.push(self.next()?.clone());
+                words.push(self.next_token()?.clone());
             }
         }
         (self.rest.len() < initial_token_count).then_some(Statement::Simple(words))
     }
 
-    fn conditional(&mut self) -> Option<Statement> {
-        let condition = self.through("then")?;
-        let mut bodies = vec![self.list()?];
-        while self.eat(&["else"]) || self.is_at(&["elif"]) && self.through("then").is_some() {
-            bodies.push(self.list()?);
+    fn parse_if(&mut self) -> Option<Statement> {
+        let condition = self.consume_through("then")?;
+        let mut bodies = vec![self.parse_list()?];
+        while self.consume(&["else"])
+            || self.is_at(&["elif"]) && self.consume_through("then").is_some()
+        {
+            bodies.push(self.parse_list()?);
         }
-        self.eat(&["fi"]).then_some(Statement::Branches(condition, bodies))
+        self.consume(&["fi"]).then_some(Statement::Branches(condition, bodies))
     }
 
-    fn case(&mut self) -> Option<Statement> {
-        let subject = self.through("in")?;
+    fn parse_case(&mut self) -> Option<Statement> {
+        let subject = self.consume_through("in")?;
         let mut bodies = Vec::new();
         loop {
             self.skip_newlines();
-            if self.eat(&["esac"]) {
+            if self.consume(&["esac"]) {
                 return Some(Statement::Branches(subject, bodies));
             }
-            self.through(")")?;
-            bodies.push(self.list()?);
-            self.eat(&[";;", ";&", ";;&"]);
+            self.consume_through(")")?;
+            bodies.push(self.parse_list()?);
+            self.consume(&[";;", ";&", ";;&"]);
         }
     }
 }
@@ -339,7 +341,7 @@ mod tests {
     fn quotes_substitutions_and_here_documents_hide_operators() {
         let script = "a 'b;c' \"d|$(e \"f;\")\" g\\;h 2>&1 <<END # i; j\nk; l\nEND\nm=(n o)";
         let texts: Vec<String> =
-            tokens(script).unwrap().into_iter().map(|token| token.text).collect();
+            tokenize(script).unwrap().into_iter().map(|token| token.text).collect();
         let expected =
             ["a", "b;c", "d|$(e \"f;\")", "g;h", ">&", "1", "<<", "END", "\n", "m=(n o)"];
         assert_eq!(texts, expected);

@@ -5,18 +5,18 @@
 //! only printing or configuring. An explicit `set +e` or `set +o pipefail` shows that the author
 //! intends this behavior, and suppresses the warning.
 
-use super::shell::{self, Chain, List, Pipeline, Statement, Token};
+use super::shell::{self, AndOrList, CommandList, Pipeline, Statement, Token};
 use crate::spec::interpreter::{self, Interpreter, plain_text};
 use crate::spec::problem::shown;
 use std::collections::BTreeMap;
 
 /// Scripts and `bash -c` texts that are analyzed for one command.
-const NESTED_MAX: usize = 8;
+const SCRIPTS_MAX: usize = 8;
 /// Depth of the function calls that are analyzed.
-const CALLS_MAX: usize = 4;
+const CALL_DEPTH_MAX: usize = 4;
 
 /// Programs that only print or configure, so that their failure does not mean that the job failed.
-const HARMLESS: &str = ": ! [ [[ alias awk basename break cat cd chmod column continue cut date \
+const HARMLESS_PROGRAMS: &str = ": ! [ [[ alias awk basename break cat cd chmod column continue cut date \
     declare df dirname disown du echo egrep exit export false file find free getopts grep hash \
     head hostname ibstat id ifconfig ip jobs kill let ln local locale logger ls lsblk lscpu \
     md5sum mkdir mkfifo mktemp nproc nvidia-smi pgrep pkill popd printenv printf ps pushd pwd \
@@ -24,10 +24,11 @@ const HARMLESS: &str = ": ! [ [[ alias awk basename break cat cd chmod column co
     sleep sort stat sync tail tee test top touch tr trap tree true tty type typeset ulimit umask \
     uname uniq unset uptime wc whereis which whoami yes";
 /// Options with which any program only prints information.
-const QUERIES: &str = "--version -V --help -h";
+const QUERY_OPTIONS: &str = "--version -V --help -h";
 /// Tools that only print information when they run one of [`QUERY_SUBCOMMANDS`].
-const QUERYING_TOOLS: &str = "pip pip3 conda mamba micromamba module ml git uv";
-const QUERY_VERBS: &str = "list freeze show info avail status log diff describe rev-parse branch";
+const TOOLS_WITH_QUERIES: &str = "pip pip3 conda mamba micromamba module ml git uv";
+const QUERY_SUBCOMMANDS: &str =
+    "list freeze show info avail status log diff describe rev-parse branch";
 /// Programs that run the rest of their command line.
 const WRAPPERS: &str = "exec env nohup command builtin";
 
@@ -36,12 +37,12 @@ pub(in crate::spec) type ReadScript<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 /// A step whose failure can be hidden.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Hidden {
+pub(super) struct HiddenFailure {
     step: String,
-    by: Cause,
+    cause: Cause,
     /// The script that contains the step; `None` if the step is in the job's command itself.
     file: Option<String>,
-    has_pipefail: bool,
+    supports_pipefail: bool,
 }
 
 /// The construct that hides a step's failure.
@@ -54,10 +55,10 @@ enum Cause {
     Wait,
 }
 
-impl Hidden {
+impl HiddenFailure {
     pub(super) fn message(&self) -> String {
         let location = self.file.as_ref().map_or(String::new(), |file| format!(" in {file}"));
-        let reason = match self.by {
+        let reason = match self.cause {
             Cause::NextCommand => "the shell continues with the next command",
             Cause::AndList => "set -e does not apply to a command before &&",
             Cause::Pipe => "a pipeline has the exit code of its last command",
@@ -68,7 +69,7 @@ impl Hidden {
 
     pub(super) fn fix(&self) -> String {
         let script = self.file.as_deref().unwrap_or("the command");
-        match (self.by, self.has_pipefail) {
+        match (self.cause, self.supports_pipefail) {
             (Cause::NextCommand | Cause::Pipe, true) => format!(
                 "begin {script} with `set -euo pipefail`; add `|| true` to a step that may fail"
             ),
@@ -83,19 +84,28 @@ impl Hidden {
 }
 
 /// The first hidden failure in a command that is an argument list.
-pub(super) fn of_words(words: &[&str], read_script: ReadScript<'_>) -> Option<Hidden> {
+pub(super) fn find_in_arguments(
+    words: &[&str],
+    read_script: ReadScript<'_>,
+) -> Option<HiddenFailure> {
     let words: Vec<Token> = words.iter().map(|word| Token::literal(word)).collect();
-    let mut search = Search { read: read_script, nested_left: NESTED_MAX, found: None };
-    search.nested(&words, None);
-    search.found
+    let mut search =
+        FailureSearch { read_script, remaining_scripts: SCRIPTS_MAX, first_failure: None };
+    search.analyze_called_script(&words, None);
+    search.first_failure
 }
 
 /// The first hidden failure in a shell text. The text is run by `shell`, or by the program of its
 /// `#!` line.
-pub(super) fn of_text(shell: &[&str], text: &str, read_script: ReadScript<'_>) -> Option<Hidden> {
-    let mut search = Search { read: read_script, nested_left: NESTED_MAX, found: None };
-    search.script(&effective_shell(shell, &plain_text(text)), text, None);
-    search.found
+pub(super) fn find_in_shell_text(
+    shell: &[&str],
+    text: &str,
+    read_script: ReadScript<'_>,
+) -> Option<HiddenFailure> {
+    let mut search =
+        FailureSearch { read_script, remaining_scripts: SCRIPTS_MAX, first_failure: None };
+    search.analyze_script(&effective_shell(shell, &plain_text(text)), text, None);
+    search.first_failure
 }
 
 /// The shell that runs `text`, with its options; empty if it is not a POSIX shell. A `#!` line
@@ -106,10 +116,10 @@ pub(super) fn effective_shell(shell: &[&str], text: &str) -> Vec<String> {
         Some(line) => line.split_whitespace().collect(),
         None => shell.to_vec(),
     };
-    words.into_iter().skip_while(|word| !is_posix(word)).map(String::from).collect()
+    words.into_iter().skip_while(|word| !is_posix_shell(word)).map(String::from).collect()
 }
 
-pub(super) fn is_posix(program: &str) -> bool {
+pub(super) fn is_posix_shell(program: &str) -> bool {
     Interpreter::of(program).is_some_and(|interpreter| {
         interpreter.is_shell() && interpreter.extension().ends_with("sh")
     }) && !["csh", "fish"].iter().any(|other| program.ends_with(other))
@@ -117,30 +127,30 @@ pub(super) fn is_posix(program: &str) -> bool {
 
 /// Whether a program only prints or configures.
 pub(super) fn is_harmless(program: &str) -> bool {
-    is_in(HARMLESS, program) || program.starts_with("((")
+    list_contains(HARMLESS_PROGRAMS, program) || program.starts_with("((")
 }
 
 /// Whether a space-separated list contains `word`.
-fn is_in(list: &str, word: &str) -> bool {
+fn list_contains(list: &str, word: &str) -> bool {
     list.split(' ').any(|item| item == word)
 }
 
 /// The search for the first hidden failure, across the scripts that a command runs.
-struct Search<'a> {
-    read: ReadScript<'a>,
-    nested_left: usize,
-    found: Option<Hidden>,
+struct FailureSearch<'a> {
+    read_script: ReadScript<'a>,
+    remaining_scripts: usize,
+    first_failure: Option<HiddenFailure>,
 }
 
 /// The options of a shell. `None` means that the script has neither enabled nor disabled the
 /// option.
 #[derive(Clone, Copy, Debug, Default)]
-struct Options {
+struct ShellOptions {
     errexit: Option<bool>,
     pipefail: Option<bool>,
 }
 
-impl Options {
+impl ShellOptions {
     /// Applies the arguments of `set`, or of a shell.
     fn apply<'w>(&mut self, mut words: impl Iterator<Item = &'w str>) {
         while let Some(word) = words.next().filter(|word| word.starts_with(['-', '+'])) {
@@ -167,59 +177,61 @@ struct Step {
     is_before_and: bool,
 }
 
-impl Search<'_> {
+impl FailureSearch<'_> {
     /// Analyzes a script that `shell`, a program and its options, runs.
-    fn script(&mut self, shell: &[String], text: &str, file: Option<&str>) {
+    fn analyze_script(&mut self, shell: &[String], text: &str, file: Option<&str>) {
         let Some((program, arguments)) = shell.split_first() else { return };
-        if self.nested_left == 0 {
+        if self.remaining_scripts == 0 {
             return;
         }
-        self.nested_left -= 1;
+        self.remaining_scripts -= 1;
         let Some(list) = shell::parse(&plain_text(text)) else { return };
-        let mut options = Options::default();
+        let mut options = ShellOptions::default();
         options.apply(arguments.iter().map(String::as_str));
         // A script that reads `PIPESTATUS` handles failures in pipelines itself.
         if text.contains("PIPESTATUS") {
             options.pipefail.get_or_insert(false);
         }
         let supports_pipefail = !matches!(program.rsplit('/').next(), Some("sh" | "dash"));
-        let mut state = Shell {
+        let mut state = ShellState {
             search: self,
             file,
-            has_pipefail: supports_pipefail,
+            supports_pipefail,
             options,
             functions: BTreeMap::new(),
-            background: None,
-            calls: 0,
+            background_step: None,
+            call_depth: 0,
         };
-        state.list(&list);
+        state.visit_list(&list);
     }
 
     /// Analyzes the script that a command runs, if it is `bash -c TEXT`, `bash FILE` or
     /// `./FILE.sh`.
-    fn nested(&mut self, words: &[Token], file: Option<&str>) {
+    fn analyze_called_script(&mut self, words: &[Token], file: Option<&str>) {
         let texts: Vec<&str> = words.iter().map(|word| word.text.as_str()).collect();
-        let shell_words = texts.iter().skip_while(|word| !is_posix(word));
+        let shell_words = texts.iter().skip_while(|word| !is_posix_shell(word));
         let shell: Vec<String> = shell_words.map(|word| (*word).to_string()).collect();
-        let code = interpreter::code(&texts).into_iter().find(|code| is_posix(code.by.name()));
+        let code =
+            interpreter::code(&texts).into_iter().find(|code| is_posix_shell(code.by.name()));
         if let Some(code) = code {
-            return self.script(&shell, texts[code.at], file);
+            return self.analyze_script(&shell, texts[code.at], file);
         }
         let path = if shell.is_empty() {
             texts.first().copied()
         } else {
-            texts.iter().copied().skip_while(|word| !is_posix(word)).find(is_script_name)
+            texts.iter().copied().skip_while(|word| !is_posix_shell(word)).find(is_script_name)
         };
-        let Some(path) = path.filter(|path| is_script_name(path) && self.nested_left > 0) else {
+        let Some(path) = path.filter(|path| is_script_name(path) && self.remaining_scripts > 0)
+        else {
             return;
         };
-        let Some(text) = (self.read)(path) else { return };
+        let Some(text) = (self.read_script)(path) else { return };
         let shell = if shell.is_empty() {
             effective_shell(&["/bin/bash", "-c"], &plain_text(&text))
         } else {
             shell
         };
-        self.script(&shell, &text, Some(&shown(path)));
+        self.analyze_script(&shell, &text, Some(&shown(path)));
     }
 }
 
@@ -229,32 +241,32 @@ fn is_script_name(word: &&str) -> bool {
 
 /// The state of one shell while its commands are analyzed. Each `visit_` method returns the step
 /// that determines the exit status of its construct, if there is one.
-struct Shell<'a, 'r> {
-    search: &'a mut Search<'r>,
+struct ShellState<'a, 'r> {
+    search: &'a mut FailureSearch<'r>,
     file: Option<&'a str>,
-    has_pipefail: bool,
-    options: Options,
+    supports_pipefail: bool,
+    options: ShellOptions,
     /// The body of each function. It is emptied by the function's first call.
-    functions: BTreeMap<String, List>,
+    functions: BTreeMap<String, CommandList>,
     /// The last step that was started in the background.
-    background: Option<Step>,
-    calls: usize,
+    background_step: Option<Step>,
+    call_depth: usize,
 }
 
-impl Shell<'_, '_> {
+impl ShellState<'_, '_> {
     fn report(&mut self, step: Step, cause: Cause) {
         let file = self.file.map(String::from);
-        let supports_pipefail = self.has_pipefail;
-        self.search.found.get_or_insert(Hidden {
+        let supports_pipefail = self.supports_pipefail;
+        self.search.first_failure.get_or_insert(HiddenFailure {
             step: step.text,
-            by: cause,
+            cause,
             file,
-            has_pipefail: supports_pipefail,
+            supports_pipefail,
         });
     }
 
     /// Handles a step whose exit status the next command overwrites.
-    fn overwrite(&mut self, step: Step) {
+    fn on_status_overwritten(&mut self, step: Step) {
         match step.errexit {
             None => self.report(step, Cause::NextCommand),
             Some(true) if step.is_before_and => self.report(step, Cause::AndList),
@@ -262,36 +274,36 @@ impl Shell<'_, '_> {
         }
     }
 
-    fn list(&mut self, list: &List) -> Option<Step> {
+    fn visit_list(&mut self, list: &CommandList) -> Option<Step> {
         let mut last_step = None;
         for and_or_list in list {
             if let Some(step) = last_step.filter(|_| !checks_status(and_or_list)) {
-                self.overwrite(step);
+                self.on_status_overwritten(step);
             }
-            last_step = self.chain(and_or_list);
-            if and_or_list.in_background {
-                self.background = last_step.take().or(self.background.take());
+            last_step = self.visit_and_or_list(and_or_list);
+            if and_or_list.is_background {
+                self.background_step = last_step.take().or(self.background_step.take());
             }
         }
         last_step
     }
 
-    fn chain(&mut self, and_or_list: &Chain) -> Option<Step> {
+    fn visit_and_or_list(&mut self, and_or_list: &AndOrList) -> Option<Step> {
         let mut first_step: Option<Step> = None;
         for pipeline in &and_or_list.pipelines {
             // `a || b` handles the failure of `a`, and `a && break` is a retry.
-            let is_control_flow =
-                program(pipeline).is_some_and(|name| is_in("break continue exit return", name));
+            let is_control_flow = first_program(pipeline)
+                .is_some_and(|name| list_contains("break continue exit return", name));
             let unhandled_step = first_step.filter(|_| !pipeline.is_fallback && !is_control_flow);
-            let step = self.pipeline(pipeline);
+            let step = self.visit_pipeline(pipeline);
             first_step = unhandled_step.map(|step| Step { is_before_and: true, ..step }).or(step);
         }
         first_step
     }
 
-    fn pipeline(&mut self, pipeline: &Pipeline) -> Option<Step> {
+    fn visit_pipeline(&mut self, pipeline: &Pipeline) -> Option<Step> {
         let mut steps: Vec<Option<Step>> =
-            pipeline.commands.iter().map(|command| self.statement(command)).collect();
+            pipeline.commands.iter().map(|command| self.visit_statement(command)).collect();
         let last_step = steps.pop().flatten();
         match (steps.into_iter().flatten().next(), self.options.pipefail) {
             (Some(step), None) => self.report(step, Cause::Pipe),
@@ -301,13 +313,15 @@ impl Shell<'_, '_> {
         last_step
     }
 
-    fn statement(&mut self, statement: &Statement) -> Option<Step> {
+    fn visit_statement(&mut self, statement: &Statement) -> Option<Step> {
         match statement {
-            Statement::Simple(words) => return self.simple(command_of(words)),
-            Statement::Group(list) => return self.list(list),
+            Statement::Simple(words) => {
+                return self.visit_simple_command(strip_command_prefixes(words));
+            }
+            Statement::Group(list) => return self.visit_list(list),
             Statement::Subshell(list) => {
                 let outer_options = self.options;
-                let step = self.list(list);
+                let step = self.visit_list(list);
                 self.options = outer_options;
                 let is_before_and = false;
                 return step.map(|step| Step {
@@ -317,11 +331,12 @@ impl Shell<'_, '_> {
                 });
             }
             Statement::Branches(_, bodies) => {
-                let steps: Vec<Step> = bodies.iter().filter_map(|body| self.list(body)).collect();
+                let steps: Vec<Step> =
+                    bodies.iter().filter_map(|body| self.visit_list(body)).collect();
                 return steps.into_iter().next();
             }
             Statement::Loop(body) => {
-                self.list(body).into_iter().for_each(|step| self.overwrite(step))
+                self.visit_list(body).into_iter().for_each(|step| self.on_status_overwritten(step))
             }
             Statement::Function(name, body) => {
                 self.functions.insert(name.clone(), body.clone());
@@ -330,40 +345,44 @@ impl Shell<'_, '_> {
         None
     }
 
-    fn simple(&mut self, words: &[Token]) -> Option<Step> {
+    fn visit_simple_command(&mut self, words: &[Token]) -> Option<Step> {
         let (program, arguments) = words.split_first()?;
         let name = program.text.rsplit('/').next().unwrap_or_default();
-        let has_argument_in = |list: &str| arguments.iter().any(|word| is_in(list, &word.text));
+        let has_argument_in =
+            |list: &str| arguments.iter().any(|word| list_contains(list, &word.text));
         match name {
             "set" => self.options.apply(arguments.iter().map(|word| word.text.as_str())),
             "trap" if has_argument_in("ERR") => {
                 self.options.errexit = self.options.errexit.or(Some(false))
             }
             "wait" if arguments.is_empty() => {
-                let step = self.background.take().filter(|step| step.errexit != Some(false));
+                let step = self.background_step.take().filter(|step| step.errexit != Some(false));
                 step.into_iter().for_each(|step| self.report(step, Cause::Wait));
                 return None;
             }
             _ => {}
         }
-        if let Some(body) = self.functions.get_mut(name).filter(|_| self.calls < CALLS_MAX) {
+        if let Some(body) =
+            self.functions.get_mut(name).filter(|_| self.call_depth < CALL_DEPTH_MAX)
+        {
             // Each body is analyzed only once, which limits the work.
             let body = std::mem::take(body);
-            self.calls += 1;
-            let step = self.list(&body);
-            self.calls -= 1;
+            self.call_depth += 1;
+            let step = self.visit_list(&body);
+            self.call_depth -= 1;
             return step.map(|step| Step { is_before_and: false, ..step });
         }
         let mut leading_arguments = arguments.iter().take(2);
-        let is_query = arguments.len() == 1 && has_argument_in(QUERIES)
-            || is_in(QUERYING_TOOLS, name)
-                && leading_arguments.any(|argument| is_in(QUERY_VERBS, &argument.text));
+        let is_query = arguments.len() == 1 && has_argument_in(QUERY_OPTIONS)
+            || list_contains(TOOLS_WITH_QUERIES, name)
+                && leading_arguments
+                    .any(|argument| list_contains(QUERY_SUBCOMMANDS, &argument.text));
         // The name starts with a dash if `strip_command_prefixes` has turned `command -v NAME` into
         // `-v NAME`.
         if is_harmless(name) || is_query || name.starts_with('-') {
             return None;
         }
-        self.search.nested(words, self.file);
+        self.search.analyze_called_script(words, self.file);
         let raw_words: Vec<&str> = words.iter().map(|word| word.raw.as_str()).collect();
         let errexit = self.options.errexit;
         Some(Step { text: shown(&raw_words.join(" ")), errexit, is_before_and: false })
@@ -371,24 +390,24 @@ impl Shell<'_, '_> {
 }
 
 /// A simple command without the assignments and wrappers before its program.
-pub(super) fn command_of(words: &[Token]) -> &[Token] {
+pub(super) fn strip_command_prefixes(words: &[Token]) -> &[Token] {
     let is_assignment = |word: &Token| {
         let is_name_char = |c: char| c.is_ascii_alphanumeric() || "_+[]".contains(c);
         word.raw.split_once('=').is_some_and(|(name, _)| name.chars().all(is_name_char))
     };
     let prefixes =
-        words.iter().take_while(|word| is_assignment(word) || is_in(WRAPPERS, &word.raw));
+        words.iter().take_while(|word| is_assignment(word) || list_contains(WRAPPERS, &word.raw));
     &words[prefixes.count()..]
 }
 
 /// The program of a pipeline's first command, if that is a simple command.
-fn program(pipeline: &Pipeline) -> Option<&str> {
+fn first_program(pipeline: &Pipeline) -> Option<&str> {
     let Some(Statement::Simple(words)) = pipeline.commands.first() else { return None };
-    Some(&command_of(words).first()?.text)
+    Some(&strip_command_prefixes(words).first()?.text)
 }
 
 /// Whether a command acts on the exit status of the previous command, or fails anyway.
-fn checks_status(and_or_list: &Chain) -> bool {
+fn checks_status(and_or_list: &AndOrList) -> bool {
     let Some(pipeline) = and_or_list.pipelines.first() else { return false };
     let Some(Statement::Simple(words) | Statement::Branches(words, _)) = pipeline.commands.first()
     else {
@@ -396,7 +415,7 @@ fn checks_status(and_or_list: &Chain) -> bool {
     };
     let reads_status =
         |word: &Token| ["$?", "${?", "PIPESTATUS"].iter().any(|marker| word.raw.contains(marker));
-    match program(pipeline) {
+    match first_program(pipeline) {
         Some("echo" | "printf") => false,
         Some("exit" | "return") => words.get(1).is_none_or(|code| code.text != "0"),
         _ => words.iter().any(reads_status),
@@ -407,14 +426,15 @@ fn checks_status(and_or_list: &Chain) -> bool {
 mod tests {
     use super::*;
 
-    fn hidden(text: &str) -> Option<(String, Cause)> {
+    fn hidden_failure(text: &str) -> Option<(String, Cause)> {
         let read_script = |path: &str| match path {
             "./run.sh" => Some("#!/bin/bash\r\ntrain\r\necho done\r\n".to_string()),
             "./strict.sh" => Some("#!/bin/bash -e\ntrain\necho done\n".to_string()),
             "./again.sh" => Some("./again.sh".to_string()),
             _ => None,
         };
-        of_text(&["/bin/bash", "-c"], text, &read_script).map(|failure| (failure.step, failure.by))
+        find_in_shell_text(&["/bin/bash", "-c"], text, &read_script)
+            .map(|failure| (failure.step, failure.cause))
     }
 
     #[test]
@@ -443,7 +463,7 @@ mod tests {
             ("set -euo pipefail\nprepare && train\ndate", "prepare", AndList),
             ("set -e; train 0 & train 1 & wait", "train 1", Wait),
         ] {
-            assert_eq!(hidden(text), Some((step.to_string(), cause)), "{text}");
+            assert_eq!(hidden_failure(text), Some((step.to_string(), cause)), "{text}");
         }
     }
 
@@ -472,7 +492,7 @@ mod tests {
             "./again.sh",
         ] {
             assert!(text.starts_with("#!/usr") || shell::parse(text).is_some(), "{text}");
-            assert_eq!(hidden(text), None, "{text}");
+            assert_eq!(hidden_failure(text), None, "{text}");
         }
     }
 }

@@ -3,7 +3,7 @@
 //! In both cases, a program may write its results to a path from which they are not collected.
 
 use super::shell::{self, Token};
-use super::steps::{command_of, is_harmless};
+use super::steps::{is_harmless, strip_command_prefixes};
 use crate::spec::interpreter;
 use crate::spec::job::JobFields;
 use crate::spec::nearest::nearest;
@@ -13,7 +13,7 @@ use crate::spec::placeholder::{
 use crate::spec::problem::shown;
 
 /// Variables that configure the `yard` program, and that a job may read or set for it.
-const OF_CLIENT: [&str; 6] = [
+const CLIENT_VARIABLES: [&str; 6] = [
     "YARD_ADDR",
     "YARD_CONTEXT",
     "YARD_CREDENTIAL",
@@ -23,17 +23,17 @@ const OF_CLIENT: [&str; 6] = [
 ];
 
 /// A warning's message and its fix.
-pub(super) type Finding = (String, String);
+pub(super) type LintWarning = (String, String);
 
 /// A reference to a `$YARD_...` variable in a word.
-struct Reference<'a> {
+struct VariableReference<'a> {
     name: &'a str,
     has_braces: bool,
     /// Whether the reference handles an empty value, as `${NAME:-default}` does.
     is_guarded: bool,
 }
 
-fn references(word: &str) -> impl Iterator<Item = Reference<'_>> {
+fn find_references(word: &str) -> impl Iterator<Item = VariableReference<'_>> {
     word.match_indices('$').filter_map(move |(dollar_offset, _)| {
         let rest =
             word[dollar_offset + 1..].strip_prefix('{').unwrap_or(&word[dollar_offset + 1..]);
@@ -43,33 +43,33 @@ fn references(word: &str) -> impl Iterator<Item = Reference<'_>> {
         let is_guarded =
             has_braces && after_name.trim_start_matches(':').starts_with(['-', '+', '=']);
         let is_yard_reference = name.starts_with("YARD_") && !word[..dollar_offset].ends_with('\\');
-        is_yard_reference.then_some(Reference { name, has_braces, is_guarded })
+        is_yard_reference.then_some(VariableReference { name, has_braces, is_guarded })
     })
 }
 
 /// Warns about the first variable in a shell script that will be empty, or that is in single
 /// quotes.
-pub(super) fn of_script(job: &JobFields, script: &str) -> Option<Finding> {
-    let tokens = shell::tokens(script)?;
-    let declared_names = declared(job);
-    let assigned_names: Vec<&str> = tokens.iter().filter_map(assigned).collect();
-    let mut all_references = tokens.iter().flat_map(|token| references(&token.raw));
+pub(super) fn lint_script(job: &JobFields, script: &str) -> Option<LintWarning> {
+    let tokens = shell::tokenize(script)?;
+    let declared_names = declared_variables(job);
+    let assigned_names: Vec<&str> = tokens.iter().filter_map(assigned_variable).collect();
+    let mut all_references = tokens.iter().flat_map(|token| find_references(&token.raw));
     let unset_warning = all_references.find_map(|reference| {
-        unset(job, &declared_names, &reference)
+        lint_unset_variable(job, &declared_names, &reference)
             .filter(|_| !assigned_names.contains(&reference.name))
     });
-    unset_warning.or_else(|| tokens.split(|token| token.is_operator).find_map(single_quoted))
+    unset_warning.or_else(|| tokens.split(|token| token.is_operator).find_map(lint_single_quotes))
 }
 
 /// The `YARD_` variable that a token may assign, as in `NAME=value`, `for NAME` and `read NAME`.
-fn assigned(token: &Token) -> Option<&str> {
+fn assigned_variable(token: &Token) -> Option<&str> {
     token.raw.split('=').next().filter(|name| name.starts_with("YARD_"))
 }
 
 /// Warns if a simple command has a single-quoted argument that starts with a `YARD_` variable,
 /// unless the program is harmless or may expand the variable itself.
-fn single_quoted(words: &[Token]) -> Option<Finding> {
-    let (program, arguments) = command_of(words).split_first()?;
+fn lint_single_quotes(words: &[Token]) -> Option<LintWarning> {
+    let (program, arguments) = strip_command_prefixes(words).split_first()?;
     let is_quoted_variable = |word: &&Token| {
         let split_at_quote = word
             .raw
@@ -87,7 +87,7 @@ fn single_quoted(words: &[Token]) -> Option<Finding> {
 }
 
 /// The names of the variables for the job's parameters, inputs and outputs.
-fn declared(job: &JobFields) -> Vec<String> {
+fn declared_variables(job: &JobFields) -> Vec<String> {
     let first_row = job.array.as_ref().and_then(|array| array.each.as_ref()?.row(0));
     let row_params = first_row.into_iter().flat_map(|row| row.params()).map(|(name, _)| name);
     let sweep_params = job.sweep.iter().flat_map(|sweep| sweep.params()).map(|(name, _)| name);
@@ -102,9 +102,14 @@ fn declared(job: &JobFields) -> Vec<String> {
 }
 
 /// Warns if the referenced variable will not be set in this job.
-fn unset(job: &JobFields, declared_names: &[String], reference: &Reference<'_>) -> Option<Finding> {
+fn lint_unset_variable(
+    job: &JobFields,
+    declared_names: &[String],
+    reference: &VariableReference<'_>,
+) -> Option<LintWarning> {
     let name = reference.name;
-    let built_in_names = || PLACEHOLDERS.iter().chain(ENVIRONMENT_ONLY).chain(&OF_CLIENT).copied();
+    let built_in_names =
+        || PLACEHOLDERS.iter().chain(ENVIRONMENT_ONLY).chain(&CLIENT_VARIABLES).copied();
     let warning =
         |reason: &str, fix: String| Some((format!("${} is empty: {reason}", shown(name)), fix));
     if built_in_names().any(|known| known == name) {
@@ -154,9 +159,12 @@ fn unset(job: &JobFields, declared_names: &[String], reference: &Reference<'_>) 
 
 /// Warns about a variable in an argument that no shell expands. `replaces_placeholders` says
 /// whether the agent replaces `${NAME}` in that argument.
-pub(super) fn of_argument(word: &str, replaces_placeholders: bool) -> Option<Finding> {
+pub(super) fn lint_literal_argument(
+    word: &str,
+    replaces_placeholders: bool,
+) -> Option<LintWarning> {
     let reference =
-        references(word).find(|reference| !replaces_placeholders || !reference.has_braces)?;
+        find_references(word).find(|reference| !replaces_placeholders || !reference.has_braces)?;
     let name = shown(reference.name);
     Some(if replaces_placeholders {
         (
@@ -173,7 +181,7 @@ pub(super) fn of_argument(word: &str, replaces_placeholders: bool) -> Option<Fin
 
 /// Warns if an argument from the command line looks as if the user's own shell had expanded an
 /// unset variable in it.
-pub(super) fn of_typed_argument(word: &str) -> Option<Finding> {
+pub(super) fn lint_command_line_argument(word: &str) -> Option<LintWarning> {
     let is_option = |name: &str| {
         name.contains(|c: char| c.is_ascii_lowercase())
             && name.chars().all(|c| c.is_ascii_lowercase() || "-_.+".contains(c))

@@ -20,7 +20,7 @@ pub enum CheckpointFormat {
     Pattern(StepPattern),
 }
 
-/// A checkpoint name of the form `PREFIX*SUFFIX` or `PREFIX*SUFFIX/MARKER`, where `*` stands for
+/// A checkpoint name of the form `PREFIX*SUFFIX` or `PREFIX*SUFFIX/BOOT_MARKER`, where `*` stands for
 /// the training step.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StepPattern {
@@ -96,7 +96,7 @@ impl Scalar for CheckpointFormat {
         }
     }
 
-    fn print(&self) -> Json {
+    fn to_json(&self) -> Json {
         Json::Text(self.to_string())
     }
 }
@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pattern_has_one_star_for_the_step_and_stays_in_the_directory() {
+    fn pattern_has_exactly_one_star_and_cannot_escape_the_directory() {
         for valid in ["huggingface", "lightning", "step-*.pt", "*", "s*/a/DONE"] {
             assert_eq!(valid.parse::<CheckpointFormat>().unwrap().to_string(), valid);
         }

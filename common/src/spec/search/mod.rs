@@ -12,16 +12,16 @@ use super::problem::Issue;
 use super::scalar::Count;
 use super::text::{Text, Word};
 use super::tree::{Key, Node, Value};
-use super::walk::{Detail, MapView, Outline, Part, Walk};
+use super::walk::{Detail, MapView, Outline, SpecValue, Walk};
 use crate::ErrorCode;
 use crate::id::JobId;
 use crate::limits::{SEARCH_BYTES_MAX, SEARCH_TRIALS_MAX};
 
 /// The default limit on concurrent trials for TPE, the tree-structured Parzen estimator. TPE learns
 /// only from trials that have reported, so it must not start all of them together.
-const TPE_RUNNING: u32 = 4;
+const TPE_DEFAULT_RUNNING_MAX: u32 = 4;
 /// The estimated size of a trial in the replicated state, without its parameters.
-const TRIAL_BYTES: u64 = 160;
+const TRIAL_OVERHEAD_BYTES: u64 = 160;
 
 type TrialCount = Count<1, SEARCH_TRIALS_MAX>;
 
@@ -120,14 +120,16 @@ impl Search {
     /// The limit on concurrent trials: `max_running`, or its default.
     #[must_use]
     pub fn running_max(&self) -> Option<u32> {
-        self.max_running.map(Count::get).or((self.sampling() == Method::Tpe).then_some(TPE_RUNNING))
+        self.max_running
+            .map(Count::get)
+            .or((self.sampling() == Method::Tpe).then_some(TPE_DEFAULT_RUNNING_MAX))
     }
 
     /// An estimate of the memory that the search's trials use on each coordinator.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         let value_bytes = self.params.iter().map(|param| param.distribution.value_bytes_max());
-        u64::from(self.count()) * (TRIAL_BYTES + value_bytes.sum::<u64>())
+        u64::from(self.count()) * (TRIAL_OVERHEAD_BYTES + value_bytes.sum::<u64>())
     }
 }
 
@@ -151,7 +153,7 @@ fn check_search(search: &Search, map: &MapView<'_>, walk: &mut Walk<'_>) {
     } else if search.bytes() > SEARCH_BYTES_MAX {
         let message = format!("the values of {count} trials exceed {SEARCH_BYTES_MAX} bytes");
         ("params", message, "use shorter values, or fewer trials")
-    } else if let Some(value) = ambiguous_override(search) {
+    } else if let Some(value) = find_ambiguous_hydra_value(search) {
         let message = format!("Hydra would read {value:?} as several values");
         ("pass", message, r#"write "[a,b]" for a list, or "'a,b'" for a string"#)
     } else if search.max_gpu_hours.is_some_and(|hours| hours.get() <= 0.0 || hours.get() > 1e8) {
@@ -172,7 +174,7 @@ fn check_search(search: &Search, map: &MapView<'_>, walk: &mut Walk<'_>) {
 
 /// With `pass: hydra`, finds a parameter value that Hydra would split, because it has a comma that
 /// is neither quoted nor in brackets.
-fn ambiguous_override(search: &Search) -> Option<&str> {
+fn find_ambiguous_hydra_value(search: &Search) -> Option<&str> {
     let choices = search.params.iter().flat_map(|param| match &param.distribution {
         Distribution::Choice(values) if search.pass == Pass::Hydra => values.as_slice(),
         Distribution::Choice(_) | Distribution::Range { .. } => &[],
@@ -184,7 +186,7 @@ fn ambiguous_override(search: &Search) -> Option<&str> {
 
 /// Detects common mistakes in an entry of `search`, such as a misspelled setting, or a parameter
 /// with the name of a setting.
-fn mistake(key: &str, node: &Node, settings: &[&'static str]) -> Option<Issue> {
+fn entry_issue(key: &str, node: &Node, settings: &[&'static str]) -> Option<Issue> {
     let is_list_or_range = match &node.value {
         Value::Scalar(text, _) => text.contains(".."),
         Value::List(_) => true,
@@ -212,8 +214,9 @@ fn mistake(key: &str, node: &Node, settings: &[&'static str]) -> Option<Issue> {
                 "parameters" => Some("params"),
                 _ => nearest(key, settings.iter().copied()),
             };
-            let fix =
-                suggestion.map_or(space::FORMS.into(), |suggestion| format!("write {suggestion}"));
+            let fix = suggestion.map_or(space::PARAMETER_FORMS_FIX.into(), |suggestion| {
+                format!("write {suggestion}")
+            });
             (ErrorCode::UnknownField, "this is neither a setting nor a list or range".into(), fix)
         }
         _ => return None,
@@ -221,16 +224,16 @@ fn mistake(key: &str, node: &Node, settings: &[&'static str]) -> Option<Issue> {
     Some(Issue::new(code, message, fix))
 }
 
-impl Part for Search {
+impl SpecValue for Search {
     fn read(node: &Node, walk: &mut Walk<'_>) -> Option<Search> {
         let settings: Vec<_> = Search::fields().iter().map(|field| field.key).collect();
         let mut entries = Vec::new();
         let mut params = Vec::new();
-        for (key, value) in walk.entries(node)? {
-            if let Some(issue) = mistake(&key.text, value, &settings) {
-                walk.within(&key.text, |walk| walk.refuse(value, issue));
+        for (key, value) in walk.read_entries(node)? {
+            if let Some(issue) = entry_issue(&key.text, value, &settings) {
+                walk.within(&key.text, |walk| walk.reject(value, issue));
             } else if key.text == "params" {
-                let nested_params = walk.within("params", |walk| walk.entries(value));
+                let nested_params = walk.within("params", |walk| walk.read_entries(value));
                 params.extend_from_slice(nested_params.unwrap_or_default());
             } else if settings.contains(&key.text.as_str()) {
                 entries.push((key.clone(), value.clone()));

@@ -8,15 +8,15 @@ use crate::spec::json::Json;
 use crate::spec::problem::Issue;
 use crate::spec::text::{Ident, Text};
 use crate::spec::tree::{Node, Value};
-use crate::spec::walk::{Detail, Part, Reading, Scalar, Walk};
+use crate::spec::walk::{Detail, Reading, Scalar, SpecValue, Walk};
 
 /// The fix that lists the valid forms of a parameter.
-pub(super) const FORMS: &str =
+pub(super) const PARAMETER_FORMS_FIX: &str =
     "write a list such as [4, 8], or a range such as 2..8, 0.0..0.5 or log 1e-5..1e-1";
 /// The largest allowed magnitude. Integers up to this size are exact as floating-point numbers.
 const MAGNITUDE_MAX: f64 = 1e15;
 /// The maximum length of a sampled number as text.
-const NUMBER_BYTES: u64 = 24;
+const NUMBER_TEXT_BYTES_MAX: u64 = 24;
 
 /// A finite `f64`, stored as its bits so that it can implement `Eq`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,7 +75,7 @@ impl Scalar for Real {
         number.map(|number| Real((number + 0.0).to_bits())).ok_or_else(not_a_number)
     }
 
-    fn print(&self) -> Json {
+    fn to_json(&self) -> Json {
         Json::Text(format!("{:?}", self.get()))
     }
 }
@@ -94,13 +94,14 @@ impl Distribution {
     }
 
     pub(super) fn value_bytes_max(&self) -> u64 {
-        let Distribution::Choice(values) = self else { return NUMBER_BYTES };
-        values.iter().map(|value| value.as_str().len() as u64).fold(NUMBER_BYTES, u64::max)
+        let Distribution::Choice(values) = self else { return NUMBER_TEXT_BYTES_MAX };
+        values.iter().map(|value| value.as_str().len() as u64).fold(NUMBER_TEXT_BYTES_MAX, u64::max)
     }
 
     fn parse_range(text: &str) -> Result<Distribution, Issue> {
         let out_of_range = |message, fix| Issue::new(ErrorCode::OutOfRange, message, fix);
-        let not_a_range = || Issue::new(ErrorCode::WrongType, "this is not a list or range", FORMS);
+        let not_a_range =
+            || Issue::new(ErrorCode::WrongType, "this is not a list or range", PARAMETER_FORMS_FIX);
         let text = text.trim().to_ascii_lowercase();
         let (scale, ends) = text.split_at(text.find(|c: char| !c.is_alphabetic()).unwrap_or(0));
         // Three dots are rejected, because `0...5` could end at 5 or at 0.5.
@@ -133,14 +134,14 @@ impl Distribution {
     }
 }
 
-impl Part for Distribution {
+impl SpecValue for Distribution {
     fn read(node: &Node, walk: &mut Walk<'_>) -> Option<Distribution> {
         if let Value::List(_) = node.value {
             let ParamValues::List(values) = ParamValues::read(node, walk)? else { return None };
             return Some(Distribution::Choice(values));
         }
-        let text = walk.text(node, "a list or a range", Reading::Form)?;
-        walk.settle(node, Distribution::parse_range(&text))
+        let text = walk.read_text(node, "a list or a range", Reading::Structured)?;
+        walk.ok_or_reject(node, Distribution::parse_range(&text))
     }
 
     fn write(&self, detail: Detail) -> Json {
@@ -179,12 +180,12 @@ impl std::ops::Deref for Space {
     }
 }
 
-impl Part for Space {
+impl SpecValue for Space {
     fn read(node: &Node, walk: &mut Walk<'_>) -> Option<Space> {
-        let entries = walk.entries(node)?;
+        let entries = walk.read_entries(node)?;
         if entries.len() > SEARCH_PARAMS_MAX {
             let message = format!("more than {SEARCH_PARAMS_MAX} parameters");
-            walk.refuse(node, Issue::new(ErrorCode::OutOfRange, message, "remove some"));
+            walk.reject(node, Issue::new(ErrorCode::OutOfRange, message, "remove some"));
             return None;
         }
         let mut params = Vec::new();
@@ -194,7 +195,7 @@ impl Part for Space {
                 let unprefixed = key.text.strip_prefix("++").or(key.text.strip_prefix('+'));
                 let variable =
                     Ident::parse(&unprefixed.unwrap_or(&key.text).replace(['.', '-', '/'], "_"));
-                let variable = walk.settle(value, variable)?;
+                let variable = walk.ok_or_reject(value, variable)?;
                 let distribution = Distribution::read(value, walk)?;
                 Some(Parameter { name: key.text.clone(), variable, distribution })
             }));

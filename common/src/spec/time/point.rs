@@ -4,7 +4,7 @@ use super::{DurationMs, HOUR_MS, MINUTE_MS, SECOND_MS};
 use super::{parse_rfc3339, parse_units, read_rfc3339, too_long};
 use crate::ErrorCode;
 use crate::spec::problem::Issue;
-use crate::spec::typography::plain;
+use crate::spec::typography::normalize_typography;
 use crate::spec::walk::Scalar;
 
 const WEEKDAYS: [&str; 7] =
@@ -75,7 +75,7 @@ impl Time {
     /// # Errors
     /// What is wrong and the fix, or the accepted forms.
     pub fn parse(text: &str, direction: Direction) -> Result<Time, String> {
-        Time::read(&plain(text), direction).map_err(|issue| {
+        Time::read(&normalize_typography(text), direction).map_err(|issue| {
             if issue.code == ErrorCode::WrongType {
                 direction.accepted_forms().into()
             } else {

@@ -2,10 +2,11 @@
 //! secret, and the file operations that it supports. A new kind needs a variant of [`VolumeKind`],
 //! its [`Rules`] here, and a file in the agent that mounts it.
 
-use super::form::{
-    BUCKET, CACHE_TIME, CEPH_PATH, CONTAINER, COUNT_16, DIRECTORY, FILE, FLAG, Form,
-    GLUSTER_VOLUME, HOST, HOST_KEY, LOGIN_PATH, LUSTRE, NAME, NFS_EXPORT, NFS_VERSION, NODE_PATH,
-    NOTHING, PART_SIZE, PORT, REGION, S3_CLIENT, SHARE, SIZE, SMB_SHARE, SMB_VERSION, TEXT, URL,
+use super::format::{
+    AZURE_CONTAINER, AZURE_SHARE, BOOLEAN, BUCKET, CACHE_TIME, CEPH_PATH, COUNT_UP_TO_16,
+    CUSTOM_TEXT, DIRECTORY, FILE, Format, GLUSTER_VOLUME, HOST, HOST_KEY, LUSTRE_PATH, NAME,
+    NFS_EXPORT, NFS_VERSION, NO_SOURCE, NODE_PATH, PART_SIZE, PORT, REGION, S3_CLIENT, SIZE,
+    SMB_SHARE, SMB_VERSION, SSH_PATH, URL,
 };
 use super::{VolumeKind, bucket};
 
@@ -13,11 +14,11 @@ use super::{VolumeKind, bucket};
 #[derive(Debug)]
 pub struct Rules {
     /// The format of `source`.
-    pub(super) source: &'static Form,
+    pub(super) source: &'static Format,
     /// The valid options with their formats, sorted by name.
-    pub(super) options: &'static [(&'static str, &'static Form)],
+    pub(super) options: &'static [(&'static str, &'static Format)],
     /// Whether a volume of this kind needs a secret.
-    pub(super) secret: Secret,
+    pub(super) secret: SecretRequirement,
     /// The supported file operations, or `None` if they depend on an underlying file system that
     /// only the nodes know.
     pub abilities: Option<Abilities>,
@@ -25,11 +26,11 @@ pub struct Rules {
 
 /// Whether a volume kind needs a secret with credentials.
 #[derive(Debug)]
-pub(super) enum Secret {
-    No,
-    May,
+pub(super) enum SecretRequirement {
+    Forbidden,
+    Optional,
     /// The text describes the content of the secret, for error messages.
-    Must(&'static str),
+    Required(&'static str),
 }
 
 /// The file operations that a volume supports, with any of its clients.
@@ -50,7 +51,7 @@ pub struct Abilities {
 }
 
 /// The abilities of a file system that is shared between nodes.
-const SHARED: Abilities = Abilities {
+const SHARED_FILE_SYSTEM: Abilities = Abilities {
     renames: true,
     appends: true,
     overwrites: true,
@@ -58,8 +59,8 @@ const SHARED: Abilities = Abilities {
     seen_after_s: Some(0),
 };
 /// The abilities of an object store.
-const OBJECTS: Abilities =
-    Abilities { renames: false, locks: false, seen_after_s: Some(10), ..SHARED };
+const OBJECT_STORE: Abilities =
+    Abilities { renames: false, locks: false, seen_after_s: Some(10), ..SHARED_FILE_SYSTEM };
 
 impl VolumeKind {
     /// The properties of this kind.
@@ -85,78 +86,91 @@ impl VolumeKind {
     }
 
     /// Whether versions before feature level 6 support this kind.
-    pub(super) const fn is_old(self) -> bool {
+    pub(super) const fn predates_level_6(self) -> bool {
         use VolumeKind::{Local, Nfs, S3, Smb, Ssh, Tmpfs};
         matches!(self, Local | Nfs | S3 | Smb | Ssh | Tmpfs)
     }
 }
 
 static AZURE_BLOB: Rules = Rules {
-    source: &CONTAINER,
+    source: &AZURE_CONTAINER,
     options: &[(bucket::CACHE_TIME, &CACHE_TIME), ("endpoint", &URL)],
-    secret: Secret::Must("the account key or a SAS token"),
-    abilities: Some(OBJECTS),
+    secret: SecretRequirement::Required("the account key or a SAS token"),
+    abilities: Some(OBJECT_STORE),
 };
 
 static AZURE_FILES: Rules = Rules {
-    source: &SHARE,
+    source: &AZURE_SHARE,
     options: &[("host", &HOST), ("port", &PORT)],
-    secret: Secret::Must("the account key"),
-    abilities: Some(Abilities { seen_after_s: Some(1), ..SHARED }),
+    secret: SecretRequirement::Required("the account key"),
+    abilities: Some(Abilities { seen_after_s: Some(1), ..SHARED_FILE_SYSTEM }),
 };
 
 static BEEGFS: Rules = Rules {
     source: &HOST,
     options: &[("config", &FILE)],
-    secret: Secret::No,
+    secret: SecretRequirement::Forbidden,
     // BeeGFS locks work across nodes only if the client's configuration enables that.
-    abilities: Some(Abilities { locks: false, seen_after_s: Some(1), ..SHARED }),
+    abilities: Some(Abilities { locks: false, seen_after_s: Some(1), ..SHARED_FILE_SYSTEM }),
 };
 
 static CEPHFS: Rules = Rules {
     source: &CEPH_PATH,
     options: &[("fs", &NAME), ("user", &NAME)],
-    secret: Secret::May,
-    abilities: Some(SHARED),
+    secret: SecretRequirement::Optional,
+    abilities: Some(SHARED_FILE_SYSTEM),
 };
 
-static CUSTOM: Rules = Rules { source: &TEXT, options: &[], secret: Secret::May, abilities: None };
+static CUSTOM: Rules = Rules {
+    source: &CUSTOM_TEXT,
+    options: &[],
+    secret: SecretRequirement::Optional,
+    abilities: None,
+};
 
 static GCS: Rules = Rules {
     source: &BUCKET,
     options: &[(bucket::CACHE_TIME, &CACHE_TIME), ("endpoint", &URL)],
-    secret: Secret::May,
-    abilities: Some(OBJECTS),
+    secret: SecretRequirement::Optional,
+    abilities: Some(OBJECT_STORE),
 };
 
 static GLUSTERFS: Rules = Rules {
     source: &GLUSTER_VOLUME,
     options: &[("backup", &HOST)],
-    secret: Secret::No,
-    abilities: Some(Abilities { seen_after_s: Some(1), ..SHARED }),
+    secret: SecretRequirement::Forbidden,
+    abilities: Some(Abilities { seen_after_s: Some(1), ..SHARED_FILE_SYSTEM }),
 };
 
-static LOCAL: Rules =
-    Rules { source: &DIRECTORY, options: &[], secret: Secret::No, abilities: None };
+static LOCAL: Rules = Rules {
+    source: &DIRECTORY,
+    options: &[],
+    secret: SecretRequirement::Forbidden,
+    abilities: None,
+};
 
 static LUSTRE_FS: Rules = Rules {
-    source: &LUSTRE,
-    options: &[("flock", &FLAG)],
-    secret: Secret::No,
-    abilities: Some(SHARED),
+    source: &LUSTRE_PATH,
+    options: &[("flock", &BOOLEAN)],
+    secret: SecretRequirement::Forbidden,
+    abilities: Some(SHARED_FILE_SYSTEM),
 };
 
 static NFS: Rules = Rules {
     source: &NFS_EXPORT,
-    options: &[("nconnect", &COUNT_16), ("port", &PORT), ("version", &NFS_VERSION)],
-    secret: Secret::No,
+    options: &[("nconnect", &COUNT_UP_TO_16), ("port", &PORT), ("version", &NFS_VERSION)],
+    secret: SecretRequirement::Forbidden,
     // An opened file is up to date, but a client's directory cache can hide a new file for 60
     // seconds.
-    abilities: Some(Abilities { seen_after_s: Some(60), ..SHARED }),
+    abilities: Some(Abilities { seen_after_s: Some(60), ..SHARED_FILE_SYSTEM }),
 };
 
-static NODE: Rules =
-    Rules { source: &NODE_PATH, options: &[], secret: Secret::No, abilities: NFS.abilities };
+static NODE: Rules = Rules {
+    source: &NODE_PATH,
+    options: &[],
+    secret: SecretRequirement::Forbidden,
+    abilities: NFS.abilities,
+};
 
 static S3: Rules = Rules {
     source: &BUCKET,
@@ -167,27 +181,27 @@ static S3: Rules = Rules {
         (bucket::PART_SIZE, &PART_SIZE),
         ("region", &REGION),
     ],
-    secret: Secret::May,
-    abilities: Some(OBJECTS),
+    secret: SecretRequirement::Optional,
+    abilities: Some(OBJECT_STORE),
 };
 
 static SMB: Rules = Rules {
     source: &SMB_SHARE,
-    options: &[("port", &PORT), ("seal", &FLAG), ("version", &SMB_VERSION)],
-    secret: Secret::May,
-    abilities: Some(Abilities { seen_after_s: Some(1), ..SHARED }),
+    options: &[("port", &PORT), ("seal", &BOOLEAN), ("version", &SMB_VERSION)],
+    secret: SecretRequirement::Optional,
+    abilities: Some(Abilities { seen_after_s: Some(1), ..SHARED_FILE_SYSTEM }),
 };
 
 static SSH: Rules = Rules {
-    source: &LOGIN_PATH,
+    source: &SSH_PATH,
     options: &[("host_key", &HOST_KEY), ("port", &PORT)],
-    secret: Secret::Must("a private key"),
-    abilities: Some(Abilities { locks: false, seen_after_s: Some(5), ..SHARED }),
+    secret: SecretRequirement::Required("a private key"),
+    abilities: Some(Abilities { locks: false, seen_after_s: Some(5), ..SHARED_FILE_SYSTEM }),
 };
 
 static TMPFS: Rules = Rules {
-    source: &NOTHING,
+    source: &NO_SOURCE,
     options: &[("size", &SIZE)],
-    secret: Secret::No,
-    abilities: Some(Abilities { locks: false, seen_after_s: None, ..SHARED }),
+    secret: SecretRequirement::Forbidden,
+    abilities: Some(Abilities { locks: false, seen_after_s: None, ..SHARED_FILE_SYSTEM }),
 };

@@ -8,7 +8,7 @@
 //! [`kinds`] has the properties of each kind, and `format` the formats of sources and options.
 
 pub mod bucket;
-mod form;
+mod format;
 pub mod kinds;
 #[cfg(test)]
 mod tests;
@@ -19,10 +19,10 @@ use super::json::Json;
 use super::problem::{Issue, Problems};
 use super::text::{Ident, Name};
 use super::tree::{Node, Origin, parse_yaml};
-use super::walk::{Detail, MapView, Part, Reading, Scalar, Walk};
+use super::walk::{Detail, MapView, Reading, Scalar, SpecValue, Walk};
 use crate::limits::VOLUME_TEXT_BYTES_MAX;
 use crate::{Bytes, ErrorCode};
-use kinds::Secret;
+use kinds::SecretRequirement;
 use std::collections::BTreeMap;
 
 words! {
@@ -76,7 +76,7 @@ impl VolumeText {
 
 impl Scalar for VolumeText {
     const WHAT: &'static str = "a string";
-    const READING: Reading = Reading::Form;
+    const READING: Reading = Reading::Structured;
 
     fn parse(text: &str) -> Result<VolumeText, Issue> {
         let is_forbidden = |c: char| c.is_control() || matches!(c, ',' | '"' | '\'' | '\\');
@@ -96,7 +96,7 @@ impl Scalar for VolumeText {
         Ok(VolumeText(text.into()))
     }
 
-    fn print(&self) -> Json {
+    fn to_json(&self) -> Json {
         Json::Text(self.0.clone())
     }
 }
@@ -143,14 +143,14 @@ impl Volume {
         let node = parse_yaml(text, &Origin::File, &mut problems);
         let features = Features::all();
         let mut walk = Walk::new(&features, problems);
-        let volume = node.and_then(|node| <Volume as Part>::read(&node, &mut walk));
+        let volume = node.and_then(|node| <Volume as SpecValue>::read(&node, &mut walk));
         (volume, walk.problems)
     }
 
     /// The canonical form, in JSON.
     #[must_use]
     pub fn to_json(&self) -> String {
-        self.write_record(Detail::Changed).to_string()
+        self.write_record(Detail::NonDefaultFields).to_string()
     }
 
     /// The name of the file server's node and the directory that it serves, or `None` unless the
@@ -169,7 +169,7 @@ impl Volume {
         match self.kind {
             VolumeKind::Nfs => !has_port,
             VolumeKind::Ssh => !source.split('@').next().unwrap_or_default().contains('_'),
-            kind => kind.is_old(),
+            kind => kind.predates_level_6(),
         }
     }
 
@@ -200,11 +200,11 @@ fn check_volume(volume: &Volume, map: &MapView<'_>, walk: &mut Walk<'_>) {
     let kind = volume.kind;
     let rules = volume.kind.rules();
     let source = volume.source.as_ref().map_or("", VolumeText::as_str);
-    if !(rules.source.fits)(source) {
+    if !(rules.source.matches)(source) {
         let issue = Issue::new(
             ErrorCode::BadPath,
             format!("this is not a valid source for {kind}"),
-            format!("write {}", rules.source.shown),
+            format!("write {}", rules.source.description),
         );
         walk.within("source", |walk| walk.report(map.at, source.into(), issue));
     }
@@ -230,15 +230,16 @@ fn check_volume(volume: &Volume, map: &MapView<'_>, walk: &mut Walk<'_>) {
             let fix = "name the user: user=NAME";
             Issue::new(ErrorCode::FieldMissing, "the user for the secret's key is missing", fix)
         }
-        (Some(_), Secret::No) => {
+        (Some(_), SecretRequirement::Forbidden) => {
             let message = format!("{kind} takes no credentials");
             Issue::new(ErrorCode::Conflict, message, "leave secret out")
         }
-        (None, Secret::Must(content)) => {
+        (None, SecretRequirement::Required(content)) => {
             let fix = format!("name a secret that holds {content}: yard secret set NAME < FILE");
             Issue::new(ErrorCode::FieldMissing, format!("{kind} needs a secret"), fix)
         }
-        (Some(_), Secret::May | Secret::Must(_)) | (None, Secret::No | Secret::May) => return,
+        (Some(_), SecretRequirement::Optional | SecretRequirement::Required(_))
+        | (None, SecretRequirement::Forbidden | SecretRequirement::Optional) => return,
     };
     walk.within("secret", |walk| walk.report(map.at, String::new(), issue));
 }
@@ -251,7 +252,7 @@ impl VolumeKind {
             // variable.
             return match name {
                 PROGRAM => Name::parse(value).map(drop),
-                _ => form::TEXT.check(name, value),
+                _ => format::CUSTOM_TEXT.check(name, value),
             };
         }
         let Some((_, format)) = options.iter().find(|(option_name, _)| *option_name == name) else {

@@ -4,7 +4,7 @@ use super::kinds::Abilities;
 use super::*;
 
 #[test]
-fn volumes_of_each_kind_read_back() {
+fn valid_volumes_round_trip() {
     for text in [
         "{kind: azure-blob, source: corpus/sets, secret: key}",
         "{kind: azure-blob, source: corpus/sets, secret: key, \
@@ -39,7 +39,7 @@ fn volumes_of_each_kind_read_back() {
 }
 
 #[test]
-fn options_have_no_exponents() {
+fn exponents_in_options_are_not_expanded() {
     for options in ["port: 2e3", "nconnect: 1E1"] {
         let text = format!("{{kind: nfs, source: 'a:/b', options: {{{options}}}}}");
         assert!(Volume::read(&text).is_err(), "{text}");
@@ -49,7 +49,7 @@ fn options_have_no_exponents() {
 }
 
 #[test]
-fn nothing_begins_another_option_or_word() {
+fn invalid_definitions_and_option_injections_are_rejected() {
     for text in [
         "{kind: azure-blob, source: corpus/sets}",
         "{kind: azure-blob, source: corpus, secret: x}",
@@ -95,7 +95,7 @@ fn nothing_begins_another_option_or_word() {
 
 /// The table in `docs/volumes.md` must match the [`Abilities`] of each kind.
 #[test]
-fn the_manual_says_what_each_kind_can_do() {
+fn manual_lists_the_abilities_of_each_kind() {
     let manual = include_str!("../../../../docs/volumes.md");
     for kind in VolumeKind::ALL {
         let row = kind.rules().abilities.map_or_else(

@@ -21,16 +21,16 @@ mod wire;
 
 pub(crate) use wire::{MemberStatus, ScanRequest, StateHashes};
 
-use self::scan::{Rounds, Scans};
-use self::verdict::{Held, Verdict, judge};
-use self::wire::{CompareReply, CompareRpc, Known, ScanResult, unpack};
+use self::scan::{RecentScans, ScanRotation};
+use self::verdict::{Comparison, Verdict, judge};
+use self::wire::{CompareReply, CompareRpc, ObservedProgress, ScanResult, decode_message};
 use crate::disk_space::DiskSpace;
 use crate::env::Env;
 use crate::raft::{
-    Acks, AnswerError, Consensus, FatalError, Fault, Lane, Letter, Question, Role, Shared,
-    Transport,
+    Acks, Consensus, FatalError, FatalErrorSlot, InboundRpcError, Lane, OutboundRpc, Role, RpcKind,
+    SharedState, Transport,
 };
-use crate::storage::{Gauge, Peer, Vote};
+use crate::storage::{LogView, Peer, Vote};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use std::collections::BTreeMap;
@@ -43,23 +43,23 @@ use yard_common::id::{LogIndex, MemberId};
 use yard_core::state::slice_name;
 
 /// The interval between comparison rounds.
-const PERIOD: Duration = Duration::from_secs(1);
+const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 /// How long to wait for a reply. A member that misses it is queried again in the next round.
-const WAIT: Duration = Duration::from_millis(500);
+const REPLY_TIMEOUT: Duration = Duration::from_millis(500);
 /// A member stops after this many consecutive rounds with the verdict `Undecided`.
-const UNDECIDED_MAX: u32 = 3;
+const UNDECIDED_ROUNDS_MAX: u32 = 3;
 
 /// The components that the consistency checker uses.
-pub(crate) struct Parts {
-    pub(crate) own: MemberId,
+pub(crate) struct Dependencies {
+    pub(crate) own_id: MemberId,
     pub(crate) consensus: Consensus,
-    pub(crate) log: Gauge,
-    pub(crate) shared: Shared,
+    pub(crate) log: LogView,
+    pub(crate) shared_state: SharedState,
     pub(crate) disk_space: DiskSpace,
     pub(crate) acks: Acks,
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) env: Arc<dyn Env>,
-    pub(crate) fault: Fault,
+    pub(crate) fatal_error: FatalErrorSlot,
 }
 
 /// Compares this member with the others. Clones share one checker.
@@ -67,115 +67,122 @@ pub(crate) struct Parts {
 pub(crate) struct ConsistencyChecker(Arc<Inner>);
 
 struct Inner {
-    parts: Parts,
-    scans: Scans,
-    heard: Mutex<BTreeMap<MemberId, Heard>>,
+    dependencies: Dependencies,
+    recent_scans: RecentScans,
+    received_statuses: Mutex<BTreeMap<MemberId, ReceivedStatus>>,
     /// The number of slices whose hash matched another member's.
-    equal: AtomicU64,
+    equal_slice_count: AtomicU64,
     /// The number of differences of any kind.
-    unequal: AtomicU64,
+    difference_count: AtomicU64,
     /// A description of the latest difference, and the boot clock in milliseconds when it was
     /// found.
-    difference: Mutex<Option<(String, u64)>>,
+    last_difference: Mutex<Option<(String, u64)>>,
     /// Whether the warning about a member with another hash schema has been logged.
-    told_schema: AtomicBool,
+    has_warned_of_schema: AtomicBool,
 }
 
 /// The latest status received from another member.
 #[derive(Clone, Copy, Debug)]
-struct Heard {
-    own: MemberStatus,
+struct ReceivedStatus {
+    status: MemberStatus,
     /// The highest vote that the member has ever reported.
-    vote: Option<Vote>,
+    highest_vote: Option<Vote>,
     /// By this member's boot clock.
-    at_ms: u64,
+    received_at_ms: u64,
 }
 
 /// A key that orders votes as Raft does.
-fn rank(vote: &Option<Vote>) -> Option<(yard_common::id::LeaderId, bool)> {
+fn vote_sort_key(vote: &Option<Vote>) -> Option<(yard_common::id::LeaderId, bool)> {
     vote.map(|vote| (vote.leader, vote.committed))
 }
 
 impl ConsistencyChecker {
-    pub(crate) fn new(dependencies: Parts) -> ConsistencyChecker {
+    pub(crate) fn new(dependencies: Dependencies) -> ConsistencyChecker {
         ConsistencyChecker(Arc::new(Inner {
-            parts: dependencies,
-            scans: Scans::default(),
-            heard: Mutex::default(),
-            equal: AtomicU64::new(0),
-            unequal: AtomicU64::new(0),
-            difference: Mutex::default(),
-            told_schema: AtomicBool::new(false),
+            dependencies,
+            recent_scans: RecentScans::default(),
+            received_statuses: Mutex::default(),
+            equal_slice_count: AtomicU64::new(0),
+            difference_count: AtomicU64::new(0),
+            last_difference: Mutex::default(),
+            has_warned_of_schema: AtomicBool::new(false),
         }))
     }
 
     /// The number of slices that matched another member's, and the number of differences found.
-    pub(crate) fn counts(&self) -> (u64, u64) {
-        (self.0.equal.load(Ordering::Relaxed), self.0.unequal.load(Ordering::Relaxed))
+    pub(crate) fn comparison_counts(&self) -> (u64, u64) {
+        (
+            self.0.equal_slice_count.load(Ordering::Relaxed),
+            self.0.difference_count.load(Ordering::Relaxed),
+        )
     }
 
-    fn heard(&self) -> MutexGuard<'_, BTreeMap<MemberId, Heard>> {
-        self.0.heard.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_received_statuses(&self) -> MutexGuard<'_, BTreeMap<MemberId, ReceivedStatus>> {
+        self.0.received_statuses.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// A description of the latest difference, and its age in milliseconds.
-    pub(crate) fn difference(&self) -> Option<(String, u64)> {
-        let last_difference = self.0.difference.lock().unwrap_or_else(PoisonError::into_inner);
+    pub(crate) fn last_difference(&self) -> Option<(String, u64)> {
+        let last_difference = self.0.last_difference.lock().unwrap_or_else(PoisonError::into_inner);
         let (description, found_at_ms) = last_difference.clone()?;
-        Some((description, self.0.parts.env.boot_ms().saturating_sub(found_at_ms)))
+        Some((description, self.0.dependencies.env.boot_ms().saturating_sub(found_at_ms)))
     }
 
     /// The status that this member reports to the others.
-    pub(crate) fn own(&self) -> MemberStatus {
-        let Parts { log, disk_space, shared: shared_state, env, .. } = &self.0.parts;
-        let vote = log.kept_vote();
-        let last_position = log.last();
+    pub(crate) fn own_status(&self) -> MemberStatus {
+        let Dependencies { log, disk_space, shared_state, env, .. } = &self.0.dependencies;
+        let vote = log.durable_vote();
+        let last_position = log.last_position();
         let cluster_ms = Some(shared_state.cluster_ms(env.boot_ms()));
         MemberStatus {
             vote,
-            last: last_position,
-            is_full: disk_space.is_low(),
+            last_position,
+            is_disk_full: disk_space.is_low(),
             free_bytes: disk_space.free_bytes(),
             cluster_ms,
         }
     }
 
     /// The latest status of each other member, and its age in milliseconds.
-    pub(crate) fn others(&self) -> BTreeMap<MemberId, (MemberStatus, u64)> {
-        let now_ms = self.0.parts.env.boot_ms();
-        let status_with_age = |(id, received): (&MemberId, &Heard)| {
-            (*id, (received.own, now_ms.saturating_sub(received.at_ms)))
+    pub(crate) fn peer_statuses(&self) -> BTreeMap<MemberId, (MemberStatus, u64)> {
+        let now_ms = self.0.dependencies.env.boot_ms();
+        let status_with_age = |(id, received): (&MemberId, &ReceivedStatus)| {
+            (*id, (received.status, now_ms.saturating_sub(received.received_at_ms)))
         };
-        self.heard().iter().map(status_with_age).collect()
+        self.lock_received_statuses().iter().map(status_with_age).collect()
     }
 
-    fn note(&self, member: MemberId, status: MemberStatus) {
-        let received_at_ms = self.0.parts.env.boot_ms();
+    fn record_status(&self, member: MemberId, status: MemberStatus) {
+        let received_at_ms = self.0.dependencies.env.boot_ms();
         if let Some(cluster_ms) = status.cluster_ms {
-            self.0.parts.shared.learn_time(cluster_ms, received_at_ms);
+            self.0.dependencies.shared_state.observe_peer_time(cluster_ms, received_at_ms);
         }
-        let mut statuses = self.heard();
-        let previous_vote = statuses.get(&member).and_then(|received| received.vote);
-        let highest_vote =
-            if rank(&status.vote) > rank(&previous_vote) { status.vote } else { previous_vote };
-        statuses.insert(member, Heard { own: status, vote: highest_vote, at_ms: received_at_ms });
+        let mut statuses = self.lock_received_statuses();
+        let previous_vote = statuses.get(&member).and_then(|received| received.highest_vote);
+        let highest_vote = if vote_sort_key(&status.vote) > vote_sort_key(&previous_vote) {
+            status.vote
+        } else {
+            previous_vote
+        };
+        statuses.insert(member, ReceivedStatus { status, highest_vote, received_at_ms });
     }
 
-    fn known(&self, member: MemberId) -> Known {
-        let highest_vote = self.heard().get(&member).and_then(|received| received.vote);
-        Known { vote: highest_vote, acked: self.0.parts.acks.of(member) }
+    fn observed_progress_of(&self, member: MemberId) -> ObservedProgress {
+        let highest_vote =
+            self.lock_received_statuses().get(&member).and_then(|received| received.highest_vote);
+        ObservedProgress { highest_vote, last_ack: self.0.dependencies.acks.get(member) }
     }
 
     /// Stops this member if `observer` has seen it with a vote or with entries that it no longer
     /// has.
-    fn check_own(&self, observer: MemberId, observed: &Known) {
-        let status = self.own();
-        let has_lost_vote = rank(&observed.vote) > rank(&status.vote);
+    fn stop_if_rolled_back(&self, observer: MemberId, observed: &ObservedProgress) {
+        let status = self.own_status();
+        let has_lost_vote = vote_sort_key(&observed.highest_vote) > vote_sort_key(&status.vote);
         let leader = status.vote.map(|vote| vote.leader);
-        let has_lost_entries = observed.acked.is_some_and(|acked| {
-            let last_index = status.last.map_or(LogIndex(0), |position| position.index);
+        let has_lost_entries = observed.last_ack.is_some_and(|acked| {
+            let last_index = status.last_position.map_or(LogIndex(0), |position| position.index);
             leader < Some(acked.vote.leader)
-                || (leader == Some(acked.vote.leader) && last_index < acked.last.index)
+                || (leader == Some(acked.vote.leader) && last_index < acked.last_position.index)
         });
         let lost_data = if has_lost_vote {
             "a vote that this coordinator cast"
@@ -184,90 +191,95 @@ impl ConsistencyChecker {
         } else {
             return;
         };
-        self.0.parts.fault.set(FatalError::OldCopy { from: observer, what: lost_data });
+        self.0
+            .dependencies
+            .fatal_error
+            .set(FatalError::RolledBack { from: observer, what: lost_data });
     }
 
     /// Handles another member's comparison request. The caller has authenticated the sender.
-    pub(crate) fn answer(&self, body: &[u8]) -> Result<Bytes, AnswerError> {
-        let unknown_format = || AnswerError::Unknown("a consistency check request".into());
-        let request: CompareRpc = unpack(body).ok_or_else(unknown_format)?;
-        let Parts { consensus, shared: shared_state, .. } = &self.0.parts;
+    pub(crate) fn handle_request(&self, body: &[u8]) -> Result<Bytes, InboundRpcError> {
+        let unknown_format =
+            || InboundRpcError::UnknownFormat("a consistency check request".into());
+        let request: CompareRpc = decode_message(body).ok_or_else(unknown_format)?;
+        let Dependencies { consensus, shared_state, .. } = &self.0.dependencies;
         // Read before the new status is recorded: the reply must carry only earlier observations.
-        let observed_progress = self.known(request.from);
-        self.note(request.from, request.own);
-        self.check_own(request.from, &request.known);
-        if let Some(scan_request) = request.order.filter(ScanRequest::is_sound)
-            && consensus.roles().current() == Role::Follows(Some(request.from))
+        let observed_progress = self.observed_progress_of(request.from);
+        self.record_status(request.from, request.status);
+        self.stop_if_rolled_back(request.from, &request.observed_progress);
+        if let Some(scan_request) = request.scan_request.filter(ScanRequest::is_valid)
+            && consensus.watch_role().current() == Role::Follower(Some(request.from))
         {
-            shared_state.order(scan_request);
+            shared_state.request_scan(scan_request);
         }
-        let hashes = shared_state.opinion(request.index);
+        let hashes = shared_state.hashes_at(request.index);
         let reply = CompareReply {
-            opinion: hashes,
-            scanned: self.0.scans.latest(),
-            own: self.own(),
-            known: observed_progress,
+            state_hashes: hashes,
+            recent_scans: self.0.recent_scans.to_vec(),
+            status: self.own_status(),
+            observed_progress,
         };
         Ok(minicbor::to_vec(&reply).expect("writing to memory does not fail").into())
     }
 
-    async fn ask(
+    async fn send_request(
         &self,
         to: MemberId,
         peer: Peer,
         rpc: CompareRpc,
     ) -> Option<(MemberId, CompareReply)> {
         let body = minicbor::to_vec(&rpc).expect("writing to memory does not fail").into();
-        let request = Letter {
+        let request = OutboundRpc {
             to,
             peer,
             lane: Lane::Control,
-            question: Question::Compare,
+            kind: RpcKind::Compare,
             body,
-            deadline: WAIT,
+            timeout: REPLY_TIMEOUT,
         };
-        let send_result = timeout(WAIT, self.0.parts.transport.ask(request)).await.ok()?;
+        let send_result =
+            timeout(REPLY_TIMEOUT, self.0.dependencies.transport.send_rpc(request)).await.ok()?;
         let reply_bytes = send_result
             .map_err(|error| tracing::debug!(%error, "consistency check request failed"))
             .ok()?;
-        let reply: CompareReply = unpack(&reply_bytes).filter(CompareReply::is_sound)?;
-        self.note(to, reply.own);
-        self.check_own(to, &reply.known);
+        let reply: CompareReply = decode_message(&reply_bytes).filter(CompareReply::is_valid)?;
+        self.record_status(to, reply.status);
+        self.stop_if_rolled_back(to, &reply.observed_progress);
         Some((to, reply))
     }
 
     /// Sends one request to every other member, and returns the verdict on their replies.
-    async fn round(&self, rotation: &mut Rounds) -> Verdict {
-        let Parts { own: own_id, consensus, shared: shared_state, .. } = &self.0.parts;
+    async fn run_round(&self, rotation: &mut ScanRotation) -> Verdict {
+        let Dependencies { own_id, consensus, shared_state, .. } = &self.0.dependencies;
         let peers = consensus.peers();
-        let leader = match consensus.roles().current() {
-            Role::Leads(_) => Some(*own_id),
-            Role::Follows(leader) => leader,
+        let leader = match consensus.watch_role().current() {
+            Role::Leader(_) => Some(*own_id),
+            Role::Follower(leader) => leader,
         };
-        let applied_index = *shared_state.index().borrow();
+        let applied_index = *shared_state.watch_applied_index().borrow();
         let other_peers = peers.into_iter().filter(|(id, _)| id != own_id).collect::<Vec<_>>();
         let should_request_scan = leader == Some(*own_id) && !other_peers.is_empty();
         let scan_request = should_request_scan.then(|| {
             let (_, state) = shared_state.state();
-            rotation.next(applied_index, state.schema(), &self.0.scans.latest())
+            rotation.next_request(applied_index, state.schema(), &self.0.recent_scans.to_vec())
         });
         if let Some(scan_request) = scan_request {
-            shared_state.order(scan_request);
+            shared_state.request_scan(scan_request);
         }
         let pending_replies = other_peers.into_iter().map(|(id, peer)| {
             let request = CompareRpc {
                 from: *own_id,
                 index: applied_index,
-                order: scan_request,
-                own: self.own(),
-                known: self.known(id),
+                scan_request,
+                status: self.own_status(),
+                observed_progress: self.observed_progress_of(id),
             };
-            self.ask(id, peer, request)
+            self.send_request(id, peer, request)
         });
         let replies: BTreeMap<MemberId, CompareReply> =
             join_all(pending_replies).await.into_iter().flatten().collect();
-        let votes = replies.values().map(|reply| reply.own.vote).chain([self.own().vote]);
-        self.judge_all(elected(votes.flatten()), &replies)
+        let votes = replies.values().map(|reply| reply.status.vote).chain([self.own_status().vote]);
+        self.judge_all(elected_leader(votes.flatten()), &replies)
     }
 
     /// Compares the state hashes and each recent scan with the replies. Returns the last verdict
@@ -277,8 +289,8 @@ impl ConsistencyChecker {
         leader: Option<MemberId>,
         replies: &BTreeMap<MemberId, CompareReply>,
     ) -> Verdict {
-        let mut overall_verdict = self.judge_history(leader, replies);
-        for own_scan in self.0.scans.latest() {
+        let mut overall_verdict = self.judge_state_hashes(leader, replies);
+        for own_scan in self.0.recent_scans.to_vec() {
             let verdict = self.judge_scan(leader, replies, &own_scan);
             if verdict != Verdict::Agreed {
                 overall_verdict = verdict;
@@ -287,7 +299,7 @@ impl ConsistencyChecker {
         overall_verdict
     }
 
-    fn judge_history(
+    fn judge_state_hashes(
         &self,
         leader: Option<MemberId>,
         replies: &BTreeMap<MemberId, CompareReply>,
@@ -296,38 +308,40 @@ impl ConsistencyChecker {
         let mut first_difference = None;
         let mut comparisons = BTreeMap::new();
         for (member, reply) in replies {
-            let Some(theirs) = reply.opinion else { continue };
-            let Some(ours) = self.0.parts.shared.opinion(theirs.index) else { continue };
-            if !ours.is_like(&theirs) {
-                self.tell_schema(*member, &ours, &theirs);
+            let Some(theirs) = reply.state_hashes else { continue };
+            let Some(ours) = self.0.dependencies.shared_state.hashes_at(theirs.index) else {
+                continue;
+            };
+            if !ours.is_comparable_with(&theirs) {
+                self.warn_of_schema_mismatch(*member, &ours, &theirs);
                 continue;
             }
             let comparison = if ours == theirs {
-                Held::Same
+                Comparison::Same
             } else {
                 first_difference.get_or_insert((ours, theirs, *member));
-                group_of(&mut differing_hashes, theirs)
+                assign_group(&mut differing_hashes, theirs)
             };
             comparisons.insert(*member, comparison);
         }
         let Some((ours, theirs, member)) = first_difference else { return Verdict::Agreed };
         let differing_part = if ours.level != theirs.level {
             "the feature level"
-        } else if ours.history != theirs.history {
+        } else if ours.history_hash != theirs.history_hash {
             "replies and events"
         } else {
             "the digest of the records"
         };
         let description = format!("{differing_part}, compared with coordinator {member}");
-        self.conclude(leader, &comparisons, ours.index, description)
+        self.handle_difference(leader, &comparisons, ours.index, description)
     }
 
     /// Warns once if two members use different hash schemas, since a divergence between them then
     /// goes undetected.
-    fn tell_schema(&self, member: MemberId, ours: &StateHashes, theirs: &StateHashes) {
+    fn warn_of_schema_mismatch(&self, member: MemberId, ours: &StateHashes, theirs: &StateHashes) {
         let ours = ours.schema;
         let theirs = theirs.schema;
-        if ours != theirs && !self.0.told_schema.swap(true, Ordering::Relaxed) {
+        if ours != theirs && !self.0.has_warned_of_schema.swap(true, Ordering::Relaxed) {
             tracing::warn!(%member, ours, theirs, "these coordinator versions cannot be compared");
         }
     }
@@ -342,42 +356,42 @@ impl ConsistencyChecker {
         let mut first_difference = None;
         let mut comparisons = BTreeMap::new();
         for (member, reply) in replies {
-            let matching_scan = reply.scanned.iter().find(|scan| scan.order == ours.order);
+            let matching_scan = reply.recent_scans.iter().find(|scan| scan.request == ours.request);
             let Some(theirs) = matching_scan else { continue };
             let comparison = if ours == theirs {
-                self.0.equal.fetch_add(ours.hashes.len() as u64, Ordering::Relaxed);
-                Held::Same
+                self.0.equal_slice_count.fetch_add(ours.hashes.len() as u64, Ordering::Relaxed);
+                Comparison::Same
             } else {
                 first_difference.get_or_insert((theirs, *member));
-                group_of(&mut differing_scans, theirs.clone())
+                assign_group(&mut differing_scans, theirs.clone())
             };
             comparisons.insert(*member, comparison);
         }
         let Some((theirs, member)) = first_difference else { return Verdict::Agreed };
-        let slices = ours.order.from..ours.order.to;
+        let slices = ours.request.first_slice..ours.request.end_slice;
         let hash_pairs = ours.hashes.iter().zip(&theirs.hashes);
         let differing_slices =
             slices.zip(hash_pairs).filter(|(_, (our_hash, their_hash))| our_hash != their_hash);
         let names: Vec<String> = differing_slices.map(|(slice, _)| slice_name(slice)).collect();
         let description =
             format!("the state ({}), compared with coordinator {member}", names.join(", "));
-        self.conclude(leader, &comparisons, ours.order.at, description)
+        self.handle_difference(leader, &comparisons, ours.request.index, description)
     }
 
     /// Records and logs a difference, and stops this member if the verdict is `Odd`.
-    fn conclude(
+    fn handle_difference(
         &self,
         leader: Option<MemberId>,
-        comparisons: &BTreeMap<MemberId, Held>,
+        comparisons: &BTreeMap<MemberId, Comparison>,
         index: LogIndex,
         description: String,
     ) -> Verdict {
-        let Parts { own: own_id, consensus, fault: fatal_error, .. } = &self.0.parts;
+        let Dependencies { own_id, consensus, fatal_error, .. } = &self.0.dependencies;
         let verdict = judge(*own_id, leader, &consensus.voters(), comparisons);
-        self.0.unequal.fetch_add(1, Ordering::Relaxed);
+        self.0.difference_count.fetch_add(1, Ordering::Relaxed);
         let difference =
-            (format!("at log entry {index}: {description}"), self.0.parts.env.boot_ms());
-        *self.0.difference.lock().unwrap_or_else(PoisonError::into_inner) = Some(difference);
+            (format!("at log entry {index}: {description}"), self.0.dependencies.env.boot_ms());
+        *self.0.last_difference.lock().unwrap_or_else(PoisonError::into_inner) = Some(difference);
         tracing::error!(
             %index,
             what = description,
@@ -386,7 +400,7 @@ impl ConsistencyChecker {
             "the states of coordinators differ"
         );
         if verdict == Verdict::Odd {
-            fatal_error.set(FatalError::Differs { index, what: description });
+            fatal_error.set(FatalError::StateDiverged { index, what: description });
         }
         verdict
     }
@@ -394,26 +408,26 @@ impl ConsistencyChecker {
 
 /// The leader according to the highest committed vote that any member reported. Each member's own
 /// view is not used: during a leader change, two members might each take the other for the leader.
-fn elected(votes: impl Iterator<Item = Vote>) -> Option<MemberId> {
+fn elected_leader(votes: impl Iterator<Item = Vote>) -> Option<MemberId> {
     let winners = votes.filter(|vote| vote.committed).map(|vote| vote.leader);
     winners.max().map(|leader| leader.member)
 }
 
 /// Numbers a value that differs from this member's, so that equal values get the same number.
-fn group_of<T: PartialEq>(distinct_values: &mut Vec<T>, value: T) -> Held {
+fn assign_group<T: PartialEq>(distinct_values: &mut Vec<T>, value: T) -> Comparison {
     let existing_group = distinct_values.iter().position(|other| *other == value);
     let group = existing_group.unwrap_or_else(|| {
         distinct_values.push(value);
         distinct_values.len() - 1
     });
-    Held::Other(group as u64)
+    Comparison::Other(group as u64)
 }
 
 /// Runs comparison rounds until `stop` is cancelled.
 pub(crate) async fn run(checker: ConsistencyChecker, stop: CancellationToken) {
-    let mut ticks = interval(PERIOD);
+    let mut ticks = interval(ROUND_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut rotation = Rounds::default();
+    let mut rotation = ScanRotation::default();
     let mut undecided_rounds = 0;
     loop {
         tokio::select! {
@@ -422,21 +436,25 @@ pub(crate) async fn run(checker: ConsistencyChecker, stop: CancellationToken) {
         }
         let verdict = tokio::select! {
             () = stop.cancelled() => return,
-            verdict = checker.round(&mut rotation) => verdict,
+            verdict = checker.run_round(&mut rotation) => verdict,
         };
         undecided_rounds = if verdict == Verdict::Undecided { undecided_rounds + 1 } else { 0 };
-        if undecided_rounds >= UNDECIDED_MAX {
-            let index = *checker.0.parts.shared.index().borrow();
+        if undecided_rounds >= UNDECIDED_ROUNDS_MAX {
+            let index = *checker.0.dependencies.shared_state.watch_applied_index().borrow();
             let description = "the leader disagrees, and no third coordinator is reachable".into();
-            checker.0.parts.fault.set(FatalError::Differs { index, what: description });
+            checker
+                .0
+                .dependencies
+                .fatal_error
+                .set(FatalError::StateDiverged { index, what: description });
         }
     }
 }
 
 /// Hashes the requested slices until `stop` is cancelled.
-pub(crate) async fn scan(checker: ConsistencyChecker, stop: CancellationToken) {
-    let Parts { shared: shared_state, env, .. } = &checker.0.parts;
-    scan::run(shared_state.clone(), Arc::clone(env), checker.0.scans.clone(), stop).await;
+pub(crate) async fn run_scans(checker: ConsistencyChecker, stop: CancellationToken) {
+    let Dependencies { shared_state, env, .. } = &checker.0.dependencies;
+    scan::run(shared_state.clone(), Arc::clone(env), checker.0.recent_scans.clone(), stop).await;
 }
 
 #[cfg(test)]
@@ -445,13 +463,13 @@ mod tests {
     use yard_common::id::LeaderId;
 
     #[test]
-    fn two_members_name_the_same_leader_while_the_lead_changes() {
+    fn two_members_agree_on_the_leader_during_a_leader_change() {
         let uncommitted_vote = |term, member| {
             let leader = LeaderId { term, member: MemberId(member) };
             Vote { leader, committed: false }
         };
         let leader_by =
-            |own_vote: Vote, peer_vote: Vote| elected([own_vote, peer_vote].into_iter());
+            |own_vote: Vote, peer_vote: Vote| elected_leader([own_vote, peer_vote].into_iter());
         let old_leader_vote = Vote { committed: true, ..uncommitted_vote(4, 1) };
         let candidate_vote = uncommitted_vote(5, 2);
         let new_leader_vote = Vote { committed: true, ..candidate_vote };

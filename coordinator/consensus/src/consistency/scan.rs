@@ -4,32 +4,32 @@
 
 use super::wire::{ScanRequest, ScanResult};
 use crate::env::{Env, run_blocking};
-use crate::limits::{SCANS_KEPT_MAX, SLICES_PER_SCAN_MAX};
-use crate::raft::Shared;
+use crate::limits::{RECENT_SCANS_MAX, SLICES_PER_SCAN_MAX};
+use crate::raft::SharedState;
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio_util::sync::CancellationToken;
 use yard_common::id::LogIndex;
-use yard_core::state::Schema;
+use yard_core::state::HashSchema;
 
 /// The results of this member's latest scans. Clones share one list.
 #[derive(Clone, Default)]
-pub(super) struct Scans(Arc<Mutex<VecDeque<ScanResult>>>);
+pub(super) struct RecentScans(Arc<Mutex<VecDeque<ScanResult>>>);
 
-impl Scans {
+impl RecentScans {
     fn lock(&self) -> MutexGuard<'_, VecDeque<ScanResult>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// A copy of the results, oldest first.
-    pub(super) fn latest(&self) -> Vec<ScanResult> {
+    pub(super) fn to_vec(&self) -> Vec<ScanResult> {
         self.lock().iter().cloned().collect()
     }
 
-    fn keep(&self, result: ScanResult) {
+    fn push(&self, result: ScanResult) {
         let mut scans = self.lock();
         scans.push_back(result);
-        while scans.len() > SCANS_KEPT_MAX {
+        while scans.len() > RECENT_SCANS_MAX {
             scans.pop_front();
         }
     }
@@ -37,26 +37,28 @@ impl Scans {
 
 /// Runs the requested scans on a blocking thread, until `stop` is cancelled.
 pub(super) async fn run(
-    shared_state: Shared,
+    shared_state: SharedState,
     env: Arc<dyn Env>,
-    recent_scans: Scans,
+    recent_scans: RecentScans,
     stop: CancellationToken,
 ) {
     loop {
         let (request, state) = tokio::select! {
             () = stop.cancelled() => return,
-            scan_input = shared_state.captured() => scan_input,
+            scan_input = shared_state.next_ready_scan() => scan_input,
         };
         // Skip a request for another hash schema, since the result could not be compared.
-        if !request.fits(state.schema()) {
+        if !request.is_valid_for(state.schema()) {
             continue;
         }
         let hash_slices = move || {
-            let hashes = (request.from..request.to).map(|slice| state.slice_hash(slice)).collect();
-            Ok::<_, std::io::Error>(ScanResult { order: request, hashes })
+            let hashes = (request.first_slice..request.end_slice)
+                .map(|slice| state.slice_hash(slice))
+                .collect();
+            Ok::<_, std::io::Error>(ScanResult { request, hashes })
         };
         match run_blocking(&*env, hash_slices).await {
-            Ok(result) => recent_scans.keep(result),
+            Ok(result) => recent_scans.push(result),
             Err(error) => tracing::debug!(%error, "consistency scan interrupted"),
         }
     }
@@ -64,42 +66,47 @@ pub(super) async fn run(
 
 /// The leader's position in its rotation through all slices.
 #[derive(Debug, Default)]
-pub(super) struct Rounds {
+pub(super) struct ScanRotation {
     /// The first slice of the current request.
-    next: u16,
+    first_slice: u16,
     /// The applied index at the time of the previous request.
-    before: Option<LogIndex>,
-    last: Option<ScanRequest>,
+    previous_applied_index: Option<LogIndex>,
+    previous_request: Option<ScanRequest>,
 }
 
-impl Rounds {
+impl ScanRotation {
     /// The next request. The slices advance only once `completed_scans` has the result of the
     /// previous request.
     ///
     /// While the log grows, the request names an index ahead of `applied_index`, so that every
     /// member receives the request before it has applied that entry.
-    pub(super) fn next(
+    pub(super) fn next_request(
         &mut self,
         applied_index: LogIndex,
-        schema: Schema,
+        schema: HashSchema,
         completed_scans: &[ScanResult],
     ) -> ScanRequest {
         let is_previous_complete = self
-            .last
-            .is_some_and(|previous| completed_scans.iter().any(|scan| scan.order == previous));
+            .previous_request
+            .is_some_and(|previous| completed_scans.iter().any(|scan| scan.request == previous));
         if is_previous_complete {
-            self.next = self.last.map_or(0, |previous| previous.to % schema.slices);
+            self.first_slice =
+                self.previous_request.map_or(0, |previous| previous.end_slice % schema.slice_count);
         }
         let new_entry_count = self
-            .before
+            .previous_applied_index
             .map_or(0, |previous_index| applied_index.0.saturating_sub(previous_index.0));
-        self.before = Some(applied_index);
+        self.previous_applied_index = Some(applied_index);
         // Aim ahead by a quarter of the log's growth since the previous request.
         let scan_index = LogIndex(applied_index.0 + new_entry_count / 4);
-        let end_slice = schema.slices.min(self.next + SLICES_PER_SCAN_MAX);
-        let request =
-            ScanRequest { at: scan_index, from: self.next, to: end_slice, schema: schema.number };
-        self.last = Some(request);
+        let end_slice = schema.slice_count.min(self.first_slice + SLICES_PER_SCAN_MAX);
+        let request = ScanRequest {
+            index: scan_index,
+            first_slice: self.first_slice,
+            end_slice,
+            schema: schema.number,
+        };
+        self.previous_request = Some(request);
         request
     }
 }
@@ -109,31 +116,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_slices_come_in_turn_and_none_is_left_out() {
-        let mut rotation = Rounds::default();
-        let schema = Schema { number: 1, slices: 99 };
+    fn rotation_covers_every_slice_in_order() {
+        let mut rotation = ScanRotation::default();
+        let schema = HashSchema { number: 1, slice_count: 99 };
         let mut scanned_slices = Vec::new();
         let mut scans = Vec::new();
         while scanned_slices.last() != Some(&98) {
-            let request = rotation.next(LogIndex(5), schema, &scans);
-            assert!(request.fits(schema) && request.at == LogIndex(5), "{request:?}");
-            let repeated_request = rotation.next(LogIndex(5), schema, &[]);
+            let request = rotation.next_request(LogIndex(5), schema, &scans);
+            assert!(request.is_valid_for(schema) && request.index == LogIndex(5), "{request:?}");
+            let repeated_request = rotation.next_request(LogIndex(5), schema, &[]);
             assert_eq!(repeated_request, request, "an incomplete scan is requested again");
-            scanned_slices.extend(request.from..request.to);
-            scans = vec![ScanResult { order: request, hashes: Vec::new() }];
+            scanned_slices.extend(request.first_slice..request.end_slice);
+            scans = vec![ScanResult { request, hashes: Vec::new() }];
         }
         assert_eq!(scanned_slices, (0..99).collect::<Vec<_>>());
-        assert_eq!(rotation.next(LogIndex(5), schema, &scans).from, 0, "the rotation wraps around");
+        assert_eq!(
+            rotation.next_request(LogIndex(5), schema, &scans).first_slice,
+            0,
+            "the rotation wraps around"
+        );
     }
 
     #[test]
-    fn a_busy_log_is_looked_at_where_nobody_is_yet() {
-        let mut rotation = Rounds::default();
-        let schema = Schema { number: 1, slices: 99 };
+    fn growing_log_is_scanned_ahead_of_the_applied_index() {
+        let mut rotation = ScanRotation::default();
+        let schema = HashSchema { number: 1, slice_count: 99 };
         let mut next_request =
-            |index, scans: &[ScanResult]| rotation.next(LogIndex(index), schema, scans);
-        assert_eq!(next_request(100, &[]).at, LogIndex(100));
-        assert_eq!(next_request(1_100, &[]).at, LogIndex(1_350));
-        assert_eq!(next_request(1_100, &[]).at, LogIndex(1_100));
+            |index, scans: &[ScanResult]| rotation.next_request(LogIndex(index), schema, scans);
+        assert_eq!(next_request(100, &[]).index, LogIndex(100));
+        assert_eq!(next_request(1_100, &[]).index, LogIndex(1_350));
+        assert_eq!(next_request(1_100, &[]).index, LogIndex(1_100));
     }
 }

@@ -10,7 +10,7 @@ use yard_common::id::MemberId;
 
 /// How another member's hashes compare with this member's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Held {
+pub(super) enum Comparison {
     /// The hashes are equal.
     Same,
     /// The hashes differ. Members with the same group number agree with each other.
@@ -37,16 +37,16 @@ pub(super) fn judge(
     own_id: MemberId,
     leader: Option<MemberId>,
     voters: &BTreeSet<MemberId>,
-    comparisons: &BTreeMap<MemberId, Held>,
+    comparisons: &BTreeMap<MemberId, Comparison>,
 ) -> Verdict {
-    let voter_count_in = |group: Held| {
+    let voter_count_in = |group: Comparison| {
         comparisons
             .iter()
             .filter(|(id, comparison)| voters.contains(id) && **comparison == group)
             .count()
     };
-    let own_group_size = voter_count_in(Held::Same) + usize::from(voters.contains(&own_id));
-    let other_groups = comparisons.values().filter(|group| matches!(group, Held::Other(_)));
+    let own_group_size = voter_count_in(Comparison::Same) + usize::from(voters.contains(&own_id));
+    let other_groups = comparisons.values().filter(|group| matches!(group, Comparison::Other(_)));
     let Some(largest_other_size) = other_groups.map(|group| voter_count_in(*group)).max() else {
         return Verdict::Agreed;
     };
@@ -59,14 +59,16 @@ pub(super) fn judge(
     }
     // A tie. The leader's group wins if it is one of the largest; otherwise, the tied group with
     // the lowest member id wins.
-    let is_tied =
-        |group: &Held| *group == Held::Same || voter_count_in(*group) == largest_other_size;
+    let is_tied = |group: &Comparison| {
+        *group == Comparison::Same || voter_count_in(*group) == largest_other_size
+    };
     let tied_peers = comparisons.iter().filter(|(id, group)| voters.contains(id) && is_tied(group));
     let tied_voters: BTreeSet<MemberId> =
         tied_peers.map(|(id, _)| *id).chain(voters.get(&own_id).copied()).collect();
     let tied_leader = leader.filter(|leader| tied_voters.contains(leader));
     let tie_breaker = tied_leader.or_else(|| tied_voters.first().copied());
-    let is_in_own_group = |id: MemberId| id == own_id || comparisons.get(&id) == Some(&Held::Same);
+    let is_in_own_group =
+        |id: MemberId| id == own_id || comparisons.get(&id) == Some(&Comparison::Same);
     if tie_breaker.is_some_and(is_in_own_group) {
         Verdict::OthersAreOdd
     } else if comparisons.len() + 1 < voters.len() {
@@ -78,17 +80,17 @@ pub(super) fn judge(
 
 #[cfg(test)]
 mod tests {
-    use super::Held::{Other, Same};
+    use super::Comparison::{Other, Same};
     use super::Verdict::{Agreed, Odd, OthersAreOdd, Undecided};
     use super::*;
 
-    fn ids(ids: &[u64]) -> BTreeSet<MemberId> {
+    fn member_ids(ids: &[u64]) -> BTreeSet<MemberId> {
         ids.iter().copied().map(MemberId).collect()
     }
 
     /// The verdict of each reachable member, if members 1, 2, ... have these hashes. A hash of 0
     /// marks an unreachable member.
-    fn all(hashes: &[u64], leader: u64) -> Vec<Verdict> {
+    fn verdicts_for(hashes: &[u64], leader: u64) -> Vec<Verdict> {
         let voters: BTreeSet<MemberId> = (1..=hashes.len() as u64).map(MemberId).collect();
         let reachable_members = || (1..).zip(hashes).filter(|(_, hash)| **hash > 0);
         let verdict_of = |(own_id, hash): (u64, &u64)| {
@@ -102,34 +104,34 @@ mod tests {
     }
 
     #[test]
-    fn the_odd_one_of_three_stops_whoever_leads() {
+    fn minority_stops_even_if_it_includes_the_leader() {
         for leader in 1..=3 {
-            assert_eq!(all(&[7, 7, 7], leader), [Agreed; 3]);
-            assert_eq!(all(&[7, 7, 8], leader), [OthersAreOdd, OthersAreOdd, Odd]);
-            assert_eq!(all(&[8, 7, 7], leader), [Odd, OthersAreOdd, OthersAreOdd]);
+            assert_eq!(verdicts_for(&[7, 7, 7], leader), [Agreed; 3]);
+            assert_eq!(verdicts_for(&[7, 7, 8], leader), [OthersAreOdd, OthersAreOdd, Odd]);
+            assert_eq!(verdicts_for(&[8, 7, 7], leader), [Odd, OthersAreOdd, OthersAreOdd]);
         }
         let verdicts_of_five = [OthersAreOdd, Odd, OthersAreOdd, Odd, OthersAreOdd];
-        assert_eq!(all(&[7, 8, 7, 9, 7], 2), verdicts_of_five);
+        assert_eq!(verdicts_for(&[7, 8, 7, 9, 7], 2), verdicts_of_five);
     }
 
     #[test]
-    fn of_two_opinions_the_leaders_counts_and_a_third_is_waited_for() {
-        assert_eq!(all(&[7, 8], 1), [OthersAreOdd, Odd]);
-        assert_eq!(all(&[7, 8], 2), [Odd, OthersAreOdd]);
-        assert_eq!(all(&[7, 8, 0], 2), [Undecided, OthersAreOdd]);
+    fn leader_breaks_ties_and_losers_wait_for_unreachable_voters() {
+        assert_eq!(verdicts_for(&[7, 8], 1), [OthersAreOdd, Odd]);
+        assert_eq!(verdicts_for(&[7, 8], 2), [Odd, OthersAreOdd]);
+        assert_eq!(verdicts_for(&[7, 8, 0], 2), [Undecided, OthersAreOdd]);
         // The leader is the unreachable member.
-        assert_eq!(all(&[7, 8, 0], 3), [OthersAreOdd, Undecided]);
-        assert_eq!(all(&[7, 8, 9], 3), [Odd, Odd, OthersAreOdd]);
-        assert_eq!(all(&[7, 7, 8, 8, 9], 5), [OthersAreOdd, OthersAreOdd, Odd, Odd, Odd]);
+        assert_eq!(verdicts_for(&[7, 8, 0], 3), [OthersAreOdd, Undecided]);
+        assert_eq!(verdicts_for(&[7, 8, 9], 3), [Odd, Odd, OthersAreOdd]);
+        assert_eq!(verdicts_for(&[7, 7, 8, 8, 9], 5), [OthersAreOdd, OthersAreOdd, Odd, Odd, Odd]);
     }
 
     #[test]
-    fn at_least_one_goes_on_and_no_two_that_differ() {
+    fn surviving_members_have_exactly_one_hash() {
         // Each of five members has one of three hashes or is unreachable: one base-4 digit each.
         for combination in 0..4_u64.pow(5) {
             let hashes: Vec<u64> = (0..5).map(|digit| combination / 4_u64.pow(digit) % 4).collect();
             for leader in 1..=5 {
-                let verdicts = all(&hashes, leader);
+                let verdicts = verdicts_for(&hashes, leader);
                 let reachable_hashes = hashes.iter().filter(|hash| **hash > 0);
                 let survivors = reachable_hashes
                     .zip(&verdicts)
@@ -146,10 +148,10 @@ mod tests {
     }
 
     #[test]
-    fn who_only_listens_has_no_say() {
+    fn learners_do_not_count_toward_a_majority() {
         let comparisons = BTreeMap::from([(MemberId(1), Same), (MemberId(9), Other(1))]);
-        assert_eq!(judge(MemberId(2), None, &ids(&[1, 2]), &comparisons), OthersAreOdd);
+        assert_eq!(judge(MemberId(2), None, &member_ids(&[1, 2]), &comparisons), OthersAreOdd);
         let comparisons = BTreeMap::from([(MemberId(1), Other(1)), (MemberId(2), Other(1))]);
-        assert_eq!(judge(MemberId(9), None, &ids(&[1, 2]), &comparisons), Odd);
+        assert_eq!(judge(MemberId(9), None, &member_ids(&[1, 2]), &comparisons), Odd);
     }
 }

@@ -1,11 +1,11 @@
 //! The messages of the consistency check, encoded as CBOR with numbered fields.
 
-use crate::limits::{MEMBER_MESSAGE_BYTES_MAX, SCANS_KEPT_MAX, SLICES_PER_SCAN_MAX};
-use crate::raft::Acked;
+use crate::limits::{MEMBER_MESSAGE_BYTES_MAX, RECENT_SCANS_MAX, SLICES_PER_SCAN_MAX};
+use crate::raft::Ack;
 use crate::storage::{Position, Vote};
 use minicbor::{Decode, Encode};
 use yard_common::id::{FeatureLevel, LogIndex, MemberId};
-use yard_core::state::{Schema, State};
+use yard_core::state::{HashSchema, State};
 
 /// The hashes of a member's state after it has applied the log up to one entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
@@ -18,7 +18,7 @@ pub(crate) struct StateHashes {
     pub(crate) level: FeatureLevel,
     /// The hash over all replies and events.
     #[n(2)]
-    pub(crate) history: u64,
+    pub(crate) history_hash: u64,
     /// The rolling digest of the state's records.
     #[n(3)]
     pub(crate) digest: u64,
@@ -29,17 +29,17 @@ pub(crate) struct StateHashes {
 
 impl StateHashes {
     /// Whether both are for the same entry and use the same hash schema.
-    pub(crate) fn is_like(&self, other: &StateHashes) -> bool {
+    pub(crate) fn is_comparable_with(&self, other: &StateHashes) -> bool {
         self.index == other.index && self.schema == other.schema
     }
 
     /// The hashes of `state`, whose last applied entry is `index`.
-    pub(crate) fn of(index: LogIndex, state: &State) -> StateHashes {
+    pub(crate) fn from_state(index: LogIndex, state: &State) -> StateHashes {
         let level = state.feature_level;
         let history_hash = state.history_hash;
-        let digest = state.digest.value;
+        let digest = state.digest.hash;
         let schema = state.schema().number;
-        StateHashes { index, level, history: history_hash, digest, schema }
+        StateHashes { index, level, history_hash, digest, schema }
     }
 }
 
@@ -48,13 +48,13 @@ impl StateHashes {
 pub(crate) struct ScanRequest {
     /// The state is hashed as it is right after this entry.
     #[n(0)]
-    pub(crate) at: LogIndex,
+    pub(crate) index: LogIndex,
     /// The first slice.
     #[n(1)]
-    pub(crate) from: u16,
+    pub(crate) first_slice: u16,
     /// The slice after the last one.
     #[n(2)]
-    pub(crate) to: u16,
+    pub(crate) end_slice: u16,
     /// The number of the hash schema.
     #[n(3)]
     pub(crate) schema: u16,
@@ -62,13 +62,14 @@ pub(crate) struct ScanRequest {
 
 impl ScanRequest {
     /// Whether the range is not empty and within the limit.
-    pub(crate) fn is_sound(&self) -> bool {
-        self.from < self.to && self.to - self.from <= SLICES_PER_SCAN_MAX
+    pub(crate) fn is_valid(&self) -> bool {
+        self.first_slice < self.end_slice
+            && self.end_slice - self.first_slice <= SLICES_PER_SCAN_MAX
     }
 
     /// Whether the request is valid for a state with this hash schema.
-    pub(crate) fn fits(&self, schema: Schema) -> bool {
-        self.is_sound() && self.schema == schema.number && self.to <= schema.slices
+    pub(crate) fn is_valid_for(&self, schema: HashSchema) -> bool {
+        self.is_valid() && self.schema == schema.number && self.end_slice <= schema.slice_count
     }
 }
 
@@ -76,7 +77,7 @@ impl ScanRequest {
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct ScanResult {
     #[n(0)]
-    pub(crate) order: ScanRequest,
+    pub(crate) request: ScanRequest,
     /// One hash per slice.
     #[n(1)]
     pub(crate) hashes: Vec<u64>,
@@ -85,13 +86,13 @@ pub(crate) struct ScanResult {
 /// The progress that one member has seen another member make durable. If the observed member now
 /// has less, its data directory was rolled back.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct Known {
+pub(crate) struct ObservedProgress {
     /// The highest vote that the member has ever reported.
     #[n(0)]
-    pub(crate) vote: Option<Vote>,
+    pub(crate) highest_vote: Option<Vote>,
     /// The member's latest acknowledgement to the observer as its leader.
     #[n(1)]
-    pub(crate) acked: Option<Acked>,
+    pub(crate) last_ack: Option<Ack>,
 }
 
 /// The status that a member reports about itself.
@@ -102,10 +103,10 @@ pub(crate) struct MemberStatus {
     pub(crate) vote: Option<Vote>,
     /// The last entry of its log.
     #[n(1)]
-    pub(crate) last: Option<Position>,
+    pub(crate) last_position: Option<Position>,
     /// Whether its disk has too little free space for new work.
     #[n(2)]
-    pub(crate) is_full: bool,
+    pub(crate) is_disk_full: bool,
     /// The free space on its disk.
     #[n(3)]
     pub(crate) free_bytes: u64,
@@ -125,13 +126,13 @@ pub(crate) struct CompareRpc {
     pub(crate) index: LogIndex,
     /// The slices to hash next. Only the leader sets it.
     #[n(2)]
-    pub(crate) order: Option<ScanRequest>,
+    pub(crate) scan_request: Option<ScanRequest>,
     /// The sender's status.
     #[n(3)]
-    pub(crate) own: MemberStatus,
+    pub(crate) status: MemberStatus,
     /// The recipient's progress, as the sender has observed it.
     #[n(4)]
-    pub(crate) known: Known,
+    pub(crate) observed_progress: ObservedProgress,
 }
 
 /// The reply to a [`CompareRpc`].
@@ -140,31 +141,32 @@ pub(crate) struct CompareReply {
     /// The hashes at the requested entry, or at the last applied entry if that is earlier. `None`
     /// if the requested entry is too old.
     #[n(0)]
-    pub(crate) opinion: Option<StateHashes>,
+    pub(crate) state_hashes: Option<StateHashes>,
     /// The results of the replying member's latest scans.
     #[n(1)]
-    pub(crate) scanned: Vec<ScanResult>,
+    pub(crate) recent_scans: Vec<ScanResult>,
     /// The replying member's status.
     #[n(2)]
-    pub(crate) own: MemberStatus,
+    pub(crate) status: MemberStatus,
     /// The requester's progress, as the replying member has observed it.
     #[n(3)]
-    pub(crate) known: Known,
+    pub(crate) observed_progress: ObservedProgress,
 }
 
 impl CompareReply {
     /// Whether the scans are within their limits, and have one hash per slice.
-    pub(crate) fn is_sound(&self) -> bool {
+    pub(crate) fn is_valid(&self) -> bool {
         let is_valid_scan = |scan: &ScanResult| {
-            let request = &scan.order;
-            request.is_sound() && scan.hashes.len() == usize::from(request.to - request.from)
+            let request = &scan.request;
+            request.is_valid()
+                && scan.hashes.len() == usize::from(request.end_slice - request.first_slice)
         };
-        self.scanned.len() <= SCANS_KEPT_MAX && self.scanned.iter().all(is_valid_scan)
+        self.recent_scans.len() <= RECENT_SCANS_MAX && self.recent_scans.iter().all(is_valid_scan)
     }
 }
 
 /// Decodes a message. Returns `None` if it is too long or malformed.
-pub(crate) fn unpack<'b, T: Decode<'b, ()>>(body: &'b [u8]) -> Option<T> {
+pub(crate) fn decode_message<'b, T: Decode<'b, ()>>(body: &'b [u8]) -> Option<T> {
     let is_within_limit = body.len() <= MEMBER_MESSAGE_BYTES_MAX;
     is_within_limit.then(|| minicbor::decode(body).ok()).flatten()
 }
@@ -174,18 +176,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_hashed_in_another_way_is_no_difference() {
-        let ours = StateHashes::of(LogIndex(5), &State::default());
-        let theirs = StateHashes { schema: ours.schema + 1, history: 7, ..ours };
-        assert!(!ours.is_like(&theirs), "the schemas differ");
-        assert!(ours.is_like(&StateHashes { history: 7, ..ours }), "only the hashes differ");
-        let schema = State::default().schema();
-        let request = ScanRequest { at: LogIndex(5), from: 0, to: 4, schema: schema.number };
-        assert!(request.fits(schema));
-        assert!(!ScanRequest { schema: schema.number + 1, ..request }.fits(schema));
-        let slice_count = schema.slices;
+    fn hashes_and_scans_of_another_schema_are_not_compared() {
+        let ours = StateHashes::from_state(LogIndex(5), &State::default());
+        let theirs = StateHashes { schema: ours.schema + 1, history_hash: 7, ..ours };
+        assert!(!ours.is_comparable_with(&theirs), "the schemas differ");
         assert!(
-            !ScanRequest { from: slice_count - 1, to: slice_count + 1, ..request }.fits(schema),
+            ours.is_comparable_with(&StateHashes { history_hash: 7, ..ours }),
+            "only the hashes differ"
+        );
+        let schema = State::default().schema();
+        let request =
+            ScanRequest { index: LogIndex(5), first_slice: 0, end_slice: 4, schema: schema.number };
+        assert!(request.is_valid_for(schema));
+        assert!(!ScanRequest { schema: schema.number + 1, ..request }.is_valid_for(schema));
+        let slice_count = schema.slice_count;
+        assert!(
+            !ScanRequest { first_slice: slice_count - 1, end_slice: slice_count + 1, ..request }
+                .is_valid_for(schema),
             "the range exceeds the schema's slices"
         );
     }

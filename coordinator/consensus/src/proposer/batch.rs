@@ -10,33 +10,33 @@ use yard_core::command::{Actor, Envelope, Rejection, Reply, Stamp};
 
 /// The result of a proposal: the state machine's reply or rejection, or the reason why there is
 /// neither.
-pub(super) type Answer = Result<Result<Reply, Rejection>, ProposeError>;
+pub(super) type ProposalResult = Result<Result<Reply, Rejection>, ProposeError>;
 
 /// A command that waits to be proposed.
 pub(super) struct Proposal {
     pub(super) actor: Actor,
-    pub(super) request: Option<RequestId>,
+    pub(super) request_id: Option<RequestId>,
     /// The encoded command.
     pub(super) command: Vec<u8>,
-    pub(super) answer: oneshot::Sender<Answer>,
+    pub(super) result_tx: oneshot::Sender<ProposalResult>,
     /// Counts the command's size against the queue's byte limit.
     pub(super) permit: Option<OwnedSemaphorePermit>,
 }
 
 /// The result channels of an entry's commands, in the order of the commands.
-pub(super) type Waiters = Vec<oneshot::Sender<Answer>>;
+pub(super) type Waiters = Vec<oneshot::Sender<ProposalResult>>;
 
 impl Proposal {
     /// Reports to the caller that the command was not proposed.
     pub(super) fn refuse(self, error: ProposeError) {
         // The caller may have stopped waiting.
-        let _ = self.answer.send(Err(error));
+        let _ = self.result_tx.send(Err(error));
     }
 }
 
 /// Collects `first` and as many queued proposals as fit into one entry. A proposal that was
 /// dequeued but does not fit is stored in `carried_over`.
-pub(super) fn gather(
+pub(super) fn collect_batch(
     first: Proposal,
     queue: &mut mpsc::Receiver<Proposal>,
     carried_over: &mut Option<Proposal>,
@@ -57,7 +57,11 @@ pub(super) fn gather(
 }
 
 /// Encodes a batch as the payload of an entry: a list of (envelope, command) pairs.
-pub(super) fn encode(batch: Vec<Proposal>, leader: LeaderId, stamp: Stamp) -> (Bytes, Waiters) {
+pub(super) fn encode_batch(
+    batch: Vec<Proposal>,
+    leader: LeaderId,
+    stamp: Stamp,
+) -> (Bytes, Waiters) {
     let envelope_bytes_estimate = 64;
     let capacity: usize =
         batch.iter().map(|proposal| proposal.command.len() + envelope_bytes_estimate).sum();
@@ -65,8 +69,8 @@ pub(super) fn encode(batch: Vec<Proposal>, leader: LeaderId, stamp: Stamp) -> (B
     let mut waiters = Vec::with_capacity(batch.len());
     let cannot_fail = "writing to memory does not fail";
     Encoder::new(&mut bytes).array(batch.len() as u64).expect(cannot_fail);
-    for Proposal { actor, request: request_id, command, answer: result_tx, permit } in batch {
-        let envelope = Envelope { actor, leader, stamp, request: request_id };
+    for Proposal { actor, request_id, command, result_tx, permit } in batch {
+        let envelope = Envelope { actor, leader, stamp, request_id };
         Encoder::new(&mut bytes).array(2).expect(cannot_fail);
         minicbor::encode(&envelope, &mut bytes).expect(cannot_fail);
         bytes.extend_from_slice(&command);
@@ -80,22 +84,25 @@ pub(super) fn encode(batch: Vec<Proposal>, leader: LeaderId, stamp: Stamp) -> (B
 mod tests {
     use super::*;
     use yard_common::id::MemberId;
-    use yard_core::command::{Cluster, Command};
+    use yard_core::command::{ClusterCommand, Command};
 
     fn proposal(command: &Command) -> Proposal {
         let (result_tx, _) = oneshot::channel();
         let command = minicbor::to_vec(command).unwrap();
-        Proposal { actor: Actor::Leader, request: None, command, answer: result_tx, permit: None }
+        Proposal { actor: Actor::Leader, request_id: None, command, result_tx, permit: None }
     }
 
     #[test]
-    fn an_entry_is_the_cbor_of_its_pairs() {
-        let commands = [Command::Cluster(Cluster::Tick), Command::Cluster(Cluster::LeaderStarted)];
+    fn batch_encodes_as_a_list_of_envelope_command_pairs() {
+        let commands = [
+            Command::Cluster(ClusterCommand::Tick),
+            Command::Cluster(ClusterCommand::LeaderStarted),
+        ];
         let leader = LeaderId { term: 3, member: MemberId(2) };
         let stamp = Stamp { cluster_ms: 5, wall_ms: 7 };
-        let (bytes, waiters) = encode(commands.iter().map(proposal).collect(), leader, stamp);
+        let (bytes, waiters) = encode_batch(commands.iter().map(proposal).collect(), leader, stamp);
         assert_eq!(waiters.len(), 2);
-        let envelope = Envelope { actor: Actor::Leader, leader, stamp, request: None };
+        let envelope = Envelope { actor: Actor::Leader, leader, stamp, request_id: None };
         let pairs: Vec<(Envelope, Command)> =
             commands.into_iter().map(|command| (envelope.clone(), command)).collect();
         assert_eq!(bytes, minicbor::to_vec(&pairs).unwrap());
@@ -103,22 +110,22 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_takes_what_fits() {
+    fn batch_respects_the_command_and_byte_limits() {
         let (queue_tx, mut queue) = mpsc::channel(2_000);
         let mut carried_over = None;
         for _ in 0..BATCH_COMMANDS_MAX + 3 {
-            queue_tx.try_send(proposal(&Command::Cluster(Cluster::Tick))).ok().unwrap();
+            queue_tx.try_send(proposal(&Command::Cluster(ClusterCommand::Tick))).ok().unwrap();
         }
         let first = queue.try_recv().unwrap();
-        assert_eq!(gather(first, &mut queue, &mut carried_over).len(), BATCH_COMMANDS_MAX);
+        assert_eq!(collect_batch(first, &mut queue, &mut carried_over).len(), BATCH_COMMANDS_MAX);
         let first = queue.try_recv().unwrap();
-        assert_eq!(gather(first, &mut queue, &mut carried_over).len(), 3);
+        assert_eq!(collect_batch(first, &mut queue, &mut carried_over).len(), 3);
         let large_proposal = || {
             let command = vec![0; BATCH_BYTES_MAX / 2 + 1];
-            Proposal { command, ..proposal(&Command::Cluster(Cluster::Tick)) }
+            Proposal { command, ..proposal(&Command::Cluster(ClusterCommand::Tick)) }
         };
         queue_tx.try_send(large_proposal()).ok().unwrap();
-        assert_eq!(gather(large_proposal(), &mut queue, &mut carried_over).len(), 1);
+        assert_eq!(collect_batch(large_proposal(), &mut queue, &mut carried_over).len(), 1);
         assert!(carried_over.is_some(), "the second proposal waits for the next entry");
     }
 }

@@ -1,16 +1,16 @@
 //! The handle through which the rest of the coordinator reads and changes the replicated state.
 
 use super::batch::Proposal;
+use super::disk_monitor::lacks_space_for_new_work;
 use super::lead::Leadership;
-use super::read_index::{ReadError, Reader};
-use super::room::is_short;
+use super::read_index::{ReadError, ReadWaiter};
 use crate::consistency::{ConsistencyChecker, MemberStatus};
 use crate::disk_space::DiskSpace;
 use crate::env::Env;
 use crate::limits::COMMAND_BYTES_MAX;
 use crate::raft::{
-    AnswerError, CompactionHold, Consensus, FatalError, Fault, LeaderView, MembersError, NotDone,
-    Question, Replay, Shared, Update,
+    CompactionHold, Consensus, FatalError, FatalErrorSlot, InboundRpcError, LeaderView,
+    MembershipError, OperationError, Replay, RpcKind, SharedState, Update,
 };
 use crate::storage::{Peer, Promises};
 use crate::version::Build;
@@ -23,7 +23,9 @@ use tokio::sync::broadcast::{self, error::RecvError};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use yard_common::id::{FeatureLevel, LogIndex, MemberId, RequestId};
-use yard_core::command::{Actor, Cluster, Command, Raise, Rejection, Reply, rule};
+use yard_core::command::{
+    Actor, ClusterCommand, Command, FeatureLevelRaise, Rejection, Reply, preconditions,
+};
 use yard_core::feature;
 use yard_core::state::State;
 
@@ -59,23 +61,23 @@ pub enum ProposeError {
 
 /// Access to the replicated state. Clones are cheap, and refer to the same member.
 #[derive(Clone)]
-pub struct Handle(pub(super) Arc<Parts>);
+pub struct Handle(pub(super) Arc<HandleInner>);
 
 /// The components that all clones of a handle share.
-pub(super) struct Parts {
+pub(super) struct HandleInner {
     pub(super) consensus: Consensus,
-    pub(super) shared: Shared,
+    pub(super) shared_state: SharedState,
     pub(super) env: Arc<dyn Env>,
     pub(super) promises: Promises,
     pub(super) checker: ConsistencyChecker,
     pub(super) disk_space: DiskSpace,
     pub(super) build: Build,
-    pub(super) proposals: mpsc::Sender<Proposal>,
+    pub(super) proposal_tx: mpsc::Sender<Proposal>,
     /// One permit for each KiB that is still free in the proposal queue.
-    pub(super) room_kib: Arc<Semaphore>,
-    pub(super) reads: mpsc::Sender<Reader>,
+    pub(super) queue_capacity_kib: Arc<Semaphore>,
+    pub(super) read_tx: mpsc::Sender<ReadWaiter>,
     pub(super) leadership: watch::Receiver<Leadership>,
-    pub(super) fault: Fault,
+    pub(super) fatal_error: FatalErrorSlot,
     pub(super) stop: CancellationToken,
 }
 
@@ -89,9 +91,9 @@ pub struct DiskReport {
 }
 
 /// A consistency difference that is this old is no longer reported.
-const DIFFERENCE_MS_MAX: u64 = 60_000;
+const DIFFERENCE_AGE_MS_MAX: u64 = 60_000;
 /// Another member's disk report that is this old is ignored.
-const REPORT_MS_MAX: u64 = 10_000;
+const DISK_REPORT_AGE_MS_MAX: u64 = 10_000;
 
 /// A stream of the updates that this member applies after the subscription was created.
 pub struct Subscription(pub(super) broadcast::Receiver<Update>);
@@ -146,30 +148,25 @@ impl Handle {
         if let Err(rejection) = self.check_level(command) {
             return Ok(Err(rejection));
         }
-        let is_new_work = rule(command).is_new_work;
-        let encoded_command = (self.0.build.commands.write)(command);
+        let is_new_work = preconditions(command).is_new_work;
+        let encoded_command = (self.0.build.codec.encode_command)(command);
         let bytes = encoded_command.len();
         if bytes > COMMAND_BYTES_MAX {
             return Err(ProposeError::TooLarge { bytes });
         }
         if matches!(*self.0.leadership.borrow(), Leadership::Leader { .. })
             && is_new_work
-            && !self.has_room()
+            && !self.has_space_for_new_work()
         {
             return Err(ProposeError::DiskFull);
         }
         let size_kib = u32::try_from(bytes / 1024 + 1).unwrap_or(u32::MAX);
-        let acquire_result = Arc::clone(&self.0.room_kib).try_acquire_many_owned(size_kib);
+        let acquire_result =
+            Arc::clone(&self.0.queue_capacity_kib).try_acquire_many_owned(size_kib);
         let permit = Some(acquire_result.map_err(|_| ProposeError::Overloaded)?);
         let (result_tx, result_rx) = oneshot::channel();
-        let proposal = Proposal {
-            actor,
-            request: request_id,
-            command: encoded_command,
-            answer: result_tx,
-            permit,
-        };
-        self.0.proposals.try_send(proposal).map_err(|error| match error {
+        let proposal = Proposal { actor, request_id, command: encoded_command, result_tx, permit };
+        self.0.proposal_tx.try_send(proposal).map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => ProposeError::Overloaded,
             mpsc::error::TrySendError::Closed(_) => ProposeError::Stopped,
         })?;
@@ -184,7 +181,7 @@ impl Handle {
     /// # Errors
     /// If the level is too low.
     pub fn check_level(&self, command: &Command) -> Result<(), Rejection> {
-        let required_level = (self.0.build.commands.requires)(command);
+        let required_level = (self.0.build.codec.required_level)(command);
         // Most commands need only the initial level, so the state does not have to be read.
         if required_level == feature::INITIAL {
             return Ok(());
@@ -193,8 +190,8 @@ impl Handle {
         let cluster_level = state.feature_level;
         if required_level > cluster_level {
             return Err(Rejection::FeatureLevelTooLow {
-                needed: required_level,
-                have: cluster_level,
+                required: required_level,
+                current: cluster_level,
             });
         }
         Ok(())
@@ -202,46 +199,46 @@ impl Handle {
 
     /// Whether this member and a majority of the voters have disk space for new work.
     #[must_use]
-    pub fn has_room(&self) -> bool {
-        let Parts { disk_space, checker, consensus, .. } = &*self.0;
-        !is_short(disk_space, checker, &consensus.voters())
+    pub fn has_space_for_new_work(&self) -> bool {
+        let HandleInner { disk_space, checker, consensus, .. } = &*self.0;
+        !lacks_space_for_new_work(disk_space, checker, &consensus.voters())
     }
 
     /// The number of state slices that matched another member's in consistency checks, and the
     /// number of differences found.
     #[must_use]
-    pub fn compared(&self) -> (u64, u64) {
-        self.0.checker.counts()
+    pub fn consistency_counts(&self) -> (u64, u64) {
+        self.0.checker.comparison_counts()
     }
 
     /// Describes the latest difference that a consistency check found, if that was in the last
     /// minute.
     #[must_use]
-    pub fn difference(&self) -> Option<String> {
-        let (description, age_ms) = self.0.checker.difference()?;
-        (age_ms < DIFFERENCE_MS_MAX).then_some(description)
+    pub fn recent_difference(&self) -> Option<String> {
+        let (description, age_ms) = self.0.checker.last_difference()?;
+        (age_ms < DIFFERENCE_AGE_MS_MAX).then_some(description)
     }
 
     /// The last log entry that was rejected for violating a rule of the state, and that rule.
     #[must_use]
-    pub fn broken(&self) -> Option<(LogIndex, String)> {
-        self.0.shared.broken()
+    pub fn last_rule_violation(&self) -> Option<(LogIndex, String)> {
+        self.0.shared_state.last_rule_violation()
     }
 
     /// The disk reports of this member and of the others that have reported recently.
     #[must_use]
-    pub fn disks(&self) -> BTreeMap<MemberId, DiskReport> {
+    pub fn disk_reports(&self) -> BTreeMap<MemberId, DiskReport> {
         let to_report = |status: &MemberStatus| DiskReport {
-            is_full: status.is_full,
+            is_full: status.is_disk_full,
             free_bytes: status.free_bytes,
         };
         let mut reports = BTreeMap::new();
-        for (member, (status, age_ms)) in self.0.checker.others() {
-            if age_ms < REPORT_MS_MAX {
+        for (member, (status, age_ms)) in self.0.checker.peer_statuses() {
+            if age_ms < DISK_REPORT_AGE_MS_MAX {
                 reports.insert(member, to_report(&status));
             }
         }
-        reports.insert(self.0.consensus.own(), to_report(&self.0.checker.own()));
+        reports.insert(self.0.consensus.own_id(), to_report(&self.0.checker.own_status()));
         reports
     }
 
@@ -249,20 +246,20 @@ impl Handle {
     /// is cheap, and the state may lag behind the leader's.
     #[must_use]
     pub fn state(&self) -> (LogIndex, Arc<State>) {
-        self.0.shared.state()
+        self.0.shared_state.state()
     }
 
     /// The last applied index, the state at that index, and a subscription to all later updates.
     #[must_use]
     pub fn subscribe(&self) -> (LogIndex, State, Subscription) {
-        let (index, state, updates) = self.0.shared.subscribe();
+        let (index, state, updates) = self.0.shared_state.subscribe();
         (index, state, Subscription(updates))
     }
 
     /// Speeds up the replay of the log: subscribers receive the entries up to `index` in batches,
     /// and without the states before and after each entry. Call it at most once.
-    pub fn batch_through(&self, index: LogIndex) {
-        self.0.shared.batch_through(index);
+    pub fn batch_updates_through(&self, index: LogIndex) {
+        self.0.shared_state.batch_updates_through(index);
     }
 
     /// A replay of the log from its beginning, for a subscriber that has missed entries.
@@ -274,13 +271,13 @@ impl Handle {
     /// The hold that `Service::start_subscribed` has put on the log.
     #[must_use]
     pub fn compaction_hold(&self) -> &CompactionHold {
-        &self.0.shared.hold
+        &self.0.shared_state.compaction_hold
     }
 
     /// Watches the index of the last applied entry.
     #[must_use]
-    pub fn applied(&self) -> watch::Receiver<LogIndex> {
-        self.0.shared.index()
+    pub fn watch_applied_index(&self) -> watch::Receiver<LogIndex> {
+        self.0.shared_state.watch_applied_index()
     }
 
     /// Waits until this member's state includes every write that was acknowledged before this call.
@@ -292,7 +289,7 @@ impl Handle {
     /// or has stopped.
     pub async fn read_barrier(&self) -> Result<LogIndex, ReadError> {
         let (result_tx, result_rx) = oneshot::channel();
-        self.0.reads.try_send(result_tx).map_err(|error| match error {
+        self.0.read_tx.try_send(result_tx).map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => ReadError::Overloaded,
             mpsc::error::TrySendError::Closed(_) => ReadError::Stopped,
         })?;
@@ -307,19 +304,19 @@ impl Handle {
 
     /// The cluster time according to this member. It is never behind the state's time.
     #[must_use]
-    pub fn time_ms(&self) -> u64 {
-        self.0.shared.cluster_ms(self.0.env.boot_ms())
+    pub fn local_cluster_ms(&self) -> u64 {
+        self.0.shared_state.cluster_ms(self.0.env.boot_ms())
     }
 
     /// The cluster time if this member is the leader, and `None` otherwise.
     #[must_use]
-    pub fn cluster_ms(&self) -> Option<u64> {
+    pub fn leader_cluster_ms(&self) -> Option<u64> {
         let is_leader = matches!(*self.0.leadership.borrow(), Leadership::Leader { .. });
-        is_leader.then(|| self.time_ms())
+        is_leader.then(|| self.local_cluster_ms())
     }
 
     /// Creates a cluster with this member as its only voter, and proposes `first_command`, which
-    /// must be `Cluster::Initialise`. An interrupted call can be repeated. The cluster starts at
+    /// must be `Cluster::Initialize`. An interrupted call can be repeated. The cluster starts at
     /// this program's highest feature level, since it has no older members.
     ///
     /// # Errors
@@ -329,25 +326,29 @@ impl Handle {
         &self,
         peer: Peer,
         first_command: &Command,
-    ) -> Result<Result<Reply, Rejection>, MembersError> {
+    ) -> Result<Result<Reply, Rejection>, MembershipError> {
         let peers = self.peers();
         if peers.is_empty() {
             self.0.consensus.initialize(peer).await?;
         } else if peers.len() > 1 {
-            return Err(MembersError::Refused(
+            return Err(MembershipError::Refused(
                 "this coordinator is part of a cluster already".into(),
             ));
         }
-        let init_result = self.propose_first(first_command).await?;
+        let init_result = self.propose_once_leader(first_command).await?;
         if init_result.is_err() {
             return Ok(init_result);
         }
         for level in 1..=self.0.build.feature_level_max.0 {
             let version = self.0.build.version.to_string();
-            let understood_by = BTreeSet::from([self.0.consensus.own()]);
-            let raise = Raise { level: FeatureLevel(level), version, understood_by };
-            let raise_command = Command::Cluster(Cluster::RaiseFeatureLevel(raise));
-            if let Err(rejection) = self.propose_first(&raise_command).await? {
+            let understood_by = BTreeSet::from([self.0.consensus.own_id()]);
+            let raise = FeatureLevelRaise {
+                level: FeatureLevel(level),
+                version,
+                supported_by: understood_by,
+            };
+            let raise_command = Command::Cluster(ClusterCommand::RaiseFeatureLevel(raise));
+            if let Err(rejection) = self.propose_once_leader(&raise_command).await? {
                 return Ok(Err(rejection));
             }
         }
@@ -359,20 +360,20 @@ impl Handle {
     ///
     /// # Errors
     /// If this member stops or loses its leadership, or the proposal fails.
-    pub async fn propose_first(
+    pub async fn propose_once_leader(
         &self,
         command: &Command,
-    ) -> Result<Result<Reply, Rejection>, MembersError> {
+    ) -> Result<Result<Reply, Rejection>, MembershipError> {
         let mut leadership = self.leadership();
         let becomes_leader =
             leadership.wait_for(|current| matches!(current, Leadership::Leader { .. }));
-        becomes_leader.await.map_err(|_| MembersError::Stopped)?;
+        becomes_leader.await.map_err(|_| MembershipError::Stopped)?;
         self.propose(Actor::Leader, None, command).await.map_err(|error| match error {
-            ProposeError::NotLeader { hint } => MembersError::NotLeader { hint },
-            ProposeError::Unknown => MembersError::Unknown,
-            ProposeError::Stopped => MembersError::Stopped,
+            ProposeError::NotLeader { hint } => MembershipError::NotLeader { hint },
+            ProposeError::Unknown => MembershipError::Unknown,
+            ProposeError::Stopped => MembershipError::Stopped,
             ProposeError::Overloaded | ProposeError::TooLarge { .. } | ProposeError::DiskFull => {
-                MembersError::Refused(error.to_string())
+                MembershipError::Refused(error.to_string())
             }
         })
     }
@@ -381,7 +382,11 @@ impl Handle {
     ///
     /// # Errors
     /// If this member is not the leader, or the change is not possible now.
-    pub async fn add_learner(&self, id: MemberId, peer: Peer) -> Result<(), MembersError> {
+    pub async fn add_learner_and_wait(
+        &self,
+        id: MemberId,
+        peer: Peer,
+    ) -> Result<(), MembershipError> {
         let should_wait = true;
         self.0.consensus.add_learner(id, peer, should_wait).await
     }
@@ -390,7 +395,11 @@ impl Handle {
     ///
     /// # Errors
     /// If this member is not the leader, or the change is not possible now.
-    pub async fn listen(&self, id: MemberId, peer: Peer) -> Result<(), MembersError> {
+    pub async fn add_learner_without_waiting(
+        &self,
+        id: MemberId,
+        peer: Peer,
+    ) -> Result<(), MembershipError> {
         let should_wait = false;
         self.0.consensus.add_learner(id, peer, should_wait).await
     }
@@ -399,21 +408,24 @@ impl Handle {
     ///
     /// # Errors
     /// If this member is not the leader, or the change is not possible now.
-    pub async fn relocate(&self, peers: BTreeMap<MemberId, Peer>) -> Result<(), MembersError> {
-        self.0.consensus.relocate(peers).await
+    pub async fn update_addresses(
+        &self,
+        peers: BTreeMap<MemberId, Peer>,
+    ) -> Result<(), MembershipError> {
+        self.0.consensus.update_addresses(peers).await
     }
 
     /// Removes a learner from the cluster.
     ///
     /// # Errors
     /// If this member is not the leader, or the change is not possible now.
-    pub async fn forget(&self, id: MemberId) -> Result<(), MembersError> {
-        self.0.consensus.forget(id).await
+    pub async fn remove_learner(&self, id: MemberId) -> Result<(), MembershipError> {
+        self.0.consensus.remove_learner(id).await
     }
 
     /// The replication progress of all members. `None` unless this member is the leader.
-    pub fn view(&self) -> Option<LeaderView> {
-        self.0.consensus.view()
+    pub fn leader_view(&self) -> Option<LeaderView> {
+        self.0.consensus.leader_view()
     }
 
     /// The 99th percentile of the time that recent log writes took to become durable.
@@ -426,16 +438,19 @@ impl Handle {
     ///
     /// # Errors
     /// If this member is not the leader, or the change is not possible now.
-    pub async fn change_membership(&self, voters: BTreeSet<MemberId>) -> Result<(), MembersError> {
-        self.0.consensus.change(voters).await
+    pub async fn change_membership(
+        &self,
+        voters: BTreeSet<MemberId>,
+    ) -> Result<(), MembershipError> {
+        self.0.consensus.change_voters(voters).await
     }
 
     /// Asks another voter to become the leader. [`Handle::leadership`] shows whether it does.
     ///
     /// # Errors
     /// If that voter lags too far behind, or this member has stopped.
-    pub async fn transfer_leadership(&self, to: MemberId) -> Result<(), MembersError> {
-        self.0.consensus.transfer(to).await
+    pub async fn transfer_leadership(&self, to: MemberId) -> Result<(), MembershipError> {
+        self.0.consensus.transfer_leadership(to).await
     }
 
     /// The voters that could take over from this leader, the most up-to-date one first. Empty
@@ -452,44 +467,44 @@ impl Handle {
     }
 
     /// The index of the entry that defines [`Handle::peers`].
-    pub fn roster_index(&self) -> LogIndex {
-        self.0.consensus.roster_index()
+    pub fn membership_index(&self) -> LogIndex {
+        self.0.consensus.membership_index()
     }
 
     /// [`Handle::membership_index`] and [`Handle::peers`], read atomically.
-    pub fn roster(&self) -> (LogIndex, BTreeMap<MemberId, Peer>) {
-        self.0.consensus.roster()
+    pub fn membership(&self) -> (LogIndex, BTreeMap<MemberId, Peer>) {
+        self.0.consensus.membership()
     }
 
     /// Starts writing a snapshot. [`Handle::latest_snapshot`] shows when it is complete.
     ///
     /// # Errors
     /// If this member has stopped.
-    pub async fn take_snapshot(&self) -> Result<(), ReadError> {
-        self.0.consensus.take_snapshot().await.map_err(|error| match error {
-            NotDone::NotLeader(hint) => ReadError::NotLeader { hint },
-            NotDone::Unknown | NotDone::Stopped => ReadError::Stopped,
+    pub async fn trigger_snapshot(&self) -> Result<(), ReadError> {
+        self.0.consensus.trigger_snapshot().await.map_err(|error| match error {
+            OperationError::NotLeader(hint) => ReadError::NotLeader { hint },
+            OperationError::Unknown | OperationError::Stopped => ReadError::Stopped,
         })
     }
 
     /// The index of the latest snapshot's last entry, and the snapshot's size in bytes.
     #[must_use]
-    pub fn snapshot(&self) -> Option<(LogIndex, u64)> {
-        self.0.consensus.snapshot()
+    pub fn latest_snapshot(&self) -> Option<(LogIndex, u64)> {
+        self.0.consensus.latest_snapshot()
     }
 
     /// Handles a request from another member. The caller has authenticated the sender.
     ///
     /// # Errors
     /// If the request is invalid, the disk is full, or this member has stopped.
-    pub async fn answer(&self, kind: Question, body: &[u8]) -> Result<Bytes, AnswerError> {
+    pub async fn handle_rpc(&self, kind: RpcKind, body: &[u8]) -> Result<Bytes, InboundRpcError> {
         match kind {
-            Question::Compare => self.0.checker.answer(body),
-            Question::Append
-            | Question::Vote
-            | Question::PreVote
-            | Question::Snapshot
-            | Question::Transfer => self.0.consensus.answer(kind, body).await,
+            RpcKind::Compare => self.0.checker.handle_request(body),
+            RpcKind::Append
+            | RpcKind::Vote
+            | RpcKind::PreVote
+            | RpcKind::Snapshot
+            | RpcKind::Transfer => self.0.consensus.handle_rpc(kind, body).await,
         }
     }
 
@@ -501,13 +516,13 @@ impl Handle {
 
     /// The fatal error that stopped this member, if there was one.
     #[must_use]
-    pub fn fatal(&self) -> Option<Arc<FatalError>> {
-        self.0.fault.get()
+    pub fn fatal_error(&self) -> Option<Arc<FatalError>> {
+        self.0.fatal_error.get()
     }
 
     /// Stops this member with a fatal error.
     pub fn fail(&self, error: FatalError) {
-        self.0.fault.set(error);
+        self.0.fatal_error.set(error);
     }
 
     /// Asks the service to stop; `Service::wait` returns when it has.

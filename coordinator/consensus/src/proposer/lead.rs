@@ -4,12 +4,12 @@
 //! A new leader first commits a *barrier*, the command `LeaderStarted`. It proposes other commands
 //! only after the barrier is applied.
 
-use super::batch::{Answer, Proposal, Waiters, encode, gather};
+use super::batch::{Proposal, ProposalResult, Waiters, collect_batch, encode_batch};
 use super::handle::ProposeError;
 use crate::disk_space::DiskSpace;
 use crate::env::Env;
 use crate::limits::BATCHES_IN_FLIGHT_MAX;
-use crate::raft::{Consensus, NotDone, Outcomes, Role, Roles, Shared};
+use crate::raft::{Consensus, OperationError, Outcomes, Role, RoleWatcher, SharedState};
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
@@ -19,16 +19,16 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 use yard_common::id::{LeaderId, LogIndex, MemberId};
-use yard_core::command::{Actor, Cluster, Command, Rejection, Stamp};
+use yard_core::command::{Actor, ClusterCommand, Command, Rejection, Stamp};
 
 /// How often a leader checks that a majority still responds to it.
-const LEASE_LOOK: Duration = Duration::from_millis(200);
+const QUORUM_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// After this many consecutive failed quorum checks, the leader considers itself partitioned. They
 /// span more time than the followers' disks usually delay a response.
-const CUT_OFF_LOOKS: u32 = 8;
+const FAILED_QUORUM_CHECKS_MAX: u32 = 8;
 /// The delay before a leader proposes its barrier again. A proposal fails until a majority has
 /// responded to the new leader. The delay is short because all writes wait for the barrier.
-const BARRIER_AGAIN: Duration = Duration::from_millis(5);
+const BARRIER_RETRY_DELAY: Duration = Duration::from_millis(5);
 
 /// Which member is the leader, as far as this member knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,7 +52,7 @@ impl Leadership {
     /// Whether `leader`, which is another member, is known to have been replaced. Requests that
     /// were sent to it may then never be answered.
     #[must_use]
-    pub fn is_past(&self, leader: MemberId) -> bool {
+    pub fn has_replaced(&self, leader: MemberId) -> bool {
         match self {
             Leadership::Leader { .. } => true,
             Leadership::Follower { leader: Some(current_leader) } => *current_leader != leader,
@@ -62,87 +62,87 @@ impl Leadership {
 }
 
 /// This member's current period of leadership.
-struct Lead {
+struct OwnLeadership {
     id: LeaderId,
     /// Whether the barrier is applied.
-    works: bool,
+    is_ready: bool,
 }
 
 /// A proposed entry that was applied, or whose proposal failed.
-struct Landed {
+struct FinishedEntry {
     leader: LeaderId,
-    bytes: u64,
+    size_bytes: u64,
     /// `None` for the barrier, which has no callers.
     waiters: Option<Waiters>,
-    outcome: Result<(LogIndex, Outcomes), NotDone>,
+    outcome: Result<(LogIndex, Outcomes), OperationError>,
 }
 
 /// The components and channels of the proposer's Tokio task.
 pub(super) struct Proposer {
     pub(super) consensus: Consensus,
     pub(super) env: Arc<dyn Env>,
-    pub(super) shared: Shared,
+    pub(super) shared_state: SharedState,
     pub(super) disk_space: DiskSpace,
     pub(super) queue: mpsc::Receiver<Proposal>,
-    pub(super) leadership: watch::Sender<Leadership>,
+    pub(super) leadership_tx: watch::Sender<Leadership>,
     pub(super) stop: CancellationToken,
 }
 
 /// A running proposer, with its mutable state.
-struct Running {
+struct ProposerLoop {
     proposer: Proposer,
-    roles: Roles,
+    role_watcher: RoleWatcher,
     /// `None` unless Raft has elected this member.
-    lead: Option<Lead>,
+    own_leadership: Option<OwnLeadership>,
     /// The other member that was last known to be the leader.
-    known: Option<MemberId>,
+    leader_hint: Option<MemberId>,
     /// A proposal that did not fit into the last entry.
-    left_over: Option<Proposal>,
-    in_flight: FuturesUnordered<BoxFuture<'static, Landed>>,
+    carried_over: Option<Proposal>,
+    in_flight: FuturesUnordered<BoxFuture<'static, FinishedEntry>>,
     /// The total size of the entries in flight, which the log may not have counted yet.
     in_flight_bytes: u64,
     /// The number of consecutive checks at which no majority had responded.
-    unanswered: u32,
+    failed_quorum_checks: u32,
 }
 
 impl Proposer {
     /// Runs until `stop` is cancelled.
     pub(super) async fn run(self) {
-        let role_watcher = self.consensus.roles();
+        let role_watcher = self.consensus.watch_role();
         let in_flight = FuturesUnordered::new();
-        let mut proposer_loop = Running {
+        let mut proposer_loop = ProposerLoop {
             proposer: self,
-            roles: role_watcher,
-            lead: None,
-            known: None,
-            left_over: None,
+            role_watcher,
+            own_leadership: None,
+            leader_hint: None,
+            carried_over: None,
             in_flight,
             in_flight_bytes: 0,
-            unanswered: 0,
+            failed_quorum_checks: 0,
         };
-        proposer_loop.follow_role().await;
-        proposer_loop.work().await;
-        proposer_loop.end();
+        proposer_loop.handle_role_change().await;
+        proposer_loop.run_until_stopped().await;
+        proposer_loop.shut_down();
     }
 }
 
-impl Running {
-    async fn work(&mut self) {
+impl ProposerLoop {
+    async fn run_until_stopped(&mut self) {
         let stop = self.proposer.stop.clone();
-        let mut check_timer = interval(LEASE_LOOK);
+        let mut check_timer = interval(QUORUM_CHECK_INTERVAL);
         check_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             // A follower dequeues proposals in order to refuse them. A new leader leaves them
             // queued until its barrier is applied.
-            let can_dequeue = match &self.lead {
+            let can_dequeue = match &self.own_leadership {
                 None => true,
                 Some(leadership) => {
-                    leadership.works && self.in_flight.len() < BATCHES_IN_FLIGHT_MAX
+                    leadership.is_ready && self.in_flight.len() < BATCHES_IN_FLIGHT_MAX
                 }
             };
-            let should_check_quorum = self.lead.is_some() || !self.in_flight.is_empty();
+            let should_check_quorum = self.own_leadership.is_some() || !self.in_flight.is_empty();
             let queue = &mut self.proposer.queue;
-            let carried_over = &mut self.left_over;
+            let carried_over = &mut self.carried_over;
             let next_proposal = async move {
                 match carried_over.take() {
                     Some(proposal) => Some(proposal),
@@ -152,17 +152,17 @@ impl Running {
             tokio::select! {
                             biased;
                             () = stop.cancelled() => return,
-                            is_raft_running = self.roles.changed() => if is_raft_running {
-            self.follow_role().await
+                            is_raft_running = self.role_watcher.changed() => if is_raft_running {
+            self.handle_role_change().await
             } else {
             return;
             },
                 _ = check_timer.tick(), if should_check_quorum => {
-                                self.refuse_if_cut_off(can_dequeue);
+                                self.fail_callers_without_quorum(can_dequeue);
                             }
-                            Some(entry) = self.in_flight.next() => self.land(entry).await,
+                            Some(entry) = self.in_flight.next() => self.handle_finished_entry(entry).await,
                             proposal = next_proposal, if can_dequeue => match proposal {
-                                Some(proposal) => self.take(proposal).await,
+                                Some(proposal) => self.propose_batch(proposal).await,
                                 None => return,
                             },
                         }
@@ -170,20 +170,21 @@ impl Running {
     }
 
     /// Updates the leadership from Raft's current role, and proposes the barrier after an election.
-    async fn follow_role(&mut self) {
+    async fn handle_role_change(&mut self) {
         self.proposer.consensus.adjust_ticks();
-        match self.roles.current() {
-            Role::Leads(id) if self.lead.as_ref().is_some_and(|current| current.id == id) => {}
-            Role::Leads(id) => {
-                self.lead = Some(Lead { id, works: false });
-                self.unanswered = 0;
-                self.announce(Leadership::Follower { leader: None });
-                self.raise_barrier(id, Duration::ZERO);
+        match self.role_watcher.current() {
+            Role::Leader(id)
+                if self.own_leadership.as_ref().is_some_and(|current| current.id == id) => {}
+            Role::Leader(id) => {
+                self.own_leadership = Some(OwnLeadership { id, is_ready: false });
+                self.failed_quorum_checks = 0;
+                self.publish_leadership(Leadership::Follower { leader: None });
+                self.propose_barrier(id, Duration::ZERO);
             }
-            Role::Follows(leader_hint) => {
-                self.lead = None;
-                self.known = leader_hint;
-                self.announce(Leadership::Follower { leader: leader_hint });
+            Role::Follower(leader_hint) => {
+                self.own_leadership = None;
+                self.leader_hint = leader_hint;
+                self.publish_leadership(Leadership::Follower { leader: leader_hint });
             }
         }
     }
@@ -195,21 +196,22 @@ impl Running {
     /// Queued proposals are refused as soon as they are blocked behind uncommitted entries. Callers
     /// whose commands are in flight are failed only once the partition is evident, and those
     /// commands may still take effect.
-    fn refuse_if_cut_off(&mut self, can_dequeue: bool) {
-        if self.proposer.consensus.holds_lease() {
-            self.unanswered = 0;
+    fn fail_callers_without_quorum(&mut self, can_dequeue: bool) {
+        if self.proposer.consensus.holds_leader_lease() {
+            self.failed_quorum_checks = 0;
             return;
         }
-        self.unanswered += 1;
-        let is_partitioned = self.unanswered >= CUT_OFF_LOOKS;
+        self.failed_quorum_checks += 1;
+        let is_partitioned = self.failed_quorum_checks >= FAILED_QUORUM_CHECKS_MAX;
         if !can_dequeue || is_partitioned {
-            let carried_over = self.left_over.take();
+            let carried_over = self.carried_over.take();
             let queued_proposals = std::iter::from_fn(|| self.proposer.queue.try_recv().ok());
             for proposal in carried_over.into_iter().chain(queued_proposals) {
                 proposal.refuse(ProposeError::NotLeader { hint: None });
             }
         }
-        let awaits_barrier = self.lead.as_ref().is_some_and(|leadership| !leadership.works);
+        let awaits_barrier =
+            self.own_leadership.as_ref().is_some_and(|leadership| !leadership.is_ready);
         if is_partitioned && !awaits_barrier {
             // Dropping the result channels gives their callers `ProposeError::Unknown`.
             self.in_flight.clear();
@@ -217,32 +219,27 @@ impl Running {
         }
     }
 
-    fn announce(&self, leadership: Leadership) {
-        self.proposer.leadership.send_if_modified(|published| {
+    fn publish_leadership(&self, leadership: Leadership) {
+        self.proposer.leadership_tx.send_if_modified(|published| {
             let has_changed = *published != leadership;
             *published = leadership;
             has_changed
         });
     }
 
-    fn stamp(&self) -> Stamp {
-        let Proposer { env, shared: shared_state, .. } = &self.proposer;
+    fn current_stamp(&self) -> Stamp {
+        let Proposer { env, shared_state, .. } = &self.proposer;
         Stamp { cluster_ms: shared_state.cluster_ms(env.boot_ms()), wall_ms: env.wall_ms() }
     }
 
     /// Proposes this leader's barrier after `delay`.
-    fn raise_barrier(&mut self, leader: LeaderId, delay: Duration) {
+    fn propose_barrier(&mut self, leader: LeaderId, delay: Duration) {
         let (result_tx, _) = oneshot::channel();
-        let command = minicbor::to_vec(Command::Cluster(Cluster::LeaderStarted));
+        let command = minicbor::to_vec(Command::Cluster(ClusterCommand::LeaderStarted));
         let command = command.expect("writing to memory does not fail");
-        let barrier = Proposal {
-            actor: Actor::Leader,
-            request: None,
-            command,
-            answer: result_tx,
-            permit: None,
-        };
-        let (bytes, _) = encode(vec![barrier], leader, self.stamp());
+        let barrier =
+            Proposal { actor: Actor::Leader, request_id: None, command, result_tx, permit: None };
+        let (bytes, _) = encode_batch(vec![barrier], leader, self.current_stamp());
         let consensus = self.proposer.consensus.clone();
         let completion = async move {
             tokio::time::sleep(delay).await;
@@ -250,88 +247,95 @@ impl Running {
                 Ok(proposed) => proposed.outcome().await,
                 Err(error) => Err(error),
             };
-            Landed { leader, bytes: 0, waiters: None, outcome }
+            FinishedEntry { leader, size_bytes: 0, waiters: None, outcome }
         };
         self.in_flight.push(completion.boxed());
     }
 
     /// Proposes `first` together with the proposals queued behind it, or refuses it on a follower.
-    async fn take(&mut self, first: Proposal) {
-        let Some(Lead { id, .. }) = &self.lead else {
-            return first.refuse(ProposeError::NotLeader { hint: self.known });
+    async fn propose_batch(&mut self, first: Proposal) {
+        let Some(OwnLeadership { id, .. }) = &self.own_leadership else {
+            return first.refuse(ProposeError::NotLeader { hint: self.leader_hint });
         };
         let leader = *id;
-        let stamp = self.stamp();
+        let stamp = self.current_stamp();
         // On a nearly full disk, commands are proposed singly, so that one that does not fit does
         // not fail the others in its batch.
         let batch = if self.proposer.disk_space.is_low() {
             vec![first]
         } else {
-            gather(first, &mut self.proposer.queue, &mut self.left_over)
+            collect_batch(first, &mut self.proposer.queue, &mut self.carried_over)
         };
-        let (bytes, waiters) = encode(batch, leader, stamp);
+        let (bytes, waiters) = encode_batch(batch, leader, stamp);
         let size_bytes = bytes.len() as u64;
-        if !self.proposer.disk_space.fits(self.in_flight_bytes + size_bytes) {
-            return answer_all(waiters, ProposeError::DiskFull);
+        if !self.proposer.disk_space.log_can_take(self.in_flight_bytes + size_bytes) {
+            return fail_waiters(waiters, ProposeError::DiskFull);
         }
         match self.proposer.consensus.propose(leader, bytes).await {
             Ok(proposed) => {
                 let completion = async move {
                     let outcome = proposed.outcome().await;
-                    Landed { leader, bytes: size_bytes, waiters: Some(waiters), outcome }
+                    FinishedEntry { leader, size_bytes, waiters: Some(waiters), outcome }
                 };
                 self.in_flight_bytes += size_bytes;
                 self.in_flight.push(completion.boxed());
             }
-            Err(error) => answer_all(waiters, explain(error, None)),
+            Err(error) => fail_waiters(waiters, to_propose_error(error, None)),
         }
     }
 
     /// Sends the outcome of an entry to its callers, or handles that of the barrier.
-    async fn land(&mut self, entry: Landed) {
-        let Landed { leader, bytes: size_bytes, waiters, outcome } = entry;
-        let leader_hint = self.known;
+    async fn handle_finished_entry(&mut self, entry: FinishedEntry) {
+        let FinishedEntry { leader, size_bytes, waiters, outcome } = entry;
+        let leader_hint = self.leader_hint;
         self.in_flight_bytes = self.in_flight_bytes.saturating_sub(size_bytes);
         match (waiters, outcome) {
             (Some(waiters), Ok((_, outcomes))) => {
                 assert_eq!(waiters.len(), outcomes.len(), "every command has an outcome");
                 for (waiter, outcome) in waiters.into_iter().zip(outcomes) {
                     // The caller may have stopped waiting.
-                    let _ = waiter.send(translate(outcome, leader_hint));
+                    let _ = waiter.send(to_proposal_result(outcome, leader_hint));
                 }
             }
-            (Some(waiters), Err(error)) => answer_all(waiters, explain(error, leader_hint)),
-            (None, outcome) => self.barrier_landed(leader, outcome),
+            (Some(waiters), Err(error)) => {
+                fail_waiters(waiters, to_propose_error(error, leader_hint))
+            }
+            (None, outcome) => self.handle_barrier_outcome(leader, outcome),
         }
     }
 
-    fn barrier_landed(&mut self, leader: LeaderId, outcome: Result<(LogIndex, Outcomes), NotDone>) {
-        let own_leadership = self.lead.as_mut().filter(|leadership| leadership.id == leader);
+    fn handle_barrier_outcome(
+        &mut self,
+        leader: LeaderId,
+        outcome: Result<(LogIndex, Outcomes), OperationError>,
+    ) {
+        let own_leadership =
+            self.own_leadership.as_mut().filter(|leadership| leadership.id == leader);
         let Some(leadership) = own_leadership else { return };
-        let (_, state) = self.proposer.shared.state();
+        let (_, state) = self.proposer.shared_state.state();
         let is_leader_in_state = state.leader == Some(leader);
         match outcome {
             // The state decides, not the reply: this barrier is rejected if an earlier attempt was
             // committed after all.
             Ok((barrier, _)) if is_leader_in_state => {
-                leadership.works = true;
+                leadership.is_ready = true;
                 tracing::info!(%leader, %barrier, "this coordinator is now the leader");
-                self.announce(Leadership::Leader { id: leader, barrier });
+                self.publish_leadership(Leadership::Leader { id: leader, barrier });
             }
-            Ok(_) | Err(NotDone::Stopped) => (),
+            Ok(_) | Err(OperationError::Stopped) => (),
             // A majority may not have responded yet. If this member was deposed instead, the role
             // change ends the retries.
-            Err(NotDone::NotLeader(_) | NotDone::Unknown) => {
-                self.raise_barrier(leader, BARRIER_AGAIN);
+            Err(OperationError::NotLeader(_) | OperationError::Unknown) => {
+                self.propose_barrier(leader, BARRIER_RETRY_DELAY);
             }
         }
     }
 
     /// Refuses all queued proposals.
-    fn end(mut self) {
-        self.announce(Leadership::Follower { leader: None });
+    fn shut_down(mut self) {
+        self.publish_leadership(Leadership::Follower { leader: None });
         self.proposer.queue.close();
-        let carried_over = self.left_over.take();
+        let carried_over = self.carried_over.take();
         let queued_proposals = std::iter::from_fn(|| self.proposer.queue.try_recv().ok());
         for proposal in carried_over.into_iter().chain(queued_proposals) {
             proposal.refuse(ProposeError::Stopped);
@@ -341,15 +345,15 @@ impl Running {
     }
 }
 
-fn explain(error: NotDone, leader_hint: Option<MemberId>) -> ProposeError {
+fn to_propose_error(error: OperationError, leader_hint: Option<MemberId>) -> ProposeError {
     match error {
-        NotDone::NotLeader(hint) => ProposeError::NotLeader { hint: hint.or(leader_hint) },
-        NotDone::Unknown => ProposeError::Unknown,
-        NotDone::Stopped => ProposeError::Stopped,
+        OperationError::NotLeader(hint) => ProposeError::NotLeader { hint: hint.or(leader_hint) },
+        OperationError::Unknown => ProposeError::Unknown,
+        OperationError::Stopped => ProposeError::Stopped,
     }
 }
 
-fn answer_all(waiters: Waiters, error: ProposeError) {
+fn fail_waiters(waiters: Waiters, error: ProposeError) {
     for waiter in waiters {
         // The caller may have stopped waiting.
         let _ = waiter.send(Err(error));
@@ -357,10 +361,10 @@ fn answer_all(waiters: Waiters, error: ProposeError) {
 }
 
 /// Converts the state machine's outcome into the caller's result.
-fn translate(
+fn to_proposal_result(
     outcome: Result<yard_core::command::Reply, Rejection>,
     leader_hint: Option<MemberId>,
-) -> Answer {
+) -> ProposalResult {
     match outcome {
         // The command was committed after another leader's barrier, so it had no effect.
         Err(Rejection::StaleLeader) => Err(ProposeError::NotLeader { hint: leader_hint }),
@@ -374,11 +378,14 @@ mod tests {
     use yard_core::command::Reply;
 
     #[test]
-    fn a_command_that_came_after_another_leader_had_no_effect() {
+    fn stale_leader_rejection_becomes_a_not_leader_error() {
         let leader_hint = Some(MemberId(2));
-        let stale_result = translate(Err(Rejection::StaleLeader), leader_hint);
+        let stale_result = to_proposal_result(Err(Rejection::StaleLeader), leader_hint);
         assert_eq!(stale_result, Err(ProposeError::NotLeader { hint: leader_hint }));
-        assert_eq!(translate(Err(Rejection::BadToken), leader_hint), Ok(Err(Rejection::BadToken)));
-        assert_eq!(translate(Ok(Reply::Done), leader_hint), Ok(Ok(Reply::Done)));
+        assert_eq!(
+            to_proposal_result(Err(Rejection::BadToken), leader_hint),
+            Ok(Err(Rejection::BadToken))
+        );
+        assert_eq!(to_proposal_result(Ok(Reply::Done), leader_hint), Ok(Ok(Reply::Done)));
     }
 }

@@ -9,14 +9,14 @@
 //! that it had no effect, or an error that says that the outcome is unknown.
 
 mod batch;
+mod disk_monitor;
 mod handle;
 mod lead;
 mod read_index;
-mod room;
 mod service;
 mod watchdog;
 
 pub use handle::{DiskReport, Handle, ProposeError, Subscription, SubscriptionError};
 pub use lead::Leadership;
 pub use read_index::ReadError;
-pub use service::{DiskOptions, Options, ROUND_TRIP_MS, Service, StartError};
+pub use service::{DEFAULT_ROUND_TRIP_MS, DiskOptions, Options, Service, StartError};

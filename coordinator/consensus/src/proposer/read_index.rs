@@ -1,6 +1,6 @@
 //! Linearizable reads on the leader. All waiting reads share one confirmation of its leadership.
 
-use crate::raft::{Consensus, NotDone, Shared};
+use crate::raft::{Consensus, OperationError, SharedState};
 use thiserror::Error;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
@@ -24,13 +24,13 @@ pub enum ReadError {
 }
 
 /// The result channel of a read that waits for confirmation.
-pub(super) type Reader = oneshot::Sender<Result<LogIndex, ReadError>>;
+pub(super) type ReadWaiter = oneshot::Sender<Result<LogIndex, ReadError>>;
 
 /// Confirms reads until `stop` is cancelled.
 pub(super) async fn run(
     consensus: Consensus,
-    shared_state: Shared,
-    mut queue: mpsc::Receiver<Reader>,
+    shared_state: SharedState,
+    mut queue: mpsc::Receiver<ReadWaiter>,
     stop: CancellationToken,
 ) {
     loop {
@@ -47,12 +47,12 @@ pub(super) async fn run(
         // it could miss a write that they must see.
         let confirmation = tokio::select! {
             () = stop.cancelled() => return,
-            confirmation = consensus.confirm() => confirmation,
+            confirmation = consensus.ensure_linearizable() => confirmation,
         };
         let result = match confirmation {
-            Ok(()) => Ok(*shared_state.index().borrow()),
-            Err(NotDone::NotLeader(hint)) => Err(ReadError::NotLeader { hint }),
-            Err(NotDone::Unknown | NotDone::Stopped) => Err(ReadError::Stopped),
+            Ok(()) => Ok(*shared_state.watch_applied_index().borrow()),
+            Err(OperationError::NotLeader(hint)) => Err(ReadError::NotLeader { hint }),
+            Err(OperationError::Unknown | OperationError::Stopped) => Err(ReadError::Stopped),
         };
         for waiter in waiters {
             // The caller may have stopped waiting.

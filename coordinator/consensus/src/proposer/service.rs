@@ -2,16 +2,16 @@
 
 use super::Subscription;
 use super::batch::Proposal;
-use super::handle::{Handle, Parts};
+use super::disk_monitor::DiskMonitor;
+use super::handle::{Handle, HandleInner};
 use super::lead::{Leadership, Proposer};
 use super::read_index;
-use super::room::Janitor;
 use super::watchdog::Watchdog;
 use crate::consistency::{self, ConsistencyChecker};
 use crate::disk_space::DiskSpace;
-use crate::env::{Env, Guard};
+use crate::env::{Env, FileLockGuard};
 use crate::limits::{LOG_RESERVE_BYTES, PROPOSALS_KIB_MAX, PROPOSALS_MAX, READS_WAITING_MAX};
-use crate::raft::{self, Acks, Consensus, FatalError, Fault, Shared, Transport};
+use crate::raft::{self, Acks, Consensus, FatalError, FatalErrorSlot, SharedState, Transport};
 use crate::storage::{Identity, Log, StorageError, Store};
 use crate::version::Build;
 use futures_util::future::BoxFuture;
@@ -29,7 +29,7 @@ pub struct Options {
     /// The member's identity. A data directory is bound to the identity that created it.
     pub identity: Identity,
     /// The directory for the log and the snapshots.
-    pub folder: PathBuf,
+    pub directory: PathBuf,
     /// The thresholds for a slow or full disk.
     pub disk: DiskOptions,
     /// The longest usual round trip to another member, in milliseconds.
@@ -39,16 +39,16 @@ pub struct Options {
 }
 
 /// The default of [`Options::round_trip_ms`].
-pub const ROUND_TRIP_MS: u64 = 40;
+pub const DEFAULT_ROUND_TRIP_MS: u64 = 40;
 
 /// How long [`Service::wait`] waits for a clean shutdown when the disk is stuck.
-const STUCK_GRACE: Duration = Duration::from_millis(500);
+const STUCK_DISK_SHUTDOWN_GRACE: Duration = Duration::from_millis(500);
 
 /// The thresholds for a slow or full disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskOptions {
     /// A leader whose flush takes longer than this transfers its leadership.
-    pub stuck_ms: u64,
+    pub flush_timeout_ms: u64,
     /// New work is rejected when the free space is below this plus the size of a snapshot.
     pub floor_bytes: u64,
     /// Space that is reserved for essential log entries while the disk is full. 0 disables the
@@ -58,8 +58,11 @@ pub struct DiskOptions {
 
 impl DiskOptions {
     /// The defaults, which suit a dedicated disk.
-    pub const DEFAULT: DiskOptions =
-        DiskOptions { stuck_ms: 500, floor_bytes: 64 << 20, reserve_bytes: LOG_RESERVE_BYTES };
+    pub const DEFAULT: DiskOptions = DiskOptions {
+        flush_timeout_ms: 500,
+        floor_bytes: 64 << 20,
+        reserve_bytes: LOG_RESERVE_BYTES,
+    };
 }
 
 /// Why a member cannot start.
@@ -78,9 +81,9 @@ pub struct Service {
     handle: Handle,
     tasks: JoinSet<()>,
     /// Completes when the log writer has exited.
-    writer: BoxFuture<'static, ()>,
+    writer_exit: BoxFuture<'static, ()>,
     /// Locks the data directory.
-    guard: Box<dyn Guard>,
+    directory_lock: Box<dyn FileLockGuard>,
 }
 
 impl Service {
@@ -94,7 +97,7 @@ impl Service {
         env: Arc<dyn Env>,
         transport: Arc<dyn Transport>,
     ) -> Result<Service, StartError> {
-        Service::start_with(options, env, transport, Shared::new()).await
+        Service::start_with_state(options, env, transport, SharedState::new()).await
     }
 
     /// Like [`Service::start`], but also returns a subscription that includes the replay of the log
@@ -104,35 +107,36 @@ impl Service {
         env: Arc<dyn Env>,
         transport: Arc<dyn Transport>,
     ) -> Result<(Service, Subscription), StartError> {
-        let shared_state = Shared::new();
-        shared_state.hold.engage();
+        let shared_state = SharedState::new();
+        shared_state.compaction_hold.engage();
         let (_, _, update_rx) = shared_state.subscribe();
         let subscription = Subscription(update_rx);
-        Ok((Service::start_with(options, env, transport, shared_state).await?, subscription))
+        Ok((Service::start_with_state(options, env, transport, shared_state).await?, subscription))
     }
 
-    async fn start_with(
+    async fn start_with_state(
         options: Options,
         env: Arc<dyn Env>,
         transport: Arc<dyn Transport>,
-        shared_state: Shared,
+        shared_state: SharedState,
     ) -> Result<Service, StartError> {
-        let Options { identity, folder: directory, disk, round_trip_ms, build } = options;
+        let Options { identity, directory, disk, round_trip_ms, build } = options;
         let store = Store::open(&env, &directory, identity).await?;
-        let Store { log, snapshots, promises, reserve, writer, guard } = store;
-        let fatal_error = Fault::new();
+        let Store { log, snapshots, promises, reserve, writer_exit: writer, lock_guard: guard } =
+            store;
+        let fatal_error = FatalErrorSlot::new();
         let stop = CancellationToken::new();
-        let disk_space = DiskSpace::new(log.gauge(), reserve, disk.floor_bytes, disk.reserve_bytes);
+        let disk_space = DiskSpace::new(log.view(), reserve, disk.floor_bytes, disk.reserve_bytes);
         let acks = Acks::default();
-        let dependencies = raft::Parts {
-            own: identity.member,
+        let dependencies = raft::Dependencies {
+            own_id: identity.member,
             round_trip_ms,
             env: Arc::clone(&env),
             log: log.clone(),
             snapshots,
             transport: Arc::clone(&transport),
-            shared: shared_state.clone(),
-            fault: fatal_error.clone(),
+            shared_state: shared_state.clone(),
+            fatal_error: fatal_error.clone(),
             acks: acks.clone(),
             disk_space: disk_space.clone(),
             build,
@@ -143,40 +147,40 @@ impl Service {
             fatal_error.set(error);
             StartError::Consensus(fatal_error.get().expect("it was just set"))
         })?;
-        let checker = ConsistencyChecker::new(consistency::Parts {
-            own: identity.member,
+        let checker = ConsistencyChecker::new(consistency::Dependencies {
+            own_id: identity.member,
             consensus: consensus.clone(),
-            log: log.gauge(),
-            shared: shared_state.clone(),
+            log: log.view(),
+            shared_state: shared_state.clone(),
             disk_space: disk_space.clone(),
             acks,
             transport,
             env: Arc::clone(&env),
-            fault: fatal_error.clone(),
+            fatal_error: fatal_error.clone(),
         });
         let (proposal_tx, proposal_rx) = mpsc::channel(PROPOSALS_MAX);
         let (read_tx, read_rx) = mpsc::channel(READS_WAITING_MAX);
         let (leadership_tx, leadership_rx) = watch::channel(Leadership::Follower { leader: None });
         let queue_capacity_kib = Arc::new(Semaphore::new(PROPOSALS_KIB_MAX as usize));
-        let handle = Handle(Arc::new(Parts {
+        let handle = Handle(Arc::new(HandleInner {
             consensus,
-            shared: shared_state,
+            shared_state,
             env,
             promises,
             checker,
             disk_space,
             build,
-            proposals: proposal_tx,
-            room_kib: queue_capacity_kib,
-            reads: read_tx,
+            proposal_tx,
+            queue_capacity_kib,
+            read_tx,
             leadership: leadership_rx,
-            fault: fatal_error,
+            fatal_error,
             stop,
         }));
         let mut tasks = JoinSet::new();
-        spawn_work(&mut tasks, &handle, proposal_rx, leadership_tx, read_rx);
-        spawn_care(&mut tasks, &handle, log, disk);
-        Ok(Service { handle, tasks, writer, guard })
+        spawn_request_tasks(&mut tasks, &handle, proposal_rx, leadership_tx, read_rx);
+        spawn_monitoring_tasks(&mut tasks, &handle, log, disk);
+        Ok(Service { handle, tasks, writer_exit: writer, directory_lock: guard })
     }
 
     /// A handle to this member.
@@ -191,53 +195,55 @@ impl Service {
     /// # Errors
     /// The first fatal error.
     pub async fn wait(self) -> Result<(), Arc<FatalError>> {
-        let fatal_error = self.handle.0.fault.clone();
+        let fatal_error = self.handle.0.fatal_error.clone();
         // Tasks that wait for a stuck disk never finish, so return without them and let the process
         // exit.
         let stuck_disk_timeout = async {
             fatal_error.wait().await;
             match fatal_error.get().as_deref() {
-                Some(FatalError::StuckDisk(_)) => tokio::time::sleep(STUCK_GRACE).await,
+                Some(FatalError::StuckDisk(_)) => {
+                    tokio::time::sleep(STUCK_DISK_SHUTDOWN_GRACE).await
+                }
                 _ => std::future::pending().await,
             }
         };
         tokio::select! {
-            () = self.close() => {}
+            () = self.join_and_close() => {}
             () = stuck_disk_timeout => {}
         }
         fatal_error.get().map_or(Ok(()), Err)
     }
 
-    async fn close(mut self) {
+    async fn join_and_close(mut self) {
         while let Some(join_result) = self.tasks.join_next().await {
             // When one task exits, all others must stop too.
             self.handle.0.stop.cancel();
             if let Err(error) = join_result {
-                self.handle.0.fault.set(FatalError::Consensus(error.to_string()));
+                self.handle.0.fatal_error.set(FatalError::Consensus(error.to_string()));
             }
         }
         self.handle.0.consensus.shutdown().await;
-        self.writer.await;
-        drop(self.guard);
+        self.writer_exit.await;
+        drop(self.directory_lock);
     }
 }
 
 /// Spawns the tasks that serve proposals and reads.
-fn spawn_work(
+fn spawn_request_tasks(
     tasks: &mut JoinSet<()>,
     handle: &Handle,
     proposal_rx: mpsc::Receiver<Proposal>,
     leadership_tx: watch::Sender<Leadership>,
-    read_rx: mpsc::Receiver<read_index::Reader>,
+    read_rx: mpsc::Receiver<read_index::ReadWaiter>,
 ) {
-    let Parts { consensus, shared: shared_state, env, disk_space, stop, .. } = &*handle.0;
+    let HandleInner { consensus, shared_state, env, disk_space, stop, .. } = &*handle.0;
     let proposer = Proposer {
         consensus: consensus.clone(),
         env: Arc::clone(env),
-        shared: shared_state.clone(),
+        shared_state: shared_state.clone(),
         disk_space: disk_space.clone(),
         queue: proposal_rx,
-        leadership: leadership_tx,
+        leadership_tx,
         stop: stop.clone(),
     };
     tasks.spawn(proposer.run());
@@ -245,46 +251,43 @@ fn spawn_work(
 }
 
 /// Spawns the tasks that monitor the member's disk, consistency and fatal errors.
-fn spawn_care(tasks: &mut JoinSet<()>, handle: &Handle, log: Log, disk: DiskOptions) {
-    let Parts {
-        consensus,
-        shared: shared_state,
-        env,
-        checker,
-        disk_space,
-        fault: fatal_error,
-        stop,
-        ..
+fn spawn_monitoring_tasks(tasks: &mut JoinSet<()>, handle: &Handle, log: Log, disk: DiskOptions) {
+    let HandleInner {
+        consensus, shared_state, env, checker, disk_space, fatal_error, stop, ..
     } = &*handle.0;
     let watchdog = Watchdog {
         consensus: consensus.clone(),
         log,
-        shared: shared_state.clone(),
+        shared_state: shared_state.clone(),
         disk_space: disk_space.clone(),
-        stuck_ms: disk.stuck_ms,
-        fault: fatal_error.clone(),
+        flush_timeout_ms: disk.flush_timeout_ms,
+        fatal_error: fatal_error.clone(),
         stop: stop.clone(),
     };
-    let disk_monitor = Janitor {
+    let disk_monitor = DiskMonitor {
         disk_space: disk_space.clone(),
         checker: checker.clone(),
         consensus: consensus.clone(),
         env: Arc::clone(env),
-        fault: fatal_error.clone(),
+        fatal_error: fatal_error.clone(),
         stop: stop.clone(),
     };
     tasks.spawn(watchdog.run());
     tasks.spawn(disk_monitor.run());
     tasks.spawn(consistency::run(checker.clone(), stop.clone()));
-    tasks.spawn(consistency::scan(checker.clone(), stop.clone()));
-    tasks.spawn(look_for_faults(consensus.clone(), fatal_error.clone(), stop.clone()));
+    tasks.spawn(consistency::run_scans(checker.clone(), stop.clone()));
+    tasks.spawn(stop_on_fatal_error(consensus.clone(), fatal_error.clone(), stop.clone()));
 }
 
 /// Returns at the first fatal error, including an exit of Raft, which stops all other tasks.
-async fn look_for_faults(consensus: Consensus, fatal_error: Fault, stop: CancellationToken) {
+async fn stop_on_fatal_error(
+    consensus: Consensus,
+    fatal_error: FatalErrorSlot,
+    stop: CancellationToken,
+) {
     tokio::select! {
         () = stop.cancelled() => (),
         () = fatal_error.wait() => stop.cancel(),
-        reason = consensus.failed() => fatal_error.set(FatalError::Consensus(reason)),
+        reason = consensus.wait_for_exit() => fatal_error.set(FatalError::Consensus(reason)),
     }
 }

@@ -2,8 +2,8 @@
 //! stuck disk transfer its leadership or exit.
 
 use crate::disk_space::DiskSpace;
-use crate::limits::{LOG_HELD_BYTES_MAX, LOG_SNAPSHOT_BYTES};
-use crate::raft::{Consensus, FatalError, Fault, Role, Shared};
+use crate::limits::{LOG_GROWTH_DURING_HOLD_BYTES_MAX, LOG_SNAPSHOT_BYTES};
+use crate::raft::{Consensus, FatalError, FatalErrorSlot, Role, SharedState};
 use crate::storage::Log;
 use std::time::Duration;
 use tokio::time::{MissedTickBehavior, interval};
@@ -11,42 +11,42 @@ use tokio_util::sync::CancellationToken;
 use yard_common::id::LogIndex;
 
 /// How often the watchdog checks the log.
-const PERIOD_MS: u64 = 100;
+const CHECK_INTERVAL_MS: u64 = 100;
 
 /// Counts the consecutive checks at which the current flush had exceeded its timeout.
 #[derive(Debug, Default)]
-struct Looks {
+struct StuckFlushDetector {
     stuck_checks: u64,
 }
 
 /// The condition of the current flush.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Seen {
+enum FlushHealth {
     /// No flush has exceeded the timeout.
-    Fine,
+    Healthy,
     /// The flush has exceeded the timeout.
     Stuck,
     /// The flush has been stuck for so long that the process must exit.
-    Hopeless,
+    Fatal,
 }
 
-impl Looks {
+impl StuckFlushDetector {
     /// Records one check of a flush that has been running for `flushing_ms`.
     ///
     /// A process that resumes from a suspension finds a flush that looks old, but is about to
     /// complete. So `Fatal` also requires that the checks themselves have observed the flush as
     /// stuck for `timeout_ms`.
-    fn see(&mut self, flushing_ms: u64, timeout_ms: u64) -> Seen {
+    fn observe(&mut self, flushing_ms: u64, timeout_ms: u64) -> FlushHealth {
         if flushing_ms < timeout_ms {
             self.stuck_checks = 0;
-            return Seen::Fine;
+            return FlushHealth::Healthy;
         }
-        let observed_stuck_ms = self.stuck_checks * PERIOD_MS;
+        let observed_stuck_ms = self.stuck_checks * CHECK_INTERVAL_MS;
         self.stuck_checks += 1;
         if flushing_ms > 2 * timeout_ms && observed_stuck_ms >= timeout_ms {
-            Seen::Hopeless
+            FlushHealth::Fatal
         } else {
-            Seen::Stuck
+            FlushHealth::Stuck
         }
     }
 }
@@ -55,54 +55,55 @@ impl Looks {
 pub(super) struct Watchdog {
     pub(super) consensus: Consensus,
     pub(super) log: Log,
-    pub(super) shared: Shared,
+    pub(super) shared_state: SharedState,
     pub(super) disk_space: DiskSpace,
     /// A leader transfers its leadership when a flush takes longer than this. If no other member
     /// has taken over after twice this time, the process exits.
-    pub(super) stuck_ms: u64,
-    pub(super) fault: Fault,
+    pub(super) flush_timeout_ms: u64,
+    pub(super) fatal_error: FatalErrorSlot,
     pub(super) stop: CancellationToken,
 }
 
 impl Watchdog {
     /// Runs until `stop` is cancelled, Raft stops, or the disk is fatally stuck.
     pub(super) async fn run(self) {
-        let mut ticks = interval(Duration::from_millis(PERIOD_MS));
+        let mut ticks = interval(Duration::from_millis(CHECK_INTERVAL_MS));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut written_bytes_at_snapshot = 0;
         // No snapshot is taken until the entries found at startup are applied: an earlier snapshot
         // would free too little of the log.
-        let (_, last_position) = self.log.ends();
+        let (_, last_position) = self.log.purged_and_last_positions();
         let startup_last_index = last_position.map_or(LogIndex(0), |position| position.index);
-        let applied_index = self.shared.index();
+        let applied_index = self.shared_state.watch_applied_index();
         let mut has_requested_transfer = false;
-        let mut detector = Looks::default();
+        let mut detector = StuckFlushDetector::default();
         let mut written_bytes_at_hold = None;
-        let role_watcher = self.consensus.roles();
+        let role_watcher = self.consensus.watch_role();
         loop {
             tokio::select! {
                 () = self.stop.cancelled() => return,
                 _ = ticks.tick() => (),
             }
-            written_bytes_at_hold = self.limit_hold(written_bytes_at_hold);
-            let snapshot_bytes = self.consensus.snapshot().map_or(0, |(_, bytes)| bytes);
+            written_bytes_at_hold = self.enforce_hold_limit(written_bytes_at_hold);
+            let snapshot_bytes = self.consensus.latest_snapshot().map_or(0, |(_, bytes)| bytes);
             let has_replayed_log = *applied_index.borrow() >= startup_last_index;
             // On a nearly full disk, a snapshot that runs out of space can stop the member, whereas
             // the log can continue in its reserve.
             if has_replayed_log
                 && !self.disk_space.is_low()
-                && self.log.written() - written_bytes_at_snapshot
+                && self.log.appended_bytes() - written_bytes_at_snapshot
                     > LOG_SNAPSHOT_BYTES.max(snapshot_bytes)
             {
-                written_bytes_at_snapshot = self.log.written();
-                if self.consensus.take_snapshot().await.is_err() {
+                written_bytes_at_snapshot = self.log.appended_bytes();
+                if self.consensus.trigger_snapshot().await.is_err() {
                     return;
                 }
             }
-            let flushing_ms = self.log.flushing_ms();
-            let is_leader = matches!(role_watcher.current(), Role::Leads(_));
-            let health = detector.see(if is_leader { flushing_ms } else { 0 }, self.stuck_ms);
-            if health == Seen::Fine {
+            let flushing_ms = self.log.flush_elapsed_ms();
+            let is_leader = matches!(role_watcher.current(), Role::Leader(_));
+            let health =
+                detector.observe(if is_leader { flushing_ms } else { 0 }, self.flush_timeout_ms);
+            if health == FlushHealth::Healthy {
                 has_requested_transfer = false;
                 continue;
             }
@@ -110,8 +111,8 @@ impl Watchdog {
             if self.consensus.voters().len() <= 1 {
                 continue;
             }
-            if health == Seen::Hopeless {
-                return self.fault.set(FatalError::StuckDisk(flushing_ms));
+            if health == FlushHealth::Fatal {
+                return self.fatal_error.set(FatalError::StuckDisk(flushing_ms));
             }
             let successor = self.consensus.successors().first().copied();
             let successor = successor.filter(|_| !has_requested_transfer);
@@ -121,7 +122,8 @@ impl Watchdog {
                     %successor,
                     "the disk is stuck; transferring leadership"
                 );
-                has_requested_transfer = self.consensus.transfer(successor).await.is_ok();
+                has_requested_transfer =
+                    self.consensus.transfer_leadership(successor).await.is_ok();
             }
         }
     }
@@ -131,16 +133,17 @@ impl Watchdog {
     /// `written_bytes_at_hold` is the log's write counter at the first check that found the
     /// snapshot blocked. Returns its value for the next check: `None` if no snapshot is blocked any
     /// more.
-    fn limit_hold(&self, written_bytes_at_hold: Option<u64>) -> Option<u64> {
-        let index = self.shared.hold.blocked_snapshot()?;
-        let written_bytes = self.log.written();
+    fn enforce_hold_limit(&self, written_bytes_at_hold: Option<u64>) -> Option<u64> {
+        let index = self.shared_state.compaction_hold.blocked_snapshot_index()?;
+        let written_bytes = self.log.appended_bytes();
         let written_bytes_at_hold = written_bytes_at_hold.unwrap_or(written_bytes);
-        if !self.disk_space.is_low() && written_bytes - written_bytes_at_hold <= LOG_HELD_BYTES_MAX
+        if !self.disk_space.is_low()
+            && written_bytes - written_bytes_at_hold <= LOG_GROWTH_DURING_HOLD_BYTES_MAX
         {
             return Some(written_bytes_at_hold);
         }
         tracing::warn!(%index, "compacting log entries that the history has not recorded");
-        self.shared.hold.release_through(index);
+        self.shared_state.compaction_hold.release_through(index);
         None
     }
 }
@@ -150,30 +153,37 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_flush_that_hangs_is_hopeless_after_as_long_again() {
+    fn stuck_flush_is_fatal_after_twice_the_timeout() {
         let timeout_ms = 500;
-        let mut detector = Looks::default();
-        let results: Vec<Seen> =
-            (0..=11).map(|check| detector.see(check * PERIOD_MS, timeout_ms)).collect();
-        assert!(results[..5].iter().all(|health| *health == Seen::Fine), "{results:?}");
-        assert!(results[5..11].iter().all(|health| *health == Seen::Stuck), "{results:?}");
-        assert_eq!(results[11], Seen::Hopeless);
+        let mut detector = StuckFlushDetector::default();
+        let results: Vec<FlushHealth> =
+            (0..=11).map(|check| detector.observe(check * CHECK_INTERVAL_MS, timeout_ms)).collect();
+        assert!(results[..5].iter().all(|health| *health == FlushHealth::Healthy), "{results:?}");
+        assert!(results[5..11].iter().all(|health| *health == FlushHealth::Stuck), "{results:?}");
+        assert_eq!(results[11], FlushHealth::Fatal);
     }
 
     #[test]
-    fn a_process_that_stood_still_gives_its_disk_the_time_to_go_on() {
+    fn flush_gets_a_full_timeout_after_a_process_suspension() {
         let timeout_ms = 500;
-        let mut detector = Looks::default();
-        let mut observe = |flushing_ms: u64| detector.see(flushing_ms, timeout_ms);
+        let mut detector = StuckFlushDetector::default();
+        let mut observe = |flushing_ms: u64| detector.observe(flushing_ms, timeout_ms);
         // The process was suspended for a minute, in the middle of a flush.
-        assert_eq!(observe(60_000), Seen::Stuck);
-        assert_eq!(observe(60_100), Seen::Stuck);
-        assert_eq!(observe(0), Seen::Fine);
-        assert_eq!(observe(60_000), Seen::Stuck, "a completed flush resets the count");
-        let later_results: Vec<Seen> = (1..=5).map(|check| observe(60_000 + check * 100)).collect();
+        assert_eq!(observe(60_000), FlushHealth::Stuck);
+        assert_eq!(observe(60_100), FlushHealth::Stuck);
+        assert_eq!(observe(0), FlushHealth::Healthy);
+        assert_eq!(observe(60_000), FlushHealth::Stuck, "a completed flush resets the count");
+        let later_results: Vec<FlushHealth> =
+            (1..=5).map(|check| observe(60_000 + check * 100)).collect();
         assert_eq!(
             later_results,
-            [Seen::Stuck, Seen::Stuck, Seen::Stuck, Seen::Stuck, Seen::Hopeless]
+            [
+                FlushHealth::Stuck,
+                FlushHealth::Stuck,
+                FlushHealth::Stuck,
+                FlushHealth::Stuck,
+                FlushHealth::Fatal
+            ]
         );
     }
 }

@@ -12,47 +12,48 @@ use yard_common::id::MemberId;
 
 /// A follower's acknowledgement that its log is durable up to an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, minicbor::Encode, minicbor::Decode)]
-pub(crate) struct Acked {
+pub(crate) struct Ack {
     /// The vote of the leader that received the acknowledgement.
     #[n(0)]
     pub(crate) vote: Vote,
     /// The last acknowledged entry.
     #[n(1)]
-    pub(crate) last: Position,
+    pub(crate) last_position: Position,
 }
 
 /// The latest acknowledgement of each member. Clones share one map.
 #[derive(Clone, Default)]
-pub(crate) struct Acks(Arc<Mutex<BTreeMap<MemberId, Acked>>>);
+pub(crate) struct Acks(Arc<Mutex<BTreeMap<MemberId, Ack>>>);
 
 impl Acks {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<MemberId, Acked>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<MemberId, Ack>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The latest acknowledgement of `member`.
-    pub(crate) fn of(&self, member: MemberId) -> Option<Acked> {
+    pub(crate) fn get(&self, member: MemberId) -> Option<Ack> {
         self.lock().get(&member).copied()
     }
 
     /// Records that `member` has acknowledged the entries up to `last_position`. Under one leader,
     /// the position only rises. Under another leader it may fall, since that leader may truncate
     /// the log.
-    pub(super) fn note(&self, member: MemberId, vote: Vote, last_position: Position) {
+    pub(super) fn record(&self, member: MemberId, vote: Vote, last_position: Position) {
         let mut acks = self.lock();
-        let new_ack = Acked { vote, last: last_position };
+        let new_ack = Ack { vote, last_position };
         let stored_ack = acks.entry(member).or_insert(new_ack);
-        if stored_ack.vote != vote || stored_ack.last < last_position {
+        if stored_ack.vote != vote || stored_ack.last_position < last_position {
             *stored_ack = new_ack;
         }
     }
 }
 
-impl Acked {
+impl Ack {
     /// Whether this acknowledgement, given under `vote`, includes `missing_entry`. If so, the
     /// follower has lost that entry.
     pub(super) fn covers(&self, vote: Vote, missing_entry: Option<Position>) -> bool {
-        self.vote == vote && missing_entry.is_some_and(|position| position.index <= self.last.index)
+        self.vote == vote
+            && missing_entry.is_some_and(|position| position.index <= self.last_position.index)
     }
 }
 
@@ -62,23 +63,23 @@ mod tests {
     use yard_common::id::{LeaderId, LogIndex};
 
     #[test]
-    fn what_was_acked_to_one_leader_says_nothing_to_another() {
+    fn ack_only_rises_and_applies_to_one_leader() {
         let leader = |term| LeaderId { term, member: MemberId(1) };
         let vote = |term| Vote { leader: leader(term), committed: true };
         let position = |term, index| Position { leader: leader(term), index: LogIndex(index) };
         let acks = Acks::default();
         let member = MemberId(2);
-        assert!(acks.of(member).is_none());
-        acks.note(member, vote(1), position(1, 9));
-        acks.note(member, vote(1), position(1, 7));
-        let ack = acks.of(member).unwrap();
-        assert_eq!(ack.last, position(1, 9), "a late reply does not lower the position");
+        assert!(acks.get(member).is_none());
+        acks.record(member, vote(1), position(1, 9));
+        acks.record(member, vote(1), position(1, 7));
+        let ack = acks.get(member).unwrap();
+        assert_eq!(ack.last_position, position(1, 9), "a late reply does not lower the position");
         assert!(
             ack.covers(vote(1), Some(position(1, 9))) && ack.covers(vote(1), Some(position(1, 3)))
         );
         assert!(!ack.covers(vote(1), Some(position(1, 10))) && !ack.covers(vote(1), None));
         assert!(!ack.covers(vote(2), Some(position(1, 3))), "another leader may truncate it");
-        acks.note(member, vote(3), position(3, 5));
-        assert_eq!(acks.of(member).unwrap().last, position(3, 5));
+        acks.record(member, vote(3), position(3, 5));
+        assert_eq!(acks.get(member).unwrap().last_position, position(3, 5));
     }
 }

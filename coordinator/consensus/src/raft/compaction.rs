@@ -9,69 +9,69 @@ use yard_common::id::LogIndex;
 
 /// The history recorder's hold on the log. Clones share one hold.
 #[derive(Clone)]
-pub struct CompactionHold(watch::Sender<Progress>);
+pub struct CompactionHold(watch::Sender<HoldState>);
 
 #[derive(Clone, Copy)]
-struct Progress {
+struct HoldState {
     /// The entries up to this one may be compacted.
-    released: LogIndex,
+    released_through: LogIndex,
     /// The last entry of the newest snapshot that was started.
-    requested: LogIndex,
+    snapshot_index: LogIndex,
 }
 
-impl Progress {
+impl HoldState {
     fn is_blocking(&self) -> bool {
-        self.requested > self.released
+        self.snapshot_index > self.released_through
     }
 }
 
 impl CompactionHold {
     /// Creates a hold that blocks nothing until it is engaged.
     pub(super) fn new() -> CompactionHold {
-        let hold = Progress { released: LogIndex(u64::MAX), requested: LogIndex(0) };
+        let hold = HoldState { released_through: LogIndex(u64::MAX), snapshot_index: LogIndex(0) };
         CompactionHold(watch::Sender::new(hold))
     }
 
     /// Blocks the compaction of all entries, until they are released.
     pub(crate) fn engage(&self) {
-        self.0.send_modify(|hold| hold.released = LogIndex(0));
+        self.0.send_modify(|hold| hold.released_through = LogIndex(0));
     }
 
     /// Allows the compaction of the entries up to `index`.
     pub fn release_through(&self, index: LogIndex) {
-        self.0.send_modify(|hold| hold.released = hold.released.max(index));
+        self.0.send_modify(|hold| hold.released_through = hold.released_through.max(index));
     }
 
     /// The last index of the snapshot that the hold is blocking, if there is one.
     #[must_use]
-    pub fn blocked_snapshot(&self) -> Option<LogIndex> {
+    pub fn blocked_snapshot_index(&self) -> Option<LogIndex> {
         let hold = *self.0.borrow();
-        hold.is_blocking().then_some(hold.requested)
+        hold.is_blocking().then_some(hold.snapshot_index)
     }
 
     /// Waits until the hold is blocking a snapshot.
-    pub async fn blocks_snapshot(&self) {
+    pub async fn wait_for_blocked_snapshot(&self) {
         // The sender is `self`, so the channel stays open.
-        let _ = self.0.subscribe().wait_for(Progress::is_blocking).await;
+        let _ = self.0.subscribe().wait_for(HoldState::is_blocking).await;
     }
 
     /// Registers a snapshot whose last entry is `index`.
-    pub(super) fn request(&self, index: LogIndex) -> CompactionPermit {
-        self.0.send_modify(|hold| hold.requested = index);
-        CompactionPermit { progress: self.0.subscribe(), index }
+    pub(super) fn request_permit(&self, index: LogIndex) -> CompactionPermit {
+        self.0.send_modify(|hold| hold.snapshot_index = index);
+        CompactionPermit { hold_rx: self.0.subscribe(), snapshot_index: index }
     }
 }
 
 /// The pending permission for one snapshot.
 pub(super) struct CompactionPermit {
-    progress: watch::Receiver<Progress>,
-    index: LogIndex,
+    hold_rx: watch::Receiver<HoldState>,
+    snapshot_index: LogIndex,
 }
 
 impl CompactionPermit {
     /// Waits for the permission. Returns false if the member stops first.
-    pub(super) async fn granted(&mut self) -> bool {
-        let snapshot_index = self.index;
-        self.progress.wait_for(|hold| hold.released >= snapshot_index).await.is_ok()
+    pub(super) async fn wait_until_granted(&mut self) -> bool {
+        let snapshot_index = self.snapshot_index;
+        self.hold_rx.wait_for(|hold| hold.released_through >= snapshot_index).await.is_ok()
     }
 }

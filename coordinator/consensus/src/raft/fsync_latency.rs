@@ -5,59 +5,61 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Each bucket's upper bound is 25% above the previous one, from 16 microseconds to about a minute.
-const BUCKETS: usize = 70;
-const FIRST_US: u64 = 16;
+const BUCKET_COUNT: usize = 70;
+const FIRST_UPPER_BOUND_US: u64 = 16;
 /// The length of one counting window. The histogram covers the current window and the previous one.
-const TURN: Duration = Duration::from_secs(60);
+const WINDOW: Duration = Duration::from_secs(60);
 
 /// The histogram. Clones share their counts.
 #[derive(Clone)]
-pub(crate) struct FsyncLatency(Arc<Mutex<Halves>>);
+pub(crate) struct FsyncLatency(Arc<Mutex<Windows>>);
 
 /// The number of writes per bucket, in two consecutive windows.
-struct Halves {
-    current: [u64; BUCKETS],
-    before: [u64; BUCKETS],
-    turned: Instant,
+struct Windows {
+    current: [u64; BUCKET_COUNT],
+    previous: [u64; BUCKET_COUNT],
+    current_started_at: Instant,
 }
 
 /// The upper bound of each bucket, in microseconds.
-fn ends() -> impl Iterator<Item = u64> {
-    std::iter::successors(Some(FIRST_US), |bound_us| Some(bound_us + bound_us / 4)).take(BUCKETS)
+fn upper_bounds_us() -> impl Iterator<Item = u64> {
+    std::iter::successors(Some(FIRST_UPPER_BOUND_US), |bound_us| Some(bound_us + bound_us / 4))
+        .take(BUCKET_COUNT)
 }
 
 impl FsyncLatency {
     pub(crate) fn new() -> FsyncLatency {
-        let current = [0; BUCKETS];
-        let previous = [0; BUCKETS];
-        FsyncLatency(Arc::new(Mutex::new(Halves {
+        let current = [0; BUCKET_COUNT];
+        let previous = [0; BUCKET_COUNT];
+        FsyncLatency(Arc::new(Mutex::new(Windows {
             current,
-            before: previous,
-            turned: Instant::now(),
+            previous,
+            current_started_at: Instant::now(),
         })))
     }
 
     /// Records the latency of one write.
     pub(super) fn record(&self, latency: Duration) {
         let latency_us = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX);
-        let bucket_index =
-            ends().position(|bound_us| latency_us <= bound_us).unwrap_or(BUCKETS - 1);
-        self.turn().current[bucket_index] += 1;
+        let bucket_index = upper_bounds_us()
+            .position(|bound_us| latency_us <= bound_us)
+            .unwrap_or(BUCKET_COUNT - 1);
+        self.lock_and_rotate().current[bucket_index] += 1;
     }
 
     /// The 99th percentile of recent latencies, rounded up to a bucket's upper bound. `None` if
     /// neither window has a write.
     pub(crate) fn p99_us(&self) -> Option<u64> {
-        let windows = self.turn();
+        let windows = self.lock_and_rotate();
         let counts = windows
             .current
             .iter()
-            .zip(&windows.before)
+            .zip(&windows.previous)
             .map(|(current, previous)| current + previous);
         let counts: Vec<u64> = counts.collect();
         let total_count: u64 = counts.iter().sum();
         let mut remaining_rank = total_count.checked_sub(1)? * 99 / 100 + 1;
-        for (count, bound_us) in counts.iter().zip(ends()) {
+        for (count, bound_us) in counts.iter().zip(upper_bounds_us()) {
             if *count >= remaining_rank {
                 return Some(bound_us);
             }
@@ -67,14 +69,15 @@ impl FsyncLatency {
     }
 
     /// Locks the windows, and starts a new one first if the current one has expired.
-    fn turn(&self) -> std::sync::MutexGuard<'_, Halves> {
+    fn lock_and_rotate(&self) -> std::sync::MutexGuard<'_, Windows> {
         let mut windows = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let window_age = windows.turned.elapsed();
-        if window_age >= TURN {
+        let window_age = windows.current_started_at.elapsed();
+        if window_age >= WINDOW {
             // Counts from a window that began two window lengths ago are too old to keep.
-            windows.before = if window_age < 2 * TURN { windows.current } else { [0; BUCKETS] };
-            windows.current = [0; BUCKETS];
-            windows.turned = Instant::now();
+            windows.previous =
+                if window_age < 2 * WINDOW { windows.current } else { [0; BUCKET_COUNT] };
+            windows.current = [0; BUCKET_COUNT];
+            windows.current_started_at = Instant::now();
         }
         windows
     }
@@ -85,7 +88,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn the_slowest_hundredth_shows_and_is_forgotten() {
+    async fn p99_reflects_slow_writes_until_their_window_expires() {
         let histogram = FsyncLatency::new();
         assert_eq!(histogram.p99_us(), None);
         for _ in 0..990 {
@@ -101,12 +104,12 @@ mod tests {
         }
         let p99 = histogram.p99_us().unwrap();
         assert!((50_000..62_500).contains(&p99), "{p99}");
-        tokio::time::advance(TURN).await;
+        tokio::time::advance(WINDOW).await;
         assert_eq!(histogram.p99_us(), Some(p99), "the previous window still counts");
         histogram.record(Duration::from_secs(3_600));
-        tokio::time::advance(TURN).await;
+        tokio::time::advance(WINDOW).await;
         assert!(histogram.p99_us().unwrap() > 60_000_000, "outliers go into the last bucket");
-        tokio::time::advance(2 * TURN).await;
+        tokio::time::advance(2 * WINDOW).await;
         assert_eq!(histogram.p99_us(), None);
     }
 }

@@ -1,7 +1,7 @@
 //! The leader's view of replication, and the leader's operations on other members.
 
 use super::types::{index_to_ours, members_to_ours};
-use super::{Config, Consensus, MembersError};
+use super::{Config, Consensus, MembershipError};
 use crate::limits::MEMBER_LAG_ENTRIES_MAX;
 use crate::storage::Peer;
 use openraft::async_runtime::WatchReceiver;
@@ -9,10 +9,10 @@ use openraft::{ChangeMembers, Instant, RaftMetrics};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use yard_common::id::{LogIndex, MemberId};
-use yard_core::voters::Standing;
+use yard_core::voters::MembershipView;
 
 /// A member that has not responded for this many heartbeat intervals counts as unresponsive.
-const SILENT_HEARTBEATS: u64 = 10;
+const MISSED_HEARTBEATS_MAX: u64 = 10;
 
 /// The replication progress and the status of all members, as the leader sees them.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -20,28 +20,28 @@ pub struct LeaderView {
     /// The leader's term.
     pub term: u64,
     /// The index of the last entry in the leader's log.
-    pub last: LogIndex,
+    pub last_index: LogIndex,
     /// The highest index that each member is known to have replicated.
-    pub matched: BTreeMap<MemberId, LogIndex>,
+    pub match_indexes: BTreeMap<MemberId, LogIndex>,
     /// Which members vote, and which respond.
-    pub standing: Standing,
+    pub membership: MembershipView,
 }
 
 impl Consensus {
     /// The leader's view. `None` unless this member is the leader.
-    pub(crate) fn view(&self) -> Option<LeaderView> {
+    pub(crate) fn leader_view(&self) -> Option<LeaderView> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let replication = metrics.replication.as_ref()?;
         let last_raft_index = metrics.last_log_index.unwrap_or(0);
         let match_index_of = |id: &u64| {
-            if *id == self.own.0 {
+            if *id == self.own_id.0 {
                 last_raft_index
             } else {
                 replication.get(id).and_then(Option::as_ref).map_or(0, |log_id| log_id.index)
             }
         };
-        let member_ids: Vec<u64> = replication.keys().copied().chain([self.own.0]).collect();
+        let member_ids: Vec<u64> = replication.keys().copied().chain([self.own_id.0]).collect();
         let match_indexes: BTreeMap<MemberId, LogIndex> = member_ids
             .iter()
             .map(|id| (MemberId(*id), index_to_ours(match_index_of(id))))
@@ -58,31 +58,31 @@ impl Consensus {
         let voters = members.joint.unwrap_or(members.voters);
         let is_learner = |id: &MemberId| !voters.contains(id) && !old_voters.contains(id);
         let learners = members.peers.into_keys().filter(is_learner).collect();
-        let membership = Standing {
-            leader: self.own,
+        let membership = MembershipView {
+            leader: self.own_id,
             voters,
-            changing: is_changing,
+            is_changing,
             learners,
-            answers: self.answers(&metrics),
+            responsive: self.responsive_members(&metrics),
             caught_up,
         };
         Some(LeaderView {
             term: metrics.current_term,
-            last: index_to_ours(last_raft_index),
-            matched: match_indexes,
-            standing: membership,
+            last_index: index_to_ours(last_raft_index),
+            match_indexes,
+            membership,
         })
     }
 
     /// The members that have responded recently, including this one.
-    fn answers(&self, metrics: &RaftMetrics<Config>) -> BTreeSet<MemberId> {
-        let timeout_ms = SILENT_HEARTBEATS * self.raft.config().heartbeat_interval;
+    fn responsive_members(&self, metrics: &RaftMetrics<Config>) -> BTreeSet<MemberId> {
+        let timeout_ms = MISSED_HEARTBEATS_MAX * self.raft.config().heartbeat_interval;
         let timeout = Duration::from_millis(timeout_ms);
         let responsive_peers = metrics.heartbeat.iter().flatten().filter_map(|(id, acked_at)| {
             let is_recent = acked_at.as_ref().is_some_and(|instant| instant.elapsed() < timeout);
             is_recent.then_some(MemberId(*id))
         });
-        responsive_peers.chain([self.own]).collect()
+        responsive_peers.chain([self.own_id]).collect()
     }
 
     /// Asks another member to become the leader. `Ok` does not mean that it has.
@@ -90,30 +90,29 @@ impl Consensus {
     /// From then on, openraft accepts no writes and sends no heartbeats until there is a new
     /// leader. A member that lags far behind cannot win the election, so a transfer to it is
     /// refused.
-    pub(crate) async fn transfer(&self, to: MemberId) -> Result<(), MembersError> {
-        if let Some(view) = self.view()
-            && !view.standing.caught_up.contains(&to)
+    pub(crate) async fn transfer_leadership(&self, to: MemberId) -> Result<(), MembershipError> {
+        if let Some(view) = self.leader_view()
+            && !view.membership.caught_up.contains(&to)
         {
-            let match_index = view.matched.get(&to).map_or(0, |index| index.0);
-            let lag = view.last.0.saturating_sub(match_index);
-            return Err(MembersError::Refused(format!(
+            let match_index = view.match_indexes.get(&to).map_or(0, |index| index.0);
+            let lag = view.last_index.0.saturating_sub(match_index);
+            return Err(MembershipError::Refused(format!(
                 "coordinator {to} is {lag} log entries behind; try again when `yard \
                  cluster status` shows it 0 behind"
             )));
         }
-        self.raft.trigger().transfer_leader(to.0).await.map_err(|_| MembersError::Stopped)
+        self.raft.trigger().transfer_leader(to.0).await.map_err(|_| MembershipError::Stopped)
     }
 
     /// The other voters that could take over, the most up-to-date one first. They must be
     /// responsive and have nearly all of the log.
     pub(crate) fn successors(&self) -> Vec<MemberId> {
-        let Some(LeaderView { matched: match_indexes, standing: membership, .. }) = self.view()
-        else {
+        let Some(LeaderView { match_indexes, membership, .. }) = self.leader_view() else {
             return Vec::new();
         };
         let is_eligible = |id: &MemberId| {
-            let can_lead = membership.answers.contains(id) && membership.caught_up.contains(id);
-            *id != self.own && membership.voters.contains(id) && can_lead
+            let can_lead = membership.responsive.contains(id) && membership.caught_up.contains(id);
+            *id != self.own_id && membership.voters.contains(id) && can_lead
         };
         let mut candidates: Vec<_> =
             match_indexes.into_iter().filter(|(id, _)| is_eligible(id)).collect();
@@ -122,20 +121,24 @@ impl Consensus {
     }
 
     /// Commits new addresses for these members.
-    pub(crate) async fn relocate(
+    pub(crate) async fn update_addresses(
         &self,
         peers: BTreeMap<MemberId, Peer>,
-    ) -> Result<(), MembersError> {
+    ) -> Result<(), MembershipError> {
         let peers = peers.into_iter().map(|(id, peer)| (id.0, peer)).collect();
         let change = ChangeMembers::SetNodes(peers);
         let retains_removed_voters = false;
-        self.explain(self.raft.change_membership(change, retains_removed_voters).await.map(|_| ()))
+        self.map_membership_error(
+            self.raft.change_membership(change, retains_removed_voters).await.map(|_| ()),
+        )
     }
 
     /// Removes a learner from the cluster.
-    pub(crate) async fn forget(&self, id: MemberId) -> Result<(), MembersError> {
+    pub(crate) async fn remove_learner(&self, id: MemberId) -> Result<(), MembershipError> {
         let change = ChangeMembers::RemoveNodes(BTreeSet::from([id.0]));
         let retains_removed_voters = false;
-        self.explain(self.raft.change_membership(change, retains_removed_voters).await.map(|_| ()))
+        self.map_membership_error(
+            self.raft.change_membership(change, retains_removed_voters).await.map(|_| ()),
+        )
     }
 }

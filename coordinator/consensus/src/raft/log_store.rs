@@ -1,6 +1,6 @@
 //! Log storage for openraft.
 
-use super::fault::{FatalError, Fault};
+use super::fatal_error::{FatalError, FatalErrorSlot};
 use super::fsync_latency::FsyncLatency;
 use super::types::{
     Config, RaftEntry, entry_to_ours, entry_to_raft, index_to_ours, position_to_ours,
@@ -22,15 +22,15 @@ use yard_common::id::LogIndex;
 #[derive(Clone)]
 pub(super) struct LogStore {
     pub(super) log: Log,
-    pub(super) fault: Fault,
-    pub(super) flushes: FsyncLatency,
+    pub(super) fatal_error: FatalErrorSlot,
+    pub(super) fsync_latency: FsyncLatency,
 }
 
 impl LogStore {
     /// Records a storage error as fatal, and returns its message as an error for openraft.
-    fn fail(&self, error: StorageError) -> io::Error {
+    fn record_fatal_error(&self, error: StorageError) -> io::Error {
         let message = error.to_string();
-        self.fault.set(FatalError::Storage(error));
+        self.fatal_error.set(FatalError::Storage(error));
         io::Error::other(message)
     }
 
@@ -45,13 +45,13 @@ impl LogStore {
         // Like `index_to_ours`, but `end` may be `u64::MAX`.
         let end_index = LogIndex(end.saturating_add(1));
         let read_result = self.log.read(start_index, end_index, bytes_max).await;
-        let entries = read_result.map_err(|error| self.fail(error))?;
+        let entries = read_result.map_err(|error| self.record_fatal_error(error))?;
         Ok(entries.into_iter().map(entry_to_raft).collect())
     }
 }
 
 /// The inclusive start and the exclusive end of a range.
-fn ends(range: &impl RangeBounds<u64>) -> (u64, u64) {
+fn half_open_bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
     let start = match range.start_bound() {
         Bound::Included(start) => *start,
         Bound::Excluded(excluded) => excluded.saturating_add(1),
@@ -70,7 +70,7 @@ impl RaftLogReader<Config> for LogStore {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        let (start, end) = ends(&range);
+        let (start, end) = half_open_bounds(&range);
         self.read(start, end, usize::MAX).await
     }
 
@@ -90,7 +90,7 @@ impl RaftLogReader<Config> for LogStore {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        let (start, end) = ends(&range);
+        let (start, end) = half_open_bounds(&range);
         let batches = stream::unfold((self.clone(), start), move |(store, start)| async move {
             if start >= end {
                 return None;
@@ -120,7 +120,7 @@ impl RaftLogStorage<Config> for LogStore {
     type LogReader = LogStore;
 
     async fn get_log_state(&mut self) -> Result<LogState<Config>, io::Error> {
-        let (last_purged, last_position) = self.log.ends();
+        let (last_purged, last_position) = self.log.purged_and_last_positions();
         Ok(LogState {
             last_purged_log_id: last_purged.map(position_to_raft),
             last_log_id: last_position.map(position_to_raft),
@@ -133,7 +133,7 @@ impl RaftLogStorage<Config> for LogStore {
 
     async fn save_vote(&mut self, vote: &VoteOf<Config>) -> Result<(), io::Error> {
         let save_result = self.log.save_vote(vote_to_ours(vote)).await;
-        save_result.map_err(|error| self.fail(error))
+        save_result.map_err(|error| self.record_fatal_error(error))
     }
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<Config>) -> Result<(), io::Error>
@@ -145,11 +145,11 @@ impl RaftLogStorage<Config> for LogStore {
         let store = self.clone();
         let started_at = Instant::now();
         let on_flushed = move |outcome: Result<(), StorageError>| {
-            store.flushes.record(started_at.elapsed());
-            callback.io_completed(outcome.map_err(|error| store.fail(error)));
+            store.fsync_latency.record(started_at.elapsed());
+            callback.io_completed(outcome.map_err(|error| store.record_fatal_error(error)));
         };
         let enqueue_result = self.log.append(entries, Box::new(on_flushed)).await;
-        enqueue_result.map_err(|error| self.fail(error))
+        enqueue_result.map_err(|error| self.record_fatal_error(error))
     }
 
     async fn truncate_after(
@@ -159,11 +159,11 @@ impl RaftLogStorage<Config> for LogStore {
         let last_retained_index =
             last_retained.map_or(LogIndex(0), |log_id| index_to_ours(log_id.index));
         let enqueue_result = self.log.truncate_after(last_retained_index).await;
-        enqueue_result.map_err(|error| self.fail(error))
+        enqueue_result.map_err(|error| self.record_fatal_error(error))
     }
 
     async fn purge(&mut self, last_purged: LogIdOf<Config>) -> Result<(), io::Error> {
         let enqueue_result = self.log.purge(position_to_ours(&last_purged)).await;
-        enqueue_result.map_err(|error| self.fail(error))
+        enqueue_result.map_err(|error| self.record_fatal_error(error))
     }
 }

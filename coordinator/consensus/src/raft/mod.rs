@@ -10,13 +10,13 @@
 mod acks;
 mod applied;
 mod compaction;
-mod fault;
+mod fatal_error;
 mod fsync_latency;
-mod held;
 mod inbound;
 mod leader_view;
 mod log_store;
 mod network;
+mod offline_state;
 mod piggyback;
 mod replay;
 mod rollback;
@@ -31,28 +31,28 @@ mod tests;
 
 pub use applied::{AppliedEntry, Transition, Update};
 pub use compaction::CompactionHold;
-pub use fault::{FatalError, Missing};
-pub use held::{Held, held};
-pub use inbound::AnswerError;
+pub use fatal_error::{FatalError, UpgradeAdvice};
+pub use inbound::InboundRpcError;
 pub use leader_view::LeaderView;
+pub use offline_state::{OfflineState, load_offline_state};
 pub use replay::Replay;
-pub use transport::{Lane, Letter, Question, Transport, TransportError};
+pub use transport::{Lane, OutboundRpc, RpcKind, Transport, TransportError};
 
-pub(crate) use acks::{Acked, Acks};
-pub(crate) use applied::Shared;
-pub(crate) use fault::Fault;
+pub(crate) use acks::{Ack, Acks};
+pub(crate) use applied::SharedState;
+pub(crate) use fatal_error::FatalErrorSlot;
 pub(crate) use types::Outcomes;
 
 use self::fsync_latency::FsyncLatency;
-use self::inbound::Incoming;
+use self::inbound::SnapshotReceiver;
 use self::log_store::LogStore;
 use self::network::Network;
 use self::state_machine::StateMachine;
-use self::types::{Commands, Config, leader_to_ours, leader_to_raft};
+use self::types::{Config, EncodedCommands, leader_to_ours, leader_to_raft};
 use crate::disk_space::DiskSpace;
 use crate::env::Env;
-use crate::limits::LOG_KEPT_ENTRIES;
-use crate::storage::{Gauge, Log, Peer, Snapshot, Snapshots};
+use crate::limits::LOG_RETAINED_ENTRIES;
+use crate::storage::{Log, LogView, Peer, Snapshot, SnapshotStore};
 use crate::timeouts::Timeouts;
 use crate::version::Build;
 use bytes::Bytes;
@@ -78,31 +78,31 @@ type RaftNode = openraft::Raft<Config, StateMachine>;
 #[derive(Clone)]
 pub(crate) struct Consensus {
     raft: RaftNode,
-    own: MemberId,
-    incoming: Incoming,
-    flushes: FsyncLatency,
-    log: Gauge,
-    snapshot: Arc<Mutex<Option<Snapshot>>>,
+    own_id: MemberId,
+    snapshot_receiver: SnapshotReceiver,
+    fsync_latency: FsyncLatency,
+    log: LogView,
+    current_snapshot: Arc<Mutex<Option<Snapshot>>>,
 }
 
 /// This member's current Raft role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Role {
     /// This member was elected. It may have been deposed since, without knowing it.
-    Leads(LeaderId),
+    Leader(LeaderId),
     /// This member is not the leader. Holds the leader's id, if that is known.
-    Follows(Option<MemberId>),
+    Follower(Option<MemberId>),
 }
 
 /// Watches this member's role.
-pub(crate) struct Roles {
+pub(crate) struct RoleWatcher {
     metrics: WatchReceiverOf<Config, openraft::metrics::RaftServerMetrics<Config>>,
-    own: MemberId,
+    own_id: MemberId,
 }
 
 /// Why a Raft operation, such as a write or a read confirmation, did not complete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum NotDone {
+pub(crate) enum OperationError {
     /// This member is not the leader, and the operation had no effect. Holds the leader's id, if
     /// that is known.
     NotLeader(Option<MemberId>),
@@ -114,7 +114,7 @@ pub(crate) enum NotDone {
 
 /// Why a membership change failed.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub enum MembersError {
+pub enum MembershipError {
     /// Only the leader can change the membership.
     #[error("this coordinator is not the leader")]
     NotLeader {
@@ -133,30 +133,32 @@ pub enum MembersError {
 }
 
 /// An entry that was submitted to Raft, and whose outcome is pending.
-pub(crate) struct Proposed {
+pub(crate) struct PendingEntry {
     result_rx: OneshotReceiverOf<Config, ClientWriteResult<Config>>,
     own_id: MemberId,
 }
 
-impl Proposed {
+impl PendingEntry {
     /// Waits until the entry is applied. Returns its index, and the outcome of each command.
-    pub(crate) async fn outcome(self) -> Result<(LogIndex, Outcomes), NotDone> {
+    pub(crate) async fn outcome(self) -> Result<(LogIndex, Outcomes), OperationError> {
         match self.result_rx.await {
             Ok(Ok(written)) => Ok((types::index_to_ours(written.log_id.index), written.data)),
             Ok(Err(ClientWriteError::ForwardToLeader(forward))) => {
-                Err(forwarded(&forward, self.own_id))
+                Err(not_leader_error(&forward, self.own_id))
             }
-            Ok(Err(ClientWriteError::PreconditionFailed(_))) => Err(NotDone::NotLeader(None)),
+            Ok(Err(ClientWriteError::PreconditionFailed(_))) => {
+                Err(OperationError::NotLeader(None))
+            }
             // A new leader truncated the entry from this log, but it may survive on other members.
-            Ok(Err(_)) | Err(_) => Err(NotDone::Unknown),
+            Ok(Err(_)) | Err(_) => Err(OperationError::Unknown),
         }
     }
 }
 
-fn forwarded(forward: &ForwardToLeader<Config>, own_id: MemberId) -> NotDone {
+fn not_leader_error(forward: &ForwardToLeader<Config>, own_id: MemberId) -> OperationError {
     // The hint is empty on a leader without its lease, and may be the member's own id during a
     // leadership transfer.
-    NotDone::NotLeader(forward.leader_id.map(MemberId).filter(|hint| *hint != own_id))
+    OperationError::NotLeader(forward.leader_id.map(MemberId).filter(|hint| *hint != own_id))
 }
 
 /// The openraft settings for a network with this round-trip time.
@@ -164,8 +166,8 @@ fn forwarded(forward: &ForwardToLeader<Config>, own_id: MemberId) -> NotDone {
 /// The heartbeat interval must exceed the round trip. A later reply counts as lost, and a leader
 /// without replies has no lease and commits nothing. Likewise, a vote request must be answered
 /// within the shortest election timeout.
-fn config(round_trip_ms: u64) -> openraft::Config {
-    let heartbeat_ms = Timeouts::new(round_trip_ms).heartbeat_ms();
+fn raft_config(round_trip_ms: u64) -> openraft::Config {
+    let heartbeat_ms = Timeouts::new(round_trip_ms).heartbeat_interval_ms();
     openraft::Config {
         cluster_name: "yard".into(),
         heartbeat_interval: heartbeat_ms,
@@ -179,23 +181,23 @@ fn config(round_trip_ms: u64) -> openraft::Config {
         snapshot_policy: SnapshotPolicy::Never,
         // Applies to the last chunk, whose reply waits until the whole state is decoded.
         install_snapshot_timeout: 120_000,
-        max_in_snapshot_log_to_keep: LOG_KEPT_ENTRIES,
-        replication_lag_threshold: LOG_KEPT_ENTRIES,
+        max_in_snapshot_log_to_keep: LOG_RETAINED_ENTRIES,
+        replication_lag_threshold: LOG_RETAINED_ENTRIES,
         ..openraft::Config::default()
     }
 }
 
 /// The components and settings that Raft needs.
-pub(crate) struct Parts {
-    pub(crate) own: MemberId,
+pub(crate) struct Dependencies {
+    pub(crate) own_id: MemberId,
     /// The longest usual round trip between members.
     pub(crate) round_trip_ms: u64,
     pub(crate) env: Arc<dyn Env>,
     pub(crate) log: Log,
-    pub(crate) snapshots: Snapshots,
+    pub(crate) snapshots: SnapshotStore,
     pub(crate) transport: Arc<dyn Transport>,
-    pub(crate) shared: Shared,
-    pub(crate) fault: Fault,
+    pub(crate) shared_state: SharedState,
+    pub(crate) fatal_error: FatalErrorSlot,
     pub(crate) acks: Acks,
     pub(crate) disk_space: DiskSpace,
     pub(crate) build: Build,
@@ -203,32 +205,33 @@ pub(crate) struct Parts {
 
 impl Consensus {
     /// This member's id.
-    pub(crate) fn own(&self) -> MemberId {
-        self.own
+    pub(crate) fn own_id(&self) -> MemberId {
+        self.own_id
     }
 
     /// Starts Raft. The state remains that of the last snapshot until a leader is known.
-    pub(crate) async fn start(dependencies: Parts) -> Result<Consensus, FatalError> {
-        let Parts { own: own_id, round_trip_ms, env, log, snapshots, transport, .. } = dependencies;
-        let Parts { shared: shared_state, fault: fatal_error, acks, disk_space, build, .. } =
+    pub(crate) async fn start(dependencies: Dependencies) -> Result<Consensus, FatalError> {
+        let Dependencies { own_id, round_trip_ms, env, log, snapshots, transport, .. } =
             dependencies;
-        let snapshot_receiver = Incoming::new(snapshots.clone(), disk_space);
-        let current_snapshot = Arc::new(Mutex::new(snapshots.found().cloned()));
+        let Dependencies { shared_state, fatal_error, acks, disk_space, build, .. } = dependencies;
+        let snapshot_receiver = SnapshotReceiver::new(snapshots.clone(), disk_space);
+        let current_snapshot = Arc::new(Mutex::new(snapshots.latest_at_open().cloned()));
         let state_machine = StateMachine {
-            shared: shared_state,
+            shared_state,
             snapshots,
-            current: Arc::clone(&current_snapshot),
+            current_snapshot: Arc::clone(&current_snapshot),
             build,
-            fault: fatal_error.clone(),
+            fatal_error: fatal_error.clone(),
         };
-        let network = Network { transport, env: Arc::clone(&env), own: own_id, acks };
+        let network = Network { transport, env: Arc::clone(&env), own_id, acks };
         let fsync_latency = FsyncLatency::new();
-        let gauge = log.gauge();
-        let log_store = LogStore { log, fault: fatal_error, flushes: fsync_latency.clone() };
-        let config = config(round_trip_ms).validate().expect("the settings are checked by a test");
+        let gauge = log.view();
+        let log_store = LogStore { log, fatal_error, fsync_latency: fsync_latency.clone() };
+        let config =
+            raft_config(round_trip_ms).validate().expect("the settings are checked by a test");
         let raft_startup =
             RaftNode::new(own_id.0, Arc::new(config), network, log_store, state_machine);
-        let start_result = runtime::within(env, raft_startup).await;
+        let start_result = runtime::with_env(env, raft_startup).await;
         let raft = start_result.map_err(|error| FatalError::Consensus(error.to_string()))?;
         let voters: Vec<u64> = raft.voter_ids().collect();
         if voters == [own_id.0] {
@@ -239,25 +242,25 @@ impl Consensus {
         }
         Ok(Consensus {
             raft,
-            own: own_id,
-            incoming: snapshot_receiver,
-            flushes: fsync_latency,
+            own_id,
+            snapshot_receiver,
+            fsync_latency,
             log: gauge,
-            snapshot: current_snapshot,
+            current_snapshot,
         })
     }
 
     /// Watches this member's role.
-    pub(crate) fn roles(&self) -> Roles {
-        Roles { metrics: self.raft.server_metrics(), own: self.own }
+    pub(crate) fn watch_role(&self) -> RoleWatcher {
+        RoleWatcher { metrics: self.raft.server_metrics(), own_id: self.own_id }
     }
 
     /// Pauses Raft's timer while this member is the leader and the only member: it has no
     /// heartbeats to send and no election to start. Call it after each change that [`RoleWatcher`]
     /// reports, which includes membership changes.
     pub(crate) fn adjust_ticks(&self) {
-        let is_leader = matches!(self.roles().current(), Role::Leads(_));
-        let is_sole_leader = is_leader && self.peers().into_keys().eq([self.own]);
+        let is_leader = matches!(self.watch_role().current(), Role::Leader(_));
+        let is_sole_leader = is_leader && self.peers().into_keys().eq([self.own_id]);
         self.raft.runtime_config().tick(!is_sole_leader);
     }
 
@@ -267,17 +270,17 @@ impl Consensus {
         &self,
         leader: LeaderId,
         commands: Bytes,
-    ) -> Result<Proposed, NotDone> {
+    ) -> Result<PendingEntry, OperationError> {
         let (responder, result_rx) = ProgressResponder::complete_only();
-        let write = self.raft.write(Commands(commands));
+        let write = self.raft.write(EncodedCommands(commands));
         let write = write.with_leader(leader_to_raft(leader)).responder(responder);
-        write.await.map_err(|_| NotDone::Stopped)?;
-        Ok(Proposed { result_rx, own_id: self.own })
+        write.await.map_err(|_| OperationError::Stopped)?;
+        Ok(PendingEntry { result_rx, own_id: self.own_id })
     }
 
     /// Whether this member is the leader, and a majority has responded within the longest election
     /// timeout. A leader that is the only voter always holds this lease.
-    pub(crate) fn holds_lease(&self) -> bool {
+    pub(crate) fn holds_leader_lease(&self) -> bool {
         if self.raft.voter_ids().count() <= 1 {
             return self.raft.is_leader();
         }
@@ -289,24 +292,24 @@ impl Consensus {
 
     /// Confirms that this member is the leader, and waits until it has applied every write that was
     /// acknowledged before this call.
-    pub(crate) async fn confirm(&self) -> Result<(), NotDone> {
+    pub(crate) async fn ensure_linearizable(&self) -> Result<(), OperationError> {
         match self.raft.ensure_linearizable(ReadPolicy::ReadIndex).await {
             Ok(_) => Ok(()),
             Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => {
-                Err(forwarded(&forward, self.own))
+                Err(not_leader_error(&forward, self.own_id))
             }
             // No majority responded, so another member may be the leader by now.
-            Err(RaftError::APIError(_)) => Err(NotDone::NotLeader(None)),
-            Err(RaftError::Fatal(_)) => Err(NotDone::Stopped),
+            Err(RaftError::APIError(_)) => Err(OperationError::NotLeader(None)),
+            Err(RaftError::Fatal(_)) => Err(OperationError::Stopped),
         }
     }
 
     /// Creates a cluster with this member as its only voter. The log must be empty.
-    pub(crate) async fn initialize(&self, peer: Peer) -> Result<(), MembersError> {
-        match self.raft.initialize(BTreeMap::from([(self.own.0, peer)])).await {
+    pub(crate) async fn initialize(&self, peer: Peer) -> Result<(), MembershipError> {
+        match self.raft.initialize(BTreeMap::from([(self.own_id.0, peer)])).await {
             Ok(()) => Ok(()),
-            Err(RaftError::APIError(error)) => Err(MembersError::Refused(error.to_string())),
-            Err(RaftError::Fatal(_)) => Err(MembersError::Stopped),
+            Err(RaftError::APIError(error)) => Err(MembershipError::Refused(error.to_string())),
+            Err(RaftError::Fatal(_)) => Err(MembershipError::Stopped),
         }
     }
 
@@ -316,76 +319,85 @@ impl Consensus {
         id: MemberId,
         peer: Peer,
         should_wait: bool,
-    ) -> Result<(), MembersError> {
-        self.explain(self.raft.add_learner(id.0, peer, should_wait).await.map(|_| ()))
+    ) -> Result<(), MembershipError> {
+        self.map_membership_error(self.raft.add_learner(id.0, peer, should_wait).await.map(|_| ()))
     }
 
     /// Makes these members the voters. A former voter that is not among them leaves the cluster.
-    pub(crate) async fn change(&self, voters: BTreeSet<MemberId>) -> Result<(), MembersError> {
+    pub(crate) async fn change_voters(
+        &self,
+        voters: BTreeSet<MemberId>,
+    ) -> Result<(), MembershipError> {
         let voters: BTreeSet<u64> = voters.into_iter().map(|id| id.0).collect();
         let retains_removed_voters = false;
-        self.explain(self.raft.change_membership(voters, retains_removed_voters).await.map(|_| ()))
+        self.map_membership_error(
+            self.raft.change_membership(voters, retains_removed_voters).await.map(|_| ()),
+        )
     }
 
-    fn explain(
+    fn map_membership_error(
         &self,
         result: Result<(), RaftError<Config, ClientWriteError<Config>>>,
-    ) -> Result<(), MembersError> {
+    ) -> Result<(), MembershipError> {
         match result {
             Ok(()) => Ok(()),
             Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => {
-                let hint = forward.leader_id.map(MemberId).filter(|hint| *hint != self.own);
-                Err(MembersError::NotLeader { hint })
+                let hint = forward.leader_id.map(MemberId).filter(|hint| *hint != self.own_id);
+                Err(MembershipError::NotLeader { hint })
             }
             Err(RaftError::APIError(ClientWriteError::LogEntryDiscarded(_))) => {
-                Err(MembersError::Unknown)
+                Err(MembershipError::Unknown)
             }
-            Err(RaftError::APIError(error)) => Err(MembersError::Refused(error.to_string())),
-            Err(RaftError::Fatal(_)) => Err(MembersError::Stopped),
+            Err(RaftError::APIError(error)) => Err(MembershipError::Refused(error.to_string())),
+            Err(RaftError::Fatal(_)) => Err(MembershipError::Stopped),
         }
     }
 
     /// The 99th percentile of the time that recent log writes took to become durable.
     pub(crate) fn flush_p99_us(&self) -> Option<u64> {
-        self.flushes.p99_us()
+        self.fsync_latency.p99_us()
     }
 
     /// Starts writing a snapshot.
-    pub(crate) async fn take_snapshot(&self) -> Result<(), NotDone> {
-        self.raft.trigger().snapshot().await.map_err(|_| NotDone::Stopped)
+    pub(crate) async fn trigger_snapshot(&self) -> Result<(), OperationError> {
+        self.raft.trigger().snapshot().await.map_err(|_| OperationError::Stopped)
     }
 
     /// A replay of the log from its beginning.
     pub(crate) fn replay(&self, build: Build) -> Replay {
-        Replay::new(self.log.clone(), Arc::clone(&self.snapshot), build)
+        Replay::new(self.log.clone(), Arc::clone(&self.current_snapshot), build)
     }
 
     /// The index of the latest snapshot's last entry, and the snapshot's size in bytes.
-    pub(crate) fn snapshot(&self) -> Option<(LogIndex, u64)> {
-        let snapshot = self.snapshot.lock().unwrap_or_else(PoisonError::into_inner);
-        snapshot.as_ref().map(|snapshot| (snapshot.meta().last.index, snapshot.bytes()))
+    pub(crate) fn latest_snapshot(&self) -> Option<(LogIndex, u64)> {
+        let snapshot = self.current_snapshot.lock().unwrap_or_else(PoisonError::into_inner);
+        snapshot
+            .as_ref()
+            .map(|snapshot| (snapshot.meta().last_included.index, snapshot.state_bytes()))
     }
 
     /// The addresses of all voters and learners, as of the last entry of the log.
     pub(crate) fn peers(&self) -> BTreeMap<MemberId, Peer> {
-        let (_, peers) = self.roster();
+        let (_, peers) = self.membership();
         peers
     }
 
     /// The index of the latest membership entry, and the addresses in that entry. They are read
     /// atomically, because callers that cache the list use the index as its version: with a
     /// mismatched index, a stale list might never be replaced.
-    pub(crate) fn roster(&self) -> (LogIndex, BTreeMap<MemberId, Peer>) {
+    pub(crate) fn membership(&self) -> (LogIndex, BTreeMap<MemberId, Peer>) {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         let membership = &metrics.membership_config;
         let peers = membership.nodes().map(|(id, peer)| (MemberId(*id), peer.clone()));
-        (types::position_of(membership), peers.collect())
+        (types::membership_entry_index(membership), peers.collect())
     }
 
     /// The index of the latest membership entry.
-    pub(crate) fn roster_index(&self) -> LogIndex {
-        types::position_of(&self.raft.server_metrics().borrow_watched().membership_config)
+    pub(crate) fn membership_index(&self) -> LogIndex {
+        types::membership_entry_index(
+            &self.raft.server_metrics().borrow_watched().membership_config,
+        )
     }
 
     /// The voters, as of the last entry of the log.
@@ -394,12 +406,16 @@ impl Consensus {
     }
 
     /// Handles a Raft request from another member.
-    pub(crate) async fn answer(&self, kind: Question, body: &[u8]) -> Result<Bytes, AnswerError> {
-        inbound::answer(&self.raft, &self.incoming, kind, body).await
+    pub(crate) async fn handle_rpc(
+        &self,
+        kind: RpcKind,
+        body: &[u8],
+    ) -> Result<Bytes, InboundRpcError> {
+        inbound::handle_rpc(&self.raft, &self.snapshot_receiver, kind, body).await
     }
 
     /// Waits until the Raft task has exited, and returns the reason.
-    pub(crate) async fn failed(&self) -> String {
+    pub(crate) async fn wait_for_exit(&self) -> String {
         // The channel closes when the task exits. The full metrics would do too, but they change
         // with every log entry.
         let mut server_metrics = self.raft.server_metrics();
@@ -417,17 +433,17 @@ impl Consensus {
     }
 }
 
-impl Roles {
+impl RoleWatcher {
     /// This member's current role.
     pub(crate) fn current(&self) -> Role {
         let metrics = self.metrics.borrow_watched();
         let leader = leader_to_ours(&metrics.vote.leader_id);
-        let is_elected = metrics.vote.committed && leader.member == self.own;
+        let is_elected = metrics.vote.committed && leader.member == self.own_id;
         match metrics.state {
-            ServerState::Leader if is_elected => Role::Leads(leader),
+            ServerState::Leader if is_elected => Role::Leader(leader),
             _ => {
                 let leader_hint = metrics.current_leader.map(MemberId);
-                Role::Follows(leader_hint.filter(|id| *id != self.own))
+                Role::Follower(leader_hint.filter(|id| *id != self.own_id))
             }
         }
     }

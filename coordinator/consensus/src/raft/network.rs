@@ -2,13 +2,13 @@
 
 use super::acks::Acks;
 use super::piggyback::piggyback;
-use super::transport::{Lane, Letter, Question, Transport, TransportError};
+use super::transport::{Lane, OutboundRpc, RpcKind, Transport, TransportError};
 use super::types::{
     Config, entry_to_ours, position_to_ours, position_to_raft, vote_to_ours, vote_to_raft,
 };
 use super::wire::{
     AppendReply, AppendRpc, SnapshotReply, SnapshotRpc, TransferReply, TransferRpc, VoteReply,
-    VoteRpc, pack,
+    VoteRpc, encode_message,
 };
 use crate::env::{Env, run_blocking};
 use crate::storage::{Peer, Snapshot, StorageError};
@@ -46,21 +46,21 @@ type AppendResults<'a> = BoxStream<'a, Result<StreamAppendResult<Config>, RPCErr
 pub(super) struct Network {
     pub(super) transport: Arc<dyn Transport>,
     pub(super) env: Arc<dyn Env>,
-    pub(super) own: MemberId,
+    pub(super) own_id: MemberId,
     pub(super) acks: Acks,
 }
 
 /// Sends requests to one member on one lane.
 pub(super) struct Link {
     network: Network,
-    to: MemberId,
+    target: MemberId,
     peer: Peer,
     lane: Lane,
 }
 
 impl Network {
     fn link(&self, target: u64, peer: &Peer, lane: Lane) -> Link {
-        Link { network: self.clone(), to: MemberId(target), peer: peer.clone(), lane }
+        Link { network: self.clone(), target: MemberId(target), peer: peer.clone(), lane }
     }
 }
 
@@ -82,9 +82,9 @@ impl RaftNetworkFactory<Config> for Network {
 
 impl Link {
     /// Sends a request, and decodes its reply.
-    async fn ask<Rpc, Reply>(
+    async fn call<Rpc, Reply>(
         &self,
-        kind: Question,
+        kind: RpcKind,
         rpc: &Rpc,
         timeout: Duration,
     ) -> Result<Reply, RPCError<Config>>
@@ -93,87 +93,89 @@ impl Link {
         Reply: for<'b> Decode<'b, ()>,
     {
         let lane = match kind {
-            Question::Vote | Question::PreVote | Question::Transfer | Question::Compare => {
+            RpcKind::Vote | RpcKind::PreVote | RpcKind::Transfer | RpcKind::Compare => {
                 Lane::Control
             }
-            Question::Append | Question::Snapshot => self.lane,
+            RpcKind::Append | RpcKind::Snapshot => self.lane,
         };
-        let target = self.to;
+        let target = self.target;
         let peer = self.peer.clone();
-        let body = pack(rpc);
-        let request = Letter { to: target, peer, lane, question: kind, body, deadline: timeout };
-        let pending_reply = self.network.transport.ask(request);
+        let body = encode_message(rpc);
+        let request = OutboundRpc { to: target, peer, lane, kind, body, timeout };
+        let pending_reply = self.network.transport.send_rpc(request);
         let reply_bytes = match tokio::time::timeout(timeout, pending_reply).await {
-            Ok(result) => result.map_err(|error| self.explain(error, kind, timeout))?,
-            Err(_) => return Err(self.too_late(kind, timeout)),
+            Ok(result) => result.map_err(|error| self.to_rpc_error(error, kind, timeout))?,
+            Err(_) => return Err(self.timeout_error(kind, timeout)),
         };
         minicbor::decode(&reply_bytes).map_err(|error| RPCError::Network(NetworkError::new(&error)))
     }
 
-    fn too_late(&self, kind: Question, timeout: Duration) -> RPCError<Config> {
+    fn timeout_error(&self, kind: RpcKind, timeout: Duration) -> RPCError<Config> {
         let action = match kind {
-            Question::Append => RPCTypes::AppendEntries,
-            Question::Vote | Question::PreVote => RPCTypes::Vote,
-            Question::Snapshot => RPCTypes::InstallSnapshot,
-            Question::Transfer | Question::Compare => RPCTypes::TransferLeader,
+            RpcKind::Append => RPCTypes::AppendEntries,
+            RpcKind::Vote | RpcKind::PreVote => RPCTypes::Vote,
+            RpcKind::Snapshot => RPCTypes::InstallSnapshot,
+            RpcKind::Transfer | RpcKind::Compare => RPCTypes::TransferLeader,
         };
-        let own_id = self.network.own.0;
-        let target = self.to.0;
+        let own_id = self.network.own_id.0;
+        let target = self.target.0;
         RPCError::Timeout(Timeout { action, id: own_id, target, timeout })
     }
 
-    fn explain(
+    fn to_rpc_error(
         &self,
         error: TransportError,
-        kind: Question,
+        kind: RpcKind,
         timeout: Duration,
     ) -> RPCError<Config> {
         match error {
             TransportError::Unreachable(..) => RPCError::Unreachable(Unreachable::new(&error)),
-            TransportError::Timeout(_) => self.too_late(kind, timeout),
+            TransportError::Timeout(_) => self.timeout_error(kind, timeout),
             TransportError::Failed(..) => RPCError::Network(NetworkError::new(&error)),
         }
     }
 
-    async fn ask_for_vote(
+    async fn request_vote(
         &self,
-        kind: Question,
+        kind: RpcKind,
         request: VoteRequest<Config>,
         timeout: Duration,
     ) -> Result<VoteResponse<Config>, RPCError<Config>> {
         let last_position = request.last_log_id.as_ref().map(position_to_ours);
         let vote = vote_to_ours(&request.vote);
-        let rpc = VoteRpc { vote, last: last_position, transfer: request.leadership_transfer };
-        let reply: VoteReply = self.ask(kind, &rpc, timeout).await?;
-        let last_log_id = reply.last.map(position_to_raft);
-        Ok(VoteResponse::new(vote_to_raft(reply.vote), last_log_id, reply.granted))
+        let rpc =
+            VoteRpc { vote, last_position, is_leadership_transfer: request.leadership_transfer };
+        let reply: VoteReply = self.call(kind, &rpc, timeout).await?;
+        let last_log_id = reply.last_position.map(position_to_raft);
+        Ok(VoteResponse::new(vote_to_raft(reply.vote), last_log_id, reply.is_granted))
     }
 
     /// Sends a snapshot chunk by chunk.
-    async fn send(
+    async fn send_snapshot(
         &self,
         vote: VoteOf<Config>,
         snapshot: Snapshot,
         last_chunk_timeout: Duration,
     ) -> Result<SnapshotResponse<Config>, StreamingError<Config>> {
-        let chunk_count = snapshot.chunks().max(1);
+        let chunk_count = snapshot.chunk_count().max(1);
         let mut chunk_index = 0;
         while chunk_index < chunk_count {
             let is_last_chunk = chunk_index + 1 == chunk_count;
             let snapshot_clone = snapshot.clone();
             let read_result =
-                run_blocking(&*self.network.env, move || snapshot_clone.chunk(chunk_index)).await;
+                run_blocking(&*self.network.env, move || snapshot_clone.read_chunk(chunk_index))
+                    .await;
             let bytes = read_result.map_err(|error: StorageError| {
                 StreamingError::Network(NetworkError::new(&error))
             })?;
             let vote = vote_to_ours(&vote);
             let meta = snapshot.meta().clone();
-            let rpc = SnapshotRpc { vote, meta, chunk: chunk_index, last: is_last_chunk, bytes };
+            let rpc = SnapshotRpc { vote, meta, chunk_index, is_last_chunk, bytes };
             let timeout = if is_last_chunk { last_chunk_timeout } else { CHUNK_TIMEOUT };
-            match self.ask(Question::Snapshot, &rpc, timeout).await? {
-                SnapshotReply::Next => chunk_index += 1,
+            match self.call(RpcKind::Snapshot, &rpc, timeout).await? {
+                SnapshotReply::SendNext => chunk_index += 1,
                 SnapshotReply::Done(vote) => return Ok(SnapshotResponse::new(vote_to_raft(vote))),
-                SnapshotReply::Again => break,
+                SnapshotReply::Restart => break,
             }
         }
         // Another transfer has interrupted this one. openraft retries after a delay.
@@ -193,9 +195,9 @@ impl RaftNetworkV2<Config> for Link {
     ) -> Result<AppendEntriesResponse<Config>, RPCError<Config>> {
         let rpc = AppendRpc {
             vote: vote_to_ours(&request.vote),
-            previous: request.prev_log_id.as_ref().map(position_to_ours),
+            previous_position: request.prev_log_id.as_ref().map(position_to_ours),
             entries: request.entries.into_iter().map(entry_to_ours).collect(),
-            commit: request.leader_commit.as_ref().map(position_to_ours),
+            commit_position: request.leader_commit.as_ref().map(position_to_ours),
         };
         let timeout = match self.lane {
             Lane::Log => APPEND_TIMEOUT.max(option.hard_ttl()),
@@ -204,25 +206,25 @@ impl RaftNetworkV2<Config> for Link {
         let acks = &self.network.acks;
         // Read before sending. Entries may overtake a heartbeat and be acknowledged first, and the
         // heartbeat's reply would then look as if the follower had lost them.
-        let previous_ack = acks.of(self.to);
+        let previous_ack = acks.get(self.target);
         let last_sent = rpc.entries.last().map(|entry| entry.position);
-        let reply = self.ask(Question::Append, &rpc, timeout).await?;
-        if let AppendReply::All = reply
+        let reply = self.call(RpcKind::Append, &rpc, timeout).await?;
+        if let AppendReply::Success = reply
             && let Some(last_sent) = last_sent
         {
-            acks.note(self.to, rpc.vote, last_sent);
+            acks.record(self.target, rpc.vote, last_sent);
         }
         Ok(match reply {
-            AppendReply::All => AppendEntriesResponse::Success,
-            AppendReply::UpTo(last_accepted) => {
+            AppendReply::Success => AppendEntriesResponse::Success,
+            AppendReply::PartialSuccess(last_accepted) => {
                 AppendEntriesResponse::PartialSuccess(last_accepted.map(position_to_raft))
             }
             AppendReply::Conflict
-                if previous_ack.is_some_and(|ack| ack.covers(rpc.vote, rpc.previous)) =>
+                if previous_ack.is_some_and(|ack| ack.covers(rpc.vote, rpc.previous_position)) =>
             {
-                tracing::error!(member = %self.to, "peer lost acknowledged entries: rolled back?");
+                tracing::error!(member = %self.target, "peer lost acknowledged entries: rolled back?");
                 let message =
-                    format!("coordinator {} lacks log entries that it acknowledged", self.to);
+                    format!("coordinator {} lacks log entries that it acknowledged", self.target);
                 return Err(RPCError::Unreachable(Unreachable::from_string(message)));
             }
             AppendReply::Conflict => AppendEntriesResponse::Conflict,
@@ -239,9 +241,9 @@ impl RaftNetworkV2<Config> for Link {
         S: Stream<Item = AppendEntriesRequest<Config>> + OptionalSend + Unpin + 'static,
     {
         let transport = Arc::clone(&self.network.transport);
-        let target = self.to;
+        let target = self.target;
         let lane = self.lane;
-        let is_urgent = move || !matches!(lane, Lane::Log) || transport.awaits_commits(target);
+        let is_urgent = move || !matches!(lane, Lane::Log) || transport.is_awaiting_commits(target);
         stream_append_sequential(self, piggyback(input, is_urgent).boxed(), option)
     }
 
@@ -250,7 +252,7 @@ impl RaftNetworkV2<Config> for Link {
         request: VoteRequest<Config>,
         option: RPCOption,
     ) -> Result<VoteResponse<Config>, RPCError<Config>> {
-        self.ask_for_vote(Question::Vote, request, option.hard_ttl()).await
+        self.request_vote(RpcKind::Vote, request, option.hard_ttl()).await
     }
 
     async fn pre_vote(
@@ -258,7 +260,7 @@ impl RaftNetworkV2<Config> for Link {
         request: VoteRequest<Config>,
         option: RPCOption,
     ) -> Result<VoteResponse<Config>, RPCError<Config>> {
-        self.ask_for_vote(Question::PreVote, request, option.hard_ttl()).await
+        self.request_vote(RpcKind::PreVote, request, option.hard_ttl()).await
     }
 
     async fn full_snapshot(
@@ -268,7 +270,7 @@ impl RaftNetworkV2<Config> for Link {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         option: RPCOption,
     ) -> Result<SnapshotResponse<Config>, StreamingError<Config>> {
-        let transfer = self.send(vote, snapshot.snapshot, option.hard_ttl());
+        let transfer = self.send_snapshot(vote, snapshot.snapshot, option.hard_ttl());
         match select(pin!(transfer), pin!(cancel)).await {
             Either::Left((result, _)) => result,
             Either::Right((closed, _)) => Err(StreamingError::Closed(closed)),
@@ -281,14 +283,14 @@ impl RaftNetworkV2<Config> for Link {
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<Config>, RPCError<Config>> {
         let rpc = TransferRpc {
-            from: vote_to_ours(request.from_leader()),
-            to: MemberId(*request.to_node_id()),
-            last: request.last_log_id().map(position_to_ours),
+            leader_vote: vote_to_ours(request.from_leader()),
+            successor: MemberId(*request.to_node_id()),
+            last_position: request.last_log_id().map(position_to_ours),
         };
-        let reply = self.ask(Question::Transfer, &rpc, option.hard_ttl()).await?;
+        let reply = self.call(RpcKind::Transfer, &rpc, option.hard_ttl()).await?;
         Ok(match reply {
-            TransferReply::Yes => Ok(()),
-            TransferReply::OtherVote { expected, actual } => {
+            TransferReply::Accepted => Ok(()),
+            TransferReply::VoteChanged { expected, actual } => {
                 Err(TransferLeaderError::VoteChanged {
                     expected: vote_to_raft(expected),
                     actual: vote_to_raft(actual),

@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 /// How long an append without entries waits for a later append to supersede it.
-const DELAY: Duration = Duration::from_millis(1);
+const PIGGYBACK_DELAY: Duration = Duration::from_millis(1);
 
 type Append = AppendEntriesRequest<Config>;
 
@@ -25,7 +25,7 @@ pub(super) fn piggyback(
         let mut append = appends.next().await?;
         if append.entries.is_empty()
             && !is_urgent()
-            && let Ok(Some(next_append)) = timeout(DELAY, appends.next()).await
+            && let Ok(Some(next_append)) = timeout(PIGGYBACK_DELAY, appends.next()).await
         {
             append = next_append;
         }
@@ -48,7 +48,7 @@ mod tests {
         has_entry: bool,
     }
 
-    async fn append(Input { commit_index, delay_ms, has_entry }: Input) -> Append {
+    async fn delayed_append(Input { commit_index, delay_ms, has_entry }: Input) -> Append {
         if delay_ms > 0 {
             tokio::time::sleep(Duration::from_millis(delay_ms)).await;
         }
@@ -73,7 +73,8 @@ mod tests {
             Input { commit_index: 5, delay_ms: 9, has_entry: false },
         ];
         for (is_urgent, expected) in [(false, vec![1, 3, 4, 5]), (true, vec![1, 2, 3, 4, 5])] {
-            let sent_appends = piggyback(stream::iter(inputs).then(append).boxed(), || is_urgent);
+            let sent_appends =
+                piggyback(stream::iter(inputs).then(delayed_append).boxed(), || is_urgent);
             let commit_indexes = sent_appends
                 .map(|request| position_to_ours(&request.leader_commit.unwrap()).index.0);
             assert_eq!(commit_indexes.collect::<Vec<_>>().await, expected);

@@ -1,10 +1,10 @@
 //! Applies committed entries again to a private state, for a subscriber that has missed them.
 
 use super::applied::{AppliedEntry, Transition, Update};
-use super::fault::FatalError;
-use super::state_machine::{apply_all, commands_of, load, read_commands};
+use super::fatal_error::FatalError;
+use super::state_machine::{apply_all, commands_to_apply, decode_commands, load_snapshot};
 use crate::limits::ENTRIES_READ_BYTES_MAX;
-use crate::storage::{Entry, Gauge, Snapshot};
+use crate::storage::{Entry, LogView, Snapshot};
 use crate::version::Build;
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -13,8 +13,8 @@ use yard_core::state::State;
 
 /// A cursor in the log, with the state at that position.
 pub struct Replay {
-    log: Gauge,
-    snapshot: Arc<Mutex<Option<Snapshot>>>,
+    log: LogView,
+    current_snapshot: Arc<Mutex<Option<Snapshot>>>,
     build: Build,
     index: LogIndex,
     state: Arc<State>,
@@ -25,19 +25,12 @@ pub struct Replay {
 impl Replay {
     /// Starts before the first entry.
     pub(super) fn new(
-        log: Gauge,
+        log: LogView,
         current_snapshot: Arc<Mutex<Option<Snapshot>>>,
         build: Build,
     ) -> Replay {
         let entries = VecDeque::new();
-        Replay {
-            log,
-            snapshot: current_snapshot,
-            build,
-            index: LogIndex(0),
-            state: Arc::default(),
-            entries,
-        }
+        Replay { log, current_snapshot, build, index: LogIndex(0), state: Arc::default(), entries }
     }
 
     /// The index of the last entry that the replay has applied.
@@ -71,12 +64,13 @@ impl Replay {
                 self.log.read(next_index, LogIndex(applied_index.0 + 1), ENTRIES_READ_BYTES_MAX);
             // Checked after the read, because a new snapshot may purge the log at any time. Entries
             // that a leader's snapshot has replaced may never have been committed.
-            let snapshot = self.snapshot.lock().unwrap_or_else(PoisonError::into_inner).clone();
+            let snapshot =
+                self.current_snapshot.lock().unwrap_or_else(PoisonError::into_inner).clone();
             if let Some(snapshot) =
-                snapshot.filter(|snapshot| snapshot.meta().last.index >= next_index)
+                snapshot.filter(|snapshot| snapshot.meta().last_included.index >= next_index)
             {
-                let state = load(&snapshot, &self.build)?;
-                self.seek(snapshot.meta().last.index, Arc::new(state));
+                let state = load_snapshot(&snapshot, &self.build)?;
+                self.seek(snapshot.meta().last_included.index, Arc::new(state));
                 return Ok(Update::Replaced(self.index));
             }
             self.entries = read_result.map_err(FatalError::Storage)?.into();
@@ -84,8 +78,8 @@ impl Replay {
         let entry = self.entries.front().expect("an applied entry is in the log or its snapshot");
         let index = entry.position.index;
         assert_eq!(index.0, self.index.0 + 1, "the log must continue after its snapshot");
-        let decoded = read_commands(&self.build, entry);
-        let commands = commands_of(&self.build, &self.state, entry, decoded)?;
+        let decoded = decode_commands(&self.build, entry);
+        let commands = commands_to_apply(&self.build, &self.state, entry, decoded)?;
         let mut state = State::clone(&self.state);
         let records_outcomes = true;
         let (_, outcomes) = apply_all(commands, records_outcomes, |envelope, command| {

@@ -13,35 +13,35 @@ const BYTES_MAX: usize = 4 << 20;
 /// A copy of the state, and the entries that were applied after it.
 #[derive(Default)]
 pub(super) struct Rollback {
-    base: State,
-    since: Vec<Entry>,
-    bytes: usize,
+    base_state: State,
+    entries: Vec<Entry>,
+    command_bytes: usize,
 }
 
 impl Rollback {
     /// Makes `state` the base, and discards the recorded entries.
-    pub(super) fn begin(&mut self, state: &State) {
-        *self = Rollback { base: state.clone(), since: Vec::new(), bytes: 0 };
+    pub(super) fn reset_to(&mut self, state: &State) {
+        *self = Rollback { base_state: state.clone(), entries: Vec::new(), command_bytes: 0 };
     }
 
     /// Records an entry that was just applied, and that resulted in `state`.
-    pub(super) fn note(&mut self, entry: Entry, state: &State) {
-        self.bytes += match &entry.payload {
+    pub(super) fn record_applied(&mut self, entry: Entry, state: &State) {
+        self.command_bytes += match &entry.payload {
             Payload::Commands(bytes) => bytes.len(),
             Payload::Blank | Payload::Members(_) => 0,
         };
-        self.since.push(entry);
-        if self.since.len() >= ENTRIES_MAX || self.bytes >= BYTES_MAX {
-            self.begin(state);
+        self.entries.push(entry);
+        if self.entries.len() >= ENTRIES_MAX || self.command_bytes >= BYTES_MAX {
+            self.reset_to(state);
         }
     }
 
     /// Rebuilds the state after the last recorded entry. `reapply` must apply an entry exactly as
     /// it was applied before.
-    pub(super) fn state<E>(
+    pub(super) fn rebuild_state<E>(
         &self,
         reapply: impl FnMut(State, &Entry) -> Result<State, E>,
     ) -> Result<State, E> {
-        self.since.iter().try_fold(self.base.clone(), reapply)
+        self.entries.iter().try_fold(self.base_state.clone(), reapply)
     }
 }

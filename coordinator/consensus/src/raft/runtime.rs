@@ -19,7 +19,7 @@ tokio::task_local! {
 
 /// Runs `future` so that it, and all tasks that it spawns through openraft, draw their random
 /// numbers from `env`.
-pub(super) async fn within<F: Future>(env: Arc<dyn Env>, future: F) -> F::Output {
+pub(super) async fn with_env<F: Future>(env: Arc<dyn Env>, future: F) -> F::Output {
     ENV.scope(env, future).await
 }
 
@@ -31,7 +31,7 @@ pub(crate) struct Runtime(TokioRuntime);
 pub(crate) struct EnvRng(Option<Arc<dyn Env>>);
 
 impl EnvRng {
-    fn next(&self) -> u64 {
+    fn next_random(&self) -> u64 {
         match &self.0 {
             Some(env) => env.random(),
             // Called outside of a member's tasks. No such caller needs random numbers at present.
@@ -44,16 +44,16 @@ impl rand::TryRng for EnvRng {
     type Error = Infallible;
 
     fn try_next_u32(&mut self) -> Result<u32, Infallible> {
-        Ok((self.next() >> 32) as u32)
+        Ok((self.next_random() >> 32) as u32)
     }
 
     fn try_next_u64(&mut self) -> Result<u64, Infallible> {
-        Ok(self.next())
+        Ok(self.next_random())
     }
 
     fn try_fill_bytes(&mut self, bytes: &mut [u8]) -> Result<(), Infallible> {
         for chunk in bytes.chunks_mut(8) {
-            chunk.copy_from_slice(&self.next().to_le_bytes()[..chunk.len()]);
+            chunk.copy_from_slice(&self.next_random().to_le_bytes()[..chunk.len()]);
         }
         Ok(())
     }
@@ -141,10 +141,10 @@ mod tests {
     use rand::RngExt;
 
     /// Draws election timeouts as openraft would: directly, in a spawned task, and in a nested one.
-    async fn drawn(seed: u64) -> Vec<u64> {
+    async fn draw_timeouts(seed: u64) -> Vec<u64> {
         let env: Arc<dyn Env> = Arc::new(TestEnv::new(MemoryDisk::default(), seed, 0));
         let draw = || Runtime::thread_rng().random_range(150..400);
-        within(env, async move {
+        with_env(env, async move {
             let direct_draw = draw();
             let outer_task = Runtime::spawn(async move {
                 let inner_task = Runtime::spawn(async move { draw() });
@@ -157,13 +157,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn chance_comes_from_the_environment_in_all_tasks() {
-        assert_eq!(drawn(1).await, drawn(1).await);
-        assert_ne!(drawn(1).await, drawn(2).await);
+    async fn random_numbers_depend_only_on_the_seed_in_all_tasks() {
+        assert_eq!(draw_timeouts(1).await, draw_timeouts(1).await);
+        assert_ne!(draw_timeouts(1).await, draw_timeouts(2).await);
     }
 
     #[test]
-    fn bytes_come_from_it_too() {
+    fn random_bytes_depend_only_on_the_seed() {
         use rand::TryRng;
         let seeded_env =
             || Some(Arc::new(TestEnv::new(MemoryDisk::default(), 3, 0)) as Arc<dyn Env>);

@@ -1,12 +1,14 @@
 //! Raft's state machine: applies committed entries, and builds and installs snapshots.
 
-use super::applied::{AppliedEntry, Inner, Shared};
+use super::applied::{AppliedEntry, LockedState, SharedState};
 use super::compaction::CompactionPermit;
-use super::fault::{FatalError, Fault, Missing};
-use super::types::{Config, Outcomes, RaftEntry, entry_to_ours, position_to_raft, stored_to_raft};
+use super::fatal_error::{FatalError, FatalErrorSlot, UpgradeAdvice};
+use super::types::{
+    Config, Outcomes, RaftEntry, entry_to_ours, position_to_raft, stored_membership_to_raft,
+};
 use crate::env::run_blocking;
 use crate::storage::{
-    Entry, Members, Payload, Position, Snapshot, SnapshotMeta, Snapshots, StorageError,
+    Entry, Members, Payload, Position, Snapshot, SnapshotMeta, SnapshotStore, StorageError,
 };
 use crate::version::{Build, Commands};
 use futures_util::{Stream, TryStreamExt};
@@ -18,53 +20,53 @@ use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, PoisonError};
 use yard_common::id::{LeaderId, LogIndex, MemberId};
-use yard_core::command::{Actor, Cluster, Command, Envelope, Stamp};
+use yard_core::command::{Actor, ClusterCommand, Command, Envelope, Stamp};
 use yard_core::event::Applied;
 use yard_core::state::State;
 
 /// The state machine of this member.
 pub(super) struct StateMachine {
-    pub(super) shared: Shared,
-    pub(super) snapshots: Snapshots,
+    pub(super) shared_state: SharedState,
+    pub(super) snapshots: SnapshotStore,
     /// The latest durable snapshot.
-    pub(super) current: Arc<Mutex<Option<Snapshot>>>,
+    pub(super) current_snapshot: Arc<Mutex<Option<Snapshot>>>,
     pub(super) build: Build,
-    pub(super) fault: Fault,
+    pub(super) fatal_error: FatalErrorSlot,
 }
 
 /// Writes one snapshot from a clone of the state.
-pub(super) struct Builder {
+pub(super) struct SnapshotBuilder {
     state: State,
     meta: SnapshotMeta,
     permit: CompactionPermit,
-    snapshots: Snapshots,
-    current: Arc<Mutex<Option<Snapshot>>>,
-    fault: Fault,
+    snapshots: SnapshotStore,
+    current_snapshot: Arc<Mutex<Option<Snapshot>>>,
+    fatal_error: FatalErrorSlot,
 }
 
 /// A long replay yields after this many entries, so that heartbeats and subscribers can run.
-const ENTRIES_PER_TURN: usize = 64;
+const ENTRIES_PER_YIELD: usize = 64;
 
 /// The position before the first entry.
-const START: Position =
+const LOG_START: Position =
     Position { leader: LeaderId { term: 0, member: MemberId(0) }, index: LogIndex(0) };
 
 /// Records a fatal error, and returns its message as an error for openraft.
-fn fail(slot: &Fault, error: FatalError) -> io::Error {
+fn record_fatal_error(slot: &FatalErrorSlot, error: FatalError) -> io::Error {
     let message = error.to_string();
     slot.set(error);
     io::Error::other(message)
 }
 
 /// The results of an entry: the replies for its proposers, and the full outcomes for subscribers.
-type Done = (Outcomes, Vec<(Envelope, Command, Applied)>);
+type EntryResults = (Outcomes, Vec<(Envelope, Command, Applied)>);
 
 /// Applies the commands of one entry. Without `records_outcomes`, only the replies are collected.
 pub(super) fn apply_all(
     commands: Commands,
     records_outcomes: bool,
     mut apply: impl FnMut(&Envelope, &Command) -> Applied,
-) -> Done {
+) -> EntryResults {
     let mut replies = Vec::with_capacity(commands.len());
     let mut outcomes = Vec::new();
     for (envelope, command) in commands {
@@ -82,53 +84,66 @@ pub(super) fn apply_all(
 fn members_command(state: &State, position: Position, members: &Members) -> (Envelope, Command) {
     let stamp = Stamp { cluster_ms: state.now_ms(), wall_ms: state.clock.wall_ms };
     let leader = position.leader;
-    let envelope = Envelope { actor: Actor::Leader, leader, stamp, request: None };
+    let envelope = Envelope { actor: Actor::Leader, leader, stamp, request_id: None };
     let voters = members.voters.clone();
     let joint = members.joint.clone();
-    (envelope, Command::Cluster(Cluster::Members { voters, joint }))
+    (envelope, Command::Cluster(ClusterCommand::SetVoters { voters, next_voters: joint }))
 }
 
 /// Fails if the state's feature level is above this program's, since the state and later entries
 /// may then contain data that it cannot interpret.
-fn understood(build: &Build, state: &State) -> Result<(), FatalError> {
+fn check_feature_level(build: &Build, state: &State) -> Result<(), FatalError> {
     let level = state.feature_level;
     let level_max = build.feature_level_max;
     if level <= level_max {
         return Ok(());
     }
-    let advice = Missing { own: build.version, version: state.level_version.to_string() };
+    let advice = UpgradeAdvice {
+        running_version: build.version,
+        required_version: state.level_version.to_string(),
+    };
     Err(FatalError::TooOld { level, max: level_max, missing: advice })
 }
 
 /// Reads and decodes the state in a snapshot. Blocks.
-pub(super) fn load(snapshot: &Snapshot, build: &Build) -> Result<State, FatalError> {
+pub(super) fn load_snapshot(snapshot: &Snapshot, build: &Build) -> Result<State, FatalError> {
     let bytes = snapshot.read().map_err(FatalError::Storage)?;
     let state = State::from_bytes(&bytes).map_err(|source| {
-        let advice = Missing { own: build.version, version: State::version_of(&bytes) };
-        FatalError::UnknownSnapshot { index: snapshot.meta().last.index, missing: advice, source }
+        let advice = UpgradeAdvice {
+            running_version: build.version,
+            required_version: State::read_level_version(&bytes),
+        };
+        FatalError::UnknownSnapshot {
+            index: snapshot.meta().last_included.index,
+            missing: advice,
+            source,
+        }
     })?;
-    understood(build, &state)?;
+    check_feature_level(build, &state)?;
     Ok(state)
 }
 
 /// Decodes the commands in an entry's payload. Blank and membership entries have none.
-pub(super) fn read_commands(build: &Build, entry: &Entry) -> Result<Commands, DecodeError> {
+pub(super) fn decode_commands(build: &Build, entry: &Entry) -> Result<Commands, DecodeError> {
     match &entry.payload {
         Payload::Blank | Payload::Members(_) => Ok(Vec::new()),
-        Payload::Commands(bytes) => (build.commands.read)(bytes),
+        Payload::Commands(bytes) => (build.codec.decode_entry)(bytes),
     }
 }
 
 /// The commands to apply to `state` for an entry: those in `decoded`, or the command that
 /// represents a membership entry.
-pub(super) fn commands_of(
+pub(super) fn commands_to_apply(
     build: &Build,
     state: &State,
     entry: &Entry,
     decoded: Result<Commands, DecodeError>,
 ) -> Result<Commands, FatalError> {
     let mut commands = decoded.map_err(|source| {
-        let advice = Missing { own: build.version, version: state.level_version.to_string() };
+        let advice = UpgradeAdvice {
+            running_version: build.version,
+            required_version: state.level_version.to_string(),
+        };
         FatalError::UnknownEntry { index: entry.position.index, missing: advice, source }
     })?;
     if let Payload::Members(members) = &entry.payload {
@@ -140,15 +155,15 @@ pub(super) fn commands_of(
 impl StateMachine {
     /// Recovers from an entry that violated a rule of the state. Rolls the state back, and applies
     /// the entry again: the offending commands are rejected, and the others take effect.
-    fn apply_with_care(
+    fn roll_back_and_reapply(
         &self,
-        inner: &mut Inner,
+        inner: &mut LockedState,
         entry: &Entry,
         records_outcomes: bool,
-    ) -> Result<Done, FatalError> {
+    ) -> Result<EntryResults, FatalError> {
         let reapply = |mut state: State, entry: &Entry| {
             let commands =
-                commands_of(&self.build, &state, entry, read_commands(&self.build, entry))?;
+                commands_to_apply(&self.build, &state, entry, decode_commands(&self.build, entry))?;
             let index = entry.position.index;
             // Subscribers have already received the outcomes of these entries.
             let records_earlier_outcomes = false;
@@ -157,21 +172,21 @@ impl StateMachine {
             });
             Ok::<_, FatalError>(state)
         };
-        inner.state = inner.rollback.state(reapply)?;
+        inner.state = inner.rollback.rebuild_state(reapply)?;
         let index = entry.position.index;
-        let decoded = read_commands(&self.build, entry);
-        let commands = commands_of(&self.build, &inner.state, entry, decoded)?;
+        let decoded = decode_commands(&self.build, entry);
+        let commands = commands_to_apply(&self.build, &inner.state, entry, decoded)?;
         let results = apply_all(commands, records_outcomes, |envelope, command| {
             let (applied, violated_rule) = inner.state.apply_or_refuse(index, envelope, command);
             if let Some(rule) = violated_rule {
                 tracing::error!(%index, rule, reply = ?applied.reply, "a log entry breaks a rule");
-                inner.broken = Some((index, rule));
+                inner.last_rule_violation = Some((index, rule));
             }
             applied
         });
         // A later rollback must not replay this entry, because a plain `apply` would not reject the
         // offending commands.
-        inner.rollback.begin(&inner.state);
+        inner.rollback.reset_to(&inner.state);
         Ok(results)
     }
 
@@ -181,10 +196,10 @@ impl StateMachine {
         let position = entry.position;
         let index = entry.position.index;
         // Decode before taking the lock, so that no reader waits for the decoding.
-        let decoded = read_commands(&self.build, &entry);
-        let has_subscribers = self.shared.is_watched();
-        let mut inner = self.shared.lock();
-        let commands = commands_of(&self.build, &inner.state, &entry, decoded)?;
+        let decoded = decode_commands(&self.build, &entry);
+        let has_subscribers = self.shared_state.has_subscribers();
+        let mut inner = self.shared_state.lock();
+        let commands = commands_to_apply(&self.build, &inner.state, &entry, decoded)?;
         if let Payload::Members(members) = &entry.payload {
             inner.members = members.clone();
             inner.members_at = Some(position);
@@ -198,49 +213,53 @@ impl StateMachine {
         let (replies, outcomes) = match catch_unwind(apply) {
             Ok(results) => results,
             Err(_) => {
-                let recover =
-                    AssertUnwindSafe(|| self.apply_with_care(&mut inner, &entry, has_subscribers));
-                catch_unwind(recover).map_err(|_| FatalError::Broken { index })??
+                let recover = AssertUnwindSafe(|| {
+                    self.roll_back_and_reapply(&mut inner, &entry, has_subscribers)
+                });
+                catch_unwind(recover).map_err(|_| FatalError::UnrecoverableEntry { index })??
             }
         };
         // Checked before publishing: if the entry raised the feature level beyond this program's,
         // it may have been only partly understood.
-        understood(&self.build, &inner.state)?;
-        inner.last = Some(position);
-        inner.note(entry);
-        self.shared.hear_time(inner.state.now_ms(), self.snapshots.env().boot_ms());
-        self.shared.publish_entry(&mut inner, AppliedEntry { index, outcomes, states: None });
+        check_feature_level(&self.build, &inner.state)?;
+        inner.last_applied = Some(position);
+        inner.record_applied(entry);
+        self.shared_state
+            .observe_applied_time(inner.state.now_ms(), self.snapshots.env().boot_ms());
+        self.shared_state.publish_entry(&mut inner, AppliedEntry { index, outcomes, states: None });
         Ok(replies)
     }
 
-    async fn install(&self, snapshot: Snapshot) -> Result<(), FatalError> {
+    async fn install_received_snapshot(&self, snapshot: Snapshot) -> Result<(), FatalError> {
         let meta = snapshot.meta().clone();
         let snapshot_clone = snapshot.clone();
         // A large state takes seconds to decode.
         let build = self.build;
         let state =
-            run_blocking(&**self.snapshots.env(), move || load(&snapshot_clone, &build)).await?;
-        let store_result = keep(&self.snapshots, &self.current, snapshot).await;
+            run_blocking(&**self.snapshots.env(), move || load_snapshot(&snapshot_clone, &build))
+                .await?;
+        let store_result = make_current(&self.snapshots, &self.current_snapshot, snapshot).await;
         store_result.map_err(FatalError::Storage)?;
-        self.shared.hear_time(state.now_ms(), self.snapshots.env().boot_ms());
-        self.shared.install(state, meta);
+        self.shared_state.observe_applied_time(state.now_ms(), self.snapshots.env().boot_ms());
+        self.shared_state.install_snapshot(state, meta);
         Ok(())
     }
 }
 
 /// Makes `snapshot` the current one, on disk and in memory, unless a newer one has arrived from the
 /// leader.
-async fn keep(
-    snapshots: &Snapshots,
+async fn make_current(
+    snapshots: &SnapshotStore,
     current_snapshot: &Mutex<Option<Snapshot>>,
     snapshot: Snapshot,
 ) -> Result<(), StorageError> {
     let snapshots_clone = snapshots.clone();
     let snapshot_clone = snapshot.clone();
-    run_blocking(&**snapshots.env(), move || snapshots_clone.keep(&snapshot_clone)).await?;
+    run_blocking(&**snapshots.env(), move || snapshots_clone.commit(&snapshot_clone)).await?;
     let mut current_snapshot = current_snapshot.lock().unwrap_or_else(PoisonError::into_inner);
-    let is_superseded =
-        |existing: &Snapshot| existing.meta().last.index <= snapshot.meta().last.index;
+    let is_superseded = |existing: &Snapshot| {
+        existing.meta().last_included.index <= snapshot.meta().last_included.index
+    };
     if current_snapshot.as_ref().is_none_or(is_superseded) {
         *current_snapshot = Some(snapshot);
     }
@@ -248,25 +267,25 @@ async fn keep(
 }
 
 /// Converts a snapshot into openraft's type.
-pub(super) fn to_raft(snapshot: Snapshot) -> SnapshotOf<Config, Snapshot> {
+pub(super) fn snapshot_to_raft(snapshot: Snapshot) -> SnapshotOf<Config, Snapshot> {
     let meta = snapshot.meta();
     let meta = SnapshotMetaOf::<Config> {
-        last_log_id: (meta.last > START).then(|| position_to_raft(meta.last)),
-        last_membership: stored_to_raft(&meta.members, meta.members_at),
+        last_log_id: (meta.last_included > LOG_START).then(|| position_to_raft(meta.last_included)),
+        last_membership: stored_membership_to_raft(&meta.members, meta.members_position),
     };
     SnapshotOf::<Config, Snapshot> { meta, snapshot }
 }
 
 impl RaftStateMachine<Config> for StateMachine {
     type SnapshotData = Snapshot;
-    type SnapshotBuilder = Builder;
+    type SnapshotBuilder = SnapshotBuilder;
 
     async fn applied_state(
         &mut self,
     ) -> Result<(Option<LogIdOf<Config>>, StoredMembershipOf<Config>), io::Error> {
-        let inner = self.shared.lock();
-        let members = stored_to_raft(&inner.members, inner.members_at);
-        Ok((inner.last.map(position_to_raft), members))
+        let inner = self.shared_state.lock();
+        let members = stored_membership_to_raft(&inner.members, inner.members_at);
+        Ok((inner.last_applied.map(position_to_raft), members))
     }
 
     async fn apply<Strm>(&mut self, mut entries: Strm) -> Result<(), io::Error>
@@ -275,35 +294,37 @@ impl RaftStateMachine<Config> for StateMachine {
     {
         let mut applied_count = 0;
         while let Some((entry, responder)) = entries.try_next().await? {
-            let outcomes = self.apply_entry(entry).map_err(|error| fail(&self.fault, error))?;
+            let outcomes = self
+                .apply_entry(entry)
+                .map_err(|error| record_fatal_error(&self.fatal_error, error))?;
             if let Some(responder) = responder {
-                self.shared.publish_batch(&mut self.shared.lock());
+                self.shared_state.publish_batch(&mut self.shared_state.lock());
                 responder.send(outcomes);
             }
             applied_count += 1;
-            if applied_count % ENTRIES_PER_TURN == 0 {
-                self.shared.publish_batch(&mut self.shared.lock());
+            if applied_count % ENTRIES_PER_YIELD == 0 {
+                self.shared_state.publish_batch(&mut self.shared_state.lock());
                 tokio::task::yield_now().await;
             }
         }
-        self.shared.publish_batch(&mut self.shared.lock());
+        self.shared_state.publish_batch(&mut self.shared_state.lock());
         Ok(())
     }
 
-    async fn get_snapshot_builder(&mut self) -> Builder {
-        let inner = self.shared.lock();
+    async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
+        let inner = self.shared_state.lock();
         let meta = SnapshotMeta {
-            last: inner.last.unwrap_or(START),
+            last_included: inner.last_applied.unwrap_or(LOG_START),
             members: inner.members.clone(),
-            members_at: inner.members_at,
+            members_position: inner.members_at,
         };
-        Builder {
+        SnapshotBuilder {
             state: inner.state.clone(),
-            permit: self.shared.hold.request(meta.last.index),
+            permit: self.shared_state.compaction_hold.request_permit(meta.last_included.index),
             meta,
             snapshots: self.snapshots.clone(),
-            current: Arc::clone(&self.current),
-            fault: self.fault.clone(),
+            current_snapshot: Arc::clone(&self.current_snapshot),
+            fatal_error: self.fatal_error.clone(),
         }
     }
 
@@ -312,18 +333,20 @@ impl RaftStateMachine<Config> for StateMachine {
         _: &SnapshotMetaOf<Config>,
         snapshot: Snapshot,
     ) -> Result<(), io::Error> {
-        self.install(snapshot).await.map_err(|error| fail(&self.fault, error))
+        self.install_received_snapshot(snapshot)
+            .await
+            .map_err(|error| record_fatal_error(&self.fatal_error, error))
     }
 
     async fn get_current_snapshot(
         &mut self,
     ) -> Result<Option<SnapshotOf<Config, Snapshot>>, io::Error> {
-        let current_snapshot = self.current.lock().unwrap_or_else(PoisonError::into_inner);
-        Ok(current_snapshot.clone().map(to_raft))
+        let current_snapshot = self.current_snapshot.lock().unwrap_or_else(PoisonError::into_inner);
+        Ok(current_snapshot.clone().map(snapshot_to_raft))
     }
 }
 
-impl RaftSnapshotBuilder<Config> for Builder {
+impl RaftSnapshotBuilder<Config> for SnapshotBuilder {
     type SnapshotData = Snapshot;
 
     async fn build_snapshot(&mut self) -> Result<SnapshotOf<Config, Snapshot>, io::Error> {
@@ -339,19 +362,20 @@ impl RaftSnapshotBuilder<Config> for Builder {
             }
         };
         let write_result = run_blocking(&**self.snapshots.env(), write).await;
-        if write_result.is_ok() && !self.permit.granted().await {
+        if write_result.is_ok() && !self.permit.wait_until_granted().await {
             return Err(io::Error::other("the coordinator has stopped"));
         }
         let store_result = match write_result {
-            Ok(snapshot) => {
-                keep(&self.snapshots, &self.current, snapshot.clone()).await.map(|()| snapshot)
-            }
+            Ok(snapshot) => make_current(&self.snapshots, &self.current_snapshot, snapshot.clone())
+                .await
+                .map(|()| snapshot),
             Err(error) => Err(error),
         };
-        let current_snapshot = self.current.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let current_snapshot =
+            self.current_snapshot.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let result = match (store_result, current_snapshot) {
             // A full disk is not fatal: the previous snapshot and the log after it are intact.
-            (Err(error), Some(previous_snapshot)) if error.is_full() => {
+            (Err(error), Some(previous_snapshot)) if error.is_disk_full() => {
                 tracing::warn!(%error, "cannot write a snapshot: the disk is full");
                 Ok(previous_snapshot)
             }
@@ -359,6 +383,8 @@ impl RaftSnapshotBuilder<Config> for Builder {
         };
         // openraft purges the log up to the returned snapshot. That is safe even if a newer
         // snapshot has become the current one.
-        result.map(to_raft).map_err(|error| fail(&self.fault, FatalError::Storage(error)))
+        result
+            .map(snapshot_to_raft)
+            .map_err(|error| record_fatal_error(&self.fatal_error, FatalError::Storage(error)))
     }
 }

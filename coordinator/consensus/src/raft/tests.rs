@@ -8,59 +8,61 @@ use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite};
 use std::path::Path;
 use yard_common::id::{ClusterId, Incarnation, PrincipalId, WorkspaceId};
-use yard_core::command::{Actor, Cluster, Command, Envelope, Holder, Rejection, Stamp};
+use yard_core::command::{
+    Actor, ClusterCommand, Command, ConfigCommand, Envelope, Rejection, Stamp,
+};
 
 /// Builds a store on a new in-memory disk, for each test of openraft's suite and for the tests
 /// here.
-struct Builder;
+struct TestStoreBuilder;
 
 /// The lock on the data directory, which must live as long as the store.
-struct Kept(#[allow(dead_code)] Box<dyn crate::env::Guard>);
+struct DirectoryLock(#[allow(dead_code)] Box<dyn crate::env::FileLockGuard>);
 
-impl StoreBuilder<Config, LogStore, StateMachine, Kept> for Builder {
-    async fn build(&self) -> Result<(Kept, LogStore, StateMachine), StorageError<Config>> {
+impl StoreBuilder<Config, LogStore, StateMachine, DirectoryLock> for TestStoreBuilder {
+    async fn build(&self) -> Result<(DirectoryLock, LogStore, StateMachine), StorageError<Config>> {
         let env: Arc<dyn Env> = Arc::new(TestEnv::new(MemoryDisk::default(), 1, 1));
         let cluster = ClusterId::from_u128(7);
         let incarnation = Incarnation(1);
         let identity = Identity { cluster, incarnation, member: MemberId(0) };
         let store = Store::open(&env, Path::new("data"), identity).await.unwrap();
-        let shared_state = Shared::new();
-        let fatal_error = Fault::new();
+        let shared_state = SharedState::new();
+        let fatal_error = FatalErrorSlot::new();
         let current_snapshot = Arc::new(Mutex::new(None));
         let snapshots = store.snapshots;
         let log = store.log;
         let build = crate::version::Build::CURRENT;
         let machine = StateMachine {
-            shared: shared_state,
+            shared_state,
             snapshots,
-            current: current_snapshot,
+            current_snapshot,
             build,
-            fault: fatal_error.clone(),
+            fatal_error: fatal_error.clone(),
         };
         Ok((
-            Kept(store.guard),
-            LogStore { log, fault: fatal_error, flushes: FsyncLatency::new() },
+            DirectoryLock(store.lock_guard),
+            LogStore { log, fatal_error, fsync_latency: FsyncLatency::new() },
             machine,
         ))
     }
 }
 
 #[tokio::test]
-async fn the_store_passes_openrafts_own_suite() {
-    Suite::test_all(Builder).await.unwrap();
+async fn store_passes_the_openraft_test_suite() {
+    Suite::test_all(TestStoreBuilder).await.unwrap();
 }
 
 #[test]
-fn the_settings_are_legal() {
+fn raft_config_is_valid_for_all_round_trip_times() {
     for round_trip_ms in [0, 1, 40, 41, 150, 400] {
-        let config = config(round_trip_ms).validate().unwrap();
+        let config = raft_config(round_trip_ms).validate().unwrap();
         assert_eq!(config.enable_pre_vote, Some(true));
         assert_eq!(config.enable_leader_restore, Some(false));
         assert!(config.heartbeat_interval > round_trip_ms, "heartbeat replies arrive in time");
         assert!(config.election_timeout_min > 2 * round_trip_ms, "votes arrive in time");
     }
     let timings_ms = |round_trip_ms| {
-        let config = config(round_trip_ms);
+        let config = raft_config(round_trip_ms);
         [config.heartbeat_interval, config.election_timeout_min, config.election_timeout_max]
     };
     assert_eq!(timings_ms(40), [50, 150, 400], "the default round trip gives the minimum timings");
@@ -68,7 +70,7 @@ fn the_settings_are_legal() {
 }
 
 #[test]
-fn our_types_come_back_from_openrafts() {
+fn conversions_to_openraft_types_round_trip() {
     let leader = LeaderId { term: 3, member: MemberId(2) };
     let position = Position { leader, index: LogIndex(1) };
     assert_eq!(types::position_to_raft(position).index, 0);
@@ -92,12 +94,13 @@ fn our_types_come_back_from_openrafts() {
         assert_eq!(types::entry_to_ours(types::entry_to_raft(entry.clone())), entry);
     }
     assert!(
-        types::members_are_sound(&joint_members) && types::members_are_sound(&Members::default())
+        types::is_valid_membership(&joint_members)
+            && types::is_valid_membership(&Members::default())
     );
     let without_addresses = Members { peers: BTreeMap::new(), ..joint_members.clone() };
-    assert!(!types::members_are_sound(&without_addresses));
+    assert!(!types::is_valid_membership(&without_addresses));
     let without_old_voters = Members { voters: member_ids(&[]), ..joint_members };
-    assert!(!types::members_are_sound(&without_old_voters));
+    assert!(!types::is_valid_membership(&without_old_voters));
 }
 
 /// An entry with these commands, stamped with `index` as its time.
@@ -105,7 +108,7 @@ fn entry(index: u64, commands: Vec<(Actor, Command)>) -> types::RaftEntry {
     let leader = LeaderId { term: 1, member: MemberId(0) };
     let envelope = |actor| {
         let stamp = Stamp { cluster_ms: index, wall_ms: index };
-        Envelope { actor, leader, stamp, request: None }
+        Envelope { actor, leader, stamp, request_id: None }
     };
     let commands = commands.into_iter().map(|(actor, command)| (envelope(actor), command));
     let bytes = minicbor::to_vec(commands.collect::<Vec<_>>()).unwrap();
@@ -114,18 +117,20 @@ fn entry(index: u64, commands: Vec<(Actor, Command)>) -> types::RaftEntry {
 }
 
 #[tokio::test]
-async fn an_entry_that_breaks_a_rule_is_refused_and_the_rest_goes_on() {
-    let (_lock, _, machine) = Builder.build().await.unwrap();
+async fn rule_violation_rejects_only_the_offending_command() {
+    let (_lock, _, machine) = TestStoreBuilder.build().await.unwrap();
     let cluster = ClusterId::from_u128(7);
     let admin = "ann".to_string();
     let user = Actor::User(PrincipalId(0));
-    let add_workspace = |name: &str| (user, Command::Holder(Holder::AddWorkspace(name.into())));
+    let add_workspace =
+        |name: &str| (user, Command::Config(ConfigCommand::AddWorkspace(name.into())));
     let leader_command = |command| (Actor::Leader, Command::Cluster(command));
-    let initialise = leader_command(Cluster::Initialise { cluster, admin, unix: None });
+    let initialise =
+        leader_command(ClusterCommand::Initialize { cluster, admin_name: admin, unix_login: None });
     let first_entry = entry(
         1,
         vec![
-            leader_command(Cluster::LeaderStarted),
+            leader_command(ClusterCommand::LeaderStarted),
             initialise,
             add_workspace("a"),
             add_workspace("b"),
@@ -134,38 +139,39 @@ async fn an_entry_that_breaks_a_rule_is_refused_and_the_rest_goes_on() {
     assert!(machine.apply_entry(first_entry).unwrap().iter().all(Result::is_ok));
     {
         // Corrupt the state: rename a workspace without updating the name index.
-        let mut inner = machine.shared.lock();
+        let mut inner = machine.shared_state.lock();
         inner.state.workspaces[WorkspaceId(1)].name = "c".into();
         let state = inner.state.clone();
-        inner.rollback.begin(&state);
+        inner.rollback.reset_to(&state);
     }
     machine.apply_entry(entry(2, vec![add_workspace("d")])).unwrap();
-    let remove_workspace = |id| (user, Command::Holder(Holder::RemoveWorkspace(WorkspaceId(id))));
+    let remove_workspace =
+        |id| (user, Command::Config(ConfigCommand::RemoveWorkspace(WorkspaceId(id))));
     let replies = machine
         .apply_entry(entry(3, vec![remove_workspace(1), remove_workspace(2), add_workspace("e")]))
         .unwrap();
-    assert_eq!(replies[0], Err(Rejection::BreaksRule));
+    assert_eq!(replies[0], Err(Rejection::BreaksInvariant));
     assert!(replies[1..].iter().all(Result::is_ok), "{replies:?}");
-    let (index, state) = machine.shared.state();
+    let (index, state) = machine.shared_state.state();
     let names: Vec<_> = state.workspaces.iter().map(|(_, workspace)| &*workspace.name).collect();
     assert_eq!((index, names.join(" ")), (LogIndex(3), "default c d e".into()));
-    let (index, rule) = machine.shared.broken().unwrap();
+    let (index, rule) = machine.shared_state.last_rule_violation().unwrap();
     assert_eq!((index, &*rule), (LogIndex(3), "name c did not belong to 1"));
 }
 
 #[tokio::test]
 async fn a_batched_replay_delivers_every_entry_and_exact_states_afterwards() {
-    let (_lock, _, machine) = Builder.build().await.unwrap();
+    let (_lock, _, machine) = TestStoreBuilder.build().await.unwrap();
     let apply = |index| {
-        let tick = (Actor::Leader, Command::Cluster(Cluster::Tick));
+        let tick = (Actor::Leader, Command::Cluster(ClusterCommand::Tick));
         machine.apply_entry(entry(index, vec![tick])).unwrap();
     };
-    let (_, _, early_rx) = machine.shared.subscribe();
-    machine.shared.batch_through(LogIndex(4));
+    let (_, _, early_rx) = machine.shared_state.subscribe();
+    machine.shared_state.batch_updates_through(LogIndex(4));
     (1..=2).for_each(apply);
-    let (published_index, _) = machine.shared.state();
+    let (published_index, _) = machine.shared_state.state();
     assert_eq!(published_index, LogIndex(0));
-    let (index, state, late_rx) = machine.shared.subscribe();
+    let (index, state, late_rx) = machine.shared_state.subscribe();
     assert_eq!((index, state.applied), (LogIndex(2), LogIndex(2)));
     (3..=6).for_each(apply);
 

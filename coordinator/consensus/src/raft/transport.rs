@@ -9,7 +9,7 @@ use yard_common::id::MemberId;
 
 /// The kind of a request. The receiver passes it unchanged to `Handle::handle_rpc`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Question {
+pub enum RpcKind {
     /// Raft's `AppendEntries`, which is also the heartbeat.
     Append,
     /// Raft's `RequestVote`.
@@ -38,7 +38,7 @@ pub enum Lane {
 
 /// A request to another member.
 #[derive(Clone, Debug)]
-pub struct Letter {
+pub struct OutboundRpc {
     /// The recipient.
     pub to: MemberId,
     /// The recipient's address.
@@ -46,11 +46,11 @@ pub struct Letter {
     /// The lane to send it on.
     pub lane: Lane,
     /// The kind of the request.
-    pub question: Question,
+    pub kind: RpcKind,
     /// The encoded request.
     pub body: Bytes,
     /// How long to wait for the reply.
-    pub deadline: Duration,
+    pub timeout: Duration,
 }
 
 /// Why a request got no reply.
@@ -71,11 +71,11 @@ pub enum TransportError {
 /// the request's timeout.
 pub trait Transport: Send + Sync + 'static {
     /// Sends a request, and returns the encoded reply.
-    fn ask(&self, request: Letter) -> BoxFuture<'static, Result<Bytes, TransportError>>;
+    fn send_rpc(&self, request: OutboundRpc) -> BoxFuture<'static, Result<Bytes, TransportError>>;
 
     /// Whether clients of this follower are waiting for it to learn of a commit. If so, a new
     /// commit index is sent without delay.
-    fn awaits_commits(&self, _follower: MemberId) -> bool {
+    fn is_awaiting_commits(&self, _follower: MemberId) -> bool {
         true
     }
 }

@@ -17,7 +17,7 @@ use yard_core::command::{Rejection, Reply};
 
 /// The payload of an entry: encoded commands with their envelopes.
 #[derive(Clone, PartialEq, Eq)]
-pub(crate) struct Commands(pub(crate) Bytes);
+pub(crate) struct EncodedCommands(pub(crate) Bytes);
 
 /// The result of each command of an entry, in order.
 pub(crate) type Outcomes = Vec<Result<Reply, Rejection>>;
@@ -25,7 +25,7 @@ pub(crate) type Outcomes = Vec<Result<Reply, Rejection>>;
 openraft::declare_raft_types!(
     /// openraft's type configuration.
     pub(crate) Config:
-        D = Commands,
+        D = EncodedCommands,
         R = Outcomes,
         Node = Peer,
         AsyncRuntime = Runtime,
@@ -34,13 +34,13 @@ openraft::declare_raft_types!(
 /// openraft's log entry for [`Config`].
 pub(crate) type RaftEntry = <Config as RaftTypeConfig>::Entry;
 
-impl fmt::Debug for Commands {
+impl fmt::Debug for EncodedCommands {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Commands({} bytes)", self.0.len())
     }
 }
 
-impl fmt::Display for Commands {
+impl fmt::Display for EncodedCommands {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "commands of {} bytes", self.0.len())
     }
@@ -57,7 +57,7 @@ pub(super) fn index_to_raft(index: LogIndex) -> u64 {
 }
 
 /// The index of the entry that defined this membership, or 0 if there is none.
-pub(super) fn position_of(membership: &StoredMembershipOf<Config>) -> LogIndex {
+pub(super) fn membership_entry_index(membership: &StoredMembershipOf<Config>) -> LogIndex {
     membership.log_id().as_ref().map_or(LogIndex(0), |log_id| index_to_ours(log_id.index))
 }
 
@@ -113,7 +113,7 @@ pub(super) fn members_to_raft(members: &Members) -> Membership<u64, Peer> {
 
 /// Whether [`members_to_raft`] accepts this membership. Data from the network must be checked
 /// first.
-pub(super) fn members_are_sound(members: &Members) -> bool {
+pub(super) fn is_valid_membership(members: &Members) -> bool {
     let have_addresses =
         |ids: &BTreeSet<MemberId>| ids.iter().all(|id| members.peers.contains_key(id));
     let is_joint_valid =
@@ -124,7 +124,7 @@ pub(super) fn members_are_sound(members: &Members) -> bool {
 }
 
 /// Converts a membership together with the position of the entry that defined it.
-pub(super) fn stored_to_raft(
+pub(super) fn stored_membership_to_raft(
     members: &Members,
     position: Option<Position>,
 ) -> StoredMembershipOf<Config> {
@@ -143,7 +143,7 @@ pub(super) fn entry_to_ours(entry: RaftEntry) -> Entry {
 pub(super) fn entry_to_raft(entry: Entry) -> RaftEntry {
     let payload = match entry.payload {
         Payload::Blank => EntryPayload::Blank,
-        Payload::Commands(bytes) => EntryPayload::Normal(Commands(bytes)),
+        Payload::Commands(bytes) => EntryPayload::Normal(EncodedCommands(bytes)),
         Payload::Members(members) => EntryPayload::Membership(members_to_raft(&members)),
     };
     openraft::Entry { log_id: position_to_raft(entry.position), payload }

@@ -13,12 +13,12 @@ pub(super) struct AppendRpc {
     pub(super) vote: Vote,
     /// The entry that precedes `entries`.
     #[n(1)]
-    pub(super) previous: Option<Position>,
+    pub(super) previous_position: Option<Position>,
     #[n(2)]
     pub(super) entries: Vec<Entry>,
     /// The last entry that the leader has committed.
     #[n(3)]
-    pub(super) commit: Option<Position>,
+    pub(super) commit_position: Option<Position>,
 }
 
 /// The reply to an [`AppendRpc`].
@@ -26,10 +26,10 @@ pub(super) struct AppendRpc {
 pub(super) enum AppendReply {
     /// All entries were appended.
     #[n(0)]
-    All,
+    Success,
     /// Only the entries up to this position were appended.
     #[n(1)]
-    UpTo(#[n(0)] Option<Position>),
+    PartialSuccess(#[n(0)] Option<Position>),
     /// The follower does not have the preceding entry.
     #[n(2)]
     Conflict,
@@ -45,10 +45,10 @@ pub(super) struct VoteRpc {
     pub(super) vote: Vote,
     /// The last entry of the candidate's log.
     #[n(1)]
-    pub(super) last: Option<Position>,
+    pub(super) last_position: Option<Position>,
     /// Whether the leader has asked the candidate to take over.
     #[n(2)]
-    pub(super) transfer: bool,
+    pub(super) is_leadership_transfer: bool,
 }
 
 /// The reply to a [`VoteRpc`].
@@ -58,10 +58,10 @@ pub(super) struct VoteReply {
     #[n(0)]
     pub(super) vote: Vote,
     #[n(1)]
-    pub(super) granted: bool,
+    pub(super) is_granted: bool,
     /// The last entry of the voter's log.
     #[n(2)]
-    pub(super) last: Option<Position>,
+    pub(super) last_position: Option<Position>,
 }
 
 /// One chunk of a snapshot. Chunks are sent in order.
@@ -73,9 +73,9 @@ pub(super) struct SnapshotRpc {
     pub(super) meta: SnapshotMeta,
     /// Counts from 0.
     #[n(2)]
-    pub(super) chunk: u64,
+    pub(super) chunk_index: u64,
     #[n(3)]
-    pub(super) last: bool,
+    pub(super) is_last_chunk: bool,
     #[cbor(n(4), with = "minicbor::bytes")]
     pub(super) bytes: Vec<u8>,
 }
@@ -85,10 +85,10 @@ pub(super) struct SnapshotRpc {
 pub(super) enum SnapshotReply {
     /// The chunk was stored; send the next one.
     #[n(0)]
-    Next,
+    SendNext,
     /// Another chunk was expected; restart from the first one.
     #[n(1)]
-    Again,
+    Restart,
     /// The transfer is complete. Holds the receiver's vote: if that is higher than the sender's,
     /// the snapshot was refused.
     #[n(2)]
@@ -100,22 +100,22 @@ pub(super) enum SnapshotReply {
 pub(super) struct TransferRpc {
     /// The vote of the leader that steps down.
     #[n(0)]
-    pub(super) from: Vote,
+    pub(super) leader_vote: Vote,
     #[n(1)]
-    pub(super) to: MemberId,
+    pub(super) successor: MemberId,
     /// The entry that the successor must have flushed.
     #[n(2)]
-    pub(super) last: Option<Position>,
+    pub(super) last_position: Option<Position>,
 }
 
 /// The reply to a [`TransferRpc`].
 #[derive(Debug, PartialEq, Eq, Encode, Decode)]
 pub(super) enum TransferReply {
     #[n(0)]
-    Yes,
+    Accepted,
     /// The receiver's vote is not that of the leader that steps down.
     #[n(1)]
-    OtherVote {
+    VoteChanged {
         #[n(0)]
         expected: Vote,
         #[n(1)]
@@ -132,6 +132,6 @@ pub(super) enum TransferReply {
 }
 
 /// Encodes a request or a reply.
-pub(super) fn pack<T: Encode<()>>(message: &T) -> Bytes {
+pub(super) fn encode_message<T: Encode<()>>(message: &T) -> Bytes {
     minicbor::to_vec(message).expect("writing to memory does not fail").into()
 }

@@ -9,9 +9,9 @@
 //! **Invariants.** The journal never uses disk space that the Raft log needs. A journal error is
 //! never fatal: the file is rewritten with the next change.
 
-use super::{Kept, Noted};
-use crate::env::{Env, File, Folder};
-use crate::limits::{ATTEMPTS_BOOK_BYTES_MAX, ATTEMPTS_SPARED_BYTES};
+use super::{AllocationEntry, AllocationRecord};
+use crate::env::{DirectoryHandle, Env, File};
+use crate::limits::{ATTEMPT_JOURNAL_BYTES_MAX, ATTEMPT_JOURNAL_FREE_BYTES_MIN};
 use std::collections::BTreeMap;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
@@ -24,32 +24,35 @@ const TEMPORARY_FILE_NAME: &str = "attempts.new";
 /// The first bytes of the file. The last digit is the format version.
 const MAGIC: [u8; 8] = *b"ydbook01";
 /// The size of a record's header: the length and the checksum of its body.
-const HEAD_BYTES: usize = 8;
+const RECORD_HEADER_BYTES: usize = 8;
 /// A smaller file is not rewritten to drop its superseded records.
-const WORTH_BYTES: u64 = 4 << 20;
+const REWRITE_BYTES_MIN: u64 = 4 << 20;
 
 /// The journal of one coordinator.
 pub struct AttemptJournal {
-    path: PathBuf,
+    directory_path: PathBuf,
     env: Arc<dyn Env>,
     /// `None` if the next change must rewrite the file.
-    open: Option<Open>,
+    open_file: Option<OpenFile>,
 }
 
-struct Open {
-    folder: Arc<dyn Folder>,
+struct OpenFile {
+    directory: Arc<dyn DirectoryHandle>,
     file: Arc<dyn File>,
     len: u64,
     /// The length at which the file is rewritten.
-    anew_at: u64,
+    rewrite_at_len: u64,
 }
 
 impl AttemptJournal {
     /// Opens the journal in a directory, which is created if necessary, and returns its records. An
     /// unreadable journal counts as empty.
-    pub fn open(directory_path: PathBuf, env: Arc<dyn Env>) -> (AttemptJournal, Vec<Noted>) {
-        let mut journal = AttemptJournal { path: directory_path, env, open: None };
-        let records = journal.read().unwrap_or_else(|error| {
+    pub fn open(
+        directory_path: PathBuf,
+        env: Arc<dyn Env>,
+    ) -> (AttemptJournal, Vec<AllocationEntry>) {
+        let mut journal = AttemptJournal { directory_path, env, open_file: None };
+        let records = journal.load().unwrap_or_else(|error| {
             tracing::warn!(%error, "cannot read the attempt history");
             Vec::new()
         });
@@ -57,32 +60,37 @@ impl AttemptJournal {
     }
 
     /// Writes and flushes the journal of a restored coordinator.
-    pub fn create(directory_path: PathBuf, env: Arc<dyn Env>, records: &[Noted]) -> io::Result<()> {
-        let mut journal = AttemptJournal { path: directory_path, env, open: None };
+    pub fn create(
+        directory_path: PathBuf,
+        env: Arc<dyn Env>,
+        records: &[AllocationEntry],
+    ) -> io::Result<()> {
+        let mut journal = AttemptJournal { directory_path, env, open_file: None };
         if !records.is_empty() {
-            journal.write_anew(records)?;
+            journal.rewrite(records)?;
         }
-        journal.open.map_or(Ok(()), |open_file| {
-            open_file.file.sync().and_then(|()| open_file.folder.sync())
+        journal.open_file.map_or(Ok(()), |open_file| {
+            open_file.file.sync().and_then(|()| open_file.directory.sync())
         })
     }
 
-    fn read(&mut self) -> io::Result<Vec<Noted>> {
-        let directory = self.env.folder(&self.path)?;
+    fn load(&mut self) -> io::Result<Vec<AllocationEntry>> {
+        let directory = self.env.open_directory(&self.directory_path)?;
         let file = match directory.open(FILE_NAME) {
             Ok(file) => file,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             Err(error) => return Err(error),
         };
-        if file.size()? > ATTEMPTS_BOOK_BYTES_MAX {
+        if file.size()? > ATTEMPT_JOURNAL_BYTES_MAX {
             return Err(io::ErrorKind::FileTooLarge.into());
         }
         let bytes = file.read_all()?;
-        let (records_by_id, valid_len) = records(&bytes);
+        let (records_by_id, valid_len) = decode_records(&bytes);
         // Records appended after damage could never be read, so a damaged file must be rewritten.
         if valid_len == bytes.len() {
             let len = valid_len as u64;
-            self.open = Some(Open { folder: directory, file, len, anew_at: anew_at(len / 2) });
+            self.open_file =
+                Some(OpenFile { directory, file, len, rewrite_at_len: rewrite_threshold(len / 2) });
         }
         Ok(records_by_id.into_iter().collect())
     }
@@ -92,32 +100,32 @@ impl AttemptJournal {
     ///
     /// # Errors
     /// File system errors, and `StorageFull` if the disk has too little free space.
-    pub fn note(
+    pub fn write_changes(
         &mut self,
-        changed_records: &[Noted],
-        all_records: impl FnOnce() -> Vec<Noted>,
+        changed_records: &[AllocationEntry],
+        all_records: impl FnOnce() -> Vec<AllocationEntry>,
     ) -> io::Result<()> {
-        let result = match &mut self.open {
-            Some(open_file) if open_file.len < open_file.anew_at => {
+        let result = match &mut self.open_file {
+            Some(open_file) if open_file.len < open_file.rewrite_at_len => {
                 open_file.append(changed_records)
             }
-            Some(_) | None => self.write_anew(&all_records()),
+            Some(_) | None => self.rewrite(&all_records()),
         };
         if result.is_err() {
-            self.open = None;
+            self.open_file = None;
         }
         result
     }
 
-    fn write_anew(&mut self, all_records: &[Noted]) -> io::Result<()> {
-        let directory = self.env.folder(&self.path)?;
-        has_room(&*directory)?;
+    fn rewrite(&mut self, all_records: &[AllocationEntry]) -> io::Result<()> {
+        let directory = self.env.open_directory(&self.directory_path)?;
+        check_free_space(&*directory)?;
         let mut encoded_records = Vec::new();
         let mut len = MAGIC.len();
         // Newest first, so that the size limit drops the oldest records.
         for entry in all_records.iter().rev() {
-            let encoded = record(entry)?;
-            if (len + encoded.len()) as u64 > ATTEMPTS_BOOK_BYTES_MAX / 2 {
+            let encoded = encode_record(entry)?;
+            if (len + encoded.len()) as u64 > ATTEMPT_JOURNAL_BYTES_MAX / 2 {
                 break;
             }
             len += encoded.len();
@@ -134,17 +142,18 @@ impl AttemptJournal {
         file.write_at(0, &bytes)?;
         directory.rename(TEMPORARY_FILE_NAME, FILE_NAME)?;
         let len = bytes.len() as u64;
-        self.open = Some(Open { folder: directory, file, len, anew_at: anew_at(len) });
+        self.open_file =
+            Some(OpenFile { directory, file, len, rewrite_at_len: rewrite_threshold(len) });
         Ok(())
     }
 }
 
-impl Open {
-    fn append(&mut self, changed_records: &[Noted]) -> io::Result<()> {
-        has_room(&*self.folder)?;
+impl OpenFile {
+    fn append(&mut self, changed_records: &[AllocationEntry]) -> io::Result<()> {
+        check_free_space(&*self.directory)?;
         let mut bytes = Vec::new();
         for entry in changed_records {
-            bytes.extend_from_slice(&record(entry)?);
+            bytes.extend_from_slice(&encode_record(entry)?);
         }
         self.file.write_at(self.len, &bytes)?;
         self.len += bytes.len() as u64;
@@ -153,31 +162,31 @@ impl Open {
 }
 
 /// The records of another coordinator's journal, up to any damage. The directory is only read.
-pub fn read_offline(directory: &Path) -> io::Result<Vec<Noted>> {
+pub fn read_offline(directory: &Path) -> io::Result<Vec<AllocationEntry>> {
     let file = match std::fs::File::open(directory.join(FILE_NAME)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         file => file?,
     };
     let mut bytes = Vec::new();
-    file.take(ATTEMPTS_BOOK_BYTES_MAX).read_to_end(&mut bytes)?;
-    let (records_by_id, _) = records(&bytes);
+    file.take(ATTEMPT_JOURNAL_BYTES_MAX).read_to_end(&mut bytes)?;
+    let (records_by_id, _) = decode_records(&bytes);
     Ok(records_by_id.into_iter().collect())
 }
 
 /// The length at which to rewrite a file whose current records take `live_len` bytes.
-fn anew_at(live_len: u64) -> u64 {
-    WORTH_BYTES.max(2 * live_len)
+fn rewrite_threshold(live_len: u64) -> u64 {
+    REWRITE_BYTES_MIN.max(2 * live_len)
 }
 
-fn has_room(directory: &dyn Folder) -> io::Result<()> {
-    if directory.free_bytes()? < ATTEMPTS_SPARED_BYTES {
+fn check_free_space(directory: &dyn DirectoryHandle) -> io::Result<()> {
+    if directory.free_bytes()? < ATTEMPT_JOURNAL_FREE_BYTES_MIN {
         Err(io::ErrorKind::StorageFull.into())
     } else {
         Ok(())
     }
 }
 
-fn record(entry: &Noted) -> io::Result<Vec<u8>> {
+fn encode_record(entry: &AllocationEntry) -> io::Result<Vec<u8>> {
     let body = minicbor::to_vec(entry).map_err(io::Error::other)?;
     let len = u32::try_from(body.len()).map_err(io::Error::other)?;
     let mut encoded = len.to_le_bytes().to_vec();
@@ -187,13 +196,13 @@ fn record(entry: &Noted) -> io::Result<Vec<u8>> {
 }
 
 /// The latest record of each allocation, and the offset at which the valid records end.
-fn records(bytes: &[u8]) -> (BTreeMap<AllocationId, Kept>, usize) {
+fn decode_records(bytes: &[u8]) -> (BTreeMap<AllocationId, AllocationRecord>, usize) {
     let mut records_by_id = BTreeMap::new();
     if !bytes.starts_with(&MAGIC) {
         return (records_by_id, 0);
     }
     let mut offset = MAGIC.len();
-    while let Some((id, record, end_offset)) = next(bytes, offset) {
+    while let Some((id, record, end_offset)) = decode_record_at(bytes, offset) {
         records_by_id.insert(id, record);
         offset = end_offset;
     }
@@ -202,11 +211,14 @@ fn records(bytes: &[u8]) -> (BTreeMap<AllocationId, Kept>, usize) {
 
 /// Decodes the record at `offset`, and returns it with its end offset. `None` if it is incomplete
 /// or damaged.
-fn next(bytes: &[u8], offset: usize) -> Option<(AllocationId, Kept, usize)> {
-    let header = bytes.get(offset..offset.checked_add(HEAD_BYTES)?)?;
+fn decode_record_at(
+    bytes: &[u8],
+    offset: usize,
+) -> Option<(AllocationId, AllocationRecord, usize)> {
+    let header = bytes.get(offset..offset.checked_add(RECORD_HEADER_BYTES)?)?;
     let (len, checksum) = header.split_first_chunk::<4>()?;
     let len = usize::try_from(u32::from_le_bytes(*len)).ok()?;
-    let body_offset = offset + HEAD_BYTES;
+    let body_offset = offset + RECORD_HEADER_BYTES;
     let end_offset = body_offset.checked_add(len)?;
     let body = bytes.get(body_offset..end_offset)?;
     if crc32fast::hash(body).to_le_bytes()[..] != *checksum {
@@ -223,87 +235,92 @@ mod tests {
     use yard_common::id::{JobId, NodeId};
     use yard_core::command::Stamp;
 
-    fn noted(allocation: u64, job: u64) -> Noted {
-        let record = Kept {
+    fn test_entry(allocation: u64, job: u64) -> AllocationEntry {
+        let record = AllocationRecord {
             job: JobId(job),
             links: Vec::new(),
-            shares: vec![(NodeId(4), 0)],
-            granted: Stamp { cluster_ms: 5, wall_ms: 6 },
+            assignments: vec![(NodeId(4), 0)],
+            granted_at: Stamp { cluster_ms: 5, wall_ms: 6 },
             starts: Vec::new(),
             ends: Vec::new(),
-            faults: Vec::new(),
-            saves: false,
-            names: Default::default(),
+            failures: Vec::new(),
+            saves_files: false,
+            node_names: Default::default(),
             network: None,
         };
         (AllocationId(allocation), record)
     }
 
-    fn open(disk: &MemoryDisk) -> (AttemptJournal, Vec<Noted>) {
+    fn open_journal(disk: &MemoryDisk) -> (AttemptJournal, Vec<AllocationEntry>) {
         let env: Arc<dyn Env> = Arc::new(TestEnv::new(disk.clone(), 1, 1_000_000));
         AttemptJournal::open(PathBuf::from("/attempts"), env)
     }
 
-    fn stored_records(disk: &MemoryDisk) -> Vec<Noted> {
-        let (_, records) = open(disk);
+    fn stored_records(disk: &MemoryDisk) -> Vec<AllocationEntry> {
+        let (_, records) = open_journal(disk);
         records
     }
 
     /// For a write that must append, and not rewrite the file.
-    fn never() -> Vec<Noted> {
+    fn panic_on_rewrite() -> Vec<AllocationEntry> {
         panic!("the file must not be rewritten")
     }
 
     #[test]
-    fn the_last_word_on_an_allocation_is_read() {
+    fn last_record_of_an_allocation_supersedes_earlier_ones() {
         let disk = MemoryDisk::default();
-        let (mut journal, initial_records) = open(&disk);
+        let (mut journal, initial_records) = open_journal(&disk);
         assert_eq!(initial_records, []);
-        journal.note(&[noted(1, 8)], || vec![noted(1, 8)]).unwrap();
-        journal.note(&[noted(2, 8), noted(1, 9)], never).unwrap();
-        assert_eq!(stored_records(&disk), [noted(1, 9), noted(2, 8)]);
+        journal.write_changes(&[test_entry(1, 8)], || vec![test_entry(1, 8)]).unwrap();
+        journal.write_changes(&[test_entry(2, 8), test_entry(1, 9)], panic_on_rewrite).unwrap();
+        assert_eq!(stored_records(&disk), [test_entry(1, 9), test_entry(2, 8)]);
         // After a restart, the journal appends to the existing file.
-        let (mut journal, _) = open(&disk);
-        journal.note(&[noted(3, 9)], never).unwrap();
-        assert_eq!(stored_records(&disk), [noted(1, 9), noted(2, 8), noted(3, 9)]);
+        let (mut journal, _) = open_journal(&disk);
+        journal.write_changes(&[test_entry(3, 9)], panic_on_rewrite).unwrap();
+        assert_eq!(stored_records(&disk), [test_entry(1, 9), test_entry(2, 8), test_entry(3, 9)]);
     }
 
     #[test]
-    fn behind_damage_nothing_counts_and_the_file_is_written_anew() {
+    fn damaged_record_is_dropped_and_the_file_is_rewritten() {
         let disk = MemoryDisk::default();
-        let (mut journal, _) = open(&disk);
-        journal.note(&[noted(1, 8)], || vec![noted(1, 8)]).unwrap();
-        journal.note(&[noted(2, 8)], never).unwrap();
-        let file = disk.folder().open(FILE_NAME).unwrap();
+        let (mut journal, _) = open_journal(&disk);
+        journal.write_changes(&[test_entry(1, 8)], || vec![test_entry(1, 8)]).unwrap();
+        journal.write_changes(&[test_entry(2, 8)], panic_on_rewrite).unwrap();
+        let file = disk.open_directory().open(FILE_NAME).unwrap();
         file.write_at(file.size().unwrap() - 1, &[0xff]).unwrap();
-        let (mut journal, intact_records) = open(&disk);
-        assert_eq!(intact_records, [noted(1, 8)]);
-        journal.note(&[noted(3, 8)], || vec![noted(1, 8), noted(3, 8)]).unwrap();
-        assert_eq!(stored_records(&disk), [noted(1, 8), noted(3, 8)]);
+        let (mut journal, intact_records) = open_journal(&disk);
+        assert_eq!(intact_records, [test_entry(1, 8)]);
+        journal
+            .write_changes(&[test_entry(3, 8)], || vec![test_entry(1, 8), test_entry(3, 8)])
+            .unwrap();
+        assert_eq!(stored_records(&disk), [test_entry(1, 8), test_entry(3, 8)]);
     }
 
     #[test]
-    fn a_file_that_grows_is_written_anew_and_stays_bounded() {
+    fn rewrites_limit_the_size_of_a_growing_file() {
         let disk = MemoryDisk::default();
-        let (mut journal, _) = open(&disk);
-        let entries: Vec<Noted> = (0..2_000).map(|id| noted(id, 8)).collect();
+        let (mut journal, _) = open_journal(&disk);
+        let entries: Vec<AllocationEntry> = (0..2_000).map(|id| test_entry(id, 8)).collect();
         for _ in 0..100 {
-            journal.note(&entries, || entries.clone()).unwrap();
-            let len = journal.open.as_ref().unwrap().len;
-            assert!(len < 2 * WORTH_BYTES, "{len}");
+            journal.write_changes(&entries, || entries.clone()).unwrap();
+            let len = journal.open_file.as_ref().unwrap().len;
+            assert!(len < 2 * REWRITE_BYTES_MIN, "{len}");
         }
         assert_eq!(stored_records(&disk), entries);
     }
 
     #[test]
-    fn a_disk_that_is_nearly_full_gets_nothing() {
+    fn nothing_is_written_to_a_nearly_full_disk() {
         let disk = MemoryDisk::default();
         disk.set_capacity(Some(1 << 20));
-        let (mut journal, _) = open(&disk);
-        let error = journal.note(&[noted(1, 8)], || vec![noted(1, 8)]).unwrap_err();
+        let (mut journal, _) = open_journal(&disk);
+        let error =
+            journal.write_changes(&[test_entry(1, 8)], || vec![test_entry(1, 8)]).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::StorageFull);
         disk.set_capacity(None);
-        journal.note(&[noted(2, 8)], || vec![noted(1, 8), noted(2, 8)]).unwrap();
+        journal
+            .write_changes(&[test_entry(2, 8)], || vec![test_entry(1, 8), test_entry(2, 8)])
+            .unwrap();
         assert_eq!(stored_records(&disk).len(), 2);
     }
 }

@@ -20,6 +20,6 @@ pub enum DatabasePage {
 pub type DatabaseSink = Box<dyn FnMut(&[u8]) -> Result<(), String> + Send + Sync>;
 
 /// The report's description of database records that were lost because of `cause`.
-pub(super) fn loss(cause: &str) -> String {
+pub(super) fn describe_loss(cause: &str) -> String {
     format!("part of the job history, metrics, usage and audit records: {cause}")
 }

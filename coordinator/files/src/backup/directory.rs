@@ -2,12 +2,12 @@
 //!
 //! **Invariant.** The directory is only read, so it may be on a read-only disk or in use.
 
-use super::item::{Key, PackHead};
-use super::receive::{DAMAGED, Receiver};
+use super::item::{BundleHeader, ItemKey};
+use super::receive::{DAMAGED, ItemReceiver};
+use crate::bundles::{BundleTable, CopyLabel, TreeId};
 use crate::env::File;
 use crate::limits::{EVACUATED_LIST_BYTES_MAX, LOG_READ_BYTES_MAX};
 use crate::log_replicas::{Replica, StreamId, read_replica};
-use crate::packs::{Label, PackTable, TreeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -18,34 +18,34 @@ use yard_runtime::digest::Hash;
 
 /// An index of the code, output copies and log replicas in a data directory.
 #[derive(Default)]
-pub struct Directory {
-    code_files: Vec<PathBuf>,
+pub struct ScannedDirectory {
+    code_bundle_paths: Vec<PathBuf>,
     /// Where each code file is stored, by owner and hash: an index into `code_bundle_paths`, an
     /// offset and a length.
-    code: BTreeMap<(PrincipalId, Hash), (usize, u64, u64)>,
+    code_locations: BTreeMap<(PrincipalId, Hash), (usize, u64, u64)>,
     /// Each output copy, with the path and the table of contents of its bundle file.
-    pub(super) copies: Vec<(Label, PathBuf, PackTable)>,
+    pub(super) copies: Vec<(CopyLabel, PathBuf, BundleTable)>,
     pub(super) logs: Vec<(StreamId, PathBuf)>,
     /// The files and directories that cannot be read or identified, each with the cause.
     pub unreadable: Vec<String>,
 }
 
-impl Directory {
+impl ScannedDirectory {
     /// Scans the subdirectories for code, outputs and logs. One that does not exist counts as
     /// empty. Blocks.
     #[must_use]
-    pub fn scan(code_dir: &Path, outputs_dir: &Path, logs_dir: &Path) -> Directory {
-        let mut scanned = Directory::default();
-        for (path, table) in scanned.packs_in(code_dir) {
-            let path_index = scanned.code_files.len();
-            for (content, offset) in &table.places {
+    pub fn scan(code_dir: &Path, outputs_dir: &Path, logs_dir: &Path) -> ScannedDirectory {
+        let mut scanned = ScannedDirectory::default();
+        for (path, table) in scanned.scan_bundles(code_dir) {
+            let path_index = scanned.code_bundle_paths.len();
+            for (content, offset) in &table.content_offsets {
                 scanned
-                    .code
+                    .code_locations
                     .insert((table.owner, content.sha256), (path_index, *offset, content.len));
             }
-            scanned.code_files.push(path);
+            scanned.code_bundle_paths.push(path);
         }
-        for (path, table) in scanned.packs_in(outputs_dir) {
+        for (path, table) in scanned.scan_bundles(outputs_dir) {
             scanned.copies.extend(table.label.clone().map(|label| (label, path, table)));
         }
         // A restore may run out of space. So evacuated copies, whose nodes are gone, come first,
@@ -53,7 +53,7 @@ impl Directory {
         scanned
             .copies
             .sort_by_key(|(label, _, table)| (table.pin.is_none(), u64::MAX - label.job.0));
-        for path in scanned.files_in(logs_dir) {
+        for path in scanned.scan_files(logs_dir) {
             let stream = path.file_name().and_then(|name| name.to_str()?.parse().ok());
             scanned.logs.extend(stream.map(|stream| (stream, path)));
         }
@@ -68,44 +68,50 @@ impl Directory {
     }
 
     /// Sends those of these code trees that the receiver does not have yet.
-    pub async fn send_code(&self, receiver: &mut Receiver, trees: &[TreeId]) {
+    pub async fn send_code(&self, receiver: &mut ItemReceiver, trees: &[TreeId]) {
         for (owner, tree) in trees.iter().copied() {
-            let key = Key::Code(owner, tree);
-            if !receiver.found.items.contains(&key)
+            let key = ItemKey::Code(owner, tree);
+            if !receiver.outcomes.intact_items.contains(&key)
                 && let Err(error) = self.send_tree(receiver, (owner, tree)).await
             {
-                receiver.found.failed.insert(key, error.to_string());
+                receiver.outcomes.failed_items.insert(key, error.to_string());
             }
         }
     }
 
     /// Sends the output copies that the receiver lacks, and all log replicas, of the wanted jobs.
-    pub async fn send_copies(&self, receiver: &mut Receiver, is_wanted: impl Fn(JobId) -> bool) {
-        receiver.found.unreadable.extend_from_slice(&self.unreadable);
+    pub async fn send_copies(
+        &self,
+        receiver: &mut ItemReceiver,
+        is_wanted: impl Fn(JobId) -> bool,
+    ) {
+        receiver.outcomes.unidentified_losses.extend_from_slice(&self.unreadable);
         for (label, path, table) in self.copies.iter().filter(|(label, ..)| is_wanted(label.job)) {
-            let key = Key::Copy(label.clone());
+            let key = ItemKey::Copy(label.clone());
             // An evacuated copy replaces an ordinary one.
-            let is_new = !receiver.found.items.contains(&key);
-            if !is_new && (table.pin.is_none() || receiver.has_evacuated(label)) {
+            let is_new = !receiver.outcomes.intact_items.contains(&key);
+            if !is_new && (table.pin.is_none() || receiver.has_evacuated_copy(label)) {
                 continue;
             }
-            let contents = table.places.iter().map(|(content, _)| *content).collect();
+            let contents = table.content_offsets.iter().map(|(content, _)| *content).collect();
             let label = Some(label.clone());
             let pin = table.pin.clone();
-            receiver.begin(PackHead { owner: table.owner, contents, label, pin });
-            let ranges =
-                table.places.iter().map(|(content, offset)| (&**path, *offset, content.len));
+            receiver.begin_bundle(BundleHeader { owner: table.owner, contents, label, pin });
+            let ranges = table
+                .content_offsets
+                .iter()
+                .map(|(content, offset)| (&**path, *offset, content.len));
             if let Err(error) = send_ranges(receiver, ranges.collect()).await {
-                receiver.found.failed.insert(key, error.to_string());
+                receiver.outcomes.failed_items.insert(key, error.to_string());
             }
         }
         for (stream, path) in self.logs.iter().filter(|(stream, _)| is_wanted(stream.job)) {
             // The receiver's store merges these pieces with the ones that it already has.
-            match replica(path) {
-                Ok(log_replica) => receiver.log(*stream, log_replica).await,
+            match read_replica_file(path) {
+                Ok(log_replica) => receiver.receive_log(*stream, log_replica).await,
                 Err(error) => {
-                    let key = Key::Log(stream.job, stream.to_string());
-                    receiver.found.failed.insert(key, error.to_string());
+                    let key = ItemKey::Log(stream.job, stream.to_string());
+                    receiver.outcomes.failed_items.insert(key, error.to_string());
                 }
             }
         }
@@ -113,32 +119,36 @@ impl Directory {
 
     /// Sends one code tree. Succeeds without sending anything if the directory lacks part of the
     /// tree.
-    async fn send_tree(&self, receiver: &mut Receiver, (owner, tree): TreeId) -> io::Result<()> {
+    async fn send_tree(
+        &self,
+        receiver: &mut ItemReceiver,
+        (owner, tree): TreeId,
+    ) -> io::Result<()> {
         let locate = |hash: Hash| {
-            let (path_index, offset, len) = *self.code.get(&(owner, hash))?;
-            Some((&*self.code_files[path_index], offset, len))
+            let (path_index, offset, len) = *self.code_locations.get(&(owner, hash))?;
+            Some((&*self.code_bundle_paths[path_index], offset, len))
         };
         let Some((path, offset, len)) = locate(tree) else { return Ok(()) };
-        let file_list = read_list(path, offset, Content { sha256: tree, len })?;
+        let file_list = read_file_list(path, offset, Content { sha256: tree, len })?;
         let mut contents = Manifest::from_bytes(&file_list).map_err(io::Error::other)?.contents();
-        contents.retain(|content| !receiver.has_content(owner, content));
+        contents.retain(|content| !receiver.has_code_file(owner, content));
         contents.insert(0, Content { sha256: tree, len });
         let non_empty_contents = contents.iter().filter(|content| content.len > 0);
         let ranges: Option<Vec<_>> =
             non_empty_contents.map(|content| locate(content.sha256)).collect();
         let Some(ranges) = ranges else { return Ok(()) };
-        receiver.begin(PackHead { owner, contents, label: None, pin: None });
+        receiver.begin_bundle(BundleHeader { owner, contents, label: None, pin: None });
         send_ranges(receiver, ranges).await
     }
 
     /// Reads the table of each bundle file in a directory, and records the unreadable ones.
-    fn packs_in(&mut self, directory: &Path) -> Vec<(PathBuf, PackTable)> {
+    fn scan_bundles(&mut self, directory: &Path) -> Vec<(PathBuf, BundleTable)> {
         let mut bundles = Vec::new();
-        for path in self.files_in(directory) {
+        for path in self.scan_files(directory) {
             if path.extension().is_none_or(|extension| extension != "pack") {
                 continue;
             }
-            match ReadOnly::open(&path).and_then(|file| PackTable::read(&file)) {
+            match ReadOnlyFile::open(&path).and_then(|file| BundleTable::read(&file)) {
                 Ok(Some(table)) => bundles.push((path, table)),
                 Ok(None) => self.unreadable.push(format!("{} is damaged", path.display())),
                 Err(error) => self.unreadable.push(cannot_read(&path, &error).to_string()),
@@ -149,7 +159,7 @@ impl Directory {
 
     /// Lists the regular files of a directory, without symlinks. Records the directory if it is
     /// unreadable.
-    fn files_in(&mut self, directory: &Path) -> Vec<PathBuf> {
+    fn scan_files(&mut self, directory: &Path) -> Vec<PathBuf> {
         let list_files = || -> io::Result<Vec<PathBuf>> {
             let mut paths = Vec::new();
             for entry in fs::read_dir(directory)? {
@@ -169,7 +179,10 @@ impl Directory {
 }
 
 /// Sends ranges of files, each given by its path, offset and length, as the data of one item.
-async fn send_ranges(receiver: &mut Receiver, ranges: Vec<(&Path, u64, u64)>) -> io::Result<()> {
+async fn send_ranges(
+    receiver: &mut ItemReceiver,
+    ranges: Vec<(&Path, u64, u64)>,
+) -> io::Result<()> {
     let mut batch = Vec::new();
     for (path, mut offset, len) in ranges {
         let read_error = |error| cannot_read(path, &error);
@@ -182,16 +195,16 @@ async fn send_ranges(receiver: &mut Receiver, ranges: Vec<(&Path, u64, u64)>) ->
             file.read_exact_at(&mut batch[batch_len..], offset).map_err(read_error)?;
             offset += read_len;
             if batch.len() >= LOG_READ_BYTES_MAX {
-                receiver.data(std::mem::take(&mut batch).into()).await;
+                receiver.receive_bundle_data(std::mem::take(&mut batch).into()).await;
             }
         }
     }
-    receiver.data(batch.into()).await;
+    receiver.receive_bundle_data(batch.into()).await;
     Ok(())
 }
 
 /// Reads the file list at `offset` of a bundle file, and verifies its hash.
-pub(super) fn read_list(path: &Path, offset: u64, content: Content) -> io::Result<Vec<u8>> {
+pub(super) fn read_file_list(path: &Path, offset: u64, content: Content) -> io::Result<Vec<u8>> {
     let len = usize::try_from(content.len).ok().filter(|len| *len <= EVACUATED_LIST_BYTES_MAX);
     let mut file_list = vec![0; len.ok_or_else(|| io::Error::other(DAMAGED))?];
     let read_result =
@@ -205,8 +218,8 @@ pub(super) fn read_list(path: &Path, offset: u64, content: Content) -> io::Resul
 }
 
 /// Reads the log replica in a file.
-pub(super) fn replica(path: &Path) -> io::Result<Replica> {
-    let read_result = ReadOnly::open(path).and_then(|file| read_replica(&file));
+pub(super) fn read_replica_file(path: &Path) -> io::Result<Replica> {
+    let read_result = ReadOnlyFile::open(path).and_then(|file| read_replica(&file));
     read_result
         .map_err(|error| cannot_read(path, &error))?
         .ok_or_else(|| io::Error::other("damaged"))
@@ -218,15 +231,15 @@ fn cannot_read(path: &Path, error: &io::Error) -> io::Error {
 
 /// A file that is opened only for reading. The files of [`crate::env`] are opened for writing too,
 /// which fails on a read-only disk.
-struct ReadOnly(fs::File);
+struct ReadOnlyFile(fs::File);
 
-impl ReadOnly {
-    fn open(path: &Path) -> io::Result<ReadOnly> {
-        fs::File::open(path).map(ReadOnly)
+impl ReadOnlyFile {
+    fn open(path: &Path) -> io::Result<ReadOnlyFile> {
+        fs::File::open(path).map(ReadOnlyFile)
     }
 }
 
-impl File for ReadOnly {
+impl File for ReadOnlyFile {
     fn size(&self) -> io::Result<u64> {
         Ok(self.0.metadata()?.len())
     }

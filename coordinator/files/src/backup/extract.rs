@@ -1,11 +1,11 @@
 //! Writes the output copies and logs of a data directory as ordinary files, without a cluster.
 
-use super::directory::{Directory, read_list, replica};
-use super::item::Key;
-use super::losses::{Data, Losses};
+use super::directory::{ScannedDirectory, read_file_list, read_replica_file};
+use super::item::ItemKey;
+use super::losses::{DataKind, Losses};
+use crate::bundles::{BundleTable, CopyLabel};
 use crate::limits::EVACUATED_LIST_BYTES_MAX;
 use crate::log_replicas::StreamId;
-use crate::packs::{Label, PackTable};
 use std::collections::BTreeSet;
 use std::io::{self, BufReader, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
@@ -15,22 +15,22 @@ use yard_runtime::archive::{Manifest, unpack};
 
 /// The outcome of an extraction.
 #[derive(Debug, Default)]
-pub struct Extracted {
+pub struct ExtractionReport {
     /// The jobs for which files were written.
     pub jobs: BTreeSet<JobId>,
     /// The copies that could not be written.
     pub missing: Losses,
 }
 
-impl Directory {
+impl ScannedDirectory {
     /// Writes the files of the wanted jobs into an empty directory. Blocks.
     ///
     /// Below `JOB/TASK.ATTEMPT/`, the paths are `node-ID/outputs/NAME/`, `node-ID/logs/` for
     /// evacuated logs, and `RANK.out` and `RANK.err` for log replicas.
-    pub fn extract(&self, target: &Path, is_wanted: impl Fn(JobId) -> bool) -> Extracted {
-        let mut report = Extracted::default();
+    pub fn extract(&self, target: &Path, is_wanted: impl Fn(JobId) -> bool) -> ExtractionReport {
+        let mut report = ExtractionReport::default();
         let mut record_outcome =
-            |job, kind: Data, outcome: Result<(), Box<dyn Error>>| match outcome {
+            |job, kind: DataKind, outcome: Result<(), Box<dyn Error>>| match outcome {
                 Ok(()) => drop(report.jobs.insert(job)),
                 Err(error) => {
                     let cause =
@@ -40,7 +40,7 @@ impl Directory {
             };
         let mut written_paths = BTreeSet::new();
         for (label, path, table) in self.copies.iter().filter(|(label, ..)| is_wanted(label.job)) {
-            let destination = target.join(path_of(label));
+            let destination = target.join(relative_path_of(label));
             if written_paths.contains(&destination) {
                 continue;
             }
@@ -51,12 +51,12 @@ impl Directory {
                 // A partial copy must not be mistaken for the complete output.
                 let _ = fs::remove_dir_all(&destination);
             }
-            record_outcome(label.job, Key::Copy(label.clone()).data(), outcome);
+            record_outcome(label.job, ItemKey::Copy(label.clone()).data_kind(), outcome);
         }
         for (stream, path) in self.logs.iter().filter(|(stream, _)| is_wanted(stream.job)) {
             record_outcome(
                 stream.job,
-                Data::Logs,
+                DataKind::Logs,
                 extract_log(path, *stream, target).map_err(Into::into),
             );
         }
@@ -66,7 +66,7 @@ impl Directory {
 
 /// The path of a copy, relative to the target directory. An agent chose the label's name, so the
 /// name is sanitized to keep the path inside that directory.
-fn path_of(Label { job, task, attempt, node, name }: &Label) -> PathBuf {
+fn relative_path_of(CopyLabel { job, task, attempt, node, name }: &CopyLabel) -> PathBuf {
     let name = match name.as_str() {
         yard_proto::EVACUATED_LOGS => "logs".into(),
         "" | "." | ".." => format!("outputs/_{name}"),
@@ -77,12 +77,17 @@ fn path_of(Label { job, task, attempt, node, name }: &Label) -> PathBuf {
 
 /// Unpacks a copy from its bundle file. The file list is followed by the files' contents in archive
 /// order, so together they form an archive stream.
-fn extract_copy(path: &Path, table: &PackTable, destination: &Path) -> Result<(), Box<dyn Error>> {
-    let (list_content, list_offset) = *table.places.first().ok_or("the copy has no file list")?;
-    let archive_header = Manifest::head_of(&read_list(path, list_offset, list_content)?);
+fn extract_copy(
+    path: &Path,
+    table: &BundleTable,
+    destination: &Path,
+) -> Result<(), Box<dyn Error>> {
+    let (list_content, list_offset) =
+        *table.content_offsets.first().ok_or("the copy has no file list")?;
+    let archive_header = Manifest::stream_prefix(&read_file_list(path, list_offset, list_content)?);
     let mut file = fs::File::open(path)?;
     file.seek(SeekFrom::Start(list_offset + list_content.len))?;
-    let files = &table.places[1..];
+    let files = &table.content_offsets[1..];
     let contents_len =
         files.iter().fold(0, |sum: u64, (content, _)| sum.saturating_add(content.len));
     unpack(
@@ -94,8 +99,8 @@ fn extract_copy(path: &Path, table: &PackTable, destination: &Path) -> Result<()
 }
 
 fn extract_log(path: &Path, stream: StreamId, target: &Path) -> io::Result<()> {
-    let StreamId { job, task, attempt, rank, is_err } = stream;
-    let pieces = replica(path)?.pieces;
+    let StreamId { job, task, attempt, rank, is_stderr: is_err } = stream;
+    let pieces = read_replica_file(path)?.pieces;
     let directory = target.join(format!("{}/{task}.{}", job.0, attempt.0));
     fs::create_dir_all(&directory)?;
     let name = format!("{rank}.{}", if is_err { "err" } else { "out" });

@@ -25,23 +25,23 @@ const HEADER_BYTES: usize = 9;
 /// The size of a mark, whose body is its own offset in the file.
 const MARK_BYTES: usize = HEADER_BYTES + 8;
 /// The minimum size of a read from the file.
-const READ_BYTES: usize = 64 * 1024;
+const READ_BYTES_MIN: usize = 64 * 1024;
 
 /// The kinds of parts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum PartKind {
     /// Describes the backup.
     Head = 1,
     /// The CA certificates and their private keys.
-    Keys = 2,
+    CaKeys = 2,
     /// A chunk of the encoded state.
     State = 3,
     /// The end marker, which is the last part.
     End = 4,
     /// Lists the contents of a code bundle or of an output copy.
-    Pack = 6,
+    BundleHeader = 6,
     /// A chunk of those contents.
-    PackData = 7,
+    BundleData = 7,
     /// The encrypted sealing keys.
     SealedKeys = 8,
     /// Precedes each item. After damage, a reader resumes at the next mark.
@@ -54,36 +54,47 @@ pub(super) enum Kind {
     Summary = 12,
 }
 
-impl Kind {
-    fn of(byte: u8) -> Option<Kind> {
-        use Kind::*;
-        let all_kinds =
-            [Head, Keys, State, End, Pack, PackData, SealedKeys, Mark, Log, History, Summary];
+impl PartKind {
+    fn from_byte(byte: u8) -> Option<PartKind> {
+        use PartKind::*;
+        let all_kinds = [
+            Head,
+            CaKeys,
+            State,
+            End,
+            BundleHeader,
+            BundleData,
+            SealedKeys,
+            Mark,
+            Log,
+            History,
+            Summary,
+        ];
         all_kinds.into_iter().find(|kind| *kind as u8 == byte)
     }
 
-    fn bytes_max(self) -> usize {
+    fn body_bytes_max(self) -> usize {
         match self {
-            Kind::Head | Kind::Keys | Kind::End | Kind::SealedKeys => 256 << 10,
-            Kind::State | Kind::PackData => SNAPSHOT_CHUNK_BYTES,
-            Kind::Pack => 64 * (EVACUATED_FILES_MAX + 16) + LISTING_BYTES_MAX,
-            Kind::Mark => MARK_BYTES - HEADER_BYTES,
-            Kind::Log | Kind::History => 32 << 20,
-            Kind::Summary => 256 << 20,
+            PartKind::Head | PartKind::CaKeys | PartKind::End | PartKind::SealedKeys => 256 << 10,
+            PartKind::State | PartKind::BundleData => SNAPSHOT_CHUNK_BYTES,
+            PartKind::BundleHeader => 64 * (EVACUATED_FILES_MAX + 16) + LISTING_BYTES_MAX,
+            PartKind::Mark => MARK_BYTES - HEADER_BYTES,
+            PartKind::Log | PartKind::History => 32 << 20,
+            PartKind::Summary => 256 << 20,
         }
     }
 }
 
 /// The body of the last part. Its hash covers all preceding bytes of the file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-struct End {
+struct EndMarker {
     #[n(0)]
     state_bytes: u64,
     #[cbor(n(1), with = "minicbor::bytes")]
     sha256: Hash,
 }
 
-fn crc_of(previous_crc: u32, kind: u8, len: u32, body: &[u8]) -> u32 {
+fn chained_crc(previous_crc: u32, kind: u8, len: u32, body: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&previous_crc.to_le_bytes());
     hasher.update(&[kind]);
@@ -98,11 +109,11 @@ pub(super) struct Writer<'a> {
     sink: &'a mut dyn FnMut(Vec<u8>) -> io::Result<()>,
     format: u8,
     offset: u64,
-    sha: Sha256,
-    crc: u32,
+    file_hasher: Sha256,
+    previous_crc: u32,
     state_bytes: u64,
     /// Bytes of the state that do not fill a part yet.
-    piece: Vec<u8>,
+    state_buffer: Vec<u8>,
 }
 
 impl<'a> Writer<'a> {
@@ -120,12 +131,12 @@ impl<'a> Writer<'a> {
             sink,
             format,
             offset: 0,
-            sha: file_hasher,
-            crc: 0,
+            file_hasher,
+            previous_crc: 0,
             state_bytes: 0,
-            piece: state_buffer,
+            state_buffer,
         };
-        writer.put([&MAGIC[..], &[format]].concat())?;
+        writer.write_bytes([&MAGIC[..], &[format]].concat())?;
         Ok(writer)
     }
 
@@ -136,43 +147,47 @@ impl<'a> Writer<'a> {
     }
 
     /// Writes one part, after any buffered bytes of the state.
-    pub(super) fn part(&mut self, kind: Kind, body: &[u8]) -> io::Result<()> {
+    pub(super) fn write_part(&mut self, kind: PartKind, body: &[u8]) -> io::Result<()> {
         self.flush_state()?;
-        self.frame(kind, body)
+        self.write_frame(kind, body)
     }
 
     /// Writes the first part of an item, after a mark if the format has marks.
-    pub(super) fn item(&mut self, kind: Kind, value: &impl Encode<()>) -> io::Result<()> {
+    pub(super) fn write_item(&mut self, kind: PartKind, value: &impl Encode<()>) -> io::Result<()> {
         self.flush_state()?;
         if self.format >= FORMAT {
-            self.frame(Kind::Mark, &self.offset.to_le_bytes())?;
+            self.write_frame(PartKind::Mark, &self.offset.to_le_bytes())?;
         }
-        self.frame(kind, &minicbor::to_vec(value).map_err(io::Error::other)?)
+        self.write_frame(kind, &minicbor::to_vec(value).map_err(io::Error::other)?)
     }
 
     /// Writes the end marker.
-    pub(super) fn end(mut self) -> io::Result<()> {
+    pub(super) fn finish(mut self) -> io::Result<()> {
         self.flush_state()?;
-        let end_marker = End { state_bytes: self.state_bytes, sha256: self.sha.clone().finish() };
-        self.frame(Kind::End, &minicbor::to_vec(end_marker).map_err(io::Error::other)?)
+        let end_marker =
+            EndMarker { state_bytes: self.state_bytes, sha256: self.file_hasher.clone().finish() };
+        self.write_frame(PartKind::End, &minicbor::to_vec(end_marker).map_err(io::Error::other)?)
     }
 
     fn flush_state(&mut self) -> io::Result<()> {
-        let chunk = std::mem::take(&mut self.piece);
-        if chunk.is_empty() { Ok(()) } else { self.frame(Kind::State, &chunk) }
+        let chunk = std::mem::take(&mut self.state_buffer);
+        if chunk.is_empty() { Ok(()) } else { self.write_frame(PartKind::State, &chunk) }
     }
 
-    fn frame(&mut self, kind: Kind, body: &[u8]) -> io::Result<()> {
-        let len = u32::try_from(body.len()).ok().filter(|_| body.len() <= kind.bytes_max());
+    fn write_frame(&mut self, kind: PartKind, body: &[u8]) -> io::Result<()> {
+        let len = u32::try_from(body.len()).ok().filter(|_| body.len() <= kind.body_bytes_max());
         let too_long_error =
             || io::Error::other(format!("a part of {} bytes is too long", body.len()));
         let len = len.ok_or_else(too_long_error)?;
-        self.crc = crc_of(self.crc, kind as u8, len, body);
-        self.put([&[kind as u8][..], &len.to_le_bytes(), &self.crc.to_le_bytes(), body].concat())
+        self.previous_crc = chained_crc(self.previous_crc, kind as u8, len, body);
+        self.write_bytes(
+            [&[kind as u8][..], &len.to_le_bytes(), &self.previous_crc.to_le_bytes(), body]
+                .concat(),
+        )
     }
 
-    fn put(&mut self, bytes: Vec<u8>) -> io::Result<()> {
-        self.sha.update(&bytes);
+    fn write_bytes(&mut self, bytes: Vec<u8>) -> io::Result<()> {
+        self.file_hasher.update(&bytes);
         self.offset += bytes.len() as u64;
         (self.sink)(bytes)
     }
@@ -184,11 +199,11 @@ impl minicbor::encode::Write for Writer<'_> {
     fn write_all(&mut self, mut bytes: &[u8]) -> io::Result<()> {
         self.state_bytes += bytes.len() as u64;
         while !bytes.is_empty() {
-            let free_len = SNAPSHOT_CHUNK_BYTES - self.piece.len();
+            let free_len = SNAPSHOT_CHUNK_BYTES - self.state_buffer.len();
             let (chunk, rest) = bytes.split_at(free_len.min(bytes.len()));
-            self.piece.extend_from_slice(chunk);
+            self.state_buffer.extend_from_slice(chunk);
             bytes = rest;
-            if self.piece.len() == SNAPSHOT_CHUNK_BYTES {
+            if self.state_buffer.len() == SNAPSHOT_CHUNK_BYTES {
                 self.flush_state()?;
             }
         }
@@ -202,18 +217,18 @@ pub(super) enum OpenError {
     /// Reading failed.
     Io(io::Error),
     /// The file does not begin with the magic.
-    Foreign,
+    NotABackup,
     /// The file ends within the magic or before the format byte.
     Truncated,
     /// The file has this unknown format.
-    Format(u8),
+    UnknownFormat(u8),
 }
 
 /// The result of reading one part.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Next {
+pub(super) enum ReadOutcome {
     /// A part with a valid checksum.
-    Part(Kind, Vec<u8>),
+    Part(PartKind, Vec<u8>),
     /// Damaged bytes were skipped, starting at this offset.
     Damaged(u64),
     /// The file ends before its end marker.
@@ -223,21 +238,21 @@ pub(super) enum Next {
     /// The end marker does not match the file, although all parts were valid.
     WrongHash,
     /// Bytes follow the end marker.
-    Trailing,
+    TrailingBytes,
 }
 
 /// Reads parts in order. It never seeks, so the file may be a pipe.
 pub(super) struct Reader<R> {
-    from: R,
+    source: R,
     format: u8,
     /// Zeroed on drop, because the CAs' private keys pass through it.
     buffer: Zeroizing<Vec<u8>>,
     /// The position of the next part in `buffer`.
-    at: usize,
+    buffer_position: usize,
     /// The position of the next part in the file.
     offset: u64,
-    sha: Sha256,
-    crc: u32,
+    file_hasher: Sha256,
+    previous_crc: u32,
     state_bytes: u64,
     is_damaged: bool,
 }
@@ -249,27 +264,27 @@ impl<R: Read> Reader<R> {
     /// If the source is not a backup in a known format, or cannot be read.
     pub(super) fn open(source: R) -> Result<Reader<R>, OpenError> {
         let mut reader = Reader {
-            from: source,
+            source,
             format: 0,
             buffer: Zeroizing::default(),
-            at: 0,
+            buffer_position: 0,
             offset: 0,
-            sha: Sha256::default(),
-            crc: 0,
+            file_hasher: Sha256::default(),
+            previous_crc: 0,
             state_bytes: 0,
             is_damaged: false,
         };
-        let has_magic_and_format = reader.fill(MAGIC.len() + 1).map_err(OpenError::Io)?;
+        let has_magic_and_format = reader.fill_buffer(MAGIC.len() + 1).map_err(OpenError::Io)?;
         let magic_len = reader.buffer.len().min(MAGIC.len());
         if reader.buffer[..magic_len] != MAGIC[..magic_len] {
-            return Err(OpenError::Foreign);
+            return Err(OpenError::NotABackup);
         }
         if !has_magic_and_format {
             return Err(OpenError::Truncated);
         }
         reader.format = reader.buffer[MAGIC.len()];
         if !(FORMAT_PLAIN..=FORMAT).contains(&reader.format) {
-            return Err(OpenError::Format(reader.format));
+            return Err(OpenError::UnknownFormat(reader.format));
         }
         reader.consume(MAGIC.len() + 1);
         Ok(reader)
@@ -289,99 +304,102 @@ impl<R: Read> Reader<R> {
     ///
     /// # Errors
     /// If the source cannot be read.
-    pub(super) fn next_part(&mut self) -> io::Result<Next> {
+    pub(super) fn next_part(&mut self) -> io::Result<ReadOutcome> {
         let part_offset = self.offset;
-        if !self.fill(HEADER_BYTES)? {
-            return Ok(Next::Truncated);
+        if !self.fill_buffer(HEADER_BYTES)? {
+            return Ok(ReadOutcome::Truncated);
         }
-        let (kind_byte, body_len, crc) = header(&self.buffer[self.at..]);
-        let kind = Kind::of(kind_byte).filter(|kind| body_len as usize <= kind.bytes_max());
+        let (kind_byte, body_len, crc) = parse_header(&self.buffer[self.buffer_position..]);
+        let kind = PartKind::from_byte(kind_byte)
+            .filter(|kind| body_len as usize <= kind.body_bytes_max());
         let Some(kind) = kind else {
-            self.find_mark()?;
-            return Ok(Next::Damaged(part_offset));
+            self.skip_to_next_mark()?;
+            return Ok(ReadOutcome::Damaged(part_offset));
         };
         let part_len = HEADER_BYTES + body_len as usize;
-        if !self.fill(part_len)? {
+        if !self.fill_buffer(part_len)? {
             // A damaged length can point beyond the end of the file.
-            return Ok(if self.find_mark()? {
-                Next::Damaged(part_offset)
+            return Ok(if self.skip_to_next_mark()? {
+                ReadOutcome::Damaged(part_offset)
             } else {
-                Next::Truncated
+                ReadOutcome::Truncated
             });
         }
-        let body = self.buffer[self.at + HEADER_BYTES..self.at + part_len].to_vec();
-        let is_valid = crc_of(self.crc, kind_byte, body_len, &body) == crc;
+        let body = self.buffer
+            [self.buffer_position + HEADER_BYTES..self.buffer_position + part_len]
+            .to_vec();
+        let is_valid = chained_crc(self.previous_crc, kind_byte, body_len, &body) == crc;
         if !is_valid && self.format >= FORMAT {
-            self.find_mark()?;
-            return Ok(Next::Damaged(part_offset));
+            self.skip_to_next_mark()?;
+            return Ok(ReadOutcome::Damaged(part_offset));
         }
-        if is_valid && kind == Kind::End {
-            return self.end(&body, part_len);
+        if is_valid && kind == PartKind::End {
+            return self.verify_end_marker(&body, part_len);
         }
         // Formats without marks can only trust the length to find the next part, even after damage.
         self.consume(part_len);
-        self.crc = crc;
+        self.previous_crc = crc;
         self.is_damaged |= !is_valid;
-        if kind == Kind::State {
+        if kind == PartKind::State {
             self.state_bytes += u64::from(body_len);
         }
-        Ok(if is_valid { Next::Part(kind, body) } else { Next::Damaged(part_offset) })
+        Ok(if is_valid { ReadOutcome::Part(kind, body) } else { ReadOutcome::Damaged(part_offset) })
     }
 
-    fn end(&mut self, body: &[u8], part_len: usize) -> io::Result<Next> {
+    fn verify_end_marker(&mut self, body: &[u8], part_len: usize) -> io::Result<ReadOutcome> {
         let expected_marker =
-            End { state_bytes: self.state_bytes, sha256: self.sha.clone().finish() };
+            EndMarker { state_bytes: self.state_bytes, sha256: self.file_hasher.clone().finish() };
         self.consume(part_len);
-        if !self.is_damaged && minicbor::decode::<End>(body).ok() != Some(expected_marker) {
-            return Ok(Next::WrongHash);
+        if !self.is_damaged && minicbor::decode::<EndMarker>(body).ok() != Some(expected_marker) {
+            return Ok(ReadOutcome::WrongHash);
         }
-        Ok(if self.fill(1)? { Next::Trailing } else { Next::End })
+        Ok(if self.fill_buffer(1)? { ReadOutcome::TrailingBytes } else { ReadOutcome::End })
     }
 
     /// Skips damaged bytes, up to and including the next mark. Returns false if there is no further
     /// mark.
-    fn find_mark(&mut self) -> io::Result<bool> {
+    fn skip_to_next_mark(&mut self) -> io::Result<bool> {
         self.is_damaged = true;
-        while self.fill(MARK_BYTES)? {
-            let bytes = &self.buffer[self.at..self.at + MARK_BYTES];
-            let (kind_byte, body_len, crc) = header(bytes);
+        while self.fill_buffer(MARK_BYTES)? {
+            let bytes = &self.buffer[self.buffer_position..self.buffer_position + MARK_BYTES];
+            let (kind_byte, body_len, crc) = parse_header(bytes);
             // Comparing the offset rules out the marks of another backup that a job has saved as
             // its output.
-            let is_mark = kind_byte == Kind::Mark as u8
+            let is_mark = kind_byte == PartKind::Mark as u8
                 && body_len as usize == MARK_BYTES - HEADER_BYTES
                 && bytes[HEADER_BYTES..] == self.offset.to_le_bytes();
             let step = if is_mark { MARK_BYTES } else { 1 };
-            self.at += step;
+            self.buffer_position += step;
             self.offset += step as u64;
             if is_mark {
-                self.crc = crc;
+                self.previous_crc = crc;
                 return Ok(true);
             }
         }
-        self.consume(self.buffer.len() - self.at);
+        self.consume(self.buffer.len() - self.buffer_position);
         Ok(false)
     }
 
     fn consume(&mut self, len: usize) {
-        self.sha.update(&self.buffer[self.at..self.at + len]);
-        self.at += len;
+        self.file_hasher.update(&self.buffer[self.buffer_position..self.buffer_position + len]);
+        self.buffer_position += len;
         self.offset += len as u64;
     }
 
     /// Buffers at least `len` unconsumed bytes. Returns false if the file ends first.
-    fn fill(&mut self, len: usize) -> io::Result<bool> {
-        if self.buffer.len() - self.at < len {
-            self.buffer.drain(..self.at);
-            self.at = 0;
-            let read_len = (len - self.buffer.len()).max(READ_BYTES);
-            self.from.by_ref().take(read_len as u64).read_to_end(&mut self.buffer)?;
+    fn fill_buffer(&mut self, len: usize) -> io::Result<bool> {
+        if self.buffer.len() - self.buffer_position < len {
+            self.buffer.drain(..self.buffer_position);
+            self.buffer_position = 0;
+            let read_len = (len - self.buffer.len()).max(READ_BYTES_MIN);
+            self.source.by_ref().take(read_len as u64).read_to_end(&mut self.buffer)?;
         }
-        Ok(self.buffer.len() - self.at >= len)
+        Ok(self.buffer.len() - self.buffer_position >= len)
     }
 }
 
 /// The kind, the body length and the CRC of the part that begins with these bytes.
-fn header(bytes: &[u8]) -> (u8, u32, u32) {
+fn parse_header(bytes: &[u8]) -> (u8, u32, u32) {
     let u32_at =
         |offset: usize| u32::from_le_bytes([0, 1, 2, 3].map(|index| bytes[offset + index]));
     let kind = bytes[0];

@@ -10,7 +10,7 @@ use yard_common::id::{ClusterId, FeatureLevel, Incarnation, MemberId};
 use yard_coordinator_storage::storage::Position;
 use yard_core::state::State;
 use yard_runtime::identity::IdentityError;
-use yard_runtime::passphrase::{Recipe, RecipeError};
+use yard_runtime::passphrase::{KdfParams, KdfParamsError};
 use yard_runtime::seal::SealingKey;
 use zeroize::Zeroizing;
 
@@ -25,10 +25,10 @@ pub struct BackupHead {
     pub incarnation: Incarnation,
     /// The last log entry that the backed-up state includes.
     #[n(2)]
-    pub last: Position,
+    pub last_applied: Position,
     /// When the backup was made, by the clock of the coordinator that made it.
     #[n(3)]
-    pub wall_ms: u64,
+    pub created_wall_ms: u64,
     /// The version of that coordinator.
     #[n(4)]
     pub version: String,
@@ -40,22 +40,22 @@ pub struct BackupHead {
     pub members: Vec<(MemberId, String)>,
     /// The number of jobs in the state.
     #[n(7)]
-    pub jobs: u64,
+    pub job_count: u64,
     /// The number of those jobs that had not finished.
     #[n(8)]
-    pub jobs_live: u64,
+    pub unfinished_job_count: u64,
     /// The number of nodes in the state.
     #[n(9)]
-    pub nodes: u64,
+    pub node_count: u64,
     /// Whether the backup has the sealing keys, encrypted with a passphrase.
     #[n(10)]
     #[cbor(default)]
-    pub has_secret_keys: bool,
+    pub has_sealing_keys: bool,
 }
 
 impl BackupHead {
     /// The head for a backup of `state`. `members` lists the coordinators and their addresses.
-    pub fn of(
+    pub fn from_state(
         cluster: ClusterId,
         state: &State,
         last_applied: Position,
@@ -67,22 +67,22 @@ impl BackupHead {
         BackupHead {
             cluster,
             incarnation: state.incarnation,
-            last: last_applied,
-            wall_ms: created_wall_ms,
+            last_applied,
+            created_wall_ms,
             version: version.into(),
             feature_level: state.feature_level,
             members,
-            jobs: job_count,
-            jobs_live: job_count.saturating_sub(state.ended.len() as u64),
-            nodes: state.nodes.len() as u64,
-            has_secret_keys: false,
+            job_count,
+            unfinished_job_count: job_count.saturating_sub(state.ended.len() as u64),
+            node_count: state.nodes.len() as u64,
+            has_sealing_keys: false,
         }
     }
 }
 
 /// The CA certificates and their private keys.
 #[derive(Encode, Decode)]
-pub(super) struct Keys {
+pub(super) struct CaKeys {
     /// The certificates, in PEM.
     #[n(0)]
     pub(super) trust_pem: String,
@@ -97,9 +97,9 @@ pub(super) struct Keys {
 pub struct SealedKeys {
     /// The key derivation parameters, as the text of a [`Recipe`].
     #[n(0)]
-    recipe: String,
+    key_derivation: String,
     #[cbor(n(1), with = "minicbor::bytes")]
-    sealed: Vec<u8>,
+    ciphertext: Vec<u8>,
 }
 
 impl SealedKeys {
@@ -111,8 +111,8 @@ impl SealedKeys {
         cluster: ClusterId,
         keys_text: &str,
     ) -> Self {
-        let ciphertext = passphrase_key.seal(keys_text.as_bytes(), &label(cluster));
-        SealedKeys { recipe: key_derivation.into(), sealed: ciphertext }
+        let ciphertext = passphrase_key.seal(keys_text.as_bytes(), &associated_data(cluster));
+        SealedKeys { key_derivation: key_derivation.into(), ciphertext }
     }
 
     /// Decrypts the sealing keys.
@@ -121,18 +121,23 @@ impl SealedKeys {
         cluster: ClusterId,
         passphrase: &[u8],
     ) -> Result<Vec<SealingKey>, BackupError> {
-        let key_derivation: Recipe = self.recipe.parse().map_err(BackupError::Recipe)?;
-        let passphrase_key = key_derivation.key(passphrase).map_err(BackupError::Recipe)?;
+        let key_derivation: KdfParams =
+            self.key_derivation.parse().map_err(BackupError::KeyDerivation)?;
+        let passphrase_key =
+            key_derivation.derive_key(passphrase).map_err(BackupError::KeyDerivation)?;
         let keys_text = passphrase_key
-            .open(&self.sealed, &label(cluster))
-            .map_err(|_| BackupError::Passphrase)?;
-        let lines = std::str::from_utf8(&keys_text).map_err(|_| BackupError::Passphrase)?.lines();
-        lines.map(|line| SealingKey::from_text(line).map_err(|_| BackupError::Passphrase)).collect()
+            .unseal(&self.ciphertext, &associated_data(cluster))
+            .map_err(|_| BackupError::WrongPassphrase)?;
+        let lines =
+            std::str::from_utf8(&keys_text).map_err(|_| BackupError::WrongPassphrase)?.lines();
+        lines
+            .map(|line| SealingKey::from_text(line).map_err(|_| BackupError::WrongPassphrase))
+            .collect()
     }
 }
 
 /// The associated data that binds the ciphertext to its cluster.
-fn label(cluster: ClusterId) -> Vec<u8> {
+fn associated_data(cluster: ClusterId) -> Vec<u8> {
     format!("{cluster}/keys of secrets").into_bytes()
 }
 
@@ -170,13 +175,13 @@ pub enum BackupError {
     Io(PathBuf, &'static str, #[source] io::Error),
     /// The file is not a backup.
     #[error("the file is not a cluster backup")]
-    Foreign,
+    NotABackup,
     /// The backup has a newer format than this program supports.
     #[error(
         "the backup has format {found}, and this version supports formats up to \
          {FORMAT}; use a newer version"
     )]
-    Format {
+    UnsupportedFormat {
         /// The backup's format.
         found: u8,
     },
@@ -188,7 +193,7 @@ pub enum BackupError {
     },
     /// The file ends too early.
     #[error("the backup is truncated: it ends within {part}")]
-    CutOff {
+    Truncated {
         /// Describes the part within which the file ends.
         part: String,
     },
@@ -197,7 +202,7 @@ pub enum BackupError {
         "the backup has feature level {found}, and this version supports levels up to \
          {known}; use a newer version"
     )]
-    Level {
+    UnsupportedLevel {
         /// The backup's level.
         found: FeatureLevel,
         /// The highest level that this program supports.
@@ -205,26 +210,26 @@ pub enum BackupError {
     },
     /// The CA certificates or their keys are invalid.
     #[error("the keys in the backup are invalid")]
-    Keys(#[source] IdentityError),
+    InvalidCaKeys(#[source] IdentityError),
     /// The state cannot be decoded.
     #[error("cannot decode the state in the backup")]
-    State(#[source] minicbor::decode::Error),
+    InvalidState(#[source] minicbor::decode::Error),
     /// The key that protects the sealing keys cannot be derived with the backup's parameters.
     #[error("cannot decrypt the sealing keys in the backup: {0}")]
-    Recipe(#[source] RecipeError),
+    KeyDerivation(#[source] KdfParamsError),
     /// The passphrase does not decrypt the sealing keys.
     #[error("this is not the passphrase that the backup was made with")]
-    Passphrase,
+    WrongPassphrase,
     /// The head, the CAs and the state do not describe the same cluster.
     #[error("the parts of the backup belong to different clusters")]
-    Mixed,
+    ClusterMismatch,
 }
 
 impl BackupError {
     /// Whether the state is intact, so that a restore without the end of the file is possible.
     #[must_use]
-    pub fn spares_the_state(&self) -> bool {
-        matches!(self, BackupError::Damaged { part } | BackupError::CutOff { part }
+    pub fn is_state_intact(&self) -> bool {
+        matches!(self, BackupError::Damaged { part } | BackupError::Truncated { part }
             if part == super::read::AFTER_STATE)
     }
 
@@ -232,16 +237,16 @@ impl BackupError {
     #[must_use]
     pub fn code(&self) -> Option<ErrorCode> {
         match self {
-            BackupError::Io(..) | BackupError::Passphrase => None,
-            BackupError::Foreign
-            | BackupError::Format { .. }
+            BackupError::Io(..) | BackupError::WrongPassphrase => None,
+            BackupError::NotABackup
+            | BackupError::UnsupportedFormat { .. }
             | BackupError::Damaged { .. }
-            | BackupError::CutOff { .. }
-            | BackupError::Level { .. }
-            | BackupError::Keys(_)
-            | BackupError::State(_)
-            | BackupError::Recipe(_)
-            | BackupError::Mixed => Some(ErrorCode::BadBackup),
+            | BackupError::Truncated { .. }
+            | BackupError::UnsupportedLevel { .. }
+            | BackupError::InvalidCaKeys(_)
+            | BackupError::InvalidState(_)
+            | BackupError::KeyDerivation(_)
+            | BackupError::ClusterMismatch => Some(ErrorCode::BadBackup),
         }
     }
 }

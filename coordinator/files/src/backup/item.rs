@@ -1,9 +1,9 @@
 //! The items of a backup (code bundles, output copies and log replicas), and the summary that lists
 //! them.
 
-use super::losses::{Data, Losses};
-use crate::log_replicas::End;
-use crate::packs::{Label, Pin};
+use super::losses::{DataKind, Losses};
+use crate::bundles::{CopyLabel, EvacuationPin};
+use crate::log_replicas::StreamEnd;
 use minicbor::bytes::ByteVec;
 use minicbor::{Decode, Encode};
 use std::collections::{BTreeSet, VecDeque};
@@ -13,26 +13,26 @@ use yard_runtime::digest::{Hash, Sha256};
 
 /// Identifies an item.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
-pub enum Key {
+pub enum ItemKey {
     /// A code bundle, by its owner and the hash of its file list.
     #[n(0)]
     Code(#[n(0)] PrincipalId, #[cbor(n(1), with = "minicbor::bytes")] Hash),
     /// The copy of an output, or of evacuated logs.
     #[n(1)]
-    Copy(#[n(0)] Label),
+    Copy(#[n(0)] CopyLabel),
     /// A log replica, by its job and the name of its stream.
     #[n(2)]
     Log(#[n(0)] JobId, #[n(1)] String),
 }
 
-impl Key {
+impl ItemKey {
     /// The kind of data in the item.
     #[must_use]
-    pub fn data(&self) -> Data {
+    pub fn data_kind(&self) -> DataKind {
         match self {
-            Key::Code(..) => Data::Code,
-            Key::Copy(label) if label.name != yard_proto::EVACUATED_LOGS => Data::Outputs,
-            Key::Copy(_) | Key::Log(..) => Data::Logs,
+            ItemKey::Code(..) => DataKind::Code,
+            ItemKey::Copy(label) if label.name != yard_proto::EVACUATED_LOGS => DataKind::Outputs,
+            ItemKey::Copy(_) | ItemKey::Log(..) => DataKind::Logs,
         }
     }
 
@@ -40,9 +40,9 @@ impl Key {
     #[must_use]
     pub fn job(&self) -> Option<JobId> {
         match self {
-            Key::Code(..) => None,
-            Key::Copy(label) => Some(label.job),
-            Key::Log(job, _) => Some(*job),
+            ItemKey::Code(..) => None,
+            ItemKey::Copy(label) => Some(label.job),
+            ItemKey::Log(job, _) => Some(*job),
         }
     }
 }
@@ -52,10 +52,10 @@ impl Key {
 pub struct Summary {
     /// The items that were written completely.
     #[n(0)]
-    pub items: BTreeSet<Key>,
+    pub items: BTreeSet<ItemKey>,
     /// The number of pages of the attempt history.
     #[n(1)]
-    pub history_pages: u32,
+    pub history_page_count: u32,
     /// Whether code was left out on request.
     #[n(2)]
     pub omits_code: bool,
@@ -67,7 +67,7 @@ pub struct Summary {
     pub omitted: Losses,
     /// The keys of the items in `missing`, as far as they are known.
     #[n(5)]
-    pub missing_items: BTreeSet<Key>,
+    pub missing_items: BTreeSet<ItemKey>,
     /// Whether a coordinator was too old to list all of its copies.
     #[n(6)]
     #[cbor(default)]
@@ -75,12 +75,12 @@ pub struct Summary {
     /// The number of pages of the history database.
     #[n(7)]
     #[cbor(default)]
-    pub database_pages: u32,
+    pub database_page_count: u32,
 }
 
 /// The header of a code bundle or an output copy. The contents follow in later parts.
 #[derive(Clone, Debug, Encode, Decode)]
-pub(super) struct PackHead {
+pub(super) struct BundleHeader {
     #[n(0)]
     pub(super) owner: PrincipalId,
     /// The hash and the length of the file list, and then of each file. A code bundle omits files
@@ -89,10 +89,10 @@ pub(super) struct PackHead {
     pub(super) contents: Vec<Content>,
     /// Identifies an output copy. `None` for code.
     #[n(2)]
-    pub(super) label: Option<Label>,
+    pub(super) label: Option<CopyLabel>,
     /// Present for an evacuated copy, which must not be evicted.
     #[n(3)]
-    pub(super) pin: Option<Pin>,
+    pub(super) pin: Option<EvacuationPin>,
 }
 
 /// The replica of one log stream.
@@ -106,38 +106,39 @@ pub(super) struct LogPart {
     pub(super) pieces: Vec<(u64, ByteVec)>,
     /// Present if the pieces are known to reach the end of the stream.
     #[n(2)]
-    pub(super) end: Option<End>,
+    pub(super) end: Option<StreamEnd>,
 }
 
 /// Verifies the hashes of contents whose bytes arrive in order.
-pub(super) struct Checker {
-    left: VecDeque<Content>,
+pub(super) struct ContentVerifier {
+    pending_contents: VecDeque<Content>,
     /// How many bytes of the first pending content have arrived.
-    begun: u64,
-    hash: Sha256,
+    received_bytes: u64,
+    hasher: Sha256,
 }
 
-impl Checker {
-    pub(super) fn new(contents: &[Content]) -> Checker {
+impl ContentVerifier {
+    pub(super) fn new(contents: &[Content]) -> ContentVerifier {
         let pending_contents = contents.iter().filter(|content| content.len > 0).copied().collect();
-        Checker { left: pending_contents, begun: 0, hash: Sha256::default() }
+        ContentVerifier { pending_contents, received_bytes: 0, hasher: Sha256::default() }
     }
 
     /// Consumes the next bytes. Returns false if a content has the wrong hash, or there are too
     /// many bytes.
-    pub(super) fn take(&mut self, mut data: &[u8]) -> bool {
+    pub(super) fn verify_next(&mut self, mut data: &[u8]) -> bool {
         while !data.is_empty() {
-            let Some(content) = self.left.front().copied() else { return false };
-            let missing_len = usize::try_from(content.len - self.begun).unwrap_or(usize::MAX);
+            let Some(content) = self.pending_contents.front().copied() else { return false };
+            let missing_len =
+                usize::try_from(content.len - self.received_bytes).unwrap_or(usize::MAX);
             let (chunk, rest) = data.split_at(missing_len.min(data.len()));
-            self.hash.update(chunk);
-            self.begun += chunk.len() as u64;
-            if self.begun == content.len {
-                if std::mem::take(&mut self.hash).finish() != content.sha256 {
+            self.hasher.update(chunk);
+            self.received_bytes += chunk.len() as u64;
+            if self.received_bytes == content.len {
+                if std::mem::take(&mut self.hasher).finish() != content.sha256 {
                     return false;
                 }
-                self.left.pop_front();
-                self.begun = 0;
+                self.pending_contents.pop_front();
+                self.received_bytes = 0;
             }
             data = rest;
         }
@@ -145,6 +146,6 @@ impl Checker {
     }
 
     pub(super) fn is_done(&self) -> bool {
-        self.left.is_empty()
+        self.pending_contents.is_empty()
     }
 }

@@ -8,7 +8,7 @@ use yard_common::id::JobId;
 /// The kinds of data that coordinators store outside the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(index_only)]
-pub enum Data {
+pub enum DataKind {
     /// Uploaded code.
     #[n(0)]
     Code,
@@ -29,28 +29,28 @@ pub enum Data {
     Unknown,
 }
 
-impl Data {
+impl DataKind {
     /// The kind's stable name in JSON.
     #[must_use]
-    pub fn name(self) -> &'static str {
+    pub fn json_name(self) -> &'static str {
         match self {
-            Data::Code => "code",
-            Data::Outputs => "outputs",
-            Data::Logs => "logs",
-            Data::History => "attempt_history",
-            Data::Keys => "secret_keys",
-            Data::Unknown => "unknown",
+            DataKind::Code => "code",
+            DataKind::Outputs => "outputs",
+            DataKind::Logs => "logs",
+            DataKind::History => "attempt_history",
+            DataKind::Keys => "secret_keys",
+            DataKind::Unknown => "unknown",
         }
     }
 
-    fn text(self) -> &'static str {
+    fn description(self) -> &'static str {
         match self {
-            Data::Code => "code",
-            Data::Outputs => "output copies",
-            Data::Logs => "log copies",
-            Data::History => "attempt history",
-            Data::Keys => "encryption keys of secrets",
-            Data::Unknown => "stored files",
+            DataKind::Code => "code",
+            DataKind::Outputs => "output copies",
+            DataKind::Logs => "log copies",
+            DataKind::History => "attempt history",
+            DataKind::Keys => "encryption keys of secrets",
+            DataKind::Unknown => "stored files",
         }
     }
 }
@@ -58,28 +58,28 @@ impl Data {
 /// Losses, grouped by their kind and cause.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 #[cbor(transparent)]
-pub struct Losses(#[n(0)] BTreeMap<(Data, String), BTreeSet<JobId>>);
+pub struct Losses(#[n(0)] BTreeMap<(DataKind, String), BTreeSet<JobId>>);
 
 /// One group of losses. Displays as `code of jobs 3-5, 9: CAUSE`.
 #[derive(Clone, Copy, Debug)]
 pub struct Loss<'a> {
     /// The kind of the lost data.
-    pub data: Data,
+    pub kind: DataKind,
     /// Why the data is lost.
-    pub why: &'a str,
+    pub cause: &'a str,
     /// The affected jobs. Empty if they are not known.
     pub jobs: &'a BTreeSet<JobId>,
 }
 
 impl Losses {
     /// Records a loss.
-    pub fn add(&mut self, kind: Data, cause: &str, jobs: impl IntoIterator<Item = JobId>) {
+    pub fn add(&mut self, kind: DataKind, cause: &str, jobs: impl IntoIterator<Item = JobId>) {
         self.0.entry((kind, cause.into())).or_default().extend(jobs);
     }
 
     /// Removes the jobs whose data of this kind was found elsewhere, and any group that thereby
     /// becomes empty.
-    pub fn recover(&mut self, kind: Data, is_recovered: impl Fn(JobId) -> bool) {
+    pub fn remove_recovered(&mut self, kind: DataKind, is_recovered: impl Fn(JobId) -> bool) {
         self.0.retain(|(group_kind, _), jobs| {
             let had_jobs = !jobs.is_empty();
             jobs.retain(|job| *group_kind != kind || !is_recovered(*job));
@@ -89,8 +89,8 @@ impl Losses {
 
     /// Whether a job's data of this kind is recorded as lost.
     #[must_use]
-    pub fn has(&self, kind: Data, job: JobId) -> bool {
-        self.iter().any(|loss| loss.data == kind && loss.jobs.contains(&job))
+    pub fn contains(&self, kind: DataKind, job: JobId) -> bool {
+        self.iter().any(|loss| loss.kind == kind && loss.jobs.contains(&job))
     }
 
     /// Whether nothing is lost.
@@ -101,23 +101,29 @@ impl Losses {
 
     /// All groups, code first.
     pub fn iter(&self) -> impl Iterator<Item = Loss<'_>> {
-        self.0.iter().map(|((kind, cause), jobs)| Loss { data: *kind, why: cause, jobs })
+        self.0.iter().map(|((kind, cause), jobs)| Loss { kind: *kind, cause, jobs })
     }
 }
 
 impl fmt::Display for Loss<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.jobs.is_empty() {
-            write!(f, "{}: {}", self.data.text(), self.why)
+            write!(f, "{}: {}", self.kind.description(), self.cause)
         } else {
-            write!(f, "{} of {}: {}", self.data.text(), job_list(self.jobs), self.why)
+            write!(
+                f,
+                "{} of {}: {}",
+                self.kind.description(),
+                format_job_list(self.jobs),
+                self.cause
+            )
         }
     }
 }
 
 /// Formats job ids as `job 8` or `jobs 3-5, 9`.
 #[must_use]
-pub fn job_list(jobs: &BTreeSet<JobId>) -> String {
+pub fn format_job_list(jobs: &BTreeSet<JobId>) -> String {
     let mut ranges: Vec<(u64, u64)> = Vec::new();
     for JobId(job) in jobs {
         match ranges.last_mut() {

@@ -1,10 +1,10 @@
 //! Reads a backup in one pass: first its head, keys and state, then its items.
 
-use super::frame::{FORMAT, Kind, Next, OpenError, Reader};
-use super::head::{BackupError, BackupHead, Keys, SealedKeys};
-use super::receive::Receiver;
-use super::report::{Evidence, Report};
-use crate::attempts::{Noted, Page};
+use super::frame::{FORMAT, OpenError, PartKind, ReadOutcome, Reader};
+use super::head::{BackupError, BackupHead, CaKeys, SealedKeys};
+use super::receive::ItemReceiver;
+use super::report::{Report, SourceFindings};
+use crate::attempts::{AllocationEntry, Page};
 use minicbor::bytes::ByteVec;
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -14,11 +14,11 @@ use yard_common::id::{FeatureLevel, JobId};
 use yard_common::state::JobState;
 use yard_core::state::{Job, State};
 use yard_runtime::identity::{Authority, Trust};
-use yard_runtime::seal::{SealingKey, sealing_key_of};
+use yard_runtime::seal::{SealingKey, sealing_key_id_of};
 use zeroize::Zeroizing;
 
 /// A cluster that is about to be restored. Its head, keys and state are verified.
-pub struct Contents {
+pub struct RestoreContents {
     /// Describes the backup.
     pub head: BackupHead,
     /// The CAs.
@@ -28,56 +28,56 @@ pub struct Contents {
     /// The state as it is encoded in the file.
     pub state_bytes: Vec<u8>,
     /// The encrypted sealing keys, if the backup has them.
-    pub sealed: Option<SealedKeys>,
+    pub sealed_keys: Option<SealedKeys>,
     /// The source of the cluster's code, output copies and log replicas.
-    pub source: Source,
+    pub source: RestoreSource,
 }
 
 /// The source of a restore.
-pub enum Source {
+pub enum RestoreSource {
     /// The unread rest of a backup.
-    File(Box<Items<File>>),
+    File(Box<ItemReader<File>>),
     /// The data directory of a stopped coordinator.
     Directory(PathBuf),
 }
 
 /// Reads the parts of a backup that follow its state.
-pub struct Items<R> {
+pub struct ItemReader<R> {
     path: PathBuf,
     reader: Reader<R>,
     /// The first result after the state, which had to be read to detect the state's end.
-    first: Next,
+    lookahead: ReadOutcome,
 }
 
 /// The parts that precede the items.
-struct Front {
+struct Preamble {
     head: BackupHead,
-    keys: Keys,
-    sealed: Option<SealedKeys>,
+    ca_keys: CaKeys,
+    sealed_keys: Option<SealedKeys>,
     state_bytes: Vec<u8>,
-    state_parts: usize,
+    state_part_count: usize,
 }
 
-impl Contents {
+impl RestoreContents {
     /// Decrypts the backup's sealing keys, if it has any. Deriving the key from the passphrase
     /// takes about a second.
     ///
     /// # Errors
     /// If the backup was made with another passphrase.
-    pub fn secret_keys(&self, passphrase: &[u8]) -> Result<Vec<SealingKey>, BackupError> {
-        let sealed_keys = self.sealed.as_ref();
+    pub fn decrypt_sealing_keys(&self, passphrase: &[u8]) -> Result<Vec<SealingKey>, BackupError> {
+        let sealed_keys = self.sealed_keys.as_ref();
         sealed_keys
             .map_or(Ok(Vec::new()), |sealed_keys| sealed_keys.open(self.head.cluster, passphrase))
     }
 
     /// The number of secrets in the state.
     #[must_use]
-    pub fn secrets(&self) -> u64 {
+    pub fn secret_count(&self) -> u64 {
         self.state.secrets.iter().count() as u64
     }
 
     /// The jobs that had running tasks, with their names.
-    pub fn running(&self) -> impl Iterator<Item = (JobId, &str)> {
+    pub fn running_jobs(&self) -> impl Iterator<Item = (JobId, &str)> {
         let is_running = |job: &Job| match job.state {
             JobState::Preparing | JobState::Running | JobState::Stopping => true,
             JobState::Queued | JobState::Succeeded | JobState::Failed | JobState::Cancelled => {
@@ -85,15 +85,15 @@ impl Contents {
             }
         };
         let jobs = self.state.jobs.iter().filter(move |(_, job)| is_running(job));
-        jobs.map(|(id, job)| (id, &*job.plan.name))
+        jobs.map(|(id, job)| (id, &*job.compiled.name))
     }
 }
 
 /// The secrets that no available key decrypts, as `WORKSPACE/NAME`.
-pub fn secrets_without(state: &State, has_key: impl Fn(u64) -> bool) -> Vec<String> {
+pub fn undecryptable_secrets(state: &State, has_key: impl Fn(u64) -> bool) -> Vec<String> {
     let secrets = state.secrets.iter();
     let undecryptable =
-        secrets.filter(|(_, secret)| !sealing_key_of(&secret.ciphertext).is_ok_and(&has_key));
+        secrets.filter(|(_, secret)| !sealing_key_id_of(&secret.ciphertext).is_ok_and(&has_key));
     let names = undecryptable.map(|(id, _)| {
         let workspace_name =
             state.workspaces.get(id.workspace).map(|workspace| workspace.name.to_string());
@@ -106,17 +106,17 @@ pub fn secrets_without(state: &State, has_key: impl Fn(u64) -> bool) -> Vec<Stri
 ///
 /// # Errors
 /// If the file is not a backup, its state is damaged, or its feature level is above `level_max`.
-pub fn open(path: &Path, level_max: FeatureLevel) -> Result<Contents, BackupError> {
+pub fn open(path: &Path, level_max: FeatureLevel) -> Result<RestoreContents, BackupError> {
     let file = File::open(path).map_err(|error| BackupError::Io(path.into(), "open", error))?;
-    let (preamble, item_reader) = Items::open(file, path)?;
+    let (preamble, item_reader) = ItemReader::open(file, path)?;
     let backup_level = preamble.head.feature_level;
     if backup_level > level_max {
-        return Err(BackupError::Level { found: backup_level, known: level_max });
+        return Err(BackupError::UnsupportedLevel { found: backup_level, known: level_max });
     }
-    let (authority, state) = preamble.decode(&item_reader.first)?;
-    let Front { head, sealed: sealed_keys, state_bytes, .. } = preamble;
-    let source = Source::File(Box::new(item_reader));
-    Ok(Contents { head, authority, state, state_bytes, sealed: sealed_keys, source })
+    let (authority, state) = preamble.decode(&item_reader.lookahead)?;
+    let Preamble { head, sealed_keys, state_bytes, .. } = preamble;
+    let source = RestoreSource::File(Box::new(item_reader));
+    Ok(RestoreContents { head, authority, state, state_bytes, sealed_keys, source })
 }
 
 /// Reads a whole backup, and verifies every hash in it. `on_progress` receives the number of bytes
@@ -130,65 +130,74 @@ pub async fn verify(
     level_max: FeatureLevel,
     on_progress: &mut dyn FnMut(u64),
 ) -> Result<(BackupHead, Report), BackupError> {
-    let (preamble, item_reader) = Items::open(source, path)?;
+    let (preamble, item_reader) = ItemReader::open(source, path)?;
     // The state of a newer version cannot be decoded, but its checksums can be verified.
     let is_supported = preamble.head.feature_level <= level_max;
     let state = is_supported
-        .then(|| preamble.decode(&item_reader.first))
+        .then(|| preamble.decode(&item_reader.lookahead))
         .transpose()?
         .map(|(_, state)| state);
-    let mut receiver = Receiver::default();
+    let mut receiver = ItemReceiver::default();
     let allows_truncated = false;
-    let findings = item_reader.read(&mut receiver, allows_truncated, on_progress).await?;
-    Ok((preamble.head, Report::of(state.as_ref(), &findings, &receiver.found)))
+    let findings = item_reader.read_into(&mut receiver, allows_truncated, on_progress).await?;
+    Ok((preamble.head, Report::new(state.as_ref(), &findings, &receiver.outcomes)))
 }
 
-impl Front {
+impl Preamble {
     /// Decodes the CAs and the state, and checks that they match the head. If `after_state` is
     /// damage or truncation, a decoding error is attributed to that: part of the state may be
     /// missing.
-    fn decode(&self, after_state: &Next) -> Result<(Authority, State), BackupError> {
-        let Front { head, keys: ca_keys, .. } = self;
+    fn decode(&self, after_state: &ReadOutcome) -> Result<(Authority, State), BackupError> {
+        let Preamble { head, ca_keys, .. } = self;
         let state = State::from_bytes(&self.state_bytes).map_err(|error| match after_state {
-            Next::Part(..) | Next::End => BackupError::State(error),
-            _ => broken(after_state, &format!("part {} of the state", self.state_parts + 1)),
+            ReadOutcome::Part(..) | ReadOutcome::End => BackupError::InvalidState(error),
+            _ => damage_error(
+                after_state,
+                &format!("part {} of the state", self.state_part_count + 1),
+            ),
         })?;
-        let trust = Trust::from_pem(&ca_keys.trust_pem).map_err(BackupError::Keys)?;
+        let trust = Trust::from_pem(&ca_keys.trust_pem).map_err(BackupError::InvalidCaKeys)?;
         let key_pems: Vec<&str> = ca_keys.keys_pem.iter().map(|key| key.as_str()).collect();
-        let authority = Authority::from_keys(&trust, &key_pems).map_err(BackupError::Keys)?;
+        let authority =
+            Authority::from_keys(&trust, &key_pems).map_err(BackupError::InvalidCaKeys)?;
         let is_consistent = state.cluster == Some(head.cluster)
             && trust.cluster() == head.cluster
             && state.incarnation == head.incarnation
             && state.feature_level == head.feature_level;
-        if is_consistent { Ok((authority, state)) } else { Err(BackupError::Mixed) }
+        if is_consistent { Ok((authority, state)) } else { Err(BackupError::ClusterMismatch) }
     }
 }
 
-impl<R: Read> Items<R> {
-    fn open(source: R, path: &Path) -> Result<(Front, Items<R>), BackupError> {
+impl<R: Read> ItemReader<R> {
+    fn open(source: R, path: &Path) -> Result<(Preamble, ItemReader<R>), BackupError> {
         let read_error = |error| BackupError::Io(path.into(), "read", error);
         let mut reader = Reader::open(source).map_err(|error| match error {
             OpenError::Io(error) => read_error(error),
-            OpenError::Foreign => BackupError::Foreign,
-            OpenError::Truncated => BackupError::CutOff { part: "the first bytes".into() },
-            OpenError::Format(found) => BackupError::Format { found },
+            OpenError::NotABackup => BackupError::NotABackup,
+            OpenError::Truncated => BackupError::Truncated { part: "the first bytes".into() },
+            OpenError::UnknownFormat(found) => BackupError::UnsupportedFormat { found },
         })?;
         let mut next_part = || reader.next_part().map_err(read_error);
-        let head = decode(next_part()?, Kind::Head, "the head")?;
-        let ca_keys = decode(next_part()?, Kind::Keys, "the keys")?;
-        let mut preamble =
-            Front { head, keys: ca_keys, sealed: None, state_bytes: Vec::new(), state_parts: 0 };
+        let head = decode_part(next_part()?, PartKind::Head, "the head")?;
+        let ca_keys = decode_part(next_part()?, PartKind::CaKeys, "the keys")?;
+        let mut preamble = Preamble {
+            head,
+            ca_keys,
+            sealed_keys: None,
+            state_bytes: Vec::new(),
+            state_part_count: 0,
+        };
         let mut part = next_part()?;
-        if matches!(part, Next::Part(Kind::SealedKeys, _)) {
-            preamble.sealed = Some(decode(part, Kind::SealedKeys, "the keys")?);
+        if matches!(part, ReadOutcome::Part(PartKind::SealedKeys, _)) {
+            preamble.sealed_keys = Some(decode_part(part, PartKind::SealedKeys, "the keys")?);
             part = next_part()?;
         }
-        while let Next::Part(Kind::State, body) = &part {
+        while let ReadOutcome::Part(PartKind::State, body) = &part {
             preamble.state_bytes.extend_from_slice(body);
-            preamble.state_parts += 1;
+            preamble.state_part_count += 1;
             part = next_part()?;
         }
-        Ok((preamble, Items { path: path.into(), reader, first: part }))
+        Ok((preamble, ItemReader { path: path.into(), reader, lookahead: part }))
     }
 
     /// Passes all items to a receiver, and continues after damage.
@@ -196,34 +205,41 @@ impl<R: Read> Items<R> {
     /// # Errors
     /// If the file cannot be read, or its SHA-256 does not match. Unless `allows_truncated` is set,
     /// also if the end of the file is not intact.
-    pub async fn read(
+    pub async fn read_into(
         self,
-        receiver: &mut Receiver,
+        receiver: &mut ItemReceiver,
         allows_truncated: bool,
         on_progress: &mut dyn FnMut(u64),
-    ) -> Result<Evidence, BackupError> {
-        let Items { path, mut reader, first: mut outcome } = self;
-        let mut findings = Evidence { format: Some(reader.format()), ..Evidence::default() };
+    ) -> Result<SourceFindings, BackupError> {
+        let ItemReader { path, mut reader, lookahead: mut outcome } = self;
+        let mut findings =
+            SourceFindings { format: Some(reader.format()), ..SourceFindings::default() };
         let is_complete = loop {
             match outcome {
-                Next::Part(Kind::History, body) => {
+                ReadOutcome::Part(PartKind::History, body) => {
                     if let Ok(page) = minicbor::decode::<Page>(&body) {
-                        findings.add_page(page.noted);
+                        findings.add_history_page(page.entries);
                     } else if let Ok(page) = minicbor::decode::<ByteVec>(&body) {
-                        findings.database_pages += 1;
-                        receiver.database_page(super::DatabasePage::Records(page.into()));
+                        findings.database_page_count += 1;
+                        receiver.receive_database_page(super::DatabasePage::Records(page.into()));
                     }
                 }
-                Next::Part(kind, body) => receiver.part(kind, body).await,
-                Next::Damaged(offset) => {
-                    findings.damage.get_or_insert(offset);
-                    receiver.abandon();
+                ReadOutcome::Part(kind, body) => receiver.receive_part(kind, body).await,
+                ReadOutcome::Damaged(offset) => {
+                    findings.first_damage_offset.get_or_insert(offset);
+                    receiver.abandon_bundle();
                 }
-                Next::End => break reader.format() < FORMAT || receiver.found.summary.is_some(),
-                Next::Truncated => break false,
-                Next::Trailing if allows_truncated => break true,
-                Next::Trailing => return Err(broken(&outcome, "the data after the end marker")),
-                Next::WrongHash => return Err(broken(&outcome, "its SHA-256 does not match")),
+                ReadOutcome::End => {
+                    break reader.format() < FORMAT || receiver.outcomes.summary.is_some();
+                }
+                ReadOutcome::Truncated => break false,
+                ReadOutcome::TrailingBytes if allows_truncated => break true,
+                ReadOutcome::TrailingBytes => {
+                    return Err(damage_error(&outcome, "the data after the end marker"));
+                }
+                ReadOutcome::WrongHash => {
+                    return Err(damage_error(&outcome, "its SHA-256 does not match"));
+                }
             }
             on_progress(reader.offset());
             // Yield, so that the caller can handle signals.
@@ -231,12 +247,12 @@ impl<R: Read> Items<R> {
             let read_result = reader.next_part();
             outcome = read_result.map_err(|error| BackupError::Io(path.clone(), "read", error))?;
         };
-        receiver.abandon();
+        receiver.abandon_bundle();
         findings.is_truncated = !is_complete;
-        match findings.damage {
+        match findings.first_damage_offset {
             _ if is_complete || allows_truncated => Ok(findings),
             Some(_) => Err(BackupError::Damaged { part: AFTER_STATE.into() }),
-            None => Err(BackupError::CutOff { part: AFTER_STATE.into() }),
+            None => Err(BackupError::Truncated { part: AFTER_STATE.into() }),
         }
     }
 }
@@ -244,30 +260,30 @@ impl<R: Read> Items<R> {
 /// Describes, in errors, the parts after the state. A restore is possible without them.
 pub(super) const AFTER_STATE: &str = "the data that follows the state";
 
-impl Evidence {
-    fn add_page(&mut self, entries: Vec<Noted>) {
-        self.history.told(entries);
-        self.history_pages += 1;
+impl SourceFindings {
+    fn add_history_page(&mut self, entries: Vec<AllocationEntry>) {
+        self.history.merge_entries(entries);
+        self.history_page_count += 1;
     }
 }
 
 /// Decodes a part that must be of this kind. `part_name` describes it in errors.
-fn decode<T>(outcome: Next, kind: Kind, part_name: &str) -> Result<T, BackupError>
+fn decode_part<T>(outcome: ReadOutcome, kind: PartKind, part_name: &str) -> Result<T, BackupError>
 where
     T: for<'b> minicbor::Decode<'b, ()>,
 {
     match outcome {
-        Next::Part(actual_kind, body) if actual_kind == kind => {
+        ReadOutcome::Part(actual_kind, body) if actual_kind == kind => {
             let body = Zeroizing::new(body);
             minicbor::decode(&body).map_err(|_| BackupError::Damaged { part: part_name.into() })
         }
-        other => Err(broken(&other, part_name)),
+        other => Err(damage_error(&other, part_name)),
     }
 }
 
-fn broken(outcome: &Next, part_name: &str) -> BackupError {
+fn damage_error(outcome: &ReadOutcome, part_name: &str) -> BackupError {
     match outcome {
-        Next::Truncated => BackupError::CutOff { part: part_name.into() },
+        ReadOutcome::Truncated => BackupError::Truncated { part: part_name.into() },
         _ => BackupError::Damaged { part: part_name.into() },
     }
 }

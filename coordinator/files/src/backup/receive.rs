@@ -1,11 +1,11 @@
 //! Verifies the items of a backup or of an old data directory, and stores them for a restore.
 
 use super::database::{self, DatabasePage, DatabaseSink};
-use super::frame::Kind;
-use super::item::{Checker, Key, LogPart, PackHead, Summary};
+use super::frame::PartKind;
+use super::item::{BundleHeader, ContentVerifier, ItemKey, LogPart, Summary};
+use crate::bundles::{BundleError, BundleStore, CopyLabel, Upload};
 use crate::limits::EVACUATED_LIST_BYTES_MAX;
 use crate::log_replicas::{LogReplicas, Piece, Replica, StreamId};
-use crate::packs::{Label, Packs, PacksError, Upload};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use yard_common::id::PrincipalId;
@@ -18,213 +18,224 @@ pub(super) const DAMAGED: &str = "damaged (the SHA-256 of a file does not match)
 /// The stores of a restored coordinator.
 pub struct Stores {
     /// The store for code bundles.
-    pub code: Packs,
+    pub code: BundleStore,
     /// The store for output copies and evacuated logs.
-    pub outputs: Packs,
+    pub outputs: BundleStore,
     /// The store for log replicas.
     pub logs: LogReplicas,
     /// The time at which the retention periods of code and of non-evacuated copies restart.
-    pub wall_ms: u64,
+    pub restored_wall_ms: u64,
 }
 
 /// The outcomes of all items that were received so far.
 #[derive(Debug, Default)]
-pub struct Found {
+pub struct ItemOutcomes {
     /// The items that are intact. If the receiver has stores, they were also stored.
-    pub items: BTreeSet<Key>,
+    pub intact_items: BTreeSet<ItemKey>,
     /// The items that are damaged or could not be stored, with the cause.
-    pub failed: BTreeMap<Key, String>,
+    pub failed_items: BTreeMap<ItemKey, String>,
     /// Describes lost data that belongs to no known item: unidentifiable files of a data directory,
     /// and pages of the history database.
-    pub unreadable: Vec<String>,
+    pub unidentified_losses: Vec<String>,
     /// The summary of the backup, if it has an intact one.
     pub summary: Option<Summary>,
 }
 
 /// Verifies items, and optionally stores them. A failed item does not affect the next one.
 #[derive(Default)]
-pub struct Receiver {
+pub struct ItemReceiver {
     /// `None` if items are only verified.
     stores: Option<Stores>,
-    current: Option<Incoming>,
+    current_bundle: Option<IncomingBundle>,
     /// The code files that were received, by owner and hash.
-    contents: HashSet<(PrincipalId, Hash)>,
+    code_files: HashSet<(PrincipalId, Hash)>,
     /// The evacuated copies that were received.
-    evacuated: BTreeSet<Label>,
+    evacuated_copies: BTreeSet<CopyLabel>,
     /// Stores the pages of the history database.
-    pub database: Option<DatabaseSink>,
+    pub database_sink: Option<DatabaseSink>,
     /// The outcomes so far.
-    pub found: Found,
+    pub outcomes: ItemOutcomes,
 }
 
 /// A code bundle or an output copy of which some bytes have yet to arrive.
-struct Incoming {
-    key: Key,
-    head: PackHead,
-    checker: Checker,
+struct IncomingBundle {
+    key: ItemKey,
+    header: BundleHeader,
+    verifier: ContentVerifier,
     /// The bytes of the file list that have arrived.
-    list: Vec<u8>,
+    file_list: Vec<u8>,
     /// The length of the complete file list.
-    list_len: usize,
+    file_list_len: usize,
     /// Starts once the file list is complete, if the receiver has stores.
     upload: Option<Upload>,
 }
 
-impl Receiver {
+impl ItemReceiver {
     /// Creates a receiver that stores the items. The default receiver only verifies them.
     #[must_use]
-    pub fn storing(stores: Stores) -> Receiver {
-        Receiver { stores: Some(stores), ..Receiver::default() }
+    pub fn with_stores(stores: Stores) -> ItemReceiver {
+        ItemReceiver { stores: Some(stores), ..ItemReceiver::default() }
     }
 
     /// Stores a page of the history database, or records why it is missing.
-    pub fn database_page(&mut self, page: DatabasePage) {
+    pub fn receive_database_page(&mut self, page: DatabasePage) {
         let store_result = match page {
             DatabasePage::Records(page) => {
-                self.database.as_mut().map_or(Ok(()), |sink| sink(&page))
+                self.database_sink.as_mut().map_or(Ok(()), |sink| sink(&page))
             }
             DatabasePage::Skipped(cause) | DatabasePage::Unreadable(cause) => Err(cause),
         };
-        self.found.unreadable.extend(store_result.err().map(|cause| database::loss(&cause)));
+        self.outcomes
+            .unidentified_losses
+            .extend(store_result.err().map(|cause| database::describe_loss(&cause)));
     }
 
     /// Handles a part that follows the state. Any part other than bundle data abandons an
     /// unfinished bundle.
-    pub(super) async fn part(&mut self, kind: Kind, body: Vec<u8>) {
-        if kind == Kind::PackData {
-            return self.data(body.into()).await;
+    pub(super) async fn receive_part(&mut self, kind: PartKind, body: Vec<u8>) {
+        if kind == PartKind::BundleData {
+            return self.receive_bundle_data(body.into()).await;
         }
-        self.abandon();
-        if kind == Kind::Summary {
-            self.found.summary = minicbor::decode(&body).ok();
-        } else if kind == Kind::Pack
+        self.abandon_bundle();
+        if kind == PartKind::Summary {
+            self.outcomes.summary = minicbor::decode(&body).ok();
+        } else if kind == PartKind::BundleHeader
             && let Ok(header) = minicbor::decode(&body)
         {
-            self.begin(header);
-        } else if kind == Kind::Log
+            self.begin_bundle(header);
+        } else if kind == PartKind::Log
             && let Ok(LogPart { stream, pieces, end }) = minicbor::decode(&body)
             && let Ok(stream) = stream.parse::<StreamId>()
         {
             let pieces =
                 pieces.into_iter().map(|(offset, data)| (offset, Bytes::from(Vec::from(data))));
-            self.log(stream, Replica { pieces: pieces.collect(), end }).await;
+            self.receive_log(stream, Replica { pieces: pieces.collect(), end }).await;
         }
     }
 
     /// Drops an unfinished bundle.
-    pub(super) fn abandon(&mut self) {
-        self.current = None;
+    pub(super) fn abandon_bundle(&mut self) {
+        self.current_bundle = None;
     }
 
     pub(super) fn is_receiving(&self) -> bool {
-        self.current.is_some()
+        self.current_bundle.is_some()
     }
 
-    pub(super) fn has_evacuated(&self, label: &Label) -> bool {
-        self.evacuated.contains(label)
+    pub(super) fn has_evacuated_copy(&self, label: &CopyLabel) -> bool {
+        self.evacuated_copies.contains(label)
     }
 
-    pub(super) fn has_content(&self, owner: PrincipalId, content: &Content) -> bool {
-        self.contents.contains(&(owner, content.sha256))
+    pub(super) fn has_code_file(&self, owner: PrincipalId, content: &Content) -> bool {
+        self.code_files.contains(&(owner, content.sha256))
     }
 
-    pub(super) fn begin(&mut self, header: PackHead) {
-        self.abandon();
+    pub(super) fn begin_bundle(&mut self, header: BundleHeader) {
+        self.abandon_bundle();
         let Some(list_content) = header.contents.first().copied() else { return };
-        let key =
-            header.label.clone().map_or(Key::Code(header.owner, list_content.sha256), Key::Copy);
+        let key = header
+            .label
+            .clone()
+            .map_or(ItemKey::Code(header.owner, list_content.sha256), ItemKey::Copy);
         let file_list_len = usize::try_from(list_content.len).unwrap_or(usize::MAX);
         if file_list_len > EVACUATED_LIST_BYTES_MAX {
-            self.found.failed.insert(key, "the file list is too long".into());
+            self.outcomes.failed_items.insert(key, "the file list is too long".into());
             return;
         }
-        let verifier = Checker::new(&header.contents);
-        self.current = Some(Incoming {
+        let verifier = ContentVerifier::new(&header.contents);
+        self.current_bundle = Some(IncomingBundle {
             key,
-            head: header,
-            checker: verifier,
-            list: Vec::new(),
-            list_len: file_list_len,
+            header,
+            verifier,
+            file_list: Vec::new(),
+            file_list_len,
             upload: None,
         });
     }
 
-    pub(super) async fn data(&mut self, data: Bytes) {
-        let Some(mut bundle) = self.current.take() else { return };
-        let outcome = if bundle.checker.take(&data) {
-            bundle.write(data, self.stores.as_ref()).await.map_err(|error| refusal(&error))
+    pub(super) async fn receive_bundle_data(&mut self, data: Bytes) {
+        let Some(mut bundle) = self.current_bundle.take() else { return };
+        let outcome = if bundle.verifier.verify_next(&data) {
+            bundle
+                .write(data, self.stores.as_ref())
+                .await
+                .map_err(|error| describe_store_error(&error))
         } else {
             Err(DAMAGED.into())
         };
         match outcome {
-            Err(cause) => drop(self.found.failed.insert(bundle.key, cause)),
-            Ok(()) if bundle.checker.is_done() => self.finish(bundle),
-            Ok(()) => self.current = Some(bundle),
+            Err(cause) => drop(self.outcomes.failed_items.insert(bundle.key, cause)),
+            Ok(()) if bundle.verifier.is_done() => self.finish_bundle(bundle),
+            Ok(()) => self.current_bundle = Some(bundle),
         }
     }
 
-    fn finish(&mut self, Incoming { key, head: header, list: file_list, .. }: Incoming) {
+    fn finish_bundle(&mut self, IncomingBundle { key, header, file_list, .. }: IncomingBundle) {
         // A code bundle omits files that earlier bundles had, so it is intact only if those
         // arrived.
         if header.label.is_none() {
-            self.contents
+            self.code_files
                 .extend(header.contents.iter().map(|content| (header.owner, content.sha256)));
             let has_all_files = |manifest: Manifest| {
-                manifest.files().all(|(_, content)| self.has_content(header.owner, &content))
+                manifest.files().all(|(_, content)| self.has_code_file(header.owner, &content))
             };
             if !Manifest::from_bytes(&file_list).is_ok_and(has_all_files) {
-                self.found.failed.insert(key, "it shares a file with code that is lost".into());
+                self.outcomes
+                    .failed_items
+                    .insert(key, "it shares a file with code that is lost".into());
                 return;
             }
         }
-        self.evacuated.extend(header.label.filter(|_| header.pin.is_some()));
-        self.found.items.insert(key);
+        self.evacuated_copies.extend(header.label.filter(|_| header.pin.is_some()));
+        self.outcomes.intact_items.insert(key);
     }
 
-    pub(super) async fn log(&mut self, stream: StreamId, Replica { pieces, end }: Replica) {
-        let key = Key::Log(stream.job, stream.to_string());
+    pub(super) async fn receive_log(&mut self, stream: StreamId, Replica { pieces, end }: Replica) {
+        let key = ItemKey::Log(stream.job, stream.to_string());
         if let Some(stores) = &self.stores {
             // No real stream is this long, and larger offsets could overflow.
             let valid_pieces = pieces.into_iter().filter(|(offset, _)| *offset <= u64::MAX / 2);
             let pieces =
                 valid_pieces.map(|(offset, data)| Piece { stream, offset, data }).collect();
-            let was_stored = stores.logs.take(pieces).await;
+            let was_stored = stores.logs.store_without_owners(pieces).await;
             if was_stored.contains(&false) {
                 let cause = "cannot write to the data directory; its disk may be nearly full";
-                self.found.failed.insert(key, cause.into());
+                self.outcomes.failed_items.insert(key, cause.into());
                 return;
             }
             if let Some(end) = end {
-                stores.logs.finish(vec![(stream, end)]).await;
+                stores.logs.record_ends(vec![(stream, end)]).await;
             }
         }
-        self.found.items.insert(key);
+        self.outcomes.intact_items.insert(key);
     }
 }
 
-impl Incoming {
+impl IncomingBundle {
     /// Handles bytes that the verifier has accepted: first collects the file list, and then uploads
     /// the files to the store.
-    async fn write(&mut self, mut data: Bytes, stores: Option<&Stores>) -> Result<(), PacksError> {
-        let list_bytes = data.split_to((self.list_len - self.list.len()).min(data.len()));
-        self.list.extend_from_slice(&list_bytes);
-        let Some(stores) = stores.filter(|_| self.list.len() == self.list_len) else {
+    async fn write(&mut self, mut data: Bytes, stores: Option<&Stores>) -> Result<(), BundleError> {
+        let list_bytes = data.split_to((self.file_list_len - self.file_list.len()).min(data.len()));
+        self.file_list.extend_from_slice(&list_bytes);
+        let Some(stores) = stores.filter(|_| self.file_list.len() == self.file_list_len) else {
             return Ok(());
         };
         let mut upload = match self.upload.take() {
             Some(upload) => upload,
             None => {
-                let PackHead { owner, mut contents, label, pin } = self.head.clone();
+                let BundleHeader { owner, mut contents, label, pin } = self.header.clone();
                 let store = if label.is_some() { &stores.outputs } else { &stores.code };
-                let file_list = Bytes::copy_from_slice(&self.list);
+                let file_list = Bytes::copy_from_slice(&self.file_list);
                 // The first content is the file list itself.
                 let contents = contents.split_off(1);
                 // Storing a replica evicts nothing, so items that were restored earlier stay.
-                store.begin_replica(owner, file_list, contents, label, pin, stores.wall_ms).await?
+                store
+                    .begin_replica(owner, file_list, contents, label, pin, stores.restored_wall_ms)
+                    .await?
             }
         };
         upload.write(data).await?;
-        if self.checker.is_done() {
+        if self.verifier.is_done() {
             return upload.finish().await;
         }
         self.upload = Some(upload);
@@ -232,15 +243,15 @@ impl Incoming {
     }
 }
 
-/// Describes a store error for a restore. The messages of [`PacksError`] do not fit, since they
+/// Describes a store error for a restore. The messages of [`BundleError`] do not fit, since they
 /// address a user who uploads code.
-fn refusal(error: &PacksError) -> String {
+fn describe_store_error(error: &BundleError) -> String {
     match error {
-        PacksError::Disk(error) => format!("cannot write to the data directory: {error}"),
-        PacksError::Full(crate::packs::Shortage::Disk(reserved_bytes)) => {
+        BundleError::Disk(error) => format!("cannot write to the data directory: {error}"),
+        BundleError::Full(crate::bundles::Shortage::Disk(reserved_bytes)) => {
             format!("less than {} MiB of the disk would be free", reserved_bytes >> 20)
         }
-        PacksError::Full(_) => "beyond the storage limits of one coordinator".into(),
+        BundleError::Full(_) => "beyond the storage limits of one coordinator".into(),
         _ => DAMAGED.into(),
     }
 }

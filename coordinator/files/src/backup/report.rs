@@ -1,11 +1,11 @@
 //! Compares the items of a backup or a restore with those that the state needs.
 
 use super::frame::{FORMAT, FORMAT_PLAIN, FORMAT_WITH_KEYS};
-use super::item::{Key, Summary};
-use super::losses::{Data, Losses};
-use super::receive::Found;
-use crate::attempts::Attempts;
-use crate::packs::TreeId;
+use super::item::{ItemKey, Summary};
+use super::losses::{DataKind, Losses};
+use super::receive::ItemOutcomes;
+use crate::attempts::AttemptHistory;
+use crate::bundles::TreeId;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::JobId;
 use yard_core::state::{Job, State};
@@ -16,15 +16,15 @@ pub struct Report {
     /// The format of the backup. `None` if the source is a data directory.
     pub format: Option<u8>,
     /// The number of code bundles.
-    pub code: u64,
+    pub code_count: u64,
     /// The number of output copies.
-    pub outputs: u64,
+    pub output_count: u64,
     /// The number of log replicas and evacuated logs.
-    pub logs: u64,
+    pub log_count: u64,
     /// The number of secrets in the state.
-    pub secrets: u64,
+    pub secret_count: u64,
     /// The offset of the first damage in the file.
-    pub damage: Option<u64>,
+    pub first_damage_offset: Option<u64>,
     /// Data that should be present but is not. If there is any, the backup or restore is
     /// incomplete.
     pub missing: Losses,
@@ -36,15 +36,15 @@ pub struct Report {
 
 /// The findings from reading a backup or a data directory, apart from its stored files.
 #[derive(Default)]
-pub struct Evidence {
+pub struct SourceFindings {
     /// `None` if the source is a data directory.
     pub(super) format: Option<u8>,
-    pub(super) damage: Option<u64>,
+    pub(super) first_damage_offset: Option<u64>,
     pub(super) is_truncated: bool,
     /// The source's attempt history.
-    pub history: Attempts,
-    pub(super) history_pages: u32,
-    pub(super) database_pages: u32,
+    pub history: AttemptHistory,
+    pub(super) history_page_count: u32,
+    pub(super) database_page_count: u32,
 }
 
 /// The jobs that use one code bundle.
@@ -58,11 +58,11 @@ pub struct CodeUsers {
 
 /// The code bundles of all jobs, with their users. Bundles of unfinished jobs come first, and then
 /// those of the most recent finished jobs.
-pub fn code_of(state: &State) -> Vec<(TreeId, CodeUsers)> {
+pub fn code_bundles_by_priority(state: &State) -> Vec<(TreeId, CodeUsers)> {
     let mut users_by_bundle: BTreeMap<TreeId, CodeUsers> = BTreeMap::new();
     for (id, job) in state.jobs.iter() {
-        let Some(code) = job.plan.code.as_ref() else { continue };
-        let users = users_by_bundle.entry((job.owner, code.tree)).or_default();
+        let Some(code) = job.compiled.code.as_ref() else { continue };
+        let users = users_by_bundle.entry((job.owner, code.manifest_sha256)).or_default();
         if job.state.is_terminal() { users.finished.push(id) } else { users.unfinished.push(id) }
     }
     let mut bundles: Vec<_> = users_by_bundle.into_iter().collect();
@@ -73,13 +73,13 @@ pub fn code_of(state: &State) -> Vec<(TreeId, CodeUsers)> {
 }
 
 /// The cause of a loss when the backup file itself is damaged.
-const DAMAGED: &str = "damaged in the backup file";
+const DAMAGED_IN_FILE: &str = "damaged in the backup file";
 
 impl Report {
     /// Whether nothing is missing or damaged.
     #[must_use]
     pub fn is_intact(&self) -> bool {
-        self.missing.is_empty() && self.damage.is_none()
+        self.missing.is_empty() && self.first_damage_offset.is_none()
     }
 
     /// Whether the report is intact, and no data was left out because of an older version.
@@ -90,18 +90,23 @@ impl Report {
 
     /// Builds the report. `state` is `None` if it could not be decoded because a newer version
     /// wrote it; code and history are then not checked.
-    pub fn of(state: Option<&State>, findings: &Evidence, outcomes: &Found) -> Report {
+    pub fn new(
+        state: Option<&State>,
+        findings: &SourceFindings,
+        outcomes: &ItemOutcomes,
+    ) -> Report {
         let empty_summary = Summary::default();
         let summary = outcomes.summary.as_ref().unwrap_or(&empty_summary);
-        let count_items =
-            |kind| outcomes.items.iter().filter(|key| key.data() == kind).count() as u64;
+        let count_items = |kind| {
+            outcomes.intact_items.iter().filter(|key| key.data_kind() == kind).count() as u64
+        };
         let mut report = Report {
             format: findings.format,
-            code: count_items(Data::Code),
-            outputs: count_items(Data::Outputs),
-            logs: count_items(Data::Logs),
-            secrets: state.map_or(0, |state| state.secrets.iter().count() as u64),
-            damage: findings.damage,
+            code_count: count_items(DataKind::Code),
+            output_count: count_items(DataKind::Outputs),
+            log_count: count_items(DataKind::Logs),
+            secret_count: state.map_or(0, |state| state.secrets.iter().count() as u64),
+            first_damage_offset: findings.first_damage_offset,
             missing: summary.missing.clone(),
             omitted: summary.omitted.clone(),
             is_limited_by_version: summary.is_partly_listed,
@@ -113,53 +118,61 @@ impl Report {
                 "backup format {format} has no outputs, logs or attempt history. Upgrade the \
                  coordinators and the client that saves backups"
             );
-            report.omitted.add(Data::Unknown, &cause, []);
+            report.omitted.add(DataKind::Unknown, &cause, []);
             report.is_limited_by_version = true;
         }
-        report.recover_copies(summary, outcomes);
-        for key in summary.items.iter().chain(outcomes.failed.keys()) {
-            if let Some(job) = key.job().filter(|_| !outcomes.items.contains(key)) {
-                let cause = outcomes.failed.get(key).map_or(DAMAGED, String::as_str);
-                report.missing.add(key.data(), cause, [job]);
+        report.remove_recovered_copies(summary, outcomes);
+        for key in summary.items.iter().chain(outcomes.failed_items.keys()) {
+            if let Some(job) = key.job().filter(|_| !outcomes.intact_items.contains(key)) {
+                let cause = outcomes.failed_items.get(key).map_or(DAMAGED_IN_FILE, String::as_str);
+                report.missing.add(key.data_kind(), cause, [job]);
             }
         }
-        outcomes.unreadable.iter().for_each(|cause| report.missing.add(Data::Unknown, cause, []));
-        if findings.database_pages < summary.database_pages {
-            report.missing.add(Data::Unknown, &super::database::loss(DAMAGED), []);
+        outcomes
+            .unidentified_losses
+            .iter()
+            .for_each(|cause| report.missing.add(DataKind::Unknown, cause, []));
+        if findings.database_page_count < summary.database_page_count {
+            report.missing.add(
+                DataKind::Unknown,
+                &super::database::describe_loss(DAMAGED_IN_FILE),
+                [],
+            );
         }
         if findings.is_truncated {
             let cause = "the backup is truncated, so any job may lack outputs or logs";
-            report.missing.add(Data::Unknown, cause, []);
+            report.missing.add(DataKind::Unknown, cause, []);
         }
         if let Some(state) = state {
-            report.check_code(state, findings, outcomes, summary);
-            report.check_history(state, findings, summary);
+            report.add_code_losses(state, findings, outcomes, summary);
+            report.add_history_losses(state, findings, summary);
         }
         report
     }
 
     /// Clears the losses of copies that the backup's writer could not read, if an old data
     /// directory has supplied them.
-    fn recover_copies(&mut self, summary: &Summary, outcomes: &Found) {
-        let mut is_fully_recovered: BTreeMap<(Data, JobId), bool> = BTreeMap::new();
+    fn remove_recovered_copies(&mut self, summary: &Summary, outcomes: &ItemOutcomes) {
+        let mut is_fully_recovered: BTreeMap<(DataKind, JobId), bool> = BTreeMap::new();
         for key in &summary.missing_items {
             let Some(job) = key.job() else { continue };
-            *is_fully_recovered.entry((key.data(), job)).or_insert(true) &=
-                outcomes.items.contains(key);
+            *is_fully_recovered.entry((key.data_kind(), job)).or_insert(true) &=
+                outcomes.intact_items.contains(key);
         }
-        for kind in [Data::Outputs, Data::Logs] {
-            self.missing.recover(kind, |job| is_fully_recovered.get(&(kind, job)) == Some(&true));
+        for kind in [DataKind::Outputs, DataKind::Logs] {
+            self.missing
+                .remove_recovered(kind, |job| is_fully_recovered.get(&(kind, job)) == Some(&true));
         }
     }
 
-    fn check_code(
+    fn add_code_losses(
         &mut self,
         state: &State,
-        findings: &Evidence,
-        outcomes: &Found,
+        findings: &SourceFindings,
+        outcomes: &ItemOutcomes,
         summary: &Summary,
     ) {
-        let has_no_code = self.code == 0 && outcomes.failed.is_empty();
+        let has_no_code = self.code_count == 0 && outcomes.failed_items.is_empty();
         let is_omitted = match findings.format {
             Some(FORMAT_PLAIN) => true,
             // This format does not record whether code was requested.
@@ -167,41 +180,46 @@ impl Report {
             _ => summary.omits_code,
         };
         let absence_cause = match findings.format {
-            Some(_) if findings.damage.is_some() => DAMAGED,
+            Some(_) if findings.first_damage_offset.is_some() => DAMAGED_IN_FILE,
             Some(_) => "not in the backup",
             None => "not in the data directory",
         };
         let mut jobs_with_code = BTreeSet::new();
-        for ((owner, tree), CodeUsers { unfinished, finished }) in code_of(state) {
-            let key = Key::Code(owner, tree);
-            let failure = outcomes.failed.get(&key).map(String::as_str);
-            let is_unreported = |job: &JobId| !summary.missing.has(Data::Code, *job);
-            if outcomes.items.contains(&key) {
+        for ((owner, tree), CodeUsers { unfinished, finished }) in code_bundles_by_priority(state) {
+            let key = ItemKey::Code(owner, tree);
+            let failure = outcomes.failed_items.get(&key).map(String::as_str);
+            let is_unreported = |job: &JobId| !summary.missing.contains(DataKind::Code, *job);
+            if outcomes.intact_items.contains(&key) {
                 jobs_with_code.extend(unfinished.into_iter().chain(finished));
             } else if failure.is_some() || summary.items.contains(&key) {
                 let jobs = unfinished.into_iter().chain(finished);
-                self.missing.add(Data::Code, failure.unwrap_or(DAMAGED), jobs);
+                self.missing.add(DataKind::Code, failure.unwrap_or(DAMAGED_IN_FILE), jobs);
             } else if is_omitted && !unfinished.is_empty() {
-                self.omitted.add(Data::Code, "left out with --no-code", unfinished);
+                self.omitted.add(DataKind::Code, "left out with --no-code", unfinished);
             } else if summary.omits_code {
                 let cause = "--no-code leaves it out, so `yard retry` fails for jobs that had any";
-                self.omitted.add(Data::Code, cause, []);
+                self.omitted.add(DataKind::Code, cause, []);
             } else if unfinished.iter().any(is_unreported) {
-                self.missing.add(Data::Code, absence_cause, unfinished);
+                self.missing.add(DataKind::Code, absence_cause, unfinished);
             }
         }
-        self.missing.recover(Data::Code, |job| jobs_with_code.contains(&job));
+        self.missing.remove_recovered(DataKind::Code, |job| jobs_with_code.contains(&job));
     }
 
-    fn check_history(&mut self, state: &State, findings: &Evidence, summary: &Summary) {
+    fn add_history_losses(&mut self, state: &State, findings: &SourceFindings, summary: &Summary) {
         let finished_jobs =
             state.jobs.iter().filter(|(_, job)| job.state.is_terminal() && has_run(job));
-        let unrecorded_jobs =
-            finished_jobs.map(|(id, _)| id).filter(|id| findings.history.of(*id).is_empty());
+        let unrecorded_jobs = finished_jobs
+            .map(|(id, _)| id)
+            .filter(|id| findings.history.entries_of_job(*id).is_empty());
         let unrecorded_jobs: Vec<JobId> = unrecorded_jobs.collect();
         let consequence = "so their logs and outputs cannot be located";
-        if findings.history_pages < summary.history_pages {
-            self.missing.add(Data::History, &format!("{DAMAGED}, {consequence}"), unrecorded_jobs);
+        if findings.history_page_count < summary.history_page_count {
+            self.missing.add(
+                DataKind::History,
+                &format!("{DAMAGED_IN_FILE}, {consequence}"),
+                unrecorded_jobs,
+            );
             return;
         }
         let cause = match findings.format {
@@ -211,7 +229,7 @@ impl Report {
             }
             Some(_) | None => format!("no longer on record, {consequence}"),
         };
-        self.omitted.add(Data::History, &cause, unrecorded_jobs);
+        self.omitted.add(DataKind::History, &cause, unrecorded_jobs);
     }
 }
 

@@ -1,11 +1,11 @@
 //! Writes a backup as a stream of parts.
 
 use super::database::{self, DatabasePage, DatabasePages};
-use super::frame::{FORMAT, Kind, Writer};
-use super::head::{BackupHead, Keys, SealedKeys};
+use super::frame::{FORMAT, PartKind, Writer};
+use super::head::{BackupHead, CaKeys, SealedKeys};
 use super::item::Summary;
-use super::losses::{Data, Losses};
-use super::send::{Fetch, Sender, Wanted};
+use super::losses::{DataKind, Losses};
+use super::send::{FetchFn, ItemWriter, PlannedItem};
 use crate::attempts::Page;
 use minicbor::bytes::ByteVec;
 use std::collections::BTreeSet;
@@ -17,7 +17,7 @@ use zeroize::Zeroizing;
 
 /// The options of a backup and its items, in the order in which they are written.
 #[derive(Default)]
-pub struct Plan {
+pub struct BackupPlan {
     /// The format of the file.
     pub format: u8,
     /// Whether missing items are recorded, instead of failing the backup.
@@ -27,13 +27,13 @@ pub struct Plan {
     /// The pages of the history database.
     pub database: Option<DatabasePages>,
     /// The code bundles.
-    pub code: Vec<Wanted>,
+    pub code: Vec<PlannedItem>,
     /// The output copies and logs.
-    pub copies: Vec<Wanted>,
+    pub copies: Vec<PlannedItem>,
     /// The data that is already known to be missing or left out.
     pub summary: Summary,
     /// The coordinators that are unreachable, and so are not queried.
-    pub unreachable: BTreeSet<MemberId>,
+    pub unreachable_coordinators: BTreeSet<MemberId>,
 }
 
 /// Everything that goes into a backup.
@@ -43,11 +43,11 @@ pub struct Backup<'a> {
     /// The CAs.
     pub authority: &'a Authority,
     /// The sealing keys, if they were requested.
-    pub sealed: Option<&'a SealedKeys>,
+    pub sealed_keys: Option<&'a SealedKeys>,
     /// The replicated state.
     pub state: &'a State,
     /// The data outside the state.
-    pub plan: Plan,
+    pub plan: BackupPlan,
 }
 
 impl Backup<'_> {
@@ -61,45 +61,53 @@ impl Backup<'_> {
     /// The errors of `sink`, and `BrokenPipe` if the backup was cancelled.
     pub fn write<'f>(
         self,
-        fetch: &'f mut Fetch<'f>,
+        fetch: &'f mut FetchFn<'f>,
         sink: &mut dyn FnMut(Vec<u8>) -> io::Result<()>,
         on_item: &dyn Fn(),
     ) -> io::Result<Result<(), Losses>> {
-        let Backup { head, authority, sealed: sealed_keys, state, plan } = self;
+        let Backup { head, authority, sealed_keys, state, plan } = self;
         let mut writer = Writer::new(plan.format, sink)?;
-        writer.part(Kind::Head, &to_bytes(head))?;
+        writer.write_part(PartKind::Head, &to_bytes(head))?;
         let trust_pem = authority.trust().to_pem();
-        let ca_keys = Keys { trust_pem, keys_pem: authority.keys_pem().into() };
-        writer.part(Kind::Keys, &Zeroizing::new(to_bytes(&ca_keys)))?;
+        let ca_keys = CaKeys { trust_pem, keys_pem: authority.keys_pem().into() };
+        writer.write_part(PartKind::CaKeys, &Zeroizing::new(to_bytes(&ca_keys)))?;
         if let Some(sealed_keys) = sealed_keys {
-            writer.part(Kind::SealedKeys, &to_bytes(sealed_keys))?;
+            writer.write_part(PartKind::SealedKeys, &to_bytes(sealed_keys))?;
         }
         if let Err(error) = minicbor::encode(state, &mut writer) {
             return Err(error.into_write().expect("encoding fails only on write errors"));
         }
-        let mut item_writer = Sender::new(fetch, plan.summary);
+        let mut item_writer = ItemWriter::new(fetch, plan.summary);
         for page in &plan.history {
-            writer.item(Kind::History, page)?;
-            item_writer.summary.history_pages += 1;
+            writer.write_item(PartKind::History, page)?;
+            item_writer.summary.history_page_count += 1;
         }
         for page in plan.database.into_iter().flatten() {
             match page {
                 DatabasePage::Records(page) => {
-                    writer.item(Kind::History, &ByteVec::from(page))?;
-                    item_writer.summary.database_pages += 1;
+                    writer.write_item(PartKind::History, &ByteVec::from(page))?;
+                    item_writer.summary.database_page_count += 1;
                 }
                 DatabasePage::Skipped(cause) => {
-                    item_writer.summary.omitted.add(Data::Unknown, &database::loss(&cause), []);
+                    item_writer.summary.omitted.add(
+                        DataKind::Unknown,
+                        &database::describe_loss(&cause),
+                        [],
+                    );
                 }
                 DatabasePage::Unreadable(cause) => {
-                    item_writer.summary.missing.add(Data::Unknown, &database::loss(&cause), []);
+                    item_writer.summary.missing.add(
+                        DataKind::Unknown,
+                        &database::describe_loss(&cause),
+                        [],
+                    );
                 }
             }
         }
         // Missing code fails the backup before the copies are written, which can take hours.
         for items in [&plan.code, &plan.copies] {
             for item in items {
-                item_writer.send(&mut writer, item)?;
+                item_writer.write_item(&mut writer, item)?;
                 on_item();
             }
             if !plan.allows_incomplete && !item_writer.summary.missing.is_empty() {
@@ -107,9 +115,9 @@ impl Backup<'_> {
             }
         }
         if plan.format >= FORMAT {
-            writer.item(Kind::Summary, &item_writer.summary)?;
+            writer.write_item(PartKind::Summary, &item_writer.summary)?;
         }
-        writer.end().map(Ok)
+        writer.finish().map(Ok)
     }
 }
 

@@ -1,7 +1,7 @@
 //! Reads a log replica directly from its file, without the in-memory index. A restore uses this to
 //! read an old data directory.
 
-use super::stream::{End, Extent};
+use super::stream::{Extent, StreamEnd};
 use crate::env::File;
 use crate::limits::LOG_READ_BYTES_MAX;
 use bytes::Bytes;
@@ -13,7 +13,7 @@ pub(crate) struct Replica {
     /// The stored bytes, as (offset in the stream, data) pairs.
     pub(crate) pieces: Vec<(u64, Bytes)>,
     /// Present if the replica is known to reach the end of the stream.
-    pub(crate) end: Option<End>,
+    pub(crate) end: Option<StreamEnd>,
 }
 
 /// Reads all of a replica file. Returns `None` if its header is damaged.
@@ -22,9 +22,9 @@ pub(crate) fn read_replica(file: &dyn File) -> io::Result<Option<Replica>> {
     let mut pieces = Vec::new();
     let mut next_offset = 0;
     loop {
-        let (offset, data) = extent.piece(file, next_offset, LOG_READ_BYTES_MAX)?;
+        let (offset, data) = extent.read_piece(file, next_offset, LOG_READ_BYTES_MAX)?;
         if data.is_empty() {
-            return Ok(Some(Replica { pieces, end: End::read(file, extent.end_offset())? }));
+            return Ok(Some(Replica { pieces, end: StreamEnd::read(file, extent.end_offset())? }));
         }
         next_offset = offset + data.len() as u64;
         pieces.push((offset, data.into()));

@@ -9,23 +9,24 @@ use std::io;
 use yard_common::limits::{LOG_REPLICA_HEAD_BYTES, LOG_REPLICA_TAIL_BYTES};
 
 /// The file offset at which the log text begins.
-pub(super) const TEXT_AT: u64 = 4_096;
+pub(super) const TEXT_OFFSET: u64 = 4_096;
 /// The file offset at which the checksums begin.
-const SUMS_AT: u64 = 1_024;
-const SUM_BYTES: usize = 4;
+const CHECKSUMS_OFFSET: u64 = 1_024;
+const CHECKSUM_BYTES: usize = 4;
 const BLOCK_BYTES: usize = 8 << 10;
-const BLOCKS: u64 = (LOG_REPLICA_HEAD_BYTES + LOG_REPLICA_TAIL_BYTES).div_ceil(BLOCK_BYTES as u64);
-const _: () = assert!(SUMS_AT + BLOCKS * SUM_BYTES as u64 <= TEXT_AT);
+const BLOCK_COUNT: u64 =
+    (LOG_REPLICA_HEAD_BYTES + LOG_REPLICA_TAIL_BYTES).div_ceil(BLOCK_BYTES as u64);
+const _: () = assert!(CHECKSUMS_OFFSET + BLOCK_COUNT * CHECKSUM_BYTES as u64 <= TEXT_OFFSET);
 
-static ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
+static ZERO_BLOCK: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
 
 /// The verified blocks that contain a requested range of the text.
-struct Blocks {
+struct VerifiedBlocks {
     bytes: Vec<u8>,
     /// The offset of the requested range in `bytes`.
-    start: usize,
+    range_start: usize,
     /// The file offset of the checksums of these blocks.
-    sums_at: u64,
+    checksums_offset: u64,
 }
 
 /// Reads a range of the file. Fails with `InvalidData` if one of its blocks is damaged.
@@ -33,7 +34,7 @@ pub(super) fn read(file: &dyn File, offset: u64, len: usize) -> io::Result<Vec<u
     if len == 0 {
         return Ok(Vec::new());
     }
-    let Blocks { bytes, start: range_start, .. } = load(file, offset, len)?;
+    let VerifiedBlocks { bytes, range_start, .. } = read_verified_blocks(file, offset, len)?;
     Ok(bytes[range_start..range_start + len].to_vec())
 }
 
@@ -43,31 +44,31 @@ pub(super) fn write(file: &dyn File, offset: u64, data: &[u8]) -> io::Result<()>
     if data.is_empty() {
         return Ok(());
     }
-    let Blocks { mut bytes, start: range_start, sums_at: checksums_offset } =
-        load(file, offset, data.len())?;
+    let VerifiedBlocks { mut bytes, range_start, checksums_offset } =
+        read_verified_blocks(file, offset, data.len())?;
     bytes[range_start..range_start + data.len()].copy_from_slice(data);
-    let checksums = sums_of(&bytes);
+    let checksums = block_checksums(&bytes);
     file.write_at(offset, data)?;
     file.write_at(checksums_offset, &checksums)
 }
 
-fn load(file: &dyn File, offset: u64, len: usize) -> io::Result<Blocks> {
-    let first_block = (offset - TEXT_AT) / BLOCK_BYTES as u64;
-    let range_start = ((offset - TEXT_AT) % BLOCK_BYTES as u64) as usize;
+fn read_verified_blocks(file: &dyn File, offset: u64, len: usize) -> io::Result<VerifiedBlocks> {
+    let first_block = (offset - TEXT_OFFSET) / BLOCK_BYTES as u64;
+    let range_start = ((offset - TEXT_OFFSET) % BLOCK_BYTES as u64) as usize;
     let block_count = (range_start + len).div_ceil(BLOCK_BYTES);
     let mut bytes = vec![0; block_count * BLOCK_BYTES];
-    let mut checksums = vec![0; block_count * SUM_BYTES];
-    let checksums_offset = SUMS_AT + first_block * SUM_BYTES as u64;
+    let mut checksums = vec![0; block_count * CHECKSUM_BYTES];
+    let checksums_offset = CHECKSUMS_OFFSET + first_block * CHECKSUM_BYTES as u64;
     file.read_at(offset - range_start as u64, &mut bytes)?;
     file.read_at(checksums_offset, &mut checksums)?;
-    if sums_of(&bytes) != checksums {
+    if block_checksums(&bytes) != checksums {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "damaged: a checksum is wrong"));
     }
-    Ok(Blocks { bytes, start: range_start, sums_at: checksums_offset })
+    Ok(VerifiedBlocks { bytes, range_start, checksums_offset })
 }
 
-fn sums_of(blocks: &[u8]) -> Vec<u8> {
+fn block_checksums(blocks: &[u8]) -> Vec<u8> {
     let checksum =
-        |block: &[u8]| if block == ZEROS.as_slice() { 0 } else { crc32fast::hash(block) };
+        |block: &[u8]| if block == ZERO_BLOCK.as_slice() { 0 } else { crc32fast::hash(block) };
     blocks.chunks(BLOCK_BYTES).map(checksum).flat_map(u32::to_le_bytes).collect()
 }

@@ -12,13 +12,13 @@ mod stream;
 #[cfg(test)]
 mod tests;
 
-use crate::env::{Env, Folder, run_blocking};
+use crate::bundles::scrub;
+use crate::env::{DirectoryHandle, Env, run_blocking};
 use crate::limits::{
-    LOG_READ_BYTES_MAX, LOG_REPLICA_HEAD_BYTES, LOG_REPLICA_TAIL_BYTES, LOG_REPLICAS_BYTES_MAX,
-    LOG_REPLICAS_LIFE_MS, LOG_REPLICAS_SPARED_BYTES, LOG_REPLICAS_STREAMS_MAX, PACKS_URGENT_BYTES,
-    SCRUB_BYTES_PER_SECOND,
+    FALLBACK_FREE_BYTES_MIN, LOG_READ_BYTES_MAX, LOG_REPLICA_HEAD_BYTES, LOG_REPLICA_TAIL_BYTES,
+    LOG_REPLICAS_BYTES_MAX, LOG_REPLICAS_FREE_BYTES_MIN, LOG_REPLICAS_RETENTION_MS,
+    LOG_REPLICAS_STREAMS_MAX, SCRUB_BYTES_PER_SECOND,
 };
-use crate::packs::scrub;
 pub(crate) use backup::{Replica, read_replica};
 use bytes::Bytes;
 use minicbor::{Decode, Encode};
@@ -28,14 +28,14 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
-pub use stream::End;
 use stream::Extent;
+pub use stream::StreamEnd;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 use yard_common::id::{AttemptNumber, JobId, PrincipalId, TaskIndex};
 
 /// The placeholder owner of jobs that no longer exist.
-const NO_OWNER: PrincipalId = PrincipalId(u32::MAX);
+const REMOVED_JOB_OWNER: PrincipalId = PrincipalId(u32::MAX);
 
 /// Identifies the stdout or stderr of a rank. Displays as its file name: `812.3.1.0.out`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
@@ -54,12 +54,12 @@ pub struct StreamId {
     pub rank: u32,
     /// True for stderr, false for stdout.
     #[n(4)]
-    pub is_err: bool,
+    pub is_stderr: bool,
 }
 
 impl std::fmt::Display for StreamId {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let extension = if self.is_err { "err" } else { "out" };
+        let extension = if self.is_stderr { "err" } else { "out" };
         write!(f, "{}.{}.{}.{}.{extension}", self.job.0, self.task, self.attempt.0, self.rank)
     }
 }
@@ -75,7 +75,7 @@ impl FromStr for StreamId {
             task: task.parse().map_err(|_| ())?,
             attempt: AttemptNumber(attempt.parse().map_err(|_| ())?),
             rank: rank.parse().map_err(|_| ())?,
-            is_err: extension == "err",
+            is_stderr: extension == "err",
         };
         if id.to_string() == name { Ok(id) } else { Err(()) }
     }
@@ -106,7 +106,7 @@ pub struct StoredStream {
     pub end_offset: u64,
     /// An upper bound on the replica's size on disk.
     #[n(3)]
-    pub bytes: u64,
+    pub disk_bytes: u64,
     /// The time of the last write, in milliseconds since 1970.
     #[n(4)]
     pub written_wall_ms: u64,
@@ -114,38 +114,38 @@ pub struct StoredStream {
 
 /// The limits on all replicas together.
 #[derive(Clone, Copy, Debug)]
-struct Bounds {
-    bytes: u64,
-    streams: usize,
-    life_ms: u64,
+struct ReplicaLimits {
+    bytes_max: u64,
+    streams_max: usize,
+    retention_ms: u64,
     /// The disk space that must stay free.
-    spared_bytes: u64,
+    free_bytes_min: u64,
 }
 
-const BOUNDS: Bounds = Bounds {
-    bytes: LOG_REPLICAS_BYTES_MAX,
-    streams: LOG_REPLICAS_STREAMS_MAX,
-    life_ms: LOG_REPLICAS_LIFE_MS,
-    spared_bytes: LOG_REPLICAS_SPARED_BYTES,
+const DEFAULT_LIMITS: ReplicaLimits = ReplicaLimits {
+    bytes_max: LOG_REPLICAS_BYTES_MAX,
+    streams_max: LOG_REPLICAS_STREAMS_MAX,
+    retention_ms: LOG_REPLICAS_RETENTION_MS,
+    free_bytes_min: LOG_REPLICAS_FREE_BYTES_MIN,
 };
 
 /// The log replicas on one coordinator. Clones share the same store.
 #[derive(Clone)]
 pub struct LogReplicas {
     env: Arc<dyn Env>,
-    book: Arc<Mutex<ReplicaIndex>>,
-    discarded: Arc<Notify>,
+    index: Arc<Mutex<ReplicaIndex>>,
+    damage_signal: Arc<Notify>,
 }
 
 /// The in-memory index of the replicas. Its lock also guards reads and writes of their files.
 struct ReplicaIndex {
     path: PathBuf,
     /// Opened on first use, so that a coordinator can start even if the directory is unusable.
-    folder: Option<Arc<dyn Folder>>,
-    bounds: Bounds,
+    directory: Option<Arc<dyn DirectoryHandle>>,
+    limits: ReplicaLimits,
     streams: BTreeMap<StreamId, (Extent, Owner)>,
-    accounts: BTreeMap<Owner, Account>,
-    bytes: u64,
+    usage_by_owner: BTreeMap<Owner, OwnerUsage>,
+    total_bytes: u64,
 }
 
 /// The owner of a stream's job. The files do not record it, so it may not be known yet.
@@ -153,7 +153,7 @@ type Owner = Option<PrincipalId>;
 
 /// The disk usage and eviction order of one owner's replicas.
 #[derive(Default)]
-struct Account {
+struct OwnerUsage {
     bytes: u64,
     /// (Time of the last write, stream), oldest first.
     by_age: BTreeSet<(u64, StreamId)>,
@@ -164,26 +164,28 @@ impl LogReplicas {
     pub fn new(path: PathBuf, env: Arc<dyn Env>) -> LogReplicas {
         let index = ReplicaIndex {
             path,
-            folder: None,
-            bounds: BOUNDS,
+            directory: None,
+            limits: DEFAULT_LIMITS,
             streams: BTreeMap::new(),
-            accounts: BTreeMap::new(),
-            bytes: 0,
+            usage_by_owner: BTreeMap::new(),
+            total_bytes: 0,
         };
-        LogReplicas { env, book: Arc::new(Mutex::new(index)), discarded: Arc::default() }
+        LogReplicas { env, index: Arc::new(Mutex::new(index)), damage_signal: Arc::default() }
     }
 
     /// The signal that is notified whenever a read discards a damaged replica.
-    pub fn discarded(&self) -> Arc<Notify> {
-        Arc::clone(&self.discarded)
+    pub fn damage_signal(&self) -> Arc<Notify> {
+        Arc::clone(&self.damage_signal)
     }
 
     /// Runs `work` with the locked index, on a thread that may block.
-    async fn with<T: Send + 'static>(
+    async fn with_index<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&mut ReplicaIndex, &Arc<dyn Folder>) -> io::Result<T> + Send + 'static,
+        work: impl FnOnce(&mut ReplicaIndex, &Arc<dyn DirectoryHandle>) -> io::Result<T>
+        + Send
+        + 'static,
     ) -> io::Result<T> {
-        let index = Arc::clone(&self.book);
+        let index = Arc::clone(&self.index);
         let env = Arc::clone(&self.env);
         let work = move || {
             let mut index = index.lock().unwrap_or_else(PoisonError::into_inner);
@@ -194,27 +196,28 @@ impl LogReplicas {
     }
 
     /// Stores pieces without assigning owners, and returns whether each piece was stored.
-    pub(crate) async fn take(&self, pieces: Vec<Piece>) -> Vec<bool> {
-        self.store(pieces, self.env.wall_ms(), |_| {}).await
+    pub(crate) async fn store_without_owners(&self, pieces: Vec<Piece>) -> Vec<bool> {
+        self.store_pieces(pieces, self.env.wall_ms(), |_| {}).await
     }
 
     /// Stores pieces, and returns whether each was stored. `owner_of` returns a job's owner, which
     /// determines the eviction order.
-    pub async fn take_with_owners(
+    pub async fn store_with_owners(
         &self,
         pieces: Vec<Piece>,
         owner_of: impl Fn(JobId) -> Option<PrincipalId> + Send + 'static,
     ) -> Vec<bool> {
-        self.store(pieces, self.env.wall_ms(), move |index| index.assign(&owner_of)).await
+        self.store_pieces(pieces, self.env.wall_ms(), move |index| index.assign_owners(&owner_of))
+            .await
     }
 
     /// Stores a piece of another coordinator's replica, and preserves that replica's write time.
     /// Returns whether the piece was stored.
-    pub async fn take_replica(&self, piece: Piece, written_wall_ms: u64) -> bool {
-        self.store(vec![piece], written_wall_ms, |_| {}).await == [true]
+    pub async fn store_from_peer(&self, piece: Piece, written_wall_ms: u64) -> bool {
+        self.store_pieces(vec![piece], written_wall_ms, |_| {}).await == [true]
     }
 
-    async fn store(
+    async fn store_pieces(
         &self,
         pieces: Vec<Piece>,
         written_wall_ms: u64,
@@ -222,14 +225,14 @@ impl LogReplicas {
     ) -> Vec<bool> {
         let now_wall_ms = self.env.wall_ms();
         let piece_count = pieces.len();
-        let store_future = self.with(move |index, directory| {
+        let store_future = self.with_index(move |index, directory| {
             assign_owners(index);
-            index.make_room(&**directory, now_wall_ms)?;
+            index.ensure_free_space(&**directory, now_wall_ms)?;
             let store_piece =
-                |piece: &Piece| index.take(&**directory, piece, written_wall_ms).is_ok();
+                |piece: &Piece| index.write_piece(&**directory, piece, written_wall_ms).is_ok();
             let results: Vec<bool> = pieces.iter().map(store_piece).collect();
             assign_owners(index);
-            index.shrink(&**directory, now_wall_ms);
+            index.enforce_limits(&**directory, now_wall_ms);
             Ok(results)
         });
         store_future.await.unwrap_or_else(|error| {
@@ -241,15 +244,15 @@ impl LogReplicas {
     /// Reads the first stored piece at or after `offset`, and returns its offset and bytes. The
     /// bytes are empty at the end of the replica. Returns `None` if there is no intact replica.
     pub async fn read(&self, stream: StreamId, offset: u64) -> Option<(u64, Bytes)> {
-        let damage_signal = self.discarded();
-        let read_future = self.with(move |index, directory| {
+        let damage_signal = self.damage_signal();
+        let read_future = self.with_index(move |index, directory| {
             let Some((extent, _)) = index.streams.get(&stream).copied() else { return Ok(None) };
             let file = directory.open(&stream.to_string());
-            match file.and_then(|file| extent.piece(&*file, offset, LOG_READ_BYTES_MAX)) {
+            match file.and_then(|file| extent.read_piece(&*file, offset, LOG_READ_BYTES_MAX)) {
                 Ok((offset, bytes)) => Ok(Some((offset, Bytes::from(bytes)))),
                 Err(error) if is_damage(&error) => {
                     tracing::error!(%stream, %error, "discarding a damaged log replica");
-                    index.remove(&**directory, stream);
+                    index.remove_replica(&**directory, stream);
                     damage_signal.notify_one();
                     Ok(None)
                 }
@@ -280,23 +283,23 @@ impl LogReplicas {
 
     /// Verifies all replicas at a limited rate, in an endless loop.
     pub async fn scrub(&self) {
-        sleep(scrub::DELAY).await;
+        sleep(scrub::INITIAL_DELAY).await;
         loop {
             for replica in self.inventory().await.unwrap_or_default() {
                 self.verify(replica.stream).await;
-                let pause_ms = replica.bytes * 1_000 / SCRUB_BYTES_PER_SECOND;
-                sleep(Duration::from_millis(pause_ms.max(scrub::STEP_MS))).await;
+                let pause_ms = replica.disk_bytes * 1_000 / SCRUB_BYTES_PER_SECOND;
+                sleep(Duration::from_millis(pause_ms.max(scrub::STEP_PAUSE_MS))).await;
             }
-            sleep(scrub::PAUSE).await;
+            sleep(scrub::PASS_PAUSE).await;
         }
     }
 
     /// Records the final size of each stream whose replica has reached that size. Returns, for each
     /// stream, whether its end was recorded.
-    pub async fn finish(&self, ends: Vec<(StreamId, End)>) -> Vec<bool> {
+    pub async fn record_ends(&self, ends: Vec<(StreamId, StreamEnd)>) -> Vec<bool> {
         let stream_count = ends.len();
-        let record_future = self.with(move |index, directory| {
-            let record_end = |(stream, end): (StreamId, End)| {
+        let record_future = self.with_index(move |index, directory| {
+            let record_end = |(stream, end): (StreamId, StreamEnd)| {
                 index
                     .streams
                     .get(&stream)
@@ -312,13 +315,14 @@ impl LogReplicas {
     }
 
     /// The recorded end of a stream, if its replica is known to have reached it.
-    pub async fn end(&self, stream: StreamId) -> Option<End> {
-        let read_future = self.with(move |index, directory| match index.streams.get(&stream) {
-            Some((extent, _)) => {
-                End::read(&*directory.open(&stream.to_string())?, extent.end_offset())
-            }
-            None => Ok(None),
-        });
+    pub async fn stream_end(&self, stream: StreamId) -> Option<StreamEnd> {
+        let read_future =
+            self.with_index(move |index, directory| match index.streams.get(&stream) {
+                Some((extent, _)) => {
+                    StreamEnd::read(&*directory.open(&stream.to_string())?, extent.end_offset())
+                }
+                None => Ok(None),
+            });
         read_future.await.unwrap_or_default()
     }
 
@@ -328,25 +332,25 @@ impl LogReplicas {
             stream: *stream,
             head_len: extent.head_len,
             end_offset: extent.end_offset(),
-            bytes: extent.bytes(),
-            written_wall_ms: extent.wall_ms,
+            disk_bytes: extent.disk_bytes(),
+            written_wall_ms: extent.written_wall_ms,
         };
-        self.with(move |index, _| Ok(index.streams.iter().map(describe).collect())).await
+        self.with_index(move |index, _| Ok(index.streams.iter().map(describe).collect())).await
     }
 
     /// Removes the replicas of the jobs for which `is_forgotten` returns true.
-    pub async fn forget(&self, is_forgotten: impl Fn(JobId) -> bool + Send + 'static) {
-        let unindex_future = self.with(move |index, directory| {
+    pub async fn remove_forgotten(&self, is_forgotten: impl Fn(JobId) -> bool + Send + 'static) {
+        let unindex_future = self.with_index(move |index, directory| {
             let streams = index.streams.keys().filter(|stream| is_forgotten(stream.job));
             let streams: Vec<StreamId> = streams.copied().collect();
-            streams.iter().for_each(|stream| index.drop_entry(*stream));
+            streams.iter().for_each(|stream| index.remove_entry(*stream));
             Ok((Arc::clone(directory), streams))
         });
         let delete_result = match unindex_future.await {
             // Delete the files without the lock, so that the logs of other jobs do not wait.
             Ok((directory, streams)) => {
                 let work = move || {
-                    streams.into_iter().for_each(|stream| delete(&*directory, stream));
+                    streams.into_iter().for_each(|stream| delete_file(&*directory, stream));
                     Ok(())
                 };
                 run_blocking(&*self.env, work).await
@@ -361,57 +365,61 @@ impl LogReplicas {
 
 impl ReplicaIndex {
     /// Returns the directory. The first call scans it and builds the index.
-    fn open(&mut self, env: &dyn Env) -> io::Result<Arc<dyn Folder>> {
-        if let Some(directory) = &self.folder {
+    fn open(&mut self, env: &dyn Env) -> io::Result<Arc<dyn DirectoryHandle>> {
+        if let Some(directory) = &self.directory {
             return Ok(Arc::clone(directory));
         }
-        let directory = env.folder(&self.path)?;
+        let directory = env.open_directory(&self.path)?;
         for name in directory.list()? {
             // Ignore files that are not replicas.
             let Ok(stream) = name.parse() else { continue };
             let file = directory.open(&name)?;
             match Extent::read(&*file)? {
-                Some(extent) => self.put(stream, extent, None),
+                Some(extent) => self.insert_entry(stream, extent, None),
                 None => {
                     tracing::warn!(name, "discarding an incomplete or damaged log replica");
                     directory.remove(&name)?;
                 }
             }
         }
-        self.folder = Some(Arc::clone(&directory));
+        self.directory = Some(Arc::clone(&directory));
         Ok(directory)
     }
 
     /// Looks up the owners that are not known yet.
-    fn assign(&mut self, owner_of: &impl Fn(JobId) -> Option<PrincipalId>) {
-        let unassigned = self.accounts.get(&None).into_iter().flat_map(|usage| &usage.by_age);
+    fn assign_owners(&mut self, owner_of: &impl Fn(JobId) -> Option<PrincipalId>) {
+        let unassigned = self.usage_by_owner.get(&None).into_iter().flat_map(|usage| &usage.by_age);
         for stream in unassigned.map(|(_, stream)| *stream).collect::<Vec<StreamId>>() {
             let Some((extent, _)) = self.streams.get(&stream).copied() else { continue };
-            self.put(stream, extent, Some(owner_of(stream.job).unwrap_or(NO_OWNER)));
+            self.insert_entry(
+                stream,
+                extent,
+                Some(owner_of(stream.job).unwrap_or(REMOVED_JOB_OWNER)),
+            );
         }
     }
 
-    fn put(&mut self, stream: StreamId, extent: Extent, owner: Owner) {
-        self.drop_entry(stream);
-        self.bytes += extent.bytes();
-        let usage = self.accounts.entry(owner).or_default();
-        usage.bytes += extent.bytes();
-        usage.by_age.insert((extent.wall_ms, stream));
+    fn insert_entry(&mut self, stream: StreamId, extent: Extent, owner: Owner) {
+        self.remove_entry(stream);
+        self.total_bytes += extent.disk_bytes();
+        let usage = self.usage_by_owner.entry(owner).or_default();
+        usage.bytes += extent.disk_bytes();
+        usage.by_age.insert((extent.written_wall_ms, stream));
         self.streams.insert(stream, (extent, owner));
     }
 
-    fn drop_entry(&mut self, stream: StreamId) {
+    fn remove_entry(&mut self, stream: StreamId) {
         if let Some((extent, owner)) = self.streams.remove(&stream) {
-            self.bytes -= extent.bytes();
-            let usage = self.accounts.entry(owner).or_default();
-            usage.bytes -= extent.bytes();
-            usage.by_age.remove(&(extent.wall_ms, stream));
+            self.total_bytes -= extent.disk_bytes();
+            let usage = self.usage_by_owner.entry(owner).or_default();
+            usage.bytes -= extent.disk_bytes();
+            usage.by_age.remove(&(extent.written_wall_ms, stream));
         }
     }
 
-    fn take(
+    fn write_piece(
         &mut self,
-        directory: &dyn Folder,
+        directory: &dyn DirectoryHandle,
         piece: &Piece,
         written_wall_ms: u64,
     ) -> io::Result<()> {
@@ -420,9 +428,9 @@ impl ReplicaIndex {
             Some((extent, owner)) => (directory.open(&name)?, *extent, *owner),
             None => (directory.create(&name)?, Extent::default(), None),
         };
-        match extent.take(&*file, piece.offset, &piece.data, written_wall_ms) {
+        match extent.write_piece(&*file, piece.offset, &piece.data, written_wall_ms) {
             Ok(extent) => {
-                self.put(piece.stream, extent, owner);
+                self.insert_entry(piece.stream, extent, owner);
                 Ok(())
             }
             Err(error) => {
@@ -430,58 +438,67 @@ impl ReplicaIndex {
                     tracing::error!(name, %error, "discarding a damaged log replica");
                 }
                 // The content of the file is unknown now.
-                self.remove(directory, piece.stream);
+                self.remove_replica(directory, piece.stream);
                 Err(error)
             }
         }
     }
 
-    fn remove(&mut self, directory: &dyn Folder, stream: StreamId) {
-        self.drop_entry(stream);
-        delete(directory, stream);
+    fn remove_replica(&mut self, directory: &dyn DirectoryHandle, stream: StreamId) {
+        self.remove_entry(stream);
+        delete_file(directory, stream);
     }
 
     /// Removes the oldest replica of the owner with the largest `measure`. Returns false if there
     /// is no replica.
-    fn evict(&mut self, directory: &dyn Folder, measure: fn(&Account) -> u64) -> bool {
-        let largest_usage = self.accounts.values().max_by_key(|usage| measure(usage));
+    fn evict_one(
+        &mut self,
+        directory: &dyn DirectoryHandle,
+        measure: fn(&OwnerUsage) -> u64,
+    ) -> bool {
+        let largest_usage = self.usage_by_owner.values().max_by_key(|usage| measure(usage));
         let oldest = largest_usage.and_then(|usage| usage.by_age.first().copied());
         let Some((_, stream)) = oldest else { return false };
-        self.remove(directory, stream);
+        self.remove_replica(directory, stream);
         true
     }
 
     /// Evicts replicas until the disk has its minimum of free space, or at least the fallback
     /// minimum. Evicts nothing for a target that is out of reach. Fails with `StorageFull` if the
     /// normal minimum is not met.
-    fn make_room(&mut self, directory: &dyn Folder, now_wall_ms: u64) -> io::Result<()> {
-        self.shrink(directory, now_wall_ms);
+    fn ensure_free_space(
+        &mut self,
+        directory: &dyn DirectoryHandle,
+        now_wall_ms: u64,
+    ) -> io::Result<()> {
+        self.enforce_limits(directory, now_wall_ms);
         let mut free_bytes = directory.free_bytes()?;
-        let free_bytes_min = self.bounds.spared_bytes;
-        let reachable_free_bytes = free_bytes.saturating_add(self.bytes);
-        let targets = [free_bytes_min, free_bytes_min.min(PACKS_URGENT_BYTES)];
+        let free_bytes_min = self.limits.free_bytes_min;
+        let reachable_free_bytes = free_bytes.saturating_add(self.total_bytes);
+        let targets = [free_bytes_min, free_bytes_min.min(FALLBACK_FREE_BYTES_MIN)];
         let target =
             targets.into_iter().find(|target| *target <= reachable_free_bytes).unwrap_or(0);
-        while free_bytes < target && self.evict(directory, |usage| usage.bytes) {
+        while free_bytes < target && self.evict_one(directory, |usage| usage.bytes) {
             free_bytes = directory.free_bytes()?;
         }
         if free_bytes < free_bytes_min { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
     }
 
     /// Removes expired replicas, and evicts those beyond the limits.
-    fn shrink(&mut self, directory: &dyn Folder, now_wall_ms: u64) {
-        let Bounds { bytes: bytes_max, streams: streams_max, life_ms: retention_ms, .. } =
-            self.bounds;
+    fn enforce_limits(&mut self, directory: &dyn DirectoryHandle, now_wall_ms: u64) {
+        let ReplicaLimits { bytes_max, streams_max, retention_ms, .. } = self.limits;
         let is_expired = |(written_wall_ms, _): &&(u64, StreamId)| {
             written_wall_ms.saturating_add(retention_ms) < now_wall_ms
         };
-        let expired =
-            self.accounts.values().flat_map(|usage| usage.by_age.iter().take_while(is_expired));
+        let expired = self
+            .usage_by_owner
+            .values()
+            .flat_map(|usage| usage.by_age.iter().take_while(is_expired));
         let expired: Vec<StreamId> = expired.map(|(_, stream)| *stream).collect();
-        expired.into_iter().for_each(|stream| self.remove(directory, stream));
-        while self.bytes > bytes_max && self.evict(directory, |usage| usage.bytes) {}
+        expired.into_iter().for_each(|stream| self.remove_replica(directory, stream));
+        while self.total_bytes > bytes_max && self.evict_one(directory, |usage| usage.bytes) {}
         while self.streams.len() > streams_max
-            && self.evict(directory, |usage| usage.by_age.len() as u64)
+            && self.evict_one(directory, |usage| usage.by_age.len() as u64)
         {}
     }
 }
@@ -490,7 +507,7 @@ fn is_damage(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::InvalidData)
 }
 
-fn delete(directory: &dyn Folder, stream: StreamId) {
+fn delete_file(directory: &dyn DirectoryHandle, stream: StreamId) {
     if let Err(error) = directory.remove(&stream.to_string()) {
         tracing::debug!(%stream, %error, "cannot remove a log replica");
     }

@@ -23,48 +23,48 @@ use std::io;
 use yard_common::limits::{LOG_REPLICA_HEAD_BYTES, LOG_REPLICA_TAIL_BYTES};
 
 /// The file offset of the stream's head.
-const HEAD_AT: u64 = blocks::TEXT_AT;
+const HEAD_OFFSET: u64 = blocks::TEXT_OFFSET;
 /// The file offset of the ring buffer.
-const RING_AT: u64 = HEAD_AT + LOG_REPLICA_HEAD_BYTES;
+const RING_OFFSET: u64 = HEAD_OFFSET + LOG_REPLICA_HEAD_BYTES;
 /// The size of the extent record: the magic number, four `u64` fields and a CRC-32.
-const RECORD_BYTES: usize = 44;
+const EXTENT_RECORD_BYTES: usize = 44;
 /// The first bytes of every replica file. The last digit is the format version.
 const MAGIC: u64 = u64::from_le_bytes(*b"ydcopy01");
 
 /// The file offset of the end record.
-const END_AT: u64 = 64;
+const END_RECORD_OFFSET: u64 = 64;
 /// The size of the end record: the final stream size, a flag and a CRC-32.
-const END_BYTES: usize = 13;
+const END_RECORD_BYTES: usize = 13;
 
 /// The end of a stream whose attempt has finished.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct End {
+pub struct StreamEnd {
     /// The final size of the stream.
     #[n(0)]
     pub size: u64,
     /// Whether the rank's other stream (stdout or stderr) is empty, and so has no replica.
     #[n(1)]
-    pub other_is_empty: bool,
+    pub is_other_stream_empty: bool,
 }
 
-impl End {
+impl StreamEnd {
     fn to_bytes(self) -> Vec<u8> {
         let mut bytes = self.size.to_le_bytes().to_vec();
-        bytes.push(self.other_is_empty.into());
+        bytes.push(self.is_other_stream_empty.into());
         bytes.extend_from_slice(&crc32fast::hash(&bytes).to_le_bytes());
         bytes
     }
 
     pub(super) fn write(self, file: &dyn File) -> io::Result<()> {
-        file.write_at(END_AT, &self.to_bytes())
+        file.write_at(END_RECORD_OFFSET, &self.to_bytes())
     }
 
     /// Reads the end record. Returns `None` unless it is intact and has this `size`.
-    pub(super) fn read(file: &dyn File, size: u64) -> io::Result<Option<End>> {
-        let mut bytes = [0; END_BYTES];
-        file.read_at(END_AT, &mut bytes)?;
-        let candidates = [false, true]
-            .map(|is_other_stream_empty| End { size, other_is_empty: is_other_stream_empty });
+    pub(super) fn read(file: &dyn File, size: u64) -> io::Result<Option<StreamEnd>> {
+        let mut bytes = [0; END_RECORD_BYTES];
+        file.read_at(END_RECORD_OFFSET, &mut bytes)?;
+        let candidates =
+            [false, true].map(|is_other_stream_empty| StreamEnd { size, is_other_stream_empty });
         Ok(candidates.into_iter().find(|end| end.to_bytes() == bytes))
     }
 }
@@ -75,23 +75,23 @@ pub(super) struct Extent {
     /// The number of bytes stored from the beginning of the stream.
     pub(super) head_len: u64,
     /// The stream offset at which the stored tail begins.
-    pub(super) from: u64,
+    pub(super) tail_start: u64,
     /// The stream offset at which the stored tail ends. Equals `tail_start` if there is no tail.
-    pub(super) upto: u64,
+    pub(super) tail_end: u64,
     /// The time of the last write.
-    pub(super) wall_ms: u64,
+    pub(super) written_wall_ms: u64,
     /// Whether the file is in the old format, without checksums of its text.
-    is_unchecked: bool,
+    is_legacy_format: bool,
 }
 
 impl Extent {
     /// Reads the extent record. Returns `None` if the file is truncated, damaged or not a replica.
     pub(super) fn read(file: &dyn File) -> io::Result<Option<Extent>> {
-        let mut bytes = [0; RECORD_BYTES + 4];
-        if file.read_at(0, &mut bytes)? < RECORD_BYTES {
+        let mut bytes = [0; EXTENT_RECORD_BYTES + 4];
+        if file.read_at(0, &mut bytes)? < EXTENT_RECORD_BYTES {
             return Ok(None);
         }
-        let (record, inverse) = bytes.split_at(RECORD_BYTES);
+        let (record, inverse) = bytes.split_at(EXTENT_RECORD_BYTES);
         let Some((field_bytes, checksum)) = record.split_last_chunk::<4>() else { return Ok(None) };
         if u32::from_le_bytes(*checksum) != crc32fast::hash(field_bytes) {
             return Ok(None);
@@ -106,51 +106,52 @@ impl Extent {
         let is_legacy_format = inverse != checksum.map(|byte| !byte).as_slice();
         Ok(is_valid.then_some(Extent {
             head_len,
-            from: tail_start,
-            upto: tail_end,
-            wall_ms: written_wall_ms,
-            is_unchecked: is_legacy_format,
+            tail_start,
+            tail_end,
+            written_wall_ms,
+            is_legacy_format,
         }))
     }
 
     fn write(self, file: &dyn File) -> io::Result<()> {
-        let mut bytes = [0; RECORD_BYTES + 4];
-        let fields = [MAGIC, self.head_len, self.from, self.upto, self.wall_ms];
+        let mut bytes = [0; EXTENT_RECORD_BYTES + 4];
+        let fields = [MAGIC, self.head_len, self.tail_start, self.tail_end, self.written_wall_ms];
         for (slot, field) in bytes.chunks_exact_mut(8).zip(fields) {
             slot.copy_from_slice(&field.to_le_bytes());
         }
-        let checksum = crc32fast::hash(&bytes[..RECORD_BYTES - 4]);
-        let format_marker = if self.is_unchecked { checksum } else { !checksum };
-        bytes[RECORD_BYTES - 4..RECORD_BYTES].copy_from_slice(&checksum.to_le_bytes());
-        bytes[RECORD_BYTES..].copy_from_slice(&format_marker.to_le_bytes());
+        let checksum = crc32fast::hash(&bytes[..EXTENT_RECORD_BYTES - 4]);
+        let format_marker = if self.is_legacy_format { checksum } else { !checksum };
+        bytes[EXTENT_RECORD_BYTES - 4..EXTENT_RECORD_BYTES]
+            .copy_from_slice(&checksum.to_le_bytes());
+        bytes[EXTENT_RECORD_BYTES..].copy_from_slice(&format_marker.to_le_bytes());
         file.write_at(0, &bytes)
     }
 
     /// The stream offset after the last stored byte.
     pub(super) fn end_offset(self) -> u64 {
-        self.upto.max(self.head_len)
+        self.tail_end.max(self.head_len)
     }
 
     /// An upper bound on the replica's size on disk.
-    pub(super) fn bytes(self) -> u64 {
-        HEAD_AT + self.head_len + (self.upto - self.from).min(LOG_REPLICA_TAIL_BYTES)
+    pub(super) fn disk_bytes(self) -> u64 {
+        HEAD_OFFSET + self.head_len + (self.tail_end - self.tail_start).min(LOG_REPLICA_TAIL_BYTES)
     }
 
     /// Writes a piece of the stream, and returns the new extent. A piece that arrives late or twice
     /// does not change the stored tail. A piece after a gap starts a new tail.
-    pub(super) fn take(
+    pub(super) fn write_piece(
         mut self,
         file: &dyn File,
         mut offset: u64,
         mut data: &[u8],
         written_wall_ms: u64,
     ) -> io::Result<Extent> {
-        self.wall_ms = self.wall_ms.max(written_wall_ms);
+        self.written_wall_ms = self.written_wall_ms.max(written_wall_ms);
         if offset <= self.head_len && self.head_len < LOG_REPLICA_HEAD_BYTES {
             let head_capacity = LOG_REPLICA_HEAD_BYTES - offset;
             let len = data.len().min(usize::try_from(head_capacity).unwrap_or(usize::MAX));
             let (head, rest) = data.split_at(len);
-            self.write_text(file, HEAD_AT + offset, head)?;
+            self.write_text(file, HEAD_OFFSET + offset, head)?;
             offset += len as u64;
             data = rest;
             self.head_len = self.head_len.max(offset);
@@ -163,15 +164,16 @@ impl Extent {
             data = &data[overlap_len..];
         }
         if !data.is_empty() {
-            if offset != self.upto {
-                self.from = offset;
-                self.upto = offset;
+            if offset != self.tail_end {
+                self.tail_start = offset;
+                self.tail_end = offset;
             }
             // Skip the bytes that the rest of this piece would overwrite in the ring.
             let skipped_len = data.len().saturating_sub(LOG_REPLICA_TAIL_BYTES as usize);
             self.write_ring(file, offset + skipped_len as u64, &data[skipped_len..])?;
-            self.upto = offset + data.len() as u64;
-            self.from = self.from.max(self.upto.saturating_sub(LOG_REPLICA_TAIL_BYTES));
+            self.tail_end = offset + data.len() as u64;
+            self.tail_start =
+                self.tail_start.max(self.tail_end.saturating_sub(LOG_REPLICA_TAIL_BYTES));
         }
         self.write(file)?;
         Ok(self)
@@ -180,22 +182,22 @@ impl Extent {
     /// Reads up to `bytes_max` bytes, and returns their stream offset with them. That offset is
     /// after `offset` if `offset` is in the gap between head and tail. The bytes are empty at the
     /// end of the replica. Fails with `InvalidData` if they are damaged.
-    pub(super) fn piece(
+    pub(super) fn read_piece(
         self,
         file: &dyn File,
         offset: u64,
         bytes_max: usize,
     ) -> io::Result<(u64, Vec<u8>)> {
         let (offset, file_offset, end_offset) = if offset < self.head_len {
-            (offset, HEAD_AT + offset, self.head_len)
+            (offset, HEAD_OFFSET + offset, self.head_len)
         } else {
-            let offset = offset.max(self.from);
+            let offset = offset.max(self.tail_start);
             let ring_offset = offset % LOG_REPLICA_TAIL_BYTES;
             let lap_end = (offset - ring_offset).saturating_add(LOG_REPLICA_TAIL_BYTES);
-            (offset, RING_AT + ring_offset, self.upto.min(lap_end))
+            (offset, RING_OFFSET + ring_offset, self.tail_end.min(lap_end))
         };
         let len = usize::try_from(end_offset.saturating_sub(offset)).unwrap_or(usize::MAX);
-        if !self.is_unchecked {
+        if !self.is_legacy_format {
             return Ok((offset, blocks::read(file, file_offset, len.min(bytes_max))?));
         }
         let mut bytes = vec![0; len.min(bytes_max)];
@@ -205,7 +207,7 @@ impl Extent {
     }
 
     fn write_text(self, file: &dyn File, file_offset: u64, data: &[u8]) -> io::Result<()> {
-        if self.is_unchecked {
+        if self.is_legacy_format {
             file.write_at(file_offset, data)
         } else {
             blocks::write(file, file_offset, data)
@@ -216,7 +218,7 @@ impl Extent {
         while !data.is_empty() {
             let ring_offset = offset % LOG_REPLICA_TAIL_BYTES;
             let len = data.len().min((LOG_REPLICA_TAIL_BYTES - ring_offset) as usize);
-            self.write_text(file, RING_AT + ring_offset, &data[..len])?;
+            self.write_text(file, RING_OFFSET + ring_offset, &data[..len])?;
             offset += len as u64;
             data = &data[len..];
         }
@@ -230,29 +232,29 @@ mod tests {
     use crate::env::MemoryDisk;
     use std::sync::Arc;
 
-    const HEAD: u64 = LOG_REPLICA_HEAD_BYTES;
-    const TAIL: u64 = LOG_REPLICA_TAIL_BYTES;
+    const HEAD_BYTES: u64 = LOG_REPLICA_HEAD_BYTES;
+    const TAIL_BYTES: u64 = LOG_REPLICA_TAIL_BYTES;
 
-    fn file() -> Arc<dyn File> {
-        MemoryDisk::default().folder().create("a").unwrap()
+    fn empty_file() -> Arc<dyn File> {
+        MemoryDisk::default().open_directory().create("a").unwrap()
     }
 
     /// A range of a test stream, in which the value of each byte depends on its offset.
-    fn text(start: u64, end: u64) -> Vec<u8> {
+    fn stream_bytes(start: u64, end: u64) -> Vec<u8> {
         (start..end).map(|offset| (offset % 251) as u8).collect()
     }
 
     /// Reads and checks all stored bytes, and returns their contiguous (start, end) ranges.
-    fn all(extent: Extent, file: &dyn File) -> Vec<(u64, u64)> {
+    fn stored_ranges(extent: Extent, file: &dyn File) -> Vec<(u64, u64)> {
         let mut next_offset = 0;
         let mut ranges = Vec::<(u64, u64)>::new();
         loop {
-            let (offset, bytes) = extent.piece(file, next_offset, 100_000).unwrap();
+            let (offset, bytes) = extent.read_piece(file, next_offset, 100_000).unwrap();
             if bytes.is_empty() {
                 return ranges;
             }
             let end = offset + bytes.len() as u64;
-            assert_eq!(bytes, text(offset, end), "at {offset}");
+            assert_eq!(bytes, stream_bytes(offset, end), "at {offset}");
             match ranges.last_mut().filter(|(_, last_end)| *last_end == offset) {
                 Some((_, last_end)) => *last_end = end,
                 None => ranges.push((offset, end)),
@@ -261,80 +263,96 @@ mod tests {
         }
     }
 
-    fn take(extent: Extent, file: &dyn File, start: u64, end: u64) -> Extent {
-        extent.take(file, start, &text(start, end), 1).unwrap()
+    fn write_range(extent: Extent, file: &dyn File, start: u64, end: u64) -> Extent {
+        extent.write_piece(file, start, &stream_bytes(start, end), 1).unwrap()
     }
 
     #[test]
-    fn a_short_stream_is_there_whole() {
-        let file = file();
+    fn short_stream_is_stored_completely() {
+        let file = empty_file();
         let mut extent = Extent::default();
-        assert_eq!(all(extent, &*file), []);
-        for (start, end) in [(0, 10), (10, HEAD + 7), (HEAD + 7, HEAD + TAIL - 1)] {
-            extent = take(extent, &*file, start, end);
-            assert_eq!(all(extent, &*file), [(0, end)]);
+        assert_eq!(stored_ranges(extent, &*file), []);
+        for (start, end) in
+            [(0, 10), (10, HEAD_BYTES + 7), (HEAD_BYTES + 7, HEAD_BYTES + TAIL_BYTES - 1)]
+        {
+            extent = write_range(extent, &*file, start, end);
+            assert_eq!(stored_ranges(extent, &*file), [(0, end)]);
         }
         assert_eq!(Extent::read(&*file).unwrap(), Some(extent));
     }
 
     #[test]
-    fn of_a_long_one_the_beginning_and_the_end_are() {
-        let file = file();
+    fn long_stream_keeps_its_head_and_tail() {
+        let file = empty_file();
         let mut extent = Extent::default();
         let piece_len = 777_777;
         for piece_index in 0..40 {
-            extent = take(extent, &*file, piece_index * piece_len, (piece_index + 1) * piece_len);
-            assert!(extent.bytes() <= HEAD_AT + HEAD + TAIL);
+            extent =
+                write_range(extent, &*file, piece_index * piece_len, (piece_index + 1) * piece_len);
+            assert!(extent.disk_bytes() <= HEAD_OFFSET + HEAD_BYTES + TAIL_BYTES);
         }
         let end = 40 * piece_len;
-        assert_eq!(all(extent, &*file), [(0, HEAD), (end - TAIL, end)]);
+        assert_eq!(stored_ranges(extent, &*file), [(0, HEAD_BYTES), (end - TAIL_BYTES, end)]);
         // A single piece that is longer than the ring.
-        extent = take(extent, &*file, end, end + 3 * TAIL);
-        assert_eq!(all(extent, &*file), [(0, HEAD), (end + 2 * TAIL, end + 3 * TAIL)]);
+        extent = write_range(extent, &*file, end, end + 3 * TAIL_BYTES);
+        assert_eq!(
+            stored_ranges(extent, &*file),
+            [(0, HEAD_BYTES), (end + 2 * TAIL_BYTES, end + 3 * TAIL_BYTES)]
+        );
     }
 
     #[test]
-    fn what_is_left_out_between_pieces_is_missing() {
-        let file = file();
-        let extent = take(Extent::default(), &*file, 0, 100);
-        let extent = take(extent, &*file, 10 * TAIL + 3, 10 * TAIL + 9);
-        assert_eq!(all(extent, &*file), [(0, 100), (10 * TAIL + 3, 10 * TAIL + 9)]);
+    fn gaps_stay_missing_and_duplicate_pieces_change_nothing() {
+        let file = empty_file();
+        let extent = write_range(Extent::default(), &*file, 0, 100);
+        let extent = write_range(extent, &*file, 10 * TAIL_BYTES + 3, 10 * TAIL_BYTES + 9);
+        assert_eq!(
+            stored_ranges(extent, &*file),
+            [(0, 100), (10 * TAIL_BYTES + 3, 10 * TAIL_BYTES + 9)]
+        );
         // A restarted agent sends earlier pieces again.
-        for (start, end) in [(0, 100), (50, 60), (10 * TAIL + 3, 10 * TAIL + 9), (5, 7)] {
-            assert_eq!(all(take(extent, &*file, start, end), &*file), all(extent, &*file));
+        for (start, end) in [(0, 100), (50, 60), (10 * TAIL_BYTES + 3, 10 * TAIL_BYTES + 9), (5, 7)]
+        {
+            assert_eq!(
+                stored_ranges(write_range(extent, &*file, start, end), &*file),
+                stored_ranges(extent, &*file)
+            );
         }
-        let extent = take(extent, &*file, 10 * TAIL + 5, 10 * TAIL + 20);
-        assert_eq!(all(extent, &*file), [(0, 100), (10 * TAIL + 3, 10 * TAIL + 20)]);
+        let extent = write_range(extent, &*file, 10 * TAIL_BYTES + 5, 10 * TAIL_BYTES + 20);
+        assert_eq!(
+            stored_ranges(extent, &*file),
+            [(0, 100), (10 * TAIL_BYTES + 3, 10 * TAIL_BYTES + 20)]
+        );
     }
 
     #[test]
-    fn a_damaged_record_is_no_copy() {
-        let file = file();
+    fn damaged_extent_record_is_rejected() {
+        let file = empty_file();
         assert_eq!(Extent::read(&*file).unwrap(), None);
-        take(Extent::default(), &*file, 0, 10);
+        write_range(Extent::default(), &*file, 0, 10);
         file.write_at(9, &[0xff]).unwrap();
         assert_eq!(Extent::read(&*file).unwrap(), None);
     }
 
     #[test]
     fn damaged_text_is_neither_read_nor_hidden_by_the_next_piece() {
-        for end in [100, HEAD + 100] {
-            let file = file();
-            let extent = take(Extent::default(), &*file, 0, end);
-            let file_end = if end < HEAD { HEAD_AT + end } else { RING_AT + end };
+        for end in [100, HEAD_BYTES + 100] {
+            let file = empty_file();
+            let extent = write_range(Extent::default(), &*file, 0, end);
+            let file_end = if end < HEAD_BYTES { HEAD_OFFSET + end } else { RING_OFFSET + end };
             file.write_at(file_end - 1, &[0xff]).unwrap();
-            let read_error = extent.piece(&*file, end - 1, 1).unwrap_err();
-            let write_error = extent.take(&*file, end, b"more", 1).unwrap_err();
+            let read_error = extent.read_piece(&*file, end - 1, 1).unwrap_err();
+            let write_error = extent.write_piece(&*file, end, b"more", 1).unwrap_err();
             assert_eq!([read_error.kind(), write_error.kind()], [io::ErrorKind::InvalidData; 2]);
         }
     }
 
     #[test]
     fn a_file_without_checksums_is_read_and_continued() {
-        let file = file();
-        take(Extent { is_unchecked: true, ..Extent::default() }, &*file, 0, 10);
-        file.write_at(RECORD_BYTES as u64, &[0; 4]).unwrap();
-        take(Extent::read(&*file).unwrap().unwrap(), &*file, 10, 20);
-        assert_eq!(all(Extent::read(&*file).unwrap().unwrap(), &*file), [(0, 20)]);
+        let file = empty_file();
+        write_range(Extent { is_legacy_format: true, ..Extent::default() }, &*file, 0, 10);
+        file.write_at(EXTENT_RECORD_BYTES as u64, &[0; 4]).unwrap();
+        write_range(Extent::read(&*file).unwrap().unwrap(), &*file, 10, 20);
+        assert_eq!(stored_ranges(Extent::read(&*file).unwrap().unwrap(), &*file), [(0, 20)]);
     }
 }

@@ -12,22 +12,22 @@ use yard_proto::v1;
 
 /// The pagination key of an audit record. It sorts by time, and is the same on all coordinators, so
 /// that any of them can serve the next page.
-pub(crate) fn position(wall_ms: u64, key: &str) -> String {
+pub(crate) fn page_key(wall_ms: u64, key: &str) -> String {
     format!("{wall_ms:016x}{key}")
 }
 
 impl Writer<'_> {
     pub(crate) fn index_audit(&self, seq: i64, key: &str, record: &v1::AuditRecord) -> Result<()> {
-        self.run(
+        self.execute(
             "INSERT INTO audit VALUES (?, ?, ?, ?)",
-            params![seq, position(record.wall_ms, key), record.user, record.object],
+            params![seq, page_key(record.wall_ms, key), record.user, record.object],
         )
     }
 }
 
 impl Reader<'_> {
     /// Lists the matching audit records, newest first, each with its pagination key.
-    pub fn audit(
+    pub fn list_audit(
         &self,
         request: &v1::AuditRequest,
         rows_max: usize,
@@ -45,15 +45,15 @@ impl Reader<'_> {
         let after_key =
             request.page.as_ref().map(|page| page.after_key.clone()).filter(|key| !key.is_empty());
         let end_key =
-            after_key.unwrap_or_else(|| position(request.until_wall_ms.unwrap_or(u64::MAX), ""));
-        let start_key = position(request.since_wall_ms, "");
-        let records = self.records(
+            after_key.unwrap_or_else(|| page_key(request.until_wall_ms.unwrap_or(u64::MAX), ""));
+        let start_key = page_key(request.since_wall_ms, "");
+        let records = self.query_records(
             &sql,
             params![request.object, request.user, start_key, end_key],
             rows_max,
         )?;
         let with_page_key = |HistoryRecord { key, what, .. }| match what {
-            Some(What::Audit(record)) => Some((position(record.wall_ms, &key), record)),
+            Some(What::Audit(record)) => Some((page_key(record.wall_ms, &key), record)),
             _ => None,
         };
         Ok(records.into_iter().filter_map(with_page_key).collect())

@@ -1,6 +1,6 @@
 //! Reads the metric series and the latest metric values of tasks.
 
-use crate::database::{Reader, Result, clamp};
+use crate::database::{Reader, Result, saturating_i64};
 use crate::limits::{PAGE_POINTS_MAX, PAGE_VALUES_MAX};
 use rusqlite::params;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,17 +22,17 @@ pub struct TaskKey {
 }
 
 /// The last point of a series, and the recording that holds the whole series.
-struct Source {
+struct SeriesSource {
     rank: u32,
-    recording: i64,
-    last: Point,
+    recording_id: i64,
+    last_point: Point,
 }
 
 /// A task's metrics as far as they are known without reading its full series.
 #[derive(Default)]
-struct Overview {
+struct TaskOverview {
     /// The series of the lowest rank, for each (metric name, attempt).
-    sources: BTreeMap<(String, u32), Source>,
+    sources: BTreeMap<(String, u32), SeriesSource>,
     total_steps: Option<u64>,
     warnings: BTreeSet<String>,
     packages: Vec<String>,
@@ -41,18 +41,21 @@ struct Overview {
 impl Reader<'_> {
     /// Reads a page of series, starting at `first_task`. Also returns the first task of the next
     /// page.
-    pub fn series(
+    pub fn read_series(
         &self,
         request: &v1::ReadMetricsRequest,
         first_task: u32,
         tasks_max: usize,
     ) -> Result<(v1::ReadMetricsResponse, Option<u32>)> {
         let job = request.job_id;
-        let head = self.head()?;
-        let after_cursor = self.resolve(parse_cursor(&request.cursor).unwrap_or_default())?;
+        let head = self.head_cursor()?;
+        let after_cursor =
+            self.resolve_cursor(parse_cursor(&request.cursor).unwrap_or_default())?;
         let task_range = request.tasks.unwrap_or(v1::TaskRange { first: 0, len: u32::MAX });
-        let mut tasks =
-            self.tasks(TaskKey { job, task: first_task.max(task_range.first) }, tasks_max + 1)?;
+        let mut tasks = self.tasks_with_metrics(
+            TaskKey { job, task: first_task.max(task_range.first) },
+            tasks_max + 1,
+        )?;
         tasks.retain(|task| task - task_range.first < task_range.len);
         let mut series = Vec::new();
         let mut warnings = BTreeSet::new();
@@ -63,8 +66,10 @@ impl Reader<'_> {
                 next_task = Some(task);
                 break;
             }
-            let mut overview = self.overview(TaskKey { job, task }, request)?;
-            for task_series in self.task_series(&mut overview, request, after_cursor.sequence)? {
+            let mut overview = self.task_overview(TaskKey { job, task }, request)?;
+            for task_series in
+                self.read_task_series(&mut overview, request, after_cursor.sequence)?
+            {
                 // Count the name as four points, which take about as much space.
                 point_count += task_series.points.len() + 4;
                 series.push(v1::MetricSeries { task, ..task_series });
@@ -78,7 +83,7 @@ impl Reader<'_> {
     }
 
     /// Reads a page of the latest values of `jobs`. Also returns the start of the next page.
-    pub fn latest(
+    pub fn read_latest(
         &self,
         jobs: &BTreeSet<u64>,
         first_task: TaskKey,
@@ -90,12 +95,14 @@ impl Reader<'_> {
         for &job in jobs.range(first_task.job..) {
             response.warnings.extend(self.loss_warnings(job)?);
             let start = if job == first_task.job { first_task } else { TaskKey { job, task: 0 } };
-            for task in self.tasks(start, tasks_max + 1)? {
+            for task in self.tasks_with_metrics(start, tasks_max + 1)? {
                 let key = TaskKey { job, task };
                 if task_count == tasks_max || value_count >= PAGE_VALUES_MAX {
                     return Ok((response, Some(key)));
                 }
-                let latest = self.overview(key, &v1::ReadMetricsRequest::default())?.latest(key);
+                let latest = self
+                    .task_overview(key, &v1::ReadMetricsRequest::default())?
+                    .into_task_metrics(key);
                 let entry_count =
                     latest.values.len() + latest.warnings.len() + latest.packages.len();
                 task_count += 1;
@@ -109,17 +116,19 @@ impl Reader<'_> {
     }
 
     /// The indexes of a job's tasks that have metrics, from `start` on.
-    fn tasks(&self, start: TaskKey, limit: usize) -> Result<Vec<u32>> {
+    fn tasks_with_metrics(&self, start: TaskKey, limit: usize) -> Result<Vec<u32>> {
         let sql =
             "SELECT DISTINCT task FROM recordings WHERE job = ? AND task >= ? ORDER BY 1 LIMIT ?";
-        self.rows(sql, params![clamp(start.job), start.task, limit], |row| Ok(row.get(0)?))
+        self.query_rows(sql, params![saturating_i64(start.job), start.task, limit], |row| {
+            Ok(row.get(0)?)
+        })
     }
 
     /// Warnings about metrics of a job that were dropped because of a quota, or evicted.
     fn loss_warnings(&self, job: u64) -> Result<Vec<String>> {
         let mut warnings = Vec::new();
         let sql = "SELECT has_dropped FROM quotas WHERE holder = ?";
-        if self.value(sql, [clamp(job)])? == Some(true) {
+        if self.query_value(sql, [saturating_i64(job)])? == Some(true) {
             warnings.push(format!(
                 "some attempts of job {job} have no metrics, because the job or its owner is over \
                  the metrics quota; report fewer metrics, or remove old jobs"
@@ -134,22 +143,26 @@ impl Reader<'_> {
         Ok(warnings)
     }
 
-    fn overview(&self, key: TaskKey, request: &v1::ReadMetricsRequest) -> Result<Overview> {
-        let mut overview = Overview::default();
+    fn task_overview(
+        &self,
+        key: TaskKey,
+        request: &v1::ReadMetricsRequest,
+    ) -> Result<TaskOverview> {
+        let mut overview = TaskOverview::default();
         // Attempt 0 selects all attempts. System metrics are read only if the request names
         // metrics.
         let sql = "SELECT latest, id, attempt FROM recordings WHERE job = ? AND task = ?
                    AND ? IN (0, attempt) AND is_system <= ? ORDER BY attempt, rank";
-        self.rows(
+        self.query_rows(
             sql,
             params![key.job, key.task, request.attempt, !request.names.is_empty()],
             |row| {
-                let latest = self.latest_in(row)?;
+                let latest = self.latest_points(row)?;
                 let recording_id = row.get(1)?;
                 let attempt = row.get(2)?;
                 for (series_key, series) in latest.series {
                     let Some(&last_point) =
-                        series.points.last().filter(|_| is_wanted(request, &series_key))
+                        series.points.last().filter(|_| is_requested(request, &series_key))
                     else {
                         continue;
                     };
@@ -157,10 +170,9 @@ impl Reader<'_> {
                     let source_key = (series_key.name, attempt);
                     if overview.sources.get(&source_key).is_none_or(|existing| rank < existing.rank)
                     {
-                        overview.sources.insert(
-                            source_key,
-                            Source { rank, recording: recording_id, last: last_point },
-                        );
+                        overview
+                            .sources
+                            .insert(source_key, SeriesSource { rank, recording_id, last_point });
                     }
                     if overview.sources.len() > PAGE_VALUES_MAX {
                         overview.sources.pop_last();
@@ -183,23 +195,23 @@ impl Reader<'_> {
     }
 
     /// Reads the series in `overview`, limited to the points stored after `after_seq`.
-    fn task_series(
+    fn read_task_series(
         &self,
-        overview: &mut Overview,
+        overview: &mut TaskOverview,
         request: &v1::ReadMetricsRequest,
         after_seq: i64,
     ) -> Result<Vec<v1::MetricSeries>> {
         let mut sources: Vec<_> = overview.sources.iter().collect();
-        sources.sort_by_key(|(_, source)| source.recording);
+        sources.sort_by_key(|(_, source)| source.recording_id);
         let by_recording =
-            || sources.chunk_by(|(_, left), (_, right)| left.recording == right.recording);
+            || sources.chunk_by(|(_, left), (_, right)| left.recording_id == right.recording_id);
         let points_per_recording_max = PAGE_POINTS_MAX / by_recording().count().max(1);
         // By metric name, then by (attempt, rank).
         let mut by_name: BTreeMap<&str, BTreeMap<(u32, u32), Series>> = BTreeMap::new();
         for sources in by_recording() {
             let (_, first_source) = sources[0];
-            let merged = self.merge_batches(first_source.recording, after_seq)?;
-            if !merged.damaged.is_empty() {
+            let merged = self.merge_batches(first_source.recording_id, after_seq)?;
+            if !merged.damaged_seqs.is_empty() {
                 let warning = "some values are missing, because their records are damaged";
                 overview.warnings.insert(warning.into());
             }
@@ -253,13 +265,13 @@ impl Reader<'_> {
     }
 }
 
-impl Overview {
-    fn latest(mut self, TaskKey { job, task }: TaskKey) -> v1::TaskMetrics {
+impl TaskOverview {
+    fn into_task_metrics(mut self, TaskKey { job, task }: TaskKey) -> v1::TaskMetrics {
         let attempt_steps =
-            self.sources.iter().map(|((_, attempt), source)| (*attempt, source.last.step));
+            self.sources.iter().map(|((_, attempt), source)| (*attempt, source.last_point.step));
         let (newest_attempt, step) = attempt_steps.max().unwrap_or_default();
         let mut values: Vec<v1::MetricValue> = Vec::new();
-        for ((name, attempt), Source { last: last_point, .. }) in self.sources {
+        for ((name, attempt), SeriesSource { last_point, .. }) in self.sources {
             // The sources are sorted by attempt within a name, so the latest attempt's value wins.
             values.pop_if(|earlier| earlier.name == name);
             values.push(v1::MetricValue {
@@ -290,7 +302,7 @@ impl Overview {
     }
 }
 
-fn is_wanted(request: &v1::ReadMetricsRequest, SeriesKey { name, rank }: &SeriesKey) -> bool {
+fn is_requested(request: &v1::ReadMetricsRequest, SeriesKey { name, rank }: &SeriesKey) -> bool {
     let matches = |pattern: &String| {
         pattern.strip_suffix('*').map_or(pattern == name, |prefix| name.starts_with(prefix))
     };

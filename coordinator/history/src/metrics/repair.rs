@@ -1,8 +1,8 @@
 //! Replaces the damaged metric batches of a recording with a copy from another coordinator.
 
-use super::Merged;
+use super::MergedBatches;
 use crate::database::{Reader, Result, Writer};
-use crate::records::seal;
+use crate::records::append_checksum;
 use prost::Message;
 use rusqlite::{Row, params};
 use yard_metrics::limits::SERIES_POINTS_MAX;
@@ -13,7 +13,7 @@ use yard_proto::internal::{HistoryRecord, MetricBatch};
 impl Reader<'_> {
     /// Identifies the recording to which a row of `records` belongs. The result is a `MetricBatch`
     /// with only its identifying fields set.
-    pub(crate) fn recording_at(&self, seq: i64) -> Result<Option<MetricBatch>> {
+    pub(crate) fn recording_identity(&self, seq: i64) -> Result<Option<MetricBatch>> {
         let sql = "SELECT job, task, attempt, rank, is_system
                    FROM records JOIN recordings ON id = recording WHERE seq = ?";
         let parse_row = |row: &Row<'_>| {
@@ -26,13 +26,14 @@ impl Reader<'_> {
                 ..MetricBatch::default()
             })
         };
-        Ok(self.rows(sql, [seq], parse_row)?.pop())
+        Ok(self.query_rows(sql, [seq], parse_row)?.pop())
     }
 
     /// Merges all intact batches of a recording into one record.
-    pub(crate) fn whole_recording(&self, identity: &MetricBatch) -> Result<Option<HistoryRecord>> {
-        let Some((_, recording_id)) = self.recording_of(identity)? else { return Ok(None) };
-        let Merged { mut recording, last: last_batch, .. } = self.merge_batches(recording_id, 0)?;
+    pub(crate) fn merged_recording(&self, identity: &MetricBatch) -> Result<Option<HistoryRecord>> {
+        let Some((_, recording_id)) = self.find_recording(identity)? else { return Ok(None) };
+        let MergedBatches { mut recording, last_batch, .. } =
+            self.merge_batches(recording_id, 0)?;
         let Some((mut record, _)) = last_batch else { return Ok(None) };
         recording.downsample(SERIES_POINTS_MAX);
         if let Some(What::Metrics(batch)) = &mut record.what {
@@ -50,8 +51,8 @@ impl Writer<'_> {
         record: &HistoryRecord,
         copy: &MetricBatch,
     ) -> Result<()> {
-        let Some((latest, recording_id)) = self.recording_of(copy)? else { return Ok(()) };
-        let Merged { mut recording, damaged: damaged_seqs, .. } =
+        let Some((latest, recording_id)) = self.find_recording(copy)? else { return Ok(()) };
+        let MergedBatches { mut recording, damaged_seqs, .. } =
             self.merge_batches(recording_id, 0)?;
         recording.merge(Recording::from_bytes(&copy.recording).unwrap_or_default());
         if damaged_seqs.is_empty() || !recording.covers(&latest) {
@@ -59,15 +60,18 @@ impl Writer<'_> {
         }
         damaged_seqs
             .iter()
-            .try_for_each(|seq| self.run("DELETE FROM records WHERE seq = ?", [seq]))?;
-        let body = seal(record.encode_to_vec());
-        self.run(
+            .try_for_each(|seq| self.execute("DELETE FROM records WHERE seq = ?", [seq]))?;
+        let body = append_checksum(record.encode_to_vec());
+        self.execute(
             "INSERT INTO records (recording, body) VALUES (?, ?)",
             params![recording_id, body],
         )?;
-        recording.keep_last();
-        let latest = seal(recording.to_bytes());
-        self.run("UPDATE recordings SET latest = ? WHERE id = ?", params![latest, recording_id])?;
+        recording.keep_last_points();
+        let latest = append_checksum(recording.to_bytes());
+        self.execute(
+            "UPDATE recordings SET latest = ? WHERE id = ?",
+            params![latest, recording_id],
+        )?;
         self.compact(recording_id)
     }
 }

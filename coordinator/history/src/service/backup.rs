@@ -13,19 +13,19 @@ use yard_proto::internal::{HistoryCursor, HistoryPage};
 /// The pages of a running coordinator's database. Iterating over them blocks.
 pub fn pages(history: &History) -> DatabasePages {
     let store = Arc::clone(&history.store);
-    pages_of(move |cursor| store.database()?.read(|db| db.changes(cursor)))
+    paginate(move |cursor| store.database()?.read(|db| db.changes(cursor)))
 }
 
 /// The pages of a stopped coordinator's database.
 pub fn offline_pages(directory: &Path) -> DatabasePages {
     match Database::open_existing(directory) {
-        Ok(Some(database)) => pages_of(move |cursor| database.read(|db| db.changes(cursor))),
+        Ok(Some(database)) => paginate(move |cursor| database.read(|db| db.changes(cursor))),
         Ok(None) => Box::new(std::iter::empty()),
         Err(error) => Box::new(std::iter::once(DatabasePage::Unreadable(error.to_string()))),
     }
 }
 
-fn pages_of(
+fn paginate(
     read_page: impl Fn(HistoryCursor) -> Result<HistoryPage, HistoryError> + Send + Sync + 'static,
 ) -> DatabasePages {
     let mut next_cursor = Some(HistoryCursor::default());
@@ -52,7 +52,7 @@ pub fn sink(directory: PathBuf, env: &dyn Env) -> DatabaseSink {
     // No quota during the restore: the coordinator applies its configured quota later.
     let quotas = Quotas { user_bytes: u64::MAX, ..Quotas::default() };
     let open = |_| Database::open(env.has_real_files().then_some(&directory), env.random(), quotas);
-    let database = env.folder(&directory).map_err(HistoryError::from).and_then(open);
+    let database = env.open_directory(&directory).map_err(HistoryError::from).and_then(open);
     Box::new(move |bytes| {
         let page = HistoryPage::decode(bytes).map_err(|error| error.to_string())?;
         let database = database.as_ref().map_err(ToString::to_string)?;

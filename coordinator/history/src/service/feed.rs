@@ -38,7 +38,7 @@ pub(super) struct Feed {
     /// Is kept at the last delivered entry, so that a replay starts at the first missed one.
     replay: Replay,
     source: Source,
-    delivered: LogIndex,
+    delivered_index: LogIndex,
 }
 
 impl Feed {
@@ -50,32 +50,25 @@ impl Feed {
         delivered_index: LogIndex,
     ) -> Feed {
         let replay = raft.replay();
-        Feed {
-            raft,
-            incarnation,
-            updates,
-            replay,
-            source: Source::Subscription,
-            delivered: delivered_index,
-        }
+        Feed { raft, incarnation, updates, replay, source: Source::Subscription, delivered_index }
     }
 
     /// The index up to which all entries were delivered.
-    pub(super) fn delivered(&self) -> LogIndex {
-        self.delivered
+    pub(super) fn delivered_index(&self) -> LogIndex {
+        self.delivered_index
     }
 
     /// Returns the next item, or `None` if all applied entries were delivered. Blocks.
     pub(super) fn advance(&mut self) -> Result<Option<Item>, FatalError> {
         match self.source {
-            Source::Subscription | Source::Overflowed => Ok(self.receive()),
-            Source::Log(last_index) => self.read_log(last_index).map(Some),
+            Source::Subscription | Source::Overflowed => Ok(self.receive_update()),
+            Source::Log(last_index) => self.replay_next(last_index).map(Some),
         }
     }
 
-    fn receive(&mut self) -> Option<Item> {
+    fn receive_update(&mut self) -> Option<Item> {
         // Read the applied index first: all updates up to it were sent before it was published.
-        let applied_index = *self.raft.applied().borrow();
+        let applied_index = *self.raft.watch_applied_index().borrow();
         let update = match self.updates.try_next() {
             Some(Ok(update)) => update,
             Some(Err(SubscriptionError::Lagged(_))) => {
@@ -85,17 +78,17 @@ impl Feed {
             Some(Err(SubscriptionError::Stopped)) => return None,
             None => {
                 // An entry without commands produces no update.
-                self.delivered = self.delivered.max(applied_index);
+                self.delivered_index = self.delivered_index.max(applied_index);
                 return None;
             }
         };
         let is_continuous = self.source == Source::Subscription;
         self.source = Source::Subscription;
         match update {
-            Update::Replaced(index) if index <= self.delivered => {}
-            Update::Entry(entry) if entry.index <= self.delivered => {}
+            Update::Replaced(index) if index <= self.delivered_index => {}
+            Update::Entry(entry) if entry.index <= self.delivered_index => {}
             Update::Entry(entry) if is_continuous => {
-                self.delivered = entry.index;
+                self.delivered_index = entry.index;
                 if let Some(states) = &entry.states {
                     self.replay.seek(entry.index, Arc::clone(&states.after));
                 }
@@ -107,13 +100,13 @@ impl Feed {
         Some(Item::Skipped)
     }
 
-    fn read_log(&mut self, last_index: LogIndex) -> Result<Item, FatalError> {
+    fn replay_next(&mut self, last_index: LogIndex) -> Result<Item, FatalError> {
         let update = self.replay.advance(last_index)?;
         if self.replay.index() >= last_index {
             self.source = Source::Subscription;
         }
-        let previous_index = self.delivered;
-        self.delivered = previous_index.max(self.replay.index());
+        let previous_index = self.delivered_index;
+        self.delivered_index = previous_index.max(self.replay.index());
         let state = self.replay.state();
         Ok(match update {
             Update::Entry(entry) if entry.index > previous_index => Item::Entry(entry),
@@ -124,7 +117,10 @@ impl Feed {
             {
                 Item::Gap(Gap {
                     entries: LogRange { after: previous_index.0, through: index.0 },
-                    until: Stamp { cluster_ms: state.now_ms(), wall_ms: state.clock.wall_ms },
+                    last_entry_at: Stamp {
+                        cluster_ms: state.now_ms(),
+                        wall_ms: state.clock.wall_ms,
+                    },
                 })
             }
             Update::Entry(_) | Update::Replaced(_) => Item::Skipped,

@@ -2,21 +2,21 @@
 //! `yard cluster status`.
 
 use crate::DAY_MS;
-use crate::eviction::{Evicted, EvictionTotals};
+use crate::eviction::{EvictionCounts, EvictionTotals};
 use crate::progress::Gap;
 use std::collections::BTreeMap;
 use yard_present::text::{self, count};
 
 /// How long the status reports an eviction, unless the size limit is raised.
-const EVICTION_REPORT_MS: u64 = 7 * DAY_MS;
+const EVICTION_REPORT_DURATION_MS: u64 = 7 * DAY_MS;
 
 /// A condition that may make every query result incomplete while it lasts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Concern {
     Corruption,
-    Writing,
-    Recording,
-    Copying,
+    WriteFailure,
+    RecorderFailure,
+    CopyInProgress,
 }
 
 /// The health of the database.
@@ -27,7 +27,7 @@ pub struct Health {
     pub(super) gaps: Vec<Gap>,
     pub(super) evictions: EvictionTotals,
     /// The evictions that have not been logged as warnings yet, by job owner.
-    pub(super) unlogged: BTreeMap<String, Evicted>,
+    pub(super) unlogged_evictions: BTreeMap<String, EvictionCounts>,
     pub(super) used_bytes: u64,
     /// Whether the database exceeds its size limit, and has no more records that it may evict.
     pub(super) is_oversized: bool,
@@ -47,7 +47,7 @@ impl Health {
     }
 
     /// Sets the description of a concern, or clears the concern if `problem` is `None`.
-    pub(super) fn set(&mut self, concern: Concern, problem: Option<String>) {
+    pub(super) fn set_concern(&mut self, concern: Concern, problem: Option<String>) {
         let Some(problem) = problem else {
             self.concerns.remove(&concern);
             return;
@@ -57,14 +57,14 @@ impl Health {
         }
     }
 
-    pub(super) fn note_evictions(
+    pub(super) fn record_evictions(
         &mut self,
         totals: EvictionTotals,
-        new_evictions: BTreeMap<String, Evicted>,
+        new_evictions: BTreeMap<String, EvictionCounts>,
     ) {
         self.evictions = totals;
         for (owner, evicted) in new_evictions {
-            let sum = self.unlogged.entry(owner).or_default();
+            let sum = self.unlogged_evictions.entry(owner).or_default();
             sum.jobs += evicted.jobs;
             sum.metrics += evicted.metrics;
         }
@@ -73,7 +73,7 @@ impl Health {
     /// Whether to run an empty transaction, to test if writes work again. Not on a nearly full
     /// disk, where it would succeed although real writes fail.
     pub(super) fn needs_write_probe(&self) -> bool {
-        self.concerns.contains_key(&Concern::Writing) && self.low_disk_bytes_max.is_none()
+        self.concerns.contains_key(&Concern::WriteFailure) && self.low_disk_bytes_max.is_none()
     }
 
     /// The current failures, because of which any recent record may be missing.
@@ -85,7 +85,7 @@ impl Health {
     }
 
     /// A warning about the damaged records, if there are any.
-    pub fn damage(&self) -> Option<String> {
+    pub fn damage_warning(&self) -> Option<String> {
         (self.damaged_records > 0).then(|| {
             format!(
                 "the job history skips {}, until another coordinator supplies an intact copy; \
@@ -96,9 +96,9 @@ impl Health {
     }
 
     /// A warning about the gaps that may affect audit and usage records since `since_wall_ms`.
-    pub fn gap(&self, since_wall_ms: u64) -> Option<String> {
+    pub fn gap_warning(&self, since_wall_ms: u64) -> Option<String> {
         let gaps: Vec<&Gap> =
-            self.gaps.iter().filter(|gap| gap.until.wall_ms >= since_wall_ms).collect();
+            self.gaps.iter().filter(|gap| gap.last_entry_at.wall_ms >= since_wall_ms).collect();
         let (first_gap, last_gap) = gaps.first().zip(gaps.last())?;
         let entry_count: u64 = gaps.iter().map(|gap| gap.entries.through - gap.entries.after).sum();
         Some(format!(
@@ -106,7 +106,7 @@ impl Health {
              {}, before {}), until another coordinator supplies them",
             first_gap.entries.after + 1,
             last_gap.entries.through,
-            text::moment(last_gap.until.wall_ms)
+            text::moment(last_gap.last_entry_at.wall_ms)
         ))
     }
 
@@ -114,7 +114,7 @@ impl Health {
     pub fn gauges(&self) -> [(&'static str, &'static str, u64); 5] {
         let damaged_count = self.damaged_records as u64;
         let is_incomplete = !self.concerns.is_empty() || damaged_count > 0 || !self.gaps.is_empty();
-        let Evicted { jobs, metrics } = self.evictions.evicted;
+        let EvictionCounts { jobs, metrics } = self.evictions.counts;
         [
             (
                 "history_incomplete",
@@ -131,17 +131,17 @@ impl Health {
     /// All problems to show to an operator. `now_ms` is the cluster time.
     pub fn problems(&self, now_ms: u64) -> Vec<String> {
         let mut problems: Vec<String> =
-            self.failures().chain(self.damage()).chain(self.gap(0)).collect();
+            self.failures().chain(self.damage_warning()).chain(self.gap_warning(0)).collect();
         let limit = text::bytes(self.size_limit());
         let fix = if self.size_limit() < self.bytes_max {
             "its disk is nearly full, so free some space"
         } else {
             "raise history_mib, or lower history_days"
         };
-        let EvictionTotals { evicted, last_ms: last_eviction_at_ms, bytes_max: limit_at_eviction } =
+        let EvictionTotals { counts: evicted, last_eviction_at_ms, bytes_max: limit_at_eviction } =
             self.evictions;
         if self.size_limit() <= limit_at_eviction
-            && now_ms.saturating_sub(last_eviction_at_ms) < EVICTION_REPORT_MS
+            && now_ms.saturating_sub(last_eviction_at_ms) < EVICTION_REPORT_DURATION_MS
         {
             problems.push(format!(
                 "the job history has reached its limit of {limit}, and has evicted {} and the \
@@ -167,8 +167,9 @@ mod tests {
 
     #[test]
     fn an_eviction_is_reported_for_a_week_or_until_the_limit_is_raised() {
-        let evicted = Evicted { jobs: 2, metrics: 1 };
-        let evictions = EvictionTotals { evicted, last_ms: DAY_MS, bytes_max: 1 << 20 };
+        let evicted = EvictionCounts { jobs: 2, metrics: 1 };
+        let evictions =
+            EvictionTotals { counts: evicted, last_eviction_at_ms: DAY_MS, bytes_max: 1 << 20 };
         let problems_on_day = |bytes_max, day: u64| {
             Health { evictions, ..Health::new(bytes_max) }.problems(day * DAY_MS).concat()
         };

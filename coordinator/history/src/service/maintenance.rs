@@ -2,7 +2,7 @@
 
 use super::{History, lock};
 use crate::DAY_MS;
-use crate::eviction::Evicted;
+use crate::eviction::EvictionCounts;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -14,18 +14,18 @@ const EVICTION_LOG_PERIOD: Duration = Duration::from_secs(60);
 /// The pause after each step of a scrub.
 const SCRUB_STEP_PAUSE: Duration = Duration::from_secs(1);
 /// The pause after a whole scrub is this duration times the number of its steps.
-const SCRUB_REST: Duration = Duration::from_secs(30);
+const SCRUB_PAUSE_PER_STEP: Duration = Duration::from_secs(30);
 
 pub(super) async fn run(history: &History) {
-    tokio::join!(expire(history), enforce_limit(history), scrub(history));
+    tokio::join!(expire_records(history), enforce_size_limit(history), scrub(history));
 }
 
 /// Updates the health from the database. Returns whether the database needs to evict records.
-pub(super) async fn refresh(history: &History) -> bool {
+pub(super) async fn refresh_health(history: &History) -> bool {
     let store = Arc::clone(&history.store);
     let incarnation = history.incarnation;
     let query = history.read(move |db| {
-        let bytes_max = store.size_limit(db)?;
+        let bytes_max = store.update_size_limit(db)?;
         let needs_eviction = db.needs_eviction(bytes_max)?;
         let used_bytes = db.used_bytes()?;
         let evictions = db.eviction_totals()?;
@@ -41,13 +41,14 @@ pub(super) async fn refresh(history: &History) -> bool {
     query.await.unwrap_or(false)
 }
 
-async fn expire(history: &History) {
+async fn expire_records(history: &History) {
     loop {
         // Use the cluster time, so that a wrong wall clock deletes nothing.
-        let cutoff_at_ms = history.store.raft.time_ms().saturating_sub(history.days() * DAY_MS);
+        let cutoff_at_ms =
+            history.store.raft.local_cluster_ms().saturating_sub(history.days() * DAY_MS);
         let (_, state) = history.store.raft.state();
         let is_job_in_state = move |job| state.jobs.contains(job);
-        match history.write(move |db| db.expire(cutoff_at_ms, is_job_in_state)).await {
+        match history.write(move |db| db.delete_expired(cutoff_at_ms, is_job_in_state)).await {
             Ok(may_have_more) => {
                 if !may_have_more {
                     sleep(EXPIRY_PERIOD).await;
@@ -60,17 +61,18 @@ async fn expire(history: &History) {
 
 /// Evicts records while the database exceeds its size limit, for example after the limit was
 /// lowered.
-async fn enforce_limit(history: &History) {
+async fn enforce_size_limit(history: &History) {
     let mut next_log_at = Instant::now();
     loop {
         // Every write evicts, so an empty one is enough. If it succeeds, it also clears an earlier
         // write failure.
-        let needs_eviction = refresh(history).await;
+        let needs_eviction = refresh_health(history).await;
         let needs_write = needs_eviction || history.health().needs_write_probe();
         let has_written = needs_write && history.write(|_| Ok(())).await.is_ok();
         if Instant::now() >= next_log_at {
-            let unlogged_evictions = std::mem::take(&mut lock(&history.store.health).unlogged);
-            for (owner, Evicted { jobs, metrics }) in unlogged_evictions {
+            let unlogged_evictions =
+                std::mem::take(&mut lock(&history.store.health).unlogged_evictions);
+            for (owner, EvictionCounts { jobs, metrics }) in unlogged_evictions {
                 tracing::warn!(
                     owner,
                     jobs,
@@ -96,6 +98,6 @@ async fn scrub(history: &History) {
             steps += 1;
             sleep(SCRUB_STEP_PAUSE).await;
         }
-        sleep(SCRUB_REST * steps).await;
+        sleep(SCRUB_PAUSE_PER_STEP * steps).await;
     }
 }

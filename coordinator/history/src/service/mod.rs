@@ -23,8 +23,8 @@ pub use host::{Host, PeerResponse};
 pub use sync::pull;
 
 use crate::limits::{
-    HISTORY_BYTES_MAX, HISTORY_DAYS, HISTORY_FLOOR_BYTES, HISTORY_LOW_DISK_BYTES,
-    HISTORY_SPARED_BYTES, USER_METRIC_BYTES_MAX,
+    HISTORY_BYTES_MAX, HISTORY_DAYS, HISTORY_EVICT_BELOW_FREE_BYTES, HISTORY_FLOOR_BYTES,
+    HISTORY_LOW_DISK_BYTES, USER_METRIC_BYTES_MAX,
 };
 use crate::{Database, HistoryError, Quotas, Reader, Writer};
 use health::Concern;
@@ -36,7 +36,7 @@ use tokio::sync::{Notify, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use yard_common::id::Incarnation;
 use yard_coordinator_consensus::proposer::{Handle, Subscription};
-use yard_coordinator_storage::env::{Env, Folder, run_blocking};
+use yard_coordinator_storage::env::{DirectoryHandle, Env, run_blocking};
 use yard_proto::internal::HistoryRecord;
 
 /// The settings of the history database.
@@ -65,7 +65,7 @@ pub struct History {
     incarnation: Incarnation,
     store: Arc<Store>,
     /// Writers queue on this asynchronous lock, so that they occupy no threads while they wait.
-    turn: tokio::sync::Mutex<()>,
+    write_lock: tokio::sync::Mutex<()>,
     /// The recorder's progress.
     progress: watch::Sender<Progress>,
     /// Notified when a reader waits for the recorder.
@@ -81,16 +81,16 @@ struct Store {
     directory: PathBuf,
     options: HistoryOptions,
     /// The opened `directory`, for checks of free space.
-    folder: OnceLock<Arc<dyn Folder>>,
+    directory_handle: OnceLock<Arc<dyn DirectoryHandle>>,
     /// Locked while the database is being opened, which can take long.
-    opening: Mutex<()>,
+    open_lock: Mutex<()>,
     database: OnceLock<Database>,
-    queue: Mutex<Vec<Put>>,
+    pending_writes: Mutex<Vec<PendingWrite>>,
     health: Mutex<Health>,
 }
 
 /// Records that wait for the next transaction.
-struct Put {
+struct PendingWrite {
     records: Arc<[HistoryRecord]>,
     reply: oneshot::Sender<Result<(), String>>,
 }
@@ -109,16 +109,16 @@ impl History {
             raft,
             directory,
             options,
-            folder: OnceLock::new(),
-            opening: Mutex::default(),
+            directory_handle: OnceLock::new(),
+            open_lock: Mutex::default(),
             database: OnceLock::new(),
-            queue: Mutex::default(),
+            pending_writes: Mutex::default(),
             health: Mutex::new(Health::new(options.bytes_max)),
         };
         History {
             incarnation,
             store: Arc::new(store),
-            turn: tokio::sync::Mutex::default(),
+            write_lock: tokio::sync::Mutex::default(),
             progress: watch::Sender::default(),
             flush_requested: Notify::new(),
             sync_requested: Notify::new(),
@@ -133,7 +133,7 @@ impl History {
     /// A snapshot of the database's health.
     pub fn health(&self) -> Health {
         let mut health = lock(&self.store.health).clone();
-        health.damaged_records = self.store.damaged_records();
+        health.damaged_records = self.store.damaged_record_count();
         health
     }
 
@@ -143,12 +143,12 @@ impl History {
         work: impl FnOnce(&Reader<'_>) -> Result<T, HistoryError> + Send + 'static,
     ) -> Result<T, HistoryError> {
         let store = Arc::clone(&self.store);
-        let previous_damaged_count = store.damaged_records();
+        let previous_damaged_count = store.damaged_record_count();
         let outcome = run_blocking(&*self.store.env, move || store.database()?.read(work)).await;
-        if self.store.damaged_records() > previous_damaged_count {
+        if self.store.damaged_record_count() > previous_damaged_count {
             self.sync_requested.notify_one();
         }
-        outcome.inspect_err(|error| self.store.note_corruption(error))
+        outcome.inspect_err(|error| self.store.report_if_corrupt(error))
     }
 
     async fn write<T: Send + 'static>(
@@ -156,7 +156,7 @@ impl History {
         work: impl FnOnce(&Writer<'_>) -> Result<T, HistoryError> + Send + 'static,
     ) -> Result<T, String> {
         let store = Arc::clone(&self.store);
-        let _write_guard = self.turn.lock().await;
+        let _write_guard = self.write_lock.lock().await;
         let write = move || Ok::<_, io::Error>(store.write(work));
         run_blocking(&*self.store.env, write).await.map_err(|error| error.to_string())?
     }
@@ -168,19 +168,19 @@ impl History {
         }
         let (reply, mut outcome_rx) = oneshot::channel();
         {
-            let mut queue = lock(&self.store.queue);
+            let mut queue = lock(&self.store.pending_writes);
             // While a disk hangs, callers time out and retry. Drop their abandoned records, or the
             // queue would grow without limit.
             queue.retain(|pending| !pending.reply.is_closed());
-            queue.push(Put { records, reply });
+            queue.push(PendingWrite { records, reply });
         }
         let store = Arc::clone(&self.store);
-        let _write_guard = self.turn.lock().await;
+        let _write_guard = self.write_lock.lock().await;
         // The transaction of an earlier writer may have included these records.
         if let Ok(outcome) = outcome_rx.try_recv() {
             return outcome;
         }
-        self.store.env.blocking(Box::new(move || store.write_queue())).await;
+        self.store.env.spawn_blocking(Box::new(move || store.commit_pending_writes())).await;
         outcome_rx.await.unwrap_or_else(|_| Err("the coordinator is stopping".into()))
     }
 }
@@ -188,23 +188,23 @@ impl History {
 impl Store {
     /// Returns the database, and opens it on first use. Blocks.
     fn database(&self) -> Result<&Database, HistoryError> {
-        let _open_guard = lock(&self.opening);
+        let _open_guard = lock(&self.open_lock);
         if let Some(database) = self.database.get() {
             return Ok(database);
         }
-        let _ = self.folder.set(self.env.folder(&self.directory)?);
+        let _ = self.directory_handle.set(self.env.open_directory(&self.directory)?);
         let quotas = Quotas { user_bytes: self.options.user_metric_bytes, ..Quotas::default() };
         let directory = self.env.has_real_files().then_some(&*self.directory);
         let database = Database::open(directory, self.env.random(), quotas)?;
         Ok(self.database.get_or_init(|| database))
     }
 
-    fn damaged_records(&self) -> usize {
-        self.database.get().map_or(0, Database::damaged_records)
+    fn damaged_record_count(&self) -> usize {
+        self.database.get().map_or(0, Database::damaged_record_count)
     }
 
-    fn write_queue(&self) {
-        let writes = std::mem::take(&mut *lock(&self.queue));
+    fn commit_pending_writes(&self) {
+        let writes = std::mem::take(&mut *lock(&self.pending_writes));
         let outcome = self.write(|db| writes.iter().try_for_each(|write| db.put(&write.records)));
         for write in writes {
             let _ = write.reply.send(outcome.clone());
@@ -218,11 +218,11 @@ impl Store {
         work: impl FnOnce(&Writer<'_>) -> Result<T, HistoryError>,
     ) -> Result<T, String> {
         let transaction = |db: &Writer<'_>| {
-            let bytes_max = self.size_limit(db)?;
+            let bytes_max = self.update_size_limit(db)?;
             let previous_used_bytes = db.used_bytes()?;
             let free_bytes = self.free_bytes()?;
             let value = work(db)?;
-            let evictions = db.evict(bytes_max, self.raft.time_ms())?;
+            let evictions = db.evict(bytes_max, self.raft.local_cluster_ms())?;
             // The last free space is reserved for the Raft log, so refuse to grow. A transaction
             // that only deletes is still allowed.
             if free_bytes < HISTORY_FLOOR_BYTES && db.used_bytes()? > previous_used_bytes {
@@ -234,20 +234,20 @@ impl Store {
         };
         let outcome = self.database().and_then(|database| database.write(transaction));
         let outcome = outcome.map_err(|error| {
-            self.note_corruption(&error);
+            self.report_if_corrupt(&error);
             format!("cannot write the job history and metrics: {error}")
         });
-        lock(&self.health).set(Concern::Writing, outcome.as_ref().err().cloned());
+        lock(&self.health).set_concern(Concern::WriteFailure, outcome.as_ref().err().cloned());
         let (value, evictions, totals) = outcome?;
-        lock(&self.health).note_evictions(totals, evictions);
+        lock(&self.health).record_evictions(totals, evictions);
         Ok(value)
     }
 
     /// Recomputes and returns the size above which the database evicts. While the disk is nearly
     /// full, it is at most the size that the file had when the shortage began (but at least
     /// `HISTORY_LOW_DISK_BYTES`).
-    fn size_limit(&self, db: &Reader<'_>) -> Result<u64, HistoryError> {
-        let is_disk_low = self.free_bytes()? < HISTORY_SPARED_BYTES;
+    fn update_size_limit(&self, db: &Reader<'_>) -> Result<u64, HistoryError> {
+        let is_disk_low = self.free_bytes()? < HISTORY_EVICT_BELOW_FREE_BYTES;
         let file_bytes = db.file_bytes()?.max(HISTORY_LOW_DISK_BYTES);
         let mut health = lock(&self.health);
         health.low_disk_bytes_max =
@@ -256,16 +256,16 @@ impl Store {
     }
 
     fn free_bytes(&self) -> io::Result<u64> {
-        self.folder.get().map_or(Ok(0), |handle| handle.free_bytes())
+        self.directory_handle.get().map_or(Ok(0), |handle| handle.free_bytes())
     }
 
-    fn note_corruption(&self, error: &HistoryError) {
+    fn report_if_corrupt(&self, error: &HistoryError) {
         if error.is_corruption() {
             let problem = format!(
                 "the job history database is corrupt: {error}; stop the coordinator, move history/ \
                  out of its data directory, and start it again"
             );
-            lock(&self.health).set(Concern::Corruption, Some(problem));
+            lock(&self.health).set_concern(Concern::Corruption, Some(problem));
         }
     }
 }
@@ -274,7 +274,7 @@ impl Store {
 /// must have been subscribed before the log was replayed at startup.
 pub async fn run(host: Arc<dyn Host>, updates: Subscription, stop: CancellationToken) {
     let background = async {
-        maintenance::refresh(host.history()).await;
+        maintenance::refresh_health(host.history()).await;
         if host.caught_up().wait_for(|is_done| *is_done).await.is_ok() {
             tokio::join!(sync::run(&*host), maintenance::run(host.history()));
         }

@@ -11,7 +11,7 @@ use super::health::Concern;
 use super::{History, Host, lock};
 use crate::limits::{HISTORY_BATCH_BYTES_MAX, HISTORY_BATCH_ENTRIES_MAX};
 use crate::progress::Gap;
-use crate::usage::{self, Lost};
+use crate::usage::{self, LostWork};
 use crate::{audit, jobs};
 use prost::Message;
 use std::io;
@@ -29,29 +29,29 @@ use yard_proto::internal::HistoryRecord;
 use yard_proto::internal::history_record::What;
 
 /// How long entries are collected for one transaction.
-const PAUSE: Duration = Duration::from_millis(250);
+const BATCH_WINDOW: Duration = Duration::from_millis(250);
 /// The longest wait before the next step, and so the delay before a retry.
-const RETRY: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// How long a reader waits for the recorder.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 /// The number of jobs that one transaction of a scan compares with the database.
-const SCAN_JOBS: usize = 1_000;
+const SCAN_BATCH_JOBS: usize = 1_000;
 /// If entries produce no records, a checkpoint is written only after this many, since each one
 /// costs a disk flush.
-const CHECKPOINT_ENTRIES: u64 = 256;
+const CHECKPOINT_INTERVAL_ENTRIES: u64 = 256;
 
 /// The recorder's progress, for which readers wait.
 #[derive(Clone, Copy)]
 pub(super) struct Progress {
     /// The index up to which the records of all entries are stored.
-    recorded: LogIndex,
+    recorded_index: LogIndex,
     /// Counts failed steps, so that readers do not wait for a failing database.
-    failures: u64,
+    failure_count: u64,
 }
 
 impl Default for Progress {
     fn default() -> Progress {
-        Progress { recorded: LogIndex(0), failures: 0 }
+        Progress { recorded_index: LogIndex(0), failure_count: 0 }
     }
 }
 
@@ -59,7 +59,7 @@ impl Default for Progress {
 struct Batch {
     records: Vec<HistoryRecord>,
     gap: Option<Gap>,
-    through: LogIndex,
+    last_index: LogIndex,
     /// Whether further entries were already applied.
     has_more: bool,
 }
@@ -68,37 +68,37 @@ struct Recorder {
     host: Arc<dyn Host>,
     feed: Arc<Mutex<Feed>>,
     /// A batch that could not be stored yet.
-    pending: Option<Arc<Batch>>,
+    pending_batch: Option<Arc<Batch>>,
     /// The checkpoint in the database.
     checkpoint: LogIndex,
     /// The job at which the scan for missing job records continues, or `None` if no scan is
     /// running. A scan begins after a restart, a gap or new damage.
     scan_from: Option<JobId>,
     /// The number of damaged records at the previous step.
-    damaged_records: usize,
+    damaged_record_count: usize,
 }
 
 /// Records entries until `stop` is cancelled, and then stores one last batch.
 pub(super) async fn run(host: &Arc<dyn Host>, updates: Subscription, stop: &CancellationToken) {
     let history = host.history();
     let Some(checkpoint) = stop.run_until_cancelled(read_checkpoint(history)).await else { return };
-    history.store.raft.batch_through(checkpoint);
+    history.store.raft.batch_updates_through(checkpoint);
     history.store.raft.compaction_hold().release_through(checkpoint);
     let feed = Feed::new(history.store.raft.clone(), history.incarnation, updates, checkpoint);
     let mut recorder = Recorder {
         host: Arc::clone(host),
         feed: Arc::new(Mutex::new(feed)),
-        pending: None,
+        pending_batch: None,
         checkpoint,
         scan_from: Some(JobId(0)),
-        damaged_records: 0,
+        damaged_record_count: 0,
     };
-    let mut applied_index = history.store.raft.applied();
+    let mut applied_index = history.store.raft.watch_applied_index();
     loop {
         applied_index.mark_unchanged();
         let is_last_step = stop.is_cancelled();
         let outcome = recorder.step().await;
-        report(history, outcome.as_ref().err());
+        publish_outcome(history, outcome.as_ref().err());
         if is_last_step {
             return;
         }
@@ -108,15 +108,15 @@ pub(super) async fn run(host: &Arc<dyn Host>, updates: Subscription, stop: &Canc
             continue;
         }
         let collect_entries = async {
-            let _ = timeout(RETRY, applied_index.changed()).await;
-            sleep(PAUSE).await;
+            let _ = timeout(RETRY_DELAY, applied_index.changed()).await;
+            sleep(BATCH_WINDOW).await;
         };
         tokio::select! {
             biased;
             () = stop.cancelled() => {}
             () = history.flush_requested.notified() => {}
             () = collect_entries => {}
-            () = history.store.raft.compaction_hold().blocks_snapshot(), if outcome.is_ok() => {}
+            () = history.store.raft.compaction_hold().wait_for_blocked_snapshot(), if outcome.is_ok() => {}
         }
     }
 }
@@ -125,15 +125,15 @@ impl History {
     /// Waits until all entries that are applied so far are recorded. Returns a warning if the recorder
     /// fails or times out.
     pub async fn flush(&self) -> Option<String> {
-        let applied_index = *self.store.raft.applied().borrow();
+        let applied_index = *self.store.raft.watch_applied_index().borrow();
         let mut progress = self.progress.subscribe();
-        let initial_failure_count = progress.borrow().failures;
+        let initial_failure_count = progress.borrow().failure_count;
         self.flush_requested.notify_one();
         let is_done = |current: &Progress| {
-            current.recorded >= applied_index || current.failures > initial_failure_count
+            current.recorded_index >= applied_index || current.failure_count > initial_failure_count
         };
         let _ = timeout(FLUSH_TIMEOUT, progress.wait_for(is_done)).await;
-        let backlog = applied_index.0.saturating_sub(progress.borrow().recorded.0);
+        let backlog = applied_index.0.saturating_sub(progress.borrow().recorded_index.0);
         (backlog > 0).then(|| {
             format!(
                 "the job history lacks the latest changes: its backlog of log entries is {backlog}"
@@ -147,65 +147,71 @@ async fn read_checkpoint(history: &History) -> LogIndex {
     loop {
         match history.read(move |db| db.checkpoint(incarnation)).await {
             Ok(checkpoint) => return checkpoint,
-            Err(error) => report(history, Some(&format!("cannot read the job history: {error}"))),
+            Err(error) => {
+                publish_outcome(history, Some(&format!("cannot read the job history: {error}")))
+            }
         }
-        let _ = timeout(RETRY, history.flush_requested.notified()).await;
+        let _ = timeout(RETRY_DELAY, history.flush_requested.notified()).await;
     }
 }
 
 /// Publishes the result of a step: sets or clears the health concern, and wakes readers after a
 /// failure.
-fn report(history: &History, failure: Option<&String>) {
-    lock(&history.store.health).set(Concern::Recording, failure.cloned());
+fn publish_outcome(history: &History, failure: Option<&String>) {
+    lock(&history.store.health).set_concern(Concern::RecorderFailure, failure.cloned());
     if failure.is_some() {
-        history.progress.send_modify(|progress| progress.failures += 1);
+        history.progress.send_modify(|progress| progress.failure_count += 1);
     }
 }
 
 impl Recorder {
     /// Stores one batch. Returns whether more work is waiting.
     async fn step(&mut self) -> Result<bool, String> {
-        let batch = match self.pending.clone() {
+        let batch = match self.pending_batch.clone() {
             Some(batch) => batch,
-            None => Arc::new(self.derive().await?),
+            None => Arc::new(self.derive_batch().await?),
         };
-        let is_retry = self.pending.replace(Arc::clone(&batch)).is_some();
-        self.store(&batch).await?;
-        self.pending = None;
+        let is_retry = self.pending_batch.replace(Arc::clone(&batch)).is_some();
+        self.store_batch(&batch).await?;
+        self.pending_batch = None;
         let history = self.host.history();
-        let damaged_count = history.store.damaged_records();
-        if batch.gap.is_some() || damaged_count > self.damaged_records {
+        let damaged_count = history.store.damaged_record_count();
+        if batch.gap.is_some() || damaged_count > self.damaged_record_count {
             self.scan_from = Some(JobId(0));
         }
-        self.damaged_records = damaged_count;
-        history.progress.send_modify(|progress| progress.recorded = batch.through);
+        self.damaged_record_count = damaged_count;
+        history.progress.send_modify(|progress| progress.recorded_index = batch.last_index);
         if batch.has_more || is_retry {
             return Ok(true);
         }
         let Some(first_job) = self.scan_from else { return Ok(false) };
-        self.scan_from = scan(&self.host, first_job).await?;
+        self.scan_from = scan_for_missing_jobs(&self.host, first_job).await?;
         Ok(self.scan_from.is_some())
     }
 
-    async fn derive(&self) -> Result<Batch, String> {
+    async fn derive_batch(&self) -> Result<Batch, String> {
         let store = &self.host.history().store;
         let host = Arc::clone(&self.host);
         let feed = Arc::clone(&self.feed);
         // Job records include attempts from the attempt journal. Another subscriber writes that, so
         // wait for it to catch up.
-        let applied_index = *store.raft.applied().borrow();
+        let applied_index = *store.raft.watch_applied_index().borrow();
         let mut journal_index = host.journal_index();
-        let _ = timeout(PAUSE, journal_index.wait_for(|index| *index >= applied_index)).await;
+        let _ =
+            timeout(BATCH_WINDOW, journal_index.wait_for(|index| *index >= applied_index)).await;
         let derive = move || next_batch(&*host, &mut lock(&feed), applied_index);
         let batch = run_blocking(&*store.env, derive).await;
         batch.map_err(|error| format!("cannot replay the log for the job history: {error}"))
     }
 
-    async fn store(&mut self, batch: &Arc<Batch>) -> Result<(), String> {
+    async fn store_batch(&mut self, batch: &Arc<Batch>) -> Result<(), String> {
         let history = self.host.history();
         let compaction_hold = history.store.raft.compaction_hold();
-        let is_checkpoint_due = batch.through.0 >= self.checkpoint.0 + CHECKPOINT_ENTRIES
-            || compaction_hold.blocked_snapshot().is_some_and(|index| index <= batch.through);
+        let is_checkpoint_due = batch.last_index.0
+            >= self.checkpoint.0 + CHECKPOINT_INTERVAL_ENTRIES
+            || compaction_hold
+                .blocked_snapshot_index()
+                .is_some_and(|index| index <= batch.last_index);
         if batch.records.is_empty() && batch.gap.is_none() && !is_checkpoint_due {
             return Ok(());
         }
@@ -214,7 +220,7 @@ impl Recorder {
         let write = history.write(move |db| {
             db.put(&shared_batch.records)?;
             shared_batch.gap.map_or(Ok(()), |gap| db.add_gap(incarnation, gap))?;
-            db.set_checkpoint(incarnation, shared_batch.through)?;
+            db.set_checkpoint(incarnation, shared_batch.last_index)?;
             db.gaps(incarnation)
         });
         let gaps = write.await?;
@@ -224,8 +230,8 @@ impl Recorder {
             lock(&history.store.health).gaps = gaps;
             history.sync_requested.notify_one();
         }
-        self.checkpoint = batch.through;
-        compaction_hold.release_through(batch.through);
+        self.checkpoint = batch.last_index;
+        compaction_hold.release_through(batch.last_index);
         Ok(())
     }
 }
@@ -237,7 +243,10 @@ fn next_batch(host: &dyn Host, feed: &mut Feed, applied_index: LogIndex) -> io::
     let mut gap = None;
     let mut bytes = 0;
     for step in 0..HISTORY_BATCH_ENTRIES_MAX {
-        if feed.delivered() >= applied_index || bytes >= HISTORY_BATCH_BYTES_MAX || gap.is_some() {
+        if feed.delivered_index() >= applied_index
+            || bytes >= HISTORY_BATCH_BYTES_MAX
+            || gap.is_some()
+        {
             break;
         }
         match feed.advance() {
@@ -253,13 +262,16 @@ fn next_batch(host: &dyn Host, feed: &mut Feed, applied_index: LogIndex) -> io::
             Ok(None) | Err(_) => break,
         }
     }
-    let last_index = feed.delivered();
-    Ok(Batch { records, gap, through: last_index, has_more: last_index < applied_index })
+    let last_index = feed.delivered_index();
+    Ok(Batch { records, gap, last_index, has_more: last_index < applied_index })
 }
 
 /// Stores a record for each finished job in the state that has no intact one. Handles one batch of
 /// jobs, and returns the job at which to continue.
-async fn scan(host: &Arc<dyn Host>, first_job: JobId) -> Result<Option<JobId>, String> {
+async fn scan_for_missing_jobs(
+    host: &Arc<dyn Host>,
+    first_job: JobId,
+) -> Result<Option<JobId>, String> {
     let history = host.history();
     let host = Arc::clone(host);
     let (_, state) = history.store.raft.state();
@@ -267,10 +279,10 @@ async fn scan(host: &Arc<dyn Host>, first_job: JobId) -> Result<Option<JobId>, S
         let mut records = Vec::new();
         let mut bytes = 0;
         for (scanned_count, (id, job)) in state.jobs.iter_from(first_job).enumerate() {
-            if scanned_count == SCAN_JOBS || bytes >= HISTORY_BATCH_BYTES_MAX {
+            if scanned_count == SCAN_BATCH_JOBS || bytes >= HISTORY_BATCH_BYTES_MAX {
                 return Ok((records, Some(id)));
             }
-            if job.ended.is_some()
+            if job.finished_at.is_some()
                 && db.lacks_job(id)?
                 && let Some(record) = host.job_record(&state, id)
             {
@@ -308,15 +320,23 @@ fn records_of(host: &dyn Host, entry: &AppliedEntry) -> Vec<HistoryRecord> {
                 Event::Job { job, state } if state.is_terminal() => {
                     host.job_record(state_after, *job)
                 }
-                Event::Forgotten(job) if *command == Command::Job(JobCommand::Remove(*job)) => {
-                    Some(jobs::removed(*job, cluster_ms))
+                Event::JobEvicted(job) if *command == Command::Job(JobCommand::Remove(*job)) => {
+                    Some(jobs::removal_record(*job, cluster_ms))
                 }
-                Event::Freed(id) => {
+                Event::AllocationReleased(id) => {
                     let allocation = state_before.allocations.get(*id);
                     let wasted_time = allocation.and_then(|allocation| {
-                        Some(Lost::of(allocation, state_after.jobs.get(allocation.job)?))
+                        Some(LostWork::of_allocation(
+                            allocation,
+                            state_after.jobs.get(allocation.job)?,
+                        ))
                     });
-                    usage::held(state_before, *id, envelope.stamp, wasted_time.unwrap_or_default())
+                    usage::allocation_record(
+                        state_before,
+                        *id,
+                        envelope.stamp,
+                        wasted_time.unwrap_or_default(),
+                    )
                 }
                 _ => None,
             });

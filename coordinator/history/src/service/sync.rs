@@ -3,7 +3,7 @@
 use super::health::Concern;
 use super::{History, Host, lock, maintenance};
 use crate::HistoryError;
-use crate::progress::subtract;
+use crate::progress::subtract_ranges;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use std::collections::BTreeSet;
@@ -14,7 +14,7 @@ use yard_proto::internal::{HistoryCursor, HistoryPage, LogRange};
 
 const PERIOD: Duration = Duration::from_secs(5);
 /// A coordinator that is this many pages behind warns that its query results are incomplete.
-const BEHIND_PAGES: usize = 64;
+const BACKLOG_WARNING_PAGES: usize = 64;
 
 pub(super) async fn run(host: &dyn Host) {
     let history = host.history();
@@ -37,7 +37,7 @@ pub(super) async fn run(host: &dyn Host) {
             () = history.sync_requested.notified() => {}
             _ = ticks.tick() => {}
         }
-        let damaged_count = history.store.damaged_records();
+        let damaged_count = history.store.damaged_record_count();
         if damaged_count > previous_damaged_count {
             tracing::warn!(records = damaged_count, "the job history has damaged records");
         }
@@ -60,7 +60,7 @@ impl History {
         let query = self.read(move |db| {
             let mut page = db.changes(cursor)?;
             if !page.has_more {
-                page.recorded = db.recorded(incarnation)?;
+                page.recorded = db.recorded_ranges(incarnation)?;
             }
             Ok(page)
         });
@@ -71,20 +71,20 @@ impl History {
 /// Copies all new changes of one coordinator, and then its copies of locally damaged records.
 pub async fn pull(host: &dyn Host, from: MemberId) -> Result<(), String> {
     let history = host.history();
-    let mut cursor = history.read(move |db| db.cursor(from)).await.map_err(failed)?;
+    let mut cursor = history.read(move |db| db.peer_cursor(from)).await.map_err(copy_error)?;
     for pages_copied in 0.. {
-        let Some(page) = host.peer_changes(from, cursor).await.map_err(failed)? else {
+        let Some(page) = host.peer_changes(from, cursor).await.map_err(copy_error)? else {
             return Ok(());
         };
-        if page.has_more && (cursor.sequence == 0 || pages_copied >= BEHIND_PAGES) {
+        if page.has_more && (cursor.sequence == 0 || pages_copied >= BACKLOG_WARNING_PAGES) {
             let problem = "the job history is still being copied here";
-            lock(&history.store.health).set(Concern::Copying, Some(problem.into()));
+            lock(&history.store.health).set_concern(Concern::CopyInProgress, Some(problem.into()));
         }
         if let Some(next_cursor) = page.next.filter(|next_cursor| *next_cursor != cursor) {
             let records = page.records;
             let write = history.write(move |db| {
                 db.put(&records)?;
-                db.set_cursor(from, next_cursor)
+                db.set_peer_cursor(from, next_cursor)
             });
             write.await?;
             cursor = next_cursor;
@@ -94,19 +94,19 @@ pub async fn pull(host: &dyn Host, from: MemberId) -> Result<(), String> {
             break;
         }
     }
-    lock(&history.store.health).set(Concern::Copying, None);
+    lock(&history.store.health).set_concern(Concern::CopyInProgress, None);
     fetch_damaged(host, from).await
 }
 
 /// Removes from the gaps the log ranges whose records were just copied.
 async fn fill_gaps(history: &History, copied_ranges: Vec<LogRange>) -> Result<(), String> {
     let gaps = history.health().gaps;
-    if gaps.iter().all(|gap| subtract(gap.entries, &copied_ranges) == [gap.entries]) {
+    if gaps.iter().all(|gap| subtract_ranges(gap.entries, &copied_ranges) == [gap.entries]) {
         return Ok(());
     }
     let incarnation = history.incarnation;
     history.write(move |db| db.fill_gaps(incarnation, &copied_ranges)).await?;
-    maintenance::refresh(history).await;
+    maintenance::refresh_health(history).await;
     tracing::info!("copied missing records of the job history from another coordinator");
     Ok(())
 }
@@ -115,12 +115,14 @@ async fn fill_gaps(history: &History, copied_ranges: Vec<LogRange>) -> Result<()
 async fn fetch_damaged(host: &dyn Host, from: MemberId) -> Result<(), String> {
     let history = host.history();
     let mut previous_request = None;
-    while history.store.damaged_records() > 0 {
-        let request = history.read(|db| db.damaged_records()).await.map_err(failed)?;
+    while history.store.damaged_record_count() > 0 {
+        let request = history.read(|db| db.repair_request()).await.map_err(copy_error)?;
         if previous_request.replace(request.clone()).as_ref() == Some(&request) {
             break;
         }
-        let Some(copies) = host.peer_records(from, request).await.map_err(failed)? else { break };
+        let Some(copies) = host.peer_records(from, request).await.map_err(copy_error)? else {
+            break;
+        };
         if !copies.is_empty() {
             history.write(move |db| db.repair(&copies)).await?;
         }
@@ -130,16 +132,16 @@ async fn fetch_damaged(host: &dyn Host, from: MemberId) -> Result<(), String> {
 
 /// Repairs the records that are intact except for their index entries.
 async fn reindex(history: &History) -> Result<(), String> {
-    if history.store.damaged_records() == 0 {
+    if history.store.damaged_record_count() == 0 {
         return Ok(());
     }
-    if !history.read(|db| db.misindexed_records()).await.map_err(failed)?.is_empty() {
+    if !history.read(|db| db.misindexed_records()).await.map_err(copy_error)?.is_empty() {
         history.write(|db| db.reindex()).await?;
     }
     // This read updates the count of damaged records; its result is not needed.
-    history.read(|db| db.damaged_records()).await.map(drop).map_err(failed)
+    history.read(|db| db.repair_request()).await.map(drop).map_err(copy_error)
 }
 
-fn failed(error: impl std::fmt::Display) -> String {
+fn copy_error(error: impl std::fmt::Display) -> String {
     format!("cannot copy the job history: {error}")
 }

@@ -1,94 +1,106 @@
 //! Damaged records are skipped, counted and repaired.
 
 use super::*;
-use crate::jobs::Absence;
+use crate::jobs::AbsenceReason;
 use yard_common::id::{Incarnation, LogIndex};
 
 /// Scrubs the whole database, and returns the number of records that are still damaged.
-fn scrub(database: &Database) -> usize {
+fn count_damaged(database: &Database) -> usize {
     assert_eq!(database.read(|db| db.scrub(0)).unwrap(), None);
-    database.read(|db| db.damaged_records()).unwrap();
-    database.damaged_records()
+    database.read(|db| db.repair_request()).unwrap();
+    database.damaged_record_count()
 }
 
 fn repair(database: &Database, peer: &Database) {
-    let request = database.read(|db| db.damaged_records()).unwrap();
+    let request = database.read(|db| db.repair_request()).unwrap();
     let copies = peer.read(|db| db.fetch(&request)).unwrap();
     database.write(|db| db.repair(&copies)).unwrap();
 }
 
-fn steps(database: &Database) -> Vec<u64> {
-    read(database, 1, "").series[0].points.iter().map(|point| point.step).collect()
+fn metric_steps(database: &Database) -> Vec<u64> {
+    read_metrics(database, 1, "").series[0].points.iter().map(|point| point.step).collect()
 }
 
 #[test]
 fn each_kind_of_record_is_skipped_and_then_fetched_from_a_peer() {
-    let keyed_records = [audit(3), job(1), usage("usage/1", 0, 2.0)];
-    let records = [&keyed_records[..], &batches(1, 0, 3), &[audit(1), audit(2), job(2)]].concat();
-    let local = database(1, &records);
+    let keyed_records = [audit_record(3), job_record(1), usage_record("usage/1", 0, 2.0)];
+    let records = [
+        &keyed_records[..],
+        &metric_batches(1, 0, 3),
+        &[audit_record(1), audit_record(2), job_record(2)],
+    ]
+    .concat();
+    let local = database_with(1, &records);
     local.write(|db| db.set_checkpoint(Incarnation(1), LogIndex(9))).unwrap();
     // Damage the three keyed records and the first batch.
-    execute(&local, "UPDATE records SET body = substr(body, 3) WHERE seq <= 4");
-    let recorded_range_count = || local.read(|db| db.recorded(Incarnation(1))).unwrap().len();
+    execute_sql(&local, "UPDATE records SET body = substr(body, 3) WHERE seq <= 4");
+    let recorded_range_count =
+        || local.read(|db| db.recorded_ranges(Incarnation(1))).unwrap().len();
     let read_job = || local.read(|db| db.job(JobId(1), &Scopes(None))).unwrap();
 
-    assert_eq!(audited(&local, 2), [2, 1], "a damaged row must not shorten the page");
+    assert_eq!(audit_numbers(&local, 2), [2, 1], "a damaged row must not shorten the page");
     assert_eq!(read_job(), None);
-    let absence = local.read(|db| db.absence(JobId(1), &Scopes(None))).unwrap();
-    assert_eq!(absence, Some(Absence::Damaged));
-    assert!(read(&local, 1, "").warnings[0].contains("damaged"));
-    assert_eq!(local.damaged_records(), 3);
+    let absence = local.read(|db| db.absence_reason(JobId(1), &Scopes(None))).unwrap();
+    assert_eq!(absence, Some(AbsenceReason::Damaged));
+    assert!(read_metrics(&local, 1, "").warnings[0].contains("damaged"));
+    assert_eq!(local.damaged_record_count(), 3);
     let page = local.read(|db| db.changes(Default::default())).unwrap();
     assert_eq!((page.records.len(), page.damaged), (5, 4));
     assert_eq!(recorded_range_count(), 0);
 
     // This peer lacks the damaged batch.
-    repair(&local, &database(2, &records[4..]));
-    assert_eq!(scrub(&local), 4);
-    repair(&local, &database(3, &records));
-    assert_eq!(scrub(&local), 0);
-    assert_eq!(audited(&local, 9), [3, 2, 1]);
+    repair(&local, &database_with(2, &records[4..]));
+    assert_eq!(count_damaged(&local), 4);
+    repair(&local, &database_with(3, &records));
+    assert_eq!(count_damaged(&local), 0);
+    assert_eq!(audit_numbers(&local, 9), [3, 2, 1]);
     assert!(read_job().is_some());
     assert_eq!(gpu_hours(&local, &[]), [2.0]);
-    assert_eq!(steps(&local), Vec::from_iter(0..30));
-    assert_eq!(read(&local, 1, "").warnings, [""; 0]);
+    assert_eq!(metric_steps(&local), Vec::from_iter(0..30));
+    assert_eq!(read_metrics(&local, 1, "").warnings, [""; 0]);
     assert_eq!(recorded_range_count(), 1);
 }
 
 #[test]
 fn compaction_keeps_a_damaged_batch_for_repair() {
-    let records = batches(1, 0, 100);
-    let local = database(1, &records[..2]);
-    execute(&local, "UPDATE records SET body = x'00' WHERE seq = 1");
+    let records = metric_batches(1, 0, 100);
+    let local = database_with(1, &records[..2]);
+    execute_sql(&local, "UPDATE records SET body = x'00' WHERE seq = 1");
     local.write(|db| db.put(&records)).unwrap();
-    assert_eq!(scrub(&local), 1);
-    repair(&local, &database(2, &records));
-    assert_eq!(steps(&local), Vec::from_iter(0..1_000));
+    assert_eq!(count_damaged(&local), 1);
+    repair(&local, &database_with(2, &records));
+    assert_eq!(metric_steps(&local), Vec::from_iter(0..1_000));
 }
 
 #[test]
 fn damaged_latest_values_are_derived_again() {
-    let local = database(1, &batches(1, 0, 2));
-    execute(&local, "UPDATE recordings SET latest = x'00'");
-    assert_eq!(steps(&local), Vec::from_iter(0..20));
+    let local = database_with(1, &metric_batches(1, 0, 2));
+    execute_sql(&local, "UPDATE recordings SET latest = x'00'");
+    assert_eq!(metric_steps(&local), Vec::from_iter(0..20));
 }
 
 #[test]
 fn damage_with_a_valid_checksum_is_found_by_the_scrub() {
-    let records = [audit(1), audit(2), audit(3), audit(4), usage("usage/1", 0, 2.0)];
-    let local = database(1, &records);
-    execute(
+    let records = [
+        audit_record(1),
+        audit_record(2),
+        audit_record(3),
+        audit_record(4),
+        usage_record("usage/1", 0, 2.0),
+    ];
+    let local = database_with(1, &records);
+    execute_sql(
         &local,
         "UPDATE audit SET user = 'anm' WHERE seq = 1;
          UPDATE records SET body = (SELECT body FROM records WHERE seq = 3) WHERE seq = 2;
          UPDATE records SET key = 'audit/5' WHERE seq = 4;
          UPDATE records SET version = 8 WHERE seq = 5",
     );
-    assert_eq!(audited(&local, 9), [3]);
-    assert_eq!(scrub(&local), 4);
+    assert_eq!(audit_numbers(&local, 9), [3]);
+    assert_eq!(count_damaged(&local), 4);
     local.write(|db| db.reindex()).unwrap();
-    assert_eq!(scrub(&local), 1);
-    repair(&local, &database(2, &records));
-    assert_eq!(audited(&local, 9), [4, 3, 2, 1]);
+    assert_eq!(count_damaged(&local), 1);
+    repair(&local, &database_with(2, &records));
+    assert_eq!(audit_numbers(&local, 9), [4, 3, 2, 1]);
     assert_eq!(gpu_hours(&local, &[]), [2.0]);
 }

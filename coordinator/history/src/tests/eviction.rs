@@ -1,22 +1,22 @@
 //! Eviction at the database's size limit.
 
 use super::*;
-use crate::eviction::Evicted;
-use crate::jobs::Absence;
+use crate::eviction::EvictionCounts;
+use crate::jobs::AbsenceReason;
 
 const NOW_MS: u64 = 1_000;
 
 /// A job of 50 kB. Odd and even ids have different owners.
 fn large_job(id: u64) -> HistoryRecord {
-    let mut record = job(id);
+    let mut record = job_record(id);
     if let Some(What::Job(JobRecord { details: Some(details), .. })) = &mut record.what {
         details.spec = "x".repeat(50_000);
     }
     record
 }
 
-fn metrics(job: u64, batch_count: u64, cluster_ms: u64) -> Vec<HistoryRecord> {
-    let mut records = batches(job, 0, batch_count);
+fn owned_metric_batches(job: u64, batch_count: u64, cluster_ms: u64) -> Vec<HistoryRecord> {
+    let mut records = metric_batches(job, 0, batch_count);
     for record in &mut records {
         record.cluster_ms = cluster_ms;
         if let Some(What::Metrics(batch)) = &mut record.what {
@@ -26,76 +26,80 @@ fn metrics(job: u64, batch_count: u64, cluster_ms: u64) -> Vec<HistoryRecord> {
     records
 }
 
-fn kept(database: &Database) -> Vec<u64> {
+fn stored_job_ids(database: &Database) -> Vec<u64> {
     let exists =
         |id: &u64| database.read(|db| db.job(JobId(*id), &Scopes(None))).unwrap().is_some();
     (0..20).filter(exists).collect()
 }
 
 /// Evicts about two large jobs.
-fn shrink(database: &Database) {
+fn evict_two_jobs(database: &Database) {
     database.write(|db| db.evict(db.used_bytes()? - 75_000, NOW_MS)).unwrap();
 }
 
 #[test]
 fn the_largest_user_loses_the_oldest_finished_jobs_first() {
     let jobs = [2, 3, 5, 7, 9].map(large_job);
-    let metrics = [1, 2, 3, 7].map(|job| metrics(job, 1, 1)).concat();
-    let full_db = database(1, &[&jobs[..], &metrics].concat());
-    shrink(&full_db);
-    assert_eq!(kept(&full_db), [2, 7, 9]);
-    assert_eq!([1, 2, 3, 7].map(|job| read(&full_db, job, "").series.len()), [1, 1, 0, 1]);
-    assert!(read(&full_db, 3, "").warnings[0].contains("evicted"));
+    let metrics = [1, 2, 3, 7].map(|job| owned_metric_batches(job, 1, 1)).concat();
+    let full_db = database_with(1, &[&jobs[..], &metrics].concat());
+    evict_two_jobs(&full_db);
+    assert_eq!(stored_job_ids(&full_db), [2, 7, 9]);
+    assert_eq!([1, 2, 3, 7].map(|job| read_metrics(&full_db, job, "").series.len()), [1, 1, 0, 1]);
+    assert!(read_metrics(&full_db, 3, "").warnings[0].contains("evicted"));
     let totals = full_db.read(|db| db.eviction_totals()).unwrap();
-    assert_eq!(totals.evicted, Evicted { jobs: 2, metrics: 1 });
+    assert_eq!(totals.counts, EvictionCounts { jobs: 2, metrics: 1 });
 
-    let absence_reason = |scopes| full_db.read(|db| db.absence(JobId(3), &scopes)).unwrap();
-    assert_eq!(absence_reason(Scopes(None)), Some(Absence::Evicted));
+    let absence_reason = |scopes| full_db.read(|db| db.absence_reason(JobId(3), &scopes)).unwrap();
+    assert_eq!(absence_reason(Scopes(None)), Some(AbsenceReason::Evicted));
     assert_eq!(absence_reason(Scopes(Some(["other".into()].into()))), None);
     let has_evicted_jobs = |owner| {
-        full_db.read(|db| db.last_evicted_end(&Scopes(None), owner, 0..u64::MAX)).unwrap().is_some()
+        full_db
+            .read(|db| db.last_evicted_job_end(&Scopes(None), owner, 0..u64::MAX))
+            .unwrap()
+            .is_some()
     };
     assert_eq!(["", "u'1", "u'0"].map(has_evicted_jobs), [true, true, false]);
 }
 
 #[test]
 fn audit_and_usage_exceed_the_limit_and_leave_a_share_for_jobs() {
-    let mut records: Vec<HistoryRecord> = (0..5_000).map(audit).collect();
-    records.extend([usage("u", 0, 1.0), large_job(1), large_job(3), large_job(5)]);
-    let full_db = database(1, &records);
+    let mut records: Vec<HistoryRecord> = (0..5_000).map(audit_record).collect();
+    records.extend([usage_record("u", 0, 1.0), large_job(1), large_job(3), large_job(5)]);
+    let full_db = database_with(1, &records);
     full_db.write(|db| db.evict(300_000, NOW_MS)).unwrap();
     assert!(
         full_db.read(|db| Ok(db.used_bytes()? > 300_000 && !db.needs_eviction(300_000)?)).unwrap()
     );
-    assert_eq!(kept(&full_db), [5]);
-    assert_eq!(audited(&full_db, usize::MAX).len(), 5_000);
+    assert_eq!(stored_job_ids(&full_db), [5]);
+    assert_eq!(audit_numbers(&full_db, usize::MAX).len(), 5_000);
     assert_eq!(gpu_hours(&full_db, &[]), [1.0]);
 }
 
 #[test]
 fn evicted_records_do_not_return_from_a_peer_that_keeps_them() {
-    let records = [&[1, 3, 5, 7].map(large_job)[..], &metrics(1, 1, 1)].concat();
-    let small = database(1, &records);
-    let large = database(2, &records);
-    shrink(&small);
-    let sent_per_round = [(); 3].map(|()| copy(&small, &large) + copy(&large, &small));
+    let records = [&[1, 3, 5, 7].map(large_job)[..], &owned_metric_batches(1, 1, 1)].concat();
+    let small = database_with(1, &records);
+    let large = database_with(2, &records);
+    evict_two_jobs(&small);
+    let sent_per_round =
+        [(); 3].map(|()| copy_changes(&small, &large) + copy_changes(&large, &small));
     assert_eq!(sent_per_round[2], 0, "{sent_per_round:?}");
-    assert_eq!((kept(&small), kept(&large)), (vec![5, 7], vec![1, 3, 5, 7]));
-    assert!(read(&small, 1, "").series.is_empty());
-    assert_eq!(read(&large, 1, "").warnings, [""; 0]);
+    assert_eq!((stored_job_ids(&small), stored_job_ids(&large)), (vec![5, 7], vec![1, 3, 5, 7]));
+    assert!(read_metrics(&small, 1, "").series.is_empty());
+    assert_eq!(read_metrics(&large, 1, "").warnings, [""; 0]);
 
-    let new_peer = database(3, &[]);
-    copy(&small, &new_peer);
-    let absence = new_peer.read(|db| db.absence(JobId(1), &Scopes(None))).unwrap();
-    assert_eq!(absence, Some(Absence::Evicted));
+    let new_peer = database_with(3, &[]);
+    copy_changes(&small, &new_peer);
+    let absence = new_peer.read(|db| db.absence_reason(JobId(1), &Scopes(None))).unwrap();
+    assert_eq!(absence, Some(AbsenceReason::Evicted));
 }
 
 #[test]
 fn a_running_job_can_report_again_after_an_eviction() {
-    let full_db = database(1, &metrics(1, 2, 1));
+    let full_db = database_with(1, &owned_metric_batches(1, 2, 1));
     full_db.write(|db| db.evict(1, NOW_MS)).unwrap();
-    full_db.write(|db| db.put(&metrics(1, 3, NOW_MS + 1)[2..])).unwrap();
-    let response = read(&full_db, 1, "");
+    full_db.write(|db| db.put(&owned_metric_batches(1, 3, NOW_MS + 1)[2..])).unwrap();
+    let response = read_metrics(&full_db, 1, "");
     assert_eq!(response.series[0].points.len(), 10);
     assert!(response.warnings[0].contains("evicted"));
 }
@@ -110,7 +114,7 @@ fn a_database_of_an_earlier_version_is_extended_and_keeps_its_schema_number() {
     // These are the statements of earlier versions, which also run after a rollback.
     let insert = |id: u64| {
         let record = large_job(id);
-        let body = crate::records::seal(prost::Message::encode_to_vec(&record));
+        let body = crate::records::append_checksum(prost::Message::encode_to_vec(&record));
         let sql = "INSERT INTO records VALUES (?1, ?2, ?3, ?1, NULL, ?4)";
         legacy_connection
             .execute(sql, rusqlite::params![id, record.key, record.version, body])
@@ -120,15 +124,15 @@ fn a_database_of_an_earlier_version_is_extended_and_keeps_its_schema_number() {
     };
     [1, 2, 4, 6].into_iter().for_each(insert);
     let open = || Database::open(Some(directory.path()), 1, Quotas::default()).unwrap();
-    assert_eq!(open().read(|db| db.head()).unwrap().database_id, 7);
+    assert_eq!(open().read(|db| db.head_cursor()).unwrap().database_id, 7);
     assert_eq!(legacy_connection.query_row("PRAGMA user_version", [], |row| row.get(0)), Ok(1));
     [8, 10].into_iter().for_each(insert);
 
     let upgraded = open();
-    assert_eq!(kept(&upgraded), [1, 2, 4, 6, 8, 10]);
-    shrink(&upgraded);
-    assert_eq!(kept(&upgraded), [1, 6, 8, 10]);
+    assert_eq!(stored_job_ids(&upgraded), [1, 2, 4, 6, 8, 10]);
+    evict_two_jobs(&upgraded);
+    assert_eq!(stored_job_ids(&upgraded), [1, 6, 8, 10]);
     let large_job_count =
-        upgraded.read(|db| db.value("SELECT sum(bytes) / 50000 FROM job_bytes", []));
+        upgraded.read(|db| db.query_value("SELECT sum(bytes) / 50000 FROM job_bytes", []));
     assert_eq!(large_job_count.unwrap(), Some(4));
 }

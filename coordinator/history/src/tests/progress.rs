@@ -5,56 +5,56 @@ use crate::progress::Gap;
 use yard_common::id::{Incarnation, LogIndex};
 use yard_proto::internal::LogRange;
 
-const FIRST: Incarnation = Incarnation(1);
+const FIRST_INCARNATION: Incarnation = Incarnation(1);
 
 fn add_gap(database: &Database, after: u64, through: u64) {
-    let gap = Gap { entries: LogRange { after, through }, until: Default::default() };
-    database.write(|db| db.add_gap(FIRST, gap)).unwrap();
+    let gap = Gap { entries: LogRange { after, through }, last_entry_at: Default::default() };
+    database.write(|db| db.add_gap(FIRST_INCARNATION, gap)).unwrap();
 }
 
 fn gaps(database: &Database) -> Vec<(u64, u64)> {
-    let gaps = database.read(|db| db.gaps(FIRST)).unwrap();
+    let gaps = database.read(|db| db.gaps(FIRST_INCARNATION)).unwrap();
     gaps.iter().map(|gap| (gap.entries.after, gap.entries.through)).collect()
 }
 
 #[test]
 fn a_checkpoint_applies_only_to_the_log_of_its_incarnation() {
-    let database = database(1, &[]);
+    let database = database_with(1, &[]);
     let checkpoint =
         |incarnation| database.read(|db| db.checkpoint(Incarnation(incarnation))).unwrap().0;
     assert_eq!(checkpoint(1), 0);
-    database.write(|db| db.set_checkpoint(FIRST, LogIndex(900))).unwrap();
+    database.write(|db| db.set_checkpoint(FIRST_INCARNATION, LogIndex(900))).unwrap();
     assert_eq!((checkpoint(1), checkpoint(2)), (900, 0));
 }
 
 #[test]
-fn a_gap_survives_a_restart_and_shrinks_only_by_what_a_peer_has_recorded() {
+fn gap_survives_a_restart_and_shrinks_only_by_ranges_that_a_peer_recorded() {
     let directory = tempfile::tempdir().unwrap();
     let open = || Database::open(Some(directory.path()), 1, Quotas::default()).unwrap();
     add_gap(&open(), 10, 100);
     let local = open();
-    let peer = database(2, &[]);
+    let peer = database_with(2, &[]);
     let fill_from_peer = || {
-        let recorded = peer.read(|db| db.recorded(FIRST)).unwrap();
-        local.write(|db| db.fill_gaps(FIRST, &recorded)).unwrap();
+        let recorded = peer.read(|db| db.recorded_ranges(FIRST_INCARNATION)).unwrap();
+        local.write(|db| db.fill_gaps(FIRST_INCARNATION, &recorded)).unwrap();
         gaps(&local)
     };
     assert_eq!(fill_from_peer(), [(10, 100)]);
     add_gap(&peer, 30, 40);
-    peer.write(|db| db.set_checkpoint(FIRST, LogIndex(99))).unwrap();
+    peer.write(|db| db.set_checkpoint(FIRST_INCARNATION, LogIndex(99))).unwrap();
     assert_eq!(fill_from_peer(), [(30, 40), (99, 100)]);
-    peer.write(|db| db.set_checkpoint(FIRST, LogIndex(500))).unwrap();
+    peer.write(|db| db.set_checkpoint(FIRST_INCARNATION, LogIndex(500))).unwrap();
     assert_eq!(fill_from_peer(), [(30, 40)]);
 }
 
 #[test]
-fn the_trailing_checkpoint_of_an_earlier_version_is_no_gap() {
-    let upgraded = database(1, &[]);
+fn lagging_checkpoint_of_an_earlier_version_is_not_a_gap() {
+    let upgraded = database_with(1, &[]);
     // This row marks a checkpoint from an earlier version, which may lag by up to 256 entries.
-    execute(&upgraded, "INSERT INTO cursors VALUES (-2, 0, 0)");
+    execute_sql(&upgraded, "INSERT INTO cursors VALUES (-2, 0, 0)");
     add_gap(&upgraded, 1_000, 1_256);
     add_gap(&upgraded, 2_000, 2_257);
-    upgraded.write(|db| db.set_checkpoint(FIRST, LogIndex(3_000))).unwrap();
+    upgraded.write(|db| db.set_checkpoint(FIRST_INCARNATION, LogIndex(3_000))).unwrap();
     add_gap(&upgraded, 3_000, 3_001);
     assert_eq!(gaps(&upgraded), [(2_000, 2_257), (3_000, 3_001)]);
 }

@@ -1,8 +1,8 @@
 //! Computes the resource usage and cost of an allocation.
 
 use crate::DAY_MS;
-use crate::database::clamp;
-use crate::jobs::scope;
+use crate::database::saturating_i64;
+use crate::jobs::workspace_scope;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use yard_common::cause::Fault;
@@ -18,22 +18,22 @@ const HOUR_MS: f64 = 3_600_000.0;
 
 /// The part of an allocation's time that was wasted because its tasks failed.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Lost {
+pub struct LostWork {
     /// The fraction of the allocation's tasks that failed.
-    share: f64,
+    failed_fraction: f64,
     /// The cluster time of the last checkpoint. Only the work after it is lost.
-    since_ms: u64,
+    checkpoint_at_ms: u64,
 }
 
-impl Lost {
+impl LostWork {
     /// Computes the lost work of an allocation. `job` must be the job's state right after the
     /// allocation was freed.
     #[must_use]
-    pub fn of(allocation: &Allocation, job: &Job) -> Lost {
+    pub fn of_allocation(allocation: &Allocation, job: &Job) -> LostWork {
         let mut failed_count = 0u32;
         let mut task_count = 0u32;
         let mut checkpoint_at_ms = 0;
-        for (task, attempt) in allocation.chain.slice(0, allocation.len).tasks() {
+        for (task, attempt) in allocation.chain.slice(0, allocation.chain_len).tasks() {
             let Some(status) = job.tasks.get(task) else { continue };
             let fault = status.cause.map(|cause| cause.fault());
             let has_failed = matches!(fault, Some(Fault::User | Fault::Infra | Fault::Reclaim));
@@ -41,49 +41,49 @@ impl Lost {
             failed_count += u32::from(has_failed || was_retried);
             task_count += 1;
             checkpoint_at_ms =
-                job.checkpoint_of(task).map_or(0, |checkpoint| checkpoint.at.cluster_ms);
+                job.checkpoint_of(task).map_or(0, |checkpoint| checkpoint.committed_at.cluster_ms);
         }
-        Lost {
-            share: f64::from(failed_count) / f64::from(task_count.max(1)),
-            since_ms: checkpoint_at_ms,
+        LostWork {
+            failed_fraction: f64::from(failed_count) / f64::from(task_count.max(1)),
+            checkpoint_at_ms,
         }
     }
 }
 
 /// The resources that an allocation holds on one node.
-struct Held {
+struct HeldResources {
     node: NodeId,
     cpu_milli: u64,
     gpus: GpuGrant,
-    since_ms: u64,
+    granted_at_ms: u64,
 }
 
 /// The key of an allocation's usage record.
 #[must_use]
-pub fn key(id: AllocationId) -> String {
+pub fn record_key(id: AllocationId) -> String {
     format!("usage/{id}")
 }
 
 /// Builds the usage record of an allocation, including its spares, from its grant until `ended_at`.
 #[must_use]
-pub fn held(
+pub fn allocation_record(
     state: &State,
     id: AllocationId,
     ended_at: Stamp,
-    lost_work: Lost,
+    lost_work: LostWork,
 ) -> Option<HistoryRecord> {
     let allocation = state.allocations.get(id)?;
-    let assignments = allocation.shares.iter().map(|assignment| Held {
+    let assignments = allocation.assignments.iter().map(|assignment| HeldResources {
         node: assignment.node,
         cpu_milli: assignment.amounts.cpu_milli,
         gpus: assignment.gpus,
-        since_ms: allocation.granted_ms,
+        granted_at_ms: allocation.granted_at_ms,
     });
-    let spares = allocation.spares().iter().map(|spare| Held {
+    let spares = allocation.spares().iter().map(|spare| HeldResources {
         node: spare.node,
         cpu_milli: spare.amounts.cpu_milli,
         gpus: spare.gpus,
-        since_ms: spare.since_ms,
+        granted_at_ms: spare.since_ms,
     });
     // Durations come from the cluster's clock. The wall clock only assigns them to days.
     let to_wall_ms = |cluster_ms: u64| {
@@ -95,17 +95,18 @@ pub fn held(
         let node = state.nodes.get(held.node);
         let device = node
             .zip(held.gpus.devices.positions().next())
-            .and_then(|(node, device_index)| node.facts.devices.get(device_index));
+            .and_then(|(node, device_index)| node.inventory.devices.get(device_index));
         let cpus = held.cpu_milli as f64 / 1e3;
         let gpus = held.gpus.total_parts() as f64 / f64::from(GPU_PARTS);
         let model = device.map_or(if gpus > 0.0 { "unknown" } else { "" }, |device| &device.model);
         let price = node.and_then(|node| hourly_price(state, node, cpus, gpus));
-        for (day, period) in split_days(to_wall_ms(held.since_ms)..ended_at.wall_ms) {
+        for (day, period) in split_days(to_wall_ms(held.granted_at_ms)..ended_at.wall_ms) {
             let hours_since = |start_wall_ms: u64| {
                 period.end.saturating_sub(start_wall_ms.max(period.start)) as f64 / HOUR_MS
             };
             let hours = hours_since(0);
-            let lost_hours = hours_since(to_wall_ms(lost_work.since_ms)) * lost_work.share;
+            let lost_hours =
+                hours_since(to_wall_ms(lost_work.checkpoint_at_ms)) * lost_work.failed_fraction;
             let sum = sums.entry((day, pool_name(state, node), model)).or_default();
             sum.gpu_hours += gpus * hours;
             sum.cpu_hours += cpus * hours;
@@ -122,20 +123,31 @@ pub fn held(
         amounts: Some(sum),
     };
     let payload =
-        Some(charged_to(state, allocation.job, sums.into_iter().map(to_usage_line).collect())?);
-    Some(HistoryRecord { key: key(id), version: 0, cluster_ms: ended_at.cluster_ms, what: payload })
+        Some(usage_payload(state, allocation.job, sums.into_iter().map(to_usage_line).collect())?);
+    Some(HistoryRecord {
+        key: record_key(id),
+        version: 0,
+        cluster_ms: ended_at.cluster_ms,
+        what: payload,
+    })
 }
 
 /// Builds the record of the idle GPU time that a node has measured. The idle time is also the
 /// record's version, so that the record replaces earlier ones with lower sums.
 #[must_use]
-pub fn idle(state: &State, node: NodeId, idle: &GpuIdleTime) -> Option<HistoryRecord> {
+pub fn idle_record(state: &State, node: NodeId, idle: &GpuIdleTime) -> Option<HistoryRecord> {
     let GpuIdleTime { job_id, task, attempt, rank, since_wall_ms, idle_ms, gpu_uuid } = idle;
     let node = state.nodes.get(node)?;
     let line = UsageLine {
         day: u32::try_from(since_wall_ms / DAY_MS).ok()?,
         pool: pool_name(state, Some(node)).into(),
-        gpu_model: node.facts.devices.iter().find(|device| device.uuid == *gpu_uuid)?.model.clone(),
+        gpu_model: node
+            .inventory
+            .devices
+            .iter()
+            .find(|device| device.uuid == *gpu_uuid)?
+            .model
+            .clone(),
         amounts: Some(UsageAmounts {
             idle_gpu_hours: *idle_ms as f64 / HOUR_MS,
             ..Default::default()
@@ -143,9 +155,9 @@ pub fn idle(state: &State, node: NodeId, idle: &GpuIdleTime) -> Option<HistoryRe
     };
     Some(HistoryRecord {
         key: format!("idle/{job_id}/{task}/{attempt}/{rank}/{since_wall_ms}"),
-        version: clamp(*idle_ms),
+        version: saturating_i64(*idle_ms),
         cluster_ms: state.now_ms(),
-        what: Some(charged_to(state, JobId(*job_id), vec![line])?),
+        what: Some(usage_payload(state, JobId(*job_id), vec![line])?),
     })
 }
 
@@ -158,11 +170,11 @@ pub(crate) fn at_version(record: &UsageRecord, version: i64) -> UsageRecord {
     earlier
 }
 
-fn charged_to(state: &State, job: JobId, lines: Vec<UsageLine>) -> Option<What> {
+fn usage_payload(state: &State, job: JobId, lines: Vec<UsageLine>) -> Option<What> {
     let job = state.jobs.get(job)?;
     let experiment = job.experiment.and_then(|id| state.experiments.get(id));
     Some(What::Usage(UsageRecord {
-        scope: scope(state, job.workspace),
+        scope: workspace_scope(state, job.workspace),
         owner: state.principals.get(job.owner)?.name.to_string(),
         queue: state.queues.get(job.queue)?.name.to_string(),
         experiment: experiment.map(|experiment| experiment.name.to_string()).unwrap_or_default(),
@@ -177,11 +189,11 @@ fn pool_name<'a>(state: &'a State, node: Option<&Node>) -> &'a str {
 /// A job pays for its fraction of the machine's GPUs or, if it uses no GPU, of the machine's CPUs.
 fn hourly_price(state: &State, node: &Node, cpus: f64, gpus: f64) -> Option<f64> {
     let fraction = if gpus > 0.0 {
-        gpus / node.facts.devices.len().max(1) as f64
+        gpus / node.inventory.devices.len().max(1) as f64
     } else {
-        cpus * 1e3 / node.facts.amounts.cpu_milli.max(1) as f64
+        cpus * 1e3 / node.inventory.amounts.cpu_milli.max(1) as f64
     };
-    Some(state.machine_of(node)?.price_micros? as f64 / 1e6 * fraction.min(1.0))
+    Some(state.machine_of(node)?.hourly_price_micros? as f64 / 1e6 * fraction.min(1.0))
 }
 
 /// Splits a period at each midnight in UTC, into (day since 1970, part of the period) pairs.

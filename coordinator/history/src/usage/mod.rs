@@ -3,7 +3,7 @@
 mod charge;
 
 pub(crate) use charge::at_version;
-pub use charge::{Lost, held, idle, key};
+pub use charge::{LostWork, allocation_record, idle_record, record_key};
 
 use crate::database::{Reader, Result, Writer};
 use crate::jobs::{Scopes, workspace_name};
@@ -23,7 +23,7 @@ const GROUPS: [UsageGroup; 5] = [
 ];
 
 /// The amounts in the order of the columns of the table `usage`.
-fn columns(amounts: &mut UsageAmounts) -> [&mut f64; 7] {
+fn amount_columns(amounts: &mut UsageAmounts) -> [&mut f64; 7] {
     let UsageAmounts {
         gpu_hours,
         cpu_hours,
@@ -37,7 +37,7 @@ fn columns(amounts: &mut UsageAmounts) -> [&mut f64; 7] {
 }
 
 /// The name under which a usage line is summed for a grouping, such as its owner or its pool.
-fn name<'a>(group: UsageGroup, record: &'a UsageRecord, line: &'a UsageLine) -> &'a str {
+fn group_name<'a>(group: UsageGroup, record: &'a UsageRecord, line: &'a UsageLine) -> &'a str {
     match group {
         UsageGroup::Unspecified | UsageGroup::Owner => &record.owner,
         UsageGroup::Workspace => workspace_name(&record.scope),
@@ -49,29 +49,29 @@ fn name<'a>(group: UsageGroup, record: &'a UsageRecord, line: &'a UsageLine) -> 
 
 impl Writer<'_> {
     /// Adds a record to the daily sums if `sign` is 1, or subtracts it if `sign` is -1.
-    pub(crate) fn sum_usage(&self, record: &UsageRecord, sign: i32) -> Result<()> {
-        const ADD: &str = "INSERT INTO usage VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)
+    pub(crate) fn update_usage_sums(&self, record: &UsageRecord, sign: i32) -> Result<()> {
+        const ADD_SQL: &str = "INSERT INTO usage VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)
             ON CONFLICT DO UPDATE SET lines = lines + ?6, gpu = gpu + ?7, cpu = cpu + ?8,
             lost_gpu = lost_gpu + ?9, lost_cpu = lost_cpu + ?10, idle_gpu = idle_gpu + ?11,
             cost = cost + ?12, priced_cpu = priced_cpu + ?13";
-        const PRUNE: &str = "DELETE FROM usage
+        const PRUNE_EMPTY_SQL: &str = "DELETE FROM usage
             WHERE (grouping, day, scope, name, model, lines) = (?, ?, ?, ?, ?, 0)";
         for line in &record.lines {
-            let amounts = columns(&mut line.amounts.unwrap_or_default())
+            let amounts = amount_columns(&mut line.amounts.unwrap_or_default())
                 .map(|amount| *amount * f64::from(sign));
             for group in GROUPS {
                 let key = params![
                     group as i32,
                     line.day,
                     record.scope,
-                    name(group, record, line),
+                    group_name(group, record, line),
                     line.gpu_model
                 ];
                 let mut values = [key, params![sign]].concat();
                 values.extend(amounts.iter().map(|amount| amount as &dyn rusqlite::ToSql));
-                self.run(ADD, &*values)?;
+                self.execute(ADD_SQL, &*values)?;
                 if sign < 0 {
-                    self.run(PRUNE, key)?;
+                    self.execute(PRUNE_EMPTY_SQL, key)?;
                 }
             }
         }
@@ -82,7 +82,7 @@ impl Writer<'_> {
 impl Reader<'_> {
     /// Sums the usage of a range of days. `running` has provisional records of running allocations;
     /// each counts unless its final record has been stored in the meantime.
-    pub fn usage(
+    pub fn usage_report(
         &self,
         group: UsageGroup,
         days: Range<u32>,
@@ -93,7 +93,7 @@ impl Reader<'_> {
         let sql =
             "SELECT gpu, cpu, lost_gpu, lost_cpu, idle_gpu, cost, priced_cpu, scope, name, model
                    FROM usage WHERE grouping = ? AND day >= ? AND day < ?";
-        self.rows(
+        self.query_rows(
             sql,
             params![group.max(UsageGroup::Owner) as i32, days.start, days.end],
             |row| {
@@ -102,7 +102,7 @@ impl Reader<'_> {
                     let group_key: String = row.get(8)?;
                     let gpu_model: String = row.get(9)?;
                     let sum = sums.entry((group_key, gpu_model)).or_default();
-                    for (column_index, column) in columns(sum).into_iter().enumerate() {
+                    for (column_index, column) in amount_columns(sum).into_iter().enumerate() {
                         // Subtracting records may leave a slightly negative rounding error.
                         *column += row.get::<_, f64>(column_index)?.max(0.0);
                     }
@@ -112,15 +112,17 @@ impl Reader<'_> {
         )?;
         for HistoryRecord { key, what, .. } in running {
             let Some(What::Usage(record)) = what else { continue };
-            if !scopes.contains(&record.scope) || self.version(key)?.is_some() {
+            if !scopes.contains(&record.scope) || self.record_version(key)?.is_some() {
                 continue;
             }
             for line in record.lines.iter().filter(|line| days.contains(&line.day)) {
                 let sum = sums
-                    .entry((name(group, record, line).into(), line.gpu_model.clone()))
+                    .entry((group_name(group, record, line).into(), line.gpu_model.clone()))
                     .or_default();
                 let mut amounts = line.amounts.unwrap_or_default();
-                for (total, amount) in columns(sum).into_iter().zip(columns(&mut amounts)) {
+                for (total, amount) in
+                    amount_columns(sum).into_iter().zip(amount_columns(&mut amounts))
+                {
                     *total += *amount;
                 }
             }

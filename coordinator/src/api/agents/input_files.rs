@@ -5,10 +5,10 @@
 //! owner, and only within that output.
 
 use crate::api::Api;
-use crate::api::jobs::position;
+use crate::api::jobs::task_position;
 use crate::api::shared::read::View;
 use crate::api::shared::refusal::Refusal;
-use crate::sessions::Answers;
+use crate::sessions::ResponseStream;
 use tonic::Code;
 use yard_common::id::{AttemptNumber, JobId, NodeId};
 use yard_common::spec::JobSpec;
@@ -16,7 +16,7 @@ use yard_common::spec::producer::output_and_path;
 use yard_convert::TaskIndices;
 use yard_proto::internal::{InputPlace, InputSources, ListInputRequest, ReadInputRequest};
 use yard_proto::v1;
-use yard_runtime::download::join;
+use yard_runtime::download::join_relative;
 
 impl Api {
     /// Lists the tasks that produced an input or, if there is only one or the request selects one,
@@ -26,25 +26,25 @@ impl Api {
         node: NodeId,
         request: &InputPlace,
     ) -> Result<InputSources, Refusal> {
-        let (view, place) = self.input_place(node, request)?;
+        let (view, place) = self.resolve_input(node, request)?;
         let (id, job) = view.job(place.job_id)?;
         let all_tasks = job.tasks.range();
         if place.task.is_none() && all_tasks.len > 1 {
-            let ranges = TaskIndices::of(&job.plan).shown(all_tasks);
+            let ranges = TaskIndices::for_job(&job.compiled).to_user_ranges(all_tasks);
             let tasks = ranges.iter().flat_map(|range| range.first..range.end()).collect();
             return Ok(InputSources { tasks, nodes: Vec::new() });
         }
-        let task = position(job, place.task, 0)?;
+        let task = task_position(job, place.task, 0)?;
         if job.tasks.get(task).is_none_or(|status| status.attempt.0 == 0) {
             return Err(Refusal::plain(Code::NotFound, "the task has never run"));
         }
         // Each coordinator has its own attempt journal, so the agent should retry with another one.
         // Attempt 0 selects the latest attempt.
-        let location = self.location(&view, id, job, task, AttemptNumber(0));
+        let location = self.locate_attempt(&view, id, job, task, AttemptNumber(0));
         let location = location.map_err(|refusal| Refusal::unavailable(refusal.message()))?;
         let mut nodes = Vec::new();
-        for assignment in &location.shares {
-            let name = location.names.of(&view.state, assignment.node);
+        for assignment in &location.assignments {
+            let name = location.node_names.name_of(&view.state, assignment.node);
             if !nodes.contains(&name) {
                 nodes.push(name);
             }
@@ -57,27 +57,31 @@ impl Api {
         node: NodeId,
         request: ListInputRequest,
     ) -> Result<v1::ListFilesResponse, Refusal> {
-        let (view, place) = self.input_place(node, &request.place.unwrap_or_default())?;
+        let (view, place) = self.resolve_input(node, &request.place.unwrap_or_default())?;
         let size = request.entries_max;
         let after_key = request.after_name;
-        self.list_place(&view, place, Some(v1::Page { size, after_key, ..v1::Page::default() }))
-            .await
+        self.list_directory_at(
+            &view,
+            place,
+            Some(v1::Page { size, after_key, ..v1::Page::default() }),
+        )
+        .await
     }
 
     pub(crate) async fn read_input_file(
         &self,
         node: NodeId,
         request: ReadInputRequest,
-    ) -> Result<Answers<v1::ReadFileResponse>, Refusal> {
-        let (view, place) = self.input_place(node, &request.place.unwrap_or_default())?;
+    ) -> Result<ResponseStream<v1::ReadFileResponse>, Refusal> {
+        let (view, place) = self.resolve_input(node, &request.place.unwrap_or_default())?;
         let place = Some(place);
         let offset = request.offset;
-        self.read_place(&view, v1::ReadFileRequest { place, offset, len: 0, follow: false }).await
+        self.read_file_at(&view, v1::ReadFileRequest { place, offset, len: 0, follow: false }).await
     }
 
     /// Authorizes access to an input. Returns the state as the consumer's owner sees it, and the
     /// requested location within the producer's output.
-    fn input_place(
+    fn resolve_input(
         &self,
         node: NodeId,
         request: &InputPlace,
@@ -114,7 +118,7 @@ impl Api {
             task: task.or(request.task),
             node: request.node.clone(),
             root: v1::FileRoot::Output.into(),
-            path: join(output, &request.path),
+            path: join_relative(output, &request.path),
             ..v1::FilePlace::default()
         };
         let owner = job.owner;

@@ -5,9 +5,11 @@ mod input_files;
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
-use crate::api::shared::certificates::{PresentedToken, parse_token, request_of_key};
+use crate::api::shared::certificates::{PresentedToken, key_bound_request_id, parse_token};
 use crate::api::shared::refusal::Refusal;
-use crate::sessions::{ReachError, RelayError, control, dial_back, reach, relay};
+use crate::sessions::{
+    GangRelayError, RelayError, relay, relay_gang_link, serve_control_stream, serve_data_stream,
+};
 use futures_util::StreamExt;
 use std::sync::Arc;
 use tonic::{Code, Request, Response, Status, Streaming};
@@ -26,13 +28,13 @@ use yard_runtime::identity::Principal;
 
 #[tonic::async_trait]
 impl AgentService for Api {
-    type ControlStream = crate::sessions::Answers<internal::CoordinatorMessage>;
-    type RenewStreamStream = crate::sessions::Answers<internal::RenewResponse>;
-    type DataStream = crate::sessions::Answers<internal::MemberData>;
-    type RelayStream = crate::sessions::Answers<internal::RelayPiece>;
-    type FetchTreeStream = crate::sessions::Answers<internal::TreePiece>;
-    type ReadInputStream = crate::sessions::Answers<v1::ReadFileResponse>;
-    type ReachStream = crate::sessions::Answers<internal::RelayPiece>;
+    type ControlStream = crate::sessions::ResponseStream<internal::CoordinatorMessage>;
+    type RenewStreamStream = crate::sessions::ResponseStream<internal::RenewResponse>;
+    type DataStream = crate::sessions::ResponseStream<internal::MemberData>;
+    type RelayStream = crate::sessions::ResponseStream<internal::RelayPiece>;
+    type FetchTreeStream = crate::sessions::ResponseStream<internal::TreePiece>;
+    type ReadInputStream = crate::sessions::ResponseStream<v1::ReadFileResponse>;
+    type ReachStream = crate::sessions::ResponseStream<internal::RelayPiece>;
 
     async fn join(
         &self,
@@ -58,7 +60,7 @@ impl AgentService for Api {
         let renewals = request.into_inner().take_until(self.stop.child_token().cancelled_owned());
         Ok(Response::new(Box::pin(renewals.map(move |renewal| {
             // The certificate may have expired or been revoked since the stream was opened.
-            caller.admitted(&api)?;
+            caller.reauthorize(&api)?;
             Ok(api.renew_lease(&caller, &renewal?)?)
         }))))
     }
@@ -70,7 +72,7 @@ impl AgentService for Api {
         let caller = ApiCaller::of(&request);
         let node = caller.node()?;
         let peer = caller.peer()?;
-        Ok(Response::new(control(Arc::clone(self), node, peer, request.into_inner())))
+        Ok(Response::new(serve_control_stream(Arc::clone(self), node, peer, request.into_inner())))
     }
 
     async fn data(
@@ -78,7 +80,7 @@ impl AgentService for Api {
         request: Request<Streaming<internal::AgentData>>,
     ) -> Result<Response<Self::DataStream>, Status> {
         let node = ApiCaller::of(&request).node()?;
-        Ok(Response::new(dial_back(self, node, request.into_inner()).await?))
+        Ok(Response::new(serve_data_stream(self, node, request.into_inner()).await?))
     }
 
     async fn renew_certificate(
@@ -86,7 +88,7 @@ impl AgentService for Api {
         request: Request<internal::RenewAgentCertificateRequest>,
     ) -> Result<Response<internal::AgentCertificate>, Status> {
         let node = ApiCaller::of(&request).node()?;
-        Ok(Response::new(self.renew_agent(node, &request.into_inner().csr_der)?))
+        Ok(Response::new(self.renew_agent_certificate(node, &request.into_inner().csr_der)?))
     }
 
     async fn secrets(
@@ -94,7 +96,7 @@ impl AgentService for Api {
         request: Request<internal::SecretsRequest>,
     ) -> Result<Response<internal::SecretsResponse>, Status> {
         let node = ApiCaller::of(&request).node()?;
-        Ok(Response::new(self.secrets_of(node, &request.into_inner()).await?))
+        Ok(Response::new(self.secrets_for_assignment(node, &request.into_inner()).await?))
     }
 
     async fn pin_image(
@@ -102,7 +104,7 @@ impl AgentService for Api {
         request: Request<internal::PinImageRequest>,
     ) -> Result<Response<internal::PinImageResponse>, Status> {
         let node = ApiCaller::of(&request).node()?;
-        Ok(Response::new(self.pin_image_of(node, &request.into_inner()).await?))
+        Ok(Response::new(self.pin_attempt_image(node, &request.into_inner()).await?))
     }
 
     async fn registry_login(
@@ -110,7 +112,7 @@ impl AgentService for Api {
         request: Request<internal::RegistryLoginRequest>,
     ) -> Result<Response<internal::RegistryLoginResponse>, Status> {
         ApiCaller::of(&request).node()?;
-        Ok(Response::new(self.registry_login_of(&request.into_inner()).await?))
+        Ok(Response::new(self.read_registry_login(&request.into_inner()).await?))
     }
 
     async fn copy_logs(
@@ -118,7 +120,7 @@ impl AgentService for Api {
         request: Request<internal::CopyLogsRequest>,
     ) -> Result<Response<internal::CopyLogsResponse>, Status> {
         let node = ApiCaller::of(&request).node()?;
-        Ok(Response::new(self.receive_log_copies(node, request.into_inner()).await?))
+        Ok(Response::new(self.receive_log_replicas(node, request.into_inner()).await?))
     }
 
     async fn put_metrics(
@@ -186,8 +188,8 @@ impl AgentService for Api {
         let relay_result = relay(self, node, target, request.into_inner()).await;
         let to_refusal = |error: RelayError| {
             let code = match error {
-                RelayError::Itself => Code::FailedPrecondition,
-                RelayError::NoMember(_) => Code::NotFound,
+                RelayError::TargetIsSelf => Code::FailedPrecondition,
+                RelayError::UnknownMember(_) => Code::NotFound,
                 RelayError::TooMany => Code::ResourceExhausted,
                 RelayError::NoLeader | RelayError::Unreachable(_) => Code::Unavailable,
             };
@@ -207,13 +209,13 @@ impl AgentService for Api {
                 "the request's metadata does not identify a gang link",
             )
         };
-        let call = LinkCall::read(request.metadata()).ok_or_else(invalid_metadata)?;
-        let reach_result = reach(self, node, &call, request.into_inner()).await;
-        let to_refusal = |error: ReachError| {
+        let call = LinkCall::from_metadata(request.metadata()).ok_or_else(invalid_metadata)?;
+        let reach_result = relay_gang_link(self, node, &call, request.into_inner()).await;
+        let to_refusal = |error: GangRelayError| {
             let code = match error {
-                ReachError::NoGang | ReachError::NoShim(_) => Code::NotFound,
-                ReachError::Relay(_) => Code::ResourceExhausted,
-                ReachError::Ask(_) | ReachError::Refused(_) => Code::Unavailable,
+                GangRelayError::NotInGang | GangRelayError::NoShim(_) => Code::NotFound,
+                GangRelayError::Relay(_) => Code::ResourceExhausted,
+                GangRelayError::Agent(_) | GangRelayError::Refused(_) => Code::Unavailable,
             };
             Refusal::plain(code, error.to_string())
         };
@@ -229,8 +231,8 @@ impl Api {
     ) -> Result<internal::JoinResponse, Refusal> {
         let presented = parse_token(&request.token_id, request.token_secret.as_ref())?;
         let (_, state) = self.raft.state();
-        let request_id = request_of_key(&state, &request.request_id, &request.csr_der)?;
-        let PresentedToken { token, secret_sha256 } = presented;
+        let request_id = key_bound_request_id(&state, &request.request_id, &request.csr_der)?;
+        let PresentedToken { id: token, secret_sha256 } = presented;
         // The token of a managed pool's machine is stored in the machine's record, not with other
         // tokens.
         let is_machine_token =
@@ -243,11 +245,12 @@ impl Api {
         }
         // Use the initial feature level; the agent reports its full inventory once it starts. At
         // the current level, a retry after a feature level raise would be a different request.
-        let inventory = Inventory::from_payload(&request.inventory)?.at_level(feature::INITIAL);
-        let names = names(&inventory);
+        let inventory =
+            Inventory::from_payload(&request.inventory)?.restricted_to_level(feature::INITIAL);
+        let names = certificate_names(&inventory);
         // Sign once for a placeholder node, so that an invalid signing request does not use up the
         // token.
-        self.issue(&request.csr_der, Principal::Node(NodeId(u32::MAX)), &names)?;
+        self.issue_certificate(&request.csr_der, Principal::Node(NodeId(u32::MAX)), &names)?;
         let name = request.name;
         let join = NodeCommand::Join { token, secret_sha256, name, inventory };
         let committed = self.write(Actor::Bearer, &request_id, Command::Node(join)).await?;
@@ -258,17 +261,18 @@ impl Api {
                 "internal error: the reply to the join has no node id",
             ));
         };
-        let certificate = self.issue(&request.csr_der, Principal::Node(node), &names)?;
+        let certificate =
+            self.issue_certificate(&request.csr_der, Principal::Node(node), &names)?;
         let (_, state) = self.raft.state();
         let pool = state.nodes.get(node).map(|node| node.pool);
         Ok(internal::JoinResponse {
-            certificate: Some(self.agent_certificate(certificate)?),
+            certificate: Some(self.agent_certificate_response(certificate)?),
             node_id: node.0,
             lease_id: lease.0,
             generation: generation.0,
             cluster_id: convert::cluster_id_bytes(self.cluster),
             incarnation: state.incarnation.0,
-            members: Some(self.members()),
+            members: Some(self.member_addresses()),
             lease_ms: pool.map_or(0, |pool| state.lease_ms(pool)),
             is_managed: state.nodes.get(node).is_some_and(|node| node.machine.is_some()),
         })
@@ -294,16 +298,24 @@ impl Api {
         Ok(internal::RenewResponse { answer: Some(answer), interval_ms })
     }
 
-    fn renew_agent(&self, node: NodeId, csr: &[u8]) -> Result<internal::AgentCertificate, Refusal> {
+    fn renew_agent_certificate(
+        &self,
+        node: NodeId,
+        csr: &[u8],
+    ) -> Result<internal::AgentCertificate, Refusal> {
         let (_, state) = self.raft.state();
         let record = state.nodes.get(node).ok_or_else(|| Refusal::no_such("node", node))?;
-        let certificate = self.issue(csr, Principal::Node(node), &names(&record.facts))?;
-        self.agent_certificate(certificate)
+        let certificate = self.issue_certificate(
+            csr,
+            Principal::Node(node),
+            &certificate_names(&record.inventory),
+        )?;
+        self.agent_certificate_response(certificate)
     }
 }
 
 /// The names in an agent's server certificate: the address at which other nodes reach the agent.
-fn names(inventory: &Inventory) -> Vec<String> {
+fn certificate_names(inventory: &Inventory) -> Vec<String> {
     let address = inventory.address.as_str();
     if address.is_empty() { Vec::new() } else { vec![address.to_string()] }
 }

@@ -19,7 +19,7 @@ use crate::metrics;
 use crate::provisioning::program;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use permissions::{Permission, permission, takes_a_turn};
+use permissions::{Permission, counts_toward_user_limit, required_permission};
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -27,10 +27,10 @@ use tokio::time::timeout;
 use tonic::body::Body;
 use tonic::{Code, Request, Status};
 use tower::{Layer, Service};
-use unauthenticated::{Bounded, CallPermit, UnauthenticatedLimits};
+use unauthenticated::{CallPermit, SizeLimitedBody, UnauthenticatedLimits};
 use yard_common::ErrorCode;
 use yard_common::id::{Incarnation, MemberId, NodeId, PrincipalId};
-use yard_common::limits::UNAUTHENTICATED_CALL_MS;
+use yard_common::limits::UNAUTHENTICATED_CALL_TIMEOUT_MS;
 use yard_core::command::{Object, Role};
 use yard_core::state::State;
 use yard_proto::convert::error::{Refused, VALID_FROM};
@@ -39,21 +39,21 @@ use yard_runtime::identity::{Peer, Principal};
 use yard_runtime::tls::Caller;
 
 /// The content type of plain text.
-const PLAIN: &str = "text/plain";
+const PLAIN_TEXT: &str = "text/plain";
 
 /// The authenticated caller. Stored in the extensions of every request.
 #[derive(Clone, Debug)]
 pub(crate) struct ApiCaller {
     peer: Option<Arc<Peer>>,
     /// The permission that the RPC requires.
-    need: Permission,
+    required_permission: Permission,
 }
 
 impl ApiCaller {
     /// The caller of a request.
     pub(crate) fn of<T>(request: &Request<T>) -> ApiCaller {
         let caller = request.extensions().get::<ApiCaller>().cloned();
-        caller.unwrap_or(ApiCaller { peer: None, need: Permission::Known })
+        caller.unwrap_or(ApiCaller { peer: None, required_permission: Permission::Authenticated })
     }
 
     /// The calling user. Fails for any other kind of caller.
@@ -87,8 +87,8 @@ impl ApiCaller {
     }
 
     /// Checks the caller's certificate and permission again, for a long-running call.
-    pub(crate) fn admitted(&self, member: &Member) -> Result<(), Refusal> {
-        check_permission(member, self.need, self.peer.as_deref())
+    pub(crate) fn reauthorize(&self, member: &Member) -> Result<(), Refusal> {
+        check_permission(member, self.required_permission, self.peer.as_deref())
     }
 
     /// The identity from the caller's certificate. Fails if the caller has no certificate.
@@ -160,29 +160,33 @@ where
         let connection = request.extensions().get::<Caller>().cloned();
         let peer = connection.as_ref().and_then(|connection| connection.peer.clone());
         if request.method() == http::Method::GET || request.version() != http::Version::HTTP_2 {
-            return self.serve_get(&request, connection).map(Ok).boxed();
+            return self.serve_non_grpc(&request, connection).map(Ok).boxed();
         }
-        let admission = admit(member, request.uri().path(), peer.as_deref())
+        let admission = authorize_rpc(member, request.uri().path(), peer.as_deref())
             .and_then(|required| {
-                same_incarnation(member, required, request.headers()).map(|()| required)
+                check_incarnation(member, required, request.headers()).map(|()| required)
             })
-            .and_then(|required| Ok((required, self.permit(connection.as_ref())?)));
+            .and_then(|required| {
+                Ok((required, self.acquire_unauthenticated_permit(connection.as_ref())?))
+            });
         let (required, permit) = match admission {
             Ok(admission) => admission,
-            Err(refusal) => return std::future::ready(Ok(refused(member, refusal))).boxed(),
+            Err(refusal) => {
+                return std::future::ready(Ok(refusal_response(member, refusal))).boxed();
+            }
         };
         // Calls that need no certificate have tight limits on their size and duration.
-        let time_limit =
-            (required == Permission::Token).then(|| Duration::from_millis(UNAUTHENTICATED_CALL_MS));
+        let time_limit = (required == Permission::Token)
+            .then(|| Duration::from_millis(UNAUTHENTICATED_CALL_TIMEOUT_MS));
         if time_limit.is_some() {
-            request = request.map(|body| Body::new(Bounded::new(body)));
+            request = request.map(|body| Body::new(SizeLimitedBody::new(body)));
         }
-        let is_user_limited = takes_a_turn(request.uri().path());
+        let is_user_limited = counts_toward_user_limit(request.uri().path());
         let limited_user = peer.as_ref().and_then(|peer| match peer.principal {
             Principal::User(id) => Some(id).filter(|_| is_user_limited),
             Principal::Member(_) | Principal::Node(_) => None,
         });
-        let api_caller = ApiCaller { peer, need: required };
+        let api_caller = ApiCaller { peer, required_permission: required };
         request.extensions_mut().insert(api_caller.clone());
         let member = Arc::clone(member);
         // Use the service that `poll_ready` was called on, and leave its clone for the next call.
@@ -191,10 +195,12 @@ where
         let respond = async move {
             let _permit = permit;
             let _user_permit = match limited_user {
-                Some(user) => match wait_for_turn(&member, &api_caller, user, &mut request).await {
-                    Ok(user_permit) => Some(user_permit),
-                    Err(refusal) => return Ok(refused(&member, refusal)),
-                },
+                Some(user) => {
+                    match acquire_user_permit(&member, &api_caller, user, &mut request).await {
+                        Ok(user_permit) => Some(user_permit),
+                        Err(refusal) => return Ok(refusal_response(&member, refusal)),
+                    }
+                }
                 None => None,
             };
             let response_future = inner.call(request);
@@ -208,7 +214,7 @@ where
             let status = Status::from_header_map(response.headers());
             // If the headers have no status, the call has started successfully, though it may fail
             // later.
-            member.metrics.call(status.map_or(Code::Ok, |status| status.code()));
+            member.metrics.count_call(status.map_or(Code::Ok, |status| status.code()));
             add_membership_headers(&member, &mut response);
             Ok(response)
         };
@@ -219,21 +225,27 @@ where
 impl<S> AuthService<S> {
     /// Serves a request that is not a gRPC call. HTTP/1.1 is allowed only for downloading the
     /// `yard` program.
-    fn serve_get(
+    fn serve_non_grpc(
         &self,
         request: &http::Request<Body>,
         caller: Option<Caller>,
     ) -> BoxFuture<'static, http::Response<Body>> {
         let member = Arc::clone(&self.member);
         let path = request.uri().path().to_string();
-        let format = metrics::Format::of(request);
+        let format = metrics::Format::from_request(request);
         let is_http2 = request.version() == http::Version::HTTP_2;
         let is_download =
             request.method() == http::Method::GET && path.starts_with(program::PATH_PREFIX);
-        let permit = if is_download { self.permit(caller.as_ref()) } else { Ok(None) };
+        let permit = if is_download {
+            self.acquire_unauthenticated_permit(caller.as_ref())
+        } else {
+            Ok(None)
+        };
         let respond = async move {
             let mut response = match (caller, permit) {
-                (_, Err(refusal)) => text_response(503, PLAIN, format!("{}\n", refusal.message())),
+                (_, Err(refusal)) => {
+                    text_response(503, PLAIN_TEXT, format!("{}\n", refusal.message()))
+                }
                 (Some(caller), Ok(_permit)) if is_download => {
                     program::serve(member, path, caller).await
                 }
@@ -241,7 +253,7 @@ impl<S> AuthService<S> {
                     let peer = caller.and_then(|caller| caller.peer);
                     serve_plain_http(&member, &path, peer.as_deref(), format)
                 }
-                (_, Ok(_)) => text_response(505, PLAIN, "use HTTP/2\n".into()),
+                (_, Ok(_)) => text_response(505, PLAIN_TEXT, "use HTTP/2\n".into()),
             };
             if !is_http2 {
                 let close = http::HeaderValue::from_static("close");
@@ -253,11 +265,14 @@ impl<S> AuthService<S> {
     }
 
     /// Acquires a permit for a caller without a certificate. Other callers need none.
-    fn permit(&self, caller: Option<&Caller>) -> Result<Option<CallPermit>, Refusal> {
+    fn acquire_unauthenticated_permit(
+        &self,
+        caller: Option<&Caller>,
+    ) -> Result<Option<CallPermit>, Refusal> {
         let Some(anonymous) = caller.filter(|caller| caller.peer.is_none()) else {
             return Ok(None);
         };
-        match self.limits.enter(anonymous.address) {
+        match self.limits.try_acquire(anonymous.address) {
             Some(permit) => Ok(Some(permit)),
             None => {
                 let message = "too many concurrent calls on a connection without a certificate";
@@ -268,24 +283,27 @@ impl<S> AuthService<S> {
 }
 
 /// Buffers a user's request, and waits until the user's limit on concurrent calls admits it.
-async fn wait_for_turn(
+async fn acquire_user_permit(
     member: &Member,
     caller: &ApiCaller,
     user: PrincipalId,
     request: &mut http::Request<Body>,
 ) -> Result<UserPermit, Refusal> {
-    let buffer_permit = member.user_limits.room(user).ok_or_else(request_buffer::no_room)?;
+    let buffer_permit = member
+        .user_limits
+        .try_reserve_buffer(user)
+        .ok_or_else(request_buffer::buffer_quota_exceeded)?;
     let body = std::mem::take(request.body_mut());
-    *request.body_mut() = request_buffer::read(body, buffer_permit).await?;
-    let call_permit = member.user_limits.calls.enter(user).await;
+    *request.body_mut() = request_buffer::buffer_request(body, buffer_permit).await?;
+    let call_permit = member.user_limits.calls.acquire(user).await;
     // Check again: the caller's access may have been revoked during a long wait.
-    caller.admitted(member)?;
+    caller.reauthorize(member)?;
     Ok(call_permit)
 }
 
-fn refused(member: &Member, refusal: Refusal) -> http::Response<Body> {
+fn refusal_response(member: &Member, refusal: Refusal) -> http::Response<Body> {
     let status = Status::from(refusal);
-    member.metrics.call(status.code());
+    member.metrics.count_call(status.code());
     let mut response = status.into_http();
     add_membership_headers(member, &mut response);
     response
@@ -296,14 +314,14 @@ fn refused(member: &Member, refusal: Refusal) -> http::Response<Body> {
 /// coordinator.
 fn add_membership_headers(member: &Member, response: &mut http::Response<Body>) {
     let headers = response.headers_mut();
-    headers.insert(MEMBERS_INDEX, member.raft.roster_index().0.into());
+    headers.insert(MEMBERS_INDEX, member.raft.membership_index().0.into());
     headers.insert(INCARNATION, member.incarnation.0.into());
 }
 
 /// Refuses a coordinator from another incarnation of the cluster, even if its certificate is valid:
 /// it must take no part in Raft or in anything else. A caller without the header is treated as
 /// being from the first incarnation.
-fn same_incarnation(
+fn check_incarnation(
     member: &Member,
     required: Permission,
     headers: &http::HeaderMap,
@@ -323,8 +341,8 @@ fn same_incarnation(
 }
 
 /// Checks that `peer` may call the RPC at `path`, and returns the permission that it requires.
-fn admit(member: &Member, path: &str, peer: Option<&Peer>) -> Result<Permission, Refusal> {
-    let Some(required) = permission(path) else {
+fn authorize_rpc(member: &Member, path: &str, peer: Option<&Peer>) -> Result<Permission, Refusal> {
+    let Some(required) = required_permission(path) else {
         return Err(Refusal::plain(Code::Unimplemented, "unknown RPC method"));
     };
     check_permission(member, required, peer).map(|()| required)
@@ -343,7 +361,7 @@ fn check_permission(
         return Err(Refusal::plain(Code::Unauthenticated, message));
     };
     let (_, state) = member.raft.state();
-    is_certificate_valid(member, &state, peer)?;
+    check_certificate(member, &state, peer)?;
     if matches!(peer.principal, Principal::User(id) if state.services.contains(&id)) {
         let is_allowed = matches!(required, Permission::Service | Permission::UserOrService);
         let message = "a service may only receive its work and renew its certificate";
@@ -351,26 +369,26 @@ fn check_permission(
         return if is_allowed { Ok(()) } else { Err(denied()) };
     }
     let is_allowed = match (required, peer.principal) {
-        (Permission::Token | Permission::Known, _) => true,
+        (Permission::Token | Permission::Authenticated, _) => true,
         (Permission::Agent, Principal::Node(_)) | (Permission::Member, Principal::Member(_)) => {
             true
         }
         (Permission::User | Permission::UserOrService, Principal::User(_)) => true,
-        (Permission::Somewhere(role), Principal::User(id)) => {
+        (Permission::AnyWorkspace(role), Principal::User(id)) => {
             has_role_in_any_workspace(&state, id, role)
         }
         // The handler checks that the request is about the agent's own node.
         (Permission::AgentOrCluster(_), Principal::Node(_)) => true,
         (Permission::Cluster(role) | Permission::AgentOrCluster(role), Principal::User(id)) => {
-            state.principals.get(id).is_some_and(|user| user.has(role, None))
+            state.principals.get(id).is_some_and(|user| user.has_role(role, None))
         }
         _ => false,
     };
-    if is_allowed { Ok(()) } else { Err(wrong_caller_kind(&needed(required))) }
+    if is_allowed { Ok(()) } else { Err(wrong_caller_kind(&describe_permission(required))) }
 }
 
 /// Describes the callers that have a permission, for an error message.
-fn needed(required: Permission) -> String {
+fn describe_permission(required: Permission) -> String {
     let user_with_role = |role: Role| match role {
         Role::Viewer => "a user with the role Viewer",
         Role::User => "a user with the role User",
@@ -378,11 +396,11 @@ fn needed(required: Permission) -> String {
         Role::Admin => "a user with the role Admin",
     };
     match required {
-        Permission::Token | Permission::Known => "authenticated with a certificate".into(),
+        Permission::Token | Permission::Authenticated => "authenticated with a certificate".into(),
         Permission::User => "a user".into(),
         Permission::Service => "a service".into(),
         Permission::UserOrService => "a user or a service".into(),
-        Permission::Somewhere(role) => format!("{} in a workspace", user_with_role(role)),
+        Permission::AnyWorkspace(role) => format!("{} in a workspace", user_with_role(role)),
         Permission::Cluster(role) => format!("{} in the cluster", user_with_role(role)),
         Permission::AgentOrCluster(role) => {
             format!("the agent of the node, or {} in the cluster", user_with_role(role))
@@ -393,25 +411,25 @@ fn needed(required: Permission) -> String {
 }
 
 fn has_role_in_any_workspace(state: &State, id: PrincipalId, role: Role) -> bool {
-    let user = state.principals.get(id).filter(|user| !user.disabled);
+    let user = state.principals.get(id).filter(|user| !user.is_disabled);
     user.is_some_and(|user| user.grants.iter().any(|grant| grant.role >= role))
 }
 
 /// Checks that a certificate is neither expired nor revoked, and that its principal is still
 /// active.
-fn is_certificate_valid(member: &Member, state: &State, peer: &Peer) -> Result<(), Refusal> {
+fn check_certificate(member: &Member, state: &State, peer: &Peer) -> Result<(), Refusal> {
     let revoked_refusal = |subject: &str| {
         let message = format!("{subject} is disabled or revoked");
         Refusal::new(Code::Unauthenticated, ErrorCode::Revoked, message)
     };
-    if !peer.is_current(member.env.wall_ms()) {
+    if !peer.is_unexpired(member.env.wall_ms()) {
         let message = "the certificate has expired; log in or join again";
         return Err(Refused::plain(Code::Unauthenticated, message).with("expired", true).into());
     }
     // Until this coordinator has caught up, its state may lack principals that were added after the
     // last snapshot, and include some that were revoked since. Other coordinators are admitted,
     // because this one cannot catch up without them.
-    if !member.caught_up.is_done() && !matches!(peer.principal, Principal::Member(_)) {
+    if !member.catch_up.is_done() && !matches!(peer.principal, Principal::Member(_)) {
         return Err(Refusal::unavailable(
             "this coordinator has just started, and has not caught up yet; try again",
         ));
@@ -421,15 +439,18 @@ fn is_certificate_valid(member: &Member, state: &State, peer: &Peer) -> Result<(
     }
     let is_active = match peer.principal {
         Principal::User(id) => match state.principals.get(id) {
-            Some(user) if !user.disabled && !user.counts(peer.issued_wall_ms()) => {
+            Some(user)
+                if !user.is_disabled
+                    && !user.accepts_certificate_issued_at(peer.issued_wall_ms()) =>
+            {
                 let message = "this user's certificates were revoked; log in again";
                 let refused = Refused::new(Code::Unauthenticated, ErrorCode::Revoked, message);
                 return Err(refused.with(VALID_FROM, user.valid_from_wall_ms.unwrap_or(0)).into());
             }
-            user => user.is_some_and(|user| !user.disabled),
+            user => user.is_some_and(|user| !user.is_disabled),
         },
         Principal::Node(id) => state.nodes.get(id).is_some(),
-        Principal::Member(id) => return is_member(member, state, id),
+        Principal::Member(id) => return check_membership(member, state, id),
     };
     let principal_name = || match peer.principal {
         Principal::User(id) => state.name_of(Object::User(id)),
@@ -441,7 +462,7 @@ fn is_certificate_valid(member: &Member, state: &State, peer: &Peer) -> Result<(
 
 /// Checks that a calling coordinator belongs to the cluster. A coordinator stops when it receives
 /// the error that it was removed, so that error is based only on the applied state.
-fn is_member(member: &Member, state: &State, id: MemberId) -> Result<(), Refusal> {
+fn check_membership(member: &Member, state: &State, id: MemberId) -> Result<(), Refusal> {
     let peers = member.raft.peers();
     if peers.contains_key(&id) {
         return Ok(());
@@ -467,19 +488,21 @@ fn serve_plain_http(
     format: metrics::Format,
 ) -> http::Response<Body> {
     let (status, content_type, text) = match path {
-        "/healthz" => (200, PLAIN, "ok\n".to_string()),
-        "/readyz" if member.is_ready() => (200, PLAIN, "ready\n".to_string()),
-        "/readyz" if member.leader().is_none() => (503, PLAIN, "no leader is known\n".to_string()),
-        "/readyz" | "/metrics" if !member.caught_up.is_done() => {
-            (503, PLAIN, "not up to date yet\n".to_string())
+        "/healthz" => (200, PLAIN_TEXT, "ok\n".to_string()),
+        "/readyz" if member.is_ready() => (200, PLAIN_TEXT, "ready\n".to_string()),
+        "/readyz" if member.leader().is_none() => {
+            (503, PLAIN_TEXT, "no leader is known\n".to_string())
         }
-        "/metrics" => match check_permission(member, Permission::Known, peer) {
-            Ok(()) => (200, format.content_type(), metrics::text(member, format)),
-            Err(_) => (403, PLAIN, "a client certificate is required\n".to_string()),
+        "/readyz" | "/metrics" if !member.catch_up.is_done() => {
+            (503, PLAIN_TEXT, "not up to date yet\n".to_string())
+        }
+        "/metrics" => match check_permission(member, Permission::Authenticated, peer) {
+            Ok(()) => (200, format.content_type(), metrics::render(member, format)),
+            Err(_) => (403, PLAIN_TEXT, "a client certificate is required\n".to_string()),
         },
         _ => (
             404,
-            PLAIN,
+            PLAIN_TEXT,
             "not found; the endpoints are /healthz, /readyz and /metrics\n".to_string(),
         ),
     };

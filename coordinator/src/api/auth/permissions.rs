@@ -13,7 +13,7 @@ pub(crate) enum Permission {
     /// Any user, regardless of role.
     User,
     /// A user with this role, or a higher one, in at least one workspace.
-    Somewhere(Role),
+    AnyWorkspace(Role),
     /// A user with this role, or a higher one, in the whole cluster.
     Cluster(Role),
     /// The agent of the node that the request is about, or a user with this role in the whole
@@ -28,20 +28,21 @@ pub(crate) enum Permission {
     /// A user or a service.
     UserOrService,
     /// Any caller with a certificate, except a service.
-    Known,
+    Authenticated,
 }
 
 use Permission::{
-    Agent, AgentOrCluster, Cluster, Known, Member, Service, Somewhere, Token, User, UserOrService,
+    Agent, AgentOrCluster, AnyWorkspace, Authenticated, Cluster, Member, Service, Token, User,
+    UserOrService,
 };
 use Role::{Admin, Operator, Viewer};
 
 /// The permission of each RPC, sorted by path for binary search.
 pub(crate) const PERMISSIONS: &[(&str, Permission)] = &[
     ("/grpc.health.v1.Health/Check", Token),
-    ("/grpc.health.v1.Health/List", Known),
-    ("/grpc.health.v1.Health/Watch", Known),
-    ("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", Known),
+    ("/grpc.health.v1.Health/List", Authenticated),
+    ("/grpc.health.v1.Health/Watch", Authenticated),
+    ("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", Authenticated),
     ("/yard.internal.v1.AgentService/Control", Agent),
     ("/yard.internal.v1.AgentService/CopyLogs", Agent),
     ("/yard.internal.v1.AgentService/Data", Agent),
@@ -103,27 +104,27 @@ pub(crate) const PERMISSIONS: &[(&str, Permission)] = &[
     ("/yard.v1.ClusterService/SaveSnapshot", Cluster(Admin)),
     ("/yard.v1.ClusterService/Status", User),
     ("/yard.v1.ClusterService/TransferLeader", Cluster(Operator)),
-    ("/yard.v1.ClusterService/Usage", Somewhere(Viewer)),
-    ("/yard.v1.CodeService/Upload", Somewhere(Role::User)),
-    ("/yard.v1.HistoryService/ListAudit", Somewhere(Viewer)),
-    ("/yard.v1.HistoryService/ListExperiments", Somewhere(Viewer)),
-    ("/yard.v1.HistoryService/Usage", Somewhere(Viewer)),
+    ("/yard.v1.ClusterService/Usage", AnyWorkspace(Viewer)),
+    ("/yard.v1.CodeService/Upload", AnyWorkspace(Role::User)),
+    ("/yard.v1.HistoryService/ListAudit", AnyWorkspace(Viewer)),
+    ("/yard.v1.HistoryService/ListExperiments", AnyWorkspace(Viewer)),
+    ("/yard.v1.HistoryService/Usage", AnyWorkspace(Viewer)),
     ("/yard.v1.HolderService/ConfigurePool", Cluster(Operator)),
     ("/yard.v1.HolderService/CreatePool", Cluster(Operator)),
     ("/yard.v1.HolderService/CreateQueue", Cluster(Operator)),
     ("/yard.v1.HolderService/CreateReservation", Cluster(Operator)),
     ("/yard.v1.HolderService/CreateWorkspace", Cluster(Admin)),
-    ("/yard.v1.HolderService/GetPool", Somewhere(Viewer)),
-    ("/yard.v1.HolderService/GetQueue", Somewhere(Viewer)),
-    ("/yard.v1.HolderService/GetReferences", Somewhere(Viewer)),
-    ("/yard.v1.HolderService/GetScheduling", Somewhere(Viewer)),
-    ("/yard.v1.HolderService/GetWorkspace", Somewhere(Viewer)),
-    ("/yard.v1.HolderService/ListExperiments", Somewhere(Viewer)),
+    ("/yard.v1.HolderService/GetPool", AnyWorkspace(Viewer)),
+    ("/yard.v1.HolderService/GetQueue", AnyWorkspace(Viewer)),
+    ("/yard.v1.HolderService/GetReferences", AnyWorkspace(Viewer)),
+    ("/yard.v1.HolderService/GetScheduling", AnyWorkspace(Viewer)),
+    ("/yard.v1.HolderService/GetWorkspace", AnyWorkspace(Viewer)),
+    ("/yard.v1.HolderService/ListExperiments", AnyWorkspace(Viewer)),
     ("/yard.v1.HolderService/ListLimits", Cluster(Viewer)),
-    ("/yard.v1.HolderService/ListPools", Somewhere(Viewer)),
-    ("/yard.v1.HolderService/ListQueues", Somewhere(Viewer)),
+    ("/yard.v1.HolderService/ListPools", AnyWorkspace(Viewer)),
+    ("/yard.v1.HolderService/ListQueues", AnyWorkspace(Viewer)),
     ("/yard.v1.HolderService/ListSettings", Cluster(Viewer)),
-    ("/yard.v1.HolderService/ListWorkspaces", Somewhere(Viewer)),
+    ("/yard.v1.HolderService/ListWorkspaces", AnyWorkspace(Viewer)),
     ("/yard.v1.HolderService/RemovePool", Cluster(Operator)),
     ("/yard.v1.HolderService/RemoveQueue", Cluster(Operator)),
     ("/yard.v1.HolderService/RemoveReservation", Cluster(Operator)),
@@ -143,58 +144,58 @@ pub(crate) const PERMISSIONS: &[(&str, Permission)] = &[
     ("/yard.v1.ImageService/Pull", Cluster(Operator)),
     ("/yard.v1.ImageService/Remove", Cluster(Operator)),
     ("/yard.v1.ImageService/SetLogin", Cluster(Operator)),
-    ("/yard.v1.InteractiveService/Checkpoint", Somewhere(Role::User)),
-    ("/yard.v1.InteractiveService/Exec", Somewhere(Role::User)),
-    ("/yard.v1.InteractiveService/Forward", Somewhere(Role::User)),
-    ("/yard.v1.JobService/Adjust", Somewhere(Role::User)),
-    ("/yard.v1.JobService/Attempts", Somewhere(Viewer)),
-    ("/yard.v1.JobService/Cancel", Somewhere(Role::User)),
-    ("/yard.v1.JobService/Explain", Somewhere(Viewer)),
-    ("/yard.v1.JobService/Get", Somewhere(Viewer)),
-    ("/yard.v1.JobService/Hold", Somewhere(Role::User)),
-    ("/yard.v1.JobService/List", Somewhere(Viewer)),
-    ("/yard.v1.JobService/ListFiles", Somewhere(Role::User)),
-    ("/yard.v1.JobService/ListOutputs", Somewhere(Viewer)),
-    ("/yard.v1.JobService/ListTasks", Somewhere(Viewer)),
-    ("/yard.v1.JobService/Logs", Somewhere(Viewer)),
-    ("/yard.v1.JobService/ReadFile", Somewhere(Role::User)),
-    ("/yard.v1.JobService/Release", Somewhere(Role::User)),
-    ("/yard.v1.JobService/Remove", Somewhere(Role::User)),
-    ("/yard.v1.JobService/Replace", Somewhere(Role::User)),
-    ("/yard.v1.JobService/Requeue", Somewhere(Role::User)),
-    ("/yard.v1.JobService/Resume", Somewhere(Role::User)),
-    ("/yard.v1.JobService/Submit", Somewhere(Role::User)),
-    ("/yard.v1.JobService/Suspend", Somewhere(Role::User)),
-    ("/yard.v1.JobService/Watch", Somewhere(Viewer)),
-    ("/yard.v1.JobService/WriteFiles", Somewhere(Role::User)),
+    ("/yard.v1.InteractiveService/Checkpoint", AnyWorkspace(Role::User)),
+    ("/yard.v1.InteractiveService/Exec", AnyWorkspace(Role::User)),
+    ("/yard.v1.InteractiveService/Forward", AnyWorkspace(Role::User)),
+    ("/yard.v1.JobService/Adjust", AnyWorkspace(Role::User)),
+    ("/yard.v1.JobService/Attempts", AnyWorkspace(Viewer)),
+    ("/yard.v1.JobService/Cancel", AnyWorkspace(Role::User)),
+    ("/yard.v1.JobService/Explain", AnyWorkspace(Viewer)),
+    ("/yard.v1.JobService/Get", AnyWorkspace(Viewer)),
+    ("/yard.v1.JobService/Hold", AnyWorkspace(Role::User)),
+    ("/yard.v1.JobService/List", AnyWorkspace(Viewer)),
+    ("/yard.v1.JobService/ListFiles", AnyWorkspace(Role::User)),
+    ("/yard.v1.JobService/ListOutputs", AnyWorkspace(Viewer)),
+    ("/yard.v1.JobService/ListTasks", AnyWorkspace(Viewer)),
+    ("/yard.v1.JobService/Logs", AnyWorkspace(Viewer)),
+    ("/yard.v1.JobService/ReadFile", AnyWorkspace(Role::User)),
+    ("/yard.v1.JobService/Release", AnyWorkspace(Role::User)),
+    ("/yard.v1.JobService/Remove", AnyWorkspace(Role::User)),
+    ("/yard.v1.JobService/Replace", AnyWorkspace(Role::User)),
+    ("/yard.v1.JobService/Requeue", AnyWorkspace(Role::User)),
+    ("/yard.v1.JobService/Resume", AnyWorkspace(Role::User)),
+    ("/yard.v1.JobService/Submit", AnyWorkspace(Role::User)),
+    ("/yard.v1.JobService/Suspend", AnyWorkspace(Role::User)),
+    ("/yard.v1.JobService/Watch", AnyWorkspace(Viewer)),
+    ("/yard.v1.JobService/WriteFiles", AnyWorkspace(Role::User)),
     ("/yard.v1.MachineService/CheckPool", Cluster(Operator)),
-    ("/yard.v1.MachineService/Get", Somewhere(Viewer)),
-    ("/yard.v1.MachineService/List", Somewhere(Viewer)),
+    ("/yard.v1.MachineService/Get", AnyWorkspace(Viewer)),
+    ("/yard.v1.MachineService/List", AnyWorkspace(Viewer)),
     ("/yard.v1.MachineService/ListVms", Cluster(Operator)),
     ("/yard.v1.MachineService/Remove", Cluster(Operator)),
-    ("/yard.v1.MetricService/Latest", Somewhere(Viewer)),
-    ("/yard.v1.MetricService/Read", Somewhere(Viewer)),
+    ("/yard.v1.MetricService/Latest", AnyWorkspace(Viewer)),
+    ("/yard.v1.MetricService/Read", AnyWorkspace(Viewer)),
     ("/yard.v1.NodeService/Check", Cluster(Operator)),
     ("/yard.v1.NodeService/ConfirmDead", Cluster(Operator)),
     ("/yard.v1.NodeService/CreateJoinToken", Cluster(Operator)),
     ("/yard.v1.NodeService/Drain", Cluster(Operator)),
-    ("/yard.v1.NodeService/Get", Somewhere(Viewer)),
-    ("/yard.v1.NodeService/List", Somewhere(Viewer)),
+    ("/yard.v1.NodeService/Get", AnyWorkspace(Viewer)),
+    ("/yard.v1.NodeService/List", AnyWorkspace(Viewer)),
     ("/yard.v1.NodeService/Maintenance", AgentOrCluster(Operator)),
     ("/yard.v1.NodeService/Remove", Cluster(Operator)),
     ("/yard.v1.NodeService/SetNotice", AgentOrCluster(Operator)),
     ("/yard.v1.NodeService/SetupLog", Cluster(Operator)),
     ("/yard.v1.NodeService/Undrain", Cluster(Operator)),
-    ("/yard.v1.SampleService/Latest", Somewhere(Viewer)),
-    ("/yard.v1.SecretService/List", Somewhere(Role::User)),
-    ("/yard.v1.SecretService/Remove", Somewhere(Admin)),
-    ("/yard.v1.SecretService/Set", Somewhere(Admin)),
+    ("/yard.v1.SampleService/Latest", AnyWorkspace(Viewer)),
+    ("/yard.v1.SecretService/List", AnyWorkspace(Role::User)),
+    ("/yard.v1.SecretService/Remove", AnyWorkspace(Admin)),
+    ("/yard.v1.SecretService/Set", AnyWorkspace(Admin)),
     ("/yard.v1.ServiceService/Add", Cluster(Admin)),
     ("/yard.v1.ServiceService/CreateToken", Cluster(Admin)),
     ("/yard.v1.ServiceService/List", Cluster(Operator)),
     ("/yard.v1.ServiceService/Remove", Cluster(Admin)),
-    ("/yard.v1.SpendingService/GetCosts", Somewhere(Viewer)),
-    ("/yard.v1.SpendingService/ListBudgets", Somewhere(Viewer)),
+    ("/yard.v1.SpendingService/GetCosts", AnyWorkspace(Viewer)),
+    ("/yard.v1.SpendingService/ListBudgets", AnyWorkspace(Viewer)),
     ("/yard.v1.SpendingService/SetBudget", Cluster(Operator)),
     ("/yard.v1.UserService/Add", Cluster(Admin)),
     ("/yard.v1.UserService/CreateCredential", Cluster(Admin)),
@@ -213,14 +214,14 @@ pub(crate) const PERMISSIONS: &[(&str, Permission)] = &[
     ("/yard.v1.UserService/SignIn", Service),
     ("/yard.v1.UserService/WhoAmI", User),
     ("/yard.v1.VolumeService/Create", Cluster(Operator)),
-    ("/yard.v1.VolumeService/List", Somewhere(Role::User)),
-    ("/yard.v1.VolumeService/ListFileServers", Somewhere(Role::User)),
+    ("/yard.v1.VolumeService/List", AnyWorkspace(Role::User)),
+    ("/yard.v1.VolumeService/ListFileServers", AnyWorkspace(Role::User)),
     ("/yard.v1.VolumeService/Remove", Cluster(Operator)),
     ("/yard.v1.VolumeService/Set", Cluster(Operator)),
 ];
 
 /// The permission that the RPC at `path` requires. Returns `None` for an unknown RPC.
-pub(crate) fn permission(path: &str) -> Option<Permission> {
+pub(crate) fn required_permission(path: &str) -> Option<Permission> {
     let row_index = PERMISSIONS.binary_search_by(|(row_path, _)| (*row_path).cmp(path)).ok()?;
     let (_, required) = PERMISSIONS[row_index];
     Some(required)
@@ -228,7 +229,7 @@ pub(crate) fn permission(path: &str) -> Option<Permission> {
 
 /// RPCs that are exempt from the per-user limit on concurrent calls: those that wait for a node,
 /// and so may hang, and those whose request is streamed while the response is sent.
-const BESIDE: &[&str] = &[
+const USER_LIMIT_EXEMPT_RPCS: &[&str] = &[
     "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
     "/yard.internal.v1.InstanceService/Attach",
     "/yard.v1.CodeService/Upload",
@@ -247,8 +248,8 @@ const BESIDE: &[&str] = &[
 ];
 
 /// Whether an RPC counts toward its user's limit on concurrent calls, and so may have to wait.
-pub(crate) fn takes_a_turn(path: &str) -> bool {
-    !BESIDE.contains(&path)
+pub(crate) fn counts_toward_user_limit(path: &str) -> bool {
+    !USER_LIMIT_EXEMPT_RPCS.contains(&path)
 }
 
 #[cfg(test)]
@@ -256,9 +257,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_call_has_a_row_and_every_row_a_call() {
+    fn table_has_exactly_one_row_per_rpc() {
         let rpcs = yard_proto::rpcs();
-        let missing: Vec<_> = rpcs.iter().filter(|rpc| permission(&rpc.path).is_none()).collect();
+        let missing: Vec<_> =
+            rpcs.iter().filter(|rpc| required_permission(&rpc.path).is_none()).collect();
         assert!(missing.is_empty(), "no row in PERMISSIONS: {missing:#?}");
         let yard_rows = PERMISSIONS.iter().filter(|(path, _)| path.starts_with("/yard."));
         for (path, _) in yard_rows {
@@ -266,15 +268,16 @@ mod tests {
         }
         let paths: Vec<&str> = PERMISSIONS.iter().map(|(path, _)| *path).collect();
         assert!(paths.windows(2).all(|pair| pair[0] < pair[1]), "PERMISSIONS must be sorted");
-        assert_eq!(permission("/yard.v1.JobService/Nothing"), None);
-        assert!(BESIDE.iter().all(|path| permission(path).is_some()));
+        assert_eq!(required_permission("/yard.v1.JobService/Nothing"), None);
+        assert!(USER_LIMIT_EXEMPT_RPCS.iter().all(|path| required_permission(path).is_some()));
     }
 
     #[test]
-    fn who_takes_a_turn_has_a_request_that_ends() {
+    fn client_streaming_rpcs_are_exempt_from_the_user_limit() {
         let streaming_rpcs = yard_proto::rpcs().into_iter().filter(|rpc| rpc.client_streams);
         let public_rpcs = streaming_rpcs.filter(|rpc| rpc.is_public());
-        let limited_rpcs: Vec<_> = public_rpcs.filter(|rpc| takes_a_turn(&rpc.path)).collect();
+        let limited_rpcs: Vec<_> =
+            public_rpcs.filter(|rpc| counts_toward_user_limit(&rpc.path)).collect();
         assert!(
             limited_rpcs.is_empty(),
             "buffering these requests would deadlock: {limited_rpcs:#?}"
@@ -282,18 +285,18 @@ mod tests {
     }
 
     #[test]
-    fn users_have_no_row_among_the_internal_calls_and_nobody_else_among_the_public_ones() {
+    fn user_permissions_are_on_public_rpcs_and_the_others_on_internal_ones() {
         for rpc in yard_proto::rpcs() {
-            let is_consistent = match permission(&rpc.path).unwrap() {
+            let is_consistent = match required_permission(&rpc.path).unwrap() {
                 Permission::Token => true,
                 Permission::User
                 | Permission::UserOrService
-                | Permission::Somewhere(_)
+                | Permission::AnyWorkspace(_)
                 | Permission::Cluster(_)
                 | Permission::AgentOrCluster(_) => rpc.is_public(),
                 Permission::Service if rpc.path == "/yard.v1.UserService/SignIn" => true,
                 Permission::Agent | Permission::Member | Permission::Service => !rpc.is_public(),
-                Permission::Known => false,
+                Permission::Authenticated => false,
             };
             assert!(is_consistent, "{}", rpc.path);
         }

@@ -6,7 +6,7 @@
 //! calls of the user would deadlock.
 
 use crate::api::shared::refusal::Refusal;
-use crate::limits::PUBLIC_BYTES_MAX;
+use crate::limits::PUBLIC_REQUEST_BYTES_MAX;
 use crate::member::user_limits::UserPermit;
 use bytes::{Bytes, BytesMut};
 use http_body::{Body as HttpBody, Frame, SizeHint};
@@ -18,35 +18,38 @@ use tonic::body::Body;
 
 /// A request body whose beginning, usually all of it, is already in memory.
 struct BufferedRequest {
-    read: Option<Bytes>,
+    buffered: Option<Bytes>,
     rest: Body,
     /// Accounts for the buffered bytes until this body is dropped.
-    _room: UserPermit,
+    _buffer_permit: UserPermit,
 }
 
 /// Reads a request into memory, and charges its bytes to `buffer_permit`. Fails if the user's
 /// buffer quota is exhausted.
-pub(crate) async fn read(mut body: Body, mut buffer_permit: UserPermit) -> Result<Body, Refusal> {
+pub(crate) async fn buffer_request(
+    mut body: Body,
+    mut buffer_permit: UserPermit,
+) -> Result<Body, Refusal> {
     let mut buffered = BytesMut::new();
     // Stop at the size limit: the beginning of an oversized request suffices to refuse it later.
-    while buffered.len() <= PUBLIC_BYTES_MAX {
+    while buffered.len() <= PUBLIC_REQUEST_BYTES_MAX {
         let Some(frame) = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await else { break };
         let frame = frame.map_err(|status| Refusal::plain(status.code(), status.message()))?;
         let Ok(data) = frame.into_data() else { continue };
-        if !buffer_permit.grow(data.len()) {
-            return Err(no_room());
+        if !buffer_permit.try_grow(data.len()) {
+            return Err(buffer_quota_exceeded());
         }
         buffered.extend_from_slice(&data);
     }
     Ok(Body::new(BufferedRequest {
-        read: Some(buffered.freeze()),
+        buffered: Some(buffered.freeze()),
         rest: body,
-        _room: buffer_permit,
+        _buffer_permit: buffer_permit,
     }))
 }
 
 /// The refusal for a user whose buffered requests exceed their quota.
-pub(crate) fn no_room() -> Refusal {
+pub(crate) fn buffer_quota_exceeded() -> Refusal {
     Refusal::unavailable("too many of your requests are pending at this coordinator; try again")
 }
 
@@ -58,14 +61,14 @@ impl HttpBody for BufferedRequest {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        match self.read.take() {
+        match self.buffered.take() {
             Some(buffered) => Poll::Ready(Some(Ok(Frame::data(buffered)))),
             None => Pin::new(&mut self.rest).poll_frame(cx),
         }
     }
 
     fn is_end_stream(&self) -> bool {
-        self.read.is_none() && self.rest.is_end_stream()
+        self.buffered.is_none() && self.rest.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {
@@ -82,7 +85,7 @@ mod tests {
 
     const ANN: PrincipalId = PrincipalId(1);
 
-    async fn all_of(mut body: Body) -> Vec<u8> {
+    async fn collect_body(mut body: Body) -> Vec<u8> {
         let mut bytes = Vec::new();
         while let Some(frame) = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {
             bytes.extend_from_slice(&frame.unwrap().into_data().unwrap());
@@ -91,23 +94,26 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_waits_is_bounded_and_free_again_once_it_is_taken() {
+    async fn buffered_bytes_are_limited_and_released_when_the_body_is_consumed() {
         let quota = PerUserLimit::new(10);
         let body = |len: usize| Body::new("x".repeat(len));
-        let new_permit = || quota.try_enter(ANN).unwrap();
-        let first_request = read(body(6), new_permit()).await.unwrap();
-        let refused = read(body(6), new_permit()).await.err().unwrap();
+        let new_permit = || quota.try_acquire(ANN).unwrap();
+        let first_request = buffer_request(body(6), new_permit()).await.unwrap();
+        let refused = buffer_request(body(6), new_permit()).await.err().unwrap();
         assert_eq!(Status::from(refused).code(), Code::Unavailable);
-        let second_request = read(body(2), new_permit()).await.unwrap();
-        assert_eq!((all_of(first_request).await.len(), all_of(second_request).await.len()), (6, 2));
-        assert!(read(body(9), new_permit()).await.is_ok());
+        let second_request = buffer_request(body(2), new_permit()).await.unwrap();
+        assert_eq!(
+            (collect_body(first_request).await.len(), collect_body(second_request).await.len()),
+            (6, 2)
+        );
+        assert!(buffer_request(body(9), new_permit()).await.is_ok());
     }
 
     #[tokio::test]
-    async fn what_is_too_long_is_not_read_to_its_end() {
-        let quota = PerUserLimit::new(4 * PUBLIC_BYTES_MAX);
-        let oversized = Body::new("x".repeat(2 * PUBLIC_BYTES_MAX));
-        let body = read(oversized, quota.try_enter(ANN).unwrap()).await.unwrap();
-        assert_eq!(all_of(body).await.len(), 2 * PUBLIC_BYTES_MAX, "nothing is lost");
+    async fn oversized_request_is_passed_on_completely() {
+        let quota = PerUserLimit::new(4 * PUBLIC_REQUEST_BYTES_MAX);
+        let oversized = Body::new("x".repeat(2 * PUBLIC_REQUEST_BYTES_MAX));
+        let body = buffer_request(oversized, quota.try_acquire(ANN).unwrap()).await.unwrap();
+        assert_eq!(collect_body(body).await.len(), 2 * PUBLIC_REQUEST_BYTES_MAX, "nothing is lost");
     }
 }

@@ -4,7 +4,7 @@
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
 use crate::api::shared::refusal::Refusal;
-use crate::sessions::Answers;
+use crate::sessions::ResponseStream;
 use futures_util::{StreamExt, stream};
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,19 +15,19 @@ use yard_common::id::{JobId, WorkspaceId};
 use yard_core::command::Role;
 
 /// How often the caller of an open stream is authorized again.
-const LOOK: Duration = Duration::from_secs(2);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 impl Api {
     /// Wraps a stream so that it ends with an error when the caller is no longer authorized, or may
     /// no longer see `job`.
-    pub(crate) fn while_admitted<T: Send + 'static>(
+    pub(crate) fn while_authorized<T: Send + 'static>(
         &self,
         caller: &ApiCaller,
         job: Option<JobId>,
-        responses: Answers<T>,
-    ) -> Answers<T> {
-        self.stream_while_authorised(caller, responses, move |api, caller| {
-            api.still_admitted(caller, job)
+        responses: ResponseStream<T>,
+    ) -> ResponseStream<T> {
+        self.with_periodic_check(caller, responses, move |api, caller| {
+            api.check_still_authorized(caller, job)
         })
     }
 
@@ -39,10 +39,10 @@ impl Api {
         caller: &ApiCaller,
         job: Option<JobId>,
         required_role: (Role, WorkspaceId),
-        responses: Answers<T>,
-    ) -> Answers<T> {
-        self.stream_while_authorised(caller, responses, move |api, caller| {
-            api.still_admitted(caller, job)?;
+        responses: ResponseStream<T>,
+    ) -> ResponseStream<T> {
+        self.with_periodic_check(caller, responses, move |api, caller| {
+            api.check_still_authorized(caller, job)?;
             api.check_role(caller, required_role)
         })
     }
@@ -53,9 +53,12 @@ impl Api {
         caller: ApiCaller,
         required_role: (Role, WorkspaceId),
     ) {
-        while caller.admitted(&self).and_then(|()| self.check_role(&caller, required_role)).is_ok()
+        while caller
+            .reauthorize(&self)
+            .and_then(|()| self.check_role(&caller, required_role))
+            .is_ok()
         {
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(RECHECK_INTERVAL).await;
         }
     }
 
@@ -65,7 +68,7 @@ impl Api {
         required_role: (Role, WorkspaceId),
     ) -> Result<(), Refusal> {
         let (role, workspace) = required_role;
-        if self.local_view(caller)?.has(role, workspace) {
+        if self.local_view(caller)?.has_role(role, workspace) {
             return Ok(());
         }
         let message = "you no longer have the role to access these files";
@@ -78,9 +81,9 @@ impl Api {
         &self,
         caller: &ApiCaller,
         job: JobId,
-        responses: Answers<T>,
-    ) -> Answers<T> {
-        self.stream_while_authorised(caller, responses, move |api, caller| {
+        responses: ResponseStream<T>,
+    ) -> ResponseStream<T> {
+        self.with_periodic_check(caller, responses, move |api, caller| {
             api.check_session_allowed(caller, job)
         })
     }
@@ -88,24 +91,24 @@ impl Api {
     /// Waits until the caller may no longer open an exec or port-forward session for `job`.
     pub(crate) async fn until_session_revoked(self, caller: ApiCaller, job: JobId) {
         while self.check_session_allowed(&caller, job).is_ok() {
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(RECHECK_INTERVAL).await;
         }
     }
 
     fn check_session_allowed(&self, caller: &ApiCaller, job: JobId) -> Result<(), Refusal> {
-        caller.admitted(self)?;
+        caller.reauthorize(self)?;
         let (_, state) = self.raft.state();
         self.view_of(state, caller.user()?).authorise_session(job).map(drop)
     }
 
-    fn stream_while_authorised<T: Send + 'static>(
+    fn with_periodic_check<T: Send + 'static>(
         &self,
         caller: &ApiCaller,
-        responses: Answers<T>,
+        responses: ResponseStream<T>,
         check: impl Fn(&Api, &ApiCaller) -> Result<(), Refusal> + Send + Sync + 'static,
-    ) -> Answers<T> {
+    ) -> ResponseStream<T> {
         let check = Arc::new(check);
-        let mut check_timer = interval_at(Instant::now() + LOOK, LOOK);
+        let mut check_timer = interval_at(Instant::now() + RECHECK_INTERVAL, RECHECK_INTERVAL);
         check_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let stream_state = Some((self.clone(), caller.clone(), responses, check_timer));
         Box::pin(stream::unfold(stream_state, move |stream_state| {
@@ -129,11 +132,15 @@ impl Api {
         }))
     }
 
-    fn still_admitted(&self, caller: &ApiCaller, job: Option<JobId>) -> Result<(), Refusal> {
-        caller.admitted(self)?;
+    fn check_still_authorized(
+        &self,
+        caller: &ApiCaller,
+        job: Option<JobId>,
+    ) -> Result<(), Refusal> {
+        caller.reauthorize(self)?;
         let Some(id) = job else { return Ok(()) };
         let (_, state) = self.raft.state();
         let view = self.view_of(state, caller.user()?);
-        if view.sees_job(id) { Ok(()) } else { Err(Refusal::no_such("job", id)) }
+        if view.can_see_job(id) { Ok(()) } else { Err(Refusal::no_such("job", id)) }
     }
 }

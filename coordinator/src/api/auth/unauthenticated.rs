@@ -16,7 +16,7 @@ use tonic::Status;
 use tonic::body::Body;
 
 /// The size of the gRPC header before each message: a compression flag, and the message's length.
-const HEAD_BYTES: usize = 5;
+const HEADER_BYTES: usize = 5;
 
 /// The number of unauthenticated calls in progress on each connection.
 #[derive(Clone, Default)]
@@ -30,7 +30,7 @@ pub(crate) struct CallPermit {
 
 impl UnauthenticatedLimits {
     /// Acquires a permit for a call. Returns `None` if the connection is at its limit.
-    pub(crate) fn enter(&self, address: SocketAddr) -> Option<CallPermit> {
+    pub(crate) fn try_acquire(&self, address: SocketAddr) -> Option<CallPermit> {
         let mut calls = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let count = calls.entry(address).or_default();
         if *count >= UNAUTHENTICATED_CALLS_MAX {
@@ -54,51 +54,58 @@ impl Drop for CallPermit {
 }
 
 /// The size-limited body of an unauthenticated request.
-pub(crate) struct Bounded {
+pub(crate) struct SizeLimitedBody {
     inner: Body,
     /// How many more bytes the body may have.
-    left: usize,
-    head: [u8; HEAD_BYTES],
+    allowance_bytes: usize,
+    header: [u8; HEADER_BYTES],
     /// How many bytes of the current gRPC header have arrived.
-    head_len: usize,
+    header_len: usize,
     /// How many bytes of the current message have not arrived yet.
-    message: usize,
+    message_remaining_bytes: usize,
 }
 
-impl Bounded {
-    pub(crate) fn new(inner: Body) -> Bounded {
+impl SizeLimitedBody {
+    pub(crate) fn new(inner: Body) -> SizeLimitedBody {
         let allowance_bytes = UNAUTHENTICATED_BYTES_MAX;
-        Bounded { inner, left: allowance_bytes, head: [0; HEAD_BYTES], head_len: 0, message: 0 }
+        SizeLimitedBody {
+            inner,
+            allowance_bytes,
+            header: [0; HEADER_BYTES],
+            header_len: 0,
+            message_remaining_bytes: 0,
+        }
     }
 
     /// Counts newly arrived bytes against the limit, and checks the declared length of each
     /// message, before the gRPC decoder buffers them.
-    fn check_size(&mut self, mut data: &[u8]) -> Result<(), Status> {
-        self.left = self.left.checked_sub(data.len()).ok_or_else(too_long)?;
+    fn count_and_check(&mut self, mut data: &[u8]) -> Result<(), Status> {
+        self.allowance_bytes =
+            self.allowance_bytes.checked_sub(data.len()).ok_or_else(size_limit_error)?;
         while data.has_remaining() {
-            if self.message > 0 {
-                let message_bytes = self.message.min(data.len());
+            if self.message_remaining_bytes > 0 {
+                let message_bytes = self.message_remaining_bytes.min(data.len());
                 data.advance(message_bytes);
-                self.message -= message_bytes;
+                self.message_remaining_bytes -= message_bytes;
                 continue;
             }
-            self.head[self.head_len] = data.get_u8();
-            self.head_len += 1;
-            if self.head_len == HEAD_BYTES {
-                let [_compression_flag, len_bytes @ ..] = self.head;
+            self.header[self.header_len] = data.get_u8();
+            self.header_len += 1;
+            if self.header_len == HEADER_BYTES {
+                let [_compression_flag, len_bytes @ ..] = self.header;
                 let len = usize::try_from(u32::from_be_bytes(len_bytes)).unwrap_or(usize::MAX);
                 if len > UNAUTHENTICATED_BYTES_MAX {
-                    return Err(too_long());
+                    return Err(size_limit_error());
                 }
-                self.head_len = 0;
-                self.message = len;
+                self.header_len = 0;
+                self.message_remaining_bytes = len;
             }
         }
         Ok(())
     }
 }
 
-fn too_long() -> Status {
+fn size_limit_error() -> Status {
     let message = format!(
         "the request exceeds the limit of {UNAUTHENTICATED_BYTES_MAX} bytes for calls with a \
          token"
@@ -106,7 +113,7 @@ fn too_long() -> Status {
     Status::out_of_range(message)
 }
 
-impl HttpBody for Bounded {
+impl HttpBody for SizeLimitedBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -119,7 +126,7 @@ impl HttpBody for Bounded {
         };
         let frame = frame?;
         if let Some(data) = frame.data_ref() {
-            self.check_size(data)?;
+            self.count_and_check(data)?;
         }
         Poll::Ready(Some(Ok(frame)))
     }
@@ -143,31 +150,31 @@ mod tests {
     }
 
     #[test]
-    fn a_connection_has_a_few_calls_at_a_time() {
+    fn concurrent_calls_are_limited_per_connection() {
         let limits = UnauthenticatedLimits::default();
         let permits: Vec<_> =
-            (0..UNAUTHENTICATED_CALLS_MAX).map(|_| limits.enter(address(1))).collect();
-        assert!(permits.iter().all(Option::is_some) && limits.enter(address(1)).is_none());
-        assert!(limits.enter(address(2)).is_some(), "another connection");
+            (0..UNAUTHENTICATED_CALLS_MAX).map(|_| limits.try_acquire(address(1))).collect();
+        assert!(permits.iter().all(Option::is_some) && limits.try_acquire(address(1)).is_none());
+        assert!(limits.try_acquire(address(2)).is_some(), "another connection");
         drop(permits);
-        assert!(limits.enter(address(1)).is_some());
+        assert!(limits.try_acquire(address(1)).is_some());
         assert!(limits.0.lock().unwrap().is_empty(), "finished calls leave no entry");
     }
 
     #[test]
-    fn a_message_is_refused_by_its_head_alone() {
-        let mut body = Bounded::new(Body::empty());
+    fn oversized_message_is_refused_by_its_header_alone() {
+        let mut body = SizeLimitedBody::new(Body::empty());
         // Two messages, in pieces that end within a header and within a message.
-        body.check_size(&[0, 0, 0]).unwrap();
-        body.check_size(&[0, 3, 7]).unwrap();
-        body.check_size(&[7, 7, 0, 0xff, 0xff]).unwrap();
-        assert_eq!(body.check_size(&[0xff, 0xff]).unwrap_err().code(), Code::OutOfRange);
-        let mut body = Bounded::new(Body::empty());
+        body.count_and_check(&[0, 0, 0]).unwrap();
+        body.count_and_check(&[0, 3, 7]).unwrap();
+        body.count_and_check(&[7, 7, 0, 0xff, 0xff]).unwrap();
+        assert_eq!(body.count_and_check(&[0xff, 0xff]).unwrap_err().code(), Code::OutOfRange);
+        let mut body = SizeLimitedBody::new(Body::empty());
         let len = u32::try_from(UNAUTHENTICATED_BYTES_MAX).unwrap().to_be_bytes();
-        body.check_size(&[0, len[0], len[1], len[2], len[3]]).unwrap();
-        body.check_size(&vec![0; UNAUTHENTICATED_BYTES_MAX - HEAD_BYTES]).unwrap();
+        body.count_and_check(&[0, len[0], len[1], len[2], len[3]]).unwrap();
+        body.count_and_check(&vec![0; UNAUTHENTICATED_BYTES_MAX - HEADER_BYTES]).unwrap();
         assert_eq!(
-            body.check_size(&[0]).unwrap_err().code(),
+            body.count_and_check(&[0]).unwrap_err().code(),
             Code::OutOfRange,
             "the total size exceeds the limit"
         );

@@ -9,9 +9,9 @@ use crate::api::auth::ApiCaller;
 use crate::api::shared::refusal::Refusal;
 use crate::backup::{self, Backup, BackupHead, Losses, Scope, SealedKeys};
 use crate::env::run_blocking;
-use crate::limits::{BACKUP_ERROR_BYTES_MAX, BACKUP_PIECES_MAX, BACKUPS_MAX, SNAPSHOT_CHUNK_BYTES};
+use crate::limits::{BACKUP_CHUNKS_MAX, BACKUP_ERROR_BYTES_MAX, BACKUPS_MAX, SNAPSHOT_CHUNK_BYTES};
 use crate::secrets;
-use crate::sessions::Answers;
+use crate::sessions::ResponseStream;
 use crate::storage::Position;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
@@ -23,23 +23,23 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tonic::{Code, Status};
 use yard_common::ErrorCode;
 use yard_common::id::{LeaderId, LogIndex, MemberId};
-use yard_coordinator_files::backup::{Fetched, Key, Unread};
+use yard_coordinator_files::backup::{FetchError, FetchedChunk, ItemKey};
 use yard_core::state::State;
 use yard_proto::v1;
-use yard_runtime::passphrase::Recipe;
+use yard_runtime::passphrase::KdfParams;
 use yard_runtime::seal::SealingKey;
 
-type Pieces = mpsc::Sender<Result<v1::BackupPiece, Status>>;
+type PieceSender = mpsc::Sender<Result<v1::BackupPiece, Status>>;
 
 /// The inputs of a backup that has passed all checks, and can be written.
-struct Admitted {
+struct PreparedBackup {
     head: BackupHead,
-    sealed: Option<SealedKeys>,
+    sealed_keys: Option<SealedKeys>,
     state: Arc<State>,
     scope: Scope,
     /// Limits concurrent backups. Held until the blocking thread exits, which can be long after the
     /// client has disconnected.
-    turn: OwnedSemaphorePermit,
+    permit: OwnedSemaphorePermit,
 }
 
 impl Api {
@@ -48,12 +48,12 @@ impl Api {
         &self,
         caller: &ApiCaller,
         request: v1::SaveSnapshotRequest,
-    ) -> Result<Answers<v1::SnapshotPiece>, Refusal> {
+    ) -> Result<ResponseStream<v1::SnapshotPiece>, Refusal> {
         // These clients cannot print a warning, so it is logged here.
         tracing::warn!(
             "saving a backup without outputs, logs and attempt history: upgrade the client"
         );
-        let scope = Scope { is_legacy: true, code: request.with_code, ..Scope::default() };
+        let scope = Scope { is_legacy: true, includes_code: request.with_code, ..Scope::default() };
         let pieces = self.stream_backup(caller, scope, request.seal_keys_with, request.seal_recipe);
         let to_legacy_piece = |piece: v1::BackupPiece| v1::SnapshotPiece { data: piece.data };
         Ok(Box::pin(pieces.await?.map(move |piece| piece.map(to_legacy_piece))))
@@ -65,10 +65,10 @@ impl Api {
         &self,
         caller: &ApiCaller,
         request: v1::SaveBackupRequest,
-    ) -> Result<Answers<v1::BackupPiece>, Refusal> {
+    ) -> Result<ResponseStream<v1::BackupPiece>, Refusal> {
         let scope = Scope {
-            code: !request.omit_code,
-            copies: !request.omit_copies,
+            includes_code: !request.omit_code,
+            includes_copies: !request.omit_copies,
             allows_incomplete: request.allow_incomplete,
             ..Scope::default()
         };
@@ -85,30 +85,30 @@ impl Api {
         mut scope: Scope,
         wrapping_key: Option<v1::Secret>,
         recipe: String,
-    ) -> Result<Answers<v1::BackupPiece>, Refusal> {
+    ) -> Result<ResponseStream<v1::BackupPiece>, Refusal> {
         // Fail early without the certificate authority, whose keys are part of every backup.
         self.authority()?;
-        let permit = Arc::clone(&self.backups).try_acquire_owned().map_err(|_| {
+        let permit = Arc::clone(&self.backup_permits).try_acquire_owned().map_err(|_| {
             let message = format!(
                 "this coordinator is already writing a backup (limit: {BACKUPS_MAX}); try \
                  again later"
             );
             Refusal::unavailable(message)
         })?;
-        self.fresh(LogIndex(0)).await?;
+        self.fresh_state(LogIndex(0)).await?;
         let (index, state) = self.raft.state();
         let mut sealed_keys = None;
         if let Some(wrapping_key) = &wrapping_key {
-            let (keys, key_ids) = self.sealed_keys(&state, wrapping_key, &recipe).await?;
+            let (keys, key_ids) = self.wrap_sealing_keys(&state, wrapping_key, &recipe).await?;
             sealed_keys = Some(keys);
             scope.key_ids = Some(key_ids);
         }
         let head = self.backup_head(index, &state);
-        let head = BackupHead { has_secret_keys: sealed_keys.is_some(), ..head };
+        let head = BackupHead { has_sealing_keys: sealed_keys.is_some(), ..head };
         tracing::info!(user = %caller.user()?, %index, "sending a cluster backup");
-        let (piece_tx, mut piece_rx) = mpsc::channel(BACKUP_PIECES_MAX);
+        let (piece_tx, mut piece_rx) = mpsc::channel(BACKUP_CHUNKS_MAX);
         let api = self.clone();
-        let prepared = Admitted { head, sealed: sealed_keys, state, scope, turn: permit };
+        let prepared = PreparedBackup { head, sealed_keys, state, scope, permit };
         // A separate Tokio task, so that a slow client cannot make a call to a peer time out.
         tokio::spawn(async move {
             tokio::select! {
@@ -124,18 +124,22 @@ impl Api {
         let pieces = stream::poll_fn(move |context| piece_rx.poll_recv(context));
         let stop = self.stop.clone();
         let shutdown = async move { stop.cancelled().await };
-        Ok(self.while_admitted(caller, None, Box::pin(pieces.take_until(Box::pin(shutdown)))))
+        Ok(self.while_authorized(caller, None, Box::pin(pieces.take_until(Box::pin(shutdown)))))
     }
 
     /// Encodes a backup on a blocking thread, and fetches the stored files that the thread
     /// requests.
-    async fn write_backup(&self, prepared: Admitted, piece_tx: Pieces) -> Result<(), Refusal> {
-        let Admitted { head, sealed: sealed_keys, state, scope, turn: permit } = prepared;
+    async fn write_backup(
+        &self,
+        prepared: PreparedBackup,
+        piece_tx: PieceSender,
+    ) -> Result<(), Refusal> {
+        let PreparedBackup { head, sealed_keys, state, scope, permit } = prepared;
         let backup_failed =
             |error: String| Refusal::unavailable(format!("the backup failed: {error}"));
         let plan = backup::plan(self, &state, &scope).await;
         let mut plan = plan.map_err(|error| backup_failed(error.to_string()))?;
-        let mut unreachable = std::mem::take(&mut plan.unreachable);
+        let mut unreachable = std::mem::take(&mut plan.unreachable_coordinators);
         let (fetch_tx, mut fetch_rx) = mpsc::channel(1);
         let api = self.clone();
         let write = move || {
@@ -151,19 +155,19 @@ impl Api {
                 }
                 Ok(())
             };
-            let mut fetch = |key: &Key, source: MemberId, offset: u64| {
-                let (reply_tx, reply_rx) = oneshot::channel::<Result<Fetched, Unread>>();
+            let mut fetch = |key: &ItemKey, source: MemberId, offset: u64| {
+                let (reply_tx, reply_rx) = oneshot::channel::<Result<FetchedChunk, FetchError>>();
                 let send_result = fetch_tx.blocking_send((key.clone(), source, offset, reply_tx));
                 send_result
                     .ok()
                     .and_then(|()| reply_rx.blocking_recv().ok())
-                    .ok_or(Unread::Cancelled)?
+                    .ok_or(FetchError::Cancelled)?
             };
             let authority = api.authority.as_ref().ok_or(io::ErrorKind::NotFound)?;
             let head = &head;
             let sealed_keys = sealed_keys.as_ref();
             let state = &state;
-            let backup = Backup { head, authority, sealed: sealed_keys, state, plan };
+            let backup = Backup { head, authority, sealed_keys, state, plan };
             backup.write(&mut fetch, &mut sink, &|| items_done.set(items_done.get() + 1))
         };
         let serve_fetches = async {
@@ -175,12 +179,12 @@ impl Api {
         let (result, ()) =
             tokio::join!(run_blocking::<_, io::Error>(&*self.env, write), serve_fetches);
         let result = result.map_err(|error| backup_failed(error.to_string()))?;
-        result.map_err(|losses| incomplete(&losses, scope.is_legacy))
+        result.map_err(|losses| incomplete_backup_error(&losses, scope.is_legacy))
     }
 
     /// Encrypts the cluster's sealing keys with `wrapping_key`, which only the client can derive
     /// again. Also returns the ids of the encrypted keys.
-    async fn sealed_keys(
+    async fn wrap_sealing_keys(
         &self,
         state: &State,
         wrapping_key: &v1::Secret,
@@ -193,8 +197,8 @@ impl Api {
             )
         };
         let wrapping_key = SealingKey::from_text(&wrapping_key.text).map_err(|_| invalid_key())?;
-        recipe.parse::<Recipe>().map_err(|_| invalid_key())?;
-        let keys = secrets::all_keys(self, state).await?;
+        recipe.parse::<KdfParams>().map_err(|_| invalid_key())?;
+        let keys = secrets::export_keys(self, state).await?;
         let ids = keys.lines().filter_map(|line| Some(SealingKey::from_text(line).ok()?.id()));
         Ok((SealedKeys::seal(&wrapping_key, recipe, self.cluster, &keys), ids.collect()))
     }
@@ -203,7 +207,7 @@ impl Api {
         let no_leader = LeaderId { term: 0, member: MemberId(0) };
         let last_applied = Position { leader: state.leader.unwrap_or(no_leader), index };
         let peers = self.raft.peers().into_iter().map(|(id, peer)| (id, peer.address)).collect();
-        BackupHead::of(
+        BackupHead::from_state(
             self.cluster,
             state,
             last_applied,
@@ -216,7 +220,7 @@ impl Api {
 
 /// The error for an incomplete backup. It lists as much of the missing data as fits in a gRPC
 /// status.
-fn incomplete(losses: &Losses, is_legacy: bool) -> Refusal {
+fn incomplete_backup_error(losses: &Losses, is_legacy: bool) -> Refusal {
     let mut list: String = losses.iter().map(|loss| format!("\n  {loss}")).collect();
     if list.len() > BACKUP_ERROR_BYTES_MAX {
         list.truncate(list.floor_char_boundary(BACKUP_ERROR_BYTES_MAX));

@@ -9,21 +9,21 @@ use std::collections::BTreeSet;
 use tonic::Code;
 use yard_common::ErrorCode;
 use yard_common::id::{FeatureLevel, MemberId, RequestId};
-use yard_core::command::{Actor, Cluster, Command, Raise};
+use yard_core::command::{Actor, ClusterCommand, Command, FeatureLevelRaise};
 use yard_proto::{convert, v1};
 
 /// The maximum number of rounds of status requests, if some coordinators do not respond.
-const ASKED_MAX: u32 = 4;
+const STATUS_ROUNDS_MAX: u32 = 4;
 
 impl Api {
     /// Raises the feature level, if every coordinator confirms that it supports the new level.
-    pub(crate) async fn raise_level(
+    pub(crate) async fn raise_feature_level(
         &self,
         _: &ApiCaller,
         request: v1::RaiseFeatureLevelRequest,
     ) -> Result<v1::Changed, Refusal> {
-        if !self.leads() {
-            return Err(self.not_leading());
+        if !self.is_leader() {
+            return Err(self.not_leader_error());
         }
         let level = FeatureLevel(request.level);
         let (index, state) = self.raft.state();
@@ -32,16 +32,17 @@ impl Api {
             return Ok(v1::Changed { applied_index: index.0 });
         }
         let is_local_only = false;
-        let mut statuses = self.ask_members(is_local_only).await;
+        let mut statuses = self.fetch_member_statuses(is_local_only).await;
         // A busy coordinator may miss the deadline of a single request.
-        for _ in 1..ASKED_MAX {
+        for _ in 1..STATUS_ROUNDS_MAX {
             if statuses.values().all(Result::is_ok) {
                 break;
             }
-            statuses = self.ask_members(is_local_only).await;
+            statuses = self.fetch_member_statuses(is_local_only).await;
         }
-        let candidates = statuses.keys().copied().chain(state.must_understand());
-        let is_leaving = |id: &MemberId| state.members.get(id).is_some_and(|member| member.leaves);
+        let candidates = statuses.keys().copied().chain(state.feature_level_members());
+        let is_leaving =
+            |id: &MemberId| state.members.get(id).is_some_and(|member| member.is_leaving);
         let required: BTreeSet<MemberId> = candidates.filter(|id| !is_leaving(id)).collect();
         let blockers: Vec<String> =
             required.iter().filter_map(|id| upgrade_blocker(level, *id, &statuses)).collect();
@@ -60,13 +61,13 @@ impl Api {
             } else {
                 format!("cannot raise the feature level to {level} yet: {blockers}")
             };
-            return Err(too_old(message));
+            return Err(version_too_old_error(message));
         }
         // Apply checks `understood_by` again: a coordinator that joined in the meantime was not
         // queried.
         let version = self.build.version.into();
-        let raise = Raise { level, version, understood_by: required };
-        let command = Command::Cluster(Cluster::RaiseFeatureLevel(raise));
+        let raise = FeatureLevelRaise { level, version, supported_by: required };
+        let command = Command::Cluster(ClusterCommand::RaiseFeatureLevel(raise));
         // Authorization has verified that the caller is an admin; the log records the leader as the
         // actor. The command includes the set of queried coordinators, which may differ in a retry,
         // so each call gets a new request id.
@@ -78,7 +79,7 @@ impl Api {
 
     /// Refuses a joining coordinator that does not support the cluster's feature level, and so
     /// could not apply the log. Called before the join consumes the token.
-    pub(crate) fn check_version(
+    pub(crate) fn check_supports_feature_level(
         &self,
         version: &str,
         level_max: FeatureLevel,
@@ -88,7 +89,7 @@ impl Api {
         if level_max >= level {
             return Ok(());
         }
-        Err(too_old(format!(
+        Err(version_too_old_error(format!(
             "the cluster is at feature level {level}, and version {version} supports levels \
              up to {level_max}; install version {} or a later one",
             state.level_version
@@ -96,7 +97,7 @@ impl Api {
     }
 }
 
-fn too_old(message: String) -> Refusal {
+fn version_too_old_error(message: String) -> Refusal {
     Refusal::new(Code::FailedPrecondition, ErrorCode::VersionTooOld, message)
 }
 

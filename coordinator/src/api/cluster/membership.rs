@@ -6,14 +6,14 @@ use crate::api::auth::ApiCaller;
 use crate::api::shared::refusal::Refusal;
 use crate::data_dir::FIRST_INCARNATION;
 use crate::proposer::Leadership;
-use crate::raft::{LeaderView, MembersError};
+use crate::raft::{LeaderView, MembershipError};
 use crate::replication;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Code;
 use yard_common::ErrorCode;
 use yard_common::id::MemberId;
-use yard_core::command::{Cluster, Command, Scope};
+use yard_core::command::{ClusterCommand, Command, TokenScope};
 use yard_core::state::State;
 use yard_present::view::replication::affected_text;
 use yard_proto::convert::error::Refused;
@@ -21,26 +21,26 @@ use yard_proto::{convert, v1};
 use yard_runtime::identity::TokenKind;
 
 /// How long another coordinator may take to become the leader.
-const HAND_OVER: Duration = Duration::from_secs(5);
+const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a call waits for a membership change before it reports that the change is still
 /// pending.
-const CHANGE: Duration = Duration::from_secs(20);
+const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
 /// While a promotion is pending, how often the learner is checked for data that it cannot store.
-const PROMOTE: Duration = Duration::from_secs(2);
+const PROMOTION_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a new leader may take to receive the first responses of its followers.
-const HEAR: Duration = Duration::from_secs(1);
+const FOLLOWER_CONTACT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The interval for polling the membership or the leader's view of its followers.
-const LOOK: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The retry delay that a client is given while no leader is known.
 const NO_LEADER_RETRY_DELAY_MS: u64 = 100;
 
 impl Api {
     /// The error for a call that only the leader can serve. It has the leader's address, if known.
-    pub(crate) fn not_leading(&self) -> Refusal {
-        self.led_by(self.leader().filter(|leader| *leader != self.id))
+    pub(crate) fn not_leader_error(&self) -> Refusal {
+        self.redirect_to_leader(self.leader().filter(|leader| *leader != self.id))
     }
 
-    fn led_by(&self, leader: Option<MemberId>) -> Refusal {
+    fn redirect_to_leader(&self, leader: Option<MemberId>) -> Refusal {
         let message = "this coordinator is not the leader";
         let refused = Refused::new(Code::Unavailable, ErrorCode::StaleLeader, message);
         match leader.and_then(|leader| self.address_of(leader)) {
@@ -50,13 +50,14 @@ impl Api {
     }
 
     /// Creates a token with which a new coordinator can join the cluster.
-    pub(crate) async fn member_token(
+    pub(crate) async fn create_member_token(
         &self,
         caller: &ApiCaller,
         request: v1::CreateMemberTokenRequest,
     ) -> Result<v1::CreateMemberTokenResponse, Refusal> {
-        let kind_and_scope = (TokenKind::Member, Scope::Member);
-        let token = self.mint(caller, &request.request_id, kind_and_scope, request.life_ms).await?;
+        let kind_and_scope = (TokenKind::Member, TokenScope::Member);
+        let token =
+            self.mint_token(caller, &request.request_id, kind_and_scope, request.life_ms).await?;
         Ok(v1::CreateMemberTokenResponse {
             token: Some(token.text),
             token_id: convert::token_id_bytes(token.id),
@@ -71,19 +72,20 @@ impl Api {
         caller: &ApiCaller,
         request: v1::AddMemberRequest,
     ) -> Result<v1::MembersResponse, Refusal> {
-        if !self.leads() {
-            return Err(self.not_leading());
+        if !self.is_leader() {
+            return Err(self.not_leader_error());
         }
         let id = MemberId(request.member_id);
-        self.propose_member_change(caller, Cluster::AddMember(id)).await?;
+        self.propose_member_change(caller, ClusterCommand::AddMember(id)).await?;
         let is_voter = |state: &State| {
-            state.membership.joint.is_none() && state.membership.voters.contains(&id)
+            state.membership.new_voters.is_none() && state.membership.voters.contains(&id)
         };
-        let deadline = Instant::now() + CHANGE;
+        let deadline = Instant::now() + MEMBERSHIP_CHANGE_TIMEOUT;
         let (missing_data, problems, listing_error) = loop {
-            let promoted_in_time = timeout(PROMOTE, self.wait_for_members(is_voter)).await;
+            let promoted_in_time =
+                timeout(PROMOTION_CHECK_INTERVAL, self.wait_for_membership(is_voter)).await;
             if promoted_in_time.unwrap_or(false) {
-                return Ok(self.members_now());
+                return Ok(self.current_members_response());
             }
             let storages = replication::status(self).await?.members;
             let storage = storages.into_iter().find(|storage| storage.member_id == id.0);
@@ -94,8 +96,8 @@ impl Api {
                 break (missing_data, problems, unreachable);
             }
         };
-        let lag = self.raft.view().and_then(|view| {
-            view.matched.get(&id).map(|matched| view.last.0.saturating_sub(matched.0))
+        let lag = self.raft.leader_view().and_then(|view| {
+            view.match_indexes.get(&id).map(|matched| view.last_index.0.saturating_sub(matched.0))
         });
         let reason = match (missing_data, lag) {
             (Some(missing_data), _) => {
@@ -123,7 +125,7 @@ impl Api {
         request: v1::RemoveMemberRequest,
     ) -> Result<v1::MembersResponse, Refusal> {
         let member_id = request.member_id;
-        let deadline = Instant::now() + CHANGE;
+        let deadline = Instant::now() + MEMBERSHIP_CHANGE_TIMEOUT;
         let request = v1::DecommissionMemberRequest { member_id, force: false };
         while !self.decommission(caller, request).await?.is_removed {
             if Instant::now() >= deadline {
@@ -132,7 +134,7 @@ impl Api {
                 )));
             }
         }
-        Ok(self.members_now())
+        Ok(self.current_members_response())
     }
 
     /// Whether a coordinator was once part of the cluster, and has been removed.
@@ -155,21 +157,21 @@ impl Api {
         }
         let (_, state) = self.raft.state();
         let keeps_quorum = |view: &LeaderView| {
-            let remaining = view.standing.without(id, &state.members);
-            remaining.is_empty() || view.standing.works(&remaining)
+            let remaining = view.membership.voters_without(id, &state.members);
+            remaining.is_empty() || view.membership.has_quorum(&remaining)
         };
-        let Some(view) = self.wait_for_leader_view(keeps_quorum).await.filter(|_| self.leads())
+        let Some(view) = self.wait_for_leader_view(keeps_quorum).await.filter(|_| self.is_leader())
         else {
-            return Err(self.not_leading());
+            return Err(self.not_leader_error());
         };
-        let remaining = view.standing.without(id, &state.members);
+        let remaining = view.membership.voters_without(id, &state.members);
         // Check before proposing: a committed removal that has to wait for a quorum would take
         // effect later, when the operator no longer expects it.
-        if view.standing.voters.contains(&id)
+        if view.membership.voters.contains(&id)
             && !remaining.is_empty()
-            && !view.standing.works(&remaining)
+            && !view.membership.has_quorum(&remaining)
         {
-            let reachable = remaining.intersection(&view.standing.answers).count();
+            let reachable = remaining.intersection(&view.membership.responsive).count();
             let message = format!(
                 "of the {} voting coordinators that would remain, only {reachable} answer, \
                  which is not a quorum; start the others first, or remove them",
@@ -179,17 +181,17 @@ impl Api {
         }
         if id == self.id && !remaining.is_empty() {
             let successor =
-                self.successor().await.filter(|successor| remaining.contains(successor));
-            self.hand_over_to(successor).await?;
-            return Err(self.led_by(successor));
+                self.choose_successor().await.filter(|successor| remaining.contains(successor));
+            self.transfer_leadership_to(successor).await?;
+            return Err(self.redirect_to_leader(successor));
         }
-        let is_leaving = state.members.get(&id).is_some_and(|record| record.leaves);
+        let is_leaving = state.members.get(&id).is_some_and(|record| record.is_leaving);
         Ok(!remaining.is_empty() && !is_leaving && self.is_known_member(id, &state))
     }
 
     /// Waits until a committed removal has taken effect.
     pub(super) async fn wait_until_removed(&self, id: MemberId) -> Result<(), Refusal> {
-        if self.wait_for_members(|state| !self.is_known_member(id, state)).await {
+        if self.wait_for_membership(|state| !self.is_known_member(id, state)).await {
             return Ok(());
         }
         Err(Refusal::unavailable(format!("the removal of coordinator {id} is still in progress")))
@@ -197,30 +199,32 @@ impl Api {
 
     /// Transfers leadership to the requested voter, or to the best successor if the request has id
     /// 0.
-    pub(crate) async fn hand_over(
+    pub(crate) async fn transfer_leadership(
         &self,
         _: &ApiCaller,
         request: v1::TransferLeaderRequest,
     ) -> Result<v1::TransferLeaderResponse, Refusal> {
-        if !self.leads() {
-            return Err(self.not_leading());
+        if !self.is_leader() {
+            return Err(self.not_leader_error());
         }
         let (_, state) = self.raft.state();
         let target = match request.member_id {
             0 => {
-                let has_reachable_follower = |view: &LeaderView| view.standing.answers.len() > 1;
+                let has_reachable_follower =
+                    |view: &LeaderView| view.membership.responsive.len() > 1;
                 self.wait_for_leader_view(has_reachable_follower).await;
-                self.successor().await
+                self.choose_successor().await
             }
             id => Some(MemberId(id)).filter(|id| state.membership.is_voter(*id)),
         };
         // Raft would wait for a target that is unreachable or behind, and block all writes
         // meanwhile. So give the target time to catch up, and refuse it if it is unreachable.
-        let is_reachable =
-            |view: &LeaderView| target.is_none_or(|target| view.standing.answers.contains(&target));
+        let is_reachable = |view: &LeaderView| {
+            target.is_none_or(|target| view.membership.responsive.contains(&target))
+        };
         let is_ready = |view: &LeaderView| {
             is_reachable(view)
-                && target.is_none_or(|target| view.standing.caught_up.contains(&target))
+                && target.is_none_or(|target| view.membership.caught_up.contains(&target))
         };
         if let Some(target) = target
             && !self.wait_for_leader_view(is_ready).await.as_ref().is_some_and(is_reachable)
@@ -228,7 +232,7 @@ impl Api {
             let message = format!("coordinator {target} does not answer");
             return Err(Refusal::new(Code::FailedPrecondition, ErrorCode::WrongState, message));
         }
-        let target = self.hand_over_to(target).await?;
+        let target = self.transfer_leadership_to(target).await?;
         let (_, state) = self.raft.state();
         let term = state.leader.filter(|id| id.member == target).map_or(0, |id| id.term);
         Ok(v1::TransferLeaderResponse { leader: Some(v1::Leader { term, member_id: target.0 }) })
@@ -247,18 +251,18 @@ impl Api {
         &self,
         condition: impl Fn(&LeaderView) -> bool,
     ) -> Option<LeaderView> {
-        let deadline = Instant::now() + HEAR;
+        let deadline = Instant::now() + FOLLOWER_CONTACT_TIMEOUT;
         loop {
-            let view = self.raft.view()?;
+            let view = self.raft.leader_view()?;
             if condition(&view) || Instant::now() >= deadline {
                 return Some(view);
             }
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Transfers leadership to `target`, and waits until its first log entry is applied here.
-    async fn hand_over_to(&self, target: Option<MemberId>) -> Result<MemberId, Refusal> {
+    async fn transfer_leadership_to(&self, target: Option<MemberId>) -> Result<MemberId, Refusal> {
         let target = target.ok_or_else(|| {
             let message = "cannot transfer leadership: no other voting coordinator is reachable \
                            and up to date";
@@ -267,7 +271,7 @@ impl Api {
         if target != self.id {
             let result = self.raft.transfer_leadership(target).await;
             result.map_err(|error| match error {
-                MembersError::Refused(reason) => {
+                MembershipError::Refused(reason) => {
                     Refusal::new(Code::FailedPrecondition, ErrorCode::WrongState, reason)
                 }
                 error => Refusal::unavailable(error.to_string()),
@@ -283,9 +287,9 @@ impl Api {
             |state: &State| state.leader.is_some_and(|leader| leader.member == target);
         let transfer_done = async {
             leadership.wait_for(is_target_leader).await.is_ok()
-                && self.wait_for_members(has_applied_first_entry).await
+                && self.wait_for_membership(has_applied_first_entry).await
         };
-        match timeout(HAND_OVER, transfer_done).await {
+        match timeout(LEADER_TRANSFER_TIMEOUT, transfer_done).await {
             Ok(true) => Ok(target),
             Ok(false) | Err(_) => {
                 Err(Refusal::unavailable(format!("coordinator {target} did not become the leader")))
@@ -297,15 +301,15 @@ impl Api {
     pub(super) async fn propose_member_change(
         &self,
         caller: &ApiCaller,
-        change: Cluster,
+        change: ClusterCommand,
     ) -> Result<(), Refusal> {
-        let request_id = self.any_request_id();
-        self.change(caller, &request_id, Command::Cluster(change)).await.map(drop)
+        let request_id = self.random_request_id();
+        self.write_as_user(caller, &request_id, Command::Cluster(change)).await.map(drop)
     }
 
     /// Waits until the state meets `condition`. Returns `false` on a timeout.
-    async fn wait_for_members(&self, condition: impl Fn(&State) -> bool) -> bool {
-        let deadline = Instant::now() + CHANGE;
+    async fn wait_for_membership(&self, condition: impl Fn(&State) -> bool) -> bool {
+        let deadline = Instant::now() + MEMBERSHIP_CHANGE_TIMEOUT;
         loop {
             let (_, state) = self.raft.state();
             if condition(&state) {
@@ -315,11 +319,11 @@ impl Api {
             if Instant::now() >= deadline {
                 return false;
             }
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
-    fn members_now(&self) -> v1::MembersResponse {
+    fn current_members_response(&self) -> v1::MembersResponse {
         let (index, state) = self.raft.state();
         let no_statuses = std::collections::BTreeMap::new();
         let members = self.member_rows(&state, &self.raft.peers(), self.leader(), &no_statuses);

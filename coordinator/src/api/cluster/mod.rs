@@ -24,25 +24,25 @@ serve!(ClusterService [
     SaveSnapshotStream = v1::SnapshotPiece
 ] {
     status: v1::StatusRequest => v1::StatusResponse = cluster_status;
-    events: v1::EventsRequest => EventsStream = watch_all;
-    raise_feature_level: v1::RaiseFeatureLevelRequest => v1::Changed = raise_level;
-    transfer_leader: v1::TransferLeaderRequest => v1::TransferLeaderResponse = hand_over;
+    events: v1::EventsRequest => EventsStream = watch_cluster_events;
+    raise_feature_level: v1::RaiseFeatureLevelRequest => v1::Changed = raise_feature_level;
+    transfer_leader: v1::TransferLeaderRequest => v1::TransferLeaderResponse = transfer_leadership;
     create_member_token: v1::CreateMemberTokenRequest => v1::CreateMemberTokenResponse
-        = member_token;
+        = create_member_token;
     add_member: v1::AddMemberRequest => v1::MembersResponse = add_member;
     remove_member: v1::RemoveMemberRequest => v1::MembersResponse = remove_member;
     decommission_member: v1::DecommissionMemberRequest => v1::DecommissionMemberResponse
         = decommission;
     replication_status: v1::ReplicationStatusRequest => v1::ReplicationStatusResponse
         = stored_data_status;
-    usage: v1::UsageRequest => v1::UsageResponse = usage;
+    usage: v1::UsageRequest => v1::UsageResponse = list_usage;
     save_backup: v1::SaveBackupRequest => SaveBackupStream = save_backup;
     save_snapshot: v1::SaveSnapshotRequest => SaveSnapshotStream = save_snapshot;
 });
 
 impl Api {
     /// Lists the usage counters of the state, by day, owner, queue and GPU model.
-    async fn usage(
+    async fn list_usage(
         &self,
         caller: &ApiCaller,
         request: v1::UsageRequest,
@@ -50,7 +50,7 @@ impl Api {
         let view = self.view(caller, request.page.as_ref()).await?;
         let after_key = match page::after_name(request.page.as_ref()) {
             "" => None,
-            key => Some(usage_key(key).ok_or(convert::ConvertError::BadKey)?),
+            key => Some(parse_usage_key(key).ok_or(convert::ConvertError::BadKey)?),
         };
         let owner = match request.owner.as_str() {
             "" => None,
@@ -70,25 +70,26 @@ impl Api {
                 && may_see_usage(&view, key)
         });
         let keyed_rows = rows.map(|(key, usage)| {
-            let page_key = format!("{}/{}/{}/{}", key.day, key.owner, key.queue, key.model);
-            (page_key, yard_convert::usage_row(&view.state, key, usage))
+            let page_key = format!("{}/{}/{}/{}", key.day, key.owner, key.queue, key.gpu_model);
+            (page_key, yard_convert::usage_row_to_proto(&view.state, key, usage))
         });
-        let (rows, next_key) = crate::api::shared::read::page_of(keyed_rows, request.page.as_ref());
+        let (rows, next_key) =
+            crate::api::shared::read::collect_page(keyed_rows, request.page.as_ref());
         Ok(v1::UsageResponse { rows, page: Some(view.page_info(next_key)) })
     }
 }
 
 /// Users see their own usage. A viewer of the whole cluster sees that of all users.
 fn may_see_usage(view: &View, key: &UsageKey) -> bool {
-    key.owner == view.user || view.has_everywhere(Role::Viewer)
+    key.owner == view.user || view.has_cluster_role(Role::Viewer)
 }
 
 /// Parses a page key, `DAY/OWNER/QUEUE/MODEL`.
-fn usage_key(text: &str) -> Option<UsageKey> {
+fn parse_usage_key(text: &str) -> Option<UsageKey> {
     let mut parts = text.splitn(4, '/');
     let mut next_number = || parts.next()?.parse::<u32>().ok();
     let day = next_number()?;
     let owner = PrincipalId(next_number()?);
     let queue = QueueId(next_number()?);
-    Some(UsageKey { day, owner, queue, model: parts.next()?.into() })
+    Some(UsageKey { day, owner, queue, gpu_model: parts.next()?.into() })
 }

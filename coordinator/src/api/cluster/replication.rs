@@ -4,11 +4,11 @@
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
 use crate::api::shared::refusal::Refusal;
-use crate::replication::{self, Drained, Outcome, ReplicationError, affected_jobs};
+use crate::replication::{self, DrainStatus, Outcome, ReplicationError, affected_jobs};
 use tonic::Code;
 use yard_common::ErrorCode;
 use yard_common::id::MemberId;
-use yard_core::command::{Cluster, Role};
+use yard_core::command::{ClusterCommand, Role};
 use yard_proto::v1;
 
 impl Api {
@@ -24,7 +24,7 @@ impl Api {
             let (_, state) = self.raft.state();
             let node = yard_convert::node_id(&state, &request.node)?;
             drop(state);
-            let uncopied = replication::uncopied_on(self, node).await?;
+            let uncopied = replication::uncopied_on_node(self, node).await?;
             return Ok(v1::ReplicationStatusResponse {
                 uncopied: Some(affected_jobs(&uncopied.outputs)),
                 uncopied_logs: Some(affected_jobs(&uncopied.logs)),
@@ -34,7 +34,7 @@ impl Api {
         }
         let mut status = replication::status(self).await?;
         let (_, state) = self.raft.state();
-        if !state.principals.get(user).is_some_and(|user| user.has(Role::User, None)) {
+        if !state.principals.get(user).is_some_and(|user| user.has_role(Role::User, None)) {
             hide_secret_names(&mut status);
         }
         Ok(status)
@@ -52,21 +52,21 @@ impl Api {
         let mut removal = self.replication.removal.lock().await;
         if self.prepare_removal(id).await? {
             match removal.poll(self, id).await? {
-                Drained::Moving { items, bytes } => {
+                DrainStatus::Moving { items, bytes } => {
                     response.copies_left = items;
                     response.bytes_left = bytes;
                     return Ok(response);
                 }
-                Drained::Busy(other) => {
+                DrainStatus::Busy(other) => {
                     let message = format!(
                         "cannot remove coordinator {id} while coordinator {other} is being removed"
                     );
                     return Err(Refusal::unavailable(message));
                 }
-                Drained::Done(outcome) if !outcome.losses.is_empty() && !request.force => {
-                    return Err(last_copies(id, &outcome));
+                DrainStatus::Done(outcome) if !outcome.losses.is_empty() && !request.force => {
+                    return Err(data_loss_error(id, &outcome));
                 }
-                Drained::Done(Outcome { losses, warnings }) => {
+                DrainStatus::Done(Outcome { losses, warnings }) => {
                     // The drain took time, and a voter may have failed meanwhile: check the quorum
                     // again.
                     self.prepare_removal(id).await?;
@@ -80,7 +80,7 @@ impl Api {
             }
         }
         if !self.was_removed(id) {
-            self.propose_member_change(caller, Cluster::RemoveMember(id)).await?;
+            self.propose_member_change(caller, ClusterCommand::RemoveMember(id)).await?;
         }
         drop(removal);
         self.wait_until_removed(id).await?;
@@ -102,7 +102,7 @@ fn hide_secret_names(status: &mut v1::ReplicationStatusResponse) {
 }
 
 /// The error for a removal that would lose the last copies of some data.
-fn last_copies(id: MemberId, outcome: &Outcome) -> Refusal {
+fn data_loss_error(id: MemberId, outcome: &Outcome) -> Refusal {
     let mut message = format!("cannot remove coordinator {id}, because this would lose:");
     for loss in &outcome.losses {
         message.push_str(&format!("\n  - {loss}"));

@@ -27,10 +27,10 @@ impl Api {
         caller: &ApiCaller,
         request: v1::StatusRequest,
     ) -> Result<v1::StatusResponse, Refusal> {
-        let statuses = self.ask_members(request.brief).await;
+        let statuses = self.fetch_member_statuses(request.brief).await;
         let quorum_alarm = if request.brief { None } else { self.quorum_alarm(&statuses).await };
         let (index, state) = self.raft.state();
-        let (members_index, peers) = self.raft.roster();
+        let (members_index, peers) = self.raft.membership();
         let leader = match *self.raft.leadership().borrow() {
             Leadership::Leader { id, .. } => Some((id.term, id.member)),
             // The term of another leader is known once its first entry is applied.
@@ -59,7 +59,7 @@ impl Api {
             now: Some(self.now(&state).to_proto()),
             answered_by: self.id.0,
             version: self.build.version.into(),
-            counts: Some(counts(&state)),
+            counts: Some(cluster_counts(&state)),
             features: self.features.list().map(|feature| feature.name().to_string()).collect(),
             members_index: members_index.0,
             alarms,
@@ -76,11 +76,11 @@ impl Api {
             voters.iter().filter(|id| statuses.get(*id).is_some_and(Result::is_ok)).count()
         };
         let (reachable, voter_count) = std::iter::once(&membership.voters)
-            .chain(&membership.joint)
+            .chain(&membership.new_voters)
             .map(|voters| (count_reachable(voters), voters.len()))
             .find(|(reachable, voter_count)| *voter_count > 0 && *reachable <= voter_count / 2)?;
         // Busy coordinators may miss the deadline of a status request, and still form a quorum.
-        if self.read_index.index().await != Err(ReadIndexError::NoLeader) {
+        if self.read_index.fetch().await != Err(ReadIndexError::NoLeader) {
             return None;
         }
         let message = format!(
@@ -96,7 +96,7 @@ impl Api {
 
     /// An alarm for each coordinator whose disk is full.
     fn disk_alarms(&self) -> Vec<v1::Alarm> {
-        let full_disks = self.raft.disks().into_iter().filter(|(_, disk)| disk.is_full);
+        let full_disks = self.raft.disk_reports().into_iter().filter(|(_, disk)| disk.is_full);
         let to_alarm = |(member, disk): (MemberId, DiskReport)| v1::Alarm {
             member_id: member.0,
             code: ErrorCode::DiskFull.to_string(),
@@ -107,13 +107,13 @@ impl Api {
 
     /// This coordinator's alarms: a failed consistency check, and a log entry that broke an
     /// invariant.
-    fn own_alarms(&self) -> Vec<v1::Alarm> {
-        let divergence_alarm = self.raft.difference().map(|difference| v1::Alarm {
+    fn local_alarms(&self) -> Vec<v1::Alarm> {
+        let divergence_alarm = self.raft.recent_difference().map(|difference| v1::Alarm {
             member_id: self.id.0,
             code: ErrorCode::MembersDiffer.to_string(),
             message: format!("this coordinator's state differs from another's {difference}"),
         });
-        let invariant_alarm = self.raft.broken().map(|(index, rule)| v1::Alarm {
+        let invariant_alarm = self.raft.last_rule_violation().map(|(index, rule)| v1::Alarm {
             member_id: self.id.0,
             code: ErrorCode::RuleBroken.to_string(),
             message: format!("log entry {index} breaks a rule and was rejected: {rule}"),
@@ -123,42 +123,43 @@ impl Api {
 
     /// Requests the status of all coordinators concurrently, each with a deadline. With
     /// `is_local_only`, returns only this coordinator's status.
-    pub(crate) async fn ask_members(&self, is_local_only: bool) -> MemberStatuses {
+    pub(crate) async fn fetch_member_statuses(&self, is_local_only: bool) -> MemberStatuses {
         let mut peers = self.raft.peers();
         peers.remove(&self.id);
         if is_local_only {
             peers.clear();
         }
         let requests = peers.iter().map(|(id, peer)| async move {
-            let response = self.peers.about(*id, &peer.address).await;
+            let response = self.peers.fetch_status(*id, &peer.address).await;
             (*id, response.map_err(|error| error.to_string()))
         });
         let mut statuses: MemberStatuses = join_all(requests).await.into_iter().collect();
-        statuses.insert(self.id, Ok(self.own_status()));
+        statuses.insert(self.id, Ok(self.local_status()));
         statuses
     }
 
     /// This coordinator's status, as reported to its peers.
-    pub(crate) fn own_status(&self) -> AboutResponse {
-        let leader_view = self.raft.view().filter(|_| self.leads()).map(|view| LeaderView {
-            term: view.term,
-            last_index: view.last.0,
-            progress: view
-                .matched
-                .iter()
-                .map(|(id, index)| Progress { member_id: id.0, matched_index: index.0 })
-                .collect(),
-        });
+    pub(crate) fn local_status(&self) -> AboutResponse {
+        let leader_view =
+            self.raft.leader_view().filter(|_| self.is_leader()).map(|view| LeaderView {
+                term: view.term,
+                last_index: view.last_index.0,
+                progress: view
+                    .match_indexes
+                    .iter()
+                    .map(|(id, index)| Progress { member_id: id.0, matched_index: index.0 })
+                    .collect(),
+            });
         let (applied_index, _) = self.raft.state();
         AboutResponse {
             version: self.build.version.into(),
             applied_index: applied_index.0,
-            certificate_expires_wall_ms: self.certificate.ends_wall_ms(),
+            certificate_expires_wall_ms: self.certificate.expires_wall_ms(),
             flush_p99_us: self.raft.flush_p99_us(),
             leads: leader_view,
-            alarms: self.own_alarms(),
+            alarms: self.local_alarms(),
             feature_level_max: self.build.feature_level_max.0,
-            longest_lease_ms: Some(self.leases.longest().lease_ms()),
+            longest_lease_ms: Some(self.leases.longest_lease().lease_ms()),
         }
     }
 
@@ -179,7 +180,7 @@ impl Api {
         let leader_view = leader_views.max_by_key(|leader_view| leader_view.term);
         let members = addresses.into_iter().map(|(id, address)| {
             let mut member = v1::Member { id: id.0, address, ..Default::default() };
-            member.leaves = state.members.get(&id).is_some_and(|record| record.leaves);
+            member.leaves = state.members.get(&id).is_some_and(|record| record.is_leaving);
             member.set_role(if leader == Some(id) {
                 v1::MemberRole::Leader
             } else if state.membership.is_voter(id) {
@@ -212,7 +213,7 @@ impl Api {
     }
 }
 
-fn counts(state: &State) -> v1::ClusterCounts {
+fn cluster_counts(state: &State) -> v1::ClusterCounts {
     let mut counts = v1::ClusterCounts {
         nodes: u32::try_from(state.nodes.len()).unwrap_or(u32::MAX),
         jobs: state.jobs.len() as u64,
@@ -222,7 +223,7 @@ fn counts(state: &State) -> v1::ClusterCounts {
         ..v1::ClusterCounts::default()
     };
     for (_, node) in state.nodes.iter() {
-        counts.gpus += node.facts.devices.len() as u64;
+        counts.gpus += node.inventory.devices.len() as u64;
         if node.state == NodeState::Up {
             counts.nodes_up += 1;
             counts.gpus_free += node.free_devices().positions().count() as u64;

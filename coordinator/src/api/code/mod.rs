@@ -9,10 +9,10 @@
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
 use crate::api::shared::refusal::Refusal;
+use crate::bundles::{BundleError, ContentReader, DownloadCall, RequestingNode, TreeId, Upload};
 use crate::env::{Env, run_blocking};
-use crate::packs::{Asker, PacksError, Reader, Reading, TreeId, Upload};
-use crate::replication::{Spread, live_code, spread};
-use crate::sessions::Answers;
+use crate::replication::{QuorumOutcome, code_of_unfinished_jobs, replicate_code};
+use crate::sessions::ResponseStream;
 use bytes::{Bytes, BytesMut};
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
@@ -35,15 +35,15 @@ use yard_runtime::digest::Hash;
 use yard_runtime::shutdown::CancellationToken;
 
 /// How long to wait for the next message of an upload.
-const PATIENCE: Duration = Duration::from_secs(30);
+const UPLOAD_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often to check whether this coordinator has capacity to serve a node that it redirected.
-const TAKE_OVER: Duration = Duration::from_secs(1);
+const TAKEOVER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum length of the version-control revision that is stored with a job's code.
 const REVISION_CHARS_MAX: usize = 64;
 
 #[tonic::async_trait]
 impl CodeService for Api {
-    type UploadStream = Answers<v1::UploadResponse>;
+    type UploadStream = ResponseStream<v1::UploadResponse>;
 
     async fn upload(
         &self,
@@ -57,23 +57,23 @@ impl CodeService for Api {
 /// The phase of an upload.
 enum UploadState {
     /// The client is sending the manifest.
-    List(Streaming<v1::UploadRequest>),
+    ReceivingManifest(Streaming<v1::UploadRequest>),
     /// The client is sending the file contents that this coordinator lacks.
-    Data(Streaming<v1::UploadRequest>, UploadManifest),
+    ReceivingContents(Streaming<v1::UploadRequest>, UploadManifest),
 }
 
 /// The manifest of an upload, and which of its file contents this coordinator lacks.
 struct UploadManifest {
-    bytes: Bytes,
+    encoded: Bytes,
     manifest: Manifest,
     contents: Vec<Content>,
     /// Indexes into `contents`.
-    missing: Vec<u32>,
+    missing_positions: Vec<u32>,
 }
 
 impl UploadManifest {
-    fn wanted(&self) -> Vec<Content> {
-        contents_at(&self.contents, &self.missing)
+    fn missing_contents(&self) -> Vec<Content> {
+        contents_at(&self.contents, &self.missing_positions)
     }
 }
 
@@ -88,21 +88,22 @@ impl Api {
         &self,
         user: PrincipalId,
         requests: Streaming<v1::UploadRequest>,
-    ) -> Answers<v1::UploadResponse> {
-        let initial = Some((self.clone(), UploadState::List(requests)));
+    ) -> ResponseStream<v1::UploadResponse> {
+        let initial = Some((self.clone(), UploadState::ReceivingManifest(requests)));
         Box::pin(stream::unfold(initial, move |upload_state| async move {
             let (api, upload_state) = upload_state?;
             let step = match upload_state {
-                UploadState::List(mut requests) => {
-                    api.read_list(user, &mut requests).await.map(|upload_manifest| {
-                        let positions = upload_manifest.missing.clone();
+                UploadState::ReceivingManifest(mut requests) => {
+                    api.receive_manifest(user, &mut requests).await.map(|upload_manifest| {
+                        let positions = upload_manifest.missing_positions.clone();
                         let missing = v1::MissingFiles { positions };
-                        let next_state = Some((api, UploadState::Data(requests, upload_manifest)));
+                        let next_state =
+                            Some((api, UploadState::ReceivingContents(requests, upload_manifest)));
                         (upload_response::What::Missing(missing), next_state)
                     })
                 }
-                UploadState::Data(requests, upload_manifest) => {
-                    let result = api.store(user, requests, &upload_manifest).await;
+                UploadState::ReceivingContents(requests, upload_manifest) => {
+                    let result = api.store_upload(user, requests, &upload_manifest).await;
                     result.map(|code| (upload_response::What::Stored(code), None))
                 }
             };
@@ -115,14 +116,14 @@ impl Api {
         }))
     }
 
-    async fn read_list(
+    async fn receive_manifest(
         &self,
         user: PrincipalId,
         requests: &mut Streaming<v1::UploadRequest>,
     ) -> Result<UploadManifest, Refusal> {
         let mut bytes = BytesMut::new();
         loop {
-            match next(requests).await?.and_then(|request| request.what) {
+            match next_upload_message(requests).await?.and_then(|request| request.what) {
                 Some(upload_request::What::List(piece)) => {
                     if bytes.len() + piece.len() > CODE_LIST_BYTES_MAX {
                         let problem = format!("the file list exceeds {CODE_LIST_BYTES_MAX} bytes");
@@ -137,17 +138,17 @@ impl Api {
             }
         }
         let bytes = bytes.freeze();
-        let manifest = self.manifest(bytes.clone()).await?;
+        let manifest = self.parse_manifest(bytes.clone()).await?;
         let contents = manifest.contents();
-        let missing = self.packs.missing(user, contents.clone()).await?;
-        Ok(UploadManifest { bytes, manifest, contents, missing })
+        let missing = self.code_bundles.verify_and_find_missing(user, contents.clone()).await?;
+        Ok(UploadManifest { encoded: bytes, manifest, contents, missing_positions: missing })
     }
 
     /// Parses a manifest and checks its limits. A long one takes a while, so this uses a blocking
     /// thread.
-    pub(crate) async fn manifest(&self, bytes: Bytes) -> Result<Manifest, Refusal> {
+    pub(crate) async fn parse_manifest(&self, bytes: Bytes) -> Result<Manifest, Refusal> {
         let parse = move || Ok::<_, io::Error>(Manifest::from_bytes(&bytes));
-        let manifest = run_blocking(&*self.env, parse).await.map_err(PacksError::from)?;
+        let manifest = run_blocking(&*self.env, parse).await.map_err(BundleError::from)?;
         let manifest = manifest.map_err(|error| Refusal::invalid("list", &error.to_string()))?;
         let file_count = manifest.entries().len();
         let size_bytes = manifest.bytes();
@@ -163,17 +164,17 @@ impl Api {
 
     /// Receives the missing file contents, and replicates the tree to a majority of the
     /// coordinators.
-    async fn store(
+    async fn store_upload(
         &self,
         user: PrincipalId,
         mut requests: Streaming<v1::UploadRequest>,
         upload_manifest: &UploadManifest,
     ) -> Result<v1::CodeRef, Refusal> {
-        let tree_hash = Manifest::hash_of(&upload_manifest.bytes);
+        let tree_hash = Manifest::hash_of(&upload_manifest.encoded);
         let tree = (user, tree_hash);
-        if self.packs.list(tree).await?.is_none() {
+        if self.code_bundles.touch_and_read_list(tree).await?.is_none() {
             let mut upload = self.begin_upload(user, upload_manifest).await?;
-            while let Some(request) = next(&mut requests).await? {
+            while let Some(request) = next_upload_message(&mut requests).await? {
                 let Some(upload_request::What::Data(data)) = request.what else {
                     return Err(Refusal::invalid("data", "only data may follow the list"));
                 };
@@ -181,10 +182,10 @@ impl Api {
             }
             upload.finish().await?;
         }
-        match spread(self, tree).await? {
-            Spread::Held => {}
-            Spread::Missing => return Err(missing()),
-            Spread::TooFew(reason) => return Err(too_few(&reason)),
+        match replicate_code(self, tree).await? {
+            QuorumOutcome::OnMajority => {}
+            QuorumOutcome::Missing => return Err(code_missing_error()),
+            QuorumOutcome::OnMinority(reason) => return Err(too_few_replicas_error(&reason)),
         }
         Ok(v1::CodeRef {
             tree: tree_hash.to_vec().into(),
@@ -200,68 +201,75 @@ impl Api {
         &self,
         user: PrincipalId,
         upload_manifest: &UploadManifest,
-    ) -> Result<Upload, PacksError> {
+    ) -> Result<Upload, BundleError> {
         let begin = || {
-            self.packs.begin(user, upload_manifest.bytes.clone(), upload_manifest.wanted(), None)
+            self.code_bundles.begin_upload(
+                user,
+                upload_manifest.encoded.clone(),
+                upload_manifest.missing_contents(),
+                None,
+            )
         };
         match begin().await {
-            Err(PacksError::Full(_)) if self.caught_up.is_done() => {}
+            Err(BundleError::Full(_)) if self.catch_up.is_done() => {}
             result => return result,
         }
         let (_, state) = self.raft.state();
-        let find_live_code = move || Ok::<_, io::Error>(live_code(&state));
-        self.packs.keep(run_blocking(&*self.env, find_live_code).await?).await?;
+        let find_live_code = move || Ok::<_, io::Error>(code_of_unfinished_jobs(&state));
+        self.code_bundles.collect_garbage(run_blocking(&*self.env, find_live_code).await?).await?;
         begin().await
     }
 
     /// Ensures that a majority of the coordinators store the code of a new job, and will retain it.
-    pub(crate) async fn hold_code(
+    pub(crate) async fn ensure_code_replicated(
         &self,
         owner: PrincipalId,
         code: &CodeRef,
     ) -> Result<(), Refusal> {
         // A client uploads only if the code is reported as missing, so damage must be found here.
-        self.packs.verify_for_job((owner, code.tree)).await?;
-        match spread(self, (owner, code.tree)).await? {
-            Spread::Held => Ok(()),
-            Spread::Missing => Err(missing()),
-            Spread::TooFew(reason) => Err(too_few(&reason)),
+        self.code_bundles.verify_for_job((owner, code.manifest_sha256)).await?;
+        match replicate_code(self, (owner, code.manifest_sha256)).await? {
+            QuorumOutcome::OnMajority => Ok(()),
+            QuorumOutcome::Missing => Err(code_missing_error()),
+            QuorumOutcome::OnMinority(reason) => Err(too_few_replicas_error(&reason)),
         }
     }
 
     /// Reports to another coordinator whether this one has a tree, or which file contents it lacks.
-    pub(crate) async fn held_tree(
+    pub(crate) async fn report_tree_presence(
         &self,
         request: internal::HoldTreeRequest,
     ) -> Result<internal::HoldTreeResponse, Refusal> {
         let owner = PrincipalId(request.owner_id);
-        let tree: TreeId = (owner, hash(&request.tree)?);
-        if self.packs.list(tree).await?.is_some() {
+        let tree: TreeId = (owner, parse_tree_hash(&request.tree)?);
+        if self.code_bundles.touch_and_read_list(tree).await?.is_some() {
             return Ok(internal::HoldTreeResponse { is_whole: true, missing: Vec::new() });
         }
         let missing = if request.list.is_empty() {
             Vec::new()
         } else {
-            let contents = self.manifest(request.list).await?.contents();
-            self.packs.missing(owner, contents).await?
+            let contents = self.parse_manifest(request.list).await?.contents();
+            self.code_bundles.verify_and_find_missing(owner, contents).await?
         };
         Ok(internal::HoldTreeResponse { is_whole: false, missing })
     }
 
     /// Stores a code bundle that another coordinator pushes.
-    pub(crate) async fn receive_pack(
+    pub(crate) async fn receive_bundle(
         &self,
         mut pieces: Streaming<internal::PutPackRequest>,
     ) -> Result<internal::PutPackResponse, Refusal> {
-        let first = next(&mut pieces).await?.and_then(|piece| piece.what);
+        let first = next_upload_message(&mut pieces).await?.and_then(|piece| piece.what);
         let Some(put_pack_request::What::Head(head)) = first else {
             return Err(Refusal::invalid("head", "must be the first message"));
         };
-        let contents = self.manifest(head.list.clone()).await?.contents();
+        let contents = self.parse_manifest(head.list.clone()).await?.contents();
         let contents = contents_at(&contents, &head.positions);
-        let mut upload =
-            self.packs.begin(PrincipalId(head.owner_id), head.list, contents, None).await?;
-        while let Some(piece) = next(&mut pieces).await? {
+        let mut upload = self
+            .code_bundles
+            .begin_upload(PrincipalId(head.owner_id), head.list, contents, None)
+            .await?;
+        while let Some(piece) = next_upload_message(&mut pieces).await? {
             let Some(put_pack_request::What::Data(data)) = piece.what else {
                 return Err(Refusal::invalid("data", "only data may follow the head"));
             };
@@ -276,7 +284,7 @@ impl Api {
         &self,
         node: NodeId,
         request: internal::FetchTreeRequest,
-    ) -> Result<Answers<TreePiece>, Refusal> {
+    ) -> Result<ResponseStream<TreePiece>, Refusal> {
         let (_, state) = self.raft.state();
         let job = JobId(request.job_id);
         // This coordinator may not have applied the assignment yet, or may lack the files that
@@ -284,15 +292,15 @@ impl Api {
         let try_another_coordinator =
             |problem: &str| Refusal::unavailable(format!("{problem}; ask another coordinator"));
         let tree_and_requester =
-            tree_for(&state, node, job).zip(requesting_node(&state, node, &request));
+            assigned_job_tree(&state, node, job).zip(requesting_node(&state, node, &request));
         let (tree, requester) = tree_and_requester.ok_or_else(|| {
             try_another_coordinator(
                 "this coordinator has no assignment of the job's code to the node",
             )
         })?;
         // A coordinator that lacks the code does not redirect to nodes either.
-        let Some(reader) = self.packs.tree(tree).await? else {
-            if self.is_lost(tree).await {
+        let Some(reader) = self.code_bundles.open_tree(tree).await? else {
+            if self.is_tree_lost(tree).await {
                 tracing::error!(%job, "no coordinator has the code of a job");
                 let message = "no coordinator has it any more: it was damaged, or lost with a \
                                coordinator or in a restore; submit the job again";
@@ -301,28 +309,29 @@ impl Api {
             return Err(try_another_coordinator("this coordinator does not have the job's code"));
         };
         let (_, tree_hash) = tree;
-        let mut registration = self.packs.sources.enter(&self.env, tree_hash, requester);
+        let mut registration =
+            self.code_bundles.sources.begin_download(&self.env, tree_hash, requester);
         if let Some(source) = registration.source.take() {
-            self.metrics.code_read("node");
-            return Ok(self.send_to(source, registration));
+            self.metrics.count_code_read("node");
+            return Ok(self.redirect_to_node(source, registration));
         }
-        self.metrics.code_read("coordinator");
+        self.metrics.count_code_read("coordinator");
         let transfer = CodeTransfer {
             env: Arc::clone(&self.env),
-            turns: self.packs.readers(),
-            turn: None,
+            reader_slots: self.code_bundles.read_permits(),
+            slot: None,
             reader: Arc::new(reader),
             offset: request.offset,
-            _reading: registration,
+            _registration: registration,
         };
         Ok(Box::pin(stream::unfold(transfer, |mut transfer| async move {
-            let piece = transfer.next().await?;
+            let piece = transfer.next_piece().await?;
             Some((piece, transfer))
         })))
     }
 
     /// Whether all coordinators report that they lack a tree. One that is down may still have it.
-    async fn is_lost(&self, (owner, tree_hash): TreeId) -> bool {
+    async fn is_tree_lost(&self, (owner, tree_hash): TreeId) -> bool {
         let request = internal::HoldTreeRequest {
             owner_id: owner.0,
             tree: tree_hash.to_vec().into(),
@@ -331,24 +340,31 @@ impl Api {
         let other_peers = self.raft.peers().into_iter().filter(|(id, _)| *id != self.id);
         let requests = other_peers.map(|(id, peer)| {
             let request = request.clone();
-            async move { self.peers.hold_tree(id, &peer.address, request).await }
+            async move { self.peers.query_missing_code(id, &peer.address, request).await }
         });
         let responses = join_all(requests).await;
         // Check locally again: a repair may have copied the tree here in the meantime.
         responses.into_iter().all(|response| response.is_ok_and(|response| !response.is_whole))
-            && self.packs.has_tree((owner, tree_hash)).await.is_ok_and(|is_present| !is_present)
+            && self
+                .code_bundles
+                .has_tree((owner, tree_hash))
+                .await
+                .is_ok_and(|is_present| !is_present)
     }
 
     /// Redirects an agent to the node `source`. The stream stays open, and a later, empty piece
     /// tells the agent that this coordinator now has capacity to serve it.
-    fn send_to(&self, source: TreeSource, registration: Reading) -> Answers<TreePiece> {
+    fn redirect_to_node(
+        &self,
+        source: TreeSource,
+        registration: DownloadCall,
+    ) -> ResponseStream<TreePiece> {
         let redirect = TreePiece { source: Some(source), ..TreePiece::default() };
-        let reader_slots = self.packs.readers();
+        let reader_slots = self.code_bundles.read_permits();
         let stop = self.stop.clone();
-        let redirected =
-            PeerTransfer { turns: reader_slots, turn: None, stop, reading: registration };
+        let redirected = RedirectedTransfer { reader_slots, slot: None, stop, registration };
         let takeover_offer = stream::unfold(redirected, |mut redirected| async move {
-            let piece = redirected.next().await?;
+            let piece = redirected.next_piece().await?;
             Some((Ok(piece), redirected))
         });
         Box::pin(stream::iter([Ok(redirect)]).chain(takeover_offer))
@@ -356,32 +372,32 @@ impl Api {
 }
 
 /// The open call of an agent that was redirected to another node.
-struct PeerTransfer {
+struct RedirectedTransfer {
     /// Limits how many agents this coordinator serves concurrently.
-    turns: Arc<Semaphore>,
+    reader_slots: Arc<Semaphore>,
     /// Reserved for the agent once this coordinator has offered to serve it.
-    turn: Option<OwnedSemaphorePermit>,
+    slot: Option<OwnedSemaphorePermit>,
     stop: CancellationToken,
     /// Registers the node as a reader of the tree, until it is dropped.
-    reading: Reading,
+    registration: DownloadCall,
 }
 
-impl PeerTransfer {
+impl RedirectedTransfer {
     /// Waits until this coordinator can serve the agent, and yields one empty piece as the offer.
-    async fn next(&mut self) -> Option<TreePiece> {
-        while self.turn.is_none() {
+    async fn next_piece(&mut self) -> Option<TreePiece> {
+        while self.slot.is_none() {
             tokio::select! {
                 () = self.stop.cancelled() => return None,
-                () = sleep(TAKE_OVER) => {}
+                () = sleep(TAKEOVER_POLL_INTERVAL) => {}
             }
-            let slot = Arc::clone(&self.turns).try_acquire_owned().ok();
-            self.turn = slot.filter(|_| self.reading.is_taken_over());
-            if self.turn.is_some() {
+            let slot = Arc::clone(&self.reader_slots).try_acquire_owned().ok();
+            self.slot = slot.filter(|_| self.registration.try_take_over());
+            if self.slot.is_some() {
                 return Some(TreePiece::default());
             }
         }
         // The agent closes the call when it receives the offer.
-        sleep(TAKE_OVER).await;
+        sleep(TAKEOVER_POLL_INTERVAL).await;
         None
     }
 }
@@ -390,23 +406,23 @@ impl PeerTransfer {
 struct CodeTransfer {
     env: Arc<dyn Env>,
     /// Limits how many agents this coordinator serves concurrently.
-    turns: Arc<Semaphore>,
-    turn: Option<OwnedSemaphorePermit>,
-    reader: Arc<Reader>,
+    reader_slots: Arc<Semaphore>,
+    slot: Option<OwnedSemaphorePermit>,
+    reader: Arc<ContentReader>,
     offset: u64,
     /// Registers the node as a reader of the tree, until it is dropped.
-    _reading: Reading,
+    _registration: DownloadCall,
 }
 
 impl CodeTransfer {
-    async fn next(&mut self) -> Option<Result<TreePiece, Status>> {
-        if self.turn.is_none() {
+    async fn next_piece(&mut self) -> Option<Result<TreePiece, Status>> {
+        if self.slot.is_none() {
             // Serve a few nodes at full speed rather than all slowly, so that the first ones start
             // earlier.
-            self.turn = Some(Arc::clone(&self.turns).acquire_owned().await.ok()?);
+            self.slot = Some(Arc::clone(&self.reader_slots).acquire_owned().await.ok()?);
         }
         let size_bytes = self.reader.len();
-        match self.reader.piece(&*self.env, self.offset).await {
+        match self.reader.read_piece(&*self.env, self.offset).await {
             Ok(data) if data.is_empty() => None,
             Ok(data) => {
                 self.offset += data.len() as u64;
@@ -427,93 +443,100 @@ fn requesting_node(
     state: &State,
     node: NodeId,
     request: &internal::FetchTreeRequest,
-) -> Option<Asker> {
+) -> Option<RequestingNode> {
     let record = state.nodes.get(node)?;
     // An older agent sends no name for the tree, and cannot serve it.
     let can_serve = request.name.len() == size_of::<Hash>();
-    let port = record.facts.peer_port().filter(|port| *port > 0 && can_serve);
+    let port = record.inventory.peer_port().filter(|port| *port > 0 && can_serve);
     let source = port.map(|port| TreeSource {
         node_id: node.0,
-        address: record.facts.address.clone(),
+        address: record.inventory.address.clone(),
         port: port.into(),
         name: request.name.clone(),
     });
-    Some(Asker { node, pool: record.pool, at: source, from_nodes: request.from_nodes })
+    Some(RequestingNode {
+        node,
+        pool: record.pool,
+        peer_address: source,
+        can_read_from_peers: request.from_nodes,
+    })
 }
 
 /// The tree of a job, if the job has code and an allocation on `node`.
-fn tree_for(state: &State, node: NodeId, job_id: JobId) -> Option<TreeId> {
+fn assigned_job_tree(state: &State, node: NodeId, job_id: JobId) -> Option<TreeId> {
     let job = state.jobs.get(job_id)?;
     let mut allocations = state.nodes.get(node)?.allocations.iter();
     let is_assigned = allocations.any(|(allocation_id, ())| {
         state.allocations.get(*allocation_id).is_some_and(|allocation| allocation.job == job_id)
     });
-    let code = job.plan.code.as_ref().filter(|_| is_assigned)?;
-    Some((job.owner, code.tree))
+    let code = job.compiled.code.as_ref().filter(|_| is_assigned)?;
+    Some((job.owner, code.manifest_sha256))
 }
 
 /// Converts a request's code reference to its stored form, with a sanitized revision.
-pub(crate) fn code_ref(code: &v1::CodeRef) -> Result<CodeRef, Refusal> {
+pub(crate) fn code_ref_from_proto(code: &v1::CodeRef) -> Result<CodeRef, Refusal> {
     let revision: String =
         code.revision.chars().filter(|c| !c.is_control()).take(REVISION_CHARS_MAX).collect();
     Ok(CodeRef {
-        tree: hash(&code.tree)?,
-        bytes: code.bytes,
-        files: code.files,
+        manifest_sha256: parse_tree_hash(&code.tree)?,
+        total_bytes: code.bytes,
+        file_count: code.files,
         revision: (!revision.is_empty()).then(|| revision.into()),
     })
 }
 
 /// Converts a stored code reference to its API message.
-pub(crate) fn code_message(code: &CodeRef) -> v1::CodeRef {
+pub(crate) fn code_ref_to_proto(code: &CodeRef) -> v1::CodeRef {
     v1::CodeRef {
-        tree: code.tree.to_vec().into(),
-        bytes: code.bytes,
-        files: code.files,
+        tree: code.manifest_sha256.to_vec().into(),
+        bytes: code.total_bytes,
+        files: code.file_count,
         revision: code.revision.as_deref().unwrap_or_default().into(),
     }
 }
 
-fn hash(bytes: &[u8]) -> Result<Hash, Refusal> {
+fn parse_tree_hash(bytes: &[u8]) -> Result<Hash, Refusal> {
     let wrong_length =
         || Refusal::invalid("code.tree", &format!("expected 32 bytes, found {}", bytes.len()));
     bytes.try_into().map_err(|_| wrong_length())
 }
 
 /// Receives the next message of an upload, with a timeout. `None` at the end of the stream.
-pub(crate) async fn next<T>(messages: &mut Streaming<T>) -> Result<Option<T>, Refusal> {
+pub(crate) async fn next_upload_message<T>(
+    messages: &mut Streaming<T>,
+) -> Result<Option<T>, Refusal> {
     let stalled = |_| Refusal::plain(Code::DeadlineExceeded, "the upload stalled");
     let interrupted = |status: Status| {
         Refusal::unavailable(format!("the upload was interrupted: {}", status.message()))
     };
-    timeout(PATIENCE, messages.message()).await.map_err(stalled)?.map_err(interrupted)
+    timeout(UPLOAD_IDLE_TIMEOUT, messages.message()).await.map_err(stalled)?.map_err(interrupted)
 }
 
-fn missing() -> Refusal {
+fn code_missing_error() -> Refusal {
     let message = "the job's code was not uploaded, or has expired; submit the job again";
     Refusal::new(Code::FailedPrecondition, ErrorCode::CodeMissing, message)
 }
 
-fn too_few(reason: &str) -> Refusal {
+fn too_few_replicas_error(reason: &str) -> Refusal {
     Refusal::unavailable(format!(
         "cannot replicate the job's code to a quorum of coordinators: {reason}"
     ))
 }
 
-impl From<PacksError> for Refusal {
-    fn from(error: PacksError) -> Refusal {
+impl From<BundleError> for Refusal {
+    fn from(error: BundleError) -> Refusal {
         match &error {
-            PacksError::Disk(disk) if disk.kind() != io::ErrorKind::StorageFull => {
+            BundleError::Disk(disk) if disk.kind() != io::ErrorKind::StorageFull => {
                 tracing::error!(%disk, "cannot read or write job code");
                 Refusal::plain(
                     Code::Internal,
                     "cannot store the job's code; see the coordinator's log",
                 )
             }
-            PacksError::Disk(_) | PacksError::Full(_) => {
+            BundleError::Disk(_) | BundleError::Full(_) => {
                 Refusal::new(Code::ResourceExhausted, ErrorCode::LimitReached, error.to_string())
             }
-            PacksError::Damaged(_) | PacksError::Length => Refusal::invalid(
+            BundleError::Damaged(_) | BundleError::LengthMismatch => Refusal::invalid(
                 "data",
                 &format!("{error}; did a file change during the upload? Submit again"),
             ),

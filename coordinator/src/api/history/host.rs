@@ -25,20 +25,20 @@ impl Host for Member {
     }
 
     fn caught_up(&self) -> watch::Receiver<bool> {
-        self.caught_up.changes()
+        self.catch_up.subscribe()
     }
 
     fn journal_index(&self) -> watch::Receiver<LogIndex> {
-        self.recent.seen()
+        self.recent_events.subscribe()
     }
 
     fn job_record(&self, state: &State, id: JobId) -> Option<HistoryRecord> {
-        let job = state.jobs.get(id).filter(|job| job.ended.is_some())?;
+        let job = state.jobs.get(id).filter(|job| job.finished_at.is_some())?;
         let (mut runs, _) =
             yard_convert::task_runs(state, job, job.tasks.range(), |_| true, HISTORY_TASK_RUNS_MAX);
         // Omit the parameters, which the job's spec already contains.
         runs.iter_mut().for_each(|run| run.parameters.clear());
-        let journal_records = self.attempts.of(id);
+        let journal_records = self.attempts.entries_of_job(id);
         let mut bytes = 0;
         let attempts = journal_records
             .iter()
@@ -48,8 +48,8 @@ impl Host for Member {
             bytes += attempt.encoded_len();
             bytes <= HISTORY_JOB_BYTES_MAX
         });
-        Some(jobs::finished(JobRecord {
-            scope: jobs::scope(state, job.workspace),
+        Some(jobs::finished_record(JobRecord {
+            scope: jobs::workspace_scope(state, job.workspace),
             details: Some(job_details(state, id, job).into()),
             labels: job_labels(job),
             runs,
@@ -61,7 +61,9 @@ impl Host for Member {
         Box::pin(async move {
             let Some(target) = self.address_of(peer) else { return Ok(None) };
             // Versions before 0.6.0 have no history database.
-            none_if_unimplemented(self.peers.history(peer, &target.address, cursor).await)
+            none_if_unimplemented(
+                self.peers.read_history_changes(peer, &target.address, cursor).await,
+            )
         })
     }
 
@@ -73,7 +75,7 @@ impl Host for Member {
         Box::pin(async move {
             let Some(target) = self.address_of(peer) else { return Ok(None) };
             // Versions before 0.11.0 cannot supply single records.
-            let result = self.peers.fetch_history(peer, &target.address, request).await;
+            let result = self.peers.fetch_history_records(peer, &target.address, request).await;
             none_if_unimplemented(result.map(|response| response.records))
         })
     }

@@ -4,12 +4,12 @@
 use super::eviction_warning;
 use crate::api::Api;
 use crate::api::jobs::hide_confidential;
-use crate::api::shared::read::{View, page_of};
+use crate::api::shared::read::{View, collect_page};
 use crate::api::shared::refusal::Refusal;
 use tonic::Code;
 use yard_common::ErrorCode;
 use yard_common::id::JobId;
-use yard_coordinator_history::jobs::{self, Absence, Search};
+use yard_coordinator_history::jobs::{self, AbsenceReason, JobSearch};
 use yard_core::command::Role;
 use yard_proto::convert::page;
 use yard_proto::internal::history_record::What;
@@ -19,7 +19,7 @@ use yard_proto::v1;
 impl Api {
     /// Reads the record of an archived job. `None` if the job is in the state, is unknown, or is
     /// not visible to the caller. A record that was evicted or is damaged is an error.
-    pub(crate) async fn archived(
+    pub(crate) async fn find_archived_job(
         &self,
         view: &View,
         id: u64,
@@ -28,22 +28,22 @@ impl Api {
             return Ok(None);
         }
         self.history.flush().await;
-        let scopes = view.scopes("")?;
+        let scopes = view.history_scopes("")?;
         let lookup = self.history.read(move |db| match db.job(JobId(id), &scopes)? {
             Some(record) => Ok(Ok(record)),
-            None => db.absence(JobId(id), &scopes).map(Err),
+            None => db.absence_reason(JobId(id), &scopes).map(Err),
         });
         match lookup.await? {
             Ok(record) => Ok(Some(record)),
             Err(None) => Ok(None),
-            Err(Some(Absence::Evicted)) => {
+            Err(Some(AbsenceReason::Evicted)) => {
                 let message = format!(
                     "job {id} was evicted, because the history database was full; `yard audit job \
                      {id}` still works, and an operator can raise history_mib"
                 );
                 Err(Refusal::new(Code::NotFound, ErrorCode::NotFound, message))
             }
-            Err(Some(Absence::Damaged)) => {
+            Err(Some(AbsenceReason::Damaged)) => {
                 let message = format!(
                     "cannot read job {id}: its record on coordinator {} is damaged; retry when \
                      `yard cluster status` no longer reports damaged records",
@@ -56,8 +56,8 @@ impl Api {
 
     /// Fails if the job is archived or evicted, with an error that explains why it has no logs or
     /// files.
-    pub(crate) async fn refuse_archived(&self, view: &View, id: u64) -> Result<(), Refusal> {
-        match self.archived(view, id).await {
+    pub(crate) async fn check_not_archived(&self, view: &View, id: u64) -> Result<(), Refusal> {
+        match self.find_archived_job(view, id).await {
             Ok(Some(_)) => {}
             Err(evicted) if evicted.is_not_found() => return Err(evicted),
             Ok(None) | Err(_) => return Ok(()),
@@ -69,7 +69,7 @@ impl Api {
     }
 
     /// Merges archived jobs into `response`, a page of jobs from the state.
-    pub(crate) async fn add_archived(
+    pub(crate) async fn add_archived_jobs(
         &self,
         view: &View,
         mut request: v1::ListJobsRequest,
@@ -90,17 +90,18 @@ impl Api {
             .ended_within_ms
             .map_or(0, |within_ms| self.env.wall_ms().saturating_sub(within_ms));
         request.ended_since_wall_ms = request.ended_since_wall_ms.max(window_start_wall_ms);
-        let search = Search { scopes: view.scopes(&request.workspace)?, request, ids, rows_max };
+        let search =
+            JobSearch { scopes: view.history_scopes(&request.workspace)?, request, ids, rows_max };
         let backlog_warning = self.history.flush().await;
         let query = self.history.read(move |db| {
-            let Search { scopes, request, .. } = &search;
+            let JobSearch { scopes, request, .. } = &search;
             let until_wall_ms = request.ended_until_wall_ms.unwrap_or(u64::MAX);
-            let last_evicted_wall_ms = db.last_evicted_end(
+            let last_evicted_wall_ms = db.last_evicted_job_end(
                 scopes,
                 &request.owner,
                 request.ended_since_wall_ms..until_wall_ms,
             )?;
-            Ok((db.search(&search)?, last_evicted_wall_ms))
+            Ok((db.search_jobs(&search)?, last_evicted_wall_ms))
         });
         let (archived, loss_warning) = match query.await {
             Ok((archived, last_evicted_wall_ms)) => {
@@ -132,7 +133,7 @@ impl Api {
     }
 
     /// Deletes a job from the history database. The other coordinators replicate the removal.
-    pub(crate) async fn remove_archived(
+    pub(crate) async fn remove_archived_job(
         &self,
         view: &View,
         id: JobId,
@@ -140,8 +141,10 @@ impl Api {
     ) -> Result<v1::RemoveJobResponse, Refusal> {
         let required_role = if view.owns_archived(job) { Role::User } else { Role::Operator };
         let mut workspaces = view.state.workspaces.iter().map(|(id, _)| id);
-        let workspace = workspaces.find(|id| jobs::scope(&view.state, *id) == job.scope);
-        if !workspace.map_or(view.has_everywhere(required_role), |id| view.has(required_role, id)) {
+        let workspace = workspaces.find(|id| jobs::workspace_scope(&view.state, *id) == job.scope);
+        if !workspace
+            .map_or(view.has_cluster_role(required_role), |id| view.has_role(required_role, id))
+        {
             let message = format!("only its owner or an operator can remove job {id}");
             return Err(Refusal::new(Code::PermissionDenied, ErrorCode::NotAllowed, message));
         }
@@ -152,7 +155,7 @@ impl Api {
             object: format!("job {id}"),
             ..Default::default()
         };
-        let removal = jobs::removed(id, view.now_ms());
+        let removal = jobs::removal_record(id, view.now_ms());
         let audit = HistoryRecord {
             key: format!("audit/{}", removal.key),
             what: Some(What::Audit(audit)),
@@ -191,10 +194,10 @@ impl View {
         let runs = record.runs.into_iter().enumerate().filter_map(|(index, run)| {
             let matches_state = request.states.is_empty() || request.states.contains(&run.state);
             let is_selected = matches_state && Some(index) > after_index;
-            let tasks = Some(overlap(run.tasks, request.tasks).filter(|_| is_selected)?);
+            let tasks = Some(intersect_tasks(run.tasks, request.tasks).filter(|_| is_selected)?);
             Some((index, v1::TaskRun { tasks, ..run }))
         });
-        let (runs, next_key) = page_of(runs, request.page.as_ref());
+        let (runs, next_key) = collect_page(runs, request.page.as_ref());
         Ok(v1::ListTasksResponse { runs, page: Some(self.page_info(next_key)) })
     }
 
@@ -205,9 +208,9 @@ impl View {
     ) -> Result<v1::AttemptsResponse, Refusal> {
         let after_index = page::after_number::<usize>(request.page.as_ref())?;
         let is_selected = |(index, attempt): &(usize, v1::Attempt)| {
-            Some(*index) > after_index && overlap(attempt.tasks, request.tasks).is_some()
+            Some(*index) > after_index && intersect_tasks(attempt.tasks, request.tasks).is_some()
         };
-        let (attempts, next_key) = page_of(
+        let (attempts, next_key) = collect_page(
             record.attempts.into_iter().enumerate().filter(is_selected),
             request.page.as_ref(),
         );
@@ -217,7 +220,10 @@ impl View {
 
 /// The part of `tasks` that is within `filter`, or `None` if it is empty. No filter selects all
 /// tasks.
-fn overlap(tasks: Option<v1::TaskRange>, filter: Option<v1::TaskRange>) -> Option<v1::TaskRange> {
+fn intersect_tasks(
+    tasks: Option<v1::TaskRange>,
+    filter: Option<v1::TaskRange>,
+) -> Option<v1::TaskRange> {
     let tasks = tasks?;
     let filter = filter.unwrap_or(tasks);
     let first = tasks.first.max(filter.first);

@@ -5,7 +5,7 @@
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
-use crate::api::shared::log_replicas::ranks_on;
+use crate::api::shared::log_replicas::ranks_on_node;
 use crate::api::shared::refusal::Refusal;
 use crate::api::shared::serve::serve;
 use crate::limits::{METRIC_BATCH_BYTES_MAX, METRIC_JOBS_MAX};
@@ -41,7 +41,7 @@ impl Api {
         }
         let (_, state) = self.raft.state();
         let ran_on_node = |job, task, attempt, rank| {
-            ranks_on(self, node, (JobId(job), task, AttemptNumber(attempt))).contains(&rank)
+            ranks_on_node(self, node, (JobId(job), task, AttemptNumber(attempt))).contains(&rank)
         };
         // Use the current cluster time. The state's time may precede a history eviction, whose
         // tombstone would then cover the batch.
@@ -55,7 +55,7 @@ impl Api {
                 refused.push(position);
                 continue;
             };
-            let task = TaskIndices::of(&job.plan).shown_one(batch.task);
+            let task = TaskIndices::for_job(&job.compiled).to_user_index(batch.task);
             let owner = state.name_of_actor(Actor::User(job.owner));
             let payload = Some(What::Metrics(MetricBatch { task, owner, ..batch }));
             records.push(HistoryRecord { cluster_ms, what: payload, ..Default::default() });
@@ -64,7 +64,7 @@ impl Api {
             .idle
             .iter()
             .filter(|report| ran_on_node(report.job_id, report.task, report.attempt, report.rank));
-        records.extend(idle_reports.filter_map(|report| usage::idle(&state, node, report)));
+        records.extend(idle_reports.filter_map(|report| usage::idle_record(&state, node, report)));
         self.history.put(records.into()).await.map_err(Refusal::unavailable)?;
         Ok(PutMetricsResponse { refused })
     }
@@ -76,16 +76,16 @@ impl Api {
     ) -> Result<v1::ReadMetricsResponse, Refusal> {
         check_count("names", request.names.len(), SERIES_MAX)?;
         let view = self.view(caller, request.page.as_ref()).await?;
-        let job_finished = if self.archived(&view, request.job_id).await?.is_some() {
+        let job_finished = if self.find_archived_job(&view, request.job_id).await?.is_some() {
             true
         } else {
             let (_, job) = view.job(request.job_id)?;
-            job.ended.is_some()
+            job.finished_at.is_some()
         };
         let first_task = page::after_number::<u32>(request.page.as_ref())?.unwrap_or(0);
         let tasks_max = page::rows_max(request.page.as_ref());
         let (mut response, next_task) =
-            self.history.read(move |db| db.series(&request, first_task, tasks_max)).await?;
+            self.history.read(move |db| db.read_series(&request, first_task, tasks_max)).await?;
         response.warnings.extend(self.history_warnings(None));
         let page = Some(view.page_info(next_task.map(|task| task.to_string())));
         Ok(v1::ReadMetricsResponse { job_finished, page, ..response })
@@ -102,17 +102,17 @@ impl Api {
         let page_key = page::after_number::<u128>(request.page.as_ref())?.unwrap_or(0);
         let first_task = TaskKey { job: (page_key >> 32) as u64, task: page_key as u32 };
         let tasks_max = page::rows_max(request.page.as_ref());
-        let scopes = view.scopes("")?;
+        let scopes = view.history_scopes("")?;
         let (mut visible_jobs, maybe_archived): (BTreeSet<u64>, _) =
             request.job_ids.into_iter().partition(|id| view.job(*id).is_ok());
         let query = self.history.read(move |db| {
             for id in maybe_archived {
                 let job = JobId(id);
-                if db.job(job, &scopes)?.is_some() || db.absence(job, &scopes)?.is_some() {
+                if db.job(job, &scopes)?.is_some() || db.absence_reason(job, &scopes)?.is_some() {
                     visible_jobs.insert(id);
                 }
             }
-            db.latest(&visible_jobs, first_task, tasks_max)
+            db.read_latest(&visible_jobs, first_task, tasks_max)
         });
         let (mut response, next_task) = query.await?;
         response.warnings.extend(self.history_warnings(None));

@@ -8,12 +8,12 @@ mod metrics;
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
-use crate::api::shared::read::{View, page_of};
+use crate::api::shared::read::{View, collect_page};
 use crate::api::shared::refusal::Refusal;
 use crate::api::shared::serve::serve;
 use tonic::Code;
 use yard_common::ErrorCode;
-use yard_coordinator_history::jobs::{Scopes, scope, workspace_name};
+use yard_coordinator_history::jobs::{Scopes, workspace_name, workspace_scope};
 use yard_coordinator_history::limits::USAGE_REPORT_ROWS_MAX;
 use yard_coordinator_history::{DAY_MS, HistoryError, usage};
 use yard_core::command::{Actor, Role};
@@ -23,7 +23,7 @@ use yard_proto::v1;
 use yard_proto::v1::history_service_server::HistoryService;
 
 serve!(HistoryService [] {
-    list_audit: v1::AuditRequest => v1::AuditResponse = audit_records;
+    list_audit: v1::AuditRequest => v1::AuditResponse = list_audit_records;
     usage: v1::UsageReportRequest => v1::UsageReportResponse = report_usage;
     list_experiments: v1::ExperimentsRequest => v1::ExperimentsResponse = summarize_experiments;
 });
@@ -46,15 +46,19 @@ fn eviction_warning(last_ended_wall_ms: u64) -> String {
 impl View {
     /// The workspaces that a history query covers: the one named `workspace`, or all that the
     /// caller can see if the name is empty. `Scopes(None)` is unrestricted.
-    fn scopes(&self, workspace: &str) -> Result<Scopes, Refusal> {
+    fn history_scopes(&self, workspace: &str) -> Result<Scopes, Refusal> {
         let ids = match workspace {
-            "" if self.has_everywhere(Role::Viewer) => return Ok(Scopes(None)),
-            "" => {
-                self.state.workspaces.iter().map(|(id, _)| id).filter(|id| self.sees(*id)).collect()
-            }
+            "" if self.has_cluster_role(Role::Viewer) => return Ok(Scopes(None)),
+            "" => self
+                .state
+                .workspaces
+                .iter()
+                .map(|(id, _)| id)
+                .filter(|id| self.can_see_workspace(*id))
+                .collect(),
             name => vec![self.workspace(name)?],
         };
-        Ok(Scopes(Some(ids.into_iter().map(|id| scope(&self.state, id)).collect())))
+        Ok(Scopes(Some(ids.into_iter().map(|id| workspace_scope(&self.state, id)).collect())))
     }
 
     fn user_name(&self) -> String {
@@ -67,7 +71,7 @@ impl Api {
     /// `extra_problems`.
     fn history_warnings(&self, extra_problems: impl IntoIterator<Item = String>) -> Vec<String> {
         let health = self.history.health();
-        let problems = health.failures().chain(health.damage()).chain(extra_problems);
+        let problems = health.failures().chain(health.damage_warning()).chain(extra_problems);
         problems.map(|problem| format!("coordinator {}: {problem}", self.id)).collect()
     }
 
@@ -76,7 +80,7 @@ impl Api {
     fn period_warnings(&self, since_wall_ms: u64, backlog_warning: Option<String>) -> Vec<String> {
         let retention_days = self.history.days();
         let retained_since_wall_ms = self.env.wall_ms().saturating_sub(retention_days * DAY_MS);
-        let is_older_than_retention = self.raft.time_ms() > retention_days * DAY_MS;
+        let is_older_than_retention = self.raft.local_cluster_ms() > retention_days * DAY_MS;
         // A `since_wall_ms` of 0 requests whatever is retained, and needs no warning.
         let reaches_expired =
             is_older_than_retention && (1..retained_since_wall_ms).contains(&since_wall_ms);
@@ -86,17 +90,17 @@ impl Api {
                 "records from before {date} have expired, because history_days is {retention_days}"
             )
         });
-        let gap_warning = self.history.health().gap(since_wall_ms);
+        let gap_warning = self.history.health().gap_warning(since_wall_ms);
         self.history_warnings([backlog_warning, gap_warning, expiry_warning].into_iter().flatten())
     }
 
-    async fn audit_records(
+    async fn list_audit_records(
         &self,
         caller: &ApiCaller,
         mut request: v1::AuditRequest,
     ) -> Result<v1::AuditResponse, Refusal> {
         let view = self.view(caller, request.page.as_ref()).await?;
-        if !view.has_everywhere(Role::Operator) {
+        if !view.has_cluster_role(Role::Operator) {
             if !request.user.is_empty() && request.user != view.user_name() {
                 let message = "only a cluster operator can see the actions of other users";
                 return Err(Refusal::new(Code::PermissionDenied, ErrorCode::NotAllowed, message));
@@ -108,8 +112,8 @@ impl Api {
         let page = request.page.clone();
         let rows_max = page::rows_max(request.page.as_ref());
         // One extra row shows whether there is a next page.
-        let rows = self.history.read(move |db| db.audit(&request, rows_max + 1)).await?;
-        let (records, next_key) = page_of(rows.into_iter(), page.as_ref());
+        let rows = self.history.read(move |db| db.list_audit(&request, rows_max + 1)).await?;
+        let (records, next_key) = collect_page(rows.into_iter(), page.as_ref());
         Ok(v1::AuditResponse {
             records,
             page: Some(view.page_info(next_key)),
@@ -123,7 +127,7 @@ impl Api {
         request: v1::UsageReportRequest,
     ) -> Result<v1::UsageReportResponse, Refusal> {
         let view = self.view(caller, None).await?;
-        let scopes = view.scopes(&request.workspace)?;
+        let scopes = view.history_scopes(&request.workspace)?;
         let now = self.now(&view.state);
         let group = v1::UsageGroup::try_from(request.group)
             .map_err(|_| Refusal::invalid("group", "unknown value"))?;
@@ -134,9 +138,11 @@ impl Api {
         let backlog_warning = self.history.flush().await;
         let query = self.history.read(move |db| {
             // The database has no records yet of the allocations that are still running.
-            let usage_so_far = |(id, _)| usage::held(&view.state, id, now, usage::Lost::default());
+            let usage_so_far = |(id, _)| {
+                usage::allocation_record(&view.state, id, now, usage::LostWork::default())
+            };
             let running: Vec<_> = view.state.allocations.iter().filter_map(usage_so_far).collect();
-            db.usage(group, days, &scopes, &running)
+            db.usage_report(group, days, &scopes, &running)
         });
         let mut rows = query.await?;
         let mut warnings = self.period_warnings(first_day * DAY_MS, backlog_warning);
@@ -161,7 +167,7 @@ impl Api {
         request: v1::ExperimentsRequest,
     ) -> Result<v1::ExperimentsResponse, Refusal> {
         let view = self.view(caller, request.page.as_ref()).await?;
-        let scopes = view.scopes(&request.workspace)?;
+        let scopes = view.history_scopes(&request.workspace)?;
         let state = view.state.clone();
         let rows_max = page::rows_max(request.page.as_ref());
         let after_name = request.page.unwrap_or_default().after_key;
@@ -169,12 +175,12 @@ impl Api {
         let query = self.history.read(move |db| {
             let mut summaries = db.experiments(&scopes, &after_name, rows_max)?;
             // Add the unfinished jobs, which the database has not recorded yet.
-            for (id, job) in state.jobs.iter().filter(|(_, job)| job.ended.is_none()) {
+            for (id, job) in state.jobs.iter().filter(|(_, job)| job.finished_at.is_none()) {
                 let Some(experiment) = job.experiment.and_then(|id| state.experiments.get(id))
                 else {
                     continue;
                 };
-                let scope = scope(&state, job.workspace);
+                let scope = workspace_scope(&state, job.workspace);
                 if *experiment.name > *after_name
                     && scopes.contains(&scope)
                     && db.job(id, &scopes)?.is_none()
@@ -186,7 +192,7 @@ impl Api {
                     summary.last_job_id = summary.last_job_id.max(id.0);
                 }
             }
-            Ok((summaries, db.last_evicted_end(&scopes, "", 0..u64::MAX)?))
+            Ok((summaries, db.last_evicted_job_end(&scopes, "", 0..u64::MAX)?))
         });
         let to_summary = |((name, scope), counts): ((String, String), _)| v1::ExperimentSummary {
             name,

@@ -4,18 +4,20 @@
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
-use crate::api::jobs::files::{PART, response_stream};
+use crate::api::jobs::files::{AGENT_MESSAGE_TIMEOUT, response_stream};
 use crate::api::shared::refusal::Refusal;
 use crate::api::shared::serve::serve;
 use crate::secrets;
-use crate::sessions::{Answers, ask};
+use crate::sessions::{ResponseStream, call_agent};
 use futures_util::StreamExt;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tonic::Code;
 use yard_common::id::{AllocationId, LogIndex, NodeId, PoolId};
 use yard_common::image::{Digest, Reference, registry_host};
-use yard_core::command::{Access, Actor, Command, Incapacity, NodeCommand, capability};
+use yard_core::command::{
+    AccessCommand, Actor, Command, MissingCapabilityReason, NodeCommand, capability,
+};
 use yard_core::state::{Secret, SecretName, State};
 use yard_proto::internal::agent_data::What;
 use yard_proto::internal::{ImageWant, image_want, member_data};
@@ -24,7 +26,7 @@ use yard_proto::{internal, v1};
 
 /// How long one node's call waits for the *resolver*: the node that queries the registry for an
 /// attempt.
-const RESOLVER: Duration = Duration::from_secs(5);
+const RESOLVER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The first interval for polling whether the resolver has pinned a digest. It doubles each time.
 const PIN_POLL_INTERVAL_MIN: Duration = Duration::from_millis(2);
 const PIN_POLL_INTERVAL_MAX: Duration = Duration::from_millis(100);
@@ -41,27 +43,27 @@ impl Api {
     /// Returns an attempt's pinned digest to one of its nodes. If there is no pin yet, the digest
     /// in the request becomes the pin. Without either, the response is empty: the node resolves the
     /// reference itself, unless `is_awaited` says that the resolver is still working.
-    pub(crate) async fn pin_image_of(
+    pub(crate) async fn pin_attempt_image(
         &self,
         node: NodeId,
         request: &internal::PinImageRequest,
     ) -> Result<internal::PinImageResponse, Refusal> {
         let allocation = AllocationId(request.allocation_id);
         let (_, mut state) = self.raft.state();
-        if !is_on(&state, allocation, node) {
-            state = self.fresh(LogIndex(0)).await?;
+        if !has_assignment_on(&state, allocation, node) {
+            state = self.fresh_state(LogIndex(0)).await?;
         }
-        if !is_on(&state, allocation, node) {
+        if !has_assignment_on(&state, allocation, node) {
             return Err(Refusal::no_such("assignment", allocation));
         }
         let resolved_digest = <[u8; 32]>::try_from(&*request.digest).ok().map(Digest);
-        let mut pinned = state.image_of(allocation);
+        let mut pinned = state.image_digest(allocation);
         let mut is_awaited = false;
         if let (None, Some(digest)) = (pinned, resolved_digest) {
             let command = Command::Node(NodeCommand::PinImage { node, allocation, digest });
-            self.write(Actor::Node(node), &self.any_request_id(), command).await?;
+            self.write(Actor::Node(node), &self.random_request_id(), command).await?;
             let (_, updated_state) = self.raft.state();
-            pinned = updated_state.image_of(allocation);
+            pinned = updated_state.image_digest(allocation);
         } else if pinned.is_none() && state.image_resolver(allocation) != Some((allocation, node)) {
             drop(state);
             pinned = self.await_pin(allocation, node).await;
@@ -74,13 +76,13 @@ impl Api {
     /// Waits for the resolver to pin a digest. `None` on a timeout, or if `node` has become the
     /// resolver.
     async fn await_pin(&self, allocation: AllocationId, node: NodeId) -> Option<Digest> {
-        let deadline = Instant::now() + RESOLVER;
+        let deadline = Instant::now() + RESOLVER_TIMEOUT;
         let mut interval = PIN_POLL_INTERVAL_MIN;
         while Instant::now() < deadline {
             sleep(interval).await;
             interval = (interval * 2).min(PIN_POLL_INTERVAL_MAX);
             let (_, state) = self.raft.state();
-            let pinned = state.image_of(allocation);
+            let pinned = state.image_digest(allocation);
             if pinned.is_some() || state.image_resolver(allocation) == Some((allocation, node)) {
                 return pinned;
             }
@@ -92,7 +94,9 @@ impl Api {
     pub(crate) fn pool_image_status(&self, state: &State, id: PoolId) -> Vec<v1::PoolImageStatus> {
         let Some(pool) = state.pools.get(id) else { return Vec::new() };
         let mut statuses: Vec<v1::PoolImageStatus> = Vec::new();
-        for reference in pool.set.image.iter().chain(pool.set.preload.iter().flatten()) {
+        for reference in
+            pool.settings.image.iter().chain(pool.settings.preload_images.iter().flatten())
+        {
             if statuses.iter().all(|status| status.reference != *reference) {
                 statuses.push(v1::PoolImageStatus {
                     reference: reference.clone(),
@@ -103,7 +107,7 @@ impl Api {
         if statuses.is_empty() {
             return statuses;
         }
-        self.sessions.each_facts(|node, report| {
+        self.sessions.for_each_node_details(|node, report| {
             let Some(node) = state.nodes.get(node).filter(|node| node.pool == id) else { return };
             for check in &report.pool_images {
                 let status = statuses.iter_mut().find(|status| status.reference == check.reference);
@@ -121,11 +125,11 @@ impl Api {
     }
 
     /// Returns the cluster's credentials for a registry to a node.
-    pub(crate) async fn registry_login_of(
+    pub(crate) async fn read_registry_login(
         &self,
         request: &internal::RegistryLoginRequest,
     ) -> Result<internal::RegistryLoginResponse, Refusal> {
-        let state = self.fresh(LogIndex(0)).await?;
+        let state = self.fresh_state(LogIndex(0)).await?;
         let key = SecretName::of_registry(&request.host);
         let login = match state.secrets.get(&key) {
             Some(secret) => Some(secrets::open(self, &key, secret).await?),
@@ -145,12 +149,19 @@ impl Api {
         let host = host.map_err(|error| Refusal::invalid("host", &error.to_string()))?;
         let key = SecretName::of_registry(&host);
         let Some(login) = request.login else {
-            let command = Command::Access(Access::DropRegistryLogin(host));
-            return self.changed(caller, &request.request_id, command).await;
+            let command = Command::Access(AccessCommand::DropRegistryLogin(host));
+            return self.write_and_acknowledge(caller, &request.request_id, command).await;
         };
         let put_command =
-            |ciphertext, version| Access::PutRegistryLogin { host, ciphertext, version };
-        self.put_sealed(caller, &view, &request.request_id, (&key, &login.data), put_command).await
+            |ciphertext, version| AccessCommand::PutRegistryLogin { host, ciphertext, version };
+        self.seal_and_commit_secret(
+            caller,
+            &view,
+            &request.request_id,
+            (&key, &login.data),
+            put_command,
+        )
+        .await
     }
 
     async fn list_registry_logins(
@@ -162,9 +173,9 @@ impl Api {
         let to_info = |(host, secret): (&str, &Secret)| v1::SecretInfo {
             name: host.into(),
             version: secret.version,
-            set_by: view.state.name_of_actor(Actor::User(secret.by)),
+            set_by: view.state.name_of_actor(Actor::User(secret.set_by)),
         };
-        let secrets = view.state.registry_logins().map(to_info).collect();
+        let secrets = view.state.registry_credentials().map(to_info).collect();
         Ok(v1::ListSecretsResponse { secrets, page: Some(view.page_info(None)) })
     }
 
@@ -175,15 +186,17 @@ impl Api {
     ) -> Result<v1::ListImagesResponse, Refusal> {
         let image_request = image_want::What::List(request.clone());
         let extract = |message| if let What::Images(list) = message { Some(list) } else { None };
-        single_response(self.ask_of_images(caller, &request.node, image_request, extract).await?)
-            .await
+        single_response(
+            self.send_image_request(caller, &request.node, image_request, extract).await?,
+        )
+        .await
     }
 
     async fn pull_image(
         &self,
         caller: &ApiCaller,
         request: v1::PullImageRequest,
-    ) -> Result<Answers<v1::PullImageResponse>, Refusal> {
+    ) -> Result<ResponseStream<v1::PullImageResponse>, Refusal> {
         let problem = match request.reference.parse() {
             Ok(Reference::Registry(_)) => None,
             Ok(Reference::File(_)) => {
@@ -197,8 +210,9 @@ impl Api {
         let image_request = image_want::What::Pull(request.clone());
         let extract =
             |message| if let What::ImagePulled(progress) = message { Some(progress) } else { None };
-        let responses = self.ask_of_images(caller, &request.node, image_request, extract).await?;
-        Ok(self.while_admitted(caller, None, responses))
+        let responses =
+            self.send_image_request(caller, &request.node, image_request, extract).await?;
+        Ok(self.while_authorized(caller, None, responses))
     }
 
     async fn remove_image(
@@ -209,42 +223,45 @@ impl Api {
         let image_request = image_want::What::Remove(request.clone());
         let extract =
             |message| if let What::ImageRemoved(freed) = message { Some(freed) } else { None };
-        single_response(self.ask_of_images(caller, &request.node, image_request, extract).await?)
-            .await
+        single_response(
+            self.send_image_request(caller, &request.node, image_request, extract).await?,
+        )
+        .await
     }
 
     /// Sends an image request to a node's agent, unless that agent is too old to support images.
     /// `extract` picks the response out of each message of the agent.
-    async fn ask_of_images<T: Send + 'static>(
+    async fn send_image_request<T: Send + 'static>(
         &self,
         caller: &ApiCaller,
         node_name: &str,
         request: image_want::What,
         extract: impl Fn(What) -> Option<T> + Send + 'static,
-    ) -> Result<Answers<T>, Refusal> {
+    ) -> Result<ResponseStream<T>, Refusal> {
         let view = self.view(caller, None).await?;
         let node = yard_convert::node_id(&view.state, node_name)?;
-        let incapacity = view.state.nodes[node].facts.incapacity(capability::IMAGE);
-        if let Some(Incapacity::Unknown(version)) = incapacity {
+        let incapacity =
+            view.state.nodes[node].inventory.missing_capability_reason(capability::IMAGE);
+        if let Some(MissingCapabilityReason::UnknownToAgent(version)) = incapacity {
             let problem =
                 format!("the agent of {node_name} ({version}) does not support images; upgrade it");
             return Err(Refusal::plain(Code::FailedPrecondition, problem));
         }
         let request = member_data::What::Image(ImageWant { what: Some(request) });
-        let agent_stream = ask(self, node, caller.user().ok(), request).await?;
-        Ok(response_stream(agent_stream, Some(PART), extract))
+        let agent_stream = call_agent(self, node, caller.user().ok(), request).await?;
+        Ok(response_stream(agent_stream, Some(AGENT_MESSAGE_TIMEOUT), extract))
     }
 }
 
-fn is_on(state: &State, id: AllocationId, node: NodeId) -> bool {
+fn has_assignment_on(state: &State, id: AllocationId, node: NodeId) -> bool {
     let allocation = state.allocations.get(id);
     allocation.is_some_and(|allocation| {
-        allocation.shares.iter().any(|assignment| assignment.node == node)
+        allocation.assignments.iter().any(|assignment| assignment.node == node)
     })
 }
 
 /// The first message of a stream that should have exactly one.
-async fn single_response<T>(mut responses: Answers<T>) -> Result<T, Refusal> {
+async fn single_response<T>(mut responses: ResponseStream<T>) -> Result<T, Refusal> {
     match responses.next().await {
         Some(response) => {
             response.map_err(|status| Refusal::plain(status.code(), status.message()))

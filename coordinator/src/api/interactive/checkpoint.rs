@@ -2,8 +2,8 @@
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
-use crate::api::jobs::positions;
-use crate::api::shared::attempt_location::{assignment_ref, name_of, unexpected_reply};
+use crate::api::jobs::task_positions;
+use crate::api::shared::attempt_location::{assignment_ref, node_display_name, unexpected_reply};
 use crate::api::shared::refusal::Refusal;
 use crate::limits::MISSING_NODES_MAX;
 use futures_util::{StreamExt, stream};
@@ -16,14 +16,14 @@ use yard_proto::internal::{AssignmentRef, CheckpointAsked, CheckpointWant, membe
 use yard_proto::v1;
 
 /// How long a node may take to respond.
-const PATIENCE: Duration = Duration::from_secs(10);
+const NODE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum number of concurrent requests to nodes.
-const AT_ONCE: usize = 32;
+const CONCURRENT_REQUESTS_MAX: usize = 32;
 
 impl Api {
     /// Requests a checkpoint from the job's ranks. The response counts the ranks that received the
     /// request, and names the nodes that failed.
-    pub(crate) async fn ask_for_checkpoint(
+    pub(crate) async fn request_checkpoint(
         &self,
         caller: &ApiCaller,
         request: v1::CheckpointRequest,
@@ -31,21 +31,21 @@ impl Api {
         let view = self.view(caller, None).await?;
         let (id, _) = view.job(request.job_id)?;
         let job = view.authorise_session(id)?;
-        let tasks = positions(job, request.tasks.as_ref())?;
+        let tasks = task_positions(job, request.tasks.as_ref())?;
         let first_task = tasks.unwrap_or(job.tasks.range()).first;
         self.audit_session(caller, id, first_task, Interaction::Checkpoint).await?;
         let mut assignments_by_node: BTreeMap<NodeId, Vec<AssignmentRef>> = BTreeMap::new();
         let allocations = view.state.allocations.iter().filter(|(_, record)| record.job == id);
         for (allocation, record) in allocations {
-            for assignment in record.shares.iter().filter(|assignment| !assignment.is_over()) {
+            for assignment in record.assignments.iter().filter(|assignment| !assignment.is_over()) {
                 let reference = assignment_ref(allocation, id, assignment);
                 assignments_by_node.entry(assignment.node).or_default().push(reference);
             }
         }
         let requests = stream::iter(assignments_by_node).map(|(node, assignments)| async move {
-            (node, self.checkpoint_on(node, assignments, tasks).await)
+            (node, self.request_checkpoint_on(node, assignments, tasks).await)
         });
-        let results: Vec<_> = requests.buffer_unordered(AT_ONCE).collect().await;
+        let results: Vec<_> = requests.buffer_unordered(CONCURRENT_REQUESTS_MAX).collect().await;
         let mut response = v1::CheckpointResponse::default();
         for (node, result) in results {
             let problem = match result {
@@ -57,7 +57,7 @@ impl Api {
                 Err(refusal) => refusal.message().to_string(),
             };
             if !problem.is_empty() {
-                response.missing_nodes.push(name_of(&view.state, node));
+                response.missing_nodes.push(node_display_name(&view.state, node));
                 if response.problem.is_empty() {
                     response.problem = problem;
                 }
@@ -68,7 +68,7 @@ impl Api {
         Ok(response)
     }
 
-    async fn checkpoint_on(
+    async fn request_checkpoint_on(
         &self,
         node: NodeId,
         assignments: Vec<AssignmentRef>,
@@ -76,7 +76,7 @@ impl Api {
     ) -> Result<CheckpointAsked, Refusal> {
         let tasks = tasks.map(v1::TaskRange::from);
         let request = member_data::What::Checkpoint(CheckpointWant { assignments, tasks });
-        match self.ask_once(node, request, PATIENCE).await? {
+        match self.query_node(node, request, NODE_RESPONSE_TIMEOUT).await? {
             What::Checkpoint(outcome) => Ok(outcome),
             _ => Err(unexpected_reply()),
         }

@@ -9,15 +9,15 @@ mod checkpoint;
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
 use crate::api::jobs::files::response_stream;
-use crate::api::jobs::position;
-use crate::api::shared::attempt_location::name_of;
+use crate::api::jobs::task_position;
+use crate::api::shared::attempt_location::node_display_name;
 use crate::api::shared::read::View;
 use crate::api::shared::refusal::Refusal;
 use crate::limits::{
-    EXEC_CHUNK_BYTES_MAX, EXEC_WORDS_BYTES_MAX, EXEC_WORDS_MAX, TERMINAL_NAME_BYTES_MAX,
+    EXEC_ARGS_BYTES_MAX, EXEC_ARGUMENTS_MAX, EXEC_CHUNK_BYTES_MAX, TERMINAL_NAME_BYTES_MAX,
     TERMINAL_SIZE_MAX,
 };
-use crate::sessions::{Answer, Answers, ask_on};
+use crate::sessions::{AgentResponse, ResponseStream, call_agent_streaming};
 use futures_util::{Stream, StreamExt};
 use std::future::ready;
 use std::time::Duration;
@@ -33,7 +33,7 @@ use yard_proto::v1;
 use yard_proto::v1::interactive_service_server::InteractiveService;
 
 /// How long a client may take to send the first message of a stream.
-const PATIENCE: Duration = Duration::from_secs(10);
+const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The rank that a session connects to.
 struct SessionTarget {
@@ -47,8 +47,8 @@ struct SessionTarget {
 
 #[tonic::async_trait]
 impl InteractiveService for Api {
-    type ExecStream = Answers<v1::ExecOutput>;
-    type ForwardStream = Answers<v1::ForwardOutput>;
+    type ExecStream = ResponseStream<v1::ExecOutput>;
+    type ForwardStream = ResponseStream<v1::ForwardOutput>;
 
     async fn exec(
         &self,
@@ -71,7 +71,7 @@ impl InteractiveService for Api {
         request: Request<v1::CheckpointRequest>,
     ) -> Result<Response<v1::CheckpointResponse>, Status> {
         let caller = ApiCaller::of(&request);
-        Ok(Response::new(self.ask_for_checkpoint(&caller, request.into_inner()).await?))
+        Ok(Response::new(self.request_checkpoint(&caller, request.into_inner()).await?))
     }
 }
 
@@ -80,20 +80,20 @@ impl Api {
         &self,
         caller: &ApiCaller,
         mut inputs: Streaming<v1::ExecInput>,
-    ) -> Result<Answers<v1::ExecOutput>, Refusal> {
+    ) -> Result<ResponseStream<v1::ExecOutput>, Refusal> {
         let first = first_message(&mut inputs).await?.what;
         let Some(v1::exec_input::What::Start(start)) = first else {
             return Err(Refusal::invalid("start", "must be the first message"));
         };
-        check(&start)?;
-        let target = self.target(caller, start.place.as_ref()).await?;
+        check_exec_start(&start)?;
+        let target = self.resolve_session_target(caller, start.place.as_ref()).await?;
         self.audit_session(caller, target.job, target.task, Interaction::Exec).await?;
         let session_request = ExecWant {
             assignment: Some(target.assignment),
             local_rank: target.local_rank,
             start: Some(start),
         };
-        let agent_inputs = inputs.scan((), |(), input| ready(more_of_exec_input(input)));
+        let agent_inputs = inputs.scan((), |(), input| ready(relay_exec_input(input)));
         let request = member_data::What::Exec(session_request);
         let agent_stream = self.open_session(caller, &target, request, agent_inputs).await?;
         let node_name = target.node_name;
@@ -114,14 +114,14 @@ impl Api {
         &self,
         caller: &ApiCaller,
         mut inputs: Streaming<v1::ForwardInput>,
-    ) -> Result<Answers<v1::ForwardOutput>, Refusal> {
+    ) -> Result<ResponseStream<v1::ForwardOutput>, Refusal> {
         let first = first_message(&mut inputs).await?.what;
         let Some(v1::forward_input::What::Start(start)) = first else {
             return Err(Refusal::invalid("start", "must be the first message"));
         };
         let port = u16::try_from(start.port).ok().filter(|port| *port > 0);
         let port = port.ok_or_else(|| Refusal::invalid("start.port", "must be from 1 to 65535"))?;
-        let target = self.target(caller, start.place.as_ref()).await?;
+        let target = self.resolve_session_target(caller, start.place.as_ref()).await?;
         self.audit_session(caller, target.job, target.task, Interaction::Forward(port)).await?;
         let session_request = ForwardWant {
             assignment: Some(target.assignment),
@@ -129,7 +129,7 @@ impl Api {
             probe: start.probe,
             wait_ms: start.wait_ms,
         };
-        let agent_inputs = inputs.scan((), |(), input| ready(more_of_forward_input(input)));
+        let agent_inputs = inputs.scan((), |(), input| ready(relay_forward_input(input)));
         let request = member_data::What::Forward(session_request);
         let agent_stream = self.open_session(caller, &target, request, agent_inputs).await?;
         let node_name = target.node_name;
@@ -154,7 +154,7 @@ impl Api {
         target: &SessionTarget,
         request: member_data::What,
         inputs: S,
-    ) -> Result<Answer, Refusal>
+    ) -> Result<AgentResponse, Refusal>
     where
         S: Stream<Item = Result<MemberData, Status>> + Send + 'static,
     {
@@ -162,11 +162,12 @@ impl Api {
         // send. So the inputs need their own check.
         let revoked = self.clone().until_session_revoked(caller.clone(), target.job);
         let inputs = inputs.take_until(Box::pin(revoked));
-        Ok(ask_on(self, target.node, caller.user().ok(), request, Box::pin(inputs)).await?)
+        Ok(call_agent_streaming(self, target.node, caller.user().ok(), request, Box::pin(inputs))
+            .await?)
     }
 
     /// Locates a rank, if the caller may open a session in its job.
-    async fn target(
+    async fn resolve_session_target(
         &self,
         caller: &ApiCaller,
         place: Option<&v1::RankPlace>,
@@ -176,21 +177,21 @@ impl Api {
         let view = self.view(caller, None).await?;
         let (id, _) = view.job(place.job_id)?;
         let job = view.authorise_session(id)?;
-        let task = position(job, place.task, place.task_index)?;
-        let location = self.location(&view, id, job, task, AttemptNumber(place.attempt))?;
+        let task = task_position(job, place.task, place.task_index)?;
+        let location = self.locate_attempt(&view, id, job, task, AttemptNumber(place.attempt))?;
         let contains_rank = |first_rank: u32, ranks: u32| {
             (first_rank..first_rank.saturating_add(ranks)).contains(&place.rank)
         };
         let rank_location = location
-            .shares
+            .assignments
             .iter()
-            .find(|candidate| contains_rank(candidate.first_rank, candidate.ranks));
+            .find(|candidate| contains_rank(candidate.first_rank, candidate.rank_count));
         let rank_location = rank_location.ok_or_else(|| Refusal::no_such("rank", place.rank))?;
         Ok(SessionTarget {
             job: id,
             task,
             node: rank_location.node,
-            node_name: name_of(&view.state, rank_location.node),
+            node_name: node_display_name(&view.state, rank_location.node),
             assignment: rank_location.assignment,
             local_rank: place.rank - rank_location.first_rank,
         })
@@ -204,9 +205,9 @@ impl Api {
         task: TaskIndex,
         interaction: Interaction,
     ) -> Result<(), Refusal> {
-        let request_id = self.any_request_id();
+        let request_id = self.random_request_id();
         let command = Command::Job(JobCommand::Interact { job, task, interaction });
-        self.change(caller, &request_id, command).await?;
+        self.write_as_user(caller, &request_id, command).await?;
         let user = caller.user()?;
         tracing::info!(%user, %job, task, ?interaction, "interactive access to a job");
         Ok(())
@@ -217,7 +218,7 @@ impl View {
     /// Returns the job, if the user may open a session in it.
     pub(crate) fn authorise_session(&self, id: JobId) -> Result<&Job, Refusal> {
         let (_, job) = self.job(id.0)?;
-        if self.owns_or_is(job, Role::Admin) {
+        if self.owns_job_or_has_role(job, Role::Admin) {
             return Ok(job);
         }
         let message = "only the owner of the job, or an admin of its workspace, may do this: the \
@@ -234,19 +235,19 @@ pub(crate) async fn first_message<T>(inputs: &mut Streaming<T>) -> Result<T, Ref
             "timed out waiting for the first message of the stream",
         )
     };
-    let received = timeout(PATIENCE, inputs.message()).await.map_err(timed_out)?;
+    let received = timeout(FIRST_MESSAGE_TIMEOUT, inputs.message()).await.map_err(timed_out)?;
     let interrupted = |status: Status| Refusal::plain(status.code(), status.message());
     received
         .map_err(interrupted)?
         .ok_or_else(|| Refusal::invalid("start", "must be the first message"))
 }
 
-fn check(start: &v1::ExecStart) -> Result<(), Refusal> {
+fn check_exec_start(start: &v1::ExecStart) -> Result<(), Refusal> {
     let bytes: usize = start.words.iter().map(String::len).sum();
-    if start.words.len() > EXEC_WORDS_MAX || bytes > EXEC_WORDS_BYTES_MAX {
+    if start.words.len() > EXEC_ARGUMENTS_MAX || bytes > EXEC_ARGS_BYTES_MAX {
         let problem = format!(
-            "the command has {} arguments and {bytes} bytes; the limits are {EXEC_WORDS_MAX} \
-             arguments and {EXEC_WORDS_BYTES_MAX} bytes",
+            "the command has {} arguments and {bytes} bytes; the limits are {EXEC_ARGUMENTS_MAX} \
+             arguments and {EXEC_ARGS_BYTES_MAX} bytes",
             start.words.len()
         );
         return Err(Refusal::invalid("start.words", &problem));
@@ -268,7 +269,7 @@ fn check(start: &v1::ExecStart) -> Result<(), Refusal> {
 
 /// Wraps a client's input for the agent. `None` ends the stream, after an error or an oversized
 /// chunk.
-fn more_of_exec_input(input: Result<v1::ExecInput, Status>) -> Option<Result<MemberData, Status>> {
+fn relay_exec_input(input: Result<v1::ExecInput, Status>) -> Option<Result<MemberData, Status>> {
     let input = input.ok()?;
     let len = match &input.what {
         Some(v1::exec_input::What::Stdin(bytes)) => bytes.len(),
@@ -279,7 +280,7 @@ fn more_of_exec_input(input: Result<v1::ExecInput, Status>) -> Option<Result<Mem
 }
 
 /// Like [`relay_exec_input`], for port forwarding.
-fn more_of_forward_input(
+fn relay_forward_input(
     input: Result<v1::ForwardInput, Status>,
 ) -> Option<Result<MemberData, Status>> {
     let input = input.ok()?;

@@ -1,7 +1,7 @@
 //! Warnings about a job's checkpoints at submission, and notes about them in `yard why`.
 
 use crate::api::Api;
-use crate::api::shared::log_replicas::{is_away, may_be_evacuated};
+use crate::api::shared::log_replicas::{is_lost_or_removed, may_be_evacuated};
 use std::path::Path;
 use yard_common::id::{JobId, TaskIndex};
 use yard_common::limits::CHECKPOINT_NOTE_PREFIX;
@@ -12,15 +12,15 @@ use yard_common::spec::run::Command;
 use yard_common::spec::search::Pass;
 use yard_common::spec::storage::Output;
 use yard_core::command::capability;
-use yard_core::job::{IsolationClass, JobPlan};
-use yard_core::state::{Job, Phase, State, TaskStatus};
+use yard_core::job::{CompiledJob, IsolationClass};
+use yard_core::state::{Job, State, TaskPhase, TaskStatus};
 use yard_proto::v1::{Explanation, Warning};
 
 /// Options of the Hugging Face Trainer and of Lightning that treat an empty value as a path.
 const RESUME_OPTIONS: [&str; 3] =
     ["--resume_from_checkpoint", "--resume-from-checkpoint", "--ckpt"];
 /// Shell commands that only prepare the environment, and are never the training program.
-const SETUP: [&str; 11] =
+const SETUP_COMMANDS: [&str; 11] =
     [".", "cd", "conda", "echo", "export", "mkdir", "module", "pip", "set", "source", "ulimit"];
 
 impl Api {
@@ -33,27 +33,28 @@ impl Api {
         (task, status): (TaskIndex, &TaskStatus),
         explanation: &Explanation,
     ) -> Vec<String> {
-        if job.plan.checkpoint.is_none() || status.attempt.0 == 0 {
+        if job.compiled.checkpoint.is_none() || status.attempt.0 == 0 {
             return Vec::new();
         }
         let of_current_attempt = status.phase.allocation().and_then(|allocation| {
-            let assignment = state.allocations.get(allocation)?.shares.first()?;
-            Some((allocation, (assignment.node, assignment.group)))
+            let assignment = state.allocations.get(allocation)?.assignments.first()?;
+            Some((allocation, (assignment.node, assignment.group_index)))
         });
         let of_ended_attempt = || {
             let (allocation, record) = self.attempts.find(id, task, status.attempt)?;
-            Some((allocation, *record.shares.first()?))
+            Some((allocation, *record.assignments.first()?))
         };
         let mut remarks = Vec::new();
-        let first_assignment = of_current_attempt
-            .or_else(of_ended_attempt)
-            .filter(|(_, (node, _))| !is_away(self, *node) || may_be_evacuated(state, *node));
+        let first_assignment =
+            of_current_attempt.or_else(of_ended_attempt).filter(|(_, (node, _))| {
+                !is_lost_or_removed(self, *node) || may_be_evacuated(state, *node)
+            });
         if let Some((allocation, node_and_group)) = first_assignment {
             let location = (id, task, status.attempt);
             let local_rank = 0;
             let is_prepare_log = true;
             let log = self
-                .lines_of(location, allocation, node_and_group, local_rank, is_prepare_log)
+                .read_stderr_tail(location, allocation, node_and_group, local_rank, is_prepare_log)
                 .await;
             // The job's `prepare` command writes to the same log, and might print a secret.
             let log = self.mask_secrets(state, job, &log).await;
@@ -65,14 +66,14 @@ impl Api {
             remarks.extend(notes.filter(|line| !quoted.contains(line)).map(str::to_string));
         }
         if job.checkpoint_of(task).is_none() {
-            remarks.extend(unreported(state, job, status, explanation));
+            remarks.extend(no_checkpoint_note(state, job, status, explanation));
         }
         remarks
     }
 }
 
 /// The note for a task that has never reported a checkpoint, if that has consequences now.
-fn unreported(
+fn no_checkpoint_note(
     state: &State,
     job: &Job,
     status: &TaskStatus,
@@ -81,14 +82,15 @@ fn unreported(
     let spec = JobSpec::from_json(&job.spec).ok()?;
     let checkpoint = spec.checkpoint.as_ref().filter(|checkpoint| checkpoint.format.is_none())?;
     let progress = explanation.progress.as_ref();
-    let is_waiting = matches!(status.phase, Phase::Blocked | Phase::Queued | Phase::Backoff(_));
+    let is_waiting =
+        matches!(status.phase, TaskPhase::Blocked | TaskPhase::Queued | TaskPhase::Backoff(_));
     let text = if progress.is_some_and(|progress| progress.checkpoint_until_cluster_ms.is_some()) {
         "the job has not reported a checkpoint yet. If it never calls `yard report`, this \
          wait is useless: set checkpoint.format, or checkpoint.notice: 0s"
     } else if is_waiting && checkpoint.mode == CheckpointMode::Published {
         // An incarnation number above 1 is the Unix time of the restore, in seconds.
         let restored_at_s = u64::from(state.incarnation.0);
-        if restored_at_s > 1 && job.submitted.wall_ms / 1_000 <= restored_at_s {
+        if restored_at_s > 1 && job.submitted_at.wall_ms / 1_000 <= restored_at_s {
             "the cluster was restored from a backup that has no checkpoint of this task; the next \
              attempt resumes from the last report that is recorded in checkpoint.dir, if any"
         } else {
@@ -102,26 +104,26 @@ fn unreported(
 
 /// Warnings about checkpoints and outputs that attempts or tasks would overwrite or not find, and
 /// about arguments that may not reach the training program.
-pub(crate) fn warnings(spec: &JobSpec, compiled: &JobPlan) -> Vec<Warning> {
+pub(crate) fn warnings(spec: &JobSpec, compiled: &CompiledJob) -> Vec<Warning> {
     let checkpoint_warnings = spec.checkpoint.iter().flat_map(|checkpoint| {
         let command = command_text(spec);
         [
-            overlapping_attempts(checkpoint, compiled),
-            shared_by_tasks(checkpoint, compiled, &command),
-            empty_resume_path(&command),
-            unused_resume_flag(spec, checkpoint),
+            overlapping_attempts_warning(checkpoint, compiled),
+            shared_directory_warning(checkpoint, compiled, &command),
+            empty_resume_path_warning(&command),
+            unused_resume_flag_warning(spec, checkpoint),
         ]
     });
     checkpoint_warnings
         .flatten()
-        .chain(shared_outputs(spec, compiled))
-        .chain(unused_parameters(spec))
+        .chain(shared_output_warnings(spec, compiled))
+        .chain(unused_parameters_warning(spec))
         .collect()
 }
 
 /// The warning for a `checkpoint.dir` in the submission directory, if the ranks start in the
 /// `WORKDIR` of an image instead. `has_explicit_workdir`: the user chose the working directory.
-pub(crate) fn outside_image_workdir(
+pub(crate) fn image_workdir_warning(
     spec: &JobSpec,
     has_image: bool,
     has_explicit_workdir: bool,
@@ -162,7 +164,10 @@ fn command_text(spec: &JobSpec) -> String {
     words.chain(spec.args.iter().map(|word| word.as_str())).collect::<Vec<_>>().join(" ")
 }
 
-fn overlapping_attempts(checkpoint: &Checkpoint, compiled: &JobPlan) -> Option<Warning> {
+fn overlapping_attempts_warning(
+    checkpoint: &Checkpoint,
+    compiled: &CompiledJob,
+) -> Option<Warning> {
     // Below feature level 8, the compiled job has no checkpoint, and there is no other mode to
     // advise.
     let may_overlap = checkpoint.mode == CheckpointMode::Simple
@@ -183,13 +188,17 @@ fn overlapping_attempts(checkpoint: &Checkpoint, compiled: &JobPlan) -> Option<W
     })
 }
 
-fn shared_by_tasks(checkpoint: &Checkpoint, compiled: &JobPlan, command: &str) -> Option<Warning> {
+fn shared_directory_warning(
+    checkpoint: &Checkpoint,
+    compiled: &CompiledJob,
+    command: &str,
+) -> Option<Warning> {
     let dir = checkpoint.dir.as_str();
     let uses_task_index = command.contains("YARD_TASK_INDEX");
     if compiled.array.is_none() || checkpoint.per_task == Some(false) || uses_task_index {
         return None;
     }
-    let mut required_capabilities = compiled.shape.place.needs.iter().flatten();
+    let mut required_capabilities = compiled.shape.selector.required_capabilities.iter().flatten();
     let has_directory_per_task = checkpoint.mode == CheckpointMode::Published
         || required_capabilities.any(|name| **name == *capability::CHECKPOINT_TASKS);
     let mut words = command.split(|c: char| c.is_whitespace() || "=\"'".contains(c));
@@ -204,7 +213,7 @@ fn shared_by_tasks(checkpoint: &Checkpoint, compiled: &JobPlan, command: &str) -
     Some(warning("checkpoint.dir", message, fix))
 }
 
-fn empty_resume_path(command: &str) -> Option<Warning> {
+fn empty_resume_path_warning(command: &str) -> Option<Warning> {
     let words: Vec<&str> = command.split([' ', '=']).filter(|word| !word.is_empty()).collect();
     let option = words.windows(2).find_map(|pair| {
         let [option, value] = *pair else { return None };
@@ -219,33 +228,35 @@ fn empty_resume_path(command: &str) -> Option<Warning> {
     Some(warning("command", message, &fix))
 }
 
-const PASS_ARGUMENTS: &str =
+const PASS_ARGUMENTS_FIX: &str =
     "write the command as several lines, with \"$@\" after the program's arguments";
 
-fn unused_resume_flag(spec: &JobSpec, checkpoint: &Checkpoint) -> Option<Warning> {
+fn unused_resume_flag_warning(spec: &JobSpec, checkpoint: &Checkpoint) -> Option<Warning> {
     let flag = checkpoint.resume_flag.as_ref()?;
-    drops_arguments(spec.command.as_ref()?).then(|| {
+    may_drop_arguments(spec.command.as_ref()?).then(|| {
         let message = format!("{flag} may not reach the training program, which would not resume");
-        warning("checkpoint.resume_flag", message, PASS_ARGUMENTS)
+        warning("checkpoint.resume_flag", message, PASS_ARGUMENTS_FIX)
     })
 }
 
-fn unused_parameters(spec: &JobSpec) -> Option<Warning> {
+fn unused_parameters_warning(spec: &JobSpec) -> Option<Warning> {
     let passes_as_arguments = spec.search.as_ref()?.pass != Pass::Env;
     let message = "the parameters may not reach the training program".into();
-    (passes_as_arguments && drops_arguments(spec.command.as_ref()?))
-        .then(|| warning("search.pass", message, PASS_ARGUMENTS))
+    (passes_as_arguments && may_drop_arguments(spec.command.as_ref()?))
+        .then(|| warning("search.pass", message, PASS_ARGUMENTS_FIX))
 }
 
 /// Whether arguments that are appended to `command` may not reach the training program.
-fn drops_arguments(command: &Command) -> bool {
+fn may_drop_arguments(command: &Command) -> bool {
     match command {
-        Command::Shell(script) => script_drops_arguments(script.as_str().trim()),
+        Command::Shell(script) => script_may_drop_arguments(script.as_str().trim()),
         // `bash -c SCRIPT` uses the next argument as `$0`. The others reach the program only if the
         // script passes them on.
         Command::Exec(words) => {
             match &words.iter().map(|word| word.as_str()).collect::<Vec<_>>()[..] {
-                [shell, option, script, rest @ ..] if is_shell_option(shell, option) => {
+                [shell, option, script, rest @ ..]
+                    if is_shell_with_inline_script(shell, option) =>
+                {
                     rest.is_empty() || !uses_arguments(script)
                 }
                 _ => false,
@@ -254,7 +265,7 @@ fn drops_arguments(command: &Command) -> bool {
     }
 }
 
-fn is_shell_option(program: &str, option: &str) -> bool {
+fn is_shell_with_inline_script(program: &str, option: &str) -> bool {
     Interpreter::of(program).is_some_and(Interpreter::is_shell)
         && option.starts_with('-')
         && option.ends_with('c')
@@ -265,7 +276,7 @@ fn uses_arguments(script: &str) -> bool {
 }
 
 /// Whether a shell command may fail to pass its arguments to the training program.
-fn script_drops_arguments(script: &str) -> bool {
+fn script_may_drop_arguments(script: &str) -> bool {
     if uses_arguments(script) {
         return false;
     }
@@ -276,13 +287,14 @@ fn script_drops_arguments(script: &str) -> bool {
     let mut earlier_commands =
         script.split("&&").flat_map(|part| part.split("; ")).collect::<Vec<_>>();
     earlier_commands.pop();
-    let is_setup =
-        |command: &&str| command.split_whitespace().next().is_none_or(|name| SETUP.contains(&name));
+    let is_setup = |command: &&str| {
+        command.split_whitespace().next().is_none_or(|name| SETUP_COMMANDS.contains(&name))
+    };
     [" | ", " || ", " #"].iter().any(|operator| script.contains(operator))
         || !earlier_commands.iter().all(is_setup)
 }
 
-fn shared_outputs(spec: &JobSpec, compiled: &JobPlan) -> Vec<Warning> {
+fn shared_output_warnings(spec: &JobSpec, compiled: &CompiledJob) -> Vec<Warning> {
     if compiled.array.is_none() || command_text(spec).contains("YARD_TASK_INDEX") {
         return Vec::new();
     }
@@ -299,20 +311,20 @@ fn shared_outputs(spec: &JobSpec, compiled: &JobPlan) -> Vec<Warning> {
 mod tests {
     use super::*;
     use yard_common::id::FeatureLevel;
-    use yard_core::compile::{Context, compile};
+    use yard_core::compile::{CompileContext, compile};
     use yard_core::feature;
 
-    fn fixes(yaml: &str, level: FeatureLevel) -> String {
+    fn suggested_fixes(yaml: &str, level: FeatureLevel) -> String {
         let spec = JobSpec::from_yaml(yaml).unwrap_or_else(|problems| panic!("{problems}"));
-        let compiled = compile(&spec, &Context::NONE).at_level(level);
+        let compiled = compile(&spec, &CompileContext::EMPTY).restricted_to_level(level);
         warnings(&spec, &compiled).into_iter().map(|warning| warning.fix).collect()
     }
 
     #[test]
-    fn a_checkpoint_directory_that_the_workdir_of_an_image_misses_gets_a_warning() {
+    fn warns_if_ranks_start_in_image_workdir_and_miss_checkpoint_dir() {
         let message_for = |yaml: &str, has_image, has_explicit_workdir| {
             let spec = JobSpec::from_yaml(&format!("workdir: /w\n{yaml}")).unwrap();
-            outside_image_workdir(&spec, has_image, has_explicit_workdir)
+            image_workdir_warning(&spec, has_image, has_explicit_workdir)
                 .map(|warning| warning.message)
         };
         let in_image = |yaml: &str| message_for(yaml, true, false);
@@ -356,13 +368,14 @@ mod tests {
             (with_resume_flag, "command: |\n  cd a\n  t", "\"$@\""),
             (with_resume_flag, "command: |\n  cd a\n  t \"$@\"", ""),
         ] {
-            let actual = fixes(&format!("{common_yaml}{case_yaml}"), feature::RESULTS);
+            let actual = suggested_fixes(&format!("{common_yaml}{case_yaml}"), feature::RESULTS);
             assert!(
                 actual.contains(expected_fix) && actual.is_empty() == expected_fix.is_empty(),
                 "{case_yaml}: {actual}"
             );
         }
-        let at_older_level = fixes(&format!("{sweep}checkpoint: /c\ncommand: t"), feature::IMAGES);
+        let at_older_level =
+            suggested_fixes(&format!("{sweep}checkpoint: /c\ncommand: t"), feature::IMAGES);
         assert!(at_older_level.contains("$YARD_TASK_INDEX"), "{at_older_level}");
     }
 }

@@ -17,20 +17,20 @@ pub(crate) use explain::ended_attempts;
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
-use crate::api::code::code_message;
+use crate::api::code::code_ref_to_proto;
 use crate::api::shared::drains;
 use crate::api::shared::read::View;
 use crate::api::shared::refusal::Refusal;
 use crate::api::shared::serve::serve;
 use crate::limits::{FILTER_LABELS_MAX, LIST_SCAN_MAX, SUMMARY_RUNS_MAX};
-use crate::member::attempts::Kept;
+use crate::member::attempts::AllocationRecord;
 use pending_reasons::PendingReasons;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::{AllocationId, JobId, TaskIndex, TaskRange};
 use yard_common::spec::JobSpec;
 use yard_common::state::{JobState, TaskState};
 use yard_convert::{TaskIndices, ToProto};
-use yard_core::command::{Adjust, Command, JobCommand, Reply};
+use yard_core::command::{Command, JobAdjustment, JobCommand, Reply};
 use yard_core::state::{Job, State, TaskStatus};
 use yard_proto::convert::page;
 use yard_proto::v1::job_service_server::JobService;
@@ -73,19 +73,19 @@ impl Api {
         request: v1::GetJobRequest,
     ) -> Result<v1::GetJobResponse, Refusal> {
         let view = self.view(caller, None).await?;
-        if let Some(record) = self.archived(&view, request.job_id).await? {
+        if let Some(record) = self.find_archived_job(&view, request.job_id).await? {
             return Ok(view.archived_details(record));
         }
         let (id, job) = view.job(request.job_id)?;
-        let mut message = yard_convert::job(&view.state, id, job);
-        PendingReasons::of(&view.state, view.now_ms()).add_reason(id, job, &mut message);
+        let mut message = yard_convert::job_to_proto(&view.state, id, job);
+        PendingReasons::new(&view.state, view.now_ms()).add_reason(id, job, &mut message);
         Ok(v1::GetJobResponse {
             job: Some(message),
             spec: visible_spec(&view, job),
             applied_index: view.applied_index(),
             now: view.now(),
-            code: job.plan.code.as_deref().map(code_message),
-            leaving: drains::of_allocations(&view, allocations_of(job)),
+            code: job.compiled.code.as_deref().map(code_ref_to_proto),
+            leaving: drains::describe_for_allocations(&view, allocations_of(job)),
             search: yard_convert::search_status(&view.state, job, view.now_ms()),
             batch: yard_convert::batch_status(job, view.now_ms()),
         })
@@ -97,20 +97,20 @@ impl Api {
         request: v1::ListJobsRequest,
     ) -> Result<v1::ListJobsResponse, Refusal> {
         let view = self.view(caller, request.page.as_ref()).await?;
-        let mut response = Api::list_current(&view, &request)?;
+        let mut response = Api::list_jobs_in_state(&view, &request)?;
         if request.history {
-            self.add_archived(&view, request, &mut response).await?;
+            self.add_archived_jobs(&view, request, &mut response).await?;
         }
         Ok(response)
     }
 
     /// One page of the jobs that are in the state, as opposed to archived ones.
-    fn list_current(
+    fn list_jobs_in_state(
         view: &View,
         request: &v1::ListJobsRequest,
     ) -> Result<v1::ListJobsResponse, Refusal> {
         let state = &view.state;
-        let filter = Filter::of(view, request)?;
+        let filter = JobFilter::from_request(view, request)?;
         let after_id = page::after_number::<u64>(request.page.as_ref())?;
         let end_id = state.jobs.next_id().0;
         let first_id = JobId(after_id.map_or(0, |after_id| after_id.saturating_add(1)));
@@ -123,7 +123,7 @@ impl Api {
         };
         let rows_max = page::rows_max(request.page.as_ref());
         let mut jobs = Vec::new();
-        let mut pending_reasons = PendingReasons::of(state, view.now_ms());
+        let mut pending_reasons = PendingReasons::new(state, view.now_ms());
         let mut next_key = None;
         for (scanned, (id, job)) in candidates.enumerate() {
             if jobs.len() >= rows_max || scanned >= LIST_SCAN_MAX {
@@ -134,7 +134,7 @@ impl Api {
             if !filter.accepts(view, job) {
                 continue;
             }
-            let mut message = yard_convert::job(state, id, job);
+            let mut message = yard_convert::job_to_proto(state, id, job);
             pending_reasons.add_reason(id, job, &mut message);
             jobs.push(message);
         }
@@ -149,12 +149,12 @@ impl Api {
         request: v1::ListTasksRequest,
     ) -> Result<v1::ListTasksResponse, Refusal> {
         let view = self.view(caller, request.page.as_ref()).await?;
-        if let Some(record) = self.archived(&view, request.job_id).await? {
+        if let Some(record) = self.find_archived_job(&view, request.job_id).await? {
             return view.archived_tasks(record, &request);
         }
         let (_, job) = view.job(request.job_id)?;
         let all_tasks = job.tasks.range();
-        let selected = positions(job, request.tasks.as_ref())?.unwrap_or(all_tasks);
+        let selected = task_positions(job, request.tasks.as_ref())?.unwrap_or(all_tasks);
         // The page key is the position of the page's first task.
         let page_start = page::after_number::<u32>(request.page.as_ref())?.unwrap_or(0);
         let first = selected.first.max(page_start).max(all_tasks.first);
@@ -180,26 +180,27 @@ impl Api {
         request: v1::AttemptsRequest,
     ) -> Result<v1::AttemptsResponse, Refusal> {
         let view = self.view(caller, request.page.as_ref()).await?;
-        if let Some(record) = self.archived(&view, request.job_id).await? {
+        if let Some(record) = self.find_archived_job(&view, request.job_id).await? {
             return view.archived_attempts(record, &request);
         }
         let (id, job) = view.job(request.job_id)?;
         let task_filter = convert::range(request.tasks.as_ref())?;
         let after_id = page::after_number::<u64>(request.page.as_ref())?;
         let mut by_allocation: BTreeMap<AllocationId, Vec<v1::Attempt>> = BTreeMap::new();
-        let journal: BTreeMap<AllocationId, Kept> = self.attempts.of(id).into_iter().collect();
+        let journal: BTreeMap<AllocationId, AllocationRecord> =
+            self.attempts.entries_of_job(id).into_iter().collect();
         for (allocation, journal_record) in &journal {
             by_allocation
                 .insert(*allocation, ended_attempts(&view.state, job, *allocation, journal_record));
         }
-        let indices = TaskIndices::of(&job.plan);
+        let indices = TaskIndices::for_job(&job.compiled);
         for allocation in allocations_of(job) {
             let Some(record) = view.state.allocations.get(allocation) else { continue };
-            let mut current = yard_convert::attempts(&view.state, allocation, record);
+            let mut current = yard_convert::current_attempts(&view.state, allocation, record);
             if let Some(journal_record) = journal.get(&allocation) {
                 for attempt in &mut current {
-                    attempt.started = started(attempt, journal_record, &indices);
-                    attempt.granted = Some(journal_record.granted.to_proto());
+                    attempt.started = attempt_started_at(attempt, journal_record, &indices);
+                    attempt.granted = Some(journal_record.granted_at.to_proto());
                 }
             }
             by_allocation.entry(allocation).or_default().extend(current);
@@ -239,7 +240,7 @@ impl Api {
     ) -> Result<v1::JobChanged, Refusal> {
         let view = self.view(caller, None).await?;
         let (job, record) = view.job(request.job_id)?;
-        let tasks = positions(record, request.tasks.as_ref())?;
+        let tasks = task_positions(record, request.tasks.as_ref())?;
         let command = JobCommand::Cancel { job, tasks, reason: request.reason };
         self.change_job(caller, &request.request_id, command).await
     }
@@ -251,7 +252,7 @@ impl Api {
     ) -> Result<v1::JobChanged, Refusal> {
         let view = self.view(caller, None).await?;
         let (job, record) = view.job(request.job_id)?;
-        let tasks = positions(record, request.tasks.as_ref())?;
+        let tasks = task_positions(record, request.tasks.as_ref())?;
         self.change_job(caller, &request.request_id, JobCommand::Requeue { job, tasks }).await
     }
 
@@ -283,7 +284,7 @@ impl Api {
         let (_, state_before) = self.raft.state();
         let command = JobCommand::Suspend { job, reason: request.reason };
         let mut response = self.change_job(caller, &request.request_id, command).await?;
-        response.warnings.extend(suspend_warning::local_checkpoint(&state_before, job));
+        response.warnings.extend(suspend_warning::local_checkpoint_warning(&state_before, job));
         Ok(response)
     }
 
@@ -303,7 +304,7 @@ impl Api {
         request_id: &[u8],
         command: JobCommand,
     ) -> Result<v1::JobChanged, Refusal> {
-        let outcome = self.change(caller, request_id, Command::Job(command)).await?;
+        let outcome = self.write_as_user(caller, request_id, Command::Job(command)).await?;
         let tasks = match outcome.reply {
             Reply::Tasks(tasks) => tasks,
             _ => 0,
@@ -318,16 +319,17 @@ impl Api {
     ) -> Result<v1::AdjustResponse, Refusal> {
         let view = self.view(caller, None).await?;
         let (job, record) = view.job(request.job_id)?;
-        let before = Some(yard_convert::job(&view.state, job, record));
-        let change = Adjust {
+        let before = Some(yard_convert::job_to_proto(&view.state, job, record));
+        let change = JobAdjustment {
             priority: request.priority,
             time_limit_ms: request.time_limit_ms,
             running_max: request.running_max,
         };
-        let command = Command::Job(JobCommand::Adjust { job, change });
-        let outcome = self.change(caller, &request.request_id, command).await?;
+        let command = Command::Job(JobCommand::Adjust { job, adjustment: change });
+        let outcome = self.write_as_user(caller, &request.request_id, command).await?;
         let (_, state) = self.raft.state();
-        let after = state.jobs.get(job).map(|record| yard_convert::job(&state, job, record));
+        let after =
+            state.jobs.get(job).map(|record| yard_convert::job_to_proto(&state, job, record));
         Ok(v1::AdjustResponse { before, after, applied_index: outcome.index.0 })
     }
 }
@@ -355,9 +357,13 @@ pub(crate) fn hide_confidential(text: &str) -> String {
 }
 
 /// When a running attempt started, according to this coordinator's attempt journal.
-fn started(attempt: &v1::Attempt, record: &Kept, indices: &TaskIndices) -> Option<v1::Stamp> {
+fn attempt_started_at(
+    attempt: &v1::Attempt,
+    record: &AllocationRecord,
+    indices: &TaskIndices,
+) -> Option<v1::Stamp> {
     let shown = convert::range(attempt.tasks.as_ref()).ok()??;
-    let first_position = indices.positions(TaskRange::one(shown.first))?.first;
+    let first_position = indices.to_positions(TaskRange::one(shown.first))?.first;
     record.start_of(first_position).as_ref().map(ToProto::to_proto)
 }
 
@@ -368,26 +374,26 @@ fn allocations_of(job: &Job) -> BTreeSet<AllocationId> {
 }
 
 /// Converts a range of shown array indexes to positions. `None` if the request has no range.
-pub(crate) fn positions(
+pub(crate) fn task_positions(
     job: &Job,
     range: Option<&v1::TaskRange>,
 ) -> Result<Option<TaskRange>, Refusal> {
     let Some(shown) = convert::range(range)? else { return Ok(None) };
-    let range_of_positions = TaskIndices::of(&job.plan).positions(shown);
+    let range_of_positions = TaskIndices::for_job(&job.compiled).to_positions(shown);
     range_of_positions.map(Some).ok_or_else(|| Refusal::no_such("task", shown))
 }
 
 /// The position of the task that a request refers to. `explicit_index` takes precedence over
 /// `default_index`, the field that has no "unset" value. If only that is given and it is 0, which
 /// need not be an index of the array, the first task is meant.
-pub(crate) fn position(
+pub(crate) fn task_position(
     job: &Job,
     explicit_index: Option<u32>,
     default_index: u32,
 ) -> Result<TaskIndex, Refusal> {
     let shown = explicit_index.unwrap_or(default_index);
     let tasks = job.tasks.range();
-    let range = TaskIndices::of(&job.plan).positions(TaskRange::one(shown));
+    let range = TaskIndices::for_job(&job.compiled).to_positions(TaskRange::one(shown));
     match range.filter(|range| tasks.contains(range.first)) {
         Some(range) => Ok(range.first),
         None if explicit_index.is_none() && shown == 0 => Ok(tasks.first),
@@ -396,7 +402,7 @@ pub(crate) fn position(
 }
 
 /// The conditions that a job must meet to be listed.
-struct Filter {
+struct JobFilter {
     workspace: Option<yard_common::id::WorkspaceId>,
     /// `Some(None)`: the request names an unknown user, so no job matches.
     owner: Option<Option<yard_common::id::PrincipalId>>,
@@ -405,7 +411,7 @@ struct Filter {
     name: Option<String>,
     states: Vec<JobState>,
     /// Jobs that finished before this cluster time are excluded.
-    ended_since_ms: Option<u64>,
+    ended_since_cluster_ms: Option<u64>,
     ended_since_wall_ms: u64,
     ended_until_wall_ms: Option<u64>,
     labels: Vec<String>,
@@ -413,8 +419,8 @@ struct Filter {
     search: String,
 }
 
-impl Filter {
-    fn of(view: &View, request: &v1::ListJobsRequest) -> Result<Filter, Refusal> {
+impl JobFilter {
+    fn from_request(view: &View, request: &v1::ListJobsRequest) -> Result<JobFilter, Refusal> {
         let state = &view.state;
         let non_empty = |text: &str| (!text.is_empty()).then(|| text.to_string());
         let owner = if request.mine {
@@ -431,7 +437,7 @@ impl Filter {
             let problem = format!("expected at most {FILTER_LABELS_MAX} labels as KEY=VALUE");
             return Err(Refusal::invalid("labels", &problem));
         }
-        Ok(Filter {
+        Ok(JobFilter {
             labels: request.labels.clone(),
             search: request.search.clone(),
             ended_since_wall_ms: request.ended_since_wall_ms,
@@ -446,7 +452,7 @@ impl Filter {
             experiment: non_empty(&request.experiment),
             name: non_empty(&request.name),
             states: convert::known_all::<v1::JobState, JobState>("states", &request.states)?,
-            ended_since_ms: request
+            ended_since_cluster_ms: request
                 .ended_within_ms
                 .map(|within_ms| state.now_ms().saturating_sub(within_ms)),
         })
@@ -457,26 +463,26 @@ impl Filter {
             let id = job.experiment?;
             view.state.experiments.get(id).map(|record| &*record.name)
         };
-        view.sees(job.workspace)
+        view.can_see_workspace(job.workspace)
             && self.workspace.is_none_or(|workspace| workspace == job.workspace)
             && self.owner.is_none_or(|owner| owner == Some(job.owner))
             && self.queue.is_none_or(|queue| queue == job.queue)
-            && self.name.as_deref().is_none_or(|name| name == &*job.plan.name)
+            && self.name.as_deref().is_none_or(|name| name == &*job.compiled.name)
             && self.experiment.as_deref().is_none_or(|name| Some(name) == experiment_name())
             && (self.states.is_empty() || self.states.contains(&job.state))
-            && self
-                .ended_since_ms
-                .is_none_or(|since_ms| job.ended.is_none_or(|ended| ended.cluster_ms >= since_ms))
-            && job.ended.is_none_or(|ended| ended.wall_ms >= self.ended_since_wall_ms)
-            && self.ended_until_wall_ms.is_none_or(|until_wall_ms| {
-                job.ended.is_some_and(|ended| ended.wall_ms < until_wall_ms)
+            && self.ended_since_cluster_ms.is_none_or(|since_ms| {
+                job.finished_at.is_none_or(|ended| ended.cluster_ms >= since_ms)
             })
-            && (self.finds(&job.plan.name)
-                || experiment_name().is_some_and(|name| self.finds(name)))
+            && job.finished_at.is_none_or(|ended| ended.wall_ms >= self.ended_since_wall_ms)
+            && self.ended_until_wall_ms.is_none_or(|until_wall_ms| {
+                job.finished_at.is_some_and(|ended| ended.wall_ms < until_wall_ms)
+            })
+            && (self.matches_search(&job.compiled.name)
+                || experiment_name().is_some_and(|name| self.matches_search(name)))
             && (self.labels.is_empty() || self.has_labels(&job_labels(job)))
     }
 
-    fn finds(&self, name: &str) -> bool {
+    fn matches_search(&self, name: &str) -> bool {
         let needle = self.search.as_bytes();
         needle.is_empty()
             || name
@@ -493,22 +499,22 @@ impl Filter {
 /// A job's labels, as `KEY=VALUE`. This is much faster than validating its whole spec.
 pub(crate) fn job_labels(job: &Job) -> Vec<String> {
     #[derive(Default, serde::Deserialize)]
-    struct Labelled {
+    struct SpecLabels {
         labels: BTreeMap<String, String>,
     }
     let parsed = job.spec.contains("\"labels\":").then(|| serde_json::from_str(&job.spec).ok());
-    let Labelled { labels } = parsed.flatten().unwrap_or_default();
+    let SpecLabels { labels } = parsed.flatten().unwrap_or_default();
     labels.iter().map(|(key, value)| format!("{key}={value}")).collect()
 }
 
 /// The parts of a job's details that depend on neither the caller nor the time.
 pub(crate) fn job_details(state: &State, id: JobId, job: &Job) -> v1::GetJobResponse {
     v1::GetJobResponse {
-        job: Some(yard_convert::job(state, id, job)),
+        job: Some(yard_convert::job_to_proto(state, id, job)),
         spec: job.spec.to_string(),
         search: yard_convert::search_status(state, job, state.now_ms()),
         batch: yard_convert::batch_status(job, state.now_ms()),
-        code: job.plan.code.as_deref().map(code_message),
+        code: job.compiled.code.as_deref().map(code_ref_to_proto),
         ..Default::default()
     }
 }

@@ -4,12 +4,12 @@
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
-use crate::api::shared::attempt_location::{name_of, unexpected_reply};
-use crate::api::shared::log_replicas::{is_away, is_removed};
+use crate::api::shared::attempt_location::{node_display_name, unexpected_reply};
+use crate::api::shared::log_replicas::{is_lost_or_removed, is_removed};
 use crate::api::shared::read::View;
 use crate::api::shared::refusal::Refusal;
 use crate::limits::{MISSING_NODES_MAX, SUMMARY_RUNS_MAX};
-use crate::member::attempts::Noted;
+use crate::member::attempts::AllocationEntry;
 use futures_util::{StreamExt, stream};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -20,11 +20,11 @@ use yard_proto::internal::{OutputRemoveWant, member_data};
 use yard_proto::v1;
 
 /// How long a node may take to respond. It may first have to finish cleaning up the job.
-const PATIENCE: Duration = Duration::from_secs(15);
+const NODE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// The maximum number of concurrent requests to nodes.
-const AT_ONCE: usize = 32;
+const CONCURRENT_REQUESTS_MAX: usize = 32;
 /// The problem to report if the attempt journal lacks some of the job's attempts.
-const FORGOTTEN: &str = "the nodes of some attempts are no longer on record: their files stay \
+const INCOMPLETE_JOURNAL_MESSAGE: &str = "the nodes of some attempts are no longer on record: their files stay \
                          there until they expire (logs.keep)";
 
 impl Api {
@@ -35,19 +35,20 @@ impl Api {
     ) -> Result<v1::RemoveJobResponse, Refusal> {
         let view = self.view(caller, None).await?;
         let id = JobId(request.job_id);
-        if let Some(record) = self.archived(&view, request.job_id).await? {
-            return self.remove_archived(&view, id, &record).await;
+        if let Some(record) = self.find_archived_job(&view, request.job_id).await? {
+            return self.remove_archived_job(&view, id, &record).await;
         }
         // Read the journal first: its entries are deleted with the job.
-        let journal_entries = self.attempts.of(id);
+        let journal_entries = self.attempts.entries_of_job(id);
         // Apply checks permissions and the job's state. If it rejects the command, no files are
         // deleted.
         let command = Command::Job(JobCommand::Remove(id));
-        let outcome = self.change(caller, &request.request_id, command).await?;
-        let mut response = self.remove_output(&view, id, &journal_entries).await;
+        let outcome = self.write_as_user(caller, &request.request_id, command).await?;
+        let mut response = self.remove_files_on_nodes(&view, id, &journal_entries).await;
         response.applied_index = outcome.index.0;
-        if !view.remembers_all(id, &journal_entries) {
-            let problems = [std::mem::take(&mut response.problem), FORGOTTEN.into()];
+        if !view.is_journal_complete(id, &journal_entries) {
+            let problems =
+                [std::mem::take(&mut response.problem), INCOMPLETE_JOURNAL_MESSAGE.into()];
             let problems = problems.into_iter().filter(|problem| !problem.is_empty());
             response.problem = problems.collect::<Vec<String>>().join("; ");
         }
@@ -55,31 +56,31 @@ impl Api {
     }
 
     /// Deletes a job's files on all its nodes. The response names the nodes on which that failed.
-    async fn remove_output(
+    async fn remove_files_on_nodes(
         &self,
         view: &View,
         id: JobId,
-        journal_entries: &[Noted],
+        journal_entries: &[AllocationEntry],
     ) -> v1::RemoveJobResponse {
         let nodes = journal_entries
             .iter()
-            .flat_map(|(_, record)| record.shares.iter().map(|(node, _)| *node));
+            .flat_map(|(_, record)| record.assignments.iter().map(|(node, _)| *node));
         // Skip removed nodes, which are no longer part of the cluster.
         let is_in_cluster = |node: &NodeId| !is_removed(&view.state, *node);
         let mut nodes: BTreeSet<NodeId> = nodes.filter(is_in_cluster).collect();
         // With an incomplete journal, include all managed nodes: leftover files would keep their
         // VMs running.
-        if !view.remembers_all(id, journal_entries) {
+        if !view.is_journal_complete(id, journal_entries) {
             let managed = view.state.machines.iter().filter_map(|(_, machine)| machine.node);
-            nodes.extend(managed.filter(|node| !is_away(self, *node)));
+            nodes.extend(managed.filter(|node| !is_lost_or_removed(self, *node)));
         }
         let requests = stream::iter(nodes)
-            .map(|node| async move { (node, self.remove_output_on(node, id).await) });
-        let results: Vec<_> = requests.buffer_unordered(AT_ONCE).collect().await;
+            .map(|node| async move { (node, self.remove_files_on_node(node, id).await) });
+        let results: Vec<_> = requests.buffer_unordered(CONCURRENT_REQUESTS_MAX).collect().await;
         let mut response = v1::RemoveJobResponse::default();
         for (node, result) in results {
             let Err(refusal) = result else { continue };
-            response.missing_nodes.push(name_of(&view.state, node));
+            response.missing_nodes.push(node_display_name(&view.state, node));
             if response.problem.is_empty() {
                 response.problem = refusal.message().to_string();
             }
@@ -89,9 +90,9 @@ impl Api {
         response
     }
 
-    async fn remove_output_on(&self, node: NodeId, id: JobId) -> Result<(), Refusal> {
+    async fn remove_files_on_node(&self, node: NodeId, id: JobId) -> Result<(), Refusal> {
         let request = member_data::What::RemoveOutput(OutputRemoveWant { job_id: id.0 });
-        match self.ask_once(node, request, PATIENCE).await? {
+        match self.query_node(node, request, NODE_RESPONSE_TIMEOUT).await? {
             What::OutputRemoved(_) => Ok(()),
             What::Error(error) => Err(crate::api::shared::attempt_location::agent_error(&error)),
             _ => Err(unexpected_reply()),
@@ -102,10 +103,11 @@ impl Api {
 impl View {
     /// Whether `journal_entries` cover all attempts of a job. False if the job is no longer in the
     /// state, as in the retry of a removal.
-    fn remembers_all(&self, id: JobId, journal_entries: &[Noted]) -> bool {
+    fn is_journal_complete(&self, id: JobId, journal_entries: &[AllocationEntry]) -> bool {
         let Some(job) = self.state.jobs.get(id) else { return false };
-        let is_recorded =
-            |task, attempt| journal_entries.iter().any(|(_, record)| record.has(task, attempt));
+        let is_recorded = |task, attempt| {
+            journal_entries.iter().any(|(_, record)| record.has_attempt(task, attempt))
+        };
         job.tasks.iter().take(SUMMARY_RUNS_MAX).all(|(tasks, status)| {
             (1..=status.attempt.0).all(|attempt| is_recorded(tasks.first, AttemptNumber(attempt)))
         })

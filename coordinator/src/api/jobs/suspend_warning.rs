@@ -8,7 +8,7 @@ use yard_proto::v1::Warning;
 
 /// A warning if the job's checkpoints are on a VM's own disk. `None` if the job has no checkpoints,
 /// or they outlive the machines.
-pub(super) fn local_checkpoint(state: &State, id: JobId) -> Option<Warning> {
+pub(super) fn local_checkpoint_warning(state: &State, id: JobId) -> Option<Warning> {
     let job = state.jobs.get(id)?;
     let spec = JobSpec::from_json(&job.spec).ok()?;
     let directory = spec.checkpoint.as_ref()?.dir.as_str();
@@ -17,7 +17,7 @@ pub(super) fn local_checkpoint(state: &State, id: JobId) -> Option<Warning> {
         .filter_map(|(_, checkpoint)| Some((checkpoint.node?, &*checkpoint.uri)))
         .peekable();
     let allocations = state.allocations.iter().filter(|(_, allocation)| allocation.job == id);
-    let assignments = allocations.flat_map(|(_, allocation)| &allocation.shares);
+    let assignments = allocations.flat_map(|(_, allocation)| &allocation.assignments);
     // A job that has reported a checkpoint resumes from that one, so `checkpoint.dir` then does not
     // matter.
     let has_reported = reported.peek().is_some();

@@ -5,9 +5,9 @@ use crate::api::auth::ApiCaller;
 use crate::api::shared::read::View;
 use crate::api::shared::refusal::Refusal;
 use crate::limits::{USER_WATCHES_MAX, WATCH_EVENTS_MAX, WATCH_JOBS_MAX};
-use crate::member::recent_events::{Happened, Page};
+use crate::member::recent_events::{EntryEvents, Page};
 use crate::member::user_limits::UserPermit;
-use crate::sessions::Answers;
+use crate::sessions::ResponseStream;
 use futures_util::stream;
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -21,12 +21,12 @@ use yard_proto::v1;
 use yard_proto::v1::watch_response::What;
 
 /// How often a watch without events sends a progress message.
-const QUIET: Duration = Duration::from_secs(3);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The time that one poll for events is charged against the user's watch rate limit.
-const LOOK: Duration = Duration::from_millis(1);
+const COST_PER_POLL: Duration = Duration::from_millis(1);
 /// The time that each sent message is charged against that limit.
-const TELL: Duration = Duration::from_micros(50);
+const COST_PER_MESSAGE: Duration = Duration::from_micros(50);
 
 /// The events that a watch selects.
 enum WatchFilter {
@@ -41,20 +41,20 @@ struct Watch {
     api: Api,
     user: PrincipalId,
     /// Counts this watch against its user's limit.
-    turn: UserPermit,
+    permit: UserPermit,
     /// The messages queued since this watch last yielded to the user's other watches.
-    told: u32,
-    wanted: WatchFilter,
+    uncharged_messages: u32,
+    filter: WatchFilter,
     /// The log index from which the next poll reads.
-    next: u64,
+    next_index: u64,
     /// Changes when the events of a new log entry become available.
-    seen: watch::Receiver<LogIndex>,
-    out: VecDeque<v1::WatchResponse>,
+    latest_index: watch::Receiver<LogIndex>,
+    outgoing: VecDeque<v1::WatchResponse>,
     /// When a progress message is due, unless another message is sent first.
-    due: Instant,
+    progress_due_at: Instant,
     /// Whether the watch has caught up with the log at least once.
-    is_level: bool,
-    over: bool,
+    has_caught_up: bool,
+    is_finished: bool,
 }
 
 impl Api {
@@ -63,13 +63,13 @@ impl Api {
         &self,
         caller: &ApiCaller,
         request: v1::WatchJobsRequest,
-    ) -> Result<Answers<v1::WatchResponse>, Refusal> {
+    ) -> Result<ResponseStream<v1::WatchResponse>, Refusal> {
         if request.job_ids.len() > WATCH_JOBS_MAX {
             let problem =
                 format!("{} jobs exceed the limit of {WATCH_JOBS_MAX}", request.job_ids.len());
             return Err(Refusal::invalid("job_ids", &problem));
         }
-        let permit = self.watcher(caller)?;
+        let permit = self.acquire_watch_permit(caller)?;
         let view = self.view(caller, None).await?;
         let workspace = match request.workspace.as_str() {
             "" => None,
@@ -78,15 +78,15 @@ impl Api {
         let ids: Result<BTreeSet<JobId>, Refusal> =
             request.job_ids.iter().map(|id| view.job(*id).map(|(id, _)| id)).collect();
         let filter = WatchFilter::Jobs { ids: ids?, workspace };
-        let responses = self.watch_from(permit, &view, request.from_index, filter);
-        Ok(self.while_admitted(caller, None, responses))
+        let responses = self.start_watch(permit, &view, request.from_index, filter);
+        Ok(self.while_authorized(caller, None, responses))
     }
 
     /// Takes a permit for one more watch. Their number is limited, since each scans all events. At
     /// the limit the error is `Unavailable`, so that the client retries, here or on another
     /// coordinator: a program that waits for a job must not fail while the job runs.
-    fn watcher(&self, caller: &ApiCaller) -> Result<UserPermit, Refusal> {
-        self.user_limits.watches.try_enter(caller.user()?).ok_or_else(|| {
+    fn acquire_watch_permit(&self, caller: &ApiCaller) -> Result<UserPermit, Refusal> {
+        self.user_limits.watches.try_acquire(caller.user()?).ok_or_else(|| {
             let message = format!(
                 "you have reached the limit of {USER_WATCHES_MAX} watches at this \
                  coordinator; name up to {WATCH_JOBS_MAX} jobs in one, as `yard wait` does"
@@ -96,97 +96,100 @@ impl Api {
     }
 
     /// Streams the events of the whole cluster.
-    pub(crate) async fn watch_all(
+    pub(crate) async fn watch_cluster_events(
         &self,
         caller: &ApiCaller,
         request: v1::EventsRequest,
-    ) -> Result<Answers<v1::WatchResponse>, Refusal> {
-        let permit = self.watcher(caller)?;
+    ) -> Result<ResponseStream<v1::WatchResponse>, Refusal> {
+        let permit = self.acquire_watch_permit(caller)?;
         let view = self.view(caller, None).await?;
         // An event kind from a newer client matches nothing here.
         let kinds = request.kinds().collect();
-        let responses = self.watch_from(permit, &view, request.from_index, WatchFilter::All(kinds));
-        Ok(self.while_admitted(caller, None, responses))
+        let responses =
+            self.start_watch(permit, &view, request.from_index, WatchFilter::All(kinds));
+        Ok(self.while_authorized(caller, None, responses))
     }
 
     /// Starts a watch at `from_index`, or after the view's state if that is 0.
-    fn watch_from(
+    fn start_watch(
         &self,
         permit: UserPermit,
         view: &View,
         from_index: u64,
         filter: WatchFilter,
-    ) -> Answers<v1::WatchResponse> {
+    ) -> ResponseStream<v1::WatchResponse> {
         let next_index = if from_index == 0 { view.applied_index() + 1 } else { from_index };
         let watch = Watch {
             api: self.clone(),
             user: view.user,
-            turn: permit,
-            told: 0,
-            wanted: filter,
-            next: next_index,
-            seen: self.recent.seen(),
-            out: VecDeque::new(),
-            due: Instant::now() + QUIET,
-            is_level: false,
-            over: false,
+            permit,
+            uncharged_messages: 0,
+            filter,
+            next_index,
+            latest_index: self.recent_events.subscribe(),
+            outgoing: VecDeque::new(),
+            progress_due_at: Instant::now() + PROGRESS_INTERVAL,
+            has_caught_up: false,
+            is_finished: false,
         };
         Box::pin(stream::unfold(watch, |mut watch| async move {
-            let response = watch.next().await?;
+            let response = watch.next_response().await?;
             Some((Ok::<_, Status>(response), watch))
         }))
     }
 }
 
 impl Watch {
-    async fn next(&mut self) -> Option<v1::WatchResponse> {
+    async fn next_response(&mut self) -> Option<v1::WatchResponse> {
         loop {
-            if let Some(response) = self.out.pop_front() {
+            if let Some(response) = self.outgoing.pop_front() {
                 return Some(response);
             }
-            if self.over {
+            if self.is_finished {
                 return None;
             }
             self.yield_to_other_watches().await;
-            self.seen.borrow_and_update();
-            let previous_index = self.next;
-            match self.api.recent.from(self.next, WATCH_EVENTS_MAX) {
-                Page::Some(entries, next_index) => {
-                    self.next = next_index;
+            self.latest_index.borrow_and_update();
+            let previous_index = self.next_index;
+            match self.api.recent_events.read_from(self.next_index, WATCH_EVENTS_MAX) {
+                Page::Entries(entries, next_index) => {
+                    self.next_index = next_index;
                     self.push_entries(&entries);
                 }
                 Page::Compacted(first_index) => {
-                    self.over = true;
-                    self.push_event(What::Compacted(v1::Compacted { first_index }));
+                    self.is_finished = true;
+                    self.push_message(What::Compacted(v1::Compacted { first_index }));
                 }
             }
-            if !self.out.is_empty() {
+            if !self.outgoing.is_empty() {
                 continue;
             }
             // Send progress even while the log advances with events that this watch filters out.
-            if Instant::now() >= self.due {
-                let applied_index = self.next - 1;
-                self.push_event(What::Progress(v1::Progress { applied_index }));
-            } else if self.next == previous_index {
-                let had_caught_up = std::mem::replace(&mut self.is_level, true);
+            if Instant::now() >= self.progress_due_at {
+                let applied_index = self.next_index - 1;
+                self.push_message(What::Progress(v1::Progress { applied_index }));
+            } else if self.next_index == previous_index {
+                let had_caught_up = std::mem::replace(&mut self.has_caught_up, true);
                 if had_caught_up {
-                    self.wait().await
+                    self.wait_for_change().await
                 } else {
                     // Report immediately that the watch has caught up, for clients that want only
                     // past events.
-                    self.push_event(What::Progress(v1::Progress { applied_index: self.next - 1 }))
+                    self.push_message(What::Progress(v1::Progress {
+                        applied_index: self.next_index - 1,
+                    }))
                 }
             }
         }
     }
 
     /// Waits for a new log entry, the next progress deadline, or shutdown.
-    async fn wait(&mut self) {
+    async fn wait_for_change(&mut self) {
         let stop = self.api.stop.clone();
         tokio::select! {
-            () = stop.cancelled() => self.over = true,
-            () = sleep_until(self.due) => {}
-            changed = self.seen.changed() => self.over = changed.is_err(),
+            () = stop.cancelled() => self.is_finished = true,
+            () = sleep_until(self.progress_due_at) => {}
+            changed = self.latest_index.changed() => self.is_finished = changed.is_err(),
         }
     }
 
@@ -194,24 +197,24 @@ impl Watch {
     /// accordingly. A new entry wakes all of a user's watches together, and this makes them poll in
     /// turn. A user's only watch never waits.
     async fn yield_to_other_watches(&mut self) {
-        let messages = std::mem::take(&mut self.told);
-        if self.turn.others() > 0 {
-            let cost = LOOK.saturating_add(TELL.saturating_mul(messages));
+        let messages = std::mem::take(&mut self.uncharged_messages);
+        if self.permit.other_permit_count() > 0 {
+            let cost = COST_PER_POLL.saturating_add(COST_PER_MESSAGE.saturating_mul(messages));
             // The wait is capped, so that progress messages stay on time however busy the other
             // watches are.
-            let rate_limit = self.api.user_limits.watch_rate.pass(self.user, cost);
-            let _ = timeout(QUIET / 2, rate_limit).await;
+            let rate_limit = self.api.user_limits.watch_rate.throttle(self.user, cost);
+            let _ = timeout(PROGRESS_INTERVAL / 2, rate_limit).await;
         }
     }
 
-    fn push_event(&mut self, message: What) {
-        self.told += 1;
-        self.due = Instant::now() + QUIET;
-        self.out.push_back(v1::WatchResponse { what: Some(message) });
+    fn push_message(&mut self, message: What) {
+        self.uncharged_messages += 1;
+        self.progress_due_at = Instant::now() + PROGRESS_INTERVAL;
+        self.outgoing.push_back(v1::WatchResponse { what: Some(message) });
     }
 
     /// Queues the selected events of `entries`.
-    fn push_entries(&mut self, entries: &[Happened]) {
+    fn push_entries(&mut self, entries: &[EntryEvents]) {
         if entries.is_empty() {
             return;
         }
@@ -221,13 +224,17 @@ impl Watch {
             let mut position = 0;
             for event in &entry.events {
                 // Count filtered events too, so that an event has the same position in every watch.
-                let is_selected = self.wants(&view, event);
-                for mut message in yard_convert::event(&view.state, event) {
+                let is_selected = self.is_selected(&view, event);
+                for mut message in yard_convert::event_to_proto(&view.state, event) {
                     if is_selected {
-                        self.place(&view, &mut message);
-                        let event =
-                            yard_convert::event_at(entry.index, position, entry.at, message);
-                        self.push_event(What::Event(event));
+                        self.add_node_names(&view, &mut message);
+                        let event = yard_convert::event_message(
+                            entry.index,
+                            position,
+                            entry.stamp,
+                            message,
+                        );
+                        self.push_message(What::Event(event));
                     }
                     position += 1;
                 }
@@ -236,7 +243,7 @@ impl Watch {
     }
 
     /// Adds the node names to a `Granted` event whose allocation has already left the state.
-    fn place(&self, view: &View, message: &mut v1::event::What) {
+    fn add_node_names(&self, view: &View, message: &mut v1::event::What) {
         if let v1::event::What::Granted(granted) = message
             && granted.nodes.is_empty()
         {
@@ -248,25 +255,26 @@ impl Watch {
     /// The job that an event is about.
     fn job_of(&self, event: &Event) -> Option<JobId> {
         match event {
-            Event::Changed(Object::Job(job)) | Event::Forgotten(job) => Some(*job),
+            Event::Changed(Object::Job(job)) | Event::JobEvicted(job) => Some(*job),
             Event::Job { job, .. }
             | Event::Tasks { job, .. }
             | Event::Granted { job, .. }
             | Event::AttemptEnded { job, .. }
             | Event::Checkpoint { job, .. }
-            | Event::Silence { job, .. } => Some(*job),
+            | Event::StallChanged { job, .. } => Some(*job),
             // The allocation may have left the state, so use the attempt journal.
-            Event::Freed(allocation)
-            | Event::ShareLost { allocation, .. }
+            Event::AllocationReleased(allocation)
+            | Event::AssignmentsLost { allocation, .. }
             | Event::Spares { allocation, .. } => self.api.attempts.job_of(*allocation),
-            Event::Changed(_) | Event::Node { .. } | Event::Desired { .. } | Event::Budget(_) => {
-                None
-            }
+            Event::Changed(_)
+            | Event::Node { .. }
+            | Event::DesiredSetChanged { .. }
+            | Event::Budget(_) => None,
         }
     }
 
-    fn wants(&self, view: &View, event: &Event) -> bool {
-        match &self.wanted {
+    fn is_selected(&self, view: &View, event: &Event) -> bool {
+        match &self.filter {
             WatchFilter::All(kinds) => kinds.is_empty() || kinds.contains(&kind_of(event)),
             WatchFilter::Jobs { ids, workspace } => {
                 let Some(id) = self.job_of(event) else { return false };
@@ -275,7 +283,7 @@ impl Watch {
                 // The workspace of a job that has left the state is unknown, so only watches that
                 // named the job get its events.
                 let is_visible = job.map_or(ids.contains(&id), |job| {
-                    view.sees(job.workspace)
+                    view.can_see_workspace(job.workspace)
                         && workspace.is_none_or(|selected| selected == job.workspace)
                 });
                 is_requested && is_visible
@@ -287,14 +295,16 @@ impl Watch {
 /// The kind of an event.
 fn kind_of(event: &Event) -> v1::EventKind {
     match event {
-        Event::Changed(_) | Event::Desired { .. } | Event::Budget(_) => v1::EventKind::Objects,
-        Event::Job { .. } | Event::Forgotten(_) => v1::EventKind::Jobs,
+        Event::Changed(_) | Event::DesiredSetChanged { .. } | Event::Budget(_) => {
+            v1::EventKind::Objects
+        }
+        Event::Job { .. } | Event::JobEvicted(_) => v1::EventKind::Jobs,
         Event::Tasks { .. } => v1::EventKind::Tasks,
-        Event::Silence { .. }
+        Event::StallChanged { .. }
         | Event::Checkpoint { .. }
-        | Event::ShareLost { .. }
+        | Event::AssignmentsLost { .. }
         | Event::Spares { .. } => v1::EventKind::Attempts,
-        Event::Granted { .. } | Event::AttemptEnded { .. } | Event::Freed(_) => {
+        Event::Granted { .. } | Event::AttemptEnded { .. } | Event::AllocationReleased(_) => {
             v1::EventKind::Attempts
         }
         Event::Node { .. } => v1::EventKind::Nodes,

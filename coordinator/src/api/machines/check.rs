@@ -32,7 +32,7 @@ impl Api {
                 "pool {name} has no provider; `yard node ls` shows its nodes' health"
             )));
         };
-        if !self.leads() {
+        if !self.is_leader() {
             return Err(Refusal::unavailable(
                 "only the leader can check a pool; ask another coordinator",
             ));
@@ -44,7 +44,8 @@ impl Api {
                 "provider {provider} is not connected; see `yard service ls`"
             ))
         };
-        let version = self.instances.first(provider_id).ok_or_else(not_connected)?.instance.version;
+        let version =
+            self.instances.oldest(provider_id).ok_or_else(not_connected)?.instance.version;
         if version_numbers(&version) < Some(PROVIDER_VERSION_MIN) {
             return Err(precondition_error(format!(
                 "provider {provider} has version {version}; upgrade it to 0.8.0 or later"
@@ -54,14 +55,16 @@ impl Api {
             cluster,
             name: name.into(),
             settings: pool.settings.clone(),
-            machines: state.machines_of(id).filter(|(_, machine)| machine.node.is_some()).count()
-                as u32,
-            pools: state
+            joined_machine_count: state
+                .machines_of(id)
+                .filter(|(_, machine)| machine.node.is_some())
+                .count() as u32,
+            provider_pools: state
                 .pools_of_provider(provider_id)
                 .map(|id| state.pools[id].name.to_string())
                 .collect(),
         };
-        let query = self.instances.ask(provider_id, check.to_payload()?);
+        let query = self.instances.query_active(provider_id, check.to_payload()?);
         let reply = timeout(QUERY_TIMEOUT + HEARTBEAT, query).await;
         let response = reply.ok().flatten().and_then(|bytes| Message::decode(bytes).ok());
         response.ok_or_else(|| {

@@ -5,14 +5,14 @@ mod vms;
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
-use crate::api::shared::read::{View, page_of};
+use crate::api::shared::read::{View, collect_page};
 use crate::api::shared::refusal::Refusal;
 use crate::api::shared::serve::serve;
 use yard_common::id::MachineId;
 use yard_convert::FromProtoEnum;
 use yard_core::command::{Command, Role};
 use yard_core::provision::{
-    Machine, MachinePhase, PoolError, ProvisionCommand, Reason, RunningJobs,
+    Machine, MachinePhase, PhaseReason, PoolError, ProvisionCommand, RunningJobs,
 };
 use yard_proto::convert::page;
 use yard_proto::v1;
@@ -32,12 +32,12 @@ serve!(MachineService [] {
 impl View {
     /// A machine's message, without the jobs that the user may not see. Operators also see the jobs
     /// that were lost in a restore, because the machine may have the only copy of their results.
-    pub(crate) fn machine(&self, machine: &Machine) -> v1::Machine {
+    pub(crate) fn machine_message(&self, machine: &Machine) -> v1::Machine {
         let now = self.now().unwrap_or_default();
         let is_lost_and_shown =
-            |job| !self.state.jobs.contains(job) && self.has_everywhere(Role::Operator);
-        let is_visible = |job| self.sees_job(job) || is_lost_and_shown(job);
-        let message = yard_convert::machine(&self.state, machine, &now, is_visible);
+            |job| !self.state.jobs.contains(job) && self.has_cluster_role(Role::Operator);
+        let is_visible = |job| self.can_see_job(job) || is_lost_and_shown(job);
+        let message = yard_convert::machine_to_proto(&self.state, machine, &now, is_visible);
         self.redact_machine(message)
     }
 
@@ -48,7 +48,7 @@ impl View {
                 "machine",
                 &format!("{name} is a node that was installed by hand; use `yard node` for it"),
             ),
-            None => vms::not_a_machine(&self.state, name).unwrap_or_else(|| {
+            None => vms::unknown_vm_error(&self.state, name).unwrap_or_else(|| {
                 Refusal::no_such(
                     "machine",
                     name.chars().take(ECHOED_NAME_CHARS_MAX).collect::<String>(),
@@ -72,8 +72,8 @@ impl Api {
         let matching = view.state.machines.range(first_id..).filter(|(_, machine)| {
             (request.deleted || machine.is_live()) && pool.is_none_or(|id| id == machine.pool)
         });
-        let rows = matching.map(|(id, machine)| (id.0, view.machine(machine)));
-        let (machines, next_key) = page_of(rows, request.page.as_ref());
+        let rows = matching.map(|(id, machine)| (id.0, view.machine_message(machine)));
+        let (machines, next_key) = collect_page(rows, request.page.as_ref());
         Ok(v1::ListMachinesResponse { machines, page: Some(view.page_info(next_key)) })
     }
 
@@ -100,13 +100,13 @@ impl Api {
             })
             .collect();
         // Console output can contain whatever the image and the setup script print.
-        let with_logs = view.has_everywhere(Role::Operator);
+        let with_logs = view.has_cluster_role(Role::Operator);
         let errors: Vec<_> = entries
             .iter()
-            .map(|(_, entry)| yard_convert::machine_error(entry, with_logs))
+            .map(|(_, entry)| yard_convert::machine_error_to_proto(entry, with_logs))
             .collect();
         let machine = match (record, entries.last().zip(errors.last())) {
-            (Ok(machine), _) => view.machine(machine),
+            (Ok(machine), _) => view.machine_message(machine),
             // The machine's record has expired, but its errors remain: reconstruct it from the last
             // one.
             (Err(_), Some(((pool, _), error))) => v1::Machine {
@@ -132,29 +132,31 @@ impl Api {
         let view = self.view(caller, None).await?;
         if request.force
             && !request.forget
-            && let Some(command) = vms::deletion(&view.state, &request.machine)?
+            && let Some(command) = vms::delete_unknown_command(&view.state, &request.machine)?
         {
-            return self.changed(caller, &request.request_id, Command::Provision(command)).await;
+            return self
+                .write_and_acknowledge(caller, &request.request_id, Command::Provision(command))
+                .await;
         }
         let (machine, record) = view.machine_named(&request.machine)?;
         let running_jobs = RunningJobs::from_number_or_default("running", request.running)?;
-        let reason = Reason::Operator;
+        let reason = PhaseReason::Operator;
         let force = request.force;
         let command = match record.phase {
-            _ if request.forget => ProvisionCommand::Forget(machine),
+            _ if request.forget => ProvisionCommand::ConfirmDeleted(machine),
             // Also covers a retry, which would otherwise produce a different command for the same
             // request id.
             MachinePhase::Deleting | MachinePhase::Deleted => {
                 return Ok(v1::Changed { applied_index: view.applied_index() });
             }
             MachinePhase::Joined | MachinePhase::Draining if !force => {
-                ProvisionCommand::Drain { machine, reason, running: running_jobs }
+                ProvisionCommand::Drain { machine, reason, drain_policy: running_jobs }
             }
             MachinePhase::Requested
             | MachinePhase::Booting
             | MachinePhase::Joined
             | MachinePhase::Draining => ProvisionCommand::Delete { machine, reason, force },
         };
-        self.changed(caller, &request.request_id, Command::Provision(command)).await
+        self.write_and_acknowledge(caller, &request.request_id, Command::Provision(command)).await
     }
 }

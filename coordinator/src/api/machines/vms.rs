@@ -13,7 +13,8 @@ use yard_common::capability::version_numbers;
 use yard_common::id::PrincipalId;
 use yard_convert::wire::Payload;
 use yard_core::provision::{
-    Instance, MachinePhase, ProvisionCommand, Service, ServiceKind, VmQuery, is_generated_name,
+    MachinePhase, ProvisionCommand, Service, ServiceInstance, ServiceKind, VmQuery,
+    is_generated_name,
 };
 use yard_core::state::State;
 use yard_proto::instance::{HEARTBEAT, QUERY_TIMEOUT};
@@ -28,8 +29,8 @@ impl Api {
         caller: &ApiCaller,
         request: v1::ListVmsRequest,
     ) -> Result<v1::ListVmsResponse, Refusal> {
-        if !self.leads() {
-            return Err(self.not_leading());
+        if !self.is_leader() {
+            return Err(self.not_leader_error());
         }
         let state = self.view(caller, None).await?.state;
         let is_provider = |id: &PrincipalId| state.services[*id].kind == ServiceKind::Provider;
@@ -49,21 +50,21 @@ impl Api {
         };
         let ids = state.services.iter().map(|(id, _)| *id);
         let ids: Vec<_> = ids.filter(is_provider).filter(is_requested).collect();
-        let listings = join_all(ids.iter().map(|id| self.ask_for_vms(&state, *id))).await;
+        let listings = join_all(ids.iter().map(|id| self.fetch_provider_vms(&state, *id))).await;
         // Read the state again, so that a VM that was ordered during the queries is not reported as
         // unknown.
         let state = self.view(caller, None).await?.state;
         let listings = ids.into_iter().zip(listings);
         let mut providers: Vec<_> =
-            listings.filter_map(|(id, listing)| with_records(&state, id, listing)).collect();
+            listings.filter_map(|(id, listing)| annotate_listing(&state, id, listing)).collect();
         providers.sort_by(|a, b| a.provider.cmp(&b.provider));
         Ok(v1::ListVmsResponse { providers })
     }
 
     /// Requests the VM list of one provider. A failure is reported in the listing's `error`.
-    async fn ask_for_vms(&self, state: &State, id: PrincipalId) -> v1::ProviderVms {
+    async fn fetch_provider_vms(&self, state: &State, id: PrincipalId) -> v1::ProviderVms {
         let error_listing = |error: String| v1::ProviderVms { error, ..Default::default() };
-        let (Some(candidate), Some(cluster)) = (self.instances.first(id), state.cluster) else {
+        let (Some(candidate), Some(cluster)) = (self.instances.oldest(id), state.cluster) else {
             // A provider that never connected has no VMs. After a restore that is uncertain, since
             // the backup may predate its first connection.
             let was_restored = state.incarnation.0 > 1;
@@ -73,10 +74,11 @@ impl Api {
             }
             return error_listing("no instance is connected".into());
         };
-        if let Some(problem) = too_old(&candidate.instance) {
+        if let Some(problem) = version_problem(&candidate.instance) {
             return error_listing(problem);
         }
-        let query = async { self.instances.ask(id, VmQuery { cluster }.to_payload().ok()?).await };
+        let query =
+            async { self.instances.query_active(id, VmQuery { cluster }.to_payload().ok()?).await };
         let reply = timeout(QUERY_TIMEOUT + HEARTBEAT, query).await.ok().flatten();
         let reply = reply.and_then(|bytes| Message::decode(bytes).ok());
         reply.unwrap_or_else(|| error_listing("its instance did not answer".into()))
@@ -85,8 +87,8 @@ impl Api {
 
 /// The error for a name that belongs to an unknown VM rather than a machine. `None` for other
 /// names.
-pub(super) fn not_a_machine(state: &State, name: &str) -> Option<Refusal> {
-    let (provider_id, _) = reporter(state, name)?;
+pub(super) fn unknown_vm_error(state: &State, name: &str) -> Option<Refusal> {
+    let (provider_id, _) = provider_of_unknown_vm(state, name)?;
     let provider = &state.principals[provider_id].name;
     let fix = if is_generated_name(name) {
         format!("`yard machine rm {name} --force` deletes it")
@@ -99,9 +101,12 @@ pub(super) fn not_a_machine(state: &State, name: &str) -> Option<Refusal> {
 }
 
 /// The command that deletes the unknown VM called `name`, or `None` if there is no such VM.
-pub(super) fn deletion(state: &State, name: &str) -> Result<Option<ProvisionCommand>, Refusal> {
-    let Some((id, service)) = reporter(state, name) else { return Ok(None) };
-    if let Some(problem) = service.active.as_ref().and_then(too_old) {
+pub(super) fn delete_unknown_command(
+    state: &State,
+    name: &str,
+) -> Result<Option<ProvisionCommand>, Refusal> {
+    let Some((id, service)) = provider_of_unknown_vm(state, name) else { return Ok(None) };
+    if let Some(problem) = service.active_instance.as_ref().and_then(version_problem) {
         let provider = &state.principals[id].name;
         let message = format!("provider {provider} cannot delete unknown VMs: {problem}");
         return Err(Refusal::plain(Code::FailedPrecondition, message));
@@ -111,15 +116,15 @@ pub(super) fn deletion(state: &State, name: &str) -> Result<Option<ProvisionComm
 
 /// The provider that reported the unknown VM `name`. If several share an account, prefers a
 /// connected one.
-fn reporter<'a>(state: &'a State, name: &str) -> Option<(PrincipalId, &'a Service)> {
+fn provider_of_unknown_vm<'a>(state: &'a State, name: &str) -> Option<(PrincipalId, &'a Service)> {
     let services = state.services.iter().map(|(id, service)| (*id, service));
     services
-        .filter(|(_, service)| service.unknown_machines.iter().any(|unknown| **unknown == *name))
-        .max_by_key(|(_, service)| service.active.is_some())
+        .filter(|(_, service)| service.unknown_vms.iter().any(|unknown| **unknown == *name))
+        .max_by_key(|(_, service)| service.active_instance.is_some())
 }
 
 /// The problem to report if an instance is older than [`PROVIDER_VERSION_MIN`].
-fn too_old(instance: &Instance) -> Option<String> {
+fn version_problem(instance: &ServiceInstance) -> Option<String> {
     let version = &instance.version;
     (version_numbers(version) < Some(PROVIDER_VERSION_MIN))
         .then(|| format!("its instance has version {version}, and 0.11.0 or later is required"))
@@ -127,7 +132,7 @@ fn too_old(instance: &Instance) -> Option<String> {
 
 /// Completes a provider's listing from the state. `None` if the service was removed in the
 /// meantime.
-fn with_records(
+fn annotate_listing(
     state: &State,
     id: PrincipalId,
     mut listing: v1::ProviderVms,
@@ -136,7 +141,7 @@ fn with_records(
     listing.provider = state.principals[id].name.to_string();
     // A listing may be incomplete, so a recorded unknown VM stays until a `get` call confirms that
     // it is gone.
-    for name in &service.unknown_machines {
+    for name in &service.unknown_vms {
         if listing.vms.iter().all(|vm| vm.name != **name) {
             listing.vms.push(v1::Vm { name: name.to_string(), ..Default::default() });
         }
@@ -145,7 +150,7 @@ fn with_records(
         let Some((_, machine)) = state.machine_named(&vm.name) else {
             vm.unknown = true;
             vm.foreign = !is_generated_name(&vm.name);
-            vm.deleting = service.is_discarded(&vm.name);
+            vm.deleting = service.is_deletion_requested(&vm.name);
             return true;
         };
         vm.pool =

@@ -10,10 +10,10 @@ use crate::api::shared::certificates::{PresentedToken, invalid_token, parse_toke
 use crate::api::shared::refusal::Refusal;
 use tonic::Code;
 use yard_common::id::{FeatureLevel, LogIndex, MemberId};
-use yard_core::command::{Access, Actor, Command, Reply};
+use yard_core::command::{AccessCommand, Actor, Command, Reply};
 use yard_proto::v1::Secret;
 use yard_proto::{convert, internal};
-use yard_runtime::identity::{Issued, Principal, key_sha256};
+use yard_runtime::identity::{IssuedCertificate, Principal, csr_key_sha256};
 use yard_runtime::tls::endpoint;
 
 impl Api {
@@ -24,18 +24,21 @@ impl Api {
         request: internal::JoinMemberRequest,
     ) -> Result<internal::JoinMemberResponse, Refusal> {
         let presented = parse_token(&request.token_id, request.token_secret.as_ref())?;
-        let key_sha256 = key_sha256(&request.csr_der)?;
+        let key_sha256 = csr_key_sha256(&request.csr_der)?;
         self.check_member_token(&presented, &request.request_id, &key_sha256).await?;
         let address = request.address.clone();
         if endpoint(&address).is_err() {
             return Err(Refusal::invalid("address", "write host:port"));
         }
-        self.check_version(&request.version, FeatureLevel(request.feature_level_max))?;
+        self.check_supports_feature_level(
+            &request.version,
+            FeatureLevel(request.feature_level_max),
+        )?;
         let peer_at_address =
             self.raft.peers().into_iter().find(|(_, peer)| peer.address == address);
         let (_, state) = self.raft.state();
         let already_joined_as =
-            state.member_of(presented.token, &presented.secret_sha256, &key_sha256);
+            state.member_joined_with(presented.id, &presented.secret_sha256, &key_sha256);
         // Check Raft's peers here: the addresses of the founding coordinators are not in the state,
         // so apply cannot detect this conflict.
         if let (None, Some((id, _))) = (already_joined_as, peer_at_address) {
@@ -48,10 +51,15 @@ impl Api {
         // Sign once with a placeholder id, so that an invalid signing request does not consume the
         // token.
         let host_names: Vec<String> = crate::data_dir::host_of(&address).into_iter().collect();
-        self.issue(&request.csr_der, Principal::Member(MemberId(u64::MAX)), &host_names)?;
-        let PresentedToken { token, secret_sha256 } = presented;
+        self.issue_certificate(
+            &request.csr_der,
+            Principal::Member(MemberId(u64::MAX)),
+            &host_names,
+        )?;
+        let PresentedToken { id: token, secret_sha256 } = presented;
         let level_max = FeatureLevel(request.feature_level_max);
-        let join = Access::JoinMember { token, secret_sha256, key_sha256, address, level_max };
+        let join =
+            AccessCommand::JoinMember { token, secret_sha256, key_sha256, address, level_max };
         let join = Command::Access(join);
         let outcome = self.write(Actor::Bearer, &request.request_id, join).await?;
         let Reply::Member(member) = outcome.reply else {
@@ -64,10 +72,11 @@ impl Api {
         let (_, state) = self.raft.state();
         // A deduplicated reply may predate the coordinator's removal or the token's expiry, so
         // check again.
-        if state.member_of(token, &secret_sha256, &key_sha256) != Some(member) {
+        if state.member_joined_with(token, &secret_sha256, &key_sha256) != Some(member) {
             return Err(invalid_token());
         }
-        let issued = self.issue(&request.csr_der, Principal::Member(member), &host_names)?;
+        let issued =
+            self.issue_certificate(&request.csr_der, Principal::Member(member), &host_names)?;
         tracing::info!(%member, "coordinator joined");
         let keys = self.authority()?.keys_pem();
         let keys = keys.iter().map(|key| Secret::from(key.to_string()));
@@ -75,7 +84,7 @@ impl Api {
             member_id: member.0,
             cluster_id: convert::cluster_id_bytes(self.cluster),
             certificate: Some(self.member_certificate(issued)?),
-            members: Some(self.members()),
+            members: Some(self.member_addresses()),
             authority_key_pem: keys.collect(),
             incarnation: state.incarnation.0,
         })
@@ -88,29 +97,32 @@ impl Api {
         request_id: &[u8],
         key_sha256: &[u8; 32],
     ) -> Result<(), Refusal> {
-        let state = self.fresh(LogIndex(0)).await?;
-        if state.member_of(presented.token, &presented.secret_sha256, key_sha256).is_some() {
+        let state = self.fresh_state(LogIndex(0)).await?;
+        if state.member_joined_with(presented.id, &presented.secret_sha256, key_sha256).is_some() {
             return Ok(());
         }
         self.check_token(presented, request_id).await
     }
 
     /// Issues a new certificate to an existing coordinator.
-    pub(crate) fn renew_member(
+    pub(crate) fn renew_member_certificate(
         &self,
         member: MemberId,
         csr: &[u8],
     ) -> Result<internal::MemberCertificate, Refusal> {
         let address = self.address_of(member).ok_or_else(|| Refusal::no_such("member", member))?;
         let host_names = crate::data_dir::host_of(&address.address).into_iter().collect::<Vec<_>>();
-        let issued = self.issue(csr, Principal::Member(member), &host_names)?;
+        let issued = self.issue_certificate(csr, Principal::Member(member), &host_names)?;
         self.member_certificate(issued)
     }
 
-    fn member_certificate(&self, issued: Issued) -> Result<internal::MemberCertificate, Refusal> {
+    fn member_certificate(
+        &self,
+        issued: IssuedCertificate,
+    ) -> Result<internal::MemberCertificate, Refusal> {
         let expires_wall_ms = issued.peer.not_after_wall_ms;
         // The trust roots are in this order: coordinators, nodes, users.
-        let certificate = self.agent_certificate(issued)?;
+        let certificate = self.agent_certificate_response(issued)?;
         let mut trust_roots = certificate.trust_der.into_iter().map(|der| vec![der]);
         let mut next_root = || trust_roots.next().unwrap_or_default();
         Ok(internal::MemberCertificate {

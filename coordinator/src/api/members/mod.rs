@@ -6,81 +6,81 @@ use crate::api::Api;
 use crate::api::auth::ApiCaller;
 use crate::api::shared::refusal::Refusal;
 use crate::api::shared::serve::Reply;
-use crate::api::shared::write::disk_full;
+use crate::api::shared::write::disk_full_error;
 use crate::proposer::{ProposeError, ReadError};
-use crate::raft::{AnswerError, Question};
+use crate::raft::{InboundRpcError, RpcKind};
 use crate::replication;
-use crate::sessions::Answers;
+use crate::sessions::ResponseStream;
 use futures_util::StreamExt;
 use tonic::{Code, Request, Response, Status, Streaming};
 use yard_common::id::{AllocationId, MemberId, NodeId};
-use yard_convert::wire::{Forward, Forwarded, Payload, Sweep};
+use yard_convert::wire::{ForwardedCommand, ForwardedCommandReply, LeaseSweep, Payload};
 use yard_proto::internal::member_service_server::MemberService;
 use yard_proto::internal::{
     self, Busy, NotLeader, RaftMessage, forward_response, read_index_response,
 };
 
 /// The delay after which a follower should retry a command if the leader is overloaded.
-const BUSY_MS: u64 = 50;
+const OVERLOAD_RETRY_DELAY_MS: u64 = 50;
 
 #[tonic::async_trait]
 impl MemberService for Api {
-    type InventoryStream = Answers<internal::InventoryPage>;
-    type AppendStreamStream = Answers<RaftMessage>;
-    type ForwardStreamStream = Answers<internal::ForwardResponse>;
+    type InventoryStream = ResponseStream<internal::InventoryPage>;
+    type AppendStreamStream = ResponseStream<RaftMessage>;
+    type ForwardStreamStream = ResponseStream<internal::ForwardResponse>;
 
     async fn append(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
-        self.consensus(Question::Append, request).await
+        self.handle_raft_message(RpcKind::Append, request).await
     }
 
     async fn append_stream(
         &self,
         request: Request<Streaming<RaftMessage>>,
     ) -> Result<Response<Self::AppendStreamStream>, Status> {
-        Ok(self.serve_each(request, |api, message| api.append(message)))
+        Ok(self.serve_stream_with(request, |api, message| api.append(message)))
     }
 
     async fn vote(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
-        self.consensus(Question::Vote, request).await
+        self.handle_raft_message(RpcKind::Vote, request).await
     }
 
     async fn pre_vote(
         &self,
         request: Request<RaftMessage>,
     ) -> Result<Response<RaftMessage>, Status> {
-        self.consensus(Question::PreVote, request).await
+        self.handle_raft_message(RpcKind::PreVote, request).await
     }
 
     async fn snapshot(
         &self,
         request: Request<RaftMessage>,
     ) -> Result<Response<RaftMessage>, Status> {
-        self.consensus(Question::Snapshot, request).await
+        self.handle_raft_message(RpcKind::Snapshot, request).await
     }
 
     async fn transfer_leader(
         &self,
         request: Request<RaftMessage>,
     ) -> Result<Response<RaftMessage>, Status> {
-        self.consensus(Question::Transfer, request).await
+        self.handle_raft_message(RpcKind::Transfer, request).await
     }
 
     async fn compare(
         &self,
         request: Request<RaftMessage>,
     ) -> Result<Response<RaftMessage>, Status> {
-        self.consensus(Question::Compare, request).await
+        self.handle_raft_message(RpcKind::Compare, request).await
     }
 
     async fn read_index(
         &self,
         request: Request<internal::ReadIndexRequest>,
     ) -> Result<Response<internal::ReadIndexResponse>, Status> {
-        self.peers.note_forwarded(ApiCaller::of(&request).member()?);
+        self.peers.record_forwarded_request(ApiCaller::of(&request).member()?);
         let answer = match self.raft.read_barrier().await {
             Ok(index) => read_index_response::Answer::Index(index.0),
             Err(ReadError::NotLeader { hint }) => {
-                read_index_response::Answer::NotLeader(self.not_leader(hint))
+                read_index_response::Answer::NotLeader(self.not_leader_reply(hint))
             }
             Err(error @ (ReadError::Overloaded | ReadError::Stopped)) => {
                 return Err(Refusal::unavailable(error.to_string()).into());
@@ -93,7 +93,7 @@ impl MemberService for Api {
         &self,
         request: Request<internal::ForwardRequest>,
     ) -> Result<Response<internal::ForwardResponse>, Status> {
-        self.peers.note_forwarded(ApiCaller::of(&request).member()?);
+        self.peers.record_forwarded_request(ApiCaller::of(&request).member()?);
         Ok(Response::new(self.propose_forwarded(&request.into_inner()).await?))
     }
 
@@ -101,21 +101,21 @@ impl MemberService for Api {
         &self,
         request: Request<Streaming<internal::ForwardRequest>>,
     ) -> Result<Response<Self::ForwardStreamStream>, Status> {
-        Ok(self.serve_each(request, |api, message| api.forward(message)))
+        Ok(self.serve_stream_with(request, |api, message| api.forward(message)))
     }
 
     async fn sweep(
         &self,
         request: Request<internal::SweepRequest>,
     ) -> Result<Response<internal::SweepResponse>, Status> {
-        let sweep = Sweep::from_payload(&request.get_ref().payload).map_err(Refusal::from)?;
+        let sweep = LeaseSweep::from_payload(&request.get_ref().payload).map_err(Refusal::from)?;
         if ApiCaller::of(&request).member()? != sweep.leader.member {
             return Err(Status::permission_denied(
                 "cannot sweep leases on behalf of another coordinator",
             ));
         }
         let (_, state) = self.raft.state();
-        let result = self.leases.sweep(&state, &sweep).await;
+        let result = self.leases.answer_sweep(&state, &sweep).await;
         let payload = result.to_payload().map_err(Refusal::from)?;
         Ok(Response::new(internal::SweepResponse { payload }))
     }
@@ -126,8 +126,9 @@ impl MemberService for Api {
     ) -> Result<Response<internal::CallAgentResponse>, Status> {
         let internal::CallAgentRequest { node_id, call } = request.into_inner();
         let call = call.ok_or_else(|| Refusal::invalid("call", "the field is required"))?;
-        let not_leader = (!self.leads()).then(|| self.not_leader(self.leader()));
-        let is_delivered = not_leader.is_none() && self.sessions.call(NodeId(node_id), call);
+        let not_leader = (!self.is_leader()).then(|| self.not_leader_reply(self.leader()));
+        let is_delivered =
+            not_leader.is_none() && self.sessions.try_send_data_call(NodeId(node_id), call);
         Ok(Response::new(internal::CallAgentResponse { told: is_delivered, not_leader }))
     }
 
@@ -143,50 +144,54 @@ impl MemberService for Api {
         request: Request<internal::RenewMemberCertificateRequest>,
     ) -> Result<Response<internal::MemberCertificate>, Status> {
         let member = ApiCaller::of(&request).member()?;
-        Ok(Response::new(self.renew_member(member, &request.into_inner().csr_der)?))
+        Ok(Response::new(self.renew_member_certificate(member, &request.into_inner().csr_der)?))
     }
 
     async fn about(
         &self,
         request: Request<internal::AboutRequest>,
     ) -> Result<Response<internal::AboutResponse>, Status> {
-        self.peers.moves().hear(self.id, &request.get_ref().moves, &self.raft.peers());
-        Ok(Response::new(self.own_status()))
+        self.peers.address_changes().merge_reports(
+            self.id,
+            &request.get_ref().moves,
+            &self.raft.peers(),
+        );
+        Ok(Response::new(self.local_status()))
     }
 
     async fn read_log_copy(
         &self,
         request: Request<internal::ReadLogCopyRequest>,
     ) -> Result<Response<internal::ReadLogCopyResponse>, Status> {
-        Ok(Response::new(self.own_copy(request.into_inner()).await))
+        Ok(Response::new(self.serve_log_replica(request.into_inner()).await))
     }
 
     async fn sealing_key(
         &self,
         request: Request<internal::SealingKeyRequest>,
     ) -> Result<Response<internal::SealingKeyResponse>, Status> {
-        Ok(Response::new(self.sealing_key_of_another(request.into_inner()).await?))
+        Ok(Response::new(self.handle_sealing_key_request(request.into_inner()).await?))
     }
 
     async fn hold_tree(
         &self,
         request: Request<internal::HoldTreeRequest>,
     ) -> Result<Response<internal::HoldTreeResponse>, Status> {
-        Ok(Response::new(self.held_tree(request.into_inner()).await?))
+        Ok(Response::new(self.report_tree_presence(request.into_inner()).await?))
     }
 
     async fn put_pack(
         &self,
         request: Request<Streaming<internal::PutPackRequest>>,
     ) -> Result<Response<internal::PutPackResponse>, Status> {
-        Ok(Response::new(self.receive_pack(request.into_inner()).await?))
+        Ok(Response::new(self.receive_bundle(request.into_inner()).await?))
     }
 
     async fn read_output(
         &self,
         request: Request<internal::ReadOutputRequest>,
     ) -> Result<Response<internal::ReadOutputResponse>, Status> {
-        Ok(Response::new(self.own_output(request.get_ref()).await))
+        Ok(Response::new(self.read_local_copy(request.get_ref()).await))
     }
 
     async fn read_history(
@@ -240,11 +245,11 @@ impl MemberService for Api {
 
 impl Api {
     /// Serves each request of a stream with the unary handler `method`, in order.
-    fn serve_each<Q: Send + 'static, A: 'static>(
+    fn serve_stream_with<Q: Send + 'static, A: 'static>(
         &self,
         request: Request<Streaming<Q>>,
         method: fn(&Api, Request<Q>) -> Reply<'_, A>,
-    ) -> Response<Answers<A>> {
+    ) -> Response<ResponseStream<A>> {
         let caller = ApiCaller::of(&request);
         let api = self.clone();
         let requests = request.into_inner().take_until(self.stop.child_token().cancelled_owned());
@@ -253,7 +258,7 @@ impl Api {
             let api = api.clone();
             async move {
                 // The caller may have been removed since it opened the stream.
-                caller.admitted(&api)?;
+                caller.reauthorize(&api)?;
                 let mut request = Request::new(request?);
                 request.extensions_mut().insert(caller);
                 Ok(method(&api, request).await?.into_inner())
@@ -263,25 +268,25 @@ impl Api {
 
     /// Passes a Raft message to the Raft layer. Authentication has verified that a coordinator sent
     /// it.
-    async fn consensus(
+    async fn handle_raft_message(
         &self,
-        kind: Question,
+        kind: RpcKind,
         request: Request<RaftMessage>,
     ) -> Result<Response<RaftMessage>, Status> {
         let body = request.into_inner().payload;
-        let reply = self.raft.answer(kind, &body).await.map_err(|error| match error {
-            AnswerError::TooLong(_) | AnswerError::Unknown(_) => {
+        let reply = self.raft.handle_rpc(kind, &body).await.map_err(|error| match error {
+            InboundRpcError::TooLong(_) | InboundRpcError::UnknownFormat(_) => {
                 Status::new(Code::InvalidArgument, error.to_string())
             }
             // The sender retries after a delay, as it does for an unreachable coordinator.
-            AnswerError::Stopped(_) | AnswerError::Full => {
+            InboundRpcError::Stopped(_) | InboundRpcError::DiskFull => {
                 Status::new(Code::Unavailable, error.to_string())
             }
         })?;
         Ok(Response::new(RaftMessage { payload: reply }))
     }
 
-    fn not_leader(&self, hint: Option<MemberId>) -> NotLeader {
+    fn not_leader_reply(&self, hint: Option<MemberId>) -> NotLeader {
         NotLeader { leader: hint.and_then(|hint| self.address_of(hint)) }
     }
 
@@ -290,25 +295,26 @@ impl Api {
         &self,
         request: &internal::ForwardRequest,
     ) -> Result<internal::ForwardResponse, Refusal> {
-        let Forward { actor, request, command } = Forward::from_payload(&request.payload)?;
+        let ForwardedCommand { actor, request_id: request, command } =
+            ForwardedCommand::from_payload(&request.payload)?;
         let answer = match self.raft.propose(actor, request, &command).await {
             Ok(outcome) => {
                 let (index, _) = self.raft.state();
-                let payload = Forwarded::new(index, outcome).to_payload()?;
+                let payload = ForwardedCommandReply::new(index, outcome).to_payload()?;
                 forward_response::Answer::Payload(payload)
             }
             Err(ProposeError::NotLeader { hint }) => {
-                forward_response::Answer::NotLeader(self.not_leader(hint))
+                forward_response::Answer::NotLeader(self.not_leader_reply(hint))
             }
             Err(ProposeError::Overloaded) => {
-                forward_response::Answer::Busy(Busy { retry_after_ms: BUSY_MS })
+                forward_response::Answer::Busy(Busy { retry_after_ms: OVERLOAD_RETRY_DELAY_MS })
             }
             Err(
                 error @ (ProposeError::TooLarge { .. }
                 | ProposeError::Stopped
                 | ProposeError::Unknown),
             ) => return Err(Refusal::unavailable(error.to_string())),
-            Err(error @ ProposeError::DiskFull) => return Err(disk_full(&error)),
+            Err(error @ ProposeError::DiskFull) => return Err(disk_full_error(&error)),
         };
         Ok(internal::ForwardResponse { answer: Some(answer) })
     }

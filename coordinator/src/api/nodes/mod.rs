@@ -3,18 +3,18 @@
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
 use crate::api::shared::drains;
-use crate::api::shared::read::{View, page_of};
+use crate::api::shared::read::{View, collect_page};
 use crate::api::shared::refusal::Refusal;
 use crate::api::shared::serve::serve;
 use crate::api::volumes::file_servers::check_serves_nothing;
-use crate::sessions::Answers;
+use crate::sessions::ResponseStream;
 use tonic::Code;
 use yard_common::ErrorCode;
 use yard_common::id::{LogIndex, NodeId};
 use yard_common::state::NodeState;
 use yard_convert::FromProtoEnum;
-use yard_core::command::{Actor, Command, DrainPlan, NodeCommand, Scope, requires};
-use yard_core::notice::{NoticeKind, NoticePlan};
+use yard_core::command::{Actor, Command, DrainSchedule, NodeCommand, TokenScope, required_level};
+use yard_core::notice::{NoticeKind, NoticeReport};
 use yard_core::state::State;
 use yard_proto::convert::page;
 use yard_proto::v1::node_service_server::NodeService;
@@ -22,8 +22,8 @@ use yard_proto::{convert, v1};
 use yard_runtime::identity::TokenKind;
 
 /// The longest maintenance window for a node that is shutting down, if the feature level is too low
-/// for `GoesDown`. By the end of the window, the node has stopped its jobs itself, or is about to.
-const GOES_DOWN_MS: u64 = 10_000;
+/// for `ShuttingDown`. By the end of the window, the node has stopped its jobs itself, or is about to.
+const SHUTDOWN_MAINTENANCE_MS_MAX: u64 = 10_000;
 
 serve!(NodeService [SetupLogStream = v1::SetupLogResponse] {
     list: v1::ListNodesRequest => v1::ListNodesResponse = list_nodes;
@@ -32,16 +32,16 @@ serve!(NodeService [SetupLogStream = v1::SetupLogResponse] {
     undrain: v1::UndrainRequest => v1::Changed = undrain_node;
     confirm_dead: v1::ConfirmDeadRequest => v1::Changed = confirm_dead;
     remove: v1::RemoveNodeRequest => v1::Changed = remove_node;
-    maintenance: v1::MaintenanceRequest => v1::Changed = maintain_node;
+    maintenance: v1::MaintenanceRequest => v1::Changed = set_maintenance;
     set_notice: v1::SetNoticeRequest => v1::Changed = set_notice;
-    check: v1::CheckNodeRequest => v1::Changed = check_node;
-    setup_log: v1::SetupLogRequest => Answers<v1::SetupLogResponse> = setup_log;
-    create_join_token: v1::CreateJoinTokenRequest => v1::CreateJoinTokenResponse = join_token;
+    check: v1::CheckNodeRequest => v1::Changed = request_node_check;
+    setup_log: v1::SetupLogRequest => ResponseStream<v1::SetupLogResponse> = read_setup_log;
+    create_join_token: v1::CreateJoinTokenRequest => v1::CreateJoinTokenResponse = issue_join_token;
 });
 
 /// Resolves the actor and the target node of a call that either a user or the node's own agent may
 /// make.
-fn agent_or_user(
+fn resolve_actor_and_node(
     caller: &ApiCaller,
     state: &State,
     name: &str,
@@ -79,13 +79,16 @@ impl Api {
                 && (states.is_empty() || states.contains(&node.state))
         });
         let rows = nodes.map(|(id, node)| {
-            let heartbeat_age_ms = Some(self.leases.silent_ms(id));
-            let to_message =
-                if request.shares { yard_convert::node } else { yard_convert::node_row };
+            let heartbeat_age_ms = Some(self.leases.heartbeat_age_ms(id));
+            let to_message = if request.shares {
+                yard_convert::node_to_proto
+            } else {
+                yard_convert::node_summary_to_proto
+            };
             let row = to_message(state, id, node, heartbeat_age_ms);
             (id, view.redact_node(self.with_session_status(row)))
         });
-        let (nodes, next_key) = page_of(rows, request.page.as_ref());
+        let (nodes, next_key) = collect_page(rows, request.page.as_ref());
         Ok(v1::ListNodesResponse {
             nodes,
             page: Some(view.page_info(next_key)),
@@ -102,20 +105,20 @@ impl Api {
     ) -> Result<v1::GetNodeResponse, Refusal> {
         let id = yard_convert::node_id(&view.state, &request.node)?;
         let node = view.state.nodes.get(id).map(|node| {
-            let heartbeat_age_ms = Some(self.leases.silent_ms(id));
-            let node = yard_convert::node(&view.state, id, node, heartbeat_age_ms);
+            let heartbeat_age_ms = Some(self.leases.heartbeat_age_ms(id));
+            let node = yard_convert::node_to_proto(&view.state, id, node, heartbeat_age_ms);
             view.redact_node(self.with_session_status(node))
         });
-        let mut inventory = node.as_ref().and_then(|_| self.sessions.facts(id));
+        let mut inventory = node.as_ref().and_then(|_| self.sessions.node_details(id));
         if let Some(inventory) = &mut inventory {
-            view.redact_facts(inventory);
+            view.redact_inventory(inventory);
         }
         let applied_index = view.applied_index();
         let now = view.now();
         let cached_bytes = node.as_ref().map_or(0, |_| self.sessions.locality().bytes_on(id));
-        let drain_descriptions = drains::of_nodes(view, [id]);
+        let drain_descriptions = drains::describe_for_nodes(view, [id]);
         let machine = view.state.nodes.get(id).and_then(|node| view.state.machine_of(node));
-        let machine = machine.map(|machine| view.machine(machine));
+        let machine = machine.map(|machine| view.machine_message(machine));
         let warnings = Vec::from_iter(inventory.is_none().then(|| {
             format!(
                 "the inventory of {} is unknown: its agent is not connected to the leader, or has \
@@ -139,13 +142,13 @@ impl Api {
     /// further health conditions.
     fn with_session_status(&self, node: v1::Node) -> v1::Node {
         let id = NodeId(node.id);
-        let through_member_id = self.sessions.through(id).map(|member| member.0);
+        let through_member_id = self.sessions.relay_of(id).map(|member| member.0);
         let mut health = node.health;
         health.extend(self.sessions.conditions(id));
         v1::Node { through_member_id, health, ..node }
     }
 
-    async fn node_named(&self, caller: &ApiCaller, name: &str) -> Result<NodeId, Refusal> {
+    async fn resolve_node_id(&self, caller: &ApiCaller, name: &str) -> Result<NodeId, Refusal> {
         let view = self.view(caller, None).await?;
         Ok(yard_convert::node_id(&view.state, name)?)
     }
@@ -155,16 +158,19 @@ impl Api {
         caller: &ApiCaller,
         request: v1::DrainRequest,
     ) -> Result<v1::Changed, Refusal> {
-        let node = self.node_named(caller, &request.node).await?;
+        let node = self.resolve_node_id(caller, &request.node).await?;
         let v1::DrainRequest { in_ms, deadline_ms, reason, gpu, request_id, .. } = request;
         let command = if gpu.is_empty() {
-            NodeCommand::Drain { node, plan: DrainPlan { in_ms, deadline_ms, reason } }
+            NodeCommand::Drain {
+                node,
+                schedule: DrainSchedule { delay_ms: in_ms, grace_ms: deadline_ms, reason },
+            }
         } else if in_ms > 0 || deadline_ms.is_some() {
-            return Err(Refusal::not_yet("in_ms and deadline_ms for a single GPU"));
+            return Err(Refusal::unsupported("in_ms and deadline_ms for a single GPU"));
         } else {
-            NodeCommand::DrainGpu { node, gpu, reason }
+            NodeCommand::DrainGpu { node, gpu_uuid: gpu, reason }
         };
-        self.changed(caller, &request_id, Command::Node(command)).await
+        self.write_and_acknowledge(caller, &request_id, Command::Node(command)).await
     }
 
     async fn undrain_node(
@@ -172,23 +178,23 @@ impl Api {
         caller: &ApiCaller,
         request: v1::UndrainRequest,
     ) -> Result<v1::Changed, Refusal> {
-        let node = self.node_named(caller, &request.node).await?;
+        let node = self.resolve_node_id(caller, &request.node).await?;
         let command = if request.gpu.is_empty() {
             NodeCommand::Undrain(node)
         } else {
-            NodeCommand::UndrainGpu { node, gpu: request.gpu }
+            NodeCommand::UndrainGpu { node, gpu_uuid: request.gpu }
         };
-        self.changed(caller, &request.request_id, Command::Node(command)).await
+        self.write_and_acknowledge(caller, &request.request_id, Command::Node(command)).await
     }
 
-    async fn check_node(
+    async fn request_node_check(
         &self,
         caller: &ApiCaller,
         request: v1::CheckNodeRequest,
     ) -> Result<v1::Changed, Refusal> {
-        let node = self.node_named(caller, &request.node).await?;
-        let command = Command::Node(NodeCommand::Check(node));
-        self.changed(caller, &request.request_id, command).await
+        let node = self.resolve_node_id(caller, &request.node).await?;
+        let command = Command::Node(NodeCommand::RequestHealthCheck(node));
+        self.write_and_acknowledge(caller, &request.request_id, command).await
     }
 
     async fn confirm_dead(
@@ -196,9 +202,9 @@ impl Api {
         caller: &ApiCaller,
         request: v1::ConfirmDeadRequest,
     ) -> Result<v1::Changed, Refusal> {
-        let node = self.node_named(caller, &request.node).await?;
+        let node = self.resolve_node_id(caller, &request.node).await?;
         let command = Command::Node(NodeCommand::ConfirmDead(node));
-        self.changed(caller, &request.request_id, command).await
+        self.write_and_acknowledge(caller, &request.request_id, command).await
     }
 
     async fn remove_node(
@@ -210,29 +216,32 @@ impl Api {
         let node = yard_convert::node_id(&view.state, &request.node)?;
         check_serves_nothing(&view.state, node)?;
         let command = Command::Node(NodeCommand::Remove(node));
-        self.changed(caller, &request.request_id, command).await
+        self.write_and_acknowledge(caller, &request.request_id, command).await
     }
 
-    async fn maintain_node(
+    async fn set_maintenance(
         &self,
         caller: &ApiCaller,
         request: v1::MaintenanceRequest,
     ) -> Result<v1::Changed, Refusal> {
-        let state = self.fresh(LogIndex(0)).await?;
-        let (actor, node) = agent_or_user(caller, &state, &request.node)?;
+        let state = self.fresh_state(LogIndex(0)).await?;
+        let (actor, node) = resolve_actor_and_node(caller, &state, &request.node)?;
         let ends_maintenance = request.back;
         let command = match (ends_maintenance, request.for_ms) {
             (false, for_ms) if request.goes_down => {
-                let command = NodeCommand::GoesDown { node, for_ms };
-                if requires(&Command::Node(command.clone())) <= state.feature_level {
+                let command = NodeCommand::ShuttingDown { node, duration_ms: for_ms };
+                if required_level(&Command::Node(command.clone())) <= state.feature_level {
                     command
                 } else {
                     // After this window, the node can be marked `Lost`, which ends its attempts.
-                    NodeCommand::Maintenance { node, for_ms: for_ms.min(GOES_DOWN_MS) }
+                    NodeCommand::Maintenance {
+                        node,
+                        duration_ms: for_ms.min(SHUTDOWN_MAINTENANCE_MS_MAX),
+                    }
                 }
             }
-            (false, for_ms) => NodeCommand::Maintenance { node, for_ms },
-            (true, 0) => NodeCommand::Back(node),
+            (false, for_ms) => NodeCommand::Maintenance { node, duration_ms: for_ms },
+            (true, 0) => NodeCommand::AgentBack(node),
             (true, _) => return Err(Refusal::invalid("for_ms", "cannot be combined with `back`")),
         };
         let outcome = self.write(actor, &request.request_id, Command::Node(command)).await?;
@@ -244,29 +253,34 @@ impl Api {
         caller: &ApiCaller,
         request: v1::SetNoticeRequest,
     ) -> Result<v1::Changed, Refusal> {
-        let state = self.fresh(LogIndex(0)).await?;
-        let (actor, node) = agent_or_user(caller, &state, &request.node)?;
+        let state = self.fresh_state(LogIndex(0)).await?;
+        let (actor, node) = resolve_actor_and_node(caller, &state, &request.node)?;
         let v1::SetNoticeRequest { request_id, kind, name, in_ms, lead_ms, .. } = request;
         // An unspecified kind (0) withdraws the notice.
         let kind = (kind != 0).then(|| NoticeKind::from_number("kind", kind));
-        let plan = kind.transpose()?.map(|kind| NoticePlan { kind, name, in_ms, lead_ms });
-        let command = Command::Node(NodeCommand::Notice { node, plan });
+        let plan = kind.transpose()?.map(|kind| NoticeReport {
+            kind,
+            name,
+            starts_in_ms: in_ms,
+            drain_lead_ms: lead_ms,
+        });
+        let command = Command::Node(NodeCommand::SetNotice { node, notice: plan });
         let outcome = self.write(actor, &request_id, command).await?;
         Ok(v1::Changed { applied_index: outcome.index.0 })
     }
 
-    async fn join_token(
+    async fn issue_join_token(
         &self,
         caller: &ApiCaller,
         request: v1::CreateJoinTokenRequest,
     ) -> Result<v1::CreateJoinTokenResponse, Refusal> {
         if !request.renew_node.is_empty() {
-            return Err(Refusal::not_yet("renew_node"));
+            return Err(Refusal::unsupported("renew_node"));
         }
         let view = self.view(caller, None).await?;
         let pool = yard_convert::pool_id(&view.state, &request.pool)?;
-        let purpose = (TokenKind::Join, Scope::Join(pool));
-        let token = self.mint(caller, &request.request_id, purpose, request.life_ms).await?;
+        let purpose = (TokenKind::Join, TokenScope::Join(pool));
+        let token = self.mint_token(caller, &request.request_id, purpose, request.life_ms).await?;
         Ok(v1::CreateJoinTokenResponse {
             token: Some(token.text),
             token_id: convert::token_id_bytes(token.id),

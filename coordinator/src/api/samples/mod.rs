@@ -2,7 +2,7 @@
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
-use crate::api::shared::attempt_location::{assignment_ref, name_of, unexpected_reply};
+use crate::api::shared::attempt_location::{assignment_ref, node_display_name, unexpected_reply};
 use crate::api::shared::read::View;
 use crate::api::shared::refusal::Refusal;
 use crate::api::shared::serve::serve;
@@ -14,18 +14,18 @@ use std::sync::Arc;
 use std::time::Duration;
 use yard_common::id::{AllocationId, JobId, NodeId};
 use yard_convert::TaskIndices;
-use yard_core::state::{Allocation, Job, Share, State};
+use yard_core::state::{Allocation, Assignment, Job, State};
 use yard_proto::internal::agent_data::What;
 use yard_proto::internal::{AssignmentRef, AssignmentSample, RankSample, SamplesWant, member_data};
 use yard_proto::v1;
 use yard_proto::v1::sample_service_server::SampleService;
 
 /// How long a node may take to return its samples.
-const PATIENCE: Duration = Duration::from_secs(3);
+const SAMPLE_TIMEOUT: Duration = Duration::from_secs(3);
 /// A shorter timeout, for samples that only supplement another response.
-const SOON: Duration = Duration::from_secs(1);
+const SUPPLEMENT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The number of nodes that are queried concurrently.
-const AT_ONCE: usize = 32;
+const CONCURRENT_QUERIES: usize = 32;
 
 serve!(SampleService [] {
     latest: v1::LatestSamplesRequest => v1::LatestSamplesResponse = latest_samples;
@@ -34,10 +34,10 @@ serve!(SampleService [] {
 /// The assignments to sample, grouped by node.
 #[derive(Default)]
 struct NodeRequests {
-    nodes: BTreeMap<NodeId, Vec<AssignmentRef>>,
-    count: usize,
+    assignments_by_node: BTreeMap<NodeId, Vec<AssignmentRef>>,
+    assignment_count: usize,
     /// Whether assignments were omitted because of a limit.
-    more: bool,
+    is_truncated: bool,
 }
 
 impl Api {
@@ -57,7 +57,7 @@ impl Api {
         let requested_jobs = requested_jobs?;
         let is_selected = |id: JobId, job: &Job| {
             if requested_jobs.is_empty() {
-                view.sees_job(id) && (request.all_users || job.owner == view.user)
+                view.can_see_job(id) && (request.all_users || job.owner == view.user)
             } else {
                 requested_jobs.contains(&id)
             }
@@ -66,15 +66,16 @@ impl Api {
         for (id, allocation) in view.state.allocations.iter() {
             let job = view.state.jobs.get(allocation.job);
             if job.is_some_and(|job| is_selected(allocation.job, job)) {
-                requests.add(id, allocation);
+                requests.add_allocation(id, allocation);
             }
         }
-        let is_truncated = requests.more;
-        let answers = stream::iter(requests.nodes).map(|(node, assignments)| async move {
-            let query = SamplesWant { assignments, ranks: false };
-            (node, self.samples_of(node, query, PATIENCE).await)
-        });
-        let answers: Vec<_> = answers.buffer_unordered(AT_ONCE).collect().await;
+        let is_truncated = requests.is_truncated;
+        let answers =
+            stream::iter(requests.assignments_by_node).map(|(node, assignments)| async move {
+                let query = SamplesWant { assignments, ranks: false };
+                (node, self.fetch_samples(node, query, SAMPLE_TIMEOUT).await)
+            });
+        let answers: Vec<_> = answers.buffer_unordered(CONCURRENT_QUERIES).collect().await;
         let mut samples = Vec::new();
         let mut missing_nodes = Vec::new();
         for (node, answer) in answers {
@@ -82,7 +83,7 @@ impl Api {
                 Ok(node_samples) => samples.extend(
                     node_samples.iter().filter_map(|sample| sample_message(&view, node, sample)),
                 ),
-                Err(_) => missing_nodes.push(name_of(&view.state, node)),
+                Err(_) => missing_nodes.push(node_display_name(&view.state, node)),
             }
         }
         samples.sort_by(|a: &v1::Sample, b| {
@@ -94,20 +95,24 @@ impl Api {
 
     /// How long each rank of an attempt has been stalled. Omits the ranks of nodes that do not
     /// answer within a short timeout.
-    pub(crate) async fn silent_ranks(
+    pub(crate) async fn rank_stall_times(
         &self,
         state: &State,
         id: AllocationId,
         allocation: &Allocation,
     ) -> Vec<v1::SilentRank> {
         let mut requests = NodeRequests::default();
-        requests.add(id, allocation);
-        let node_name = |node| name_of(state, node);
-        let answers = stream::iter(requests.nodes).map(|(node, assignments)| async move {
-            let query = SamplesWant { assignments, ranks: true };
-            (node_name(node), self.samples_of(node, query, SOON).await.unwrap_or_default())
-        });
-        let answers: Vec<_> = answers.buffer_unordered(AT_ONCE).collect().await;
+        requests.add_allocation(id, allocation);
+        let node_name = |node| node_display_name(state, node);
+        let answers =
+            stream::iter(requests.assignments_by_node).map(|(node, assignments)| async move {
+                let query = SamplesWant { assignments, ranks: true };
+                (
+                    node_name(node),
+                    self.fetch_samples(node, query, SUPPLEMENT_TIMEOUT).await.unwrap_or_default(),
+                )
+            });
+        let answers: Vec<_> = answers.buffer_unordered(CONCURRENT_QUERIES).collect().await;
         let mut ranks = Vec::new();
         for (node, samples) in answers {
             for RankSample { rank, silent_ms } in
@@ -123,13 +128,13 @@ impl Api {
     }
 
     /// Queries one node for its samples.
-    async fn samples_of(
+    async fn fetch_samples(
         &self,
         node: NodeId,
         query: SamplesWant,
         timeout: Duration,
     ) -> Result<Vec<AssignmentSample>, Refusal> {
-        match self.ask_once(node, member_data::What::Samples(query), timeout).await? {
+        match self.query_node(node, member_data::What::Samples(query), timeout).await? {
             What::Samples(list) => Ok(list.samples),
             _ => Err(unexpected_reply()),
         }
@@ -145,7 +150,7 @@ pub(crate) async fn gpu_utilization(
 ) -> BTreeMap<AllocationId, u32> {
     let gpu_assignments = |id: AllocationId| {
         state.allocations[id]
-            .shares
+            .assignments
             .iter()
             .filter(|assignment| !assignment.gpus.devices.is_empty() && !assignment.is_over())
     };
@@ -161,9 +166,9 @@ pub(crate) async fn gpu_utilization(
     }
     let api = &Api(Arc::clone(member));
     let answers = stream::iter(assignments_by_node).map(|(node, assignments)| {
-        api.samples_of(node, SamplesWant { assignments, ranks: false }, PATIENCE)
+        api.fetch_samples(node, SamplesWant { assignments, ranks: false }, SAMPLE_TIMEOUT)
     });
-    let answers: Vec<_> = answers.buffer_unordered(AT_ONCE).collect().await;
+    let answers: Vec<_> = answers.buffer_unordered(CONCURRENT_QUERIES).collect().await;
     let mut percents_by_attempt: BTreeMap<u64, Vec<u32>> = BTreeMap::new();
     for sample in answers.into_iter().flatten().flatten() {
         if let Some((assignment_id, percent)) = sample.assignment.zip(sample.gpu_busy_percent) {
@@ -180,16 +185,18 @@ pub(crate) async fn gpu_utilization(
 }
 
 impl NodeRequests {
-    fn add(&mut self, id: AllocationId, allocation: &Allocation) {
-        for assignment in allocation.shares.iter().filter(|assignment| !assignment.is_over()) {
-            let is_new_node = !self.nodes.contains_key(&assignment.node);
-            if self.count >= SAMPLES_MAX || is_new_node && self.nodes.len() >= SAMPLE_NODES_MAX {
-                self.more = true;
+    fn add_allocation(&mut self, id: AllocationId, allocation: &Allocation) {
+        for assignment in allocation.assignments.iter().filter(|assignment| !assignment.is_over()) {
+            let is_new_node = !self.assignments_by_node.contains_key(&assignment.node);
+            if self.assignment_count >= SAMPLES_MAX
+                || is_new_node && self.assignments_by_node.len() >= SAMPLE_NODES_MAX
+            {
+                self.is_truncated = true;
                 continue;
             }
-            self.count += 1;
+            self.assignment_count += 1;
             let reference = assignment_ref(id, allocation.job, assignment);
-            self.nodes.entry(assignment.node).or_default().push(reference);
+            self.assignments_by_node.entry(assignment.node).or_default().push(reference);
         }
     }
 }
@@ -199,20 +206,20 @@ impl NodeRequests {
 fn sample_message(view: &View, node: NodeId, sample: &AssignmentSample) -> Option<v1::Sample> {
     let reference = sample.assignment?;
     let allocation = view.state.allocations.get(AllocationId(reference.allocation_id))?;
-    let is_sampled = |assignment: &&Share| {
-        assignment.node == node && u32::from(assignment.group) == reference.group
+    let is_sampled = |assignment: &&Assignment| {
+        assignment.node == node && u32::from(assignment.group_index) == reference.group
     };
-    let assignment = allocation.shares.iter().find(is_sampled)?;
+    let assignment = allocation.assignments.iter().find(is_sampled)?;
     let job = view.state.jobs.get(allocation.job)?;
-    let group = job.plan.shape.groups.get(usize::from(assignment.group))?;
+    let group = job.compiled.shape.groups.get(usize::from(assignment.group_index))?;
     let owner = view.state.principals.get(job.owner);
     Some(v1::Sample {
         job_id: allocation.job.0,
-        job_name: job.plan.name.to_string(),
+        job_name: job.compiled.name.to_string(),
         owner: owner.map_or(String::new(), |owner| owner.name.to_string()),
-        task_index: TaskIndices::of(&job.plan).shown_one(reference.task_index),
+        task_index: TaskIndices::for_job(&job.compiled).to_user_index(reference.task_index),
         attempt: reference.attempt,
-        node: name_of(&view.state, node),
+        node: node_display_name(&view.state, node),
         ranks: group.ranks_per_node,
         age_ms: sample.age_ms,
         cpu_milli: sample.cpu_milli,

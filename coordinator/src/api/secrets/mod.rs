@@ -3,7 +3,7 @@
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
-use crate::api::shared::read::{View, page_of};
+use crate::api::shared::read::{View, collect_page};
 use crate::api::shared::refusal::Refusal;
 use crate::api::shared::serve::serve;
 use crate::env::run_blocking;
@@ -15,18 +15,18 @@ use yard_common::ErrorCode;
 use yard_common::id::{AllocationId, LogIndex, NodeId, WorkspaceId};
 use yard_common::limits::SECRET_BYTES_MAX;
 use yard_common::spec::JobSpec;
-use yard_core::command::{Access, Actor, Command};
+use yard_core::command::{AccessCommand, Actor, Command};
 use yard_core::launch;
 use yard_core::state::{Job, SecretName, State};
 use yard_proto::convert::page;
 use yard_proto::v1::secret_service_server::SecretService;
 use yard_proto::{convert, internal, v1};
 use yard_runtime::mask::Masker;
-use yard_runtime::seal::SEAL_BYTES;
+use yard_runtime::seal::SEAL_OVERHEAD_BYTES;
 use zeroize::Zeroizing;
 
 /// Shown instead of a log excerpt in which secrets cannot be masked.
-const WITHHELD: &str =
+const WITHHELD_EXCERPT_TEXT: &str =
     "[not shown: cannot decrypt the job's secrets to mask them; use yard logs]\n";
 
 serve!(SecretService [] {
@@ -43,25 +43,32 @@ impl Api {
     ) -> Result<v1::Changed, Refusal> {
         let view = self.view(caller, None).await?;
         let value = request.value.unwrap_or_default().data;
-        let key = name_of(&view, &request.workspace, &request.name)?;
+        let key = resolve_secret_name(&view, &request.workspace, &request.name)?;
         let workspace = key.workspace;
         let name = key.name.to_string();
         let make_command =
-            |ciphertext, version| Access::PutSecret { workspace, name, ciphertext, version };
-        self.put_sealed(caller, &view, &request.request_id, (&key, &value), make_command).await
+            |ciphertext, version| AccessCommand::PutSecret { workspace, name, ciphertext, version };
+        self.seal_and_commit_secret(
+            caller,
+            &view,
+            &request.request_id,
+            (&key, &value),
+            make_command,
+        )
+        .await
     }
 
     /// Encrypts the next version of a secret, and commits it with the command that `make_command`
     /// builds from the ciphertext and the version.
-    pub(crate) async fn put_sealed(
+    pub(crate) async fn seal_and_commit_secret(
         &self,
         caller: &ApiCaller,
         view: &View,
         request_id: &[u8],
         (key, value): (&SecretName, &[u8]),
-        make_command: impl FnOnce(Vec<u8>, u32) -> Access,
+        make_command: impl FnOnce(Vec<u8>, u32) -> AccessCommand,
     ) -> Result<v1::Changed, Refusal> {
-        let bytes_max = SECRET_BYTES_MAX - SEAL_BYTES;
+        let bytes_max = SECRET_BYTES_MAX - SEAL_OVERHEAD_BYTES;
         if value.is_empty() || value.len() > bytes_max {
             let problem =
                 format!("the value has {} bytes; it must have 1 to {bytes_max}", value.len());
@@ -70,7 +77,7 @@ impl Api {
         let version = view.state.secrets.get(key).map_or(0, |secret| secret.version) + 1;
         let ciphertext = secrets::seal(self, key, version, value).await?;
         let command = Command::Access(make_command(ciphertext, version));
-        let outcome = self.changed(caller, request_id, command).await;
+        let outcome = self.write_and_acknowledge(caller, request_id, command).await;
         // A retry produces a different ciphertext, so apply rejects it as a reused request id. If
         // the first try was applied, report success.
         match outcome {
@@ -98,12 +105,12 @@ impl Api {
         let remaining = remaining.take_while(|(key, _)| key.workspace == workspace);
         let user_name = |id| view.state.principals.get(id).map(|user| user.name.to_string());
         let rows = remaining.filter(|(key, _)| *key.name != *after_name).map(|(key, secret)| {
-            let set_by = user_name(secret.by).unwrap_or_default();
+            let set_by = user_name(secret.set_by).unwrap_or_default();
             let info =
                 v1::SecretInfo { name: key.name.to_string(), version: secret.version, set_by };
             (key.name.clone(), info)
         });
-        let (secrets, next_key) = page_of(rows, request.page.as_ref());
+        let (secrets, next_key) = collect_page(rows, request.page.as_ref());
         Ok(v1::ListSecretsResponse { secrets, page: Some(view.page_info(next_key)) })
     }
 
@@ -113,23 +120,24 @@ impl Api {
         request: v1::RemoveSecretRequest,
     ) -> Result<v1::Changed, Refusal> {
         let view = self.view(caller, None).await?;
-        let SecretName { workspace, name } = name_of(&view, &request.workspace, &request.name)?;
-        let command = Access::DropSecret { workspace, name: name.into() };
-        self.changed(caller, &request.request_id, Command::Access(command)).await
+        let SecretName { workspace, name } =
+            resolve_secret_name(&view, &request.workspace, &request.name)?;
+        let command = AccessCommand::DropSecret { workspace, name: name.into() };
+        self.write_and_acknowledge(caller, &request.request_id, Command::Access(command)).await
     }
 
     /// The secrets of a job, for a node that has one of its assignments. The job and the node's
     /// pool determine which secrets are returned; the request cannot name any.
-    pub(crate) async fn secrets_of(
+    pub(crate) async fn secrets_for_assignment(
         &self,
         node: NodeId,
         request: &internal::SecretsRequest,
     ) -> Result<internal::SecretsResponse, Refusal> {
-        let state = self.fresh(LogIndex(0)).await?;
+        let state = self.fresh_state(LogIndex(0)).await?;
         let allocation = state.allocations.get(AllocationId(request.allocation_id));
         let group = u8::try_from(request.group).ok();
         let allocation = allocation.filter(|allocation| {
-            group.is_some_and(|group| allocation.share_of(node, group).is_some())
+            group.is_some_and(|group| allocation.assignment_index(node, group).is_some())
         });
         let job = allocation.and_then(|allocation| state.jobs.get(allocation.job));
         let job = job.ok_or_else(|| Refusal::no_such("assignment", request.allocation_id))?;
@@ -147,13 +155,13 @@ impl Api {
             let pool_secrets = pool_volumes
                 .into_iter()
                 .flatten()
-                .filter(|(_, volume)| launch::is_beside(volume, job_mount_paths()))
+                .filter(|(_, volume)| launch::is_disjoint_from(volume, job_mount_paths()))
                 .filter_map(|(owner, volume)| Some((volume.secret?.to_string(), owner)));
             // If the job and the pool use the same name, they refer to the same secret.
             let job_secrets = if volumes_only {
-                names_of_volumes(&state_snapshot, workspace, &spec)
+                volume_secret_names(&state_snapshot, workspace, &spec)
             } else {
-                names(&state_snapshot, workspace, &spec)
+                job_secret_names(&state_snapshot, workspace, &spec)
             };
             let job_secrets = job_secrets.into_iter().map(|name| (name, workspace));
             Ok(job_secrets.chain(pool_secrets).collect())
@@ -169,7 +177,8 @@ impl Api {
             if volumes_only && !state.secrets.contains(&key) {
                 continue;
             }
-            let secret = state.secrets.get(&key).ok_or_else(|| missing(&state, &key))?;
+            let secret =
+                state.secrets.get(&key).ok_or_else(|| missing_secret_error(&state, &key))?;
             let value = secrets::open(self, &key, secret).await.map_err(|error| match error {
                 // By this status, the agent distinguishes a lost key from a removed secret.
                 SecretError::NoKey => {
@@ -193,12 +202,16 @@ impl Api {
         let parse_spec = move || {
             JobSpec::from_json(&spec_json).map_err(|error| io::Error::other(error.to_string()))
         };
-        let Ok(spec) = run_blocking(&*self.env, parse_spec).await else { return WITHHELD.into() };
+        let Ok(spec) = run_blocking(&*self.env, parse_spec).await else {
+            return WITHHELD_EXCERPT_TEXT.into();
+        };
         let mut values = Vec::new();
-        for name in names(state, job.workspace, &spec) {
+        for name in job_secret_names(state, job.workspace, &spec) {
             let key = SecretName { workspace: job.workspace, name: name.into() };
             let Some(secret) = state.secrets.get(&key) else { continue };
-            let Ok(value) = secrets::open(self, &key, secret).await else { return WITHHELD.into() };
+            let Ok(value) = secrets::open(self, &key, secret).await else {
+                return WITHHELD_EXCERPT_TEXT.into();
+            };
             values.push(value);
         }
         Masker::new(values.iter().map(|value| value.as_slice())).mask_excerpt(excerpt)
@@ -206,43 +219,52 @@ impl Api {
 
     /// Handles another coordinator's request: stores the sealing key in the request, or, if it
     /// contains none, returns the key with the requested id.
-    pub(crate) async fn sealing_key_of_another(
+    pub(crate) async fn handle_sealing_key_request(
         &self,
         request: internal::SealingKeyRequest,
     ) -> Result<internal::SealingKeyResponse, Refusal> {
         if let Some(key) = request.key {
-            secrets::keep(self, &Zeroizing::new(key.text)).await?;
+            secrets::store_key(self, &Zeroizing::new(key.text)).await?;
             return Ok(internal::SealingKeyResponse { key: None });
         }
-        let key = secrets::find(self, request.id).await;
+        let key = secrets::find_local_key(self, request.id).await;
         let key = key.map(|key| v1::Secret::from(key.to_text().to_string()));
         Ok(internal::SealingKeyResponse { key })
     }
 }
 
 /// The secrets that a job names, and those of its volumes and its image.
-pub(crate) fn names(state: &State, workspace: WorkspaceId, spec: &JobSpec) -> BTreeSet<String> {
+pub(crate) fn job_secret_names(
+    state: &State,
+    workspace: WorkspaceId,
+    spec: &JobSpec,
+) -> BTreeSet<String> {
     let declared = spec.secrets.values().map(|secret| secret.secret.to_string());
     let registry_login = spec.container().and_then(|image| Some(image.login.as_ref()?.to_string()));
-    declared.chain(registry_login).chain(names_of_volumes(state, workspace, spec)).collect()
+    declared.chain(registry_login).chain(volume_secret_names(state, workspace, spec)).collect()
 }
 
 /// The secrets of the volumes that a job names.
-fn names_of_volumes(state: &State, workspace: WorkspaceId, spec: &JobSpec) -> BTreeSet<String> {
+fn volume_secret_names(state: &State, workspace: WorkspaceId, spec: &JobSpec) -> BTreeSet<String> {
     let volumes = spec.mounts.iter().filter_map(|mount| mount.name.as_ref());
-    let volumes = volumes.filter_map(|name| launch::volume(state, workspace, name.as_str()));
+    let volumes =
+        volumes.filter_map(|name| launch::workspace_volume(state, workspace, name.as_str()));
     volumes.filter_map(|volume| volume.secret.map(String::from)).collect()
 }
 
 /// Refuses a job that uses a secret which does not exist, since the job would fail at its start.
-pub(crate) fn check(state: &State, workspace: WorkspaceId, spec: &JobSpec) -> Result<(), Refusal> {
-    let names = names(state, workspace, spec).into_iter();
+pub(crate) fn check_secrets_exist(
+    state: &State,
+    workspace: WorkspaceId,
+    spec: &JobSpec,
+) -> Result<(), Refusal> {
+    let names = job_secret_names(state, workspace, spec).into_iter();
     let mut keys = names.map(|name| SecretName { workspace, name: name.into() });
     let missing_key = keys.find(|key| state.secrets.get(key).is_none());
-    missing_key.map_or(Ok(()), |key| Err(missing(state, &key)))
+    missing_key.map_or(Ok(()), |key| Err(missing_secret_error(state, &key)))
 }
 
-fn missing(state: &State, key: &SecretName) -> Refusal {
+fn missing_secret_error(state: &State, key: &SecretName) -> Refusal {
     let workspace = state.workspaces.get(key.workspace).map_or("", |workspace| &workspace.name);
     let name = &key.name;
     let message = format!(
@@ -252,7 +274,7 @@ fn missing(state: &State, key: &SecretName) -> Refusal {
     Refusal::new(Code::NotFound, ErrorCode::NotFound, message)
 }
 
-fn name_of(view: &View, workspace: &str, name: &str) -> Result<SecretName, Refusal> {
+fn resolve_secret_name(view: &View, workspace: &str, name: &str) -> Result<SecretName, Refusal> {
     Ok(SecretName { workspace: view.workspace(workspace)?, name: name.into() })
 }
 
@@ -264,8 +286,8 @@ impl From<SecretError> for Refusal {
             // retrying on another one.
             SecretError::NoKey => Refusal::plain(Code::NotFound, error.to_string()),
             SecretError::Seal(_) => Refusal::plain(Code::DataLoss, error.to_string()),
-            SecretError::Keep(..) => Refusal::plain(Code::FailedPrecondition, error.to_string()),
-            SecretError::Spread(_) | SecretError::Away(_) => {
+            SecretError::Store(..) => Refusal::plain(Code::FailedPrecondition, error.to_string()),
+            SecretError::NoQuorum(_) | SecretError::PeersUnreachable(_) => {
                 Refusal::unavailable(error.to_string())
             }
         }

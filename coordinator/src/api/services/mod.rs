@@ -8,13 +8,13 @@ use crate::api::Api;
 use crate::api::auth::ApiCaller;
 use crate::api::shared::refusal::Refusal;
 use crate::api::shared::serve::serve;
-use crate::provisioning::metrics::pools_of;
-use crate::provisioning::provider::machines;
+use crate::provisioning::metrics::pool_names_of_provider;
+use crate::provisioning::provider::live_machines;
 use tonic::{Code, Streaming};
 use yard_common::ErrorCode;
 use yard_common::id::PrincipalId;
-use yard_core::command::{Command, Scope};
-use yard_core::provision::{Instance, ProvisionCommand, Service, ServiceKind};
+use yard_core::command::{Command, TokenScope};
+use yard_core::provision::{ProvisionCommand, Service, ServiceInstance, ServiceKind};
 use yard_core::state::State;
 use yard_proto::internal::instance_service_server::InstanceService;
 use yard_proto::internal::{InstanceMessage, InstanceReply};
@@ -24,7 +24,7 @@ use yard_runtime::identity::TokenKind;
 
 serve!(ServiceService [] {
     add: v1::AddServiceRequest => v1::Changed = add_service;
-    create_token: v1::CreateServiceTokenRequest => v1::CreateLoginTokenResponse = service_token;
+    create_token: v1::CreateServiceTokenRequest => v1::CreateLoginTokenResponse = issue_service_token;
     list: v1::ListServicesRequest => v1::ListServicesResponse = list_services;
     remove: v1::RemoveServiceRequest => v1::Changed = remove_service;
 });
@@ -47,17 +47,17 @@ impl Api {
             }
         };
         let command = ProvisionCommand::AddService { name: request.service, kind };
-        self.changed(caller, &request.request_id, Command::Provision(command)).await
+        self.write_and_acknowledge(caller, &request.request_id, Command::Provision(command)).await
     }
 
-    async fn service_token(
+    async fn issue_service_token(
         &self,
         caller: &ApiCaller,
         request: v1::CreateServiceTokenRequest,
     ) -> Result<v1::CreateLoginTokenResponse, Refusal> {
-        let service = self.service_id(caller, &request.service).await?;
-        let purpose = (TokenKind::Login, Scope::Login(service));
-        let token = self.mint(caller, &request.request_id, purpose, request.life_ms).await?;
+        let service = self.resolve_service_id(caller, &request.service).await?;
+        let purpose = (TokenKind::Login, TokenScope::Login(service));
+        let token = self.mint_token(caller, &request.request_id, purpose, request.life_ms).await?;
         Ok(v1::CreateLoginTokenResponse {
             token: Some(token.text),
             token_id: convert::token_id_bytes(token.id),
@@ -70,8 +70,8 @@ impl Api {
         caller: &ApiCaller,
         _: v1::ListServicesRequest,
     ) -> Result<v1::ListServicesResponse, Refusal> {
-        if !self.leads() {
-            return Err(self.not_leading());
+        if !self.is_leader() {
+            return Err(self.not_leader_error());
         }
         let view = self.view(caller, None).await?;
         let mut services: Vec<_> = view
@@ -92,7 +92,7 @@ impl Api {
         let name = &request.service;
         let state = self.view(caller, None).await?.state;
         let id = state.service_named(name).ok_or_else(|| Refusal::no_such("service", name))?;
-        let unknown_machines = &state.services[id].unknown_machines;
+        let unknown_machines = &state.services[id].unknown_vms;
         // Apply refuses a provider that a pool uses, and `force` does not change that.
         if !request.force
             && !unknown_machines.is_empty()
@@ -110,10 +110,14 @@ impl Api {
             ));
         }
         let command = ProvisionCommand::RemoveService(id);
-        self.changed(caller, &request.request_id, Command::Provision(command)).await
+        self.write_and_acknowledge(caller, &request.request_id, Command::Provision(command)).await
     }
 
-    async fn service_id(&self, caller: &ApiCaller, name: &str) -> Result<PrincipalId, Refusal> {
+    async fn resolve_service_id(
+        &self,
+        caller: &ApiCaller,
+        name: &str,
+    ) -> Result<PrincipalId, Refusal> {
         let id = self.view(caller, None).await?.state.service_named(name);
         id.ok_or_else(|| Refusal::no_such("service", name))
     }
@@ -126,17 +130,17 @@ impl Api {
         v1::Service {
             name: state.principals[id].name.to_string(),
             kind: kind.into(),
-            active: service.active.as_ref().map(instance_row),
+            active: service.active_instance.as_ref().map(instance_row),
             changed_wall_ms: service.changed_wall_ms,
             standby: self.instances.standby(id).iter().map(instance_row).collect(),
-            pools: pools_of(state, id),
-            machines: machines(state, id).count() as u32,
-            unknown_machines: service.unknown_machines.iter().map(ToString::to_string).collect(),
+            pools: pool_names_of_provider(state, id),
+            machines: live_machines(state, id).count() as u32,
+            unknown_machines: service.unknown_vms.iter().map(ToString::to_string).collect(),
         }
     }
 }
 
-fn instance_row(instance: &Instance) -> v1::ServiceInstance {
+fn instance_row(instance: &ServiceInstance) -> v1::ServiceInstance {
     v1::ServiceInstance {
         host: instance.host.to_string(),
         version: instance.version.to_string(),

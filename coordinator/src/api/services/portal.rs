@@ -2,7 +2,7 @@
 //! the warnings that a job's owner gets about them.
 
 use crate::api::shared::refusal::Refusal;
-use crate::instances::Close;
+use crate::instances::CloseReason;
 use crate::member::Member;
 use bytes::Bytes;
 use prost::Message;
@@ -12,7 +12,7 @@ use yard_common::spec::JobSpec;
 use yard_convert::wire::Payload;
 use yard_core::command::{Actor, Command};
 use yard_core::portal::{NotificationId, PortalCommand, Webhook};
-use yard_core::provision::{BudgetLevel, Instance, ProviderHello, ProvisionCommand};
+use yard_core::provision::{BudgetLevel, ProviderHello, ProvisionCommand, ServiceInstance};
 use yard_core::state::State;
 use yard_proto::internal::portal_report::What;
 use yard_proto::internal::{
@@ -21,27 +21,31 @@ use yard_proto::internal::{
 };
 
 /// A notification that has been pending for this long gets a warning.
-const OVERDUE_MS: u64 = 10_000;
+const OVERDUE_AGE_MS: u64 = 10_000;
 
 /// Decodes a portal's hello. Returns the instance, and warnings about its configuration.
-pub(super) fn instance(state: &State, hello: &[u8]) -> Result<(Instance, Vec<String>), Close> {
+pub(super) fn parse_hello(
+    state: &State,
+    hello: &[u8],
+) -> Result<(ServiceInstance, Vec<String>), CloseReason> {
     let PortalHello { host, version, url, issuer, workspaces } =
-        PortalHello::decode(hello).map_err(unreadable)?;
-    // `Instance` and its validation are shared with providers. For a portal, `driver` holds the
+        PortalHello::decode(hello).map_err(decode_refusal)?;
+    // `ServiceInstance` and its validation are shared with providers. For a portal, `driver` holds the
     // OIDC issuer, and `account` the portal's URL.
-    let instance = Instance {
+    let instance = ServiceInstance {
         host: host.into(),
         version: version.into(),
         driver: issuer.into(),
         account: url.into(),
     };
     let hello = ProviderHello { instance };
-    hello.check().map_err(Close::Refuse)?;
-    let warnings = workspaces.iter().filter_map(|workspace| missing_workspace(state, workspace));
+    hello.validate().map_err(CloseReason::Refuse)?;
+    let warnings =
+        workspaces.iter().filter_map(|workspace| missing_workspace_warning(state, workspace));
     Ok((hello.instance, warnings.collect()))
 }
 
-fn missing_workspace(state: &State, workspace: &ConfiguredWorkspace) -> Option<String> {
+fn missing_workspace_warning(state: &State, workspace: &ConfiguredWorkspace) -> Option<String> {
     let ConfiguredWorkspace { name, setting } = workspace;
     state.workspaces.find(name).is_none().then(|| {
         let existing_names = state.workspaces.iter().map(|(_, workspace)| &*workspace.name);
@@ -55,27 +59,27 @@ fn missing_workspace(state: &State, workspace: &ConfiguredWorkspace) -> Option<S
 
 /// Encodes the portal's work: the oldest notification of each webhook, so that an unreachable
 /// webhook delays no other.
-pub(super) fn work(state: &State) -> Bytes {
+pub(super) fn encode_work(state: &State) -> Bytes {
     let mut oldest_by_webhook = BTreeMap::new();
     for (id, pending) in state.outbox.pending.iter() {
         let oldest =
             oldest_by_webhook.entry(&pending.subscription.webhook).or_insert((id, pending));
         let (oldest_id, _) = *oldest;
-        if id.index < oldest_id.index {
+        if id.log_index < oldest_id.log_index {
             *oldest = (id, pending);
         }
     }
     let notifications = oldest_by_webhook.into_values().map(|(id, pending)| Notification {
         key: Some(NotificationKey {
             job_id: id.job.0,
-            index: id.index.0,
-            position: id.position,
+            index: id.log_index.0,
+            position: id.subscription_index,
             alert: None,
         }),
         webhook: pending.subscription.webhook.to_string(),
-        event: pending.subscription.trigger.event().as_str().into(),
+        event: pending.subscription.trigger.to_notify_on().as_str().into(),
         wall_ms: pending.wall_ms,
-        job: Some(yard_convert::job(state, id.job, &state.jobs[id.job])),
+        job: Some(yard_convert::job_to_proto(state, id.job, &state.jobs[id.job])),
         budget: None,
     });
     let work =
@@ -97,19 +101,19 @@ fn budget_alerts(state: &State) -> Vec<Notification> {
             event: event.into(),
             wall_ms: alert.wall_ms,
             job: None,
-            budget: Some(yard_convert::budget_change(state, &alert.change)),
+            budget: Some(yard_convert::budget_change_to_proto(state, &alert.change)),
         });
     }
     oldest_by_webhook.into_values().collect()
 }
 
 /// Commits a portal's report: its list of webhooks, or the result of a delivery.
-pub(super) async fn record(
+pub(super) async fn commit_report(
     member: &Member,
     service: PrincipalId,
     report: &[u8],
-) -> Result<(), Close> {
-    let command = match PortalReport::decode(report).map_err(unreadable)?.what {
+) -> Result<(), CloseReason> {
+    let command = match PortalReport::decode(report).map_err(decode_refusal)?.what {
         Some(What::Webhooks(list)) => {
             let webhooks = list
                 .webhooks
@@ -122,7 +126,11 @@ pub(super) async fn record(
                 Command::Provision(ProvisionCommand::AcknowledgeAlert(number, failure))
             }
             NotificationKey { job_id, index, position, alert: None } => {
-                let id = NotificationId { job: JobId(job_id), index: LogIndex(index), position };
+                let id = NotificationId {
+                    job: JobId(job_id),
+                    log_index: LogIndex(index),
+                    subscription_index: position,
+                };
                 Command::Portal(PortalCommand::Acknowledge(id, failure))
             }
         },
@@ -137,7 +145,7 @@ pub(super) async fn record(
         }
         Err(error) => error.to_string(),
     };
-    Err(Close::Redirect(format!("a report was not committed: {reason}")))
+    Err(CloseReason::Redirect(format!("a report was not committed: {reason}")))
 }
 
 /// Refuses a job that names a webhook which its workspace does not have.
@@ -169,11 +177,11 @@ pub(crate) fn check_webhooks(state: &State, spec: &JobSpec) -> Result<(), Refusa
 }
 
 /// Warnings about a job's failed or overdue notifications.
-pub(crate) fn warnings(state: &State, job: JobId, now_wall_ms: u64) -> Vec<String> {
-    let is_connected = state.portal().is_some_and(|(_, portal)| portal.active.is_some());
-    let mut pending = state.outbox.pending.range(NotificationId::of_job(job));
+pub(crate) fn notification_warnings(state: &State, job: JobId, now_wall_ms: u64) -> Vec<String> {
+    let is_connected = state.portal().is_some_and(|(_, portal)| portal.active_instance.is_some());
+    let mut pending = state.outbox.pending.range(NotificationId::range_of_job(job));
     let overdue = pending.find(|(_, notification)| {
-        !is_connected || notification.wall_ms.saturating_add(OVERDUE_MS) < now_wall_ms
+        !is_connected || notification.wall_ms.saturating_add(OVERDUE_AGE_MS) < now_wall_ms
     });
     let overdue = overdue.map(|(_, notification)| {
         let cause = if is_connected {
@@ -183,12 +191,12 @@ pub(crate) fn warnings(state: &State, job: JobId, now_wall_ms: u64) -> Vec<Strin
         };
         format!("webhook {} has not been notified yet: {cause}", notification.subscription.webhook)
     });
-    let failure = state.outbox.failures.get(&job).map(ToString::to_string);
+    let failure = state.outbox.delivery_failures.get(&job).map(ToString::to_string);
     failure.into_iter().chain(overdue).map(|text| format!("warning: notify: {text}")).collect()
 }
 
-fn unreadable(error: prost::DecodeError) -> Close {
-    Close::Refuse(format!(
+fn decode_refusal(error: prost::DecodeError) -> CloseReason {
+    CloseReason::Refuse(format!(
         "this service is a portal, but the instance is not `yard portal`: {error}"
     ))
 }

@@ -9,9 +9,9 @@ use super::portal;
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
 use crate::api::shared::refusal::Refusal;
-use crate::instances::{Attachment, Close, Query};
+use crate::instances::{Attachment, CloseReason, Query};
 use crate::provisioning::provider;
-use crate::sessions::Answers;
+use crate::sessions::ResponseStream;
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, stream};
 use std::collections::BTreeMap;
@@ -31,14 +31,14 @@ use yard_proto::internal::{
 };
 
 /// The pause after computing the work, as a multiple of the time that the computation took.
-const REST: u32 = 9;
+const PAUSE_FACTOR: u32 = 9;
 /// The minimum length of that pause.
-const REST_MIN: Duration = Duration::from_millis(20);
+const PAUSE_MIN: Duration = Duration::from_millis(20);
 
 /// The session of a connected instance. Dropping it lets a standby instance take over.
 struct Session {
     api: Api,
-    who: ApiCaller,
+    caller: ApiCaller,
     service: PrincipalId,
     kind: ServiceKind,
     /// Identifies the instance in the leader's registry of instances.
@@ -46,28 +46,28 @@ struct Session {
     /// Cancelled when the instance becomes active.
     activated: CancellationToken,
     inbound: Streaming<InstanceMessage>,
-    applied: watch::Receiver<LogIndex>,
+    applied_index: watch::Receiver<LogIndex>,
     /// The last work that was sent; `None` if the instance has not been active yet.
-    work: Option<Bytes>,
+    last_work: Option<Bytes>,
     /// The work is not recomputed before this time.
-    rest_until: Instant,
+    paused_until: Instant,
     /// The log index of the last list of coordinators that was sent.
     members_index: u64,
     queries: mpsc::Receiver<Query>,
     /// The reply channels of the queries that await an answer, by query id.
-    asked: BTreeMap<u64, oneshot::Sender<Bytes>>,
-    last_query: u64,
+    pending_queries: BTreeMap<u64, oneshot::Sender<Bytes>>,
+    last_query_id: u64,
 }
 
 /// A session with its first replies, and the signal to close it.
-type Opened = (Session, Vec<Reply>, oneshot::Receiver<Close>);
+type OpenedSession = (Session, Vec<Reply>, oneshot::Receiver<CloseReason>);
 
 impl Api {
     pub(super) async fn attach_instance(
         &self,
         caller: &ApiCaller,
         inbound: Streaming<InstanceMessage>,
-    ) -> Result<Answers<InstanceReply>, Refusal> {
+    ) -> Result<ResponseStream<InstanceReply>, Refusal> {
         let api = self.clone();
         let caller = caller.clone();
         let service = caller.user()?;
@@ -75,33 +75,33 @@ impl Api {
         let replies = async move {
             match Session::open(api.clone(), caller, service, inbound).await {
                 Ok((session, first_replies, closed)) => {
-                    stream::iter(first_replies).chain(session.replies(closed)).left_stream()
+                    stream::iter(first_replies).chain(session.into_replies(closed)).left_stream()
                 }
-                Err(close) => stream::iter([api.last_reply(service, close)]).right_stream(),
+                Err(close) => stream::iter([api.closing_reply(service, close)]).right_stream(),
             }
         };
         Ok(Box::pin(replies.flatten_stream().map(|reply| Ok(InstanceReply { what: Some(reply) }))))
     }
 
     /// The reply that ends a stream, and that gives the instance the reason.
-    fn last_reply(&self, service: PrincipalId, close: Close) -> Reply {
+    fn closing_reply(&self, service: PrincipalId, close: CloseReason) -> Reply {
         match close {
-            Close::Redirect(reason) => {
+            CloseReason::Redirect(reason) => {
                 tracing::debug!(%service, reason, "the stream of a service instance closed");
                 let leader = self.leader().filter(|leader| *leader != self.id);
                 let leader = leader.and_then(|leader| self.address_of(leader));
                 Reply::Redirect(InstanceRedirect { leader, reason })
             }
-            Close::Refuse(reason) => {
+            CloseReason::Refuse(reason) => {
                 tracing::warn!(%service, reason, "refused a service instance");
                 Reply::Refusal(InstanceRefusal { reason })
             }
         }
     }
 
-    async fn confirm_leadership(&self) -> Result<(), Close> {
+    async fn confirm_leadership(&self) -> Result<(), CloseReason> {
         let barrier = timeout(TIMEOUT, self.raft.read_barrier()).await;
-        if matches!(barrier, Ok(Ok(_))) { Ok(()) } else { Err(Close::not_leader()) }
+        if matches!(barrier, Ok(Ok(_))) { Ok(()) } else { Err(CloseReason::not_leader()) }
     }
 }
 
@@ -111,14 +111,14 @@ impl Session {
         caller: ApiCaller,
         service: PrincipalId,
         mut inbound: Streaming<InstanceMessage>,
-    ) -> Result<Opened, Close> {
+    ) -> Result<OpenedSession, CloseReason> {
         let first_message = timeout(TIMEOUT, inbound.message()).await;
         let Ok(Ok(Some(InstanceMessage { what: Some(Received::Hello(hello)) }))) = first_message
         else {
-            return Err(Close::Redirect("the stream did not begin with a hello".into()));
+            return Err(CloseReason::Redirect("the stream did not begin with a hello".into()));
         };
         if hello.incarnation > api.incarnation.0 {
-            return Err(Close::Redirect(format!(
+            return Err(CloseReason::Redirect(format!(
                 "this coordinator belongs to incarnation {} of the cluster, which has since been \
                  restored from a backup",
                 api.incarnation
@@ -126,15 +126,15 @@ impl Session {
         }
         api.confirm_leadership().await?;
         let (_, state) = api.raft.state();
-        let kind = state.services.get(&service).ok_or_else(revoked)?.kind;
+        let kind = state.services.get(&service).ok_or_else(revoked_refusal)?.kind;
         let (instance, warnings) = match kind {
-            ServiceKind::Provider => (provider::instance(&hello.payload)?, Vec::new()),
-            ServiceKind::Portal => portal::instance(&state, &hello.payload)?,
+            ServiceKind::Provider => (provider::decode_hello(&hello.payload)?, Vec::new()),
+            ServiceKind::Portal => portal::parse_hello(&state, &hello.payload)?,
         };
         provider::check_account(&state, service, &instance)?;
         let Attachment { serial, activated, closed, queries } =
             api.instances.attach(service, instance)?;
-        let members = api.members();
+        let members = api.member_addresses();
         let members_index = members.index;
         let mut first_replies = vec![Reply::Welcome(InstanceWelcome {
             service: state.principals[service].name.to_string(),
@@ -142,62 +142,65 @@ impl Session {
             members: Some(members),
             warnings,
         })];
-        if let Some(active) = api.instances.first(service).filter(|active| active.serial != serial)
+        if let Some(active) = api.instances.oldest(service).filter(|active| active.serial != serial)
         {
             first_replies
                 .push(Reply::Standby(InstanceStandby { active_host: active.instance.host.into() }));
         }
-        let mut applied = api.raft.applied();
+        let mut applied = api.raft.watch_applied_index();
         applied.mark_changed();
         let session = Session {
             api,
-            who: caller,
+            caller,
             service,
             kind,
             serial,
             activated,
             inbound,
-            applied,
-            work: None,
-            rest_until: Instant::now(),
+            applied_index: applied,
+            last_work: None,
+            paused_until: Instant::now(),
             members_index,
             queries,
-            asked: BTreeMap::new(),
-            last_query: 0,
+            pending_queries: BTreeMap::new(),
+            last_query_id: 0,
         };
         Ok((session, first_replies, closed))
     }
 
-    fn replies(self, closed: oneshot::Receiver<Close>) -> impl stream::Stream<Item = Reply> + Send {
+    fn into_replies(
+        self,
+        closed: oneshot::Receiver<CloseReason>,
+    ) -> impl stream::Stream<Item = Reply> + Send {
         stream::unfold(Some((self, closed)), |stream_state| async move {
             let (mut session, mut closed) = stream_state?;
             let stop = session.api.stop.clone();
             let outcome = tokio::select! {
                 biased;
                 () = stop.cancelled() => {
-                    Err(Close::Redirect("this coordinator is stopping".into()))
+                    Err(CloseReason::Redirect("this coordinator is stopping".into()))
                 }
-                close = &mut closed => Err(close.unwrap_or_else(|_| Close::not_leader())),
-                outcome = session.next() => outcome,
+                close = &mut closed => Err(close.unwrap_or_else(|_| CloseReason::not_leader())),
+                outcome = session.next_reply() => outcome,
             };
             Some(match outcome {
                 Ok(reply) => (reply, Some((session, closed))),
-                Err(close) => (session.api.last_reply(session.service, close), None),
+                Err(close) => (session.api.closing_reply(session.service, close), None),
             })
         })
     }
 
     /// Handles events until one of them needs a reply.
-    async fn next(&mut self) -> Result<Reply, Close> {
+    async fn next_reply(&mut self) -> Result<Reply, CloseReason> {
         loop {
-            if self.api.raft.roster_index().0 > self.members_index {
-                let members = self.api.members();
+            if self.api.raft.membership_index().0 > self.members_index {
+                let members = self.api.member_addresses();
                 self.members_index = members.index;
                 return Ok(Reply::Members(members));
             }
             let activated = &self.activated;
-            let applied_index = &mut self.applied;
-            let paused_until = self.rest_until;
+            let applied_index = &mut self.applied_index;
+            let paused_until = self.paused_until;
             let work_due = async move {
                 activated.cancelled().await;
                 sleep_until(paused_until).await;
@@ -207,12 +210,12 @@ impl Session {
                 // Work has priority; otherwise an instance that reports continuously would get
                 // none.
                 biased;
-                Ok(()) = work_due => self.new_work().await?,
+                Ok(()) = work_due => self.refresh_work().await?,
                 Some(query) = self.queries.recv() => self.on_query(query)?,
                 message = self.inbound.message() => match message {
                     Ok(Some(message)) => self.on_message(message).await?,
                     Ok(None) | Err(_) => {
-                        return Err(Close::Redirect("the instance closed the stream".into()));
+                        return Err(CloseReason::Redirect("the instance closed the stream".into()));
                     }
                 },
             };
@@ -223,32 +226,39 @@ impl Session {
     }
 
     /// Returns the message that forwards a query, or drops the query if too many are pending.
-    fn on_query(&mut self, (payload, answer_tx): Query) -> Result<Option<Reply>, Close> {
+    fn on_query(&mut self, (payload, answer_tx): Query) -> Result<Option<Reply>, CloseReason> {
         self.check_caller()?;
-        self.asked.retain(|_, sender| !sender.is_closed());
-        if self.asked.len() >= QUERIES_MAX {
+        self.pending_queries.retain(|_, sender| !sender.is_closed());
+        if self.pending_queries.len() >= QUERIES_MAX {
             return Ok(None);
         }
-        self.last_query += 1;
-        self.asked.insert(self.last_query, answer_tx);
-        Ok(Some(Reply::Query(InstanceQuery { id: self.last_query, payload })))
+        self.last_query_id += 1;
+        self.pending_queries.insert(self.last_query_id, answer_tx);
+        Ok(Some(Reply::Query(InstanceQuery { id: self.last_query_id, payload })))
     }
 
-    async fn on_message(&mut self, message: InstanceMessage) -> Result<Option<Reply>, Close> {
-        self.api.instances.touch(self.service, self.serial);
+    async fn on_message(&mut self, message: InstanceMessage) -> Result<Option<Reply>, CloseReason> {
+        self.api.instances.record_heartbeat(self.service, self.serial);
         self.check_caller()?;
         match message.what {
             Some(Received::Heartbeat(_)) => {
                 self.api.confirm_leadership().await?;
                 return Ok(Some(Reply::Heartbeat(Heartbeat {})));
             }
-            Some(Received::Report(report)) if self.work.is_some() => match self.kind {
-                ServiceKind::Provider => provider::record(&self.api, self.service, &report).await?,
-                ServiceKind::Portal => portal::record(&self.api, self.service, &report).await?,
+            Some(Received::Report(report)) if self.last_work.is_some() => match self.kind {
+                ServiceKind::Provider => {
+                    provider::commit_observations(&self.api, self.service, &report).await?
+                }
+                ServiceKind::Portal => {
+                    portal::commit_report(&self.api, self.service, &report).await?
+                }
             },
             Some(Received::Answer(answer)) => {
                 // The sender of the query may have stopped waiting.
-                let _ = self.asked.remove(&answer.id).map(|sender| sender.send(answer.payload));
+                let _ = self
+                    .pending_queries
+                    .remove(&answer.id)
+                    .map(|sender| sender.send(answer.payload));
             }
             // `None` is a kind of message that a later version has added.
             Some(Received::Report(_) | Received::Hello(_)) | None => {}
@@ -257,40 +267,40 @@ impl Session {
     }
 
     /// Recomputes the work, and returns it as a reply if it has changed.
-    async fn new_work(&mut self) -> Result<Option<Reply>, Close> {
+    async fn refresh_work(&mut self) -> Result<Option<Reply>, CloseReason> {
         let started_at = Instant::now();
         let (_, state) = self.api.raft.state();
         let work = match self.kind {
-            ServiceKind::Provider => provider::work(&self.api, &state, self.service)?,
-            ServiceKind::Portal => portal::work(&state),
+            ServiceKind::Provider => provider::encode_work(&self.api, &state, self.service)?,
+            ServiceKind::Portal => portal::encode_work(&state),
         };
-        self.rest_until = Instant::now() + REST_MIN.max(started_at.elapsed() * REST);
-        if self.work.as_ref() == Some(&work) {
+        self.paused_until = Instant::now() + PAUSE_MIN.max(started_at.elapsed() * PAUSE_FACTOR);
+        if self.last_work.as_ref() == Some(&work) {
             return Ok(None);
         }
         self.api.confirm_leadership().await?;
         self.check_caller()?;
-        self.work = Some(work.clone());
+        self.last_work = Some(work.clone());
         Ok(Some(Reply::Work(work)))
     }
 
-    fn check_caller(&self) -> Result<(), Close> {
-        if !self.who.peer().is_ok_and(|peer| peer.is_current(self.api.env.wall_ms())) {
+    fn check_caller(&self) -> Result<(), CloseReason> {
+        if !self.caller.peer().is_ok_and(|peer| peer.is_unexpired(self.api.env.wall_ms())) {
             // The instance has probably renewed its certificate since it connected.
-            return Err(Close::Redirect("the certificate of this stream has expired".into()));
+            return Err(CloseReason::Redirect("the certificate of this stream has expired".into()));
         }
-        self.who.admitted(&self.api).map_err(|_| revoked())
+        self.caller.reauthorize(&self.api).map_err(|_| revoked_refusal())
     }
 }
 
 impl Drop for Session {
     fn drop(&mut self) {
-        self.api.instances.detach(self.service, self.serial, Close::not_leader());
+        self.api.instances.detach(self.service, self.serial, CloseReason::not_leader());
     }
 }
 
-fn revoked() -> Close {
+fn revoked_refusal() -> CloseReason {
     let reason = "the service was removed, or this instance's certificate was revoked; `yard \
                   service token NAME` creates a new token";
-    Close::Refuse(reason.into())
+    CloseReason::Refuse(reason.into())
 }

@@ -4,11 +4,11 @@ use super::read::View;
 use super::refusal::Refusal;
 use crate::api::Api;
 use crate::member::attempts::NodeNames;
-use crate::sessions::ask;
+use crate::sessions::call_agent;
 use std::time::Duration;
 use tokio::time::timeout;
 use yard_common::id::{AllocationId, AttemptNumber, JobId, NodeId, TaskIndex};
-use yard_core::state::{Job, Share, State};
+use yard_core::state::{Assignment, Job, State};
 use yard_proto::convert::error::Refused;
 use yard_proto::internal::agent_data::What;
 use yard_proto::internal::{AssignmentRef, DataErrorKind, member_data};
@@ -22,40 +22,40 @@ pub(crate) struct AttemptLocation {
     /// The attempt's number.
     pub(crate) attempt: AttemptNumber,
     /// Its assignments, in rank order.
-    pub(crate) shares: Vec<ShareLocation>,
+    pub(crate) assignments: Vec<AssignmentLocation>,
     /// The recorded names of its nodes, which may have been removed since.
-    pub(crate) names: NodeNames,
+    pub(crate) node_names: NodeNames,
 }
 
 /// The node and the ranks of one assignment.
-pub(crate) struct ShareLocation {
+pub(crate) struct AssignmentLocation {
     pub(crate) node: NodeId,
     /// The id by which the node's agent knows the assignment.
     pub(crate) assignment: AssignmentRef,
     /// The number of ranks on the node.
-    pub(crate) ranks: u32,
+    pub(crate) rank_count: u32,
     /// The attempt-wide number of the node's first rank.
     pub(crate) first_rank: u32,
 }
 
 impl AttemptLocation {
     /// The total number of ranks in the attempt.
-    pub(crate) fn ranks(&self) -> u32 {
-        self.shares.iter().fold(0, |sum, assignment| sum.saturating_add(assignment.ranks))
+    pub(crate) fn rank_count(&self) -> u32 {
+        self.assignments.iter().fold(0, |sum, assignment| sum.saturating_add(assignment.rank_count))
     }
 }
 
 impl Api {
     /// Sends a node a request that has a single reply. Such a request is short, so it does not
     /// count against any user's limit.
-    pub(crate) async fn ask_once(
+    pub(crate) async fn query_node(
         &self,
         node: NodeId,
         request: member_data::What,
         reply_timeout: Duration,
     ) -> Result<What, Refusal> {
         let exchange = async {
-            match ask(self, node, None, request).await?.next().await {
+            match call_agent(self, node, None, request).await?.next().await {
                 Ok(reply) => reply.ok_or_else(unexpected_reply),
                 Err(status) => Err(Refusal::unavailable(status.message())),
             }
@@ -65,7 +65,7 @@ impl Api {
     }
 
     /// Locates a running or finished attempt of a task. Attempt number 0 selects the latest.
-    pub(crate) fn location(
+    pub(crate) fn locate_attempt(
         &self,
         view: &View,
         id: JobId,
@@ -88,8 +88,10 @@ impl Api {
             live_id.and_then(|live_id| Some((live_id, view.state.allocations.get(live_id)?)));
         let (allocation_id, assignments, names) = match live {
             Some((allocation_id, allocation)) => {
-                let assignments =
-                    allocation.shares.iter().map(|assignment| (assignment.node, assignment.group));
+                let assignments = allocation
+                    .assignments
+                    .iter()
+                    .map(|assignment| (assignment.node, assignment.group_index));
                 (allocation_id, assignments.collect(), NodeNames::default())
             }
             None => {
@@ -97,13 +99,13 @@ impl Api {
                     .attempts
                     .find(id, task, number)
                     .ok_or_else(|| not_in_history(id, task, number, status.attempt))?;
-                (allocation_id, record.shares, record.names)
+                (allocation_id, record.assignments, record.node_names)
             }
         };
         Ok(AttemptLocation {
             attempt: number,
-            names,
-            shares: share_locations(job, allocation_id, &assignments, (id, task, number)),
+            node_names: names,
+            assignments: assignment_locations(job, allocation_id, &assignments, (id, task, number)),
         })
     }
 }
@@ -131,17 +133,17 @@ fn not_in_history(
 
 /// Computes the ranks of each assignment of an attempt. `assignments` has the node and the group
 /// index of each, in rank order.
-pub(crate) fn share_locations(
+pub(crate) fn assignment_locations(
     job: &Job,
     allocation: AllocationId,
     assignments: &[(NodeId, u8)],
     (id, task, attempt): (JobId, TaskIndex, AttemptNumber),
-) -> Vec<ShareLocation> {
+) -> Vec<AssignmentLocation> {
     let mut first_rank = 0u32;
     let locate = |(node, group): &(NodeId, u8)| {
-        let group_shape = job.plan.shape.groups.get(usize::from(*group));
+        let group_shape = job.compiled.shape.groups.get(usize::from(*group));
         let ranks = group_shape.map_or(0, |shape| shape.ranks_per_node);
-        let location = ShareLocation {
+        let location = AssignmentLocation {
             node: *node,
             assignment: AssignmentRef {
                 allocation_id: allocation.0,
@@ -150,7 +152,7 @@ pub(crate) fn share_locations(
                 task_index: task,
                 attempt: attempt.0,
             },
-            ranks,
+            rank_count: ranks,
             first_rank,
         };
         first_rank = first_rank.saturating_add(ranks);
@@ -176,27 +178,31 @@ pub(crate) fn agent_error(error: &internal::DataError) -> Refusal {
 
 /// The attempt's assignment on the node with this name, or its first assignment if the name is
 /// empty.
-pub(crate) fn share_on<'a>(
+pub(crate) fn assignment_on_node<'a>(
     view: &View,
     location: &'a AttemptLocation,
     node: &str,
-) -> Result<&'a ShareLocation, Refusal> {
+) -> Result<&'a AssignmentLocation, Refusal> {
     // Match the name that listings show, since a removed node still has copies of its outputs.
-    let is_on_node = |assignment: &&ShareLocation| {
-        node.is_empty() || location.names.of(&view.state, assignment.node) == node
+    let is_on_node = |assignment: &&AssignmentLocation| {
+        node.is_empty() || location.node_names.name_of(&view.state, assignment.node) == node
     };
     location
-        .shares
+        .assignments
         .iter()
         .find(is_on_node)
         .ok_or_else(|| Refusal::no_such("node of this attempt", node))
 }
 
 /// The id by which an agent knows an assignment, regardless of which task of its chain is running.
-pub(crate) fn assignment_ref(id: AllocationId, job: JobId, assignment: &Share) -> AssignmentRef {
+pub(crate) fn assignment_ref(
+    id: AllocationId,
+    job: JobId,
+    assignment: &Assignment,
+) -> AssignmentRef {
     AssignmentRef {
         allocation_id: id.0,
-        group: u32::from(assignment.group),
+        group: u32::from(assignment.group_index),
         job_id: job.0,
         task_index: 0,
         attempt: 0,
@@ -204,7 +210,7 @@ pub(crate) fn assignment_ref(id: AllocationId, job: JobId, assignment: &Share) -
 }
 
 /// The display name of a node.
-pub(crate) fn name_of(state: &State, node: NodeId) -> String {
+pub(crate) fn node_display_name(state: &State, node: NodeId) -> String {
     yard_convert::node_name(state, node)
 }
 
@@ -214,7 +220,7 @@ pub(crate) fn unexpected_reply() -> Refusal {
 }
 
 /// The log streams that a request selects: both, if it specifies none.
-pub(crate) fn streams(stream: v1::LogStream) -> &'static [v1::LogStream] {
+pub(crate) fn selected_streams(stream: v1::LogStream) -> &'static [v1::LogStream] {
     match stream {
         v1::LogStream::Unspecified => &[v1::LogStream::Stdout, v1::LogStream::Stderr],
         v1::LogStream::Stdout => &[v1::LogStream::Stdout],

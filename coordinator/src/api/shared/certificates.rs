@@ -9,20 +9,21 @@ use crate::api::auth::ApiCaller;
 use tonic::Code;
 use yard_common::ErrorCode;
 use yard_common::id::{LogIndex, RequestId, TokenId};
-use yard_common::limits::TOKEN_LIFE_MS_MAX;
-use yard_core::command::{Access, Actor, Command, Scope};
+use yard_common::limits::TOKEN_LIFETIME_MS_MAX;
+use yard_core::command::{AccessCommand, Actor, Command, TokenScope};
 use yard_core::feature;
 use yard_core::state::State;
 use yard_proto::v1::Secret;
 use yard_proto::{convert, internal, v1};
 use yard_runtime::digest::Sha256;
 use yard_runtime::identity::{
-    Authority, CERTIFICATE_LIFE_MS, Issued, Principal, Secret as TokenSecret, TokenKind, key_sha256,
+    Authority, CERTIFICATE_LIFETIME_MS, IssuedCertificate, Principal, TokenKind, TokenSecret,
+    csr_key_sha256,
 };
 
 /// A token that a caller presented: its id, and the hash of its secret.
 pub(crate) struct PresentedToken {
-    pub(crate) token: TokenId,
+    pub(crate) id: TokenId,
     pub(crate) secret_sha256: [u8; 32],
 }
 
@@ -45,25 +46,31 @@ impl Api {
 
     /// Issues a certificate. `server_names` has the host names and addresses of the subject's
     /// server.
-    pub(crate) fn issue(
+    pub(crate) fn issue_certificate(
         &self,
         csr: &[u8],
         principal: Principal,
         server_names: &[String],
-    ) -> Result<Issued, Refusal> {
-        self.issue_at(csr, principal, server_names, self.env.wall_ms())
+    ) -> Result<IssuedCertificate, Refusal> {
+        self.issue_certificate_at(csr, principal, server_names, self.env.wall_ms())
     }
 
     /// Issues a certificate that is dated `issued_wall_ms`, in milliseconds since the Unix epoch.
-    pub(crate) fn issue_at(
+    pub(crate) fn issue_certificate_at(
         &self,
         csr: &[u8],
         principal: Principal,
         server_names: &[String],
         issued_wall_ms: u64,
-    ) -> Result<Issued, Refusal> {
+    ) -> Result<IssuedCertificate, Refusal> {
         let authority = self.authority()?;
-        Ok(authority.issue(csr, principal, server_names, issued_wall_ms, CERTIFICATE_LIFE_MS)?)
+        Ok(authority.issue(
+            csr,
+            principal,
+            server_names,
+            issued_wall_ms,
+            CERTIFICATE_LIFETIME_MS,
+        )?)
     }
 
     /// The cluster's CA certificates, DER-encoded.
@@ -73,9 +80,9 @@ impl Api {
     }
 
     /// Builds the response that delivers a certificate to an agent.
-    pub(crate) fn agent_certificate(
+    pub(crate) fn agent_certificate_response(
         &self,
-        issuance: Issued,
+        issuance: IssuedCertificate,
     ) -> Result<internal::AgentCertificate, Refusal> {
         Ok(internal::AgentCertificate {
             chain_der: vec![issuance.certificate.into()],
@@ -85,9 +92,9 @@ impl Api {
     }
 
     /// Builds the response that delivers a certificate to a user.
-    pub(crate) fn user_certificate(
+    pub(crate) fn user_certificate_response(
         &self,
-        issuance: Issued,
+        issuance: IssuedCertificate,
         name: String,
     ) -> Result<v1::CertificateResponse, Refusal> {
         Ok(v1::CertificateResponse {
@@ -101,14 +108,14 @@ impl Api {
     }
 
     /// Creates a token, and commits its hash. A lifetime of 0 selects the maximum.
-    pub(crate) async fn mint(
+    pub(crate) async fn mint_token(
         &self,
         caller: &ApiCaller,
         request_id: &[u8],
-        (kind, scope): (TokenKind, Scope),
+        (kind, scope): (TokenKind, TokenScope),
         lifetime_ms: u64,
     ) -> Result<NewToken, Refusal> {
-        let lifetime_ms = if lifetime_ms == 0 { TOKEN_LIFE_MS_MAX } else { lifetime_ms };
+        let lifetime_ms = if lifetime_ms == 0 { TOKEN_LIFETIME_MS_MAX } else { lifetime_ms };
         // The token is derived from the request, so that a retry gets the same one. Apply would
         // reject a different token under the same request id.
         let user = caller.user()?;
@@ -117,20 +124,20 @@ impl Api {
             format!("{user}.{}.{lifetime_ms}.", request.to_u128()).into_bytes();
         // CBOR with numbered fields is stable across releases.
         minicbor::encode(scope, &mut derivation_input).expect("writing to memory does not fail");
-        let token = self.authority()?.token(kind, &derivation_input);
-        let command = Access::AddToken {
+        let token = self.authority()?.derive_token(kind, &derivation_input);
+        let command = AccessCommand::AddToken {
             token: token.id,
             secret_sha256: token.secret.sha256(),
             scope,
-            life_ms: lifetime_ms,
+            lifetime_ms,
         };
-        self.change(caller, request_id, Command::Access(command)).await?;
+        self.write_as_user(caller, request_id, Command::Access(command)).await?;
         let text = Secret::from(token.reveal().to_string());
         // The lifetime counts from the token's creation. On a retry, the token may already be
         // consumed.
         let (_, state) = self.raft.state();
         let expires_at_ms =
-            state.tokens.get(&token.id).map_or(state.now_ms(), |token| token.ends_ms);
+            state.tokens.get(&token.id).map_or(state.now_ms(), |token| token.expires_at_ms);
         let remaining_ms = expires_at_ms.saturating_sub(state.now_ms());
         let expires_wall_ms = self.env.wall_ms().saturating_add(remaining_ms);
         Ok(NewToken { text, id: token.id, expires_wall_ms })
@@ -147,9 +154,9 @@ impl Api {
         request_id: &[u8],
     ) -> Result<(), Refusal> {
         let request = convert::request_id(request_id)?;
-        let state = self.fresh(LogIndex(0)).await?;
-        let stored = state.tokens.get(&presented.token);
-        let is_valid = stored.is_some_and(|token| token.matches(&presented.secret_sha256));
+        let state = self.fresh_state(LogIndex(0)).await?;
+        let stored = state.tokens.get(&presented.id);
+        let is_valid = stored.is_some_and(|token| token.matches_secret(&presented.secret_sha256));
         if is_valid || state.dedup.get(Actor::Bearer, request).is_some() {
             Ok(())
         } else {
@@ -163,7 +170,7 @@ impl Api {
 /// A retry gets the original reply, and with it a certificate. With this binding, a retry with
 /// another key is a new request, which fails because the token is consumed. Below feature level 3
 /// the id is returned unchanged, since older agents generate a new key for each try.
-pub(crate) fn request_of_key(
+pub(crate) fn key_bound_request_id(
     state: &State,
     request_id: &bytes::Bytes,
     csr: &[u8],
@@ -173,7 +180,7 @@ pub(crate) fn request_of_key(
         return Ok(request_id.clone());
     }
     let mut hash = Sha256::default();
-    hash.update(&key_sha256(csr)?);
+    hash.update(&csr_key_sha256(csr)?);
     hash.update(&request.to_u128().to_be_bytes());
     let hash = hash.finish();
     let bytes = std::array::from_fn(|index| hash[index]);
@@ -194,5 +201,5 @@ pub(crate) fn parse_token(
     let token = convert::token_id(token_id).map_err(|_| invalid_token())?;
     let secret =
         secret.and_then(|secret| TokenSecret::from_text(&secret.text)).ok_or_else(invalid_token)?;
-    Ok(PresentedToken { token, secret_sha256: secret.sha256() })
+    Ok(PresentedToken { id: token, secret_sha256: secret.sha256() })
 }

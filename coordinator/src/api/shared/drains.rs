@@ -2,7 +2,7 @@
 
 use super::read::View;
 use crate::api::Api;
-use crate::limits::LEAVING_TOLD_MAX;
+use crate::limits::DESCRIBED_DRAINS_MAX;
 use std::collections::BTreeSet;
 use yard_common::ExitCause;
 use yard_common::id::{AllocationId, JobId, NodeId, TaskIndex};
@@ -16,19 +16,22 @@ use yard_proto::v1;
 impl Api {
     /// Describes the drains and notices that affect a task: on the nodes where it runs, that it had
     /// to leave, and that it waits for.
-    pub(crate) fn leaving(
+    pub(crate) fn describe_task_drains(
         &self,
         view: &View,
         (id, job): (JobId, &Job),
         (task, status): (TaskIndex, &TaskStatus),
         explanation: &v1::Explanation,
     ) -> Vec<String> {
-        let mut nodes: Vec<NodeId> = nodes_of(view, status.phase.allocation()).collect();
+        let mut nodes: Vec<NodeId> = allocation_nodes(view, status.phase.allocation()).collect();
         if matches!(status.cause, Some(ExitCause::Drained | ExitCause::PlannedEvent)) {
-            let attempts = self.attempts.of(id);
+            let attempts = self.attempts.entries_of_job(id);
             let ended_attempt = attempts.iter().find(|(_, record)| record.end_of(task).is_some());
             nodes.extend(
-                ended_attempt.iter().flat_map(|(_, record)| &record.shares).map(|(node, _)| *node),
+                ended_attempt
+                    .iter()
+                    .flat_map(|(_, record)| &record.assignments)
+                    .map(|(node, _)| *node),
             );
         }
         let mut undrain_hint = None;
@@ -36,11 +39,13 @@ impl Api {
             matches!(constraint.what, Some(v1::constraint::What::Nodes(_)))
         };
         if explanation.constraints.iter().any(is_node_constraint) {
-            let pools = view.state.queues.get(job.queue).map_or(&[][..], |queue| &queue.set.pools);
+            let pools =
+                view.state.queues.get(job.queue).map_or(&[][..], |queue| &queue.settings.pools);
             let is_blocked_by_drain = |node: &Node| {
-                let availability = fit::open(node, view.now_ms(), job.plan.time_limit_ms);
+                let availability =
+                    fit::check_accepts_work(node, view.now_ms(), job.compiled.time_limit_ms);
                 matches!(availability, Err(Unfit::Draining | Unfit::PlannedDrain))
-                    && fit::allowed(&job.plan.shape, pools, node).is_ok()
+                    && fit::check_selector(&job.compiled.shape, pools, node).is_ok()
             };
             let blocked_nodes =
                 view.state.nodes.iter().filter(|(_, node)| is_blocked_by_drain(node));
@@ -56,46 +61,55 @@ impl Api {
                     format!("an operator can end a drain: yard node undrain {}", node.name)
                 });
         }
-        of_nodes(view, nodes).into_iter().chain(undrain_hint).collect()
+        describe_for_nodes(view, nodes).into_iter().chain(undrain_hint).collect()
     }
 }
 
 /// Describes the drains and notices on the nodes of these allocations.
-pub(crate) fn of_allocations(
+pub(crate) fn describe_for_allocations(
     view: &View,
     allocation_ids: impl IntoIterator<Item = AllocationId>,
 ) -> Vec<String> {
-    of_nodes(view, nodes_of(view, allocation_ids))
+    describe_for_nodes(view, allocation_nodes(view, allocation_ids))
 }
 
-fn nodes_of(
+fn allocation_nodes(
     view: &View,
     allocation_ids: impl IntoIterator<Item = AllocationId>,
 ) -> impl Iterator<Item = NodeId> {
     let allocations = allocation_ids.into_iter().filter_map(|id| view.state.allocations.get(id));
-    allocations.flat_map(|allocation| allocation.shares.iter().map(|assignment| assignment.node))
+    allocations
+        .flat_map(|allocation| allocation.assignments.iter().map(|assignment| assignment.node))
 }
 
 /// Describes the drains and notices of these nodes, in the given order.
-pub(crate) fn of_nodes(view: &View, nodes: impl IntoIterator<Item = NodeId>) -> Vec<String> {
+pub(crate) fn describe_for_nodes(
+    view: &View,
+    nodes: impl IntoIterator<Item = NodeId>,
+) -> Vec<String> {
     let mut seen_ids = BTreeSet::new();
     let now_ms = view.now_ms();
     let nodes = nodes.into_iter().filter(|id| seen_ids.insert(*id));
     let nodes = nodes.filter_map(|id| view.state.nodes.get(id));
     let mut nodes = nodes.filter(|node| node.drain.is_some() || node.notice.is_some());
     let mut lines = Vec::new();
-    for node in nodes.by_ref().take(LEAVING_TOLD_MAX) {
+    for node in nodes.by_ref().take(DESCRIBED_DRAINS_MAX) {
         lines.extend(
-            node.notice.as_ref().map(|node_notice| notice(&node.name, node_notice, now_ms)),
+            node.notice
+                .as_ref()
+                .map(|node_notice| describe_notice(&node.name, node_notice, now_ms)),
         );
         let departing_machine =
             view.state.machine_of(node).filter(|machine| !machine.counts_toward_min());
-        if departing_machine.is_some_and(|machine| machine.running == Some(RunningJobs::Terminate))
+        if departing_machine
+            .is_some_and(|machine| machine.last_drain_policy == Some(RunningJobs::Terminate))
         {
             lines.push(format!("{} is being removed; its jobs are cancelled", node.name));
         } else {
             lines.extend(
-                node.drain.as_ref().map(|node_drain| drain(&node.name, node_drain, now_ms)),
+                node.drain
+                    .as_ref()
+                    .map(|node_drain| describe_drain(&node.name, node_drain, now_ms)),
             );
         }
     }
@@ -106,14 +120,14 @@ pub(crate) fn of_nodes(view: &View, nodes: impl IntoIterator<Item = NodeId>) -> 
     lines
 }
 
-fn drain(node: &str, drain: &Drain, now_ms: u64) -> String {
-    let status = match until(drain.at_ms, now_ms) {
+fn describe_drain(node: &str, drain: &Drain, now_ms: u64) -> String {
+    let status = match rounded_time_until(drain.starts_at_ms, now_ms) {
         Some(delay) => format!("is to be drained in {delay}"),
         None => "is drained".into(),
     };
     let reason =
         if drain.reason.is_empty() { String::new() } else { format!(" ({})", drain.reason) };
-    let effect_on_jobs = match drain.deadline_ms.map(|at_ms| until(at_ms, now_ms)) {
+    let effect_on_jobs = match drain.deadline_at_ms.map(|at_ms| rounded_time_until(at_ms, now_ms)) {
         None => "its running jobs may finish".into(),
         Some(Some(delay)) => {
             format!("jobs that still run there in {delay} are stopped and queued again")
@@ -123,16 +137,20 @@ fn drain(node: &str, drain: &Drain, now_ms: u64) -> String {
     format!("{node} {status}{reason}; {effect_on_jobs}")
 }
 
-fn notice(node: &str, notice: &Notice, now_ms: u64) -> String {
-    let timing = until(notice.at_ms, now_ms).map_or("now".into(), |delay| format!("in {delay}"));
-    let stop_description = match notice.drain_ms.and_then(|at_ms| until(at_ms, now_ms)) {
+fn describe_notice(node: &str, notice: &Notice, now_ms: u64) -> String {
+    let timing = rounded_time_until(notice.starts_at_ms, now_ms)
+        .map_or("now".into(), |delay| format!("in {delay}"));
+    let stop_description = match notice
+        .drain_at_ms
+        .and_then(|at_ms| rounded_time_until(at_ms, now_ms))
+    {
         Some(delay) => format!("jobs that still run there in {delay} are stopped and queued again"),
         None => "its jobs are stopped and queued again".into(),
     };
     let (event, effect_on_jobs) = match notice.kind {
         NoticeKind::Gone => (format!("is reclaimed {timing}"), &*stop_description),
         NoticeKind::Down => (format!("goes down {timing}"), &*stop_description),
-        NoticeKind::AtRisk if notice.drain_ms.is_none() => {
+        NoticeKind::AtRisk if notice.drain_at_ms.is_none() => {
             ("may be reclaimed soon".into(), "jobs start there only if no other node has room")
         }
         NoticeKind::AtRisk => ("may be reclaimed soon".into(), "no new jobs start there"),
@@ -143,7 +161,7 @@ fn notice(node: &str, notice: &Notice, now_ms: u64) -> String {
 
 /// The time until `at_ms`, rounded up to seconds, or to minutes above ten minutes. Returns `None`
 /// if that time has been reached.
-fn until(at_ms: u64, now_ms: u64) -> Option<DurationMs> {
+fn rounded_time_until(at_ms: u64, now_ms: u64) -> Option<DurationMs> {
     let remaining_ms = at_ms.checked_sub(now_ms).filter(|remaining_ms| *remaining_ms > 0)?;
     let unit_ms = if remaining_ms > 600_000 { 60_000 } else { 1_000 };
     let rounded_ms = remaining_ms.div_ceil(unit_ms).saturating_mul(unit_ms);
@@ -155,24 +173,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_said_what_happens_when_and_what_becomes_of_jobs() {
-        let future_drain = Drain { at_ms: 7_200_000, deadline_ms: None, reason: "new disk".into() };
+    fn descriptions_state_the_event_its_time_and_the_effect_on_jobs() {
+        let future_drain =
+            Drain { starts_at_ms: 7_200_000, deadline_at_ms: None, reason: "new disk".into() };
         assert_eq!(
-            drain("n1", &future_drain, 40),
+            describe_drain("n1", &future_drain, 40),
             "n1 is to be drained in 2h (new disk); its running jobs may finish"
         );
-        let drain_with_deadline = Drain { at_ms: 0, deadline_ms: Some(90_000), reason: "".into() };
+        let drain_with_deadline =
+            Drain { starts_at_ms: 0, deadline_at_ms: Some(90_000), reason: "".into() };
         assert_eq!(
-            drain("n1", &drain_with_deadline, 40),
+            describe_drain("n1", &drain_with_deadline, 40),
             "n1 is drained; jobs that still run there in 1m30s are stopped and queued again"
         );
         let kind = NoticeKind::Gone;
         let name = "GCP preemption".into();
-        let preemption = Notice { kind, name, at_ms: 30_000, drain_ms: Some(0), kept_ms: 60_000 };
+        let preemption = Notice {
+            kind,
+            name,
+            starts_at_ms: 30_000,
+            drain_at_ms: Some(0),
+            expires_at_ms: 60_000,
+        };
         assert_eq!(
-            notice("n1", &preemption, 2_500),
+            describe_notice("n1", &preemption, 2_500),
             "n1 is reclaimed in 28s (GCP preemption); its jobs are stopped and queued again"
         );
-        assert!(notice("n1", &preemption, 30_000).starts_with("n1 is reclaimed now ("));
+        assert!(describe_notice("n1", &preemption, 30_000).starts_with("n1 is reclaimed now ("));
     }
 }

@@ -3,13 +3,13 @@
 //! **Invariant.** `is_stored` is reported only for a copy that is complete, verified and flushed.
 
 use super::refusal::Refusal;
-use super::stored_files::{next_data, read_list};
+use super::stored_files::{next_data, read_file_list};
 use crate::api::Api;
+use crate::bundles::{BundleError, CopyLabel, EvacuationPin, EvacuationShare};
 use crate::env::run_blocking;
 use crate::limits::{
-    ENDED_LIFE_MS, EVACUATED_FILES_MAX, EVACUATED_LIST_BYTES_MAX, LISTING_BYTES_MAX,
+    EVACUATED_FILES_MAX, EVACUATED_LIST_BYTES_MAX, FINISHED_JOB_RETENTION_MS, LISTING_BYTES_MAX,
 };
-use crate::packs::{Label, PacksError, Pin, Share};
 use prost::Message;
 use std::io;
 use tonic::{Code, Streaming};
@@ -23,13 +23,13 @@ impl Api {
     /// already stored.
     pub(super) async fn receive_evacuated(
         &self,
-        label: Label,
+        label: CopyLabel,
         allocation_id: u64,
         head: EvacuatedHead,
         mut messages: Streaming<PutOutputRequest>,
     ) -> Result<PutOutputResponse, Refusal> {
         // With an outdated state, an existing job could be reported as removed.
-        if !self.caught_up.is_done() {
+        if !self.catch_up.is_done() {
             return Err(Refusal::unavailable("it is still starting"));
         }
         let (_, state) = self.raft.state();
@@ -49,19 +49,26 @@ impl Api {
         }
         // One user must not fill the whole space, or the machines with other users' data could not
         // be deleted.
-        let user_quota = if has_several_submitters(&state) { Share::Half } else { Share::All };
+        let user_quota = if has_several_submitters(&state) {
+            EvacuationShare::Half
+        } else {
+            EvacuationShare::All
+        };
         drop(state);
         let owner = self.owner_of_copy(&label)?;
-        let pin = pin(&head, self.env.wall_ms())?;
+        let pin = retention_pin(&head, self.env.wall_ms())?;
         if head.is_probe {
-            let probe =
-                self.outputs.probe(owner, (label, pin.version), head.size_bytes, user_quota).await;
+            let probe = self
+                .outputs
+                .probe_evacuated(owner, (label, pin.version), head.size_bytes, user_quota)
+                .await;
             return Ok(PutOutputResponse {
-                is_stored: probe.map_err(refusal)?,
+                is_stored: probe.map_err(storage_refusal)?,
                 is_forgotten: false,
             });
         }
-        let (list_bytes, initial_data) = read_list(&mut messages, EVACUATED_LIST_BYTES_MAX).await?;
+        let (list_bytes, initial_data) =
+            read_file_list(&mut messages, EVACUATED_LIST_BYTES_MAX).await?;
         let manifest_bytes = list_bytes.clone();
         let parse = move || Manifest::from_bytes(&manifest_bytes).map_err(io::Error::other);
         let manifest = run_blocking(&*self.env, parse).await;
@@ -77,12 +84,12 @@ impl Api {
             (label, pin),
             user_quota,
         );
-        let mut upload = upload_start.await.map_err(refusal)?;
-        upload.write(initial_data).await.map_err(refusal)?;
+        let mut upload = upload_start.await.map_err(storage_refusal)?;
+        upload.write(initial_data).await.map_err(storage_refusal)?;
         while let Some(data) = next_data(&mut messages).await? {
-            upload.write(data).await.map_err(refusal)?;
+            upload.write(data).await.map_err(storage_refusal)?;
         }
-        upload.finish().await.map_err(refusal)?;
+        upload.finish().await.map_err(storage_refusal)?;
         Ok(PutOutputResponse { is_stored: true, is_forgotten: false })
     }
 }
@@ -90,16 +97,17 @@ impl Api {
 /// Whether more than one user can submit jobs. Services, viewers and disabled users cannot.
 fn has_several_submitters(state: &State) -> bool {
     let users = state.principals.iter().filter(|(id, _)| !state.services.contains(id));
-    let mut submitters = users
-        .filter(|(_, user)| user.grants.iter().any(|grant| user.has(Role::User, grant.workspace)));
+    let mut submitters = users.filter(|(_, user)| {
+        user.grants.iter().any(|grant| user.has_role(Role::User, grant.workspace))
+    });
     let second_submitter = submitters.nth(1);
     second_submitter.is_some()
 }
 
 /// Builds the retention record of a copy. The copy is kept at least until the expiry date that the
 /// node has shown to users, and for the remaining retention time even if the node's clock is
-/// behind. `ENDED_LIFE_MS` limits both.
-fn pin(head: &EvacuatedHead, now_wall_ms: u64) -> Result<Pin, Refusal> {
+/// behind. `FINISHED_JOB_RETENTION_MS` limits both.
+fn retention_pin(head: &EvacuatedHead, now_wall_ms: u64) -> Result<EvacuationPin, Refusal> {
     let version = head.version[..].try_into();
     let version = version.map_err(|_| Refusal::invalid("version", "must have 32 bytes"))?;
     let listing = head.listing.as_ref().map(Message::encode_to_vec).unwrap_or_default();
@@ -107,19 +115,25 @@ fn pin(head: &EvacuatedHead, now_wall_ms: u64) -> Result<Pin, Refusal> {
         return Err(Refusal::invalid("listing", &format!("exceeds {LISTING_BYTES_MAX} bytes")));
     }
     let until_wall_ms = head.until_wall_ms.max(now_wall_ms.saturating_add(head.remaining_ms));
-    Ok(Pin { until_wall_ms: until_wall_ms.min(now_wall_ms + ENDED_LIFE_MS), version, listing })
+    Ok(EvacuationPin {
+        expires_wall_ms: until_wall_ms.min(now_wall_ms + FINISHED_JOB_RETENTION_MS),
+        version,
+        listing,
+    })
 }
 
 /// Converts a storage error. The agent shows the message to operators, prefixed with the
 /// coordinator's id.
-fn refusal(error: PacksError) -> Refusal {
+fn storage_refusal(error: BundleError) -> Refusal {
     match error {
-        PacksError::Full(shortage) => Refusal::plain(Code::ResourceExhausted, shortage.to_string()),
-        PacksError::Disk(error) => {
+        BundleError::Full(shortage) => {
+            Refusal::plain(Code::ResourceExhausted, shortage.to_string())
+        }
+        BundleError::Disk(error) => {
             tracing::warn!(%error, "cannot store an evacuated copy");
             Refusal::plain(Code::Internal, format!("cannot write to its disk: {error}"))
         }
-        PacksError::Damaged(_) | PacksError::Length => {
+        BundleError::Damaged(_) | BundleError::LengthMismatch => {
             Refusal::plain(Code::Aborted, "the upload is incomplete, or a file changed during it")
         }
     }
@@ -130,18 +144,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_copy_outlives_the_date_that_its_node_has_shown() {
+    fn retention_tolerates_a_wrong_node_clock_and_is_limited() {
         let now_wall_ms = 5_000;
         let expiry = |until_wall_ms, remaining_ms| {
             let version = vec![0; 32].into();
             let head = EvacuatedHead { until_wall_ms, remaining_ms, version, ..Default::default() };
-            pin(&head, now_wall_ms).ok().map(|pin| pin.until_wall_ms)
+            retention_pin(&head, now_wall_ms).ok().map(|pin| pin.expires_wall_ms)
         };
         assert_eq!(expiry(9_000, 1_000), Some(9_000), "the node's clock is ahead");
         assert_eq!(expiry(2_000, 1_000), Some(6_000), "the node's clock is behind");
-        assert_eq!(expiry(u64::MAX, u64::MAX), Some(now_wall_ms + ENDED_LIFE_MS));
+        assert_eq!(expiry(u64::MAX, u64::MAX), Some(now_wall_ms + FINISHED_JOB_RETENTION_MS));
         assert!(
-            pin(&EvacuatedHead::default(), 0).is_err(),
+            retention_pin(&EvacuatedHead::default(), 0).is_err(),
             "a request without a version is invalid"
         );
     }

@@ -3,9 +3,9 @@
 //! The copy has one file per stream, which omits the gaps (ranges that the node dropped). An index
 //! lists the gaps, and the marks: the size of each stream at known times.
 
-use super::log_replicas::{last_lines_at, may_be_evacuated};
+use super::log_replicas::{last_lines_offset, may_be_evacuated};
 use super::refusal::Refusal;
-use super::stored_files::{CopyReader, request};
+use super::stored_files::{CopyReader, output_request};
 use crate::api::Api;
 use crate::limits::{LOG_INDEX_BYTES_MAX, LOG_READ_BYTES_MAX, TAIL_BYTES_MAX};
 use bytes::Bytes;
@@ -29,7 +29,7 @@ struct Cursor {
     source: LogSource,
     log: IndexedLog,
     /// The offset of the stream's file in the copy.
-    start: u64,
+    file_offset: u64,
     /// Bytes that were read ahead, from `source.offset` on.
     buffer: Bytes,
 }
@@ -46,20 +46,19 @@ impl EvacuatedLogs {
             let (_, state) = api.raft.state();
             may_be_evacuated(&state, node)
         })?;
-        let mut reader = CopyReader::new(api, request(node, &assignment, EVACUATED_LOGS));
-        let files = reader.list().await?;
+        let mut reader = CopyReader::new(api, output_request(node, &assignment, EVACUATED_LOGS));
+        let files = reader.file_list().await?;
         let index_range = files
-            .find(EVACUATED_LOG_INDEX)
+            .byte_range(EVACUATED_LOG_INDEX)
             .filter(|range| range.end - range.start <= LOG_INDEX_BYTES_MAX)?;
         let index = LogIndex::decode(reader.read_range(index_range).await?).ok()?;
         let mut cursors = Vec::new();
         for source in &log_request.sources {
-            let log = choose(&index, source, first_rank, log_request.prepare)
+            let log = select_log(&index, source, first_rank, log_request.prepare)
                 .cloned()
                 .unwrap_or_default();
-            let file_offset = files.find(&log.name).map_or(0, |file| file.start);
-            let mut cursor =
-                Cursor { source: *source, log, start: file_offset, buffer: Bytes::new() };
+            let file_offset = files.byte_range(&log.name).map_or(0, |file| file.start);
+            let mut cursor = Cursor { source: *source, log, file_offset, buffer: Bytes::new() };
             let tail_start = cursor.tail_offset(&mut reader, log_request.tail_lines).await?;
             let since_start = since_offset(&cursor.log, log_request.since_wall_ms);
             cursor.source.offset = source.offset.max(tail_start).max(since_start);
@@ -72,7 +71,7 @@ impl EvacuatedLogs {
     pub(crate) async fn next(&mut self) -> Result<Option<What>, Refusal> {
         let sort_key = |cursor_index: &usize| {
             let Cursor { source, log, .. } = &self.cursors[*cursor_index];
-            let Written { is_last: is_after_last_mark, wall_ms, .. } = written(log, source.offset);
+            let WriteTime { is_after_last_mark, wall_ms, .. } = write_time_at(log, source.offset);
             (source.offset >= log.size_bytes, is_after_last_mark, wall_ms)
         };
         let Some(cursor_index) = (0..self.cursors.len()).min_by_key(sort_key) else {
@@ -93,15 +92,15 @@ impl EvacuatedLogs {
         }
         if cursor.buffer.is_empty() {
             let bytes_before_gap = gap.map_or(cursor.log.size_bytes, |gap| gap.offset) - offset;
-            cursor.buffer = self.reader.read(cursor.position(offset)).await.data;
+            cursor.buffer = self.reader.read(cursor.offset_in_copy(offset)).await.data;
             cursor.buffer.truncate(usize::try_from(bytes_before_gap).unwrap_or(usize::MAX));
         }
         if cursor.buffer.is_empty() {
             return Err(Refusal::unavailable("no coordinator that has a copy of the log responds"));
         }
-        let Written { upto: range_end, wall_ms: written_wall_ms, .. } =
-            written(&cursor.log, offset);
-        let data = cursor.buffer.split_to(whole_lines(&cursor.buffer, range_end - offset));
+        let WriteTime { end_offset: range_end, wall_ms: written_wall_ms, .. } =
+            write_time_at(&cursor.log, offset);
+        let data = cursor.buffer.split_to(whole_lines_len(&cursor.buffer, range_end - offset));
         cursor.source.offset += data.len() as u64;
         Ok(Some(What::Log(LogData { local_rank, stream, offset, data, written_wall_ms })))
     }
@@ -109,10 +108,10 @@ impl EvacuatedLogs {
 
 impl Cursor {
     /// Maps an offset in the stream to its offset in the copy.
-    fn position(&self, offset: u64) -> u64 {
+    fn offset_in_copy(&self, offset: u64) -> u64 {
         let earlier_gaps = self.log.gaps.iter().filter(|gap| gap.offset < offset);
         let offset_in_file = earlier_gaps.fold(offset, |rest, gap| rest.saturating_sub(gap.len));
-        self.start.saturating_add(offset_in_file)
+        self.file_offset.saturating_add(offset_in_file)
     }
 
     /// The offset of the last `lines` lines, but not before the end of the last gap. With 0 lines,
@@ -127,8 +126,10 @@ impl Cursor {
         let mut window_bytes = LOG_READ_BYTES_MAX as u64;
         loop {
             let window_start = size.saturating_sub(window_bytes).max(min_offset);
-            let bytes = reader.read_range(self.position(window_start)..self.position(size)).await?;
-            let offset_in_window = last_lines_at(&bytes, lines) as u64;
+            let bytes = reader
+                .read_range(self.offset_in_copy(window_start)..self.offset_in_copy(size))
+                .await?;
+            let offset_in_window = last_lines_offset(&bytes, lines) as u64;
             if offset_in_window > 0 || window_start == min_offset {
                 return Some(window_start + offset_in_window);
             }
@@ -143,7 +144,7 @@ fn gap_end(gap: &LogGap) -> u64 {
 
 /// Selects the log for a requested source. If the first rank of a node wrote nothing, falls back to
 /// the launcher's log, and then to the preparation log, which shows why the rank never started.
-fn choose<'a>(
+fn select_log<'a>(
     index: &'a LogIndex,
     source: &LogSource,
     first_rank: u32,
@@ -153,7 +154,7 @@ fn choose<'a>(
     let extension = if source.stream() == LogStream::Stderr { "err" } else { "out" };
     let log_of = |writer: &str| log_named(&format!("{writer}.{extension}"));
     match (wants_prepare_log, source.local_rank) {
-        (true, Finding::LOG_SOURCE) => log_named("findings"),
+        (true, Finding::LOG_LOCAL_RANK) => log_named("findings"),
         (true, _) => log_of("prepare"),
         (false, 0) => {
             let rank_log = log_of(&first_rank.to_string()).filter(|log| log.size_bytes > 0);
@@ -165,22 +166,28 @@ fn choose<'a>(
 
 /// The write time of a range of a stream.
 #[derive(Debug, PartialEq, Eq)]
-struct Written {
+struct WriteTime {
     /// The offset at which the range ends.
-    upto: u64,
+    end_offset: u64,
     wall_ms: u64,
     /// Whether the range follows the stream's last mark. It was then written after all marked bytes
     /// of all streams.
-    is_last: bool,
+    is_after_last_mark: bool,
 }
 
 /// The write time of the range that contains `offset`.
-fn written(log: &IndexedLog, offset: u64) -> Written {
+fn write_time_at(log: &IndexedLog, offset: u64) -> WriteTime {
     match log.marks.get(log.marks.partition_point(|mark| mark.size_bytes <= offset)) {
-        Some(mark) if mark.size_bytes > offset => {
-            Written { upto: mark.size_bytes, wall_ms: mark.wall_ms, is_last: false }
-        }
-        _ => Written { upto: log.size_bytes, wall_ms: log.modified_wall_ms, is_last: true },
+        Some(mark) if mark.size_bytes > offset => WriteTime {
+            end_offset: mark.size_bytes,
+            wall_ms: mark.wall_ms,
+            is_after_last_mark: false,
+        },
+        _ => WriteTime {
+            end_offset: log.size_bytes,
+            wall_ms: log.modified_wall_ms,
+            is_after_last_mark: true,
+        },
     }
 }
 
@@ -194,7 +201,7 @@ fn since_offset(log: &IndexedLog, since_wall_ms: u64) -> u64 {
 
 /// The length of a prefix of `buffer` that has at least `len` bytes (and at least one), and that
 /// ends with a line. Returns the whole length if there is no such prefix.
-fn whole_lines(buffer: &[u8], len: u64) -> usize {
+fn whole_lines_len(buffer: &[u8], len: u64) -> usize {
     let len = usize::try_from(len).unwrap_or(usize::MAX).clamp(1, buffer.len());
     buffer[len - 1..]
         .iter()
@@ -207,18 +214,18 @@ mod tests {
     use super::*;
     use yard_proto::internal::LogMark;
 
-    fn log(name: &str, size_bytes: u64) -> IndexedLog {
+    fn indexed_log(name: &str, size_bytes: u64) -> IndexedLog {
         IndexedLog { name: name.into(), size_bytes, ..IndexedLog::default() }
     }
 
     #[test]
-    fn a_silent_first_rank_shows_why_it_never_started() {
+    fn empty_log_of_first_rank_falls_back_to_prepare_log() {
         let logs = [("4.out", 3), ("4.err", 0), ("5.err", 1), ("prepare.err", 9), ("findings", 2)];
-        let index = LogIndex { logs: logs.map(|(name, size)| log(name, size)).into() };
+        let index = LogIndex { logs: logs.map(|(name, size)| indexed_log(name, size)).into() };
         let first_rank = 4;
         let selected_name = |local_rank, stream: LogStream, wants_prepare_log| {
             let source = LogSource { local_rank, stream: stream.into(), offset: 0 };
-            choose(&index, &source, first_rank, wants_prepare_log).map(|log| log.name.as_str())
+            select_log(&index, &source, first_rank, wants_prepare_log).map(|log| log.name.as_str())
         };
         let rank_log = |local_rank, stream| selected_name(local_rank, stream, false);
         let prepare_log = |local_rank, stream| selected_name(local_rank, stream, true);
@@ -227,30 +234,37 @@ mod tests {
         assert_eq!(rank_log(1, LogStream::Stderr), Some("5.err"));
         assert_eq!(rank_log(1, LogStream::Stdout), None);
         assert_eq!(prepare_log(0, LogStream::Stderr), Some("prepare.err"));
-        assert_eq!(prepare_log(Finding::LOG_SOURCE, LogStream::Stderr), Some("findings"));
+        assert_eq!(prepare_log(Finding::LOG_LOCAL_RANK, LogStream::Stderr), Some("findings"));
     }
 
     #[test]
-    fn offsets_skip_gaps_and_find_their_times() {
+    fn offsets_map_to_write_times_and_skip_gaps_in_the_copy() {
         let mark = |size_bytes, wall_ms| LogMark { size_bytes, wall_ms };
         let log = IndexedLog {
             gaps: vec![LogGap { offset: 10, len: 70, ..LogGap::default() }],
             marks: vec![mark(10, 1_000), mark(90, 2_000)],
             modified_wall_ms: 3_000,
-            ..log("0.out", 100)
+            ..indexed_log("0.out", 100)
         };
         assert_eq!(
             [0, 1_001, 2_001, 3_001].map(|wall_ms| since_offset(&log, wall_ms)),
             [0, 10, 90, 100]
         );
-        assert_eq!(written(&log, 10), Written { upto: 90, wall_ms: 2_000, is_last: false });
-        assert_eq!(written(&log, 90), Written { upto: 100, wall_ms: 3_000, is_last: true });
-        let cursor = Cursor { source: LogSource::default(), log, start: 500, buffer: Bytes::new() };
-        assert_eq!([9, 80, 100].map(|offset| cursor.position(offset)), [509, 510, 530]);
+        assert_eq!(
+            write_time_at(&log, 10),
+            WriteTime { end_offset: 90, wall_ms: 2_000, is_after_last_mark: false }
+        );
+        assert_eq!(
+            write_time_at(&log, 90),
+            WriteTime { end_offset: 100, wall_ms: 3_000, is_after_last_mark: true }
+        );
+        let cursor =
+            Cursor { source: LogSource::default(), log, file_offset: 500, buffer: Bytes::new() };
+        assert_eq!([9, 80, 100].map(|offset| cursor.offset_in_copy(offset)), [509, 510, 530]);
     }
 
     #[test]
-    fn a_piece_does_not_split_a_line() {
-        assert_eq!([2, 3, 6, 99].map(|len| whole_lines(b"a\nbc\nde", len)), [2, 5, 7, 7]);
+    fn chunks_end_at_line_boundaries() {
+        assert_eq!([2, 3, 6, 99].map(|len| whole_lines_len(b"a\nbc\nde", len)), [2, 5, 7, 7]);
     }
 }

@@ -64,35 +64,36 @@ impl Api {
         &self,
         request: ForwardReadRequest,
     ) -> Result<ForwardReadResponse, Refusal> {
-        let read = request.read.ok_or_else(|| Refusal::not_yet("this forwarded read"))?;
-        let state = self.fresh(LogIndex(0)).await?;
-        if !self.leads() {
-            return Err(self.not_leading());
+        let read = request.read.ok_or_else(|| Refusal::unsupported("this forwarded read"))?;
+        let state = self.fresh_state(LogIndex(0)).await?;
+        if !self.is_leader() {
+            return Err(self.not_leader_error());
         }
-        self.read_here(self.view_of(state, PrincipalId(request.user_id)), read).await
+        self.read_locally(self.view_of(state, PrincipalId(request.user_id)), read).await
     }
 
     /// Forwards the read only if a pool has images, since their status is the only part of a pool
     /// that comes from the agents.
     async fn read_pools(&self, view: View, read: Read) -> Result<ForwardReadResponse, Refusal> {
-        let has_images = |pool: &Pool| pool.set.image.is_some() || pool.set.preload.is_some();
+        let has_images =
+            |pool: &Pool| pool.settings.image.is_some() || pool.settings.preload_images.is_some();
         if view.state.pools.iter().any(|(_, pool)| has_images(pool)) {
             self.read_on_leader(view, read).await
         } else {
-            self.read_here(view, read).await
+            self.read_locally(view, read).await
         }
     }
 
     async fn read_on_leader(&self, view: View, read: Read) -> Result<ForwardReadResponse, Refusal> {
-        if self.leads() {
-            return self.read_here(view, read).await;
+        if self.is_leader() {
+            return self.read_locally(view, read).await;
         }
-        let cause = match self.ask_leader(view.user, read.clone()).await {
+        let cause = match self.forward_read_to_leader(view.user, read.clone()).await {
             Ok(response) => return Ok(response),
             Err(cause) => cause,
         };
         // If the leader refused the request as invalid, the local read fails with the same error.
-        let mut response = self.read_here(view, read).await?;
+        let mut response = self.read_locally(view, read).await?;
         let warning = format!(
             "the agents' latest reports are missing (inventory, health warnings, caches and \
              preparation steps), because coordinator {} cannot query the leader: {cause}",
@@ -110,7 +111,7 @@ impl Api {
         Ok(response)
     }
 
-    async fn ask_leader(
+    async fn forward_read_to_leader(
         &self,
         user: PrincipalId,
         read: Read,
@@ -127,7 +128,7 @@ impl Api {
         })
     }
 
-    async fn read_here(&self, view: View, read: Read) -> Result<ForwardReadResponse, Refusal> {
+    async fn read_locally(&self, view: View, read: Read) -> Result<ForwardReadResponse, Refusal> {
         let mut response = ForwardReadResponse::default();
         match read {
             Read::Node(request) => response.node = Some(self.node_details(&view, &request)?),

@@ -3,10 +3,10 @@
 //!
 //! **Invariant.** An agent can only upload the logs of ranks that ran on its own node.
 
-use super::attempt_location::share_locations;
+use super::attempt_location::assignment_locations;
 use super::refusal::Refusal;
 use crate::api::Api;
-use crate::log_replicas::{End, Piece, StreamId};
+use crate::log_replicas::{Piece, StreamEnd, StreamId};
 use crate::member::Member;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,21 +16,21 @@ use yard_common::limits::{
     LOG_REPLICA_TAIL_BYTES,
 };
 use yard_common::state::NodeState;
-use yard_core::agent::log_replica_members;
+use yard_core::agent::coordinators_by_log_replica_preference;
 use yard_core::provision::MachinePhase;
 use yard_core::state::State;
 use yard_proto::internal::{self, LogCopy, ReadLogCopyRequest, ReadLogCopyResponse};
 use yard_proto::v1::LogStream;
 
 /// The maximum size of the replica of one stream: its head and its tail.
-const COPY_BYTES_MAX: usize = (LOG_REPLICA_HEAD_BYTES + LOG_REPLICA_TAIL_BYTES) as usize;
+const STREAM_REPLICA_BYTES_MAX: usize = (LOG_REPLICA_HEAD_BYTES + LOG_REPLICA_TAIL_BYTES) as usize;
 /// Exceeds the size of any log, but is small enough that adding a length cannot overflow.
 const OFFSET_MAX: u64 = u64::MAX / 2;
 
 impl Api {
     /// Stores the log chunks and end markers that an agent uploads. The response lists the indexes
     /// of the refused ones.
-    pub(crate) async fn receive_log_copies(
+    pub(crate) async fn receive_log_replicas(
         &self,
         node: NodeId,
         request: internal::CopyLogsRequest,
@@ -58,7 +58,7 @@ impl Api {
             let attempt = AttemptNumber(copy.attempt);
             let ranks = ranks_by_attempt
                 .entry((job, task, attempt))
-                .or_insert_with(|| ranks_on(self, node, (job, task, attempt)));
+                .or_insert_with(|| ranks_on_node(self, node, (job, task, attempt)));
             if copy.offset > OFFSET_MAX || !ranks.contains(&copy.rank) {
                 refused_indexes.push(index);
                 continue;
@@ -67,7 +67,10 @@ impl Api {
             let LogCopy { offset, data, is_end, other_is_empty, .. } = copy;
             if is_end {
                 end_indexes.push(index);
-                ends.push((stream, End { size: offset, other_is_empty }));
+                ends.push((
+                    stream,
+                    StreamEnd { size: offset, is_other_stream_empty: other_is_empty },
+                ));
             } else {
                 request_indexes.push(index);
                 pieces.push(Piece { stream, offset, data });
@@ -75,9 +78,9 @@ impl Api {
         }
         let (_, state) = self.raft.state();
         let owner_of = move |job: JobId| state.jobs.get(job).map(|job| job.owner);
-        let mut stored_flags = self.log_replicas.take_with_owners(pieces, owner_of).await;
+        let mut stored_flags = self.log_replicas.store_with_owners(pieces, owner_of).await;
         if !ends.is_empty() {
-            stored_flags.extend(self.log_replicas.finish(ends).await);
+            stored_flags.extend(self.log_replicas.record_ends(ends).await);
             request_indexes.extend(end_indexes);
         }
         let not_stored =
@@ -87,19 +90,23 @@ impl Api {
     }
 
     /// Reads a chunk of this coordinator's replica, for another coordinator.
-    pub(crate) async fn own_copy(&self, request: ReadLogCopyRequest) -> ReadLogCopyResponse {
-        read_own(self, &request).await
+    pub(crate) async fn serve_log_replica(
+        &self,
+        request: ReadLogCopyRequest,
+    ) -> ReadLogCopyResponse {
+        read_local_replica(self, &request).await
     }
 }
 
-async fn read_own(member: &Member, request: &ReadLogCopyRequest) -> ReadLogCopyResponse {
+async fn read_local_replica(member: &Member, request: &ReadLogCopyRequest) -> ReadLogCopyResponse {
     let attempt_key = (JobId(request.job_id), request.task_index, AttemptNumber(request.attempt));
     let stream = stream_id(attempt_key, request.rank, request.stream());
     let Some((offset, data)) = member.log_replicas.read(stream, request.offset).await else {
         return ReadLogCopyResponse::default();
     };
-    let end = if data.is_empty() { member.log_replicas.end(stream).await } else { None };
-    let (final_size, other_is_empty) = end.map_or((0, false), |end| (end.size, end.other_is_empty));
+    let end = if data.is_empty() { member.log_replicas.stream_end(stream).await } else { None };
+    let (final_size, other_is_empty) =
+        end.map_or((0, false), |end| (end.size, end.is_other_stream_empty));
     ReadLogCopyResponse { found: true, offset, data, final_size, other_is_empty }
 }
 
@@ -108,12 +115,12 @@ fn stream_id(
     rank: u32,
     stream: LogStream,
 ) -> StreamId {
-    StreamId { job, task, attempt, rank, is_err: stream == LogStream::Stderr }
+    StreamId { job, task, attempt, rank, is_stderr: stream == LogStream::Stderr }
 }
 
 /// The ranks of an attempt that run or ran on a node. Empty if this coordinator has no record of
 /// the attempt.
-pub(crate) fn ranks_on(
+pub(crate) fn ranks_on_node(
     member: &Member,
     node: NodeId,
     (id, task, attempt): (JobId, TaskIndex, AttemptNumber),
@@ -127,27 +134,29 @@ pub(crate) fn ranks_on(
     let live = live_id.and_then(|live_id| Some((live_id, state.allocations.get(live_id)?)));
     let (allocation_id, assignments) = match live {
         Some((allocation_id, allocation)) => {
-            let assignments =
-                allocation.shares.iter().map(|assignment| (assignment.node, assignment.group));
+            let assignments = allocation
+                .assignments
+                .iter()
+                .map(|assignment| (assignment.node, assignment.group_index));
             (allocation_id, assignments.collect())
         }
         None => match member.attempts.find(id, task, attempt) {
-            Some((allocation_id, record)) if attempt.0 > 0 => (allocation_id, record.shares),
+            Some((allocation_id, record)) if attempt.0 > 0 => (allocation_id, record.assignments),
             Some(_) | None => return BTreeSet::new(),
         },
     };
-    let locations = share_locations(job, allocation_id, &assignments, (id, task, attempt));
+    let locations = assignment_locations(job, allocation_id, &assignments, (id, task, attempt));
     locations
         .iter()
         .filter(|location| location.node == node)
         .flat_map(|location| {
-            location.first_rank..location.first_rank.saturating_add(location.ranks)
+            location.first_rank..location.first_rank.saturating_add(location.rank_count)
         })
         .collect()
 }
 
 /// Whether a node is lost or removed, so that its files can only be read from copies.
-pub(crate) fn is_away(member: &Member, node: NodeId) -> bool {
+pub(crate) fn is_lost_or_removed(member: &Member, node: NodeId) -> bool {
     let (_, state) = member.raft.state();
     let node_state = state.nodes.get(node).map(|node| node.state);
     match node_state {
@@ -172,7 +181,7 @@ pub(crate) fn may_be_evacuated(state: &State, node: NodeId) -> bool {
 }
 
 /// The offset at which the last `lines` lines of `text` begin.
-pub(crate) fn last_lines_at(text: &[u8], lines: u32) -> usize {
+pub(crate) fn last_lines_offset(text: &[u8], lines: u32) -> usize {
     let newlines = text.iter().enumerate().rev().filter(|(_, byte)| **byte == b'\n');
     // A final newline does not begin another line.
     let mut line_starts =
@@ -183,14 +192,14 @@ pub(crate) fn last_lines_at(text: &[u8], lines: u32) -> usize {
 
 /// Reads the log replicas of one attempt, from whichever coordinators have them.
 pub(crate) struct ReplicaReader {
-    of: (JobId, TaskIndex, AttemptNumber),
+    attempt_key: (JobId, TaskIndex, AttemptNumber),
     /// Coordinators that did not answer; they are not queried again.
-    silent: BTreeSet<MemberId>,
+    unreachable: BTreeSet<MemberId>,
 }
 
 impl ReplicaReader {
     pub(crate) fn new(job: JobId, task: TaskIndex, attempt: AttemptNumber) -> ReplicaReader {
-        ReplicaReader { of: (job, task, attempt), silent: BTreeSet::new() }
+        ReplicaReader { attempt_key: (job, task, attempt), unreachable: BTreeSet::new() }
     }
 
     /// Returns the offset and the data of the first chunk at or after `offset`. The data is empty
@@ -203,9 +212,10 @@ impl ReplicaReader {
         offset: u64,
     ) -> Option<(u64, Bytes)> {
         let mut earliest: Option<(u64, Bytes)> = None;
-        let (job, ..) = self.of;
-        for id in log_replica_members(job, member.raft.peers().into_keys()) {
-            let answer = self.ask(member, id, self.request(rank, stream, offset)).await;
+        let (job, ..) = self.attempt_key;
+        for id in coordinators_by_log_replica_preference(job, member.raft.peers().into_keys()) {
+            let answer =
+                self.query_coordinator(member, id, self.build_request(rank, stream, offset)).await;
             let ReadLogCopyResponse { found: true, offset: chunk_offset, data, .. } = answer else {
                 continue;
             };
@@ -233,15 +243,19 @@ impl ReplicaReader {
     ) -> bool {
         let other_stream =
             if stream == LogStream::Stderr { LogStream::Stdout } else { LogStream::Stderr };
-        let (job, ..) = self.of;
-        for id in log_replica_members(job, member.raft.peers().into_keys()) {
-            let response = self.ask(member, id, self.request(rank, stream, offset)).await;
+        let (job, ..) = self.attempt_key;
+        for id in coordinators_by_log_replica_preference(job, member.raft.peers().into_keys()) {
+            let response =
+                self.query_coordinator(member, id, self.build_request(rank, stream, offset)).await;
             // An empty stream has no replica. The replica of the rank's other stream records that
             // it is empty.
-            let other_stream_request = self.request(rank, other_stream, OFFSET_MAX);
+            let other_stream_request = self.build_request(rank, other_stream, OFFSET_MAX);
             if (1..=offset).contains(&response.final_size)
                 || (!response.found
-                    && self.ask(member, id, other_stream_request).await.other_is_empty)
+                    && self
+                        .query_coordinator(member, id, other_stream_request)
+                        .await
+                        .other_is_empty)
             {
                 return true;
             }
@@ -250,27 +264,27 @@ impl ReplicaReader {
     }
 
     /// Queries one coordinator. An unreachable one is treated as having no replica.
-    async fn ask(
+    async fn query_coordinator(
         &mut self,
         member: &Member,
         id: MemberId,
         request: ReadLogCopyRequest,
     ) -> ReadLogCopyResponse {
         if id == member.id {
-            return read_own(member, &request).await;
+            return read_local_replica(member, &request).await;
         }
-        let peer = member.raft.peers().remove(&id).filter(|_| !self.silent.contains(&id));
+        let peer = member.raft.peers().remove(&id).filter(|_| !self.unreachable.contains(&id));
         let Some(peer) = peer else { return ReadLogCopyResponse::default() };
-        member.peers.log_copy(id, &peer.address, request).await.unwrap_or_else(|error| {
+        member.peers.read_log_replica(id, &peer.address, request).await.unwrap_or_else(|error| {
             tracing::debug!(%id, %error, "cannot read log replicas from a coordinator");
-            self.silent.insert(id);
+            self.unreachable.insert(id);
             ReadLogCopyResponse::default()
         })
     }
 
     /// Returns the offset and the data of the last contiguous range of a stream, at or after
     /// `from`. Returns `None` if no coordinator has a replica.
-    pub(crate) async fn read_end(
+    pub(crate) async fn read_tail(
         &mut self,
         member: &Member,
         rank: u32,
@@ -292,14 +306,14 @@ impl ReplicaReader {
             }
             bytes.extend_from_slice(&data);
             next_offset = offset + data.len() as u64;
-            let excess_bytes = bytes.len().saturating_sub(COPY_BYTES_MAX);
+            let excess_bytes = bytes.len().saturating_sub(STREAM_REPLICA_BYTES_MAX);
             bytes.drain(..excess_bytes);
             tail_start += excess_bytes as u64;
         }
     }
 
-    fn request(&self, rank: u32, stream: LogStream, offset: u64) -> ReadLogCopyRequest {
-        let (job, task, attempt) = self.of;
+    fn build_request(&self, rank: u32, stream: LogStream, offset: u64) -> ReadLogCopyRequest {
+        let (job, task, attempt) = self.attempt_key;
         ReadLogCopyRequest {
             job_id: job.0,
             task_index: task,
@@ -316,7 +330,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_lines_begin_behind_a_line() {
+    fn last_lines_start_at_a_line_boundary() {
         for (text, lines, expected) in [
             ("a\nb\nc\n", 1, "c\n"),
             ("a\nb\nc\n", 2, "b\nc\n"),
@@ -324,7 +338,7 @@ mod tests {
             ("a\nb\nunfinished", 1, "unfinished"),
             ("", 3, ""),
         ] {
-            assert_eq!(&text[last_lines_at(text.as_bytes(), lines)..], expected, "{text:?}");
+            assert_eq!(&text[last_lines_offset(text.as_bytes(), lines)..], expected, "{text:?}");
         }
     }
 }

@@ -14,7 +14,7 @@ use yard_core::state::{Job, State};
 use yard_proto::{convert, v1};
 
 /// How long a read waits for this coordinator to apply the log up to the read index.
-const CATCH_UP: Duration = Duration::from_secs(5);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A snapshot of the state, and the user who reads it.
 pub(crate) struct View {
@@ -42,7 +42,7 @@ impl Api {
         page: Option<&v1::Page>,
     ) -> Result<View, Refusal> {
         let user = caller.user()?;
-        let state = self.fresh(LogIndex(convert::page::index_min(page))).await?;
+        let state = self.fresh_state(LogIndex(convert::page::index_min(page))).await?;
         Ok(self.view_of(state, user))
     }
 
@@ -54,15 +54,15 @@ impl Api {
 
     /// The current cluster time and wall time, by this coordinator's clocks.
     pub(crate) fn now(&self, state: &State) -> Stamp {
-        let cluster_ms = self.raft.time_ms().max(state.now_ms());
+        let cluster_ms = self.raft.local_cluster_ms().max(state.now_ms());
         Stamp { cluster_ms, wall_ms: self.env.wall_ms() }
     }
 
     /// Waits until the state reflects every acknowledged write and has reached `min_index`, and
     /// returns it.
-    pub(crate) async fn fresh(&self, min_index: LogIndex) -> Result<Arc<State>, Refusal> {
-        let index = self.read_index.index().await?.max(min_index);
-        let Ok(is_applied) = timeout(CATCH_UP, self.applied(index)).await else {
+    pub(crate) async fn fresh_state(&self, min_index: LogIndex) -> Result<Arc<State>, Refusal> {
+        let index = self.read_index.fetch().await?.max(min_index);
+        let Ok(is_applied) = timeout(CATCH_UP_TIMEOUT, self.wait_until_applied(index)).await else {
             return Err(Refusal::unavailable(
                 "this coordinator has not caught up; ask another one",
             ));
@@ -77,49 +77,53 @@ impl Api {
 
 impl View {
     /// Whether the user has a role in a workspace.
-    pub(crate) fn has(&self, role: Role, workspace: WorkspaceId) -> bool {
-        self.state.principals.get(self.user).is_some_and(|user| user.has(role, Some(workspace)))
+    pub(crate) fn has_role(&self, role: Role, workspace: WorkspaceId) -> bool {
+        self.state
+            .principals
+            .get(self.user)
+            .is_some_and(|user| user.has_role(role, Some(workspace)))
     }
 
     /// Whether the user has `role` in the job's workspace. For the job's owner, `Role::User` is
     /// enough.
-    pub(crate) fn owns_or_is(&self, job: &Job, role: Role) -> bool {
+    pub(crate) fn owns_job_or_has_role(&self, job: &Job, role: Role) -> bool {
         let required_role = if job.owner == self.user { Role::User } else { role };
-        self.has(required_role, job.workspace)
+        self.has_role(required_role, job.workspace)
     }
 
     /// Whether the user has a cluster-wide role.
-    pub(crate) fn has_everywhere(&self, role: Role) -> bool {
-        self.state.principals.get(self.user).is_some_and(|user| user.has(role, None))
+    pub(crate) fn has_cluster_role(&self, role: Role) -> bool {
+        self.state.principals.get(self.user).is_some_and(|user| user.has_role(role, None))
     }
 
     /// Whether the user may know that a workspace and its contents exist.
-    pub(crate) fn sees(&self, workspace: WorkspaceId) -> bool {
-        self.has(Role::Viewer, workspace)
+    pub(crate) fn can_see_workspace(&self, workspace: WorkspaceId) -> bool {
+        self.has_role(Role::Viewer, workspace)
     }
 
     /// Whether the user may know that a job exists.
-    pub(crate) fn sees_job(&self, id: JobId) -> bool {
-        self.state.jobs.get(id).is_some_and(|job| self.sees(job.workspace))
+    pub(crate) fn can_see_job(&self, id: JobId) -> bool {
+        self.state.jobs.get(id).is_some_and(|job| self.can_see_workspace(job.workspace))
     }
 
     /// Looks up a job. A job that the user may not see is reported as not found.
     pub(crate) fn job(&self, number: u64) -> Result<(JobId, &Job), Refusal> {
         let id = yard_convert::job_id(&self.state, number)?;
-        let job = self.state.jobs.get(id).filter(|job| self.sees(job.workspace));
+        let job = self.state.jobs.get(id).filter(|job| self.can_see_workspace(job.workspace));
         job.map(|job| (id, job)).ok_or_else(|| Refusal::no_such("job", number))
     }
 
     /// Looks up a workspace. A workspace that the user may not see is reported as not found.
     pub(crate) fn workspace(&self, name: &str) -> Result<WorkspaceId, Refusal> {
         let id = yard_convert::workspace_id(&self.state, name)?;
-        if self.sees(id) { Ok(id) } else { Err(Refusal::no_such("workspace", name)) }
+        if self.can_see_workspace(id) { Ok(id) } else { Err(Refusal::no_such("workspace", name)) }
     }
 
     /// The user's roles.
     pub(crate) fn grants(&self) -> Vec<v1::Grant> {
         let user = self.state.principals.get(self.user);
-        user.map(|user| yard_convert::user(&self.state, self.user, user).grants).unwrap_or_default()
+        user.map(|user| yard_convert::user_to_proto(&self.state, self.user, user).grants)
+            .unwrap_or_default()
     }
 
     /// The index of the last log entry that the state reflects.
@@ -151,7 +155,7 @@ impl View {
 
 /// Collects one page. `rows` must be sorted by key, and start after the last key of the previous
 /// page. Returns the page's rows, and its last key if more rows follow.
-pub(crate) fn page_of<K: ToString, T>(
+pub(crate) fn collect_page<K: ToString, T>(
     rows: impl Iterator<Item = (K, T)>,
     page: Option<&v1::Page>,
 ) -> (Vec<T>, Option<String>) {

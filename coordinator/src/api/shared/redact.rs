@@ -8,23 +8,23 @@ use super::read::View;
 use std::collections::BTreeSet;
 use yard_common::id::{JobId, PoolId};
 use yard_core::command::Role;
-use yard_core::launch::{is_served, volume};
+use yard_core::launch::{is_served_by_node, workspace_volume};
 use yard_core::state::Pool;
 use yard_proto::v1;
 
 /// Appended to a message whose details were removed.
-const DETAILS: &str = "an operator can see the details";
+const DETAILS_HINT: &str = "an operator can see the details";
 
 impl View {
     /// Removes the jobs and paths of other workspaces from a node.
     pub(crate) fn redact_node(&self, mut node: v1::Node) -> v1::Node {
-        let is_visible = |job: &u64| self.sees_job(JobId(*job));
+        let is_visible = |job: &u64| self.can_see_job(JobId(*job));
         node.job_ids.retain(is_visible);
         node.shares.retain(|entry| is_visible(&entry.job_id));
         node.spares.retain(|entry| is_visible(&entry.job_id));
         node.reserved_for_job_ids.retain(is_visible);
         node.leftovers.retain(|leftover| is_visible(&leftover.job_id));
-        if !self.has_everywhere(Role::Viewer) {
+        if !self.has_cluster_role(Role::Viewer) {
             node.health.iter_mut().for_each(redact_condition);
             node.cordon.iter_mut().for_each(redact_cordon);
         }
@@ -32,17 +32,17 @@ impl View {
     }
 
     /// Removes the jobs, mounts and exports of other workspaces from a node's inventory.
-    pub(crate) fn redact_facts(&self, inventory: &mut v1::NodeFacts) {
-        let is_visible = |job| self.sees_job(JobId(job));
+    pub(crate) fn redact_inventory(&self, inventory: &mut v1::NodeFacts) {
+        let is_visible = |job| self.can_see_job(JobId(job));
         inventory.stuck.retain(|entry| is_visible(entry.job_id));
         inventory.preparing.retain(|entry| is_visible(entry.job_id));
         inventory.late.retain(|entry| is_visible(entry.job_id));
-        let is_operator = self.has_everywhere(Role::Operator);
+        let is_operator = self.has_cluster_role(Role::Operator);
         for mount in &mut inventory.mounts {
             mount.uses.retain(|mount_use| is_visible(mount_use.job_id));
         }
         inventory.mounts.retain(|mount| is_operator || !mount.uses.is_empty());
-        if !self.has_everywhere(Role::Viewer) {
+        if !self.has_cluster_role(Role::Viewer) {
             inventory.conditions.iter_mut().for_each(redact_condition);
             let exports = self.visible_exports();
             inventory.served.retain(|directory| exports.contains(directory.name.as_str()));
@@ -52,21 +52,21 @@ impl View {
     /// Removes the paths and job ids from the reason why a machine's data is not saved.
     pub(crate) fn redact_machine(&self, mut machine: v1::Machine) -> v1::Machine {
         if let Some(unsaved) = &mut machine.unsaved
-            && !self.has_everywhere(Role::Viewer)
+            && !self.has_cluster_role(Role::Viewer)
         {
-            unsaved.why = format!("files of jobs have not been copied; {DETAILS}");
+            unsaved.why = format!("files of jobs have not been copied; {DETAILS_HINT}");
         }
         machine
     }
 
     /// A pool without its setup and provisioning, and without the names of other workspaces'
     /// volumes. Their mount points remain, because every job in the pool has them.
-    pub(crate) fn pool(&self, id: PoolId, pool: &Pool) -> v1::Pool {
-        let mut message = yard_convert::pool(&self.state, id, pool);
+    pub(crate) fn redacted_pool(&self, id: PoolId, pool: &Pool) -> v1::Pool {
+        let mut message = yard_convert::pool_to_proto(&self.state, id, pool);
         let mounts = message.settings.as_mut().and_then(|settings| settings.mounts.as_mut());
         let mount_messages = mounts.into_iter().flat_map(|list| &mut list.mounts);
-        for (mount_message, mount) in mount_messages.zip(pool.set.mounts.iter().flatten()) {
-            if !self.sees(mount.workspace) {
+        for (mount_message, mount) in mount_messages.zip(pool.settings.volumes.iter().flatten()) {
+            if !self.can_see_workspace(mount.workspace) {
                 mount_message.workspace.clear();
                 mount_message.name.clear();
             }
@@ -78,8 +78,10 @@ impl View {
     fn visible_exports(&self) -> BTreeSet<Box<str>> {
         let mounts = self.state.mounts.iter().map(|(_, mount)| mount);
         mounts
-            .filter(|mount| self.sees(mount.workspace) && is_served(&mount.definition))
-            .filter_map(|mount| volume(&self.state, mount.workspace, &mount.name))
+            .filter(|mount| {
+                self.can_see_workspace(mount.workspace) && is_served_by_node(&mount.definition)
+            })
+            .filter_map(|mount| workspace_volume(&self.state, mount.workspace, &mount.name))
             .filter_map(|volume| {
                 // The first option of a served volume is its export name.
                 let (_, export) = volume.options.into_iter().next()?;
@@ -98,7 +100,7 @@ fn redact_condition(condition: &mut v1::HealthCondition) {
         // These describe the hardware, or settings of the pool.
         _ => return,
     };
-    condition.why = format!("{summary}; {DETAILS}");
+    condition.why = format!("{summary}; {DETAILS_HINT}");
 }
 
 /// Removes the list of job ids from a reason such as `attempts of jobs 1, 2 failed on this node`.
@@ -115,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn conditions_lose_the_paths_of_jobs_and_volumes() {
+    fn paths_of_jobs_and_volumes_are_redacted_from_conditions() {
         use v1::ConditionKind as Kind;
         let is_redacted = |kind: Kind| {
             let reason = "/srv/speech is missing".into();
@@ -129,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cordon_loses_its_job_ids() {
+    fn job_ids_are_redacted_from_cordon_reasons() {
         for (reason, expected) in [
             (
                 "attempts of jobs 7, 12 failed on this node; last cause: Exited(1)",

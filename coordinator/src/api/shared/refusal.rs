@@ -2,7 +2,7 @@
 
 use crate::member::dry_runs::TooManyDryRuns;
 use crate::member::read_index::ReadIndexError;
-use crate::sessions::AskError;
+use crate::sessions::AgentRequestError;
 use std::fmt;
 use tonic::{Code, Status};
 use yard_common::ErrorCode;
@@ -16,7 +16,7 @@ use yard_proto::convert::error::Refused;
 use yard_runtime::identity::IdentityError;
 
 /// The default retry delay that is suggested to clients.
-const AGAIN_MS: u64 = 100;
+const RETRY_AFTER_MS: u64 = 100;
 
 /// The error of an API call. It is boxed to keep results small, since most calls succeed.
 pub(crate) struct Refusal(Box<Refused>);
@@ -44,7 +44,7 @@ impl Refusal {
 
     /// A transient failure, which the client should retry soon.
     pub(crate) fn unavailable(message: impl Into<String>) -> Refusal {
-        Refused::plain(Code::Unavailable, message).retry_after(AGAIN_MS).into()
+        Refused::plain(Code::Unavailable, message).retry_after(RETRY_AFTER_MS).into()
     }
 
     /// Converts the rejection of a command. The message shows names from `state` instead of ids.
@@ -77,7 +77,7 @@ impl Refusal {
     }
 
     /// This version does not support the requested feature.
-    pub(crate) fn not_yet(feature: &str) -> Refusal {
+    pub(crate) fn unsupported(feature: &str) -> Refusal {
         let message = format!("{feature}: not in this version");
         Refusal::new(Code::Unimplemented, ErrorCode::NotInThisVersion, message)
     }
@@ -137,19 +137,19 @@ impl From<ReadIndexError> for Refusal {
             ReadIndexError::Overloaded => Code::ResourceExhausted,
             ReadIndexError::NoLeader | ReadIndexError::Stopped => Code::Unavailable,
         };
-        Refused::plain(code, error.to_string()).retry_after(AGAIN_MS).into()
+        Refused::plain(code, error.to_string()).retry_after(RETRY_AFTER_MS).into()
     }
 }
 
 impl From<TooManyDryRuns> for Refusal {
     fn from(error: TooManyDryRuns) -> Refusal {
         let refused = Refused::plain(Code::ResourceExhausted, error.to_string());
-        refused.retry_after(AGAIN_MS).into()
+        refused.retry_after(RETRY_AFTER_MS).into()
     }
 }
 
-impl From<AskError> for Refusal {
-    fn from(error: AskError) -> Refusal {
+impl From<AgentRequestError> for Refusal {
+    fn from(error: AgentRequestError) -> Refusal {
         // All of these errors are transient, so a client that follows a job should retry.
         Refusal::unavailable(error.to_string())
     }

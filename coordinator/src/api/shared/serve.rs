@@ -14,7 +14,7 @@ macro_rules! serve {
     ($service:ident [$($stream:ident = $item:ty),*] {
         $($name:ident: $request:ty => $response:ty = $function:ident;)+
     }) => {
-        $(type $stream = $crate::sessions::Answers<$item>;)*
+        $(type $stream = $crate::sessions::ResponseStream<$item>;)*
 
         impl $service for $crate::api::Api {
             $(type $stream = $stream;)*
@@ -22,7 +22,7 @@ macro_rules! serve {
             $(
                 fn $name<'api, 'call>(
                     &'api self,
-                    request: tonic::Request<$request>,
+                    request: tonic::OrderRequest<$request>,
                 ) -> $crate::api::shared::serve::Reply<'call, $response>
                 where
                     'api: 'call,
@@ -30,7 +30,7 @@ macro_rules! serve {
                 {
                     fn call(
                         api: &$crate::api::Api,
-                        request: tonic::Request<$request>,
+                        request: tonic::OrderRequest<$request>,
                     ) -> $crate::api::shared::serve::Reply<'_, $response> {
                         Box::pin(async move {
                             let caller = $crate::api::auth::ApiCaller::of(&request);

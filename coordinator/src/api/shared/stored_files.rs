@@ -4,14 +4,14 @@
 //! **Invariant.** An agent can only upload outputs of attempts that ran on its own node, so an
 //! earlier attempt cannot overwrite the files of a later one.
 
-use super::log_replicas::{is_removed, may_be_evacuated, ranks_on};
+use super::log_replicas::{is_removed, may_be_evacuated, ranks_on_node};
 use super::read::View;
 use super::refusal::Refusal;
 use crate::api::Api;
+use crate::bundles::{CopyLabel, FileList};
 use crate::env::run_blocking;
 use crate::limits::{CODE_LIST_BYTES_MAX, EVACUATED_LIST_BYTES_MAX, NAME_BYTES_MAX};
-use crate::packs::{FileList, Label};
-use crate::sessions::Answers;
+use crate::sessions::ResponseStream;
 use bytes::{Bytes, BytesMut};
 use futures_util::future::join_all;
 use futures_util::stream::{self, FuturesUnordered, StreamExt};
@@ -31,7 +31,7 @@ use yard_proto::internal::{
     ReadOutputResponse, put_output_request::What,
 };
 use yard_proto::v1::{self, FileEntry, FileKind};
-use yard_runtime::archive::{Kind, Manifest, list_range};
+use yard_runtime::archive::{Kind, Manifest, manifest_byte_range};
 use yard_runtime::digest::Hash;
 
 /// A path in a directory tree that coordinators store: an output, evacuated logs or a code bundle.
@@ -40,9 +40,9 @@ pub(crate) struct StoredPath {
     /// Relative to the root of the tree.
     path: String,
     /// The error message if no coordinator has the tree.
-    gone: String,
+    missing_message: String,
     /// Whether the node was removed. If so, and there are no copies, even listing the root fails.
-    is_removed: bool,
+    is_node_removed: bool,
 }
 
 impl StoredPath {
@@ -55,7 +55,7 @@ impl StoredPath {
         place: &v1::FilePlace,
     ) -> Option<StoredPath> {
         let (name, relative_path) = match place.root() {
-            v1::FileRoot::Output => split(&place.path),
+            v1::FileRoot::Output => split_output_path(&place.path),
             v1::FileRoot::Logs if may_be_evacuated(&view.state, node) => {
                 (EVACUATED_LOGS, place.path.trim_matches('/'))
             }
@@ -76,15 +76,18 @@ impl StoredPath {
             format!("node {node_name} is lost, and no coordinator has a copy of its {description}")
         };
         Some(StoredPath {
-            request: request(node, assignment, name),
+            request: output_request(node, assignment, name),
             path: relative_path.into(),
-            gone: missing_message,
-            is_removed: is_node_removed,
+            missing_message,
+            is_node_removed,
         })
     }
 
     /// A path in the uploaded code of a job.
-    pub(crate) fn code(view: &View, place: &v1::FilePlace) -> Result<StoredPath, Refusal> {
+    pub(crate) fn in_code_bundle(
+        view: &View,
+        place: &v1::FilePlace,
+    ) -> Result<StoredPath, Refusal> {
         let (id, job) = view.job(place.job_id)?;
         if job.owner != view.user {
             let message = format!("only the owner of job {id} may read its code");
@@ -92,20 +95,21 @@ impl StoredPath {
         }
         let no_code_error =
             || Refusal::plain(Code::NotFound, format!("job {id} has no uploaded code"));
-        let code_tree = job.plan.code.as_ref().ok_or_else(no_code_error)?.tree.to_vec().into();
+        let code_tree =
+            job.compiled.code.as_ref().ok_or_else(no_code_error)?.manifest_sha256.to_vec().into();
         let request =
             ReadOutputRequest { code_tree, code_owner_id: job.owner.0, ..Default::default() };
         let missing_message = format!("the code of job {id} has expired: no coordinator has it");
         Ok(StoredPath {
             request,
             path: place.path.trim_matches('/').into(),
-            gone: missing_message,
-            is_removed: false,
+            missing_message,
+            is_node_removed: false,
         })
     }
 
-    fn gone(&self) -> Refusal {
-        Refusal::new(Code::NotFound, ErrorCode::NotFound, self.gone.clone())
+    fn missing_error(&self) -> Refusal {
+        Refusal::new(Code::NotFound, ErrorCode::NotFound, self.missing_message.clone())
     }
 }
 
@@ -116,11 +120,11 @@ impl Api {
         node: NodeId,
         mut messages: Streaming<PutOutputRequest>,
     ) -> Result<PutOutputResponse, Refusal> {
-        let Some(What::Head(head)) = next(&mut messages).await? else {
+        let Some(What::Head(head)) = next_message(&mut messages).await? else {
             return Err(Refusal::invalid("head", "must be the first message"));
         };
         let assignment = head.assignment.unwrap_or_default();
-        let label = label(node, &assignment, &head.name);
+        let label = copy_label(node, &assignment, &head.name);
         if let Some(evacuated) = head.evacuated {
             return self
                 .receive_evacuated(label, assignment.allocation_id, evacuated, messages)
@@ -128,10 +132,11 @@ impl Api {
         }
         let owner = self.owner_of_copy(&label)?;
         let (_, state) = self.raft.state();
-        let (list_bytes, initial_data) = read_list(&mut messages, CODE_LIST_BYTES_MAX).await?;
-        let contents = self.manifest(list_bytes.clone()).await?.contents();
-        self.outputs.set_serving(crate::replication::serving(&state)).await?;
-        let mut upload = self.outputs.begin(owner, list_bytes, contents, Some(label)).await?;
+        let (list_bytes, initial_data) = read_file_list(&mut messages, CODE_LIST_BYTES_MAX).await?;
+        let contents = self.parse_manifest(list_bytes.clone()).await?.contents();
+        self.outputs.set_serving_nodes(crate::replication::serving_nodes(&state)).await?;
+        let mut upload =
+            self.outputs.begin_upload(owner, list_bytes, contents, Some(label)).await?;
         upload.write(initial_data).await?;
         while let Some(data) = next_data(&mut messages).await? {
             upload.write(data).await?;
@@ -142,11 +147,11 @@ impl Api {
 
     /// Validates the label of an uploaded copy, and returns the owner of its job. Fails unless the
     /// attempt ran on the label's node.
-    pub(super) fn owner_of_copy(&self, label: &Label) -> Result<PrincipalId, Refusal> {
+    pub(super) fn owner_of_copy(&self, label: &CopyLabel) -> Result<PrincipalId, Refusal> {
         let attempt_key = (label.job, label.task, label.attempt);
         let (_, state) = self.raft.state();
         let owner = state.jobs.get(label.job).map(|job| job.owner);
-        let owner = owner.filter(|_| !ranks_on(self, label.node, attempt_key).is_empty());
+        let owner = owner.filter(|_| !ranks_on_node(self, label.node, attempt_key).is_empty());
         let owner = owner.ok_or_else(|| Refusal::no_such("attempt on this node", label.job))?;
         if label.name.is_empty() || label.name.len() > NAME_BYTES_MAX {
             return Err(Refusal::invalid("name", "not a valid output name"));
@@ -157,10 +162,10 @@ impl Api {
     /// Answers a request from this coordinator's own storage. Depending on the request, returns a
     /// page of the list of evacuated copies, the names of an attempt's outputs, or a chunk of an
     /// output or of a code bundle.
-    pub(crate) async fn own_output(&self, request: &ReadOutputRequest) -> ReadOutputResponse {
+    pub(crate) async fn read_local_copy(&self, request: &ReadOutputRequest) -> ReadOutputResponse {
         if let Ok(page_cursor) = minicbor::decode(&request.evacuated_after) {
             // Empty data is not a valid page, so the caller notices a failure.
-            let page = self.outputs.evacuated(page_cursor).await.ok();
+            let page = self.outputs.list_evacuated(page_cursor).await.ok();
             let data = page.and_then(|page| minicbor::to_vec(page).ok()).unwrap_or_default().into();
             return ReadOutputResponse { data, ..ReadOutputResponse::default() };
         }
@@ -170,60 +175,62 @@ impl Api {
             attempt: request.attempt,
             ..AssignmentRef::default()
         };
-        let label = label(NodeId(request.node_id), &assignment, &request.name);
+        let label = copy_label(NodeId(request.node_id), &assignment, &request.name);
         let code_tree = Hash::try_from(&request.code_tree[..]).ok();
         if label.name.is_empty() && code_tree.is_none() {
-            let listing = self.outputs.listing(label.clone()).await.unwrap_or_default();
-            let copies = self.outputs.copies(label.clone()).await.unwrap_or_default();
-            let names = self.outputs.names(label).await.unwrap_or_default();
+            let listing = self.outputs.evacuated_listing(label.clone()).await.unwrap_or_default();
+            let copies = self.outputs.list_output_copies(label.clone()).await.unwrap_or_default();
+            let names = self.outputs.output_names(label).await.unwrap_or_default();
             return ReadOutputResponse { names, copies, listing, ..ReadOutputResponse::default() };
         }
         let tree_and_reader = match code_tree {
             Some(tree) => {
-                let reader = self.packs.tree((PrincipalId(request.code_owner_id), tree)).await;
+                let reader =
+                    self.code_bundles.open_tree((PrincipalId(request.code_owner_id), tree)).await;
                 reader.unwrap_or_default().map(|reader| (tree, Arc::new(reader)))
             }
-            None => self.outputs.labelled(label).await.unwrap_or_default(),
+            None => self.outputs.open_copy(label).await.unwrap_or_default(),
         };
         let Some((tree, reader)) = tree_and_reader else { return ReadOutputResponse::default() };
-        let data = reader.piece(&*self.env, request.offset).await.unwrap_or_default();
+        let data = reader.read_piece(&*self.env, request.offset).await.unwrap_or_default();
         ReadOutputResponse { data, tree: tree.to_vec().into(), ..ReadOutputResponse::default() }
     }
 
     /// Sends a request to one coordinator. The response is empty if that coordinator is
     /// unreachable.
-    async fn ask_copy(&self, id: MemberId, request: ReadOutputRequest) -> ReadOutputResponse {
+    async fn read_copy_from(&self, id: MemberId, request: ReadOutputRequest) -> ReadOutputResponse {
         if id == self.id {
-            return self.own_output(&request).await;
+            return self.read_local_copy(&request).await;
         }
         let Some(peer) = self.raft.peers().get(&id).cloned() else { return Default::default() };
         self.peers.read_output(id, &peer.address, request).await.unwrap_or_default()
     }
 
     /// Sends a request to all coordinators concurrently, and returns the non-empty responses.
-    pub(crate) async fn copies_everywhere(
+    pub(crate) async fn query_all_copies(
         &self,
         request: &ReadOutputRequest,
     ) -> Vec<ReadOutputResponse> {
-        let calls = self.raft.peers().into_keys().map(|id| self.ask_copy(id, request.clone()));
+        let calls =
+            self.raft.peers().into_keys().map(|id| self.read_copy_from(id, request.clone()));
         let answers: Vec<ReadOutputResponse> = join_all(calls).await;
-        answers.into_iter().filter(has_something).collect()
+        answers.into_iter().filter(is_non_empty).collect()
     }
 
     /// The error for a path that has no copy. The listing that the node has evacuated may show that
     /// the output had no files, so that nothing was lost.
-    async fn why_no_copy(&self, stored_path: &StoredPath) -> Refusal {
+    async fn no_copy_error(&self, stored_path: &StoredPath) -> Refusal {
         let name = stored_path.request.name.as_str();
         if name.is_empty() || name == EVACUATED_LOGS {
-            return stored_path.gone();
+            return stored_path.missing_error();
         }
         let request = ReadOutputRequest { name: String::new(), ..stored_path.request.clone() };
-        let answers = self.copies_everywhere(&request).await;
+        let answers = self.query_all_copies(&request).await;
         let listings: Vec<_> = answers.into_iter().filter_map(|answer| answer.listing).collect();
         let mut rows =
             listings.iter().flat_map(|listing| listing.outputs.iter().chain(&listing.undeclared));
         if listings.is_empty() || rows.any(|row| row.name == name && row.files > 0) {
-            return stored_path.gone();
+            return stored_path.missing_error();
         }
         // As in an agent's answer, there is no error code. That is how clients distinguish an empty
         // output from a lost one.
@@ -238,19 +245,19 @@ impl Api {
         if stored_path.request.name.is_empty() && stored_path.request.code_tree.is_empty() {
             let directory =
                 |name| FileEntry { name, kind: FileKind::Directory.into(), ..FileEntry::default() };
-            let answers = self.copies_everywhere(&stored_path.request).await;
-            if answers.is_empty() && stored_path.is_removed {
-                return Err(stored_path.gone());
+            let answers = self.query_all_copies(&stored_path.request).await;
+            if answers.is_empty() && stored_path.is_node_removed {
+                return Err(stored_path.missing_error());
             }
             let names: BTreeSet<String> =
                 answers.into_iter().flat_map(|answer| answer.names).collect();
             return Ok(names.into_iter().map(directory).collect());
         }
         let mut reader = CopyReader::new(self, stored_path.request.clone());
-        let Some(list) = reader.list().await else {
-            return Err(self.why_no_copy(stored_path).await);
+        let Some(list) = reader.file_list().await else {
+            return Err(self.no_copy_error(stored_path).await);
         };
-        entries(&list.manifest, &stored_path.path)
+        directory_entries(&list.manifest, &stored_path.path)
             .ok_or_else(|| Refusal::no_such("directory", &stored_path.path))
     }
 
@@ -260,13 +267,13 @@ impl Api {
         stored_path: &StoredPath,
         offset: u64,
         len: u64,
-    ) -> Result<Answers<v1::ReadFileResponse>, Refusal> {
+    ) -> Result<ResponseStream<v1::ReadFileResponse>, Refusal> {
         let mut reader = CopyReader::new(self, stored_path.request.clone());
-        let Some(list) = reader.list().await else {
-            return Err(self.why_no_copy(stored_path).await);
+        let Some(list) = reader.file_list().await else {
+            return Err(self.no_copy_error(stored_path).await);
         };
         let file = list
-            .find(&stored_path.path)
+            .byte_range(&stored_path.path)
             .ok_or_else(|| Refusal::no_such("file", &stored_path.path))?;
         let size_bytes = file.end - file.start;
         let file_start = file.start;
@@ -303,28 +310,28 @@ pub(super) struct CopyReader {
     request: ReadOutputRequest,
     /// The coordinator that served the last chunk. It is tried first, so that reads do not query
     /// all coordinators.
-    holder: Option<MemberId>,
+    last_source: Option<MemberId>,
     /// The hash of the version that is being read; empty until it is known. Chunks of another
     /// version are ignored.
-    tree: Bytes,
+    tree_hash: Bytes,
 }
 
 impl CopyReader {
     pub(super) fn new(api: &Api, request: ReadOutputRequest) -> CopyReader {
-        CopyReader { api: api.clone(), request, holder: None, tree: Bytes::new() }
+        CopyReader { api: api.clone(), request, last_source: None, tree_hash: Bytes::new() }
     }
 
     /// The chunk at `offset`. Its data is empty if no coordinator has it.
     pub(super) async fn read(&mut self, offset: u64) -> ReadOutputResponse {
         let request = ReadOutputRequest { offset, ..self.request.clone() };
-        let tree_hash = self.tree.clone();
+        let tree_hash = self.tree_hash.clone();
         let is_usable = |answer: &ReadOutputResponse| {
             let is_same_version =
                 tree_hash.is_empty() || answer.tree.is_empty() || answer.tree == tree_hash;
             is_same_version && !answer.data.is_empty()
         };
-        if let Some(last_source) = self.holder {
-            let answer = self.api.ask_copy(last_source, request.clone()).await;
+        if let Some(last_source) = self.last_source {
+            let answer = self.api.read_copy_from(last_source, request.clone()).await;
             if is_usable(&answer) {
                 return answer;
             }
@@ -332,13 +339,13 @@ impl CopyReader {
         let api = &self.api;
         let query = |id| {
             let request = request.clone();
-            async move { (id, api.ask_copy(id, request).await) }
+            async move { (id, api.read_copy_from(id, request).await) }
         };
         let mut responses: FuturesUnordered<_> = api.raft.peers().into_keys().map(query).collect();
         while let Some((id, answer)) = responses.next().await {
             if is_usable(&answer) {
-                self.holder = Some(id);
-                self.tree = answer.tree.clone();
+                self.last_source = Some(id);
+                self.tree_hash = answer.tree.clone();
                 return answer;
             }
         }
@@ -360,10 +367,11 @@ impl CopyReader {
     }
 
     /// Reads the list of the tree's files. Returns `None` if there is no copy.
-    pub(super) async fn list(&mut self) -> Option<Arc<FileList>> {
+    pub(super) async fn file_list(&mut self) -> Option<Arc<FileList>> {
         let first_chunk = self.read(0).await.data;
-        let Range { start, end } = list_range(&first_chunk, EVACUATED_LIST_BYTES_MAX).ok()??;
-        if let Some(list) = self.api.outputs.file_lists.get(&self.tree) {
+        let Range { start, end } =
+            manifest_byte_range(&first_chunk, EVACUATED_LIST_BYTES_MAX).ok()??;
+        if let Some(list) = self.api.outputs.file_lists.get(&self.tree_hash) {
             return Some(list);
         }
         let bytes = if end <= first_chunk.len() {
@@ -377,19 +385,23 @@ impl CopyReader {
     }
 }
 
-fn has_something(answer: &ReadOutputResponse) -> bool {
+fn is_non_empty(answer: &ReadOutputResponse) -> bool {
     !answer.names.is_empty() || !answer.data.is_empty() || answer.listing.is_some()
 }
 
-fn label(node: NodeId, assignment: &AssignmentRef, name: &str) -> Label {
+fn copy_label(node: NodeId, assignment: &AssignmentRef, name: &str) -> CopyLabel {
     let job = JobId(assignment.job_id);
     let task = assignment.task_index;
     let attempt = AttemptNumber(assignment.attempt);
-    Label { job, task, attempt, node, name: name.into() }
+    CopyLabel { job, task, attempt, node, name: name.into() }
 }
 
 /// A request for the copy of the output `name` that an assignment wrote on `node`.
-pub(crate) fn request(node: NodeId, assignment: &AssignmentRef, name: &str) -> ReadOutputRequest {
+pub(crate) fn output_request(
+    node: NodeId,
+    assignment: &AssignmentRef,
+    name: &str,
+) -> ReadOutputRequest {
     ReadOutputRequest {
         job_id: assignment.job_id,
         task_index: assignment.task_index,
@@ -401,14 +413,14 @@ pub(crate) fn request(node: NodeId, assignment: &AssignmentRef, name: &str) -> R
 }
 
 /// Splits a path into the name of an output and the path within that output.
-fn split(path: &str) -> (&str, &str) {
+fn split_output_path(path: &str) -> (&str, &str) {
     let path = path.trim_matches('/');
     path.split_once('/').unwrap_or((path, ""))
 }
 
 /// The entries of a directory in a manifest, sorted by name. Returns `None` if there is no such
 /// directory.
-fn entries(manifest: &Manifest, directory: &str) -> Option<Vec<FileEntry>> {
+fn directory_entries(manifest: &Manifest, directory: &str) -> Option<Vec<FileEntry>> {
     fn as_path(bytes: &[u8]) -> &Path {
         Path::new(OsStr::from_bytes(bytes))
     }
@@ -448,13 +460,13 @@ fn entries(manifest: &Manifest, directory: &str) -> Option<Vec<FileEntry>> {
 
 /// Reads the file list at the start of an upload. Returns it, and the data that was received after
 /// it.
-pub(super) async fn read_list(
+pub(super) async fn read_file_list(
     messages: &mut Streaming<PutOutputRequest>,
     bytes_max: usize,
 ) -> Result<(Bytes, Bytes), Refusal> {
     let mut bytes = BytesMut::new();
     loop {
-        let range = list_range(&bytes, bytes_max);
+        let range = manifest_byte_range(&bytes, bytes_max);
         let range = range.map_err(|error| Refusal::invalid("data", &error.to_string()))?;
         if let Some(range) = range.filter(|range| range.end <= bytes.len()) {
             let bytes = bytes.freeze();
@@ -469,15 +481,16 @@ pub(super) async fn read_list(
 pub(super) async fn next_data(
     messages: &mut Streaming<PutOutputRequest>,
 ) -> Result<Option<Bytes>, Refusal> {
-    match next(messages).await? {
+    match next_message(messages).await? {
         Some(What::Data(data)) => Ok(Some(data)),
         Some(What::Head(_)) => Err(Refusal::invalid("head", "must be sent only once")),
         None => Ok(None),
     }
 }
 
-async fn next(messages: &mut Streaming<PutOutputRequest>) -> Result<Option<What>, Refusal> {
-    let message: Option<internal::PutOutputRequest> = crate::api::code::next(messages).await?;
+async fn next_message(messages: &mut Streaming<PutOutputRequest>) -> Result<Option<What>, Refusal> {
+    let message: Option<internal::PutOutputRequest> =
+        crate::api::code::next_upload_message(messages).await?;
     let unknown_type_error =
         || Refusal::plain(Code::InvalidArgument, "the stream has a message of an unknown type");
     message.map(|message| message.what.ok_or_else(unknown_type_error)).transpose()
@@ -489,7 +502,7 @@ mod tests {
     use yard_runtime::archive::{Content, Entry};
 
     #[test]
-    fn files_are_found_in_a_list() {
+    fn file_list_resolves_directories_and_file_ranges() {
         let file = |path: &str, byte: u8, len| Entry {
             path: path.into(),
             kind: Kind::File { content: Content { sha256: [byte; 32], len }, executable: false },
@@ -499,20 +512,21 @@ mod tests {
             vec![directory("a"), file("a/x", 1, 5), file("a/y", 1, 5), file("b", 2, 7)];
         let manifest = Manifest::new(all_entries).unwrap();
         let names = |path_in_tree: &str| {
-            let children = entries(&manifest, path_in_tree)?;
+            let children = directory_entries(&manifest, path_in_tree)?;
             Some(children.into_iter().map(|entry| entry.name).collect::<Vec<_>>())
         };
         assert_eq!(names("").unwrap(), ["a", "b"]);
         assert_eq!(names("a").unwrap(), ["x", "y"]);
         assert_eq!((names("b"), names("c")), (None, None));
         let list = FileList::parse(&manifest.to_bytes(), 0).unwrap();
-        let len_and_offset = |path| list.find(path).map(|file| (file.end - file.start, file.start));
+        let len_and_offset =
+            |path| list.byte_range(path).map(|file| (file.end - file.start, file.start));
         // Files with identical content are stored once.
         assert_eq!(
             (len_and_offset("a/x"), len_and_offset("a/y"), len_and_offset("b")),
             (Some((5, 0)), Some((5, 0)), Some((7, 5)))
         );
         assert_eq!(len_and_offset("a"), None);
-        assert_eq!(split("/model/a/b/"), ("model", "a/b"));
+        assert_eq!(split_output_path("/model/a/b/"), ("model", "a/b"));
     }
 }

@@ -5,14 +5,14 @@ use super::refusal::Refusal;
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
 use crate::limits::{COMMAND_BYTES_MAX, FORWARD_TRIES_MAX};
-use crate::peers::{Asked, PeerError};
+use crate::peers::{LeaderReply, PeerError};
 use crate::proposer::{Leadership, ProposeError};
 use std::time::Duration;
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::Code;
 use yard_common::ErrorCode;
 use yard_common::id::{LogIndex, MemberId, RequestId};
-use yard_convert::wire::Forward;
+use yard_convert::wire::ForwardedCommand;
 use yard_core::command::{Actor, Command, Rejection, Reply};
 use yard_proto::convert;
 use yard_proto::convert::error::Refused;
@@ -20,9 +20,9 @@ use yard_proto::v1;
 use yard_runtime::backoff::Backoff;
 
 /// How long a write may take, including all retries.
-const PATIENCE: Duration = Duration::from_secs(10);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The retry delay that is suggested to clients while a disk is full.
-const DISK_FULL_MS: u64 = 5_000;
+const DISK_FULL_RETRY_AFTER_MS: u64 = 5_000;
 /// The retry delay that is suggested to clients while the leader is overloaded.
 const OVERLOADED_RETRY_AFTER_MS: u64 = 50;
 
@@ -38,7 +38,7 @@ pub(crate) struct WriteOutcome {
 enum TryOutcome {
     Answered(LogIndex, Result<Reply, Rejection>),
     /// The try had no effect: the target is not the leader, or no leader is known.
-    Elsewhere,
+    NotLeader,
     /// The command may or may not have been committed.
     Unknown,
     Refused(Refusal),
@@ -46,7 +46,7 @@ enum TryOutcome {
 
 impl Api {
     /// Commits a command on behalf of the calling user. The request id makes a retry harmless.
-    pub(crate) async fn change(
+    pub(crate) async fn write_as_user(
         &self,
         caller: &ApiCaller,
         request_id: &[u8],
@@ -57,19 +57,19 @@ impl Api {
     }
 
     /// A random id, for a write whose caller supplies none. Forwarding needs an id to retry safely.
-    pub(crate) fn any_request_id(&self) -> bytes::Bytes {
+    pub(crate) fn random_request_id(&self) -> bytes::Bytes {
         let bits = u128::from(self.env.random()) << 64 | u128::from(self.env.random());
         convert::request_id_bytes(RequestId::from_u128(bits))
     }
 
     /// Commits a command on behalf of the calling user, and returns the `Changed` response.
-    pub(crate) async fn changed(
+    pub(crate) async fn write_and_acknowledge(
         &self,
         caller: &ApiCaller,
         request_id: &[u8],
         command: Command,
     ) -> Result<v1::Changed, Refusal> {
-        let outcome = self.change(caller, request_id, command).await?;
+        let outcome = self.write_as_user(caller, request_id, command).await?;
         Ok(v1::Changed { applied_index: outcome.index.0 })
     }
 
@@ -83,94 +83,96 @@ impl Api {
         let request = convert::request_id(request_id)?;
         tokio::select! {
             // A stopping coordinator receives no more entries, so it would never learn the outcome.
-            () = self.stop.cancelled() => Err(stopping()),
-            outcome = self.write_as(actor, request, command) => outcome,
+            () = self.stop.cancelled() => Err(stopping_error()),
+            outcome = self.write_and_await_apply(actor, request, command) => outcome,
         }
     }
 
-    async fn write_as(
+    async fn write_and_await_apply(
         &self,
         actor: Actor,
         request: RequestId,
         command: Command,
     ) -> Result<WriteOutcome, Refusal> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WRITE_TIMEOUT;
         let timed_outcome =
-            timeout_at(deadline, self.try_until_known(actor, request, command)).await;
-        let (index, outcome) = timed_outcome.unwrap_or_else(|_| Err(unknown()))?;
+            timeout_at(deadline, self.retry_until_outcome_known(actor, request, command)).await;
+        let (index, outcome) = timed_outcome.unwrap_or_else(|_| Err(unknown_outcome_error()))?;
         let reply = outcome.map_err(|rejection| {
             let (_, state) = self.raft.state();
             Refusal::from_rejection(&rejection, &state)
         })?;
         // Wait for the local state, so that a later read here cannot contradict the response.
-        match timeout_at(deadline, self.applied(index)).await {
+        match timeout_at(deadline, self.wait_until_applied(index)).await {
             Ok(true) => Ok(WriteOutcome { index, reply }),
-            Ok(false) | Err(_) => Err(unknown()),
+            Ok(false) | Err(_) => Err(unknown_outcome_error()),
         }
     }
 
-    async fn try_until_known(
+    async fn retry_until_outcome_known(
         &self,
         actor: Actor,
         request: RequestId,
         command: Command,
     ) -> Result<(LogIndex, Result<Reply, Rejection>), Refusal> {
-        let forward = Forward { actor, request: Some(request), command };
+        let forward = ForwardedCommand { actor, request_id: Some(request), command };
         let mut backoff = Backoff::new(20, 500);
         let mut leadership = self.raft.leadership();
-        let deadline = Instant::now() + self.timeouts.search();
+        let deadline = Instant::now() + self.timeouts.leader_search();
         for _ in 0..FORWARD_TRIES_MAX {
             let current = *leadership.borrow_and_update();
             let mut leadership_changes = leadership.clone();
             let try_outcome = match current {
-                Leadership::Leader { .. } => self.try_here(&forward).await,
+                Leadership::Leader { .. } => self.try_locally(&forward).await,
                 // Stop waiting for an unresponsive leader as soon as another one is elected.
                 Leadership::Follower { leader: Some(leader) } => tokio::select! {
-                    try_outcome = timeout_at(deadline, self.try_at(leader, &forward)) => {
+                    try_outcome = timeout_at(deadline, self.try_on_leader(leader, &forward)) => {
                         try_outcome.unwrap_or(TryOutcome::Unknown)
                     }
-                    _ = leadership_changes.wait_for(|latest| latest.is_past(leader)) => {
+                    _ = leadership_changes.wait_for(|latest| latest.has_replaced(leader)) => {
                         TryOutcome::Unknown
                     }
                 },
-                Leadership::Follower { leader: None } => TryOutcome::Elsewhere,
+                Leadership::Follower { leader: None } => TryOutcome::NotLeader,
             };
             match try_outcome {
                 TryOutcome::Answered(index, outcome) => return Ok((index, outcome)),
                 TryOutcome::Refused(refusal) => return Err(refusal),
                 // A request id takes effect at most once, so a retry is safe in both cases.
-                TryOutcome::Elsewhere | TryOutcome::Unknown => {}
+                TryOutcome::NotLeader | TryOutcome::Unknown => {}
             }
             if Instant::now() >= deadline {
                 break;
             }
             // Retry when the leadership changes, or after the backoff.
-            let _ = timeout(backoff.next(self.env.random()), leadership.changed()).await;
+            let _ = timeout(backoff.next_delay(self.env.random()), leadership.changed()).await;
         }
-        Err(unknown())
+        Err(unknown_outcome_error())
     }
 
-    async fn try_here(&self, forward: &Forward) -> TryOutcome {
-        let Forward { actor, request, command } = forward;
+    async fn try_locally(&self, forward: &ForwardedCommand) -> TryOutcome {
+        let ForwardedCommand { actor, request_id: request, command } = forward;
         match self.raft.propose(*actor, *request, command).await {
             Ok(outcome) => {
                 let (applied_index, _) = self.raft.state();
                 TryOutcome::Answered(applied_index, outcome)
             }
-            Err(ProposeError::NotLeader { .. }) => TryOutcome::Elsewhere,
+            Err(ProposeError::NotLeader { .. }) => TryOutcome::NotLeader,
             Err(ProposeError::Unknown) => TryOutcome::Unknown,
-            Err(error @ ProposeError::TooLarge { .. }) => TryOutcome::Refused(too_large(&error)),
-            Err(error @ ProposeError::Overloaded) => {
-                TryOutcome::Refused(busy(error.to_string(), OVERLOADED_RETRY_AFTER_MS))
+            Err(error @ ProposeError::TooLarge { .. }) => {
+                TryOutcome::Refused(too_large_error(&error))
             }
-            Err(error @ ProposeError::DiskFull) => TryOutcome::Refused(disk_full(&error)),
+            Err(error @ ProposeError::Overloaded) => {
+                TryOutcome::Refused(busy_error(error.to_string(), OVERLOADED_RETRY_AFTER_MS))
+            }
+            Err(error @ ProposeError::DiskFull) => TryOutcome::Refused(disk_full_error(&error)),
             Err(error @ ProposeError::Stopped) => {
                 TryOutcome::Refused(Refusal::unavailable(error.to_string()))
             }
         }
     }
 
-    async fn try_at(&self, leader: MemberId, forward: &Forward) -> TryOutcome {
+    async fn try_on_leader(&self, leader: MemberId, forward: &ForwardedCommand) -> TryOutcome {
         // Check here, because the leader's error would be worded for coordinators, not for users.
         if let Err(refusal) = check_size(&forward.command) {
             return TryOutcome::Refused(refusal);
@@ -178,23 +180,25 @@ impl Api {
         // Check the feature level here too, because an older leader could not decode the command.
         if self.raft.check_level(&forward.command).is_err() {
             // This coordinator may not have applied an acknowledged raise of the feature level yet.
-            if let Err(refusal) = self.fresh(LogIndex(0)).await {
+            if let Err(refusal) = self.fresh_state(LogIndex(0)).await {
                 return TryOutcome::Refused(refusal);
             }
             if let Err(rejection) = self.raft.check_level(&forward.command) {
                 return TryOutcome::Refused(rejection.into());
             }
         }
-        let Some(address) = self.address_of(leader) else { return TryOutcome::Elsewhere };
+        let Some(address) = self.address_of(leader) else { return TryOutcome::NotLeader };
         match self.peers.forward(leader, &address.address, forward).await {
-            Ok(Asked::Answer(answer)) => TryOutcome::Answered(answer.index, answer.into_outcome()),
-            Ok(Asked::NotLeader) | Err(PeerError::Address(_)) => TryOutcome::Elsewhere,
+            Ok(LeaderReply::Answer(answer)) => {
+                TryOutcome::Answered(answer.index, answer.into_outcome())
+            }
+            Ok(LeaderReply::NotLeader) | Err(PeerError::Address(_)) => TryOutcome::NotLeader,
             Err(PeerError::Busy { retry_after_ms }) => {
-                TryOutcome::Refused(busy("the leader is busy".into(), retry_after_ms))
+                TryOutcome::Refused(busy_error("the leader is busy".into(), retry_after_ms))
             }
             Err(PeerError::Payload(error)) => TryOutcome::Refused(error.into()),
             Err(PeerError::Call(status)) if is_disk_full(&status) => {
-                TryOutcome::Refused(disk_full(&ProposeError::DiskFull))
+                TryOutcome::Refused(disk_full_error(&ProposeError::DiskFull))
             }
             Err(error) => {
                 tracing::debug!(%leader, %error, "cannot forward a command to the leader");
@@ -208,38 +212,38 @@ impl Api {
 fn check_size(command: &Command) -> Result<(), Refusal> {
     let bytes = minicbor::to_vec(command).map_or(usize::MAX, |bytes| bytes.len());
     if bytes > COMMAND_BYTES_MAX {
-        return Err(too_large(&ProposeError::TooLarge { bytes }));
+        return Err(too_large_error(&ProposeError::TooLarge { bytes }));
     }
     Ok(())
 }
 
-fn too_large(error: &ProposeError) -> Refusal {
+fn too_large_error(error: &ProposeError) -> Refusal {
     Refusal::new(Code::InvalidArgument, ErrorCode::LimitReached, error.to_string())
 }
 
 /// The error for a full disk. A retry succeeds once space has been freed.
-pub(crate) fn disk_full(error: &ProposeError) -> Refusal {
+pub(crate) fn disk_full_error(error: &ProposeError) -> Refusal {
     let message = format!("{error}; `yard cluster status` shows on which coordinator");
     let refused = Refused::new(Code::ResourceExhausted, ErrorCode::DiskFull, message);
-    refused.retry_after(DISK_FULL_MS).into()
+    refused.retry_after(DISK_FULL_RETRY_AFTER_MS).into()
 }
 
 fn is_disk_full(status: &tonic::Status) -> bool {
     Refused::read(status).reason == ErrorCode::DiskFull.to_string()
 }
 
-fn busy(message: String, retry_after_ms: u64) -> Refusal {
+fn busy_error(message: String, retry_after_ms: u64) -> Refusal {
     Refused::plain(Code::ResourceExhausted, message).retry_after(retry_after_ms).into()
 }
 
-fn stopping() -> Refusal {
+fn stopping_error() -> Refusal {
     Refusal::plain(
         Code::Unavailable,
         "this coordinator is stopping; retry on another one with the same request id",
     )
 }
 
-fn unknown() -> Refusal {
+fn unknown_outcome_error() -> Refusal {
     Refusal::unavailable(
         "no leader answered in time, and the request may or may not take effect: retry with \
          the same request id",
@@ -254,7 +258,7 @@ mod tests {
     use yard_core::command::JobCommand;
 
     #[test]
-    fn what_no_leader_takes_is_refused_alike_everywhere() {
+    fn oversized_command_is_refused_before_it_is_forwarded() {
         let hold_command = |reason_bytes| {
             let reason = "x".repeat(reason_bytes);
             Command::Job(JobCommand::Hold { job: JobId(1), reason })

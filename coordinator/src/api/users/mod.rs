@@ -5,15 +5,15 @@ mod sso;
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
-use crate::api::shared::certificates::{PresentedToken, parse_token, request_of_key};
-use crate::api::shared::read::page_of;
+use crate::api::shared::certificates::{PresentedToken, key_bound_request_id, parse_token};
+use crate::api::shared::read::collect_page;
 use crate::api::shared::refusal::Refusal;
 use crate::api::shared::serve::serve;
 use tonic::Code;
 use yard_common::ErrorCode;
 use yard_common::format_duration;
 use yard_common::id::{LogIndex, PrincipalId};
-use yard_core::command::{Access, Actor, Command, Object, Reply, Role, Scope};
+use yard_core::command::{AccessCommand, Actor, Command, Object, Reply, Role, TokenScope};
 use yard_proto::convert::page;
 use yard_proto::v1::user_service_server::UserService;
 use yard_proto::{convert, v1};
@@ -26,20 +26,20 @@ serve!(UserService [] {
     add: v1::AddUserRequest => v1::Changed = add_user;
     set: v1::SetUserRequest => v1::Changed = set_user;
     disable: v1::DisableUserRequest => v1::Changed = disable_user;
-    create_login_token: v1::CreateLoginTokenRequest => v1::CreateLoginTokenResponse = login_token;
+    create_login_token: v1::CreateLoginTokenRequest => v1::CreateLoginTokenResponse = issue_login_token;
     create_credential: v1::CreateCredentialRequest => v1::CertificateResponse = issue_credential;
     drop_token: v1::DropTokenRequest => v1::Changed = drop_token;
     login: v1::LoginRequest => v1::CertificateResponse = log_in;
-    renew_certificate: v1::RenewCertificateRequest => v1::CertificateResponse = renew_user;
+    renew_certificate: v1::RenewCertificateRequest => v1::CertificateResponse = renew_user_certificate;
     revoke: v1::RevokeRequest => v1::Changed = revoke;
-    create_session_token: v1::CreateSessionTokenRequest => v1::SessionToken = own_session;
+    create_session_token: v1::CreateSessionTokenRequest => v1::SessionToken = create_own_session_token;
     sign_in: v1::SignInRequest => v1::SessionToken = sign_in_user;
     set_sso: v1::SetSsoRequest => v1::Changed = set_user_sso;
     link_sso: v1::LinkSsoRequest => v1::LinkSsoResponse = link_user;
 });
 
 /// Converts the Unix login of a request, in which an empty string means none.
-fn unix(login: String) -> Option<String> {
+fn optional_unix_login(login: String) -> Option<String> {
     (!login.is_empty()).then_some(login)
 }
 
@@ -52,7 +52,7 @@ impl Api {
         let view = self.view(caller, None).await?;
         let user = view.state.principals.get(view.user);
         Ok(v1::WhoAmIResponse {
-            user: user.map(|user| yard_convert::user(&view.state, view.user, user)),
+            user: user.map(|user| yard_convert::user_to_proto(&view.state, view.user, user)),
             cluster_id: convert::cluster_id_bytes(self.cluster),
             certificate_expires_wall_ms: caller.peer()?.not_after_wall_ms,
         })
@@ -68,8 +68,9 @@ impl Api {
         let users =
             view.state.principals.iter().filter(|(id, _)| !view.state.services.contains(id));
         let remaining = users.filter(|(id, _)| after_id.is_none_or(|after_id| id.0 > after_id));
-        let rows = remaining.map(|(id, user)| (id, yard_convert::user(&view.state, id, user)));
-        let (users, next_key) = page_of(rows, request.page.as_ref());
+        let rows =
+            remaining.map(|(id, user)| (id, yard_convert::user_to_proto(&view.state, id, user)));
+        let (users, next_key) = collect_page(rows, request.page.as_ref());
         Ok(v1::ListUsersResponse { users, page: Some(view.page_info(next_key)) })
     }
 
@@ -81,10 +82,13 @@ impl Api {
         let view = self.view(caller, None).await?;
         let id = yard_convert::user_id(&view.state, &request.user);
         let id = id.ok().filter(|id| !view.state.services.contains(id));
-        let id = id.filter(|id| *id == view.user || view.has_everywhere(Role::Operator));
+        let id = id.filter(|id| *id == view.user || view.has_cluster_role(Role::Operator));
         let id = id.ok_or_else(|| Refusal::no_such("user", &request.user))?;
-        let user =
-            view.state.principals.get(id).map(|user| yard_convert::user(&view.state, id, user));
+        let user = view
+            .state
+            .principals
+            .get(id)
+            .map(|user| yard_convert::user_to_proto(&view.state, id, user));
         Ok(v1::GetUserResponse { user, applied_index: view.applied_index() })
     }
 
@@ -94,10 +98,13 @@ impl Api {
         request: v1::AddUserRequest,
     ) -> Result<v1::Changed, Refusal> {
         let view = self.view(caller, None).await?;
-        let grants = yard_convert::grants(&view.state, &request.grants)?;
-        let command =
-            Access::AddUser { name: request.user, unix: unix(request.unix_login), grants };
-        self.changed(caller, &request.request_id, Command::Access(command)).await
+        let grants = yard_convert::grants_from_proto(&view.state, &request.grants)?;
+        let command = AccessCommand::AddUser {
+            name: request.user,
+            unix_login: optional_unix_login(request.unix_login),
+            grants,
+        };
+        self.write_and_acknowledge(caller, &request.request_id, Command::Access(command)).await
     }
 
     async fn set_user(
@@ -107,9 +114,13 @@ impl Api {
     ) -> Result<v1::Changed, Refusal> {
         let view = self.view(caller, None).await?;
         let user = yard_convert::user_id(&view.state, &request.user)?;
-        let grants = yard_convert::grants(&view.state, &request.grants)?;
-        let command = Access::SetUser { user, unix: unix(request.unix_login), grants };
-        self.changed(caller, &request.request_id, Command::Access(command)).await
+        let grants = yard_convert::grants_from_proto(&view.state, &request.grants)?;
+        let command = AccessCommand::SetUser {
+            user,
+            unix_login: optional_unix_login(request.unix_login),
+            grants,
+        };
+        self.write_and_acknowledge(caller, &request.request_id, Command::Access(command)).await
     }
 
     async fn disable_user(
@@ -119,18 +130,18 @@ impl Api {
     ) -> Result<v1::Changed, Refusal> {
         let view = self.view(caller, None).await?;
         let user = yard_convert::user_id(&view.state, &request.user)?;
-        let command = Access::DisableUser { user, disabled: request.disabled };
-        self.changed(caller, &request.request_id, Command::Access(command)).await
+        let command = AccessCommand::DisableUser { user, is_disabled: request.disabled };
+        self.write_and_acknowledge(caller, &request.request_id, Command::Access(command)).await
     }
 
-    async fn login_token(
+    async fn issue_login_token(
         &self,
         caller: &ApiCaller,
         request: v1::CreateLoginTokenRequest,
     ) -> Result<v1::CreateLoginTokenResponse, Refusal> {
-        let user = self.user_to_admit(caller, &request.user).await?;
-        let purpose = (TokenKind::Login, Scope::Login(user));
-        let token = self.mint(caller, &request.request_id, purpose, request.life_ms).await?;
+        let user = self.resolve_non_service_user(caller, &request.user).await?;
+        let purpose = (TokenKind::Login, TokenScope::Login(user));
+        let token = self.mint_token(caller, &request.request_id, purpose, request.life_ms).await?;
         Ok(v1::CreateLoginTokenResponse {
             token: Some(token.text),
             token_id: convert::token_id_bytes(token.id),
@@ -148,26 +159,30 @@ impl Api {
             let problem = format!("{lifetime} is not between one minute and 365 days");
             return Err(Refusal::invalid("life_ms", &problem));
         }
-        let id = self.user_to_admit(caller, &request.user).await?;
+        let id = self.resolve_non_service_user(caller, &request.user).await?;
         // Commit a login token that is never revealed, so that apply authorizes the caller, rejects
         // a disabled user, and writes an audit record of who issued the credential.
-        let purpose = (TokenKind::Login, Scope::Login(id));
+        let purpose = (TokenKind::Login, TokenScope::Login(id));
         let token_lifetime_ms = 1;
-        self.mint(caller, &request.request_id, purpose, token_lifetime_ms).await?;
+        self.mint_token(caller, &request.request_id, purpose, token_lifetime_ms).await?;
         let (_, state) = self.raft.state();
         // Check the caller again: if it was revoked meanwhile, the new credential would outlive
         // that revocation.
-        caller.admitted(self)?;
+        caller.reauthorize(self)?;
         let user = &state.principals[id];
         let authority = self.authority()?;
-        let issued_wall_ms = state.certificate_wall_ms(user);
+        let issued_wall_ms = state.certificate_issue_wall_ms(user);
         let issuance =
             authority.issue_credential(&request.csr_der, id, issued_wall_ms, request.life_ms)?;
-        self.user_certificate(issuance, user.name.to_string())
+        self.user_certificate_response(issuance, user.name.to_string())
     }
 
     /// Resolves the user for whom a token or a credential is requested. Refuses a service.
-    async fn user_to_admit(&self, caller: &ApiCaller, name: &str) -> Result<PrincipalId, Refusal> {
+    async fn resolve_non_service_user(
+        &self,
+        caller: &ApiCaller,
+        name: &str,
+    ) -> Result<PrincipalId, Refusal> {
         let view = self.view(caller, None).await?;
         let user = yard_convert::user_id(&view.state, name)?;
         if view.state.services.contains(&user) {
@@ -183,8 +198,8 @@ impl Api {
         request: v1::DropTokenRequest,
     ) -> Result<v1::Changed, Refusal> {
         let token = convert::token_id(&request.token_id)?;
-        let command = Access::DropToken(token);
-        self.changed(caller, &request.request_id, Command::Access(command)).await
+        let command = AccessCommand::DropToken(token);
+        self.write_and_acknowledge(caller, &request.request_id, Command::Access(command)).await
     }
 
     /// Redeems a login token for a certificate. The caller has no certificate yet.
@@ -195,18 +210,18 @@ impl Api {
     ) -> Result<v1::CertificateResponse, Refusal> {
         let presented = parse_token(&request.token_id, request.token_secret.as_ref())?;
         let (_, state) = self.raft.state();
-        let request_id = request_of_key(&state, &request.request_id, &request.csr_der)?;
+        let request_id = key_bound_request_id(&state, &request.request_id, &request.csr_der)?;
         self.check_token(&presented, &request_id).await?;
-        let PresentedToken { token, secret_sha256 } = presented;
+        let PresentedToken { id: token, secret_sha256 } = presented;
         // Sign the CSR once as a trial, so that an invalid one does not consume the token.
         let placeholder_user = Principal::User(PrincipalId(u32::MAX));
-        self.issue(&request.csr_der, placeholder_user, &[])?;
-        let redeem = Command::Access(Access::RedeemLogin { token, secret_sha256 });
+        self.issue_certificate(&request.csr_der, placeholder_user, &[])?;
+        let redeem = Command::Access(AccessCommand::RedeemLogin { token, secret_sha256 });
         let outcome = self.write(Actor::Bearer, &request_id, redeem).await?;
         match outcome.reply {
-            Reply::Login(user) => self.certify_user(user, &request.csr_der, None),
-            Reply::Session { user, life_ms } => {
-                self.certify_user(user, &request.csr_der, Some(life_ms))
+            Reply::Login(user) => self.issue_user_certificate(user, &request.csr_der, None),
+            Reply::Session { user, lifetime_ms: life_ms } => {
+                self.issue_user_certificate(user, &request.csr_der, Some(life_ms))
             }
             other => {
                 tracing::error!(?other, "unexpected reply to a login");
@@ -218,7 +233,7 @@ impl Api {
         }
     }
 
-    async fn renew_user(
+    async fn renew_user_certificate(
         &self,
         caller: &ApiCaller,
         request: v1::RenewCertificateRequest,
@@ -230,34 +245,34 @@ impl Api {
         }
         // Catch up first: a lagging coordinator may not know that the old certificate is revoked.
         // The new one would be dated after the revocation, and so be valid.
-        self.fresh(LogIndex(0)).await?;
-        caller.admitted(self)?;
-        self.certify_user(caller.user()?, &request.csr_der, None)
+        self.fresh_state(LogIndex(0)).await?;
+        caller.reauthorize(self)?;
+        self.issue_user_certificate(caller.user()?, &request.csr_der, None)
     }
 
     /// Issues a user's certificate: a renewable one, or a non-renewable one if
     /// `session_lifetime_ms` is set.
-    fn certify_user(
+    fn issue_user_certificate(
         &self,
         id: PrincipalId,
         csr: &[u8],
         session_lifetime_ms: Option<u64>,
     ) -> Result<v1::CertificateResponse, Refusal> {
         let (_, state) = self.raft.state();
-        let user = state.principals.get(id).filter(|user| !user.disabled);
+        let user = state.principals.get(id).filter(|user| !user.is_disabled);
         let user = user.ok_or_else(|| {
             let user = state.name_of(Object::User(id));
             let message = format!("{user} is disabled or revoked");
             Refusal::new(Code::PermissionDenied, ErrorCode::Revoked, message)
         })?;
-        let issued_wall_ms = state.certificate_wall_ms(user);
+        let issued_wall_ms = state.certificate_issue_wall_ms(user);
         let issuance = match session_lifetime_ms {
-            None => self.issue_at(csr, Principal::User(id), &[], issued_wall_ms)?,
+            None => self.issue_certificate_at(csr, Principal::User(id), &[], issued_wall_ms)?,
             Some(lifetime_ms) => {
                 self.authority()?.issue_credential(csr, id, issued_wall_ms, lifetime_ms)?
             }
         };
-        self.user_certificate(issuance, user.name.to_string())
+        self.user_certificate_response(issuance, user.name.to_string())
     }
 
     async fn revoke(
@@ -266,17 +281,17 @@ impl Api {
         request: v1::RevokeRequest,
     ) -> Result<v1::Changed, Refusal> {
         let command = if request.user.is_empty() {
-            Access::Revoke {
+            AccessCommand::Revoke {
                 serial: request.serial.to_vec(),
                 reason: request.reason,
                 expires_wall_ms: request.expires_wall_ms,
             }
         } else if request.serial.is_empty() {
             let view = self.view(caller, None).await?;
-            Access::RevokeUser(yard_convert::user_id(&view.state, &request.user)?)
+            AccessCommand::RevokeUser(yard_convert::user_id(&view.state, &request.user)?)
         } else {
             return Err(Refusal::invalid("user", "name either a user or a serial number"));
         };
-        self.changed(caller, &request.request_id, Command::Access(command)).await
+        self.write_and_acknowledge(caller, &request.request_id, Command::Access(command)).await
     }
 }

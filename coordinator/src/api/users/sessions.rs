@@ -7,18 +7,18 @@ use tonic::Code;
 use yard_common::ErrorCode;
 use yard_common::format_duration;
 use yard_common::id::PrincipalId;
-use yard_common::limits::SESSION_LIFE_MS;
-use yard_core::command::Scope;
+use yard_common::limits::SESSION_LIFETIME_RANGE_MS;
+use yard_core::command::TokenScope;
 use yard_core::state::State;
 use yard_proto::v1;
 use yard_runtime::identity::TokenKind;
 
 /// How long a session token can be redeemed.
-const TOKEN_LIFE_MS: u64 = 300_000;
+const TOKEN_LIFETIME_MS: u64 = 300_000;
 
 impl Api {
     /// Creates a session token for the caller.
-    pub(super) async fn own_session(
+    pub(super) async fn create_own_session_token(
         &self,
         caller: &ApiCaller,
         request: v1::CreateSessionTokenRequest,
@@ -29,23 +29,24 @@ impl Api {
                            on the portal's own page";
             return Err(Refusal::new(Code::PermissionDenied, ErrorCode::NotAllowed, message));
         }
-        self.session_token(caller, &request.request_id, caller.user()?, request.life_ms).await
+        self.mint_session_token(caller, &request.request_id, caller.user()?, request.life_ms).await
     }
 
-    pub(super) async fn session_token(
+    pub(super) async fn mint_session_token(
         &self,
         caller: &ApiCaller,
         request_id: &[u8],
         user: PrincipalId,
         session_lifetime_ms: u64,
     ) -> Result<v1::SessionToken, Refusal> {
-        if !SESSION_LIFE_MS.contains(&session_lifetime_ms) {
+        if !SESSION_LIFETIME_RANGE_MS.contains(&session_lifetime_ms) {
             let lifetime = format_duration(session_lifetime_ms);
             let problem = format!("{lifetime} is not between one minute and 30 days");
             return Err(Refusal::invalid("life_ms", &problem));
         }
-        let purpose = (TokenKind::Login, Scope::Session { user, life_ms: session_lifetime_ms });
-        let token = self.mint(caller, request_id, purpose, TOKEN_LIFE_MS).await?;
+        let purpose =
+            (TokenKind::Login, TokenScope::Session { user, lifetime_ms: session_lifetime_ms });
+        let token = self.mint_token(caller, request_id, purpose, TOKEN_LIFETIME_MS).await?;
         let (_, state) = self.raft.state();
         Ok(v1::SessionToken {
             token: Some(token.text),

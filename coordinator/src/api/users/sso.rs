@@ -9,7 +9,7 @@ use bytes::Bytes;
 use tonic::Code;
 use yard_common::ErrorCode;
 use yard_common::id::RequestId;
-use yard_core::command::{Command, Reply, Scope};
+use yard_core::command::{Command, Reply, TokenScope};
 use yard_core::feature;
 use yard_core::portal::{LinkToken, PortalCommand, RoleSource, SignIn};
 use yard_core::state::State;
@@ -29,15 +29,15 @@ impl Api {
         request: v1::SignInRequest,
     ) -> Result<v1::SessionToken, Refusal> {
         let state = self.view(caller, None).await?.state;
-        let (sign_in, warnings) = screen(&state, &request)?;
+        let (sign_in, warnings) = sanitize_sign_in(&state, &request)?;
         let command = Command::Portal(PortalCommand::SignIn(sign_in));
-        let outcome = self.change(caller, &request.request_id, command).await;
+        let outcome = self.write_as_user(caller, &request.request_id, command).await;
         let Reply::Login(user) = outcome.map_err(|refusal| refusal.with_notes(&warnings))?.reply
         else {
             return Err(Refusal::plain(Code::Internal, "the reply to the sign-in has no user id"));
         };
-        let request_id = second_id(&request.request_id)?;
-        let token = self.session_token(caller, &request_id, user, request.life_ms).await?;
+        let request_id = second_request_id(&request.request_id)?;
+        let token = self.mint_session_token(caller, &request_id, user, request.life_ms).await?;
         Ok(v1::SessionToken { warnings, ..token })
     }
 
@@ -46,7 +46,7 @@ impl Api {
         caller: &ApiCaller,
         request: v1::SetSsoRequest,
     ) -> Result<v1::Changed, Refusal> {
-        let user = self.user_to_admit(caller, &request.user).await?;
+        let user = self.resolve_non_service_user(caller, &request.user).await?;
         let role_origin = role_source(request.sso());
         let is_linked = || {
             let (_, state) = self.raft.state();
@@ -61,7 +61,7 @@ impl Api {
             return Err(Refusal::new(Code::FailedPrecondition, ErrorCode::WrongState, message));
         }
         let command = Command::Portal(PortalCommand::SetSso(user, role_origin));
-        self.changed(caller, &request.request_id, command).await
+        self.write_and_acknowledge(caller, &request.request_id, command).await
     }
 
     pub(super) async fn link_user(
@@ -69,7 +69,7 @@ impl Api {
         caller: &ApiCaller,
         request: v1::LinkSsoRequest,
     ) -> Result<v1::LinkSsoResponse, Refusal> {
-        let id = self.user_to_admit(caller, &request.user).await?;
+        let id = self.resolve_non_service_user(caller, &request.user).await?;
         let role_origin = role_source(request.sso())
             .ok_or_else(|| Refusal::invalid("sso", "choose SSO_GROUPS or SSO_LOCAL"))?;
         let (_, state) = self.raft.state();
@@ -81,7 +81,7 @@ impl Api {
         if !request.subject.is_empty() || !request.issuer.is_empty() {
             let sso_subject = full_subject(&state, &request)?;
             let link = PortalCommand::LinkSubject(id, sso_subject.clone(), role_origin);
-            self.change(caller, &request.request_id, Command::Portal(link)).await?;
+            self.write_as_user(caller, &request.request_id, Command::Portal(link)).await?;
             return Ok(v1::LinkSsoResponse { sso_subject, ..response });
         }
         let user = &state.principals[id];
@@ -91,13 +91,13 @@ impl Api {
             state.feature_level >= feature::BUDGETS || user.sso_subject().is_some();
         if user.sso.is_some() && may_set_role_source {
             let command = Command::Portal(PortalCommand::SetSso(id, Some(role_origin)));
-            self.change(caller, &second_id(&request.request_id)?, command).await?;
+            self.write_as_user(caller, &second_request_id(&request.request_id)?, command).await?;
         }
         if let Some(subject) = user.sso_subject().filter(|_| !state.has_other_issuer(user)) {
             return Ok(v1::LinkSsoResponse { sso_subject: subject.into(), ..response });
         }
-        let purpose = (TokenKind::Sso, Scope::Sso { user: id, roles: role_origin });
-        let token = self.mint(caller, &request.request_id, purpose, request.life_ms).await?;
+        let purpose = (TokenKind::Sso, TokenScope::Sso { user: id, role_source: role_origin });
+        let token = self.mint_token(caller, &request.request_id, purpose, request.life_ms).await?;
         let expires_wall_ms = token.expires_wall_ms;
         Ok(v1::LinkSsoResponse { token: Some(token.text), expires_wall_ms, ..response })
     }
@@ -105,7 +105,7 @@ impl Api {
 
 /// The request id for the second command of a call. It is derived from the first id, so that a
 /// retry uses the same one.
-fn second_id(request_id: &[u8]) -> Result<Bytes, Refusal> {
+fn second_request_id(request_id: &[u8]) -> Result<Bytes, Refusal> {
     let first_id = convert::request_id(request_id)?;
     Ok(convert::request_id_bytes(RequestId::from_u128(!first_id.to_u128())))
 }
@@ -141,7 +141,10 @@ fn full_subject(state: &State, request: &v1::LinkSsoRequest) -> Result<String, R
 
 /// Builds the sign-in command without the grants and the Unix account that cannot be applied. Also
 /// returns warnings about those.
-fn screen(state: &State, request: &v1::SignInRequest) -> Result<(SignIn, Vec<String>), Refusal> {
+fn sanitize_sign_in(
+    state: &State,
+    request: &v1::SignInRequest,
+) -> Result<(SignIn, Vec<String>), Refusal> {
     // One mistyped workspace in the portal's configuration must not cost a user their other roles.
     let (valid_grants, invalid_grants): (Vec<v1::Grant>, Vec<v1::Grant>) =
         request.grants.iter().cloned().partition(|grant| {
@@ -155,26 +158,28 @@ fn screen(state: &State, request: &v1::SignInRequest) -> Result<(SignIn, Vec<Str
     let mut sign_in = SignIn {
         subject: request.subject.clone(),
         name: request.user.clone(),
-        unix: super::unix(request.unix_login.clone()),
-        grants: yard_convert::grants(state, &valid_grants)?,
-        link: request.link_token.as_ref().map(link_token).transpose()?,
+        unix_login: super::optional_unix_login(request.unix_login.clone()),
+        grants: yard_convert::grants_from_proto(state, &valid_grants)?,
+        link_token: request.link_token.as_ref().map(parse_link_token).transpose()?,
     };
     if state.feature_level < feature::BUDGETS {
         let name_check = state.check_sign_in_name(&sign_in);
         name_check.map_err(|rejection| Refusal::from_rejection(&rejection, state))?;
     }
-    let Some(problem) = sign_in.unix.as_deref().and_then(|login| unavailable(state, login)) else {
+    let Some(problem) =
+        sign_in.unix_login.as_deref().and_then(|login| unix_account_problem(state, login))
+    else {
         return Ok((sign_in, warnings));
     };
-    sign_in.unix = None;
+    sign_in.unix_login = None;
     let user = state.user_of_subject(&sign_in.subject).map(|id| &state.principals[id]);
     match user {
-        None if sign_in.link.is_none() && state.principals.find(&sign_in.name).is_none() => {
+        None if sign_in.link_token.is_none() && state.principals.find(&sign_in.name).is_none() => {
             let fix = "an admin can create your user with `yard user add`, and link it with `yard \
                        user sso`";
             return Err(Refusal::invalid("oidc.unix_claim", &format!("{problem}; {fix}")));
         }
-        Some(user) if user.unix.is_none() => {
+        Some(user) if user.unix_login.is_none() => {
             let name = &user.name;
             warnings.push(format!("{problem}; an admin runs `yard user set {name} --unix LOGIN`"));
         }
@@ -188,17 +193,17 @@ fn screen(state: &State, request: &v1::SignInRequest) -> Result<(SignIn, Vec<Str
 
 /// The reason why a claim cannot select this Unix account, if any. The comparison ignores case, as
 /// directory services do.
-fn unavailable(state: &State, login: &str) -> Option<String> {
+fn unix_account_problem(state: &State, login: &str) -> Option<String> {
     let is_same = |other: &str| other.eq_ignore_ascii_case(login);
     if RESERVED_ACCOUNTS.split(' ').any(is_same) {
         return Some(format!("the Unix account {login} is reserved"));
     }
     let is_taken =
-        state.principals.iter().any(|(_, user)| user.unix.as_deref().is_some_and(is_same));
+        state.principals.iter().any(|(_, user)| user.unix_login.as_deref().is_some_and(is_same));
     is_taken.then(|| format!("the Unix account {login} belongs to another user"))
 }
 
-fn link_token(text: &v1::Secret) -> Result<LinkToken, Refusal> {
+fn parse_link_token(text: &v1::Secret) -> Result<LinkToken, Refusal> {
     let token = Token::parse_for(TokenKind::Sso, &text.text)
         .map_err(|error| Refusal::invalid("link_token", &error.to_string()))?;
     Ok(LinkToken { id: token.id, secret_sha256: token.secret.sha256() })

@@ -3,10 +3,10 @@
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
-use crate::api::shared::attempt_location::{name_of, unexpected_reply};
-use crate::api::shared::read::{View, page_of};
+use crate::api::shared::attempt_location::{node_display_name, unexpected_reply};
+use crate::api::shared::read::{View, collect_page};
 use crate::api::shared::refusal::Refusal;
-use crate::limits::FILE_SERVER_JOBS_MAX;
+use crate::limits::VOLUME_JOBS_LISTED_MAX;
 use futures_util::{StreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,8 +15,8 @@ use yard_common::ErrorCode;
 use yard_common::id::{JobId, NodeId, WorkspaceId};
 use yard_common::spec::volume::Volume;
 use yard_common::state::NodeState;
-use yard_core::command::{Incapacity, capability};
-use yard_core::launch::{MountSpec, is_served, server_of, volume};
+use yard_core::command::{MissingCapabilityReason, capability};
+use yard_core::launch::{MountSpec, is_served_by_node, server_of, workspace_volume};
 use yard_core::state::State;
 use yard_proto::convert::page;
 use yard_proto::internal::agent_data::What;
@@ -24,9 +24,9 @@ use yard_proto::internal::{ServeWant, member_data};
 use yard_proto::v1;
 
 /// How long a node may take to list the directories that it serves.
-const PATIENCE: Duration = Duration::from_secs(10);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of nodes that are queried concurrently.
-const AT_ONCE: usize = 32;
+const CONCURRENT_QUERIES: usize = 32;
 
 impl Api {
     /// Requests that a file server's node create the directory, and fails if the node cannot serve
@@ -39,8 +39,8 @@ impl Api {
     ) -> Result<(), Refusal> {
         let Some((name, directory)) = volume.server() else { return Ok(()) };
         let node = yard_convert::node_id(&view.state, name)?;
-        can_serve(&view.state, node)?;
-        self.served_by(node, directory).await.map(drop)
+        check_can_serve(&view.state, node)?;
+        self.query_served_directories(node, directory).await.map(drop)
     }
 
     /// Refuses to remove a file server that nodes still report as mounted for jobs, for example
@@ -52,16 +52,16 @@ impl Api {
         name: &str,
     ) -> Result<(), Refusal> {
         let file_server =
-            volume(&view.state, workspace, name).filter(|spec| server_of(spec).is_some());
+            workspace_volume(&view.state, workspace, name).filter(|spec| server_of(spec).is_some());
         // The first option of a file server is its export name.
         let first_option = file_server.and_then(|spec| spec.options.into_iter().next());
         let Some((_, export)) = first_option else { return Ok(()) };
-        if !self.leads() {
-            return Err(self.not_leading());
+        if !self.is_leader() {
+            return Err(self.not_leader_error());
         }
         let source_suffix = format!(":/{export}");
         let mut client_nodes = Vec::new();
-        self.sessions.each_facts(|node, inventory| {
+        self.sessions.for_each_node_details(|node, inventory| {
             let is_in_use = |mount: &v1::MountFacts| {
                 mount.source.ends_with(&source_suffix) && !mount.uses.is_empty()
             };
@@ -71,7 +71,7 @@ impl Api {
         let message = format!(
             "{name} is still mounted for jobs on {} and {} other nodes: wait until they have \
              finished",
-            name_of(&view.state, *first_node),
+            node_display_name(&view.state, *first_node),
             client_nodes.len() - 1
         );
         Err(Refusal::new(Code::FailedPrecondition, ErrorCode::InUse, message))
@@ -79,13 +79,13 @@ impl Api {
 
     /// Queries a node for the directories that it serves. Unless `directory` is empty, the node
     /// creates that directory first.
-    async fn served_by(
+    async fn query_served_directories(
         &self,
         node: NodeId,
         directory: &str,
     ) -> Result<Vec<v1::ServedDirectory>, Refusal> {
         let request = member_data::What::Serve(ServeWant { directory: directory.into() });
-        match self.ask_once(node, request, PATIENCE).await? {
+        match self.query_node(node, request, QUERY_TIMEOUT).await? {
             What::Served(list) => Ok(list.served),
             // The problem is with the directory, so do not report it as the caller's lack of
             // permission.
@@ -110,10 +110,10 @@ impl Api {
         let after = key_parts.and_then(|(workspace_id, name)| {
             Some((WorkspaceId(workspace_id.parse().ok()?), Box::<str>::from(name)))
         });
-        let matches_request = |server: &Served| {
+        let matches_request = |server: &ServedVolume| {
             let is_in_scope = match workspace {
                 Some(workspace) => server.workspace == workspace,
-                None => view.sees(server.workspace),
+                None => view.can_see_workspace(server.workspace),
             };
             let matches_filter = |filter: &str, name: &str| filter.is_empty() || filter == name;
             let (node, _) = server_of(&server.volume).unwrap_or_default();
@@ -121,9 +121,9 @@ impl Api {
                 && matches_filter(&request.name, &server.name)
                 && matches_filter(&request.node, node)
         };
-        let rows = all(state, after.as_ref()).filter(matches_request);
+        let rows = file_servers_after(state, after.as_ref()).filter(matches_request);
         let rows = rows.map(|server| (format!("{}/{}", server.workspace, server.name), server));
-        let (rows, next_key) = page_of(rows, request.page.as_ref());
+        let (rows, next_key) = collect_page(rows, request.page.as_ref());
         let nodes = rows.iter().filter_map(|row| {
             let (node_name, _) = server_of(&row.volume)?;
             state.nodes.find(node_name)
@@ -131,14 +131,15 @@ impl Api {
         let should_query_nodes = request.look;
         let nodes: BTreeSet<NodeId> = nodes.filter(|_| should_query_nodes).collect();
         let statuses = stream::iter(nodes).map(|node| async move {
-            let status = match can_serve(state, node) {
-                Ok(()) => self.served_by(node, "").await,
+            let status = match check_can_serve(state, node) {
+                Ok(()) => self.query_served_directories(node, "").await,
                 Err(refusal) => Err(refusal),
             };
             (node, status.map_err(|refusal| refusal.message().to_string()))
         });
-        let statuses: ServerStatuses = statuses.buffer_unordered(AT_ONCE).collect().await;
-        let jobs_per_server = users(state, &rows);
+        let statuses: ServerStatuses =
+            statuses.buffer_unordered(CONCURRENT_QUERIES).collect().await;
+        let jobs_per_server = jobs_using(state, &rows);
         let servers = rows
             .iter()
             .zip(jobs_per_server)
@@ -152,28 +153,28 @@ impl Api {
 type ServerStatuses = BTreeMap<NodeId, Result<Vec<v1::ServedDirectory>, String>>;
 
 /// A volume that a node serves.
-struct Served {
+struct ServedVolume {
     workspace: WorkspaceId,
     name: Box<str>,
     volume: MountSpec,
 }
 
 /// All file servers, ordered by workspace and name, starting after the key `after`.
-fn all<'a>(
+fn file_servers_after<'a>(
     state: &'a State,
     after: Option<&'a (WorkspaceId, Box<str>)>,
-) -> impl Iterator<Item = Served> + 'a {
+) -> impl Iterator<Item = ServedVolume> + 'a {
     let names = state.mount_names.iter();
     let names = names.filter(move |(key, _)| after.is_none_or(|after| *key > after));
     names.filter_map(|((workspace, name), id)| {
         let is_file_server =
-            state.mounts.get(*id).is_some_and(|mount| is_served(&mount.definition));
-        let volume = is_file_server.then(|| volume(state, *workspace, name)).flatten()?;
-        Some(Served { workspace: *workspace, name: name.clone(), volume })
+            state.mounts.get(*id).is_some_and(|mount| is_served_by_node(&mount.definition));
+        let volume = is_file_server.then(|| workspace_volume(state, *workspace, name)).flatten()?;
+        Some(ServedVolume { workspace: *workspace, name: name.clone(), volume })
     })
 }
 
-impl Served {
+impl ServedVolume {
     fn to_message(&self, view: &View, jobs: &[JobId], statuses: &ServerStatuses) -> v1::FileServer {
         let state = &view.state;
         let (node, directory) = server_of(&self.volume).unwrap_or_default();
@@ -204,10 +205,10 @@ impl Served {
         let v1::ServedDirectory { problem, starts: is_starting, bytes, free_bytes, .. } =
             status.unwrap_or_default();
         let pools = state.pools.iter().filter(|(_, pool)| {
-            let mut mounts = pool.set.mounts.iter().flatten();
+            let mut mounts = pool.settings.volumes.iter().flatten();
             mounts.any(|mount| mount.workspace == self.workspace && *mount.name == *self.name)
         });
-        let visible_jobs = jobs.iter().filter(|job| view.sees_job(**job));
+        let visible_jobs = jobs.iter().filter(|job| view.can_see_job(**job));
         let workspace = state.workspaces.get(self.workspace);
         v1::FileServer {
             workspace: workspace.map_or(String::new(), |workspace| workspace.name.to_string()),
@@ -219,7 +220,7 @@ impl Served {
             starts: is_starting,
             bytes,
             free_bytes,
-            job_ids: visible_jobs.take(FILE_SERVER_JOBS_MAX).map(|job| job.0).collect(),
+            job_ids: visible_jobs.take(VOLUME_JOBS_LISTED_MAX).map(|job| job.0).collect(),
             jobs: u32::try_from(jobs.len()).unwrap_or(u32::MAX),
             pools: pools.map(|(_, pool)| pool.name.to_string()).collect(),
         }
@@ -227,7 +228,7 @@ impl Served {
 }
 
 /// Refuses a node that cannot serve files now.
-fn can_serve(state: &State, id: NodeId) -> Result<(), Refusal> {
+fn check_can_serve(state: &State, id: NodeId) -> Result<(), Refusal> {
     let Some(node) = state.nodes.get(id) else { return Err(Refusal::no_such("node", id)) };
     let refuse = |reason: String| {
         let message = format!("{} {reason}", node.name);
@@ -236,30 +237,34 @@ fn can_serve(state: &State, id: NodeId) -> Result<(), Refusal> {
     if node.state != NodeState::Up {
         return refuse(format!("is {}: its volumes would be unreachable", node.state));
     }
-    match node.facts.incapacity(capability::SERVE) {
+    match node.inventory.missing_capability_reason(capability::SERVE) {
         None => Ok(()),
-        Some(Incapacity::Lacks(reason)) => refuse(format!("cannot serve files: {reason}")),
-        Some(Incapacity::Unknown(version)) => refuse(format!(
+        Some(MissingCapabilityReason::MissingPrerequisite(reason)) => {
+            refuse(format!("cannot serve files: {reason}"))
+        }
+        Some(MissingCapabilityReason::UnknownToAgent(version)) => refuse(format!(
             "has an agent of version {version}, which cannot serve files: upgrade it"
         )),
     }
 }
 
 /// For each file server, the unfinished jobs that mount it.
-fn users(state: &State, servers: &[Served]) -> Vec<Vec<JobId>> {
+fn jobs_using(state: &State, servers: &[ServedVolume]) -> Vec<Vec<JobId>> {
     let mut jobs_per_server = vec![Vec::new(); servers.len()];
     if servers.is_empty() {
         return jobs_per_server;
     }
     for (id, job) in state.jobs.iter().filter(|(_, job)| !job.state.is_terminal()) {
-        let Some(required_capabilities) = &job.plan.shape.place.needs else { continue };
+        let Some(required_capabilities) = &job.compiled.shape.selector.required_capabilities else {
+            continue;
+        };
         for (server, jobs) in servers.iter().zip(&mut jobs_per_server) {
             // Two volumes may serve the same directory, and then have the same capability. So also
             // search the job's canonical JSON for the volume's name.
             let is_mounted_by_job = server.workspace == job.workspace
                 && server
                     .volume
-                    .answers
+                    .reachability_capability
                     .as_ref()
                     .is_some_and(|name| required_capabilities.contains(name))
                 && job.spec.contains(&format!("\"name\":\"{}\"", server.name));
@@ -275,14 +280,15 @@ fn users(state: &State, servers: &[Served]) -> Vec<Vec<JobId>> {
 /// forever.
 pub(crate) fn check_unused(view: &View, workspace: WorkspaceId, name: &str) -> Result<(), Refusal> {
     let file_server =
-        volume(&view.state, workspace, name).filter(|volume| server_of(volume).is_some());
+        workspace_volume(&view.state, workspace, name).filter(|volume| server_of(volume).is_some());
     let Some(volume) = file_server else { return Ok(()) };
-    let server = Served { workspace, name: name.into(), volume };
-    let jobs = users(&view.state, &[server]).pop().unwrap_or_default();
+    let server = ServedVolume { workspace, name: name.into(), volume };
+    let jobs = jobs_using(&view.state, &[server]).pop().unwrap_or_default();
     if jobs.is_empty() {
         return Ok(());
     }
-    let visible_jobs = jobs.iter().filter(|job| view.sees_job(**job)).take(FILE_SERVER_JOBS_MAX);
+    let visible_jobs =
+        jobs.iter().filter(|job| view.can_see_job(**job)).take(VOLUME_JOBS_LISTED_MAX);
     let named_jobs: Vec<String> = visible_jobs.map(|job| format!("job {job}")).collect();
     let other_count = jobs.len() - named_jobs.len();
     let other_jobs = (other_count > 0).then(|| format!("{other_count} other jobs"));
@@ -296,11 +302,11 @@ pub(crate) fn check_unused(view: &View, workspace: WorkspaceId, name: &str) -> R
 /// Refuses to remove a node that serves volumes. A node that is not `Up` may be removed.
 pub(crate) fn check_serves_nothing(state: &State, id: NodeId) -> Result<(), Refusal> {
     let is_up = state.nodes.get(id).is_some_and(|node| node.state == NodeState::Up);
-    let name = name_of(state, id);
+    let name = node_display_name(state, id);
     let is_on_node =
-        |server: &Served| server_of(&server.volume).is_some_and(|(node, _)| node == name);
-    let first_server = all(state, None).find(is_on_node).filter(|_| is_up);
-    let Some(Served { workspace, name: volume, .. }) = first_server else { return Ok(()) };
+        |server: &ServedVolume| server_of(&server.volume).is_some_and(|(node, _)| node == name);
+    let first_server = file_servers_after(state, None).find(is_on_node).filter(|_| is_up);
+    let Some(ServedVolume { workspace, name: volume, .. }) = first_server else { return Ok(()) };
     let workspace = state.workspaces.get(workspace).map_or("", |workspace| &workspace.name);
     let message = format!(
         "{name} serves the volume {volume} to jobs of workspace {workspace}; first: yard \

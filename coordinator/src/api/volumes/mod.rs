@@ -6,7 +6,7 @@ mod users;
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
-use crate::api::shared::read::{View, page_of};
+use crate::api::shared::read::{View, collect_page};
 use crate::api::shared::refusal::Refusal;
 use crate::api::shared::serve::serve;
 use file_servers::check_unused;
@@ -16,9 +16,9 @@ use yard_common::id::{MountId, WorkspaceId};
 use yard_common::spec::JobSpec;
 use yard_common::spec::storage::Output;
 use yard_common::spec::volume::{Volume, VolumeKind};
-use yard_core::command::{Command, Holder, Rejection, requires};
+use yard_core::command::{Command, ConfigCommand, Rejection, required_level};
 use yard_core::feature::JOB_DATA;
-use yard_core::launch::{server_of, volume};
+use yard_core::launch::{server_of, workspace_volume};
 use yard_core::state::State;
 use yard_proto::convert::page;
 use yard_proto::v1;
@@ -41,26 +41,26 @@ impl Api {
     ) -> Result<v1::Changed, Refusal> {
         let view = self.view(caller, None).await?;
         let workspace = view.workspace(&request.workspace)?;
-        let volume = read(&request.definition)?;
+        let volume = parse_definition(&request.definition)?;
         let definition = volume.to_json();
         let is_name_taken =
             view.state.mount_names.contains(&(workspace, request.name.as_str().into()));
         let command =
-            Command::Holder(Holder::AddMount { workspace, name: request.name, definition });
+            Command::Config(ConfigCommand::AddVolume { workspace, name: request.name, definition });
         // Apply accepts a volume at any level, but no job could use it.
-        let required_level = requires(&command).max(JOB_DATA);
+        let required_level = required_level(&command).max(JOB_DATA);
         let current_level = view.state.feature_level;
         if current_level < required_level {
             return Err(Rejection::FeatureLevelTooLow {
-                needed: required_level,
-                have: current_level,
+                required: required_level,
+                current: current_level,
             }
             .into());
         }
         if !is_name_taken {
             self.prepare_volume(&view, &volume, &command).await?;
         }
-        self.changed(caller, &request.request_id, command).await
+        self.write_and_acknowledge(caller, &request.request_id, command).await
     }
 
     async fn set_volume(
@@ -69,8 +69,8 @@ impl Api {
         request: v1::SetVolumeRequest,
     ) -> Result<v1::Changed, Refusal> {
         let view = self.view(caller, None).await?;
-        let id = id_of(&view, &request.workspace, &request.name)?;
-        let volume = read(&request.definition)?;
+        let id = resolve_volume_id(&view, &request.workspace, &request.name)?;
+        let volume = parse_definition(&request.definition)?;
         let old_volume =
             view.state.mounts.get(id).and_then(|mount| Volume::read(&mount.definition).ok());
         let old_server = old_volume.as_ref().and_then(Volume::server);
@@ -87,11 +87,11 @@ impl Api {
                  another one";
             return Err(Refusal::invalid("source", problem));
         }
-        let command = Command::Holder(Holder::SetMount(id, volume.to_json()));
+        let command = Command::Config(ConfigCommand::SetVolume(id, volume.to_json()));
         if is_moved {
             self.prepare_volume(&view, &volume, &command).await?;
         }
-        self.changed(caller, &request.request_id, command).await
+        self.write_and_acknowledge(caller, &request.request_id, command).await
     }
 
     async fn list_volumes(
@@ -108,12 +108,16 @@ impl Api {
         let rows = remaining.filter(|((_, name), _)| **name != *after_name).filter_map(
             |((_, name), id)| {
                 let definition = view.state.mounts.get(*id)?.definition.to_string();
-                let volume =
-                    users::describe(&view, (workspace, &**name), definition, &running_job_ids);
+                let volume = users::volume_message(
+                    &view,
+                    (workspace, &**name),
+                    definition,
+                    &running_job_ids,
+                );
                 Some((name.clone(), volume))
             },
         );
-        let (volumes, next_key) = page_of(rows, request.page.as_ref());
+        let (volumes, next_key) = collect_page(rows, request.page.as_ref());
         Ok(v1::ListVolumesResponse { volumes, page: Some(view.page_info(next_key)) })
     }
 
@@ -123,12 +127,12 @@ impl Api {
         request: v1::RemoveVolumeRequest,
     ) -> Result<v1::Changed, Refusal> {
         let view = self.view(caller, None).await?;
-        let id = id_of(&view, &request.workspace, &request.name)?;
+        let id = resolve_volume_id(&view, &request.workspace, &request.name)?;
         let workspace = view.workspace(&request.workspace)?;
         check_unused(&view, workspace, &request.name)?;
         self.check_unmounted(&view, workspace, &request.name)?;
-        let command = Command::Holder(Holder::RemoveMount(id));
-        self.changed(caller, &request.request_id, command).await
+        let command = Command::Config(ConfigCommand::RemoveVolume(id));
+        self.write_and_acknowledge(caller, &request.request_id, command).await
     }
 
     /// Prepares the directory of a file server. Does nothing if the feature level is too low for
@@ -139,7 +143,7 @@ impl Api {
         volume: &Volume,
         command: &Command,
     ) -> Result<(), Refusal> {
-        if requires(command) <= view.state.feature_level {
+        if required_level(command) <= view.state.feature_level {
             self.prepare_file_server(view, volume).await
         } else {
             Ok(())
@@ -147,15 +151,19 @@ impl Api {
     }
 }
 
-fn read(text: &str) -> Result<Volume, Refusal> {
+fn parse_definition(text: &str) -> Result<Volume, Refusal> {
     Volume::read(text).map_err(|problems| Refusal::from(&problems))
 }
 
 /// Refuses a job that mounts a volume which does not exist or whose file server was removed, or
 /// that writes outputs or checkpoints to a read-only or in-memory volume.
-pub(crate) fn check(state: &State, workspace: WorkspaceId, spec: &JobSpec) -> Result<(), Refusal> {
+pub(crate) fn check_job_volumes(
+    state: &State,
+    workspace: WorkspaceId,
+    spec: &JobSpec,
+) -> Result<(), Refusal> {
     let names = || spec.mounts.iter().filter_map(|mount| mount.name.as_ref());
-    let volumes = names().filter_map(|name| volume(state, workspace, name.as_str()));
+    let volumes = names().filter_map(|name| workspace_volume(state, workspace, name.as_str()));
     let mut removed_servers = volumes.filter_map(|volume| {
         let (node, _) = server_of(&volume)?;
         state.nodes.find(node).is_none().then(|| node.to_string())
@@ -168,7 +176,8 @@ pub(crate) fn check(state: &State, workspace: WorkspaceId, spec: &JobSpec) -> Re
         return Err(Refusal::invalid("mounts", &problem));
     }
     let mut names = names();
-    let Some(name) = names.find(|name| volume(state, workspace, name.as_str()).is_none()) else {
+    let Some(name) = names.find(|name| workspace_volume(state, workspace, name.as_str()).is_none())
+    else {
         for PersistentPath { field, path, kind, read_only } in
             persistent_paths(state, workspace, spec)
         {
@@ -229,7 +238,7 @@ fn persistent_paths<'a>(
         let covering = spec.mounts.iter().filter(|mount| mount.covers(path));
         let mount = covering.max_by_key(|mount| mount.path.as_str().len())?;
         let named_volume =
-            mount.name.as_ref().and_then(|name| volume(state, workspace, name.as_str()));
+            mount.name.as_ref().and_then(|name| workspace_volume(state, workspace, name.as_str()));
         let kind = match &named_volume {
             Some(volume) => {
                 VolumeKind::ALL.iter().copied().find(|kind| kind.as_str() == &*volume.kind)
@@ -243,7 +252,11 @@ fn persistent_paths<'a>(
 }
 
 /// Warns if a job writes checkpoints to a volume without atomic renames, such as an object store.
-pub(crate) fn notes(state: &State, workspace: WorkspaceId, spec: &JobSpec) -> Vec<v1::Warning> {
+pub(crate) fn checkpoint_warnings(
+    state: &State,
+    workspace: WorkspaceId,
+    spec: &JobSpec,
+) -> Vec<v1::Warning> {
     let paths = persistent_paths(state, workspace, spec).into_iter();
     let affected_paths = paths.filter(|path| {
         let abilities = path.kind.and_then(|kind| kind.rules().abilities);
@@ -259,7 +272,7 @@ pub(crate) fn notes(state: &State, workspace: WorkspaceId, spec: &JobSpec) -> Ve
     affected_paths.map(to_warning).collect()
 }
 
-fn id_of(view: &View, workspace: &str, name: &str) -> Result<MountId, Refusal> {
+fn resolve_volume_id(view: &View, workspace: &str, name: &str) -> Result<MountId, Refusal> {
     let key = (view.workspace(workspace)?, Box::from(name));
     let id = view.state.mount_names.get(&key).copied();
     id.ok_or_else(|| Refusal::no_such("volume", name))

@@ -1,7 +1,7 @@
 //! The running jobs and the pools that mount a volume.
 
 use crate::api::shared::read::View;
-use crate::limits::FILE_SERVER_JOBS_MAX;
+use crate::limits::VOLUME_JOBS_LISTED_MAX;
 use std::collections::BTreeSet;
 use yard_common::id::{JobId, WorkspaceId};
 use yard_core::command::PoolMount;
@@ -19,7 +19,7 @@ pub(super) fn running_jobs(view: &View, workspace: WorkspaceId) -> Vec<JobId> {
 
 /// The API message for a volume, with the jobs and pools that mount it. `running_job_ids` is the
 /// result of [`running_jobs`].
-pub(super) fn describe(
+pub(super) fn volume_message(
     view: &View,
     (workspace, name): (WorkspaceId, &str),
     definition: String,
@@ -30,13 +30,15 @@ pub(super) fn describe(
         |id: &&JobId| state.jobs.get(**id).is_some_and(|job| job.mounts_volume(name));
     let job_ids: Vec<u64> = running_job_ids.iter().filter(mounts_volume).map(|id| id.0).collect();
     let is_this_volume = |mount: &PoolMount| mount.workspace == workspace && mount.name == name;
-    let pools =
-        state.pools.iter().filter(|(_, pool)| pool.set.mounts.iter().flatten().any(is_this_volume));
+    let pools = state
+        .pools
+        .iter()
+        .filter(|(_, pool)| pool.settings.volumes.iter().flatten().any(is_this_volume));
     v1::Volume {
         name: name.into(),
         definition,
         running_jobs: u32::try_from(job_ids.len()).unwrap_or(u32::MAX),
-        running_job_ids: job_ids.into_iter().take(FILE_SERVER_JOBS_MAX).collect(),
+        running_job_ids: job_ids.into_iter().take(VOLUME_JOBS_LISTED_MAX).collect(),
         pools: pools.map(|(_, pool)| pool.name.to_string()).collect(),
     }
 }

@@ -19,32 +19,32 @@ use yard_core::state::State;
 /// How often the GPU-hour limits of searches are checked, and the delay after a failure.
 const PERIOD: Duration = Duration::from_secs(1);
 /// The pause after a round, as a multiple of the round's duration.
-const REST: u32 = 4;
+const PAUSE_FACTOR: u32 = 4;
 /// The maximum number of searches that advance in one round. The others follow in the next.
-const ROUND_SEARCHES: usize = 64;
+const ROUND_SEARCHES_MAX: usize = 64;
 
 /// Runs until `stop` is cancelled.
 pub(super) async fn run(member: Arc<Member>, stop: CancellationToken) {
-    stop.run_until_cancelled(advance(&member)).await;
+    stop.run_until_cancelled(advance_searches(&member)).await;
 }
 
-async fn advance(member: &Member) {
-    let mut applied_index = member.raft.applied();
+async fn advance_searches(member: &Member) {
+    let mut applied_index = member.raft.watch_applied_index();
     // The ids of the unfinished searches; `None` if all jobs must be scanned for them.
     let mut cached_search_ids = None;
     loop {
         applied_index.borrow_and_update();
         let started_at = Instant::now();
         let (_, state) = member.raft.state();
-        let now_ms = member.raft.time_ms().max(state.now_ms());
+        let now_ms = member.raft.local_cluster_ms().max(state.now_ms());
         let known_ids = cached_search_ids.take();
-        let work = move || io::Result::Ok(round(&state, known_ids, now_ms));
+        let work = move || io::Result::Ok(plan_round(&state, known_ids, now_ms));
         let Ok((unfinished_ids, commands)) = run_blocking(&*member.env, work).await else {
             tracing::error!("cannot sample the trials of a search");
             sleep(PERIOD).await;
             continue;
         };
-        let pause = started_at.elapsed() * REST;
+        let pause = started_at.elapsed() * PAUSE_FACTOR;
         let replies = join_all(
             commands.iter().map(|command| member.raft.propose(Actor::Leader, None, command)),
         )
@@ -53,7 +53,7 @@ async fn advance(member: &Member) {
         sleep(if are_all_accepted { pause } else { PERIOD }).await;
         cached_search_ids = tokio::select! {
             biased;
-            () = member.searches.notified() => None,
+            () = member.sampler_wakeup.notified() => None,
             Ok(()) = applied_index.changed(), if !unfinished_ids.is_empty() => Some(unfinished_ids),
             () = sleep(PERIOD), if !unfinished_ids.is_empty() => Some(unfinished_ids),
         };
@@ -62,30 +62,38 @@ async fn advance(member: &Member) {
 
 /// Returns the unfinished searches, and the commands that advance them. Scans all jobs unless
 /// `known_ids` is given.
-fn round(state: &State, known_ids: Option<Vec<JobId>>, now_ms: u64) -> (Vec<JobId>, Vec<Command>) {
+fn plan_round(
+    state: &State,
+    known_ids: Option<Vec<JobId>>,
+    now_ms: u64,
+) -> (Vec<JobId>, Vec<Command>) {
     let all_search_ids =
         state.jobs.iter().filter(|(_, job)| job.search.is_some()).map(|(id, _)| id);
     let mut unfinished_ids = known_ids.unwrap_or_else(|| all_search_ids.collect());
-    unfinished_ids.retain(|id| state.jobs.get(*id).is_some_and(|job| job.ended.is_none()));
+    unfinished_ids.retain(|id| state.jobs.get(*id).is_some_and(|job| job.finished_at.is_none()));
     let commands = unfinished_ids
         .iter()
-        .filter_map(|id| command(state, *id, now_ms))
-        .take(ROUND_SEARCHES)
+        .filter_map(|id| advance_command(state, *id, now_ms))
+        .take(ROUND_SEARCHES_MAX)
         .collect();
     (unfinished_ids, commands)
 }
 
 /// The command that starts a search's next trials, or, without draws, aborts the search. Returns
 /// `None` if neither is due.
-fn command(state: &State, id: JobId, now_ms: u64) -> Option<Command> {
+fn advance_command(state: &State, id: JobId, now_ms: u64) -> Option<Command> {
     let job = &state.jobs[id];
     let mut draws = Vec::new();
-    if state.abort_due(job, now_ms).is_none() {
-        let tasks = Some(job.trials_to_draw()).filter(|tasks| !tasks.is_empty())?;
+    if state.due_abort_reason(job, now_ms).is_none() {
+        let tasks = Some(job.trials_to_sample()).filter(|tasks| !tasks.is_empty())?;
         let spec = JobSpec::from_json(&job.spec).ok()?;
         let (policy, search) = job.as_search()?;
         let ranking = search.ranking(&policy.objective).into_iter().map(|(_, trial)| trial.clone());
-        draws = sampler::draw(spec.search.as_ref()?, ranking.collect(), &tasks);
+        draws = sampler::draw_trials(spec.search.as_ref()?, ranking.collect(), &tasks);
     }
-    Some(Command::Job(JobCommand::AdvanceSearch { job: id, revision: job.revision, draws }))
+    Some(Command::Job(JobCommand::AdvanceSearch {
+        job: id,
+        revision: job.revision,
+        trial_parameters: draws,
+    }))
 }

@@ -6,50 +6,55 @@ use rand::{Rng, SeedableRng};
 use tpe::TpeOptimizer;
 use yard_common::id::{JobId, TaskIndex};
 use yard_common::spec::search::{Distribution, Method, Parameter, Search};
-use yard_core::search::{Draw, Trial, TrialStatus};
+use yard_core::search::{SampledParameters, Trial, TrialStatus};
 
 /// The number of results that TPE needs. With fewer, it samples at random.
 const STARTUP_TRIALS: usize = 10;
 /// How many times TPE samples again to avoid repeating a trial.
-const RESAMPLES: u32 = 16;
+const RESAMPLES_MAX: u32 = 16;
 
 /// Draws the parameters of the trials `tasks`. `ranking` has the earlier trials, best first.
-pub(super) fn draw(search: &Search, mut ranking: Vec<Trial>, tasks: &[TaskIndex]) -> Vec<Draw> {
+pub(super) fn draw_trials(
+    search: &Search,
+    mut ranking: Vec<Trial>,
+    tasks: &[TaskIndex],
+) -> Vec<SampledParameters> {
     let draw_trial = |&task: &TaskIndex| {
         let values = match search.sampling() {
-            Method::Grid => grid(search, task),
+            Method::Grid => grid_point(search, task),
             Method::Random => sample(search, &[], task, 0),
-            Method::Tpe => suggest(search, &ranking, task),
+            Method::Tpe => suggest_by_tpe(search, &ranking, task),
         };
         // Rank the new trial last until it has a result, which steers concurrent trials away from
         // its values.
         ranking.push(Trial::new(JobId(0), values.clone()));
-        Draw { task, values }
+        SampledParameters { task, parameter_values: values }
     };
     tasks.iter().map(draw_trial).collect()
 }
 
 /// The grid point of a trial. The last parameter changes fastest.
-fn grid(search: &Search, mut task: TaskIndex) -> Vec<Box<str>> {
+fn grid_point(search: &Search, mut task: TaskIndex) -> Vec<Box<str>> {
     let mut values = Vec::new();
     for Parameter { distribution, .. } in search.params.iter().rev() {
         let size = distribution.grid_size().unwrap_or(1);
         let cell_center = (f64::from(task % size) + 0.5) / f64::from(size);
-        values.insert(0, value(distribution, cell_center));
+        values.insert(0, value_at(distribution, cell_center));
         task /= size;
     }
     values
 }
 
 /// Samples by TPE, and resamples at random while the values repeat an earlier trial.
-fn suggest(search: &Search, ranking: &[Trial], task: TaskIndex) -> Vec<Box<str>> {
+fn suggest_by_tpe(search: &Search, ranking: &[Trial], task: TaskIndex) -> Vec<Box<str>> {
     let has_result = |trial: &&Trial| {
-        trial.last.is_some() && (trial.status != TrialStatus::Active || trial.passed > 0)
+        trial.last_observation.is_some()
+            && (trial.status != TrialStatus::Active || trial.rungs_passed > 0)
     };
     let has_enough_results = ranking.iter().filter(has_result).count() >= STARTUP_TRIALS;
     let mut values = sample(search, if has_enough_results { ranking } else { &[] }, task, 0);
-    for round in 1..=RESAMPLES {
-        if ranking.iter().any(|trial| trial.values == values) {
+    for round in 1..=RESAMPLES_MAX {
+        if ranking.iter().any(|trial| trial.parameter_values == values) {
             values = sample(search, &[], task, round);
         }
     }
@@ -70,16 +75,19 @@ fn sample(search: &Search, ranking: &[Trial], task: TaskIndex, round: u32) -> Ve
         let uniform = (rng.next_u64() >> 11) as f64 / (1u64 << 53) as f64;
         let earlier_positions: Vec<_> = ranking
             .iter()
-            .filter_map(|trial| position(distribution, trial.values.get(index)?))
+            .filter_map(|trial| position_of(distribution, trial.parameter_values.get(index)?))
             .collect();
-        value(distribution, estimate(distribution, &earlier_positions, &mut rng).unwrap_or(uniform))
+        value_at(
+            distribution,
+            best_position(distribution, &earlier_positions, &mut rng).unwrap_or(uniform),
+        )
     };
     search.params.iter().enumerate().map(sample_parameter).collect()
 }
 
 /// The most promising position from 0 to 1, given the positions of earlier trials from best to
 /// worst. Returns `None` if there are none.
-fn estimate(
+fn best_position(
     distribution: &Distribution,
     earlier_positions: &[f64],
     rng: &mut impl Rng,
@@ -100,7 +108,7 @@ fn estimate(
 }
 
 /// The ends of the interval that is sampled uniformly. Each integer or choice gets a width of 1.
-fn interval(distribution: &Distribution) -> [f64; 2] {
+fn sampling_interval(distribution: &Distribution) -> [f64; 2] {
     match *distribution {
         Distribution::Choice(ref values) => [0.0, values.len() as f64],
         Distribution::Range { low, high, is_log, is_integer } => {
@@ -111,8 +119,8 @@ fn interval(distribution: &Distribution) -> [f64; 2] {
 }
 
 /// The parameter value at a position from 0 to 1 in the sampling interval.
-fn value(distribution: &Distribution, position: f64) -> Box<str> {
-    let [start, end] = interval(distribution);
+fn value_at(distribution: &Distribution, position: f64) -> Box<str> {
+    let [start, end] = sampling_interval(distribution);
     let point = start + position * (end - start);
     match *distribution {
         Distribution::Choice(ref values) => {
@@ -135,7 +143,7 @@ fn value(distribution: &Distribution, position: f64) -> Box<str> {
 }
 
 /// The position from 0 to 1 of a parameter value: the inverse of `value_at`.
-fn position(distribution: &Distribution, value: &str) -> Option<f64> {
+fn position_of(distribution: &Distribution, value: &str) -> Option<f64> {
     let point = match distribution {
         Distribution::Choice(values) => {
             values.iter().position(|choice| choice.as_str() == value)? as f64 + 0.5
@@ -143,7 +151,7 @@ fn position(distribution: &Distribution, value: &str) -> Option<f64> {
         Distribution::Range { is_log: true, .. } => value.parse::<f64>().ok()?.ln(),
         Distribution::Range { is_log: false, .. } => value.parse().ok()?,
     };
-    let [start, end] = interval(distribution);
+    let [start, end] = sampling_interval(distribution);
     Some((point - start) / (end - start) * (1.0 - f64::EPSILON))
 }
 
@@ -152,31 +160,37 @@ mod tests {
     use super::*;
     use std::collections::BTreeSet;
     use yard_common::spec::JobSpec;
-    use yard_core::search::{Observation, Score};
+    use yard_core::search::{MetricObservation, Score};
 
-    fn search(fields: &str) -> Search {
+    fn parse_search(fields: &str) -> Search {
         let yaml = format!("command: a\nsearch: {{metric: loss, goal: min, {fields}}}");
         JobSpec::from_yaml(&yaml).unwrap().search.clone().unwrap()
     }
 
     /// The values of each trial of a search, joined by spaces.
-    fn rows(fields: &str) -> Vec<String> {
-        let search = search(fields);
-        let draws = draw(&search, Vec::new(), &Vec::from_iter(0..search.count()));
-        draws.iter().map(|draw| draw.values.join(" ")).collect()
+    fn trial_values(fields: &str) -> Vec<String> {
+        let search = parse_search(fields);
+        let draws = draw_trials(&search, Vec::new(), &Vec::from_iter(0..search.count()));
+        draws.iter().map(|draw| draw.parameter_values.join(" ")).collect()
     }
 
     #[test]
     fn a_grid_has_every_combination() {
-        assert_eq!(rows("a: [x, z], b: -1..1"), ["x -1", "x 0", "x 1", "z -1", "z 0", "z 1"]);
+        assert_eq!(
+            trial_values("a: [x, z], b: -1..1"),
+            ["x -1", "x 0", "x 1", "z -1", "z 0", "z 1"]
+        );
     }
 
     #[test]
     fn a_seed_gives_the_same_values_in_every_version() {
         let fields = "lr: log 1e-5..1e-1, samples: 3, seed: 7";
-        assert_eq!(rows(fields), ["0.004855", "8.89e-5", "0.0001922"]);
-        assert_eq!(rows(&format!("a: [x], {fields}"))[2], format!("x {}", rows(fields)[2]));
-        assert_ne!(rows(&format!("{fields}0")), rows(fields));
+        assert_eq!(trial_values(fields), ["0.004855", "8.89e-5", "0.0001922"]);
+        assert_eq!(
+            trial_values(&format!("a: [x], {fields}"))[2],
+            format!("x {}", trial_values(fields)[2])
+        );
+        assert_ne!(trial_values(&format!("{fields}0")), trial_values(fields));
     }
 
     #[test]
@@ -189,7 +203,7 @@ mod tests {
             ("log 100..1600", 100.0, 200.0, 1600.0),
             ("[1, 2, 3, 4]", 1.0, 1.0, 4.0),
         ] {
-            let values: Vec<f64> = rows(&format!("x: {range}, samples: 2000"))
+            let values: Vec<f64> = trial_values(&format!("x: {range}, samples: 2000"))
                 .iter()
                 .map(|text| text.parse().unwrap())
                 .collect();
@@ -202,19 +216,24 @@ mod tests {
     #[test]
     fn tpe_beats_random_search_and_repeats_no_trial() {
         let best_loss = |method, seed| {
-            let search = search(&format!(
+            let search = parse_search(&format!(
                 "a: log 1e-6..1, b: 0..40, c: [0, 1, 2], samples: 60, method: {method}, \
                  seed: {seed}"
             ));
             let mut ranking = Vec::new();
-            let loss_of = |trial: &Trial| trial.last.unwrap().score.get();
+            let loss_of = |trial: &Trial| trial.last_observation.unwrap().score.to_f64();
             for task in 0..60 {
-                let values = draw(&search, ranking.clone(), &[task]).remove(0).values;
+                let values =
+                    draw_trials(&search, ranking.clone(), &[task]).remove(0).parameter_values;
                 let [a, b, c] = [0, 1, 2].map(|index| values[index].parse::<f64>().unwrap());
                 let score = Score::new((a.log10() + 2.0).powi(2) + (b / 5.0 - 6.0).powi(2) + c);
                 let status = TrialStatus::Completed;
-                let last = Some(Observation { step: 0, score });
-                ranking.push(Trial { status, last, ..Trial::new(JobId(0), values) });
+                let last = Some(MetricObservation { step: 0, score });
+                ranking.push(Trial {
+                    status,
+                    last_observation: last,
+                    ..Trial::new(JobId(0), values)
+                });
                 ranking.sort_by(|a, b| loss_of(a).total_cmp(&loss_of(b)));
             }
             loss_of(&ranking[0])
@@ -222,6 +241,9 @@ mod tests {
         let [tpe_loss, random_loss] = ["tpe", "random"]
             .map(|method| (0..20).map(|seed| best_loss(method, seed)).sum::<f64>());
         assert!(tpe_loss < random_loss / 2.0, "{tpe_loss} against {random_loss}");
-        assert_eq!(BTreeSet::from_iter(rows("a: 1..40, samples: 20, method: tpe")).len(), 20);
+        assert_eq!(
+            BTreeSet::from_iter(trial_values("a: 1..40, samples: 20, method: tpe")).len(),
+            20
+        );
     }
 }

@@ -3,7 +3,7 @@
 //! The directory is opened only once. Renaming it or mounting over it while the process runs
 //! therefore cannot split its files between two locations.
 
-use super::{File, Folder, Guard};
+use super::{DirectoryHandle, File, FileLockGuard};
 use rustix::fs::{self, AtFlags, FlockOperation, Mode, OFlags};
 use rustix::io::Errno;
 use std::io;
@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 /// An open directory on a real disk.
 #[derive(Debug)]
-pub(super) struct DiskFolder(OwnedFd);
+pub(super) struct DiskDirectory(OwnedFd);
 
 /// An open file on a real disk.
 #[derive(Debug)]
@@ -21,14 +21,14 @@ struct DiskFile(OwnedFd);
 
 /// A file lock. The kernel releases it when the descriptor is closed, even if the process dies.
 #[derive(Debug)]
-struct DiskGuard(#[allow(dead_code)] OwnedFd);
+struct DiskLockGuard(#[allow(dead_code)] OwnedFd);
 
-impl DiskFolder {
+impl DiskDirectory {
     /// Opens the directory, creating it if needed, and restricts access to its owner.
-    pub(super) fn open(path: &Path) -> io::Result<DiskFolder> {
+    pub(super) fn open(path: &Path) -> io::Result<DiskDirectory> {
         std::fs::create_dir_all(path)?;
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let directory = DiskFolder(fs::open(path, flags, Mode::empty())?);
+        let directory = DiskDirectory(fs::open(path, flags, Mode::empty())?);
         fs::fchmod(&directory.0, Mode::RWXU)?;
         if let Some(parent) = path.parent().filter(|parent| !parent.as_os_str().is_empty()) {
             // Without this flush, a power loss could lose the new directory itself.
@@ -43,9 +43,9 @@ impl DiskFolder {
     }
 }
 
-impl Guard for DiskGuard {}
+impl FileLockGuard for DiskLockGuard {}
 
-impl Folder for DiskFolder {
+impl DirectoryHandle for DiskDirectory {
     fn create(&self, name: &str) -> io::Result<Arc<dyn File>> {
         Ok(Arc::new(DiskFile(self.open_file(name, OFlags::CREATE | OFlags::EXCL)?)))
     }
@@ -90,10 +90,10 @@ impl Folder for DiskFolder {
         Ok(free_blocks.saturating_mul(stats.f_frsize))
     }
 
-    fn lock(&self, name: &str) -> io::Result<Box<dyn Guard>> {
+    fn lock(&self, name: &str) -> io::Result<Box<dyn FileLockGuard>> {
         let file = self.open_file(name, OFlags::CREATE)?;
         match fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
-            Ok(()) => Ok(Box::new(DiskGuard(file))),
+            Ok(()) => Ok(Box::new(DiskLockGuard(file))),
             Err(Errno::WOULDBLOCK) => Err(io::ErrorKind::WouldBlock.into()),
             Err(error) => Err(error.into()),
         }

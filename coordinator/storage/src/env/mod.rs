@@ -24,7 +24,7 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 
 /// Work that may block a thread.
-pub type Job = Box<dyn FnOnce() + Send>;
+pub type BlockingWork = Box<dyn FnOnce() + Send>;
 
 /// The operating system services that a coordinator uses.
 pub trait Env: Send + Sync + 'static {
@@ -42,7 +42,7 @@ pub trait Env: Send + Sync + 'static {
     ///
     /// # Errors
     /// File system errors.
-    fn folder(&self, path: &Path) -> io::Result<Arc<dyn Folder>>;
+    fn open_directory(&self, path: &Path) -> io::Result<Arc<dyn DirectoryHandle>>;
 
     /// Whether a library such as SQLite can open the paths given to [`Env::open_directory`]
     /// directly. If not, the history database is kept in memory, and a restart loses it.
@@ -51,14 +51,14 @@ pub trait Env: Send + Sync + 'static {
     }
 
     /// Runs `work` on a thread that may block. The future completes when the work has finished.
-    fn blocking(&self, work: Job) -> BoxFuture<'static, ()>;
+    fn spawn_blocking(&self, work: BlockingWork) -> BoxFuture<'static, ()>;
 
     /// Runs a long-lived future that often blocks, on a dedicated thread. The returned future
     /// completes when `work` has finished, and the worker's owner must await it.
     ///
     /// # Errors
     /// If no thread can be spawned.
-    fn worker(
+    fn spawn_worker(
         &self,
         name: &'static str,
         work: BoxFuture<'static, ()>,
@@ -78,7 +78,7 @@ pub trait Env: Send + Sync + 'static {
 }
 
 /// An open directory. It gives access to its files, but not to subdirectories.
-pub trait Folder: Send + Sync {
+pub trait DirectoryHandle: Send + Sync {
     /// Creates a file, which must not exist yet.
     ///
     /// # Errors
@@ -125,11 +125,11 @@ pub trait Folder: Send + Sync {
     ///
     /// # Errors
     /// `WouldBlock` if another process holds the lock; otherwise file system errors.
-    fn lock(&self, name: &str) -> io::Result<Box<dyn Guard>>;
+    fn lock(&self, name: &str) -> io::Result<Box<dyn FileLockGuard>>;
 }
 
 /// Holds a file lock until it is dropped.
-pub trait Guard: Send + Sync {}
+pub trait FileLockGuard: Send + Sync {}
 
 /// An open file.
 pub trait File: Send + Sync {
@@ -193,7 +193,7 @@ where
         // The receiver is gone if the caller's future was dropped.
         let _ = result_tx.send(work());
     };
-    env.blocking(Box::new(work_and_reply)).await;
+    env.spawn_blocking(Box::new(work_and_reply)).await;
     let interrupted_error =
         || io::Error::new(io::ErrorKind::Interrupted, "a blocking task did not finish");
     result_rx.await.unwrap_or_else(|_| Err(interrupted_error().into()))

@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite};
-use yard_runtime::tls::{self, Sockets};
+use yard_runtime::tls::{self, TcpConnections};
 
 /// A bidirectional byte stream.
 pub trait Connection: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -28,9 +28,9 @@ pub trait Listener: Stream<Item = io::Result<(Socket, SocketAddr)>> + Send + Unp
 }
 
 /// Accepts TCP connections.
-struct Tcp(Sockets);
+struct TcpAcceptor(TcpConnections);
 
-impl Stream for Tcp {
+impl Stream for TcpAcceptor {
     type Item = io::Result<(Socket, SocketAddr)>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
@@ -41,7 +41,7 @@ impl Stream for Tcp {
     }
 }
 
-impl Listener for Tcp {
+impl Listener for TcpAcceptor {
     fn local_addr(&self) -> io::Result<SocketAddr> {
         self.0.local_addr()
     }
@@ -49,7 +49,7 @@ impl Listener for Tcp {
 
 /// Listens for TCP connections.
 pub(super) fn listen(address: SocketAddr) -> BoxFuture<'static, io::Result<Box<dyn Listener>>> {
-    async move { Ok(Box::new(Tcp(Sockets::bind(address).await?)) as Box<dyn Listener>) }.boxed()
+    async move { Ok(Box::new(TcpAcceptor(TcpConnections::bind(address).await?)) as Box<dyn Listener>) }.boxed()
 }
 
 /// Opens a connection over TCP.

@@ -1,7 +1,7 @@
 //! The production environment, backed by the operating system.
 
-use super::disk::DiskFolder;
-use super::{Env, Folder, Job, Listener, Socket, net};
+use super::disk::DiskDirectory;
+use super::{BlockingWork, DirectoryHandle, Env, Listener, Socket, net};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use rustix::time::{ClockId, clock_gettime};
@@ -18,7 +18,7 @@ use tokio::sync::oneshot;
 pub struct SystemEnv;
 
 /// Reads a clock in milliseconds. Negative values count as zero.
-fn clock_ms(clock: ClockId) -> u64 {
+fn read_clock_ms(clock: ClockId) -> u64 {
     let time = clock_gettime(clock);
     let seconds = u64::try_from(time.tv_sec).unwrap_or(0);
     seconds * 1_000 + u64::try_from(time.tv_nsec).unwrap_or(0) / 1_000_000
@@ -26,32 +26,32 @@ fn clock_ms(clock: ClockId) -> u64 {
 
 impl Env for SystemEnv {
     fn boot_ms(&self) -> u64 {
-        clock_ms(ClockId::Boottime)
+        read_clock_ms(ClockId::Boottime)
     }
 
     fn wall_ms(&self) -> u64 {
-        clock_ms(ClockId::Realtime)
+        read_clock_ms(ClockId::Realtime)
     }
 
     fn random(&self) -> u64 {
         rand::random()
     }
 
-    fn folder(&self, path: &Path) -> io::Result<Arc<dyn Folder>> {
-        Ok(Arc::new(DiskFolder::open(path)?))
+    fn open_directory(&self, path: &Path) -> io::Result<Arc<dyn DirectoryHandle>> {
+        Ok(Arc::new(DiskDirectory::open(path)?))
     }
 
     fn has_real_files(&self) -> bool {
         true
     }
 
-    fn blocking(&self, work: Job) -> BoxFuture<'static, ()> {
+    fn spawn_blocking(&self, work: BlockingWork) -> BoxFuture<'static, ()> {
         // The join error can be ignored: work that panics or never starts drops its result channel,
         // which the caller notices.
         tokio::task::spawn_blocking(work).map(|_| ()).boxed()
     }
 
-    fn worker(
+    fn spawn_worker(
         &self,
         name: &'static str,
         work: BoxFuture<'static, ()>,

@@ -4,7 +4,7 @@
 //! Blocking work runs inline, so that a whole cluster fits in one thread. There is no network: a
 //! test that needs one wraps this environment in its own.
 
-use super::{Env, Folder, Job, Listener, MemoryDisk, Socket};
+use super::{BlockingWork, DirectoryHandle, Env, Listener, MemoryDisk, Socket};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use std::io;
@@ -18,9 +18,9 @@ use tokio::time::Instant;
 #[derive(Debug)]
 pub struct TestEnv {
     disk: MemoryDisk,
-    began: Instant,
-    wall_ms: u64,
-    random: AtomicU64,
+    started_at: Instant,
+    start_wall_ms: u64,
+    random_state: AtomicU64,
 }
 
 impl TestEnv {
@@ -29,14 +29,14 @@ impl TestEnv {
     pub fn new(disk: MemoryDisk, seed: u64, start_wall_ms: u64) -> TestEnv {
         TestEnv {
             disk,
-            began: Instant::now(),
-            wall_ms: start_wall_ms,
-            random: AtomicU64::new(seed),
+            started_at: Instant::now(),
+            start_wall_ms,
+            random_state: AtomicU64::new(seed),
         }
     }
 
     fn elapsed_ms(&self) -> u64 {
-        u64::try_from(self.began.elapsed().as_millis()).unwrap_or(u64::MAX)
+        u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 }
 
@@ -46,23 +46,23 @@ impl Env for TestEnv {
     }
 
     fn wall_ms(&self) -> u64 {
-        self.wall_ms + self.elapsed_ms()
+        self.start_wall_ms + self.elapsed_ms()
     }
 
     fn random(&self) -> u64 {
-        super::memory::mix(self.random.fetch_add(1, Ordering::Relaxed))
+        super::memory::splitmix64(self.random_state.fetch_add(1, Ordering::Relaxed))
     }
 
-    fn folder(&self, _: &Path) -> io::Result<Arc<dyn Folder>> {
-        Ok(self.disk.folder())
+    fn open_directory(&self, _: &Path) -> io::Result<Arc<dyn DirectoryHandle>> {
+        Ok(self.disk.open_directory())
     }
 
-    fn blocking(&self, work: Job) -> BoxFuture<'static, ()> {
+    fn spawn_blocking(&self, work: BlockingWork) -> BoxFuture<'static, ()> {
         work();
         futures_util::future::ready(()).boxed()
     }
 
-    fn worker(
+    fn spawn_worker(
         &self,
         _: &'static str,
         work: BoxFuture<'static, ()>,

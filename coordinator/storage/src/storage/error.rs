@@ -25,14 +25,14 @@ pub enum StorageError {
     #[error("another process uses this data directory; stop it first")]
     Locked,
     /// A file is corrupt.
-    #[error("{file} is damaged at byte {offset}: {what}. Nothing was changed")]
+    #[error("{file} is damaged at byte {offset}: {problem}. Nothing was changed")]
     Damaged {
         /// The file's name.
         file: String,
         /// The byte offset of the damage.
         offset: u64,
         /// A description of the damage.
-        what: &'static str,
+        problem: &'static str,
     },
     /// A required file is missing.
     #[error("{file} is missing. Nothing was changed")]
@@ -41,32 +41,32 @@ pub enum StorageError {
         file: String,
     },
     /// A file belongs to another coordinator, cluster or incarnation.
-    #[error("{file} belongs to {found}, not to {wanted}")]
-    OtherIdentity {
+    #[error("{file} belongs to {actual}, not to {expected}")]
+    IdentityMismatch {
         /// The file's name.
         file: String,
         /// The identity that the file records.
-        found: Box<Identity>,
+        actual: Box<Identity>,
         /// This coordinator's identity.
-        wanted: Box<Identity>,
+        expected: Box<Identity>,
     },
     /// A file has a format version that this program does not support.
-    #[error("{file} has format {found}; this program supports only format {known}")]
-    OtherFormat {
+    #[error("{file} has format {actual}; this program supports only format {supported}")]
+    UnsupportedFormat {
         /// The file's name.
         file: String,
         /// The file's format version.
-        found: u32,
+        actual: u32,
         /// The format version that this program supports.
-        known: u32,
+        supported: u32,
     },
     /// An appended entry does not directly follow the log's last entry.
-    #[error("entry {index} cannot follow entry {last}")]
-    Hole {
+    #[error("entry {index} cannot follow entry {last_index}")]
+    NonContiguousEntry {
         /// The index of the appended entry.
         index: LogIndex,
         /// The index of the log's last entry.
-        last: LogIndex,
+        last_index: LogIndex,
     },
     /// The log's writer has already stopped.
     #[error("the log is closed")]
@@ -80,7 +80,7 @@ impl StorageError {
     /// such as an overwrite of existing bytes, the file's state is unknown, and this returns
     /// `false`.
     #[must_use]
-    pub fn is_full(&self) -> bool {
+    pub fn is_disk_full(&self) -> bool {
         let is_out_of_space = |source: &io::Error| {
             matches!(source.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
         };
@@ -97,13 +97,13 @@ impl StorageError {
             StorageError::Damaged { .. } | StorageError::Missing { .. } => {
                 Some(ErrorCode::FolderDamaged)
             }
-            StorageError::OtherIdentity { .. } | StorageError::OtherFormat { .. } => {
+            StorageError::IdentityMismatch { .. } | StorageError::UnsupportedFormat { .. } => {
                 Some(ErrorCode::FolderForeign)
             }
-            StorageError::Io { .. } if self.is_full() => Some(ErrorCode::DiskFull),
+            StorageError::Io { .. } if self.is_disk_full() => Some(ErrorCode::DiskFull),
             StorageError::Io { .. }
             | StorageError::Locked
-            | StorageError::Hole { .. }
+            | StorageError::NonContiguousEntry { .. }
             | StorageError::Closed => None,
         }
     }
@@ -111,13 +111,13 @@ impl StorageError {
     /// Whether the data directory's contents are untrustworthy or belong to another coordinator, so
     /// that restarting the process does not help.
     #[must_use]
-    pub fn is_of_content(&self) -> bool {
+    pub fn is_data_directory_unusable(&self) -> bool {
         match self {
             StorageError::Damaged { .. }
             | StorageError::Missing { .. }
-            | StorageError::OtherIdentity { .. }
-            | StorageError::OtherFormat { .. }
-            | StorageError::Hole { .. } => true,
+            | StorageError::IdentityMismatch { .. }
+            | StorageError::UnsupportedFormat { .. }
+            | StorageError::NonContiguousEntry { .. } => true,
             StorageError::Io { .. } | StorageError::Locked | StorageError::Closed => false,
         }
     }

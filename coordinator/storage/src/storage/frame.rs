@@ -25,37 +25,37 @@ use std::ops::Range;
 const MAGIC: [u8; 4] = [0xff, b'Y', b'F', 0xfe];
 /// Ends every frame, so that the frame's part of its last sector is never all zeros.
 const END_MARK: u8 = 0xe5;
-const HEADER: usize = 20;
+const HEADER_BYTES: usize = 20;
 /// The size of a frame without its body: the header and the end mark.
-pub(super) const OVERHEAD: usize = HEADER + 1;
+pub(super) const FRAME_OVERHEAD_BYTES: usize = HEADER_BYTES + 1;
 /// The unit that a disk writes atomically.
-const SECTOR: usize = 512;
+const SECTOR_BYTES: usize = 512;
 
 /// The result of scanning a file for frames.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Scan {
+pub(super) struct FrameScan {
     /// The byte range of each valid frame's body.
     pub(super) bodies: Vec<Range<usize>>,
     /// The offset after the last valid frame, where the next frame will be written.
-    pub(super) end: usize,
+    pub(super) end_offset: usize,
     /// The CRC that the next frame must chain from.
-    pub(super) crc: u32,
+    pub(super) last_crc: u32,
     /// Whether a torn frame starts at `end_offset`.
-    pub(super) torn: bool,
+    pub(super) has_torn_frame: bool,
 }
 
 /// The fields of a valid frame header.
 struct Header {
-    body: usize,
-    previous: u32,
-    crc: u32,
+    body_len: usize,
+    previous_crc: u32,
+    body_crc: u32,
 }
 
-fn field(bytes: &[u8], offset: usize) -> u32 {
+fn read_u32(bytes: &[u8], offset: usize) -> u32 {
     u32::from_le_bytes([bytes[offset], bytes[offset + 1], bytes[offset + 2], bytes[offset + 3]])
 }
 
-fn crc_of(previous_crc: u32, body: &[u8]) -> u32 {
+fn chained_crc(previous_crc: u32, body: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&previous_crc.to_le_bytes());
     hasher.update(body);
@@ -66,15 +66,15 @@ fn crc_of(previous_crc: u32, body: &[u8]) -> u32 {
 /// appends the body and calls [`finish`].
 pub(super) fn begin(buffer: &mut Vec<u8>) -> usize {
     let start = buffer.len();
-    buffer.resize(start + HEADER, 0);
+    buffer.resize(start + HEADER_BYTES, 0);
     start
 }
 
 /// Fills in the header of the frame at `start`, and appends its end mark. Returns the body CRC.
 pub(super) fn finish(buffer: &mut Vec<u8>, start: usize, previous_crc: u32) -> u32 {
-    let body = &buffer[start + HEADER..];
+    let body = &buffer[start + HEADER_BYTES..];
     let body_len = u32::try_from(body.len()).expect("frames are bounded far below 4 GiB");
-    let body_crc = crc_of(previous_crc, body);
+    let body_crc = chained_crc(previous_crc, body);
     buffer[start..start + 4].copy_from_slice(&MAGIC);
     buffer[start + 4..start + 8].copy_from_slice(&body_len.to_le_bytes());
     buffer[start + 8..start + 12].copy_from_slice(&previous_crc.to_le_bytes());
@@ -86,35 +86,36 @@ pub(super) fn finish(buffer: &mut Vec<u8>, start: usize, previous_crc: u32) -> u
 }
 
 /// Whether `byte` is the expected marker byte, or zero because its sector was never written.
-fn is_mark(byte: u8, mark: u8) -> bool {
+fn is_mark_or_zero(byte: u8, mark: u8) -> bool {
     byte == mark || byte == 0
 }
 
 /// Parses the header at the start of `bytes`. Returns `None` if it is truncated or invalid.
-fn header(bytes: &[u8]) -> Option<Header> {
-    let mut header_bytes: [u8; HEADER] = bytes.get(..HEADER)?.try_into().ok()?;
-    if !header_bytes.iter().zip(MAGIC).all(|(byte, mark)| is_mark(*byte, mark)) {
+fn parse_header(bytes: &[u8]) -> Option<Header> {
+    let mut header_bytes: [u8; HEADER_BYTES] = bytes.get(..HEADER_BYTES)?.try_into().ok()?;
+    if !header_bytes.iter().zip(MAGIC).all(|(byte, mark)| is_mark_or_zero(*byte, mark)) {
         return None;
     }
     header_bytes[..4].copy_from_slice(&MAGIC);
-    if crc32fast::hash(&header_bytes[..16]) != field(&header_bytes, 16) {
+    if crc32fast::hash(&header_bytes[..16]) != read_u32(&header_bytes, 16) {
         return None;
     }
-    let body_len = field(&header_bytes, 4) as usize;
+    let body_len = read_u32(&header_bytes, 4) as usize;
     Some(Header {
-        body: body_len,
-        previous: field(&header_bytes, 8),
-        crc: field(&header_bytes, 12),
+        body_len,
+        previous_crc: read_u32(&header_bytes, 8),
+        body_crc: read_u32(&header_bytes, 12),
     })
 }
 
 /// Returns the header of the frame at the start of `bytes`, if the whole frame is valid.
-fn frame(bytes: &[u8]) -> Option<Header> {
-    let header = header(bytes)?;
-    let body_end = HEADER + header.body;
-    let is_body_valid =
-        bytes.get(HEADER..body_end).is_some_and(|body| crc_of(header.previous, body) == header.crc);
-    let has_end_mark = bytes.get(body_end).is_some_and(|byte| is_mark(*byte, END_MARK));
+fn verify_frame(bytes: &[u8]) -> Option<Header> {
+    let header = parse_header(bytes)?;
+    let body_end = HEADER_BYTES + header.body_len;
+    let is_body_valid = bytes
+        .get(HEADER_BYTES..body_end)
+        .is_some_and(|body| chained_crc(header.previous_crc, body) == header.body_crc);
+    let has_end_mark = bytes.get(body_end).is_some_and(|byte| is_mark_or_zero(*byte, END_MARK));
     (is_body_valid && has_end_mark).then_some(header)
 }
 
@@ -122,9 +123,9 @@ fn frame(bytes: &[u8]) -> Option<Header> {
 fn is_torn(bytes: &[u8], start: usize) -> bool {
     // Without a valid header the frame's length is unknown, so only the header's sectors are
     // checked. Each must be zero up to its end, because a lost sector is lost entirely.
-    let (checked_len, is_header_invalid) = match header(&bytes[start..]) {
-        Some(header) => (HEADER + header.body + 1, false),
-        None => (HEADER, true),
+    let (checked_len, is_header_invalid) = match parse_header(&bytes[start..]) {
+        Some(header) => (HEADER_BYTES + header.body_len + 1, false),
+        None => (HEADER_BYTES, true),
     };
     let checked_end = start + checked_len;
     if checked_end > bytes.len() {
@@ -133,8 +134,8 @@ fn is_torn(bytes: &[u8], start: usize) -> bool {
     let limit = if is_header_invalid { bytes.len() } else { checked_end };
     let mut offset = start;
     while offset < checked_end {
-        let sector_end = (offset / SECTOR + 1) * SECTOR;
-        if is_zero(&bytes[offset..limit.min(sector_end)]) {
+        let sector_end = (offset / SECTOR_BYTES + 1) * SECTOR_BYTES;
+        if is_all_zeros(&bytes[offset..limit.min(sector_end)]) {
             return true;
         }
         offset = sector_end;
@@ -144,22 +145,22 @@ fn is_torn(bytes: &[u8], start: usize) -> bool {
 
 /// Whether all bytes are zero. Compares a sector at a time for speed, because most of a
 /// preallocated file is zero.
-fn is_zero(bytes: &[u8]) -> bool {
-    bytes.chunks(SECTOR).all(|chunk| chunk == &[0; SECTOR][..chunk.len()])
+fn is_all_zeros(bytes: &[u8]) -> bool {
+    bytes.chunks(SECTOR_BYTES).all(|chunk| chunk == &[0; SECTOR_BYTES][..chunk.len()])
 }
 
 /// Whether a valid frame starts anywhere in `bytes`.
-fn any_frame(bytes: &[u8]) -> bool {
+fn contains_valid_frame(bytes: &[u8]) -> bool {
     bytes.windows(MAGIC.len()).enumerate().any(|(offset, window)| {
         // Compare the magic first: that is cheap, and it rarely matches.
-        window == MAGIC && frame(&bytes[offset..]).is_some()
+        window == MAGIC && verify_frame(&bytes[offset..]).is_some()
     })
 }
 
 /// The bytes in which a successor of the invalid frame at the start of `bytes` could begin. If its
 /// header is valid, its body is skipped, because a body may contain bytes that look like a frame.
-fn behind(bytes: &[u8]) -> &[u8] {
-    let skip_len = header(bytes).map_or(1, |header| HEADER + header.body);
+fn after_invalid_frame(bytes: &[u8]) -> &[u8] {
+    let skip_len = parse_header(bytes).map_or(1, |header| HEADER_BYTES + header.body_len);
     bytes.get(skip_len..).unwrap_or_default()
 }
 
@@ -172,34 +173,39 @@ pub(super) fn scan(
     name: &str,
     bytes: &[u8],
     previous_crc: Option<u32>,
-) -> Result<Scan, StorageError> {
-    let mut scan = Scan { bodies: Vec::new(), end: 0, crc: previous_crc.unwrap_or(0), torn: false };
+) -> Result<FrameScan, StorageError> {
+    let mut scan = FrameScan {
+        bodies: Vec::new(),
+        end_offset: 0,
+        last_crc: previous_crc.unwrap_or(0),
+        has_torn_frame: false,
+    };
     let damage_error = |offset: usize, problem: &'static str| {
-        Err(StorageError::Damaged { file: name.into(), offset: offset as u64, what: problem })
+        Err(StorageError::Damaged { file: name.into(), offset: offset as u64, problem })
     };
     loop {
-        let offset = scan.end;
+        let offset = scan.end_offset;
         let rest = &bytes[offset..];
-        if is_zero(rest) {
+        if is_all_zeros(rest) {
             return Ok(scan);
         }
-        match frame(rest) {
+        match verify_frame(rest) {
             Some(header) => {
                 let is_previous_crc_unknown = offset == 0 && previous_crc.is_none();
-                if header.previous != scan.crc && !is_previous_crc_unknown {
+                if header.previous_crc != scan.last_crc && !is_previous_crc_unknown {
                     return damage_error(offset, "a frame does not continue the one before it");
                 }
-                let body_start = offset + HEADER;
-                let body_end = body_start + header.body;
+                let body_start = offset + HEADER_BYTES;
+                let body_end = body_start + header.body_len;
                 scan.bodies.push(body_start..body_end);
-                scan.end = body_end + 1; // After the end mark.
-                scan.crc = header.crc;
+                scan.end_offset = body_end + 1; // After the end mark.
+                scan.last_crc = header.body_crc;
             }
-            None if any_frame(behind(rest)) => {
+            None if contains_valid_frame(after_invalid_frame(rest)) => {
                 return damage_error(offset, "a frame is corrupt, and valid frames follow it");
             }
             None if is_torn(bytes, offset) => {
-                scan.torn = true;
+                scan.has_torn_frame = true;
                 return Ok(scan);
             }
             None => {
@@ -218,7 +224,7 @@ mod tests {
 
     /// Builds a file of frames with these bodies. Returns its bytes, and the end offset of each
     /// frame.
-    fn file(bodies: &[&[u8]]) -> (Vec<u8>, Vec<usize>) {
+    fn build_file(bodies: &[&[u8]]) -> (Vec<u8>, Vec<usize>) {
         let mut bytes = Vec::new();
         let mut crc = 0;
         let mut ends = Vec::new();
@@ -231,30 +237,33 @@ mod tests {
         (bytes, ends)
     }
 
-    fn good(bytes: &[u8]) -> Scan {
+    fn scan_undamaged(bytes: &[u8]) -> FrameScan {
         scan("f", bytes, Some(0)).unwrap()
     }
 
     #[test]
-    fn frames_read_back_with_and_without_room_behind_them() {
-        let (mut bytes, ends) = file(&[b"one", b"", &[7; 2_000]]);
+    fn frames_are_found_with_and_without_trailing_zeros() {
+        let (mut bytes, ends) = build_file(&[b"one", b"", &[7; 2_000]]);
         for padding_len in [0, 1, 4_096] {
             bytes.resize(ends[2] + padding_len, 0);
-            let frames = good(&bytes);
-            assert_eq!((frames.bodies.len(), frames.end, frames.torn), (3, ends[2], false));
+            let frames = scan_undamaged(&bytes);
+            assert_eq!(
+                (frames.bodies.len(), frames.end_offset, frames.has_torn_frame),
+                (3, ends[2], false)
+            );
             assert_eq!(&bytes[frames.bodies[0].clone()], b"one");
         }
     }
 
     #[test]
     fn a_file_that_ends_within_a_frame_is_damaged() {
-        let (bytes, ends) = file(&[b"one", &[1; 700], b"three"]);
+        let (bytes, ends) = build_file(&[b"one", &[1; 700], b"three"]);
         for file_len in 0..bytes.len() {
             let complete_frame_count = ends.iter().filter(|end| **end <= file_len).count();
             match scan("f", &bytes[..file_len], Some(0)) {
                 Ok(frames) => {
                     assert_eq!(
-                        (frames.bodies.len(), frames.torn),
+                        (frames.bodies.len(), frames.has_torn_frame),
                         (complete_frame_count, false),
                         "length {file_len}"
                     );
@@ -266,21 +275,21 @@ mod tests {
     }
 
     #[test]
-    fn a_byte_of_zeros_or_ones_is_never_taken_for_a_crash() {
+    fn byte_set_to_zeros_or_ones_is_never_mistaken_for_a_torn_frame() {
         // Shift the frames to every offset in a sector, so that their first and last bytes are
         // sometimes alone in a sector.
-        for shift in 0..SECTOR {
-            let (mut bytes, ends) = file(&[&vec![7; shift], &[1; 700], b"last"]);
-            bytes.resize(bytes.len() + SECTOR, 0);
+        for shift in 0..SECTOR_BYTES {
+            let (mut bytes, ends) = build_file(&[&vec![7; shift], &[1; 700], b"last"]);
+            bytes.resize(bytes.len() + SECTOR_BYTES, 0);
             for offset in
-                (0..HEADER).flat_map(|distance| [ends[1] + distance, ends[2] - 1 - distance])
+                (0..HEADER_BYTES).flat_map(|distance| [ends[1] + distance, ends[2] - 1 - distance])
             {
                 for bad_byte in [0, 0xff] {
                     let mut bytes = bytes.clone();
                     bytes[offset] = bad_byte;
                     if let Ok(frames) = scan("f", &bytes, Some(0)) {
                         assert_eq!(
-                            (frames.bodies.len(), frames.torn),
+                            (frames.bodies.len(), frames.has_torn_frame),
                             (3, false),
                             "{shift} {offset}"
                         );
@@ -291,34 +300,34 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_within_a_torn_frame_does_not_follow_it() {
-        let (inner_frame, _) = file(&[b"inner"]);
+    fn frame_embedded_in_a_torn_frame_is_not_a_successor() {
+        let (inner_frame, _) = build_file(&[b"inner"]);
         let mut body = vec![9; 1_200];
         body[1_000..1_000 + inner_frame.len()].copy_from_slice(&inner_frame);
-        let (mut bytes, ends) = file(&[b"one", &body]);
-        bytes.resize(bytes.len() + SECTOR, 0);
-        bytes[SECTOR..2 * SECTOR].fill(0);
-        let frames = good(&bytes);
-        assert_eq!((frames.end, frames.torn), (ends[0], true));
+        let (mut bytes, ends) = build_file(&[b"one", &body]);
+        bytes.resize(bytes.len() + SECTOR_BYTES, 0);
+        bytes[SECTOR_BYTES..2 * SECTOR_BYTES].fill(0);
+        let frames = scan_undamaged(&bytes);
+        assert_eq!((frames.end_offset, frames.has_torn_frame), (ends[0], true));
     }
 
     #[test]
-    fn a_lost_sector_of_the_last_frame_is_torn_and_of_another_damage() {
-        let (bytes, ends) = file(&[&[1; 1_500], &[2; 1_500]]);
-        for sector in 0..bytes.len().div_ceil(SECTOR) {
+    fn lost_sector_is_a_tear_in_the_last_frame_and_damage_in_others() {
+        let (bytes, ends) = build_file(&[&[1; 1_500], &[2; 1_500]]);
+        for sector in 0..bytes.len().div_ceil(SECTOR_BYTES) {
             // Lose the part of the sector that belongs to the last frame.
             let mut corrupted_bytes = bytes.clone();
-            let end = corrupted_bytes.len().min((sector + 1) * SECTOR);
-            let start = (sector * SECTOR).max(ends[0]).min(end);
+            let end = corrupted_bytes.len().min((sector + 1) * SECTOR_BYTES);
+            let start = (sector * SECTOR_BYTES).max(ends[0]).min(end);
             corrupted_bytes[start..end].fill(0);
             if start < end {
-                assert_eq!(good(&corrupted_bytes).bodies.len(), 1, "sector {sector}");
+                assert_eq!(scan_undamaged(&corrupted_bytes).bodies.len(), 1, "sector {sector}");
             }
             // Lose the part that belongs to the first frame.
             let mut corrupted_bytes = bytes.clone();
-            let end = ends[0].min((sector + 1) * SECTOR);
-            if sector * SECTOR < end {
-                corrupted_bytes[sector * SECTOR..end].fill(0);
+            let end = ends[0].min((sector + 1) * SECTOR_BYTES);
+            if sector * SECTOR_BYTES < end {
+                corrupted_bytes[sector * SECTOR_BYTES..end].fill(0);
                 let error = scan("f", &corrupted_bytes, Some(0)).unwrap_err();
                 assert!(error.to_string().contains("valid frames follow"), "{error}");
             }
@@ -326,8 +335,8 @@ mod tests {
     }
 
     #[test]
-    fn a_flipped_bit_anywhere_is_never_taken_for_a_crash() {
-        let (mut bytes, _) = file(&[b"one", &[1; 700], b"three"]);
+    fn flipped_bit_is_never_mistaken_for_a_torn_frame() {
+        let (mut bytes, _) = build_file(&[b"one", &[1; 700], b"three"]);
         for offset in 0..bytes.len() {
             for bit in 0..8 {
                 bytes[offset] ^= 1 << bit;
@@ -339,8 +348,8 @@ mod tests {
     }
 
     #[test]
-    fn frames_of_another_file_do_not_fit() {
-        let (bytes, _) = file(&[b"one"]);
+    fn frames_that_chain_from_another_crc_are_rejected() {
+        let (bytes, _) = build_file(&[b"one"]);
         assert!(scan("f", &bytes, Some(7)).is_err());
         assert_eq!(scan("f", &bytes, None).unwrap().bodies.len(), 1);
     }

@@ -13,7 +13,7 @@ use yard_common::id::LogIndex;
 #[derive(Clone)]
 pub(super) struct EntryLocation {
     pub(super) file: Arc<dyn File>,
-    pub(super) name: Arc<str>,
+    pub(super) file_name: Arc<str>,
     pub(super) offset: u64,
     pub(super) len: usize,
 }
@@ -22,38 +22,38 @@ pub(super) struct EntryLocation {
 struct Slot {
     position: Position,
     /// Distinguishes this entry from a truncated one that had the same log index.
-    ticket: u64,
+    append_id: u64,
     /// The cached entry. It is evicted only once it is on disk and the cache is full.
     entry: Option<Entry>,
     /// `None` until the entry is on disk.
-    place: Option<EntryLocation>,
-    size: usize,
+    location: Option<EntryLocation>,
+    size_bytes: usize,
 }
 
 /// A cached entry, or the location from which to read it.
-pub(super) enum Found {
-    Here(Entry),
-    There(EntryLocation),
+pub(super) enum EntrySource {
+    Cached(Entry),
+    OnDisk(EntryLocation),
 }
 
 /// The log's entries, its purge position and the vote, including changes that are not durable yet.
 #[derive(Default)]
 pub(super) struct Index {
     slots: VecDeque<Slot>,
-    purged: Option<Position>,
+    last_purged: Option<Position>,
     vote: Option<Vote>,
-    next_ticket: u64,
+    last_append_id: u64,
     /// The estimated total size of all entries pushed so far.
-    written: u64,
-    cached: usize,
+    appended_bytes: u64,
+    cached_bytes: usize,
     /// Entries up to this index have been evicted from the cache.
-    evicted: u64,
+    evicted_through: u64,
     /// Entries up to this index were in segment files that no longer exist.
-    gone: u64,
+    deleted_through: u64,
 }
 
 /// Estimates the bytes that an entry occupies, in memory or on disk.
-fn size_of(entry: &Entry) -> usize {
+fn estimated_entry_bytes(entry: &Entry) -> usize {
     use super::record::Payload;
     const FIXED_BYTES: usize = 64;
     const BYTES_PER_PEER: usize = 128;
@@ -76,35 +76,39 @@ impl Index {
     }
 
     /// The position of the last purged entry, which precedes the first remaining one.
-    pub(super) fn purged(&self) -> Option<Position> {
-        self.purged
+    pub(super) fn last_purged(&self) -> Option<Position> {
+        self.last_purged
     }
 
     /// The position of the last entry, or of the last purged entry if the log is empty.
-    pub(super) fn last(&self) -> Option<Position> {
-        self.slots.back().map(|slot| slot.position).or(self.purged)
+    pub(super) fn last_position(&self) -> Option<Position> {
+        self.slots.back().map(|slot| slot.position).or(self.last_purged)
     }
 
     /// The index of the last entry; 0 if there never was one.
     pub(super) fn last_index(&self) -> LogIndex {
-        let last_index = self.last().map_or(LogIndex(0), |position| position.index);
-        if self.slots.is_empty() { last_index.max(LogIndex(self.gone)) } else { last_index }
+        let last_index = self.last_position().map_or(LogIndex(0), |position| position.index);
+        if self.slots.is_empty() {
+            last_index.max(LogIndex(self.deleted_through))
+        } else {
+            last_index
+        }
     }
 
     /// Records that entries up to `index` were in segment files that no longer exist. The rest of
     /// the replay must show that they were purged.
-    pub(super) fn set_gone(&mut self, index: LogIndex) {
-        self.gone = index.0;
+    pub(super) fn set_deleted_through(&mut self, index: LogIndex) {
+        self.deleted_through = index.0;
     }
 
     /// Whether a deleted segment file held an entry that was never purged.
-    pub(super) fn has_lost(&self) -> bool {
-        self.purged.map_or(0, |purged| purged.index.0) < self.gone
+    pub(super) fn has_lost_entries(&self) -> bool {
+        self.last_purged.map_or(0, |purged| purged.index.0) < self.deleted_through
     }
 
     /// The estimated total size of all entries pushed so far.
-    pub(super) fn written(&self) -> u64 {
-        self.written
+    pub(super) fn appended_bytes(&self) -> u64 {
+        self.appended_bytes
     }
 
     /// Appends an entry, and returns its append id for [`Index::set_location`].
@@ -116,20 +120,20 @@ impl Index {
         let index = entry.position.index;
         let last_index = self.last_index();
         if last_index.0 != 0 && index.0 != last_index.0 + 1 {
-            return Err(StorageError::Hole { index, last: last_index });
+            return Err(StorageError::NonContiguousEntry { index, last_index });
         }
-        self.next_ticket += 1;
-        let append_id = self.next_ticket;
-        let size_bytes = size_of(&entry);
-        self.written += size_bytes as u64;
-        self.cached += size_bytes;
+        self.last_append_id += 1;
+        let append_id = self.last_append_id;
+        let size_bytes = estimated_entry_bytes(&entry);
+        self.appended_bytes += size_bytes as u64;
+        self.cached_bytes += size_bytes;
         let position = entry.position;
         self.slots.push_back(Slot {
             position,
-            ticket: append_id,
+            append_id,
             entry: Some(entry),
-            place: location,
-            size: size_bytes,
+            location,
+            size_bytes,
         });
         self.evict();
         Ok(append_id)
@@ -138,10 +142,10 @@ impl Index {
     /// Drops the entries after `last_kept`.
     pub(super) fn truncate(&mut self, last_kept: LogIndex) {
         while let Some(slot) = self.slots.pop_back_if(|slot| slot.position.index > last_kept) {
-            self.forget(&slot);
+            self.release_cached_bytes(&slot);
         }
-        self.evicted = self.evicted.min(last_kept.0);
-        self.gone = self.gone.min(last_kept.0);
+        self.evicted_through = self.evicted_through.min(last_kept.0);
+        self.deleted_through = self.deleted_through.min(last_kept.0);
     }
 
     /// Drops the entries up to and including `last_purged`.
@@ -149,33 +153,38 @@ impl Index {
         while let Some(slot) =
             self.slots.pop_front_if(|slot| slot.position.index <= last_purged.index)
         {
-            self.forget(&slot);
+            self.release_cached_bytes(&slot);
         }
-        self.purged = self.purged.max(Some(last_purged));
+        self.last_purged = self.last_purged.max(Some(last_purged));
     }
 
-    fn forget(&mut self, slot: &Slot) {
+    fn release_cached_bytes(&mut self, slot: &Slot) {
         if slot.entry.is_some() {
-            self.cached -= slot.size;
+            self.cached_bytes -= slot.size_bytes;
         }
     }
 
-    fn first(&self) -> u64 {
+    fn first_index(&self) -> u64 {
         self.slots.front().map_or(0, |slot| slot.position.index.0)
     }
 
-    fn slot(&mut self, index: u64) -> Option<&mut Slot> {
-        let offset = index.checked_sub(self.first())?;
+    fn slot_mut(&mut self, index: u64) -> Option<&mut Slot> {
+        let offset = index.checked_sub(self.first_index())?;
         self.slots.get_mut(usize::try_from(offset).ok()?)
     }
 
     /// Records that an entry is on disk. Does nothing if the entry has been truncated or purged
     /// since.
-    pub(super) fn placed(&mut self, index: LogIndex, append_id: u64, location: EntryLocation) {
-        if let Some(slot) = self.slot(index.0)
-            && slot.ticket == append_id
+    pub(super) fn set_location(
+        &mut self,
+        index: LogIndex,
+        append_id: u64,
+        location: EntryLocation,
+    ) {
+        if let Some(slot) = self.slot_mut(index.0)
+            && slot.append_id == append_id
         {
-            slot.place = Some(location);
+            slot.location = Some(location);
         }
         self.evict();
     }
@@ -183,32 +192,32 @@ impl Index {
     /// Evicts the oldest entries until the cache is within its limit, or until the next one is not
     /// on disk yet.
     fn evict(&mut self) {
-        while self.cached > LOG_CACHE_BYTES_MAX {
-            let oldest_cached = (self.evicted + 1).max(self.first());
-            let Some(slot) = self.slot(oldest_cached) else { return };
-            if slot.place.is_none() {
+        while self.cached_bytes > LOG_CACHE_BYTES_MAX {
+            let oldest_cached = (self.evicted_through + 1).max(self.first_index());
+            let Some(slot) = self.slot_mut(oldest_cached) else { return };
+            if slot.location.is_none() {
                 return;
             }
-            let freed_bytes = slot.entry.take().map_or(0, |_| slot.size);
-            self.cached -= freed_bytes;
-            self.evicted = oldest_cached;
+            let freed_bytes = slot.entry.take().map_or(0, |_| slot.size_bytes);
+            self.cached_bytes -= freed_bytes;
+            self.evicted_through = oldest_cached;
         }
     }
 
     /// The entries in `from..to`, limited to `bytes_max`. The first entry is included even if it
     /// exceeds the limit.
-    pub(super) fn range(&self, from: LogIndex, to: LogIndex, bytes_max: usize) -> Vec<Found> {
+    pub(super) fn range(&self, from: LogIndex, to: LogIndex, bytes_max: usize) -> Vec<EntrySource> {
         let mut sources = Vec::new();
         let mut total_bytes = 0;
-        let skip_count = from.0.saturating_sub(self.first());
+        let skip_count = from.0.saturating_sub(self.first_index());
         for slot in self.slots.iter().skip(usize::try_from(skip_count).unwrap_or(usize::MAX)) {
-            total_bytes += slot.size;
+            total_bytes += slot.size_bytes;
             if slot.position.index >= to || (!sources.is_empty() && total_bytes > bytes_max) {
                 break;
             }
-            sources.push(match (&slot.entry, &slot.place) {
-                (Some(entry), _) => Found::Here(entry.clone()),
-                (None, Some(location)) => Found::There(location.clone()),
+            sources.push(match (&slot.entry, &slot.location) {
+                (Some(entry), _) => EntrySource::Cached(entry.clone()),
+                (None, Some(location)) => EntrySource::OnDisk(location.clone()),
                 (None, None) => unreachable!("entries leave memory once they are on the disk"),
             });
         }
@@ -230,9 +239,9 @@ mod tests {
         Entry { position, payload: Payload::Commands(Bytes::from(vec![1; bytes])) }
     }
 
-    fn place(disk: &MemoryDisk) -> EntryLocation {
-        let file = disk.folder().open("f").unwrap();
-        EntryLocation { file, name: "f".into(), offset: 0, len: 0 }
+    fn dummy_location(disk: &MemoryDisk) -> EntryLocation {
+        let file = disk.open_directory().open("f").unwrap();
+        EntryLocation { file, file_name: "f".into(), offset: 0, len: 0 }
     }
 
     #[test]
@@ -246,14 +255,14 @@ mod tests {
             .collect();
         let cached_count = |index: &Index| {
             let sources = index.range(LogIndex(1), LogIndex(9), usize::MAX);
-            sources.iter().filter(|source| matches!(source, Found::Here(_))).count()
+            sources.iter().filter(|source| matches!(source, EntrySource::Cached(_))).count()
         };
         assert_eq!(cached_count(&index), 3, "nothing is durable");
-        index.placed(LogIndex(1), append_ids[1], place(&disk));
+        index.set_location(LogIndex(1), append_ids[1], dummy_location(&disk));
         assert_eq!(cached_count(&index), 3, "the append id is another entry's");
-        index.placed(LogIndex(1), append_ids[0], place(&disk));
+        index.set_location(LogIndex(1), append_ids[0], dummy_location(&disk));
         assert_eq!(cached_count(&index), 2);
-        index.placed(LogIndex(2), append_ids[1], place(&disk));
+        index.set_location(LogIndex(2), append_ids[1], dummy_location(&disk));
         assert_eq!(cached_count(&index), 1);
         index.truncate(LogIndex(1));
         index.push(entry(2, 2, 10), None).unwrap();
@@ -261,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn holes_are_refused_and_ranges_are_bounded() {
+    fn gaps_are_rejected_and_ranges_respect_their_limits() {
         let mut index = Index::default();
         for log_index in 1..=5 {
             index.push(entry(1, log_index, 100), None).unwrap();
@@ -272,10 +281,10 @@ mod tests {
         index.purge(entry(1, 3, 0).position);
         assert_eq!(index.range(LogIndex(0), LogIndex(9), usize::MAX).len(), 2);
         let entry_bytes: usize = 164; // 100 bytes of commands, and the fixed size of an entry.
-        assert_eq!(index.written(), 5 * entry_bytes as u64);
-        assert_eq!(index.cached, 2 * entry_bytes);
+        assert_eq!(index.appended_bytes(), 5 * entry_bytes as u64);
+        assert_eq!(index.cached_bytes, 2 * entry_bytes);
         index.purge(entry(1, 30, 0).position);
-        assert_eq!(index.cached, 0);
+        assert_eq!(index.cached_bytes, 0);
         assert!(index.push(entry(2, 6, 1), None).is_err());
         index.push(entry(2, 31, 1), None).unwrap();
     }

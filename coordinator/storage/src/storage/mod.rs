@@ -32,10 +32,10 @@ mod writer;
 mod tests;
 
 pub use error::StorageError;
-pub use log::{Done, Gauge, Log};
+pub use log::{FlushCallback, Log, LogView};
 pub use open::Store;
 pub use promises::Promises;
 pub use record::{Entry, Identity, Members, Payload, Peer, Position, SnapshotMeta, Vote};
 pub use reserved_space::Reserve;
 pub use seed::seed;
-pub use snapshot::{Snapshot, SnapshotWriter, Snapshots};
+pub use snapshot::{Snapshot, SnapshotStore, SnapshotWriter};

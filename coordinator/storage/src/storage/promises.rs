@@ -3,104 +3,111 @@
 
 use super::StorageError;
 use super::frame;
-use super::record::{FORMAT, Identity, PromisesHead, to_bytes};
-use super::segment::{check_head, write_again};
-use super::snapshot::write_whole;
-use crate::env::{Env, File, Folder, run_blocking};
-use crate::limits::PROMISES_ROOM_BYTES;
+use super::record::{FORMAT_VERSION, Identity, PromisesHeader, to_cbor};
+use super::segment::{check_format_and_identity, rewrite_file};
+use super::snapshot::write_file_atomically;
+use crate::env::{DirectoryHandle, Env, File, run_blocking};
+use crate::limits::PROMISES_APPEND_BYTES;
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 use yard_common::id::{LeaseId, NodeId};
 use yard_core::lease::PromiseRecord;
 
-pub(super) const NAME: &str = "promises";
+pub(super) const PROMISES_FILE: &str = "promises";
 
 /// A coordinator's durable lease promises. Clones refer to the same file.
 #[derive(Clone)]
 pub struct Promises {
     env: Arc<dyn Env>,
-    kept: Arc<Mutex<Kept>>,
+    file: Arc<Mutex<PromisesFile>>,
 }
 
-struct Kept {
-    folder: Arc<dyn Folder>,
+struct PromisesFile {
+    directory: Arc<dyn DirectoryHandle>,
     identity: Identity,
     file: Arc<dyn File>,
     /// The preallocated length of the file.
-    length: u64,
+    length_bytes: u64,
     /// The offset at which the next frame will be written.
-    end: u64,
+    end_offset: u64,
     /// The CRC that the next frame chains from.
-    crc: u32,
+    last_crc: u32,
     /// For each node, the highest lease id in any promise.
-    latest: BTreeMap<NodeId, LeaseId>,
+    highest_leases: BTreeMap<NodeId, LeaseId>,
     /// The error of a failed write. Once it is set, all further writes fail with it.
-    failed: Option<StorageError>,
+    write_error: Option<StorageError>,
 }
 
 /// Atomically creates or replaces the file, with these records and free space for appends.
 pub(super) fn create(
-    directory: &dyn Folder,
+    directory: &dyn DirectoryHandle,
     identity: &Identity,
     records: &[PromiseRecord],
 ) -> Result<(), StorageError> {
-    let record_bytes = to_bytes(&records);
+    let record_bytes = to_cbor(&records);
     // The file is preallocated to this length, so a shorter file must have been truncated.
-    let length = record_bytes.len() as u64 + PROMISES_ROOM_BYTES;
-    let header = to_bytes(&PromisesHead { format: FORMAT, identity: *identity, length });
-    write_whole(
+    let length = record_bytes.len() as u64 + PROMISES_APPEND_BYTES;
+    let header = to_cbor(&PromisesHeader {
+        format: FORMAT_VERSION,
+        identity: *identity,
+        length_bytes: length,
+    });
+    write_file_atomically(
         directory,
-        NAME,
+        PROMISES_FILE,
         &[&header, &record_bytes],
         usize::try_from(length).unwrap_or_default(),
     )
 }
 
-impl Kept {
-    fn load(directory: &Arc<dyn Folder>, identity: Identity) -> Result<Kept, StorageError> {
-        let file = directory.open(NAME).map_err(|error| match error.kind() {
-            io::ErrorKind::NotFound => StorageError::Missing { file: NAME.into() },
-            _ => StorageError::io("open", NAME)(error),
+impl PromisesFile {
+    fn load(
+        directory: &Arc<dyn DirectoryHandle>,
+        identity: Identity,
+    ) -> Result<PromisesFile, StorageError> {
+        let file = directory.open(PROMISES_FILE).map_err(|error| match error.kind() {
+            io::ErrorKind::NotFound => StorageError::Missing { file: PROMISES_FILE.into() },
+            _ => StorageError::io("open", PROMISES_FILE)(error),
         })?;
-        let bytes = file.read_all().map_err(StorageError::io("read", NAME))?;
-        let scan = frame::scan(NAME, &bytes, Some(0))?;
+        let bytes = file.read_all().map_err(StorageError::io("read", PROMISES_FILE))?;
+        let scan = frame::scan(PROMISES_FILE, &bytes, Some(0))?;
         let damage_error =
-            |problem| StorageError::Damaged { file: NAME.into(), offset: 0, what: problem };
+            |problem| StorageError::Damaged { file: PROMISES_FILE.into(), offset: 0, problem };
         let format_error = |_| damage_error("the file has an unknown format");
         let (header_range, record_ranges) =
             scan.bodies.split_first().ok_or_else(|| damage_error("the file is truncated"))?;
-        let header: PromisesHead =
+        let header: PromisesHeader =
             minicbor::decode(&bytes[header_range.clone()]).map_err(format_error)?;
-        check_head(NAME, header.format, &header.identity, &identity)?;
+        check_format_and_identity(PROMISES_FILE, header.format, &header.identity, &identity)?;
         if record_ranges.is_empty() {
             return Err(damage_error("the file is truncated"));
         }
-        if (bytes.len() as u64) < header.length {
+        if (bytes.len() as u64) < header.length_bytes {
             return Err(damage_error("the file is shorter than its recorded length"));
         }
-        let mut promises_file = Kept {
-            folder: Arc::clone(directory),
+        let mut promises_file = PromisesFile {
+            directory: Arc::clone(directory),
             identity,
             file,
-            length: header.length,
-            end: scan.end as u64,
-            crc: scan.crc,
-            latest: BTreeMap::new(),
-            failed: None,
+            length_bytes: header.length_bytes,
+            end_offset: scan.end_offset as u64,
+            last_crc: scan.last_crc,
+            highest_leases: BTreeMap::new(),
+            write_error: None,
         };
         for range in record_ranges {
             let records: Vec<PromiseRecord> =
                 minicbor::decode(&bytes[range.clone()]).map_err(format_error)?;
-            promises_file.note(&records);
+            promises_file.update_highest_leases(&records);
         }
-        write_again(&*promises_file.file, NAME, bytes, &scan)?;
+        rewrite_file(&*promises_file.file, PROMISES_FILE, bytes, &scan)?;
         Ok(promises_file)
     }
 
-    fn note(&mut self, records: &[PromiseRecord]) {
+    fn update_highest_leases(&mut self, records: &[PromiseRecord]) {
         for record in records {
-            let highest_lease = self.latest.entry(record.node).or_insert(record.lease);
+            let highest_lease = self.highest_leases.entry(record.node).or_insert(record.lease);
             *highest_lease = record.lease.max(*highest_lease);
         }
     }
@@ -108,26 +115,28 @@ impl Kept {
     fn records(&self) -> Vec<PromiseRecord> {
         let to_record =
             |(node, lease): (&NodeId, &LeaseId)| PromiseRecord { node: *node, lease: *lease };
-        self.latest.iter().map(to_record).collect()
+        self.highest_leases.iter().map(to_record).collect()
     }
 
     fn persist(&mut self, records: &[PromiseRecord]) -> Result<(), StorageError> {
         let mut buffer = Vec::new();
         let frame_start = frame::begin(&mut buffer);
-        buffer.extend_from_slice(&to_bytes(&records));
-        let crc = frame::finish(&mut buffer, frame_start, self.crc);
-        if self.end + buffer.len() as u64 > self.length {
+        buffer.extend_from_slice(&to_cbor(&records));
+        let crc = frame::finish(&mut buffer, frame_start, self.last_crc);
+        if self.end_offset + buffer.len() as u64 > self.length_bytes {
             // The preallocated space is used up: rewrite the file with one record per node.
-            self.note(records);
-            create(&*self.folder, &self.identity, &self.records())?;
-            *self = Kept::load(&self.folder, self.identity)?;
+            self.update_highest_leases(records);
+            create(&*self.directory, &self.identity, &self.records())?;
+            *self = PromisesFile::load(&self.directory, self.identity)?;
             return Ok(());
         }
-        self.file.write_at(self.end, &buffer).map_err(StorageError::io("write", NAME))?;
-        self.file.sync().map_err(StorageError::io("sync", NAME))?;
-        self.end += buffer.len() as u64;
-        self.crc = crc;
-        self.note(records);
+        self.file
+            .write_at(self.end_offset, &buffer)
+            .map_err(StorageError::io("write", PROMISES_FILE))?;
+        self.file.sync().map_err(StorageError::io("sync", PROMISES_FILE))?;
+        self.end_offset += buffer.len() as u64;
+        self.last_crc = crc;
+        self.update_highest_leases(records);
         Ok(())
     }
 }
@@ -135,17 +144,17 @@ impl Kept {
 impl Promises {
     pub(super) fn open(
         env: &Arc<dyn Env>,
-        directory: &Arc<dyn Folder>,
+        directory: &Arc<dyn DirectoryHandle>,
         identity: Identity,
     ) -> Result<Promises, StorageError> {
-        let file = Arc::new(Mutex::new(Kept::load(directory, identity)?));
-        Ok(Promises { env: Arc::clone(env), kept: file })
+        let file = Arc::new(Mutex::new(PromisesFile::load(directory, identity)?));
+        Ok(Promises { env: Arc::clone(env), file })
     }
 
-    /// The highest promise for each node, as input for `LeaseGrantor::restore`.
+    /// The highest promise for each node, as input for `LeaseGrantor::load_promises`.
     #[must_use]
-    pub fn all(&self) -> Vec<PromiseRecord> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner).records()
+    pub fn records(&self) -> Vec<PromiseRecord> {
+        self.file.lock().unwrap_or_else(PoisonError::into_inner).records()
     }
 
     /// Writes promises with a single flush. They are durable when this returns.
@@ -154,15 +163,15 @@ impl Promises {
     /// If the promises cannot be made durable. None of them may be sent in that case, and the
     /// process must exit unless the error is a full disk.
     pub async fn persist(&self, records: Vec<PromiseRecord>) -> Result<(), StorageError> {
-        let file = Arc::clone(&self.kept);
+        let file = Arc::clone(&self.file);
         let append_records = move || {
             let mut file = file.lock().unwrap_or_else(PoisonError::into_inner);
-            if let Some(error) = &file.failed {
+            if let Some(error) = &file.write_error {
                 return Err(error.clone());
             }
             let result = file.persist(&records);
             // A full disk leaves the file unchanged, so a later write may succeed.
-            file.failed = result.as_ref().err().filter(|error| !error.is_full()).cloned();
+            file.write_error = result.as_ref().err().filter(|error| !error.is_disk_full()).cloned();
             result
         };
         run_blocking(&*self.env, append_records).await

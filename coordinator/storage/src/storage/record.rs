@@ -8,7 +8,7 @@ use std::fmt;
 use yard_common::id::{ClusterId, Incarnation, LeaderId, LogIndex, MemberId};
 
 /// The version of the file format. A program must not modify files of another version.
-pub(super) const FORMAT: u32 = 2;
+pub(super) const FORMAT_VERSION: u32 = 2;
 
 /// The owner of a set of storage files. Every file records it, so that a file of another
 /// coordinator, cluster or incarnation is detected.
@@ -106,7 +106,7 @@ pub enum Payload {
 pub(super) enum Record {
     /// The first record of a segment.
     #[n(0)]
-    Segment(#[n(0)] SegmentHead),
+    Segment(#[n(0)] SegmentHeader),
     /// Replaces the vote.
     #[n(1)]
     Vote(#[n(0)] Vote),
@@ -121,15 +121,15 @@ pub(super) enum Record {
     Purge(#[n(0)] Position),
     /// The file's length in bytes, which was durable before this record was written.
     #[n(5)]
-    Length(#[n(0)] u64),
+    FileLength(#[n(0)] u64),
     /// The last record of a segment. It is written once the next segment exists.
     #[n(6)]
-    Full,
+    EndOfSegment,
 }
 
 /// The header of a segment, with the log's state at the time when the segment was created.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub(super) struct SegmentHead {
+pub(super) struct SegmentHeader {
     #[n(0)]
     pub(super) format: u32,
     #[n(1)]
@@ -141,19 +141,19 @@ pub(super) struct SegmentHead {
     pub(super) vote: Option<Vote>,
     /// The position of the last purged entry.
     #[n(4)]
-    pub(super) purged: Option<Position>,
+    pub(super) last_purged: Option<Position>,
     /// The index of the last entry before this segment, or 0 if there was none.
     #[n(5)]
-    pub(super) last: LogIndex,
+    pub(super) last_index: LogIndex,
     /// The file's length when it was renamed to its final name.
     #[n(6)]
-    pub(super) length: u64,
+    pub(super) length_bytes: u64,
 }
 
 /// The contents of the `meta` file, which identifies the directory's owner. It is written last
 /// during initialization.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub(super) struct Meta {
+pub(super) struct DirectoryMeta {
     #[n(0)]
     pub(super) format: u32,
     #[n(1)]
@@ -165,18 +165,18 @@ pub(super) struct Meta {
 pub struct SnapshotMeta {
     /// The last entry that the snapshot includes.
     #[n(0)]
-    pub last: Position,
+    pub last_included: Position,
     /// The membership as of that entry.
     #[n(1)]
     pub members: Members,
     /// The position of the entry that set this membership.
     #[n(2)]
-    pub members_at: Option<Position>,
+    pub members_position: Option<Position>,
 }
 
 /// The first frame of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub(super) struct SnapshotHead {
+pub(super) struct SnapshotHeader {
     #[n(0)]
     pub(super) format: u32,
     #[n(1)]
@@ -187,22 +187,22 @@ pub(super) struct SnapshotHead {
 
 /// The last frame of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub(super) struct SnapshotEnd {
+pub(super) struct SnapshotTrailer {
     /// The size of the encoded state.
     #[n(0)]
-    pub(super) bytes: u64,
+    pub(super) state_bytes: u64,
 }
 
 /// The first frame of the lease promises file.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub(super) struct PromisesHead {
+pub(super) struct PromisesHeader {
     #[n(0)]
     pub(super) format: u32,
     #[n(1)]
     pub(super) identity: Identity,
     /// The file's preallocated length, which never changes.
     #[n(2)]
-    pub(super) length: u64,
+    pub(super) length_bytes: u64,
 }
 
 /// Encodes `Bytes` as a CBOR byte string.
@@ -225,6 +225,6 @@ mod blob {
 }
 
 /// Encodes a value as CBOR.
-pub(super) fn to_bytes<T: Encode<()>>(value: &T) -> Vec<u8> {
+pub(super) fn to_cbor<T: Encode<()>>(value: &T) -> Vec<u8> {
     minicbor::to_vec(value).expect("writing to memory does not fail")
 }

@@ -2,42 +2,42 @@
 
 use super::StorageError;
 use super::index::{EntryLocation, Index};
-use super::record::{Identity, Record, SegmentHead};
-use super::segment::{Segment, check_head, next_crc, take};
-use super::writer::{Durable, Full};
-use crate::env::Folder;
+use super::record::{Identity, Record, SegmentHeader};
+use super::segment::{Segment, check_format_and_identity, decode_record, end_frame_crc};
+use super::writer::{ClosedSegment, DurableState};
+use crate::env::DirectoryHandle;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 /// The result of a replay: the log's index, and the initial state of its writer.
-pub(super) struct Replayed {
+pub(super) struct ReplayedLog {
     pub(super) index: Index,
-    pub(super) full: VecDeque<Full>,
-    pub(super) current: Segment,
+    pub(super) closed_segments: VecDeque<ClosedSegment>,
+    pub(super) current_segment: Segment,
     /// The highest entry index in the current segment.
-    pub(super) highest: u64,
-    pub(super) durable: Durable,
+    pub(super) highest_index: u64,
+    pub(super) durable: DurableState,
 }
 
 /// The state of a replay in progress.
 #[derive(Default)]
-struct Replay {
+struct ReplayState {
     index: Index,
-    begun: bool,
+    has_seen_header: bool,
     /// The highest entry index in the current segment.
-    highest: u64,
+    highest_index: u64,
     /// Whether the current segment ended with `Record::EndOfSegment`, so that another must follow.
-    closed: bool,
+    is_segment_closed: bool,
 }
 
 /// Replays the segments with these numbers, which must be sorted.
 pub(super) fn replay(
-    directory: &dyn Folder,
+    directory: &dyn DirectoryHandle,
     identity: &Identity,
     segment_numbers: &[u64],
     grow_bytes: u64,
-) -> Result<Replayed, StorageError> {
-    let mut state = Replay::default();
+) -> Result<ReplayedLog, StorageError> {
+    let mut state = ReplayState::default();
     let mut closed_segments = VecDeque::new();
     let mut current_segment: Option<Segment> = None;
     for (position, number) in segment_numbers.iter().enumerate() {
@@ -45,23 +45,26 @@ pub(super) fn replay(
         if let Some(previous_segment) = &current_segment
             && previous_segment.number + 1 != *number
         {
-            let file = super::segment::name_of(previous_segment.number + 1);
+            let file = super::segment::segment_file_name(previous_segment.number + 1);
             return Err(StorageError::Missing { file });
         }
         // A crash may have left the previous segment's end frame unwritten or torn. The CRC that
         // this segment chains from proves that no other frame is missing.
-        let previous_crc = current_segment
-            .as_ref()
-            .map(|segment| if state.closed { segment.crc } else { next_crc(segment.crc) });
+        let previous_crc = current_segment.as_ref().map(|segment| {
+            if state.is_segment_closed { segment.last_crc } else { end_frame_crc(segment.last_crc) }
+        });
         let (mut segment, bytes, scan) =
             Segment::open(directory, *number, previous_crc, grow_bytes)?;
         if let Some(previous_segment) = current_segment.take() {
-            closed_segments.push_back(Full { name: previous_segment.name, highest: state.highest });
+            closed_segments.push_back(ClosedSegment {
+                name: previous_segment.name,
+                highest_index: state.highest_index,
+            });
         }
-        state.highest = 0;
-        state.closed = false;
+        state.highest_index = 0;
+        state.is_segment_closed = false;
         for (frame_index, body_range) in scan.bodies.iter().enumerate() {
-            state.frame(
+            state.apply_frame(
                 &segment,
                 identity,
                 frame_index,
@@ -72,39 +75,39 @@ pub(super) fn replay(
         if scan.bodies.is_empty() {
             let file = segment.name.to_string();
             let problem = "the segment header is missing";
-            return Err(StorageError::Damaged { file, offset: 0, what: problem });
+            return Err(StorageError::Damaged { file, offset: 0, problem });
         }
         if is_last_segment {
-            segment.write_again(bytes, &scan)?;
+            segment.rewrite(bytes, &scan)?;
         }
         current_segment = Some(segment);
     }
     let missing_log_error = || StorageError::Missing { file: "the log".into() };
     let current_segment = current_segment.ok_or_else(missing_log_error)?;
-    if state.closed {
-        let file = super::segment::name_of(current_segment.number + 1);
+    if state.is_segment_closed {
+        let file = super::segment::segment_file_name(current_segment.number + 1);
         return Err(StorageError::Missing { file });
     }
     let index = state.index;
-    if index.has_lost() {
+    if index.has_lost_entries() {
         return Err(StorageError::Missing { file: "the beginning of the log".into() });
     }
     let vote = index.vote();
-    let last_purged = index.purged();
+    let last_purged = index.last_purged();
     let last_index = index.last_index();
-    let durable = Durable { vote, purged: last_purged, last: last_index };
-    Ok(Replayed {
+    let durable = DurableState { vote, last_purged, last_index };
+    Ok(ReplayedLog {
         index,
-        full: closed_segments,
-        current: current_segment,
-        highest: state.highest,
+        closed_segments,
+        current_segment,
+        highest_index: state.highest_index,
         durable,
     })
 }
 
-impl Replay {
+impl ReplayState {
     /// Applies the records in one frame's body, which starts at `body_offset` in the segment file.
-    fn frame(
+    fn apply_frame(
         &mut self,
         segment: &Segment,
         identity: &Identity,
@@ -117,11 +120,11 @@ impl Replay {
             let offset = (body_offset + consumed_len) as u64;
             let damage_error = |problem| {
                 let file = segment.name.to_string();
-                StorageError::Damaged { file, offset, what: problem }
+                StorageError::Damaged { file, offset, problem }
             };
-            let (record, len) = take(&body[consumed_len..]).map_err(damage_error)?;
+            let (record, len) = decode_record(&body[consumed_len..]).map_err(damage_error)?;
             let is_header = matches!(record, Record::Segment(_));
-            if self.closed {
+            if self.is_segment_closed {
                 return Err(damage_error("the file has data after its last record"));
             }
             if is_header != (frame_index == 0 && consumed_len == 0) {
@@ -129,19 +132,27 @@ impl Replay {
             }
             match record {
                 Record::Segment(header) => {
-                    check_head(&segment.name, header.format, &header.identity, identity)?;
-                    segment.is_as_long_as(header.length).map_err(damage_error)?;
-                    self.head(segment, &header).map_err(damage_error)?;
+                    check_format_and_identity(
+                        &segment.name,
+                        header.format,
+                        &header.identity,
+                        identity,
+                    )?;
+                    segment.check_recorded_length(header.length_bytes).map_err(damage_error)?;
+                    self.apply_segment_header(segment, &header).map_err(damage_error)?;
                 }
-                Record::Length(length) => segment.is_as_long_as(length).map_err(damage_error)?,
-                Record::Full => self.closed = true,
+                Record::FileLength(length) => {
+                    segment.check_recorded_length(length).map_err(damage_error)?
+                }
+                Record::EndOfSegment => self.is_segment_closed = true,
                 Record::Vote(vote) => self.index.set_vote(Some(vote)),
                 Record::Entry(entry) => {
                     let index = entry.position.index;
                     let file = Arc::clone(&segment.file);
                     let name = Arc::clone(&segment.name);
-                    self.index.push(entry, Some(EntryLocation { file, name, offset, len }))?;
-                    self.highest = self.highest.max(index.0);
+                    self.index
+                        .push(entry, Some(EntryLocation { file, file_name: name, offset, len }))?;
+                    self.highest_index = self.highest_index.max(index.0);
                 }
                 Record::Truncate(last_kept) => self.index.truncate(last_kept),
                 Record::Purge(last_purged) => self.index.purge(last_purged),
@@ -153,21 +164,25 @@ impl Replay {
 
     /// Starts from the first segment's header, and checks that each later header matches the
     /// replayed state.
-    fn head(&mut self, segment: &Segment, header: &SegmentHead) -> Result<(), &'static str> {
+    fn apply_segment_header(
+        &mut self,
+        segment: &Segment,
+        header: &SegmentHeader,
+    ) -> Result<(), &'static str> {
         if header.number != segment.number {
             return Err("the file name does not match the segment header");
         }
-        if !self.begun {
-            self.begun = true;
+        if !self.has_seen_header {
+            self.has_seen_header = true;
             self.index.set_vote(header.vote);
-            if let Some(purged) = header.purged {
+            if let Some(purged) = header.last_purged {
                 self.index.purge(purged);
             }
-            self.index.set_gone(header.last);
+            self.index.set_deleted_through(header.last_index);
         }
         let matches_replayed_state = header.vote == self.index.vote()
-            && header.purged == self.index.purged()
-            && header.last == self.index.last_index();
+            && header.last_purged == self.index.last_purged()
+            && header.last_index == self.index.last_index();
         if matches_replayed_state {
             Ok(())
         } else {

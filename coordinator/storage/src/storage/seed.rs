@@ -22,18 +22,18 @@ pub async fn seed(
     (last_included, state): (Position, Vec<u8>),
     members: Members,
 ) -> Result<(), StorageError> {
-    let Store { log, snapshots, writer: writer_exit, guard: lock_guard, .. } =
+    let Store { log, snapshots, writer_exit, lock_guard, .. } =
         Store::open(env, path, identity).await?;
     let meta = SnapshotMeta {
-        last: last_included,
+        last_included,
         members: members.clone(),
-        members_at: Some(last_included),
+        members_position: Some(last_included),
     };
     let snapshot_write = run_blocking(&**env, move || {
         let mut writer = snapshots.create(meta)?;
         writer.write(&state)?;
         let snapshot = writer.finish()?;
-        snapshots.keep(&snapshot)
+        snapshots.commit(&snapshot)
     });
     snapshot_write.await?;
     // Start a new term for the new log, because no member votes in a term that is over.

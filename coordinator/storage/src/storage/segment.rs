@@ -1,33 +1,34 @@
 //! A segment, which is one file of the log, and the encoding of the records in its frames.
 
 use super::StorageError;
-use super::frame::{self, Scan};
-use super::open::TEMPORARY;
-use super::record::{FORMAT, Identity, Record, SegmentHead};
-use crate::env::{File, Folder};
+use super::frame::{self, FrameScan};
+use super::open::TEMPORARY_SUFFIX;
+use super::record::{FORMAT_VERSION, Identity, Record, SegmentHeader};
+use crate::env::{DirectoryHandle, File};
 use crate::limits::{LOG_GROW_BYTES, LOG_SEGMENT_BYTES};
 use std::sync::Arc;
 
 /// Bytes that stay free between a frame's end and the end of its file. They leave space for the
 /// segment's end frame. They also cover the header of any other next frame, which therefore stays
 /// readable if the file is truncated to an earlier length.
-const APART: u64 = 512;
+const TAIL_PADDING_BYTES: u64 = 512;
 /// An upper limit on the size of a segment's first frame.
-const HEAD_BYTES: usize = 512;
+const HEADER_FRAME_BYTES_MAX: usize = 512;
 /// The prefix of each record: its length, and a CRC that lets it be verified without its frame.
-const PREFIX: usize = 8;
+const RECORD_PREFIX_BYTES: usize = 8;
 
 /// How segment files grow.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Sizes {
+pub(super) struct SegmentSizes {
     /// The log rolls over to a new segment before the current one would exceed this size.
-    pub(super) segment: u64,
+    pub(super) rollover_bytes: u64,
     /// Bytes that are preallocated at a time.
-    pub(super) grow: u64,
+    pub(super) grow_bytes: u64,
 }
 
-impl Sizes {
-    pub(super) const DEFAULT: Sizes = Sizes { segment: LOG_SEGMENT_BYTES, grow: LOG_GROW_BYTES };
+impl SegmentSizes {
+    pub(super) const DEFAULT: SegmentSizes =
+        SegmentSizes { rollover_bytes: LOG_SEGMENT_BYTES, grow_bytes: LOG_GROW_BYTES };
 }
 
 /// An open segment file.
@@ -36,40 +37,41 @@ pub(super) struct Segment {
     pub(super) name: Arc<str>,
     pub(super) file: Arc<dyn File>,
     /// The offset at which the next frame will be written.
-    pub(super) end: u64,
+    pub(super) end_offset: u64,
     /// The file's durable length. All bytes after `end_offset` are zero.
-    allocated: u64,
+    allocated_bytes: u64,
     /// Whether the header or a `Record::FileLength` in the file records `allocated_bytes`.
-    told: bool,
-    grow: u64,
+    is_length_recorded: bool,
+    grow_bytes: u64,
     /// The CRC that the next frame chains from.
-    pub(super) crc: u32,
+    pub(super) last_crc: u32,
 }
 
 /// The file name of the segment with this number.
-pub(super) fn name_of(number: u64) -> String {
+pub(super) fn segment_file_name(number: u64) -> String {
     format!("log-{number:020}")
 }
 
 /// Parses the number from a segment's file name. Returns `None` for other files.
-pub(super) fn number_of(name: &str) -> Option<u64> {
+pub(super) fn parse_segment_number(name: &str) -> Option<u64> {
     name.strip_prefix("log-")?.parse().ok()
 }
 
 /// Appends a record to the body of a frame.
-pub(super) fn put(buffer: &mut Vec<u8>, record: &Record) {
+pub(super) fn encode_record(buffer: &mut Vec<u8>, record: &Record) {
     let start = buffer.len();
-    buffer.resize(start + PREFIX, 0);
+    buffer.resize(start + RECORD_PREFIX_BYTES, 0);
     minicbor::encode(record, &mut *buffer).expect("writing to memory does not fail");
-    let len = u32::try_from(buffer.len() - start - PREFIX).expect("entries are bounded");
-    let crc = crc32fast::hash(&buffer[start + PREFIX..]);
+    let len =
+        u32::try_from(buffer.len() - start - RECORD_PREFIX_BYTES).expect("entries are bounded");
+    let crc = crc32fast::hash(&buffer[start + RECORD_PREFIX_BYTES..]);
     buffer[start..start + 4].copy_from_slice(&len.to_le_bytes());
-    buffer[start + 4..start + PREFIX].copy_from_slice(&crc.to_le_bytes());
+    buffer[start + 4..start + RECORD_PREFIX_BYTES].copy_from_slice(&crc.to_le_bytes());
 }
 
 /// Decodes the record at the start of `bytes`. Returns it with its encoded length.
-pub(super) fn take(bytes: &[u8]) -> Result<(Record, usize), &'static str> {
-    let prefix = bytes.get(..PREFIX).ok_or("a record is truncated")?;
+pub(super) fn decode_record(bytes: &[u8]) -> Result<(Record, usize), &'static str> {
+    let prefix = bytes.get(..RECORD_PREFIX_BYTES).ok_or("a record is truncated")?;
     let read_u32 = |offset: usize| {
         u32::from_le_bytes([
             prefix[offset],
@@ -78,8 +80,8 @@ pub(super) fn take(bytes: &[u8]) -> Result<(Record, usize), &'static str> {
             prefix[offset + 3],
         ])
     };
-    let end = PREFIX + read_u32(0) as usize;
-    let body = bytes.get(PREFIX..end).ok_or("a record is truncated")?;
+    let end = RECORD_PREFIX_BYTES + read_u32(0) as usize;
+    let body = bytes.get(RECORD_PREFIX_BYTES..end).ok_or("a record is truncated")?;
     let expected_crc = read_u32(4);
     if crc32fast::hash(body) != expected_crc {
         return Err("a record does not match its CRC");
@@ -90,17 +92,17 @@ pub(super) fn take(bytes: &[u8]) -> Result<(Record, usize), &'static str> {
 
 /// Builds the frame that ends a segment, and returns it with its CRC. The next segment chains from
 /// that CRC, even if a crash prevented the frame from being written.
-fn last_frame(previous_crc: u32) -> (Vec<u8>, u32) {
+fn build_end_frame(previous_crc: u32) -> (Vec<u8>, u32) {
     let mut buffer = Vec::new();
     let frame_start = frame::begin(&mut buffer);
-    put(&mut buffer, &Record::Full);
+    encode_record(&mut buffer, &Record::EndOfSegment);
     let crc = frame::finish(&mut buffer, frame_start, previous_crc);
     (buffer, crc)
 }
 
 /// The CRC that the next segment chains from, given the CRC of the last frame before the end frame.
-pub(super) fn next_crc(last_crc: u32) -> u32 {
-    let (_, crc) = last_frame(last_crc);
+pub(super) fn end_frame_crc(last_crc: u32) -> u32 {
+    let (_, crc) = build_end_frame(last_crc);
     crc
 }
 
@@ -108,19 +110,19 @@ impl Segment {
     /// Creates a segment file with the length in its header. It is durable under its final name
     /// when this returns.
     pub(super) fn create(
-        directory: &dyn Folder,
-        header: SegmentHead,
+        directory: &dyn DirectoryHandle,
+        header: SegmentHeader,
         previous_crc: u32,
         grow_bytes: u64,
     ) -> Result<Segment, StorageError> {
-        let name = name_of(header.number);
-        let temporary_name = format!("{name}{TEMPORARY}");
+        let name = segment_file_name(header.number);
+        let temporary_name = format!("{name}{TEMPORARY_SUFFIX}");
         let file = directory
             .create(&temporary_name)
             .map_err(StorageError::io("create", &temporary_name))?;
         let number = header.number;
-        let length = header.length;
-        let (mut buffer, crc) = first_frame(header, previous_crc);
+        let length = header.length_bytes;
+        let (mut buffer, crc) = build_header_frame(header, previous_crc);
         let end_offset = buffer.len() as u64;
         buffer.resize(usize::try_from(length).unwrap_or(buffer.len()), 0);
         let write_result =
@@ -131,29 +133,29 @@ impl Segment {
             return Err(error);
         }
         let segment = Segment::new(number, file, end_offset, length, crc, grow_bytes);
-        segment.name_it(directory, &temporary_name)?;
+        segment.flush_and_rename(directory, &temporary_name)?;
         Ok(segment)
     }
 
     /// Turns the reserve file into a segment. The file must consist of zeros, and have the length
     /// in the header.
-    pub(super) fn begin_in(
-        directory: &dyn Folder,
+    pub(super) fn create_from_reserve(
+        directory: &dyn DirectoryHandle,
         reserve_name: &str,
-        header: SegmentHead,
+        header: SegmentHeader,
         previous_crc: u32,
         grow_bytes: u64,
     ) -> Result<Segment, StorageError> {
         let file = directory.open(reserve_name).map_err(StorageError::io("open", reserve_name))?;
         let number = header.number;
-        let length = header.length;
-        let (mut buffer, crc) = first_frame(header, previous_crc);
+        let length = header.length_bytes;
+        let (mut buffer, crc) = build_header_frame(header, previous_crc);
         let end_offset = buffer.len() as u64;
         // Pad with zeros, because a failed earlier try may have left a longer header.
-        buffer.resize(buffer.len() + HEAD_BYTES, 0);
+        buffer.resize(buffer.len() + HEADER_FRAME_BYTES_MAX, 0);
         file.write_at(0, &buffer).map_err(StorageError::io("overwrite", reserve_name))?;
         let segment = Segment::new(number, file, end_offset, length, crc, grow_bytes);
-        segment.name_it(directory, reserve_name)?;
+        segment.flush_and_rename(directory, reserve_name)?;
         Ok(segment)
     }
 
@@ -165,81 +167,85 @@ impl Segment {
         last_crc: u32,
         grow_bytes: u64,
     ) -> Segment {
-        let name = name_of(number).as_str().into();
+        let name = segment_file_name(number).as_str().into();
         Segment {
             number,
             name,
             file,
-            end: end_offset,
-            allocated: allocated_bytes,
-            told: true,
-            grow: grow_bytes,
-            crc: last_crc,
+            end_offset,
+            allocated_bytes,
+            is_length_recorded: true,
+            grow_bytes,
+            last_crc,
         }
     }
 
     /// Flushes the file, and durably renames it to its final name.
-    fn name_it(&self, directory: &dyn Folder, old_name: &str) -> Result<(), StorageError> {
+    fn flush_and_rename(
+        &self,
+        directory: &dyn DirectoryHandle,
+        old_name: &str,
+    ) -> Result<(), StorageError> {
         self.file.sync().map_err(StorageError::io("sync", old_name))?;
         directory.rename(old_name, &self.name).map_err(StorageError::io("rename", old_name))?;
         directory.sync().map_err(StorageError::io("sync the directory of", &self.name))
     }
 
     /// Bytes that can be appended without allocating disk space.
-    pub(super) fn left(&self) -> u64 {
-        self.allocated.saturating_sub(self.end + APART)
+    pub(super) fn preallocated_bytes(&self) -> u64 {
+        self.allocated_bytes.saturating_sub(self.end_offset + TAIL_PADDING_BYTES)
     }
 
     /// Extends the file with zeros, without flushing it.
     fn extend(&self, new_length: u64) -> Result<(), StorageError> {
-        let zeros = vec![0; usize::try_from(new_length - self.allocated).unwrap_or_default()];
-        let write_result = self.file.write_at(self.allocated, &zeros);
+        let zeros = vec![0; usize::try_from(new_length - self.allocated_bytes).unwrap_or_default()];
+        let write_result = self.file.write_at(self.allocated_bytes, &zeros);
         write_result.map_err(StorageError::io("write", &self.name))
     }
 
     /// Finishes the frame at `frame_start`, which must be the start of the buffer, then writes and
     /// flushes it. Returns its offset in the file. If the disk is full, the frame has not been
     /// written.
-    pub(super) fn write(
+    pub(super) fn append_frame(
         &mut self,
         buffer: &mut Vec<u8>,
         frame_start: usize,
     ) -> Result<u64, StorageError> {
-        let needed_length = self.end + buffer.len() as u64 + APART;
-        if needed_length > self.allocated {
+        let needed_length = self.end_offset + buffer.len() as u64 + TAIL_PADDING_BYTES;
+        if needed_length > self.allocated_bytes {
             // Extend the file durably first, so that a crash cannot leave a file that ends inside a
             // frame. Such a file must have been truncated.
-            self.extend(needed_length + self.grow)?;
+            self.extend(needed_length + self.grow_bytes)?;
             self.file.sync().map_err(StorageError::io("sync", &self.name))?;
-            self.allocated = needed_length + self.grow;
-            self.told = false;
+            self.allocated_bytes = needed_length + self.grow_bytes;
+            self.is_length_recorded = false;
         }
-        if !self.told {
-            put(buffer, &Record::Length(self.allocated));
+        if !self.is_length_recorded {
+            encode_record(buffer, &Record::FileLength(self.allocated_bytes));
         }
-        let crc = frame::finish(buffer, frame_start, self.crc);
-        let frame_offset = self.end;
-        let new_end_offset = self.end + buffer.len() as u64;
+        let crc = frame::finish(buffer, frame_start, self.last_crc);
+        let frame_offset = self.end_offset;
+        let new_end_offset = self.end_offset + buffer.len() as u64;
         self.file
             .write_at(frame_offset, buffer)
             .map_err(StorageError::io("overwrite", &self.name))?;
         // Preallocate now, because later flushes are faster if they do not change the file's
         // length. On a full disk, the existing space has to suffice.
-        let grown_length = self.allocated + self.grow;
-        let has_grown = if new_end_offset + self.grow / 2 > self.allocated {
+        let grown_length = self.allocated_bytes + self.grow_bytes;
+        let has_grown = if new_end_offset + self.grow_bytes / 2 > self.allocated_bytes {
             match self.extend(grown_length) {
-                Err(error) if error.is_full() => false,
+                Err(error) if error.is_disk_full() => false,
                 result => result.map(|()| true)?,
             }
         } else {
             false
         };
         self.file.sync().map_err(StorageError::io("sync", &self.name))?;
-        self.end = new_end_offset;
-        self.crc = crc;
-        self.told = !has_grown;
+        self.end_offset = new_end_offset;
+        self.last_crc = crc;
+        self.is_length_recorded = !has_grown;
         if has_grown {
-            self.allocated = grown_length;
+            self.allocated_bytes = grown_length;
         }
         Ok(frame_offset)
     }
@@ -247,8 +253,10 @@ impl Segment {
     /// Writes the end frame, and returns the file's name. The frame records that the next segment
     /// exists, so that its loss can be detected.
     pub(super) fn close(self) -> Result<Arc<str>, StorageError> {
-        let (buffer, _) = last_frame(self.crc);
-        self.file.write_at(self.end, &buffer).map_err(StorageError::io("overwrite", &self.name))?;
+        let (buffer, _) = build_end_frame(self.last_crc);
+        self.file
+            .write_at(self.end_offset, &buffer)
+            .map_err(StorageError::io("overwrite", &self.name))?;
         self.file.sync().map_err(StorageError::io("sync", &self.name))?;
         Ok(self.name)
     }
@@ -256,24 +264,30 @@ impl Segment {
     /// Reads an existing segment. `previous_crc` is the CRC that its first frame chains from, if
     /// known. The last frame may be torn: call [`Segment::rewrite`] before appending.
     pub(super) fn open(
-        directory: &dyn Folder,
+        directory: &dyn DirectoryHandle,
         number: u64,
         previous_crc: Option<u32>,
         grow_bytes: u64,
-    ) -> Result<(Segment, Vec<u8>, Scan), StorageError> {
-        let name = name_of(number);
+    ) -> Result<(Segment, Vec<u8>, FrameScan), StorageError> {
+        let name = segment_file_name(number);
         let file = directory.open(&name).map_err(StorageError::io("open", &name))?;
         let bytes = file.read_all().map_err(StorageError::io("read", &name))?;
         let scan = frame::scan(&name, &bytes, previous_crc)?;
         let allocated_bytes = bytes.len() as u64;
-        let segment =
-            Segment::new(number, file, scan.end as u64, allocated_bytes, scan.crc, grow_bytes);
+        let segment = Segment::new(
+            number,
+            file,
+            scan.end_offset as u64,
+            allocated_bytes,
+            scan.last_crc,
+            grow_bytes,
+        );
         Ok((segment, bytes, scan))
     }
 
     /// Fails if the file is shorter than a length that is recorded in it.
-    pub(super) fn is_as_long_as(&self, recorded_length: u64) -> Result<(), &'static str> {
-        if self.allocated < recorded_length {
+    pub(super) fn check_recorded_length(&self, recorded_length: u64) -> Result<(), &'static str> {
+        if self.allocated_bytes < recorded_length {
             Err("the file is shorter than its recorded length")
         } else {
             Ok(())
@@ -282,9 +296,9 @@ impl Segment {
 
     /// Makes the last segment durable and ready for appends: see [`rewrite_file`]. The next frame
     /// will record the file's length.
-    pub(super) fn write_again(&mut self, bytes: Vec<u8>, scan: &Scan) -> Result<(), StorageError> {
-        self.told = false;
-        write_again(&*self.file, &self.name, bytes, scan)
+    pub(super) fn rewrite(&mut self, bytes: Vec<u8>, scan: &FrameScan) -> Result<(), StorageError> {
+        self.is_length_recorded = false;
+        rewrite_file(&*self.file, &self.name, bytes, scan)
     }
 }
 
@@ -295,45 +309,45 @@ impl Segment {
 /// readable until the machine stops, but no later flush writes them. The bytes are overwritten in
 /// place, so this works on a full disk, and a crash in between leaves either the old or the new
 /// contents.
-pub(super) fn write_again(
+pub(super) fn rewrite_file(
     file: &dyn File,
     name: &str,
     mut bytes: Vec<u8>,
-    scan: &Scan,
+    scan: &FrameScan,
 ) -> Result<(), StorageError> {
-    bytes[scan.end..].fill(0);
+    bytes[scan.end_offset..].fill(0);
     file.write_at(0, &bytes).map_err(StorageError::io("rewrite", name))?;
     file.sync().map_err(StorageError::io("sync", name))
 }
 
 /// Builds a segment's first frame, and returns it with its CRC.
-fn first_frame(header: SegmentHead, previous_crc: u32) -> (Vec<u8>, u32) {
+fn build_header_frame(header: SegmentHeader, previous_crc: u32) -> (Vec<u8>, u32) {
     let mut buffer = Vec::new();
     let frame_start = frame::begin(&mut buffer);
-    put(&mut buffer, &Record::Segment(header));
+    encode_record(&mut buffer, &Record::Segment(header));
     let crc = frame::finish(&mut buffer, frame_start, previous_crc);
     (buffer, crc)
 }
 
 /// Checks that a file has the supported format version and belongs to this coordinator.
-pub(super) fn check_head(
+pub(super) fn check_format_and_identity(
     file: &str,
     format: u32,
     actual: &Identity,
     expected: &Identity,
 ) -> Result<(), StorageError> {
-    if format != FORMAT {
+    if format != FORMAT_VERSION {
         let file = file.into();
-        return Err(StorageError::OtherFormat { file, found: format, known: FORMAT });
+        return Err(StorageError::UnsupportedFormat {
+            file,
+            actual: format,
+            supported: FORMAT_VERSION,
+        });
     }
     if actual != expected {
         let actual = Box::new(*actual);
         let expected = Box::new(*expected);
-        return Err(StorageError::OtherIdentity {
-            file: file.into(),
-            found: actual,
-            wanted: expected,
-        });
+        return Err(StorageError::IdentityMismatch { file: file.into(), actual, expected });
     }
     Ok(())
 }

@@ -6,32 +6,32 @@
 //! is never renamed is removed when its last handle is dropped.
 
 use super::StorageError;
-use super::frame::{self, OVERHEAD};
-use super::open::TEMPORARY;
+use super::frame::{self, FRAME_OVERHEAD_BYTES};
+use super::open::TEMPORARY_SUFFIX;
 use super::record::{
-    FORMAT, Identity, Position, SnapshotEnd, SnapshotHead, SnapshotMeta, to_bytes,
+    FORMAT_VERSION, Identity, Position, SnapshotHeader, SnapshotMeta, SnapshotTrailer, to_cbor,
 };
-use super::segment::check_head;
-use crate::env::{Env, File, Folder};
+use super::segment::check_format_and_identity;
+use crate::env::{DirectoryHandle, Env, File};
 use crate::limits::SNAPSHOT_CHUNK_BYTES;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use yard_common::id::{LeaderId, LogIndex, MemberId};
 
 /// A snapshot is flushed each time this many bytes have been written.
-const FLUSH_BYTES: u64 = 8 << 20;
+const FLUSH_INTERVAL_BYTES: u64 = 8 << 20;
 
 /// A coordinator's snapshot files.
 #[derive(Clone)]
-pub struct Snapshots {
+pub struct SnapshotStore {
     env: Arc<dyn Env>,
-    folder: Arc<dyn Folder>,
+    directory: Arc<dyn DirectoryHandle>,
     identity: Identity,
-    found: Option<Snapshot>,
+    latest_at_open: Option<Snapshot>,
     /// The last log index in the latest committed snapshot. [`SnapshotStore::commit`] holds the
     /// lock throughout.
-    latest: Arc<Mutex<LogIndex>>,
-    next: Arc<AtomicU64>,
+    latest_index: Arc<Mutex<LogIndex>>,
+    next_temporary_number: Arc<AtomicU64>,
 }
 
 /// A complete snapshot. Clones refer to the same file.
@@ -41,24 +41,24 @@ pub struct Snapshot {
     /// The final file name, which the file gets when the snapshot is committed.
     name: Arc<str>,
     meta: Arc<SnapshotMeta>,
-    begin: u64,
-    bytes: u64,
+    first_chunk_offset: u64,
+    state_bytes: u64,
     /// The temporary file that the snapshot was written to. `None` if it was found at startup.
-    written: Option<Arc<Temporary>>,
+    temporary_file: Option<Arc<TemporaryFile>>,
 }
 
 /// A snapshot file under its temporary name. Dropping this removes the file unless it was renamed.
-struct Temporary {
-    folder: Arc<dyn Folder>,
+struct TemporaryFile {
+    directory: Arc<dyn DirectoryHandle>,
     name: String,
-    adopted: AtomicBool,
+    is_renamed: AtomicBool,
 }
 
-impl Drop for Temporary {
+impl Drop for TemporaryFile {
     fn drop(&mut self) {
-        if !self.adopted.load(Ordering::Acquire) {
+        if !self.is_renamed.load(Ordering::Acquire) {
             // If this fails, the file is removed when the directory is next opened.
-            let _ = self.folder.remove(&self.name);
+            let _ = self.directory.remove(&self.name);
         }
     }
 }
@@ -66,27 +66,27 @@ impl Drop for Temporary {
 /// A snapshot that is being written.
 pub struct SnapshotWriter {
     file: Arc<dyn File>,
-    temporary: Arc<Temporary>,
+    temporary_file: Arc<TemporaryFile>,
     meta: SnapshotMeta,
-    crc: u32,
-    begin: u64,
-    at: u64,
+    last_crc: u32,
+    first_chunk_offset: u64,
+    write_offset: u64,
     /// The file has been flushed up to this offset.
-    flushed: u64,
-    bytes: u64,
+    flushed_offset: u64,
+    state_bytes: u64,
     /// The body of the next frame.
-    chunk: Vec<u8>,
+    pending_body: Vec<u8>,
 }
 
 /// Atomically creates or replaces a file, with one frame for each body, padded with zeros to
 /// `length`.
-pub(super) fn write_whole(
-    directory: &dyn Folder,
+pub(super) fn write_file_atomically(
+    directory: &dyn DirectoryHandle,
     name: &str,
     bodies: &[&[u8]],
     length: usize,
 ) -> Result<(), StorageError> {
-    let temporary_name = format!("{name}{TEMPORARY}");
+    let temporary_name = format!("{name}{TEMPORARY_SUFFIX}");
     let file =
         directory.create(&temporary_name).map_err(StorageError::io("create", &temporary_name))?;
     let mut buffer = Vec::new();
@@ -109,12 +109,12 @@ pub(super) fn write_whole(
     directory.sync().map_err(StorageError::io("sync the directory of", name))
 }
 
-fn name_of(position: Position) -> String {
+fn snapshot_file_name(position: Position) -> String {
     let LeaderId { term, member } = position.leader;
     format!("snapshot-{:020}-{term}-{member}", position.index.0)
 }
 
-fn position_of(name: &str) -> Option<Position> {
+fn parse_snapshot_position(name: &str) -> Option<Position> {
     let mut parts = name.strip_prefix("snapshot-")?.splitn(3, '-');
     let mut next_number = || parts.next()?.parse().ok();
     let index = LogIndex(next_number()?);
@@ -123,29 +123,31 @@ fn position_of(name: &str) -> Option<Position> {
     Some(Position { leader: LeaderId { term, member }, index })
 }
 
-impl Snapshots {
+impl SnapshotStore {
     pub(super) fn open(
         env: &Arc<dyn Env>,
-        directory: &Arc<dyn Folder>,
+        directory: &Arc<dyn DirectoryHandle>,
         identity: Identity,
         names: &[String],
-    ) -> Result<Snapshots, StorageError> {
-        let mut snapshots = Snapshots {
+    ) -> Result<SnapshotStore, StorageError> {
+        let mut snapshots = SnapshotStore {
             env: Arc::clone(env),
-            folder: Arc::clone(directory),
+            directory: Arc::clone(directory),
             identity,
-            found: None,
-            latest: Arc::new(Mutex::new(LogIndex(0))),
-            next: Arc::default(),
+            latest_at_open: None,
+            latest_index: Arc::new(Mutex::new(LogIndex(0))),
+            next_temporary_number: Arc::default(),
         };
-        let latest_name =
-            names.iter().max_by_key(|name| position_of(name).map(|position| position.index));
-        if let Some(name) = latest_name.filter(|name| position_of(name).is_some()) {
-            let snapshot = snapshots.read_head(name)?;
-            let mut latest_index = snapshots.latest.lock().unwrap_or_else(PoisonError::into_inner);
-            *latest_index = snapshot.meta.last.index;
+        let latest_name = names
+            .iter()
+            .max_by_key(|name| parse_snapshot_position(name).map(|position| position.index));
+        if let Some(name) = latest_name.filter(|name| parse_snapshot_position(name).is_some()) {
+            let snapshot = snapshots.open_and_verify(name)?;
+            let mut latest_index =
+                snapshots.latest_index.lock().unwrap_or_else(PoisonError::into_inner);
+            *latest_index = snapshot.meta.last_included.index;
             drop(latest_index);
-            snapshots.found = Some(snapshot);
+            snapshots.latest_at_open = Some(snapshot);
         }
         Ok(snapshots)
     }
@@ -158,15 +160,15 @@ impl Snapshots {
 
     /// The snapshot that was the latest when the directory was opened.
     #[must_use]
-    pub fn found(&self) -> Option<&Snapshot> {
-        self.found.as_ref()
+    pub fn latest_at_open(&self) -> Option<&Snapshot> {
+        self.latest_at_open.as_ref()
     }
 
     /// Opens an existing snapshot, and verifies the whole file.
-    fn read_head(&self, name: &str) -> Result<Snapshot, StorageError> {
+    fn open_and_verify(&self, name: &str) -> Result<Snapshot, StorageError> {
         let damage_error =
-            |problem| StorageError::Damaged { file: name.into(), offset: 0, what: problem };
-        let file = self.folder.open(name).map_err(StorageError::io("open", name))?;
+            |problem| StorageError::Damaged { file: name.into(), offset: 0, problem };
+        let file = self.directory.open(name).map_err(StorageError::io("open", name))?;
         let bytes = file.read_all().map_err(StorageError::io("read", name))?;
         let scan = frame::scan(name, &bytes, Some(0))?;
         let [header_range, chunk_ranges @ .., trailer_range] = &scan.bodies[..] else {
@@ -174,13 +176,16 @@ impl Snapshots {
         };
         // The header's body is followed by its one-byte end mark.
         let first_chunk_offset = header_range.end as u64 + 1;
-        let header: SnapshotHead = minicbor::decode(&bytes[header_range.clone()])
+        let header: SnapshotHeader = minicbor::decode(&bytes[header_range.clone()])
             .map_err(|_| damage_error("the file has an unknown format"))?;
-        check_head(name, header.format, &header.identity, &self.identity)?;
-        let trailer: SnapshotEnd = minicbor::decode(&bytes[trailer_range.clone()])
+        check_format_and_identity(name, header.format, &header.identity, &self.identity)?;
+        let trailer: SnapshotTrailer = minicbor::decode(&bytes[trailer_range.clone()])
             .map_err(|_| damage_error("the file is truncated"))?;
         let chunk_bytes: usize = chunk_ranges.iter().map(ExactSizeIterator::len).sum();
-        if scan.torn || chunk_bytes as u64 != trailer.bytes || name_of(header.meta.last) != name {
+        if scan.has_torn_frame
+            || chunk_bytes as u64 != trailer.state_bytes
+            || snapshot_file_name(header.meta.last_included) != name
+        {
             return Err(damage_error("the contents do not match the file's name or trailer"));
         }
         let name = name.into();
@@ -189,9 +194,9 @@ impl Snapshots {
             file,
             name,
             meta,
-            begin: first_chunk_offset,
-            bytes: trailer.bytes,
-            written: None,
+            first_chunk_offset,
+            state_bytes: trailer.state_bytes,
+            temporary_file: None,
         })
     }
 
@@ -200,28 +205,29 @@ impl Snapshots {
     /// # Errors
     /// File system errors.
     pub fn create(&self, meta: SnapshotMeta) -> Result<SnapshotWriter, StorageError> {
-        let number = self.next.fetch_add(1, Ordering::Relaxed);
-        let name = format!("snapshot-{number}{TEMPORARY}");
-        let file = self.folder.create(&name).map_err(StorageError::io("create", &name))?;
-        let temporary_file = Arc::new(Temporary {
-            folder: Arc::clone(&self.folder),
+        let number = self.next_temporary_number.fetch_add(1, Ordering::Relaxed);
+        let name = format!("snapshot-{number}{TEMPORARY_SUFFIX}");
+        let file = self.directory.create(&name).map_err(StorageError::io("create", &name))?;
+        let temporary_file = Arc::new(TemporaryFile {
+            directory: Arc::clone(&self.directory),
             name,
-            adopted: AtomicBool::new(false),
+            is_renamed: AtomicBool::new(false),
         });
-        let header = SnapshotHead { format: FORMAT, identity: self.identity, meta: meta.clone() };
+        let header =
+            SnapshotHeader { format: FORMAT_VERSION, identity: self.identity, meta: meta.clone() };
         let mut writer = SnapshotWriter {
             file,
-            temporary: temporary_file,
+            temporary_file,
             meta,
-            crc: 0,
-            begin: 0,
-            at: 0,
-            flushed: 0,
-            bytes: 0,
-            chunk: to_bytes(&header),
+            last_crc: 0,
+            first_chunk_offset: 0,
+            write_offset: 0,
+            flushed_offset: 0,
+            state_bytes: 0,
+            pending_body: to_cbor(&header),
         };
         writer.write_frame()?;
-        writer.begin = writer.at;
+        writer.first_chunk_offset = writer.write_offset;
         Ok(writer)
     }
 
@@ -231,50 +237,50 @@ impl Snapshots {
     ///
     /// # Errors
     /// File system errors.
-    pub fn keep(&self, snapshot: &Snapshot) -> Result<(), StorageError> {
-        let mut latest_index = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
-        let index = snapshot.meta.last.index;
+    pub fn commit(&self, snapshot: &Snapshot) -> Result<(), StorageError> {
+        let mut latest_index = self.latest_index.lock().unwrap_or_else(PoisonError::into_inner);
+        let index = snapshot.meta.last_included.index;
         if *latest_index > index {
             return Ok(());
         }
-        self.adopt(snapshot)?;
+        self.rename_to_final_name(snapshot)?;
         *latest_index = index;
-        let names = self.folder.list().map_err(StorageError::io("list", "the directory"))?;
-        for name in names.iter().filter(|name| position_of(name).is_some()) {
+        let names = self.directory.list().map_err(StorageError::io("list", "the directory"))?;
+        for name in names.iter().filter(|name| parse_snapshot_position(name).is_some()) {
             if **name != *snapshot.name {
-                self.folder.remove(name).map_err(StorageError::io("remove", name))?;
+                self.directory.remove(name).map_err(StorageError::io("remove", name))?;
             }
         }
         Ok(())
     }
 
     /// Durably renames a snapshot's temporary file, unless it already has its final name.
-    fn adopt(&self, snapshot: &Snapshot) -> Result<(), StorageError> {
-        let Some(temporary_file) = &snapshot.written else { return Ok(()) };
-        if temporary_file.adopted.load(Ordering::Acquire) {
+    fn rename_to_final_name(&self, snapshot: &Snapshot) -> Result<(), StorageError> {
+        let Some(temporary_file) = &snapshot.temporary_file else { return Ok(()) };
+        if temporary_file.is_renamed.load(Ordering::Acquire) {
             return Ok(());
         }
-        let rename_result = self.folder.rename(&temporary_file.name, &snapshot.name);
+        let rename_result = self.directory.rename(&temporary_file.name, &snapshot.name);
         rename_result.map_err(StorageError::io("rename", &temporary_file.name))?;
-        temporary_file.adopted.store(true, Ordering::Release);
-        self.folder.sync().map_err(StorageError::io("sync the directory of", &snapshot.name))
+        temporary_file.is_renamed.store(true, Ordering::Release);
+        self.directory.sync().map_err(StorageError::io("sync the directory of", &snapshot.name))
     }
 }
 
 impl SnapshotWriter {
     fn write_frame(&mut self) -> Result<(), StorageError> {
-        let mut buffer = Vec::with_capacity(self.chunk.len() + OVERHEAD);
+        let mut buffer = Vec::with_capacity(self.pending_body.len() + FRAME_OVERHEAD_BYTES);
         let frame_start = frame::begin(&mut buffer);
-        buffer.append(&mut self.chunk);
-        self.crc = frame::finish(&mut buffer, frame_start, self.crc);
-        let write_result = self.file.write_at(self.at, &buffer);
-        write_result.map_err(StorageError::io("write", &self.temporary.name))?;
-        self.at += buffer.len() as u64;
+        buffer.append(&mut self.pending_body);
+        self.last_crc = frame::finish(&mut buffer, frame_start, self.last_crc);
+        let write_result = self.file.write_at(self.write_offset, &buffer);
+        write_result.map_err(StorageError::io("write", &self.temporary_file.name))?;
+        self.write_offset += buffer.len() as u64;
         // Flush regularly, because a flush of the log has to wait for other pending writes to the
         // same disk.
-        if self.at - self.flushed >= FLUSH_BYTES {
-            self.file.sync().map_err(StorageError::io("sync", &self.temporary.name))?;
-            self.flushed = self.at;
+        if self.write_offset - self.flushed_offset >= FLUSH_INTERVAL_BYTES {
+            self.file.sync().map_err(StorageError::io("sync", &self.temporary_file.name))?;
+            self.flushed_offset = self.write_offset;
         }
         Ok(())
     }
@@ -284,13 +290,13 @@ impl SnapshotWriter {
     /// # Errors
     /// File system errors.
     pub fn write(&mut self, mut bytes: &[u8]) -> Result<(), StorageError> {
-        self.bytes += bytes.len() as u64;
+        self.state_bytes += bytes.len() as u64;
         while !bytes.is_empty() {
-            let free_len = SNAPSHOT_CHUNK_BYTES - self.chunk.len();
+            let free_len = SNAPSHOT_CHUNK_BYTES - self.pending_body.len();
             let (fitting_bytes, remaining_bytes) = bytes.split_at(free_len.min(bytes.len()));
-            self.chunk.extend_from_slice(fitting_bytes);
+            self.pending_body.extend_from_slice(fitting_bytes);
             bytes = remaining_bytes;
-            if self.chunk.len() == SNAPSHOT_CHUNK_BYTES {
+            if self.pending_body.len() == SNAPSHOT_CHUNK_BYTES {
                 self.write_frame()?;
             }
         }
@@ -303,23 +309,23 @@ impl SnapshotWriter {
     /// # Errors
     /// File system errors.
     pub fn finish(mut self) -> Result<Snapshot, StorageError> {
-        if !self.chunk.is_empty() {
+        if !self.pending_body.is_empty() {
             self.write_frame()?;
         }
-        self.chunk = to_bytes(&SnapshotEnd { bytes: self.bytes });
+        self.pending_body = to_cbor(&SnapshotTrailer { state_bytes: self.state_bytes });
         self.write_frame()?;
-        self.file.sync().map_err(StorageError::io("sync", &self.temporary.name))?;
-        let name = name_of(self.meta.last).as_str().into();
+        self.file.sync().map_err(StorageError::io("sync", &self.temporary_file.name))?;
+        let name = snapshot_file_name(self.meta.last_included).as_str().into();
         let file = self.file;
         let meta = Arc::new(self.meta);
-        let temporary_file = Some(self.temporary);
+        let temporary_file = Some(self.temporary_file);
         Ok(Snapshot {
             file,
             name,
             meta,
-            begin: self.begin,
-            bytes: self.bytes,
-            written: temporary_file,
+            first_chunk_offset: self.first_chunk_offset,
+            state_bytes: self.state_bytes,
+            temporary_file,
         })
     }
 }
@@ -341,28 +347,29 @@ impl Snapshot {
 
     /// The size of the encoded state.
     #[must_use]
-    pub fn bytes(&self) -> u64 {
-        self.bytes
+    pub fn state_bytes(&self) -> u64 {
+        self.state_bytes
     }
 
     /// The number of chunks.
     #[must_use]
-    pub fn chunks(&self) -> u64 {
-        self.bytes.div_ceil(SNAPSHOT_CHUNK_BYTES as u64)
+    pub fn chunk_count(&self) -> u64 {
+        self.state_bytes.div_ceil(SNAPSHOT_CHUNK_BYTES as u64)
     }
 
     /// Reads and verifies one chunk. Blocks.
     ///
     /// # Errors
     /// If the disk cannot be read, or the chunk is damaged.
-    pub fn chunk(&self, chunk_index: u64) -> Result<Vec<u8>, StorageError> {
+    pub fn read_chunk(&self, chunk_index: u64) -> Result<Vec<u8>, StorageError> {
         let full_chunk_len = SNAPSHOT_CHUNK_BYTES as u64;
-        let chunk_len =
-            full_chunk_len.min(self.bytes - (chunk_index * full_chunk_len).min(self.bytes));
-        let offset = self.begin + chunk_index * (full_chunk_len + OVERHEAD as u64);
+        let chunk_len = full_chunk_len
+            .min(self.state_bytes - (chunk_index * full_chunk_len).min(self.state_bytes));
+        let offset =
+            self.first_chunk_offset + chunk_index * (full_chunk_len + FRAME_OVERHEAD_BYTES as u64);
         let damage_error =
-            |problem| StorageError::Damaged { file: self.name.to_string(), offset, what: problem };
-        let mut bytes = vec![0; usize::try_from(chunk_len).unwrap_or(0) + OVERHEAD];
+            |problem| StorageError::Damaged { file: self.name.to_string(), offset, problem };
+        let mut bytes = vec![0; usize::try_from(chunk_len).unwrap_or(0) + FRAME_OVERHEAD_BYTES];
         let read_result = self.file.read_at(offset, &mut bytes);
         read_result.map_err(StorageError::io("read", &self.name))?;
         let scan = frame::scan(&self.name, &bytes, None)?;
@@ -380,8 +387,8 @@ impl Snapshot {
     /// If the disk cannot be read, or a chunk is damaged.
     pub fn read(&self) -> Result<Vec<u8>, StorageError> {
         let mut bytes = Vec::new();
-        for chunk_index in 0..self.chunks() {
-            bytes.extend_from_slice(&self.chunk(chunk_index)?);
+        for chunk_index in 0..self.chunk_count() {
+            bytes.extend_from_slice(&self.read_chunk(chunk_index)?);
         }
         Ok(bytes)
     }

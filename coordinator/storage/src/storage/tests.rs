@@ -3,7 +3,7 @@
 mod crash;
 mod damage;
 
-use super::segment::Sizes;
+use super::segment::SegmentSizes;
 use super::*;
 use crate::env::{Crash, Env, MemoryDisk, SystemEnv, TestEnv};
 use bytes::Bytes;
@@ -14,28 +14,29 @@ use tokio::sync::oneshot;
 use yard_common::id::{ClusterId, Incarnation, LeaderId, LeaseId, LogIndex, MemberId, NodeId};
 use yard_core::lease::PromiseRecord;
 
-fn identity() -> Identity {
+fn test_identity() -> Identity {
     let cluster = ClusterId::from_u128(7);
     let incarnation = Incarnation(1);
     Identity { cluster, incarnation, member: MemberId(1) }
 }
 
 /// Small enough that a few entries fill a segment.
-const SIZES: Sizes = Sizes { segment: 1_000, grow: 700 };
+const SMALL_SEGMENTS: SegmentSizes = SegmentSizes { rollover_bytes: 1_000, grow_bytes: 700 };
 
-fn env(disk: &MemoryDisk) -> Arc<dyn Env> {
+fn test_env(disk: &MemoryDisk) -> Arc<dyn Env> {
     let seed = 1;
     let start_wall_ms = 1_000;
     Arc::new(TestEnv::new(disk.clone(), seed, start_wall_ms))
 }
 
-async fn open(disk: &MemoryDisk) -> Result<Store, StorageError> {
-    Store::open_with(&env(disk), Path::new("data"), identity(), SIZES).await
+async fn open_store(disk: &MemoryDisk) -> Result<Store, StorageError> {
+    Store::open_with_sizes(&test_env(disk), Path::new("data"), test_identity(), SMALL_SEGMENTS)
+        .await
 }
 
 /// Closes a store as a clean shutdown does.
-async fn close(store: Store) {
-    let Store { log, writer: writer_exit, guard: lock_guard, .. } = store;
+async fn close_store(store: Store) {
+    let Store { log, writer_exit, lock_guard, .. } = store;
     drop(log);
     writer_exit.await;
     drop(lock_guard);
@@ -64,7 +65,7 @@ fn entry(term: u64, index: u64) -> Entry {
 }
 
 /// Appends entries, and waits until they are durable.
-async fn append(log: &Log, entries: Vec<Entry>) -> Result<(), StorageError> {
+async fn append_durably(log: &Log, entries: Vec<Entry>) -> Result<(), StorageError> {
     let (result_tx, result_rx) = oneshot::channel();
     let on_flushed = move |result| result_tx.send(result).unwrap();
     log.append(entries, Box::new(on_flushed)).await?;
@@ -73,21 +74,21 @@ async fn append(log: &Log, entries: Vec<Entry>) -> Result<(), StorageError> {
 
 /// The observable contents of a log.
 #[derive(Clone, Debug, Default, PartialEq)]
-struct Seen {
+struct LogContents {
     vote: Option<Vote>,
-    purged: Option<Position>,
+    last_purged: Option<Position>,
     entries: Vec<Entry>,
 }
 
-async fn seen(log: &Log) -> Seen {
+async fn read_contents(log: &Log) -> LogContents {
     let entries = log.read(LogIndex(0), LogIndex(u64::MAX), usize::MAX).await.unwrap();
-    let (last_purged, _) = log.ends();
-    Seen { vote: log.vote(), purged: last_purged, entries }
+    let (last_purged, _) = log.purged_and_last_positions();
+    LogContents { vote: log.vote(), last_purged, entries }
 }
 
 /// One operation on a log.
 #[derive(Clone, Debug)]
-enum Step {
+enum Operation {
     Vote { term: u64 },
     Append { term: u64, indexes: std::ops::Range<u64> },
     Truncate { last_kept: u64 },
@@ -96,77 +97,82 @@ enum Step {
 
 /// Operations that overwrite entries, fill several segments, and purge beyond the end of the log,
 /// as the installation of a snapshot does.
-fn life() -> Vec<Step> {
+fn sample_operations() -> Vec<Operation> {
     vec![
-        Step::Vote { term: 1 },
-        Step::Append { term: 1, indexes: 1..6 },
-        Step::Append { term: 1, indexes: 6..14 },
-        Step::Truncate { last_kept: 9 },
-        Step::Vote { term: 2 },
-        Step::Append { term: 2, indexes: 10..30 },
-        Step::Purge { term: 1, index: 8 },
-        Step::Append { term: 2, indexes: 30..34 },
-        Step::Purge { term: 2, index: 29 },
-        Step::Vote { term: 3 },
-        Step::Truncate { last_kept: 32 },
-        Step::Append { term: 3, indexes: 33..36 },
-        Step::Purge { term: 4, index: 90 },
-        Step::Append { term: 4, indexes: 91..95 },
+        Operation::Vote { term: 1 },
+        Operation::Append { term: 1, indexes: 1..6 },
+        Operation::Append { term: 1, indexes: 6..14 },
+        Operation::Truncate { last_kept: 9 },
+        Operation::Vote { term: 2 },
+        Operation::Append { term: 2, indexes: 10..30 },
+        Operation::Purge { term: 1, index: 8 },
+        Operation::Append { term: 2, indexes: 30..34 },
+        Operation::Purge { term: 2, index: 29 },
+        Operation::Vote { term: 3 },
+        Operation::Truncate { last_kept: 32 },
+        Operation::Append { term: 3, indexes: 33..36 },
+        Operation::Purge { term: 4, index: 90 },
+        Operation::Append { term: 4, indexes: 91..95 },
     ]
 }
 
-impl Step {
+impl Operation {
     /// Runs the operation on a real log, and waits until it is durable.
     async fn run(&self, log: &Log) -> Result<(), StorageError> {
         match self {
-            Step::Vote { term } => {
+            Operation::Vote { term } => {
                 log.save_vote(Vote { leader: leader(*term), committed: true }).await
             }
-            Step::Append { term, indexes } => {
-                append(log, indexes.clone().map(|index| entry(*term, index)).collect()).await
+            Operation::Append { term, indexes } => {
+                append_durably(log, indexes.clone().map(|index| entry(*term, index)).collect())
+                    .await
             }
-            Step::Truncate { last_kept } => log.truncate_after(LogIndex(*last_kept)).await,
-            Step::Purge { term, index } => {
+            Operation::Truncate { last_kept } => log.truncate_after(LogIndex(*last_kept)).await,
+            Operation::Purge { term, index } => {
                 log.purge(position(*term, *index)).await?;
                 // A purge does not wait for the disk, but an empty append queued after it does.
-                append(log, Vec::new()).await
+                append_durably(log, Vec::new()).await
             }
         }
     }
 
     /// Applies the operation to a simple reference model of the log.
-    fn model(&self, contents: &mut Seen) {
+    fn apply_to_model(&self, contents: &mut LogContents) {
         match self {
-            Step::Vote { term } => {
+            Operation::Vote { term } => {
                 contents.vote = Some(Vote { leader: leader(*term), committed: true });
             }
-            Step::Append { term, indexes } => {
+            Operation::Append { term, indexes } => {
                 contents.entries.extend(indexes.clone().map(|index| entry(*term, index)));
             }
-            Step::Truncate { last_kept } => {
+            Operation::Truncate { last_kept } => {
                 contents.entries.retain(|entry| entry.position.index.0 <= *last_kept);
             }
-            Step::Purge { term, index } => {
+            Operation::Purge { term, index } => {
                 contents.entries.retain(|entry| entry.position.index.0 > *index);
-                contents.purged = Some(position(*term, *index));
+                contents.last_purged = Some(position(*term, *index));
             }
         }
     }
 }
 
 #[tokio::test]
-async fn a_log_is_the_same_after_every_step_and_every_opening() {
+async fn log_matches_the_model_after_every_operation_and_reopening() {
     let disk = MemoryDisk::default();
-    let mut expected = Seen::default();
-    for operation in life() {
-        let store = open(&disk).await.unwrap();
+    let mut expected = LogContents::default();
+    for operation in sample_operations() {
+        let store = open_store(&disk).await.unwrap();
         operation.run(&store.log).await.unwrap();
-        operation.model(&mut expected);
-        assert_eq!(seen(&store.log).await, expected, "{operation:?}");
-        close(store).await;
-        let reopened_store = open(&disk).await.unwrap();
-        assert_eq!(seen(&reopened_store.log).await, expected, "{operation:?}, opened again");
-        close(reopened_store).await;
+        operation.apply_to_model(&mut expected);
+        assert_eq!(read_contents(&store.log).await, expected, "{operation:?}");
+        close_store(store).await;
+        let reopened_store = open_store(&disk).await.unwrap();
+        assert_eq!(
+            read_contents(&reopened_store.log).await,
+            expected,
+            "{operation:?}, opened again"
+        );
+        close_store(reopened_store).await;
     }
     let segment_names: Vec<_> =
         disk.names().into_iter().filter(|name| name.starts_with("log-")).collect();
@@ -174,42 +180,42 @@ async fn a_log_is_the_same_after_every_step_and_every_opening() {
 }
 
 #[tokio::test]
-async fn a_crash_at_any_step_loses_nothing_that_was_acked() {
+async fn crash_at_any_disk_step_loses_no_acknowledged_operation() {
     let healthy_disk = MemoryDisk::default();
-    let store = open(&healthy_disk).await.unwrap();
-    let mut expected_states = vec![Seen::default()];
-    for operation in life() {
+    let store = open_store(&healthy_disk).await.unwrap();
+    let mut expected_states = vec![LogContents::default()];
+    for operation in sample_operations() {
         operation.run(&store.log).await.unwrap();
         let mut next_state = expected_states.last().unwrap().clone();
-        operation.model(&mut next_state);
+        operation.apply_to_model(&mut next_state);
         expected_states.push(next_state);
     }
-    let step_count = healthy_disk.steps();
+    let step_count = healthy_disk.step_count();
     assert!(step_count > 40, "{step_count}");
     for failing_step in 1..=step_count {
         let crashes = [
             Crash::Process,
-            Crash::Nothing,
-            Crash::Some(failing_step),
-            Crash::Some(failing_step + 1_000),
+            Crash::LoseUnflushed,
+            Crash::LoseRandomly(failing_step),
+            Crash::LoseRandomly(failing_step + 1_000),
         ];
         for crash in crashes {
             let disk = MemoryDisk::default();
-            disk.fail_at(failing_step);
+            disk.fail_from_step(failing_step);
             let mut acked_count = 0;
-            if let Ok(store) = open(&disk).await {
-                for operation in life() {
+            if let Ok(store) = open_store(&disk).await {
+                for operation in sample_operations() {
                     if operation.run(&store.log).await.is_err() {
                         break;
                     }
                     acked_count += 1;
                 }
-                assert!(step_fails(&store.log).await, "nothing is written after a failure");
+                assert!(is_write_rejected(&store.log).await, "nothing is written after a failure");
             }
             disk.crash(crash);
             let case = format!("step {failing_step}, {crash:?}, {acked_count} acked");
-            let store = open(&disk).await.unwrap_or_else(|error| panic!("{case}: {error}"));
-            let recovered_contents = seen(&store.log).await;
+            let store = open_store(&disk).await.unwrap_or_else(|error| panic!("{case}: {error}"));
+            let recovered_contents = read_contents(&store.log).await;
             // The operation that failed may or may not have become durable.
             let possible_states =
                 &expected_states[acked_count..expected_states.len().min(acked_count + 2)];
@@ -221,60 +227,67 @@ async fn a_crash_at_any_step_loses_nothing_that_was_acked() {
                 .entries
                 .last()
                 .map(|entry| entry.position)
-                .max(recovered_contents.purged);
+                .max(recovered_contents.last_purged);
             let next_entry = entry(9, last_position.map_or(1, |position| position.index.0 + 1));
-            append(&store.log, vec![next_entry.clone()]).await.unwrap();
-            close(store).await;
+            append_durably(&store.log, vec![next_entry.clone()]).await.unwrap();
+            close_store(store).await;
             let reopened_store =
-                open(&disk).await.unwrap_or_else(|error| panic!("{case}: {error}"));
-            assert_eq!(seen(&reopened_store.log).await.entries.last(), Some(&next_entry), "{case}");
+                open_store(&disk).await.unwrap_or_else(|error| panic!("{case}: {error}"));
+            assert_eq!(
+                read_contents(&reopened_store.log).await.entries.last(),
+                Some(&next_entry),
+                "{case}"
+            );
         }
     }
 }
 
-async fn step_fails(log: &Log) -> bool {
-    append(log, Vec::new()).await.is_err()
+async fn is_write_rejected(log: &Log) -> bool {
+    append_durably(log, Vec::new()).await.is_err()
 }
 
 #[tokio::test]
-async fn a_failed_flush_is_never_tried_again() {
+async fn failed_flush_is_never_retried() {
     let disk = MemoryDisk::default();
-    let store = open(&disk).await.unwrap();
-    append(&store.log, vec![entry(1, 1)]).await.unwrap();
+    let store = open_store(&disk).await.unwrap();
+    append_durably(&store.log, vec![entry(1, 1)]).await.unwrap();
     // The next step is the write, and the one after it is the flush.
-    disk.fail_once_at(disk.steps() + 2);
-    let result = append(&store.log, vec![entry(1, 2)]).await;
+    disk.fail_once_at_step(disk.step_count() + 2);
+    let result = append_durably(&store.log, vec![entry(1, 2)]).await;
     assert!(matches!(result, Err(StorageError::Io { step: "sync", .. })), "{result:?}");
-    let step_count = disk.steps();
-    assert!(append(&store.log, vec![entry(1, 3)]).await.is_err());
+    let step_count = disk.step_count();
+    assert!(append_durably(&store.log, vec![entry(1, 3)]).await.is_err());
     let vote = Vote { leader: leader(5), committed: false };
     assert!(store.log.save_vote(vote).await.is_err());
-    assert_eq!(disk.steps(), step_count, "nothing more is written");
+    assert_eq!(disk.step_count(), step_count, "nothing more is written");
 }
 
-fn write_snapshot(snapshots: &Snapshots, index: u64, bytes: &[u8]) -> Snapshot {
-    let meta =
-        SnapshotMeta { last: position(1, index), members: Members::default(), members_at: None };
+fn write_snapshot(snapshots: &SnapshotStore, index: u64, bytes: &[u8]) -> Snapshot {
+    let meta = SnapshotMeta {
+        last_included: position(1, index),
+        members: Members::default(),
+        members_position: None,
+    };
     let mut writer = snapshots.create(meta).unwrap();
     // Write in parts that are not aligned with the snapshot's chunks.
     for part in bytes.chunks(1_000_003) {
         writer.write(part).unwrap();
     }
     let snapshot = writer.finish().unwrap();
-    assert!(snapshots.keep(&snapshot).is_ok(), "the snapshot is committed");
+    assert!(snapshots.commit(&snapshot).is_ok(), "the snapshot is committed");
     snapshot
 }
 
 #[tokio::test]
-async fn a_snapshot_comes_back_chunk_by_chunk() {
+async fn snapshot_round_trips_in_chunks_and_leaves_no_temporary_files() {
     let disk = MemoryDisk::default();
-    let store = open(&disk).await.unwrap();
+    let store = open_store(&disk).await.unwrap();
     let bytes: Vec<u8> = (0..2_600_000u32).map(|offset| (offset / 7) as u8).collect();
     write_snapshot(&store.snapshots, 3, b"old");
     let empty_snapshot = write_snapshot(&store.snapshots, 8, b"");
-    assert_eq!((empty_snapshot.chunks(), empty_snapshot.read().unwrap().len()), (0, 0));
+    assert_eq!((empty_snapshot.chunk_count(), empty_snapshot.read().unwrap().len()), (0, 0));
     let snapshot = write_snapshot(&store.snapshots, 9, &bytes);
-    assert_eq!((snapshot.chunks(), snapshot.bytes()), (3, 2_600_000));
+    assert_eq!((snapshot.chunk_count(), snapshot.state_bytes()), (3, 2_600_000));
     assert!(snapshot.read().unwrap() == bytes);
     let temporary_file_count = || disk.names().iter().filter(|name| name.ends_with(".tmp")).count();
     let unfinished_writer = store.snapshots.create(snapshot.meta().clone()).unwrap();
@@ -285,9 +298,9 @@ async fn a_snapshot_comes_back_chunk_by_chunk() {
     assert_eq!(temporary_file_count(), 0);
     // Leak a temporary file, as a crash would.
     std::mem::forget(store.snapshots.create(snapshot.meta().clone()).unwrap());
-    close(store).await;
-    let reopened_store = open(&disk).await.unwrap();
-    let loaded_snapshot = reopened_store.snapshots.found().unwrap();
+    close_store(store).await;
+    let reopened_store = open_store(&disk).await.unwrap();
+    let loaded_snapshot = reopened_store.snapshots.latest_at_open().unwrap();
     assert_eq!(loaded_snapshot.meta(), snapshot.meta());
     assert!(loaded_snapshot.read().unwrap() == bytes);
     let snapshot_names: Vec<_> =
@@ -296,51 +309,53 @@ async fn a_snapshot_comes_back_chunk_by_chunk() {
 }
 
 #[tokio::test]
-async fn an_older_snapshot_removes_no_newer_one() {
+async fn committing_an_older_snapshot_keeps_the_newer_one() {
     let disk = MemoryDisk::default();
-    let store = open(&disk).await.unwrap();
+    let store = open_store(&disk).await.unwrap();
     let newer_snapshot = write_snapshot(&store.snapshots, 9, b"newer");
     let older_snapshot = write_snapshot(&store.snapshots, 3, b"older");
     assert_eq!(older_snapshot.read().unwrap(), b"older", "an existing handle stays readable");
     drop(older_snapshot);
-    close(store).await;
-    let reopened_store = open(&disk).await.unwrap();
+    close_store(store).await;
+    let reopened_store = open_store(&disk).await.unwrap();
     assert_eq!(
-        reopened_store.snapshots.found().map(|snapshot| snapshot.meta().last),
-        Some(newer_snapshot.meta().last)
+        reopened_store.snapshots.latest_at_open().map(|snapshot| snapshot.meta().last_included),
+        Some(newer_snapshot.meta().last_included)
     );
 }
 
 #[tokio::test]
-async fn promises_outlive_a_crash_and_only_rise() {
+async fn promises_survive_a_crash_and_keep_the_highest_lease() {
     let disk = MemoryDisk::default();
-    let store = open(&disk).await.unwrap();
+    let store = open_store(&disk).await.unwrap();
     let record = |node, lease| PromiseRecord { node: NodeId(node), lease: LeaseId(lease) };
     store.promises.persist(vec![record(1, 5), record(2, 1)]).await.unwrap();
     store.promises.persist(vec![record(1, 3)]).await.unwrap();
     // The next step is the write, and the one after it is the flush.
-    disk.fail_at(disk.steps() + 2);
+    disk.fail_from_step(disk.step_count() + 2);
     assert!(store.promises.persist(vec![record(9, 9)]).await.is_err());
     assert!(store.promises.persist(vec![]).await.is_err(), "a failed flush is not retried");
-    disk.crash(Crash::Nothing);
-    let reopened_store = open(&disk).await.unwrap();
-    assert_eq!(reopened_store.promises.all(), [record(1, 5), record(2, 1)]);
+    disk.crash(Crash::LoseUnflushed);
+    let reopened_store = open_store(&disk).await.unwrap();
+    assert_eq!(reopened_store.promises.records(), [record(1, 5), record(2, 1)]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_real_disk_keeps_what_was_written() {
+async fn log_persists_on_a_real_disk() {
     let temp_dir = tempfile::tempdir().unwrap();
     let env: Arc<dyn Env> = Arc::new(SystemEnv);
     let path = temp_dir.path().join("data");
-    let mut expected = Seen::default();
-    for operation in life() {
-        let store = Store::open_with(&env, &path, identity(), SIZES).await.unwrap();
-        let second_open = Store::open_with(&env, &path, identity(), SIZES).await;
+    let mut expected = LogContents::default();
+    for operation in sample_operations() {
+        let store =
+            Store::open_with_sizes(&env, &path, test_identity(), SMALL_SEGMENTS).await.unwrap();
+        let second_open =
+            Store::open_with_sizes(&env, &path, test_identity(), SMALL_SEGMENTS).await;
         assert!(matches!(second_open.err(), Some(StorageError::Locked)));
         operation.run(&store.log).await.unwrap();
-        operation.model(&mut expected);
-        close(store).await;
+        operation.apply_to_model(&mut expected);
+        close_store(store).await;
     }
-    let store = Store::open_with(&env, &path, identity(), SIZES).await.unwrap();
-    assert_eq!(seen(&store.log).await, expected);
+    let store = Store::open_with_sizes(&env, &path, test_identity(), SMALL_SEGMENTS).await.unwrap();
+    assert_eq!(read_contents(&store.log).await, expected);
 }

@@ -1,35 +1,35 @@
 //! Clusters of several members: elections, leader changes, and members that join late.
 
-use crate::replication::support::{ADMIN, Member, Net, add_user, has_user, request};
+use crate::replication::support::{ADMIN, Member, TestNetwork, add_user, has_user, request_id};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use yard_common::id::MemberId;
 use yard_coordinator::env::{Crash, MemoryDisk};
 use yard_coordinator::limits::MEMBER_LAG_ENTRIES_MAX;
 use yard_coordinator::proposer::{Leadership, ProposeError, ReadError};
-use yard_coordinator::raft::MembersError;
+use yard_coordinator::raft::MembershipError;
 
 /// Starts a cluster of members 1, 2 and 3, and returns them in that order. The first is the leader.
-pub(crate) async fn three(net: &Net) -> Vec<Member> {
+pub(crate) async fn start_three_members(net: &TestNetwork) -> Vec<Member> {
     let mut members = Vec::new();
     for id in 1..=3 {
         members.push(Member::start(net, id, &MemoryDisk::default()).await);
     }
     let leader = &members[0];
-    leader.init().await.unwrap();
+    leader.init_cluster().await.unwrap();
     for member in &members[1..] {
-        leader.handle.add_learner(member.id, member.peer()).await.unwrap();
+        leader.handle.add_learner_and_wait(member.id, member.peer()).await.unwrap();
     }
-    leader.handle.change_membership(ids(&[1, 2, 3])).await.unwrap();
+    leader.handle.change_membership(member_ids(&[1, 2, 3])).await.unwrap();
     members
 }
 
-pub(crate) fn ids(numbers: &[u64]) -> BTreeSet<MemberId> {
+pub(crate) fn member_ids(numbers: &[u64]) -> BTreeSet<MemberId> {
     numbers.iter().copied().map(MemberId).collect()
 }
 
 /// Waits until one of these members is the leader, and returns its position in the slice.
-pub(crate) async fn leader_of(members: &[&Member]) -> usize {
+pub(crate) async fn wait_for_leader_position(members: &[&Member]) -> usize {
     loop {
         for (position, member) in members.iter().enumerate() {
             let role = *member.handle.leadership().borrow();
@@ -42,16 +42,16 @@ pub(crate) async fn leader_of(members: &[&Member]) -> usize {
 }
 
 #[tokio::test(start_paused = true)]
-async fn members_agree_through_changes_of_the_leader() {
-    let net = Net::default();
-    let members = three(&net).await;
+async fn members_agree_across_leader_changes() {
+    let net = TestNetwork::default();
+    let members = start_three_members(&net).await;
     let mut proposal_count = 0;
     for round in 0..6 {
-        let leader_position = leader_of(&members.iter().collect::<Vec<_>>()).await;
+        let leader_position = wait_for_leader_position(&members.iter().collect::<Vec<_>>()).await;
         let leader = &members[leader_position];
         for _ in 0..10 {
             let name = format!("user-{proposal_count}");
-            match leader.handle.propose(ADMIN, request(proposal_count), &add_user(&name)).await {
+            match leader.handle.propose(ADMIN, request_id(proposal_count), &add_user(&name)).await {
                 Ok(outcome) => assert!(outcome.is_ok(), "{outcome:?}"),
                 Err(error) => panic!("a healthy leader rejected a proposal: {error}"),
             }
@@ -60,13 +60,15 @@ async fn members_agree_through_changes_of_the_leader() {
         let successor = &members[(leader_position + 1) % 3];
         if round % 2 == 0 {
             leader.handle.transfer_leadership(successor.id).await.unwrap();
-            successor.leads().await;
+            successor.wait_until_leader().await;
         } else {
-            let old_leader_id = leader.leads().await;
+            let old_leader_id = leader.wait_until_leader().await;
             net.partition(leader.id);
             let other_members: Vec<&Member> =
                 members.iter().filter(|member| member.id != leader.id).collect();
-            let new_leader_id = other_members[leader_of(&other_members).await].leads().await;
+            let new_leader_id = other_members[wait_for_leader_position(&other_members).await]
+                .wait_until_leader()
+                .await;
             assert!(new_leader_id > old_leader_id, "{new_leader_id} {old_leader_id}");
             net.heal_partition(leader.id);
             // Wait until the old leader follows the new one.
@@ -76,14 +78,14 @@ async fn members_agree_through_changes_of_the_leader() {
             leadership.wait_for(is_following).await.unwrap();
         }
     }
-    let leader_position = leader_of(&members.iter().collect::<Vec<_>>()).await;
+    let leader_position = wait_for_leader_position(&members.iter().collect::<Vec<_>>()).await;
     let index = members[leader_position].handle.read_barrier().await.unwrap();
-    let first_state = members[0].applied(index).await;
+    let first_state = members[0].wait_for_applied(index).await;
     for member in &members {
-        let state = member.applied(index).await;
+        let state = member.wait_for_applied(index).await;
         // 60 users and the administrator.
         assert_eq!(state.principals.iter().count(), 61);
-        assert_eq!(state.membership.voters, ids(&[1, 2, 3]));
+        assert_eq!(state.membership.voters, member_ids(&[1, 2, 3]));
         assert_eq!(
             (state.history_hash, state.digest),
             (first_state.history_hash, first_state.digest)
@@ -93,28 +95,28 @@ async fn members_agree_through_changes_of_the_leader() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_deposed_leader_answers_everyone_who_asked() {
-    let net = Net::default();
-    let members = three(&net).await;
+async fn deposed_leader_answers_all_pending_requests() {
+    let net = TestNetwork::default();
+    let members = start_three_members(&net).await;
     let old_leader = &members[0];
     let followers = [&members[1], &members[2]];
-    old_leader.leads().await;
+    old_leader.wait_until_leader().await;
     net.partition(old_leader.id);
     let mut proposals = Vec::new();
     for number in 0..200 {
         let handle = old_leader.handle.clone();
         let proposal = async move {
             let name = format!("user-{number}");
-            handle.propose(ADMIN, request(number), &add_user(&name)).await
+            handle.propose(ADMIN, request_id(number), &add_user(&name)).await
         };
         proposals.push(tokio::spawn(proposal));
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     let reader = old_leader.handle.clone();
     let pending_read = tokio::spawn(async move { reader.read_barrier().await });
-    let new_leader = followers[leader_of(&followers).await];
+    let new_leader = followers[wait_for_leader_position(&followers).await];
     let name = "user-of-the-new-leader";
-    new_leader.handle.propose(ADMIN, request(999), &add_user(name)).await.unwrap().unwrap();
+    new_leader.handle.propose(ADMIN, request_id(999), &add_user(name)).await.unwrap().unwrap();
     tokio::time::sleep(Duration::from_millis(500)).await;
     let answered_count = proposals.iter().filter(|proposal| proposal.is_finished()).count();
     assert!(answered_count >= 100, "only {answered_count} answers during the partition");
@@ -143,24 +145,24 @@ async fn a_deposed_leader_answers_everyone_who_asked() {
     let read_result = pending_read.await.unwrap();
     assert!(matches!(read_result, Err(ReadError::NotLeader { .. })), "{read_result:?}");
     let index = new_leader.handle.read_barrier().await.unwrap();
-    assert!(has_user(&old_leader.applied(index).await, name));
+    assert!(has_user(&old_leader.wait_for_applied(index).await, name));
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_asked_a_leader_that_is_cut_off_soon_hears_that_nobody_knows() {
-    let net = Net::default();
-    let members = three(&net).await;
+async fn partitioned_leader_soon_reports_an_unknown_outcome() {
+    let net = TestNetwork::default();
+    let members = start_three_members(&net).await;
     let old_leader = &members[0];
-    old_leader.leads().await;
+    old_leader.wait_until_leader().await;
     net.partition(old_leader.id);
     // Its leader lease is still valid, so it accepts the proposal.
     let command = add_user("on-its-way");
-    let proposal = old_leader.handle.propose(ADMIN, request(1), &command);
+    let proposal = old_leader.handle.propose(ADMIN, request_id(1), &command);
     let answer = tokio::time::timeout(Duration::from_millis(2_500), proposal).await;
     assert_eq!(answer.expect("the proposal is answered in time"), Err(ProposeError::Unknown));
     // By now it accepts no proposals, and rejects the next one immediately.
     let late_command = add_user("too-late");
-    let proposal = old_leader.handle.propose(ADMIN, request(2), &late_command);
+    let proposal = old_leader.handle.propose(ADMIN, request_id(2), &late_command);
     let answer = tokio::time::timeout(Duration::from_millis(300), proposal).await;
     assert_eq!(
         answer.expect("the proposal is answered in time"),
@@ -168,27 +170,27 @@ async fn who_asked_a_leader_that_is_cut_off_soon_hears_that_nobody_knows() {
     );
     net.heal_partition(old_leader.id);
     let followers = [&members[1], &members[2]];
-    let new_leader = followers[leader_of(&followers).await];
-    let retry_outcome = new_leader.handle.propose(ADMIN, request(1), &command).await.unwrap();
+    let new_leader = followers[wait_for_leader_position(&followers).await];
+    let retry_outcome = new_leader.handle.propose(ADMIN, request_id(1), &command).await.unwrap();
     assert!(retry_outcome.is_ok(), "the same request takes effect once: {retry_outcome:?}");
     let index = new_leader.handle.read_barrier().await.unwrap();
-    let state = old_leader.applied(index).await;
+    let state = old_leader.wait_for_applied(index).await;
     assert!(has_user(&state, "on-its-way") && !has_user(&state, "too-late"));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_that_is_told_of_another_and_gets_no_entries_soon_says_that_nobody_knows() {
-    let net = Net::default();
-    let members = three(&net).await;
+async fn deposed_leader_that_receives_no_entries_soon_reports_an_unknown_outcome() {
+    let net = TestNetwork::default();
+    let members = start_three_members(&net).await;
     let old_leader = &members[0];
     let followers = [&members[1], &members[2]];
-    old_leader.leads().await;
+    old_leader.wait_until_leader().await;
     net.mute(old_leader.id);
     let handle = old_leader.handle.clone();
     let command = add_user("on-its-way");
-    let proposal = async move { handle.propose(ADMIN, request(1), &command).await };
+    let proposal = async move { handle.propose(ADMIN, request_id(1), &command).await };
     let pending_proposal = tokio::spawn(tokio::time::timeout(Duration::from_secs(3), proposal));
-    let new_leader = followers[leader_of(&followers).await];
+    let new_leader = followers[wait_for_leader_position(&followers).await];
     let mut leadership = old_leader.handle.leadership();
     let step_down =
         leadership.wait_for(|role| *role == Leadership::Follower { leader: Some(new_leader.id) });
@@ -199,19 +201,19 @@ async fn a_leader_that_is_told_of_another_and_gets_no_entries_soon_says_that_nob
     assert_eq!(answer.expect("the proposal is answered in time"), Err(ProposeError::Unknown));
     net.unmute(old_leader.id);
     let command = add_user("on-its-way");
-    let retry_outcome = new_leader.handle.propose(ADMIN, request(1), &command).await.unwrap();
+    let retry_outcome = new_leader.handle.propose(ADMIN, request_id(1), &command).await.unwrap();
     assert!(retry_outcome.is_ok(), "the same request takes effect once: {retry_outcome:?}");
     let index = new_leader.handle.read_barrier().await.unwrap();
-    assert!(has_user(&old_leader.applied(index).await, "on-its-way"));
+    assert!(has_user(&old_leader.wait_for_applied(index).await, "on-its-way"));
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_lacks_much_of_the_log_is_not_asked_to_lead() {
-    let net = Net::default();
-    let members = three(&net).await;
+async fn leadership_is_not_transferred_to_a_lagging_member() {
+    let net = TestNetwork::default();
+    let members = start_three_members(&net).await;
     let leader = &members[0];
     let lagging_member = &members[1];
-    leader.leads().await;
+    leader.wait_until_leader().await;
     net.block_entries(lagging_member.id);
     for number in 0..=MEMBER_LAG_ENTRIES_MAX {
         let name = format!("user-{number}");
@@ -221,31 +223,31 @@ async fn who_lacks_much_of_the_log_is_not_asked_to_lead() {
     let transfer_result = leader.handle.transfer_leadership(lagging_member.id).await;
     let is_refused_for_lag = matches!(
         &transfer_result,
-        Err(MembersError::Refused(reason)) if reason.contains("0 behind")
+        Err(MembershipError::Refused(reason)) if reason.contains("0 behind")
     );
     assert!(is_refused_for_lag, "{transfer_result:?}");
     // The leader still accepts writes, which it would not during a pending transfer.
     leader.handle.propose(ADMIN, None, &add_user("at-once")).await.unwrap().unwrap();
     net.unblock_entries(lagging_member.id);
     let index = leader.applied_index();
-    lagging_member.applied(index).await;
+    lagging_member.wait_for_applied(index).await;
     while leader.handle.transfer_leadership(lagging_member.id).await.is_err() {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    lagging_member.leads().await;
+    lagging_member.wait_until_leader().await;
 }
 
 /// Starts a single member whose earliest log entries have been purged after a snapshot.
-async fn one_with_a_snapshot(net: &Net) -> Member {
+async fn start_member_with_purged_log(net: &TestNetwork) -> Member {
     let member = Member::start(net, 1, &MemoryDisk::default()).await;
-    member.init().await.unwrap();
+    member.init_cluster().await.unwrap();
     for number in 0..1_050 {
         let name = format!("user-{number}");
         member.handle.propose(ADMIN, None, &add_user(&name)).await.unwrap().unwrap();
     }
     let index = member.applied_index();
-    member.handle.take_snapshot().await.unwrap();
-    while member.handle.snapshot().is_none_or(|(snapshot_index, _)| snapshot_index < index) {
+    member.handle.trigger_snapshot().await.unwrap();
+    while member.handle.latest_snapshot().is_none_or(|(snapshot_index, _)| snapshot_index < index) {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     // Give the member time to purge the entries that the snapshot covers.
@@ -254,45 +256,48 @@ async fn one_with_a_snapshot(net: &Net) -> Member {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_member_that_comes_late_gets_a_snapshot() {
-    let net = Net::default();
-    let leader = one_with_a_snapshot(&net).await;
+async fn late_joiner_receives_a_snapshot() {
+    let net = TestNetwork::default();
+    let leader = start_member_with_purged_log(&net).await;
     let joiner = Member::start(&net, 2, &MemoryDisk::default()).await;
-    leader.handle.add_learner(joiner.id, joiner.peer()).await.unwrap();
-    assert!(joiner.handle.snapshot().is_some(), "the leader has purged the earliest entries");
-    leader.handle.change_membership(ids(&[1, 2])).await.unwrap();
+    leader.handle.add_learner_and_wait(joiner.id, joiner.peer()).await.unwrap();
+    assert!(
+        joiner.handle.latest_snapshot().is_some(),
+        "the leader has purged the earliest entries"
+    );
+    leader.handle.change_membership(member_ids(&[1, 2])).await.unwrap();
     leader.handle.propose(ADMIN, None, &add_user("last")).await.unwrap().unwrap();
     let (index, leader_state) = leader.handle.state();
-    let state = joiner.applied(index).await;
+    let state = joiner.wait_for_applied(index).await;
     assert_eq!(state.history_hash, leader_state.history_hash);
-    let disk = joiner.kill(Crash::Nothing).await;
+    let disk = joiner.kill(Crash::LoseUnflushed).await;
     let joiner = Member::start(&net, 2, &disk).await;
-    let state = joiner.applied(index).await;
+    let state = joiner.wait_for_applied(index).await;
     assert_eq!(state.history_hash, leader_state.history_hash);
     assert_eq!(state.check(), []);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_snapshot_that_comes_in_survives_a_crash_at_any_step() {
-    let net = Net::default();
-    let leader = one_with_a_snapshot(&net).await;
+async fn snapshot_installation_survives_a_crash_at_any_disk_step() {
+    let net = TestNetwork::default();
+    let leader = start_member_with_purged_log(&net).await;
     let mut failed_disk_count = 0;
     for failing_step in (12..40).step_by(2) {
         // Each round needs a new member id.
         let id = failing_step;
         let disk = MemoryDisk::default();
         let joiner = Member::start(&net, id, &disk).await;
-        disk.fail_at(failing_step);
+        disk.fail_from_step(failing_step);
         let handle = leader.handle.clone();
         let peer = joiner.peer();
         let add_learner_task =
-            tokio::spawn(async move { handle.add_learner(MemberId(id), peer).await });
+            tokio::spawn(async move { handle.add_learner_and_wait(MemberId(id), peer).await });
         tokio::time::sleep(Duration::from_secs(3)).await;
-        failed_disk_count += u32::from(joiner.handle.fatal().is_some());
-        let disk = joiner.kill(Crash::Some(failing_step)).await;
+        failed_disk_count += u32::from(joiner.handle.fatal_error().is_some());
+        let disk = joiner.kill(Crash::LoseRandomly(failing_step)).await;
         let joiner = Member::start(&net, id, &disk).await;
         let (index, leader_state) = leader.handle.state();
-        let state = joiner.applied(index).await;
+        let state = joiner.wait_for_applied(index).await;
         assert_eq!(state.history_hash, leader_state.history_hash, "step {failing_step}");
         assert!(state.to_bytes() == leader_state.to_bytes(), "step {failing_step}");
         // The result does not matter: the member has become a learner, on the first try or a later
@@ -304,38 +309,38 @@ async fn a_snapshot_that_comes_in_survives_a_crash_at_any_step() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_minority_that_dies_costs_less_than_a_second() {
-    let net = Net::default();
-    let mut members = three(&net).await;
-    members[0].leads().await;
+async fn failover_after_a_leader_crash_takes_less_than_a_second() {
+    let net = TestNetwork::default();
+    let mut members = start_three_members(&net).await;
+    members[0].wait_until_leader().await;
     members[0].handle.propose(ADMIN, None, &add_user("before")).await.unwrap().unwrap();
     let killed_at = tokio::time::Instant::now();
-    let disk = members.remove(0).kill(Crash::Nothing).await;
+    let disk = members.remove(0).kill(Crash::LoseUnflushed).await;
     let survivors: Vec<&Member> = members.iter().collect();
-    let new_leader = survivors[leader_of(&survivors).await];
+    let new_leader = survivors[wait_for_leader_position(&survivors).await];
     new_leader.handle.propose(ADMIN, None, &add_user("after")).await.unwrap().unwrap();
     let failover_time = killed_at.elapsed();
     assert!(failover_time < Duration::from_secs(1), "{failover_time:?}");
     let index = new_leader.handle.read_barrier().await.unwrap();
     let old_leader = Member::start(&net, 1, &disk).await;
-    let state = old_leader.applied(index).await;
+    let state = old_leader.wait_for_applied(index).await;
     assert!(has_user(&state, "before") && has_user(&state, "after"));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_quiet_minute_counts_whoever_leads_after_it() {
-    let net = Net::default();
-    let mut members = three(&net).await;
-    members[0].leads().await;
-    let started_at_ms = members[0].handle.cluster_ms().unwrap();
+async fn idle_minute_counts_toward_cluster_time_after_a_leader_change() {
+    let net = TestNetwork::default();
+    let mut members = start_three_members(&net).await;
+    members[0].wait_until_leader().await;
+    let started_at_ms = members[0].handle.leader_cluster_ms().unwrap();
     tokio::time::sleep(Duration::from_secs(60)).await;
     // Restart member 3. It then has no memory of that minute, and its log has no record of it.
     let disk = members.remove(2).kill(Crash::Process).await;
     let restarted_member = Member::start(&net, 3, &disk).await;
     tokio::time::sleep(Duration::from_secs(3)).await;
     members[0].handle.transfer_leadership(restarted_member.id).await.unwrap();
-    restarted_member.leads().await;
-    let now_ms = restarted_member.handle.cluster_ms().unwrap();
+    restarted_member.wait_until_leader().await;
+    let now_ms = restarted_member.handle.leader_cluster_ms().unwrap();
     assert!(now_ms >= started_at_ms + 63_000, "{} ms were lost", started_at_ms + 63_000 - now_ms);
     assert!(
         restarted_member.current_state().now_ms() >= started_at_ms + 63_000,

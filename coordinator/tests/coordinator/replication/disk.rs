@@ -1,7 +1,7 @@
 //! Members with full disks: they reject new work, keep running on their reserve, and recover.
 
-use crate::replication::cluster::{leader_of, three};
-use crate::replication::support::{ADMIN, Member, Net, add_user, has_user};
+use crate::replication::cluster::{start_three_members, wait_for_leader_position};
+use crate::replication::support::{ADMIN, Member, TestNetwork, add_user, has_user};
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 use yard_common::id::JobId;
@@ -10,20 +10,20 @@ use yard_coordinator::proposer::ProposeError;
 use yard_core::command::{Command, JobCommand};
 
 /// More than the cluster needs to react to a disk that has filled up or has been freed.
-const BACK: Duration = Duration::from_secs(10);
+const REACTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A large command that adds no new work, so that a leader with a full disk still accepts it.
-fn no_new_work() -> Command {
+fn large_hold_command() -> Command {
     Command::Job(JobCommand::Hold { job: JobId(9), reason: "x".repeat(8 << 10) })
 }
 
 /// Shrinks the disk to the size of its files, so that it is full.
-fn fill(disk: &MemoryDisk) {
+fn fill_disk(disk: &MemoryDisk) {
     disk.set_capacity(Some(disk.used_bytes()));
 }
 
 /// Proposes new work until the member rejects it because of a full disk.
-async fn refuses(member: &Member) {
+async fn wait_until_new_work_is_rejected(member: &Member) {
     let propose_until_rejected = async {
         let mut number = 0;
         loop {
@@ -38,37 +38,37 @@ async fn refuses(member: &Member) {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    timeout(BACK, propose_until_rejected).await.unwrap();
+    timeout(REACTION_TIMEOUT, propose_until_rejected).await.unwrap();
 }
 
 /// Tries to add a user until the leader among `members` accepts it. Returns the time that took.
-async fn takes(members: &[&Member], name: &str) -> Duration {
+async fn wait_until_new_work_is_accepted(members: &[&Member], name: &str) -> Duration {
     let started_at = Instant::now();
     loop {
-        let leader = members[leader_of(members).await];
+        let leader = members[wait_for_leader_position(members).await];
         if let Ok(Ok(_)) = leader.handle.propose(ADMIN, None, &add_user(name)).await {
             return started_at.elapsed();
         }
-        assert!(started_at.elapsed() < BACK, "new work is still rejected");
+        assert!(started_at.elapsed() < REACTION_TIMEOUT, "new work is still rejected");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn alone_it_keeps_room_for_what_ends_and_comes_back_by_itself() {
-    let net = Net::default();
+async fn single_member_with_a_full_disk_rejects_only_new_work_and_recovers() {
+    let net = TestNetwork::default();
     let disk = MemoryDisk::default();
     let member = Member::start(&net, 1, &disk).await;
-    member.init().await.unwrap();
+    member.init_cluster().await.unwrap();
     member.handle.propose(ADMIN, None, &add_user("before")).await.unwrap().unwrap();
     tokio::time::sleep(Duration::from_secs(1)).await;
-    fill(&disk);
-    refuses(&member).await;
-    assert!(member.handle.disks()[&member.id].is_full);
+    fill_disk(&disk);
+    wait_until_new_work_is_rejected(&member).await;
+    assert!(member.handle.disk_reports()[&member.id].is_full);
     let mut acked_count = 0;
     // Commands that add no work are accepted until the reserve is used up, too.
     loop {
-        match member.handle.propose(ADMIN, None, &no_new_work()).await {
+        match member.handle.propose(ADMIN, None, &large_hold_command()).await {
             Ok(_) => {}
             Err(ProposeError::DiskFull) => break,
             Err(error) => panic!("{error}"),
@@ -78,38 +78,38 @@ async fn alone_it_keeps_room_for_what_ends_and_comes_back_by_itself() {
     assert!(acked_count > 40, "{acked_count} commands fit into the reserve");
     let state_before_crash = member.current_state();
     // The member can restart while its disk is still full.
-    let disk = member.kill(Crash::Nothing).await;
+    let disk = member.kill(Crash::LoseUnflushed).await;
     let member = Member::start(&net, 1, &disk).await;
-    member.leads().await;
+    member.wait_until_leader().await;
     assert_eq!(
         member.current_state().principals.iter().count(),
         state_before_crash.principals.iter().count()
     );
-    refuses(&member).await;
-    assert!(member.handle.fatal().is_none());
+    wait_until_new_work_is_rejected(&member).await;
+    assert!(member.handle.fatal_error().is_none());
     disk.set_capacity(None);
-    let recovery_time = takes(&[&member], "after").await;
+    let recovery_time = wait_until_new_work_is_accepted(&[&member], "after").await;
     eprintln!("{acked_count} ends of things on a full disk; back after {recovery_time:?}");
     tokio::time::sleep(Duration::from_secs(1)).await;
     // The reserve has been re-created, so it helps again the next time.
-    fill(&disk);
-    refuses(&member).await;
-    assert!(member.handle.propose(ADMIN, None, &no_new_work()).await.is_ok());
+    fill_disk(&disk);
+    wait_until_new_work_is_rejected(&member).await;
+    assert!(member.handle.propose(ADMIN, None, &large_hold_command()).await.is_ok());
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_burst_that_the_reserve_cannot_take_ends_nobody() {
-    let net = Net::default();
+async fn burst_larger_than_the_reserve_does_not_stop_the_member() {
+    let net = TestNetwork::default();
     let disk = MemoryDisk::default();
     let member = Member::start(&net, 1, &disk).await;
-    member.init().await.unwrap();
+    member.init_cluster().await.unwrap();
     tokio::time::sleep(Duration::from_secs(1)).await;
-    fill(&disk);
-    refuses(&member).await;
+    fill_disk(&disk);
+    wait_until_new_work_is_rejected(&member).await;
     // Each command alone would fit into the reserve.
     let burst = (0..200).map(|_| {
         let handle = member.handle.clone();
-        tokio::spawn(async move { handle.propose(ADMIN, None, &no_new_work()).await })
+        tokio::spawn(async move { handle.propose(ADMIN, None, &large_hold_command()).await })
     });
     let mut accepted_count = 0;
     let mut rejected_count = 0;
@@ -124,20 +124,20 @@ async fn a_burst_that_the_reserve_cannot_take_ends_nobody() {
         accepted_count > 0 && rejected_count > 0,
         "{accepted_count} taken, {rejected_count} refused"
     );
-    assert!(member.handle.fatal().is_none());
+    assert!(member.handle.fatal_error().is_none());
     disk.set_capacity(None);
-    takes(&[&member], "after").await;
+    wait_until_new_work_is_accepted(&[&member], "after").await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_snapshot_that_finds_no_room_costs_nothing() {
-    let net = Net::default();
+async fn snapshot_that_does_not_fit_on_the_disk_is_harmless() {
+    let net = TestNetwork::default();
     let disk = MemoryDisk::default();
     let member = Member::start(&net, 1, &disk).await;
-    member.init().await.unwrap();
-    member.handle.take_snapshot().await.unwrap();
+    member.init_cluster().await.unwrap();
+    member.handle.trigger_snapshot().await.unwrap();
     let first_snapshot_index = loop {
-        match member.handle.snapshot() {
+        match member.handle.latest_snapshot() {
             Some((index, _)) => break index,
             None => tokio::time::sleep(Duration::from_millis(1)).await,
         }
@@ -152,62 +152,64 @@ async fn a_snapshot_that_finds_no_room_costs_nothing() {
     }
     tokio::time::sleep(Duration::from_secs(1)).await;
     disk.set_capacity(Some(disk.used_bytes() + 200));
-    member.handle.take_snapshot().await.unwrap();
+    member.handle.trigger_snapshot().await.unwrap();
     tokio::time::sleep(Duration::from_secs(1)).await;
-    assert_eq!(member.handle.snapshot().map(|(index, _)| index), Some(first_snapshot_index));
+    assert_eq!(member.handle.latest_snapshot().map(|(index, _)| index), Some(first_snapshot_index));
     assert!(!disk.names().iter().any(|name| name.ends_with(".tmp")), "{:?}", disk.names());
     disk.set_capacity(None);
-    member.handle.take_snapshot().await.unwrap();
+    member.handle.trigger_snapshot().await.unwrap();
     tokio::time::sleep(Duration::from_secs(1)).await;
-    assert!(member.handle.snapshot().is_some_and(|(index, _)| index > first_snapshot_index));
-    assert!(member.handle.fatal().is_none());
+    assert!(member.handle.latest_snapshot().is_some_and(|(index, _)| index > first_snapshot_index));
+    assert!(member.handle.fatal_error().is_none());
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_whose_disk_is_full_hands_over_to_one_with_room() {
-    let net = Net::default();
-    let members = three(&net).await;
+async fn leader_with_a_full_disk_transfers_leadership_to_a_member_with_space() {
+    let net = TestNetwork::default();
+    let members = start_three_members(&net).await;
     let old_leader = &members[0];
-    old_leader.leads().await;
+    old_leader.wait_until_leader().await;
     tokio::time::sleep(Duration::from_secs(2)).await;
-    fill(&old_leader.disk);
+    fill_disk(&old_leader.disk);
     let followers: Vec<&Member> = members[1..].iter().collect();
-    let new_leader = followers[timeout(BACK, leader_of(&followers)).await.unwrap()];
-    let recovery_time = takes(&[new_leader], "after").await;
+    let new_leader =
+        followers[timeout(REACTION_TIMEOUT, wait_for_leader_position(&followers)).await.unwrap()];
+    let recovery_time = wait_until_new_work_is_accepted(&[new_leader], "after").await;
     assert!(recovery_time < Duration::from_secs(1), "{recovery_time:?}");
     tokio::time::sleep(Duration::from_secs(2)).await;
-    assert!(new_leader.handle.disks()[&old_leader.id].is_full, "the full disk is reported");
+    assert!(new_leader.handle.disk_reports()[&old_leader.id].is_full, "the full disk is reported");
     // The old leader stores new entries until its reserve is used up, and then falls behind.
     for _ in 0..150 {
-        assert!(new_leader.handle.propose(ADMIN, None, &no_new_work()).await.is_ok());
+        assert!(new_leader.handle.propose(ADMIN, None, &large_hold_command()).await.is_ok());
     }
     new_leader.handle.propose(ADMIN, None, &add_user("last")).await.unwrap().unwrap();
-    assert!(members.iter().all(|member| member.handle.fatal().is_none()));
+    assert!(members.iter().all(|member| member.handle.fatal_error().is_none()));
     old_leader.disk.set_capacity(None);
     let index = new_leader.handle.read_barrier().await.unwrap();
-    let state = timeout(BACK, old_leader.applied(index)).await.unwrap();
+    let state = timeout(REACTION_TIMEOUT, old_leader.wait_for_applied(index)).await.unwrap();
     assert!(has_user(&state, "last"), "the old leader has caught up");
 }
 
 #[tokio::test(start_paused = true)]
-async fn when_a_majority_is_full_nothing_new_is_taken_until_it_is_not() {
-    let net = Net::default();
-    let members = three(&net).await;
+async fn new_work_is_rejected_while_a_majority_of_disks_is_full() {
+    let net = TestNetwork::default();
+    let members = start_three_members(&net).await;
     let leader = &members[0];
     let followers = &members[1..];
-    leader.leads().await;
+    leader.wait_until_leader().await;
     tokio::time::sleep(Duration::from_secs(2)).await;
     for follower in followers {
-        fill(&follower.disk);
+        fill_disk(&follower.disk);
     }
-    refuses(leader).await;
+    wait_until_new_work_is_rejected(leader).await;
     for _ in 0..10 {
-        assert!(leader.handle.propose(ADMIN, None, &no_new_work()).await.is_ok());
+        assert!(leader.handle.propose(ADMIN, None, &large_hold_command()).await.is_ok());
     }
     for follower in followers {
         follower.disk.set_capacity(None);
     }
-    let recovery_time = takes(&members.iter().collect::<Vec<_>>(), "after").await;
+    let recovery_time =
+        wait_until_new_work_is_accepted(&members.iter().collect::<Vec<_>>(), "after").await;
     eprintln!("back after {recovery_time:?}");
-    assert!(members.iter().all(|member| member.handle.fatal().is_none()));
+    assert!(members.iter().all(|member| member.handle.fatal_error().is_none()));
 }

@@ -1,88 +1,88 @@
 //! A single member: acknowledged writes survive clean stops, crashes and disk failures.
 
 use crate::replication::support::{
-    ADMIN, Member, Net, Replica, add_user, has_user, replay, request,
+    ADMIN, Member, Replica, TestNetwork, add_user, has_user, replay_updates, request_id,
 };
 use yard_common::id::{ClusterId, LogIndex};
 use yard_coordinator::env::{Crash, MemoryDisk};
 use yard_coordinator::proposer::{Leadership, ProposeError};
 use yard_coordinator::raft::FatalError;
-use yard_core::command::{Actor, Cluster, Command, Rejection, Reply};
+use yard_core::command::{Actor, ClusterCommand, Command, Rejection, Reply};
 use yard_core::state::State;
 
 #[tokio::test(start_paused = true)]
 async fn the_state_is_the_same_after_a_restart() {
-    let net = Net::default();
+    let net = TestNetwork::default();
     let disk = MemoryDisk::default();
     let member = Member::start(&net, 1, &disk).await;
     let (_, state, mut updates) = member.handle.subscribe();
     let mut replica = Replica { state };
-    assert!(matches!(member.init().await, Ok(Reply::Made(_))));
+    assert!(matches!(member.init_cluster().await, Ok(Reply::Created(_))));
     for number in 0..20 {
         let name = format!("user-{number}");
-        let outcome = member.handle.propose(ADMIN, request(number), &add_user(&name)).await;
-        assert!(matches!(outcome, Ok(Ok(Reply::Made(_)))), "{outcome:?}");
+        let outcome = member.handle.propose(ADMIN, request_id(number), &add_user(&name)).await;
+        assert!(matches!(outcome, Ok(Ok(Reply::Created(_)))), "{outcome:?}");
     }
-    let retry_outcome = member.handle.propose(ADMIN, request(3), &add_user("user-3")).await;
+    let retry_outcome = member.handle.propose(ADMIN, request_id(3), &add_user("user-3")).await;
     assert!(
-        matches!(retry_outcome, Ok(Ok(Reply::Made(_)))),
+        matches!(retry_outcome, Ok(Ok(Reply::Created(_)))),
         "the same request has the same answer"
     );
-    let duplicate_outcome = member.handle.propose(ADMIN, request(90), &add_user("user-3")).await;
+    let duplicate_outcome = member.handle.propose(ADMIN, request_id(90), &add_user("user-3")).await;
     assert!(
         matches!(duplicate_outcome, Ok(Err(Rejection::AlreadyExists(_)))),
         "{duplicate_outcome:?}"
     );
     let (index, state_before_restart) = member.handle.state();
-    replay(&mut replica, &mut updates, index).await;
+    replay_updates(&mut replica, &mut updates, index).await;
     assert_eq!(replica.state.history_hash, state_before_restart.history_hash);
     member.stop().await.unwrap();
 
     let member = Member::start(&net, 1, &disk).await;
     let (_, state, mut updates) = member.handle.subscribe();
     let mut replica = Replica { state };
-    member.leads().await;
-    replay(&mut replica, &mut updates, index).await;
+    member.wait_until_leader().await;
+    replay_updates(&mut replica, &mut updates, index).await;
     assert_eq!(replica.state.to_bytes(), state_before_restart.to_bytes(), "byte for byte");
     assert_eq!(member.current_state().check(), []);
     member.stop().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_snapshot_takes_the_place_of_the_log() {
-    let net = Net::default();
+async fn restart_loads_the_snapshot_and_then_replays_the_log() {
+    let net = TestNetwork::default();
     let disk = MemoryDisk::default();
     let member = Member::start(&net, 1, &disk).await;
-    member.init().await.unwrap();
+    member.init_cluster().await.unwrap();
     member.handle.propose(ADMIN, None, &add_user("before")).await.unwrap().unwrap();
     let (index, state_at_snapshot) = member.handle.state();
-    member.handle.take_snapshot().await.unwrap();
-    while member.handle.snapshot().is_none_or(|(snapshot_index, _)| snapshot_index < index) {
+    member.handle.trigger_snapshot().await.unwrap();
+    while member.handle.latest_snapshot().is_none_or(|(snapshot_index, _)| snapshot_index < index) {
         tokio::task::yield_now().await;
     }
     member.handle.propose(ADMIN, None, &add_user("after")).await.unwrap().unwrap();
-    let disk = member.kill(Crash::Nothing).await;
+    let disk = member.kill(Crash::LoseUnflushed).await;
 
     let member = Member::start(&net, 1, &disk).await;
     let (loaded_index, loaded_state) = member.handle.state();
     assert_eq!(loaded_index, index);
     assert!(loaded_state.to_bytes() == state_at_snapshot.to_bytes());
-    member.leads().await;
+    member.wait_until_leader().await;
     let state = member.current_state();
     assert!(has_user(&state, "before") && has_user(&state, "after"));
     assert_eq!(state.check(), []);
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_was_acked_survives_a_crash_at_any_step() {
-    let net = Net::default();
+async fn acknowledged_writes_survive_a_crash_at_any_disk_step() {
+    let net = TestNetwork::default();
     let disk = MemoryDisk::default();
     let member = Member::start(&net, 1, &disk).await;
-    member.init().await.unwrap();
-    let initial_disk = member.kill(Crash::Nothing).await;
+    member.init_cluster().await.unwrap();
+    let initial_disk = member.kill(Crash::LoseUnflushed).await;
     for failing_step in 1..60 {
         let disk = initial_disk.copy();
-        disk.fail_at(failing_step);
+        disk.fail_from_step(failing_step);
         let mut acked_names = Vec::new();
         let mut proposal_count = 0;
         if let Ok(member) = Member::try_start(&net, 1, &disk).await {
@@ -94,7 +94,7 @@ async fn what_was_acked_survives_a_crash_at_any_step() {
             for number in 0..10 {
                 let name = format!("user-{number}");
                 proposal_count = number + 1;
-                match member.handle.propose(ADMIN, request(number), &add_user(&name)).await {
+                match member.handle.propose(ADMIN, request_id(number), &add_user(&name)).await {
                     Ok(outcome) => {
                         outcome.unwrap();
                         acked_names.push(name);
@@ -105,19 +105,19 @@ async fn what_was_acked_survives_a_crash_at_any_step() {
                     Err(_) => break,
                 }
                 if number == 4 {
-                    member.handle.take_snapshot().await.ok();
+                    member.handle.trigger_snapshot().await.ok();
                 }
             }
             if acked_names.len() < 10 {
-                let error = member.wait().await.unwrap_err();
+                let error = member.wait_for_exit().await.unwrap_err();
                 assert!(matches!(*error, FatalError::Storage(_)), "{error}");
             } else {
                 member.stop().await.ok();
             }
         }
-        disk.crash(Crash::Some(failing_step));
+        disk.crash(Crash::LoseRandomly(failing_step));
         let member = Member::start(&net, 1, &disk).await;
-        member.leads().await;
+        member.wait_until_leader().await;
         let state = member.current_state();
         for name in &acked_names {
             assert!(has_user(&state, name), "step {failing_step}: {name} was acked");
@@ -129,35 +129,35 @@ async fn what_was_acked_survives_a_crash_at_any_step() {
             "step {failing_step}: {user_count} users, {proposal_count} were asked for"
         );
         assert_eq!(state.check(), []);
-        member.kill(Crash::Nothing).await;
+        member.kill(Crash::LoseUnflushed).await;
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_cluster_begins_once() {
-    let net = Net::default();
+async fn cluster_can_be_initialized_only_once() {
+    let net = TestNetwork::default();
     let disk = MemoryDisk::default();
     let member = Member::start(&net, 1, &disk).await;
     let early_result = member.handle.propose(ADMIN, None, &add_user("early")).await;
     assert_eq!(early_result, Err(ProposeError::NotLeader { hint: None }));
     assert!(member.handle.read_barrier().await.is_err());
-    member.init().await.unwrap();
-    assert!(matches!(member.init().await, Err(Rejection::WrongState(..))));
+    member.init_cluster().await.unwrap();
+    assert!(matches!(member.init_cluster().await, Err(Rejection::WrongState(..))));
     let (index, state) = member.handle.state();
     assert_eq!(state.cluster, Some(ClusterId::from_u128(7)));
     assert_eq!(member.handle.read_barrier().await, Ok(index));
     // A blank entry, the membership and `LeaderStarted` precede the commands, in any order.
-    assert!(state.membership.is_alone() && state.membership.id.0 > LogIndex(0));
+    assert!(state.membership.has_single_voter() && state.membership.id.0 > LogIndex(0));
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_clusters_time_follows_the_leaders_monotonic_clock() {
-    let net = Net::default();
+async fn cluster_time_follows_the_leaders_monotonic_clock() {
+    let net = TestNetwork::default();
     let disk = MemoryDisk::default();
     let member = Member::start(&net, 1, &disk).await;
-    member.init().await.unwrap();
-    let tick = Command::Cluster(Cluster::Tick);
-    let started_at_ms = member.handle.cluster_ms().unwrap();
+    member.init_cluster().await.unwrap();
+    let tick = Command::Cluster(ClusterCommand::Tick);
+    let started_at_ms = member.handle.leader_cluster_ms().unwrap();
     tokio::time::sleep(std::time::Duration::from_secs(5)).await;
     member.handle.propose(Actor::Leader, None, &tick).await.unwrap().unwrap();
     let last_tick_at_ms = member.current_state().now_ms();
@@ -165,47 +165,47 @@ async fn the_clusters_time_follows_the_leaders_monotonic_clock() {
     let disk = member.kill(Crash::Process).await;
     tokio::time::sleep(std::time::Duration::from_secs(3_600)).await;
     let member = Member::start(&net, 1, &disk).await;
-    member.leads().await;
-    let now_ms = member.handle.cluster_ms().unwrap();
+    member.wait_until_leader().await;
+    let now_ms = member.handle.leader_cluster_ms().unwrap();
     assert!(now_ms < last_tick_at_ms + 1_000, "an hour without a leader does not count: {now_ms}");
     assert!(member.current_state().clock.wall_ms > 0);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_failed_flush_ends_the_member_and_nothing_is_acked_after_it() {
-    let net = Net::default();
+async fn failed_flush_stops_the_member_and_nothing_more_is_acknowledged() {
+    let net = TestNetwork::default();
     let disk = MemoryDisk::default();
     let member = Member::start(&net, 1, &disk).await;
-    member.init().await.unwrap();
+    member.init_cluster().await.unwrap();
     tokio::time::sleep(std::time::Duration::from_secs(1)).await;
     // The next step is the write, and the one after it is the flush. Later steps succeed again.
-    disk.fail_once_at(disk.steps() + 2);
+    disk.fail_once_at_step(disk.step_count() + 2);
     let handle = member.handle.clone();
     let unflushed_result = handle.propose(ADMIN, None, &add_user("lost")).await;
     assert!(
         matches!(unflushed_result, Err(ProposeError::Unknown | ProposeError::Stopped)),
         "{unflushed_result:?}"
     );
-    let error = member.wait().await.unwrap_err();
+    let error = member.wait_for_exit().await.unwrap_err();
     assert!(matches!(*error, FatalError::Storage(_)), "{error}");
-    assert!(!error.is_of_content(), "a restart may help");
+    assert!(!error.is_data_directory_unusable(), "a restart may help");
     let result_after_stop = handle.propose(ADMIN, None, &add_user("late")).await;
     assert_eq!(result_after_stop, Err(ProposeError::Stopped));
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_breaks_stops_the_member() {
-    let net = Net::default();
+async fn fatal_error_stops_the_member() {
+    let net = TestNetwork::default();
     let disk = MemoryDisk::default();
     let member = Member::start(&net, 1, &disk).await;
-    member.init().await.unwrap();
+    member.init_cluster().await.unwrap();
     member.handle.fail(FatalError::Consensus("a test".into()));
     let handle = member.handle.clone();
-    let error = member.wait().await.unwrap_err();
+    let error = member.wait_for_exit().await.unwrap_err();
     assert_eq!(error.to_string(), "Raft stopped: a test");
     let result_after_stop = handle.propose(ADMIN, None, &add_user("late")).await;
     assert_eq!(result_after_stop, Err(ProposeError::Stopped));
-    assert!(handle.fatal().is_some());
+    assert!(handle.fatal_error().is_some());
     // The handle of a stopped member still returns its last state.
     let (_, last_state) = handle.state();
     let _: &State = &last_state;

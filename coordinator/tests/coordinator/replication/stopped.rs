@@ -1,7 +1,7 @@
 //! Data directories on which a bug in an earlier version stopped the coordinator at every start.
 //! This version must be able to run from them.
 
-use crate::replication::support::{ADMIN, Member, Net, add_user, request};
+use crate::replication::support::{ADMIN, Member, TestNetwork, add_user, request_id};
 use std::sync::Arc;
 use yard_common::id::{ClusterId, Incarnation, JobId, LogIndex, MemberId, NodeId};
 use yard_common::state::JobState;
@@ -11,7 +11,7 @@ use yard_coordinator::storage::Identity;
 
 /// Builds a disk from a hex dump. Each file starts with the line `file <name> <length>`, followed
 /// by its bytes without the trailing zeros.
-fn disk_of(text: &str) -> MemoryDisk {
+fn disk_from_hex_dump(text: &str) -> MemoryDisk {
     let disk = MemoryDisk::default();
     for file_dump in text.split("\nfile ").skip(1) {
         let (header, hex_text) = file_dump.split_once('\n').unwrap();
@@ -28,23 +28,25 @@ fn disk_of(text: &str) -> MemoryDisk {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_disk_that_shrank_under_a_job_stops_nobody() {
-    let disk = disk_of(include_str!("stopped/shrunk-disk.txt"));
+async fn node_disk_that_shrank_under_a_job_does_not_stop_the_coordinator() {
+    let disk = disk_from_hex_dump(include_str!("stopped/shrunk-disk.txt"));
     let cluster = ClusterId::from_u128(0xd335_7027_0353_a671_073a_19e1_66ad_972d);
     let identity = Identity { cluster, incarnation: Incarnation(1), member: MemberId(1) };
     let seed = 1;
     let start_wall_ms = 1_800_000_000_000;
     let env = Arc::new(TestEnv::new(disk.clone(), seed, start_wall_ms));
-    let member = Member::start_as(&Net::default(), identity, &disk, env, Build::CURRENT).await;
+    let member =
+        Member::start_with_identity(&TestNetwork::default(), identity, &disk, env, Build::CURRENT)
+            .await;
     let member = member.unwrap();
-    member.leads().await;
+    member.wait_until_leader().await;
     // The first release stopped at entry 20, which places a second job on the node.
-    let state = member.applied(LogIndex(20)).await;
+    let state = member.wait_for_applied(LogIndex(20)).await;
     assert_eq!(state.check(), []);
     let node = &state.nodes[NodeId(0)];
-    assert!(node.used.disk_bytes > node.facts.amounts.disk_bytes, "{:?}", node.used);
+    assert!(node.used.disk_bytes > node.inventory.amounts.disk_bytes, "{:?}", node.used);
     assert_eq!(state.jobs[JobId(2)].state, JobState::Preparing, "job 2 needs no disk space");
-    let reply = member.handle.propose(ADMIN, request(1), &add_user("ann")).await;
+    let reply = member.handle.propose(ADMIN, request_id(1), &add_user("ann")).await;
     assert!(matches!(reply, Ok(Ok(_))), "{reply:?}");
     member.stop().await.unwrap();
 }

@@ -1,8 +1,8 @@
 //! Disks whose flushes hang. These tests use real time and real threads, because a hung flush
 //! blocks its thread.
 
-use crate::replication::cluster::{ids, leader_of};
-use crate::replication::support::{ADMIN, Member, Net, add_user, has_user};
+use crate::replication::cluster::{member_ids, wait_for_leader_position};
+use crate::replication::support::{ADMIN, Member, TestNetwork, add_user, has_user};
 use futures_util::future::BoxFuture;
 use std::io;
 use std::net::SocketAddr;
@@ -11,7 +11,8 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 use yard_coordinator::env::{
-    Env, File, Folder, Guard, Job, Listener, MemoryDisk, Socket, SystemEnv, TestEnv,
+    BlockingWork, DirectoryHandle, Env, File, FileLockGuard, Listener, MemoryDisk, Socket,
+    SystemEnv, TestEnv,
 };
 use yard_coordinator::proposer::ProposeError;
 use yard_coordinator::raft::FatalError;
@@ -49,7 +50,7 @@ struct GatedEnv {
 }
 
 struct GatedDirectory {
-    inner: Arc<dyn Folder>,
+    inner: Arc<dyn DirectoryHandle>,
     gate: FlushGate,
 }
 
@@ -71,21 +72,24 @@ impl Env for GatedEnv {
         self.inner.random()
     }
 
-    fn folder(&self, path: &Path) -> io::Result<Arc<dyn Folder>> {
-        Ok(Arc::new(GatedDirectory { inner: self.inner.folder(path)?, gate: self.gate.clone() }))
+    fn open_directory(&self, path: &Path) -> io::Result<Arc<dyn DirectoryHandle>> {
+        Ok(Arc::new(GatedDirectory {
+            inner: self.inner.open_directory(path)?,
+            gate: self.gate.clone(),
+        }))
     }
 
-    fn blocking(&self, work: Job) -> BoxFuture<'static, ()> {
+    fn spawn_blocking(&self, work: BlockingWork) -> BoxFuture<'static, ()> {
         // On the test's only thread, a flush at a closed gate would also stop all timers.
-        SystemEnv.blocking(work)
+        SystemEnv.spawn_blocking(work)
     }
 
-    fn worker(
+    fn spawn_worker(
         &self,
         name: &'static str,
         work: BoxFuture<'static, ()>,
     ) -> io::Result<BoxFuture<'static, ()>> {
-        SystemEnv.worker(name, work)
+        SystemEnv.spawn_worker(name, work)
     }
 
     fn listen(&self, address: SocketAddr) -> BoxFuture<'static, io::Result<Box<dyn Listener>>> {
@@ -103,7 +107,7 @@ impl GatedDirectory {
     }
 }
 
-impl Folder for GatedDirectory {
+impl DirectoryHandle for GatedDirectory {
     fn create(&self, name: &str) -> io::Result<Arc<dyn File>> {
         Ok(self.slow(self.inner.create(name)?))
     }
@@ -132,7 +136,7 @@ impl Folder for GatedDirectory {
         self.inner.free_bytes()
     }
 
-    fn lock(&self, name: &str) -> io::Result<Box<dyn Guard>> {
+    fn lock(&self, name: &str) -> io::Result<Box<dyn FileLockGuard>> {
         self.inner.lock(name)
     }
 }
@@ -169,7 +173,7 @@ impl Drop for GatedDisks {
 }
 
 /// Starts three members, led by the first. Returns them and their disks' gates in the same order.
-async fn three(net: &Net) -> (Vec<Member>, GatedDisks) {
+async fn start_three_gated_members(net: &TestNetwork) -> (Vec<Member>, GatedDisks) {
     let mut members = Vec::new();
     let mut gates = Vec::new();
     for id in 1..=3 {
@@ -178,59 +182,63 @@ async fn three(net: &Net) -> (Vec<Member>, GatedDisks) {
         let start_wall_ms = 1_000;
         let env =
             GatedEnv { inner: TestEnv::new(disk.clone(), id, start_wall_ms), gate: gate.clone() };
-        members.push(Member::start_in(net, id, &disk, Arc::new(env)).await.unwrap());
+        members.push(Member::start_with_env(net, id, &disk, Arc::new(env)).await.unwrap());
         gates.push(gate);
     }
     let leader = &members[0];
-    leader.init().await.unwrap();
+    leader.init_cluster().await.unwrap();
     for member in &members[1..] {
-        leader.handle.add_learner(member.id, member.peer()).await.unwrap();
+        leader.handle.add_learner_and_wait(member.id, member.peer()).await.unwrap();
     }
-    leader.handle.change_membership(ids(&[1, 2, 3])).await.unwrap();
-    leader.leads().await;
+    leader.handle.change_membership(member_ids(&[1, 2, 3])).await.unwrap();
+    leader.wait_until_leader().await;
     (members, GatedDisks { gates })
 }
 
 /// Proposes a new user in a background Tokio task, which returns the proposal's error, if any.
-fn ask(member: &Member, name: &'static str) -> tokio::task::JoinHandle<Option<ProposeError>> {
+fn spawn_proposal(
+    member: &Member,
+    name: &'static str,
+) -> tokio::task::JoinHandle<Option<ProposeError>> {
     let handle = member.handle.clone();
     tokio::spawn(async move { handle.propose(ADMIN, None, &add_user(name)).await.err() })
 }
 
 #[tokio::test]
-async fn a_leader_whose_disk_is_stuck_hands_over() {
-    let net = Net::default();
-    let (members, disks) = three(&net).await;
+async fn leader_with_a_stuck_disk_transfers_leadership() {
+    let net = TestNetwork::default();
+    let (members, disks) = start_three_gated_members(&net).await;
     let old_leader = &members[0];
     let old_leader_gate = &disks.gates[0];
     old_leader_gate.close();
     let started_at = Instant::now();
-    let proposal = ask(old_leader, "behind-a-stuck-disk");
+    let proposal = spawn_proposal(old_leader, "behind-a-stuck-disk");
     let followers = [&members[1], &members[2]];
-    let leader_position =
-        timeout(Duration::from_secs(30), leader_of(&followers)).await.expect("a new leader");
+    let leader_position = timeout(Duration::from_secs(30), wait_for_leader_position(&followers))
+        .await
+        .expect("a new leader");
     let new_leader = followers[leader_position];
     eprintln!("another member leads after {:?}", started_at.elapsed());
     new_leader.handle.propose(ADMIN, None, &add_user("after")).await.unwrap().unwrap();
     old_leader_gate.open();
     let index = new_leader.handle.read_barrier().await.unwrap();
-    let state = old_leader.applied(index).await;
+    let state = old_leader.wait_for_applied(index).await;
     assert!(has_user(&state, "after"), "the old leader follows, and has lost nothing");
     let proposal_error = proposal.await.unwrap();
     let is_applied = has_user(&state, "behind-a-stuck-disk");
     assert!(proposal_error.is_some() || is_applied, "an acknowledged proposal is applied");
-    assert!(members.iter().all(|member| member.handle.fatal().is_none()));
+    assert!(members.iter().all(|member| member.handle.fatal_error().is_none()));
 }
 
 #[tokio::test]
-async fn a_leader_whose_disk_is_stuck_ends_when_nobody_takes_over() {
-    let net = Net::default();
-    let (mut members, disks) = three(&net).await;
+async fn leader_with_a_stuck_disk_exits_if_no_member_can_take_over() {
+    let net = TestNetwork::default();
+    let (mut members, disks) = start_three_gated_members(&net).await;
     disks.gates[0].close();
     net.partition(members[0].id);
-    let proposal = ask(&members[0], "never");
+    let proposal = spawn_proposal(&members[0], "never");
     let started_at = Instant::now();
-    let wait_result = timeout(Duration::from_secs(30), members.remove(0).wait()).await;
+    let wait_result = timeout(Duration::from_secs(30), members.remove(0).wait_for_exit()).await;
     // The leader exits without waiting for its hung flush.
     let error = wait_result.expect("the leader exits").unwrap_err();
     assert!(matches!(*error, FatalError::StuckDisk(_)), "{error}");
@@ -240,20 +248,20 @@ async fn a_leader_whose_disk_is_stuck_ends_when_nobody_takes_over() {
 }
 
 #[tokio::test]
-async fn followers_whose_disks_are_slow_still_hear_their_leader() {
-    let net = Net::default();
-    let (members, disks) = three(&net).await;
+async fn followers_with_slow_disks_start_no_election() {
+    let net = TestNetwork::default();
+    let (members, disks) = start_three_gated_members(&net).await;
     let leader = &members[0];
     let follower_gates = &disks.gates[1..];
-    let leader_id = leader.leads().await;
+    let leader_id = leader.wait_until_leader().await;
     follower_gates.iter().for_each(FlushGate::close);
     // Few enough to fit into the log's write queue, but more than one flush covers.
-    let proposals: Vec<_> = (0..50).map(|_| ask(leader, "many")).collect();
+    let proposals: Vec<_> = (0..50).map(|_| spawn_proposal(leader, "many")).collect();
     // Long enough for a follower that receives no heartbeats to win an election.
     tokio::time::sleep(Duration::from_millis(1_200)).await;
     follower_gates.iter().for_each(FlushGate::open);
     for proposal in proposals {
         assert_eq!(proposal.await.unwrap(), None, "every proposal succeeds");
     }
-    assert_eq!(leader.leads().await, leader_id, "no member started an election");
+    assert_eq!(leader.wait_until_leader().await, leader_id, "no member started an election");
 }

@@ -13,83 +13,83 @@ use yard_common::id::{
 use yard_coordinator::Build;
 use yard_coordinator::env::{Crash, Env, MemoryDisk, TestEnv};
 use yard_coordinator::proposer::{
-    DiskOptions, Handle, Leadership, Options, ROUND_TRIP_MS, Service, Subscription,
+    DEFAULT_ROUND_TRIP_MS, DiskOptions, Handle, Leadership, Options, Service, Subscription,
 };
 use yard_coordinator::raft::{
-    FatalError, Lane, Letter, Question, Transport, TransportError, Update,
+    FatalError, Lane, OutboundRpc, RpcKind, Transport, TransportError, Update,
 };
 use yard_coordinator::storage::{Identity, Peer};
-use yard_core::command::{Access, Actor, Cluster, Command, Rejection, Reply};
+use yard_core::command::{AccessCommand, Actor, ClusterCommand, Command, Rejection, Reply};
 use yard_core::state::State;
 
-/// The administrator that `Cluster::Initialise` creates.
+/// The administrator that `Cluster::Initialize` creates.
 pub(crate) const ADMIN: Actor = Actor::User(PrincipalId(0));
 
 /// The simulated network between members. Clones refer to the same network.
 #[derive(Clone, Default)]
-pub(crate) struct Net(Arc<Mutex<Wires>>);
+pub(crate) struct TestNetwork(Arc<Mutex<NetworkState>>);
 
 #[derive(Default)]
-struct Wires {
+struct NetworkState {
     members: BTreeMap<MemberId, Handle>,
-    cut: BTreeSet<MemberId>,
+    partitioned: BTreeSet<MemberId>,
     /// Members whose outgoing messages and incoming log entries are lost. They still receive
     /// heartbeats.
-    mute: BTreeSet<MemberId>,
+    muted: BTreeSet<MemberId>,
     /// Members whose incoming log entries are lost. All their other messages are delivered.
-    starved: BTreeSet<MemberId>,
+    entries_blocked: BTreeSet<MemberId>,
     /// Replacements that are applied to incoming log entries, as (recipient, old text, new text).
-    changed: Vec<(MemberId, &'static str, &'static str)>,
+    corruptions: Vec<(MemberId, &'static str, &'static str)>,
 }
 
 /// One member's connection to the network.
-struct Port {
-    net: Net,
+struct MemberTransport {
+    net: TestNetwork,
     member: MemberId,
 }
 
-impl Net {
+impl TestNetwork {
     /// Drops all messages to and from a member.
     pub(crate) fn partition(&self, member: MemberId) {
-        self.0.lock().unwrap().cut.insert(member);
+        self.0.lock().unwrap().partitioned.insert(member);
     }
 
     /// Undoes [`Self::partition`].
     pub(crate) fn heal_partition(&self, member: MemberId) {
-        self.0.lock().unwrap().cut.remove(&member);
+        self.0.lock().unwrap().partitioned.remove(&member);
     }
 
     /// Drops a member's outgoing messages and incoming log entries. The member still receives
     /// heartbeats, as it would over connections that are already open.
     pub(crate) fn mute(&self, member: MemberId) {
-        self.0.lock().unwrap().mute.insert(member);
+        self.0.lock().unwrap().muted.insert(member);
     }
 
     /// Undoes [`Self::mute`].
     pub(crate) fn unmute(&self, member: MemberId) {
-        self.0.lock().unwrap().mute.remove(&member);
+        self.0.lock().unwrap().muted.remove(&member);
     }
 
     /// Drops the log entries that are sent to a member, and delivers all other messages.
     pub(crate) fn block_entries(&self, member: MemberId) {
-        self.0.lock().unwrap().starved.insert(member);
+        self.0.lock().unwrap().entries_blocked.insert(member);
     }
 
     /// Undoes [`Self::block_entries`].
     pub(crate) fn unblock_entries(&self, member: MemberId) {
-        self.0.lock().unwrap().starved.remove(&member);
+        self.0.lock().unwrap().entries_blocked.remove(&member);
     }
 
     /// Replaces `old` with `new` in all log entries sent to a member, so that its state diverges.
     pub(crate) fn corrupt_entries(&self, to: MemberId, old: &'static str, new: &'static str) {
         assert_eq!(old.len(), new.len());
-        self.0.lock().unwrap().changed.push((to, old, new));
+        self.0.lock().unwrap().corruptions.push((to, old, new));
     }
 
-    fn as_it_comes(&self, to: MemberId, rpc: Question, body: Bytes) -> Bytes {
+    fn apply_corruptions(&self, to: MemberId, rpc: RpcKind, body: Bytes) -> Bytes {
         let network = self.0.lock().unwrap();
         let mut bytes = body.to_vec();
-        for (_, old, new) in network.changed.iter().filter(|(member, ..)| *member == to) {
+        for (_, old, new) in network.corruptions.iter().filter(|(member, ..)| *member == to) {
             let offsets: Vec<usize> = bytes
                 .windows(old.len())
                 .enumerate()
@@ -100,40 +100,43 @@ impl Net {
                 bytes[offset..offset + new.len()].copy_from_slice(new.as_bytes());
             }
         }
-        if rpc == Question::Append { bytes.into() } else { body }
+        if rpc == RpcKind::Append { bytes.into() } else { body }
     }
 
-    fn is_mute(&self, member: MemberId) -> bool {
-        self.0.lock().unwrap().mute.contains(&member)
+    fn is_muted(&self, member: MemberId) -> bool {
+        self.0.lock().unwrap().muted.contains(&member)
     }
 
-    fn gets_entries(&self, member: MemberId) -> bool {
-        !self.is_mute(member) && !self.0.lock().unwrap().starved.contains(&member)
+    fn can_receive_entries(&self, member: MemberId) -> bool {
+        !self.is_muted(member) && !self.0.lock().unwrap().entries_blocked.contains(&member)
     }
 
     /// The handle of `to`, if that member is running and no partition separates it from `from`.
-    fn find(&self, from: MemberId, to: MemberId) -> Option<Handle> {
+    fn reachable_handle(&self, from: MemberId, to: MemberId) -> Option<Handle> {
         let network = self.0.lock().unwrap();
-        let is_partitioned = network.cut.contains(&from) || network.cut.contains(&to);
+        let is_partitioned =
+            network.partitioned.contains(&from) || network.partitioned.contains(&to);
         network.members.get(&to).filter(|_| !is_partitioned).cloned()
     }
 }
 
-impl Transport for Port {
-    fn ask(&self, request: Letter) -> BoxFuture<'static, Result<Bytes, TransportError>> {
+impl Transport for MemberTransport {
+    fn send_rpc(&self, request: OutboundRpc) -> BoxFuture<'static, Result<Bytes, TransportError>> {
         let net = self.net.clone();
         let from = self.member;
         let exchange = async move {
-            let Letter { to, question: rpc, lane, body, .. } = request;
+            let OutboundRpc { to, kind: rpc, lane, body, .. } = request;
             let unreachable_error = || TransportError::Unreachable(to, "cut off".into());
             tokio::time::sleep(Duration::from_millis(1)).await;
-            let handle = net.find(from, to).filter(|_| lane != Lane::Log || net.gets_entries(to));
-            let handle = handle.filter(|_| !net.is_mute(from)).ok_or_else(unreachable_error)?;
-            let body = net.as_it_comes(to, rpc, body);
-            let result = handle.answer(rpc, &body).await;
+            let handle = net
+                .reachable_handle(from, to)
+                .filter(|_| lane != Lane::Log || net.can_receive_entries(to));
+            let handle = handle.filter(|_| !net.is_muted(from)).ok_or_else(unreachable_error)?;
+            let body = net.apply_corruptions(to, rpc, body);
+            let result = handle.handle_rpc(rpc, &body).await;
             let response = result.map_err(|error| TransportError::Failed(to, error.to_string()))?;
             // A partition that began in the meantime loses the response.
-            let can_respond = net.find(from, to).is_some() && !net.is_mute(to);
+            let can_respond = net.reachable_handle(from, to).is_some() && !net.is_muted(to);
             if can_respond { Ok(response) } else { Err(unreachable_error()) }
         };
         exchange.boxed()
@@ -146,18 +149,18 @@ pub(crate) struct Member {
     pub(crate) disk: MemoryDisk,
     pub(crate) handle: Handle,
     service: Option<Service>,
-    net: Net,
+    net: TestNetwork,
 }
 
 impl Member {
     /// Starts a member on a disk.
-    pub(crate) async fn start(net: &Net, id: u64, disk: &MemoryDisk) -> Member {
+    pub(crate) async fn start(net: &TestNetwork, id: u64, disk: &MemoryDisk) -> Member {
         Member::try_start(net, id, disk).await.unwrap()
     }
 
     /// Like [`Member::start`], but returns the error if the member cannot start.
     pub(crate) async fn try_start(
-        net: &Net,
+        net: &TestNetwork,
         id: u64,
         disk: &MemoryDisk,
     ) -> Result<Member, yard_coordinator::proposer::StartError> {
@@ -165,22 +168,22 @@ impl Member {
         let seed = id;
         let start_wall_ms = 1_000_000 * id;
         let env = Arc::new(TestEnv::new(disk.clone(), seed, start_wall_ms));
-        Member::start_in(net, id, disk, env).await
+        Member::start_with_env(net, id, disk, env).await
     }
 
     /// Starts a member in an environment that the test supplies.
-    pub(crate) async fn start_in(
-        net: &Net,
+    pub(crate) async fn start_with_env(
+        net: &TestNetwork,
         id: u64,
         disk: &MemoryDisk,
         env: Arc<dyn Env>,
     ) -> Result<Member, yard_coordinator::proposer::StartError> {
-        Member::start_built(net, id, disk, env, Build::CURRENT).await
+        Member::start_with_build(net, id, disk, env, Build::CURRENT).await
     }
 
     /// Starts a member that runs the given program version.
-    pub(crate) async fn start_built(
-        net: &Net,
+    pub(crate) async fn start_with_build(
+        net: &TestNetwork,
         id: u64,
         disk: &MemoryDisk,
         env: Arc<dyn Env>,
@@ -189,12 +192,12 @@ impl Member {
         let cluster = ClusterId::from_u128(7);
         let incarnation = Incarnation(1);
         let identity = Identity { cluster, incarnation, member: MemberId(id) };
-        Member::start_as(net, identity, disk, env, build).await
+        Member::start_with_identity(net, identity, disk, env, build).await
     }
 
     /// Starts a member with any identity, such as that of another cluster.
-    pub(crate) async fn start_as(
-        net: &Net,
+    pub(crate) async fn start_with_identity(
+        net: &TestNetwork,
         identity: Identity,
         disk: &MemoryDisk,
         env: Arc<dyn Env>,
@@ -203,10 +206,9 @@ impl Member {
         let id = identity.member;
         let disk_options = DiskOptions { reserve_bytes: 256 << 10, ..DiskOptions::DEFAULT };
         let directory = "data".into();
-        let round_trip_ms = ROUND_TRIP_MS;
-        let options =
-            Options { identity, folder: directory, disk: disk_options, round_trip_ms, build };
-        let transport = Arc::new(Port { net: net.clone(), member: id });
+        let round_trip_ms = DEFAULT_ROUND_TRIP_MS;
+        let options = Options { identity, directory, disk: disk_options, round_trip_ms, build };
+        let transport = Arc::new(MemberTransport { net: net.clone(), member: id });
         let service = Service::start(options, env, transport).await?;
         let handle = service.handle();
         net.0.lock().unwrap().members.insert(id, handle.clone());
@@ -221,9 +223,13 @@ impl Member {
     }
 
     /// Initializes a new cluster with this member as its only voter.
-    pub(crate) async fn init(&self) -> Result<Reply, Rejection> {
+    pub(crate) async fn init_cluster(&self) -> Result<Reply, Rejection> {
         let cluster = ClusterId::from_u128(7);
-        let initialise = Cluster::Initialise { cluster, admin: "root-admin".into(), unix: None };
+        let initialise = ClusterCommand::Initialize {
+            cluster,
+            admin_name: "root-admin".into(),
+            unix_login: None,
+        };
         self.handle.init_cluster(self.peer(), &Command::Cluster(initialise)).await.unwrap()
     }
 
@@ -235,7 +241,7 @@ impl Member {
     }
 
     /// Waits until the member stops without being asked to.
-    pub(crate) async fn wait(mut self) -> Result<(), Arc<FatalError>> {
+    pub(crate) async fn wait_for_exit(mut self) -> Result<(), Arc<FatalError>> {
         self.service.take().unwrap().wait().await
     }
 
@@ -250,7 +256,7 @@ impl Member {
     }
 
     /// Waits until this member is the leader, and returns its leader id.
-    pub(crate) async fn leads(&self) -> LeaderId {
+    pub(crate) async fn wait_until_leader(&self) -> LeaderId {
         let mut leadership = self.handle.leadership();
         let role = leadership.wait_for(|role| matches!(role, Leadership::Leader { .. })).await;
         match *role.unwrap() {
@@ -260,8 +266,12 @@ impl Member {
     }
 
     /// Waits until this member has applied the entry at `index`, and returns its state.
-    pub(crate) async fn applied(&self, index: LogIndex) -> State {
-        self.handle.applied().wait_for(|applied_index| *applied_index >= index).await.unwrap();
+    pub(crate) async fn wait_for_applied(&self, index: LogIndex) -> State {
+        self.handle
+            .watch_applied_index()
+            .wait_for(|applied_index| *applied_index >= index)
+            .await
+            .unwrap();
         State::clone(&self.current_state())
     }
 
@@ -280,11 +290,11 @@ impl Member {
 
 /// A command that adds a user.
 pub(crate) fn add_user(name: &str) -> Command {
-    Command::Access(Access::AddUser { name: name.into(), unix: None, grants: vec![] })
+    Command::Access(AccessCommand::AddUser { name: name.into(), unix_login: None, grants: vec![] })
 }
 
 /// A request id that is distinct for each `number`.
-pub(crate) fn request(number: u128) -> Option<RequestId> {
+pub(crate) fn request_id(number: u128) -> Option<RequestId> {
     Some(RequestId::from_u128(number + 1))
 }
 
@@ -295,7 +305,7 @@ pub(crate) fn has_user(state: &State, name: &str) -> bool {
 
 /// Applies a subscription's entries to `replica` up to `last_index`, and checks that each command
 /// has the same outcome as on the member.
-pub(crate) async fn replay(
+pub(crate) async fn replay_updates(
     replica: &mut Replica,
     updates: &mut Subscription,
     last_index: LogIndex,

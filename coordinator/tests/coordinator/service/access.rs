@@ -1,7 +1,7 @@
 //! Authentication and authorization: tokens, certificates, roles and workspace visibility.
 
-use crate::service::agent::{self, Agent};
-use crate::service::cluster::{Cluster, PATIENCE, request_id};
+use crate::service::agent::{self, FakeAgent};
+use crate::service::cluster::{TEST_TIMEOUT, TestCluster, request_id};
 use std::pin::Pin;
 use std::task::Poll;
 use tokio::time::timeout;
@@ -29,11 +29,11 @@ fn grant(workspace: &str, role: v1::Role) -> v1::Grant {
 }
 
 #[tokio::test]
-async fn each_kind_of_caller_has_its_own_calls() {
-    let cluster = Cluster::start().await;
-    let agent = Agent::new(&cluster, "n1").await;
+async fn each_kind_of_caller_is_limited_to_its_own_services() {
+    let cluster = TestCluster::start().await;
+    let agent = FakeAgent::new(&cluster, "n1").await;
     let request = v1::GetJobRequest { job_id: 0 };
-    let (anonymous_channel, _) = cluster.stranger();
+    let (anonymous_channel, _) = cluster.anonymous_channel();
     let error = JobServiceClient::new(anonymous_channel).get(request).await.unwrap_err();
     assert_eq!(error.code(), Code::Unauthenticated, "{error}");
     let agent_channel = cluster.channel(&agent.identity);
@@ -48,8 +48,8 @@ async fn each_kind_of_caller_has_its_own_calls() {
 }
 
 #[tokio::test]
-async fn a_foreign_workspace_does_not_exist() {
-    let cluster = Cluster::start().await;
+async fn workspace_without_a_grant_appears_not_to_exist() {
+    let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
     let mut config_client =
         v1::holder_service_client::HolderServiceClient::new(admin.channel.clone());
@@ -59,8 +59,8 @@ async fn a_foreign_workspace_does_not_exist() {
     let (mut bob, _) = cluster.add_user("bob", vec![grant("lab", v1::Role::User)]).await;
     let hidden_job_id =
         admin.submit("name: secret\nhold: true\ncommand: 'true'\n").await.unwrap().job_id;
-    assert_eq!(bob.job(hidden_job_id).await.unwrap_err().code(), Code::NotFound);
-    let unknown_job_error = bob.job(hidden_job_id + 1).await.unwrap_err();
+    assert_eq!(bob.get_job(hidden_job_id).await.unwrap_err().code(), Code::NotFound);
+    let unknown_job_error = bob.get_job(hidden_job_id + 1).await.unwrap_err();
     assert_eq!(unknown_job_error.code(), Code::NotFound);
     let cancel_request =
         v1::CancelRequest { request_id: request_id(), job_id: hidden_job_id, ..Default::default() };
@@ -71,15 +71,15 @@ async fn a_foreign_workspace_does_not_exist() {
     assert_eq!(bob.submit(spec).await.unwrap_err().code(), Code::NotFound);
     let own_job =
         bob.submit("name: a\nworkspace: lab\nhold: true\ncommand: 'true'\n").await.unwrap();
-    assert_eq!(bob.job(own_job.job_id).await.unwrap().owner, "bob");
+    assert_eq!(bob.get_job(own_job.job_id).await.unwrap().owner, "bob");
     let error = bob.nodes.drain(v1::DrainRequest::default()).await.unwrap_err();
     assert_eq!(error.code(), Code::PermissionDenied);
     cluster.stop().await;
 }
 
 #[tokio::test]
-async fn who_may_only_look_submits_nothing() {
-    let cluster = Cluster::start().await;
+async fn viewer_cannot_submit() {
+    let cluster = TestCluster::start().await;
     let (mut eve, _) = cluster.add_user("eve", vec![grant("", v1::Role::Viewer)]).await;
     let error = eve.submit("name: a\ncommand: 'true'\n").await.unwrap_err();
     assert_eq!(error.code(), Code::PermissionDenied, "{error}");
@@ -89,10 +89,10 @@ async fn who_may_only_look_submits_nothing() {
 }
 
 #[tokio::test]
-async fn a_token_is_good_once_and_a_bad_request_does_not_cost_it() {
-    let cluster = Cluster::start().await;
+async fn token_is_single_use_and_survives_an_invalid_request() {
+    let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
-    let token = admin.join_token().await;
+    let token = admin.create_join_token().await;
     let bad_name_error = agent::join(&cluster, &token, "no good name!").await.err().unwrap();
     assert_eq!(bad_name_error.code(), Code::InvalidArgument, "{bad_name_error}");
     agent::join(&cluster, &token, "n1").await.unwrap();
@@ -112,7 +112,7 @@ async fn a_token_is_good_once_and_a_bad_request_does_not_cost_it() {
     let expiry_error = agent::join(&cluster, &short_lived_token, "n4").await.err().unwrap();
     assert_eq!(Refused::read(&expiry_error).reason, INVALID_TOKEN, "{expiry_error}");
     // A login token does not let a node join.
-    let login_token = admin.login_token("ada").await;
+    let login_token = admin.create_login_token("ada").await;
     let wrong_kind_error = agent::join(&cluster, &login_token, "n3").await.err().unwrap();
     assert_eq!(wrong_kind_error.code(), Code::Unauthenticated, "{wrong_kind_error}");
     cluster.log_in(&login_token).await.unwrap();
@@ -121,8 +121,8 @@ async fn a_token_is_good_once_and_a_bad_request_does_not_cost_it() {
 }
 
 #[tokio::test]
-async fn a_revoked_certificate_and_a_disabled_user_are_out_at_once() {
-    let cluster = Cluster::start().await;
+async fn revoking_a_certificate_or_disabling_a_user_takes_effect_immediately() {
+    let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
     let (mut bob, identity) = cluster.add_user("bob", vec![grant("", v1::Role::User)]).await;
     bob.users.who_am_i(v1::WhoAmIRequest {}).await.unwrap();
@@ -138,7 +138,7 @@ async fn a_revoked_certificate_and_a_disabled_user_are_out_at_once() {
     let error = bob.users.who_am_i(v1::WhoAmIRequest {}).await.unwrap_err();
     assert_eq!(error.code(), Code::Unauthenticated, "{error}");
     assert_eq!(Refused::read(&error).reason, IDENTITY_REVOKED);
-    let token = admin.login_token("bob").await;
+    let token = admin.create_login_token("bob").await;
     let identity = cluster.log_in(&token).await.unwrap();
     let mut bob = cluster.user(&identity);
     bob.users.who_am_i(v1::WhoAmIRequest {}).await.unwrap();
@@ -151,8 +151,8 @@ async fn a_revoked_certificate_and_a_disabled_user_are_out_at_once() {
 }
 
 #[tokio::test]
-async fn certificates_of_a_user_are_refused_as_of_a_time() {
-    let cluster = Cluster::start().await;
+async fn revoking_a_user_invalidates_all_earlier_certificates() {
+    let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
     let (mut bob, _) = cluster.add_user("bob", vec![grant("", v1::Role::User)]).await;
     let revoke_request = |name: &str| v1::RevokeRequest {
@@ -160,7 +160,7 @@ async fn certificates_of_a_user_are_refused_as_of_a_time() {
         user: name.into(),
         ..v1::RevokeRequest::default()
     };
-    let unused_token = admin.login_token("bob").await;
+    let unused_token = admin.create_login_token("bob").await;
     admin.users.revoke(revoke_request("bob")).await.unwrap();
     // The revocation applies to the open connection, which cannot renew the certificate either.
     let error = bob.users.who_am_i(v1::WhoAmIRequest {}).await.unwrap_err();
@@ -171,14 +171,14 @@ async fn certificates_of_a_user_are_refused_as_of_a_time() {
     assert!(cluster.log_in(&unused_token).await.is_err(), "unused tokens are revoked too");
     // A new certificate works immediately, even within the same second, until the next revocation.
     for _ in 0..2 {
-        let identity = cluster.log_in(&admin.login_token("bob").await).await.unwrap();
+        let identity = cluster.log_in(&admin.create_login_token("bob").await).await.unwrap();
         bob = cluster.user(&identity);
         bob.users.who_am_i(v1::WhoAmIRequest {}).await.unwrap();
         admin.users.revoke(revoke_request("bob")).await.unwrap();
         let error = bob.users.who_am_i(v1::WhoAmIRequest {}).await.unwrap_err();
         assert_eq!(Refused::read(&error).reason, IDENTITY_REVOKED, "{error}");
     }
-    let identity = cluster.log_in(&admin.login_token("bob").await).await.unwrap();
+    let identity = cluster.log_in(&admin.create_login_token("bob").await).await.unwrap();
     bob = cluster.user(&identity);
     // Enabling a disabled user again does not restore the old certificate.
     for disabled in [true, false] {
@@ -199,8 +199,8 @@ async fn certificates_of_a_user_are_refused_as_of_a_time() {
 }
 
 #[tokio::test]
-async fn the_keys_of_a_member_let_a_user_in_whatever_clock_shut_them_out() {
-    let cluster = Cluster::start().await;
+async fn coordinator_keys_can_certify_a_user_whose_revocation_time_is_in_the_future() {
+    let cluster = TestCluster::start().await;
     cluster.add_user("bob", vec![grant("", v1::Role::User)]).await;
     let mut admin = cluster.admin();
     // Each revocation moves the cutoff time forward, until it is in the future, as it would be
@@ -213,7 +213,7 @@ async fn the_keys_of_a_member_let_a_user_in_whatever_clock_shut_them_out() {
     }
     let bob_id = PrincipalId(1);
     let bob_certified_from =
-        |valid_from_wall_ms| cluster.user(&cluster.certify(bob_id, valid_from_wall_ms));
+        |valid_from_wall_ms| cluster.user(&cluster.issue_certificate(bob_id, valid_from_wall_ms));
     let error = bob_certified_from(0).users.who_am_i(v1::WhoAmIRequest {}).await.unwrap_err();
     let valid_from_wall_ms = Refused::read(&error).metadata[VALID_FROM].parse().unwrap();
     bob_certified_from(valid_from_wall_ms).users.who_am_i(v1::WhoAmIRequest {}).await.unwrap();
@@ -221,10 +221,10 @@ async fn the_keys_of_a_member_let_a_user_in_whatever_clock_shut_them_out() {
 }
 
 #[tokio::test]
-async fn a_token_is_for_the_first_key_alone() {
-    let cluster = Cluster::start().await;
+async fn token_can_be_retried_only_with_the_same_key() {
+    let cluster = TestCluster::start().await;
     cluster.add_user("bob", vec![grant("", v1::Role::User)]).await;
-    let token = cluster.admin().login_token("bob").await;
+    let token = cluster.admin().create_login_token("bob").await;
     let key = KeyRequest::new().unwrap();
     let shared_request_id = request_id();
     cluster.log_in_with(&token, &key, shared_request_id.clone()).await.unwrap();
@@ -234,10 +234,10 @@ async fn a_token_is_for_the_first_key_alone() {
     let error = cluster.log_in_with(&token, &other_key, shared_request_id).await.unwrap_err();
     assert_eq!(error.code(), Code::Unauthenticated, "{error}");
 
-    let token = cluster.admin().join_token().await;
+    let token = cluster.admin().create_join_token().await;
     let shared_request_id = request_id();
     let join_with_key =
-        |key| agent::join_with(&cluster, &token, "n1", (key, shared_request_id.clone()));
+        |key| agent::join_with_key(&cluster, &token, "n1", (key, shared_request_id.clone()));
     let temp_dir = tempfile::tempdir().unwrap();
     let key_file = temp_dir.path().join("key");
     key.save(&key_file).unwrap();
@@ -249,9 +249,9 @@ async fn a_token_is_for_the_first_key_alone() {
 }
 
 #[tokio::test]
-async fn a_member_that_has_not_caught_up_refuses_nobody_for_good() {
-    let cluster = Cluster::start().await;
-    let agent = Agent::new(&cluster, "n1").await;
+async fn coordinator_that_has_not_caught_up_returns_only_retryable_errors() {
+    let cluster = TestCluster::start().await;
+    let agent = FakeAgent::new(&cluster, "n1").await;
     let cluster = cluster.restart_without_log().await;
     let mut admin = cluster.admin();
     let error = admin.users.who_am_i(v1::WhoAmIRequest {}).await.unwrap_err();
@@ -260,31 +260,31 @@ async fn a_member_that_has_not_caught_up_refuses_nobody_for_good() {
     let mut agent_client = AgentServiceClient::new(cluster.channel(&agent.identity));
     let error = agent_client.renew(RenewRequest::default()).await.unwrap_err();
     assert_eq!(error.code(), Code::Unavailable, "{error}");
-    let (anonymous_channel, _) = cluster.stranger();
-    assert_eq!(get(anonymous_channel.clone(), "/healthz").await, (200, "ok\n".into()));
-    let (readiness_status, _) = get(anonymous_channel, "/readyz").await;
+    let (anonymous_channel, _) = cluster.anonymous_channel();
+    assert_eq!(http_get(anonymous_channel.clone(), "/healthz").await, (200, "ok\n".into()));
+    let (readiness_status, _) = http_get(anonymous_channel, "/readyz").await;
     assert_eq!(readiness_status, 503);
-    let (metrics_status, _) = get(admin.channel, "/metrics").await;
+    let (metrics_status, _) = http_get(admin.channel, "/metrics").await;
     assert_eq!(metrics_status, 503);
     cluster.stop().await;
 }
 
 #[tokio::test]
-async fn probes_and_counters_are_on_the_same_port() {
-    let cluster = Cluster::start().await;
-    let (anonymous_channel, _) = cluster.stranger();
-    assert_eq!(get(anonymous_channel.clone(), "/healthz").await, (200, "ok\n".into()));
-    assert_eq!(get(anonymous_channel.clone(), "/readyz").await, (200, "ready\n".into()));
-    let (anonymous_status, _) = get(anonymous_channel, "/metrics").await;
+async fn health_probes_and_metrics_are_served_on_the_api_port() {
+    let cluster = TestCluster::start().await;
+    let (anonymous_channel, _) = cluster.anonymous_channel();
+    assert_eq!(http_get(anonymous_channel.clone(), "/healthz").await, (200, "ok\n".into()));
+    assert_eq!(http_get(anonymous_channel.clone(), "/readyz").await, (200, "ready\n".into()));
+    let (anonymous_status, _) = http_get(anonymous_channel, "/metrics").await;
     assert_eq!(anonymous_status, 403);
-    let (status, text) = get(cluster.admin().channel, "/metrics").await;
+    let (status, text) = http_get(cluster.admin().channel, "/metrics").await;
     assert_eq!(status, 200);
     assert!(text.contains("yard_leads 1") && text.ends_with("# EOF\n"), "{text}");
     for line in ["yard_nodes{state=\"lost\"} 0", "yard_gpus{state=\"bad\"} 0"] {
         assert!(text.contains(line), "{line}: {text}");
     }
     // Without the deprecated metrics, the output passes these rules of `promtool check metrics`.
-    let (_, text) = get(cluster.admin().channel, "/metrics?deprecated=false").await;
+    let (_, text) = http_get(cluster.admin().channel, "/metrics?deprecated=false").await;
     let samples = text.lines().filter(|line| !line.starts_with('#'));
     for name in samples.filter_map(|line| line.split(['{', ' ']).next()) {
         assert!(text.contains(&format!("# HELP {name} ")), "{name} has no help");
@@ -299,7 +299,7 @@ async fn probes_and_counters_are_on_the_same_port() {
 }
 
 /// Sends an HTTP GET request, and returns the response's status code and body.
-async fn get(mut channel: tonic::transport::Channel, path: &str) -> (u16, String) {
+async fn http_get(mut channel: tonic::transport::Channel, path: &str) -> (u16, String) {
     let request = http::Request::builder().uri(path).body(Body::empty()).unwrap();
     std::future::poll_fn(|cx| channel.poll_ready(cx)).await.unwrap();
     let response = channel.call(request).await.unwrap();
@@ -320,8 +320,8 @@ async fn get(mut channel: tonic::transport::Channel, path: &str) -> (u16, String
 }
 
 #[tokio::test]
-async fn every_answer_names_the_life_of_the_cluster() {
-    let cluster = Cluster::start().await;
+async fn every_response_carries_the_cluster_incarnation() {
+    let cluster = TestCluster::start().await;
     let (mut bob, _) = cluster.add_user("bob", vec![grant("", v1::Role::User)]).await;
     let incarnation_header = |metadata: &tonic::metadata::MetadataMap| {
         metadata.get(yard_proto::INCARNATION).map(|value| value.to_str().unwrap().to_string())
@@ -331,7 +331,7 @@ async fn every_answer_names_the_life_of_the_cluster() {
     // Errors carry it too, whether from the permission check, a handler or authentication.
     let permission_error = bob.nodes.drain(v1::DrainRequest::default()).await.unwrap_err();
     let handler_error = bob.jobs.get(v1::GetJobRequest::default()).await.unwrap_err();
-    let (channel, _) = cluster.stranger();
+    let (channel, _) = cluster.anonymous_channel();
     let mut anonymous_client = v1::cluster_service_client::ClusterServiceClient::new(channel);
     let authentication_error =
         anonymous_client.status(v1::StatusRequest::default()).await.unwrap_err();
@@ -343,11 +343,11 @@ async fn every_answer_names_the_life_of_the_cluster() {
 }
 
 #[tokio::test]
-async fn an_agent_asks_for_maintenance_of_its_own_node_alone() {
-    let cluster = Cluster::start().await;
+async fn agent_can_request_maintenance_only_for_its_own_node() {
+    let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
-    let agent = Agent::new(&cluster, "n1").await;
-    let _other_agent = Agent::new(&cluster, "n2").await;
+    let agent = FakeAgent::new(&cluster, "n1").await;
+    let _other_agent = FakeAgent::new(&cluster, "n2").await;
     let mut agent_client =
         v1::node_service_client::NodeServiceClient::new(cluster.channel(&agent.identity));
     let maintenance_request = |node: &str| v1::MaintenanceRequest {
@@ -385,8 +385,8 @@ async fn an_agent_asks_for_maintenance_of_its_own_node_alone() {
 }
 
 #[tokio::test]
-async fn a_filter_tells_nothing_of_who_exists() {
-    let cluster = Cluster::start().await;
+async fn owner_filter_does_not_reveal_which_users_exist() {
+    let cluster = TestCluster::start().await;
     let (mut bob, _) = cluster.add_user("bob", vec![grant("", v1::Role::User)]).await;
     bob.submit("name: a\nhold: true\ncommand: 'true'\n").await.unwrap();
     for (owner, job_count) in [("bob", 1), ("ada", 0), ("nobody", 0)] {
@@ -400,8 +400,8 @@ async fn a_filter_tells_nothing_of_who_exists() {
 }
 
 #[tokio::test]
-async fn a_reason_names_no_job_of_a_foreign_workspace() {
-    let cluster = Cluster::start().await;
+async fn explanation_hides_jobs_of_other_workspaces() {
+    let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
     let mut config_client =
         v1::holder_service_client::HolderServiceClient::new(admin.channel.clone());
@@ -409,11 +409,11 @@ async fn a_reason_names_no_job_of_a_foreign_workspace() {
         v1::CreateWorkspaceRequest { request_id: request_id(), workspace: "lab".into() };
     config_client.create_workspace(create_request).await.unwrap();
     let (mut bob, _) = cluster.add_user("bob", vec![grant("lab", v1::Role::User)]).await;
-    let agent = Agent::new(&cluster, "n1").await;
+    let agent = FakeAgent::new(&cluster, "n1").await;
     let mut stream = agent.connect(&cluster).await;
     let running_spec = "name: secret\nresources: { cpus: 4 }\ncommand: 'true'\n";
     let hidden_job_id = admin.submit(running_spec).await.unwrap().job_id;
-    stream.desired().await;
+    stream.wait_for_assignments().await;
     let waiting_spec = "name: mine\nworkspace: lab\nresources: { cpus: 4 }\ncommand: 'true'\n";
     let job_id = bob.submit(waiting_spec).await.unwrap().job_id;
     let request = v1::ExplainRequest { job_id, task_index: None };
@@ -442,8 +442,8 @@ async fn a_reason_names_no_job_of_a_foreign_workspace() {
 }
 
 #[tokio::test]
-async fn what_goes_on_ends_when_its_reader_is_out() {
-    let cluster = Cluster::start().await;
+async fn open_streams_fail_when_their_user_is_disabled() {
+    let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
     let (mut bob, _) = cluster.add_user("bob", vec![grant("", v1::Role::User)]).await;
     let job = bob.submit("name: a\nhold: true\ncommand: 'true'\n").await.unwrap();
@@ -463,7 +463,7 @@ async fn what_goes_on_ends_when_its_reader_is_out() {
                 }
             }
         };
-        let status = timeout(PATIENCE, stream_error).await.expect("the stream fails");
+        let status = timeout(TEST_TIMEOUT, stream_error).await.expect("the stream fails");
         assert_eq!(status.code(), Code::Unauthenticated, "{status}");
     }
     cluster.stop().await;

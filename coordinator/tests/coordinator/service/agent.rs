@@ -1,6 +1,6 @@
 //! A fake agent, which implements the agent protocol but starts no processes.
 
-use crate::service::cluster::{Cluster, PATIENCE, request_id};
+use crate::service::cluster::{TEST_TIMEOUT, TestCluster, request_id};
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -13,7 +13,9 @@ use yard_common::ExitCause;
 use yard_common::id::{BootId, LeaseId, NodeId, Sequence};
 use yard_convert::ToProto;
 use yard_convert::wire::Payload;
-use yard_core::agent::{Desired, DesiredAssignment, DesiredPhase, Exit, Fence, Report, ReportKind};
+use yard_core::agent::{
+    DesiredAssignment, DesiredPhase, DesiredSet, Exit, Fence, Report, ReportKind,
+};
 use yard_core::command::{Inventory, SetupId};
 use yard_core::lease::Renewal;
 use yard_proto::internal::agent_message::What as ToCoordinator;
@@ -28,68 +30,72 @@ const GIB: u64 = 1 << 30;
 pub(crate) const RENEWAL_SENT_AT_MS: u64 = 77;
 
 /// The agent of a node that has joined the cluster.
-pub(crate) struct Agent {
+pub(crate) struct FakeAgent {
     pub(crate) identity: Identity,
     pub(crate) node: NodeId,
     pub(crate) inventory: Inventory,
     lease: LeaseId,
     lease_ms: u64,
     /// The sequence number of its last report.
-    pub(crate) sequence: u64,
+    pub(crate) last_report_sequence: u64,
     /// The fence of the last desired set that it accepted.
     pub(crate) fence: Fence,
-    renewals: JoinSet<()>,
+    renewal_tasks: JoinSet<()>,
 }
 
 /// The control stream of an agent.
-pub(crate) struct Stream {
-    to: mpsc::Sender<AgentMessage>,
-    from: Streaming<CoordinatorMessage>,
-    sent: u64,
+pub(crate) struct ControlStream {
+    outbound: mpsc::Sender<AgentMessage>,
+    inbound: Streaming<CoordinatorMessage>,
+    sent_batch_count: u64,
 }
 
-pub(crate) fn inventory(name: &str) -> Inventory {
+pub(crate) fn default_inventory(name: &str) -> Inventory {
     Inventory {
-        boot: BootId::from_u128(1),
+        boot_id: BootId::from_u128(1),
         amounts: Amounts { cpu_milli: 4_000, memory_bytes: 8 * GIB, disk_bytes: 100 * GIB },
         devices: Vec::new(),
         labels: Vec::new(),
         address: format!("{name}.lan"),
         version: "0.1.0".into(),
         conditions: Vec::new(),
-        checked: 0,
+        completed_health_check: 0,
         setup: None,
-        looked: None,
+        path_results: None,
         evacuation: None,
         capabilities: None,
     }
 }
 
 /// Joins the cluster with a token, using a new key and request id.
-pub(crate) async fn join(cluster: &Cluster, token: &Token, name: &str) -> Result<Agent, Status> {
-    join_with(cluster, token, name, (KeyRequest::new().unwrap(), request_id())).await
+pub(crate) async fn join(
+    cluster: &TestCluster,
+    token: &Token,
+    name: &str,
+) -> Result<FakeAgent, Status> {
+    join_with_key(cluster, token, name, (KeyRequest::new().unwrap(), request_id())).await
 }
 
 /// Like [`join`], but with the given key and request id.
-pub(crate) async fn join_with(
-    cluster: &Cluster,
+pub(crate) async fn join_with_key(
+    cluster: &TestCluster,
     token: &Token,
     name: &str,
     key_and_request_id: (KeyRequest, bytes::Bytes),
-) -> Result<Agent, Status> {
-    let inventory_payload = inventory(name).to_payload().unwrap();
-    join_telling(cluster, token, name, key_and_request_id, inventory_payload).await
+) -> Result<FakeAgent, Status> {
+    let inventory_payload = default_inventory(name).to_payload().unwrap();
+    join_with_inventory(cluster, token, name, key_and_request_id, inventory_payload).await
 }
 
 /// Like [`join_with_key`], but sends the given encoded inventory.
-pub(crate) async fn join_telling(
-    cluster: &Cluster,
+pub(crate) async fn join_with_inventory(
+    cluster: &TestCluster,
     token: &Token,
     name: &str,
     (key, request_id): (KeyRequest, bytes::Bytes),
     inventory_payload: bytes::Bytes,
-) -> Result<Agent, Status> {
-    let (channel, tls) = cluster.stranger();
+) -> Result<FakeAgent, Status> {
+    let (channel, tls) = cluster.anonymous_channel();
     let request = internal::JoinRequest {
         request_id,
         token_id: token.id.to_u128().to_be_bytes().to_vec().into(),
@@ -100,35 +106,35 @@ pub(crate) async fn join_telling(
     };
     let response = AgentServiceClient::new(channel).join(request).await?.into_inner();
     let certificate = &response.certificate.unwrap().chain_der[0];
-    let identity = key.complete(certificate, tls.learned().unwrap()).unwrap();
-    Ok(Agent {
+    let identity = key.complete(certificate, tls.pinned_trust().unwrap()).unwrap();
+    Ok(FakeAgent {
         identity,
         node: NodeId(response.node_id),
-        inventory: inventory(name),
+        inventory: default_inventory(name),
         lease: LeaseId(response.lease_id),
         lease_ms: response.lease_ms,
-        sequence: 0,
+        last_report_sequence: 0,
         fence: Fence::NONE,
-        renewals: JoinSet::new(),
+        renewal_tasks: JoinSet::new(),
     })
 }
 
-impl Agent {
+impl FakeAgent {
     /// Joins with a new token, and starts renewing the node's lease.
-    pub(crate) async fn new(cluster: &Cluster, name: &str) -> Agent {
-        let token = cluster.admin().join_token().await;
+    pub(crate) async fn new(cluster: &TestCluster, name: &str) -> FakeAgent {
+        let token = cluster.admin().create_join_token().await;
         let mut agent = join(cluster, &token, name).await.unwrap();
-        agent.keep_alive(cluster);
+        agent.start_renewing_lease(cluster);
         agent
     }
 
     /// Renews the node's lease in the background until the agent is dropped.
-    pub(crate) fn keep_alive(&mut self, cluster: &Cluster) {
+    pub(crate) fn start_renewing_lease(&mut self, cluster: &TestCluster) {
         let mut client = AgentServiceClient::new(cluster.channel(&self.identity));
         let renewal =
-            Renewal { node: self.node, lease: self.lease, sent_ms: 1, lease_ms: self.lease_ms };
+            Renewal { node: self.node, lease: self.lease, sent_at_ms: 1, lease_ms: self.lease_ms };
         let payload = renewal.to_payload().unwrap();
-        self.renewals.spawn(async move {
+        self.renewal_tasks.spawn(async move {
             loop {
                 let request = internal::RenewRequest { renewal: payload.clone(), interval_ms: 0 };
                 // Ignore errors: renewals fail while the coordinator restarts.
@@ -139,12 +145,12 @@ impl Agent {
     }
 
     /// Sends one renewal for the given lease id, which need not be the node's current one.
-    pub(crate) async fn renew(&self, cluster: &Cluster, lease_id: u64) -> Answer {
+    pub(crate) async fn renew(&self, cluster: &TestCluster, lease_id: u64) -> Answer {
         let lease = LeaseId(lease_id);
         let renewal = Renewal {
             node: self.node,
             lease,
-            sent_ms: RENEWAL_SENT_AT_MS,
+            sent_at_ms: RENEWAL_SENT_AT_MS,
             lease_ms: self.lease_ms,
         };
         let request =
@@ -152,12 +158,12 @@ impl Agent {
         self.client(cluster).renew(request).await.unwrap().into_inner().answer.unwrap()
     }
 
-    pub(crate) fn client(&self, cluster: &Cluster) -> AgentServiceClient<Channel> {
+    pub(crate) fn client(&self, cluster: &TestCluster) -> AgentServiceClient<Channel> {
         AgentServiceClient::new(cluster.channel(&self.identity))
     }
 
     /// Opens a control stream, and sends `Hello`.
-    pub(crate) async fn connect(&self, cluster: &Cluster) -> Stream {
+    pub(crate) async fn connect(&self, cluster: &TestCluster) -> ControlStream {
         self.connect_with(cluster, self.hello(SetupId::default())).await
     }
 
@@ -178,47 +184,55 @@ impl Agent {
     /// Opens a control stream, and sends `first_message` on it.
     pub(crate) async fn connect_with(
         &self,
-        cluster: &Cluster,
+        cluster: &TestCluster,
         first_message: ToCoordinator,
-    ) -> Stream {
+    ) -> ControlStream {
         let (outbound, outbound_rx) = mpsc::channel(16);
         outbound.send(AgentMessage { what: Some(first_message) }).await.unwrap();
         let stream = self.client(cluster).control(ReceiverStream::new(outbound_rx)).await.unwrap();
-        Stream { to: outbound, from: stream.into_inner(), sent: 0 }
+        ControlStream { outbound, inbound: stream.into_inner(), sent_batch_count: 0 }
     }
 
-    fn report(&mut self, assignment: &DesiredAssignment, kind: ReportKind) -> Report {
-        self.sequence += 1;
-        Report { sequence: Sequence(self.sequence), assignment: assignment.id, what: kind }
+    fn next_report(&mut self, assignment: &DesiredAssignment, kind: ReportKind) -> Report {
+        self.last_report_sequence += 1;
+        Report { sequence: Sequence(self.last_report_sequence), assignment: assignment.id, kind }
     }
 
     /// The reports of a single-node assignment that starts, exits with `cause`, and is reaped.
-    pub(crate) fn run(&mut self, assignment: &DesiredAssignment, cause: ExitCause) -> Vec<Report> {
+    pub(crate) fn reports_for_run(
+        &mut self,
+        assignment: &DesiredAssignment,
+        cause: ExitCause,
+    ) -> Vec<Report> {
         assert_eq!(assignment.phase, DesiredPhase::Run);
-        let exit_of_link = |link| Exit { link, cause, status: None, rank: Some(0) };
+        let exit_of_link = |link| Exit { link, cause, overridden_status: None, rank: Some(0) };
         let exits = assignment.chain.0.iter().copied().map(exit_of_link).collect();
         vec![
-            self.report(assignment, ReportKind::Started(assignment.chain.clone())),
-            self.report(assignment, ReportKind::Exited(exits)),
-            self.report(assignment, ReportKind::Reaped),
+            self.next_report(assignment, ReportKind::Started(assignment.chain.clone())),
+            self.next_report(assignment, ReportKind::Exited(exits)),
+            self.next_report(assignment, ReportKind::Reaped),
         ]
     }
 }
 
-impl Stream {
-    pub(crate) async fn say(&mut self, message: ToCoordinator) {
-        self.to.send(AgentMessage { what: Some(message) }).await.unwrap();
+impl ControlStream {
+    pub(crate) async fn send(&mut self, message: ToCoordinator) {
+        self.outbound.send(AgentMessage { what: Some(message) }).await.unwrap();
     }
 
     /// Sends a ping, and waits for the pong, which shows that the coordinator has processed all
     /// earlier messages.
-    pub(crate) async fn ping(&mut self, agent: &Agent) {
+    pub(crate) async fn ping(&mut self, agent: &FakeAgent) {
         let fence = agent.fence.to_payload().unwrap();
         let held_lease_id = Some(agent.lease.0);
-        self.say(ToCoordinator::Ping(internal::Ping { held_lease_id, sent: self.sent, fence }))
-            .await;
+        self.send(ToCoordinator::Ping(internal::Ping {
+            held_lease_id,
+            sent: self.sent_batch_count,
+            fence,
+        }))
+        .await;
         loop {
-            match self.next().await {
+            match self.receive().await {
                 Some(ToAgent::Pong(_)) => return,
                 Some(_) => {}
                 None => panic!("the stream ended"),
@@ -227,36 +241,36 @@ impl Stream {
     }
 
     /// Sends reports as the next batch.
-    pub(crate) async fn report(&mut self, reports: &Vec<Report>) {
-        self.sent += 1;
-        self.report_as(self.sent, reports).await;
+    pub(crate) async fn send_reports(&mut self, reports: &Vec<Report>) {
+        self.sent_batch_count += 1;
+        self.send_report_batch(self.sent_batch_count, reports).await;
     }
 
     /// Sends reports with an explicit batch number.
-    pub(crate) async fn report_as(&mut self, batch_number: u64, reports: &Vec<Report>) {
+    pub(crate) async fn send_report_batch(&mut self, batch_number: u64, reports: &Vec<Report>) {
         let payload = reports.to_payload().unwrap();
-        self.say(ToCoordinator::Reports(internal::Reports { nth: batch_number, payload })).await;
+        self.send(ToCoordinator::Reports(internal::Reports { nth: batch_number, payload })).await;
     }
 
     /// Receives the next message, or `None` if the stream has closed.
-    pub(crate) async fn next(&mut self) -> Option<ToAgent> {
-        let result = timeout(PATIENCE, self.from.message()).await.unwrap();
+    pub(crate) async fn receive(&mut self) -> Option<ToAgent> {
+        let result = timeout(TEST_TIMEOUT, self.inbound.message()).await.unwrap();
         result.ok().flatten().map(|message| message.what.unwrap())
     }
 
-    pub(crate) async fn welcome(&mut self) -> internal::Welcome {
-        match self.next().await {
+    pub(crate) async fn expect_welcome(&mut self) -> internal::Welcome {
+        match self.receive().await {
             Some(ToAgent::Welcome(welcome)) => welcome,
             other => panic!("{other:?} instead of a welcome"),
         }
     }
 
     /// Waits for the next non-empty desired set, and returns it with its assignments' details.
-    pub(crate) async fn desired(&mut self) -> (Desired, Vec<Detail>) {
+    pub(crate) async fn wait_for_assignments(&mut self) -> (DesiredSet, Vec<Detail>) {
         loop {
-            match self.next().await {
+            match self.receive().await {
                 Some(ToAgent::Desired(message)) => {
-                    let desired = Desired::from_payload(&message.payload).unwrap();
+                    let desired = DesiredSet::from_payload(&message.payload).unwrap();
                     if !desired.assignments.is_empty() {
                         return (desired, message.details);
                     }
@@ -269,9 +283,9 @@ impl Stream {
     }
 
     /// Waits until all reports up to this sequence number are acknowledged.
-    pub(crate) async fn acknowledged(&mut self, sequence: u64) {
+    pub(crate) async fn wait_for_ack(&mut self, sequence: u64) {
         loop {
-            match self.next().await {
+            match self.receive().await {
                 Some(ToAgent::Reported(ack)) if ack.sequence >= sequence => return,
                 Some(ToAgent::Goodbye(goodbye)) => panic!("{goodbye:?}"),
                 Some(_) => {}
@@ -281,18 +295,18 @@ impl Stream {
     }
 
     /// Closes the stream, and waits until the coordinator has closed its side.
-    pub(crate) async fn leave(self) {
-        let Stream { to: outbound, from: mut inbound, .. } = self;
+    pub(crate) async fn close(self) {
+        let ControlStream { outbound, mut inbound, .. } = self;
         drop(outbound);
-        while let Ok(Some(_)) = timeout(PATIENCE, inbound.message()).await.unwrap() {}
+        while let Ok(Some(_)) = timeout(TEST_TIMEOUT, inbound.message()).await.unwrap() {}
     }
 
     /// Waits for `Goodbye`, and returns its reason.
-    pub(crate) async fn goodbye(&mut self) -> String {
+    pub(crate) async fn wait_for_goodbye(&mut self) -> String {
         loop {
-            match self.next().await {
+            match self.receive().await {
                 Some(ToAgent::Goodbye(goodbye)) => {
-                    assert!(self.next().await.is_none(), "a goodbye is the last message");
+                    assert!(self.receive().await.is_none(), "a goodbye is the last message");
                     return goodbye.reason;
                 }
                 Some(_) => {}

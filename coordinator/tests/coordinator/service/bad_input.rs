@@ -1,6 +1,6 @@
 //! Invalid, oversized and repeated requests: each gets a clear status, and does no harm.
 
-use crate::service::cluster::{Cluster, PATIENCE, request_id};
+use crate::service::cluster::{TEST_TIMEOUT, TestCluster, request_id};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use tokio::time::timeout;
@@ -13,8 +13,8 @@ use yard_proto::v1;
 use yard_proto::v1::holder_service_client::HolderServiceClient;
 
 #[tokio::test]
-async fn a_bad_job_file_gets_every_problem_at_once() {
-    let cluster = Cluster::start().await;
+async fn all_problems_of_a_job_file_are_reported_together() {
+    let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
     let spec = "name: 'a b'\ncommnd: x\nresources: { gpus: many }\nnodes: -1\n";
     let error = admin.submit(spec).await.unwrap_err();
@@ -41,8 +41,8 @@ async fn a_bad_job_file_gets_every_problem_at_once() {
 }
 
 #[tokio::test]
-async fn what_is_too_large_or_too_deep_is_refused() {
-    let cluster = Cluster::start().await;
+async fn oversized_or_deeply_nested_job_file_is_rejected() {
+    let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
     let oversized_spec = format!("name: a\ncommand: x\nenv: {{ A: '{}' }}\n", "x".repeat(3 << 20));
     let error = admin.submit(&oversized_spec).await.unwrap_err();
@@ -56,11 +56,11 @@ async fn what_is_too_large_or_too_deep_is_refused() {
 }
 
 #[tokio::test]
-async fn ids_that_name_nothing_are_told() {
-    let cluster = Cluster::start().await;
+async fn unknown_or_malformed_ids_are_reported() {
+    let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
-    assert_eq!(admin.job(77).await.unwrap_err().code(), Code::NotFound);
-    assert_eq!(admin.job(u64::MAX).await.unwrap_err().code(), Code::NotFound);
+    assert_eq!(admin.get_job(77).await.unwrap_err().code(), Code::NotFound);
+    assert_eq!(admin.get_job(u64::MAX).await.unwrap_err().code(), Code::NotFound);
     let cancel_request = v1::CancelRequest { job_id: 1, ..Default::default() };
     let error = admin.jobs.cancel(cancel_request).await.unwrap_err();
     assert_eq!(error.code(), Code::NotFound, "{error}");
@@ -86,8 +86,8 @@ async fn ids_that_name_nothing_are_told() {
 }
 
 #[tokio::test]
-async fn the_same_request_makes_one_job() {
-    let cluster = Cluster::start().await;
+async fn retried_submit_creates_one_job() {
+    let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
     let request = v1::SubmitRequest {
         request_id: request_id(),
@@ -104,8 +104,8 @@ async fn the_same_request_makes_one_job() {
 }
 
 #[tokio::test]
-async fn pages_follow_each_other_without_gap_or_repeat() {
-    let cluster = Cluster::start().await;
+async fn pagination_lists_each_job_exactly_once() {
+    let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
     for number in 0..7 {
         admin.submit(&format!("name: j{number}\nhold: true\ncommand: x\n")).await.unwrap();
@@ -137,8 +137,8 @@ async fn pages_follow_each_other_without_gap_or_repeat() {
 }
 
 #[tokio::test]
-async fn a_retry_finds_the_job_though_time_and_names_have_moved() {
-    let cluster = Cluster::start().await;
+async fn retried_submit_and_replace_are_recognized_despite_relative_times() {
+    let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
     // `not_before` is relative to the submission. A later retry must still count as the same
     // request.
@@ -148,7 +148,7 @@ async fn a_retry_finds_the_job_though_time_and_names_have_moved() {
         ..Default::default()
     };
     let first_response = admin.jobs.submit(request.clone()).await.unwrap().into_inner();
-    let not_before_ms = admin.job(first_response.job_id).await.unwrap().not_before_cluster_ms;
+    let not_before_ms = admin.get_job(first_response.job_id).await.unwrap().not_before_cluster_ms;
     let retry_response = admin.jobs.submit(request.clone()).await.unwrap().into_inner();
     assert_eq!(
         (first_response.job_id, &first_response.canonical_spec),
@@ -156,7 +156,7 @@ async fn a_retry_finds_the_job_though_time_and_names_have_moved() {
     );
     assert!(retry_response.applied_index >= first_response.applied_index);
     assert_eq!(
-        admin.job(first_response.job_id).await.unwrap().not_before_cluster_ms,
+        admin.get_job(first_response.job_id).await.unwrap().not_before_cluster_ms,
         not_before_ms
     );
     let conflicting_request = v1::SubmitRequest {
@@ -186,7 +186,7 @@ async fn a_retry_finds_the_job_though_time_and_names_have_moved() {
         (replace_response.job_id, retry_response.job_id),
         (first_response.job_id, first_response.job_id)
     );
-    assert_eq!(admin.job(first_response.job_id).await.unwrap().revision, 1);
+    assert_eq!(admin.get_job(first_response.job_id).await.unwrap().revision, 1);
     // With a new request id it is a new request, whose revision is outdated.
     let mut stale_request = replace_request;
     stale_request.new.as_mut().unwrap().request_id = request_id();
@@ -197,25 +197,29 @@ async fn a_retry_finds_the_job_though_time_and_names_have_moved() {
 
 /// Starts a gRPC call whose body begins with `body_prefix` and never ends. Returns the status with
 /// which the coordinator rejects it.
-pub(crate) async fn begin(mut channel: Channel, path: &str, body_prefix: Vec<u8>) -> Status {
+pub(crate) async fn send_unfinished_request(
+    mut channel: Channel,
+    path: &str,
+    body_prefix: Vec<u8>,
+) -> Status {
     let (body_tx, body_rx) = tokio::sync::mpsc::channel(1);
     body_tx.send(bytes::Bytes::from(body_prefix)).await.unwrap();
     let request = http::Request::builder()
         .method("POST")
         .uri(path)
         .header("content-type", "application/grpc")
-        .body(Body::new(Unending(body_rx)))
+        .body(Body::new(ChannelBody(body_rx)))
         .unwrap();
     std::future::poll_fn(|cx| channel.poll_ready(cx)).await.unwrap();
-    let response = timeout(PATIENCE, channel.call(request)).await.expect("an answer").unwrap();
+    let response = timeout(TEST_TIMEOUT, channel.call(request)).await.expect("an answer").unwrap();
     drop(body_tx);
     Status::from_header_map(response.headers()).unwrap()
 }
 
 /// A request body that stays open as long as its channel's sender exists.
-struct Unending(tokio::sync::mpsc::Receiver<bytes::Bytes>);
+struct ChannelBody(tokio::sync::mpsc::Receiver<bytes::Bytes>);
 
-impl http_body::Body for Unending {
+impl http_body::Body for ChannelBody {
     type Data = bytes::Bytes;
     type Error = Status;
 
@@ -228,9 +232,9 @@ impl http_body::Body for Unending {
 }
 
 #[tokio::test]
-async fn strangers_get_little_room() {
-    let cluster = Cluster::start().await;
-    let (anonymous_channel, _) = cluster.stranger();
+async fn anonymous_callers_are_limited_in_message_size_and_concurrent_calls() {
+    let cluster = TestCluster::start().await;
+    let (anonymous_channel, _) = cluster.anonymous_channel();
     let agent_join_path = "/yard.internal.v1.AgentService/Join";
     let member_join_path = "/yard.internal.v1.MemberService/Join";
     // A gRPC frame header, which announces an uncompressed message of 4 MiB. The call is rejected
@@ -238,25 +242,29 @@ async fn strangers_get_little_room() {
     let mut oversized_header = vec![0];
     oversized_header.extend((4u32 << 20).to_be_bytes());
     for path in [agent_join_path, member_join_path, "/yard.v1.UserService/Login"] {
-        let error = begin(anonymous_channel.clone(), path, oversized_header.clone()).await;
+        let error =
+            send_unfinished_request(anonymous_channel.clone(), path, oversized_header.clone())
+                .await;
         assert_eq!(error.code(), Code::OutOfRange, "{path}: {error}");
     }
     // Two calls hang, and the third exceeds the limit of this connection.
     let calls: Vec<_> = (0..3)
-        .map(|_| Box::pin(begin(anonymous_channel.clone(), agent_join_path, vec![0])))
+        .map(|_| {
+            Box::pin(send_unfinished_request(anonymous_channel.clone(), agent_join_path, vec![0]))
+        })
         .collect();
     let (error, _, _hanging_calls) = futures_util::future::select_all(calls).await;
     assert_eq!(error.code(), Code::ResourceExhausted, "{error}");
     // Other connections are not affected.
-    let (other_channel, _) = cluster.stranger();
-    let error = begin(other_channel, agent_join_path, oversized_header).await;
+    let (other_channel, _) = cluster.anonymous_channel();
+    let error = send_unfinished_request(other_channel, agent_join_path, oversized_header).await;
     assert_eq!(error.code(), Code::OutOfRange, "{error}");
     cluster.stop().await;
 }
 
 #[tokio::test]
-async fn the_same_request_makes_one_token() {
-    let cluster = Cluster::start().await;
+async fn retried_request_creates_one_token() {
+    let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
     let join_request = v1::CreateJoinTokenRequest {
         request_id: request_id(),

@@ -14,7 +14,7 @@ use yard_common::id::PrincipalId;
 use yard_common::state::JobState;
 use yard_coordinator::env::SystemEnv;
 use yard_coordinator::{
-    Build, Handle, InitOptions, Initialised, Options, ServeError, Service, init, user_identity,
+    Build, Handle, InitOptions, NewCluster, Options, ServeError, Service, init, user_identity,
 };
 use yard_proto::v1::cluster_service_client::ClusterServiceClient;
 use yard_proto::v1::job_service_client::JobServiceClient;
@@ -22,17 +22,17 @@ use yard_proto::v1::node_service_client::NodeServiceClient;
 use yard_proto::v1::user_service_client::UserServiceClient;
 use yard_proto::v1::{self, watch_response};
 use yard_runtime::identity::{Identity, KeyRequest, PrincipalKind, Token, Trust};
-use yard_runtime::tls::{ClientTls, Expect, channel};
+use yard_runtime::tls::{ClientTls, ExpectedServer, channel};
 
 /// The time after which a test that waits for something fails. A passing test never waits this
 /// long.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
+pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 
-static REQUESTS: AtomicU64 = AtomicU64::new(1);
+static NEXT_REQUEST_NUMBER: AtomicU64 = AtomicU64::new(1);
 
 /// A request id that was not used before.
 pub(crate) fn request_id() -> bytes::Bytes {
-    let number = REQUESTS.fetch_add(1, Ordering::Relaxed);
+    let number = NEXT_REQUEST_NUMBER.fetch_add(1, Ordering::Relaxed);
     u128::from(number).to_be_bytes().to_vec().into()
 }
 
@@ -48,58 +48,53 @@ pub(crate) fn reserve_address() -> SocketAddr {
 }
 
 /// A running cluster with one coordinator.
-pub(crate) struct Cluster {
-    root: TempDir,
-    folder: PathBuf,
-    listen: SocketAddr,
-    pub(crate) made: Initialised,
+pub(crate) struct TestCluster {
+    temp_dir: TempDir,
+    data_dir: PathBuf,
+    listen_address: SocketAddr,
+    pub(crate) init_result: NewCluster,
     pub(crate) handle: Handle,
-    running: JoinHandle<Result<(), ServeError>>,
+    service_task: JoinHandle<Result<(), ServeError>>,
 }
 
-impl Cluster {
+impl TestCluster {
     /// Initializes a cluster, and starts its coordinator.
-    pub(crate) async fn start() -> Cluster {
-        Cluster::start_as(Build::CURRENT).await
+    pub(crate) async fn start() -> TestCluster {
+        TestCluster::start_with_build(Build::CURRENT).await
     }
 
-    /// Like [`TestCluster::start`], but as the given program version.
-    pub(crate) async fn start_as(build: Build) -> Cluster {
+    /// Like [`TestCluster::start_jobs`], but as the given program version.
+    pub(crate) async fn start_with_build(build: Build) -> TestCluster {
         let temp_dir = tempfile::tempdir().unwrap();
         let data_dir = temp_dir.path().join("member");
         // The address is recorded in the log, so the port must be known before the coordinator
         // starts.
         let listen_address = reserve_address();
         let options = InitOptions {
-            folder: data_dir.clone(),
+            data_dir: data_dir.clone(),
             address: listen_address.to_string(),
             admin: "ada".into(),
             admin_unix: None,
             build,
         };
         let init_result = init(options, Arc::new(SystemEnv)).await.unwrap();
-        let (handle, service_task) = Cluster::run(&data_dir, listen_address, build).await;
-        Cluster {
-            root: temp_dir,
-            folder: data_dir,
-            listen: listen_address,
-            made: init_result,
-            handle,
-            running: service_task,
-        }
+        let (handle, service_task) =
+            TestCluster::spawn_and_wait_until_ready(&data_dir, listen_address, build).await;
+        TestCluster { temp_dir, data_dir, listen_address, init_result, handle, service_task }
     }
 
-    async fn run(
+    async fn spawn_and_wait_until_ready(
         data_dir: &std::path::Path,
         listen_address: SocketAddr,
         build: Build,
     ) -> (Handle, JoinHandle<Result<(), ServeError>>) {
-        let (handle, service_task) = Cluster::begin(data_dir, listen_address, build).await;
-        assert!(handle.ready().await);
+        let (handle, service_task) =
+            TestCluster::spawn_coordinator(data_dir, listen_address, build).await;
+        assert!(handle.wait_until_ready().await);
         (handle, service_task)
     }
 
-    async fn begin(
+    async fn spawn_coordinator(
         data_dir: &std::path::Path,
         listen_address: SocketAddr,
         build: Build,
@@ -111,21 +106,23 @@ impl Cluster {
     }
 
     /// Shuts the coordinator down cleanly, and restarts it from its data directory.
-    pub(crate) async fn restart(self) -> Cluster {
-        self.restart_as(Build::CURRENT).await
+    pub(crate) async fn restart(self) -> TestCluster {
+        self.restart_with_build(Build::CURRENT).await
     }
 
-    /// Like [`TestCluster::restart`], but as the given program version.
-    pub(crate) async fn restart_as(mut self, build: Build) -> Cluster {
+    /// Like [`TestCluster::restart_agent`], but as the given program version.
+    pub(crate) async fn restart_with_build(mut self, build: Build) -> TestCluster {
         self.handle.shutdown();
-        timeout(PATIENCE, &mut self.running).await.unwrap().unwrap().unwrap();
-        let (handle, service_task) = Cluster::run(&self.folder, self.listen, build).await;
-        Cluster { handle, running: service_task, ..self }
+        timeout(TEST_TIMEOUT, &mut self.service_task).await.unwrap().unwrap().unwrap();
+        let (handle, service_task) =
+            TestCluster::spawn_and_wait_until_ready(&self.data_dir, self.listen_address, build)
+                .await;
+        TestCluster { handle, service_task, ..self }
     }
 
     /// Starts a copy of the cluster's current data directory at another address. The copy acts like
     /// an outdated coordinator of the same cluster.
-    pub(crate) async fn copy_of_now(&self) -> Cluster {
+    pub(crate) async fn start_copy(&self) -> TestCluster {
         let temp_dir = tempfile::tempdir().unwrap();
         let data_dir = temp_dir.path().join("member");
         // Retry, because the copy fails if the running coordinator renames a temporary file
@@ -133,81 +130,82 @@ impl Cluster {
         let try_copy = |_| {
             let _ = std::fs::remove_dir_all(&data_dir);
             let mut copy_command = std::process::Command::new("cp");
-            copy_command.arg("-a").args([&self.folder, &data_dir]).status().unwrap().success()
+            copy_command.arg("-a").args([&self.data_dir, &data_dir]).status().unwrap().success()
         };
         assert!((0..10).any(try_copy));
         let listen_address = reserve_address();
-        let (handle, service_task) = Cluster::run(&data_dir, listen_address, Build::CURRENT).await;
-        let init_result = self.made.clone();
-        Cluster {
-            root: temp_dir,
-            folder: data_dir,
-            listen: listen_address,
-            made: init_result,
-            handle,
-            running: service_task,
-        }
+        let (handle, service_task) =
+            TestCluster::spawn_and_wait_until_ready(&data_dir, listen_address, Build::CURRENT)
+                .await;
+        let init_result = self.init_result.clone();
+        TestCluster { temp_dir, data_dir, listen_address, init_result, handle, service_task }
     }
 
     /// Restarts the coordinator as a version that may refuse to run, without waiting for it to be
     /// ready. Returns the directory, which the caller must keep alive, and the coordinator's Tokio
     /// task.
-    pub(crate) async fn come_back_as(
+    pub(crate) async fn restart_without_waiting(
         mut self,
         build: Build,
     ) -> (TempDir, JoinHandle<Result<(), ServeError>>) {
         self.handle.shutdown();
-        timeout(PATIENCE, &mut self.running).await.unwrap().unwrap().unwrap();
-        let (_, service_task) = Cluster::begin(&self.folder, self.listen, build).await;
-        (self.root, service_task)
+        timeout(TEST_TIMEOUT, &mut self.service_task).await.unwrap().unwrap().unwrap();
+        let (_, service_task) =
+            TestCluster::spawn_coordinator(&self.data_dir, self.listen_address, build).await;
+        (self.temp_dir, service_task)
     }
 
     /// Restarts the coordinator with its log deleted. No other coordinator can supply the log, so
     /// it never catches up.
-    pub(crate) async fn restart_without_log(mut self) -> Cluster {
+    pub(crate) async fn restart_without_log(mut self) -> TestCluster {
         self.handle.shutdown();
-        timeout(PATIENCE, &mut self.running).await.unwrap().unwrap().unwrap();
-        std::fs::remove_dir_all(self.folder.join("data")).unwrap();
+        timeout(TEST_TIMEOUT, &mut self.service_task).await.unwrap().unwrap().unwrap();
+        std::fs::remove_dir_all(self.data_dir.join("data")).unwrap();
         let (handle, service_task) =
-            Cluster::begin(&self.folder, self.listen, Build::CURRENT).await;
-        Cluster { handle, running: service_task, ..self }
+            TestCluster::spawn_coordinator(&self.data_dir, self.listen_address, Build::CURRENT)
+                .await;
+        TestCluster { handle, service_task, ..self }
     }
 
     /// Shuts the coordinator down cleanly.
     pub(crate) async fn stop(self) {
         self.handle.shutdown();
-        timeout(PATIENCE, self.running).await.unwrap().unwrap().unwrap();
+        timeout(TEST_TIMEOUT, self.service_task).await.unwrap().unwrap().unwrap();
     }
 
     pub(crate) fn address(&self) -> String {
-        self.listen.to_string()
+        self.listen_address.to_string()
     }
 
     /// A connection that authenticates with the given certificate.
     pub(crate) fn channel(&self, identity: &Identity) -> Channel {
         let tls = ClientTls::new(identity).unwrap();
-        channel(&self.address(), &tls, Expect::Any(PrincipalKind::Member)).unwrap()
+        channel(&self.address(), &tls, ExpectedServer::Any(PrincipalKind::Member)).unwrap()
     }
 
     /// A connection without a client certificate, which knows only the fingerprint of the cluster's
     /// CA.
-    pub(crate) fn stranger(&self) -> (Channel, Arc<ClientTls>) {
-        let tls = ClientTls::pinned(self.made.admin.trust().fingerprint());
-        (channel(&self.address(), &tls, Expect::Any(PrincipalKind::Member)).unwrap(), tls)
+    pub(crate) fn anonymous_channel(&self) -> (Channel, Arc<ClientTls>) {
+        let tls = ClientTls::pinned(self.init_result.admin.trust().fingerprint());
+        (channel(&self.address(), &tls, ExpectedServer::Any(PrincipalKind::Member)).unwrap(), tls)
     }
 
     /// Clients for the first administrator, `ada`.
-    pub(crate) fn admin(&self) -> User {
-        self.user(&self.made.admin)
+    pub(crate) fn admin(&self) -> UserClients {
+        self.user(&self.init_result.admin)
     }
 
     /// Clients for the user with this certificate.
-    pub(crate) fn user(&self, identity: &Identity) -> User {
-        User::new(self.channel(identity))
+    pub(crate) fn user(&self, identity: &Identity) -> UserClients {
+        UserClients::new(self.channel(identity))
     }
 
     /// Adds a user, and logs that user in with a token.
-    pub(crate) async fn add_user(&self, name: &str, grants: Vec<v1::Grant>) -> (User, Identity) {
+    pub(crate) async fn add_user(
+        &self,
+        name: &str,
+        grants: Vec<v1::Grant>,
+    ) -> (UserClients, Identity) {
         let mut admin = self.admin();
         let request = v1::AddUserRequest {
             request_id: request_id(),
@@ -216,14 +214,14 @@ impl Cluster {
             grants,
         };
         admin.users.add(request).await.unwrap();
-        let token = admin.login_token(name).await;
+        let token = admin.create_login_token(name).await;
         let identity = self.log_in(&token).await.unwrap();
         (self.user(&identity), identity)
     }
 
     /// Issues a user certificate directly with the coordinator's CA keys, bypassing the API.
-    pub(crate) fn certify(&self, user: PrincipalId, valid_from_wall_ms: u64) -> Identity {
-        user_identity(&self.folder, user, valid_from_wall_ms, &SystemEnv).unwrap()
+    pub(crate) fn issue_certificate(&self, user: PrincipalId, valid_from_wall_ms: u64) -> Identity {
+        user_identity(&self.data_dir, user, valid_from_wall_ms, &SystemEnv).unwrap()
     }
 
     /// Redeems a login token with a new key.
@@ -231,7 +229,7 @@ impl Cluster {
         let key = KeyRequest::new().unwrap();
         let certificate = self.log_in_with(token, &key, request_id()).await?;
         // The new identity trusts the same CAs as the administrator's.
-        let trust: Trust = self.made.admin.trust().clone();
+        let trust: Trust = self.init_result.admin.trust().clone();
         Ok(key.complete(&certificate, trust).unwrap())
     }
 
@@ -248,7 +246,7 @@ impl Cluster {
             token_secret: Some(token.secret.reveal().to_string().into()),
             csr_der: key.der().to_vec().into(),
         };
-        let (anonymous_channel, _) = self.stranger();
+        let (anonymous_channel, _) = self.anonymous_channel();
         let mut users = UserServiceClient::new(anonymous_channel);
         Ok(users.login(request).await?.into_inner().chain_der.remove(0))
     }
@@ -256,7 +254,7 @@ impl Cluster {
 
 /// The API clients of one user.
 #[derive(Clone)]
-pub(crate) struct User {
+pub(crate) struct UserClients {
     pub(crate) channel: Channel,
     pub(crate) jobs: JobServiceClient<Channel>,
     pub(crate) nodes: NodeServiceClient<Channel>,
@@ -264,9 +262,9 @@ pub(crate) struct User {
     pub(crate) cluster: ClusterServiceClient<Channel>,
 }
 
-impl User {
-    pub(crate) fn new(channel: Channel) -> User {
-        User {
+impl UserClients {
+    pub(crate) fn new(channel: Channel) -> UserClients {
+        UserClients {
             jobs: JobServiceClient::new(channel.clone()),
             nodes: NodeServiceClient::new(channel.clone()),
             users: UserServiceClient::new(channel.clone()),
@@ -275,14 +273,14 @@ impl User {
         }
     }
 
-    pub(crate) async fn login_token(&mut self, user: &str) -> Token {
+    pub(crate) async fn create_login_token(&mut self, user: &str) -> Token {
         let request =
             v1::CreateLoginTokenRequest { request_id: request_id(), user: user.into(), life_ms: 0 };
         let response = self.users.create_login_token(request).await.unwrap().into_inner();
         response.token.unwrap().text.parse().unwrap()
     }
 
-    pub(crate) async fn join_token(&mut self) -> Token {
+    pub(crate) async fn create_join_token(&mut self) -> Token {
         let request = v1::CreateJoinTokenRequest {
             request_id: request_id(),
             pool: "default".into(),
@@ -303,13 +301,17 @@ impl User {
         Ok(self.jobs.submit(request).await?.into_inner())
     }
 
-    pub(crate) async fn job(&mut self, id: u64) -> Result<v1::Job, Status> {
+    pub(crate) async fn get_job(&mut self, id: u64) -> Result<v1::Job, Status> {
         let response = self.jobs.get(v1::GetJobRequest { job_id: id }).await?;
         Ok(response.into_inner().job.unwrap())
     }
 
     /// Watches a job's events from its submission on, until it enters `state`.
-    pub(crate) async fn wait_for(&mut self, submit_response: &v1::SubmitResponse, state: JobState) {
+    pub(crate) async fn wait_for_state(
+        &mut self,
+        submit_response: &v1::SubmitResponse,
+        state: JobState,
+    ) {
         let request = v1::WatchJobsRequest {
             from_index: submit_response.applied_index,
             job_ids: vec![submit_response.job_id],
@@ -328,6 +330,6 @@ impl User {
             }
             panic!("the watch ended before the job was {state}");
         };
-        timeout(PATIENCE, watch).await.unwrap();
+        timeout(TEST_TIMEOUT, watch).await.unwrap();
     }
 }

@@ -1,8 +1,8 @@
 //! Reading logs and files. The coordinator sends the agent a ticket, and the agent opens a data
 //! stream on which it receives the request and sends the data.
 
-use crate::service::agent::{Agent, Stream};
-use crate::service::cluster::{Cluster, PATIENCE};
+use crate::service::agent::{ControlStream, FakeAgent};
+use crate::service::cluster::{TEST_TIMEOUT, TestCluster};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
@@ -15,22 +15,25 @@ use yard_proto::internal::{self, AgentData, DataErrorKind, MemberData, member_da
 use yard_proto::v1;
 use yard_proto::v1::logs_response::What as LogsItem;
 
-const JOB: &str = "name: hello\nranks_per_node: 2\ncommand: echo hi\n";
+const TWO_RANK_JOB: &str = "name: hello\nranks_per_node: 2\ncommand: echo hi\n";
 const STDOUT: i32 = 1;
 const STDERR: i32 = 2;
 
-pub(crate) fn data(frame: DataFrame) -> AgentData {
+pub(crate) fn data_message(frame: DataFrame) -> AgentData {
     AgentData { what: Some(frame) }
 }
 
-fn error(kind: DataErrorKind, message: &str) -> AgentData {
-    data(DataFrame::Error(internal::DataError { kind: kind.into(), message: message.into() }))
+fn error_message(kind: DataErrorKind, message: &str) -> AgentData {
+    data_message(DataFrame::Error(internal::DataError {
+        kind: kind.into(),
+        message: message.into(),
+    }))
 }
 
 /// Waits until the coordinator asks the agent to open a data stream.
-pub(crate) async fn called(stream: &mut Stream) -> internal::DataCall {
+pub(crate) async fn wait_for_data_call(stream: &mut ControlStream) -> internal::DataCall {
     loop {
-        match stream.next().await {
+        match stream.receive().await {
             Some(ToAgent::DataCall(call)) => return call,
             Some(ToAgent::Goodbye(goodbye)) => panic!("{goodbye:?}"),
             Some(_) => {}
@@ -41,13 +44,13 @@ pub(crate) async fn called(stream: &mut Stream) -> internal::DataCall {
 
 /// Opens a data stream with a ticket. Returns the sender for the agent's frames, the coordinator's
 /// request, and the inbound stream, which the caller must keep open.
-pub(crate) async fn dial(
-    cluster: &Cluster,
-    agent: &Agent,
+pub(crate) async fn open_data_stream(
+    cluster: &TestCluster,
+    agent: &FakeAgent,
     ticket: bytes::Bytes,
 ) -> Result<(mpsc::Sender<AgentData>, member_data::What, Streaming<MemberData>), tonic::Status> {
     let (frame_tx, frame_rx) = mpsc::channel(16);
-    frame_tx.send(data(DataFrame::Ticket(ticket))).await.unwrap();
+    frame_tx.send(data_message(DataFrame::Ticket(ticket))).await.unwrap();
     let response = agent.client(cluster).data(ReceiverStream::new(frame_rx)).await?;
     let mut requests = response.into_inner();
     let request = requests.message().await?.unwrap();
@@ -60,13 +63,13 @@ fn log_data(local_rank: u32, stream: i32, offset: u64, text: &'static str) -> in
 }
 
 #[tokio::test]
-async fn logs_are_read_through_a_ticket_that_is_good_once() {
-    let cluster = Cluster::start().await;
+async fn logs_are_read_through_a_single_use_ticket() {
+    let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
-    let mut agent = Agent::new(&cluster, "n1").await;
+    let mut agent = FakeAgent::new(&cluster, "n1").await;
     let mut stream = agent.connect(&cluster).await;
-    let job = admin.submit(JOB).await.unwrap();
-    let (desired, _) = stream.desired().await;
+    let job = admin.submit(TWO_RANK_JOB).await.unwrap();
+    let (desired, _) = stream.wait_for_assignments().await;
     let request = v1::LogsRequest {
         job_id: job.job_id,
         positions: vec![v1::LogPosition { rank: 1, stream: STDOUT, offset: 5 }],
@@ -74,12 +77,12 @@ async fn logs_are_read_through_a_ticket_that_is_good_once() {
     };
     let mut log_reader = admin.clone();
     let logs_call = tokio::spawn(async move { log_reader.jobs.logs(request).await });
-    let call = called(&mut stream).await;
+    let call = wait_for_data_call(&mut stream).await;
     assert_eq!(call.address, cluster.address());
     assert!(call.user_id.is_some(), "the call names the reading user");
     let (frame_tx, data_request, _requests) =
-        dial(&cluster, &agent, call.ticket.clone()).await.unwrap();
-    let reuse_error = dial(&cluster, &agent, call.ticket).await.err().unwrap();
+        open_data_stream(&cluster, &agent, call.ticket.clone()).await.unwrap();
+    let reuse_error = open_data_stream(&cluster, &agent, call.ticket).await.err().unwrap();
     assert_eq!(reuse_error.code(), Code::PermissionDenied, "{reuse_error}");
     let member_data::What::Log(log_request) = data_request else { panic!("{data_request:?}") };
     let assignment = log_request.assignment.unwrap();
@@ -92,8 +95,8 @@ async fn logs_are_read_through_a_ticket_that_is_good_once() {
         .collect();
     assert_eq!(sources, [(0, STDOUT, 0), (0, STDERR, 0), (1, STDOUT, 5), (1, STDERR, 0)]);
     let log = log_data(1, STDOUT, 5, "hi\n");
-    frame_tx.send(data(DataFrame::Log(log))).await.unwrap();
-    frame_tx.send(data(DataFrame::End(internal::DataEnd {}))).await.unwrap();
+    frame_tx.send(data_message(DataFrame::Log(log))).await.unwrap();
+    frame_tx.send(data_message(DataFrame::End(internal::DataEnd {}))).await.unwrap();
     let mut logs = logs_call.await.unwrap().unwrap().into_inner();
     let head = logs.message().await.unwrap().unwrap().what.unwrap();
     let expected_head = v1::LogHead { attempt: 1, ranks: 2 };
@@ -105,13 +108,14 @@ async fn logs_are_read_through_a_ticket_that_is_good_once() {
 
     // After the attempt has finished and its resources are free, its logs are still read from the
     // node.
-    let reports = agent.run(&desired.assignments[0], ExitCause::Exited(0));
-    stream.report(&reports).await;
-    stream.acknowledged(agent.sequence).await;
+    let reports = agent.reports_for_run(&desired.assignments[0], ExitCause::Exited(0));
+    stream.send_reports(&reports).await;
+    stream.wait_for_ack(agent.last_report_sequence).await;
     let request = v1::LogsRequest { job_id: job.job_id, ..Default::default() };
     let logs_call = tokio::spawn(async move { admin.jobs.logs(request).await });
-    let call = called(&mut stream).await;
-    let (_frame_tx, data_request, _requests) = dial(&cluster, &agent, call.ticket).await.unwrap();
+    let call = wait_for_data_call(&mut stream).await;
+    let (_frame_tx, data_request, _requests) =
+        open_data_stream(&cluster, &agent, call.ticket).await.unwrap();
     let member_data::What::Log(log_request) = data_request else { panic!("{data_request:?}") };
     let assignment = log_request.assignment.unwrap();
     assert_eq!(assignment.allocation_id, desired.assignments[0].id.allocation.0);
@@ -120,26 +124,27 @@ async fn logs_are_read_through_a_ticket_that_is_good_once() {
 }
 
 #[tokio::test]
-async fn files_come_in_parts_and_errors_keep_their_kind() {
-    let cluster = Cluster::start().await;
+async fn file_is_streamed_in_parts_and_agent_errors_keep_their_kind() {
+    let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
-    let agent = Agent::new(&cluster, "n1").await;
+    let agent = FakeAgent::new(&cluster, "n1").await;
     let mut stream = agent.connect(&cluster).await;
-    let job = admin.submit(JOB).await.unwrap();
-    stream.desired().await;
+    let job = admin.submit(TWO_RANK_JOB).await.unwrap();
+    stream.wait_for_assignments().await;
     let place =
         v1::FilePlace { job_id: job.job_id, path: "model/weights".into(), ..Default::default() };
     let request = v1::ReadFileRequest { place: Some(place), offset: 2, len: 0, follow: false };
     let mut reader = admin.clone();
     let read_request = request.clone();
     let read_call = tokio::spawn(async move { reader.jobs.read_file(read_request).await });
-    let call = called(&mut stream).await;
-    let (frame_tx, data_request, _requests) = dial(&cluster, &agent, call.ticket).await.unwrap();
+    let call = wait_for_data_call(&mut stream).await;
+    let (frame_tx, data_request, _requests) =
+        open_data_stream(&cluster, &agent, call.ticket).await.unwrap();
     let member_data::What::File(file_request) = data_request else { panic!("{data_request:?}") };
     assert_eq!((file_request.path.as_str(), file_request.offset), ("model/weights", 2));
     let part = internal::FileData { offset: 2, data: "bc".into(), size_bytes: 4 };
-    frame_tx.send(data(DataFrame::File(part))).await.unwrap();
-    frame_tx.send(data(DataFrame::End(internal::DataEnd {}))).await.unwrap();
+    frame_tx.send(data_message(DataFrame::File(part))).await.unwrap();
+    frame_tx.send(data_message(DataFrame::End(internal::DataEnd {}))).await.unwrap();
     let mut parts = read_call.await.unwrap().unwrap().into_inner();
     let part = parts.message().await.unwrap().unwrap();
     assert_eq!((part.offset, &part.data[..], part.size_bytes), (2, &b"bc"[..], 4));
@@ -152,9 +157,10 @@ async fn files_come_in_parts_and_errors_keep_their_kind() {
         let mut reader = admin.clone();
         let read_request = request.clone();
         let read_call = tokio::spawn(async move { reader.jobs.read_file(read_request).await });
-        let call = called(&mut stream).await;
-        let (frame_tx, _request, _requests) = dial(&cluster, &agent, call.ticket).await.unwrap();
-        frame_tx.send(error(kind, message)).await.unwrap();
+        let call = wait_for_data_call(&mut stream).await;
+        let (frame_tx, _request, _requests) =
+            open_data_stream(&cluster, &agent, call.ticket).await.unwrap();
+        frame_tx.send(error_message(kind, message)).await.unwrap();
         let mut parts = read_call.await.unwrap().unwrap().into_inner();
         let status = parts.message().await.unwrap_err();
         assert_eq!((status.code(), status.message()), (code, message));
@@ -163,19 +169,19 @@ async fn files_come_in_parts_and_errors_keep_their_kind() {
 }
 
 #[tokio::test]
-async fn without_its_agent_there_is_a_clear_answer() {
-    let cluster = Cluster::start().await;
+async fn unknown_task_or_rank_and_disconnected_agent_give_clear_errors() {
+    let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
-    let agent = Agent::new(&cluster, "n1").await;
+    let agent = FakeAgent::new(&cluster, "n1").await;
     let mut stream = agent.connect(&cluster).await;
-    let job = admin.submit(JOB).await.unwrap();
+    let job = admin.submit(TWO_RANK_JOB).await.unwrap();
     let request = v1::LogsRequest { job_id: job.job_id, task_index: 5, ..Default::default() };
     assert_eq!(admin.jobs.logs(request).await.unwrap_err().code(), Code::NotFound);
-    stream.desired().await;
+    stream.wait_for_assignments().await;
     let unknown_rank_request =
         v1::LogsRequest { job_id: job.job_id, ranks: vec![2], ..Default::default() };
     assert_eq!(admin.jobs.logs(unknown_rank_request).await.unwrap_err().code(), Code::NotFound);
-    stream.leave().await;
+    stream.close().await;
     let request = v1::LogsRequest { job_id: job.job_id, ..Default::default() };
     let status = admin.jobs.logs(request).await.unwrap_err();
     assert_eq!(status.code(), Code::Unavailable, "{status}");
@@ -186,27 +192,28 @@ async fn without_its_agent_there_is_a_clear_answer() {
 }
 
 #[tokio::test]
-async fn an_agent_that_died_with_a_question_is_asked_again() {
-    let cluster = Cluster::start().await;
+async fn data_call_is_repeated_after_the_agent_reconnects() {
+    let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
-    let agent = Agent::new(&cluster, "n1").await;
+    let agent = FakeAgent::new(&cluster, "n1").await;
     let mut stream = agent.connect(&cluster).await;
-    let job = admin.submit(JOB).await.unwrap();
-    stream.desired().await;
+    let job = admin.submit(TWO_RANK_JOB).await.unwrap();
+    stream.wait_for_assignments().await;
     let request = v1::LogsRequest { job_id: job.job_id, ..Default::default() };
     let logs_call = tokio::spawn(async move { admin.jobs.logs(request).await });
-    called(&mut stream).await;
-    stream.leave().await;
+    wait_for_data_call(&mut stream).await;
+    stream.close().await;
     let mut stream = agent.connect(&cluster).await;
-    let call = called(&mut stream).await;
-    let (_frame_tx, _request, _requests) = dial(&cluster, &agent, call.ticket).await.unwrap();
+    let call = wait_for_data_call(&mut stream).await;
+    let (_frame_tx, _request, _requests) =
+        open_data_stream(&cluster, &agent, call.ticket).await.unwrap();
     logs_call.await.unwrap().unwrap();
     cluster.stop().await;
 }
 
 #[tokio::test]
-async fn a_job_without_an_attempt_has_no_output() {
-    let cluster = Cluster::start().await;
+async fn job_without_an_attempt_has_no_logs() {
+    let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
     let held_job = admin.submit("name: h\nhold: true\ncommand: x\n").await.unwrap();
     let request = v1::LogsRequest { job_id: held_job.job_id, ..Default::default() };
@@ -216,23 +223,23 @@ async fn a_job_without_an_attempt_has_no_output() {
 }
 
 #[tokio::test]
-async fn a_member_that_starts_from_a_snapshot_knows_what_runs() {
-    let cluster = Cluster::start().await;
-    let mut agent = Agent::new(&cluster, "n1").await;
+async fn coordinator_restarted_from_a_snapshot_knows_the_running_attempts() {
+    let cluster = TestCluster::start().await;
+    let mut agent = FakeAgent::new(&cluster, "n1").await;
     let mut stream = agent.connect(&cluster).await;
-    let job = cluster.admin().submit(JOB).await.unwrap();
-    let (desired, _) = stream.desired().await;
+    let job = cluster.admin().submit(TWO_RANK_JOB).await.unwrap();
+    let (desired, _) = stream.wait_for_assignments().await;
     agent.fence = desired.fence;
     let raft = cluster.handle.raft();
     let (index, _) = raft.state();
-    raft.take_snapshot().await.unwrap();
-    while raft.snapshot().is_none_or(|(snapshot_index, _)| snapshot_index < index) {
+    raft.trigger_snapshot().await.unwrap();
+    while raft.latest_snapshot().is_none_or(|(snapshot_index, _)| snapshot_index < index) {
         tokio::task::yield_now().await;
     }
     let cluster = cluster.restart().await;
     let mut admin = cluster.admin();
     let mut stream = agent.connect(&cluster).await;
-    stream.welcome().await;
+    stream.expect_welcome().await;
     // Events from before the snapshot can no longer be watched.
     let events_request = v1::EventsRequest { from_index: job.applied_index, kinds: Vec::new() };
     let mut events = admin.cluster.events(events_request).await.unwrap().into_inner();
@@ -241,10 +248,10 @@ async fn a_member_that_starts_from_a_snapshot_knows_what_runs() {
     let get_request = v1::GetJobRequest { job_id: job.job_id };
     let applied_index = admin.jobs.get(get_request).await.unwrap().into_inner().applied_index;
     let watch_start = v1::SubmitResponse { applied_index: applied_index + 1, ..job.clone() };
-    let reports = agent.run(&desired.assignments[0], ExitCause::Exited(3));
-    stream.report(&reports).await;
-    stream.acknowledged(agent.sequence).await;
-    admin.wait_for(&watch_start, JobState::Failed).await;
+    let reports = agent.reports_for_run(&desired.assignments[0], ExitCause::Exited(3));
+    stream.send_reports(&reports).await;
+    stream.wait_for_ack(agent.last_report_sequence).await;
+    admin.wait_for_state(&watch_start, JobState::Failed).await;
     let request = v1::ExplainRequest { job_id: job.job_id, task_index: None };
     let explain_response = admin.jobs.explain(request).await.unwrap().into_inner();
     let failure = explain_response.explanation.unwrap().failure.unwrap();
@@ -252,9 +259,10 @@ async fn a_member_that_starts_from_a_snapshot_knows_what_runs() {
     let request = v1::LogsRequest { job_id: job.job_id, ..Default::default() };
     let logs_call = tokio::spawn(async move { admin.jobs.logs(request).await });
     // Skip the data call with which the explanation requested the log's tail. It has timed out.
-    called(&mut stream).await;
-    let call = called(&mut stream).await;
-    let (_frame_tx, data_request, _requests) = dial(&cluster, &agent, call.ticket).await.unwrap();
+    wait_for_data_call(&mut stream).await;
+    let call = wait_for_data_call(&mut stream).await;
+    let (_frame_tx, data_request, _requests) =
+        open_data_stream(&cluster, &agent, call.ticket).await.unwrap();
     let member_data::What::Log(log_request) = data_request else { panic!("{data_request:?}") };
     assert_eq!(
         log_request.assignment.unwrap().allocation_id,
@@ -266,33 +274,38 @@ async fn a_member_that_starts_from_a_snapshot_knows_what_runs() {
 
 /// Connects two agents, and submits a job with one rank on each. Returns the job and the control
 /// streams once both agents have their assignments.
-async fn gang(cluster: &Cluster, agents: [&Agent; 2]) -> (v1::SubmitResponse, [Stream; 2]) {
+async fn start_two_node_gang(
+    cluster: &TestCluster,
+    agents: [&FakeAgent; 2],
+) -> (v1::SubmitResponse, [ControlStream; 2]) {
     let mut streams = [agents[0].connect(cluster).await, agents[1].connect(cluster).await];
     let spec = "name: gang\nnodes: 2\ncommand: echo hi\n";
     let job = cluster.admin().submit(spec).await.unwrap();
     for stream in &mut streams {
-        stream.desired().await;
+        stream.wait_for_assignments().await;
     }
     (job, streams)
 }
 
 #[tokio::test]
-async fn a_node_that_is_away_does_not_keep_the_logs_of_the_others() {
-    let cluster = Cluster::start().await;
+async fn disconnected_node_does_not_block_the_logs_of_other_nodes() {
+    let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
-    let first_agent = Agent::new(&cluster, "n1").await;
-    let second_agent = Agent::new(&cluster, "n2").await;
-    let (job, [mut stream, second_stream]) = gang(&cluster, [&first_agent, &second_agent]).await;
-    second_stream.leave().await;
+    let first_agent = FakeAgent::new(&cluster, "n1").await;
+    let second_agent = FakeAgent::new(&cluster, "n2").await;
+    let (job, [mut stream, second_stream]) =
+        start_two_node_gang(&cluster, [&first_agent, &second_agent]).await;
+    second_stream.close().await;
     let request = v1::LogsRequest { job_id: job.job_id, ..Default::default() };
     let logs_request = request.clone();
     let mut reader = admin.clone();
     let logs_call = tokio::spawn(async move { reader.jobs.logs(logs_request).await });
-    let call = called(&mut stream).await;
-    let (frame_tx, _request, _requests) = dial(&cluster, &first_agent, call.ticket).await.unwrap();
+    let call = wait_for_data_call(&mut stream).await;
+    let (frame_tx, _request, _requests) =
+        open_data_stream(&cluster, &first_agent, call.ticket).await.unwrap();
     let log = log_data(0, STDOUT, 0, "hi\n");
-    frame_tx.send(data(DataFrame::Log(log))).await.unwrap();
-    frame_tx.send(data(DataFrame::End(internal::DataEnd {}))).await.unwrap();
+    frame_tx.send(data_message(DataFrame::Log(log))).await.unwrap();
+    frame_tx.send(data_message(DataFrame::End(internal::DataEnd {}))).await.unwrap();
     let mut responses = logs_call.await.unwrap().unwrap().into_inner();
     let mut chunks = Vec::new();
     let mut gaps = Vec::new();
@@ -320,33 +333,42 @@ async fn a_node_that_is_away_does_not_keep_the_logs_of_the_others() {
         [(unreachable_rank, STDOUT, is_complete), (unreachable_rank, STDERR, is_complete)]
     );
     // If no node is reachable, the whole request fails.
-    stream.leave().await;
+    stream.close().await;
     let status = admin.jobs.logs(request).await.unwrap_err();
     assert_eq!(status.code(), Code::Unavailable, "{status}");
     cluster.stop().await;
 }
 
 #[tokio::test]
-async fn a_node_that_comes_back_is_followed_again() {
-    let cluster = Cluster::start().await;
+async fn following_logs_resumes_after_a_data_stream_breaks() {
+    let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
-    let first_agent = Agent::new(&cluster, "n1").await;
-    let second_agent = Agent::new(&cluster, "n2").await;
+    let first_agent = FakeAgent::new(&cluster, "n1").await;
+    let second_agent = FakeAgent::new(&cluster, "n2").await;
     let (job, [mut first_stream, mut second_stream]) =
-        gang(&cluster, [&first_agent, &second_agent]).await;
+        start_two_node_gang(&cluster, [&first_agent, &second_agent]).await;
     let follow = true;
     let request = v1::LogsRequest { job_id: job.job_id, follow, ..Default::default() };
     let logs_call = tokio::spawn(async move { admin.jobs.logs(request).await });
-    let call = called(&mut first_stream).await;
-    let (_first_frame_tx, ..) = dial(&cluster, &first_agent, call.ticket).await.unwrap();
-    let call = called(&mut second_stream).await;
-    let (frame_tx, _request, _requests) = dial(&cluster, &second_agent, call.ticket).await.unwrap();
-    let log_frame =
-        |offset, text: &'static str| data(DataFrame::Log(log_data(0, STDOUT, offset, text)));
+    let call = wait_for_data_call(&mut first_stream).await;
+    let (_first_frame_tx, ..) =
+        open_data_stream(&cluster, &first_agent, call.ticket).await.unwrap();
+    let call = wait_for_data_call(&mut second_stream).await;
+    let (frame_tx, _request, _requests) =
+        open_data_stream(&cluster, &second_agent, call.ticket).await.unwrap();
+    let log_frame = |offset, text: &'static str| {
+        data_message(DataFrame::Log(log_data(0, STDOUT, offset, text)))
+    };
     frame_tx.send(log_frame(0, "abc")).await.unwrap();
     let mut responses = logs_call.await.unwrap().unwrap().into_inner();
     let mut next_item = async || loop {
-        match timeout(PATIENCE, responses.message()).await.unwrap().unwrap().unwrap().what.unwrap()
+        match timeout(TEST_TIMEOUT, responses.message())
+            .await
+            .unwrap()
+            .unwrap()
+            .unwrap()
+            .what
+            .unwrap()
         {
             LogsItem::Head(_) => {}
             item => return item,
@@ -360,12 +382,13 @@ async fn a_node_that_comes_back_is_followed_again() {
         assert!(matches!(next_item().await, LogsItem::Gap(gap) if gap.len == 0));
     }
     // A busy agent neither ends the logs nor causes another gap: the coordinator retries.
-    let call = called(&mut second_stream).await;
-    let (frame_tx, _request, _requests) = dial(&cluster, &second_agent, call.ticket).await.unwrap();
-    frame_tx.send(error(DataErrorKind::Busy, "no place")).await.unwrap();
-    let call = called(&mut second_stream).await;
+    let call = wait_for_data_call(&mut second_stream).await;
+    let (frame_tx, _request, _requests) =
+        open_data_stream(&cluster, &second_agent, call.ticket).await.unwrap();
+    frame_tx.send(error_message(DataErrorKind::Busy, "no place")).await.unwrap();
+    let call = wait_for_data_call(&mut second_stream).await;
     let (frame_tx, data_request, _requests) =
-        dial(&cluster, &second_agent, call.ticket).await.unwrap();
+        open_data_stream(&cluster, &second_agent, call.ticket).await.unwrap();
     let member_data::What::Log(log_request) = data_request else { panic!("{data_request:?}") };
     let offsets: Vec<u64> = log_request.sources.iter().map(|source| source.offset).collect();
     assert_eq!(offsets, [3, 0]);
@@ -375,11 +398,11 @@ async fn a_node_that_comes_back_is_followed_again() {
 }
 
 #[tokio::test]
-async fn copies_are_taken_of_own_ranks_alone() {
-    let cluster = Cluster::start().await;
-    let first_agent = Agent::new(&cluster, "n1").await;
-    let second_agent = Agent::new(&cluster, "n2").await;
-    let (job, _streams) = gang(&cluster, [&first_agent, &second_agent]).await;
+async fn log_replicas_are_accepted_only_for_the_nodes_own_ranks() {
+    let cluster = TestCluster::start().await;
+    let first_agent = FakeAgent::new(&cluster, "n1").await;
+    let second_agent = FakeAgent::new(&cluster, "n2").await;
+    let (job, _streams) = start_two_node_gang(&cluster, [&first_agent, &second_agent]).await;
     let log_copy = |job_id, rank, text: &'static str| internal::LogCopy {
         job_id,
         attempt: 1,
@@ -412,20 +435,21 @@ async fn copies_are_taken_of_own_ranks_alone() {
 }
 
 #[tokio::test]
-async fn a_failure_shows_the_last_lines_of_the_rank_that_failed() {
-    let cluster = Cluster::start().await;
+async fn failure_report_includes_the_stderr_tail_of_the_failed_rank() {
+    let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
-    let mut agent = Agent::new(&cluster, "n1").await;
+    let mut agent = FakeAgent::new(&cluster, "n1").await;
     let mut stream = agent.connect(&cluster).await;
-    let job = admin.submit(JOB).await.unwrap();
-    let (desired, _) = stream.desired().await;
-    let reports = agent.run(&desired.assignments[0], ExitCause::Exited(3));
-    stream.report(&reports).await;
-    admin.wait_for(&job, JobState::Failed).await;
+    let job = admin.submit(TWO_RANK_JOB).await.unwrap();
+    let (desired, _) = stream.wait_for_assignments().await;
+    let reports = agent.reports_for_run(&desired.assignments[0], ExitCause::Exited(3));
+    stream.send_reports(&reports).await;
+    admin.wait_for_state(&job, JobState::Failed).await;
     let request = v1::ExplainRequest { job_id: job.job_id, task_index: None };
     let explain_call = tokio::spawn(async move { admin.jobs.explain(request).await });
-    let call = called(&mut stream).await;
-    let (frame_tx, data_request, _requests) = dial(&cluster, &agent, call.ticket).await.unwrap();
+    let call = wait_for_data_call(&mut stream).await;
+    let (frame_tx, data_request, _requests) =
+        open_data_stream(&cluster, &agent, call.ticket).await.unwrap();
     let member_data::What::Log(log_request) = data_request else { panic!("{data_request:?}") };
     let source = &log_request.sources[0];
     assert_eq!((source.local_rank, source.stream), (0, STDERR));
@@ -433,8 +457,8 @@ async fn a_failure_shows_the_last_lines_of_the_rank_that_failed() {
     assert!(!log_request.follow);
     assert_eq!(log_request.assignment.unwrap().attempt, 1);
     let log = log_data(0, STDERR, 9, "boom\n");
-    frame_tx.send(data(DataFrame::Log(log))).await.unwrap();
-    frame_tx.send(data(DataFrame::End(internal::DataEnd {}))).await.unwrap();
+    frame_tx.send(data_message(DataFrame::Log(log))).await.unwrap();
+    frame_tx.send(data_message(DataFrame::End(internal::DataEnd {}))).await.unwrap();
     let response = explain_call.await.unwrap().unwrap().into_inner();
     let failure = response.explanation.unwrap().failure.unwrap();
     assert_eq!((failure.rank, &failure.stderr_tail[..]), (Some(0), &b"boom\n"[..]));

@@ -1,9 +1,9 @@
 //! Volumes that a node serves to the other nodes. The node first prepares the directory, and then
 //! receives its exports and the allowed clients. A volume cannot be removed while a job uses it.
 
-use crate::service::agent::{Agent, Stream};
-use crate::service::cluster::{Cluster, request_id};
-use crate::service::data::{called, data, dial};
+use crate::service::agent::{ControlStream, FakeAgent};
+use crate::service::cluster::{TestCluster, request_id};
+use crate::service::data::{data_message, open_data_stream, wait_for_data_call};
 use tonic::{Code, Status};
 use yard_convert::wire::Payload;
 use yard_core::command::Capability;
@@ -15,12 +15,16 @@ use yard_proto::v1;
 use yard_proto::v1::volume_service_client::VolumeServiceClient;
 
 /// Connects an agent with this address, which can mount and serve volumes.
-async fn machine(cluster: &Cluster, name: &str, address: &str) -> (Agent, Stream) {
-    let mut agent = Agent::new(cluster, name).await;
+async fn connect_agent(
+    cluster: &TestCluster,
+    name: &str,
+    address: &str,
+) -> (FakeAgent, ControlStream) {
+    let mut agent = FakeAgent::new(cluster, name).await;
     let capability = |name: &str, detail: &str| Capability {
         name: name.into(),
-        found: detail.into(),
-        lacks: None,
+        details: detail.into(),
+        unavailable_reason: None,
     };
     let nfs_port = "7102";
     let capabilities =
@@ -28,14 +32,14 @@ async fn machine(cluster: &Cluster, name: &str, address: &str) -> (Agent, Stream
     agent.inventory.capabilities = Some(capabilities.into());
     agent.inventory.address = address.into();
     let mut stream = agent.connect(cluster).await;
-    stream.welcome().await;
+    stream.expect_welcome().await;
     (agent, stream)
 }
 
 /// Waits for the node's next file server configuration.
-async fn told(stream: &mut Stream) -> internal::FileServer {
+async fn wait_for_file_server_config(stream: &mut ControlStream) -> internal::FileServer {
     loop {
-        match stream.next().await {
+        match stream.receive().await {
             Some(ToAgent::FileServer(config)) => return config,
             Some(ToAgent::Goodbye(goodbye)) => panic!("{goodbye:?}"),
             Some(_) => {}
@@ -45,9 +49,9 @@ async fn told(stream: &mut Stream) -> internal::FileServer {
 }
 
 /// Creates a volume on `n1`, whose agent sends `agent_reply` when asked to prepare the directory.
-async fn create(
-    cluster: &Cluster,
-    (agent, stream): (&Agent, &mut Stream),
+async fn create_volume(
+    cluster: &TestCluster,
+    (agent, stream): (&FakeAgent, &mut ControlStream),
     agent_reply: DataFrame,
 ) -> Result<(), Status> {
     let mut volumes = VolumeServiceClient::new(cluster.admin().channel.clone());
@@ -58,41 +62,48 @@ async fn create(
         definition: "{kind: node, source: 'n1:/srv/data'}".into(),
     };
     let create_call = tokio::spawn(async move { volumes.create(request).await });
-    let call = called(stream).await;
-    let (frame_tx, data_request, _requests) = dial(cluster, agent, call.ticket).await.unwrap();
+    let call = wait_for_data_call(stream).await;
+    let (frame_tx, data_request, _requests) =
+        open_data_stream(cluster, agent, call.ticket).await.unwrap();
     let member_data::What::Serve(serve_request) = data_request else { panic!("{data_request:?}") };
     assert_eq!(serve_request.directory, "/srv/data");
-    frame_tx.send(data(agent_reply)).await.unwrap();
+    frame_tx.send(data_message(agent_reply)).await.unwrap();
     create_call.await.unwrap().map(drop)
 }
 
 #[tokio::test]
-async fn a_node_serves_what_it_made_ready_to_those_that_are_there() {
-    let cluster = Cluster::start().await;
+async fn node_exports_a_prepared_directory_to_all_nodes_of_the_cluster() {
+    let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
-    let (server_agent, mut server_stream) = machine(&cluster, "n1", "10.0.0.1").await;
-    assert_eq!(told(&mut server_stream).await, internal::FileServer::default());
-    let (_client_agent, mut client_stream) = machine(&cluster, "n2", "10.0.0.2").await;
+    let (server_agent, mut server_stream) = connect_agent(&cluster, "n1", "10.0.0.1").await;
+    assert_eq!(
+        wait_for_file_server_config(&mut server_stream).await,
+        internal::FileServer::default()
+    );
+    let (_client_agent, mut client_stream) = connect_agent(&cluster, "n2", "10.0.0.2").await;
 
     let symlink_error = internal::DataError {
         kind: internal::DataErrorKind::NotAllowed.into(),
         message: "/srv/data is a link".into(),
     };
-    let error =
-        create(&cluster, (&server_agent, &mut server_stream), DataFrame::Error(symlink_error))
-            .await
-            .unwrap_err();
+    let error = create_volume(
+        &cluster,
+        (&server_agent, &mut server_stream),
+        DataFrame::Error(symlink_error),
+    )
+    .await
+    .unwrap_err();
     assert!(error.message().contains("is a link"), "{error}");
     let success_reply = DataFrame::Served(internal::ServedList::default());
-    create(&cluster, (&server_agent, &mut server_stream), success_reply).await.unwrap();
-    let config = told(&mut server_stream).await;
+    create_volume(&cluster, (&server_agent, &mut server_stream), success_reply).await.unwrap();
+    let config = wait_for_file_server_config(&mut server_stream).await;
     assert_eq!(config.clients, ["10.0.0.1", "10.0.0.2"]);
     let export = &config.exports[0];
     assert_eq!((&*export.directory, export.read_only), ("/srv/data", false));
 
     // A node that joins is added to the allowed clients, whose adjacent addresses are merged.
-    let (_new_agent, _new_stream) = machine(&cluster, "n3", "10.0.0.3").await;
-    let updated_config = told(&mut server_stream).await;
+    let (_new_agent, _new_stream) = connect_agent(&cluster, "n3", "10.0.0.3").await;
+    let updated_config = wait_for_file_server_config(&mut server_stream).await;
     assert_eq!(
         (updated_config.exports, &*updated_config.clients[1]),
         (config.exports.clone(), "10.0.0.2/31")
@@ -102,7 +113,7 @@ async fn a_node_serves_what_it_made_ready_to_those_that_are_there() {
     let job_id = admin.submit(spec).await.unwrap().job_id;
     let mut mounts = Vec::new();
     for stream in [&mut server_stream, &mut client_stream] {
-        let (_, details) = stream.desired().await;
+        let (_, details) = stream.wait_for_assignments().await;
         mounts.push(LaunchSpec::from_payload(&details[0].launch).unwrap().mounts.remove(0));
     }
     let [server_mount, client_mount] = &mounts[..] else { unreachable!() };

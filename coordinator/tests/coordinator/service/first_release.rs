@@ -1,7 +1,7 @@
 //! Compatibility with agents of the first release, 0.1.0.
 
-use crate::service::agent::join_telling;
-use crate::service::cluster::{Cluster, request_id};
+use crate::service::agent::join_with_inventory;
+use crate::service::cluster::{TestCluster, request_id};
 use bytes::Bytes;
 use minicbor::Encode;
 use yard_common::gpu::GpuDevice;
@@ -9,12 +9,12 @@ use yard_common::id::{BootId, PrincipalId, QueueId, RequestId, WorkspaceId};
 use yard_common::spec::Draft;
 use yard_common::state::JobState;
 use yard_common::{Amounts, ExitCause};
-use yard_coordinator::features;
+use yard_coordinator::supported_features;
 use yard_core::command::capability::LAUNCH;
 use yard_core::command::{
-    Actor, Command, Condition, JobCommand, Reply, SetupId, SetupReport, Submit,
+    Actor, Command, Condition, JobCommand, JobSubmission, Reply, SetupId, SetupReport,
 };
-use yard_core::compile::{Context, compile};
+use yard_core::compile::{CompileContext, compile};
 use yard_proto::internal::Hello;
 use yard_proto::internal::agent_message::What as ToCoordinator;
 use yard_proto::v1;
@@ -22,9 +22,9 @@ use yard_runtime::identity::KeyRequest;
 
 /// The node inventory with only the fields that version 0.1.0 sends.
 #[derive(Encode)]
-struct Inventory {
+struct FirstReleaseInventory {
     #[n(0)]
-    boot: BootId,
+    boot_id: BootId,
     #[n(1)]
     amounts: Amounts,
     #[n(2)]
@@ -39,22 +39,22 @@ struct Inventory {
     conditions: Vec<Condition>,
     /// The number of the last health check request that the agent completed.
     #[n(7)]
-    checked: u32,
+    last_health_check: u32,
     #[n(8)]
     setup: Option<SetupReport>,
 }
 
 /// Submits a job that needs the `launch` capability, which agents of 0.1.0 lack. Returns its id.
-async fn submit_for_later_agents(cluster: &Cluster) -> u64 {
+async fn submit_job_needing_launch_capability(cluster: &TestCluster) -> u64 {
     let draft = Draft::read(b"name: later\ncommand: a\nworkdir: /srv\n", None);
-    let spec = draft.validate(&features()).unwrap();
-    let context = Context::NONE;
+    let spec = draft.validate(&supported_features()).unwrap();
+    let context = CompileContext::EMPTY;
     let mut compiled = compile(&spec, &context);
-    compiled.shape.place.needs = Some(vec![LAUNCH.into()]);
+    compiled.shape.selector.required_capabilities = Some(vec![LAUNCH.into()]);
     let workspace = WorkspaceId(0);
     let queue = QueueId(0);
     let submission =
-        Submit { workspace, queue, experiment: None, plan: compiled, spec: spec.to_json().into() };
+        JobSubmission { workspace, queue, experiment: None, compiled, spec: spec.to_json().into() };
     let command = Command::Job(JobCommand::Submit(Box::new(submission)));
     let actor = Actor::User(PrincipalId(0));
     let submit_request_id = RequestId::from_u128(7);
@@ -64,47 +64,52 @@ async fn submit_for_later_agents(cluster: &Cluster) -> u64 {
 }
 
 #[tokio::test]
-async fn it_gets_the_jobs_that_it_can_run_and_no_others() {
-    let cluster = Cluster::start().await;
+async fn first_release_agent_receives_only_jobs_that_it_can_run() {
+    let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
-    let inventory = Inventory {
-        boot: BootId::from_u128(1),
+    let inventory = FirstReleaseInventory {
+        boot_id: BootId::from_u128(1),
         amounts: Amounts { cpu_milli: 4_000, memory_bytes: 8 << 30, disk_bytes: 100 << 30 },
         devices: Vec::new(),
         labels: vec![("rack".into(), "r1".into())],
         address: "old.lan".into(),
         version: "0.1.0".into(),
         conditions: Vec::new(),
-        checked: 0,
+        last_health_check: 0,
         setup: None,
     };
     let inventory_payload: Bytes = minicbor::to_vec(&inventory).unwrap().into();
-    let token = admin.join_token().await;
+    let token = admin.create_join_token().await;
     let key = KeyRequest::new().unwrap();
-    let join_call =
-        join_telling(&cluster, &token, "old", (key, request_id()), inventory_payload.clone());
+    let join_call = join_with_inventory(
+        &cluster,
+        &token,
+        "old",
+        (key, request_id()),
+        inventory_payload.clone(),
+    );
     let mut agent = join_call.await.unwrap();
-    agent.keep_alive(&cluster);
+    agent.start_renewing_lease(&cluster);
     let ToCoordinator::Hello(hello) = agent.hello(SetupId::default()) else {
         panic!("not a hello")
     };
     let hello = ToCoordinator::Hello(Hello { inventory: inventory_payload, ..hello });
     let mut stream = agent.connect_with(&cluster, hello).await;
 
-    let unsupported_job_id = submit_for_later_agents(&cluster).await;
+    let unsupported_job_id = submit_job_needing_launch_capability(&cluster).await;
     // The first release accepts neither `_` in a name nor `retry.healthy`, so it must not receive
     // them.
     let spec = "name: train_v2\nretry: {healthy: 5m}\ncommand: echo hi\n";
     let supported_job = admin.submit(spec).await.unwrap();
-    let (desired, details) = stream.desired().await;
+    let (desired, details) = stream.wait_for_assignments().await;
     let [assignment] = &desired.assignments[..] else { panic!("{desired:?}") };
     assert_eq!(assignment.job.0, supported_job.job_id);
     assert!(details[0].spec.contains("echo hi"), "the agent needs the job file: {details:?}");
     assert!(!details[0].spec.contains("train_v2") && !details[0].spec.contains("healthy"));
-    let reports = agent.run(assignment, ExitCause::Exited(0));
-    stream.report(&reports).await;
-    stream.acknowledged(agent.sequence).await;
-    admin.wait_for(&supported_job, JobState::Succeeded).await;
+    let reports = agent.reports_for_run(assignment, ExitCause::Exited(0));
+    stream.send_reports(&reports).await;
+    stream.wait_for_ack(agent.last_report_sequence).await;
+    admin.wait_for_state(&supported_job, JobState::Succeeded).await;
 
     let request = v1::ExplainRequest { job_id: unsupported_job_id, task_index: None };
     let explanation = admin.jobs.explain(request).await.unwrap().into_inner().explanation.unwrap();

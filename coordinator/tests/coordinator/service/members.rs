@@ -1,8 +1,10 @@
 //! Coordinator membership: joins, leader transfers and removals, over real connections in one
 //! process.
 
-use crate::service::agent::Agent;
-use crate::service::cluster::{Cluster, PATIENCE, User, request_id, reserve_address};
+use crate::service::agent::FakeAgent;
+use crate::service::cluster::{
+    TEST_TIMEOUT, TestCluster, UserClients, request_id, reserve_address,
+};
 use std::future::Future;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -17,10 +19,10 @@ use yard_common::ExitCause;
 use yard_common::id::{MemberId, PrincipalId};
 use yard_common::state::JobState;
 use yard_coordinator::env::SystemEnv;
-use yard_coordinator::limits::LOG_KEPT_ENTRIES;
+use yard_coordinator::limits::LOG_RETAINED_ENTRIES;
 use yard_coordinator::proposer::Leadership;
 use yard_coordinator::{Build, Handle, JoinError, JoinOptions, Options, ServeError, Service, join};
-use yard_core::command::{Access, Actor, Capability, Command};
+use yard_core::command::{AccessCommand, Actor, Capability, Command};
 use yard_proto::convert::error::Refused;
 use yard_proto::internal::agent_service_client::AgentServiceClient;
 use yard_proto::internal::member_service_client::MemberServiceClient;
@@ -30,104 +32,109 @@ use yard_proto::internal::{
 use yard_proto::v1;
 use yard_proto::v1::secret_service_client::SecretServiceClient;
 use yard_runtime::identity::{Authority, Identity, KeyRequest, Token};
-use yard_runtime::tls::{ClientTls, Expect, channel};
+use yard_runtime::tls::{ClientTls, ExpectedServer, channel};
 
 /// The highest feature level that this version supports.
-const LEVEL: u32 = Build::CURRENT.feature_level_max.0;
+const FEATURE_LEVEL_MAX: u32 = Build::CURRENT.feature_level_max.0;
 /// The error code for a coordinator that is no longer part of the cluster.
 const NOT_IN_CLUSTER: &str = "Y3008";
 
 /// A coordinator that joined the test cluster after the founding one.
-struct Other {
-    root: TempDir,
+struct JoinedCoordinator {
+    temp_dir: TempDir,
     address: SocketAddr,
     id: MemberId,
     /// The coordinator's handle and Tokio task. `None` while it is stopped.
-    running: Option<(Handle, JoinHandle<Result<(), ServeError>>)>,
+    service: Option<(Handle, JoinHandle<Result<(), ServeError>>)>,
 }
 
-pub(crate) async fn member_token(admin: &mut User) -> Token {
+pub(crate) async fn create_member_token(admin: &mut UserClients) -> Token {
     let request = v1::CreateMemberTokenRequest { request_id: request_id(), life_ms: 0 };
     let response = admin.cluster.create_member_token(request).await.unwrap().into_inner();
     response.token.unwrap().text.parse().unwrap()
 }
 
-fn options(
+fn join_options(
     data_dir: PathBuf,
     token: &Token,
     cluster_address: String,
     own_address: String,
 ) -> JoinOptions {
     JoinOptions {
-        folder: data_dir,
+        data_dir,
         token: token.clone(),
         members: vec![cluster_address],
         address: own_address,
-        patience: Duration::from_secs(10),
+        timeout: Duration::from_secs(10),
         build: Build::CURRENT,
     }
 }
 
-impl Other {
-    async fn join(cluster: &Cluster) -> Other {
-        Other::join_in(cluster, tempfile::tempdir().unwrap()).await
+impl JoinedCoordinator {
+    async fn join(cluster: &TestCluster) -> JoinedCoordinator {
+        JoinedCoordinator::join_in(cluster, tempfile::tempdir().unwrap()).await
     }
 
-    async fn join_in(cluster: &Cluster, temp_dir: TempDir) -> Other {
+    async fn join_in(cluster: &TestCluster, temp_dir: TempDir) -> JoinedCoordinator {
         let address = reserve_address();
-        let token = member_token(&mut cluster.admin()).await;
+        let token = create_member_token(&mut cluster.admin()).await;
         let data_dir = temp_dir.path().join("member");
         let cluster_address = cluster.address();
         let join_result =
-            join(options(data_dir, &token, cluster_address, address.to_string())).await.unwrap();
-        assert_eq!(join_result.cluster, cluster.made.cluster);
+            join(join_options(data_dir, &token, cluster_address, address.to_string()))
+                .await
+                .unwrap();
+        assert_eq!(join_result.cluster, cluster.init_result.cluster);
         let mut coordinator =
-            Other { root: temp_dir, address, id: join_result.member, running: None };
+            JoinedCoordinator { temp_dir, address, id: join_result.member, service: None };
         coordinator.start().await;
         coordinator
     }
 
-    fn folder(&self) -> PathBuf {
-        self.root.path().join("member")
+    fn data_dir(&self) -> PathBuf {
+        self.temp_dir.path().join("member")
     }
 
     async fn start(&mut self) {
-        let options = Options::new(self.folder(), self.address);
+        let options = Options::new(self.data_dir(), self.address);
         let service = Service::start(options, Arc::new(SystemEnv)).await.unwrap();
         let handle = service.handle();
-        self.running = Some((handle, tokio::spawn(service.wait())));
+        self.service = Some((handle, tokio::spawn(service.wait())));
     }
 
     fn handle(&self) -> &Handle {
-        let (handle, _) = self.running.as_ref().unwrap();
+        let (handle, _) = self.service.as_ref().unwrap();
         handle
     }
 
     async fn stop(&mut self) {
-        let (handle, service_task) = self.running.take().unwrap();
+        let (handle, service_task) = self.service.take().unwrap();
         handle.shutdown();
-        timeout(PATIENCE, service_task).await.unwrap().unwrap().unwrap();
+        timeout(TEST_TIMEOUT, service_task).await.unwrap().unwrap().unwrap();
     }
 
     /// Clients for the administrator that connect to this coordinator.
-    fn admin(&self, cluster: &Cluster) -> User {
-        user_at(self.address, &cluster.made.admin)
+    fn admin(&self, cluster: &TestCluster) -> UserClients {
+        user_at(self.address, &cluster.init_result.admin)
     }
 }
 
 fn channel_at(address: SocketAddr, identity: &Identity) -> Channel {
     let tls = ClientTls::new(identity).unwrap();
-    let expected_peer = Expect::Any(yard_runtime::identity::PrincipalKind::Member);
+    let expected_peer = ExpectedServer::Any(yard_runtime::identity::PrincipalKind::Member);
     channel(&address.to_string(), &tls, expected_peer).unwrap()
 }
 
-fn user_at(address: SocketAddr, identity: &Identity) -> User {
-    User::new(channel_at(address, identity))
+fn user_at(address: SocketAddr, identity: &Identity) -> UserClients {
+    UserClients::new(channel_at(address, identity))
 }
 
 /// Calls `probe` until it returns a value. Fails the test after `TEST_TIMEOUT`.
-async fn comes<T, F: Future<Output = Option<T>>>(description: &str, probe: impl Fn() -> F) -> T {
-    let deadline = Instant::now() + PATIENCE;
+async fn poll_until<T, F: Future<Output = Option<T>>>(
+    description: &str,
+    probe: impl Fn() -> F,
+) -> T {
+    let deadline = Instant::now() + TEST_TIMEOUT;
     loop {
         if let Some(value) = probe().await {
             return value;
@@ -138,47 +145,48 @@ async fn comes<T, F: Future<Output = Option<T>>>(description: &str, probe: impl 
 }
 
 /// Waits until there are `count` voters, and no membership change is in progress.
-async fn voters(handle: &Handle, count: usize) {
-    comes("voters", || async {
+async fn wait_for_voter_count(handle: &Handle, count: usize) {
+    poll_until("voters", || async {
         let (_, state) = handle.raft().state();
         let membership = &state.membership;
-        (membership.joint.is_none() && membership.voters.len() == count).then_some(())
+        (membership.new_voters.is_none() && membership.voters.len() == count).then_some(())
     })
     .await;
 }
 
 /// Starts a cluster led by coordinator 1, and joins coordinators 2 and 3.
-async fn three() -> (Cluster, [Other; 2]) {
-    let cluster = Cluster::start().await;
-    let followers = [Other::join(&cluster).await, Other::join(&cluster).await];
-    voters(&cluster.handle, 3).await;
+async fn start_three_coordinators() -> (TestCluster, [JoinedCoordinator; 2]) {
+    let cluster = TestCluster::start().await;
+    let followers =
+        [JoinedCoordinator::join(&cluster).await, JoinedCoordinator::join(&cluster).await];
+    wait_for_voter_count(&cluster.handle, 3).await;
     for follower in &followers {
-        assert!(timeout(PATIENCE, follower.handle().ready()).await.unwrap());
+        assert!(timeout(TEST_TIMEOUT, follower.handle().wait_until_ready()).await.unwrap());
     }
     (cluster, followers)
 }
 
-fn led_by(handle: &Handle) -> Option<MemberId> {
+fn current_leader(handle: &Handle) -> Option<MemberId> {
     match *handle.raft().leadership().borrow() {
         Leadership::Leader { id, .. } => Some(id.member),
         Leadership::Follower { leader } => leader,
     }
 }
 
-const JOB: &str = "name: j\nresources: { cpus: 1, memory: 1MiB }\ncommand: \"true\"\n";
+const SMALL_JOB: &str = "name: j\nresources: { cpus: 1, memory: 1MiB }\ncommand: \"true\"\n";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_members_from_tokens_to_a_lost_leader() {
-    let (cluster, mut followers) = three().await;
+async fn any_coordinator_accepts_writes_and_jobs_survive_the_loss_of_the_leader() {
+    let (cluster, mut followers) = start_three_coordinators().await;
     assert_eq!(followers.each_ref().map(|follower| follower.id), [MemberId(2), MemberId(3)]);
-    let first_job = cluster.admin().submit(JOB).await.unwrap();
+    let first_job = cluster.admin().submit(SMALL_JOB).await.unwrap();
     // A follower accepts a job too, and continues the same sequence of job ids.
-    let forwarded_job = followers[1].admin(&cluster).submit(JOB).await.unwrap();
+    let forwarded_job = followers[1].admin(&cluster).submit(SMALL_JOB).await.unwrap();
     assert_eq!(forwarded_job.job_id, first_job.job_id + 1);
     // A repeated request takes effect once, even if it is sent to different coordinators.
     let request = v1::SubmitRequest {
         request_id: request_id(),
-        spec: JOB.into(),
+        spec: SMALL_JOB.into(),
         submit_dir: "/srv".into(),
         ..Default::default()
     };
@@ -202,52 +210,56 @@ async fn three_members_from_tokens_to_a_lost_leader() {
     let follower_clients = followers.each_ref().map(|follower| follower.admin(&cluster));
     cluster.stop().await;
     let [mut second_client, mut third_client] = follower_clients;
-    let job_after_failover = comes("a new leader", || {
+    let job_after_failover = poll_until("a new leader", || {
         let mut second_client = second_client.clone();
-        async move { second_client.submit(JOB).await.ok() }
+        async move { second_client.submit(SMALL_JOB).await.ok() }
     })
     .await;
     assert_eq!(job_after_failover.job_id, forwarded_job.job_id + 2);
     for id in [first_job.job_id, forwarded_job.job_id, job_after_failover.job_id] {
-        assert_eq!(third_client.job(id).await.unwrap().id, id);
+        assert_eq!(third_client.get_job(id).await.unwrap().id, id);
     }
-    let _ = second_client.job(first_job.job_id).await.unwrap();
+    let _ = second_client.get_job(first_job.job_id).await.unwrap();
     followers[0].stop().await;
     followers[1].stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_member_can_issue_certificates_and_renew_its_own() {
-    let (cluster, followers) = three().await;
+async fn joined_coordinators_store_the_ca_keys_privately() {
+    let (cluster, followers) = start_three_coordinators().await;
     for follower in &followers {
         let mut admin = follower.admin(&cluster);
-        let token = admin.join_token().await;
-        assert_eq!(token.fingerprint, cluster.made.admin.trust().fingerprint());
-        let authority = Authority::load(&follower.folder().join("authority")).unwrap();
+        let token = admin.create_join_token().await;
+        assert_eq!(token.fingerprint, cluster.init_result.admin.trust().fingerprint());
+        let authority = Authority::load(&follower.data_dir().join("authority")).unwrap();
         assert_eq!(authority.trust().fingerprint(), token.fingerprint);
         let mode = |path: &Path| {
             use std::os::unix::fs::PermissionsExt;
             std::fs::metadata(path).unwrap().permissions().mode() & 0o777
         };
-        assert_eq!(mode(&follower.folder().join("authority")), 0o700);
-        assert_eq!(mode(&follower.folder().join("authority/member-ca.key")), 0o600);
-        assert!(!follower.folder().join("request.key").exists());
+        assert_eq!(mode(&follower.data_dir().join("authority")), 0o700);
+        assert_eq!(mode(&follower.data_dir().join("authority/member-ca.key")), 0o600);
+        assert!(!follower.data_dir().join("request.key").exists());
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_restarts_and_catches_up() {
-    let (cluster, mut followers) = three().await;
+async fn restarted_coordinator_catches_up() {
+    let (cluster, mut followers) = start_three_coordinators().await;
     followers[0].stop().await;
-    let submit_response = cluster.admin().submit(JOB).await.unwrap();
+    let submit_response = cluster.admin().submit(SMALL_JOB).await.unwrap();
     followers[0].start().await;
-    assert!(timeout(PATIENCE, followers[0].handle().ready()).await.unwrap());
-    let job = followers[0].admin(&cluster).job(submit_response.job_id).await.unwrap();
+    assert!(timeout(TEST_TIMEOUT, followers[0].handle().wait_until_ready()).await.unwrap());
+    let job = followers[0].admin(&cluster).get_job(submit_response.job_id).await.unwrap();
     assert_eq!(job.id, submit_response.job_id);
     let leader_raft = cluster.handle.raft();
     let follower_raft = followers[0].handle().raft();
     let (index, _) = leader_raft.state();
-    follower_raft.applied().wait_for(|applied_index| *applied_index >= index).await.unwrap();
+    follower_raft
+        .watch_applied_index()
+        .wait_for(|applied_index| *applied_index >= index)
+        .await
+        .unwrap();
     let hashes = |state: &yard_core::state::State| (state.history_hash, state.digest);
     let (follower_index, follower_state) = follower_raft.state();
     let (leader_index, leader_state) = leader_raft.state();
@@ -263,69 +275,80 @@ async fn add_users(handle: &Handle, numbers: std::ops::RangeInclusive<u64>) {
         let name = format!("user-{number}");
         let unix = None;
         let grants = vec![];
-        let command = Command::Access(Access::AddUser { name, unix, grants });
+        let command = Command::Access(AccessCommand::AddUser { name, unix_login: unix, grants });
         raft.propose(Actor::User(PrincipalId(0)), None, &command).await.unwrap().unwrap();
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_joins_believes_a_leader_that_the_first_entries_do_not_name() {
-    let cluster = Cluster::start().await;
+async fn joiner_accepts_a_leader_that_the_earliest_entries_do_not_name() {
+    let cluster = TestCluster::start().await;
     // More entries than the leader sends in one batch, so that the first batch names only the
     // founding coordinator as a member.
     add_users(&cluster.handle, 0..=700).await;
-    let followers = [Other::join(&cluster).await, Other::join(&cluster).await];
-    voters(&cluster.handle, 3).await;
+    let followers =
+        [JoinedCoordinator::join(&cluster).await, JoinedCoordinator::join(&cluster).await];
+    wait_for_voter_count(&cluster.handle, 3).await;
     let transfer_request = v1::TransferLeaderRequest { member_id: followers[0].id.0 };
     cluster.admin().cluster.transfer_leader(transfer_request).await.unwrap();
-    let joiner = Other::join(&cluster).await;
+    let joiner = JoinedCoordinator::join(&cluster).await;
     let (index, _) = followers[0].handle().raft().state();
-    let mut applied_rx = joiner.handle().raft().applied();
+    let mut applied_rx = joiner.handle().raft().watch_applied_index();
     let catch_up = applied_rx.wait_for(|applied_index| *applied_index >= index);
-    timeout(PATIENCE, catch_up).await.expect("the joiner catches up").unwrap();
+    timeout(TEST_TIMEOUT, catch_up).await.expect("the joiner catches up").unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_comes_late_gets_a_snapshot_and_is_told_of_attempts() {
-    let cluster = Cluster::start().await;
-    let mut agent = Agent::new(&cluster, "n1").await;
+async fn late_joiner_receives_a_snapshot_and_the_attempt_journal() {
+    let cluster = TestCluster::start().await;
+    let mut agent = FakeAgent::new(&cluster, "n1").await;
     let mut stream = agent.connect(&cluster).await;
-    let job = cluster.admin().submit(JOB).await.unwrap();
-    let (desired, _) = stream.desired().await;
-    let reports = agent.run(&desired.assignments[0], ExitCause::Exited(3));
-    stream.report(&reports).await;
-    cluster.admin().wait_for(&job, JobState::Failed).await;
+    let job = cluster.admin().submit(SMALL_JOB).await.unwrap();
+    let (desired, _) = stream.wait_for_assignments().await;
+    let reports = agent.reports_for_run(&desired.assignments[0], ExitCause::Exited(3));
+    stream.send_reports(&reports).await;
+    cluster.admin().wait_for_state(&job, JobState::Failed).await;
     let raft = cluster.handle.raft();
     // More entries than the log retains before a snapshot.
-    add_users(&cluster.handle, 0..=LOG_KEPT_ENTRIES).await;
+    add_users(&cluster.handle, 0..=LOG_RETAINED_ENTRIES).await;
     let (index, _) = raft.state();
-    raft.take_snapshot().await.unwrap();
-    comes("the snapshot", || async {
-        raft.snapshot().is_some_and(|(snapshot_index, _)| snapshot_index >= index).then_some(())
+    raft.trigger_snapshot().await.unwrap();
+    poll_until("the snapshot", || async {
+        raft.latest_snapshot()
+            .is_some_and(|(snapshot_index, _)| snapshot_index >= index)
+            .then_some(())
     })
     .await;
     // Give the leader time to purge the entries that the snapshot covers.
     sleep(Duration::from_millis(100)).await;
-    let joiner = Other::join(&cluster).await;
+    let joiner = JoinedCoordinator::join(&cluster).await;
     let joiner_raft = joiner.handle().raft();
-    joiner_raft.applied().wait_for(|applied_index| *applied_index >= index).await.unwrap();
+    joiner_raft
+        .watch_applied_index()
+        .wait_for(|applied_index| *applied_index >= index)
+        .await
+        .unwrap();
     let (_, leader_state) = raft.state();
     let (_, joiner_state) = joiner_raft.state();
     assert_eq!(joiner_state.principals.len(), leader_state.principals.len());
-    assert!(joiner_raft.snapshot().is_some(), "the leader has purged the earliest entries");
+    assert!(joiner_raft.latest_snapshot().is_some(), "the leader has purged the earliest entries");
     add_users(&cluster.handle, 99_999..=99_999).await;
     let (index, leader_state) = raft.state();
-    joiner_raft.applied().wait_for(|applied_index| *applied_index >= index).await.unwrap();
+    joiner_raft
+        .watch_applied_index()
+        .wait_for(|applied_index| *applied_index >= index)
+        .await
+        .unwrap();
     let (_, joiner_state) = joiner_raft.state();
     assert_eq!(joiner_state.principals.len(), leader_state.principals.len());
     // The state no longer records where the job ran, so the joiner needs the attempt journal.
-    let list_attempts = async |mut user: User| {
+    let list_attempts = async |mut user: UserClients| {
         let request = v1::AttemptsRequest { job_id: job.job_id, ..Default::default() };
         user.jobs.attempts(request).await.ok().map(|response| response.into_inner().attempts)
     };
     let expected_attempts = list_attempts(cluster.admin()).await.unwrap();
     assert_eq!(expected_attempts[0].shares[0].node, "n1");
-    comes("the attempt journal", || async {
+    poll_until("the attempt journal", || async {
         list_attempts(joiner.admin(&cluster))
             .await
             .filter(|attempts| *attempts == expected_attempts)
@@ -334,35 +357,35 @@ async fn a_member_that_comes_late_gets_a_snapshot_and_is_told_of_attempts() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_lead_is_handed_over_and_a_member_removed() {
-    let (cluster, mut followers) = three().await;
+async fn leadership_is_transferred_and_coordinators_are_removed() {
+    let (cluster, mut followers) = start_three_coordinators().await;
     let [second_coordinator, third_coordinator] = &mut followers;
     let mut admin = cluster.admin();
     let transfer_request = v1::TransferLeaderRequest { member_id: 3 };
     let response = admin.cluster.transfer_leader(transfer_request).await.unwrap().into_inner();
     assert_eq!(response.leader.unwrap().member_id, 3);
-    assert_eq!(led_by(&cluster.handle), Some(MemberId(3)));
+    assert_eq!(current_leader(&cluster.handle), Some(MemberId(3)));
     // A follower rejects the removal, and names the leader.
     let remove_second = v1::RemoveMemberRequest { member_id: 2 };
     let error = admin.cluster.remove_member(remove_second).await.unwrap_err();
     let leader_address = Refused::read(&error).metadata.get("leader").cloned();
     assert_eq!(leader_address, Some(third_coordinator.address.to_string()));
 
-    let identity = Identity::load(&second_coordinator.folder().join("identity")).unwrap();
+    let identity = Identity::load(&second_coordinator.data_dir().join("identity")).unwrap();
     let mut leader_admin = third_coordinator.admin(&cluster);
     // Stop coordinator 2 first, so that none of its requests is in flight when it is removed.
     second_coordinator.stop().await;
     let response = leader_admin.cluster.remove_member(remove_second).await.unwrap().into_inner();
     assert_eq!(response.members.iter().map(|member| member.id).collect::<Vec<_>>(), [1, 3]);
     // The follower applies the removal after the leader has replied.
-    comes("the removal", || async {
+    poll_until("the removal", || async {
         cluster.handle.raft().state().1.has_left(MemberId(2)).then_some(())
     })
     .await;
     // The removed coordinator's certificate is rejected from now on.
     for address in [third_coordinator.address.to_string(), cluster.address()] {
         let tls = ClientTls::new(&identity).unwrap();
-        let expected_peer = Expect::Any(yard_runtime::identity::PrincipalKind::Member);
+        let expected_peer = ExpectedServer::Any(yard_runtime::identity::PrincipalKind::Member);
         let mut client = MemberServiceClient::new(channel(&address, &tls, expected_peer).unwrap());
         let error = client.read_index(ReadIndexRequest {}).await.unwrap_err();
         assert_eq!(error.code(), Code::Unauthenticated, "{error:?}");
@@ -373,26 +396,26 @@ async fn the_lead_is_handed_over_and_a_member_removed() {
     let error = leader_admin.cluster.remove_member(remove_third).await.unwrap_err();
     let new_leader_address = Refused::read(&error).metadata.get("leader").cloned();
     assert_eq!(new_leader_address, Some(cluster.address()), "leadership moved: {error:?}");
-    comes("the removal by the new leader", || {
+    poll_until("the removal by the new leader", || {
         let mut admin = admin.clone();
         async move { admin.cluster.remove_member(remove_third).await.ok() }
     })
     .await;
-    voters(&cluster.handle, 1).await;
+    wait_for_voter_count(&cluster.handle, 1).await;
     // The last coordinator cannot be removed.
     let remove_last = v1::RemoveMemberRequest { member_id: 1 };
     let error = admin.cluster.remove_member(remove_last).await.unwrap_err();
     assert_eq!(error.code(), Code::FailedPrecondition, "{error:?}");
-    assert!(cluster.admin().submit(JOB).await.is_ok());
+    assert!(cluster.admin().submit(SMALL_JOB).await.is_ok());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nobody_is_removed_if_the_rest_could_not_work() {
-    let (cluster, mut followers) = three().await;
+async fn removal_is_rejected_if_it_would_lose_the_quorum() {
+    let (cluster, mut followers) = start_three_coordinators().await;
     let [second_coordinator, _] = &mut followers;
     second_coordinator.stop().await;
     let mut admin = cluster.admin();
-    comes("coordinator 2 to be reported unreachable", || {
+    poll_until("coordinator 2 to be reported unreachable", || {
         let mut admin = admin.clone();
         async move {
             let status = admin.cluster.status(v1::StatusRequest::default()).await.ok()?;
@@ -412,17 +435,17 @@ async fn nobody_is_removed_if_the_rest_could_not_work() {
     // The stopped coordinator can be removed.
     let remove_stopped = v1::RemoveMemberRequest { member_id: 2 };
     admin.cluster.remove_member(remove_stopped).await.unwrap();
-    voters(&cluster.handle, 2).await;
+    wait_for_voter_count(&cluster.handle, 2).await;
 }
 
-pub(crate) async fn ask_to_join(
-    cluster: &Cluster,
+pub(crate) async fn send_join_request(
+    cluster: &TestCluster,
     token: &Token,
     key: &KeyRequest,
     address: &str,
     feature_level_max: u32,
 ) -> Result<JoinMemberResponse, tonic::Status> {
-    let (channel, _) = cluster.stranger();
+    let (channel, _) = cluster.anonymous_channel();
     let request = JoinMemberRequest {
         request_id: request_id(),
         token_id: token.id.to_u128().to_be_bytes().to_vec().into(),
@@ -436,54 +459,65 @@ pub(crate) async fn ask_to_join(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_join_whose_answer_was_lost_is_asked_again_and_nobody_else_gets_in() {
-    let cluster = Cluster::start().await;
-    let token = member_token(&mut cluster.admin()).await;
+async fn join_can_be_retried_only_with_the_same_key() {
+    let cluster = TestCluster::start().await;
+    let token = create_member_token(&mut cluster.admin()).await;
     let key = KeyRequest::new().unwrap();
     let other_key = KeyRequest::new().unwrap();
     for invalid_address in ["", "no port", "http://a:1/x"] {
-        let error = ask_to_join(&cluster, &token, &key, invalid_address, LEVEL).await.unwrap_err();
+        let error = send_join_request(&cluster, &token, &key, invalid_address, FEATURE_LEVEL_MAX)
+            .await
+            .unwrap_err();
         assert_eq!(error.code(), Code::InvalidArgument, "{invalid_address}");
     }
-    let first_response = ask_to_join(&cluster, &token, &key, "127.0.0.1:1", LEVEL).await.unwrap();
-    let retry_response = ask_to_join(&cluster, &token, &key, "127.0.0.1:1", LEVEL).await.unwrap();
+    let first_response =
+        send_join_request(&cluster, &token, &key, "127.0.0.1:1", FEATURE_LEVEL_MAX).await.unwrap();
+    let retry_response =
+        send_join_request(&cluster, &token, &key, "127.0.0.1:1", FEATURE_LEVEL_MAX).await.unwrap();
     assert_eq!((first_response.member_id, retry_response.member_id), (2, 2));
     assert_eq!(retry_response.authority_key_pem.len(), 3);
     assert!(!format!("{retry_response:?}").contains("PRIVATE KEY"), "keys are redacted");
-    let error = ask_to_join(&cluster, &token, &other_key, "127.0.0.1:2", LEVEL).await.unwrap_err();
+    let error = send_join_request(&cluster, &token, &other_key, "127.0.0.1:2", FEATURE_LEVEL_MAX)
+        .await
+        .unwrap_err();
     assert_eq!(error.code(), Code::Unauthenticated);
     // A node's join token does not admit a coordinator.
-    let node_token = cluster.admin().join_token().await;
+    let node_token = cluster.admin().create_join_token().await;
     let error =
-        ask_to_join(&cluster, &node_token, &other_key, "127.0.0.1:2", LEVEL).await.unwrap_err();
+        send_join_request(&cluster, &node_token, &other_key, "127.0.0.1:2", FEATURE_LEVEL_MAX)
+            .await
+            .unwrap_err();
     assert_eq!(error.code(), Code::Unauthenticated);
     // Once the coordinator is removed, its token is no longer valid.
     let remove_request = v1::RemoveMemberRequest { member_id: 2 };
     cluster.admin().cluster.remove_member(remove_request).await.unwrap();
-    let error = ask_to_join(&cluster, &token, &key, "127.0.0.1:1", LEVEL).await.unwrap_err();
+    let error = send_join_request(&cluster, &token, &key, "127.0.0.1:1", FEATURE_LEVEL_MAX)
+        .await
+        .unwrap_err();
     assert_eq!(error.code(), Code::Unauthenticated);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_key_of_a_join_outlasts_the_refusal_of_a_former_member() {
-    let cluster = Cluster::start().await;
+async fn join_key_is_kept_when_an_outdated_coordinator_rejects_it() {
+    let cluster = TestCluster::start().await;
     let temp_dir = tempfile::tempdir().unwrap();
     // An outdated copy has the same CAs, but does not know the token that is created next.
-    let outdated_copy = cluster.copy_of_now().await;
-    let token = member_token(&mut cluster.admin()).await;
+    let outdated_copy = cluster.start_copy().await;
+    let token = create_member_token(&mut cluster.admin()).await;
     let data_dir = temp_dir.path().join("member");
     let own_address = reserve_address().to_string();
     let unused_address = reserve_address().to_string();
     let options_for = |addresses: &[&str]| JoinOptions {
-        patience: Duration::ZERO,
+        timeout: Duration::ZERO,
         members: addresses.iter().map(ToString::to_string).collect(),
-        ..options(data_dir.clone(), &token, String::new(), own_address.clone())
+        ..join_options(data_dir.clone(), &token, String::new(), own_address.clone())
     };
-    assert!(matches!(join(options_for(&[&unused_address])).await, Err(JoinError::Nobody { .. })));
+    assert!(matches!(join(options_for(&[&unused_address])).await, Err(JoinError::TimedOut { .. })));
     // The cluster accepts the join, but the response is lost.
     let key_file = temp_dir.path().join(".member.join/request.key");
     let key = KeyRequest::load(&key_file).unwrap();
-    let lost_response = ask_to_join(&cluster, &token, &key, &own_address, LEVEL).await.unwrap();
+    let lost_response =
+        send_join_request(&cluster, &token, &key, &own_address, FEATURE_LEVEL_MAX).await.unwrap();
     let result = join(options_for(&[&outdated_copy.address()])).await;
     assert!(matches!(result, Err(JoinError::Refused(_))), "{result:?}");
     assert!(key_file.exists(), "an earlier try may have been accepted");
@@ -493,11 +527,11 @@ async fn the_key_of_a_join_outlasts_the_refusal_of_a_former_member() {
 
     // The key is deleted only if no coordinator can have accepted it.
     let data_dir = temp_dir.path().join("other");
-    let token = member_token(&mut cluster.admin()).await;
+    let token = create_member_token(&mut cluster.admin()).await;
     let key_file = temp_dir.path().join(".other.join/request.key");
     let options_for = |addresses: &[&str]| JoinOptions {
         members: addresses.iter().map(ToString::to_string).collect(),
-        ..options(data_dir.clone(), &token, String::new(), reserve_address().to_string())
+        ..join_options(data_dir.clone(), &token, String::new(), reserve_address().to_string())
     };
     let result = join(options_for(&[&unused_address, &outdated_copy.address()])).await;
     assert!(matches!(result, Err(JoinError::Refused(_))) && key_file.exists());
@@ -507,28 +541,28 @@ async fn the_key_of_a_join_outlasts_the_refusal_of_a_former_member() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_was_removed_hears_of_it_and_stops() {
-    let (cluster, mut followers) = three().await;
+async fn removed_coordinator_detects_its_removal_and_stops() {
+    let (cluster, mut followers) = start_three_coordinators().await;
     let [_, third_coordinator] = &mut followers;
     let remove_request = v1::RemoveMemberRequest { member_id: 3 };
     cluster.admin().cluster.remove_member(remove_request).await.unwrap();
-    let (_, service_task) = third_coordinator.running.take().unwrap();
-    let error = timeout(PATIENCE, service_task).await.unwrap().unwrap().unwrap_err();
+    let (_, service_task) = third_coordinator.service.take().unwrap();
+    let error = timeout(TEST_TIMEOUT, service_task).await.unwrap().unwrap().unwrap_err();
     assert_eq!(error.code(), Some(yard_common::ErrorCode::NotAMember), "{error:?}");
-    assert!(error.is_of_folder(), "a restart cannot help");
-    assert!(cluster.admin().submit(JOB).await.is_ok());
+    assert!(error.is_bad_data_dir(), "a restart cannot help");
+    assert!(cluster.admin().submit(SMALL_JOB).await.is_ok());
     // After a restart, it stops again.
     third_coordinator.start().await;
-    let (_, service_task) = third_coordinator.running.take().unwrap();
-    timeout(PATIENCE, service_task).await.unwrap().unwrap().unwrap_err();
+    let (_, service_task) = third_coordinator.service.take().unwrap();
+    timeout(TEST_TIMEOUT, service_task).await.unwrap().unwrap().unwrap_err();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_of_another_life_is_no_part_of_this_one() {
-    let (cluster, followers) = three().await;
-    let identity = Identity::load(&followers[0].folder().join("identity")).unwrap();
+async fn requests_from_another_cluster_incarnation_are_rejected() {
+    let (cluster, followers) = start_three_coordinators().await;
+    let identity = Identity::load(&followers[0].data_dir().join("identity")).unwrap();
     let tls = ClientTls::new(&identity).unwrap();
-    let expected_peer = Expect::Any(yard_runtime::identity::PrincipalKind::Member);
+    let expected_peer = ExpectedServer::Any(yard_runtime::identity::PrincipalKind::Member);
     let mut client =
         MemberServiceClient::new(channel(&cluster.address(), &tls, expected_peer).unwrap());
     client.read_index(ReadIndexRequest {}).await.unwrap();
@@ -545,44 +579,47 @@ async fn a_member_of_another_life_is_no_part_of_this_one() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_folder_is_complete_or_not_there() {
-    let cluster = Cluster::start().await;
+async fn join_creates_the_data_directory_atomically() {
+    let cluster = TestCluster::start().await;
     let temp_dir = tempfile::tempdir().unwrap();
-    let token = member_token(&mut cluster.admin()).await;
+    let token = create_member_token(&mut cluster.admin()).await;
     let data_dir = temp_dir.path().join("member");
     let own_address = reserve_address().to_string();
     // No coordinator is reachable. The key is kept for the next try.
     let unreachable_options = JoinOptions {
-        patience: Duration::ZERO,
-        ..options(data_dir.clone(), &token, reserve_address().to_string(), own_address.clone())
+        timeout: Duration::ZERO,
+        ..join_options(data_dir.clone(), &token, reserve_address().to_string(), own_address.clone())
     };
-    assert!(matches!(join(unreachable_options).await, Err(JoinError::Nobody { .. })));
+    assert!(matches!(join(unreachable_options).await, Err(JoinError::TimedOut { .. })));
     assert!(!data_dir.exists());
     let key = std::fs::read(temp_dir.path().join(".member.join/request.key")).unwrap();
     assert!(!key.is_empty());
     // The address belongs to another cluster, which never receives the token. The key is kept,
     // because an earlier try may have been accepted.
-    let foreign_cluster = Cluster::start().await;
+    let foreign_cluster = TestCluster::start().await;
     let foreign_options =
-        options(data_dir.clone(), &token, foreign_cluster.address(), own_address.clone());
+        join_options(data_dir.clone(), &token, foreign_cluster.address(), own_address.clone());
     let error = join(foreign_options).await.unwrap_err();
     assert!(matches!(error, JoinError::Foreign(_)), "{error:?}");
     assert!(!data_dir.exists());
     assert_eq!(std::fs::read(temp_dir.path().join(".member.join/request.key")).unwrap(), key);
 
-    let valid_options = options(data_dir.clone(), &token, cluster.address(), own_address.clone());
+    let valid_options =
+        join_options(data_dir.clone(), &token, cluster.address(), own_address.clone());
     let join_result = join(valid_options.clone()).await.unwrap();
     assert_eq!(join(valid_options).await.unwrap(), join_result, "a repeated join finds the result");
     assert!(!temp_dir.path().join(".member.join").exists());
-    let second_token = member_token(&mut cluster.admin()).await;
+    let second_token = create_member_token(&mut cluster.admin()).await;
     let occupied_error =
-        join(options(data_dir, &second_token, cluster.address(), own_address)).await.unwrap_err();
+        join(join_options(data_dir, &second_token, cluster.address(), own_address))
+            .await
+            .unwrap_err();
     assert!(matches!(occupied_error, JoinError::AtomicDir(_)), "{occupied_error:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_key_of_secrets_comes_at_once_and_who_cannot_keep_it_opens_them_too() {
-    let cluster = Cluster::start().await;
+async fn joiner_fetches_the_sealing_key_and_decrypts_secrets_even_if_it_cannot_store_it() {
+    let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
     let set_request = v1::SetSecretRequest {
         request_id: request_id(),
@@ -591,34 +628,35 @@ async fn the_key_of_secrets_comes_at_once_and_who_cannot_keep_it_opens_them_too(
         value: Some(v1::SecretValue { data: "canary".into() }),
     };
     SecretServiceClient::new(admin.channel.clone()).set(set_request).await.unwrap();
-    let mut agent = Agent::new(&cluster, "n1").await;
-    let capability = Capability { name: "secrets".into(), found: "".into(), lacks: None };
+    let mut agent = FakeAgent::new(&cluster, "n1").await;
+    let capability =
+        Capability { name: "secrets".into(), details: "".into(), unavailable_reason: None };
     agent.inventory.capabilities = Some([capability].into());
     let mut stream = agent.connect(&cluster).await;
-    stream.welcome().await;
+    stream.expect_welcome().await;
     admin.submit("name: a\ncommand: 'true'\nsecrets: { KEY: hub }\n").await.unwrap();
-    let (_, details) = stream.desired().await;
+    let (_, details) = stream.wait_for_assignments().await;
 
     // A file blocks the key directory. This simulates a coordinator that an earlier version
     // installed, and whose service may not write there.
     let temp_dir = tempfile::tempdir().unwrap();
     std::fs::write(temp_dir.path().join("member-keys"), "").unwrap();
-    let mut coordinator_without_key_dir = Other::join_in(&cluster, temp_dir).await;
+    let mut coordinator_without_key_dir = JoinedCoordinator::join_in(&cluster, temp_dir).await;
     let request = SecretsRequest { allocation_id: details[0].allocation_id, ..Default::default() };
     let client =
         AgentServiceClient::new(channel_at(coordinator_without_key_dir.address, &agent.identity));
-    let secrets_call = comes("a secret", || {
+    let secrets_call = poll_until("a secret", || {
         let mut client = client.clone();
         async move { client.secrets(request).await.ok() }
     });
     let secrets = secrets_call.await.into_inner().secrets;
     assert_eq!(&secrets[0].value.as_ref().unwrap().data[..], b"canary");
 
-    let mut normal_coordinator = Other::join(&cluster).await;
-    let key_dir = normal_coordinator.root.path().join("member-keys");
-    comes("the key", || async { std::fs::read_dir(&key_dir).ok()?.next()?.ok() }).await;
+    let mut normal_coordinator = JoinedCoordinator::join(&cluster).await;
+    let key_dir = normal_coordinator.temp_dir.path().join("member-keys");
+    poll_until("the key", || async { std::fs::read_dir(&key_dir).ok()?.next()?.ok() }).await;
     normal_coordinator.stop().await;
     coordinator_without_key_dir.stop().await;
-    stream.leave().await;
+    stream.close().await;
     cluster.stop().await;
 }

@@ -1,7 +1,7 @@
 //! Jobs with container images, in a cluster that still has agents of version 0.4.0.
 
-use crate::service::agent::{Agent, Stream};
-use crate::service::cluster::{Cluster, PATIENCE};
+use crate::service::agent::{ControlStream, FakeAgent};
+use crate::service::cluster::{TEST_TIMEOUT, TestCluster};
 use tokio::time::timeout;
 use yard_common::ExitCause;
 use yard_common::id::JobId;
@@ -11,44 +11,47 @@ use yard_core::command::capability::{IMAGE, IMAGE_USER};
 use yard_proto::v1;
 
 /// Connects an agent, and waits until the state has its capabilities.
-async fn join(
-    cluster: &Cluster,
+async fn connect_agent(
+    cluster: &TestCluster,
     name: &str,
     version: &str,
     capability_names: &[&str],
-) -> (Agent, Stream) {
-    let capability =
-        |name: &&str| Capability { name: (*name).into(), found: "".into(), lacks: None };
-    let mut agent = Agent::new(cluster, name).await;
+) -> (FakeAgent, ControlStream) {
+    let capability = |name: &&str| Capability {
+        name: (*name).into(),
+        details: "".into(),
+        unavailable_reason: None,
+    };
+    let mut agent = FakeAgent::new(cluster, name).await;
     agent.inventory.version = version.into();
     agent.inventory.capabilities = Some(capability_names.iter().map(capability).collect());
     let mut stream = agent.connect(cluster).await;
     let node = agent.node;
     let are_capabilities_stored = || {
         let (_, state) = cluster.handle.raft().state();
-        state.nodes[node].facts.can(IMAGE)
+        state.nodes[node].inventory.has_capability(IMAGE)
     };
     let wait_until_stored = async {
         while !are_capabilities_stored() {
             stream.ping(&agent).await;
         }
     };
-    timeout(PATIENCE, wait_until_stored).await.unwrap();
+    timeout(TEST_TIMEOUT, wait_until_stored).await.unwrap();
     (agent, stream)
 }
 
 #[tokio::test]
 async fn an_image_runs_on_an_old_agent_only_if_no_other_node_could_run_it() {
-    let cluster = Cluster::start().await;
+    let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
-    let (mut old_agent, mut stream) = join(&cluster, "old", "0.4.0", &[IMAGE]).await;
+    let (mut old_agent, mut stream) = connect_agent(&cluster, "old", "0.4.0", &[IMAGE]).await;
     let job = admin.submit("command: a\nimage: app\nretry: none").await.unwrap();
-    let (desired, _) = stream.desired().await;
-    let reports = old_agent.run(&desired.assignments[0], ExitCause::Exited(126));
-    stream.report(&reports).await;
-    admin.wait_for(&job, JobState::Failed).await;
+    let (desired, _) = stream.wait_for_assignments().await;
+    let reports = old_agent.reports_for_run(&desired.assignments[0], ExitCause::Exited(126));
+    stream.send_reports(&reports).await;
+    admin.wait_for_state(&job, JobState::Failed).await;
     // An explanation would wait for the logs of a connected agent.
-    stream.leave().await;
+    stream.close().await;
     let request = v1::ExplainRequest { job_id: job.job_id, task_index: None };
     let explanation = admin.jobs.explain(request).await.unwrap().into_inner().explanation.unwrap();
     let failure_details = explanation.failure.unwrap().facts;
@@ -57,7 +60,7 @@ async fn an_image_runs_on_an_old_agent_only_if_no_other_node_could_run_it() {
         "{failure_details:?}"
     );
 
-    let (_new_agent, stream) = join(&cluster, "new", "0.5.0", &[IMAGE, IMAGE_USER]).await;
+    let (_new_agent, stream) = connect_agent(&cluster, "new", "0.5.0", &[IMAGE, IMAGE_USER]).await;
     for (fields, should_avoid_old_agent) in [
         ("image: app", true),
         ("image: app\nnodes: 2", false),
@@ -66,14 +69,19 @@ async fn an_image_runs_on_an_old_agent_only_if_no_other_node_could_run_it() {
     ] {
         let job = admin.submit(&format!("command: a\nhold: true\n{fields}")).await.unwrap();
         let (_, state) = cluster.handle.raft().state();
-        let mut required_capabilities =
-            state.jobs[JobId(job.job_id)].plan.shape.place.needs.iter().flatten();
+        let mut required_capabilities = state.jobs[JobId(job.job_id)]
+            .compiled
+            .shape
+            .selector
+            .required_capabilities
+            .iter()
+            .flatten();
         assert_eq!(
             required_capabilities.any(|name| **name == *IMAGE_USER),
             should_avoid_old_agent,
             "{fields}"
         );
     }
-    stream.leave().await;
+    stream.close().await;
     cluster.stop().await;
 }

@@ -1,9 +1,9 @@
 //! Pool setup commands, and the status that nodes report.
 
-use crate::service::agent::Agent;
-use crate::service::cluster::{Cluster, request_id};
+use crate::service::agent::FakeAgent;
+use crate::service::cluster::{TestCluster, request_id};
 use tonic::Code;
-use yard_convert::setup_told;
+use yard_convert::setup_from_proto;
 use yard_core::command::{SetupId, SetupReport, SetupStage};
 use yard_proto::internal::agent_message::What as ToCoordinator;
 use yard_proto::internal::coordinator_message::What as ToAgent;
@@ -11,7 +11,7 @@ use yard_proto::internal::{Facts, PoolSetup};
 use yard_proto::v1;
 use yard_proto::v1::holder_service_client::HolderServiceClient;
 
-fn setup(command: &str) -> v1::SetPoolSetupRequest {
+fn set_setup_request(command: &str) -> v1::SetPoolSetupRequest {
     v1::SetPoolSetupRequest {
         request_id: request_id(),
         pool: "default".into(),
@@ -20,9 +20,9 @@ fn setup(command: &str) -> v1::SetPoolSetupRequest {
 }
 
 /// Waits for the next message with the pool's setup.
-async fn told(stream: &mut crate::service::agent::Stream) -> PoolSetup {
+async fn wait_for_setup(stream: &mut crate::service::agent::ControlStream) -> PoolSetup {
     loop {
-        match stream.next().await {
+        match stream.receive().await {
             Some(ToAgent::Setup(setup)) => return setup,
             Some(ToAgent::Goodbye(goodbye)) => panic!("{goodbye:?}"),
             Some(_) => {}
@@ -32,18 +32,18 @@ async fn told(stream: &mut crate::service::agent::Stream) -> PoolSetup {
 }
 
 #[tokio::test]
-async fn a_node_is_told_of_the_setup_once_and_gets_work_when_it_has_done_it() {
-    let cluster = Cluster::start().await;
+async fn node_receives_the_setup_once_and_gets_work_after_running_it() {
+    let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
     let mut config_client = HolderServiceClient::new(admin.channel.clone());
-    let mut agent = Agent::new(&cluster, "n1").await;
+    let mut agent = FakeAgent::new(&cluster, "n1").await;
     let mut stream = agent.connect(&cluster).await;
-    stream.welcome().await;
-    config_client.set_pool_setup(setup("true")).await.unwrap();
-    let first_message = told(&mut stream).await;
+    stream.expect_welcome().await;
+    config_client.set_pool_setup(set_setup_request("true")).await.unwrap();
+    let first_message = wait_for_setup(&mut stream).await;
     assert_eq!(first_message.pool, "default");
-    let (setup_id, definition) = setup_told(first_message).unwrap();
-    assert_eq!((setup_id.revision, definition.unwrap().command.as_str()), (1, "true"));
+    let (setup_id, definition) = setup_from_proto(first_message).unwrap();
+    assert_eq!((setup_id.revision, definition.unwrap().script.as_str()), (1, "true"));
 
     let job = admin.submit("name: a\ncommand: 'true'\n").await.unwrap();
     let request = v1::ExplainRequest { job_id: job.job_id, task_index: None };
@@ -51,37 +51,38 @@ async fn a_node_is_told_of_the_setup_once_and_gets_work_when_it_has_done_it() {
     assert_eq!(explanation.outlook(), v1::Outlook::Waits);
     let report = SetupReport { id: setup_id, stage: SetupStage::Done, since_wall_ms: 1 };
     agent.inventory.setup = Some(report);
-    stream.say(agent.hello(setup_id)).await;
-    let (desired, _) = stream.desired().await;
+    stream.send(agent.hello(setup_id)).await;
+    let (desired, _) = stream.wait_for_assignments().await;
     assert_eq!(desired.assignments.len(), 1);
-    stream.leave().await;
+    stream.close().await;
 
     // An agent that already has the current setup receives only its id.
     let mut stream = agent.connect_with(&cluster, agent.hello(setup_id)).await;
-    stream.welcome().await;
-    assert_eq!(setup_told(told(&mut stream).await).unwrap(), (setup_id, None));
-    config_client.set_pool_setup(setup("false")).await.unwrap();
-    let (second_id, definition) = setup_told(told(&mut stream).await).unwrap();
-    assert_eq!((second_id.revision, definition.unwrap().command.as_str()), (2, "false"));
-    let clear_request = v1::SetPoolSetupRequest { setup: None, ..setup("") };
+    stream.expect_welcome().await;
+    assert_eq!(setup_from_proto(wait_for_setup(&mut stream).await).unwrap(), (setup_id, None));
+    config_client.set_pool_setup(set_setup_request("false")).await.unwrap();
+    let (second_id, definition) = setup_from_proto(wait_for_setup(&mut stream).await).unwrap();
+    assert_eq!((second_id.revision, definition.unwrap().script.as_str()), (2, "false"));
+    let clear_request = v1::SetPoolSetupRequest { setup: None, ..set_setup_request("") };
     config_client.set_pool_setup(clear_request).await.unwrap();
-    let (cleared_id, definition) = setup_told(told(&mut stream).await).unwrap();
-    assert_eq!((cleared_id.revision, cleared_id.is_some(), definition), (3, false, None));
+    let (cleared_id, definition) = setup_from_proto(wait_for_setup(&mut stream).await).unwrap();
+    assert_eq!((cleared_id.revision, cleared_id.has_setup(), definition), (3, false, None));
     cluster.stop().await;
 }
 
 #[tokio::test]
-async fn an_admin_sets_it_and_operators_see_its_text() {
-    let cluster = Cluster::start().await;
+async fn only_admins_set_a_setup_and_viewers_cannot_read_it() {
+    let cluster = TestCluster::start().await;
     let grants = |role: v1::Role| vec![v1::Grant { workspace: String::new(), role: role.into() }];
     let (operator, _) = cluster.add_user("olga", grants(v1::Role::Operator)).await;
     let (viewer, _) = cluster.add_user("vera", grants(v1::Role::Viewer)).await;
     let mut admin_client = HolderServiceClient::new(cluster.admin().channel);
-    admin_client.set_pool_setup(setup("true")).await.unwrap();
-    let blank_command_error = admin_client.set_pool_setup(setup(" ")).await.unwrap_err();
+    admin_client.set_pool_setup(set_setup_request("true")).await.unwrap();
+    let blank_command_error =
+        admin_client.set_pool_setup(set_setup_request(" ")).await.unwrap_err();
     assert_eq!(blank_command_error.code(), Code::InvalidArgument, "{blank_command_error}");
     let mut operator_client = HolderServiceClient::new(operator.channel);
-    let error = operator_client.set_pool_setup(setup("false")).await.unwrap_err();
+    let error = operator_client.set_pool_setup(set_setup_request("false")).await.unwrap_err();
     assert_eq!(error.code(), Code::PermissionDenied, "{error}");
     let get_request = || v1::GetPoolRequest { pool: "default".into() };
     let pool = operator_client.get_pool(get_request()).await.unwrap().into_inner().pool.unwrap();
@@ -97,14 +98,14 @@ async fn an_admin_sets_it_and_operators_see_its_text() {
 }
 
 #[tokio::test]
-async fn what_does_not_end_or_arrive_is_shown_with_the_node_and_the_job() {
-    let cluster = Cluster::start().await;
+async fn stuck_processes_and_delayed_logs_are_shown_for_the_node_and_the_job() {
+    let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
-    let mut agent = Agent::new(&cluster, "n1").await;
+    let mut agent = FakeAgent::new(&cluster, "n1").await;
     let mut stream = agent.connect(&cluster).await;
-    stream.welcome().await;
+    stream.expect_welcome().await;
     let job = admin.submit("name: a\ncommand: 'true'\n").await.unwrap();
-    let (desired, _) = stream.desired().await;
+    let (desired, _) = stream.wait_for_assignments().await;
     agent.fence = desired.fence;
     let stuck_processes = v1::StuckProcesses {
         job_id: job.job_id,
@@ -131,9 +132,9 @@ async fn what_does_not_end_or_arrive_is_shown_with_the_node_and_the_job() {
         late: vec![delayed_logs(1), delayed_logs(2)],
         ..v1::NodeFacts::default()
     };
-    stream.say(ToCoordinator::Facts(Facts { facts: Some(node_status) })).await;
+    stream.send(ToCoordinator::Facts(Facts { facts: Some(node_status) })).await;
     // Messages are processed in order, so the pong shows that the status above has been stored.
-    stream.say(agent.hello(SetupId::default())).await;
+    stream.send(agent.hello(SetupId::default())).await;
     stream.ping(&agent).await;
     let get_request = v1::GetNodeRequest { node: "n1".into() };
     let response = admin.nodes.get(get_request).await.unwrap().into_inner();

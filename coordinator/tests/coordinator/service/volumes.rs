@@ -1,7 +1,7 @@
 //! Volumes that operators define, and that jobs mount by name.
 
-use crate::service::agent::Agent;
-use crate::service::cluster::{Cluster, request_id};
+use crate::service::agent::FakeAgent;
+use crate::service::cluster::{TestCluster, request_id};
 use tonic::Code;
 use yard_convert::wire::Payload;
 use yard_core::command::Capability;
@@ -9,7 +9,7 @@ use yard_core::launch::LaunchSpec;
 use yard_proto::v1;
 use yard_proto::v1::volume_service_client::VolumeServiceClient;
 
-fn create(definition: &str) -> v1::CreateVolumeRequest {
+fn create_request(definition: &str) -> v1::CreateVolumeRequest {
     v1::CreateVolumeRequest {
         request_id: request_id(),
         workspace: "default".into(),
@@ -19,8 +19,8 @@ fn create(definition: &str) -> v1::CreateVolumeRequest {
 }
 
 #[tokio::test]
-async fn a_volume_is_described_once_and_told_to_the_nodes_of_jobs_that_name_it() {
-    let cluster = Cluster::start().await;
+async fn named_volume_is_resolved_into_the_launch_spec() {
+    let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
     let mut volumes = VolumeServiceClient::new(admin.channel.clone());
     let spec = "name: a\ncommand: 'true'\nmounts: [{name: data, path: /data, read_only: true}]\n";
@@ -31,21 +31,22 @@ async fn a_volume_is_described_once_and_told_to_the_nodes_of_jobs_that_name_it()
         "{unknown_volume_error}"
     );
     let invalid_source_error =
-        volumes.create(create("{kind: nfs, source: 'nas:/a,suid'}")).await.unwrap_err();
+        volumes.create(create_request("{kind: nfs, source: 'nas:/a,suid'}")).await.unwrap_err();
     assert_eq!(invalid_source_error.code(), Code::InvalidArgument);
-    volumes.create(create("{kind: nfs, source: 'nas:/sets'}")).await.unwrap();
+    volumes.create(create_request("{kind: nfs, source: 'nas:/sets'}")).await.unwrap();
 
-    let mut agent = Agent::new(&cluster, "n1").await;
-    let capability = Capability { name: "mount.nfs".into(), found: "".into(), lacks: None };
+    let mut agent = FakeAgent::new(&cluster, "n1").await;
+    let capability =
+        Capability { name: "mount.nfs".into(), details: "".into(), unavailable_reason: None };
     agent.inventory.capabilities = Some([capability].into());
     let mut stream = agent.connect(&cluster).await;
-    stream.welcome().await;
+    stream.expect_welcome().await;
     admin.submit(spec).await.unwrap();
-    let (_, details) = stream.desired().await;
+    let (_, details) = stream.wait_for_assignments().await;
     let launch = LaunchSpec::from_payload(&details[0].launch).unwrap();
     let mount = &launch.mounts[0];
     assert_eq!((&*mount.kind, &*mount.source, &*mount.target), ("nfs", "nas:/sets", "/data"));
     assert!(mount.read_only);
-    stream.leave().await;
+    stream.close().await;
     cluster.stop().await;
 }

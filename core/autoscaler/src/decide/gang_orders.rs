@@ -3,42 +3,43 @@
 //! If one VM of a gang is bad, the others wait while it is replaced. They are released (drained or
 //! deleted) if the cloud cannot create the replacement, or if they have waited too long.
 
-use super::{PoolMachine, Round};
+use super::{PoolMachine, PoolRound};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::JobId;
-use yard_core::provision::{Machine, OrderId, Reason, RunningJobs};
+use yard_core::provision::{Machine, OrderId, PhaseReason, RunningJobs};
 
-impl<'a> Round<'a> {
+impl<'a> PoolRound<'a> {
     /// Releases the unused machines of gangs that will not be complete. Their job then gets a new
     /// order, possibly in another zone. Records the gangs that still wait for a replacement in
     /// `incomplete_gangs`. Returns whether any machine was released.
-    pub(super) fn release_gang_orders(&mut self) -> bool {
-        let mut count_above_min = self.size.saturating_sub(self.min) as usize;
+    pub(super) fn release_hopeless_gangs(&mut self) -> bool {
+        let mut count_above_min = self.active_count.saturating_sub(self.min_machines) as usize;
         let mut to_release = Vec::new();
-        for (job, mut gang_machines) in self.waiting_gangs() {
+        for (job, mut gang_machines) in self.unused_machines_by_waiting_job() {
             // Consider only as many machines as the pool has above its minimum, least advanced
             // first. The minimum may have kept the others from an earlier failed order, whose
             // failures must not count against the current order.
             gang_machines.sort_by_key(|entry| {
-                (entry.machine.ready_ms.is_some(), entry.machine.phase, Reverse(entry.id))
+                (entry.machine.ready_at_ms.is_some(), entry.machine.phase, Reverse(entry.id))
             });
             gang_machines.truncate(count_above_min);
             let Some(oldest_entry) = gang_machines.iter().min_by_key(|entry| entry.id) else {
                 continue;
             };
             let oldest_machine = oldest_entry.machine;
-            let failures: Vec<&Reason> = self.failures_since(job, oldest_machine.order).collect();
+            let failures: Vec<&PhaseReason> =
+                self.failures_since(job, oldest_machine.order).collect();
             if failures.is_empty() {
                 continue;
             }
             let has_create_failure =
-                failures.iter().any(|reason| matches!(reason, Reason::CreateFailed(_)));
+                failures.iter().any(|reason| matches!(reason, PhaseReason::CreateFailed(_)));
             let wait_timeout_ms = self.pool.settings.gang_wait_ms_max();
             let is_hopeless = has_create_failure
                 || self.pool.is_paused(self.now_ms)
-                || self.lacks_budget(job)
-                || self.has_timed_out(oldest_machine.ordered_ms, wait_timeout_ms);
+                || self.is_job_over_budget(job)
+                || self.has_timed_out_else_wake(oldest_machine.ordered_at_ms, wait_timeout_ms);
             if is_hopeless {
                 count_above_min -= gang_machines.len();
                 to_release.extend(gang_machines);
@@ -48,7 +49,7 @@ impl<'a> Round<'a> {
         }
         to_release.sort_by_key(|entry| entry.id);
         for entry in &to_release {
-            self.remove(*entry, Reason::OrderIncomplete, RunningJobs::Wait);
+            self.drain_or_delete(*entry, PhaseReason::OrderIncomplete, RunningJobs::Wait);
         }
         !to_release.is_empty()
     }
@@ -56,13 +57,13 @@ impl<'a> Round<'a> {
     /// The gang orders that have a machine that is still starting.
     pub(super) fn starting_gang_orders(&self) -> BTreeSet<OrderId> {
         let starting_machines = self.machines.iter().filter(|entry| entry.is_starting());
-        let gang_machines = starting_machines.filter(|entry| entry.machine.gang.is_some());
+        let gang_machines = starting_machines.filter(|entry| entry.machine.gang_job.is_some());
         gang_machines.map(|entry| entry.machine.order).collect()
     }
 
     /// The unused machines that were ordered for each job that still waits.
-    fn waiting_gangs(&self) -> BTreeMap<JobId, Vec<PoolMachine<'a>>> {
-        let unused_machines = self.undecided(|entry| {
+    fn unused_machines_by_waiting_job(&self) -> BTreeMap<JobId, Vec<PoolMachine<'a>>> {
+        let unused_machines = self.machines_without_command(|entry| {
             entry.machine.counts_toward_min()
                 && entry.machine.unsaved.is_none()
                 && entry.is_unused()
@@ -79,10 +80,14 @@ impl<'a> Round<'a> {
 
     /// The failures for which unused machines of a job's gang were removed from this pool, in
     /// `first_order` and later orders.
-    fn failures_since(&self, job: JobId, first_order: OrderId) -> impl Iterator<Item = &'a Reason> {
-        let pool_id = self.id;
+    fn failures_since(
+        &self,
+        job: JobId,
+        first_order: OrderId,
+    ) -> impl Iterator<Item = &'a PhaseReason> {
+        let pool_id = self.pool_id;
         let is_discarded_gang_machine = move |machine: &&Machine| {
-            machine.gang == Some(job)
+            machine.gang_job == Some(job)
                 && machine.pool == pool_id
                 && !machine.counts_toward_min()
                 && machine.is_unused()
@@ -92,12 +97,12 @@ impl<'a> Round<'a> {
         let reasons = machines
             .filter(is_discarded_gang_machine)
             .filter_map(|machine| machine.reason.as_ref());
-        reasons.filter(|reason| reason.is_failure())
+        reasons.filter(|reason| reason.is_involuntary())
     }
 
     /// Whether a budget that applies to the job in this pool is exhausted.
-    fn lacks_budget(&self, job: JobId) -> bool {
+    fn is_job_over_budget(&self, job: JobId) -> bool {
         let workspace = self.state.jobs[job].workspace;
-        self.state.exhausted_budget(self.id, Some(workspace)).is_some()
+        self.state.exhausted_budget(self.pool_id, Some(workspace)).is_some()
     }
 }

@@ -26,9 +26,9 @@ use crate::{Decisions, Demand, demand};
 use std::collections::BTreeSet;
 use yard_common::id::{JobId, MachineId, NodeId, PoolId};
 use yard_common::state::NodeState;
-use yard_core::launch::exports;
+use yard_core::launch::exports_by_node;
 use yard_core::mutant;
-use yard_core::provision::{Machine, ManagedPool, ProvisionCommand, Reason, RunningJobs};
+use yard_core::provision::{Machine, ManagedPool, PhaseReason, ProvisionCommand, RunningJobs};
 use yard_core::state::{Node, State};
 
 /// Decides which machines to order, reboot and remove. `now_ms` is the leader's cluster time, which
@@ -38,46 +38,48 @@ pub fn decide(state: &State, now_ms: u64) -> Decisions {
         return Decisions::default();
     }
     let demand = demand(state, now_ms);
-    let file_servers: BTreeSet<NodeId> = exports(state).into_keys().collect();
-    let wake_at_ms = demand.next_ms.filter(|at_ms| *at_ms > now_ms);
-    let mut decisions = Decisions { next_ms: wake_at_ms, ..Decisions::default() };
+    let file_servers: BTreeSet<NodeId> = exports_by_node(state).into_keys().collect();
+    let wake_at_ms = demand.recheck_at_ms.filter(|at_ms| *at_ms > now_ms);
+    let mut decisions = Decisions { wake_at_ms, ..Decisions::default() };
     let mut requests = demand.requests.clone();
     for (&pool_id, pool) in state.managed_pools.iter() {
         let machines: Vec<_> =
             state.machines_of(pool_id).map(|record| PoolMachine::new(state, record)).collect();
         let provider = state.services.get(&pool.settings.provider);
         let is_over_budget = state.exhausted_budget(pool_id, None).is_some();
-        let mut round = Round {
+        let mut round = PoolRound {
             state,
             now_ms,
-            id: pool_id,
+            pool_id,
             pool,
             machines: &machines,
-            min: if is_over_budget { 0 } else { pool.settings.min },
+            min_machines: if is_over_budget { 0 } else { pool.settings.machines_min },
             is_over_budget,
             incomplete_gangs: BTreeSet::new(),
             demand: &demand,
             file_servers: &file_servers,
-            connected_ms: provider
-                .and_then(|provider| provider.active.as_ref().map(|_| provider.changed_ms)),
-            size: machines.iter().filter(|entry| entry.machine.counts_toward_min()).count() as u32,
-            has_failures: false,
-            decided: BTreeSet::new(),
+            provider_connected_since_ms: provider.and_then(|provider| {
+                provider.active_instance.as_ref().map(|_| provider.changed_at_ms)
+            }),
+            active_count: machines.iter().filter(|entry| entry.machine.counts_toward_min()).count()
+                as u32,
+            has_removed_failed_machine: false,
+            machines_with_command: BTreeSet::new(),
             decisions: &mut decisions,
         };
         round.finish_drains();
-        round.drain_reclaimed();
-        let has_released_gang = round.release_gang_orders();
-        round.resize();
-        round.repair();
-        round.drain_idle();
-        if has_released_gang || round.has_failures {
+        round.drain_before_reclaim();
+        let has_released_gang = round.release_hopeless_gangs();
+        round.remove_excess_machines();
+        round.repair_broken_machines();
+        round.drain_idle_machines();
+        if has_released_gang || round.has_removed_failed_machine {
             // The demand relied on the removed machines, and their failures may open the circuit
             // breaker, so order nothing now. Applying the commands triggers the next round, which
             // places the orders.
             requests.retain(|request| request.pool != pool_id);
         } else {
-            round.order(&mut requests);
+            round.adjust_requests(&mut requests);
         }
     }
     Decisions { requests, ..decisions }
@@ -98,7 +100,7 @@ impl<'a> PoolMachine<'a> {
 
     /// Whether the machine is expected to become ready for the first time.
     fn is_starting(self) -> bool {
-        self.machine.counts_toward_min() && self.machine.ready_ms.is_none()
+        self.machine.counts_toward_min() && self.machine.ready_at_ms.is_none()
     }
 
     /// Whether the machine has joined, and its node sends no heartbeats.
@@ -108,19 +110,19 @@ impl<'a> PoolMachine<'a> {
 
     /// Whether the machine never ran a job, and so holds no results.
     fn is_unused(self) -> bool {
-        self.machine.busy_ms == 0 && self.node.is_none_or(Node::is_idle)
+        self.machine.past_busy_ms == 0 && self.node.is_none_or(Node::is_idle)
     }
 }
 
 /// The inputs and the working state of one round of decisions about one pool.
-struct Round<'a> {
+struct PoolRound<'a> {
     state: &'a State,
     now_ms: u64,
-    id: PoolId,
+    pool_id: PoolId,
     pool: &'a ManagedPool,
     machines: &'a [PoolMachine<'a>],
     /// The pool's minimum, or 0 while its budget is exhausted.
-    min: u32,
+    min_machines: u32,
     /// Whether the pool's own budget is exhausted.
     is_over_budget: bool,
     /// The jobs whose gangs have healthy machines that wait for a failed one to be replaced.
@@ -129,28 +131,28 @@ struct Round<'a> {
     /// The nodes of the cluster that serve a directory to other nodes.
     file_servers: &'a BTreeSet<NodeId>,
     /// Since when an instance of the pool's provider has been connected. `None` if none is.
-    connected_ms: Option<u64>,
+    provider_connected_since_ms: Option<u64>,
     /// The number of machines that are neither draining nor being deleted, once the commands
     /// proposed so far are applied.
-    size: u32,
+    active_count: u32,
     /// Whether this round removes a machine that has failed or is reclaimed.
-    has_failures: bool,
+    has_removed_failed_machine: bool,
     /// The machines for which this round has proposed a command.
-    decided: BTreeSet<MachineId>,
+    machines_with_command: BTreeSet<MachineId>,
     decisions: &'a mut Decisions,
 }
 
-impl<'a> Round<'a> {
+impl<'a> PoolRound<'a> {
     /// Schedules another round at `at_ms`, unless that time has passed.
     fn wake_at(&mut self, at_ms: u64) {
         if at_ms > self.now_ms && !mutant!("deadline_not_awaited") {
-            let earliest_at_ms = self.decisions.next_ms.get_or_insert(at_ms);
+            let earliest_at_ms = self.decisions.wake_at_ms.get_or_insert(at_ms);
             *earliest_at_ms = at_ms.min(*earliest_at_ms);
         }
     }
 
     /// Whether `at_ms` has been reached. If not, another round is scheduled for that time.
-    fn is_due(&mut self, at_ms: u64) -> bool {
+    fn is_due_else_wake(&mut self, at_ms: u64) -> bool {
         self.wake_at(at_ms);
         at_ms <= self.now_ms
     }
@@ -160,15 +162,20 @@ impl<'a> Round<'a> {
     ///
     /// Time without a provider does not count: a VM is then neither created nor rebooted, and a
     /// reclaim cannot be detected.
-    fn has_timed_out(&mut self, since_ms: u64, timeout_ms: u64) -> bool {
-        let Some(connected_since_ms) = self.connected_ms else { return false };
-        self.is_due(since_ms.max(connected_since_ms).saturating_add(timeout_ms))
+    fn has_timed_out_else_wake(&mut self, since_ms: u64, timeout_ms: u64) -> bool {
+        let Some(connected_since_ms) = self.provider_connected_since_ms else { return false };
+        self.is_due_else_wake(since_ms.max(connected_since_ms).saturating_add(timeout_ms))
     }
 
     /// The machines that match `predicate` and have no command yet, oldest first.
-    fn undecided(&self, predicate: impl Fn(PoolMachine<'a>) -> bool) -> Vec<PoolMachine<'a>> {
+    fn machines_without_command(
+        &self,
+        predicate: impl Fn(PoolMachine<'a>) -> bool,
+    ) -> Vec<PoolMachine<'a>> {
         let entries = self.machines.iter().copied();
-        entries.filter(|entry| !self.decided.contains(&entry.id) && predicate(*entry)).collect()
+        entries
+            .filter(|entry| !self.machines_with_command.contains(&entry.id) && predicate(*entry))
+            .collect()
     }
 
     /// Whether a machine serves a directory, which would be lost with it.
@@ -177,34 +184,43 @@ impl<'a> Round<'a> {
     }
 
     fn propose(&mut self, entry: PoolMachine<'_>, command: ProvisionCommand) {
-        self.decided.insert(entry.id);
+        self.machines_with_command.insert(entry.id);
         self.decisions.commands.push(command);
     }
 
-    fn keep(&mut self, entry: PoolMachine<'_>) {
-        self.size += 1;
-        self.propose(entry, ProvisionCommand::Keep(entry.id));
+    fn cancel_drain(&mut self, entry: PoolMachine<'_>) {
+        self.active_count += 1;
+        self.propose(entry, ProvisionCommand::CancelDrain(entry.id));
     }
 
     /// Deletes a machine without draining it. With `force`, apply accepts the command even if the
     /// node may still run jobs or hold results.
-    fn delete(&mut self, entry: PoolMachine<'_>, reason: Reason, force: bool) {
-        self.has_failures |= reason.is_failure();
-        self.size -= u32::from(entry.machine.counts_toward_min());
+    fn delete_machine(&mut self, entry: PoolMachine<'_>, reason: PhaseReason, force: bool) {
+        self.has_removed_failed_machine |= reason.is_involuntary();
+        self.active_count -= u32::from(entry.machine.counts_toward_min());
         self.propose(entry, ProvisionCommand::Delete { machine: entry.id, reason, force });
     }
 
     /// Deletes a machine that has not joined, and drains any other.
-    fn remove(&mut self, entry: PoolMachine<'_>, reason: Reason, running_jobs_policy: RunningJobs) {
+    fn drain_or_delete(
+        &mut self,
+        entry: PoolMachine<'_>,
+        reason: PhaseReason,
+        running_jobs_policy: RunningJobs,
+    ) {
         if entry.node.is_none() {
             let force = false;
-            return self.delete(entry, reason, force);
+            return self.delete_machine(entry, reason, force);
         }
-        self.has_failures |= reason.is_failure();
-        self.size -= u32::from(entry.machine.counts_toward_min());
+        self.has_removed_failed_machine |= reason.is_involuntary();
+        self.active_count -= u32::from(entry.machine.counts_toward_min());
         self.propose(
             entry,
-            ProvisionCommand::Drain { machine: entry.id, reason, running: running_jobs_policy },
+            ProvisionCommand::Drain {
+                machine: entry.id,
+                reason,
+                drain_policy: running_jobs_policy,
+            },
         );
     }
 }

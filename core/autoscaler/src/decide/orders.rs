@@ -1,31 +1,33 @@
 //! Orders of machines: for waiting jobs, for the pool's minimum and for its initial size.
 
-use super::Round;
-use crate::Request;
+use super::PoolRound;
+use crate::OrderRequest;
 use yard_core::limits::ORDER_MACHINES_MAX;
 use yard_core::provision::Offering;
 
-impl Round<'_> {
+impl PoolRound<'_> {
     /// Adjusts this pool's entries in `requests`: adds machines for its minimum and initial size,
     /// and applies its budget and circuit breaker.
-    pub(super) fn order(&mut self, requests: &mut Vec<Request>) {
-        let pool_id = self.id;
+    pub(super) fn adjust_requests(&mut self, requests: &mut Vec<OrderRequest>) {
+        let pool_id = self.pool_id;
         let pool = self.pool;
-        let is_ordering_blocked =
-            self.connected_ms.is_none() || pool.is_stopped() || self.is_over_budget;
-        if is_ordering_blocked || !self.is_due(pool.paused_until_ms) {
+        let is_ordering_blocked = self.provider_connected_since_ms.is_none()
+            || pool.is_paused_until_reset()
+            || self.is_over_budget;
+        if is_ordering_blocked || !self.is_due_else_wake(pool.paused_until_ms) {
             return requests.retain(|request| request.pool != pool_id);
         }
         let pool_requests = requests.iter().filter(|request| request.pool == pool_id);
         let requested_count: u32 = pool_requests.map(|request| request.count).sum();
-        let shortfall = self.min.saturating_sub(self.size).max(pool.initial);
+        let shortfall =
+            self.min_machines.saturating_sub(self.active_count).max(pool.initial_remaining);
         let extra_count =
-            shortfall.min(self.state.order_room(pool_id)).saturating_sub(requested_count);
+            shortfall.min(self.state.orderable_machines(pool_id)).saturating_sub(requested_count);
         if extra_count > 0
-            && let Some(offering) = self.first_offering()
+            && let Some(offering) = self.first_available_offering()
         {
             let extra_count = extra_count.min(ORDER_MACHINES_MAX as u32);
-            requests.push(Request {
+            requests.push(OrderRequest {
                 pool: pool_id,
                 offering,
                 count: extra_count,
@@ -49,19 +51,19 @@ impl Round<'_> {
     /// The first offering, in order of preference, that is not in back-off. Offerings that the pool
     /// avoids after early losses come last. A shape that the provider has rejected is skipped.
     /// Returns `None` on reaching a shape that the provider has not described yet.
-    fn first_offering(&mut self) -> Option<Offering> {
+    fn first_available_offering(&mut self) -> Option<Offering> {
         let pool = self.pool;
         let mut offerings: Vec<Offering> = pool.settings.offerings().collect();
-        offerings.sort_by_key(|offering| pool.avoided(self.now_ms).contains(offering));
+        offerings.sort_by_key(|offering| pool.avoided_offerings(self.now_ms).contains(offering));
         for offering in offerings {
             if pool.resources(&offering.shape).is_none() {
-                let shape_info = pool.shapes.get(pool.shape_position(&offering.shape)?)?;
+                let shape_info = pool.shape_infos.get(pool.shape_index(&offering.shape)?)?;
                 // Wait while the description is pending. If it has arrived, it is a rejection.
                 shape_info.described.as_ref()?;
                 continue;
             }
             let backoff = pool.backoffs.iter().find(|backoff| backoff.offering == offering);
-            if backoff.is_none_or(|backoff| self.is_due(backoff.until_ms)) {
+            if backoff.is_none_or(|backoff| self.is_due_else_wake(backoff.until_ms)) {
                 return Some(offering);
             }
         }

@@ -4,171 +4,190 @@
 //! breaker limit its repair. Repairs of the other machines are also rate-limited, so that a common
 //! cause such as a network partition does not destroy the pool.
 
-use super::{PoolMachine, Round};
-use crate::limits::{REPAIR_WINDOW_MS, REPAIRS_PERCENT_MAX, REPAIRS_SMALL_POOL_MAX};
+use super::{PoolMachine, PoolRound};
+use crate::limits::{
+    MACHINE_REPAIR_ALLOWANCE_MIN, MACHINE_REPAIR_WINDOW_MS, MACHINE_REPAIRS_PERCENT_MAX,
+};
 use yard_common::state::NodeState;
 use yard_core::command::SetupStage;
 use yard_core::limits::BREAKER_FAILURES;
 use yard_core::mutant;
-use yard_core::provision::{MachinePhase, ProvisionCommand, Reason, RunningJobs};
+use yard_core::provision::{MachinePhase, PhaseReason, ProvisionCommand, RunningJobs};
 use yard_core::state::Node;
 
 // The next three timeouts are capped at the pool's boot timeout where they are used.
 /// How long after its join a node may retry a failed setup.
-const SETUP_RETRY_MS: u64 = 2 * 60_000;
+const SETUP_RETRY_TIMEOUT_MS: u64 = 2 * 60_000;
 /// How long a node may be unreachable before it is repaired.
-const UNREACHABLE_MS: u64 = 5 * 60_000;
+const UNREACHABLE_TIMEOUT_MS: u64 = 5 * 60_000;
 /// How long a node may be unhealthy or cordoned before it is repaired. A node that passes its
 /// health check in this time is uncordoned instead.
-const UNHEALTHY_MS: u64 = 15 * 60_000;
+const UNHEALTHY_TIMEOUT_MS: u64 = 15 * 60_000;
 /// How long each step of a repair waits while many nodes are unreachable.
-const PARTITION_MS: u64 = 3_600_000;
+const PARTITION_TIMEOUT_MS: u64 = 3_600_000;
 /// A node that is unhealthy again within this time after a reboot is replaced.
-const RELAPSE_MS: u64 = 3_600_000;
+const RELAPSE_WINDOW_MS: u64 = 3_600_000;
 
 /// The repairs that the limits still allow in this round.
-struct RepairBudget {
+struct RepairAllowance {
     /// Reboots and replacements that the rate limit allows.
-    repairs: usize,
+    remaining_repairs: usize,
     /// When the rate limit next allows another repair.
-    refill_ms: u64,
+    refill_at_ms: u64,
     /// Replacements until the circuit breaker opens.
-    replacements: u32,
+    remaining_replacements: u32,
 }
 
-impl Round<'_> {
+impl PoolRound<'_> {
     /// Reboots or replaces the broken machines whose timeout has expired.
-    pub(super) fn repair(&mut self) {
-        let mut broken_machines = self.undecided(|entry| match entry.machine.phase {
-            MachinePhase::Requested | MachinePhase::Booting => true,
-            MachinePhase::Joined => {
-                // A node that an operator drained is not broken.
-                (entry.is_starting() || entry.machine.unhealthy_since_ms.is_some())
-                    && entry.node.is_some_and(|node| node.drain.is_none())
-            }
-            MachinePhase::Draining => entry.is_unreachable(),
-            MachinePhase::Deleting | MachinePhase::Deleted => false,
-        });
+    pub(super) fn repair_broken_machines(&mut self) {
+        let mut broken_machines =
+            self.machines_without_command(|entry| match entry.machine.phase {
+                MachinePhase::Requested | MachinePhase::Booting => true,
+                MachinePhase::Joined => {
+                    // A node that an operator drained is not broken.
+                    (entry.is_starting() || entry.machine.unhealthy_since_ms.is_some())
+                        && entry.node.is_some_and(|node| node.drain.is_none())
+                }
+                MachinePhase::Draining => entry.is_unreachable(),
+                MachinePhase::Deleting | MachinePhase::Deleted => false,
+            });
         broken_machines.sort_by_key(|entry| entry.machine.unhealthy_since_ms);
-        let is_partition_likely =
-            broken_machines.iter().any(|entry| entry.is_unreachable()) && self.is_partition();
-        let mut allowance = self.budget();
+        let is_partition_likely = broken_machines.iter().any(|entry| entry.is_unreachable())
+            && self.is_partition_likely();
+        let mut allowance = self.repair_allowance();
         for entry in broken_machines {
             // Running jobs are not interrupted, not even on an unreachable node, and a maintenance
             // window is awaited. A node that still accepts jobs, as one with a bad GPU does, is not
             // skipped: it would never become empty without a drain.
             let should_defer_repair = entry.node.is_some_and(|node| {
-                !node.allocations.is_empty() && !node.takes_work(self.now_ms)
-                    || node.is_away(self.now_ms) && !self.is_due(node.maintenance_until_ms)
+                !node.allocations.is_empty() && !node.accepts_work(self.now_ms)
+                    || node.is_in_maintenance(self.now_ms)
+                        && !self.is_due_else_wake(node.maintenance_until_ms)
             });
             if should_defer_repair {
                 continue;
             }
-            match entry.machine.ready_ms {
-                None => self.repair_unready(entry),
-                Some(_) => self.repair_node(entry, is_partition_likely, &mut allowance),
+            match entry.machine.ready_at_ms {
+                None => self.repair_never_ready_machine(entry),
+                Some(_) => {
+                    self.repair_previously_ready_machine(entry, is_partition_likely, &mut allowance)
+                }
             }
         }
     }
 
     /// Repairs a machine that has never been ready.
-    fn repair_unready(&mut self, entry: PoolMachine<'_>) {
+    fn repair_never_ready_machine(&mut self, entry: PoolMachine<'_>) {
         let machine = entry.machine;
         let boot_timeout_ms = self.pool.settings.boot_timeout_ms;
-        let reason = fault_of(entry);
+        let reason = repair_reason(entry);
         // A reboot does not restart the timeout of a waiting gang's machine, since the gang's other
         // machines cost money while they wait.
         let is_gang_waiting = self.state.waiting_gang(machine).is_some();
-        let boot_started_at_ms =
-            machine.rebooted_ms.filter(|_| !is_gang_waiting).unwrap_or(machine.ordered_ms);
-        let has_boot_timed_out = self.has_timed_out(boot_started_at_ms, boot_timeout_ms)
+        let boot_started_at_ms = machine
+            .reboot_requested_at_ms
+            .filter(|_| !is_gang_waiting)
+            .unwrap_or(machine.ordered_at_ms);
+        let has_boot_timed_out = self.has_timed_out_else_wake(boot_started_at_ms, boot_timeout_ms)
             && !mutant!("boot_timeout_ignored");
-        let may_reboot = machine.reboots == 0 && machine.phase != MachinePhase::Requested;
+        let may_reboot = machine.reboots_requested == 0 && machine.phase != MachinePhase::Requested;
         if has_boot_timed_out && (is_gang_waiting || !may_reboot) {
             // Without `force`, apply would refuse a node that is still marked as reachable.
             let force = entry.node.is_some() && entry.is_unused();
-            return self.delete(entry, reason, force);
+            return self.delete_machine(entry, reason, force);
         }
         let has_setup_timed_out = entry.node.is_some_and(has_failed_setup)
-            && self.has_timed_out(machine.phase_ms, SETUP_RETRY_MS.min(boot_timeout_ms));
+            && self.has_timed_out_else_wake(
+                machine.phase_since_ms,
+                SETUP_RETRY_TIMEOUT_MS.min(boot_timeout_ms),
+            );
         if may_reboot && (has_boot_timed_out || has_setup_timed_out) {
             self.propose(entry, ProvisionCommand::Reboot(entry.id, reason));
         }
     }
 
     /// Repairs a machine that has been ready, and may hold results.
-    fn repair_node(
+    fn repair_previously_ready_machine(
         &mut self,
         entry: PoolMachine<'_>,
         is_partition_likely: bool,
-        allowance: &mut RepairBudget,
+        allowance: &mut RepairAllowance,
     ) {
         let machine = entry.machine;
         let boot_timeout_ms = self.pool.settings.boot_timeout_ms;
         let Some(unhealthy_since_ms) = machine.unhealthy_since_ms else { return };
-        let reason = fault_of(entry);
+        let reason = repair_reason(entry);
         let is_unreachable = entry.is_unreachable();
         let (fault_timeout_ms, reboot_timeout_ms) = if is_unreachable && is_partition_likely {
-            (PARTITION_MS, PARTITION_MS.max(boot_timeout_ms))
-        } else if entry.node.is_some_and(|node| node.setup_due) {
+            (PARTITION_TIMEOUT_MS, PARTITION_TIMEOUT_MS.max(boot_timeout_ms))
+        } else if entry.node.is_some_and(|node| node.is_setup_due) {
             // The pool's setup runs again, and may reboot the node.
             (boot_timeout_ms, boot_timeout_ms)
         } else if is_unreachable {
-            (UNREACHABLE_MS.min(boot_timeout_ms), boot_timeout_ms)
+            (UNREACHABLE_TIMEOUT_MS.min(boot_timeout_ms), boot_timeout_ms)
         } else {
-            (UNHEALTHY_MS.min(boot_timeout_ms), boot_timeout_ms)
+            (UNHEALTHY_TIMEOUT_MS.min(boot_timeout_ms), boot_timeout_ms)
         };
         // An unreachable node is replaced, and its results abandoned, only if a reboot during this
         // outage did not bring it back. So earlier reboots do not count.
-        let relapse_window_ms = if is_unreachable { 0 } else { RELAPSE_MS };
-        let recent_reboot_at_ms =
-            machine.rebooted_ms.filter(|at_ms| at_ms + relapse_window_ms >= unhealthy_since_ms);
-        let is_repair_due = self.has_timed_out(unhealthy_since_ms, fault_timeout_ms)
-            && recent_reboot_at_ms.is_none_or(|at_ms| self.has_timed_out(at_ms, reboot_timeout_ms))
-            && self.is_due(self.pool.paused_until_ms);
+        let relapse_window_ms = if is_unreachable { 0 } else { RELAPSE_WINDOW_MS };
+        let recent_reboot_at_ms = machine
+            .reboot_requested_at_ms
+            .filter(|at_ms| at_ms + relapse_window_ms >= unhealthy_since_ms);
+        let is_repair_due = self.has_timed_out_else_wake(unhealthy_since_ms, fault_timeout_ms)
+            && recent_reboot_at_ms
+                .is_none_or(|at_ms| self.has_timed_out_else_wake(at_ms, reboot_timeout_ms))
+            && self.is_due_else_wake(self.pool.paused_until_ms);
         if !is_repair_due {
             return;
         }
-        if allowance.repairs == 0 {
-            return self.wake_at(allowance.refill_ms);
+        if allowance.remaining_repairs == 0 {
+            return self.wake_at(allowance.refill_at_ms);
         }
         let is_empty = entry.node.is_none_or(|node| node.allocations.is_empty());
-        if is_empty && recent_reboot_at_ms.is_none() && machine.reboots == machine.reboots_done {
+        if is_empty
+            && recent_reboot_at_ms.is_none()
+            && machine.reboots_requested == machine.reboots_done
+        {
             self.propose(entry, ProvisionCommand::Reboot(entry.id, reason));
-        } else if allowance.replacements == 0 || self.is_file_server(entry) {
+        } else if allowance.remaining_replacements == 0 || self.is_file_server(entry) {
             return;
         } else if is_unreachable {
             // A node stays `Suspect` if too few of its arbiters remain for it to be marked `Lost`.
             // Only a forced deletion can remove it then.
             let force = !self.state.may_delete(machine);
-            self.delete(entry, reason, force);
-            allowance.replacements -= 1;
-        } else if !self.waits_to_save(entry) {
-            self.remove(entry, reason, RunningJobs::Wait);
-            allowance.replacements -= 1;
+            self.delete_machine(entry, reason, force);
+            allowance.remaining_replacements -= 1;
+        } else if !self.awaits_evacuation_retry(entry) {
+            self.drain_or_delete(entry, reason, RunningJobs::Wait);
+            allowance.remaining_replacements -= 1;
         } else {
             return;
         }
-        allowance.repairs -= 1;
+        allowance.remaining_repairs -= 1;
     }
 
-    fn budget(&self) -> RepairBudget {
-        let expiry_times_ms = self.pool.repairs_ms.iter().map(|at_ms| at_ms + REPAIR_WINDOW_MS);
+    fn repair_allowance(&self) -> RepairAllowance {
+        let expiry_times_ms =
+            self.pool.repaired_at_ms.iter().map(|at_ms| at_ms + MACHINE_REPAIR_WINDOW_MS);
         let unexpired_repairs =
             expiry_times_ms.filter(|expires_at_ms| *expires_at_ms > self.now_ms);
-        let percentage_allowance = self.machines.len() * REPAIRS_PERCENT_MAX / 100;
-        RepairBudget {
-            repairs: percentage_allowance
-                .max(REPAIRS_SMALL_POOL_MAX)
+        let percentage_allowance = self.machines.len() * MACHINE_REPAIRS_PERCENT_MAX / 100;
+        RepairAllowance {
+            remaining_repairs: percentage_allowance
+                .max(MACHINE_REPAIR_ALLOWANCE_MIN)
                 .saturating_sub(unexpired_repairs.clone().count()),
-            refill_ms: unexpired_repairs.min().unwrap_or(0),
-            replacements: BREAKER_FAILURES.saturating_sub(self.pool.failures).max(1),
+            refill_at_ms: unexpired_repairs.min().unwrap_or(0),
+            remaining_replacements: BREAKER_FAILURES
+                .saturating_sub(self.pool.consecutive_failures)
+                .max(1),
         }
     }
 
     /// Whether so many nodes of the pool, or of the cluster, are unreachable that the network or
     /// the coordinators are the likelier cause.
-    fn is_partition(&self) -> bool {
+    fn is_partition_likely(&self) -> bool {
         let is_not_being_deleted = |node: &&Node| {
             self.state.machine_of(node).is_none_or(|machine| machine.phase < MachinePhase::Deleting)
         };
@@ -192,16 +211,16 @@ fn are_many_unreachable<'a>(nodes: impl Iterator<Item = &'a Node>) -> bool {
 }
 
 /// Why a broken machine needs repair.
-fn fault_of(entry: PoolMachine<'_>) -> Reason {
+fn repair_reason(entry: PoolMachine<'_>) -> PhaseReason {
     match entry.node.filter(|node| node.has_connected()) {
-        None => Reason::NotJoined,
-        Some(_) if entry.is_unreachable() => Reason::Unreachable,
-        Some(node) if node.setup_due => Reason::SetupFailed,
-        Some(_) => Reason::Unhealthy,
+        None => PhaseReason::NotJoined,
+        Some(_) if entry.is_unreachable() => PhaseReason::Unreachable,
+        Some(node) if node.is_setup_due => PhaseReason::SetupFailed,
+        Some(_) => PhaseReason::Unhealthy,
     }
 }
 
 fn has_failed_setup(node: &Node) -> bool {
     let is_failed_stage = |stage| matches!(stage, SetupStage::Failed | SetupStage::Refused);
-    node.setup_due && node.facts.setup.is_some_and(|report| is_failed_stage(report.stage))
+    node.is_setup_due && node.inventory.setup.is_some_and(|report| is_failed_stage(report.stage))
 }

@@ -1,11 +1,11 @@
 //! Resizing: which machines leave a pool that has more than its maximum.
 
-use super::{PoolMachine, Round};
+use super::{PoolMachine, PoolRound};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::AllocationId;
 use yard_core::mutant;
-use yard_core::provision::{MachinePhase, Reason};
+use yard_core::provision::{MachinePhase, PhaseReason};
 use yard_core::state::{Allocation, State};
 
 /// Busy machines are chosen in batches of a sixteenth of the remaining excess, but at least one.
@@ -20,17 +20,18 @@ struct StopCost {
     machine_count: usize,
 }
 
-impl<'a> Round<'a> {
+impl<'a> PoolRound<'a> {
     /// Removes the machines above the maximum: those without jobs first, and then those whose jobs
     /// lose the least work. File servers stay.
-    pub(super) fn resize(&mut self) {
+    pub(super) fn remove_excess_machines(&mut self) {
         let settings = &self.pool.settings;
-        let mut excess_count = self.size.saturating_sub(settings.max) as usize;
+        let mut excess_count = self.active_count.saturating_sub(settings.machines_max) as usize;
         if excess_count == 0 || mutant!("resize_ignored") {
             return;
         }
-        let candidates = self
-            .undecided(|entry| entry.machine.counts_toward_min() && !self.is_file_server(entry));
+        let candidates = self.machines_without_command(|entry| {
+            entry.machine.counts_toward_min() && !self.is_file_server(entry)
+        });
         // A machine that cannot save its results yet is chosen ahead of busy machines, even if it
         // runs jobs again. Otherwise one machine after another would be stopped in its place.
         let (mut first_to_remove, busy_machines): (Vec<_>, Vec<_>) =
@@ -41,14 +42,16 @@ impl<'a> Round<'a> {
         first_to_remove.sort_by_key(|entry| {
             let machine = entry.machine;
             let is_healthy = machine.unhealthy_since_ms.is_none();
-            let boot_progress = (machine.phase, machine.ready_ms.is_some(), is_healthy);
+            let boot_progress = (machine.phase, machine.ready_at_ms.is_some(), is_healthy);
             (machine.unsaved.is_some(), boot_progress, Reverse(entry.id))
         });
         first_to_remove.truncate(excess_count);
         excess_count -= first_to_remove.len();
-        for entry in first_to_remove.into_iter().chain(self.cheapest(busy_machines, excess_count)) {
-            if !self.waits_to_save(entry) {
-                self.remove(entry, Reason::Resized, settings.running);
+        for entry in
+            first_to_remove.into_iter().chain(self.cheapest_to_stop(busy_machines, excess_count))
+        {
+            if !self.awaits_evacuation_retry(entry) {
+                self.drain_or_delete(entry, PhaseReason::Resized, settings.drain_policy);
             }
         }
     }
@@ -57,7 +60,7 @@ impl<'a> Round<'a> {
     /// machine of a gang loses the work of the whole gang, so that loss is divided among the
     /// machines that the stop frees. The gang's other machines can then be removed at no further
     /// cost.
-    fn cheapest(
+    fn cheapest_to_stop(
         &self,
         mut busy_machines: Vec<PoolMachine<'a>>,
         count: usize,
@@ -65,9 +68,9 @@ impl<'a> Round<'a> {
         let leaving_machines =
             self.machines.iter().filter(|entry| entry.machine.phase > MachinePhase::Joined);
         let mut stopped_allocations: BTreeSet<AllocationId> =
-            leaving_machines.flat_map(|entry| allocations(*entry)).collect();
+            leaving_machines.flat_map(|entry| allocations_on(*entry)).collect();
         let mut stop_costs: BTreeMap<AllocationId, StopCost> = BTreeMap::new();
-        for id in busy_machines.iter().flat_map(|entry| allocations(*entry)) {
+        for id in busy_machines.iter().flat_map(|entry| allocations_on(*entry)) {
             let cost = stop_costs.entry(id).or_insert_with(|| StopCost {
                 lost_work: lost_work(self.state, &self.state.allocations[id], self.now_ms),
                 machine_count: 0,
@@ -79,16 +82,16 @@ impl<'a> Round<'a> {
             let remaining_count = count - chosen.len();
             busy_machines.sort_by_cached_key(|entry| {
                 let running_allocations =
-                    allocations(*entry).filter(|id| !stopped_allocations.contains(id));
+                    allocations_on(*entry).filter(|id| !stopped_allocations.contains(id));
                 let per_machine_losses = running_allocations.map(|id| {
                     let cost = &stop_costs[&id];
                     cost.lost_work / cost.machine_count.min(remaining_count) as u128
                 });
-                (per_machine_losses.sum::<u128>(), allocations(*entry).next(), Reverse(entry.id))
+                (per_machine_losses.sum::<u128>(), allocations_on(*entry).next(), Reverse(entry.id))
             });
             let batch_len = (remaining_count / BATCH_DIVISOR).clamp(1, busy_machines.len());
             for entry in busy_machines.drain(..batch_len) {
-                stopped_allocations.extend(allocations(entry));
+                stopped_allocations.extend(allocations_on(entry));
                 chosen.push(entry);
             }
         }
@@ -96,23 +99,23 @@ impl<'a> Round<'a> {
     }
 }
 
-fn allocations(entry: PoolMachine<'_>) -> impl Iterator<Item = AllocationId> {
+fn allocations_on(entry: PoolMachine<'_>) -> impl Iterator<Item = AllocationId> {
     entry.node.into_iter().flat_map(|node| node.allocations.iter().map(|(id, ())| *id))
 }
 
 /// The work since an attempt's start or last checkpoint, in thousandths of a machine-millisecond.
 /// It is 0 for an attempt that is already stopping.
 fn lost_work(state: &State, allocation: &Allocation, now_ms: u64) -> u128 {
-    if allocation.cause.is_some() {
+    if allocation.stop_cause.is_some() {
         return 0;
     }
-    let task_index = allocation.left().tasks().next().map(|(index, _)| index);
+    let task_index = allocation.remaining_chain().tasks().next().map(|(index, _)| index);
     let checkpoint = task_index.and_then(|index| state.jobs[allocation.job].checkpoint_of(index));
-    let started_at_ms = allocation.limit_from_ms.unwrap_or(allocation.granted_ms);
+    let started_at_ms = allocation.task_started_at_ms.unwrap_or(allocation.granted_at_ms);
     let saved_at_ms =
-        checkpoint.map_or(0, |checkpoint| checkpoint.at.cluster_ms).max(started_at_ms);
+        checkpoint.map_or(0, |checkpoint| checkpoint.committed_at.cluster_ms).max(started_at_ms);
     let machine_permilles = allocation
-        .shares
+        .assignments
         .iter()
         .map(|assignment| state.nodes[assignment.node].permille_of(assignment));
     u128::from(now_ms.saturating_sub(saved_at_ms)) * u128::from(machine_permilles.sum::<u64>())

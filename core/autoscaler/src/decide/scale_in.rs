@@ -3,26 +3,28 @@
 //! **Invariant:** a reachable machine is deleted only after it has saved its results, or after it
 //! has been kept for unsaved results as long as the pool allows.
 
-use super::{PoolMachine, Round};
+use super::{PoolMachine, PoolRound};
 use std::collections::BTreeSet;
 use yard_core::mutant;
 use yard_core::notice::NoticeKind;
-use yard_core::provision::{Evacuation, Machine, MachinePhase, Payer, Reason, RunningJobs};
+use yard_core::provision::{Evacuation, Machine, MachinePhase, Payer, PhaseReason, RunningJobs};
 use yard_core::state::Node;
 
 /// How long after a failed evacuation a machine is drained again. The wait ends early if its agent
 /// reports that the results are saved.
-const EVACUATION_RETRY_MS: u64 = 10 * 60_000;
+const EVACUATION_RETRY_DELAY_MS: u64 = 10 * 60_000;
 
-impl Round<'_> {
+impl PoolRound<'_> {
     /// Deletes the draining machines that are done, and cancels the drains of those that are needed
     /// again or could not save their results. Unreachable machines that may hold results are left
     /// to the `repair` step.
     pub(super) fn finish_drains(&mut self) {
         let settings = &self.pool.settings;
-        for entry in self.undecided(|entry| entry.machine.phase == MachinePhase::Draining) {
+        for entry in
+            self.machines_without_command(|entry| entry.machine.phase == MachinePhase::Draining)
+        {
             let Some(node) = entry.node else { continue };
-            let reason = entry.machine.reason.clone().unwrap_or(Reason::Operator);
+            let reason = entry.machine.reason.clone().unwrap_or(PhaseReason::Operator);
             let has_unsaved_results =
                 current_evacuation(entry).is_some_and(|report| report.unsaved.is_some());
             let has_saved_results =
@@ -30,72 +32,80 @@ impl Round<'_> {
             if entry.is_unreachable() {
                 let is_expendable = has_saved_results
                     || entry.is_unused()
-                    || node.taken_ms().is_some_and(|reclaim_at_ms| self.is_due(reclaim_at_ms))
+                    || node
+                        .reclaim_at_ms()
+                        .is_some_and(|reclaim_at_ms| self.is_due_else_wake(reclaim_at_ms))
                     || mutant!("drained_not_rebooted");
                 if is_expendable && self.state.may_delete(entry.machine) {
-                    self.delete(entry, reason, /* force */ false);
+                    self.delete_machine(entry, reason, /* force */ false);
                 }
-            } else if self.is_wanted_again(entry, &reason) {
-                self.keep(entry);
+            } else if self.should_cancel_drain(entry, &reason) {
+                self.cancel_drain(entry);
             } else if self.state.may_delete(entry.machine) {
-                self.delete(entry, reason, /* force */ false);
+                self.delete_machine(entry, reason, /* force */ false);
             } else if has_unsaved_results && mutant!("unsaved_deleted") {
-                self.delete(entry, reason, /* force */ true);
+                self.delete_machine(entry, reason, /* force */ true);
             } else if has_unsaved_results && node.is_idle() && self.is_kept_too_long(entry) {
-                self.delete(entry, Reason::KeptTooLong, /* force */ true);
-            } else if has_unsaved_results && node.taken_ms().is_none() {
-                self.keep(entry);
-            } else if reason == Reason::Resized
-                && settings.running != RunningJobs::Wait
-                && entry.machine.running == Some(RunningJobs::Wait)
+                self.delete_machine(entry, PhaseReason::KeptTooLong, /* force */ true);
+            } else if has_unsaved_results && node.reclaim_at_ms().is_none() {
+                self.cancel_drain(entry);
+            } else if reason == PhaseReason::Resized
+                && settings.drain_policy != RunningJobs::Wait
+                && entry.machine.last_drain_policy == Some(RunningJobs::Wait)
             {
                 // The operator has changed the pool's policy: drain again, without waiting for the
                 // jobs.
-                self.remove(entry, reason, settings.running);
+                self.drain_or_delete(entry, reason, settings.drain_policy);
             }
         }
     }
 
     /// Drains the machines that the cloud is about to reclaim, so that they are replaced and save
     /// their results in time. The notice itself stops their jobs.
-    pub(super) fn drain_reclaimed(&mut self) {
-        for entry in self.undecided(|entry| entry.machine.phase == MachinePhase::Joined) {
-            let Some(notice_drain_at_ms) = entry.node.and_then(reclaim_ms) else { continue };
+    pub(super) fn drain_before_reclaim(&mut self) {
+        for entry in
+            self.machines_without_command(|entry| entry.machine.phase == MachinePhase::Joined)
+        {
+            let Some(notice_drain_at_ms) = entry.node.and_then(reclaim_drain_at_ms) else {
+                continue;
+            };
             if !self.is_file_server(entry)
-                && self
-                    .is_due(notice_drain_at_ms.saturating_sub(self.pool.settings.boot_timeout_ms))
-                && !self.waits_to_save(entry)
+                && self.is_due_else_wake(
+                    notice_drain_at_ms.saturating_sub(self.pool.settings.boot_timeout_ms),
+                )
+                && !self.awaits_evacuation_retry(entry)
             {
-                self.remove(entry, Reason::Reclaimed, RunningJobs::Wait);
+                self.drain_or_delete(entry, PhaseReason::Reclaimed, RunningJobs::Wait);
             }
         }
     }
 
     /// Drains the machines whose idle timeout has expired, down to the pool's minimum.
-    pub(super) fn drain_idle(&mut self) {
+    pub(super) fn drain_idle_machines(&mut self) {
         // Without a provider, idle machines could not be deleted, and a drain would only stop them
         // from accepting jobs.
-        if self.connected_ms.is_none() || mutant!("idle_kept") {
+        if self.provider_connected_since_ms.is_none() || mutant!("idle_kept") {
             return;
         }
         let starting_orders = self.starting_gang_orders();
         // The surviving nodes of a gang that lost nodes are reserved for its next attempt.
         let ignored_group = 0;
         let repair_nodes =
-            self.state.repairs.iter().flat_map(|(_, repair)| repair.nodes(ignored_group));
+            self.state.repairs.iter().flat_map(|(_, repair)| repair.surviving_nodes(ignored_group));
         let reserved_nodes: BTreeSet<_> = repair_nodes.map(|(node, _)| node).collect();
-        let mut idle_machines = self.undecided(|entry| {
+        let mut idle_machines = self.machines_without_command(|entry| {
             let machine = entry.machine;
             // An operator who drained a node or put it into maintenance is working on it.
-            let is_in_service = |node: &Node| node.drain.is_none() && !node.is_away(self.now_ms);
+            let is_in_service =
+                |node: &Node| node.drain.is_none() && !node.is_in_maintenance(self.now_ms);
             machine.phase == MachinePhase::Joined
                 && machine.idle_since_ms.is_some()
                 && !entry.is_unreachable()
                 && entry.node.is_some_and(is_in_service)
                 && machine.node.is_none_or(|node| !reserved_nodes.contains(&node))
-                && !self.demand.needed.contains(&entry.id)
+                && !self.demand.needed_machines.contains(&entry.id)
                 && !starting_orders.contains(&machine.order)
-                && machine.gang.is_none_or(|job| !self.incomplete_gangs.contains(&job))
+                && machine.gang_job.is_none_or(|job| !self.incomplete_gangs.contains(&job))
                 && !self.is_file_server(entry)
         });
         // Drain unhealthy machines first, then those at risk of a reclaim, then the longest idle.
@@ -106,18 +116,21 @@ impl Round<'_> {
         for entry in idle_machines {
             let machine = entry.machine;
             let idle_timeout_ms =
-                if self.is_unfunded(machine) { 0 } else { self.pool.settings.idle_ms };
+                if self.is_unfunded(machine) { 0 } else { self.pool.settings.idle_timeout_ms };
             let idle_since_ms = machine.idle_since_ms.unwrap_or(0);
             // A machine that was kept only for its results has already passed its idle timeout.
             let was_kept_for_results =
-                machine.unsaved.is_some() && idle_since_ms <= machine.phase_ms;
+                machine.unsaved.is_some() && idle_since_ms <= machine.phase_since_ms;
             let drain_at_ms = if was_kept_for_results {
                 0
             } else {
                 idle_since_ms.saturating_add(idle_timeout_ms)
             };
-            if self.size > self.min && self.is_due(drain_at_ms) && !self.waits_to_save(entry) {
-                self.remove(entry, Reason::Idle, RunningJobs::Wait);
+            if self.active_count > self.min_machines
+                && self.is_due_else_wake(drain_at_ms)
+                && !self.awaits_evacuation_retry(entry)
+            {
+                self.drain_or_delete(entry, PhaseReason::Idle, RunningJobs::Wait);
             }
         }
     }
@@ -125,17 +138,18 @@ impl Round<'_> {
     /// Whether the pool, or every workspace that pays for a machine, has exhausted its budget.
     fn is_unfunded(&self, machine: &Machine) -> bool {
         let payers = machine.meter.as_ref().map_or(&[][..], |meter| &meter.payers);
-        let is_exhausted =
-            |payer: &Payer| self.state.exhausted_budget(self.id, Some(payer.workspace)).is_some();
+        let is_exhausted = |payer: &Payer| {
+            self.state.exhausted_budget(self.pool_id, Some(payer.workspace)).is_some()
+        };
         self.is_over_budget || (!payers.is_empty() && payers.iter().all(is_exhausted))
     }
 
     /// Whether a machine could not save its results, and it is too early to try again. If so,
     /// another round is scheduled for the retry.
-    pub(super) fn waits_to_save(&mut self, entry: PoolMachine<'_>) -> bool {
+    pub(super) fn awaits_evacuation_retry(&mut self, entry: PoolMachine<'_>) -> bool {
         entry.machine.unsaved.is_some()
             && current_evacuation(entry).is_none_or(|report| report.unsaved.is_some())
-            && !self.is_due(entry.machine.phase_ms + EVACUATION_RETRY_MS)
+            && !self.is_due_else_wake(entry.machine.phase_since_ms + EVACUATION_RETRY_DELAY_MS)
             && !self.is_kept_too_long(entry)
     }
 
@@ -143,48 +157,49 @@ impl Round<'_> {
     /// one last evacuation before it is deleted. While the limit has not passed, another round is
     /// scheduled for it.
     fn is_kept_too_long(&mut self, entry: PoolMachine<'_>) -> bool {
-        let Some(kept_since_ms) = entry.machine.kept_since_ms else { return false };
-        let Some(keep_limit_ms) = self.pool.settings.keep_ms_max else { return false };
-        self.is_due(kept_since_ms.saturating_add(keep_limit_ms))
+        let Some(kept_since_ms) = entry.machine.deletion_postponed_since_ms else { return false };
+        let Some(keep_limit_ms) = self.pool.settings.unsaved_data_timeout_ms else { return false };
+        self.is_due_else_wake(kept_since_ms.saturating_add(keep_limit_ms))
     }
 
     /// Whether the reason for a drain no longer holds.
-    fn is_wanted_again(&self, entry: PoolMachine<'_>, reason: &Reason) -> bool {
+    fn should_cancel_drain(&self, entry: PoolMachine<'_>, reason: &PhaseReason) -> bool {
         let settings = &self.pool.settings;
-        let is_needed = self.size < self.min || self.demand.keep.contains(&entry.id);
-        let has_reclaim_notice = entry.node.and_then(reclaim_ms).is_some();
-        let may_stay = self.size < settings.max && !has_reclaim_notice;
+        let is_needed = self.active_count < self.min_machines
+            || self.demand.drains_to_cancel.contains(&entry.id);
+        let has_reclaim_notice = entry.node.and_then(reclaim_drain_at_ms).is_some();
+        let may_stay = self.active_count < settings.machines_max && !has_reclaim_notice;
         match reason {
-            Reason::Idle => is_needed && may_stay || self.is_file_server(entry),
-            Reason::Resized => {
+            PhaseReason::Idle => is_needed && may_stay || self.is_file_server(entry),
+            PhaseReason::Resized => {
                 may_stay && (is_needed || entry.node.is_some_and(|node| !node.is_idle()))
             }
             // The cloud has withdrawn its notice.
-            Reason::Reclaimed => may_stay,
-            Reason::Operator
-            | Reason::OrderIncomplete
-            | Reason::CreateFailed(_)
-            | Reason::NotJoined
-            | Reason::SetupFailed
-            | Reason::Unhealthy
-            | Reason::Unreachable
-            | Reason::Stopped
-            | Reason::KeptTooLong => false,
+            PhaseReason::Reclaimed => may_stay,
+            PhaseReason::Operator
+            | PhaseReason::OrderIncomplete
+            | PhaseReason::CreateFailed(_)
+            | PhaseReason::NotJoined
+            | PhaseReason::SetupFailed
+            | PhaseReason::Unhealthy
+            | PhaseReason::Unreachable
+            | PhaseReason::Stopped
+            | PhaseReason::KeptTooLong => false,
         }
     }
 }
 
 /// The agent's evacuation report for the current drain.
 fn current_evacuation(entry: PoolMachine<'_>) -> Option<&Evacuation> {
-    let report = entry.node?.facts.evacuation.as_ref()?;
-    (report.drain == entry.machine.drains).then_some(report)
+    let report = entry.node?.inventory.evacuation.as_ref()?;
+    (report.number == entry.machine.evacuation_number).then_some(report)
 }
 
 /// When a node stops accepting jobs because the cloud will or may reclaim it.
-fn reclaim_ms(node: &Node) -> Option<u64> {
+fn reclaim_drain_at_ms(node: &Node) -> Option<u64> {
     let notice = node.notice.as_ref()?;
     match notice.kind {
-        NoticeKind::Gone | NoticeKind::AtRisk => notice.drain_ms,
+        NoticeKind::Gone | NoticeKind::AtRisk => notice.drain_at_ms,
         NoticeKind::Down | NoticeKind::Freeze => None,
     }
 }

@@ -3,35 +3,35 @@
 
 use crate::support::machines::{configure, provisioning};
 use crate::support::{Lab, gang};
-use crate::{Request, decide};
+use crate::{OrderRequest, decide};
 use yard_common::ExitCause;
 use yard_common::id::{JobId, MachineId, PoolId};
-use yard_core::command::{Actor, Cluster, Command, NodeCommand};
-use yard_core::job::JobPlan;
+use yard_core::command::{Actor, ClusterCommand, Command, NodeCommand};
+use yard_core::job::CompiledJob;
 use yard_core::limits::BREAKER_PAUSES_MAX;
-use yard_core::notice::{NoticeKind, NoticePlan};
+use yard_core::notice::{NoticeKind, NoticeReport};
 use yard_core::provision::{
-    BudgetKey, BudgetPeriod, BudgetScope, BudgetSettings, Capacity, ErrorKind, Instance, Machine,
-    MachinePhase, ManagedPool, Observation, Order, ProviderError, ProvisionCommand, Provisioning,
-    Reason, ShapeChoice, WasteCause,
+    BudgetKey, BudgetPeriod, BudgetScope, BudgetSettings, Capacity, Machine, MachinePhase,
+    ManagedPool, Observation, Order, PhaseReason, ProviderError, ProviderFailureKind,
+    ProvisionCommand, ProvisioningSettings, ServiceInstance, ShapeChoice, WasteCause,
 };
-use yard_scheduler::{Budget, Cache, Policy, plan};
+use yard_scheduler::{Cache, SchedulerInputs, WorkBudget, plan};
 
-const SECOND: u64 = 1_000;
-const MINUTE: u64 = 60 * SECOND;
-const DAY: u64 = 24 * 60 * MINUTE;
+const SECOND_MS: u64 = 1_000;
+const MINUTE_MS: u64 = 60 * SECOND_MS;
+const DAY_MS: u64 = 24 * 60 * MINUTE_MS;
 const GPUS_PER_MACHINE: usize = 2;
 
 /// The simulated behavior of a new VM.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum VmBehavior {
-    Works,
+    Healthy,
     NeverJoins,
     /// The VM joins, and the cloud warns that it may reclaim it.
     AtRisk,
     /// The VM joins, and is powered off three seconds later.
     Lost {
-        reclaimed: bool,
+        is_reclaimed: bool,
     },
     /// The cloud refuses to create the VM.
     OverQuota,
@@ -46,51 +46,52 @@ struct Shutdown {
 
 /// A cluster with one managed pool, and a simulated cloud.
 struct World {
-    lab: Lab,
+    cluster: Lab,
     pool: PoolId,
     shutdowns: Vec<Shutdown>,
 }
 
 impl World {
     /// A pool of up to 8 machines with a boot timeout of 10 seconds.
-    fn new(edit_settings: impl FnOnce(&mut Provisioning)) -> World {
+    fn new(edit_settings: impl FnOnce(&mut ProvisioningSettings)) -> World {
         let mut cluster = Lab::new();
         let provider = cluster.add_provider("cloud");
-        let mut settings = Provisioning { boot_timeout_ms: 10 * SECOND, ..provisioning(provider) };
+        let mut settings =
+            ProvisioningSettings { boot_timeout_ms: 10 * SECOND_MS, ..provisioning(provider) };
         edit_settings(&mut settings);
         let pool = cluster.add_managed_pool("gpu", settings);
         let [host, version, driver, account] = ["h", "1", "fake", "a"].map(Box::from);
-        let instance = Instance { host, version, driver, account };
+        let instance = ServiceInstance { host, version, driver, account };
         cluster.provision(ProvisionCommand::SetInstance(provider, Some(instance)));
-        World { lab: cluster, pool, shutdowns: Vec::new() }
+        World { cluster, pool, shutdowns: Vec::new() }
     }
 
     /// A pool of spot machines of two shapes in two zones, which falls back to on-demand machines.
-    fn with_choices() -> World {
+    fn with_spot_offerings_and_fallback() -> World {
         World::new(|settings| {
             settings
                 .shapes
                 .push(ShapeChoice { name: "large".into(), ..settings.shapes[0].clone() });
             settings.zones = vec!["a".into(), "b".into()];
-            settings.capacity = Capacity::Spot;
-            settings.fallback = Some(Capacity::Dedicated);
+            settings.capacity_type = Capacity::Spot;
+            settings.fallback_capacity_type = Some(Capacity::Dedicated);
         })
     }
 
-    fn submit(&mut self, node_count: u32) -> JobId {
-        self.lab.submit(JobPlan { prepare_ms: 30 * DAY, ..gang(node_count, 4) })
+    fn submit_gang(&mut self, node_count: u32) -> JobId {
+        self.cluster.submit(CompiledJob { prepare_timeout_ms: 30 * DAY_MS, ..gang(node_count, 4) })
     }
 
-    fn managed(&self) -> &ManagedPool {
-        &self.lab.state.managed_pools[self.pool]
+    fn managed_pool(&self) -> &ManagedPool {
+        &self.cluster.state.managed_pools[self.pool]
     }
 
-    fn ordered(&self) -> u64 {
-        self.lab.state.machine_last
+    fn ordered_count(&self) -> u64 {
+        self.cluster.state.machine_last
     }
 
     fn is_placed(&self, job: JobId) -> bool {
-        self.lab.state.jobs[job].allocations > 0
+        self.cluster.state.jobs[job].allocations > 0
     }
 
     /// Runs the scheduler, the autoscaler and the cloud for `duration_ms`. `behavior` decides what
@@ -100,60 +101,65 @@ impl World {
         duration_ms: u64,
         behavior: impl Fn(&World, MachineId, &Machine) -> VmBehavior,
     ) {
-        let end_at_ms = self.lab.now_ms + duration_ms;
-        while self.lab.now_ms < end_at_ms {
-            let applied_before = self.lab.state.applied;
-            let decisions = decide(&self.lab.state, self.lab.now_ms);
-            decisions.commands.into_iter().for_each(|command| _ = self.lab.provision(command));
-            decisions.requests.into_iter().for_each(|request| self.order(request));
+        let end_at_ms = self.cluster.now_ms + duration_ms;
+        while self.cluster.now_ms < end_at_ms {
+            let applied_before = self.cluster.state.applied;
+            let decisions = decide(&self.cluster.state, self.cluster.now_ms);
+            decisions.commands.into_iter().for_each(|command| _ = self.cluster.provision(command));
+            decisions.requests.into_iter().for_each(|request| self.commit_order(request));
             self.simulate_cloud(&behavior);
-            let state = &self.lab.state;
-            let now_ms = self.lab.now_ms;
-            let outcome =
-                plan(&mut Cache::default(), state, now_ms, &Policy::default(), Budget::UNLIMITED);
+            let state = &self.cluster.state;
+            let now_ms = self.cluster.now_ms;
+            let outcome = plan(
+                &mut Cache::default(),
+                state,
+                now_ms,
+                &SchedulerInputs::default(),
+                WorkBudget::UNLIMITED,
+            );
             if !outcome.plan.is_empty() {
-                self.lab.ok(Actor::Leader, Command::Plan(outcome.plan));
+                self.cluster.ok(Actor::Leader, Command::Plan(outcome.plan));
             }
-            if self.lab.state.applied == applied_before {
+            if self.cluster.state.applied == applied_before {
                 let shutdown_times_ms = self.shutdowns.iter().map(|shutdown| shutdown.at_ms);
-                let next_timer_at_ms = self.lab.state.timers.next_ms();
+                let next_timer_at_ms = self.cluster.state.timers.next_ms();
                 let next_event_at_ms = shutdown_times_ms
-                    .chain(decisions.next_ms)
+                    .chain(decisions.wake_at_ms)
                     .chain(next_timer_at_ms)
                     .fold(end_at_ms, u64::min);
-                self.lab.now_ms = next_event_at_ms.max(self.lab.now_ms + 1);
-                self.lab.ok(Actor::Leader, Command::Cluster(Cluster::Tick));
+                self.cluster.now_ms = next_event_at_ms.max(self.cluster.now_ms + 1);
+                self.cluster.ok(Actor::Leader, Command::Cluster(ClusterCommand::Tick));
             }
         }
     }
 
-    fn order(&mut self, request: Request) {
-        let Request { pool, offering, count, gang, workspace } = request;
+    fn commit_order(&mut self, request: OrderRequest) {
+        let OrderRequest { pool, offering, count, gang, workspace } = request;
         let offering_index = 0;
-        let base_order = self.lab.order_of(pool, offering_index, count.into());
-        let order = Order { offering, gang, workspace, ..base_order };
-        self.lab.provision(ProvisionCommand::Order(Box::new(order)));
+        let base_order = self.cluster.order_of(pool, offering_index, count.into());
+        let order = Order { offering, gang_job: gang, workspace, ..base_order };
+        self.cluster.provision(ProvisionCommand::Order(Box::new(order)));
     }
 
     /// Simulates the provider and the agents.
     fn simulate_cloud(&mut self, behavior: &impl Fn(&World, MachineId, &Machine) -> VmBehavior) {
-        let now_ms = self.lab.now_ms;
+        let now_ms = self.cluster.now_ms;
         let due_shutdowns: Vec<_> =
             self.shutdowns.extract_if(.., |shutdown| shutdown.at_ms <= now_ms).collect();
         for shutdown in due_shutdowns {
             let reclaimed = shutdown.is_reclaimed;
-            self.lab
+            self.cluster
                 .observe(shutdown.machine, |machine| Observation::Stopped { machine, reclaimed });
         }
         let machines =
-            self.lab.state.machines_of(self.pool).map(|(id, machine)| (id, machine.clone()));
+            self.cluster.state.machines_of(self.pool).map(|(id, machine)| (id, machine.clone()));
         for (id, machine) in machines.collect::<Vec<_>>() {
-            let node = machine.node.map(|node| &self.lab.state.nodes[node]);
+            let node = machine.node.map(|node| &self.cluster.state.nodes[node]);
             let evacuation = node.and_then(|node| node.facts.evacuation.as_ref());
             match machine.phase {
-                MachinePhase::Requested => self.create(id, behavior(self, id, &machine)),
-                MachinePhase::Draining if evacuation.is_none() => self.lab.evacuate(id, None),
-                MachinePhase::Deleting => self.lab.observe(id, Observation::Deleted),
+                MachinePhase::Requested => self.create_vm(id, behavior(self, id, &machine)),
+                MachinePhase::Draining if evacuation.is_none() => self.cluster.evacuate(id, None),
+                MachinePhase::Deleting => self.cluster.observe(id, Observation::Deleted),
                 MachinePhase::Booting
                 | MachinePhase::Joined
                 | MachinePhase::Draining
@@ -162,241 +168,248 @@ impl World {
         }
     }
 
-    fn create(&mut self, id: MachineId, behavior: VmBehavior) {
+    fn create_vm(&mut self, id: MachineId, behavior: VmBehavior) {
         match behavior {
-            VmBehavior::Works => _ = self.lab.boot_machine(id, GPUS_PER_MACHINE),
-            VmBehavior::NeverJoins => self.lab.observe(id, Observation::Created),
+            VmBehavior::Healthy => _ = self.cluster.boot_machine(id, GPUS_PER_MACHINE),
+            VmBehavior::NeverJoins => self.cluster.observe(id, Observation::Created),
             VmBehavior::AtRisk => {
-                let node = self.lab.boot_machine(id, GPUS_PER_MACHINE);
+                let node = self.cluster.boot_machine(id, GPUS_PER_MACHINE);
                 let name = "rebalance recommendation".into();
-                let notice =
-                    Some(NoticePlan { kind: NoticeKind::AtRisk, name, in_ms: 0, lead_ms: 0 });
-                let command = NodeCommand::Notice { node, plan: notice };
-                self.lab.ok(Actor::Node(node), Command::Node(command));
+                let notice = Some(NoticeReport {
+                    kind: NoticeKind::AtRisk,
+                    name,
+                    starts_in_ms: 0,
+                    drain_lead_ms: 0,
+                });
+                let command = NodeCommand::SetNotice { node, notice };
+                self.cluster.ok(Actor::Node(node), Command::Node(command));
             }
-            VmBehavior::Lost { reclaimed } => {
-                self.lab.boot_machine(id, GPUS_PER_MACHINE);
-                let at_ms = self.lab.now_ms + 3 * SECOND;
+            VmBehavior::Lost { is_reclaimed: reclaimed } => {
+                self.cluster.boot_machine(id, GPUS_PER_MACHINE);
+                let at_ms = self.cluster.now_ms + 3 * SECOND_MS;
                 self.shutdowns.push(Shutdown { at_ms, machine: id, is_reclaimed: reclaimed });
             }
             VmBehavior::OverQuota => {
-                let error = ProviderError { kind: ErrorKind::Quota, message: "3 at most".into() };
-                self.lab.observe(id, |name| Observation::CreateFailed(name, error));
+                let error =
+                    ProviderError { kind: ProviderFailureKind::Quota, message: "3 at most".into() };
+                self.cluster.observe(id, |name| Observation::CreateFailed(name, error));
             }
         }
     }
 
     /// Lets each job that has a node run and succeed.
     fn finish_jobs(&mut self) {
-        let allocations = self.lab.state.allocations.iter();
+        let allocations = self.cluster.state.allocations.iter();
         let placements: Vec<_> =
             allocations.map(|(id, allocation)| (id, allocation.shares[0].node)).collect();
         for (allocation, node) in placements {
-            self.lab.run_to_end(node, allocation, ExitCause::Exited(0));
+            self.cluster.run_to_end(node, allocation, ExitCause::Exited(0));
         }
     }
 
     /// The number of VMs that have joined and are neither draining nor being deleted.
     fn joined_count(&self) -> usize {
-        let machines = self.lab.state.machines_of(self.pool);
+        let machines = self.cluster.state.machines_of(self.pool);
         machines.filter(|(_, machine)| machine.phase == MachinePhase::Joined).count()
     }
 
     /// The shape, zone and purchase option of each machine that was ordered, in order.
-    fn offerings(&self) -> Vec<String> {
+    fn ordered_offerings(&self) -> Vec<String> {
         let format_offering = |machine: &Machine| {
             let zone = machine.offering.zone.as_deref().unwrap_or_default();
-            format!("{} {zone} {:?}", machine.offering.shape, machine.capacity)
+            format!("{} {zone} {:?}", machine.offering.shape, machine.capacity_type)
         };
-        self.lab.state.machines.iter().map(|(_, machine)| format_offering(machine)).collect()
+        self.cluster.state.machines.iter().map(|(_, machine)| format_offering(machine)).collect()
     }
 }
 
 #[test]
 fn only_the_bad_vm_of_a_gang_is_replaced() {
     let mut world = World::new(|settings| {
-        settings.max = 4;
-        settings.idle_ms = 0;
+        settings.machines_max = 4;
+        settings.idle_timeout_ms = 0;
     });
-    let job = world.submit(4);
-    world.run(
-        2 * MINUTE,
-        |_, MachineId(number), _| {
-            if number % 4 == 0 { VmBehavior::NeverJoins } else { VmBehavior::Works }
-        },
-    );
+    let job = world.submit_gang(4);
+    world.run(2 * MINUTE_MS, |_, MachineId(number), _| {
+        if number % 4 == 0 { VmBehavior::NeverJoins } else { VmBehavior::Healthy }
+    });
     assert!(world.is_placed(job));
-    assert_eq!(world.ordered(), 5);
+    assert_eq!(world.ordered_count(), 5);
 }
 
 #[test]
-fn a_gang_that_is_never_complete_is_paused_then_stopped_and_other_jobs_still_run() {
+fn orders_for_an_incomplete_gang_pause_then_stop_and_other_jobs_still_run() {
     let mut world = World::new(|_| ());
-    let job = world.submit(4);
+    let job = world.submit_gang(4);
     let behavior = |world: &World, _, _: &Machine| {
-        if world.joined_count() < 3 { VmBehavior::Works } else { VmBehavior::NeverJoins }
+        if world.joined_count() < 3 { VmBehavior::Healthy } else { VmBehavior::NeverJoins }
     };
-    world.run(2 * MINUTE, behavior);
-    let failed_gang = &world.managed().failed_gangs()[0];
-    assert_eq!((failed_gang.job, failed_gang.releases, failed_gang.pauses), (job, 1, 1));
-    assert!(failed_gang.cost_micros > 0 && world.ordered() <= 10, "{failed_gang:?}");
-    world.run(DAY / 2, behavior);
-    let ordered_before = world.ordered();
-    assert!(world.managed().failed_gangs()[0].is_stopped());
+    world.run(2 * MINUTE_MS, behavior);
+    let failed_gang = &world.managed_pool().failed_gangs()[0];
+    assert_eq!((failed_gang.job, failed_gang.release_count, failed_gang.pause_count), (job, 1, 1));
+    assert!(failed_gang.cost_micros > 0 && world.ordered_count() <= 10, "{failed_gang:?}");
+    world.run(DAY_MS / 2, behavior);
+    let ordered_before = world.ordered_count();
+    assert!(world.managed_pool().failed_gangs()[0].is_paused_until_reset());
     assert!(ordered_before <= 10 * u64::from(BREAKER_PAUSES_MAX), "{ordered_before}");
-    let small_job = world.submit(1);
-    world.run(DAY / 2, behavior);
+    let small_job = world.submit_gang(1);
+    world.run(DAY_MS / 2, behavior);
     assert!(world.is_placed(small_job));
-    assert_eq!(world.ordered(), ordered_before + 1);
+    assert_eq!(world.ordered_count(), ordered_before + 1);
 }
 
 #[test]
 fn a_gang_above_the_clouds_quota_is_not_ordered_after_every_backoff() {
     let mut world = World::new(|_| ());
-    world.submit(4);
+    world.submit_gang(4);
     let behavior = |world: &World, _, _: &Machine| {
-        if world.joined_count() < 3 { VmBehavior::Works } else { VmBehavior::OverQuota }
+        if world.joined_count() < 3 { VmBehavior::Healthy } else { VmBehavior::OverQuota }
     };
-    world.run(4 * MINUTE, behavior);
-    assert_eq!(world.ordered(), 4);
-    world.run(DAY / 2, behavior);
-    assert!(world.managed().failed_gangs()[0].is_stopped());
+    world.run(4 * MINUTE_MS, behavior);
+    assert_eq!(world.ordered_count(), 4);
+    world.run(DAY_MS / 2, behavior);
+    assert!(world.managed_pool().failed_gangs()[0].is_paused_until_reset());
 }
 
 #[test]
-fn machines_that_the_minimum_keeps_from_a_failed_order_do_not_fail_the_next_order() {
-    let mut world = World::new(|settings| settings.min = 2);
-    let job = world.submit(4);
+fn machines_kept_for_the_minimum_after_a_failed_order_do_not_fail_the_next_order() {
+    let mut world = World::new(|settings| settings.machines_min = 2);
+    let job = world.submit_gang(4);
     world.run(
-        MINUTE,
+        MINUTE_MS,
         |_, MachineId(number), _| {
-            if number == 4 { VmBehavior::OverQuota } else { VmBehavior::Works }
+            if number == 4 { VmBehavior::OverQuota } else { VmBehavior::Healthy }
         },
     );
     assert_eq!(world.joined_count(), 2);
-    world.run(DAY / 24, |_, _, _| VmBehavior::Works);
+    world.run(DAY_MS / 24, |_, _, _| VmBehavior::Healthy);
     assert!(world.is_placed(job));
-    assert_eq!(world.ordered(), 6);
+    assert_eq!(world.ordered_count(), 6);
 }
 
 #[test]
-fn machines_that_the_minimum_keeps_from_a_failed_order_do_not_clear_the_failure() {
+fn machines_kept_for_the_minimum_after_a_failed_order_do_not_clear_the_failure() {
     let mut world = World::new(|settings| {
-        settings.min = 2;
-        settings.boot_timeout_ms = 10 * MINUTE;
+        settings.machines_min = 2;
+        settings.boot_timeout_ms = 10 * MINUTE_MS;
     });
-    world.submit(4);
+    world.submit_gang(4);
     let behavior = |world: &World, _, _: &Machine| {
-        if world.joined_count() < 2 { VmBehavior::Works } else { VmBehavior::NeverJoins }
+        if world.joined_count() < 2 { VmBehavior::Healthy } else { VmBehavior::NeverJoins }
     };
-    world.run(DAY, behavior);
-    let ordered_before = world.ordered();
-    world.run(DAY / 4, behavior);
-    assert_eq!(world.ordered(), ordered_before);
+    world.run(DAY_MS, behavior);
+    let ordered_before = world.ordered_count();
+    world.run(DAY_MS / 4, behavior);
+    assert_eq!(world.ordered_count(), ordered_before);
 }
 
 #[test]
-fn early_reclaims_lead_through_all_choices_to_the_fallback() {
-    let mut world = World::with_choices();
-    let job = world.submit(1);
-    world.run(2 * MINUTE, |_, _, machine| match machine.capacity {
-        Capacity::Spot => VmBehavior::Lost { reclaimed: true },
-        Capacity::Dedicated | Capacity::Reserved => VmBehavior::Works,
+fn early_reclaims_try_every_spot_offering_and_then_the_fallback() {
+    let mut world = World::with_spot_offerings_and_fallback();
+    let job = world.submit_gang(1);
+    world.run(2 * MINUTE_MS, |_, _, machine| match machine.capacity_type {
+        Capacity::Spot => VmBehavior::Lost { is_reclaimed: true },
+        Capacity::Dedicated | Capacity::Reserved => VmBehavior::Healthy,
     });
     let spot_offerings = ["small a Spot", "small b Spot", "large a Spot", "large b Spot"];
-    assert_eq!(world.offerings(), [&spot_offerings[..], &["small a Dedicated"]].concat());
-    assert!(world.is_placed(job) && !world.managed().is_failing());
+    assert_eq!(world.ordered_offerings(), [&spot_offerings[..], &["small a Dedicated"]].concat());
+    assert!(world.is_placed(job) && !world.managed_pool().is_failing());
 }
 
 #[test]
 fn a_pool_that_loses_every_vm_raises_its_alarm_and_stops_until_it_is_reset() {
-    for (mut world, is_reclaimed) in
-        [(World::with_choices(), true), (World::new(|settings| settings.min = 1), false)]
-    {
+    for (mut world, is_reclaimed) in [
+        (World::with_spot_offerings_and_fallback(), true),
+        (World::new(|settings| settings.machines_min = 1), false),
+    ] {
         if is_reclaimed {
-            world.submit(1);
+            world.submit_gang(1);
         }
-        world.run(2 * MINUTE, |_, _, _| VmBehavior::Lost { reclaimed: is_reclaimed });
-        let reason = if is_reclaimed { Reason::Reclaimed } else { Reason::Stopped };
-        let alarm = world.managed().waste.as_ref().unwrap().alarm.clone();
+        world.run(2 * MINUTE_MS, |_, _, _| VmBehavior::Lost { is_reclaimed });
+        let reason = if is_reclaimed { PhaseReason::Reclaimed } else { PhaseReason::Stopped };
+        let alarm = world.managed_pool().waste.as_ref().unwrap().alarm.clone();
         assert_eq!(alarm, Some(WasteCause::EarlyLosses(reason)));
-        let ordered_before = world.ordered();
+        let ordered_before = world.ordered_count();
         assert!(ordered_before <= 10, "{ordered_before}");
-        world.run(DAY / 2, |_, _, _| VmBehavior::Lost { reclaimed: is_reclaimed });
-        assert!(world.managed().is_stopped());
-        assert_eq!(world.ordered(), ordered_before + u64::from(BREAKER_PAUSES_MAX) - 1);
-        let settings = world.managed().settings.clone();
+        world.run(DAY_MS / 2, |_, _, _| VmBehavior::Lost { is_reclaimed });
+        assert!(world.managed_pool().is_paused_until_reset());
+        assert_eq!(world.ordered_count(), ordered_before + u64::from(BREAKER_PAUSES_MAX) - 1);
+        let settings = world.managed_pool().settings.clone();
         // Applying the settings again resets the circuit breaker.
         let should_create = false;
         let initial_size = 0;
-        world.lab.ok(world.lab.user(), configure("gpu", should_create, settings, initial_size));
-        world.run(MINUTE, |_, _, _| VmBehavior::Works);
-        assert_eq!((world.joined_count(), world.managed().is_failing()), (1, false));
+        world
+            .cluster
+            .ok(world.cluster.user(), configure("gpu", should_create, settings, initial_size));
+        world.run(MINUTE_MS, |_, _, _| VmBehavior::Healthy);
+        assert_eq!((world.joined_count(), world.managed_pool().is_failing()), (1, false));
     }
 }
 
 #[test]
 fn a_machine_that_does_work_closes_the_circuit_breaker() {
     let mut world = World::new(|_| ());
-    world.submit(1);
-    world.run(2 * MINUTE, |_, _, _| VmBehavior::Lost { reclaimed: true });
-    world.run(10 * MINUTE, |_, _, _| VmBehavior::Works);
+    world.submit_gang(1);
+    world.run(2 * MINUTE_MS, |_, _, _| VmBehavior::Lost { is_reclaimed: true });
+    world.run(10 * MINUTE_MS, |_, _, _| VmBehavior::Healthy);
     assert!(
-        world.joined_count() == 1 && world.managed().is_failing(),
+        world.joined_count() == 1 && world.managed_pool().is_failing(),
         "the machine is on probation"
     );
-    world.run(10 * MINUTE, |_, _, _| VmBehavior::Works);
-    assert!(!world.managed().is_failing());
+    world.run(10 * MINUTE_MS, |_, _, _| VmBehavior::Healthy);
+    assert!(!world.managed_pool().is_failing());
 }
 
 #[test]
 fn short_tasks_that_finish_do_not_hide_early_losses() {
     let mut world = World::new(|_| ());
     for _ in 0..3 {
-        assert!(!world.managed().is_failing());
-        world.submit(1);
-        world.run(SECOND, |_, _, _| VmBehavior::Lost { reclaimed: false });
+        assert!(!world.managed_pool().is_failing());
+        world.submit_gang(1);
+        world.run(SECOND_MS, |_, _, _| VmBehavior::Lost { is_reclaimed: false });
         world.finish_jobs();
-        world.run(10 * SECOND, |_, _, _| VmBehavior::Works);
+        world.run(10 * SECOND_MS, |_, _, _| VmBehavior::Healthy);
     }
-    let alarm = world.managed().waste.as_ref().unwrap().alarm.clone();
-    assert_eq!(alarm, Some(WasteCause::EarlyLosses(Reason::Stopped)));
+    let alarm = world.managed_pool().waste.as_ref().unwrap().alarm.clone();
+    assert_eq!(alarm, Some(WasteCause::EarlyLosses(PhaseReason::Stopped)));
 }
 
 #[test]
 fn an_idle_vm_is_not_kept_at_the_cost_of_a_workspace_without_budget() {
-    let mut world = World::new(|settings| settings.idle_ms = DAY);
-    let job = world.submit(1);
-    world.run(MINUTE, |_, _, _| VmBehavior::Works);
+    let mut world = World::new(|settings| settings.idle_timeout_ms = DAY_MS);
+    let job = world.submit_gang(1);
+    world.run(MINUTE_MS, |_, _, _| VmBehavior::Healthy);
     world.finish_jobs();
-    world.run(MINUTE, |_, _, _| VmBehavior::Works);
+    world.run(MINUTE_MS, |_, _, _| VmBehavior::Healthy);
     assert_eq!(world.joined_count(), 1);
-    let scope = BudgetScope::Workspace(world.lab.state.jobs[job].workspace);
+    let scope = BudgetScope::Workspace(world.cluster.state.jobs[job].workspace);
     let key = BudgetKey { scope, period: BudgetPeriod::Day };
     let settings =
         BudgetSettings { limit_micros: 0, warn_percent: 80, stops_jobs: false, webhook: None };
     let set_budget = ProvisionCommand::SetBudget(key, Some(settings));
-    world.lab.ok(world.lab.user(), Command::Provision(set_budget));
-    world.run(SECOND, |_, _, _| VmBehavior::Works);
+    world.cluster.ok(world.cluster.user(), Command::Provision(set_budget));
+    world.run(SECOND_MS, |_, _, _| VmBehavior::Healthy);
     assert_eq!(world.joined_count(), 0);
 }
 
 #[test]
 fn a_node_at_risk_runs_jobs_only_if_no_other_has_capacity() {
-    let mut world = World::with_choices();
-    let job = world.submit(1);
-    world.run(2 * MINUTE, |_, _, _| VmBehavior::AtRisk);
+    let mut world = World::with_spot_offerings_and_fallback();
+    let job = world.submit_gang(1);
+    world.run(2 * MINUTE_MS, |_, _, _| VmBehavior::AtRisk);
     assert!(world.is_placed(job));
-    assert_eq!(world.ordered(), 1);
+    assert_eq!(world.ordered_count(), 1);
 
-    let mut world = World::new(|settings| settings.min = 2);
+    let mut world = World::new(|settings| settings.machines_min = 2);
     world.run(
-        MINUTE,
-        |_, MachineId(number), _| if number == 1 { VmBehavior::AtRisk } else { VmBehavior::Works },
+        MINUTE_MS,
+        |_, MachineId(number), _| {
+            if number == 1 { VmBehavior::AtRisk } else { VmBehavior::Healthy }
+        },
     );
-    world.submit(1);
-    world.run(MINUTE, |_, _, _| VmBehavior::Works);
-    let is_busy = |id| world.lab.state.machines[MachineId(id)].busy_since_ms.is_some();
+    world.submit_gang(1);
+    world.run(MINUTE_MS, |_, _, _| VmBehavior::Healthy);
+    let is_busy = |id| world.cluster.state.machines[MachineId(id)].busy_since_ms.is_some();
     assert_eq!([is_busy(1), is_busy(2)], [false, true]);
 }
 
@@ -404,11 +417,11 @@ fn a_node_at_risk_runs_jobs_only_if_no_other_has_capacity() {
 fn a_pool_whose_machines_never_get_a_job_raises_its_alarm() {
     let mut world = World::new(|_| ());
     for _ in 0..3 {
-        assert!(!world.managed().is_failing());
-        world.lab.order_machines(world.pool, 1);
-        world.run(10 * MINUTE, |_, _, _| VmBehavior::Works);
+        assert!(!world.managed_pool().is_failing());
+        world.cluster.order_machines(world.pool, 1);
+        world.run(10 * MINUTE_MS, |_, _, _| VmBehavior::Healthy);
     }
-    assert_eq!(world.managed().waste.as_ref().unwrap().alarm, Some(WasteCause::NoJobs));
-    world.run(DAY / 4, |_, _, _| VmBehavior::Works);
-    assert!(!world.managed().is_failing(), "the waste of an unused pool expires");
+    assert_eq!(world.managed_pool().waste.as_ref().unwrap().alarm, Some(WasteCause::NoJobs));
+    world.run(DAY_MS / 4, |_, _, _| VmBehavior::Healthy);
+    assert!(!world.managed_pool().is_failing(), "the waste of an unused pool expires");
 }

@@ -2,7 +2,7 @@
 
 use std::fmt;
 use yard_common::id::ClusterId;
-use yard_core::provision::{Bootstrap, Capacity, ListedVm, Offering, Resources, VmState};
+use yard_core::provision::{Bootstrap, Capacity, ListedVm, MachineResources, Offering, VmState};
 
 /// Identifies a running call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -71,7 +71,7 @@ pub enum Reply {
     /// The provider accepted a create, delete or reboot call.
     Done,
     /// The resources of a shape.
-    Described(Resources),
+    Described(MachineResources),
     /// The state of a VM.
     State(VmState),
     /// The VMs with the cluster's tag.
@@ -82,7 +82,7 @@ pub enum Reply {
 
 /// A kind of call. Clouds throttle each kind separately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Kind {
+pub(super) enum CallKind {
     Create,
     Delete,
     Reboot,

@@ -23,27 +23,27 @@ mod vm;
 pub use call::{Action, Call, CallId, CreateVm, Reply, VmRef};
 
 use crate::limits::UNKNOWN_VMS_MAX;
-use call::Kind;
-use pacing::{Lane, Repeat, retry_ms};
+use call::CallKind;
+use pacing::{CallLimiter, ResendSchedule, retry_delay_ms};
 use std::collections::{BTreeMap, BTreeSet};
-use vm::{FAILURES_REPORTED, Goal, Vm, is_final, wrong_reply};
+use vm::{FAILURES_BEFORE_REPORT, Goal, Vm, is_permanent_error, mismatched_reply_error};
 use yard_common::id::ClusterId;
 use yard_core::mutant;
 use yard_core::provision::{
-    ErrorKind, ListedVm, Observation, ProviderError, ProviderWork, VmState, Wanted,
+    DesiredAction, ListedVm, Observation, ProviderError, ProviderFailureKind, ProviderWork, VmState,
 };
 
 /// An unknown VM that the cluster has on record may be missing from all lists. After this many
 /// successful `list` calls it is checked with a `get`, although its zone is unknown.
-const LISTS_WITHOUT_ZONE: u32 = 3;
+const LISTS_BEFORE_GET_WITHOUT_ZONE: u32 = 3;
 
 /// The properties of a driver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Settings {
+pub struct ReconcilerSettings {
     /// How long after its creation `get` may still answer `NotFound` for a VM, in milliseconds; 0
     /// for a driver that is strongly consistent. A value that is too low lets a running node be
     /// declared dead. A higher one only delays the confirmation that a young VM is gone.
-    pub visibility_ms: u64,
+    pub visibility_delay_ms: u64,
     /// The interval between `list` calls, in milliseconds.
     pub list_interval_ms: u64,
 }
@@ -57,86 +57,93 @@ pub struct Step {
     /// Observations to send, in this order. They may be lost.
     pub observations: Vec<Observation>,
     /// When to step again if nothing else happens.
-    pub wake_ms: Option<u64>,
+    pub wake_at_ms: Option<u64>,
 }
 
 /// Makes the VMs of a provider match the cluster's intents.
 #[derive(Clone, Debug)]
 pub struct Reconciler {
-    settings: Settings,
+    settings: ReconcilerSettings,
     /// The cluster of the current work. `None` while disconnected.
     cluster: Option<ClusterId>,
     vms: BTreeMap<Box<str>, Vm>,
     /// The sorted names of recently deleted machines, from the work.
-    deleted: Vec<Box<str>>,
+    deleted_names: Vec<Box<str>>,
     /// The names of the unknown VMs that the cluster has on record, from the work.
     unknown_on_record: Vec<Box<str>>,
     /// The names of the unknown VMs that an operator wants deleted, from the work.
-    discarded: Vec<Box<str>>,
+    discarded_names: Vec<Box<str>>,
     /// The last report of unknown VMs that differed from the record.
-    unknown_reported: UnknownVmReport,
-    shapes: BTreeMap<Box<str>, Query>,
-    list: Query,
+    unknown_report: UnknownVmReport,
+    describe_queries: BTreeMap<Box<str>, Query>,
+    list_query: Query,
     /// Successful lists since the service connected.
     successful_lists: u32,
-    running: BTreeMap<CallId, RunningCall>,
-    lanes: BTreeMap<Kind, Lane>,
+    running_calls: BTreeMap<CallId, RunningCall>,
+    limiters: BTreeMap<CallKind, CallLimiter>,
     /// Observations that are sent only once.
-    outbox: Vec<Observation>,
-    last_call: u64,
+    one_shot_observations: Vec<Observation>,
+    last_call_id: u64,
 }
 
 /// A report of the unknown VMs, which is sent until the cluster's record matches it.
 #[derive(Clone, Debug, Default)]
 struct UnknownVmReport {
     names: Vec<Box<str>>,
-    resend: Repeat,
+    resend: ResendSchedule,
 }
 
 /// A recurring `list` or `describe` call, which concerns no single VM.
 #[derive(Clone, Copy, Debug, Default)]
 struct Query {
-    due_ms: u64,
-    awaited: Option<CallId>,
-    failures: u32,
-    repeat: Repeat,
+    due_at_ms: u64,
+    awaited_call: Option<CallId>,
+    consecutive_failures: u32,
+    resend: ResendSchedule,
 }
 
 #[derive(Clone, Debug)]
 struct RunningCall {
-    kind: Kind,
+    kind: CallKind,
     /// The name of the VM or shape.
     subject: Box<str>,
-    started_ms: u64,
+    started_at_ms: u64,
 }
 
 impl Reconciler {
     /// A reconciler that has no work yet.
     #[must_use]
-    pub fn new(settings: Settings) -> Reconciler {
+    pub fn new(settings: ReconcilerSettings) -> Reconciler {
         Reconciler {
             settings,
             cluster: None,
             vms: BTreeMap::new(),
-            deleted: Vec::new(),
+            deleted_names: Vec::new(),
             unknown_on_record: Vec::new(),
-            discarded: Vec::new(),
-            unknown_reported: UnknownVmReport::default(),
-            shapes: BTreeMap::new(),
-            list: Query::default(),
+            discarded_names: Vec::new(),
+            unknown_report: UnknownVmReport::default(),
+            describe_queries: BTreeMap::new(),
+            list_query: Query::default(),
             successful_lists: 0,
-            running: BTreeMap::new(),
-            lanes: BTreeMap::new(),
-            outbox: Vec::new(),
-            last_call: 0,
+            running_calls: BTreeMap::new(),
+            limiters: BTreeMap::new(),
+            one_shot_observations: Vec::new(),
+            last_call_id: 0,
         }
     }
 
     /// Replaces the work with the leader's latest.
     pub fn set_work(&mut self, work: ProviderWork, now_ms: u64) {
-        let ProviderWork { cluster, intents, deleted, shapes, unknown, discarded } = work;
-        self.discarded = discarded.unwrap_or_default();
-        let visibility_delay_ms = self.settings.visibility_ms;
+        let ProviderWork {
+            cluster,
+            intents,
+            deleted_machines: deleted,
+            shapes_to_describe: shapes,
+            unknown_vms: unknown,
+            unknown_vms_to_delete: discarded,
+        } = work;
+        self.discarded_names = discarded.unwrap_or_default();
+        let visibility_delay_ms = self.settings.visibility_delay_ms;
         let mut previous_vms = std::mem::take(&mut self.vms);
         for intent in intents {
             let name = intent.name.clone();
@@ -153,16 +160,16 @@ impl Reconciler {
             self.vms.insert(name, vm);
         }
         self.cluster = Some(cluster);
-        self.deleted = deleted;
+        self.deleted_names = deleted;
         self.unknown_on_record = unknown;
         for (name, vm) in previous_vms {
             if vm.goal == self.goal_without_intent(&name) {
                 self.vms.insert(name, vm);
             }
         }
-        self.shapes.retain(|shape, _| shapes.contains(shape));
+        self.describe_queries.retain(|shape, _| shapes.contains(shape));
         for shape in shapes {
-            self.shapes.entry(shape).or_default();
+            self.describe_queries.entry(shape).or_default();
         }
     }
 
@@ -173,40 +180,49 @@ impl Reconciler {
     pub fn disconnect(&mut self) {
         self.cluster = None;
         self.vms.retain(|_, vm| vm.is_rebooting());
-        self.shapes.clear();
-        self.outbox.clear();
-        self.list = Query::default();
+        self.describe_queries.clear();
+        self.one_shot_observations.clear();
+        self.list_query = Query::default();
         self.successful_lists = 0;
-        self.unknown_reported = UnknownVmReport::default();
+        self.unknown_report = UnknownVmReport::default();
     }
 
     /// Makes the next `list` call due now rather than at the next interval, unless lists are
     /// failing.
     pub fn list_now(&mut self, now_ms: u64) {
-        if self.list.failures == 0 {
-            self.list.due_ms = self.list.due_ms.min(now_ms);
+        if self.list_query.consecutive_failures == 0 {
+            self.list_query.due_at_ms = self.list_query.due_at_ms.min(now_ms);
         }
     }
 
     /// Handles the result of a call.
-    pub fn finish(&mut self, id: CallId, result: Result<Reply, ProviderError>, now_ms: u64) {
-        let Some(RunningCall { kind, subject, started_ms: started_at_ms }) =
-            self.running.remove(&id)
+    pub fn finish_call(&mut self, id: CallId, result: Result<Reply, ProviderError>, now_ms: u64) {
+        let Some(RunningCall { kind, subject, started_at_ms }) = self.running_calls.remove(&id)
         else {
             return;
         };
-        let is_throttled = result.as_ref().is_err_and(|error| error.kind == ErrorKind::Throttled);
-        self.lanes.entry(kind).or_default().finish(is_throttled, now_ms);
+        let is_throttled =
+            result.as_ref().is_err_and(|error| error.kind == ProviderFailureKind::Throttled);
+        self.limiters.entry(kind).or_default().record_finish(is_throttled, now_ms);
         match kind {
-            Kind::List => self.finish_list(id, result, now_ms),
-            Kind::Describe => self.finish_describe(id, subject, result, now_ms),
-            Kind::Create | Kind::Delete | Kind::Reboot | Kind::BootLog | Kind::Get => {
+            CallKind::List => self.finish_list(id, result, now_ms),
+            CallKind::Describe => self.finish_describe(id, subject, result, now_ms),
+            CallKind::Create
+            | CallKind::Delete
+            | CallKind::Reboot
+            | CallKind::BootLog
+            | CallKind::Get => {
                 let Some(vm) = self.vms.get_mut(&subject) else { return };
-                if kind == Kind::Create {
-                    vm.hide_until(now_ms + self.settings.visibility_ms);
+                if kind == CallKind::Create {
+                    vm.distrust_not_found_until(now_ms + self.settings.visibility_delay_ms);
                 }
-                if vm.awaited == Some(id) {
-                    self.outbox.extend(vm.finish(kind, result, started_at_ms, now_ms));
+                if vm.awaited_call == Some(id) {
+                    self.one_shot_observations.extend(vm.finish_call(
+                        kind,
+                        result,
+                        started_at_ms,
+                        now_ms,
+                    ));
                 }
             }
         }
@@ -215,63 +231,69 @@ impl Reconciler {
     /// Returns the calls and observations that are due.
     pub fn step(&mut self, now_ms: u64) -> Step {
         let Some(cluster) = self.cluster else { return Step::default() };
-        let mut step = Step { observations: std::mem::take(&mut self.outbox), ..Step::default() };
+        let mut step = Step {
+            observations: std::mem::take(&mut self.one_shot_observations),
+            ..Step::default()
+        };
         let unknown_on_record = &self.unknown_on_record;
         self.vms.retain(|name, vm| match vm.goal {
             Goal::Intent(_) => true,
-            Goal::Purge => !vm.is_at_rest(),
+            Goal::Purge => !vm.has_no_pending_call(),
             Goal::Unknown => vm.exists != Some(false) || unknown_on_record.contains(name),
         });
         for (name, vm) in &mut self.vms {
             if vm.goal == Goal::Unknown {
-                vm.set_discarded(self.discarded.contains(name), now_ms);
+                vm.set_discarded(self.discarded_names.contains(name), now_ms);
             }
-            vm.report(now_ms, &mut step.observations);
+            vm.report_due_observations(now_ms, &mut step.observations);
         }
-        let unknown_report_at_ms = self.report_unknown(now_ms, &mut step.observations);
+        let unknown_report_at_ms = self.report_unknown_vms(now_ms, &mut step.observations);
         for (_, kind, subject) in self.due_calls(now_ms) {
-            let limiter = self.lanes.entry(kind).or_default();
-            if limiter.start_ms(now_ms) == Some(now_ms) {
-                let call = self.start(kind, subject, now_ms);
+            let limiter = self.limiters.entry(kind).or_default();
+            if limiter.earliest_start_at_ms(now_ms) == Some(now_ms) {
+                let call = self.start_call(kind, subject, now_ms);
                 step.calls.extend(call.map(|(id, action)| Call { id, cluster, action }));
             }
         }
-        let earliest_start_at_ms = |(kind, due_at_ms, _)| match self.lanes.get(&kind) {
-            Some(limiter) => limiter.start_ms(due_at_ms),
+        let earliest_start_at_ms = |(kind, due_at_ms, _)| match self.limiters.get(&kind) {
+            Some(limiter) => limiter.earliest_start_at_ms(due_at_ms),
             None => Some(due_at_ms),
         };
         let report_times_ms =
-            self.vms.values().filter_map(Vm::report_ms).chain(unknown_report_at_ms);
-        step.wake_ms =
-            self.next_calls().filter_map(earliest_start_at_ms).chain(report_times_ms).min();
+            self.vms.values().filter_map(Vm::next_report_at_ms).chain(unknown_report_at_ms);
+        step.wake_at_ms =
+            self.planned_calls().filter_map(earliest_start_at_ms).chain(report_times_ms).min();
         step
     }
 
     fn goal_without_intent(&self, name: &str) -> Goal {
-        let is_deleted = self.deleted.binary_search_by(|other| (**other).cmp(name)).is_ok();
+        let is_deleted = self.deleted_names.binary_search_by(|other| (**other).cmp(name)).is_ok();
         if is_deleted { Goal::Purge } else { Goal::Unknown }
     }
 
     /// The kind, due time and subject of each planned call whose subject has no call running.
-    fn next_calls(&self) -> impl Iterator<Item = (Kind, u64, &str)> {
-        let is_about_vm = |call: &&RunningCall| !matches!(call.kind, Kind::List | Kind::Describe);
+    fn planned_calls(&self) -> impl Iterator<Item = (CallKind, u64, &str)> {
+        let is_about_vm =
+            |call: &&RunningCall| !matches!(call.kind, CallKind::List | CallKind::Describe);
         let busy_vms: BTreeSet<&str> =
-            self.running.values().filter(is_about_vm).map(|call| &*call.subject).collect();
+            self.running_calls.values().filter(is_about_vm).map(|call| &*call.subject).collect();
         let vm_calls = self.vms.iter().filter_map(move |(name, vm)| {
             let (kind, due_at_ms) = vm.next_call().filter(|_| !busy_vms.contains(&**name))?;
             Some((kind, due_at_ms, &**name))
         });
-        let describe_queries =
-            self.shapes.iter().map(|(shape, query)| (Kind::Describe, query, &**shape));
-        let queries = describe_queries.chain([(Kind::List, &self.list, "")]);
-        let idle_queries = queries.filter(|(_, query, _)| query.awaited.is_none());
-        vm_calls.chain(idle_queries.map(|(kind, query, subject)| (kind, query.due_ms, subject)))
+        let describe_queries = self
+            .describe_queries
+            .iter()
+            .map(|(shape, query)| (CallKind::Describe, query, &**shape));
+        let queries = describe_queries.chain([(CallKind::List, &self.list_query, "")]);
+        let idle_queries = queries.filter(|(_, query, _)| query.awaited_call.is_none());
+        vm_calls.chain(idle_queries.map(|(kind, query, subject)| (kind, query.due_at_ms, subject)))
     }
 
     /// The due time, kind and subject of each call that is due, the longest waiting first.
-    fn due_calls(&self, now_ms: u64) -> Vec<(u64, Kind, Box<str>)> {
+    fn due_calls(&self, now_ms: u64) -> Vec<(u64, CallKind, Box<str>)> {
         let mut calls: Vec<_> = self
-            .next_calls()
+            .planned_calls()
             .filter(|(_, due_at_ms, _)| *due_at_ms <= now_ms)
             .map(|(kind, due_at_ms, subject)| (due_at_ms, kind, subject.into()))
             .collect();
@@ -279,24 +301,31 @@ impl Reconciler {
         calls
     }
 
-    fn start(&mut self, kind: Kind, subject: Box<str>, now_ms: u64) -> Option<(CallId, Action)> {
-        self.last_call += 1;
-        let id = CallId(self.last_call);
+    fn start_call(
+        &mut self,
+        kind: CallKind,
+        subject: Box<str>,
+        now_ms: u64,
+    ) -> Option<(CallId, Action)> {
+        self.last_call_id += 1;
+        let id = CallId(self.last_call_id);
         let action = match kind {
-            Kind::List => {
-                self.list.awaited = Some(id);
+            CallKind::List => {
+                self.list_query.awaited_call = Some(id);
                 Action::List
             }
-            Kind::Describe => {
-                self.shapes.get_mut(&subject)?.awaited = Some(id);
+            CallKind::Describe => {
+                self.describe_queries.get_mut(&subject)?.awaited_call = Some(id);
                 Action::Describe(subject.clone())
             }
-            Kind::Create | Kind::Delete | Kind::Reboot | Kind::BootLog | Kind::Get => {
-                self.vms.get_mut(&subject)?.start(id, now_ms)?
-            }
+            CallKind::Create
+            | CallKind::Delete
+            | CallKind::Reboot
+            | CallKind::BootLog
+            | CallKind::Get => self.vms.get_mut(&subject)?.start_call(id, now_ms)?,
         };
-        self.lanes.entry(kind).or_default().start();
-        self.running.insert(id, RunningCall { kind, subject, started_ms: now_ms });
+        self.limiters.entry(kind).or_default().record_start();
+        self.running_calls.insert(id, RunningCall { kind, subject, started_at_ms: now_ms });
         Some((id, action))
     }
 
@@ -307,73 +336,79 @@ impl Reconciler {
         result: Result<Reply, ProviderError>,
         now_ms: u64,
     ) {
-        let query = self.shapes.get_mut(&shape).filter(|query| query.awaited == Some(id));
+        let query =
+            self.describe_queries.get_mut(&shape).filter(|query| query.awaited_call == Some(id));
         let Some(query) = query else { return };
-        query.awaited = None;
+        query.awaited_call = None;
         let result = result.and_then(|reply| match reply {
             Reply::Described(resources) => Ok(resources),
             Reply::Done | Reply::State(_) | Reply::Listed(_) | Reply::BootLog(_) => {
-                Err(wrong_reply())
+                Err(mismatched_reply_error())
             }
         });
-        if result.as_ref().is_err_and(|error| !is_final(error)) {
-            query.failures = query.failures.saturating_add(1);
-            if query.failures < FAILURES_REPORTED {
-                query.due_ms = now_ms + retry_ms(query.failures);
+        if result.as_ref().is_err_and(|error| !is_permanent_error(error)) {
+            query.consecutive_failures = query.consecutive_failures.saturating_add(1);
+            if query.consecutive_failures < FAILURES_BEFORE_REPORT {
+                query.due_at_ms = now_ms + retry_delay_ms(query.consecutive_failures);
                 return;
             }
         }
         // The shape is described again for as long as the work lists it.
-        query.repeat.fire(now_ms);
-        query.due_ms = query.repeat.due_ms();
-        self.outbox.push(Observation::Shape(shape, result));
+        query.resend.advance_if_due(now_ms);
+        query.due_at_ms = query.resend.due_at_ms();
+        self.one_shot_observations.push(Observation::Shape(shape, result));
     }
 
     fn finish_list(&mut self, id: CallId, result: Result<Reply, ProviderError>, now_ms: u64) {
-        if self.list.awaited != Some(id) {
+        if self.list_query.awaited_call != Some(id) {
             return;
         }
         let Ok(Reply::Listed(listed_vms)) = result else {
-            let failures = self.list.failures.saturating_add(1);
-            self.list = Query { due_ms: now_ms + retry_ms(failures), failures, ..Query::default() };
+            let failures = self.list_query.consecutive_failures.saturating_add(1);
+            self.list_query = Query {
+                due_at_ms: now_ms + retry_delay_ms(failures),
+                consecutive_failures: failures,
+                ..Query::default()
+            };
             return;
         };
-        self.list = Query { due_ms: now_ms + self.settings.list_interval_ms, ..Query::default() };
+        self.list_query =
+            Query { due_at_ms: now_ms + self.settings.list_interval_ms, ..Query::default() };
         self.successful_lists = self.successful_lists.saturating_add(1);
         let listed_names: BTreeSet<&str> = listed_vms.iter().map(|vm| &*vm.name).collect();
         for (name, vm) in self.vms.iter_mut().filter(|(name, _)| !listed_names.contains(&***name)) {
-            match vm.wanted() {
-                None => vm.check(now_ms),
-                Some(Wanted::Delete { .. }) if mutant!("unlisted_is_gone") => {
-                    self.outbox.push(Observation::Deleted(name.clone()));
+            match vm.desired_action() {
+                None => vm.schedule_get_if_idle(now_ms),
+                Some(DesiredAction::Delete { .. }) if mutant!("unlisted_is_gone") => {
+                    self.one_shot_observations.push(Observation::Deleted(name.clone()));
                 }
                 Some(_) => (),
             }
         }
         for listed_vm in &listed_vms {
-            self.check_listed(listed_vm, now_ms);
+            self.handle_listed_vm(listed_vm, now_ms);
         }
-        if self.successful_lists >= LISTS_WITHOUT_ZONE {
+        if self.successful_lists >= LISTS_BEFORE_GET_WITHOUT_ZONE {
             for name in self.unknown_on_record.clone() {
-                self.track(VmRef { name, zone: None }, now_ms);
+                self.track_vm_without_intent(VmRef { name, zone: None }, now_ms);
             }
         }
     }
 
     /// Starts to track a listed VM that is new, and schedules a `get` for one whose listed state
     /// differs from the expected one.
-    fn check_listed(&mut self, listed_vm: &ListedVm, now_ms: u64) {
+    fn handle_listed_vm(&mut self, listed_vm: &ListedVm, now_ms: u64) {
         let is_gone = matches!(listed_vm.state, VmState::NotFound | VmState::Terminated { .. });
         match self.vms.get_mut(&listed_vm.name) {
             Some(vm) if vm.goal == Goal::Unknown => {
-                vm.key.zone.clone_from(&listed_vm.zone);
+                vm.vm_ref.zone.clone_from(&listed_vm.zone);
                 if vm.exists != Some(!is_gone) {
-                    vm.check(now_ms);
+                    vm.schedule_get_if_idle(now_ms);
                 }
             }
-            Some(vm) if listed_vm.state != VmState::Running => vm.check(now_ms),
+            Some(vm) if listed_vm.state != VmState::Running => vm.schedule_get_if_idle(now_ms),
             None if !is_gone => {
-                self.track(
+                self.track_vm_without_intent(
                     VmRef { name: listed_vm.name.clone(), zone: listed_vm.zone.clone() },
                     now_ms,
                 );
@@ -383,7 +418,7 @@ impl Reconciler {
     }
 
     /// Starts to track a VM that has no intent.
-    fn track(&mut self, vm_ref: VmRef, now_ms: u64) {
+    fn track_vm_without_intent(&mut self, vm_ref: VmRef, now_ms: u64) {
         let goal = self.goal_without_intent(&vm_ref.name);
         let should_track = match goal {
             Goal::Unknown => {
@@ -403,7 +438,11 @@ impl Reconciler {
 
     /// Reports the unknown VMs if they differ from the cluster's record. Returns when the report is
     /// sent again.
-    fn report_unknown(&mut self, now_ms: u64, observations: &mut Vec<Observation>) -> Option<u64> {
+    fn report_unknown_vms(
+        &mut self,
+        now_ms: u64,
+        observations: &mut Vec<Observation>,
+    ) -> Option<u64> {
         let may_exist = |name: &str| match self.vms.get(name) {
             Some(vm) => vm.goal == Goal::Unknown && vm.exists != Some(false),
             None => self.goal_without_intent(name) == Goal::Unknown,
@@ -418,16 +457,16 @@ impl Reconciler {
             .collect();
         let names: Vec<Box<str>> = names.into_iter().take(UNKNOWN_VMS_MAX).cloned().collect();
         if names == self.unknown_on_record {
-            self.unknown_reported = UnknownVmReport::default();
+            self.unknown_report = UnknownVmReport::default();
             return None;
         }
-        if names != self.unknown_reported.names {
-            self.unknown_reported = UnknownVmReport { names, resend: Repeat::default() };
+        if names != self.unknown_report.names {
+            self.unknown_report = UnknownVmReport { names, resend: ResendSchedule::default() };
         }
-        let UnknownVmReport { names, resend } = &mut self.unknown_reported;
-        if resend.fire(now_ms) {
+        let UnknownVmReport { names, resend } = &mut self.unknown_report;
+        if resend.advance_if_due(now_ms) {
             observations.push(Observation::Unknown(names.clone()));
         }
-        Some(resend.due_ms())
+        Some(resend.due_at_ms())
     }
 }

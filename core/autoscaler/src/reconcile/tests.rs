@@ -1,14 +1,14 @@
 //! Tests of the reconciler's timing and limits. `yard-sim pools` checks its safety under faults.
 
 use super::*;
-use crate::limits::CALLS_MAX;
-use yard_core::provision::{Bootstrap, Capacity, Intent, Offering, Resources};
+use crate::limits::CONCURRENT_CALLS_MAX;
+use yard_core::provision::{Bootstrap, Capacity, Intent, MachineResources, Offering};
 
 /// The visibility delay of a driver that is strongly consistent.
 const NO_VISIBILITY_DELAY: u64 = 0;
 
 /// A reconciler whose calls finish immediately.
-struct Rig {
+struct Harness {
     reconciler: Reconciler,
     now_ms: u64,
     /// Each call so far, with its time.
@@ -17,14 +17,12 @@ struct Rig {
     observations: Vec<(u64, Observation)>,
 }
 
-impl Rig {
-    fn new(visibility_delay_ms: u64, work: ProviderWork) -> Rig {
-        let mut reconciler = Reconciler::new(Settings {
-            visibility_ms: visibility_delay_ms,
-            list_interval_ms: 60_000,
-        });
+impl Harness {
+    fn new(visibility_delay_ms: u64, work: ProviderWork) -> Harness {
+        let mut reconciler =
+            Reconciler::new(ReconcilerSettings { visibility_delay_ms, list_interval_ms: 60_000 });
         reconciler.set_work(work, 0);
-        Rig { reconciler, now_ms: 0, calls: Vec::new(), observations: Vec::new() }
+        Harness { reconciler, now_ms: 0, calls: Vec::new(), observations: Vec::new() }
     }
 
     fn set_work(&mut self, work: ProviderWork) {
@@ -32,7 +30,11 @@ impl Rig {
     }
 
     /// Runs until `until_ms`, and steps the reconciler only at the times that it requests.
-    fn run(&mut self, until_ms: u64, cloud: impl Fn(&Action) -> Result<Reply, ProviderError>) {
+    fn run_until(
+        &mut self,
+        until_ms: u64,
+        cloud: impl Fn(&Action) -> Result<Reply, ProviderError>,
+    ) {
         loop {
             let step = self.reconciler.step(self.now_ms);
             self.observations.extend(
@@ -40,10 +42,10 @@ impl Rig {
             );
             for call in &step.calls {
                 self.calls.push((self.now_ms, call.action.to_string()));
-                self.reconciler.finish(call.id, cloud(&call.action), self.now_ms);
+                self.reconciler.finish_call(call.id, cloud(&call.action), self.now_ms);
             }
             if step.calls.is_empty() {
-                let Some(wake_at_ms) = step.wake_ms.filter(|at_ms| *at_ms <= until_ms) else {
+                let Some(wake_at_ms) = step.wake_at_ms.filter(|at_ms| *at_ms <= until_ms) else {
                     break;
                 };
                 assert!(wake_at_ms > self.now_ms, "the service would spin");
@@ -53,12 +55,12 @@ impl Rig {
         self.now_ms = until_ms;
     }
 
-    fn times_of(&self, call: &str) -> Vec<u64> {
+    fn call_times_ms(&self, call: &str) -> Vec<u64> {
         let matching_calls = self.calls.iter().filter(|(_, recorded_call)| recorded_call == call);
         matching_calls.map(|(at_ms, _)| *at_ms).collect()
     }
 
-    fn sent_ms(&self, observation: &Observation) -> Vec<u64> {
+    fn send_times_ms(&self, observation: &Observation) -> Vec<u64> {
         let matching_sends = self
             .observations
             .iter()
@@ -67,14 +69,14 @@ impl Rig {
     }
 }
 
-fn intent(name: &str, desired_action: Wanted) -> Intent {
-    let offering = Offering { shape: "small".into(), zone: None, fallback: None };
+fn intent(name: &str, desired_action: DesiredAction) -> Intent {
+    let offering = Offering { shape: "small".into(), zone: None, fallback_capacity_type: None };
     Intent {
         name: name.into(),
         pool: "pool".into(),
         offering,
-        capacity: Capacity::Spot,
-        wanted: desired_action,
+        capacity_type: Capacity::Spot,
+        action: desired_action,
     }
 }
 
@@ -83,34 +85,34 @@ fn no_work() -> ProviderWork {
     ProviderWork {
         cluster,
         intents: vec![],
-        deleted: vec![],
-        shapes: vec![],
-        unknown: vec![],
-        discarded: None,
+        deleted_machines: vec![],
+        shapes_to_describe: vec![],
+        unknown_vms: vec![],
+        unknown_vms_to_delete: None,
     }
 }
 
 /// Work with one intent, for the VM `a`.
-fn work(desired_action: Wanted) -> ProviderWork {
+fn work_for_vm_a(desired_action: DesiredAction) -> ProviderWork {
     ProviderWork { intents: vec![intent("a", desired_action)], ..no_work() }
 }
 
-fn create() -> Wanted {
-    Wanted::Create { bootstrap: Bootstrap::default(), token: "secret".into() }
+fn create_action() -> DesiredAction {
+    DesiredAction::Create { bootstrap: Bootstrap::default(), token: "secret".into() }
 }
 
-fn error(kind: ErrorKind) -> ProviderError {
+fn provider_error(kind: ProviderFailureKind) -> ProviderError {
     ProviderError { kind, message: "failed".into() }
 }
 
 /// A fake cloud whose `get` always returns `state`, and whose `list` shows `listed` as running.
-fn cloud(state: VmState, listed: &[&str]) -> impl Fn(&Action) -> Result<Reply, ProviderError> {
+fn fake_cloud(state: VmState, listed: &[&str]) -> impl Fn(&Action) -> Result<Reply, ProviderError> {
     let to_listed_vm =
         |name: &&str| ListedVm { name: (*name).into(), zone: None, state: VmState::Running };
     let listed: Vec<_> = listed.iter().map(to_listed_vm).collect();
     move |action| {
         Ok(match action {
-            Action::Describe(_) => Reply::Described(Resources::default()),
+            Action::Describe(_) => Reply::Described(MachineResources::default()),
             Action::Get(_) => Reply::State(state.clone()),
             Action::List => Reply::Listed(listed.clone()),
             Action::BootLog(_) => Reply::BootLog("panic".into()),
@@ -121,30 +123,36 @@ fn cloud(state: VmState, listed: &[&str]) -> impl Fn(&Action) -> Result<Reply, P
 
 #[test]
 fn a_create_starts_immediately_and_is_reported_until_the_work_changes() {
-    let mut harness = Rig::new(NO_VISIBILITY_DELAY, work(create()));
-    harness.run(7_000, cloud(VmState::Running, &[]));
-    harness.set_work(work(Wanted::Watch { reachable: false }));
-    harness.run(20_000, cloud(VmState::Failed(error(ErrorKind::Quota)), &[]));
-    assert_eq!(harness.times_of("create a"), [0]);
-    assert_eq!(harness.sent_ms(&Observation::Created("a".into())), [0, 2_000, 6_000]);
+    let mut harness = Harness::new(NO_VISIBILITY_DELAY, work_for_vm_a(create_action()));
+    harness.run_until(7_000, fake_cloud(VmState::Running, &[]));
+    harness.set_work(work_for_vm_a(DesiredAction::Watch { is_reachable: false }));
+    harness.run_until(
+        20_000,
+        fake_cloud(VmState::Failed(provider_error(ProviderFailureKind::Quota)), &[]),
+    );
+    assert_eq!(harness.call_times_ms("create a"), [0]);
+    assert_eq!(harness.send_times_ms(&Observation::Created("a".into())), [0, 2_000, 6_000]);
     assert_eq!(
-        harness.sent_ms(&Observation::CreateFailed("a".into(), error(ErrorKind::Quota)))[0],
+        harness.send_times_ms(&Observation::CreateFailed(
+            "a".into(),
+            provider_error(ProviderFailureKind::Quota)
+        ))[0],
         8_000
     );
 }
 
 #[test]
-fn calls_are_limited_and_a_delete_waits_for_the_create() {
-    let intents = (0..40).map(|index| intent(&format!("m{index:02}"), create())).collect();
+fn concurrent_calls_are_limited_and_a_delete_waits_for_the_running_create() {
+    let intents = (0..40).map(|index| intent(&format!("m{index:02}"), create_action())).collect();
     let mut reconciler =
-        Rig::new(NO_VISIBILITY_DELAY, ProviderWork { intents, ..no_work() }).reconciler;
+        Harness::new(NO_VISIBILITY_DELAY, ProviderWork { intents, ..no_work() }).reconciler;
     let first_calls = reconciler.step(0).calls;
-    assert_eq!(first_calls.len(), CALLS_MAX as usize + 1, "the creates, and a list");
+    assert_eq!(first_calls.len(), CONCURRENT_CALLS_MAX as usize + 1, "the creates, and a list");
     assert!(!format!("{first_calls:?}").contains("secret"));
-    let intents = vec![intent("m00", Wanted::Delete { boot_log: false })];
+    let intents = vec![intent("m00", DesiredAction::Delete { should_save_boot_log: false })];
     reconciler.set_work(ProviderWork { intents, ..no_work() }, 1);
     assert_eq!(reconciler.step(1), Step::default());
-    reconciler.finish(first_calls[0].id, Ok(Reply::Done), 2);
+    reconciler.finish_call(first_calls[0].id, Ok(Reply::Done), 2);
     let step = reconciler.step(2);
     assert_eq!(
         (step.calls[0].action.to_string(), step.observations),
@@ -154,30 +162,36 @@ fn calls_are_limited_and_a_delete_waits_for_the_create() {
 
 #[test]
 fn throttling_pauses_all_creates_and_is_reported() {
-    let intents = (0..40).map(|index| intent(&format!("m{index:02}"), create())).collect();
-    let mut harness = Rig::new(NO_VISIBILITY_DELAY, ProviderWork { intents, ..no_work() });
-    harness.run(10_000, |_| Err(error(ErrorKind::Throttled)));
+    let intents = (0..40).map(|index| intent(&format!("m{index:02}"), create_action())).collect();
+    let mut harness = Harness::new(NO_VISIBILITY_DELAY, ProviderWork { intents, ..no_work() });
+    harness.run_until(10_000, |_| Err(provider_error(ProviderFailureKind::Throttled)));
     let creates =
         harness.calls.iter().filter(|(at_ms, call)| *at_ms > 0 && call.starts_with("create"));
     assert_eq!(creates.map(|(at_ms, _)| *at_ms).collect::<Vec<_>>(), [1_000, 3_000, 7_000]);
-    let mut harness = Rig::new(NO_VISIBILITY_DELAY, work(create()));
-    harness.run(5_000, |_| Err(error(ErrorKind::Throttled)));
-    harness.run(10_000, cloud(VmState::Running, &[]));
+    let mut harness = Harness::new(NO_VISIBILITY_DELAY, work_for_vm_a(create_action()));
+    harness.run_until(5_000, |_| Err(provider_error(ProviderFailureKind::Throttled)));
+    harness.run_until(10_000, fake_cloud(VmState::Running, &[]));
     let retrying = |error| Observation::Retrying("a".into(), error);
-    assert_eq!(harness.sent_ms(&retrying(Some(error(ErrorKind::Throttled)))), [3_000]);
-    assert_eq!(harness.sent_ms(&retrying(None)), [7_000]);
+    assert_eq!(
+        harness.send_times_ms(&retrying(Some(provider_error(ProviderFailureKind::Throttled)))),
+        [3_000]
+    );
+    assert_eq!(harness.send_times_ms(&retrying(None)), [7_000]);
 }
 
 #[test]
 fn polls_start_quickly_and_stay_within_azures_limit_even_if_the_node_flaps() {
-    let mut harness = Rig::new(NO_VISIBILITY_DELAY, work(Wanted::Watch { reachable: true }));
-    harness.run(100_000, cloud(VmState::Running, &[]));
-    assert_eq!(harness.times_of("get a"), [], "an empty list triggers no poll");
+    let mut harness = Harness::new(
+        NO_VISIBILITY_DELAY,
+        work_for_vm_a(DesiredAction::Watch { is_reachable: true }),
+    );
+    harness.run_until(100_000, fake_cloud(VmState::Running, &[]));
+    assert_eq!(harness.call_times_ms("get a"), [], "an empty list triggers no poll");
     for second in 101..=700 {
-        harness.set_work(work(Wanted::Watch { reachable: second % 2 == 0 }));
-        harness.run(second * 1_000, cloud(VmState::Running, &[]));
+        harness.set_work(work_for_vm_a(DesiredAction::Watch { is_reachable: second % 2 == 0 }));
+        harness.run_until(second * 1_000, fake_cloud(VmState::Running, &[]));
     }
-    let poll_times_ms = harness.times_of("get a");
+    let poll_times_ms = harness.call_times_ms("get a");
     assert_eq!(poll_times_ms[..3], [100_000, 100_025, 100_075]);
     // Azure allows a burst of 36 calls, and then one every 5 of the 600 seconds.
     assert!((100..=36 + 600 / 5).contains(&poll_times_ms.len()), "{} polls", poll_times_ms.len());
@@ -188,15 +202,16 @@ fn not_found_counts_only_once_the_vm_would_be_visible() {
     let stopped = Observation::Stopped { machine: "a".into(), reclaimed: true };
     let deleted = Observation::Deleted("a".into());
     let cases = [
-        (Wanted::Watch { reachable: false }, stopped),
-        (Wanted::Delete { boot_log: false }, deleted),
+        (DesiredAction::Watch { is_reachable: false }, stopped),
+        (DesiredAction::Delete { should_save_boot_log: false }, deleted),
     ];
     for (desired_action, observation) in cases {
         for (visibility_delay_ms, expected_range_ms) in [(0, 0..=0), (60_000, 60_000..=65_000)] {
-            let mut harness = Rig::new(visibility_delay_ms, work(desired_action.clone()));
-            harness.run(100_000, cloud(VmState::NotFound, &[]));
+            let mut harness =
+                Harness::new(visibility_delay_ms, work_for_vm_a(desired_action.clone()));
+            harness.run_until(100_000, fake_cloud(VmState::NotFound, &[]));
             assert!(
-                expected_range_ms.contains(&harness.sent_ms(&observation)[0]),
+                expected_range_ms.contains(&harness.send_times_ms(&observation)[0]),
                 "{observation:?}"
             );
         }
@@ -205,95 +220,106 @@ fn not_found_counts_only_once_the_vm_would_be_visible() {
 
 #[test]
 fn a_delete_is_repeated_until_a_get_confirms_it() {
-    let mut harness = Rig::new(60_000, work(Wanted::Delete { boot_log: true }));
-    harness.run(20_000, cloud(VmState::Running, &[]));
-    harness.run(40_000, cloud(VmState::Deleting, &[]));
-    harness.run(50_000, cloud(VmState::Terminated { reclaimed: false, error: None }, &[]));
-    assert_eq!((harness.times_of("boot-log a").len(), harness.times_of("delete a").len()), (1, 2));
-    assert_eq!(harness.sent_ms(&Observation::BootLog("a".into(), "panic".into()))[0], 0);
-    assert!(harness.sent_ms(&Observation::Deleted("a".into()))[0] > 40_000);
+    let mut harness =
+        Harness::new(60_000, work_for_vm_a(DesiredAction::Delete { should_save_boot_log: true }));
+    harness.run_until(20_000, fake_cloud(VmState::Running, &[]));
+    harness.run_until(40_000, fake_cloud(VmState::Deleting, &[]));
+    harness
+        .run_until(50_000, fake_cloud(VmState::Terminated { reclaimed: false, error: None }, &[]));
+    assert_eq!(
+        (harness.call_times_ms("boot-log a").len(), harness.call_times_ms("delete a").len()),
+        (1, 2)
+    );
+    assert_eq!(harness.send_times_ms(&Observation::BootLog("a".into(), "panic".into()))[0], 0);
+    assert!(harness.send_times_ms(&Observation::Deleted("a".into()))[0] > 40_000);
 }
 
 #[test]
 fn nothing_starts_while_disconnected_and_a_reboot_is_not_repeated() {
-    let intents = vec![intent("a", Wanted::Reboot(1)), intent("b", create())];
+    let intents = vec![intent("a", DesiredAction::Reboot(1)), intent("b", create_action())];
     let work = ProviderWork { intents, ..no_work() };
-    let mut harness = Rig::new(NO_VISIBILITY_DELAY, work.clone());
-    harness.run(10, cloud(VmState::Running, &[]));
+    let mut harness = Harness::new(NO_VISIBILITY_DELAY, work.clone());
+    harness.run_until(10, fake_cloud(VmState::Running, &[]));
     harness.reconciler.disconnect();
     assert_eq!(harness.reconciler.step(100_000), Step::default());
     harness.now_ms = 100_000;
     harness.set_work(work);
-    harness.run(100_010, cloud(VmState::Running, &[]));
+    harness.run_until(100_010, fake_cloud(VmState::Running, &[]));
     assert_eq!(
-        (harness.times_of("reboot a"), harness.times_of("create b")),
+        (harness.call_times_ms("reboot a"), harness.call_times_ms("create b")),
         (vec![0], vec![0, 100_000])
     );
-    assert_eq!(harness.sent_ms(&Observation::Rebooted("a".into(), 1)), [0, 100_000]);
+    assert_eq!(harness.send_times_ms(&Observation::Rebooted("a".into(), 1)), [0, 100_000]);
 }
 
 #[test]
-fn only_a_vm_that_stays_without_an_intent_is_reported_and_none_is_deleted() {
+fn only_a_vm_that_stays_without_an_intent_is_reported_unknown_and_it_is_not_deleted() {
     let listed_names = ["a", "late", "old"];
-    let mut harness =
-        Rig::new(NO_VISIBILITY_DELAY, ProviderWork { deleted: vec!["late".into()], ..no_work() });
-    harness.run(1_000, cloud(VmState::Running, &listed_names));
-    assert_eq!(harness.times_of("delete late"), [0]);
-    let watch_work = work(Wanted::Watch { reachable: true });
-    harness.set_work(ProviderWork { deleted: vec!["late".into()], ..watch_work.clone() });
-    harness.run(6_000, cloud(VmState::Running, &listed_names));
-    harness.set_work(ProviderWork { unknown: vec!["old".into()], ..watch_work });
-    harness.run(100_000, cloud(VmState::Running, &[]));
+    let mut harness = Harness::new(
+        NO_VISIBILITY_DELAY,
+        ProviderWork { deleted_machines: vec!["late".into()], ..no_work() },
+    );
+    harness.run_until(1_000, fake_cloud(VmState::Running, &listed_names));
+    assert_eq!(harness.call_times_ms("delete late"), [0]);
+    let watch_work = work_for_vm_a(DesiredAction::Watch { is_reachable: true });
+    harness.set_work(ProviderWork { deleted_machines: vec!["late".into()], ..watch_work.clone() });
+    harness.run_until(6_000, fake_cloud(VmState::Running, &listed_names));
+    harness.set_work(ProviderWork { unknown_vms: vec!["old".into()], ..watch_work });
+    harness.run_until(100_000, fake_cloud(VmState::Running, &[]));
     assert_eq!(harness.observations, [(5_000, Observation::Unknown(vec!["old".into()]))]);
-    harness.run(120_000, cloud(VmState::NotFound, &[]));
-    assert_eq!(harness.sent_ms(&Observation::Unknown(vec![])), [120_000]);
-    assert_eq!(harness.times_of("delete old"), []);
+    harness.run_until(120_000, fake_cloud(VmState::NotFound, &[]));
+    assert_eq!(harness.send_times_ms(&Observation::Unknown(vec![])), [120_000]);
+    assert_eq!(harness.call_times_ms("delete old"), []);
 }
 
 #[test]
 fn a_discarded_vm_is_deleted_and_stays_on_record_until_it_is_gone() {
     let listed_names = ["old", "other"];
     let work_with_record =
-        ProviderWork { unknown: listed_names.map(Into::into).into(), ..no_work() };
-    let work_with_discard =
-        ProviderWork { discarded: Some(vec!["old".into()]), ..work_with_record.clone() };
-    let mut harness = Rig::new(NO_VISIBILITY_DELAY, work_with_record.clone());
-    harness.run(10_000, cloud(VmState::Running, &listed_names));
+        ProviderWork { unknown_vms: listed_names.map(Into::into).into(), ..no_work() };
+    let work_with_discard = ProviderWork {
+        unknown_vms_to_delete: Some(vec!["old".into()]),
+        ..work_with_record.clone()
+    };
+    let mut harness = Harness::new(NO_VISIBILITY_DELAY, work_with_record.clone());
+    harness.run_until(10_000, fake_cloud(VmState::Running, &listed_names));
     harness.set_work(work_with_discard.clone());
-    let running_cloud = cloud(VmState::Running, &listed_names);
-    harness.run(20_000, |action| match action {
-        Action::Delete(_) => Err(error(ErrorKind::Invalid)),
+    let running_cloud = fake_cloud(VmState::Running, &listed_names);
+    harness.run_until(20_000, |action| match action {
+        Action::Delete(_) => Err(provider_error(ProviderFailureKind::Invalid)),
         _ => running_cloud(action),
     });
-    let delete_times_ms = harness.times_of("delete old");
+    let delete_times_ms = harness.call_times_ms("delete old");
     assert!(delete_times_ms[0] == 10_000 && delete_times_ms.len() > 1, "{delete_times_ms:?}");
 
     // The scheduled retry is dropped when the operator's request to delete the VM is withdrawn.
     harness.set_work(work_with_record);
-    harness.run(100_000, &running_cloud);
-    assert_eq!(harness.times_of("delete old"), delete_times_ms);
+    harness.run_until(100_000, &running_cloud);
+    assert_eq!(harness.call_times_ms("delete old"), delete_times_ms);
     assert_eq!(harness.observations, []);
 
     harness.set_work(work_with_discard);
-    harness.run(101_000, &running_cloud);
-    harness.run(110_000, cloud(VmState::NotFound, &listed_names));
+    harness.run_until(101_000, &running_cloud);
+    harness.run_until(110_000, fake_cloud(VmState::NotFound, &listed_names));
     let (_, first_observation) = &harness.observations[0];
     assert_eq!(*first_observation, Observation::Unknown(vec!["other".into()]));
-    assert_eq!(harness.times_of("delete other"), []);
+    assert_eq!(harness.call_times_ms("delete other"), []);
 }
 
 #[test]
-fn a_shape_is_described_for_as_long_as_the_work_asks() {
-    let mut harness =
-        Rig::new(NO_VISIBILITY_DELAY, ProviderWork { shapes: vec!["small".into()], ..no_work() });
-    harness.run(1_000, |_| Err(error(ErrorKind::Transient)));
-    harness.run(3_000, cloud(VmState::Running, &[]));
+fn a_shape_is_described_repeatedly_while_the_work_lists_it() {
+    let mut harness = Harness::new(
+        NO_VISIBILITY_DELAY,
+        ProviderWork { shapes_to_describe: vec!["small".into()], ..no_work() },
+    );
+    harness.run_until(1_000, |_| Err(provider_error(ProviderFailureKind::Transient)));
+    harness.run_until(3_000, fake_cloud(VmState::Running, &[]));
     harness.set_work(no_work());
-    harness.run(100_000, cloud(VmState::Running, &[]));
+    harness.run_until(100_000, fake_cloud(VmState::Running, &[]));
     let shape_observation = |result| Observation::Shape("small".into(), result);
-    let failed_observation = shape_observation(Err(error(ErrorKind::Transient)));
+    let failed_observation = shape_observation(Err(provider_error(ProviderFailureKind::Transient)));
     assert_eq!(
         harness.observations,
-        [(750, failed_observation), (2_750, shape_observation(Ok(Resources::default())))]
+        [(750, failed_observation), (2_750, shape_observation(Ok(MachineResources::default())))]
     );
 }

@@ -3,26 +3,26 @@
 //! **Invariant:** `Deleted` and `Stopped` are reported only after a `get`. A `NotFound` counts only
 //! if the call started after the provider's visibility delay for a new VM had passed.
 
-use super::call::{Action, CallId, CreateVm, Kind, Reply, VmRef};
-use super::pacing::{PollBudget, Repeat, retry_ms};
+use super::call::{Action, CallId, CallKind, CreateVm, Reply, VmRef};
+use super::pacing::{PollTokenBucket, ResendSchedule, retry_delay_ms};
 use crate::limits::POLL_INTERVAL_MS;
 use yard_core::mutant;
 use yard_core::provision::{
-    Capacity, ErrorKind, Intent, Observation, ProviderError, VmState, Wanted,
+    Capacity, DesiredAction, Intent, Observation, ProviderError, ProviderFailureKind, VmState,
 };
 
 /// The first interval between polls. It doubles up to [`POLL_INTERVAL_MS`].
-const POLL_FIRST_MS: u64 = 25;
+const FIRST_POLL_INTERVAL_MS: u64 = 25;
 /// The first poll interval for a VM that was just created, and is expected to boot for a while.
-const POLL_BOOTING_MS: u64 = 1_000;
+const BOOTING_POLL_INTERVAL_MS: u64 = 1_000;
 /// The delay before repeating a delete call that had no visible effect. Azure allows four a minute.
-const DELETE_AGAIN_MS: u64 = 15_000;
+const DELETE_RETRY_DELAY_MS: u64 = 15_000;
 /// The delay before repeating a delete call while the VM is in the state `Deleting`.
-const DELETE_STUCK_MS: u64 = 300_000;
+const STUCK_DELETE_RETRY_DELAY_MS: u64 = 300_000;
 /// How long to wait for the work to include a listed VM, before the VM counts as unknown.
-const UNKNOWN_AFTER_MS: u64 = 5_000;
+const UNKNOWN_VM_GRACE_MS: u64 = 5_000;
 /// Failures in a row after which an error is reported, or a boot log is skipped.
-pub(super) const FAILURES_REPORTED: u32 = 3;
+pub(super) const FAILURES_BEFORE_REPORT: u32 = 3;
 
 /// Why a VM is tracked.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,83 +40,88 @@ pub(super) enum Goal {
 /// A tracked VM.
 #[derive(Clone, Debug)]
 pub(super) struct Vm {
-    pub(super) key: VmRef,
+    pub(super) vm_ref: VmRef,
     pub(super) goal: Goal,
     /// The running call whose result is used. A call from before a change of the goal is ignored.
-    pub(super) awaited: Option<CallId>,
+    pub(super) awaited_call: Option<CallId>,
     /// Whether the last `get` of an unknown VM found it. `None` before the first.
     pub(super) exists: Option<bool>,
     /// Whether the VM is unknown, and an operator wants it deleted.
     is_discarded: bool,
     /// The next call, and when it is due.
-    next: Option<(Kind, u64)>,
+    planned_call: Option<(CallKind, u64)>,
     /// From when the provider shows the VM, if it exists.
-    visible_ms: u64,
-    poll_ms: u64,
-    budget: PollBudget,
+    visible_at_ms: u64,
+    poll_interval_ms: u64,
+    poll_tokens: PollTokenBucket,
     /// The kind of call that failed last, and the number of failures in a row.
-    failing: Option<(Kind, u32)>,
+    failure_streak: Option<(CallKind, u32)>,
     /// Whether the cluster may have an error on record for this machine.
-    has_error: bool,
+    may_have_recorded_error: bool,
     /// When a delete call last succeeded.
-    deleted_ms: Option<u64>,
+    delete_accepted_at_ms: Option<u64>,
     /// The boot log, which is read at most once per goal. It is `None` until it is read, and
     /// `Some(None)` if it was empty or unavailable.
     boot_log: Option<Option<Box<str>>>,
     /// Observations that are sent repeatedly, until they are replaced or the goal changes.
-    conclusion: Vec<Observation>,
-    repeat: Repeat,
+    repeated_observations: Vec<Observation>,
+    resend: ResendSchedule,
 }
 
 impl Vm {
     /// Starts to track a VM that may have been created just now.
     pub(super) fn new(vm_ref: VmRef, goal: Goal, now_ms: u64, visibility_delay_ms: u64) -> Vm {
         let mut vm = Vm {
-            key: vm_ref,
+            vm_ref,
             goal,
-            awaited: None,
+            awaited_call: None,
             exists: None,
             is_discarded: false,
-            next: None,
-            visible_ms: now_ms + visibility_delay_ms,
-            poll_ms: POLL_FIRST_MS,
-            budget: PollBudget::default(),
-            failing: None,
-            has_error: false,
-            deleted_ms: None,
+            planned_call: None,
+            visible_at_ms: now_ms + visibility_delay_ms,
+            poll_interval_ms: FIRST_POLL_INTERVAL_MS,
+            poll_tokens: PollTokenBucket::default(),
+            failure_streak: None,
+            may_have_recorded_error: false,
+            delete_accepted_at_ms: None,
             boot_log: None,
-            conclusion: Vec::new(),
-            repeat: Repeat::default(),
+            repeated_observations: Vec::new(),
+            resend: ResendSchedule::default(),
         };
-        vm.next = match vm.wanted() {
-            Some(Wanted::Create { .. }) => Some((Kind::Create, now_ms)),
-            Some(Wanted::Watch { reachable: true }) => None,
-            Some(Wanted::Watch { reachable: false } | Wanted::Reboot(_)) => {
-                Some((Kind::Get, now_ms))
+        vm.planned_call = match vm.desired_action() {
+            Some(DesiredAction::Create { .. }) => Some((CallKind::Create, now_ms)),
+            Some(DesiredAction::Watch { is_reachable: true }) => None,
+            Some(DesiredAction::Watch { is_reachable: false } | DesiredAction::Reboot(_)) => {
+                Some((CallKind::Get, now_ms))
             }
-            Some(Wanted::Delete { boot_log: true }) => Some((Kind::BootLog, now_ms)),
-            Some(Wanted::Delete { boot_log: false }) => Some((Kind::Delete, now_ms)),
-            None if vm.goal == Goal::Unknown => Some((Kind::Get, now_ms + UNKNOWN_AFTER_MS)),
-            None => Some((Kind::Get, now_ms)),
+            Some(DesiredAction::Delete { should_save_boot_log: true }) => {
+                Some((CallKind::BootLog, now_ms))
+            }
+            Some(DesiredAction::Delete { should_save_boot_log: false }) => {
+                Some((CallKind::Delete, now_ms))
+            }
+            None if vm.goal == Goal::Unknown => Some((CallKind::Get, now_ms + UNKNOWN_VM_GRACE_MS)),
+            None => Some((CallKind::Get, now_ms)),
         };
         // An earlier instance of the provider service may have reported an error.
-        vm.has_error = !matches!(vm.wanted(), None | Some(Wanted::Create { .. }));
+        vm.may_have_recorded_error =
+            !matches!(vm.desired_action(), None | Some(DesiredAction::Create { .. }));
         vm
     }
 
-    pub(super) fn wanted(&self) -> Option<&Wanted> {
+    pub(super) fn desired_action(&self) -> Option<&DesiredAction> {
         match &self.goal {
-            Goal::Intent(intent) => Some(&intent.wanted),
+            Goal::Intent(intent) => Some(&intent.action),
             Goal::Purge | Goal::Unknown => None,
         }
     }
 
     /// Updates the intent after new work has arrived.
     pub(super) fn set_intent(&mut self, intent: Intent, now_ms: u64, visibility_delay_ms: u64) {
-        let (is_same_action, was_creating) = match (self.wanted(), &intent.wanted) {
-            (Some(Wanted::Delete { .. }), Wanted::Delete { .. }) => (true, false),
+        let (is_same_action, was_creating) = match (self.desired_action(), &intent.action) {
+            (Some(DesiredAction::Delete { .. }), DesiredAction::Delete { .. }) => (true, false),
             (Some(old_action), new_action) => {
-                (old_action == new_action, matches!(old_action, Wanted::Create { .. }))
+                (old_action == new_action, matches!(old_action, DesiredAction::Create { .. }))
             }
             (None, _) => (false, true),
         };
@@ -128,15 +133,15 @@ impl Vm {
             self,
             Vm::new(vm_ref, Goal::Intent(intent), now_ms, visibility_delay_ms),
         );
-        self.budget = previous.budget;
-        self.has_error = previous.has_error;
+        self.poll_tokens = previous.poll_tokens;
+        self.may_have_recorded_error = previous.may_have_recorded_error;
         // After a create, the visibility delay restarts, since another instance of the provider
         // service may have created the VM later than this one did.
         if !was_creating {
-            self.visible_ms = previous.visible_ms;
-        } else if self.wanted() == Some(&Wanted::Watch { reachable: false }) {
-            self.poll_ms = POLL_BOOTING_MS;
-            self.poll(now_ms);
+            self.visible_at_ms = previous.visible_at_ms;
+        } else if self.desired_action() == Some(&DesiredAction::Watch { is_reachable: false }) {
+            self.poll_interval_ms = BOOTING_POLL_INTERVAL_MS;
+            self.schedule_poll(now_ms);
         }
     }
 
@@ -144,40 +149,42 @@ impl Vm {
     pub(super) fn set_discarded(&mut self, is_discarded: bool, now_ms: u64) {
         if self.is_discarded != is_discarded {
             self.is_discarded = is_discarded;
-            self.awaited = None;
-            self.next = Some((Kind::Get, now_ms));
+            self.awaited_call = None;
+            self.planned_call = Some((CallKind::Get, now_ms));
         }
     }
 
     /// Whether a reboot call is planned, running or done. Tracking the VM from scratch could then
     /// reboot it a second time.
     pub(super) fn is_rebooting(&self) -> bool {
-        matches!(self.wanted(), Some(Wanted::Reboot(_))) && self.boot_log.is_some()
+        matches!(self.desired_action(), Some(DesiredAction::Reboot(_))) && self.boot_log.is_some()
     }
 
     /// Whether the VM has neither a running nor a planned call.
-    pub(super) fn is_at_rest(&self) -> bool {
-        self.next.is_none() && self.awaited.is_none()
+    pub(super) fn has_no_pending_call(&self) -> bool {
+        self.planned_call.is_none() && self.awaited_call.is_none()
     }
 
     /// Schedules a `get` now, if the VM is only watched or has no intent, and has no pending call.
-    pub(super) fn check(&mut self, now_ms: u64) {
-        if self.is_at_rest() && matches!(self.wanted(), None | Some(Wanted::Watch { .. })) {
-            self.next = Some((Kind::Get, now_ms));
+    pub(super) fn schedule_get_if_idle(&mut self, now_ms: u64) {
+        if self.has_no_pending_call()
+            && matches!(self.desired_action(), None | Some(DesiredAction::Watch { .. }))
+        {
+            self.planned_call = Some((CallKind::Get, now_ms));
         }
     }
 
     /// Distrusts `NotFound` until `visible_at_ms`. Called after a create call with any result,
     /// since the VM may be new.
-    pub(super) fn hide_until(&mut self, visible_at_ms: u64) {
-        self.visible_ms = self.visible_ms.max(visible_at_ms);
+    pub(super) fn distrust_not_found_until(&mut self, visible_at_ms: u64) {
+        self.visible_at_ms = self.visible_at_ms.max(visible_at_ms);
     }
 
     /// The VM's planned call, and when it is due within the rate limit for polls.
-    pub(super) fn next_call(&self) -> Option<(Kind, u64)> {
-        let (kind, planned_at_ms) = self.next?;
-        let due_at_ms = if kind == Kind::Get {
-            planned_at_ms.max(self.budget.available_ms())
+    pub(super) fn next_call(&self) -> Option<(CallKind, u64)> {
+        let (kind, planned_at_ms) = self.planned_call?;
+        let due_at_ms = if kind == CallKind::Get {
+            planned_at_ms.max(self.poll_tokens.next_token_at_ms())
         } else {
             planned_at_ms
         };
@@ -185,185 +192,207 @@ impl Vm {
     }
 
     /// Starts the planned call.
-    pub(super) fn start(&mut self, id: CallId, now_ms: u64) -> Option<Action> {
-        let vm_ref = self.key.clone();
-        let (kind, _) = self.next.take()?;
+    pub(super) fn start_call(&mut self, id: CallId, now_ms: u64) -> Option<Action> {
+        let vm_ref = self.vm_ref.clone();
+        let (kind, _) = self.planned_call.take()?;
         let action = match kind {
-            Kind::Create => Action::Create(Box::new(self.create_arguments()?)),
-            Kind::Delete => Action::Delete(vm_ref),
-            Kind::Reboot => Action::Reboot(vm_ref),
-            Kind::BootLog => Action::BootLog(vm_ref),
-            Kind::Get => {
-                self.budget.take(now_ms);
+            CallKind::Create => Action::Create(Box::new(self.create_arguments()?)),
+            CallKind::Delete => Action::Delete(vm_ref),
+            CallKind::Reboot => Action::Reboot(vm_ref),
+            CallKind::BootLog => Action::BootLog(vm_ref),
+            CallKind::Get => {
+                self.poll_tokens.take_token(now_ms);
                 Action::Get(vm_ref)
             }
-            Kind::Describe | Kind::List => return None,
+            CallKind::Describe | CallKind::List => return None,
         };
-        self.awaited = Some(id);
+        self.awaited_call = Some(id);
         Some(action)
     }
 
     /// Handles the result of the awaited call. Returns an observation that is sent only once.
-    pub(super) fn finish(
+    pub(super) fn finish_call(
         &mut self,
-        kind: Kind,
+        kind: CallKind,
         result: Result<Reply, ProviderError>,
         started_at_ms: u64,
         now_ms: u64,
     ) -> Option<Observation> {
-        self.awaited = None;
+        self.awaited_call = None;
         let reply = match result {
             Ok(reply) => reply,
-            Err(error) => return self.fail(kind, error, now_ms),
+            Err(error) => return self.handle_failure(kind, error, now_ms),
         };
-        self.failing = self.failing.filter(|(failed_kind, _)| *failed_kind != kind);
-        let name = self.key.name.clone();
+        self.failure_streak = self.failure_streak.filter(|(failed_kind, _)| *failed_kind != kind);
+        let name = self.vm_ref.name.clone();
         match (kind, reply) {
-            (Kind::Create, _) => self.conclude([Observation::Created(name.clone())]),
-            (Kind::Get, Reply::State(state)) => self.observe(state, started_at_ms, now_ms),
-            (Kind::BootLog, Reply::BootLog(text)) => self.after_boot_log(Some(text), now_ms),
-            (Kind::Delete, _) if mutant!("delete_unconfirmed") => self.conclude_deleted(),
-            (Kind::Delete, _) => {
-                self.deleted_ms = Some(now_ms);
-                self.next = Some((Kind::Get, now_ms));
+            (CallKind::Create, _) => {
+                self.set_repeated_observations([Observation::Created(name.clone())])
             }
-            (Kind::Reboot, _) => {
-                if let Some(&Wanted::Reboot(reboot_number)) = self.wanted() {
-                    self.conclude([Observation::Rebooted(name.clone(), reboot_number)]);
+            (CallKind::Get, Reply::State(state)) => {
+                self.handle_vm_state(state, started_at_ms, now_ms)
+            }
+            (CallKind::BootLog, Reply::BootLog(text)) => self.handle_boot_log(Some(text), now_ms),
+            (CallKind::Delete, _) if mutant!("delete_unconfirmed") => self.report_deleted(),
+            (CallKind::Delete, _) => {
+                self.delete_accepted_at_ms = Some(now_ms);
+                self.planned_call = Some((CallKind::Get, now_ms));
+            }
+            (CallKind::Reboot, _) => {
+                if let Some(&DesiredAction::Reboot(reboot_number)) = self.desired_action() {
+                    self.set_repeated_observations([Observation::Rebooted(
+                        name.clone(),
+                        reboot_number,
+                    )]);
                 }
             }
-            (Kind::Get | Kind::BootLog | Kind::Describe | Kind::List, _) => {
-                return self.fail(kind, wrong_reply(), now_ms);
+            (CallKind::Get | CallKind::BootLog | CallKind::Describe | CallKind::List, _) => {
+                return self.handle_failure(kind, mismatched_reply_error(), now_ms);
             }
         }
-        let has_recovered = self.has_error && self.failing.is_none();
-        self.has_error &= !has_recovered;
+        let has_recovered = self.may_have_recorded_error && self.failure_streak.is_none();
+        self.may_have_recorded_error &= !has_recovered;
         has_recovered.then_some(Observation::Retrying(name, None))
     }
 
     /// When the VM's repeated observations are next sent. `None` if it has none.
-    pub(super) fn report_ms(&self) -> Option<u64> {
+    pub(super) fn next_report_at_ms(&self) -> Option<u64> {
         let has_observations =
-            !self.conclusion.is_empty() || matches!(self.boot_log, Some(Some(_)));
-        has_observations.then(|| self.repeat.due_ms())
+            !self.repeated_observations.is_empty() || matches!(self.boot_log, Some(Some(_)));
+        has_observations.then(|| self.resend.due_at_ms())
     }
 
     /// Appends the observations that are due.
-    pub(super) fn report(&mut self, now_ms: u64, observations: &mut Vec<Observation>) {
-        if self.report_ms().is_some() && self.repeat.fire(now_ms) {
+    pub(super) fn report_due_observations(
+        &mut self,
+        now_ms: u64,
+        observations: &mut Vec<Observation>,
+    ) {
+        if self.next_report_at_ms().is_some() && self.resend.advance_if_due(now_ms) {
             if let Some(Some(text)) = &self.boot_log {
-                observations.push(Observation::BootLog(self.key.name.clone(), text.clone()));
+                observations.push(Observation::BootLog(self.vm_ref.name.clone(), text.clone()));
             }
-            observations.extend(self.conclusion.iter().cloned());
+            observations.extend(self.repeated_observations.iter().cloned());
         }
     }
 
     fn create_arguments(&self) -> Option<CreateVm> {
         let Goal::Intent(intent) = &self.goal else { return None };
-        let Wanted::Create { bootstrap, token } = &intent.wanted else { return None };
-        let mut vm = self.key.clone();
-        if mutant!("create_retried_elsewhere") && self.failing.is_some() {
+        let DesiredAction::Create { bootstrap, token } = &intent.action else { return None };
+        let mut vm = self.vm_ref.clone();
+        if mutant!("create_retried_elsewhere") && self.failure_streak.is_some() {
             vm.zone = None;
         }
         Some(CreateVm {
             vm,
             pool: intent.pool.clone(),
             offering: intent.offering.clone(),
-            capacity: intent.capacity,
+            capacity: intent.capacity_type,
             bootstrap: bootstrap.clone(),
             token: token.clone(),
         })
     }
 
     /// Schedules what follows a failed call. Returns an observation that is sent only once.
-    fn fail(&mut self, kind: Kind, error: ProviderError, now_ms: u64) -> Option<Observation> {
-        let name = self.key.name.clone();
-        let is_permanent = is_final(&error);
-        if kind == Kind::Create && is_permanent {
-            self.conclude([Observation::CreateFailed(name, error)]);
+    fn handle_failure(
+        &mut self,
+        kind: CallKind,
+        error: ProviderError,
+        now_ms: u64,
+    ) -> Option<Observation> {
+        let name = self.vm_ref.name.clone();
+        let is_permanent = is_permanent_error(&error);
+        if kind == CallKind::Create && is_permanent {
+            self.set_repeated_observations([Observation::CreateFailed(name, error)]);
             return None;
         }
-        let failures = self.failing.map_or(0, |(_, failures)| failures).saturating_add(1);
-        if kind == Kind::BootLog && (is_permanent || failures >= FAILURES_REPORTED) {
+        let failures = self.failure_streak.map_or(0, |(_, failures)| failures).saturating_add(1);
+        if kind == CallKind::BootLog && (is_permanent || failures >= FAILURES_BEFORE_REPORT) {
             // A missing boot log must not keep a broken machine running.
-            self.failing = None;
-            self.after_boot_log(None, now_ms);
+            self.failure_streak = None;
+            self.handle_boot_log(None, now_ms);
             return None;
         }
-        self.failing = Some((kind, failures));
+        self.failure_streak = Some((kind, failures));
         // A reboot also fails if the VM is stopped or gone, so get its state before the retry.
-        let retry_kind = if kind == Kind::Reboot { Kind::Get } else { kind };
-        self.next = Some((retry_kind, now_ms + retry_ms(failures)));
+        let retry_kind = if kind == CallKind::Reboot { CallKind::Get } else { kind };
+        self.planned_call = Some((retry_kind, now_ms + retry_delay_ms(failures)));
         // The work does not show whether the cluster has recorded the error, so report it
         // periodically.
         let is_report_due =
-            failures.is_multiple_of(FAILURES_REPORTED) || is_permanent && failures == 1;
-        let should_report = is_report_due && self.wanted().is_some();
-        self.has_error |= should_report;
+            failures.is_multiple_of(FAILURES_BEFORE_REPORT) || is_permanent && failures == 1;
+        let should_report = is_report_due && self.desired_action().is_some();
+        self.may_have_recorded_error |= should_report;
         should_report.then_some(Observation::Retrying(name, Some(error)))
     }
 
     /// Stores the boot log, and schedules the reboot or deletion that waited for it.
-    fn after_boot_log(&mut self, text: Option<Box<str>>, now_ms: u64) {
-        let is_reboot = matches!(self.wanted(), Some(Wanted::Reboot(_)));
+    fn handle_boot_log(&mut self, text: Option<Box<str>>, now_ms: u64) {
+        let is_reboot = matches!(self.desired_action(), Some(DesiredAction::Reboot(_)));
         self.boot_log = Some(text.filter(|text| !text.is_empty()));
-        self.repeat = Repeat::default();
-        self.next = Some((if is_reboot { Kind::Reboot } else { Kind::Delete }, now_ms));
+        self.resend = ResendSchedule::default();
+        self.planned_call =
+            Some((if is_reboot { CallKind::Reboot } else { CallKind::Delete }, now_ms));
     }
 
     /// Acts on the result of a `get` that started at `started_at_ms`.
-    fn observe(&mut self, state: VmState, started_at_ms: u64, now_ms: u64) {
+    fn handle_vm_state(&mut self, state: VmState, started_at_ms: u64, now_ms: u64) {
         let is_past_visibility_delay =
-            started_at_ms >= self.visible_ms || mutant!("not_found_trusted");
+            started_at_ms >= self.visible_at_ms || mutant!("not_found_trusted");
         let exists = match state {
-            VmState::NotFound if !is_past_visibility_delay => return self.poll(now_ms),
+            VmState::NotFound if !is_past_visibility_delay => return self.schedule_poll(now_ms),
             VmState::NotFound | VmState::Terminated { .. } => false,
             VmState::Running | VmState::Failed(_) | VmState::Stopped { .. } | VmState::Deleting => {
                 true
             }
         };
-        match self.wanted() {
+        match self.desired_action() {
             None if self.goal == Goal::Unknown && !mutant!("unknown_deleted") => {
                 self.exists = Some(exists);
                 if exists && self.is_discarded {
-                    self.delete_again(&state, now_ms);
+                    self.poll_or_delete(&state, now_ms);
                 }
             }
-            None | Some(Wanted::Delete { .. }) if exists => self.delete_again(&state, now_ms),
-            None | Some(Wanted::Delete { .. }) => self.conclude_deleted(),
-            Some(&Wanted::Watch { reachable }) => {
+            None | Some(DesiredAction::Delete { .. }) if exists => {
+                self.poll_or_delete(&state, now_ms)
+            }
+            None | Some(DesiredAction::Delete { .. }) => self.report_deleted(),
+            Some(&DesiredAction::Watch { is_reachable: reachable }) => {
                 // If the agent is reachable, the VM runs, even if the provider reports it as
                 // missing or failed.
                 let is_refuted =
                     reachable && matches!(state, VmState::NotFound | VmState::Failed(_));
                 if !reachable || state == VmState::Deleting {
-                    self.poll(now_ms);
+                    self.schedule_poll(now_ms);
                 }
-                self.conclude(if is_refuted {
+                self.set_repeated_observations(if is_refuted {
                     Vec::new()
                 } else {
                     self.failure_observations(state)
                 });
             }
-            Some(Wanted::Reboot(_)) if matches!(state, VmState::Running | VmState::Failed(_)) => {
-                let kind = if self.boot_log.is_some() { Kind::Reboot } else { Kind::BootLog };
-                self.next = Some((kind, now_ms));
-                self.conclude([]);
+            Some(DesiredAction::Reboot(_))
+                if matches!(state, VmState::Running | VmState::Failed(_)) =>
+            {
+                let kind =
+                    if self.boot_log.is_some() { CallKind::Reboot } else { CallKind::BootLog };
+                self.planned_call = Some((kind, now_ms));
+                self.set_repeated_observations([]);
             }
-            Some(Wanted::Reboot(_)) => {
-                self.poll(now_ms);
-                self.conclude(self.failure_observations(state));
+            Some(DesiredAction::Reboot(_)) => {
+                self.schedule_poll(now_ms);
+                self.set_repeated_observations(self.failure_observations(state));
             }
-            Some(Wanted::Create { .. }) => (),
+            Some(DesiredAction::Create { .. }) => (),
         }
     }
 
     /// The failures that `state` implies for a VM that should be running.
     fn failure_observations(&self, state: VmState) -> Vec<Observation> {
-        let name = || self.key.name.clone();
+        let name = || self.vm_ref.name.clone();
         let stopped = |reclaimed| Observation::Stopped { machine: name(), reclaimed };
         let is_spot =
-            matches!(&self.goal, Goal::Intent(intent) if intent.capacity == Capacity::Spot);
+            matches!(&self.goal, Goal::Intent(intent) if intent.capacity_type == Capacity::Spot);
         match state {
             // A VM that is being deleted may still run.
             VmState::Running | VmState::Deleting => Vec::new(),
@@ -380,45 +409,52 @@ impl Vm {
 
     /// Polls a VM that still exists, or repeats its deletion: a delete call has no effect on a VM
     /// that was not visible yet.
-    fn delete_again(&mut self, state: &VmState, now_ms: u64) {
-        let retry_delay_ms =
-            if *state == VmState::Deleting { DELETE_STUCK_MS } else { DELETE_AGAIN_MS };
-        match self.deleted_ms {
-            Some(accepted_at_ms) if now_ms < accepted_at_ms + retry_delay_ms => self.poll(now_ms),
-            Some(_) | None => self.next = Some((Kind::Delete, now_ms)),
+    fn poll_or_delete(&mut self, state: &VmState, now_ms: u64) {
+        let retry_delay_ms = if *state == VmState::Deleting {
+            STUCK_DELETE_RETRY_DELAY_MS
+        } else {
+            DELETE_RETRY_DELAY_MS
+        };
+        match self.delete_accepted_at_ms {
+            Some(accepted_at_ms) if now_ms < accepted_at_ms + retry_delay_ms => {
+                self.schedule_poll(now_ms)
+            }
+            Some(_) | None => self.planned_call = Some((CallKind::Delete, now_ms)),
         }
     }
 
-    fn conclude_deleted(&mut self) {
-        if self.wanted().is_some() {
-            self.conclude([Observation::Deleted(self.key.name.clone())]);
+    fn report_deleted(&mut self) {
+        if self.desired_action().is_some() {
+            self.set_repeated_observations([Observation::Deleted(self.vm_ref.name.clone())]);
         }
     }
 
-    fn conclude(&mut self, observations: impl Into<Vec<Observation>>) {
+    fn set_repeated_observations(&mut self, observations: impl Into<Vec<Observation>>) {
         let observations = observations.into();
-        if self.conclusion != observations {
-            self.conclusion = observations;
-            self.repeat = Repeat::default();
+        if self.repeated_observations != observations {
+            self.repeated_observations = observations;
+            self.resend = ResendSchedule::default();
         }
     }
 
-    fn poll(&mut self, now_ms: u64) {
-        self.next = Some((Kind::Get, now_ms + self.poll_ms));
-        self.poll_ms = (self.poll_ms * 2).min(POLL_INTERVAL_MS);
+    fn schedule_poll(&mut self, now_ms: u64) {
+        self.planned_call = Some((CallKind::Get, now_ms + self.poll_interval_ms));
+        self.poll_interval_ms = (self.poll_interval_ms * 2).min(POLL_INTERVAL_MS);
     }
 }
 
 /// Whether repeating the call soon would fail in the same way.
-pub(super) fn is_final(error: &ProviderError) -> bool {
+pub(super) fn is_permanent_error(error: &ProviderError) -> bool {
     match error.kind {
-        ErrorKind::Capacity | ErrorKind::Quota | ErrorKind::Invalid => true,
-        ErrorKind::Throttled | ErrorKind::Transient => false,
+        ProviderFailureKind::Capacity
+        | ProviderFailureKind::Quota
+        | ProviderFailureKind::Invalid => true,
+        ProviderFailureKind::Throttled | ProviderFailureKind::Transient => false,
     }
 }
 
 /// The error for a reply that does not belong to its call.
-pub(super) fn wrong_reply() -> ProviderError {
+pub(super) fn mismatched_reply_error() -> ProviderError {
     let message = "the driver's reply does not match the call".into();
-    ProviderError { kind: ErrorKind::Transient, message }
+    ProviderError { kind: ProviderFailureKind::Transient, message }
 }

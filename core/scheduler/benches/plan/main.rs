@@ -20,12 +20,12 @@ use yard_common::gpu::{GpuCount, GpuRequest};
 use yard_common::id::*;
 use yard_core::agent::ReportKind;
 use yard_core::command::*;
-use yard_core::job::{JobPlan, RequestedAmount};
-use yard_scheduler::{Budget, Cache, Planned, Policy, explain, plan};
+use yard_core::job::{CompiledJob, RequestedAmount};
+use yard_scheduler::{Cache, RoundResult, SchedulerInputs, WorkBudget, explain, plan};
 
-const NODES: u32 = 10_000;
-const JOBS: u32 = 100_000;
-const RUNS: usize = 9;
+const NODE_COUNT: u32 = 10_000;
+const JOB_COUNT: u32 = 100_000;
+const RUN_COUNT: usize = 9;
 
 /// The time limits of the submitted jobs.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -40,11 +40,11 @@ fn main() {
     let selected_case = std::env::args().nth(1).filter(|argument| !argument.starts_with('-'));
     let cases: [(&str, fn()); 6] = [
         ("policies", policies::measure),
-        ("fill", fills_the_plan),
-        ("busy", || everything_waits(TimeLimits::None)),
-        ("unlike", || everything_waits(TimeLimits::AllDifferent)),
-        ("limited", limits_hold_all_back),
-        ("array", big_array),
+        ("fill", measure_full_plan),
+        ("busy", || measure_busy_cluster(TimeLimits::None)),
+        ("unlike", || measure_busy_cluster(TimeLimits::AllDifferent)),
+        ("limited", measure_exhausted_quotas),
+        ("array", measure_large_array),
     ];
     for (name, case) in cases {
         if selected_case.as_deref().is_none_or(|selected_case| selected_case == name) {
@@ -53,7 +53,7 @@ fn main() {
     }
 }
 
-fn print(name: &str, times_ms: Vec<f64>) {
+fn print_best(name: &str, times_ms: Vec<f64>) {
     let best = times_ms.into_iter().min_by(f64::total_cmp).expect("there were runs");
     println!("{name} {best:.3} ms");
 }
@@ -67,18 +67,18 @@ fn timed<T>(work: impl FnOnce() -> T) -> (T, f64) {
 
 /// The duration of one round with an empty cache, in milliseconds.
 fn time_cold_round(cluster: &Lab) -> f64 {
-    let (_, elapsed_ms) = timed(|| round(cluster, &mut Cache::default()));
+    let (_, elapsed_ms) = timed(|| run_round(cluster, &mut Cache::default()));
     elapsed_ms
 }
 
-fn round(cluster: &Lab, cache: &mut Cache) -> Planned {
-    plan(cache, &cluster.state, cluster.now_ms, &Policy::default(), Budget::UNLIMITED)
+fn run_round(cluster: &Lab, cache: &mut Cache) -> RoundResult {
+    plan(cache, &cluster.state, cluster.now_ms, &SchedulerInputs::default(), WorkBudget::UNLIMITED)
 }
 
 /// Measures rounds with an empty cache.
 fn measure_cold(name: &str, cluster: &Lab) {
-    let times_ms = (0..RUNS).map(|_| time_cold_round(cluster));
-    print(name, times_ms.collect());
+    let times_ms = (0..RUN_COUNT).map(|_| time_cold_round(cluster));
+    print_best(name, times_ms.collect());
 }
 
 /// Measures rounds with a warm cache, each after one event. Committing the plan is not timed.
@@ -88,28 +88,28 @@ fn measure_warm(
     cache: &mut Cache,
     mut cause_event: impl FnMut(&mut Lab, usize),
 ) {
-    let _ = round(cluster, cache);
-    let times_ms = (0..RUNS).map(|run| {
+    let _ = run_round(cluster, cache);
+    let times_ms = (0..RUN_COUNT).map(|run| {
         cause_event(cluster, run);
-        let (result, elapsed_ms) = timed(|| round(cluster, cache));
+        let (result, elapsed_ms) = timed(|| run_round(cluster, cache));
         commit(cluster, result);
         elapsed_ms
     });
     let times_ms = times_ms.collect();
-    print(name, times_ms);
+    print_best(name, times_ms);
 }
 
-fn commit(cluster: &mut Lab, result: Planned) {
+fn commit(cluster: &mut Lab, result: RoundResult) {
     if !result.plan.is_empty() {
         cluster.ok(Actor::Leader, Command::Plan(result.plan));
     }
 }
 
 /// A cluster with nodes of three kinds: with eight H100, four A100, or no GPU.
-fn cluster() -> Lab {
+fn new_cluster() -> Lab {
     let mut cluster = Lab::new();
     cluster.audit = false;
-    for index in 0..NODES {
+    for index in 0..NODE_COUNT {
         let gpus: &[&str] = match index % 5 {
             0..=2 => &["h100"; 8],
             3 => &["a100"; 4],
@@ -120,11 +120,12 @@ fn cluster() -> Lab {
     cluster
 }
 
-fn users(cluster: &mut Lab, count: u32) -> Vec<PrincipalId> {
+fn add_users(cluster: &mut Lab, count: u32) -> Vec<PrincipalId> {
     let mut ids = Vec::new();
     for index in 0..count {
         let grants = vec![Grant { workspace: None, role: Role::Admin }];
-        let add_user = Access::AddUser { name: format!("u{index}"), unix: None, grants };
+        let add_user =
+            AccessCommand::AddUser { name: format!("u{index}"), unix_login: None, grants };
         cluster.ok(cluster.user(), Command::Access(add_user));
         ids.push(cluster.state.principals.find(&format!("u{index}")).expect("just added"));
     }
@@ -133,7 +134,7 @@ fn users(cluster: &mut Lab, count: u32) -> Vec<PrincipalId> {
 
 /// A job with one of ten task shapes, from a fraction of a GPU to a gang of 16 whole nodes, and one
 /// of three priorities.
-fn job(kind: u32) -> JobPlan {
+fn job_of_kind(kind: u32) -> CompiledJob {
     let mut compiled = single();
     let group = &mut compiled.shape.groups[0];
     let (nodes, cpus, gpus) = match kind % 10 {
@@ -154,7 +155,7 @@ fn job(kind: u32) -> JobPlan {
     compiled
 }
 
-fn submit_as(cluster: &mut Lab, owner: PrincipalId, compiled: JobPlan) {
+fn submit_as(cluster: &mut Lab, owner: PrincipalId, compiled: CompiledJob) {
     let submission = cluster.submission(compiled);
     let request_id = cluster.request();
     let command = Command::Job(JobCommand::Submit(Box::new(submission)));
@@ -164,8 +165,8 @@ fn submit_as(cluster: &mut Lab, owner: PrincipalId, compiled: JobPlan) {
 
 /// Submits `JOB_COUNT` jobs of ten task shapes, spread over `owners`.
 fn submit_many(cluster: &mut Lab, owners: &[PrincipalId], time_limits: TimeLimits) {
-    for index in 0..JOBS {
-        let mut compiled = job(index);
+    for index in 0..JOB_COUNT {
+        let mut compiled = job_of_kind(index);
         if time_limits == TimeLimits::AllDifferent {
             compiled.time_limit_ms = Some(3_600_000 + u64::from(index));
         }
@@ -174,8 +175,8 @@ fn submit_many(cluster: &mut Lab, owners: &[PrincipalId], time_limits: TimeLimit
 }
 
 /// Starts an exclusive job on every node.
-fn fill(cluster: &mut Lab) {
-    for _ in 0..NODES {
+fn occupy_all_nodes(cluster: &mut Lab) {
+    for _ in 0..NODE_COUNT {
         let mut exclusive_job = single();
         exclusive_job.shape.exclusive = true;
         exclusive_job.priority = 100;
@@ -183,7 +184,7 @@ fn fill(cluster: &mut Lab) {
     }
     let mut cache = Cache::default();
     loop {
-        let result = round(cluster, &mut cache);
+        let result = run_round(cluster, &mut cache);
         if result.plan.is_empty() {
             return;
         }
@@ -192,71 +193,75 @@ fn fill(cluster: &mut Lab) {
 }
 
 /// Finishes the first remaining allocation, which frees its node.
-fn end_one(cluster: &mut Lab) {
+fn finish_first_allocation(cluster: &mut Lab) {
     let (allocation_id, allocation) =
         cluster.state.allocations.iter().next().expect("something runs");
     let node = allocation.shares[0].node;
     cluster.run_to_end(node, allocation_id, yard_common::ExitCause::Exited(0));
 }
 
-fn fills_the_plan() {
-    let mut cluster = cluster();
-    let owners = users(&mut cluster, 20);
+fn measure_full_plan() {
+    let mut cluster = new_cluster();
+    let owners = add_users(&mut cluster, 20);
     submit_many(&mut cluster, &owners, TimeLimits::None);
-    let result = round(&cluster, &mut Cache::default());
+    let result = run_round(&cluster, &mut Cache::default());
     println!("plan_fill_placements {} count", result.plan.placements.len());
     measure_cold("plan_fill_cold", &cluster);
 }
 
 /// Every node is busy, so all pending jobs wait.
-fn everything_waits(time_limits: TimeLimits) {
+fn measure_busy_cluster(time_limits: TimeLimits) {
     let prefix = match time_limits {
         TimeLimits::None => "plan_busy",
         TimeLimits::AllDifferent => "plan_unlike",
     };
-    let mut cluster = cluster();
-    let owners = users(&mut cluster, 20);
-    fill(&mut cluster);
+    let mut cluster = new_cluster();
+    let owners = add_users(&mut cluster, 20);
+    occupy_all_nodes(&mut cluster);
     submit_many(&mut cluster, &owners, time_limits);
     if time_limits == TimeLimits::AllDifferent {
         let drain =
-            DrainPlan { in_ms: 90 * 24 * 3_600_000, deadline_ms: None, reason: String::new() };
-        cluster
-            .ok(cluster.user(), Command::Node(NodeCommand::Drain { node: NodeId(5), plan: drain }));
+            DrainSchedule { delay_ms: 90 * 24 * 3_600_000, grace_ms: None, reason: String::new() };
+        cluster.ok(
+            cluster.user(),
+            Command::Node(NodeCommand::Drain { node: NodeId(5), schedule: drain }),
+        );
     }
     measure_cold(&format!("{prefix}_cold"), &cluster);
     let mut cache = Cache::default();
     let metric_name = |event: &str| format!("{prefix}_after_{event}");
     measure_warm(&metric_name("submit"), &mut cluster, &mut cache, |cluster, run| {
-        cluster.submit(job(run as u32));
+        cluster.submit(job_of_kind(run as u32));
     });
-    measure_warm(&metric_name("end"), &mut cluster, &mut cache, |cluster, _| end_one(cluster));
+    measure_warm(&metric_name("end"), &mut cluster, &mut cache, |cluster, _| {
+        finish_first_allocation(cluster)
+    });
     measure_warm(&metric_name("drain"), &mut cluster, &mut cache, |cluster, run| {
-        let plan = DrainPlan { in_ms: 0, deadline_ms: None, reason: String::new() };
+        let plan = DrainSchedule { delay_ms: 0, grace_ms: None, reason: String::new() };
         let node = NodeId(9_000 + run as u32);
-        cluster.ok(cluster.user(), Command::Node(NodeCommand::Drain { node, plan }));
+        cluster.ok(cluster.user(), Command::Node(NodeCommand::Drain { node, schedule: plan }));
     });
     if time_limits == TimeLimits::None {
         let last_job = JobId(cluster.state.jobs.next_id().0 - 1);
-        let inputs = Policy::default();
+        let inputs = SchedulerInputs::default();
         let times_ms = (0..3).map(|_| {
             let (_, elapsed_ms) =
                 timed(|| explain(&cluster.state, cluster.now_ms, &inputs, last_job, 0));
             elapsed_ms
         });
-        print("explain_last", times_ms.collect());
+        print_best("explain_last", times_ms.collect());
     }
 }
 
 /// All owners have reached their quotas, so no node is held and every job class is examined.
-fn limits_hold_all_back() {
-    let mut cluster = cluster();
-    let owners = users(&mut cluster, 20);
+fn measure_exhausted_quotas() {
+    let mut cluster = new_cluster();
+    let owners = add_users(&mut cluster, 20);
     for owner in &owners {
         let quota =
-            HolderLimit { amounts: Amounts::ZERO, tasks: Some(0), ..HolderLimit::default() };
-        let set_quota = Holder::SetLimit(LimitScope::Owner(*owner), Some(quota));
-        cluster.ok(cluster.user(), Command::Holder(set_quota));
+            QuotaLimits { amounts: Amounts::ZERO, tasks: Some(0), ..QuotaLimits::default() };
+        let set_quota = ConfigCommand::SetQuota(QuotaScope::Owner(*owner), Some(quota));
+        cluster.ok(cluster.user(), Command::Config(set_quota));
     }
     submit_many(&mut cluster, &owners, TimeLimits::None);
     measure_cold("plan_limited_cold", &cluster);
@@ -265,18 +270,18 @@ fn limits_hold_all_back() {
         &mut cluster,
         &mut Cache::default(),
         |cluster, run| {
-            submit_as(cluster, owners[run], job(1));
+            submit_as(cluster, owners[run], job_of_kind(1));
         },
     );
 }
 
 /// One array of a hundred thousand tasks, placed on an empty cluster and then as nodes become free.
-fn big_array() {
-    let mut cluster = cluster();
-    cluster.submit(array(JOBS));
+fn measure_large_array() {
+    let mut cluster = new_cluster();
+    cluster.submit(array(JOB_COUNT));
     measure_cold("plan_array_cold", &cluster);
     let mut cache = Cache::default();
-    let result = round(&cluster, &mut cache);
+    let result = run_round(&cluster, &mut cache);
     commit(&mut cluster, result);
     measure_warm("plan_array_after_end", &mut cluster, &mut cache, |cluster, _| {
         let first_allocation = cluster.state.allocations.iter().next();
@@ -289,7 +294,7 @@ fn big_array() {
         let successful_exit = |link: &yard_core::agent::ChainLink| yard_core::agent::Exit {
             link: *link,
             cause: yard_common::ExitCause::Exited(0),
-            status: None,
+            overridden_status: None,
             rank: None,
         };
         cluster.report(

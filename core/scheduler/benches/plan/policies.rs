@@ -3,29 +3,29 @@
 //! maximum of each measurement.
 
 use crate::support::*;
-use crate::{JOBS, NODES, commit, round, time_cold_round, timed, users};
+use crate::{JOB_COUNT, NODE_COUNT, add_users, commit, run_round, time_cold_round, timed};
 use yard_common::ExitCause;
 use yard_common::id::*;
 use yard_core::command::*;
-use yard_core::job::{JobPlan, RequestedAmount};
+use yard_core::job::{CompiledJob, RequestedAmount};
 use yard_core::sharing::{Entitlement, NewReservation, QueuePolicy, SharingCommand};
 use yard_scheduler::Cache;
 
-const WORKSPACES: u32 = 20;
+const WORKSPACE_COUNT: u32 = 20;
 /// How often each kind of event is measured.
-const EVENTS: u32 = 51;
+const EVENT_COUNT: u32 = 51;
 
 pub(crate) fn measure() {
-    let mut cluster = cluster();
-    let owners = users(&mut cluster, 100);
+    let mut cluster = cluster_with_policies();
+    let owners = add_users(&mut cluster, 100);
     let mut cache = Cache::default();
     let submit = |cluster: &mut Lab, index: u32, priority| {
         // Each user has 10 of the task shapes.
         let user = index / 10 % 100;
         let kind = index % 10;
-        let compiled = JobPlan { priority, ..job(kind, user / 5) };
-        let submission = Submit {
-            workspace: WorkspaceId(1 + user % WORKSPACES),
+        let compiled = CompiledJob { priority, ..job_variant(kind, user / 5) };
+        let submission = JobSubmission {
+            workspace: WorkspaceId(1 + user % WORKSPACE_COUNT),
             ..cluster.submission(compiled)
         };
         let actor = Actor::User(owners[user as usize]);
@@ -34,57 +34,61 @@ pub(crate) fn measure() {
         assert!(cluster.apply(actor, Some(request_id), command).reply.is_ok());
     };
     let cold_times_ms = |cluster: &Lab| (0..5).map(|_| time_cold_round(cluster)).collect();
-    (0..JOBS).for_each(|index| submit(&mut cluster, index, 0));
-    print("fill_cold", cold_times_ms(&cluster));
-    settle(&mut cluster, &mut cache);
-    (cluster.state.pending.len() as u32..JOBS).for_each(|index| submit(&mut cluster, index, 0));
+    (0..JOB_COUNT).for_each(|index| submit(&mut cluster, index, 0));
+    print_median_and_max("fill_cold", cold_times_ms(&cluster));
+    schedule_until_stable(&mut cluster, &mut cache);
+    (cluster.state.pending.len() as u32..JOB_COUNT)
+        .for_each(|index| submit(&mut cluster, index, 0));
     // Let the running jobs pass their minimum run time, so that they can be preempted.
     cluster.wait(11 * 60_000);
-    settle(&mut cluster, &mut cache);
+    schedule_until_stable(&mut cluster, &mut cache);
     println!("plan_policies_running {} attempts", cluster.state.allocations.len());
-    print("busy_cold", cold_times_ms(&cluster));
+    print_median_and_max("busy_cold", cold_times_ms(&cluster));
     for event in ["submit", "end", "urgent"] {
-        let times_ms = (0..EVENTS).map(|index| {
+        let times_ms = (0..EVENT_COUNT).map(|index| {
             let (first_allocation, _) =
                 cluster.state.allocations.iter().next().expect("something runs");
             match event {
-                "end" => end(&mut cluster, first_allocation),
+                "end" => finish_allocation(&mut cluster, first_allocation),
                 _ => submit(&mut cluster, index * 7, i32::from(event == "urgent")),
             }
-            let (_, elapsed_ms) = timed(|| round(&cluster, &mut cache));
-            settle(&mut cluster, &mut cache);
+            let (_, elapsed_ms) = timed(|| run_round(&cluster, &mut cache));
+            schedule_until_stable(&mut cluster, &mut cache);
             elapsed_ms
         });
-        print(&format!("after_{event}"), times_ms.collect());
+        print_median_and_max(&format!("after_{event}"), times_ms.collect());
     }
     let preempted_jobs = cluster.state.jobs.iter().filter(|(_, job)| job.eviction.is_some());
     println!("plan_policies_preempted {} jobs", preempted_jobs.count());
 }
 
-fn print(name: &str, mut times_ms: Vec<f64>) {
+fn print_median_and_max(name: &str, mut times_ms: Vec<f64>) {
     times_ms.sort_by(f64::total_cmp);
     println!("plan_policies_{name} {:.3} ms", times_ms[times_ms.len() / 2]);
     println!("plan_policies_{name}_max {:.3} ms", times_ms[times_ms.len() - 1]);
 }
 
-fn cluster() -> Lab {
-    let mut cluster = crate::cluster();
-    for index in 0..NODES {
+fn cluster_with_policies() -> Lab {
+    let mut cluster = crate::new_cluster();
+    for index in 0..NODE_COUNT {
         // Racks of 16 nodes of one kind, and blocks of 16 racks.
         let label = |key: &str, size| (key.into(), format!("{}-{}", index % 5, index / 5 / size));
         cluster.state.nodes[NodeId(index)].facts.make_mut().labels =
             vec![label("block", 256), label("rack", 16)];
     }
-    let policy = Some(QueuePolicy { fair_share: true, preempts: true, ..QueuePolicy::DEFAULT });
-    let queue_config = QueueChange { policy, preemptible: true, ..QueueChange::default() };
-    cluster.ok(cluster.user(), Command::Holder(Holder::SetQueue(cluster.queue, queue_config)));
-    for number in 1..=WORKSPACES {
-        cluster.ok(cluster.user(), Command::Holder(Holder::AddWorkspace(format!("w{number}"))));
+    let policy =
+        Some(QueuePolicy { uses_fair_share: true, may_preempt: true, ..QueuePolicy::DEFAULT });
+    let queue_config = QueueConfig { policy, preemptible: true, ..QueueConfig::default() };
+    cluster
+        .ok(cluster.user(), Command::Config(ConfigCommand::SetQueue(cluster.queue, queue_config)));
+    for number in 1..=WORKSPACE_COUNT {
+        cluster
+            .ok(cluster.user(), Command::Config(ConfigCommand::AddWorkspace(format!("w{number}"))));
         let entitlement =
             Entitlement { weight: 1 + number % 3, gpu_parts: 1_500 * 10_000, cpu_milli: 0 };
         cluster.ok(
             cluster.user(),
-            Command::Sharing(SharingCommand::Entitle(WorkspaceId(number), entitlement)),
+            Command::Sharing(SharingCommand::SetEntitlement(WorkspaceId(number), entitlement)),
         );
     }
     let reservation = NewReservation {
@@ -92,31 +96,31 @@ fn cluster() -> Lab {
         workspace: WorkspaceId(1),
         pool: cluster.pool,
         labels: Vec::new(),
-        nodes: 100,
-        from_wall_ms: cluster.state.clock.wall_ms + 6 * 3_600_000,
-        for_ms: 4 * 3_600_000,
+        node_count: 100,
+        start_wall_ms: cluster.state.clock.wall_ms + 6 * 3_600_000,
+        duration_ms: 4 * 3_600_000,
     };
     cluster.ok(cluster.user(), Command::Sharing(SharingCommand::Reserve(reservation.into())));
     cluster
 }
 
 /// A job of one of ten kinds, with one of twenty memory sizes. A quarter have no time limit.
-fn job(kind: u32, variant: u32) -> JobPlan {
-    let mut compiled = crate::job(kind);
+fn job_variant(kind: u32, variant: u32) -> CompiledJob {
+    let mut compiled = crate::job_of_kind(kind);
     compiled.shape.groups[0].memory =
         RequestedAmount::Exactly(u64::from(100 + kind * 20 + variant) << 24);
     let hours = u64::from(1 + (kind * 7 + variant) % 24);
-    JobPlan {
-        prepare_ms: 3_600_000,
+    CompiledJob {
+        prepare_timeout_ms: 3_600_000,
         time_limit_ms: (hours % 4 > 0).then_some(hours * 3_600_000),
         ..compiled
     }
 }
 
 /// Commits plans, and stops their victims, until nothing changes.
-fn settle(cluster: &mut Lab, cache: &mut Cache) {
+fn schedule_until_stable(cluster: &mut Lab, cache: &mut Cache) {
     loop {
-        let result = round(cluster, cache);
+        let result = run_round(cluster, cache);
         if result.plan.is_empty() {
             return;
         }
@@ -125,11 +129,11 @@ fn settle(cluster: &mut Lab, cache: &mut Cache) {
         preemptions
             .into_iter()
             .flat_map(|preemption| preemption.victims)
-            .for_each(|id| end(cluster, id));
+            .for_each(|id| finish_allocation(cluster, id));
     }
 }
 
-fn end(cluster: &mut Lab, allocation_id: AllocationId) {
+fn finish_allocation(cluster: &mut Lab, allocation_id: AllocationId) {
     let allocation = cluster.state.allocations[allocation_id].clone();
     for node in allocation.nodes() {
         cluster.exit(node, allocation_id, allocation.cause.unwrap_or(ExitCause::Exited(1)));

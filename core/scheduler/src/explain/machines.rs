@@ -1,26 +1,27 @@
 //! The part of an explanation that concerns managed pools.
 
 use super::{Constraint, Outlook};
-use crate::{PoolWait, WaitCause, could_provide, forecast};
+use crate::{PoolWait, WaitCause, check_pools_can_provide, forecast};
 use yard_common::PendingReason;
 use yard_common::id::JobId;
 use yard_core::state::State;
 
 /// If a job waits for nodes, adds a constraint with the machines that it waits for, or with why it
 /// gets none. Also corrects `outlook`, and removes node counts that would mislead.
-pub(super) fn add(
+pub(super) fn add_pool_waits(
     view: &State,
     now_ms: u64,
     job_id: JobId,
     outlook: &mut Outlook,
     constraints: &mut Vec<Constraint>,
 ) {
-    let is_node_counts = |constraint: &Constraint| matches!(constraint, Constraint::Nodes(_));
+    let is_node_counts = |constraint: &Constraint| matches!(constraint, Constraint::TooFewNodes(_));
     if view.managed_pools.is_empty() || !constraints.iter().any(is_node_counts) {
         return;
     }
     let job = &view.jobs[job_id];
-    let supply_check = could_provide(view, &job.plan.shape, &view.queues[job.queue].set.pools);
+    let supply_check =
+        check_pools_can_provide(view, &job.compiled.shape, &view.queues[job.queue].settings.pools);
     let mut waits = forecast(view, now_ms).waits(view, job_id);
     if waits.is_empty() && *outlook == Outlook::Waits(PendingReason::Unsatisfiable) {
         waits = supply_check.clone().err().unwrap_or_default();
@@ -40,10 +41,11 @@ pub(super) fn add(
     // A count such as "0 of 0 nodes could ever run it" would mislead while the nodes are still to
     // be created.
     let is_misleading = |constraint: &Constraint| {
-        let Constraint::Nodes(groups) = constraint else { return false };
-        groups
-            .iter()
-            .any(|group| group.nodes == 0 || supply_check.is_ok() && group.ever < group.wanted)
+        let Constraint::TooFewNodes(groups) = constraint else { return false };
+        groups.iter().any(|group| {
+            group.nodes_total == 0
+                || supply_check.is_ok() && group.nodes_capable < group.nodes_needed
+        })
     };
     constraints.retain(|constraint| !is_misleading(constraint));
     // Pools that can never run the job come last, unless they are the reason.

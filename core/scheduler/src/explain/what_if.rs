@@ -1,24 +1,24 @@
 //! What-if copies of the state, which differ from the view in one respect and are never committed.
 
 use super::DryRun;
-use crate::could_provide;
+use crate::check_pools_can_provide;
 use yard_common::Amounts;
 use yard_common::id::{NodeId, QueueId};
 use yard_common::state::NodeState;
-use yard_core::command::{Capability, LimitScope, capability};
-use yard_core::job::Shape;
+use yard_core::command::{Capability, QuotaScope, capability};
+use yard_core::job::TaskShape;
 use yard_core::mutant;
-use yard_core::state::{Holdings, Pending, State, Timers};
-use yard_core::table::{Ordered, Shared};
+use yard_core::state::{PendingIndex, QuotaTable, State, Timers};
+use yard_core::table::{OrderedMap, Shared};
 
-fn nodes(view: &State) -> Vec<NodeId> {
+fn node_ids(view: &State) -> Vec<NodeId> {
     view.nodes.iter().map(|(id, _)| id).collect()
 }
 
 /// The state in which unreachable nodes are up again, and all leftover processes are reaped.
-pub(super) fn without_doubt(view: &State) -> State {
+pub(super) fn with_nodes_recovered(view: &State) -> State {
     let mut copy = view.clone();
-    for id in nodes(view) {
+    for id in node_ids(view) {
         let is_unreachable = matches!(view.nodes[id].state, NodeState::Suspect | NodeState::Lost);
         if is_unreachable {
             copy.nodes[id].state = NodeState::Up;
@@ -26,10 +26,10 @@ pub(super) fn without_doubt(view: &State) -> State {
         let leftovers: Vec<_> =
             view.nodes[id].leftovers.iter().map(|(_, leftover)| leftover.clone()).collect();
         for leftover in &leftovers {
-            copy.nodes[id].give_back(&leftover.amounts, &leftover.gpus);
+            copy.nodes[id].release(&leftover.amounts, &leftover.gpus);
         }
         if !leftovers.is_empty() {
-            copy.nodes[id].leftovers = Ordered::default();
+            copy.nodes[id].leftovers = OrderedMap::default();
         }
     }
     copy
@@ -38,12 +38,12 @@ pub(super) fn without_doubt(view: &State) -> State {
 /// The state without the drains that have not begun.
 pub(super) fn without_planned_drains(view: &State, now_ms: u64) -> State {
     let mut copy = view.clone();
-    for id in nodes(view) {
-        if view.nodes[id].drain.as_ref().is_some_and(|drain| drain.at_ms > now_ms) {
+    for id in node_ids(view) {
+        if view.nodes[id].drain.as_ref().is_some_and(|drain| drain.starts_at_ms > now_ms) {
             copy.nodes[id].drain = None;
         }
         let announced_drain_at_ms =
-            view.nodes[id].notice.as_ref().and_then(|notice| notice.drain_ms);
+            view.nodes[id].notice.as_ref().and_then(|notice| notice.drain_at_ms);
         if announced_drain_at_ms.is_some_and(|drain_at_ms| drain_at_ms > now_ms) {
             copy.nodes[id].notice = None;
         }
@@ -54,41 +54,42 @@ pub(super) fn without_planned_drains(view: &State, now_ms: u64) -> State {
 /// The state in which a queue is open.
 pub(super) fn with_open_queue(view: &State, queue: QueueId) -> State {
     let mut copy = view.clone();
-    copy.queues[queue].set.starts = true;
+    copy.queues[queue].settings.starts_tasks = true;
     copy
 }
 
 /// Whether some task of the job would start on machines that a pool can order, or on the existing
 /// nodes if they were all healthy and empty, without other jobs.
-pub(super) fn ever_starts(dry_run: &DryRun<'_>) -> bool {
+pub(super) fn could_ever_start(dry_run: &DryRun<'_>) -> bool {
     let view = dry_run.view;
     let job = dry_run.job();
-    let pools = &view.queues[job.queue].set.pools;
-    if job.plan.alternatives().any(|shape| could_provide(view, shape, pools).is_ok()) {
+    let pools = &view.queues[job.queue].settings.pools;
+    if job.compiled.alternatives().any(|shape| check_pools_can_provide(view, shape, pools).is_ok())
+    {
         return true;
     }
     let mut copy = view.clone();
-    for id in nodes(view) {
+    for id in node_ids(view) {
         let original = &view.nodes[id];
         if original.state == NodeState::Removed {
             continue;
         }
         let node = &mut copy.nodes[id];
         node.state = NodeState::Up;
-        node.cordoned = false;
+        node.is_cordoned = false;
         node.maintenance_until_ms = 0;
-        node.unwell = false;
-        node.setup_due = false;
+        node.is_unhealthy = false;
+        node.is_setup_due = false;
         // Assume that all volume servers are reachable.
-        let is_volume = |declared: &&Capability| capability::is_volume(&declared.name);
-        if original.facts.capabilities.iter().flatten().any(|declared| is_volume(&declared)) {
+        let is_volume = |declared: &&Capability| capability::is_volume_reachability(&declared.name);
+        if original.inventory.capabilities.iter().flatten().any(|declared| is_volume(&declared)) {
             let other_capabilities = original
-                .facts
+                .inventory
                 .capabilities
                 .iter()
                 .flatten()
                 .filter(|declared| !is_volume(declared));
-            node.facts.make_mut().capabilities = Some(other_capabilities.cloned().collect());
+            node.inventory.make_mut().capabilities = Some(other_capabilities.cloned().collect());
         }
         if mutant!("full_is_never") {
             continue;
@@ -96,45 +97,45 @@ pub(super) fn ever_starts(dry_run: &DryRun<'_>) -> bool {
         node.drain = None;
         node.notice = None;
         node.used = Amounts::ZERO;
-        node.device_parts = Shared::from(vec![0; original.facts.devices.len()]);
-        node.allocations = Ordered::default();
-        node.leftovers = Ordered::default();
+        node.used_device_parts = Shared::from(vec![0; original.inventory.devices.len()]);
+        node.allocations = OrderedMap::default();
+        node.leftovers = OrderedMap::default();
         node.spare_of = None;
     }
-    copy.repairs = Ordered::default();
-    copy.sharing.reservations = Ordered::default();
-    copy.sharing.preemptions = Ordered::default();
-    copy.holdings = Holdings::default();
-    copy.pending = Pending::default();
+    copy.repairs = OrderedMap::default();
+    copy.sharing.reservations = OrderedMap::default();
+    copy.sharing.preemptions = OrderedMap::default();
+    copy.holdings = QuotaTable::default();
+    copy.pending = PendingIndex::default();
     // Timers list the tasks in backoff, which would hold nodes.
     copy.timers = Timers::default();
     let job = &mut copy.jobs[dry_run.task.job];
-    job.allocations = 0;
-    copy.pending.insert(job.place(dry_run.task.job), ());
+    job.allocation_count = 0;
+    copy.pending.insert(job.pending_key(dry_run.task.job), ());
     let result = DryRun { view: &copy, ..*dry_run }.run();
-    result.starts || result.placed > 0
+    result.does_start || result.placement_count > 0
 }
 
 /// The state in which the job requests another task shape, and has no alternatives.
-pub(super) fn with_shape(dry_run: &DryRun<'_>, shape: &Shape) -> State {
+pub(super) fn with_shape(dry_run: &DryRun<'_>, shape: &TaskShape) -> State {
     let mut copy = dry_run.view.clone();
     let shape_id = copy.shapes.acquire(shape);
-    copy.jobs[dry_run.task.job].shape = shape_id;
-    copy.jobs[dry_run.task.job].plan.make_mut().any_of.clear();
+    copy.jobs[dry_run.task.job].request_shape = shape_id;
+    copy.jobs[dry_run.task.job].compiled.make_mut().other_shapes.clear();
     copy
 }
 
 /// The state in which the job has another time limit.
 pub(super) fn with_time_limit(dry_run: &DryRun<'_>, limit_ms: u64) -> State {
     let mut copy = dry_run.view.clone();
-    copy.jobs[dry_run.task.job].plan.make_mut().time_limit_ms = Some(limit_ms);
+    copy.jobs[dry_run.task.job].compiled.make_mut().time_limit_ms = Some(limit_ms);
     copy
 }
 
 /// The state in which the quota of `scope` on `resource` is `limit`.
-pub(super) fn with_limit(view: &State, scope: LimitScope, resource: &str, limit: u64) -> State {
+pub(super) fn with_quota(view: &State, scope: QuotaScope, resource: &str, limit: u64) -> State {
     let mut copy = view.clone();
-    let Some(mut quota) = view.holdings.limit(scope).copied() else { return copy };
+    let Some(mut quota) = view.holdings.quota(scope).copied() else { return copy };
     match resource {
         "cpus" => quota.amounts.cpu_milli = limit,
         "memory" => quota.amounts.memory_bytes = limit,
@@ -143,19 +144,19 @@ pub(super) fn with_limit(view: &State, scope: LimitScope, resource: &str, limit:
         "tasks" => quota.tasks = Some(limit),
         _ => {}
     }
-    copy.holdings.set_limit(scope, Some(quota));
+    copy.holdings.set_quota(scope, Some(quota));
     copy
 }
 
 /// The state after the job has switched to the alternative at `shape_index`; `None` if it already
 /// has that task shape.
 pub(super) fn with_alternative(dry_run: &DryRun<'_>, shape_index: u8) -> Option<State> {
-    let compiled = &dry_run.job().plan;
-    if compiled.chosen.unwrap_or(0) == shape_index {
+    let compiled = &dry_run.job().compiled;
+    if compiled.shape_index.unwrap_or(0) == shape_index {
         return None;
     }
     let shape = compiled.alternatives().nth(shape_index.into())?;
     let mut copy = with_shape(dry_run, shape);
-    copy.jobs[dry_run.task.job].plan.make_mut().shape = shape.clone();
+    copy.jobs[dry_run.task.job].compiled.make_mut().shape = shape.clone();
     Some(copy)
 }

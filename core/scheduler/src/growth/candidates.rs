@@ -2,10 +2,10 @@
 //! failures.
 
 use super::WaitCause;
-use super::supply::assess;
+use super::supply::assess_shapes;
 use yard_common::id::PoolId;
 use yard_core::fit;
-use yard_core::job::{JobPlan, Shape};
+use yard_core::job::{CompiledJob, TaskShape};
 use yard_core::provision::{ManagedPool, ShapeChoice};
 use yard_core::state::State;
 
@@ -27,7 +27,7 @@ pub struct CandidateShape<'a> {
 #[must_use]
 pub fn candidate_shapes<'a>(
     view: &'a State,
-    compiled: &JobPlan,
+    compiled: &CompiledJob,
     queue_pools: &[PoolId],
 ) -> Vec<CandidateShape<'a>> {
     let running_max = compiled.array.as_ref().and_then(|array| array.running_max);
@@ -39,7 +39,7 @@ pub fn candidate_shapes<'a>(
             .alternatives()
             .filter(|task_shape| fit::may_use_pool(task_shape, queue_pools, pool));
         let fitting_by_task_shape: Vec<_> = allowed_task_shapes
-            .map(|task_shape| (task_shape, fitting(view, pool, managed, task_shape)))
+            .map(|task_shape| (task_shape, fitting_shape_names(view, pool, managed, task_shape)))
             .collect();
         for choice in &settings.shapes {
             let served_task_shapes = fitting_by_task_shape
@@ -53,13 +53,15 @@ pub fn candidate_shapes<'a>(
             let accepts_capacity = |capacity| {
                 served_task_shapes
                     .clone()
-                    .any(|(task_shape, _)| fit::capacity(task_shape, capacity).is_ok())
+                    .any(|(task_shape, _)| fit::check_spot(task_shape, capacity).is_ok())
             };
             candidates.push(CandidateShape {
                 pool,
                 choice,
-                has_fallback: settings.fallback.is_some_and(accepts_capacity),
-                machines_max: gang_nodes_max.saturating_mul(concurrent_tasks).min(settings.max),
+                has_fallback: settings.fallback_capacity_type.is_some_and(accepts_capacity),
+                machines_max: gang_nodes_max
+                    .saturating_mul(concurrent_tasks)
+                    .min(settings.machines_max),
             });
         }
     }
@@ -67,17 +69,24 @@ pub fn candidate_shapes<'a>(
 }
 
 /// The names of the pool's machine shapes that are not ruled out for a task shape.
-fn fitting(view: &State, pool: PoolId, managed: &ManagedPool, task_shape: &Shape) -> Vec<Box<str>> {
-    let assessments = assess(view, pool, managed, task_shape).into_iter();
+fn fitting_shape_names(
+    view: &State,
+    pool: PoolId,
+    managed: &ManagedPool,
+    task_shape: &TaskShape,
+) -> Vec<Box<str>> {
+    let assessments = assess_shapes(view, pool, managed, task_shape).into_iter();
     let names = assessments.filter_map(|assessment| match assessment {
         Ok(suitable) => Some(suitable.name.into()),
-        Err(WaitCause::Undescribed(name, None)) => Some(name),
-        Err(WaitCause::Unfit(mismatch)) if !mismatch.why.is_for_ever() => Some(mismatch.shape),
+        Err(WaitCause::UnknownResources(name, None)) => Some(name),
+        Err(WaitCause::Unfit(mismatch)) if !mismatch.failed_check.is_permanent() => {
+            Some(mismatch.shape)
+        }
         Err(_) => None,
     });
     names.collect()
 }
 
-fn nodes_max(task_shape: &Shape) -> u32 {
+fn nodes_max(task_shape: &TaskShape) -> u32 {
     task_shape.groups.iter().fold(0, |sum, group| sum.saturating_add(group.nodes_max))
 }

@@ -1,8 +1,8 @@
 //! Chooses latent nodes for one task: the fewest with which the scheduler can place it.
 
-use super::supply::{self, Suitable};
+use super::supply::{self, SuitableShape};
 use super::turns::Forecaster;
-use super::world::{Latent, Shortfall};
+use super::world::{LatentNode, StockExhausted};
 use super::{NewMachines, PoolWait, WaitCause};
 use crate::placement_request::{PlacementRequest, PoolOption, PoolOptions};
 use crate::round::Round;
@@ -16,41 +16,46 @@ use yard_core::provision::{Machine, ManagedPool, Offering};
 /// another gang come late, so that the next forecast gives each order to the job that it was made
 /// for.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Tier {
-    Own,
+enum MachineTier {
+    OrderedForJob,
     Unassigned,
-    OfOtherGang,
+    OrderedForOtherGang,
     Draining,
 }
 
-impl Tier {
-    const ALL: [Tier; 4] = [Tier::Own, Tier::Unassigned, Tier::OfOtherGang, Tier::Draining];
+impl MachineTier {
+    const ALL: [MachineTier; 4] = [
+        MachineTier::OrderedForJob,
+        MachineTier::Unassigned,
+        MachineTier::OrderedForOtherGang,
+        MachineTier::Draining,
+    ];
 
-    fn of(latent: &Latent, job_id: JobId) -> Tier {
-        match latent.gang {
-            _ if latent.is_draining => Tier::Draining,
-            Some(gang_job) if gang_job == job_id => Tier::Own,
-            Some(_) => Tier::OfOtherGang,
-            None => Tier::Unassigned,
+    fn for_job(latent: &LatentNode, job_id: JobId) -> MachineTier {
+        match latent.gang_job {
+            _ if latent.is_draining => MachineTier::Draining,
+            Some(gang_job) if gang_job == job_id => MachineTier::OrderedForJob,
+            Some(_) => MachineTier::OrderedForOtherGang,
+            None => MachineTier::Unassigned,
         }
     }
 }
 
 /// A task that does not fit on the available nodes.
 #[derive(Clone, Copy)]
-struct Task<'t> {
+struct UnplacedTask<'t> {
     job: JobId,
     request: &'t PlacementRequest<'t>,
     options: &'t [PoolOption<'t>],
 }
 
 /// The result of asking a pool for new machines for a task.
-enum Outcome {
+enum OrderOutcome {
     Placed(Gang),
     /// The task waits until the first machine of a shape is measured, and orders nothing elsewhere.
     Measuring,
     /// The pool has no machines to offer that would let the task start.
-    Nothing,
+    NotPlaced,
 }
 
 /// One way to let a task start with new machines of one offering.
@@ -64,64 +69,71 @@ struct OrderCandidate<'o> {
 
 impl Forecaster<'_> {
     /// Finds a gang for a task with the help of latent nodes, and orders those that are new.
-    pub(super) fn grow(
+    pub(super) fn place_on_latent_nodes(
         &mut self,
         job_id: JobId,
         request: &PlacementRequest<'_>,
         options: &[PoolOption<'_>],
-    ) -> Result<Option<Gang>, Shortfall> {
-        let task = Task { job: job_id, request, options };
-        let pools = self.pools(request, options);
-        for tier in Tier::ALL {
+    ) -> Result<Option<Gang>, StockExhausted> {
+        let task = UnplacedTask { job: job_id, request, options };
+        let pools = self.growable_pools(request, options);
+        for tier in MachineTier::ALL {
             for pool in &pools {
-                if let Some(gang) = self.use_existing(task, *pool, tier) {
+                if let Some(gang) = self.place_on_existing_machines(task, *pool, tier) {
                     return Ok(Some(gang));
                 }
             }
         }
-        let blockers_before = self.obstacles.len();
+        let blockers_before = self.blockers.len();
         for pool in pools {
-            match self.order_in(task, pool)? {
-                Outcome::Placed(gang) => {
-                    self.obstacles.truncate(blockers_before);
+            match self.order_in_pool(task, pool)? {
+                OrderOutcome::Placed(gang) => {
+                    self.blockers.truncate(blockers_before);
                     return Ok(Some(gang));
                 }
-                Outcome::Measuring => break,
-                Outcome::Nothing => {}
+                OrderOutcome::Measuring => break,
+                OrderOutcome::NotPlaced => {}
             }
         }
-        self.obstacles.extend(supply::over_budget(self.round.view, request));
+        self.blockers.extend(supply::budget_waits(self.round.view, request));
         Ok(None)
     }
 
     /// Adds the starting machines that suit a task which still waits to the round, so that the task
     /// can hold them.
-    pub(super) fn admit_arriving(
+    pub(super) fn admit_starting_machines(
         &mut self,
         request: &PlacementRequest<'_>,
         options: &PoolOptions<'_>,
     ) {
-        for option in &options.options {
-            let latent_nodes = self.latent.get(&option.pool).into_iter().flatten();
+        for option in &options.allowed {
+            let latent_nodes = self.unused_latent_nodes.get(&option.pool).into_iter().flatten();
             let suitable_nodes = latent_nodes.filter(|latent| {
-                !latent.is_draining && self.round.suits(latent.node, request, option)
+                !latent.is_draining && self.round.latent_node_suits(latent.node, request, option)
             });
             for node_id in suitable_nodes.map(|latent| latent.node).collect::<Vec<_>>() {
-                self.admit_existing(option.pool, node_id);
+                self.admit_existing_machine(option.pool, node_id);
             }
         }
     }
 
     /// The managed pools in which the task fits the quota that remains after earlier jobs, in order
     /// of preference. A job without GPUs uses pools with GPUs last.
-    fn pools(&self, request: &PlacementRequest<'_>, options: &[PoolOption<'_>]) -> Vec<PoolId> {
+    fn growable_pools(
+        &self,
+        request: &PlacementRequest<'_>,
+        options: &[PoolOption<'_>],
+    ) -> Vec<PoolId> {
         let view = self.round.view;
         let is_within_quota = |option: &PoolOption<'_>| {
-            self.round.quota_projected.excess(&request.payers, &option.least).is_none()
+            self.round
+                .quota_projected
+                .first_excess(&request.quota_subjects, &option.min_usage)
+                .is_none()
         };
-        let mut pools = request.pools(view);
+        let mut pools = request.allowed_pools(view);
         pools.retain(|pool| {
-            self.room.contains_key(pool)
+            self.orderable_counts.contains_key(pool)
                 && options.iter().any(|option| option.pool == *pool && is_within_quota(option))
         });
         let has_gpus = |pool: &PoolId| {
@@ -135,16 +147,24 @@ impl Forecaster<'_> {
     }
 
     /// Places a task with the help of a pool's existing machines of `tier` or a better one.
-    fn use_existing(&mut self, task: Task<'_>, pool: PoolId, tier: Tier) -> Option<Gang> {
-        if !self.latent[&pool].iter().any(|latent| Tier::of(latent, task.job) == tier) {
+    fn place_on_existing_machines(
+        &mut self,
+        task: UnplacedTask<'_>,
+        pool: PoolId,
+        tier: MachineTier,
+    ) -> Option<Gang> {
+        if !self.unused_latent_nodes[&pool]
+            .iter()
+            .any(|latent| MachineTier::for_job(latent, task.job) == tier)
+        {
             return None;
         }
         for option_index in
             (0..task.options.len()).filter(|option_index| task.options[*option_index].pool == pool)
         {
-            let nodes = self.existing(task, option_index, tier);
-            if let Some(count) = self.fewest_needed(task, option_index, &nodes) {
-                return self.commit(task, option_index, &nodes[..count], None);
+            let nodes = self.existing_machine_nodes(task, option_index, tier);
+            if let Some(count) = self.fewest_nodes_needed(task, option_index, &nodes) {
+                return self.use_latent_nodes(task, option_index, &nodes[..count], None);
             }
         }
         None
@@ -152,17 +172,24 @@ impl Forecaster<'_> {
 
     /// The latent nodes of existing machines up to `last_tier` that suit an option, but no more
     /// than the task can use.
-    fn existing(&self, task: Task<'_>, option_index: usize, last_tier: Tier) -> Vec<NodeId> {
+    fn existing_machine_nodes(
+        &self,
+        task: UnplacedTask<'_>,
+        option_index: usize,
+        last_tier: MachineTier,
+    ) -> Vec<NodeId> {
         let shape = task.request.shape;
         let option = &task.options[option_index];
-        let latent_nodes = &self.latent[&option.pool];
-        let tiers = Tier::ALL.into_iter().filter(|tier| *tier <= last_tier);
+        let latent_nodes = &self.unused_latent_nodes[&option.pool];
+        let tiers = MachineTier::ALL.into_iter().filter(|tier| *tier <= last_tier);
         let nodes = tiers
             .flat_map(|tier| {
-                latent_nodes.iter().filter(move |latent| Tier::of(latent, task.job) == tier)
+                latent_nodes
+                    .iter()
+                    .filter(move |latent| MachineTier::for_job(latent, task.job) == tier)
             })
             .map(|latent| latent.node)
-            .filter(|node_id| self.round.suits(*node_id, task.request, option));
+            .filter(|node_id| self.round.latent_node_suits(*node_id, task.request, option));
         // With several groups, a node may suit only one of them, so the number needed is unknown.
         let nodes_max =
             if shape.groups.len() == 1 { shape.nodes_min() as usize } else { usize::MAX };
@@ -170,28 +197,34 @@ impl Forecaster<'_> {
     }
 
     /// Orders machines in a pool. An avoided offering is used only if no other lets the task start.
-    fn order_in(&mut self, task: Task<'_>, pool: PoolId) -> Result<Outcome, Shortfall> {
-        let avoided = self.avoided(task.job, pool);
+    fn order_in_pool(
+        &mut self,
+        task: UnplacedTask<'_>,
+        pool: PoolId,
+    ) -> Result<OrderOutcome, StockExhausted> {
+        let avoided = self.avoided_offerings(task.job, pool);
         if !avoided.is_empty() {
-            let blockers_before = self.obstacles.len();
-            match self.order_except(task, pool, &avoided)? {
-                Outcome::Nothing => self.obstacles.truncate(blockers_before),
-                outcome @ (Outcome::Placed(_) | Outcome::Measuring) => return Ok(outcome),
+            let blockers_before = self.blockers.len();
+            match self.order_first_suitable_shape(task, pool, &avoided)? {
+                OrderOutcome::NotPlaced => self.blockers.truncate(blockers_before),
+                outcome @ (OrderOutcome::Placed(_) | OrderOutcome::Measuring) => {
+                    return Ok(outcome);
+                }
             }
         }
-        self.order_except(task, pool, &[])
+        self.order_first_suitable_shape(task, pool, &[])
     }
 
     /// The offerings that a job avoids because their machines were lost early. After a single such
     /// loss, a gang may still order a replacement from the offering of its healthy machines.
-    fn avoided(&self, job_id: JobId, pool: PoolId) -> Vec<Offering> {
+    fn avoided_offerings(&self, job_id: JobId, pool: PoolId) -> Vec<Offering> {
         let view = self.round.view;
         let Some(managed) = view.managed_pools.get(&pool) else { return Vec::new() };
-        let mut avoided = managed.avoided(self.round.now_ms).to_vec();
+        let mut avoided = managed.avoided_offerings(self.round.now_ms).to_vec();
         if managed.waste.as_ref().is_some_and(|waste| waste.early_losses <= 1) {
             avoided.retain(|offering| {
                 !view.machines_of(pool).any(|(_, machine)| {
-                    machine.gang == Some(job_id)
+                    machine.gang_job == Some(job_id)
                         && machine.counts_toward_min()
                         && machine.offering == *offering
                 })
@@ -202,21 +235,28 @@ impl Forecaster<'_> {
 
     /// Orders the first machine shape of a pool that lets a task start without an `avoided`
     /// offering, or records why there is none.
-    fn order_except(
+    fn order_first_suitable_shape(
         &mut self,
-        task: Task<'_>,
+        task: UnplacedTask<'_>,
         pool: PoolId,
         avoided: &[Offering],
-    ) -> Result<Outcome, Shortfall> {
+    ) -> Result<OrderOutcome, StockExhausted> {
         let view = self.round.view;
         let now_ms = self.round.now_ms;
-        let Some(managed) = view.managed_pools.get(&pool) else { return Ok(Outcome::Nothing) };
-        let blocker = supply::outage(view, now_ms, task.request, pool);
-        for assessment in supply::assess(view, pool, managed, task.request.shape) {
+        let Some(managed) = view.managed_pools.get(&pool) else {
+            return Ok(OrderOutcome::NotPlaced);
+        };
+        let blocker = supply::order_blocker(view, now_ms, task.request, pool);
+        for assessment in supply::assess_shapes(view, pool, managed, task.request.shape) {
             // Use the fallback capacity type only if the primary one has no offering to try.
-            if let Ok(shape @ Suitable { fallback: Some(_), .. }) = assessment
+            if let Ok(shape @ SuitableShape { fallback_capacity_type: Some(_), .. }) = assessment
                 && self
-                    .offerings_to_try(pool, managed, Suitable { fallback: None, ..shape }, avoided)
+                    .offerings_to_try(
+                        pool,
+                        managed,
+                        SuitableShape { fallback_capacity_type: None, ..shape },
+                        avoided,
+                    )
                     .is_ok()
             {
                 continue;
@@ -224,17 +264,16 @@ impl Forecaster<'_> {
             let cause = match (assessment, blocker.clone()) {
                 // A blocker, such as a missing provider, also explains why a shape's resources are
                 // unknown.
-                (Err(WaitCause::Undescribed(_, None)) | Ok(_), Some(cause)) | (Err(cause), _) => {
-                    cause
-                }
+                (Err(WaitCause::UnknownResources(_, None)) | Ok(_), Some(cause))
+                | (Err(cause), _) => cause,
                 (Ok(shape), None) => match self.offerings_to_try(pool, managed, shape, avoided) {
                     Err(cause) => cause,
-                    Ok(offerings) if shape.is_doubtful => {
-                        return self.measure(task, pool, shape, &offerings[0]);
+                    Ok(offerings) if shape.needs_measurement => {
+                        return self.order_trial_machine(task, pool, shape, &offerings[0]);
                     }
                     Ok(offerings) => match self.order_shape(task, pool, shape, offerings)? {
-                        Some(gang) => return Ok(Outcome::Placed(gang)),
-                        None if self.room[&pool] < task.request.shape.nodes_min() => {
+                        Some(gang) => return Ok(OrderOutcome::Placed(gang)),
+                        None if self.orderable_counts[&pool] < task.request.shape.nodes_min() => {
                             WaitCause::AtMax
                         }
                         // For example, exclusive nodes turned out to exceed a quota.
@@ -242,9 +281,9 @@ impl Forecaster<'_> {
                     },
                 },
             };
-            self.obstacles.push(PoolWait { pool, cause });
+            self.blockers.push(PoolWait { pool, cause });
         }
-        Ok(Outcome::Nothing)
+        Ok(OrderOutcome::NotPlaced)
     }
 
     /// The offerings of a machine shape that are worth trying: the first that is not in backoff,
@@ -253,7 +292,7 @@ impl Forecaster<'_> {
         &self,
         pool: PoolId,
         managed: &ManagedPool,
-        shape: Suitable<'_>,
+        shape: SuitableShape<'_>,
         avoided: &[Offering],
     ) -> Result<Vec<Offering>, WaitCause> {
         let view = self.round.view;
@@ -263,14 +302,16 @@ impl Forecaster<'_> {
                 .settings
                 .offerings()
                 .filter(|offering| {
-                    *offering.shape == *shape.name && offering.fallback == shape.fallback
+                    *offering.shape == *shape.name
+                        && offering.fallback_capacity_type == shape.fallback_capacity_type
                 })
                 .filter(|offering| !avoided.contains(offering))
         };
         let mut available =
-            offerings().filter(|offering| managed.backoff(offering, now_ms).is_none());
+            offerings().filter(|offering| managed.active_backoff(offering, now_ms).is_none());
         let Some(first) = available.next() else {
-            let backoffs = offerings().filter_map(|offering| managed.backoff(&offering, now_ms));
+            let backoffs =
+                offerings().filter_map(|offering| managed.active_backoff(&offering, now_ms));
             let first_to_end = backoffs.min_by_key(|backoff| backoff.until_ms).cloned();
             return Err(first_to_end.map_or(WaitCause::AtMax, WaitCause::Backoff));
         };
@@ -283,25 +324,33 @@ impl Forecaster<'_> {
     /// Orders machines of a shape in the zone that needs the fewest new ones.
     fn order_shape(
         &mut self,
-        task: Task<'_>,
+        task: UnplacedTask<'_>,
         pool: PoolId,
-        shape: Suitable<'_>,
+        shape: SuitableShape<'_>,
         offerings: Vec<Offering>,
-    ) -> Result<Option<Gang>, Shortfall> {
-        let new_count_max = task.request.shape.nodes_min().min(self.room[&pool]) as usize;
+    ) -> Result<Option<Gang>, StockExhausted> {
+        let new_count_max =
+            task.request.shape.nodes_min().min(self.orderable_counts[&pool]) as usize;
         let mut best: Option<OrderCandidate<'_>> = None;
         for offering in &offerings {
             for (option_index, option) in task.options.iter().enumerate() {
                 // Stop at one new machine, and span zones only if no single zone works.
                 let is_done =
                     best.as_ref().is_some_and(|best| best.new_count <= 1 || option.zone.is_none());
-                if is_done || option.pool != pool || !shape.serves(offering, option) {
+                if is_done || option.pool != pool || !shape.matches_offering(offering, option) {
                     continue;
                 }
-                let mut nodes = self.existing(task, option_index, Tier::Draining);
+                let mut nodes =
+                    self.existing_machine_nodes(task, option_index, MachineTier::Draining);
                 let existing_count = nodes.len();
-                nodes.extend(self.stock(pool, offering, new_count_max.min(ORDER_MACHINES_MAX))?);
-                let Some(count) = self.fewest_needed(task, option_index, &nodes) else { continue };
+                nodes.extend(self.next_stock_nodes(
+                    pool,
+                    offering,
+                    new_count_max.min(ORDER_MACHINES_MAX),
+                )?);
+                let Some(count) = self.fewest_nodes_needed(task, option_index, &nodes) else {
+                    continue;
+                };
                 nodes.truncate(count);
                 let new_count = count.saturating_sub(existing_count);
                 if best.as_ref().is_none_or(|best| new_count < best.new_count) {
@@ -310,19 +359,19 @@ impl Forecaster<'_> {
             }
         }
         Ok(best.and_then(|best| {
-            self.commit(task, best.option_index, &best.nodes, Some(best.offering))
+            self.use_latent_nodes(task, best.option_index, &best.nodes, Some(best.offering))
         }))
     }
 
     /// Orders one machine of a shape that the task might not fit, so that it can be measured,
     /// unless such a machine is already starting or ordered.
-    fn measure(
+    fn order_trial_machine(
         &mut self,
-        task: Task<'_>,
+        task: UnplacedTask<'_>,
         pool: PoolId,
-        shape: Suitable<'_>,
+        shape: SuitableShape<'_>,
         offering: &Offering,
-    ) -> Result<Outcome, Shortfall> {
+    ) -> Result<OrderOutcome, StockExhausted> {
         let has_shape = |other: &Offering| *other.shape == *shape.name;
         let view = self.round.view;
         let will_be_measured = |(id, machine): (MachineId, &Machine)| {
@@ -332,58 +381,62 @@ impl Forecaster<'_> {
         };
         let is_already_ordered = view.machines_of(pool).any(will_be_measured)
             || self
-                .ordered
+                .ordered_counts
                 .keys()
                 .any(|(ordered_pool, other)| *ordered_pool == pool && has_shape(other));
         if !is_already_ordered {
-            if self.room[&pool] == 0 {
-                self.obstacles.push(PoolWait { pool, cause: WaitCause::AtMax });
-                return Ok(Outcome::Nothing);
+            if self.orderable_counts[&pool] == 0 {
+                self.blockers.push(PoolWait { pool, cause: WaitCause::AtMax });
+                return Ok(OrderOutcome::NotPlaced);
             }
-            let nodes = self.stock(pool, offering, 1)?;
-            self.order(task, pool, offering, &nodes, None);
+            let nodes = self.next_stock_nodes(pool, offering, 1)?;
+            self.add_order(task, pool, offering, &nodes, None);
             for option_index in (0..task.options.len())
                 .filter(|option_index| task.options[*option_index].pool == pool)
             {
-                if let Some(gang) = self.try_with(task, option_index, &[]) {
-                    return Ok(Outcome::Placed(gang));
+                if let Some(gang) = self.try_placing_with(task, option_index, &[]) {
+                    return Ok(OrderOutcome::Placed(gang));
                 }
             }
         }
-        self.obstacles.push(PoolWait { pool, cause: WaitCause::Measuring(shape.name.into()) });
-        Ok(Outcome::Measuring)
+        self.blockers.push(PoolWait { pool, cause: WaitCause::Measuring(shape.name.into()) });
+        Ok(OrderOutcome::Measuring)
     }
 
     /// The next `count` unused latent nodes from an offering's stock.
-    fn stock(
+    fn next_stock_nodes(
         &self,
         pool: PoolId,
         offering: &Offering,
         count: usize,
-    ) -> Result<Vec<NodeId>, Shortfall> {
+    ) -> Result<Vec<NodeId>, StockExhausted> {
         let key = (pool, offering.clone());
-        let used_count = self.ordered.get(&key).copied().unwrap_or(0);
+        let used_count = self.ordered_counts.get(&key).copied().unwrap_or(0);
         let stock = self.world.stock.get(&key).map_or(&[][..], Vec::as_slice);
         let nodes = stock.get(used_count..used_count + count).map(<[NodeId]>::to_vec);
-        nodes.ok_or(Shortfall { pool, offering: offering.clone(), nodes: used_count + count })
+        nodes.ok_or(StockExhausted {
+            pool,
+            offering: offering.clone(),
+            nodes_needed: used_count + count,
+        })
     }
 
     /// The length of the shortest prefix of `nodes` with which the task can be placed.
-    fn fewest_needed(
+    fn fewest_nodes_needed(
         &mut self,
-        task: Task<'_>,
+        task: UnplacedTask<'_>,
         option_index: usize,
         nodes: &[NodeId],
     ) -> Option<usize> {
         if nodes.is_empty() {
             return None;
         }
-        self.try_with(task, option_index, nodes)?;
+        self.try_placing_with(task, option_index, nodes)?;
         let mut failing_len = 0;
         let mut sufficient_len = nodes.len();
         while sufficient_len - failing_len > 1 {
             let middle = failing_len.midpoint(sufficient_len);
-            match self.try_with(task, option_index, &nodes[..middle]) {
+            match self.try_placing_with(task, option_index, &nodes[..middle]) {
                 Some(_) => sufficient_len = middle,
                 None => failing_len = middle,
             }
@@ -393,78 +446,83 @@ impl Forecaster<'_> {
 
     /// The gang that the scheduler would choose if these latent nodes were open. Records the option
     /// if its nodes would exceed a quota.
-    fn try_with(&mut self, task: Task<'_>, option_index: usize, nodes: &[NodeId]) -> Option<Gang> {
+    fn try_placing_with(
+        &mut self,
+        task: UnplacedTask<'_>,
+        option_index: usize,
+        nodes: &[NodeId],
+    ) -> Option<Gang> {
         nodes.iter().for_each(|node_id| self.round.open_node(*node_id));
         let mut single_option =
-            PoolOptions { options: vec![task.options[option_index].clone()], over_quota: None };
-        let gang = self.round.choose(task.request, &mut single_option);
+            PoolOptions { allowed: vec![task.options[option_index].clone()], over_quota: None };
+        let gang = self.round.choose_gang(task.request, &mut single_option);
         nodes.iter().for_each(|node_id| self.round.close_node(*node_id));
-        self.over_quota
+        self.over_quota_options
             .extend(single_option.over_quota.map(|over_quota| (option_index, over_quota)));
-        gang.map(|gang| Gang { option: option_index, ..gang })
+        gang.map(|gang| Gang { option_index, ..gang })
     }
 
     /// Chooses the gang, and adds its latent nodes to the round. Orders the new ones from
     /// `offering`.
-    fn commit(
+    fn use_latent_nodes(
         &mut self,
-        task: Task<'_>,
+        task: UnplacedTask<'_>,
         option_index: usize,
         nodes: &[NodeId],
         offering: Option<&Offering>,
     ) -> Option<Gang> {
-        let gang = self.try_with(task, option_index, nodes)?;
+        let gang = self.try_placing_with(task, option_index, nodes)?;
         let pool = task.options[option_index].pool;
         let mut new_nodes = Vec::new();
         for node_id in nodes {
-            if self.latent[&pool].iter().all(|latent| latent.node != *node_id) {
+            if self.unused_latent_nodes[&pool].iter().all(|latent| latent.node != *node_id) {
                 new_nodes.push(*node_id);
-            } else if gang.shares.iter().any(|assignment| assignment.node == *node_id) {
-                self.admit_existing(pool, *node_id);
+            } else if gang.assignments.iter().any(|assignment| assignment.node == *node_id) {
+                self.admit_existing_machine(pool, *node_id);
             }
         }
         if let Some(offering) = offering.filter(|_| !new_nodes.is_empty()) {
-            let is_gang = task.request.job_shape.nodes_min() > 1;
-            self.order(task, pool, offering, &new_nodes, is_gang.then_some(task.job));
+            let is_gang = task.request.full_shape.nodes_min() > 1;
+            self.add_order(task, pool, offering, &new_nodes, is_gang.then_some(task.job));
         }
         Some(gang)
     }
 
     /// Adds the latent node of an existing machine to the round.
-    fn admit_existing(&mut self, pool: PoolId, node_id: NodeId) {
-        let Some(latent_nodes) = self.latent.get_mut(&pool) else { return };
+    fn admit_existing_machine(&mut self, pool: PoolId, node_id: NodeId) {
+        let Some(latent_nodes) = self.unused_latent_nodes.get_mut(&pool) else { return };
         let Some(index) = latent_nodes.iter().position(|latent| latent.node == node_id) else {
             return;
         };
-        let Latent { machine, is_draining, .. } = latent_nodes.remove(index);
-        self.round.admit(node_id);
+        let LatentNode { machine, is_draining, .. } = latent_nodes.remove(index);
+        self.round.admit_node(node_id);
         if is_draining {
-            self.forecast.keep.push(machine);
+            self.forecast.machines_to_undrain.push(machine);
         } else {
-            self.arriving.insert(node_id, Some(machine));
+            self.starting_nodes.insert(node_id, Some(machine));
         }
     }
 
     /// Orders machines for these nodes of an offering's stock, and adds the nodes to the round.
-    fn order(
+    fn add_order(
         &mut self,
-        task: Task<'_>,
+        task: UnplacedTask<'_>,
         pool: PoolId,
         offering: &Offering,
         nodes: &[NodeId],
         gang_job: Option<JobId>,
     ) {
         let is_metered = self.round.view.feature_level >= feature::BUDGETS;
-        let workspace = is_metered.then_some(task.request.payers.workspace);
-        let count = supply::count(nodes.iter());
+        let workspace = is_metered.then_some(task.request.quota_subjects.workspace);
+        let count = supply::count_u32(nodes.iter());
         for node_id in nodes {
-            self.round.admit(*node_id);
-            self.arriving.insert(*node_id, None);
+            self.round.admit_node(*node_id);
+            self.starting_nodes.insert(*node_id, None);
         }
-        *self.ordered.entry((pool, offering.clone())).or_default() += nodes.len();
-        self.room.entry(pool).and_modify(|orderable| *orderable -= count);
+        *self.ordered_counts.entry((pool, offering.clone())).or_default() += nodes.len();
+        self.orderable_counts.entry(pool).and_modify(|orderable| *orderable -= count);
         let can_merge = |order: &&mut NewMachines| {
-            (order.pool, &order.offering, order.gang, gang_job) == (pool, offering, None, None)
+            (order.pool, &order.offering, order.gang_job, gang_job) == (pool, offering, None, None)
                 && order.workspace == workspace
                 && (order.count + count) as usize <= ORDER_MACHINES_MAX
         };
@@ -475,7 +533,7 @@ impl Forecaster<'_> {
                 pool,
                 offering: offering.clone(),
                 count,
-                gang: gang_job,
+                gang_job,
                 workspace,
             }),
         }
@@ -484,46 +542,46 @@ impl Forecaster<'_> {
 
 impl Round<'_> {
     /// Takes a latent node out of the round.
-    pub(super) fn withdraw(&mut self, node_id: NodeId) {
-        let Some(indexed) = self.cache.slots.get(node_id) else {
+    pub(super) fn withdraw_node(&mut self, node_id: NodeId) {
+        let Some(indexed) = self.cache.node_index.get(node_id) else {
             return;
         };
-        self.ledger.kinds[indexed.kind].members.remove(&node_id);
+        self.ledger.kinds[indexed.kind_index].schedulable_nodes.remove(&node_id);
         self.close_node(node_id);
     }
 
     /// Makes a latent node part of the round.
-    fn admit(&mut self, node_id: NodeId) {
-        let Some(indexed) = self.cache.slots.get(node_id) else {
+    fn admit_node(&mut self, node_id: NodeId) {
+        let Some(indexed) = self.cache.node_index.get(node_id) else {
             return;
         };
-        self.ledger.kinds[indexed.kind].members.insert(node_id, ());
+        self.ledger.kinds[indexed.kind_index].schedulable_nodes.insert(node_id, ());
         self.open_node(node_id);
     }
 
     /// Lets placements use a latent node.
     fn open_node(&mut self, node_id: NodeId) {
-        let Some(indexed) = self.cache.slots.get(node_id) else { return };
-        self.ledger.kinds[indexed.kind].open.insert(indexed.free, ());
+        let Some(indexed) = self.cache.node_index.get(node_id) else { return };
+        self.ledger.kinds[indexed.kind_index].open_nodes.insert(indexed.free_key, ());
     }
 
     fn close_node(&mut self, node_id: NodeId) {
-        let Some(indexed) = self.cache.slots.get(node_id) else { return };
-        self.ledger.kinds[indexed.kind].open.remove(&indexed.free);
+        let Some(indexed) = self.cache.node_index.get(node_id) else { return };
+        self.ledger.kinds[indexed.kind_index].open_nodes.remove(&indexed.free_key);
     }
 
     /// Whether an assignment of some group of a task fits on a latent node.
-    fn suits(
+    fn latent_node_suits(
         &self,
         node_id: NodeId,
         request: &PlacementRequest<'_>,
         option: &PoolOption<'_>,
     ) -> bool {
-        let Some(indexed) = self.cache.slots.get(node_id) else { return false };
-        let kind = &self.ledger.kinds[indexed.kind];
+        let Some(indexed) = self.cache.node_index.get(node_id) else { return false };
+        let kind = &self.ledger.kinds[indexed.kind_index];
         (0..option.demands.len()).any(|group_index| {
-            self.could_use(request, option, group_index, kind)
-                && self.has_room(request, option, group_index, node_id)
+            self.kind_suits_group(request, option, group_index, kind)
+                && self.fits_now(request, option, group_index, node_id)
         })
     }
 }

@@ -17,18 +17,18 @@ mod turns;
 mod world;
 
 pub use candidates::{CandidateShape, candidate_shapes};
-pub use supply::could_provide;
+pub use supply::check_pools_can_provide;
 
 use crate::cache::Cache;
 use crate::job_classes::ClassKey;
-use crate::{Budget, Policy, Round};
+use crate::{Round, SchedulerInputs, WorkBudget};
 use std::collections::{BTreeMap, BTreeSet};
 use turns::Forecaster;
-use world::World;
+use world::ForecastWorld;
 use yard_common::Amounts;
 use yard_common::id::{JobId, MachineId, PoolId, WorkspaceId};
 use yard_core::fit::Unfit;
-use yard_core::provision::{Backoff, BudgetKey, GangFailures, Offering, ProviderError};
+use yard_core::provision::{BudgetKey, GangFailures, Offering, OfferingBackoff, ProviderError};
 use yard_core::state::{State, Timer};
 
 /// The machines that the waiting jobs need from the managed pools.
@@ -38,15 +38,15 @@ pub struct Forecast {
     /// Machines to order, most urgent first.
     pub orders: Vec<NewMachines>,
     /// Existing machines that waiting jobs will use.
-    pub needed: BTreeSet<MachineId>,
+    pub needed_machines: BTreeSet<MachineId>,
     /// The needed machines that are draining because they were idle. Their drain should be
     /// cancelled.
-    pub keep: Vec<MachineId>,
+    pub machines_to_undrain: Vec<MachineId>,
     /// For each job that had a turn, why it waits.
     waits: BTreeMap<JobId, Vec<PoolWait>>,
     /// The first job of each class that could not be placed. Later jobs of the class had no turn,
     /// and wait for the same causes.
-    stopped: BTreeMap<ClassKey, JobId>,
+    first_blocked_jobs: BTreeMap<ClassKey, JobId>,
 }
 
 /// Machines of one shape in one zone.
@@ -59,7 +59,7 @@ pub struct NewMachines {
     /// The number of machines.
     pub count: u32,
     /// The job whose gang needs all of these machines; `None`: each is useful alone.
-    pub gang: Option<JobId>,
+    pub gang_job: Option<JobId>,
     /// The workspace of the jobs that need them; `None` below feature level 18.
     pub workspace: Option<WorkspaceId>,
 }
@@ -81,9 +81,9 @@ pub enum WaitCause {
         /// The number of machines.
         count: u32,
         /// When the first was ordered or rebooted, in `cluster_ms`; `None`: none is ordered yet.
-        requested_ms: Option<u64>,
+        requested_at_ms: Option<u64>,
         /// The error of a call that the provider is retrying.
-        retrying: Option<ProviderError>,
+        retried_error: Option<ProviderError>,
     },
     /// The job might not fit this machine shape, so the pool first starts one machine to measure
     /// it.
@@ -91,9 +91,9 @@ pub enum WaitCause {
     /// The pool's maximum is below the number of machines that this job and those ahead of it need.
     AtMax,
     /// The gang needs this many nodes, which is more than the pool may ever have.
-    TooLarge(u32),
+    GangTooLarge(u32),
     /// Orders of a machine shape failed recently in all zones. This is the backoff that ends first.
-    Backoff(Backoff),
+    Backoff(OfferingBackoff),
     /// The pool's circuit breaker is open.
     Paused,
     /// Earlier orders for this gang, or for one with the same task shape, have failed. Further
@@ -105,28 +105,28 @@ pub enum WaitCause {
     NoProvider,
     /// The resources of this machine shape are unknown. Includes the provider's error, if it has
     /// answered.
-    Undescribed(Box<str>, Option<ProviderError>),
+    UnknownResources(Box<str>, Option<ProviderError>),
     /// The job does not fit a machine shape.
-    Unfit(Misfit),
+    Unfit(ShapeMismatch),
     /// The job requires spot machines and the pool has none, or the reverse.
-    Capacity,
+    CapacityTypeMismatch,
     /// A machine lacked a directory or program of the job, so a new one would lack it too.
     MissingPath,
 }
 
 /// Why a job does not fit a machine shape.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Misfit {
+pub struct ShapeMismatch {
     /// The name of the shape.
     pub shape: Box<str>,
     /// The first check that fails.
-    pub why: Unfit,
+    pub failed_check: Unfit,
     /// Whether a machine was measured. Otherwise the numbers are estimates.
     pub is_measured: bool,
     /// The resources of one machine; a disk of 0 is unknown.
-    pub offers: Amounts,
+    pub machine_amounts: Amounts,
     /// The number of GPUs of one machine.
-    pub gpus: u32,
+    pub gpu_count: u32,
     /// The GPU model.
     pub gpu_model: Box<str>,
     /// The per-node request of the first group that does not fit.
@@ -134,7 +134,7 @@ pub struct Misfit {
     /// That group's per-node GPU request, in ten-thousandths.
     pub requested_gpu_parts: u64,
     /// The label (`KEY=VALUE` or `KEY`) or capability that is missing; empty for other checks.
-    pub missing: Box<str>,
+    pub missing_requirement: Box<str>,
 }
 
 impl Forecast {
@@ -145,8 +145,10 @@ impl Forecast {
             return waits.clone();
         }
         let Some(job) = view.jobs.get(job_id) else { return Vec::new() };
-        let blocked_job_ahead =
-            self.stopped.get(&ClassKey::of(job_id, job)).filter(|other_id| **other_id < job_id);
+        let blocked_job_ahead = self
+            .first_blocked_jobs
+            .get(&ClassKey::for_job(job_id, job))
+            .filter(|other_id| **other_id < job_id);
         let waits =
             blocked_job_ahead.and_then(|other_id| self.waits.get(other_id)).into_iter().flatten();
         waits.filter(|wait| !matches!(wait.cause, WaitCause::Machines { .. })).cloned().collect()
@@ -158,9 +160,9 @@ impl WaitCause {
     #[must_use]
     pub fn is_permanent(&self) -> bool {
         match self {
-            WaitCause::TooLarge(_) | WaitCause::Capacity => true,
-            WaitCause::Unfit(mismatch) => mismatch.why.is_for_ever(),
-            WaitCause::Undescribed(_, error) => error.is_some(),
+            WaitCause::GangTooLarge(_) | WaitCause::CapacityTypeMismatch => true,
+            WaitCause::Unfit(mismatch) => mismatch.failed_check.is_permanent(),
+            WaitCause::UnknownResources(_, error) => error.is_some(),
             WaitCause::Machines { .. }
             | WaitCause::Measuring(_)
             | WaitCause::AtMax
@@ -180,14 +182,14 @@ pub fn forecast(view: &State, now_ms: u64) -> Forecast {
         return Forecast::default();
     }
     let mut cache = Cache::default();
-    let inputs = Policy::default();
+    let inputs = SchedulerInputs::default();
     cache.refresh(view, now_ms);
-    let mut world = World::new(view, now_ms, &cache.job_classes);
+    let mut world = ForecastWorld::new(view, now_ms, &cache.job_classes);
     // A round cannot add nodes to its view. So the first round has no latent nodes for new
     // machines, and whenever a round runs out of them, it is repeated with several times as many.
     loop {
         cache.refresh(&world.state, now_ms);
-        let round = Round::new(&cache, &world.state, now_ms, &inputs, Budget::UNLIMITED, None);
+        let round = Round::new(&cache, &world.state, now_ms, &inputs, WorkBudget::UNLIMITED, None);
         match Forecaster::new(round, &world).run() {
             Ok(forecast) => return forecast,
             Err(exhausted) => world.add_stock(&exhausted),

@@ -4,7 +4,7 @@
 //! A machine shape is checked as if it were an empty node with its resources, by the checks of
 //! [`fit`].
 
-use super::{Misfit, PoolWait, WaitCause};
+use super::{PoolWait, ShapeMismatch, WaitCause};
 use crate::placement_request::{PlacementRequest, PoolOption};
 use std::collections::BTreeSet;
 use yard_common::Amounts;
@@ -12,11 +12,11 @@ use yard_common::id::{BootId, Generation, LeaseId, PoolId, Sequence};
 use yard_common::state::NodeState;
 use yard_core::command::{Capability, Inventory, capability};
 use yard_core::fit::{self, Demand, Unfit};
-use yard_core::job::{Group, RequestedAmount, Shape};
+use yard_core::job::{Group, RequestedAmount, TaskShape};
 use yard_core::limits::ORDER_MACHINES_MAX;
-use yard_core::provision::{Capacity, GangFailures, ManagedPool, Offering, Resources};
+use yard_core::provision::{Capacity, GangFailures, MachineResources, ManagedPool, Offering};
 use yard_core::state::{Job, Node, State};
-use yard_core::table::{Ordered, Shared};
+use yard_core::table::{OrderedMap, Shared};
 
 /// Stands for a disk of unknown size: 1 PiB, so that sums over all machines do not overflow.
 const UNKNOWN_DISK_BYTES: u64 = 1 << 50;
@@ -26,7 +26,7 @@ const UNKNOWN_LABEL: &str = "~";
 
 /// Capabilities that depend only on the agent's version. Every new machine has them, since it runs
 /// the same `yard` program as the coordinators.
-const BUILT_IN: &[&str] = &[
+const BUILT_IN_CAPABILITIES: &[&str] = &[
     capability::LAUNCH,
     capability::GANG,
     capability::FRAMEWORKS,
@@ -47,21 +47,21 @@ const BUILT_IN: &[&str] = &[
 
 /// A machine shape that suits a job.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Suitable<'a> {
+pub(crate) struct SuitableShape<'a> {
     pub(crate) name: &'a str,
-    pub(crate) resources: &'a Resources,
+    pub(crate) resources: &'a MachineResources,
     /// Whether the job fits only by a narrow estimate, so that one machine must be measured first.
-    pub(crate) is_doubtful: bool,
+    pub(crate) needs_measurement: bool,
     /// The capacity type, if this entry stands for the pool's fallback.
-    pub(crate) fallback: Option<Capacity>,
+    pub(crate) fallback_capacity_type: Option<Capacity>,
 }
 
-impl Suitable<'_> {
+impl SuitableShape<'_> {
     /// Whether `offering` is of this shape, and has the GPU model and zone of `option`.
-    pub(crate) fn serves(&self, offering: &Offering, option: &PoolOption<'_>) -> bool {
+    pub(crate) fn matches_offering(&self, offering: &Offering, option: &PoolOption<'_>) -> bool {
         *offering.shape == *self.name
-            && offering.fallback == self.fallback
-            && option.model.as_deref().is_none_or(|model| *model == *self.resources.gpu_model)
+            && offering.fallback_capacity_type == self.fallback_capacity_type
+            && option.gpu_model.as_deref().is_none_or(|model| *model == *self.resources.gpu_model)
             && option.zone.as_ref().is_none_or(|zone| *zone == offering.zone)
     }
 }
@@ -71,9 +71,9 @@ impl Suitable<'_> {
 ///
 /// # Errors
 /// The reason for each managed pool that the job may use; empty if there is no such pool.
-pub fn could_provide(
+pub fn check_pools_can_provide(
     view: &State,
-    task_shape: &Shape,
+    task_shape: &TaskShape,
     queue_pools: &[PoolId],
 ) -> Result<(), Vec<PoolWait>> {
     let mut waits = Vec::new();
@@ -81,7 +81,7 @@ pub fn could_provide(
         if !fit::may_use_pool(task_shape, queue_pools, *pool) {
             continue;
         }
-        for assessment in assess(view, *pool, managed, task_shape) {
+        for assessment in assess_shapes(view, *pool, managed, task_shape) {
             match assessment {
                 Err(cause) if cause.is_permanent() => waits.push(PoolWait { pool: *pool, cause }),
                 Ok(_) | Err(_) => return Ok(()),
@@ -93,56 +93,68 @@ pub fn could_provide(
 
 /// Checks each machine shape of a pool against a task shape, in order of preference. A cause that
 /// rules out the whole pool is the only entry.
-pub(crate) fn assess<'a>(
+pub(crate) fn assess_shapes<'a>(
     view: &State,
     pool: PoolId,
     managed: &'a ManagedPool,
-    task_shape: &Shape,
-) -> Vec<Result<Suitable<'a>, WaitCause>> {
-    if fit::capacity(task_shape, managed.settings.capacity).is_err() {
-        return vec![Err(WaitCause::Capacity)];
+    task_shape: &TaskShape,
+) -> Vec<Result<SuitableShape<'a>, WaitCause>> {
+    if fit::check_spot(task_shape, managed.settings.capacity_type).is_err() {
+        return vec![Err(WaitCause::CapacityTypeMismatch)];
     }
     // Groups may share nodes, so the gang needs at least as many as its largest group.
     let largest_group_size =
         task_shape.groups.iter().map(|group| group.nodes_min).max().unwrap_or(0);
-    if largest_group_size > managed.settings.max.min(ORDER_MACHINES_MAX as u32) {
-        return vec![Err(WaitCause::TooLarge(largest_group_size))];
+    if largest_group_size > managed.settings.machines_max.min(ORDER_MACHINES_MAX as u32) {
+        return vec![Err(WaitCause::GangTooLarge(largest_group_size))];
     }
-    let machine_shapes = managed.settings.shapes.iter().zip(&managed.shapes);
+    let machine_shapes = managed.settings.shapes.iter().zip(&managed.shape_infos);
     let primary_assessments = machine_shapes.map(|(choice, shape_info)| {
         let name = &*choice.name;
         let Some(resources) = managed.resources(name) else {
             let error = shape_info.described.clone().and_then(Result::err);
-            return Err(WaitCause::Undescribed(name.into(), error));
+            return Err(WaitCause::UnknownResources(name.into(), error));
         };
         let is_measured = shape_info.measured.is_some();
-        let node = expected_node(pool, resources, is_measured, &Requirements::of([task_shape]));
-        let mismatch = find_misfit(view, name, task_shape, &node, is_measured);
+        let node = expected_node(
+            pool,
+            resources,
+            is_measured,
+            &Requirements::from_task_shapes([task_shape]),
+        );
+        let mismatch = find_mismatch(view, name, task_shape, &node, is_measured);
         // Also check the newest real machine: it may have been ordered for this job, and not fit
         // it.
         let newest = newest_node(view, pool, managed, name);
         let newest_mismatch = || {
             let is_measured = true;
-            let mismatch = find_misfit(view, name, task_shape, newest?, is_measured);
-            mismatch.filter(|mismatch| affects_new_machines(mismatch.why))
+            let mismatch = find_mismatch(view, name, task_shape, newest?, is_measured);
+            mismatch.filter(|mismatch| affects_new_machines(mismatch.failed_check))
         };
         match mismatch.or_else(newest_mismatch) {
             Some(mismatch) => Err(WaitCause::Unfit(mismatch)),
             None => {
                 let is_known = is_measured || newest.is_some();
-                let needs_measurement = !is_known && is_doubtful(task_shape, resources);
-                Ok(Suitable { name, resources, is_doubtful: needs_measurement, fallback: None })
+                let needs_measurement = !is_known && might_not_fit(task_shape, resources);
+                Ok(SuitableShape {
+                    name,
+                    resources,
+                    needs_measurement,
+                    fallback_capacity_type: None,
+                })
             }
         }
     });
     let mut assessments: Vec<_> = primary_assessments.collect();
-    let fallback =
-        managed.settings.fallback.filter(|capacity| fit::capacity(task_shape, *capacity).is_ok());
+    let fallback = managed
+        .settings
+        .fallback_capacity_type
+        .filter(|capacity| fit::check_spot(task_shape, *capacity).is_ok());
     if fallback.is_some() {
         let with_fallback: Vec<_> = assessments
             .iter()
             .flatten()
-            .map(|suitable| Ok(Suitable { fallback, ..*suitable }))
+            .map(|suitable| Ok(SuitableShape { fallback_capacity_type: fallback, ..*suitable }))
             .collect();
         assessments.extend(with_fallback);
     }
@@ -150,7 +162,7 @@ pub(crate) fn assess<'a>(
 }
 
 /// Why a pool orders nothing for a job at present, whatever the machine shape.
-pub(crate) fn outage(
+pub(crate) fn order_blocker(
     view: &State,
     now_ms: u64,
     request: &PlacementRequest<'_>,
@@ -159,11 +171,11 @@ pub(crate) fn outage(
     let managed = view.managed_pools.get(&pool)?;
     let is_in_pool =
         |name: &&str| view.machine_named(name).is_some_and(|(_, machine)| machine.pool == pool);
-    if request.missed_path || request.lacking.iter().any(is_in_pool) {
+    if request.has_missed_path || request.nodes_lacking_paths.iter().any(is_in_pool) {
         Some(WaitCause::MissingPath)
     } else if managed.is_paused(now_ms) {
         Some(WaitCause::Paused)
-    } else if let Some(failures) = paused_gang(view, now_ms, managed, request.job_shape) {
+    } else if let Some(failures) = paused_gang_failures(view, now_ms, managed, request.full_shape) {
         Some(WaitCause::FailedOrders(failures.clone()))
     } else {
         missing_provider(view, managed)
@@ -172,59 +184,64 @@ pub(crate) fn outage(
 
 /// The failures of a gang with this task shape whose orders are paused. Orders for another gang
 /// with the same task shape would fail in the same way.
-fn paused_gang<'a>(
+fn paused_gang_failures<'a>(
     view: &State,
     now_ms: u64,
     managed: &'a ManagedPool,
-    task_shape: &Shape,
+    task_shape: &TaskShape,
 ) -> Option<&'a GangFailures> {
     let has_same_shape = |job: &Job| {
-        !job.state.is_terminal() && job.plan.alternatives().any(|other| other == task_shape)
+        !job.state.is_terminal() && job.compiled.alternatives().any(|other| other == task_shape)
     };
     let mut paused = managed.failed_gangs().iter().filter(|failures| failures.is_paused(now_ms));
     paused.find(|failures| view.jobs.get(failures.job).is_some_and(has_same_shape))
 }
 
 /// The exhausted budgets that keep a task out of pools that could otherwise run it.
-pub(crate) fn over_budget(view: &State, request: &PlacementRequest<'_>) -> Vec<PoolWait> {
+pub(crate) fn budget_waits(view: &State, request: &PlacementRequest<'_>) -> Vec<PoolWait> {
     if view.spending.budgets.is_empty() {
         return Vec::new();
     }
     let budget_wait_in = |pool: PoolId| {
-        let budget = view.exhausted_budget(pool, Some(request.payers.workspace))?;
-        let assessments = assess(view, pool, view.managed_pools.get(&pool)?, request.shape);
+        let budget = view.exhausted_budget(pool, Some(request.quota_subjects.workspace))?;
+        let assessments = assess_shapes(view, pool, view.managed_pools.get(&pool)?, request.shape);
         let is_suitable = assessments
             .iter()
             .any(|assessment| !assessment.as_ref().is_err_and(WaitCause::is_permanent));
         is_suitable.then_some(PoolWait { pool, cause: WaitCause::OverBudget(budget) })
     };
-    request.pools(view).into_iter().filter_map(budget_wait_in).collect()
+    request.allowed_pools(view).into_iter().filter_map(budget_wait_in).collect()
 }
 
 /// The cause for a pool whose provider service has no active instance.
 pub(crate) fn missing_provider(view: &State, managed: &ManagedPool) -> Option<WaitCause> {
     let provider = managed.settings.provider;
-    let is_active = view.services.get(&provider).is_some_and(|service| service.active.is_some());
+    let is_active =
+        view.services.get(&provider).is_some_and(|service| service.active_instance.is_some());
     (!is_active).then_some(WaitCause::NoProvider)
 }
 
 /// Whether the pool of `option` can order suitable machines for a task now, regardless of its
 /// maximum.
-pub(crate) fn could_grow(
+pub(crate) fn can_order_for(
     view: &State,
     now_ms: u64,
     request: &PlacementRequest<'_>,
     option: &PoolOption<'_>,
 ) -> bool {
     let Some(managed) = view.managed_pools.get(&option.pool) else { return false };
-    let is_available = |shape: Suitable<'_>| {
+    let is_available = |shape: SuitableShape<'_>| {
         let mut offerings = managed.settings.offerings();
         offerings.any(|offering| {
-            shape.serves(&offering, option) && managed.backoff(&offering, now_ms).is_none()
+            shape.matches_offering(&offering, option)
+                && managed.active_backoff(&offering, now_ms).is_none()
         })
     };
-    outage(view, now_ms, request, option.pool).is_none()
-        && assess(view, option.pool, managed, request.shape).into_iter().flatten().any(is_available)
+    order_blocker(view, now_ms, request, option.pool).is_none()
+        && assess_shapes(view, option.pool, managed, request.shape)
+            .into_iter()
+            .flatten()
+            .any(is_available)
 }
 
 /// The labels and capabilities that jobs require. A machine shape that is not measured is assumed
@@ -236,14 +253,18 @@ pub(crate) struct Requirements {
 }
 
 impl Requirements {
-    pub(crate) fn of<'a>(task_shapes: impl IntoIterator<Item = &'a Shape>) -> Requirements {
+    pub(crate) fn from_task_shapes<'a>(
+        task_shapes: impl IntoIterator<Item = &'a TaskShape>,
+    ) -> Requirements {
         let mut requirements = Requirements::default();
         for task_shape in task_shapes {
-            requirements.labels.extend(task_shape.place.labels.iter().cloned());
+            requirements.labels.extend(task_shape.selector.labels.iter().cloned());
             // Any value will do, as long as all nodes of the gang have it.
-            let within = task_shape.place.within.as_deref();
+            let within = task_shape.selector.required_topology_level.as_deref();
             requirements.labels.extend(within.map(|key| (key.to_string(), UNKNOWN_LABEL.into())));
-            requirements.capabilities.extend(task_shape.place.needs.iter().flatten().cloned());
+            requirements
+                .capabilities
+                .extend(task_shape.selector.required_capabilities.iter().flatten().cloned());
         }
         requirements
     }
@@ -252,7 +273,7 @@ impl Requirements {
 /// The empty node that a machine with these resources is expected to become. It has no name.
 pub(crate) fn expected_node(
     pool: PoolId,
-    resources: &Resources,
+    resources: &MachineResources,
     is_measured: bool,
     requirements: &Requirements,
 ) -> Node {
@@ -260,30 +281,30 @@ pub(crate) fn expected_node(
     Node {
         name: "".into(),
         pool,
-        device_parts: Shared::from(vec![0; inventory.devices.len()]),
-        facts: Shared::from(inventory),
+        used_device_parts: Shared::from(vec![0; inventory.devices.len()]),
+        inventory: Shared::from(inventory),
         state: NodeState::Up,
         lease: LeaseId(1),
         generation: Generation(1),
-        reported: Sequence(0),
+        last_report_sequence: Sequence(0),
         used: Amounts::ZERO,
-        allocations: Ordered::default(),
-        leftovers: Ordered::default(),
+        allocations: OrderedMap::default(),
+        leftovers: OrderedMap::default(),
         drain: None,
-        cordoned: false,
+        is_cordoned: false,
         maintenance_until_ms: 0,
-        back: false,
-        resync: false,
-        failures: Vec::new(),
-        held_back: Vec::new(),
-        cordon: None,
-        cordons: 0,
-        check: 0,
-        unwell: false,
-        setup_due: false,
-        failing_ms: None,
-        losses: None,
-        boot_before: None,
+        is_agent_back: false,
+        may_skip_reports: false,
+        recent_faults: Vec::new(),
+        drained_gpus: Vec::new(),
+        cordon_details: None,
+        cordon_count: 0,
+        health_check_requested: 0,
+        is_unhealthy: false,
+        is_setup_due: false,
+        failure_streak_at_ms: None,
+        lost_at_ms: None,
+        previous_boot: None,
         notice: None,
         spare_of: None,
         machine: None,
@@ -291,7 +312,7 @@ pub(crate) fn expected_node(
 }
 
 fn expected_inventory(
-    resources: &Resources,
+    resources: &MachineResources,
     is_measured: bool,
     requirements: &Requirements,
 ) -> Inventory {
@@ -306,22 +327,22 @@ fn expected_inventory(
         labels.sort_unstable();
     }
     let available_capability =
-        |name: &str| Capability { name: name.into(), found: "".into(), lacks: None };
+        |name: &str| Capability { name: name.into(), details: "".into(), unavailable_reason: None };
     let capabilities = match &resources.capabilities {
         Some(known) => known.iter().map(|name| available_capability(name)).collect(),
         None => requirements.capabilities.iter().map(|name| available_capability(name)).collect(),
     };
     Inventory {
-        boot: BootId::from_u128(0),
+        boot_id: BootId::from_u128(0),
         amounts,
         devices: resources.devices(),
         labels,
         address: String::new(),
         version: String::new(),
         conditions: Vec::new(),
-        checked: 0,
+        completed_health_check: 0,
         setup: None,
-        looked: None,
+        path_results: None,
         capabilities: Some(capabilities),
         evacuation: None,
     }
@@ -339,7 +360,7 @@ fn newest_node<'a>(
         *machine.offering.shape == *shape_name && managed.is_representative(*id, machine)
     });
     let ready_machines = machines_of_shape
-        .filter(|(_, machine)| machine.ready_ms.is_some() && machine.counts_toward_min());
+        .filter(|(_, machine)| machine.ready_at_ms.is_some() && machine.counts_toward_min());
     view.nodes.get(ready_machines.filter_map(|(_, machine)| machine.node).last()?)
 }
 
@@ -351,64 +372,66 @@ fn affects_new_machines(failed_check: Unfit) -> bool {
 }
 
 /// Why a task shape does not fit `node`, which stands for the machine shape `shape_name`.
-fn find_misfit(
+fn find_mismatch(
     view: &State,
     shape_name: &str,
-    task_shape: &Shape,
+    task_shape: &TaskShape,
     node: &Node,
     is_measured: bool,
-) -> Option<Misfit> {
+) -> Option<ShapeMismatch> {
     let (failed_check, demand) = task_shape.groups.iter().find_map(|group| {
-        let demand = Demand::of(task_shape, group, &view.pools[node.pool]);
-        let fit_result =
-            fit::allowed(task_shape, &[], node).and_then(|()| fit::ever(&demand, None, node));
+        let demand = Demand::for_group(task_shape, group, &view.pools[node.pool]);
+        let fit_result = fit::check_selector(task_shape, &[], node)
+            .and_then(|()| fit::check_fits_when_empty(&demand, None, node));
         Some((fit_result.err()?, demand))
     })?;
-    let inventory = &node.facts;
-    let selector = &task_shape.place;
+    let inventory = &node.inventory;
+    let selector = &task_shape.selector;
     let missing_requirement = if failed_check == Unfit::Label {
         let label = selector.labels.iter().find(|label| !inventory.labels.contains(label));
-        let within = || selector.within.as_deref().map(Box::from);
+        let within = || selector.required_topology_level.as_deref().map(Box::from);
         label.map(|(key, value)| format!("{key}={value}").into()).or_else(within)
     } else {
-        let mut required_capabilities = selector.needs.iter().flatten();
+        let mut required_capabilities = selector.required_capabilities.iter().flatten();
         required_capabilities
-            .find(|name| failed_check == Unfit::Incapable && !inventory.can(name))
+            .find(|name| failed_check == Unfit::Incapable && !inventory.has_capability(name))
             .cloned()
     };
     let disk_bytes =
         Some(inventory.amounts.disk_bytes).filter(|bytes| *bytes != UNKNOWN_DISK_BYTES);
-    Some(Misfit {
+    Some(ShapeMismatch {
         shape: shape_name.into(),
-        why: failed_check,
+        failed_check,
         is_measured,
-        offers: Amounts { disk_bytes: disk_bytes.unwrap_or(0), ..inventory.amounts },
-        gpus: count(inventory.devices.iter()),
+        machine_amounts: Amounts { disk_bytes: disk_bytes.unwrap_or(0), ..inventory.amounts },
+        gpu_count: count_u32(inventory.devices.iter()),
         gpu_model: inventory.devices.first().map_or("", |device| &device.model).into(),
         requested: demand.amounts,
         requested_gpu_parts: demand.gpus.parts(),
-        missing: missing_requirement.unwrap_or_default(),
+        missing_requirement: missing_requirement.unwrap_or_default(),
     })
 }
 
 /// Whether a job that fits an estimate might not fit the real machine. The kernel and the agent
 /// take part of the memory, and the image part of the disk.
-fn is_doubtful(task_shape: &Shape, estimate: &Resources) -> bool {
+fn might_not_fit(task_shape: &TaskShape, estimate: &MachineResources) -> bool {
     let is_tight = |group: &Group| {
         let memory_max = estimate.amounts.memory_bytes / 4 * 3;
         matches!(group.memory, RequestedAmount::Exactly(bytes) if bytes > memory_max)
             || group.disk.0 > estimate.amounts.disk_bytes / 2
             || group.gpus.memory_min.0 > estimate.gpu_memory.0 / 4 * 3
     };
-    let is_certain = |name: &str| BUILT_IN.contains(&name) || capability::is_volume(name);
-    let mut required_capabilities = task_shape.place.needs.iter().flatten();
+    let is_certain = |name: &str| {
+        BUILT_IN_CAPABILITIES.contains(&name) || capability::is_volume_reachability(name)
+    };
+    let mut required_capabilities = task_shape.selector.required_capabilities.iter().flatten();
     task_shape.groups.iter().any(is_tight)
-        || task_shape.place.labels.iter().any(|label| !estimate.labels.contains(label))
-        || task_shape.place.within.is_some()
+        || task_shape.selector.labels.iter().any(|label| !estimate.labels.contains(label))
+        || task_shape.selector.required_topology_level.is_some()
         || estimate.capabilities.is_none() && required_capabilities.any(|name| !is_certain(name))
 }
 
 /// The number of items, saturating at `u32::MAX`.
-pub(crate) fn count(items: impl Iterator) -> u32 {
+pub(crate) fn count_u32(items: impl Iterator) -> u32 {
     u32::try_from(items.count()).unwrap_or(u32::MAX)
 }

@@ -1,12 +1,12 @@
 //! The turns of a forecast: repairs, then the queues, then spares, as in a scheduling round.
 
-use super::world::{Latent, Shortfall, World};
+use super::world::{ForecastWorld, LatentNode, StockExhausted};
 use super::{Forecast, PoolWait, WaitCause, supply};
-use crate::gpus::places_in;
+use crate::gpus::count_slots_in;
 use crate::hold::Hold;
 use crate::order::{Precedence, Tier, Turn};
 use crate::placement_request::{OverQuota, PlacementRequest, PoolOption, PoolOptions};
-use crate::round::{Round, StopReason};
+use crate::round::{Round, WaitReason};
 use crate::select::Gang;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::Amounts;
@@ -14,77 +14,77 @@ use yard_common::gpu::GpuCount;
 use yard_common::id::{AllocationId, JobId, MachineId, NodeId, PoolId, TaskId};
 use yard_common::limits::RETRY_CLAIM_MS;
 use yard_core::fit::Demand;
-use yard_core::job::Shape;
+use yard_core::job::TaskShape;
 use yard_core::provision::{MachinePhase, Offering};
-use yard_core::state::{Holding, Holdings, Phase};
+use yard_core::state::{QuotaTable, QuotaUsage, TaskPhase};
 
 /// A round that may use latent nodes.
 pub(super) struct Forecaster<'a> {
     pub(super) round: Round<'a>,
-    pub(super) world: &'a World,
+    pub(super) world: &'a ForecastWorld,
     /// The latent nodes of existing machines that are not in use yet.
-    pub(super) latent: BTreeMap<PoolId, Vec<Latent>>,
+    pub(super) unused_latent_nodes: BTreeMap<PoolId, Vec<LatentNode>>,
     /// How many nodes of each offering's stock the forecast has ordered.
-    pub(super) ordered: BTreeMap<(PoolId, Offering), usize>,
+    pub(super) ordered_counts: BTreeMap<(PoolId, Offering), usize>,
     /// How many more machines each pool may order.
-    pub(super) room: BTreeMap<PoolId, u32>,
+    pub(super) orderable_counts: BTreeMap<PoolId, u32>,
     /// The latent nodes in use whose machines are starting, each with its machine; `None`: the
     /// machine is not ordered yet.
-    pub(super) arriving: BTreeMap<NodeId, Option<MachineId>>,
+    pub(super) starting_nodes: BTreeMap<NodeId, Option<MachineId>>,
     /// The starting nodes that the current job waits for.
-    pub(super) awaited: BTreeSet<NodeId>,
+    pub(super) awaited_nodes: BTreeSet<NodeId>,
     /// Why the pools order no more machines for the current job.
-    pub(super) obstacles: Vec<PoolWait>,
+    pub(super) blockers: Vec<PoolWait>,
     /// The options of the current task in which whole machines would exceed a quota, by index.
-    pub(super) over_quota: BTreeMap<usize, OverQuota>,
+    pub(super) over_quota_options: BTreeMap<usize, OverQuota>,
     pub(super) forecast: Forecast,
 }
 
 impl<'a> Forecaster<'a> {
-    pub(super) fn new(mut round: Round<'a>, world: &'a World) -> Forecaster<'a> {
-        let existing_nodes = world.latent.values().flatten().map(|latent| latent.node);
+    pub(super) fn new(mut round: Round<'a>, world: &'a ForecastWorld) -> Forecaster<'a> {
+        let existing_nodes = world.latent_nodes.values().flatten().map(|latent| latent.node);
         for node_id in existing_nodes.chain(world.stock.values().flatten().copied()) {
-            round.withdraw(node_id);
+            round.withdraw_node(node_id);
         }
         Forecaster {
             round,
             world,
-            latent: world.latent.clone(),
-            ordered: BTreeMap::new(),
-            room: world.room.clone(),
-            arriving: BTreeMap::new(),
-            awaited: BTreeSet::new(),
-            obstacles: Vec::new(),
-            over_quota: BTreeMap::new(),
+            unused_latent_nodes: world.latent_nodes.clone(),
+            ordered_counts: BTreeMap::new(),
+            orderable_counts: world.orderable_counts.clone(),
+            starting_nodes: BTreeMap::new(),
+            awaited_nodes: BTreeSet::new(),
+            blockers: Vec::new(),
+            over_quota_options: BTreeMap::new(),
             forecast: Forecast::default(),
         }
     }
 
-    pub(super) fn run(mut self) -> Result<Forecast, Shortfall> {
+    pub(super) fn run(mut self) -> Result<Forecast, StockExhausted> {
         let view = self.round.view;
         self.round.resume_preemptions();
-        for task in self.round.repair_turns() {
+        for task in self.round.take_repair_turns() {
             if !self.replace_lost_nodes(task)? {
                 self.round.hold_replacements(task);
             }
-            self.end_turn(task.job);
+            self.record_waits(task.job);
         }
-        while let Some(turn) = self.round.order.pop() {
+        while let Some(turn) = self.round.turn_order.next_turn() {
             let should_continue_class = self.place_job(turn)?;
             if turn.tier == Tier::Promoted {
-                self.round.order.end_promotion(turn);
+                self.round.turn_order.end_promotion(turn);
             } else if should_continue_class {
-                self.round.order.put_back(turn);
+                self.round.turn_order.continue_class(turn);
             } else {
-                self.forecast.stopped.insert(turn.class, turn.job);
+                self.forecast.first_blocked_jobs.insert(turn.class, turn.job);
             }
-            self.end_turn(turn.job);
+            self.record_waits(turn.job);
         }
         // Flexible attempts are those that have spares or can grow.
         let mut flexible_attempts: Vec<_> =
             view.flexible.iter().map(|(allocation_id, ())| *allocation_id).collect();
         flexible_attempts.sort_by_key(|allocation_id| {
-            Precedence::fixed(view, view.allocations[*allocation_id].job)
+            Precedence::without_policies(view, view.allocations[*allocation_id].job)
         });
         for allocation_id in flexible_attempts {
             self.replace_spares(allocation_id)?;
@@ -97,77 +97,79 @@ impl<'a> Forecaster<'a> {
             .copied();
         let used_nodes =
             self.round.ledger.nodes().map(|(node_id, _)| node_id).chain(reserved_nodes);
-        let is_unordered = |node_id: &NodeId| self.arriving.get(node_id) == Some(&None);
+        let is_unordered = |node_id: &NodeId| self.starting_nodes.get(node_id) == Some(&None);
         let existing_nodes = used_nodes.filter(|node_id| !is_unordered(node_id));
         self.forecast
-            .needed
+            .needed_machines
             .extend(existing_nodes.filter_map(|node_id| view.nodes[node_id].machine));
         Ok(self.forecast)
     }
 
     /// Places the waiting tasks of a job. Returns whether the next job of its class gets a turn.
-    fn place_job(&mut self, turn: Turn) -> Result<bool, Shortfall> {
+    fn place_job(&mut self, turn: Turn) -> Result<bool, StockExhausted> {
         let job_id = turn.job;
         self.round.choose_alternative(job_id);
-        let shape = self.round.next_shape(job_id);
+        let shape = self.round.next_task_shape(job_id);
         let view = self.round.view;
         let job = &self.round.view.jobs[job_id];
         // Nodes that the job only avoids count as usable, so a failing job causes no orders.
-        let request =
-            PlacementRequest::of(view, job, &shape, self.round.now_ms).with_needs(view, job);
+        let request = PlacementRequest::for_shape(view, job, &shape, self.round.now_ms)
+            .with_required_paths(view, job);
         let tasks_max = if turn.tier == Tier::Promoted { 1 } else { u32::MAX };
-        let waiting_count = self.round.backlog(job_id).waiting().min(tasks_max);
+        let waiting_count = self.round.backlog(job_id).waiting_count().min(tasks_max);
         let mut unplaced_count = waiting_count;
-        let mut options = self.round.options(&request);
+        let mut options = self.round.pool_options(&request);
         while unplaced_count > 0 {
-            let Some(gang) = self.place(job_id, &request, &mut options)? else { break };
+            let Some(gang) = self.place_task(job_id, &request, &mut options)? else { break };
             unplaced_count -= 1;
             unplaced_count -=
-                self.fill(&request, &options.options[gang.option], gang, unplaced_count);
+                self.fill_node(&request, &options.allowed[gang.option_index], gang, unplaced_count);
         }
-        self.round.progress.entry(job_id).or_default().held += waiting_count - unplaced_count;
+        self.round.job_progress.entry(job_id).or_default().held_count +=
+            waiting_count - unplaced_count;
         if unplaced_count == 0 {
             return Ok(true);
         }
-        self.admit_arriving(&request, &options);
+        self.admit_starting_machines(&request, &options);
         let holds_before = self.round.ledger.holds.len();
         let wait_reason =
             self.round.hold_after_no_fit(job_id, unplaced_count, &turn.class, &request, &options);
         let has_new_hold =
-            self.round.ledger.holds[holds_before..].iter().any(|hold| !hold.shares.is_empty());
-        if has_new_hold && job.plan.is_gang() {
-            self.reserve_room(job_id);
+            self.round.ledger.holds[holds_before..].iter().any(|hold| !hold.assignments.is_empty());
+        if has_new_hold && job.compiled.is_multi_node() {
+            self.block_orders_behind(job_id);
         }
         // Missing paths are specific to a job. Any other cause blocks the next job of its class
         // too.
-        let is_job_specific = request.missed_path || !request.lacking.is_empty();
-        Ok(is_job_specific || has_new_hold && wait_reason == StopReason::NoRoom)
+        let is_job_specific = request.has_missed_path || !request.nodes_lacking_paths.is_empty();
+        Ok(is_job_specific || has_new_hold && wait_reason == WaitReason::NoFreeResources)
     }
 
     /// Places one task, on latent nodes if it does not fit on the others.
-    fn place(
+    fn place_task(
         &mut self,
         job_id: JobId,
         request: &PlacementRequest<'_>,
         options: &mut PoolOptions<'_>,
-    ) -> Result<Option<Gang>, Shortfall> {
-        options.retain_within_quota(&self.round.quota_used_or_claimed, &request.payers);
-        let gang = match self.round.choose(request, options) {
+    ) -> Result<Option<Gang>, StockExhausted> {
+        options.retain_within_quota(&self.round.quota_used_or_claimed, &request.quota_subjects);
+        let gang = match self.round.choose_gang(request, options) {
             Some(gang) => Some(gang),
-            None => self.grow(job_id, request, &options.options)?,
+            None => self.place_on_latent_nodes(job_id, request, &options.allowed)?,
         };
         if let Some(gang) = &gang {
-            self.round.allocate(request, &options.options[gang.option].demands, gang);
-            let nodes = gang.shares.iter().map(|assignment| assignment.node);
-            self.awaited.extend(nodes.filter(|node_id| self.arriving.contains_key(node_id)));
+            self.round.allocate(request, &options.allowed[gang.option_index].demands, gang);
+            let nodes = gang.assignments.iter().map(|assignment| assignment.node);
+            self.awaited_nodes
+                .extend(nodes.filter(|node_id| self.starting_nodes.contains_key(node_id)));
         }
         // Drop the options that `choose_gang` would drop once the machines exist, so that the task
         // claims the same quota as in a real round.
-        let over_quota_options = std::mem::take(&mut self.over_quota);
+        let over_quota_options = std::mem::take(&mut self.over_quota_options);
         for (option_index, over_quota) in
             over_quota_options.into_iter().rev().filter(|_| gang.is_none())
         {
-            options.options.remove(option_index);
+            options.allowed.remove(option_index);
             options.over_quota.get_or_insert(over_quota);
         }
         Ok(gang)
@@ -175,15 +177,17 @@ impl<'a> Forecaster<'a> {
 
     /// Places up to `tasks_max` more tasks without GPUs on the node of `gang` in one step, so that
     /// a large array costs one step per node. Returns how many it placed.
-    fn fill(
+    fn fill_node(
         &mut self,
         request: &PlacementRequest<'_>,
         option: &PoolOption<'_>,
         gang: Gang,
         tasks_max: u32,
     ) -> u32 {
-        let ([demand], [assignment]) = (&option.demands[..], &gang.shares[..]) else { return 0 };
-        let is_shared_cpu_task = !demand.exclusive && demand.gpus.count == GpuCount::None;
+        let ([demand], [assignment]) = (&option.demands[..], &gang.assignments[..]) else {
+            return 0;
+        };
+        let is_shared_cpu_task = !demand.is_exclusive && demand.gpus.count == GpuCount::None;
         let entry = self
             .round
             .ledger
@@ -201,73 +205,78 @@ impl<'a> Forecaster<'a> {
                 memory_bytes: memory_bytes * task_count,
                 disk_bytes: disk_bytes * task_count,
             };
-            Holding { amounts, tasks: task_count, ..Holding::default() }
+            QuotaUsage { amounts, tasks: task_count, ..QuotaUsage::default() }
         };
         let gpu_parts = 0;
-        let mut task_count = places_in(&entry.room.amounts, gpu_parts, demand).min(tasks_max);
-        task_count = task_count.min(entry.slots_left as u32);
+        let mut task_count =
+            count_slots_in(&entry.free_resources.amounts, gpu_parts, demand).min(tasks_max);
+        task_count = task_count.min(entry.allocations_left as u32);
         let quota = &self.round.quota_used_or_claimed;
-        while task_count > 0 && quota.excess(&request.payers, &usage_of(task_count)).is_some() {
+        while task_count > 0
+            && quota.first_excess(&request.quota_subjects, &usage_of(task_count)).is_some()
+        {
             task_count /= 2;
         }
         if task_count > 0 {
             let usage = usage_of(task_count);
             let demands = [Demand { amounts: usage.amounts, ..demand.clone() }];
-            self.round.allocate(request, &demands, &Gang { holding: usage, ..gang });
+            self.round.allocate(request, &demands, &Gang { quota_usage: usage, ..gang });
         }
         task_count
     }
 
     /// Stops further orders in the pools whose maximum blocks a gang. The gang would hold a machine
     /// that was ordered for a later job, and that machine would stay idle.
-    fn reserve_room(&mut self, job_id: JobId) {
+    fn block_orders_behind(&mut self, job_id: JobId) {
         let holds = self.round.ledger.holds.iter().filter(|hold| hold.job == job_id);
         let pools: BTreeSet<PoolId> = holds
             .flat_map(Hold::nodes)
             .map(|node_id| self.round.view.nodes[node_id].pool)
             .collect();
-        for PoolWait { pool, cause } in &self.obstacles {
+        for PoolWait { pool, cause } in &self.blockers {
             if *cause == WaitCause::AtMax && pools.contains(pool) {
-                self.room.insert(*pool, 0);
+                self.orderable_counts.insert(*pool, 0);
             }
         }
     }
 
     /// Places the nodes that a repair lacks in the pool and zone of its surviving nodes, or else a
     /// whole new gang. Returns whether the repair has all of its nodes then.
-    fn replace_lost_nodes(&mut self, task: TaskId) -> Result<bool, Shortfall> {
+    fn replace_lost_nodes(&mut self, task: TaskId) -> Result<bool, StockExhausted> {
         let view = self.round.view;
         let now_ms = self.round.now_ms;
         let job = &view.jobs[task.job];
         let due_until_ms = now_ms + RETRY_CLAIM_MS;
         let is_due = job.tasks.get(task.index).is_some_and(|status| {
-!matches!(status.phase, Phase::Backoff(retry_at_ms) if retry_at_ms > due_until_ms)
+!matches!(status.phase, TaskPhase::Backoff(retry_at_ms) if retry_at_ms > due_until_ms)
 });
-        let shortage = self.round.shortages.get(&task).filter(|_| is_due).cloned();
+        let shortage = self.round.repair_shortages.get(&task).filter(|_| is_due).cloned();
         let Some(shortage) = shortage else { return Ok(false) };
-        let Some(survivor_location) = &shortage.home else { return Ok(false) };
-        let missing_shape = resized(&job.plan.shape, shortage.missing());
+        let Some(survivor_location) = &shortage.survivor_location else { return Ok(false) };
+        let missing_shape = with_node_counts(&job.compiled.shape, shortage.missing_counts());
         if missing_shape.nodes_min() == 0 {
             return Ok(true);
         }
-        let whole_shape = resized(&job.plan.shape, shortage.needed.iter().copied());
+        let whole_shape =
+            with_node_counts(&job.compiled.shape, shortage.needed_counts.iter().copied());
         // The repair's turn has already checked and claimed its quota, so ignore quotas here.
         let quotas = self.swap_quotas(Default::default());
         let request_for = |shape| {
             let base_request = PlacementRequest::new(view, job, now_ms);
             PlacementRequest {
                 shape,
-                excluded: shortage.nodes().collect(),
-                ..base_request.with_needs(view, job)
+                excluded_nodes: shortage.held_nodes().collect(),
+                ..base_request.with_required_paths(view, job)
             }
         };
-        let mut options = self.round.options(&request_for(&missing_shape));
-        options.options.retain(|option| survivor_location.matches(option));
-        let mut is_placed = !shortage.surviving.is_empty()
-            && self.place(task.job, &request_for(&missing_shape), &mut options)?.is_some();
+        let mut options = self.round.pool_options(&request_for(&missing_shape));
+        options.allowed.retain(|option| survivor_location.matches(option));
+        let mut is_placed = !shortage.usable_survivors.is_empty()
+            && self.place_task(task.job, &request_for(&missing_shape), &mut options)?.is_some();
         if !is_placed {
-            let mut options = self.round.options(&request_for(&whole_shape));
-            is_placed = self.place(task.job, &request_for(&whole_shape), &mut options)?.is_some();
+            let mut options = self.round.pool_options(&request_for(&whole_shape));
+            is_placed =
+                self.place_task(task.job, &request_for(&whole_shape), &mut options)?.is_some();
         }
         self.swap_quotas(quotas);
         Ok(is_placed)
@@ -275,7 +284,7 @@ impl<'a> Forecaster<'a> {
 
     /// Exchanges the round's claimed and projected quotas with `quotas`, and returns the previous
     /// ones.
-    fn swap_quotas(&mut self, quotas: [Holdings; 2]) -> [Holdings; 2] {
+    fn swap_quotas(&mut self, quotas: [QuotaTable; 2]) -> [QuotaTable; 2] {
         let [used_or_claimed, projected] = quotas;
         [
             std::mem::replace(&mut self.round.quota_used_or_claimed, used_or_claimed),
@@ -286,56 +295,57 @@ impl<'a> Forecaster<'a> {
     /// Places replacements for the spares that a running attempt has used up. Nothing is ordered
     /// for the growth of an elastic job: the machines would be idle until a checkpoint that may
     /// never come.
-    fn replace_spares(&mut self, allocation_id: AllocationId) -> Result<(), Shortfall> {
+    fn replace_spares(&mut self, allocation_id: AllocationId) -> Result<(), StockExhausted> {
         let view = self.round.view;
         let now_ms = self.round.now_ms;
         let allocation = &view.allocations[allocation_id];
         let job = &view.jobs[allocation.job];
-        let sizing = job.plan.sizing();
+        let sizing = job.compiled.sizing();
         let missing_count = sizing.spares.saturating_sub(allocation.spares().len() as u32);
-        let missing_count = missing_count.min(view.nodes_wanted(allocation, now_ms));
+        let missing_count = missing_count.min(view.extra_nodes_wanted(allocation, now_ms));
         if missing_count == 0 {
             return Ok(());
         }
-        let group_indexes = (0u8..).take(job.plan.shape.groups.len());
-        let shape = resized(
-            &job.plan.shape,
-            group_indexes.map(|group_index| u32::from(group_index == sizing.group)),
+        let group_indexes = (0u8..).take(job.compiled.shape.groups.len());
+        let shape = with_node_counts(
+            &job.compiled.shape,
+            group_indexes.map(|group_index| u32::from(group_index == sizing.group_index)),
         );
-        let rank_nodes = allocation.shares.iter().map(|assignment| assignment.node);
+        let rank_nodes = allocation.assignments.iter().map(|assignment| assignment.node);
         let avoided_nodes =
             rank_nodes.chain(allocation.spares().iter().map(|spare| spare.node)).collect();
-        let base_request = PlacementRequest::new(view, job, now_ms).with_needs(view, job);
-        let mut request =
-            PlacementRequest { shape: &shape, avoided: avoided_nodes, ..base_request };
-        let mut options = self.round.options(&request);
-        options.options.retain(|option| self.round.is_home(allocation, option));
+        let base_request = PlacementRequest::new(view, job, now_ms).with_required_paths(view, job);
+        let mut request = PlacementRequest { shape: &shape, avoided_nodes, ..base_request };
+        let mut options = self.round.pool_options(&request);
+        options.allowed.retain(|option| self.round.option_matches_attempt(allocation, option));
         for _ in 0..missing_count {
-            let Some(gang) = self.place(allocation.job, &request, &mut options)? else { break };
-            request.avoided.extend(gang.shares.iter().map(|assignment| assignment.node));
+            let Some(gang) = self.place_task(allocation.job, &request, &mut options)? else {
+                break;
+            };
+            request.avoided_nodes.extend(gang.assignments.iter().map(|assignment| assignment.node));
         }
         Ok(())
     }
 
     /// Records the wait causes of the job whose turn has just finished.
-    fn end_turn(&mut self, job_id: JobId) {
+    fn record_waits(&mut self, job_id: JobId) {
         let view = self.round.view;
         let mut machines_by_pool: BTreeMap<PoolId, Vec<Option<MachineId>>> = BTreeMap::new();
-        for node_id in std::mem::take(&mut self.awaited) {
+        for node_id in std::mem::take(&mut self.awaited_nodes) {
             machines_by_pool
                 .entry(view.nodes[node_id].pool)
                 .or_default()
-                .push(self.arriving[&node_id]);
+                .push(self.starting_nodes[&node_id]);
         }
         let mut new_waits = Vec::new();
         for (pool, machine_ids) in machines_by_pool {
             let machines = || machine_ids.iter().flatten().filter_map(|id| view.machines.get(id));
             let cause = WaitCause::Machines {
-                count: supply::count(machine_ids.iter()),
-                requested_ms: machines()
-                    .map(|machine| machine.rebooted_ms.unwrap_or(machine.ordered_ms))
+                count: supply::count_u32(machine_ids.iter()),
+                requested_at_ms: machines()
+                    .map(|machine| machine.reboot_requested_at_ms.unwrap_or(machine.ordered_at_ms))
                     .min(),
-                retrying: machines().find_map(|machine| machine.retrying.clone()),
+                retried_error: machines().find_map(|machine| machine.last_retried_error.clone()),
             };
             new_waits.push(PoolWait { pool, cause });
             let is_any_requested =
@@ -350,9 +360,9 @@ impl<'a> Forecaster<'a> {
                 .filter(|gang_failures| gang_failures.job == job_id);
             let causes =
                 failures.map(|gang_failures| WaitCause::FailedOrders(gang_failures.clone()));
-            self.obstacles.extend(causes.map(|cause| PoolWait { pool: *pool, cause }));
+            self.blockers.extend(causes.map(|cause| PoolWait { pool: *pool, cause }));
         }
-        new_waits.append(&mut self.obstacles);
+        new_waits.append(&mut self.blockers);
         for wait in new_waits {
             let waits = self.forecast.waits.entry(job_id).or_default();
             if !waits.contains(&wait) {
@@ -363,7 +373,7 @@ impl<'a> Forecaster<'a> {
 }
 
 /// A copy of `shape` whose groups have exactly the given node counts.
-fn resized(shape: &Shape, node_counts: impl Iterator<Item = u32>) -> Shape {
+fn with_node_counts(shape: &TaskShape, node_counts: impl Iterator<Item = u32>) -> TaskShape {
     let mut shape = shape.clone();
     for (group, node_count) in shape.groups.iter_mut().zip(node_counts) {
         group.nodes_min = node_count;

@@ -10,61 +10,68 @@ use std::collections::BTreeMap;
 use yard_common::id::{JobId, MachineId, NodeId, PoolId, TokenId};
 use yard_common::state::NodeState;
 use yard_core::provision::{
-    Bootstrap, Machine, MachinePhase, ManagedPool, Offering, OrderId, Reason,
+    Bootstrap, Machine, MachinePhase, ManagedPool, Offering, OrderId, PhaseReason,
 };
 use yard_core::state::{Node, State};
-use yard_core::table::Ordered;
+use yard_core::table::OrderedMap;
 
 /// The factor by which the stock of an offering grows when a forecast runs out of it.
 const STOCK_GROWTH: usize = 8;
 
 /// A copy of the state, and its latent nodes.
-pub(super) struct World {
+pub(super) struct ForecastWorld {
     pub(super) state: State,
     /// The latent nodes of existing machines, in the order of their pool's offerings.
-    pub(super) latent: BTreeMap<PoolId, Vec<Latent>>,
+    pub(super) latent_nodes: BTreeMap<PoolId, Vec<LatentNode>>,
     /// The latent nodes of machines that could be ordered.
     pub(super) stock: BTreeMap<(PoolId, Offering), Vec<NodeId>>,
     /// How many machines each pool may order.
-    pub(super) room: BTreeMap<PoolId, u32>,
+    pub(super) orderable_counts: BTreeMap<PoolId, u32>,
     requirements: Requirements,
 }
 
 /// The latent node of an existing machine, which accepts no jobs now.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Latent {
+pub(super) struct LatentNode {
     pub(super) node: NodeId,
     pub(super) machine: MachineId,
     /// The job that the machine was ordered for, if that job is a gang.
-    pub(super) gang: Option<JobId>,
+    pub(super) gang_job: Option<JobId>,
     /// Whether the machine is draining because it was idle. Otherwise it is starting.
     pub(super) is_draining: bool,
 }
 
 /// The error of a forecast that needs more nodes of an offering than the stock has.
 #[derive(Debug)]
-pub(super) struct Shortfall {
+pub(super) struct StockExhausted {
     pub(super) pool: PoolId,
     pub(super) offering: Offering,
     /// The total number of nodes needed so far.
-    pub(super) nodes: usize,
+    pub(super) nodes_needed: usize,
 }
 
-impl World {
-    pub(super) fn new(view: &State, now_ms: u64, classes: &JobClasses) -> World {
+impl ForecastWorld {
+    pub(super) fn new(view: &State, now_ms: u64, classes: &JobClasses) -> ForecastWorld {
         let flexible_jobs = view.flexible.iter().map(|(id, ())| view.allocations[*id].job);
         let jobs = classes.heads().chain(flexible_jobs);
-        let mut world = World {
+        let mut world = ForecastWorld {
             state: view.clone(),
-            latent: BTreeMap::new(),
+            latent_nodes: BTreeMap::new(),
             stock: BTreeMap::new(),
-            room: view.managed_pools.iter().map(|(id, _)| (*id, view.order_room(*id))).collect(),
-            requirements: Requirements::of(jobs.flat_map(|id| view.jobs[id].plan.alternatives())),
+            orderable_counts: view
+                .managed_pools
+                .iter()
+                .map(|(id, _)| (*id, view.orderable_machines(*id)))
+                .collect(),
+            requirements: Requirements::from_task_shapes(
+                jobs.flat_map(|id| view.jobs[id].compiled.alternatives()),
+            ),
         };
         for (id, node) in view.nodes.iter() {
-            let is_briefly_unavailable = node.state == NodeState::Suspect || node.is_away(now_ms);
+            let is_briefly_unavailable =
+                node.state == NodeState::Suspect || node.is_in_maintenance(now_ms);
             if is_briefly_unavailable || node.state == NodeState::Up && !node.leftovers.is_empty() {
-                settle(&mut world.state.nodes[id]);
+                assume_recovered(&mut world.state.nodes[id]);
             }
         }
         for (pool, managed) in view.managed_pools.iter() {
@@ -77,7 +84,7 @@ impl World {
                 latent_nodes.extend(latent_node.map(|latent_node| (offering_index(), latent_node)));
             }
             latent_nodes.sort_by_key(|(offering_index, _)| *offering_index);
-            world.latent.insert(
+            world.latent_nodes.insert(
                 *pool,
                 latent_nodes.into_iter().map(|(_, latent_node)| latent_node).collect(),
             );
@@ -86,23 +93,24 @@ impl World {
     }
 
     /// Adds latent nodes to the stock of an offering.
-    pub(super) fn add_stock(&mut self, exhausted: &Shortfall) {
-        let Shortfall { pool, offering, nodes: nodes_needed } = exhausted;
+    pub(super) fn add_stock(&mut self, exhausted: &StockExhausted) {
+        let StockExhausted { pool, offering, nodes_needed } = exhausted;
         let managed = self.state.managed_pools.get(pool).expect("only managed pools run short");
-        let node = self.expected(*pool, managed, &offering.shape);
+        let node = self.expected_node_of_shape(*pool, managed, &offering.shape);
         let node = node.expect("only described shapes run short");
         // All these nodes share one machine record, which gives them their zone and capacity type.
         // The record is in none of the state's indexes.
         let machine_id = MachineId(self.state.machine_last + 1);
-        let record = placeholder(*pool, managed, offering, machine_id);
+        let record = placeholder_machine(*pool, managed, offering, machine_id);
         self.state.machine_last = machine_id.0;
         self.state.machines.insert(machine_id, record);
         let key = (*pool, offering.clone());
         let mut stock = self.stock.remove(&key).unwrap_or_default();
-        let target_len =
-            (stock.len().max(1) * STOCK_GROWTH).min(self.room[pool] as usize).max(*nodes_needed);
+        let target_len = (stock.len().max(1) * STOCK_GROWTH)
+            .min(self.orderable_counts[pool] as usize)
+            .max(*nodes_needed);
         while stock.len() < target_len {
-            stock.push(self.push(Node { machine: Some(machine_id), ..node.clone() }));
+            stock.push(self.add_latent_node(Node { machine: Some(machine_id), ..node.clone() }));
         }
         self.stock.insert(key, stock);
     }
@@ -115,32 +123,38 @@ impl World {
         managed: &ManagedPool,
         machine_id: MachineId,
         machine: &Machine,
-    ) -> Option<Latent> {
-        let starting =
-            |node| Latent { node, machine: machine_id, gang: machine.gang, is_draining: false };
+    ) -> Option<LatentNode> {
+        let starting = |node| LatentNode {
+            node,
+            machine: machine_id,
+            gang_job: machine.gang_job,
+            is_draining: false,
+        };
         let Some((node_id, node)) = machine.node.map(|node| (node, &view.nodes[node])) else {
-            let expected = self.expected(machine.pool, managed, &machine.offering.shape);
+            let expected =
+                self.expected_node_of_shape(machine.pool, managed, &machine.offering.shape);
             let expected = expected.filter(|_| machine.counts_toward_min())?;
-            let node_id = self.push(Node { machine: Some(machine_id), ..expected });
+            let node_id = self.add_latent_node(Node { machine: Some(machine_id), ..expected });
             return Some(starting(node_id));
         };
         if !machine.counts_toward_min() {
             let can_undrain = machine.phase == MachinePhase::Draining
-                && machine.reason == Some(Reason::Idle)
+                && machine.reason == Some(PhaseReason::Idle)
                 && node.state == NodeState::Up;
             let node = &mut self.state.nodes[node_id];
             node.drain = None;
-            node.cordoned |= !can_undrain;
+            node.is_cordoned |= !can_undrain;
             return node
-                .takes_work(now_ms)
-                .then(|| Latent { is_draining: true, ..starting(node_id) });
+                .accepts_work(now_ms)
+                .then(|| LatentNode { is_draining: true, ..starting(node_id) });
         }
         if !is_starting(managed, machine, node, now_ms) {
             return None;
         }
         // The machine's GPUs and capabilities may appear only after its setup, so assume the
         // expected ones.
-        let expected = self.expected(machine.pool, managed, &machine.offering.shape)?;
+        let expected =
+            self.expected_node_of_shape(machine.pool, managed, &machine.offering.shape)?;
         let copy = &mut self.state.nodes[node_id];
         if node.allocations.is_empty() && node.spare_of.is_none() {
             let name = node.name.clone();
@@ -148,21 +162,26 @@ impl World {
             let notice = node.notice.clone();
             *copy = Node { name, drain, notice, machine: Some(machine_id), ..expected };
         } else {
-            copy.facts.make_mut().capabilities.clone_from(&expected.facts.capabilities);
+            copy.inventory.make_mut().capabilities.clone_from(&expected.inventory.capabilities);
             copy.state = NodeState::Up;
-            copy.setup_due = false;
+            copy.is_setup_due = false;
         }
-        copy.takes_work(now_ms).then(|| starting(node_id))
+        copy.accepts_work(now_ms).then(|| starting(node_id))
     }
 
     /// The node that a new machine of a shape is expected to become; `None` if the shape's
     /// resources are unknown.
-    fn expected(&self, pool: PoolId, managed: &ManagedPool, shape: &str) -> Option<Node> {
-        let is_measured = managed.shapes.get(managed.shape_position(shape)?)?.measured.is_some();
+    fn expected_node_of_shape(
+        &self,
+        pool: PoolId,
+        managed: &ManagedPool,
+        shape: &str,
+    ) -> Option<Node> {
+        let is_measured = managed.shape_infos.get(managed.shape_index(shape)?)?.measured.is_some();
         Some(expected_node(pool, managed.resources(shape)?, is_measured, &self.requirements))
     }
 
-    fn push(&mut self, node: Node) -> NodeId {
+    fn add_latent_node(&mut self, node: Node) -> NodeId {
         // No real node has a space in its name.
         let name = format!("latent {}", self.state.nodes.next_id());
         self.state.nodes.push(&name, Node { name: name.as_str().into(), ..node })
@@ -171,16 +190,16 @@ impl World {
 
 /// Treats a briefly unreachable node as up, and the processes of finished attempts as reaped. Both
 /// take less time than a boot.
-fn settle(node: &mut Node) {
+fn assume_recovered(node: &mut Node) {
     node.state = NodeState::Up;
     node.maintenance_until_ms = 0;
     let leftovers = std::mem::take(&mut node.leftovers);
-    let mut in_doubt = Ordered::default();
+    let mut in_doubt = OrderedMap::default();
     for (id, leftover) in leftovers.iter() {
-        if leftover.in_doubt {
+        if leftover.is_in_doubt {
             in_doubt.insert(*id, leftover.clone());
         } else {
-            node.give_back(&leftover.amounts, &leftover.gpus);
+            node.release(&leftover.amounts, &leftover.gpus);
         }
     }
     node.leftovers = in_doubt;
@@ -191,47 +210,52 @@ fn is_starting(managed: &ManagedPool, machine: &Machine, node: &Node, now_ms: u6
     let boot_deadline_at_ms =
         |rebooted_at_ms: u64| rebooted_at_ms.saturating_add(managed.settings.boot_timeout_ms);
     let is_rebooting = machine
-        .rebooted_ms
+        .reboot_requested_at_ms
         .is_some_and(|rebooted_at_ms| now_ms < boot_deadline_at_ms(rebooted_at_ms));
-    let is_in_setup = node.setup_due && node.state != NodeState::Lost && !node.cordoned;
-    machine.ready_ms.is_none() || is_in_setup || is_rebooting && !node.takes_work(now_ms)
+    let is_in_setup = node.is_setup_due && node.state != NodeState::Lost && !node.is_cordoned;
+    machine.ready_at_ms.is_none() || is_in_setup || is_rebooting && !node.accepts_work(now_ms)
 }
 
 /// The record of the machines of an offering that are not ordered yet.
-fn placeholder(pool: PoolId, managed: &ManagedPool, offering: &Offering, id: MachineId) -> Machine {
+fn placeholder_machine(
+    pool: PoolId,
+    managed: &ManagedPool,
+    offering: &Offering,
+    id: MachineId,
+) -> Machine {
     Machine {
         name: "".into(),
         pool,
         provider: managed.settings.provider,
         order: OrderId(id),
-        gang: None,
+        gang_job: None,
         offering: offering.clone(),
-        capacity: managed.settings.capacity_of(offering),
-        price_micros: None,
+        capacity_type: managed.settings.capacity_type_of(offering),
+        hourly_price_micros: None,
         bootstrap: Bootstrap::default(),
         token: TokenId::from_u128(0),
         phase: MachinePhase::Requested,
-        phase_ms: 0,
+        phase_since_ms: 0,
         reason: None,
         node: None,
-        ordered_ms: 0,
-        created_ms: None,
-        ready_ms: None,
+        ordered_at_ms: 0,
+        created_at_ms: None,
+        ready_at_ms: None,
         idle_since_ms: None,
         busy_since_ms: None,
-        busy_ms: 0,
+        past_busy_ms: 0,
         unhealthy_since_ms: None,
-        reboots: 0,
+        reboots_requested: 0,
         reboots_done: 0,
-        rebooted_ms: None,
-        drains: 0,
+        reboot_requested_at_ms: None,
+        evacuation_number: 0,
         unsaved: None,
-        retrying: None,
+        last_retried_error: None,
         secret_sha256: [0; 32],
-        running: None,
+        last_drain_policy: None,
         is_initial: false,
-        excused: Vec::new(),
+        tasks_with_free_retry: Vec::new(),
         meter: None,
-        kept_since_ms: None,
+        deletion_postponed_since_ms: None,
     }
 }

@@ -1,7 +1,7 @@
 //! Checks that a task follows its queue's capacity order. Only single-node tasks without a quota
 //! are checked, since a quota may allow one pool and not another.
 
-use super::{Linter, Rule};
+use super::{Linter, ViolationKind};
 use crate::placement_request::{FIRST_GROUP, capacity_rank};
 use yard_core::command::Placement;
 use yard_core::state::{Job, State};
@@ -11,21 +11,20 @@ impl Linter<'_> {
     pub(super) fn check_capacity_order(&mut self, job: &Job, placement: &Placement) {
         let view = self.view;
         let shape = self.shape(job);
-        let quota_keys = State::payers(job).keys();
-        let has_quota =
-            quota_keys.iter().any(|(_, scope, _)| self.holdings.limit(*scope).is_some());
+        let quota_keys = State::quota_subjects(job).keys();
+        let has_quota = quota_keys.iter().any(|(_, scope, _)| self.quotas.quota(*scope).is_some());
         let is_checked = shape.is_single_node() && job.failures.is_none() && !has_quota;
         let chosen_node =
-            placement.shares.first().and_then(|assignment| view.nodes.get(assignment.node));
+            placement.assignments.first().and_then(|assignment| view.nodes.get(assignment.node));
         let Some(chosen_node) =
             chosen_node.filter(|_| is_checked && !view.managed_pools.is_empty())
         else {
             return;
         };
-        let order = view.queues[job.queue].set.capacity_order.unwrap_or_default();
+        let order = view.queues[job.queue].settings.capacity_order.unwrap_or_default();
         let rank = |pool| capacity_rank(view, order, pool);
-        let lacking_nodes = view.lacking(job);
-        let mut earlier_domains = self.domains(shape);
+        let lacking_nodes = view.nodes_lacking_paths(job);
+        let mut earlier_domains = self.placement_domains(shape);
         earlier_domains.retain(|domain| rank(domain.pool) < rank(chosen_node.pool));
         let skipped_node = earlier_domains.iter().find_map(|domain| {
             let demand = self.demand(shape, FIRST_GROUP, domain.pool);
@@ -36,7 +35,7 @@ impl Linter<'_> {
             })
         });
         if let Some((node_id, _)) = skipped_node {
-            self.report(placement.job, Rule::CapacityOrder(node_id));
+            self.report(placement.job, ViolationKind::IgnoresCapacityOrder(node_id));
         }
     }
 }

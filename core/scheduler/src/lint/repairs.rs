@@ -1,15 +1,15 @@
 //! Checks that repairs come first, use or hold their surviving nodes, and do not grow. Also checks
 //! that running attempts get only nodes that no job waits for.
 
-use super::{Linter, Rule};
-use crate::repair::turn_of;
+use super::{Linter, ViolationKind};
+use crate::repair::repair_precedence;
 use crate::zones::zone_of;
 use crate::{Hold, HoldKind};
 use std::collections::BTreeSet;
 use yard_common::id::{NodeId, TaskId};
-use yard_core::command::{MoreNodes, Placement};
+use yard_core::command::{NodeAddition, Placement};
 use yard_core::fit::{self, Unfit};
-use yard_core::state::{Holding, Job, Phase, Repair, State};
+use yard_core::state::{Job, QuotaUsage, Repair, State, TaskPhase};
 
 /// The group index in a gang with one group. The nodes of other repairs are not checked.
 const ONLY_GROUP: u8 = 0;
@@ -25,8 +25,8 @@ impl<'a> Linter<'a> {
     pub(super) fn check_repairs(&mut self, placements: &[Placement], is_complete: bool) {
         let view = self.view;
         let mut repairs: Vec<_> = view.repairs.iter().collect();
-        repairs.retain(|(task, _)| view.queues[view.jobs[task.job].queue].set.starts);
-        repairs.sort_by_key(|(task, _)| turn_of(view, **task));
+        repairs.retain(|(task, _)| view.queues[view.jobs[task.job].queue].settings.starts_tasks);
+        repairs.sort_by_key(|(task, _)| repair_precedence(view, **task));
         let mut unchecked = placements;
         for (task, repair) in repairs {
             let job = &view.jobs[task.job];
@@ -46,25 +46,25 @@ impl<'a> Linter<'a> {
                 }
                 None => {}
             }
-            self.activate(|hold| holds_survivors_of(hold, *task));
+            self.activate_holds(|hold| holds_survivors_of(hold, *task));
         }
         for placement in unchecked {
-            self.report(placement.job, Rule::OutOfOrder);
+            self.report(placement.job, ViolationKind::OutOfOrder);
         }
     }
 
     /// Whether an assignment of a repair's group fits on a node now; `None` if the node is not
     /// eligible.
-    fn suits(&self, task: TaskId, (node_id, group_index): (NodeId, u8)) -> Option<bool> {
+    fn fits_if_eligible(&self, task: TaskId, (node_id, group_index): (NodeId, u8)) -> Option<bool> {
         let job = &self.view.jobs[task.job];
         let node = self.view.nodes.get(node_id)?;
         let lacks_path =
-            self.view.lacking(job).iter().any(|(lacking_id, _)| *lacking_id == node_id);
-        if lacks_path || self.open(node_id, node, job).is_err() {
+            self.view.nodes_lacking_paths(job).iter().any(|(lacking_id, _)| *lacking_id == node_id);
+        if lacks_path || self.check_accepts_allocation(node_id, node, job).is_err() {
             return None;
         }
         let demand = self.demand(self.shape(job), group_index.into(), node.pool);
-        let mut domains = self.domains(self.shape(job));
+        let mut domains = self.placement_domains(self.shape(job));
         domains.retain(|domain| self.could_fit(job, &demand, domain, node));
         let fits_now = domains.iter().any(|domain| self.fits_now(job, &demand, domain, node_id));
         (!domains.is_empty()).then_some(fits_now)
@@ -75,33 +75,35 @@ impl<'a> Linter<'a> {
         let shape = self.shape(job);
         let view = self.view;
         let (Some((task, _)), [_]) = (self.repair_of(placement), &shape.groups[..]) else { return };
-        let survivors: Vec<_> = repair.nodes(ONLY_GROUP).collect();
-        if placement.shares.len() > survivors.len().max(repair.size as usize) {
-            self.report(task.job, Rule::Group(ONLY_GROUP));
+        let survivors: Vec<_> = repair.surviving_nodes(ONLY_GROUP).collect();
+        if placement.assignments.len() > survivors.len().max(repair.target_size as usize) {
+            self.report(task.job, ViolationKind::InvalidGroup(ONLY_GROUP));
         }
         let is_new = |node: NodeId| survivors.iter().all(|(survivor, _)| *survivor != node);
         let Some(new_assignment) =
-            placement.shares.iter().find(|assignment| is_new(assignment.node))
+            placement.assignments.iter().find(|assignment| is_new(assignment.node))
         else {
             return;
         };
         let Some(new_node) = view.nodes.get(new_assignment.node) else { return };
         let models_of = |node_id: NodeId| -> BTreeSet<_> {
-            view.nodes[node_id].healthy().map(|(_, device)| &device.model).collect()
+            view.nodes[node_id].grantable_devices().map(|(_, device)| &device.model).collect()
         };
-        let new_models: BTreeSet<_> = new_node.healthy().map(|(_, device)| &device.model).collect();
+        let new_models: BTreeSet<_> =
+            new_node.grantable_devices().map(|(_, device)| &device.model).collect();
         for (node_id, group_index) in survivors.iter().copied() {
-            let is_left_out = placement.shares.iter().all(|assignment| assignment.node != node_id);
-            if is_left_out && self.suits(task, (node_id, group_index)) == Some(true) {
+            let is_left_out =
+                placement.assignments.iter().all(|assignment| assignment.node != node_id);
+            if is_left_out && self.fits_if_eligible(task, (node_id, group_index)) == Some(true) {
                 let node = &view.nodes[node_id];
-                let level = shape.place.within.as_deref();
+                let level = shape.selector.required_topology_level.as_deref();
                 let is_same_domain =
                     |level| fit::label_of(node, level) == fit::label_of(new_node, level);
                 let has_same_gpus = new_models.len() <= 1 && models_of(node_id) == new_models;
                 let is_same_zone =
                     node.pool == new_node.pool && zone_of(view, node) == zone_of(view, new_node);
                 if is_same_zone && level.is_none_or(is_same_domain) && has_same_gpus {
-                    self.report(task.job, Rule::Abandons(node_id));
+                    self.report(task.job, ViolationKind::AbandonsSurvivor(node_id));
                 }
             }
         }
@@ -110,63 +112,63 @@ impl<'a> Linter<'a> {
     /// Checks that a waiting repair without a quota holds its surviving nodes, and really lacks
     /// nodes.
     fn check_waiting_repair(&mut self, task: TaskId, job: &Job, repair: &Repair) {
-        let quota_keys = State::payers(job).keys();
-        if quota_keys.iter().any(|(_, scope, _)| self.holdings.limit(*scope).is_some()) {
+        let quota_keys = State::quota_subjects(job).keys();
+        if quota_keys.iter().any(|(_, scope, _)| self.quotas.quota(*scope).is_some()) {
             return;
         }
         let shape = self.shape(job);
         let view = self.view;
         let [_] = &shape.groups[..] else { return };
-        for (node_id, group_index) in repair.nodes(ONLY_GROUP) {
+        for (node_id, group_index) in repair.surviving_nodes(ONLY_GROUP) {
             let mut held_nodes = self
-                .claims
+                .withheld
                 .holds
                 .iter()
                 .filter(|hold| holds_survivors_of(hold, task))
                 .flat_map(Hold::nodes);
             let is_held =
-                held_nodes.any(|held_id| held_id == node_id) || self.held_by(node_id).is_some();
-            if self.suits(task, (node_id, group_index)).is_some() && !is_held {
-                self.report(task.job, Rule::Abandons(node_id));
+                held_nodes.any(|held_id| held_id == node_id) || self.holding_job(node_id).is_some();
+            if self.fits_if_eligible(task, (node_id, group_index)).is_some() && !is_held {
+                self.report(task.job, ViolationKind::AbandonsSurvivor(node_id));
             }
         }
         let is_queued =
-            job.tasks.get(task.index).is_some_and(|status| status.phase == Phase::Queued);
-        if !is_queued || self.now_ms < repair.reaped_ms() {
+            job.tasks.get(task.index).is_some_and(|status| status.phase == TaskPhase::Queued);
+        if !is_queued || self.now_ms < repair.reap_wait_until_ms() {
             return;
         }
-        for domain in self.domains(shape) {
+        for domain in self.placement_domains(shape) {
             let demand = self.demand(shape, ONLY_GROUP.into(), domain.pool);
             let free_nodes = view.nodes.iter().filter(|(id, node)| {
                 self.could_fit(job, &demand, &domain, node)
                     && self.fits_now(job, &demand, &domain, *id)
-                    && self.suits(task, (*id, ONLY_GROUP)).is_some()
+                    && self.fits_if_eligible(task, (*id, ONLY_GROUP)).is_some()
             });
-            if free_nodes.count() >= repair.size as usize {
-                self.report(task.job, Rule::PassedOver);
+            if free_nodes.count() >= repair.target_size as usize {
+                self.report(task.job, ViolationKind::PassedOver);
             }
         }
     }
 
     /// Checks the additional nodes of a running attempt, after all other placements.
-    pub(super) fn check_more_nodes(&mut self, addition: &MoreNodes) {
+    pub(super) fn check_node_addition(&mut self, addition: &NodeAddition) {
         let view = self.view;
         let allocation = &view.allocations[addition.allocation];
         let job_id = allocation.job;
         let job = &view.jobs[allocation.job];
-        let group_index = job.plan.sizing().group;
-        if addition.shares.len() > view.nodes_wanted(allocation, self.now_ms) as usize {
-            self.report(job_id, Rule::Group(group_index));
+        let group_index = job.compiled.sizing().group_index;
+        if addition.assignments.len() > view.extra_nodes_wanted(allocation, self.now_ms) as usize {
+            self.report(job_id, ViolationKind::InvalidGroup(group_index));
         }
-        let mut usage = Holding::default();
-        for assignment in &addition.shares {
-            if assignment.group != group_index
-                || !view.suits_gang(allocation, assignment.node, &assignment.gpus)
+        let mut usage = QuotaUsage::default();
+        for assignment in &addition.assignments {
+            if assignment.group_index != group_index
+                || !view.can_join_gang(allocation, assignment.node, &assignment.gpus)
             {
-                self.report(job_id, Rule::Unfit(assignment.node, Unfit::Pool));
+                self.report(job_id, ViolationKind::Unfit(assignment.node, Unfit::Pool));
             }
             let is_first_on_node = true;
-            self.check_share(job_id, job, assignment, is_first_on_node, &mut usage);
+            self.check_assignment(job_id, job, assignment, is_first_on_node, &mut usage);
         }
         self.charge_quota(job_id, job, &usage);
     }

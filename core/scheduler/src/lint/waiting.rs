@@ -4,9 +4,9 @@
 //! A gang of several groups is checked only where enough nodes suit every one of its groups, since
 //! the general case needs a search.
 
-use super::{Claimant, Linter, Rule};
+use super::{JobWithHold, Linter, ViolationKind};
 use crate::HoldKind;
-use crate::free_nodes::is_schedulable_soon;
+use crate::node_index::is_schedulable_soon;
 use crate::placement_request::FIRST_GROUP;
 use crate::zones::{Zone, needs_one_zone, zone_of};
 use std::collections::BTreeSet;
@@ -15,17 +15,17 @@ use yard_common::id::{JobId, NodeId, PoolId};
 use yard_common::state::TaskState;
 use yard_core::command::Placement;
 use yard_core::fit::{self, Demand};
-use yard_core::job::Shape;
-use yard_core::state::{Holding, HoldingKey, Job, Node, State};
+use yard_core::job::TaskShape;
+use yard_core::state::{Job, Node, QuotaKey, QuotaUsage, State};
 
 /// A set of nodes that one gang could use together: a pool, zone, GPU model and topology domain.
-pub(super) struct Domain<'a> {
+pub(super) struct PlacementDomain<'a> {
     pub(super) pool: PoolId,
     /// `None`: all zones together.
     pub(super) zone: Option<Zone>,
-    pub(super) model: Option<&'a str>,
+    pub(super) gpu_model: Option<&'a str>,
     /// The value of the job's `within` label; `None` without such a label.
-    pub(super) value: Option<&'a str>,
+    pub(super) topology_domain: Option<&'a str>,
 }
 
 impl<'a> Linter<'a> {
@@ -33,8 +33,9 @@ impl<'a> Linter<'a> {
     pub(super) fn check_waiting(&mut self, job_id: JobId, job: &Job) {
         let shape = self.shape(job);
         let nodes_needed: usize = shape.groups.iter().map(|group| group.nodes_min as usize).sum();
-        let quota_keys = State::payers(job).keys();
-        let claimant_of = |(key, _, _): &(HoldingKey, _, _)| self.claims.limits.get(key).copied();
+        let quota_keys = State::quota_subjects(job).keys();
+        let claimant_of =
+            |(key, _, _): &(QuotaKey, _, _)| self.withheld.quota_claims.get(key).copied();
         let is_ahead = |claimant| {
             self.is_before(claimant, job_id) || self.view.repairs_of(claimant).next().is_some()
         };
@@ -43,17 +44,18 @@ impl<'a> Linter<'a> {
             return;
         }
         self.check_quota_claim(job_id, job);
-        let holds = self.claims.holds.iter();
+        let holds = self.withheld.holds.iter();
         let job_holds = holds.filter(|hold| hold.job == job_id && hold.kind == HoldKind::Waiting);
-        let held_count: usize = job_holds.map(|hold| hold.shares.len()).sum();
-        let backfill_depth = self.view.queues[job.queue].set.policy().backfill_depth as usize;
+        let held_count: usize = job_holds.map(|hold| hold.assignments.len()).sum();
+        let backfill_depth = self.view.queues[job.queue].settings.policy().backfill_depth as usize;
         let mut quota_needed = Vec::new();
-        for domain in self.domains(shape) {
+        for domain in self.placement_domains(shape) {
             let demand_of = |group_index| self.demand(shape, group_index, domain.pool);
             let demands: Vec<_> = (0..shape.groups.len()).map(demand_of).collect();
-            let exceeds_quota =
-                |usage: &Holding| self.holdings.excess(&State::payers(job), usage).is_some();
-            let min_usage = self.least(shape, &demands);
+            let exceeds_quota = |usage: &QuotaUsage| {
+                self.quotas.first_excess(&State::quota_subjects(job), usage).is_some()
+            };
+            let min_usage = self.min_usage(shape, &demands);
             if exceeds_quota(&min_usage) {
                 continue;
             }
@@ -61,7 +63,8 @@ impl<'a> Linter<'a> {
             let usable_nodes = self.usable_nodes(job, &demands, &domain);
             // With exclusive nodes, the choice of nodes decides whether a quota is exceeded.
             if usable_nodes.len() < nodes_needed
-                || shape.exclusive && exceeds_quota(&self.largest(shape, &demands, &usable_nodes))
+                || shape.is_exclusive
+                    && exceeds_quota(&self.max_usage(shape, &demands, &usable_nodes))
             {
                 continue;
             }
@@ -70,37 +73,44 @@ impl<'a> Linter<'a> {
             };
             let free_nodes: Vec<NodeId> = usable_nodes.iter().filter(fits_now).copied().collect();
             if free_nodes.len() >= nodes_needed
-                && !exceeds_quota(&self.largest(shape, &demands, &free_nodes))
+                && !exceeds_quota(&self.max_usage(shape, &demands, &free_nodes))
             {
-                self.report(job_id, Rule::PassedOver);
+                self.report(job_id, ViolationKind::PassedOver);
             }
             // Later jobs cannot take nodes that accept no tasks, so those need no hold.
-            let is_open = |id: &NodeId| self.open(*id, &self.view.nodes[*id], job).is_ok();
+            let is_open = |id: &NodeId| {
+                self.check_accepts_allocation(*id, &self.view.nodes[*id], job).is_ok()
+            };
             let unheld_nodes: Vec<_> =
-                usable_nodes.into_iter().filter(|id| self.held_by(*id).is_none()).collect();
+                usable_nodes.into_iter().filter(|id| self.holding_job(*id).is_none()).collect();
             if held_count == 0
-                && self.holds.len() < backfill_depth
+                && self.active_holds.len() < backfill_depth
                 && unheld_nodes.len() >= nodes_needed
                 && unheld_nodes.iter().any(is_open)
             {
-                self.report(job_id, Rule::Keeps(held_count));
+                self.report(job_id, ViolationKind::WrongHoldSize(held_count));
             }
         }
         if held_count > 0 {
-            self.claimants.push(Claimant { job: job_id, quota_needed });
+            self.jobs_with_holds.push(JobWithHold { job: job_id, quota_needed });
         }
         let task_count =
-            job.tasks.counts().of(TaskState::Queued) + super::gang_tasks_in_backoff(job);
+            job.tasks.counts().in_state(TaskState::Queued) + super::gang_tasks_in_backoff(job);
         if held_count > nodes_needed * task_count as usize {
-            self.report(job_id, Rule::Keeps(held_count));
+            self.report(job_id, ViolationKind::WrongHoldSize(held_count));
         }
     }
 
     /// The nodes of a domain that could run every group of a job if other jobs finished.
-    fn usable_nodes(&self, job: &Job, demands: &[Demand<'_>], domain: &Domain<'_>) -> Vec<NodeId> {
+    fn usable_nodes(
+        &self,
+        job: &Job,
+        demands: &[Demand<'_>],
+        domain: &PlacementDomain<'_>,
+    ) -> Vec<NodeId> {
         // The job does not use the node on which its tasks keep failing.
-        let failing_node = job.bad_node(self.now_ms);
-        let lacking_nodes = self.view.lacking(job);
+        let failing_node = job.node_to_avoid(self.now_ms);
+        let lacking_nodes = self.view.nodes_lacking_paths(job);
         let usable_nodes = self.view.nodes.iter().filter(|(node_id, node)| {
             Some(*node_id) != failing_node
                 && !lacking_nodes.iter().any(|(lacking_id, _)| lacking_id == node_id)
@@ -110,14 +120,14 @@ impl<'a> Linter<'a> {
     }
 
     /// Checks, after all placements, that each job which holds nodes still has the quota to start.
-    pub(super) fn check_claimants(&mut self) {
-        for Claimant { job: job_id, quota_needed } in std::mem::take(&mut self.claimants) {
-            let subjects = State::payers(&self.view.jobs[job_id]);
-            let excess_of = |min_usage| self.holdings.excess(&subjects, min_usage);
+    pub(super) fn check_jobs_with_holds(&mut self) {
+        for JobWithHold { job: job_id, quota_needed } in std::mem::take(&mut self.jobs_with_holds) {
+            let subjects = State::quota_subjects(&self.view.jobs[job_id]);
+            let excess_of = |min_usage| self.quotas.first_excess(&subjects, min_usage);
             // `None` if the quota still suffices in some domain.
             let excesses: Option<Vec<_>> = quota_needed.iter().map(excess_of).collect();
             if let Some(excess) = excesses.and_then(|excesses| excesses.first().copied()) {
-                self.report(job_id, Rule::LosesLimit(excess));
+                self.report(job_id, ViolationKind::LosesQuota(excess));
             }
         }
     }
@@ -125,20 +135,22 @@ impl<'a> Linter<'a> {
     /// Checks that no later job uses the task or GPU quota that is this job's only obstacle.
     fn check_quota_claim(&mut self, job_id: JobId, job: &Job) {
         let shape = self.shape(job);
-        let subjects = State::payers(job);
+        let subjects = State::quota_subjects(job);
         let [group] = &shape.groups[..] else { return };
         let mut blocking_quotas = Vec::new();
-        for domain in self.domains(shape) {
+        for domain in self.placement_domains(shape) {
             let demands = [self.demand(shape, FIRST_GROUP, domain.pool)];
-            let min_usage = self.least(shape, &demands);
+            let min_usage = self.min_usage(shape, &demands);
             let is_capable = |(_, node): &(NodeId, &Node)| {
                 self.could_fit(job, &demands[FIRST_GROUP], &domain, node)
             };
             let has_enough_nodes =
                 self.view.nodes.iter().filter(is_capable).count() >= group.nodes_min as usize;
-            if has_enough_nodes && self.holdings.emptied().excess(&subjects, &min_usage).is_none() {
-                let key = self.holdings.to_keep(&subjects, &min_usage).last().copied();
-                blocking_quotas.push(key.zip(self.holdings.excess(&subjects, &min_usage)));
+            if has_enough_nodes
+                && self.quotas.without_usage().first_excess(&subjects, &min_usage).is_none()
+            {
+                let key = self.quotas.totals_to_reserve(&subjects, &min_usage).last().copied();
+                blocking_quotas.push(key.zip(self.quotas.first_excess(&subjects, &min_usage)));
             }
         }
         let Some(Some((key, excess))) = blocking_quotas.first().copied() else { return };
@@ -149,15 +161,15 @@ impl<'a> Linter<'a> {
         let is_only_obstacle = blocking_quotas.iter().all(|blocking_quota| {
             blocking_quota.is_some_and(|(_, other_excess)| other_excess == excess)
         });
-        if shape.exclusive || !is_only_obstacle || !is_key_exceeded {
+        if shape.is_exclusive || !is_only_obstacle || !is_key_exceeded {
             return;
         }
         let takes_quota = |placement: &&Placement| {
-            let quota_keys = State::payers(&self.view.jobs[placement.job]).keys();
-            let uses_resource = match excess.what {
+            let quota_keys = State::quota_subjects(&self.view.jobs[placement.job]).keys();
+            let uses_resource = match excess.resource {
                 "tasks" => true,
                 "gpus" => {
-                    placement.shares.iter().any(|assignment| assignment.gpus.total_parts() > 0)
+                    placement.assignments.iter().any(|assignment| assignment.gpus.total_parts() > 0)
                 }
                 _ => false,
             };
@@ -168,29 +180,33 @@ impl<'a> Linter<'a> {
         let quota_takers: Vec<_> =
             self.placements.iter().filter(takes_quota).map(|taker| taker.job).collect();
         for taker in quota_takers {
-            self.report(taker, Rule::TakesLimit(key, job_id));
+            self.report(taker, ViolationKind::TakesClaimedQuota(key, job_id));
         }
     }
 
     /// Every combination of pool, zone, GPU model and topology domain that a gang might use.
-    pub(super) fn domains(&self, shape: &Shape) -> Vec<Domain<'a>> {
+    pub(super) fn placement_domains(&self, shape: &TaskShape) -> Vec<PlacementDomain<'a>> {
         let nodes = || self.view.nodes.iter().map(|(_, node)| node);
         let pools: BTreeSet<PoolId> = nodes().map(|node| node.pool).collect();
-        let models =
-            nodes().flat_map(|node| node.healthy().map(|(_, device)| device.model.as_str()));
+        let models = nodes()
+            .flat_map(|node| node.grantable_devices().map(|(_, device)| device.model.as_str()));
         let mut models: BTreeSet<Option<&str>> = models.map(Some).collect();
         if shape.groups.iter().all(|group| group.gpus.count == GpuCount::None) {
-            if !shape.exclusive {
+            if !shape.is_exclusive {
                 models.clear();
             }
             models.insert(None);
         }
         let topology_domain_of = |node: &'a Node| {
-            shape.place.within.as_ref().and_then(|level| fit::label_of(node, level))
+            shape
+                .selector
+                .required_topology_level
+                .as_ref()
+                .and_then(|level| fit::label_of(node, level))
         };
         let mut topology_domains: BTreeSet<Option<&str>> =
             nodes().map(topology_domain_of).collect();
-        if shape.place.within.is_some() {
+        if shape.selector.required_topology_level.is_some() {
             topology_domains.remove(&None);
         }
         let mut domains = Vec::new();
@@ -201,11 +217,13 @@ impl<'a> Linter<'a> {
                 nodes().filter(|node| node.pool == pool).map(required_zone).collect();
             for zone in &zones {
                 for model in &models {
-                    domains.extend(topology_domains.iter().map(|topology_domain| Domain {
-                        pool,
-                        zone: zone.clone(),
-                        model: *model,
-                        value: *topology_domain,
+                    domains.extend(topology_domains.iter().map(|topology_domain| {
+                        PlacementDomain {
+                            pool,
+                            zone: zone.clone(),
+                            gpu_model: *model,
+                            topology_domain: *topology_domain,
+                        }
                     }));
                 }
             }
@@ -218,22 +236,23 @@ impl<'a> Linter<'a> {
         &self,
         job: &Job,
         demand: &Demand<'_>,
-        domain: &Domain<'_>,
+        domain: &PlacementDomain<'_>,
         node: &Node,
     ) -> bool {
         let shape = self.shape(job);
-        let pools = &self.view.queues[job.queue].set.pools;
+        let pools = &self.view.queues[job.queue].settings.pools;
         let is_in_domain = shape
-            .place
-            .within
+            .selector
+            .required_topology_level
             .as_ref()
-            .is_none_or(|level| fit::label_of(node, level) == domain.value);
-        let all_gpus =
-            GpuGrant::whole(node.healthy().map(|(device_index, _)| device_index).collect());
-        let has_model = !demand.exclusive || fit::model_of(node, &all_gpus) == domain.model;
-        let ends_before_drain = node.drain_ms().is_none_or(|drain_at_ms| {
+            .is_none_or(|level| fit::label_of(node, level) == domain.topology_domain);
+        let all_gpus = GpuGrant::whole(
+            node.grantable_devices().map(|(device_index, _)| device_index).collect(),
+        );
+        let has_model = !demand.is_exclusive || fit::model_of(node, &all_gpus) == domain.gpu_model;
+        let ends_before_drain = node.drain_at_ms().is_none_or(|drain_at_ms| {
             let ends_at_ms =
-                job.plan.time_limit_ms.map(|limit_ms| self.now_ms.saturating_add(limit_ms));
+                job.compiled.time_limit_ms.map(|limit_ms| self.now_ms.saturating_add(limit_ms));
             ends_at_ms.is_some_and(|ends_at_ms| ends_at_ms <= drain_at_ms)
         });
         node.pool == domain.pool
@@ -242,8 +261,8 @@ impl<'a> Linter<'a> {
             && has_model
             && ends_before_drain
             && is_schedulable_soon(node, self.now_ms)
-            && self.view.allows(shape, pools, node).is_ok()
-            && fit::ever(demand, domain.model, node).is_ok()
+            && self.view.check_node_allowed(shape, pools, node).is_ok()
+            && fit::check_fits_when_empty(demand, domain.gpu_model, node).is_ok()
     }
 
     /// Whether an assignment fits on a node now.
@@ -251,15 +270,16 @@ impl<'a> Linter<'a> {
         &self,
         job: &Job,
         demand: &Demand<'_>,
-        domain: &Domain<'_>,
+        domain: &PlacementDomain<'_>,
         node_id: NodeId,
     ) -> bool {
         let node = &self.view.nodes[node_id];
-        let available = self.unheld(job, node_id);
-        let accepted_gpus = node.healthy().filter(|(_, device)| {
-            demand.gpus.accepts(device) && domain.model.is_none_or(|model| model == device.model)
+        let available = self.unheld_resources(job, node_id);
+        let accepted_gpus = node.grantable_devices().filter(|(_, device)| {
+            demand.gpus.accepts(device)
+                && domain.gpu_model.is_none_or(|model| model == device.model)
         });
-        let free_parts = accepted_gpus.map(|(device_index, _)| available.parts[device_index]);
+        let free_parts = accepted_gpus.map(|(device_index, _)| available.gpu_parts[device_index]);
         let has_gpus = match demand.gpus.count {
             GpuCount::None => true,
             GpuCount::Whole(count) | GpuCount::Mig(_, count) => {
@@ -270,15 +290,15 @@ impl<'a> Linter<'a> {
                 free_parts.max().is_some_and(|most_parts| most_parts >= requested_parts)
             }
         };
-        self.open(node_id, node, job).is_ok()
-            && self.view.reserved_against(job, node_id, self.now_ms).is_none()
-            && available.left(&demand.amounts_on(node), demand.exclusive).is_ok()
+        self.check_accepts_allocation(node_id, node, job).is_ok()
+            && self.view.blocking_reservation(job, node_id, self.now_ms).is_none()
+            && available.remaining_after(&demand.amounts_on(node), demand.is_exclusive).is_ok()
             && has_gpus
     }
 
     /// The minimum quota usage of the smallest gang.
-    fn least(&self, shape: &Shape, demands: &[Demand<'_>]) -> Holding {
-        let mut usage = Holding { tasks: 1, ..Holding::default() };
+    fn min_usage(&self, shape: &TaskShape, demands: &[Demand<'_>]) -> QuotaUsage {
+        let mut usage = QuotaUsage { tasks: 1, ..QuotaUsage::default() };
         for (group, demand) in shape.groups.iter().zip(demands) {
             for _ in 0..group.nodes_min {
                 let sum = usage.amounts.checked_add(&demand.amounts);
@@ -291,16 +311,16 @@ impl<'a> Linter<'a> {
 
     /// An upper limit for the quota usage of the smallest gang. An exclusive gang might get any of
     /// `nodes`, so all of them count.
-    fn largest(&self, shape: &Shape, demands: &[Demand<'_>], nodes: &[NodeId]) -> Holding {
-        if !shape.exclusive {
-            return self.least(shape, demands);
+    fn max_usage(&self, shape: &TaskShape, demands: &[Demand<'_>], nodes: &[NodeId]) -> QuotaUsage {
+        if !shape.is_exclusive {
+            return self.min_usage(shape, demands);
         }
-        let mut usage = Holding { tasks: 1, ..Holding::default() };
+        let mut usage = QuotaUsage { tasks: 1, ..QuotaUsage::default() };
         for node_id in nodes {
             let node = &self.view.nodes[*node_id];
-            let sum = usage.amounts.checked_add(&node.facts.amounts);
+            let sum = usage.amounts.checked_add(&node.inventory.amounts);
             usage.amounts = sum.expect("amounts of a cluster can be added up");
-            usage.gpu_parts += node.healthy().count() as u64 * u64::from(GPU_PARTS);
+            usage.gpu_parts += node.grantable_devices().count() as u64 * u64::from(GPU_PARTS);
         }
         usage
     }

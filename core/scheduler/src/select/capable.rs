@@ -1,8 +1,8 @@
 //! Whether a task could start if other jobs finished, or if a managed pool grew.
 
-use crate::free_nodes::NodeKind;
-use crate::gpus::NodeOffer;
+use crate::gpus::NodeAvailability;
 use crate::growth::supply;
+use crate::node_index::NodeKind;
 use crate::placement_request::{FIRST_GROUP, PlacementRequest, PoolOption};
 use crate::round::Round;
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,17 +12,17 @@ use yard_core::state::Node;
 
 impl Round<'_> {
     /// Whether a task could start with an option if all other jobs finished.
-    pub(crate) fn could_start(
+    pub(crate) fn could_start_when_empty(
         &self,
         request: &PlacementRequest<'_>,
         option: &PoolOption<'_>,
     ) -> bool {
-        self.domains(request, option).next().is_some()
+        self.capable_domains(request, option).next().is_some()
     }
 
     /// The topology domains of an option in which a task could start if all other jobs finished.
     /// Without a `within` label, the only domain is `None`.
-    pub(crate) fn domains<'r>(
+    pub(crate) fn capable_domains<'r>(
         &'r self,
         request: &'r PlacementRequest<'_>,
         option: &'r PoolOption<'_>,
@@ -37,12 +37,12 @@ impl Round<'_> {
             *count += 1;
             // Yield each domain once, when it reaches enough nodes.
             *count == groups[FIRST_GROUP].nodes_min.max(1)
-                && (groups.len() == 1 || self.could_run(request, option, *domain))
+                && (groups.len() == 1 || self.fits_empty_domain(request, option, *domain))
         })
     }
 
     /// The indexes of the node kinds that suit a group.
-    pub(crate) fn kinds_for<'r>(
+    pub(crate) fn suitable_kinds<'r>(
         &'r self,
         request: &'r PlacementRequest<'_>,
         option: &'r PoolOption<'_>,
@@ -50,31 +50,32 @@ impl Round<'_> {
     ) -> impl Iterator<Item = usize> {
         let kinds = self.ledger.kinds.iter().enumerate();
         kinds
-            .filter(move |(_, kind)| self.could_use(request, option, group_index, kind))
+            .filter(move |(_, kind)| self.kind_suits_group(request, option, group_index, kind))
             .map(|(index, _)| index)
     }
 
     /// Whether a task could start in a managed pool once other jobs finish and the pool grows.
-    pub(crate) fn could_grow(
+    pub(crate) fn could_start_after_growth(
         &self,
         request: &PlacementRequest<'_>,
         option: &PoolOption<'_>,
     ) -> bool {
         let capable_count = || self.capable_nodes(request, option, request.hardest_group()).count();
-        supply::could_grow(self.view, self.now_ms, request, option)
-            && capable_count() + self.machines_to_come(option.pool)
+        supply::can_order_for(self.view, self.now_ms, request, option)
+            && capable_count() + self.future_machine_count(option.pool)
                 >= request.shape.nodes_min() as usize
     }
 
     /// How many more nodes a managed pool may get: its maximum, less the machines that have become
     /// ready and are not being removed. In a forecast, the latent nodes in use are subtracted too.
-    pub(crate) fn machines_to_come(&self, pool: PoolId) -> usize {
-        let machines_max = self.view.managed_pools.get(&pool).map_or(0, |pool| pool.settings.max);
+    pub(crate) fn future_machine_count(&self, pool: PoolId) -> usize {
+        let machines_max =
+            self.view.managed_pools.get(&pool).map_or(0, |pool| pool.settings.machines_max);
         let machines = self.view.machines_of(pool).map(|(_, machine)| machine);
         let ready_machines =
-            machines.filter(|machine| machine.counts_toward_min() && machine.ready_ms.is_some());
+            machines.filter(|machine| machine.counts_toward_min() && machine.ready_at_ms.is_some());
         let kinds = self.ledger.kinds.iter().filter(|kind| kind.pool == pool);
-        let node_count: usize = kinds.map(|kind| kind.members.len()).sum();
+        let node_count: usize = kinds.map(|kind| kind.schedulable_nodes.len()).sum();
         (machines_max as usize).saturating_sub(ready_machines.count().max(node_count))
     }
 
@@ -89,25 +90,25 @@ impl Round<'_> {
             .ledger
             .kinds
             .iter()
-            .filter(move |kind| self.could_use(request, option, group_index, kind));
+            .filter(move |kind| self.kind_suits_group(request, option, group_index, kind));
         kinds
-            .flat_map(|kind| kind.members.iter())
+            .flat_map(|kind| kind.schedulable_nodes.iter())
             .map(|(node_id, ())| (*node_id, &self.view.nodes[*node_id]))
             .filter(move |(_, node)| {
-                request.allows(node) && self.is_big_enough(option, group_index, node)
+                request.allows_node(node) && self.is_big_enough(option, group_index, node)
             })
     }
 
     /// Whether a request may use nodes of a kind, and they have the GPUs that a group needs.
-    pub(crate) fn could_use(
+    pub(crate) fn kind_suits_group(
         &self,
         request: &PlacementRequest<'_>,
         option: &PoolOption<'_>,
         group_index: usize,
         kind: &NodeKind,
     ) -> bool {
-        request.may_use(kind, option)
-            && kind.has_gpus(&option.demands[group_index], option.model.as_deref())
+        request.may_use_kind(kind, option)
+            && kind.has_gpus(&option.demands[group_index], option.gpu_model.as_deref())
     }
 
     pub(crate) fn is_big_enough(
@@ -116,11 +117,11 @@ impl Round<'_> {
         group_index: usize,
         node: &Node,
     ) -> bool {
-        option.demands[group_index].amounts.fits(&node.facts.amounts)
+        option.demands[group_index].amounts.fits(&node.inventory.amounts)
     }
 
     /// Whether the smallest gang would fit the nodes of a domain if they were all empty.
-    fn could_run(
+    fn fits_empty_domain(
         &self,
         request: &PlacementRequest<'_>,
         option: &PoolOption<'_>,
@@ -167,11 +168,14 @@ impl Round<'_> {
                         .get(node_id)
                         .cloned()
                         .unwrap_or_else(|| FreeResources::when_empty(node));
-                    let availability = NodeOffer { node, room: Some(&available) };
-                    let Some(grant) = availability.take_at(option, *group_index) else { continue };
-                    let mut remaining = availability.room();
+                    let availability = NodeAvailability { node, available: Some(&available) };
+                    let Some(grant) = availability.choose_gpus_for_group(option, *group_index)
+                    else {
+                        continue;
+                    };
+                    let mut remaining = availability.to_resources();
                     remaining
-                        .take(&option.demands[*group_index], node, &grant)
+                        .try_subtract(&option.demands[*group_index], node, &grant)
                         .expect("the offer was checked");
                     remaining_by_node.insert(*node_id, remaining);
                     group_nodes.insert(*node_id);

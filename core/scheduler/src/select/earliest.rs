@@ -1,76 +1,77 @@
 //! Where and when a task will fit first, given time limits and the holds ahead of it.
 
 use crate::candidates::MinimumFree;
-use crate::free_nodes::takes_tasks;
-use crate::gpus::NodeOffer;
-use crate::hold::{HeldShare, Hold, HoldKind};
+use crate::gpus::NodeAvailability;
+use crate::hold::{HeldAssignment, Hold, HoldKind};
 use crate::limits::RESERVATION_ENDS_MAX;
+use crate::node_index::accepts_tasks;
 use crate::placement_request::{PlacementRequest, PoolOption};
 use crate::round::Round;
-use crate::timeline::{Moment, UNKNOWN_MS};
+use crate::timeline::{Moment, UNKNOWN_TIME_MS};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 use yard_common::id::{JobId, NodeId};
 use yard_core::fit::FreeResources;
 
 /// The assignments of a task's smallest gang, and the moment at which all of them fit.
-pub(crate) struct Slot {
+pub(crate) struct EarliestFit {
     pub(crate) moment: Moment,
-    pub(crate) shares: Vec<HeldShare>,
+    pub(crate) assignments: Vec<HeldAssignment>,
 }
 
 impl<'a> Round<'a> {
     /// The earliest fit within an option; `None` if the holds ahead leave too few resources. The
     /// ledger is unchanged afterwards.
-    pub(crate) fn earliest(
+    pub(crate) fn earliest_fit(
         &mut self,
         job_id: JobId,
         request: &PlacementRequest<'_>,
         option: &PoolOption<'_>,
-    ) -> Option<Slot> {
-        let mut fit = self.earliest_from(job_id, request, option, Moment::NOW)?;
+    ) -> Option<EarliestFit> {
+        let mut fit = self.earliest_fit_from(job_id, request, option, Moment::NOW)?;
         // A node that is free early may be reserved by the time that the gang's last node is free.
         for _ in 0..RESERVATION_ENDS_MAX {
             let is_unreserved =
-                |node_id| self.past_reservations(request, node_id, fit.moment) == fit.moment;
-            if fit.shares.iter().all(|assignment| is_unreserved(assignment.node)) {
+                |node_id| self.first_unreserved_moment(request, node_id, fit.moment) == fit.moment;
+            if fit.assignments.iter().all(|assignment| is_unreserved(assignment.node)) {
                 break;
             }
-            fit = self.earliest_from(job_id, request, option, fit.moment)?;
+            fit = self.earliest_fit_from(job_id, request, option, fit.moment)?;
         }
         Some(fit)
     }
 
     /// The first moment from `moment` on at which no reservation keeps a task off a node.
-    fn past_reservations(
+    fn first_unreserved_moment(
         &self,
         request: &PlacementRequest<'_>,
         node_id: NodeId,
         moment: Moment,
     ) -> Moment {
-        let Some(indexed) = self.cache.slots.get(node_id).filter(|_| self.is_scheduled(moment))
+        let Some(indexed) =
+            self.cache.node_index.get(node_id).filter(|_| self.is_known_future(moment))
         else {
             return moment;
         };
-        let workspace = request.payers.workspace;
+        let workspace = request.quota_subjects.workspace;
         let starts_at_ms = moment.at_ms.max(request.now_ms);
-        let mut windows = self.ledger.kinds[indexed.kind].reserved.iter();
+        let mut windows = self.ledger.kinds[indexed.kind_index].reservation_windows.iter();
         windows
             .find(|window| window.excludes(workspace, starts_at_ms, request.clearance_ms))
             .map_or(moment, |window| {
-                self.past_reservations(request, node_id, Moment::at(window.until_ms))
+                self.first_unreserved_moment(request, node_id, Moment::at(window.ends_at_ms))
             })
     }
 
     /// The earliest fit at or after `not_before`. Groups are fitted in turn; if a later group does
     /// not fit the topology domain of the first, the next domain is tried.
-    fn earliest_from(
+    fn earliest_fit_from(
         &mut self,
         job_id: JobId,
         request: &PlacementRequest<'_>,
         option: &PoolOption<'_>,
         not_before: Moment,
-    ) -> Option<Slot> {
+    ) -> Option<EarliestFit> {
         let mut rejected_domains = Vec::new();
         loop {
             let mut moment = Moment::NOW;
@@ -88,50 +89,51 @@ impl<'a> Round<'a> {
                     })
                 };
                 let Some(group_fit) =
-                    self.earliest_group(request, option, group_index, not_before, is_allowed)
+                    self.earliest_group_fit(request, option, group_index, not_before, is_allowed)
                 else {
                     return false;
                 };
-                chosen_domain = Some(request.domain_of(&self.view.nodes[group_fit.shares[0].node]));
+                chosen_domain =
+                    Some(request.domain_of(&self.view.nodes[group_fit.assignments[0].node]));
                 moment = moment.max(group_fit.moment);
                 // Groups may share nodes, so the next group must see these assignments as held.
                 let has_next_group = request.group_order.last() != Some(&group_index);
                 if has_next_group {
-                    let hold = Hold::new(job_id, HoldKind::Waiting, group_fit.shares.clone());
-                    temporary_holds.push(self.ledger.hold(hold));
+                    let hold = Hold::new(job_id, HoldKind::Waiting, group_fit.assignments.clone());
+                    temporary_holds.push(self.ledger.add_hold(hold));
                 }
-                assignments.extend(group_fit.shares);
+                assignments.extend(group_fit.assignments);
                 true
             });
             for hold_id in temporary_holds {
                 self.ledger.roll_back(hold_id);
             }
             if is_complete {
-                return Some(Slot { moment, shares: assignments });
+                return Some(EarliestFit { moment, assignments });
             }
             rejected_domains.push(chosen_domain?);
         }
     }
 
     /// Whether a moment is a known time in the future, as opposed to now or unknown.
-    pub(crate) fn is_scheduled(&self, moment: Moment) -> bool {
-        self.now_ms < moment.at_ms && moment.at_ms < UNKNOWN_MS
+    pub(crate) fn is_known_future(&self, moment: Moment) -> bool {
+        self.now_ms < moment.at_ms && moment.at_ms < UNKNOWN_TIME_MS
     }
 
     /// The earliest fit of one group, in any topology domain that `is_allowed` accepts.
-    fn earliest_group(
+    fn earliest_group_fit(
         &self,
         request: &PlacementRequest<'_>,
         option: &PoolOption<'_>,
         group_index: usize,
         not_before: Moment,
         is_allowed: impl Fn(Option<&'a str>) -> bool,
-    ) -> Option<Slot> {
+    ) -> Option<EarliestFit> {
         let view = self.view;
         let nodes_min = request.shape.groups[group_index].nodes_min as usize;
         let domain_of = |node_id: NodeId| request.domain_of(&view.nodes[node_id]);
         let mut by_domain: BTreeMap<Option<&str>, Vec<(Moment, NodeId)>> = BTreeMap::new();
-        let candidates = self.by_moment_from(request, option, group_index, not_before);
+        let candidates = self.nodes_by_fit_time_from(request, option, group_index, not_before);
         let mut candidates = candidates.filter(|(_, node_id)| is_allowed(domain_of(*node_id)));
         let (moment, last_node) = candidates.find(|(moment, node_id)| {
             let nodes = by_domain.entry(domain_of(*node_id)).or_default();
@@ -139,7 +141,7 @@ impl<'a> Round<'a> {
             nodes.len() == nodes_min
         })?;
         let mut nodes = by_domain.remove(&domain_of(last_node))?;
-        let has_known_start = self.is_scheduled(moment);
+        let has_known_start = self.is_known_future(moment);
         if has_known_start {
             // Prefer nodes that are free just in time, so that other jobs can use the earlier ones.
             let early_count = nodes.partition_point(|(free_at, _)| *free_at < moment);
@@ -153,24 +155,24 @@ impl<'a> Round<'a> {
         let assignments = nodes[nodes.len() - nodes_min..].iter().map(|(node_free_at, node_id)| {
             let available = self
                 .ledger
-                .room_from(*node_id, if has_known_start { moment } else { *node_free_at });
-            self.held_share(option, group_index, *node_id, &available, has_known_start)
+                .available_from(*node_id, if has_known_start { moment } else { *node_free_at });
+            self.choose_held_assignment(option, group_index, *node_id, &available, has_known_start)
         });
-        Some(Slot { moment, shares: assignments.collect::<Option<_>>()? })
+        Some(EarliestFit { moment, assignments: assignments.collect::<Option<_>>()? })
     }
 
     /// The nodes on which an assignment will fit, each with the moment from which it does, earliest
     /// first.
-    pub(crate) fn by_moment<'r>(
+    pub(crate) fn nodes_by_fit_time<'r>(
         &'r self,
         request: &'r PlacementRequest<'_>,
         option: &'r PoolOption<'_>,
         group_index: usize,
     ) -> impl Iterator<Item = (Moment, NodeId)> {
-        self.by_moment_from(request, option, group_index, Moment::NOW)
+        self.nodes_by_fit_time_from(request, option, group_index, Moment::NOW)
     }
 
-    fn by_moment_from<'r>(
+    fn nodes_by_fit_time_from<'r>(
         &'r self,
         request: &'r PlacementRequest<'_>,
         option: &'r PoolOption<'_>,
@@ -179,11 +181,12 @@ impl<'a> Round<'a> {
     ) -> impl Iterator<Item = (Moment, NodeId)> {
         let demand = &option.demands[group_index];
         // For each kind: its nodes, sorted by a lower bound of their moment.
-        let bounds_of =
-            |kind_index| (kind_index, self.cache.timelines.soonest(kind_index, demand).peekable());
+        let bounds_of = |kind_index| {
+            (kind_index, self.cache.timelines.soonest_nodes(kind_index, demand).peekable())
+        };
         let mut bounds_by_kind: Vec<_> =
-            self.kinds_for(request, option, group_index).map(bounds_of).collect();
-        let minimum_free = MinimumFree::of(demand);
+            self.suitable_kinds(request, option, group_index).map(bounds_of).collect();
+        let minimum_free = MinimumFree::for_demand(demand);
         // A node enters the heap with a lower bound, which is cheap. Its exact moment is computed
         // only when it reaches the top.
         let mut heap: BinaryHeap<Reverse<((Moment, NodeId), bool)>> = BinaryHeap::new();
@@ -198,10 +201,11 @@ impl<'a> Round<'a> {
                 if let Some(((bound, node_id), index)) = lowest_bound {
                     let (kind_index, bounds) = &mut bounds_by_kind[index];
                     bounds.next();
-                    self.spend(1);
+                    self.spend_budget(1);
                     // A forecast withdraws the nodes of machines that it has not ordered.
-                    if self.ledger.kinds[*kind_index].members.contains(&node_id) {
-                        let bound = bound.max(self.ledger.released_by(node_id, minimum_free));
+                    if self.ledger.kinds[*kind_index].schedulable_nodes.contains(&node_id) {
+                        let bound =
+                            bound.max(self.ledger.moment_of_reaching(node_id, minimum_free));
                         let is_exact = false;
                         heap.push(Reverse(((bound, node_id), is_exact)));
                     }
@@ -211,10 +215,15 @@ impl<'a> Round<'a> {
                 if is_exact {
                     return Some((moment, node_id));
                 }
-                let fits_at =
-                    self.fits_from(request, option, group_index, node_id, moment.max(not_before));
+                let fits_at = self.first_fitting_moment(
+                    request,
+                    option,
+                    group_index,
+                    node_id,
+                    moment.max(not_before),
+                );
                 if let Some(fits_at) = fits_at {
-                    let exact_moment = self.past_reservations(request, node_id, fits_at);
+                    let exact_moment = self.first_unreserved_moment(request, node_id, fits_at);
                     let is_exact = true;
                     heap.push(Reverse(((exact_moment, node_id), is_exact)));
                 }
@@ -225,7 +234,7 @@ impl<'a> Round<'a> {
     /// The first moment from `not_before` on at which an assignment fits on a node; `None` if it
     /// never does. Returns [`Moment::LAST`] if the node accepts no tasks now, or may be drained
     /// first.
-    pub(crate) fn fits_from(
+    pub(crate) fn first_fitting_moment(
         &self,
         request: &PlacementRequest<'_>,
         option: &PoolOption<'_>,
@@ -234,48 +243,59 @@ impl<'a> Round<'a> {
         not_before: Moment,
     ) -> Option<Moment> {
         let node = &self.view.nodes[node_id];
-        if !request.allows(node) || request.excludes(node_id, group_index) {
+        if !request.allows_node(node) || request.is_excluded(node_id, group_index) {
             return None;
         }
         let fits = |moment: Moment| {
-            let available = self.ledger.room_from(node_id, moment);
-            NodeOffer { node, room: Some(&available) }.take_at(option, group_index).is_some()
+            let available = self.ledger.available_from(node_id, moment);
+            NodeAvailability { node, available: Some(&available) }
+                .choose_gpus_for_group(option, group_index)
+                .is_some()
         };
         let moment = if fits(not_before) {
             not_before
         } else {
-            let moments = self.ledger.moments(node_id);
+            let moments = self.ledger.release_moments(node_id);
             *moments
                 .get(moments.partition_point(|moment| *moment <= not_before || !fits(*moment)))?
         };
-        let may_drain_first = moment > Moment::NOW && node.drain_ms().is_some();
-        Some(if takes_tasks(node, self.now_ms) && !may_drain_first { moment } else { Moment::LAST })
+        let may_drain_first = moment > Moment::NOW && node.drain_at_ms().is_some();
+        Some(if accepts_tasks(node, self.now_ms) && !may_drain_first {
+            moment
+        } else {
+            Moment::LAST
+        })
     }
 
     /// Chooses a held assignment out of `available`. A hold with a known start prefers the GPUs
     /// that are busy now, and leaves the free ones to other jobs. Any other hold may start at any
     /// time, and prefers the free ones.
-    pub(crate) fn held_share(
+    pub(crate) fn choose_held_assignment(
         &self,
         option: &PoolOption<'_>,
         group_index: usize,
         node_id: NodeId,
         available: &FreeResources,
         has_known_start: bool,
-    ) -> Option<HeldShare> {
+    ) -> Option<HeldAssignment> {
         let node = &self.view.nodes[node_id];
         let demand = &option.demands[group_index];
-        let availability_now = NodeOffer { node, room: self.ledger.room_until(node_id, u64::MAX) };
+        let availability_now =
+            NodeAvailability { node, available: self.ledger.available_until(node_id, u64::MAX) };
         let is_preferred = |device_index: usize| {
-            let is_busy_now = availability_now.parts(device_index) < available.parts[device_index];
+            let is_busy_now =
+                availability_now.free_parts(device_index) < available.gpu_parts[device_index];
             is_busy_now == has_known_start
         };
-        let availability_at_start = NodeOffer { node, room: Some(available) };
-        let gpus =
-            availability_at_start.take_preferring(demand, option.model.as_deref(), is_preferred)?;
-        Some(HeldShare {
+        let availability_at_start = NodeAvailability { node, available: Some(available) };
+        let gpus = availability_at_start.choose_gpus_preferring(
+            demand,
+            option.gpu_model.as_deref(),
+            is_preferred,
+        )?;
+        Some(HeldAssignment {
             node: node_id,
-            group: group_index as u8,
+            group_index: group_index as u8,
             amounts: demand.amounts_on(node),
             gpus,
         })

@@ -8,12 +8,12 @@
 //! - `capable`: whether the gang would fit an empty cluster
 
 mod capable;
+mod domains;
 mod earliest;
 mod now;
 mod packing;
-mod tightest;
 mod victims;
 
-pub(crate) use earliest::Slot;
+pub(crate) use earliest::EarliestFit;
 pub(crate) use now::Gang;
-pub(crate) use victims::Clearing;
+pub(crate) use victims::VictimSet;

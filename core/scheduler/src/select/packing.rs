@@ -15,18 +15,18 @@ use yard_core::fit::Demand;
 
 /// A node on which an assignment fits, with the GPUs that it would get.
 #[derive(Clone, Copy)]
-pub(super) struct Fit {
+pub(super) struct NodeFit {
     pub(super) node: NodeId,
     pub(super) gpus: GpuGrant,
     /// The GPU parts that the assignment would strand.
-    pub(super) stranded: u64,
+    pub(super) stranded_gpu_parts: u64,
 }
 
 /// A smaller difference in stranded GPU parts counts as a rounding error: 1% of a GPU.
 const TOLERANCE_GPU_PARTS: u64 = GPU_PARTS as u64 / 100;
 
 /// Whether `stranded_parts` is less than `other_parts` by more than a rounding error.
-pub(super) fn is_better(stranded_parts: u64, other_parts: u64) -> bool {
+pub(super) fn strands_less(stranded_parts: u64, other_parts: u64) -> bool {
     stranded_parts + TOLERANCE_GPU_PARTS < other_parts
 }
 
@@ -34,51 +34,63 @@ impl Round<'_> {
     /// Chooses among `fits`, which come best fit first. A single-node task compares the first few,
     /// and takes the one that strands the fewest GPUs. A gang, an exclusive task, and a task with
     /// preferred or reserved nodes take the first.
-    pub(super) fn least_stranding(
+    pub(super) fn least_stranding_fit(
         &self,
         request: &PlacementRequest<'_>,
         demand: &Demand<'_>,
-        mut fits: impl Iterator<Item = Fit>,
-    ) -> Option<Fit> {
-        let has_reserved_nodes = || self.ledger.kinds.iter().any(|kind| request.has_reserved(kind));
-        if !request.job_shape.is_single_node()
-            || demand.exclusive
-            || !request.preferred.is_empty()
+        mut fits: impl Iterator<Item = NodeFit>,
+    ) -> Option<NodeFit> {
+        let has_reserved_nodes =
+            || self.ledger.kinds.iter().any(|kind| request.is_reserved_for_job(kind));
+        if !request.full_shape.is_single_node()
+            || demand.is_exclusive
+            || !request.preferred_nodes.is_empty()
             || has_reserved_nodes()
         {
             return fits.next();
         }
-        let with_stranded_parts =
-            |fit: Fit| Fit { stranded: self.strands(fit.node, demand).unwrap_or(0), ..fit };
+        let with_stranded_parts = |fit: NodeFit| NodeFit {
+            stranded_gpu_parts: self.newly_stranded_parts(fit.node, demand).unwrap_or(0),
+            ..fit
+        };
         let mut fits = fits.take(PACKING_CANDIDATES_MAX).map(with_stranded_parts);
         let mut best = fits.next()?;
         // Stop early once the best fit strands nothing.
-        while is_better(0, best.stranded)
+        while strands_less(0, best.stranded_gpu_parts)
             && let Some(next_fit) = fits.next()
         {
-            best = if is_better(next_fit.stranded, best.stranded) { next_fit } else { best };
+            best = if strands_less(next_fit.stranded_gpu_parts, best.stranded_gpu_parts) {
+                next_fit
+            } else {
+                best
+            };
         }
         Some(best)
     }
 
     /// How many more GPU parts would be stranded on a node after placing `demand` there; `None` if
     /// it has no free GPUs, or if fewer would be stranded.
-    fn strands(&self, node_id: NodeId, demand: &Demand<'_>) -> Option<u64> {
-        let (kind_index, free_key) =
-            self.ledger.free_on(node_id).filter(|(_, free_key)| free_key.gpu_parts > 0)?;
+    fn newly_stranded_parts(&self, node_id: NodeId, demand: &Demand<'_>) -> Option<u64> {
+        let (kind_index, free_key) = self
+            .ledger
+            .kind_and_free_key(node_id)
+            .filter(|(_, free_key)| free_key.gpu_parts > 0)?;
         let node = &self.view.nodes[node_id];
         let total_gpu_parts =
             self.ledger.kinds[kind_index].gpus.len() as u64 * u64::from(GPU_PARTS);
         let proportional_gpu_parts =
             |unused: u64, total: u64| unused.saturating_mul(total_gpu_parts) / total.max(1);
         let stranded_parts = |gpu_parts: u64, unused: Amounts| {
-            let by_cpus = proportional_gpu_parts(unused.cpu_milli, node.facts.amounts.cpu_milli);
+            let by_cpus =
+                proportional_gpu_parts(unused.cpu_milli, node.inventory.amounts.cpu_milli);
             let by_memory =
-                proportional_gpu_parts(unused.memory_bytes, node.facts.amounts.memory_bytes);
+                proportional_gpu_parts(unused.memory_bytes, node.inventory.amounts.memory_bytes);
             gpu_parts.saturating_sub(by_cpus.min(by_memory))
         };
-        let unused =
-            self.ledger.get(node_id).map_or_else(|| node.free(), |entry| entry.room.amounts);
+        let unused = self
+            .ledger
+            .get(node_id)
+            .map_or_else(|| node.free_amounts(), |entry| entry.free_resources.amounts);
         let stranded_after = stranded_parts(
             free_key.gpu_parts - demand.gpus.parts(),
             unused.checked_sub(&demand.amounts)?,

@@ -6,59 +6,59 @@
 //! most expensive first.
 
 use crate::VictimChoice;
-use crate::gpus::NodeOffer;
-use crate::hold::HeldShare;
-use crate::limits::{RESTART_COST_MS, VICTIM_NODES_MAX, VICTIM_SAMPLE_NODES};
+use crate::gpus::NodeAvailability;
+use crate::hold::HeldAssignment;
+use crate::limits::{RESTART_COST_MS, VICTIM_NODES_MAX, VICTIM_SAMPLE_EXTRA_NODES};
 use crate::placement_request::{PlacementRequest, PoolOption};
-use crate::preemption::Rights;
+use crate::preemption::PreemptionRights;
 use crate::round::Round;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::{AllocationId, NodeId, WorkspaceId};
 use yard_core::fit::FreeResources;
 use yard_core::mutant;
-use yard_core::sharing::cost;
-use yard_core::state::Holding;
+use yard_core::sharing::fair_share_cost;
+use yard_core::state::QuotaUsage;
 
 /// Attempts to stop, and the assignments that a task then gets.
-pub(crate) struct Clearing {
+pub(crate) struct VictimSet {
     /// Empty if the attempts that are already stopping free enough resources.
     pub(crate) victims: Vec<AllocationId>,
-    pub(crate) shares: Vec<HeldShare>,
+    pub(crate) assignments: Vec<HeldAssignment>,
     /// The total cost of preempting the victims; see `VictimSearch::loss`.
     pub(crate) loss: u128,
 }
 
 /// A node that preemptions could free for a group, and the loss that this would cause.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Quote {
+struct NodeCost {
     loss: u128,
     node: NodeId,
-    group: usize,
+    group_index: usize,
 }
 
 /// The quota usage of the victims in one workspace.
 #[derive(Default)]
-struct Taken {
-    sum: Holding,
+struct WorkspaceVictims {
+    total_usage: QuotaUsage,
     /// The usage of each victim, sorted by its GPU parts and CPUs.
-    each: BTreeMap<(u64, u64, AllocationId), Holding>,
+    usage_by_size: BTreeMap<(u64, u64, AllocationId), QuotaUsage>,
 }
 
-impl Taken {
+impl WorkspaceVictims {
     /// The total usage of the victims and `next_victim`, less the smallest of them. If
     /// `next_victim` has GPUs, only victims with GPUs count as smaller. The workspace must still
     /// exceed its guarantee after losing this much; otherwise its smallest victim would reclaim the
     /// guarantee.
-    fn all_but_smallest(&self, next_victim: &Holding) -> Holding {
+    fn usage_without_smallest(&self, next_victim: &QuotaUsage) -> QuotaUsage {
         let key = |gpu_parts, cpu_milli| (gpu_parts, cpu_milli, AllocationId(0));
-        let mut smaller_victims = self.each.range(
+        let mut smaller_victims = self.usage_by_size.range(
             key(next_victim.gpu_parts.min(1), 0)
                 ..key(next_victim.gpu_parts, next_victim.amounts.cpu_milli),
         );
-        smaller_victims
-            .next()
-            .map_or(self.sum, |(_, smallest)| self.sum.plus(next_victim).minus(smallest))
+        smaller_victims.next().map_or(self.total_usage, |(_, smallest)| {
+            self.total_usage.plus_resources(next_victim).minus_resources(smallest)
+        })
     }
 }
 
@@ -67,58 +67,60 @@ struct VictimSearch<'t> {
     round: &'t Round<'t>,
     request: &'t PlacementRequest<'t>,
     option: &'t PoolOption<'t>,
-    rights: Rights,
+    rights: PreemptionRights,
     victims: BTreeSet<AllocationId>,
     /// The current victims, by workspace.
-    taken: BTreeMap<WorkspaceId, Taken>,
+    by_workspace: BTreeMap<WorkspaceId, WorkspaceVictims>,
     /// The value of the job's `within` label; `None` without such a label.
     domain: Option<&'t str>,
     /// For each group, the nodes of `domain` on which it would fit without the current victims.
-    fitting: Vec<BTreeSet<NodeId>>,
+    fitting_nodes: Vec<BTreeSet<NodeId>>,
 }
 
 impl Round<'_> {
     /// The cheapest set of victims that the search finds within an option.
-    pub(crate) fn clearing(
+    pub(crate) fn cheapest_victim_set(
         &self,
         request: &PlacementRequest<'_>,
         option: &PoolOption<'_>,
-        rights: Rights,
-    ) -> Option<Clearing> {
+        rights: PreemptionRights,
+    ) -> Option<VictimSet> {
         let search_in = |domain| VictimSearch {
             round: self,
             request,
             option,
             rights,
             victims: BTreeSet::new(),
-            taken: BTreeMap::new(),
+            by_workspace: BTreeMap::new(),
             domain,
-            fitting: vec![BTreeSet::new(); option.demands.len()],
+            fitting_nodes: vec![BTreeSet::new(); option.demands.len()],
         };
-        let costs_by_domain = search_in(None).quotes().into_iter();
-        let victim_sets =
-            costs_by_domain.filter_map(|(domain, node_costs)| search_in(domain).clear(node_costs));
+        let costs_by_domain = search_in(None).sample_node_costs().into_iter();
+        let victim_sets = costs_by_domain
+            .filter_map(|(domain, node_costs)| search_in(domain).choose_victims(node_costs));
         victim_sets.min_by_key(|victim_set| victim_set.loss)
     }
 }
 
 impl<'t> VictimSearch<'t> {
-    fn wanted(&self, group_index: usize) -> usize {
+    fn nodes_needed(&self, group_index: usize) -> usize {
         self.request.shape.groups[group_index].nodes_min as usize
     }
 
     /// Computes the costs of nodes, by topology domain, until the sample is large enough. Nodes
     /// with free resources or stopping attempts come first, then those with the most recent
     /// checkpoints.
-    fn quotes(&mut self) -> BTreeMap<Option<&'t str>, Vec<Quote>> {
+    fn sample_node_costs(&mut self) -> BTreeMap<Option<&'t str>, Vec<NodeCost>> {
         let VictimSearch { round, request, option, rights, .. } = *self;
         let view = round.view;
-        let mut by_domain = BTreeMap::<_, Vec<Quote>>::new();
+        let mut by_domain = BTreeMap::<_, Vec<NodeCost>>::new();
         for group_index in 0..option.demands.len() {
-            let nodes_needed = self.wanted(group_index);
-            let victims = round.evictions.victims.iter().copied().chain(round.exposed(rights));
-            let nodes = round.candidates(request, option, group_index);
-            let nodes = nodes.chain(round.cache.timelines.stopping.iter().copied());
+            let nodes_needed = self.nodes_needed(group_index);
+            let victims =
+                round.preemptions.victims.iter().copied().chain(round.preemptible_attempts(rights));
+            let nodes = round.candidate_nodes(request, option, group_index);
+            let nodes =
+                nodes.chain(round.cache.timelines.nodes_with_stopping_attempts.iter().copied());
             let mut seen_nodes = BTreeSet::new();
             let mut counts_by_domain = BTreeMap::new();
             let mut sample_size = 0;
@@ -126,23 +128,25 @@ impl<'t> VictimSearch<'t> {
             for node_id in nodes
                 .chain(victims.flat_map(|allocation_id| view.allocations[allocation_id].nodes()))
             {
-                let examined_count = &round.evictions.nodes_priced;
-                if has_enough_in_domain && sample_size >= nodes_needed + VICTIM_SAMPLE_NODES
+                let examined_count = &round.preemptions.examined_node_count;
+                if has_enough_in_domain && sample_size >= nodes_needed + VICTIM_SAMPLE_EXTRA_NODES
                     || examined_count.get() >= VICTIM_NODES_MAX
                 {
                     break;
                 }
-                if !self.is_usable(node_id, group_index) || !seen_nodes.insert(node_id) {
+                if !self.is_eligible(node_id, group_index) || !seen_nodes.insert(node_id) {
                     continue;
                 }
                 examined_count.set(examined_count.get() + 1);
-                round.spend(1);
-                let Some((loss, _)) = self.cheapest_on(node_id, group_index) else { continue };
+                round.spend_budget(1);
+                let Some((loss, _)) = self.cheapest_victims_on(node_id, group_index) else {
+                    continue;
+                };
                 let domain = request.domain_of(&view.nodes[node_id]);
-                by_domain.entry(domain).or_default().push(Quote {
+                by_domain.entry(domain).or_default().push(NodeCost {
                     loss,
                     node: node_id,
-                    group: group_index,
+                    group_index,
                 });
                 sample_size += 1;
                 let domain_count = counts_by_domain.entry(domain).or_insert(0);
@@ -155,14 +159,15 @@ impl<'t> VictimSearch<'t> {
 
     /// Takes victims on the cheapest nodes until the gang fits, and then drops the unnecessary
     /// ones.
-    fn clear(mut self, mut node_costs: Vec<Quote>) -> Option<Clearing> {
+    fn choose_victims(mut self, mut node_costs: Vec<NodeCost>) -> Option<VictimSet> {
         let view = self.round.view;
         node_costs.sort_unstable();
-        for &Quote { loss, node: node_id, group: group_index } in &node_costs {
-            if loss == 0 || self.fitting[group_index].len() < self.wanted(group_index) {
-                let (_, victims) = self.cheapest_on(node_id, group_index).unwrap_or_default();
+        for &NodeCost { loss, node: node_id, group_index } in &node_costs {
+            if loss == 0 || self.fitting_nodes[group_index].len() < self.nodes_needed(group_index) {
+                let (_, victims) =
+                    self.cheapest_victims_on(node_id, group_index).unwrap_or_default();
                 victims.iter().for_each(|allocation_id| self.add_victim(*allocation_id));
-                self.recheck(
+                self.update_fitting_nodes(
                     victims
                         .iter()
                         .flat_map(|allocation_id| view.allocations[*allocation_id].nodes())
@@ -173,12 +178,12 @@ impl<'t> VictimSearch<'t> {
         // Groups that have chosen the same nodes may not fit on them together. Then take more
         // victims, a whole node at a time.
         let mut extra_nodes =
-            node_costs.iter().take(if self.fitting.len() > 1 { node_costs.len() } else { 0 });
-        while self.assemble().is_none() {
-            for allocation_id in self.running_on(extra_nodes.next()?.node) {
-                if self.may_take(allocation_id) {
+            node_costs.iter().take(if self.fitting_nodes.len() > 1 { node_costs.len() } else { 0 });
+        while self.fit_gang().is_none() {
+            for allocation_id in self.attempts_on(extra_nodes.next()?.node) {
+                if self.may_add_victim(allocation_id) {
                     self.add_victim(allocation_id);
-                    self.recheck(view.allocations[allocation_id].nodes());
+                    self.update_fitting_nodes(view.allocations[allocation_id].nodes());
                 }
             }
         }
@@ -186,34 +191,34 @@ impl<'t> VictimSearch<'t> {
         by_loss.sort_by_cached_key(|allocation_id| Reverse(self.loss(*allocation_id)));
         for allocation_id in by_loss.into_iter().filter(|_| !mutant!("victims_not_spared")) {
             self.remove_victim(allocation_id);
-            self.recheck(view.allocations[allocation_id].nodes());
-            if self.assemble().is_none() {
+            self.update_fitting_nodes(view.allocations[allocation_id].nodes());
+            if self.fit_gang().is_none() {
                 self.add_victim(allocation_id);
-                self.recheck(view.allocations[allocation_id].nodes());
+                self.update_fitting_nodes(view.allocations[allocation_id].nodes());
             }
         }
-        let assignments = self.assemble()?;
+        let assignments = self.fit_gang()?;
         let loss = self.victims.iter().map(|allocation_id| self.loss(*allocation_id)).sum();
-        Some(Clearing { victims: self.victims.into_iter().collect(), shares: assignments, loss })
+        Some(VictimSet { victims: self.victims.into_iter().collect(), assignments, loss })
     }
 
     /// The additional victims with which an assignment fits on a node, and this node's part of
     /// their loss. Leaves the current victims unchanged.
-    fn cheapest_on(
+    fn cheapest_victims_on(
         &mut self,
         node_id: NodeId,
         group_index: usize,
     ) -> Option<(u128, Vec<AllocationId>)> {
         let view = self.round.view;
-        let nodes_needed = self.wanted(group_index);
+        let nodes_needed = self.nodes_needed(group_index);
         let loss_on_node = |allocation_id: AllocationId| {
             self.loss(allocation_id)
-                / view.allocations[allocation_id].shares.len().min(nodes_needed) as u128
+                / view.allocations[allocation_id].assignments.len().min(nodes_needed) as u128
         };
         let preemptible = self
-            .running_on(node_id)
+            .attempts_on(node_id)
             .into_iter()
-            .filter(|allocation_id| self.may_take(*allocation_id));
+            .filter(|allocation_id| self.may_add_victim(*allocation_id));
         let mut by_loss: Vec<_> = preemptible
             .map(|allocation_id| (loss_on_node(allocation_id).max(1), allocation_id))
             .collect();
@@ -227,13 +232,13 @@ impl<'t> VictimSearch<'t> {
         [by_loss]
             .into_iter()
             .chain(second_order)
-            .filter_map(|order| self.try_on(node_id, group_index, order))
+            .filter_map(|order| self.try_victims_on(node_id, group_index, order))
             .min()
     }
 
     /// Takes `candidates` in order until the assignment fits, and drops the unnecessary ones.
     /// Returns the loss and the ids of those that remain, and leaves the current victims unchanged.
-    fn try_on(
+    fn try_victims_on(
         &mut self,
         node_id: NodeId,
         group_index: usize,
@@ -241,7 +246,7 @@ impl<'t> VictimSearch<'t> {
     ) -> Option<(u128, Vec<AllocationId>)> {
         let mut fits = self.fits(node_id, group_index);
         candidates.retain(|(_, allocation_id)| {
-            let is_taken = !fits && self.may_take(*allocation_id);
+            let is_taken = !fits && self.may_add_victim(*allocation_id);
             if is_taken {
                 self.add_victim(*allocation_id);
                 fits = self.fits(node_id, group_index);
@@ -267,7 +272,7 @@ impl<'t> VictimSearch<'t> {
     }
 
     /// The attempts that run on a node, or have it as a spare.
-    fn running_on(&self, node_id: NodeId) -> Vec<AllocationId> {
+    fn attempts_on(&self, node_id: NodeId) -> Vec<AllocationId> {
         let node = &self.round.view.nodes[node_id];
         node.allocations.iter().map(|(id, ())| id).chain(node.spare_of()).copied().collect()
     }
@@ -277,28 +282,28 @@ impl<'t> VictimSearch<'t> {
         let allocation = &self.round.view.allocations[allocation_id];
         let now_ms = self.round.now_ms;
         let lost_ms_since = |at_ms: u64| u128::from(now_ms.saturating_sub(at_ms) + RESTART_COST_MS);
-        match self.round.policy.victims {
+        match self.round.inputs.victim_choice {
             VictimChoice::LeastLostWork => {
                 lost_ms_since(allocation.unsaved_since_ms())
-                    * u128::from(cost(&allocation.holding()))
+                    * u128::from(fair_share_cost(&allocation.quota_usage()))
             }
-            VictimChoice::Newest => lost_ms_since(allocation.started_ms()),
+            VictimChoice::Newest => lost_ms_since(allocation.started_at_ms()),
         }
     }
 
-    fn may_take(&self, allocation_id: AllocationId) -> bool {
+    fn may_add_victim(&self, allocation_id: AllocationId) -> bool {
         let round = self.round;
         let allocation = &self.round.view.allocations[allocation_id];
-        let profile = round.view.jobs[allocation.job].standing();
-        let workspace_victims = self.taken.get(&profile.workspace);
+        let profile = round.view.jobs[allocation.job].preemption_profile();
+        let workspace_victims = self.by_workspace.get(&profile.workspace);
         let already_preempted = workspace_victims
-            .map(|victims| victims.all_but_smallest(&allocation.holding()))
+            .map(|victims| victims.usage_without_smallest(&allocation.quota_usage()))
             .unwrap_or_default();
         !self.victims.contains(&allocation_id)
-            && !round.evictions.victims.contains(&allocation_id)
+            && !round.preemptions.victims.contains(&allocation_id)
             && round
                 .view
-                .preemptible_from_ms(allocation)
+                .preemptible_at_ms(allocation)
                 .is_some_and(|preemptible_at_ms| preemptible_at_ms <= round.now_ms)
             && round.may_preempt(self.rights, profile, &already_preempted)
     }
@@ -308,8 +313,10 @@ impl<'t> VictimSearch<'t> {
             return;
         }
         let (victims, usage) = self.workspace_victims_and_usage(allocation_id);
-        victims.sum = victims.sum.plus(&usage);
-        victims.each.insert((usage.gpu_parts, usage.amounts.cpu_milli, allocation_id), usage);
+        victims.total_usage = victims.total_usage.plus_resources(&usage);
+        victims
+            .usage_by_size
+            .insert((usage.gpu_parts, usage.amounts.cpu_milli, allocation_id), usage);
     }
 
     fn remove_victim(&mut self, allocation_id: AllocationId) {
@@ -317,73 +324,76 @@ impl<'t> VictimSearch<'t> {
             return;
         }
         let (victims, usage) = self.workspace_victims_and_usage(allocation_id);
-        victims.sum = victims.sum.minus(&usage);
-        victims.each.remove(&(usage.gpu_parts, usage.amounts.cpu_milli, allocation_id));
+        victims.total_usage = victims.total_usage.minus_resources(&usage);
+        victims.usage_by_size.remove(&(usage.gpu_parts, usage.amounts.cpu_milli, allocation_id));
     }
 
     /// The victims in an attempt's workspace, and the attempt's own quota usage.
     fn workspace_victims_and_usage(
         &mut self,
         allocation_id: AllocationId,
-    ) -> (&mut Taken, Holding) {
+    ) -> (&mut WorkspaceVictims, QuotaUsage) {
         let view = self.round.view;
         let allocation = &view.allocations[allocation_id];
         let workspace = view.jobs[allocation.job].workspace;
-        (self.taken.entry(workspace).or_default(), allocation.holding())
+        (self.by_workspace.entry(workspace).or_default(), allocation.quota_usage())
     }
 
-    fn is_usable(&self, node_id: NodeId, group_index: usize) -> bool {
+    fn is_eligible(&self, node_id: NodeId, group_index: usize) -> bool {
         self.round.is_candidate(node_id, self.request, self.option, group_index)
-            && self.request.allows(&self.round.view.nodes[node_id])
+            && self.request.allows_node(&self.round.view.nodes[node_id])
     }
 
     /// The resources of a node that would be available without the victims.
-    fn room(&self, node_id: NodeId) -> FreeResources {
+    fn available_without_victims(&self, node_id: NodeId) -> FreeResources {
         let is_stopped = |allocation_id| {
             self.victims.contains(&allocation_id)
-                || self.round.evictions.victims.contains(&allocation_id)
+                || self.round.preemptions.victims.contains(&allocation_id)
         };
-        self.round.ledger.room_without(node_id, self.request.release_ms, is_stopped)
+        self.round.ledger.available_without(node_id, self.request.release_at_ms, is_stopped)
     }
 
     fn fits(&self, node_id: NodeId, group_index: usize) -> bool {
         let node = &self.round.view.nodes[node_id];
-        let available = self.room(node_id);
-        NodeOffer { node, room: Some(&available) }.take_at(self.option, group_index).is_some()
+        let available = self.available_without_victims(node_id);
+        NodeAvailability { node, available: Some(&available) }
+            .choose_gpus_for_group(self.option, group_index)
+            .is_some()
     }
 
     /// Updates `fitting_nodes` for nodes whose victims have changed.
-    fn recheck(&mut self, nodes: impl Iterator<Item = NodeId>) {
+    fn update_fitting_nodes(&mut self, nodes: impl Iterator<Item = NodeId>) {
         for node_id in nodes {
-            for group_index in 0..self.fitting.len() {
-                let fits = self.is_usable(node_id, group_index)
+            for group_index in 0..self.fitting_nodes.len() {
+                let fits = self.is_eligible(node_id, group_index)
                     && self.request.domain_of(&self.round.view.nodes[node_id]) == self.domain
                     && self.fits(node_id, group_index);
                 if fits {
-                    self.fitting[group_index].insert(node_id);
+                    self.fitting_nodes[group_index].insert(node_id);
                 } else {
-                    self.fitting[group_index].remove(&node_id);
+                    self.fitting_nodes[group_index].remove(&node_id);
                 }
             }
         }
     }
 
     /// The assignments of the smallest gang, if it fits without the current victims.
-    fn assemble(&self) -> Option<Vec<HeldShare>> {
-        if (0..self.fitting.len())
-            .any(|group_index| self.fitting[group_index].len() < self.wanted(group_index))
-        {
+    fn fit_gang(&self) -> Option<Vec<HeldAssignment>> {
+        if (0..self.fitting_nodes.len()).any(|group_index| {
+            self.fitting_nodes[group_index].len() < self.nodes_needed(group_index)
+        }) {
             return None;
         }
         let has_known_start = false;
         let mut assignments = Vec::new();
         let mut remaining_by_node = BTreeMap::new();
         for &group_index in &self.request.group_order {
-            let expected_len = assignments.len() + self.wanted(group_index);
-            let group_assignments = self.fitting[group_index].iter().filter_map(|node_id| {
-                let remaining =
-                    remaining_by_node.entry(*node_id).or_insert_with(|| self.room(*node_id));
-                let assignment = self.round.held_share(
+            let expected_len = assignments.len() + self.nodes_needed(group_index);
+            let group_assignments = self.fitting_nodes[group_index].iter().filter_map(|node_id| {
+                let remaining = remaining_by_node
+                    .entry(*node_id)
+                    .or_insert_with(|| self.available_without_victims(*node_id));
+                let assignment = self.round.choose_held_assignment(
                     self.option,
                     group_index,
                     *node_id,
@@ -393,7 +403,7 @@ impl<'t> VictimSearch<'t> {
                 remaining.subtract(&assignment.amounts, &assignment.gpus);
                 Some(assignment)
             });
-            assignments.extend(group_assignments.take(self.wanted(group_index)));
+            assignments.extend(group_assignments.take(self.nodes_needed(group_index)));
             if assignments.len() < expected_len {
                 return None;
             }

@@ -2,7 +2,7 @@
 
 use crate::scenario::Script;
 use yard_common::id::JobId;
-use yard_scheduler::Budget;
+use yard_scheduler::WorkBudget;
 
 #[test]
 fn the_next_round_continues_where_the_budget_ran_out() {
@@ -14,8 +14,8 @@ fn the_next_round_continues_where_the_budget_ran_out() {
     }
     script.run("submit small");
     let mut first_placed_jobs = (0..20).map(|_| {
-        let result = script.plan_within(Budget(5));
-        script.policy.cursor = result.cursor;
+        let result = script.plan_within(WorkBudget(5));
+        script.inputs.cursor = result.cursor;
         result.plan.placements.first().map(|placement| placement.job)
     });
     assert_eq!(first_placed_jobs.next(), Some(None));

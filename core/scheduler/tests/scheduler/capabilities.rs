@@ -6,11 +6,13 @@ use yard_common::id::*;
 use yard_core::command::capability::LAUNCH;
 use yard_core::command::*;
 use yard_core::feature;
-use yard_core::job::JobPlan;
-use yard_scheduler::{Budget, Cache, Constraint, Incapable, Policy, explain, lint, plan};
+use yard_core::job::CompiledJob;
+use yard_scheduler::{
+    Cache, Constraint, IncapableNodes, SchedulerInputs, WorkBudget, explain, lint, plan,
+};
 
 /// A job that needs launch specs.
-fn job_needing_launch() -> JobPlan {
+fn job_needing_launch() -> CompiledJob {
     let mut compiled = single();
     compiled.shape.place.needs = Some(vec![LAUNCH.into()]);
     compiled
@@ -20,33 +22,34 @@ fn job_needing_launch() -> JobPlan {
 fn report_launch(cluster: &mut Lab, node: NodeId, unavailable_reason: Option<&str>) {
     let reported = Capability {
         name: LAUNCH.into(),
-        found: "".into(),
-        lacks: unavailable_reason.map(Into::into),
+        details: "".into(),
+        unavailable_reason: unavailable_reason.map(Into::into),
     };
     let capabilities = Some([reported].into());
     let inventory = Inventory { capabilities, ..(*cluster.state.nodes[node].facts).clone() };
-    cluster.ok(Actor::Node(node), Command::Node(NodeCommand::Update { node, inventory }));
+    cluster.ok(Actor::Node(node), Command::Node(NodeCommand::UpdateInventory { node, inventory }));
 }
 
 /// The incapable nodes in a job's explanation: reason, nodes, and whether these are all nodes.
-fn incapable(cluster: &Lab, job: JobId) -> Vec<(Incapacity, Vec<NodeId>, bool)> {
-    let explanation = explain(&cluster.state, cluster.now_ms, &Policy::default(), job, 0).unwrap();
+fn incapable_nodes(cluster: &Lab, job: JobId) -> Vec<(MissingCapabilityReason, Vec<NodeId>, bool)> {
+    let explanation =
+        explain(&cluster.state, cluster.now_ms, &SchedulerInputs::default(), job, 0).unwrap();
     let entry_lists =
         explanation.constraints.into_iter().filter_map(|constraint| match constraint {
-            Constraint::Incapable(entries) => Some(entries),
+            Constraint::MissingCapabilities(entries) => Some(entries),
             _ => None,
         });
     entry_lists
         .flatten()
-        .map(|entry: Incapable| (entry.why, entry.nodes, entry.is_everywhere))
+        .map(|entry: IncapableNodes| (entry.reason, entry.nodes, entry.is_everywhere))
         .collect()
 }
 
 /// Commits the next plan, and returns the jobs that start with their nodes.
 fn schedule(cluster: &mut Lab) -> Vec<(JobId, NodeId)> {
     let mut cache = Cache::default();
-    let inputs = Policy::default();
-    let result = plan(&mut cache, &cluster.state, cluster.now_ms, &inputs, Budget::UNLIMITED);
+    let inputs = SchedulerInputs::default();
+    let result = plan(&mut cache, &cluster.state, cluster.now_ms, &inputs, WorkBudget::UNLIMITED);
     assert_eq!(lint(&cluster.state, cluster.now_ms, &inputs, &result), []);
     let first_new_id = cluster.state.allocations.next_id();
     cluster.ok(Actor::Leader, Command::Plan(result.plan));
@@ -55,19 +58,24 @@ fn schedule(cluster: &mut Lab) -> Vec<(JobId, NodeId)> {
 }
 
 #[test]
-fn a_job_runs_on_a_capable_node_and_explains_the_others() {
+fn job_runs_on_a_capable_node_and_incapable_nodes_are_explained() {
     let mut cluster = Lab::new();
     let [old_agent, no_kernel, upgraded] =
         ["old", "bare", "new"].map(|name| cluster.join(name, 1, &[]));
     report_launch(&mut cluster, no_kernel, Some("install a kernel"));
     let job = cluster.submit(job_needing_launch());
     assert_eq!(schedule(&mut cluster), []);
-    let explanation = explain(&cluster.state, cluster.now_ms, &Policy::default(), job, 0).unwrap();
+    let explanation =
+        explain(&cluster.state, cluster.now_ms, &SchedulerInputs::default(), job, 0).unwrap();
     assert_eq!(explanation.reason(), Some(PendingReason::Unsatisfiable));
-    let unknown_to_agent = (Incapacity::Unknown("0.1.0".into()), vec![old_agent, upgraded], false);
-    let missing_prerequisite =
-        (Incapacity::Lacks("install a kernel".into()), vec![no_kernel], false);
-    assert_eq!(incapable(&cluster, job), [unknown_to_agent, missing_prerequisite]);
+    let unknown_to_agent =
+        (MissingCapabilityReason::UnknownToAgent("0.1.0".into()), vec![old_agent, upgraded], false);
+    let missing_prerequisite = (
+        MissingCapabilityReason::MissingPrerequisite("install a kernel".into()),
+        vec![no_kernel],
+        false,
+    );
+    assert_eq!(incapable_nodes(&cluster, job), [unknown_to_agent, missing_prerequisite]);
 
     report_launch(&mut cluster, upgraded, None);
     let plain_jobs = [cluster.submit(single()), cluster.submit(single())];
@@ -78,30 +86,33 @@ fn a_job_runs_on_a_capable_node_and_explains_the_others() {
 
     // Apply rejects a placement on an incapable node, even if a leader proposes it.
     let second_job = cluster.submit(job_needing_launch());
-    let assignment = ShareChoice { node: old_agent, group: 0, gpus: devices([]) };
-    let placement =
-        Placement { job: second_job, tasks: vec![TaskRange::one(0)], shares: vec![assignment] };
+    let assignment = AssignmentChoice { node: old_agent, group_index: 0, gpus: devices([]) };
+    let placement = Placement {
+        job: second_job,
+        tasks: vec![TaskRange::one(0)],
+        assignments: vec![assignment],
+    };
     assert!(cluster.try_place(placement).is_err());
     assert_eq!(cluster.state.check(), []);
 }
 
 #[test]
-fn nodes_with_the_same_lack_are_grouped() {
+fn nodes_that_lack_a_capability_for_the_same_reason_are_grouped() {
     let mut cluster = Lab::new();
     let nodes = ["n1", "n2", "n3"].map(|name| cluster.join(name, 1, &[]));
     // The job is held, so it waits even once a node could run it.
-    let job = cluster.submit(JobPlan { hold: true, ..job_needing_launch() });
+    let job = cluster.submit(CompiledJob { starts_held: true, ..job_needing_launch() });
     assert_eq!(
-        incapable(&cluster, job),
-        [(Incapacity::Unknown("0.1.0".into()), nodes.to_vec(), true)]
+        incapable_nodes(&cluster, job),
+        [(MissingCapabilityReason::UnknownToAgent("0.1.0".into()), nodes.to_vec(), true)]
     );
     for node in nodes {
         report_launch(&mut cluster, node, Some("install it"));
     }
-    let reason = Incapacity::Lacks("install it".into());
-    assert_eq!(incapable(&cluster, job), [(reason.clone(), nodes.to_vec(), true)]);
+    let reason = MissingCapabilityReason::MissingPrerequisite("install it".into());
+    assert_eq!(incapable_nodes(&cluster, job), [(reason.clone(), nodes.to_vec(), true)]);
     report_launch(&mut cluster, nodes[2], None);
-    assert_eq!(incapable(&cluster, job), [(reason, nodes[..2].to_vec(), false)]);
+    assert_eq!(incapable_nodes(&cluster, job), [(reason, nodes[..2].to_vec(), false)]);
 }
 
 /// A node reports a volume only if it is unreachable. Without a report, the volume is available.
@@ -109,25 +120,35 @@ fn nodes_with_the_same_lack_are_grouped() {
 fn a_job_runs_where_its_volumes_are_reachable() {
     let mut cluster = Lab::new();
     let [node_a, node_b] = ["a", "b"].map(|name| cluster.join(name, 1, &[]));
-    let volume_capability = capability::of_volume(7);
+    let volume_capability = capability::for_volume_reachability(7);
     let mut compiled = single();
     compiled.shape.place.needs = Some(vec![volume_capability.clone()]);
     assert_eq!(compiled.clone().at_level(feature::JOB_DATA).shape.place.needs, None);
-    let hung_volume =
-        Capability { name: volume_capability.clone(), found: "".into(), lacks: Some("x".into()) };
+    let hung_volume = Capability {
+        name: volume_capability.clone(),
+        details: "".into(),
+        unavailable_reason: Some("x".into()),
+    };
     let with_hung_volume =
         Inventory { capabilities: Some([hung_volume].into()), ..inventory("a", 1, &[], 1) };
-    assert_eq!(with_hung_volume.clone().at_level(feature::JOB_DATA).capabilities, Some([].into()));
-    assert_eq!(with_hung_volume.clone().at_level(feature::POOL_VOLUMES), with_hung_volume);
+    assert_eq!(
+        with_hung_volume.clone().restricted_to_level(feature::JOB_DATA).capabilities,
+        Some([].into())
+    );
+    assert_eq!(
+        with_hung_volume.clone().restricted_to_level(feature::POOL_VOLUMES),
+        with_hung_volume
+    );
     let report_volume = |cluster: &mut Lab, node: NodeId, unavailable_reason: Option<&str>| {
         let reported = Capability {
             name: volume_capability.clone(),
-            found: "".into(),
-            lacks: unavailable_reason.map(Into::into),
+            details: "".into(),
+            unavailable_reason: unavailable_reason.map(Into::into),
         };
         let capabilities = Some(unavailable_reason.map(|_| reported).into_iter().collect());
         let inventory = Inventory { capabilities, ..(*cluster.state.nodes[node].facts).clone() };
-        cluster.ok(Actor::Node(node), Command::Node(NodeCommand::Update { node, inventory }));
+        cluster
+            .ok(Actor::Node(node), Command::Node(NodeCommand::UpdateInventory { node, inventory }));
     };
     for node in [node_a, node_b] {
         report_volume(&mut cluster, node, Some("nas:/sets does not answer"));
@@ -135,13 +156,13 @@ fn a_job_runs_where_its_volumes_are_reachable() {
     let jobs = [(); 2].map(|()| cluster.submit(compiled.clone()));
     assert_eq!(schedule(&mut cluster), []);
     let explanation =
-        explain(&cluster.state, cluster.now_ms, &Policy::default(), jobs[0], 0).unwrap();
+        explain(&cluster.state, cluster.now_ms, &SchedulerInputs::default(), jobs[0], 0).unwrap();
     // The condition is temporary, so the job is not unsatisfiable.
     assert_eq!(explanation.reason(), Some(PendingReason::Resources));
     report_volume(&mut cluster, node_b, None);
     assert_eq!(schedule(&mut cluster), [(jobs[0], node_b)]);
-    let reason = Incapacity::Lacks("nas:/sets does not answer".into());
-    assert_eq!(incapable(&cluster, jobs[1]), [(reason, vec![node_a], false)]);
+    let reason = MissingCapabilityReason::MissingPrerequisite("nas:/sets does not answer".into());
+    assert_eq!(incapable_nodes(&cluster, jobs[1]), [(reason, vec![node_a], false)]);
     report_volume(&mut cluster, node_a, None);
     assert_eq!(schedule(&mut cluster), [(jobs[1], node_a)]);
 }
@@ -165,7 +186,7 @@ fn capabilities_are_rejected_below_their_feature_level() {
     let mut inventory = (*cluster.state.nodes[node].facts).clone();
     inventory.capabilities = Some([].into());
     assert_eq!(inventory.clone().at_level(feature::USER_QUOTAS).capabilities, None);
-    let update = Command::Node(NodeCommand::Update { node, inventory });
+    let update = Command::Node(NodeCommand::UpdateInventory { node, inventory });
     assert!(matches!(
         cluster.refused(Actor::Node(node), update),
         Rejection::FeatureLevelTooLow { .. }
@@ -177,7 +198,7 @@ fn data_capabilities_are_rejected_below_their_feature_level() {
     let mut cluster = Lab::at_level(feature::CAPABILITIES);
     for name in ["secrets", "inputs", "packages", "code", "save", "mount.nfs"] {
         let mut compiled = job_needing_launch();
-        compiled.shape.place.needs = Some(vec![name.into()]);
+        compiled.shape.selector.required_capabilities = Some(vec![name.into()]);
         let request_id = cluster.request();
         let submission = Box::new(cluster.submission(compiled));
         let applied = cluster.apply(
@@ -191,7 +212,7 @@ fn data_capabilities_are_rejected_below_their_feature_level() {
 }
 
 #[test]
-fn python_options_and_conda_wait_until_all_coordinators_can_read_them() {
+fn python_options_and_conda_are_rejected_below_their_feature_level() {
     let mut cluster = Lab::at_level(feature::IMAGES);
     for (python, needs_newer_level) in
         [("uv.lock", false), ("uv.lock[gpu]", true), ("environment.yml", true)]
@@ -199,8 +220,10 @@ fn python_options_and_conda_wait_until_all_coordinators_can_read_them() {
         let yaml = format!("command: a\ncode: .\npython: {python}");
         let spec = yard_common::spec::JobSpec::from_yaml(&yaml).unwrap();
         let mut compiled = job_needing_launch();
-        let from_spec = yard_core::compile::compile(&spec, &yard_core::compile::Context::NONE);
-        compiled.shape.place.needs = from_spec.shape.place.needs;
+        let from_spec =
+            yard_core::compile::compile(&spec, &yard_core::compile::CompileContext::EMPTY);
+        compiled.shape.selector.required_capabilities =
+            from_spec.shape.selector.required_capabilities;
         let request_id = cluster.request();
         let submission = Box::new(cluster.submission(compiled));
         let applied = cluster.apply(

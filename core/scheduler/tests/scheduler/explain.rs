@@ -6,23 +6,23 @@ use yard_common::cause::PrepareStep;
 use yard_common::id::{JobId, TaskRange};
 use yard_common::{ExitCause, PendingReason};
 use yard_core::command::{Command, JobCommand, NodeCommand};
-use yard_core::job::{Dependencies, JobPlan};
-use yard_scheduler::{Change, Constraint, Explanation, Policy, explain};
+use yard_core::job::{CompiledJob, Dependencies};
+use yard_scheduler::{Constraint, Explanation, SchedulerInputs, SuggestedChange, explain};
 
 /// Explains the first task of an array that has a per-index dependency on another array. `change`
 /// modifies the job before it is submitted, and `setup` acts on it afterwards.
-fn explained(
-    change: impl FnOnce(&mut JobPlan),
+fn explain_dependent_task(
+    change: impl FnOnce(&mut CompiledJob),
     setup: impl FnOnce(&mut Lab, JobId),
 ) -> Explanation {
     let mut cluster = Lab::new();
     let dependency = cluster.submit(array(2));
-    let after = Dependencies { each: vec![dependency], ..Dependencies::default() };
-    let mut compiled = JobPlan { after, ..array(2) };
+    let after = Dependencies { per_index: vec![dependency], ..Dependencies::default() };
+    let mut compiled = CompiledJob { dependencies: after, ..array(2) };
     change(&mut compiled);
     let job = cluster.submit(compiled);
     setup(&mut cluster, job);
-    let explanation = explain(&cluster.state, cluster.now_ms, &Policy::default(), job, 0);
+    let explanation = explain(&cluster.state, cluster.now_ms, &SchedulerInputs::default(), job, 0);
     let explanation = explanation.expect("the task exists");
     assert!(
         explanation.constraints.contains(&Constraint::Dependency(vec![dependency])),
@@ -33,14 +33,16 @@ fn explained(
 
 #[test]
 fn a_per_index_dependency_is_the_pending_reason() {
-    assert_eq!(explained(|_| (), |_, _| ()).reason(), Some(PendingReason::Dependency));
+    assert_eq!(explain_dependent_task(|_| (), |_, _| ()).reason(), Some(PendingReason::Dependency));
 }
 
 #[test]
 fn a_dependency_is_listed_before_a_start_time() {
     let in_an_hour_wall_ms = 1_800_000_000_000 + 3_600_000;
-    let explanation =
-        explained(|compiled| compiled.not_before_wall_ms = Some(in_an_hour_wall_ms), |_, _| ());
+    let explanation = explain_dependent_task(
+        |compiled| compiled.not_before_wall_ms = Some(in_an_hour_wall_ms),
+        |_, _| (),
+    );
     assert_eq!(explanation.reason(), Some(PendingReason::Dependency));
     assert!(matches!(explanation.constraints[1], Constraint::NotBefore(_)), "{explanation:?}");
 }
@@ -50,26 +52,27 @@ fn a_release_is_not_suggested_while_a_dependency_is_pending() {
     let hold = |cluster: &mut Lab, job| {
         cluster.job(JobCommand::Hold { job, reason: "lunch".into() });
     };
-    let explanation = explained(|_| (), hold);
+    let explanation = explain_dependent_task(|_| (), hold);
     assert_eq!(explanation.reason(), Some(PendingReason::Held));
-    assert!(!explanation.changes.contains(&Change::Release), "{explanation:?}");
+    assert!(!explanation.suggestions.contains(&SuggestedChange::Release), "{explanation:?}");
 }
 
 #[test]
-fn a_release_is_named_only_if_the_task_would_start_then() {
+fn a_release_is_suggested_only_if_the_task_would_then_start() {
     let mut cluster = Lab::new();
-    let job = cluster.submit(JobPlan { hold: true, ..single() });
+    let job = cluster.submit(CompiledJob { starts_held: true, ..single() });
     let suggestions = |cluster: &Lab| {
-        let explanation = explain(&cluster.state, cluster.now_ms, &Policy::default(), job, 0);
-        explanation.expect("the task exists").changes
+        let explanation =
+            explain(&cluster.state, cluster.now_ms, &SchedulerInputs::default(), job, 0);
+        explanation.expect("the task exists").suggestions
     };
     assert_eq!(suggestions(&cluster), [], "the cluster has no node");
     cluster.join("n0", 8, &[]);
-    assert_eq!(suggestions(&cluster), [Change::Release]);
+    assert_eq!(suggestions(&cluster), [SuggestedChange::Release]);
 }
 
 #[test]
-fn a_job_that_waits_for_a_cordoned_node_names_it() {
+fn the_explanation_names_a_cordoned_node() {
     let mut cluster = Lab::new();
     cluster.join("n0", 8, &[]);
     let faulty_node = cluster.join("n1", 8, &[]);
@@ -82,24 +85,26 @@ fn a_job_that_waits_for_a_cordoned_node_names_it() {
         cluster.cancel(job, None);
     }
     let job = cluster.submit(gang(2, 1));
-    let explanation = explain(&cluster.state, cluster.now_ms, &Policy::default(), job, 0).unwrap();
+    let explanation =
+        explain(&cluster.state, cluster.now_ms, &SchedulerInputs::default(), job, 0).unwrap();
     let cordoned = Constraint::Cordoned(vec![faulty_node]);
     assert!(explanation.constraints.contains(&cordoned), "{explanation:?}");
     cluster.ok(cluster.user(), Command::Node(NodeCommand::Undrain(faulty_node)));
-    let explanation = explain(&cluster.state, cluster.now_ms, &Policy::default(), job, 0).unwrap();
+    let explanation =
+        explain(&cluster.state, cluster.now_ms, &SchedulerInputs::default(), job, 0).unwrap();
     assert_eq!(explanation.reason(), None, "{explanation:?}");
 }
 
 #[test]
-fn a_gpu_job_is_explained_by_a_cluster_without_gpus() {
+fn the_explanation_says_when_no_node_has_a_gpu() {
     let mut cluster = Lab::new();
     cluster.join("n0", 8, &[]);
     let job = cluster.submit(with_gpus(1));
     let lacks_gpus = |cluster: &Lab| {
         let explanation =
-            explain(&cluster.state, cluster.now_ms, &Policy::default(), job, 0).unwrap();
+            explain(&cluster.state, cluster.now_ms, &SchedulerInputs::default(), job, 0).unwrap();
         let reports_no_gpus = |constraint: &Constraint| {
-            let Constraint::Nodes(groups) = constraint else { return false };
+            let Constraint::TooFewNodes(groups) = constraint else { return false };
             groups[0].lacks_gpus()
         };
         explanation.constraints.iter().any(reports_no_gpus)

@@ -5,12 +5,12 @@ use crate::scenario::Script;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::{AllocationId, NodeId};
 
-const NODES: u32 = 8;
+const NODE_COUNT: u32 = 8;
 /// The capacity of a node's cache, in GiB.
 const CACHE_GIB: u64 = 800;
 /// The GiB that a node copies per minute, at 1 Gbit/s.
 const GIB_PER_MINUTE: u64 = 7;
-const MINUTES: u64 = 16 * 60;
+const DAY_MINUTES: u64 = 16 * 60;
 
 /// A seeded linear congruential generator, so that both runs get the same workload.
 struct Rng {
@@ -60,13 +60,13 @@ struct QueueWaits {
 
 /// The totals of a simulated day.
 #[derive(Debug, Default)]
-struct Day {
+struct DayTotals {
     copied_gib: u64,
     whole_node_waits: QueueWaits,
     small_job_waits: QueueWaits,
 }
 
-impl Day {
+impl DayTotals {
     /// Adds a job that has waited from its submission until `until_minute`.
     fn add_wait(&mut self, job: &JobInfo, until_minute: u64) {
         let is_small = job.dataset_gib > 0;
@@ -76,66 +76,67 @@ impl Day {
     }
 }
 
-struct Cluster {
+struct Simulation {
     script: Script,
     reports_caches: bool,
     /// The datasets in each node's cache with their GiB, least recently used first.
-    kept: BTreeMap<NodeId, Vec<(String, u64)>>,
+    caches: BTreeMap<NodeId, Vec<(String, u64)>>,
     /// The running allocations, each with the minute in which it finishes.
-    ends: BTreeSet<(u64, AllocationId)>,
-    next: AllocationId,
-    day: Day,
+    finish_minutes: BTreeSet<(u64, AllocationId)>,
+    first_unseen_allocation: AllocationId,
+    totals: DayTotals,
 }
 
-impl Cluster {
-    fn new(reports_caches: bool) -> Cluster {
+impl Simulation {
+    fn new(reports_caches: bool) -> Simulation {
         let mut script = Script::new();
-        script.lab.audit = false;
-        for index in 0..NODES {
+        script.cluster.audit = false;
+        for index in 0..NODE_COUNT {
             script.run(&format!("join n{index} cpus=64 gpus=h100:8"));
         }
-        Cluster {
+        Simulation {
             script,
             reports_caches,
-            kept: BTreeMap::new(),
-            ends: BTreeSet::new(),
-            next: AllocationId(0),
-            day: Day::default(),
+            caches: BTreeMap::new(),
+            finish_minutes: BTreeSet::new(),
+            first_unseen_allocation: AllocationId(0),
+            totals: DayTotals::default(),
         }
     }
 
     /// Commits the next plan, and copies the datasets of the jobs that start.
-    fn start(&mut self, minute: u64) {
+    fn start_jobs(&mut self, minute: u64) {
         self.script.run("commit");
-        let state = &self.script.lab.state;
-        let new_allocations = state.allocations.iter_from(self.next);
+        let state = &self.script.cluster.state;
+        let new_allocations = state.allocations.iter_from(self.first_unseen_allocation);
         let new_allocations: Vec<_> = new_allocations
             .map(|(id, allocation)| (id, allocation.job, allocation.shares[0].node))
             .collect();
         for (id, job, node) in new_allocations {
-            self.next = AllocationId(id.0 + 1);
-            let info = JobInfo::parse(&self.script.lab.state.jobs[job].plan.name);
-            self.day.add_wait(&info, minute);
+            self.first_unseen_allocation = AllocationId(id.0 + 1);
+            let info = JobInfo::parse(&self.script.cluster.state.jobs[job].plan.name);
+            self.totals.add_wait(&info, minute);
             let copied_gib = if info.dataset_gib > 0 {
-                self.copy(node, &info.dataset, info.dataset_gib)
+                self.copy_dataset(node, &info.dataset, info.dataset_gib)
             } else {
                 0
             };
-            self.ends.insert((minute + info.duration_minutes + copied_gib / GIB_PER_MINUTE, id));
+            self.finish_minutes
+                .insert((minute + info.duration_minutes + copied_gib / GIB_PER_MINUTE, id));
         }
     }
 
     /// Adds the waits of the jobs that are still pending at the end of the day to the totals.
-    fn count_waiting(&mut self) {
-        let state = &self.script.lab.state;
+    fn add_pending_waits(&mut self) {
+        let state = &self.script.cluster.state;
         for (key, ()) in state.pending.iter() {
-            self.day.add_wait(&JobInfo::parse(&state.jobs[key.job].plan.name), MINUTES);
+            self.totals.add_wait(&JobInfo::parse(&state.jobs[key.job].plan.name), DAY_MINUTES);
         }
     }
 
     /// Copies a dataset to a node unless it is cached there. Returns the GiB copied.
-    fn copy(&mut self, node: NodeId, dataset: &str, gib: u64) -> u64 {
-        let cache = self.kept.entry(node).or_default();
+    fn copy_dataset(&mut self, node: NodeId, dataset: &str, gib: u64) -> u64 {
+        let cache = self.caches.entry(node).or_default();
         let cached_index = cache.iter().position(|(name, _)| name == dataset);
         if let Some(index) = cached_index {
             cache.remove(index);
@@ -147,25 +148,25 @@ impl Cluster {
         if self.reports_caches {
             let datasets: String =
                 cache.iter().map(|(name, gib)| format!(" {name}={gib}GiB")).collect();
-            let name = self.script.lab.state.nodes[node].name.to_string();
+            let name = self.script.cluster.state.nodes[node].name.to_string();
             self.script.run(&format!("keep {name}{datasets}"));
         }
         let copied_gib = if cached_index.is_some() { 0 } else { gib };
-        self.day.copied_gib += copied_gib;
+        self.totals.copied_gib += copied_gib;
         copied_gib
     }
 }
 
 /// Simulates a day with datasets of 20 to 240 GiB, some popular, and occasional whole-node jobs.
-fn day(reports_caches: bool, seed: u64) -> Day {
-    let mut simulation = Cluster::new(reports_caches);
+fn simulate_day(reports_caches: bool, seed: u64) -> DayTotals {
+    let mut simulation = Simulation::new(reports_caches);
     let mut rng = Rng { state: seed };
     let mut next_submit_minute = 0;
-    for minute in 0..MINUTES {
-        while let Some((finish_minute, allocation_id)) = simulation.ends.first().copied()
+    for minute in 0..DAY_MINUTES {
+        while let Some((finish_minute, allocation_id)) = simulation.finish_minutes.first().copied()
             && finish_minute <= minute
         {
-            simulation.ends.pop_first();
+            simulation.finish_minutes.pop_first();
             simulation.script.run(&format!("end {allocation_id}"));
         }
         while next_submit_minute <= minute {
@@ -183,25 +184,26 @@ fn day(reports_caches: bool, seed: u64) -> Day {
             };
             simulation.script.run(&command);
         }
-        simulation.start(minute);
+        simulation.start_jobs(minute);
     }
-    simulation.count_waiting();
-    simulation.day
+    simulation.add_pending_waits();
+    simulation.totals
 }
 
 /// Asserts that locality saves a fifth of the copying over `day_count` days, and adds at most a
 /// minute to the mean wait of whole-node jobs.
 fn assert_locality_pays_off(day_count: u64) {
-    let simulate =
-        |reports_caches| (0..day_count).map(|seed| day(reports_caches, seed)).collect::<Vec<_>>();
+    let simulate = |reports_caches| {
+        (0..day_count).map(|seed| simulate_day(reports_caches, seed)).collect::<Vec<_>>()
+    };
     let with_locality = simulate(true);
     let without_locality = simulate(false);
-    let copied_gib = |days: &[Day]| days.iter().map(|day| day.copied_gib).sum::<u64>();
+    let copied_gib = |days: &[DayTotals]| days.iter().map(|day| day.copied_gib).sum::<u64>();
     assert!(
         copied_gib(&with_locality) * 100 <= copied_gib(&without_locality) * 80,
         "{with_locality:?} {without_locality:?}"
     );
-    let mean_wait_minutes = |days: &[Day]| {
+    let mean_wait_minutes = |days: &[DayTotals]| {
         let minutes: u64 = days.iter().map(|day| day.whole_node_waits.total_minutes).sum();
         let job_count: u64 = days.iter().map(|day| day.whole_node_waits.job_count).sum();
         minutes as f64 / job_count as f64

@@ -6,38 +6,39 @@ use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
 use yard_common::id::*;
 use yard_core::command::{
-    Actor, Command, Holder, Lack, NodeCommand, PathResult, PoolChange, Rejection,
+    AbsentPath, Actor, Command, ConfigCommand, NodeCommand, PathResult, PoolConfig, Rejection,
 };
 use yard_core::feature;
-use yard_core::job::{JobPlan, RequiredPaths};
+use yard_core::job::{CompiledJob, RequiredPaths};
 use yard_core::limits::{
-    ELSEWHERE_MAX, MISSING_ASKED_MS, MISSING_KEPT_MS, MISSING_MS, RETRY_HEALTHY_MS,
+    MISSING_PATH_CHECK_TIMEOUT_MS, MISSING_PATH_RETENTION_MS, PARTLY_MISSING_PATH_RETENTION_MS,
+    RELOCATIONS_MAX, RETRY_RESET_RUNTIME_MS,
 };
-use yard_scheduler::{Budget, Cache, Policy, explain, lint, plan};
+use yard_scheduler::{Cache, SchedulerInputs, WorkBudget, explain, lint, plan};
 
 const NO_DIRECTORY: ExitCause = ExitCause::PrepareFailed(PrepareStep::Workdir);
 /// The error number is `ENOENT`.
 const NO_PROGRAM: ExitCause = ExitCause::StartFailed(2);
 
-fn in_directory(path: &str) -> JobPlan {
+fn job_in_directory(path: &str) -> CompiledJob {
     let required_paths = RequiredPaths {
         workdir: Some(path.into()),
         program: Some("/bin/bash".into()),
         inputs: None,
     };
-    JobPlan { needs: Some(required_paths), ..single() }
+    CompiledJob { required_paths: Some(required_paths), ..single() }
 }
 
 /// The state of a job's only task.
-fn state(cluster: &Lab, job: JobId) -> String {
+fn task_state(cluster: &Lab, job: JobId) -> String {
     cluster.states(job).trim_start_matches("0:").to_string()
 }
 
 /// Commits the next plan, and returns the new allocations with their first nodes.
 fn schedule(cluster: &mut Lab) -> Vec<(AllocationId, NodeId)> {
     let mut cache = Cache::default();
-    let inputs = Policy::default();
-    let result = plan(&mut cache, &cluster.state, cluster.now_ms, &inputs, Budget::UNLIMITED);
+    let inputs = SchedulerInputs::default();
+    let result = plan(&mut cache, &cluster.state, cluster.now_ms, &inputs, WorkBudget::UNLIMITED);
     assert_eq!(lint(&cluster.state, cluster.now_ms, &inputs, &result), []);
     let first_new_id = cluster.state.allocations.next_id();
     cluster.ok(Actor::Leader, Command::Plan(result.plan));
@@ -47,29 +48,31 @@ fn schedule(cluster: &mut Lab) -> Vec<(AllocationId, NodeId)> {
 
 /// Reports the results of a node's path checks. `missing_directories` lists the directories that
 /// the node lacks.
-fn check_paths(cluster: &mut Lab, node: NodeId, missing_directories: &[&str]) {
+fn report_path_checks(cluster: &mut Lab, node: NodeId, missing_directories: &[&str]) {
     let absence_of = |path: &str| {
-        let mut absences = missing_directories.iter().map(|directory| Lack::of(directory));
+        let mut absences =
+            missing_directories.iter().map(|directory| AbsentPath::not_found(directory));
         absences.find(|absence| absence.covers(path))
     };
     let checks = cluster.state.looks(node).into_iter();
     let results: Vec<PathResult> = checks
-        .map(|check| PathResult { lack: absence_of(&check.path), look: check, since_wall_ms: 0 })
+        .map(|check| PathResult { absent_path: absence_of(&check.path), check, since_wall_ms: 0 })
         .collect();
     let path_results = Some(results).filter(|results| !results.is_empty());
     let inventory = yard_core::command::Inventory {
-        looked: path_results,
+        path_results,
         ..(*cluster.state.nodes[node].facts).clone()
     };
-    cluster.ok(Actor::Node(node), Command::Node(NodeCommand::Update { node, inventory }));
+    cluster.ok(Actor::Node(node), Command::Node(NodeCommand::UpdateInventory { node, inventory }));
 }
 
 /// The nodes and missing paths in a job's explanation, as text.
-fn why(cluster: &Lab, job: JobId) -> String {
-    let explanation = explain(&cluster.state, cluster.now_ms, &Policy::default(), job, 0).unwrap();
+fn explained_missing_paths(cluster: &Lab, job: JobId) -> String {
+    let explanation =
+        explain(&cluster.state, cluster.now_ms, &SchedulerInputs::default(), job, 0).unwrap();
     let node_lists =
         explanation.constraints.into_iter().filter_map(|constraint| match constraint {
-            yard_scheduler::Constraint::Lacking(nodes) => Some(nodes),
+            yard_scheduler::Constraint::MissingPaths(nodes) => Some(nodes),
             _ => None,
         });
     let nodes = node_lists
@@ -86,37 +89,37 @@ fn a_path_missing_on_one_node_moves_the_job_without_using_a_retry() {
         let job = cluster.submit(single());
         cluster.place(job, TaskRange::one(0), &[node]);
     }
-    let job = cluster.submit(in_directory("/share/ann/run"));
+    let job = cluster.submit(job_in_directory("/share/ann/run"));
     let [(allocation, node)] = schedule(&mut cluster)[..] else { panic!("one attempt starts") };
     assert_eq!(node, unmounted);
     cluster.run_to_end(unmounted, allocation, NO_DIRECTORY);
     assert_eq!(
-        state(&cluster, job),
+        task_state(&cluster, job),
         "Backoff",
         "other nodes check the path, even if they are full"
     );
-    check_paths(&mut cluster, unmounted, &["/share"]);
-    assert_eq!(state(&cluster, job), "Backoff");
-    check_paths(&mut cluster, busy, &[]);
-    assert_eq!(state(&cluster, job), "Queued", "another node has the path");
+    report_path_checks(&mut cluster, unmounted, &["/share"]);
+    assert_eq!(task_state(&cluster, job), "Backoff");
+    report_path_checks(&mut cluster, busy, &[]);
+    assert_eq!(task_state(&cluster, job), "Queued", "another node has the path");
     let status = cluster.state.jobs[job].tasks.get(0).copied().unwrap();
     assert_eq!((status.tries.user, status.tries.infra), (0, 0));
 
     // No job of any user runs on that node if it needs the file share; other jobs do.
-    let second_job = cluster.submit(in_directory("/share/bob"));
+    let second_job = cluster.submit(job_in_directory("/share/bob"));
     assert_eq!(schedule(&mut cluster), []);
-    let explanation = why(&cluster, second_job);
+    let explanation = explained_missing_paths(&cluster, second_job);
     assert!(explanation.contains("n1: /share is not there"), "{explanation}");
-    let local_job = cluster.submit(in_directory("/tmp"));
+    let local_job = cluster.submit(job_in_directory("/tmp"));
     let [(allocation, node)] = schedule(&mut cluster)[..] else { panic!("one attempt starts") };
     assert_eq!(node, unmounted);
     cluster.run_to_end(unmounted, allocation, ExitCause::Exited(0));
-    assert_eq!(state(&cluster, local_job), "Succeeded");
+    assert_eq!(task_state(&cluster, local_job), "Succeeded");
     assert_eq!(cluster.state.lacks_of(unmounted).count(), 1);
     assert!(!cluster.state.nodes[unmounted].cordoned);
 
     // The file share is mounted again.
-    check_paths(&mut cluster, unmounted, &[]);
+    report_path_checks(&mut cluster, unmounted, &[]);
     let [(allocation, node)] = schedule(&mut cluster)[..] else { panic!("one attempt starts") };
     assert_eq!((node, cluster.state.allocations[allocation].job), (unmounted, job));
     assert!(cluster.state.missing.is_empty() && cluster.state.looks(busy).is_empty());
@@ -126,25 +129,25 @@ fn a_path_missing_on_one_node_moves_the_job_without_using_a_retry() {
 fn a_path_missing_everywhere_fails_the_job_after_few_checks() {
     let mut cluster = Lab::new();
     let nodes: Vec<_> = (0..9).map(|index| cluster.join(&format!("n{index}"), 1, &[])).collect();
-    let job = cluster.submit(in_directory("/share/tpyo"));
+    let job = cluster.submit(job_in_directory("/share/tpyo"));
     let [(allocation, node)] = schedule(&mut cluster)[..] else { panic!("one attempt starts") };
     cluster.run_to_end(node, allocation, NO_DIRECTORY);
     let checking_nodes: Vec<_> =
         nodes.iter().copied().filter(|id| !cluster.state.looks(*id).is_empty()).collect();
     assert_eq!(checking_nodes.len(), 3, "the failed node and two others");
     for id in checking_nodes {
-        check_paths(&mut cluster, id, &["/share/tpyo"]);
+        report_path_checks(&mut cluster, id, &["/share/tpyo"]);
     }
-    assert_eq!(state(&cluster, job), "Failed", "without a second attempt");
+    assert_eq!(task_state(&cluster, job), "Failed", "without a second attempt");
     assert_eq!(cluster.state.jobs[job].tasks.get(0).unwrap().attempt, AttemptNumber(1));
     // The next job fails immediately, from the recorded results.
-    let second_job = cluster.submit(in_directory("/share/tpyo"));
+    let second_job = cluster.submit(job_in_directory("/share/tpyo"));
     let [(allocation, node)] = schedule(&mut cluster)[..] else { panic!("one attempt starts") };
     cluster.run_to_end(node, allocation, NO_DIRECTORY);
-    assert_eq!(state(&cluster, second_job), "Failed");
+    assert_eq!(task_state(&cluster, second_job), "Failed");
     assert!(nodes.iter().all(|id| cluster.state.lacks_of(*id).next().is_none()));
     // The record expires.
-    cluster.wait(MISSING_MS);
+    cluster.wait(MISSING_PATH_RETENTION_MS);
     assert!(cluster.state.missing.is_empty());
 }
 
@@ -155,22 +158,22 @@ fn a_job_moves_to_a_node_that_has_its_inputs() {
     let [without_input, with_input] = ["n1", "n2"].map(|name| cluster.join(name, 1, &[]));
     let inputs = Some(["/tmp/a", "", "/sets/b"].map(Into::into).into());
     let required_paths = Some(RequiredPaths { workdir: None, program: None, inputs });
-    let job = cluster.submit(JobPlan { needs: required_paths, ..single() });
+    let job = cluster.submit(CompiledJob { required_paths, ..single() });
     let [(allocation, node)] = schedule(&mut cluster)[..] else { panic!("one attempt starts") };
     assert_eq!(node, without_input);
     cluster.run_to_end(without_input, allocation, ExitCause::InputMissing(2));
     let checked_paths: Vec<_> =
         cluster.state.looks(with_input).into_iter().map(|check| check.path).collect();
     assert_eq!(checked_paths, ["/sets/b".into()]);
-    check_paths(&mut cluster, with_input, &[]);
-    assert_eq!(state(&cluster, job), "Queued");
+    report_path_checks(&mut cluster, with_input, &[]);
+    assert_eq!(task_state(&cluster, job), "Queued");
     let [(_, node)] = schedule(&mut cluster)[..] else { panic!("a second attempt starts") };
     assert_eq!(node, with_input);
 }
 
 /// Runs a job that fails on `node` because its directory is missing.
-fn miss(cluster: &mut Lab, node: NodeId, path: &str) -> JobId {
-    let job = cluster.submit(in_directory(path));
+fn fail_with_missing_directory(cluster: &mut Lab, node: NodeId, path: &str) -> JobId {
+    let job = cluster.submit(job_in_directory(path));
     let allocation = cluster.place(job, TaskRange::one(0), &[node]);
     cluster.run_to_end(node, allocation, NO_DIRECTORY);
     job
@@ -181,31 +184,31 @@ fn a_missing_path_record_expires_after_a_day() {
     let mut cluster = Lab::new();
     let [node_a, node_b] = ["a", "b"].map(|name| cluster.join(name, 4, &[]));
     for path in ["/tmp/run1", "/tmp/run2"] {
-        miss(&mut cluster, node_a, path);
-        check_paths(&mut cluster, node_a, &["/tmp/run1", "/tmp/run2"]);
-        check_paths(&mut cluster, node_b, &[]);
+        fail_with_missing_directory(&mut cluster, node_a, path);
+        report_path_checks(&mut cluster, node_a, &["/tmp/run1", "/tmp/run2"]);
+        report_path_checks(&mut cluster, node_b, &[]);
     }
     assert_eq!(&*cluster.state.looks(node_a)[0].path, "/tmp/run2", "the latest first");
-    cluster.wait(MISSING_KEPT_MS - 1);
+    cluster.wait(PARTLY_MISSING_PATH_RETENTION_MS - 1);
     assert_eq!(cluster.state.looks(node_a).len(), 2);
     cluster.wait(1);
     assert!(cluster.state.missing.is_empty() && cluster.state.looks(node_b).is_empty());
 }
 
 #[test]
-fn a_node_that_never_reports_its_path_check_is_retried() {
+fn node_that_never_reports_its_path_check_is_used_again_after_a_while() {
     let mut cluster = Lab::new();
     let [unreporting, node_a, node_b] =
         ["earlier", "a", "b"].map(|name| cluster.join(name, 4, &[]));
-    miss(&mut cluster, unreporting, "/share");
-    let job = miss(&mut cluster, node_a, "/share");
-    check_paths(&mut cluster, node_a, &["/share"]);
-    check_paths(&mut cluster, node_b, &[]);
+    fail_with_missing_directory(&mut cluster, unreporting, "/share");
+    let job = fail_with_missing_directory(&mut cluster, node_a, "/share");
+    report_path_checks(&mut cluster, node_a, &["/share"]);
+    report_path_checks(&mut cluster, node_b, &[]);
     let lacking_nodes = |cluster: &Lab| -> Vec<NodeId> {
         cluster.state.lacking(&cluster.state.jobs[job]).into_iter().map(|(id, _)| id).collect()
     };
     assert_eq!(lacking_nodes(&cluster), [unreporting, node_a]);
-    cluster.wait(MISSING_MS);
+    cluster.wait(MISSING_PATH_RETENTION_MS);
     assert_eq!(lacking_nodes(&cluster), [node_a]);
 }
 
@@ -213,9 +216,9 @@ fn a_node_that_never_reports_its_path_check_is_retried() {
 fn a_gang_fails_quickly_if_only_one_node_has_its_directory() {
     let mut cluster = Lab::new();
     let nodes = ["a", "b", "c"].map(|name| cluster.join(name, 4, &[]));
-    let required_paths = in_directory("/home/ann/run").needs;
-    let job = cluster.submit(JobPlan { needs: required_paths, ..gang(2, 4) });
-    while state(&cluster, job) != "Failed" {
+    let required_paths = job_in_directory("/home/ann/run").required_paths;
+    let job = cluster.submit(CompiledJob { required_paths, ..gang(2, 4) });
+    while task_state(&cluster, job) != "Failed" {
         let [(allocation, _)] = schedule(&mut cluster)[..] else { panic!("one attempt starts") };
         let assignments = cluster.state.allocations[allocation].shares.clone();
         let failing_node = assignments
@@ -227,9 +230,9 @@ fn a_gang_fails_quickly_if_only_one_node_has_its_directory() {
         for assignment in assignments {
             cluster.reap(assignment.node, allocation);
         }
-        check_paths(&mut cluster, nodes[0], &[]);
-        check_paths(&mut cluster, nodes[1], &["/home/ann"]);
-        check_paths(&mut cluster, nodes[2], &["/home/ann"]);
+        report_path_checks(&mut cluster, nodes[0], &[]);
+        report_path_checks(&mut cluster, nodes[1], &["/home/ann"]);
+        report_path_checks(&mut cluster, nodes[2], &["/home/ann"]);
     }
     assert!(cluster.state.jobs[job].tasks.get(0).unwrap().attempt <= AttemptNumber(2));
 }
@@ -238,40 +241,40 @@ fn a_gang_fails_quickly_if_only_one_node_has_its_directory() {
 fn a_path_missing_on_the_only_node_fails_the_job() {
     let mut cluster = Lab::new();
     let node = cluster.join("n1", 4, &[]);
-    let job = cluster.submit(in_directory("/share/tpyo"));
+    let job = cluster.submit(job_in_directory("/share/tpyo"));
     let allocation = cluster.place(job, TaskRange::one(0), &[node]);
     cluster.run_to_end(node, allocation, NO_DIRECTORY);
-    assert_eq!(state(&cluster, job), "Failed");
+    assert_eq!(task_state(&cluster, job), "Failed");
 }
 
 #[test]
 fn an_unanswered_path_check_times_out() {
     let mut cluster = Lab::new();
     let [node_a, _unresponsive] = ["a", "b"].map(|name| cluster.join(name, 4, &[]));
-    let job = cluster.submit(in_directory("/share/tpyo"));
+    let job = cluster.submit(job_in_directory("/share/tpyo"));
     let allocation = cluster.place(job, TaskRange::one(0), &[node_a]);
     cluster.run_to_end(node_a, allocation, NO_PROGRAM);
-    cluster.wait(MISSING_ASKED_MS);
-    assert_eq!(state(&cluster, job), "Queued");
+    cluster.wait(MISSING_PATH_CHECK_TIMEOUT_MS);
+    assert_eq!(task_state(&cluster, job), "Queued");
     let allocation = cluster.place(job, TaskRange::one(0), &[node_a]);
     cluster.run_to_end(node_a, allocation, NO_PROGRAM);
-    assert_eq!(state(&cluster, job), "Failed");
+    assert_eq!(task_state(&cluster, job), "Failed");
 }
 
 #[test]
 fn a_path_missing_everywhere_uses_a_user_retry() {
     let mut cluster = Lab::new();
     let nodes = ["a", "b", "c"].map(|name| cluster.join(name, 4, &[]));
-    let mut compiled = in_directory("/share/tpyo");
+    let mut compiled = job_in_directory("/share/tpyo");
     compiled.retry.user = 1;
     let job = cluster.submit(compiled);
     let allocation = cluster.place(job, TaskRange::one(0), &[nodes[0]]);
     cluster.run_to_end(nodes[0], allocation, NO_DIRECTORY);
     for id in nodes {
-        check_paths(&mut cluster, id, &["/share/tpyo"]);
+        report_path_checks(&mut cluster, id, &["/share/tpyo"]);
     }
     let status = cluster.state.jobs[job].tasks.get(0).copied().unwrap();
-    assert_eq!((state(&cluster, job).as_str(), status.tries.user), ("Backoff", 1));
+    assert_eq!((task_state(&cluster, job).as_str(), status.tries.user), ("Backoff", 1));
     assert_eq!(status.tries.elsewhere, None, "the node is not blamed");
 }
 
@@ -279,35 +282,35 @@ fn a_path_missing_everywhere_uses_a_user_retry() {
 fn an_existing_program_that_never_starts_fails_the_job() {
     let mut cluster = Lab::new();
     let nodes = ["a", "b", "c"].map(|name| cluster.join(name, 4, &[]));
-    let job = cluster.submit(in_directory("/share"));
+    let job = cluster.submit(job_in_directory("/share"));
     let mut attempts = 0;
-    while state(&cluster, job) != "Failed" {
+    while task_state(&cluster, job) != "Failed" {
         let [(allocation, node)] = schedule(&mut cluster)[..] else { panic!("one attempt starts") };
         cluster.run_to_end(node, allocation, NO_PROGRAM);
         attempts += 1;
         for id in nodes {
-            check_paths(&mut cluster, id, &[]);
+            report_path_checks(&mut cluster, id, &[]);
         }
     }
-    assert_eq!(attempts, ELSEWHERE_MAX + 1);
+    assert_eq!(attempts, RELOCATIONS_MAX + 1);
 }
 
 #[test]
-fn an_earlier_level_decides_as_before() {
+fn missing_path_fails_the_job_below_the_required_paths_feature_level() {
     let mut cluster = Lab::at_level(feature::NODE_FAULTS);
     let [node_a, _] = ["a", "b"].map(|name| cluster.join(name, 4, &[]));
-    let submission = cluster.submission(in_directory("/share"));
+    let submission = cluster.submission(job_in_directory("/share"));
     let command = Command::Job(yard_core::command::JobCommand::Submit(Box::new(submission)));
     let rejection = cluster.refused(cluster.user(), command);
     assert!(matches!(rejection, Rejection::FeatureLevelTooLow { .. }), "{rejection:?}");
     let job = cluster.submit(single());
     let allocation = cluster.place(job, TaskRange::one(0), &[node_a]);
     cluster.run_to_end(node_a, allocation, NO_DIRECTORY);
-    assert_eq!(state(&cluster, job), "Failed");
+    assert_eq!(task_state(&cluster, job), "Failed");
 }
 
 #[test]
-fn an_earlier_level_keeps_the_retry_counts_of_a_finished_task() {
+fn finished_task_keeps_its_retry_counts_at_an_older_feature_level() {
     let mut cluster = Lab::at_level(feature::NODE_FAULTS);
     let node = cluster.join("a", 4, &[]);
     let job = cluster.submit(single());
@@ -316,10 +319,10 @@ fn an_earlier_level_keeps_the_retry_counts_of_a_finished_task() {
     cluster.wait(60_000);
     let allocation = cluster.place(job, TaskRange::one(0), &[node]);
     cluster.start(node, allocation, 1);
-    cluster.wait(RETRY_HEALTHY_MS + 1);
+    cluster.wait(RETRY_RESET_RUNTIME_MS + 1);
     cluster.exit(node, allocation, ExitCause::Exited(0));
     let status = cluster.state.jobs[job].tasks.get(0).copied().unwrap();
-    assert_eq!((state(&cluster, job).as_str(), status.tries.infra), ("Succeeded", 1));
+    assert_eq!((task_state(&cluster, job).as_str(), status.tries.infra), ("Succeeded", 1));
 }
 
 #[test]
@@ -329,24 +332,27 @@ fn a_node_accepts_jobs_once_it_has_the_required_paths_of_its_pool() {
     let pool = cluster.pool;
     let require_paths = |paths: &[&str]| {
         let needs = Some(paths.iter().map(|path| (*path).to_string()).collect());
-        Command::Holder(Holder::SetPool(pool, PoolChange { needs, ..PoolChange::default() }))
+        Command::Config(ConfigCommand::SetPool(
+            pool,
+            PoolConfig { required_mounts: needs, ..PoolConfig::default() },
+        ))
     };
     let rejection = cluster.refused(cluster.user(), require_paths(&["share"]));
     assert!(rejection.to_string().contains("not a normalized absolute path"), "{rejection}");
     cluster.ok(cluster.user(), require_paths(&["/share"]));
     assert!(cluster.state.nodes[node_a].unwell, "until it has checked the path");
-    check_paths(&mut cluster, node_a, &["/share"]);
-    check_paths(&mut cluster, node_b, &[]);
+    report_path_checks(&mut cluster, node_a, &["/share"]);
+    report_path_checks(&mut cluster, node_b, &[]);
     assert_eq!([node_a, node_b].map(|id| cluster.state.nodes[id].unwell), [true, false]);
     cluster.submit(single());
     cluster.submit(single());
     let used_nodes: Vec<_> = schedule(&mut cluster).into_iter().map(|(_, node)| node).collect();
     assert_eq!(used_nodes, [node_b]);
-    check_paths(&mut cluster, node_a, &[]);
+    report_path_checks(&mut cluster, node_a, &[]);
     assert_eq!(schedule(&mut cluster).len(), 1);
     // An older client, which does not know about required paths, changes the pool's description.
-    let description_change = PoolChange { description: "x".into(), ..PoolChange::default() };
-    cluster.ok(cluster.user(), Command::Holder(Holder::SetPool(pool, description_change)));
+    let description_change = PoolConfig { description: "x".into(), ..PoolConfig::default() };
+    cluster.ok(cluster.user(), Command::Config(ConfigCommand::SetPool(pool, description_change)));
     assert_eq!(cluster.state.looks(node_a).len(), 1);
     cluster.ok(cluster.user(), require_paths(&[]));
     assert!(cluster.state.looks(node_a).is_empty() && !cluster.state.nodes[node_a].unwell);

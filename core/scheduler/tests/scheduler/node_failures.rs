@@ -7,14 +7,14 @@ use yard_common::condition::ConditionKind;
 use yard_common::id::*;
 use yard_core::command::{Actor, Command, Condition, Grant, Inventory, NodeCommand, Role};
 use yard_core::feature;
-use yard_core::job::JobPlan;
-use yard_core::limits::{CORDON_MS, FAILED_NODES_MAX, NODE_LOSSES_MAX};
-use yard_scheduler::{Avoided, Budget, Cache, Constraint, Policy, explain, plan};
+use yard_core::job::CompiledJob;
+use yard_core::limits::{CORDON_DURATION_MS, FAILED_NODES_MAX, NODE_LOSSES_MAX};
+use yard_scheduler::{AvoidedNode, Cache, Constraint, SchedulerInputs, WorkBudget, explain, plan};
 
-const FAILED: ExitCause = ExitCause::Exited(1);
+const EXIT_FAILURE: ExitCause = ExitCause::Exited(1);
 
 /// Makes a job retry its tasks immediately.
-fn with_retries(mut compiled: JobPlan) -> JobPlan {
+fn with_retries(mut compiled: CompiledJob) -> CompiledJob {
     compiled.retry.user = 100;
     compiled.retry.backoff_min_ms = 0;
     compiled
@@ -23,8 +23,13 @@ fn with_retries(mut compiled: JobPlan) -> JobPlan {
 /// Commits the next plan, and returns the new allocations with their first nodes.
 fn schedule(cluster: &mut Lab) -> Vec<(AllocationId, NodeId)> {
     let mut cache = Cache::default();
-    let result =
-        plan(&mut cache, &cluster.state, cluster.now_ms, &Policy::default(), Budget::UNLIMITED);
+    let result = plan(
+        &mut cache,
+        &cluster.state,
+        cluster.now_ms,
+        &SchedulerInputs::default(),
+        WorkBudget::UNLIMITED,
+    );
     let first_new_id = cluster.state.allocations.next_id();
     cluster.ok(Actor::Leader, Command::Plan(result.plan));
     let new_allocations = cluster.state.allocations.iter().filter(|(id, _)| *id >= first_new_id);
@@ -32,10 +37,10 @@ fn schedule(cluster: &mut Lab) -> Vec<(AllocationId, NodeId)> {
 }
 
 /// Starts exactly one attempt, fails it, and returns its node.
-fn fail(cluster: &mut Lab) -> NodeId {
+fn start_and_fail_attempt(cluster: &mut Lab) -> NodeId {
     let started = schedule(cluster);
     let [(allocation, node)] = started[..] else { panic!("not one start: {started:?}") };
-    cluster.run_to_end(node, allocation, FAILED);
+    cluster.run_to_end(node, allocation, EXIT_FAILURE);
     node
 }
 
@@ -45,12 +50,12 @@ fn a_failing_task_tries_every_node_before_reusing_one() {
     let mut nodes: Vec<_> =
         (0..4).map(|index| cluster.join(&format!("n{index}"), 4, &[])).collect();
     cluster.submit(with_retries(single()));
-    let mut tried_nodes: Vec<_> = (0..4).map(|_| fail(&mut cluster)).collect();
+    let mut tried_nodes: Vec<_> = (0..4).map(|_| start_and_fail_attempt(&mut cluster)).collect();
     tried_nodes.sort_unstable();
     nodes.sort_unstable();
     assert_eq!(tried_nodes, nodes);
     // Once all nodes are tried, the task still starts.
-    fail(&mut cluster);
+    start_and_fail_attempt(&mut cluster);
 }
 
 #[test]
@@ -61,8 +66,12 @@ fn an_avoided_node_is_used_if_no_other_is_free() {
     let job = cluster.submit(with_retries(single()));
     let other_job = cluster.submit(single());
     cluster.place(other_job, TaskRange::one(0), &[busy_node]);
-    assert_eq!((fail(&mut cluster), fail(&mut cluster)), (bad_node, bad_node));
-    let explanation = explain(&cluster.state, cluster.now_ms, &Policy::default(), job, 0).unwrap();
+    assert_eq!(
+        (start_and_fail_attempt(&mut cluster), start_and_fail_attempt(&mut cluster)),
+        (bad_node, bad_node)
+    );
+    let explanation =
+        explain(&cluster.state, cluster.now_ms, &SchedulerInputs::default(), job, 0).unwrap();
     assert_eq!(explanation.reason(), None, "it starts immediately: {explanation:?}");
 }
 
@@ -77,7 +86,7 @@ fn a_gang_avoids_the_node_of_the_rank_that_failed_first() {
     }
     cluster.start(nodes[0], allocation, 1);
     cluster.start(nodes[1], allocation, 1);
-    cluster.exit(nodes[1], allocation, FAILED);
+    cluster.exit(nodes[1], allocation, EXIT_FAILURE);
     cluster.exit(nodes[0], allocation, ExitCause::Signaled(15));
     cluster.reap(nodes[0], allocation);
     cluster.reap(nodes[1], allocation);
@@ -94,10 +103,11 @@ fn the_explanation_names_the_avoided_node() {
     let mut compiled = with_retries(single());
     compiled.retry.backoff_min_ms = 10_000;
     let job = cluster.submit(compiled);
-    fail(&mut cluster);
-    let explanation = explain(&cluster.state, cluster.now_ms, &Policy::default(), job, 0).unwrap();
-    let avoided = Avoided { node, attempt: Some(AttemptNumber(1)), is_bad: false };
-    let constraint = Constraint::Avoids(vec![avoided]);
+    start_and_fail_attempt(&mut cluster);
+    let explanation =
+        explain(&cluster.state, cluster.now_ms, &SchedulerInputs::default(), job, 0).unwrap();
+    let avoided = AvoidedNode { node, attempt: Some(AttemptNumber(1)), is_excluded: false };
+    let constraint = Constraint::AvoidedNodes(vec![avoided]);
     assert_eq!(explanation.constraints.last(), Some(&constraint), "{explanation:?}");
 }
 
@@ -109,7 +119,7 @@ fn the_failure_record_of_a_job_is_limited_to_a_few_nodes() {
     for index in 0..100 {
         let node = nodes[index as usize % nodes.len()];
         let allocation = cluster.place(job, TaskRange::one(index), &[node]);
-        cluster.run_to_end(node, allocation, FAILED);
+        cluster.run_to_end(node, allocation, EXIT_FAILURE);
     }
     let recorded_nodes = |cluster: &Lab| {
         let failures = cluster.state.jobs[job].failures.clone().unwrap_or_default();
@@ -167,10 +177,10 @@ fn an_unreported_full_disk_cordons_the_node() {
         if is_pressure_reported {
             let condition = Condition {
                 kind: ConditionKind::DiskPressure,
-                device: None,
+                device_index: None,
                 since_wall_ms: 1,
-                why: String::new(),
-                until_boot: false,
+                reason: String::new(),
+                persists_until_reboot: false,
             };
             let node = &mut cluster.state.nodes[node];
             let mut inventory = Inventory::clone(&node.facts);
@@ -195,7 +205,7 @@ fn run_array(cluster: &mut Lab, job: JobId, bad_node: NodeId) -> u32 {
         running.extend(schedule(cluster));
         let next_to_exit = running.iter().position(|(_, node)| *node == bad_node).unwrap_or(0);
         let (allocation, node) = running.remove(next_to_exit);
-        let cause = if node == bad_node { FAILED } else { ExitCause::Exited(0) };
+        let cause = if node == bad_node { EXIT_FAILURE } else { ExitCause::Exited(0) };
         let task_count = cluster.state.allocations[allocation].left().len();
         (0..task_count).for_each(|_| {
             cluster.start(node, allocation, 1);
@@ -216,7 +226,7 @@ fn an_array_loses_few_tasks_to_a_node_that_fails_them_all() {
 }
 
 /// Submits a job that fails on `bad_node`, and then succeeds on `good_node`.
-fn fails_on(
+fn fail_then_succeed_elsewhere(
     cluster: &mut Lab,
     actor: Actor,
     bad_node: NodeId,
@@ -231,22 +241,24 @@ fn fails_on(
     }
 }
 
-fn users(cluster: &mut Lab) -> [Actor; 2] {
+fn add_two_users(cluster: &mut Lab) -> [Actor; 2] {
     let grants = || vec![Grant { workspace: None, role: Role::Admin }];
     [cluster.add_user("ann", grants()), cluster.add_user("bob", grants())]
 }
 
 #[test]
 fn a_node_is_cordoned_if_jobs_of_two_users_fail_only_there() {
-    for cause in [FAILED, ExitCause::Signaled(11), ExitCause::PrepareFailed(PrepareStep::Mount)] {
+    for cause in
+        [EXIT_FAILURE, ExitCause::Signaled(11), ExitCause::PrepareFailed(PrepareStep::Mount)]
+    {
         let mut cluster = Lab::new();
-        let [ann, bob] = users(&mut cluster);
+        let [ann, bob] = add_two_users(&mut cluster);
         let bad_node = cluster.join("bad", 4, &[]);
         let good_node = cluster.join("good", 4, &[]);
-        fails_on(&mut cluster, ann, bad_node, good_node, cause);
-        fails_on(&mut cluster, ann, bad_node, good_node, cause);
+        fail_then_succeed_elsewhere(&mut cluster, ann, bad_node, good_node, cause);
+        fail_then_succeed_elsewhere(&mut cluster, ann, bad_node, good_node, cause);
         assert!(!cluster.state.nodes[bad_node].cordoned, "one user alone: {cause}");
-        fails_on(&mut cluster, bob, bad_node, good_node, cause);
+        fail_then_succeed_elsewhere(&mut cluster, bob, bad_node, good_node, cause);
         let cordon = cluster.state.nodes[bad_node].cordon.clone().expect("it is cordoned");
         assert!(cordon.reason.contains("succeeded elsewhere"), "{}", cordon.reason);
         assert!(!cluster.state.nodes[good_node].cordoned);
@@ -259,23 +271,23 @@ fn two_jobs_of_the_only_user_suffice_to_cordon_a_node() {
     let bad_node = cluster.join("bad", 4, &[]);
     let good_node = cluster.join("good", 4, &[]);
     let user = cluster.user();
-    fails_on(&mut cluster, user, bad_node, good_node, FAILED);
+    fail_then_succeed_elsewhere(&mut cluster, user, bad_node, good_node, EXIT_FAILURE);
     assert!(!cluster.state.nodes[bad_node].cordoned);
-    fails_on(&mut cluster, user, bad_node, good_node, FAILED);
+    fail_then_succeed_elsewhere(&mut cluster, user, bad_node, good_node, EXIT_FAILURE);
     assert!(cluster.state.nodes[bad_node].cordoned);
 }
 
 #[test]
 fn jobs_that_fail_everywhere_blame_no_node() {
     let mut cluster = Lab::new();
-    let actors = users(&mut cluster);
+    let actors = add_two_users(&mut cluster);
     let nodes: Vec<_> = (0..4).map(|index| cluster.join(&format!("n{index}"), 4, &[])).collect();
     for index in 0..20 {
         let mut compiled = with_retries(single());
         compiled.retry.user = 5;
         let job = cluster.submit_as(actors[index % 2], compiled);
         while cluster.state.jobs[job].ended.is_none() {
-            fail(&mut cluster);
+            start_and_fail_attempt(&mut cluster);
         }
     }
     assert!(nodes.iter().all(|node| !cluster.state.nodes[*node].cordoned));
@@ -284,7 +296,7 @@ fn jobs_that_fail_everywhere_blame_no_node() {
 #[test]
 fn a_brief_file_share_outage_cordons_no_node() {
     let mut cluster = Lab::new();
-    let actors = users(&mut cluster);
+    let actors = add_two_users(&mut cluster);
     let nodes: Vec<_> = (0..4).map(|index| cluster.join(&format!("n{index}"), 4, &[])).collect();
     let jobs = (0..8).map(|index| cluster.submit_as(actors[index / 4], with_retries(single())));
     let jobs: Vec<_> = jobs.collect();
@@ -294,7 +306,9 @@ fn a_brief_file_share_outage_cordons_no_node() {
         let allocation = cluster.place(job, TaskRange::one(0), &[node]);
         cluster.run_to_end(node, allocation, cause);
     };
-    jobs.iter().enumerate().for_each(|(index, job)| run_on(&mut cluster, index, *job, FAILED));
+    jobs.iter()
+        .enumerate()
+        .for_each(|(index, job)| run_on(&mut cluster, index, *job, EXIT_FAILURE));
     // No job has succeeded on the last node yet when its jobs succeed elsewhere.
     for index in [3, 7, 0, 4, 1, 5, 2, 6] {
         run_on(&mut cluster, index + 1, jobs[index], ExitCause::Exited(0));
@@ -303,7 +317,7 @@ fn a_brief_file_share_outage_cordons_no_node() {
 }
 
 /// Loses a node while it runs a job, and brings it back.
-fn lose_one(cluster: &mut Lab, node: NodeId) {
+fn lose_and_recover_node(cluster: &mut Lab, node: NodeId) {
     let job = cluster.submit(single());
     let allocation = cluster.place(job, TaskRange::one(0), &[node]);
     cluster.start(node, allocation, 1);
@@ -317,11 +331,11 @@ fn lose_one(cluster: &mut Lab, node: NodeId) {
 fn a_repeatedly_lost_node_is_cordoned() {
     let mut cluster = Lab::new();
     let nodes: Vec<_> = (0..4).map(|index| cluster.join(&format!("n{index}"), 4, &[])).collect();
-    (0..NODE_LOSSES_MAX).for_each(|_| lose_one(&mut cluster, nodes[0]));
+    (0..NODE_LOSSES_MAX).for_each(|_| lose_and_recover_node(&mut cluster, nodes[0]));
     let cordon = cluster.state.nodes[nodes[0]].cordon.clone().expect("the node is cordoned");
     assert_eq!(&*cordon.reason, "lost 3 times within 10 minutes, with what ran here");
     cluster.ok(cluster.user(), Command::Node(NodeCommand::Undrain(nodes[0])));
-    lose_one(&mut cluster, nodes[0]);
+    lose_and_recover_node(&mut cluster, nodes[0]);
     assert!(!cluster.state.nodes[nodes[0]].cordoned, "the count starts again");
 }
 
@@ -330,19 +344,19 @@ fn a_network_failure_cordons_no_node() {
     let mut cluster = Lab::new();
     let nodes: Vec<_> = (0..4).map(|index| cluster.join(&format!("n{index}"), 4, &[])).collect();
     for _ in 0..2 * NODE_LOSSES_MAX {
-        nodes.iter().for_each(|node| lose_one(&mut cluster, *node));
+        nodes.iter().for_each(|node| lose_and_recover_node(&mut cluster, *node));
     }
     assert!(nodes.iter().all(|node| !cluster.state.nodes[*node].cordoned));
     let mut cluster = Lab::new();
     let only_node = cluster.join("n0", 4, &[]);
-    (0..2 * NODE_LOSSES_MAX).for_each(|_| lose_one(&mut cluster, only_node));
+    (0..2 * NODE_LOSSES_MAX).for_each(|_| lose_and_recover_node(&mut cluster, only_node));
     assert!(!cluster.state.nodes[only_node].cordoned, "no job could run without the only node");
 }
 
 #[test]
 fn a_coordinator_outage_blames_no_node() {
     let mut cluster = Lab::new();
-    let actors = users(&mut cluster);
+    let actors = add_two_users(&mut cluster);
     let nodes: Vec<_> = (0..4).map(|index| cluster.join(&format!("n{index}"), 4, &[])).collect();
     for _ in 0..5 {
         let jobs = (0..8).map(|index| cluster.submit_as(actors[index % 2], with_retries(single())));
@@ -372,7 +386,7 @@ fn report_boot(cluster: &mut Lab, node: NodeId, boot: BootId, address: &str) {
     let mut inventory = (*cluster.state.nodes[node].facts).clone();
     inventory.boot = boot;
     inventory.address = address.into();
-    cluster.ok(Actor::Node(node), Command::Node(NodeCommand::Update { node, inventory }));
+    cluster.ok(Actor::Node(node), Command::Node(NodeCommand::UpdateInventory { node, inventory }));
     cluster.wait(5_000);
 }
 
@@ -384,19 +398,19 @@ fn alternating_boot_ids_reveal_a_cloned_machine() {
     report_boot(&mut cluster, node, clone_boot, "copy");
     // An agent adds an alias to its boot id if the cluster's record is ahead of its own. That is
     // still the same boot.
-    report_boot(&mut cluster, node, clone_boot.renamed(7), "copy");
+    report_boot(&mut cluster, node, clone_boot.with_alias(7), "copy");
     assert!(!cluster.state.nodes[node].cordoned, "so far this could be a reboot");
-    report_boot(&mut cluster, node, original_boot.renamed(8), "n0");
+    report_boot(&mut cluster, node, original_boot.with_alias(8), "n0");
     let cordon = cluster.state.nodes[node].cordon.clone().expect("it is cordoned");
     assert_eq!(cordon.machines, Some(["n0".into(), "copy".into()]), "{}", cordon.reason);
     // The node stays cordoned as long as the boots alternate.
     for index in 0..200 {
         let (boot, address) =
             if index % 2 == 0 { (clone_boot, "copy") } else { (original_boot, "n0") };
-        report_boot(&mut cluster, node, boot.renamed(index), address);
+        report_boot(&mut cluster, node, boot.with_alias(index), address);
     }
     assert_eq!(cluster.state.nodes[node].check, 0);
-    cluster.wait(CORDON_MS);
+    cluster.wait(CORDON_DURATION_MS);
     assert_eq!(cluster.state.nodes[node].check, 1, "the cordon ends with a health check, as usual");
 }
 
@@ -406,8 +420,8 @@ fn a_rebooting_node_is_not_mistaken_for_a_clone() {
     let node = cluster.join("n0", 4, &[]);
     for boot in 2..20 {
         report_boot(&mut cluster, node, BootId::from_u128(boot), "n0");
-        report_boot(&mut cluster, node, BootId::from_u128(boot).renamed(1), "n0");
-        report_boot(&mut cluster, node, BootId::from_u128(boot).renamed(2), "n0");
+        report_boot(&mut cluster, node, BootId::from_u128(boot).with_alias(1), "n0");
+        report_boot(&mut cluster, node, BootId::from_u128(boot).with_alias(2), "n0");
     }
     assert!(!cluster.state.nodes[node].cordoned);
 }

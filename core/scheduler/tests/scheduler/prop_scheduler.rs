@@ -15,11 +15,11 @@ use yard_common::state::{NodeState, TaskState};
 use yard_core::command::{Actor, Command, Placement};
 use yard_core::fit::{self, Demand};
 use yard_core::job::Group;
-use yard_core::state::{Holding, Holdings, Job, Node, Phase, State};
-use yard_scheduler::{Budget, Outlook, Planned, Policy};
+use yard_core::state::{Job, Node, QuotaTable, QuotaUsage, State, TaskPhase};
+use yard_scheduler::{Outlook, RoundResult, SchedulerInputs, WorkBudget};
 
 /// The first commands of each history.
-const START: [&str; 6] = [
+const SETUP_COMMANDS: [&str; 6] = [
     "user ann",
     "user bob",
     "pool old",
@@ -29,7 +29,7 @@ const START: [&str; 6] = [
 ];
 
 /// Adds enough nodes for gangs, in the histories that test repairs and retries.
-const FLEET: &str = "join f0 f1 f2 f3 f4 cpus=4 rack=r0 gpus=h100:4";
+const JOIN_GANG_NODES: &str = "join f0 f1 f2 f3 f4 cpus=4 rack=r0 gpus=h100:4";
 
 // Some of the step kinds that `command_for` interprets.
 const SUBMIT: u8 = 0;
@@ -58,7 +58,7 @@ impl Step {
     }
 }
 
-fn steps() -> impl Strategy<Value = Vec<Step>> {
+fn any_steps() -> impl Strategy<Value = Vec<Step>> {
     let step = (0..SUBMIT_WITH_RETRIES, any::<u16>(), any::<u16>(), any::<u16>())
         .prop_map(|(kind, first, second, third)| Step { kind, choices: [first, second, third] });
     vec(step, 10..60)
@@ -69,7 +69,7 @@ fn pick<T>(items: &[T], choice: u16) -> Option<&T> {
 }
 
 /// A `submit` command for a job that usually fits the nodes that `join_command` creates.
-fn submit(step: Step, job_count: usize) -> String {
+fn submit_command(step: Step, job_count: usize) -> String {
     let [size_choice, gpu_choice, option_choice] = step.choices;
     let nodes = ["1", "1", "1", "2", "3", "1..3", "2..4"][usize::from(size_choice % 7)];
     let gpus = ["0", "0", "1", "2", "4", "0.5", "0.3", "h100:1", "a100/h100:2", "mig-1g.10gb:1"]
@@ -108,7 +108,7 @@ fn submit(step: Step, job_count: usize) -> String {
     }
 }
 
-fn join(step: Step, node_count: usize) -> String {
+fn join_command(step: Step, node_count: usize) -> String {
     let [cpu_choice, gpu_choice, option_choice] = step.choices;
     let gpus = ["", "", "gpus=h100:4", "gpus=a100:2", "gpus=a100:1,h100:2", "gpus=mig-1g.10gb:3"]
         [usize::from(gpu_choice % 6)];
@@ -120,9 +120,9 @@ fn join(step: Step, node_count: usize) -> String {
 }
 
 /// The script command for a step, if the step applies in the current state.
-fn command(step: Step, script: &Script) -> Option<String> {
+fn command_for(step: Step, script: &Script) -> Option<String> {
     let Step { kind, choices: [choice, other_choice, _] } = step;
-    let state = &script.lab.state;
+    let state = &script.cluster.state;
     let jobs: Vec<JobId> = state.jobs.iter().map(|(id, _)| id).collect();
     let unfinished_jobs: Vec<&JobId> =
         jobs.iter().filter(|id| state.jobs[**id].ended.is_none()).collect();
@@ -133,8 +133,8 @@ fn command(step: Step, script: &Script) -> Option<String> {
         pick(&matching.collect::<Vec<_>>(), choice).map(|node| node.name.to_string())
     };
     match kind {
-        SUBMIT..=12 => Some(submit(step, jobs.len())),
-        13..=15 => (nodes.len() < 9).then(|| join(step, nodes.len())),
+        SUBMIT..=12 => Some(submit_command(step, jobs.len())),
+        13..=15 => (nodes.len() < 9).then(|| join_command(step, nodes.len())),
         COMMIT..=23 => Some("commit".into()),
         FINISH_TASK..=28 => {
             let finishable: Vec<_> = state
@@ -148,7 +148,7 @@ fn command(step: Step, script: &Script) -> Option<String> {
         29 => pick(&nodes, choice)
             .map(|node| format!("drain {} in={}m", node.name, other_choice % 3 * 20)),
         30 => {
-            let drained = nodes.iter().filter(|node| node.drain.is_some() || node.cordoned);
+            let drained = nodes.iter().filter(|node| node.drain.is_some() || node.is_cordoned);
             pick(&drained.collect::<Vec<_>>(), choice).map(|node| format!("undrain {}", node.name))
         }
         31 => pick_node_in(&[NodeState::Up, NodeState::Suspect]).map(|name| format!("lose {name}")),
@@ -167,7 +167,7 @@ fn command(step: Step, script: &Script) -> Option<String> {
         }),
         FIRST_REPAIR_KIND..=55 => repair_command(step, state),
         SUBMIT_WITH_RETRIES => {
-            Some(submit(step, jobs.len()).replacen("priority=", "retry=9 priority=", 1))
+            Some(submit_command(step, jobs.len()).replacen("priority=", "retry=9 priority=", 1))
         }
         38 => pick(&unfinished_jobs, choice)
             .map(|job| format!("{} {job}", ["cancel", "hold"][usize::from(other_choice % 2)])),
@@ -184,9 +184,9 @@ fn repair_command(step: Step, state: &State) -> Option<String> {
     let gangs = state
         .allocations
         .iter()
-        .filter(|(_, allocation)| !state.jobs[allocation.job].plan.chains());
+        .filter(|(_, allocation)| !state.jobs[allocation.job].compiled.can_chain());
     let (stopping, running): (Vec<_>, Vec<_>) =
-        gangs.partition(|(_, allocation)| allocation.cause.is_some());
+        gangs.partition(|(_, allocation)| allocation.stop_cause.is_some());
     let is_up = |node: &&Node| node.state == NodeState::Up;
     match kind {
         43..=48 if !stopping.is_empty() => {
@@ -196,7 +196,7 @@ fn repair_command(step: Step, state: &State) -> Option<String> {
         }
         43..=48 => {
             let (_, allocation) = pick(&running, choice)?;
-            let assignment = pick(&allocation.shares, other_choice)?;
+            let assignment = pick(&allocation.assignments, other_choice)?;
             let name = &state.nodes.get(assignment.node).filter(is_up)?.name;
             Some(match kind {
                 43 => format!("drain {name} deadline=0s"),
@@ -221,9 +221,9 @@ fn repair_command(step: Step, state: &State) -> Option<String> {
 /// Whether an allocation can finish: all its nodes can report, and it was not asked to stop.
 fn can_finish(state: &State, allocation: &yard_core::state::Allocation) -> bool {
     let is_up = |node| state.nodes[node].state == NodeState::Up;
-    allocation.cause.is_none()
+    allocation.stop_cause.is_none()
         && allocation
-            .shares
+            .assignments
             .iter()
             .all(|assignment| is_up(assignment.node) && !assignment.is_over())
 }
@@ -232,8 +232,8 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(96))]
 
     #[test]
-    fn plans_of_random_histories_are_valid_and_explained(steps in steps()) {
-        run_history(&START, &steps)?;
+    fn plans_of_random_histories_are_valid_and_explained(steps in any_steps()) {
+        run_history(&SETUP_COMMANDS, &steps)?;
     }
 }
 
@@ -241,7 +241,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
 
     #[test]
-    fn plans_are_valid_and_explained_when_gangs_lose_nodes(mut steps in steps()) {
+    fn plans_are_valid_and_explained_when_gangs_lose_nodes(mut steps in any_steps()) {
         for (index, step) in steps.iter_mut().enumerate() {
             match index % 4 {
                 0 if index < 16 => *step = step.into_multi_node_submission(SUBMIT),
@@ -250,7 +250,7 @@ proptest! {
                 _ => {}
             }
         }
-        run_history(&[&START[..], &[FLEET]].concat(), &steps)?;
+        run_history(&[&SETUP_COMMANDS[..], &[JOIN_GANG_NODES]].concat(), &steps)?;
     }
 }
 
@@ -258,7 +258,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(8))]
 
     #[test]
-    fn plans_are_valid_and_explained_when_gangs_are_in_backoff(mut steps in steps()) {
+    fn plans_are_valid_and_explained_when_gangs_are_in_backoff(mut steps in any_steps()) {
         steps.truncate(30);
         for (index, step) in steps.iter_mut().enumerate() {
             match index % 5 {
@@ -271,7 +271,7 @@ proptest! {
                 _ => {}
             }
         }
-        run_history(&[&START[..], &[FLEET]].concat(), &steps)?;
+        run_history(&[&SETUP_COMMANDS[..], &[JOIN_GANG_NODES]].concat(), &steps)?;
     }
 }
 
@@ -279,7 +279,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
     #[test]
-    fn plans_are_valid_with_every_policy_enabled(steps in steps()) {
+    fn plans_are_valid_with_every_policy_enabled(steps in any_steps()) {
         let mut script = Script::new();
         let policies = [
             "policy default preempts fair aging=5m depth=2",
@@ -287,15 +287,15 @@ proptest! {
             "workspace team gpus=4",
             "reserve team in=15m for=10m",
         ];
-        START.iter().chain(&policies).for_each(|line| drop(script.run(line)));
+        SETUP_COMMANDS.iter().chain(&policies).for_each(|line| drop(script.run(line)));
         for step in steps {
-            let Some(line) = command(step, &script) else { continue };
+            let Some(line) = command_for(step, &script) else { continue };
             let [_, workspace_choice, _] = step.choices;
             let workspace = ["default", "team"][usize::from(workspace_choice / 64 % 2)];
             let fields = format!("preemptible workspace={workspace} priority=");
             script.run(&line.replacen("priority=", &fields, 1));
             let committed = script.run("commit");
-            prop_assert!(!committed.contains("refused"), "{}", script.lines.join("\n"));
+            prop_assert!(!committed.contains("refused"), "{}", script.history.join("\n"));
             }
     }
 }
@@ -306,11 +306,11 @@ fn run_history(setup_commands: &[&str], steps: &[Step]) -> Result<(), TestCaseEr
         script.run(line);
     }
     for (index, step) in steps.iter().enumerate() {
-        if let Some(line) = command(*step, &script) {
+        if let Some(line) = command_for(*step, &script) {
             script.run(&line);
         }
-        if let Err(problem) = check(&mut script, index) {
-            prop_assert!(false, "{}\n{problem}", script.lines.join("\n"));
+        if let Err(problem) = check_step(&mut script, index) {
+            prop_assert!(false, "{}\n{problem}", script.history.join("\n"));
         }
     }
     Ok(())
@@ -318,12 +318,12 @@ fn run_history(setup_commands: &[&str], steps: &[Step]) -> Result<(), TestCaseEr
 
 /// Plans with an unlimited and with a small budget, which lints both plans. After every fifth step,
 /// also checks the explanations of some pending tasks of each job.
-fn check(script: &mut Script, step_index: usize) -> Result<(), String> {
+fn check_step(script: &mut Script, step_index: usize) -> Result<(), String> {
     let result = script.plan();
-    let _ = script.plan_within(Budget(step_index as u64 * 7 % 60));
-    let state = &script.lab.state;
-    let now_ms = script.lab.now_ms;
-    let inputs = &script.policy;
+    let _ = script.plan_within(WorkBudget(step_index as u64 * 7 % 60));
+    let state = &script.cluster.state;
+    let now_ms = script.cluster.now_ms;
+    let inputs = &script.inputs;
     if !step_index.is_multiple_of(5) {
         return Ok(());
     }
@@ -340,15 +340,15 @@ fn check(script: &mut Script, step_index: usize) -> Result<(), String> {
 
 /// Checks an explanation against the plan, and against the implications of its reason.
 fn check_explanation(
-    (state, now_ms, inputs): (&State, u64, &Policy),
-    result: &Planned,
+    (state, now_ms, inputs): (&State, u64, &SchedulerInputs),
+    result: &RoundResult,
     job_id: JobId,
     task: TaskIndex,
 ) -> Result<(), String> {
     let explanation =
         yard_scheduler::explain(state, now_ms, inputs, job_id, task).expect("the task exists");
     let oracle =
-        World { state, now_ms, planned: result, explained: TaskId { job: job_id, index: task } };
+        ReasonOracle { state, now_ms, result, explained_task: TaskId { job: job_id, index: task } };
     let places_task = |placement: &Placement| {
         placement.job == job_id && placement.tasks.iter().any(|range| range.contains(task))
     };
@@ -356,7 +356,7 @@ fn check_explanation(
     let is_sound = match explanation.outlook {
         Outlook::Starts => is_placed,
         Outlook::NotPending => false,
-        Outlook::Waits(reason) => !is_placed && oracle.implied(reason),
+        Outlook::Waits(reason) => !is_placed && oracle.is_consistent_with(reason),
     };
     if is_sound {
         Ok(())
@@ -366,30 +366,30 @@ fn check_explanation(
 }
 
 /// Decides, independently of the scheduler, whether a pending reason can be true of one task.
-struct World<'a> {
+struct ReasonOracle<'a> {
     state: &'a State,
     now_ms: u64,
-    planned: &'a Planned,
-    explained: TaskId,
+    result: &'a RoundResult,
+    explained_task: TaskId,
 }
 
-impl World<'_> {
+impl ReasonOracle<'_> {
     /// Whether everything that a reason implies is true. For most reasons, that also rules out the
     /// other reasons.
-    fn implied(&self, reason: PendingReason) -> bool {
-        let TaskId { job: job_id, index: task } = self.explained;
+    fn is_consistent_with(&self, reason: PendingReason) -> bool {
+        let TaskId { job: job_id, index: task } = self.explained_task;
         let job = &self.state.jobs[job_id];
         let phase = job.tasks.get(task).expect("the task exists").phase;
-        let reason_without_resources = if job.waits.held.is_some() {
+        let reason_without_resources = if job.blockers.hold_reason.is_some() {
             Some(PendingReason::Held)
-        } else if let Phase::Backoff(_) = phase {
+        } else if let TaskPhase::Backoff(_) = phase {
             Some(PendingReason::Backoff)
-        } else if !self.state.queues[job.queue].set.starts {
+        } else if !self.state.queues[job.queue].settings.starts_tasks {
             Some(PendingReason::QueueClosed)
         } else {
-            let running_max = job.plan.array.as_ref().and_then(|array| array.running_max);
+            let running_max = job.compiled.array.as_ref().and_then(|array| array.running_max);
             let placements =
-                self.planned.plan.placements.iter().filter(|placement| placement.job == job_id);
+                self.result.plan.placements.iter().filter(|placement| placement.job == job_id);
             let repairs: Vec<_> = self.state.repairs_of(job_id).map(|(index, _)| index).collect();
             let (placed_repairs, other_placements): (Vec<_>, Vec<_>) = placements
                 .map(|placement| placement.tasks[0].first)
@@ -400,7 +400,7 @@ impl World<'_> {
                 other_placements.len() + repairs.len()
             };
             let is_throttled = running_max.is_some_and(|running_max| {
-                job.allocations as usize + gang_count >= running_max as usize
+                job.allocation_count as usize + gang_count >= running_max as usize
             });
             is_throttled.then_some(PendingReason::ArrayThrottle)
         };
@@ -413,38 +413,41 @@ impl World<'_> {
             | PendingReason::OwnerLimit
             | PendingReason::WorkspaceLimit => {
                 // Exclusive nodes may exceed a quota that the request alone does not.
-                self.state.shapes.get(job.shape).exclusive
-                    || self.is_limited(job_id, &self.holdings_after())
+                self.state.shapes.get(job.request_shape).is_exclusive
+                    || self.is_blocked_by_quota(job_id, &self.quota_usage_after_plan())
             }
             _ => {
-                !self.is_limited(job_id, &self.state.holdings)
-                    && self.implied_machines(job_id, reason)
+                !self.is_blocked_by_quota(job_id, &self.state.holdings)
+                    && self.is_consistent_with_nodes(job_id, reason)
             }
         }
     }
 
     /// Like `is_consistent_with`, for the reasons that concern nodes.
-    fn implied_machines(&self, job_id: JobId, reason: PendingReason) -> bool {
+    fn is_consistent_with_nodes(&self, job_id: JobId, reason: PendingReason) -> bool {
         let job = &self.state.jobs[job_id];
-        let has_one_group = self.state.shapes.get(job.shape).groups.len() == 1;
+        let has_one_group = self.state.shapes.get(job.request_shape).groups.len() == 1;
         let nodes = || self.state.nodes.iter().map(|(_, node)| node);
         let is_unreachable =
             |node: &Node| matches!(node.state, NodeState::Suspect | NodeState::Lost);
         let has_enough_nodes =
-            self.domains(job).iter().any(|domain| self.is_enough(job_id, domain));
+            self.placement_domains(job).iter().any(|domain| self.has_enough_nodes(job_id, domain));
         match reason {
             PendingReason::Unsatisfiable => !(has_one_group && has_enough_nodes),
             _ if has_one_group && !has_enough_nodes => false,
             PendingReason::NodesInDoubt => {
                 nodes().any(|node| is_unreachable(node) || !node.leftovers.is_empty())
             }
-            PendingReason::PlannedDrain => nodes()
-                .any(|node| node.drain.as_ref().is_some_and(|drain| drain.at_ms > self.now_ms)),
+            PendingReason::PlannedDrain => nodes().any(|node| {
+                node.drain.as_ref().is_some_and(|drain| drain.starts_at_ms > self.now_ms)
+            }),
             PendingReason::Priority if !self.state.repairs.is_empty() => true,
             PendingReason::Priority => {
                 // Jobs ahead also claim the remaining quota, wherever they may run.
-                let has_quotas = self.state.holdings.limits().next().is_some();
-                self.ahead(job_id).iter().any(|other| has_quotas || self.compete(job_id, *other))
+                let has_quotas = self.state.holdings.quotas().next().is_some();
+                self.waiting_jobs_ahead(job_id)
+                    .iter()
+                    .any(|other| has_quotas || self.compete_for_nodes(job_id, *other))
             }
             PendingReason::Resources => true,
             _ => false,
@@ -452,21 +455,22 @@ impl World<'_> {
     }
 
     /// The pending jobs ahead of `job_id` that have tasks which the plan does not place.
-    fn ahead(&self, job_id: JobId) -> Vec<JobId> {
+    fn waiting_jobs_ahead(&self, job_id: JobId) -> Vec<JobId> {
         let precedence = |job_id: JobId| {
             let job = &self.state.jobs[job_id];
-            let queue_priority = self.state.queues[job.queue].set.priority;
-            (std::cmp::Reverse(queue_priority), std::cmp::Reverse(job.plan.priority), job_id)
+            let queue_priority = self.state.queues[job.queue].settings.priority;
+            (std::cmp::Reverse(queue_priority), std::cmp::Reverse(job.compiled.priority), job_id)
         };
-        let is_queue_open = |job: &Job| self.state.queues[job.queue].set.starts;
+        let is_queue_open = |job: &Job| self.state.queues[job.queue].settings.starts_tasks;
         let has_waiting_tasks = |job_id: JobId, job: &Job| {
             let job_placements =
-                self.planned.plan.placements.iter().filter(|placement| placement.job == job_id);
+                self.result.plan.placements.iter().filter(|placement| placement.job == job_id);
             let placed_count: u32 =
                 job_placements.flat_map(|placement| &placement.tasks).map(|range| range.len).sum();
             let counts = job.tasks.counts();
-            let is_retried = job.plan.is_gang() && counts.of(TaskState::Backoff) > 0;
-            counts.of(TaskState::Queued) > placed_count || is_retried
+            let is_retried =
+                job.compiled.is_multi_node() && counts.in_state(TaskState::Backoff) > 0;
+            counts.in_state(TaskState::Queued) > placed_count || is_retried
         };
         let jobs = self.state.jobs.iter();
         jobs.filter(|(other_id, job)| {
@@ -479,33 +483,33 @@ impl World<'_> {
     }
 
     /// Whether some node could run both jobs.
-    fn compete(&self, first: JobId, second: JobId) -> bool {
+    fn compete_for_nodes(&self, first: JobId, second: JobId) -> bool {
         let usable_nodes = |id: JobId| -> BTreeSet<NodeId> {
             let job = &self.state.jobs[id];
-            let domains = self.domains(job);
-            let groups = &self.state.shapes.get(job.shape).groups;
-            let large_domains = domains.iter().filter(|domain| self.is_enough(id, domain));
-            large_domains.flat_map(|domain| self.usable(job, domain, groups)).collect()
+            let domains = self.placement_domains(job);
+            let groups = &self.state.shapes.get(job.request_shape).groups;
+            let large_domains = domains.iter().filter(|domain| self.has_enough_nodes(id, domain));
+            large_domains.flat_map(|domain| self.usable_nodes(job, domain, groups)).collect()
         };
         !usable_nodes(first).is_disjoint(&usable_nodes(second))
     }
 
-    fn domains(&self, job: &Job) -> Vec<Domain> {
-        let shape = self.state.shapes.get(job.shape);
+    fn placement_domains(&self, job: &Job) -> Vec<PlacementDomain> {
+        let shape = self.state.shapes.get(job.request_shape);
         let nodes = || self.state.nodes.iter().map(|(_, node)| node);
         let uses_gpus = shape.groups.iter().any(|group| group.gpus.count != GpuCount::None);
         let models_of = |node: &Node| -> BTreeSet<Option<String>> {
-            node.healthy().map(|(_, device)| Some(device.model.clone())).collect()
+            node.grantable_devices().map(|(_, device)| Some(device.model.clone())).collect()
         };
         let mut models: BTreeSet<_> = nodes().flat_map(models_of).collect();
-        if !uses_gpus && !shape.exclusive {
+        if !uses_gpus && !shape.is_exclusive {
             models.clear();
         }
         if !uses_gpus {
             models.insert(None);
         }
         let rack_of = |node: &Node| {
-            let level = shape.place.within.as_ref()?;
+            let level = shape.selector.required_topology_level.as_ref()?;
             fit::label_of(node, level).map(String::from)
         };
         let racks: BTreeSet<_> = nodes().map(rack_of).collect();
@@ -513,7 +517,7 @@ impl World<'_> {
         let mut domains = Vec::new();
         for pool in pools {
             for model in &models {
-                let domain = |rack: &Option<String>| Domain {
+                let domain = |rack: &Option<String>| PlacementDomain {
                     pool,
                     model: model.clone(),
                     rack: rack.clone(),
@@ -525,16 +529,16 @@ impl World<'_> {
     }
 
     /// The nodes of a domain that could run an assignment of some group if they were empty.
-    fn usable(&self, job: &Job, domain: &Domain, groups: &[Group]) -> Vec<NodeId> {
-        let shape = self.state.shapes.get(job.shape);
-        let pools = &self.state.queues[job.queue].set.pools;
+    fn usable_nodes(&self, job: &Job, domain: &PlacementDomain, groups: &[Group]) -> Vec<NodeId> {
+        let shape = self.state.shapes.get(job.request_shape);
+        let pools = &self.state.queues[job.queue].settings.pools;
         let is_capable = |node: &Node, group: &Group| {
-            let first_model = node.healthy().next().map(|(_, device)| &device.model);
-            let demand = Demand::of(shape, group, &self.state.pools[domain.pool]);
-            (!shape.exclusive || first_model == domain.model.as_ref())
-                && fit::ever(&demand, domain.model.as_deref(), node).is_ok()
+            let first_model = node.grantable_devices().next().map(|(_, device)| &device.model);
+            let demand = Demand::for_group(shape, group, &self.state.pools[domain.pool]);
+            (!shape.is_exclusive || first_model == domain.model.as_ref())
+                && fit::check_fits_when_empty(&demand, domain.model.as_deref(), node).is_ok()
         };
-        let is_in_domain = |node: &Node| match &shape.place.within {
+        let is_in_domain = |node: &Node| match &shape.selector.required_topology_level {
             Some(level) => fit::label_of(node, level) == domain.rack.as_deref(),
             None => true,
         };
@@ -542,7 +546,7 @@ impl World<'_> {
             node.pool == domain.pool
                 && node.state != NodeState::Removed
                 && is_in_domain(node)
-                && fit::allowed(shape, pools, node).is_ok()
+                && fit::check_selector(shape, pools, node).is_ok()
                 && groups.iter().any(|group| is_capable(node, group))
         });
         nodes.map(|(id, _)| id).collect()
@@ -554,7 +558,7 @@ impl World<'_> {
         let job = &self.state.jobs[job_id];
         let is_repair = |index| self.state.repairs.contains(&TaskId { job: job_id, index });
         let is_placed = |index| {
-            let placements = self.planned.plan.placements.iter();
+            let placements = self.result.plan.placements.iter();
             let job_placements = placements.filter(|placement| placement.job == job_id);
             job_placements.flat_map(|placement| &placement.tasks).any(|range| range.contains(index))
         };
@@ -563,27 +567,28 @@ impl World<'_> {
             .find(|(range, _)| range.indices().any(|index| !is_repair(index) && !is_placed(index)));
         // Without a queued task, a job waits for a task in backoff.
         let is_retry = first_unplaced.is_none_or(|(_, status)| status.attempt.0 > 0);
-        let mut groups = self.state.shapes.get(job.shape).groups.clone();
-        if is_retry || (job_id == self.explained.job && is_repair(self.explained.index)) {
-            let sizing = job.plan.sizing();
-            groups[usize::from(sizing.group)].nodes_min -= sizing.spares;
+        let mut groups = self.state.shapes.get(job.request_shape).groups.clone();
+        if is_retry || (job_id == self.explained_task.job && is_repair(self.explained_task.index)) {
+            let sizing = job.compiled.sizing();
+            groups[usize::from(sizing.group_index)].nodes_min -= sizing.spares;
         }
         groups
     }
 
     /// Whether a domain has enough nodes for each group.
-    fn is_enough(&self, job_id: JobId, domain: &Domain) -> bool {
+    fn has_enough_nodes(&self, job_id: JobId, domain: &PlacementDomain) -> bool {
         let job = &self.state.jobs[job_id];
         self.required_groups(job_id).iter().all(|group| {
-            self.usable(job, domain, std::slice::from_ref(group)).len() >= group.nodes_min as usize
+            self.usable_nodes(job, domain, std::slice::from_ref(group)).len()
+                >= group.nodes_min as usize
         })
     }
 
     /// Whether a quota blocks the smallest gang in every pool that the job may use.
-    fn is_limited(&self, job_id: JobId, quotas: &Holdings) -> bool {
+    fn is_blocked_by_quota(&self, job_id: JobId, quotas: &QuotaTable) -> bool {
         let job = &self.state.jobs[job_id];
-        let shape = self.state.shapes.get(job.shape);
-        let queue = &self.state.queues[job.queue].set;
+        let shape = self.state.shapes.get(job.request_shape);
+        let queue = &self.state.queues[job.queue].settings;
         let pools = self.state.pools.iter().map(|(pool_id, _)| pool_id);
         let mut allowed_pools = pools.filter(|pool| {
             shape.pool.is_none_or(|required_pool| required_pool == *pool)
@@ -591,7 +596,7 @@ impl World<'_> {
         });
         let exceeds_quota = |pool: PoolId| {
             let pool = &self.state.pools[pool];
-            let mut min_usage = Holding { tasks: 1, ..Holding::default() };
+            let mut min_usage = QuotaUsage { tasks: 1, ..QuotaUsage::default() };
             for group in &self.required_groups(job_id) {
                 for _ in 0..group.nodes_min {
                     min_usage.amounts = min_usage
@@ -601,21 +606,21 @@ impl World<'_> {
                     min_usage.gpu_parts += group.gpus.parts();
                 }
             }
-            quotas.excess(&State::payers(job), &min_usage).is_some()
+            quotas.first_excess(&State::quota_subjects(job), &min_usage).is_some()
         };
         allowed_pools.all(exceeds_quota)
     }
 
     /// The quota usage after the plan is committed.
-    fn holdings_after(&self) -> Holdings {
+    fn quota_usage_after_plan(&self) -> QuotaTable {
         let mut cluster = support::Lab::of(self.state.clone(), self.now_ms);
-        cluster.ok(Actor::Leader, Command::Plan(self.planned.plan.clone()));
+        cluster.ok(Actor::Leader, Command::Plan(self.result.plan.clone()));
         cluster.state.holdings
     }
 }
 
 /// A placement domain: a pool, a GPU model and a rack.
-struct Domain {
+struct PlacementDomain {
     pool: PoolId,
     model: Option<String>,
     rack: Option<String>,

@@ -8,18 +8,21 @@ use yard_common::id::*;
 use yard_core::agent::{DesiredPhase, ReportKind};
 use yard_core::command::*;
 use yard_core::feature;
-use yard_core::job::{JobPlan, Sizing};
+use yard_core::job::{CompiledJob, Sizing};
 use yard_core::limits::{REPAIR_GRACE_MS, REPAIRS_MAX};
-use yard_core::state::{HoldingKey, Phase};
-use yard_scheduler::{Budget, Cache, Planned, Policy, Rule, lint, plan};
+use yard_core::state::{QuotaKey, TaskPhase};
+use yard_scheduler::{Cache, RoundResult, SchedulerInputs, ViolationKind, WorkBudget, lint, plan};
 
-const TASK: TaskRange = TaskRange { first: 0, len: 1 };
+const FIRST_TASK: TaskRange = TaskRange { first: 0, len: 1 };
 
 /// Adds five nodes, and starts a job that has the first three, for ranks or as spares.
-fn running(mut cluster: Lab, compiled: JobPlan) -> (Lab, [NodeId; 5], JobId, AllocationId) {
+fn start_on_three_nodes(
+    mut cluster: Lab,
+    compiled: CompiledJob,
+) -> (Lab, [NodeId; 5], JobId, AllocationId) {
     let nodes = ["a", "b", "c", "d", "e"].map(|name| cluster.join(name, 4, &[]));
     let job = cluster.submit(compiled);
-    let allocation_id = cluster.place(job, TASK, &nodes[..3]);
+    let allocation_id = cluster.place(job, FIRST_TASK, &nodes[..3]);
     let rank_nodes: Vec<_> = cluster.state.allocations[allocation_id]
         .shares
         .iter()
@@ -33,41 +36,45 @@ fn running(mut cluster: Lab, compiled: JobPlan) -> (Lab, [NodeId; 5], JobId, All
 }
 
 /// A job with two nodes for ranks, and one spare.
-fn with_spare() -> JobPlan {
-    JobPlan { sizing: Some(Sizing { group: 0, spares: 1, regrow_after_ms: 0 }), ..gang(3, 4) }
+fn job_with_spare() -> CompiledJob {
+    CompiledJob {
+        sizing: Some(Sizing { group_index: 0, spares: 1, regrow_after_ms: 0 }),
+        ..gang(3, 4)
+    }
 }
 
 /// The grace period with which a node is asked to stop its assignment.
-fn grace_ms(cluster: &Lab, node: NodeId) -> u64 {
+fn stop_grace_ms(cluster: &Lab, node: NodeId) -> u64 {
     match cluster.state.desired(node).expect("it has joined").assignments[0].phase {
         DesiredPhase::Stop { grace_ms, .. } => grace_ms,
         other => panic!("{other:?}"),
     }
 }
 
-fn planned(cluster: &Lab) -> Planned {
+fn run_round(cluster: &Lab) -> RoundResult {
     plan(
         &mut Cache::default(),
         &cluster.state,
         cluster.now_ms,
-        &Policy::default(),
-        Budget::UNLIMITED,
+        &SchedulerInputs::default(),
+        WorkBudget::UNLIMITED,
     )
 }
 
 #[test]
-fn ranks_that_fail_for_a_dead_peer_cost_no_user_retry_or_backoff() {
-    let (mut cluster, [a, b, c, ..], job, allocation_id) = running(Lab::new(), gang(3, 4));
+fn ranks_that_fail_because_a_peer_was_lost_cost_no_user_retry_or_backoff() {
+    let (mut cluster, [a, b, c, ..], job, allocation_id) =
+        start_on_three_nodes(Lab::new(), gang(3, 4));
     cluster.exit(a, allocation_id, ExitCause::Exited(1));
-    assert_eq!(grace_ms(&cluster, b), 30_000, "no loss is known yet");
+    assert_eq!(stop_grace_ms(&cluster, b), 30_000, "no loss is known yet");
     let generation_before = cluster.state.nodes[b].generation;
     cluster.lose(c);
     assert!(cluster.state.nodes[b].generation > generation_before);
-    assert_eq!(grace_ms(&cluster, b), REPAIR_GRACE_MS);
+    assert_eq!(stop_grace_ms(&cluster, b), REPAIR_GRACE_MS);
     cluster.exit(b, allocation_id, ExitCause::Signaled(9));
     let record = &cluster.state.jobs[job];
     let status = record.tasks.get(0).expect("it has a task");
-    assert_eq!((status.phase, status.cause), (Phase::Queued, Some(ExitCause::NodeLost)));
+    assert_eq!((status.phase, status.cause), (TaskPhase::Queued, Some(ExitCause::NodeLost)));
     assert_eq!((status.tries.user, status.tries.infra), (0, 1));
     let blamed_nodes =
         record.failures.iter().flat_map(|failures| failures.all()).map(|failure| failure.node);
@@ -76,8 +83,9 @@ fn ranks_that_fail_for_a_dead_peer_cost_no_user_retry_or_backoff() {
 }
 
 #[test]
-fn nodes_that_were_stopped_for_a_lost_one_are_kept() {
-    let (mut cluster, [a, b, c, ..], job, allocation_id) = running(Lab::new(), gang(3, 4));
+fn repair_keeps_the_nodes_that_were_stopped_because_of_a_lost_node() {
+    let (mut cluster, [a, b, c, ..], job, allocation_id) =
+        start_on_three_nodes(Lab::new(), gang(3, 4));
     cluster.lose(c);
     // Agents report the cause of the stop as the exit cause.
     cluster.exit(a, allocation_id, ExitCause::NodeLost);
@@ -89,21 +97,24 @@ fn nodes_that_were_stopped_for_a_lost_one_are_kept() {
 #[test]
 fn gangs_are_not_repaired_below_the_feature_level() {
     let (mut cluster, [a, b, c, ..], job, allocation_id) =
-        running(Lab::at_level(feature::FILE_SERVERS), gang(3, 4));
+        start_on_three_nodes(Lab::at_level(feature::FILE_SERVERS), gang(3, 4));
     cluster.exit(a, allocation_id, ExitCause::Exited(1));
     cluster.lose(c);
-    assert_eq!(grace_ms(&cluster, b), 30_000);
+    assert_eq!(stop_grace_ms(&cluster, b), 30_000);
     cluster.exit(b, allocation_id, ExitCause::Signaled(9));
     assert_eq!(cluster.states(job), "0:Failed");
     assert_eq!(
-        requires(&Command::Job(JobCommand::Submit(cluster.submission(with_spare()).into()))),
+        required_level(&Command::Job(JobCommand::Submit(
+            cluster.submission(job_with_spare()).into()
+        ))),
         feature::RECOVERY
     );
 }
 
 #[test]
 fn a_node_lost_after_reporting_its_exit_does_not_excuse_the_failure() {
-    let (mut cluster, [a, b, c, ..], job, allocation_id) = running(Lab::new(), gang(3, 4));
+    let (mut cluster, [a, b, c, ..], job, allocation_id) =
+        start_on_three_nodes(Lab::new(), gang(3, 4));
     cluster.exit(a, allocation_id, ExitCause::Exited(1));
     cluster.exit(c, allocation_id, ExitCause::Signaled(15));
     cluster.lose(c);
@@ -114,7 +125,8 @@ fn a_node_lost_after_reporting_its_exit_does_not_excuse_the_failure() {
 
 #[test]
 fn a_gpu_fault_overrides_an_earlier_peer_exit_and_the_spare_is_kept() {
-    let (mut cluster, [a, b, c, ..], job, allocation_id) = running(Lab::new(), with_spare());
+    let (mut cluster, [a, b, c, ..], job, allocation_id) =
+        start_on_three_nodes(Lab::new(), job_with_spare());
     cluster.exit(a, allocation_id, ExitCause::Exited(1));
     cluster.exit(b, allocation_id, ExitCause::GpuFault(79));
     [a, b].into_iter().for_each(|node| cluster.reap(node, allocation_id));
@@ -123,18 +135,19 @@ fn a_gpu_fault_overrides_an_earlier_peer_exit_and_the_spare_is_kept() {
         Some(ExitCause::GpuFault(79))
     );
     assert_eq!(
-        planned(&cluster).claims.holds.iter().flat_map(|hold| hold.nodes()).collect::<Vec<_>>(),
+        run_round(&cluster).withheld.holds.iter().flat_map(|hold| hold.nodes()).collect::<Vec<_>>(),
         [a, c]
     );
     cluster.wait(10_000);
-    let assignments = &planned(&cluster).plan.placements[0].shares;
+    let assignments = &run_round(&cluster).plan.placements[0].assignments;
     assert_eq!(assignments.iter().map(|assignment| assignment.node).collect::<Vec<_>>(), [a, c]);
 }
 
 #[test]
-fn a_job_that_is_held_or_cancelled_keeps_nothing() {
+fn holding_or_cancelling_a_job_ends_its_repair() {
     for should_cancel in [false, true] {
-        let (mut cluster, [a, b, c, ..], job, allocation_id) = running(Lab::new(), gang(3, 4));
+        let (mut cluster, [a, b, c, ..], job, allocation_id) =
+            start_on_three_nodes(Lab::new(), gang(3, 4));
         cluster.lose(c);
         [a, b].into_iter().for_each(|node| cluster.reap(node, allocation_id));
         assert_eq!(cluster.state.repairs.len(), 1);
@@ -148,14 +161,14 @@ fn a_job_that_is_held_or_cancelled_keeps_nothing() {
 }
 
 #[test]
-fn no_more_gangs_are_repaired_at_a_time_than_the_limit() {
+fn concurrent_repairs_are_limited() {
     let mut cluster = Lab::new();
     cluster.audit = false;
     let mut gangs = Vec::new();
     for index in 0..=REPAIRS_MAX {
         let nodes = ["a", "b"].map(|name| cluster.join(&format!("{name}{index}"), 1, &[]));
         let job = cluster.submit(gang(2, 1));
-        gangs.push((nodes, cluster.place(job, TASK, &nodes)));
+        gangs.push((nodes, cluster.place(job, FIRST_TASK, &nodes)));
     }
     for (index, ([a, b], allocation_id)) in gangs.into_iter().enumerate() {
         cluster.lose(a);
@@ -163,7 +176,7 @@ fn no_more_gangs_are_repaired_at_a_time_than_the_limit() {
         assert_eq!(cluster.state.repairs.len(), REPAIRS_MAX.min(index + 1));
     }
     assert_eq!(
-        planned(&cluster).plan.placements.len(),
+        run_round(&cluster).plan.placements.len(),
         REPAIRS_MAX / 2,
         "half of the repairs take the surviving nodes of the others"
     );
@@ -171,9 +184,10 @@ fn no_more_gangs_are_repaired_at_a_time_than_the_limit() {
 
 #[test]
 fn a_spare_has_no_assignment_and_is_billed_until_it_is_lost() {
-    let (mut cluster, [.., c, _, _], job, allocation_id) = running(Lab::new(), with_spare());
+    let (mut cluster, [.., c, _, _], job, allocation_id) =
+        start_on_three_nodes(Lab::new(), job_with_spare());
     let used_cpu_milli = |cluster: &Lab| {
-        cluster.state.holdings.get(HoldingKey::Owner(cluster.admin)).amounts.cpu_milli
+        cluster.state.holdings.get(QuotaKey::Owner(cluster.admin)).amounts.cpu_milli
     };
     assert!(cluster.state.desired(c).expect("it has joined").assignments.is_empty());
     assert_eq!(used_cpu_milli(&cluster), 12_000);
@@ -187,17 +201,18 @@ fn a_spare_has_no_assignment_and_is_billed_until_it_is_lost() {
 }
 
 #[test]
-fn an_attempt_gets_no_nodes_that_it_has_no_use_for() {
-    let (mut cluster, [a, _, c, d, e], job, allocation_id) = running(Lab::new(), with_spare());
+fn apply_rejects_invalid_or_unneeded_spares() {
+    let (mut cluster, [a, _, c, d, e], job, allocation_id) =
+        start_on_three_nodes(Lab::new(), job_with_spare());
     // Commits a plan that adds `nodes` to the attempt, and returns its spares afterwards.
     let propose_spares = |cluster: &mut Lab, nodes: &[NodeId]| {
         let assignment_on =
-            |node: &NodeId| ShareChoice { node: *node, group: 0, gpus: GpuGrant::NONE };
-        let addition = MoreNodes {
+            |node: &NodeId| AssignmentChoice { node: *node, group_index: 0, gpus: GpuGrant::NONE };
+        let addition = NodeAddition {
             allocation: allocation_id,
-            shares: nodes.iter().map(assignment_on).collect(),
+            assignments: nodes.iter().map(assignment_on).collect(),
         };
-        let plan = Plan { more_nodes: Some(vec![addition]), ..Plan::default() };
+        let plan = Plan { node_additions: Some(vec![addition]), ..Plan::default() };
         cluster.ok(Actor::Leader, Command::Plan(plan));
         cluster.state.allocations[allocation_id]
             .spares()
@@ -222,10 +237,10 @@ fn an_exclusive_gang_gets_no_spare_with_different_gpus() {
     for name in ["a", "b", "c"] {
         cluster.join(name, 4, &["h100"]);
     }
-    let mut exclusive_job = with_spare();
-    exclusive_job.shape.exclusive = true;
+    let mut exclusive_job = job_with_spare();
+    exclusive_job.shape.is_exclusive = true;
     cluster.submit(exclusive_job);
-    cluster.ok(Actor::Leader, Command::Plan(planned(&cluster).plan));
+    cluster.ok(Actor::Leader, Command::Plan(run_round(&cluster).plan));
     let (allocation_id, allocation) =
         cluster.state.allocations.iter().next().expect("it is placed");
     let spare = allocation.spares()[0].node;
@@ -236,30 +251,35 @@ fn an_exclusive_gang_gets_no_spare_with_different_gpus() {
     rank_nodes.iter().for_each(|node| cluster.start(*node, allocation_id, 1));
     cluster.lose(spare);
     cluster.join("without-gpus", 4, &[]);
-    assert_eq!(planned(&cluster).plan.more_nodes, None);
+    assert_eq!(run_round(&cluster).plan.node_additions, None);
     let matching_node = cluster.join("d", 4, &["h100"]);
-    let additions = planned(&cluster).plan.more_nodes.expect("it wants a spare");
-    assert_eq!(additions[0].shares[0].node, matching_node);
+    let additions = run_round(&cluster).plan.node_additions.expect("it wants a spare");
+    assert_eq!(additions[0].assignments[0].node, matching_node);
 }
 
 #[test]
-fn the_linter_notices_a_repair_that_is_passed_over_or_leaves_its_nodes() {
-    let (mut cluster, [a, b, c, _, e], _, allocation_id) = running(Lab::new(), gang(3, 4));
+fn linter_detects_a_repair_that_is_passed_over_or_abandons_its_nodes() {
+    let (mut cluster, [a, b, c, _, e], _, allocation_id) =
+        start_on_three_nodes(Lab::new(), gang(3, 4));
     cluster.lose(c);
     [a, b].into_iter().for_each(|node| cluster.reap(node, allocation_id));
     cluster.wait(5_000);
     let violations_after = |change: &dyn Fn(&mut Plan)| {
-        let mut result = planned(&cluster);
+        let mut result = run_round(&cluster);
         change(&mut result.plan);
-        let violations = lint(&cluster.state, cluster.now_ms, &Policy::default(), &result);
-        violations.into_iter().map(|violation| violation.rule).collect::<Vec<_>>()
+        let violations = lint(&cluster.state, cluster.now_ms, &SchedulerInputs::default(), &result);
+        violations.into_iter().map(|violation| violation.kind).collect::<Vec<_>>()
     };
     assert_eq!(violations_after(&|_| {}), []);
     assert_eq!(
-        violations_after(&|plan| plan.placements[0].shares[0].node = e),
-        [Rule::Abandons(a)]
+        violations_after(&|plan| plan.placements[0].assignments[0].node = e),
+        [ViolationKind::AbandonsSurvivor(a)]
     );
-    let expected_without_placement = [Rule::Abandons(a), Rule::Abandons(b), Rule::PassedOver];
+    let expected_without_placement = [
+        ViolationKind::AbandonsSurvivor(a),
+        ViolationKind::AbandonsSurvivor(b),
+        ViolationKind::PassedOver,
+    ];
     assert_eq!(violations_after(&|plan| plan.placements.clear()), expected_without_placement);
 }
 
@@ -274,11 +294,11 @@ fn a_gang_that_loses_the_only_gpu_node_keeps_its_cpu_node() {
     mixed_gang.shape.groups.push(trainer);
     let job = cluster.submit(mixed_gang);
     let allocation_id =
-        cluster.try_place(planned(&cluster).plan.placements.remove(0)).expect("the gang fits");
+        cluster.try_place(run_round(&cluster).plan.placements.remove(0)).expect("the gang fits");
     cluster.lose(gpu_node);
     cluster.exit(cpu_node, allocation_id, ExitCause::NodeLost);
     cluster.reap(cpu_node, allocation_id);
     assert_eq!(cluster.states(job), "0:Queued");
     cluster.submit(single());
-    assert_eq!(planned(&cluster).plan.placements, [], "the other job must not get the CPU node");
+    assert_eq!(run_round(&cluster).plan.placements, [], "the other job must not get the CPU node");
 }

@@ -9,7 +9,7 @@
 use crate::scenario::Script;
 use std::path::{Path, PathBuf};
 
-fn scripts() -> Vec<PathBuf> {
+fn script_paths() -> Vec<PathBuf> {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scenarios");
     let entries = std::fs::read_dir(&directory).expect("tests/scenarios can be read");
     let mut paths: Vec<_> = entries.map(|entry| entry.expect("an entry").path()).collect();
@@ -18,7 +18,7 @@ fn scripts() -> Vec<PathBuf> {
 }
 
 /// Runs a script, and returns its text with the actual output in place of the expected one.
-fn run(text: &str) -> String {
+fn run_script(text: &str) -> String {
     let mut script = Script::new();
     let mut actual_text = String::new();
     let mut commands: Vec<&str> = Vec::new();
@@ -46,11 +46,11 @@ fn run(text: &str) -> String {
 #[test]
 fn scenarios_produce_their_expected_output() {
     let should_update = std::env::var_os("UPDATE_SCENARIOS").is_some();
-    let paths = scripts();
+    let paths = script_paths();
     assert!(paths.len() >= 8, "scripts are missing");
     for path in paths {
         let expected = std::fs::read_to_string(&path).unwrap();
-        let actual = run(&expected);
+        let actual = run_script(&expected);
         if should_update {
             std::fs::write(&path, actual).unwrap();
             continue;
@@ -68,7 +68,7 @@ fn scenarios_produce_their_expected_output() {
 }
 
 #[test]
-fn a_script_that_expects_something_else_is_noticed() {
+fn wrong_expected_output_is_detected() {
     let text = "join a cpus=4\nsubmit one\nplan\n----\nnothing\n";
-    assert_ne!(run(text), text);
+    assert_ne!(run_script(text), text);
 }

@@ -1,10 +1,10 @@
 //! Tests of checkpoints: stops that delay their signal, and deduplication of reports.
 
-use super::script::*;
+use super::helpers::*;
 use super::world::World;
 use crate::agent::*;
 
-const WAIT_MS: u64 = 1_000;
+const CHECKPOINT_TIMEOUT_MS: u64 = 1_000;
 
 /// The stop instructions that a shim has received.
 #[derive(Debug, PartialEq, Eq)]
@@ -22,97 +22,105 @@ fn checkpoint_report(number: u64) -> CheckpointReport {
 }
 
 fn request_stop(world: &mut World, checkpoint_timeout_ms: Option<u64>) {
-    update_desired(world, FIRST, |assignment| {
-        assignment.phase = STOP;
-        assignment.checkpoint_ms = checkpoint_timeout_ms;
+    update_desired(world, FIRST_ID, |assignment| {
+        assignment.phase = PREEMPT;
+        assignment.checkpoint_timeout_ms = checkpoint_timeout_ms;
     });
 }
 
-fn signalled_and_killed(world: &World) -> StopProgress {
-    let shim = &world.machine.shims[&FIRST];
-    StopProgress { is_signalled: shim.signalled, is_killed: shim.kill_given }
+fn stop_progress(world: &World) -> StopProgress {
+    let shim = &world.node.shims[&FIRST_ID];
+    StopProgress { is_signalled: shim.has_received_stop, is_killed: shim.has_received_kill }
 }
 
 /// Advances the clock, fires the agent's timer if it is due, and returns the state of the stop.
-fn orders_after(world: &mut World, duration_ms: u64) -> StopProgress {
+fn stop_progress_after(world: &mut World, duration_ms: u64) -> StopProgress {
     world.pass_time(duration_ms);
     world.tick();
-    signalled_and_killed(world)
+    stop_progress(world)
 }
 
-fn published(world: &World) -> Option<u64> {
-    let persistent = world.agent.as_ref().expect("the agent is running").kept();
-    persistent.published(&persistent.records[&FIRST])
+fn published_checkpoint(world: &World) -> Option<u64> {
+    let persistent = world.agent.as_ref().expect("the agent is running").persistent_state();
+    persistent.published_checkpoint(&persistent.records[&FIRST_ID])
 }
 
 #[test]
-fn the_coordinator_releases_the_signal_and_the_grace_period_starts_with_it() {
+fn a_set_without_a_checkpoint_timeout_triggers_the_signal_and_starts_the_grace_period() {
     let mut world = world_with_running_task(Isolation::Tolerant, 1);
-    request_stop(&mut world, Some(WAIT_MS));
-    assert_eq!(orders_after(&mut world, 300), RUNNING);
+    request_stop(&mut world, Some(CHECKPOINT_TIMEOUT_MS));
+    assert_eq!(stop_progress_after(&mut world, 300), RUNNING);
     request_stop(&mut world, None);
-    assert_eq!(signalled_and_killed(&world), SIGNALLED);
-    assert_eq!(orders_after(&mut world, 9_999), SIGNALLED);
-    assert_eq!(orders_after(&mut world, 1), KILLED);
+    assert_eq!(stop_progress(&world), SIGNALLED);
+    assert_eq!(stop_progress_after(&mut world, 9_999), SIGNALLED);
+    assert_eq!(stop_progress_after(&mut world, 1), KILLED);
 }
 
 #[test]
 fn the_delayed_signal_is_sent_without_a_coordinator_even_after_a_restart() {
     let mut world = world_with_running_task(Isolation::Tolerant, 1);
-    request_stop(&mut world, Some(WAIT_MS));
+    request_stop(&mut world, Some(CHECKPOINT_TIMEOUT_MS));
     world.pass_time(500);
     // A later set does not restart the delay.
-    request_stop(&mut world, Some(WAIT_MS));
-    restart(&mut world);
-    assert_eq!(orders_after(&mut world, 499), RUNNING);
-    assert_eq!(orders_after(&mut world, 1), SIGNALLED);
-    assert_eq!(orders_after(&mut world, 9_999), SIGNALLED);
-    assert_eq!(orders_after(&mut world, 1), KILLED);
+    request_stop(&mut world, Some(CHECKPOINT_TIMEOUT_MS));
+    crash_and_reconnect(&mut world);
+    assert_eq!(stop_progress_after(&mut world, 499), RUNNING);
+    assert_eq!(stop_progress_after(&mut world, 1), SIGNALLED);
+    assert_eq!(stop_progress_after(&mut world, 9_999), SIGNALLED);
+    assert_eq!(stop_progress_after(&mut world, 1), KILLED);
 }
 
 #[test]
 fn a_checkpoint_is_reported_once_and_published_when_acknowledged() {
     let mut world = world_with_running_task(Isolation::Fenced, 1);
-    world.step(Input::Checkpoint(FIRST, checkpoint_report(1)));
-    assert_eq!(published(&world), None);
+    world.step(Input::Checkpoint(FIRST_ID, checkpoint_report(1)));
+    assert_eq!(published_checkpoint(&world), None);
     assert_eq!(take_reports(&mut world), ["0: checkpoint 10"]);
-    assert_eq!(published(&world), Some(1));
-    restart(&mut world);
-    world.step(Input::Checkpoint(FIRST, checkpoint_report(1)));
+    assert_eq!(published_checkpoint(&world), Some(1));
+    crash_and_reconnect(&mut world);
+    world.step(Input::Checkpoint(FIRST_ID, checkpoint_report(1)));
     assert!(take_reports(&mut world).is_empty());
     // The cluster has ended the attempt. The leader rejects the report, but acknowledges it.
-    world.step(Input::Checkpoint(FIRST, checkpoint_report(2)));
-    world.drop_wanted(FIRST);
+    world.step(Input::Checkpoint(FIRST_ID, checkpoint_report(2)));
+    world.remove_assignment(FIRST_ID);
     world.deliver_latest_set();
     take_reports(&mut world);
-    assert_eq!(published(&world), None);
+    assert_eq!(published_checkpoint(&world), None);
 }
 
 #[test]
 fn a_checkpoint_acknowledged_by_a_new_stream_is_reported_again() {
     let mut world = world_with_running_task(Isolation::Fenced, 1);
-    world.step(Input::Checkpoint(FIRST, checkpoint_report(1)));
+    world.step(Input::Checkpoint(FIRST_ID, checkpoint_report(1)));
     let mut agent = world.agent.take().expect("the agent is running");
-    let actions = agent.step(Input::Connected(agent.kept().last), world.now_ms);
+    let actions =
+        agent.step(Input::Connected(agent.persistent_state().last_sequence), world.now_ms);
     let Some(Action::Send(resent)) =
         actions.iter().find(|action| matches!(action, Action::Send(_)))
     else {
         panic!("{actions:?}");
     };
-    assert_eq!(resent.what, ReportKind::Checkpoint(checkpoint_report(1)));
-    assert_eq!(agent.kept().published(&agent.kept().records[&FIRST]), None);
+    assert_eq!(resent.kind, ReportKind::Checkpoint(checkpoint_report(1)));
+    assert_eq!(
+        agent.persistent_state().published_checkpoint(&agent.persistent_state().records[&FIRST_ID]),
+        None
+    );
 }
 
 #[test]
 fn a_checkpoint_from_an_agent_outage_is_reported_before_the_exit() {
     let mut world = world_with_running_task(Isolation::Fenced, 1);
-    world.crash();
-    assert!(world.machine.step(FIRST, OK, world.now_ms));
-    let shim = Found { checkpoint: Some(checkpoint_report(4)), ..world.machine.found().remove(0) };
+    world.crash_agent();
+    assert!(world.node.step_shim(FIRST_ID, EXIT_SUCCESSFULLY, world.now_ms));
+    let shim = ObservedShim {
+        checkpoint: Some(checkpoint_report(4)),
+        ..world.node.observed_shims().remove(0)
+    };
     let persistent = world.disk.clone();
     let boot = world.disk.boot;
     let (agent, _) = Agent::restore(persistent, boot, vec![shim], None, world.now_ms);
-    let reported: Vec<_> = agent.kept().outbox.iter().map(|report| &report.what).collect();
+    let reported: Vec<_> =
+        agent.persistent_state().outbox.iter().map(|report| &report.kind).collect();
     assert!(
         matches!(reported[..], [.., ReportKind::Checkpoint(_), ReportKind::Exited(_)]),
         "{reported:?}"

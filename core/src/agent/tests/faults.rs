@@ -1,26 +1,26 @@
 //! Tests of GPU faults and full disks: which tasks are killed, and with which exit cause.
 
-use super::machine::ShimStep;
-use super::script::*;
+use super::fake_node::ShimStep;
+use super::helpers::*;
 use crate::agent::*;
 use yard_common::ExitCause;
 
 fn fatal_fault(xid: u32) -> Input {
-    Input::Fault { id: FIRST, xid, ends: true }
+    Input::GpuFault { id: FIRST_ID, xid, is_fatal: true }
 }
 
 fn non_fatal_fault(xid: u32) -> Input {
-    Input::Fault { id: FIRST, xid, ends: false }
+    Input::GpuFault { id: FIRST_ID, xid, is_fatal: false }
 }
 
 #[test]
-fn a_fault_that_ends_the_attempt_is_its_cause() {
+fn a_fatal_gpu_fault_kills_the_task_and_is_its_exit_cause() {
     let mut world = world_with_running_task(Isolation::Fenced, 2);
     world.step(fatal_fault(79));
-    assert!(world.machine.shims[&FIRST].kill_given, "the kill is immediate");
+    assert!(world.node.shims[&FIRST_ID].has_received_kill, "the kill is immediate");
     // A follow-up error from the GPU driver changes nothing.
     world.step(non_fatal_fault(45));
-    shim_step(&mut world, FIRST, ShimStep::FinishKill);
+    shim_step(&mut world, FIRST_ID, ShimStep::FinishKill);
     let reports = take_reports(&mut world);
     assert!(
         reports.iter().any(|line| line.starts_with("0: exited 0#1 GpuFault(xid 79)")),
@@ -34,16 +34,16 @@ fn a_fault_that_ends_the_attempt_is_its_cause() {
 fn a_failure_after_a_gpu_fault_is_blamed_on_it_and_keeps_its_status() {
     let mut world = world_with_running_task(Isolation::Fenced, 2);
     world.step(non_fatal_fault(94));
-    assert!(!world.machine.shims[&FIRST].kill_given);
+    assert!(!world.node.shims[&FIRST_ID].has_received_kill);
     // The fault must survive an agent restart.
-    restart(&mut world);
-    shim_step(&mut world, FIRST, ShimStep::End(ExitCause::Signaled(6)));
+    crash_and_reconnect(&mut world);
+    shim_step(&mut world, FIRST_ID, ShimStep::ExitTask(ExitCause::Signaled(6)));
     let reports = take_reports(&mut world);
     let expected_exit = "0: exited 0#1 GpuFault(xid 94) (was Signaled(6))".to_string();
     assert!(reports.contains(&expected_exit), "{reports:?}");
     // The next task of the chain had no fault.
-    shim_step(&mut world, FIRST, ShimStep::StartNext);
-    shim_step(&mut world, FIRST, ShimStep::End(ExitCause::Exited(3)));
+    shim_step(&mut world, FIRST_ID, ShimStep::StartNext);
+    shim_step(&mut world, FIRST_ID, ShimStep::ExitTask(ExitCause::Exited(3)));
     assert!(take_reports(&mut world).contains(&"0: exited 1#1 Exited(3)".to_string()));
 }
 
@@ -51,23 +51,25 @@ fn a_failure_after_a_gpu_fault_is_blamed_on_it_and_keeps_its_status() {
 fn a_gpu_fault_does_not_override_a_success() {
     let mut world = world_with_running_task(Isolation::Fenced, 1);
     world.step(non_fatal_fault(94));
-    shim_step(&mut world, FIRST, OK);
+    shim_step(&mut world, FIRST_ID, EXIT_SUCCESSFULLY);
     assert!(take_reports(&mut world).contains(&"0: exited 0#1 Exited(0)".to_string()));
     // A fault after the exit is ignored.
     world.step(fatal_fault(79));
-    shim_step(&mut world, FIRST, ShimStep::FinishKill);
+    shim_step(&mut world, FIRST_ID, ShimStep::FinishKill);
     assert_eq!(take_reports(&mut world), ["0: reaped"]);
 }
 
 /// The exit that a shim reports if its ranks are killed before it receives the kill request.
-const KILLED: Ending = Ending { status: ExitCause::Signaled(9), stopped: false, rank: None };
+const KILLED_EXIT: ObservedExit =
+    ObservedExit { status: ExitCause::Signaled(9), was_stopped: false, rank: None };
 
 /// The cause and the overridden status of the first exit in each `Exited` report of the outbox.
 fn exits_in_outbox(agent: &Agent) -> Vec<(ExitCause, Option<ExitCause>)> {
-    let first_exits = agent.kept().outbox.iter().filter_map(|report| match &report.what {
-        ReportKind::Exited(exits) => Some((exits[0].cause, exits[0].status)),
-        _ => None,
-    });
+    let first_exits =
+        agent.persistent_state().outbox.iter().filter_map(|report| match &report.kind {
+            ReportKind::Exited(exits) => Some((exits[0].cause, exits[0].overridden_status)),
+            _ => None,
+        });
     first_exits.collect()
 }
 
@@ -75,22 +77,22 @@ fn exits_in_outbox(agent: &Agent) -> Vec<(ExitCause, Option<ExitCause>)> {
 fn ranks_killed_by_the_agent_get_the_cause_of_the_stop() {
     let mut world = world_with_running_task(Isolation::Fenced, 1);
     let stop = DesiredPhase::Stop { cause: ExitCause::Preempted, grace_ms: 0 };
-    update_desired(&mut world, FIRST, |assignment| assignment.phase = stop);
-    let expected_exits = [(ExitCause::Preempted, Some(KILLED.status))];
+    update_desired(&mut world, FIRST_ID, |assignment| assignment.phase = stop);
+    let expected_exits = [(ExitCause::Preempted, Some(KILLED_EXIT.status))];
     let mut agent = world.agent.clone().unwrap();
-    let exit_event = ShimEvent::Ended { first: 0, endings: vec![KILLED] };
-    let _ = agent.step(Input::Shim(FIRST, exit_event), world.now_ms);
+    let exit_event = ShimEvent::Exited { first_position: 0, exits: vec![KILLED_EXIT] };
+    let _ = agent.step(Input::Shim(FIRST_ID, exit_event), world.now_ms);
     assert_eq!(exits_in_outbox(&agent), expected_exits);
     // The result is the same if a restarted agent reads the exit from the shim's record.
-    let shim = Found {
-        id: FIRST,
-        alive: true,
-        prepared: true,
-        start_given: true,
-        started: 1,
-        len: 1,
-        endings: vec![KILLED],
-        failed: None,
+    let shim = ObservedShim {
+        id: FIRST_ID,
+        is_alive: true,
+        is_prepared: true,
+        has_received_start: true,
+        started_count: 1,
+        effective_len: 1,
+        exits: vec![KILLED_EXIT],
+        failure: None,
         checkpoint: None,
         progress: None,
     };
@@ -103,14 +105,14 @@ fn ranks_killed_by_the_agent_get_the_cause_of_the_stop() {
 #[test]
 fn exceeding_the_disk_limit_is_the_cause_whatever_the_shim_reports() {
     let mut world = world_with_running_task(Isolation::Fenced, 1);
-    world.step(Input::Full(FIRST));
-    assert!(world.machine.shims[&FIRST].kill_given, "the kill is immediate");
+    world.step(Input::DiskFull(FIRST_ID));
+    assert!(world.node.shims[&FIRST_ID].has_received_kill, "the kill is immediate");
     let mut agent = world.agent.clone().unwrap();
-    let exit_event = ShimEvent::Ended { first: 0, endings: vec![KILLED] };
-    let _ = agent.step(Input::Shim(FIRST, exit_event), world.now_ms);
-    assert_eq!(exits_in_outbox(&agent), [(ExitCause::DiskFull, Some(KILLED.status))]);
+    let exit_event = ShimEvent::Exited { first_position: 0, exits: vec![KILLED_EXIT] };
+    let _ = agent.step(Input::Shim(FIRST_ID, exit_event), world.now_ms);
+    assert_eq!(exits_in_outbox(&agent), [(ExitCause::DiskFull, Some(KILLED_EXIT.status))]);
     // The cause also holds if the shim dies without reporting an exit.
-    shim_step(&mut world, FIRST, ShimStep::Die);
-    shim_step(&mut world, FIRST, ShimStep::FinishKill);
+    shim_step(&mut world, FIRST_ID, ShimStep::Die);
+    shim_step(&mut world, FIRST_ID, ShimStep::FinishKill);
     assert_eq!(take_reports(&mut world), ["0: exited 0#1 DiskFull", "0: reaped"]);
 }

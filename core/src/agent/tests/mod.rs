@@ -3,10 +3,10 @@
 
 mod chaos;
 mod checkpoints;
+mod fake_node;
 mod faults;
-mod machine;
+mod helpers;
+mod lifecycle;
 mod recovery;
-mod script;
-mod silence;
-mod stories;
+mod stalls;
 mod world;

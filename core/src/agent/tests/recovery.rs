@@ -1,25 +1,25 @@
 //! Tests of stale sets, dead agents, dead shims, reboots and lost messages.
 
-use super::machine::{Shim, ShimStep};
-use super::script::*;
+use super::fake_node::{Shim, ShimStep};
+use super::helpers::*;
 use super::world::{LEASE_MS, World};
 use crate::agent::*;
-use crate::limits::{AGENT_OUTBOX_MAX, AGENT_SENDS_MAX};
+use crate::limits::{AGENT_REPORT_BACKLOG_MAX, UNACKNOWLEDGED_REPORTS_MAX};
 use yard_common::ExitCause;
 use yard_common::id::{AttemptNumber, Incarnation, Sequence};
 
 #[test]
 fn a_set_that_is_not_newer_is_ignored() {
     let mut world = world_with_assignment(DesiredPhase::Prepare, Isolation::Fenced, 1);
-    update_desired(&mut world, FIRST, |assignment| assignment.phase = STOP);
+    update_desired(&mut world, FIRST_ID, |assignment| assignment.phase = PREEMPT);
     let disk_after_stop = world.disk.clone();
     world.deliver_set(0);
     world.deliver_set(1);
     assert_eq!(world.disk, disk_after_stop);
-    restart(&mut world);
+    crash_and_reconnect(&mut world);
     world.deliver_set(0);
     assert_eq!(world.disk.fence, disk_after_stop.fence, "the fence outlives the agent");
-    assert!(world.disk.records[&FIRST].stop.is_some());
+    assert!(world.disk.records[&FIRST_ID].stop.is_some());
 }
 
 /// The phase `Start` means that the gang was ready. So the assignment was on this node before, and
@@ -27,18 +27,18 @@ fn a_set_that_is_not_newer_is_ignored() {
 #[test]
 fn a_start_of_an_unknown_assignment_is_reported_lost() {
     let mut world = world_with_assignment(DesiredPhase::Start, Isolation::Fenced, 1);
-    assert!(take_reports(&mut world).is_empty() && world.machine.shims.is_empty());
-    shim_step(&mut world, FIRST, ShimStep::FinishKill);
+    assert!(take_reports(&mut world).is_empty() && world.node.shims.is_empty());
+    shim_step(&mut world, FIRST_ID, ShimStep::FinishKill);
     assert_eq!(take_reports(&mut world), ["0: exited 0#1 Lost(Unknown)", "0: reaped"]);
-    assert!(world.machine.starts.is_empty());
+    assert!(world.node.start_counts.is_empty());
 }
 
 #[test]
 fn a_restarted_agent_reports_the_exact_status_of_an_exit_that_it_missed() {
     let mut world = world_with_running_task(Isolation::Fenced, 1);
-    world.crash();
-    world.machine.step(FIRST, ShimStep::End(ExitCause::OutOfMemory), 0);
-    restart(&mut world);
+    world.crash_agent();
+    world.node.step_shim(FIRST_ID, ShimStep::ExitTask(ExitCause::OutOfMemory), 0);
+    crash_and_reconnect(&mut world);
     assert_eq!(take_reports(&mut world), ["0: exited 0#1 OutOfMemory"]);
 }
 
@@ -46,15 +46,15 @@ fn a_restarted_agent_reports_the_exact_status_of_an_exit_that_it_missed() {
 #[test]
 fn a_recorded_but_unsent_start_is_sent_after_the_restart() {
     let mut world = world_with_assignment(DesiredPhase::Prepare, Isolation::Fenced, 1);
-    shim_step(&mut world, FIRST, ShimStep::Prepare);
-    world.want(FIRST, |assignment| assignment.phase = DesiredPhase::Start);
-    world.crash_in = Some(1);
+    shim_step(&mut world, FIRST_ID, ShimStep::Prepare);
+    world.edit_assignment(FIRST_ID, |assignment| assignment.phase = DesiredPhase::Start);
+    world.actions_until_crash = Some(1);
     world.deliver_latest_set();
-    assert!(world.agent.is_none() && !world.machine.shims[&FIRST].start_given);
-    world.restart();
-    assert!(!world.machine.shims[&FIRST].start_given, "a leader must confirm first");
+    assert!(world.agent.is_none() && !world.node.shims[&FIRST_ID].has_received_start);
+    world.start_agent();
+    assert!(!world.node.shims[&FIRST_ID].has_received_start, "a leader must confirm first");
     world.connect();
-    assert!(world.machine.shims[&FIRST].start_given);
+    assert!(world.node.shims[&FIRST_ID].has_received_start);
 }
 
 /// A world whose chain has finished, and whose disk was rolled back to before the chain started.
@@ -62,78 +62,87 @@ fn rolled_back_world() -> World {
     let mut world = world_with_assignment(DesiredPhase::Run, Isolation::Fenced, 2);
     let old_disk = world.disk.clone();
     let received_before = world.last_received;
-    for step in [ShimStep::Prepare, ShimStep::StartNext, OK, ShimStep::StartNext, OK] {
-        shim_step(&mut world, FIRST, step);
+    for step in [
+        ShimStep::Prepare,
+        ShimStep::StartNext,
+        EXIT_SUCCESSFULLY,
+        ShimStep::StartNext,
+        EXIT_SUCCESSFULLY,
+    ] {
+        shim_step(&mut world, FIRST_ID, step);
     }
-    shim_step(&mut world, FIRST, ShimStep::FinishKill);
+    shim_step(&mut world, FIRST_ID, ShimStep::FinishKill);
     assert_eq!(take_reports(&mut world).last().unwrap(), "0: reaped");
     assert!(world.last_received > received_before);
     world.roll_back_disk(old_disk);
     // When the disk had that state, the shim existed, but had not received the start instruction.
-    world.machine.shims.insert(FIRST, Shim::default());
+    world.node.shims.insert(FIRST_ID, Shim::default());
     world
 }
 
 #[test]
-fn an_agent_with_a_stale_disk_runs_nothing_again() {
+fn an_agent_with_a_stale_disk_resets_and_reruns_no_task() {
     let mut world = rolled_back_world();
-    world.restart();
-    world.renew();
-    assert!(!world.machine.shims[&FIRST].start_given, "a leader must confirm first");
+    world.start_agent();
+    world.renew_lease();
+    assert!(!world.node.shims[&FIRST_ID].has_received_start, "a leader must confirm first");
     world.connect();
-    assert_eq!(world.reset_after, Some(world.last_received));
-    assert!(world.agent.is_none() && !world.machine.shims[&FIRST].start_given);
+    assert_eq!(world.reset_sequence, Some(world.last_received));
+    assert!(world.agent.is_none() && !world.node.shims[&FIRST_ID].has_received_start);
 }
 
 /// Without the shim's records, the progress of the chain during the outage is unknown.
 #[test]
 fn a_started_chain_without_shim_records_is_lost() {
     let mut world = world_with_running_task(Isolation::Fenced, 2);
-    world.crash();
-    world.machine.step(FIRST, OK, 0);
-    world.machine.step(FIRST, ShimStep::StartNext, 0);
-    world.machine.damage(FIRST);
-    restart(&mut world);
-    shim_step(&mut world, FIRST, ShimStep::FinishKill);
+    world.crash_agent();
+    world.node.step_shim(FIRST_ID, EXIT_SUCCESSFULLY, 0);
+    world.node.step_shim(FIRST_ID, ShimStep::StartNext, 0);
+    world.node.destroy_shim(FIRST_ID);
+    crash_and_reconnect(&mut world);
+    shim_step(&mut world, FIRST_ID, ShimStep::FinishKill);
     assert_eq!(take_reports(&mut world), ["0: exited 0-1#1 Lost(Shim)", "0: reaped"]);
 }
 
 #[test]
 fn a_recorded_but_unsent_stop_is_sent_after_the_restart() {
     let mut world = world_with_running_task(Isolation::Fenced, 1);
-    world.want(FIRST, |assignment| assignment.phase = STOP);
-    world.crash_in = Some(1);
+    world.edit_assignment(FIRST_ID, |assignment| assignment.phase = PREEMPT);
+    world.actions_until_crash = Some(1);
     world.deliver_latest_set();
-    assert!(world.agent.is_none() && !world.machine.shims[&FIRST].signalled);
-    world.restart();
-    assert!(world.machine.shims[&FIRST].signalled);
+    assert!(world.agent.is_none() && !world.node.shims[&FIRST_ID].has_received_stop);
+    world.start_agent();
+    assert!(world.node.shims[&FIRST_ID].has_received_stop);
 }
 
 #[test]
 fn an_unstarted_assignment_gets_no_grace_period() {
     let mut world = world_with_assignment(DesiredPhase::Prepare, Isolation::Fenced, 1);
-    update_desired(&mut world, FIRST, |assignment| assignment.phase = STOP);
-    assert!(world.machine.shims[&FIRST].kill_given && !world.machine.shims[&FIRST].signalled);
+    update_desired(&mut world, FIRST_ID, |assignment| assignment.phase = PREEMPT);
+    assert!(
+        world.node.shims[&FIRST_ID].has_received_kill
+            && !world.node.shims[&FIRST_ID].has_received_stop
+    );
 }
 
 #[test]
 fn the_ranks_of_a_dead_shim_are_reported_lost_only_once_killed() {
     let mut world = world_with_running_task(Isolation::Fenced, 2);
-    shim_step(&mut world, FIRST, ShimStep::Die);
-    assert!(world.machine.runs(FIRST) && take_reports(&mut world).is_empty());
-    shim_step(&mut world, FIRST, ShimStep::FinishKill);
+    shim_step(&mut world, FIRST_ID, ShimStep::Die);
+    assert!(world.node.has_running_ranks(FIRST_ID) && take_reports(&mut world).is_empty());
+    shim_step(&mut world, FIRST_ID, ShimStep::FinishKill);
     let reports = take_reports(&mut world);
     assert_eq!(reports, ["0: exited 0#1 Lost(Shim)", "0: recalled 1#1", "0: reaped"]);
 }
 
 #[test]
-fn a_reboot_keeps_what_was_written_and_loses_the_rest() {
+fn after_a_reboot_recorded_exits_are_reported_and_the_running_task_is_lost() {
     let mut world = world_with_running_task(Isolation::Fenced, 3);
-    world.crash();
-    world.machine.step(FIRST, OK, 0);
-    world.machine.step(FIRST, ShimStep::StartNext, 0);
+    world.crash_agent();
+    world.node.step_shim(FIRST_ID, EXIT_SUCCESSFULLY, 0);
+    world.node.step_shim(FIRST_ID, ShimStep::StartNext, 0);
     world.reboot();
-    restart(&mut world);
+    crash_and_reconnect(&mut world);
     assert_eq!(
         take_reports(&mut world),
         [
@@ -143,26 +152,26 @@ fn a_reboot_keeps_what_was_written_and_loses_the_rest() {
             "0: reaped",
         ]
     );
-    assert!(world.machine.shims.is_empty());
+    assert!(world.node.shims.is_empty());
 }
 
 #[test]
 fn unknown_shims_are_killed_and_cleaned_up() {
     let mut world = world_with_running_task(Isolation::Fenced, 1);
-    world.crash();
+    world.crash_agent();
     world.disk.records.clear();
-    world.restart();
-    assert!(world.machine.shims[&FIRST].kill_given);
-    shim_step(&mut world, FIRST, ShimStep::FinishKill);
-    assert!(world.machine.shims.is_empty());
+    world.start_agent();
+    assert!(world.node.shims[&FIRST_ID].has_received_kill);
+    shim_step(&mut world, FIRST_ID, ShimStep::FinishKill);
+    assert!(world.node.shims.is_empty());
 }
 
 #[test]
 fn an_assignment_that_leaves_the_set_is_killed_and_forgotten() {
     let mut world = world_with_running_task(Isolation::Fenced, 1);
-    world.drop_wanted(FIRST);
+    world.remove_assignment(FIRST_ID);
     world.deliver_latest_set();
-    shim_step(&mut world, FIRST, ShimStep::FinishKill);
+    shim_step(&mut world, FIRST_ID, ShimStep::FinishKill);
     let expected_cause = "StoppedWithGang (was Signaled(9))";
     assert_eq!(
         take_reports(&mut world),
@@ -175,18 +184,18 @@ fn an_assignment_that_leaves_the_set_is_killed_and_forgotten() {
 #[test]
 fn a_new_incarnation_prepares_nothing_until_older_assignments_are_reaped() {
     let mut world = world_with_running_task(Isolation::Fenced, 1);
-    let old_set_index = world.sets.len() - 1;
+    let old_set_index = world.sent_sets.len() - 1;
     world.restore_cluster(Incarnation(2));
-    world.add(DesiredPhase::Run, Isolation::Fenced, 1);
-    let new_id = *world.wanted.keys().next().unwrap();
+    world.add_assignment(DesiredPhase::Run, Isolation::Fenced, 1);
+    let new_id = *world.desired_assignments.keys().next().unwrap();
     world.deliver_latest_set();
-    assert!(world.machine.shims[&FIRST].kill_given);
-    assert!(!world.machine.shims.contains_key(&new_id), "the old incarnation still holds the node");
-    assert_eq!(world.disk.records[&new_id].order, Order::Nothing);
-    restart(&mut world);
-    assert!(!world.machine.shims.contains_key(&new_id), "even after an agent crash");
-    shim_step(&mut world, FIRST, ShimStep::FinishKill);
-    assert!(world.machine.shims.contains_key(&new_id));
+    assert!(world.node.shims[&FIRST_ID].has_received_kill);
+    assert!(!world.node.shims.contains_key(&new_id), "the old incarnation still holds the node");
+    assert_eq!(world.disk.records[&new_id].instruction, ShimInstruction::Nothing);
+    crash_and_reconnect(&mut world);
+    assert!(!world.node.shims.contains_key(&new_id), "even after an agent crash");
+    shim_step(&mut world, FIRST_ID, ShimStep::FinishKill);
+    assert!(world.node.shims.contains_key(&new_id));
     // A surviving coordinator of the old incarnation is ignored, whatever its generation.
     let disk_before = world.disk.clone();
     world.deliver_set(old_set_index);
@@ -197,65 +206,65 @@ fn a_new_incarnation_prepares_nothing_until_older_assignments_are_reaped() {
 #[test]
 fn the_lower_of_two_attempts_of_a_task_is_killed() {
     let mut world = world_with_running_task(Isolation::Fenced, 1);
-    world.add(DesiredPhase::Run, Isolation::Fenced, 1);
+    world.add_assignment(DesiredPhase::Run, Isolation::Fenced, 1);
     let chain = Chain::one(0, AttemptNumber(2));
-    world.created.get_mut(&SECOND).unwrap().chain = chain.clone();
-    update_desired(&mut world, SECOND, |assignment| assignment.chain = chain);
-    assert!(world.machine.shims[&FIRST].kill_given);
-    assert!(!world.machine.shims[&SECOND].kill_given);
+    world.created_assignments.get_mut(&SECOND_ID).unwrap().chain = chain.clone();
+    update_desired(&mut world, SECOND_ID, |assignment| assignment.chain = chain);
+    assert!(world.node.shims[&FIRST_ID].has_received_kill);
+    assert!(!world.node.shims[&SECOND_ID].has_received_kill);
 }
 
 #[test]
 fn a_different_chain_under_a_known_id_is_not_started() {
     let mut world = world_with_running_task(Isolation::Fenced, 1);
-    update_desired(&mut world, FIRST, |assignment| {
+    update_desired(&mut world, FIRST_ID, |assignment| {
         assignment.chain = Chain::one(7, AttemptNumber(1));
     });
-    assert!(world.machine.shims[&FIRST].kill_given);
+    assert!(world.node.shims[&FIRST_ID].has_received_kill);
 }
 
 #[test]
 fn reports_are_sent_again_in_order_until_they_are_acknowledged() {
     let mut world = world_with_running_task(Isolation::Fenced, 1);
-    world.in_flight.clear();
-    shim_step(&mut world, FIRST, OK);
-    shim_step(&mut world, FIRST, ShimStep::FinishKill);
-    let first_sent_reports: Vec<Report> = world.in_flight.iter().cloned().collect();
+    world.reports_in_flight.clear();
+    shim_step(&mut world, FIRST_ID, EXIT_SUCCESSFULLY);
+    shim_step(&mut world, FIRST_ID, ShimStep::FinishKill);
+    let first_sent_reports: Vec<Report> = world.reports_in_flight.iter().cloned().collect();
     assert_eq!(first_sent_reports.len(), 2);
     world.connect();
-    assert_eq!(world.in_flight, first_sent_reports);
+    assert_eq!(world.reports_in_flight, first_sent_reports);
     world.step(Input::Acknowledged(first_sent_reports[0].sequence));
-    restart(&mut world);
-    assert_eq!(world.in_flight, &first_sent_reports[1..]);
+    crash_and_reconnect(&mut world);
+    assert_eq!(world.reports_in_flight, &first_sent_reports[1..]);
     world.step(Input::Acknowledged(Sequence(u64::MAX)));
     assert!(world.disk.outbox.is_empty());
 }
 
 /// An unreachable coordinator must not make the outbox grow without limit.
 #[test]
-fn sends_and_the_outbox_are_bounded() {
+fn reports_in_flight_and_the_outbox_are_limited() {
     let mut world = world_with_assignment(DesiredPhase::Prepare, Isolation::Fenced, 1);
-    world.crash();
-    for sequence in 1..=AGENT_OUTBOX_MAX as u64 {
+    world.crash_agent();
+    for sequence in 1..=AGENT_REPORT_BACKLOG_MAX as u64 {
         let report =
-            Report { sequence: Sequence(sequence), assignment: FIRST, what: ReportKind::Ready };
-        world.disk.apply(Change::Reported(report));
+            Report { sequence: Sequence(sequence), assignment: FIRST_ID, kind: ReportKind::Ready };
+        world.disk.apply(StateChange::ReportQueued(report));
     }
-    restart(&mut world);
-    assert_eq!(world.in_flight.len() as u64, AGENT_SENDS_MAX);
-    world.add(DesiredPhase::Run, Isolation::Fenced, 1);
+    crash_and_reconnect(&mut world);
+    assert_eq!(world.reports_in_flight.len() as u64, UNACKNOWLEDGED_REPORTS_MAX);
+    world.add_assignment(DesiredPhase::Run, Isolation::Fenced, 1);
     world.deliver_latest_set();
-    assert!(!world.machine.shims.contains_key(&SECOND), "nothing new while the outbox is full");
-    world.step(Input::Acknowledged(Sequence(AGENT_SENDS_MAX)));
-    assert_eq!(world.in_flight.len() as u64, 2 * AGENT_SENDS_MAX);
-    assert!(world.machine.shims.contains_key(&SECOND));
+    assert!(!world.node.shims.contains_key(&SECOND_ID), "nothing new while the outbox is full");
+    world.step(Input::Acknowledged(Sequence(UNACKNOWLEDGED_REPORTS_MAX)));
+    assert_eq!(world.reports_in_flight.len() as u64, 2 * UNACKNOWLEDGED_REPORTS_MAX);
+    assert!(world.node.shims.contains_key(&SECOND_ID));
 }
 
 #[test]
 fn the_persistent_state_round_trips() {
     let mut world = world_with_running_task(Isolation::Strict, 4);
-    update_desired(&mut world, FIRST, |assignment| assignment.phase = STOP);
-    shim_step(&mut world, FIRST, OK);
+    update_desired(&mut world, FIRST_ID, |assignment| assignment.phase = PREEMPT);
+    shim_step(&mut world, FIRST_ID, EXIT_SUCCESSFULLY);
     let bytes = minicbor::to_vec(&world.disk).unwrap();
     assert_eq!(minicbor::decode::<PersistentState>(&bytes).unwrap(), world.disk);
     assert!(!world.disk.outbox.is_empty() && !world.disk.records.is_empty());
@@ -264,11 +273,11 @@ fn the_persistent_state_round_trips() {
 #[test]
 fn a_recall_survives_an_agent_crash() {
     let mut world = world_with_running_task(Isolation::Fenced, 2);
-    world.want(FIRST, |assignment| assignment.keep = 1);
-    world.crash_in = Some(1);
+    world.edit_assignment(FIRST_ID, |assignment| assignment.startable_tasks = 1);
+    world.actions_until_crash = Some(1);
     world.deliver_latest_set();
     assert!(world.agent.is_none(), "the agent crashed between the write and the recall");
-    world.restart();
+    world.start_agent();
     world.connect();
     world.deliver_all_events();
     assert_eq!(take_reports(&mut world), ["0: recalled 1#1"]);
@@ -277,33 +286,33 @@ fn a_recall_survives_an_agent_crash() {
 #[test]
 fn a_running_task_survives_the_recall_of_its_whole_chain() {
     let mut world = world_with_running_task(Isolation::Fenced, 2);
-    update_desired(&mut world, FIRST, |assignment| assignment.keep = 0);
+    update_desired(&mut world, FIRST_ID, |assignment| assignment.startable_tasks = 0);
     world.deliver_all_events();
     assert_eq!(take_reports(&mut world), ["0: recalled 1#1"]);
     // After a disk rollback, the record shows the start, and the node has no trace of it.
-    world.crash();
-    world.machine.shims.insert(FIRST, Shim::default());
-    restart(&mut world);
-    assert_eq!(world.disk.records[&FIRST].len, 1);
+    world.crash_agent();
+    world.node.shims.insert(FIRST_ID, Shim::default());
+    crash_and_reconnect(&mut world);
+    assert_eq!(world.disk.records[&FIRST_ID].effective_len, 1);
 }
 
 #[test]
 fn a_whole_chain_can_be_recalled_before_it_starts() {
     for phase in [DesiredPhase::Prepare, DesiredPhase::Run] {
         let mut world = world_with_assignment(phase, Isolation::Fenced, 2);
-        update_desired(&mut world, FIRST, |assignment| assignment.keep = 0);
+        update_desired(&mut world, FIRST_ID, |assignment| assignment.startable_tasks = 0);
         world.deliver_all_events();
-        shim_step(&mut world, FIRST, ShimStep::FinishKill);
+        shim_step(&mut world, FIRST_ID, ShimStep::FinishKill);
         assert_eq!(take_reports(&mut world), ["0: recalled 0-1#1", "0: reaped"]);
-        assert!(world.machine.starts.is_empty());
+        assert!(world.node.start_counts.is_empty());
     }
 }
 
 #[test]
 fn a_restarted_agent_enforces_expired_deadlines() {
     let mut world = world_with_running_task(Isolation::Strict, 1);
-    world.crash();
+    world.crash_agent();
     world.pass_time(LEASE_MS);
-    world.restart();
-    assert!(world.machine.shims[&FIRST].kill_given);
+    world.start_agent();
+    assert!(world.node.shims[&FIRST_ID].has_received_kill);
 }

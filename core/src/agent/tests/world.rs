@@ -1,7 +1,7 @@
 //! A fake environment for one agent: a coordinator, a network that duplicates and drops messages, a
 //! disk, and a node. It checks the invariants of [`crate::agent`] at every step.
 
-use super::machine::{Machine, ShimStep};
+use super::fake_node::{FakeNode, ShimStep};
 use crate::agent::*;
 use std::collections::{BTreeMap, VecDeque};
 use yard_common::ExitCause;
@@ -12,69 +12,69 @@ use yard_common::id::{
 use yard_common::state::AssignmentState;
 
 pub(super) const LEASE_MS: u64 = 3_000;
-pub(super) const FENCED_MS: u64 = 60_000;
-pub(super) const TOLERANT_MS: u64 = 3_600_000;
+pub(super) const FENCE_TIME_MS: u64 = 60_000;
+pub(super) const TOLERANCE_MS: u64 = 3_600_000;
 
 /// The reports that the coordinator has received about one assignment. Tasks are identified by
 /// their positions in the chain.
 #[derive(Debug, Default)]
-pub(super) struct Reported {
-    pub(super) ready: bool,
-    pub(super) started: Vec<u32>,
+pub(super) struct ReceivedReports {
+    pub(super) is_ready: bool,
+    pub(super) started_positions: Vec<u32>,
     pub(super) exits: BTreeMap<u32, Exit>,
-    pub(super) recalled: Vec<u32>,
-    pub(super) reaped: bool,
+    pub(super) recalled_positions: Vec<u32>,
+    pub(super) is_reaped: bool,
 }
 
-impl Reported {
+impl ReceivedReports {
     fn record_start(&mut self, id: AssignmentId, position: u32) {
-        assert!(!self.started.contains(&position), "{id}: {position} started twice");
+        assert!(!self.started_positions.contains(&position), "{id}: {position} started twice");
         assert!(!self.exits.contains_key(&position), "{id}: {position} had exited");
-        self.started.push(position);
+        self.started_positions.push(position);
     }
 
     fn record_recall(&mut self, id: AssignmentId, position: u32) {
-        assert!(!self.recalled.contains(&position), "{id}: {position} recalled twice");
-        self.recalled.push(position);
+        assert!(!self.recalled_positions.contains(&position), "{id}: {position} recalled twice");
+        self.recalled_positions.push(position);
     }
 
     fn has_running_task(&self) -> bool {
-        self.started.iter().any(|position| !self.exits.contains_key(position))
+        self.started_positions.iter().any(|position| !self.exits.contains_key(position))
     }
 }
 
 #[derive(Debug)]
 pub(super) struct World {
     pub(super) now_ms: u64,
-    boot: u128,
-    pub(super) machine: Machine,
+    boot_number: u128,
+    pub(super) node: FakeNode,
     pub(super) disk: PersistentState,
     /// The part of `disk` that would survive a power loss.
-    flushed: PersistentState,
+    flushed_disk: PersistentState,
     /// `None` while the agent is not running.
     pub(super) agent: Option<Agent>,
     /// The agent crashes after this many further actions.
-    pub(super) crash_in: Option<usize>,
-    timer_ms: Option<u64>,
-    pub(super) lease: Option<Lease>,
+    pub(super) actions_until_crash: Option<usize>,
+    timer_at_ms: Option<u64>,
+    pub(super) lease: Option<LeaseDeadlines>,
     pub(super) lease_id: LeaseId,
     incarnation: Incarnation,
     generation: u64,
     /// The coordinator's current desired assignments.
-    pub(super) wanted: BTreeMap<AssignmentId, DesiredAssignment>,
+    pub(super) desired_assignments: BTreeMap<AssignmentId, DesiredAssignment>,
     /// Every set ever sent: the network may deliver any of them at any time.
-    pub(super) sets: Vec<Desired>,
+    pub(super) sent_sets: Vec<DesiredSet>,
     /// Reports that were sent and not yet delivered.
-    pub(super) in_flight: VecDeque<Report>,
+    pub(super) reports_in_flight: VecDeque<Report>,
     pub(super) last_received: Sequence,
-    pub(super) reported: BTreeMap<AssignmentId, Reported>,
+    pub(super) reported: BTreeMap<AssignmentId, ReceivedReports>,
     /// Every assignment ever created, in its initial form.
-    pub(super) created: BTreeMap<AssignmentId, DesiredAssignment>,
+    pub(super) created_assignments: BTreeMap<AssignmentId, DesiredAssignment>,
     /// The last state on disk of every assignment that the agent has recorded.
-    pub(super) known: BTreeMap<AssignmentId, AssignmentState>,
+    pub(super) last_written_states: BTreeMap<AssignmentId, AssignmentState>,
     /// Set when the agent detects that its disk is stale: the last report that the coordinator has
     /// received.
-    pub(super) reset_after: Option<Sequence>,
+    pub(super) reset_sequence: Option<Sequence>,
 }
 
 impl World {
@@ -84,27 +84,27 @@ impl World {
         let flushed = disk.clone();
         let mut world = World {
             now_ms: 0,
-            boot: 1,
-            machine: Machine::default(),
+            boot_number: 1,
+            node: FakeNode::default(),
             disk,
-            flushed,
+            flushed_disk: flushed,
             agent: None,
-            crash_in: None,
-            timer_ms: None,
+            actions_until_crash: None,
+            timer_at_ms: None,
             lease: None,
             lease_id: LeaseId(1),
             incarnation: Incarnation(1),
             generation: 0,
-            wanted: BTreeMap::new(),
-            sets: Vec::new(),
-            in_flight: VecDeque::new(),
+            desired_assignments: BTreeMap::new(),
+            sent_sets: Vec::new(),
+            reports_in_flight: VecDeque::new(),
             last_received: Sequence(0),
             reported: BTreeMap::new(),
-            created: BTreeMap::new(),
-            known: BTreeMap::new(),
-            reset_after: None,
+            created_assignments: BTreeMap::new(),
+            last_written_states: BTreeMap::new(),
+            reset_sequence: None,
         };
-        world.restart();
+        world.start_agent();
         world
     }
 
@@ -113,8 +113,13 @@ impl World {
     /// Adds a desired assignment with `task_count` tasks in attempt 1. If there are more than two,
     /// one task in attempt 2 follows. Each assignment has its own ten task indexes, and every two
     /// assignments share an allocation.
-    pub(super) fn add(&mut self, phase: DesiredPhase, isolation: Isolation, task_count: u32) {
-        let assignment_index = self.created.len() as u32;
+    pub(super) fn add_assignment(
+        &mut self,
+        phase: DesiredPhase,
+        isolation: Isolation,
+        task_count: u32,
+    ) {
+        let assignment_index = self.created_assignments.len() as u32;
         let id = AssignmentId {
             allocation: AllocationId(
                 self.incarnation.first_number() + u64::from(assignment_index / 2),
@@ -135,37 +140,41 @@ impl World {
             id,
             job,
             chain,
-            keep: startable_tasks,
+            startable_tasks,
             phase,
             isolation,
             time_limit_ms: None,
             lease_extra_ms: None,
-            checkpoint_ms: None,
+            checkpoint_timeout_ms: None,
             permit: None,
         };
-        self.created.insert(id, assignment.clone());
-        self.wanted.insert(id, assignment);
+        self.created_assignments.insert(id, assignment.clone());
+        self.desired_assignments.insert(id, assignment);
         self.publish_set();
     }
 
     /// Changes one desired assignment, and publishes the new set.
-    pub(super) fn want(&mut self, id: AssignmentId, edit: impl FnOnce(&mut DesiredAssignment)) {
-        if let Some(assignment) = self.wanted.get_mut(&id) {
+    pub(super) fn edit_assignment(
+        &mut self,
+        id: AssignmentId,
+        edit: impl FnOnce(&mut DesiredAssignment),
+    ) {
+        if let Some(assignment) = self.desired_assignments.get_mut(&id) {
             edit(assignment);
             self.publish_set();
         }
     }
 
     /// Removes an assignment from the desired set.
-    pub(super) fn drop_wanted(&mut self, id: AssignmentId) {
-        if self.wanted.remove(&id).is_some() {
+    pub(super) fn remove_assignment(&mut self, id: AssignmentId) {
+        if self.desired_assignments.remove(&id).is_some() {
             self.publish_set();
         }
     }
 
     /// Marks the node `Lost`: empties its desired set, and replaces its lease.
     pub(super) fn mark_node_lost(&mut self) {
-        self.wanted.clear();
+        self.desired_assignments.clear();
         self.lease_id = LeaseId(self.lease_id.0 + 1);
         self.publish_set();
     }
@@ -175,7 +184,7 @@ impl World {
         self.incarnation = incarnation;
         self.generation = 0;
         self.lease_id = LeaseId(incarnation.first_number());
-        self.wanted.clear();
+        self.desired_assignments.clear();
         self.publish_set();
     }
 
@@ -183,14 +192,14 @@ impl World {
     pub(super) fn publish_set(&mut self) {
         self.generation += 1;
         let incarnation = self.incarnation;
-        let set = Desired {
+        let set = DesiredSet {
             fence: Fence { incarnation, generation: Generation(self.generation) },
             lease: self.lease_id,
-            assignments: self.wanted.values().cloned().collect(),
-            check: 0,
+            assignments: self.desired_assignments.values().cloned().collect(),
+            health_check_number: 0,
         };
-        set.check().expect("the fake coordinator respects the limits");
-        self.sets.push(set);
+        set.validate().expect("the fake coordinator respects the limits");
+        self.sent_sets.push(set);
     }
 
     /// Receives a report. A duplicate, or a report after a gap, is ignored.
@@ -200,7 +209,7 @@ impl World {
         }
         self.last_received = report.sequence;
         let id = report.assignment;
-        let chain = self.created[&id].chain.clone();
+        let chain = self.created_assignments[&id].chain.clone();
         let position_of = |task_attempt: (TaskIndex, AttemptNumber)| {
             let index = chain.tasks().position(|candidate| candidate == task_attempt);
             index.unwrap_or_else(|| panic!("{id} has no task and attempt {task_attempt:?}")) as u32
@@ -208,10 +217,10 @@ impl World {
         let positions =
             |subchain: &Chain| -> Vec<u32> { subchain.tasks().map(position_of).collect() };
         let reported = self.reported.entry(id).or_default();
-        assert!(!reported.reaped, "{id}: {report:?} after `Reaped`");
-        match report.what {
-            ReportKind::Ready => reported.ready = true,
-            ReportKind::Silent { .. }
+        assert!(!reported.is_reaped, "{id}: {report:?} after `Reaped`");
+        match report.kind {
+            ReportKind::Ready => reported.is_ready = true,
+            ReportKind::Stalled { .. }
             | ReportKind::Active
             | ReportKind::Checkpoint(_)
             | ReportKind::Progress(_)
@@ -228,7 +237,7 @@ impl World {
                     for position in positions(&Chain(vec![exit.link])) {
                         let is_duplicate = reported.exits.insert(position, exit).is_some();
                         assert!(!is_duplicate, "{id}: {position} exited twice");
-                        check_exit(&self.machine, id, position, &exit);
+                        check_exit(&self.node, id, position, &exit);
                     }
                 }
             }
@@ -238,14 +247,14 @@ impl World {
                 }
             }
             ReportKind::Reaped => {
-                reported.reaped = true;
-                let accounted_count = reported.exits.len() + reported.recalled.len();
+                reported.is_reaped = true;
+                let accounted_count = reported.exits.len() + reported.recalled_positions.len();
                 assert_eq!(accounted_count, chain.len() as usize, "{id}: {reported:?}");
-                assert!(self.machine.reported_reaped.contains(&id));
+                assert!(self.node.reported_reaped.contains(&id));
             }
         }
-        for position in &reported.recalled {
-            assert!(!self.machine.starts.contains_key(&(id, *position)), "{id} ran {position}");
+        for position in &reported.recalled_positions {
+            assert!(!self.node.start_counts.contains_key(&(id, *position)), "{id} ran {position}");
             assert!(!reported.exits.contains_key(position), "{id}: {position} reported twice");
         }
     }
@@ -253,19 +262,19 @@ impl World {
     // --- The network ------------------------------------------------------------------------
 
     pub(super) fn deliver_latest_set(&mut self) {
-        self.deliver_set(self.sets.len().saturating_sub(1));
+        self.deliver_set(self.sent_sets.len().saturating_sub(1));
     }
 
     /// Delivers the set that was sent as number `index`, or the latest if there are fewer.
     pub(super) fn deliver_set(&mut self, index: usize) {
-        let index = index.min(self.sets.len().saturating_sub(1));
-        if let Some(set) = self.sets.get(index).cloned() {
+        let index = index.min(self.sent_sets.len().saturating_sub(1));
+        if let Some(set) = self.sent_sets.get(index).cloned() {
             self.step(Input::Desired(set));
         }
     }
 
     pub(super) fn deliver_report(&mut self) {
-        if let Some(report) = self.in_flight.pop_front() {
+        if let Some(report) = self.reports_in_flight.pop_front() {
             self.receive_report(report);
         }
     }
@@ -275,27 +284,27 @@ impl World {
     }
 
     pub(super) fn connect(&mut self) {
-        self.in_flight.clear();
+        self.reports_in_flight.clear();
         self.step(Input::Connected(self.last_received));
     }
 
     // --- The node ---------------------------------------------------------------------------
 
-    pub(super) fn renew(&mut self) {
-        let lease = Lease {
+    pub(super) fn renew_lease(&mut self) {
+        let lease = LeaseDeadlines {
             id: self.lease_id,
-            strict_ms: self.now_ms + LEASE_MS,
-            fenced_ms: self.now_ms + FENCED_MS,
-            tolerant_ms: self.now_ms + TOLERANT_MS,
-            maintenance_ms: 0,
-            grace_ms: 0,
+            strict_until_ms: self.now_ms + LEASE_MS,
+            fenced_until_ms: self.now_ms + FENCE_TIME_MS,
+            tolerant_until_ms: self.now_ms + TOLERANCE_MS,
+            maintenance_until_ms: 0,
+            grace_ms_max: 0,
         };
         // A dead agent renews no lease.
         if self.agent.is_some() {
             self.lease = Some(lease);
             self.step(Input::Lease(lease));
             // The agent has first enforced the old deadline. Shims get the new one only now.
-            self.machine.start_until_ms = lease.strict_ms;
+            self.node.start_until_ms = lease.strict_until_ms;
         }
     }
 
@@ -305,8 +314,8 @@ impl World {
 
     /// Fires the timer if it is due.
     pub(super) fn tick(&mut self) {
-        if self.timer_ms.is_some_and(|at_ms| at_ms <= self.now_ms) {
-            self.timer_ms = None;
+        if self.timer_at_ms.is_some_and(|at_ms| at_ms <= self.now_ms) {
+            self.timer_at_ms = None;
             self.step(Input::Tick);
         }
     }
@@ -323,37 +332,37 @@ impl World {
             if self.agent.is_none() {
                 return;
             }
-            if let Some((id, event)) = self.machine.events.pop_front() {
+            if let Some((id, event)) = self.node.events.pop_front() {
                 self.step(Input::Shim(id, event));
             }
         }
     }
 
-    pub(super) fn crash(&mut self) {
+    pub(super) fn crash_agent(&mut self) {
         self.agent = None;
-        self.crash_in = None;
-        self.timer_ms = None;
-        self.machine.events.clear();
+        self.actions_until_crash = None;
+        self.timer_at_ms = None;
+        self.node.events.clear();
     }
 
     pub(super) fn reboot(&mut self) {
-        self.crash();
-        self.disk = self.flushed.clone();
-        self.machine.reboot();
-        self.boot += 1;
+        self.crash_agent();
+        self.disk = self.flushed_disk.clone();
+        self.node.reboot();
+        self.boot_number += 1;
         self.now_ms = 0;
         self.lease = None;
     }
 
     /// Starts the agent, unless it is running.
-    pub(super) fn restart(&mut self) {
+    pub(super) fn start_agent(&mut self) {
         if self.agent.is_some() {
             return;
         }
-        self.in_flight.clear();
-        let boot = BootId::from_u128(self.boot);
-        let shims = self.machine.found();
-        self.disk.begin();
+        self.reports_in_flight.clear();
+        let boot = BootId::from_u128(self.boot_number);
+        let shims = self.node.observed_shims();
+        self.disk.mark_unconfirmed();
         let persistent = self.disk.clone();
         let (agent, actions) = Agent::restore(persistent, boot, shims, self.lease, self.now_ms);
         self.agent = Some(agent);
@@ -371,8 +380,8 @@ impl World {
     /// Performs the actions, unless the agent crashes partway through.
     fn perform(&mut self, actions: Vec<Action>) {
         for (index, action) in actions.into_iter().enumerate() {
-            match &mut self.crash_in {
-                Some(0) => return self.crash(),
+            match &mut self.actions_until_crash {
+                Some(0) => return self.crash_agent(),
                 Some(remaining_actions) => *remaining_actions -= 1,
                 None => {}
             }
@@ -383,20 +392,20 @@ impl World {
                     for change in changes {
                         self.disk.apply(change);
                     }
-                    self.flushed = self.disk.clone();
+                    self.flushed_disk = self.disk.clone();
                     self.check_written_state();
                 }
-                Action::Note(changes) => {
+                Action::WriteUnflushed(changes) => {
                     assert_eq!(index, 0, "the write must be the first action");
                     for change in changes {
                         self.disk.apply(change);
                     }
                     self.check_written_state();
                 }
-                Action::SetTimer(at_ms) => self.timer_ms = Some(at_ms),
-                Action::BeginAnew(last_received) => {
-                    self.reset_after = Some(last_received);
-                    return self.crash();
+                Action::SetTimer(at_ms) => self.timer_at_ms = Some(at_ms),
+                Action::ResetState(last_received) => {
+                    self.reset_sequence = Some(last_received);
+                    return self.crash_agent();
                 }
                 Action::Send(report) => {
                     let oldest_sequence =
@@ -406,11 +415,11 @@ impl World {
                         is_stored,
                         "{report:?} is not on disk, which begins at {oldest_sequence:?}"
                     );
-                    self.in_flight.push_back(report);
+                    self.reports_in_flight.push_back(report);
                 }
                 instruction => {
-                    self.check_order(&instruction);
-                    self.machine.order(&instruction);
+                    self.check_instruction(&instruction);
+                    self.node.perform(&instruction);
                 }
             }
         }
@@ -419,15 +428,15 @@ impl World {
 
     /// Rolls the agent's disk back to an earlier state, while the shims keep running.
     pub(super) fn roll_back_disk(&mut self, disk: PersistentState) {
-        self.crash();
-        self.flushed = disk.clone();
+        self.crash_agent();
+        self.flushed_disk = disk.clone();
         self.disk = disk;
-        self.known.clear();
+        self.last_written_states.clear();
     }
 
     fn check_written_state(&mut self) {
         for (id, record) in &self.disk.records {
-            let state = self.known.entry(*id).or_insert(record.state);
+            let state = self.last_written_states.entry(*id).or_insert(record.state);
             let is_valid_transition = *state == record.state || state.may_become(record.state);
             let is_valid_double_transition =
                 state.successors().iter().any(|next_state| next_state.may_become(record.state));
@@ -439,74 +448,78 @@ impl World {
             *state = record.state;
         }
         let reaped_reports =
-            self.disk.outbox.iter().filter(|report| report.what == ReportKind::Reaped);
+            self.disk.outbox.iter().filter(|report| report.kind == ReportKind::Reaped);
         for report in reaped_reports {
             let id = report.assignment;
-            assert!(!self.machine.runs(id), "{id} is reported reaped and runs");
-            self.machine.reported_reaped.insert(id);
+            assert!(!self.node.has_running_ranks(id), "{id} is reported reaped and runs");
+            self.node.reported_reaped.insert(id);
         }
         for report in &self.disk.outbox {
-            if let ReportKind::Exited(exits) = &report.what {
+            if let ReportKind::Exited(exits) = &report.kind {
                 let is_lost = exits.iter().any(|exit| matches!(exit.cause, ExitCause::Lost(_)));
                 let id = report.assignment;
-                assert!(!(is_lost && self.machine.runs(id)), "{id} is reported lost and runs");
+                assert!(
+                    !(is_lost && self.node.has_running_ranks(id)),
+                    "{id} is reported lost and runs"
+                );
             }
         }
     }
 
     /// Checks that an instruction is on disk before the shim receives it, and that nothing starts
     /// without the lease of the set.
-    fn check_order(&self, instruction: &Action) {
+    fn check_instruction(&self, instruction: &Action) {
         match instruction {
             Action::Prepare(id) => {
                 assert!(
-                    self.disk.records[id].order >= Order::Prepare,
+                    self.disk.records[id].instruction >= ShimInstruction::Prepare,
                     "{id} prepared before the write"
                 );
             }
             Action::Start { id, .. } => {
                 assert_eq!(
-                    self.disk.records[id].order,
-                    Order::Start,
+                    self.disk.records[id].instruction,
+                    ShimInstruction::Start,
                     "{id} started before the write"
                 );
                 let lease = self.lease.expect("nothing starts without a lease");
                 assert_eq!(lease.id, self.disk.lease, "{id} must start under the lease of its set");
-                assert!(self.now_ms < lease.strict_ms, "{id} starts after the deadline");
+                assert!(self.now_ms < lease.strict_until_ms, "{id} starts after the deadline");
             }
             Action::SignalStop(id) => {
                 assert!(self.disk.records[id].stop.is_some(), "{id} stopped before the write");
             }
             Action::Release(id) => {
-                assert!(!self.machine.runs(*id), "{id} released while it runs");
+                assert!(!self.node.has_running_ranks(*id), "{id} released while it runs");
             }
-            Action::Cut { .. }
+            Action::Truncate { .. }
             | Action::Kill(_)
             | Action::Persist(_)
-            | Action::Note(_)
+            | Action::WriteUnflushed(_)
             | Action::Send(_)
             | Action::SetTimer(_)
-            | Action::BeginAnew(_) => {}
+            | Action::ResetState(_) => {}
         }
     }
 
     /// Checks the invariants that hold between two steps of a running agent.
     fn check_between_steps(&self) {
         let Some(agent) = &self.agent else { return };
-        assert_eq!(agent.kept(), &self.disk, "memory and disk differ");
+        assert_eq!(agent.persistent_state(), &self.disk, "memory and disk differ");
         for (id, record) in &self.disk.records {
             assert!(
-                record.ended <= record.started && record.started <= record.len.max(record.ended)
+                record.exited_count <= record.started_count
+                    && record.started_count <= record.effective_len.max(record.exited_count)
             );
-            if !record.is_live() || record.order == Order::Nothing {
+            if !record.is_live() || record.instruction == ShimInstruction::Nothing {
                 continue;
             }
             let Some(lease) = self.lease else { continue };
             let deadline_ms = record.assignment.deadline_ms(&lease);
-            let is_overdue_without_timer =
-                self.now_ms >= deadline_ms && self.timer_ms.is_none_or(|at_ms| at_ms > self.now_ms);
+            let is_overdue_without_timer = self.now_ms >= deadline_ms
+                && self.timer_at_ms.is_none_or(|at_ms| at_ms > self.now_ms);
             assert!(
-                !is_overdue_without_timer || record.killed,
+                !is_overdue_without_timer || record.is_kill_requested,
                 "{id} outlives its deadline of {deadline_ms}"
             );
         }
@@ -516,34 +529,34 @@ impl World {
 
     /// Runs without faults until nothing has changed for longer than any grace period of the random
     /// schedules. Each round takes one second.
-    pub(super) fn settle(&mut self) {
-        self.crash_in = None;
-        self.restart();
+    pub(super) fn run_until_stable(&mut self) {
+        self.actions_until_crash = None;
+        self.start_agent();
         self.connect();
         self.publish_set();
         let mut quiet_rounds = 0;
         for _ in 0..200 {
-            let state_before = (self.disk.clone(), self.machine.shims.clone(), self.last_received);
+            let state_before = (self.disk.clone(), self.node.shims.clone(), self.last_received);
             self.pass_time(1_000);
             self.tick();
-            self.renew();
+            self.renew_lease();
             self.deliver_latest_set();
-            for id in self.machine.ids() {
+            for id in self.node.assignment_ids() {
                 for step in [
                     ShimStep::FinishKill,
                     ShimStep::Prepare,
                     ShimStep::StartNext,
-                    ShimStep::End(ExitCause::Exited(0)),
+                    ShimStep::ExitTask(ExitCause::Exited(0)),
                 ] {
-                    self.machine.step(id, step, self.now_ms);
+                    self.node.step_shim(id, step, self.now_ms);
                 }
             }
-            self.deliver_events(self.machine.events.len());
-            while !self.in_flight.is_empty() {
+            self.deliver_events(self.node.events.len());
+            while !self.reports_in_flight.is_empty() {
                 self.deliver_report();
             }
             self.acknowledge();
-            if state_before != (self.disk.clone(), self.machine.shims.clone(), self.last_received) {
+            if state_before != (self.disk.clone(), self.node.shims.clone(), self.last_received) {
                 quiet_rounds = 0;
             } else if quiet_rounds == 6 {
                 return;
@@ -556,25 +569,28 @@ impl World {
 }
 
 /// Checks that a reported exit matches the shim's record, and that no status is invented.
-fn check_exit(machine: &Machine, id: AssignmentId, position: u32, exit: &Exit) {
-    let recorded_exit = machine.recorded_endings.get(&(id, position));
-    if machine.damaged.contains(&id) {
+fn check_exit(machine: &FakeNode, id: AssignmentId, position: u32, exit: &Exit) {
+    let recorded_exit = machine.recorded_exits.get(&(id, position));
+    if machine.destroyed_shims.contains(&id) {
         let is_invented = exit.cause.is_success() && recorded_exit.is_none();
         return assert!(!is_invented, "{id}: {exit:?} was never observed");
     }
     match recorded_exit {
         Some(observed_exit) if matches!(exit.cause, ExitCause::GpuFault(_)) => {
-            assert_eq!(exit.status, Some(observed_exit.status), "{id}: {exit:?}");
+            assert_eq!(exit.overridden_status, Some(observed_exit.status), "{id}: {exit:?}");
         }
-        Some(observed_exit) if !observed_exit.stopped => {
+        Some(observed_exit) if !observed_exit.was_stopped => {
             assert_eq!(exit.cause, observed_exit.status, "{id}")
         }
         Some(observed_exit) => {
-            assert_eq!(exit.status, Some(observed_exit.status), "{id}: {exit:?}")
+            assert_eq!(exit.overridden_status, Some(observed_exit.status), "{id}: {exit:?}")
         }
         None => {
             let is_invented = matches!(exit.cause, ExitCause::Exited(_) | ExitCause::Signaled(_));
-            assert!(!is_invented && exit.status.is_none(), "{id}: {exit:?} was never observed");
+            assert!(
+                !is_invented && exit.overridden_status.is_none(),
+                "{id}: {exit:?} was never observed"
+            );
         }
     }
 }

@@ -1,8 +1,8 @@
 //! Sets budgets, compares them with the costs, and stops the work that an exhausted budget forbids.
 
 use crate::apply::Context;
-use crate::apply::reclaim::Unstarted;
-use crate::apply::validation::{at_most_bytes, between, check_name};
+use crate::apply::recall::RecallScope;
+use crate::apply::validation::{check_max_bytes, check_name, check_range};
 use crate::command::{Object, Rejection, Reply};
 use crate::detail;
 use crate::event::Event;
@@ -26,7 +26,7 @@ impl State {
         self.check_budget_scope(key.scope)?;
         let old_level = self.spending.budgets.get(&key).map(|budget| budget.level);
         if let Some(settings) = settings {
-            between("warn_percent", settings.warn_percent, 1, 100)?;
+            check_range("warn_percent", settings.warn_percent, 1, 100)?;
             if let Some(webhook) = &settings.webhook {
                 check_name(self.feature_level, "webhook", webhook)?;
             }
@@ -36,9 +36,9 @@ impl State {
         } else if old_level.is_some() {
             self.remove_budget(key);
         } else {
-            return Err(Rejection::NotFound(Object::Definition));
+            return Err(Rejection::NotFound(Object::ConfigEntry));
         }
-        context.changed(key.scope.object());
+        context.emit_changed(key.scope.object());
         self.review_spending(context);
         Ok(Reply::Done)
     }
@@ -57,7 +57,7 @@ impl State {
         alert_number: u64,
         failure: Option<&str>,
     ) -> Result<Reply, Rejection> {
-        at_most_bytes("failure", failure.unwrap_or_default().as_bytes(), REASON_BYTES_MAX)?;
+        check_max_bytes("failure", failure.unwrap_or_default().as_bytes(), REASON_BYTES_MAX)?;
         if let Some(alert) = self.spending.alerts.remove(&alert_number)
             && let Some(budget) = self.spending.budgets.get_mut(&alert.change.key)
         {
@@ -83,10 +83,10 @@ impl State {
                     spent_micros: spent.cost_micros,
                     limit_micros: budget.settings.limit_micros,
                 };
-                self.change_level(context, change);
+                self.change_budget_level(context, change);
             }
             if level == BudgetLevel::Exhausted {
-                self.enforce(context, key.scope, stops_jobs);
+                self.enforce_budget(context, key.scope, stops_jobs);
             }
         }
     }
@@ -116,16 +116,16 @@ impl State {
     }
 
     /// Sets a budget's new level. If it has risen and the budget has a webhook, queues an alert.
-    fn change_level(&mut self, context: &mut Context, change: BudgetChange) {
+    fn change_budget_level(&mut self, context: &mut Context, change: BudgetChange) {
         context.events.push(Event::Budget(change));
         let spending = &mut self.spending;
         let Some(budget) = spending.budgets.get_mut(&change.key) else { return };
         let has_risen = change.level > budget.level;
         budget.level = change.level;
         let Some(webhook) = budget.settings.webhook.clone().filter(|_| has_risen) else { return };
-        spending.alert_last += 1;
+        spending.last_alert_number += 1;
         let alert = BudgetAlert { change, webhook, wall_ms: context.wall_ms };
-        spending.alerts.insert(spending.alert_last, alert);
+        spending.alerts.insert(spending.last_alert_number, alert);
         if spending.alerts.len() > BUDGET_ALERTS_MAX
             && let Some(oldest_number) = spending.alerts.first().map(|(number, _)| *number)
         {
@@ -135,24 +135,26 @@ impl State {
 
     /// Enforces an exhausted budget. With `stops_jobs`, requeues its attempts. Otherwise only
     /// recalls the array tasks that wait behind another task in a chain.
-    fn enforce(&mut self, context: &mut Context, scope: BudgetScope, stops_jobs: bool) {
-        for id in self.allocations_under(scope) {
+    fn enforce_budget(&mut self, context: &mut Context, scope: BudgetScope, stops_jobs: bool) {
+        for id in self.allocations_spending(scope) {
             if stops_jobs {
                 self.begin_stop(context, id, ExitCause::Requeued);
             } else {
-                self.reclaim(context, id, Unstarted::Behind);
+                self.recall_tasks(context, id, RecallScope::BehindCurrent);
             }
         }
     }
 
     /// The allocations that spend a budget, and are not stopping.
-    fn allocations_under(&self, scope: BudgetScope) -> Vec<AllocationId> {
+    fn allocations_spending(&self, scope: BudgetScope) -> Vec<AllocationId> {
         let not_stopping =
-            self.allocations.iter().filter(|(_, allocation)| allocation.cause.is_none());
+            self.allocations.iter().filter(|(_, allocation)| allocation.stop_cause.is_none());
         let in_scope = not_stopping.filter(|(_, allocation)| {
             // All nodes of a gang are in one pool.
-            let node =
-                allocation.shares.iter().find_map(|assignment| self.nodes.get(assignment.node));
+            let node = allocation
+                .assignments
+                .iter()
+                .find_map(|assignment| self.nodes.get(assignment.node));
             let Some(pool) = node.map(|node| node.pool) else { return false };
             match scope {
                 BudgetScope::Pool(id) => pool == id,

@@ -3,12 +3,12 @@
 use crate::apply::Context;
 use crate::feature;
 use crate::limits::{
-    BREAKER_FAILURES, BREAKER_MS, BREAKER_MS_MAX, OFFERING_BACKOFF_MS, OFFERING_BACKOFF_MS_MAX,
-    POOL_ERRORS_MAX, POOL_REPAIR_MS, POOL_REPAIRS_MAX,
+    BREAKER_FAILURES, BREAKER_PAUSE_MS, BREAKER_PAUSE_MS_MAX, OFFERING_BACKOFF_MS,
+    OFFERING_BACKOFF_MS_MAX, POOL_ERRORS_MAX, POOL_REPAIR_RETENTION_MS, POOL_REPAIRS_MAX,
 };
 use crate::provision::{
-    Backoff, ErrorKind, ManagedPool, Offering, OrderId, PoolError, ProviderError, Reason,
-    WasteCause,
+    ManagedPool, Offering, OfferingBackoff, OrderId, PhaseReason, PoolError, ProviderError,
+    ProviderFailureKind, WasteCause,
 };
 use crate::state::State;
 use yard_common::id::MachineId;
@@ -25,8 +25,15 @@ const DOUBLINGS_MAX: u32 = 16;
 impl State {
     /// Adds to the errors of a machine's pool, unless the reason is a routine removal: an idle
     /// machine, a resized pool or an operator's request.
-    pub(super) fn note_error(&mut self, context: &Context, id: MachineId, reason: &Reason) {
-        if reason.is_failure() || matches!(reason, Reason::OrderIncomplete | Reason::KeptTooLong) {
+    pub(super) fn record_pool_error(
+        &mut self,
+        context: &Context,
+        id: MachineId,
+        reason: &PhaseReason,
+    ) {
+        if reason.is_involuntary()
+            || matches!(reason, PhaseReason::OrderIncomplete | PhaseReason::KeptTooLong)
+        {
             let machine = &self.machines[id];
             // Count the error only once: the reboot, the drain and the deletion of a machine all
             // report it.
@@ -40,28 +47,28 @@ impl State {
                 boot_log: None,
                 count: u32::from(!is_repeat),
             };
-            self.pool_of(id).add_error(error);
+            self.machine_pool_mut(id).add_error(error);
         }
     }
 
     /// Updates a pool's back-offs and circuit breaker for a machine that is about to be deleted.
-    pub(super) fn note_failed_machine(
+    pub(super) fn record_failed_machine(
         &mut self,
         context: &Context,
         id: MachineId,
-        reason: &Reason,
+        reason: &PhaseReason,
     ) {
         let machine = &self.machines[id];
         let now_ms = context.now_ms;
-        let Reason::CreateFailed(error) = reason else {
+        let PhaseReason::CreateFailed(error) = reason else {
             // A machine that worked until it was switched off does not predict that the next one
             // will fail.
-            let was_switched_off = *reason == Reason::Stopped && machine.ready_ms.is_some();
+            let was_switched_off = *reason == PhaseReason::Stopped && machine.ready_at_ms.is_some();
             let is_isolated_failure = self.feature_level >= feature::BUDGETS
-                && machine.ready_ms.is_none()
+                && machine.ready_at_ms.is_none()
                 && self.has_ready_peers(machine);
-            if reason.is_fault() && !was_switched_off && !is_isolated_failure {
-                self.pool_of(id).count_failure(reason, now_ms);
+            if reason.is_machine_fault() && !was_switched_off && !is_isolated_failure {
+                self.machine_pool_mut(id).count_failure(reason, now_ms);
             }
             return;
         };
@@ -69,39 +76,43 @@ impl State {
         let order = machine.order;
         let is_initial = machine.is_initial;
         let newest_order = OrderId(MachineId(self.machine_last));
-        let pool = self.pool_of(id);
+        let pool = self.machine_pool_mut(id);
         // An initial machine that could not be created must be ordered again.
-        pool.initial = (pool.initial + u32::from(is_initial)).min(pool.settings.max);
+        pool.initial_remaining =
+            (pool.initial_remaining + u32::from(is_initial)).min(pool.settings.machines_max);
         let is_affected = |candidate: &Offering| match error.kind {
-            ErrorKind::Quota => {
-                candidate.shape == offering.shape && candidate.fallback == offering.fallback
+            ProviderFailureKind::Quota => {
+                candidate.shape == offering.shape
+                    && candidate.fallback_capacity_type == offering.fallback_capacity_type
             }
-            ErrorKind::Capacity
-            | ErrorKind::Invalid
-            | ErrorKind::Throttled
-            | ErrorKind::Transient => *candidate == offering,
+            ProviderFailureKind::Capacity
+            | ProviderFailureKind::Invalid
+            | ProviderFailureKind::Throttled
+            | ProviderFailureKind::Transient => *candidate == offering,
         };
         let mut is_new_failure = false;
         for offering in pool.settings.offerings().filter(is_affected).collect::<Vec<_>>() {
-            if pool.is_after_backoff(&offering, order) {
-                pool.back_off(offering, error, newest_order, now_ms);
+            if pool.was_ordered_after_backoff(&offering, order) {
+                pool.begin_backoff(offering, error, newest_order, now_ms);
                 is_new_failure = true;
             }
         }
-        if is_new_failure && !matches!(error.kind, ErrorKind::Capacity | ErrorKind::Quota) {
+        if is_new_failure
+            && !matches!(error.kind, ProviderFailureKind::Capacity | ProviderFailureKind::Quota)
+        {
             pool.count_failure(reason, now_ms);
         }
     }
 
     /// Ends the back-off of a joined machine's offering, if the machine was ordered after it began.
-    pub(super) fn note_available(&mut self, id: MachineId) {
+    pub(super) fn end_offering_backoff(&mut self, id: MachineId) {
         let machine = &self.machines[id];
-        let is_outdated = |backoff: &Backoff| {
-            backoff.offering == machine.offering && backoff.order < machine.order
+        let is_outdated = |backoff: &OfferingBackoff| {
+            backoff.offering == machine.offering && backoff.last_earlier_order < machine.order
         };
         if let Some(index) = self.managed_pools[machine.pool].backoffs.iter().position(is_outdated)
         {
-            self.pool_of(id).backoffs.remove(index);
+            self.machine_pool_mut(id).backoffs.remove(index);
         }
     }
 }
@@ -113,13 +124,15 @@ impl ManagedPool {
         let is_similar = |old_error: &PoolError| {
             old_error.offering == new_error.offering
                 && match (&old_error.reason, &new_error.reason) {
-                    (Reason::CreateFailed(old), Reason::CreateFailed(new)) => old.kind == new.kind,
+                    (PhaseReason::CreateFailed(old), PhaseReason::CreateFailed(new)) => {
+                        old.kind == new.kind
+                    }
                     (old_reason, new_reason) => old_reason == new_reason,
                 }
         };
         let similar_indices: Vec<usize> =
             (0..self.errors.len()).filter(|index| is_similar(&self.errors[*index])).collect();
-        let similar_max = if new_error.reason.is_fault() { BOOT_LOGS_PER_ERROR } else { 1 };
+        let similar_max = if new_error.reason.is_machine_fault() { BOOT_LOGS_PER_ERROR } else { 1 };
         if let Some(&index) =
             similar_indices.iter().find(|index| self.errors[**index].machine == new_error.machine)
         {
@@ -137,13 +150,16 @@ impl ManagedPool {
     }
 
     /// Whether an order was placed after the last back-off of an offering began.
-    fn is_after_backoff(&self, offering: &Offering, order: OrderId) -> bool {
-        !self.backoffs.iter().any(|backoff| backoff.offering == *offering && backoff.order >= order)
+    fn was_ordered_after_backoff(&self, offering: &Offering, order: OrderId) -> bool {
+        !self
+            .backoffs
+            .iter()
+            .any(|backoff| backoff.offering == *offering && backoff.last_earlier_order >= order)
     }
 
     /// Starts or lengthens the back-off of an offering. Failures of orders up to `newest_order` do
     /// not lengthen it again.
-    fn back_off(
+    fn begin_backoff(
         &mut self,
         offering: Offering,
         error: &ProviderError,
@@ -155,40 +171,54 @@ impl ManagedPool {
         // A failure long ago does not lengthen this back-off.
         let recent_backoff = old_backoff
             .filter(|old_backoff| now_ms < old_backoff.until_ms + OFFERING_BACKOFF_MS_MAX);
-        let previous_failures = recent_backoff.map_or(0, |old_backoff| old_backoff.failures);
-        let is_primary_with_fallback = self.settings.fallback != offering.fallback;
+        let previous_failures =
+            recent_backoff.map_or(0, |old_backoff| old_backoff.consecutive_failures);
+        let is_primary_with_fallback =
+            self.settings.fallback_capacity_type != offering.fallback_capacity_type;
         let extra_doublings = if is_primary_with_fallback { PRIMARY_EXTRA_DOUBLINGS } else { 0 };
         let doublings = previous_failures.saturating_add(extra_doublings);
-        let until_ms = now_ms + doubled(OFFERING_BACKOFF_MS, doublings, OFFERING_BACKOFF_MS_MAX);
+        let until_ms = now_ms
+            + exponential_backoff_ms(OFFERING_BACKOFF_MS, doublings, OFFERING_BACKOFF_MS_MAX);
         let index = self.backoffs.partition_point(|backoff| backoff.offering < offering);
         let error = error.clone();
         let failures = previous_failures.saturating_add(1);
-        self.backoffs
-            .insert(index, Backoff { offering, error, failures, until_ms, order: newest_order });
+        self.backoffs.insert(
+            index,
+            OfferingBackoff {
+                offering,
+                error,
+                consecutive_failures: failures,
+                until_ms,
+                last_earlier_order: newest_order,
+            },
+        );
     }
 
     /// Counts a failure, and opens the circuit breaker after enough of them. Machines that fail
     /// while it is open were ordered earlier, and do not extend the pause.
-    fn count_failure(&mut self, reason: &Reason, now_ms: u64) {
+    fn count_failure(&mut self, reason: &PhaseReason, now_ms: u64) {
         if self.paused_until_ms > now_ms {
             return;
         }
-        self.failures = self.failures.saturating_add(1);
-        let Some(doublings) = self.failures.checked_sub(BREAKER_FAILURES) else { return };
-        self.paused_until_ms = now_ms + doubled(BREAKER_MS, doublings, BREAKER_MS_MAX);
+        self.consecutive_failures = self.consecutive_failures.saturating_add(1);
+        let Some(doublings) = self.consecutive_failures.checked_sub(BREAKER_FAILURES) else {
+            return;
+        };
+        self.paused_until_ms =
+            now_ms + exponential_backoff_ms(BREAKER_PAUSE_MS, doublings, BREAKER_PAUSE_MS_MAX);
         if let Some(waste) = &mut self.waste {
             // A failed create call costs nothing, so it does not count toward the limit of pauses.
-            let was_billed = !matches!(reason, Reason::CreateFailed(_));
-            waste.pauses = waste.pauses.saturating_add(was_billed.into());
+            let was_billed = !matches!(reason, PhaseReason::CreateFailed(_));
+            waste.pause_count = waste.pause_count.saturating_add(was_billed.into());
             waste.alarm = Some(WasteCause::Failures(reason.clone()));
-            waste.active_ms = now_ms;
+            waste.last_active_at_ms = now_ms;
         }
     }
 
     /// Resets the count of consecutive failures, since a new machine is ready. If the circuit
     /// breaker is open for another cause, it stays open.
     pub(super) fn reset_failures(&mut self) {
-        self.failures = 0;
+        self.consecutive_failures = 0;
         if let Some(waste) = &mut self.waste {
             waste.alarm.take_if(|cause| matches!(cause, WasteCause::Failures(_)));
         }
@@ -198,16 +228,16 @@ impl ManagedPool {
     }
 
     /// Records the time of a reboot or replacement, for the pool's repair rate limit.
-    pub(super) fn note_repair(&mut self, now_ms: u64) {
-        self.repairs_ms.retain(|at_ms| now_ms < at_ms + POOL_REPAIR_MS);
-        if self.repairs_ms.len() >= POOL_REPAIRS_MAX {
-            self.repairs_ms.remove(0);
+    pub(super) fn record_repair(&mut self, now_ms: u64) {
+        self.repaired_at_ms.retain(|at_ms| now_ms < at_ms + POOL_REPAIR_RETENTION_MS);
+        if self.repaired_at_ms.len() >= POOL_REPAIRS_MAX {
+            self.repaired_at_ms.remove(0);
         }
-        self.repairs_ms.push(now_ms);
+        self.repaired_at_ms.push(now_ms);
     }
 }
 
 /// Exponential back-off: `initial_ms` doubled `doublings` times, at most `max_ms`.
-pub(super) fn doubled(initial_ms: u64, doublings: u32, max_ms: u64) -> u64 {
+pub(super) fn exponential_backoff_ms(initial_ms: u64, doublings: u32, max_ms: u64) -> u64 {
     (initial_ms << doublings.min(DOUBLINGS_MAX)).min(max_ms)
 }

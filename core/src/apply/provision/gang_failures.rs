@@ -4,30 +4,32 @@
 //! breaker cannot limit that cost: healthy machines close the breaker, and opening it would stop
 //! smaller jobs too.
 
-use super::failures::doubled;
+use super::failures::exponential_backoff_ms;
 use crate::apply::Context;
 use crate::command::Object;
-use crate::limits::{BREAKER_MS, BREAKER_MS_MAX, EARLY_LOSSES_MAX, FAILED_GANGS_MAX};
+use crate::limits::{BREAKER_PAUSE_MS, BREAKER_PAUSE_MS_MAX, EARLY_LOSSES_MAX, FAILED_GANGS_MAX};
 use crate::mutant;
-use crate::provision::{ErrorKind, GangFailures, Machine, OrderId, Provisioning, Reason};
+use crate::provision::{
+    GangFailures, Machine, OrderId, PhaseReason, ProviderFailureKind, ProvisioningSettings,
+};
 use crate::state::State;
 use yard_common::id::{JobId, MachineId, PoolId};
 
 impl State {
     /// Records the failure of a machine that is about to be drained or deleted, if a gang was
     /// waiting for it.
-    pub(super) fn note_gang_failure(
+    pub(super) fn record_gang_failure(
         &mut self,
         context: &mut Context,
         id: MachineId,
-        reason: &Reason,
+        reason: &PhaseReason,
     ) {
         let machine = &self.machines[id];
         let Some(job) = self.waiting_gang(machine).filter(|_| machine.is_unused()) else { return };
-        if *reason == Reason::OrderIncomplete {
-            self.note_release(context, id, job);
-        } else if reason.is_failure() {
-            self.note_failed_member(id, job, reason);
+        if *reason == PhaseReason::OrderIncomplete {
+            self.count_gang_release(context, id, job);
+        } else if reason.is_involuntary() {
+            self.record_failed_gang_machine(id, job, reason);
         }
     }
 
@@ -36,20 +38,23 @@ impl State {
     pub(super) fn has_ready_peers(&self, machine: &Machine) -> bool {
         let Some(job) = self.waiting_gang(machine) else { return false };
         self.machines_of(machine.pool).any(|(_, peer)| {
-            peer.gang == Some(job) && peer.counts_toward_min() && peer.ready_ms.is_some()
+            peer.gang_job == Some(job) && peer.counts_toward_min() && peer.ready_at_ms.is_some()
         })
     }
 
     /// Ends the pause of gangs that hit the cloud's quota, if this deleted machine had done work:
     /// they may fit now. This extra try does not count toward the gang's limit of pauses.
-    pub(super) fn note_freed_quota(&mut self, context: &Context, id: MachineId) {
-        if self.machines[id].meter.as_ref().is_none_or(|meter| !meter.has_worked) {
+    pub(super) fn resume_gangs_paused_by_quota(&mut self, context: &Context, id: MachineId) {
+        if self.machines[id].meter.as_ref().is_none_or(|meter| !meter.has_passed_probation) {
             return;
         }
-        let gangs = self.pool_of(id).waste.iter_mut().flat_map(|waste| &mut waste.gangs);
-        for gang in gangs.filter(|gang| error_kind(&gang.reason) == Some(ErrorKind::Quota)) {
+        let gangs =
+            self.machine_pool_mut(id).waste.iter_mut().flat_map(|waste| &mut waste.failed_gangs);
+        for gang in
+            gangs.filter(|gang| error_kind(&gang.reason) == Some(ProviderFailureKind::Quota))
+        {
             if gang.is_paused(context.now_ms) {
-                gang.pauses = gang.pauses.saturating_sub(1);
+                gang.pause_count = gang.pause_count.saturating_sub(1);
                 gang.paused_until_ms = context.now_ms;
             }
         }
@@ -63,30 +68,31 @@ impl State {
         if !self.managed_pools[pool].failed_gangs().iter().all(is_unfinished)
             && let Some(waste) = &mut self.managed_pools[pool].waste
         {
-            waste.gangs.retain(is_unfinished);
+            waste.failed_gangs.retain(is_unfinished);
         }
     }
 
     /// Records the failure of one of a gang's machines, and creates the gang's record if necessary.
-    fn note_failed_member(&mut self, id: MachineId, job: JobId, reason: &Reason) {
-        let Some(waste) = &mut self.pool_of(id).waste else { return };
-        let position = waste.gangs.iter().position(|gang| gang.job == job).unwrap_or_else(|| {
-            if waste.gangs.len() >= FAILED_GANGS_MAX {
-                waste.gangs.remove(0);
-            }
-            waste.gangs.push(GangFailures {
-                job,
-                reason: reason.clone(),
-                failed_machines: 0,
-                releases: 0,
-                counted: None,
-                cost_micros: 0,
-                pauses: 0,
-                paused_until_ms: 0,
+    fn record_failed_gang_machine(&mut self, id: MachineId, job: JobId, reason: &PhaseReason) {
+        let Some(waste) = &mut self.machine_pool_mut(id).waste else { return };
+        let position =
+            waste.failed_gangs.iter().position(|gang| gang.job == job).unwrap_or_else(|| {
+                if waste.failed_gangs.len() >= FAILED_GANGS_MAX {
+                    waste.failed_gangs.remove(0);
+                }
+                waste.failed_gangs.push(GangFailures {
+                    job,
+                    reason: reason.clone(),
+                    failed_machines: 0,
+                    release_count: 0,
+                    last_counted_order: None,
+                    cost_micros: 0,
+                    pause_count: 0,
+                    paused_until_ms: 0,
+                });
+                waste.failed_gangs.len() - 1
             });
-            waste.gangs.len() - 1
-        });
-        let gang = &mut waste.gangs[position];
+        let gang = &mut waste.failed_gangs[position];
         gang.reason = reason.clone();
         if error_kind(reason).is_none() {
             gang.failed_machines = gang.failed_machines.saturating_add(1);
@@ -95,51 +101,60 @@ impl State {
 
     /// Counts that a gang's healthy machines are released because their order is incomplete, once
     /// per order. Pauses the gang's orders after too many releases.
-    fn note_release(&mut self, context: &mut Context, id: MachineId, job: JobId) {
+    fn count_gang_release(&mut self, context: &mut Context, id: MachineId, job: JobId) {
         let machine = self.machines[id].clone();
         let newest_order = OrderId(MachineId(self.machine_last));
-        let pool = self.pool_of(id);
-        let mut gangs = pool.waste.iter_mut().flat_map(|waste| &mut waste.gangs);
+        let pool = self.machine_pool_mut(id);
+        let mut gangs = pool.waste.iter_mut().flat_map(|waste| &mut waste.failed_gangs);
         let Some(gang) = gangs.find(|gang| gang.job == job) else { return };
         let error = error_kind(&gang.reason);
         // A cloud without capacity may fail all VMs of an order, one by one. That costs nothing,
         // and users wait for capacity for days.
         let cost_nothing =
-            error.is_some_and(|kind| kind != ErrorKind::Quota) && machine.node.is_none();
+            error.is_some_and(|kind| kind != ProviderFailureKind::Quota) && machine.node.is_none();
         let is_already_counted =
-            gang.counted.is_some_and(|counted_order| machine.order <= counted_order);
+            gang.last_counted_order.is_some_and(|counted_order| machine.order <= counted_order);
         if cost_nothing || is_already_counted || mutant!("waste_ignored") {
             return;
         }
-        gang.counted = Some(newest_order);
-        gang.releases = gang.releases.saturating_add(1);
-        if gang.releases <= immediate_retries(&pool.settings, error) {
+        gang.last_counted_order = Some(newest_order);
+        gang.release_count = gang.release_count.saturating_add(1);
+        if gang.release_count <= immediate_retries(&pool.settings, error) {
             return;
         }
-        gang.paused_until_ms = context.in_ms(doubled(BREAKER_MS, gang.pauses, BREAKER_MS_MAX));
-        gang.pauses = gang.pauses.saturating_add(1);
+        gang.paused_until_ms = context.now_plus_ms(exponential_backoff_ms(
+            BREAKER_PAUSE_MS,
+            gang.pause_count,
+            BREAKER_PAUSE_MS_MAX,
+        ));
+        gang.pause_count = gang.pause_count.saturating_add(1);
         let retry_at_ms = gang.paused_until_ms;
         if error.is_none() {
-            pool.avoid(&machine.offering, retry_at_ms);
+            pool.avoid_offering(&machine.offering, retry_at_ms);
         }
-        context.changed(Object::Pool(machine.pool));
+        context.emit_changed(Object::Pool(machine.pool));
     }
 }
 
 /// The class of the provider's error, if the VM could not be created.
-fn error_kind(reason: &Reason) -> Option<ErrorKind> {
-    if let Reason::CreateFailed(error) = reason { Some(error.kind) } else { None }
+fn error_kind(reason: &PhaseReason) -> Option<ProviderFailureKind> {
+    if let PhaseReason::CreateFailed(error) = reason { Some(error.kind) } else { None }
 }
 
 /// How often a gang is ordered again without a pause. After a provider's error, the back-off of
 /// the offering leads to the pool's other choices first.
-fn immediate_retries(settings: &Provisioning, error: Option<ErrorKind>) -> u32 {
+fn immediate_retries(settings: &ProvisioningSettings, error: Option<ProviderFailureKind>) -> u32 {
     let choice_count = match error {
         None => 0,
         // A quota applies to all zones, so count only the other shapes and capacity types.
-        Some(ErrorKind::Quota) => settings.offerings().count() / settings.zones.len().max(1) - 1,
+        Some(ProviderFailureKind::Quota) => {
+            settings.offerings().count() / settings.zones.len().max(1) - 1
+        }
         Some(
-            ErrorKind::Capacity | ErrorKind::Invalid | ErrorKind::Throttled | ErrorKind::Transient,
+            ProviderFailureKind::Capacity
+            | ProviderFailureKind::Invalid
+            | ProviderFailureKind::Throttled
+            | ProviderFailureKind::Transient,
         ) => settings.offerings().count(),
     };
     u32::try_from(choice_count).unwrap_or(u32::MAX).min(EARLY_LOSSES_MAX)

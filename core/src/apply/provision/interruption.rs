@@ -10,9 +10,9 @@ use crate::apply::Context;
 use crate::command::Actor;
 use crate::detail;
 use crate::mutant;
-use crate::provision::{Capacity, Machine, MachinePhase, Reason, RunningJobs};
-use crate::retry::{Tries, Verdict, decide};
-use crate::state::{Cancel, Node, State, TaskStatus};
+use crate::provision::{Capacity, Machine, MachinePhase, PhaseReason, RunningJobs};
+use crate::retry::{RetryCounts, RetryVerdict, decide};
+use crate::state::{CancelRecord, Node, State, TaskStatus};
 use yard_common::ExitCause;
 use yard_common::id::{AllocationId, JobId, MachineId, TaskRange};
 use yard_common::state::NodeState;
@@ -21,7 +21,7 @@ impl State {
     /// Cancels tasks that were stopped by a machine's drain with `RunningJobs::Terminate`. Returns
     /// their final cause: `Cancelled` in that case, and otherwise `cause`. They were stopped as
     /// `Drained`, since a cancel would not have waited for a checkpoint.
-    pub(in crate::apply) fn cause_after_drain(
+    pub(in crate::apply) fn cancel_if_drain_terminates(
         &mut self,
         allocation: AllocationId,
         job: JobId,
@@ -33,41 +33,46 @@ impl State {
         }
         let terminates_jobs = |machine: &Machine| {
             machine.phase >= MachinePhase::Draining
-                && machine.running == Some(RunningJobs::Terminate)
+                && machine.last_drain_policy == Some(RunningJobs::Terminate)
         };
-        let terminating_machine =
-            self.machines_under(allocation).find(|(_, machine, _)| terminates_jobs(machine));
-        let Some(reason) =
-            terminating_machine.map(|(_, machine, _)| detail::terminated(&machine.name))
+        let terminating_machine = self
+            .machines_of_allocation(allocation)
+            .find(|(_, machine, _)| terminates_jobs(machine));
+        let Some(reason) = terminating_machine
+            .map(|(_, machine, _)| detail::cancel_reason_machine_removed(&machine.name))
         else {
             return cause;
         };
-        self.jobs[job].note_cancel(Cancel { tasks, by: Actor::Leader, reason });
+        self.jobs[job].record_cancellation(CancelRecord {
+            tasks,
+            cancelled_by: Actor::Leader,
+            reason,
+        });
         ExitCause::Cancelled
     }
 
     /// Grants tasks a retry that does not count against their policy, if their machine was taken
     /// away. Returns whether it did. A provisionally free retry is recorded on the machine.
-    pub(in crate::apply) fn excuse(
+    pub(in crate::apply) fn try_grant_free_retry(
         &mut self,
         allocation: AllocationId,
         job: JobId,
         tasks: TaskRange,
         cause: ExitCause,
-        tries: Tries,
+        tries: RetryCounts,
     ) -> bool {
         let is_planned = matches!(cause, ExitCause::Drained | ExitCause::PlannedEvent);
         if self.machines.is_empty() || !is_planned && cause != ExitCause::NodeLost {
             return false;
         }
         let mut lost_spot_machine = None;
-        for (id, machine, node) in self.machines_under(allocation) {
-            let is_spot = machine.capacity == Capacity::Spot;
+        for (id, machine, node) in self.machines_of_allocation(allocation) {
+            let is_spot = machine.capacity_type == Capacity::Spot;
             let is_lost = node.state == NodeState::Lost;
             let is_reclaimed =
-                machine.reason == Some(Reason::Reclaimed) || node.taken_ms().is_some();
+                machine.reason == Some(PhaseReason::Reclaimed) || node.reclaim_at_ms().is_some();
             let is_retry_free = if cause == ExitCause::Drained {
-                machine.running.is_some()
+                machine.last_drain_policy.is_some()
             } else if cause == ExitCause::PlannedEvent {
                 is_spot || is_reclaimed
             } else {
@@ -80,26 +85,26 @@ impl State {
                 lost_spot_machine = lost_spot_machine.or(Some(id));
             }
         }
-        let has_exceeded_retries = tries.infra > self.jobs[job].plan.retry.infra;
+        let has_exceeded_retries = tries.infra > self.jobs[job].compiled.retry.infra;
         let Some(id) = lost_spot_machine.filter(|_| !is_planned && !has_exceeded_retries) else {
             return false;
         };
-        self.machines[id].excused.push((job, tasks));
+        self.machines[id].tasks_with_free_retry.push((job, tasks));
         true
     }
 
     /// Resolves the provisionally free retries of a lost machine. With `should_charge`, the machine
     /// was not reclaimed, and each of those tasks is charged a retry.
-    pub(super) fn settle_excuses(
+    pub(super) fn resolve_provisional_retries(
         &mut self,
         context: &mut Context,
         id: MachineId,
         should_charge: bool,
     ) {
-        if self.machines[id].excused.is_empty() {
+        if self.machines[id].tasks_with_free_retry.is_empty() {
             return;
         }
-        let provisional_retries = std::mem::take(&mut self.machines[id].excused);
+        let provisional_retries = std::mem::take(&mut self.machines[id].tasks_with_free_retry);
         for (job_id, tasks) in
             provisional_retries.into_iter().filter(|_| should_charge || mutant!("reclaim_charged"))
         {
@@ -110,24 +115,24 @@ impl State {
                 else {
                     continue;
                 };
-                let policy = &job.plan.retry;
+                let policy = &job.compiled.retry;
                 let tries =
                     match decide(self.feature_level, ExitCause::NodeLost, policy, status.tries) {
-                        Verdict::Retry { tries, .. } => tries,
+                        RetryVerdict::Retry { counts: tries, .. } => tries,
                         // The task has no retry left, but may already be running again. Record the
                         // excess, so that its next loss fails it.
-                        Verdict::End(_) => {
-                            Tries { infra: policy.infra.saturating_add(1), ..status.tries }
+                        RetryVerdict::Finish(_) => {
+                            RetryCounts { infra: policy.infra.saturating_add(1), ..status.tries }
                         }
                     };
                 let new_status = TaskStatus { tries, ..status };
-                self.set_tasks(context, job_id, TaskRange::one(index), new_status);
+                self.set_task_status(context, job_id, TaskRange::one(index), new_status);
             }
         }
     }
 
     /// The machines on which an allocation has assignments, with their nodes.
-    fn machines_under(
+    fn machines_of_allocation(
         &self,
         allocation_id: AllocationId,
     ) -> impl Iterator<Item = (MachineId, &Machine, &Node)> {
@@ -135,7 +140,7 @@ impl State {
             .allocations
             .get(allocation_id)
             .into_iter()
-            .flat_map(|allocation| &allocation.shares);
+            .flat_map(|allocation| &allocation.assignments);
         assignments.filter_map(|assignment| {
             let node = self.nodes.get(assignment.node)?;
             Some((node.machine?, self.machine_of(node)?, node))

@@ -1,88 +1,91 @@
 //! Drains, reboots and deletions of machines.
 
-use super::validation::clipped_reason;
+use super::validation::truncated_reason;
 use crate::apply::Context;
-use crate::command::{Actor, DrainPlan, Object, Rejection, Reply};
+use crate::command::{Actor, DrainSchedule, Object, Rejection, Reply};
 use crate::detail::{self, Detail};
 use crate::feature;
-use crate::limits::ARBITER_EXIT_MS;
-use crate::provision::{Machine, MachinePhase, Reason, RunningJobs};
+use crate::limits::ARBITER_EXIT_TIMEOUT_MS;
+use crate::provision::{Machine, MachinePhase, PhaseReason, RunningJobs};
 use crate::state::{State, Timer};
 use yard_common::id::{MachineId, NodeId};
 use yard_common::state::NodeState;
 
 /// The minimum by which a restore advances a machine's drain number.
-const RESTORE_DRAINS_LEAST: u32 = 1 << 16;
+const RESTORE_DRAIN_SKIP_MIN: u32 = 1 << 16;
 
 impl State {
     pub(super) fn drain_machine(
         &mut self,
         context: &mut Context,
         id: MachineId,
-        reason: &Reason,
+        reason: &PhaseReason,
         running_jobs: RunningJobs,
     ) -> Result<Reply, Rejection> {
         let machine = self.machine(id)?;
         let node = machine.node.filter(|_| machine.phase < MachinePhase::Deleting);
-        let node = node.ok_or_else(|| wrong_phase(id, machine))?;
-        if *reason == Reason::Idle && !self.nodes[node].is_idle() {
+        let node = node.ok_or_else(|| wrong_phase_rejection(id, machine))?;
+        if *reason == PhaseReason::Idle && !self.nodes[node].is_idle() {
             return Err(Rejection::InUse(Object::Machine(id), detail::machine_busy()));
         }
         // An operator's drain keeps its reason. Otherwise the autoscaler would take it for its own,
         // and cancel it when it needs the machine again.
         let reason = match machine.reason {
-            Some(Reason::Operator) if machine.phase == MachinePhase::Draining => Reason::Operator,
-            _ => clipped_reason(reason),
+            Some(PhaseReason::Operator) if machine.phase == MachinePhase::Draining => {
+                PhaseReason::Operator
+            }
+            _ => truncated_reason(reason),
         };
         if machine.phase == MachinePhase::Joined {
-            self.note_repair(context, id, &reason);
-            self.note_departure(context, id, &reason);
+            self.count_machine_repair(context, id, &reason);
+            self.record_machine_departure(context, id, &reason);
             let machine = self.enter_phase(context, id, MachinePhase::Draining);
-            machine.drains = machine.drains.saturating_add(1);
-            self.timers.set(context.in_ms(ARBITER_EXIT_MS), Timer::Machine(id));
+            machine.evacuation_number = machine.evacuation_number.saturating_add(1);
+            self.timers.set(context.now_plus_ms(ARBITER_EXIT_TIMEOUT_MS), Timer::ArbiterExit(id));
         }
-        self.note_error(context, id, &reason);
-        self.change_machine(context, id).reason = Some(reason);
-        self.empty_node(context, id, node, running_jobs);
+        self.record_pool_error(context, id, &reason);
+        self.machine_mut_and_notify(context, id).reason = Some(reason);
+        self.drain_machine_node(context, id, node, running_jobs);
         Ok(Reply::Done)
     }
 
     /// Closes a machine's node to new jobs, and stops its running jobs unless `running_jobs` is
     /// `Wait`.
-    fn empty_node(
+    fn drain_machine_node(
         &mut self,
         context: &mut Context,
         id: MachineId,
         node: NodeId,
         running_jobs: RunningJobs,
     ) {
-        self.change_machine(context, id).running = Some(running_jobs);
+        self.machine_mut_and_notify(context, id).last_drain_policy = Some(running_jobs);
         let grace_ms = (running_jobs != RunningJobs::Wait).then_some(0);
-        let reason = detail::MACHINE_REMOVAL.into();
-        self.begin_drain(context, node, &DrainPlan { in_ms: 0, deadline_ms: grace_ms, reason });
+        let reason = detail::DRAIN_REASON_MACHINE_REMOVAL.into();
+        self.begin_drain(context, node, &DrainSchedule { delay_ms: 0, grace_ms, reason });
     }
 
     /// Cancels a machine's drain, and records any data that it could not evacuate.
-    pub(in crate::apply) fn keep_machine(
+    pub(in crate::apply) fn cancel_machine_drain(
         &mut self,
         context: &mut Context,
         id: MachineId,
     ) -> Result<Reply, Rejection> {
         let machine = self.machine(id)?;
         let node = machine.node.filter(|_| machine.phase == MachinePhase::Draining);
-        let node = node.ok_or_else(|| wrong_phase(id, machine))?;
-        let evacuation = self.nodes[node].facts.evacuation.as_ref();
-        let evacuation = evacuation.filter(|evacuation| evacuation.drain == machine.drains);
+        let node = node.ok_or_else(|| wrong_phase_rejection(id, machine))?;
+        let evacuation = self.nodes[node].inventory.evacuation.as_ref();
+        let evacuation =
+            evacuation.filter(|evacuation| evacuation.number == machine.evacuation_number);
         let unsaved = evacuation.and_then(|evacuation| evacuation.unsaved.clone());
         let is_kept_for_data = unsaved.is_some() && self.feature_level >= feature::BUDGETS;
         let machine = self.enter_phase(context, id, MachinePhase::Joined);
         machine.reason = None;
         machine.unsaved = unsaved;
-        machine.kept_since_ms =
-            is_kept_for_data.then(|| machine.kept_since_ms.unwrap_or(context.now_ms));
+        machine.deletion_postponed_since_ms =
+            is_kept_for_data.then(|| machine.deletion_postponed_since_ms.unwrap_or(context.now_ms));
         machine.idle_since_ms = machine.idle_since_ms.map(|_| context.now_ms);
-        self.forget_drain(node);
-        context.changed(Object::Node(node));
+        self.remove_drain(node);
+        context.emit_changed(Object::Node(node));
         Ok(Reply::Done)
     }
 
@@ -90,7 +93,7 @@ impl State {
         &mut self,
         context: &mut Context,
         id: MachineId,
-        reason: &Reason,
+        reason: &PhaseReason,
         force: bool,
     ) -> Result<Reply, Rejection> {
         let machine = self.machine(id)?;
@@ -102,9 +105,9 @@ impl State {
             return Err(Rejection::InUse(Object::Machine(id), problem));
         }
         if machine.phase != MachinePhase::Draining {
-            self.note_repair(context, id, reason);
+            self.count_machine_repair(context, id, reason);
         }
-        self.begin_deletion(context, id, clipped_reason(reason));
+        self.begin_deletion(context, id, truncated_reason(reason));
         Ok(Reply::Done)
     }
 
@@ -113,32 +116,32 @@ impl State {
         &mut self,
         context: &mut Context,
         id: MachineId,
-        reason: Reason,
+        reason: PhaseReason,
     ) {
         let was_draining = self.machines[id].phase == MachinePhase::Draining;
-        self.note_error(context, id, &reason);
-        self.note_failed_machine(context, id, &reason);
+        self.record_pool_error(context, id, &reason);
+        self.record_failed_machine(context, id, &reason);
         if !was_draining {
-            self.note_departure(context, id, &reason);
+            self.record_machine_departure(context, id, &reason);
         }
-        self.settle_excuses(context, id, reason.is_fault());
+        self.resolve_provisional_retries(context, id, reason.is_machine_fault());
         let machine = self.enter_phase(context, id, MachinePhase::Deleting);
         machine.reason = Some(reason);
         machine.unsaved = None;
         let Some(node) = machine.node else { return };
         let machine = &self.machines[id];
         let is_vm_running = self.nodes[node].state == NodeState::Up && machine.counts_toward_max();
-        let running_jobs = match machine.running {
+        let running_jobs = match machine.last_drain_policy {
             Some(RunningJobs::Terminate) if was_draining => RunningJobs::Terminate,
             _ if is_vm_running => RunningJobs::Requeue,
             // Its jobs end as lost, not as drained.
             _ => RunningJobs::Wait,
         };
-        self.empty_node(context, id, node, running_jobs);
+        self.drain_machine_node(context, id, node, running_jobs);
     }
 
     /// Records an operator's confirmation that a VM is gone, when its provider cannot delete it.
-    pub(super) fn forget_machine(
+    pub(super) fn confirm_machine_gone(
         &mut self,
         context: &mut Context,
         id: MachineId,
@@ -159,26 +162,27 @@ impl State {
 
     /// Records that a VM was deleted. Its node is removed once no gang has an assignment there.
     pub(super) fn finish_deletion(&mut self, context: &mut Context, id: MachineId) {
-        self.power_off(context, id);
+        self.declare_machine_node_dead(context, id);
         self.enter_phase(context, id, MachinePhase::Deleted);
         self.update_meter(context, id);
-        self.note_wasted_cost(context, id);
-        self.note_freed_quota(context, id);
+        self.record_wasted_cost(context, id);
+        self.resume_gangs_paused_by_quota(context, id);
         let machine = &mut self.machines[id];
-        let machine_time = machine.time(context.now_ms);
+        let machine_time = machine.time_and_cost(context.now_ms);
         let pool = machine.pool;
         let node = machine.node;
-        machine.bootstrap.servers = Vec::new();
-        self.managed_pools[pool].past = self.managed_pools[pool].past.plus(machine_time);
+        machine.bootstrap.coordinator_addresses = Vec::new();
+        self.managed_pools[pool].deleted_machines_time =
+            self.managed_pools[pool].deleted_machines_time.plus(machine_time);
         self.machine_index.live.remove(&(pool, id));
         match node {
-            Some(node) => self.rolls.note_deleted(node),
+            Some(node) => self.rolls.record_deletion(node),
             None => _ = self.machine_index.deleted.insert((context.now_ms, id), ()),
         }
     }
 
     /// Declares the node of a stopped VM dead, so that no attempt waits for it.
-    pub(super) fn power_off(&mut self, context: &mut Context, id: MachineId) {
+    pub(super) fn declare_machine_node_dead(&mut self, context: &mut Context, id: MachineId) {
         if let Some(node) = self.machines[id].node {
             self.declare_dead(context, node);
         }
@@ -188,21 +192,21 @@ impl State {
         &mut self,
         context: &mut Context,
         id: MachineId,
-        reason: &Reason,
+        reason: &PhaseReason,
     ) -> Result<Reply, Rejection> {
         let machine = self.machine(id)?;
         if machine.phase == MachinePhase::Requested || machine.phase >= MachinePhase::Deleting {
-            return Err(wrong_phase(id, machine));
+            return Err(wrong_phase_rejection(id, machine));
         }
-        if machine.reboots > machine.reboots_done {
+        if machine.reboots_requested > machine.reboots_done {
             return Err(Rejection::Stale(Object::Machine(id)));
         }
-        let reason = clipped_reason(reason);
-        self.note_repair(context, id, &reason);
-        self.note_error(context, id, &reason);
-        let machine = self.change_machine(context, id);
-        machine.reboots = machine.reboots.saturating_add(1);
-        machine.rebooted_ms = Some(context.now_ms);
+        let reason = truncated_reason(reason);
+        self.count_machine_repair(context, id, &reason);
+        self.record_pool_error(context, id, &reason);
+        let machine = self.machine_mut_and_notify(context, id);
+        machine.reboots_requested = machine.reboots_requested.saturating_add(1);
+        machine.reboot_requested_at_ms = Some(context.now_ms);
         // A draining machine keeps the reason of its drain, which decides how that drain ends.
         if machine.phase != MachinePhase::Draining {
             machine.reason = Some(reason);
@@ -217,12 +221,12 @@ impl State {
         id: MachineId,
         node: NodeId,
     ) {
-        self.note_available(id);
+        self.end_offering_backoff(id);
         let machine = self.enter_phase(context, id, MachinePhase::Joined);
         machine.node = Some(node);
-        machine.created_ms.get_or_insert(context.now_ms);
+        machine.created_at_ms.get_or_insert(context.now_ms);
         // Cancel any reboot that was requested because the agent had not joined.
-        machine.reboots_done = machine.reboots;
+        machine.reboots_done = machine.reboots_requested;
     }
 
     /// Rejects a change of a node's drain while its machine is being removed. A draining machine
@@ -238,7 +242,7 @@ impl State {
             MachinePhase::Requested | MachinePhase::Booting | MachinePhase::Joined => Ok(()),
             MachinePhase::Draining if is_immediate => Ok(()),
             MachinePhase::Draining | MachinePhase::Deleting | MachinePhase::Deleted => {
-                Err(wrong_phase(id, machine))
+                Err(wrong_phase_rejection(id, machine))
             }
         }
     }
@@ -250,9 +254,9 @@ impl State {
         let live_machines: Vec<_> =
             self.machine_index.live.iter().map(|((_, id), ())| *id).collect();
         for id in live_machines {
-            let drain_number = &mut self.machines[id].drains;
+            let drain_number = &mut self.machines[id].evacuation_number;
             *drain_number =
-                drain_number.saturating_add(RESTORE_DRAINS_LEAST).max(self.incarnation.0);
+                drain_number.saturating_add(RESTORE_DRAIN_SKIP_MIN).max(self.incarnation.0);
         }
     }
 
@@ -262,30 +266,35 @@ impl State {
         id: MachineId,
         phase: MachinePhase,
     ) -> &mut Machine {
-        let machine = self.change_machine(context, id);
+        let machine = self.machine_mut_and_notify(context, id);
         machine.phase = phase;
-        machine.phase_ms = context.now_ms;
-        machine.retrying = None;
+        machine.phase_since_ms = context.now_ms;
+        machine.last_retried_error = None;
         machine
     }
 
     /// Records why a machine stops counting toward its pool's size, before a replacement is
     /// ordered.
-    fn note_departure(&mut self, context: &mut Context, id: MachineId, reason: &Reason) {
-        self.note_early_loss(context, id, reason);
-        self.note_gang_failure(context, id, reason);
+    fn record_machine_departure(
+        &mut self,
+        context: &mut Context,
+        id: MachineId,
+        reason: &PhaseReason,
+    ) {
+        self.record_early_loss_or_survival(context, id, reason);
+        self.record_gang_failure(context, id, reason);
     }
 
     /// Counts a drain, reboot or deletion toward the pool's repair rate limit, if the leader
     /// ordered it because of a fault.
-    fn note_repair(&mut self, context: &Context, id: MachineId, reason: &Reason) {
-        if context.actor == Actor::Leader && reason.is_fault() {
-            self.pool_of(id).note_repair(context.now_ms);
+    fn count_machine_repair(&mut self, context: &Context, id: MachineId, reason: &PhaseReason) {
+        if context.actor == Actor::Leader && reason.is_machine_fault() {
+            self.machine_pool_mut(id).record_repair(context.now_ms);
         }
     }
 }
 
-fn wrong_phase(id: MachineId, machine: &Machine) -> Rejection {
+fn wrong_phase_rejection(id: MachineId, machine: &Machine) -> Rejection {
     let problem: Detail = match machine.phase {
         MachinePhase::Requested | MachinePhase::Booting => detail::machine_not_joined(),
         MachinePhase::Joined => detail::machine_not_draining(),

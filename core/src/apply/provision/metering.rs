@@ -6,9 +6,9 @@
 
 use crate::apply::Context;
 use crate::command::Stamp;
-use crate::limits::{BUDGET_REVIEW_MS, OUTAGE_MS_MAX, SPENDING_REVIEW_MS};
+use crate::limits::{BUDGET_REVIEW_INTERVAL_MS, OUTAGE_MS_MAX, SPENDING_REVIEW_INTERVAL_MS};
 use crate::provision::{
-    Activity, Cost, CostKey, Machine, MachinePhase, Meter, Payer, UNDATED, Waste, day_of,
+    Cost, CostKey, Machine, MachineActivity, MachinePhase, Meter, Payer, UNDATED_DAY, Waste, day_of,
 };
 use crate::state::{Node, State, Timer};
 use std::collections::BTreeMap;
@@ -29,7 +29,7 @@ impl State {
             let machine_time = self.machine_time(id, context.now_ms);
             let pool_name = self.pools[id].name.clone();
             if machine_time.total_ms > 0 {
-                let key = CostKey { day: UNDATED, pool: pool_name, workspace: "".into() };
+                let key = CostKey { day: UNDATED_DAY, pool: pool_name, workspace: "".into() };
                 self.spending.costs.add(key, Cost { time: machine_time, outage_ms: 0 });
             }
         }
@@ -37,17 +37,17 @@ impl State {
         for id in self.live_machines() {
             let machine = &mut self.machines[id];
             machine.meter = Some(Meter {
-                read_ms: context.now_ms,
-                time: machine.time(context.now_ms),
-                has_worked: machine.ready_ms.is_some(),
-                ordered_wall_ms: to_wall_ms(machine.ordered_ms),
-                created_wall_ms: machine.created_ms.map(to_wall_ms),
-                ready_wall_ms: machine.ready_ms.map(to_wall_ms),
+                read_at_ms: context.now_ms,
+                time: machine.time_and_cost(context.now_ms),
+                has_passed_probation: machine.ready_at_ms.is_some(),
+                ordered_wall_ms: to_wall_ms(machine.ordered_at_ms),
+                created_wall_ms: machine.created_at_ms.map(to_wall_ms),
+                ready_wall_ms: machine.ready_at_ms.map(to_wall_ms),
                 ..Meter::default()
             });
             self.update_meter(context, id);
         }
-        self.schedule_review(context);
+        self.schedule_spending_review(context);
     }
 
     /// Reads and updates a machine's meter, if its activity or payers have changed, or it was
@@ -70,16 +70,17 @@ impl State {
         let Some(meter) = &mut machine.meter else { return };
         meter.activity = activity;
         meter.payers = payers;
-        meter.created_wall_ms = meter.created_wall_ms.or(wall_ms_if(machine.created_ms.is_some()));
-        meter.ready_wall_ms = meter.ready_wall_ms.or(wall_ms_if(machine.ready_ms.is_some()));
+        meter.created_wall_ms =
+            meter.created_wall_ms.or(wall_ms_if(machine.created_at_ms.is_some()));
+        meter.ready_wall_ms = meter.ready_wall_ms.or(wall_ms_if(machine.ready_at_ms.is_some()));
         meter.deleted_wall_ms = deleted_wall_ms;
     }
 
     /// Reads all meters, and then checks budgets and waste.
     pub(in crate::apply) fn review_spending(&mut self, context: &mut Context) {
-        let is_review_scheduled = self.spending.next_review_ms.is_some();
+        let is_review_scheduled = self.spending.next_review_at_ms.is_some();
         let last_review_at_ms =
-            if is_review_scheduled { self.spending.reviewed.cluster_ms } else { context.now_ms };
+            if is_review_scheduled { self.spending.reviewed_at.cluster_ms } else { context.now_ms };
         for id in self.live_machines() {
             self.read_meter(context, id);
             self.update_meter(context, id);
@@ -87,35 +88,37 @@ impl State {
         self.spending.costs.compact(day_of(context.wall_ms));
         self.review_budgets(context);
         self.review_waste(context, context.now_ms - last_review_at_ms);
-        if let Some(at_ms) = self.spending.next_review_ms.take() {
-            self.timers.unset(at_ms, Timer::Spending);
+        if let Some(at_ms) = self.spending.next_review_at_ms.take() {
+            self.timers.cancel(at_ms, Timer::Spending);
         }
-        self.schedule_review(context);
+        self.schedule_spending_review(context);
     }
 
     /// Sets the timer of the next review, unless it is set or there is nothing to review.
-    pub(super) fn schedule_review(&mut self, context: &Context) {
+    pub(super) fn schedule_spending_review(&mut self, context: &Context) {
         let machine_count = self.machine_index.live.len() as u64;
         let has_budgets = !self.spending.budgets.is_empty();
         let has_waste = || self.managed_pools.iter().any(|(_, pool)| pool.has_expiring_waste());
         let is_needed = machine_count > 0 || has_budgets || has_waste();
-        if !is_needed || self.spending.next_review_ms.is_some() {
+        if !is_needed || self.spending.next_review_at_ms.is_some() {
             return;
         }
-        let interval_ms = if has_budgets { BUDGET_REVIEW_MS } else { SPENDING_REVIEW_MS };
-        let review_at_ms = context.in_ms(interval_ms.max(machine_count * REVIEW_MS_PER_MACHINE));
+        let interval_ms =
+            if has_budgets { BUDGET_REVIEW_INTERVAL_MS } else { SPENDING_REVIEW_INTERVAL_MS };
+        let review_at_ms =
+            context.now_plus_ms(interval_ms.max(machine_count * REVIEW_MS_PER_MACHINE));
         self.timers.set(review_at_ms, Timer::Spending);
-        self.spending.next_review_ms = Some(review_at_ms);
-        self.spending.reviewed = Stamp { cluster_ms: context.now_ms, wall_ms: context.wall_ms };
+        self.spending.next_review_at_ms = Some(review_at_ms);
+        self.spending.reviewed_at = Stamp { cluster_ms: context.now_ms, wall_ms: context.wall_ms };
     }
 
     /// Charges for an outage when a new leader starts. The cluster's time stands still while no
     /// coordinator runs, but VMs are billed, so the extra wall-clock time is added to their meters.
     pub(in crate::apply) fn charge_outage(&mut self, context: &mut Context) {
-        if self.spending.next_review_ms.is_none() {
+        if self.spending.next_review_at_ms.is_none() {
             return;
         }
-        let last_review = self.spending.reviewed;
+        let last_review = self.spending.reviewed_at;
         let wall_elapsed_ms = context.wall_ms.saturating_sub(last_review.wall_ms);
         let outage_ms = wall_elapsed_ms.saturating_sub(context.now_ms - last_review.cluster_ms);
         if outage_ms < CLOCK_SKEW_MS {
@@ -125,7 +128,7 @@ impl State {
         for id in self.live_machines() {
             self.read_meter_until(id, context.now_ms, outage_start_wall_ms);
             let is_outage = true;
-            self.charge(id, outage_ms.min(OUTAGE_MS_MAX), context.wall_ms, is_outage);
+            self.charge_machine_time(id, outage_ms.min(OUTAGE_MS_MAX), context.wall_ms, is_outage);
         }
         self.review_spending(context);
     }
@@ -140,14 +143,20 @@ impl State {
 
     fn read_meter_until(&mut self, id: MachineId, now_ms: u64, wall_ms: u64) {
         let Some(meter) = &mut self.machines[id].meter else { return };
-        let elapsed_ms = now_ms - meter.read_ms;
-        meter.read_ms = now_ms;
+        let elapsed_ms = now_ms - meter.read_at_ms;
+        meter.read_at_ms = now_ms;
         let is_outage = false;
-        self.charge(id, elapsed_ms, wall_ms, is_outage);
+        self.charge_machine_time(id, elapsed_ms, wall_ms, is_outage);
     }
 
     /// Adds the `duration_ms` that end at `end_wall_ms` to a machine's meter and to the cost table.
-    fn charge(&mut self, id: MachineId, duration_ms: u64, end_wall_ms: u64, is_outage: bool) {
+    fn charge_machine_time(
+        &mut self,
+        id: MachineId,
+        duration_ms: u64,
+        end_wall_ms: u64,
+        is_outage: bool,
+    ) {
         let Some(mut meter) = self.machines[id].meter.take() else { return };
         for (key, machine_time) in
             self.advance_meter(&self.machines[id], &mut meter, duration_ms, end_wall_ms)
@@ -163,24 +172,31 @@ impl State {
     /// stays for the pool's own reasons.
     fn payers_of(&self, machine: &Machine, meter: &Meter, now_ms: u64) -> Vec<Payer> {
         let node = machine.node.and_then(|id| self.nodes.get(id));
-        let current_payers = node.map(|node| self.users_of(node, machine)).unwrap_or_default();
+        let current_payers =
+            node.map(|node| self.workspaces_using(node, machine)).unwrap_or_default();
         if !current_payers.is_empty() {
             return current_payers;
         }
         let settings = &self.managed_pools[machine.pool].settings;
-        let idle_timeout_ms = if settings.min == settings.max { 0 } else { settings.idle_ms };
+        let idle_timeout_ms = if settings.machines_min == settings.machines_max {
+            0
+        } else {
+            settings.idle_timeout_ms
+        };
         let is_past_idle_timeout = machine.phase == MachinePhase::Joined
             && machine.idle_since_ms.is_some_and(|since_ms| since_ms + idle_timeout_ms <= now_ms);
         if is_past_idle_timeout { Vec::new() } else { meter.payers.clone() }
     }
 
     /// The workspaces with attempts on a node, weighted by how much of it they hold.
-    fn users_of(&self, node: &Node, machine: &Machine) -> Vec<Payer> {
+    fn workspaces_using(&self, node: &Node, machine: &Machine) -> Vec<Payer> {
         let mut weights: BTreeMap<WorkspaceId, u64> = BTreeMap::new();
         for id in node.allocations.iter().map(|(id, ())| id).chain(node.spare_of.iter().flatten()) {
             let allocation = &self.allocations[*id];
-            let assignments =
-                allocation.shares.iter().filter(|assignment| Some(assignment.node) == machine.node);
+            let assignments = allocation
+                .assignments
+                .iter()
+                .filter(|assignment| Some(assignment.node) == machine.node);
             let permille: u64 = assignments.map(|assignment| node.permille_of(assignment)).sum();
             *weights.entry(self.jobs[allocation.job].workspace).or_default() += permille.max(1);
         }
@@ -193,14 +209,14 @@ impl State {
     }
 }
 
-fn activity_of(machine: &Machine) -> Activity {
-    if machine.created_ms.is_none() || !machine.is_live() {
-        Activity::Absent
+fn activity_of(machine: &Machine) -> MachineActivity {
+    if machine.created_at_ms.is_none() || !machine.is_live() {
+        MachineActivity::Absent
     } else if machine.busy_since_ms.is_some() {
-        Activity::Busy
-    } else if machine.ready_ms.is_none() {
-        Activity::Booting
+        MachineActivity::Busy
+    } else if machine.ready_at_ms.is_none() {
+        MachineActivity::Booting
     } else {
-        Activity::Idle
+        MachineActivity::Idle
     }
 }

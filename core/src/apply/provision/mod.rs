@@ -17,10 +17,10 @@ mod gang_failures;
 mod interruption;
 mod machine;
 mod metering;
+mod node_sync;
 mod observe;
 mod pool;
 mod service;
-mod upkeep;
 mod validation;
 mod waste;
 
@@ -31,7 +31,7 @@ use crate::state::State;
 use yard_common::id::{MachineId, PoolId};
 
 impl State {
-    pub(super) fn run_provision(
+    pub(super) fn apply_provision_command(
         &mut self,
         context: &mut Context,
         command: &ProvisionCommand,
@@ -44,10 +44,10 @@ impl State {
             }
             ProvisionCommand::Configure {
                 pool,
-                create: new_pool_settings,
+                new_pool_settings,
                 settings,
-                initial: initial_count,
-                remeasure,
+                initial_count,
+                should_remeasure: remeasure,
             } => {
                 let reply = self.configure_pool(
                     context,
@@ -57,30 +57,34 @@ impl State {
                     *initial_count,
                 )?;
                 if *remeasure == Some(true) {
-                    self.remeasure(context, pool);
+                    self.reset_measurements(context, pool);
                 }
                 Ok(reply)
             }
-            ProvisionCommand::Order(order) => self.order(context, order),
-            ProvisionCommand::Drain { machine, reason, running: running_jobs } => {
+            ProvisionCommand::Order(order) => self.apply_order(context, order),
+            ProvisionCommand::Drain { machine, reason, drain_policy: running_jobs } => {
                 self.drain_machine(context, *machine, reason, *running_jobs)
             }
-            ProvisionCommand::Keep(machine) => self.keep_machine(context, *machine),
+            ProvisionCommand::CancelDrain(machine) => self.cancel_machine_drain(context, *machine),
             ProvisionCommand::Delete { machine, reason, force } => {
                 self.delete_machine(context, *machine, reason, *force)
             }
             ProvisionCommand::Reboot(machine, reason) => {
                 self.reboot_machine(context, *machine, reason)
             }
-            ProvisionCommand::Observe(observations) => self.observe(context, observations),
-            ProvisionCommand::Forget(machine) => self.forget_machine(context, *machine),
+            ProvisionCommand::Observe(observations) => {
+                self.apply_observations(context, observations)
+            }
+            ProvisionCommand::ConfirmDeleted(machine) => {
+                self.confirm_machine_gone(context, *machine)
+            }
             ProvisionCommand::SetBudget(key, settings) => {
                 self.set_budget(context, *key, settings.as_ref())
             }
             ProvisionCommand::AcknowledgeAlert(alert_number, failure) => {
                 self.acknowledge_alert(*alert_number, failure.as_deref())
             }
-            ProvisionCommand::DeleteUnknown(id, name) => self.delete_unknown(context, *id, name),
+            ProvisionCommand::DeleteUnknown(id, name) => self.delete_unknown_vm(context, *id, name),
         }
     }
 
@@ -90,7 +94,7 @@ impl State {
     }
 
     /// Returns an existing machine for modification, and notifies watchers.
-    fn change_machine(&mut self, context: &mut Context, id: MachineId) -> &mut Machine {
+    fn machine_mut_and_notify(&mut self, context: &mut Context, id: MachineId) -> &mut Machine {
         let event = crate::event::Event::Changed(Object::Machine(id));
         if context.events.last() != Some(&event) {
             context.events.push(event);
@@ -99,7 +103,7 @@ impl State {
     }
 
     /// The pool of a live machine. It exists, since a pool with live machines cannot be removed.
-    fn pool_of(&mut self, id: MachineId) -> &mut ManagedPool {
+    fn machine_pool_mut(&mut self, id: MachineId) -> &mut ManagedPool {
         let pool: PoolId = self.machines[id].pool;
         &mut self.managed_pools[pool]
     }

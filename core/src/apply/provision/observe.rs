@@ -1,29 +1,31 @@
 //! Observations: a provider's reports about VMs and shapes. They arrive late, repeatedly and from
 //! several instances, so each takes effect only in the machine phases in which it adds information.
 
-use super::validation::{check_resources, clipped_error, head, tail};
+use super::validation::{check_resources, head, tail, truncated_error};
 use crate::apply::Context;
-use crate::apply::validation::between;
+use crate::apply::validation::check_range;
 use crate::command::{Object, Rejection, Reply};
 use crate::detail;
 use crate::limits::{
-    BOOT_LOG_BYTES_MAX, OBSERVATIONS_MAX, OFFERING_BYTES_MAX, UNKNOWN_MACHINES_MAX,
+    BOOT_LOG_BYTES_MAX, OBSERVATIONS_MAX, OFFERING_NAME_BYTES_MAX, UNKNOWN_MACHINES_MAX,
 };
-use crate::provision::{ErrorKind, MachinePhase, Observation, ProviderError, Reason, Resources};
+use crate::provision::{
+    MachinePhase, MachineResources, Observation, PhaseReason, ProviderError, ProviderFailureKind,
+};
 use crate::state::State;
 use yard_common::id::{MachineId, PrincipalId};
 
 impl State {
-    pub(super) fn observe(
+    pub(super) fn apply_observations(
         &mut self,
         context: &mut Context,
         observations: &[Observation],
     ) -> Result<Reply, Rejection> {
-        let service = context.user()?;
-        between("observations", observations.len(), 0, OBSERVATIONS_MAX)?;
+        let service = context.require_user()?;
+        check_range("observations", observations.len(), 0, OBSERVATIONS_MAX)?;
         // Unknown names and deleted machines are ignored.
         let observed_machine = |state: &State, observation: &Observation| {
-            let named_machine = state.machine_named(observation.machine()?);
+            let named_machine = state.machine_named(observation.machine_name()?);
             named_machine.filter(|(_, machine)| machine.is_live()).map(|(id, _)| id)
         };
         let mut observed_machines =
@@ -36,7 +38,7 @@ impl State {
             if let Observation::Shape(shape, result) = observation {
                 self.observe_shape(context, service, shape, result);
             } else if let Observation::Unknown(names) = observation {
-                self.observe_unknown(context, service, names);
+                self.observe_unknown_vms(context, service, names);
             } else if let Some(id) = observed_machine(self, observation) {
                 self.observe_machine(context, id, observation);
             }
@@ -49,31 +51,33 @@ impl State {
         let phase = machine.phase;
         match observation {
             Observation::Created(_) if phase == MachinePhase::Requested => {
-                self.enter_phase(context, id, MachinePhase::Booting).created_ms =
+                self.enter_phase(context, id, MachinePhase::Booting).created_at_ms =
                     Some(context.now_ms);
                 self.update_meter(context, id);
             }
             Observation::CreateFailed(_, error) if phase <= MachinePhase::Booting => {
-                self.begin_deletion(context, id, Reason::CreateFailed(clipped_error(error)));
+                self.begin_deletion(context, id, PhaseReason::CreateFailed(truncated_error(error)));
             }
             Observation::Stopped { reclaimed, .. } => {
                 // Record the reason first: declaring the node dead ends its attempts, and their
                 // retries depend on the reason.
                 if phase < MachinePhase::Deleting {
-                    let reason = if *reclaimed { Reason::Reclaimed } else { Reason::Stopped };
+                    let reason =
+                        if *reclaimed { PhaseReason::Reclaimed } else { PhaseReason::Stopped };
                     self.begin_deletion(context, id, reason);
                 }
-                self.power_off(context, id);
+                self.declare_machine_node_dead(context, id);
             }
             Observation::Rebooted(_, reboot_number)
-                if machine.reboots_done < *reboot_number && *reboot_number <= machine.reboots =>
+                if machine.reboots_done < *reboot_number
+                    && *reboot_number <= machine.reboots_requested =>
             {
-                let machine = self.change_machine(context, id);
+                let machine = self.machine_mut_and_notify(context, id);
                 machine.reboots_done = *reboot_number;
-                machine.retrying = None;
+                machine.last_retried_error = None;
             }
             Observation::BootLog(name, log) if !log.is_empty() => {
-                let errors = &mut self.pool_of(id).errors;
+                let errors = &mut self.machine_pool_mut(id).errors;
                 if let Some(error) = errors.iter_mut().rfind(|error| error.machine == *name) {
                     error.boot_log = Some(tail(log, BOOT_LOG_BYTES_MAX).into());
                 }
@@ -82,9 +86,9 @@ impl State {
                 self.finish_deletion(context, id);
             }
             Observation::Retrying(_, error) => {
-                let error = error.as_ref().map(clipped_error);
-                if machine.retrying != error {
-                    self.change_machine(context, id).retrying = error;
+                let error = error.as_ref().map(truncated_error);
+                if machine.last_retried_error != error {
+                    self.machine_mut_and_notify(context, id).last_retried_error = error;
                 }
             }
             Observation::Created(_)
@@ -102,54 +106,62 @@ impl State {
         context: &mut Context,
         service: PrincipalId,
         shape: &str,
-        result: &Result<Resources, ProviderError>,
+        result: &Result<MachineResources, ProviderError>,
     ) {
         let to_provider_error = |rejection: Rejection| ProviderError {
-            kind: ErrorKind::Invalid,
-            message: format!("the provider's description is not valid: {}", field_of(&rejection))
-                .into(),
+            kind: ProviderFailureKind::Invalid,
+            message: format!(
+                "the provider's description is not valid: {}",
+                rejected_field(&rejection)
+            )
+            .into(),
         };
         let result = match result {
             Ok(resources) => {
                 check_resources(resources).map(|()| resources.clone()).map_err(to_provider_error)
             }
-            Err(error) => Err(clipped_error(error)),
+            Err(error) => Err(truncated_error(error)),
         };
         for id in self.pools_of_provider(service).collect::<Vec<_>>() {
             let pool = &self.managed_pools[id];
-            let Some(shape_index) = pool.shape_position(shape) else { continue };
+            let Some(shape_index) = pool.shape_index(shape) else { continue };
             // An error does not replace an earlier valid description.
             let should_replace = |old_result: &Result<_, _>| {
                 *old_result != result && (result.is_ok() || old_result.is_err())
             };
-            if pool.shapes[shape_index].described.as_ref().is_none_or(should_replace) {
-                self.managed_pools[id].shapes[shape_index].described = Some(result.clone());
-                self.measure_pool(id);
-                context.changed(Object::Pool(id));
+            if pool.shape_infos[shape_index].described.as_ref().is_none_or(should_replace) {
+                self.managed_pools[id].shape_infos[shape_index].described = Some(result.clone());
+                self.recompute_pool_sizes(id);
+                context.emit_changed(Object::Pool(id));
             }
         }
     }
 
     /// Records the VMs that the provider has found with the cluster's tag, but that the state does
     /// not know.
-    fn observe_unknown(&mut self, context: &mut Context, service: PrincipalId, names: &[Box<str>]) {
+    fn observe_unknown_vms(
+        &mut self,
+        context: &mut Context,
+        service: PrincipalId,
+        names: &[Box<str>],
+    ) {
         // Skip known machines: the instance may have listed a VM before it received that machine's
         // intent.
         let names = names.iter().filter(|name| self.machine_named(name).is_none());
         let mut names: Vec<Box<str>> =
-            names.map(|name| head(name, OFFERING_BYTES_MAX).into()).collect();
+            names.map(|name| head(name, OFFERING_NAME_BYTES_MAX).into()).collect();
         names.sort_unstable();
         names.dedup();
         names.truncate(UNKNOWN_MACHINES_MAX);
-        if self.services[service].unknown_machines != names {
-            self.services[service].set_unknown(names);
-            context.changed(Object::Service(service));
+        if self.services[service].unknown_vms != names {
+            self.services[service].set_unknown_vms(names);
+            context.emit_changed(Object::Service(service));
         }
     }
 }
 
 /// The field that a rejection is about. Unlike the rejection's message, it is the same in every
 /// version, so it may be stored in the state.
-fn field_of(rejection: &Rejection) -> &str {
+fn rejected_field(rejection: &Rejection) -> &str {
     if let Rejection::InvalidArgument { field, .. } = rejection { field } else { "resources" }
 }

@@ -3,13 +3,13 @@
 use super::validation::{check_order, check_settings};
 use crate::apply::validation::limit_reached;
 use crate::apply::{Context, QUOTED_CHARS_MAX};
-use crate::command::{Object, PoolChange, Rejection, Reply, Scope};
+use crate::command::{Object, PoolConfig, Rejection, Reply, TokenScope};
 use crate::detail;
 use crate::feature;
 use crate::limits::BREAKER_FAILURES;
 use crate::provision::{
     Bootstrap, Machine, MachinePhase, MachineTime, ManagedPool, Meter, NewMachine, Order, OrderId,
-    Payer, Provisioning, ServiceKind, ShapeChoice, ShapeFacts, Waste,
+    Payer, ProvisioningSettings, ServiceKind, ShapeChoice, ShapeInfo, Waste,
 };
 use crate::state::State;
 use yard_common::id::{MachineId, PoolId};
@@ -22,8 +22,8 @@ impl State {
         &mut self,
         context: &mut Context,
         name: &str,
-        new_pool_settings: Option<&PoolChange>,
-        settings: &Provisioning,
+        new_pool_settings: Option<&PoolConfig>,
+        settings: &ProvisioningSettings,
         initial_count: u32,
     ) -> Result<Reply, Rejection> {
         check_settings(settings)?;
@@ -34,12 +34,13 @@ impl State {
         let existing_id = self.pools.find(name);
         // Allow a count above `max` if it is the one that is still pending: a change that only
         // lowers `max` repeats it.
-        let pending_initial =
-            existing_id.and_then(|id| self.managed_pools.get(&id)).map(|old_pool| old_pool.initial);
-        if initial_count > settings.max && pending_initial != Some(initial_count) {
+        let pending_initial = existing_id
+            .and_then(|id| self.managed_pools.get(&id))
+            .map(|old_pool| old_pool.initial_remaining);
+        if initial_count > settings.machines_max && pending_initial != Some(initial_count) {
             return Err(Rejection::invalid(
                 "initial",
-                detail::above_max(initial_count, settings.max),
+                detail::above_max(initial_count, settings.machines_max),
             ));
         }
         let (id, reply) = match (new_pool_settings, existing_id) {
@@ -48,7 +49,7 @@ impl State {
             }
             (None, Some(id)) => {
                 self.check_reconfiguration(id, settings)?;
-                context.changed(Object::Pool(id));
+                context.emit_changed(Object::Pool(id));
                 (id, Reply::Done)
             }
             (None, None) => {
@@ -64,40 +65,43 @@ impl State {
         };
         let pool = ManagedPool {
             settings: settings.clone(),
-            shapes: settings.shapes.iter().map(retained_facts).collect(),
-            initial: initial_count.min(settings.max),
+            shape_infos: settings.shapes.iter().map(retained_facts).collect(),
+            initial_remaining: initial_count.min(settings.machines_max),
             backoffs: Vec::new(),
-            failures: 0,
+            consecutive_failures: 0,
             paused_until_ms: 0,
-            repairs_ms: old_pool.map(|old_pool| old_pool.repairs_ms.clone()).unwrap_or_default(),
+            repaired_at_ms: old_pool
+                .map(|old_pool| old_pool.repaired_at_ms.clone())
+                .unwrap_or_default(),
             errors: old_pool.map(|old_pool| old_pool.errors.clone()).unwrap_or_default(),
-            past: old_pool.map_or(MachineTime::default(), |old_pool| old_pool.past),
+            deleted_machines_time: old_pool
+                .map_or(MachineTime::default(), |old_pool| old_pool.deleted_machines_time),
             waste: (self.feature_level >= feature::BUDGETS).then(Waste::default),
-            measured_after: old_pool.and_then(|old_pool| old_pool.measured_after),
+            measure_after_machine: old_pool.and_then(|old_pool| old_pool.measure_after_machine),
         };
         self.managed_pools.insert(id, pool);
-        self.drop_tokens(context, |token| token.scope == Scope::Join(id));
-        self.measure_pool(id);
+        self.drop_tokens(context, |token| token.scope == TokenScope::Join(id));
+        self.recompute_pool_sizes(id);
         Ok(reply)
     }
 
     /// Discards the measurements of a pool's shapes. Only machines that are ordered later are
     /// measured again: the existing ones may come from a VM image that was corrected since.
-    pub(super) fn remeasure(&mut self, context: &mut Context, pool_name: &str) {
+    pub(super) fn reset_measurements(&mut self, context: &mut Context, pool_name: &str) {
         let id = self.pools.find(pool_name).expect("the pool was just configured");
-        self.managed_pools[id].measured_after = Some(MachineId(self.machine_last));
+        self.managed_pools[id].measure_after_machine = Some(MachineId(self.machine_last));
         let discard_all = true;
-        self.forget_measurements(context, id, discard_all);
+        self.discard_measurements(context, id, discard_all);
     }
 
     /// Checks that an existing pool can take these settings.
     fn check_reconfiguration(
         &self,
         id: PoolId,
-        new_settings: &Provisioning,
+        new_settings: &ProvisioningSettings,
     ) -> Result<(), Rejection> {
         let Some(old_pool) = self.managed_pools.get(&id) else {
-            return match self.pools[id].nodes {
+            return match self.pools[id].node_count {
                 0 => Ok(()),
                 node_count => {
                     Err(Rejection::InUse(Object::Pool(id), detail::pool_has_own_nodes(node_count)))
@@ -123,7 +127,7 @@ impl State {
 
     /// Records the machines of an order. The order is stale if another one was applied since the
     /// leader decided on it, or if the pool may no longer order its offering.
-    pub(super) fn order(
+    pub(super) fn apply_order(
         &mut self,
         context: &mut Context,
         order: &Order,
@@ -131,17 +135,17 @@ impl State {
         let object = Object::Pool(order.pool);
         let pool = self.managed_pools.get(&order.pool).ok_or(Rejection::NotFound(object))?;
         check_order(order)?;
-        let is_current = order.after.0 == self.machine_last
+        let is_current = order.last_machine_id.0 == self.machine_last
             && pool.settings.offerings().any(|offering| offering == order.offering)
             && !pool.is_paused(context.now_ms)
             && self.exhausted_budget(order.pool, order.workspace).is_none()
-            && pool.backoff(&order.offering, context.now_ms).is_none();
+            && pool.active_backoff(&order.offering, context.now_ms).is_none();
         if !is_current {
             return Err(Rejection::Stale(object));
         }
-        if order.machines.len() > self.order_room(order.pool) as usize {
+        if order.machines.len() > self.orderable_machines(order.pool) as usize {
             let problem = detail::too_many_machines(&self.pools[order.pool].name);
-            return Err(limit_reached(problem, pool.settings.max.into()));
+            return Err(limit_reached(problem, pool.settings.machines_max.into()));
         }
         for NewMachine { name, .. } in &order.machines {
             let machine = self.machine_named(name).map(|(id, _)| Object::Machine(id));
@@ -153,19 +157,19 @@ impl State {
         for ordered_machine in &order.machines {
             let pool = &mut self.managed_pools[order.pool];
             let machine = new_machine(pool, order, OrderId(first_id), ordered_machine, context);
-            pool.initial = pool.initial.saturating_sub(1);
+            pool.initial_remaining = pool.initial_remaining.saturating_sub(1);
             self.machine_last += 1;
             let id = MachineId(self.machine_last);
             self.machines.insert(id, machine);
-            self.machine_index.names.insert(ordered_machine.name.clone(), id);
+            self.machine_index.by_name.insert(ordered_machine.name.clone(), id);
             self.machine_index.live.insert((order.pool, id), ());
-            context.changed(Object::Machine(id));
+            context.emit_changed(Object::Machine(id));
         }
         if let Some(waste) = &mut self.managed_pools[order.pool].waste {
-            waste.active_ms = context.now_ms.max(1);
-            self.schedule_review(context);
+            waste.last_active_at_ms = context.now_ms.max(1);
+            self.schedule_spending_review(context);
         }
-        Ok(Reply::Made(Object::Machine(first_id)))
+        Ok(Reply::Created(Object::Machine(first_id)))
     }
 }
 
@@ -173,19 +177,19 @@ impl State {
 /// there is a reason to doubt it, so that resizing a pool does not change `auto` amounts.
 fn retained_shape_facts(
     old_pool: &ManagedPool,
-    new_settings: &Provisioning,
+    new_settings: &ProvisioningSettings,
     choice: &ShapeChoice,
-) -> ShapeFacts {
+) -> ShapeInfo {
     let shape_index = old_pool
-        .shape_position(&choice.name)
+        .shape_index(&choice.name)
         .filter(|_| old_pool.settings.provider == new_settings.provider);
-    let Some(shape_index) = shape_index else { return ShapeFacts::default() };
-    let facts = &old_pool.shapes[shape_index];
+    let Some(shape_index) = shape_index else { return ShapeInfo::default() };
+    let facts = &old_pool.shape_infos[shape_index];
     let is_measurement_valid = facts.unconfirmed.is_none()
-        && old_pool.failures < BREAKER_FAILURES
+        && old_pool.consecutive_failures < BREAKER_FAILURES
         && old_pool.settings.vm_image == new_settings.vm_image
         && old_pool.settings.shapes[shape_index].resources == choice.resources;
-    ShapeFacts {
+    ShapeInfo {
         described: facts.described.clone().filter(Result::is_ok),
         measured: facts.measured.clone().filter(|_| is_measurement_valid),
         unconfirmed: None,
@@ -203,7 +207,7 @@ fn new_machine(
 ) -> Machine {
     let now_ms = context.now_ms;
     let new_meter = || Meter {
-        read_ms: now_ms,
+        read_at_ms: now_ms,
         payers: order
             .workspace
             .map(|workspace| Payer { workspace, weight: 1 })
@@ -213,18 +217,20 @@ fn new_machine(
         ..Meter::default()
     };
     let settings = &pool.settings;
-    let shape_index = pool.shape_position(&order.offering.shape);
+    let shape_index = pool.shape_index(&order.offering.shape);
     Machine {
         name: ordered_machine.name.clone(),
         pool: order.pool,
         provider: settings.provider,
         order: order_id,
-        gang: order.gang,
+        gang_job: order.gang_job,
         offering: order.offering.clone(),
-        capacity: settings.capacity_of(&order.offering),
-        price_micros: shape_index.and_then(|index| match order.offering.fallback {
-            None => settings.shapes[index].price_micros,
-            Some(_) => settings.shapes[index].fallback_price_micros,
+        capacity_type: settings.capacity_type_of(&order.offering),
+        hourly_price_micros: shape_index.and_then(|index| {
+            match order.offering.fallback_capacity_type {
+                None => settings.shapes[index].hourly_price_micros,
+                Some(_) => settings.shapes[index].fallback_price_micros,
+            }
         }),
         // Use the pool's current settings: they may have changed since the leader read them.
         bootstrap: Bootstrap {
@@ -235,26 +241,26 @@ fn new_machine(
         token: ordered_machine.token,
         secret_sha256: ordered_machine.secret_sha256,
         phase: MachinePhase::Requested,
-        phase_ms: now_ms,
+        phase_since_ms: now_ms,
         reason: None,
         node: None,
-        ordered_ms: now_ms,
-        created_ms: None,
-        ready_ms: None,
+        ordered_at_ms: now_ms,
+        created_at_ms: None,
+        ready_at_ms: None,
         idle_since_ms: None,
         busy_since_ms: None,
-        busy_ms: 0,
+        past_busy_ms: 0,
         unhealthy_since_ms: None,
-        reboots: 0,
+        reboots_requested: 0,
         reboots_done: 0,
-        rebooted_ms: None,
-        drains: 0,
+        reboot_requested_at_ms: None,
+        evacuation_number: 0,
         unsaved: None,
-        retrying: None,
-        running: None,
-        is_initial: pool.initial > 0,
-        excused: Vec::new(),
+        last_retried_error: None,
+        last_drain_policy: None,
+        is_initial: pool.initial_remaining > 0,
+        tasks_with_free_retry: Vec::new(),
         meter: pool.waste.is_some().then(new_meter),
-        kept_since_ms: None,
+        deletion_postponed_since_ms: None,
     }
 }

@@ -4,10 +4,10 @@
 use super::validation::check_instance;
 use crate::apply::validation::{check_capacity, check_name};
 use crate::apply::{Context, QUOTED_CHARS_MAX};
-use crate::command::{Actor, LimitScope, Object, Rejection, Reply, Scope};
+use crate::command::{Actor, Object, QuotaScope, Rejection, Reply, TokenScope};
 use crate::detail;
 use crate::limits::SERVICES_MAX;
-use crate::provision::{Instance, Service, ServiceKind, is_generated_name};
+use crate::provision::{Service, ServiceInstance, ServiceKind, is_generated_name};
 use crate::state::State;
 use yard_common::id::PrincipalId;
 
@@ -28,16 +28,16 @@ impl State {
         let id = self.add_principal(name, None, Vec::new())?;
         let service = Service {
             kind,
-            active: None,
+            active_instance: None,
             changed_wall_ms: context.wall_ms,
-            changed_ms: context.now_ms,
+            changed_at_ms: context.now_ms,
             account: None,
-            unknown_machines: Vec::new(),
-            discarded: None,
+            unknown_vms: Vec::new(),
+            unknown_vms_to_delete: None,
         };
         self.services.insert(id, service);
-        context.changed(Object::Service(id));
-        Ok(Reply::Made(Object::Service(id)))
+        context.emit_changed(Object::Service(id));
+        Ok(Reply::Created(Object::Service(id)))
     }
 
     /// Removes a service, and frees its name. Certificates refer to its id, which is never reused.
@@ -59,16 +59,16 @@ impl State {
         }
         let name = self.principals[id].name.clone();
         self.principals.remove(id, &name);
-        self.holdings.set_limit(LimitScope::Owner(id), None);
+        self.holdings.set_quota(QuotaScope::Owner(id), None);
         self.drop_tokens(context, |token| {
-            token.scope == Scope::Login(id) || token.by == Actor::User(id)
+            token.scope == TokenScope::Login(id) || token.created_by == Actor::User(id)
         });
-        context.changed(object);
+        context.emit_changed(object);
         Ok(Reply::Done)
     }
 
     /// Records an operator's request that the provider delete an unknown VM.
-    pub(super) fn delete_unknown(
+    pub(super) fn delete_unknown_vm(
         &mut self,
         context: &mut Context,
         id: PrincipalId,
@@ -76,7 +76,7 @@ impl State {
     ) -> Result<Reply, Rejection> {
         let object = Object::Service(id);
         let service = self.services.get(&id).ok_or(Rejection::NotFound(object))?;
-        if !service.unknown_machines.iter().any(|unknown_name| **unknown_name == *name) {
+        if !service.unknown_vms.iter().any(|unknown_name| **unknown_name == *name) {
             let problem = detail::no_unknown_vm(detail::quote(name, QUOTED_CHARS_MAX));
             return Err(Rejection::invalid("machine", problem));
         }
@@ -86,11 +86,11 @@ impl State {
             let problem = detail::foreign_vm(detail::quote(name, QUOTED_CHARS_MAX));
             return Err(Rejection::invalid("machine", problem));
         }
-        if !service.is_discarded(name) {
-            let vms_to_delete = self.services[id].discarded.get_or_insert_default();
+        if !service.is_deletion_requested(name) {
+            let vms_to_delete = self.services[id].unknown_vms_to_delete.get_or_insert_default();
             vms_to_delete.push(name.into());
             vms_to_delete.sort_unstable();
-            context.changed(object);
+            context.emit_changed(object);
         }
         Ok(Reply::Done)
     }
@@ -101,12 +101,12 @@ impl State {
         &mut self,
         context: &mut Context,
         id: PrincipalId,
-        instance: Option<&Instance>,
+        instance: Option<&ServiceInstance>,
     ) -> Result<Reply, Rejection> {
         let object = Object::Service(id);
         let service = self.services.get(&id).ok_or(Rejection::NotFound(object))?;
         instance.map_or(Ok(()), check_instance)?;
-        if service.active.as_ref() == instance {
+        if service.active_instance.as_ref() == instance {
             return Ok(Reply::Done);
         }
         if let (Some(old_account), Some(new_instance)) = (&service.account, instance)
@@ -119,32 +119,38 @@ impl State {
             }
             // In another account, the same shape name may be a different machine type.
             for pool in pools {
-                self.managed_pools[pool].shapes.fill_with(Default::default);
-                self.measure_pool(pool);
+                self.managed_pools[pool].shape_infos.fill_with(Default::default);
+                self.recompute_pool_sizes(pool);
             }
-            self.services[id].set_unknown(Vec::new());
+            self.services[id].set_unknown_vms(Vec::new());
         }
-        self.activate(context, id, instance);
+        self.store_active_instance(context, id, instance);
         Ok(Reply::Done)
     }
 
     /// Clears the active instance of every service. Instances are connected to one leader, so none
     /// is active under a new one.
     pub(in crate::apply) fn deactivate_services(&mut self, context: &mut Context) {
-        let active_services = self.services.iter().filter(|(_, service)| service.active.is_some());
+        let active_services =
+            self.services.iter().filter(|(_, service)| service.active_instance.is_some());
         for id in active_services.map(|(id, _)| *id).collect::<Vec<_>>() {
-            self.activate(context, id, None);
+            self.store_active_instance(context, id, None);
         }
     }
 
-    fn activate(&mut self, context: &mut Context, id: PrincipalId, instance: Option<&Instance>) {
+    fn store_active_instance(
+        &mut self,
+        context: &mut Context,
+        id: PrincipalId,
+        instance: Option<&ServiceInstance>,
+    ) {
         let service = &mut self.services[id];
-        service.active = instance.cloned();
-        service.changed_ms = context.now_ms;
+        service.active_instance = instance.cloned();
+        service.changed_at_ms = context.now_ms;
         service.changed_wall_ms = context.wall_ms;
         if let Some(instance) = instance {
             service.account = Some(instance.account.clone());
         }
-        context.changed(Object::Service(id));
+        context.emit_changed(Object::Service(id));
     }
 }

@@ -2,17 +2,18 @@
 //! provider's text is truncated, so that its observation still takes effect.
 
 use crate::apply::QUOTED_CHARS_MAX;
-use crate::apply::validation::{at_most_bytes, between, duration_between};
+use crate::apply::validation::{check_max_bytes, check_range, duration_between};
 use crate::command::Rejection;
 use crate::detail;
 use crate::limits::{
     BOOT_TIMEOUT_MS_MAX, BOOT_TIMEOUT_MS_MIN, DURATION_MS_MAX, LABEL_BYTES_MAX, LABELS_MAX,
     MACHINES_MAX, MEMBERS_MAX, NODE_BYTES_MAX, NODE_CPU_MILLI_MAX, NODE_DEVICES_MAX,
-    OFFERING_BYTES_MAX, ORDER_MACHINES_MAX, POOL_CHOICES_MAX, PROVIDER_MESSAGE_BYTES_MAX,
+    OFFERING_NAME_BYTES_MAX, ORDER_MACHINES_MAX, POOL_CHOICES_MAX, PROVIDER_MESSAGE_BYTES_MAX,
     VM_IMAGE_BYTES_MAX,
 };
 use crate::provision::{
-    Instance, Order, ProviderError, Provisioning, Reason, Resources, is_machine_name,
+    MachineResources, Order, PhaseReason, ProviderError, ProvisioningSettings, ServiceInstance,
+    is_valid_machine_name,
 };
 
 /// The maximum length of each field of an instance. An account may be a path.
@@ -20,26 +21,31 @@ const INSTANCE_BYTES_MAX: usize = 4_608;
 /// The maximum number of capabilities in a shape's description.
 const SHAPE_CAPABILITIES_MAX: usize = 256;
 
-pub(super) fn check_settings(settings: &Provisioning) -> Result<(), Rejection> {
-    let Provisioning { shapes, zones, min, max, .. } = settings;
+pub(super) fn check_settings(settings: &ProvisioningSettings) -> Result<(), Rejection> {
+    let ProvisioningSettings { shapes, zones, machines_min: min, machines_max: max, .. } = settings;
     if shapes.is_empty() {
         return Err(Rejection::invalid("shape", detail::no_shape()));
     }
     check_choices("shape", &shapes.iter().map(|shape| &*shape.name).collect::<Vec<_>>())?;
     check_choices("zone", &zones.iter().map(|zone| &**zone).collect::<Vec<_>>())?;
     shapes.iter().filter_map(|shape| shape.resources.as_ref()).try_for_each(check_resources)?;
-    between("max", *max as usize, 0, MACHINES_MAX)?;
+    check_range("max", *max as usize, 0, MACHINES_MAX)?;
     if min > max {
         return Err(Rejection::invalid("min", detail::above_max(min, max)));
     }
-    duration_between("idle_ms", settings.idle_ms, 0, DURATION_MS_MAX)?;
+    duration_between("idle_ms", settings.idle_timeout_ms, 0, DURATION_MS_MAX)?;
     duration_between(
         "boot_timeout_ms",
         settings.boot_timeout_ms,
         BOOT_TIMEOUT_MS_MIN,
         BOOT_TIMEOUT_MS_MAX,
     )?;
-    duration_between("keep_ms_max", settings.keep_ms_max.unwrap_or(0), 0, DURATION_MS_MAX)?;
+    duration_between(
+        "keep_ms_max",
+        settings.unsaved_data_timeout_ms.unwrap_or(0),
+        0,
+        DURATION_MS_MAX,
+    )?;
     let image = settings.vm_image.as_deref();
     image.map_or(Ok(()), |image| check_identifier("vm_image", image, VM_IMAGE_BYTES_MAX))
 }
@@ -50,7 +56,7 @@ fn check_choices(field: &str, names: &[&str]) -> Result<(), Rejection> {
         return Err(Rejection::invalid(field, detail::too_many(names.len(), POOL_CHOICES_MAX)));
     }
     for (index, name) in names.iter().enumerate() {
-        check_identifier(field, name, OFFERING_BYTES_MAX)?;
+        check_identifier(field, name, OFFERING_NAME_BYTES_MAX)?;
         if names[..index].contains(name) {
             return Err(Rejection::invalid(field, detail::listed_twice(name)));
         }
@@ -61,7 +67,7 @@ fn check_choices(field: &str, names: &[&str]) -> Result<(), Rejection> {
 /// Checks a provider-specific name. Providers pass it to programs, so it must not look like a
 /// command-line option.
 fn check_identifier(field: &str, text: &str, bytes_max: usize) -> Result<(), Rejection> {
-    at_most_bytes(field, text.as_bytes(), bytes_max)?;
+    check_max_bytes(field, text.as_bytes(), bytes_max)?;
     let is_plain = !text.starts_with(['-', ' ']) && !text.ends_with(' ');
     if text.is_empty() || !is_plain || text.contains(|character: char| character.is_ascii_control())
     {
@@ -71,35 +77,35 @@ fn check_identifier(field: &str, text: &str, bytes_max: usize) -> Result<(), Rej
     Ok(())
 }
 
-pub(super) fn check_resources(resources: &Resources) -> Result<(), Rejection> {
-    let Resources { amounts, gpus, gpu_model, labels, capabilities, .. } = resources;
-    between("cpu_milli", amounts.cpu_milli, 1, NODE_CPU_MILLI_MAX)?;
-    between("memory_bytes", amounts.memory_bytes, 1, NODE_BYTES_MAX)?;
-    between("disk_bytes", amounts.disk_bytes, 0, NODE_BYTES_MAX)?;
-    between("gpus", usize::from(*gpus), 0, NODE_DEVICES_MAX)?;
-    at_most_bytes("gpu_model", gpu_model.as_bytes(), LABEL_BYTES_MAX)?;
+pub(super) fn check_resources(resources: &MachineResources) -> Result<(), Rejection> {
+    let MachineResources { amounts, gpus, gpu_model, labels, capabilities, .. } = resources;
+    check_range("cpu_milli", amounts.cpu_milli, 1, NODE_CPU_MILLI_MAX)?;
+    check_range("memory_bytes", amounts.memory_bytes, 1, NODE_BYTES_MAX)?;
+    check_range("disk_bytes", amounts.disk_bytes, 0, NODE_BYTES_MAX)?;
+    check_range("gpus", usize::from(*gpus), 0, NODE_DEVICES_MAX)?;
+    check_max_bytes("gpu_model", gpu_model.as_bytes(), LABEL_BYTES_MAX)?;
     if labels.len() > LABELS_MAX || !labels.is_sorted_by(|(key, _), (next_key, _)| key < next_key) {
         return Err(Rejection::invalid("labels", detail::invalid_labels(LABELS_MAX)));
     }
     for text in labels.iter().flat_map(|(key, value)| [key, value]) {
-        at_most_bytes("labels", text.as_bytes(), LABEL_BYTES_MAX)?;
+        check_max_bytes("labels", text.as_bytes(), LABEL_BYTES_MAX)?;
     }
     let capability_names = capabilities.as_deref().unwrap_or_default();
-    between("capabilities", capability_names.len(), 0, SHAPE_CAPABILITIES_MAX)?;
+    check_range("capabilities", capability_names.len(), 0, SHAPE_CAPABILITIES_MAX)?;
     capability_names
         .iter()
-        .try_for_each(|name| at_most_bytes("capabilities", name.as_bytes(), LABEL_BYTES_MAX))
+        .try_for_each(|name| check_max_bytes("capabilities", name.as_bytes(), LABEL_BYTES_MAX))
 }
 
 pub(super) fn check_order(order: &Order) -> Result<(), Rejection> {
-    between("machines", order.machines.len(), 1, ORDER_MACHINES_MAX)?;
-    let servers = &order.bootstrap.servers;
-    between("servers", servers.len(), 0, MEMBERS_MAX)?;
+    check_range("machines", order.machines.len(), 1, ORDER_MACHINES_MAX)?;
+    let servers = &order.bootstrap.coordinator_addresses;
+    check_range("servers", servers.len(), 0, MEMBERS_MAX)?;
     for server in servers {
-        at_most_bytes("servers", server.as_bytes(), LABEL_BYTES_MAX + ":65535".len())?;
+        check_max_bytes("servers", server.as_bytes(), LABEL_BYTES_MAX + ":65535".len())?;
     }
     let mut names: Vec<&str> = order.machines.iter().map(|machine| &*machine.name).collect();
-    if let Some(name) = names.iter().find(|name| !is_machine_name(name)) {
+    if let Some(name) = names.iter().find(|name| !is_valid_machine_name(name)) {
         let problem = detail::invalid_machine_name(detail::quote(name, QUOTED_CHARS_MAX));
         return Err(Rejection::invalid("name", problem));
     }
@@ -108,21 +114,21 @@ pub(super) fn check_order(order: &Order) -> Result<(), Rejection> {
     duplicate.map_or(Ok(()), |pair| Err(Rejection::invalid("name", detail::listed_twice(pair[0]))))
 }
 
-pub(super) fn check_instance(instance: &Instance) -> Result<(), Rejection> {
-    let Instance { host, version, driver, account } = instance;
+pub(super) fn check_instance(instance: &ServiceInstance) -> Result<(), Rejection> {
+    let ServiceInstance { host, version, driver, account } = instance;
     [("host", host), ("version", version), ("driver", driver), ("account", account)]
         .into_iter()
-        .try_for_each(|(field, text)| at_most_bytes(field, text.as_bytes(), INSTANCE_BYTES_MAX))
+        .try_for_each(|(field, text)| check_max_bytes(field, text.as_bytes(), INSTANCE_BYTES_MAX))
 }
 
-pub(super) fn clipped_error(error: &ProviderError) -> ProviderError {
+pub(super) fn truncated_error(error: &ProviderError) -> ProviderError {
     let message = head(&error.message, PROVIDER_MESSAGE_BYTES_MAX).into();
     ProviderError { kind: error.kind, message }
 }
 
-pub(super) fn clipped_reason(reason: &Reason) -> Reason {
-    let Reason::CreateFailed(error) = reason else { return reason.clone() };
-    Reason::CreateFailed(clipped_error(error))
+pub(super) fn truncated_reason(reason: &PhaseReason) -> PhaseReason {
+    let PhaseReason::CreateFailed(error) = reason else { return reason.clone() };
+    PhaseReason::CreateFailed(truncated_error(error))
 }
 
 /// The first `bytes_max` bytes of a text at most, in whole characters.

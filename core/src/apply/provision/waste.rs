@@ -7,16 +7,19 @@
 //! **survivor**: a newer machine that has done work, and then lasts for [`PROBATION_MS`] or until
 //! the pool no longer needs it.
 
-use super::failures::doubled;
+use super::failures::exponential_backoff_ms;
 use crate::apply::Context;
 use crate::command::Object;
-use crate::launch::exports;
+use crate::launch::exports_by_node;
 use crate::limits::{
-    AVOIDED_MS, BREAKER_MS, BREAKER_MS_MAX, EARLY_LOSSES_MAX, PROBATION_MS, WASTE_MEMORY_MS,
+    BREAKER_PAUSE_MS, BREAKER_PAUSE_MS_MAX, EARLY_LOSSES_MAX, OFFERING_AVOIDANCE_MS, PROBATION_MS,
+    WASTE_RETENTION_MS,
 };
 use crate::mutant;
-use crate::provision::{Machine, MachinePhase, ManagedPool, Offering, OrderId, Reason, WasteCause};
-use crate::state::{Share, State};
+use crate::provision::{
+    Machine, MachinePhase, ManagedPool, Offering, OrderId, PhaseReason, WasteCause,
+};
+use crate::state::{Assignment, State};
 use std::collections::BTreeSet;
 use yard_common::id::{AllocationId, MachineId, NodeId, PoolId};
 use yard_common::state::{AssignmentState, NodeState};
@@ -27,24 +30,24 @@ const LOSSES_BEFORE_FALLBACK: u32 = EARLY_LOSSES_MAX - 2;
 
 /// The activity of a pool's machines at a review of spending.
 #[derive(Default)]
-struct Survey {
+struct PoolActivity {
     runs_jobs: bool,
     /// Whether any machine has been running jobs for the length of a probation.
     runs_long_job: bool,
     /// The healthy machines that wait for jobs.
-    idle: Vec<MachineId>,
+    idle_machines: Vec<MachineId>,
     /// Whether there are machines that boot, are broken or are being removed.
-    has_unusable: bool,
+    has_unusable_machines: bool,
     /// The machines that have been running jobs for long enough to pass their probation.
-    passed: Vec<MachineId>,
+    long_busy_machines: Vec<MachineId>,
     /// The healthy machines that have been ready for the length of a probation.
-    mature: BTreeSet<MachineId>,
+    long_ready_machines: BTreeSet<MachineId>,
 }
 
 impl State {
     /// Records that an attempt's machines have done work: the attempt has finished or saved a
     /// checkpoint.
-    pub(in crate::apply) fn note_work(&mut self, context: &mut Context, id: AllocationId) {
+    pub(in crate::apply) fn record_work_done(&mut self, context: &mut Context, id: AllocationId) {
         if self.machine_index.live.is_empty() {
             return;
         }
@@ -54,7 +57,7 @@ impl State {
             // Skip machines that are being removed: their work must not clear the early loss that
             // was just counted for them.
             if self.machines[machine].counts_toward_min() {
-                self.note_running_job(context, self.machines[machine].pool);
+                self.record_running_job(context, self.machines[machine].pool);
                 self.end_probation(context, machine);
             }
         }
@@ -63,14 +66,14 @@ impl State {
     /// Checks for an early loss before a machine is drained or deleted. If the machine was lost
     /// soon after its boot, the pool prefers other offerings, and repeated losses open the circuit
     /// breaker. A machine that is removed for being idle may be a survivor instead.
-    pub(super) fn note_early_loss(
+    pub(super) fn record_early_loss_or_survival(
         &mut self,
         context: &mut Context,
         id: MachineId,
-        reason: &Reason,
+        reason: &PhaseReason,
     ) {
-        if *reason == Reason::Idle {
-            self.note_survivor(context, id);
+        if *reason == PhaseReason::Idle {
+            self.clear_waste_if_survivor(context, id);
         }
         let machine = &self.machines[id];
         if !is_early_loss(machine, reason, context.now_ms) || mutant!("waste_ignored") {
@@ -80,49 +83,53 @@ impl State {
         let offering = machine.offering.clone();
         let order = machine.order;
         let newest_order = OrderId(MachineId(self.machine_last));
-        let pool = self.pool_of(id);
+        let pool = self.machine_pool_mut(id);
         let losses_max = pool.settings.early_losses_max();
         let Some(waste) = &mut pool.waste else { return };
         // Machines that the cloud reclaims together count as one loss.
-        let is_new_loss = waste.counted.is_none_or(|counted_order| counted_order < order);
+        let is_new_loss =
+            waste.last_counted_order.is_none_or(|counted_order| counted_order < order);
         if is_new_loss {
             if waste.early_losses == 0 && waste.avoided_until_ms <= context.now_ms {
-                waste.avoided.clear();
+                waste.avoided_offerings.clear();
             }
             waste.early_losses = waste.early_losses.saturating_add(1);
-            waste.counted = Some(newest_order);
+            waste.last_counted_order = Some(newest_order);
         }
         let loss_count = waste.early_losses;
         if is_new_loss && loss_count >= losses_max {
             pool.open_breaker(WasteCause::EarlyLosses(reason.clone()), context.now_ms);
-            context.changed(Object::Pool(pool_id));
+            context.emit_changed(Object::Pool(pool_id));
         }
         let avoid_from_ms = pool.paused_until_ms.max(context.now_ms);
-        pool.avoid(&offering, avoid_from_ms);
-        if loss_count >= LOSSES_BEFORE_FALLBACK && pool.settings.fallback.is_some() {
-            let primary_offerings =
-                pool.settings.offerings().filter(|candidate| candidate.fallback.is_none());
+        pool.avoid_offering(&offering, avoid_from_ms);
+        if loss_count >= LOSSES_BEFORE_FALLBACK && pool.settings.fallback_capacity_type.is_some() {
+            let primary_offerings = pool
+                .settings
+                .offerings()
+                .filter(|candidate| candidate.fallback_capacity_type.is_none());
             for offering in primary_offerings.collect::<Vec<_>>() {
-                pool.avoid(&offering, avoid_from_ms);
+                pool.avoid_offering(&offering, avoid_from_ms);
             }
         }
     }
 
     /// Counts a deleted machine's cost as waste, if the machine never did work.
-    pub(super) fn note_wasted_cost(&mut self, context: &Context, id: MachineId) {
+    pub(super) fn record_wasted_cost(&mut self, context: &Context, id: MachineId) {
         let machine = &self.machines[id];
-        let was_billed = machine.created_ms.is_some();
-        let Some(meter) = machine.meter.as_ref().filter(|meter| was_billed && !meter.has_worked)
+        let was_billed = machine.created_at_ms.is_some();
+        let Some(meter) =
+            machine.meter.as_ref().filter(|meter| was_billed && !meter.has_passed_probation)
         else {
             return;
         };
         let cost_micros = meter.time.cost_micros;
-        let job = machine.gang;
-        let Some(waste) = &mut self.pool_of(id).waste else { return };
-        waste.machines = waste.machines.saturating_add(1);
+        let job = machine.gang_job;
+        let Some(waste) = &mut self.machine_pool_mut(id).waste else { return };
+        waste.machine_count = waste.machine_count.saturating_add(1);
         waste.cost_micros = waste.cost_micros.saturating_add(cost_micros);
-        waste.active_ms = context.now_ms;
-        if let Some(gang) = waste.gangs.iter_mut().find(|gang| Some(gang.job) == job) {
+        waste.last_active_at_ms = context.now_ms;
+        if let Some(gang) = waste.failed_gangs.iter_mut().find(|gang| Some(gang.job) == job) {
             gang.cost_micros = gang.cost_micros.saturating_add(cost_micros);
         }
     }
@@ -130,32 +137,33 @@ impl State {
     /// Ends probations, and counts the time in which pools paid for machines and ran no job. That
     /// count limits every kind of waste that no more specific rule catches.
     pub(super) fn review_waste(&mut self, context: &mut Context, elapsed_ms: u64) {
-        let file_servers: Vec<NodeId> = exports(self).into_keys().collect();
+        let file_servers: Vec<NodeId> = exports_by_node(self).into_keys().collect();
         let pools: Vec<PoolId> = self.managed_pools.iter().map(|(id, _)| *id).collect();
         for id in pools {
             self.forget_finished_gangs(id);
-            let activity = self.survey(id, &file_servers, context.now_ms);
+            let activity = self.pool_activity(id, &file_servers, context.now_ms);
             let settings = &self.managed_pools[id].settings;
-            let is_within_min = activity.idle.len() <= settings.min as usize;
+            let is_within_min = activity.idle_machines.len() <= settings.machines_min as usize;
             // Time without an active provider is not counted: nothing can be deleted then, and that
             // has an alarm of its own.
-            let has_provider = self.services[settings.provider].active.is_some();
+            let has_provider = self.services[settings.provider].active_instance.is_some();
             if activity.runs_long_job {
-                self.note_running_job(context, id);
+                self.record_running_job(context, id);
             }
             // Machines of a failed gang order that stay for the pool's minimum must not clear that
             // failure.
             let has_failed_gang = self.waiting_failed_gangs(id).next().is_some();
-            let serving_minimum = activity.idle.iter().filter(|machine| {
-                is_within_min && !has_failed_gang && activity.mature.contains(machine)
+            let serving_minimum = activity.idle_machines.iter().filter(|machine| {
+                is_within_min && !has_failed_gang && activity.long_ready_machines.contains(machine)
             });
-            for machine in serving_minimum.chain(&activity.passed) {
+            for machine in serving_minimum.chain(&activity.long_busy_machines) {
                 self.end_probation(context, *machine);
             }
-            for machine in &activity.mature {
-                self.note_survivor(context, *machine);
+            for machine in &activity.long_ready_machines {
+                self.clear_waste_if_survivor(context, *machine);
             }
-            let is_wasting = !activity.runs_jobs && (activity.has_unusable || !is_within_min);
+            let is_wasting =
+                !activity.runs_jobs && (activity.has_unusable_machines || !is_within_min);
             if !is_wasting {
                 self.forget_old_waste(context, id);
             } else if has_provider {
@@ -167,39 +175,39 @@ impl State {
     /// Summarizes the activity of a pool's machines. Those that are kept on purpose, or have an
     /// alarm of their own, count as neither idle nor unusable: for example file servers, machines
     /// with the only copy of some data, and VMs that the provider is deleting.
-    fn survey(&self, pool: PoolId, file_servers: &[NodeId], now_ms: u64) -> Survey {
+    fn pool_activity(&self, pool: PoolId, file_servers: &[NodeId], now_ms: u64) -> PoolActivity {
         let is_kept_on_purpose = |id: NodeId, machine: &Machine| {
             let node = &self.nodes[id];
             let is_drained_by_operator = machine.counts_toward_min() && node.drain.is_some();
             (machine.unsaved.is_some() && node.state == NodeState::Up)
                 || is_drained_by_operator
-                || node.is_away(now_ms)
+                || node.is_in_maintenance(now_ms)
                 || file_servers.contains(&id)
                 || self.reservations_of(id).next().is_some()
         };
-        let mut activity = Survey::default();
+        let mut activity = PoolActivity::default();
         for (id, machine) in self.machines_of(pool) {
-            if machine.created_ms.is_none() || machine.phase == MachinePhase::Deleting {
+            if machine.created_at_ms.is_none() || machine.phase == MachinePhase::Deleting {
                 continue;
             }
-            let is_healthy = machine.ready_ms.is_some() && machine.unhealthy_since_ms.is_none();
+            let is_healthy = machine.ready_at_ms.is_some() && machine.unhealthy_since_ms.is_none();
             let is_long_ready =
-                machine.ready_ms.is_some_and(|at_ms| at_ms + PROBATION_MS <= now_ms);
+                machine.ready_at_ms.is_some_and(|at_ms| at_ms + PROBATION_MS <= now_ms);
             if is_healthy && is_long_ready && machine.counts_toward_min() {
-                activity.mature.insert(id);
+                activity.long_ready_machines.insert(id);
             }
-            if machine.node.is_some_and(|node| self.runs_job(node)) {
+            if machine.node.is_some_and(|node| self.is_running_job(node)) {
                 activity.runs_jobs = true;
                 if machine.busy_since_ms.is_some_and(|since_ms| since_ms + PROBATION_MS <= now_ms) {
                     activity.runs_long_job = true;
-                    activity.passed.push(id);
+                    activity.long_busy_machines.push(id);
                 }
             } else if machine.node.is_some_and(|node| is_kept_on_purpose(node, machine)) {
                 continue;
             } else if is_healthy && machine.counts_toward_min() {
-                activity.idle.push(id);
+                activity.idle_machines.push(id);
             } else {
-                activity.has_unusable = true;
+                activity.has_unusable_machines = true;
             }
         }
         activity
@@ -207,13 +215,13 @@ impl State {
 
     /// Whether a node prepares or runs a job. Holding resources is not enough: the rest of a gang
     /// holds them while it waits for an unreachable node.
-    fn runs_job(&self, id: NodeId) -> bool {
+    fn is_running_job(&self, id: NodeId) -> bool {
         let node = &self.nodes[id];
         let mut assignments = node
             .allocations
             .iter()
-            .flat_map(|(allocation_id, ())| &self.allocations[*allocation_id].shares);
-        let is_active = |assignment: &Share| {
+            .flat_map(|(allocation_id, ())| &self.allocations[*allocation_id].assignments);
+        let is_active = |assignment: &Assignment| {
             assignment.node == id
                 && matches!(assignment.state, AssignmentState::Preparing | AssignmentState::Running)
         };
@@ -225,32 +233,35 @@ impl State {
     fn count_jobless_time(&mut self, context: &mut Context, id: PoolId, elapsed_ms: u64) {
         let pool = &mut self.managed_pools[id];
         let Some(waste) = &mut pool.waste else { return };
-        waste.active_ms = context.now_ms;
+        waste.last_active_at_ms = context.now_ms;
         waste.jobless_ms += elapsed_ms;
         if waste.jobless_ms >= pool.settings.jobless_ms_max() && !mutant!("waste_ignored") {
             waste.jobless_ms = 0;
             // An open breaker already names a more specific cause.
             let cause = waste.alarm.clone().unwrap_or(WasteCause::NoJobs);
             pool.open_breaker(cause, context.now_ms);
-            context.changed(Object::Pool(id));
+            context.emit_changed(Object::Pool(id));
         }
     }
 
-    /// Clears the waste of a pool that has been inactive for `WASTE_MEMORY_MS`, unless the pool is
+    /// Clears the waste of a pool that has been inactive for `WASTE_RETENTION_MS`, unless the pool is
     /// stopped until an operator resets it.
     fn forget_old_waste(&mut self, context: &mut Context, id: PoolId) {
         let pool = &self.managed_pools[id];
-        let Some(waste) = pool.waste.as_ref().filter(|waste| waste.active_ms > 0) else { return };
-        let gang_pause_ends_ms = waste.gangs.iter().map(|gang| gang.paused_until_ms);
+        let Some(waste) = pool.waste.as_ref().filter(|waste| waste.last_active_at_ms > 0) else {
+            return;
+        };
+        let gang_pause_ends_ms = waste.failed_gangs.iter().map(|gang| gang.paused_until_ms);
         let inactive_since_ms =
-            gang_pause_ends_ms.fold(waste.active_ms.max(pool.paused_until_ms), u64::max);
-        if !pool.is_stopped() && inactive_since_ms + WASTE_MEMORY_MS <= context.now_ms {
+            gang_pause_ends_ms.fold(waste.last_active_at_ms.max(pool.paused_until_ms), u64::max);
+        if !pool.is_paused_until_reset() && inactive_since_ms + WASTE_RETENTION_MS <= context.now_ms
+        {
             self.clear_waste(context, id);
         }
     }
 
     /// Records that a pool runs a job, which clears a `NoJobs` alarm.
-    fn note_running_job(&mut self, context: &mut Context, id: PoolId) {
+    fn record_running_job(&mut self, context: &mut Context, id: PoolId) {
         let Some(waste) = &self.managed_pools[id].waste else { return };
         if waste.alarm == Some(WasteCause::NoJobs) {
             self.clear_waste(context, id);
@@ -262,17 +273,17 @@ impl State {
     }
 
     fn end_probation(&mut self, context: &mut Context, id: MachineId) {
-        if self.machines[id].meter.as_ref().is_none_or(|meter| meter.has_worked) {
+        if self.machines[id].meter.as_ref().is_none_or(|meter| meter.has_passed_probation) {
             return;
         }
         let machine = &mut self.machines[id];
         if let Some(meter) = &mut machine.meter {
-            meter.has_worked = true;
+            meter.has_passed_probation = true;
         }
         let pool = machine.pool;
-        let job = machine.gang;
+        let job = machine.gang_job;
         let Some(waste) = &mut self.managed_pools[pool].waste else { return };
-        waste.gangs.retain(|gang| Some(gang.job) != job);
+        waste.failed_gangs.retain(|gang| Some(gang.job) != job);
         // Only a survivor clears early losses: a VM may finish short tasks, and still be lost
         // seconds after its boot.
         if waste.early_losses == 0 {
@@ -282,11 +293,11 @@ impl State {
 
     /// Clears a pool's early losses, if this surviving machine has done work and was ordered after
     /// the last of them.
-    fn note_survivor(&mut self, context: &mut Context, id: MachineId) {
+    fn clear_waste_if_survivor(&mut self, context: &mut Context, id: MachineId) {
         let machine = &self.machines[id];
-        let has_worked = machine.meter.as_ref().is_some_and(|meter| meter.has_worked);
+        let has_worked = machine.meter.as_ref().is_some_and(|meter| meter.has_passed_probation);
         let waste = self.managed_pools[machine.pool].waste.as_ref();
-        let newest_order_at_last_loss = waste.and_then(|waste| waste.counted);
+        let newest_order_at_last_loss = waste.and_then(|waste| waste.last_counted_order);
         if has_worked && newest_order_at_last_loss.is_some_and(|order| order < machine.order) {
             self.clear_waste(context, machine.pool);
         }
@@ -295,12 +306,12 @@ impl State {
     fn clear_waste(&mut self, context: &mut Context, id: PoolId) {
         let pool = &mut self.managed_pools[id];
         if pool.is_failing() {
-            pool.failures = 0;
+            pool.consecutive_failures = 0;
             pool.paused_until_ms = 0;
-            context.changed(Object::Pool(id));
+            context.emit_changed(Object::Pool(id));
         }
         if let Some(waste) = &mut pool.waste {
-            waste.clear();
+            waste.reset_counters();
         }
     }
 }
@@ -311,39 +322,42 @@ impl ManagedPool {
     fn open_breaker(&mut self, cause: WasteCause, now_ms: u64) {
         let is_open = self.is_paused(now_ms);
         let Some(waste) = self.waste.as_mut().filter(|_| !is_open) else { return };
-        self.paused_until_ms = now_ms + doubled(BREAKER_MS, waste.pauses, BREAKER_MS_MAX);
-        waste.pauses = waste.pauses.saturating_add(1);
+        self.paused_until_ms = now_ms
+            + exponential_backoff_ms(BREAKER_PAUSE_MS, waste.pause_count, BREAKER_PAUSE_MS_MAX);
+        waste.pause_count = waste.pause_count.saturating_add(1);
         waste.alarm = Some(cause);
     }
 
-    /// Makes an offering a last resort until `AVOIDED_MS` after `avoid_from_ms`. That time also
+    /// Makes an offering a last resort until `OFFERING_AVOIDANCE_MS` after `avoid_from_ms`. That time also
     /// applies to the offerings that are already avoided.
-    pub(super) fn avoid(&mut self, offering: &Offering, avoid_from_ms: u64) {
+    pub(super) fn avoid_offering(&mut self, offering: &Offering, avoid_from_ms: u64) {
         let is_offered = self.settings.offerings().any(|candidate| candidate == *offering);
         let Some(waste) = self.waste.as_mut().filter(|_| is_offered) else { return };
-        if !waste.avoided.contains(offering) {
-            waste.avoided.push(offering.clone());
+        if !waste.avoided_offerings.contains(offering) {
+            waste.avoided_offerings.push(offering.clone());
         }
-        waste.avoided_until_ms = waste.avoided_until_ms.max(avoid_from_ms + AVOIDED_MS);
+        waste.avoided_until_ms = waste.avoided_until_ms.max(avoid_from_ms + OFFERING_AVOIDANCE_MS);
     }
 }
 
 /// Whether the cloud took a machine, or the machine broke, soon after its boot. Machines
 /// that never became ready by their own fault count as failures instead.
-fn is_early_loss(machine: &Machine, reason: &Reason, now_ms: u64) -> bool {
+fn is_early_loss(machine: &Machine, reason: &PhaseReason, now_ms: u64) -> bool {
     let is_lost = match reason {
-        Reason::Reclaimed | Reason::Stopped => true,
-        Reason::Unhealthy | Reason::Unreachable | Reason::SetupFailed => machine.ready_ms.is_some(),
-        Reason::Idle
-        | Reason::Resized
-        | Reason::Operator
-        | Reason::OrderIncomplete
-        | Reason::CreateFailed(_)
-        | Reason::NotJoined
-        | Reason::KeptTooLong => false,
+        PhaseReason::Reclaimed | PhaseReason::Stopped => true,
+        PhaseReason::Unhealthy | PhaseReason::Unreachable | PhaseReason::SetupFailed => {
+            machine.ready_at_ms.is_some()
+        }
+        PhaseReason::Idle
+        | PhaseReason::Resized
+        | PhaseReason::Operator
+        | PhaseReason::OrderIncomplete
+        | PhaseReason::CreateFailed(_)
+        | PhaseReason::NotJoined
+        | PhaseReason::KeptTooLong => false,
     };
     let lost_at_ms = machine.unhealthy_since_ms.unwrap_or(now_ms);
     is_lost
         && machine.meter.is_some()
-        && machine.ready_ms.is_none_or(|ready_at_ms| lost_at_ms < ready_at_ms + PROBATION_MS)
+        && machine.ready_at_ms.is_none_or(|ready_at_ms| lost_at_ms < ready_at_ms + PROBATION_MS)
 }

@@ -6,63 +6,66 @@ mod preemption;
 mod reservation;
 
 use super::Context;
-use super::validation::{between, duration_between};
+use super::validation::{check_range, duration_between};
 use crate::command::{Object, Rejection, Reply};
 use crate::limits::{
-    BACKFILL_DEPTH_MAX, DURATION_MS_MAX, LABEL_BYTES_MAX, TOPOLOGY_LEVELS_MAX, WEIGHT_MAX,
+    BACKFILL_DEPTH_MAX, DURATION_MS_MAX, FAIR_SHARE_WEIGHT_MAX, LABEL_BYTES_MAX,
+    TOPOLOGY_LEVELS_MAX,
 };
-use crate::sharing::{Account, Entitlement, QueuePolicy, SchedulerSettings, SharingCommand, cost};
-use crate::state::{Holding, Payers, State};
+use crate::sharing::{
+    Entitlement, QueuePolicy, SchedulerSettings, SharingCommand, UsageAccount, fair_share_cost,
+};
+use crate::state::{QuotaSubjects, QuotaUsage, State};
 use crate::{feature, mutant};
 use yard_common::ExitCause;
 use yard_common::id::{AllocationId, JobId, WorkspaceId};
 
 /// The reason that is stored when a job is put on hold for its idle GPUs. Coordinators hash it, so
 /// it cannot be reworded.
-const IDLE_REASON: &str = "its GPUs were idle for longer than its queue allows";
+const IDLE_HOLD_REASON: &str = "its GPUs were idle for longer than its queue allows";
 
 /// Validates a queue's scheduling settings.
-pub(super) fn check_policy(policy: &QueuePolicy) -> Result<(), Rejection> {
-    between("backfill_depth", policy.backfill_depth, 1, BACKFILL_DEPTH_MAX)?;
+pub(super) fn check_queue_policy(policy: &QueuePolicy) -> Result<(), Rejection> {
+    check_range("backfill_depth", policy.backfill_depth, 1, BACKFILL_DEPTH_MAX)?;
     duration_between("aging_ms", policy.aging_ms.unwrap_or(0), 0, DURATION_MS_MAX)?;
     duration_between("min_run_ms", policy.min_run_ms, 0, DURATION_MS_MAX)?;
     let idle_gpus = policy.idle_gpus;
-    between("idle_gpu_below_percent", idle_gpus.below_percent, 1, 100)?;
-    duration_between("idle_gpu_stop_ms", idle_gpus.stop_ms, 0, DURATION_MS_MAX)?;
-    duration_between("idle_gpu_warn_ms", idle_gpus.warn_ms, 0, DURATION_MS_MAX)?;
-    if idle_gpus.stop_ms > 0 && idle_gpus.warn_ms >= idle_gpus.stop_ms {
+    check_range("idle_gpu_below_percent", idle_gpus.threshold_percent, 1, 100)?;
+    duration_between("idle_gpu_stop_ms", idle_gpus.stop_timeout_ms, 0, DURATION_MS_MAX)?;
+    duration_between("idle_gpu_warn_ms", idle_gpus.warn_timeout_ms, 0, DURATION_MS_MAX)?;
+    if idle_gpus.stop_timeout_ms > 0 && idle_gpus.warn_timeout_ms >= idle_gpus.stop_timeout_ms {
         return Err(Rejection::invalid("idle_gpu_warn", crate::detail::warning_after_stop()));
     }
     Ok(())
 }
 
 impl State {
-    pub(super) fn run_sharing(
+    pub(super) fn apply_sharing_command(
         &mut self,
         context: &mut Context,
         command: &SharingCommand,
     ) -> Result<Reply, Rejection> {
         match command {
             SharingCommand::Configure(settings) => self.configure_scheduler(context, settings)?,
-            SharingCommand::Entitle(workspace, entitlement) => {
+            SharingCommand::SetEntitlement(workspace, entitlement) => {
                 self.check_workspace_exists(*workspace)?;
-                between("weight", entitlement.weight, 1, WEIGHT_MAX)?;
+                check_range("weight", entitlement.weight, 1, FAIR_SHARE_WEIGHT_MAX)?;
                 if *entitlement == Entitlement::default() {
                     self.sharing.entitlements.remove(workspace);
                 } else {
                     self.sharing.entitlements.insert(*workspace, *entitlement);
                 }
-                context.changed(Object::Workspace(*workspace));
+                context.emit_changed(Object::Workspace(*workspace));
             }
-            SharingCommand::Reserve(request) => self.reserve(context, request)?,
-            SharingCommand::Unreserve(name) => self.unreserve(context, name)?,
+            SharingCommand::Reserve(request) => self.add_reservation(context, request)?,
+            SharingCommand::Unreserve(name) => self.remove_reservation(context, name)?,
             SharingCommand::MarkIdle(id, idle_since_ms) => {
                 if let Some(allocation) = self.allocations.get_mut(*id) {
-                    allocation.idle_since_ms = *idle_since_ms;
-                    context.changed(Object::Job(allocation.job));
+                    allocation.gpus_idle_since_ms = *idle_since_ms;
+                    context.emit_changed(Object::Job(allocation.job));
                 }
             }
-            SharingCommand::StopIdle(id) => self.stop_idle(context, *id)?,
+            SharingCommand::StopIdle(id) => self.stop_idle_attempt(context, *id)?,
         }
         Ok(Reply::Done)
     }
@@ -74,50 +77,60 @@ impl State {
     ) -> Result<(), Rejection> {
         let half_life_ms_min = 1_000;
         duration_between("half_life_ms", settings.half_life_ms, half_life_ms_min, DURATION_MS_MAX)?;
-        between("topology levels", settings.topology.len(), 0, TOPOLOGY_LEVELS_MAX)?;
-        for level in &settings.topology {
-            between("length of a topology level", level.len(), 1, LABEL_BYTES_MAX)?;
+        check_range("topology levels", settings.topology_labels.len(), 0, TOPOLOGY_LEVELS_MAX)?;
+        for level in &settings.topology_labels {
+            check_range("length of a topology level", level.len(), 1, LABEL_BYTES_MAX)?;
         }
         // The time until now still decays at the old rate, so update all accounts before the
         // change.
         let old_half_life_ms = self.sharing.settings.half_life_ms;
         for (key, account) in self.sharing.accounts.clone().iter() {
-            self.sharing.accounts.insert(*key, account.advanced(context.now_ms, old_half_life_ms));
+            self.sharing
+                .accounts
+                .insert(*key, account.advanced_to(context.now_ms, old_half_life_ms));
         }
         self.sharing.settings = settings.clone();
-        context.changed(Object::Definition);
+        context.emit_changed(Object::ConfigEntry);
         Ok(())
     }
 
     /// Stops an attempt whose GPUs are marked idle. Also puts its job on hold, since the next
     /// attempt would be just as idle.
-    fn stop_idle(&mut self, context: &mut Context, id: AllocationId) -> Result<(), Rejection> {
+    fn stop_idle_attempt(
+        &mut self,
+        context: &mut Context,
+        id: AllocationId,
+    ) -> Result<(), Rejection> {
         let Some(allocation) = self.allocations.get(id) else { return Ok(()) };
-        let is_stopping = allocation.cause.is_some();
-        if !is_stopping && allocation.idle_since_ms.is_some() {
+        let is_stopping = allocation.stop_cause.is_some();
+        if !is_stopping && allocation.gpus_idle_since_ms.is_some() {
             let job_id = allocation.job;
-            self.hold(context, job_id, IDLE_REASON)?;
+            self.hold_job(context, job_id, IDLE_HOLD_REASON)?;
             self.begin_stop(context, id, ExitCause::Suspended);
         }
         Ok(())
     }
 
     /// Adds newly allocated resources to the quota totals and the fair-share accounts of `payers`.
-    pub(super) fn count_running(&mut self, payers: &Payers, added: &Holding) {
+    pub(super) fn charge_resources(&mut self, payers: &QuotaSubjects, added: &QuotaUsage) {
         self.holdings.add(payers, added);
         if self.feature_level >= feature::SHARING {
-            self.sharing.charge(payers, self.now_ms(), |running_cost| {
-                running_cost.wrapping_add(cost(added))
+            self.sharing.update_running_cost(payers, self.now_ms(), |running_cost| {
+                running_cost.wrapping_add(fair_share_cost(added))
             });
         }
     }
 
     /// Stops charging released resources: the reverse of [`State::charge_resources`].
-    pub(super) fn count_released(&mut self, payers: &Payers, released: &Holding) {
-        self.holdings.take_off(payers, released);
+    pub(super) fn stop_charging_resources(
+        &mut self,
+        payers: &QuotaSubjects,
+        released: &QuotaUsage,
+    ) {
+        self.holdings.subtract(payers, released);
         if self.feature_level >= feature::SHARING {
-            self.sharing.charge(payers, self.now_ms(), |running_cost| {
-                running_cost.wrapping_sub(cost(released))
+            self.sharing.update_running_cost(payers, self.now_ms(), |running_cost| {
+                running_cost.wrapping_sub(fair_share_cost(released))
             });
         }
     }
@@ -127,10 +140,11 @@ impl State {
     pub(super) fn begin_fair_share(&mut self) {
         let now_ms = self.now_ms();
         for (_, allocation) in self.allocations.iter() {
-            let payers = State::payers(&self.jobs[allocation.job]);
-            let holding = allocation.holding();
-            self.sharing
-                .charge(&payers, now_ms, |running_cost| running_cost.wrapping_add(cost(&holding)));
+            let payers = State::quota_subjects(&self.jobs[allocation.job]);
+            let holding = allocation.quota_usage();
+            self.sharing.update_running_cost(&payers, now_ms, |running_cost| {
+                running_cost.wrapping_add(fair_share_cost(&holding))
+            });
         }
     }
 
@@ -147,11 +161,13 @@ impl State {
     }
 
     /// Records that a job has started through aging, which restarts the aging period of its owner.
-    pub(super) fn note_promotion(&mut self, id: JobId) {
+    pub(super) fn record_promotion(&mut self, id: JobId) {
         let job = &self.jobs[id];
         let now_ms = self.now_ms();
         let account = self.sharing.accounts.get_mut(&(job.workspace, Some(job.owner)));
-        if let Some(Account { promoted_ms, .. }) = account.filter(|_| !mutant!("always_promoted")) {
+        if let Some(UsageAccount { promoted_at_ms: promoted_ms, .. }) =
+            account.filter(|_| !mutant!("always_promoted"))
+        {
             *promoted_ms = now_ms;
         }
     }
@@ -161,10 +177,10 @@ impl State {
     #[must_use]
     pub fn may_switch_shape(&self, id: JobId) -> bool {
         let job = &self.jobs[id];
-        !job.plan.any_of.is_empty()
-            && job.plan.sizing.is_none()
-            && job.allocations == 0
-            && job.ended.is_none()
+        !job.compiled.other_shapes.is_empty()
+            && job.compiled.sizing.is_none()
+            && job.allocation_count == 0
+            && job.finished_at.is_none()
             && self.feature_level >= feature::SHARING
             && self.repairs_of(id).next().is_none()
             && self.preemptions_for(id).next().is_none()
@@ -185,13 +201,13 @@ impl State {
     /// switch.
     pub(super) fn switch_shape(&mut self, id: JobId, shape_index: u8) {
         let job = self.jobs.get(id).filter(|_| self.may_switch_shape(id));
-        let Some(compiled) = job.and_then(|job| job.plan.with_alternative(shape_index)) else {
+        let Some(compiled) = job.and_then(|job| job.compiled.with_alternative(shape_index)) else {
             return;
         };
         let shape_id = self.shapes.acquire(&compiled.shape);
         let job = &mut self.jobs[id];
-        job.plan = compiled.into();
+        job.compiled = compiled.into();
         job.revision += 1;
-        self.shapes.release(std::mem::replace(&mut job.shape, shape_id));
+        self.shapes.release(std::mem::replace(&mut job.request_shape, shape_id));
     }
 }

@@ -6,8 +6,8 @@ use crate::command::{Object, Placement};
 use crate::fit::Demand;
 use crate::limits::{PREEMPTION_HOLD_MS, PREEMPTIONS_MAX};
 use crate::mutant;
-use crate::sharing::{Eviction, Evictor, Preemption};
-use crate::state::{Holding, HoldingKey, State, Timer};
+use crate::sharing::{Preemption, PreemptionRecord, Preemptor};
+use crate::state::{QuotaKey, QuotaUsage, State, Timer};
 use yard_common::ExitCause;
 use yard_common::id::{AllocationId, JobId};
 use yard_common::state::TaskState;
@@ -24,15 +24,15 @@ impl State {
         let Some(first_victim) = preemption.victims.first() else { return };
         let hold_index = self.preemptions_for(preemption.job).count();
         if self.sharing.preemptions.len() >= PREEMPTIONS_MAX
-            || !self.has_waiting_task(preemption, hold_index)
+            || !self.has_task_for_hold(preemption, hold_index)
         {
             return;
         }
         for victim in &preemption.victims {
-            self.evict(context, *victim, Evictor::Job(preemption.job));
+            self.evict_attempt(context, *victim, Preemptor::Job(preemption.job));
         }
         if !mutant!("freed_not_held") {
-            let hold = Preemption { until_ms: None, ..preemption.clone() };
+            let hold = Preemption { hold_expires_at_ms: None, ..preemption.clone() };
             self.sharing.preemptions.insert((preemption.job, *first_victim), hold);
         }
     }
@@ -45,27 +45,31 @@ impl State {
         preemption: &Preemption,
     ) -> Option<()> {
         let job = self.jobs.get(preemption.job)?;
-        let shape = &job.plan.shape;
-        let job_profile = job.standing();
+        let shape = &job.compiled.shape;
+        let job_profile = job.preemption_profile();
         // The resources that the job's workspace would hold once the task has started.
-        let mut workspace_total = self.holdings.get(HoldingKey::Workspace(job.workspace));
-        for assignment in &preemption.shares {
+        let mut workspace_total = self.holdings.get(QuotaKey::Workspace(job.workspace));
+        for assignment in &preemption.assignments {
             let node = self.nodes.get(assignment.node)?;
-            let group_index = usize::from(assignment.group);
-            let demand = Demand::of(shape, shape.groups.get(group_index)?, &self.pools[node.pool]);
+            let group_index = usize::from(assignment.group_index);
+            let demand =
+                Demand::for_group(shape, shape.groups.get(group_index)?, &self.pools[node.pool]);
             let amounts = demand.amounts_on(node);
             let gpu_parts = assignment.gpus.total_parts();
-            workspace_total =
-                workspace_total.plus(&Holding { amounts, gpu_parts, ..Holding::default() });
+            workspace_total = workspace_total.plus_resources(&QuotaUsage {
+                amounts,
+                gpu_parts,
+                ..QuotaUsage::default()
+            });
         }
         let is_guaranteed =
             self.sharing.entitlement(job.workspace).covers(&workspace_total, job_profile.uses_gpus);
         let may_stop = |id: &AllocationId| {
             let Some(victim) = self.allocations.get(*id) else { return false };
-            let victim_profile = self.jobs[victim.job].standing();
+            let victim_profile = self.jobs[victim.job].preemption_profile();
             let victim_workspace_total =
-                self.holdings.get(HoldingKey::Workspace(victim_profile.workspace));
-            self.preemptible_from_ms(victim)
+                self.holdings.get(QuotaKey::Workspace(victim_profile.workspace));
+            self.preemptible_at_ms(victim)
                 .is_some_and(|preemptible_at_ms| preemptible_at_ms <= now_ms)
                 && self.may_preempt(
                     job_profile,
@@ -79,35 +83,41 @@ impl State {
 
     /// Whether a job can use its hold number `hold_index`, counted from 0. Each hold needs a queued
     /// task of its own. The job must also be unchanged, and its queue must start tasks.
-    fn has_waiting_task(&self, preemption: &Preemption, hold_index: usize) -> bool {
+    fn has_task_for_hold(&self, preemption: &Preemption, hold_index: usize) -> bool {
         self.jobs.get(preemption.job).is_some_and(|job| {
             job.revision == preemption.revision
-                && job.tasks.counts().of(TaskState::Queued) as usize > hold_index
-                && self.queues[job.queue].set.starts
+                && job.tasks.counts().in_state(TaskState::Queued) as usize > hold_index
+                && self.queues[job.queue].settings.starts_tasks
         })
     }
 
     /// Stops an attempt as preempted, and records the job or reservation that displaced it. Does
     /// nothing if the attempt is already stopping.
-    pub(super) fn evict(&mut self, context: &mut Context, id: AllocationId, evictor: Evictor) {
+    pub(super) fn evict_attempt(
+        &mut self,
+        context: &mut Context,
+        id: AllocationId,
+        evictor: Preemptor,
+    ) {
         let allocation = &self.allocations[id];
         let current_attempt =
-            allocation.left().tasks().next().filter(|_| allocation.cause.is_none());
+            allocation.remaining_chain().tasks().next().filter(|_| allocation.stop_cause.is_none());
         let Some((task, _)) = current_attempt else { return };
-        self.jobs[allocation.job].eviction = Some(Box::new(Eviction { task, by: evictor }));
-        context.changed(Object::Job(allocation.job));
+        self.jobs[allocation.job].last_eviction =
+            Some(Box::new(PreemptionRecord { task, preemptor: evictor }));
+        context.emit_changed(Object::Job(allocation.job));
         self.begin_stop(context, id, ExitCause::Preempted);
     }
 
     /// Removes the hold that a newly started task has used. Prefers a hold that includes the task's
     /// first assignment, and then one whose victims have all exited.
-    pub(in crate::apply) fn use_preemption(&mut self, placement: &Placement) {
+    pub(in crate::apply) fn consume_preemption_hold(&mut self, placement: &Placement) {
         let mismatches = |hold: &&Preemption| {
             let is_elsewhere = placement
-                .shares
+                .assignments
                 .first()
-                .is_some_and(|assignment| !hold.shares.contains(assignment));
-            let has_stopping_victims = hold.until_ms.is_none();
+                .is_some_and(|assignment| !hold.assignments.contains(assignment));
+            let has_stopping_victims = hold.hold_expires_at_ms.is_none();
             (is_elsewhere, has_stopping_victims)
         };
         if let Some(hold) = self.preemptions_for(placement.job).min_by_key(mismatches) {
@@ -128,16 +138,17 @@ impl State {
         for (key, hold) in self.sharing.preemptions.clone().iter() {
             hold_index =
                 if previous_job.replace(hold.job) == Some(hold.job) { hold_index + 1 } else { 0 };
-            let has_expired =
-                hold.until_ms.is_some_and(|expires_at_ms| expires_at_ms <= context.now_ms);
+            let has_expired = hold
+                .hold_expires_at_ms
+                .is_some_and(|expires_at_ms| expires_at_ms <= context.now_ms);
             let has_stopping_victims =
                 || hold.victims.iter().any(|id| self.allocations.contains(*id));
-            if has_expired || !self.has_waiting_task(hold, hold_index) {
+            if has_expired || !self.has_task_for_hold(hold, hold_index) {
                 self.sharing.preemptions.remove(key);
-            } else if hold.until_ms.is_none() && !has_stopping_victims() {
-                let expires_at_ms = context.in_ms(PREEMPTION_HOLD_MS);
+            } else if hold.hold_expires_at_ms.is_none() && !has_stopping_victims() {
+                let expires_at_ms = context.now_plus_ms(PREEMPTION_HOLD_MS);
                 self.timers.set(expires_at_ms, Timer::Sharing);
-                let hold = Preemption { until_ms: Some(expires_at_ms), ..hold.clone() };
+                let hold = Preemption { hold_expires_at_ms: Some(expires_at_ms), ..hold.clone() };
                 self.sharing.preemptions.insert(*key, hold);
             }
         }

@@ -1,11 +1,11 @@
 //! Creates, starts and expires reservations: nodes on which only one workspace runs for a period.
 
 use crate::apply::Context;
-use crate::apply::validation::{between, check_capacity, check_name, duration_between};
+use crate::apply::validation::{check_capacity, check_name, check_range, duration_between};
 use crate::command::{Object, Rejection};
 use crate::event::Event;
 use crate::limits::{DURATION_MS_MAX, GANG_NODES_MAX, LABELS_MAX, RESERVATIONS_MAX};
-use crate::sharing::{Evictor, NewReservation, Reservation, Window};
+use crate::sharing::{NewReservation, Preemptor, Reservation, ReservationWindow};
 use crate::state::{Node, State, Timer};
 use crate::{detail, mutant};
 use yard_common::id::{AllocationId, NodeId};
@@ -13,7 +13,7 @@ use yard_common::state::NodeState;
 
 impl State {
     /// Validates a request for a reservation, and chooses its nodes.
-    pub(super) fn reserve(
+    pub(super) fn add_reservation(
         &mut self,
         context: &mut Context,
         request: &NewReservation,
@@ -21,11 +21,11 @@ impl State {
         check_name(self.feature_level, "name", &request.name)?;
         self.check_workspace_exists(request.workspace)?;
         self.pools.get(request.pool).ok_or(Rejection::NotFound(Object::Pool(request.pool)))?;
-        between("nodes", request.nodes, 1, GANG_NODES_MAX)?;
-        between("labels", request.labels.len(), 0, LABELS_MAX)?;
+        check_range("nodes", request.node_count, 1, GANG_NODES_MAX)?;
+        check_range("labels", request.labels.len(), 0, LABELS_MAX)?;
         let duration_ms_min = 1_000;
-        duration_between("for_ms", request.for_ms, duration_ms_min, DURATION_MS_MAX)?;
-        let from_wall_ms = request.from_wall_ms.max(context.wall_ms);
+        duration_between("for_ms", request.duration_ms, duration_ms_min, DURATION_MS_MAX)?;
+        let from_wall_ms = request.start_wall_ms.max(context.wall_ms);
         if from_wall_ms - context.wall_ms > DURATION_MS_MAX {
             return Err(Rejection::invalid("from", detail::reservation_too_late()));
         }
@@ -37,11 +37,11 @@ impl State {
             self.sharing.reservations.len(),
             RESERVATIONS_MAX,
         )?;
-        let request = NewReservation { from_wall_ms, ..request.clone() };
+        let request = NewReservation { start_wall_ms: from_wall_ms, ..request.clone() };
         let window = window_of(context, &request);
         let mut reservation = Reservation { request, window, nodes: Vec::new() };
         self.fill_reservation(&mut reservation);
-        let requested_count = reservation.request.nodes;
+        let requested_count = reservation.request.node_count;
         let available_count = reservation.nodes.len();
         if available_count < requested_count as usize {
             return Err(Rejection::invalid(
@@ -50,18 +50,22 @@ impl State {
             ));
         }
         self.sharing.reservations.insert(reservation.request.name.clone(), reservation);
-        context.changed(Object::Definition);
+        context.emit_changed(Object::ConfigEntry);
         self.review_reservations(context);
         Ok(())
     }
 
-    pub(super) fn unreserve(&mut self, context: &mut Context, name: &str) -> Result<(), Rejection> {
+    pub(super) fn remove_reservation(
+        &mut self,
+        context: &mut Context,
+        name: &str,
+    ) -> Result<(), Rejection> {
         let not_found = || {
             let quoted_name = detail::quote(name, detail::QUOTED_CHARS_MAX);
             Rejection::invalid("name", detail::no_reservation(quoted_name))
         };
         self.sharing.reservations.remove(&name.into()).ok_or_else(not_found)?;
-        context.changed(Object::Definition);
+        context.emit_changed(Object::ConfigEntry);
         Ok(())
     }
 
@@ -79,14 +83,18 @@ impl State {
 
     /// The allocations of other workspaces on a node that may still run when a reservation's window
     /// starts.
-    pub fn conflicts(&self, window: Window, node: &Node) -> impl Iterator<Item = AllocationId> {
+    pub fn reservation_conflicts(
+        &self,
+        window: ReservationWindow,
+        node: &Node,
+    ) -> impl Iterator<Item = AllocationId> {
         let ids = node.allocations.iter().map(|(id, ())| *id);
         ids.filter(move |id| {
             let allocation = &self.allocations[*id];
             let job = &self.jobs[allocation.job];
-            let time_limit_ms = job.plan.time_limit_ms.unwrap_or(u64::MAX);
+            let time_limit_ms = job.compiled.time_limit_ms.unwrap_or(u64::MAX);
             job.workspace != window.workspace
-                && allocation.started_ms().saturating_add(time_limit_ms) > window.from_ms
+                && allocation.started_at_ms().saturating_add(time_limit_ms) > window.starts_at_ms
         })
     }
 
@@ -97,23 +105,26 @@ impl State {
         let is_usable = |node: &Node| {
             node.pool == request.pool
                 && matches!(node.state, NodeState::Up | NodeState::Suspect)
-                && !(node.cordoned || node.unwell)
-                && node.drain_ms().is_none_or(|drain_at_ms| drain_at_ms >= window.until_ms)
-                && request.labels.iter().all(|label| node.facts.labels.contains(label))
+                && !(node.is_cordoned || node.is_unhealthy)
+                && node.drain_at_ms().is_none_or(|drain_at_ms| drain_at_ms >= window.ends_at_ms)
+                && request.labels.iter().all(|label| node.inventory.labels.contains(label))
         };
         nodes.retain(|id| self.nodes.get(*id).is_some_and(is_usable));
-        let missing_count = request.nodes as usize - nodes.len();
+        let missing_count = request.node_count as usize - nodes.len();
         if missing_count == 0 {
             return;
         }
         let is_reserved = |id: NodeId| {
             let mut node_reservations = self.reservations_of(id);
-            node_reservations.any(|other| other.window.overlaps(window.from_ms, window.until_ms))
+            node_reservations
+                .any(|other| other.window.overlaps(window.starts_at_ms, window.ends_at_ms))
         };
         // Sorts first by the attempts that may not be preempted, and then by all attempts to stop.
         let sort_key = |(id, node): (NodeId, &Node)| {
-            let conflicting_jobs =
-                || self.conflicts(*window, node).map(|allocation| self.allocations[allocation].job);
+            let conflicting_jobs = || {
+                self.reservation_conflicts(*window, node)
+                    .map(|allocation| self.allocations[allocation].job)
+            };
             let non_preemptible_jobs =
                 conflicting_jobs().filter(|job| !self.is_preemptible(&self.jobs[*job]));
             (non_preemptible_jobs.count(), conflicting_jobs().count(), id)
@@ -128,7 +139,7 @@ impl State {
 
     /// Recomputes the reservation windows after the wall clock has shifted against the cluster's
     /// time.
-    pub(in crate::apply) fn redate_reservations(&mut self, context: &Context) {
+    pub(in crate::apply) fn recompute_reservation_windows(&mut self, context: &Context) {
         for (name, reservation) in self.sharing.reservations.clone().iter() {
             let window = window_of(context, &reservation.request);
             self.sharing
@@ -144,7 +155,7 @@ impl State {
             |event: &Event| matches!(event, Event::Changed(Object::Node(_)) | Event::Node { .. });
         if !self.sharing.reservations.is_empty() && context.events.iter().any(is_node_event) {
             self.review_reservations(context);
-            self.settle_jobs(context);
+            self.propagate_task_changes(context);
         }
     }
 
@@ -153,20 +164,20 @@ impl State {
     pub(in crate::apply) fn review_reservations(&mut self, context: &mut Context) {
         for (name, reservation) in self.sharing.reservations.clone().iter() {
             let window = reservation.window;
-            if window.until_ms <= context.now_ms {
+            if window.ends_at_ms <= context.now_ms {
                 self.sharing.reservations.remove(name);
-                context.changed(Object::Definition);
+                context.emit_changed(Object::ConfigEntry);
                 continue;
             }
             let mut reservation = reservation.clone();
             self.fill_reservation(&mut reservation);
-            let is_active = window.from_ms <= context.now_ms;
+            let is_active = window.starts_at_ms <= context.now_ms;
             if is_active && !mutant!("reservation_not_cleared") {
                 for node in &reservation.nodes {
                     self.evict_other_workspaces(context, &reservation, *node);
                 }
             }
-            let next_review_at_ms = if is_active { window.until_ms } else { window.from_ms };
+            let next_review_at_ms = if is_active { window.ends_at_ms } else { window.starts_at_ms };
             self.timers.set(next_review_at_ms, Timer::Sharing);
             self.sharing.reservations.insert(name.clone(), reservation);
         }
@@ -182,19 +193,27 @@ impl State {
             state.jobs[state.allocations[id].job].workspace != reservation.window.workspace
         };
         if self.spares_on(node).any(|(id, _)| is_of_other_workspace(self, id)) {
-            self.drop_spares_on(context, node);
+            self.release_spares_on(context, node);
         }
         for id in self.allocations_on(node) {
             if is_of_other_workspace(self, id) {
-                self.evict(context, id, Evictor::Reservation(reservation.request.name.clone()));
+                self.evict_attempt(
+                    context,
+                    id,
+                    Preemptor::Reservation(reservation.request.name.clone()),
+                );
             }
         }
     }
 }
 
 /// Converts the wall-clock period of a request to cluster time.
-fn window_of(context: &Context, request: &NewReservation) -> Window {
-    let to_cluster_ms = |wall_ms: u64| context.in_ms(wall_ms.saturating_sub(context.wall_ms));
-    let until_ms = to_cluster_ms(request.from_wall_ms.saturating_add(request.for_ms));
-    Window { workspace: request.workspace, from_ms: to_cluster_ms(request.from_wall_ms), until_ms }
+fn window_of(context: &Context, request: &NewReservation) -> ReservationWindow {
+    let to_cluster_ms = |wall_ms: u64| context.now_plus_ms(wall_ms.saturating_sub(context.wall_ms));
+    let until_ms = to_cluster_ms(request.start_wall_ms.saturating_add(request.duration_ms));
+    ReservationWindow {
+        workspace: request.workspace,
+        starts_at_ms: to_cluster_ms(request.start_wall_ms),
+        ends_at_ms: until_ms,
+    }
 }

@@ -1,49 +1,58 @@
 //! Tests of the commands that the failure detector derives from missed heartbeats and promises.
 
 use super::*;
-use crate::command::{Access, Actor, Cluster, Command, Envelope, Inventory, Scope, Stamp};
-use crate::lease::{Judgement, LeaseGrantor, LeaseHolder};
-use crate::lease::{LeaseTimes, Lost, Promise};
+use crate::command::{
+    AccessCommand, Actor, ClusterCommand, Command, Envelope, Inventory, Stamp, TokenScope,
+};
+use crate::lease::{LeaseGrantor, LeaseHolder, PromiseResponse};
+use crate::lease::{LeaseTimes, MarkLost, Promise};
 use yard_common::Amounts;
 use yard_common::id::{BootId, ClusterId, LeaderId, LogIndex, PoolId, PrincipalId, TokenId};
 
 const LEADER: LeaderId = LeaderId { term: 1, member: MemberId(1) };
 const NODE: NodeId = NodeId(0);
-const FIRST: LeaseId = LeaseId(1);
+const FIRST_LEASE: LeaseId = LeaseId(1);
 /// The leader's boot clock when it receives the replies, unless a test gives another time.
 const NOW_MS: u64 = 10_000;
 
 /// A cluster state with three coordinators and one node.
-struct Lab {
+struct TestCluster {
     state: State,
 }
 
-impl Lab {
-    fn new() -> Lab {
-        let mut cluster = Lab { state: State::default() };
-        cluster.commit(Actor::Leader, Command::Cluster(Cluster::LeaderStarted));
+impl TestCluster {
+    fn new() -> TestCluster {
+        let mut cluster = TestCluster { state: State::default() };
+        cluster.commit(Actor::Leader, Command::Cluster(ClusterCommand::LeaderStarted));
         let cluster_id = ClusterId::from_u128(7);
-        let initialize =
-            Cluster::Initialise { cluster: cluster_id, admin: "ada".into(), unix: None };
+        let initialize = ClusterCommand::Initialize {
+            cluster: cluster_id,
+            admin_name: "ada".into(),
+            unix_login: None,
+        };
         cluster.commit(Actor::Leader, Command::Cluster(initialize));
         let voters = [1, 2, 3].map(MemberId).into();
-        cluster.commit(Actor::Leader, Command::Cluster(Cluster::Members { voters, joint: None }));
+        cluster.commit(
+            Actor::Leader,
+            Command::Cluster(ClusterCommand::SetVoters { voters, next_voters: None }),
+        );
         let token = TokenId::from_u128(1);
         let secret_sha256 = [7; 32];
-        let scope = Scope::Join(PoolId(0));
-        let add_token = Access::AddToken { token, secret_sha256, scope, life_ms: 60_000 };
+        let scope = TokenScope::Join(PoolId(0));
+        let add_token =
+            AccessCommand::AddToken { token, secret_sha256, scope, lifetime_ms: 60_000 };
         cluster.commit(Actor::User(PrincipalId(0)), Command::Access(add_token));
         let inventory = Inventory {
-            boot: BootId::from_u128(1),
+            boot_id: BootId::from_u128(1),
             amounts: Amounts { cpu_milli: 1_000, memory_bytes: 1, disk_bytes: 1 },
             devices: Vec::new(),
             labels: Vec::new(),
             address: "n1".into(),
             version: "0.1.0".into(),
             conditions: Vec::new(),
-            checked: 0,
+            completed_health_check: 0,
             setup: None,
-            looked: None,
+            path_results: None,
             evacuation: None,
             capabilities: None,
         };
@@ -57,7 +66,7 @@ impl Lab {
         let LogIndex(last_applied) = self.state.applied;
         let index = LogIndex(last_applied + 1);
         let stamp = Stamp { cluster_ms: 1, wall_ms: 1 };
-        let envelope = Envelope { actor, leader: LEADER, stamp, request: None };
+        let envelope = Envelope { actor, leader: LEADER, stamp, request_id: None };
         self.state.apply(index, &envelope, &command).reply.unwrap();
     }
 
@@ -79,96 +88,100 @@ impl Lab {
         let lease = self.state.nodes[NODE].lease;
         let membership = self.state.membership.id;
         let vote = LeaseVote::Promised(Promise { member, node: NODE, lease, membership });
-        detector.count(MemberId(sender), &[(NODE, heartbeat_age_ms)], &[vote], NOW_MS);
+        detector.record_reply(MemberId(sender), &[(NODE, heartbeat_age_ms)], &[vote], NOW_MS);
     }
 }
 
 /// Passes the detector a reply in which coordinator `sender` makes no promise.
 fn send_no_promise(detector: &mut FailureDetector, sender: u64, heartbeat_age_ms: u64) {
-    let vote = LeaseVote::Heard { node: NODE, silent_ms: heartbeat_age_ms };
-    detector.count(MemberId(sender), &[(NODE, heartbeat_age_ms)], &[vote], NOW_MS);
+    let vote = LeaseVote::NotPromised { node: NODE, heartbeat_age_ms };
+    detector.record_reply(MemberId(sender), &[(NODE, heartbeat_age_ms)], &[vote], NOW_MS);
 }
 
 /// The commands that the detector derives at `NOW_MS`, if no agent has reported holding its lease.
-fn commands_of(detector: &mut FailureDetector, cluster: &Lab) -> Vec<NodeCommand> {
-    detector.judge(&cluster.state, |_| None, NOW_MS).commands
+fn derive_commands(detector: &mut FailureDetector, cluster: &TestCluster) -> Vec<NodeCommand> {
+    detector.evaluate(&cluster.state, |_| None, NOW_MS).commands
 }
 
 #[test]
-fn a_majority_decides_and_a_minority_does_not() {
-    let cluster = Lab::new();
+fn a_node_is_lost_only_once_a_majority_has_promised() {
+    let cluster = TestCluster::new();
     let mut detector = FailureDetector::default();
-    detector.prepare(&cluster.state);
+    detector.sync_with_state(&cluster.state);
     cluster.send_promise(&mut detector, 1, 4_000);
-    assert_eq!(commands_of(&mut detector, &cluster), []);
+    assert_eq!(derive_commands(&mut detector, &cluster), []);
     // One coordinator has a recent heartbeat, so the node is alive and gets the next lease.
     send_no_promise(&mut detector, 3, 100);
-    let lift = NodeCommand::Lift(Lift { node: NODE, lease: FIRST });
-    assert_eq!(commands_of(&mut detector, &cluster), [lift]);
+    let lift = NodeCommand::LiftLeasePromises(LiftPromises { node: NODE, lease: FIRST_LEASE });
+    assert_eq!(derive_commands(&mut detector, &cluster), [lift]);
     cluster.send_promise(&mut detector, 2, 4_000);
-    let suspect = NodeCommand::Suspect { node: NODE, lease: FIRST };
+    let suspect = NodeCommand::Suspect { node: NODE, lease: FIRST_LEASE };
     let membership = cluster.state.membership.id;
-    let lost = NodeCommand::Lost(Lost { node: NODE, lease: FIRST, membership });
-    assert_eq!(commands_of(&mut detector, &cluster), [suspect, lost]);
+    let lost = NodeCommand::Lost(MarkLost { node: NODE, lease: FIRST_LEASE, membership });
+    assert_eq!(derive_commands(&mut detector, &cluster), [suspect, lost]);
 }
 
 #[test]
 fn a_coordinator_cannot_promise_for_another() {
-    let cluster = Lab::new();
+    let cluster = TestCluster::new();
     let mut detector = FailureDetector::default();
-    detector.prepare(&cluster.state);
+    detector.sync_with_state(&cluster.state);
     for member in [2, 3] {
         cluster.send_promise_of(&mut detector, 1, member, 4_000);
     }
-    assert_eq!(commands_of(&mut detector, &cluster), []);
+    assert_eq!(derive_commands(&mut detector, &cluster), []);
 }
 
 #[test]
-fn an_agent_that_was_away_for_longer_than_its_lease_gets_the_next_one() {
-    let mut cluster = Lab::new();
-    let maintenance = NodeCommand::Maintenance { node: NODE, for_ms: 120_000 };
+fn a_node_whose_lease_expired_during_maintenance_gets_the_next_lease() {
+    let mut cluster = TestCluster::new();
+    let maintenance = NodeCommand::Maintenance { node: NODE, duration_ms: 120_000 };
     cluster.commit(Actor::Node(NODE), Command::Node(maintenance));
     let mut detector = FailureDetector::default();
-    detector.prepare(&cluster.state);
+    detector.sync_with_state(&cluster.state);
     for member in [1, 2, 3] {
         cluster.send_promise(&mut detector, member, 9_000);
     }
-    assert_eq!(commands_of(&mut detector, &cluster), [], "the node is in maintenance");
+    assert_eq!(derive_commands(&mut detector, &cluster), [], "the node is in maintenance");
     // The node's renewals are refused, but count as heartbeats.
     for member in [1, 2] {
-        detector.count(MemberId(member), &[(NODE, 0)], &[], NOW_MS);
+        detector.record_reply(MemberId(member), &[(NODE, 0)], &[], NOW_MS);
     }
-    let lift = NodeCommand::Lift(Lift { node: NODE, lease: FIRST });
-    assert_eq!(commands_of(&mut detector, &cluster), std::slice::from_ref(&lift));
+    let lift = NodeCommand::LiftLeasePromises(LiftPromises { node: NODE, lease: FIRST_LEASE });
+    assert_eq!(derive_commands(&mut detector, &cluster), std::slice::from_ref(&lift));
     cluster.commit(Actor::Leader, Command::Node(lift));
-    detector.prepare(&cluster.state);
-    assert_eq!(commands_of(&mut detector, &cluster), []);
+    detector.sync_with_state(&cluster.state);
+    assert_eq!(derive_commands(&mut detector, &cluster), []);
     // The agent returns, and the node becomes unreachable again. It is marked `Suspect`, but not
     // `Lost` yet.
-    cluster.commit(Actor::Node(NODE), Command::Node(NodeCommand::Back(NODE)));
+    cluster.commit(Actor::Node(NODE), Command::Node(NodeCommand::AgentBack(NODE)));
     for member in [1, 2, 3] {
         cluster.send_promise(&mut detector, member, 9_000);
     }
     let lease = cluster.state.nodes[NODE].lease;
-    assert_eq!(commands_of(&mut detector, &cluster), [], "the agent has had no time to reconnect");
+    assert_eq!(
+        derive_commands(&mut detector, &cluster),
+        [],
+        "the agent has had no time to reconnect"
+    );
     let suspect = NodeCommand::Suspect { node: NODE, lease };
-    assert_eq!(detector.judge(&cluster.state, |_| None, 14_000).commands, [suspect]);
+    assert_eq!(detector.evaluate(&cluster.state, |_| None, 14_000).commands, [suspect]);
 }
 
 /// A cluster whose node has just ended its maintenance, during which all coordinators promised not
 /// to renew its lease.
-fn after_maintenance() -> (Lab, FailureDetector) {
-    let mut cluster = Lab::new();
+fn after_maintenance() -> (TestCluster, FailureDetector) {
+    let mut cluster = TestCluster::new();
     let mut detector = FailureDetector::default();
-    let maintenance = NodeCommand::Maintenance { node: NODE, for_ms: 120_000 };
+    let maintenance = NodeCommand::Maintenance { node: NODE, duration_ms: 120_000 };
     cluster.commit(Actor::Node(NODE), Command::Node(maintenance));
-    detector.prepare(&cluster.state);
+    detector.sync_with_state(&cluster.state);
     for member in [1, 2, 3] {
         cluster.send_promise(&mut detector, member, 15_000);
     }
-    assert_eq!(commands_of(&mut detector, &cluster), []);
+    assert_eq!(derive_commands(&mut detector, &cluster), []);
     // The agent is back and no rank relies on the maintenance, so the agent ends it.
-    let end_maintenance = NodeCommand::Maintenance { node: NODE, for_ms: 0 };
+    let end_maintenance = NodeCommand::Maintenance { node: NODE, duration_ms: 0 };
     cluster.commit(Actor::Node(NODE), Command::Node(end_maintenance));
     (cluster, detector)
 }
@@ -177,10 +190,10 @@ fn after_maintenance() -> (Lab, FailureDetector) {
 fn promises_made_during_maintenance_do_not_mark_a_reachable_node_lost() {
     let (cluster, mut detector) = after_maintenance();
     for member in [1, 2, 3] {
-        detector.count(MemberId(member), &[(NODE, 200)], &[], NOW_MS);
+        detector.record_reply(MemberId(member), &[(NODE, 200)], &[], NOW_MS);
     }
-    let lift = NodeCommand::Lift(Lift { node: NODE, lease: FIRST });
-    assert_eq!(commands_of(&mut detector, &cluster), [lift]);
+    let lift = NodeCommand::LiftLeasePromises(LiftPromises { node: NODE, lease: FIRST_LEASE });
+    assert_eq!(derive_commands(&mut detector, &cluster), [lift]);
 }
 
 #[test]
@@ -189,63 +202,66 @@ fn heartbeats_missed_during_maintenance_do_not_count_afterwards() {
     // The coordinators' last replies are from before the node's first renewal after the
     // maintenance.
     let commands_at = |detector: &mut FailureDetector, now_ms| {
-        detector.judge(&cluster.state, |_| None, now_ms).commands
+        detector.evaluate(&cluster.state, |_| None, now_ms).commands
     };
     assert_eq!(commands_at(&mut detector, 10_500), []);
     assert_eq!(commands_at(&mut detector, 11_500), []);
-    let suspect = NodeCommand::Suspect { node: NODE, lease: FIRST };
+    let suspect = NodeCommand::Suspect { node: NODE, lease: FIRST_LEASE };
     assert_eq!(commands_at(&mut detector, 12_500), std::slice::from_ref(&suspect));
     let membership = cluster.state.membership.id;
-    let lost = NodeCommand::Lost(Lost { node: NODE, lease: FIRST, membership });
+    let lost = NodeCommand::Lost(MarkLost { node: NODE, lease: FIRST_LEASE, membership });
     assert_eq!(commands_at(&mut detector, 14_500), [suspect, lost]);
 }
 
 #[test]
 fn a_node_that_is_reachable_again_before_its_eviction_gets_a_new_lease() {
-    let cluster = Lab::new();
+    let cluster = TestCluster::new();
     let mut detector = FailureDetector::default();
-    detector.prepare(&cluster.state);
+    detector.sync_with_state(&cluster.state);
     for member in [1, 2] {
         cluster.send_promise(&mut detector, member, 4_000);
-        detector.count(MemberId(member), &[(NODE, 100)], &[], NOW_MS);
+        detector.record_reply(MemberId(member), &[(NODE, 100)], &[], NOW_MS);
     }
-    let lift = NodeCommand::Lift(Lift { node: NODE, lease: FIRST });
-    assert_eq!(commands_of(&mut detector, &cluster), [lift]);
+    let lift = NodeCommand::LiftLeasePromises(LiftPromises { node: NODE, lease: FIRST_LEASE });
+    assert_eq!(derive_commands(&mut detector, &cluster), [lift]);
 }
 
 #[test]
 fn a_lost_node_returns_when_its_agent_reports_the_current_lease() {
-    let mut cluster = Lab::new();
+    let mut cluster = TestCluster::new();
     let membership = cluster.state.membership.id;
-    let lost = Lost { node: NODE, lease: FIRST, membership };
+    let lost = MarkLost { node: NODE, lease: FIRST_LEASE, membership };
     cluster.commit(Actor::Leader, Command::Node(NodeCommand::Lost(lost)));
     let next_lease = cluster.state.nodes[NODE].lease;
     let mut detector = FailureDetector::default();
-    detector.prepare(&cluster.state);
+    detector.sync_with_state(&cluster.state);
     send_no_promise(&mut detector, 1, 0);
-    assert_eq!(detector.asks(MemberId(1)), [], "a lost node needs no promise");
+    assert_eq!(detector.promise_requests(MemberId(1)), [], "a lost node needs no promise");
     let now_ms = 10_000;
-    let old_lease_report = |_| Some((FIRST, now_ms));
-    assert_eq!(detector.judge(&cluster.state, old_lease_report, now_ms).commands, []);
-    let stale_report = |_| Some((next_lease, now_ms - HELD_MS - 1));
-    assert_eq!(detector.judge(&cluster.state, stale_report, now_ms).commands, []);
+    let old_lease_report = |_| Some((FIRST_LEASE, now_ms));
+    assert_eq!(detector.evaluate(&cluster.state, old_lease_report, now_ms).commands, []);
+    let stale_report = |_| Some((next_lease, now_ms - LEASE_REPORT_VALIDITY_MS - 1));
+    assert_eq!(detector.evaluate(&cluster.state, stale_report, now_ms).commands, []);
     let fresh_report = |_| Some((next_lease, now_ms - 100));
-    let returned = NodeCommand::Returned { node: NODE, lease: next_lease };
-    assert_eq!(detector.judge(&cluster.state, fresh_report, now_ms).commands, [returned]);
+    let returned = NodeCommand::ReachableAgain { node: NODE, lease: next_lease };
+    assert_eq!(detector.evaluate(&cluster.state, fresh_report, now_ms).commands, [returned]);
 }
 
 #[test]
-fn a_vote_ends_with_its_lease_and_its_membership() {
-    let mut cluster = Lab::new();
+fn a_membership_change_discards_the_vote() {
+    let mut cluster = TestCluster::new();
     let mut detector = FailureDetector::default();
-    detector.prepare(&cluster.state);
+    detector.sync_with_state(&cluster.state);
     cluster.send_promise(&mut detector, 1, 4_000);
     cluster.send_promise(&mut detector, 2, 4_000);
     let voters = [1, 2, 3, 4, 5].map(MemberId).into();
-    cluster.commit(Actor::Leader, Command::Cluster(Cluster::Members { voters, joint: None }));
-    detector.prepare(&cluster.state);
+    cluster.commit(
+        Actor::Leader,
+        Command::Cluster(ClusterCommand::SetVoters { voters, next_voters: None }),
+    );
+    detector.sync_with_state(&cluster.state);
     assert_eq!(
-        commands_of(&mut detector, &cluster),
+        derive_commands(&mut detector, &cluster),
         [],
         "the promises were under another membership"
     );
@@ -254,35 +270,35 @@ fn a_vote_ends_with_its_lease_and_its_membership() {
 /// One node and three coordinators, run by the real automata over links that can fail. The node
 /// learns its lease from any coordinator that it can reach.
 struct Network {
-    lab: Lab,
+    cluster: TestCluster,
     detector: FailureDetector,
     grantors: Vec<LeaseGrantor>,
     holder: LeaseHolder,
     /// Whether the node can reach each coordinator.
-    link_up: [bool; 3],
+    is_link_up: [bool; 3],
     /// Whether each coordinator is running.
-    alive: [bool; 3],
+    is_running: [bool; 3],
     now_ms: u64,
 }
 
 impl Network {
     fn new() -> Network {
-        let cluster = Lab::new();
+        let cluster = TestCluster::new();
         let new_grantor = |id| {
             let membership = cluster.state.membership.clone();
             let mut grantor = LeaseGrantor::new(MemberId(id), membership, LeaseTimes::DEFAULT, 0);
-            grantor.lease_applied(NODE, FIRST);
+            grantor.on_lease_applied(NODE, FIRST_LEASE);
             grantor
         };
         let grantors = [1, 2, 3].map(new_grantor).into();
-        let holder = LeaseHolder::new(NODE, FIRST, LeaseTimes::DEFAULT);
+        let holder = LeaseHolder::new(NODE, FIRST_LEASE, LeaseTimes::DEFAULT);
         let mut network = Network {
-            lab: cluster,
+            cluster,
             detector: FailureDetector::default(),
             grantors,
             holder,
-            link_up: [true; 3],
-            alive: [true; 3],
+            is_link_up: [true; 3],
+            is_running: [true; 3],
             now_ms: 0,
         };
         assert_eq!(network.run_for(10_000), []);
@@ -295,10 +311,10 @@ impl Network {
         const RENEWAL_INTERVAL_MS: u64 = 500;
         for _ in 0..duration_ms / RENEWAL_INTERVAL_MS {
             self.now_ms += RENEWAL_INTERVAL_MS;
-            let renewal = self.holder.renewal(self.now_ms);
-            let links = self.link_up.into_iter().zip(self.alive);
+            let renewal = self.holder.create_renewal(self.now_ms);
+            let links = self.is_link_up.into_iter().zip(self.is_running);
             for (grantor, (is_link_up, is_running)) in self.grantors.iter_mut().zip(links) {
-                grantor.lives(self.now_ms);
+                grantor.record_liveness(self.now_ms);
                 let renewal_result =
                     (is_link_up && is_running).then(|| grantor.on_renewal(&renewal, self.now_ms));
                 if let Some(Ok(ack)) = renewal_result {
@@ -306,44 +322,45 @@ impl Network {
                 }
             }
             // The leader polls between two renewals.
-            committed_commands.extend(self.sweep(self.now_ms + 300));
+            committed_commands.extend(self.poll_coordinators(self.now_ms + 300));
         }
         committed_commands
     }
 
     /// Polls the running coordinators as the leader does, and commits the resulting commands.
-    fn sweep(&mut self, now_ms: u64) -> Vec<NodeCommand> {
-        self.detector.prepare(&self.lab.state);
-        let grantors = (1..).map(MemberId).zip(&mut self.grantors).zip(self.alive);
+    fn poll_coordinators(&mut self, now_ms: u64) -> Vec<NodeCommand> {
+        self.detector.sync_with_state(&self.cluster.state);
+        let grantors = (1..).map(MemberId).zip(&mut self.grantors).zip(self.is_running);
         for ((id, grantor), _) in grantors.filter(|(_, is_running)| *is_running) {
-            grantor.lives(now_ms);
-            let heartbeat_ages_ms = [(NODE, grantor.silent_ms(NODE, now_ms))];
+            grantor.record_liveness(now_ms);
+            let heartbeat_ages_ms = [(NODE, grantor.adjusted_heartbeat_age_ms(NODE, now_ms))];
             let mut votes = Vec::new();
-            for (node, lease) in self.detector.asks(id) {
-                match grantor.ask(node, lease, now_ms) {
-                    Judgement::Persist(intent) => {
-                        votes.push(LeaseVote::Promised(grantor.confirm(intent)))
+            for (node, lease) in self.detector.promise_requests(id) {
+                match grantor.on_promise_request(node, lease, now_ms) {
+                    PromiseResponse::MustPersist(intent) => {
+                        votes.push(LeaseVote::Promised(grantor.confirm_durable(intent)))
                     }
-                    Judgement::Promised(promise) => votes.push(LeaseVote::Promised(promise)),
-                    Judgement::Heard { silent_ms: heartbeat_age_ms, .. } => {
-                        votes.push(LeaseVote::Heard { node, silent_ms: heartbeat_age_ms })
+                    PromiseResponse::Promised(promise) => votes.push(LeaseVote::Promised(promise)),
+                    PromiseResponse::Waiting { heartbeat_age_ms, .. } => {
+                        votes.push(LeaseVote::NotPromised { node, heartbeat_age_ms })
                     }
-                    Judgement::Pending | Judgement::OtherLease { .. } => {}
+                    PromiseResponse::Persisting | PromiseResponse::OtherLease { .. } => {}
                 }
             }
-            self.detector.count(id, &heartbeat_ages_ms, &votes, now_ms);
+            self.detector.record_reply(id, &heartbeat_ages_ms, &votes, now_ms);
         }
-        let is_node_reachable = self.link_up.contains(&true);
+        let is_node_reachable = self.is_link_up.contains(&true);
         let holds_lease = self.holder.may_start(now_ms) && is_node_reachable;
         let lease_report = holds_lease.then(|| (self.holder.lease(), now_ms));
-        let commands = self.detector.judge(&self.lab.state, |_| lease_report, now_ms).commands;
+        let commands =
+            self.detector.evaluate(&self.cluster.state, |_| lease_report, now_ms).commands;
         for command in &commands {
-            self.lab.commit(Actor::Leader, Command::Node(command.clone()));
+            self.cluster.commit(Actor::Leader, Command::Node(command.clone()));
         }
-        let lease = self.lab.state.nodes[NODE].lease;
-        self.grantors.iter_mut().for_each(|grantor| grantor.lease_applied(NODE, lease));
+        let lease = self.cluster.state.nodes[NODE].lease;
+        self.grantors.iter_mut().for_each(|grantor| grantor.on_lease_applied(NODE, lease));
         if is_node_reachable {
-            self.holder.succeed(lease, LeaseTimes::DEFAULT);
+            self.holder.switch_lease(lease, LeaseTimes::DEFAULT);
         }
         commands
     }
@@ -353,15 +370,15 @@ impl Network {
 fn a_node_that_reaches_a_majority_keeps_its_lease_and_any_other_is_lost_once() {
     for link_mask in 0..8u8 {
         let mut network = Network::new();
-        network.link_up = [0, 1, 2].map(|bit| link_mask >> bit & 1 == 1);
+        network.is_link_up = [0, 1, 2].map(|bit| link_mask >> bit & 1 == 1);
         let committed_commands = network.run_for(600_000);
-        let state = network.lab.state.nodes[NODE].state;
+        let state = network.cluster.state.nodes[NODE].state;
         if link_mask.count_ones() >= 2 {
             assert_eq!(
                 (state, committed_commands),
                 (NodeState::Up, vec![]),
                 "{:?}",
-                network.link_up
+                network.is_link_up
             );
             assert!(network.holder.may_start(network.now_ms));
         } else {
@@ -371,9 +388,9 @@ fn a_node_that_reaches_a_majority_keeps_its_lease_and_any_other_is_lost_once() {
                 "{committed_commands:?}"
             );
         }
-        network.link_up = [true; 3];
+        network.is_link_up = [true; 3];
         network.run_for(10_000);
-        assert_eq!(network.lab.state.nodes[NODE].state, NodeState::Up, "after {link_mask:03b}");
+        assert_eq!(network.cluster.state.nodes[NODE].state, NodeState::Up, "after {link_mask:03b}");
         assert!(network.holder.may_start(network.now_ms));
         assert_eq!(network.run_for(10_000), []);
     }
@@ -382,29 +399,31 @@ fn a_node_that_reaches_a_majority_keeps_its_lease_and_any_other_is_lost_once() {
 #[test]
 fn promises_to_an_earlier_leader_are_lifted_once_the_node_is_reachable() {
     let mut network = Network::new();
-    network.link_up = [false; 3];
+    network.is_link_up = [false; 3];
     network.now_ms += 9_000;
     for grantor in &mut network.grantors[..2] {
-        grantor.lives(network.now_ms);
-        let Judgement::Heard { left_ms: remaining_wait_ms, .. } =
-            grantor.ask(NODE, FIRST, network.now_ms)
+        grantor.record_liveness(network.now_ms);
+        let PromiseResponse::Waiting { remaining_wait_ms, .. } =
+            grantor.on_promise_request(NODE, FIRST_LEASE, network.now_ms)
         else {
             panic!("a stalled coordinator must wait");
         };
         for _ in 0..=remaining_wait_ms / 500 {
             network.now_ms += 500;
-            grantor.lives(network.now_ms);
+            grantor.record_liveness(network.now_ms);
         }
-        let Judgement::Persist(intent) = grantor.ask(NODE, FIRST, network.now_ms) else {
+        let PromiseResponse::MustPersist(intent) =
+            grantor.on_promise_request(NODE, FIRST_LEASE, network.now_ms)
+        else {
             panic!("the coordinator's wait is over");
         };
-        let _ = grantor.confirm(intent);
+        let _ = grantor.confirm_durable(intent);
     }
     // The leader that requested the promises has died, and the node is reachable again. Only the
     // third coordinator still renews its lease.
     network.detector = FailureDetector::default();
-    network.link_up = [true; 3];
-    let lift = NodeCommand::Lift(Lift { node: NODE, lease: FIRST });
+    network.is_link_up = [true; 3];
+    let lift = NodeCommand::LiftLeasePromises(LiftPromises { node: NODE, lease: FIRST_LEASE });
     assert_eq!(network.run_for(5_000), [lift]);
     assert!(network.holder.may_start(network.now_ms));
 }
@@ -414,18 +433,18 @@ fn the_last_report_of_a_dead_coordinator_does_not_keep_a_node_up() {
     // The coordinator dies after or before the election of this leader.
     for is_new_leader in [false, true] {
         let mut network = Network::new();
-        network.link_up = [true, false, true];
+        network.is_link_up = [true, false, true];
         assert_eq!(network.run_for(10_000), []);
-        network.alive[2] = false;
+        network.is_running[2] = false;
         if is_new_leader {
             network.detector = FailureDetector::default();
         }
         // Only the leader receives the node's renewals, so its lease expires and it turns suspect.
-        let suspect = NodeCommand::Suspect { node: NODE, lease: FIRST };
+        let suspect = NodeCommand::Suspect { node: NODE, lease: FIRST_LEASE };
         assert_eq!(network.run_for(12_000), [suspect]);
         assert!(!network.holder.may_start(network.now_ms));
-        network.alive[2] = true;
-        let returned = NodeCommand::Returned { node: NODE, lease: FIRST };
+        network.is_running[2] = true;
+        let returned = NodeCommand::ReachableAgain { node: NODE, lease: FIRST_LEASE };
         assert_eq!(network.run_for(10_000), [returned], "the lease is unchanged");
         assert!(network.holder.may_start(network.now_ms));
     }
@@ -433,39 +452,42 @@ fn the_last_report_of_a_dead_coordinator_does_not_keep_a_node_up() {
 
 #[test]
 fn a_node_is_not_suspected_by_a_partitioned_leader_or_while_it_holds_its_lease() {
-    let cluster = Lab::new();
+    let cluster = TestCluster::new();
     let mut detector = FailureDetector::default();
-    detector.prepare(&cluster.state);
+    detector.sync_with_state(&cluster.state);
     for (member, heartbeat_age_ms) in [(1, 0), (2, 9_000), (3, 0)] {
-        detector.count(MemberId(member), &[(NODE, heartbeat_age_ms)], &[], NOW_MS);
+        detector.record_reply(MemberId(member), &[(NODE, heartbeat_age_ms)], &[], NOW_MS);
     }
     let mut commands_at = |responders: &[u64], lease_report, now_ms| {
         for member in responders {
             let heartbeat_age_ms = if *member == 2 { now_ms } else { 0 };
-            detector.count(MemberId(*member), &[(NODE, heartbeat_age_ms)], &[], now_ms);
+            detector.record_reply(MemberId(*member), &[(NODE, heartbeat_age_ms)], &[], now_ms);
         }
-        detector.judge(&cluster.state, |_| lease_report, now_ms).commands
+        detector.evaluate(&cluster.state, |_| lease_report, now_ms).commands
     };
     assert_eq!(commands_at(&[1], None, 60_000), [], "the leader is partitioned");
-    let lease_report = Some((FIRST, 60_000));
+    let lease_report = Some((FIRST_LEASE, 60_000));
     assert_eq!(commands_at(&[1, 2], lease_report, 60_000), [], "the node reaches coordinator 3");
-    let suspect = NodeCommand::Suspect { node: NODE, lease: FIRST };
+    let suspect = NodeCommand::Suspect { node: NODE, lease: FIRST_LEASE };
     assert_eq!(commands_at(&[1, 2], None, 60_000), [suspect]);
 }
 
 #[test]
 fn a_machine_is_not_suspected_before_its_agent_has_connected() {
-    let mut cluster = Lab::new();
+    let mut cluster = TestCluster::new();
     let mut detector = FailureDetector::default();
-    let mut requests_and_commands = |cluster: &Lab| {
-        detector.prepare(&cluster.state);
+    let mut requests_and_commands = |cluster: &TestCluster| {
+        detector.sync_with_state(&cluster.state);
         (1..=3).for_each(|sender| send_no_promise(&mut detector, sender, 60_000));
-        (detector.asks(MemberId(1)), detector.judge(&cluster.state, |_| None, 100_000).commands)
+        (
+            detector.promise_requests(MemberId(1)),
+            detector.evaluate(&cluster.state, |_| None, 100_000).commands,
+        )
     };
     cluster.state.nodes[NODE].machine = Some(yard_common::id::MachineId(1));
     assert_eq!(requests_and_commands(&cluster), (Vec::new(), Vec::new()));
     // A node has capabilities once its agent has connected.
-    cluster.state.nodes[NODE].facts.make_mut().capabilities = Some(Box::default());
-    let suspect = NodeCommand::Suspect { node: NODE, lease: FIRST };
-    assert_eq!(requests_and_commands(&cluster), (vec![(NODE, FIRST)], vec![suspect]));
+    cluster.state.nodes[NODE].inventory.make_mut().capabilities = Some(Box::default());
+    let suspect = NodeCommand::Suspect { node: NODE, lease: FIRST_LEASE };
+    assert_eq!(requests_and_commands(&cluster), (vec![(NODE, FIRST_LEASE)], vec![suspect]));
 }

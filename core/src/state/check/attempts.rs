@@ -1,8 +1,8 @@
 //! Audits attempts: the agreement of tasks and allocations, the size of gangs, quota usage, and the
-//! reference counts of interned resource requests (`Shapes`).
+//! reference counts of interned resource requests (`RequestShapes`).
 
-use super::{Findings, Rule};
-use crate::state::{Allocation, Holding, HoldingKey, Phase, State};
+use super::{Auditor, Rule};
+use crate::state::{Allocation, QuotaKey, QuotaUsage, State, TaskPhase};
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::{AllocationId, AttemptNumber, JobId, ShapeId, TaskIndex};
 use yard_common::state::{AttemptState, TaskState};
@@ -11,35 +11,35 @@ use yard_common::state::{AttemptState, TaskState};
 /// position in the chain.
 type ActiveAttempts = BTreeMap<(JobId, TaskIndex), (AllocationId, AttemptNumber, u32)>;
 
-pub(super) fn check(state: &State, auditor: &mut Findings) {
+pub(super) fn check(state: &State, auditor: &mut Auditor) {
     let mut active_attempts = ActiveAttempts::new();
     for (id, allocation) in state.allocations.iter() {
         check_chain(id, allocation, auditor);
         check_gang(state, id, allocation, auditor);
-        for (offset, (index, attempt)) in (0u32..).zip(allocation.left().tasks()) {
-            let position = allocation.ended + offset;
+        for (offset, (index, attempt)) in (0u32..).zip(allocation.remaining_chain().tasks()) {
+            let position = allocation.ended_tasks + offset;
             let duplicate =
                 active_attempts.insert((allocation.job, index), (id, attempt, position));
-            auditor.expect(Rule::Attempt, duplicate.is_none(), || {
+            auditor.require(Rule::Attempt, duplicate.is_none(), || {
                 format!("task {}[{index}] has two attempts: {duplicate:?}, {id}", allocation.job)
             });
         }
     }
     check_tasks(state, &active_attempts, auditor);
-    check_holdings(state, auditor);
-    check_shapes(state, auditor);
+    check_quota_usage(state, auditor);
+    check_request_shapes(state, auditor);
 }
 
 /// Tasks and allocations refer to each other consistently.
-fn check_tasks(state: &State, active_attempts: &ActiveAttempts, auditor: &mut Findings) {
+fn check_tasks(state: &State, active_attempts: &ActiveAttempts, auditor: &mut Auditor) {
     let rule = Rule::Attempt;
     let mut active_task_count = 0;
     for (id, job) in state.jobs.iter() {
         for (task_range, status) in job.tasks.iter() {
             let has_attempt = status.attempt.0 > 0;
             let requires_attempt =
-                status.phase.state().is_active() || status.phase == Phase::Succeeded;
-            auditor.expect(rule, has_attempt || !requires_attempt, || {
+                status.phase.state().is_active() || status.phase == TaskPhase::Succeeded;
+            auditor.require(rule, has_attempt || !requires_attempt, || {
                 format!("tasks {task_range} of job {id} are {:?} without an attempt", status.phase)
             });
             let Some(allocation) = status.phase.allocation() else { continue };
@@ -49,12 +49,17 @@ fn check_tasks(state: &State, active_attempts: &ActiveAttempts, auditor: &mut Fi
                     .get(&(id, index))
                     .map(|(allocation_id, attempt, _)| (*allocation_id, *attempt));
                 let describe = || format!("task {id}[{index}], allocation and attempt");
-                auditor.same(rule, describe, &Some((allocation, status.attempt)), &in_allocation);
+                auditor.require_eq(
+                    rule,
+                    describe,
+                    &Some((allocation, status.attempt)),
+                    &in_allocation,
+                );
                 check_progress(state, id, index, status.phase, active_attempts, auditor);
             }
         }
     }
-    auditor.same(
+    auditor.require_eq(
         rule,
         || "tasks that hold resources".into(),
         &active_task_count,
@@ -67,13 +72,13 @@ fn check_progress(
     state: &State,
     job: JobId,
     index: TaskIndex,
-    phase: Phase,
+    phase: TaskPhase,
     active_attempts: &ActiveAttempts,
-    auditor: &mut Findings,
+    auditor: &mut Auditor,
 ) {
     let Some((id, _, position)) = active_attempts.get(&(job, index)) else { return };
     let allocation = &state.allocations[*id];
-    let has_started = *position < allocation.started;
+    let has_started = *position < allocation.started_tasks;
     let is_consistent = match phase.state() {
         TaskState::Preparing => !has_started,
         TaskState::Running => has_started,
@@ -85,9 +90,9 @@ fn check_progress(
         | TaskState::Failed
         | TaskState::Cancelled => false,
     };
-    auditor.expect(Rule::Attempt, is_consistent, || {
+    auditor.require(Rule::Attempt, is_consistent, || {
         let state = allocation.state;
-        let started = allocation.started;
+        let started = allocation.started_tasks;
         format!(
             "task {job}[{index}] is {phase:?} at position {position}; \
              allocation {id} is {state}, {started} started"
@@ -97,17 +102,26 @@ fn check_progress(
 
 /// The task counts of the chain are in order, no task occurs twice, only a single-node allocation
 /// has several tasks, and an allocation has a stop cause exactly if it is stopping.
-fn check_chain(id: AllocationId, allocation: &Allocation, auditor: &mut Findings) {
-    let Allocation { chain, len, started, ended, keep: startable, state, cause, .. } = allocation;
+fn check_chain(id: AllocationId, allocation: &Allocation, auditor: &mut Auditor) {
+    let Allocation {
+        chain,
+        chain_len: len,
+        started_tasks: started,
+        ended_tasks: ended,
+        startable_tasks: startable,
+        state,
+        stop_cause: cause,
+        ..
+    } = allocation;
     let is_in_order = ended < len && ended <= started && started <= len && *len <= chain.len();
-    auditor.expect(Rule::Chain, is_in_order && startable <= len, || {
+    auditor.require(Rule::Chain, is_in_order && startable <= len, || {
         format!("allocation {id}: ended {ended}, started {started}, keep {startable}, len {len}")
     });
     let distinct_tasks: BTreeSet<_> = chain.tasks().map(|(index, _)| index).collect();
     let describe = || format!("allocation {id}, different tasks");
-    auditor.same(Rule::Chain, describe, &(chain.len() as usize), &distinct_tasks.len());
-    let is_one_node_or_one_task = allocation.shares.len() == 1 || chain.len() == 1;
-    auditor.expect(Rule::Chain, is_one_node_or_one_task, || {
+    auditor.require_eq(Rule::Chain, describe, &(chain.len() as usize), &distinct_tasks.len());
+    let is_one_node_or_one_task = allocation.assignments.len() == 1 || chain.len() == 1;
+    auditor.require(Rule::Chain, is_one_node_or_one_task, || {
         format!("allocation {id}: a gang with a chain")
     });
     let is_consistent = match state {
@@ -115,47 +129,55 @@ fn check_chain(id: AllocationId, allocation: &Allocation, auditor: &mut Findings
         AttemptState::Stopping => cause.is_some(),
         AttemptState::Ended => false,
     };
-    auditor.expect(Rule::Chain, is_consistent, || {
+    auditor.require(Rule::Chain, is_consistent, || {
         format!("allocation {id} is {state} with {cause:?}")
     });
 }
 
 /// An allocation has its job's resource request, and each group runs on a valid number of distinct
 /// nodes.
-fn check_gang(state: &State, id: AllocationId, allocation: &Allocation, auditor: &mut Findings) {
+fn check_gang(state: &State, id: AllocationId, allocation: &Allocation, auditor: &mut Auditor) {
     let rule = Rule::Gang;
     let Some(job) = state.jobs.get(allocation.job) else {
-        return auditor.expect(rule, false, || format!("the job of allocation {id} is gone"));
+        return auditor.require(rule, false, || format!("the job of allocation {id} is gone"));
     };
-    auditor.same(rule, || format!("allocation {id}, shape"), &allocation.shape, &job.shape);
-    let groups = &job.plan.shape.groups;
-    let groups_exist =
-        allocation.shares.iter().all(|assignment| usize::from(assignment.group) < groups.len());
-    auditor.expect(rule, groups_exist, || format!("allocation {id} has a group too many"));
+    auditor.require_eq(
+        rule,
+        || format!("allocation {id}, shape"),
+        &allocation.request_shape,
+        &job.request_shape,
+    );
+    let groups = &job.compiled.shape.groups;
+    let groups_exist = allocation
+        .assignments
+        .iter()
+        .all(|assignment| usize::from(assignment.group_index) < groups.len());
+    auditor.require(rule, groups_exist, || format!("allocation {id} has a group too many"));
     for (group_index, group) in groups.iter().enumerate() {
         let assignments = allocation
-            .shares
+            .assignments
             .iter()
-            .filter(|assignment| usize::from(assignment.group) == group_index);
+            .filter(|assignment| usize::from(assignment.group_index) == group_index);
         let nodes: Vec<_> = assignments.map(|assignment| assignment.node).collect();
         let distinct_nodes: BTreeSet<_> = nodes.iter().collect();
-        let has_valid_size = job.plan.running_nodes(group_index).contains(&(nodes.len() as u32));
-        auditor.expect(rule, has_valid_size && distinct_nodes.len() == nodes.len(), || {
+        let has_valid_size =
+            job.compiled.running_node_range(group_index).contains(&(nodes.len() as u32));
+        auditor.require(rule, has_valid_size && distinct_nodes.len() == nodes.len(), || {
             format!("allocation {id}, group {}: nodes {nodes:?}", group.name)
         });
     }
 }
 
 /// The quota usage of queues, workspaces and owners matches their jobs and allocations.
-fn check_holdings(state: &State, auditor: &mut Findings) {
-    let mut recomputed: BTreeMap<HoldingKey, Holding> = BTreeMap::new();
-    let mut add_usage = |job: JobId, usage: Holding| {
+fn check_quota_usage(state: &State, auditor: &mut Auditor) {
+    let mut recomputed: BTreeMap<QuotaKey, QuotaUsage> = BTreeMap::new();
+    let mut add_usage = |job: JobId, usage: QuotaUsage| {
         let Some(job) = state.jobs.get(job) else { return };
         for key in [
-            HoldingKey::Queue(job.queue),
-            HoldingKey::Workspace(job.workspace),
-            HoldingKey::Owner(job.owner),
-            HoldingKey::OwnerInQueue(job.queue, job.owner),
+            QuotaKey::Queue(job.queue),
+            QuotaKey::Workspace(job.workspace),
+            QuotaKey::Owner(job.owner),
+            QuotaKey::OwnerInQueue(job.queue, job.owner),
         ] {
             let total = recomputed.entry(key).or_default();
             total.amounts = total.amounts.checked_add(&usage.amounts).unwrap_or(total.amounts);
@@ -167,41 +189,46 @@ fn check_holdings(state: &State, auditor: &mut Findings) {
     };
     for (id, job) in state.jobs.iter() {
         if !job.state.is_terminal() {
-            add_usage(id, job.holding());
+            add_usage(id, job.quota_usage());
         }
     }
     for (_, allocation) in state.allocations.iter() {
-        add_usage(allocation.job, Holding { tasks: 1, ..Holding::default() });
+        add_usage(allocation.job, QuotaUsage { tasks: 1, ..QuotaUsage::default() });
         let spares = allocation.spares().iter().map(|spare| (spare.amounts, spare.gpus));
         let assignments =
-            allocation.shares.iter().map(|assignment| (assignment.amounts, assignment.gpus));
+            allocation.assignments.iter().map(|assignment| (assignment.amounts, assignment.gpus));
         for (amounts, gpus) in assignments.chain(spares) {
             let gpu_parts = u64::from(gpus.parts) * u64::from(gpus.devices.len());
-            add_usage(allocation.job, Holding { amounts, gpu_parts, ..Holding::default() });
+            add_usage(allocation.job, QuotaUsage { amounts, gpu_parts, ..QuotaUsage::default() });
         }
     }
     let stored: BTreeMap<_, _> = state.holdings.iter().map(|(key, total)| (*key, *total)).collect();
-    auditor.same(Rule::Holdings, || "totals".into(), &stored, &recomputed);
+    auditor.require_eq(Rule::QuotaUsage, || "totals".into(), &stored, &recomputed);
 }
 
 /// Each job's resource request is interned with the right reference count, and both indexes of the
 /// interned requests agree.
-fn check_shapes(state: &State, auditor: &mut Findings) {
-    let rule = Rule::Shapes;
+fn check_request_shapes(state: &State, auditor: &mut Auditor) {
+    let rule = Rule::RequestShapes;
     let mut recomputed: BTreeMap<ShapeId, u64> = BTreeMap::new();
     for (id, job) in state.jobs.iter() {
-        *recomputed.entry(job.shape).or_default() += 1;
-        let is_same = state.shapes.find(job.shape).is_some_and(|shape| **shape == job.plan.shape);
-        auditor.expect(rule, is_same, || format!("shape {} of job {id} is another", job.shape));
+        *recomputed.entry(job.request_shape).or_default() += 1;
+        let is_same = state
+            .shapes
+            .try_get(job.request_shape)
+            .is_some_and(|shape| **shape == job.compiled.shape);
+        auditor.require(rule, is_same, || {
+            format!("shape {} of job {id} is another", job.request_shape)
+        });
     }
     for (_, allocation) in state.allocations.iter() {
-        *recomputed.entry(allocation.shape).or_default() += 1;
+        *recomputed.entry(allocation.request_shape).or_default() += 1;
     }
     let stored: BTreeMap<_, _> =
         state.shapes.iter().map(|(id, _, references)| (id, references)).collect();
-    auditor.same(rule, || "users of shapes".into(), &stored, &recomputed);
+    auditor.require_eq(rule, || "users of shapes".into(), &stored, &recomputed);
     let by_content: Vec<_> = state.shapes.by_content().collect();
     let mut by_id: Vec<_> = state.shapes.iter().map(|(id, shape, _)| (shape, id)).collect();
     by_id.sort_unstable();
-    auditor.same(rule, || "shapes by content".into(), &by_content, &by_id);
+    auditor.require_eq(rule, || "shapes by content".into(), &by_content, &by_id);
 }

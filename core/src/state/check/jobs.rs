@@ -1,36 +1,36 @@
 //! Audits jobs: task counts, states, queue order, dependencies, retention, request ids and promised
 //! resources.
 
-use super::{Findings, Rule};
+use super::{Auditor, Rule};
 use crate::command::Actor;
 use crate::feature;
-use crate::state::{Job, Made, PendingKey, Phase, State, Timer, Waits};
+use crate::state::{Job, JobBlockers, PendingKey, RequestOutcome, State, TaskPhase, Timer};
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::{JobId, TaskIndex};
 use yard_common::state::TaskState;
 
-pub(super) fn check(state: &State, auditor: &mut Findings) {
+pub(super) fn check(state: &State, auditor: &mut Auditor) {
     for (id, job) in state.jobs.iter() {
-        check_counts(id, job, auditor);
-        check_end(state, id, job, auditor);
-        check_waiting(state, id, job, auditor);
+        check_task_counts(id, job, auditor);
+        check_job_state(state, id, job, auditor);
+        check_dependency_count(state, id, job, auditor);
         check_blocked(state, id, job, auditor);
-        check_progress(id, job, auditor);
+        check_trials_and_batches(id, job, auditor);
     }
     check_pending(state, auditor);
     check_dependents(state, auditor);
-    check_ended(state, auditor);
+    check_finished_jobs(state, auditor);
     check_dedup(state, auditor);
-    check_reservations(state, auditor);
+    check_promised_resources(state, auditor);
 }
 
 /// A job's task ranges cover all its indices without a gap, and agree with its task counts and with
 /// its list of queued tasks.
-fn check_counts(id: JobId, job: &Job, auditor: &mut Findings) {
+fn check_task_counts(id: JobId, job: &Job, auditor: &mut Auditor) {
     let mut recomputed: BTreeMap<TaskState, u32> = BTreeMap::new();
     let mut expected_first = job.tasks.range().first;
     for (task_range, status) in job.tasks.iter() {
-        auditor.same(
+        auditor.require_eq(
             Rule::TaskCounts,
             || format!("job {id}, begin of run"),
             &task_range.first,
@@ -40,11 +40,16 @@ fn check_counts(id: JobId, job: &Job, auditor: &mut Findings) {
         *recomputed.entry(status.phase.state()).or_default() += task_range.len;
     }
     let end = job.tasks.range().end();
-    auditor.same(Rule::TaskCounts, || format!("job {id}, end of its runs"), &end, &expected_first);
+    auditor.require_eq(
+        Rule::TaskCounts,
+        || format!("job {id}, end of its runs"),
+        &end,
+        &expected_first,
+    );
     for task_state in TaskState::ALL {
-        let stored = job.tasks.counts().of(*task_state);
+        let stored = job.tasks.counts().in_state(*task_state);
         let recomputed = recomputed.get(task_state).copied().unwrap_or(0);
-        auditor.same(
+        auditor.require_eq(
             Rule::TaskCounts,
             || format!("job {id}, {task_state} tasks"),
             &stored,
@@ -53,38 +58,53 @@ fn check_counts(id: JobId, job: &Job, auditor: &mut Findings) {
     }
     let listed_count: u32 = job.tasks.queued().map(|(task_range, _)| task_range.len).sum();
     let queued_count = recomputed.get(&TaskState::Queued).copied().unwrap_or(0);
-    auditor.same(
+    auditor.require_eq(
         Rule::TaskCounts,
         || format!("job {id}, queued tasks"),
         &listed_count,
         &queued_count,
     );
-    auditor.same(
+    auditor.require_eq(
         Rule::TaskCounts,
         || format!("job {id}, range"),
         &job.tasks.range(),
-        &job.plan.tasks(),
+        &job.compiled.tasks(),
     );
 }
 
 /// A job's state, end time and allocation count follow from its tasks and allocations.
-fn check_end(state: &State, id: JobId, job: &Job, auditor: &mut Findings) {
+fn check_job_state(state: &State, id: JobId, job: &Job, auditor: &mut Auditor) {
     let rule = Rule::JobState;
-    auditor.same(rule, || format!("job {id}, state"), &job.state, &job.derived_state());
+    auditor.require_eq(rule, || format!("job {id}, state"), &job.state, &job.derived_state());
     let is_finished = job.tasks.iter().all(|(_, status)| status.phase.state().is_terminal());
-    auditor.same(rule, || format!("job {id}, end"), &job.ended.is_some(), &is_finished);
-    auditor.same(rule, || format!("job {id}, terminal"), &job.state.is_terminal(), &is_finished);
+    auditor.require_eq(rule, || format!("job {id}, end"), &job.finished_at.is_some(), &is_finished);
+    auditor.require_eq(
+        rule,
+        || format!("job {id}, terminal"),
+        &job.state.is_terminal(),
+        &is_finished,
+    );
     let job_allocations = state.allocations.iter().filter(|(_, allocation)| allocation.job == id);
     let allocation_count = job_allocations.count() as u32;
-    auditor.same(rule, || format!("job {id}, allocations"), &job.allocations, &allocation_count);
+    auditor.require_eq(
+        rule,
+        || format!("job {id}, allocations"),
+        &job.allocation_count,
+        &allocation_count,
+    );
     if is_finished {
-        auditor.same(rule, || format!("ended job {id}, allocations"), &allocation_count, &0);
-        auditor.same(rule, || format!("ended job {id}"), &job.waits, &Waits::default());
+        auditor.require_eq(rule, || format!("ended job {id}, allocations"), &allocation_count, &0);
+        auditor.require_eq(
+            rule,
+            || format!("ended job {id}"),
+            &job.blockers,
+            &JobBlockers::default(),
+        );
     }
 }
 
 /// A job's count of unfinished dependencies is correct.
-fn check_waiting(state: &State, id: JobId, job: &Job, auditor: &mut Findings) {
+fn check_dependency_count(state: &State, id: JobId, job: &Job, auditor: &mut Auditor) {
     // The count is updated by a timer after a dependency finishes, so it may be out of date while
     // that timer is due and has not fired yet.
     let is_due_dependency_timer =
@@ -92,13 +112,16 @@ fn check_waiting(state: &State, id: JobId, job: &Job, auditor: &mut Findings) {
     if job.state.is_terminal() || state.timers.iter().any(is_due_dependency_timer) {
         return;
     }
-    let unfinished =
-        job.plan.after.whole().filter(|(dependency, _)| is_unfinished(state, *dependency));
+    let unfinished = job
+        .compiled
+        .dependencies
+        .whole_jobs()
+        .filter(|(dependency, _)| is_unfinished(state, *dependency));
     let unfinished_count = unfinished.count() as u32;
-    auditor.same(
+    auditor.require_eq(
         Rule::Dependents,
         || format!("job {id} waits for"),
-        &job.waits.jobs,
+        &job.blockers.unfinished_dependencies,
         &unfinished_count,
     );
 }
@@ -108,50 +131,54 @@ fn is_unfinished(state: &State, id: JobId) -> bool {
 }
 
 /// No task is queued while its whole job is blocked, and every blocked task has a reason.
-fn check_blocked(state: &State, id: JobId, job: &Job, auditor: &mut Findings) {
-    let is_job_blocked = job.waits.any();
+fn check_blocked(state: &State, id: JobId, job: &Job, auditor: &mut Auditor) {
+    let is_job_blocked = job.blockers.is_blocking();
     for (task_range, status) in job.tasks.iter() {
         if is_job_blocked {
-            let is_runnable = matches!(status.phase, Phase::Queued | Phase::Backoff(_));
-            let describe =
-                || format!("tasks {task_range} of job {id} queued, but it waits: {:?}", job.waits);
-            auditor.expect(Rule::Blocked, !is_runnable, describe);
-        } else if status.phase == Phase::Blocked {
-            let blocked_without_reason = task_range
-                .indices()
-                .find(|index| !job.awaits_search(*index) && !waits_by_index(state, job, *index));
+            let is_runnable = matches!(status.phase, TaskPhase::Queued | TaskPhase::Backoff(_));
+            let describe = || {
+                format!("tasks {task_range} of job {id} queued, but it waits: {:?}", job.blockers)
+            };
+            auditor.require(Rule::Blocked, !is_runnable, describe);
+        } else if status.phase == TaskPhase::Blocked {
+            let blocked_without_reason = task_range.indices().find(|index| {
+                !job.is_blocked_by_search(*index) && !awaits_task_of_same_index(state, job, *index)
+            });
             let describe =
                 || format!("task {blocked_without_reason:?} of job {id} waits for nothing");
-            auditor.expect(Rule::Blocked, blocked_without_reason.is_none(), describe);
+            auditor.require(Rule::Blocked, blocked_without_reason.is_none(), describe);
         }
     }
 }
 
 /// A batch scoring job's work queue is consistent, and only active tasks hold a batch. A trial that
 /// awaits a decision of its search is neither queued nor running.
-fn check_progress(id: JobId, job: &Job, auditor: &mut Findings) {
-    let is_queue_consistent = job.batch.as_ref().is_none_or(|work_queue| work_queue.adds_up());
-    auditor.expect(Rule::JobState, is_queue_consistent, || {
+fn check_trials_and_batches(id: JobId, job: &Job, auditor: &mut Auditor) {
+    let is_queue_consistent =
+        job.work_queue.as_ref().is_none_or(|work_queue| work_queue.is_consistent());
+    auditor.require(Rule::JobState, is_queue_consistent, || {
         format!("job {id} lost or repeated a batch")
     });
-    for (task_range, status) in job.tasks.iter().take_while(|_| job.plan.reports_progress()) {
+    for (task_range, status) in job.tasks.iter().take_while(|_| job.compiled.reports_progress()) {
         let state = status.phase.state();
         let may_await_search =
             state.is_terminal() || matches!(state, TaskState::Blocked | TaskState::Stopping);
         for task in task_range.indices() {
-            let holds_batch =
-                job.batch.as_ref().is_some_and(|work_queue| work_queue.grant(task).is_some());
-            let is_consistent = (may_await_search || !job.awaits_search(task))
+            let holds_batch = job
+                .work_queue
+                .as_ref()
+                .is_some_and(|work_queue| work_queue.grant_for(task).is_some());
+            let is_consistent = (may_await_search || !job.is_blocked_by_search(task))
                 && (state.is_active() || !holds_batch);
             auditor
-                .expect(Rule::Blocked, is_consistent, || format!("task {id}[{task}] is {state}"));
+                .require(Rule::Blocked, is_consistent, || format!("task {id}[{task}] is {state}"));
         }
     }
 }
 
 /// Whether a task waits for the task of the same index of another array.
-fn waits_by_index(state: &State, job: &Job, index: TaskIndex) -> bool {
-    job.plan.after.each.iter().any(|dependency_id| {
+fn awaits_task_of_same_index(state: &State, job: &Job, index: TaskIndex) -> bool {
+    job.compiled.dependencies.per_index.iter().any(|dependency_id| {
         let status =
             state.jobs.get(*dependency_id).and_then(|dependency| dependency.tasks.get(index));
         status.is_some_and(|status| !status.phase.state().is_terminal())
@@ -159,99 +186,103 @@ fn waits_by_index(state: &State, job: &Job, index: TaskIndex) -> bool {
 }
 
 /// The pending index holds exactly the jobs that have a queued task.
-fn check_pending(state: &State, auditor: &mut Findings) {
+fn check_pending(state: &State, auditor: &mut Auditor) {
     let has_queued_task =
-        |job: &Job| job.tasks.iter().any(|(_, status)| status.phase == Phase::Queued);
+        |job: &Job| job.tasks.iter().any(|(_, status)| status.phase == TaskPhase::Queued);
     let recomputed = state.jobs.iter().filter(|(_, job)| has_queued_task(job));
-    let recomputed: BTreeSet<PendingKey> = recomputed.map(|(id, job)| job.place(id)).collect();
+    let recomputed: BTreeSet<PendingKey> =
+        recomputed.map(|(id, job)| job.pending_key(id)).collect();
     let stored: BTreeSet<PendingKey> = state.pending.iter().map(|(key, ())| *key).collect();
-    auditor.same(Rule::Pending, || "order of the queues".into(), &stored, &recomputed);
+    auditor.require_eq(Rule::Pending, || "order of the queues".into(), &stored, &recomputed);
 }
 
 /// The dependency index matches the unfinished jobs, and every job that they depend on exists.
-fn check_dependents(state: &State, auditor: &mut Findings) {
+fn check_dependents(state: &State, auditor: &mut Auditor) {
     let unfinished = state.jobs.iter().filter(|(_, job)| !job.state.is_terminal());
     let recomputed: BTreeSet<(JobId, JobId)> = unfinished
-        .flat_map(|(id, job)| job.plan.after.all().map(move |dependency| (dependency, id)))
+        .flat_map(|(id, job)| {
+            job.compiled.dependencies.job_ids().map(move |dependency| (dependency, id))
+        })
         .collect();
     let stored: BTreeSet<_> = state.dependents.iter().map(|(key, ())| *key).collect();
-    auditor.same(Rule::Dependents, || "who waits for whom".into(), &stored, &recomputed);
+    auditor.require_eq(Rule::Dependents, || "who waits for whom".into(), &stored, &recomputed);
     for (dependency, id) in recomputed {
         let exists = state.jobs.contains(dependency);
-        auditor.expect(Rule::Dependents, exists, || {
+        auditor.require(Rule::Dependents, exists, || {
             format!("job {id} waits for job {dependency}, which is forgotten")
         });
     }
 }
 
 /// The index by end time holds exactly the finished jobs.
-fn check_ended(state: &State, auditor: &mut Findings) {
-    let index_key = |(id, job): (JobId, &Job)| Some((job.ended?.cluster_ms, id));
+fn check_finished_jobs(state: &State, auditor: &mut Auditor) {
+    let index_key = |(id, job): (JobId, &Job)| Some((job.finished_at?.cluster_ms, id));
     let recomputed: BTreeSet<(u64, JobId)> = state.jobs.iter().filter_map(index_key).collect();
     let stored: BTreeSet<_> = state.ended.iter().map(|(key, ())| *key).collect();
-    auditor.same(Rule::Ended, || "ended jobs".into(), &stored, &recomputed);
-    check_past(state, auditor);
+    auditor.require_eq(Rule::FinishedJobs, || "ended jobs".into(), &stored, &recomputed);
+    check_evictable_jobs(state, auditor);
 }
 
 /// The per-owner index, `State::past`, holds exactly the finished jobs that no job depends on.
-fn check_past(state: &State, auditor: &mut Findings) {
+fn check_evictable_jobs(state: &State, auditor: &mut Auditor) {
     let is_indexed = state.feature_level >= feature::USER_QUOTAS;
     let dependencies: BTreeSet<JobId> = state.dependents.iter().map(|((id, _), ())| *id).collect();
     let evictable = state.jobs.iter().filter(|(id, _)| is_indexed && !dependencies.contains(id));
     let index_entry = |(id, job): (JobId, &Job)| {
-        Some(((job.owner, job.ended?.cluster_ms, id), job.weight_once_ended()))
+        Some(((job.owner, job.finished_at?.cluster_ms, id), job.retention_weight()))
     };
     let recomputed: BTreeMap<_, u64> = evictable.filter_map(index_entry).collect();
     let stored: BTreeMap<_, u64> = state.past.iter().map(|(key, weight)| (*key, *weight)).collect();
-    auditor.same(Rule::Ended, || "ended jobs by owner".into(), &stored, &recomputed);
-    let is_consistent = state.past.adds_up();
-    auditor.expect(Rule::Ended, is_consistent, || "what owners have does not add up".into());
+    auditor.require_eq(Rule::FinishedJobs, || "ended jobs by owner".into(), &stored, &recomputed);
+    let is_consistent = state.past.is_consistent();
+    auditor
+        .require(Rule::FinishedJobs, is_consistent, || "what owners have does not add up".into());
 }
 
 /// Each job's request id maps to that job, and the indexes of the other requests agree.
-fn check_dedup(state: &State, auditor: &mut Findings) {
+fn check_dedup(state: &State, auditor: &mut Auditor) {
     for (id, job) in state.jobs.iter() {
-        let record = state.dedup.get(Actor::User(job.owner), job.request);
-        let maps_to_job = record.is_some_and(|record| record.made == Made::Job(id));
+        let record = state.dedup.get(Actor::User(job.owner), job.request_id);
+        let maps_to_job = record.is_some_and(|record| record.outcome == RequestOutcome::Job(id));
         auditor
-            .expect(Rule::Dedup, maps_to_job, || format!("the request of job {id} is forgotten"));
+            .require(Rule::Dedup, maps_to_job, || format!("the request of job {id} is forgotten"));
     }
     let mut recomputed = BTreeSet::new();
     for ((actor, request), record) in state.dedup.iter() {
-        match &record.made {
-            Made::Job(job) => {
+        match &record.outcome {
+            RequestOutcome::Job(job) => {
                 let exists = state.jobs.contains(*job);
-                auditor.expect(Rule::Dedup, exists, || {
+                auditor.require(Rule::Dedup, exists, || {
                     format!("request {request} of {actor:?} leads to job {job}, which is gone")
                 });
             }
-            Made::Other(at_ms, _) => {
+            RequestOutcome::Other(at_ms, _) => {
                 recomputed.insert((*at_ms, *actor, *request));
             }
         }
     }
     let stored: BTreeSet<_> = state.dedup.by_age().copied().collect();
-    auditor.same(Rule::Dedup, || "answers by age".into(), &stored, &recomputed);
-    if let Some(by_actor) = state.dedup.by_owner() {
+    auditor.require_eq(Rule::Dedup, || "answers by age".into(), &stored, &recomputed);
+    if let Some(by_actor) = state.dedup.by_actor() {
         let stored = by_actor.iter().map(|((actor, at_ms, request), _)| (*at_ms, *actor, *request));
         let describe = || "answers by who asked".into();
-        auditor.same(Rule::Dedup, describe, &stored.collect(), &recomputed);
-        let is_consistent = by_actor.adds_up();
-        auditor.expect(Rule::Dedup, is_consistent, || "answers by who asked do not add up".into());
+        auditor.require_eq(Rule::Dedup, describe, &stored.collect(), &recomputed);
+        let is_consistent = by_actor.is_consistent();
+        auditor.require(Rule::Dedup, is_consistent, || "answers by who asked do not add up".into());
     }
 }
 
 /// Resources are promised only to pending tasks, and only on nodes that exist.
-fn check_reservations(state: &State, auditor: &mut Findings) {
+fn check_promised_resources(state: &State, auditor: &mut Auditor) {
     let rule = Rule::Reservations;
     for (key, promise) in state.reservations.iter() {
         let (job_id, task) = *key;
-        auditor.same(rule, || "its key".into(), key, &(promise.job, promise.task));
+        auditor.require_eq(rule, || "its key".into(), key, &(promise.job, promise.task));
         let status = state.jobs.get(job_id).and_then(|job| job.tasks.get(task));
         let is_pending = status.is_some_and(|status| status.phase.state().is_pending());
-        auditor.expect(rule, is_pending, || format!("task {job_id}[{task}] waits no longer"));
+        auditor.require(rule, is_pending, || format!("task {job_id}[{task}] waits no longer"));
         let removed_node = promise.nodes.iter().find(|node| state.nodes.get(**node).is_none());
-        auditor.expect(rule, removed_node.is_none(), || {
+        auditor.require(rule, removed_node.is_none(), || {
             format!("task {job_id}[{task}] was promised node {removed_node:?}, which is gone")
         });
     }

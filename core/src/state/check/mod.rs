@@ -22,12 +22,12 @@ pub struct Violation {
     /// The invariant that is violated.
     pub rule: Rule,
     /// The location of the violation, with the stored and the recomputed value.
-    pub what: String,
+    pub description: String,
 }
 
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?}: {}", self.rule, self.what)
+        write!(f, "{:?}: {}", self.rule, self.description)
     }
 }
 
@@ -53,16 +53,16 @@ pub enum Rule {
     Gang,
     /// Each node lists exactly its allocations, and its usage is the sum of the resources held on
     /// it.
-    NodeBooks,
+    NodeAccounting,
     /// No device is allocated beyond its capacity.
     Devices,
     /// Each pool's node count, smallest node and node sizes match its nodes.
     Pools,
     /// Quota usage matches the allocations and the unfinished jobs.
-    Holdings,
+    QuotaUsage,
     /// The reference count of each interned resource request matches the jobs and allocations that
     /// use it.
-    Shapes,
+    RequestShapes,
     /// Each job's request id maps to that job, and no stored reply refers to a missing job.
     Dedup,
     /// Every deadline has its timer.
@@ -70,11 +70,11 @@ pub enum Rule {
     /// The dependency index matches the dependencies of unfinished jobs.
     Dependents,
     /// Finished jobs are indexed by their end time.
-    Ended,
+    FinishedJobs,
     /// Each name maps to the one record that has it.
     Names,
     /// Workspaces, queues and experiments count their contents correctly.
-    HolderCounts,
+    ContentCounts,
     /// Every referenced object exists.
     References,
     /// Promised resources and repairs belong to pending tasks, and promised nodes exist. Also
@@ -100,17 +100,17 @@ impl Rule {
         Rule::Attempt,
         Rule::Chain,
         Rule::Gang,
-        Rule::NodeBooks,
+        Rule::NodeAccounting,
         Rule::Devices,
         Rule::Pools,
-        Rule::Holdings,
-        Rule::Shapes,
+        Rule::QuotaUsage,
+        Rule::RequestShapes,
         Rule::Dedup,
         Rule::Timers,
         Rule::Dependents,
-        Rule::Ended,
+        Rule::FinishedJobs,
         Rule::Names,
-        Rule::HolderCounts,
+        Rule::ContentCounts,
         Rule::References,
         Rule::Reservations,
         Rule::Admin,
@@ -124,7 +124,7 @@ impl State {
     /// Returns all violations; an empty list if the state is consistent.
     #[must_use]
     pub fn check(&self) -> Vec<Violation> {
-        let mut auditor = Findings::default();
+        let mut auditor = Auditor::default();
         jobs::check(self, &mut auditor);
         attempts::check(self, &mut auditor);
         nodes::check(self, &mut auditor);
@@ -139,27 +139,27 @@ impl State {
 
 /// Collects the violations of an audit.
 #[derive(Default)]
-struct Findings {
+struct Auditor {
     violations: Vec<Violation>,
 }
 
-impl Findings {
+impl Auditor {
     /// Records a violation unless `condition` is true.
-    fn expect(&mut self, rule: Rule, condition: bool, describe: impl FnOnce() -> String) {
+    fn require(&mut self, rule: Rule, condition: bool, describe: impl FnOnce() -> String) {
         if !condition {
-            self.violations.push(Violation { rule, what: describe() });
+            self.violations.push(Violation { rule, description: describe() });
         }
     }
 
     /// Records a violation unless the stored value equals the recomputed one.
-    fn same<T: PartialEq + fmt::Debug>(
+    fn require_eq<T: PartialEq + fmt::Debug>(
         &mut self,
         rule: Rule,
         describe: impl FnOnce() -> String,
         stored: &T,
         recomputed: &T,
     ) {
-        self.expect(rule, stored == recomputed, || {
+        self.require(rule, stored == recomputed, || {
             format!("{}: kept {stored:?}, found {recomputed:?}", describe())
         });
     }

@@ -1,56 +1,60 @@
 //! Audits repairs and spares: each belongs to a task or an allocation, and each repair expires.
 
-use super::{Findings, Rule};
+use super::{Auditor, Rule};
 use crate::limits::REPAIRS_MAX;
-use crate::state::{Phase, State, Timer};
+use crate::state::{State, TaskPhase, Timer};
 use std::collections::BTreeSet;
 use yard_common::id::AllocationId;
 use yard_common::state::NodeState;
 
-pub(super) fn check(state: &State, auditor: &mut Findings) {
+pub(super) fn check(state: &State, auditor: &mut Auditor) {
     check_repairs(state, auditor);
     check_spares(state, auditor);
 }
 
-fn check_repairs(state: &State, auditor: &mut Findings) {
+fn check_repairs(state: &State, auditor: &mut Auditor) {
     let rule = Rule::Reservations;
-    auditor.expect(rule, state.repairs.len() <= REPAIRS_MAX, || "too many repairs".into());
+    auditor.require(rule, state.repairs.len() <= REPAIRS_MAX, || "too many repairs".into());
     for (task, repair) in state.repairs.iter() {
         let job = state.jobs.get(task.job);
         let phase = job.and_then(|job| job.tasks.get(task.index)).map(|status| status.phase);
-        let is_waiting = matches!(phase, Some(Phase::Queued | Phase::Backoff(_)));
-        auditor.expect(rule, is_waiting, || format!("task {task} is repaired, and is {phase:?}"));
-        let valid_sizes = job.map(|job| job.plan.running_nodes(job.plan.sizing().group.into()));
-        auditor.expect(
+        let is_waiting = matches!(phase, Some(TaskPhase::Queued | TaskPhase::Backoff(_)));
+        auditor.require(rule, is_waiting, || format!("task {task} is repaired, and is {phase:?}"));
+        let valid_sizes = job
+            .map(|job| job.compiled.running_node_range(job.compiled.sizing().group_index.into()));
+        auditor.require(
             rule,
-            valid_sizes.is_none_or(|valid_sizes| valid_sizes.contains(&repair.size)),
-            || format!("task {task} is to run on {} nodes", repair.size),
+            valid_sizes.is_none_or(|valid_sizes| valid_sizes.contains(&repair.target_size)),
+            || format!("task {task} is to run on {} nodes", repair.target_size),
         );
-        let has_timer = state.timers.contains(repair.until_ms(), Timer::Repair(*task));
-        auditor.expect(Rule::Timers, has_timer, || format!("task {task} keeps its nodes for ever"));
+        let has_timer = state.timers.contains(repair.expires_at_ms(), Timer::Repair(*task));
+        auditor
+            .require(Rule::Timers, has_timer, || format!("task {task} keeps its nodes for ever"));
     }
 }
 
-fn check_spares(state: &State, auditor: &mut Findings) {
+fn check_spares(state: &State, auditor: &mut Auditor) {
     let mut recomputed_flexible = BTreeSet::new();
     let mut recomputed_spares = Vec::new();
     for (id, allocation) in state.allocations.iter() {
-        let sizing = state.jobs.get(allocation.job).and_then(|job| job.plan.sizing);
+        let sizing = state.jobs.get(allocation.job).and_then(|job| job.compiled.sizing);
         recomputed_flexible.extend(sizing.map(|_| id));
         let sizing = sizing.unwrap_or_default();
         let spares = allocation.spares();
         // An allocation may exceed its number of spares only while it is stopping: the extra ones
         // are the nodes that its gang will grow onto.
-        let is_within_limit = spares.len() <= sizing.spares as usize || allocation.cause.is_some();
-        let is_disjoint =
-            spares.iter().all(|spare| allocation.share_of(spare.node, sizing.group).is_none());
-        auditor.expect(Rule::Gang, is_within_limit && is_disjoint, || {
+        let is_within_limit =
+            spares.len() <= sizing.spares as usize || allocation.stop_cause.is_some();
+        let is_disjoint = spares
+            .iter()
+            .all(|spare| allocation.assignment_index(spare.node, sizing.group_index).is_none());
+        auditor.require(Rule::Gang, is_within_limit && is_disjoint, || {
             format!("allocation {id} has the spares {spares:?}")
         });
         for spare in spares {
             let is_available =
                 state.nodes.get(spare.node).is_some_and(|node| node.state != NodeState::Lost);
-            auditor.expect(Rule::NodeBooks, is_available, || {
+            auditor.require(Rule::NodeAccounting, is_available, || {
                 format!("spare {} of allocation {id} is gone", spare.node)
             });
             recomputed_spares.push((spare.node, id));
@@ -58,7 +62,7 @@ fn check_spares(state: &State, auditor: &mut Findings) {
     }
     let stored_flexible: BTreeSet<AllocationId> =
         state.flexible.iter().map(|(id, ())| *id).collect();
-    auditor.same(
+    auditor.require_eq(
         Rule::Gang,
         || "allocations that may get more nodes".into(),
         &stored_flexible,
@@ -71,5 +75,10 @@ fn check_spares(state: &State, auditor: &mut Findings) {
     let mut stored_spares: Vec<_> = stored_spares.collect();
     stored_spares.sort_unstable();
     recomputed_spares.sort_unstable();
-    auditor.same(Rule::NodeBooks, || "spares".into(), &stored_spares, &recomputed_spares);
+    auditor.require_eq(
+        Rule::NodeAccounting,
+        || "spares".into(),
+        &stored_spares,
+        &recomputed_spares,
+    );
 }

@@ -1,13 +1,13 @@
 //! Audits sharing: fair-share accounts match the running attempts, and holds and reservations refer
 //! to existing objects.
 
-use super::{Findings, Rule};
+use super::{Auditor, Rule};
 use crate::feature;
-use crate::sharing::cost;
+use crate::sharing::fair_share_cost;
 use crate::state::State;
 use std::collections::BTreeMap;
 
-pub(super) fn check(state: &State, auditor: &mut Findings) {
+pub(super) fn check(state: &State, auditor: &mut Auditor) {
     let rule = Rule::Reservations;
     let sharing = &state.sharing;
     let mut recomputed = BTreeMap::new();
@@ -15,24 +15,24 @@ pub(super) fn check(state: &State, auditor: &mut Findings) {
         let Some(job) = state.jobs.get(allocation.job) else { continue };
         for key in [(job.workspace, None), (job.workspace, Some(job.owner))] {
             let running_cost: &mut u64 = recomputed.entry(key).or_default();
-            *running_cost = running_cost.wrapping_add(cost(&allocation.holding()));
+            *running_cost = running_cost.wrapping_add(fair_share_cost(&allocation.quota_usage()));
         }
     }
     recomputed
         .retain(|_, running_cost| *running_cost > 0 && state.feature_level >= feature::SHARING);
-    let stored = sharing.accounts.iter().map(|(key, account)| (*key, account.running));
+    let stored = sharing.accounts.iter().map(|(key, account)| (*key, account.running_cost));
     let stored: BTreeMap<_, _> = stored.filter(|(_, running_cost)| *running_cost > 0).collect();
-    auditor.same(rule, || "fair-share accounts".into(), &stored, &recomputed);
+    auditor.require_eq(rule, || "fair-share accounts".into(), &stored, &recomputed);
     for ((job, _), _) in sharing.preemptions.iter() {
         let has_queued_task =
             state.jobs.get(*job).is_some_and(|job| job.tasks.queued().next().is_some());
         auditor
-            .expect(rule, has_queued_task, || format!("job {job} has a hold, but no queued task"));
+            .require(rule, has_queued_task, || format!("job {job} has a hold, but no queued task"));
     }
     for (name, reservation) in sharing.reservations.iter() {
         let is_valid = state.workspaces.get(reservation.window.workspace).is_some()
             && reservation.nodes.is_sorted_by(|earlier, later| earlier < later)
             && reservation.nodes.iter().all(|node| state.nodes.get(*node).is_some());
-        auditor.expect(rule, is_valid, || format!("reservation {name} is {reservation:?}"));
+        auditor.require(rule, is_valid, || format!("reservation {name} is {reservation:?}"));
     }
 }

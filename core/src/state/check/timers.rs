@@ -1,44 +1,46 @@
 //! Audits timers: every deadline has one. A superfluous timer is harmless.
 
-use super::{Findings, Rule};
+use super::{Auditor, Rule};
 use crate::limits::CHAIN_DURATION_MS;
-use crate::state::{Allocation, Job, Phase, Share, State, Timer};
+use crate::state::{Allocation, Assignment, Job, State, TaskPhase, Timer};
 use yard_common::id::{AllocationId, JobId, NodeId, TaskIndex, TaskRange};
 use yard_common::state::{AssignmentState, AttemptState, NodeState};
 
-pub(super) fn check(state: &State, auditor: &mut Findings) {
+pub(super) fn check(state: &State, auditor: &mut Auditor) {
     for (id, job) in state.jobs.iter() {
-        if job.waits.until_ms > 0 {
-            expect_timer(state, job.waits.until_ms, Timer::NotBefore(id), auditor);
+        if job.blockers.earliest_start_at_ms > 0 {
+            require_timer(state, job.blockers.earliest_start_at_ms, Timer::NotBefore(id), auditor);
         }
         for (task_range, status) in job.tasks.iter() {
-            if let Phase::Backoff(until_ms) = status.phase {
+            if let TaskPhase::Backoff(until_ms) = status.phase {
                 let has_timer = has_backoff_timer(state, id, job, task_range, until_ms);
-                auditor.expect(Rule::Timers, has_timer, || {
+                auditor.require(Rule::Timers, has_timer, || {
                     format!("tasks {task_range} of job {id} wait until {until_ms} without a timer")
                 });
             }
         }
     }
     for (id, allocation) in state.allocations.iter() {
-        if let Some(at_ms) = allocation.deadline_ms {
-            expect_timer(state, at_ms, Timer::Deadline(id), auditor);
+        if let Some(at_ms) = allocation.deadline_at_ms {
+            require_timer(state, at_ms, Timer::Deadline(id), auditor);
         }
-        if let Some(since_ms) = allocation.turn_ms.filter(|_| allocation.has_tail()) {
-            expect_timer(state, since_ms + CHAIN_DURATION_MS, Timer::Turn(id), auditor);
+        if let Some(since_ms) =
+            allocation.chain_front_since_ms.filter(|_| allocation.has_waiting_tasks())
+        {
+            require_timer(state, since_ms + CHAIN_DURATION_MS, Timer::SlowChainTask(id), auditor);
         }
         check_stall(state, id, allocation, auditor);
         check_stop(state, id, allocation, auditor);
         let is_preparing = allocation.state == AttemptState::Preparing;
-        auditor.expect(Rule::Timers, !is_preparing || allocation.deadline_ms.is_some(), || {
+        auditor.require(Rule::Timers, !is_preparing || allocation.deadline_at_ms.is_some(), || {
             format!("allocation {id} may prepare for ever")
         });
     }
     for (id, token) in state.tokens.iter() {
-        expect_timer(state, token.ends_ms, Timer::Token(*id), auditor);
+        require_timer(state, token.expires_at_ms, Timer::Token(*id), auditor);
     }
-    if let Some(at_ms) = state.spending.next_review_ms {
-        expect_timer(state, at_ms, Timer::Spending, auditor);
+    if let Some(at_ms) = state.spending.next_review_at_ms {
+        require_timer(state, at_ms, Timer::Spending, auditor);
     }
     for (id, _) in state.nodes.iter() {
         check_node(state, id, auditor);
@@ -46,50 +48,61 @@ pub(super) fn check(state: &State, auditor: &mut Findings) {
 }
 
 /// An allocation has a stall deadline exactly if it is stalled and its job has a stall limit.
-fn check_stall(state: &State, id: AllocationId, allocation: &Allocation, auditor: &mut Findings) {
-    let stall_limit_ms = state.jobs.get(allocation.job).and_then(|job| job.plan.stall_kill_ms);
-    let needs_deadline = allocation.silent_since_ms().is_some() && stall_limit_ms.is_some();
-    auditor.expect(Rule::Timers, needs_deadline == allocation.stall_ms.is_some(), || {
-        let since_ms = allocation.silent_since_ms();
-        let at_ms = allocation.stall_ms;
+fn check_stall(state: &State, id: AllocationId, allocation: &Allocation, auditor: &mut Auditor) {
+    let stall_limit_ms =
+        state.jobs.get(allocation.job).and_then(|job| job.compiled.stall_timeout_ms);
+    let needs_deadline = allocation.stalled_since_ms().is_some() && stall_limit_ms.is_some();
+    auditor.require(Rule::Timers, needs_deadline == allocation.stall_stop_at_ms.is_some(), || {
+        let since_ms = allocation.stalled_since_ms();
+        let at_ms = allocation.stall_stop_at_ms;
         format!("allocation {id} is silent since {since_ms:?}, and ends at {at_ms:?}")
     });
-    if let Some(at_ms) = allocation.stall_ms {
-        expect_timer(state, at_ms, Timer::Stall(id), auditor);
+    if let Some(at_ms) = allocation.stall_stop_at_ms {
+        require_timer(state, at_ms, Timer::Stall(id), auditor);
     }
-    let is_consistent = |assignment: &Share| {
-        assignment.silent_ms.is_none()
+    let is_consistent = |assignment: &Assignment| {
+        assignment.stalled_since_ms.is_none()
             || assignment.state == AssignmentState::Running
                 && allocation.state != AttemptState::Stopping
     };
-    auditor.expect(Rule::Timers, allocation.shares.iter().all(is_consistent), || {
+    auditor.require(Rule::Timers, allocation.assignments.iter().all(is_consistent), || {
         format!("allocation {id} is silent, and does not run")
     });
 }
 
 /// A stop that waits for a checkpoint has a timer, and its deadlines are in order.
-fn check_stop(state: &State, id: AllocationId, allocation: &Allocation, auditor: &mut Findings) {
+fn check_stop(state: &State, id: AllocationId, allocation: &Allocation, auditor: &mut Auditor) {
     let Some(times) = allocation.stop_times() else { return };
-    let is_in_order = times.wait.is_none_or(|wait| {
+    let is_in_order = times.checkpoint_wait.is_none_or(|wait| {
         wait.until_ms <= wait.until_max_ms
-            && times.kill_by_ms.is_none_or(|kill_at_ms| wait.until_max_ms <= kill_at_ms)
+            && times.kill_at_ms.is_none_or(|kill_at_ms| wait.until_max_ms <= kill_at_ms)
     });
-    auditor.expect(Rule::Timers, is_in_order && allocation.state == AttemptState::Stopping, || {
-        format!("allocation {id} is {} with {times:?}", allocation.state)
-    });
-    if let Some(wait) = times.wait {
-        let has_all_nodes =
-            allocation.shares.iter().all(|assignment| assignment.state != AssignmentState::Gone);
-        auditor.expect(Rule::Timers, has_all_nodes && allocation.cancelled.is_empty(), || {
-            format!("allocation {id} is cancelled or has lost a node, and waits for a checkpoint")
-        });
-        expect_timer(state, wait.until_ms, Timer::Checkpoint(id), auditor);
+    auditor.require(
+        Rule::Timers,
+        is_in_order && allocation.state == AttemptState::Stopping,
+        || format!("allocation {id} is {} with {times:?}", allocation.state),
+    );
+    if let Some(wait) = times.checkpoint_wait {
+        let has_all_nodes = allocation
+            .assignments
+            .iter()
+            .all(|assignment| assignment.state != AssignmentState::Gone);
+        auditor.require(
+            Rule::Timers,
+            has_all_nodes && allocation.cancelled_tasks.is_empty(),
+            || {
+                format!(
+                    "allocation {id} is cancelled or has lost a node, and waits for a checkpoint"
+                )
+            },
+        );
+        require_timer(state, wait.until_ms, Timer::Checkpoint(id), auditor);
     }
 }
 
-fn expect_timer(state: &State, at_ms: u64, timer: Timer, auditor: &mut Findings) {
+fn require_timer(state: &State, at_ms: u64, timer: Timer, auditor: &mut Auditor) {
     let is_set = state.timers.contains(at_ms, timer);
-    auditor.expect(Rule::Timers, is_set, || format!("{timer:?} is not set for {at_ms}"));
+    auditor.require(Rule::Timers, is_set, || format!("{timer:?} is not set for {at_ms}"));
 }
 
 /// Whether a timer ends the backoff of `task_range`. That timer must be set for `until_ms`, and
@@ -102,7 +115,7 @@ fn has_backoff_timer(
     task_range: TaskRange,
     until_ms: u64,
 ) -> bool {
-    let is_due = |phase: Phase| matches!(phase, Phase::Backoff(at_ms) if at_ms <= until_ms);
+    let is_due = |phase: TaskPhase| matches!(phase, TaskPhase::Backoff(at_ms) if at_ms <= until_ms);
     let covers_range_from = |first: TaskIndex| {
         let covered = TaskRange::between(first, task_range.end());
         job.tasks.within(covered).all(|(_, status)| is_due(status.phase))
@@ -122,50 +135,53 @@ fn has_backoff_timer(
         | Timer::Token(_)
         | Timer::Dependency(_)
         | Timer::Tolerance(_)
-        | Timer::Check(_)
+        | Timer::HealthCheck(_)
         | Timer::Stall(_)
-        | Timer::Turn(_)
+        | Timer::SlowChainTask(_)
         | Timer::Checkpoint(_)
         | Timer::Repair(_)
-        | Timer::Machine(_)
-        | Timer::Shapes(_)
+        | Timer::ArbiterExit(_)
+        | Timer::ShapeMeasurement(_)
         | Timer::Sharing
         | Timer::Spending
-        | Timer::Missing => false,
+        | Timer::MissingPaths => false,
     })
 }
 
 /// A node's maintenance window, drain, notice and cordon have their timers. So does the wait of
 /// `tolerant` jobs for a lost node.
-fn check_node(state: &State, id: NodeId, auditor: &mut Findings) {
+fn check_node(state: &State, id: NodeId, auditor: &mut Auditor) {
     let node = &state.nodes[id];
     if node.maintenance_until_ms > 0 {
-        expect_timer(state, node.maintenance_until_ms, Timer::Maintenance(id), auditor);
+        require_timer(state, node.maintenance_until_ms, Timer::Maintenance(id), auditor);
     }
-    auditor.expect(Rule::Timers, !node.back || node.maintenance_until_ms > 0, || {
+    auditor.require(Rule::Timers, !node.is_agent_back || node.maintenance_until_ms > 0, || {
         format!("node {id} is back, and was never away")
     });
     if let Some(drain) = &node.drain {
         let is_in_future = |at_ms: &u64| *at_ms > state.now_ms();
-        for at_ms in
-            [Some(drain.at_ms), drain.deadline_ms].into_iter().flatten().filter(is_in_future)
+        for at_ms in [Some(drain.starts_at_ms), drain.deadline_at_ms]
+            .into_iter()
+            .flatten()
+            .filter(is_in_future)
         {
-            expect_timer(state, at_ms, Timer::Drain(id), auditor);
+            require_timer(state, at_ms, Timer::Drain(id), auditor);
         }
     }
-    let notice_times_ms = node.notice.iter().flat_map(|notice| notice.times_ms());
+    let notice_times_ms = node.notice.iter().flat_map(|notice| notice.timer_times_ms());
     for at_ms in notice_times_ms.filter(|at_ms| *at_ms > state.now_ms()) {
-        expect_timer(state, at_ms, Timer::Notice(id), auditor);
+        require_timer(state, at_ms, Timer::Notice(id), auditor);
     }
-    if let Some(cordon) = node.cordon.as_ref().filter(|cordon| cordon.check_at_ms > state.now_ms())
+    if let Some(cordon) =
+        node.cordon_details.as_ref().filter(|cordon| cordon.check_at_ms > state.now_ms())
     {
-        expect_timer(state, cordon.check_at_ms, Timer::Check(id), auditor);
+        require_timer(state, cordon.check_at_ms, Timer::HealthCheck(id), auditor);
     }
-    let assignments = state.allocations.iter().flat_map(|(_, allocation)| &allocation.shares);
+    let assignments = state.allocations.iter().flat_map(|(_, allocation)| &allocation.assignments);
     let mut unfinished =
         assignments.filter(|assignment| assignment.node == id && !assignment.is_over());
     if node.state == NodeState::Lost && unfinished.next().is_some() {
         let is_set = state.timers.iter().any(|(_, timer)| timer == Timer::Tolerance(id));
-        auditor.expect(Rule::Timers, is_set, || format!("lost node {id} is waited for for ever"));
+        auditor.require(Rule::Timers, is_set, || format!("lost node {id} is waited for for ever"));
     }
 }

@@ -10,27 +10,27 @@ use yard_core::command::*;
 use yard_core::job::IsolationClass;
 
 #[test]
-fn a_lost_node_leaves_its_share_in_doubt_and_the_task_moves() {
-    let mut cluster = Lab::new();
-    let node_a = cluster.join("a", 4, &["h100"]);
-    let node_b = cluster.join("b", 4, &["h100"]);
-    let job = cluster.submit(with_gpus(1));
-    let assignment = |node| ShareChoice { node, group: 0, gpus: devices([0]) };
+fn a_lost_node_keeps_its_resources_reserved_and_its_task_moves() {
+    let mut cluster = TestCluster::new();
+    let node_a = cluster.join_node("a", 4, &["h100"]);
+    let node_b = cluster.join_node("b", 4, &["h100"]);
+    let job = cluster.submit(job_with_gpus(1));
+    let assignment = |node| AssignmentChoice { node, group_index: 0, gpus: whole_gpus([0]) };
     let placement =
-        |node| Placement { job, tasks: vec![FIRST_TASK], shares: vec![assignment(node)] };
+        |node| Placement { job, tasks: vec![FIRST_TASK], assignments: vec![assignment(node)] };
     let first_allocation = cluster.try_place(placement(node_a)).unwrap();
-    cluster.start(node_a, first_allocation, 1);
-    cluster.lose(node_a);
+    cluster.report_started(node_a, first_allocation, 1);
+    cluster.mark_lost(node_a);
     assert_eq!(cluster.state.jobs[job].tasks.get(0).unwrap().cause, Some(ExitCause::NodeLost));
-    assert!(cluster.state.nodes[node_a].leftovers.iter().all(|(_, leftover)| leftover.in_doubt));
-    cluster.wait(60_000);
+    assert!(cluster.state.nodes[node_a].leftovers.iter().all(|(_, leftover)| leftover.is_in_doubt));
+    cluster.advance_time(60_000);
     let second_allocation = cluster.try_place(placement(node_b)).unwrap();
     assert_eq!(cluster.state.allocations[second_allocation].chain.to_string(), "0#2");
-    let reaped_report = cluster.report_of(node_a, first_allocation, ReportKind::Reaped);
-    let rejection = cluster.refused(Actor::Node(node_a), reaped_report.clone());
+    let reaped_report = cluster.report_command(node_a, first_allocation, ReportKind::Reaped);
+    let rejection = cluster.apply_refused(Actor::Node(node_a), reaped_report.clone());
     assert_eq!(rejection, Rejection::Stale(Object::Node(node_a)), "a lost node must return first");
-    cluster.bring_back(node_a);
-    let desired = cluster.state.desired(node_a).unwrap();
+    cluster.mark_reachable(node_a);
+    let desired = cluster.state.desired_set(node_a).unwrap();
     assert!(
         matches!(desired.assignments[0].phase, DesiredPhase::Stop { grace_ms: 0, .. }),
         "the agent must kill the old attempt and confirm it"
@@ -40,7 +40,7 @@ fn a_lost_node_leaves_its_share_in_doubt_and_the_task_moves() {
         0,
         "the old attempt may still use the GPU"
     );
-    cluster.ok(Actor::Node(node_a), reaped_report);
+    cluster.apply_ok(Actor::Node(node_a), reaped_report);
     assert_eq!(cluster.state.nodes[node_a].free_devices().len(), 1);
     cluster.run_to_end(node_b, second_allocation, ExitCause::Exited(0));
     assert_eq!(cluster.state.jobs[job].state, JobState::Succeeded);
@@ -48,16 +48,19 @@ fn a_lost_node_leaves_its_share_in_doubt_and_the_task_moves() {
 
 #[test]
 fn a_reboot_frees_the_node_and_requeues_its_tasks() {
-    let mut cluster = Lab::new();
-    let node = cluster.join("a", 4, &[]);
-    let job = cluster.submit(single());
+    let mut cluster = TestCluster::new();
+    let node = cluster.join_node("a", 4, &[]);
+    let job = cluster.submit(single_task_job());
     let allocation = cluster.place(job, FIRST_TASK, &[node]);
-    cluster.start(node, allocation, 1);
+    cluster.report_started(node, allocation, 1);
     // The node reports a new boot id.
-    let inventory = inventory("a", 4, &[], 2);
-    cluster.ok(Actor::Node(node), Command::Node(NodeCommand::Update { node, inventory }));
+    let inventory = node_inventory("a", 4, &[], 2);
+    cluster.apply_ok(
+        Actor::Node(node),
+        Command::Node(NodeCommand::UpdateInventory { node, inventory }),
+    );
     assert!(cluster.state.nodes[node].is_idle());
-    assert_eq!(cluster.states(job), "0:Queued", "a backoff would not help");
+    assert_eq!(cluster.task_states(job), "0:Queued", "a backoff would not help");
 }
 
 /// A job that survives this many reboots counts as never failing.
@@ -65,24 +68,27 @@ const REBOOTS_TRIED: usize = 50;
 
 /// Reboots a job's node whenever the job has run for `run_ms`, with `retry.healthy_ms` set to
 /// `healthy_ms`. Returns the number of reboots until the job fails, at most `REBOOTS_TRIED`.
-fn losses_until_failure(run_ms: u64, healthy_ms: Option<u64>) -> usize {
-    let mut cluster = Lab::new();
-    let node = cluster.join("a", 4, &[]);
-    let mut compiled = single();
-    compiled.retry.healthy_ms = healthy_ms;
+fn reboots_until_failure(run_ms: u64, healthy_ms: Option<u64>) -> usize {
+    let mut cluster = TestCluster::new();
+    let node = cluster.join_node("a", 4, &[]);
+    let mut compiled = single_task_job();
+    compiled.retry.reset_runtime_ms = healthy_ms;
     let job = cluster.submit(compiled);
     for reboot_count in 0..REBOOTS_TRIED {
-        if cluster.states(job) != "0:Queued" {
+        if cluster.task_states(job) != "0:Queued" {
             return reboot_count;
         }
         let allocation = cluster.place(job, FIRST_TASK, &[node]);
-        cluster.start(node, allocation, 1);
-        cluster.wait(run_ms);
+        cluster.report_started(node, allocation, 1);
+        cluster.advance_time(run_ms);
         let new_boot_id = reboot_count as u128 + 2;
-        let inventory = inventory("a", 4, &[], new_boot_id);
-        cluster.ok(Actor::Node(node), Command::Node(NodeCommand::Update { node, inventory }));
-        if cluster.state.nodes[node].cordoned {
-            cluster.ok(cluster.user(), Command::Node(NodeCommand::Undrain(node)));
+        let inventory = node_inventory("a", 4, &[], new_boot_id);
+        cluster.apply_ok(
+            Actor::Node(node),
+            Command::Node(NodeCommand::UpdateInventory { node, inventory }),
+        );
+        if cluster.state.nodes[node].is_cordoned {
+            cluster.apply_ok(cluster.admin_actor(), Command::Node(NodeCommand::Undrain(node)));
         }
     }
     REBOOTS_TRIED
@@ -90,141 +96,151 @@ fn losses_until_failure(run_ms: u64, healthy_ms: Option<u64>) -> usize {
 
 #[test]
 fn retry_counts_reset_after_a_long_healthy_run() {
-    assert_eq!(losses_until_failure(60_000, None), 21, "retry.infra is 20");
-    assert_eq!(losses_until_failure(3_600_000, None), REBOOTS_TRIED);
-    assert_eq!(losses_until_failure(3_600_000, Some(7_200_000)), 21);
-    assert_eq!(losses_until_failure(60_000, Some(60_000)), REBOOTS_TRIED);
+    assert_eq!(reboots_until_failure(60_000, None), 21, "retry.infra is 20");
+    assert_eq!(reboots_until_failure(3_600_000, None), REBOOTS_TRIED);
+    assert_eq!(reboots_until_failure(3_600_000, Some(7_200_000)), 21);
+    assert_eq!(reboots_until_failure(60_000, Some(60_000)), REBOOTS_TRIED);
 }
 
 #[test]
 fn a_tolerant_job_stays_on_a_lost_node_for_hours() {
-    let mut cluster = Lab::new();
-    let node = cluster.join("a", 4, &[]);
-    let mut compiled = single();
+    let mut cluster = TestCluster::new();
+    let node = cluster.join_node("a", 4, &[]);
+    let mut compiled = single_task_job();
     compiled.isolation.class = IsolationClass::Tolerant;
     let job = cluster.submit(compiled);
     let allocation = cluster.place(job, FIRST_TASK, &[node]);
-    cluster.start(node, allocation, 1);
-    cluster.lose(node);
+    cluster.report_started(node, allocation, 1);
+    cluster.mark_lost(node);
     assert_eq!(cluster.state.jobs[job].state, JobState::Running);
-    cluster.wait(3_600_000);
-    cluster.bring_back(node);
-    assert_eq!(cluster.state.desired(node).unwrap().assignments.len(), 1, "the job keeps running");
-    cluster.lose(node);
-    cluster.wait(7 * 3_600_000);
+    cluster.advance_time(3_600_000);
+    cluster.mark_reachable(node);
+    assert_eq!(
+        cluster.state.desired_set(node).unwrap().assignments.len(),
+        1,
+        "the job keeps running"
+    );
+    cluster.mark_lost(node);
+    cluster.advance_time(7 * 3_600_000);
     assert_eq!(cluster.state.jobs[job].state, JobState::Queued);
 }
 
 #[test]
 fn a_node_that_fails_several_jobs_in_a_row_is_cordoned() {
-    let mut cluster = Lab::new();
-    let node = cluster.join("a", 4, &[]);
+    let mut cluster = TestCluster::new();
+    let node = cluster.join_node("a", 4, &[]);
     for _ in 0..2 {
-        let job = cluster.submit(single());
+        let job = cluster.submit(single_task_job());
         let allocation = cluster.place(job, FIRST_TASK, &[node]);
-        cluster.exit(node, allocation, ExitCause::PrepareFailed(PrepareStep::GpuCheck));
-        cluster.reap(node, allocation);
+        cluster.report_exited(node, allocation, ExitCause::PrepareFailed(PrepareStep::GpuCheck));
+        cluster.report_reaped(node, allocation);
     }
-    assert!(cluster.state.nodes[node].cordoned);
-    cluster.ok(cluster.user(), Command::Node(NodeCommand::Undrain(node)));
-    assert!(!cluster.state.nodes[node].cordoned);
+    assert!(cluster.state.nodes[node].is_cordoned);
+    cluster.apply_ok(cluster.admin_actor(), Command::Node(NodeCommand::Undrain(node)));
+    assert!(!cluster.state.nodes[node].is_cordoned);
 }
 
 #[test]
-fn a_drained_node_empties_at_its_deadline() {
-    let mut cluster = Lab::new();
-    let node = cluster.join("a", 4, &[]);
-    let job = cluster.submit(single());
+fn a_drain_stops_running_attempts_at_its_deadline() {
+    let mut cluster = TestCluster::new();
+    let node = cluster.join_node("a", 4, &[]);
+    let job = cluster.submit(single_task_job());
     let allocation = cluster.place(job, FIRST_TASK, &[node]);
-    cluster.start(node, allocation, 1);
-    let drain_plan = DrainPlan { in_ms: 1_000, deadline_ms: Some(9_000), reason: "disk".into() };
-    cluster.ok(cluster.user(), Command::Node(NodeCommand::Drain { node, plan: drain_plan }));
-    cluster.wait(5_000);
+    cluster.report_started(node, allocation, 1);
+    let drain_plan =
+        DrainSchedule { delay_ms: 1_000, grace_ms: Some(9_000), reason: "disk".into() };
+    cluster.apply_ok(
+        cluster.admin_actor(),
+        Command::Node(NodeCommand::Drain { node, schedule: drain_plan }),
+    );
+    cluster.advance_time(5_000);
     assert_eq!(cluster.state.jobs[job].state, JobState::Running);
-    cluster.wait(5_000);
-    assert_eq!(cluster.state.allocations[allocation].cause, Some(ExitCause::Drained));
-    cluster.exit(node, allocation, ExitCause::Drained);
-    cluster.reap(node, allocation);
-    assert_eq!(cluster.states(job), "0:Queued");
-    cluster.ok(cluster.user(), Command::Node(NodeCommand::Remove(node)));
+    cluster.advance_time(5_000);
+    assert_eq!(cluster.state.allocations[allocation].stop_cause, Some(ExitCause::Drained));
+    cluster.report_exited(node, allocation, ExitCause::Drained);
+    cluster.report_reaped(node, allocation);
+    assert_eq!(cluster.task_states(job), "0:Queued");
+    cluster.apply_ok(cluster.admin_actor(), Command::Node(NodeCommand::Remove(node)));
     assert!(cluster.state.nodes.get(node).is_none());
 }
 
 #[test]
 fn a_node_in_maintenance_is_not_suspected() {
-    let mut cluster = Lab::new();
-    let node = cluster.join("a", 4, &[]);
-    let maintenance = NodeCommand::Maintenance { node, for_ms: 120_000 };
-    cluster.ok(Actor::Node(node), Command::Node(maintenance));
+    let mut cluster = TestCluster::new();
+    let node = cluster.join_node("a", 4, &[]);
+    let maintenance = NodeCommand::Maintenance { node, duration_ms: 120_000 };
+    cluster.apply_ok(Actor::Node(node), Command::Node(maintenance));
     let lease = cluster.state.nodes[node].lease;
     let suspect = NodeCommand::Suspect { node, lease };
-    let rejection = cluster.refused(Actor::Leader, Command::Node(suspect.clone()));
+    let rejection = cluster.apply_refused(Actor::Leader, Command::Node(suspect.clone()));
     assert_eq!(rejection.code(), yard_common::ErrorCode::WrongState);
-    cluster.wait(121_000);
-    cluster.ok(Actor::Leader, Command::Node(suspect));
+    cluster.advance_time(121_000);
+    cluster.apply_ok(Actor::Leader, Command::Node(suspect));
     assert_eq!(cluster.state.nodes[node].state, NodeState::Suspect);
 }
 
 #[test]
 fn an_agent_that_returns_early_gets_work_and_keeps_its_maintenance_window() {
-    let mut cluster = Lab::new();
-    let node = cluster.join("a", 4, &[]);
-    let send_as_agent =
-        |cluster: &mut Lab, command| cluster.ok(Actor::Node(node), Command::Node(command));
-    send_as_agent(&mut cluster, NodeCommand::Maintenance { node, for_ms: 120_000 });
+    let mut cluster = TestCluster::new();
+    let node = cluster.join_node("a", 4, &[]);
+    let send_as_agent = |cluster: &mut TestCluster, command| {
+        cluster.apply_ok(Actor::Node(node), Command::Node(command))
+    };
+    send_as_agent(&mut cluster, NodeCommand::Maintenance { node, duration_ms: 120_000 });
     let until_ms = cluster.state.nodes[node].maintenance_until_ms;
-    assert!(!cluster.state.nodes[node].takes_work(cluster.state.now_ms()));
-    cluster.wait(5_000);
-    send_as_agent(&mut cluster, NodeCommand::Back(node));
-    assert!(cluster.state.nodes[node].takes_work(cluster.state.now_ms()));
-    let job = cluster.submit(single());
+    assert!(!cluster.state.nodes[node].accepts_work(cluster.state.now_ms()));
+    cluster.advance_time(5_000);
+    send_as_agent(&mut cluster, NodeCommand::AgentBack(node));
+    assert!(cluster.state.nodes[node].accepts_work(cluster.state.now_ms()));
+    let job = cluster.submit(single_task_job());
     cluster.place(job, FIRST_TASK, &[node]);
     // The node can become suspect, but not lost: its earlier jobs rely on the whole window.
     let lease = cluster.state.nodes[node].lease;
-    cluster.ok(Actor::Leader, Command::Node(NodeCommand::Suspect { node, lease }));
+    cluster.apply_ok(Actor::Leader, Command::Node(NodeCommand::Suspect { node, lease }));
     let membership = cluster.state.membership.id;
     let mark_lost =
-        Command::Node(NodeCommand::Lost(yard_core::lease::Lost { node, lease, membership }));
-    let rejection = cluster.refused(Actor::Leader, mark_lost.clone());
+        Command::Node(NodeCommand::Lost(yard_core::lease::MarkLost { node, lease, membership }));
+    let rejection = cluster.apply_refused(Actor::Leader, mark_lost.clone());
     assert_eq!(rejection.code(), yard_common::ErrorCode::WrongState);
     // A second, shorter maintenance does not shorten the window.
-    send_as_agent(&mut cluster, NodeCommand::Maintenance { node, for_ms: 1_000 });
+    send_as_agent(&mut cluster, NodeCommand::Maintenance { node, duration_ms: 1_000 });
     assert_eq!(cluster.state.nodes[node].maintenance_until_ms, until_ms);
-    cluster.refused(Actor::Leader, Command::Node(NodeCommand::Returned { node, lease }));
-    cluster.wait(116_000);
-    cluster.ok(Actor::Leader, mark_lost);
+    cluster
+        .apply_refused(Actor::Leader, Command::Node(NodeCommand::ReachableAgain { node, lease }));
+    cluster.advance_time(116_000);
+    cluster.apply_ok(Actor::Leader, mark_lost);
     // An agent's return has no effect outside a maintenance window.
-    cluster.ok(Actor::Node(node), Command::Node(NodeCommand::Back(node)));
-    assert!(!cluster.state.nodes[node].back);
+    cluster.apply_ok(Actor::Node(node), Command::Node(NodeCommand::AgentBack(node)));
+    assert!(!cluster.state.nodes[node].is_agent_back);
 }
 
 #[test]
 fn a_node_shutdown_requeues_its_jobs_without_using_a_retry() {
-    let mut cluster = Lab::new();
-    let [node_a, node_b, node_c] = ["a", "b", "c"].map(|name| cluster.join(name, 4, &[]));
-    let mut compiled = gang(2, 2);
+    let mut cluster = TestCluster::new();
+    let [node_a, node_b, node_c] = ["a", "b", "c"].map(|name| cluster.join_node(name, 4, &[]));
+    let mut compiled = gang_of(2, 2);
     compiled.retry.user = 0;
     compiled.retry.infra = 0;
     let job = cluster.submit(compiled);
     let allocation = cluster.place(job, FIRST_TASK, &[node_a, node_b]);
     cluster.report(node_a, allocation, ReportKind::Ready);
     cluster.report(node_b, allocation, ReportKind::Ready);
-    cluster.start(node_a, allocation, 1);
-    cluster.start(node_b, allocation, 1);
-    let shutdown = NodeCommand::GoesDown { node: node_a, for_ms: 60_000 };
-    cluster.ok(Actor::Node(node_a), Command::Node(shutdown));
-    assert!(!cluster.state.nodes[node_a].takes_work(cluster.state.now_ms()));
-    assert_eq!(cluster.state.allocations[allocation].cause, Some(ExitCause::PlannedEvent));
+    cluster.report_started(node_a, allocation, 1);
+    cluster.report_started(node_b, allocation, 1);
+    let shutdown = NodeCommand::ShuttingDown { node: node_a, duration_ms: 60_000 };
+    cluster.apply_ok(Actor::Node(node_a), Command::Node(shutdown));
+    assert!(!cluster.state.nodes[node_a].accepts_work(cluster.state.now_ms()));
+    assert_eq!(cluster.state.allocations[allocation].stop_cause, Some(ExitCause::PlannedEvent));
     // The other node fails without its peer, and reports first. That failure uses no retry.
-    cluster.exit(node_b, allocation, ExitCause::Exited(1));
-    cluster.exit(node_a, allocation, ExitCause::PlannedEvent);
-    assert_eq!(cluster.states(job), "0:Queued");
-    cluster.reap(node_b, allocation);
+    cluster.report_exited(node_b, allocation, ExitCause::Exited(1));
+    cluster.report_exited(node_a, allocation, ExitCause::PlannedEvent);
+    assert_eq!(cluster.task_states(job), "0:Queued");
+    cluster.report_reaped(node_b, allocation);
     cluster.place(job, FIRST_TASK, &[node_b, node_c]);
-    assert_eq!(cluster.states(job), "0:Preparing");
+    assert_eq!(cluster.task_states(job), "0:Preparing");
     // After its maintenance, the node takes work again.
-    let end_maintenance = NodeCommand::Maintenance { node: node_a, for_ms: 0 };
-    cluster.reap(node_a, allocation);
-    cluster.ok(Actor::Node(node_a), Command::Node(end_maintenance));
-    assert!(cluster.state.nodes[node_a].takes_work(cluster.state.now_ms()));
+    let end_maintenance = NodeCommand::Maintenance { node: node_a, duration_ms: 0 };
+    cluster.report_reaped(node_a, allocation);
+    cluster.apply_ok(Actor::Node(node_a), Command::Node(end_maintenance));
+    assert!(cluster.state.nodes[node_a].accepts_work(cluster.state.now_ms()));
 }

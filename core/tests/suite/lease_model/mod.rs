@@ -14,32 +14,32 @@
 //!
 //! The same search must find a violation for each weakened rule.
 
+mod decision_cache;
 mod explore;
-mod oracle;
 mod state;
 mod world;
 
 use explore::explore;
-use world::{Acks, STEP_MS, Weakening, World, membership};
+use world::{AckDelivery, STEP_MS, Weakening, World, membership};
 use yard_core::lease::times::DRIFT_PPM;
 
 /// The maximum clock drift per step.
-const DRIFT_MS: i64 = (STEP_MS * DRIFT_PPM / 1_000_000) as i64;
+const DRIFT_PER_STEP_MS: i64 = (STEP_MS * DRIFT_PPM / 1_000_000) as i64;
 
 /// Three members that crash and restart, in a membership that never changes. The node's clock is
 /// slow, and the members' clocks are fast.
-fn steady() -> World {
+fn fixed_membership() -> World {
     World {
         name: "steady",
         lease_steps: 1,
-        configs: vec![membership(0, &[1, 2, 3], None)],
-        holder_drift_ms: -DRIFT_MS,
-        member_drift_ms: DRIFT_MS,
-        crashes: true,
-        lifts: 0,
-        acks: Acks::DelayedOrLost,
-        instant_disks: false,
-        symmetric_members: 3,
+        memberships: vec![membership(0, &[1, 2, 3], None)],
+        holder_drift_ms: -DRIFT_PER_STEP_MS,
+        member_drift_ms: DRIFT_PER_STEP_MS,
+        allows_crashes: true,
+        lifts_max: 0,
+        ack_delivery: AckDelivery::DelayedOrLost,
+        has_instant_disks: false,
+        symmetric_member_count: 3,
         weakening: None,
     }
 }
@@ -53,11 +53,11 @@ fn membership_change(name: &'static str, old_voters: &[u64], new_voters: &[u64])
     ];
     World {
         name,
-        configs: memberships,
-        crashes: false,
-        acks: Acks::Immediate,
-        symmetric_members: 0,
-        ..steady()
+        memberships,
+        allows_crashes: false,
+        ack_delivery: AckDelivery::Immediate,
+        symmetric_member_count: 0,
+        ..fixed_membership()
     }
 }
 
@@ -67,12 +67,12 @@ fn assert_safe(world: &World, expected_states: &[&str]) {
     let exploration = explore(world);
     println!(
         "{}: {} states, {} transitions",
-        world.name, exploration.states, exploration.transitions
+        world.name, exploration.state_count, exploration.transition_count
     );
-    assert_eq!(exploration.violation, None, "{}", world.name);
+    assert_eq!(exploration.violation_path, None, "{}", world.name);
     for expected_state in expected_states {
         assert!(
-            exploration.reached.contains(expected_state),
+            exploration.reached_states.contains(expected_state),
             "{}: never {expected_state}: {exploration:?}",
             world.name
         );
@@ -83,41 +83,45 @@ fn assert_safe(world: &World, expected_states: &[&str]) {
 fn assert_violated(world: World, weakening: Weakening) {
     let world = World { weakening: Some(weakening), ..world };
     let exploration = explore(&world);
-    let path_len = exploration.violation.map(|path| path.len());
+    let path_len = exploration.violation_path.map(|path| path.len());
     println!("{weakening:?} in {}: violated after {path_len:?} steps", world.name);
     assert!(path_len.is_some(), "{weakening:?} is not detected in {}", world.name);
 }
 
 #[test]
-fn the_property_holds_with_three_crashing_members() {
+fn leases_are_safe_with_three_crashing_members() {
     let expected_states = [
         "held while a member has promised",
         "renewed while a member restarts",
         "lost while a member still answers",
     ];
-    assert_safe(&steady(), &expected_states);
+    assert_safe(&fixed_membership(), &expected_states);
     let fast_node_clock = World {
         name: "steady, fast node",
-        holder_drift_ms: DRIFT_MS,
-        member_drift_ms: -DRIFT_MS,
-        ..steady()
+        holder_drift_ms: DRIFT_PER_STEP_MS,
+        member_drift_ms: -DRIFT_PER_STEP_MS,
+        ..fixed_membership()
     };
     assert_safe(&fast_node_clock, &expected_states);
     // A lease of two steps allows more distinct ages, so the acks within a majority can differ in
     // age.
-    let two_step_lease =
-        World { name: "steady, fine", lease_steps: 2, acks: Acks::Immediate, ..steady() };
+    let two_step_lease = World {
+        name: "steady, fine",
+        lease_steps: 2,
+        ack_delivery: AckDelivery::Immediate,
+        ..fixed_membership()
+    };
     assert_safe(&two_step_lease, &expected_states);
 }
 
 #[test]
-fn the_property_holds_when_promises_are_lifted() {
+fn leases_are_safe_when_promises_are_lifted() {
     let world = World {
         name: "lift",
-        lifts: 1,
-        acks: Acks::ImmediateOrLost,
-        instant_disks: true,
-        ..steady()
+        lifts_max: 1,
+        ack_delivery: AckDelivery::ImmediateOrLost,
+        has_instant_disks: true,
+        ..fixed_membership()
     };
     assert_safe(
         &world,
@@ -130,22 +134,25 @@ fn the_property_holds_when_promises_are_lifted() {
 }
 
 #[test]
-fn the_property_holds_when_the_only_member_is_replaced() {
+fn leases_are_safe_when_the_only_member_is_replaced() {
     let expected_states = ["under old", "under joint", "under new", "a loss overtaken by a change"];
     assert_safe(&membership_change("1 to 2", &[1], &[2]), &expected_states);
     let with_crashes = World {
-        crashes: true,
-        instant_disks: true,
+        allows_crashes: true,
+        has_instant_disks: true,
         ..membership_change("1 to 2, crashes", &[1], &[2])
     };
     assert_safe(&with_crashes, &expected_states);
-    let with_lift =
-        World { lifts: 1, instant_disks: true, ..membership_change("1 to 2, lift", &[1], &[2]) };
+    let with_lift = World {
+        lifts_max: 1,
+        has_instant_disks: true,
+        ..membership_change("1 to 2, lift", &[1], &[2])
+    };
     assert_safe(&with_lift, &["held under a lifted lease", "under joint", "under new"]);
 }
 
 #[test]
-fn the_property_holds_when_a_member_is_added_or_removed() {
+fn leases_are_safe_when_a_member_is_added_or_removed() {
     let expected_states =
         ["under old", "under joint", "under new", "held while a member has promised"];
     assert_safe(&membership_change("1 to 1, 2", &[1], &[1, 2]), &expected_states);
@@ -153,10 +160,10 @@ fn the_property_holds_when_a_member_is_added_or_removed() {
 }
 
 #[test]
-fn the_property_holds_when_a_majority_is_removed() {
+fn leases_are_safe_when_a_majority_is_removed() {
     let world = World {
-        instant_disks: true,
-        symmetric_members: 2,
+        has_instant_disks: true,
+        symmetric_member_count: 2,
         ..membership_change("1, 2 to 3", &[1, 2], &[3])
     };
     assert_safe(
@@ -166,25 +173,35 @@ fn the_property_holds_when_a_majority_is_removed() {
 }
 
 #[test]
-fn weaker_rules_fail_without_a_change() {
-    let world = World { acks: Acks::Immediate, instant_disks: true, ..steady() };
+fn weakened_rules_are_unsafe_with_a_fixed_membership() {
+    let world = World {
+        ack_delivery: AckDelivery::Immediate,
+        has_instant_disks: true,
+        ..fixed_membership()
+    };
     // `TimeAtAckArrival` is unsafe only with delayed acks.
-    assert_violated(World { instant_disks: true, ..steady() }, Weakening::TimeAtReply);
+    assert_violated(
+        World { has_instant_disks: true, ..fixed_membership() },
+        Weakening::TimeAtAckArrival,
+    );
     assert_violated(world.clone(), Weakening::OneAck);
     assert_violated(world.clone(), Weakening::NoRestartWait);
     assert_violated(world.clone(), Weakening::PromiseForgotten);
-    assert_violated(world.clone(), Weakening::NoPromise);
+    assert_violated(world.clone(), Weakening::PromiseNotKept);
     assert_violated(world, Weakening::ShortWait);
 }
 
 #[test]
-fn weaker_rules_fail_in_a_change() {
+fn weakened_rules_are_unsafe_in_a_membership_change() {
     let world = World {
-        instant_disks: true,
-        symmetric_members: 2,
+        has_instant_disks: true,
+        symmetric_member_count: 2,
         ..membership_change("1, 2 to 3", &[1, 2], &[3])
     };
     assert_violated(world.clone(), Weakening::MembershipIgnored);
     assert_violated(world, Weakening::NoMembershipWait);
-    assert_violated(membership_change("1 to 2", &[1], &[2]), Weakening::AnswersUnapplied);
+    assert_violated(
+        membership_change("1 to 2", &[1], &[2]),
+        Weakening::AcksUnderUnappliedMembership,
+    );
 }

@@ -1,38 +1,40 @@
 //! A state of the model, and its transitions. Ages are in steps of time, as `world.rs` explains.
 
-use super::oracle::{Oracle, PromiseReply};
-use super::world::{Acks, Applied, CONFIGS, Entry, MEMBERS, MemberState, Weakening, World};
+use super::decision_cache::{DecisionCache, PromiseReply};
+use super::world::{
+    AckDelivery, AppliedLog, Entry, MEMBER_COUNT, MEMBERSHIPS_MAX, MemberState, Weakening, World,
+};
 use std::collections::BTreeSet;
 use yard_common::id::MemberId;
-use yard_core::lease::Outcome;
+use yard_core::lease::VoteOutcome;
 
 /// The state of the members, the log and the lease holder.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct State {
-    pub(crate) members: [MemberState; MEMBERS],
+pub(crate) struct ModelState {
+    pub(crate) members: [MemberState; MEMBER_COUNT],
     pub(crate) log: Vec<Entry>,
     /// The number of committed log entries.
-    pub(crate) committed: u8,
+    pub(crate) committed_len: u8,
     /// The lease that the holder renews.
     pub(crate) holder_lease: u8,
     /// The age of the last majority-acknowledged renewal of the previous lease.
-    pub(crate) floor: u8,
+    pub(crate) previous_lease_age: u8,
 }
 
 /// A transition. `member` is an index into the state's members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Step {
+pub(crate) enum Transition {
     /// Time advances by one step.
     Tick,
     /// A member acknowledges a renewal of this lease that was sent `age` steps ago. The ack is lost
     /// unless `ack_arrives` is set.
-    Renewal { member: u8, lease: u8, age: u8, arrives: bool },
+    Renewal { member: u8, lease: u8, age: u8, ack_arrives: bool },
     /// An ack in flight reaches the holder.
     Ack { member: u8 },
     /// The leader requests a promise from a member.
-    Ask { member: u8 },
+    RequestPromise { member: u8 },
     /// A member's promise becomes durable.
-    Synced { member: u8 },
+    SyncPromise { member: u8 },
     /// A member crashes and restarts immediately, from its disk and an old snapshot.
     Crash { member: u8 },
     /// A member appends one entry.
@@ -47,37 +49,38 @@ pub(crate) enum Step {
     SwitchLease,
 }
 
-impl State {
+impl ModelState {
     /// The initial state: the log is empty, and all waits and leases have expired.
-    pub(crate) fn first(world: &World) -> State {
+    pub(crate) fn initial(world: &World) -> ModelState {
         let expired_age = world.expired_age();
         let member_state = MemberState {
-            answered: expired_age,
-            started: expired_age,
-            settled: expired_age,
-            promised: 0,
-            promised_on_disk: 0,
-            pending_config: 0,
-            votes_received: 0,
-            acked_age: [expired_age; CONFIGS],
-            ack_in_flight: expired_age,
-            appended: 0,
-            applied: 0,
+            last_ack_age: expired_age,
+            process_age: expired_age,
+            membership_age: expired_age,
+            promised_lease: 0,
+            promised_lease_on_disk: 0,
+            pending_promise_membership: 0,
+            delivered_promise_bits: 0,
+            acked_ages: [expired_age; MEMBERSHIPS_MAX],
+            in_flight_ack_age: expired_age,
+            appended_len: 0,
+            applied_len: 0,
         };
-        State {
-            members: [member_state; MEMBERS],
+        ModelState {
+            members: [member_state; MEMBER_COUNT],
             log: vec![],
-            committed: 0,
+            committed_len: 0,
             holder_lease: 1,
-            floor: expired_age,
+            previous_lease_age: expired_age,
         }
     }
 
     /// Lets every member apply all committed entries that it has, and sync its pending promise.
     pub(crate) fn complete_disk_steps(&mut self, world: &World) {
-        for member in 0..MEMBERS as u8 {
-            while let Some(next_state) =
-                self.applied_one(world, member).or(self.synced(world, member))
+        for member in 0..MEMBER_COUNT as u8 {
+            while let Some(next_state) = self
+                .after_applying_next_entry(world, member)
+                .or(self.after_promise_sync(world, member))
             {
                 *self = next_state;
             }
@@ -87,19 +90,22 @@ impl State {
     /// Maps states with indistinguishable futures to one representative.
     pub(crate) fn normalize(&mut self, world: &World) {
         for member_state in &mut self.members {
-            if member_state.promised == member_state.promised_on_disk {
-                member_state.pending_config = 0;
+            if member_state.promised_lease == member_state.promised_lease_on_disk {
+                member_state.pending_promise_membership = 0;
             }
             // An ack in flight has no effect unless it is newer than the last one that the holder
             // received.
-            if member_state.ack_in_flight >= member_state.acked_age[0] {
-                member_state.ack_in_flight = world.expired_age();
+            if member_state.in_flight_ack_age >= member_state.acked_ages[0] {
+                member_state.in_flight_ack_age = world.expired_age();
             }
         }
         // The holder ignores the acks of members that are not voters.
         for (index, member_state) in self.members.iter_mut().enumerate() {
-            for (acked_age, membership) in member_state.acked_age.iter_mut().zip(&world.configs) {
-                if !membership.is_voter(MemberId(index as u64 + 1)) && !world.is(Weakening::OneAck)
+            for (acked_age, membership) in
+                member_state.acked_ages.iter_mut().zip(&world.memberships)
+            {
+                if !membership.is_voter(MemberId(index as u64 + 1))
+                    && !world.has_weakening(Weakening::OneAck)
                 {
                     *acked_age = world.expired_age();
                 }
@@ -107,9 +113,11 @@ impl State {
         }
         // The model has only one loss, so promises no longer matter once it is proposed.
         if self.log.iter().any(|entry| matches!(entry, Entry::Lost(_))) {
-            self.members.iter_mut().for_each(|member_state| member_state.votes_received = 0);
+            self.members
+                .iter_mut()
+                .for_each(|member_state| member_state.delivered_promise_bits = 0);
         }
-        self.members[..world.symmetric_members].sort_unstable();
+        self.members[..world.symmetric_member_count].sort_unstable();
     }
 
     /// Packs the state into one integer, which identifies it in the search. Ages are at most 3.
@@ -121,21 +129,26 @@ impl State {
         };
         for member_state in &self.members {
             for age in [
-                member_state.answered,
-                member_state.started,
-                member_state.settled,
-                member_state.ack_in_flight,
+                member_state.last_ack_age,
+                member_state.process_age,
+                member_state.membership_age,
+                member_state.in_flight_ack_age,
             ] {
                 push_bits(age, 2);
             }
-            member_state.acked_age.iter().for_each(|&age| push_bits(age, 2));
-            for value in
-                [member_state.promised, member_state.promised_on_disk, member_state.pending_config]
-            {
+            member_state.acked_ages.iter().for_each(|&age| push_bits(age, 2));
+            for value in [
+                member_state.promised_lease,
+                member_state.promised_lease_on_disk,
+                member_state.pending_promise_membership,
+            ] {
                 push_bits(value, 2);
             }
-            for value in [member_state.votes_received, member_state.appended, member_state.applied]
-            {
+            for value in [
+                member_state.delivered_promise_bits,
+                member_state.appended_len,
+                member_state.applied_len,
+            ] {
                 push_bits(value, 3);
             }
         }
@@ -143,30 +156,30 @@ impl State {
         for index in 0..log_len_max {
             let entry_code = match self.log.get(index) {
                 None => 0,
-                Some(Entry::Change) => 1,
+                Some(Entry::MembershipChange) => 1,
                 Some(Entry::Lift) => 2,
                 Some(Entry::Lost(membership_index)) => 3 + membership_index,
             };
             push_bits(entry_code, 3);
         }
-        push_bits(self.committed, 3);
+        push_bits(self.committed_len, 3);
         push_bits(self.holder_lease, 2);
-        push_bits(self.floor, 2);
+        push_bits(self.previous_lease_age, 2);
         bits
     }
 
     /// Whether the state violates the safety property. Also adds the names of the states of
     /// interest that it matches to `reached_states`.
-    pub(crate) fn is_violation(
+    pub(crate) fn check_for_violation(
         &self,
         world: &World,
-        decisions: &mut Oracle,
+        decisions: &mut DecisionCache,
         reached_states: &mut BTreeSet<&'static str>,
     ) -> bool {
-        let holder_status = decisions.holding(world, self);
-        let committed = self.committed(world);
-        let has_just_acked = |member_state: &MemberState| member_state.acked_age.contains(&0);
-        if let Some(lost_lease) = committed.lost {
+        let holder_status = decisions.holder_status(world, self);
+        let committed = self.committed_state(world);
+        let has_just_acked = |member_state: &MemberState| member_state.acked_ages.contains(&0);
+        if let Some(lost_lease) = committed.lost_lease {
             let is_holders_lease = u64::from(self.holder_lease) <= lost_lease.0;
             if self.members.iter().any(has_just_acked) {
                 reached_states.insert("lost while a member still answers");
@@ -175,33 +188,35 @@ impl State {
                 reached_states.insert("lost under a lease that the holder never heard of");
             }
             reached_states.insert("lost");
-            return is_holders_lease && (holder_status.held || !holder_status.killed);
+            return is_holders_lease
+                && (holder_status.is_held || !holder_status.are_processes_dead);
         }
-        if holder_status.held {
+        if holder_status.is_held {
             let has_promised =
-                |member_state: &MemberState| member_state.promised >= self.holder_lease;
+                |member_state: &MemberState| member_state.promised_lease >= self.holder_lease;
             if self.holder_lease == 2 {
                 reached_states.insert("held under a lifted lease");
             }
             if self.members.iter().any(has_promised) {
                 reached_states.insert("held while a member has promised");
             }
-            let has_just_started = |member_state: &MemberState| member_state.started == 0;
-            if self.members.iter().any(has_just_started) && holder_status.age == 0 {
+            let has_just_started = |member_state: &MemberState| member_state.process_age == 0;
+            if self.members.iter().any(has_just_started) && holder_status.renewal_age == 0 {
                 reached_states.insert("renewed while a member restarts");
             }
-            for membership_index in 0..world.configs.len() {
+            for membership_index in 0..world.memberships.len() {
                 let has_just_acked_under_membership = |member: MemberId| {
-                    self.members[member.0 as usize - 1].acked_age[membership_index] == 0
+                    self.members[member.0 as usize - 1].acked_ages[membership_index] == 0
                 };
-                if world.configs[membership_index].is_majority(has_just_acked_under_membership) {
+                if world.memberships[membership_index].is_majority(has_just_acked_under_membership)
+                {
                     reached_states
                         .insert(["under old", "under joint", "under new"][membership_index]);
                 }
             }
         }
         if self.log.iter().any(|entry| matches!(entry, Entry::Lost(_)))
-            && usize::from(self.committed) == self.log.len()
+            && usize::from(self.committed_len) == self.log.len()
         {
             reached_states.insert("a loss overtaken by a change");
         }
@@ -209,49 +224,49 @@ impl State {
     }
 
     /// Adds every possible transition, with the state that it leads to.
-    pub(crate) fn successors(
+    pub(crate) fn add_successors(
         &self,
         world: &World,
-        decisions: &mut Oracle,
-        successors: &mut Vec<(Step, State)>,
+        decisions: &mut DecisionCache,
+        successors: &mut Vec<(Transition, ModelState)>,
     ) {
-        successors.push((Step::Tick, self.ticked(world.expired_age())));
-        for member in (0..MEMBERS as u8).filter(|&member| world.takes_part(member)) {
-            self.member_steps(world, decisions, member, successors);
-            self.disk_steps(world, member, successors);
+        successors.push((Transition::Tick, self.after_tick(world.expired_age())));
+        for member in (0..MEMBER_COUNT as u8).filter(|&member| world.is_ever_voter(member)) {
+            self.add_message_transitions(world, decisions, member, successors);
+            self.add_disk_transitions(world, member, successors);
         }
-        self.leader_steps(world, decisions, successors);
+        self.add_leader_transitions(world, decisions, successors);
     }
 
     /// The state one step of time later.
-    fn ticked(&self, expired_age: u8) -> State {
+    fn after_tick(&self, expired_age: u8) -> ModelState {
         let mut state = self.clone();
         let increment_age = |age: &mut u8| *age = expired_age.min(*age + 1);
-        increment_age(&mut state.floor);
+        increment_age(&mut state.previous_lease_age);
         for member_state in &mut state.members {
-            increment_age(&mut member_state.answered);
-            increment_age(&mut member_state.started);
-            increment_age(&mut member_state.settled);
-            increment_age(&mut member_state.ack_in_flight);
-            member_state.acked_age.iter_mut().for_each(increment_age);
+            increment_age(&mut member_state.last_ack_age);
+            increment_age(&mut member_state.process_age);
+            increment_age(&mut member_state.membership_age);
+            increment_age(&mut member_state.in_flight_ack_age);
+            member_state.acked_ages.iter_mut().for_each(increment_age);
         }
         state
     }
 
     /// The same state with one member changed.
-    fn with(&self, member: u8, change: impl FnOnce(&mut MemberState)) -> State {
+    fn with_member_changed(&self, member: u8, change: impl FnOnce(&mut MemberState)) -> ModelState {
         let mut state = self.clone();
         change(&mut state.members[usize::from(member)]);
         state
     }
 
     /// Adds the transitions in which a member handles a message.
-    fn member_steps(
+    fn add_message_transitions(
         &self,
         world: &World,
-        decisions: &mut Oracle,
+        decisions: &mut DecisionCache,
         member: u8,
-        successors: &mut Vec<(Step, State)>,
+        successors: &mut Vec<(Transition, ModelState)>,
     ) {
         let member_state = &self.members[usize::from(member)];
         let expired_age = world.expired_age();
@@ -260,227 +275,263 @@ impl State {
             let age_max = if lease == self.holder_lease { expired_age } else { 0 };
             for age in 0..=age_max {
                 let Some(membership_index) =
-                    decisions.answer(world, member_state, &self.log, (lease, age))
+                    decisions.handle_renewal(world, member_state, &self.log, (lease, age))
                 else {
                     continue;
                 };
                 let membership_index = usize::from(membership_index);
                 let can_extend_lease = lease == self.holder_lease && age < expired_age;
-                let counts_from_arrival = world.is(Weakening::TimeAtReply);
+                let counts_from_arrival = world.has_weakening(Weakening::TimeAtAckArrival);
                 for ack_arrives in [false, true] {
                     // An ack that cannot extend the lease is modeled as lost. Any other ack may be
                     // lost too, unless delivery is immediate.
                     let is_modeled = if ack_arrives {
                         can_extend_lease
                     } else {
-                        !can_extend_lease || world.acks != Acks::Immediate
+                        !can_extend_lease || world.ack_delivery != AckDelivery::Immediate
                     };
                     if !is_modeled {
                         continue;
                     }
-                    let transition = Step::Renewal { member, lease, age, arrives: ack_arrives };
-                    let state = self.with(member, |member_state| {
-                        member_state.answered = 0;
-                        if ack_arrives && world.acks == Acks::DelayedOrLost {
-                            member_state.ack_in_flight = member_state.ack_in_flight.min(age);
+                    let transition = Transition::Renewal { member, lease, age, ack_arrives };
+                    let state = self.with_member_changed(member, |member_state| {
+                        member_state.last_ack_age = 0;
+                        if ack_arrives && world.ack_delivery == AckDelivery::DelayedOrLost {
+                            member_state.in_flight_ack_age =
+                                member_state.in_flight_ack_age.min(age);
                         } else if ack_arrives {
                             let age = if counts_from_arrival { 0 } else { age };
-                            member_state.acked_age[membership_index] =
-                                member_state.acked_age[membership_index].min(age);
+                            member_state.acked_ages[membership_index] =
+                                member_state.acked_ages[membership_index].min(age);
                         }
                     });
                     successors.push((transition, state));
                 }
             }
         }
-        if member_state.ack_in_flight < expired_age {
-            let age = if world.is(Weakening::TimeAtReply) { 0 } else { member_state.ack_in_flight };
-            let state = self.with(member, |member_state| {
-                member_state.ack_in_flight = expired_age;
+        if member_state.in_flight_ack_age < expired_age {
+            let age = if world.has_weakening(Weakening::TimeAtAckArrival) {
+                0
+            } else {
+                member_state.in_flight_ack_age
+            };
+            let state = self.with_member_changed(member, |member_state| {
+                member_state.in_flight_ack_age = expired_age;
                 // Acks are delayed only in worlds with a single membership.
-                member_state.acked_age[0] = member_state.acked_age[0].min(age);
+                member_state.acked_ages[0] = member_state.acked_ages[0].min(age);
             });
-            successors.push((Step::Ack { member }, state));
+            successors.push((Transition::Ack { member }, state));
         }
-        self.promise_steps(world, decisions, member, successors);
+        self.add_promise_transitions(world, decisions, member, successors);
     }
 
     /// Adds the transitions in which the leader requests a promise from a member, or the member
     /// syncs its promise.
-    fn promise_steps(
+    fn add_promise_transitions(
         &self,
         world: &World,
-        decisions: &mut Oracle,
+        decisions: &mut DecisionCache,
         member: u8,
-        successors: &mut Vec<(Step, State)>,
+        successors: &mut Vec<(Transition, ModelState)>,
     ) {
         let member_state = &self.members[usize::from(member)];
-        let committed = self.committed(world);
+        let committed = self.committed_state(world);
         let vote_bit = |membership_index: u8| self.vote_bit(world, membership_index);
-        let ignores_membership = world.is(Weakening::MembershipIgnored);
+        let ignores_membership = world.has_weakening(Weakening::MembershipIgnored);
         let applied_membership_index =
-            world.apply(&self.log[..usize::from(member_state.applied)]).config;
-        if committed.lost.is_none() {
-            match decisions.ask(world, member_state, &self.log, committed.lease.0) {
+            world.apply_log(&self.log[..usize::from(member_state.applied_len)]).membership_index;
+        if committed.lost_lease.is_none() {
+            match decisions.handle_promise_request(
+                world,
+                member_state,
+                &self.log,
+                committed.lease.0,
+            ) {
                 PromiseReply::Promised(membership_index) => {
-                    let state = self.with(member, |member_state| {
-                        member_state.votes_received |= vote_bit(membership_index)
+                    let state = self.with_member_changed(member, |member_state| {
+                        member_state.delivered_promise_bits |= vote_bit(membership_index)
                     });
-                    successors.push((Step::Ask { member }, state));
+                    successors.push((Transition::RequestPromise { member }, state));
                 }
-                PromiseReply::MustPersist if world.is(Weakening::NoPromise) => {
-                    let state = self.with(member, |member_state| {
-                        member_state.votes_received |= vote_bit(applied_membership_index)
+                PromiseReply::MustPersist if world.has_weakening(Weakening::PromiseNotKept) => {
+                    let state = self.with_member_changed(member, |member_state| {
+                        member_state.delivered_promise_bits |= vote_bit(applied_membership_index)
                     });
-                    successors.push((Step::Ask { member }, state));
+                    successors.push((Transition::RequestPromise { member }, state));
                 }
                 PromiseReply::MustPersist => {
-                    let state = self.with(member, |member_state| {
-                        member_state.promised = committed.lease.0 as u8;
-                        member_state.pending_config =
+                    let state = self.with_member_changed(member, |member_state| {
+                        member_state.promised_lease = committed.lease.0 as u8;
+                        member_state.pending_promise_membership =
                             if ignores_membership { 0 } else { applied_membership_index };
                     });
-                    successors.push((Step::Ask { member }, state));
+                    successors.push((Transition::RequestPromise { member }, state));
                 }
                 PromiseReply::Refused => {}
             }
         }
-        successors.extend(self.synced(world, member).map(|state| (Step::Synced { member }, state)));
+        successors.extend(
+            self.after_promise_sync(world, member)
+                .map(|state| (Transition::SyncPromise { member }, state)),
+        );
     }
 
     /// The state after the member's pending promise is flushed and sent, if it has one.
-    fn synced(&self, world: &World, member: u8) -> Option<State> {
+    fn after_promise_sync(&self, world: &World, member: u8) -> Option<ModelState> {
         let member_state = &self.members[usize::from(member)];
-        if member_state.promised == member_state.promised_on_disk {
+        if member_state.promised_lease == member_state.promised_lease_on_disk {
             return None;
         }
-        let committed = self.committed(world);
-        let (mut grantor, pending_promise) = world.grantor(member_state, &self.log);
-        let promise = grantor.confirm(pending_promise.unwrap());
-        let is_for_current_lease = promise.lease == committed.lease && committed.lost.is_none();
-        let vote_bits =
-            if is_for_current_lease { self.vote_bit(world, world.config_of(&promise)) } else { 0 };
-        Some(self.with(member, |member_state| {
-            member_state.promised_on_disk = member_state.promised;
-            member_state.votes_received |= vote_bits;
+        let committed = self.committed_state(world);
+        let (mut grantor, pending_promise) = world.build_grantor(member_state, &self.log);
+        let promise = grantor.confirm_durable(pending_promise.unwrap());
+        let is_for_current_lease =
+            promise.lease == committed.lease && committed.lost_lease.is_none();
+        let vote_bits = if is_for_current_lease {
+            self.vote_bit(world, world.membership_index_of(&promise))
+        } else {
+            0
+        };
+        Some(self.with_member_changed(member, |member_state| {
+            member_state.promised_lease_on_disk = member_state.promised_lease;
+            member_state.delivered_promise_bits |= vote_bits;
         }))
     }
 
     /// The state after the member applies its next entry, if it can.
-    fn applied_one(&self, world: &World, member: u8) -> Option<State> {
+    fn after_applying_next_entry(&self, world: &World, member: u8) -> Option<ModelState> {
         let member_state = &self.members[usize::from(member)];
-        if member_state.applied >= member_state.appended.min(self.committed) {
+        if member_state.applied_len >= member_state.appended_len.min(self.committed_len) {
             return None;
         }
-        let is_membership_change = self.log[usize::from(member_state.applied)] == Entry::Change;
-        Some(self.with(member, |member_state| {
-            member_state.applied += 1;
-            if is_membership_change && !world.is(Weakening::AnswersUnapplied) {
-                member_state.settled = world.age_of_new_membership();
+        let is_membership_change =
+            self.log[usize::from(member_state.applied_len)] == Entry::MembershipChange;
+        Some(self.with_member_changed(member, |member_state| {
+            member_state.applied_len += 1;
+            if is_membership_change && !world.has_weakening(Weakening::AcksUnderUnappliedMembership)
+            {
+                member_state.membership_age = world.age_of_new_membership();
             }
         }))
     }
 
     /// The result of applying the committed entries.
-    fn committed(&self, world: &World) -> Applied {
-        world.apply(&self.log[..usize::from(self.committed)])
+    fn committed_state(&self, world: &World) -> AppliedLog {
+        world.apply_log(&self.log[..usize::from(self.committed_len)])
     }
 
     /// The bit with which the leader records a promise under this membership.
     fn vote_bit(&self, world: &World, membership_index: u8) -> u8 {
-        let ignores_membership = world.is(Weakening::MembershipIgnored);
-        1 << if ignores_membership { world.apply(&self.log).config } else { membership_index }
+        let ignores_membership = world.has_weakening(Weakening::MembershipIgnored);
+        1 << if ignores_membership {
+            world.apply_log(&self.log).membership_index
+        } else {
+            membership_index
+        }
     }
 
     /// Adds the transitions in which a member appends, applies or crashes.
-    fn disk_steps(&self, world: &World, member: u8, successors: &mut Vec<(Step, State)>) {
+    fn add_disk_transitions(
+        &self,
+        world: &World,
+        member: u8,
+        successors: &mut Vec<(Transition, ModelState)>,
+    ) {
         let member_state = &self.members[usize::from(member)];
         let expired_age = world.expired_age();
-        if let Some(entry) = self.log.get(usize::from(member_state.appended)) {
-            let state = self.with(member, |member_state| {
-                member_state.appended += 1;
-                if *entry == Entry::Change && world.is(Weakening::AnswersUnapplied) {
-                    member_state.settled = world.age_of_new_membership();
+        if let Some(entry) = self.log.get(usize::from(member_state.appended_len)) {
+            let state = self.with_member_changed(member, |member_state| {
+                member_state.appended_len += 1;
+                if *entry == Entry::MembershipChange
+                    && world.has_weakening(Weakening::AcksUnderUnappliedMembership)
+                {
+                    member_state.membership_age = world.age_of_new_membership();
                 }
             });
-            successors.push((Step::Append { member }, state));
+            successors.push((Transition::Append { member }, state));
         }
-        let state_after_apply = self.applied_one(world, member);
-        successors.extend(state_after_apply.map(|state| (Step::Apply { member }, state)));
-        if world.crashes {
-            let restart_age = if world.is(Weakening::NoRestartWait) { expired_age } else { 0 };
-            let forgets_promises = world.is(Weakening::PromiseForgotten);
-            let state = self.with(member, |member_state| {
-                member_state.answered = expired_age;
-                member_state.started = restart_age;
-                member_state.settled = restart_age;
-                member_state.promised_on_disk =
-                    if forgets_promises { 0 } else { member_state.promised_on_disk };
-                member_state.promised = member_state.promised_on_disk;
-                member_state.applied = 0;
+        let state_after_apply = self.after_applying_next_entry(world, member);
+        successors.extend(state_after_apply.map(|state| (Transition::Apply { member }, state)));
+        if world.allows_crashes {
+            let restart_age =
+                if world.has_weakening(Weakening::NoRestartWait) { expired_age } else { 0 };
+            let forgets_promises = world.has_weakening(Weakening::PromiseForgotten);
+            let state = self.with_member_changed(member, |member_state| {
+                member_state.last_ack_age = expired_age;
+                member_state.process_age = restart_age;
+                member_state.membership_age = restart_age;
+                member_state.promised_lease_on_disk =
+                    if forgets_promises { 0 } else { member_state.promised_lease_on_disk };
+                member_state.promised_lease = member_state.promised_lease_on_disk;
+                member_state.applied_len = 0;
             });
-            successors.push((Step::Crash { member }, state));
+            successors.push((Transition::Crash { member }, state));
         }
     }
 
     /// Adds the transitions in which the leader proposes, commits, or sends the holder a new lease.
-    fn leader_steps(
+    fn add_leader_transitions(
         &self,
         world: &World,
-        decisions: &mut Oracle,
-        successors: &mut Vec<(Step, State)>,
+        decisions: &mut DecisionCache,
+        successors: &mut Vec<(Transition, ModelState)>,
     ) {
-        let committed = self.committed(world);
-        let latest_membership_index = world.apply(&self.log).config;
+        let committed = self.committed_state(world);
+        let latest_membership_index = world.apply_log(&self.log).membership_index;
         let mut propose = |entry: Entry| {
             let mut state = self.clone();
             state.log.push(entry);
-            successors.push((Step::Propose(entry), state));
+            successors.push((Transition::Propose(entry), state));
         };
-        let is_membership_committed = committed.config == latest_membership_index;
-        if is_membership_committed && usize::from(latest_membership_index) + 1 < world.configs.len()
+        let is_membership_committed = committed.membership_index == latest_membership_index;
+        if is_membership_committed
+            && usize::from(latest_membership_index) + 1 < world.memberships.len()
         {
-            propose(Entry::Change);
+            propose(Entry::MembershipChange);
         }
         let lift_count = self.log.iter().filter(|entry| **entry == Entry::Lift).count();
         let is_loss_proposed = self.log.iter().any(|entry| matches!(entry, Entry::Lost(_)));
         // The first lease is 1, and each committed lift adds one.
         let is_lift_uncommitted = lift_count as u64 + 1 > committed.lease.0;
-        let may_lift = lift_count < usize::from(world.lifts);
+        let may_lift = lift_count < usize::from(world.lifts_max);
         for membership_index in 0..=latest_membership_index {
             if is_loss_proposed || is_lift_uncommitted {
                 break;
             }
-            match world.vote(&self.members, committed.lease, membership_index).outcome() {
-                Outcome::Lost(_) => propose(Entry::Lost(membership_index)),
-                Outcome::Lift(_) if membership_index == latest_membership_index && may_lift => {
+            match world.build_vote(&self.members, committed.lease, membership_index).outcome() {
+                VoteOutcome::Lost(_) => propose(Entry::Lost(membership_index)),
+                VoteOutcome::Lift(_) if membership_index == latest_membership_index && may_lift => {
                     propose(Entry::Lift);
                 }
-                Outcome::Lift(_) | Outcome::Open => {}
+                VoteOutcome::Lift(_) | VoteOutcome::Undecided => {}
             }
         }
-        let has_next_entry =
-            |member: MemberId| self.members[member.0 as usize - 1].appended > self.committed;
-        if usize::from(self.committed) < self.log.len()
-            && world.configs[usize::from(latest_membership_index)].is_majority(has_next_entry)
+        let has_next_entry = |member: MemberId| {
+            self.members[member.0 as usize - 1].appended_len > self.committed_len
+        };
+        if usize::from(self.committed_len) < self.log.len()
+            && world.memberships[usize::from(latest_membership_index)].is_majority(has_next_entry)
         {
             let mut state = self.clone();
-            state.committed += 1;
-            let newly_committed = world.apply(&self.log[..usize::from(state.committed)]);
+            state.committed_len += 1;
+            let newly_committed = world.apply_log(&self.log[..usize::from(state.committed_len)]);
             if newly_committed.lease != committed.lease {
-                state.members.iter_mut().for_each(|member_state| member_state.votes_received = 0);
+                state
+                    .members
+                    .iter_mut()
+                    .for_each(|member_state| member_state.delivered_promise_bits = 0);
             }
-            successors.push((Step::Commit, state));
+            successors.push((Transition::Commit, state));
         }
-        if committed.lost.is_none() && u64::from(self.holder_lease) < committed.lease.0 {
+        if committed.lost_lease.is_none() && u64::from(self.holder_lease) < committed.lease.0 {
             let mut state = self.clone();
-            state.floor = decisions.holding(world, self).age;
+            state.previous_lease_age = decisions.holder_status(world, self).renewal_age;
             state.holder_lease = committed.lease.0 as u8;
             for member_state in &mut state.members {
-                member_state.acked_age = [world.expired_age(); CONFIGS];
-                member_state.ack_in_flight = world.expired_age();
+                member_state.acked_ages = [world.expired_age(); MEMBERSHIPS_MAX];
+                member_state.in_flight_ack_age = world.expired_age();
             }
-            successors.push((Step::SwitchLease, state));
+            successors.push((Transition::SwitchLease, state));
         }
     }
 }

@@ -6,21 +6,21 @@
 //! replaying the events at those ages. Their decisions determine the next state. Since ages are
 //! capped, the number of states is finite although time is not.
 
-use super::oracle::PromiseReply;
+use super::decision_cache::PromiseReply;
 use std::collections::BTreeSet;
 use yard_common::id::{LeaseId, LogIndex, MemberId, NodeId};
 use yard_core::lease::{
-    Ack, Deadline, LeaseTimes, Membership, MembershipId, Promise, PromiseRecord, Renewal,
+    DeadlineKind, LeaseTimes, Membership, MembershipId, Promise, PromiseRecord, Renewal, RenewalAck,
 };
-use yard_core::lease::{Intent, Judgement, LeaseGrantor, LeaseHolder, LossVote};
+use yard_core::lease::{LeaseGrantor, LeaseHolder, LossVote, PendingPromise, PromiseResponse};
 
 pub(crate) const STEP_MS: u64 = 2_000;
-pub(crate) const MEMBERS: usize = 3;
+pub(crate) const MEMBER_COUNT: usize = 3;
 /// The maximum number of memberships: old, joint and new.
-pub(crate) const CONFIGS: usize = 3;
+pub(crate) const MEMBERSHIPS_MAX: usize = 3;
 const NODE: NodeId = NodeId(7);
 /// The step that is "now" whenever an automaton is built.
-const NOW: u64 = 100;
+const CURRENT_STEP: u64 = 100;
 /// How long after a deadline a kill may take to reach the last process.
 const KILL_DURATION_MS: u64 = 200;
 
@@ -30,7 +30,7 @@ const KILL_DURATION_MS: u64 = 200;
 pub(crate) enum Weakening {
     /// The holder counts the lease from the arrival of the ack, not from the sending of the
     /// renewal.
-    TimeAtReply,
+    TimeAtAckArrival,
     /// The holder accepts one ack in place of a majority.
     OneAck,
     /// A restarted member does not wait before it promises.
@@ -38,13 +38,13 @@ pub(crate) enum Weakening {
     /// A restarted member loses its promises.
     PromiseForgotten,
     /// Members report a promise, but keep acknowledging renewals.
-    NoPromise,
+    PromiseNotKept,
     /// The members and the holder ignore membership changes.
     MembershipIgnored,
     /// A member does not wait after a membership change before it promises.
     NoMembershipWait,
     /// A member acknowledges renewals under a membership that it has appended but not applied.
-    AnswersUnapplied,
+    AcksUnderUnappliedMembership,
     /// Members wait only 98% of the lease duration before they promise.
     ShortWait,
 }
@@ -53,7 +53,7 @@ pub(crate) enum Weakening {
 /// delivery of all acks hides no violation. It shrinks the state space, which allows more events of
 /// other kinds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Acks {
+pub(crate) enum AckDelivery {
     Immediate,
     ImmediateOrLost,
     DelayedOrLost,
@@ -63,35 +63,35 @@ pub(crate) enum Acks {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct MemberState {
     /// The age of its last ack.
-    pub(crate) answered: u8,
+    pub(crate) last_ack_age: u8,
     /// The age of the start of its process.
-    pub(crate) started: u8,
+    pub(crate) process_age: u8,
     /// The age of the application of its current membership.
-    pub(crate) settled: u8,
+    pub(crate) membership_age: u8,
     /// The highest lease that it has promised not to renew, or 0 for none.
-    pub(crate) promised: u8,
+    pub(crate) promised_lease: u8,
     /// The highest lease whose promise is on its disk, or 0 for none.
-    pub(crate) promised_on_disk: u8,
+    pub(crate) promised_lease_on_disk: u8,
     /// The index of the membership under which it made the promise that is not on disk yet.
-    pub(crate) pending_config: u8,
+    pub(crate) pending_promise_membership: u8,
     /// One bit per membership: whether the leader has received this member's promise for the
     /// current lease under that membership.
-    pub(crate) votes_received: u8,
+    pub(crate) delivered_promise_bits: u8,
     /// Per membership, the age of the newest renewal whose ack the holder has received.
-    pub(crate) acked_age: [u8; CONFIGS],
+    pub(crate) acked_ages: [u8; MEMBERSHIPS_MAX],
     /// The age of the renewal whose ack is in flight. The expired age means that there is none.
-    pub(crate) ack_in_flight: u8,
+    pub(crate) in_flight_ack_age: u8,
     /// The number of log entries that it has appended.
-    pub(crate) appended: u8,
+    pub(crate) appended_len: u8,
     /// The number of log entries that it has applied.
-    pub(crate) applied: u8,
+    pub(crate) applied_len: u8,
 }
 
 /// An entry of the replicated log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Entry {
     /// A change to the next membership of the world.
-    Change,
+    MembershipChange,
     /// Replaces the lease that is current at this entry, which voids the promises about it.
     Lift,
     /// Marks the node `Lost` under the lease that is current at this entry. The value is the index
@@ -101,11 +101,11 @@ pub(crate) enum Entry {
 
 /// The result of applying a prefix of the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Applied {
+pub(crate) struct AppliedLog {
     pub(crate) lease: LeaseId,
-    pub(crate) config: u8,
+    pub(crate) membership_index: u8,
     /// The lease that was lost, if one was.
-    pub(crate) lost: Option<LeaseId>,
+    pub(crate) lost_lease: Option<LeaseId>,
 }
 
 /// The parameters of one exploration.
@@ -115,20 +115,20 @@ pub(crate) struct World {
     /// The lease duration in steps.
     pub(crate) lease_steps: u64,
     /// The memberships in the order in which the log goes through them.
-    pub(crate) configs: Vec<Membership>,
+    pub(crate) memberships: Vec<Membership>,
     /// The drift of the node's clock, in milliseconds per [`STEP_MS`].
     pub(crate) holder_drift_ms: i64,
     /// The drift of the members' clocks, in milliseconds per [`STEP_MS`].
     pub(crate) member_drift_ms: i64,
-    pub(crate) crashes: bool,
+    pub(crate) allows_crashes: bool,
     /// The maximum number of `Lift` entries in the log.
-    pub(crate) lifts: u8,
-    pub(crate) acks: Acks,
+    pub(crate) lifts_max: u8,
+    pub(crate) ack_delivery: AckDelivery,
     /// Whether disk writes complete, and members apply committed entries, immediately.
-    pub(crate) instant_disks: bool,
+    pub(crate) has_instant_disks: bool,
     /// How many members, counted from the first, have the same role in every membership. States
     /// that differ only in the order of these members are treated as equal.
-    pub(crate) symmetric_members: usize,
+    pub(crate) symmetric_member_count: usize,
     pub(crate) weakening: Option<Weakening>,
 }
 
@@ -139,7 +139,7 @@ pub(crate) fn membership(log_index: u64, voters: &[u64], new_voters: Option<&[u6
     Membership {
         id: MembershipId(LogIndex(log_index)),
         voters: id_set(voters),
-        joint: new_voters.map(id_set),
+        new_voters: new_voters.map(id_set),
     }
 }
 
@@ -150,24 +150,24 @@ impl World {
     }
 
     /// Whether the member is a voter in any membership.
-    pub(crate) fn takes_part(&self, member_index: u8) -> bool {
+    pub(crate) fn is_ever_voter(&self, member_index: u8) -> bool {
         let member = MemberId(u64::from(member_index) + 1);
-        self.configs.iter().any(|membership| membership.is_voter(member))
+        self.memberships.iter().any(|membership| membership.is_voter(member))
     }
 
-    pub(crate) fn is(&self, weakening: Weakening) -> bool {
+    pub(crate) fn has_weakening(&self, weakening: Weakening) -> bool {
         self.weakening == Some(weakening)
     }
 
     /// The age that a member assigns to a membership that it has just applied.
     pub(crate) fn age_of_new_membership(&self) -> u8 {
-        let skips_wait =
-            self.is(Weakening::NoMembershipWait) || self.is(Weakening::MembershipIgnored);
+        let skips_wait = self.has_weakening(Weakening::NoMembershipWait)
+            || self.has_weakening(Weakening::MembershipIgnored);
         if skips_wait { self.expired_age() } else { 0 }
     }
 
     /// The lease times that the holder uses.
-    fn times(&self) -> LeaseTimes {
+    fn holder_times(&self) -> LeaseTimes {
         let lease_ms = self.lease_steps * STEP_MS;
         let renew_interval_ms = lease_ms / 6;
         LeaseTimes::new(lease_ms, renew_interval_ms, KILL_DURATION_MS).unwrap()
@@ -175,8 +175,8 @@ impl World {
 
     /// The lease times that the members use.
     fn member_times(&self) -> LeaseTimes {
-        if !self.is(Weakening::ShortWait) {
-            return self.times();
+        if !self.has_weakening(Weakening::ShortWait) {
+            return self.holder_times();
         }
         let wait_ms = self.lease_steps * STEP_MS * 98 / 100;
         // Find a lease that is short enough for the real rule to yield exactly this wait.
@@ -189,40 +189,41 @@ impl World {
     }
 
     /// The reading of a clock with this drift per step, `age` steps ago.
-    fn clock_ms(drift_ms: i64, age: u8) -> u64 {
-        (NOW - u64::from(age)) * (STEP_MS.checked_add_signed(drift_ms).unwrap())
+    fn clock_reading_ms(drift_ms: i64, age: u8) -> u64 {
+        (CURRENT_STEP - u64::from(age)) * (STEP_MS.checked_add_signed(drift_ms).unwrap())
     }
 
-    fn member_ms(&self, age: u8) -> u64 {
-        Self::clock_ms(self.member_drift_ms, age)
+    fn member_clock_ms(&self, age: u8) -> u64 {
+        Self::clock_reading_ms(self.member_drift_ms, age)
     }
 
-    fn holder_ms(&self, age: u8) -> u64 {
-        Self::clock_ms(self.holder_drift_ms, age)
+    fn holder_clock_ms(&self, age: u8) -> u64 {
+        Self::clock_reading_ms(self.holder_drift_ms, age)
     }
 
     /// Applies a log or a log prefix, starting from lease 1 and the first membership.
-    pub(crate) fn apply(&self, log: &[Entry]) -> Applied {
-        let mut applied = Applied { lease: LeaseId(1), config: 0, lost: None };
+    pub(crate) fn apply_log(&self, log: &[Entry]) -> AppliedLog {
+        let mut applied = AppliedLog { lease: LeaseId(1), membership_index: 0, lost_lease: None };
         for entry in log {
             match entry {
-                Entry::Change => applied.config += 1,
+                Entry::MembershipChange => applied.membership_index += 1,
                 Entry::Lift => {
-                    let lift = yard_core::lease::Lift { node: NODE, lease: applied.lease };
+                    let lift = yard_core::lease::LiftPromises { node: NODE, lease: applied.lease };
                     applied.lease = lift.next_lease(applied.lease).unwrap();
                 }
                 Entry::Lost(membership_index) => {
-                    let voted_membership = self.configs[usize::from(*membership_index)].id;
-                    let mark_lost = yard_core::lease::Lost {
+                    let voted_membership = self.memberships[usize::from(*membership_index)].id;
+                    let mark_lost = yard_core::lease::MarkLost {
                         node: NODE,
                         lease: applied.lease,
                         membership: voted_membership,
                     };
-                    let current_membership = self.configs[usize::from(applied.config)].id;
+                    let current_membership =
+                        self.memberships[usize::from(applied.membership_index)].id;
                     if let Some(next_lease) =
                         mark_lost.next_lease(applied.lease, current_membership)
                     {
-                        applied.lost = Some(applied.lease);
+                        applied.lost_lease = Some(applied.lease);
                         applied.lease = next_lease;
                     }
                 }
@@ -232,62 +233,63 @@ impl World {
     }
 
     /// Rebuilds the member's automaton. Also returns its promise if that is not yet on disk.
-    pub(crate) fn grantor(
+    pub(crate) fn build_grantor(
         &self,
         member_state: &MemberState,
         log: &[Entry],
-    ) -> (LeaseGrantor, Option<Intent>) {
-        let applied = self.apply(&log[..usize::from(member_state.applied)]);
-        let latest_index = self.apply(&log[..usize::from(member_state.appended)]).config;
+    ) -> (LeaseGrantor, Option<PendingPromise>) {
+        let applied = self.apply_log(&log[..usize::from(member_state.applied_len)]);
+        let latest_index =
+            self.apply_log(&log[..usize::from(member_state.appended_len)]).membership_index;
         // The indexes of the memberships that the grantor sees as applied and as appended.
         let (applied_membership_index, appended_membership_index) = match self.weakening {
             Some(Weakening::MembershipIgnored) => (0, 0),
-            Some(Weakening::AnswersUnapplied) => (latest_index, latest_index),
-            Some(_) | None => (applied.config, latest_index),
+            Some(Weakening::AcksUnderUnappliedMembership) => (latest_index, latest_index),
+            Some(_) | None => (applied.membership_index, latest_index),
         };
-        let pending_lease = (member_state.promised > member_state.promised_on_disk)
-            .then_some(LeaseId(member_state.promised.into()));
+        let pending_lease = (member_state.promised_lease > member_state.promised_lease_on_disk)
+            .then_some(LeaseId(member_state.promised_lease.into()));
         let initial_index = match pending_lease {
-            Some(_) => member_state.pending_config,
+            Some(_) => member_state.pending_promise_membership,
             // The member applied its current membership after its start.
-            None if member_state.settled < member_state.started => 0,
+            None if member_state.membership_age < member_state.process_age => 0,
             None => applied_membership_index,
         };
-        let initial_membership = self.configs[usize::from(initial_index)].clone();
-        let started_at_ms = self.member_ms(member_state.started);
+        let initial_membership = self.memberships[usize::from(initial_index)].clone();
+        let started_at_ms = self.member_clock_ms(member_state.process_age);
         let mut grantor =
             LeaseGrantor::new(MemberId(1), initial_membership, self.member_times(), started_at_ms);
         if pending_lease.is_none_or(|lease| lease == applied.lease) {
             self.replay_lease(&mut grantor, member_state, applied.lease);
         }
-        if member_state.promised_on_disk > 0 {
-            let lease = LeaseId(member_state.promised_on_disk.into());
-            grantor.restore([PromiseRecord { node: NODE, lease }]);
+        if member_state.promised_lease_on_disk > 0 {
+            let lease = LeaseId(member_state.promised_lease_on_disk.into());
+            grantor.load_promises([PromiseRecord { node: NODE, lease }]);
         }
         let pending_promise = pending_lease.map(|lease| {
-            grantor.lease_applied(NODE, lease);
+            grantor.on_lease_applied(NODE, lease);
             // The member did promise, so its wait had elapsed. A much later time reproduces that.
-            match grantor.ask(NODE, lease, 2 * self.member_ms(0)) {
-                Judgement::Persist(promise) => promise,
+            match grantor.on_promise_request(NODE, lease, 2 * self.member_clock_ms(0)) {
+                PromiseResponse::MustPersist(promise) => promise,
                 other => panic!("no intent in {member_state:?}: {other:?}"),
             }
         });
         if pending_lease.is_some_and(|lease| lease != applied.lease) {
             self.replay_lease(&mut grantor, member_state, applied.lease);
         }
-        let applied_at_ms = self.member_ms(member_state.settled);
-        let membership = self.configs[usize::from(applied_membership_index)].clone();
-        grantor.membership_applied(membership, applied_at_ms);
-        grantor.membership_appended(self.configs[usize::from(appended_membership_index)].id);
+        let applied_at_ms = self.member_clock_ms(member_state.membership_age);
+        let membership = self.memberships[usize::from(applied_membership_index)].clone();
+        grantor.on_membership_applied(membership, applied_at_ms);
+        grantor.on_membership_appended(self.memberships[usize::from(appended_membership_index)].id);
         (grantor, pending_promise)
     }
 
     /// Replays the application of the lease, and the last ack if it is recent.
     fn replay_lease(&self, grantor: &mut LeaseGrantor, member_state: &MemberState, lease: LeaseId) {
-        grantor.lease_applied(NODE, lease);
-        if member_state.answered < self.expired_age() {
-            let renewal = self.renewal(lease, member_state.answered);
-            let ack = grantor.on_renewal(&renewal, self.member_ms(member_state.answered));
+        grantor.on_lease_applied(NODE, lease);
+        if member_state.last_ack_age < self.expired_age() {
+            let renewal = self.renewal(lease, member_state.last_ack_age);
+            let ack = grantor.on_renewal(&renewal, self.member_clock_ms(member_state.last_ack_age));
             assert!(ack.is_ok(), "{ack:?} in {member_state:?}");
         }
     }
@@ -295,67 +297,70 @@ impl World {
     /// The renewal that the holder sent `age` steps ago.
     pub(crate) fn renewal(&self, lease: LeaseId, age: u8) -> Renewal {
         let lease_ms = self.member_times().lease_ms();
-        Renewal { node: NODE, lease, sent_ms: self.holder_ms(age), lease_ms }
+        Renewal { node: NODE, lease, sent_at_ms: self.holder_clock_ms(age), lease_ms }
     }
 
     /// Delivers a renewal to the member. Returns the index of the membership in its ack, if any.
-    pub(crate) fn answer(
+    pub(crate) fn deliver_renewal(
         &self,
         member_state: &MemberState,
         log: &[Entry],
         lease: u64,
         age: u8,
     ) -> Option<u8> {
-        let (mut grantor, _) = self.grantor(member_state, log);
+        let (mut grantor, _) = self.build_grantor(member_state, log);
         let renewal = self.renewal(LeaseId(lease), age);
-        let ack = grantor.on_renewal(&renewal, self.member_ms(0)).ok()?;
-        assert_eq!(ack.sent_ms, renewal.sent_ms);
+        let ack = grantor.on_renewal(&renewal, self.member_clock_ms(0)).ok()?;
+        assert_eq!(ack.sent_at_ms, renewal.sent_at_ms);
         let membership_index =
-            self.configs.iter().position(|membership| *membership == ack.membership);
+            self.memberships.iter().position(|membership| *membership == ack.membership);
         membership_index.map(|index| index as u8)
     }
 
     /// Requests a promise from the member, and returns its reply.
-    pub(crate) fn ask(
+    pub(crate) fn request_promise(
         &self,
         member_state: &MemberState,
         log: &[Entry],
         lease: LeaseId,
     ) -> PromiseReply {
-        let (mut grantor, _) = self.grantor(member_state, log);
-        match grantor.ask(NODE, lease, self.member_ms(0)) {
-            Judgement::Promised(promise) => PromiseReply::Promised(self.config_of(&promise)),
-            Judgement::Persist(_) => PromiseReply::MustPersist,
-            Judgement::Pending | Judgement::Heard { .. } | Judgement::OtherLease { .. } => {
-                PromiseReply::Refused
+        let (mut grantor, _) = self.build_grantor(member_state, log);
+        match grantor.on_promise_request(NODE, lease, self.member_clock_ms(0)) {
+            PromiseResponse::Promised(promise) => {
+                PromiseReply::Promised(self.membership_index_of(&promise))
             }
+            PromiseResponse::MustPersist(_) => PromiseReply::MustPersist,
+            PromiseResponse::Persisting
+            | PromiseResponse::Waiting { .. }
+            | PromiseResponse::OtherLease { .. } => PromiseReply::Refused,
         }
     }
 
     /// The index of the membership under which a promise was made.
-    pub(crate) fn config_of(&self, promise: &Promise) -> u8 {
-        let index = self.configs.iter().position(|membership| membership.id == promise.membership);
+    pub(crate) fn membership_index_of(&self, promise: &Promise) -> u8 {
+        let index =
+            self.memberships.iter().position(|membership| membership.id == promise.membership);
         index.unwrap() as u8
     }
 
     /// The leader's vote on the loss of the lease, from the promises that it has received under one
     /// membership.
-    pub(crate) fn vote(
+    pub(crate) fn build_vote(
         &self,
-        members: &[MemberState; MEMBERS],
+        members: &[MemberState; MEMBER_COUNT],
         lease: LeaseId,
         membership_index: u8,
     ) -> LossVote {
-        let membership = self.configs[usize::from(membership_index)].clone();
+        let membership = self.memberships[usize::from(membership_index)].clone();
         let membership_id = membership.id;
         let mut vote = LossVote::new(NODE, lease, membership);
         for (index, member_state) in members.iter().enumerate() {
             let member = MemberId(index as u64 + 1);
-            if member_state.votes_received & (1 << membership_index) != 0 {
+            if member_state.delivered_promise_bits & (1 << membership_index) != 0 {
                 vote.on_promise(&Promise { member, node: NODE, lease, membership: membership_id });
             } else {
                 let heartbeat_age_ms = 0;
-                vote.on_heard(member, heartbeat_age_ms);
+                vote.on_not_promised(member, heartbeat_age_ms);
             }
         }
         vote
@@ -363,30 +368,31 @@ impl World {
 
     /// Rebuilds the node's automaton. `previous_lease_age` is the age of the last renewal that a
     /// majority had acknowledged when the node switched from lease 1 to lease 2.
-    pub(crate) fn holder(
+    pub(crate) fn build_holder(
         &self,
-        members: &[MemberState; MEMBERS],
+        members: &[MemberState; MEMBER_COUNT],
         lease: u8,
         previous_lease_age: u8,
     ) -> LeaseHolder {
-        let mut holder = LeaseHolder::new(NODE, LeaseId(1), self.times());
+        let mut holder = LeaseHolder::new(NODE, LeaseId(1), self.holder_times());
         if lease > 1 {
             if previous_lease_age < self.expired_age() {
-                let sent_at_ms = holder.renewal(self.holder_ms(previous_lease_age)).sent_ms;
+                let sent_at_ms =
+                    holder.create_renewal(self.holder_clock_ms(previous_lease_age)).sent_at_ms;
                 let previous_lease = 1;
                 let membership_index = 0;
-                for member in 1..=MEMBERS as u64 {
+                for member in 1..=MEMBER_COUNT as u64 {
                     let ack = self.ack(member, previous_lease, sent_at_ms, membership_index);
                     holder.on_ack(&ack, sent_at_ms);
                 }
             }
-            holder.succeed(LeaseId(u64::from(lease)), self.times());
+            holder.switch_lease(LeaseId(u64::from(lease)), self.holder_times());
         }
         for age in (0..self.expired_age()).rev() {
-            let sent_at_ms = holder.renewal(self.holder_ms(age)).sent_ms;
+            let sent_at_ms = holder.create_renewal(self.holder_clock_ms(age)).sent_at_ms;
             for (index, member_state) in members.iter().enumerate() {
-                for membership_index in 0..CONFIGS {
-                    if member_state.acked_age[membership_index] == age {
+                for membership_index in 0..MEMBERSHIPS_MAX {
+                    if member_state.acked_ages[membership_index] == age {
                         let ack = self.ack(
                             index as u64 + 1,
                             u64::from(lease),
@@ -404,40 +410,40 @@ impl World {
         holder
     }
 
-    fn ack(&self, member: u64, lease: u64, sent_at_ms: u64, membership_index: usize) -> Ack {
-        let membership = if self.is(Weakening::OneAck) {
+    fn ack(&self, member: u64, lease: u64, sent_at_ms: u64, membership_index: usize) -> RenewalAck {
+        let membership = if self.has_weakening(Weakening::OneAck) {
             // Each ack names a distinct membership in which its sender is the only voter.
             membership(100 + member, &[member], None)
         } else {
-            self.configs[membership_index].clone()
+            self.memberships[membership_index].clone()
         };
-        Ack {
+        RenewalAck {
             member: MemberId(member),
             node: NODE,
             lease: LeaseId(lease),
-            sent_ms: sent_at_ms,
+            sent_at_ms,
             membership,
         }
     }
 
     /// Whether the holder may act on its lease now.
-    pub(crate) fn held(&self, holder: &LeaseHolder) -> bool {
-        holder.may_start(self.holder_ms(0))
+    pub(crate) fn is_lease_held(&self, holder: &LeaseHolder) -> bool {
+        holder.may_start(self.holder_clock_ms(0))
     }
 
     /// Whether all processes under the lease are dead: the deadline and the kill time have passed.
-    pub(crate) fn killed(&self, holder: &LeaseHolder) -> bool {
-        let deadline_at_ms = holder.deadline_ms(Deadline::Strict);
-        deadline_at_ms.is_none_or(|at_ms| self.holder_ms(0) >= at_ms + KILL_DURATION_MS)
+    pub(crate) fn are_processes_dead(&self, holder: &LeaseHolder) -> bool {
+        let deadline_at_ms = holder.deadline_ms(DeadlineKind::Strict);
+        deadline_at_ms.is_none_or(|at_ms| self.holder_clock_ms(0) >= at_ms + KILL_DURATION_MS)
     }
 
     /// The age of the renewal from which the holder counts its deadline, capped at
     /// [`World::expired_age`].
-    pub(crate) fn held_age(&self, holder: &LeaseHolder) -> u8 {
-        let deadline_at_ms = holder.deadline_ms(Deadline::Strict);
-        let sent_at_ms = deadline_at_ms.map(|at_ms| at_ms - self.times().lease_ms());
+    pub(crate) fn renewal_age(&self, holder: &LeaseHolder) -> u8 {
+        let deadline_at_ms = holder.deadline_ms(DeadlineKind::Strict);
+        let sent_at_ms = deadline_at_ms.map(|at_ms| at_ms - self.holder_times().lease_ms());
         (0..self.expired_age())
-            .find(|&age| sent_at_ms == Some(self.holder_ms(age)))
+            .find(|&age| sent_at_ms == Some(self.holder_clock_ms(age)))
             .unwrap_or(self.expired_age())
     }
 }

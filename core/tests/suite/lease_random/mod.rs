@@ -3,16 +3,16 @@
 //! membership changes. The safety property is that of `lease_model`. The same schedules must find a
 //! violation for each weakened rule.
 
-mod chance;
+mod random;
+mod received_acks;
 mod run;
-mod told;
 
 use run::{Run, Summary, Weakening};
 
 /// Runs these seeds under the real rules, and asserts safety and sufficient coverage.
 fn assert_safe(seeds: std::ops::Range<u64>) {
     let summaries: Vec<(u64, Summary)> =
-        seeds.map(|seed| (seed, Run::new(seed, None).play())).collect();
+        seeds.map(|seed| (seed, Run::new(seed, None).simulate())).collect();
     let assert_coverage = |name: &str, predicate: fn(&Summary) -> bool, percent_min: usize| {
         let count = summaries.iter().filter(|(_, summary)| predicate(summary)).count();
         println!("{name} {count} of {}", summaries.len());
@@ -20,19 +20,25 @@ fn assert_safe(seeds: std::ops::Range<u64>) {
     };
     // If nodes lost their leases early in most schedules, even unsafe rules would pass. So each
     // situation must occur in a minimum percentage of the schedules.
-    assert_coverage("held", |summary| summary.held, 60);
-    assert_coverage("held after a restart or a change", |summary| summary.held_after_fault, 50);
-    assert_coverage("lost", |summary| summary.lost, 50);
-    assert_coverage("held, then lost", |summary| summary.held && summary.lost, 35);
-    assert_coverage("lifted", |summary| summary.lifted, 25);
-    assert_coverage("restarts", |summary| summary.restarts > 0, 50);
-    assert_coverage("changes", |summary| summary.changes > 0, 50);
-    let violating_seeds: Vec<u64> =
-        summaries.iter().filter(|(_, summary)| summary.violation).map(|(seed, _)| *seed).collect();
+    assert_coverage("held", |summary| summary.was_held, 60);
+    assert_coverage("held after a restart or a change", |summary| summary.was_held_after_fault, 50);
+    assert_coverage("lost", |summary| summary.was_lost, 50);
+    assert_coverage("held, then lost", |summary| summary.was_held && summary.was_lost, 35);
+    assert_coverage("lifted", |summary| summary.was_lifted, 25);
+    assert_coverage("restarts", |summary| summary.restart_count > 0, 50);
+    assert_coverage("changes", |summary| summary.membership_change_count > 0, 50);
+    let violating_seeds: Vec<u64> = summaries
+        .iter()
+        .filter(|(_, summary)| summary.has_violation)
+        .map(|(seed, _)| *seed)
+        .collect();
     assert!(violating_seeds.is_empty(), "violated by the seeds {violating_seeds:?}");
-    assert_coverage("grown from one member", |summary| summary.grown, 5);
-    let late_fencing_seeds: Vec<u64> =
-        summaries.iter().filter(|(_, summary)| summary.late).map(|(seed, _)| *seed).collect();
+    assert_coverage("grown from one member", |summary| summary.has_cluster_grown, 5);
+    let late_fencing_seeds: Vec<u64> = summaries
+        .iter()
+        .filter(|(_, summary)| summary.has_late_fencing)
+        .map(|(seed, _)| *seed)
+        .collect();
     assert!(
         late_fencing_seeds.is_empty(),
         "`fenced` ranks live for too long with the seeds {late_fencing_seeds:?}"
@@ -41,29 +47,30 @@ fn assert_safe(seeds: std::ops::Range<u64>) {
 
 /// Asserts that some seed violates the safety property under the weakened rule.
 fn assert_violated(weakening: Weakening) {
-    let violating_seed = (0..1_500).find(|&seed| Run::new(seed, Some(weakening)).play().violation);
+    let violating_seed =
+        (0..1_500).find(|&seed| Run::new(seed, Some(weakening)).simulate().has_violation);
     println!("{weakening:?}: violated by seed {violating_seed:?}");
     assert!(violating_seed.is_some(), "{weakening:?} is not detected");
 }
 
 #[test]
-fn the_property_holds_for_the_first_1500_seeds() {
+fn leases_are_safe_for_the_first_1500_seeds() {
     assert_safe(0..1_500);
 }
 
 #[test]
-fn the_property_holds_for_the_next_1500_seeds() {
+fn leases_are_safe_for_the_next_1500_seeds() {
     assert_safe(1_500..3_000);
 }
 
 #[test]
-fn weaker_rules_fail() {
+fn weakened_rules_are_unsafe() {
     for weakening in [
-        Weakening::TimeAtReply,
+        Weakening::TimeAtAckArrival,
         Weakening::OneAck,
         Weakening::NoRestartWait,
         Weakening::PromiseForgotten,
-        Weakening::NoPromise,
+        Weakening::PromiseNotKept,
         Weakening::MembershipIgnored,
         Weakening::NoMembershipWait,
         Weakening::ShortWait,

@@ -3,12 +3,12 @@
 use super::*;
 
 /// Adds a provider with a dedicated and a spot pool, each with one ready machine.
-pub(crate) fn add_pools(cluster: &mut Lab) {
+pub(crate) fn add_pools(cluster: &mut TestCluster) {
     let provider = cluster.add_provider("cloud");
     for (name, capacity_type) in [("gpu", Capacity::Dedicated), ("spot", Capacity::Spot)] {
         let pool = cluster.add_managed_pool(
             name,
-            Provisioning { capacity: capacity_type, ..provisioning(provider) },
+            ProvisioningSettings { capacity_type, ..default_provisioning(provider) },
         );
         let machine = cluster.order_machines(pool, 1)[0];
         cluster.boot_machine(machine, 2);
@@ -17,8 +17,8 @@ pub(crate) fn add_pools(cluster: &mut Lab) {
 
 /// Derives a command about services, pools or machines, and its actor, from random bytes.
 /// `kind_seed` selects the kind of command, and `target_seed` its service, pool or machine.
-pub(crate) fn command(
-    cluster: &Lab,
+pub(crate) fn provisioning_command(
+    cluster: &TestCluster,
     [kind_seed, target_seed, first_seed, second_seed]: [u8; 4],
 ) -> (Actor, Command) {
     let state = &cluster.state;
@@ -34,44 +34,49 @@ pub(crate) fn command(
     let machine_id =
         live_machine.filter(|_| target_seed < 240).unwrap_or(MachineId(target_seed.into()));
     let as_leader = |command| (Actor::Leader, Command::Provision(command));
-    let as_admin = |command| (cluster.user(), Command::Provision(command));
+    let as_admin = |command| (cluster.admin_actor(), Command::Provision(command));
     let drain_policies = [RunningJobs::Requeue, RunningJobs::Wait, RunningJobs::Terminate];
     let drain_policy = drain_policies[usize::from(second_seed % 3)];
-    let reason = reason_of(first_seed);
+    let reason = arbitrary_reason(first_seed);
     match (kind_seed % 25, pool, state.machines.get(&machine_id)) {
         (0, ..) => as_admin(match first_seed % 2 {
             0 => ProvisionCommand::AddService { name: "a".into(), kind: ServiceKind::Provider },
             _ => ProvisionCommand::RemoveService(service),
         }),
         (1, ..) => {
-            let instance =
-                (first_seed > 64).then(|| instance(if first_seed > 128 { "a" } else { "b" }));
+            let instance = (first_seed > 64)
+                .then(|| instance_for_account(if first_seed > 128 { "a" } else { "b" }));
             as_leader(ProvisionCommand::SetInstance(service, instance))
         }
-        (2, ..) => (cluster.user(), configuration(service, first_seed, second_seed)),
+        (2, ..) => {
+            (cluster.admin_actor(), arbitrary_pool_command(service, first_seed, second_seed))
+        }
         (3..=5, Some(pool), _) => {
-            let order = cluster.order_of(pool, 0, u64::from(first_seed % 4));
+            let order = cluster.build_order(pool, 0, u64::from(first_seed % 4));
             as_leader(ProvisionCommand::Order(Box::new(order)))
         }
-        (6..=8, _, Some(_)) => (Actor::Bearer, cluster.join_of(machine_id)),
-        (9..=11, _, Some(Machine { node: Some(node), name, drains: evacuation_number, .. })) => {
+        (6..=8, _, Some(_)) => (Actor::Bearer, cluster.join_command(machine_id)),
+        (9..=11, _, Some(Machine { node: Some(node), name, evacuation_number, .. })) => {
             let evacuation = (first_seed > 64)
-                .then_some(Evacuation { drain: *evacuation_number, unsaved: None });
+                .then_some(Evacuation { number: *evacuation_number, unsaved: None });
             let boot_id = BootId::from_u128(u128::from(second_seed / 128) + 1);
             let inventory = Inventory {
-                boot: boot_id,
+                boot_id,
                 evacuation,
                 ..machine_inventory(name, usize::from(second_seed % 4))
             };
-            (Actor::Node(*node), Command::Node(NodeCommand::Update { node: *node, inventory }))
+            (
+                Actor::Node(*node),
+                Command::Node(NodeCommand::UpdateInventory { node: *node, inventory }),
+            )
         }
         (12..=17, _, Some(machine)) => {
-            let observations =
-                [first_seed, second_seed].map(|seed| observation(machine.name.clone(), seed));
+            let observations = [first_seed, second_seed]
+                .map(|seed| arbitrary_observation(machine.name.clone(), seed));
             let observe = ProvisionCommand::Observe(observations.into());
             (Actor::User(machine.provider), Command::Provision(observe))
         }
-        (18, ..) => as_leader(ProvisionCommand::Keep(machine_id)),
+        (18, ..) => as_leader(ProvisionCommand::CancelDrain(machine_id)),
         (19, ..) => as_leader(ProvisionCommand::Delete {
             machine: machine_id,
             reason,
@@ -79,25 +84,26 @@ pub(crate) fn command(
         }),
         (20, ..) => as_leader(ProvisionCommand::Reboot(machine_id, reason)),
         (21, ..) if first_seed > 220 => {
-            as_admin(ProvisionCommand::DeleteUnknown(service, machine_name("gpu", 99)))
+            as_admin(ProvisionCommand::DeleteUnknown(service, generate_machine_name("gpu", 99)))
         }
-        (21, ..) if first_seed > 128 => as_admin(ProvisionCommand::Forget(machine_id)),
-        (21, ..) => {
-            (Actor::Leader, Command::Cluster(Cluster::CallRoll { after: state.rolls.number }))
+        (21, ..) if first_seed > 128 => as_admin(ProvisionCommand::ConfirmDeleted(machine_id)),
+        (21, ..) => (
+            Actor::Leader,
+            Command::Cluster(ClusterCommand::RotateArbiters {
+                persisted_set_number: state.rolls.number,
+            }),
+        ),
+        (24, Some(pool), _) => {
+            as_admin(arbitrary_budget_command(pool, cluster.workspace, first_seed, second_seed))
         }
-        (24, Some(pool), _) => as_admin(budget(pool, cluster.workspace, first_seed, second_seed)),
-        _ => as_leader(ProvisionCommand::Drain {
-            machine: machine_id,
-            reason,
-            running: drain_policy,
-        }),
+        _ => as_leader(ProvisionCommand::Drain { machine: machine_id, reason, drain_policy }),
     }
 }
 
-fn configuration(service: PrincipalId, first_seed: u8, second_seed: u8) -> Command {
-    let mut settings = provisioning(service);
-    settings.min = u32::from(second_seed % 3);
-    settings.max = u32::from(second_seed % 8);
+fn arbitrary_pool_command(service: PrincipalId, first_seed: u8, second_seed: u8) -> Command {
+    let mut settings = default_provisioning(service);
+    settings.machines_min = u32::from(second_seed % 3);
+    settings.machines_max = u32::from(second_seed % 8);
     settings.zones =
         ["a", "b"].into_iter().take(usize::from(first_seed % 3)).map(Box::from).collect();
     settings.vm_image = (first_seed > 200).then(|| "image".into());
@@ -107,10 +113,10 @@ fn configuration(service: PrincipalId, first_seed: u8, second_seed: u8) -> Comma
     let pool_name = ["gpu", "spot", "default", "a"][usize::from(first_seed % 4)];
     let should_create = first_seed % 8 == 3;
     let initial_count = u32::from(second_seed % 5);
-    configure(pool_name, should_create, settings, initial_count)
+    configure_pool_command(pool_name, should_create, settings, initial_count)
 }
 
-fn budget(
+fn arbitrary_budget_command(
     pool: PoolId,
     workspace: WorkspaceId,
     first_seed: u8,
@@ -128,22 +134,23 @@ fn budget(
     ProvisionCommand::SetBudget(key, (second_seed < 200).then_some(settings))
 }
 
-fn reason_of(seed: u8) -> Reason {
+fn arbitrary_reason(seed: u8) -> PhaseReason {
     match seed % 8 {
-        0 => Reason::Idle,
-        1 => Reason::Resized,
-        2 => Reason::Operator,
-        3 => Reason::CreateFailed(error(ErrorKind::Quota)),
-        4 => Reason::NotJoined,
-        5 => Reason::Unhealthy,
-        6 => Reason::Unreachable,
-        _ => Reason::Reclaimed,
+        0 => PhaseReason::Idle,
+        1 => PhaseReason::Resized,
+        2 => PhaseReason::Operator,
+        3 => PhaseReason::CreateFailed(provider_error(ProviderFailureKind::Quota)),
+        4 => PhaseReason::NotJoined,
+        5 => PhaseReason::Unhealthy,
+        6 => PhaseReason::Unreachable,
+        _ => PhaseReason::Reclaimed,
     }
 }
 
-fn observation(name: Box<str>, seed: u8) -> Observation {
-    let kinds = [ErrorKind::Capacity, ErrorKind::Quota, ErrorKind::Invalid];
-    let error = error(kinds[usize::from(seed / 16 % 3)]);
+fn arbitrary_observation(name: Box<str>, seed: u8) -> Observation {
+    let kinds =
+        [ProviderFailureKind::Capacity, ProviderFailureKind::Quota, ProviderFailureKind::Invalid];
+    let error = provider_error(kinds[usize::from(seed / 16 % 3)]);
     match seed % 16 {
         0..=3 => Observation::Created(name),
         4 => Observation::CreateFailed(name, error),
@@ -152,10 +159,10 @@ fn observation(name: Box<str>, seed: u8) -> Observation {
         8 => Observation::BootLog(name, "panic".into()),
         9 => Observation::Retrying(name, Some(error)),
         10 => {
-            let resources = Resources::of(&machine_inventory("m", 1));
+            let resources = MachineResources::from_inventory(&machine_inventory("m", 1));
             Observation::Shape("small".into(), if seed > 100 { Ok(resources) } else { Err(error) })
         }
-        11 => Observation::Unknown(vec![name, "other".into(), machine_name("gpu", 99)]),
+        11 => Observation::Unknown(vec![name, "other".into(), generate_machine_name("gpu", 99)]),
         _ => Observation::Deleted(name),
     }
 }

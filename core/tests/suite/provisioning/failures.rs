@@ -4,118 +4,147 @@ use super::*;
 use yard_core::limits::*;
 
 /// Reports, as the provider, that a machine could not be created, and then that it is deleted.
-fn fail(cloud: &mut Cloud, id: MachineId, kind: ErrorKind) {
-    cloud.lab.observe(id, |name| Observation::CreateFailed(name, error(kind)));
-    cloud.lab.observe(id, Observation::Deleted);
+fn fail_creation(cloud: &mut CloudFixture, id: MachineId, kind: ProviderFailureKind) {
+    cloud.cluster.observe(id, |name| Observation::CreateFailed(name, provider_error(kind)));
+    cloud.cluster.observe(id, Observation::Deleted);
 }
 
 /// The remaining back-off of each offering, in seconds.
-fn waits_s(cloud: &Cloud) -> Vec<u64> {
-    let pool = cloud.managed();
-    let now_ms = cloud.lab.now_ms;
+fn remaining_backoffs_s(cloud: &CloudFixture) -> Vec<u64> {
+    let pool = cloud.managed_pool();
+    let now_ms = cloud.cluster.now_ms;
     let remaining_s = |offering| {
-        pool.backoff(&offering, now_ms).map_or(0, |backoff| (backoff.until_ms - now_ms) / 1_000)
+        pool.active_backoff(&offering, now_ms)
+            .map_or(0, |backoff| (backoff.until_ms - now_ms) / 1_000)
     };
     pool.settings.offerings().map(remaining_s).collect()
 }
 
-fn two_shapes_in_two_zones() -> Cloud {
-    Cloud::with(|settings| {
+fn cloud_with_two_shapes_in_two_zones() -> CloudFixture {
+    CloudFixture::with_settings(|settings| {
         settings.shapes.push(ShapeChoice { name: "large".into(), ..settings.shapes[0].clone() });
         settings.zones = vec!["a".into(), "b".into()];
     })
 }
 
 #[test]
-fn a_lack_of_capacity_backs_off_one_zone_by_one_step_per_round_of_orders() {
-    let mut cloud = two_shapes_in_two_zones();
+fn a_capacity_error_backs_off_one_offering_and_doubles_once_per_round_of_orders() {
+    let mut cloud = cloud_with_two_shapes_in_two_zones();
     for expected_s in [30, 60, 120, 240, 480, 900, 900] {
-        let orders = [3, 1].map(|count| cloud.lab.order_machines(cloud.pool, count));
-        orders.concat().into_iter().for_each(|id| fail(&mut cloud, id, ErrorKind::Capacity));
-        assert_eq!(waits_s(&cloud), [expected_s, 0, 0, 0]);
-        let early_order = ProvisionCommand::Order(Box::new(cloud.lab.order_of(cloud.pool, 0, 1)));
-        cloud.lab.refused(Actor::Leader, Command::Provision(early_order));
-        cloud.lab.wait(expected_s * 1_000);
+        let orders = [3, 1].map(|count| cloud.cluster.order_machines(cloud.pool, count));
+        orders
+            .concat()
+            .into_iter()
+            .for_each(|id| fail_creation(&mut cloud, id, ProviderFailureKind::Capacity));
+        assert_eq!(remaining_backoffs_s(&cloud), [expected_s, 0, 0, 0]);
+        let early_order =
+            ProvisionCommand::Order(Box::new(cloud.cluster.build_order(cloud.pool, 0, 1)));
+        cloud.cluster.apply_refused(Actor::Leader, Command::Provision(early_order));
+        cloud.cluster.advance_time(expected_s * 1_000);
     }
-    assert_eq!(cloud.managed().failures, 0, "the breaker is for broken machines");
+    assert_eq!(cloud.managed_pool().consecutive_failures, 0, "the breaker is for broken machines");
     // All 7 rounds of 4 machines are counted in one entry.
-    assert_eq!(cloud.managed().errors.iter().map(|error| error.count).collect::<Vec<_>>(), [28]);
-    cloud.ready();
-    assert_eq!(cloud.managed().backoffs, []);
+    assert_eq!(
+        cloud.managed_pool().errors.iter().map(|error| error.count).collect::<Vec<_>>(),
+        [28]
+    );
+    cloud.add_ready_machine();
+    assert_eq!(cloud.managed_pool().backoffs, []);
 }
 
 #[test]
 fn a_quota_backs_off_all_zones_of_a_shape_and_initial_machines_are_ordered_again() {
-    let mut cloud = two_shapes_in_two_zones();
-    let settings = cloud.managed().settings.clone();
-    cloud.lab.ok(cloud.lab.user(), reconfigure_command("gpu", settings, 2));
-    let ids = cloud.lab.order_machines(cloud.pool, 3);
-    assert_eq!(cloud.managed().initial, 0);
-    fail(&mut cloud, ids[1], ErrorKind::Quota);
-    fail(&mut cloud, ids[2], ErrorKind::Quota);
-    cloud.lab.boot_machine(ids[0], 2);
-    assert_eq!((waits_s(&cloud), cloud.managed().initial), (vec![30, 30, 0, 0], 1));
+    let mut cloud = cloud_with_two_shapes_in_two_zones();
+    let settings = cloud.managed_pool().settings.clone();
+    cloud.cluster.apply_ok(cloud.cluster.admin_actor(), reconfigure_command("gpu", settings, 2));
+    let ids = cloud.cluster.order_machines(cloud.pool, 3);
+    assert_eq!(cloud.managed_pool().initial_remaining, 0);
+    fail_creation(&mut cloud, ids[1], ProviderFailureKind::Quota);
+    fail_creation(&mut cloud, ids[2], ProviderFailureKind::Quota);
+    cloud.cluster.boot_machine(ids[0], 2);
+    assert_eq!(
+        (remaining_backoffs_s(&cloud), cloud.managed_pool().initial_remaining),
+        (vec![30, 30, 0, 0], 1)
+    );
     // Configuring the pool again clears its back-offs, even without a change.
-    cloud.lab.ok(cloud.lab.user(), cloud.changed(|_| ()));
-    assert_eq!(waits_s(&cloud), [0; 4]);
+    cloud.cluster.apply_ok(cloud.cluster.admin_actor(), cloud.settings_command(|_| ()));
+    assert_eq!(remaining_backoffs_s(&cloud), [0; 4]);
 }
 
 #[test]
 fn the_breaker_opens_half_opens_and_closes() {
-    let mut cloud = Cloud::new();
-    let remaining_pause_ms =
-        |cloud: &Cloud| cloud.managed().paused_until_ms.saturating_sub(cloud.lab.now_ms);
-    for (failure_count, id) in (1..).zip(cloud.lab.order_machines(cloud.pool, 6)) {
-        cloud.destroy(id, Reason::NotJoined);
+    let mut cloud = CloudFixture::new();
+    let remaining_pause_ms = |cloud: &CloudFixture| {
+        cloud.managed_pool().paused_until_ms.saturating_sub(cloud.cluster.now_ms)
+    };
+    for (failure_count, id) in (1..).zip(cloud.cluster.order_machines(cloud.pool, 6)) {
+        cloud.force_delete(id, PhaseReason::NotJoined);
         assert_eq!(
             remaining_pause_ms(&cloud),
-            if failure_count < BREAKER_FAILURES { 0 } else { BREAKER_MS }
+            if failure_count < BREAKER_FAILURES { 0 } else { BREAKER_PAUSE_MS }
         );
     }
-    let early_order = ProvisionCommand::Order(Box::new(cloud.lab.order_of(cloud.pool, 0, 1)));
-    cloud.lab.refused(Actor::Leader, Command::Provision(early_order));
-    cloud.lab.wait(BREAKER_MS);
+    let early_order =
+        ProvisionCommand::Order(Box::new(cloud.cluster.build_order(cloud.pool, 0, 1)));
+    cloud.cluster.apply_refused(Actor::Leader, Command::Provision(early_order));
+    cloud.cluster.advance_time(BREAKER_PAUSE_MS);
     // A machine whose agent never starts does not close the breaker.
-    let probe_machine = cloud.order();
-    cloud.lab.ok(Actor::Bearer, cloud.lab.join_of(probe_machine));
-    cloud.destroy(probe_machine, Reason::Unreachable);
-    assert_eq!(remaining_pause_ms(&cloud), 2 * BREAKER_MS);
-    cloud.lab.wait(2 * BREAKER_MS);
-    let (id, _) = cloud.ready();
+    let probe_machine = cloud.order_machine();
+    cloud.cluster.apply_ok(Actor::Bearer, cloud.cluster.join_command(probe_machine));
+    cloud.force_delete(probe_machine, PhaseReason::Unreachable);
+    assert_eq!(remaining_pause_ms(&cloud), 2 * BREAKER_PAUSE_MS);
+    cloud.cluster.advance_time(2 * BREAKER_PAUSE_MS);
+    let (id, _) = cloud.add_ready_machine();
     cloud.report_stopped(id);
-    assert_eq!((cloud.managed().failures, cloud.managed().paused_until_ms), (0, 0));
+    assert_eq!(
+        (cloud.managed_pool().consecutive_failures, cloud.managed_pool().paused_until_ms),
+        (0, 0)
+    );
 }
 
 #[test]
 fn a_reboot_is_requested_once_and_dropped_if_the_machine_recovers() {
-    let mut cloud = Cloud::new();
-    let (id, node) = cloud.ready();
-    let reboot = ProvisionCommand::Reboot(id, Reason::Unhealthy);
-    cloud.lab.update_facts(node, |inventory| inventory.devices[0].healthy = false);
-    assert_eq!(cloud.machine(id).unhealthy_since_ms, Some(cloud.lab.now_ms));
-    cloud.lab.provision(reboot.clone());
-    cloud.lab.refused(Actor::Leader, Command::Provision(reboot.clone()));
-    assert_eq!(cloud.work().intents[0].wanted, Wanted::Reboot(1));
-    cloud.lab.observe(id, |name| Observation::Rebooted(name, 1));
-    cloud.lab.provision(reboot);
-    cloud.lab.update_facts(node, |inventory| inventory.devices[0].healthy = true);
-    assert_eq!(cloud.work().intents[0].wanted, Wanted::Watch { reachable: true });
-    assert_eq!((cloud.machine(id).unhealthy_since_ms, cloud.managed().repairs_ms.len()), (None, 2));
+    let mut cloud = CloudFixture::new();
+    let (id, node) = cloud.add_ready_machine();
+    let reboot = ProvisionCommand::Reboot(id, PhaseReason::Unhealthy);
+    cloud.cluster.update_inventory(node, |inventory| inventory.devices[0].healthy = false);
+    assert_eq!(cloud.machine(id).unhealthy_since_ms, Some(cloud.cluster.now_ms));
+    cloud.cluster.apply_provision_command(reboot.clone());
+    cloud.cluster.apply_refused(Actor::Leader, Command::Provision(reboot.clone()));
+    assert_eq!(cloud.provider_work().intents[0].action, DesiredAction::Reboot(1));
+    cloud.cluster.observe(id, |name| Observation::Rebooted(name, 1));
+    cloud.cluster.apply_provision_command(reboot);
+    cloud.cluster.update_inventory(node, |inventory| inventory.devices[0].healthy = true);
+    assert_eq!(
+        cloud.provider_work().intents[0].action,
+        DesiredAction::Watch { is_reachable: true }
+    );
+    assert_eq!(
+        (cloud.machine(id).unhealthy_since_ms, cloud.managed_pool().repaired_at_ms.len()),
+        (None, 2)
+    );
 }
 
 #[test]
-fn repeated_errors_keep_their_last_boot_logs_and_push_out_no_other() {
-    let mut cloud = Cloud::with(|settings| settings.max = 40);
-    let ids = cloud.lab.order_machines(cloud.pool, 2 * POOL_ERRORS_MAX as u64 + 1);
-    fail(&mut cloud, ids[0], ErrorKind::Invalid);
+fn repeated_errors_keep_their_last_boot_logs_and_evict_no_other_error() {
+    let mut cloud = CloudFixture::with_settings(|settings| settings.machines_max = 40);
+    let ids = cloud.cluster.order_machines(cloud.pool, 2 * POOL_ERRORS_MAX as u64 + 1);
+    fail_creation(&mut cloud, ids[0], ProviderFailureKind::Invalid);
     let long_log = format!("{}panic", "é".repeat(BOOT_LOG_BYTES_MAX));
     for &machine in &ids[1..] {
-        let reason = Reason::NotJoined;
-        cloud.lab.provision(ProvisionCommand::Delete { machine, reason, force: false });
-        cloud.lab.observe(machine, |name| Observation::BootLog(name, long_log.as_str().into()));
+        let reason = PhaseReason::NotJoined;
+        cloud.cluster.apply_provision_command(ProvisionCommand::Delete {
+            machine,
+            reason,
+            force: false,
+        });
+        cloud.cluster.observe(machine, |name| Observation::BootLog(name, long_log.as_str().into()));
     }
-    let (first_error, later_errors) = cloud.managed().errors.split_first().unwrap();
-    assert_eq!(first_error.reason, Reason::CreateFailed(error(ErrorKind::Invalid)));
+    let (first_error, later_errors) = cloud.managed_pool().errors.split_first().unwrap();
+    assert_eq!(
+        first_error.reason,
+        PhaseReason::CreateFailed(provider_error(ProviderFailureKind::Invalid))
+    );
     assert_eq!(
         (later_errors.len(), later_errors.iter().map(|entry| entry.count).sum::<u32>()),
         (3, 32)
@@ -127,13 +156,20 @@ fn repeated_errors_keep_their_last_boot_logs_and_push_out_no_other() {
 
 #[test]
 fn a_machine_counts_once_among_the_errors_although_it_is_drained_and_then_deleted() {
-    let mut cloud = Cloud::new();
-    let ids = [(); 3].map(|()| cloud.ready()).map(|(machine, _)| machine);
+    let mut cloud = CloudFixture::new();
+    let ids = [(); 3].map(|()| cloud.add_ready_machine()).map(|(machine, _)| machine);
     for machine in ids {
-        let reason = Reason::OrderIncomplete;
+        let reason = PhaseReason::OrderIncomplete;
         let drain_policy = RunningJobs::Wait;
-        cloud.lab.provision(ProvisionCommand::Drain { machine, reason, running: drain_policy });
+        cloud.cluster.apply_provision_command(ProvisionCommand::Drain {
+            machine,
+            reason,
+            drain_policy,
+        });
     }
-    ids.into_iter().for_each(|id| cloud.destroy(id, Reason::OrderIncomplete));
-    assert_eq!(cloud.managed().errors.iter().map(|error| error.count).collect::<Vec<_>>(), [3]);
+    ids.into_iter().for_each(|id| cloud.force_delete(id, PhaseReason::OrderIncomplete));
+    assert_eq!(
+        cloud.managed_pool().errors.iter().map(|error| error.count).collect::<Vec<_>>(),
+        [3]
+    );
 }

@@ -5,47 +5,50 @@ use yard_common::ExitCause;
 use yard_core::limits::*;
 
 /// The `Debug` form of the action that the provider must take for the first machine.
-fn wanted(cloud: &Cloud) -> String {
-    format!("{:?}", cloud.work().intents[0].wanted)
+fn desired_action(cloud: &CloudFixture) -> String {
+    format!("{:?}", cloud.provider_work().intents[0].action)
 }
 
-fn delete(machine: MachineId) -> ProvisionCommand {
-    ProvisionCommand::Delete { machine, reason: Reason::Idle, force: false }
+fn delete_idle_command(machine: MachineId) -> ProvisionCommand {
+    ProvisionCommand::Delete { machine, reason: PhaseReason::Idle, force: false }
 }
 
 #[test]
 fn a_machine_boots_works_drains_and_is_deleted_with_its_node() {
-    let mut cloud = Cloud::new();
-    let id = cloud.order();
-    assert_eq!(wanted(&cloud), "Create");
-    cloud.lab.observe(id, Observation::Created);
-    assert_eq!(wanted(&cloud), "Watch(reachable: false)");
-    cloud.lab.wait(1_000);
-    let node = cloud.lab.boot_machine(id, 2);
-    assert_eq!(wanted(&cloud), "Watch(reachable: true)");
-    cloud.lab.wait(2_000);
-    let job = cloud.lab.submit(single());
-    let allocation = cloud.lab.place(job, TaskRange::one(0), &[node]);
+    let mut cloud = CloudFixture::new();
+    let id = cloud.order_machine();
+    assert_eq!(desired_action(&cloud), "Create");
+    cloud.cluster.observe(id, Observation::Created);
+    assert_eq!(desired_action(&cloud), "Watch(reachable: false)");
+    cloud.cluster.advance_time(1_000);
+    let node = cloud.cluster.boot_machine(id, 2);
+    assert_eq!(desired_action(&cloud), "Watch(reachable: true)");
+    cloud.cluster.advance_time(2_000);
+    let job = cloud.cluster.submit(single_task_job());
+    let allocation = cloud.cluster.place(job, TaskRange::one(0), &[node]);
     let drain_policy = RunningJobs::Requeue;
-    let drain =
-        ProvisionCommand::Drain { machine: id, reason: Reason::Idle, running: drain_policy };
-    cloud.lab.refused(Actor::Leader, Command::Provision(drain.clone()));
-    cloud.lab.wait(4_000);
-    cloud.lab.run_to_end(node, allocation, ExitCause::Exited(0));
-    assert_eq!(cloud.machine(id).idle_since_ms, Some(cloud.lab.now_ms));
-    cloud.lab.provision(drain);
-    assert!(cloud.refusal(Command::Provision(delete(id))).contains("the only copy"));
-    cloud.lab.evacuate(id, None);
-    cloud.lab.provision(delete(id));
-    assert_eq!(wanted(&cloud), "Delete(boot_log: false)");
-    cloud.lab.wait(8_000);
-    cloud.lab.observe(id, Observation::Deleted);
-    assert!(cloud.lab.state.nodes.is_empty() && cloud.work().intents.is_empty());
-    cloud.lab.wait(DELETED_MACHINE_MS - 1);
-    assert_eq!(cloud.work().deleted.len(), 1);
-    cloud.lab.wait(1);
-    assert!(cloud.lab.state.machines.is_empty());
-    let machine_time = cloud.lab.state.machine_time(cloud.pool, cloud.lab.now_ms);
+    let drain = ProvisionCommand::Drain { machine: id, reason: PhaseReason::Idle, drain_policy };
+    cloud.cluster.apply_refused(Actor::Leader, Command::Provision(drain.clone()));
+    cloud.cluster.advance_time(4_000);
+    cloud.cluster.run_to_end(node, allocation, ExitCause::Exited(0));
+    assert_eq!(cloud.machine(id).idle_since_ms, Some(cloud.cluster.now_ms));
+    cloud.cluster.apply_provision_command(drain);
+    assert!(
+        cloud
+            .refusal_message(Command::Provision(delete_idle_command(id)))
+            .contains("the only copy")
+    );
+    cloud.cluster.report_evacuation(id, None);
+    cloud.cluster.apply_provision_command(delete_idle_command(id));
+    assert_eq!(desired_action(&cloud), "Delete(boot_log: false)");
+    cloud.cluster.advance_time(8_000);
+    cloud.cluster.observe(id, Observation::Deleted);
+    assert!(cloud.cluster.state.nodes.is_empty() && cloud.provider_work().intents.is_empty());
+    cloud.cluster.advance_time(DELETED_MACHINE_RETENTION_MS - 1);
+    assert_eq!(cloud.provider_work().deleted_machines.len(), 1);
+    cloud.cluster.advance_time(1);
+    assert!(cloud.cluster.state.machines.is_empty());
+    let machine_time = cloud.cluster.state.machine_time(cloud.pool, cloud.cluster.now_ms);
     let times_and_cost = (
         machine_time.boot_ms,
         machine_time.busy_ms,
@@ -57,156 +60,181 @@ fn a_machine_boots_works_drains_and_is_deleted_with_its_node() {
 
 #[test]
 fn a_token_admits_its_machine_until_the_agent_has_connected() {
-    let mut cloud = Cloud::new();
-    let id = cloud.order();
-    let other_machine = cloud.order();
-    let Command::Node(NodeCommand::Join { token, name, inventory, .. }) = cloud.lab.join_of(id)
+    let mut cloud = CloudFixture::new();
+    let id = cloud.order_machine();
+    let other_machine = cloud.order_machine();
+    let Command::Node(NodeCommand::Join { token, name, inventory, .. }) =
+        cloud.cluster.join_command(id)
     else {
         panic!("not a join")
     };
     let other_name = cloud.machine(other_machine).name.to_string();
-    for (name, secret_sha256) in
-        [("own".into(), MACHINE_SECRET), (other_name, MACHINE_SECRET), (name, [0; 32])]
-    {
+    for (name, secret_sha256) in [
+        ("own".into(), MACHINE_SECRET_SHA256),
+        (other_name, MACHINE_SECRET_SHA256),
+        (name, [0; 32]),
+    ] {
         let join = NodeCommand::Join { token, secret_sha256, name, inventory: inventory.clone() };
-        assert_eq!(cloud.lab.refused(Actor::Bearer, Command::Node(join)), Rejection::BadToken);
+        assert_eq!(
+            cloud.cluster.apply_refused(Actor::Bearer, Command::Node(join)),
+            Rejection::BadToken
+        );
     }
-    restore(&mut cloud.lab);
-    let join = cloud.lab.join_of(id);
-    let first_reply = cloud.lab.ok(Actor::Bearer, join.clone());
-    cloud.lab.wait(2 * DEDUP_LIFE_MS);
+    commit_restore(&mut cloud.cluster);
+    let join = cloud.cluster.join_command(id);
+    let first_reply = cloud.cluster.apply_ok(Actor::Bearer, join.clone());
+    cloud.cluster.advance_time(2 * DEDUP_RETENTION_MS);
     assert_eq!(
-        cloud.lab.ok(Actor::Bearer, join.clone()),
+        cloud.cluster.apply_ok(Actor::Bearer, join.clone()),
         first_reply,
         "a retried join gets the same reply"
     );
-    assert_eq!(cloud.machine(id).ready_ms, None);
-    cloud.lab.boot_machine(id, 2);
-    assert_eq!(cloud.lab.refused(Actor::Bearer, join), Rejection::BadToken);
-    cloud.lab.provision(delete(other_machine));
+    assert_eq!(cloud.machine(id).ready_at_ms, None);
+    cloud.cluster.boot_machine(id, 2);
+    assert_eq!(cloud.cluster.apply_refused(Actor::Bearer, join), Rejection::BadToken);
+    cloud.cluster.apply_provision_command(delete_idle_command(other_machine));
     assert_eq!(
-        cloud.lab.refused(Actor::Bearer, cloud.lab.join_of(other_machine)),
+        cloud.cluster.apply_refused(Actor::Bearer, cloud.cluster.join_command(other_machine)),
         Rejection::BadToken
     );
 }
 
 #[test]
 fn outdated_observations_change_nothing() {
-    let mut cloud = Cloud::new();
-    let (id, _) = cloud.ready();
+    let mut cloud = CloudFixture::new();
+    let (id, _) = cloud.add_ready_machine();
     let machine_before = cloud.machine(id).clone();
-    cloud.lab.observe(id, Observation::Created);
-    cloud.lab.observe(id, |name| Observation::CreateFailed(name, error(ErrorKind::Quota)));
-    cloud.lab.observe(id, |name| Observation::Rebooted(name, 1));
-    cloud.lab.observe(id, Observation::Deleted);
+    cloud.cluster.observe(id, Observation::Created);
+    cloud.cluster.observe(id, |name| {
+        Observation::CreateFailed(name, provider_error(ProviderFailureKind::Quota))
+    });
+    cloud.cluster.observe(id, |name| Observation::Rebooted(name, 1));
+    cloud.cluster.observe(id, Observation::Deleted);
     assert_eq!(*cloud.machine(id), machine_before);
-    cloud.destroy(id, Reason::Idle);
-    let pool_before = cloud.managed().clone();
-    cloud.lab.observe(id, Observation::Deleted);
+    cloud.force_delete(id, PhaseReason::Idle);
+    let pool_before = cloud.managed_pool().clone();
+    cloud.cluster.observe(id, Observation::Deleted);
     cloud.report_reclaimed(id);
-    assert_eq!(*cloud.managed(), pool_before);
+    assert_eq!(*cloud.managed_pool(), pool_before);
 }
 
 #[test]
-fn only_the_answer_to_the_current_drain_allows_a_deletion() {
-    let mut cloud = Cloud::new();
-    let (id, node) = cloud.ready();
-    let may_delete = |cloud: &Cloud| cloud.lab.state.may_delete(cloud.machine(id));
-    let unsaved_data = Unsaved { bytes: 9, jobs: vec![JobId(1)], why: "no space".into() };
+fn only_the_evacuation_report_for_the_current_drain_allows_a_deletion() {
+    let mut cloud = CloudFixture::new();
+    let (id, node) = cloud.add_ready_machine();
+    let may_delete = |cloud: &CloudFixture| cloud.cluster.state.may_delete(cloud.machine(id));
+    let unsaved_data = UnsavedData { bytes: 9, jobs: vec![JobId(1)], reason: "no space".into() };
     cloud.drain(id, RunningJobs::Wait);
-    cloud.lab.evacuate(id, Some(unsaved_data.clone()));
+    cloud.cluster.report_evacuation(id, Some(unsaved_data.clone()));
     assert!(!may_delete(&cloud));
-    cloud.lab.provision(ProvisionCommand::Keep(id));
+    cloud.cluster.apply_provision_command(ProvisionCommand::CancelDrain(id));
     assert_eq!(cloud.machine(id).unsaved, Some(unsaved_data));
-    assert!(cloud.lab.state.nodes[node].takes_work(cloud.lab.now_ms));
+    assert!(cloud.cluster.state.nodes[node].accepts_work(cloud.cluster.now_ms));
 
-    let backup = cloud.lab.state.clone();
+    let backup = cloud.cluster.state.clone();
     cloud.drain(id, RunningJobs::Wait);
-    cloud.lab.evacuate(id, None);
+    cloud.cluster.report_evacuation(id, None);
     assert!(may_delete(&cloud));
-    let evacuated_inventory = (*cloud.lab.state.nodes[node].facts).clone();
-    cloud.lab.provision(ProvisionCommand::Keep(id));
+    let evacuated_inventory = (*cloud.cluster.state.nodes[node].inventory).clone();
+    cloud.cluster.apply_provision_command(ProvisionCommand::CancelDrain(id));
     cloud.drain(id, RunningJobs::Wait);
     assert!(!may_delete(&cloud));
 
-    cloud.lab.state = backup;
-    cloud.lab.provision(ProvisionCommand::SetInstance(cloud.provider, Some(instance("a"))));
-    restore(&mut cloud.lab);
-    assert_eq!(cloud.lab.state.services[cloud.provider].active, None);
+    cloud.cluster.state = backup;
+    cloud.cluster.apply_provision_command(ProvisionCommand::SetInstance(
+        cloud.provider,
+        Some(instance_for_account("a")),
+    ));
+    commit_restore(&mut cloud.cluster);
+    assert_eq!(cloud.cluster.state.services[cloud.provider].active_instance, None);
     cloud.drain(id, RunningJobs::Wait);
-    cloud.lab.update_facts(node, |inventory| *inventory = evacuated_inventory);
+    cloud.cluster.update_inventory(node, |inventory| *inventory = evacuated_inventory);
     assert!(!may_delete(&cloud), "the evacuation report is from before the restore");
 }
 
 #[test]
-fn a_drained_machine_leaves_the_arbiters_before_it_is_deleted() {
+fn a_drained_machine_leaves_the_arbiter_set_before_it_is_deleted() {
     for leaves_by_timeout in [false, true] {
-        let mut cloud = Cloud::new();
-        let (id, _) = cloud.ready();
-        let rotate_arbiters = |cluster: &mut Lab| {
+        let mut cloud = CloudFixture::new();
+        let (id, _) = cloud.add_ready_machine();
+        let rotate_arbiters = |cluster: &mut TestCluster| {
             let set_number = cluster.state.rolls.number;
-            cluster.ok(Actor::Leader, Command::Cluster(Cluster::CallRoll { after: set_number }));
+            cluster.apply_ok(
+                Actor::Leader,
+                Command::Cluster(ClusterCommand::RotateArbiters {
+                    persisted_set_number: set_number,
+                }),
+            );
         };
-        rotate_arbiters(&mut cloud.lab);
+        rotate_arbiters(&mut cloud.cluster);
         cloud.drain(id, RunningJobs::Requeue);
-        cloud.lab.evacuate(id, None);
-        rotate_arbiters(&mut cloud.lab);
-        assert!(!cloud.lab.state.may_delete(cloud.machine(id)));
+        cloud.cluster.report_evacuation(id, None);
+        rotate_arbiters(&mut cloud.cluster);
+        assert!(!cloud.cluster.state.may_delete(cloud.machine(id)));
         if leaves_by_timeout {
-            cloud.lab.wait(ARBITER_EXIT_MS);
+            cloud.cluster.advance_time(ARBITER_EXIT_TIMEOUT_MS);
         } else {
-            rotate_arbiters(&mut cloud.lab);
+            rotate_arbiters(&mut cloud.cluster);
         }
-        assert_eq!(cloud.lab.events(), [yard_core::event::Event::Changed(Object::Machine(id))]);
-        cloud.lab.provision(delete(id));
+        assert_eq!(
+            cloud.cluster.last_events(),
+            [yard_core::event::Event::Changed(Object::Machine(id))]
+        );
+        cloud.cluster.apply_provision_command(delete_idle_command(id));
     }
 }
 
 #[test]
 fn commands_about_its_node_do_not_leak_a_machine() {
-    let mut cloud = Cloud::new();
-    let (id, node) = cloud.ready();
-    let admin = cloud.lab.user();
+    let mut cloud = CloudFixture::new();
+    let (id, node) = cloud.add_ready_machine();
+    let admin = cloud.cluster.admin_actor();
     let undrain = Command::Node(NodeCommand::Undrain(node));
     cloud.drain(id, RunningJobs::Wait);
-    assert!(cloud.refusal(Command::Node(NodeCommand::Remove(node))).contains("`yard machine rm"));
-    let schedule = DrainPlan { in_ms: 9, deadline_ms: None, reason: String::new() };
-    let postpone_drain = Command::Node(NodeCommand::Drain { node, plan: schedule });
-    assert!(cloud.refusal(postpone_drain).contains("already draining"));
-    cloud.lab.ok(admin, undrain.clone());
+    assert!(
+        cloud
+            .refusal_message(Command::Node(NodeCommand::Remove(node)))
+            .contains("`yard machine rm")
+    );
+    let schedule = DrainSchedule { delay_ms: 9, grace_ms: None, reason: String::new() };
+    let postpone_drain = Command::Node(NodeCommand::Drain { node, schedule });
+    assert!(cloud.refusal_message(postpone_drain).contains("already draining"));
+    cloud.cluster.apply_ok(admin, undrain.clone());
     assert_eq!(cloud.machine(id).phase, MachinePhase::Joined);
-    let confirm_deleted = Command::Provision(ProvisionCommand::Forget(id));
-    assert!(cloud.refusal(confirm_deleted.clone()).contains("not being deleted"));
-    cloud.lab.lose(node);
-    cloud.lab.ok(admin, Command::Node(NodeCommand::ConfirmDead(node)));
-    assert_eq!(wanted(&cloud), "Delete(boot_log: false)");
-    assert!(cloud.refusal(undrain).contains("cannot be undone"));
-    cloud.lab.bring_back(node);
-    assert!(cloud.refusal(confirm_deleted.clone()).contains("still running"));
-    cloud.lab.lose(node);
-    cloud.lab.ok(admin, confirm_deleted);
-    assert!(cloud.lab.state.nodes.is_empty() && cloud.work().deleted.len() == 1);
+    let confirm_deleted = Command::Provision(ProvisionCommand::ConfirmDeleted(id));
+    assert!(cloud.refusal_message(confirm_deleted.clone()).contains("not being deleted"));
+    cloud.cluster.mark_lost(node);
+    cloud.cluster.apply_ok(admin, Command::Node(NodeCommand::ConfirmDead(node)));
+    assert_eq!(desired_action(&cloud), "Delete(boot_log: false)");
+    assert!(cloud.refusal_message(undrain).contains("cannot be undone"));
+    cloud.cluster.mark_reachable(node);
+    assert!(cloud.refusal_message(confirm_deleted.clone()).contains("still running"));
+    cloud.cluster.mark_lost(node);
+    cloud.cluster.apply_ok(admin, confirm_deleted);
+    assert!(
+        cloud.cluster.state.nodes.is_empty() && cloud.provider_work().deleted_machines.len() == 1
+    );
 }
 
 #[test]
 #[ignore = "slow: 100,000 machines"]
 fn churn_does_not_grow_the_state_or_reach_the_node_limit() {
-    let mut cloud = Cloud::new();
-    cloud.lab.audit = false;
+    let mut cloud = CloudFixture::new();
+    cloud.cluster.should_audit = false;
     // The size of the state after each round of `DELETED_MACHINES_MAX` machines. No record expires
     // by age.
     let sizes = [(); 5].map(|()| {
         for _ in 0..DELETED_MACHINES_MAX {
-            let (id, _) = cloud.ready();
-            cloud.lab.now_ms += 100;
-            cloud.destroy(id, Reason::Idle);
+            let (id, _) = cloud.add_ready_machine();
+            cloud.cluster.now_ms += 100;
+            cloud.force_delete(id, PhaseReason::Idle);
         }
-        assert!(cloud.lab.state.nodes.is_empty());
-        assert_eq!(cloud.lab.state.machines.len(), DELETED_MACHINES_MAX);
-        cloud.lab.state.to_bytes().len()
+        assert!(cloud.cluster.state.nodes.is_empty());
+        assert_eq!(cloud.cluster.state.machines.len(), DELETED_MACHINES_MAX);
+        cloud.cluster.state.to_bytes().len()
     });
     println!("bytes of the state: {sizes:?}");
     // The last size may exceed the second by 10%, since larger ids and times take a few more bytes.
     assert!(sizes[4] < sizes[1] + sizes[1] / 10, "{sizes:?}");
-    assert_eq!(cloud.lab.state.check(), []);
+    assert_eq!(cloud.cluster.state.check(), []);
 }

@@ -6,7 +6,7 @@ mod machines;
 mod pools;
 mod retries;
 mod spending;
-mod unknown;
+mod unknown_vms;
 
 use crate::support::machines::*;
 use crate::support::*;
@@ -15,107 +15,122 @@ use yard_core::command::*;
 use yard_core::provision::*;
 
 /// A cluster with the provider `cloud` and its pool `gpu`.
-struct Cloud {
-    lab: Lab,
+struct CloudFixture {
+    cluster: TestCluster,
     provider: PrincipalId,
     pool: PoolId,
 }
 
-impl Cloud {
-    fn new() -> Cloud {
-        Cloud::with(|_| ())
+impl CloudFixture {
+    fn new() -> CloudFixture {
+        CloudFixture::with_settings(|_| ())
     }
 
-    fn with(change: impl FnOnce(&mut Provisioning)) -> Cloud {
-        let mut cluster = Lab::new();
+    fn with_settings(change: impl FnOnce(&mut ProvisioningSettings)) -> CloudFixture {
+        let mut cluster = TestCluster::new();
         let provider = cluster.add_provider("cloud");
-        let mut settings = provisioning(provider);
+        let mut settings = default_provisioning(provider);
         change(&mut settings);
         let pool = cluster.add_managed_pool("gpu", settings);
-        Cloud { lab: cluster, provider, pool }
+        CloudFixture { cluster, provider, pool }
     }
 
-    fn managed(&self) -> &ManagedPool {
-        &self.lab.state.managed_pools[self.pool]
+    fn managed_pool(&self) -> &ManagedPool {
+        &self.cluster.state.managed_pools[self.pool]
     }
 
     fn machine(&self, id: MachineId) -> &Machine {
-        &self.lab.state.machines[id]
+        &self.cluster.state.machines[id]
     }
 
     /// The command that changes the pool's settings.
-    fn changed(&self, change: impl FnOnce(&mut Provisioning)) -> Command {
-        let mut settings = self.managed().settings.clone();
+    fn settings_command(&self, change: impl FnOnce(&mut ProvisioningSettings)) -> Command {
+        let mut settings = self.managed_pool().settings.clone();
         change(&mut settings);
         reconfigure_command("gpu", settings, 0)
     }
 
-    fn order(&mut self) -> MachineId {
-        self.lab.order_machines(self.pool, 1)[0]
+    fn order_machine(&mut self) -> MachineId {
+        self.cluster.order_machines(self.pool, 1)[0]
     }
 
     /// Orders a machine, and boots it with 2 GPUs.
-    fn ready(&mut self) -> (MachineId, NodeId) {
-        let id = self.order();
-        (id, self.lab.boot_machine(id, 2))
+    fn add_ready_machine(&mut self) -> (MachineId, NodeId) {
+        let id = self.order_machine();
+        (id, self.cluster.boot_machine(id, 2))
     }
 
     fn drain(&mut self, machine: MachineId, drain_policy: RunningJobs) {
-        self.lab.provision(ProvisionCommand::Drain {
+        self.cluster.apply_provision_command(ProvisionCommand::Drain {
             machine,
-            reason: Reason::Resized,
-            running: drain_policy,
+            reason: PhaseReason::Resized,
+            drain_policy,
         });
     }
 
     /// Deletes a machine by force, and confirms the deletion as the provider.
-    fn destroy(&mut self, machine: MachineId, reason: Reason) {
-        self.lab.provision(ProvisionCommand::Delete { machine, reason, force: true });
-        self.lab.observe(machine, Observation::Deleted);
+    fn force_delete(&mut self, machine: MachineId, reason: PhaseReason) {
+        self.cluster.apply_provision_command(ProvisionCommand::Delete {
+            machine,
+            reason,
+            force: true,
+        });
+        self.cluster.observe(machine, Observation::Deleted);
     }
 
     /// Reports, as the provider, that the cloud has reclaimed a machine's VM.
     fn report_reclaimed(&mut self, id: MachineId) {
-        self.lab.observe(id, |machine| Observation::Stopped { machine, reclaimed: true });
+        self.cluster.observe(id, |machine| Observation::Stopped { machine, reclaimed: true });
     }
 
     /// Reports, as the provider, that a machine's VM has stopped without being reclaimed.
     fn report_stopped(&mut self, id: MachineId) {
-        self.lab.observe(id, |machine| Observation::Stopped { machine, reclaimed: false });
+        self.cluster.observe(id, |machine| Observation::Stopped { machine, reclaimed: false });
     }
 
     /// The work that the provider would receive now.
-    fn work(&self) -> ProviderWork {
-        work_for(&self.lab.state, self.provider, |machine| machine.token.to_string().into())
+    fn provider_work(&self) -> ProviderWork {
+        provider_work(&self.cluster.state, self.provider, |machine| {
+            machine.token.to_string().into()
+        })
     }
 
     /// Applies a command of the administrator that must be refused, and returns the message.
     #[track_caller]
-    fn refusal(&mut self, command: Command) -> String {
-        self.lab.refused(self.lab.user(), command).describe(&self.lab.state)
+    fn refusal_message(&mut self, command: Command) -> String {
+        self.cluster
+            .apply_refused(self.cluster.admin_actor(), command)
+            .describe(&self.cluster.state)
     }
 }
 
 /// The command that changes an existing pool, and asks for `initial_count` machines.
-fn reconfigure_command(pool_name: &str, settings: Provisioning, initial_count: u32) -> Command {
+fn reconfigure_command(
+    pool_name: &str,
+    settings: ProvisioningSettings,
+    initial_count: u32,
+) -> Command {
     let should_create = false;
-    configure(pool_name, should_create, settings, initial_count)
+    configure_pool_command(pool_name, should_create, settings, initial_count)
 }
 
-fn error(kind: ErrorKind) -> ProviderError {
+fn provider_error(kind: ProviderFailureKind) -> ProviderError {
     ProviderError { kind, message: "no".into() }
 }
 
 /// An instance of the provider service that manages this cloud account.
-fn instance(account: &str) -> Instance {
+fn instance_for_account(account: &str) -> ServiceInstance {
     let host = "h".into();
     let version = "0.4.0".into();
     let driver = "qemu".into();
-    Instance { host, version, driver, account: account.into() }
+    ServiceInstance { host, version, driver, account: account.into() }
 }
 
 /// Commits that the cluster was restored from a backup.
-fn restore(cluster: &mut Lab) {
+fn commit_restore(cluster: &mut TestCluster) {
     let incarnation = Incarnation(cluster.state.incarnation.0 + 1);
-    cluster.ok(Actor::Leader, Command::Cluster(Cluster::Restored { incarnation, after_ms: 0 }));
+    cluster.apply_ok(
+        Actor::Leader,
+        Command::Cluster(ClusterCommand::Restored { incarnation, backup_age_ms: 0 }),
+    );
 }

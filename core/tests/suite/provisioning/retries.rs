@@ -3,63 +3,68 @@
 use super::*;
 use yard_common::ExitCause;
 use yard_core::agent::ReportKind;
-use yard_core::job::{CheckpointPolicy, JobPlan};
-use yard_core::notice::{NoticeKind, NoticePlan};
-use yard_core::retry::{RetryPolicy, Tries};
+use yard_core::job::{CheckpointPolicy, CompiledJob};
+use yard_core::notice::{NoticeKind, NoticeReport};
+use yard_core::retry::{RetryCounts, RetryPolicy};
 
-fn spot() -> Cloud {
-    Cloud::with(|settings| settings.capacity = Capacity::Spot)
+fn cloud_with_spot_pool() -> CloudFixture {
+    CloudFixture::with_settings(|settings| settings.capacity_type = Capacity::Spot)
 }
 
 /// Submits a job that saves checkpoints and has no retries.
-fn submit(cloud: &mut Cloud, node_count: u32) -> JobId {
+fn submit_job_without_retries(cloud: &mut CloudFixture, node_count: u32) -> JobId {
     let retry = RetryPolicy { infra: 0, preempted: Some(0), ..RetryPolicy::default() };
-    let checkpoint = Some(CheckpointPolicy { notice_ms: 120_000, max_grace_ms: 600_000 });
-    cloud.lab.submit(JobPlan { retry, checkpoint, ..gang(node_count, 1) })
+    let checkpoint = Some(CheckpointPolicy { wait_ms: 120_000, total_wait_ms_max: 600_000 });
+    cloud.cluster.submit(CompiledJob { retry, checkpoint, ..gang_of(node_count, 1) })
 }
 
 /// Places the job's task on these nodes, and reports its start.
-fn run(cloud: &mut Cloud, job: JobId, nodes: &[NodeId]) -> AllocationId {
-    let allocation = cloud.lab.place(job, TaskRange::one(0), nodes);
+fn start_job(cloud: &mut CloudFixture, job: JobId, nodes: &[NodeId]) -> AllocationId {
+    let allocation = cloud.cluster.place(job, TaskRange::one(0), nodes);
     if nodes.len() > 1 {
-        nodes.iter().for_each(|node| drop(cloud.lab.report(*node, allocation, ReportKind::Ready)));
+        nodes
+            .iter()
+            .for_each(|node| drop(cloud.cluster.report(*node, allocation, ReportKind::Ready)));
     }
-    nodes.iter().for_each(|node| cloud.lab.start(*node, allocation, 1));
+    nodes.iter().for_each(|node| cloud.cluster.report_started(*node, allocation, 1));
     allocation
 }
 
 /// Boots a new machine, and starts the job on it.
-fn run_alone(cloud: &mut Cloud, job: JobId) -> (MachineId, NodeId, AllocationId) {
-    let (id, node) = cloud.ready();
-    (id, node, run(cloud, job, &[node]))
+fn start_on_new_machine(cloud: &mut CloudFixture, job: JobId) -> (MachineId, NodeId, AllocationId) {
+    let (id, node) = cloud.add_ready_machine();
+    (id, node, start_job(cloud, job, &[node]))
 }
 
 /// Asserts that the job's task is queued again, and has used no retry.
 #[track_caller]
-fn assert_requeued_for_free(cloud: &Cloud, job: JobId) {
-    let retry_counts = cloud.lab.state.jobs[job].tasks.get(0).unwrap().tries;
-    assert_eq!((&*cloud.lab.states(job), retry_counts), ("0:Queued", Tries::default()));
+fn assert_requeued_for_free(cloud: &CloudFixture, job: JobId) {
+    let retry_counts = cloud.cluster.state.jobs[job].tasks.get(0).unwrap().tries;
+    assert_eq!(
+        (&*cloud.cluster.task_states(job), retry_counts),
+        ("0:Queued", RetryCounts::default())
+    );
 }
 
 #[test]
 fn a_drain_requests_a_checkpoint_and_then_requeues_or_cancels() {
     for drain_policy in [RunningJobs::Requeue, RunningJobs::Terminate] {
-        let mut cloud = Cloud::new();
-        let job = submit(&mut cloud, 1);
-        let (id, node, allocation) = run_alone(&mut cloud, job);
+        let mut cloud = CloudFixture::new();
+        let job = submit_job_without_retries(&mut cloud, 1);
+        let (id, node, allocation) = start_on_new_machine(&mut cloud, job);
         cloud.drain(id, RunningJobs::Wait);
-        cloud.lab.wait(3_600_000);
-        assert_eq!(cloud.lab.states(job), "0:Running");
+        cloud.cluster.advance_time(3_600_000);
+        assert_eq!(cloud.cluster.task_states(job), "0:Running");
         cloud.drain(id, drain_policy);
-        assert!(cloud.lab.state.allocations[allocation].checkpoint_wait().is_some());
+        assert!(cloud.cluster.state.allocations[allocation].checkpoint_wait().is_some());
         let answers_stop = true;
-        cloud.lab.report(node, allocation, checkpoint(7, answers_stop));
-        cloud.lab.exit(node, allocation, ExitCause::Drained);
+        cloud.cluster.report(node, allocation, checkpoint_report(7, answers_stop));
+        cloud.cluster.report_exited(node, allocation, ExitCause::Drained);
         if drain_policy == RunningJobs::Requeue {
             assert_requeued_for_free(&cloud, job);
         } else {
-            assert_eq!(cloud.lab.states(job), "0:Cancelled");
-            let cancellation = cloud.lab.state.jobs[job].cancel_of(0).unwrap();
+            assert_eq!(cloud.cluster.task_states(job), "0:Cancelled");
+            let cancellation = cloud.cluster.state.jobs[job].cancellation_of(0).unwrap();
             assert!(cancellation.reason.contains(&*cloud.machine(id).name));
         }
     }
@@ -67,88 +72,91 @@ fn a_drain_requests_a_checkpoint_and_then_requeues_or_cancels() {
 
 #[test]
 fn a_manual_eviction_still_uses_a_retry() {
-    let mut cloud = Cloud::new();
-    let job = submit(&mut cloud, 1);
-    let (_, node, allocation) = run_alone(&mut cloud, job);
-    let schedule = DrainPlan { in_ms: 0, deadline_ms: Some(0), reason: String::new() };
-    cloud.lab.ok(cloud.lab.user(), Command::Node(NodeCommand::Drain { node, plan: schedule }));
-    cloud.lab.exit(node, allocation, ExitCause::Drained);
-    assert_eq!(cloud.lab.states(job), "0:Failed");
+    let mut cloud = CloudFixture::new();
+    let job = submit_job_without_retries(&mut cloud, 1);
+    let (_, node, allocation) = start_on_new_machine(&mut cloud, job);
+    let schedule = DrainSchedule { delay_ms: 0, grace_ms: Some(0), reason: String::new() };
+    cloud.cluster.apply_ok(
+        cloud.cluster.admin_actor(),
+        Command::Node(NodeCommand::Drain { node, schedule }),
+    );
+    cloud.cluster.report_exited(node, allocation, ExitCause::Drained);
+    assert_eq!(cloud.cluster.task_states(job), "0:Failed");
 }
 
 #[test]
-fn a_reclaim_costs_no_retry_however_it_becomes_known() {
-    let mut cloud = spot();
-    let job = submit(&mut cloud, 1);
+fn a_reclaim_uses_no_retry_regardless_of_how_it_is_detected() {
+    let mut cloud = cloud_with_spot_pool();
+    let job = submit_job_without_retries(&mut cloud, 1);
     for source in ["provider", "lease", "notice", "shutdown"] {
-        let (id, node, allocation) = run_alone(&mut cloud, job);
+        let (id, node, allocation) = start_on_new_machine(&mut cloud, job);
         let kind = NoticeKind::Gone;
         let name = "Preempt".into();
-        let notice = Some(NoticePlan { kind, name, in_ms: 30_000, lead_ms: 60_000 });
+        let notice = Some(NoticeReport { kind, name, starts_in_ms: 30_000, drain_lead_ms: 60_000 });
         let warning = match source {
-            "notice" => Some(NodeCommand::Notice { node, plan: notice }),
-            "shutdown" => Some(NodeCommand::GoesDown { node, for_ms: 30_000 }),
+            "notice" => Some(NodeCommand::SetNotice { node, notice }),
+            "shutdown" => Some(NodeCommand::ShuttingDown { node, duration_ms: 30_000 }),
             _ => None,
         };
         if let Some(warning) = warning {
-            cloud.lab.ok(Actor::Node(node), Command::Node(warning));
-            cloud.lab.exit(node, allocation, ExitCause::PlannedEvent);
+            cloud.cluster.apply_ok(Actor::Node(node), Command::Node(warning));
+            cloud.cluster.report_exited(node, allocation, ExitCause::PlannedEvent);
         } else if source == "lease" {
-            cloud.lab.lose(node);
+            cloud.cluster.mark_lost(node);
             assert_requeued_for_free(&cloud, job);
         }
         cloud.report_reclaimed(id);
         assert_requeued_for_free(&cloud, job);
-        cloud.lab.observe(id, Observation::Deleted);
-        assert!(cloud.lab.state.nodes.is_empty(), "{source}");
+        cloud.cluster.observe(id, Observation::Deleted);
+        assert!(cloud.cluster.state.nodes.is_empty(), "{source}");
         // The third early loss opens the circuit breaker, so wait until it allows orders again.
-        cloud.lab.wait(yard_core::limits::BREAKER_MS);
+        cloud.cluster.advance_time(yard_core::limits::BREAKER_PAUSE_MS);
     }
 }
 
 #[test]
 fn a_gang_that_fails_because_a_peer_was_reclaimed_uses_no_retry() {
-    let mut cloud = spot();
-    let job = submit(&mut cloud, 3);
+    let mut cloud = cloud_with_spot_pool();
+    let job = submit_job_without_retries(&mut cloud, 3);
     let [(reclaimed_machine, reclaimed_node), (_, first_survivor), (_, second_survivor)] =
-        [(); 3].map(|()| cloud.ready());
-    let allocation = run(&mut cloud, job, &[reclaimed_node, first_survivor, second_survivor]);
-    cloud.lab.exit(first_survivor, allocation, ExitCause::Exited(1));
+        [(); 3].map(|()| cloud.add_ready_machine());
+    let allocation = start_job(&mut cloud, job, &[reclaimed_node, first_survivor, second_survivor]);
+    cloud.cluster.report_exited(first_survivor, allocation, ExitCause::Exited(1));
     cloud.report_reclaimed(reclaimed_machine);
-    cloud.lab.observe(reclaimed_machine, Observation::Deleted);
+    cloud.cluster.observe(reclaimed_machine, Observation::Deleted);
     assert!(
-        cloud.lab.state.nodes.get(reclaimed_node).is_some(),
+        cloud.cluster.state.nodes.get(reclaimed_node).is_some(),
         "the attempt still refers to the node"
     );
-    cloud.lab.exit(second_survivor, allocation, ExitCause::StoppedWithGang);
+    cloud.cluster.report_exited(second_survivor, allocation, ExitCause::StoppedWithGang);
     assert_requeued_for_free(&cloud, job);
-    assert!(cloud.lab.state.nodes.get(reclaimed_node).is_none());
+    assert!(cloud.cluster.state.nodes.get(reclaimed_node).is_none());
 }
 
 #[test]
 fn a_job_that_crashes_spot_machines_runs_out_of_retries() {
     for does_node_return in [true, false] {
-        let mut cloud = spot();
+        let mut cloud = cloud_with_spot_pool();
         let retry = RetryPolicy { infra: 1, ..RetryPolicy::default() };
-        let job = cloud.lab.submit(JobPlan { retry, ..single() });
+        let job = cloud.cluster.submit(CompiledJob { retry, ..single_task_job() });
         for expected in ["0:Queued", "0:Queued", "0:Failed"] {
-            let (id, node, _) = run_alone(&mut cloud, job);
-            cloud.lab.lose(node);
+            let (id, node, _) = start_on_new_machine(&mut cloud, job);
+            cloud.cluster.mark_lost(node);
             if does_node_return {
-                cloud.lab.bring_back(node);
+                cloud.cluster.mark_reachable(node);
             } else {
-                cloud.destroy(id, Reason::Unreachable);
+                cloud.force_delete(id, PhaseReason::Unreachable);
             }
-            assert_eq!(cloud.lab.states(job), expected);
+            assert_eq!(cloud.cluster.task_states(job), expected);
         }
     }
 }
 
 #[test]
 fn the_failure_of_a_dedicated_machine_uses_a_retry() {
-    let mut cloud = Cloud::new();
-    let job = submit(&mut cloud, 1);
-    let (id, ..) = run_alone(&mut cloud, job);
+    let mut cloud = CloudFixture::new();
+    let job = submit_job_without_retries(&mut cloud, 1);
+    let (id, ..) = start_on_new_machine(&mut cloud, job);
     cloud.report_stopped(id);
-    assert_eq!(cloud.lab.states(job), "0:Failed");
+    assert_eq!(cloud.cluster.task_states(job), "0:Failed");
 }

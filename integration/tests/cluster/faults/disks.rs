@@ -1,8 +1,8 @@
 //! Coordinators' disks become full, or fail to flush, under load.
 
-use super::{HEALED, NEEDS, SEED, served};
-use crate::world::clients::Load;
-use crate::world::trio::{Setup, Trio};
+use super::{RECOVERY_TIME_MAX, REQUIREMENTS, SEED, await_service};
+use crate::world::clients::ClientLoad;
+use crate::world::trio::{Trio, TrioOptions};
 use crate::world::{await_some, await_true};
 use std::fs::{self, File};
 use std::io::Write;
@@ -11,7 +11,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Instant;
 
 /// Fills a disk with one file, and returns that file's path.
-fn fill(disk: &Path) -> PathBuf {
+fn fill_disk(disk: &Path) -> PathBuf {
     let path = disk.join("filler");
     let mut file = File::create(&path).expect("a file can be created");
     let zeros = vec![0; 64 << 10];
@@ -21,36 +21,37 @@ fn fill(disk: &Path) -> PathBuf {
 }
 
 #[test]
-fn disks_fill_up_under_load_one_and_then_a_majority() {
+fn one_disk_and_then_a_majority_fill_up_under_load() {
     let settings = "disk_floor_mib = 2\ndisk_reserve_mib = 2\n";
-    let cluster = Trio::start(Setup { disk_mib: Some(24), settings, ..Setup::default() });
-    let load = Load::start(&cluster, SEED);
-    load.await_more(100);
-    let first_leader = cluster.leader();
-    let mut fillers = vec![fill(&cluster.disk(first_leader))];
+    let cluster =
+        Trio::start(TrioOptions { disk_mib: Some(24), settings, ..TrioOptions::default() });
+    let load = ClientLoad::start(&cluster, SEED);
+    load.await_more_answers(100);
+    let first_leader = cluster.await_leader();
+    let mut fillers = vec![fill_disk(&cluster.disk_path(first_leader))];
     let second_leader = await_some("a leader with free space", || {
-        cluster.leader_now().filter(|leader| *leader != first_leader)
+        cluster.current_leader().filter(|leader| *leader != first_leader)
     });
-    load.await_more(50);
+    load.await_more_answers(50);
     // So far a majority had free space, so writes were refused only briefly. Now it no longer has.
-    fillers.push(fill(&cluster.disk(second_leader)));
-    let refusals_before = load.full();
-    await_true("new work is refused", || load.full() > refusals_before);
+    fillers.push(fill_disk(&cluster.disk_path(second_leader)));
+    let refusals_before = load.disk_full_errors();
+    await_true("new work is refused", || load.disk_full_errors() > refusals_before);
     // Calls that add no work, such as cancels, are still answered.
-    load.await_more(10);
+    load.await_more_answers(10);
     let freed_at = Instant::now();
     fillers.iter().for_each(|filler| fs::remove_file(filler).expect("the file can be removed"));
     await_true("no alarm is left", || {
         cluster.status().is_some_and(|status| status.alarms.is_empty())
     });
     let recovery_time = freed_at.elapsed();
-    served(&load);
+    await_service(&load);
     println!(
         "{first_leader} and {second_leader} were full, \
          normal {recovery_time:?} after there was room again"
     );
-    assert!(recovery_time < HEALED);
-    load.end(&cluster, NEEDS);
+    assert!(recovery_time < RECOVERY_TIME_MAX);
+    load.stop_and_check(&cluster, REQUIREMENTS);
 }
 
 /// Makes every later flush of a process fail, with strace's fault injection. A preloaded library
@@ -66,22 +67,22 @@ fn fail_flushes(pid: i32) -> Child {
 
 #[test]
 fn flushes_fail_under_load() {
-    let mut cluster = Trio::start(Setup::default());
-    let load = Load::start(&cluster, SEED);
+    let mut cluster = Trio::start(TrioOptions::default());
+    let load = ClientLoad::start(&cluster, SEED);
     for is_leader in [true, false] {
-        load.await_more(100);
-        let leader = cluster.leader();
+        load.await_more_answers(100);
+        let leader = cluster.await_leader();
         let member = if is_leader { leader } else { leader % 3 + 1 };
-        let mut tracer = fail_flushes(cluster.member(member).pid);
-        let exit = cluster.end_of(member);
+        let mut tracer = fail_flushes(cluster.process(member).pid);
+        let exit = cluster.await_exit(member);
         tracer.wait().expect("strace exits with its tracee");
-        assert_eq!(exit.code, 70, "{exit}");
-        exit.says(&["cannot", "os error 5"]);
-        let recovery_time = served(&load);
+        assert_eq!(exit.exit_code, 70, "{exit}");
+        exit.assert_stderr_has(&["cannot", "os error 5"]);
+        let recovery_time = await_service(&load);
         println!("{member} ended when {leader} led, served {recovery_time:?} later");
-        assert!(recovery_time < HEALED);
-        cluster.start_again(member);
-        cluster.await_whole();
+        assert!(recovery_time < RECOVERY_TIME_MAX);
+        cluster.restart(member);
+        cluster.await_caught_up();
     }
-    load.end(&cluster, NEEDS);
+    load.stop_and_check(&cluster, REQUIREMENTS);
 }

@@ -4,31 +4,32 @@
 //! checkers: the history must match the Raft log, and must be linearizable. A history with too few
 //! answered calls fails the test.
 
-mod deaths;
+mod crashes;
 mod disks;
 mod links;
-mod seeds;
+mod random;
 
-use crate::world::clients::Load;
+use crate::world::clients::ClientLoad;
 use std::time::{Duration, Instant};
-use yard_integration::replay::Needs;
+use yard_integration::replay::HistoryRequirements;
 
 /// The seed of the tests that have a fixed fault schedule.
 const SEED: u64 = 1;
 /// Calls with an unknown outcome come from client timeouts. These are rare, but affect all clients
 /// at the same time.
-const NEEDS: Needs = Needs { answered_min: 200, unknown_max: 40 };
+const REQUIREMENTS: HistoryRequirements =
+    HistoryRequirements { answered_min: 200, unknown_max: 40 };
 /// The time within which the cluster must recover after a fault.
-const HEALED: Duration = Duration::from_secs(20);
+const RECOVERY_TIME_MAX: Duration = Duration::from_secs(20);
 
 /// Keeps the current conditions for `duration`, while the load continues.
-fn last(duration: Duration) {
+fn keep_running_for(duration: Duration) {
     std::thread::sleep(duration);
 }
 
 /// Waits until clients get answers again, and returns how long that took.
-fn served(load: &Load) -> Duration {
+fn await_service(load: &ClientLoad) -> Duration {
     let started_at = Instant::now();
-    load.await_more(20);
+    load.await_more_answers(20);
     started_at.elapsed()
 }

@@ -1,167 +1,170 @@
 //! Jobs of a non-root account have the same privileges in an image as outside of one.
 
-use super::inside::{NONE, PRIVILEGES};
-use super::{Jobs, REFUSED, set_mode};
+use super::environment::{NO_PRIVILEGES, PRINT_PRIVILEGES};
+use super::{IMAGE_REFUSED, JobRunner, set_mode};
 use crate::multi_host::hosts::{self, Hosts};
-use crate::world::image::{Image, Layer, tool};
+use crate::world::image::{Image, Layer, run_tool};
 use crate::world::network::Network;
-use crate::world::registry::{Registry, USER};
+use crate::world::registry::{REGISTRY_USER, Registry};
 use serde_json::json;
 use std::fs;
 use std::os::unix::fs::{MetadataExt, chown};
 use std::path::PathBuf;
 
 /// The uid and gid of the test account `ann`.
-const ANN: u32 = 4_242;
+const ANN_ID: u32 = 4_242;
 
 /// Starts a host whose jobs run as `ann`, an account that exists only there. Also returns her home
 /// directory.
-fn start(settings: &str) -> (Hosts, PathBuf) {
-    let hosts = Hosts::start_with(1, settings);
+fn start_host_with_ann(settings: &str) -> (Hosts, PathBuf) {
+    let hosts = Hosts::start_with_settings(1, settings);
     let home = hosts.home.path("ann");
     for (name, entry_tail) in
-        [("passwd", format!("{ANN}::{}:/bin/sh", home.display())), ("group", "".into())]
+        [("passwd", format!("{ANN_ID}::{}:/bin/sh", home.display())), ("group", "".into())]
     {
         let system_file = format!("/etc/{name}");
         let copy = hosts.home.path(name);
         let existing_entries = fs::read_to_string(&system_file).expect("the machine has accounts");
-        fs::write(&copy, format!("{existing_entries}ann:x:{ANN}:{entry_tail}\n"))
+        fs::write(&copy, format!("{existing_entries}ann:x:{ANN_ID}:{entry_tail}\n"))
             .expect("a file can be written");
-        hosts.cover(1, &system_file, &copy);
+        hosts.replace_file(1, &system_file, &copy);
     }
     fs::create_dir(&home).expect("a directory can be created");
-    for directory in [&home, &hosts.home.work()] {
-        chown(directory, Some(ANN), Some(ANN)).expect("the tests run as root");
+    for directory in [&home, &hosts.home.work_dir()] {
+        chown(directory, Some(ANN_ID), Some(ANN_ID)).expect("the tests run as root");
     }
     ["", "n1"].iter().for_each(|relative_path| set_mode(&hosts.home.path(relative_path), 0o711));
-    Jobs(&hosts.home).run_as("ann");
+    JobRunner(&hosts.home).run_as("ann");
     (hosts, home)
 }
 
 #[test]
-fn a_user_is_herself_in_an_image_and_by_choice_root_there_alone() {
-    let (hosts, home) = start("");
-    let jobs = Jobs(&hosts.home);
+fn job_runs_as_its_user_and_optional_root_is_confined_to_the_image() {
+    let (hosts, home) = start_host_with_ann("");
+    let jobs = JobRunner(&hosts.home);
     let program = fs::read("/bin/busybox").expect("install busybox-static");
     let layer = Layer::new().file("root/own", 0o600, "root's\n").file("setuid/id", 0o4755, program);
-    let reference = Image::busybox().with(layer).write_layout(&hosts.home.path("layout"));
+    let reference = Image::busybox().with_layer(layer).write_layout(&hosts.home.path("layout"));
     let image_field = |option: &str| format!("image: {{ref: '{reference}', {option}}}");
     let script = format!(
-        "echo $(id -un) $(id -gn) $(/setuid/id -u) $HOME; {PRIVILEGES}; \
+        "echo $(id -un) $(id -gn) $(/setuid/id -u) $HOME; {PRINT_PRIVILEGES}; \
          cat ~root/own || echo closed; touch /bin/new || echo closed; touch made-by-$USER"
     );
-    let stdout = jobs.output(&image_field(""), &script);
-    assert_eq!(stdout, format!("ann ann {ANN} {}\n{NONE}\nclosed\nclosed\n", home.display()));
-    let stdout = jobs.output(&image_field("root: true"), &script);
-    assert_eq!(stdout, format!("root root 0 /root\n{NONE}\nroot's\n"));
+    let stdout = jobs.run(&image_field(""), &script);
+    assert_eq!(
+        stdout,
+        format!("ann ann {ANN_ID} {}\n{NO_PRIVILEGES}\nclosed\nclosed\n", home.display())
+    );
+    let stdout = jobs.run(&image_field("root: true"), &script);
+    assert_eq!(stdout, format!("root root 0 /root\n{NO_PRIVILEGES}\nroot's\n"));
     for name in ["made-by-ann", "made-by-root"] {
         assert_eq!(
-            hosts.home.work().join(name).metadata().expect("the job created the file").uid(),
-            ANN
+            hosts.home.work_dir().join(name).metadata().expect("the job created the file").uid(),
+            ANN_ID
         );
     }
-    let root_only_file = hosts.home.work().join("closed");
+    let root_only_file = hosts.home.work_dir().join("closed");
     fs::write(&root_only_file, "of the node's root\n").expect("a file can be written");
     set_mode(&root_only_file, 0o600);
-    assert_eq!(jobs.output(&image_field("root: true"), "cat closed || echo closed"), "closed\n");
+    assert_eq!(jobs.run(&image_field("root: true"), "cat closed || echo closed"), "closed\n");
 
     fs::write(home.join("notes"), "").expect("a file can be written");
     let script = "touch ~/new && ls ~";
-    assert_eq!(jobs.output(&image_field(""), script), "new\n");
+    assert_eq!(jobs.run(&image_field(""), script), "new\n");
     assert!(!home.join("new").exists());
-    assert_eq!(jobs.output(&image_field("home: true"), script), "new\nnotes\n");
+    assert_eq!(jobs.run(&image_field("home: true"), script), "new\nnotes\n");
     assert!(home.join("new").exists());
     let job = jobs.submit(&format!("image: '{reference}'\nworkdir: {}", home.display()), "ls");
-    assert_eq!(jobs.end(&job), "new\nnotes\n");
-    assert!(jobs.notes(&job).contains("your home"), "{}", jobs.notes(&job));
+    assert_eq!(jobs.await_success(&job), "new\nnotes\n");
+    assert!(jobs.prepare_log(&job).contains("your home"), "{}", jobs.prepare_log(&job));
 }
 
 #[test]
 fn the_files_that_a_job_names_are_read_as_its_user() {
-    let mut registry = Registry::at(&Network::address(hosts::USER));
-    let (hosts, home) = start(&registry.trust());
+    let mut registry = Registry::new(&Network::address(hosts::USER_MACHINE));
+    let (hosts, home) = start_host_with_ann(&registry.trust_settings());
     registry.start();
-    let jobs = Jobs(&hosts.home);
+    let jobs = JobRunner(&hosts.home);
     let layout = hosts.home.path("layout");
     let squashfs_path = hosts.home.path("app.sqsh");
     let files_dir = hosts.home.path("files").display().to_string();
-    tar::Archive::new(&*Layer::busybox().tar())
+    tar::Archive::new(&*Layer::busybox().into_tar())
         .unpack(&files_dir)
         .expect("the disk has free space");
     let squashfs_reference = squashfs_path.display().to_string();
-    tool("mksquashfs", &[&files_dir, &squashfs_reference, "-quiet", "-no-progress"]);
+    run_tool("mksquashfs", &[&files_dir, &squashfs_reference, "-quiet", "-no-progress"]);
     for (reference, path) in
         [(Image::busybox().write_layout(&layout), layout), (squashfs_reference, squashfs_path)]
     {
         let field = format!("image: '{reference}'");
-        assert_eq!(jobs.output(&field, "id -un"), "ann\n");
+        assert_eq!(jobs.run(&field, "id -un"), "ann\n");
         // The permissions are checked even though the node has cached the image by now.
         set_mode(&path, 0o700);
-        jobs.fails(&jobs.submit(&field, "true"), REFUSED, "is not readable");
+        jobs.assert_fails(&jobs.submit(&field, "true"), IMAGE_REFUSED, "is not readable");
     }
 
-    let reference = registry.put("app:1", &Image::named("ours"));
+    let reference = registry.put_image("app:1", &Image::named("ours"));
     let field = format!("image: {{ref: '{reference}', docker_config: true}}");
     let config = home.join(".docker/config.json");
-    let login =
-        json!({"auths": {&registry.host: {"username": USER, "password": registry.password}}});
+    let login = json!({"auths": {&registry.host: {"username": REGISTRY_USER, "password": registry.password}}});
     fs::create_dir(home.join(".docker")).expect("a directory can be created");
     fs::write(&config, login.to_string()).expect("a file can be written");
     set_mode(&config, 0o600);
-    jobs.fails(&jobs.submit(&field, "true"), REFUSED, "is not readable");
-    chown(&config, Some(ANN), Some(ANN)).expect("the tests run as root");
-    assert_eq!(jobs.output(&field, "cat /name"), "ours\n");
+    jobs.assert_fails(&jobs.submit(&field, "true"), IMAGE_REFUSED, "is not readable");
+    chown(&config, Some(ANN_ID), Some(ANN_ID)).expect("the tests run as root");
+    assert_eq!(jobs.run(&field, "cat /name"), "ours\n");
 }
 
 #[test]
-fn a_closed_directory_of_another_user_of_the_image_is_not_in_the_way() {
-    let (hosts, _) = start("");
+fn private_directory_of_another_image_user_does_not_block_mounts_or_home() {
+    let (hosts, _) = start_host_with_ann("");
     // Ubuntu images have such a home directory.
-    let layer = Layer::new().directory_of(1_000, "mnt/ubuntu", 0o750);
-    let image = Image::busybox().with(layer).configured(json!({"Env": ["HOME=/mnt/ubuntu"]}));
+    let layer = Layer::new().directory_owned_by(1_000, "mnt/ubuntu", 0o750);
+    let image =
+        Image::busybox().with_layer(layer).with_config(json!({"Env": ["HOME=/mnt/ubuntu"]}));
     let reference = image.write_layout(&hosts.home.path("layout"));
-    hosts.yard(&["mount", "create", "fast", "tmpfs"]).ok();
+    hosts.yard(&["mount", "create", "fast", "tmpfs"]).run_ok();
     for root in [false, true] {
         let fields = format!(
             "image: {{ref: '{reference}', root: {root}}}\n\
              mounts: [{{name: fast, path: /mnt/ubuntu/data}}]"
         );
-        Jobs(&hosts.home).output(&fields, "touch /mnt/ubuntu/data/new ~/new");
+        JobRunner(&hosts.home).run(&fields, "touch /mnt/ubuntu/data/new ~/new");
     }
 }
 
 #[test]
 fn a_job_owns_the_files_of_the_user_of_its_image() {
-    let (hosts, _) = start("");
-    let jobs = Jobs(&hosts.home);
-    let layer = Layer::new().text("etc/passwd", "app:x:1234:1234::/srv/app:/bin/sh\n");
-    let layer = layer.directory_of(1_234, "srv/app", 0o700).file("closed", 0o600, "");
-    let layer = layer.file_of(1_234, "srv/app/private", 0o600, b"private\n");
-    let layer = layer.file_of(1_234, "srv/app/tool", 0o755, b"#!/bin/sh\nid -u\n");
-    let image = Image::busybox().with(layer);
-    let image = image.configured(json!({"User": "app", "WorkingDir": "/srv/app"}));
+    let (hosts, _) = start_host_with_ann("");
+    let jobs = JobRunner(&hosts.home);
+    let layer = Layer::new().text_file("etc/passwd", "app:x:1234:1234::/srv/app:/bin/sh\n");
+    let layer = layer.directory_owned_by(1_234, "srv/app", 0o700).file("closed", 0o600, "");
+    let layer = layer.file_owned_by(1_234, "srv/app/private", 0o600, b"private\n");
+    let layer = layer.file_owned_by(1_234, "srv/app/tool", 0o755, b"#!/bin/sh\nid -u\n");
+    let image = Image::busybox().with_layer(layer);
+    let image = image.with_config(json!({"User": "app", "WorkingDir": "/srv/app"}));
     let reference = image.write_layout(&hosts.home.path("layout"));
     let script = "./tool; echo more >>private; cat private; touch new; cat /closed || echo closed";
     let job = jobs.submit(&format!("image: '{reference}'"), script);
-    assert_eq!(jobs.end(&job), format!("{ANN}\nprivate\nmore\nclosed\n"));
-    assert!(jobs.notes(&job).contains("own that user's files"), "{}", jobs.notes(&job));
+    assert_eq!(jobs.await_success(&job), format!("{ANN_ID}\nprivate\nmore\nclosed\n"));
+    assert!(jobs.prepare_log(&job).contains("own that user's files"), "{}", jobs.prepare_log(&job));
     let as_root = format!("image: {{ref: '{reference}', root: true}}");
-    assert_eq!(jobs.output(&as_root, "touch new && cat /closed && ./tool"), "0\n");
+    assert_eq!(jobs.run(&as_root, "touch new && cat /closed && ./tool"), "0\n");
 
     // Ownership is remapped only inside the image, not for the node's files.
-    let node_file = hosts.home.work().join("of-node");
+    let node_file = hosts.home.work_dir().join("of-node");
     fs::write(&node_file, "").expect("a file can be written");
     chown(&node_file, Some(1_234), Some(1_234)).expect("the tests run as root");
     set_mode(&node_file, 0o600);
     let node_workdir_field = format!("image: {{ref: '{reference}', use_workdir: false}}");
     assert_eq!(
-        jobs.output(&node_workdir_field, "ls of-node; cat of-node || echo closed"),
+        jobs.run(&node_workdir_field, "ls of-node; cat of-node || echo closed"),
         "of-node\nclosed\n"
     );
 }
 
 #[test]
-fn the_file_of_an_image_may_lie_on_a_volume() {
+fn image_file_can_be_stored_on_a_volume() {
     let temp_dir = tempfile::tempdir().expect("a directory can be created");
     let temp_path = |name: &str| temp_dir.path().join(name).display().to_string();
     // Jobs start as soon as the mount appears, so the files are copied before that.
@@ -176,51 +179,49 @@ umount "$staged"
     fs::write(temp_path("copy"), program).expect("a file can be written");
     set_mode(temp_path("copy").as_ref(), 0o755);
     Image::named("layout").write_layout(temp_path("images/layout").as_ref());
-    let files = Layer::busybox().text("name", "squashed\n").tar();
+    let files = Layer::busybox().text_file("name", "squashed\n").into_tar();
     tar::Archive::new(&*files).unpack(temp_path("files")).expect("the disk has free space");
-    tool(
+    run_tool(
         "mksquashfs",
         &[&temp_path("files"), &temp_path("images/app.sqsh"), "-quiet", "-no-progress"],
     );
-    let (hosts, _) = start(&format!("volume_programs = [\"copy={}\"]\n", temp_path("copy")));
+    let (hosts, _) =
+        start_host_with_ann(&format!("volume_programs = [\"copy={}\"]\n", temp_path("copy")));
     hosts
         .yard(&["mount", "create", "all", "custom", &temp_path("images"), "-O", "program=copy"])
-        .ok();
-    let jobs = Jobs(&hosts.home);
+        .run_ok();
+    let jobs = JobRunner(&hosts.home);
     let image_on_volume = |reference: &str| {
         format!("image: '{reference}'\nmounts: [{{name: all, sub: images, path: /mnt/i}}]")
     };
-    assert_eq!(jobs.output(&image_on_volume("oci:/mnt/i/layout"), "cat /name"), "layout\n");
-    assert_eq!(jobs.output(&image_on_volume("/mnt/i/app.sqsh"), "cat /name"), "squashed\n");
-    jobs.fails(
+    assert_eq!(jobs.run(&image_on_volume("oci:/mnt/i/layout"), "cat /name"), "layout\n");
+    assert_eq!(jobs.run(&image_on_volume("/mnt/i/app.sqsh"), "cat /name"), "squashed\n");
+    jobs.assert_fails(
         &jobs.submit(&image_on_volume("/mnt/i/no.sqsh"), "true"),
-        REFUSED,
+        IMAGE_REFUSED,
         "/mnt/i/no.sqsh does not exist",
     );
 }
 
 #[test]
 fn files_in_the_working_directory_are_collected_as_the_user() {
-    let (hosts, _) = start("");
-    let jobs = Jobs(&hosts.home);
-    let image = Image::busybox().configured(json!({"WorkingDir": "/workspace"}));
+    let (hosts, _) = start_host_with_ann("");
+    let jobs = JobRunner(&hosts.home);
+    let image = Image::busybox().with_config(json!({"WorkingDir": "/workspace"}));
     let reference = image.write_layout(&hosts.home.path("layout"));
-    let cat = |location: &str| hosts.home.yard(&["files", "cat", location]).ok().out;
+    let cat = |location: &str| hosts.home.yard(&["files", "cat", location]).run_ok().stdout;
     let as_user = format!("image: '{reference}'");
     let as_root = format!("image: {{ref: '{reference}', root: true}}");
     for fields in ["code: .", &as_user, &as_root] {
         let fields = format!("{fields}\noutputs: {{model: {{path: out}}}}");
-        jobs.output(&fields, "mkdir out logs; echo w > out/w; echo l > logs/l");
+        jobs.run(&fields, "mkdir out logs; echo w > out/w; echo l > logs/l");
         assert_eq!(cat("last:model/w") + &cat("last:workdir/logs/l"), "w\nl\n", "{fields}");
     }
     // A symlink gives the job no access to a file that its user cannot read.
     let root_only_file = hosts.home.path("closed");
     fs::write(&root_only_file, "root's\n").expect("a file can be written");
     set_mode(&root_only_file, 0o600);
-    jobs.output(
-        "outputs: {model: {path: link}}",
-        &format!("ln -s {} link", root_only_file.display()),
-    );
-    let shown = hosts.home.yard(&["show", "last"]).ok();
-    assert!(shown.out.contains("Permission denied"), "{shown}");
+    jobs.run("outputs: {model: {path: link}}", &format!("ln -s {} link", root_only_file.display()));
+    let shown = hosts.home.yard(&["show", "last"]).run_ok();
+    assert!(shown.stdout.contains("Permission denied"), "{shown}");
 }

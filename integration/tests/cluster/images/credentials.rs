@@ -1,43 +1,56 @@
 //! Registry credentials that expire, and credential helpers. The registry is real. A password
 //! "expires" when the secret is set to one that the registry rejects, and the helper is a script.
 
-use super::{FAILED, Jobs, REFUSED, SECRET, configure, private, set_mode};
+use super::{
+    IMAGE_FAILED, IMAGE_REFUSED, JobRunner, REGISTRY_SECRET, private_image_field,
+    reconfigure_agent, set_mode,
+};
 use crate::world::image::Image;
-use crate::world::registry::{Registry, USER};
-use crate::world::{Cluster, SMALL, await_true};
+use crate::world::registry::{REGISTRY_USER, Registry};
+use crate::world::{Cluster, SMALL_JOB, await_true};
 use serde_json::json;
 use std::fs;
 
 #[test]
 fn jobs_outlive_their_registry_password_and_helpers_serve_their_own_workspaces() {
     let cluster = Cluster::start(1);
-    let mut registry = Registry::at("127.0.0.1");
+    let mut registry = Registry::new("127.0.0.1");
     registry.start();
-    configure(&cluster, |settings| settings + &registry.trust() + &helpers(&cluster, &registry));
+    reconfigure_agent(&cluster, |settings| {
+        settings + &registry.trust_settings() + &helper_settings(&cluster, &registry)
+    });
     restart_with_expired_password(&cluster, &mut registry);
 
-    let jobs = Jobs(&cluster.home);
+    let jobs = JobRunner(&cluster.home);
     let image = Image::named("helped");
-    let push_image = |name: &str| format!("image: {}", registry.put(name, &image));
-    assert_eq!(jobs.output(&push_image("ours/app:1"), "cat /name"), "helped\n");
-    cluster.yard(&["workspace", "create", "other"]).ok();
+    let push_image = |name: &str| format!("image: {}", registry.put_image(name, &image));
+    assert_eq!(jobs.run(&push_image("ours/app:1"), "cat /name"), "helped\n");
+    cluster.yard(&["workspace", "create", "other"]).run_ok();
     let cached_image_field = format!("image: {{ref: '{}/ours/app:1', pull: never}}", registry.host);
     let other_workspace_job =
         jobs.submit(&format!("workspace: other\n{cached_image_field}"), "true");
-    jobs.fails(&other_workspace_job, REFUSED, "image.pull is never");
-    jobs.fails(&jobs.submit(&push_image("theirs/app:1"), "true"), REFUSED, "set image.login");
+    jobs.assert_fails(&other_workspace_job, IMAGE_REFUSED, "image.pull is never");
+    jobs.assert_fails(
+        &jobs.submit(&push_image("theirs/app:1"), "true"),
+        IMAGE_REFUSED,
+        "set image.login",
+    );
     let expected_error = "images.helpers.broken failed (exit status: 1) with \"no such role\"";
-    jobs.fails(&jobs.submit(&push_image("broken/app:1"), "true"), FAILED, expected_error);
+    jobs.assert_fails(
+        &jobs.submit(&push_image("broken/app:1"), "true"),
+        IMAGE_FAILED,
+        expected_error,
+    );
     let calls = fs::read_to_string(cluster.home.path("calls")).expect("the helper has run");
     assert_eq!(calls, format!("get {} ours\n", registry.host));
 }
 
 /// Writes a fake credential helper, and returns the agent settings that use it three times: each
 /// entry covers the repositories under its name.
-fn helpers(cluster: &Cluster, registry: &Registry) -> String {
+fn helper_settings(cluster: &Cluster, registry: &Registry) -> String {
     let program = cluster.home.path("helper");
     let calls = cluster.home.path("calls");
-    let answer = json!({"Username": USER, "Secret": registry.password});
+    let answer = json!({"Username": REGISTRY_USER, "Secret": registry.password});
     let script = format!(
         "#!/bin/sh\n[ $PROFILE = broken ] && echo no such role && exit 1\n\
          echo $1 $(cat) $PROFILE >>{calls:?}\necho '{answer}'\n"
@@ -56,39 +69,46 @@ fn helpers(cluster: &Cluster, registry: &Registry) -> String {
 
 /// Checks that a job can be restarted after its registry password has expired.
 fn restart_with_expired_password(cluster: &Cluster, registry: &mut Registry) {
-    let jobs = Jobs(&cluster.home);
-    let work_dir = cluster.home.work();
-    jobs.log_in(registry);
-    let reference = registry.put("app:1", &Image::named("first"));
+    let jobs = JobRunner(&cluster.home);
+    let work_dir = cluster.home.work_dir();
+    jobs.store_credentials(registry);
+    let reference = registry.put_image("app:1", &Image::named("first"));
     let file = format!(
         "{}\nworkdir: {work_dir:?}\nshell: [/bin/sh, -c]\nretry: {{infra: 0, backoff: 1s}}\n\
          command: cat /name >>ran; [ $YARD_ATTEMPT -gt 2 ] || exec sleep 600\n",
-        private(&reference)
+        private_image_field(&reference)
     );
     fs::write(work_dir.join("long.yaml"), file).expect("a file can be written");
-    let job = cluster.yard(&[&["submit", "long.yaml"][..], &SMALL].concat()).ok().out;
+    let job = cluster.yard(&[&["submit", "long.yaml"][..], &SMALL_JOB].concat()).run_ok().stdout;
     let job = job.trim();
     let images_run = || fs::read_to_string(work_dir.join("ran")).unwrap_or_default();
     await_true("the job runs", || images_run() == "first\n");
 
     // The password expires, and the tag moves. The node still has the pinned image, so it needs
     // neither.
-    cluster.yard(&["secret", "set", SECRET]).input(&format!("{USER}:expired")).ok();
-    registry.put("app:1", &Image::named("second"));
-    cluster.yard(&["requeue", job]).ok();
+    cluster
+        .yard(&["secret", "set", REGISTRY_SECRET])
+        .input(&format!("{REGISTRY_USER}:expired"))
+        .run_ok();
+    registry.put_image("app:1", &Image::named("second"));
+    cluster.yard(&["requeue", job]).run_ok();
     await_true("the job runs again", || images_run() == "first\nfirst\n");
 
     // Without the cached image, the node must pull it again, as a new node would.
-    cluster.yard(&["suspend", job]).ok();
+    cluster.yard(&["suspend", job]).run_ok();
     let remove = || cluster.yard(&["image", "rm", &reference, "--node", "n1"]).run();
-    await_true("the image is removed", || remove().code == 0);
-    cluster.yard(&["resume", job]).ok();
+    await_true("the image is removed", || remove().exit_code == 0);
+    cluster.yard(&["resume", job]).run_ok();
     await_true("the job waits for credentials", || {
-        cluster.yard(&["why", job]).ok().out.contains("PrepareFailed(ImageCredentials)")
+        cluster.yard(&["why", job]).run_ok().stdout.contains("PrepareFailed(ImageCredentials)")
     });
     // A new job fails instead of waiting, because it never had access to the image.
-    jobs.fails(&jobs.submit(&private(&reference), "true"), REFUSED, "rejected the credentials");
-    jobs.log_in(registry);
-    jobs.end(job);
+    jobs.assert_fails(
+        &jobs.submit(&private_image_field(&reference), "true"),
+        IMAGE_REFUSED,
+        "rejected the credentials",
+    );
+    jobs.store_credentials(registry);
+    jobs.await_success(job);
     assert_eq!(images_run(), "first\n".repeat(3));
 }

@@ -1,11 +1,11 @@
 //! Images on special nodes: with GPUs, with a small disk, or with an agent that does not run as
 //! root.
 
-use super::inside::{NONE, PRIVILEGES};
-use super::{FAILED, Jobs, configure, entries, set_mode};
-use crate::world::guard::Guard;
-use crate::world::image::{Image, Layer, tool};
-use crate::world::yard::{self, Running};
+use super::environment::{NO_PRIVILEGES, PRINT_PRIVILEGES};
+use super::{IMAGE_FAILED, JobRunner, directory_entries, reconfigure_agent, set_mode};
+use crate::world::guard::CleanupGuard;
+use crate::world::image::{Image, Layer, run_tool};
+use crate::world::yard::{self, RunningCommand};
 use crate::world::{Cluster, await_true};
 use serde_json::json;
 use std::fs;
@@ -13,13 +13,18 @@ use std::os::unix::fs::chown;
 use std::path::Path;
 
 /// The job field that selects the node that [`join_other_node`] starts.
-const THERE: &str = "place: {only_nodes: [other]}";
+const ON_OTHER_NODE: &str = "place: {only_nodes: [other]}";
 const ONE_GPU: &str = "resources: {gpus: 1}";
-const NOBODY: u32 = 65_534;
+const NOBODY_ID: u32 = 65_534;
 
 /// Starts a second node, named `other`, with its files in `directory`. The agent runs under the
 /// command `wrapper`, and `gpu_settings` is appended to its settings.
-fn join(cluster: &Cluster, directory: &Path, wrapper: &[&str], gpu_settings: &str) -> Running {
+fn join_other_node(
+    cluster: &Cluster,
+    directory: &Path,
+    wrapper: &[&str],
+    gpu_settings: &str,
+) -> RunningCommand {
     let text = format!(
         "directory = {:?}\naddress = \"127.0.0.1\"\ncgroup = \"none\"\n\
          jobs_as_agent = true\nlisten = \"none\"\n{gpu_settings}\n",
@@ -34,10 +39,12 @@ fn join(cluster: &Cluster, directory: &Path, wrapper: &[&str], gpu_settings: &st
         .for_each(|relative_path| set_mode(&cluster.home.path(relative_path), 0o755));
     let agent_command = |args: &[&str]| {
         let args = [&["agent"], args, &["--config", &config_file]].concat();
-        cluster.home.yard_of(&cluster.home.path("bin/yard"), &args).within(wrapper)
+        cluster.home.yard_with_program(&cluster.home.path("bin/yard"), &args).wrapped_in(wrapper)
     };
-    let token = cluster.yard(&["node", "invite"]).ok().out;
-    agent_command(&["join", &cluster.port.address(), "-", "--name", "other"]).input(&token).ok();
+    let token = cluster.yard(&["node", "invite"]).run_ok().stdout;
+    agent_command(&["join", &cluster.port.address(), "-", "--name", "other"])
+        .input(&token)
+        .run_ok();
     let running = agent_command(&["run"]).spawn();
     await_true("the node is up", || cluster.json(&["node", "show", "other"])["state"] == "Up");
     running
@@ -46,47 +53,53 @@ fn join(cluster: &Cluster, directory: &Path, wrapper: &[&str], gpu_settings: &st
 #[test]
 fn an_agent_that_is_not_root_runs_images_and_their_cdi_hooks() {
     let cluster = Cluster::start(1);
-    let jobs = Jobs(&cluster.home);
+    let jobs = JobRunner(&cluster.home);
     let node_dir = cluster.home.path("other");
     fs::create_dir(&node_dir).expect("a directory can be created");
-    chown(&node_dir, Some(NOBODY), Some(NOBODY)).expect("the tests run as root");
-    let user_flag = format!("--reuid={NOBODY}");
-    let group_flag = format!("--regid={NOBODY}");
+    chown(&node_dir, Some(NOBODY_ID), Some(NOBODY_ID)).expect("the tests run as root");
+    let user_flag = format!("--reuid={NOBODY_ID}");
+    let group_flag = format!("--regid={NOBODY_ID}");
     let cdi_dir = cluster.home.path("cdi");
-    describe_gpus(&cdi_dir, "other");
+    write_cdi_files(&cdi_dir, "other");
     let gpu_settings = format!("gpus_fake = 1\n[images]\ncdi_dirs = [{cdi_dir:?}]");
-    let _agent = join(
+    let _agent = join_other_node(
         &cluster,
         &node_dir,
         &["setpriv", &user_flag, &group_flag, "--clear-groups"],
         &gpu_settings,
     );
     jobs.run_as("nobody");
-    let lower = Layer::new().text("a/gone", "").text("a/emptied/old", "");
+    let lower = Layer::new().text_file("a/gone", "").text_file("a/emptied/old", "");
     // Even its owner cannot write to such a directory.
-    let lower = lower.directory("a/sealed", 0o555).text("a/sealed/kept", "");
-    let upper = Layer::new().text("a/.wh.gone", "").text("a/emptied/.wh..wh..opq", "");
-    let image = Image::busybox().with(lower).with(upper);
+    let lower = lower.directory("a/sealed", 0o555).text_file("a/sealed/kept", "");
+    let upper = Layer::new().text_file("a/.wh.gone", "").text_file("a/emptied/.wh..wh..opq", "");
+    let image = Image::busybox().with_layer(lower).with_layer(upper);
     let reference = image.write_layout(&cluster.home.path("layout"));
-    let script = format!("id -u; {PRIVILEGES}; touch /a/new; find /a -type f | sort; cat /hooked");
-    for (as_root, uid) in [(false, NOBODY), (true, 0)] {
-        let fields = format!("image: {{ref: '{reference}', root: {as_root}}}\n{THERE}\n{ONE_GPU}");
-        let stdout = jobs.output(&fields, &script);
-        assert_eq!(stdout, format!("{uid}\n{NONE}\n/a/new\n/a/sealed/kept\nran\n"));
+    let script =
+        format!("id -u; {PRINT_PRIVILEGES}; touch /a/new; find /a -type f | sort; cat /hooked");
+    for (as_root, uid) in [(false, NOBODY_ID), (true, 0)] {
+        let fields =
+            format!("image: {{ref: '{reference}', root: {as_root}}}\n{ON_OTHER_NODE}\n{ONE_GPU}");
+        let stdout = jobs.run(&fields, &script);
+        assert_eq!(stdout, format!("{uid}\n{NO_PRIVILEGES}\n/a/new\n/a/sealed/kept\nran\n"));
     }
     await_true("the writable layers are removed", || {
-        entries(&node_dir.join("agent/shims")).iter().all(|shim| !shim.join("top").exists())
+        directory_entries(&node_dir.join("agent/shims"))
+            .iter()
+            .all(|shim| !shim.join("top").exists())
     });
-    cluster.yard(&["image", "rm", &reference, "--node", "other"]).ok();
+    cluster.yard(&["image", "rm", &reference, "--node", "other"]).run_ok();
     await_true("the cached layers are removed", || {
-        entries(&node_dir.join("agent/cache/images")).iter().all(|store| entries(store).is_empty())
+        directory_entries(&node_dir.join("agent/cache/images"))
+            .iter()
+            .all(|store| directory_entries(store).is_empty())
     });
 }
 
 /// The mount point of a small tmpfs. Dropping the value unmounts it.
-struct Disk(String);
+struct TmpfsMount(String);
 
-impl Drop for Disk {
+impl Drop for TmpfsMount {
     fn drop(&mut self) {
         // The result is ignored: a panic here would hide the test's own failure.
         let _ = std::process::Command::new("umount").args(["-l", &self.0]).status();
@@ -94,28 +107,32 @@ impl Drop for Disk {
 }
 
 #[test]
-fn an_image_that_is_larger_than_the_disk_fails_alone() {
+fn image_larger_than_the_disk_fails_only_its_own_job() {
     let cluster = Cluster::start(1);
-    let jobs = Jobs(&cluster.home);
+    let jobs = JobRunner(&cluster.home);
     let disks = cluster.home.path("disks");
-    let _guard = Guard::of_mounts(disks.as_os_str());
+    let _guard = CleanupGuard::for_mounts(disks.as_os_str());
     let mount_point = disks.join("small").display().to_string();
-    let _tmpfs = Disk(mount_point.clone());
+    let _tmpfs = TmpfsMount(mount_point.clone());
     fs::create_dir_all(&mount_point).expect("a directory can be created");
-    tool("mount", &["-t", "tmpfs", "-o", "size=48m,mode=755", "tmpfs", &mount_point]);
-    let _agent = join(&cluster, mount_point.as_ref(), &["env"], "gpus = false");
+    run_tool("mount", &["-t", "tmpfs", "-o", "size=48m,mode=755", "tmpfs", &mount_point]);
+    let _agent = join_other_node(&cluster, mount_point.as_ref(), &["env"], "gpus = false");
     let image_field = |name: &str, image: Image| {
-        format!("image: '{}'\n{THERE}", image.write_layout(&cluster.home.path(name)))
+        format!("image: '{}'\n{ON_OTHER_NODE}", image.write_layout(&cluster.home.path(name)))
     };
-    let large = Image::busybox().with(Layer::new().file("large", 0o644, vec![1; 50 << 20]));
-    jobs.fails(&jobs.submit(&image_field("large", large), "true"), FAILED, "not enough disk space");
-    assert_eq!(jobs.output(&image_field("small", Image::named("small")), "cat /name"), "small\n");
+    let large = Image::busybox().with_layer(Layer::new().file("large", 0o644, vec![1; 50 << 20]));
+    jobs.assert_fails(
+        &jobs.submit(&image_field("large", large), "true"),
+        IMAGE_FAILED,
+        "not enough disk space",
+    );
+    assert_eq!(jobs.run(&image_field("small", Image::named("small")), "cat /name"), "small\n");
 }
 
 /// A CDI hook that appends its argument and environment to `/hooked` in the image. Like NVIDIA's
 /// `update-ldcache`, it finds the image through the OCI bundle, creates five namespaces, and mounts
 /// `/proc` there.
-const HOOK: &str = r#"#!/bin/sh
+const HOOK_SCRIPT: &str = r#"#!/bin/sh
 bundle=$(sed 's/.*"bundle": *"\([^"]*\)".*/\1/')
 root=$(sed 's/.*"path": *"\([^"]*\)".*/\1/' "$bundle/config.json")
 unshare --uts --ipc --net --pid --fork --mount-proc="$root/proc" true || exit
@@ -124,12 +141,12 @@ echo "$1" $(tr '\0' ' ' </proc/$$/environ) >>"$root/hooked"
 
 /// Writes a Container Device Interface (CDI) file for three GPUs to `directory`, with a fake driver
 /// library and a hook.
-fn describe_gpus(directory: &Path, node_name: &str) {
+fn write_cdi_files(directory: &Path, node_name: &str) {
     let driver = directory.join("driver");
     let hook = directory.join("hook");
     fs::create_dir(directory).expect("a directory can be created");
     fs::write(&driver, "driver\n").expect("a file can be written");
-    fs::write(&hook, HOOK).expect("a file can be written");
+    fs::write(&hook, HOOK_SCRIPT).expect("a file can be written");
     set_mode(&hook, 0o755);
     let device_node = |name: &str| json!({"path": format!("/dev/{name}"), "hostPath": "/dev/zero"});
     let gpu = |number: u8| {
@@ -155,37 +172,36 @@ fn describe_gpus(directory: &Path, node_name: &str) {
 }
 
 /// The FUSE device substitutes for the devices of IMEX, GDRCopy and GPUDirect Storage.
-const DEVICES: &str = "devices = ['/dev/fus*', '/dev/absent']\n";
+const EXTRA_DEVICES_SETTING: &str = "devices = ['/dev/fus*', '/dev/absent']\n";
 
 /// A cluster whose node has three fake GPUs and a CDI file, and the `image` field for its jobs.
-fn with_gpus() -> (Cluster, String) {
+fn start_with_gpus() -> (Cluster, String) {
     let cluster = Cluster::start(1);
     let cdi_dir = cluster.home.path("cdi");
-    describe_gpus(&cdi_dir, "n1");
-    configure(&cluster, |settings| {
+    write_cdi_files(&cdi_dir, "n1");
+    reconfigure_agent(&cluster, |settings| {
         let other_lines: Vec<&str> =
             settings.lines().filter(|line| !line.starts_with("gpus")).collect();
         format!(
-            "gpus_fake = 3\n{}\n[images]\ncdi_dirs = [{cdi_dir:?}]\n{DEVICES}",
+            "gpus_fake = 3\n{}\n[images]\ncdi_dirs = [{cdi_dir:?}]\n{EXTRA_DEVICES_SETTING}",
             other_lines.join("\n")
         )
     });
-    let image = Image::busybox().configured(json!({"Env": ["OF_IMAGE=yes"]}));
+    let image = Image::busybox().with_config(json!({"Env": ["OF_IMAGE=yes"]}));
     let image_field = format!("image: '{}'", image.write_layout(&cluster.home.path("layout")));
     (cluster, image_field)
 }
 
 #[test]
 fn an_image_gets_the_devices_and_the_driver_of_its_gpus_and_of_no_others() {
-    let (cluster, image_field) = with_gpus();
-    let jobs = Jobs(&cluster.home);
+    let (cluster, image_field) = start_with_gpus();
+    let jobs = JobRunner(&cluster.home);
     let cdi_dir = cluster.home.path("cdi");
     let script = "echo $CUDA_VISIBLE_DEVICES; ls /dev | grep nvidia | xargs; echo $OF_CDI; \
                   cat /usr/lib/libcuda.so.1 /hooked; head -c 3 /dev/nvidiactl | wc -c; \
                   test -w /usr/lib/libcuda.so.1 && echo >>/usr/lib/libcuda.so.1; true";
     for gpu_count in [1, 2] {
-        let stdout =
-            jobs.output(&format!("{image_field}\nresources: {{gpus: {gpu_count}}}"), script);
+        let stdout = jobs.run(&format!("{image_field}\nresources: {{gpus: {gpu_count}}}"), script);
         let (visible_gpus, remaining_lines) =
             stdout.split_once('\n').expect("the job printed several lines");
         let mut gpu_numbers: Vec<_> =
@@ -202,30 +218,33 @@ fn an_image_gets_the_devices_and_the_driver_of_its_gpus_and_of_no_others() {
     assert_eq!(fs::read_to_string(cdi_dir.join("driver")).expect("the driver exists"), "driver\n");
     let script = "ls /dev /usr/lib / | grep -E 'nvidia|cuda|hooked'; echo \"[$OF_CDI]\"; \
                   test -c /dev/fuse";
-    assert_eq!(jobs.output(&image_field, script), "[]\n", "a job without GPUs sees no driver");
+    assert_eq!(jobs.run(&image_field, script), "[]\n", "a job without GPUs sees no driver");
 }
 
 #[test]
 fn a_volume_replaces_no_file_that_root_reads_or_executes_for_an_image() {
-    let (cluster, image_field) = with_gpus();
-    let jobs = Jobs(&cluster.home);
+    let (cluster, image_field) = start_with_gpus();
+    let jobs = JobRunner(&cluster.home);
     let empty_dir = cluster.home.path("empty");
     fs::create_dir(&empty_dir).expect("a directory can be created");
-    cluster.yard(&["mount", "create", "empty", "local", &empty_dir.to_string_lossy()]).ok();
+    cluster.yard(&["mount", "create", "empty", "local", &empty_dir.to_string_lossy()]).run_ok();
     let with_volume_at = |path: &Path| {
         format!("{image_field}\nresources: {{gpus: 1}}\nmounts: [{{name: empty, path: {path:?}}}]")
     };
     // The volume hides the CDI file, the driver and the hook from the job, but not from root.
     let script = "cat /usr/lib/libcuda.so.1 /hooked /tmp/nvidia-mps/driver";
     assert_eq!(
-        jobs.output(&with_volume_at(&cluster.home.path("cdi")), script),
+        jobs.run(&with_volume_at(&cluster.home.path("cdi")), script),
         "driver\nran\ndriver\n"
     );
     let default_shims_mount = "mounts=[{name: empty, path: /var/lib/yard/agent/shims}]";
     let refused =
         cluster.yard(&["submit", "--dry-run", "--set", default_shims_mount, "--", "true"]).run();
-    assert!(refused.code != 0 && refused.err.contains("the agent's own files"), "{refused}");
-    let job = jobs.submit(&with_volume_at(&cluster.dev("n1").join("shims")), "true");
+    assert!(
+        refused.exit_code != 0 && refused.stderr.contains("the agent's own files"),
+        "{refused}"
+    );
+    let job = jobs.submit(&with_volume_at(&cluster.dev_path("n1").join("shims")), "true");
     jobs.wait(&job);
-    assert!(jobs.notes(&job).contains("would hide the agent's own files"));
+    assert!(jobs.prepare_log(&job).contains("would hide the agent's own files"));
 }

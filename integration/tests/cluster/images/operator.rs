@@ -1,86 +1,105 @@
 //! Image management for operators: `yard image`, and a pool's default and preloaded images.
 
-use super::{Jobs, REFUSED, configure, entries, private, with_registry};
+use super::{
+    IMAGE_REFUSED, JobRunner, directory_entries, private_image_field, reconfigure_agent,
+    start_with_registry,
+};
 use crate::world::gate::Gate;
 use crate::world::image::{Image, Layer};
-use crate::world::registry::once;
+use crate::world::registry::single_pull_requests;
 use crate::world::{Cluster, await_true};
 use serde_json::Value;
 
 /// The images that `n1` has cached.
-fn listed(cluster: &Cluster) -> Vec<Value> {
+fn cached_images(cluster: &Cluster) -> Vec<Value> {
     let list = cluster.json(&["image", "ls", "--node", "n1"]);
     list["items"].as_array().cloned().unwrap_or_default()
 }
 
-fn references(cluster: &Cluster) -> Vec<String> {
+fn cached_references(cluster: &Cluster) -> Vec<String> {
     let reference = |image: &Value| image["reference"].as_str().unwrap_or_default().to_string();
-    listed(cluster).iter().map(reference).collect()
+    cached_images(cluster).iter().map(reference).collect()
 }
 
 #[test]
-fn operators_bring_images_to_a_node_and_take_them_away() {
-    let (cluster, mut registry) = with_registry();
-    let jobs = Jobs(&cluster.home);
+fn operators_can_pull_and_remove_images_on_a_node() {
+    let (cluster, mut registry) = start_with_registry();
+    let jobs = JobRunner(&cluster.home);
     let image = Image::named("first");
-    let first_reference = registry.put("a:1", &image);
-    let second_reference = registry.put("a:2", &Image::named("second"));
+    let first_reference = registry.put_image("a:1", &image);
+    let second_reference = registry.put_image("a:2", &Image::named("second"));
     let image_command =
         |subcommand: &str, image: &str| cluster.yard(&["image", subcommand, image, "--node", "n1"]);
     let refused = image_command("pull", &first_reference).run();
-    assert_ne!(refused.says(&["login"]).code, 0, "{refused}");
+    assert_ne!(refused.assert_stderr_has(&["login"]).exit_code, 0, "{refused}");
     cluster.yard(&["image", "login", &registry.host]).input("no user").exits(64);
-    cluster.yard(&["image", "login", &registry.host]).input(&registry.login()).ok();
+    cluster.yard(&["image", "login", &registry.host]).input(&registry.credentials()).run_ok();
     // Discards the requests recorded so far.
-    registry.requests();
-    image_command("pull", &first_reference).ok().says(&[&image.manifest().digest]);
-    registry.await_sent(&image);
-    assert_eq!(registry.asked(), once(&image, "1"));
-    cluster.yard(&["image", "pull", &second_reference]).exits(64).says(&["--node", "--pool"]);
+    registry.take_requests();
+    image_command("pull", &first_reference).run_ok().assert_stderr_has(&[&image.manifest().digest]);
+    registry.await_layers_sent(&image);
+    assert_eq!(registry.take_request_summaries(), single_pull_requests(&image, "1"));
+    cluster
+        .yard(&["image", "pull", &second_reference])
+        .exits(64)
+        .assert_stderr_has(&["--node", "--pool"]);
     cluster.yard(&["image", "pull", &second_reference, "--pool", "absent"]).exits(66);
-    cluster.yard(&["image", "pull", &second_reference, "--pool", "default"]).ok().says(&["n1 has"]);
+    cluster
+        .yard(&["image", "pull", &second_reference, "--pool", "default"])
+        .run_ok()
+        .assert_stderr_has(&["n1 has"]);
     assert_eq!(cluster.json(&["image", "ls"])["items"].as_array().map(Vec::len), Some(2));
-    assert_eq!(references(&cluster), [&*first_reference, &second_reference]);
-    let first_listed = &listed(&cluster)[0];
+    assert_eq!(cached_references(&cluster), [&*first_reference, &second_reference]);
+    let first_listed = &cached_images(&cluster)[0];
     assert!(
         first_listed["layers"] == 2 && first_listed["size_bytes"].as_u64() > Some(1 << 20),
         "{first_listed}"
     );
 
     let gate = Gate::new(&cluster, "held");
-    let fields = format!("image: {first_reference}\nworkdir: {}", gate.folder().display());
+    let fields = format!("image: {first_reference}\nworkdir: {}", gate.directory().display());
     let job = jobs.submit(&fields, &gate.script());
-    gate.only_process(0);
-    assert_eq!(listed(&cluster)[0]["in_use"], true);
-    assert_ne!(image_command("rm", &first_reference).run().says(&["in use by a job"]).code, 0);
+    gate.await_sole_process(0);
+    assert_eq!(cached_images(&cluster)[0]["in_use"], true);
+    assert_ne!(
+        image_command("rm", &first_reference)
+            .run()
+            .assert_stderr_has(&["in use by a job"])
+            .exit_code,
+        0
+    );
     gate.open(0);
-    jobs.end(&job);
+    jobs.await_success(&job);
     await_true("the image can be removed", || {
-        image_command("rm", &first_reference).run().code == 0
+        image_command("rm", &first_reference).run().exit_code == 0
     });
-    assert_eq!(references(&cluster), [&*second_reference]);
+    assert_eq!(cached_references(&cluster), [&*second_reference]);
     // The layer that the two images shared is still cached.
     let never_pull = |reference: &str| format!("image: {{ref: '{reference}', pull: never}}");
-    assert_eq!(jobs.output(&never_pull(&second_reference), "cat /name"), "second\n");
-    jobs.fails(&jobs.submit(&never_pull(&first_reference), "true"), REFUSED, "yard image pull");
+    assert_eq!(jobs.run(&never_pull(&second_reference), "cat /name"), "second\n");
+    jobs.assert_fails(
+        &jobs.submit(&never_pull(&first_reference), "true"),
+        IMAGE_REFUSED,
+        "yard image pull",
+    );
 
-    cluster.yard(&["image", "logout", &registry.host]).ok();
-    assert_eq!(cluster.yard(&["image", "logins", "-o", "name"]).ok().out, "");
-    jobs.fails(
+    cluster.yard(&["image", "logout", &registry.host]).run_ok();
+    assert_eq!(cluster.yard(&["image", "logins", "-o", "name"]).run_ok().stdout, "");
+    jobs.assert_fails(
         &jobs.submit(&format!("image: {second_reference}"), "true"),
-        REFUSED,
+        IMAGE_REFUSED,
         "set image.login",
     );
 }
 
 #[test]
-fn a_pool_has_an_image_for_its_jobs_and_images_for_its_nodes() {
-    let (cluster, mut registry) = with_registry();
-    let jobs = Jobs(&cluster.home);
+fn pool_has_a_default_image_and_preloads_images() {
+    let (cluster, mut registry) = start_with_registry();
+    let jobs = JobRunner(&cluster.home);
     let images = ["usual", "other"].map(Image::named);
-    let default_reference = registry.put("usual:1", &images[0]);
-    let other_reference = registry.put("other:1", &images[1]);
-    cluster.yard(&["image", "login", &registry.host]).input(&registry.login()).ok();
+    let default_reference = registry.put_image("usual:1", &images[0]);
+    let other_reference = registry.put_image("other:1", &images[1]);
+    cluster.yard(&["image", "login", &registry.host]).input(&registry.credentials()).run_ok();
     let preload_list = format!("{default_reference},{other_reference}");
     cluster
         .yard(&[
@@ -92,90 +111,97 @@ fn a_pool_has_an_image_for_its_jobs_and_images_for_its_nodes() {
             "--preload",
             &preload_list,
         ])
-        .ok();
+        .run_ok();
     await_true("the node has both images", || {
-        references(&cluster) == [&*other_reference, &default_reference]
+        cached_references(&cluster) == [&*other_reference, &default_reference]
     });
-    assert!(listed(&cluster).iter().all(|image| image["preloaded"] == true));
-    images.iter().for_each(|image| registry.await_sent(image));
+    assert!(cached_images(&cluster).iter().all(|image| image["preloaded"] == true));
+    images.iter().for_each(|image| registry.await_layers_sent(image));
     // Discards the requests recorded so far.
-    registry.requests();
+    registry.take_requests();
     let script = "cat /name || echo none";
-    assert_eq!(jobs.output("", script), "usual\n");
-    assert_eq!(jobs.output(&format!("image: {other_reference}"), script), "other\n");
-    assert_eq!(jobs.output("image: host", script), "none\n");
-    assert_eq!(registry.asked(), ["HEAD 1", "HEAD 1"]);
+    assert_eq!(jobs.run("", script), "usual\n");
+    assert_eq!(jobs.run(&format!("image: {other_reference}"), script), "other\n");
+    assert_eq!(jobs.run("image: host", script), "none\n");
+    assert_eq!(registry.take_request_summaries(), ["HEAD 1", "HEAD 1"]);
     let args = ["run", "--set", "inherit_env=all", "--", "sh", "-c", "echo $OURS $PYTHONHOME"];
     let inherit_env_job =
         cluster.yard(&args).env("OURS", "ours".as_ref()).env("PYTHONHOME", "/here".as_ref());
-    assert_eq!(inherit_env_job.ok().out, "ours\n");
+    assert_eq!(inherit_env_job.run_ok().stdout, "ours\n");
     let remove = || cluster.yard(&["image", "rm", &other_reference, "--node", "n1"]).run();
-    assert_eq!(remove().says(&["--preload"]).code, 1);
-    cluster.yard(&["submit", "--dry-run", "--", "true"]).ok().says(&["its pool's image"]);
+    assert_eq!(remove().assert_stderr_has(&["--preload"]).exit_code, 1);
+    cluster
+        .yard(&["submit", "--dry-run", "--", "true"])
+        .run_ok()
+        .assert_stderr_has(&["its pool's image"]);
     cluster.yard(&["image", "rm", "absent", "--node", "n1"]).exits(66);
     cluster
         .yard(&["image", "logout", "registry.example"])
         .exits(66)
-        .says(&["no credentials are stored"]);
+        .assert_stderr_has(&["no credentials are stored"]);
 
     let missing_reference = format!("{default_reference}0");
     let missing_file = "/opt/images/typo.tar";
     for (image, expected_error) in
         [(&*missing_reference, "no such image"), (missing_file, "does not exist")]
     {
-        cluster.yard(&["pool", "set", "default", "--image", image]).ok();
-        let show_pool = || cluster.yard(&["pool", "show", "default"]).ok();
-        await_true("the pool warns of its image", || show_pool().err.contains(expected_error));
+        cluster.yard(&["pool", "set", "default", "--image", image]).run_ok();
+        let show_pool = || cluster.yard(&["pool", "show", "default"]).run_ok();
+        await_true("the pool warns of its image", || show_pool().stderr.contains(expected_error));
         let health = cluster.json(&["node", "show", "n1"])["health"].to_string();
         assert!(health.contains(image) && health.contains(expected_error), "{health}");
     }
     let refused = cluster.yard(&["run", "--cpus", ".1", "--memory", "64MiB", "--", "true"]).run();
-    refused.says(&[
+    refused.assert_stderr_has(&[
         missing_file,
         "is the default image of pool default",
         "whose fault: the cluster's",
     ]);
 
-    cluster.yard(&["pool", "set", "default", "--image", "", "--preload", ""]).ok();
+    cluster.yard(&["pool", "set", "default", "--image", "", "--preload", ""]).run_ok();
     await_true("the node reports no image", || {
         !cluster.json(&["node", "show", "n1"])["health"].to_string().contains(missing_file)
     });
-    assert_eq!(jobs.output("", script), "none\n");
-    await_true("the image can be removed", || remove().code == 0);
+    assert_eq!(jobs.run("", script), "none\n");
+    await_true("the image can be removed", || remove().exit_code == 0);
 }
 
 #[test]
-fn images_that_nobody_uses_make_room_and_one_in_use_stays() {
-    let (cluster, registry) = with_registry();
-    configure(&cluster, |settings| format!("cache_size = \"1MiB\"\n{settings}"));
-    let jobs = Jobs(&cluster.home);
+fn full_cache_evicts_unused_images_and_keeps_those_in_use() {
+    let (cluster, registry) = start_with_registry();
+    reconfigure_agent(&cluster, |settings| format!("cache_size = \"1MiB\"\n{settings}"));
+    let jobs = JobRunner(&cluster.home);
     let gate = Gate::new(&cluster, "held");
-    let used_reference = registry.put("used:1", &Image::named("used"));
-    let fields = format!("{}\nworkdir: {}", private(&used_reference), gate.folder().display());
+    let used_reference = registry.put_image("used:1", &Image::named("used"));
+    let fields = format!(
+        "{}\nworkdir: {}",
+        private_image_field(&used_reference),
+        gate.directory().display()
+    );
     let job = jobs.submit(&fields, &format!("({}); cat /name", gate.script()));
-    gate.only_process(0);
-    let store = cluster.dev("n1/cache/images/0");
-    let large = Image::busybox().with(Layer::new().noise("large", 1 << 20));
-    jobs.output(&private(&registry.put("large:1", &large)), "test -s /large");
+    gate.await_sole_process(0);
+    let store = cluster.dev_path("n1/cache/images/0");
+    let large = Image::busybox().with_layer(Layer::new().random_file("large", 1 << 20));
+    jobs.run(&private_image_field(&registry.put_image("large:1", &large)), "test -s /large");
     await_true("the unused layer is evicted", || {
-        entries(&store).iter().all(|entry| !entry.join("root/large").exists())
+        directory_entries(&store).iter().all(|entry| !entry.join("root/large").exists())
     });
-    assert_eq!(references(&cluster), [used_reference]);
+    assert_eq!(cached_references(&cluster), [used_reference]);
     gate.open(0);
-    assert_eq!(jobs.end(&job), "used\n");
+    assert_eq!(jobs.await_success(&job), "used\n");
 }
 
 #[test]
-fn a_preloaded_image_stays_in_a_cache_that_is_too_small_also_for_a_new_agent() {
-    let (cluster, mut registry) = with_registry();
-    configure(&cluster, |settings| format!("cache_size = \"1MiB\"\n{settings}"));
-    let jobs = Jobs(&cluster.home);
-    let reference = registry.put("app:1", &Image::named("kept"));
-    cluster.yard(&["image", "login", &registry.host]).input(&registry.login()).ok();
-    cluster.yard(&["pool", "set", "default", "--preload", &reference]).ok();
-    await_true("the node has the image", || references(&cluster) == [&*reference]);
+fn preloaded_image_survives_a_full_cache_and_an_agent_restart() {
+    let (cluster, mut registry) = start_with_registry();
+    reconfigure_agent(&cluster, |settings| format!("cache_size = \"1MiB\"\n{settings}"));
+    let jobs = JobRunner(&cluster.home);
+    let reference = registry.put_image("app:1", &Image::named("kept"));
+    cluster.yard(&["image", "login", &registry.host]).input(&registry.credentials()).run_ok();
+    cluster.yard(&["pool", "set", "default", "--preload", &reference]).run_ok();
+    await_true("the node has the image", || cached_references(&cluster) == [&*reference]);
     registry.kill();
-    configure(&cluster, |settings| settings);
+    reconfigure_agent(&cluster, |settings| settings);
     let never_pull = format!("image: {{ref: '{reference}', pull: never}}");
-    assert_eq!(jobs.output(&never_pull, "cat /name"), "kept\n");
+    assert_eq!(jobs.run(&never_pull, "cat /name"), "kept\n");
 }

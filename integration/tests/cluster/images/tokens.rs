@@ -2,7 +2,7 @@
 //! both. It redirects authorized requests to a real registry, as large registries redirect to their
 //! storage.
 
-use super::{Jobs, REFUSED, configure, private};
+use super::{IMAGE_REFUSED, JobRunner, private_image_field, reconfigure_agent};
 use crate::world::Cluster;
 use crate::world::image::Image;
 use crate::world::registry::Registry;
@@ -12,56 +12,56 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 /// A host name that only the proxy can resolve.
-const HOST: &str = "registry.invalid";
+const REGISTRY_HOST: &str = "registry.invalid";
 /// The HTTP Basic header for `ann:secret`.
-const LOGIN: &str = "authorization: Basic YW5uOnNlY3JldA==";
+const BASIC_AUTH_HEADER: &str = "authorization: Basic YW5uOnNlY3JldA==";
 
 /// The fault that the fake server currently simulates.
 #[derive(Clone, Copy, PartialEq)]
-enum Trouble {
+enum ServerFault {
     None,
     /// The token service responds with 503.
-    Away,
+    TokenServiceDown,
     /// Like Docker Hub over its rate limit, the registry resolves tags but serves no manifests.
-    Limited,
+    RateLimited,
     /// Issuing a token takes longer than a coordinator waits in one call.
-    Slow,
+    SlowTokens,
 }
 
 /// The status code, one header and the body of the response to a request.
-fn answer(
+fn response_for(
     request_lines: &[String],
     backend_address: &str,
-    fault: Trouble,
+    fault: ServerFault,
 ) -> (u16, String, &'static str) {
-    let path = request_lines[0].split(' ').nth(1).and_then(|url| url.split_once(HOST));
+    let path = request_lines[0].split(' ').nth(1).and_then(|url| url.split_once(REGISTRY_HOST));
     let (_, path) = path.expect("a proxy request has an absolute URL");
     let has_header = |header: &str| request_lines.iter().any(|line| line == header);
     let text_plain = "content-type: text/plain".to_string();
-    if fault == Trouble::Slow && path.starts_with("/token") {
+    if fault == ServerFault::SlowTokens && path.starts_with("/token") {
         std::thread::sleep(Duration::from_secs(6));
     }
     if path.starts_with("/token") {
-        return if fault == Trouble::Away {
+        return if fault == ServerFault::TokenServiceDown {
             (503, text_plain, "no healthy upstream")
-        } else if has_header(LOGIN) {
+        } else if has_header(BASIC_AUTH_HEADER) {
             (200, text_plain, r#"{"token": "good"}"#)
         } else {
             (401, text_plain, r#"{"details": "incorrect username or password"}"#)
         };
     }
     let is_manifest_download = request_lines[0].starts_with("GET") && path.contains("/manifests/");
-    if is_manifest_download && fault == Trouble::Limited {
+    if is_manifest_download && fault == ServerFault::RateLimited {
         (429, text_plain, "too many requests")
     } else if has_header("authorization: Bearer good") {
         (307, format!("location: http://{backend_address}{path}"), "")
     } else {
-        (401, format!("www-authenticate: Bearer realm=\"http://{HOST}/token\""), "")
+        (401, format!("www-authenticate: Bearer realm=\"http://{REGISTRY_HOST}/token\""), "")
     }
 }
 
 /// Starts the fake server, which runs until the test exits. Returns its address.
-fn start(backend_address: String, fault: Arc<Mutex<Trouble>>) -> String {
+fn start_fake_server(backend_address: String, fault: Arc<Mutex<ServerFault>>) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").expect("there is a port");
     let address = listener.local_addr().expect("the socket is bound").to_string();
     std::thread::spawn(move || {
@@ -72,7 +72,7 @@ fn start(backend_address: String, fault: Arc<Mutex<Trouble>>) -> String {
                 continue;
             }
             let fault = *fault.lock().expect("the lock is not poisoned");
-            let (status, header, body) = answer(&lines, &backend_address, fault);
+            let (status, header, body) = response_for(&lines, &backend_address, fault);
             let response_tail =
                 format!("connection: close\r\ncontent-length: {}\r\n\r\n{body}", body.len());
             // The client may have timed out and disconnected.
@@ -83,45 +83,49 @@ fn start(backend_address: String, fault: Arc<Mutex<Trouble>>) -> String {
 }
 
 #[test]
-fn tokens_are_fetched_through_a_proxy_and_their_service_refuses_nobody_by_being_away() {
+fn tokens_are_fetched_through_a_proxy_and_an_outage_falls_back_to_the_cache() {
     let cluster = Cluster::start(1);
-    let mut registry = Registry::open_at("127.0.0.1");
+    let mut registry = Registry::new_insecure("127.0.0.1");
     registry.start();
-    registry.put("app:1", &Image::named("ours"));
-    let fault = Arc::new(Mutex::new(Trouble::None));
+    registry.put_image("app:1", &Image::named("ours"));
+    let fault = Arc::new(Mutex::new(ServerFault::None));
     let set_fault = |new_fault| *fault.lock().expect("the lock is not poisoned") = new_fault;
-    let proxy = start(registry.host.clone(), Arc::clone(&fault));
-    configure(&cluster, |settings| {
+    let proxy = start_fake_server(registry.host.clone(), Arc::clone(&fault));
+    reconfigure_agent(&cluster, |settings| {
         format!(
             "{settings}\n[images]\nproxy = 'http://{proxy}'\nno_proxy = '127.0.0.1'\n\
-             plain_http = ['{HOST}']\n"
+             plain_http = ['{REGISTRY_HOST}']\n"
         )
     });
-    let jobs = Jobs(&cluster.home);
-    let field = private(&format!("{HOST}/app:1"));
-    let log_in = |login| drop(cluster.yard(&["secret", "set", "hub"]).input(login).ok());
+    let jobs = JobRunner(&cluster.home);
+    let field = private_image_field(&format!("{REGISTRY_HOST}/app:1"));
+    let log_in = |login| drop(cluster.yard(&["secret", "set", "hub"]).input(login).run_ok());
     log_in("ann:guess");
-    jobs.fails(&jobs.submit(&field, "true"), REFUSED, "rejected the credentials");
+    jobs.assert_fails(&jobs.submit(&field, "true"), IMAGE_REFUSED, "rejected the credentials");
     log_in("ann:secret");
-    assert_eq!(jobs.output(&field, "cat /name"), "ours\n");
+    assert_eq!(jobs.run(&field, "cat /name"), "ours\n");
 
     // A restarted agent has no cached token.
-    configure(&cluster, |settings| settings);
-    set_fault(Trouble::Slow);
+    reconfigure_agent(&cluster, |settings| settings);
+    set_fault(ServerFault::SlowTokens);
     // Discards the requests recorded so far.
-    registry.requests();
-    jobs.end(&jobs.submit(&format!("{field}\narray: 0-1"), "true"));
-    assert_eq!(registry.asked(), ["HEAD 1"], "one request serves both tasks");
+    registry.take_requests();
+    jobs.await_success(&jobs.submit(&format!("{field}\narray: 0-1"), "true"));
+    assert_eq!(registry.take_request_summaries(), ["HEAD 1"], "one request serves both tasks");
 
-    set_fault(Trouble::Limited);
-    registry.put("app:1", &Image::named("newer"));
+    set_fault(ServerFault::RateLimited);
+    registry.put_image("app:1", &Image::named("newer"));
     let job = jobs.submit(&field, "cat /name");
-    assert_eq!(jobs.end(&job), "ours\n");
-    assert!(jobs.notes(&job).contains("the node's copy"), "{}", jobs.notes(&job));
+    assert_eq!(jobs.await_success(&job), "ours\n");
+    assert!(jobs.prepare_log(&job).contains("the node's copy"), "{}", jobs.prepare_log(&job));
 
-    set_fault(Trouble::Away);
-    configure(&cluster, |settings| settings);
+    set_fault(ServerFault::TokenServiceDown);
+    reconfigure_agent(&cluster, |settings| settings);
     let job = jobs.submit(&field, "cat /name");
-    assert_eq!(jobs.end(&job), "ours\n");
-    assert!(jobs.notes(&job).contains("cannot get an access token"), "{}", jobs.notes(&job));
+    assert_eq!(jobs.await_success(&job), "ours\n");
+    assert!(
+        jobs.prepare_log(&job).contains("cannot get an access token"),
+        "{}",
+        jobs.prepare_log(&job)
+    );
 }

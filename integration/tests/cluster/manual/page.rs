@@ -11,17 +11,17 @@ pub(super) enum Step {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Script {
     /// The line number of the opening code fence, counted from 1.
-    pub(super) line: usize,
+    pub(super) line_number: usize,
     pub(super) text: String,
     /// The line to type, if the block needs a terminal.
-    pub(super) typed: Option<String>,
+    pub(super) terminal_input: Option<String>,
     /// The lines that the block must print.
-    pub(super) expected: Vec<String>,
+    pub(super) expected_lines: Vec<String>,
 }
 
 /// A fenced code block.
 struct Block<'a> {
-    line: usize,
+    line_number: usize,
     language: &'a str,
     /// The text of an HTML comment on the line before the block.
     marker: Option<&'a str>,
@@ -29,13 +29,13 @@ struct Block<'a> {
 }
 
 /// A page, split into fenced blocks and everything else.
-struct Parts<'a> {
+struct SplitPage<'a> {
     blocks: Vec<Block<'a>>,
     prose: String,
 }
 
-fn split(page: &str) -> Parts<'_> {
-    let mut parts = Parts { blocks: Vec::new(), prose: String::new() };
+fn split_page(page: &str) -> SplitPage<'_> {
+    let mut parts = SplitPage { blocks: Vec::new(), prose: String::new() };
     let mut marker = None;
     let mut lines = page.lines().enumerate();
     while let Some((index, line)) = lines.next() {
@@ -45,7 +45,12 @@ fn split(page: &str) -> Parts<'_> {
                 text.push_str(line);
                 text.push('\n');
             }
-            parts.blocks.push(Block { line: index + 1, language, marker: marker.take(), text });
+            parts.blocks.push(Block {
+                line_number: index + 1,
+                language,
+                marker: marker.take(),
+                text,
+            });
         } else {
             assert!(marker.is_none(), "line {index}: a marker must directly precede its block");
             marker = line.strip_prefix("<!-- ").and_then(|rest| rest.strip_suffix(" -->"));
@@ -57,7 +62,7 @@ fn split(page: &str) -> Parts<'_> {
 }
 
 /// Returns the file name from a first line such as `# train.py`.
-fn file_name(text: &str) -> Option<&str> {
+fn declared_file_name(text: &str) -> Option<&str> {
     let name = text.lines().next()?.strip_prefix("# ")?;
     (name.contains('.') && !name.contains(' ')).then_some(name)
 }
@@ -65,11 +70,13 @@ fn file_name(text: &str) -> Option<&str> {
 /// The steps of a page, in order.
 pub(super) fn steps(page: &str) -> Vec<Step> {
     let mut steps: Vec<Step> = Vec::new();
-    for Block { line: line_number, language, marker, text } in split(page).blocks {
+    for Block { line_number, language, marker, text } in split_page(page).blocks {
         let terminal_input = marker.and_then(|marker| marker.strip_prefix("terminal: "));
         match marker {
             Some("expect") => match steps.last_mut() {
-                Some(Step::Run(script)) => script.expected.extend(text.lines().map(String::from)),
+                Some(Step::Run(script)) => {
+                    script.expected_lines.extend(text.lines().map(String::from))
+                }
                 _ => panic!("line {line_number}: expected output must follow a block that runs"),
             },
             Some(marker) if marker.starts_with("not run: ") => {}
@@ -79,14 +86,14 @@ pub(super) fn steps(page: &str) -> Vec<Step> {
             _ if language == "sh" => {
                 let terminal_input = terminal_input.map(String::from);
                 steps.push(Step::Run(Script {
-                    line: line_number,
+                    line_number,
                     text,
-                    typed: terminal_input,
-                    expected: Vec::new(),
+                    terminal_input,
+                    expected_lines: Vec::new(),
                 }));
             }
             _ => {
-                if let Some(name) = file_name(&text).map(String::from) {
+                if let Some(name) = declared_file_name(&text).map(String::from) {
                     steps.push(Step::Write { name, text });
                 }
             }
@@ -97,7 +104,7 @@ pub(super) fn steps(page: &str) -> Vec<Step> {
 
 /// The arguments, up to `--`, of each `yard` command in `sh` blocks and in inline code.
 pub(super) fn commands(page: &str) -> Vec<Vec<String>> {
-    let Parts { blocks, prose } = split(page);
+    let SplitPage { blocks, prose } = split_page(page);
     let shell_blocks = blocks.iter().filter(|block| block.language == "sh");
     let scripts: String = shell_blocks.map(|block| block.text.replace("\\\n", " ")).collect();
     // Every second piece between backticks is inline code.
@@ -147,10 +154,10 @@ fn markers_select_the_steps() {
                 <!-- terminal: exit -->\n```sh\nbash\n```\n<!-- expect -->\n```text\nexit\n```\n";
     let write_step = Step::Write { name: "a.py".into(), text: "# a.py\n".into() };
     let script = Script {
-        line: 12,
+        line_number: 12,
         text: "bash\n".into(),
-        typed: Some("exit".into()),
-        expected: vec!["exit".into()],
+        terminal_input: Some("exit".into()),
+        expected_lines: vec!["exit".into()],
     };
     assert_eq!(steps(page), [write_step, Step::Run(script)]);
 }

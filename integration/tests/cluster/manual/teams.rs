@@ -6,22 +6,23 @@ mod rpcs;
 
 use super::Reader;
 use crate::exit_code;
-use crate::world::yard::Yard;
-use crate::world::{Cluster, SMALL, await_true};
+use crate::world::yard::YardCommand;
+use crate::world::{Cluster, SMALL_JOB, await_true};
 use std::fs;
 use std::path::Path;
 
 /// A job that writes an output, and keeps running.
-const SCRIPT: &str = "echo weights > $YARD_OUTPUT_MODEL/file; sleep 3600";
+const WRITE_OUTPUT_AND_SLEEP: &str = "echo weights > $YARD_OUTPUT_MODEL/file; sleep 3600";
 
 /// Builds a `yard` command that uses the credential which the guide created for `user`.
-fn as_user(cluster: &Cluster, user: &str, arguments: &[&str]) -> Yard {
+fn as_user(cluster: &Cluster, user: &str, arguments: &[&str]) -> YardCommand {
     cluster.yard(arguments).env("YARD_CREDENTIAL_FILE", Path::new(&format!("{user}.credential")))
 }
 
-fn submit(cluster: &Cluster, user: &str, arguments: &[&str]) -> u64 {
-    let result = as_user(cluster, user, &[&["submit"][..], &SMALL, arguments].concat()).ok();
-    result.out.trim().parse().unwrap_or_else(|_| panic!("no id: {result}"))
+fn submit_as(cluster: &Cluster, user: &str, arguments: &[&str]) -> u64 {
+    let result =
+        as_user(cluster, user, &[&["submit"][..], &SMALL_JOB, arguments].concat()).run_ok();
+    result.stdout.trim().parse().unwrap_or_else(|_| panic!("no id: {result}"))
 }
 
 #[test]
@@ -30,108 +31,117 @@ fn two_teams_are_isolated_and_can_be_administered() {
     reader.follow("docs/operating/teams.md");
     let cluster = &reader.cluster;
 
-    fs::create_dir(cluster.home.work().join("code")).expect("a directory can be created");
-    fs::write(cluster.home.work().join("code/speech.py"), "").expect("a file can be written");
+    fs::create_dir(cluster.home.work_dir().join("code")).expect("a directory can be created");
+    fs::write(cluster.home.work_dir().join("code/speech.py"), "").expect("a file can be written");
     let job_flags =
         ["--name", "speech-train", "--set", "experiment=speech-study", "--code", "code"];
-    let remaining_args = ["--outputs", "model", "--secret", "T=speech-hub", "--", SCRIPT];
-    let running_job = submit(cluster, "ben", &[&job_flags[..], &remaining_args].concat());
+    let remaining_args =
+        ["--outputs", "model", "--secret", "T=speech-hub", "--", WRITE_OUTPUT_AND_SLEEP];
+    let running_job = submit_as(cluster, "ben", &[&job_flags[..], &remaining_args].concat());
     await_true("the job runs", || cluster.job(running_job)["state"] == "Running");
 
-    boundary::check(cluster, running_job);
-    a_stream_ends_with_its_role(cluster, running_job);
-    only_the_newest_credential_is_valid(cluster);
-    the_only_workspace_is_the_default(cluster);
-    quotas_are_shown_and_warned_about(cluster);
-    removals_name_what_they_affect(cluster, running_job);
+    boundary::check_isolation(cluster, running_job);
+    check_stream_ends_when_role_is_revoked(cluster, running_job);
+    check_only_newest_credential_is_valid(cluster);
+    check_sole_workspace_is_the_default(cluster);
+    check_quota_display_and_warnings(cluster);
+    check_removals_list_affected_objects(cluster, running_job);
 }
 
 /// The stream must end even though the guest's role in `vision` would still permit this RPC.
-fn a_stream_ends_with_its_role(cluster: &Cluster, job: u64) {
+fn check_stream_ends_when_role_is_revoked(cluster: &Cluster, job: u64) {
     let set_guest_role =
         |role| cluster.yard(&["user", "set", "guest", "--workspace", "speech", "--role", role]);
-    set_guest_role("operator").ok();
+    set_guest_role("operator").run_ok();
     let file = format!("{job}:model/file");
-    await_true("the file exists", || cluster.yard(&["files", "cat", &file]).run().code == 0);
+    await_true("the file exists", || cluster.yard(&["files", "cat", &file]).run().exit_code == 0);
     let follow = as_user(cluster, "guest", &["files", "follow", &file]);
-    let follower = follow.within(&["bash", "-c", r#"exec "$0" "$@" > followed"#]).spawn();
-    let followed_file = cluster.home.work().join("followed");
+    let follower = follow.wrapped_in(&["bash", "-c", r#"exec "$0" "$@" > followed"#]).spawn();
+    let followed_file = cluster.home.work_dir().join("followed");
     await_true("the stream is open", || {
         fs::read(&followed_file).is_ok_and(|bytes| !bytes.is_empty())
     });
-    set_guest_role("viewer").ok();
-    assert_eq!(follower.end().code, exit_code::DENIED);
+    set_guest_role("viewer").run_ok();
+    assert_eq!(follower.wait().exit_code, exit_code::DENIED);
 }
 
-fn only_the_newest_credential_is_valid(cluster: &Cluster) {
-    as_user(cluster, "ci-new", &["ls"]).exits(exit_code::DENIED).says(&["yard user credential"]);
-    as_user(cluster, "ci", &["ls"]).ok();
+fn check_only_newest_credential_is_valid(cluster: &Cluster) {
+    as_user(cluster, "ci-new", &["ls"])
+        .exits(exit_code::DENIED)
+        .assert_stderr_has(&["yard user credential"]);
+    as_user(cluster, "ci", &["ls"]).run_ok();
     let revoke = |user| cluster.yard(&["user", "revoke", user, "--credential", "ci.credential"]);
-    revoke("ann").exits(exit_code::USAGE).says(&["not a credential of ann"]);
-    revoke("ci").ok();
+    revoke("ann").exits(exit_code::USAGE).assert_stderr_has(&["not a credential of ann"]);
+    revoke("ci").run_ok();
     as_user(cluster, "ci", &["ls"]).exits(exit_code::DENIED);
 }
 
-fn the_only_workspace_is_the_default(cluster: &Cluster) {
-    assert!(as_user(cluster, "ben", &["mount", "ls"]).ok().out.contains("speech-sets"));
-    let dry_run = as_user(cluster, "ben", &["submit", "--dry-run", "--", "true"]).ok();
-    assert!(dry_run.out.contains("workspace: speech"), "{dry_run}");
+fn check_sole_workspace_is_the_default(cluster: &Cluster) {
+    assert!(as_user(cluster, "ben", &["mount", "ls"]).run_ok().stdout.contains("speech-sets"));
+    let dry_run = as_user(cluster, "ben", &["submit", "--dry-run", "--", "true"]).run_ok();
+    assert!(dry_run.stdout.contains("workspace: speech"), "{dry_run}");
     let submit_to_default = ["submit", "--workspace", "default", "--", "true"];
     as_user(cluster, "ben", &submit_to_default)
         .exits(exit_code::USAGE)
-        .says(&["one of your workspaces: speech"]);
-    cluster.yard(&["user", "set", "guest", "--workspace", "speech", "--role", "user"]).ok();
-    cluster.yard(&["user", "set", "guest", "--role", "viewer"]).ok();
+        .assert_stderr_has(&["one of your workspaces: speech"]);
+    cluster.yard(&["user", "set", "guest", "--workspace", "speech", "--role", "user"]).run_ok();
+    cluster.yard(&["user", "set", "guest", "--role", "viewer"]).run_ok();
     let without_workspace =
         as_user(cluster, "guest", &["submit", "--", "true"]).exits(exit_code::USAGE);
-    without_workspace.says(&["one of your workspaces: vision, speech"]);
+    without_workspace.assert_stderr_has(&["one of your workspaces: vision, speech"]);
 }
 
-fn quotas_are_shown_and_warned_about(cluster: &Cluster) {
-    let workspace_list = cluster.yard(&["workspace", "ls", "-o", "wide"]).ok();
-    assert!(workspace_list.out.contains("gpus=0/32"), "{workspace_list}");
-    let workspace_details = as_user(cluster, "ben", &["workspace", "show"]).ok();
+fn check_quota_display_and_warnings(cluster: &Cluster) {
+    let workspace_list = cluster.yard(&["workspace", "ls", "-o", "wide"]).run_ok();
+    assert!(workspace_list.stdout.contains("gpus=0/32"), "{workspace_list}");
+    let workspace_details = as_user(cluster, "ben", &["workspace", "show"]).run_ok();
     assert!(
-        workspace_details.out.contains("quota: GPUs 32\nin use: unfinished jobs 1,"),
+        workspace_details.stdout.contains("quota: GPUs 32\nin use: unfinished jobs 1,"),
         "{workspace_details}"
     );
     let dry_run_gang =
         |nodes| ["submit", "--dry-run", "--gpus", "8", "--nodes", nodes, "--", "true"];
-    as_user(cluster, "ben", &dry_run_gang("5")).ok().says(&["can never start", "32", "needs 40"]);
-    assert!(!as_user(cluster, "ben", &dry_run_gang("4")).ok().err.contains("quota"));
+    as_user(cluster, "ben", &dry_run_gang("5")).run_ok().assert_stderr_has(&[
+        "can never start",
+        "32",
+        "needs 40",
+    ]);
+    assert!(!as_user(cluster, "ben", &dry_run_gang("4")).run_ok().stderr.contains("quota"));
 }
 
-fn removals_name_what_they_affect(cluster: &Cluster, running_job: u64) {
+fn check_removals_list_affected_objects(cluster: &Cluster, running_job: u64) {
     let delayed_job_args = ["--set", "not_before=+1h", "--secret", "T=speech-hub", "--", "true"];
-    let queued_job = submit(cluster, "ben", &delayed_job_args);
+    let queued_job = submit_as(cluster, "ben", &delayed_job_args);
     for (owner, is_owner) in [("ben", true), ("ann", false)] {
-        let job_list = cluster.yard(&["ls", "--owner", owner, "-o", "name"]).ok();
+        let job_list = cluster.yard(&["ls", "--owner", owner, "-o", "name"]).run_ok();
         assert_eq!(
-            job_list.out.lines().any(|id| id == queued_job.to_string()),
+            job_list.stdout.lines().any(|id| id == queued_job.to_string()),
             is_owner,
             "{job_list}"
         );
     }
     let create_volume = ["mount", "create", "bucket", "s3", "data", "--secret", "speech-hub"];
-    cluster.yard(&[&create_volume[..], &["--workspace", "speech"]].concat()).ok();
-    as_user(cluster, "ben", &["secret", "rm", "speech-hub"]).ok().says(&[
+    cluster.yard(&[&create_volume[..], &["--workspace", "speech"]].concat()).run_ok();
+    as_user(cluster, "ben", &["secret", "rm", "speech-hub"]).run_ok().assert_stderr_has(&[
         "volume bucket:",
         &format!("waiting job {queued_job}:"),
         &format!("running job {running_job}:"),
     ]);
 
     let grant_role = ["user", "set", "ann", "--workspace", "speech", "--role", "user"];
-    as_user(cluster, "ben", &grant_role).exits(exit_code::NOT_FOUND).says(&["only cluster-wide"]);
-    let widening_result = cluster.yard(&["user", "set", "ben", "--role", "viewer"]).ok();
-    widening_result.says(&["widens access", "still admin in workspace speech"]);
+    as_user(cluster, "ben", &grant_role)
+        .exits(exit_code::NOT_FOUND)
+        .assert_stderr_has(&["only cluster-wide"]);
+    let widening_result = cluster.yard(&["user", "set", "ben", "--role", "viewer"]).run_ok();
+    widening_result.assert_stderr_has(&["widens access", "still admin in workspace speech"]);
     cluster
         .yard(&["user", "set", "ann", "--role", "none"])
         .exits(exit_code::NOT_FOUND)
-        .says(&["workspace vision"]);
-    cluster.yard(&["user", "disable", "ben"]).ok().says(&[
+        .assert_stderr_has(&["workspace vision"]);
+    cluster.yard(&["user", "disable", "ben"]).run_ok().assert_stderr_has(&[
         &format!("now held: 1 job ({queued_job})"),
         &format!("to stop: yard cancel {running_job}"),
     ]);
-    let why = cluster.yard(&["why", &queued_job.to_string()]).ok();
-    assert!(why.out.contains("its owner was disabled"), "{why}");
+    let why = cluster.yard(&["why", &queued_job.to_string()]).run_ok();
+    assert!(why.stdout.contains("its owner was disabled"), "{why}");
 }

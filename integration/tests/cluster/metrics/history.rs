@@ -1,6 +1,6 @@
 //! The history database: archived jobs, usage, audit records, and who may see them.
 
-use super::{items, points, run, submit};
+use super::{json_items, metric_points, run, submit};
 use crate::exit_code;
 use crate::user::{User, invite};
 use crate::world::gate::Gate;
@@ -14,14 +14,14 @@ use yard_proto::v1::SubmitRequest;
 use yard_runtime::identity::Identity;
 
 /// Builds a `yard` command from arguments that are separated by spaces.
-fn yard(cluster: &Cluster, line: &str) -> crate::world::yard::Yard {
+fn yard_line(cluster: &Cluster, line: &str) -> crate::world::yard::YardCommand {
     cluster.yard(&line.split(' ').collect::<Vec<_>>())
 }
 
-fn user<'a>(cluster: &'a Cluster, name: &str, role_flags: &str) -> User<'a> {
-    yard(cluster, &format!("user add {name} {role_flags}")).ok();
+fn add_and_log_in_user<'a>(cluster: &'a Cluster, name: &str, role_flags: &str) -> User<'a> {
+    yard_line(cluster, &format!("user add {name} {role_flags}")).run_ok();
     let user = User::new(cluster, name);
-    user.login(&invite(cluster, name)).ok();
+    user.login(&invite(cluster, name)).run_ok();
     user
 }
 
@@ -29,31 +29,34 @@ fn user<'a>(cluster: &'a Cluster, name: &str, role_flags: &str) -> User<'a> {
 ///
 /// A job normally leaves the state after 30 days. Restoring an earlier backup has that effect
 /// immediately.
-fn archive<T>(cluster: &Cluster, run_jobs: impl FnOnce() -> T) -> T {
-    yard(cluster, "cluster snapshot save backup").ok();
+fn run_and_archive<T>(cluster: &Cluster, run_jobs: impl FnOnce() -> T) -> T {
+    yard_line(cluster, "cluster snapshot save backup").run_ok();
     let jobs = run_jobs();
-    yard(cluster, "dev stop").ok();
-    fs::rename(cluster.dev("coordinator"), cluster.home.work().join("old")).unwrap();
-    let config = cluster.dev("coordinator.toml");
+    yard_line(cluster, "dev stop").run_ok();
+    fs::rename(cluster.dev_path("coordinator"), cluster.home.work_dir().join("old")).unwrap();
+    let config = cluster.dev_path("coordinator.toml");
     let address = cluster.port.address();
     let location_flags = format!("--config {} --address {address}", config.display());
-    yard(cluster, &format!("coordinator restore backup --copies-from old {location_flags} --yes"))
-        .ok();
-    cluster.start_again();
+    yard_line(
+        cluster,
+        &format!("coordinator restore backup --copies-from old {location_flags} --yes"),
+    )
+    .run_ok();
+    cluster.restart_stopped();
     jobs
 }
 
 #[test]
-fn an_archived_job_is_listed_shown_and_removed_by_those_who_may() {
+fn archived_job_is_listed_shown_and_removed_only_by_authorized_users() {
     let cluster = Cluster::start(1);
-    yard(&cluster, "workspace create other").ok();
-    let colleague = user(&cluster, "ann", "--role user");
-    let outsider = user(&cluster, "bo", "--role user --workspace other");
+    yard_line(&cluster, "workspace create other").run_ok();
+    let colleague = add_and_log_in_user(&cluster, "ann", "--role user");
+    let outsider = add_and_log_in_user(&cluster, "bo", "--role user --workspace other");
     let first_job = run(&cluster, "labels: {size: 1}", "true");
     let fields = "name: old\nexperiment: e\nlabels: {size: 1, m: a}\n\
                   env: {API_TOKEN: abc123}\nsweep: {x: [7, 5]}";
     let archived_job =
-        archive(&cluster, || run(&cluster, fields, "yard report loss=$YARD_PARAM_X"));
+        run_and_archive(&cluster, || run(&cluster, fields, "yard report loss=$YARD_PARAM_X"));
     let held_job = submit(&cluster, "experiment: e\nhold: true", "true");
 
     for (flags, expected) in [
@@ -65,7 +68,7 @@ fn an_archived_job_is_listed_shown_and_removed_by_those_who_may() {
         ("--since 2020-01-01 --experiment e --state succeeded", vec![&archived_job]),
         ("--until 1d", vec![]),
     ] {
-        let listed_ids = yard(&cluster, &format!("ls -o name {flags}")).ok().out;
+        let listed_ids = yard_line(&cluster, &format!("ls -o name {flags}")).run_ok().stdout;
         assert_eq!(listed_ids.lines().collect::<Vec<_>>(), expected, "{flags}");
     }
     let job_details = cluster.json(&["show", "old"]);
@@ -73,21 +76,23 @@ fn an_archived_job_is_listed_shown_and_removed_by_those_who_may() {
         (&job_details["archived"], &job_details["spec"]["env"]["API_TOKEN"]),
         (&json!(true), &json!("abc123"))
     );
-    let best_result = &items(&cluster, &["results", &archived_job, "--sort", "loss"])[0];
+    let best_result = &json_items(&cluster, &["results", &archived_job, "--sort", "loss"])[0];
     assert!(
         best_result["parameters"]["x"] == "5" && best_result["duration_ms"].is_u64(),
         "{best_result}"
     );
-    assert_eq!(points(&cluster, &[&archived_job]), "loss@0=7.0 loss@0=5.0");
-    let experiment = &items(&cluster, &["experiment", "ls"])[0];
+    assert_eq!(metric_points(&cluster, &[&archived_job]), "loss@0=7.0 loss@0=5.0");
+    let experiment = &json_items(&cluster, &["experiment", "ls"])[0];
     assert_eq!((&experiment["jobs"], &experiment["unfinished_jobs"]), (&json!(2), &json!(1)));
-    assert_eq!(items(&cluster, &["audit", "job", "old"]).len(), 1);
+    assert_eq!(json_items(&cluster, &["audit", "job", "old"]).len(), 1);
     cluster
         .yard(&["logs", &archived_job])
         .exits(exit_code::NOT_FOUND)
-        .says(&["only in the history"]);
+        .assert_stderr_has(&["only in the history"]);
 
-    assert!(!colleague.yard(&["show", &archived_job, "-o", "json"]).ok().out.contains("abc123"));
+    assert!(
+        !colleague.yard(&["show", &archived_job, "-o", "json"]).run_ok().stdout.contains("abc123")
+    );
     colleague.yard(&["rm", &archived_job]).exits(exit_code::DENIED);
     colleague.yard(&["audit", "--user", "admin"]).exits(exit_code::DENIED);
     for command in ["show", "metrics", "results"] {
@@ -100,17 +105,17 @@ fn an_archived_job_is_listed_shown_and_removed_by_those_who_may() {
         &["audit", "job", &archived_job],
     ] {
         assert_eq!(
-            outsider.yard(&[list_command, &["-o", "name"]].concat()).ok().out,
+            outsider.yard(&[list_command, &["-o", "name"]].concat()).run_ok().stdout,
             "",
             "{list_command:?}"
         );
     }
 
-    yard(&cluster, "experiment rm e --yes").exits(1).says(&["has not finished"]);
-    cluster.yard(&["cancel", &held_job]).ok();
-    yard(&cluster, "experiment rm e --yes").ok();
-    assert_eq!(yard(&cluster, "ls --all -o name").ok().out.trim(), first_job);
-    let actions: Vec<Value> = items(&cluster, &["audit", "job", &archived_job])
+    yard_line(&cluster, "experiment rm e --yes").exits(1).assert_stderr_has(&["has not finished"]);
+    cluster.yard(&["cancel", &held_job]).run_ok();
+    yard_line(&cluster, "experiment rm e --yes").run_ok();
+    assert_eq!(yard_line(&cluster, "ls --all -o name").run_ok().stdout.trim(), first_job);
+    let actions: Vec<Value> = json_items(&cluster, &["audit", "job", &archived_job])
         .iter()
         .map(|record| record["action"].clone())
         .collect();
@@ -125,7 +130,7 @@ fn an_archived_job_lists_its_attempts_in_the_same_order_as_before() {
         let attempts = job_details["attempts"].as_array().unwrap();
         attempts.iter().map(|attempt| attempt["attempt"].clone()).collect()
     };
-    let (job, order_before_archiving) = archive(&cluster, || {
+    let (job, order_before_archiving) = run_and_archive(&cluster, || {
         let job = run(&cluster, "retry: {user: 1, backoff: 0s..0s}", "test $YARD_ATTEMPT = 2");
         let order = attempt_numbers(&job);
         (job, order)
@@ -138,34 +143,40 @@ fn an_archived_job_lists_its_attempts_in_the_same_order_as_before() {
 fn a_full_database_evicts_jobs_and_metrics_and_keeps_auditing() {
     let cluster = Cluster::start(1);
     cluster.kill("coordinator");
-    let config_file = cluster.dev("coordinator.toml");
+    let config_file = cluster.dev_path("coordinator.toml");
     fs::write(&config_file, fs::read_to_string(&config_file).unwrap() + "\nhistory_mib = 1\n")
         .unwrap();
-    cluster.start_again();
-    let oldest_job = archive(&cluster, || {
+    cluster.restart_stopped();
+    let oldest_job = run_and_archive(&cluster, || {
         let oldest_job = run(&cluster, "name: oldest", "yard report loss=1");
         let padding = "x".repeat(55_000);
         let fields =
             format!("hold: true\nenv: {{A: {padding}, B: {padding}, C: {padding}, D: {padding}}}");
         for _ in 0..6 {
-            cluster.yard(&["cancel", &submit(&cluster, &fields, "true")]).ok();
+            cluster.yard(&["cancel", &submit(&cluster, &fields, "true")]).run_ok();
         }
-        yard(&cluster, "user add eve --role admin").ok();
-        assert_eq!(items(&cluster, &["audit", "user", "eve"]).len(), 1);
-        cluster.yard(&["metrics", &oldest_job]).run().says(&["evicted", "history_mib"]);
-        assert_eq!(points(&cluster, &[&run(&cluster, "", "yard report loss=2")]), "loss@0=2.0");
+        yard_line(&cluster, "user add eve --role admin").run_ok();
+        assert_eq!(json_items(&cluster, &["audit", "user", "eve"]).len(), 1);
+        cluster
+            .yard(&["metrics", &oldest_job])
+            .run()
+            .assert_stderr_has(&["evicted", "history_mib"]);
+        assert_eq!(
+            metric_points(&cluster, &[&run(&cluster, "", "yard report loss=2")]),
+            "loss@0=2.0"
+        );
         for command in ["cluster status", "doctor"] {
-            let result = yard(&cluster, command).run();
-            assert!(result.out.contains("limit of 1MiB, and has evicted"), "{result}");
+            let result = yard_line(&cluster, command).run();
+            assert!(result.stdout.contains("limit of 1MiB, and has evicted"), "{result}");
         }
         oldest_job
     });
     for job in [oldest_job.as_str(), "oldest"] {
-        cluster.yard(&["show", job]).exits(exit_code::NOT_FOUND).says(&["evicted"]);
+        cluster.yard(&["show", job]).exits(exit_code::NOT_FOUND).assert_stderr_has(&["evicted"]);
     }
-    yard(&cluster, "ls --all").ok().says(&["evicted"]);
-    let audit = cluster.yard(&["audit", "job", &oldest_job]).ok();
-    assert!(audit.out.contains("submit") && !audit.err.contains("warning"), "{audit}");
+    yard_line(&cluster, "ls --all").run_ok().assert_stderr_has(&["evicted"]);
+    let audit = cluster.yard(&["audit", "job", &oldest_job]).run_ok();
+    assert!(audit.stdout.contains("submit") && !audit.stderr.contains("warning"), "{audit}");
 }
 
 #[test]
@@ -173,15 +184,16 @@ fn usage_counts_running_and_failed_jobs_once_even_after_a_crash() {
     let cluster = Cluster::start(1);
     let gate = Gate::new(&cluster, "held");
     let job = submit(&cluster, "experiment: e", &gate.script());
-    gate.only_process(0);
-    let usage_hours =
-        |key: &str| items(&cluster, &["usage", "--by", "experiment"])[0][key].as_f64().unwrap();
+    gate.await_sole_process(0);
+    let usage_hours = |key: &str| {
+        json_items(&cluster, &["usage", "--by", "experiment"])[0][key].as_f64().unwrap()
+    };
     assert!(usage_hours("cpu_hours") > 0.0 && usage_hours("lost_cpu_hours") == 0.0);
     gate.open(3);
     cluster.yard(&["wait", &job]).exits(3);
     for _ in 0..2 {
         cluster.kill("coordinator");
-        cluster.start_again();
+        cluster.restart_stopped();
         let job_details = cluster.json(&["show", &job]);
         let cluster_time_ms = |key: &str| job_details[key]["cluster_ms"].as_f64().unwrap();
         // The job holds 0.1 CPUs for at most its whole lifetime. An hour has 3.6e6 ms.
@@ -189,12 +201,12 @@ fn usage_counts_running_and_failed_jobs_once_even_after_a_crash() {
             0.1 * (cluster_time_ms("ended") - cluster_time_ms("submitted") + 1.0) / 3.6e6;
         assert!(0.0 < usage_hours("cpu_hours") && usage_hours("cpu_hours") <= cpu_hours_max);
         assert_eq!(usage_hours("cpu_hours"), usage_hours("lost_cpu_hours"));
-        assert_eq!(items(&cluster, &["audit", "job", &job]).len(), 1);
+        assert_eq!(json_items(&cluster, &["audit", "job", &job]).len(), 1);
     }
 }
 
 #[tokio::test]
-async fn a_crash_loses_no_record_before_or_after_the_checkpoint() {
+async fn crash_loses_no_record_before_or_after_the_recorder_checkpoint() {
     let cluster = Cluster::start(1);
     let identity = Identity::load(&cluster.home.path("config/yard/contexts/dev")).unwrap();
     let client = Client::connect(&Options::new(vec![cluster.port.address()], identity)).unwrap();
@@ -207,7 +219,7 @@ async fn a_crash_loses_no_record_before_or_after_the_checkpoint() {
     // Submit enough jobs for the recorder to store its checkpoint: its position in the Raft log.
     submit_held_jobs(260).await;
     await_true("the database has a checkpoint", || {
-        let database = Database::open_existing(&cluster.dev("coordinator/history")).unwrap();
+        let database = Database::open_existing(&cluster.dev_path("coordinator/history")).unwrap();
         database.is_some_and(|database| {
             let log_index = database.read(|reader| reader.checkpoint(Incarnation(1))).unwrap();
             log_index.0 > 0
@@ -215,8 +227,8 @@ async fn a_crash_loses_no_record_before_or_after_the_checkpoint() {
     });
     submit_held_jobs(10).await;
     cluster.kill("coordinator");
-    cluster.start_again();
-    let records = items(&cluster, &["audit", "--limit", "1000"]);
+    cluster.restart_stopped();
+    let records = json_items(&cluster, &["audit", "--limit", "1000"]);
     assert_eq!(records.iter().filter(|record| record["action"] == "submit").count(), 270);
 }
 
@@ -224,17 +236,26 @@ async fn a_crash_loses_no_record_before_or_after_the_checkpoint() {
 fn a_damaged_database_is_reported_and_stops_no_job() {
     let cluster = Cluster::start(1);
     cluster.kill("coordinator");
-    let directory = cluster.dev("coordinator/history");
+    let directory = cluster.dev_path("coordinator/history");
     fs::remove_dir_all(&directory).and_then(|()| fs::create_dir(&directory)).unwrap();
     fs::write(directory.join("history.db"), [7; 8_192]).unwrap();
-    cluster.start_again();
+    cluster.restart_stopped();
     let job = run(&cluster, "", "yard report a=1");
-    assert_eq!(yard(&cluster, "ls --all -o name").ok().says(&["not a database"]).out.trim(), job);
-    assert!(yard(&cluster, "cluster status").ok().out.contains("job history"));
-    yard(&cluster, "cluster snapshot save backup").exits(1).says(&["job history"]);
+    assert_eq!(
+        yard_line(&cluster, "ls --all -o name")
+            .run_ok()
+            .assert_stderr_has(&["not a database"])
+            .stdout
+            .trim(),
+        job
+    );
+    assert!(yard_line(&cluster, "cluster status").run_ok().stdout.contains("job history"));
+    yard_line(&cluster, "cluster snapshot save backup")
+        .exits(1)
+        .assert_stderr_has(&["job history"]);
 
     cluster.kill("coordinator");
     fs::remove_dir_all(&directory).unwrap();
-    cluster.start_again();
-    await_true("the node has uploaded its spool", || points(&cluster, &[&job]) == "a@0=1.0");
+    cluster.restart_stopped();
+    await_true("the node has uploaded its spool", || metric_points(&cluster, &[&job]) == "a@0=1.0");
 }

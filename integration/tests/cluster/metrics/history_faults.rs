@@ -1,9 +1,9 @@
 //! Tests of real coordinators whose history database stalls, is damaged or is lost.
 
-use super::{items, run};
-use crate::world::trio::{MEMBERS, Setup, Trio};
-use crate::world::yard::Ran;
-use crate::world::{Cluster, SMALL, await_true};
+use super::{json_items, run};
+use crate::world::trio::{MEMBERS, Trio, TrioOptions};
+use crate::world::yard::CommandResult;
+use crate::world::{Cluster, SMALL_JOB, await_true};
 use futures_util::future::join_all;
 use rusqlite::Connection;
 use std::collections::BTreeSet;
@@ -11,20 +11,20 @@ use std::fs;
 use std::path::Path;
 use yard_proto::v1::SubmitRequest;
 
-fn open(data_directory: &Path) -> Connection {
+fn open_database(data_directory: &Path) -> Connection {
     Connection::open(data_directory.join("history/history.db")).unwrap()
 }
 
 /// Holds the write lock of a database until the connection is dropped.
-fn stall(data_directory: &Path) -> Connection {
-    let connection = open(data_directory);
+fn lock_database(data_directory: &Path) -> Connection {
+    let connection = open_database(data_directory);
     connection.execute_batch("BEGIN IMMEDIATE").unwrap();
     connection
 }
 
 /// Flips one bit in each record that matches the SQL `condition`. Returns the number of records.
 fn flip_bits(data_directory: &Path, condition: &str) -> usize {
-    let connection = open(data_directory);
+    let connection = open_database(data_directory);
     let mut query =
         connection.prepare(&format!("SELECT seq, body FROM records WHERE {condition}")).unwrap();
     let rows = query.query_map([], |row| Ok((row.get(0)?, row.get(1)?))).unwrap();
@@ -43,7 +43,7 @@ fn submit_held(trio: &Trio, count: usize, padding_bytes: usize) -> BTreeSet<Stri
     let env = format!("{{A: {padding}, B: {padding}, C: {padding}, D: {padding}}}");
     let spec = format!("{{command: [/bin/true], hold: true, workdir: /, env: {env}}}");
     let submit_half = async |client_index: usize| {
-        let client = trio.client_from(client_index);
+        let client = trio.client_preferring(client_index);
         let mut audit_objects = Vec::new();
         for _ in (client_index..count).step_by(2) {
             let request = SubmitRequest { spec: spec.clone(), ..SubmitRequest::default() };
@@ -57,10 +57,10 @@ fn submit_held(trio: &Trio, count: usize, padding_bytes: usize) -> BTreeSet<Stri
 /// Waits until a coordinator's audit log has no warning, and asserts that it lists each job in
 /// `submitted_jobs` exactly once, and no other.
 fn assert_audited(trio: &Trio, member: u8, submitted_jobs: &BTreeSet<String>) {
-    let read_audit_log = || trio.ask(member, "audit --limit 100000 -o json").run();
+    let read_audit_log = || trio.yard_at(member, "audit --limit 100000 -o json").run();
     await_true("the audit log has no warning", || {
         let result = read_audit_log();
-        result.code == 0 && !result.err.contains("warning")
+        result.exit_code == 0 && !result.stderr.contains("warning")
     });
     let records = read_audit_log().json();
     let submissions = records["items"].as_array().unwrap().iter();
@@ -71,30 +71,30 @@ fn assert_audited(trio: &Trio, member: u8, submitted_jobs: &BTreeSet<String>) {
 }
 
 fn has_snapshot(trio: &Trio, member: u8) -> bool {
-    let files = fs::read_dir(trio.folder(member).join("data")).unwrap();
+    let files = fs::read_dir(trio.data_dir(member).join("data")).unwrap();
     files.flatten().any(|file| file.file_name().to_string_lossy().starts_with("snapshot-00"))
 }
 
-fn small_history() -> Trio {
-    Trio::start(Setup { settings: "history_mib = 1\n", ..Setup::default() })
+fn start_with_small_history() -> Trio {
+    Trio::start(TrioOptions { settings: "history_mib = 1\n", ..TrioOptions::default() })
 }
 
 /// Stalls the history recorders of all coordinators until the connections are dropped.
-fn stall_all(trio: &Trio) -> [Connection; 3] {
+fn lock_all_databases(trio: &Trio) -> [Connection; 3] {
     MEMBERS.map(|member| {
-        trio.ask(member, "audit").ok();
-        stall(&trio.folder(member))
+        trio.yard_at(member, "audit").run_ok();
+        lock_database(&trio.data_dir(member))
     })
 }
 
 #[test]
 fn a_stall_of_all_recorders_is_reported_and_loses_nothing_as_root() {
-    let mut trio = small_history();
-    let locks = stall_all(&trio);
+    let mut trio = start_with_small_history();
+    let locks = lock_all_databases(&trio);
     let submitted_jobs = submit_held(&trio, 100, 0);
     trio.kill(3);
-    trio.start_again(3);
-    trio.ask(1, "audit").ok().says(&["lacks the latest changes"]);
+    trio.restart(3);
+    trio.yard_at(1, "audit").run_ok().assert_stderr_has(&["lacks the latest changes"]);
     drop(locks);
     MEMBERS.into_iter().for_each(|member| assert_audited(&trio, member, &submitted_jobs));
 }
@@ -102,14 +102,14 @@ fn a_stall_of_all_recorders_is_reported_and_loses_nothing_as_root() {
 #[test]
 #[ignore = "slow: submits 10,000 jobs, and enough bytes for a snapshot"]
 fn ten_thousand_submissions_survive_a_stall_crashes_and_compaction_as_root() {
-    let mut trio = small_history();
-    let locks = stall_all(&trio);
+    let mut trio = start_with_small_history();
+    let locks = lock_all_databases(&trio);
     // The third coordinator will need the leader's snapshot.
     trio.kill(3);
     let mut submitted_jobs = submit_held(&trio, 9_600, 0);
     submitted_jobs.extend(submit_held(&trio, 350, 220_000));
     trio.kill(2);
-    trio.start_again(2);
+    trio.restart(2);
     submitted_jobs.extend(submit_held(&trio, 50, 0));
     assert_eq!(submitted_jobs.len(), 10_000);
 
@@ -120,35 +120,39 @@ fn ten_thousand_submissions_survive_a_stall_crashes_and_compaction_as_root() {
     drop((first_lock, third_lock));
     assert_audited(&trio, 1, &submitted_jobs);
     await_true("the logs are compacted", || has_snapshot(&trio, 1) && has_snapshot(&trio, 2));
-    trio.start_again(3);
+    trio.restart(3);
     assert_audited(&trio, 3, &submitted_jobs);
     assert!(has_snapshot(&trio, 3));
     await_true("the status reports the size", || {
-        trio.ask(1, "cluster status").ok().out.contains("audit and usage records are never evicted")
+        trio.yard_at(1, "cluster status")
+            .run_ok()
+            .stdout
+            .contains("audit and usage records are never evicted")
     });
 }
 
 #[test]
 #[ignore = "slow: submits enough bytes for a snapshot"]
 fn a_gap_stays_until_a_coordinator_with_its_records_returns_as_root() {
-    let mut trio = Trio::start(Setup::default());
+    let mut trio = Trio::start(TrioOptions::default());
     let submitted_jobs = submit_held(&trio, 350, 220_000);
     await_true("the logs are compacted", || MEMBERS.iter().all(|id| has_snapshot(&trio, *id)));
     MEMBERS.into_iter().for_each(|member| trio.kill(member));
     for member in [1, 2] {
-        fs::remove_dir_all(trio.folder(member).join("history")).unwrap();
-        trio.start_again(member);
+        fs::remove_dir_all(trio.data_dir(member).join("history")).unwrap();
+        trio.restart(member);
     }
     let has_gap =
-        |trio: &Trio| trio.ask(1, "audit").run().err.contains("lacks the audit and usage");
+        |trio: &Trio| trio.yard_at(1, "audit").run().stderr.contains("lacks the audit and usage");
     await_true("the coordinators have copied from each other", || {
         let sql = "SELECT count(*) FROM cursors WHERE member = 2";
-        has_gap(&trio) && open(&trio.folder(1)).query_row(sql, [], |row| row.get(0)) == Ok(1)
+        has_gap(&trio)
+            && open_database(&trio.data_dir(1)).query_row(sql, [], |row| row.get(0)) == Ok(1)
     });
     trio.kill(1);
-    trio.start_again(1);
+    trio.restart(1);
     await_true("the gap is known after a restart", || has_gap(&trio));
-    trio.start_again(3);
+    trio.restart(3);
     assert_audited(&trio, 1, &submitted_jobs);
     assert_audited(&trio, 2, &submitted_jobs);
 }
@@ -157,13 +161,13 @@ fn a_gap_stays_until_a_coordinator_with_its_records_returns_as_root() {
 #[ignore = "slow: fills and frees the disks of three coordinators"]
 fn records_wait_in_the_log_while_the_disks_are_full_as_root() {
     let settings = "disk_floor_mib = 2\ndisk_reserve_mib = 2\n";
-    let trio = Trio::start(Setup { disk_mib: Some(96), settings, ..Setup::default() });
+    let trio = Trio::start(TrioOptions { disk_mib: Some(96), settings, ..TrioOptions::default() });
     let mut submitted_jobs = submit_held(&trio, 10, 0);
     assert_audited(&trio, 1, &submitted_jobs);
-    let filler_files = MEMBERS.map(|member| trio.disk(member).join("filler"));
+    let filler_files = MEMBERS.map(|member| trio.disk_path(member).join("filler"));
     filler_files.iter().for_each(|path| fs::write(path, vec![1; 64 << 20]).unwrap());
     submitted_jobs.extend(submit_held(&trio, 300, 0));
-    trio.ask(1, "audit").ok().says(&["MiB of the disk are free"]);
+    trio.yard_at(1, "audit").run_ok().assert_stderr_has(&["MiB of the disk are free"]);
     filler_files.iter().for_each(|path| fs::remove_file(path).unwrap());
     MEMBERS.into_iter().for_each(|member| assert_audited(&trio, member, &submitted_jobs));
 }
@@ -172,43 +176,46 @@ fn records_wait_in_the_log_while_the_disks_are_full_as_root() {
 fn a_damaged_record_without_another_copy_is_skipped_and_reported() {
     let cluster = Cluster::start(1);
     let job = run(&cluster, "", "true");
-    let record_count_before = items(&cluster, &["audit"]).len();
+    let record_count_before = json_items(&cluster, &["audit"]).len();
     let first_audit_condition = "seq = (SELECT min(seq) FROM audit)";
-    assert_eq!(flip_bits(&cluster.dev("coordinator"), first_audit_condition), 1);
+    assert_eq!(flip_bits(&cluster.dev_path("coordinator"), first_audit_condition), 1);
 
-    let audit = cluster.yard(&["audit", "-o", "json"]).ok();
-    let records = audit.says(&["1 damaged record"]).json();
+    let audit = cluster.yard(&["audit", "-o", "json"]).run_ok();
+    let records = audit.assert_stderr_has(&["1 damaged record"]).json();
     assert_eq!(records["items"].as_array().unwrap().len(), record_count_before - 1);
     for command in [&["cluster", "status"][..], &["doctor"]] {
         let result = cluster.yard(command).run();
-        assert!(result.out.contains("1 damaged record"), "{result}");
+        assert!(result.stdout.contains("1 damaged record"), "{result}");
     }
-    cluster.yard(&["cluster", "snapshot", "save", "backup"]).ok().says(&["1 damaged record"]);
-    assert_eq!(items(&cluster, &["audit", "job", &job]).len(), 1);
+    cluster
+        .yard(&["cluster", "snapshot", "save", "backup"])
+        .run_ok()
+        .assert_stderr_has(&["1 damaged record"]);
+    assert_eq!(json_items(&cluster, &["audit", "job", &job]).len(), 1);
 }
 
 #[test]
 fn damaged_records_are_fetched_from_another_coordinator_as_root() {
-    let mut trio = Trio::start(Setup { node: true, ..Setup::default() });
-    let command = [&["run"][..], &SMALL, &["--", "yard", "report", "loss=1"]].concat();
-    trio.yard(&command).ok();
-    let follower = trio.leader() % 3 + 1;
-    let query_history = |trio: &Trio| -> [Ran; 3] {
+    let mut trio = Trio::start(TrioOptions { has_node: true, ..TrioOptions::default() });
+    let command = [&["run"][..], &SMALL_JOB, &["--", "yard", "report", "loss=1"]].concat();
+    trio.yard(&command).run_ok();
+    let follower = trio.await_leader() % 3 + 1;
+    let query_history = |trio: &Trio| -> [CommandResult; 3] {
         ["audit -o csv", "metrics last -o csv", "usage -o csv"]
-            .map(|line| trio.ask(follower, line).run())
+            .map(|line| trio.yard_at(follower, line).run())
     };
     await_true("the follower has the metrics", || {
         let [_audit, metrics, _usage] = query_history(&trio);
-        metrics.out.contains("loss")
+        metrics.stdout.contains("loss")
     });
-    let intact_stdouts = query_history(&trio).map(|result| result.out);
+    let intact_stdouts = query_history(&trio).map(|result| result.stdout);
     trio.kill(follower);
-    assert!(flip_bits(&trio.folder(follower), "true") >= 4);
-    trio.start_again(follower);
+    assert!(flip_bits(&trio.data_dir(follower), "true") >= 4);
+    trio.restart(follower);
     await_true("the records are repaired", || {
         let results = query_history(&trio);
-        results.iter().all(|result| !result.err.contains("warning"))
-            && results.map(|result| result.out) == intact_stdouts
+        results.iter().all(|result| !result.stderr.contains("warning"))
+            && results.map(|result| result.stdout) == intact_stdouts
     });
-    assert!(!trio.ask(follower, "cluster status").ok().out.contains("damaged"));
+    assert!(!trio.yard_at(follower, "cluster status").run_ok().stdout.contains("damaged"));
 }

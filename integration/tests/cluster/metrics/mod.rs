@@ -9,19 +9,19 @@ mod third_party;
 
 use crate::exit_code;
 use crate::world::gate::Gate;
-use crate::world::{Cluster, SMALL, await_true};
+use crate::world::{Cluster, SMALL_JOB, await_true};
 use serde_json::{Value, json};
 use std::fs;
 
 /// Submits a job file with the YAML `fields` and with `script` as its command. Returns the job id.
 pub(crate) fn submit(cluster: &Cluster, fields: &str, script: &str) -> String {
     fs::write(
-        cluster.home.work().join("job.yaml"),
+        cluster.home.work_dir().join("job.yaml"),
         format!("{fields}\ncommand: {}\n", json!(script)),
     )
     .unwrap();
-    let resource_flags: &[&str] = if fields.contains("resources") { &[] } else { &SMALL };
-    cluster.yard(&[&["submit", "job.yaml"], resource_flags].concat()).ok().out.trim().into()
+    let resource_flags: &[&str] = if fields.contains("resources") { &[] } else { &SMALL_JOB };
+    cluster.yard(&[&["submit", "job.yaml"], resource_flags].concat()).run_ok().stdout.trim().into()
 }
 
 /// Like [`submit`], but also waits for the job, and asserts that it succeeds.
@@ -29,18 +29,18 @@ pub(crate) fn run(cluster: &Cluster, fields: &str, script: &str) -> String {
     let job = submit(cluster, fields, script);
     let wait_result =
         cluster.yard(&["wait", &job]).timeout(std::time::Duration::from_secs(300)).run();
-    assert_eq!(wait_result.code, 0, "{}", cluster.yard(&["logs", &job]).run());
+    assert_eq!(wait_result.exit_code, 0, "{}", cluster.yard(&["logs", &job]).run());
     job
 }
 
 /// Returns the `items` array of a list command's JSON.
-pub(crate) fn items(cluster: &Cluster, arguments: &[&str]) -> Vec<Value> {
+pub(crate) fn json_items(cluster: &Cluster, arguments: &[&str]) -> Vec<Value> {
     cluster.json(arguments)["items"].as_array().unwrap().clone()
 }
 
 /// Returns the data points that `yard metrics` prints, as `NAME@STEP=VALUE`, separated by spaces.
-fn points(cluster: &Cluster, arguments: &[&str]) -> String {
-    let csv = cluster.yard(&[&["metrics"], arguments].concat()).ok().out;
+fn metric_points(cluster: &Cluster, arguments: &[&str]) -> String {
+    let csv = cluster.yard(&[&["metrics"], arguments].concat()).run_ok().stdout;
     let rows = csv.lines().skip(1).map(|line| line.split(',').collect::<Vec<_>>());
     let format_point = |row: Vec<&str>| {
         let name = row[3];
@@ -61,16 +61,25 @@ fn attempts_and_ranks_form_one_series() {
                   [ $YARD_RANK = 0 ] || exec yard report late=-inf
                   [ $YARD_ATTEMPT = 2 ]";
     let job = run(&cluster, "nodes: 2\nretry: {user: 1, backoff: 1s..1s}", script);
-    assert_eq!(points(&cluster, &[&job]), "late@0=-Infinity loss@1=1.0 loss@2=2.0 loss@3=2.0");
     assert_eq!(
-        points(&cluster, &[&job, "loss", "--attempt=1", "--from=3"]),
+        metric_points(&cluster, &[&job]),
+        "late@0=-Infinity loss@1=1.0 loss@2=2.0 loss@3=2.0"
+    );
+    assert_eq!(
+        metric_points(&cluster, &[&job, "loss", "--attempt=1", "--from=3"]),
         "loss@3=1.0 loss@4=1.0"
     );
-    assert_eq!(points(&cluster, &[&job, "lo*", "--rank=1", "--from=2", "--to=2"]), "loss@2=2.1");
+    assert_eq!(
+        metric_points(&cluster, &[&job, "lo*", "--rank=1", "--from=2", "--to=2"]),
+        "loss@2=2.1"
+    );
     assert_eq!(cluster.json(&["show", &job])["metrics"], json!({"late": "-Infinity", "loss": 2.0}));
-    let wide_listing = cluster.yard(&["ls", "-o", "wide"]).ok().out;
+    let wide_listing = cluster.yard(&["ls", "-o", "wide"]).run_ok().stdout;
     assert!(wide_listing.contains("3/6 (50%)  loss=2 late=-Infinity"), "{wide_listing}");
-    cluster.yard(&["metrics", &job, "los"]).exits(exit_code::NOT_FOUND).says(&["-o name"]);
+    cluster
+        .yard(&["metrics", &job, "los"])
+        .exits(exit_code::NOT_FOUND)
+        .assert_stderr_has(&["-o name"]);
 }
 
 #[test]
@@ -79,14 +88,14 @@ fn each_task_of_an_array_has_its_own_values_as_soon_as_it_finishes() {
     let script = "case $YARD_TASK_INDEX in 10) yard report score=nan;; 11) ;; \
                   *) yard report score=$YARD_TASK_INDEX;; esac";
     let job = run(&cluster, "array: 10-39%2", script);
-    let rows = items(&cluster, &["results", &job, "--sort", "score", "--desc"]);
+    let rows = json_items(&cluster, &["results", &job, "--sort", "score", "--desc"]);
     let tasks: Vec<u64> = rows.iter().map(|row| row["task"].as_u64().unwrap()).collect();
     assert_eq!(tasks, (12..40).rev().chain([10, 11]).collect::<Vec<_>>());
-    assert_eq!(points(&cluster, &[&format!("{job}[13,20]")]), "score@0=13.0 score@0=20.0");
+    assert_eq!(metric_points(&cluster, &[&format!("{job}[13,20]")]), "score@0=13.0 score@0=20.0");
     cluster
         .yard(&["results", &job, "--sort", "loss"])
         .exits(exit_code::USAGE)
-        .says(&["use one of: score"]);
+        .assert_stderr_has(&["use one of: score"]);
 }
 
 #[test]
@@ -97,7 +106,7 @@ fn an_experiment_lists_every_task_with_its_parameters() {
         "experiment: e\nsweep: {lr: [7, 5]}",
         "[ $YARD_PARAM_LR = 5 ] || yard report lr=3",
     );
-    let csv = cluster.yard(&["experiment", "show", "e", "-o", "csv"]).ok().out;
+    let csv = cluster.yard(&["experiment", "show", "e", "-o", "csv"]).run_ok().stdout;
     let trailing_columns: Vec<_> =
         csv.lines().filter_map(|line| line.splitn(6, ',').last()).collect();
     assert_eq!(trailing_columns, ["lr,metrics.lr", "7,3.0", "5,"]);
@@ -107,14 +116,18 @@ fn an_experiment_lists_every_task_with_its_parameters() {
 fn values_of_mixed_ranks_or_of_abandoned_steps_cause_warnings() {
     let cluster = Cluster::start(1);
     let program = r#"s.sendall(b'{"a": 1, "_time_ms": 1798000000000.5}')"#;
-    fs::write(cluster.home.work().join("a.py"), [CONNECT, program].concat()).unwrap();
+    fs::write(cluster.home.work_dir().join("a.py"), [CONNECT_TO_METRICS_SOCKET, program].concat())
+        .unwrap();
     let script = "[ $YARD_ATTEMPT = 2 ] && exec python3 a.py; yard report best=9 --step 30; false";
     let job = run(&cluster, "ranks_per_node: 2\nretry: {user: 1, backoff: 1s..1s}", script);
-    cluster.yard(&["results", &job]).ok().says(&["without a rank", "from step 30 of attempt 1"]);
+    cluster
+        .yard(&["results", &job])
+        .run_ok()
+        .assert_stderr_has(&["without a rank", "from step 30 of attempt 1"]);
 }
 
 /// Python code that connects the socket `s` to the job's metrics socket.
-const CONNECT: &str = "import os, socket
+const CONNECT_TO_METRICS_SOCKET: &str = "import os, socket
 s = socket.socket(socket.AF_UNIX)
 directory, name = os.path.split(os.environ['YARD_METRICS_SOCKET'])
 os.chdir(directory)
@@ -122,16 +135,20 @@ s.connect(name)
 ";
 
 #[test]
-fn bad_reports_are_explained_and_harm_nothing() {
+fn invalid_reports_are_explained_and_do_not_affect_valid_ones() {
     let cluster = Cluster::start(1);
     let program = r#"s.sendall(b'x' * 300000 + b'\n\xff\0\n{"a": 1, "b": "x"}\n{"a": 2}')
 s.shutdown(socket.SHUT_WR)
 print(s.makefile().read())"#;
-    fs::write(cluster.home.work().join("bad.py"), [CONNECT, program].concat()).unwrap();
+    fs::write(
+        cluster.home.work_dir().join("bad.py"),
+        [CONNECT_TO_METRICS_SOCKET, program].concat(),
+    )
+    .unwrap();
     let script =
         "python3 bad.py; yard report a=0,5 || echo exit $?; yard report system/a=1 || echo exit $?";
     let job = run(&cluster, "", script);
-    let logs = cluster.yard(&["logs", &job]).ok().to_string();
+    let logs = cluster.yard(&["logs", &job]).run_ok().to_string();
     for expected in [
         "error: a report exceeds",
         "error: cannot parse",
@@ -141,9 +158,9 @@ print(s.makefile().read())"#;
     ] {
         assert!(logs.contains(expected), "{expected}: {logs}");
     }
-    assert_eq!(points(&cluster, &[&job]), "a@0=1.0 a@1=2.0");
+    assert_eq!(metric_points(&cluster, &[&job]), "a@0=1.0 a@1=2.0");
     assert_eq!(cluster.json(&["show", &job])["warnings"].as_array().unwrap().len(), 4);
-    cluster.yard(&["report", "a=1"]).exits(exit_code::USAGE).says(&["inside a job"]);
+    cluster.yard(&["report", "a=1"]).exits(exit_code::USAGE).assert_stderr_has(&["inside a job"]);
 }
 
 #[test]
@@ -151,27 +168,36 @@ fn a_job_reports_while_its_agent_and_the_coordinator_are_down() {
     let cluster = Cluster::start(1);
     let program = "for step in range(20000):
     s.sendall(b'{\"loss\": %d}\\n' % (-5 if step == 777 else step))";
-    fs::write(cluster.home.work().join("many.py"), [CONNECT, program].concat()).unwrap();
+    fs::write(
+        cluster.home.work_dir().join("many.py"),
+        [CONNECT_TO_METRICS_SOCKET, program].concat(),
+    )
+    .unwrap();
     let gate = Gate::new(&cluster, "down");
     let job =
         submit(&cluster, "", &format!("yard report a=1; ({}); python3 many.py", gate.script()));
-    await_true("the first value is visible", || points(&cluster, &[&job]) == "a@0=1.0");
+    await_true("the first value is visible", || metric_points(&cluster, &[&job]) == "a@0=1.0");
     let follow_command = cluster.yard(&["metrics", &job, "a", "--follow"]).spawn();
     ["n1", "coordinator"].iter().for_each(|process_name| cluster.kill(process_name));
     gate.open(0);
-    let spool_files =
-        || fs::read_dir(cluster.dev("n1/metrics")).unwrap().flatten().map(|entry| entry.path());
+    let spool_files = || {
+        fs::read_dir(cluster.dev_path("n1/metrics")).unwrap().flatten().map(|entry| entry.path())
+    };
     await_true("the task has finished", || {
         spool_files().any(|path| path.extension().unwrap() == "last")
     });
-    cluster.start_again();
+    cluster.restart_stopped();
     await_true("the spool is uploaded", || spool_files().count() == 0);
-    let stored_points = points(&cluster, &[&job, "loss"]);
+    let stored_points = metric_points(&cluster, &[&job, "loss"]);
     assert!(
         stored_points.contains(" loss@777=-5.0 ") && stored_points.ends_with("@19999=19999.0"),
         "{stored_points}"
     );
-    cluster.yard(&["metrics", &job]).ok().says(&["downsampled"]);
-    let follow_result = follow_command.end();
-    assert_eq!((follow_result.code, follow_result.out.lines().count()), (0, 2), "{follow_result}");
+    cluster.yard(&["metrics", &job]).run_ok().assert_stderr_has(&["downsampled"]);
+    let follow_result = follow_command.wait();
+    assert_eq!(
+        (follow_result.exit_code, follow_result.stdout.lines().count()),
+        (0, 2),
+        "{follow_result}"
+    );
 }

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::Command;
 
 /// Calls the HTTP API of Prometheus, and returns the response's `data`, or null if the call failed.
-fn api(port: &Port, path: &str, query: &str) -> Value {
+fn prometheus_api(port: &Port, path: &str, query: &str) -> Value {
     let mut curl = Command::new("curl");
     curl.args(["--silent", "--noproxy", "*", "--max-time", "20", "--get", "--data-urlencode"]);
     let output = curl
@@ -22,7 +22,7 @@ fn prometheus_evaluates_every_rule_and_panel() {
     let cluster = Cluster::start(1);
     cluster
         .yard(&["pool", "create", "vms", "--provider=local", "--shape=1cpu-512mb", "--max=1"])
-        .ok();
+        .run_ok();
     let examples = Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples/monitoring");
     let context_directory = cluster.home.path("config/yard/contexts/dev");
     let ca = context_directory.join("ca.pem");
@@ -38,14 +38,15 @@ fn prometheus_evaluates_every_rule_and_panel() {
             "static_configs": [{"targets": [cluster.port.address()]}],
         }],
     });
-    fs::write(cluster.home.work().join("prometheus.yml"), config.to_string()).unwrap();
+    fs::write(cluster.home.work_dir().join("prometheus.yml"), config.to_string()).unwrap();
     let port = Port::reserve();
     let listen_flag = format!("--web.listen-address={}", port.address());
     let server_command =
         ["prometheus", "--config.file=prometheus.yml", "--storage.tsdb.path=data", &listen_flag];
-    let _server = cluster.yard::<&str>(&[]).replaced(&server_command).spawn();
-    let await_query_result =
-        |query: &str| await_true(query, || !api(&port, "query", query)["result"][0].is_null());
+    let _server = cluster.yard::<&str>(&[]).replaced_by(&server_command).spawn();
+    let await_query_result = |query: &str| {
+        await_true(query, || !prometheus_api(&port, "query", query)["result"][0].is_null())
+    };
 
     let dashboard: Value =
         serde_json::from_slice(&fs::read(examples.join("dashboard.json")).unwrap()).unwrap();
@@ -56,7 +57,7 @@ fn prometheus_evaluates_every_rule_and_panel() {
             .iter()
             .for_each(|target| await_query_result(target["expr"].as_str().unwrap()));
     }
-    for rule in api(&port, "rules", "")["groups"][0]["rules"].as_array().unwrap() {
+    for rule in prometheus_api(&port, "rules", "")["groups"][0]["rules"].as_array().unwrap() {
         assert!(rule["health"] == "ok" && rule["state"] != "firing", "{rule}");
         // Check that each metric exists: a rule with a misspelled metric would never fire.
         let query = rule["query"].as_str().unwrap();

@@ -1,6 +1,6 @@
 //! Metrics that are extracted from the logs and files of programs without Trainyard support.
 
-use super::{points, run, submit};
+use super::{metric_points, run, submit};
 use crate::exit_code;
 use crate::world::Cluster;
 use crate::world::gate::Gate;
@@ -8,24 +8,24 @@ use std::fs;
 use yard_metrics::tfevents::{file_header, scalar_record};
 
 #[test]
-fn only_what_an_attempt_writes_to_a_file_is_read() {
+fn stale_lines_of_a_metrics_file_are_ignored() {
     let cluster = Cluster::start(1);
-    fs::write(cluster.home.work().join("m.jsonl"), "{\"stale\": 1}\n").unwrap();
+    fs::write(cluster.home.work_dir().join("m.jsonl"), "{\"stale\": 1}\n").unwrap();
     // The third job writes the very same bytes as the second.
     for redirect in [">>", ">", ">"] {
         let script = format!(r#"printf '{{"iter": 5, "val": {{"a": NaN}}}}' {redirect} m.jsonl"#);
         let job = run(&cluster, "metrics: {file: $NAME.jsonl}\nenv: {NAME: m}", &script);
-        assert_eq!(points(&cluster, &[&job]), "val/a@5=NaN");
+        assert_eq!(metric_points(&cluster, &[&job]), "val/a@5=NaN");
     }
 }
 
 #[test]
-fn the_logs_of_the_chosen_rank_are_matched() {
+fn patterns_match_the_logs_of_the_chosen_rank() {
     let cluster = Cluster::start(2);
     let fields = r"metrics: {rank: 1, patterns: ['it (?P<step>\d+) loss (?P<loss>\S+)']}";
     let script = "printf 'it 1 loss 0.5\\rit 2 loss %s' $YARD_RANK >&2";
     let job = run(&cluster, &format!("{fields}\nnodes: 2"), script);
-    assert_eq!(points(&cluster, &[&job]), "loss@1=0.5 loss@2=1.0");
+    assert_eq!(metric_points(&cluster, &[&job]), "loss@1=0.5 loss@2=1.0");
 }
 
 #[test]
@@ -35,7 +35,7 @@ fn a_source_without_values_is_reported() {
         run(&cluster, "metrics: {format: huggingface, file: m, tensorboard: runs}", "mkfifo m");
     let expected_warnings =
         ["no log line of rank 0 matched", "check metrics.file", "check metrics.tensorboard"];
-    cluster.yard(&["metrics", &job]).ok().says(&expected_warnings);
+    cluster.yard(&["metrics", &job]).run_ok().assert_stderr_has(&expected_warnings);
     for (pattern, expected_error) in
         [("loss (.*)", "no named group"), ("(?P<a>", "invalid regular")]
     {
@@ -43,17 +43,17 @@ fn a_source_without_values_is_reported() {
         cluster
             .yard(&["submit", "--set", &field, "--", "true"])
             .exits(exit_code::USAGE)
-            .says(&[expected_error]);
+            .assert_stderr_has(&[expected_error]);
     }
 }
 
 #[test]
-fn the_event_files_of_others_are_ignored_with_a_warning() {
+fn event_files_of_other_writers_are_ignored_with_a_warning() {
     let cluster = Cluster::start(1);
     let gate = Gate::new(&cluster, "other");
-    let workdir = cluster.home.work();
+    let workdir = cluster.home.work_dir();
     submit(&cluster, "", &format!("echo $$ > pid; {}", gate.script()));
-    gate.only_process(0);
+    gate.await_sole_process(0);
     fs::write(workdir.join("data"), [file_header(), scalar_record("a", 3, 0, 1.0)].concat())
         .unwrap();
     fs::write(workdir.join("events.out.tfevents.1.old"), "").unwrap();
@@ -63,8 +63,8 @@ fn the_event_files_of_others_are_ignored_with_a_warning() {
                     cat data >> events.out.tfevents.1.$end
                   done";
     let job = run(&cluster, "metrics: {tensorboard: .}", script);
-    assert_eq!(points(&cluster, &[&job]), "a@3=1.0 a@3=1.0");
+    assert_eq!(metric_points(&cluster, &[&job]), "a@3=1.0 a@3=1.0");
     let expected_warnings =
         ["earlier attempt writes", "another host writes", "another job writes", "same steps"];
-    cluster.yard(&["metrics", &job]).ok().says(&expected_warnings);
+    cluster.yard(&["metrics", &job]).run_ok().assert_stderr_has(&expected_warnings);
 }

@@ -1,13 +1,13 @@
 //! Real TensorBoard writers and readers, the Hugging Face Trainer, MLflow, and the wandb client.
 
-use super::{items, run};
-use crate::world::{Cluster, Port, await_true, installed};
+use super::{json_items, run};
+use crate::world::{Cluster, Port, await_true, installed_path};
 use serde_json::{Value, json};
 use std::fs;
 use std::net::TcpStream;
 
 /// Prints all scalars below a directory, as TensorBoard reads them.
-const READ_EVENTS: &str = "import json, math, sys
+const READ_EVENTS_SCRIPT: &str = "import json, math, sys
 from tensorboard.backend.event_processing.plugin_event_multiplexer import EventMultiplexer
 from tensorboard.util.tensor_util import make_ndarray
 events = EventMultiplexer(tensor_size_guidance={'scalars': 0}).AddRunsFromDirectory(sys.argv[1])
@@ -18,7 +18,7 @@ print(json.dumps(sorted(
     for run, tags in events.PluginRunToTagToContent('scalars').items()
     for tag in tags for e in events.Tensors(run, tag))))";
 
-const PYTORCH: &str = "import torch
+const PYTORCH_WRITER_SCRIPT: &str = "import torch
 from torch.utils.tensorboard import SummaryWriter
 with SummaryWriter('runs') as w:
     for step in range(50):
@@ -29,7 +29,7 @@ with SummaryWriter('runs') as w:
     w.add_histogram('weights', torch.arange(9.0), 1)
     w.add_text('note', 'text', 1)";
 
-const TENSORFLOW: &str = "import tensorflow as tf
+const TENSORFLOW_WRITER_SCRIPT: &str = "import tensorflow as tf
 for name in ('train', 'validation'):
     with tf.summary.create_file_writer(f'runs/{name}').as_default():
         for step in range(125):
@@ -37,7 +37,7 @@ for name in ('train', 'validation'):
         tf.summary.histogram('weights', tf.range(9.0), 1)
         tf.summary.image('picture', tf.ones((1, 4, 4, 1)), 1)";
 
-const TRAINER: &str = "import json, torch, transformers as t
+const HUGGING_FACE_TRAINER_SCRIPT: &str = "import json, torch, transformers as t
 config = t.BertConfig(vocab_size=9, hidden_size=8, num_hidden_layers=1, num_attention_heads=1)
 data = [{'input_ids': torch.tensor([i % 9, 1]), 'labels': i % 2} for i in range(40)]
 args = t.TrainingArguments('out', max_steps=60, logging_steps=7, eval_strategy='steps',
@@ -55,9 +55,9 @@ fn run_python(
     mut env_vars: Value,
     program: &str,
 ) -> String {
-    fs::write(cluster.home.work().join("main.py"), program).unwrap();
+    fs::write(cluster.home.work_dir().join("main.py"), program).unwrap();
     env_vars["PATH"] =
-        format!("{}/bin:/usr/bin:/bin", installed(python_environment).display()).into();
+        format!("{}/bin:/usr/bin:/bin", installed_path(python_environment).display()).into();
     run(
         cluster,
         &format!("{fields}\nenv: {env_vars}\nresources: {{cpus: 1, memory: 2GiB}}"),
@@ -66,14 +66,20 @@ fn run_python(
 }
 
 fn read_events(cluster: &Cluster, directory: &str) -> Value {
-    let python = installed("training/bin/python3").display().to_string();
-    cluster.yard::<&str>(&[]).replaced(&[&python, "-c", READ_EVENTS, directory]).ok().json()
+    let python = installed_path("training/bin/python3").display().to_string();
+    cluster
+        .yard::<&str>(&[])
+        .replaced_by(&[&python, "-c", READ_EVENTS_SCRIPT, directory])
+        .run_ok()
+        .json()
 }
 
 #[test]
 #[ignore = "slow: needs PyTorch 2, TensorFlow and TensorBoard"]
-fn event_files_give_the_values_that_tensorboard_reads() {
-    for (environment, program) in [("training", PYTORCH), ("frameworks/today", TENSORFLOW)] {
+fn metrics_from_event_files_match_tensorboard() {
+    for (environment, program) in
+        [("training", PYTORCH_WRITER_SCRIPT), ("frameworks/today", TENSORFLOW_WRITER_SCRIPT)]
+    {
         let cluster = Cluster::start(1);
         let job = run_python(
             &cluster,
@@ -82,14 +88,14 @@ fn event_files_give_the_values_that_tensorboard_reads() {
             json!({}),
             program,
         );
-        let yard_points: Vec<Value> = items(&cluster, &["metrics", &job])
+        let yard_points: Vec<Value> = json_items(&cluster, &["metrics", &job])
             .iter()
             .map(|point| json!([point["name"], point["step"], point["value"]]))
             .collect();
         assert_eq!((yard_points.len(), json!(yard_points)), (250, read_events(&cluster, "runs")));
         assert_eq!(cluster.json(&["show", &job])["warnings"], json!([]));
 
-        cluster.yard(&["tensorboard", &job, "--export", "export"]).ok();
+        cluster.yard(&["tensorboard", &job, "--export", "export"]).run_ok();
         // The export has 32-bit floats, so skip the 50 points of the 64-bit series `double`, which
         // sorts first.
         let exported_points = read_events(&cluster, &format!("export/{job}-a"));
@@ -99,15 +105,16 @@ fn event_files_give_the_values_that_tensorboard_reads() {
 
 #[test]
 #[ignore = "slow: needs PyTorch 2 and transformers"]
-fn the_trainer_logs_give_the_steps_and_values_of_its_own_history() {
+fn metrics_from_trainer_logs_match_its_log_history() {
     let cluster = Cluster::start(1);
     let env = json!({"HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1"});
-    let job = run_python(&cluster, "training", "metrics: huggingface", env, TRAINER);
+    let job =
+        run_python(&cluster, "training", "metrics: huggingface", env, HUGGING_FACE_TRAINER_SCRIPT);
     let history: Vec<Value> =
-        serde_json::from_slice(&fs::read(cluster.home.work().join("history.json")).unwrap())
+        serde_json::from_slice(&fs::read(cluster.home.work_dir().join("history.json")).unwrap())
             .unwrap();
     for (name, count) in [("loss", 8), ("eval_loss", 3), ("train_loss", 1)] {
-        let yard_points = items(&cluster, &["metrics", &job, name]);
+        let yard_points = json_items(&cluster, &["metrics", &job, name]);
         assert_eq!(yard_points.len(), count, "{name}");
         let history_entries = history.iter().filter(|entry| entry[name].is_number());
         for (point, entry) in yard_points.iter().zip(history_entries) {
@@ -123,7 +130,7 @@ fn the_trainer_logs_give_the_steps_and_values_of_its_own_history() {
 }
 
 /// Job fields for two tasks that run in turn, and are each retried once.
-const RETRIED: &str = "experiment: e\narray: 0-1%1\nretry: {user: 1, backoff: 1s..1s}";
+const RETRIED_ARRAY_FIELDS: &str = "experiment: e\narray: 0-1%1\nretry: {user: 1, backoff: 1s..1s}";
 
 #[test]
 #[ignore = "slow: needs an MLflow server"]
@@ -134,7 +141,7 @@ fn all_attempts_of_a_task_continue_one_mlflow_run() {
     let server_command = format!(
         "MLFLOW_DISABLE_TELEMETRY=true DO_NOT_TRACK=true MLFLOW_SERVER_ENABLE_JOB_EXECUTION=false \
          exec {} server --backend-store-uri sqlite:///mlflow.db --workers 1 --host {}",
-        installed("trackers/bin/mlflow").display(),
+        installed_path("trackers/bin/mlflow").display(),
         address.replace(':', " --port ")
     );
     // Run the server as a job, so that all of its processes are stopped with the cluster.
@@ -150,7 +157,7 @@ with mlflow.start_run():
     let job = run_python(
         &cluster,
         "trackers",
-        &format!("{RETRIED}\nname: a\ntracker: mlflow"),
+        &format!("{RETRIED_ARRAY_FIELDS}\nname: a\ntracker: mlflow"),
         env.clone(),
         train_script,
     );
@@ -158,8 +165,10 @@ with mlflow.start_run():
 for run in reversed(mlflow.search_runs(search_all_experiments=True, output_format='list')):
     history = mlflow.MlflowClient().get_metric_history(run.info.run_id, 'loss')
     print(run.info.run_name, run.info.status, [point.step for point in history])";
-    let listed_runs =
-        cluster.yard(&["logs", &run_python(&cluster, "trackers", "", env, list_script)]).ok().out;
+    let listed_runs = cluster
+        .yard(&["logs", &run_python(&cluster, "trackers", "", env, list_script)])
+        .run_ok()
+        .stdout;
     assert_eq!(listed_runs, format!("a-{job}-0 FINISHED [1, 2]\na-{job}-1 FINISHED [1, 2]\n"));
 }
 
@@ -173,8 +182,14 @@ with wandb.init() as run:
     print(run.id, run.group, run.settings.resume, file=open('runs', 'a'), flush=True)
 assert os.environ['YARD_ATTEMPT'] == '2'";
     let env = json!({"WANDB_MODE": "offline", "WANDB_ERROR_REPORTING": "false", "WANDB_DIR": "."});
-    run_python(&cluster, "trackers", &format!("{RETRIED}\ntracker: wandb"), env, train_script);
-    let text = fs::read_to_string(cluster.home.work().join("runs")).unwrap();
+    run_python(
+        &cluster,
+        "trackers",
+        &format!("{RETRIED_ARRAY_FIELDS}\ntracker: wandb"),
+        env,
+        train_script,
+    );
+    let text = fs::read_to_string(cluster.home.work_dir().join("runs")).unwrap();
     let mut runs: Vec<&str> = text.lines().collect();
     runs.sort_unstable();
     // Each attempt wrote one line: expect two pairs of equal lines, one pair per task.

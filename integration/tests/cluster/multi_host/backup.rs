@@ -4,14 +4,17 @@ use super::hosts::Hosts;
 use crate::world::await_true;
 
 #[test]
-fn a_backup_names_a_gang_whose_other_node_may_have_a_part_of_an_output() {
+fn backup_warns_if_an_unreachable_node_may_hold_part_of_an_output() {
     let mut hosts = Hosts::start_with_short_lease(2);
     let command = "if [ $YARD_NODE_NAME = n1 ]; then echo a >$YARD_OUTPUT_M/a; fi";
-    hosts.run(&format!("nodes: 2\noutputs: [m]\ncommand: {command}")).ok();
+    hosts.run_command(&format!("nodes: 2\noutputs: [m]\ncommand: {command}")).run_ok();
     await_true("n1's part of the output is copied", || {
-        hosts.yard(&["show", "last", "-o", "json"]).ok().json()["outputs"][0]["copies"] == 1
+        hosts.yard(&["show", "last", "-o", "json"]).run_ok().json()["outputs"][0]["copies"] == 1
     });
     hosts.switch_off(2);
     await_true("n2 is unreachable", || !hosts.is_up(2));
-    hosts.yard(&["cluster", "snapshot", "save", "backup"]).ok().says(&["cannot be queried"]);
+    hosts
+        .yard(&["cluster", "snapshot", "save", "backup"])
+        .run_ok()
+        .assert_stderr_has(&["cannot be queried"]);
 }

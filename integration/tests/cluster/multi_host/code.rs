@@ -1,43 +1,43 @@
 //! Distribution of a job's code to several nodes that need it at the same time.
 
-use super::hosts::{COORDINATOR, Hosts};
+use super::hosts::{COORDINATOR_MACHINE, Hosts};
 use crate::world::await_some;
 use std::fs;
 use yard_runtime::archive::hash_file;
 use yard_runtime::digest::hex;
 
-const HOSTS: u8 = 6;
+const HOST_COUNT: u8 = 6;
 /// The agents' port, 7101, as `/proc/net/tcp` prints it.
 const AGENT_PORT_SUFFIX: &str = ":1BBD";
 /// The state of an open connection in `/proc/net/tcp`.
 const TCP_ESTABLISHED: &str = "01";
-const JOB: &str = "nodes: 6\nranks_per_node: 1\nresources: {cpus: 0.1, memory: 64MiB}\ncode: .\n\
+const CHECKSUM_JOB: &str = "nodes: 6\nranks_per_node: 1\nresources: {cpus: 0.1, memory: 64MiB}\ncode: .\n\
                    command: sha256sum data\n";
 
 /// Writes a file of pseudo-random bytes into the job's code, and returns its SHA-256 hash.
-fn write(hosts: &Hosts, seed: u64) -> String {
+fn write_random_file(hosts: &Hosts, seed: u64) -> String {
     let mut rng_state = seed;
     let next_byte = |_| {
         rng_state = rng_state.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(1);
         (rng_state >> 56) as u8
     };
-    let path = hosts.home.work().join("data");
+    let path = hosts.home.work_dir().join("data");
     fs::write(&path, (0..3_000_000).map(next_byte).collect::<Vec<u8>>())
         .expect("the disk has space");
     hex(&hash_file(&path).expect("the file can be read").sha256)
 }
 
 /// Returns how many code downloads a coordinator has served, and how many another node has served.
-fn reads(hosts: &Hosts) -> [u64; 2] {
+fn download_counts(hosts: &Hosts) -> [u64; 2] {
     ["coordinator", "node"]
         .map(|source| hosts.metric(&format!("yard_code_reads_total{{from=\"{source}\"}}")))
 }
 
 /// Waits until a host serves code to another, and returns the number of the serving host.
-fn giver(hosts: &Hosts) -> u8 {
-    let agent_pids: Vec<i32> = hosts.numbers().map(|host| hosts.agent(host).pid).collect();
+fn await_serving_host(hosts: &Hosts) -> u8 {
+    let agent_pids: Vec<i32> = hosts.host_numbers().map(|host| hosts.agent(host).pid).collect();
     await_some("a node reads from another one", || {
-        (1..=HOSTS).find(|host| {
+        (1..=HOST_COUNT).find(|host| {
             let pid = agent_pids[usize::from(*host) - 1];
             let tcp_table = fs::read_to_string(format!("/proc/{pid}/net/tcp")).unwrap_or_default();
             tcp_table.lines().any(|line| {
@@ -52,27 +52,27 @@ fn giver(hosts: &Hosts) -> u8 {
 }
 
 #[test]
-fn nodes_get_the_files_of_a_job_from_each_other_also_when_one_of_them_dies() {
-    let hosts = Hosts::start(HOSTS);
+fn nodes_fetch_code_from_each_other_even_if_a_serving_agent_dies() {
+    let hosts = Hosts::start(HOST_COUNT);
     // Throttle the coordinator to 24 Mbit/s, so that all nodes request the code before any has it.
-    hosts.network.limit(COORDINATOR, 24);
-    let checksum = write(&hosts, 1);
-    let result = hosts.run(JOB).ok();
-    assert_eq!(result.out.matches(&checksum).count(), usize::from(HOSTS), "{result}");
-    assert_eq!(reads(&hosts), [2, 4]);
+    hosts.network.limit_bandwidth(COORDINATOR_MACHINE, 24);
+    let checksum = write_random_file(&hosts, 1);
+    let result = hosts.run_command(CHECKSUM_JOB).run_ok();
+    assert_eq!(result.stdout.matches(&checksum).count(), usize::from(HOST_COUNT), "{result}");
+    assert_eq!(download_counts(&hosts), [2, 4]);
 
-    let checksum = write(&hosts, 2);
-    fs::write(hosts.home.work().join("job.yaml"), JOB).expect("a file can be written");
+    let checksum = write_random_file(&hosts, 2);
+    fs::write(hosts.home.work_dir().join("job.yaml"), CHECKSUM_JOB).expect("a file can be written");
     let run_command = hosts.yard(&["run", "job.yaml"]).spawn();
-    let agent = hosts.agent(giver(&hosts));
+    let agent = hosts.agent(await_serving_host(&hosts));
     agent.kill();
-    let result = run_command.end();
+    let result = run_command.wait();
     assert_eq!(
-        (result.code, result.out.matches(&checksum).count()),
-        (0, usize::from(HOSTS)),
+        (result.exit_code, result.stdout.matches(&checksum).count()),
+        (0, usize::from(HOST_COUNT)),
         "{result}"
     );
-    let [from_coordinator, from_nodes] = reads(&hosts);
+    let [from_coordinator, from_nodes] = download_counts(&hosts);
     // The number of nodes that fall back to the coordinator depends on how many had begun to
     // download when the serving agent died.
     assert!(from_coordinator > 4 && from_nodes > 4, "{from_coordinator} {from_nodes}");

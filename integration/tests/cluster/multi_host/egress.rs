@@ -1,17 +1,17 @@
 //! A pool's network restrictions. All servers are on the user's machine, in the test's own network.
 
 use super::frameworks::train_digits_on;
-use super::hosts::{Hosts, USER};
+use super::hosts::{Hosts, USER_MACHINE};
 use crate::exit_code;
-use crate::images::{Jobs, private};
-use crate::world::image::{Image, tool};
+use crate::images::{JobRunner, private_image_field};
+use crate::world::image::{Image, run_tool};
 use crate::world::network::Network;
 use crate::world::registry::Registry;
-use crate::world::{await_true, need_python};
+use crate::world::{await_true, require_python_modules};
 use std::net::{TcpListener, UdpSocket};
 
 /// Prints whether a child process in its own session can use TCP and UDP to each address.
-const PROBE: &str = r#"
+const PROBE_SCRIPT: &str = r#"
 import socket, sys
 def reaches(host, kind):
     with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, kind) as client:
@@ -26,14 +26,14 @@ print("reached", *("".join(str(reaches(host, it)) for it in kinds) for host in s
 "#;
 /// The user's machine by IPv4, IPv4-mapped IPv6 and IPv6, and by a second IPv4 address. For each,
 /// the probe prints two digits, for TCP and UDP: 1 if allowed, 0 if denied.
-const ADDRESSES: &str = "10.77.0.2 ::ffff:10.77.0.2 fd77::2 10.77.0.200";
+const PROBED_ADDRESSES: &str = "10.77.0.2 ::ffff:10.77.0.2 fd77::2 10.77.0.200";
 
 /// On drop, removes the agents' cgroups, which outlive their namespaces.
-struct Cgroups {
+struct CgroupCleanup {
     name_prefix: String,
 }
 
-impl Drop for Cgroups {
+impl Drop for CgroupCleanup {
     fn drop(&mut self) {
         let mut find = std::process::Command::new("find");
         let path = format!("*/{}-n*", self.name_prefix);
@@ -43,31 +43,32 @@ impl Drop for Cgroups {
 
 #[test]
 fn a_gang_trains_while_it_cannot_reach_a_denied_subnet() {
-    need_python(&["torch", "sklearn"]);
-    let cgroups = Cgroups { name_prefix: format!("yard-egress-{}", std::process::id()) };
-    let mut registry = Registry::at(&Network::address(USER));
-    let hosts = Hosts::start_with(
+    require_python_modules(&["torch", "sklearn"]);
+    let cgroups = CgroupCleanup { name_prefix: format!("yard-egress-{}", std::process::id()) };
+    let mut registry = Registry::new(&Network::address(USER_MACHINE));
+    let hosts = Hosts::start_with_settings(
         2,
-        &format!("cgroup = \"{}-NODE\"\n{}", cgroups.name_prefix, registry.trust()),
+        &format!("cgroup = \"{}-NODE\"\n{}", cgroups.name_prefix, registry.trust_settings()),
     );
     registry.start();
-    Jobs(&hosts.home).log_in(&registry);
+    JobRunner(&hosts.home).store_credentials(&registry);
     // Give the user's machine the second address 10.77.0.200, outside the subnet that is denied
     // below.
-    hosts.network.also(USER, 200);
-    for machine in [USER, hosts.machine(1), hosts.machine(2)] {
+    hosts.network.add_address(USER_MACHINE, 200);
+    for machine in [USER_MACHINE, hosts.host_machine(1), hosts.host_machine(2)] {
         let namespace = hosts.network.namespace(machine);
         let address = format!("fd77::{machine}/64");
-        tool("ip", &["-n", &namespace, "addr", "add", &address, "dev", "eth0", "nodad"]);
+        run_tool("ip", &["-n", &namespace, "addr", "add", &address, "dev", "eth0", "nodad"]);
     }
     let server = TcpListener::bind("[::]:9000").unwrap();
     let _udp = UdpSocket::bind("[::]:9000").unwrap();
     std::thread::spawn(move || server.incoming().for_each(drop));
-    let script = hosts.home.work().join("probe.py");
-    std::fs::write(&script, PROBE).unwrap();
-    let probe_command = format!("setsid -w python3 {} {ADDRESSES}", script.display());
-    let run_probe = || hosts.run(&format!("command: {probe_command}")).ok().out;
-    let set_pool = |flags: &[&str]| hosts.yard(&[&["pool", "set", "default"], flags].concat()).ok();
+    let script = hosts.home.work_dir().join("probe.py");
+    std::fs::write(&script, PROBE_SCRIPT).unwrap();
+    let probe_command = format!("setsid -w python3 {} {PROBED_ADDRESSES}", script.display());
+    let run_probe = || hosts.run_command(&format!("command: {probe_command}")).run_ok().stdout;
+    let set_pool =
+        |flags: &[&str]| hosts.yard(&[&["pool", "set", "default"], flags].concat()).run_ok();
     assert_eq!(run_probe(), "reached 11 11 11 11\n");
 
     // The nodes and the registry are in the denied subnet.
@@ -83,19 +84,25 @@ fn a_gang_trains_while_it_cannot_reach_a_denied_subnet() {
     );
     assert_eq!(stdout.matches("reached 00 00 00 11").count(), 2, "{stdout}");
 
-    let image_field = private(&registry.put("app:1", &Image::busybox()));
+    let image_field = private_image_field(&registry.put_image("app:1", &Image::busybox()));
     let job_yaml = format!(
         "{image_field}\nnodes: 2\nshell: [/bin/sh, -c]\n\
          command: busybox nc 10.77.0.200 9000 && ! busybox nc 10.77.0.2 9000"
     );
-    hosts.run(&job_yaml).ok().says(&["Operation not permitted"]);
-    hosts.run("command: ': >/dev/tcp/10.77.0.2/9000'").exits(1).says(&["if a connection failed"]);
+    hosts.run_command(&job_yaml).run_ok().assert_stderr_has(&["Operation not permitted"]);
+    hosts
+        .run_command("command: ': >/dev/tcp/10.77.0.2/9000'")
+        .exits(1)
+        .assert_stderr_has(&["if a connection failed"]);
 
-    set_pool(&["--allow-networks", "10.77.0.2"]).says(&["only their own nodes and 10.77.0.2/32"]);
-    let job = hosts.yard(&["submit", "--", "sleep", "600"]).ok().out;
-    await_true("the job runs", || hosts.yard(&["ls", job.trim()]).ok().out.contains("Running"));
+    set_pool(&["--allow-networks", "10.77.0.2"])
+        .assert_stderr_has(&["only their own nodes and 10.77.0.2/32"]);
+    let job = hosts.yard(&["submit", "--", "sleep", "600"]).run_ok().stdout;
+    await_true("the job runs", || {
+        hosts.yard(&["ls", job.trim()]).run_ok().stdout.contains("Running")
+    });
     assert_eq!(
-        hosts.yard(&["exec", job.trim(), "--", "sh", "-c", &probe_command]).ok().out,
+        hosts.yard(&["exec", job.trim(), "--", "sh", "-c", &probe_command]).run_ok().stdout,
         "reached 11 11 00 00\n"
     );
     set_pool(&["--allow-networks", "", "--deny-networks", ""]);
@@ -107,11 +114,11 @@ fn a_node_that_cannot_enforce_the_restrictions_gets_no_jobs() {
     let hosts = Hosts::start(1);
     let deny_networks =
         |networks| hosts.yard(&["pool", "set", "default", "--deny-networks", networks]);
-    deny_networks("10.1.2.3/16").exits(exit_code::USAGE).says(&["write 10.1.0.0/16"]);
-    deny_networks("10.1.0.0/16").ok().says(&["1 node", "no jobs"]);
-    assert!(hosts.yard(&["node", "show", "n1"]).ok().out.contains("needs root, cgroup v2"));
-    let job = hosts.yard(&["submit", "--", "true"]).ok().out;
+    deny_networks("10.1.2.3/16").exits(exit_code::USAGE).assert_stderr_has(&["write 10.1.0.0/16"]);
+    deny_networks("10.1.0.0/16").run_ok().assert_stderr_has(&["1 node", "no jobs"]);
+    assert!(hosts.yard(&["node", "show", "n1"]).run_ok().stdout.contains("needs root, cgroup v2"));
+    let job = hosts.yard(&["submit", "--", "true"]).run_ok().stdout;
     hosts.yard(&["wait", job.trim(), "--timeout", "1s"]).exits(exit_code::TIMED_OUT);
-    deny_networks("").ok();
-    hosts.yard(&["wait", job.trim()]).ok();
+    deny_networks("").run_ok();
+    hosts.yard(&["wait", job.trim()]).run_ok();
 }

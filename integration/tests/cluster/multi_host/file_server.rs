@@ -3,7 +3,7 @@
 //! The test machine's kernel may be unable to mount NFS, so the clients use `libnfs`. Real mounts
 //! are tested in the virtual machine.
 
-use super::hosts::{Hosts, USER};
+use super::hosts::{Hosts, USER_MACHINE};
 use crate::world::await_true;
 use std::fs;
 use std::process::Command;
@@ -13,13 +13,13 @@ const EXPORT: &str = "data.0";
 
 /// Runs a `libnfs` tool on `machine` against the file server, and returns its stdout, or `None` if
 /// it fails. An argument `nfs:PATH` is expanded to the URL of that path.
-fn ask(hosts: &Hosts, machine: u8, args: &[&str]) -> Option<String> {
-    let address = crate::world::network::Network::address(hosts.machine(1));
+fn run_nfs_tool(hosts: &Hosts, machine: u8, args: &[&str]) -> Option<String> {
+    let address = crate::world::network::Network::address(hosts.host_machine(1));
     let expand_url = |arg: &&str| match arg.strip_prefix("nfs:") {
         Some(path) => format!("nfs://{address}/{EXPORT}/{path}?version=4&nfsport=7102"),
         None => arg.to_string(),
     };
-    let wrapper = hosts.network.within(machine);
+    let wrapper = hosts.network.exec_prefix(machine);
     let args = args.iter().map(expand_url);
     let result =
         Command::new(&wrapper[0]).args(&wrapper[1..]).args(["timeout", "20"]).args(args).output();
@@ -28,7 +28,7 @@ fn ask(hosts: &Hosts, machine: u8, args: &[&str]) -> Option<String> {
 }
 
 #[test]
-fn a_machine_serves_a_directory_to_the_others_and_to_nobody_else() {
+fn file_server_serves_only_the_nodes_of_the_cluster() {
     let hosts = Hosts::start(2);
     let directory = hosts.home.path("n1/data");
     let path = directory.display().to_string();
@@ -36,37 +36,52 @@ fn a_machine_serves_a_directory_to_the_others_and_to_nobody_else() {
         let args = ["fileserver", "create", "data", "--node", "n1", "--path", path];
         hosts.yard(&args)
     };
-    create("/etc").exits(1).says(&["/etc belongs to the system"]);
-    create(&path).ok().says(&["n1 serves", "mounts: [{name: data, path: /data}]"]);
-    let n2_machine = hosts.machine(2);
-    fs::write(hosts.home.work().join("words"), "to be read").expect("a file can be written");
-    hosts.yard(&["files", "put", "words", "mount:data/words"]).ok();
-    assert_eq!(ask(&hosts, n2_machine, &["nfs-cat", "nfs:words"]).as_deref(), Some("to be read"));
-    assert_eq!(ask(&hosts, USER, &["nfs-cat", "nfs:words"]), None, "only nodes may read");
+    create("/etc").exits(1).assert_stderr_has(&["/etc belongs to the system"]);
+    create(&path).run_ok().assert_stderr_has(&["n1 serves", "mounts: [{name: data, path: /data}]"]);
+    let n2_machine = hosts.host_machine(2);
+    fs::write(hosts.home.work_dir().join("words"), "to be read").expect("a file can be written");
+    hosts.yard(&["files", "put", "words", "mount:data/words"]).run_ok();
+    assert_eq!(
+        run_nfs_tool(&hosts, n2_machine, &["nfs-cat", "nfs:words"]).as_deref(),
+        Some("to be read")
+    );
+    assert_eq!(
+        run_nfs_tool(&hosts, USER_MACHINE, &["nfs-cat", "nfs:words"]),
+        None,
+        "only nodes may read"
+    );
 
     // A job on the file server's own node uses the directory directly, without NFS.
     let job_yaml = "resources: {cpus: 0.1, memory: 64MiB}\nplace: {exclude_nodes: [n2]}\n\
                     mounts: [{name: data, path: /mnt/data}]\n\
                     workdir: /mnt/data\ncommand: cat words; echo left > out; read x < end\n";
-    fs::write(hosts.home.work().join("job.yaml"), job_yaml).expect("a file can be written");
+    fs::write(hosts.home.work_dir().join("job.yaml"), job_yaml).expect("a file can be written");
     let mkfifo_status =
         Command::new("mkfifo").arg(directory.join("end")).status().expect("mkfifo is installed");
     assert!(mkfifo_status.success());
-    let job = hosts.yard(&["submit", "job.yaml"]).ok().out.trim().to_string();
+    let job = hosts.yard(&["submit", "job.yaml"]).run_ok().stdout.trim().to_string();
     await_true("the job has written", || directory.join("out").exists());
     hosts.agent(1).kill();
-    assert_eq!(ask(&hosts, n2_machine, &["nfs-cat", "nfs:out"]).as_deref(), Some("left\n"));
+    assert_eq!(
+        run_nfs_tool(&hosts, n2_machine, &["nfs-cat", "nfs:out"]).as_deref(),
+        Some("left\n")
+    );
     let rejection = hosts.yard(&["fileserver", "rm", "data"]).exits(1);
-    rejection.says(&[&format!("still in use by job {job}")]);
-    let server_list = hosts.yard(&["fileserver", "ls"]).ok().out;
+    rejection.assert_stderr_has(&[&format!("still in use by job {job}")]);
+    let server_list = hosts.yard(&["fileserver", "ls"]).run_ok().stdout;
     assert!(server_list.contains(&job), "{server_list}");
     fs::write(directory.join("end"), "now\n").expect("the job reads the FIFO");
-    hosts.yard(&["wait", &job]).ok();
+    hosts.yard(&["wait", &job]).run_ok();
 
     await_true("the agent is back", || hosts.is_up(1));
-    hosts.yard(&["node", "drain", "n1"]).ok().says(&["keeps serving data"]);
-    hosts.yard(&["node", "rm", "n1"]).exits(1).says(&["n1 serves the volume data"]);
-    hosts.yard(&["fileserver", "rm", "data"]).ok().says(&["its files remain on n1, in", &path]);
-    await_true("the server has stopped", || ask(&hosts, n2_machine, &["nfs-ls", "nfs:"]).is_none());
+    hosts.yard(&["node", "drain", "n1"]).run_ok().assert_stderr_has(&["keeps serving data"]);
+    hosts.yard(&["node", "rm", "n1"]).exits(1).assert_stderr_has(&["n1 serves the volume data"]);
+    hosts
+        .yard(&["fileserver", "rm", "data"])
+        .run_ok()
+        .assert_stderr_has(&["its files remain on n1, in", &path]);
+    await_true("the server has stopped", || {
+        run_nfs_tool(&hosts, n2_machine, &["nfs-ls", "nfs:"]).is_none()
+    });
     assert_eq!(fs::read_to_string(directory.join("out")).expect("files stay"), "left\n");
 }

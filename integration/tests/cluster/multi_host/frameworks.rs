@@ -4,7 +4,7 @@
 //! with the real PyTorch; the ignored tests run the examples with the other frameworks.
 
 use super::hosts::Hosts;
-use crate::world::{await_true, installed, need_python};
+use crate::world::{await_true, installed_path, require_python_modules};
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use std::time::Duration;
 const JOB_TIMEOUT: Duration = Duration::from_secs(240);
 
 /// The fake framework. With TensorFlow's variables, every rank listens; otherwise only rank 0 does.
-const MEET: &str = r#"
+const RENDEZVOUS_SCRIPT: &str = r#"
 import json, os, socket, sys, time
 
 def place(text):
@@ -49,33 +49,37 @@ print("met on", place(own or leader)[0].rsplit(".", 1)[0])
 "#;
 
 /// Runs a job on two hosts, and returns the lines of its stdout, sorted.
-fn said(hosts: &Hosts, launch: &str, command: &str) -> Vec<String> {
+fn run_on_two_hosts(hosts: &Hosts, launch: &str, command: &str) -> Vec<String> {
     let job_yaml = format!(
         "nodes: 2\nresources: {{cpus: 0.2, memory: 1GiB}}\nretry: none\nlaunch: {launch}\n\
          command: {command}\n"
     );
-    let result = hosts.run(&job_yaml).timeout(JOB_TIMEOUT).ok();
+    let result = hosts.run_command(&job_yaml).timeout(JOB_TIMEOUT).run_ok();
     // Ranks that connected to each other must get no warning, however short the connections were.
-    assert!(!(result.out.contains("met on") && result.err.contains("never connected")), "{result}");
-    let mut lines: Vec<String> = result.out.lines().map(str::to_string).collect();
+    assert!(
+        !(result.stdout.contains("met on") && result.stderr.contains("never connected")),
+        "{result}"
+    );
+    let mut lines: Vec<String> = result.stdout.lines().map(str::to_string).collect();
     lines.sort_unstable();
     lines
 }
 
 #[test]
-fn whoever_goes_by_what_a_launcher_sets_finds_the_others() {
+fn ranks_rendezvous_through_the_variables_of_each_launcher() {
     let hosts = Hosts::start(2);
-    std::fs::write(hosts.home.work().join("meet.py"), MEET).expect("a file can be written");
+    std::fs::write(hosts.home.work_dir().join("meet.py"), RENDEZVOUS_SCRIPT)
+        .expect("a file can be written");
     for launch in ["torch", "jax", "tensorflow"] {
-        let lines = said(&hosts, launch, "python3 meet.py");
+        let lines = run_on_two_hosts(&hosts, launch, "python3 meet.py");
         assert_eq!(lines, ["[r0] met on 10.77.0", "[r1] met on 10.77.0"], "{launch}");
     }
 }
 
 /// Uses a fake program that makes the MPI calls which Horovod, ChainerMN, CNTK and Caffe need.
 #[test]
-fn frameworks_over_mpi_find_their_words_and_their_places() {
-    let hosts = Hosts::start_with(2, "");
+fn mpi_frameworks_get_their_arguments_ranks_and_host_file() {
+    let hosts = Hosts::start_with_settings(2, "");
     let program = hosts.home.path("framework");
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../agent/tests/support/framework.c");
     let mut compiler = Command::new("mpicc.openmpi");
@@ -89,7 +93,7 @@ fn frameworks_over_mpi_find_their_words_and_their_places() {
         ("caffe", "train --solver=s.prototxt"),
     ] {
         let command = format!("{program} {args}; cat $AZ_BATCHAI_MPI_HOST_FILE");
-        let lines = said(&hosts, &format!("{launch}\nranks_per_node: 2"), &command);
+        let lines = run_on_two_hosts(&hosts, &format!("{launch}\nranks_per_node: 2"), &command);
         // The program prints each argument in angle brackets. A no-break space temporarily protects
         // the space inside the quoted argument.
         let args = args.replace("'a b'", "a\u{a0}b").replace(' ', "> <").replace('\u{a0}', " ");
@@ -106,14 +110,15 @@ fn frameworks_over_mpi_find_their_words_and_their_places() {
 
 /// Caffe2 shards rendezvous through files, and get their index from the environment.
 #[test]
-fn shards_of_caffe2_meet_in_a_directory_that_they_share() {
+fn caffe2_shards_rendezvous_in_a_shared_directory() {
     let shared_directory = tempfile::tempdir().expect("the disk has space");
-    let hosts = Hosts::start_with(2, &format!("shared_dir = {:?}\n", shared_directory.path()));
+    let hosts =
+        Hosts::start_with_settings(2, &format!("shared_dir = {:?}\n", shared_directory.path()));
     let rendezvous_command = "touch $YARD_SHARED_TEMP/$AZ_BATCHAI_TASK_INDEX; \
                 until [ $(ls $AZ_BATCHAI_SHARED_JOB_TEMP | wc -l) = 2 ]; do sleep 0.1; done; \
                 echo shard $AZ_BATCHAI_TASK_INDEX of $YARD_NUM_NODES";
     assert_eq!(
-        said(&hosts, "caffe2", rendezvous_command),
+        run_on_two_hosts(&hosts, "caffe2", rendezvous_command),
         ["[r0] shard 0 of 2", "[r1] shard 1 of 2"]
     );
     let is_empty =
@@ -121,16 +126,16 @@ fn shards_of_caffe2_meet_in_a_directory_that_they_share() {
     await_true("the shared directory is cleaned up", is_empty);
 }
 
-fn examples() -> String {
+fn examples_directory() -> String {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples").display().to_string()
 }
 
 #[test]
 #[ignore = "slow: needs JAX, TensorFlow and ChainerMN"]
-fn ranks_of_each_framework_add_up_their_numbers() {
-    need_python(&["torch", "mpi4py"]);
+fn all_reduce_example_runs_with_each_framework() {
+    require_python_modules(&["torch", "mpi4py"]);
     let python_of =
-        |name| installed(&format!("frameworks/{name}/bin/python")).display().to_string();
+        |name| installed_path(&format!("frameworks/{name}/bin/python")).display().to_string();
     let current_python = python_of("today");
     let chainer_python = python_of("chainer");
     let hosts = Hosts::start(2);
@@ -141,8 +146,8 @@ fn ranks_of_each_framework_add_up_their_numbers() {
         ("mpi", "/usr/bin/python3", "with_mpi"),
         ("chainer", &chainer_python, "with_chainermn"),
     ] {
-        let command = format!("{python} {}/allreduce/{script}.py", examples());
-        let lines = said(&hosts, launch, &command);
+        let command = format!("{python} {}/allreduce/{script}.py", examples_directory());
+        let lines = run_on_two_hosts(&hosts, launch, &command);
         for rank in 0..2 {
             let line = format!("[r{rank}] rank {rank} of 2: the sum is 3");
             assert!(lines.contains(&line), "{launch}: {lines:?}");
@@ -152,11 +157,11 @@ fn ranks_of_each_framework_add_up_their_numbers() {
 
 #[test]
 #[ignore = "slow: needs to import PyTorch on both hosts"]
-fn nodes_tell_how_fast_they_add_up_numbers() {
-    need_python(&["torch"]);
+fn preflight_reports_all_reduce_speed() {
+    require_python_modules(&["torch"]);
     let hosts = Hosts::start(2);
-    said(&hosts, "torch\npreflight: true", "'true'");
-    let prepare_logs = hosts.yard(&["logs", "0", "--prepare"]).ok().out;
+    run_on_two_hosts(&hosts, "torch\npreflight: true", "'true'");
+    let prepare_logs = hosts.yard(&["logs", "0", "--prepare"]).run_ok().stdout;
     assert!(prepare_logs.contains("all-reduce over 2 nodes with gloo: "), "{prepare_logs}");
 }
 
@@ -167,17 +172,17 @@ fn train_digits(file: &str, flags: &[&str]) -> String {
 
 /// Like [`train_digits`], on existing hosts.
 pub(super) fn train_digits_on(hosts: &Hosts, file: &str, flags: &[&str]) -> String {
-    let job_file = format!("{}/digits/{file}", examples());
+    let job_file = format!("{}/digits/{file}", examples_directory());
     let args = [&["run", &job_file, "--cpus", "0.5", "--fetch=result"], flags].concat();
-    let result = hosts.yard(&args).timeout(JOB_TIMEOUT).ok();
-    assert!(result.out.contains("test accuracy 98."), "{result}");
-    assert!(hosts.home.work().join("result/model/digits.npz").exists(), "{result}");
-    result.out
+    let result = hosts.yard(&args).timeout(JOB_TIMEOUT).run_ok();
+    assert!(result.stdout.contains("test accuracy 98."), "{result}");
+    assert!(hosts.home.work_dir().join("result/model/digits.npz").exists(), "{result}");
+    result.stdout
 }
 
 #[test]
 fn pytorch_ddp_trains_on_two_hosts() {
-    need_python(&["torch", "sklearn"]);
+    require_python_modules(&["torch", "sklearn"]);
     let stdout = train_digits("job-torch.yaml", &["--ranks-per-node", "1"]);
     assert_eq!(stdout.matches("replica is the same as on all 2").count(), 2, "{stdout}");
 }
@@ -185,7 +190,7 @@ fn pytorch_ddp_trains_on_two_hosts() {
 #[test]
 #[ignore = "slow: needs mpi4py"]
 fn the_digits_examples_train_with_two_ranks_on_each_host() {
-    need_python(&["torch", "sklearn", "mpi4py"]);
+    require_python_modules(&["torch", "sklearn", "mpi4py"]);
     for file in ["job.yaml", "job-torch.yaml"] {
         train_digits(file, &[]);
     }

@@ -8,9 +8,9 @@
 //! identifies any machine in the [`Network`].
 
 use crate::world::network::Network;
-use crate::world::process::{Process, started_with};
-use crate::world::yard::{Running, Yard};
-use crate::world::{Home, await_some, await_true, private_folder};
+use crate::world::process::{Process, processes_with_path};
+use crate::world::yard::{RunningCommand, YardCommand};
+use crate::world::{Home, await_some, await_true, create_private_dir};
 use serde_json::Value;
 use std::fs;
 use std::future::poll_fn;
@@ -22,21 +22,21 @@ use tokio::runtime::Builder;
 use tonic::body::Body;
 use tonic::codegen::{Body as _, Service, http};
 use yard_runtime::identity::{Identity, PrincipalKind};
-use yard_runtime::tls::{ClientTls, Expect, channel};
+use yard_runtime::tls::{ClientTls, ExpectedServer, channel};
 
 /// The machine number of the first coordinator.
-pub(crate) const COORDINATOR: u8 = 1;
+pub(crate) const COORDINATOR_MACHINE: u8 = 1;
 /// The machine number of the user. The test itself runs there.
-pub(crate) const USER: u8 = 2;
-const FIRST: u8 = 3;
+pub(crate) const USER_MACHINE: u8 = 2;
+const FIRST_HOST_MACHINE: u8 = 3;
 /// The default cgroup setting of agents. It is omitted if a test's settings begin with `cgroup`; in
 /// that value, `NODE` is replaced by the host's name.
 const NO_CGROUP: &str = "cgroup = \"none\"";
-const PORT: u16 = 7100;
+const COORDINATOR_PORT: u16 = 7100;
 
 /// The init process of a host. It sets the host name, writes an `/etc/hosts` that lists no other
 /// host, mounts private shared memory and a new boot id, and restarts the agent whenever it exits.
-const INIT: &str = r#"
+const INIT_SCRIPT: &str = r#"
 hostname "$0" && mount -t tmpfs tmpfs /dev/shm || exit 1
 cat /proc/sys/kernel/random/uuid >/dev/shm/boot &&
   mount --bind /dev/shm/boot /proc/sys/kernel/random/boot_id || exit 1
@@ -45,16 +45,16 @@ printf '127.0.0.1 localhost\n%s %s\n' "$1" "$0" >/dev/shm/names &&
 while :; do "$@"; sleep 0.1; done
 "#;
 /// A wrapper script that runs its arguments, and appends their stderr to the file `$0`.
-const LOGGED: &str = r#"exec "$@" 2>>"$0""#;
+const APPEND_LOG_SCRIPT: &str = r#"exec "$@" 2>>"$0""#;
 /// The number of lines of each log that a failed test prints.
-const LINES_SHOWN: usize = 25;
+const LOG_TAIL_LINES: usize = 25;
 
 /// A cluster of hosts `n1`, `n2` and so on, and of one or more coordinators.
 pub(crate) struct Hosts {
     /// The root process of each host, or `None` while the host is off.
-    running: Vec<Option<Running>>,
+    host_processes: Vec<Option<RunningCommand>>,
     /// The process of each coordinator, or `None` while it is not running.
-    coordinators: Vec<Option<Running>>,
+    coordinator_processes: Vec<Option<RunningCommand>>,
     pub(crate) home: Home,
     pub(crate) network: Network,
 }
@@ -63,23 +63,23 @@ impl Hosts {
     /// Starts one coordinator and the hosts, and waits until they are up. The lease is one minute,
     /// so that no host is marked `Lost` on a busy test machine.
     pub(crate) fn start(host_count: u8) -> Hosts {
-        Hosts::start_with(host_count, "")
+        Hosts::start_with_settings(host_count, "")
     }
 
     /// Like [`Hosts::start`], with extra lines in each agent's configuration.
-    pub(crate) fn start_with(host_count: u8, agent_settings: &str) -> Hosts {
+    pub(crate) fn start_with_settings(host_count: u8, agent_settings: &str) -> Hosts {
         let hosts = Hosts::launch(1, "longest_lease_ms = 60000\n", host_count, agent_settings);
-        hosts.yard(&["pool", "set", "default", "--lease", "1m"]).ok();
+        hosts.yard(&["pool", "set", "default", "--lease", "1m"]).run_ok();
         hosts
     }
 
     /// Starts a cluster with the default lease of 3 seconds, for tests in which hosts are lost.
     pub(crate) fn start_with_short_lease(host_count: u8) -> Hosts {
-        Hosts::start_under(1, host_count, "")
+        Hosts::start_with_coordinators(1, host_count, "")
     }
 
     /// Starts a cluster with the default lease and several coordinators, each on its own machine.
-    pub(crate) fn start_under(
+    pub(crate) fn start_with_coordinators(
         coordinator_count: u8,
         host_count: u8,
         agent_settings: &str,
@@ -93,106 +93,114 @@ impl Hosts {
         host_count: u8,
         agent_settings: &str,
     ) -> Hosts {
-        let network = Network::new(USER + host_count + coordinator_count - 1);
+        let network = Network::new(USER_MACHINE + host_count + coordinator_count - 1);
         let home = Home::new();
-        network.enter(USER);
-        private_folder(&home.path("config"));
+        network.enter(USER_MACHINE);
+        create_private_dir(&home.path("config"));
         let empty_slots = |count| (0..count).map(|_| None).collect();
         let mut hosts = Hosts {
-            running: empty_slots(host_count),
-            coordinators: empty_slots(coordinator_count),
+            host_processes: empty_slots(host_count),
+            coordinator_processes: empty_slots(coordinator_count),
             home,
             network,
         };
-        for coordinator in hosts.members() {
-            hosts.admit(coordinator, coordinator_settings);
+        for coordinator in hosts.coordinator_ids() {
+            hosts.add_coordinator(coordinator, coordinator_settings);
         }
         hosts.await_coordinators();
-        for host in hosts.numbers() {
+        for host in hosts.host_numbers() {
             hosts.join(host, agent_settings);
         }
-        for host in hosts.numbers() {
+        for host in hosts.host_numbers() {
             // A node is `Up` as soon as it joins, but the join reports the test machine's boot id
             // and no capabilities. A job that is placed before the agent reports the host's own
             // boot id would be lost, so wait for the capabilities.
             await_true(&format!("the agent of n{host} has connected"), || {
-                let node = hosts.node(host);
+                let node = hosts.node_details(host);
                 node["state"] == "Up" && node["capabilities"].get(0).is_some()
             });
         }
         hosts
     }
 
-    pub(crate) fn numbers(&self) -> RangeInclusive<u8> {
-        1..=self.running.len() as u8
+    pub(crate) fn host_numbers(&self) -> RangeInclusive<u8> {
+        1..=self.host_processes.len() as u8
     }
 
-    pub(crate) fn members(&self) -> RangeInclusive<u8> {
-        1..=self.coordinators.len() as u8
+    pub(crate) fn coordinator_ids(&self) -> RangeInclusive<u8> {
+        1..=self.coordinator_processes.len() as u8
     }
 
     /// Returns a coordinator's machine number. All but the first coordinator come after the hosts.
-    pub(crate) fn member_machine(&self, coordinator: u8) -> u8 {
-        if coordinator == 1 { COORDINATOR } else { USER + self.numbers().end() + coordinator - 1 }
+    pub(crate) fn coordinator_machine(&self, coordinator: u8) -> u8 {
+        if coordinator == 1 {
+            COORDINATOR_MACHINE
+        } else {
+            USER_MACHINE + self.host_numbers().end() + coordinator - 1
+        }
     }
 
-    fn address(&self, coordinator: u8) -> String {
-        format!("{}:{PORT}", Network::address(self.member_machine(coordinator)))
+    fn coordinator_address(&self, coordinator: u8) -> String {
+        format!("{}:{COORDINATOR_PORT}", Network::address(self.coordinator_machine(coordinator)))
     }
 
     /// Initializes or joins a coordinator, starts it, and waits for a leader.
-    fn admit(&mut self, coordinator: u8, settings: &str) {
+    fn add_coordinator(&mut self, coordinator: u8, settings: &str) {
         let data_directory = self.home.path(&format!("m{coordinator}"));
-        let address = self.address(coordinator);
+        let address = self.coordinator_address(coordinator);
         let config = format!("folder = {data_directory:?}\nlisten = {address:?}\n{settings}");
         fs::write(data_directory.with_extension("toml"), config).expect("a file can be written");
         if coordinator == 1 {
-            self.coordinator_does(1, &["init", &address, "--name", "hosts"]).ok();
+            self.coordinator_command(1, &["init", &address, "--name", "hosts"]).run_ok();
         } else {
-            let token = self.yard(&["cluster", "token"]).ok().out;
-            let join = ["join", &self.address(1), "-", "--address", &address];
-            self.coordinator_does(coordinator, &join).input(&token).ok();
+            let token = self.yard(&["cluster", "token"]).run_ok().stdout;
+            let join = ["join", &self.coordinator_address(1), "-", "--address", &address];
+            self.coordinator_command(coordinator, &join).input(&token).run_ok();
         }
         self.start_coordinator(coordinator);
-        await_true("a coordinator leads", || self.yard(&["cluster", "status"]).run().code == 0);
+        await_true("a coordinator leads", || {
+            self.yard(&["cluster", "status"]).run().exit_code == 0
+        });
     }
 
     /// Builds a `yard coordinator` subcommand that runs on a coordinator's machine.
-    fn coordinator_does(&self, coordinator: u8, args: &[&str]) -> Yard {
+    fn coordinator_command(&self, coordinator: u8, args: &[&str]) -> YardCommand {
         let config_file = self.home.path(&format!("m{coordinator}.toml")).display().to_string();
         let args = [&["coordinator"], args, &["--config", &config_file]].concat();
-        let wrapper = self.network.within(self.member_machine(coordinator));
-        self.home.yard(&args).within(&wrapper.each_ref().map(String::as_str))
+        let wrapper = self.network.exec_prefix(self.coordinator_machine(coordinator));
+        self.home.yard(&args).wrapped_in(&wrapper.each_ref().map(String::as_str))
     }
 
     /// Starts a daemon, and appends its log to a file that is kept across restarts.
-    fn spawn(&self, daemon: Yard, name: &str) -> Option<Running> {
+    fn spawn_daemon(&self, daemon: YardCommand, name: &str) -> Option<RunningCommand> {
         let log_file = self.home.path(&format!("{name}.log")).display().to_string();
-        Some(daemon.within(&["sh", "-c", LOGGED, &log_file]).spawn())
+        Some(daemon.wrapped_in(&["sh", "-c", APPEND_LOG_SCRIPT, &log_file]).spawn())
     }
 
     /// Starts a coordinator, or restarts it after [`Hosts::kill_coordinator`].
     pub(crate) fn start_coordinator(&mut self, coordinator: u8) {
-        let process =
-            self.spawn(self.coordinator_does(coordinator, &["run"]), &format!("m{coordinator}"));
-        self.coordinators[usize::from(coordinator) - 1] = process;
+        let process = self.spawn_daemon(
+            self.coordinator_command(coordinator, &["run"]),
+            &format!("m{coordinator}"),
+        );
+        self.coordinator_processes[usize::from(coordinator) - 1] = process;
     }
 
     /// Kills a coordinator. Its machine stays on, so the kernel closes the connections to its
     /// peers.
     pub(crate) fn kill_coordinator(&mut self, coordinator: u8) {
-        self.coordinators[usize::from(coordinator) - 1] = None;
+        self.coordinator_processes[usize::from(coordinator) - 1] = None;
     }
 
     /// Switches a coordinator's machine off. Its peers get no notification.
     pub(crate) fn switch_coordinator_off(&mut self, coordinator: u8) {
-        self.network.unplug(self.member_machine(coordinator));
+        self.network.unplug(self.coordinator_machine(coordinator));
         self.kill_coordinator(coordinator);
     }
 
     /// Switches a coordinator's machine on again.
     pub(crate) fn switch_coordinator_on(&mut self, coordinator: u8) {
-        self.network.replace(self.member_machine(coordinator));
+        self.network.recreate_machine(self.coordinator_machine(coordinator));
         self.start_coordinator(coordinator);
     }
 
@@ -200,7 +208,7 @@ impl Hosts {
     pub(crate) fn await_coordinators(&self) -> u8 {
         await_some("all coordinators are up to date", || {
             let result = self.yard(&["cluster", "status", "-o", "json"]).run();
-            let status = (result.code == 0).then(|| result.json())?;
+            let status = (result.exit_code == 0).then(|| result.json())?;
             let is_current_voter = |member: &&Value| {
                 let is_voter = member["role"] == "Leader" || member["role"] == "Follower";
                 is_voter && member["reachable"] == true && member["lag_entries"] == 0
@@ -208,18 +216,18 @@ impl Hosts {
             let current_voters =
                 status["members"].as_array()?.iter().filter(is_current_voter).count();
             let leader = u8::try_from(status["leader"].as_u64()?).ok()?;
-            (current_voters == self.coordinators.len()).then_some(leader)
+            (current_voters == self.coordinator_processes.len()).then_some(leader)
         })
     }
 
-    fn settings(&self, host: u8) -> PathBuf {
+    fn agent_config_file(&self, host: u8) -> PathBuf {
         self.home.path(&format!("n{host}.toml"))
     }
 
     /// Joins a host to the cluster as a node, and boots it.
     fn join(&mut self, host: u8, settings: &str) {
         let name = format!("n{host}");
-        let machine = self.machine(host);
+        let machine = self.host_machine(host);
         let settings = if settings.starts_with("cgroup") {
             settings.replacen("NODE", &name, 1)
         } else {
@@ -230,72 +238,80 @@ impl Hosts {
             self.home.path(&format!("{name}/agent")),
             Network::address(machine)
         );
-        private_folder(&self.home.path(&name));
-        fs::write(self.settings(host), config).expect("a file can be written");
-        let config_file = self.settings(host).display().to_string();
-        let wrapper = self.network.within(machine);
+        create_private_dir(&self.home.path(&name));
+        fs::write(self.agent_config_file(host), config).expect("a file can be written");
+        let config_file = self.agent_config_file(host).display().to_string();
+        let wrapper = self.network.exec_prefix(machine);
         let wrapper = wrapper.each_ref().map(String::as_str);
-        let token = self.yard(&["node", "invite"]).ok().out;
-        let join =
-            ["agent", "join", &self.address(1), "-", "--name", &name, "--config", &config_file];
-        self.yard(&join).within(&wrapper).input(&token).ok();
+        let token = self.yard(&["node", "invite"]).run_ok().stdout;
+        let join = [
+            "agent",
+            "join",
+            &self.coordinator_address(1),
+            "-",
+            "--name",
+            &name,
+            "--config",
+            &config_file,
+        ];
+        self.yard(&join).wrapped_in(&wrapper).input(&token).run_ok();
         self.boot(host);
     }
 
     fn boot(&mut self, host: u8) {
         let name = format!("n{host}");
-        let machine = self.machine(host);
-        let config_file = self.settings(host).display().to_string();
-        let wrapper = self.network.within(machine);
+        let machine = self.host_machine(host);
+        let config_file = self.agent_config_file(host).display().to_string();
+        let wrapper = self.network.exec_prefix(machine);
         let wrapper = wrapper.each_ref().map(String::as_str);
         let namespace_flags = ["--uts", "--ipc", "--mount", "--pid", "--fork", "--kill-child"];
         let address = Network::address(machine);
-        let init = ["--mount-proc", "sh", "-c", INIT, &name, &address];
+        let init = ["--mount-proc", "sh", "-c", INIT_SCRIPT, &name, &address];
         // `ip netns exec` mounts a new /sys without cgroups, so a host with cgroups uses `nsenter`.
         let netns_flag = format!("--net=/run/netns/{}", self.network.namespace(machine));
         let has_cgroup =
             fs::read_to_string(&config_file).is_ok_and(|config| !config.contains(NO_CGROUP));
         let wrapper = if has_cgroup { &["nsenter", &netns_flag] } else { &wrapper[..] };
         let wrapper = [wrapper, &["unshare"], &namespace_flags, &init].concat();
-        let run_agent = self.yard(&["agent", "run", "--config", &config_file]).within(&wrapper);
-        self.running[usize::from(host) - 1] = self.spawn(run_agent, &name);
+        let run_agent = self.yard(&["agent", "run", "--config", &config_file]).wrapped_in(&wrapper);
+        self.host_processes[usize::from(host) - 1] = self.spawn_daemon(run_agent, &name);
     }
 
     /// Returns a host's machine number.
-    pub(crate) fn machine(&self, host: u8) -> u8 {
-        FIRST + host - 1
+    pub(crate) fn host_machine(&self, host: u8) -> u8 {
+        FIRST_HOST_MACHINE + host - 1
     }
 
     /// Whether the cluster lists the host's node as `Up`.
     pub(crate) fn is_up(&self, host: u8) -> bool {
-        self.node(host)["state"] == "Up"
+        self.node_details(host)["state"] == "Up"
     }
 
     /// Returns the JSON of `yard node show` for a host, or null if the command fails.
-    fn node(&self, host: u8) -> Value {
+    fn node_details(&self, host: u8) -> Value {
         let result = self.yard(&["node", "show", &format!("n{host}"), "-o", "json"]).run();
-        if result.code == 0 { result.json() } else { Value::Null }
+        if result.exit_code == 0 { result.json() } else { Value::Null }
     }
 
     /// Waits until a host's agent runs, and returns its process.
     pub(crate) fn agent(&self, host: u8) -> Process {
-        let config_file = self.settings(host);
+        let config_file = self.agent_config_file(host);
         let program = crate::world::yard::program();
         let program_path = program.display().to_string();
         await_some(&format!("n{host} has an agent"), || {
-            started_with(&config_file)
+            processes_with_path(&config_file)
                 .into_iter()
-                .find(|process| process.words().starts_with(&program_path))
+                .find(|process| process.command_line().starts_with(&program_path))
         })
     }
 
     /// Makes a program unavailable on a host, by mounting `/dev/null` over it.
-    pub(crate) fn hide(&self, host: u8, program: &str) {
-        self.cover(host, program, Path::new("/dev/null"));
+    pub(crate) fn hide_program(&self, host: u8, program: &str) {
+        self.replace_file(host, program, Path::new("/dev/null"));
     }
 
     /// Bind-mounts `replacement` over the file `path` on a host.
-    pub(crate) fn cover(&self, host: u8, path: &str, replacement: &Path) {
+    pub(crate) fn replace_file(&self, host: u8, path: &str, replacement: &Path) {
         let agent_pid = self.agent(host).pid.to_string();
         let mut command = Command::new("nsenter");
         command
@@ -307,19 +323,19 @@ impl Hosts {
 
     /// All processes of a host.
     pub(crate) fn processes(&self, host: u8) -> Vec<Process> {
-        tree_of(self.running[usize::from(host) - 1].as_ref())
+        process_tree(self.host_processes[usize::from(host) - 1].as_ref())
     }
 
     /// Switches a host off, as in a power failure. The link goes down first, because the kernel
     /// would otherwise notify peers by closing the connections of the killed processes.
     pub(crate) fn switch_off(&mut self, host: u8) {
-        self.network.unplug(self.machine(host));
-        self.running[usize::from(host) - 1] = None;
+        self.network.unplug(self.host_machine(host));
+        self.host_processes[usize::from(host) - 1] = None;
     }
 
     /// Switches a host on again. It keeps its disk, and gets a new boot id.
     pub(crate) fn switch_on(&mut self, host: u8) {
-        self.network.replace(self.machine(host));
+        self.network.recreate_machine(self.host_machine(host));
         self.boot(host);
     }
 
@@ -329,33 +345,38 @@ impl Hosts {
         let mut frozen_processes = Vec::new();
         // Repeat until no process has forked in the meantime.
         loop {
-            let processes = self.processes_at(machine);
+            let processes = self.machine_processes(machine);
             if processes.iter().all(|process| frozen_processes.contains(process)) {
                 break;
             }
             processes.iter().for_each(|process| process.freeze());
             frozen_processes = processes;
         }
-        self.network.forwards(machine, false);
+        self.network.set_forwarding(machine, false);
     }
 
     /// Resumes a frozen machine.
     pub(crate) fn thaw(&self, machine: u8) {
-        self.network.forwards(machine, true);
+        self.network.set_forwarding(machine, true);
         // Children first: `unshare` stops itself when it finds its child stopped.
-        self.processes_at(machine).into_iter().rev().for_each(Process::thaw);
+        self.machine_processes(machine).into_iter().rev().for_each(Process::thaw);
     }
 
-    fn processes_at(&self, machine: u8) -> Vec<Process> {
-        match self.members().find(|coordinator| self.member_machine(*coordinator) == machine) {
-            Some(coordinator) => tree_of(self.coordinators[usize::from(coordinator) - 1].as_ref()),
-            None => self.processes(machine - FIRST + 1),
+    fn machine_processes(&self, machine: u8) -> Vec<Process> {
+        match self
+            .coordinator_ids()
+            .find(|coordinator| self.coordinator_machine(*coordinator) == machine)
+        {
+            Some(coordinator) => {
+                process_tree(self.coordinator_processes[usize::from(coordinator) - 1].as_ref())
+            }
+            None => self.processes(machine - FIRST_HOST_MACHINE + 1),
         }
     }
 
     /// Makes a host drop the packets that match `selector`, which has the syntax of `ip rule`.
-    pub(crate) fn throws_away(&self, host: u8, selector: &str) {
-        let namespace = self.network.namespace(self.machine(host));
+    pub(crate) fn drop_packets(&self, host: u8, selector: &str) {
+        let namespace = self.network.namespace(self.host_machine(host));
         let rule = ["-n", &namespace, "rule", "add", "pref", "1"];
         let args = rule.into_iter().chain(selector.split(' ')).chain(["blackhole"]);
         let result = Command::new("ip").args(args).output().expect("ip is installed");
@@ -363,7 +384,7 @@ impl Hosts {
     }
 
     /// Builds a `yard` command that runs as the user.
-    pub(crate) fn yard(&self, args: &[&str]) -> Yard {
+    pub(crate) fn yard(&self, args: &[&str]) -> YardCommand {
         self.home.yard(args)
     }
 
@@ -371,13 +392,13 @@ impl Hosts {
     pub(crate) fn metric(&self, name: &str) -> u64 {
         let identity = Identity::load(&self.home.path("config/yard/contexts/hosts"));
         let tls = ClientTls::new(&identity.expect("`init` made the administrator"));
-        let expected_peer = Expect::Any(PrincipalKind::Member);
+        let expected_peer = ExpectedServer::Any(PrincipalKind::Member);
         let runtime =
             Builder::new_current_thread().enable_all().build().expect("a runtime can be built");
         let text = runtime.block_on(async {
             let tls = tls.expect("the certificate is valid");
-            let mut channel =
-                channel(&self.address(1), &tls, expected_peer).expect("the address is valid");
+            let mut channel = channel(&self.coordinator_address(1), &tls, expected_peer)
+                .expect("the address is valid");
             let request =
                 http::Request::get("/metrics").body(Body::empty()).expect("the request is valid");
             poll_fn(|cx| channel.poll_ready(cx)).await.expect("the coordinator answers");
@@ -395,8 +416,8 @@ impl Hosts {
     }
 
     /// Writes a job file, and builds the `yard run` command for it.
-    pub(crate) fn run(&self, job_yaml: &str) -> Yard {
-        let file = self.home.work().join("job.yaml");
+    pub(crate) fn run_command(&self, job_yaml: &str) -> YardCommand {
+        let file = self.home.work_dir().join("job.yaml");
         fs::write(&file, job_yaml).expect("a file can be written");
         self.yard(&["run", "job.yaml"])
     }
@@ -408,17 +429,17 @@ impl Drop for Hosts {
         if !std::thread::panicking() {
             return;
         }
-        let coordinator_names = self.members().map(|coordinator| format!("m{coordinator}"));
-        for name in coordinator_names.chain(self.numbers().map(|host| format!("n{host}"))) {
+        let coordinator_names = self.coordinator_ids().map(|coordinator| format!("m{coordinator}"));
+        for name in coordinator_names.chain(self.host_numbers().map(|host| format!("n{host}"))) {
             let log = fs::read_to_string(self.home.path(&format!("{name}.log")));
             let lines: Vec<&str> = log.iter().flat_map(|log| log.lines()).collect();
-            let tail = &lines[lines.len().saturating_sub(LINES_SHOWN)..];
+            let tail = &lines[lines.len().saturating_sub(LOG_TAIL_LINES)..];
             eprintln!("--- {name}\n{}", tail.join("\n"));
         }
     }
 }
 
-fn tree_of(running: Option<&Running>) -> Vec<Process> {
-    let root = running.and_then(|running| Process::find(running.id().cast_signed()));
+fn process_tree(running: Option<&RunningCommand>) -> Vec<Process> {
+    let root = running.and_then(|running| Process::find(running.pid().cast_signed()));
     root.map_or(Vec::new(), Process::tree)
 }

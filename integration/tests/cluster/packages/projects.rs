@@ -1,10 +1,10 @@
 //! Requirements behave as they do in pip and uv: local projects, indexes, extras and builds.
 
-use super::uv;
-use crate::multi_host::hosts::{Hosts, USER};
-use crate::world::image::tool;
+use super::uv_path;
+use crate::multi_host::hosts::{Hosts, USER_MACHINE};
+use crate::world::image::run_tool;
 use crate::world::network::Network;
-use crate::world::yard::Ran;
+use crate::world::yard::CommandResult;
 use crate::world::{Cluster, Home};
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -12,37 +12,37 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 /// A minimal build backend. When it is run as a script, it writes wheels.
-const BACKEND: &str = include_str!("backend.py");
+const BUILD_BACKEND: &str = include_str!("backend.py");
 const BUILD_SYSTEM: &str =
     "[build-system]\nrequires = []\nbuild-backend = \"backend\"\nbackend-path = [\".\"]\n";
 /// The module `mylib`. It prints the path from which it was imported, and a value that its build
 /// generated.
-const MYLIB: &str = "import os, mylib_built\ndef main():\n  \
+const MYLIB_SOURCE: &str = "import os, mylib_built\ndef main():\n  \
     print(__file__.removeprefix(os.environ['YARD_CODE_DIR']), mylib_built.BUILT)\n";
 
 /// A cluster of one node whose jobs install with uv from a directory of wheels.
-struct Lab {
+struct TestCluster {
     cluster: Cluster,
 }
 
-impl Lab {
-    fn start() -> Lab {
+impl TestCluster {
+    fn start() -> TestCluster {
         let cluster = Cluster::start(1);
-        wheels(&cluster.home.path("wheels"), &["base-1", "base-2", "more-1", "mylib-9"]);
-        Lab { cluster }
+        write_wheels(&cluster.home.path("wheels"), &["base-1", "base-2", "more-1", "mylib-9"]);
+        TestCluster { cluster }
     }
 
-    fn write(&self, name: &str, text: &str) {
-        write(&self.cluster.home, name, text);
+    fn write_file(&self, name: &str, text: &str) {
+        write_work_file(&self.cluster.home, name, text);
     }
 
     /// Writes the project `mylib` into a directory of the job's code.
-    fn project(&self, directory: &str, dependencies: &str) {
-        project(&self.cluster.home, directory, dependencies);
+    fn write_project(&self, directory: &str, dependencies: &str) {
+        write_mylib_project(&self.cluster.home, directory, dependencies);
     }
 
     /// Runs a job whose `python` field is `python_field`.
-    fn run(&self, python_field: &str, flags: &[&str], command: &str) -> Ran {
+    fn run_job(&self, python_field: &str, flags: &[&str], command: &str) -> CommandResult {
         let path = format!("PATH={}", path_with_uv());
         let find_links = format!("PIP_FIND_LINKS={}", self.cluster.home.path("wheels").display());
         let python = format!("python={python_field}");
@@ -54,50 +54,50 @@ impl Lab {
     }
 
     /// Runs a job, which must succeed, and splits its stdout at whitespace.
-    fn words(&self, python_field: &str, command: &str) -> Vec<String> {
-        let result = self.run(python_field, &[], command);
-        assert_eq!(result.code, 0, "{result}");
-        result.out.split_whitespace().map(String::from).collect()
+    fn run_and_split_stdout(&self, python_field: &str, command: &str) -> Vec<String> {
+        let result = self.run_job(python_field, &[], command);
+        assert_eq!(result.exit_code, 0, "{result}");
+        result.stdout.split_whitespace().map(String::from).collect()
     }
 }
 
 fn path_with_uv() -> String {
-    format!("{}:/usr/bin:/bin", uv().parent().expect("the path has a parent").display())
+    format!("{}:/usr/bin:/bin", uv_path().parent().expect("the path has a parent").display())
 }
 
-fn write(home: &Home, name: &str, text: &str) {
-    let path = home.work().join(name);
+fn write_work_file(home: &Home, name: &str, text: &str) {
+    let path = home.work_dir().join(name);
     fs::create_dir_all(path.parent().expect("the path has a parent")).expect("the disk has space");
     fs::write(path, text).expect("the disk has space");
 }
 
-fn project(home: &Home, directory: &str, dependencies: &str) {
-    write(home, &format!("{directory}/pyproject.toml"), BUILD_SYSTEM);
-    write(home, &format!("{directory}/backend.py"), BACKEND);
-    write(home, &format!("{directory}/metadata.txt"), &format!("mylib\n{dependencies}"));
-    write(home, &format!("{directory}/src/mylib.py"), MYLIB);
+fn write_mylib_project(home: &Home, directory: &str, dependencies: &str) {
+    write_work_file(home, &format!("{directory}/pyproject.toml"), BUILD_SYSTEM);
+    write_work_file(home, &format!("{directory}/backend.py"), BUILD_BACKEND);
+    write_work_file(home, &format!("{directory}/metadata.txt"), &format!("mylib\n{dependencies}"));
+    write_work_file(home, &format!("{directory}/src/mylib.py"), MYLIB_SOURCE);
 }
 
 /// Writes a wheel for each `NAME-VERSION`, and returns `directory`. Each wheel installs a script
 /// `NAME` that runs its argument as Python code.
-fn wheels(directory: &Path, packages: &[&str]) -> PathBuf {
+fn write_wheels(directory: &Path, packages: &[&str]) -> PathBuf {
     fs::create_dir_all(directory).expect("the disk has space");
     let mut python = Command::new("/usr/bin/python3");
-    python.args(["-c", BACKEND]).arg(directory).args(packages);
+    python.args(["-c", BUILD_BACKEND]).arg(directory).args(packages);
     assert!(python.status().expect("Python runs").success());
     directory.into()
 }
 
 /// Runs `mylib` through its own script, and through the script of a dependency, as `torchrun`
 /// would. Then prints the path of the environment.
-const SHOW: &str = "cd /; mylib; base 'import mylib; mylib.main()'; echo $VIRTUAL_ENV";
+const RUN_MYLIB_TWICE: &str = "cd /; mylib; base 'import mylib; mylib.main()'; echo $VIRTUAL_ENV";
 
 #[test]
-fn an_editable_directory_imports_from_the_jobs_code_and_edits_keep_the_environment() {
-    let fixture = Lab::start();
-    fixture.project("mylib", "base");
-    fixture.write("r.txt", "-e mylib\n");
-    let first_run = fixture.words("r.txt", SHOW);
+fn editable_project_is_imported_from_the_code_and_edits_reuse_the_environment() {
+    let fixture = TestCluster::start();
+    fixture.write_project("mylib", "base");
+    fixture.write_file("r.txt", "-e mylib\n");
+    let first_run = fixture.run_and_split_stdout("r.txt", RUN_MYLIB_TWICE);
     let [own_script_source, _, dependency_script_source, _, environment] = &first_run[..] else {
         panic!("{first_run:?}")
     };
@@ -106,16 +106,20 @@ fn an_editable_directory_imports_from_the_jobs_code_and_edits_keep_the_environme
         ["/mylib/src/mylib.py"; 2],
         "the project overrides mylib 9 of the index"
     );
-    assert_eq!(fixture.words("r.txt", SHOW), first_run, "the same code is not built again");
-
-    fixture.write("mylib/src/mylib.py", "def main(): print('edited code')\n");
     assert_eq!(
-        fixture.words("r.txt", SHOW),
+        fixture.run_and_split_stdout("r.txt", RUN_MYLIB_TWICE),
+        first_run,
+        "the same code is not built again"
+    );
+
+    fixture.write_file("mylib/src/mylib.py", "def main(): print('edited code')\n");
+    assert_eq!(
+        fixture.run_and_split_stdout("r.txt", RUN_MYLIB_TWICE),
         ["edited", "code", "edited", "code", environment.as_str()]
     );
 
-    fixture.write("mylib/metadata.txt", "mylib\nbase more");
-    let last_run = fixture.words("r.txt", "more 'print(1)'; echo $VIRTUAL_ENV");
+    fixture.write_file("mylib/metadata.txt", "mylib\nbase more");
+    let last_run = fixture.run_and_split_stdout("r.txt", "more 'print(1)'; echo $VIRTUAL_ENV");
     let new_environment = &last_run[1];
     assert_ne!(
         new_environment, environment,
@@ -124,82 +128,87 @@ fn an_editable_directory_imports_from_the_jobs_code_and_edits_keep_the_environme
 }
 
 #[test]
-fn a_build_can_import_a_preinstalled_package_in_the_version_of_the_file() {
-    let fixture = Lab::start();
-    fixture.project("ext", "");
-    fixture.write("r.txt", "base==1\n./ext\n");
-    let run = |python_field| fixture.run(python_field, &["--env", "BUILD_IMPORTS=base"], "mylib");
-    run("r.txt").says(&["No module named 'base'", "list that one in python.preinstall"]);
+fn build_imports_a_preinstalled_package_in_its_pinned_version() {
+    let fixture = TestCluster::start();
+    fixture.write_project("ext", "");
+    fixture.write_file("r.txt", "base==1\n./ext\n");
+    let run =
+        |python_field| fixture.run_job(python_field, &["--env", "BUILD_IMPORTS=base"], "mylib");
+    run("r.txt")
+        .assert_stderr_has(&["No module named 'base'", "list that one in python.preinstall"]);
     let result = run("{file: r.txt, preinstall: [base]}");
-    assert!(result.out.ends_with("/site-packages/mylib.py 1\n"), "{result}");
+    assert!(result.stdout.ends_with("/site-packages/mylib.py 1\n"), "{result}");
 }
 
 #[test]
 fn a_python_version_that_the_node_lacks_is_reported_by_every_run() {
-    let fixture = Lab::start();
-    fixture.write("r.txt", "base\n");
-    fixture.write(".python-version", "\u{feff}3.99\r\n");
+    let fixture = TestCluster::start();
+    fixture.write_file("r.txt", "base\n");
+    fixture.write_file(".python-version", "\u{feff}3.99\r\n");
     for _ in 0..2 {
         fixture
-            .run("r.txt", &[], "true")
-            .says(&["warning: python: .python-version asks for Python 3.99"]);
+            .run_job("r.txt", &[], "true")
+            .assert_stderr_has(&["warning: python: .python-version asks for Python 3.99"]);
     }
 }
 
 #[test]
-fn a_locked_project_is_editable_with_its_extras_and_groups_also_under_uv_run_as_root() {
-    let hosts = Hosts::start_with(1, &format!("job_path = \"{}\"\n", path_with_uv()));
+fn locked_project_is_editable_with_extras_and_groups_even_under_uv_run_as_root() {
+    let hosts = Hosts::start_with_settings(1, &format!("job_path = \"{}\"\n", path_with_uv()));
     let wheel_directory =
-        wheels(&hosts.home.path("wheels"), &["base-1", "more-1", "lint-1", "other-1"]);
-    project(&hosts.home, ".", "");
+        write_wheels(&hosts.home.path("wheels"), &["base-1", "more-1", "lint-1", "other-1"]);
+    write_mylib_project(&hosts.home, ".", "");
     let project_table = "[project]\nname = \"mylib\"\nversion = \"0.1\"\n\
                          requires-python = \">=3.9\"\ndependencies = [\"base\"]\n\
                          optional-dependencies = {train = [\"more\"], unused = [\"other\"]}\n\
                          [dependency-groups]\ncheck = [\"lint\"]\n";
-    write(&hosts.home, "pyproject.toml", &format!("{project_table}{BUILD_SYSTEM}"));
-    let mut uv_lock = Command::new(uv());
+    write_work_file(&hosts.home, "pyproject.toml", &format!("{project_table}{BUILD_SYSTEM}"));
+    let mut uv_lock = Command::new(uv_path());
     uv_lock
         .args(["lock", "--no-index", "--no-cache", "--quiet", "--find-links"])
         .arg(&wheel_directory);
-    assert!(uv_lock.current_dir(hosts.home.work()).status().expect("uv runs").success());
+    assert!(uv_lock.current_dir(hosts.home.work_dir()).status().expect("uv runs").success());
     let job_yaml = "python: {file: 'uv.lock[train]', groups: [check]}\ncode: .\n\
                     resources: {cpus: 1, memory: 1GiB}\nenv: {UV_OFFLINE: '1'}\n\
                     command: uv run python -c 'import more, lint, mylib; mylib.main()' && \
                     test ! -e .venv && ! python -c 'import other'\n";
-    let result = hosts.run(job_yaml).ok();
-    assert!(result.out.starts_with("/src/mylib.py "), "{result}");
+    let result = hosts.run_command(job_yaml).run_ok();
+    assert!(result.stdout.starts_with("/src/mylib.py "), "{result}");
 }
 
 #[test]
-fn a_job_that_no_node_has_the_installer_for_is_warned_with_that_cause_as_root() {
-    let hosts = Hosts::start_with(1, "job_path = \"/usr/bin:/bin\"\n");
+fn submit_warns_if_no_node_has_the_needed_installer_as_root() {
+    let hosts = Hosts::start_with_settings(1, "job_path = \"/usr/bin:/bin\"\n");
     for (file, cause) in [("uv.lock", "uv not found"), ("environment.yml", "no micromamba")] {
-        write(&hosts.home, file, "");
+        write_work_file(&hosts.home, file, "");
         let python = format!("python={file}");
         let args = ["submit", "--cpus", "0.1", "--code", ".", "--set", &python, "--", "true"];
-        let result = hosts.yard(&args).ok();
-        assert!(result.says(&[cause]).err.find("request fewer").is_none(), "{result}");
+        let result = hosts.yard(&args).run_ok();
+        assert!(
+            result.assert_stderr_has(&[cause]).stderr.find("request fewer").is_none(),
+            "{result}"
+        );
     }
 }
 
 /// A package index without TLS, in the network of [`Hosts`]. It stops when it is dropped.
-struct Index {
+struct PackageIndex {
     server: Child,
 }
 
-impl Index {
+impl PackageIndex {
     fn url() -> String {
-        format!("http://{}:8000/", Network::address(USER))
+        format!("http://{}:8000/", Network::address(USER_MACHINE))
     }
 
     /// Serves one package, which is named `NAME-VERSION`.
-    fn serve(hosts: &Hosts, package: &str) -> Index {
+    fn serve(hosts: &Hosts, package: &str) -> PackageIndex {
         let (name, _) = package.split_once('-').expect("a package has a version");
-        wheels(&hosts.home.path("index").join(name), &[package]);
+        write_wheels(&hosts.home.path("index").join(name), &[package]);
         let mut python = Command::new("/usr/bin/python3");
-        python.args(["-u", "-m", "http.server", "--bind", &Network::address(USER), "8000"]);
+        python.args(["-u", "-m", "http.server", "--bind", &Network::address(USER_MACHINE), "8000"]);
         python.current_dir(hosts.home.path("index")).stdout(Stdio::piped()).stderr(Stdio::null());
-        let mut index = Index { server: python.spawn().expect("Python runs") };
+        let mut index = PackageIndex { server: python.spawn().expect("Python runs") };
         let stdout = index.server.stdout.as_mut().expect("stdout is piped");
         BufReader::new(stdout)
             .read_line(&mut String::new())
@@ -208,7 +217,7 @@ impl Index {
     }
 }
 
-impl Drop for Index {
+impl Drop for PackageIndex {
     fn drop(&mut self) {
         let _ = self.server.kill();
         let _ = self.server.wait();
@@ -216,39 +225,43 @@ impl Drop for Index {
 }
 
 #[test]
-fn the_index_of_a_file_is_used_together_with_the_directory_of_the_node_as_root() {
+fn extra_index_url_is_combined_with_the_index_of_the_node_as_root() {
     let directory = tempfile::tempdir().unwrap();
-    let node_index = wheels(directory.path(), &["base-1", "more-1"]);
+    let node_index = write_wheels(directory.path(), &["base-1", "more-1"]);
     let settings = format!("job_path = {:?}\npackages.index = {node_index:?}\n", path_with_uv());
-    let hosts = Hosts::start_with(1, &settings);
-    let index = Index::serve(&hosts, "more-1+cpu");
+    let hosts = Hosts::start_with_settings(1, &settings);
+    let index = PackageIndex::serve(&hosts, "more-1+cpu");
     let run = |requirement: &str| {
-        write(
+        write_work_file(
             &hosts.home,
             "r.txt",
-            &format!("--extra-index-url {}\nbase\n{requirement}", Index::url()),
+            &format!("--extra-index-url {}\nbase\n{requirement}", PackageIndex::url()),
         );
         let job_yaml = "python: r.txt\ncode: .\nresources: {cpus: 1, memory: 1GiB}\n\
                    env: {UV_HTTP_RETRIES: '0'}\ncommand: base 'import more; print(more.VERSION)'";
-        hosts.run(job_yaml).ok()
+        hosts.run_command(job_yaml).run_ok()
     };
-    assert_eq!(run("more==1+cpu").out, "1+cpu\n");
+    assert_eq!(run("more==1+cpu").stdout, "1+cpu\n");
     drop(index);
-    assert_eq!(run("more").says(&["the node's packages.index was used instead"]).out, "1\n");
+    assert_eq!(
+        run("more").assert_stderr_has(&["the node's packages.index was used instead"]).stdout,
+        "1\n"
+    );
 }
 
 #[test]
 fn pip_uses_an_http_index_and_does_not_need_it_again_after_an_edit_as_root() {
-    let settings = format!("job_path = \"/usr/bin:/bin\"\npackages.index = {:?}\n", Index::url());
-    let hosts = Hosts::start_with(1, &settings);
-    let mut index = Some(Index::serve(&hosts, "base-1"));
-    project(&hosts.home, ".", "base;extra=='train'");
+    let settings =
+        format!("job_path = \"/usr/bin:/bin\"\npackages.index = {:?}\n", PackageIndex::url());
+    let hosts = Hosts::start_with_settings(1, &settings);
+    let mut index = Some(PackageIndex::serve(&hosts, "base-1"));
+    write_mylib_project(&hosts.home, ".", "base;extra=='train'");
     let job_yaml = "python: pyproject.toml[train]\ncode: .\nresources: {cpus: 1, memory: 1GiB}\n\
                     command: cd /; base 'import mylib; mylib.main()'";
     for readme in ["one", "two"] {
-        write(&hosts.home, "README", readme);
-        let result = hosts.run(job_yaml).ok();
-        assert!(result.out.starts_with("/src/mylib.py "), "{result}");
+        write_work_file(&hosts.home, "README", readme);
+        let result = hosts.run_command(job_yaml).run_ok();
+        assert!(result.stdout.starts_with("/src/mylib.py "), "{result}");
         drop(index.take());
     }
 }
@@ -256,15 +269,15 @@ fn pip_uses_an_http_index_and_does_not_need_it_again_after_an_edit_as_root() {
 #[test]
 #[ignore = "slow: needs micromamba, and downloads Python"]
 fn a_conda_environment_has_its_own_python_its_variables_and_its_pip_list() {
-    tool("micromamba", &["--version"]);
-    let fixture = Lab::start();
-    fixture.project("mylib", "base");
+    run_tool("micromamba", &["--version"]);
+    let fixture = TestCluster::start();
+    fixture.write_project("mylib", "base");
     let environment_yaml = "name: mine\r\nchannels: [conda-forge]\r\nvariables: {MODE: fast}\r\n\
                             dependencies:\r\n- python=3.12\r\n- pip:\r\n  - -e ../mylib\r\n";
-    fixture.write("envs/environment.yml", environment_yaml);
+    fixture.write_file("envs/environment.yml", environment_yaml);
     let path = format!("PATH={}", std::env::var("PATH").unwrap());
     let command = "$CONDA_PREFIX/bin/python -V; echo $MODE; base 'import mylib; mylib.main()'";
-    let result = fixture.run("envs/environment.yml", &["--env", &path], command);
-    assert!(result.out.starts_with("Python 3.12."), "{result}");
-    assert!(result.out.contains("\nfast\n/mylib/src/mylib.py "), "{result}");
+    let result = fixture.run_job("envs/environment.yml", &["--env", &path], command);
+    assert!(result.stdout.starts_with("Python 3.12."), "{result}");
+    assert!(result.stdout.contains("\nfast\n/mylib/src/mylib.py "), "{result}");
 }

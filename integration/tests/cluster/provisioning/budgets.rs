@@ -5,18 +5,18 @@ use super::{await_machines, create_local_pool, machines};
 use crate::exit_code;
 use crate::user::{User, invite};
 use crate::world::gate::Gate;
-use crate::world::yard::Yard;
+use crate::world::yard::YardCommand;
 use crate::world::{COORDINATOR, Cluster, await_true};
 use std::time::{Duration, Instant};
 
 /// Builds a `yard` command from arguments that are separated by spaces.
-fn yard(cluster: &Cluster, line: &str) -> Yard {
+fn yard_line(cluster: &Cluster, line: &str) -> YardCommand {
     cluster.yard(&line.split_whitespace().collect::<Vec<_>>())
 }
 
 /// Sums a field of `time` over the rows of `yard cost`.
-fn cost(cluster: &Cluster, flags: &str, field: &str) -> u64 {
-    let report = yard(cluster, &format!("cost -o json {flags}")).ok().json();
+fn sum_cost_field(cluster: &Cluster, flags: &str, field: &str) -> u64 {
+    let report = yard_line(cluster, &format!("cost -o json {flags}")).run_ok().json();
     let rows = report["items"].as_array().expect("a list");
     rows.iter().map(|row| row["time"][field].as_u64().expect("a number")).sum()
 }
@@ -25,83 +25,104 @@ fn cost(cluster: &Cluster, flags: &str, field: &str) -> u64 {
 fn an_exhausted_budget_lets_running_jobs_finish_and_starts_nothing_else() {
     let cluster = Cluster::start(1);
     create_local_pool(&cluster, "vms", &["--min", "1", "--idle", "1h"]);
-    yard(&cluster, "budget set --pool vms 10/day").exits(1).says(&["has no price", "--price"]);
-    yard(&cluster, "pool scale vms 0 --wait").ok();
-    yard(&cluster, "pool set vms --min 1 --max 4 --price 3600").ok();
+    yard_line(&cluster, "budget set --pool vms 10/day")
+        .exits(1)
+        .assert_stderr_has(&["has no price", "--price"]);
+    yard_line(&cluster, "pool scale vms 0 --wait").run_ok();
+    yard_line(&cluster, "pool set vms --min 1 --max 4 --price 3600").run_ok();
     let gate = Gate::new(&cluster, "job");
     let running_job = gate.submit(&cluster, &["--pool", "vms"]);
-    let rank = gate.only_process(0);
+    let rank = gate.await_sole_process(0);
 
-    yard(&cluster, "budget set --pool vms 100000/month --warn-at 90%").ok().says(&["(0%)"]);
-    yard(&cluster, "budget set --pool vms 0.01/month").ok().says(&["is exhausted"]);
+    yard_line(&cluster, "budget set --pool vms 100000/month --warn-at 90%")
+        .run_ok()
+        .assert_stderr_has(&["(0%)"]);
+    yard_line(&cluster, "budget set --pool vms 0.01/month")
+        .run_ok()
+        .assert_stderr_has(&["is exhausted"]);
     assert_eq!(cluster.json(&["budget", "ls"])["items"][0]["warn_percent"], 90);
     let exhausted_message = "the monthly budget of pool vms (0.01) is exhausted";
-    let submit_result = yard(&cluster, "submit --pool vms --cpus 0.1 --memory 32MiB -- true").ok();
-    let waiting_job =
-        submit_result.says(&["will stay queued", exhausted_message]).out.trim().to_string();
+    let submit_result =
+        yard_line(&cluster, "submit --pool vms --cpus 0.1 --memory 32MiB -- true").run_ok();
+    let waiting_job = submit_result
+        .assert_stderr_has(&["will stay queued", exhausted_message])
+        .stdout
+        .trim()
+        .to_string();
     let raise_advice = "yard budget set --pool vms AMOUNT/month";
-    yard(&cluster, &format!("why {waiting_job}")).ok().prints(&[exhausted_message, raise_advice]);
-    yard(&cluster, "ls").ok().prints(&["budget exhausted"]);
-    yard(&cluster, "doctor").exits(1).prints(&[exhausted_message]);
-    yard(&cluster, "pool show vms").ok().prints(&[exhausted_message, "of 0.01 per month"]);
-    assert!(rank.lives());
+    yard_line(&cluster, &format!("why {waiting_job}"))
+        .run_ok()
+        .assert_stdout_has(&[exhausted_message, raise_advice]);
+    yard_line(&cluster, "ls").run_ok().assert_stdout_has(&["budget exhausted"]);
+    yard_line(&cluster, "doctor").exits(1).assert_stdout_has(&[exhausted_message]);
+    yard_line(&cluster, "pool show vms")
+        .run_ok()
+        .assert_stdout_has(&[exhausted_message, "of 0.01 per month"]);
+    assert!(rank.is_alive());
 
     // With an exhausted budget, the pool shrinks even below its minimum size.
     gate.open(0);
     assert_eq!(cluster.wait(running_job), 0);
     await_true("the pool is empty", || machines(&cluster, "vms").is_empty());
     assert_eq!(cluster.json(&["show", &waiting_job])["state"], "Queued");
-    yard(&cluster, "budget rm --pool vms").ok().says(&["removed the monthly budget"]);
-    yard(&cluster, &format!("wait {waiting_job}")).ok();
-    yard(&cluster, "budget rm --pool vms").exits(exit_code::NOT_FOUND);
-    yard(&cluster, "audit pool vms").ok().prints(&[
+    yard_line(&cluster, "budget rm --pool vms")
+        .run_ok()
+        .assert_stderr_has(&["removed the monthly budget"]);
+    yard_line(&cluster, &format!("wait {waiting_job}")).run_ok();
+    yard_line(&cluster, "budget rm --pool vms").exits(exit_code::NOT_FOUND);
+    yard_line(&cluster, "audit pool vms").run_ok().assert_stdout_has(&[
         "set-budget",
         "0.01 per month",
         "remove-budget",
     ]);
 
     // The report outlives the pool.
-    yard(&cluster, "pool scale vms 0 --wait").ok();
+    yard_line(&cluster, "pool scale vms 0 --wait").run_ok();
     let total_cost_micros =
         cluster.json(&["pool", "show", "vms"])["managed"]["time"]["cost_micros"].take();
-    yard(&cluster, "budget set --pool vms 5000/day").ok();
-    yard(&cluster, "pool rm vms").ok().says(&["its budget was removed"]);
-    assert_eq!(total_cost_micros, cost(&cluster, "--pool vms --by day,workspace", "cost_micros"));
-    assert!(cost(&cluster, "--workspace default", "busy_ms") > 0);
-    yard(&cluster, "cost --pool typo").exits(exit_code::NOT_FOUND);
-    yard(&cluster, "cost --since 2100-01").exits(exit_code::USAGE).says(&["in the future"]);
+    yard_line(&cluster, "budget set --pool vms 5000/day").run_ok();
+    yard_line(&cluster, "pool rm vms").run_ok().assert_stderr_has(&["its budget was removed"]);
+    assert_eq!(
+        total_cost_micros,
+        sum_cost_field(&cluster, "--pool vms --by day,workspace", "cost_micros")
+    );
+    assert!(sum_cost_field(&cluster, "--workspace default", "busy_ms") > 0);
+    yard_line(&cluster, "cost --pool typo").exits(exit_code::NOT_FOUND);
+    yard_line(&cluster, "cost --since 2100-01")
+        .exits(exit_code::USAGE)
+        .assert_stderr_has(&["in the future"]);
 }
 
 #[test]
-fn a_workspace_at_its_limit_loses_paid_vms_only_and_others_cannot_see_that() {
+fn exhausted_workspace_budget_affects_only_paid_vms_and_is_hidden_from_others() {
     let cluster = Cluster::start(1);
     create_local_pool(&cluster, "vms", &["--min", "1", "--price", "3600"]);
-    yard(&cluster, "workspace create team").ok();
+    yard_line(&cluster, "workspace create team").run_ok();
     let gate = Gate::new(&cluster, "job");
     let job = gate.submit(&cluster, &["--pool", "vms", "--workspace", "team"]);
-    let rank = gate.only_process(0);
-    yard(&cluster, "budget set --workspace team 0/day --running requeue").ok();
-    rank.await_end();
+    let rank = gate.await_sole_process(0);
+    yard_line(&cluster, "budget set --workspace team 0/day --running requeue").run_ok();
+    rank.await_exit();
     await_true("the job is requeued", || cluster.job(job)["state"] == "Queued");
     let exhausted_message = "the daily budget of workspace team (0.00) is exhausted";
-    let why = yard(&cluster, &format!("why {job}")).ok();
-    assert!(!why.prints(&[exhausted_message]).out.contains("never"), "{why}");
+    let why = yard_line(&cluster, &format!("why {job}")).run_ok();
+    assert!(!why.assert_stdout_has(&[exhausted_message]).stdout.contains("never"), "{why}");
     for flags in
         [["--pool", "default", "--workspace", "team"], ["--pool", "vms", "--workspace", "default"]]
     {
         assert_eq!(cluster.wait(cluster.submit(&[&flags[..], &["--", "true"]].concat())), 0);
     }
 
-    yard(&cluster, "user add ann --workspace default").ok();
+    yard_line(&cluster, "user add ann --workspace default").run_ok();
     let ann = User::new(&cluster, "ann");
-    ann.login(&invite(&cluster, "ann")).ok();
+    ann.login(&invite(&cluster, "ann")).run_ok();
     for line in ["doctor", "budget ls", "cost --by workspace"] {
         let result = ann.yard(&line.split(' ').collect::<Vec<_>>()).run();
         assert!(!result.to_string().contains("team"), "{result}");
     }
     ann.yard(&["budget", "set", "--workspace", "default", "1/day"]).exits(exit_code::DENIED);
-    yard(&cluster, "budget set --workspace team 100000/day").ok();
-    gate.starts(0, 2);
+    yard_line(&cluster, "budget set --workspace team 100000/day").run_ok();
+    gate.await_starts(0, 2);
 }
 
 #[test]
@@ -114,7 +135,7 @@ fn the_cost_includes_the_time_in_which_no_coordinator_runs() {
     cluster.kill(COORDINATOR);
     // A fixed sleep is needed here: the outage is the time that must be metered.
     std::thread::sleep(Duration::from_secs(3));
-    cluster.start_again();
+    cluster.restart_stopped();
     let metered_time_min = started_at.elapsed() - Duration::from_secs(1);
     let machine_after = cluster.json(&["machine", "show", &machine]);
     assert_eq!(machine_after["ordered_wall_ms"], machine_before["ordered_wall_ms"]);
@@ -123,5 +144,5 @@ fn the_cost_includes_the_time_in_which_no_coordinator_runs() {
         u128::from(cost_micros) >= metered_time_min.as_micros(),
         "{metered_time_min:?}: {machine_after}"
     );
-    yard(&cluster, "cost").ok().says(&["in which no coordinator ran"]);
+    yard_line(&cluster, "cost").run_ok().assert_stderr_has(&["in which no coordinator ran"]);
 }

@@ -5,11 +5,11 @@
 
 use super::providers::{add_command_service, start_command_service};
 use super::{await_machines, machines, subdirectories};
-use crate::chance::Chance;
-use crate::documents::root;
+use crate::chance::SeededRng;
+use crate::documents::repository_root;
 use crate::world::process::{self, Process};
-use crate::world::yard::Running;
-use crate::world::{COORDINATOR, Cluster, await_true, private_folder};
+use crate::world::yard::RunningCommand;
+use crate::world::{COORDINATOR, Cluster, await_true, create_private_dir};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::fs;
@@ -22,186 +22,197 @@ enum Victim {
     Provider,
     Coordinator,
     /// `fake_cloud.py` itself, which the provider service runs for each call.
-    Program,
+    CloudScript,
 }
 
 /// One crash. Any 18 consecutive seeds cover each call and victim, before and after the effect.
 #[derive(Clone, Copy, Debug)]
-struct Schedule {
+struct CrashPlan {
     seed: u64,
     call: &'static str,
     victim: Victim,
     /// Whether the victim dies before the call takes effect.
-    before: bool,
+    dies_before_effect: bool,
     /// Whether the call of a dead provider takes effect only after its machine was deleted.
-    late: bool,
+    is_effect_delayed: bool,
     /// How long the call pauses after the kill.
     delay_ms: u64,
-    machines: usize,
+    machine_count: usize,
 }
 
-impl Schedule {
-    fn new(seed: u64) -> Schedule {
-        let mut rng = Chance::new(seed, "provider crashes");
+impl CrashPlan {
+    fn new(seed: u64) -> CrashPlan {
+        let mut rng = SeededRng::new(seed, "provider crashes");
         let call = ["create", "delete", "reboot"][(seed % 3) as usize];
-        let victims = [Victim::Provider, Victim::Coordinator, Victim::Program];
+        let victims = [Victim::Provider, Victim::Coordinator, Victim::CloudScript];
         let victim = victims[((seed + seed / 3) % 3) as usize];
         let dies_before_effect = seed % 18 >= 9;
-        Schedule {
+        CrashPlan {
             seed,
             call,
             victim,
-            before: dies_before_effect,
-            late: victim == Victim::Provider && dies_before_effect && seed % 36 < 18,
-            delay_ms: rng.within(0, 600),
-            machines: if call == "reboot" { 1 } else { rng.within(1, 3) as usize },
+            dies_before_effect,
+            is_effect_delayed: victim == Victim::Provider && dies_before_effect && seed % 36 < 18,
+            delay_ms: rng.in_range(0, 600),
+            machine_count: if call == "reboot" { 1 } else { rng.in_range(1, 3) as usize },
         }
     }
 }
 
 /// A cluster whose provider uses the fake cloud.
-struct Lab {
-    provider: Running,
+struct TestCluster {
+    provider: RunningCommand,
     cluster: Cluster,
 }
 
-impl Lab {
-    fn start() -> Lab {
+impl TestCluster {
+    fn start() -> TestCluster {
         let cluster = Cluster::start(1);
-        private_folder(&cluster.home.path("vms"));
-        let script = root().join("integration/tests/cluster/provisioning/fake_cloud.py");
+        create_private_dir(&cluster.home.path("vms"));
+        let script = repository_root().join("integration/tests/cluster/provisioning/fake_cloud.py");
         add_command_service(&cluster, &script);
-        Lab { provider: start_command_service(&cluster), cluster }
+        TestCluster { provider: start_command_service(&cluster), cluster }
     }
 
     /// Returns a path in the fake cloud's directory.
-    fn path(&self, name: &str) -> PathBuf {
+    fn cloud_path(&self, name: &str) -> PathBuf {
         self.cluster.home.path("vms").join(name)
     }
 
     fn create_pool(&self, pool: &str, flags: &[&str]) {
         let provider = ["--provider", "cloud", "--shape", "small", "--lease", "1m"];
-        self.cluster.yard(&[&["pool", "create", pool], &provider[..], flags].concat()).ok();
+        self.cluster.yard(&[&["pool", "create", pool], &provider[..], flags].concat()).run_ok();
     }
 
-    fn run(&mut self, crash: Schedule) {
+    fn run_crash(&mut self, crash: CrashPlan) {
         println!("{crash:?}");
         let pool = format!("p{}", crash.seed);
-        let count = crash.machines.to_string();
+        let count = crash.machine_count.to_string();
         match crash.call {
             "create" => {
                 self.create_pool(&pool, &[]);
-                assert!(self.inject(crash, &["pool", "scale", &pool, &count]));
-                await_machines(&self.cluster, &pool, crash.machines, "Idle");
+                assert!(self.inject_crash(crash, &["pool", "scale", &pool, &count]));
+                await_machines(&self.cluster, &pool, crash.machine_count, "Idle");
             }
             "delete" => {
                 self.create_pool(&pool, &["--min", &count]);
-                await_machines(&self.cluster, &pool, crash.machines, "Idle");
-                assert!(self.inject(crash, &["pool", "scale", &pool, "0"]));
+                await_machines(&self.cluster, &pool, crash.machine_count, "Idle");
+                assert!(self.inject_crash(crash, &["pool", "scale", &pool, "0"]));
             }
             _ => {
                 let boot_timeout_s = 3;
                 return self.run_reboot(crash, boot_timeout_s);
             }
         }
-        self.finish(crash, &pool);
+        self.empty_pool_and_check(crash, &pool);
     }
 
     /// Causes a reboot call: the machine hangs while booting, and its boot timeout is then
     /// shortened.
-    fn run_reboot(&mut self, crash: Schedule, boot_timeout_s: u64) {
+    fn run_reboot(&mut self, crash: CrashPlan, boot_timeout_s: u64) {
         let pool = format!("hang{}t{boot_timeout_s}", crash.seed);
         self.create_pool(&pool, &["--initial", "1"]);
         await_machines(&self.cluster, &pool, 1, "Booting");
         let shorten_timeout =
             ["pool", "set", &pool, "--boot-timeout", &format!("{boot_timeout_s}s")];
-        if !self.inject(crash, &shorten_timeout) {
+        if !self.inject_crash(crash, &shorten_timeout) {
             // On a busy host, the timeout can expire again before the reboot call, so that the
             // machine is deleted instead. Retry with a longer timeout.
             return self.run_reboot(crash, 2 * boot_timeout_s);
         }
-        self.cluster.yard(&["pool", "set", &pool, "--boot-timeout", "10m"]).ok();
+        self.cluster.yard(&["pool", "set", &pool, "--boot-timeout", "10m"]).run_ok();
         await_true("the machine is ready, or was deleted", || {
             machines(&self.cluster, &pool).iter().all(|machine| machine["state"] == "Idle")
         });
-        self.finish(crash, &pool);
+        self.empty_pool_and_check(crash, &pool);
     }
 
     /// Arms the fault, runs the command that causes the provider call, and restarts the victim.
     /// Returns false if the call never happens, because the VM was deleted first.
-    fn inject(&mut self, crash: Schedule, command: &[&str]) -> bool {
+    fn inject_crash(&mut self, crash: CrashPlan, command: &[&str]) -> bool {
         let victim = match crash.victim {
-            Victim::Provider => Process::find(self.provider.id().cast_signed()),
-            Victim::Coordinator => Some(self.cluster.part(COORDINATOR)),
-            Victim::Program => None,
+            Victim::Provider => Process::find(self.provider.pid().cast_signed()),
+            Victim::Coordinator => Some(self.cluster.daemon(COORDINATOR)),
+            Victim::CloudScript => None,
         };
-        assert_eq!(victim.is_none(), crash.victim == Victim::Program, "the provider has exited");
+        assert_eq!(
+            victim.is_none(),
+            crash.victim == Victim::CloudScript,
+            "the provider has exited"
+        );
         for name in ["fault.struck", "fault.done", "fault.release"] {
-            let _ = fs::remove_file(self.path(name));
+            let _ = fs::remove_file(self.cloud_path(name));
         }
         let fault = json!({
-            "call": crash.call, "before": crash.before, "late": crash.late,
+            "call": crash.call, "before": crash.dies_before_effect, "late": crash.is_effect_delayed,
             "delay_ms": crash.delay_ms, "pid": victim.map(|victim| victim.pid),
         });
-        fs::write(self.path("fault.new"), fault.to_string()).expect("a file can be written");
-        fs::rename(self.path("fault.new"), self.path("fault.json")).expect("a file can be renamed");
+        fs::write(self.cloud_path("fault.new"), fault.to_string()).expect("a file can be written");
+        fs::rename(self.cloud_path("fault.new"), self.cloud_path("fault.json"))
+            .expect("a file can be renamed");
         // The coordinator may die before it has answered.
         let running_command = self.cluster.yard(command).spawn();
         let is_vm_deleted = || crash.call == "reboot" && self.live_vms().is_empty();
-        await_true("the fault strikes", || self.path("fault.struck").exists() || is_vm_deleted());
+        await_true("the fault strikes", || {
+            self.cloud_path("fault.struck").exists() || is_vm_deleted()
+        });
         // The fake cloud consumes `fault.json` when the fault strikes.
-        if fs::remove_file(self.path("fault.json")).is_ok() {
+        if fs::remove_file(self.cloud_path("fault.json")).is_ok() {
             return false;
         }
-        victim.into_iter().for_each(Process::await_end);
+        victim.into_iter().for_each(Process::await_exit);
         match crash.victim {
             Victim::Provider => self.provider = start_command_service(&self.cluster),
-            Victim::Coordinator => self.cluster.start_again(),
-            Victim::Program => {}
+            Victim::Coordinator => self.cluster.restart_stopped(),
+            Victim::CloudScript => {}
         }
-        running_command.end();
+        running_command.wait();
         true
     }
 
     /// Empties the pool, and checks that no VM was leaked or created twice.
-    fn finish(&self, crash: Schedule, pool: &str) {
-        self.cluster.yard(&["pool", "scale", pool, "0"]).ok();
+    fn empty_pool_and_check(&self, crash: CrashPlan, pool: &str) {
+        self.cluster.yard(&["pool", "scale", pool, "0"]).run_ok();
         await_true("the pool is empty", || machines(&self.cluster, pool).is_empty());
-        if crash.late || self.path("fault.done").exists() {
+        if crash.is_effect_delayed || self.cloud_path("fault.done").exists() {
             assert_eq!(self.live_vms(), [] as [String; 0], "reported as deleted, but they exist");
         }
-        fs::write(self.path("fault.release"), "").expect("a file can be written");
-        await_true("the interrupted call has finished", || self.path("fault.done").exists());
+        fs::write(self.cloud_path("fault.release"), "").expect("a file can be written");
+        await_true("the interrupted call has finished", || self.cloud_path("fault.done").exists());
         await_true("no VM is leaked", || self.live_vms().is_empty());
         await_true("no agent is leaked", || {
-            let processes = process::started_with(&self.path(""));
-            processes.iter().all(|process| !process.words().contains("agent.toml"))
+            let processes = process::processes_with_path(&self.cloud_path(""));
+            processes.iter().all(|process| !process.command_line().contains("agent.toml"))
         });
 
-        let calls = self.ledger();
+        let calls = self.logged_calls();
         let creates: Vec<&Value> = calls.iter().filter(|entry| entry["pool"] == pool).collect();
         let distinct_values = |key: &str| -> BTreeSet<String> {
             creates.iter().map(|entry| entry[key].to_string()).collect()
         };
-        assert_eq!(distinct_values("name").len(), crash.machines, "duplicates: {creates:#?}");
-        assert_eq!(distinct_values("digest").len(), crash.machines, "a repeated request differs");
+        assert_eq!(distinct_values("name").len(), crash.machine_count, "duplicates: {creates:#?}");
+        assert_eq!(
+            distinct_values("digest").len(),
+            crash.machine_count,
+            "a repeated request differs"
+        );
         let is_new = |entry: &&&Value| entry["existed"] == false && entry["late"] == false;
-        assert_eq!(creates.iter().filter(is_new).count(), crash.machines, "{creates:#?}");
-        if crash.late && crash.call == "create" {
+        assert_eq!(creates.iter().filter(is_new).count(), crash.machine_count, "{creates:#?}");
+        if crash.is_effect_delayed && crash.call == "create" {
             assert!(creates.iter().any(|entry| entry["late"] == true && entry["exists"] == true));
         }
     }
 
     /// Returns the create, delete and reboot calls that the fake cloud has logged.
-    fn ledger(&self) -> Vec<Value> {
-        let text = fs::read_to_string(self.path("ledger.jsonl")).unwrap_or_default();
+    fn logged_calls(&self) -> Vec<Value> {
+        let text = fs::read_to_string(self.cloud_path("ledger.jsonl")).unwrap_or_default();
         let lines = text.split_inclusive('\n').filter(|line| line.ends_with('\n'));
         lines.map(|line| serde_json::from_str(line).expect("the ledger is JSON")).collect()
     }
 
     /// The VMs that the cluster has created and that still exist.
     fn live_vms(&self) -> Vec<String> {
-        let vms = subdirectories(self.path("")).into_iter().flat_map(subdirectories);
+        let vms = subdirectories(self.cloud_path("")).into_iter().flat_map(subdirectories);
         vms.filter(|vm| vm.join("token").exists()).map(|vm| vm.display().to_string()).collect()
     }
 
@@ -212,30 +223,30 @@ impl Lab {
             let services = self.cluster.json(&["service", "ls"]);
             services["items"][0]["unknown_machines"] == json!(["stranger"])
         });
-        let calls = self.ledger();
+        let calls = self.logged_calls();
         let tag = calls[0]["cluster"].as_str().expect("a tag");
         for entry in &calls {
             let name = entry["name"].as_str().expect("a name");
             assert!(entry["cluster"] == tag && name != "stranger", "{entry}");
-            assert!(self.path("other-cluster").join(name).exists(), "{entry}");
+            assert!(self.cloud_path("other-cluster").join(name).exists(), "{entry}");
         }
     }
 }
 
-fn run_schedules(seeds: Range<u64>) {
-    let mut fixture = Lab::start();
-    seeds.map(Schedule::new).for_each(|crash| fixture.run(crash));
+fn run_crashes(seeds: Range<u64>) {
+    let mut fixture = TestCluster::start();
+    seeds.map(CrashPlan::new).for_each(|crash| fixture.run_crash(crash));
     fixture.check_foreign_vms();
 }
 
 #[test]
-fn the_provider_and_the_coordinator_are_killed_during_calls() {
-    run_schedules(0..2);
+fn killing_the_provider_or_coordinator_during_a_call_leaks_no_vm() {
+    run_crashes(0..2);
 }
 
 #[test]
 #[ignore = "slow: needs several minutes"]
-fn fifty_schedules_leak_and_duplicate_no_vm() {
+fn fifty_crashes_leak_and_duplicate_no_vm() {
     let seed = std::env::var("YARD_SEED").ok().map(|seed| seed.parse().expect("a number"));
-    run_schedules(seed.map_or(0..50, |seed| seed..seed + 1));
+    run_crashes(seed.map_or(0..50, |seed| seed..seed + 1));
 }

@@ -2,20 +2,20 @@
 
 use super::{create_local_pool, machines};
 use crate::world::gate::Gate;
-use crate::world::yard::Yard;
+use crate::world::yard::YardCommand;
 use crate::world::{Cluster, await_true};
 
 /// Builds a `yard` command from arguments that are separated by spaces.
-fn yard(cluster: &Cluster, line: &str) -> Yard {
+fn yard_line(cluster: &Cluster, line: &str) -> YardCommand {
     cluster.yard(&line.split_whitespace().collect::<Vec<_>>())
 }
 
 /// Asserts that a command prints each of `parts` on stdout.
 #[track_caller]
-fn prints(cluster: &Cluster, line: &str, parts: &[&str]) {
-    let result = yard(cluster, line).ok();
+fn assert_prints(cluster: &Cluster, line: &str, parts: &[&str]) {
+    let result = yard_line(cluster, line).run_ok();
     assert!(
-        parts.iter().all(|part| result.out.contains(part)),
+        parts.iter().all(|part| result.stdout.contains(part)),
         "not all of {parts:?} are in {result}"
     );
 }
@@ -25,14 +25,14 @@ fn submission_why_and_ls_report_what_a_job_waits_for_in_a_managed_pool() {
     let cluster = Cluster::start(1);
     // The setup script keeps the machine from accepting jobs until the file `ready` exists.
     let gate = Gate::new(&cluster, "setup");
-    let setup_file = gate.folder().join("setup.sh");
-    let ready_file = gate.folder().join("ready");
+    let setup_file = gate.directory().join("setup.sh");
+    let ready_file = gate.directory().join("ready");
     let script = format!("#!/bin/sh\nuntil [ -e {} ]; do sleep 0.1; done\n", ready_file.display());
     std::fs::write(&setup_file, script).unwrap();
     let flags = ["--spot", "--max", "1", "--setup", setup_file.to_str().unwrap()];
     create_local_pool(&cluster, "cheap", &flags);
 
-    let fitting_dry_run = yard(&cluster, "submit --dry-run --spot -- true").ok();
+    let fitting_dry_run = yard_line(&cluster, "submit --dry-run --spot -- true").run_ok();
     assert!(!fitting_dry_run.to_string().contains("stay queued"), "{fitting_dry_run}");
     for (flags, warning) in [
         ("--spot --cpus 2", "it needs 2 CPUs per node, and a VM has 1 CPU"),
@@ -40,21 +40,29 @@ fn submission_why_and_ls_report_what_a_job_waits_for_in_a_managed_pool() {
         ("--spot --nodes 2", "the job needs 2 nodes, and pool cheap has at most 1 VM"),
         ("--no-spot --pool cheap", "pool cheap has only spot VMs"),
     ] {
-        yard(&cluster, &format!("submit --dry-run {flags} -- true")).ok().says(&[warning]);
+        yard_line(&cluster, &format!("submit --dry-run {flags} -- true"))
+            .run_ok()
+            .assert_stderr_has(&[warning]);
     }
-    let submit = |flags: &str| yard(&cluster, &format!("submit --spot {flags} -- true")).ok();
-    submit("--cpus 2").says(&["does not fit shape 1cpu-512mb of pool cheap"]);
-    prints(&cluster, "why last", &["Unsatisfiable", "does not fit shape"]);
+    let submit =
+        |flags: &str| yard_line(&cluster, &format!("submit --spot {flags} -- true")).run_ok();
+    submit("--cpus 2").assert_stderr_has(&["does not fit shape 1cpu-512mb of pool cheap"]);
+    assert_prints(&cluster, "why last", &["Unsatisfiable", "does not fit shape"]);
     assert_eq!(machines(&cluster, "cheap").len(), 0);
 
     // The cluster's static node is free, but `--spot` jobs cannot use it.
-    let [first_job, second_job] = [(); 2].map(|()| submit("").out.trim().parse::<u64>().unwrap());
+    let [first_job, second_job] =
+        [(); 2].map(|()| submit("").stdout.trim().parse::<u64>().unwrap());
     await_true("a machine is ordered", || machines(&cluster, "cheap").len() == 1);
     let waiting_messages =
         ["pending reason: Resources", "waiting for 1 VM of pool cheap, requested"];
-    prints(&cluster, &format!("why {first_job}"), &waiting_messages);
-    prints(&cluster, &format!("why {second_job}"), &["pool cheap is at its maximum of 1 VM"]);
-    prints(&cluster, "ls", &["Unsatisfiable", "waiting for 1 VM", "pool at maximum"]);
+    assert_prints(&cluster, &format!("why {first_job}"), &waiting_messages);
+    assert_prints(
+        &cluster,
+        &format!("why {second_job}"),
+        &["pool cheap is at its maximum of 1 VM"],
+    );
+    assert_prints(&cluster, "ls", &["Unsatisfiable", "waiting for 1 VM", "pool at maximum"]);
     std::fs::write(ready_file, "").unwrap();
     assert_eq!((cluster.wait(first_job), cluster.wait(second_job)), (0, 0));
 }

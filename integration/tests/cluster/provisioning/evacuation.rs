@@ -1,27 +1,27 @@
 //! Evacuation: outputs and logs outlive the machines that a pool deletes.
 
 use super::{await_machines, create_local_pool, local_agent, local_vms, machines};
-use crate::world::yard::Ran;
+use crate::world::yard::CommandResult;
 use crate::world::{COORDINATOR, Cluster, await_some, await_true};
 use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
 /// Returns the stdout of `seq COUNT`.
-fn sequence(count: u32) -> String {
+fn seq_output(count: u32) -> String {
     (1..=count).map(|number| format!("{number}\n")).collect()
 }
 
 /// Runs a script in the pool `p`, asserts its exit code, and returns the job id.
-fn run(cluster: &Cluster, flags: &[&str], script: &str, expected_code: i32) -> String {
+fn run_in_pool(cluster: &Cluster, flags: &[&str], script: &str, expected_code: i32) -> String {
     let job = cluster.submit(&[&["--pool", "p"], flags, &["--", "bash", "-ec", script]].concat());
     assert_eq!(cluster.wait(job), expected_code, "{script}");
     job.to_string()
 }
 
-fn assert_prints(result: &Ran, parts: &[&str]) {
+fn assert_prints(result: &CommandResult, parts: &[&str]) {
     for part in parts {
-        assert!(result.out.contains(part), "{part:?} is not on the standard output of {result}");
+        assert!(result.stdout.contains(part), "{part:?} is not on the standard output of {result}");
     }
 }
 
@@ -32,8 +32,8 @@ fn await_empty_pool(cluster: &Cluster) {
 
 /// Lists the files of a coordinator's output store with this extension: `pack` for complete copies,
 /// `new` for partial ones.
-fn copies(cluster: &Cluster, coordinator: &str, extension: &str) -> Vec<PathBuf> {
-    let files = fs::read_dir(cluster.dev(coordinator).join("outputs")).into_iter().flatten();
+fn stored_copies(cluster: &Cluster, coordinator: &str, extension: &str) -> Vec<PathBuf> {
+    let files = fs::read_dir(cluster.dev_path(coordinator).join("outputs")).into_iter().flatten();
     let files = files.flatten().map(|file| file.path());
     files.filter(|file| file.extension().is_some_and(|actual| actual == extension)).collect()
 }
@@ -41,9 +41,9 @@ fn copies(cluster: &Cluster, coordinator: &str, extension: &str) -> Vec<PathBuf>
 /// Waits until one output and its logs are copied. The timeout restarts whenever bytes arrive,
 /// because a busy host is slow.
 fn await_large_copy(cluster: &Cluster) {
-    let is_done = || copies(cluster, COORDINATOR, "pack").len() == 2;
+    let is_done = || stored_copies(cluster, COORDINATOR, "pack").len() == 2;
     let received_bytes = || -> u64 {
-        let partial_copies = copies(cluster, COORDINATOR, "new");
+        let partial_copies = stored_copies(cluster, COORDINATOR, "new");
         partial_copies.iter().filter_map(|file| file.metadata().ok()).map(|file| file.len()).sum()
     };
     let mut received_bytes_max = 0;
@@ -59,7 +59,7 @@ fn await_large_copy(cluster: &Cluster) {
 fn results_outlive_their_machines() {
     let cluster = Cluster::start(1);
     create_local_pool(&cluster, "p", &["--max", "2", "--idle", "1s"]);
-    fs::write(cluster.home.work().join("README"), "code").expect("a file can be written");
+    fs::write(cluster.home.work_dir().join("README"), "code").expect("a file can be written");
     // The hard links make the output exceed 256 MiB. Equal files are stored once, so the test stays
     // fast. The log has 4.8 MB, which is more than a log replica holds.
     let script = "cd $YARD_OUTPUT_MODEL
@@ -68,60 +68,65 @@ fn results_outlive_their_machines() {
             for n in $(seq 60); do ln weights shards/$n; done
             echo notes > $YARD_CODE_DIR/notes.txt
         else echo second; fi";
-    let job = run(&cluster, &["--nodes", "2", "--outputs", "model", "--code", "."], script, 0);
+    let job =
+        run_in_pool(&cluster, &["--nodes", "2", "--outputs", "model", "--code", "."], script, 0);
     await_empty_pool(&cluster);
 
-    let expected = sequence(700_000);
-    let logs = cluster.yard(&["logs", &job, "--raw", "--rank", "0"]).ok();
-    assert!(logs.out == expected && logs.err.is_empty(), "{}", logs.err);
+    let expected = seq_output(700_000);
+    let logs = cluster.yard(&["logs", &job, "--raw", "--rank", "0"]).run_ok();
+    assert!(logs.stdout == expected && logs.stderr.is_empty(), "{}", logs.stderr);
     assert_eq!(
-        cluster.yard(&["logs", &job, "--raw", "--rank", "0", "--tail", "1"]).ok().out,
+        cluster.yard(&["logs", &job, "--raw", "--rank", "0", "--tail", "1"]).run_ok().stdout,
         "700000\n"
     );
-    assert_eq!(cluster.yard(&["logs", &job, "--raw", "--rank", "1"]).ok().out, "second\n");
-    cluster.yard(&["files", "get", &format!("{job}:model/shards/7"), "shard"]).ok();
+    assert_eq!(cluster.yard(&["logs", &job, "--raw", "--rank", "1"]).run_ok().stdout, "second\n");
+    cluster.yard(&["files", "get", &format!("{job}:model/shards/7"), "shard"]).run_ok();
     assert!(
-        fs::read(cluster.home.work().join("shard")).is_ok_and(|bytes| bytes == expected.as_bytes())
+        fs::read(cluster.home.work_dir().join("shard"))
+            .is_ok_and(|bytes| bytes == expected.as_bytes())
     );
-    let notes = cluster.yard(&["files", "cat", &format!("{job}:workdir/notes.txt")]).ok();
-    assert_eq!(notes.out, "notes\n");
+    let notes = cluster.yard(&["files", "cat", &format!("{job}:workdir/notes.txt")]).run_ok();
+    assert_eq!(notes.stdout, "notes\n");
     // The second node wrote no undeclared files, which is not a loss.
-    let download = cluster.yard(&["files", "get", &format!("{job}:workdir")]).ok();
+    let download = cluster.yard(&["files", "get", &format!("{job}:workdir")]).run_ok();
     assert!(
-        !download.err.contains("missing") && !notes.err.contains("not searched"),
+        !download.stderr.contains("missing") && !notes.stderr.contains("not searched"),
         "{download}\n{notes}"
     );
-    let show_result = cluster.yard(&["show", &job]).ok();
+    let show_result = cluster.yard(&["show", &job]).run_ok();
     assert_prints(
         &show_result,
         &["61 files, on 1 coordinator until", "moved from p-", "empty on p-", "notes.txt"],
     );
     assert!(
-        !show_result.out.contains("unknown") && !show_result.out.contains("unreachable"),
+        !show_result.stdout.contains("unknown") && !show_result.stdout.contains("unreachable"),
         "{show_result}"
     );
 
     let input = format!("inputs={{weights: \"{job}:model/weights\"}}");
     let script = "echo last line: $(tail -1 $YARD_INPUT_WEIGHTS) >&2; exit 3";
-    let failed_job = run(&cluster, &["--set", &input], script, 3);
+    let failed_job = run_in_pool(&cluster, &["--set", &input], script, 3);
     await_empty_pool(&cluster);
     // Neither the copies nor the names of the nodes depend on the coordinator's memory.
     cluster.kill(COORDINATOR);
-    cluster.start_again();
-    assert_prints(&cluster.yard(&["why", &failed_job]).ok(), &["last line: 700000", " p-"]);
+    cluster.restart_stopped();
+    assert_prints(&cluster.yard(&["why", &failed_job]).run_ok(), &["last line: 700000", " p-"]);
 
-    cluster.yard(&["rm", &job, &failed_job, "--yes"]).ok();
-    await_true("the copies are deleted", || copies(&cluster, COORDINATOR, "pack").is_empty());
+    cluster.yard(&["rm", &job, &failed_job, "--yes"]).run_ok();
+    await_true("the copies are deleted", || {
+        stored_copies(&cluster, COORDINATOR, "pack").is_empty()
+    });
 }
 
 #[test]
 fn a_machine_is_kept_while_its_results_do_not_fit() {
     let cluster = Cluster::start(1);
-    let settings = fs::read_to_string(cluster.dev("coordinator.toml")).expect("the path exists");
+    let settings =
+        fs::read_to_string(cluster.dev_path("coordinator.toml")).expect("the path exists");
     let settings = format!("{settings}evacuated_mib = 1\n");
-    fs::write(cluster.dev("coordinator.toml"), settings).expect("a file can be written");
+    fs::write(cluster.dev_path("coordinator.toml"), settings).expect("a file can be written");
     cluster.kill(COORDINATOR);
-    cluster.start_again();
+    cluster.restart_stopped();
     create_local_pool(&cluster, "p", &["--max", "1", "--idle", "1s"]);
     let await_kept_machine = || {
         await_some("the machine is kept", || {
@@ -130,24 +135,27 @@ fn a_machine_is_kept_while_its_results_do_not_fit() {
             machine["name"].as_str().map(String::from)
         })
     };
-    let job = run(&cluster, &[], "seq 300000", 0);
+    let job = run_in_pool(&cluster, &[], "seq 300000", 0);
     await_kept_machine();
     let expected_reason = format!("cannot copy the logs of job {job}");
-    let pool_details = cluster.yard(&["pool", "show", "p"]).ok();
+    let pool_details = cluster.yard(&["pool", "show", "p"]).run_ok();
     assert_prints(&pool_details, &["is kept", &expected_reason, "evacuated_mib = 1"]);
-    assert_eq!(cluster.yard(&["logs", &job, "--tail", "1"]).ok().out, "300000\n");
-    cluster.yard(&["rm", &job, "--yes"]).ok();
+    assert_eq!(cluster.yard(&["logs", &job, "--tail", "1"]).run_ok().stdout, "300000\n");
+    cluster.yard(&["rm", &job, "--yes"]).run_ok();
     await_empty_pool(&cluster);
 
     // If an operator forces the deletion, the results are reported as lost.
     let script = "truncate -s 300M $YARD_OUTPUT_MODEL/weights; seq 300000";
-    let job = run(&cluster, &["--outputs", "model"], script, 0);
+    let job = run_in_pool(&cluster, &["--outputs", "model"], script, 0);
     let machine = await_kept_machine();
-    cluster.yard(&["machine", "rm", &machine, "--force", "--yes", "--wait"]).ok();
+    cluster.yard(&["machine", "rm", &machine, "--force", "--yes", "--wait"]).run_ok();
     let download = cluster.yard(&["files", "get", &format!("{job}:model")]).run();
-    assert_ne!(download.says(&[&format!("node {machine} was removed")]).code, 0);
-    assert_prints(&cluster.yard(&["show", &job]).ok(), &[&machine, "the node was removed"]);
-    cluster.yard(&["logs", &job, "--tail", "1"]).ok().says(&["the node was removed"]);
+    assert_ne!(download.assert_stderr_has(&[&format!("node {machine} was removed")]).exit_code, 0);
+    assert_prints(&cluster.yard(&["show", &job]).run_ok(), &[&machine, "the node was removed"]);
+    cluster
+        .yard(&["logs", &job, "--tail", "1"])
+        .run_ok()
+        .assert_stderr_has(&["the node was removed"]);
 }
 
 #[test]
@@ -156,18 +164,20 @@ fn an_agent_that_is_killed_during_the_copy_starts_it_again() {
     let cluster = Cluster::start(1);
     create_local_pool(&cluster, "p", &["--max", "1", "--idle", "1s"]);
     let script = "cd $YARD_OUTPUT_MODEL; head -c 300M /dev/urandom > weights; sha256sum weights";
-    let job = run(&cluster, &["--outputs", "model"], script, 0);
-    await_true("the copy has begun", || !copies(&cluster, COORDINATOR, "new").is_empty());
+    let job = run_in_pool(&cluster, &["--outputs", "model"], script, 0);
+    await_true("the copy has begun", || !stored_copies(&cluster, COORDINATOR, "new").is_empty());
     // Freeze the provider, which would otherwise find the machine stopped and have it deleted.
-    let provider = cluster.part("provider-local");
+    let provider = cluster.daemon("provider-local");
     provider.freeze();
     let machine = await_machines(&cluster, "p", 1, "Draining").remove(0);
     let agent = local_agent(&cluster, &machine);
-    let command_line = agent.words();
+    let command_line = agent.command_line();
     agent.kill();
-    agent.await_end();
-    await_true("the partial copy is deleted", || copies(&cluster, COORDINATOR, "new").is_empty());
-    assert_eq!(copies(&cluster, COORDINATOR, "pack"), [] as [PathBuf; 0]);
+    agent.await_exit();
+    await_true("the partial copy is deleted", || {
+        stored_copies(&cluster, COORDINATOR, "new").is_empty()
+    });
+    assert_eq!(stored_copies(&cluster, COORDINATOR, "pack"), [] as [PathBuf; 0]);
     let restarted_agent =
         cluster.yard(&command_line.split_whitespace().skip(1).collect::<Vec<_>>()).spawn();
     await_large_copy(&cluster);
@@ -184,7 +194,7 @@ fn a_spot_machine_copies_a_large_output_right_after_the_job() {
     let cluster = Cluster::start(1);
     create_local_pool(&cluster, "p", &["--max", "1", "--idle", "1h", "--spot"]);
     let script = "cd $YARD_OUTPUT_MODEL; head -c 300M /dev/urandom > weights; sha256sum weights";
-    let job = run(&cluster, &["--outputs", "model"], script, 0);
+    let job = run_in_pool(&cluster, &["--outputs", "model"], script, 0);
     await_large_copy(&cluster);
     local_agent(&cluster, &await_machines(&cluster, "p", 1, "Idle")[0]).kill();
     await_empty_pool(&cluster);
@@ -197,25 +207,25 @@ fn evacuated_copies_outlive_the_coordinator_that_received_them() {
     let cluster = Cluster::start(1);
     create_local_pool(&cluster, "p", &["--max", "1", "--idle", "1s"]);
     let script = "cd $YARD_OUTPUT_MODEL; seq 200000 > weights; sha256sum weights";
-    let job = run(&cluster, &["--outputs", "model"], script, 0);
+    let job = run_in_pool(&cluster, &["--outputs", "model"], script, 0);
     await_empty_pool(&cluster);
-    cluster.yard(&["dev", "--coordinators", "3", "--detach"]).ok();
+    cluster.yard(&["dev", "--coordinators", "3", "--detach"]).run_ok();
     await_true("the new coordinators have a copy", || {
         let copy_counts = ["coordinator-2", "coordinator-3"]
-            .map(|coordinator| copies(&cluster, coordinator, "pack").len());
+            .map(|coordinator| stored_copies(&cluster, coordinator, "pack").len());
         copy_counts.contains(&2)
     });
     cluster.kill(COORDINATOR);
     assert_download_matches_log(&cluster, &job);
-    assert_prints(&cluster.yard(&["show", &job]).ok(), &["moved from p-"]);
+    assert_prints(&cluster.yard(&["show", &job]).run_ok(), &["moved from p-"]);
 }
 
 /// Downloads a job's output, and compares it with the checksum that the job printed.
 fn assert_download_matches_log(cluster: &Cluster, job: &str) {
     let download = cluster.yard(&["files", "get", &format!("{job}:model")]);
-    download.timeout(Duration::from_secs(600)).ok();
-    let file = cluster.home.work().join("model/weights");
+    download.timeout(Duration::from_secs(600)).run_ok();
+    let file = cluster.home.work_dir().join("model/weights");
     let digest = yard_runtime::archive::hash_file(&file).expect("the file was downloaded");
     let expected = format!("{}  weights\n", yard_runtime::digest::hex(&digest.sha256));
-    assert_eq!(cluster.yard(&["logs", job]).ok().out, expected);
+    assert_eq!(cluster.yard(&["logs", job]).run_ok().stdout, expected);
 }

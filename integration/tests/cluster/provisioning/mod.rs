@@ -23,7 +23,7 @@ use std::path::PathBuf;
 /// busy host.
 fn create_local_pool(cluster: &Cluster, name: &str, flags: &[&str]) {
     let provider_flags = ["--provider", "local", "--shape", "1cpu-512mb", "--lease", "1m"];
-    cluster.yard(&[&["pool", "create", name], &provider_flags[..], flags].concat()).ok();
+    cluster.yard(&[&["pool", "create", name], &provider_flags[..], flags].concat()).run_ok();
 }
 
 /// Returns a pool's machines that are not deleted, as `yard machine ls` lists them.
@@ -46,13 +46,16 @@ fn await_machines(cluster: &Cluster, pool: &str, count: usize, state: &str) -> V
 
 /// Returns the directories of the `local` VMs that exist on disk, whatever the cluster lists.
 fn local_vms(cluster: &Cluster) -> Vec<PathBuf> {
-    subdirectories(cluster.dev("provider-local/vms")).into_iter().flat_map(subdirectories).collect()
+    subdirectories(cluster.dev_path("provider-local/vms"))
+        .into_iter()
+        .flat_map(subdirectories)
+        .collect()
 }
 
 /// Returns the agent process of a `local` machine.
 fn local_agent(cluster: &Cluster, machine: &str) -> Process {
     let directory = local_vms(cluster).into_iter().find(|vm| vm.ends_with(machine));
-    let agent = directory.and_then(|vm| process::of_file(&vm.join("process")));
+    let agent = directory.and_then(|vm| process::from_pid_file(&vm.join("process")));
     agent.unwrap_or_else(|| panic!("machine {machine} does not run"))
 }
 

@@ -5,12 +5,12 @@ use crate::world::Cluster;
 #[test]
 fn a_submission_prints_the_prices_of_the_shapes_that_fit() {
     let cluster = Cluster::start(1);
-    let yard = |line: &str| cluster.yard(&line.split(' ').collect::<Vec<_>>()).ok();
+    let yard = |line: &str| cluster.yard(&line.split(' ').collect::<Vec<_>>()).run_ok();
     let price_notes = |line: &str| -> Vec<String> {
         let result = yard(&format!("{line} --hold --workdir /tmp -- true"));
-        assert!(!result.out.contains("may start"), "{result}");
+        assert!(!result.stdout.contains("may start"), "{result}");
         let notes =
-            result.err.lines().filter_map(|line| line.strip_prefix("note: the job may start "));
+            result.stderr.lines().filter_map(|line| line.strip_prefix("note: the job may start "));
         notes.map(String::from).collect()
     };
     assert_eq!(price_notes("submit"), [""; 0]);
@@ -26,7 +26,7 @@ fn a_submission_prints_the_prices_of_the_shapes_that_fit() {
         assert_eq!(price_notes(&format!("{command} --nodes 2 --cpus 4")), [gang_note], "{command}");
     }
     yard("cancel last");
-    yard("retry last").says(&[gang_note]);
+    yard("retry last").assert_stderr_has(&[gang_note]);
 
     let small_shape_note = "up to 6 VMs in pool big (1cpu-512mb, spot): no price is set";
     let large_shape_note =

@@ -1,17 +1,17 @@
 //! The `local` driver in `yard dev`, and the example of the `command` driver.
 
 use super::{await_machines, create_local_pool, local_agent, local_vms, machines, subdirectories};
-use crate::documents::root;
+use crate::documents::repository_root;
 use crate::world::gate::Gate;
-use crate::world::yard::{Running, program};
-use crate::world::{Cluster, SMALL, await_true, process};
+use crate::world::yard::{RunningCommand, program};
+use crate::world::{Cluster, SMALL_JOB, await_true, process};
 use std::fs;
 use std::path::Path;
 
 /// Adds the provider service `cloud`. Its `command` driver runs `script`, with the arguments that
 /// the example provider takes.
 pub(super) fn add_command_service(cluster: &Cluster, script: &Path) {
-    let directory = cluster.dev("cloud");
+    let directory = cluster.dev_path("cloud");
     let vms_directory = cluster.home.path("vms");
     let yard_program = program();
     let token_file = cluster.home.path("token");
@@ -23,29 +23,29 @@ pub(super) fn add_command_service(cluster: &Cluster, script: &Path) {
          args = ['-BS', {script:?}, {vms_directory:?}, {yard_program:?}]\n\
          account = 'test'\nvisibility_ms = 0\nlist_interval_ms = 2000\n"
     );
-    fs::write(cluster.dev("cloud.toml"), config).expect("a file can be written");
+    fs::write(cluster.dev_path("cloud.toml"), config).expect("a file can be written");
     let token_file = token_file.display().to_string();
     cluster
         .yard(&["service", "add", "cloud", "--kind", "provider", "--token-file", &token_file])
-        .ok();
+        .run_ok();
 }
 
 /// Starts an instance of the service `cloud`. A failing test prints its log.
-pub(super) fn start_command_service(cluster: &Cluster) -> Running {
+pub(super) fn start_command_service(cluster: &Cluster) -> RunningCommand {
     let [config_file, log_file] =
-        ["cloud.toml", "cloud.log"].map(|name| cluster.dev(name).display().to_string());
+        ["cloud.toml", "cloud.log"].map(|name| cluster.dev_path(name).display().to_string());
     let provider = cluster.yard(&["provider", "--config", &config_file]);
-    provider.within(&["sh", "-c", "exec \"$@\" 2>>\"$0\"", &log_file]).spawn()
+    provider.wrapped_in(&["sh", "-c", "exec \"$@\" 2>>\"$0\"", &log_file]).spawn()
 }
 
 #[test]
 fn local_machines_survive_restarts_and_leave_nothing_behind() {
     let cluster = Cluster::start(1);
-    assert!(!cluster.dev("provider-local.pid").exists(), "no pool needs a provider yet");
+    assert!(!cluster.dev_path("provider-local.pid").exists(), "no pool needs a provider yet");
     create_local_pool(&cluster, "p", &["--max", "1"]);
     let gate = Gate::new(&cluster, "job");
     let job = gate.submit(&cluster, &["--pool", "p"]);
-    let rank = gate.only_process(0);
+    let rank = gate.await_sole_process(0);
     let first_machine = await_machines(&cluster, "p", 1, "Busy").remove(0);
     let node_resources = &cluster.json(&["node", "show", &first_machine])["amounts"];
     assert_eq!(
@@ -57,48 +57,51 @@ fn local_machines_survive_restarts_and_leave_nothing_behind() {
     // The machine outlives its provider, and the restarted provider detects when the machine dies.
     let agent = local_agent(&cluster, &first_machine);
     cluster.kill("provider-local");
-    cluster.start_again();
-    assert!(agent.lives() && rank.lives());
+    cluster.restart_stopped();
+    assert!(agent.is_alive() && rank.is_alive());
     agent.kill();
-    gate.starts(0, 2);
-    assert!(!rank.lives(), "a rank outlived its machine");
+    gate.await_starts(0, 2);
+    assert!(!rank.is_alive(), "a rank outlived its machine");
     let second_machine = await_machines(&cluster, "p", 1, "Busy").remove(0);
     assert_ne!(first_machine, second_machine);
 
-    cluster.yard(&["dev", "stop"]).ok().says(&["stopped 1 machine of"]);
-    assert_eq!(process::started_with(&cluster.home.path("")), [], "processes are left");
-    cluster.start_again();
-    let rank = process::Process::find(gate.starts(0, 3)[2]).expect("the job runs again");
+    cluster.yard(&["dev", "stop"]).run_ok().assert_stderr_has(&["stopped 1 machine of"]);
+    assert_eq!(process::processes_with_path(&cluster.home.path("")), [], "processes are left");
+    cluster.restart_stopped();
+    let rank = process::Process::find(gate.await_starts(0, 3)[2]).expect("the job runs again");
     assert_eq!(await_machines(&cluster, "p", 1, "Busy"), std::slice::from_ref(&second_machine));
 
-    cluster.yard(&["hold", &job.to_string()]).ok();
-    cluster.yard(&["machine", "rm", &second_machine, "--force", "--yes", "--wait"]).ok();
-    assert!(!rank.lives(), "a rank outlived its machine");
+    cluster.yard(&["hold", &job.to_string()]).run_ok();
+    cluster.yard(&["machine", "rm", &second_machine, "--force", "--yes", "--wait"]).run_ok();
+    assert!(!rank.is_alive(), "a rank outlived its machine");
     assert_eq!(local_vms(&cluster), [] as [&Path; 0]);
-    assert_eq!(process::started_with(&cluster.dev("provider-local/vms")), []);
+    assert_eq!(process::processes_with_path(&cluster.dev_path("provider-local/vms")), []);
 }
 
 #[test]
 #[ignore = "slow: needs a cluster of its own; the crash tests also run the example's calls"]
 fn the_example_program_provides_a_pool() {
     let cluster = Cluster::start(1);
-    add_command_service(&cluster, &root().join("examples/provider/provider.py"));
+    add_command_service(&cluster, &repository_root().join("examples/provider/provider.py"));
     let mut provider = start_command_service(&cluster);
     let flags = ["--provider", "cloud", "--shape", "small", "--idle", "1s", "--lease", "1m"];
-    cluster.yard(&[&["pool", "create", "p"], &flags[..]].concat()).ok();
-    let run_args = [&["run", "--pool", "p"], &SMALL[..], &["--", "echo", "hello"]].concat();
-    assert_eq!(cluster.yard(&run_args).ok().out, "hello\n");
+    cluster.yard(&[&["pool", "create", "p"], &flags[..]].concat()).run_ok();
+    let run_args = [&["run", "--pool", "p"], &SMALL_JOB[..], &["--", "echo", "hello"]].concat();
+    assert_eq!(cluster.yard(&run_args).run_ok().stdout, "hello\n");
     await_true("the pool is empty", || machines(&cluster, "p").is_empty());
     // The example keeps each cluster's VMs in a directory that is named after the cluster's tag.
     let tag_directories = subdirectories(cluster.home.path("vms"));
     let mut tag_directories =
         tag_directories.into_iter().filter(|directory| !directory.ends_with("gang"));
     assert_eq!(tag_directories.next().map(subdirectories), Some(Vec::new()));
-    let log = fs::read_to_string(cluster.dev("cloud.log")).expect("there is a log");
+    let log = fs::read_to_string(cluster.dev_path("cloud.log")).expect("there is a log");
     assert!(log.contains("deletion confirmed") && !log.contains("yard-join-"), "{log}");
 
-    let config = cluster.dev("cloud.toml").display().to_string();
-    cluster.yard(&["provider", "--config", &config]).exits(1).says(&["in use by another process"]);
-    process::Process::find(provider.id().cast_signed()).expect("the provider runs").terminate();
-    await_true("the provider has exited", || provider.has_ended() == Some(0));
+    let config = cluster.dev_path("cloud.toml").display().to_string();
+    cluster
+        .yard(&["provider", "--config", &config])
+        .exits(1)
+        .assert_stderr_has(&["in use by another process"]);
+    process::Process::find(provider.pid().cast_signed()).expect("the provider runs").terminate();
+    await_true("the provider has exited", || provider.try_exit_code() == Some(0));
 }

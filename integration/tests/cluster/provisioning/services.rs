@@ -5,9 +5,9 @@
 
 use crate::exit_code;
 use crate::world::process::Process;
-use crate::world::trio::{Setup, Trio};
-use crate::world::yard::{Running, program};
-use crate::world::{Cluster, Home, await_some, await_true, need_root};
+use crate::world::trio::{Trio, TrioOptions};
+use crate::world::yard::{RunningCommand, program};
+use crate::world::{Cluster, Home, await_some, await_true, require_root};
 use serde_json::Value;
 use std::fs;
 use std::path::Path;
@@ -23,11 +23,11 @@ use yard_proto::v1::job_service_client::JobServiceClient;
 use yard_proto::v1::service_service_client::ServiceServiceClient;
 use yard_proto::v1::user_service_client::UserServiceClient;
 use yard_runtime::identity::{Identity, KeyRequest, PrincipalKind};
-use yard_runtime::tls::{self, ClientTls, Expect};
+use yard_runtime::tls::{self, ClientTls, ExpectedServer};
 
 /// A fake cloud for the `command` driver. It appends create requests to the file `$0`, and lists
 /// one VM that the cluster does not know.
-const CLOUD: &str = r#"read -r request
+const FAKE_CLOUD_SCRIPT: &str = r#"read -r request
 case $request in
 *'"call":"create"'*) printf '%s\n' "$request" >>"$0"
   answer='"error":{"kind":"transient","message":"not yet"}' ;;
@@ -40,7 +40,7 @@ echo "{\"version\":1,$answer}""#;
 
 /// Downloads a URL as the first-boot script does. Prints the HTTP status, and whether the body
 /// equals a file.
-const DOWNLOAD: &str = "
+const DOWNLOAD_SCRIPT: &str = "
 import ssl, sys, urllib.error, urllib.request
 try:
     with urllib.request.urlopen(sys.argv[1], context=ssl._create_unverified_context()) as response:
@@ -52,24 +52,25 @@ except urllib.error.HTTPError as error:
 /// The exit code of a service instance that the cluster has refused.
 const EXIT_REFUSED: i32 = 78;
 
-const POOL: [&str; 11] =
+const CREATE_POOL_ARGS: [&str; 11] =
     ["pool", "create", "gpu", "--provider", "cloud", "--shape", "big", "--min", "1", "--max", "1"];
 
 /// Starts an instance of the service `cloud`, with a new token.
-fn start_instance(home: &Home, server: &str, name: &str, account: &str) -> Running {
+fn start_instance(home: &Home, server: &str, name: &str, account: &str) -> RunningCommand {
     let path = |suffix: &str| home.path(&format!("{name}.{suffix}")).display().to_string();
     let config_file = path("toml");
     let token_file = path("token");
     let config = format!(
         "driver = 'command'\ndirectory = {:?}\n[command]\nprogram = '/bin/sh'\n\
-         args = ['-c', {CLOUD:?}, {:?}]\naccount = {account:?}\nlist_interval_ms = 1000\n",
+         args = ['-c', {FAKE_CLOUD_SCRIPT:?}, {:?}]\naccount = {account:?}\nlist_interval_ms = 1000\n",
         path("data"),
         path("creates"),
     );
     fs::write(&config_file, config).expect("a file can be written");
-    let token_result = home.yard(&["service", "token", "cloud", "--token-file", &token_file]).ok();
+    let token_result =
+        home.yard(&["service", "token", "cloud", "--token-file", &token_file]).run_ok();
     assert_eq!(
-        token_result.says(&["yard provider", server, &token_file]).out,
+        token_result.assert_stderr_has(&["yard provider", server, &token_file]).stdout,
         "",
         "the token is printed"
     );
@@ -86,18 +87,20 @@ fn start_instance(home: &Home, server: &str, name: &str, account: &str) -> Runni
 }
 
 /// Returns the create requests that an instance has made.
-fn creates(home: &Home, name: &str) -> Vec<Value> {
+fn create_requests(home: &Home, name: &str) -> Vec<Value> {
     let text = fs::read_to_string(home.path(&format!("{name}.creates"))).unwrap_or_default();
     text.lines().filter_map(|line| serde_json::from_str(line).ok()).collect()
 }
 
-fn first_create(home: &Home, name: &str) -> Value {
-    await_some(&format!("instance {name} calls create"), || creates(home, name).into_iter().next())
+fn await_first_create_request(home: &Home, name: &str) -> Value {
+    await_some(&format!("instance {name} calls create"), || {
+        create_requests(home, name).into_iter().next()
+    })
 }
 
-fn await_standby(home: &Home, standby_count: usize) {
+fn await_active_and_standbys(home: &Home, standby_count: usize) {
     await_true(&format!("an instance is active, and {standby_count} stand by"), || {
-        let service = &home.yard(&["service", "ls", "-o", "json"]).ok().json()["items"][0];
+        let service = &home.yard(&["service", "ls", "-o", "json"]).run_ok().json()["items"][0];
         service["state"] == "Active"
             && service["standby"].as_array().expect("a list").len() == standby_count
     });
@@ -109,12 +112,12 @@ fn await_alarm(cluster: &Cluster, code: &str) {
     });
 }
 
-fn process(instance: &Running) -> Process {
-    Process::find(instance.id().cast_signed()).expect("the instance runs")
+fn instance_process(instance: &RunningCommand) -> Process {
+    Process::find(instance.pid().cast_signed()).expect("the instance runs")
 }
 
 /// Returns the machine name and the id of the join token in a create request.
-fn machine(create_request: &Value) -> (&str, &str) {
+fn machine_name_and_token_id(create_request: &Value) -> (&str, &str) {
     let token = create_request["token"]
         .as_str()
         .expect("a string")
@@ -124,15 +127,16 @@ fn machine(create_request: &Value) -> (&str, &str) {
 }
 
 /// Downloads `yard` as a new machine does, and returns the stdout of [`DOWNLOAD_SCRIPT`].
-fn download(home: &Home, server: &str, (name, token_id): (&str, &str)) -> String {
+fn download_program(home: &Home, server: &str, (name, token_id): (&str, &str)) -> String {
     let url = format!("https://{server}/boot/{name}/{token_id}/yard");
     let expected_program = program();
-    let python = ["python3", "-c", DOWNLOAD, &url, expected_program.to_str().expect("UTF-8")];
-    home.yard(&["unused"]).replaced(&python).ok().out.trim().to_string()
+    let python =
+        ["python3", "-c", DOWNLOAD_SCRIPT, &url, expected_program.to_str().expect("UTF-8")];
+    home.yard(&["unused"]).replaced_by(&python).run_ok().stdout.trim().to_string()
 }
 
 /// Runs `yard agent join` with the token of a create request, and returns its exit code.
-fn join(home: &Home, server: &str, create_request: &Value, name: &str) -> i32 {
+fn try_join(home: &Home, server: &str, create_request: &Value, name: &str) -> i32 {
     let config_file = home.path(&format!("{name}.toml"));
     let config = format!("directory = {:?}\ngpus = false\n", home.path(name));
     fs::write(&config_file, config).expect("a file can be written");
@@ -146,16 +150,17 @@ fn join(home: &Home, server: &str, create_request: &Value, name: &str) -> i32 {
         "--config",
         config_file.to_str().expect("UTF-8"),
     ];
-    home.yard(&args).input(create_request["token"].as_str().expect("a string")).run().code
+    home.yard(&args).input(create_request["token"].as_str().expect("a string")).run().exit_code
 }
 
 fn channel(server: &str, identity: &Identity) -> Channel {
     let tls = ClientTls::new(identity).expect("the certificate is valid");
-    tls::channel(server, &tls, Expect::Any(PrincipalKind::Member)).expect("the address is valid")
+    tls::channel(server, &tls, ExpectedServer::Any(PrincipalKind::Member))
+        .expect("the address is valid")
 }
 
 /// Attaches as a service instance that claims a later cluster incarnation. Returns the first reply.
-async fn attach(channel: Channel) -> Result<Option<Reply>, Status> {
+async fn attach_from_later_incarnation(channel: Channel) -> Result<Option<Reply>, Status> {
     let hello = InstanceHello { incarnation: 2, ..InstanceHello::default() };
     let requests = tokio_stream::once(InstanceMessage { what: Some(MessageBody::Hello(hello)) });
     let mut replies = InstanceServiceClient::new(channel).attach(requests).await?.into_inner();
@@ -189,14 +194,14 @@ async fn check_permissions(cluster: &Cluster, token: &str) {
     );
     let csr_der = KeyRequest::new().expect("a key").der().to_vec().into();
     users.renew_certificate(v1::RenewCertificateRequest { csr_der }).await.expect("renewal");
-    let reply = attach(service_channel).await.expect("a service may attach");
+    let reply = attach_from_later_incarnation(service_channel).await.expect("a service may attach");
     assert!(
         matches!(&reply, Some(Reply::Redirect(redirect)) if redirect.reason.contains("restored")),
         "{reply:?}"
     );
     let admin = Identity::load(&cluster.home.path("config/yard/contexts/dev")).expect("a login");
     assert_eq!(
-        attach(channel(&server, &admin)).await.expect_err("denied").code(),
+        attach_from_later_incarnation(channel(&server, &admin)).await.expect_err("denied").code(),
         Code::PermissionDenied
     );
 }
@@ -207,89 +212,99 @@ fn a_service_has_no_other_permission_and_is_disconnected_when_removed() {
     let new_service = cluster.json(&["service", "add", "cloud", "--kind", "provider"]);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(check_permissions(&cluster, new_service["token"].as_str().unwrap()));
-    assert!(!cluster.yard(&["user", "ls"]).ok().out.contains("cloud"));
-    assert_ne!(cluster.yard(&["user", "invite", "cloud"]).run().says(&["is a service"]).code, 0);
+    assert!(!cluster.yard(&["user", "ls"]).run_ok().stdout.contains("cloud"));
+    assert_ne!(
+        cluster
+            .yard(&["user", "invite", "cloud"])
+            .run()
+            .assert_stderr_has(&["is a service"])
+            .exit_code,
+        0
+    );
     for command in ["revoke", "rm"] {
         let instance = start_instance(&cluster.home, &cluster.port.address(), command, "a");
-        await_standby(&cluster.home, 0);
+        await_active_and_standbys(&cluster.home, 0);
         // `rm` needs `--force`, because the provider lists a VM that the cluster does not know.
         let force = if command == "rm" { &["--force"][..] } else { &[] };
-        cluster.yard(&[&["service", command, "cloud"], force].concat()).ok();
-        assert_eq!(instance.end().says(&["was removed, or", "was revoked"]).code, EXIT_REFUSED);
+        cluster.yard(&[&["service", command, "cloud"], force].concat()).run_ok();
+        assert_eq!(
+            instance.wait().assert_stderr_has(&["was removed, or", "was revoked"]).exit_code,
+            EXIT_REFUSED
+        );
     }
     cluster.yard(&["service", "token", "cloud"]).exits(exit_code::NOT_FOUND);
 }
 
 #[test]
-fn standby_instances_take_over_an_order_and_its_machine_downloads_the_program() {
-    let cluster = Cluster::start_to_upgrade(1);
+fn standby_instance_takes_over_an_order_and_the_machine_downloads_the_program() {
+    let cluster = Cluster::start_upgradable(1);
     let home = &cluster.home;
     let server = &cluster.port.address();
-    cluster.yard(&["service", "add", "cloud", "--kind", "provider"]).ok();
+    cluster.yard(&["service", "add", "cloud", "--kind", "provider"]).run_ok();
     // Simulate an upgrade that replaces the `yard` file before the coordinator first reads it.
     home.install(Path::new("/bin/true"));
-    home.yard_of(&program(), &POOL).ok();
-    let doctor = home.yard_of(&program(), &["doctor"]).exits(1);
-    assert!(doctor.out.contains("Y3010"), "{doctor}");
+    home.yard_with_program(&program(), &CREATE_POOL_ARGS).run_ok();
+    let doctor = home.yard_with_program(&program(), &["doctor"]).exits(1);
+    assert!(doctor.stdout.contains("Y3010"), "{doctor}");
     home.install(&program());
 
     let first_instance = start_instance(home, server, "first", "a");
-    let create_request = first_create(home, "first");
+    let create_request = await_first_create_request(home, "first");
     await_alarm(&cluster, "Y3011");
-    cluster.yard(&["service", "ls"]).ok().says(&["unknown VMs: stray"]);
-    let other_account_result = start_instance(home, server, "other", "b").end();
+    cluster.yard(&["service", "ls"]).run_ok().assert_stderr_has(&["unknown VMs: stray"]);
+    let other_account_result = start_instance(home, server, "other", "b").wait();
     assert_eq!(
-        other_account_result.says(&["has machines in the account \"a\""]).code,
+        other_account_result.assert_stderr_has(&["has machines in the account \"a\""]).exit_code,
         EXIT_REFUSED
     );
     let second_instance = start_instance(home, server, "second", "a");
-    await_standby(home, 1);
+    await_active_and_standbys(home, 1);
     let third_instance = start_instance(home, server, "third", "a");
-    await_standby(home, 2);
-    assert!(creates(home, "second").is_empty(), "a standby instance made a call");
-    process(&first_instance).kill();
-    assert_eq!(first_create(home, "second"), create_request);
-    assert!(creates(home, "third").is_empty(), "a standby instance made a call");
-    process(&second_instance).freeze();
-    assert_eq!(first_create(home, "third"), create_request);
-    process(&second_instance).thaw();
-    await_standby(home, 1);
+    await_active_and_standbys(home, 2);
+    assert!(create_requests(home, "second").is_empty(), "a standby instance made a call");
+    instance_process(&first_instance).kill();
+    assert_eq!(await_first_create_request(home, "second"), create_request);
+    assert!(create_requests(home, "third").is_empty(), "a standby instance made a call");
+    instance_process(&second_instance).freeze();
+    assert_eq!(await_first_create_request(home, "third"), create_request);
+    instance_process(&second_instance).thaw();
+    await_active_and_standbys(home, 1);
     drop((second_instance, third_instance));
     await_alarm(&cluster, "Y3010");
 
-    let (name, token_id) = machine(&create_request);
-    assert_eq!(download(home, server, (name, token_id)), "200 True");
-    assert_eq!(download(home, server, (name, &"0".repeat(32))), "404");
-    assert_ne!(join(home, server, &create_request, "another-name"), 0);
-    assert_eq!(join(home, server, &create_request, name), 0);
-    assert_eq!(download(home, server, (name, token_id)), "404", "the machine has joined");
+    let (name, token_id) = machine_name_and_token_id(&create_request);
+    assert_eq!(download_program(home, server, (name, token_id)), "200 True");
+    assert_eq!(download_program(home, server, (name, &"0".repeat(32))), "404");
+    assert_ne!(try_join(home, server, &create_request, "another-name"), 0);
+    assert_eq!(try_join(home, server, &create_request, name), 0);
+    assert_eq!(download_program(home, server, (name, token_id)), "404", "the machine has joined");
 }
 
 #[test]
 #[ignore = "slow: needs root, and three coordinators that hash their program"]
 fn a_new_leader_repeats_an_order_unchanged_as_root() {
-    need_root();
-    let mut trio = Trio::start(Setup::default());
+    require_root();
+    let mut trio = Trio::start(TrioOptions::default());
     let add_result =
-        trio.yard(&["service", "add", "cloud", "--kind", "provider", "-o", "json"]).ok();
+        trio.yard(&["service", "add", "cloud", "--kind", "provider", "-o", "json"]).run_ok();
     let servers = add_result.json()["server"].as_str().unwrap().to_string();
     let _instance = start_instance(&trio.home, &servers, "only", "a");
-    trio.yard(&POOL).ok();
-    let create_request = first_create(&trio.home, "only");
-    let leader = trio.leader();
+    trio.yard(&CREATE_POOL_ARGS).run_ok();
+    let create_request = await_first_create_request(&trio.home, "only");
+    let leader = trio.await_leader();
     trio.kill(leader);
     await_true("another coordinator leads", || {
-        trio.leader_now().is_some_and(|new_leader| new_leader != leader)
+        trio.current_leader().is_some_and(|new_leader| new_leader != leader)
     });
-    await_standby(&trio.home, 0);
-    let request_count = creates(&trio.home, "only").len();
+    await_active_and_standbys(&trio.home, 0);
+    let request_count = create_requests(&trio.home, "only").len();
     await_true("the new leader repeats the order", || {
-        creates(&trio.home, "only").len() > request_count
+        create_requests(&trio.home, "only").len() > request_count
     });
-    assert!(creates(&trio.home, "only").iter().all(|request| *request == create_request));
+    assert!(create_requests(&trio.home, "only").iter().all(|request| *request == create_request));
     // The order lists its own leader first, so the second server is still alive.
     let survivor = create_request["servers"][1].as_str().unwrap();
-    let (name, token_id) = machine(&create_request);
-    assert_eq!(download(&trio.home, survivor, (name, token_id)), "200 True");
-    assert_eq!(join(&trio.home, survivor, &create_request, name), 0);
+    let (name, token_id) = machine_name_and_token_id(&create_request);
+    assert_eq!(download_program(&trio.home, survivor, (name, token_id)), "200 True");
+    assert_eq!(try_join(&trio.home, survivor, &create_request, name), 0);
 }

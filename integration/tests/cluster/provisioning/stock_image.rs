@@ -1,14 +1,14 @@
 //! A node that boots from a stock VM image needs accounts, a GPU driver from the pool's setup, and
 //! uploaded code. These tests check that without starting a VM.
 
-use crate::world::{Cluster, SMALL, await_true, need_root};
+use crate::world::{Cluster, SMALL_JOB, await_true, require_root};
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use yard_fake_nvml::Script;
 
 /// Runs a program with private, writable overlays of `/etc` and `/home`, which are stored under
 /// `$0`.
-const PRIVATE: &str = r#"set -e; mount -t tmpfs tmpfs "$0"
+const PRIVATE_OVERLAYS_SCRIPT: &str = r#"set -e; mount -t tmpfs tmpfs "$0"
 for top in etc home; do
   mkdir "$0/$top" "$0/$top.work"
   mount -t overlay -o "lowerdir=/$top,upperdir=$0/$top,workdir=$0/$top.work" overlay "/$top"
@@ -16,22 +16,32 @@ done
 exec "$@""#;
 /// Checks that the home directory is writable. Prints the account, its uid, its groups, and the
 /// directory's mode.
-const WHO: &str = "touch ~/file && echo $(id -un) $(id -u) $(id -G) $(stat -c %a ~)";
+const PRINT_ACCOUNT_SCRIPT: &str =
+    "touch ~/file && echo $(id -un) $(id -u) $(id -G) $(stat -c %a ~)";
 
 /// Runs [`PRINT_ACCOUNT_SCRIPT`] in a pool, and waits until the job's logs contain `expected`.
-fn run_until(cluster: &Cluster, pool: &str, expected: &str) {
-    let job = cluster.submit(&["--pool", pool, "--workdir", "/", "--", "bash", "-c", WHO]);
+fn run_and_await_logs(cluster: &Cluster, pool: &str, expected: &str) {
+    let job = cluster.submit(&[
+        "--pool",
+        pool,
+        "--workdir",
+        "/",
+        "--",
+        "bash",
+        "-c",
+        PRINT_ACCOUNT_SCRIPT,
+    ]);
     let job = job.to_string();
     await_true(&format!("the logs of job {job} contain {expected:?}"), || {
         let result = cluster.yard(&["logs", &job, "--attempt", "1"]).run();
-        result.out.contains(expected) || result.err.contains(expected)
+        result.stdout.contains(expected) || result.stderr.contains(expected)
     });
     cluster.yard(&["cancel", &job]).run();
 }
 
 #[test]
 fn a_fresh_node_gets_gpus_from_its_setup_and_creates_accounts() {
-    need_root();
+    require_root();
     let cluster = Cluster::start(1);
     // Jobs of other accounts must reach their scratch directories.
     let node_directory = tempfile::tempdir().expect("a directory can be created");
@@ -54,14 +64,18 @@ fn a_fresh_node_gets_gpus_from_its_setup_and_creates_accounts() {
     fs::write(&config_file, config).expect("a file can be written");
     let test_binary = std::env::current_exe().expect("a process knows its program");
     let install = format!("cp {:?} {driver:?}", test_binary.with_file_name("libyard_fake_nvml.so"));
-    cluster.yard(&["pool", "create", "fresh", "--lease", "1m", "--setup-command", &install]).ok();
-    let token = cluster.yard(&["node", "invite", "--pool", "fresh"]).ok().out;
+    cluster
+        .yard(&["pool", "create", "fresh", "--lease", "1m", "--setup-command", &install])
+        .run_ok();
+    let token = cluster.yard(&["node", "invite", "--pool", "fresh"]).run_ok().stdout;
     let address = cluster.port.address();
     let join = ["agent", "join", &address, "-", "--name", "fresh", "--config", &config_file];
-    cluster.yard(&join).input(&token).ok();
+    cluster.yard(&join).input(&token).run_ok();
     let agent =
         cluster.yard(&["agent", "run", "--config", &config_file]).env("YARD_FAKE_NVML", &fake_gpus);
-    let _agent = agent.within(&["unshare", "--mount", "sh", "-c", PRIVATE, &layers]).spawn();
+    let _agent = agent
+        .wrapped_in(&["unshare", "--mount", "sh", "-c", PRIVATE_OVERLAYS_SCRIPT, &layers])
+        .spawn();
     await_true("the setup is done", || {
         let node_details = cluster.json(&["node", "show", "fresh"]);
         let is_done = node_details["setup"]["stage"] == "Done";
@@ -72,14 +86,14 @@ fn a_fresh_node_gets_gpus_from_its_setup_and_creates_accounts() {
         is_done
     });
 
-    run_until(&cluster, "fresh", "yard-admin 2089378578 2089378578 700\n");
+    run_and_await_logs(&cluster, "fresh", "yard-admin 2089378578 2089378578 700\n");
     for (login, pool, expected) in [
         ("pinned", "fresh", "pinned 43210 43210 700\n"),
         ("daemon", "fresh", "the node has a system account of this name"),
         ("pinned", "default", "yard pool set POOL --create-accounts"),
     ] {
-        cluster.yard(&["user", "set", "admin", "--unix", login]).ok();
-        run_until(&cluster, pool, expected);
+        cluster.yard(&["user", "set", "admin", "--unix", login]).run_ok();
+        run_and_await_logs(&cluster, pool, expected);
     }
 }
 
@@ -87,16 +101,16 @@ fn a_fresh_node_gets_gpus_from_its_setup_and_creates_accounts() {
 fn submit_warns_about_paths_that_a_vm_lacks_or_loses() {
     let cluster = Cluster::start(1);
     let suggests_code = |flags: &[&str]| {
-        let args = [&["submit", "--hold"][..], &SMALL, flags, &["--", "true"]].concat();
-        cluster.yard(&args).ok().err.contains("--code")
+        let args = [&["submit", "--hold"][..], &SMALL_JOB, flags, &["--", "true"]].concat();
+        cluster.yard(&args).run_ok().stderr.contains("--code")
     };
     let create_pool = |pool: &str, provider: &str| {
         let flags = ["--provider", provider, "--shape", "1cpu-1gb", "--max", "1"];
-        cluster.yard(&[&["pool", "create", pool][..], &flags].concat()).ok();
+        cluster.yard(&[&["pool", "create", pool][..], &flags].concat()).run_ok();
     };
     create_pool("here", "local");
     assert!(!suggests_code(&[]) && !suggests_code(&["--pool", "here"]));
-    cluster.yard(&["service", "add", "cloud", "--kind", "provider"]).ok();
+    cluster.yard(&["service", "add", "cloud", "--kind", "provider"]).run_ok();
     create_pool("vms", "cloud");
     assert!(
         suggests_code(&[])
@@ -104,9 +118,9 @@ fn submit_warns_about_paths_that_a_vm_lacks_or_loses() {
             && suggests_code(&["--workdir", "/home/ann"])
     );
     assert!(!suggests_code(&["--pool", "default"]) && !suggests_code(&["--workdir", "/opt/app"]));
-    fs::write(cluster.home.work().join("train.py"), "").expect("a file can be written");
+    fs::write(cluster.home.work_dir().join("train.py"), "").expect("a file can be written");
     assert!(!suggests_code(&["--pool", "vms", "--code", "."]));
-    cluster.yard(&["pool", "set", "vms", "--needs", "/home"]).ok();
+    cluster.yard(&["pool", "set", "vms", "--needs", "/home"]).run_ok();
     assert!(!suggests_code(&["--workdir", "/home/ann"]));
 
     for (pool, field, is_lost) in [
@@ -119,7 +133,7 @@ fn submit_warns_about_paths_that_a_vm_lacks_or_loses() {
         ("here", "outputs={m: {path: /data/m}}", false),
     ] {
         let submit = ["submit", "--dry-run", "--pool", pool, "--set", field, "--", "true"];
-        let result = cluster.yard(&submit).ok();
-        assert_eq!(result.err.contains("deleted with the VMs"), is_lost, "{result}");
+        let result = cluster.yard(&submit).run_ok();
+        assert_eq!(result.stderr.contains("deleted with the VMs"), is_lost, "{result}");
     }
 }

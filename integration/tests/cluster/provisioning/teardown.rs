@@ -2,20 +2,20 @@
 
 use super::providers::{add_command_service, start_command_service};
 use super::{await_machines, create_local_pool, local_vms, machines};
-use crate::documents::root;
+use crate::documents::repository_root;
 use crate::exit_code;
 use crate::world::gate::Gate;
-use crate::world::yard::Yard;
-use crate::world::{COORDINATOR, Cluster, await_true, private_folder};
+use crate::world::yard::YardCommand;
+use crate::world::{COORDINATOR, Cluster, await_true, create_private_dir};
 use serde_json::json;
 use std::fs;
 
 /// The name of a VM that the cluster does not know, in the format of the names that it orders.
-const ORPHAN: &str = "gpu-3f9k2m0c7tq1x";
+const UNKNOWN_VM: &str = "gpu-3f9k2m0c7tq1x";
 
 /// The example provider, changed to start with two unknown VMs, and to fail deletions while the
 /// file `locked` exists.
-const CLOUD: &str = r#"
+const FAKE_CLOUD_SCRIPT: &str = r#"
 import sys
 sys.path.insert(0, EXAMPLE)
 import provider
@@ -38,19 +38,20 @@ provider.main()
 "#;
 
 /// Builds a `yard` command from arguments that are separated by spaces.
-fn yard(cluster: &Cluster, line: &str) -> Yard {
+fn yard_line(cluster: &Cluster, line: &str) -> YardCommand {
     cluster.yard(&line.split(' ').collect::<Vec<_>>())
 }
 
-fn add_cloud(cluster: &Cluster) {
-    private_folder(&cluster.home.path("vms"));
+fn add_fake_cloud_service(cluster: &Cluster) {
+    create_private_dir(&cluster.home.path("vms"));
     let script = cluster.home.path("cloud.py");
-    let example = format!("{:?}", root().join("examples/provider"));
-    fs::write(&script, CLOUD.replace("EXAMPLE", &example)).expect("a file can be written");
+    let example = format!("{:?}", repository_root().join("examples/provider"));
+    fs::write(&script, FAKE_CLOUD_SCRIPT.replace("EXAMPLE", &example))
+        .expect("a file can be written");
     add_command_service(cluster, &script);
 }
 
-fn await_unknown(cluster: &Cluster, names: &[&str]) {
+fn await_unknown_vms(cluster: &Cluster, names: &[&str]) {
     await_true("the unknown VMs are reported", || {
         cluster.json(&["service", "ls"])["items"][0]["unknown_machines"] == json!(names)
     });
@@ -59,33 +60,39 @@ fn await_unknown(cluster: &Cluster, names: &[&str]) {
 #[test]
 fn removing_a_pool_or_its_provider_does_not_hide_unknown_vms() {
     let cluster = Cluster::start(1);
-    add_cloud(&cluster);
+    add_fake_cloud_service(&cluster);
     let provider = start_command_service(&cluster);
-    yard(&cluster, "pool create gpu --provider cloud --shape small").ok();
+    yard_line(&cluster, "pool create gpu --provider cloud --shape small").run_ok();
     await_true("the provider is connected", || {
         cluster.json(&["service", "ls"])["items"][0]["state"] == "Active"
     });
     // The provider's periodic report of unknown VMs takes a few seconds, so these commands only
     // know of them if they query the provider.
-    let stop_report = yard(&cluster, "pool stop --all --yes -o json").exits(1).json();
-    assert_eq!(stop_report["vms"][1]["name"], ORPHAN, "{stop_report}");
-    yard(&cluster, "pool rm gpu").ok().says(&[&format!("yard machine rm {ORPHAN} --force")]);
-    yard(&cluster, "service rm cloud").exits(1).says(&[ORPHAN, "database", "--force"]);
+    let stop_report = yard_line(&cluster, "pool stop --all --yes -o json").exits(1).json();
+    assert_eq!(stop_report["vms"][1]["name"], UNKNOWN_VM, "{stop_report}");
+    yard_line(&cluster, "pool rm gpu")
+        .run_ok()
+        .assert_stderr_has(&[&format!("yard machine rm {UNKNOWN_VM} --force")]);
+    yard_line(&cluster, "service rm cloud")
+        .exits(1)
+        .assert_stderr_has(&[UNKNOWN_VM, "database", "--force"]);
 
-    yard(&cluster, "machine rm database --force --yes").exits(1).says(&["did not create it"]);
-    yard(&cluster, &format!("machine rm {ORPHAN} --force"))
+    yard_line(&cluster, "machine rm database --force --yes")
+        .exits(1)
+        .assert_stderr_has(&["did not create it"]);
+    yard_line(&cluster, &format!("machine rm {UNKNOWN_VM} --force"))
         .exits(exit_code::USAGE)
-        .says(&["--yes"]);
-    yard(&cluster, &format!("machine rm {ORPHAN}"))
+        .assert_stderr_has(&["--yes"]);
+    yard_line(&cluster, &format!("machine rm {UNKNOWN_VM}"))
         .exits(exit_code::NOT_FOUND)
-        .says(&["no record", "--force"]);
+        .assert_stderr_has(&["no record", "--force"]);
     let lock_file = cluster.home.path("vms/locked");
     fs::write(&lock_file, "").expect("a file can be written");
-    yard(&cluster, &format!("machine rm {ORPHAN} --force --yes")).ok();
+    yard_line(&cluster, &format!("machine rm {UNKNOWN_VM} --force --yes")).run_ok();
     await_true("the failed deletion is reported", || {
-        yard(&cluster, "pool stop --all --timeout 0s")
+        yard_line(&cluster, "pool stop --all --timeout 0s")
             .exits(exit_code::TIMED_OUT)
-            .out
+            .stdout
             .contains("the VM is locked")
     });
 
@@ -93,38 +100,44 @@ fn removing_a_pool_or_its_provider_does_not_hide_unknown_vms() {
     // leader.
     drop(provider);
     cluster.kill(COORDINATOR);
-    cluster.start_again();
-    yard(&cluster, "service rm cloud").exits(1).says(&[ORPHAN, "no instance is connected"]);
+    cluster.restart_stopped();
+    yard_line(&cluster, "service rm cloud")
+        .exits(1)
+        .assert_stderr_has(&[UNKNOWN_VM, "no instance is connected"]);
     fs::remove_file(lock_file).expect("the path exists");
     let _provider = start_command_service(&cluster);
-    await_unknown(&cluster, &["database"]);
-    assert!(yard(&cluster, "audit").ok().out.contains(ORPHAN));
-    yard(&cluster, "service rm cloud --force").ok().says(&["database", "no longer reports"]);
+    await_unknown_vms(&cluster, &["database"]);
+    assert!(yard_line(&cluster, "audit").run_ok().stdout.contains(UNKNOWN_VM));
+    yard_line(&cluster, "service rm cloud --force")
+        .run_ok()
+        .assert_stderr_has(&["database", "no longer reports"]);
 }
 
 #[test]
 fn stopping_all_pools_keeps_only_the_machine_with_unsaved_results() {
     let cluster = Cluster::start(1);
-    let settings = fs::read_to_string(cluster.dev("coordinator.toml")).expect("the path exists");
-    fs::write(cluster.dev("coordinator.toml"), settings + "evacuated_mib = 1\n")
+    let settings =
+        fs::read_to_string(cluster.dev_path("coordinator.toml")).expect("the path exists");
+    fs::write(cluster.dev_path("coordinator.toml"), settings + "evacuated_mib = 1\n")
         .expect("a file can be written");
     cluster.kill(COORDINATOR);
-    cluster.start_again();
+    cluster.restart_stopped();
     create_local_pool(&cluster, "busy", &["--min", "1", "--max", "3"]);
     create_local_pool(&cluster, "full", &["--max", "1"]);
     let gate = Gate::new(&cluster, "job");
     let running_job = gate.submit(&cluster, &["--pool", "busy"]);
     assert_eq!(cluster.wait(cluster.submit(&["--pool", "full", "--", "seq", "300000"])), 0);
-    gate.starts(0, 1);
+    gate.await_starts(0, 1);
     let full_machine = await_machines(&cluster, "full", 1, "Idle").remove(0);
 
-    yard(&cluster, "pool stop busy typo --yes").exits(exit_code::NOT_FOUND);
-    yard(&cluster, "pool stop --all")
+    yard_line(&cluster, "pool stop busy typo --yes").exits(exit_code::NOT_FOUND);
+    yard_line(&cluster, "pool stop --all")
         .exits(exit_code::USAGE)
-        .says(&["stopped and requeued", "--yes"]);
+        .assert_stderr_has(&["stopped and requeued", "--yes"]);
     assert_eq!(cluster.json(&["pool", "show", "busy"])["managed"]["max"], 3);
-    let stop_result = yard(&cluster, "pool stop --all --yes -o json").exits(1);
-    let report = stop_result.says(&["to undo: yard pool set busy --min 1 --max 3"]).json();
+    let stop_result = yard_line(&cluster, "pool stop --all --yes -o json").exits(1);
+    let report =
+        stop_result.assert_stderr_has(&["to undo: yard pool set busy --min 1 --max 3"]).json();
     let kept_vm = &report["vms"][0];
     assert_eq!(
         (&kept_vm["name"], &kept_vm["status"]),
@@ -133,16 +146,19 @@ fn stopping_all_pools_keeps_only_the_machine_with_unsaved_results() {
     );
     assert_eq!(local_vms(&cluster).len(), 1);
 
-    let forced_stop = yard(&cluster, "pool stop --all --force --yes").ok();
-    assert_eq!(forced_stop.says(&[&full_machine, "will be lost"]).out, "no VM is left\n");
+    let forced_stop = yard_line(&cluster, "pool stop --all --force --yes").run_ok();
+    assert_eq!(
+        forced_stop.assert_stderr_has(&[&full_machine, "will be lost"]).stdout,
+        "no VM is left\n"
+    );
     assert!(local_vms(&cluster).is_empty() && machines(&cluster, "").is_empty());
     assert_eq!(cluster.job(running_job)["state"], "Queued");
 
     cluster.kill("provider-local");
     let unconfirmed_stop =
-        yard(&cluster, "pool stop --all --timeout 0s").exits(exit_code::TIMED_OUT);
+        yard_line(&cluster, "pool stop --all --timeout 0s").exits(exit_code::TIMED_OUT);
     assert!(
-        unconfirmed_stop.out.starts_with("cannot confirm that no VM is left"),
+        unconfirmed_stop.stdout.starts_with("cannot confirm that no VM is left"),
         "{unconfirmed_stop}"
     );
 }

@@ -3,11 +3,11 @@
 
 use super::providers::{add_command_service, start_command_service};
 use super::{await_machines, machines};
-use crate::documents::root;
+use crate::documents::repository_root;
 use crate::world::gate::Gate;
-use crate::world::process::{Process, started_with};
-use crate::world::yard::{Ran, Running};
-use crate::world::{Cluster, await_some, await_true, private_folder};
+use crate::world::process::{Process, processes_with_path};
+use crate::world::yard::{CommandResult, RunningCommand};
+use crate::world::{Cluster, await_some, await_true, create_private_dir};
 use std::fs;
 use std::path::Path;
 use yard_client::{Client, Options};
@@ -19,30 +19,31 @@ use yard_runtime::identity::Identity;
 const VMS_MAX: usize = 10;
 
 /// A cluster with one pool, whose name selects the failure that `troubled_cloud.py` simulates.
-struct Lab {
-    _provider: Running,
+struct TestCluster {
+    _provider: RunningCommand,
     cluster: Cluster,
 }
 
-impl Lab {
-    fn start(pool: &str, flags: &str) -> Lab {
+impl TestCluster {
+    fn start(pool: &str, flags: &str) -> TestCluster {
         let cluster = Cluster::start(1);
-        private_folder(&cluster.home.path("vms"));
-        let script = root().join("integration/tests/cluster/provisioning/troubled_cloud.py");
+        create_private_dir(&cluster.home.path("vms"));
+        let script =
+            repository_root().join("integration/tests/cluster/provisioning/troubled_cloud.py");
         add_command_service(&cluster, &script);
-        let fixture = Lab { _provider: start_command_service(&cluster), cluster };
-        fixture.yard(&format!("pool create {pool} --provider cloud --price 3600 {flags}"), 0);
+        let fixture = TestCluster { _provider: start_command_service(&cluster), cluster };
+        fixture.run_yard(&format!("pool create {pool} --provider cloud --price 3600 {flags}"), 0);
         fixture
     }
 
     /// Runs `yard` with arguments that are separated by spaces, and asserts its exit code.
-    fn yard(&self, line: &str, expected_code: i32) -> Ran {
+    fn run_yard(&self, line: &str, expected_code: i32) -> CommandResult {
         self.cluster.yard(&line.split_whitespace().collect::<Vec<_>>()).exits(expected_code)
     }
 
     /// Returns the VMs that the cloud has created, as `SHAPE ZONE CAPACITY`. Panics if there are
     /// more than [`VMS_MAX`].
-    fn orders(&self) -> Vec<String> {
+    fn created_vms(&self) -> Vec<String> {
         let text = fs::read_to_string(self.cluster.home.path("vms/orders")).unwrap_or_default();
         let without_pool = |line: &str| line.split_once(' ').map(|(_, rest)| rest.to_string());
         let vms: Vec<String> = text.lines().filter_map(without_pool).collect();
@@ -51,25 +52,28 @@ impl Lab {
     }
 
     /// Waits until a VM exists and `condition` holds. Fails as soon as there are too many VMs.
-    fn await_true(&self, description: &str, condition: impl Fn() -> bool) {
-        await_true(description, || !self.orders().is_empty() && condition());
+    fn await_within_vm_limit(&self, description: &str, condition: impl Fn() -> bool) {
+        await_true(description, || !self.created_vms().is_empty() && condition());
     }
 
-    fn doctor(&self) -> String {
-        self.cluster.yard(&["doctor"]).run().out
+    fn doctor_report(&self) -> String {
+        self.cluster.yard(&["doctor"]).run().stdout
     }
 }
 
-impl Drop for Lab {
+impl Drop for TestCluster {
     fn drop(&mut self) {
         // VMs outlive their provider, and shims outlive an agent that the cloud has killed.
         let vms = self.cluster.home.path("vms");
-        started_with(&vms).into_iter().chain(working_in(&vms)).for_each(Process::kill);
+        processes_with_path(&vms)
+            .into_iter()
+            .chain(processes_working_in(&vms))
+            .for_each(Process::kill);
     }
 }
 
 /// Returns the processes whose working directory is under `directory`.
-fn working_in(directory: &Path) -> Vec<Process> {
+fn processes_working_in(directory: &Path) -> Vec<Process> {
     let is_inside = |entry: &fs::DirEntry| {
         fs::read_link(entry.path().join("cwd")).is_ok_and(|cwd| cwd.starts_with(directory))
     };
@@ -80,43 +84,56 @@ fn working_in(directory: &Path) -> Vec<Process> {
 #[test]
 #[ignore = "slow: needs a boot timeout"]
 fn a_gang_with_one_bad_vm_runs_on_its_healthy_vms_and_one_replacement() {
-    let fixture =
-        Lab::start("hangs", "--shape small --zone a,b --max 8 --boot-timeout 10s --lease 1m");
+    let fixture = TestCluster::start(
+        "hangs",
+        "--shape small --zone a,b --max 8 --boot-timeout 10s --lease 1m",
+    );
     let job = fixture.cluster.submit(&["--pool", "hangs", "--nodes", "4", "--", "true"]);
-    fixture.await_true("the gang has run", || fixture.cluster.job(job)["state"] == "Succeeded");
-    assert_eq!(fixture.orders(), ["small a dedicated"; 5]);
+    fixture.await_within_vm_limit("the gang has run", || {
+        fixture.cluster.job(job)["state"] == "Succeeded"
+    });
+    assert_eq!(fixture.created_vms(), ["small a dedicated"; 5]);
 }
 
 #[test]
 #[ignore = "slow: loses four VMs, one after the other"]
 fn early_reclaims_lead_to_the_other_choices_and_the_fallback() {
-    let fixture = Lab::start("reclaims", "--spot --shape A,B --zone a,b --on-demand-fallback");
+    let fixture =
+        TestCluster::start("reclaims", "--spot --shape A,B --zone a,b --on-demand-fallback");
     Gate::new(&fixture.cluster, "job").submit(&fixture.cluster, &["--pool", "reclaims"]);
-    let has_fallback = || fixture.orders().last().is_some_and(|vm| vm.ends_with("dedicated"));
-    fixture.await_true("an on-demand VM is ordered", has_fallback);
-    let mut tried_offerings = fixture.orders();
+    let has_fallback = || fixture.created_vms().last().is_some_and(|vm| vm.ends_with("dedicated"));
+    fixture.await_within_vm_limit("an on-demand VM is ordered", has_fallback);
+    let mut tried_offerings = fixture.created_vms();
     tried_offerings.dedup();
     assert_eq!(tried_offerings, ["A a spot", "A b spot", "B a spot", "B b spot", "A a dedicated"]);
     await_machines(&fixture.cluster, "reclaims", 1, "Busy");
-    fixture.yard("pool show reclaims", 0).prints(&["avoiding", "A in zone a, A in zone b"]);
+    fixture
+        .run_yard("pool show reclaims", 0)
+        .assert_stdout_has(&["avoiding", "A in zone a, A in zone b"]);
 }
 
 #[test]
 #[ignore = "slow: loses three VMs, one after the other"]
 fn a_pool_whose_vms_are_stopped_early_raises_an_alarm_with_the_cause_and_the_cost() {
-    let fixture = Lab::start("stops", "--shape small --min 1");
-    fixture
-        .await_true("the alarm is raised", || fixture.doctor().contains("circuit breaker is open"));
+    let fixture = TestCluster::start("stops", "--shape small --min 1");
+    fixture.await_within_vm_limit("the alarm is raised", || {
+        fixture.doctor_report().contains("circuit breaker is open")
+    });
     let cause = "lost 3 times in a row soon after their boot (last: stopped or deleted";
-    fixture.yard("doctor", 1).prints(&[cause, "at a cost of", "--reset-backoff", "Y3014"]);
+    fixture.run_yard("doctor", 1).assert_stdout_has(&[
+        cause,
+        "at a cost of",
+        "--reset-backoff",
+        "Y3014",
+    ]);
     let job = fixture.cluster.submit(&["--pool", "stops", "--", "true"]);
-    fixture.yard(&format!("why {job}"), 0).prints(&[cause, "next try in"]);
-    assert_eq!(fixture.orders().len(), 3);
+    fixture.run_yard(&format!("why {job}"), 0).assert_stdout_has(&[cause, "next try in"]);
+    assert_eq!(fixture.created_vms().len(), 3);
 }
 
 #[test]
-fn a_vm_at_risk_runs_the_job() {
-    let fixture = Lab::start("risky", "--shape small --spot --min 1 --lease 1m");
+fn vm_with_an_at_risk_notice_still_runs_the_job() {
+    let fixture = TestCluster::start("risky", "--shape small --spot --min 1 --lease 1m");
     let node = await_machines(&fixture.cluster, "risky", 1, "Idle").remove(0);
     let identity = Identity::load(&fixture.cluster.home.path("config/yard/contexts/dev")).unwrap();
     let options = Options::new(vec![fixture.cluster.port.address()], identity);
@@ -126,25 +143,27 @@ fn a_vm_at_risk_runs_the_job() {
     runtime
         .block_on(async { Client::connect(&options).unwrap().set_notice(notice).await.unwrap() });
     fixture
-        .yard("run --pool risky --cpus 0.1 --memory 32MiB -- printenv YARD_NODE_NAME", 0)
-        .prints(&[&node]);
-    assert_eq!(fixture.orders().len(), 1);
+        .run_yard("run --pool risky --cpus 0.1 --memory 32MiB -- printenv YARD_NODE_NAME", 0)
+        .assert_stdout_has(&[&node]);
+    assert_eq!(fixture.created_vms().len(), 1);
 }
 
 #[test]
-fn an_image_without_gpus_is_named_until_its_measurement_is_discarded() {
-    let fixture = Lab::start("gpus", "--shape gpu --idle 1h --max 2 --lease 1m");
+fn vm_image_without_gpus_is_reported_until_the_backoff_is_reset() {
+    let fixture = TestCluster::start("gpus", "--shape gpu --idle 1h --max 2 --lease 1m");
     let job = fixture.cluster.submit(&["--pool", "gpus", "--gpus", "2", "--", "true"]);
     let machine = await_machines(&fixture.cluster, "gpus", 1, "Idle").remove(0);
     let expected_problem =
         format!("shape gpu is described with 2 GPUs, and machine {machine} has none");
-    fixture.yard("doctor", 1).prints(&[&expected_problem, "check the GPU driver of the VM image"]);
     fixture
-        .yard(&format!("why {job}"), 0)
-        .prints(&[&expected_problem, "yard pool set gpus --reset-backoff"]);
+        .run_yard("doctor", 1)
+        .assert_stdout_has(&[&expected_problem, "check the GPU driver of the VM image"]);
     fixture
-        .yard("pool show gpus", 0)
-        .prints(&[&expected_problem, &format!("measured on {machine}")]);
-    fixture.yard("pool set gpus --reset-backoff", 0);
+        .run_yard(&format!("why {job}"), 0)
+        .assert_stdout_has(&[&expected_problem, "yard pool set gpus --reset-backoff"]);
+    fixture
+        .run_yard("pool show gpus", 0)
+        .assert_stdout_has(&[&expected_problem, &format!("measured on {machine}")]);
+    fixture.run_yard("pool set gpus --reset-backoff", 0);
     await_some("a new VM is ordered", || machines(&fixture.cluster, "gpus").into_iter().nth(1));
 }

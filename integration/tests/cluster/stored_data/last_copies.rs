@@ -1,13 +1,14 @@
 //! Nodes send again the copies that coordinators lose, and operators see which data has no intact
 //! copy.
 
-use super::fixture::{Site, corrupt_text};
+use super::fixture::{Fixture, corrupt_text};
 use crate::exit_code;
 use crate::world::await_true;
-use crate::world::yard::{Yard, program};
+use crate::world::yard::{YardCommand, program};
 
 /// Task 1 fails after it has written an output that is too large to be copied.
-const LARGE: &str = "[ $YARD_TASK_INDEX = 0 ] || { truncate -s 300M $YARD_OUTPUT_M/w; exit 1; }";
+const LARGE_OUTPUT_SCRIPT: &str =
+    "[ $YARD_TASK_INDEX = 0 ] || { truncate -s 300M $YARD_OUTPUT_M/w; exit 1; }";
 
 /// The exit code of `yard cluster snapshot show` for a backup that lacks data.
 const INCOMPLETE_BACKUP_EXIT_CODE: i32 = 74;
@@ -15,35 +16,52 @@ const INCOMPLETE_BACKUP_EXIT_CODE: i32 = 74;
 const SHARED_BYTES: usize = 1;
 
 /// Builds `yard cluster snapshot SUBCOMMAND` for a backup file in the test's home.
-fn snapshot(fixture: &Site, subcommand: &str, file_name: &str, flags: &[&str]) -> Yard {
+fn snapshot_command(
+    fixture: &Fixture,
+    subcommand: &str,
+    file_name: &str,
+    flags: &[&str],
+) -> YardCommand {
     let file = fixture.cluster.home.path(file_name).display().to_string();
     fixture.yard(&[&["cluster", "snapshot", subcommand, &file], flags].concat())
 }
 
 /// Corrupts the copy of the first job's output on the only coordinator.
-fn damage_the_output(fixture: &Site) {
-    corrupt_text(&fixture.coordinators[&fixture.ids()[0]].packs("outputs"), "CODE-OF-1");
+fn damage_output_copy(fixture: &Fixture) {
+    corrupt_text(
+        &fixture.coordinators[&fixture.coordinator_ids()[0]].bundle_files("outputs"),
+        "CODE-OF-1",
+    );
 }
 
 #[test]
-fn lost_copies_are_made_again_and_last_copies_are_named() {
-    let mut fixture = Site::start();
+fn nodes_resend_lost_copies_and_commands_warn_about_last_copies() {
+    let mut fixture = Fixture::start();
     let small_job = fixture.run_job(SHARED_BYTES);
     let empty_job = fixture.cluster.submit(&["--set", "outputs=[m]", "--", "true"]);
-    let large_job =
-        fixture.cluster.submit(&["--array", "0-1", "--set", "outputs=[m]", "--", LARGE]);
+    let large_job = fixture.cluster.submit(&[
+        "--array",
+        "0-1",
+        "--set",
+        "outputs=[m]",
+        "--",
+        LARGE_OUTPUT_SCRIPT,
+    ]);
     assert_eq!(fixture.cluster.wait(empty_job), 0);
     assert_ne!(fixture.cluster.wait(large_job), 0);
 
     // The node replaces a damaged copy.
-    damage_the_output(&fixture);
+    damage_output_copy(&fixture);
     let damage_message = format!("output copies of job {small_job}: damaged");
-    snapshot(&fixture, "save", "failed", &[]).exits(exit_code::REJECTED).says(&[&damage_message]);
+    snapshot_command(&fixture, "save", "failed", &[])
+        .exits(exit_code::REJECTED)
+        .assert_stderr_has(&[&damage_message]);
     fixture.await_replicated();
 
     // The node also replaces the outputs and logs that a restore has lost.
-    let save_result = snapshot(&fixture, "save", "small", &["--no-copies"]).ok();
-    save_result.says(&[&format!("output copies of job {large_job}: no coordinator has one")]);
+    let save_result = snapshot_command(&fixture, "save", "small", &["--no-copies"]).run_ok();
+    save_result
+        .assert_stderr_has(&[&format!("output copies of job {large_job}: no coordinator has one")]);
     let backup = fixture.cluster.home.path("small").display().to_string();
     let coordinator_id = 1;
     fixture.restore(coordinator_id, &[&backup]);
@@ -56,28 +74,38 @@ fn lost_copies_are_made_again_and_last_copies_are_named() {
     // terminal, but not in a script.
     let warning = format!("n1 has the only copy of outputs of job {large_job}.");
     await_true("the drain names the large output", || {
-        fixture.yard(&["node", "drain", "n1", "--wait"]).ok().err.contains(&warning)
+        fixture.yard(&["node", "drain", "n1", "--wait"]).run_ok().stderr.contains(&warning)
     });
     let remove_command = format!("'{}' node rm n1", program().display());
-    let remove_on_terminal =
-        fixture.yard(&[]).replaced(&["script", "-qec", &remove_command, "/dev/null"]).input("n\n");
-    assert!(remove_on_terminal.exits(exit_code::REJECTED).out.contains("Remove n1? [y/N]"));
-    fixture.yard(&["node", "rm", "n1"]).ok().says(&["the only copy of outputs", "n1: removed"]);
-    assert_eq!(fixture.yard(&["logs", &small_job.to_string()]).ok().out, "CODE-OF-1. VALUE-1\n");
+    let remove_on_terminal = fixture
+        .yard(&[])
+        .replaced_by(&["script", "-qec", &remove_command, "/dev/null"])
+        .input("n\n");
+    assert!(remove_on_terminal.exits(exit_code::REJECTED).stdout.contains("Remove n1? [y/N]"));
+    fixture
+        .yard(&["node", "rm", "n1"])
+        .run_ok()
+        .assert_stderr_has(&["the only copy of outputs", "n1: removed"]);
+    assert_eq!(
+        fixture.yard(&["logs", &small_job.to_string()]).run_ok().stdout,
+        "CODE-OF-1. VALUE-1\n"
+    );
 
     // Without the node, damage stays reported until the job is removed.
-    damage_the_output(&fixture);
+    damage_output_copy(&fixture);
     for _ in 0..2 {
-        snapshot(&fixture, "save", "failed", &[])
+        snapshot_command(&fixture, "save", "failed", &[])
             .exits(exit_code::REJECTED)
-            .says(&[&damage_message]);
+            .assert_stderr_has(&[&damage_message]);
     }
-    snapshot(&fixture, "save", "rest", &["--allow-incomplete"]).ok().says(&[&damage_message]);
-    snapshot(&fixture, "show", "rest", &[])
+    snapshot_command(&fixture, "save", "rest", &["--allow-incomplete"])
+        .run_ok()
+        .assert_stderr_has(&[&damage_message]);
+    snapshot_command(&fixture, "show", "rest", &[])
         .exits(INCOMPLETE_BACKUP_EXIT_CODE)
-        .says(&[&damage_message]);
-    let status = fixture.yard(&["cluster", "status"]).ok();
-    assert!(status.out.contains(&format!("lost: 1 output (job {small_job})")), "{status}");
+        .assert_stderr_has(&[&damage_message]);
+    let status = fixture.yard(&["cluster", "status"]).run_ok();
+    assert!(status.stdout.contains(&format!("lost: 1 output (job {small_job})")), "{status}");
     fixture.yard(&["rm", &small_job.to_string(), "--yes"]).run();
-    snapshot(&fixture, "save", "whole", &[]).ok();
+    snapshot_command(&fixture, "save", "whole", &[]).run_ok();
 }

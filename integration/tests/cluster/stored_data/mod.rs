@@ -10,7 +10,7 @@ mod schedules;
 
 use crate::exit_code;
 use crate::world::await_true;
-use fixture::{Site, corrupt_text, files_in};
+use fixture::{Fixture, corrupt_text, files_in};
 use std::fs;
 
 /// The size of a file that is identical in the code of all jobs.
@@ -19,26 +19,30 @@ const SHARED_BYTES: usize = 600_000;
 const TINY_SHARED_BYTES: usize = 1;
 
 #[test]
-fn data_follows_a_replaced_coordinator_and_last_copies_are_not_dropped() {
-    let mut fixture = Site::start();
+fn data_moves_to_a_replacement_coordinator_and_last_copies_are_kept() {
+    let mut fixture = Fixture::start();
     let finished_job = fixture.run_job(SHARED_BYTES);
     fixture.submit_held_job(SHARED_BYTES);
     fixture.await_replicated();
 
     // A learner that cannot store the key does not vote, and the operator sees why.
-    let second_id = fixture.join();
-    fixture.coordinators[&second_id].block_keys();
-    fixture.run(second_id);
+    let second_id = fixture.join_coordinator();
+    fixture.coordinators[&second_id].block_key_dir();
+    fixture.start_and_await_node(second_id);
     let refusal = fixture.yard(&["cluster", "add", "2"]).exits(exit_code::REJECTED);
-    refusal.says(&["cannot vote yet", "default/s1, default/s2", "cannot store the keys"]);
+    refusal.assert_stderr_has(&[
+        "cannot vote yet",
+        "default/s1, default/s2",
+        "cannot store the keys",
+    ]);
     let expected_lines = ["under-replicated: 1 encryption key", "coordinator 2 cannot vote until"];
     await_true("the status shows what the learner lacks", || {
-        let status = fixture.yard(&["cluster", "status"]).ok().out;
+        let status = fixture.yard(&["cluster", "status"]).run_ok().stdout;
         expected_lines.iter().all(|line| status.contains(line))
     });
-    fs::remove_file(fixture.coordinators[&second_id].keys()).unwrap();
+    fs::remove_file(fixture.coordinators[&second_id].key_dir()).unwrap();
     await_true("the new coordinator votes", || {
-        fixture.member(second_id).is_some_and(|member| member["role"] == "Follower")
+        fixture.coordinator_status(second_id).is_some_and(|member| member["role"] == "Follower")
     });
     fixture.await_replicated();
 
@@ -47,73 +51,78 @@ fn data_follows_a_replaced_coordinator_and_last_copies_are_not_dropped() {
 
     // The removal of a coordinator that has the last copy of the key is refused.
     let first_id = 1;
-    fixture.coordinators[&second_id].block_keys();
-    let refusal = fixture.remove(first_id, &[]);
-    assert_eq!(refusal.code, exit_code::REJECTED, "{refusal}");
-    refusal.says(&["last copy of 1 encryption key (secrets default/s1, default/s2)", "--force"]);
-    fs::remove_file(fixture.coordinators[&second_id].keys()).unwrap();
+    fixture.coordinators[&second_id].block_key_dir();
+    let refusal = fixture.remove_coordinator(first_id, &[]);
+    assert_eq!(refusal.exit_code, exit_code::REJECTED, "{refusal}");
+    refusal.assert_stderr_has(&[
+        "last copy of 1 encryption key (secrets default/s1, default/s2)",
+        "--force",
+    ]);
+    fs::remove_file(fixture.coordinators[&second_id].key_dir()).unwrap();
 
     // A removal also detects and repairs damage in the remaining copies, while the intact ones
     // still exist.
-    corrupt_text(&fixture.coordinators[&second_id].packs("outputs"), "CODE-OF-1");
-    corrupt_text(&fixture.coordinators[&second_id].packs("packs"), "code-of-2");
+    corrupt_text(&fixture.coordinators[&second_id].bundle_files("outputs"), "CODE-OF-1");
+    corrupt_text(&fixture.coordinators[&second_id].bundle_files("packs"), "code-of-2");
     corrupt_text(
         &files_in(&fixture.coordinators[&second_id].directory.join("copies")),
         "CODE-OF-1",
     );
-    let removal = fixture.remove(first_id, &[]);
-    assert!(removal.code == 0 && !removal.err.contains("lost"), "{removal}");
-    let (reset_result, _) = fixture.reset(first_id);
-    reset_result.says(&["copies of outputs and logs"]);
-    let retry_result = fixture.yard(&["retry", &finished_job.to_string()]).ok();
-    assert_eq!(fixture.cluster.wait(retry_result.out.trim().parse().unwrap()), 0);
-    fixture.verify();
+    let removal = fixture.remove_coordinator(first_id, &[]);
+    assert!(removal.exit_code == 0 && !removal.stderr.contains("lost"), "{removal}");
+    let (reset_result, _) = fixture.reset_coordinator(first_id);
+    reset_result.assert_stderr_has(&["copies of outputs and logs"]);
+    let retry_result = fixture.yard(&["retry", &finished_job.to_string()]).run_ok();
+    assert_eq!(fixture.cluster.wait(retry_result.stdout.trim().parse().unwrap()), 0);
+    fixture.verify_without_node();
 
-    a_forced_removal_names_what_it_loses(&mut fixture, second_id);
+    check_forced_removal_reports_lost_data(&mut fixture, second_id);
 }
 
 /// Checks that a coordinator has one code bundle per job, and stores their shared file only once.
-fn assert_shared_file_stored_once(fixture: &Site, coordinator_id: u64, job_count: usize) {
-    let bundles = fixture.coordinators[&coordinator_id].packs("packs");
+fn assert_shared_file_stored_once(fixture: &Fixture, coordinator_id: u64, job_count: usize) {
+    let bundles = fixture.coordinators[&coordinator_id].bundle_files("packs");
     let bytes: u64 = bundles.iter().map(|bundle| fs::metadata(bundle).unwrap().len()).sum();
     let shared_file_copies = bytes / SHARED_BYTES as u64;
     assert_eq!((bundles.len(), shared_file_copies), (job_count, 1), "{bytes} bytes");
 }
 
-fn a_forced_removal_names_what_it_loses(fixture: &mut Site, leaving_id: u64) {
-    let third_id = fixture.join();
+fn check_forced_removal_reports_lost_data(fixture: &mut Fixture, leaving_id: u64) {
+    let third_id = fixture.join_coordinator();
     fixture.start_coordinator(third_id);
-    fixture.yard(&["cluster", "add", &third_id.to_string()]).ok();
-    fixture.coordinators[&third_id].block_keys();
-    let removal = fixture.remove(leaving_id, &["--force"]);
-    assert_eq!(removal.code, 0, "{removal}");
-    removal.says(&["lost: the last copy of 1 encryption key (secrets default/s1, default/s2)"]);
+    fixture.yard(&["cluster", "add", &third_id.to_string()]).run_ok();
+    fixture.coordinators[&third_id].block_key_dir();
+    let removal = fixture.remove_coordinator(leaving_id, &["--force"]);
+    assert_eq!(removal.exit_code, 0, "{removal}");
+    removal.assert_stderr_has(&[
+        "lost: the last copy of 1 encryption key (secrets default/s1, default/s2)",
+    ]);
     let status = fixture.cluster.json(&["cluster", "status"]);
     let kinds = &status["replication"]["kinds"];
     assert_eq!(kinds["keys"]["lost"]["secret_names"][0], "default/s1", "{status}");
     assert_eq!(kinds["outputs"]["items"], 3, "everything else was moved: {status}");
-    fixture.read_all();
+    fixture.assert_all_readable();
 }
 
 #[test]
 fn a_job_waits_for_a_lost_key_until_its_file_is_copied_back() {
-    let mut fixture = Site::start();
+    let mut fixture = Fixture::start();
     let job = fixture.submit_held_job(TINY_SHARED_BYTES);
     let job_arg = job.to_string();
     let coordinator_id = 1;
-    fixture.kill(coordinator_id);
-    let key_dir = fixture.coordinators[&coordinator_id].keys();
+    fixture.kill_coordinator(coordinator_id);
+    let key_dir = fixture.coordinators[&coordinator_id].key_dir();
     let saved_key_dir = fixture.cluster.home.path("saved-keys");
     fs::rename(&key_dir, &saved_key_dir).unwrap();
     fixture.start_coordinator(coordinator_id);
 
-    fixture.yard(&["release", &job_arg]).ok();
+    fixture.yard(&["release", &job_arg]).run_ok();
     await_true("the job is retried because of the key", || {
-        let why = fixture.yard(&["why", &job_arg]).ok().out;
+        let why = fixture.yard(&["why", &job_arg]).run_ok().stdout;
         why.contains("PrepareFailed(SecretKey)") && why.contains("retried until then")
     });
     let doctor = fixture.yard(&["doctor"]).exits(exit_code::REJECTED);
-    assert!(doctor.out.contains("lost: 1 encryption key (secret default/s1)"), "{doctor}");
+    assert!(doctor.stdout.contains("lost: 1 encryption key (secret default/s1)"), "{doctor}");
 
     fs::rename(&saved_key_dir, &key_dir).unwrap();
     let status = fixture.cluster.json(&["cluster", "status"]);
@@ -123,12 +132,12 @@ fn a_job_waits_for_a_lost_key_until_its_file_is_copied_back() {
 
 #[test]
 fn a_coordinator_needs_a_working_store_to_vote_and_pulls_a_shared_file_once_after_an_outage() {
-    let mut fixture = Site::start();
+    let mut fixture = Fixture::start();
     fixture.submit_held_job(TINY_SHARED_BYTES);
 
     let backup = fixture.cluster.home.path("backup").display().to_string();
-    let second_id = fixture.join();
-    let third_id = fixture.join();
+    let second_id = fixture.join_coordinator();
+    let third_id = fixture.join_coordinator();
     // A regular file in place of a store's directory makes the store inaccessible.
     let third_dir = &fixture.coordinators[&third_id].directory;
     let code_store = third_dir.join("packs");
@@ -137,10 +146,11 @@ fn a_coordinator_needs_a_working_store_to_vote_and_pulls_a_shared_file_once_afte
     fs::write(&log_store, "").unwrap();
     fixture.start_coordinator(second_id);
     fixture.start_coordinator(third_id);
-    let is_learner =
-        |fixture: &Site| fixture.member(third_id).map(|member| member["role"] == "Learner");
+    let is_learner = |fixture: &Fixture| {
+        fixture.coordinator_status(third_id).map(|member| member["role"] == "Learner")
+    };
     await_true("the leader holds back the vote", || {
-        let log = fs::read_to_string(fixture.cluster.dev("coordinator.log")).unwrap();
+        let log = fs::read_to_string(fixture.cluster.dev_path("coordinator.log")).unwrap();
         log.lines().any(|line| line.contains("cannot vote") && line.contains("cannot access"))
     });
     assert_ne!(is_learner(&fixture), Some(false));
@@ -151,10 +161,10 @@ fn a_coordinator_needs_a_working_store_to_vote_and_pulls_a_shared_file_once_afte
     let address = fixture.coordinators[&third_id].address.as_str();
     let save_command =
         fixture.yard(&["--address", address, "cluster", "snapshot", "save", &backup]);
-    save_command.exits(exit_code::REJECTED).says(&["Y3012", "cannot list them"]);
+    save_command.exits(exit_code::REJECTED).assert_stderr_has(&["Y3012", "cannot list them"]);
     fs::remove_file(&log_store).unwrap();
 
-    fixture.kill(third_id);
+    fixture.kill_coordinator(third_id);
     for _ in 0..3 {
         fixture.submit_held_job(SHARED_BYTES);
     }

@@ -4,21 +4,21 @@
 //! Each item has only two copies, so a schedule has one fault at a time: while a coordinator may
 //! have undetected damage, no other coordinator is damaged or lost.
 
-use super::fixture::{Site, corrupt, corrupt_text, files_in};
-use crate::chance::Chance;
+use super::fixture::{Fixture, corrupt_byte, corrupt_text, files_in};
+use crate::chance::SeededRng;
 use crate::exit_code;
 use crate::world::{await_some, await_true};
 use std::fs;
 use std::path::PathBuf;
 
 /// The number of random steps in one schedule.
-const STEPS: usize = 4;
+const STEPS_PER_SCHEDULE: usize = 4;
 /// The size of a file that is identical in the code of all jobs.
 const SHARED_BYTES: usize = 3_000;
 
 /// A job that saves a checkpoint whenever the test changes `$AT/step`, and keeps only the newest
 /// one. Each attempt writes its number and the step from which it resumed to `$AT/began`.
-const TRAINER: &str = r#"
+const TRAINER_JOB_FILE: &str = r#"
 stop: { grace: 0s }
 command: |
   set -eu
@@ -38,7 +38,7 @@ command: |
 
 /// One disruption of a schedule.
 #[derive(Clone, Copy, Debug)]
-enum Step {
+enum Disruption {
     /// Adds a coordinator, and removes a running one.
     Replace,
     /// Loses a coordinator with its disk, and replaces it.
@@ -53,21 +53,27 @@ enum Step {
     Restore,
 }
 
-const ALL: [Step; 6] =
-    [Step::Replace, Step::ReplaceDead, Step::Shrink, Step::Outage, Step::Corrupt, Step::Restore];
+const ALL_DISRUPTIONS: [Disruption; 6] = [
+    Disruption::Replace,
+    Disruption::ReplaceDead,
+    Disruption::Shrink,
+    Disruption::Outage,
+    Disruption::Corrupt,
+    Disruption::Restore,
+];
 
 /// One run of random disruptions, with a training job that runs throughout.
 struct Schedule {
-    site: Site,
-    chance: Chance,
+    fixture: Fixture,
+    rng: SeededRng,
     /// The coordinator that may have undetected damage.
-    damaged: Option<u64>,
+    damaged_coordinator: Option<u64>,
     /// The directory through which the test controls the trainer: its `$AT`.
-    at: PathBuf,
-    trainer: u64,
+    control_dir: PathBuf,
+    trainer_job: u64,
     /// The training step of the trainer's last acknowledged checkpoint.
-    saved: u32,
-    backups: u32,
+    saved_step: u32,
+    backup_count: u32,
 }
 
 /// The start of an attempt of the trainer.
@@ -92,11 +98,11 @@ fn acknowledged_data_survives_random_schedules() {
 
 impl Schedule {
     fn start(seed: u64) -> Schedule {
-        let fixture = Site::start();
+        let fixture = Fixture::start();
         let control_dir = fixture.cluster.home.path("at");
         fs::create_dir(&control_dir).unwrap();
         fs::write(control_dir.join("step"), "0\n").unwrap();
-        fs::write(fixture.cluster.home.work().join("trainer.yaml"), TRAINER).unwrap();
+        fs::write(fixture.cluster.home.work_dir().join("trainer.yaml"), TRAINER_JOB_FILE).unwrap();
         let checkpoint_setting =
             format!("checkpoint={{dir: {}, mode: published, notice: 0s}}", control_dir.display());
         let control_variable = format!("AT={}", control_dir.display());
@@ -107,78 +113,80 @@ impl Schedule {
             "--env",
             &control_variable,
         ]);
-        let rng = Chance::new(seed, "stored data");
+        let rng = SeededRng::new(seed, "stored data");
         Schedule {
-            site: fixture,
-            chance: rng,
-            damaged: None,
-            at: control_dir,
-            trainer: trainer_job,
-            saved: 0,
-            backups: 0,
+            fixture,
+            rng,
+            damaged_coordinator: None,
+            control_dir,
+            trainer_job,
+            saved_step: 0,
+            backup_count: 0,
         }
     }
 
     fn run(mut self) {
-        self.grow();
-        self.work();
-        for _ in 0..STEPS {
-            let disruption = self.chance.of(&ALL).unwrap();
-            println!("  {disruption:?} with coordinators {:?}", self.site.ids());
+        self.grow_to_three();
+        self.create_data();
+        for _ in 0..STEPS_PER_SCHEDULE {
+            let disruption = self.rng.choose(&ALL_DISRUPTIONS).unwrap();
+            println!("  {disruption:?} with coordinators {:?}", self.fixture.coordinator_ids());
             match disruption {
-                Step::Replace => self.replace(),
-                Step::ReplaceDead => self.replace_dead(),
-                Step::Shrink => self.shrink(),
-                Step::Outage => self.outage(),
-                Step::Corrupt => self.corrupt(),
-                Step::Restore => self.restore(),
+                Disruption::Replace => self.replace_coordinator(),
+                Disruption::ReplaceDead => self.replace_dead_coordinator(),
+                Disruption::Shrink => self.shrink_and_regrow(),
+                Disruption::Outage => self.run_jobs_during_outage(),
+                Disruption::Corrupt => self.corrupt_random_file(),
+                Disruption::Restore => self.back_up_and_restore(),
             }
         }
         let attempt = self.current_trainer_attempt();
-        self.site.yard(&["requeue", &self.trainer.to_string()]).ok();
+        self.fixture.yard(&["requeue", &self.trainer_job.to_string()]).run_ok();
         self.assert_trainer_resumes_after(attempt);
-        self.site.yard(&["cancel", &self.trainer.to_string()]).ok();
-        self.site.verify();
+        self.fixture.yard(&["cancel", &self.trainer_job.to_string()]).run_ok();
+        self.fixture.verify_without_node();
         // Until now, the node could have sent lost copies again. Now that it is removed, only
         // replication can bring the data to the one coordinator that remains.
         for _ in 0..2 {
-            let id = self.any_coordinator();
-            self.remove(id);
+            let id = self.random_coordinator();
+            self.remove_coordinator(id);
         }
-        self.site.read_all();
+        self.fixture.assert_all_readable();
     }
 
-    fn any_coordinator(&mut self) -> u64 {
-        self.chance.of(&self.site.ids()).unwrap()
+    fn random_coordinator(&mut self) -> u64 {
+        self.rng.choose(&self.fixture.coordinator_ids()).unwrap()
     }
 
     /// Waits for full replication, and chooses a coordinator that can safely lose its copies: the
     /// damaged one if there is one, and otherwise a random one.
-    fn victim(&mut self) -> u64 {
-        self.site.await_replicated();
-        let random_id = self.any_coordinator();
-        self.damaged.filter(|id| self.site.coordinators.contains_key(id)).unwrap_or(random_id)
+    fn choose_victim(&mut self) -> u64 {
+        self.fixture.await_replicated();
+        let random_id = self.random_coordinator();
+        self.damaged_coordinator
+            .filter(|id| self.fixture.coordinators.contains_key(id))
+            .unwrap_or(random_id)
     }
 
     /// Creates stored data of every kind.
-    fn work(&mut self) {
-        self.site.submit_held_job(SHARED_BYTES);
-        self.site.run_job(SHARED_BYTES);
-        self.checkpoint();
+    fn create_data(&mut self) {
+        self.fixture.submit_held_job(SHARED_BYTES);
+        self.fixture.run_job(SHARED_BYTES);
+        self.save_checkpoint();
     }
 
-    fn checkpoint(&mut self) {
-        self.saved += 10;
-        fs::write(self.at.join("step"), format!("{}\n", self.saved)).unwrap();
+    fn save_checkpoint(&mut self) {
+        self.saved_step += 10;
+        fs::write(self.control_dir.join("step"), format!("{}\n", self.saved_step)).unwrap();
         await_true("the trainer has saved", || {
-            self.at.join(format!("saved-{}", self.saved)).exists()
+            self.control_dir.join(format!("saved-{}", self.saved_step)).exists()
         });
     }
 
     /// Waits until the trainer has started an attempt with a number above `after_attempt`.
-    fn began(&self, after_attempt: u32) -> TrainerStart {
+    fn await_trainer_start(&self, after_attempt: u32) -> TrainerStart {
         await_some("a later attempt of the trainer", || {
-            let text = fs::read_to_string(self.at.join("began")).ok()?;
+            let text = fs::read_to_string(self.control_dir.join("began")).ok()?;
             let (attempt, step) = text.strip_suffix('\n')?.split_once(' ')?;
             let attempt = attempt.parse().ok()?;
             let resume_step = step.parse().ok()?;
@@ -188,105 +196,108 @@ impl Schedule {
 
     fn current_trainer_attempt(&self) -> u32 {
         // Attempts are numbered from 1.
-        self.began(0).attempt
+        self.await_trainer_start(0).attempt
     }
 
     /// Checks that the trainer's next attempt resumes from the last acknowledged checkpoint.
     fn assert_trainer_resumes_after(&self, attempt: u32) {
-        let resume_step = self.began(attempt).resume_step;
-        assert_eq!(resume_step, self.saved, "the trainer resumes from its checkpoint");
+        let resume_step = self.await_trainer_start(attempt).resume_step;
+        assert_eq!(resume_step, self.saved_step, "the trainer resumes from its checkpoint");
     }
 
-    fn add(&mut self) {
-        let id = self.site.join();
-        self.site.run(id);
+    fn add_coordinator(&mut self) {
+        let id = self.fixture.join_coordinator();
+        self.fixture.start_and_await_node(id);
     }
 
     /// Adds coordinators until there are three voters.
-    fn grow(&mut self) {
-        while self.site.coordinators.len() < 3 {
-            self.add();
+    fn grow_to_three(&mut self) {
+        while self.fixture.coordinators.len() < 3 {
+            self.add_coordinator();
         }
         await_true("all coordinators vote", || {
             let members =
-                self.site.status().and_then(|status| status["members"].as_array().cloned());
+                self.fixture.status().and_then(|status| status["members"].as_array().cloned());
             members.is_some_and(|members| members.iter().all(|member| member["role"] != "Learner"))
         });
     }
 
     /// Removes a coordinator without `--force`, so no data may be lost.
-    fn remove(&mut self, id: u64) {
+    fn remove_coordinator(&mut self, id: u64) {
         let removal = await_some("the cluster can remove a coordinator", || {
             // On an overloaded machine, a remaining voter may miss its heartbeats.
-            let result = self.site.remove(id, &[]);
-            let should_retry =
-                result.code == exit_code::UNREACHABLE || result.err.contains("not a quorum");
+            let result = self.fixture.remove_coordinator(id, &[]);
+            let should_retry = result.exit_code == exit_code::UNREACHABLE
+                || result.stderr.contains("not a quorum");
             (!should_retry).then_some(result)
         });
-        assert_eq!(removal.code, 0, "{removal}");
-        self.site.reset(id);
+        assert_eq!(removal.exit_code, 0, "{removal}");
+        self.fixture.reset_coordinator(id);
     }
 
-    fn replace(&mut self) {
-        let old_id = self.any_coordinator();
-        self.add();
-        self.remove(old_id);
-        self.grow();
+    fn replace_coordinator(&mut self) {
+        let old_id = self.random_coordinator();
+        self.add_coordinator();
+        self.remove_coordinator(old_id);
+        self.grow_to_three();
     }
 
-    fn replace_dead(&mut self) {
-        let old_id = self.victim();
-        self.site.kill(old_id);
-        self.add();
-        self.remove(old_id);
-        self.grow();
+    fn replace_dead_coordinator(&mut self) {
+        let old_id = self.choose_victim();
+        self.fixture.kill_coordinator(old_id);
+        self.add_coordinator();
+        self.remove_coordinator(old_id);
+        self.grow_to_three();
     }
 
-    fn shrink(&mut self) {
+    fn shrink_and_regrow(&mut self) {
         for _ in 0..2 {
-            let id = self.any_coordinator();
-            self.remove(id);
+            let id = self.random_coordinator();
+            self.remove_coordinator(id);
         }
-        match self.chance.within(0, 2) {
-            0 => self.work(),
+        match self.rng.in_range(0, 2) {
+            0 => self.create_data(),
             _ => self.lose_the_only_copy(),
         }
-        self.grow();
+        self.grow_to_three();
     }
 
     /// Damages the only copy of a job's code. This is the one case in which data is lost, so the
     /// backup and the cluster status must report it.
     fn lose_the_only_copy(&mut self) {
-        let job_id = self.site.submit_held_job(SHARED_BYTES);
-        let job = self.site.jobs.pop().unwrap();
-        let coordinator_id = self.any_coordinator();
-        corrupt_text(&self.site.coordinators[&coordinator_id].packs("packs"), &job.text);
-        let backup = self.site.cluster.home.path("incomplete").display().to_string();
+        let job_id = self.fixture.submit_held_job(SHARED_BYTES);
+        let job = self.fixture.jobs.pop().unwrap();
+        let coordinator_id = self.random_coordinator();
+        corrupt_text(
+            &self.fixture.coordinators[&coordinator_id].bundle_files("packs"),
+            &job.code_text,
+        );
+        let backup = self.fixture.cluster.home.path("incomplete").display().to_string();
         let refusal =
-            self.site.yard(&["cluster", "snapshot", "save", &backup]).exits(exit_code::REJECTED);
-        refusal.says(&[&format!("code of job {job_id}")]);
-        let status = self.site.cluster.json(&["cluster", "status"]);
+            self.fixture.yard(&["cluster", "snapshot", "save", &backup]).exits(exit_code::REJECTED);
+        refusal.assert_stderr_has(&[&format!("code of job {job_id}")]);
+        let status = self.fixture.cluster.json(&["cluster", "status"]);
         assert_eq!(
             status["replication"]["kinds"]["code"]["lost"]["job_ids"][0], job_id,
             "{status}"
         );
-        self.site.yard(&["cancel", &job_id.to_string()]).ok();
+        self.fixture.yard(&["cancel", &job_id.to_string()]).run_ok();
     }
 
-    fn outage(&mut self) {
-        let id = self.victim();
-        self.site.kill(id);
-        self.work();
-        self.site.run(id);
+    fn run_jobs_during_outage(&mut self) {
+        let id = self.choose_victim();
+        self.fixture.kill_coordinator(id);
+        self.create_data();
+        self.fixture.start_and_await_node(id);
     }
 
-    fn corrupt(&mut self) {
-        let id = self.victim();
-        let coordinator = &self.site.coordinators[&id];
+    fn corrupt_random_file(&mut self) {
+        let id = self.choose_victim();
+        let coordinator = &self.fixture.coordinators[&id];
         let mut files = [
-            coordinator.packs("packs"),
-            coordinator.packs("outputs"),
-            files_in(&coordinator.keys()),
+            coordinator.bundle_files("packs"),
+            coordinator.bundle_files("outputs"),
+            files_in(&coordinator.key_dir()),
             files_in(&coordinator.directory.join("copies")),
             files_in(&coordinator.directory.join("attempts")),
         ]
@@ -294,37 +305,37 @@ impl Schedule {
         files.retain(|file| {
             file.metadata().is_ok_and(|metadata| metadata.is_file() && metadata.len() > 0)
         });
-        let file = self.chance.of(&files).unwrap();
-        let random_offset = self.chance.next() as usize;
+        let file = self.rng.choose(&files).unwrap();
+        let random_offset = self.rng.next_u64() as usize;
         println!("    {}", file.display());
-        assert!(corrupt(&file, |bytes| Some(random_offset % bytes.len())));
-        self.damaged = Some(id);
-        if self.chance.within(0, 2) == 0 {
-            self.site.kill(id);
-            self.site.run(id);
+        assert!(corrupt_byte(&file, |bytes| Some(random_offset % bytes.len())));
+        self.damaged_coordinator = Some(id);
+        if self.rng.in_range(0, 2) == 0 {
+            self.fixture.kill_coordinator(id);
+            self.fixture.start_and_await_node(id);
         }
     }
 
-    fn restore(&mut self) {
-        self.site.await_replicated();
-        self.backups += 1;
-        let home_path = |name: &str| self.site.cluster.home.path(name).display().to_string();
-        let backup_file = home_path(&format!("backup-{}", self.backups));
+    fn back_up_and_restore(&mut self) {
+        self.fixture.await_replicated();
+        self.backup_count += 1;
+        let home_path = |name: &str| self.fixture.cluster.home.path(name).display().to_string();
+        let backup_file = home_path(&format!("backup-{}", self.backup_count));
         let passphrase_file = home_path("passphrase");
         let _ = fs::remove_file(&passphrase_file);
         let passphrase = b"correct horse battery staple\n";
         yard_runtime::files::write_durably(passphrase_file.as_ref(), passphrase, 0o600).unwrap();
         let backup_args = [backup_file.as_str(), "--passphrase-file", &passphrase_file];
-        self.site
+        self.fixture
             .yard(&[&["cluster", "snapshot", "save", "--keys"], &backup_args[..]].concat())
-            .ok();
+            .run_ok();
         // This checkpoint is newer than the backup, and the trainer deletes the one that the backup
         // refers to.
-        self.checkpoint();
+        self.save_checkpoint();
         let attempt = self.current_trainer_attempt();
-        let coordinator_id = self.any_coordinator();
-        self.site.restore(coordinator_id, &backup_args);
+        let coordinator_id = self.random_coordinator();
+        self.fixture.restore(coordinator_id, &backup_args);
         self.assert_trainer_resumes_after(attempt);
-        self.grow();
+        self.grow_to_three();
     }
 }

@@ -1,23 +1,23 @@
 //! Real S3 clients behind a proxy, against a mock server that throttles and revokes keys.
 
-use crate::multi_host::hosts::{Hosts, USER};
+use crate::multi_host::hosts::{Hosts, USER_MACHINE};
 use crate::world::await_true;
 use crate::world::gate::Gate;
 use crate::world::network::Network;
-use crate::world::process::started_with;
+use crate::world::process::processes_with_path;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 
-const MOCK: &str = include_str!("mock_s3.py");
-const PASSWORD: &str = "sesame";
+const MOCK_SERVER_SCRIPT: &str = include_str!("mock_s3.py");
+const PROXY_PASSWORD: &str = "sesame";
 
 /// A mock S3 server, and a one-node cluster whose volume `data` is a bucket on it. Initially, the
 /// server accepts only the access key `OLD`.
-struct Bucket {
+struct BucketFixture {
     hosts: Hosts,
     /// The mock server's state: its valid keys, objects, request log and fault switches, as files.
-    state: PathBuf,
+    state_dir: PathBuf,
     server: Child,
 }
 
@@ -28,24 +28,24 @@ enum Access {
     ReadWrite,
 }
 
-impl Bucket {
+impl BucketFixture {
     /// `client` is the FUSE program that mounts the bucket: `rclone` or `s3fs`.
-    fn start(client: &str) -> Bucket {
-        let address = Network::address(USER);
-        let settings = format!("[volumes]\nproxy = 'http://ann:{PASSWORD}@{address}:3128'\n");
-        let hosts = Hosts::start_with(1, &settings);
+    fn start(client: &str) -> BucketFixture {
+        let address = Network::address(USER_MACHINE);
+        let settings = format!("[volumes]\nproxy = 'http://ann:{PROXY_PASSWORD}@{address}:3128'\n");
+        let hosts = Hosts::start_with_settings(1, &settings);
         let state_dir = hosts.home.path("s3");
         for subdirectory in ["keys", "objects"] {
             fs::create_dir_all(state_dir.join(subdirectory)).expect("a directory can be created");
         }
         let mut command = Command::new("python3");
-        let server = command.args(["-c", MOCK, &address]).arg(&state_dir).spawn();
+        let server = command.args(["-c", MOCK_SERVER_SCRIPT, &address]).arg(&state_dir).spawn();
         let bucket =
-            Bucket { hosts, state: state_dir, server: server.expect("Python is installed") };
-        await_true("the server listens", || bucket.state.join("requests").exists());
-        bucket.put("keys/OLD", "");
-        bucket.put("objects/set%one", "one\n");
-        bucket.hosts.yard(&["secret", "set", "key"]).input("OLD:x").ok();
+            BucketFixture { hosts, state_dir, server: server.expect("Python is installed") };
+        await_true("the server listens", || bucket.state_dir.join("requests").exists());
+        bucket.write_state_file("keys/OLD", "");
+        bucket.write_state_file("objects/set%one", "one\n");
+        bucket.hosts.yard(&["secret", "set", "key"]).input("OLD:x").run_ok();
         // Only the proxy knows this host.
         let endpoint = "endpoint=http://bucket.test";
         let client_option = format!("client={client}");
@@ -53,17 +53,18 @@ impl Bucket {
         bucket
             .hosts
             .yard(&[&create_args[..], &["-O", endpoint, "-O", &client_option]].concat())
-            .ok();
+            .run_ok();
         bucket
     }
 
-    fn put(&self, name: &str, text: &str) {
-        fs::write(self.state.join(name), text).expect("a file can be written");
+    fn write_state_file(&self, name: &str, text: &str) {
+        fs::write(self.state_dir.join(name), text).expect("a file can be written");
     }
 
     /// Counts the occurrences of `text` in the server's request log.
-    fn requests(&self, text: &str) -> usize {
-        let log = fs::read_to_string(self.state.join("requests")).expect("the server created it");
+    fn count_requests(&self, text: &str) -> usize {
+        let log =
+            fs::read_to_string(self.state_dir.join("requests")).expect("the server created it");
         log.matches(text).count()
     }
 
@@ -71,25 +72,25 @@ impl Bucket {
     /// Returns its id and the gate, once the job has reached the gate.
     fn submit(&self, name: &str, access: Access, before: &str, after: &str) -> (String, Gate) {
         let read_only = access == Access::ReadOnly;
-        let gate = Gate::at(&self.hosts.home, name);
+        let gate = Gate::in_home(&self.hosts.home, name);
         let job_file = format!(
             "resources: {{cpus: 0.1, memory: 64MiB}}\nretry: none\n\
              mounts: [{{name: data, path: data, read_only: {read_only}}}]\n\
              command: |\n  cd $YARD_JOB_MOUNT_ROOT/data\n  {before}\n  ({})\n  {after}\n",
             gate.script()
         );
-        fs::write(self.hosts.home.work().join("job.yaml"), job_file)
+        fs::write(self.hosts.home.work_dir().join("job.yaml"), job_file)
             .expect("a file can be written");
-        let id = self.hosts.yard(&["submit", "job.yaml"]).ok().out.trim().to_string();
-        gate.starts(0, 1);
+        let id = self.hosts.yard(&["submit", "job.yaml"]).run_ok().stdout.trim().to_string();
+        gate.await_starts(0, 1);
         (id, gate)
     }
 
     /// Returns a job's logs, and checks that they do not reveal the proxy's password.
     fn logs(&self, job: &str) -> String {
-        let result = self.hosts.yard(&["logs", job]).ok();
-        let logs = format!("{}{}", result.out, result.err);
-        assert!(!logs.contains(PASSWORD), "{logs}");
+        let result = self.hosts.yard(&["logs", job]).run_ok();
+        let logs = format!("{}{}", result.stdout, result.stderr);
+        assert!(!logs.contains(PROXY_PASSWORD), "{logs}");
         logs
     }
 
@@ -105,11 +106,11 @@ impl Bucket {
     }
 
     fn revoke_old_key(&self) {
-        fs::remove_file(self.state.join("keys/OLD")).expect("the key was valid");
+        fs::remove_file(self.state_dir.join("keys/OLD")).expect("the key was valid");
     }
 }
 
-impl Drop for Bucket {
+impl Drop for BucketFixture {
     fn drop(&mut self) {
         let _ = self.server.kill();
         let _ = self.server.wait();
@@ -118,23 +119,29 @@ impl Drop for Bucket {
 
 #[test]
 fn rclone_mounts_through_a_proxy_and_switches_to_a_rotated_key() {
-    let bucket = Bucket::start("rclone");
+    let bucket = BucketFixture::start("rclone");
     let hosts = &bucket.hosts;
     // The server answers one request with 503 for each line of this file.
-    bucket.put("throttle", &"slow\n".repeat(8));
+    bucket.write_state_file("throttle", &"slow\n".repeat(8));
     let (reader_job, reader_gate) =
         bucket.submit("reader", Access::ReadOnly, "cat set/one", "cat set/one");
     let (writer_job, writer_gate) =
         bucket.submit("writer", Access::ReadWrite, "", "echo new > set/after");
-    assert_eq!(bucket.requests(" 503 "), 8);
-    let clients = started_with(Path::new(&super::place(hosts, 1)));
-    assert!(clients.len() >= 2 && clients.iter().all(|client| !client.words().contains(PASSWORD)));
+    assert_eq!(bucket.count_requests(" 503 "), 8);
+    let clients = processes_with_path(Path::new(&super::mounts_dir(hosts, 1)));
+    assert!(
+        clients.len() >= 2
+            && clients.iter().all(|client| !client.command_line().contains(PROXY_PASSWORD))
+    );
 
     // The server does not know the new key yet.
-    let rotation = hosts.yard(&["secret", "set", "key"]).input("NEW:y").ok();
-    rotation.says(&[&format!("mounted by job {reader_job}, job {writer_job}"), "yard requeue"]);
+    let rotation = hosts.yard(&["secret", "set", "key"]).input("NEW:y").run_ok();
+    rotation.assert_stderr_has(&[
+        &format!("mounted by job {reader_job}, job {writer_job}"),
+        "yard requeue",
+    ]);
     bucket.await_log(&writer_job, "the server does not recognize the key");
-    bucket.put("keys/NEW", "");
+    bucket.write_state_file("keys/NEW", "");
     for job in [&reader_job, &writer_job] {
         bucket.await_log(job, "the mount uses the new key");
     }
@@ -142,11 +149,14 @@ fn rclone_mounts_through_a_proxy_and_switches_to_a_rotated_key() {
     // By now, the listings are older than the cache time of a writable mount, and the node has
     // probed the mount. Even so, each directory must have been listed only once.
     reader_gate.open(0);
-    hosts.yard(&["wait", &reader_job]).ok();
-    assert_eq!((bucket.requests("prefix=\n"), bucket.requests("prefix=set%2F")), (1, 1));
+    hosts.yard(&["wait", &reader_job]).run_ok();
+    assert_eq!(
+        (bucket.count_requests("prefix=\n"), bucket.count_requests("prefix=set%2F")),
+        (1, 1)
+    );
     writer_gate.open(0);
-    hosts.yard(&["wait", &writer_job]).ok();
-    assert_eq!(fs::read_to_string(bucket.state.join("objects/set%after")).unwrap(), "new\n");
+    hosts.yard(&["wait", &writer_job]).run_ok();
+    assert_eq!(fs::read_to_string(bucket.state_dir.join("objects/set%after")).unwrap(), "new\n");
     assert!(!bucket.logs(&writer_job).contains("may be lost"));
 
     // `shutil.copy2` lists extended attributes. Only some builds of rclone fail that with an I/O
@@ -154,8 +164,8 @@ fn rclone_mounts_through_a_proxy_and_switches_to_a_rotated_key() {
     let xattr_job_file = "resources: {cpus: 0.1, memory: 64MiB}\nretry: none\n\
                 mounts: [{name: data, path: data, read_only: true}]\ncommand: |\n  \
                 cd $YARD_JOB_MOUNT_ROOT; python3 -c 'import os; os.listxattr(\"data/set/one\")'\n";
-    let result = hosts.run(xattr_job_file).run();
-    let logs = format!("{}{}", result.err, bucket.logs("last"));
+    let result = hosts.run_command(xattr_job_file).run();
+    let logs = format!("{}{}", result.stderr, bucket.logs("last"));
     assert!(logs.contains("OSError"), "{logs}");
     if logs.contains("Input/output error") {
         // Poll for the note, because the job's failure is reported before it is written.
@@ -163,49 +173,52 @@ fn rclone_mounts_through_a_proxy_and_switches_to_a_rotated_key() {
     } else {
         assert!(!logs.contains("shutil.copy2"), "{logs}")
     }
-    super::nothing_is_left(hosts, 1, &["rclone"]);
+    super::await_cleanup(hosts, 1, &["rclone"]);
 }
 
 #[test]
 #[ignore = "slow: waits for rclone to retry an upload"]
 fn why_reports_that_an_attempt_waits_for_an_upload() {
-    let bucket = Bucket::start("rclone");
+    let bucket = BucketFixture::start("rclone");
     let hosts = &bucket.hosts;
     let (job, gate) = bucket.submit("job", Access::ReadWrite, "", "echo new > after");
     // The server refuses uploads while this file exists.
-    bucket.put("full", "");
-    let why = || hosts.yard(&["why", &job]).ok().out;
+    bucket.write_state_file("full", "");
+    let why = || hosts.yard(&["why", &job]).run_ok().stdout;
     assert!(!why().contains("have exited"));
     gate.open(0);
     await_true("`yard why` reports the flush", || why().contains("the ranks on n1 have exited"));
-    fs::remove_file(bucket.state.join("full")).expect("it was written above");
-    hosts.yard(&["wait", &job]).ok();
-    assert!(bucket.state.join("objects/after").exists());
+    fs::remove_file(bucket.state_dir.join("full")).expect("it was written above");
+    hosts.yard(&["wait", &job]).run_ok();
+    assert!(bucket.state_dir.join("objects/after").exists());
 }
 
 #[test]
 #[ignore = "slow: needs s3fs"]
 fn s3fs_outlasts_throttling_and_reports_the_writes_that_a_revoked_key_loses() {
-    let bucket = Bucket::start("s3fs");
+    let bucket = BucketFixture::start("s3fs");
     let hosts = &bucket.hosts;
-    let throttle_file = bucket.state.join("throttle");
+    let throttle_file = bucket.state_dir.join("throttle");
     let throttled_read =
         format!("exec 3< set/one; yes | head -3 > {}; cat <&3", throttle_file.display());
     let (job, gate) =
         bucket.submit("job", Access::ReadWrite, &throttled_read, "echo new > after; true");
-    assert_eq!(bucket.requests(" 503 "), 3);
+    assert_eq!(bucket.count_requests(" 503 "), 3);
     bucket.await_log(&job, "one\n");
 
-    bucket.put("keys/NEW", "");
-    let rotation = hosts.yard(&["secret", "set", "key"]).input("NEW:y").ok();
-    rotation.says(&[&format!("mounted by job {job}"), "keep the old key"]);
+    bucket.write_state_file("keys/NEW", "");
+    let rotation = hosts.yard(&["secret", "set", "key"]).input("NEW:y").run_ok();
+    rotation.assert_stderr_has(&[&format!("mounted by job {job}"), "keep the old key"]);
     bucket.await_log(&job, "still uses its previous key: s3fs cannot reload it");
     await_true("`yard why` reports the old key", || {
-        hosts.yard(&["why", &job]).ok().out.contains("still uses its previous key on n1")
+        hosts.yard(&["why", &job]).run_ok().stdout.contains("still uses its previous key on n1")
     });
     bucket.revoke_old_key();
     gate.open(0);
-    hosts.yard(&["wait", &job]).ok().says(&["warning: mounts: ", "writes may be lost"]);
-    assert!(!bucket.state.join("objects/after").exists());
+    hosts
+        .yard(&["wait", &job])
+        .run_ok()
+        .assert_stderr_has(&["warning: mounts: ", "writes may be lost"]);
+    assert!(!bucket.state_dir.join("objects/after").exists());
     bucket.await_log(&job, "writes may be lost: the server denied a request");
 }

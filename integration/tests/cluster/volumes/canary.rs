@@ -1,9 +1,9 @@
 //! Secrets do not leak: a volume and a job use a secret whose value the test knows, and the test
 //! searches for that value everywhere.
 
-use crate::secrets::{hex, hits};
+use crate::secrets::{files_containing, hex};
 use crate::world::gate::Gate;
-use crate::world::process::{Process, started_with};
+use crate::world::process::{Process, processes_with_path};
 use crate::world::ssh_server::SshServer;
 use crate::world::{Cluster, await_true};
 use std::fs;
@@ -13,8 +13,8 @@ use yard_agent_base::paths::Paths;
 
 /// The directories in which the node may keep secrets in memory. The first is for volumes, and the
 /// others are for jobs.
-fn memory(cluster: &Cluster) -> [PathBuf; 3] {
-    let mounts_dir = Paths::new(cluster.dev("n1")).volumes();
+fn in_memory_secret_dirs(cluster: &Cluster) -> [PathBuf; 3] {
+    let mounts_dir = Paths::new(cluster.dev_path("n1")).volume_mounts();
     let volume_secrets_dir = mounts_dir.parent().expect("the directory has a parent").to_path_buf();
     let node_dir_name = volume_secrets_dir
         .file_name()
@@ -27,12 +27,12 @@ fn memory(cluster: &Cluster) -> [PathBuf; 3] {
 }
 
 #[test]
-fn what_a_volume_and_a_job_use_is_in_no_list_log_answer_file_or_backup() {
+fn secret_appears_in_no_command_output_process_file_or_backup() {
     let cluster = Cluster::start(1);
     let server = SshServer::start(&cluster);
     let share = cluster.home.path("share");
     fs::create_dir(&share).expect("a directory can be created");
-    server.volume(&cluster, "share", &share, &[]);
+    server.create_volume(&cluster, "share", &share, &[]);
     let key = server.take_key();
     // Take two lines from the private part of the key: the first lines are similar in all keys.
     let key_lines: Vec<String> = key.lines().skip(3).take(2).map(str::to_string).collect();
@@ -49,13 +49,13 @@ fn what_a_volume_and_a_job_use_is_in_no_list_log_answer_file_or_backup() {
          printf %s \"$TOKEN\" | cmp - \"$KEY\" || exit 1\n  \
          cp /dev/null \"$YARD_JOB_MOUNT_ROOT/share/began\"\n{script}"
     );
-    fs::write(cluster.home.work().join("held.yaml"), job_file).expect("a file can be written");
+    fs::write(cluster.home.work_dir().join("held.yaml"), job_file).expect("a file can be written");
     let job = cluster.submit(&["held.yaml"]);
-    let rank = gate.only_process(0);
+    let rank = gate.await_sole_process(0);
     assert!(share.join("began").exists(), "the job has its secret and its volume");
 
     let backup = cluster.home.path("backup").display().to_string();
-    cluster.yard(&["cluster", "snapshot", "save", &backup]).ok();
+    cluster.yard(&["cluster", "snapshot", "save", &backup]).run_ok();
     let id = job.to_string();
     let commands: [&[&str]; 9] = [
         &["show", &id],
@@ -71,24 +71,26 @@ fn what_a_volume_and_a_job_use_is_in_no_list_log_answer_file_or_backup() {
     for args in commands {
         for format in [&[][..], &["-o", "json"]] {
             let result = cluster.yard(&[args, format].concat()).run();
-            assert!(!reveals_secret(&result.out) && !reveals_secret(&result.err), "{result}");
+            assert!(!reveals_secret(&result.stdout) && !reveals_secret(&result.stderr), "{result}");
         }
     }
-    let secret_dirs = memory(&cluster);
+    let secret_dirs = in_memory_secret_dirs(&cluster);
     let [volume_secrets_dir, ..] = &secret_dirs;
     let cluster_dirs = [cluster.home.path(""), volume_secrets_dir.clone()];
-    let processes = cluster_dirs.iter().flat_map(|directory| started_with(directory));
+    let processes = cluster_dirs.iter().flat_map(|directory| processes_with_path(directory));
     // The rank has the secret in its environment, and so does a child that it has just forked.
     let belongs_to_rank = |process: &Process| *process == rank || process.parent() == Some(rank);
     for process in processes.filter(|process| !belongs_to_rank(process)) {
         let environment = fs::read(format!("/proc/{}/environ", process.pid)).unwrap_or_default();
-        let args_and_environment = process.words() + &String::from_utf8_lossy(&environment);
-        assert!(!reveals_secret(&args_and_environment), "{}", process.words());
+        let args_and_environment = process.command_line() + &String::from_utf8_lossy(&environment);
+        assert!(!reveals_secret(&args_and_environment), "{}", process.command_line());
     }
     // The files that the mount client and the job read are in memory, and only their owner can read
     // them.
-    let files_with_secret: Vec<String> =
-        secret_dirs.iter().flat_map(|directory| hits(directory, &secret_texts)).collect();
+    let files_with_secret: Vec<String> = secret_dirs
+        .iter()
+        .flat_map(|directory| files_containing(directory, &secret_texts))
+        .collect();
     assert!(
         files_with_secret.len() >= 2,
         "the search missed the expected files: {files_with_secret:?}"
@@ -97,7 +99,7 @@ fn what_a_volume_and_a_job_use_is_in_no_list_log_answer_file_or_backup() {
         let mode = fs::metadata(path).expect("it was read").permissions().mode();
         assert_eq!(mode & 0o077, 0, "{path} is accessible to other users");
     }
-    assert_eq!(hits(&cluster.home.path(""), &secret_texts), Vec::<String>::new());
+    assert_eq!(files_containing(&cluster.home.path(""), &secret_texts), Vec::<String>::new());
 
     gate.open(0);
     assert_eq!(cluster.wait(job), 0);

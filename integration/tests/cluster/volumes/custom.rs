@@ -1,7 +1,7 @@
 //! Custom volumes, which a program on the node mounts, and the warnings about volumes that a user
 //! gets at submission.
 
-use super::nothing_is_left;
+use super::await_cleanup;
 use crate::exit_code;
 use crate::multi_host::hosts::Hosts;
 use std::fs::{self, Permissions};
@@ -9,7 +9,7 @@ use std::os::unix::fs::PermissionsExt;
 
 /// Mounts a tmpfs whose file `told` lists the settings that the program received. The list is
 /// complete before the mount appears, because jobs start as soon as it does.
-const PROGRAM: &str = r#"#!/bin/sh
+const MOUNT_PROGRAM: &str = r#"#!/bin/sh
 [ "$YARD_VOLUME_SOURCE" != slow ] || sleep 15
 [ "$YARD_VOLUME_SOURCE" != broken ] || { echo "no such thing: $YARD_VOLUME_SOURCE" >&2; exit 1; }
 staged="$(dirname "$0")/staged"
@@ -20,19 +20,19 @@ mount --bind "$staged" "$1" && umount "$staged"
 "#;
 
 #[test]
-fn a_program_of_the_node_mounts_what_an_operator_describes() {
+fn custom_volumes_are_mounted_and_dry_runs_report_volume_problems() {
     let temp_dir = tempfile::tempdir().expect("a directory can be created");
     let program = temp_dir.path().join("mount-memory");
-    fs::write(&program, PROGRAM).expect("a file can be written");
+    fs::write(&program, MOUNT_PROGRAM).expect("a file can be written");
     fs::set_permissions(&program, Permissions::from_mode(0o755)).expect("the test owns the file");
     let settings = format!("volume_programs = [\"memory={}\"]\n", program.display());
-    let hosts = Hosts::start_with(1, &settings);
-    hosts.yard(&["secret", "set", "key"]).input("open sesame").ok();
+    let hosts = Hosts::start_with_settings(1, &settings);
+    hosts.yard(&["secret", "set", "key"]).input("open sesame").run_ok();
     let create_volume = |name: &str, source: &str, program: &str| {
         let program_option = format!("program={program}");
         let args =
             ["mount", "create", name, "custom", source, "--secret", "key", "-O", &program_option];
-        hosts.yard(&[&args[..], &["-O", "cache=a b"]].concat()).ok();
+        hosts.yard(&[&args[..], &["-O", "cache=a b"]].concat()).run_ok();
     };
     create_volume("data", "some://where", "memory");
     create_volume("broken", "broken", "memory");
@@ -41,53 +41,55 @@ fn a_program_of_the_node_mounts_what_an_operator_describes() {
         |fields: &str| format!("resources: {{cpus: 0.1, memory: 64MiB}}\nretry: none\n{fields}\n");
     let reader_fields =
         "command: cat \"$YARD_JOB_MOUNT_ROOT/data/told\"\nmounts: [{name: data, path: data}]";
-    let result = hosts.run(&job_file(reader_fields)).ok();
+    let result = hosts.run_command(&job_file(reader_fields)).run_ok();
     assert_eq!(
-        result.out,
+        result.stdout,
         "YARD_VOLUME_GID=0\nYARD_VOLUME_OPTION_cache=a b\nYARD_VOLUME_READ_ONLY=false\n\
          YARD_VOLUME_SOURCE=some://where\nYARD_VOLUME_UID=0\nopen sesame"
     );
     let broken_fields = "command: 'true'\nmounts: [{name: broken, path: data}]";
     hosts
-        .run(&job_file(broken_fields))
+        .run_command(&job_file(broken_fields))
         .exits(exit_code::NO_STATUS)
-        .says(&["PrepareFailed(Mount)", "no such thing: broken"]);
-    nothing_is_left(&hosts, 1, &[]);
+        .assert_stderr_has(&["PrepareFailed(Mount)", "no such thing: broken"]);
+    await_cleanup(&hosts, 1, &[]);
     // A slow mount is not mistaken for a hung server: the node keeps accepting jobs.
     create_volume("slow", "slow", "memory");
     let mount_point = temp_dir.path().join("slow");
     fs::create_dir(&mount_point).expect("a directory can be created");
     let mount_point = mount_point.display();
-    hosts.yard(&["pool", "set", "default", "--mount", &format!("slow:{mount_point}")]).ok();
-    let result = hosts.run(&job_file(&format!("command: grep SOURCE {mount_point}/told"))).ok();
-    assert_eq!(result.out.trim(), "YARD_VOLUME_SOURCE=slow");
-    hosts.yard(&["pool", "set", "default", "--mount="]).ok();
+    hosts.yard(&["pool", "set", "default", "--mount", &format!("slow:{mount_point}")]).run_ok();
+    let result =
+        hosts.run_command(&job_file(&format!("command: grep SOURCE {mount_point}/told"))).run_ok();
+    assert_eq!(result.stdout.trim(), "YARD_VOLUME_SOURCE=slow");
+    hosts.yard(&["pool", "set", "default", "--mount="]).run_ok();
 
     // A volume that no node can mount is reported at submission, with the fix.
     let dry_run = |text: &str| {
-        fs::write(hosts.home.work().join("dry.yaml"), text).expect("a file can be written");
+        fs::write(hosts.home.work_dir().join("dry.yaml"), text).expect("a file can be written");
         hosts.yard(&["submit", "--dry-run", "dry.yaml"]).run()
     };
     let missing_program =
         dry_run(&job_file("command: 'true'\nmounts: [{name: other, path: data}]"));
-    missing_program.says(&["mount.custom.juicefs", "volume_programs"]);
+    missing_program.assert_stderr_has(&["mount.custom.juicefs", "volume_programs"]);
     // So are outputs and checkpoints on a volume that is unsuitable for them.
-    hosts.yard(&["mount", "create", "fast", "tmpfs"]).ok();
+    hosts.yard(&["mount", "create", "fast", "tmpfs"]).run_ok();
     let storage_problem = dry_run(&job_file(
         "command: 'true'\noutputs: {model: {path: /data/m}}\n\
                          mounts: [{name: fast, path: /data}]",
     ));
-    storage_problem.says(&["outputs.model", "in memory, which is deleted with the attempt"]);
-    hosts.yard(&["mount", "create", "sets", "s3", "sets", "--read-only"]).ok();
+    storage_problem
+        .assert_stderr_has(&["outputs.model", "in memory, which is deleted with the attempt"]);
+    hosts.yard(&["mount", "create", "sets", "s3", "sets", "--read-only"]).run_ok();
     let storage_problem = dry_run(&job_file(
         "command: 'true'\ncheckpoint: /data/run\n\
                          mounts: [{name: sets, path: /data}]",
     ));
-    storage_problem.says(&["checkpoint.dir", "that is read-only"]);
-    hosts.yard(&["mount", "create", "runs", "s3", "runs"]).ok();
+    storage_problem.assert_stderr_has(&["checkpoint.dir", "that is read-only"]);
+    hosts.yard(&["mount", "create", "runs", "s3", "runs"]).run_ok();
     let slow_rename = dry_run(&job_file(
         "command: 'true'\ncheckpoint: /data/run\n\
                           mounts: [{name: runs, path: /data}]",
     ));
-    slow_rename.says(&["checkpoint.dir", "a rename copies the whole file"]);
+    slow_rename.assert_stderr_has(&["checkpoint.dir", "a rename copies the whole file"]);
 }

@@ -1,9 +1,9 @@
 //! GlusterFS volumes, against a real server that `scripts/test --all` installs.
 
-use super::{left, nothing_is_left, refused, work};
-use crate::multi_host::hosts::{Hosts, USER};
+use super::{await_cleanup, files_written_by_rank, mount_failure_message, run_workload};
+use crate::multi_host::hosts::{Hosts, USER_MACHINE};
 use crate::world::await_true;
-use crate::world::image::tool;
+use crate::world::image::run_tool;
 use crate::world::network::Network;
 use std::fs;
 use std::path::PathBuf;
@@ -11,7 +11,7 @@ use std::process::{Child, Command, Stdio};
 
 /// Runs as PID 1 of the server's namespaces, with Gluster's state on tmpfs. It creates a volume of
 /// one brick, fills it through a mount, and then creates the file `BRICK.serves`.
-const SERVE: &str = r#"
+const SERVER_SCRIPT: &str = r#"
 brick="$1" address="$2"
 set -e
 for at in /var/lib/glusterd /var/log/glusterfs /run; do
@@ -43,7 +43,10 @@ impl Server {
         let brick = hosts.home.path("brick");
         let mut command = Command::new("unshare");
         command.args(["--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]);
-        command.args(["bash", "-c", SERVE, "serve"]).arg(&brick).arg(Network::address(USER));
+        command
+            .args(["bash", "-c", SERVER_SCRIPT, "serve"])
+            .arg(&brick)
+            .arg(Network::address(USER_MACHINE));
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         let process = command.spawn().expect("unshare is installed");
         let server = Server { process, brick };
@@ -62,25 +65,30 @@ impl Drop for Server {
 
 #[test]
 #[ignore = "slow: needs GlusterFS"]
-fn a_gluster_volume_is_read_and_written_by_two_machines() {
-    tool("glusterd", &["--version"]);
+fn two_nodes_read_and_write_a_gluster_volume() {
+    run_tool("glusterd", &["--version"]);
     let hosts = Hosts::start(2);
     let server = Server::start(&hosts);
     let create_volume = |name: &str, path: &str| {
-        let source = format!("{}:/{path}", Network::address(USER));
-        hosts.yard(&["mount", "create", name, "glusterfs", &source]).ok();
+        let source = format!("{}:/{path}", Network::address(USER_MACHINE));
+        hosts.yard(&["mount", "create", name, "glusterfs", &source]).run_ok();
     };
     create_volume("data", "sets");
-    work(&hosts);
-    for (name, expected) in (0..2).flat_map(left) {
+    run_workload(&hosts);
+    for (name, expected) in (0..2).flat_map(files_written_by_rank) {
         let actual = fs::read_to_string(server.brick.join(&name)).expect("the rank wrote the file");
         assert!(actual == expected, "{name} has {} bytes", actual.len());
     }
     create_volume("gone", "none");
-    assert!(refused(&hosts, "gone", "Setup").contains("the server has no such volume"));
+    assert!(
+        mount_failure_message(&hosts, "gone", "Setup").contains("the server has no such volume")
+    );
     create_volume("below", "sets/none");
-    assert!(refused(&hosts, "below", "Setup").contains("the volume has no such directory"));
+    assert!(
+        mount_failure_message(&hosts, "below", "Setup")
+            .contains("the volume has no such directory")
+    );
     drop(server);
-    assert!(refused(&hosts, "data", "Mount").contains("no Gluster server responds"));
-    nothing_is_left(&hosts, 2, &["glusterfs"]);
+    assert!(mount_failure_message(&hosts, "data", "Mount").contains("no Gluster server responds"));
+    await_cleanup(&hosts, 2, &["glusterfs"]);
 }

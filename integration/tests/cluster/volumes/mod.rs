@@ -21,21 +21,21 @@ use yard_runtime::digest::Sha256;
 
 /// The script for both ranks of a two-node job. It exercises the file operations that every kind of
 /// volume must support.
-const WORK: &str = include_str!("../../shared/volume_work.sh");
+const WORKLOAD_SCRIPT: &str = include_str!("../../shared/volume_work.sh");
 
 /// The files that a rank of [`WORKLOAD_SCRIPT`] writes, as pairs of path and content.
-fn left(rank: u8) -> [(String, String); 2] {
+fn files_written_by_rank(rank: u8) -> [(String, String); 2] {
     let rank_path = |suffix: &str| format!("r{rank}.{suffix}");
     [(rank_path("out"), "oXetwo".into()), (rank_path("d/deep/large"), "x".repeat(3_000_000))]
 }
 
 /// Runs [`WORKLOAD_SCRIPT`] on the volume `data`. Also checks the visibility delay and the locking
 /// that `yard mount show` promises for that volume.
-fn work(hosts: &Hosts) {
+fn run_workload(hosts: &Hosts) {
     // Run as an unprivileged account, because root would bypass the volume's permissions.
-    let users = hosts.yard(&["user", "ls", "-o", "json"]).ok().json();
+    let users = hosts.yard(&["user", "ls", "-o", "json"]).run_ok().json();
     let user = users["items"][0]["name"].as_str().expect("the user has a name").to_string();
-    hosts.yard(&["user", "set", &user, "--unix", "nobody"]).ok();
+    hosts.yard(&["user", "set", &user, "--unix", "nobody"]).run_ok();
     let set_mode = |path: &Path, mode| {
         fs::set_permissions(path, Permissions::from_mode(mode)).expect("the test owns the path");
     };
@@ -44,7 +44,7 @@ fn work(hosts: &Hosts) {
     }
     let script = hosts.home.path("volume_work.sh");
     let rendezvous_dir = hosts.home.path("meet");
-    fs::write(&script, WORK).expect("a file can be written");
+    fs::write(&script, WORKLOAD_SCRIPT).expect("a file can be written");
     fs::create_dir_all(&rendezvous_dir).expect("a directory can be created");
     set_mode(&rendezvous_dir, 0o1777);
     let job_file = format!(
@@ -54,10 +54,10 @@ fn work(hosts: &Hosts) {
         rendezvous_dir.display(),
         script.display()
     );
-    let result = hosts.run(&job_file).ok();
+    let result = hosts.run_command(&job_file).run_ok();
     let guarantees =
-        hosts.yard(&["mount", "show", "data", "-o", "json"]).ok().json()["can"].clone();
-    let delay_s = result.out.lines().find_map(|line| {
+        hosts.yard(&["mount", "show", "data", "-o", "json"]).run_ok().json()["can"].clone();
+    let delay_s = result.stdout.lines().find_map(|line| {
         let (_, seconds) = line.split_once("seen after ")?;
         seconds.parse().ok()
     });
@@ -71,27 +71,27 @@ fn work(hosts: &Hosts) {
     assert!(delay_s <= delay_max_s, "visible after {delay_s} s, not within {delay_max_s} s");
     let lock_scope =
         if guarantees["lock_between_nodes"] == true { "all nodes" } else { "one node" };
-    assert!(result.out.contains(&format!("locks of {lock_scope}")), "{result}");
+    assert!(result.stdout.contains(&format!("locks of {lock_scope}")), "{result}");
 }
 
 /// Runs a job whose volume cannot be mounted, checks that it fails in the prepare step `step`, and
 /// returns the error text. The step `Setup` means that the volume is misconfigured, so the job is
 /// not retried on another node.
-fn refused(hosts: &Hosts, volume: &str, step: &str) -> String {
+fn mount_failure_message(hosts: &Hosts, volume: &str, step: &str) -> String {
     let retry_field = if step == "Setup" { "" } else { "retry: none\n" };
     let job_file = format!(
         "resources: {{cpus: 0.1, memory: 64MiB}}\ncommand: echo ran\n{retry_field}\
          mounts: [{{name: {volume}, path: data}}]\n"
     );
-    let result = hosts.run(&job_file).run();
-    assert!(result.code != 0 && !result.out.contains("ran"), "{result}");
-    assert!(result.err.contains(&format!("PrepareFailed({step})")), "{result}");
-    result.err
+    let result = hosts.run_command(&job_file).run();
+    assert!(result.exit_code != 0 && !result.stdout.contains("ran"), "{result}");
+    assert!(result.stderr.contains(&format!("PrepareFailed({step})")), "{result}");
+    result.stderr
 }
 
 /// The directory in which a node mounts its volumes. Its name includes a hash of the agent's data
 /// directory, because several agents share this machine's `/run`.
-fn place(hosts: &Hosts, node_number: u8) -> String {
+fn mounts_dir(hosts: &Hosts, node_number: u8) -> String {
     let mut hash = Sha256::default();
     hash.update(hosts.home.path(&format!("n{node_number}/agent")).as_os_str().as_bytes());
     let hash_hex: String = hash.finish()[..8].iter().map(|byte| format!("{byte:02x}")).collect();
@@ -100,10 +100,10 @@ fn place(hosts: &Hosts, node_number: u8) -> String {
 
 /// Waits until no node has a mount or a cache left, and none of the `clients` (mount programs) is
 /// running. An agent unmounts only after the job has finished.
-fn nothing_is_left(hosts: &Hosts, node_count: u8, clients: &[&str]) {
+fn await_cleanup(hosts: &Hosts, node_count: u8, clients: &[&str]) {
     for node_number in 1..=node_count {
         let mountinfo_path = format!("/proc/{}/mountinfo", hosts.agent(node_number).pid);
-        let directory = place(hosts, node_number);
+        let directory = mounts_dir(hosts, node_number);
         await_true(&format!("n{node_number} has unmounted {directory}"), || {
             !fs::read_to_string(&mountinfo_path).expect("the agent runs").contains(&directory)
         });
@@ -111,8 +111,8 @@ fn nothing_is_left(hosts: &Hosts, node_count: u8, clients: &[&str]) {
         assert_eq!(fs::read_dir(cache_dir).into_iter().flatten().count(), 0, "n{node_number}");
     }
     await_true(&format!("{clients:?} have exited"), || {
-        let processes = crate::world::process::started_with(&hosts.home.path(""));
-        let mut commands = processes.iter().map(|process| process.words());
+        let processes = crate::world::process::processes_with_path(&hosts.home.path(""));
+        let mut commands = processes.iter().map(|process| process.command_line());
         !commands.any(|command| clients.iter().any(|client| command.starts_with(client)))
     });
 }

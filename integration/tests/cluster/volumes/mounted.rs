@@ -1,8 +1,8 @@
 //! A node mounts an SSH volume with the same options as a manual `sshfs` mount.
 
-use super::ssh::{PORT, Sshd, volume};
-use super::{nothing_is_left, place};
-use crate::multi_host::hosts::{Hosts, USER};
+use super::ssh::{SSH_PORT, Sshd, create_ssh_volume};
+use super::{await_cleanup, mounts_dir};
+use crate::multi_host::hosts::{Hosts, USER_MACHINE};
 use crate::world::gate::Gate;
 use crate::world::network::Network;
 use std::fs;
@@ -11,7 +11,7 @@ use std::process::Command;
 
 /// The flags, file system type, source and options of the first mount in `mountinfo` whose mount
 /// point matches.
-fn options(mountinfo: &str, is_mount_point: &dyn Fn(&str) -> bool) -> String {
+fn describe_mount(mountinfo: &str, is_mount_point: &dyn Fn(&str) -> bool) -> String {
     const MOUNT_POINT_FIELD: usize = 4;
     const FLAGS_FIELD: usize = 5;
     let line = mountinfo
@@ -26,12 +26,12 @@ fn options(mountinfo: &str, is_mount_point: &dyn Fn(&str) -> bool) -> String {
 
 /// Mounts `source` with `sshfs` in a temporary mount namespace, and returns that namespace's
 /// `mountinfo`.
-fn by_hand(sshd: &Sshd, source: &str, mount_point: &Path) -> String {
+fn mountinfo_of_manual_mount(sshd: &Sshd, source: &str, mount_point: &Path) -> String {
     fs::create_dir(mount_point).expect("a directory can be created");
     let options = format!(
-        "port={PORT},IdentityFile={},UserKnownHostsFile=/dev/null,StrictHostKeyChecking=no,\
+        "port={SSH_PORT},IdentityFile={},UserKnownHostsFile=/dev/null,StrictHostKeyChecking=no,\
          allow_other,default_permissions,uid=0,gid=0",
-        sshd.folder.join("user").display()
+        sshd.directory.join("user").display()
     );
     let script =
         "sshfs \"$1\" \"$2\" -o \"$3\" 2>/dev/null && cat /proc/self/mountinfo; umount \"$2\"";
@@ -42,35 +42,39 @@ fn by_hand(sshd: &Sshd, source: &str, mount_point: &Path) -> String {
 }
 
 #[test]
-fn a_mount_is_as_by_hand() {
+fn node_mount_has_the_same_options_as_a_manual_mount() {
     let hosts = Hosts::start(1);
     let sshd = Sshd::start(&hosts);
     let share = hosts.home.path("share");
     fs::create_dir(&share).expect("a directory can be created");
-    hosts.yard(&["secret", "set", "key"]).input(&sshd.key("user")).ok();
-    volume(&hosts, "data", "key", &share, &sshd.host_key());
-    let gate = Gate::at(&hosts.home, "held");
+    hosts.yard(&["secret", "set", "key"]).input(&sshd.read_key("user")).run_ok();
+    create_ssh_volume(&hosts, "data", "key", &share, &sshd.host_key());
+    let gate = Gate::in_home(&hosts.home, "held");
     let script: String = gate.script().lines().map(|line| format!("  {line}\n")).collect();
     let job_file = format!(
         "resources: {{cpus: 0.1, memory: 64MiB}}\nmounts: [{{name: data, path: data}}]\n\
          command: |\n{script}"
     );
-    fs::write(hosts.home.work().join("held.yaml"), job_file).expect("a file can be written");
-    let job = hosts.yard(&["submit", "held.yaml"]).ok().out.trim().to_string();
-    gate.starts(0, 1);
+    fs::write(hosts.home.work_dir().join("held.yaml"), job_file).expect("a file can be written");
+    let job = hosts.yard(&["submit", "held.yaml"]).run_ok().stdout.trim().to_string();
+    gate.await_starts(0, 1);
 
     let agent_pid = hosts.agent(1).pid;
     let agent_mountinfo =
         fs::read_to_string(format!("/proc/{agent_pid}/mountinfo")).expect("the agent runs");
-    let node_dir = place(&hosts, 1);
-    let node_mount =
-        options(&agent_mountinfo, &|path| path.starts_with(&node_dir) && path.ends_with("/at"));
-    let source = format!("root@{}:{}", Network::address(USER), share.display());
+    let node_dir = mounts_dir(&hosts, 1);
+    let node_mount = describe_mount(&agent_mountinfo, &|path| {
+        path.starts_with(&node_dir) && path.ends_with("/at")
+    });
+    let source = format!("root@{}:{}", Network::address(USER_MACHINE), share.display());
     let mount_point = hosts.home.path("hand");
-    let manual_mountinfo = by_hand(&sshd, &source, &mount_point);
-    assert_eq!(node_mount, options(&manual_mountinfo, &|path| Path::new(path) == mount_point));
+    let manual_mountinfo = mountinfo_of_manual_mount(&sshd, &source, &mount_point);
+    assert_eq!(
+        node_mount,
+        describe_mount(&manual_mountinfo, &|path| Path::new(path) == mount_point)
+    );
 
     gate.open(0);
-    hosts.yard(&["wait", &job]).ok();
-    nothing_is_left(&hosts, 1, &["sshfs", "ssh "]);
+    hosts.yard(&["wait", &job]).run_ok();
+    await_cleanup(&hosts, 1, &["sshfs", "ssh "]);
 }

@@ -1,7 +1,7 @@
 //! SSH volumes: directories of an SSH server, mounted with `sshfs`.
 
-use super::{left, nothing_is_left, refused, work};
-use crate::multi_host::hosts::{Hosts, USER};
+use super::{await_cleanup, files_written_by_rank, mount_failure_message, run_workload};
+use crate::multi_host::hosts::{Hosts, USER_MACHINE};
 use crate::world::await_true;
 use crate::world::network::Network;
 use std::fs;
@@ -9,19 +9,19 @@ use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-pub(super) const PORT: u16 = 2_222;
+pub(super) const SSH_PORT: u16 = 2_222;
 
 /// An SSH server on the user's machine, for the account that runs the test.
 pub(super) struct Sshd {
     process: Child,
     /// Holds the configuration, and the key pairs `host` and `user`.
-    pub(super) folder: PathBuf,
+    pub(super) directory: PathBuf,
 }
 
 impl Sshd {
     pub(super) fn start(hosts: &Hosts) -> Sshd {
         let directory = hosts.home.path("sshd");
-        crate::world::private_folder(&directory);
+        crate::world::create_private_dir(&directory);
         let path_of = |name: &str| directory.join(name).display().to_string();
         for key_name in ["host", "user"] {
             let mut keygen = Command::new("ssh-keygen");
@@ -29,9 +29,9 @@ impl Sshd {
             assert!(keygen.status().expect("install openssh-client").success());
         }
         let config = format!(
-            "ListenAddress {}\nPort {PORT}\nHostKey {}\nAuthorizedKeysFile {}\nStrictModes no\n\
+            "ListenAddress {}\nPort {SSH_PORT}\nHostKey {}\nAuthorizedKeysFile {}\nStrictModes no\n\
              PermitRootLogin yes\nUsePAM no\nPidFile none\nSubsystem sftp internal-sftp\n",
-            Network::address(USER),
+            Network::address(USER_MACHINE),
             path_of("host"),
             path_of("user.pub"),
         );
@@ -40,18 +40,19 @@ impl Sshd {
         let mut command = Command::new("/usr/sbin/sshd");
         command.args(["-D", "-f", &path_of("config")]).stdin(Stdio::null()).stderr(Stdio::null());
         let process = command.spawn().expect("install openssh-server");
-        let is_listening = || TcpStream::connect((&*Network::address(USER), PORT)).is_ok();
+        let is_listening =
+            || TcpStream::connect((&*Network::address(USER_MACHINE), SSH_PORT)).is_ok();
         await_true("sshd listens", is_listening);
-        Sshd { process, folder: directory }
+        Sshd { process, directory }
     }
 
-    pub(super) fn key(&self, name: &str) -> String {
-        fs::read_to_string(self.folder.join(name)).expect("ssh-keygen wrote it")
+    pub(super) fn read_key(&self, name: &str) -> String {
+        fs::read_to_string(self.directory.join(name)).expect("ssh-keygen wrote it")
     }
 
     /// The type and value of the public host key, as `ssh-keyscan` prints them after the host name.
     pub(super) fn host_key(&self) -> String {
-        self.key("host.pub").split(' ').take(2).collect::<Vec<_>>().join(" ")
+        self.read_key("host.pub").split(' ').take(2).collect::<Vec<_>>().join(" ")
     }
 }
 
@@ -64,39 +65,50 @@ impl Drop for Sshd {
 
 /// Creates a volume for the directory `path` of the server. `secret` names the secret with the
 /// private key.
-pub(super) fn volume(hosts: &Hosts, name: &str, secret: &str, path: &Path, host_key: &str) {
-    let source = format!("root@{}:{}", Network::address(USER), path.display());
+pub(super) fn create_ssh_volume(
+    hosts: &Hosts,
+    name: &str,
+    secret: &str,
+    path: &Path,
+    host_key: &str,
+) {
+    let source = format!("root@{}:{}", Network::address(USER_MACHINE), path.display());
     let host_key_option = format!("host_key={host_key}");
-    let port_option = format!("port={PORT}");
+    let port_option = format!("port={SSH_PORT}");
     let args =
         ["mount", "create", name, "ssh", &source, "--secret", secret, "-O", &host_key_option];
-    hosts.yard(&[&args[..], &["-O", &port_option]].concat()).ok();
+    hosts.yard(&[&args[..], &["-O", &port_option]].concat()).run_ok();
 }
 
 #[test]
-fn a_directory_of_another_machine_is_read_and_written_by_two() {
+fn two_nodes_read_and_write_an_ssh_volume() {
     let hosts = Hosts::start(2);
     let sshd = Sshd::start(&hosts);
     let share = hosts.home.path("share");
     fs::create_dir_all(share.join("in")).expect("a directory can be created");
     fs::write(share.join("in/words"), "to be read").expect("a file can be written");
-    hosts.yard(&["secret", "set", "key"]).input(&sshd.key("user")).ok();
+    hosts.yard(&["secret", "set", "key"]).input(&sshd.read_key("user")).run_ok();
     let host_key = sshd.host_key();
-    volume(&hosts, "data", "key", &share, &host_key);
-    work(&hosts);
-    for (name, expected) in (0..2).flat_map(left) {
+    create_ssh_volume(&hosts, "data", "key", &share, &host_key);
+    run_workload(&hosts);
+    for (name, expected) in (0..2).flat_map(files_written_by_rank) {
         let actual = fs::read_to_string(share.join(&name)).expect("the rank wrote the file");
         assert!(actual == expected, "{name} has {} bytes", actual.len());
     }
     // Each misconfigured volume fails with a message that names its problem.
-    volume(&hosts, "gone", "key", &share.join("none"), &host_key);
-    assert!(refused(&hosts, "gone", "Setup").contains("the server has no such directory"));
-    volume(&hosts, "other", "key", &share, "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIA");
-    assert!(refused(&hosts, "other", "Setup").contains("host_key must be"));
-    hosts.yard(&["secret", "set", "wrong"]).input(&sshd.key("host")).ok();
-    volume(&hosts, "wrong", "wrong", &share, &host_key);
-    assert!(refused(&hosts, "wrong", "Setup").contains("must hold a private key authorized"));
+    create_ssh_volume(&hosts, "gone", "key", &share.join("none"), &host_key);
+    assert!(
+        mount_failure_message(&hosts, "gone", "Setup").contains("the server has no such directory")
+    );
+    create_ssh_volume(&hosts, "other", "key", &share, "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIA");
+    assert!(mount_failure_message(&hosts, "other", "Setup").contains("host_key must be"));
+    hosts.yard(&["secret", "set", "wrong"]).input(&sshd.read_key("host")).run_ok();
+    create_ssh_volume(&hosts, "wrong", "wrong", &share, &host_key);
+    assert!(
+        mount_failure_message(&hosts, "wrong", "Setup")
+            .contains("must hold a private key authorized")
+    );
     drop(sshd);
-    assert!(refused(&hosts, "data", "Mount").contains("no SSH server is listening"));
-    nothing_is_left(&hosts, 2, &["sshfs", "ssh "]);
+    assert!(mount_failure_message(&hosts, "data", "Mount").contains("no SSH server is listening"));
+    await_cleanup(&hosts, 2, &["sshfs", "ssh "]);
 }

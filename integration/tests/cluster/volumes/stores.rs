@@ -1,9 +1,9 @@
 //! Object stores, against real servers that `scripts/test` installs in `target/stores`.
 
-use super::{left, nothing_is_left, refused, work};
-use crate::multi_host::hosts::{Hosts, USER};
+use super::{await_cleanup, files_written_by_rank, mount_failure_message, run_workload};
+use crate::multi_host::hosts::{Hosts, USER_MACHINE};
 use crate::world::network::Network;
-use crate::world::{await_true, installed};
+use crate::world::{await_true, installed_path};
 use std::fs;
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
@@ -24,13 +24,13 @@ impl Server {
         command.args(args).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         let process = command.spawn().unwrap_or_else(|error| panic!("{program:?}: {error}"));
         let server = Server { process, port };
-        let is_listening = || TcpStream::connect((&*Network::address(USER), port)).is_ok();
+        let is_listening = || TcpStream::connect((&*Network::address(USER_MACHINE), port)).is_ok();
         await_true(&format!("{} listens", program.display()), is_listening);
         server
     }
 
     fn url(&self) -> String {
-        format!("http://{}:{}", Network::address(USER), self.port)
+        format!("http://{}:{}", Network::address(USER_MACHINE), self.port)
     }
 }
 
@@ -42,22 +42,22 @@ impl Drop for Server {
 }
 
 /// Accesses the store directly with rclone, independently of the volume under test.
-struct Outside {
-    config: PathBuf,
+struct DirectClient {
+    config_file: PathBuf,
 }
 
-impl Outside {
-    fn new(hosts: &Hosts, config_lines: &[&str]) -> Outside {
+impl DirectClient {
+    fn new(hosts: &Hosts, config_lines: &[&str]) -> DirectClient {
         let config_file = hosts.home.path("outside.conf");
         fs::write(&config_file, format!("[store]\n{}\n", config_lines.join("\n")))
             .expect("a file can be written");
-        Outside { config: config_file }
+        DirectClient { config_file }
     }
 
     /// Runs rclone, which must succeed, and returns its stdout.
-    fn does(&self, args: &[&str], input: &str) -> String {
+    fn run_rclone(&self, args: &[&str], input: &str) -> String {
         let mut command = Command::new("rclone");
-        command.env_remove("AWS_CA_BUNDLE").arg("--config").arg(&self.config).args(args);
+        command.env_remove("AWS_CA_BUNDLE").arg("--config").arg(&self.config_file).args(args);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().expect("rclone is installed");
         let mut stdin = child.stdin.take().expect("stdin is piped");
@@ -69,42 +69,42 @@ impl Outside {
     }
 
     /// Creates the bucket `sets`, with the file that the workload reads.
-    fn fill(&self) {
-        self.does(&["mkdir", "store:sets"], "");
-        self.does(&["rcat", "store:sets/in/words"], "to be read");
+    fn create_bucket(&self) {
+        self.run_rclone(&["mkdir", "store:sets"], "");
+        self.run_rclone(&["rcat", "store:sets/in/words"], "to be read");
     }
 
     /// Checks that the store has the files of both ranks. It does not wait: uploads must be
     /// complete when the job finishes.
-    fn has_all(&self) {
-        for (name, expected) in (0..2).flat_map(left) {
-            let actual = self.does(&["cat", &format!("store:sets/{name}")], "");
+    fn assert_has_rank_files(&self) {
+        for (name, expected) in (0..2).flat_map(files_written_by_rank) {
+            let actual = self.run_rclone(&["cat", &format!("store:sets/{name}")], "");
             assert!(actual == expected, "{name} has {} bytes", actual.len());
         }
     }
 }
 
-fn volume(hosts: &Hosts, name: &str, args: &[&str]) {
+fn create_volume(hosts: &Hosts, name: &str, args: &[&str]) {
     let args = [&["mount", "create", name], args].concat();
-    hosts.yard(&args).ok();
+    hosts.yard(&args).run_ok();
 }
 
 /// The only identity that the S3 server accepts, with its access key.
-const KEYS: &str = r#"{"identities": [{"name": "yard", "actions": ["Admin"],
+const S3_IDENTITIES: &str = r#"{"identities": [{"name": "yard", "actions": ["Admin"],
   "credentials": [{"accessKey": "AKIAX", "secretKey": "y/z+1="}]}]}"#;
 
 /// Two hosts with volumes of a SeaweedFS server: `data`, and three that are misconfigured.
 ///
 /// The server uses four consecutive ports, starting at `port`. Each test needs different ports,
 /// even in its own network namespace, because the server names sockets in `/tmp` after them.
-fn start_s3(port: u16) -> (Hosts, Server, Outside) {
-    let weed = installed("stores/conda/bin/weed");
+fn start_s3(port: u16) -> (Hosts, Server, DirectClient) {
+    let weed = installed_path("stores/conda/bin/weed");
     let hosts = Hosts::start(2);
-    let address = Network::address(USER);
+    let address = Network::address(USER_MACHINE);
     let data_dir = hosts.home.path("seaweed");
     let identities_file = hosts.home.path("keys.json");
     fs::create_dir(&data_dir).expect("a directory can be created");
-    fs::write(&identities_file, KEYS).expect("a file can be written");
+    fs::write(&identities_file, S3_IDENTITIES).expect("a file can be written");
     let args = [
         "server",
         &format!("-dir={}", data_dir.display()),
@@ -123,7 +123,7 @@ fn start_s3(port: u16) -> (Hosts, Server, Outside) {
     ];
     let server = Server::start(port, &weed, &args);
     let endpoint = format!("endpoint={}", server.url());
-    let direct_client = Outside::new(
+    let direct_client = DirectClient::new(
         &hosts,
         &[
             "type = s3",
@@ -134,56 +134,60 @@ fn start_s3(port: u16) -> (Hosts, Server, Outside) {
             &format!("endpoint = {}", server.url()),
         ],
     );
-    direct_client.fill();
+    direct_client.create_bucket();
     for (secret, value) in [("key", "AKIAX:y/z+1="), ("wrong", "AKIAX:y"), ("odd", "one\ntwo")] {
-        hosts.yard(&["secret", "set", secret]).input(value).ok();
+        hosts.yard(&["secret", "set", secret]).input(value).run_ok();
     }
-    volume(&hosts, "data", &["s3", "sets", "--secret", "key", "-O", &endpoint]);
-    volume(&hosts, "wrong", &["s3", "sets", "--secret", "wrong", "-O", &endpoint]);
-    volume(&hosts, "gone", &["s3", "missing", "--secret", "key", "-O", &endpoint]);
-    volume(&hosts, "odd", &["s3", "sets", "--secret", "odd", "-O", &endpoint]);
+    create_volume(&hosts, "data", &["s3", "sets", "--secret", "key", "-O", &endpoint]);
+    create_volume(&hosts, "wrong", &["s3", "sets", "--secret", "wrong", "-O", &endpoint]);
+    create_volume(&hosts, "gone", &["s3", "missing", "--secret", "key", "-O", &endpoint]);
+    create_volume(&hosts, "odd", &["s3", "sets", "--secret", "odd", "-O", &endpoint]);
     (hosts, server, direct_client)
 }
 
 /// Nodes prefer s3fs to rclone if it is installed.
-const S3FS: &str = "/usr/bin/s3fs";
+const S3FS_PATH: &str = "/usr/bin/s3fs";
 
 /// One host has Debian's rclone, and the other a current one.
 #[test]
-fn s3_is_read_and_written_by_two_machines() {
+fn two_nodes_read_and_write_s3_through_rclone() {
     let (hosts, _server, direct_client) = start_s3(5_090);
-    if Path::new(S3FS).exists() {
-        hosts.numbers().for_each(|number| hosts.hide(number, S3FS));
+    if Path::new(S3FS_PATH).exists() {
+        hosts.host_numbers().for_each(|number| hosts.hide_program(number, S3FS_PATH));
     }
-    hosts.cover(2, "/usr/bin/rclone", &installed("stores/conda/bin/rclone"));
-    work(&hosts);
-    direct_client.has_all();
-    assert!(refused(&hosts, "wrong", "Setup").contains("the key in the secret is wrong"));
-    assert!(refused(&hosts, "gone", "Setup").contains("there is no such bucket"));
-    assert!(refused(&hosts, "odd", "Setup").contains("must hold one line of text"));
-    nothing_is_left(&hosts, 2, &["s3fs", "rclone"]);
+    hosts.replace_file(2, "/usr/bin/rclone", &installed_path("stores/conda/bin/rclone"));
+    run_workload(&hosts);
+    direct_client.assert_has_rank_files();
+    assert!(
+        mount_failure_message(&hosts, "wrong", "Setup").contains("the key in the secret is wrong")
+    );
+    assert!(mount_failure_message(&hosts, "gone", "Setup").contains("there is no such bucket"));
+    assert!(mount_failure_message(&hosts, "odd", "Setup").contains("must hold one line of text"));
+    await_cleanup(&hosts, 2, &["s3fs", "rclone"]);
 }
 
 #[test]
 #[ignore = "slow: needs s3fs"]
-fn s3_is_read_and_written_through_s3fs() {
-    assert!(Path::new(S3FS).exists(), "this test needs s3fs: apt-get install s3fs");
+fn two_nodes_read_and_write_s3_through_s3fs() {
+    assert!(Path::new(S3FS_PATH).exists(), "this test needs s3fs: apt-get install s3fs");
     let (hosts, _server, direct_client) = start_s3(5_100);
-    work(&hosts);
-    direct_client.has_all();
-    assert!(refused(&hosts, "wrong", "Setup").contains("rejected the key in the secret"));
-    assert!(refused(&hosts, "gone", "Setup").contains("there is no such bucket"));
-    nothing_is_left(&hosts, 2, &["s3fs", "rclone"]);
+    run_workload(&hosts);
+    direct_client.assert_has_rank_files();
+    assert!(
+        mount_failure_message(&hosts, "wrong", "Setup").contains("rejected the key in the secret")
+    );
+    assert!(mount_failure_message(&hosts, "gone", "Setup").contains("there is no such bucket"));
+    await_cleanup(&hosts, 2, &["s3fs", "rclone"]);
 }
 
 /// The publicly documented key of Azurite's development account.
-const KEY: &str =
+const AZURITE_ACCOUNT_KEY: &str =
     "Eby8vdM02xNOcqFlqUwJPLlmEtlCDXJ1OUzFT50uSRZ6IFsuFq2UVErCz4I6tq/K1SZFPTOtr/KBHBeksoGMGw==";
 
 #[test]
 #[ignore = "slow: needs Azurite"]
-fn azure_blobs_are_read_and_written_by_two_machines() {
-    let azurite_script = installed("stores/node_modules/azurite/dist/src/blob/main.js");
+fn two_nodes_read_and_write_azure_blobs() {
+    let azurite_script = installed_path("stores/node_modules/azurite/dist/src/blob/main.js");
     let hosts = Hosts::start(2);
     let data_dir = hosts.home.path("az");
     let args = [
@@ -192,7 +196,7 @@ fn azure_blobs_are_read_and_written_by_two_machines() {
         "--location",
         &data_dir.display().to_string(),
         "--blobHost",
-        &Network::address(USER),
+        &Network::address(USER_MACHINE),
         "--blobPort",
         "10010",
         "--skipApiVersionCheck",
@@ -202,41 +206,58 @@ fn azure_blobs_are_read_and_written_by_two_machines() {
     let url = format!("{}/devstoreaccount1", server.url());
     let endpoint = format!("endpoint = {url}");
     let direct_client =
-        Outside::new(&hosts, &["type = azureblob", "use_emulator = true", &endpoint]);
-    direct_client.fill();
-    hosts.yard(&["secret", "set", "key"]).input(KEY).ok();
+        DirectClient::new(&hosts, &["type = azureblob", "use_emulator = true", &endpoint]);
+    direct_client.create_bucket();
+    hosts.yard(&["secret", "set", "key"]).input(AZURITE_ACCOUNT_KEY).run_ok();
     let endpoint_option = format!("endpoint={url}");
     let source = "devstoreaccount1/sets";
-    volume(&hosts, "data", &["azure-blob", source, "--secret", "key", "-O", &endpoint_option]);
-    work(&hosts);
-    direct_client.has_all();
-    nothing_is_left(&hosts, 2, &["rclone"]);
+    create_volume(
+        &hosts,
+        "data",
+        &["azure-blob", source, "--secret", "key", "-O", &endpoint_option],
+    );
+    run_workload(&hosts);
+    direct_client.assert_has_rank_files();
+    await_cleanup(&hosts, 2, &["rclone"]);
     let token = "?sv=2021-06-08&ss=b&srt=sco&sp=rwdlac&se=2100-01-01T00%3A00%3A00Z&sig=AAAA";
-    hosts.yard(&["secret", "set", "token"]).input(token).ok();
-    volume(&hosts, "wrong", &["azure-blob", source, "--secret", "token", "-O", &endpoint_option]);
-    assert!(refused(&hosts, "wrong", "Setup").contains("the key or token in the secret"));
-    hosts.yard(&["secret", "set", "other"]).input("d3Jvbmc=").ok();
-    volume(&hosts, "other", &["azure-blob", source, "--secret", "other", "-O", &endpoint_option]);
-    assert!(refused(&hosts, "other", "Mount").contains("needs a SAS token"));
+    hosts.yard(&["secret", "set", "token"]).input(token).run_ok();
+    create_volume(
+        &hosts,
+        "wrong",
+        &["azure-blob", source, "--secret", "token", "-O", &endpoint_option],
+    );
+    assert!(
+        mount_failure_message(&hosts, "wrong", "Setup").contains("the key or token in the secret")
+    );
+    hosts.yard(&["secret", "set", "other"]).input("d3Jvbmc=").run_ok();
+    create_volume(
+        &hosts,
+        "other",
+        &["azure-blob", source, "--secret", "other", "-O", &endpoint_option],
+    );
+    assert!(mount_failure_message(&hosts, "other", "Mount").contains("needs a SAS token"));
     let missing_source = "devstoreaccount1/missing";
-    volume(
+    create_volume(
         &hosts,
         "gone",
         &["azure-blob", missing_source, "--secret", "key", "-O", &endpoint_option],
     );
-    assert!(refused(&hosts, "gone", "Setup").contains("there is no such bucket or container"));
+    assert!(
+        mount_failure_message(&hosts, "gone", "Setup")
+            .contains("there is no such bucket or container")
+    );
 }
 
 #[test]
 #[ignore = "slow: needs the Google Cloud Storage emulator"]
-fn google_buckets_are_read_and_written_by_two_machines() {
-    let emulator = installed("stores/bin/gcp-storage-emulator");
+fn two_nodes_read_and_write_a_google_bucket() {
+    let emulator = installed_path("stores/bin/gcp-storage-emulator");
     let hosts = Hosts::start(2);
-    let host_flag = format!("--host={}", Network::address(USER));
+    let host_flag = format!("--host={}", Network::address(USER_MACHINE));
     let args = ["start", &host_flag, "--port=9023", "--in-memory"];
     let server = Server::start(9_023, &emulator, &args);
     let endpoint = format!("endpoint = {}", server.url());
-    let direct_client = Outside::new(
+    let direct_client = DirectClient::new(
         &hosts,
         &[
             "type = google cloud storage",
@@ -246,14 +267,14 @@ fn google_buckets_are_read_and_written_by_two_machines() {
             &endpoint,
         ],
     );
-    direct_client.fill();
+    direct_client.create_bucket();
     let endpoint_option = format!("endpoint={}", server.url());
-    volume(&hosts, "data", &["gcs", "sets", "-O", &endpoint_option]);
-    work(&hosts);
-    direct_client.has_all();
-    nothing_is_left(&hosts, 2, &["rclone"]);
-    volume(&hosts, "gone", &["gcs", "missing", "-O", &endpoint_option]);
-    assert!(refused(&hosts, "gone", "Setup").contains("there is no such bucket"));
+    create_volume(&hosts, "data", &["gcs", "sets", "-O", &endpoint_option]);
+    run_workload(&hosts);
+    direct_client.assert_has_rank_files();
+    await_cleanup(&hosts, 2, &["rclone"]);
+    create_volume(&hosts, "gone", &["gcs", "missing", "-O", &endpoint_option]);
+    assert!(mount_failure_message(&hosts, "gone", "Setup").contains("there is no such bucket"));
     drop(server);
-    assert!(refused(&hosts, "data", "Mount").contains("no server is listening"));
+    assert!(mount_failure_message(&hosts, "data", "Mount").contains("no server is listening"));
 }

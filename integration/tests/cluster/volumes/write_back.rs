@@ -1,6 +1,6 @@
 //! Checkpoints on a volume that uploads files after they are closed.
 
-use crate::multi_host::hosts::{Hosts, USER};
+use crate::multi_host::hosts::{Hosts, USER_MACHINE};
 use crate::world::await_true;
 use crate::world::network::Network;
 use std::fs;
@@ -8,7 +8,7 @@ use std::process::{Child, Command};
 
 /// A mock of Google Cloud Storage, sufficient for rclone to mount an empty bucket and upload to it.
 /// It creates a file for each object that it has received.
-const SERVER: &str = r#"
+const MOCK_SERVER_SCRIPT: &str = r#"
 import http.server, json, pathlib, re, sys
 place = pathlib.Path(sys.argv[2])
 class Store(http.server.BaseHTTPRequestHandler):
@@ -46,15 +46,15 @@ impl Drop for Server {
 #[test]
 fn a_checkpoint_is_published_only_after_the_volume_has_uploaded_it() {
     let hosts = Hosts::start(1);
-    let address = Network::address(USER);
+    let address = Network::address(USER_MACHINE);
     let received_dir = hosts.home.path("received");
     fs::create_dir(&received_dir).expect("a directory can be created");
     let mut command = Command::new("python3");
-    command.args(["-c", SERVER, &address]).arg(&received_dir);
+    command.args(["-c", MOCK_SERVER_SCRIPT, &address]).arg(&received_dir);
     let _server = Server(command.spawn().expect("Python is installed"));
     await_true("the server listens", || received_dir.join("listening").exists());
     let endpoint = format!("endpoint=http://{address}:9024");
-    hosts.yard(&["mount", "create", "bucket", "gcs", "runs", "-O", &endpoint]).ok();
+    hosts.yard(&["mount", "create", "bucket", "gcs", "runs", "-O", &endpoint]).run_ok();
     // After each of the first two reports, the job lists the objects that the server has received.
     // The third report must fail, because its checkpoint is still open.
     let job_file = format!(
@@ -71,7 +71,7 @@ command: |
 ",
         received_dir.display()
     );
-    let result = hosts.run(&job_file).ok();
-    assert_eq!(result.out, "s1\ns2\n1\n", "{result}");
-    result.says(&["s3 is still open"]);
+    let result = hosts.run_command(&job_file).run_ok();
+    assert_eq!(result.stdout, "s1\ns2\n1\n", "{result}");
+    result.assert_stderr_has(&["s3 is still open"]);
 }

@@ -1,10 +1,12 @@
 //! Generates random load on a real cluster through `yard-client`, and records every call in a
 //! history. Afterwards, it checks that history against the Raft log and for linearizability.
 
-use super::logbook;
-use super::trio::{GPUS, MEMBERS, Trio};
-use crate::calls::{Requests, changed, moves, refusal, shown, submitted};
-use crate::chance::Chance;
+use super::raft_log;
+use super::trio::{GPU_COUNT, MEMBERS, Trio};
+use crate::calls::{
+    CallGenerator, can_start, change_answer, refusal_for_code, show_answer, submit_answer,
+};
+use crate::chance::SeededRng;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -14,83 +16,83 @@ use tokio::time::sleep;
 use yard_client::{Client, ClientError};
 use yard_common::ErrorCode;
 use yard_integration::history::{Answer, Call, ClientNumber, History, Outcome, Recorder};
-use yard_integration::linearizability::Bounds;
+use yard_integration::linearizability::SearchLimits;
 use yard_integration::objects;
-use yard_integration::replay::{self, Needs};
+use yard_integration::replay::{self, HistoryRequirements};
 use yard_proto::v1;
 
 /// The number of concurrent clients.
-const CLIENTS: u32 = 4;
+const CLIENT_COUNT: u32 = 4;
 /// The longest pause between two calls of a client.
-const PAUSE_MS: u64 = 40;
+const PAUSE_MAX_MS: u64 = 40;
 /// The delay before a call is retried after a `DiskFull` error.
-const FULL_PAUSE: Duration = Duration::from_millis(100);
+const DISK_FULL_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How long a client retries after `DiskFull` errors. After that, the call's outcome is unknown.
-const FULL_PATIENCE: Duration = Duration::from_secs(2);
+const DISK_FULL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Clients change and read only this many of the most recent jobs.
-const LATEST: usize = 3;
+const RECENT_JOB_COUNT: usize = 3;
 
-/// The number in [`Call::Submit`] that stands for the job file of [`Load::submit_test_job`]. It is
+/// The number in [`Call::Submit`] that stands for the job file of [`ClientLoad::submit_test_job`]. It is
 /// above the numbers that the random clients choose.
-pub(crate) const HELD: u64 = 2_000_000;
+pub(crate) const TEST_JOB_FILE_NUMBER: u64 = 2_000_000;
 
 /// The state that all clients share.
-struct Shared {
+struct SharedState {
     recorder: Recorder,
-    begun: Instant,
+    started_at: Instant,
     /// The ids of the jobs that the clients have submitted, oldest first.
     jobs: Mutex<Vec<u64>>,
-    stop: AtomicBool,
+    should_stop: AtomicBool,
     /// The number of `DiskFull` errors so far.
-    full: AtomicUsize,
+    disk_full_errors: AtomicUsize,
     /// The directory with one lock file per GPU. A rank that finds its GPU locked adds its job id
     /// to the file `twice` there.
-    witness: PathBuf,
+    gpu_lock_dir: PathBuf,
 }
 
-impl Shared {
+impl SharedState {
     fn now_ms(&self) -> u64 {
-        u64::try_from(self.begun.elapsed().as_millis()).unwrap_or(u64::MAX)
+        u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    fn latest_jobs(&self) -> Vec<u64> {
+    fn recent_jobs(&self) -> Vec<u64> {
         let jobs = self.jobs.lock().unwrap_or_else(PoisonError::into_inner);
-        jobs[jobs.len().saturating_sub(LATEST)..].to_vec()
+        jobs[jobs.len().saturating_sub(RECENT_JOB_COUNT)..].to_vec()
     }
 }
 
 /// Running clients that make random calls.
-pub(crate) struct Load {
-    shared: Arc<Shared>,
+pub(crate) struct ClientLoad {
+    shared: Arc<SharedState>,
     clients: JoinSet<()>,
 }
 
-impl Load {
-    /// Starts clients that run until [`Load::stop_and_check`].
-    pub(crate) fn start(trio: &Trio, seed: u64) -> Load {
+impl ClientLoad {
+    /// Starts clients that run until [`ClientLoad::stop_and_check`].
+    pub(crate) fn start(trio: &Trio, seed: u64) -> ClientLoad {
         let gpu_lock_dir = trio.home.path("witness");
         std::fs::create_dir(&gpu_lock_dir).expect("a directory can be created");
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(SharedState {
             recorder: Recorder::default(),
-            begun: Instant::now(),
+            started_at: Instant::now(),
             jobs: Mutex::default(),
-            stop: AtomicBool::new(false),
-            full: AtomicUsize::new(0),
-            witness: gpu_lock_dir,
+            should_stop: AtomicBool::new(false),
+            disk_full_errors: AtomicUsize::new(0),
+            gpu_lock_dir,
         });
         let mut clients = JoinSet::new();
         let _runtime_guard = trio.runtime().enter();
-        for number in 0..CLIENTS {
-            let client = trio.client_from(number as usize);
-            let caller = Caller::new(number, seed, client, Arc::clone(&shared));
+        for number in 0..CLIENT_COUNT {
+            let client = trio.client_preferring(number as usize);
+            let caller = RandomClient::new(number, seed, client, Arc::clone(&shared));
             clients.spawn(caller.run());
         }
-        Load { shared, clients }
+        ClientLoad { shared, clients }
     }
 
     /// Submits and records a job that the random clients never change. Returns its id.
-    pub(crate) fn submit(&self, trio: &Trio, command: &str) -> u64 {
-        let call = Call::Submit(HELD);
+    pub(crate) fn submit_test_job(&self, trio: &Trio, command: &str) -> u64 {
+        let call = Call::Submit(TEST_JOB_FILE_NUMBER);
         // A client number that no random client reaches. It is the upper half of the request id.
         let client_number = u32::MAX;
         let request_id = u128::from(client_number) << 64;
@@ -98,10 +100,16 @@ impl Load {
         let pending_call =
             self.shared.recorder.begin(client_number, Some(request_id), call, now_ms());
         let response = trio.runtime().block_on(async {
-            let client = trio.client_from(0);
-            client.submit(submit(request_id, HELD, format!("command: {command:?}\n"))).await
+            let client = trio.client_preferring(0);
+            client
+                .submit(submit_request(
+                    request_id,
+                    TEST_JOB_FILE_NUMBER,
+                    format!("command: {command:?}\n"),
+                ))
+                .await
         });
-        let (answer, index) = submitted(response.expect("the cluster is healthy"));
+        let (answer, index) = submit_answer(response.expect("the cluster is healthy"));
         self.shared.recorder.end(pending_call, Outcome::Answered { answer, index }, now_ms());
         let Answer::Job(job) = answer else { panic!("a submit is answered with a job") };
         job
@@ -113,21 +121,21 @@ impl Load {
     }
 
     /// The number of calls that were answered so far.
-    pub(crate) fn answered(&self) -> usize {
-        self.shared.recorder.history().answered()
+    pub(crate) fn answered_count(&self) -> usize {
+        self.shared.recorder.history().answered_count()
     }
 
     /// Waits until `calls` more calls are answered.
-    pub(crate) fn await_more(&self, calls: usize) {
-        let initial_count = self.answered();
+    pub(crate) fn await_more_answers(&self, calls: usize) {
+        let initial_count = self.answered_count();
         super::await_true(&format!("{calls} more calls are answered"), || {
-            self.answered() >= initial_count + calls
+            self.answered_count() >= initial_count + calls
         });
     }
 
     /// The number of `DiskFull` errors so far.
-    pub(crate) fn full(&self) -> usize {
-        self.shared.full.load(Ordering::Relaxed)
+    pub(crate) fn disk_full_errors(&self) -> usize {
+        self.shared.disk_full_errors.load(Ordering::Relaxed)
     }
 
     /// Stops the clients, waits until all coordinators have caught up, and checks the history
@@ -135,44 +143,44 @@ impl Load {
     ///
     /// # Panics
     /// If the history is inconsistent, or has too few answers or too many unknown outcomes.
-    pub(crate) fn end(mut self, trio: &Trio, needs: Needs) -> History {
-        self.shared.stop.store(true, Ordering::Relaxed);
+    pub(crate) fn stop_and_check(mut self, trio: &Trio, needs: HistoryRequirements) -> History {
+        self.shared.should_stop.store(true, Ordering::Relaxed);
         while let Some(client_result) = trio.runtime().block_on(self.clients.join_next()) {
             client_result.expect("no client panics");
         }
-        trio.await_whole();
+        trio.await_caught_up();
         let history = self.shared.recorder.history();
         // Refusals carry no log index, so make one more read: its index is at or above all of
         // theirs.
         let final_read = trio
             .runtime()
-            .block_on(async { trio.client_from(0).job(v1::GetJobRequest::default()).await });
+            .block_on(async { trio.client_preferring(0).job(v1::GetJobRequest::default()).await });
         let last_index = final_read.expect("there is a first job").applied_index;
         let read_log = |member: u8| {
             let copy_dir = trio.home.path(&format!("log{member}-{}", history.operations.len()));
-            trio.runtime().block_on(logbook::read(&trio.folder(member), &copy_dir))
+            trio.runtime().block_on(raft_log::read(&trio.data_dir(member), &copy_dir))
         };
         let logs = MEMBERS.map(read_log);
         let [reference_log, ..] = &logs;
         for (member, log) in MEMBERS.into_iter().zip(&logs) {
-            let first_difference = logbook::differ(reference_log, log, last_index);
+            let first_difference = raft_log::first_difference(reference_log, log, last_index);
             assert_eq!(first_difference, None, "coordinator {member} differs from coordinator 1");
         }
-        let records = logbook::tell(reference_log, last_index);
+        let records = raft_log::to_model_records(reference_log, last_index);
         let format_history = || -> String {
             history.operations.iter().map(|operation| format!("\n  {operation}")).collect()
         };
         replay::check(&history, &records, needs)
             .unwrap_or_else(|violation| panic!("{violation}\nthe history:{}", format_history()));
-        let summary = objects::check(&history, &[], moves, Bounds::default())
+        let summary = objects::check(&history, &[], can_start, SearchLimits::default())
             .unwrap_or_else(|error| panic!("{error}\nthe history:{}", format_history()));
         let conflicting_jobs =
-            std::fs::read_to_string(self.shared.witness.join("twice")).unwrap_or_default();
+            std::fs::read_to_string(self.shared.gpu_lock_dir.join("twice")).unwrap_or_default();
         assert_eq!(conflicting_jobs, "", "jobs that found their GPU in use");
         println!(
             "{} calls answered, {} unknown, {} jobs, {} entries",
-            history.answered(),
-            history.unknown(),
+            history.answered_count(),
+            history.unknown_count(),
             summary.jobs,
             last_index
         );
@@ -181,11 +189,11 @@ impl Load {
 }
 
 /// The longest period between `from_at_ms` and `to_at_ms` in which no write was answered.
-pub(crate) fn longest_gap_ms(history: &History, from_at_ms: u64, to_at_ms: u64) -> u64 {
+pub(crate) fn longest_write_gap_ms(history: &History, from_at_ms: u64, to_at_ms: u64) -> u64 {
     let writes = history.operations.iter().filter(|operation| !operation.call.is_read());
-    let answered_writes = writes.filter(|write| write.answered().is_some());
+    let answered_writes = writes.filter(|write| write.answer_and_index().is_some());
     let mut times_ms: Vec<u64> =
-        answered_writes.filter_map(|write| write.ended).map(|moment| moment.at_ms).collect();
+        answered_writes.filter_map(|write| write.ended_at).map(|moment| moment.at_ms).collect();
     times_ms.extend([from_at_ms, to_at_ms]);
     times_ms.retain(|at_ms| (from_at_ms..=to_at_ms).contains(at_ms));
     times_ms.sort_unstable();
@@ -193,55 +201,60 @@ pub(crate) fn longest_gap_ms(history: &History, from_at_ms: u64, to_at_ms: u64) 
 }
 
 /// A client that makes random calls, one at a time.
-struct Caller {
-    requests: Requests,
-    chance: Chance,
+struct RandomClient {
+    requests: CallGenerator,
+    rng: SeededRng,
     client: Client,
-    shared: Arc<Shared>,
+    shared: Arc<SharedState>,
 }
 
-impl Caller {
-    fn new(number: ClientNumber, seed: u64, client: Client, shared: Arc<Shared>) -> Caller {
-        let rng = Chance::new(seed, &format!("client {number}"));
-        Caller { requests: Requests::new(number, CLIENTS), chance: rng, client, shared }
+impl RandomClient {
+    fn new(
+        number: ClientNumber,
+        seed: u64,
+        client: Client,
+        shared: Arc<SharedState>,
+    ) -> RandomClient {
+        let rng = SeededRng::new(seed, &format!("client {number}"));
+        RandomClient { requests: CallGenerator::new(number, CLIENT_COUNT), rng, client, shared }
     }
 
     async fn run(mut self) {
-        while !self.shared.stop.load(Ordering::Relaxed) {
-            sleep(Duration::from_millis(self.chance.within(0, PAUSE_MS))).await;
-            self.call().await;
+        while !self.shared.should_stop.load(Ordering::Relaxed) {
+            sleep(Duration::from_millis(self.rng.in_range(0, PAUSE_MAX_MS))).await;
+            self.make_random_call().await;
         }
     }
 
     /// Makes one random call, and records its outcome.
-    async fn call(&mut self) {
+    async fn make_random_call(&mut self) {
         let shared = Arc::clone(&self.shared);
-        let (request_id, call) = self.requests.next(&mut self.chance, &shared.latest_jobs());
-        let client_number = self.requests.client();
+        let (request_id, call) = self.requests.next_call(&mut self.rng, &shared.recent_jobs());
+        let client_number = self.requests.client_number();
         let pending_call = shared.recorder.begin(client_number, request_id, call, shared.now_ms());
-        let retry_deadline = Instant::now() + FULL_PATIENCE;
+        let retry_deadline = Instant::now() + DISK_FULL_TIMEOUT;
         let (answer, index) = loop {
-            let error = match self.ask(call, request_id).await {
+            let error = match self.send_call(call, request_id).await {
                 Ok(response) => break response,
                 Err(error) => error,
             };
             match &error {
                 ClientError::Refused(rejection) => {
                     let code = rejection.code.as_deref().unwrap_or_default();
-                    if let Some(reason) = refusal(code) {
+                    if let Some(reason) = refusal_for_code(code) {
                         break (Answer::Refused(reason), None);
                     }
                     assert_eq!(code, ErrorCode::DiskFull.to_string(), "{call:?}: {error:?}");
-                    shared.full.fetch_add(1, Ordering::Relaxed);
+                    shared.disk_full_errors.fetch_add(1, Ordering::Relaxed);
                     if Instant::now() < retry_deadline {
-                        sleep(FULL_PAUSE).await;
+                        sleep(DISK_FULL_RETRY_DELAY).await;
                         continue;
                     }
                 }
                 ClientError::TimedOut(_) | ClientError::Unreachable(_) => {}
                 _ => panic!("{call:?}: {error:?}"),
             }
-            self.requests.go_on_as_another();
+            self.requests.switch_client_number();
             return;
         };
         if let Answer::Job(job) = answer {
@@ -254,7 +267,7 @@ impl Caller {
     }
 
     /// Sends a call. Returns the answer, and the log index at which the state reflects it.
-    async fn ask(
+    async fn send_call(
         &self,
         call: Call,
         request_id: Option<u128>,
@@ -263,34 +276,34 @@ impl Caller {
         let client = &self.client;
         match call {
             Call::Submit(file_number) => {
-                let fields = work(&self.shared.witness, file_number);
+                let fields = gpu_locking_job_fields(&self.shared.gpu_lock_dir, file_number);
                 client
-                    .submit(submit(request_id.unwrap_or(0), file_number, fields))
+                    .submit(submit_request(request_id.unwrap_or(0), file_number, fields))
                     .await
-                    .map(submitted)
+                    .map(submit_answer)
             }
             Call::Cancel(job_id) => {
                 let request =
                     v1::CancelRequest { request_id: id_bytes(), job_id, ..Default::default() };
-                client.cancel(request).await.map(changed)
+                client.cancel(request).await.map(change_answer)
             }
             Call::Hold(job_id) => {
                 let request =
                     v1::HoldRequest { request_id: id_bytes(), job_id, reason: "test".into() };
-                client.hold(request).await.map(changed)
+                client.hold(request).await.map(change_answer)
             }
             Call::Release(job_id) => client
                 .release(v1::ReleaseRequest { request_id: id_bytes(), job_id })
                 .await
-                .map(changed),
-            Call::Show(job_id) => client.job(v1::GetJobRequest { job_id }).await.map(shown),
+                .map(change_answer),
+            Call::Show(job_id) => client.job(v1::GetJobRequest { job_id }).await.map(show_answer),
         }
     }
 }
 
 /// Builds the request for a job that is named after `file_number`. `fields` is the rest of its job
 /// file.
-fn submit(request_id: u128, file_number: u64, fields: String) -> v1::SubmitRequest {
+fn submit_request(request_id: u128, file_number: u64, fields: String) -> v1::SubmitRequest {
     let request_id = bytes::Bytes::from(request_id.to_be_bytes().to_vec());
     let spec = format!("name: job-{file_number}\n{fields}");
     let submit_dir = "/".to_string();
@@ -299,13 +312,13 @@ fn submit(request_id: u128, file_number: u64, fields: String) -> v1::SubmitReque
 
 /// The command and resources of a random job. It locks a file named after its GPU, and records a
 /// conflict if another job has that lock. The kernel releases the lock however the process exits.
-fn work(gpu_lock_dir: &Path, file_number: u64) -> String {
+fn gpu_locking_job_fields(gpu_lock_dir: &Path, file_number: u64) -> String {
     let dir = gpu_lock_dir.display();
     let command = format!(
         "exec 9>{dir}/$CUDA_VISIBLE_DEVICES; flock -n 9 || echo $YARD_JOB_ID >>{dir}/twice; \
          exec sleep 0.05"
     );
-    let gpus = if moves(file_number) { 1 } else { GPUS + 1 };
+    let gpus = if can_start(file_number) { 1 } else { GPU_COUNT + 1 };
     let resources = format!("resources: {{ gpus: {gpus}, cpus: 0.1, memory: 32MiB }}\n");
     format!("command: {command:?}\n{resources}")
 }

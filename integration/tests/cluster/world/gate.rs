@@ -8,31 +8,31 @@ use std::path::{Path, PathBuf};
 
 /// A gate at which the ranks of a job wait.
 pub(crate) struct Gate {
-    folder: PathBuf,
+    directory: PathBuf,
 }
 
 impl Gate {
     /// Creates a closed gate. `name` must be unique within the test.
     pub(crate) fn new(cluster: &Cluster, name: &str) -> Gate {
-        Gate::at(&cluster.home, name)
+        Gate::in_home(&cluster.home, name)
     }
 
     /// Like [`Gate::new`], for a test that has no [`Cluster`].
-    pub(crate) fn at(home: &Home, name: &str) -> Gate {
+    pub(crate) fn in_home(home: &Home, name: &str) -> Gate {
         let directory = home.path(&format!("gate-{name}"));
         fs::create_dir(&directory).expect("a directory can be created");
-        Gate { folder: directory }
+        Gate { directory }
     }
 
     /// The gate's directory. A job that runs in an image must mount it.
-    pub(crate) fn folder(&self) -> &Path {
-        &self.folder
+    pub(crate) fn directory(&self) -> &Path {
+        &self.directory
     }
 
     /// The script for `bash -c`. Each time that a rank starts, it appends its PID to the file named
     /// after its rank number. It then waits for the gate to open, and exits with the given code.
     pub(crate) fn script(&self) -> String {
-        let dir = self.folder.display();
+        let dir = self.directory.display();
         format!(
             "echo $$ >> {dir}/$YARD_RANK; \
              until [ -s {dir}/open ]; do sleep 0.1; done; exit $(cat {dir}/open)"
@@ -46,24 +46,24 @@ impl Gate {
     }
 
     /// Waits until a rank has started at least `count` times. Returns the PID of each start.
-    pub(crate) fn starts(&self, rank: u32, count: usize) -> Vec<i32> {
-        await_pids(&self.folder.join(rank.to_string()), count)
+    pub(crate) fn await_starts(&self, rank: u32, count: usize) -> Vec<i32> {
+        await_pids(&self.directory.join(rank.to_string()), count)
     }
 
     /// Waits until a rank has started, and returns its process.
     ///
     /// # Panics
     /// If the rank was started more than once, or has exited.
-    pub(crate) fn only_process(&self, rank: u32) -> Process {
-        let pids = self.starts(rank, 1);
+    pub(crate) fn await_sole_process(&self, rank: u32) -> Process {
+        let pids = self.await_starts(rank, 1);
         assert_eq!(pids.len(), 1, "rank {rank} was started again: {pids:?}");
         Process::find(pids[0]).unwrap_or_else(|| panic!("rank {rank} has ended"))
     }
 
     /// Opens the gate: the ranks exit with `exit_code`.
     pub(crate) fn open(&self, exit_code: u8) {
-        let temp_file = self.folder.join("open.part");
+        let temp_file = self.directory.join("open.part");
         fs::write(&temp_file, format!("{exit_code}\n")).expect("a file can be written");
-        fs::rename(temp_file, self.folder.join("open")).expect("a file can be renamed");
+        fs::rename(temp_file, self.directory.join("open")).expect("a file can be renamed");
     }
 }

@@ -11,7 +11,7 @@ use std::process::{Child, Command, Stdio};
 
 /// Kills all processes whose command line contains `$FOLDER`, and removes that directory. It also
 /// runs `yard dev reset`, because the command lines of ranks do not contain that path.
-const HOME: &str = r#"
+const HOME_CLEANUP: &str = r#"
 end_all() {
     for file in $(printf '%s\n' "$FOLDER" | grep -lsaF -f - /proc/[0-9]*/cmdline); do
         pid="${file#/proc/}"
@@ -25,55 +25,59 @@ rm -rf -- "$FOLDER"
 "#;
 
 /// Removes the network namespaces `$NAMES`.
-const NETWORK: &str = r#"for name in $NAMES; do ip netns del "$name"; done"#;
+const NETWORK_CLEANUP: &str = r#"for name in $NAMES; do ip netns del "$name"; done"#;
 
 /// Unmounts everything in `$FOLDER`, and removes that directory. The processes that were blocked on
 /// those mounts were killed with the test.
-const MOUNTS: &str = r#"
+const MOUNTS_CLEANUP: &str = r#"
 for part in "$FOLDER"/*; do umount -l "$part"; done
 rm -rf --one-file-system -- "$FOLDER"
 "#;
 
 /// A shell that runs a cleanup script if the test dies before it drops this value.
 #[derive(Debug)]
-pub(crate) struct Guard(Child);
+pub(crate) struct CleanupGuard(Child);
 
-impl Guard {
+impl CleanupGuard {
     /// Guards a test's home directory. `program` is the `yard` that the test runs, and `vars` is
     /// its environment.
-    pub(crate) fn of_home(directory: &OsStr, program: &OsStr, vars: &[(&str, &OsStr)]) -> Guard {
+    pub(crate) fn for_home(
+        directory: &OsStr,
+        program: &OsStr,
+        vars: &[(&str, &OsStr)],
+    ) -> CleanupGuard {
         let all_vars = [&[("FOLDER", directory), ("PROGRAM", program)], vars].concat();
-        Guard::start(HOME, &all_vars)
+        CleanupGuard::start(HOME_CLEANUP, &all_vars)
     }
 
     /// Guards network namespaces. `names` is separated by spaces.
-    pub(crate) fn of_network(names: &str) -> Guard {
-        Guard::start(NETWORK, &[("NAMES", OsStr::new(names))])
+    pub(crate) fn for_network(names: &str) -> CleanupGuard {
+        CleanupGuard::start(NETWORK_CLEANUP, &[("NAMES", OsStr::new(names))])
     }
 
     /// Guards a directory in which file systems are mounted.
-    pub(crate) fn of_mounts(directory: &OsStr) -> Guard {
-        Guard::start(MOUNTS, &[("FOLDER", directory)])
+    pub(crate) fn for_mounts(directory: &OsStr) -> CleanupGuard {
+        CleanupGuard::start(MOUNTS_CLEANUP, &[("FOLDER", directory)])
     }
 
-    fn start(cleanup_script: &str, vars: &[(&str, &OsStr)]) -> Guard {
+    fn start(cleanup_script: &str, vars: &[(&str, &OsStr)]) -> CleanupGuard {
         let script = format!("read -r told && exit 0\n{cleanup_script}");
         let mut shell = Command::new("sh");
         // Paths are passed in the environment, and the shell runs in `/`. So it neither matches a
         // search for the test's processes nor keeps the test's directories busy.
         shell.args(["-c", &script]).envs(vars.iter().copied()).current_dir("/").process_group(0);
         shell.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
-        Guard(shell.spawn().expect("a shell can be started"))
+        CleanupGuard(shell.spawn().expect("a shell can be started"))
     }
 
     /// Closes the pipe as the death of the test would, and waits until the cleanup has finished.
-    fn abandon(mut self) {
+    fn simulate_killed_test(mut self) {
         drop(self.0.stdin.take());
         self.0.wait().expect("a child can be waited for");
     }
 }
 
-impl Drop for Guard {
+impl Drop for CleanupGuard {
     fn drop(&mut self) {
         if let Some(mut pipe) = self.0.stdin.take() {
             // The write only fails if the shell has already exited.
@@ -86,14 +90,14 @@ impl Drop for Guard {
 mod tests {
     use super::*;
     use crate::world::process::Process;
-    use crate::world::{Home, await_true, need_root, private_folder};
+    use crate::world::{Home, await_true, create_private_dir, require_root};
 
     #[test]
-    fn what_a_killed_test_leaves_goes() {
+    fn processes_and_files_of_a_killed_test_are_removed() {
         // A subdirectory plays the home of the killed test.
         let home = Home::new();
         let directory = home.path("killed");
-        private_folder(&directory);
+        create_private_dir(&directory);
         let file = directory.join("log");
         std::fs::write(&file, "").expect("a file can be written");
         let mut leftover_child =
@@ -103,23 +107,24 @@ mod tests {
         let config = path_in_home("config");
         let data = path_in_home("data");
         let vars: [(&str, &OsStr); 2] = [("XDG_CONFIG_HOME", &config), ("XDG_DATA_HOME", &data)];
-        let guard = Guard::of_home(directory.as_os_str(), OsStr::new("true"), &vars);
+        let guard = CleanupGuard::for_home(directory.as_os_str(), OsStr::new("true"), &vars);
         drop(guard);
-        assert!(process.lives() && directory.exists(), "a dropped guard must not clean up");
-        Guard::of_home(directory.as_os_str(), OsStr::new("true"), &vars).abandon();
+        assert!(process.is_alive() && directory.exists(), "a dropped guard must not clean up");
+        CleanupGuard::for_home(directory.as_os_str(), OsStr::new("true"), &vars)
+            .simulate_killed_test();
         let _ = leftover_child.wait();
-        await_true("the process is gone", || !process.lives());
+        await_true("the process is gone", || !process.is_alive());
         assert!(!directory.exists());
     }
 
     #[test]
-    fn the_network_of_a_killed_test_goes_as_root() {
-        need_root();
+    fn network_of_a_killed_test_is_removed_as_root() {
+        require_root();
         let name = format!("yard-guard-{}", std::process::id());
         let namespace_exists = || std::path::Path::new("/run/netns").join(&name).exists();
         let status = Command::new("ip").args(["netns", "add", &name]).status();
         assert!(status.expect("ip is installed").success() && namespace_exists());
-        Guard::of_network(&format!("{name} yard-that-never-was")).abandon();
+        CleanupGuard::for_network(&format!("{name} yard-that-never-was")).simulate_killed_test();
         assert!(!namespace_exists());
     }
 }

@@ -1,8 +1,8 @@
 //! A FUSE file system that hangs. A process that waits for it cannot be killed until the file
 //! system is aborted.
 
-use super::guard::Guard;
-use super::private_folder;
+use super::create_private_dir;
+use super::guard::CleanupGuard;
 use std::fs::{self, File};
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
@@ -14,16 +14,16 @@ use std::thread::JoinHandle;
 /// A mounted file system that reads every request, but answers only `FUSE_INIT`. The kernel sends
 /// no other request before that answer.
 pub(crate) struct HungFilesystem {
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
     /// The file in `fusectl` that aborts the connection when it is written to.
-    abort: PathBuf,
-    asked: Arc<AtomicBool>,
+    abort_file: PathBuf,
+    has_pending_request: Arc<AtomicBool>,
     server: Option<JoinHandle<()>>,
-    _guard: Guard,
+    _guard: CleanupGuard,
 }
 
 /// Runs `mount`, and returns whether it succeeded. A FUSE `device` is passed as its stdin.
-fn mount(fs_type: &str, options: &str, mount_point: &Path, device: Option<&File>) -> bool {
+fn run_mount(fs_type: &str, options: &str, mount_point: &Path, device: Option<&File>) -> bool {
     let mut command = Command::new("mount");
     command
         .args(["-i", "-t", fs_type, "-o", options, fs_type])
@@ -37,7 +37,7 @@ fn mount(fs_type: &str, options: &str, mount_point: &Path, device: Option<&File>
 
 /// The minor device number of a mount, which names its FUSE connection. It comes from `mountinfo`,
 /// because `stat` on the file system would hang.
-fn number_of(mount_point: &Path) -> String {
+fn minor_device_number(mount_point: &Path) -> String {
     const DEVICE_FIELD: usize = 2;
     const MOUNT_POINT_FIELD: usize = 4;
     let mounts = fs::read_to_string("/proc/self/mountinfo").expect("mounts can be read");
@@ -51,36 +51,36 @@ fn number_of(mount_point: &Path) -> String {
 impl HungFilesystem {
     /// Mounts the file system in a new temporary directory. Needs root.
     pub(crate) fn mount() -> HungFilesystem {
-        super::need_root();
+        super::require_root();
         let device = File::options().read(true).write(true).open("/dev/fuse");
         let device = device.expect("this test needs FUSE: modprobe fuse");
         let directory = tempfile::Builder::new().prefix("yard-silence-").tempdir();
         let directory = directory.expect("a directory can be created");
-        let guard = Guard::of_mounts(directory.path().as_os_str());
+        let guard = CleanupGuard::for_mounts(directory.path().as_os_str());
         let mount_point = directory.path().join("place");
         let control_dir = directory.path().join("control");
-        [&mount_point, &control_dir].into_iter().for_each(|path| private_folder(path));
+        [&mount_point, &control_dir].into_iter().for_each(|path| create_private_dir(path));
         let options = "fd=0,rootmode=40000,user_id=0,group_id=0";
         assert!(
-            mount("fuse", options, &mount_point, Some(&device)),
+            run_mount("fuse", options, &mount_point, Some(&device)),
             "this test needs to mount FUSE"
         );
-        let abort_file = control_dir.join(number_of(&mount_point)).join("abort");
+        let abort_file = control_dir.join(minor_device_number(&mount_point)).join("abort");
         let has_pending_request = Arc::new(AtomicBool::new(false));
         let server = {
             let has_pending_request = Arc::clone(&has_pending_request);
             std::thread::spawn(move || serve(device, &has_pending_request))
         };
         let filesystem = HungFilesystem {
-            folder: directory,
-            abort: abort_file,
-            asked: has_pending_request,
+            directory,
+            abort_file,
+            has_pending_request,
             server: Some(server),
             _guard: guard,
         };
-        let is_control_mounted = mount("fusectl", "rw", &control_dir, None);
+        let is_control_mounted = run_mount("fusectl", "rw", &control_dir, None);
         assert!(
-            is_control_mounted && filesystem.abort.exists(),
+            is_control_mounted && filesystem.abort_file.exists(),
             "fusectl must provide the abort file"
         );
         filesystem
@@ -88,31 +88,33 @@ impl HungFilesystem {
 
     /// The path of a file on this file system. Opening it blocks.
     pub(crate) fn file(&self) -> PathBuf {
-        self.folder.path().join("place/file")
+        self.directory.path().join("place/file")
     }
 
     /// Whether the server has read a request. Only from then on is the waiting process unkillable.
-    pub(crate) fn is_asked(&self) -> bool {
-        self.asked.load(Ordering::Relaxed)
+    pub(crate) fn has_pending_request(&self) -> bool {
+        self.has_pending_request.load(Ordering::Relaxed)
     }
 
     /// Aborts the FUSE connection, so that all waiting requests fail.
     pub(crate) fn abort(&mut self) {
         let Some(server) = self.server.take() else { return };
         // The server thread reads from the device until the abort, so joining it first would hang.
-        fs::write(&self.abort, "1").expect("the file system can be aborted");
+        fs::write(&self.abort_file, "1").expect("the file system can be aborted");
         let _ = server.join();
     }
 }
 
 impl Drop for HungFilesystem {
     fn drop(&mut self) {
-        if self.abort.exists() {
+        if self.abort_file.exists() {
             self.abort();
         }
         for mount_name in ["control", "place"] {
-            let _ =
-                Command::new("umount").arg("-l").arg(self.folder.path().join(mount_name)).status();
+            let _ = Command::new("umount")
+                .arg("-l")
+                .arg(self.directory.path().join(mount_name))
+                .status();
         }
     }
 }

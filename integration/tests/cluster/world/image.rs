@@ -1,6 +1,6 @@
 //! Builds OCI container images in memory, for tests.
 
-use crate::chance::Chance;
+use crate::chance::SeededRng;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use serde_json::{Value, json};
@@ -13,9 +13,9 @@ use tar::{Builder, EntryType, Header};
 use yard_runtime::digest::{Sha256, hex};
 
 /// The prefix of all OCI media types.
-const OCI: &str = "application/vnd.oci.image";
+const MEDIA_TYPE_PREFIX: &str = "application/vnd.oci.image";
 /// The program from Debian's busybox-static, which needs no shared library.
-const BUSYBOX: &str = "/bin/busybox";
+const BUSYBOX_PATH: &str = "/bin/busybox";
 
 /// A content-addressed part of an image: a layer, configuration, manifest or index.
 #[derive(Clone)]
@@ -23,7 +23,7 @@ pub(crate) struct Blob {
     pub(crate) bytes: Arc<Vec<u8>>,
     /// The digest, including the prefix `sha256:`.
     pub(crate) digest: String,
-    kind: String,
+    media_type: String,
 }
 
 impl Blob {
@@ -31,17 +31,17 @@ impl Blob {
         Blob {
             digest: digest(&bytes),
             bytes: Arc::new(bytes),
-            kind: format!("{OCI}.{media_subtype}"),
+            media_type: format!("{MEDIA_TYPE_PREFIX}.{media_subtype}"),
         }
     }
 
     /// The digest's hexadecimal digits, without the prefix.
-    pub(crate) fn hex(&self) -> &str {
+    pub(crate) fn digest_hex(&self) -> &str {
         self.digest.trim_start_matches("sha256:")
     }
 
     fn descriptor(&self) -> Value {
-        json!({"mediaType": self.kind, "digest": self.digest, "size": self.bytes.len()})
+        json!({"mediaType": self.media_type, "digest": self.digest, "size": self.bytes.len()})
     }
 }
 
@@ -52,9 +52,9 @@ fn digest(bytes: &[u8]) -> String {
 }
 
 /// Builds a manifest or an index: JSON with a schema version and its own media type.
-fn document(media_subtype: &str, mut value: Value) -> Blob {
+fn json_document(media_subtype: &str, mut value: Value) -> Blob {
     value["schemaVersion"] = 2.into();
-    value["mediaType"] = format!("{OCI}.{media_subtype}").into();
+    value["mediaType"] = format!("{MEDIA_TYPE_PREFIX}.{media_subtype}").into();
     Blob::new(media_subtype, value.to_string().into_bytes())
 }
 
@@ -69,21 +69,27 @@ impl Layer {
 
     /// A layer with BusyBox and links for all of its applets. It has no bash.
     pub(crate) fn busybox() -> Layer {
-        let program = fs::read(BUSYBOX).expect("install busybox-static");
-        let applets = tool(BUSYBOX, &["--list"]);
+        let program = fs::read(BUSYBOX_PATH).expect("install busybox-static");
+        let applets = run_tool(BUSYBOX_PATH, &["--list"]);
         let layer = Layer::new().directory("bin", 0o755).directory("root", 0o700);
         let layer = layer.file("bin/busybox", 0o755, program).directory("etc", 0o755);
-        let layer = layer.text("etc/passwd", "root:x:0:0::/root:/bin/sh\n");
+        let layer = layer.text_file("etc/passwd", "root:x:0:0::/root:/bin/sh\n");
         let applets = applets.lines().filter(|applet| *applet != "busybox");
-        applets.fold(layer, |layer, applet| layer.link(&format!("bin/{applet}"), "busybox"))
+        applets.fold(layer, |layer, applet| layer.symlink(&format!("bin/{applet}"), "busybox"))
     }
 
     pub(crate) fn file(self, path: &str, mode: u32, bytes: impl AsRef<[u8]>) -> Layer {
-        self.file_of(0, path, mode, bytes.as_ref())
+        self.file_owned_by(0, path, mode, bytes.as_ref())
     }
 
     /// Adds a file whose uid and gid are `owner`.
-    pub(crate) fn file_of(mut self, owner: u64, path: &str, mode: u32, bytes: &[u8]) -> Layer {
+    pub(crate) fn file_owned_by(
+        mut self,
+        owner: u64,
+        path: &str,
+        mode: u32,
+        bytes: &[u8],
+    ) -> Layer {
         let mut header = header(EntryType::Regular, mode, bytes.len());
         header.set_uid(owner);
         header.set_gid(owner);
@@ -92,22 +98,22 @@ impl Layer {
     }
 
     /// Adds a world-readable text file.
-    pub(crate) fn text(self, path: &str, text: &str) -> Layer {
+    pub(crate) fn text_file(self, path: &str, text: &str) -> Layer {
         self.file(path, 0o644, text)
     }
 
     /// Adds a file of `len` incompressible bytes.
-    pub(crate) fn noise(self, path: &str, len: usize) -> Layer {
-        let mut rng = Chance::new(0, path);
-        self.file(path, 0o644, (0..len).map(|_| rng.next() as u8).collect::<Vec<_>>())
+    pub(crate) fn random_file(self, path: &str, len: usize) -> Layer {
+        let mut rng = SeededRng::new(0, path);
+        self.file(path, 0o644, (0..len).map(|_| rng.next_u64() as u8).collect::<Vec<_>>())
     }
 
     pub(crate) fn directory(self, path: &str, mode: u32) -> Layer {
-        self.directory_of(0, path, mode)
+        self.directory_owned_by(0, path, mode)
     }
 
     /// Adds a directory whose uid and gid are `owner`.
-    pub(crate) fn directory_of(mut self, owner: u64, path: &str, mode: u32) -> Layer {
+    pub(crate) fn directory_owned_by(mut self, owner: u64, path: &str, mode: u32) -> Layer {
         let mut header = header(EntryType::Directory, mode, 0);
         header.set_uid(owner);
         header.set_gid(owner);
@@ -115,22 +121,22 @@ impl Layer {
         self
     }
 
-    pub(crate) fn link(self, path: &str, target: &str) -> Layer {
-        self.link_of(EntryType::Symlink, path, target)
+    pub(crate) fn symlink(self, path: &str, target: &str) -> Layer {
+        self.append_link(EntryType::Symlink, path, target)
     }
 
     /// Adds a hard link to a file of this layer or a lower one.
     pub(crate) fn hard_link(self, path: &str, target: &str) -> Layer {
-        self.link_of(EntryType::Link, path, target)
+        self.append_link(EntryType::Link, path, target)
     }
 
-    fn link_of(mut self, kind: EntryType, path: &str, target: &str) -> Layer {
+    fn append_link(mut self, kind: EntryType, path: &str, target: &str) -> Layer {
         self.0.append_link(&mut header(kind, 0o755, 0), path, target).expect("the path is valid");
         self
     }
 
     /// Finishes the uncompressed archive.
-    pub(crate) fn tar(self) -> Vec<u8> {
+    pub(crate) fn into_tar(self) -> Vec<u8> {
         self.0.into_inner().expect("writing to memory succeeds")
     }
 }
@@ -161,23 +167,23 @@ impl Image {
     /// An image for this machine's architecture, without layers. Fails the test unless it runs as
     /// root, which running an image requires.
     pub(crate) fn empty() -> Image {
-        super::need_root();
+        super::require_root();
         let architecture = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
         Image { layers: Vec::new(), diff_ids: Vec::new(), config: json!({}), architecture }
     }
 
     pub(crate) fn busybox() -> Image {
-        Image::empty().with(Layer::busybox())
+        Image::empty().with_layer(Layer::busybox())
     }
 
     /// A BusyBox image whose file `/name` contains `name`.
     pub(crate) fn named(name: &str) -> Image {
-        Image::busybox().with(Layer::new().text("name", &format!("{name}\n")))
+        Image::busybox().with_layer(Layer::new().text_file("name", &format!("{name}\n")))
     }
 
     /// Adds a layer, compressed with gzip.
-    pub(crate) fn with(mut self, layer: Layer) -> Image {
-        let tar = layer.tar();
+    pub(crate) fn with_layer(mut self, layer: Layer) -> Image {
+        let tar = layer.into_tar();
         let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
         encoder.write_all(&tar).expect("writing to memory succeeds");
         self.diff_ids.push(digest(&tar));
@@ -195,16 +201,16 @@ impl Image {
     }
 
     /// Sets the runtime configuration, such as `Env` and `User`.
-    pub(crate) fn configured(self, config: Value) -> Image {
+    pub(crate) fn with_config(self, config: Value) -> Image {
         Image { config, ..self }
     }
 
     /// Changes the architecture to one on which the tests never run.
-    pub(crate) fn foreign(self) -> Image {
+    pub(crate) fn with_foreign_architecture(self) -> Image {
         Image { architecture: "s390x", ..self }
     }
 
-    fn config(&self) -> Blob {
+    fn config_blob(&self) -> Blob {
         let config = json!({
             "architecture": self.architecture,
             "os": "linux",
@@ -216,13 +222,13 @@ impl Image {
 
     pub(crate) fn manifest(&self) -> Blob {
         let layers: Vec<Value> = self.layers.iter().map(Blob::descriptor).collect();
-        let manifest = json!({"config": self.config().descriptor(), "layers": layers});
-        document("manifest.v1+json", manifest)
+        let manifest = json!({"config": self.config_blob().descriptor(), "layers": layers});
+        json_document("manifest.v1+json", manifest)
     }
 
     /// All blobs that the manifest refers to: the configuration and the layers.
     pub(crate) fn blobs(&self) -> Vec<Blob> {
-        std::iter::once(self.config()).chain(self.layers.iter().cloned()).collect()
+        std::iter::once(self.config_blob()).chain(self.layers.iter().cloned()).collect()
     }
 
     /// Builds a multi-architecture index of the images.
@@ -233,7 +239,7 @@ impl Image {
             descriptor
         };
         let manifests: Vec<Value> = images.iter().map(index_entry).collect();
-        document("index.v1+json", json!({ "manifests": manifests }))
+        json_document("index.v1+json", json!({ "manifests": manifests }))
     }
 
     /// Writes the image to a directory as an OCI image layout. Returns its reference.
@@ -241,7 +247,8 @@ impl Image {
         let blob_dir = directory.join("blobs/sha256");
         fs::create_dir_all(&blob_dir).expect("a directory can be created");
         for blob in self.blobs().into_iter().chain([self.manifest()]) {
-            fs::write(blob_dir.join(blob.hex()), &*blob.bytes).expect("a file can be written");
+            fs::write(blob_dir.join(blob.digest_hex()), &*blob.bytes)
+                .expect("a file can be written");
         }
         fs::write(directory.join("index.json"), &*Image::index(&[self]).bytes)
             .expect("a file can be written");
@@ -252,7 +259,7 @@ impl Image {
 }
 
 /// Runs a system program, which must succeed. Returns its stdout.
-pub(crate) fn tool(program: &str, args: &[&str]) -> String {
+pub(crate) fn run_tool(program: &str, args: &[&str]) -> String {
     let output = Command::new(program).args(args).output();
     let output =
         output.unwrap_or_else(|error| panic!("{program}: {error}; scripts/test installs it"));

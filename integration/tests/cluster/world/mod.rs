@@ -2,20 +2,20 @@
 //! and data, and [`Cluster`], a cluster in such a home. Both are removed when the test ends.
 
 pub(crate) mod clients;
+pub(crate) mod fault_proxy;
 pub(crate) mod gate;
 pub(crate) mod guard;
 pub(crate) mod hung_filesystem;
 pub(crate) mod image;
-pub(crate) mod logbook;
 pub(crate) mod network;
 pub(crate) mod process;
+pub(crate) mod raft_log;
 pub(crate) mod registry;
 pub(crate) mod ssh_server;
 pub(crate) mod trio;
-pub(crate) mod wires;
 pub(crate) mod yard;
 
-use guard::Guard;
+use guard::CleanupGuard;
 use process::Process;
 use serde_json::Value;
 use std::ffi::OsStr;
@@ -25,36 +25,36 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
-use yard::{Ran, Yard};
+use yard::{CommandResult, YardCommand};
 use yard_integration::NEXT_VERSION_MARK;
 
 /// How long a test waits for a condition or a command. It only catches hangs: with five tests on
 /// two cores, a `pip install` alone can take a minute.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(240);
+pub(crate) const HANG_TIMEOUT: Duration = Duration::from_secs(240);
 /// The shortest pause between two checks of a condition.
-const LOOK: Duration = Duration::from_millis(10);
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);
 /// The longest pause between two checks of a condition.
-const LOOK_MAX: Duration = Duration::from_millis(250);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(250);
 /// The `PATH` for `yard`. It has only system directories, so that no test depends on the
 /// developer's pyenv or conda.
-const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+const SYSTEM_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// The name that `yard dev` gives to the first coordinator's daemon and files.
 pub(crate) const COORDINATOR: &str = "coordinator";
 /// The ports that tests use: above those of `yard dev`, and below the kernel's ephemeral ports.
 const PORTS: std::ops::Range<u16> = 17_100..18_100;
 /// A test reserves a port number by listening on it at this otherwise unused loopback address. So
 /// two tests never choose the same port.
-const RESERVE: Ipv4Addr = Ipv4Addr::new(127, 0, 77, 1);
+const RESERVATION_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 77, 1);
 /// Resource flags for a small job, so that many jobs fit on one node.
-pub(crate) const SMALL: [&str; 4] = ["--cpus", "0.1", "--memory", "32MiB"];
+pub(crate) const SMALL_JOB: [&str; 4] = ["--cpus", "0.1", "--memory", "32MiB"];
 
 /// Fails the test unless it runs as root.
-pub(crate) fn need_root() {
+pub(crate) fn require_root() {
     assert!(rustix::process::geteuid().is_root(), "this test needs root: run it with sudo");
 }
 
 /// Fails with a clear message, instead of a timeout, if the system's Python lacks a module.
-pub(crate) fn need_python(modules: &[&str]) {
+pub(crate) fn require_python_modules(modules: &[&str]) {
     let script = "import importlib.util, sys; \
                  sys.exit(not all(map(importlib.util.find_spec, sys.argv[1:])))";
     let status = Command::new("/usr/bin/python3").args(["-c", script]).args(modules).status();
@@ -63,7 +63,7 @@ pub(crate) fn need_python(modules: &[&str]) {
 }
 
 /// The path of a tool that `scripts/test` installs in `target/`. Fails the test if it is missing.
-pub(crate) fn installed(path: &str) -> PathBuf {
+pub(crate) fn installed_path(path: &str) -> PathBuf {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("a crate has a repository");
     let path = root.join("target").join(path);
     let fix = "run scripts/test, with --all for an ignored test";
@@ -76,16 +76,16 @@ pub(crate) fn installed(path: &str) -> PathBuf {
 /// # Panics
 /// After [`HANG_TIMEOUT`], with the description.
 pub(crate) fn await_some<T>(description: &str, mut poll: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + HANG_TIMEOUT;
     loop {
         let started_at = Instant::now();
         if let Some(value) = poll() {
             return value;
         }
-        assert!(Instant::now() < deadline, "after {PATIENCE:?} still not: {description}");
+        assert!(Instant::now() < deadline, "after {HANG_TIMEOUT:?} still not: {description}");
         // A check that starts `yard` is expensive. Sleep eight times as long as it took, to leave
         // most of the CPU to the cluster.
-        std::thread::sleep((8 * started_at.elapsed()).clamp(LOOK, LOOK_MAX));
+        std::thread::sleep((8 * started_at.elapsed()).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX));
     }
 }
 
@@ -98,7 +98,7 @@ pub(crate) fn await_true(description: &str, mut poll: impl FnMut() -> bool) {
 #[derive(Debug)]
 pub(crate) struct Port {
     pub(crate) number: u16,
-    _reserved: TcpListener,
+    _reservation: TcpListener,
 }
 
 impl Port {
@@ -108,10 +108,10 @@ impl Port {
         let offset = std::process::id() as usize % PORTS.len();
         let numbers = PORTS.cycle().skip(offset).take(PORTS.len());
         let mut free_ports = numbers.filter_map(|number| {
-            let reservation = TcpListener::bind((RESERVE, number)).ok()?;
+            let reservation = TcpListener::bind((RESERVATION_ADDRESS, number)).ok()?;
             // The port must also be free at the address that the cluster uses.
             TcpListener::bind((Ipv4Addr::LOCALHOST, number)).ok()?;
-            Some(Port { number, _reserved: reservation })
+            Some(Port { number, _reservation: reservation })
         });
         free_ports.next().expect("a port is free")
     }
@@ -123,17 +123,17 @@ impl Port {
 }
 
 /// Creates a directory with mode 0700: `yard` refuses directories that other users can access.
-pub(crate) fn private_folder(path: &Path) {
+pub(crate) fn create_private_dir(path: &Path) {
     let mut builder = fs::DirBuilder::new();
     builder.recursive(true).mode(0o700).create(path).expect("a directory can be created");
 }
 
 /// A temporary home directory, with a user's configuration, data and working directory.
 pub(crate) struct Home {
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
     /// The `yard` program that commands in this home run.
     program: PathBuf,
-    _guard: Guard,
+    _guard: CleanupGuard,
 }
 
 impl Home {
@@ -150,16 +150,16 @@ impl Home {
             ("XDG_CONFIG_HOME", config.as_os_str()),
             ("XDG_DATA_HOME", data.as_os_str()),
         ];
-        let guard = Guard::of_home(path.as_os_str(), program.as_os_str(), &vars);
-        let home = Home { folder: directory, program, _guard: guard };
+        let guard = CleanupGuard::for_home(path.as_os_str(), program.as_os_str(), &vars);
+        let home = Home { directory, program, _guard: guard };
         for subdirectory in ["config", "data", "work", "bin"] {
-            private_folder(&home.path(subdirectory));
+            create_private_dir(&home.path(subdirectory));
         }
         home
     }
 
     /// Creates a home with its own copy of `yard`, which [`Home::install`] can replace.
-    pub(crate) fn with_program() -> Home {
+    pub(crate) fn with_replaceable_program() -> Home {
         let mut home = Home::new();
         home.program = home.path("bin/yard");
         home.install(&yard::program());
@@ -168,14 +168,17 @@ impl Home {
 
     /// The path of a `yard` that acts as the next version: a copy with a marker appended. It is
     /// created on first use.
-    pub(crate) fn next_version(&self) -> PathBuf {
+    pub(crate) fn next_version_program(&self) -> PathBuf {
         let path = self.path("bin/yard-next");
         if !path.exists() {
             // Another process writes the file. If this one did, a concurrent fork could inherit the
             // open file, and executing it would fail with `ETXTBSY`.
             let script = r#"cp "$0" "$1" && printf %s "$2" >>"$1""#;
             let destination = path.display().to_string();
-            image::tool("sh", &["-c", script, yard::BUILT, &destination, NEXT_VERSION_MARK]);
+            image::run_tool(
+                "sh",
+                &["-c", script, yard::BUILT_PROGRAM, &destination, NEXT_VERSION_MARK],
+            );
         }
         path
     }
@@ -194,58 +197,62 @@ impl Home {
 
     /// A path inside the home.
     pub(crate) fn path(&self, relative_path: &str) -> PathBuf {
-        self.folder.path().join(relative_path)
+        self.directory.path().join(relative_path)
     }
 
     /// A directory that comes first in `PATH`, so that a test can override system programs.
-    pub(crate) fn programs(&self) -> PathBuf {
+    pub(crate) fn programs_dir(&self) -> PathBuf {
         self.path("programs")
     }
 
     /// The working directory of commands, from which jobs are submitted.
-    pub(crate) fn work(&self) -> PathBuf {
+    pub(crate) fn work_dir(&self) -> PathBuf {
         self.path("work")
     }
 
     /// Builds a `yard` command for the user of this home.
-    pub(crate) fn yard<S: AsRef<std::ffi::OsStr>>(&self, args: &[S]) -> Yard {
-        self.yard_with(&self.path("config"), args)
+    pub(crate) fn yard<S: AsRef<std::ffi::OsStr>>(&self, args: &[S]) -> YardCommand {
+        self.yard_with_config(&self.path("config"), args)
     }
 
     /// Builds a `yard` command with another configuration directory, and so for another user.
-    pub(crate) fn yard_with<S: AsRef<std::ffi::OsStr>>(
+    pub(crate) fn yard_with_config<S: AsRef<std::ffi::OsStr>>(
         &self,
         config_dir: &Path,
         args: &[S],
-    ) -> Yard {
-        self.yard_by(&self.program, config_dir, args)
+    ) -> YardCommand {
+        self.build_command(&self.program, config_dir, args)
     }
 
     /// Builds a command with another version of `yard`, for the user of this home.
-    pub(crate) fn yard_of<S: AsRef<std::ffi::OsStr>>(&self, program: &Path, args: &[S]) -> Yard {
-        self.yard_by(program, &self.path("config"), args)
+    pub(crate) fn yard_with_program<S: AsRef<std::ffi::OsStr>>(
+        &self,
+        program: &Path,
+        args: &[S],
+    ) -> YardCommand {
+        self.build_command(program, &self.path("config"), args)
     }
 
-    fn yard_by<S: AsRef<std::ffi::OsStr>>(
+    fn build_command<S: AsRef<std::ffi::OsStr>>(
         &self,
         program: &Path,
         config_dir: &Path,
         args: &[S],
-    ) -> Yard {
-        let search_path = format!("{}:{PATH}", self.programs().display());
-        Yard::new(program, args)
+    ) -> YardCommand {
+        let search_path = format!("{}:{SYSTEM_PATH}", self.programs_dir().display());
+        YardCommand::new(program, args)
             .env("PATH", Path::new(&search_path))
-            .env("HOME", self.folder.path())
+            .env("HOME", self.directory.path())
             .env("XDG_CONFIG_HOME", config_dir)
             .env("XDG_DATA_HOME", &self.path("data"))
-            .directory(&self.work())
+            .directory(&self.work_dir())
     }
 }
 
 impl Drop for Home {
     /// Kills leftover processes: those whose command line contains this home's path.
     fn drop(&mut self) {
-        for process in process::started_with(self.folder.path()) {
+        for process in process::processes_with_path(self.directory.path()) {
             process.kill();
         }
     }
@@ -272,18 +279,18 @@ impl Cluster {
     }
 
     /// Starts a cluster with additional flags for `yard dev`.
-    pub(crate) fn start_with(node_count: u16, flags: &[&str]) -> Cluster {
+    pub(crate) fn start_with_flags(node_count: u16, flags: &[&str]) -> Cluster {
         Cluster::start_with_long_lease(Home::new(), node_count, flags)
     }
 
     /// Starts a cluster whose `yard` program can be replaced.
-    pub(crate) fn start_to_upgrade(node_count: u16) -> Cluster {
-        Cluster::start_with_long_lease(Home::with_program(), node_count, &[])
+    pub(crate) fn start_upgradable(node_count: u16) -> Cluster {
+        Cluster::start_with_long_lease(Home::with_replaceable_program(), node_count, &[])
     }
 
     fn start_with_long_lease(home: Home, node_count: u16, flags: &[&str]) -> Cluster {
         let cluster = Cluster::start_in(home, node_count, "longest_lease_ms = 60000\n", flags);
-        cluster.yard(&["pool", "set", "default", "--lease", "1m"]).ok();
+        cluster.yard(&["pool", "set", "default", "--lease", "1m"]).run_ok();
         cluster
     }
 
@@ -291,18 +298,18 @@ impl Cluster {
     fn start_in(home: Home, node_count: u16, settings: &str, flags: &[&str]) -> Cluster {
         let cluster = Cluster { home, port: Port::reserve() };
         let address = cluster.port.address();
-        private_folder(&cluster.dev(""));
-        let data_dir = cluster.dev(COORDINATOR);
+        create_private_dir(&cluster.dev_path(""));
+        let data_dir = cluster.dev_path(COORDINATOR);
         let config = format!("folder = {data_dir:?}\nlisten = {address:?}\n{settings}");
-        let config_file = cluster.dev("coordinator.toml");
+        let config_file = cluster.dev_path("coordinator.toml");
         fs::write(&config_file, config).expect("a file can be written");
         let config_file = config_file.display().to_string();
         let init_args =
             ["coordinator", "init", &address, "--config", &config_file, "--name", "dev"];
-        cluster.yard(&init_args).ok();
+        cluster.yard(&init_args).run_ok();
         cluster
             .yard(&[&["dev", "--nodes", &node_count.to_string(), "--detach"], flags].concat())
-            .ok();
+            .run_ok();
         // `yard dev` waits only briefly for the capabilities, and a submission prints a warning
         // while they are missing.
         await_true("all nodes have reported their capabilities", || {
@@ -313,25 +320,25 @@ impl Cluster {
     }
 
     /// A path inside the directory of `yard dev`, which has each daemon's data, log and PID file.
-    pub(crate) fn dev(&self, relative_path: &str) -> PathBuf {
+    pub(crate) fn dev_path(&self, relative_path: &str) -> PathBuf {
         self.home.path("data/yard/dev").join(relative_path)
     }
 
     /// Builds a `yard` command for the administrator.
-    pub(crate) fn yard<S: AsRef<std::ffi::OsStr>>(&self, args: &[S]) -> Yard {
+    pub(crate) fn yard<S: AsRef<std::ffi::OsStr>>(&self, args: &[S]) -> YardCommand {
         self.home.yard(args)
     }
 
     /// Submits a small job, and returns its id. `args` are flags, then `--` and the command.
     pub(crate) fn submit(&self, args: &[&str]) -> u64 {
-        let args = [&["submit"][..], &SMALL, args].concat();
-        let result = self.yard(&args).ok();
-        result.out.trim().parse().unwrap_or_else(|_| panic!("no id: {result}"))
+        let args = [&["submit"][..], &SMALL_JOB, args].concat();
+        let result = self.yard(&args).run_ok();
+        result.stdout.trim().parse().unwrap_or_else(|_| panic!("no id: {result}"))
     }
 
     /// Runs a `yard` command with `-o json`, and parses its stdout.
     pub(crate) fn json(&self, args: &[&str]) -> Value {
-        self.yard(&[args, &["-o", "json"]].concat()).ok().json()
+        self.yard(&[args, &["-o", "json"]].concat()).run_ok().json()
     }
 
     /// The JSON of `yard show` for a job.
@@ -341,26 +348,26 @@ impl Cluster {
 
     /// Waits up to a minute for a job to finish. Returns the exit code of `yard wait`.
     pub(crate) fn wait(&self, job: u64) -> i32 {
-        let result: Ran = self.yard(&["wait", &job.to_string(), "--timeout", "1m"]).run();
-        result.code
+        let result: CommandResult = self.yard(&["wait", &job.to_string(), "--timeout", "1m"]).run();
+        result.exit_code
     }
 
     /// The process of a running daemon, such as `coordinator` or the agent `n1`.
-    pub(crate) fn part(&self, name: &str) -> Process {
-        let pid_file = self.dev(&format!("{name}.pid"));
-        process::of_file(&pid_file).unwrap_or_else(|| panic!("{name} does not run"))
+    pub(crate) fn daemon(&self, name: &str) -> Process {
+        let pid_file = self.dev_path(&format!("{name}.pid"));
+        process::from_pid_file(&pid_file).unwrap_or_else(|| panic!("{name} does not run"))
     }
 
     /// Kills a daemon, and waits until it has exited.
     pub(crate) fn kill(&self, name: &str) {
-        let process = self.part(name);
+        let process = self.daemon(name);
         process.kill();
-        process.await_end();
+        process.await_exit();
     }
 
     /// Starts all daemons that are not running.
-    pub(crate) fn start_again(&self) {
-        self.yard(&["dev", "--detach"]).ok();
+    pub(crate) fn restart_stopped(&self) {
+        self.yard(&["dev", "--detach"]).run_ok();
     }
 }
 
@@ -370,18 +377,18 @@ impl Drop for Cluster {
             self.print_logs();
         }
         // Kill the daemons first: `yard dev reset` would stop them gracefully, one after another.
-        let entries = fs::read_dir(self.dev("")).into_iter().flatten().flatten();
+        let entries = fs::read_dir(self.dev_path("")).into_iter().flatten().flatten();
         let files = entries.map(|entry| entry.path());
         for file in
             files.filter(|file| file.extension().is_some_and(|extension| extension == "pid"))
         {
-            if let Some(process) = process::of_file(&file) {
+            if let Some(process) = process::from_pid_file(&file) {
                 process.kill();
             }
         }
         let reset_result = self.yard(&["dev", "reset", "--yes"]).run();
         // Dropping the home kills any leftover processes. A second panic would hide the first.
-        if reset_result.code != 0 && !std::thread::panicking() {
+        if reset_result.exit_code != 0 && !std::thread::panicking() {
             panic!("the cluster cannot be removed: {reset_result}");
         }
     }
@@ -390,7 +397,7 @@ impl Drop for Cluster {
 impl Cluster {
     /// Prints the last lines of each daemon's log, for a test that fails.
     fn print_logs(&self) {
-        let entries = fs::read_dir(self.dev("")).into_iter().flatten().flatten();
+        let entries = fs::read_dir(self.dev_path("")).into_iter().flatten().flatten();
         let files = entries.map(|entry| entry.path());
         for file in
             files.filter(|file| file.extension().is_some_and(|extension| extension == "log"))

@@ -5,7 +5,7 @@
 //! rule on the receiver blocks one direction between two machines. For partitions of whole groups
 //! and for packet loss, the switch drops packets with `nft`.
 
-use super::guard::Guard;
+use super::guard::CleanupGuard;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use std::os::fd::AsFd;
 use std::process::Command;
@@ -14,14 +14,14 @@ use std::process::Command;
 pub(crate) struct Network {
     /// The prefix of the names of all its namespaces.
     name: String,
-    machines: u8,
-    _guard: Guard,
+    machine_count: u8,
+    _guard: CleanupGuard,
 }
 
 impl Network {
     /// Creates the switch and the machines. Needs root.
     pub(crate) fn new(machine_count: u8) -> Network {
-        super::need_root();
+        super::require_root();
         // The PID alone could be that of a killed test whose namespaces still exist.
         let started_at = std::fs::metadata("/proc/self").and_then(|metadata| metadata.modified());
         let age = started_at.ok().and_then(|started_at| started_at.elapsed().ok());
@@ -31,22 +31,22 @@ impl Network {
         let namespaces: Vec<String> =
             machine_namespaces.chain([format!("{name}-switch")]).collect();
         let network = Network {
-            _guard: Guard::of_network(&namespaces.join(" ")),
+            _guard: CleanupGuard::for_network(&namespaces.join(" ")),
             name,
-            machines: machine_count,
+            machine_count,
         };
-        let switch = network.switch();
+        let switch = network.switch_namespace();
         ip(&format!("netns add {switch}"));
         ip(&format!("-n {switch} link add name sw0 type bridge"));
         ip(&format!("-n {switch} link set sw0 up"));
-        (1..=machine_count).for_each(|machine| network.add(machine));
+        (1..=machine_count).for_each(|machine| network.add_machine(machine));
         network
     }
 
-    fn add(&self, machine: u8) {
+    fn add_machine(&self, machine: u8) {
         let netns = self.namespace(machine);
         let address = Network::address(machine);
-        let switch = self.switch();
+        let switch = self.switch_namespace();
         let mac = format!("address 02:00:00:00:00:{machine:02x}");
         ip(&format!("netns add {netns}"));
         ip(&format!("-n {netns} link set lo up"));
@@ -59,12 +59,12 @@ impl Network {
         // before the `local` table, and open connections must not bypass them by early
         // demultiplexing.
         let disable_early_demux = "echo 0 > /proc/sys/net/ipv4/ip_early_demux";
-        run(&["netns", "exec", &netns, "sh", "-c", disable_early_demux]);
+        run_ip(&["netns", "exec", &netns, "sh", "-c", disable_early_demux]);
         ip(&format!("-n {netns} rule add pref 10 lookup local"));
         ip(&format!("-n {netns} rule del pref 0"));
     }
 
-    fn switch(&self) -> String {
+    fn switch_namespace(&self) -> String {
         format!("{}-switch", self.name)
     }
 
@@ -74,7 +74,7 @@ impl Network {
     }
 
     /// The command prefix that runs a program on a machine.
-    pub(crate) fn within(&self, machine: u8) -> [String; 4] {
+    pub(crate) fn exec_prefix(&self, machine: u8) -> [String; 4] {
         ["ip".into(), "netns".into(), "exec".into(), self.namespace(machine)]
     }
 
@@ -84,7 +84,7 @@ impl Network {
     }
 
     /// Gives a machine an additional address: the one that machine `number` would have.
-    pub(crate) fn also(&self, machine: u8, number: u8) {
+    pub(crate) fn add_address(&self, machine: u8, number: u8) {
         let netns = self.namespace(machine);
         let address = Network::address(number);
         ip(&format!("-n {netns} addr add {address}/24 dev eth0"));
@@ -92,16 +92,16 @@ impl Network {
 
     /// Moves the calling thread into a machine's network namespace.
     pub(crate) fn enter(&self, machine: u8) {
-        enter(&self.namespace(machine));
+        enter_namespace(&self.namespace(machine));
     }
 
     /// Drops all packets from one machine to another. The opposite direction is unaffected.
-    pub(crate) fn cut(&self, from: u8, to: u8) {
-        ip(&format!("-n {} rule add pref 1 {}", self.namespace(to), blackhole(from)));
+    pub(crate) fn block_one_way(&self, from: u8, to: u8) {
+        ip(&format!("-n {} rule add pref 1 {}", self.namespace(to), blackhole_rule(from)));
     }
 
     /// Limits the rate at which a machine sends.
-    pub(crate) fn limit(&self, machine: u8, mbit_per_s: u32) {
+    pub(crate) fn limit_bandwidth(&self, machine: u8, mbit_per_s: u32) {
         let netns = self.namespace(machine);
         let rate = format!("{mbit_per_s}mbit");
         let qdisc_args = ["tbf", "rate", &rate, "burst", "64kb", "latency", "50ms"];
@@ -110,36 +110,36 @@ impl Network {
     }
 
     /// Undoes [`Network::block_one_way`].
-    pub(crate) fn heal(&self, from: u8, to: u8) {
-        ip(&format!("-n {} rule del pref 1 {}", self.namespace(to), blackhole(from)));
+    pub(crate) fn unblock_one_way(&self, from: u8, to: u8) {
+        ip(&format!("-n {} rule del pref 1 {}", self.namespace(to), blackhole_rule(from)));
     }
 
     /// Takes the link of a machine down.
     pub(crate) fn unplug(&self, machine: u8) {
-        ip(&format!("-n {} link set v{machine} down", self.switch()));
+        ip(&format!("-n {} link set v{machine} down", self.switch_namespace()));
     }
 
     /// Re-creates a machine's network namespace, as a reboot would. The old namespace would still
     /// close the connections of killed processes, which a machine that lost power cannot do.
-    pub(crate) fn replace(&self, machine: u8) {
-        ip(&format!("-n {} link del v{machine}", self.switch()));
+    pub(crate) fn recreate_machine(&self, machine: u8) {
+        ip(&format!("-n {} link del v{machine}", self.switch_namespace()));
         ip(&format!("netns del {}", self.namespace(machine)));
-        self.add(machine);
+        self.add_machine(machine);
     }
 
     /// Sets whether the switch forwards a machine's packets, in both directions. The link stays up.
-    pub(crate) fn forwards(&self, machine: u8, is_forwarding: bool) {
+    pub(crate) fn set_forwarding(&self, machine: u8, is_forwarding: bool) {
         // The bridge port states are 3 for "forwarding" and 0 for "disabled".
         let port_state = if is_forwarding { "3" } else { "0" };
         ip(&format!(
             "-n {} link set v{machine} type bridge_slave state {port_state}",
-            self.switch()
+            self.switch_namespace()
         ));
     }
 
     /// Atomically replaces the switch's partitions. For each pair, it drops the packets from the
     /// first group of machines to the second.
-    pub(crate) fn switch_cuts(&self, pairs: &[(&[u8], &[u8])]) {
+    pub(crate) fn set_partitions(&self, pairs: &[(&[u8], &[u8])]) {
         let address_list = |machines: &[u8]| {
             machines.iter().map(|machine| Network::address(*machine)).collect::<Vec<_>>().join(", ")
         };
@@ -150,36 +150,36 @@ impl Network {
                 address_list(to)
             )
         };
-        self.switch_rules("cuts", &pairs.iter().map(rule).collect::<String>());
+        self.replace_switch_rules("cuts", &pairs.iter().map(rule).collect::<String>());
     }
 
     /// Makes the switch drop a percentage of all packets, at random.
-    pub(crate) fn switch_loses(&self, percent: u8) {
-        self.switch_rules("loss", &format!("numgen random mod 100 < {percent} drop;"));
+    pub(crate) fn set_packet_loss(&self, percent: u8) {
+        self.replace_switch_rules("loss", &format!("numgen random mod 100 < {percent} drop;"));
     }
 
     /// Replaces the rules of one of the switch's `nft` tables, in one transaction.
-    fn switch_rules(&self, table: &str, rules: &str) {
+    fn replace_switch_rules(&self, table: &str, rules: &str) {
         let chain = format!("chain links {{ type filter hook forward priority 0; {rules} }}");
         let table = format!("table bridge {table}");
         let script = format!("add {table}; delete {table}; {table} {{ {chain}; }}");
-        run(&["netns", "exec", &self.switch(), "nft", &script]);
+        run_ip(&["netns", "exec", &self.switch_namespace(), "nft", &script]);
     }
 
     /// The numbers of all machines.
     pub(crate) fn machines(&self) -> Vec<u8> {
-        (1..=self.machines).collect()
+        (1..=self.machine_count).collect()
     }
 }
 
 /// The part of an `ip rule` that drops the packets from a machine.
-fn blackhole(from: u8) -> String {
+fn blackhole_rule(from: u8) -> String {
     format!("from {} blackhole", Network::address(from))
 }
 
 /// Moves the calling thread into a network namespace. The threads and processes that it starts
 /// afterwards inherit the namespace.
-pub(crate) fn enter(namespace: &str) {
+pub(crate) fn enter_namespace(namespace: &str) {
     let file = std::fs::File::open(format!("/run/netns/{namespace}"));
     let file = file.expect("the namespace was created");
     let namespace_type = Some(LinkNameSpaceType::Network);
@@ -188,8 +188,8 @@ pub(crate) fn enter(namespace: &str) {
 
 impl Drop for Network {
     fn drop(&mut self) {
-        let machines = (1..=self.machines).map(|machine| self.namespace(machine));
-        for namespace in machines.chain([self.switch()]) {
+        let machines = (1..=self.machine_count).map(|machine| self.namespace(machine));
+        for namespace in machines.chain([self.switch_namespace()]) {
             let _ = Command::new("ip").args(["netns", "del", &namespace]).status();
         }
     }
@@ -197,10 +197,10 @@ impl Drop for Network {
 
 /// Runs `ip` with arguments that are separated by spaces.
 fn ip(command_line: &str) {
-    run(&command_line.split(' ').collect::<Vec<_>>());
+    run_ip(&command_line.split(' ').collect::<Vec<_>>());
 }
 
-fn run(args: &[&str]) {
+fn run_ip(args: &[&str]) {
     run_program("ip", args);
 }
 

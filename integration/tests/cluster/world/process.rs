@@ -16,12 +16,12 @@ const START_TIME_FIELD: usize = 19;
 pub(crate) struct Process {
     pub(crate) pid: i32,
     /// The start time, in clock ticks since boot.
-    started: u64,
+    start_ticks: u64,
 }
 
 /// The fields of `/proc/PID/stat` after the command name, which may itself contain spaces and
 /// parentheses.
-fn stat(pid: i32) -> Option<Vec<String>> {
+fn stat_fields(pid: i32) -> Option<Vec<String>> {
     let text = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     let (_, rest) = text.rsplit_once(')')?;
     Some(rest.split_whitespace().map(String::from).collect())
@@ -30,18 +30,18 @@ fn stat(pid: i32) -> Option<Vec<String>> {
 impl Process {
     /// The process with this PID, unless it has exited or is a zombie.
     pub(crate) fn find(pid: i32) -> Option<Process> {
-        let fields = stat(pid)?;
+        let fields = stat_fields(pid)?;
         let start_ticks = fields.get(START_TIME_FIELD)?.parse().ok()?;
         let is_dead = matches!(fields[STATE_FIELD].as_str(), "Z" | "X");
-        (!is_dead).then_some(Process { pid, started: start_ticks })
+        (!is_dead).then_some(Process { pid, start_ticks })
     }
 
-    pub(crate) fn lives(self) -> bool {
+    pub(crate) fn is_alive(self) -> bool {
         Process::find(self.pid) == Some(self)
     }
 
     pub(crate) fn parent(self) -> Option<Process> {
-        Process::find(stat(self.pid)?.get(PARENT_PID_FIELD)?.parse().ok()?)
+        Process::find(stat_fields(self.pid)?.get(PARENT_PID_FIELD)?.parse().ok()?)
     }
 
     /// The children of all its threads.
@@ -60,13 +60,13 @@ impl Process {
     }
 
     /// The command line, with a space after each argument.
-    pub(crate) fn words(self) -> String {
+    pub(crate) fn command_line(self) -> String {
         let bytes = fs::read(format!("/proc/{}/cmdline", self.pid)).unwrap_or_default();
         String::from_utf8_lossy(&bytes).replace('\0', " ")
     }
 
     /// Whether the process has a file open below `directory`, even a deleted one.
-    pub(crate) fn holds_below(self, directory: &Path) -> bool {
+    pub(crate) fn has_open_file_in(self, directory: &Path) -> bool {
         let descriptors =
             fs::read_dir(format!("/proc/{}/fd", self.pid)).into_iter().flatten().flatten();
         let targets = descriptors.filter_map(|descriptor| fs::read_link(descriptor.path()).ok());
@@ -82,26 +82,26 @@ impl Process {
 
     /// Sends SIGKILL, if the process is still alive.
     pub(crate) fn kill(self) {
-        self.send(Signal::KILL);
+        self.send_signal(Signal::KILL);
     }
 
     /// Sends SIGTERM, if the process is still alive.
     pub(crate) fn terminate(self) {
-        self.send(Signal::TERM);
+        self.send_signal(Signal::TERM);
     }
 
     /// Suspends the process with SIGSTOP.
     pub(crate) fn freeze(self) {
-        self.send(Signal::STOP);
+        self.send_signal(Signal::STOP);
     }
 
     /// Resumes the process with SIGCONT.
     pub(crate) fn thaw(self) {
-        self.send(Signal::CONT);
+        self.send_signal(Signal::CONT);
     }
 
-    fn send(self, signal: Signal) {
-        if let Some(pid) = Pid::from_raw(self.pid).filter(|_| self.lives()) {
+    fn send_signal(self, signal: Signal) {
+        if let Some(pid) = Pid::from_raw(self.pid).filter(|_| self.is_alive()) {
             // The process may have exited since the check.
             let _ = kill_process(pid, signal);
         }
@@ -109,11 +109,11 @@ impl Process {
 
     /// Waits until all threads have exited. A killed process is shown as a zombie while other
     /// threads still hold its files and listening ports.
-    pub(crate) fn await_end(self) {
+    pub(crate) fn await_exit(self) {
         await_true(&format!("process {} has ended", self.pid), || {
             yard_agent_base::process::stat(self.pid).is_none_or(|status| {
-                let is_pid_reused = status.started != self.started;
-                is_pid_reused || (status.zombie && status.threads <= 1)
+                let is_pid_reused = status.start_ticks != self.start_ticks;
+                is_pid_reused || (status.is_zombie && status.thread_count <= 1)
             })
         });
     }
@@ -126,18 +126,18 @@ impl Process {
     /// Like [`Process::shim`], but returns `None` instead, for example if the rank has exited.
     pub(crate) fn find_shim(self) -> Option<Process> {
         let mut ancestors = std::iter::successors(Some(self), |process| process.parent());
-        ancestors.find(|process| process.words().contains(" shim "))
+        ancestors.find(|process| process.command_line().contains(" shim "))
     }
 }
 
 /// The live process that a PID file of `yard dev` names. The file has its PID, start time and boot
 /// id.
-pub(crate) fn of_file(path: &Path) -> Option<Process> {
+pub(crate) fn from_pid_file(path: &Path) -> Option<Process> {
     let text = fs::read_to_string(path).ok()?;
     let mut fields = text.split_whitespace();
     let pid = fields.next()?.parse().ok()?;
     let process = Process::find(pid)?;
-    (fields.next()?.parse() == Ok(process.started)).then_some(process)
+    (fields.next()?.parse() == Ok(process.start_ticks)).then_some(process)
 }
 
 /// Waits until a file has at least `count` complete lines with one PID each, and returns the PIDs.
@@ -150,11 +150,11 @@ pub(crate) fn await_pids(path: &Path, count: usize) -> Vec<i32> {
 }
 
 /// All other processes whose command line contains the path of `directory`.
-pub(crate) fn started_with(directory: &Path) -> Vec<Process> {
+pub(crate) fn processes_with_path(directory: &Path) -> Vec<Process> {
     let own_pid = std::process::id() as i32;
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
     let processes = pids.filter(|pid| *pid != own_pid).filter_map(Process::find);
     let directory = directory.display().to_string();
-    processes.filter(|process| process.words().contains(&directory)).collect()
+    processes.filter(|process| process.command_line().contains(&directory)).collect()
 }

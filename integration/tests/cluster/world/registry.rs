@@ -1,7 +1,7 @@
 //! A real container registry, with TLS and password authentication. Tests read its access log to
 //! see which requests it received.
 
-use super::image::{Blob, Image, tool};
+use super::image::{Blob, Image, run_tool};
 use super::{Home, Port, await_true};
 use serde_json::{Value, json};
 use std::fs::{self, File};
@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 /// The registry's only user.
-pub(crate) const USER: &str = "team";
+pub(crate) const REGISTRY_USER: &str = "team";
 
 /// A `docker-registry` server, which is killed when this is dropped.
 pub(crate) struct Registry {
@@ -20,7 +20,7 @@ pub(crate) struct Registry {
     pub(crate) password: String,
     process: Option<Child>,
     /// The number of log lines that [`Registry::take_requests`] has consumed.
-    told: usize,
+    log_lines_read: usize,
     _port: Port,
     home: Home,
 }
@@ -29,30 +29,30 @@ pub(crate) struct Registry {
 #[derive(Debug)]
 pub(crate) struct Request {
     pub(crate) method: String,
-    is_of_blob: bool,
+    is_for_blob: bool,
     /// A tag or a digest.
-    pub(crate) name: String,
+    pub(crate) reference: String,
     pub(crate) status: u16,
     /// The size of the response.
-    pub(crate) bytes: usize,
+    pub(crate) response_bytes: usize,
 }
 
 impl Registry {
     /// Configures a registry for an IP address, without starting it. [`Registry::start`] starts it
     /// in the network namespace that the test is in by then.
-    pub(crate) fn at(address: &str) -> Registry {
+    pub(crate) fn new(address: &str) -> Registry {
         let home = Home::new();
         let port = Port::reserve();
         let path_of = |name: &str| home.path(name).display().to_string();
         let password = format!("password-of{}", path_of("").replace('/', "_"));
-        tool("htpasswd", &["-cbB", "-C", "4", &path_of("users"), USER, &password]);
+        run_tool("htpasswd", &["-cbB", "-C", "4", &path_of("users"), REGISTRY_USER, &password]);
         let issue_certificate = |name: &str, extra_args: &[&str]| {
             let base_args = "req -x509 -nodes -days 2 -newkey ec -pkeyopt ec_paramgen_curve:P-256";
             let key = path_of(&format!("{name}.key"));
             let certificate = path_of(&format!("{name}.pem"));
             let subject_args =
                 ["-subj", &format!("/CN={name}"), "-keyout", &key, "-out", &certificate];
-            tool(
+            run_tool(
                 "openssl",
                 &[&base_args.split(' ').collect::<Vec<_>>(), &subject_args[..], extra_args]
                     .concat(),
@@ -86,12 +86,12 @@ impl Registry {
             "auth": {"htpasswd": {"realm": "tests", "path": path_of("users")}},
         });
         fs::write(path_of("settings.yaml"), settings.to_string()).expect("a file can be written");
-        Registry { host, password, process: None, told: 0, _port: port, home }
+        Registry { host, password, process: None, log_lines_read: 0, _port: port, home }
     }
 
     /// Configures a registry without TLS or authentication, as users run one for experiments.
-    pub(crate) fn open_at(address: &str) -> Registry {
-        let registry = Registry::at(address);
+    pub(crate) fn new_insecure(address: &str) -> Registry {
+        let registry = Registry::new(address);
         let settings_file = registry.home.path("settings.yaml");
         let text = fs::read_to_string(&settings_file).expect("the file exists");
         let mut settings: Value = serde_json::from_str(&text).expect("the settings are JSON");
@@ -104,14 +104,14 @@ impl Registry {
     /// Configures a registry on loopback with a self-signed certificate, and adds that certificate
     /// to the CA file of `trusted`. `extra_args` are passed to `openssl req`.
     pub(crate) fn self_signed(extra_args: &[&str], trusted: &Registry) -> Registry {
-        let registry = Registry::at("127.0.0.1");
+        let registry = Registry::new("127.0.0.1");
         let path_of = |name: &str| registry.home.path(name).display().to_string();
         let base_args = "req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256 \
                          -subj /CN=own -addext subjectAltName=IP:127.0.0.1";
         let key = path_of("server.key");
         let certificate = path_of("server.pem");
         let file_args = ["-keyout", &key, "-out", &certificate];
-        tool(
+        run_tool(
             "openssl",
             &[&base_args.split(' ').collect::<Vec<_>>(), &file_args[..], extra_args].concat(),
         );
@@ -141,17 +141,17 @@ impl Registry {
     }
 
     /// The section of an agent's configuration that makes it trust this registry's CA.
-    pub(crate) fn trust(&self) -> String {
+    pub(crate) fn trust_settings(&self) -> String {
         format!("\n[images]\nca = {:?}\n", self.home.path("ca.pem"))
     }
 
-    /// The credentials, as `USER:PASSWORD`.
-    pub(crate) fn login(&self) -> String {
-        format!("{USER}:{}", self.password)
+    /// The credentials, as `REGISTRY_USER:PASSWORD`.
+    pub(crate) fn credentials(&self) -> String {
+        format!("{REGISTRY_USER}:{}", self.password)
     }
 
     /// Stores an image under `name`, which is `REPOSITORY:TAG`. Returns its full reference.
-    pub(crate) fn put(&self, name: &str, image: &Image) -> String {
+    pub(crate) fn put_image(&self, name: &str, image: &Image) -> String {
         self.store(name, &[image], &image.manifest())
     }
 
@@ -170,43 +170,48 @@ impl Registry {
     fn store(&self, name: &str, images: &[&Image], tagged_blob: &Blob) -> String {
         let (repository, tag) = name.split_once(':').expect("the name has a tag");
         let store_and_link = |link_dir: &str, blob: &Blob| {
-            let data_file = format!("blobs/sha256/{}/{}/data", &blob.hex()[..2], blob.hex());
-            if !self.storage(&data_file).exists() {
-                write(&self.storage(&data_file), &blob.bytes);
+            let data_file =
+                format!("blobs/sha256/{}/{}/data", &blob.digest_hex()[..2], blob.digest_hex());
+            if !self.storage_path(&data_file).exists() {
+                write_with_parents(&self.storage_path(&data_file), &blob.bytes);
             }
-            let link_file = self.storage(&format!("repositories/{repository}/{link_dir}/link"));
-            write(&link_file, blob.digest.as_bytes());
+            let link_file =
+                self.storage_path(&format!("repositories/{repository}/{link_dir}/link"));
+            write_with_parents(&link_file, blob.digest.as_bytes());
         };
         for blob in images.iter().flat_map(|image| image.blobs()) {
-            store_and_link(&format!("_layers/sha256/{}", blob.hex()), &blob);
+            store_and_link(&format!("_layers/sha256/{}", blob.digest_hex()), &blob);
         }
         for blob in images.iter().map(|image| image.manifest()).chain([tagged_blob.clone()]) {
-            store_and_link(&format!("_manifests/revisions/sha256/{}", blob.hex()), &blob);
+            store_and_link(&format!("_manifests/revisions/sha256/{}", blob.digest_hex()), &blob);
         }
         store_and_link(&format!("_manifests/tags/{tag}/current"), tagged_blob);
         format!("{}/{name}", self.host)
     }
 
-    fn storage(&self, relative_path: &str) -> PathBuf {
+    fn storage_path(&self, relative_path: &str) -> PathBuf {
         self.home.path("data/docker/registry/v2").join(relative_path)
     }
 
     /// The requests that the registry has answered since the last call.
-    pub(crate) fn requests(&mut self) -> Vec<Request> {
+    pub(crate) fn take_requests(&mut self) -> Vec<Request> {
         let log = fs::read_to_string(self.home.path("log")).expect("the registry was started");
-        let lines: Vec<&str> = log.lines().skip(self.told).collect();
-        self.told += lines.len();
-        lines.into_iter().filter_map(request).collect()
+        let lines: Vec<&str> = log.lines().skip(self.log_lines_read).collect();
+        self.log_lines_read += lines.len();
+        lines.into_iter().filter_map(parse_log_line).collect()
     }
 
     /// Waits until the log shows that all layers of an image were sent. The registry logs a request
     /// only after its last byte.
-    pub(crate) fn await_sent(&self, image: &Image) {
+    pub(crate) fn await_layers_sent(&self, image: &Image) {
         await_true("the registry has logged all layers", || {
             let log = fs::read_to_string(self.home.path("log")).expect("the registry was started");
-            let requests: Vec<Request> = log.lines().skip(self.told).filter_map(request).collect();
+            let requests: Vec<Request> =
+                log.lines().skip(self.log_lines_read).filter_map(parse_log_line).collect();
             let is_sent = |digest: &str| {
-                requests.iter().any(|request| request.method == "GET" && request.name == digest)
+                requests
+                    .iter()
+                    .any(|request| request.method == "GET" && request.reference == digest)
             };
             image.layers.iter().all(|layer| is_sent(&layer.digest))
         });
@@ -214,11 +219,11 @@ impl Registry {
 
     /// Like [`Registry::take_requests`], but as sorted summaries such as `HEAD latest`. It omits
     /// `HEAD` requests for blobs, which registries do not count toward their rate limits.
-    pub(crate) fn asked(&mut self) -> Vec<String> {
-        let summarize = |request: Request| format!("{} {}", request.method, request.name);
-        let is_counted = |request: &Request| request.method != "HEAD" || !request.is_of_blob;
+    pub(crate) fn take_request_summaries(&mut self) -> Vec<String> {
+        let summarize = |request: Request| format!("{} {}", request.method, request.reference);
+        let is_counted = |request: &Request| request.method != "HEAD" || !request.is_for_blob;
         let mut summaries: Vec<String> =
-            self.requests().into_iter().filter(is_counted).map(summarize).collect();
+            self.take_requests().into_iter().filter(is_counted).map(summarize).collect();
         summaries.sort();
         summaries
     }
@@ -226,7 +231,7 @@ impl Registry {
 
 /// The expected result of [`Registry::take_request_summaries`] after an image was pulled exactly
 /// once.
-pub(crate) fn once(image: &Image, tag: &str) -> Vec<String> {
+pub(crate) fn single_pull_requests(image: &Image, tag: &str) -> Vec<String> {
     let blobs = image.blobs().into_iter().chain([image.manifest()]);
     let mut summaries: Vec<String> = blobs.map(|blob| format!("GET {}", blob.digest)).collect();
     summaries.push(format!("HEAD {tag}"));
@@ -234,24 +239,24 @@ pub(crate) fn once(image: &Image, tag: &str) -> Vec<String> {
     summaries
 }
 
-fn write(path: &Path, bytes: &[u8]) {
+fn write_with_parents(path: &Path, bytes: &[u8]) {
     fs::create_dir_all(path.parent().expect("a file has a parent"))
         .expect("a directory can be created");
     fs::write(path, bytes).expect("a file can be written");
 }
 
 /// Parses a log line such as `... "GET /v2/app/blobs/sha256:... HTTP/1.1" 200 512 ...`.
-fn request(line: &str) -> Option<Request> {
+fn parse_log_line(line: &str) -> Option<Request> {
     let (_, from_method) = line.split_once('"')?;
     let fields: Vec<&str> = from_method.split(' ').collect();
     let [method, path, _, status, response_bytes, ..] = fields[..] else { return None };
     let reference = path.rsplit('/').next().filter(|reference| !reference.is_empty())?.to_string();
     Some(Request {
         method: method.into(),
-        is_of_blob: path.contains("/blobs/"),
-        name: reference,
+        is_for_blob: path.contains("/blobs/"),
+        reference,
         status: status.parse().ok()?,
-        bytes: response_bytes.parse().ok()?,
+        response_bytes: response_bytes.parse().ok()?,
     })
 }
 

@@ -1,7 +1,7 @@
 //! An SSH server on loopback, whose directories nodes mount as volumes.
 
 use super::process::Process;
-use super::{Cluster, Port, await_true, need_root, private_folder};
+use super::{Cluster, Port, await_true, create_private_dir, require_root};
 use std::fs;
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use std::process::{Child, Command, Stdio};
 /// An SSH server for the account that runs the tests. It is killed when this is dropped.
 pub(crate) struct SshServer {
     /// Holds the configuration, and the key pairs `host` and `user`.
-    folder: PathBuf,
+    directory: PathBuf,
     port: Port,
     process: Child,
 }
@@ -19,9 +19,9 @@ impl SshServer {
     /// Starts the server, and stores the user's private key as the secret `ssh-key` of the default
     /// workspace.
     pub(crate) fn start(cluster: &Cluster) -> SshServer {
-        need_root();
+        require_root();
         let directory = cluster.home.path("sshd");
-        private_folder(&directory);
+        create_private_dir(&directory);
         let path_of = |name: &str| directory.join(name).display().to_string();
         for key_name in ["host", "user"] {
             let keygen_args = ["-q", "-t", "ed25519", "-N", "", "-f", &path_of(key_name)];
@@ -46,52 +46,53 @@ impl SshServer {
             .spawn()
             .expect("install openssh-server");
         await_true("the server listens", || TcpStream::connect(("127.0.0.1", port)).is_ok());
-        let server = SshServer { folder: directory, port: reserved_port, process };
-        server.give_key(cluster, "default");
+        let server = SshServer { directory, port: reserved_port, process };
+        server.set_key_secret(cluster, "default");
         server
     }
 
     /// Stores the user's private key as the secret `ssh-key` of a workspace.
-    pub(crate) fn give_key(&self, cluster: &Cluster, workspace: &str) {
-        let key = fs::read_to_string(self.folder.join("user")).expect("ssh-keygen wrote the key");
-        cluster.yard(&["secret", "set", "ssh-key", "--workspace", workspace]).input(&key).ok();
+    pub(crate) fn set_key_secret(&self, cluster: &Cluster, workspace: &str) {
+        let key =
+            fs::read_to_string(self.directory.join("user")).expect("ssh-keygen wrote the key");
+        cluster.yard(&["secret", "set", "ssh-key", "--workspace", workspace]).input(&key).run_ok();
     }
 
     /// Returns the user's private key and deletes its file, so that a search for leaks does not
     /// find it there.
     pub(crate) fn take_key(&self) -> String {
-        let path = self.folder.join("user");
+        let path = self.directory.join("user");
         let key = fs::read_to_string(&path).expect("ssh-keygen wrote the key");
         fs::remove_file(path).expect("the test owns the file");
         key
     }
 
     /// Creates a volume for the directory `path` of this server.
-    pub(crate) fn volume(&self, cluster: &Cluster, name: &str, path: &Path, flags: &[&str]) {
+    pub(crate) fn create_volume(&self, cluster: &Cluster, name: &str, path: &Path, flags: &[&str]) {
         let public_key =
-            fs::read_to_string(self.folder.join("host.pub")).expect("ssh-keygen wrote the key");
+            fs::read_to_string(self.directory.join("host.pub")).expect("ssh-keygen wrote the key");
         let type_and_value: Vec<&str> = public_key.split(' ').take(2).collect();
         let source = format!("root@127.0.0.1:{}", path.display());
         let host_key_option = format!("host_key={}", type_and_value.join(" "));
         let port_option = format!("port={}", self.port.number);
         let args = ["mount", "create", name, "ssh", &source, "--secret", "ssh-key"];
         let options = ["-O", &host_key_option, "-O", &port_option];
-        cluster.yard(&[&args[..], &options, flags].concat()).ok();
+        cluster.yard(&[&args[..], &options, flags].concat()).run_ok();
     }
 
     /// Suspends the server and the processes of its connections, until [`SshServer::thaw`].
     pub(crate) fn freeze(&self) {
         // The listener is suspended first, so that it accepts no connection in the meantime.
-        self.all().into_iter().for_each(Process::freeze);
+        self.processes().into_iter().for_each(Process::freeze);
     }
 
     /// Resumes all of the server's processes.
     pub(crate) fn thaw(&self) {
-        self.all().into_iter().for_each(Process::thaw);
+        self.processes().into_iter().for_each(Process::thaw);
     }
 
     /// The listener and all its descendants, in breadth-first order.
-    fn all(&self) -> Vec<Process> {
+    fn processes(&self) -> Vec<Process> {
         let listener = Process::find(self.process.id().cast_signed());
         let mut processes: Vec<Process> = listener.into_iter().collect();
         let mut index = 0;
@@ -105,7 +106,7 @@ impl SshServer {
 
 impl Drop for SshServer {
     fn drop(&mut self) {
-        self.all().into_iter().for_each(Process::kill);
+        self.processes().into_iter().for_each(Process::kill);
         // Reap the killed listener.
         let _ = self.process.wait();
     }

@@ -1,10 +1,10 @@
 //! A cluster of three coordinators, each on its own simulated machine, for tests of network, disk
 //! and process faults.
 
+use super::fault_proxy::{FaultProxy, PROXY_OCTETS};
 use super::network::Network;
-use super::wires::{LINKED, Wires};
-use super::yard::{Ran, Running, Yard};
-use super::{Home, await_some, await_true, private_folder};
+use super::yard::{CommandResult, RunningCommand, YardCommand};
+use super::{Home, await_some, await_true, create_private_dir};
 use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::fs;
@@ -19,26 +19,26 @@ use yard_runtime::identity::Identity;
 /// The ids of the coordinators, which are also the numbers of their machines.
 pub(crate) const MEMBERS: [u8; 3] = [1, 2, 3];
 /// The machine of the user, on which the test itself runs. It is never partitioned.
-pub(crate) const USER: u8 = 4;
+pub(crate) const USER_MACHINE: u8 = 4;
 /// The machine that runs the fault-injecting proxy.
-const WIRES: u8 = 5;
+const PROXY_MACHINE: u8 = 5;
 /// The machine of the only node. It has the highest number.
-pub(crate) const NODE: u8 = 6;
+pub(crate) const NODE_MACHINE: u8 = 6;
 /// The number of fake GPUs on the node.
-pub(crate) const GPUS: u32 = 2;
+pub(crate) const GPU_COUNT: u32 = 2;
 /// The port on which the coordinators listen.
-pub(crate) const PORT: u16 = 7100;
+pub(crate) const COORDINATOR_PORT: u16 = 7100;
 /// How long a client waits for one coordinator before it tries the next.
-const TRY: Duration = Duration::from_secs(1);
+const TRY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The options of a [`Trio`].
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Setup {
+pub(crate) struct TrioOptions {
     /// If set, all connections to coordinators pass through a fault-injecting proxy, whose jitter
     /// has this seed.
-    pub(crate) wired: Option<u64>,
+    pub(crate) proxy_seed: Option<u64>,
     /// Whether the cluster has a node.
-    pub(crate) node: bool,
+    pub(crate) has_node: bool,
     /// If set, each coordinator's data directory is on its own disk of this size.
     pub(crate) disk_mib: Option<u32>,
     /// Additional lines for each coordinator's configuration file.
@@ -47,10 +47,10 @@ pub(crate) struct Setup {
 
 /// A running cluster of three coordinators.
 pub(crate) struct Trio {
-    wires: Option<Wires>,
-    members: BTreeMap<u8, Running>,
+    proxy: Option<FaultProxy>,
+    members: BTreeMap<u8, RunningCommand>,
     disks: BTreeMap<u8, Disk>,
-    _agent: Option<Running>,
+    _agent: Option<RunningCommand>,
     runtime: Runtime,
     client: Client,
     pub(crate) home: Home,
@@ -59,45 +59,45 @@ pub(crate) struct Trio {
 
 impl Trio {
     /// Starts the cluster, and moves the calling thread to the user's machine.
-    pub(crate) fn start(options: Setup) -> Trio {
-        let network = Network::new(NODE);
+    pub(crate) fn start(options: TrioOptions) -> Trio {
+        let network = Network::new(NODE_MACHINE);
         let home = Home::new();
-        network.enter(USER);
-        private_folder(&home.path("config"));
-        let proxy = options.wired.map(|seed| {
-            LINKED.iter().for_each(|number| network.also(WIRES, *number));
-            let targets = MEMBERS.map(|member| (member, PORT));
-            Wires::start(&network.namespace(WIRES), seed, targets)
+        network.enter(USER_MACHINE);
+        create_private_dir(&home.path("config"));
+        let proxy = options.proxy_seed.map(|seed| {
+            PROXY_OCTETS.iter().for_each(|number| network.add_address(PROXY_MACHINE, *number));
+            let targets = MEMBERS.map(|member| (member, COORDINATOR_PORT));
+            FaultProxy::start(&network.namespace(PROXY_MACHINE), seed, targets)
         });
         let mount_disk = |member: u8| {
             let mount_point = home.path(&format!("disk{member}"));
             options.disk_mib.map(|mib| (member, Disk::mount(mount_point, mib)))
         };
         let disks = MEMBERS.into_iter().filter_map(mount_disk).collect();
-        let mut builder = Making { network, home, wires: proxy, disks, members: BTreeMap::new() };
-        let context_dir = builder.begin(options.settings);
+        let mut builder = TrioBuilder { network, home, proxy, disks, members: BTreeMap::new() };
+        let context_dir = builder.form_cluster(options.settings);
         let mut runtime_builder = tokio::runtime::Builder::new_multi_thread();
         let runtime = runtime_builder.worker_threads(2).enable_all().build();
         let runtime = runtime.expect("a runtime can be created");
         let client = runtime.block_on(async { connect(builder.addresses(), &context_dir) });
-        let agent = options.node.then(|| builder.node());
-        let Making { network, home, wires: proxy, disks, members } = builder;
-        let trio =
-            Trio { wires: proxy, members, disks, _agent: agent, runtime, client, home, network };
-        trio.await_whole();
+        let agent = options.has_node.then(|| builder.start_node());
+        let TrioBuilder { network, home, proxy, disks, members } = builder;
+        let trio = Trio { proxy, members, disks, _agent: agent, runtime, client, home, network };
+        trio.await_caught_up();
         trio
     }
 
     /// The addresses of all coordinators, starting at `first_index` modulo three.
     fn addresses(&self, first_index: usize) -> Vec<String> {
-        let mut addresses = MEMBERS.map(|member| address(self.wires.is_some(), member)).to_vec();
+        let mut addresses =
+            MEMBERS.map(|member| advertised_address(self.proxy.is_some(), member)).to_vec();
         addresses.rotate_left(first_index % MEMBERS.len());
         addresses
     }
 
     /// Creates a client with its own connections, which tries the coordinator at `first_index`
     /// modulo three first. Call it inside the Tokio runtime.
-    pub(crate) fn client_from(&self, first_index: usize) -> Client {
+    pub(crate) fn client_preferring(&self, first_index: usize) -> Client {
         connect(self.addresses(first_index), &self.home.path("config/yard/contexts/trio"))
     }
 
@@ -105,18 +105,18 @@ impl Trio {
         &self.runtime
     }
 
-    pub(crate) fn wires(&self) -> &Wires {
-        self.wires.as_ref().expect("the trio was started with a proxy")
+    pub(crate) fn proxy(&self) -> &FaultProxy {
+        self.proxy.as_ref().expect("the trio was started with a proxy")
     }
 
     /// Builds a `yard` command that runs on the user's machine.
-    pub(crate) fn yard(&self, args: &[&str]) -> Yard {
+    pub(crate) fn yard(&self, args: &[&str]) -> YardCommand {
         self.home.yard(args)
     }
 
     /// Builds a `yard` command for one coordinator. `command_line` is separated by spaces.
-    pub(crate) fn ask(&self, member: u8, command_line: &str) -> Yard {
-        let address = address(self.wires.is_some(), member);
+    pub(crate) fn yard_at(&self, member: u8, command_line: &str) -> YardCommand {
+        let address = advertised_address(self.proxy.is_some(), member);
         self.yard(
             &["--address", &address].into_iter().chain(command_line.split(' ')).collect::<Vec<_>>(),
         )
@@ -129,19 +129,19 @@ impl Trio {
     }
 
     /// Waits until there is a leader, and returns its id.
-    pub(crate) fn leader(&self) -> u8 {
-        await_some("a leader", || self.leader_now())
+    pub(crate) fn await_leader(&self) -> u8 {
+        await_some("a leader", || self.current_leader())
     }
 
     /// The leader according to the first coordinator that responds, if it knows one.
-    pub(crate) fn leader_now(&self) -> Option<u8> {
+    pub(crate) fn current_leader(&self) -> Option<u8> {
         let request = v1::StatusRequest { brief: true };
         let status = self.runtime.block_on(self.client.status(request)).ok()?;
         u8::try_from(status.leader?.member_id).ok()
     }
 
     /// Waits until there is a leader, and all three coordinators are voters and have caught up.
-    pub(crate) fn await_whole(&self) {
+    pub(crate) fn await_caught_up(&self) {
         await_true("three members are up to date", || {
             let Some(status) = self.status() else { return false };
             let is_caught_up_voter = |member: &&v1::Member| {
@@ -153,123 +153,124 @@ impl Trio {
     }
 
     /// The process of a running coordinator.
-    pub(crate) fn member(&self, member: u8) -> super::process::Process {
-        let pid = self.members[&member].id().cast_signed();
+    pub(crate) fn process(&self, member: u8) -> super::process::Process {
+        let pid = self.members[&member].pid().cast_signed();
         super::process::Process::find(pid).unwrap_or_else(|| panic!("member {member} has ended"))
     }
 
     /// Kills a coordinator, and waits until it has exited.
     pub(crate) fn kill(&mut self, member: u8) {
-        let process = self.member(member);
+        let process = self.process(member);
         process.kill();
-        process.await_end();
+        process.await_exit();
     }
 
     /// Restarts a coordinator that has exited.
-    pub(crate) fn start_again(&mut self, member: u8) {
-        let running = run(&self.home, &self.network, &self.disks, member);
+    pub(crate) fn restart(&mut self, member: u8) {
+        let running = spawn_coordinator(&self.home, &self.network, &self.disks, member);
         self.members.insert(member, running);
     }
 
     /// Waits until a coordinator exits on its own.
-    pub(crate) fn end_of(&mut self, member: u8) -> Ran {
-        self.members.remove(&member).expect("the coordinator was started").end()
+    pub(crate) fn await_exit(&mut self, member: u8) -> CommandResult {
+        self.members.remove(&member).expect("the coordinator was started").wait()
     }
 
     /// A coordinator's data directory, as a path that the test process can open.
-    pub(crate) fn folder(&self, member: u8) -> PathBuf {
+    pub(crate) fn data_dir(&self, member: u8) -> PathBuf {
         match self.disks.get(&member) {
-            Some(disk) => disk.seen().join("coordinator"),
+            Some(disk) => disk.outside_path().join("coordinator"),
             None => self.home.path(&format!("disk{member}/coordinator")),
         }
     }
 
     /// The root of a coordinator's small disk, as a path that the test process can open.
-    pub(crate) fn disk(&self, member: u8) -> PathBuf {
-        self.disks[&member].seen()
+    pub(crate) fn disk_path(&self, member: u8) -> PathBuf {
+        self.disks[&member].outside_path()
     }
 }
 
 /// The address at which all peers and clients reach a coordinator.
-fn address(is_proxied: bool, member: u8) -> String {
-    let machine = if is_proxied { LINKED[usize::from(member) - 1] } else { member };
-    format!("{}:{PORT}", Network::address(machine))
+fn advertised_address(is_proxied: bool, member: u8) -> String {
+    let machine = if is_proxied { PROXY_OCTETS[usize::from(member) - 1] } else { member };
+    format!("{}:{COORDINATOR_PORT}", Network::address(machine))
 }
 
 fn connect(addresses: Vec<String>, context_dir: &Path) -> Client {
     let identity = Identity::load(context_dir).expect("`init` made the administrator");
-    let options = Options { try_timeout: TRY, ..Options::new(addresses, identity) };
+    let options = Options { try_timeout: TRY_TIMEOUT, ..Options::new(addresses, identity) };
     Client::connect(&options).expect("the options are valid")
 }
 
 /// The parts of a [`Trio`] that exist before its cluster is initialized.
-struct Making {
+struct TrioBuilder {
     network: Network,
     home: Home,
-    wires: Option<Wires>,
+    proxy: Option<FaultProxy>,
     disks: BTreeMap<u8, Disk>,
-    members: BTreeMap<u8, Running>,
+    members: BTreeMap<u8, RunningCommand>,
 }
 
-impl Making {
+impl TrioBuilder {
     fn addresses(&self) -> Vec<String> {
-        MEMBERS.map(|member| address(self.wires.is_some(), member)).to_vec()
+        MEMBERS.map(|member| advertised_address(self.proxy.is_some(), member)).to_vec()
     }
 
     /// Initializes the cluster on coordinator 1, and joins the other two. Returns the directory of
     /// the administrator's context.
-    fn begin(&mut self, extra_settings: &str) -> PathBuf {
+    fn form_cluster(&mut self, extra_settings: &str) -> PathBuf {
         for member in MEMBERS {
             let disk_dir = self.home.path(&format!("disk{member}"));
             if !self.disks.contains_key(&member) {
-                private_folder(&disk_dir);
+                create_private_dir(&disk_dir);
             }
-            let listen = format!("{}:{PORT}", Network::address(member));
+            let listen = format!("{}:{COORDINATOR_PORT}", Network::address(member));
             let mut config = format!("folder = {:?}\n", disk_dir.join("coordinator"));
             writeln!(config, "listen = {listen:?}\n{extra_settings}")
                 .expect("writing to memory works");
-            fs::write(settings(&self.home, member), config).expect("a file can be written");
+            fs::write(config_path(&self.home, member), config).expect("a file can be written");
         }
         let addresses = self.addresses();
         let first_address = &addresses[0];
         let args = ["coordinator", "init", first_address, "--name", "trio"];
-        self.on(1, &args).ok();
-        self.run(1);
+        self.coordinator_command(1, &args).run_ok();
+        self.start_coordinator(1);
         await_true("the first member serves", || {
-            self.home.yard(&["cluster", "status"]).run().code == 0
+            self.home.yard(&["cluster", "status"]).run().exit_code == 0
         });
         for member in [2, 3] {
-            let token = self.home.yard(&["cluster", "token"]).ok().out.trim().to_string();
+            let token = self.home.yard(&["cluster", "token"]).run_ok().stdout.trim().to_string();
             let member_address = &addresses[usize::from(member) - 1];
             let args = ["coordinator", "join", first_address, "-", "--address", member_address];
-            self.on(member, &args).input(&token).ok();
-            self.run(member);
+            self.coordinator_command(member, &args).input(&token).run_ok();
+            self.start_coordinator(member);
         }
         self.home.path("config/yard/contexts/trio")
     }
 
-    fn on(&self, member: u8, args: &[&str]) -> Yard {
-        on(&self.home, &self.network, &self.disks, member, args)
+    fn coordinator_command(&self, member: u8, args: &[&str]) -> YardCommand {
+        command_on_machine(&self.home, &self.network, &self.disks, member, args)
     }
 
-    fn run(&mut self, member: u8) {
-        self.members.insert(member, run(&self.home, &self.network, &self.disks, member));
+    fn start_coordinator(&mut self, member: u8) {
+        self.members
+            .insert(member, spawn_coordinator(&self.home, &self.network, &self.disks, member));
     }
 
     /// Joins and starts the node's agent, which runs jobs under the test's own account.
-    fn node(&self) -> Running {
+    fn start_node(&self) -> RunningCommand {
         let config_file = self.home.path("agent.toml");
-        let node_address = Network::address(NODE);
+        let node_address = Network::address(NODE_MACHINE);
         let config = format!(
             "directory = {:?}\naddress = {node_address:?}\ncgroup = \"none\"\n\
-             jobs_as_agent = true\ngpus_fake = {GPUS}\n",
+             jobs_as_agent = true\ngpus_fake = {GPU_COUNT}\n",
             self.home.path("agent")
         );
         fs::write(&config_file, config).expect("a file can be written");
         let config_file = config_file.display().to_string();
-        let token = self.home.yard(&["node", "invite"]).ok().out;
+        let token = self.home.yard(&["node", "invite"]).run_ok().stdout;
         let coordinator_addresses = self.addresses().join(",");
-        let exec_prefix = self.network.within(NODE);
+        let exec_prefix = self.network.exec_prefix(NODE_MACHINE);
         let exec_prefix = exec_prefix.each_ref().map(String::as_str);
         let join_args = [
             "agent",
@@ -281,56 +282,61 @@ impl Making {
             "--config",
             &config_file,
         ];
-        self.home.yard(&join_args).within(&exec_prefix).input(&token).ok();
+        self.home.yard(&join_args).wrapped_in(&exec_prefix).input(&token).run_ok();
         let agent = self
             .home
             .yard(&["agent", "run", "--config", &config_file])
-            .within(&exec_prefix)
+            .wrapped_in(&exec_prefix)
             .spawn();
         await_true("n1 is up", || {
             let result = self.home.yard(&["node", "show", "n1", "-o", "json"]).run();
-            result.code == 0 && result.json()["state"] == "Up"
+            result.exit_code == 0 && result.json()["state"] == "Up"
         });
         agent
     }
 }
 
-fn settings(home: &Home, member: u8) -> PathBuf {
+fn config_path(home: &Home, member: u8) -> PathBuf {
     home.path(&format!("m{member}.toml"))
 }
 
 /// Builds a `yard` command that runs on a coordinator's machine, with its disk and its
 /// configuration file.
-fn on(
+fn command_on_machine(
     home: &Home,
     network: &Network,
     disks: &BTreeMap<u8, Disk>,
     member: u8,
     args: &[&str],
-) -> Yard {
-    let config_file = settings(home, member).display().to_string();
+) -> YardCommand {
+    let config_file = config_path(home, member).display().to_string();
     let args = [args, &["--config", &config_file]].concat();
-    let disk_prefix = disks.get(&member).map(Disk::within);
+    let disk_prefix = disks.get(&member).map(Disk::exec_prefix);
     let exec_prefix: Vec<String> =
-        disk_prefix.into_iter().flatten().chain(network.within(member)).collect();
-    home.yard(&args).within(&exec_prefix.iter().map(String::as_str).collect::<Vec<_>>())
+        disk_prefix.into_iter().flatten().chain(network.exec_prefix(member)).collect();
+    home.yard(&args).wrapped_in(&exec_prefix.iter().map(String::as_str).collect::<Vec<_>>())
 }
 
-fn run(home: &Home, network: &Network, disks: &BTreeMap<u8, Disk>, member: u8) -> Running {
-    on(home, network, disks, member, &["coordinator", "run"]).spawn()
+fn spawn_coordinator(
+    home: &Home,
+    network: &Network,
+    disks: &BTreeMap<u8, Disk>,
+    member: u8,
+) -> RunningCommand {
+    command_on_machine(home, network, disks, member, &["coordinator", "run"]).spawn()
 }
 
 /// A small tmpfs in its own mount namespace.
 struct Disk {
-    folder: PathBuf,
+    mount_point: PathBuf,
     /// A `cat` that keeps the namespace alive. It exits when its stdin is closed, so the disk
     /// disappears even if the test is killed.
-    holder: Child,
+    namespace_process: Child,
 }
 
 impl Disk {
     fn mount(mount_point: PathBuf, size_mib: u32) -> Disk {
-        private_folder(&mount_point);
+        create_private_dir(&mount_point);
         let script = "mount -t tmpfs -o size=\"$0\",mode=0700 tmpfs \"$1\" && touch \"$1/there\" \
                       && exec cat";
         let args = ["--mount", "--propagation", "private", "sh", "-c", script];
@@ -341,27 +347,27 @@ impl Disk {
             .stdin(Stdio::piped())
             .spawn()
             .expect("unshare is installed");
-        let disk = Disk { folder: mount_point, holder: namespace_process };
-        await_true("the small disk is mounted", || disk.seen().join("there").exists());
+        let disk = Disk { mount_point, namespace_process };
+        await_true("the small disk is mounted", || disk.outside_path().join("there").exists());
         disk
     }
 
     /// The command prefix that runs a program in the disk's mount namespace.
-    fn within(&self) -> [String; 2] {
-        let namespace = format!("--mount=/proc/{}/ns/mnt", self.holder.id());
+    fn exec_prefix(&self) -> [String; 2] {
+        let namespace = format!("--mount=/proc/{}/ns/mnt", self.namespace_process.id());
         ["nsenter".into(), namespace]
     }
 
     /// The disk's path from outside its namespace, through `/proc`.
-    fn seen(&self) -> PathBuf {
-        let root = PathBuf::from(format!("/proc/{}/root", self.holder.id()));
-        root.join(self.folder.strip_prefix("/").expect("the path is absolute"))
+    fn outside_path(&self) -> PathBuf {
+        let root = PathBuf::from(format!("/proc/{}/root", self.namespace_process.id()));
+        root.join(self.mount_point.strip_prefix("/").expect("the path is absolute"))
     }
 }
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        let _ = self.holder.kill();
-        let _ = self.holder.wait();
+        let _ = self.namespace_process.kill();
+        let _ = self.namespace_process.wait();
     }
 }

@@ -1,7 +1,7 @@
 //! Runs `yard` with a timeout, and captures its stdout and stderr for assertions and failure
 //! messages.
 
-use super::{LOOK, PATIENCE};
+use super::{HANG_TIMEOUT, POLL_INTERVAL_MIN};
 use serde_json::Value;
 use std::ffi::{OsStr, OsString};
 use std::fmt;
@@ -15,7 +15,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 /// The program as cargo has built it for these tests.
-pub(super) const BUILT: &str = env!("CARGO_BIN_EXE_yard-under-test");
+pub(super) const BUILT_PROGRAM: &str = env!("CARGO_BIN_EXE_yard-under-test");
 
 /// The program to run: `YARD_BIN`, which benchmarks set to a release build, or else
 /// [`BUILT_PROGRAM`].
@@ -28,14 +28,14 @@ pub(crate) fn program() -> PathBuf {
 /// Hard-links [`BUILT_PROGRAM`] under the name `yard`, which scripts and the program itself rely
 /// on.
 fn link_as_yard() -> PathBuf {
-    let directory = Path::new(BUILT).with_file_name("under-test");
+    let directory = Path::new(BUILT_PROGRAM).with_file_name("under-test");
     let link = directory.join("yard");
     let temp_link = directory.join(std::process::id().to_string());
     let inode = |path: &Path| path.metadata().map(|metadata| metadata.ino()).ok();
-    if inode(&link) != inode(Path::new(BUILT)) {
+    if inode(&link) != inode(Path::new(BUILT_PROGRAM)) {
         fs::create_dir_all(&directory).expect("the target directory is writable");
         let _ = fs::remove_file(&temp_link);
-        fs::hard_link(BUILT, &temp_link).expect("the target directory supports hard links");
+        fs::hard_link(BUILT_PROGRAM, &temp_link).expect("the target directory supports hard links");
         fs::rename(&temp_link, &link).expect("a file can be renamed");
         // If a parallel test was first, the rename did nothing.
         let _ = fs::remove_file(temp_link);
@@ -44,16 +44,16 @@ fn link_as_yard() -> PathBuf {
 }
 
 /// Builds a command line of `yard`.
-pub(crate) struct Yard {
+pub(crate) struct YardCommand {
     command: Command,
     /// The command line, for failure messages.
-    shown: String,
+    command_line: String,
     input: Vec<u8>,
     timeout: Duration,
 }
 
-impl Yard {
-    pub(crate) fn new<S: AsRef<OsStr>>(program: &Path, args: &[S]) -> Yard {
+impl YardCommand {
+    pub(crate) fn new<S: AsRef<OsStr>>(program: &Path, args: &[S]) -> YardCommand {
         let mut command = Command::new(program);
         command.args(args);
         // The test must not inherit the developer's proxy and `YARD_` settings.
@@ -65,37 +65,37 @@ impl Yard {
         }
         let args: Vec<String> =
             args.iter().map(|arg| arg.as_ref().to_string_lossy().into_owned()).collect();
-        Yard {
+        YardCommand {
             command,
-            shown: format!("yard {}", args.join(" ")),
+            command_line: format!("yard {}", args.join(" ")),
             input: Vec::new(),
-            timeout: PATIENCE,
+            timeout: HANG_TIMEOUT,
         }
     }
 
-    pub(crate) fn env(mut self, name: &str, value: &Path) -> Yard {
+    pub(crate) fn env(mut self, name: &str, value: &Path) -> YardCommand {
         self.command.env(name, value);
         self
     }
 
-    pub(crate) fn directory(mut self, path: &Path) -> Yard {
+    pub(crate) fn directory(mut self, path: &Path) -> YardCommand {
         self.command.current_dir(path);
         self
     }
 
     /// Runs the command through a wrapper such as `nsenter`: the new command line is `wrapper`,
     /// followed by the current one.
-    pub(crate) fn within(mut self, wrapper: &[&str]) -> Yard {
-        let command_line = self.shown.clone();
+    pub(crate) fn wrapped_in(mut self, wrapper: &[&str]) -> YardCommand {
+        let command_line = self.command_line.clone();
         let inner_argv = std::iter::once(self.command.get_program()).chain(self.command.get_args());
         let inner_argv: Vec<OsString> = inner_argv.map(OsStr::to_os_string).collect();
-        self = self.replaced(wrapper);
+        self = self.replaced_by(wrapper);
         self.command.args(inner_argv);
-        Yard { shown: command_line, ..self }
+        YardCommand { command_line, ..self }
     }
 
     /// Replaces the program and its arguments, but keeps the environment and the working directory.
-    pub(crate) fn replaced(mut self, argv: &[&str]) -> Yard {
+    pub(crate) fn replaced_by(mut self, argv: &[&str]) -> YardCommand {
         let (program, args) = argv.split_first().expect("a command line has a program");
         let mut replacement = Command::new(program);
         replacement.args(args);
@@ -109,75 +109,75 @@ impl Yard {
             replacement.current_dir(directory);
         }
         self.command = replacement;
-        self.shown = argv.join(" ");
+        self.command_line = argv.join(" ");
         self
     }
 
     /// Sets how long the command may take, instead of [`HANG_TIMEOUT`].
-    pub(crate) fn timeout(self, timeout: Duration) -> Yard {
-        Yard { timeout, ..self }
+    pub(crate) fn timeout(self, timeout: Duration) -> YardCommand {
+        YardCommand { timeout, ..self }
     }
 
     /// Sets the text for the command's stdin.
-    pub(crate) fn input(mut self, input: &str) -> Yard {
+    pub(crate) fn input(mut self, input: &str) -> YardCommand {
         self.input = input.into();
         self
     }
 
     /// Starts the command, writes its input, and closes its stdin.
-    pub(crate) fn spawn(mut self) -> Running {
+    pub(crate) fn spawn(mut self) -> RunningCommand {
         let input = std::mem::take(&mut self.input);
-        let mut running = self.start();
+        let mut running = self.spawn_piped();
         let mut stdin = running.child.stdin.take().expect("the stream is piped");
         // The write fails if the program has exited without reading. Its result then shows why.
         let _ = stdin.write_all(&input);
         running
     }
 
-    fn start(mut self) -> Running {
+    fn spawn_piped(mut self) -> RunningCommand {
         self.command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = self.command.spawn().expect("yard can be started");
-        let stdout_reader = gather(child.stdout.take().expect("the stream is piped"));
-        let stderr_reader = gather(child.stderr.take().expect("the stream is piped"));
-        Running {
+        let stdout_reader = read_in_background(child.stdout.take().expect("the stream is piped"));
+        let stderr_reader = read_in_background(child.stderr.take().expect("the stream is piped"));
+        RunningCommand {
             child,
-            out: Some(stdout_reader),
-            err: Some(stderr_reader),
-            shown: self.shown,
+            stdout_reader: Some(stdout_reader),
+            stderr_reader: Some(stderr_reader),
+            command_line: self.command_line,
             timeout: self.timeout,
         }
     }
 
     /// Like [`Self::spawn`], but writes the input on another thread, so that this does not block if
     /// the program never reads it.
-    pub(crate) fn spawn_writing(mut self) -> Running {
+    pub(crate) fn spawn_writing(mut self) -> RunningCommand {
         let input = std::mem::take(&mut self.input);
-        let mut running = self.start();
+        let mut running = self.spawn_piped();
         let mut stdin = running.child.stdin.take().expect("the stream is piped");
         std::thread::spawn(move || drop(stdin.write_all(&input)));
         running
     }
 
     /// Runs the command to completion, whatever its exit code.
-    pub(crate) fn run(self) -> Ran {
-        self.spawn().end()
+    pub(crate) fn run(self) -> CommandResult {
+        self.spawn().wait()
     }
 
     /// Runs the command, and asserts that it succeeds.
-    pub(crate) fn ok(self) -> Ran {
+    pub(crate) fn run_ok(self) -> CommandResult {
         self.exits(0)
     }
 
     /// Runs the command, and asserts that it exits with `exit_code`.
-    pub(crate) fn exits(self, exit_code: i32) -> Ran {
+    pub(crate) fn exits(self, exit_code: i32) -> CommandResult {
         let result = self.run();
-        assert_eq!(result.code, exit_code, "{result}");
+        assert_eq!(result.exit_code, exit_code, "{result}");
         result
     }
 }
 
 /// Reads a pipe to its end on a new thread, so that the program never blocks on a full pipe.
-fn gather(mut pipe: impl Read + Send + 'static) -> JoinHandle<String> {
+fn read_in_background(mut pipe: impl Read + Send + 'static) -> JoinHandle<String> {
     std::thread::spawn(move || {
         let mut bytes = Vec::new();
         // After an error, the bytes that were read so far are still worth showing.
@@ -187,17 +187,17 @@ fn gather(mut pipe: impl Read + Send + 'static) -> JoinHandle<String> {
 }
 
 /// A running command, which is killed when this is dropped.
-pub(crate) struct Running {
+pub(crate) struct RunningCommand {
     child: Child,
-    out: Option<JoinHandle<String>>,
-    err: Option<JoinHandle<String>>,
-    shown: String,
+    stdout_reader: Option<JoinHandle<String>>,
+    stderr_reader: Option<JoinHandle<String>>,
+    command_line: String,
     timeout: Duration,
 }
 
-impl Running {
+impl RunningCommand {
     /// The id of the command's process.
-    pub(crate) fn id(&self) -> u32 {
+    pub(crate) fn pid(&self) -> u32 {
         self.child.id()
     }
 
@@ -205,7 +205,7 @@ impl Running {
     ///
     /// # Panics
     /// If the command's timeout expires first.
-    pub(crate) fn end(mut self) -> Ran {
+    pub(crate) fn wait(mut self) -> CommandResult {
         let deadline = Instant::now() + self.timeout;
         let status = loop {
             if let Some(status) = self.child.try_wait().expect("a child can be waited for") {
@@ -213,38 +213,41 @@ impl Running {
             }
             if Instant::now() > deadline {
                 let _ = self.child.kill();
-                let (stdout, stderr) = self.said();
-                panic!("{} takes longer than {:?}\n{stdout}{stderr}", self.shown, self.timeout);
+                let (stdout, stderr) = self.take_stdout_and_stderr();
+                panic!(
+                    "{} takes longer than {:?}\n{stdout}{stderr}",
+                    self.command_line, self.timeout
+                );
             }
-            std::thread::sleep(LOOK);
+            std::thread::sleep(POLL_INTERVAL_MIN);
         };
-        let (stdout, stderr) = self.said();
+        let (stdout, stderr) = self.take_stdout_and_stderr();
         // A process that was killed by a signal has no exit code. It gets -1, which no test
         // expects.
-        Ran {
-            code: status.code().unwrap_or(-1),
-            out: stdout,
-            err: stderr,
-            shown: self.shown.clone(),
+        CommandResult {
+            exit_code: status.code().unwrap_or(-1),
+            stdout,
+            stderr,
+            command_line: self.command_line.clone(),
         }
     }
 
     /// The exit code if the command has exited, or -1 if a signal killed it. Does not block.
-    pub(crate) fn has_ended(&mut self) -> Option<i32> {
+    pub(crate) fn try_exit_code(&mut self) -> Option<i32> {
         let status = self.child.try_wait().expect("a child can be waited for")?;
         Some(status.code().unwrap_or(-1))
     }
 
     /// Waits until both pipes are closed, and returns the stdout and stderr.
-    fn said(&mut self) -> (String, String) {
+    fn take_stdout_and_stderr(&mut self) -> (String, String) {
         let join_reader = |thread: &mut Option<JoinHandle<String>>| {
             thread.take().and_then(|thread| thread.join().ok()).unwrap_or_default()
         };
-        (join_reader(&mut self.out), join_reader(&mut self.err))
+        (join_reader(&mut self.stdout_reader), join_reader(&mut self.stderr_reader))
     }
 }
 
-impl Drop for Running {
+impl Drop for RunningCommand {
     fn drop(&mut self) {
         // Both calls are harmless if the process has already exited.
         let _ = self.child.kill();
@@ -254,40 +257,41 @@ impl Drop for Running {
 
 /// The result of a command that has exited.
 #[derive(Debug)]
-pub(crate) struct Ran {
-    pub(crate) code: i32,
-    pub(crate) out: String,
-    pub(crate) err: String,
-    shown: String,
+pub(crate) struct CommandResult {
+    pub(crate) exit_code: i32,
+    pub(crate) stdout: String,
+    pub(crate) stderr: String,
+    command_line: String,
 }
 
-impl Ran {
+impl CommandResult {
     /// Parses stdout as JSON.
     pub(crate) fn json(&self) -> Value {
-        serde_json::from_str(&self.out).unwrap_or_else(|error| panic!("no JSON ({error}): {self}"))
+        serde_json::from_str(&self.stdout)
+            .unwrap_or_else(|error| panic!("no JSON ({error}): {self}"))
     }
 
     /// Asserts that stderr contains each of `parts`.
-    pub(crate) fn says(&self, parts: &[&str]) -> &Ran {
+    pub(crate) fn assert_stderr_has(&self, parts: &[&str]) -> &CommandResult {
         for part in parts {
-            assert!(self.err.contains(part), "{part:?} is not on the standard error of {self}");
+            assert!(self.stderr.contains(part), "{part:?} is not on the standard error of {self}");
         }
         self
     }
 
     /// Asserts that stdout contains each of `parts`.
     #[track_caller]
-    pub(crate) fn prints(&self, parts: &[&str]) -> &Ran {
+    pub(crate) fn assert_stdout_has(&self, parts: &[&str]) -> &CommandResult {
         for part in parts {
-            assert!(self.out.contains(part), "{part:?} is not on the standard output of {self}");
+            assert!(self.stdout.contains(part), "{part:?} is not on the standard output of {self}");
         }
         self
     }
 }
 
-impl fmt::Display for Ran {
+impl fmt::Display for CommandResult {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Ran { code: exit_code, out: stdout, err: stderr, shown: command_line } = self;
+        let CommandResult { exit_code, stdout, stderr, command_line } = self;
         write!(f, "{command_line}\nended with {exit_code}\n--- out\n{stdout}--- err\n{stderr}---")
     }
 }

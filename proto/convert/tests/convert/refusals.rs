@@ -14,35 +14,35 @@ use yard_proto::convert::ConvertError;
 use yard_proto::convert::error::{DOMAIN, Refused};
 use yard_proto::v1;
 
-fn job() -> Object {
+fn sample_job() -> Object {
     Object::Job(JobId(812))
 }
 
 /// One rejection of each kind, with its expected status code.
 fn every_rejection() -> Vec<(Rejection, Code)> {
     vec![
-        (Rejection::NotFound(job()), Code::NotFound),
-        (Rejection::AlreadyExists(job()), Code::AlreadyExists),
+        (Rejection::NotFound(sample_job()), Code::NotFound),
+        (Rejection::AlreadyExists(sample_job()), Code::AlreadyExists),
         (Rejection::NotAllowed(Detail::from_key("the role operator")), Code::PermissionDenied),
-        (Rejection::WrongState(job(), Detail::from_key("ended")), Code::FailedPrecondition),
+        (Rejection::WrongState(sample_job(), Detail::from_key("ended")), Code::FailedPrecondition),
         (
-            Rejection::LimitReached { what: Detail::from_key("jobs"), limit: 7 },
+            Rejection::LimitReached { detail: Detail::from_key("jobs"), limit: 7 },
             Code::ResourceExhausted,
         ),
         (Rejection::invalid("plan.name", Detail::from_key("give a name")), Code::InvalidArgument),
-        (Rejection::Changed(job()), Code::Aborted),
+        (Rejection::Changed(sample_job()), Code::Aborted),
         (Rejection::StaleLeader, Code::Unavailable),
-        (Rejection::Stale(job()), Code::Aborted),
+        (Rejection::Stale(sample_job()), Code::Aborted),
         (Rejection::DoesNotFit(Detail::from_key("no room")), Code::Aborted),
-        (Rejection::InUse(job(), Detail::from_key("3 jobs")), Code::FailedPrecondition),
+        (Rejection::InUse(sample_job(), Detail::from_key("3 jobs")), Code::FailedPrecondition),
         (Rejection::BadToken, Code::Unauthenticated),
         (
-            Rejection::FeatureLevelTooLow { needed: FeatureLevel(2), have: FeatureLevel(1) },
+            Rejection::FeatureLevelTooLow { required: FeatureLevel(2), current: FeatureLevel(1) },
             Code::FailedPrecondition,
         ),
         (Rejection::QueueClosed(Object::Queue(QueueId(1))), Code::FailedPrecondition),
-        (Rejection::Revoked(job()), Code::PermissionDenied),
-        (Rejection::BreaksRule, Code::Internal),
+        (Rejection::Revoked(sample_job()), Code::PermissionDenied),
+        (Rejection::BreaksInvariant, Code::Internal),
     ]
 }
 
@@ -64,8 +64,8 @@ fn every_rejection_reaches_the_client() {
 }
 
 #[test]
-fn facts_for_programs_travel_along() {
-    let refused = Rejection::LimitReached { what: Detail::from_key("jobs"), limit: 7 }.to_proto();
+fn metadata_and_retry_delay_reach_the_client() {
+    let refused = Rejection::LimitReached { detail: Detail::from_key("jobs"), limit: 7 }.to_proto();
     let received = Refused::read(&Status::from(refused.retry_after(1_500)));
     assert_eq!(received.metadata["what"], "jobs");
     assert_eq!(received.metadata["limit"], "7");
@@ -73,7 +73,7 @@ fn facts_for_programs_travel_along() {
 }
 
 #[test]
-fn a_message_that_does_not_convert_says_which_field() {
+fn a_conversion_error_names_the_field_or_object() {
     let error = ConvertError::Missing { field: "scope" };
     let refused = Refused::from(&error);
     assert_eq!((refused.code, &*refused.reason), (Code::InvalidArgument, "Y2006"));
@@ -109,17 +109,17 @@ fn header_bytes(status: &Status) -> usize {
 
 /// The header size that clients based on gRPC's C core accept, minus a margin for the headers that
 /// the coordinator's authentication layer and HTTP add.
-const TAKEN_BYTES: usize = 8 * 1024 - 512;
+const CLIENT_HEADER_BYTES_MAX: usize = 8 * 1024 - 512;
 
 #[test]
-fn more_problems_than_headers_hold_are_counted() {
+fn problems_that_do_not_fit_the_headers_are_counted() {
     let long_key = "x".repeat(200);
     let mut job_file: String = (0..150).map(|number| format!("{long_key}{number}: 1\n")).collect();
     job_file.insert_str(0, "nodes: many\n");
     let problems = Draft::read(job_file.as_bytes(), None).validate(&Features::all()).unwrap_err();
     assert_eq!(problems.list().len(), JOB_FILE_PROBLEMS_MAX);
     let status = Status::from(Refused::from(&problems));
-    assert!(header_bytes(&status) <= TAKEN_BYTES, "{}", header_bytes(&status));
+    assert!(header_bytes(&status) <= CLIENT_HEADER_BYTES_MAX, "{}", header_bytes(&status));
     let list = Refused::read(&status).problems.unwrap();
     assert!(list.problems.len() > 5, "{}", list.problems.len());
     let problem_count = problems.list().len() + problems.left_out();
@@ -143,7 +143,7 @@ fn no_refusal_is_too_long_for_a_client() {
         let refused = Refused::new(Code::InvalidArgument, ErrorCode::InvalidArgument, text);
         let list = v1::ProblemList { problems: problems.clone(), left_out: 3 };
         let status = Status::from(Refused { problems: Some(list), ..refused.retry_after(5) });
-        assert!(header_bytes(&status) <= TAKEN_BYTES, "{}", header_bytes(&status));
+        assert!(header_bytes(&status) <= CLIENT_HEADER_BYTES_MAX, "{}", header_bytes(&status));
         let received = Refused::read(&status);
         assert_eq!((&*received.reason, received.retry_after_ms), ("Y2006", Some(5)));
         assert!(
@@ -163,7 +163,7 @@ fn no_refusal_is_too_long_for_a_client() {
 }
 
 #[test]
-fn details_of_somebody_else_are_no_details_of_ours() {
+fn error_info_of_another_domain_is_ignored() {
     let info = tonic_types::pb::ErrorInfo {
         reason: "Y2001".into(),
         domain: "elsewhere".into(),

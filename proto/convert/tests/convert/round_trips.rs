@@ -2,12 +2,12 @@
 
 use proptest::prelude::*;
 use yard_common::cause::{Fault, LostReason, PrepareStep};
-use yard_common::condition::{Bars, ConditionKind};
+use yard_common::condition::{BlockScope, ConditionKind};
 use yard_common::id::{ClusterId, RequestId, TaskRange, TokenId};
 use yard_common::state::{AssignmentState, AttemptState, JobState, NodeState, TaskState};
 use yard_common::{Amounts, ExitCause, PendingReason};
 use yard_convert::{FromProto, FromProtoEnum, TaskIndices, ToProto};
-use yard_core::command::{HolderLimit, PoolChange, Role, SetupStage, Stamp};
+use yard_core::command::{PoolConfig, QuotaLimits, Role, SetupStage, Stamp};
 use yard_core::fit::Unfit;
 use yard_core::job::IsolationClass;
 use yard_core::notice::NoticeKind;
@@ -47,7 +47,7 @@ fn enums_have_the_same_values_on_both_sides() {
         (LostReason, v1::LostReason, 5),
         (Fault, v1::Fault, 5),
         (ConditionKind, v1::ConditionKind, 17),
-        (Bars, v1::Bars, 3),
+        (BlockScope, v1::Bars, 3),
     );
     let states = known_all::<v1::JobState, JobState>("states", &[1, 6]).unwrap();
     assert_eq!(states, [JobState::Queued, JobState::Failed]);
@@ -55,7 +55,7 @@ fn enums_have_the_same_values_on_both_sides() {
 }
 
 /// Asserts that an enum of `yard-core` has `count` variants, each of which keeps its number.
-fn check_core_enum<E: FromProtoEnum + ToProto<Proto: Into<i32>>>(count: usize) {
+fn assert_core_enum_round_trips<E: FromProtoEnum + ToProto<Proto: Into<i32>>>(count: usize) {
     let name = std::any::type_name::<E>();
     let mut variant_count = 0;
     for number in 1..100 {
@@ -72,11 +72,11 @@ fn check_core_enum<E: FromProtoEnum + ToProto<Proto: Into<i32>>>(count: usize) {
 
 #[test]
 fn core_enums_have_the_same_values_on_both_sides() {
-    check_core_enum::<IsolationClass>(3);
-    check_core_enum::<NoticeKind>(4);
-    check_core_enum::<Role>(4);
-    check_core_enum::<SetupStage>(4);
-    check_core_enum::<Unfit>(25);
+    assert_core_enum_round_trips::<IsolationClass>(3);
+    assert_core_enum_round_trips::<NoticeKind>(4);
+    assert_core_enum_round_trips::<Role>(4);
+    assert_core_enum_round_trips::<SetupStage>(4);
+    assert_core_enum_round_trips::<Unfit>(25);
 }
 
 fn any_cause() -> impl Strategy<Value = ExitCause> {
@@ -120,7 +120,7 @@ fn any_indices() -> impl Strategy<Value = (String, Vec<u32>)> {
 
 proptest! {
     #[test]
-    fn causes(cause in any_cause()) {
+    fn exit_causes_round_trip(cause in any_cause()) {
         let message = v1::ExitCause::from(cause);
         prop_assert_eq!(ExitCause::try_from(&message), Ok(cause));
         let fault = v1::Fault::from(cause.fault());
@@ -128,7 +128,7 @@ proptest! {
     }
 
     #[test]
-    fn any_message_is_a_cause_or_refused(
+    fn any_exit_cause_message_is_converted_or_rejected(
         kind in -2i32..30, number in any::<i64>(), step in -2i32..20, lost in -2i32..10,
     ) {
         let message = v1::ExitCause { kind, number, step, lost, fault: 0 };
@@ -138,7 +138,7 @@ proptest! {
     }
 
     #[test]
-    fn ids(value in any::<u128>()) {
+    fn ids_round_trip(value in any::<u128>()) {
         let request = RequestId::from_u128(value);
         prop_assert_eq!(convert::request_id(&convert::request_id_bytes(request)), Ok(request));
         let token = TokenId::from_u128(value);
@@ -148,7 +148,7 @@ proptest! {
     }
 
     #[test]
-    fn amounts_and_limits(
+    fn amounts_quotas_and_pool_settings_round_trip(
         numbers in any::<[u64; 3]>(),
         gpu_parts in any::<Option<u64>>(),
         tasks in any::<Option<u64>>(),
@@ -156,8 +156,8 @@ proptest! {
         let [cpu_milli, memory_bytes, disk_bytes] = numbers;
         let amounts = Amounts { cpu_milli, memory_bytes, disk_bytes };
         prop_assert_eq!(Amounts::from(&v1::ResourceAmounts::from(&amounts)), amounts);
-        let quota = HolderLimit { amounts, gpu_parts, tasks, jobs: Some(1), job_bytes: tasks };
-        prop_assert_eq!(HolderLimit::from_proto(&quota.to_proto()), quota);
+        let quota = QuotaLimits { amounts, gpu_parts, tasks, jobs: Some(1), job_bytes: tasks };
+        prop_assert_eq!(QuotaLimits::from_proto(&quota.to_proto()), quota);
         let [cluster_ms, wall_ms, duration_ms] = numbers;
         let stamp = Stamp { cluster_ms, wall_ms };
         prop_assert_eq!(stamp.to_proto(), v1::Stamp { cluster_ms, wall_ms });
@@ -167,33 +167,33 @@ proptest! {
             1 => Some(vec![]),
             _ => Some(vec!["/share".into()]),
         };
-        let config = PoolChange {
+        let config = PoolConfig {
             description: "x".into(),
             lease_ms: duration_ms,
-            needs: required_mounts,
-            mounts: None,
+            required_mounts,
+            volumes: None,
             fence_ms: Some(duration_ms),
             isolation: Some(IsolationClass::Strict),
             image: Some("a:1".into()),
-            preload: Some(vec!["b:2".into()]),
+            preload_images: Some(vec!["b:2".into()]),
             networks: None,
         };
-        prop_assert_eq!(PoolChange::from_proto(&config.to_proto()), config);
+        prop_assert_eq!(PoolConfig::from_proto(&config.to_proto()), config);
     }
 
     /// The oracle is the plain list of user indices, in position order.
     #[test]
-    fn indices_of_people(
+    fn user_indices_map_to_positions_and_back(
         (text, user_indices) in any_indices(), first in 0u32..45, len in 1u32..45,
     ) {
         let yaml = format!("command: 'true'\narray: '{text}'\n");
         let spec = yard_common::spec::JobSpec::from_yaml(&yaml).unwrap();
-        let compiled = yard_core::compile::compile(&spec, &yard_core::compile::Context::NONE);
-        let indices = TaskIndices::of(&compiled);
+        let compiled = yard_core::compile::compile(&spec, &yard_core::compile::CompileContext::EMPTY);
+        let indices = TaskIndices::for_job(&compiled);
         // Without gaps, positions equal user indices, and so need not start at 0.
         let first_position = compiled.tasks().first;
         for (position, index) in (first_position..).zip(&user_indices) {
-            prop_assert_eq!(indices.shown_one(position), *index);
+            prop_assert_eq!(indices.to_user_index(position), *index);
         }
         let user_range = TaskRange { first, len };
         let tasks = (first_position..).zip(&user_indices);
@@ -203,10 +203,10 @@ proptest! {
         let all_positions = first_position..first_position + task_count;
         let has_gaps = !user_indices.iter().copied().eq(all_positions);
         if has_gaps {
-            let positions = indices.positions(user_range);
+            let positions = indices.to_positions(user_range);
             let actual: Vec<u32> = positions.into_iter().flat_map(TaskRange::indices).collect();
             prop_assert_eq!(actual, expected);
-            let user_ranges = indices.shown(TaskRange { first: 0, len: task_count });
+            let user_ranges = indices.to_user_ranges(TaskRange { first: 0, len: task_count });
             let converted = user_ranges.into_iter().flat_map(TaskRange::indices);
             prop_assert_eq!(converted.collect::<Vec<_>>(), user_indices);
         }
@@ -214,13 +214,13 @@ proptest! {
 }
 
 #[test]
-fn an_id_of_another_length_is_refused_with_the_right_one() {
+fn an_id_of_the_wrong_length_is_rejected_with_the_expected_length() {
     let error = convert::request_id(&[1; 15]).unwrap_err();
     assert_eq!(error.to_string(), "request_id: 15 bytes; give 16");
 }
 
 #[test]
-fn a_range_is_not_empty_and_does_not_wrap() {
+fn empty_and_overflowing_task_ranges_are_rejected() {
     let convert_range = |first, len| convert::range(Some(&v1::TaskRange { first, len }));
     assert_eq!(convert_range(3, 2), Ok(Some(TaskRange { first: 3, len: 2 })));
     assert_eq!(convert::range(None), Ok(None));
@@ -229,7 +229,7 @@ fn a_range_is_not_empty_and_does_not_wrap() {
 }
 
 #[test]
-fn a_time_of_the_cluster_is_shown_on_the_wall() {
+fn cluster_time_converts_to_wall_time() {
     let now = v1::Stamp { cluster_ms: 5_000, wall_ms: 1_000_000 };
     assert_eq!(convert::wall_ms(4_000, &now), 999_000);
     assert_eq!(convert::wall_ms(6_500, &now), 1_001_500);

@@ -5,75 +5,77 @@ use yard_common::gpu::GpuDevice;
 use yard_common::id::*;
 use yard_common::spec::JobSpec;
 use yard_common::{Amounts, Bytes, ExitCause};
-use yard_convert::detail::{GangLayout, JobText, detail};
+use yard_convert::detail::{GangLayout, ParsedSpec, build_detail};
 use yard_convert::wire::Payload;
 use yard_core::agent::{AssignmentId, ChainLink, Exit, Report, ReportKind};
 use yard_core::command::*;
-use yard_core::compile::{Context, compile};
+use yard_core::compile::{CompileContext, compile};
 use yard_core::event::Event;
-use yard_core::job::JobPlan;
-use yard_core::launch::{Interface, LaunchSpec, Starts};
+use yard_core::job::CompiledJob;
+use yard_core::launch::{Interface, LaunchSpec, StartMode};
 use yard_core::state::State;
 use yard_proto::convert::{ConvertError, page};
 use yard_proto::{internal, v1};
-use yard_scheduler::{Budget, Cache, Policy, plan};
+use yard_scheduler::{Cache, SchedulerInputs, WorkBudget, plan};
 
 const GIB: u64 = 1 << 30;
 
 /// A cluster's state machine, without processes or I/O.
-struct Lab {
+struct TestCluster {
     state: State,
     now_ms: u64,
     /// The events of the last command.
-    events: Vec<Event>,
+    last_events: Vec<Event>,
 }
 
-impl Lab {
-    fn new() -> Lab {
-        let mut cluster = Lab { state: State::default(), now_ms: 1_000, events: Vec::new() };
-        cluster.ok(Actor::Leader, Command::Cluster(Cluster::LeaderStarted));
+impl TestCluster {
+    fn new() -> TestCluster {
+        let mut cluster =
+            TestCluster { state: State::default(), now_ms: 1_000, last_events: Vec::new() };
+        cluster.apply_ok(Actor::Leader, Command::Cluster(ClusterCommand::LeaderStarted));
         let cluster_id = ClusterId::from_u128(7);
-        let initialize = Cluster::Initialise {
+        let initialize = ClusterCommand::Initialize {
             cluster: cluster_id,
-            admin: "ada".into(),
-            unix: Some("ada1".into()),
+            admin_name: "ada".into(),
+            unix_login: Some("ada1".into()),
         };
-        cluster.ok(Actor::Leader, Command::Cluster(initialize));
+        cluster.apply_ok(Actor::Leader, Command::Cluster(initialize));
         cluster
     }
 
     /// Builds an assignment's detail with an unpacked gang, and asserts that both forms agree.
-    fn detail(&self, node: NodeId, id: AssignmentId) -> Option<internal::Detail> {
+    fn unpacked_detail(&self, node: NodeId, id: AssignmentId) -> Option<internal::Detail> {
         let job = self.state.allocations[id.allocation].job;
-        let parsed_spec = JobText::read(&self.state.jobs[job]);
+        let parsed_spec = ParsedSpec::parse(&self.state.jobs[job]);
         let layout =
-            GangLayout::of(&self.state, &self.state.allocations[id.allocation], &parsed_spec);
-        let packed = detail(&self.state, node, id, &parsed_spec, &layout)?;
+            GangLayout::new(&self.state, &self.state.allocations[id.allocation], &parsed_spec);
+        let packed = build_detail(&self.state, node, id, &parsed_spec, &layout)?;
         let gang: internal::PackedGang = prost::Message::decode(&*packed.packed_gang).unwrap();
-        let unpacked = layout.unpack(packed);
+        let unpacked = layout.with_unpacked_gang(packed);
         assert_eq!(gang.nodes, unpacked.gang);
         Some(unpacked)
     }
 
     /// Applies a command, and panics if it is rejected.
     #[track_caller]
-    fn ok(&mut self, actor: Actor, command: Command) -> Reply {
+    fn apply_ok(&mut self, actor: Actor, command: Command) -> Reply {
         let leader = LeaderId { term: 1, member: MemberId(1) };
         let stamp = Stamp { cluster_ms: self.now_ms, wall_ms: 1_800_000_000_000 + self.now_ms };
         let index = LogIndex(self.state.applied.0 + 1);
         let request = Some(RequestId::from_u128(index.0.into()));
-        let envelope = Envelope { actor, leader, stamp, request };
+        let envelope = Envelope { actor, leader, stamp, request_id: request };
         let applied = self.state.apply(index, &envelope, &command);
-        self.events = applied.events;
+        self.last_events = applied.events;
         applied.reply.unwrap_or_else(|rejection| panic!("{command:?} was refused: {rejection}"))
     }
 
-    fn join(&mut self, name: &str, gpu_count: usize) -> NodeId {
+    fn join_node(&mut self, name: &str, gpu_count: usize) -> NodeId {
         let token = TokenId::from_u128(self.state.applied.0.into());
         let secret_sha256 = [7; 32];
-        let scope = Scope::Join(PoolId(0));
-        let add_token = Access::AddToken { token, secret_sha256, scope, life_ms: 60_000 };
-        self.ok(Actor::User(PrincipalId(0)), Command::Access(add_token));
+        let scope = TokenScope::Join(PoolId(0));
+        let add_token =
+            AccessCommand::AddToken { token, secret_sha256, scope, lifetime_ms: 60_000 };
+        self.apply_ok(Actor::User(PrincipalId(0)), Command::Access(add_token));
         let new_device = |index| GpuDevice {
             uuid: format!("GPU-{name}-{index}"),
             model: "h100".into(),
@@ -82,22 +84,22 @@ impl Lab {
             healthy: true,
         };
         let inventory = Inventory {
-            boot: BootId::from_u128(1),
+            boot_id: BootId::from_u128(1),
             amounts: Amounts { cpu_milli: 8_000, memory_bytes: 32 * GIB, disk_bytes: 100 * GIB },
             devices: (0..gpu_count).map(new_device).collect(),
             labels: vec![("rack".into(), "r1".into())],
             address: format!("{name}.lan"),
             version: "0.1.0".into(),
             conditions: Vec::new(),
-            checked: 0,
+            completed_health_check: 0,
             setup: None,
-            looked: None,
+            path_results: None,
             evacuation: None,
             capabilities: None,
         };
         let name = name.to_string();
         let join = NodeCommand::Join { token, secret_sha256, name, inventory };
-        match self.ok(Actor::Bearer, Command::Node(join)) {
+        match self.apply_ok(Actor::Bearer, Command::Node(join)) {
             Reply::Node { node, .. } => node,
             other => panic!("{other:?}"),
         }
@@ -105,17 +107,17 @@ impl Lab {
 
     fn submit(&mut self, yaml: &str) -> JobId {
         let spec = JobSpec::from_yaml(yaml).unwrap();
-        let context = Context::NONE;
-        let submit = Submit {
+        let context = CompileContext::EMPTY;
+        let submit = JobSubmission {
             workspace: WorkspaceId(0),
             queue: QueueId(0),
             experiment: Some("digits".into()),
             // The cluster is at the first feature level, which has no required paths.
-            plan: JobPlan { needs: None, ..compile(&spec, &context) },
+            compiled: CompiledJob { required_paths: None, ..compile(&spec, &context) },
             spec: spec.to_json().into(),
         };
         let command = Command::Job(JobCommand::Submit(Box::new(submit)));
-        match self.ok(Actor::User(PrincipalId(0)), command) {
+        match self.apply_ok(Actor::User(PrincipalId(0)), command) {
             Reply::Job(job) => job,
             other => panic!("{other:?}"),
         }
@@ -123,28 +125,28 @@ impl Lab {
 
     /// Runs and commits one round of the scheduler, and returns the new allocations.
     fn schedule(&mut self) -> Vec<AllocationId> {
-        let policy = Policy::default();
+        let policy = SchedulerInputs::default();
         let view = self.state.clone();
         let cache = &mut Cache::default();
-        let round = plan(cache, &view, self.now_ms, &policy, Budget::UNLIMITED);
-        match self.ok(Actor::Leader, Command::Plan(round.plan)) {
+        let round = plan(cache, &view, self.now_ms, &policy, WorkBudget::UNLIMITED);
+        match self.apply_ok(Actor::Leader, Command::Plan(round.plan)) {
             Reply::Planned { placements } => placements.into_iter().map(Result::unwrap).collect(),
             other => panic!("{other:?}"),
         }
     }
 
     fn report(&mut self, node: NodeId, allocation: AllocationId, kind: ReportKind) {
-        let sequence = Sequence(self.state.nodes[node].reported.0 + 1);
+        let sequence = Sequence(self.state.nodes[node].last_report_sequence.0 + 1);
         let assignment = AssignmentId { allocation, group: 0 };
-        let reports = vec![Report { sequence, assignment, what: kind }];
-        self.ok(Actor::Node(node), Command::Report(NodeReport { node, reports }));
+        let reports = vec![Report { sequence, assignment, kind }];
+        self.apply_ok(Actor::Node(node), Command::Report(NodeReport { node, reports }));
     }
 
-    fn job(&self, id: JobId) -> v1::Job {
-        yard_convert::job(&self.state, id, &self.state.jobs[id])
+    fn job_message(&self, id: JobId) -> v1::Job {
+        yard_convert::job_to_proto(&self.state, id, &self.state.jobs[id])
     }
 
-    fn runs(&self, id: JobId) -> Vec<v1::TaskRun> {
+    fn task_runs(&self, id: JobId) -> Vec<v1::TaskRun> {
         let job = &self.state.jobs[id];
         let (runs, next_position) =
             yard_convert::task_runs(&self.state, job, job.tasks.range(), |_| true, 100);
@@ -153,7 +155,7 @@ impl Lab {
     }
 }
 
-const GANG: &str = "
+const GANG_YAML: &str = "
 name: llama-ft
 nodes: 2
 ranks_per_node: 2
@@ -163,11 +165,11 @@ command: python3 train.py
 ";
 
 #[test]
-fn a_gang_from_queue_to_nodes() {
-    let mut cluster = Lab::new();
-    let nodes = [cluster.join("n1", 4), cluster.join("n2", 4)];
-    let id = cluster.submit(GANG);
-    let job = cluster.job(id);
+fn job_attempt_and_node_messages_follow_a_gang_from_queue_to_placement() {
+    let mut cluster = TestCluster::new();
+    let nodes = [cluster.join_node("n1", 4), cluster.join_node("n2", 4)];
+    let id = cluster.submit(GANG_YAML);
+    let job = cluster.job_message(id);
     assert_eq!((&*job.name, &*job.owner, &*job.workspace), ("llama-ft", "ada", "default"));
     assert_eq!((&*job.queue, &*job.experiment, &*job.pool), ("default", "digits", ""));
     assert_eq!((job.state(), job.nodes, job.gpu_parts), (v1::JobState::Queued, 2, 40_000));
@@ -176,11 +178,14 @@ fn a_gang_from_queue_to_nodes() {
     assert_eq!(job.submitted.unwrap().wall_ms, 1_800_000_001_000);
 
     let allocation = cluster.schedule()[0];
-    let job = cluster.job(id);
+    let job = cluster.job_message(id);
     assert_eq!((job.state(), job.attempt), (v1::JobState::Preparing, 1));
     assert_eq!((job.nodes_held, job.nodes_held_count), (vec!["n1".into(), "n2".into()], 2));
-    let attempts =
-        yard_convert::attempts(&cluster.state, allocation, &cluster.state.allocations[allocation]);
+    let attempts = yard_convert::current_attempts(
+        &cluster.state,
+        allocation,
+        &cluster.state.allocations[allocation],
+    );
     let [attempt] = &attempts[..] else { panic!("{attempts:?}") };
     assert_eq!((attempt.attempt, attempt.state()), (1, v1::AttemptState::Preparing));
     let assignments: Vec<_> = attempt
@@ -192,8 +197,12 @@ fn a_gang_from_queue_to_nodes() {
         .collect();
     assert_eq!(assignments, [("n1", 0, 2, 2), ("n2", 2, 2, 2)]);
 
-    let node =
-        yard_convert::node(&cluster.state, nodes[0], &cluster.state.nodes[nodes[0]], Some(40));
+    let node = yard_convert::node_to_proto(
+        &cluster.state,
+        nodes[0],
+        &cluster.state.nodes[nodes[0]],
+        Some(40),
+    );
     assert_eq!((&*node.name, node.gpus.len(), node.gpus_free, node.gpus_bad), ("n1", 4, 2, 0));
     assert_eq!((node.silent_ms, node.conditions.len()), (Some(40), 0));
     assert_eq!((node.shares.len(), node.shares[0].job_id), (1, id.0));
@@ -201,18 +210,18 @@ fn a_gang_from_queue_to_nodes() {
 }
 
 #[test]
-fn an_agent_is_told_all_of_its_share() {
-    let mut cluster = Lab::new();
-    let nodes = [cluster.join("n1", 4), cluster.join("n2", 4)];
-    let id = cluster.submit(GANG);
+fn a_detail_describes_the_whole_assignment() {
+    let mut cluster = TestCluster::new();
+    let nodes = [cluster.join_node("n1", 4), cluster.join_node("n2", 4)];
+    let id = cluster.submit(GANG_YAML);
     let allocation = cluster.schedule()[0];
     let assignment = AssignmentId { allocation, group: 0 };
-    let detail = cluster.detail(nodes[1], assignment).unwrap();
+    let detail = cluster.unpacked_detail(nodes[1], assignment).unwrap();
     assert_eq!((detail.job_id, &*detail.job_name, &*detail.owner), (id.0, "llama-ft", "ada"));
     assert_eq!((&*detail.unix_login, &*detail.experiment), ("ada1", "digits"));
     assert_eq!((detail.node_rank, &*detail.group_name), (1, "main"));
     let launch = LaunchSpec::from_payload(&detail.launch).unwrap();
-    assert_eq!((launch.starts, launch.program.words.len()), (Starts::Ranks, 3));
+    assert_eq!((launch.start_mode, launch.program.arguments.len()), (StartMode::Ranks, 3));
     let command_of =
         |text: &str| yard_common::spec::JobSpec::from_json(text).unwrap().command.clone();
     assert_eq!(
@@ -231,72 +240,84 @@ fn an_agent_is_told_all_of_its_share() {
     assert_eq!((detail.task_count, detail.tasks.len()), (1, 1));
     assert_eq!(detail.tasks[0].last_cause, None);
     let unknown_assignment = AssignmentId { allocation, group: 3 };
-    assert_eq!(cluster.detail(nodes[1], unknown_assignment), None);
+    assert_eq!(cluster.unpacked_detail(nodes[1], unknown_assignment), None);
 }
 
 #[test]
-fn ranks_speak_over_the_network_that_their_nodes_share() {
-    let mut cluster = Lab::new();
+fn ranks_use_the_network_that_their_nodes_share() {
+    let mut cluster = TestCluster::new();
     for level in 1..=FEATURE_LEVEL_MAX.0 {
         let level = FeatureLevel(level);
         let supported_by = Default::default();
-        let raise = Raise { level, version: "0.1.0".into(), understood_by: supported_by };
-        cluster.ok(Actor::Leader, Command::Cluster(Cluster::RaiseFeatureLevel(raise)));
+        let raise = FeatureLevelRaise { level, version: "0.1.0".into(), supported_by };
+        cluster.apply_ok(Actor::Leader, Command::Cluster(ClusterCommand::RaiseFeatureLevel(raise)));
     }
-    let nodes = [cluster.join("n1", 4), cluster.join("n2", 4)];
+    let nodes = [cluster.join_node("n1", 4), cluster.join_node("n2", 4)];
     for (node, address) in nodes.into_iter().zip(["10.1.0.1", "10.1.0.2"]) {
         let address = address.parse().unwrap();
         let name = "ib0".into();
         let prefix_len = 24;
         let speed_mbit = 200_000;
-        let interface = Interface { name, address, prefix: prefix_len, speed_mbit, rdma: None };
-        let capabilities = Some([interface.capability()].into());
-        let inventory = Inventory { capabilities, ..(*cluster.state.nodes[node].facts).clone() };
-        cluster.ok(Actor::Node(node), Command::Node(NodeCommand::Update { node, inventory }));
+        let interface = Interface { name, address, prefix_len, speed_mbit, rdma_device: None };
+        let capabilities = Some([interface.to_capability()].into());
+        let inventory =
+            Inventory { capabilities, ..(*cluster.state.nodes[node].inventory).clone() };
+        cluster.apply_ok(
+            Actor::Node(node),
+            Command::Node(NodeCommand::UpdateInventory { node, inventory }),
+        );
     }
     cluster.submit("nodes: 2\nlaunch: torch\ncommand: a");
     let allocation = cluster.schedule()[0];
-    let detail = cluster.detail(nodes[1], AssignmentId { allocation, group: 0 }).unwrap();
+    let detail = cluster.unpacked_detail(nodes[1], AssignmentId { allocation, group: 0 }).unwrap();
     let addresses: Vec<_> = detail.gang.iter().map(|node| &*node.address).collect();
     assert_eq!(addresses, ["10.1.0.1", "10.1.0.2"]);
     let launch = LaunchSpec::from_payload(&detail.launch).unwrap();
-    let nccl_variable =
-        launch.variables.iter().find(|variable| variable.name.starts_with("NCCL")).unwrap();
+    let nccl_variable = launch
+        .launcher_variables
+        .iter()
+        .find(|variable| variable.name.starts_with("NCCL"))
+        .unwrap();
     assert_eq!((&*nccl_variable.name, &*nccl_variable.value), ("NCCL_SOCKET_IFNAME", "=ib0"));
-    let attempts =
-        yard_convert::attempts(&cluster.state, allocation, &cluster.state.allocations[allocation]);
+    let attempts = yard_convert::current_attempts(
+        &cluster.state,
+        allocation,
+        &cluster.state.allocations[allocation],
+    );
     assert_eq!(attempts[0].network, "10.1.0.0/24 (ib0)");
 }
 
 #[test]
-fn details_that_do_not_fit_beside_the_set_come_ahead() {
-    let mut cluster = Lab::new();
-    let node = cluster.join("n1", 0);
-    let desired_set = cluster.state.desired(node).unwrap();
+fn details_that_do_not_fit_with_the_desired_set_are_sent_first() {
+    let mut cluster = TestCluster::new();
+    let node = cluster.join_node("n1", 0);
+    let desired_set = cluster.state.desired_set(node).unwrap();
     let detail = internal::Detail { spec: "x".repeat(3 << 20), ..internal::Detail::default() };
-    let messages = yard_convert::detail::messages(&desired_set, vec![detail; 5]).unwrap();
+    let messages =
+        yard_convert::detail::desired_set_messages(&desired_set, vec![detail; 5]).unwrap();
     // For each message: whether it lacks the desired set, and the number of its details.
     let layout: Vec<_> = messages
         .iter()
         .map(|message| (message.payload.is_empty(), message.details.len()))
         .collect();
     assert_eq!(layout, [(true, 2), (true, 2), (false, 1)]);
-    let without_details = yard_convert::detail::messages(&desired_set, Vec::new()).unwrap();
+    let without_details =
+        yard_convert::detail::desired_set_messages(&desired_set, Vec::new()).unwrap();
     assert_eq!(without_details.len(), 1);
 }
 
 #[test]
-fn tasks_are_told_as_people_count_them() {
-    let mut cluster = Lab::new();
-    let node = cluster.join("n1", 0);
+fn tasks_are_reported_by_user_index() {
+    let mut cluster = TestCluster::new();
+    let node = cluster.join_node("n1", 0);
     let id = cluster.submit("command: 'true'\nresources: { cpus: 8 }\narray: '0,8-10'\n");
-    let job = cluster.job(id);
+    let job = cluster.job_message(id);
     assert!(job.is_array && job.task_count == 4);
     let ranges_of = |runs: &[v1::TaskRun]| -> Vec<(u32, u32)> {
         runs.iter().map(|run| run.tasks.unwrap()).map(|tasks| (tasks.first, tasks.len)).collect()
     };
-    assert_eq!(ranges_of(&cluster.runs(id)), [(0, 1), (8, 3)]);
-    let event_bodies = yard_convert::event(
+    assert_eq!(ranges_of(&cluster.task_runs(id)), [(0, 1), (8, 3)]);
+    let event_bodies = yard_convert::event_to_proto(
         &cluster.state,
         &Event::Tasks {
             job: id,
@@ -309,7 +330,7 @@ fn tasks_are_told_as_people_count_them() {
 
     let allocation = cluster.schedule()[0];
     let assignment = AssignmentId { allocation, group: 0 };
-    let detail = cluster.detail(node, assignment).unwrap();
+    let detail = cluster.unpacked_detail(node, assignment).unwrap();
     let tasks: Vec<_> =
         detail.tasks.iter().map(|task| (task.tasks.unwrap().first, task.shown_first)).collect();
     assert_eq!(tasks, [(0, 0), (1, 8)], "the chain has half of the tasks");
@@ -318,8 +339,11 @@ fn tasks_are_told_as_people_count_them() {
     // its exit cause.
     let chain = cluster.state.allocations[allocation].chain.clone();
     cluster.report(node, allocation, ReportKind::Started(chain.slice(0, 1)));
-    let attempts =
-        yard_convert::attempts(&cluster.state, allocation, &cluster.state.allocations[allocation]);
+    let attempts = yard_convert::current_attempts(
+        &cluster.state,
+        allocation,
+        &cluster.state.allocations[allocation],
+    );
     let attempt_states: Vec<_> = attempts
         .iter()
         .map(|attempt| (attempt.tasks.unwrap().first, attempt.tasks.unwrap().len, attempt.state()))
@@ -330,29 +354,35 @@ fn tasks_are_told_as_people_count_them() {
     );
     let link = ChainLink { tasks: TaskRange::one(0), attempt: AttemptNumber(1) };
     let cause = ExitCause::Exited(3);
-    let exit = Exit { link, cause, status: None, rank: Some(0) };
+    let exit = Exit { link, cause, overridden_status: None, rank: Some(0) };
     cluster.report(node, allocation, ReportKind::Exited(vec![exit]));
-    let event_bodies =
-        cluster.events.iter().flat_map(|event| yard_convert::event(&cluster.state, event));
+    let event_bodies = cluster
+        .last_events
+        .iter()
+        .flat_map(|event| yard_convert::event_to_proto(&cluster.state, event));
     let is_first_task_end = |body: &v1::event::What| {
         matches!(body, v1::event::What::AttemptEnded(end)
             if end.tasks.unwrap().first == 0 && end.cause == Some(cause.into()))
     };
-    assert!(event_bodies.into_iter().any(|body| is_first_task_end(&body)), "{:?}", cluster.events);
-    assert_eq!(cluster.job(id).cause, Some(cause.into()));
-    let first_run = &cluster.runs(id)[0];
+    assert!(
+        event_bodies.into_iter().any(|body| is_first_task_end(&body)),
+        "{:?}",
+        cluster.last_events
+    );
+    assert_eq!(cluster.job_message(id).cause, Some(cause.into()));
+    let first_run = &cluster.task_runs(id)[0];
     assert_eq!((first_run.state(), first_run.cause), (v1::TaskState::Failed, Some(cause.into())));
 }
 
 #[test]
-fn a_sweep_tells_the_parameters_of_each_task() {
-    let mut cluster = Lab::new();
-    let node = cluster.join("n1", 0);
+fn a_sweep_detail_has_the_parameters_of_each_task() {
+    let mut cluster = TestCluster::new();
+    let node = cluster.join_node("n1", 0);
     let yaml = "command: train\nresources: { cpus: 8 }\nsweep: { LR: [0.1, 0.2], SEED: 0..1 }\n";
     let id = cluster.submit(yaml);
     let allocation = cluster.schedule()[0];
     let assignment = AssignmentId { allocation, group: 0 };
-    let detail = cluster.detail(node, assignment).unwrap();
+    let detail = cluster.unpacked_detail(node, assignment).unwrap();
     let task_parameters: Vec<_> = detail
         .tasks
         .iter()
@@ -368,20 +398,20 @@ fn a_sweep_tells_the_parameters_of_each_task() {
     let expected: Vec<_> =
         expected.iter().map(|(index, text)| (*index, (*text).to_string())).collect();
     assert_eq!(task_parameters, expected, "the chain has half of the tasks");
-    assert_eq!(cluster.job(id).task_count, 4);
+    assert_eq!(cluster.job_message(id).task_count, 4);
 }
 
 #[test]
-fn a_task_of_rows_has_those_of_its_index() {
-    let mut cluster = Lab::new();
-    let node = cluster.join("n1", 0);
+fn an_array_task_gets_the_row_of_its_user_index() {
+    let mut cluster = TestCluster::new();
+    let node = cluster.join_node("n1", 0);
     let yaml = "command: train\nresources: { cpus: 8 }\n\
         array: { indices: \"1,3\", each: [{LR: a}, {LR: b}, {LR: c}, {LR: d}] }\n";
     let id = cluster.submit(yaml);
     let mut sent_tasks = Vec::new();
     for allocation in cluster.schedule() {
         let assignment = AssignmentId { allocation, group: 0 };
-        let detail = cluster.detail(node, assignment).unwrap();
+        let detail = cluster.unpacked_detail(node, assignment).unwrap();
         sent_tasks.extend(detail.tasks.iter().map(|task| {
             let position = task.tasks.unwrap().first;
             (position, task.shown_first, task.parameters[0].value.clone())
@@ -392,61 +422,66 @@ fn a_task_of_rows_has_those_of_its_index() {
         assert_eq!(spec.task_count(), Some(2));
     }
     assert_eq!(sent_tasks, [(0, 1, "b".to_string())], "the chain has half of the tasks");
-    assert_eq!(cluster.job(id).task_count, 2);
+    assert_eq!(cluster.job_message(id).task_count, 2);
     let spec = yard_common::spec::JobSpec::from_yaml(yaml).unwrap();
-    assert_eq!(yard_convert::parameters(&cluster.state.jobs[id], &spec, 3)[0].value, "d");
-    assert!(yard_convert::parameters(&cluster.state.jobs[id], &spec, 4).is_empty());
+    assert_eq!(yard_convert::task_parameters(&cluster.state.jobs[id], &spec, 3)[0].value, "d");
+    assert!(yard_convert::task_parameters(&cluster.state.jobs[id], &spec, 4).is_empty());
 }
 
 #[test]
-fn a_reason_is_seen_without_the_scheduler() {
-    let mut cluster = Lab::new();
+fn a_hold_is_reported_without_running_the_scheduler() {
+    let mut cluster = TestCluster::new();
     let id = cluster.submit("command: train\nhold: true\n");
-    let job = cluster.job(id);
+    let job = cluster.job_message(id);
     assert_eq!(job.reason(), v1::PendingReason::Held);
     assert!(job.held.is_some() && job.suspended.is_none());
-    cluster.ok(Actor::User(PrincipalId(0)), Command::Job(JobCommand::Release(id)));
-    assert_eq!(cluster.job(id).reason(), v1::PendingReason::Unspecified);
+    cluster.apply_ok(Actor::User(PrincipalId(0)), Command::Job(JobCommand::Release(id)));
+    assert_eq!(cluster.job_message(id).reason(), v1::PendingReason::Unspecified);
 }
 
 #[test]
-fn holders_are_told_and_set_by_name() {
-    let mut cluster = Lab::new();
+fn queue_settings_quota_scopes_and_grants_convert_by_name() {
+    let mut cluster = TestCluster::new();
     let admin = Actor::User(PrincipalId(0));
     let queue = QueueId(0);
-    let queue_message = yard_convert::queue(&cluster.state, queue, &cluster.state.queues[queue]);
+    let queue_message =
+        yard_convert::queue_to_proto(&cluster.state, queue, &cluster.state.queues[queue]);
     let mut settings = queue_message.settings.unwrap();
     settings.pools = vec!["default".into()];
     settings.priority = -3;
-    let config = yard_convert::queue_change(&cluster.state, &settings).unwrap();
-    cluster.ok(admin, Command::Holder(Holder::SetQueue(queue, config)));
-    let queue_message = yard_convert::queue(&cluster.state, queue, &cluster.state.queues[queue]);
+    let config = yard_convert::queue_config_from_proto(&cluster.state, &settings).unwrap();
+    cluster.apply_ok(admin, Command::Config(ConfigCommand::SetQueue(queue, config)));
+    let queue_message =
+        yard_convert::queue_to_proto(&cluster.state, queue, &cluster.state.queues[queue]);
     assert_eq!(queue_message.settings.unwrap(), settings);
     settings.pools.push("nowhere".into());
-    let error = yard_convert::queue_change(&cluster.state, &settings).unwrap_err();
+    let error = yard_convert::queue_config_from_proto(&cluster.state, &settings).unwrap_err();
     assert_eq!(error, ConvertError::NoSuch { what: "pool", name: "nowhere".into() });
 
-    let scope = LimitScope::EachOwner(queue);
-    let scope_message = yard_convert::limit_scope(&cluster.state, scope);
-    assert_eq!(yard_convert::limit_scope_of(&cluster.state, Some(&scope_message)), Ok(scope));
-    let without_scope = yard_convert::limit_scope_of(&cluster.state, None);
+    let scope = QuotaScope::EachOwner(queue);
+    let scope_message = yard_convert::quota_scope_to_proto(&cluster.state, scope);
+    assert_eq!(
+        yard_convert::quota_scope_from_proto(&cluster.state, Some(&scope_message)),
+        Ok(scope)
+    );
+    let without_scope = yard_convert::quota_scope_from_proto(&cluster.state, None);
     assert_eq!(without_scope, Err(ConvertError::Missing { field: "scope" }));
 
-    let user = yard_convert::user(
+    let user = yard_convert::user_to_proto(
         &cluster.state,
         PrincipalId(0),
         &cluster.state.principals[PrincipalId(0)],
     );
     assert_eq!((&*user.name, &*user.unix_login), ("ada", "ada1"));
-    let grants = yard_convert::grants(&cluster.state, &user.grants).unwrap();
+    let grants = yard_convert::grants_from_proto(&cluster.state, &user.grants).unwrap();
     assert_eq!(grants, cluster.state.principals[PrincipalId(0)].grants);
     let unknown_role = v1::Grant { workspace: String::new(), role: 77 };
-    assert!(yard_convert::grants(&cluster.state, &[unknown_role]).is_err());
+    assert!(yard_convert::grants_from_proto(&cluster.state, &[unknown_role]).is_err());
 }
 
 #[test]
-fn names_and_numbers_of_nothing_are_refused() {
-    let cluster = Lab::new();
+fn unknown_names_and_job_ids_are_rejected() {
+    let cluster = TestCluster::new();
     assert_eq!(yard_convert::queue_id(&cluster.state, "default"), Ok(QueueId(0)));
     let long_name = "x".repeat(1_000_000);
     let error = yard_convert::node_id(&cluster.state, &long_name).unwrap_err();
@@ -456,7 +491,7 @@ fn names_and_numbers_of_nothing_are_refused() {
 }
 
 #[test]
-fn pages_are_bounded_and_go_on() {
+fn pages_have_a_size_limit_and_a_continuation_key() {
     let new_page =
         |size, after_key: &str| v1::Page { size, after_key: after_key.into(), applied_index: 9 };
     assert_eq!(page::rows_max(None), yard_common::limits::PAGE_ROWS_MAX);
@@ -467,7 +502,7 @@ fn pages_are_bounded_and_go_on() {
     assert_eq!(page::after_number::<u64>(None), Ok(None));
     assert_eq!(page::after_number::<u64>(Some(&new_page(0, "x"))), Err(ConvertError::BadKey));
     assert_eq!(page::index_min(Some(&new_page(0, ""))), 9);
-    let cluster = Lab::new();
+    let cluster = TestCluster::new();
     let info = yard_convert::page_info(&cluster.state, Some("812".into()));
     assert_eq!((info.applied_index, &*info.next_key), (cluster.state.applied.0, "812"));
 }

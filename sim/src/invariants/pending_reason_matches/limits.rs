@@ -1,11 +1,11 @@
 //! The oracle's check of limits, with the usage computed from the allocations.
 
-use super::Records;
+use super::Oracle;
 use std::collections::BTreeSet;
 use yard_common::id::{JobId, PoolId};
 use yard_common::{Amounts, PendingReason};
-use yard_core::job::Shape;
-use yard_core::state::{Holding, HoldingKey, Job, State};
+use yard_core::job::TaskShape;
+use yard_core::state::{Job, QuotaKey, QuotaUsage, State};
 
 /// Whether usage includes the placements of the plan.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -14,50 +14,58 @@ enum UsageTime {
     AfterPlan,
 }
 
-fn add(usage: &mut Holding, amounts: &Amounts, gpu_parts: u64) {
+fn add_usage(usage: &mut QuotaUsage, amounts: &Amounts, gpu_parts: u64) {
     usage.amounts.cpu_milli += amounts.cpu_milli;
     usage.amounts.memory_bytes += amounts.memory_bytes;
     usage.amounts.disk_bytes += amounts.disk_bytes;
     usage.gpu_parts += gpu_parts;
 }
 
-impl Records<'_> {
+impl Oracle<'_> {
     /// The amounts that one assignment of a group takes on a node of a pool, unless the job is
     /// exclusive.
-    pub(super) fn amounts(&self, shape: &Shape, group_index: usize, pool: PoolId) -> Amounts {
+    pub(super) fn group_amounts(
+        &self,
+        shape: &TaskShape,
+        group_index: usize,
+        pool: PoolId,
+    ) -> Amounts {
         self.state.pools[pool].amounts_of(&shape.groups[group_index])
     }
 
-    fn counts(&self, id: JobId, key: HoldingKey) -> bool {
+    fn counts_against(&self, id: JobId, key: QuotaKey) -> bool {
         let job = self.state.jobs.get(id);
         job.is_some_and(|job| {
-            State::payers(job).keys().iter().any(|(quota_key, _, _)| *quota_key == key)
+            State::quota_subjects(job).keys().iter().any(|(quota_key, _, _)| *quota_key == key)
         })
     }
 
     /// The resources that count against a quota key.
-    fn held(&self, key: HoldingKey, time: UsageTime) -> Holding {
-        let mut usage = Holding::default();
-        for (_, allocation) in
-            self.state.allocations.iter().filter(|(_, allocation)| self.counts(allocation.job, key))
+    fn usage_of(&self, key: QuotaKey, time: UsageTime) -> QuotaUsage {
+        let mut usage = QuotaUsage::default();
+        for (_, allocation) in self
+            .state
+            .allocations
+            .iter()
+            .filter(|(_, allocation)| self.counts_against(allocation.job, key))
         {
             usage.tasks += 1;
-            for assignment in &allocation.shares {
-                add(&mut usage, &assignment.amounts, assignment.gpus.total_parts());
+            for assignment in &allocation.assignments {
+                add_usage(&mut usage, &assignment.amounts, assignment.gpus.total_parts());
             }
             for spare in allocation.spares() {
-                add(&mut usage, &spare.amounts, spare.gpus.total_parts());
+                add_usage(&mut usage, &spare.amounts, spare.gpus.total_parts());
             }
         }
         if time == UsageTime::BeforePlan {
             return usage;
         }
         let placements = self.plan.placements.iter();
-        for placement in placements.filter(|placement| self.counts(placement.job, key)) {
+        for placement in placements.filter(|placement| self.counts_against(placement.job, key)) {
             usage.tasks += 1;
-            for assignment in &placement.shares {
-                let amounts = self.taken(placement.job, assignment);
-                add(&mut usage, &amounts, assignment.gpus.total_parts());
+            for assignment in &placement.assignments {
+                let amounts = self.planned_amounts(placement.job, assignment);
+                add_usage(&mut usage, &amounts, assignment.gpus.total_parts());
             }
         }
         usage
@@ -65,24 +73,28 @@ impl Records<'_> {
 
     /// The resources that the explained task needs at its minimum size in a pool. An exclusive job
     /// may take more.
-    fn least(&self, pool: PoolId) -> Holding {
+    fn minimum_task_usage(&self, pool: PoolId) -> QuotaUsage {
         let shape = &self.shape;
-        let mut usage = Holding { tasks: 1, ..Holding::default() };
+        let mut usage = QuotaUsage { tasks: 1, ..QuotaUsage::default() };
         for (group_index, group) in shape.groups.iter().enumerate() {
             for _ in 0..group.nodes_min {
-                add(&mut usage, &self.amounts(shape, group_index, pool), group.gpus.parts());
+                add_usage(
+                    &mut usage,
+                    &self.group_amounts(shape, group_index, pool),
+                    group.gpus.parts(),
+                );
             }
         }
         usage
     }
 
     /// The limits that one more task of a job would exceed in a pool.
-    fn passed(&self, job: &Job, pool: PoolId, time: UsageTime) -> BTreeSet<PendingReason> {
-        let task_usage = self.least(pool);
+    fn exceeded_limits(&self, job: &Job, pool: PoolId, time: UsageTime) -> BTreeSet<PendingReason> {
+        let task_usage = self.minimum_task_usage(pool);
         let mut exceeded = BTreeSet::new();
-        for (key, scope, reason) in State::payers(job).keys() {
-            let Some(limit) = self.state.holdings.limit(scope) else { continue };
-            let usage = self.held(key, time);
+        for (key, scope, reason) in State::quota_subjects(job).keys() {
+            let Some(limit) = self.state.holdings.quota(scope) else { continue };
+            let usage = self.usage_of(key, time);
             let nonzero_limit = |amount: u64| (amount > 0).then_some(amount);
             let used = &usage.amounts;
             let needed = &task_usage.amounts;
@@ -106,36 +118,43 @@ impl Records<'_> {
 
     /// Whether one more task would exceed a limit in a pool, once the plan is applied.
     pub(super) fn is_limited(&self, job: &Job, pool: PoolId) -> bool {
-        !self.passed(job, pool, UsageTime::AfterPlan).is_empty()
+        !self.exceeded_limits(job, pool, UsageTime::AfterPlan).is_empty()
     }
 
     /// Whether one more task would exceed a limit in every pool that it may use, even before the
     /// plan.
     pub(super) fn is_limited_everywhere(&self, job: &Job) -> bool {
-        let pools = self.pools(job);
+        let pools = self.allowed_pools(job);
         !pools.is_empty()
-            && pools.iter().all(|pool| !self.passed(job, *pool, UsageTime::BeforePlan).is_empty())
+            && pools
+                .iter()
+                .all(|pool| !self.exceeded_limits(job, *pool, UsageTime::BeforePlan).is_empty())
     }
 
     /// Whether none of a job's quota scopes has a limit.
     pub(super) fn is_unlimited(&self, job: &Job) -> bool {
-        let keys = State::payers(job).keys();
-        keys.iter().all(|(_, scope, _)| self.state.holdings.limit(*scope).is_none())
+        let keys = State::quota_subjects(job).keys();
+        keys.iter().all(|(_, scope, _)| self.state.holdings.quota(*scope).is_none())
     }
 
     /// Checks that one more task would exceed the claimed limit in some pool.
-    pub(super) fn judge_limit(&self, job: &Job, claimed: PendingReason) -> Result<(), String> {
-        let pools = self.pools(job);
+    pub(super) fn check_limit_reason(
+        &self,
+        job: &Job,
+        claimed: PendingReason,
+    ) -> Result<(), String> {
+        let pools = self.allowed_pools(job);
         let exceeded_in_pool = |pool: &PoolId| {
-            let before_plan = self.passed(job, *pool, UsageTime::BeforePlan);
+            let before_plan = self.exceeded_limits(job, *pool, UsageTime::BeforePlan);
             before_plan
                 .into_iter()
-                .chain(self.passed(job, *pool, UsageTime::AfterPlan))
+                .chain(self.exceeded_limits(job, *pool, UsageTime::AfterPlan))
                 .collect::<Vec<_>>()
         };
         let exceeded: BTreeSet<_> = pools.iter().flat_map(exceeded_in_pool).collect();
         // The usage of an exclusive job is known only once its nodes are chosen.
-        let is_size_unknown = self.state.shapes.get(job.shape).exclusive && !self.is_unlimited(job);
+        let is_size_unknown =
+            self.state.shapes.get(job.request_shape).is_exclusive && !self.is_unlimited(job);
         if exceeded.contains(&claimed) || is_size_unknown {
             Ok(())
         } else {

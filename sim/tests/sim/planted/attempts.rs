@@ -2,9 +2,9 @@
 
 use super::*;
 use yard_common::state::TaskState;
-use yard_core::agent::{AssignmentId, ChainLink, Ending, Exit, Report, ReportKind};
+use yard_core::agent::{AssignmentId, ChainLink, Exit, ObservedExit, Report, ReportKind};
 use yard_sim::clock::SECOND;
-use yard_sim::ground_truth::Run;
+use yard_sim::ground_truth::Execution;
 
 planted! {
     "capable_only": a_start_where_the_agent_cannot,
@@ -24,129 +24,141 @@ planted! {
 }
 
 /// An execution of job 1's only task, which starts at time 0 and has not ended.
-pub(super) fn run(machine_index: usize, allocation_id: u64, attempt: u32) -> Run {
-    Run {
+pub(super) fn new_execution(machine_index: usize, allocation_id: u64, attempt: u32) -> Execution {
+    Execution {
         job: JobId(1),
         task: 0,
         attempt: AttemptNumber(attempt),
         assignment: AssignmentId { allocation: AllocationId(allocation_id), group: 0 },
-        machine: machine_index,
-        from_us: 0,
-        until_us: None,
+        machine_index,
+        started_at_us: 0,
+        ended_at_us: None,
         ending: None,
         was_frozen: false,
     }
 }
 
 /// Records the start of an execution in the ground truth, and lets the checkers observe it.
-pub(super) fn start(checkers: &mut Shown, execution: Run) -> Found {
-    let execution_index = checkers.truth.start(execution);
-    let violation =
-        checkers.checks.see(&Seen::Started(&checkers.truth.runs[execution_index]), &checkers.truth);
+pub(super) fn observe_start(checkers: &mut Checkers, execution: Execution) -> DetectedViolation {
+    let execution_index = checkers.truth.record_start(execution);
+    let violation = checkers.checks.observe(
+        &Observation::RanksStarted(&checkers.truth.executions[execution_index]),
+        &checkers.truth,
+    );
     violation.map(|(rule, _)| rule)
 }
 
-fn an_attempt_number_that_comes_twice() -> Found {
-    let mut checkers = Shown::begun();
-    let events = vec![granted(1), ended(1, ExitCause::NodeLost), granted(1)];
-    checkers.facts(events, &State::default())
+fn detects_repeated_attempt_number() -> DetectedViolation {
+    let mut checkers = Checkers::with_leader();
+    let events =
+        vec![granted_event(1), attempt_ended_event(1, ExitCause::NodeLost), granted_event(1)];
+    checkers.observe_events(events, &State::default())
 }
 
 #[test]
-fn attempt_numbers_that_rise() {
-    let events = vec![granted(1), ended(1, ExitCause::Requeued), granted(2)];
-    assert_eq!(Shown::begun().facts(events, &State::default()), None);
+fn accepts_increasing_attempt_numbers() {
+    let events =
+        vec![granted_event(1), attempt_ended_event(1, ExitCause::Requeued), granted_event(2)];
+    assert_eq!(Checkers::with_leader().observe_events(events, &State::default()), None);
 }
 
-fn a_checkpoint_of_an_attempt_that_was_replaced() -> Found {
+fn detects_checkpoint_of_replaced_attempt() -> DetectedViolation {
     let stale_checkpoint =
         Event::Checkpoint { job: JobId(1), task: 0, attempt: AttemptNumber(1), step: 9 };
-    let events = vec![granted(1), ended(1, ExitCause::Requeued), granted(2), stale_checkpoint];
-    Shown::begun().facts(events, &State::default())
+    let events = vec![
+        granted_event(1),
+        attempt_ended_event(1, ExitCause::Requeued),
+        granted_event(2),
+        stale_checkpoint,
+    ];
+    Checkers::with_leader().observe_events(events, &State::default())
 }
 
-fn a_success_that_nobody_saw() -> Found {
-    let events = vec![granted(1), ended(1, ExitCause::Exited(0))];
-    Shown::begun().facts(events, &State::default())
+fn detects_success_without_a_real_exit() -> DetectedViolation {
+    let events = vec![granted_event(1), attempt_ended_event(1, ExitCause::Exited(0))];
+    Checkers::with_leader().observe_events(events, &State::default())
 }
 
-fn a_success_of_ranks_that_followed_a_stopped_peer() -> Found {
-    let mut checkers = Shown::begun();
-    checkers.truth.cut_short.insert(AllocationId(1));
-    exit_with_0(checkers)
+fn detects_success_of_ranks_that_exited_because_a_peer_was_stopped() -> DetectedViolation {
+    let mut checkers = Checkers::with_leader();
+    checkers.truth.exited_early.insert(AllocationId(1));
+    observe_successful_exit(checkers)
 }
 
 #[test]
-fn a_success_that_was_seen_is_one() {
-    assert_eq!(exit_with_0(Shown::begun()), None);
+fn accepts_success_after_a_real_exit() {
+    assert_eq!(observe_successful_exit(Checkers::with_leader()), None);
 }
 
 /// The first rank, which decides the job's result, exits with 0, and the attempt succeeds.
-fn exit_with_0(mut checkers: Shown) -> Found {
+fn observe_successful_exit(mut checkers: Checkers) -> DetectedViolation {
     if let Some(job_truth) = checkers.truth.jobs.get_mut(&JobId(1)) {
-        job_truth.plan.decides = yard_core::job::Decides::FirstRank;
+        job_truth.compiled.success_rule = yard_core::job::SuccessRule::FirstRank;
     }
-    assert_eq!(start(&mut checkers, run(0, 1, 1)), None);
-    let exit = Ending { status: ExitCause::Exited(0), stopped: false, rank: None };
-    checkers.truth.end(0, run(0, 1, 1).assignment, Some(exit));
-    let events = vec![granted(1), ended(1, ExitCause::Exited(0))];
-    checkers.facts(events, &State::default())
+    assert_eq!(observe_start(&mut checkers, new_execution(0, 1, 1)), None);
+    let exit = ObservedExit { status: ExitCause::Exited(0), was_stopped: false, rank: None };
+    checkers.truth.record_end(0, new_execution(0, 1, 1).assignment, Some(exit));
+    let events = vec![granted_event(1), attempt_ended_event(1, ExitCause::Exited(0))];
+    checkers.observe_events(events, &State::default())
 }
 
-fn a_gang_that_is_blamed_for_a_lost_machine() -> Found {
-    let mut cluster = Lab::new();
+fn detects_gang_blamed_for_a_lost_node() -> DetectedViolation {
+    let mut cluster = TestCluster::new();
     let job = cluster.submit(2, |_| {});
-    let mut events = cluster.start();
-    let allocation = cluster.allocation();
+    let mut events = cluster.commit_plan();
+    let allocation = cluster.first_allocation();
     let tasks = TaskRange::one(0);
     let attempt = AttemptNumber(1);
-    let node = cluster.state.allocations[allocation].shares[0].node;
-    events.push(Event::ShareLost { allocation, node });
+    let node = cluster.state.allocations[allocation].assignments[0].node;
+    events.push(Event::AssignmentsLost { allocation, node });
     let cause = ExitCause::Exited(1);
     events.push(Event::AttemptEnded { job, tasks, attempt, cause, allocation });
-    Shown::begun().facts(events, &cluster.state)
+    Checkers::with_leader().observe_events(events, &cluster.state)
 }
 
 /// A task exits with 1 while its job allows `applied_retries` user retries. The checkers then
 /// observe a state in which the job allows `observed_retries`.
-fn after_a_failure(applied_retries: u16, observed_retries: u16) -> Found {
-    let mut cluster = Lab::new();
+fn observe_failure_with_retries(applied_retries: u16, observed_retries: u16) -> DetectedViolation {
+    let mut cluster = TestCluster::new();
     let job = cluster.submit(1, |compiled| compiled.retry.user = applied_retries);
-    let mut events = cluster.start();
-    let allocation_id = cluster.allocation();
-    let node = cluster.state.allocations[cluster.allocation()].shares[0].node;
+    let mut events = cluster.commit_plan();
+    let allocation_id = cluster.first_allocation();
+    let node = cluster.state.allocations[cluster.first_allocation()].assignments[0].node;
     let link = ChainLink { tasks: TaskRange::one(0), attempt: AttemptNumber(1) };
-    let exit = Exit { link, cause: ExitCause::Exited(1), status: None, rank: None };
+    let exit = Exit { link, cause: ExitCause::Exited(1), overridden_status: None, rank: None };
     let kind = ReportKind::Exited(vec![exit]);
     let assignment = AssignmentId { allocation: allocation_id, group: 0 };
-    let reports = vec![Report { sequence: Sequence(1), assignment, what: kind }];
+    let reports = vec![Report { sequence: Sequence(1), assignment, kind }];
     let report = Command::Report(NodeReport { node, reports });
     let (_, exit_events) = cluster.apply(Actor::Node(node), report);
     events.extend(exit_events);
     let job_record = cluster.state.jobs.get_mut(job).expect("it was submitted");
-    job_record.plan.make_mut().retry.user = observed_retries;
-    Shown::begun().facts(events, &cluster.state)
+    job_record.compiled.make_mut().retry.user = observed_retries;
+    Checkers::with_leader().observe_events(events, &cluster.state)
 }
 
-fn a_retry_beyond_the_budget() -> Found {
-    after_a_failure(1, 0)
+fn detects_retry_beyond_the_budget() -> DetectedViolation {
+    observe_failure_with_retries(1, 0)
 }
 
-fn a_failure_within_the_budget() -> Found {
-    after_a_failure(0, 1)
+fn detects_final_failure_with_retries_remaining() -> DetectedViolation {
+    observe_failure_with_retries(0, 1)
 }
 
 #[test]
-fn a_retry_within_the_budget() {
-    assert_eq!((after_a_failure(1, 1), after_a_failure(0, 0)), (None, None));
+fn accepts_outcomes_that_match_the_retry_budget() {
+    assert_eq!(
+        (observe_failure_with_retries(1, 1), observe_failure_with_retries(0, 0)),
+        (None, None)
+    );
 }
 
 /// A task without retries grows from node 0 onto node 1, fails on `failing_nodes` in that order,
 /// and is queued again.
-fn retried_after_growth(failing_nodes: [u32; 2]) -> Found {
-    let mut cluster = Lab::new();
+fn observe_retry_after_growth(failing_nodes: [u32; 2]) -> DetectedViolation {
+    let mut cluster = TestCluster::new();
     let job = cluster.submit(1, |compiled| compiled.retry.user = 0);
-    let mut checkers = Shown::begun();
+    let mut checkers = Checkers::with_leader();
     let tasks = TaskRange::one(0);
     let attempt_events = |number: u32, cause| {
         let allocation = AllocationId(number.into());
@@ -160,126 +172,137 @@ fn retried_after_growth(failing_nodes: [u32; 2]) -> Found {
     for (allocation, machine_index) in [(1, 0), (2, 0), (2, 1)] {
         checkers
             .truth
-            .grants
+            .gpu_grants
             .insert((AllocationId(allocation), 0, machine_index), Default::default());
     }
-    assert_eq!(checkers.facts(attempt_events(1, ExitCause::Resized), &cluster.state), None);
+    assert_eq!(
+        checkers.observe_events(attempt_events(1, ExitCause::Resized), &cluster.state),
+        None
+    );
     let cause = ExitCause::Exited(1);
     for node in failing_nodes {
         let link = ChainLink { tasks, attempt: AttemptNumber(2) };
-        let kind = ReportKind::Exited(vec![Exit { link, cause, status: None, rank: None }]);
+        let kind =
+            ReportKind::Exited(vec![Exit { link, cause, overridden_status: None, rank: None }]);
         let assignment = AssignmentId { allocation: AllocationId(2), group: 0 };
-        let reports = vec![Report { sequence: Sequence(1), assignment, what: kind }];
+        let reports = vec![Report { sequence: Sequence(1), assignment, kind }];
         let report = Command::Report(NodeReport { node: NodeId(node), reports });
         assert_eq!(
-            checkers.command((LEADER, report), Ok(Reply::Done), vec![], &cluster.state),
+            checkers.observe_command((LEADER, report), Ok(Reply::Done), vec![], &cluster.state),
             None
         );
     }
-    checkers.facts(attempt_events(2, cause), &cluster.state)
+    checkers.observe_events(attempt_events(2, cause), &cluster.state)
 }
 
-fn a_free_retry_after_growth_for_the_fault_of_an_old_node() -> Found {
-    retried_after_growth([0, 1])
+fn detects_free_retry_after_growth_when_an_old_node_fails_first() -> DetectedViolation {
+    observe_retry_after_growth([0, 1])
 }
 
 #[test]
-fn a_free_retry_after_growth_for_the_fault_of_a_new_node() {
-    assert_eq!(retried_after_growth([1, 0]), None);
+fn accepts_free_retry_after_growth_when_the_new_node_fails_first() {
+    assert_eq!(observe_retry_after_growth([1, 0]), None);
 }
 
 /// A machine reboots `reboot_count` times, and a task on it loses `loss_count` attempts.
-fn hits_and_losses(reboot_count: u64, loss_count: u32) -> Found {
-    let mut checkers = Shown::begun();
+fn observe_reboots_and_losses(reboot_count: u64, loss_count: u32) -> DetectedViolation {
+    let mut checkers = Checkers::with_leader();
     let machine_index = 3;
-    checkers.truth.grants.insert((AllocationId(1), 0, machine_index), Default::default());
+    checkers.truth.gpu_grants.insert((AllocationId(1), 0, machine_index), Default::default());
     for reboot_index in 0..reboot_count {
         checkers.truth.now_us += reboot_index * SECOND;
-        checkers.truth.hit(machine_index, yard_sim::machine_faults::Kind::Boot);
+        checkers.truth.record_momentary_fault(
+            machine_index,
+            yard_sim::machine_faults::MachineFaultKind::Reboot,
+        );
     }
-    let lost_attempt_events = |attempt| [granted(attempt), ended(attempt, ExitCause::NodeLost)];
-    checkers.facts((1..=loss_count).flat_map(lost_attempt_events).collect(), &State::default())
+    let lost_attempt_events =
+        |attempt| [granted_event(attempt), attempt_ended_event(attempt, ExitCause::NodeLost)];
+    checkers
+        .observe_events((1..=loss_count).flat_map(lost_attempt_events).collect(), &State::default())
 }
 
-fn a_loss_that_no_fault_explains() -> Found {
-    hits_and_losses(0, 1)
+fn detects_lost_attempt_without_a_fault() -> DetectedViolation {
+    observe_reboots_and_losses(0, 1)
 }
 
-fn a_fault_that_costs_too_much() -> Found {
-    hits_and_losses(1, 2)
+fn detects_two_lost_attempts_for_one_fault() -> DetectedViolation {
+    observe_reboots_and_losses(1, 2)
 }
 
 #[test]
-fn faults_that_cost_one_attempt_each() {
-    assert_eq!(hits_and_losses(2, 2), None);
+fn accepts_one_lost_attempt_per_fault() {
+    assert_eq!(observe_reboots_and_losses(2, 2), None);
 }
 
 /// Starts a job that needs a capability, which the old agent of machine 2 lacks.
-fn a_start_on(machine_index: usize) -> Found {
-    let mut checkers = Shown::of(truth(IsolationClass::Fenced));
+fn observe_start_needing_capability(machine_index: usize) -> DetectedViolation {
+    let mut checkers = Checkers::with_truth(ground_truth_with_job(IsolationClass::Fenced));
     let job = checkers.truth.jobs.get_mut(&JobId(1)).expect("the ground truth has job 1");
-    job.plan.shape.place.needs = Some(vec![capability::LAUNCH.into()]);
-    checkers.truth.older.insert(2);
-    start(&mut checkers, run(machine_index, 1, 1))
+    job.compiled.shape.selector.required_capabilities = Some(vec![capability::LAUNCH.into()]);
+    checkers.truth.old_agent_machines.insert(2);
+    observe_start(&mut checkers, new_execution(machine_index, 1, 1))
 }
 
-fn a_start_where_the_agent_cannot() -> Found {
-    a_start_on(2)
-}
-
-#[test]
-fn a_start_where_the_agent_can() {
-    assert_eq!(a_start_on(1), None);
-}
-
-fn a_start_that_comes_twice() -> Found {
-    let mut checkers = Shown::begun();
-    assert_eq!(start(&mut checkers, run(0, 1, 1)), None);
-    start(&mut checkers, run(0, 1, 1))
-}
-
-fn two_attempts_of(class: IsolationClass) -> Found {
-    let mut checkers = Shown::of(truth(class));
-    assert_eq!(start(&mut checkers, run(0, 1, 1)), None);
-    start(&mut checkers, run(1, 2, 2))
-}
-
-fn two_attempts_of_a_strict_job() -> Found {
-    two_attempts_of(IsolationClass::Strict)
+fn detects_start_on_agent_without_the_capability() -> DetectedViolation {
+    observe_start_needing_capability(2)
 }
 
 #[test]
-fn two_attempts_of_a_fenced_job() {
-    assert_eq!(two_attempts_of(IsolationClass::Fenced), None);
+fn accepts_start_on_agent_with_the_capability() {
+    assert_eq!(observe_start_needing_capability(1), None);
+}
+
+fn detects_assignment_started_twice() -> DetectedViolation {
+    let mut checkers = Checkers::with_leader();
+    assert_eq!(observe_start(&mut checkers, new_execution(0, 1, 1)), None);
+    observe_start(&mut checkers, new_execution(0, 1, 1))
+}
+
+fn observe_overlapping_attempts(class: IsolationClass) -> DetectedViolation {
+    let mut checkers = Checkers::with_truth(ground_truth_with_job(class));
+    assert_eq!(observe_start(&mut checkers, new_execution(0, 1, 1)), None);
+    observe_start(&mut checkers, new_execution(1, 2, 2))
+}
+
+fn detects_overlapping_attempts_of_a_strict_job() -> DetectedViolation {
+    observe_overlapping_attempts(IsolationClass::Strict)
+}
+
+#[test]
+fn accepts_overlapping_attempts_of_a_fenced_job() {
+    assert_eq!(observe_overlapping_attempts(IsolationClass::Fenced), None);
 }
 
 /// Two attempts of a `fenced` job start at time 0, and the older one ends after `overlap_s`. Its
 /// machine first renews its lease with a majority of several coordinators at `replicated_at_s`.
 /// Before that, its fence time is an hour; afterwards, it is 60 s.
-fn an_overlap_of(overlap_s: u64, replicated_at_s: u64) -> Found {
-    let mut checkers = Shown::of(truth(IsolationClass::Fenced));
-    checkers.truth.replicated_since_us.insert(0, replicated_at_s * SECOND);
-    checkers.truth.start(run(0, 1, 1));
-    checkers.truth.start(run(1, 2, 2));
+fn observe_fenced_overlap(overlap_s: u64, replicated_at_s: u64) -> DetectedViolation {
+    let mut checkers = Checkers::with_truth(ground_truth_with_job(IsolationClass::Fenced));
+    checkers.truth.first_replicated_renewal_at_us.insert(0, replicated_at_s * SECOND);
+    checkers.truth.record_start(new_execution(0, 1, 1));
+    checkers.truth.record_start(new_execution(1, 2, 2));
     checkers.truth.now_us = overlap_s * SECOND;
-    let older_index = checkers.truth.end(0, run(0, 1, 1).assignment, None);
-    let violation =
-        checkers.checks.see(&Seen::Ended(&checkers.truth.runs[older_index]), &checkers.truth);
+    let older_index = checkers.truth.record_end(0, new_execution(0, 1, 1).assignment, None);
+    let violation = checkers.checks.observe(
+        &Observation::RanksEnded(&checkers.truth.executions[older_index]),
+        &checkers.truth,
+    );
     violation.map(|(rule, _)| rule)
 }
 
-fn an_attempt_that_outlives_its_deadline() -> Found {
-    an_overlap_of(61, 0)
+fn detects_overlap_beyond_the_fence_time() -> DetectedViolation {
+    observe_fenced_overlap(61, 0)
 }
 
 #[test]
-fn an_attempt_that_ends_at_its_deadline() {
-    assert_eq!(an_overlap_of(60, 0), None);
+fn accepts_overlap_up_to_the_fence_time() {
+    assert_eq!(observe_fenced_overlap(60, 0), None);
 }
 
 #[test]
-fn a_node_cut_off_from_a_single_coordinator_has_an_hour_until_it_reconnects() {
-    assert_eq!(an_overlap_of(72, 71), None);
-    assert_eq!(an_overlap_of(132, 71), Some("fenced_overlap_bounded"));
-    assert_eq!(an_overlap_of(3_700, 3_699), Some("fenced_overlap_bounded"));
+fn single_coordinator_fence_time_is_an_hour_until_a_replicated_renewal() {
+    assert_eq!(observe_fenced_overlap(72, 71), None);
+    assert_eq!(observe_fenced_overlap(132, 71), Some("fenced_overlap_bounded"));
+    assert_eq!(observe_fenced_overlap(3_700, 3_699), Some("fenced_overlap_bounded"));
 }

@@ -1,9 +1,9 @@
 //! Planted violations about the cluster itself: leaders, nodes, time, fences and replicated state.
 
-use super::attempts::{run, start};
+use super::attempts::{new_execution, observe_start};
 use super::*;
-use yard_core::agent::{Ending, Fence};
-use yard_sim::ground_truth::Run;
+use yard_core::agent::{Fence, ObservedExit};
+use yard_sim::ground_truth::Execution;
 
 planted! {
     "cordons_explained": a_node_that_is_cordoned_for_nothing,
@@ -22,212 +22,250 @@ planted! {
     "state_check": a_count_that_no_record_bears_out,
 }
 
-fn a_leader_of_the_past_that_is_heard() -> Found {
-    let mut checkers = Shown::begun();
+fn detects_accepted_command_of_a_stale_leader() -> DetectedViolation {
+    let mut checkers = Checkers::with_leader();
     let state = State::default();
     let new_leader = LeaderId { term: 1, member: MemberId(2) };
-    let leader_started = (new_leader, Command::Cluster(Cluster::LeaderStarted));
-    assert_eq!(checkers.command(leader_started, Ok(Reply::Done), vec![], &state), None);
-    checkers.facts(vec![], &state)
+    let leader_started = (new_leader, Command::Cluster(ClusterCommand::LeaderStarted));
+    assert_eq!(checkers.observe_command(leader_started, Ok(Reply::Done), vec![], &state), None);
+    checkers.observe_events(vec![], &state)
 }
 
 #[test]
-fn a_leader_of_the_past_that_is_refused() {
-    let mut checkers = Shown::begun();
+fn accepts_rejected_command_of_a_stale_leader() {
+    let mut checkers = Checkers::with_leader();
     let state = State::default();
     let new_leader = LeaderId { term: 1, member: MemberId(2) };
-    let leader_started = (new_leader, Command::Cluster(Cluster::LeaderStarted));
-    assert_eq!(checkers.command(leader_started, Ok(Reply::Done), vec![], &state), None);
-    assert_eq!(checkers.command(tick(), Err(Rejection::StaleLeader), vec![], &state), None);
+    let leader_started = (new_leader, Command::Cluster(ClusterCommand::LeaderStarted));
+    assert_eq!(checkers.observe_command(leader_started, Ok(Reply::Done), vec![], &state), None);
+    assert_eq!(
+        checkers.observe_command(tick_command(), Err(Rejection::StaleLeader), vec![], &state),
+        None
+    );
 }
 
 /// Node 1 is cordoned. Before that, its machine may have had a fault, and `failed_job_count` jobs
 /// failed there and then succeeded on node 0.
-fn cordoned(had_fault: bool, failed_job_count: u64) -> Found {
-    let mut cluster = Lab::new();
-    let mut checkers = Shown::begun();
+fn observe_cordon(had_fault: bool, failed_job_count: u64) -> DetectedViolation {
+    let mut cluster = TestCluster::new();
+    let mut checkers = Checkers::with_leader();
     if had_fault {
-        checkers.truth.broke_alone(1, LATE_US);
+        checkers.truth.record_local_fault(1, FAR_FUTURE_AT_US);
     }
     for job in 2..2 + failed_job_count {
         for (machine_index, attempt, exit_code) in [(1, 1, 7), (0, 2, 0)] {
             let allocation_id = 2 * job + u64::from(attempt);
-            let execution = Run { job: JobId(job), ..run(machine_index, allocation_id, attempt) };
+            let execution = Execution {
+                job: JobId(job),
+                ..new_execution(machine_index, allocation_id, attempt)
+            };
             let assignment_id = execution.assignment;
-            assert_eq!(start(&mut checkers, execution), None);
-            let exit = Ending { status: ExitCause::Exited(exit_code), stopped: false, rank: None };
-            let execution_index = checkers.truth.end(machine_index, assignment_id, Some(exit));
-            let observation = Seen::Ended(&checkers.truth.runs[execution_index]);
-            assert_eq!(checkers.checks.see(&observation, &checkers.truth), None);
+            assert_eq!(observe_start(&mut checkers, execution), None);
+            let exit = ObservedExit {
+                status: ExitCause::Exited(exit_code),
+                was_stopped: false,
+                rank: None,
+            };
+            let execution_index =
+                checkers.truth.record_end(machine_index, assignment_id, Some(exit));
+            let observation = Observation::RanksEnded(&checkers.truth.executions[execution_index]);
+            assert_eq!(checkers.checks.observe(&observation, &checkers.truth), None);
         }
     }
-    cluster.state.nodes.get_mut(NodeId(1)).expect("it has joined").cordoned = true;
-    checkers.facts(vec![], &cluster.state)
+    cluster.state.nodes.get_mut(NodeId(1)).expect("it has joined").is_cordoned = true;
+    checkers.observe_events(vec![], &cluster.state)
 }
 
-fn a_node_that_is_cordoned_for_nothing() -> Found {
+fn detects_cordon_after_only_one_failed_job() -> DetectedViolation {
     let had_fault = false;
-    cordoned(had_fault, 1)
+    observe_cordon(had_fault, 1)
 }
 
 #[test]
-fn a_node_that_is_cordoned_for_a_reason() {
+fn accepts_cordon_after_a_fault_or_two_failed_jobs() {
     for (had_fault, failed_job_count) in [(true, 0), (false, 2)] {
-        assert_eq!(cordoned(had_fault, failed_job_count), None);
+        assert_eq!(observe_cordon(had_fault, failed_job_count), None);
     }
 }
 
-fn a_job_that_stays_on_a_machine_that_goes() -> Found {
-    let mut checkers = Shown::begun();
-    let mut cluster = Lab::new();
+fn detects_job_still_on_a_node_whose_notice_is_due() -> DetectedViolation {
+    let mut checkers = Checkers::with_leader();
+    let mut cluster = TestCluster::new();
     cluster.submit(1, |_| {});
-    cluster.start();
-    let node_id = cluster.state.allocations[cluster.allocation()].shares[0].node;
+    cluster.commit_plan();
+    let node_id = cluster.state.allocations[cluster.first_allocation()].assignments[0].node;
     let kind = yard_core::notice::NoticeKind::Down;
     let name = "Reboot".into();
-    let notice = yard_core::state::Notice { kind, name, at_ms: 0, drain_ms: Some(0), kept_ms: 0 };
+    let notice = yard_core::state::Notice {
+        kind,
+        name,
+        starts_at_ms: 0,
+        drain_at_ms: Some(0),
+        expires_at_ms: 0,
+    };
     cluster.state.nodes.get_mut(node_id).expect("it has joined").notice = Some(Box::new(notice));
-    checkers.facts(vec![Event::Changed(Object::Node(node_id))], &cluster.state)
+    checkers.observe_events(vec![Event::Changed(Object::Node(node_id))], &cluster.state)
 }
 
 /// An agent leaves for maintenance and returns, and `lost_after_ms` later its node is marked
 /// `Lost`. With `is_repeated_request`, the maintenance request repeats an old one and has no
 /// effect.
-fn given_up_after(lost_after_ms: u64, is_repeated_request: bool) -> Found {
-    let mut checkers = Shown::begun();
+fn observe_loss_after_maintenance(
+    lost_after_ms: u64,
+    is_repeated_request: bool,
+) -> DetectedViolation {
+    let mut checkers = Checkers::with_leader();
     let state = State::default();
     let node = NodeId(1);
     let membership = state.membership.id;
-    let lost = yard_core::lease::Lost { node, lease: LeaseId(1), membership };
+    let lost = yard_core::lease::MarkLost { node, lease: LeaseId(1), membership };
     let mut observe_after = |wait_ms: u64, command, events| {
         checkers.truth.now_us += wait_ms * yard_sim::clock::MS;
-        checkers.command((LEADER, Command::Node(command)), Ok(Reply::Done), events, &state)
+        checkers.observe_command((LEADER, Command::Node(command)), Ok(Reply::Done), events, &state)
     };
     let node_changed = || vec![Event::Changed(Object::Node(node))];
-    let maintenance = NodeCommand::Maintenance { node, for_ms: 60_000 };
+    let maintenance = NodeCommand::Maintenance { node, duration_ms: 60_000 };
     let maintenance_events = if is_repeated_request { vec![] } else { node_changed() };
     assert_eq!(observe_after(0, maintenance, maintenance_events), None);
-    assert_eq!(observe_after(15_000, NodeCommand::Back(node), node_changed()), None);
+    assert_eq!(observe_after(15_000, NodeCommand::AgentBack(node), node_changed()), None);
     observe_after(lost_after_ms, NodeCommand::Lost(lost), node_changed())
 }
 
-fn a_node_that_is_given_up_as_it_comes_back() -> Found {
+fn detects_node_marked_lost_within_a_lease_after_maintenance() -> DetectedViolation {
     let is_repeated_request = false;
-    given_up_after(700, is_repeated_request)
+    observe_loss_after_maintenance(700, is_repeated_request)
 }
 
 #[test]
-fn a_node_that_is_silent_after_its_leave() {
+fn accepts_node_marked_lost_a_full_lease_after_maintenance() {
     let is_repeated_request = false;
-    assert_eq!(given_up_after(3_100, is_repeated_request), None);
+    assert_eq!(observe_loss_after_maintenance(3_100, is_repeated_request), None);
 }
 
 #[test]
-fn a_leave_that_was_only_answered_again() {
+fn accepts_early_loss_after_a_repeated_maintenance_request() {
     let is_repeated_request = true;
-    assert_eq!(given_up_after(700, is_repeated_request), None);
+    assert_eq!(observe_loss_after_maintenance(700, is_repeated_request), None);
 }
 
 /// Observes two successive cluster times, both at the true time `true_time_s`.
-fn times(true_time_s: u64, cluster_times_s: [u64; 2]) -> Found {
-    let mut checkers = Shown::begun();
+fn observe_cluster_times(true_time_s: u64, cluster_times_s: [u64; 2]) -> DetectedViolation {
+    let mut checkers = Checkers::with_leader();
     let mut state = State::default();
     checkers.truth.now_us = true_time_s * 1_000_000;
     let mut violation = None;
     for cluster_time_s in cluster_times_s {
         assert_eq!(violation, None);
         state.clock.cluster_ms = cluster_time_s * 1_000;
-        violation = checkers.facts(vec![], &state);
+        violation = checkers.observe_events(vec![], &state);
     }
     violation
 }
 
-fn time_that_runs_ahead() -> Found {
-    times(10, [9, 12])
+fn detects_cluster_time_ahead_of_true_time() -> DetectedViolation {
+    observe_cluster_times(10, [9, 12])
 }
 
-fn time_that_falls() -> Found {
-    times(10, [9, 8])
+fn detects_decreasing_cluster_time() -> DetectedViolation {
+    observe_cluster_times(10, [9, 8])
 }
 
 #[test]
-fn time_that_stands_still() {
-    assert_eq!(times(10, [9, 9]), None);
+fn accepts_unchanged_cluster_time() {
+    assert_eq!(observe_cluster_times(10, [9, 9]), None);
 }
 
 /// The cluster's time advances by only 1 s between two log entries that are 10 s apart.
 /// `had_running_majority`: a majority of the coordinators ran throughout, and so knew the time.
-fn quiet_time_is_forgotten(had_running_majority: bool) -> Found {
-    let mut checkers = Shown::begun();
+fn observe_lost_cluster_time(had_running_majority: bool) -> DetectedViolation {
+    let mut checkers = Checkers::with_leader();
     let mut observe_stamp = |true_time_ms: u64, cluster_ms, had_running_majority| {
         checkers.truth.now_us = true_time_ms * 1_000;
-        checkers.see(&Seen::Stamped { cluster_ms, carried: had_running_majority })
+        checkers.observe(&Observation::EntryStamped {
+            cluster_ms,
+            majority_stayed_up: had_running_majority,
+        })
     };
     assert_eq!(observe_stamp(10_000, 9_000, false), None);
     observe_stamp(20_000, 10_000, had_running_majority)
 }
 
-fn a_quiet_time_that_is_forgotten() -> Found {
+fn detects_cluster_time_lost_while_a_majority_ran() -> DetectedViolation {
     let had_running_majority = true;
-    quiet_time_is_forgotten(had_running_majority)
+    observe_lost_cluster_time(had_running_majority)
 }
 
 #[test]
-fn a_time_that_nobody_could_carry_on() {
+fn accepts_cluster_time_lost_while_no_majority_ran() {
     let had_running_majority = false;
-    assert_eq!(quiet_time_is_forgotten(had_running_majority), None);
+    assert_eq!(observe_lost_cluster_time(had_running_majority), None);
 }
 
 /// Submits a job that must not start for an hour, and lets the checkers observe that.
-fn dated() -> (Lab, JobId, Shown) {
-    let mut cluster = Lab::new();
+fn submit_deferred_job() -> (TestCluster, JobId, Checkers) {
+    let mut cluster = TestCluster::new();
     let not_before_wall_ms = cluster.state.clock.wall_ms + 3_600_000;
     let job = cluster.submit(1, |compiled| compiled.not_before_wall_ms = Some(not_before_wall_ms));
-    let mut checkers = Shown::begun();
+    let mut checkers = Checkers::with_leader();
     let submit_events = vec![Event::Changed(Object::Job(job))];
-    assert_eq!(checkers.command(tick(), Ok(Reply::Job(job)), submit_events, &cluster.state), None);
+    assert_eq!(
+        checkers.observe_command(
+            tick_command(),
+            Ok(Reply::Job(job)),
+            submit_events,
+            &cluster.state
+        ),
+        None
+    );
     (cluster, job, checkers)
 }
 
-fn a_job_that_starts_before_its_date() -> Found {
-    let (cluster, job, mut checkers) = dated();
-    checkers.facts(vec![granted_to(job, 1)], &cluster.state)
+fn detects_start_before_the_not_before_time() -> DetectedViolation {
+    let (cluster, job, mut checkers) = submit_deferred_job();
+    checkers.observe_events(vec![granted_event_for_job(job, 1)], &cluster.state)
 }
 
-fn a_job_that_waits_for_a_date_that_has_passed() -> Found {
-    let (mut cluster, _, mut checkers) = dated();
+fn detects_job_still_deferred_after_its_not_before_time() -> DetectedViolation {
+    let (mut cluster, _, mut checkers) = submit_deferred_job();
     cluster.state.clock.wall_ms += 3_700_000;
-    checkers.facts(vec![], &cluster.state)
+    checkers.observe_events(vec![], &cluster.state)
 }
 
-fn a_task_that_outlives_its_limit() -> Found {
-    let mut cluster = Lab::new();
+fn detects_task_running_far_beyond_its_time_limit() -> DetectedViolation {
+    let mut cluster = TestCluster::new();
     let job = cluster.submit(1, |compiled| compiled.time_limit_ms = Some(60_000));
-    let mut checkers = Shown::begun();
-    assert_eq!(checkers.command(tick(), Ok(Reply::Job(job)), vec![], &cluster.state), None);
-    let execution_lasting =
-        |seconds: u64| Run { job, until_us: Some(seconds * 1_000_000), ..run(0, 1, 1) };
-    assert_eq!(checkers.see(&Seen::Ended(&execution_lasting(62))), None);
-    checkers.see(&Seen::Ended(&execution_lasting(90)))
+    let mut checkers = Checkers::with_leader();
+    assert_eq!(
+        checkers.observe_command(tick_command(), Ok(Reply::Job(job)), vec![], &cluster.state),
+        None
+    );
+    let execution_lasting = |seconds: u64| Execution {
+        job,
+        ended_at_us: Some(seconds * 1_000_000),
+        ..new_execution(0, 1, 1)
+    };
+    assert_eq!(checkers.observe(&Observation::RanksEnded(&execution_lasting(62))), None);
+    checkers.observe(&Observation::RanksEnded(&execution_lasting(90)))
 }
 
-fn a_fence_that_falls() -> Found {
-    let mut checkers = Shown::begun();
+fn detects_decreasing_fence_on_one_machine() -> DetectedViolation {
+    let mut checkers = Checkers::with_leader();
     let mut accept_fence = |machine_index, generation| {
         let fence = Fence { incarnation: Incarnation(1), generation: Generation(generation) };
-        checkers.see(&Seen::Obeyed { machine: machine_index, fence })
+        checkers.observe(&Observation::DesiredSetObeyed { machine_index, fence })
     };
     assert_eq!((accept_fence(3, 4), accept_fence(3, 7), accept_fence(2, 6)), (None, None, None));
     accept_fence(3, 6)
 }
 
-fn a_node_that_returns_to_an_earlier_boot() -> Found {
-    let mut checkers = Shown::begun();
+fn detects_return_to_an_earlier_boot() -> DetectedViolation {
+    let mut checkers = Checkers::with_leader();
     let mut machine = Machine::new(1, Clock::new(0, 0), 8, Vec::new());
     let mut commit_boot = |boot| {
-        machine.boot = boot;
-        let update = NodeCommand::Update { node: NodeId(1), inventory: machine.inventory() };
-        checkers.command(
+        machine.boot_count = boot;
+        let update =
+            NodeCommand::UpdateInventory { node: NodeId(1), inventory: machine.inventory() };
+        checkers.observe_command(
             (LEADER, Command::Node(update)),
             Ok(Reply::Done),
             vec![],
@@ -238,24 +276,24 @@ fn a_node_that_returns_to_an_earlier_boot() -> Found {
     commit_boot(1)
 }
 
-fn replicas_that_differ() -> Found {
-    let mut checkers = Shown::begun();
+fn detects_diverging_replicas() -> DetectedViolation {
+    let mut checkers = Checkers::with_leader();
     let mut state = State::default();
     let mut observe_replica = |member_index, state: &State| {
-        checkers.see(&Seen::Replica { member: member_index, index: 9, state })
+        checkers.observe(&Observation::ReplicaAdvanced { member_index, log_index: 9, state })
     };
     assert_eq!((observe_replica(0, &state), observe_replica(2, &state)), (None, None));
     state.history_hash = 77;
     observe_replica(1, &state)
 }
 
-fn a_count_that_no_record_bears_out() -> Found {
-    let mut cluster = Lab::new();
+fn detects_wrong_allocation_count() -> DetectedViolation {
+    let mut cluster = TestCluster::new();
     let job = cluster.submit(1, |_| ());
-    let mut checkers = Shown::begun();
-    assert_eq!(checkers.audit(&cluster.state), None);
-    cluster.state.jobs.get_mut(job).expect("it was submitted").allocations = 1;
+    let mut checkers = Checkers::with_leader();
+    assert_eq!(checkers.observe_audit(&cluster.state), None);
+    cluster.state.jobs.get_mut(job).expect("it was submitted").allocation_count = 1;
     // The checker skips audits that follow each other too closely.
     checkers.truth.now_us += 60 * yard_sim::clock::SECOND;
-    checkers.audit(&cluster.state)
+    checkers.observe_audit(&cluster.state)
 }

@@ -1,7 +1,7 @@
 //! Finds the files that match a pattern with `*`, `?`, `[a-z]` and `**`, sorted within each
 //! directory. Like a shell, wildcards match no hidden names, and `**` follows no symlinks.
 
-use super::cannot;
+use super::error_context;
 use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::fs;
@@ -13,11 +13,11 @@ pub(super) const WILDCARDS: [char; 3] = ['*', '?', '['];
 /// The state of one search of a directory tree.
 pub(super) struct Glob<'a> {
     /// The pattern, split into its path components.
-    pub(super) pattern: Vec<&'a str>,
+    pub(super) components: Vec<&'a str>,
     /// A directory that is not searched, as a canonical path.
-    pub(super) excluded: PathBuf,
+    pub(super) excluded_dir: PathBuf,
     /// The number of hidden entries, special files and symlinks to directories that were skipped.
-    pub(super) skipped: u64,
+    pub(super) skipped_count: u64,
     /// Called with each matching file.
     pub(super) on_match: &'a mut dyn FnMut(&Path) -> io::Result<()>,
 }
@@ -32,12 +32,12 @@ impl Glob<'_> {
         mut positions: BTreeSet<usize>,
     ) -> io::Result<()> {
         // `**` may match no directory at all, so the component after it applies here too.
-        for (position, component) in self.pattern.iter().enumerate() {
+        for (position, component) in self.components.iter().enumerate() {
             if *component == "**" && positions.contains(&position) {
                 positions.insert(position + 1);
             }
         }
-        let mut entries = list_directory(directory).map_err(cannot("list", directory))?;
+        let mut entries = list_directory(directory).map_err(error_context("list", directory))?;
         entries.sort_unstable_by(|(left_name, _), (right_name, _)| left_name.cmp(right_name));
         for (name, file_type) in entries {
             let path = directory.join(&name);
@@ -46,8 +46,8 @@ impl Glob<'_> {
             let mut next_positions = BTreeSet::new();
             let mut is_skipped = false;
             for &position in &positions {
-                let Some(&component) = self.pattern.get(position) else { continue };
-                if !matches(component, &name) {
+                let Some(&component) = self.components.get(position) else { continue };
+                if !matches_component(component, &name) {
                     continue;
                 }
                 let is_recursive = component == "**";
@@ -57,7 +57,7 @@ impl Glob<'_> {
                     || file_type.is_dir()
                     || (file_type.is_symlink() && !is_recursive);
                 // A file must match the last component, and a directory an earlier one.
-                let needs_directory = next_position < self.pattern.len();
+                let needs_directory = next_position < self.components.len();
                 if is_directory != needs_directory {
                     continue;
                 }
@@ -68,10 +68,10 @@ impl Glob<'_> {
                 }
             }
             if next_positions.is_empty() {
-                self.skipped += u64::from(is_skipped);
+                self.skipped_count += u64::from(is_skipped);
             } else if !is_directory {
                 (self.on_match)(&path)?;
-            } else if fs::canonicalize(&path)? != self.excluded {
+            } else if fs::canonicalize(&path)? != self.excluded_dir {
                 self.search(&path, next_positions)?;
             }
         }
@@ -90,14 +90,14 @@ fn list_directory(directory: &Path) -> io::Result<Vec<(OsString, fs::FileType)>>
 }
 
 /// Whether a name matches one component of a pattern.
-pub(super) fn matches(mut pattern: &str, mut name: &str) -> bool {
+pub(super) fn matches_component(mut pattern: &str, mut name: &str) -> bool {
     // The pattern after the last `*`, and the part of the name that this `*` has not consumed.
     let mut last_star = None;
     while let Some(character) = name.chars().next() {
         if let Some(pattern_after_star) = pattern.strip_prefix('*') {
             pattern = pattern_after_star;
             last_star = Some((pattern, name));
-        } else if let Some(remaining_pattern) = match_one(pattern, character) {
+        } else if let Some(remaining_pattern) = match_character(pattern, character) {
             pattern = remaining_pattern;
             name = &name[character.len_utf8()..];
         } else {
@@ -113,7 +113,7 @@ pub(super) fn matches(mut pattern: &str, mut name: &str) -> bool {
 
 /// If the first element of a pattern (a literal, `?` or a `[...]` class) matches `character`,
 /// returns the rest of the pattern.
-fn match_one(pattern: &str, character: char) -> Option<&str> {
+fn match_character(pattern: &str, character: char) -> Option<&str> {
     let Some((class, rest)) = pattern.strip_prefix('[').and_then(|tail| tail.split_once(']'))
     else {
         return pattern.strip_prefix(['?', character]);

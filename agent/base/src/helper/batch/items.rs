@@ -2,7 +2,7 @@
 //! pattern, or a manifest: a file with one item per line.
 
 use super::glob::{Glob, WILDCARDS};
-use super::{cannot, error, excerpt, json, warn};
+use super::{error_context, excerpt, json, other_error, warn};
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Read};
 use std::path::Path;
@@ -10,10 +10,10 @@ use std::path::Path;
 const ITEM_BYTES_MAX: u64 = 1 << 20;
 
 /// Receives each item.
-type Sink<'a> = dyn FnMut(&str) -> io::Result<()> + 'a;
+type ItemSink<'a> = dyn FnMut(&str) -> io::Result<()> + 'a;
 
 /// Passes each item of `source` to `on_item`. Files in the job's own `output_dir` are not items.
-pub(super) fn read(source: &str, output_dir: &Path, on_item: &mut Sink<'_>) -> io::Result<()> {
+pub(super) fn read(source: &str, output_dir: &Path, on_item: &mut ItemSink<'_>) -> io::Result<()> {
     let (base_dir, mut pattern) = match (fs::metadata(source), source.find(WILDCARDS)) {
         (Ok(metadata), _) if !metadata.is_dir() => {
             return read_manifest(Path::new(source), on_item);
@@ -26,7 +26,7 @@ pub(super) fn read(source: &str, output_dir: &Path, on_item: &mut Sink<'_>) -> i
             (base_dir, pattern.split('/').filter(|component| !component.is_empty()).collect())
         }
         (Err(cause), None) => {
-            return Err(error(format!(
+            return Err(other_error(format!(
                 "cannot read batch.items, {source}: {cause}; use an absolute path on a volume or \
                  share, or a path in the job's code"
             )));
@@ -36,35 +36,40 @@ pub(super) fn read(source: &str, output_dir: &Path, on_item: &mut Sink<'_>) -> i
         pattern.push("*");
     }
     let on_match = &mut |path: &Path| on_item(&json::quote(&path.to_string_lossy()));
-    let mut glob = Glob { pattern, excluded: fs::canonicalize(output_dir)?, skipped: 0, on_match };
+    let mut glob = Glob {
+        components: pattern,
+        excluded_dir: fs::canonicalize(output_dir)?,
+        skipped_count: 0,
+        on_match,
+    };
     let first_position = 0;
     glob.search(Path::new(base_dir), [first_position].into())?;
-    if glob.skipped > 0 {
+    if glob.skipped_count > 0 {
         let warning = format!(
             "batch.items: skipped {} hidden entries, special files or symlinks to directories",
-            glob.skipped
+            glob.skipped_count
         );
         warn(&warning);
     }
     Ok(())
 }
 
-fn read_manifest(path: &Path, on_item: &mut Sink<'_>) -> io::Result<()> {
+fn read_manifest(path: &Path, on_item: &mut ItemSink<'_>) -> io::Result<()> {
     let extension = path.extension().unwrap_or_default().to_string_lossy().to_lowercase();
     let manifest_error =
-        |problem: String| error(format!("batch.items, {}: {problem}", path.display()));
+        |problem: String| other_error(format!("batch.items, {}: {problem}", path.display()));
     if ["csv", "tsv", "json", "parquet", "gz", "zst", "zip"].contains(&&*extension) {
         return Err(manifest_error(format!(
             "a manifest cannot be a .{extension} file; convert it to .jsonl, or to .txt with one \
              item per line"
         )));
     }
-    let mut reader = BufReader::new(File::open(path).map_err(cannot("read", path))?);
+    let mut reader = BufReader::new(File::open(path).map_err(error_context("read", path))?);
     let mut bytes = Vec::new();
     for line_number in 1..u64::MAX {
         bytes.clear();
         let len = (&mut reader).take(ITEM_BYTES_MAX + 1).read_until(b'\n', &mut bytes);
-        match len.map_err(cannot("read", path))? as u64 {
+        match len.map_err(error_context("read", path))? as u64 {
             0 => break,
             1..=ITEM_BYTES_MAX => {}
             _ => {
@@ -83,7 +88,7 @@ fn read_manifest(path: &Path, on_item: &mut Sink<'_>) -> io::Result<()> {
             continue;
         } else if !["jsonl", "ndjson"].contains(&&*extension) {
             on_item(&json::quote(line))?;
-        } else if json::parts(line).is_some() {
+        } else if json::parse_parts(line).is_some() {
             on_item(&line.replace('\r', " "))?;
         } else {
             return Err(manifest_error(format!(

@@ -2,7 +2,7 @@
 //! Like Python, it accepts `NaN` and `Infinity`.
 
 const DEPTH_MAX: usize = 128;
-const SPACE: [char; 4] = [' ', '\t', '\r', '\n'];
+const WHITESPACE: [char; 4] = [' ', '\t', '\r', '\n'];
 
 /// A member of an object, with its quoted key, or an element of an array, with an empty key.
 pub(super) struct Part<'a> {
@@ -12,11 +12,11 @@ pub(super) struct Part<'a> {
 
 /// The top-level parts of an object or array; empty for a scalar. `None` if the text is not valid
 /// JSON.
-pub(super) fn parts(text: &str) -> Option<Vec<Part<'_>>> {
+pub(super) fn parse_parts(text: &str) -> Option<Vec<Part<'_>>> {
     let mut rest = text;
     let mut parts = Vec::new();
-    value(&mut rest, 0, &mut parts)?;
-    rest.trim_start_matches(SPACE).is_empty().then_some(parts)
+    consume_value(&mut rest, 0, &mut parts)?;
+    rest.trim_start_matches(WHITESPACE).is_empty().then_some(parts)
 }
 
 /// Whether valid JSON text contains `NaN` or an infinity, which strict parsers reject.
@@ -26,7 +26,7 @@ pub(super) fn has_non_finite(text: &str) -> bool {
     }
     // The match may be inside a string, so search for it as a bare value.
     let is_bare_number = text.starts_with(['N', 'I', '-']);
-    is_bare_number || parts(text).into_iter().flatten().any(|part| has_non_finite(part.value))
+    is_bare_number || parse_parts(text).into_iter().flatten().any(|part| has_non_finite(part.value))
 }
 
 /// Encodes a text as a JSON string.
@@ -48,8 +48,12 @@ pub(super) fn quote(text: &str) -> String {
 
 /// Consumes one value from `rest`, and returns its text. At depth 0, adds the value's members or
 /// elements to `parts`.
-fn value<'a>(rest: &mut &'a str, depth: usize, parts: &mut Vec<Part<'a>>) -> Option<&'a str> {
-    let text = rest.trim_start_matches(SPACE);
+fn consume_value<'a>(
+    rest: &mut &'a str,
+    depth: usize,
+    parts: &mut Vec<Part<'a>>,
+) -> Option<&'a str> {
+    let text = rest.trim_start_matches(WHITESPACE);
     let closing_bracket = match text.bytes().next()? {
         b'{' if depth < DEPTH_MAX => '}',
         b'[' if depth < DEPTH_MAX => ']',
@@ -61,17 +65,17 @@ fn value<'a>(rest: &mut &'a str, depth: usize, parts: &mut Vec<Part<'a>>) -> Opt
     };
     *rest = &text[1..];
     let mut is_first = true;
-    while consume(rest, closing_bracket).is_none() {
+    while consume_token(rest, closing_bracket).is_none() {
         if !std::mem::take(&mut is_first) {
-            consume(rest, ',')?;
+            consume_token(rest, ',')?;
         }
         let mut key = "";
         if closing_bracket == '}' {
             // A key must be a string; `DEPTH_MAX` rules out objects and arrays.
-            key = value(rest, DEPTH_MAX, parts).filter(|key| key.starts_with('"'))?;
-            consume(rest, ':')?;
+            key = consume_value(rest, DEPTH_MAX, parts).filter(|key| key.starts_with('"'))?;
+            consume_token(rest, ':')?;
         }
-        let value = value(rest, depth + 1, parts)?;
+        let value = consume_value(rest, depth + 1, parts)?;
         if depth == 0 {
             parts.push(Part { key, value });
         }
@@ -80,8 +84,8 @@ fn value<'a>(rest: &mut &'a str, depth: usize, parts: &mut Vec<Part<'a>>) -> Opt
 }
 
 /// Consumes whitespace and `token`; `None` if the token does not come next.
-fn consume(rest: &mut &str, token: char) -> Option<()> {
-    rest.trim_start_matches(SPACE).strip_prefix(token).map(|after_token| *rest = after_token)
+fn consume_token(rest: &mut &str, token: char) -> Option<()> {
+    rest.trim_start_matches(WHITESPACE).strip_prefix(token).map(|after_token| *rest = after_token)
 }
 
 /// The length of the JSON string that `text` starts with, including its quotes; `None` if it is

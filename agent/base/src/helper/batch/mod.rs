@@ -21,26 +21,26 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::str::FromStr;
 use std::time::Duration;
-use store::Store;
+use store::BatchStore;
 
 /// The arguments that the shim passes, in this order. The command follows them.
 struct Settings {
-    socket: PathBuf,
-    job: u64,
+    shim_socket: PathBuf,
+    job_id: u64,
     /// The job's `batch.items`: a directory, a glob pattern or a manifest.
-    items: String,
-    output: PathBuf,
-    size: u32,
+    items_source: String,
+    output_dir: PathBuf,
+    batch_size: u32,
     /// How often an item that fails on its own is tried again.
-    retries: u32,
+    item_retries: u32,
     /// How long the program may take to reply to one request.
-    timeout: Duration,
+    reply_timeout: Duration,
 }
 
 /// Runs the worker with the arguments that follow `run-batches`.
 pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
-    let outcome =
-        parse_settings(&mut arguments).and_then(|settings| work(&settings, arguments.collect()));
+    let outcome = parse_settings(&mut arguments)
+        .and_then(|settings| run_worker(&settings, arguments.collect()));
     let Err(error) = outcome else { return ExitCode::SUCCESS };
     log(format_args!("error: {error}"));
     ExitCode::FAILURE
@@ -48,25 +48,25 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
 
 fn parse_settings(arguments: &mut impl Iterator<Item = String>) -> io::Result<Settings> {
     Ok(Settings {
-        socket: parse(arguments.next())?,
-        job: parse(arguments.next())?,
-        items: parse(arguments.next())?,
-        output: parse(arguments.next())?,
-        size: parse(arguments.next())?,
-        retries: parse(arguments.next())?,
-        timeout: Duration::from_millis(parse(arguments.next())?),
+        shim_socket: parse_argument(arguments.next())?,
+        job_id: parse_argument(arguments.next())?,
+        items_source: parse_argument(arguments.next())?,
+        output_dir: parse_argument(arguments.next())?,
+        batch_size: parse_argument(arguments.next())?,
+        item_retries: parse_argument(arguments.next())?,
+        reply_timeout: Duration::from_millis(parse_argument(arguments.next())?),
     })
 }
 
 /// The worker's main loop. Sends the shim `LISTED FAILED`, the counts of listed and failed items,
 /// and receives `LIST UNIT`, the id of the item list and the next unit of work. A unit is `list`,
 /// `merge`, the number of a batch, or `exit`, which ends the loop.
-fn work(settings: &Settings, command: Vec<String>) -> io::Result<()> {
-    let shim = connect(&settings.socket)?;
+fn run_worker(settings: &Settings, command: Vec<String>) -> io::Result<()> {
+    let shim = connect(&settings.shim_socket)?;
     let mut shim_lines = BufReader::new(&shim).lines();
     // Start the program first, so that it loads its model while the items are listed.
-    let mut program = Program::start(command, settings.timeout)?;
-    let mut scorer = Scorer::new(settings.retries, |items: &[String]| program.score(items));
+    let mut program = Program::start(command, settings.reply_timeout)?;
+    let mut scorer = Scorer::new(settings.item_retries, |items: &[String]| program.score(items));
     let mut listed_count = 0;
     let mut failed_count = 0;
     let mut has_warned_of_non_finite = false;
@@ -74,10 +74,11 @@ fn work(settings: &Settings, command: Vec<String>) -> io::Result<()> {
         let send_result = (&shim).write_all(format!("{listed_count} {failed_count}\n").as_bytes());
         let line = send_result.ok().and_then(|()| shim_lines.next()?.ok()).unwrap_or_default();
         let (list_id, unit) =
-            line.split_once(' ').ok_or_else(|| error("the worker is being stopped"))?;
-        let store = Store::new(&settings.output, settings.job, list_id, settings.size);
+            line.split_once(' ').ok_or_else(|| other_error("the worker is being stopped"))?;
+        let store =
+            BatchStore::new(&settings.output_dir, settings.job_id, list_id, settings.batch_size);
         let mut score_batch = |batch| {
-            let outcomes = scorer.score(&store.items(batch)?, &|| store.samples())?;
+            let outcomes = scorer.score(&store.batch_items(batch)?, &|| store.sample_items())?;
             let mut results = outcomes.iter().flat_map(|outcome| &outcome.result);
             if !has_warned_of_non_finite && results.any(|result| json::has_non_finite(result)) {
                 has_warned_of_non_finite = true;
@@ -85,21 +86,22 @@ fn work(settings: &Settings, command: Vec<String>) -> io::Result<()> {
                     "batch: some results contain NaN or Infinity, which strict JSON parsers reject",
                 );
             }
-            store.save(batch, &outcomes)
+            store.save_batch(batch, &outcomes)
         };
         match unit {
             "exit" => break,
-            "list" => listed_count = store.list(&settings.items)?,
+            "list" => listed_count = store.write_item_list(&settings.items_source)?,
             "merge" => failed_count = store.merge(&mut score_batch)?,
-            batch => failed_count += score_batch(parse(Some(batch.into()))?)?,
+            batch => failed_count += score_batch(parse_argument(Some(batch.into()))?)?,
         }
     }
     program.finish();
     Ok(())
 }
 
-fn parse<T: FromStr>(text: Option<String>) -> io::Result<T> {
-    text.and_then(|text| text.parse().ok()).ok_or_else(|| error("invalid message from the shim"))
+fn parse_argument<T: FromStr>(text: Option<String>) -> io::Result<T> {
+    text.and_then(|text| text.parse().ok())
+        .ok_or_else(|| other_error("invalid message from the shim"))
 }
 
 fn log(text: impl Display) {
@@ -116,12 +118,12 @@ fn warn(text: &str) {
     }
 }
 
-fn error(text: impl Into<String>) -> io::Error {
+fn other_error(text: impl Into<String>) -> io::Error {
     io::Error::other(text.into())
 }
 
 /// Returns a function that rewrites an error as "cannot VERB PATH: CAUSE".
-fn cannot<'a>(verb: &'a str, path: &'a Path) -> impl Fn(io::Error) -> io::Error + 'a {
+fn error_context<'a>(verb: &'a str, path: &'a Path) -> impl Fn(io::Error) -> io::Error + 'a {
     move |cause| io::Error::new(cause.kind(), format!("cannot {verb} {}: {cause}", path.display()))
 }
 

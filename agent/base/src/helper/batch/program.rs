@@ -1,7 +1,7 @@
 //! Runs the job's command, called the *program* here. It receives one line per batch on stdin, and
 //! replies with one line on stdout. It is restarted after a crash or a timeout.
 
-use super::{cannot, error, excerpt, json, log, warn};
+use super::{error_context, excerpt, json, log, other_error, warn};
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::unix::process::CommandExt;
 use std::process::{Child, ChildStdout, Command, Stdio};
@@ -14,7 +14,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How long the program's last output may take to arrive after its exit.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the first reply may take before the user gets a warning with `FORMAT_HINT`.
-const HINT_AFTER: Duration = Duration::from_secs(30);
+const FIRST_REPLY_HINT_DELAY: Duration = Duration::from_secs(30);
 /// How long the program may take to exit after the end of its input.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 const FORMAT_HINT: &str =
@@ -25,10 +25,10 @@ pub(super) type Reply = Result<Vec<String>, String>;
 
 pub(super) struct Program {
     command: Vec<String>,
-    timeout: Duration,
+    reply_timeout: Duration,
     /// The id of the last request. A reply must repeat it, so that a stray reply is not paired with
     /// the wrong items.
-    id: u64,
+    last_request_id: u64,
     /// `None` after a crash or a timeout, until the next request restarts the program.
     process: Option<Process>,
 }
@@ -45,7 +45,12 @@ struct Process {
 
 impl Program {
     pub(super) fn start(command: Vec<String>, timeout: Duration) -> io::Result<Program> {
-        Ok(Program { process: Some(Process::start(&command)?), command, timeout, id: 0 })
+        Ok(Program {
+            process: Some(Process::start(&command)?),
+            command,
+            reply_timeout: timeout,
+            last_request_id: 0,
+        })
     }
 
     /// Sends items to the program, and waits for its reply. A crash or a timeout yields a failed
@@ -55,11 +60,12 @@ impl Program {
             Some(process) => process,
             None => Process::start(&self.command)?,
         };
-        self.id += 1;
-        let request = format!("{{\"id\":{},\"items\":[{}]}}\n", self.id, items.join(","));
+        self.last_request_id += 1;
+        let request =
+            format!("{{\"id\":{},\"items\":[{}]}}\n", self.last_request_id, items.join(","));
         let _ = process.requests.as_ref().map(|requests| requests.send(request));
         let sent_at = Instant::now();
-        let mut needs_hint = self.id == 1;
+        let mut needs_hint = self.last_request_id == 1;
         let (reply_id, reply) = loop {
             let exit_status = process.child.try_wait()?;
             let wait_timeout =
@@ -70,12 +76,14 @@ impl Program {
                     format!("the program exited without a reply; {FORMAT_HINT}")
                 }
                 (_, Some(exit_status)) => format!("the program failed with {exit_status}"),
-                _ if sent_at.elapsed() >= self.timeout => {
+                _ if sent_at.elapsed() >= self.reply_timeout => {
                     "no reply within batch.timeout; raise it, or check that stdout is flushed"
                         .into()
                 }
                 (Err(cause), None) => {
-                    if sent_at.elapsed() >= HINT_AFTER && std::mem::take(&mut needs_hint) {
+                    if sent_at.elapsed() >= FIRST_REPLY_HINT_DELAY
+                        && std::mem::take(&mut needs_hint)
+                    {
                         warn(&format!(
                             "batch: no first reply after 30 s; if none comes, {FORMAT_HINT}"
                         ));
@@ -89,10 +97,13 @@ impl Program {
             return Ok(Err(json::quote(&failure)));
         };
         // Accept the id as a string or a float too, such as `"1"` or `1.0`.
-        if reply_id.trim_matches('"').parse() != Ok(self.id as f64) {
-            let problem =
-                format!("the reply to request {} has the id {}", self.id, excerpt(&reply_id));
-            return Err(error(format!("{problem}; for each request, {FORMAT_HINT}")));
+        if reply_id.trim_matches('"').parse() != Ok(self.last_request_id as f64) {
+            let problem = format!(
+                "the reply to request {} has the id {}",
+                self.last_request_id,
+                excerpt(&reply_id)
+            );
+            return Err(other_error(format!("{problem}; for each request, {FORMAT_HINT}")));
         }
         self.process = Some(process);
         Ok(reply.and_then(|results| {
@@ -127,10 +138,11 @@ impl Program {
 
 impl Process {
     fn start(command: &[String]) -> io::Result<Process> {
-        let (executable, arguments) = command.split_first().ok_or_else(|| error("no command"))?;
+        let (executable, arguments) =
+            command.split_first().ok_or_else(|| other_error("no command"))?;
         let mut command = Command::new(executable);
         command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).process_group(0);
-        let mut child = command.spawn().map_err(cannot("run", executable.as_ref()))?;
+        let mut child = command.spawn().map_err(error_context("run", executable.as_ref()))?;
         let mut stdin = child.stdin.take().expect("both are piped");
         let stdout = child.stdout.take().expect("both are piped");
         let (request_tx, request_rx) = mpsc::channel::<String>();
@@ -161,7 +173,7 @@ fn read_replies(stdout: ChildStdout, replies: &SyncSender<io::Result<(String, Re
         // A progress bar may have left an unfinished line in front of the reply.
         let reply_start = line.iter().position(|byte| *byte == b'{').unwrap_or(0);
         let reply = match len as u64 {
-            REPLY_BYTES_MAX => Some(Err(error("a reply exceeds 256 MiB; lower batch.size"))),
+            REPLY_BYTES_MAX => Some(Err(other_error("a reply exceeds 256 MiB; lower batch.size"))),
             _ => parse_reply(&line[reply_start..]),
         };
         let log_len = if reply.is_some() { reply_start } else { len };
@@ -177,8 +189,9 @@ fn read_replies(stdout: ChildStdout, replies: &SyncSender<io::Result<(String, Re
 /// error if it appears to be a malformed reply.
 fn parse_reply(line: &[u8]) -> Option<io::Result<(String, Reply)>> {
     let text = String::from_utf8_lossy(line);
-    let invalid_reply = || error(format!("invalid reply {}; {FORMAT_HINT}", excerpt(text.trim())));
-    let Some(members) = str::from_utf8(line).ok().and_then(json::parts) else {
+    let invalid_reply =
+        || other_error(format!("invalid reply {}; {FORMAT_HINT}", excerpt(text.trim())));
+    let Some(members) = str::from_utf8(line).ok().and_then(json::parse_parts) else {
         let has_key = |key| {
             [format!("\"{key}\":"), format!("'{key}':")]
                 .iter()
@@ -198,7 +211,7 @@ fn parse_reply(line: &[u8]) -> Option<io::Result<(String, Reply)>> {
     Some(match (value_of("\"id\""), value_of("\"error\""), value_of("\"results\"")) {
         (Some(id), Some(reason), _) => Ok((id.into(), Err(reason.into()))),
         (Some(id), None, Some(results)) if results.starts_with('[') => {
-            let elements = json::parts(results)?;
+            let elements = json::parse_parts(results)?;
             Ok((id.into(), Ok(elements.iter().map(|element| element.value.into()).collect())))
         }
         (Some(_), None, None) if value_of("\"result\"").is_some() => Err(invalid_reply()),

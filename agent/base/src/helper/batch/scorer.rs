@@ -4,58 +4,58 @@
 //! broken program or node fails the worker, instead of marking all items as failed.
 
 use super::program::Reply;
-use super::{error, excerpt, log};
+use super::{excerpt, log, other_error};
 use std::io;
 
 /// An item with its result, or with the reason for its failure. Each string is JSON.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Outcome {
+pub(super) struct ItemOutcome {
     pub(super) item: String,
     pub(super) result: Result<String, String>,
 }
 
 /// Returns sample items from across the whole list.
-type Samples<'a> = dyn Fn() -> io::Result<Vec<String>> + 'a;
+type SampleItemsFn<'a> = dyn Fn() -> io::Result<Vec<String>> + 'a;
 
 pub(super) struct Scorer<F> {
     /// How often an item that fails on its own is tried again.
     retries: u32,
     /// Sends items to the program, and returns its reply.
-    program: F,
+    call_program: F,
     /// An item that the program has scored successfully. It tests whether the program still works.
-    known_good: Option<String>,
+    known_good_item: Option<String>,
 }
 
 impl<F: FnMut(&[String]) -> io::Result<Reply>> Scorer<F> {
     pub(super) fn new(retries: u32, call_program: F) -> Scorer<F> {
-        Scorer { retries, program: call_program, known_good: None }
+        Scorer { retries, call_program, known_good_item: None }
     }
 
     /// Scores items, and returns one outcome per item, in order.
     pub(super) fn score(
         &mut self,
         items: &[String],
-        sample_items: &Samples<'_>,
-    ) -> io::Result<Vec<Outcome>> {
-        let mut reply = (self.program)(items)?;
-        if let (Err(reason), None) = (&reply, &self.known_good) {
-            self.check_program(reason, sample_items)?;
+        sample_items: &SampleItemsFn<'_>,
+    ) -> io::Result<Vec<ItemOutcome>> {
+        let mut reply = (self.call_program)(items)?;
+        if let (Err(reason), None) = (&reply, &self.known_good_item) {
+            self.check_program_works(reason, sample_items)?;
         }
         for _ in 0..self.retries {
             if reply.is_err() && items.len() == 1 {
-                reply = (self.program)(items)?;
+                reply = (self.call_program)(items)?;
             }
         }
         match (reply, items) {
             (Ok(results), _) => {
-                self.known_good = items.last().cloned();
+                self.known_good_item = items.last().cloned();
                 let pairs = items.iter().cloned().zip(results);
-                Ok(pairs.map(|(item, result)| Outcome { item, result: Ok(result) }).collect())
+                Ok(pairs.map(|(item, result)| ItemOutcome { item, result: Ok(result) }).collect())
             }
             (Err(reason), [item]) => {
-                self.check_program(&reason, sample_items)?;
+                self.check_program_works(&reason, sample_items)?;
                 log(format_args!("item {} failed: {}", excerpt(item), excerpt(&reason)));
-                Ok(vec![Outcome { item: item.clone(), result: Err(reason) }])
+                Ok(vec![ItemOutcome { item: item.clone(), result: Err(reason) }])
             }
             (Err(reason), _) => {
                 log(format_args!("retrying {} items in halves: {}", items.len(), excerpt(&reason)));
@@ -69,20 +69,29 @@ impl<F: FnMut(&[String]) -> io::Result<Reply>> Scorer<F> {
 
     /// Fails unless the program can still score some item: the known good one, or a sample.
     /// `reason` is the failure that prompted the check.
-    fn check_program(&mut self, reason: &str, sample_items: &Samples<'_>) -> io::Result<()> {
-        let known_good_items = Vec::from_iter(self.known_good.take());
-        if self.scores_any(known_good_items)? || self.scores_any(sample_items()?)? {
+    fn check_program_works(
+        &mut self,
+        reason: &str,
+        sample_items: &SampleItemsFn<'_>,
+    ) -> io::Result<()> {
+        let known_good_items = Vec::from_iter(self.known_good_item.take());
+        if self.score_until_success(known_good_items)?
+            || self.score_until_success(sample_items()?)?
+        {
             return Ok(());
         }
-        Err(error(format!("the program fails on every item that was tried: {}", excerpt(reason))))
+        Err(other_error(format!(
+            "the program fails on every item that was tried: {}",
+            excerpt(reason)
+        )))
     }
 
     /// Tries the items one at a time until one succeeds, and stores it as the known good item.
     /// Returns whether one succeeded.
-    fn scores_any(&mut self, items: Vec<String>) -> io::Result<bool> {
+    fn score_until_success(&mut self, items: Vec<String>) -> io::Result<bool> {
         for item in items {
-            if (self.program)(std::slice::from_ref(&item))?.is_ok() {
-                self.known_good = Some(item);
+            if (self.call_program)(std::slice::from_ref(&item))?.is_ok() {
+                self.known_good_item = Some(item);
                 return Ok(true);
             }
         }

@@ -12,8 +12,8 @@
 //! **Invariant:** the merge checks each batch, and scores it again if it is missing or incomplete.
 //! So the result depends neither on locks nor on which of a lost node's writes reached the storage.
 
-use super::scorer::Outcome;
-use super::{cannot, error, items, json, log};
+use super::scorer::ItemOutcome;
+use super::{error_context, items, json, log, other_error};
 use std::fs::{self, File};
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, BufRead, BufReader, BufWriter, Seek, SeekFrom, Write};
@@ -26,50 +26,55 @@ const ITEMS_MAX: u32 = 10_000_000;
 const BATCHES_MAX: u32 = 1_000_000;
 const BATCH_BYTES_MAX: u64 = 256 << 20;
 /// The number of items that are tried before a program counts as broken.
-const SAMPLES: u32 = 8;
+const SAMPLE_COUNT: u32 = 8;
 /// How long a file that another node wrote may take to appear. NFS caches directories for up to a
 /// minute.
-const VISIBILITY: Duration = Duration::from_secs(90);
+const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(90);
 /// The start of a result line for a failed item.
-const FAILED: &str = "{\"error\":";
+const FAILED_LINE_PREFIX: &str = "{\"error\":";
 
-pub(super) struct Store {
-    results: PathBuf,
+pub(super) struct BatchStore {
+    results_path: PathBuf,
     /// The job's hidden directory, `.yard-JOB`.
-    root: PathBuf,
+    job_dir: PathBuf,
     /// The directory of the job's item list.
-    list: PathBuf,
-    size: u32,
+    list_dir: PathBuf,
+    batch_size: u32,
     /// The deadline for files from other nodes to appear.
-    pub(super) deadline: Instant,
+    pub(super) visibility_deadline: Instant,
 }
 
-impl Store {
-    pub(super) fn new(output_dir: &Path, job_id: u64, list_id: &str, batch_size: u32) -> Store {
+impl BatchStore {
+    pub(super) fn new(
+        output_dir: &Path,
+        job_id: u64,
+        list_id: &str,
+        batch_size: u32,
+    ) -> BatchStore {
         let job_dir = output_dir.join(format!(".yard-{job_id}"));
         let results_path = output_dir.join("results.jsonl");
-        Store {
-            results: results_path,
-            list: job_dir.join(list_id),
-            root: job_dir,
-            size: batch_size,
-            deadline: Instant::now() + VISIBILITY,
+        BatchStore {
+            results_path,
+            list_dir: job_dir.join(list_id),
+            job_dir,
+            batch_size,
+            visibility_deadline: Instant::now() + VISIBILITY_TIMEOUT,
         }
     }
 
     /// Reads the items of `source`, and writes the `items` and `index` files. Returns the number of
     /// items.
-    pub(super) fn list(&self, source: &str) -> io::Result<u32> {
+    pub(super) fn write_item_list(&self, source: &str) -> io::Result<u32> {
         self.check_no_results()?;
         // A job of another cluster may have had the same job and list ids.
-        let _ = fs::remove_dir_all(&self.list);
+        let _ = fs::remove_dir_all(&self.list_dir);
         // The first entry of the index is a placeholder for the number of items.
         let mut index_entries = vec![0];
         let mut items_bytes = 0u64;
         let mut count = 0u32;
-        self.write(&self.list.join("items"), |file| {
+        self.write_atomically(&self.list_dir.join("items"), |file| {
             items::read(source, &self.output_dir(), &mut |item| {
-                let starts_batch = count % self.size == 0;
+                let starts_batch = count % self.batch_size == 0;
                 if starts_batch {
                     index_entries.push(items_bytes);
                 }
@@ -77,11 +82,15 @@ impl Store {
                 count += 1;
                 let batch_offset = index_entries[index_entries.len() - 1];
                 if count > ITEMS_MAX {
-                    Err(error(format!("{source} has over {ITEMS_MAX} items; use several jobs")))
-                } else if count.div_ceil(self.size) > BATCHES_MAX {
-                    Err(error(format!("{source} has over {BATCHES_MAX} batches; raise batch.size")))
+                    Err(other_error(format!(
+                        "{source} has over {ITEMS_MAX} items; use several jobs"
+                    )))
+                } else if count.div_ceil(self.batch_size) > BATCHES_MAX {
+                    Err(other_error(format!(
+                        "{source} has over {BATCHES_MAX} batches; raise batch.size"
+                    )))
                 } else if items_bytes - batch_offset > BATCH_BYTES_MAX {
-                    Err(error("a batch exceeds 256 MiB; lower batch.size"))
+                    Err(other_error("a batch exceeds 256 MiB; lower batch.size"))
                 } else {
                     writeln!(file, "{item}")
                 }
@@ -90,45 +99,48 @@ impl Store {
         if count == 0 {
             let hint =
                 if source.contains('{') { "patterns cannot have braces" } else { "check the path" };
-            return Err(error(format!("batch.items, {source}, has no items; {hint}")));
+            return Err(other_error(format!("batch.items, {source}, has no items; {hint}")));
         }
         index_entries[0] = count.into();
-        self.write(&self.list.join("index"), |file| {
+        self.write_atomically(&self.list_dir.join("index"), |file| {
             index_entries.iter().try_for_each(|entry| file.write_all(&entry.to_le_bytes()))
         })?;
         Ok(count)
     }
 
     /// The items of a batch.
-    pub(super) fn items(&self, batch: u32) -> io::Result<Vec<String>> {
-        let mut file = self.open("items")?;
-        let len = self.len(batch, self.count()?);
+    pub(super) fn batch_items(&self, batch: u32) -> io::Result<Vec<String>> {
+        let mut file = self.open_list_file("items")?;
+        let len = self.batch_len(batch, self.read_item_count()?);
         // The index starts with the number of items, so the offset of a batch is one entry later.
-        file.seek(SeekFrom::Start(self.index(batch + 1)?))?;
+        file.seek(SeekFrom::Start(self.read_index_entry(batch + 1)?))?;
         let items: Vec<_> = BufReader::new(file).lines().take(len).collect::<io::Result<_>>()?;
         if items.len() != len {
-            return Err(error(format!("the list in {} is truncated", self.list.display())));
+            return Err(other_error(format!(
+                "the list in {} is truncated",
+                self.list_dir.display()
+            )));
         }
         Ok(items)
     }
 
     /// Up to `SAMPLE_COUNT` items, spread evenly over the whole list.
-    pub(super) fn samples(&self) -> io::Result<Vec<String>> {
-        let count = self.count()?;
-        let positions = (0..count).rev().step_by(count.div_ceil(SAMPLES) as usize);
+    pub(super) fn sample_items(&self) -> io::Result<Vec<String>> {
+        let count = self.read_item_count()?;
+        let positions = (0..count).rev().step_by(count.div_ceil(SAMPLE_COUNT) as usize);
         let item_at = |position: u32| -> io::Result<String> {
-            let mut batch_items = self.items(position / self.size)?;
-            Ok(batch_items.swap_remove((position % self.size) as usize))
+            let mut batch_items = self.batch_items(position / self.batch_size)?;
+            Ok(batch_items.swap_remove((position % self.batch_size) as usize))
         };
         positions.map(item_at).collect()
     }
 
     /// Stores the outcomes of a batch. Returns the number of failed items.
-    pub(super) fn save(&self, batch: u32, outcomes: &[Outcome]) -> io::Result<u32> {
-        self.write(&self.batch_path(batch), |file| {
-            outcomes.iter().try_for_each(|Outcome { item, result }| match result {
+    pub(super) fn save_batch(&self, batch: u32, outcomes: &[ItemOutcome]) -> io::Result<u32> {
+        self.write_atomically(&self.batch_path(batch), |file| {
+            outcomes.iter().try_for_each(|ItemOutcome { item, result }| match result {
                 Ok(result) => writeln!(file, "{{\"item\":{item},\"result\":{result}}}"),
-                Err(reason) => writeln!(file, "{FAILED}{reason},\"item\":{item}}}"),
+                Err(reason) => writeln!(file, "{FAILED_LINE_PREFIX}{reason},\"item\":{item}}}"),
             })
         })?;
         Ok(outcomes.iter().filter(|outcome| outcome.result.is_err()).count() as u32)
@@ -140,27 +152,28 @@ impl Store {
         &self,
         score_batch: &mut dyn FnMut(u32) -> io::Result<u32>,
     ) -> io::Result<u32> {
-        let marker_path = self.list.join("merging");
-        let index_path = self.list.join("index");
+        let marker_path = self.list_dir.join("merging");
+        let index_path = self.list_dir.join("index");
         // An earlier attempt may have finished the merge, and been lost before it could report
         // that.
-        let is_merged = self.results.exists() && (marker_path.exists() || !index_path.exists());
+        let is_merged =
+            self.results_path.exists() && (marker_path.exists() || !index_path.exists());
         if !is_merged {
-            let count = self.count()?;
-            self.write(&self.results, |file| {
-                for batch in 0..count.div_ceil(self.size) {
-                    file.write_all(&self.read_batch_results(batch, count, score_batch)?)?;
+            let count = self.read_item_count()?;
+            self.write_atomically(&self.results_path, |file| {
+                for batch in 0..count.div_ceil(self.batch_size) {
+                    file.write_all(&self.read_or_rescore_batch(batch, count, score_batch)?)?;
                 }
                 self.check_no_results()?;
                 fs::write(&marker_path, "")
             })?;
         }
         let mut failed_count = 0;
-        self.write(&self.results.with_file_name("failed.jsonl"), |file| {
-            for line in BufReader::new(File::open(&self.results)?).lines() {
+        self.write_atomically(&self.results_path.with_file_name("failed.jsonl"), |file| {
+            for line in BufReader::new(File::open(&self.results_path)?).lines() {
                 let line = line?;
-                if line.starts_with(FAILED)
-                    && let Some([_error, item]) = json::parts(&line).as_deref()
+                if line.starts_with(FAILED_LINE_PREFIX)
+                    && let Some([_error, item]) = json::parse_parts(&line).as_deref()
                 {
                     writeln!(file, "{}", item.value)?;
                     failed_count += 1;
@@ -171,13 +184,15 @@ impl Store {
         // Errors are ignored, since some FUSE file systems cannot flush a directory.
         let _ = File::open(self.output_dir()).and_then(|directory| directory.sync_all());
         let _ = fs::remove_file(index_path);
-        let _ = fs::remove_dir_all(&self.root).map_err(cannot("delete", &self.root)).map_err(log);
+        let _ = fs::remove_dir_all(&self.job_dir)
+            .map_err(error_context("delete", &self.job_dir))
+            .map_err(log);
         Ok(failed_count)
     }
 
     /// Reads the result lines of a batch. If they are missing or incomplete, scores the batch
     /// first.
-    fn read_batch_results(
+    fn read_or_rescore_batch(
         &self,
         batch: u32,
         item_count: u32,
@@ -187,60 +202,63 @@ impl Store {
         let is_complete = |bytes: &Vec<u8>| {
             let line_count = bytes.iter().filter(|byte| **byte == b'\n').count();
             // A lost write can leave zeros in the file.
-            line_count == self.len(batch, item_count) && !bytes.contains(&0)
+            line_count == self.batch_len(batch, item_count) && !bytes.contains(&0)
         };
         if let Some(bytes) = self.retry_until_visible(|| fs::read(&path)).ok().filter(is_complete) {
             return Ok(bytes);
         }
         log(format_args!("scoring batch {batch} again: its results are missing or incomplete"));
         score_batch(batch)?;
-        fs::read(&path).map_err(cannot("read", &path))
+        fs::read(&path).map_err(error_context("read", &path))
     }
 
     fn check_no_results(&self) -> io::Result<()> {
         let hint = "move it away, or choose another batch.output";
-        if self.results.exists() {
-            return Err(error(format!("{} already exists; {hint}", self.results.display())));
+        if self.results_path.exists() {
+            return Err(other_error(format!(
+                "{} already exists; {hint}",
+                self.results_path.display()
+            )));
         }
         Ok(())
     }
 
     fn output_dir(&self) -> PathBuf {
-        self.results.with_file_name("")
+        self.results_path.with_file_name("")
     }
 
     fn batch_path(&self, batch: u32) -> PathBuf {
-        self.list.join(format!("{}/{batch}", batch / 1_000))
+        self.list_dir.join(format!("{}/{batch}", batch / 1_000))
     }
 
     /// The number of items in a batch, if the list has `item_count` items.
-    fn len(&self, batch: u32, item_count: u32) -> usize {
-        self.size.min(item_count.saturating_sub(batch * self.size)) as usize
+    fn batch_len(&self, batch: u32, item_count: u32) -> usize {
+        self.batch_size.min(item_count.saturating_sub(batch * self.batch_size)) as usize
     }
 
-    fn count(&self) -> io::Result<u32> {
-        self.index(0).map(|count| count as u32)
+    fn read_item_count(&self) -> io::Result<u32> {
+        self.read_index_entry(0).map(|count| count as u32)
     }
 
-    fn index(&self, position: u32) -> io::Result<u64> {
+    fn read_index_entry(&self, position: u32) -> io::Result<u64> {
         let mut bytes = [0; 8];
-        self.open("index")?.read_exact_at(&mut bytes, u64::from(position) * 8)?;
+        self.open_list_file("index")?.read_exact_at(&mut bytes, u64::from(position) * 8)?;
         Ok(u64::from_le_bytes(bytes))
     }
 
-    fn open(&self, name: &str) -> io::Result<File> {
-        let path = self.list.join(name);
-        if !path.exists() && self.results.exists() {
-            return Err(error(format!(
+    fn open_list_file(&self, name: &str) -> io::Result<File> {
+        let path = self.list_dir.join(name);
+        if !path.exists() && self.results_path.exists() {
+            return Err(other_error(format!(
                 "{} is complete, and this job's list of items is gone; if the cluster was restored \
                  from a backup, the job had already finished, and these are its results",
-                self.results.display()
+                self.results_path.display()
             )));
         }
         let hint = "batch.output must be on a volume or share that all nodes mount";
         let open_result =
-            self.retry_until_visible(|| File::open(&path)).map_err(cannot("read", &path));
-        open_result.map_err(|cause| error(format!("{cause}; {hint}")))
+            self.retry_until_visible(|| File::open(&path)).map_err(error_context("read", &path));
+        open_result.map_err(|cause| other_error(format!("{cause}; {hint}")))
     }
 
     /// Retries `read` while its file does not exist, until the visibility deadline.
@@ -249,7 +267,7 @@ impl Store {
             match read() {
                 Err(cause)
                     if cause.kind() == io::ErrorKind::NotFound
-                        && Instant::now() < self.deadline =>
+                        && Instant::now() < self.visibility_deadline =>
                 {
                     std::thread::sleep(Duration::from_millis(200));
                 }
@@ -260,14 +278,14 @@ impl Store {
 
     /// Writes a file under a unique name and then renames it, since a superseded attempt may still
     /// be writing the same file.
-    fn write(
+    fn write_atomically(
         &self,
         path: &Path,
         fill: impl FnOnce(&mut BufWriter<File>) -> io::Result<()>,
     ) -> io::Result<()> {
-        let temporary = self.root.join(format!("{:x}.tmp", RandomState::new().hash_one(path)));
+        let temporary = self.job_dir.join(format!("{:x}.tmp", RandomState::new().hash_one(path)));
         let write_and_rename = || {
-            fs::create_dir_all(&self.root)?;
+            fs::create_dir_all(&self.job_dir)?;
             fs::create_dir_all(path.with_file_name(""))?;
             let mut file = BufWriter::with_capacity(1 << 16, File::create(&temporary)?);
             fill(&mut file)?;
@@ -277,7 +295,7 @@ impl Store {
         write_and_rename().map_err(|cause| {
             let _ = fs::remove_file(&temporary);
             // Errors from `fill` that are not OS errors already have a complete message.
-            if cause.raw_os_error().is_some() { cannot("write", path)(cause) } else { cause }
+            if cause.raw_os_error().is_some() { error_context("write", path)(cause) } else { cause }
         })
     }
 }

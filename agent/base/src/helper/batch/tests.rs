@@ -1,16 +1,16 @@
 //! Tests of the batch worker: JSON, item lists, bisection, replies and the merge.
 
-use super::scorer::Outcome;
+use super::scorer::ItemOutcome;
 use super::*;
 use std::fs;
 use std::time::Instant;
 
-fn numbers(range: std::ops::Range<u32>) -> Vec<String> {
+fn numbered_items(range: std::ops::Range<u32>) -> Vec<String> {
     range.map(|number| number.to_string()).collect()
 }
 
 /// The items of `source` below `root`, joined by spaces, with paths relative to `root`.
-fn list(root: &Path, source: &str) -> Result<String, String> {
+fn list_items(root: &Path, source: &str) -> Result<String, String> {
     let mut listed_items = Vec::new();
     let prefix = format!("{}/", root.display());
     fs::create_dir_all(root.join("out")).unwrap();
@@ -32,12 +32,12 @@ fn json_validation_agrees_with_serde() {
             |position: u32| tokens[sequence_number / tokens.len().pow(position) % tokens.len()];
         let text: String = (0..5).map(token_at).collect();
         let is_valid = serde_json::from_str::<serde_json::Value>(&text).is_ok();
-        assert_eq!(json::parts(&text).is_some(), is_valid, "{text}");
+        assert_eq!(json::parse_parts(&text).is_some(), is_valid, "{text}");
     }
-    let parts = json::parts(r#"[NaN, "],\u00e9" ,{"a":[1,2]}]"#).unwrap();
+    let parts = json::parse_parts(r#"[NaN, "],\u00e9" ,{"a":[1,2]}]"#).unwrap();
     assert!(parts.iter().map(|part| part.value).eq(["NaN", r#""],\u00e9""#, r#"{"a":[1,2]}"#]));
     assert!(json::has_non_finite("[[-Infinity]]") && !json::has_non_finite(r#"[-1, "NaN"]"#));
-    assert!(json::parts(&"[".repeat(1_000_000)).is_none());
+    assert!(json::parse_parts(&"[".repeat(1_000_000)).is_none());
     let text = "a\"\\\n\u{2028}é";
     assert_eq!(serde_json::from_str::<String>(&json::quote(text)).unwrap(), text);
 }
@@ -58,10 +58,14 @@ fn directories_and_patterns_list_each_file_once() {
         ("a/.*", "a/._3.png"),
         ("*.png", ""),
     ] {
-        assert_eq!(list(root.path(), pattern).unwrap().replace('"', ""), expected, "{pattern}");
+        assert_eq!(
+            list_items(root.path(), pattern).unwrap().replace('"', ""),
+            expected,
+            "{pattern}"
+        );
     }
     // A pattern with many stars must not take exponential time.
-    assert!(!glob::matches(&"*a".repeat(50), &("a".repeat(200) + "b")));
+    assert!(!glob::matches_component(&"*a".repeat(50), &("a".repeat(200) + "b")));
 }
 
 #[test]
@@ -69,7 +73,7 @@ fn manifests_accept_common_encodings_and_reject_invalid_lines() {
     let root = tempfile::tempdir().unwrap();
     let read_manifest = |name, bytes: &[u8]| {
         fs::write(root.path().join(name), bytes).unwrap();
-        list(root.path(), name)
+        list_items(root.path(), name)
     };
     assert_eq!(read_manifest("a.txt", b"\xef\xbb\xbfa\"\r\n\r\n1").unwrap(), r#""a\"" "1""#);
     assert_eq!(read_manifest("a.JSONL", b"{\"a\": 1}\r\n2\n").unwrap(), r#"{"a": 1} 2"#);
@@ -90,31 +94,31 @@ fn bad_items_are_isolated_and_retried() {
             .any(|item| item == "0" || item == "7" || (item == "5" && flaky_item_tries < 3));
         Ok(if is_bad { Err("bad".into()) } else { Ok(items.to_vec()) })
     });
-    let expected = numbers(0..10).into_iter().map(|item| {
+    let expected = numbered_items(0..10).into_iter().map(|item| {
         let result = if item == "0" || item == "7" { Err("bad".into()) } else { Ok(item.clone()) };
-        Outcome { item, result }
+        ItemOutcome { item, result }
     });
     assert_eq!(
-        scorer.score(&numbers(0..10), &|| Ok(numbers(7..9))).unwrap(),
+        scorer.score(&numbered_items(0..10), &|| Ok(numbered_items(7..9))).unwrap(),
         Vec::from_iter(expected)
     );
 }
 
 #[test]
-fn a_program_that_breaks_blames_no_item() {
+fn a_broken_program_fails_the_worker_instead_of_its_items() {
     let mut calls = 0;
     let mut scorer = Scorer::new(2, |items: &[String]| {
         calls += 1;
         Ok(if calls > 1 { Err("no GPU".into()) } else { Ok(items.to_vec()) })
     });
-    let samples = || Ok(numbers(0..3));
-    scorer.score(&numbers(0..4), &samples).unwrap();
-    let error = scorer.score(&numbers(4..8), &samples).unwrap_err();
+    let samples = || Ok(numbered_items(0..3));
+    scorer.score(&numbered_items(0..4), &samples).unwrap();
+    let error = scorer.score(&numbered_items(4..8), &samples).unwrap_err();
     assert!(error.to_string().contains("every item that was tried: no GPU"));
 }
 
 #[test]
-fn replies_are_distinguished_from_logs_and_mistakes() {
+fn replies_are_distinguished_from_log_lines_and_protocol_errors() {
     for (script, expected) in [
         (r#"echo '{"error": "a log"}'; echo '50%{"results": [7], "id": 1}'"#, r#"Ok(Ok(["7"]"#),
         (r#"echo '{"id": 1, "results": []}'"#, "0 results for 1 items"),
@@ -128,7 +132,7 @@ fn replies_are_distinguished_from_logs_and_mistakes() {
         let timeout = Duration::from_secs(if expected == "batch.timeout" { 0 } else { 60 });
         let mut program =
             Program::start(["sh", "-c", script].map(String::from).into(), timeout).unwrap();
-        let reply = format!("{:?}", program.score(&numbers(0..1)));
+        let reply = format!("{:?}", program.score(&numbered_items(0..1)));
         assert!(reply.contains(expected), "{script}: {reply}");
     }
 }
@@ -138,21 +142,21 @@ fn a_merge_scores_lost_batches_again_and_can_be_repeated() {
     let root = tempfile::tempdir().unwrap();
     let source = root.path().join("in.jsonl");
     let output = root.path().join("out");
-    fs::write(&source, numbers(0..5).join("\n")).unwrap();
+    fs::write(&source, numbered_items(0..5).join("\n")).unwrap();
     let list_id = "1";
     let batch_size = 2;
-    let mut store = Store::new(&output, 7, list_id, batch_size);
-    let mut other_job_store = Store::new(&output, 8, list_id, batch_size);
+    let mut store = BatchStore::new(&output, 7, list_id, batch_size);
+    let mut other_job_store = BatchStore::new(&output, 8, list_id, batch_size);
     for job_store in [&mut store, &mut other_job_store] {
-        job_store.deadline = Instant::now();
-        assert_eq!(job_store.list(source.to_str().unwrap()).unwrap(), 5);
+        job_store.visibility_deadline = Instant::now();
+        assert_eq!(job_store.write_item_list(source.to_str().unwrap()).unwrap(), 5);
     }
-    let score = |store: &Store, batch| {
-        let outcome = |item| Outcome {
+    let score = |store: &BatchStore, batch| {
+        let outcome = |item| ItemOutcome {
             result: if item == "3" { Err("0".into()) } else { Ok("9".into()) },
             item,
         };
-        store.save(batch, &Vec::from_iter(store.items(batch)?.into_iter().map(outcome)))
+        store.save_batch(batch, &Vec::from_iter(store.batch_items(batch)?.into_iter().map(outcome)))
     };
     score(&store, 0).unwrap();
     // Batch 1 is incomplete, and batch 2 is missing.
@@ -166,10 +170,10 @@ fn a_merge_scores_lost_batches_again_and_can_be_repeated() {
     assert_eq!(rescored, [1, 2]);
     let results = fs::read_to_string(output.join("results.jsonl")).unwrap();
     let item = |line| serde_json::from_str::<serde_json::Value>(line).unwrap()["item"].to_string();
-    assert!(results.lines().map(item).eq(numbers(0..5)));
+    assert!(results.lines().map(item).eq(numbered_items(0..5)));
     assert_eq!(fs::read_to_string(output.join("failed.jsonl")).unwrap(), "3\n");
     assert!(!output.join(".yard-7").exists());
-    assert!(store.items(0).unwrap_err().to_string().contains("had already finished"));
+    assert!(store.batch_items(0).unwrap_err().to_string().contains("had already finished"));
     let merge_error =
         other_job_store.merge(&mut |batch| score(&other_job_store, batch)).unwrap_err();
     assert!(merge_error.to_string().contains("already exists"));

@@ -4,28 +4,28 @@ use yard_common::spec::python::PythonOptions;
 /// Owns the values that an [`Installer`] borrows.
 struct Setup {
     tool: Tool,
-    packages: PackageRequest,
+    packages: RequestedPackages,
     request: EnvironmentRequest,
 }
 
 impl Setup {
-    fn new(tool: Tool, format: Form) -> Setup {
+    fn new(tool: Tool, format: DependencyFormat) -> Setup {
         let request = EnvironmentRequest {
-            cache: "/cache".into(),
-            code: "/code".into(),
+            cache_directory: "/cache".into(),
+            code_directory: "/code".into(),
             code_hash: [0; 32],
-            file: "r.txt".into(),
+            package_file: "r.txt".into(),
             settings: Default::default(),
             node: "n1".into(),
             options: PythonOptions::default(),
         };
         Setup {
             tool,
-            packages: PackageRequest {
-                form: format,
-                code: "/code".into(),
+            packages: RequestedPackages {
+                format,
+                code_directory: "/code".into(),
                 file: "r.txt".into(),
-                ..PackageRequest::default()
+                ..RequestedPackages::default()
             },
             request,
         }
@@ -36,12 +36,12 @@ impl Setup {
         Installer::new(&self.tool, &self.packages, &self.request, pairs.collect())
     }
 
-    fn command(&self, variables: &[(&str, &str)], installed: &[String]) -> Command {
+    fn install_command(&self, variables: &[(&str, &str)], installed: &[String]) -> Command {
         self.installer(variables).install_command(install_dirs(Path::new("/cache/a")), installed)
     }
 
-    fn arguments(&self) -> String {
-        let command = self.command(&[], &[]);
+    fn install_arguments(&self) -> String {
+        let command = self.install_command(&[], &[]);
         command.get_args().map(|argument| argument.to_string_lossy()).collect::<Vec<_>>().join(" ")
     }
 }
@@ -59,10 +59,10 @@ fn pip() -> Tool {
 }
 
 fn install_dirs(entry: &Path) -> InstallDirs<'_> {
-    InstallDirs { entry, downloads: Path::new("/cache/downloads") }
+    InstallDirs { cache_entry: entry, downloads: Path::new("/cache/downloads") }
 }
 
-fn variable(command: &Command, variable_name: &str) -> Option<String> {
+fn variable_value(command: &Command, variable_name: &str) -> Option<String> {
     let entry = command.get_envs().find(|(name, _)| *name == variable_name);
     entry.and_then(|(_, value)| Some(value?.to_string_lossy().into_owned()))
 }
@@ -76,8 +76,9 @@ fn no_variable_redirects_an_install_out_of_the_environment() {
         ("PIP_USER", "1"),
     ];
     for tool in [uv(), pip()] {
-        let command = Setup::new(tool, Form::Requirements).command(&overrides, &[]);
-        let actual = overrides.map(|(name, _)| variable(&command, name));
+        let command =
+            Setup::new(tool, DependencyFormat::Requirements).install_command(&overrides, &[]);
+        let actual = overrides.map(|(name, _)| variable_value(&command, name));
         let expected = [Some("/cache/a/env"), Some("hardlink"), None, Some("0")];
         assert_eq!(actual.each_ref().map(Option::as_deref), expected);
     }
@@ -86,23 +87,27 @@ fn no_variable_redirects_an_install_out_of_the_environment() {
 #[test]
 fn uv_reads_a_project_itself_and_gets_its_extras_and_groups() {
     for (tool, format, expected_suffix) in [
-        (uv(), Form::Dependencies, "-r pyproject.toml --extra=a --group=b"),
-        (uv(), Form::Package, "-e .[a] --group=b"),
-        (uv(), Form::Lock, "--python /usr/bin/python3 --extra=a --group=b"),
-        (pip(), Form::Package, "-r .yard-requirements.txt"),
+        (uv(), DependencyFormat::ProjectDependencies, "-r pyproject.toml --extra=a --group=b"),
+        (uv(), DependencyFormat::PackageProject, "-e .[a] --group=b"),
+        (uv(), DependencyFormat::UvLock, "--python /usr/bin/python3 --extra=a --group=b"),
+        (pip(), DependencyFormat::PackageProject, "-r .yard-requirements.txt"),
     ] {
         let mut setup = Setup::new(tool, format);
         setup.request.options.extras.push("a".into());
         setup.request.options.groups.push("b".into());
-        assert!(setup.arguments().ends_with(expected_suffix), "{}", setup.arguments());
+        assert!(
+            setup.install_arguments().ends_with(expected_suffix),
+            "{}",
+            setup.install_arguments()
+        );
     }
 }
 
 #[test]
 fn a_wheel_is_not_reused_if_it_was_built_differently() {
-    let mut setup = Setup::new(uv(), Form::Requirements);
+    let mut setup = Setup::new(uv(), DependencyFormat::Requirements);
     let uv_cache_directory = |setup: &Setup, variables: &[(&str, &str)], torch: &str| {
-        variable(&setup.command(variables, &[torch.into()]), "UV_CACHE_DIR").unwrap()
+        variable_value(&setup.install_command(variables, &[torch.into()]), "UV_CACHE_DIR").unwrap()
     };
     assert_eq!(uv_cache_directory(&setup, &[("A", "1")], "torch-1"), "/cache/downloads/uv");
     let cache_with_gpu_setting =
@@ -114,16 +119,16 @@ fn a_wheel_is_not_reused_if_it_was_built_differently() {
         uv_cache_directory(&setup, &[], "torch-2")
     );
     setup.packages.node_files.push("/home/ann/mylib".into());
-    assert!(setup.arguments().ends_with("-r r.txt --no-build-isolation --refresh"));
+    assert!(setup.install_arguments().ends_with("-r r.txt --no-build-isolation --refresh"));
 }
 
 #[test]
-fn the_key_covers_what_is_installed_but_not_credentials() {
+fn the_cache_key_covers_packages_and_build_settings_but_not_credentials() {
     let directory = tempfile::tempdir().unwrap();
     fs::write(directory.path().join("c.txt"), "six==1").unwrap();
-    let mut setup = Setup::new(pip(), Form::Requirements);
-    setup.packages.directory = directory.path().into();
-    setup.packages.texts.push("a @ git+https://${TOKEN}@host/a@${REF}".into());
+    let mut setup = Setup::new(pip(), DependencyFormat::Requirements);
+    setup.packages.working_directory = directory.path().into();
+    setup.packages.cache_key_parts.push("a @ git+https://${TOKEN}@host/a@${REF}".into());
     let key_parts = |name: &str, value: &str| {
         let variables =
             [("TOKEN", "t0"), ("REF", "main"), ("PIP_CONSTRAINT", "c.txt"), (name, value)];
@@ -143,11 +148,11 @@ fn the_key_covers_what_is_installed_but_not_credentials() {
 }
 
 #[test]
-fn an_installer_that_is_killed_is_reported_as_such() {
+fn a_killed_installer_is_reported_as_killed_and_not_as_a_job_error() {
     let entry = tempfile::tempdir().unwrap();
     let mut shell = Command::new("/bin/sh");
     shell.args(["-c", "kill -9 $$"]);
-    let setup = Setup::new(pip(), Form::Requirements);
+    let setup = Setup::new(pip(), DependencyFormat::Requirements);
     let failure = setup.installer(&[]).run(shell, install_dirs(entry.path())).unwrap_err();
     assert!(failure.is_killed && !failure.is_job_error, "{failure:?}");
 }

@@ -1,96 +1,120 @@
 use super::*;
 
 const PROJECT: &str = "[project]\nname = \"a\"\nversion = \"1\"\ndependencies = [\"six\"]\n";
-const BUILD: &str = "[build-system]\nrequires = [\"setuptools\"]\n";
+const BUILD_SYSTEM: &str = "[build-system]\nrequires = [\"setuptools\"]\n";
 const EXTRAS_AND_GROUPS: &str = "[project.optional-dependencies]\nGPU_x = [\"torch[opt]==2.6\"]\n\
     all = [\"A[gpu-x,all]\", \"wandb\"]\n\
     [dependency-groups]\ntest = [\"pytest\"]\ndev = [\"ruff\", {include-group = \"test\"}]\n";
 
 /// Writes these files, given as names and contents, and reads the first as the package file.
-fn read_with(files: &[(&str, &str)], options: &PythonOptions) -> Result<PackageRequest, Failure> {
+fn read_with_options(
+    files: &[(&str, &str)],
+    options: &PythonOptions,
+) -> Result<RequestedPackages, PackageFailure> {
     let code = tempfile::tempdir().unwrap();
     for (name, text) in files {
         fs::write(code.path().join(name), text).unwrap();
     }
     let (package_file, _) = files[0];
-    PackageRequest::read(code.path(), package_file, options, &Variables::new())
+    RequestedPackages::read(code.path(), package_file, options, &Variables::new())
 }
 
 /// Like `read_with_options`, with the default options.
-fn read(files: &[(&str, &str)]) -> Result<PackageRequest, Failure> {
-    read_with(files, &PythonOptions::default())
+fn read(files: &[(&str, &str)]) -> Result<RequestedPackages, PackageFailure> {
+    read_with_options(files, &PythonOptions::default())
 }
 
-fn project(text: &str) -> PackageRequest {
+fn read_pyproject(text: &str) -> RequestedPackages {
     read(&[("pyproject.toml", text)]).unwrap()
 }
 
-fn selecting(extra: &str, group: &str) -> PythonOptions {
+fn options_with(extra: &str, group: &str) -> PythonOptions {
     PythonOptions { extras: vec![extra.into()], groups: vec![group.into()], ..Default::default() }
 }
 
 #[test]
 fn a_project_is_installed_editable_and_only_if_it_is_a_package() {
-    let packages = project(PROJECT);
-    assert_eq!((packages.form, packages.lines), (Form::Dependencies, vec!["six".into()]));
-    let packages = project(&format!("\u{feff}{PROJECT}{BUILD}"));
-    assert_eq!((packages.form, packages.lines), (Form::Package, vec!["-e .".into()]));
-    let packages = project(&format!("{PROJECT}{BUILD}[tool.uv]\npackage = false\n"));
-    assert_eq!((packages.form, packages.projects), (Form::Dependencies, vec![]));
+    let packages = read_pyproject(PROJECT);
+    assert_eq!(
+        (packages.format, packages.requirement_lines),
+        (DependencyFormat::ProjectDependencies, vec!["six".into()])
+    );
+    let packages = read_pyproject(&format!("\u{feff}{PROJECT}{BUILD_SYSTEM}"));
+    assert_eq!(
+        (packages.format, packages.requirement_lines),
+        (DependencyFormat::PackageProject, vec!["-e .".into()])
+    );
+    let packages = read_pyproject(&format!("{PROJECT}{BUILD_SYSTEM}[tool.uv]\npackage = false\n"));
+    assert_eq!(
+        (packages.format, packages.projects),
+        (DependencyFormat::ProjectDependencies, vec![])
+    );
 }
 
 #[test]
 fn only_the_dependencies_of_a_project_change_its_environment() {
-    let original_key_parts = project(PROJECT).texts;
+    let original_key_parts = read_pyproject(PROJECT).cache_key_parts;
     assert_eq!(
-        project(&(PROJECT.replace("\"1\"", "\"2\"") + "[tool.ruff]\n# a")).texts,
+        read_pyproject(&(PROJECT.replace("\"1\"", "\"2\"") + "[tool.ruff]\n# a")).cache_key_parts,
         original_key_parts
     );
-    assert_ne!(project(&PROJECT.replace("six", "six>1")).texts, original_key_parts);
-    assert_ne!(project(&format!("{PROJECT}{BUILD}")).texts, original_key_parts);
+    assert_ne!(
+        read_pyproject(&PROJECT.replace("six", "six>1")).cache_key_parts,
+        original_key_parts
+    );
+    assert_ne!(
+        read_pyproject(&format!("{PROJECT}{BUILD_SYSTEM}")).cache_key_parts,
+        original_key_parts
+    );
 }
 
 #[test]
 fn extras_and_groups_are_expanded_for_pip() {
     let lines = |text: &str| {
-        let packages = read_with(&[("pyproject.toml", text)], &selecting("all", "dev"));
-        packages.unwrap().lines.join(" ")
+        let packages = read_with_options(&[("pyproject.toml", text)], &options_with("all", "dev"));
+        packages.unwrap().requirement_lines.join(" ")
     };
     assert_eq!(
         lines(&format!("{PROJECT}{EXTRAS_AND_GROUPS}")),
         "six wandb torch[opt]==2.6 ruff pytest"
     );
-    assert_eq!(lines(&format!("{PROJECT}{EXTRAS_AND_GROUPS}{BUILD}")), "-e .[all] ruff pytest");
+    assert_eq!(
+        lines(&format!("{PROJECT}{EXTRAS_AND_GROUPS}{BUILD_SYSTEM}")),
+        "-e .[all] ruff pytest"
+    );
 }
 
 #[test]
 fn an_unknown_extra_or_group_is_refused_with_the_known_ones() {
     let text = format!("{PROJECT}{EXTRAS_AND_GROUPS}");
     let error_message =
-        |options| read_with(&[("pyproject.toml", &text)], &options).unwrap_err().why;
+        |options| read_with_options(&[("pyproject.toml", &text)], &options).unwrap_err().message;
     assert_eq!(
-        error_message(selecting("gpu", "dev")),
+        error_message(options_with("gpu", "dev")),
         "pyproject.toml has no extra gpu; it has: GPU_x, all"
     );
     assert!(
-        error_message(selecting("all", "doc"))
+        error_message(options_with("all", "doc"))
             .starts_with("pyproject.toml has no dependency group doc")
     );
 }
 
 #[test]
-fn the_first_step_gets_the_versions_and_indexes_of_the_second() {
+fn preinstall_inherits_the_pins_and_indexes_of_the_package_file() {
     let preinstall = |line: &str| {
         let options = PythonOptions { preinstall: vec![line.into()], ..Default::default() };
         let files = [("r.txt", "-i https://a\ntorch[opt]==2.6\nflash-attn")];
-        read_with(&files, &options).map(|packages| packages.preinstall.unwrap())
+        read_with_options(&files, &options).map(|packages| packages.preinstall.unwrap())
     };
     let torch = preinstall("torch").unwrap();
-    assert_eq!(torch.lines, ["-i https://a", "torch"]);
+    assert_eq!(torch.requirement_lines, ["-i https://a", "torch"]);
     assert_eq!((torch.pins, torch.replaces_index), (vec!["torch==2.6".into()], true));
-    assert_eq!(preinstall("-i https://b").unwrap().lines, ["-i https://b"]);
+    assert_eq!(preinstall("-i https://b").unwrap().requirement_lines, ["-i https://b"]);
     assert!(
-        preinstall("-e .").unwrap_err().why.contains("cannot contain the editable install -e .")
+        preinstall("-e .")
+            .unwrap_err()
+            .message
+            .contains("cannot contain the editable install -e .")
     );
 }
 
@@ -101,7 +125,7 @@ fn the_indexes_that_a_job_names_are_found() {
         ("[[tool.uv.index]]\nurl = \"https://b\"", false, true),
         ("[[tool.uv.index]]\nurl = \"https://b\"\ndefault = true", true, true),
     ] {
-        let packages = project(&format!("{PROJECT}{section}\n"));
+        let packages = read_pyproject(&format!("{PROJECT}{section}\n"));
         let actual =
             (packages.requires_uv.is_some(), packages.replaces_index, packages.names_index);
         assert_eq!(actual, (true, replaces_index, names_index), "{section}");
@@ -131,9 +155,13 @@ fn a_change_in_a_library_of_the_node_changes_the_environment() {
     let pyproject_file = ("pyproject.toml", &*pyproject);
     let files = [pyproject_file, ("uv.lock", &*lock), ("r.txt", &*requirements)];
     for (len, file) in (1..).zip(files) {
-        let original_key_parts = read(&[file, pyproject_file]).unwrap().texts;
+        let original_key_parts = read(&[file, pyproject_file]).unwrap().cache_key_parts;
         fs::write(home.path().join("a.py"), "1".repeat(len)).unwrap();
-        assert_ne!(read(&[file, pyproject_file]).unwrap().texts, original_key_parts, "{file:?}");
+        assert_ne!(
+            read(&[file, pyproject_file]).unwrap().cache_key_parts,
+            original_key_parts,
+            "{file:?}"
+        );
     }
 }
 
@@ -148,7 +176,10 @@ fn a_lock_file_that_is_older_than_its_project_is_not_installed() {
         read_lock("'Ruamel.YAML[jinja2] >=1', 'pywin32; sys_platform == \"win32\"'").unwrap();
     assert_eq!(packages.pins, ["ruamel-yaml==1"]);
     let message = "uv.lock is out of date with pyproject.toml: it has no six; run: uv lock";
-    assert_eq!(read_lock("'ruamel_yaml', 'six>=1'").unwrap_err(), Failure::job_error(message));
+    assert_eq!(
+        read_lock("'ruamel_yaml', 'six>=1'").unwrap_err(),
+        PackageFailure::job_error(message)
+    );
 }
 
 #[test]
@@ -159,6 +190,9 @@ fn a_project_that_cannot_be_installed_is_refused_with_the_cause() {
         ("uv.lock", "", "pyproject.toml cannot be read"),
     ] {
         let failure = read(&[(file, text)]).unwrap_err();
-        assert!(failure.is_job_error && failure.why.starts_with(expected_prefix), "{failure:?}");
+        assert!(
+            failure.is_job_error && failure.message.starts_with(expected_prefix),
+            "{failure:?}"
+        );
     }
 }

@@ -1,17 +1,17 @@
 //! The barrier before a gang's first task. It opens when every node has finished its local prepare
-//! steps and has received the [`Offer`] of every other node, which has that node's ports and MPI
+//! steps and has received the [`GangOffer`] of every other node, which has that node's ports and MPI
 //! setup. So a gang whose nodes cannot reach each other fails before it starts.
 
-use super::{Gang, GangEvent};
-use crate::launch::Offer;
+use super::{GangEvent, GangNetwork};
+use crate::launch::GangOffer;
 use crate::shim::ShimError;
 use crate::shim::message::FromShim;
 use crate::shim::pmix::PMIX_REQUEST_BIT;
-use crate::shim::preparation::SLOW_STEP_MS;
+use crate::shim::preparation::SLOW_STEP_THRESHOLD_MS;
 use crate::shim::run::Shim;
 use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_sys as sys;
-use yard_core::launch::Starts;
+use yard_core::launch::StartMode;
 
 /// How long the agent of this node's parent in the gang's tree may be unreachable before the
 /// preparation fails.
@@ -23,43 +23,45 @@ const BARRIER_ROUND: u32 = 0;
 #[derive(Debug)]
 pub(in crate::shim) struct Barrier {
     /// The index of the prepare step that follows the barrier.
-    next_step: usize,
-    since_ms: u64,
+    next_step_index: usize,
+    entered_at_ms: u64,
     /// Whether the wait has been reported to the agent as a slow step.
-    is_reported: bool,
+    is_reported_slow: bool,
 }
 
 impl Barrier {
     /// When the wait must be reported as a slow step.
-    pub(in crate::shim) fn due_ms(&self) -> Option<u64> {
-        (!self.is_reported).then(|| self.since_ms.saturating_add(SLOW_STEP_MS))
+    pub(in crate::shim) fn due_at_ms(&self) -> Option<u64> {
+        (!self.is_reported_slow).then(|| self.entered_at_ms.saturating_add(SLOW_STEP_THRESHOLD_MS))
     }
 
     /// Makes the shim report the slow wait again, for a new agent.
     pub(in crate::shim) fn report_again(&mut self) {
-        self.is_reported = false;
+        self.is_reported_slow = false;
     }
 }
 
 impl Shim {
     /// Enters the barrier if the step at `next_step_index` has to wait for other nodes, and sends
-    /// them this node's [`Offer`]. Returns whether it has entered.
-    pub(in crate::shim) fn enters_barrier(&mut self, next_step_index: usize) -> bool {
+    /// them this node's [`GangOffer`]. Returns whether it has entered.
+    pub(in crate::shim) fn enter_barrier_if_needed(&mut self, next_step_index: usize) -> bool {
         let (Some(gang), Some(sandbox)) = (&mut self.gang, &mut self.sandbox) else {
             return false;
         };
         // A program that starts the other ranks itself may not need the other nodes.
-        let is_needed = sandbox.launch.preflight || sandbox.launch.starts != Starts::FirstRank;
-        let has_passed_barrier = !sandbox.offers.is_empty();
+        let is_needed =
+            sandbox.launch.has_preflight_check || sandbox.launch.start_mode != StartMode::FirstRank;
+        let has_passed_barrier = !sandbox.gang_offers.is_empty();
         if has_passed_barrier || !is_needed {
             return false;
         }
-        let own_part = minicbor::to_vec(sandbox.offer()).expect("writing to memory does not fail");
-        gang.share(BARRIER_ROUND, own_part);
+        let own_part =
+            minicbor::to_vec(sandbox.build_offer()).expect("writing to memory does not fail");
+        gang.contribute(BARRIER_ROUND, own_part);
         self.barrier = Some(Barrier {
-            next_step: next_step_index,
-            since_ms: sys::boot_ms(),
-            is_reported: false,
+            next_step_index,
+            entered_at_ms: sys::boot_ms(),
+            is_reported_slow: false,
         });
         true
     }
@@ -78,58 +80,62 @@ impl Shim {
             // A stopped assignment no longer waits at the barrier.
             self.barrier = None;
         }
-        for event in self.gang.iter_mut().flat_map(Gang::take_events).collect::<Vec<_>>() {
+        for event in self.gang.iter_mut().flat_map(GangNetwork::take_events).collect::<Vec<_>>() {
             match event {
-                GangEvent::Shared { round: BARRIER_ROUND, parts } => self.leave_barrier(&parts)?,
-                GangEvent::Shared { parts, .. } => self.on_exchange_complete(&parts),
-                GangEvent::Request { node: node_rank, number: request_id, body }
+                GangEvent::RoundComplete { round: BARRIER_ROUND, parts } => {
+                    self.leave_barrier(&parts)?
+                }
+                GangEvent::RoundComplete { parts, .. } => self.on_mpi_round_complete(&parts),
+                GangEvent::Request { node_rank, request_id, body }
                     if request_id >= PMIX_REQUEST_BIT =>
                 {
                     self.on_pmix_request(node_rank, request_id, &body);
                 }
-                GangEvent::Reply { number: request_id, body } if request_id >= PMIX_REQUEST_BIT => {
+                GangEvent::Reply { request_id, body } if request_id >= PMIX_REQUEST_BIT => {
                     self.on_pmix_reply(request_id, body.ok());
                 }
-                GangEvent::Request { node: node_rank, number: request_id, body } => {
+                GangEvent::Request { node_rank, request_id, body } => {
                     self.on_remote_exec_request(node_rank, request_id, &body);
                 }
-                GangEvent::Reply { number: request_id, body } => {
+                GangEvent::Reply { request_id, body } => {
                     self.on_remote_exec_reply(request_id, body)
                 }
-                GangEvent::TooLong(total_bytes) => self.on_exchange_too_large(total_bytes),
+                GangEvent::RoundTooLarge(total_bytes) => self.on_round_too_large(total_bytes),
             }
         }
-        self.check_barrier_timers()
+        self.handle_barrier_timeouts()
     }
 
     /// Reports a slow barrier, and fails the preparation if the parent node is unreachable.
-    fn check_barrier_timers(&mut self) -> Result<(), ShimError> {
+    fn handle_barrier_timeouts(&mut self) -> Result<(), ShimError> {
         let (Some(barrier), Some(gang)) = (&mut self.barrier, &self.gang) else { return Ok(()) };
-        if let Some(reason) = gang.unreachable_for(UNREACHABLE_TIMEOUT_MS) {
-            let error = PrepareError::Unreached(reason.into());
+        if let Some(reason) = gang.parent_unreachable_reason(UNREACHABLE_TIMEOUT_MS) {
+            let error = PrepareError::PeerUnreachable(reason.into());
             self.barrier = None;
             return self.fail_and_explain(&error);
         }
         let now_ms = sys::boot_ms();
-        if barrier.due_ms().is_some_and(|due_at_ms| now_ms >= due_at_ms) {
-            barrier.is_reported = true;
-            let entered_wall_ms = sys::wall_ms().saturating_sub(now_ms - barrier.since_ms);
-            self.journal
-                .report(FromShim::Preparing("other nodes of the gang".into(), entered_wall_ms));
+        if barrier.due_at_ms().is_some_and(|due_at_ms| now_ms >= due_at_ms) {
+            barrier.is_reported_slow = true;
+            let entered_wall_ms = sys::wall_ms().saturating_sub(now_ms - barrier.entered_at_ms);
+            self.journal.report(FromShim::SlowPrepareStep(
+                "other nodes of the gang".into(),
+                entered_wall_ms,
+            ));
         }
         Ok(())
     }
 
     /// Continues the preparation once all nodes have reached the barrier. `parts` has the encoded
-    /// [`Offer`] of each node.
+    /// [`GangOffer`] of each node.
     fn leave_barrier(&mut self, parts: &[Vec<u8>]) -> Result<(), ShimError> {
         let (Some(barrier), Some(sandbox)) = (self.barrier.take(), &mut self.sandbox) else {
             return Ok(());
         };
         // A part that cannot be decoded gets the default values.
-        let decode_part = |part: &Vec<u8>| minicbor::decode::<Offer>(part).unwrap_or_default();
-        sandbox.offers = parts.iter().map(decode_part).collect();
+        let decode_part = |part: &Vec<u8>| minicbor::decode::<GangOffer>(part).unwrap_or_default();
+        sandbox.gang_offers = parts.iter().map(decode_part).collect();
         // If the next step has a program, the main loop starts it.
-        self.prepare_from(barrier.next_step)
+        self.prepare_from(barrier.next_step_index)
     }
 }

@@ -19,25 +19,25 @@ mod protocol;
 mod tree;
 
 pub(super) use barrier::Barrier;
-pub use channel::Message;
+pub use channel::ChannelMessage;
 pub(super) use protocol::FRAME_BYTES_MAX;
 
 use crate::gang::LocalGang;
 use crate::gang_tree::parent;
 use nix::poll::{PollFd, PollFlags};
-use protocol::Protocol;
+use protocol::GangProtocol;
 use std::collections::BTreeMap;
 use std::os::fd::AsFd;
 use std::os::unix::net::{UnixListener, UnixStream};
 use yard_agent_base::shim_dir::log;
-use yard_agent_base::wire::{Wire, is_trusted};
+use yard_agent_base::wire::{Wire, is_peer_trusted};
 use yard_agent_sys as sys;
 
 /// The maximum size of one message: a channel's chunk and its envelope.
 const MESSAGE_BYTES_MAX: usize = 128 * 1024;
 /// The most connections whose peer has not been identified yet. Only root and the agent can open
 /// them.
-const UNIDENTIFIED_MAX: usize = 64;
+const UNIDENTIFIED_CONNECTIONS_MAX: usize = 64;
 /// The initial and the maximum backoff between dials of a parent on the same host.
 const DIAL_BACKOFF_MS_MIN: u64 = 10;
 const DIAL_BACKOFF_MS_MAX: u64 = 1_000;
@@ -46,7 +46,7 @@ const DIAL_BACKOFF_MS_MAX: u64 = 1_000;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum GangEvent {
     /// All nodes have contributed their part of a round. The parts are in the order of node ranks.
-    Shared {
+    RoundComplete {
         /// The number of the round.
         round: u32,
         /// The part of each node.
@@ -55,95 +55,95 @@ pub enum GangEvent {
     /// A request from a node, which waits for a [`GangNetwork::send_reply`] with the same id.
     Request {
         /// The rank of the requesting node.
-        node: u32,
+        node_rank: u32,
         /// The id that the requesting node has chosen.
-        number: u64,
+        request_id: u64,
         /// The request.
         body: Vec<u8>,
     },
     /// The reply to a [`GangNetwork::send_request`].
     Reply {
         /// The id of the request.
-        number: u64,
+        request_id: u64,
         /// The reply, or why there is none.
         body: Result<Vec<u8>, String>,
     },
     /// The parts of a round total this many bytes, which exceeds the limit. No node receives them.
-    TooLong(usize),
+    RoundTooLarge(usize),
 }
 
 /// One shim's connections to the other nodes of its gang.
 #[derive(Debug)]
-pub struct Gang {
-    own_rank: u32,
-    protocol: Protocol,
+pub struct GangNetwork {
+    own_node_rank: u32,
+    protocol: GangProtocol,
     /// Accepts the connections of neighbours, if there are any.
     listener: Option<UnixListener>,
     /// The connections to the parent and the children, by node rank.
-    wires: BTreeMap<u32, Wire>,
+    neighbour_wires: BTreeMap<u32, Wire>,
     /// Connections whose peer has not been identified yet.
-    unidentified: Vec<Wire>,
+    unidentified_wires: Vec<Wire>,
     /// Present if all nodes run on this host. The shim then dials its parent directly.
-    local: Option<LocalGang>,
-    dial_at_ms: u64,
+    local_gang: Option<LocalGang>,
+    next_dial_at_ms: u64,
     dial_backoff_ms: u64,
     /// Since when the parent's agent has been unreachable, by the boot clock, and why.
-    unreachable: Option<(u64, String)>,
+    parent_unreachable: Option<(u64, String)>,
 }
 
-impl Gang {
+impl GangNetwork {
     /// Creates the state of the node with `own_node_rank` in a gang of `node_count` nodes.
     pub fn new(
         (own_node_rank, node_count): (u32, u32),
         listener: Option<UnixListener>,
         local_gang: Option<LocalGang>,
-    ) -> Gang {
-        Gang {
-            own_rank: own_node_rank,
-            protocol: Protocol::new(own_node_rank, node_count),
+    ) -> GangNetwork {
+        GangNetwork {
+            own_node_rank,
+            protocol: GangProtocol::new(own_node_rank, node_count),
             listener,
-            wires: BTreeMap::new(),
-            unidentified: Vec::new(),
-            local: local_gang,
-            dial_at_ms: 0,
+            neighbour_wires: BTreeMap::new(),
+            unidentified_wires: Vec::new(),
+            local_gang,
+            next_dial_at_ms: 0,
             dial_backoff_ms: DIAL_BACKOFF_MS_MIN,
-            unreachable: None,
+            parent_unreachable: None,
         }
     }
 
     /// Contributes this node's part of a round. Rounds count from 0. A repeated call for the same
     /// round has no effect.
-    pub fn share(&mut self, round: u32, part: Vec<u8>) {
-        self.protocol.with_tree(|tree| tree.share(round, part));
+    pub fn contribute(&mut self, round: u32, part: Vec<u8>) {
+        self.protocol.update_tree(|tree| tree.contribute(round, part));
         self.send_queued();
     }
 
     /// Sends a request to another node, which receives it once. `request_id` must be unique, and
     /// identifies the reply.
-    pub fn ask(&mut self, node_rank: u32, request_id: u64, body: Vec<u8>) {
-        self.protocol.with_tree(|tree| tree.ask(node_rank, request_id, body));
+    pub fn send_request(&mut self, node_rank: u32, request_id: u64, body: Vec<u8>) {
+        self.protocol.update_tree(|tree| tree.send_request(node_rank, request_id, body));
         self.send_queued();
     }
 
     /// Replies to a node's request.
-    pub fn answer(&mut self, node_rank: u32, request_id: u64, body: Vec<u8>) {
-        self.protocol.with_tree(|tree| tree.answer(node_rank, request_id, body));
+    pub fn send_reply(&mut self, node_rank: u32, request_id: u64, body: Vec<u8>) {
+        self.protocol.update_tree(|tree| tree.send_reply(node_rank, request_id, body));
         self.send_queued();
     }
 
     /// Takes the events since the last call.
     pub fn take_events(&mut self) -> Vec<GangEvent> {
-        self.protocol.take()
+        self.protocol.take_events()
     }
 
     /// Forgets that the parent was unreachable, because a new agent tries again.
-    pub(crate) fn reset_unreachable(&mut self) {
-        self.unreachable = None;
+    pub(crate) fn reset_parent_unreachable(&mut self) {
+        self.parent_unreachable = None;
     }
 
     /// Why the parent's agent is unreachable, if it has been for at least `duration_ms`.
-    pub(crate) fn unreachable_for(&self, duration_ms: u64) -> Option<&str> {
-        let (first_failed_at_ms, reason) = self.unreachable.as_ref()?;
+    pub(crate) fn parent_unreachable_reason(&self, duration_ms: u64) -> Option<&str> {
+        let (first_failed_at_ms, reason) = self.parent_unreachable.as_ref()?;
         (first_failed_at_ms + duration_ms <= sys::boot_ms()).then_some(reason)
     }
 
@@ -152,7 +152,7 @@ impl Gang {
         if let Some(listener) = &self.listener {
             fds.push(PollFd::new(listener.as_fd(), PollFlags::POLLIN));
         }
-        for wire in self.wires.values().chain(&self.unidentified) {
+        for wire in self.neighbour_wires.values().chain(&self.unidentified_wires) {
             let writable =
                 if wire.has_pending_output() { PollFlags::POLLOUT } else { PollFlags::empty() };
             fds.push(PollFd::new(wire.fd(), PollFlags::POLLIN | writable));
@@ -160,21 +160,21 @@ impl Gang {
     }
 
     /// When the parent must be dialled again.
-    pub fn due_ms(&self) -> Option<u64> {
-        self.parent_to_dial().map(|_| self.dial_at_ms)
+    pub fn due_at_ms(&self) -> Option<u64> {
+        self.parent_to_dial().map(|_| self.next_dial_at_ms)
     }
 
     /// Connects to neighbours, handles their messages, and sends the queued ones.
     pub fn poll_peers(&mut self) {
-        self.dial();
-        self.accept();
+        self.dial_parent();
+        self.accept_connections();
         self.identify_connections();
-        let node_ranks: Vec<u32> = self.wires.keys().copied().collect();
+        let node_ranks: Vec<u32> = self.neighbour_wires.keys().copied().collect();
         for node_rank in node_ranks {
-            let Some(wire) = self.wires.get_mut(&node_rank) else { continue };
-            match wire.flush().and_then(|()| wire.receive::<Message>()) {
+            let Some(wire) = self.neighbour_wires.get_mut(&node_rank) else { continue };
+            match wire.flush().and_then(|()| wire.receive::<ChannelMessage>()) {
                 Ok(messages) => self.handle_neighbour_messages(node_rank, messages),
-                Err(_) => drop(self.wires.remove(&node_rank)),
+                Err(_) => drop(self.neighbour_wires.remove(&node_rank)),
             }
         }
         self.send_queued();
@@ -182,69 +182,71 @@ impl Gang {
 
     /// Closes all connections, and removes the local socket.
     pub(crate) fn close(&mut self) {
-        if let Some(local_gang) = &self.local {
-            local_gang.close(self.own_rank);
+        if let Some(local_gang) = &self.local_gang {
+            local_gang.remove_socket(self.own_node_rank);
         }
-        self.wires.clear();
-        self.unidentified.clear();
+        self.neighbour_wires.clear();
+        self.unidentified_wires.clear();
     }
 
     fn parent_to_dial(&self) -> Option<(&LocalGang, u32)> {
-        let parent = parent(self.own_rank).filter(|parent| !self.wires.contains_key(parent));
-        self.local.as_ref().zip(parent)
+        let parent =
+            parent(self.own_node_rank).filter(|parent| !self.neighbour_wires.contains_key(parent));
+        self.local_gang.as_ref().zip(parent)
     }
 
     /// Dials the parent, if it runs on this host.
-    fn dial(&mut self) {
+    fn dial_parent(&mut self) {
         let now_ms = sys::boot_ms();
-        let due_dial = self.parent_to_dial().filter(|_| now_ms >= self.dial_at_ms);
+        let due_dial = self.parent_to_dial().filter(|_| now_ms >= self.next_dial_at_ms);
         let Some((local_gang, parent)) = due_dial else { return };
-        let dial_result = local_gang.dial(parent).and_then(|stream| {
+        let dial_result = local_gang.connect(parent).and_then(|stream| {
             let mut wire = Wire::with_receive_limit(stream, MESSAGE_BYTES_MAX)?;
-            wire.send(&Message::Neighbour(self.own_rank)).map_err(std::io::Error::other)?;
+            wire.send(&ChannelMessage::Neighbour(self.own_node_rank))
+                .map_err(std::io::Error::other)?;
             Ok(wire)
         });
         match dial_result {
             Ok(wire) => {
                 self.dial_backoff_ms = DIAL_BACKOFF_MS_MIN;
-                self.connect(parent, wire);
+                self.resume_channel(parent, wire);
             }
             // The parent's shim has not started yet, or has exited.
             Err(_) => self.dial_backoff_ms = (2 * self.dial_backoff_ms).min(DIAL_BACKOFF_MS_MAX),
         }
-        self.dial_at_ms = now_ms + self.dial_backoff_ms;
+        self.next_dial_at_ms = now_ms + self.dial_backoff_ms;
     }
 
-    fn accept(&mut self) {
+    fn accept_connections(&mut self) {
         let Some(listener) = &self.listener else { return };
         let accept_one = || listener.accept().ok().map(|(stream, _)| stream);
         let streams: Vec<UnixStream> =
-            std::iter::from_fn(accept_one).take(UNIDENTIFIED_MAX).collect();
-        for stream in streams.into_iter().filter(|stream| is_trusted(stream, None)) {
-            if self.unidentified.len() >= UNIDENTIFIED_MAX {
-                self.unidentified.remove(0);
+            std::iter::from_fn(accept_one).take(UNIDENTIFIED_CONNECTIONS_MAX).collect();
+        for stream in streams.into_iter().filter(|stream| is_peer_trusted(stream, None)) {
+            if self.unidentified_wires.len() >= UNIDENTIFIED_CONNECTIONS_MAX {
+                self.unidentified_wires.remove(0);
             }
-            self.unidentified.extend(Wire::with_receive_limit(stream, MESSAGE_BYTES_MAX));
+            self.unidentified_wires.extend(Wire::with_receive_limit(stream, MESSAGE_BYTES_MAX));
         }
     }
 
     /// Reads the first message of each new connection, which identifies its peer.
     fn identify_connections(&mut self) {
-        for mut wire in std::mem::take(&mut self.unidentified) {
-            let Ok(messages) = wire.receive::<Message>() else { continue };
+        for mut wire in std::mem::take(&mut self.unidentified_wires) {
+            let Ok(messages) = wire.receive::<ChannelMessage>() else { continue };
             let mut messages = messages.into_iter();
             match messages.next() {
-                None => self.unidentified.push(wire),
-                Some(Message::Neighbour(node_rank)) => {
-                    self.connect(node_rank, wire);
+                None => self.unidentified_wires.push(wire),
+                Some(ChannelMessage::Neighbour(node_rank)) => {
+                    self.resume_channel(node_rank, wire);
                     self.handle_neighbour_messages(node_rank, messages.collect());
                 }
-                Some(Message::ParentUnreachable(reason)) => {
+                Some(ChannelMessage::ParentUnreachable(reason)) => {
                     let first_failed_at_ms = self
-                        .unreachable
+                        .parent_unreachable
                         .take()
                         .map_or(sys::boot_ms(), |(failed_at_ms, _)| failed_at_ms);
-                    self.unreachable = reason.map(|reason| (first_failed_at_ms, reason));
+                    self.parent_unreachable = reason.map(|reason| (first_failed_at_ms, reason));
                 }
                 Some(_) => {
                     log(format_args!("gang: an incoming connection did not identify its node"))
@@ -254,28 +256,28 @@ impl Gang {
     }
 
     /// Resumes the channel to a neighbour on a new connection.
-    fn connect(&mut self, node_rank: u32, mut wire: Wire) {
-        let Some(resume_message) = self.protocol.begin(node_rank) else {
+    fn resume_channel(&mut self, node_rank: u32, mut wire: Wire) {
+        let Some(resume_message) = self.protocol.begin_connection(node_rank) else {
             log(format_args!(
                 "gang: rejected a connection from node rank {node_rank}: not a neighbor of node \
                  rank {}",
-                self.own_rank
+                self.own_node_rank
             ));
             return;
         };
-        if parent(self.own_rank) == Some(node_rank) {
-            self.unreachable = None;
+        if parent(self.own_node_rank) == Some(node_rank) {
+            self.parent_unreachable = None;
         }
         if wire.send(&resume_message).is_ok() {
-            self.wires.insert(node_rank, wire);
+            self.neighbour_wires.insert(node_rank, wire);
         }
     }
 
-    fn handle_neighbour_messages(&mut self, node_rank: u32, messages: Vec<Message>) {
+    fn handle_neighbour_messages(&mut self, node_rank: u32, messages: Vec<ChannelMessage>) {
         for message in messages {
             if let Err(error) = self.protocol.on_message(node_rank, message) {
                 log(format_args!("gang: closing the connection to node rank {node_rank}: {error}"));
-                self.wires.remove(&node_rank);
+                self.neighbour_wires.remove(&node_rank);
                 return;
             }
         }
@@ -284,9 +286,9 @@ impl Gang {
     /// Sends queued messages until the sockets' buffers are full.
     fn send_queued(&mut self) {
         let protocol = &mut self.protocol;
-        self.wires.retain(|node_rank, wire| {
+        self.neighbour_wires.retain(|node_rank, wire| {
             while !wire.has_pending_output() {
-                let Some(message) = protocol.outgoing(*node_rank) else { break };
+                let Some(message) = protocol.take_outgoing(*node_rank) else { break };
                 if wire.send(&message).is_err() {
                     return false;
                 }
@@ -299,22 +301,22 @@ impl Gang {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::launch::Offer;
+    use crate::launch::GangOffer;
     use std::time::{Duration, Instant};
     use yard_common::id::AllocationId;
     use yard_core::launch::MpiKind;
 
-    fn shims(directory: &std::path::Path, node_count: u32) -> Vec<Gang> {
+    fn local_shims(directory: &std::path::Path, node_count: u32) -> Vec<GangNetwork> {
         let local_gang = LocalGang::new(directory.into(), AllocationId(7));
         let create_shim = |node_rank| {
             let listener = local_gang.listen(node_rank).unwrap();
-            Gang::new((node_rank, node_count), Some(listener), Some(local_gang.clone()))
+            GangNetwork::new((node_rank, node_count), Some(listener), Some(local_gang.clone()))
         };
         (0..node_count).map(create_shim).collect()
     }
 
     /// Polls all shims until each has had an event, and returns one event per shim.
-    fn events(gang: &mut [Gang]) -> Vec<GangEvent> {
+    fn poll_until_events(gang: &mut [GangNetwork]) -> Vec<GangEvent> {
         let mut events = vec![None; gang.len()];
         let deadline = Instant::now() + Duration::from_secs(30);
         while events.iter().any(Option::is_none) {
@@ -330,43 +332,52 @@ mod tests {
     #[test]
     fn shims_on_one_host_connect_and_resume_after_a_disconnect() {
         let directory = tempfile::tempdir().unwrap();
-        let mut gang = shims(directory.path(), 3);
+        let mut gang = local_shims(directory.path(), 3);
         let parts: Vec<Vec<u8>> = (0..3u8).map(|node| vec![node; 200_000]).collect();
         for round in 0..2 {
             for (shim, part) in gang.iter_mut().zip(&parts) {
-                shim.share(round, part.clone());
+                shim.contribute(round, part.clone());
             }
-            let round_complete = GangEvent::Shared { round, parts: parts.clone() };
-            assert_eq!(events(&mut gang), vec![round_complete; 3]);
+            let round_complete = GangEvent::RoundComplete { round, parts: parts.clone() };
+            assert_eq!(poll_until_events(&mut gang), vec![round_complete; 3]);
             // Break the connections. Both ends must recover.
-            gang[0].wires.clear();
+            gang[0].neighbour_wires.clear();
         }
     }
 
     #[test]
     fn a_shim_reports_why_its_parent_is_unreachable() {
         let (shim_socket, agent_socket) = UnixStream::pair().unwrap();
-        let mut gang = Gang::new((1, 2), None, None);
+        let mut gang = GangNetwork::new((1, 2), None, None);
         let mut agent = Wire::new(agent_socket).unwrap();
-        agent.send(&Message::ParentUnreachable(Some("connection refused".into()))).unwrap();
-        gang.unidentified.push(Wire::new(shim_socket).unwrap());
+        agent.send(&ChannelMessage::ParentUnreachable(Some("connection refused".into()))).unwrap();
+        gang.unidentified_wires.push(Wire::new(shim_socket).unwrap());
         gang.poll_peers();
-        assert_eq!(gang.unreachable_for(0), Some("connection refused"));
-        assert_eq!(gang.unreachable_for(60_000), None, "the parent's agent may only be restarting");
-        assert!(gang.unidentified.is_empty());
+        assert_eq!(gang.parent_unreachable_reason(0), Some("connection refused"));
+        assert_eq!(
+            gang.parent_unreachable_reason(60_000),
+            None,
+            "the parent's agent may only be restarting"
+        );
+        assert!(gang.unidentified_wires.is_empty());
     }
 
     #[test]
-    fn offers_of_this_and_the_previous_version_are_decoded() {
+    fn barrier_parts_of_this_and_the_previous_version_are_decoded() {
         // An offer is a node's part of the first round, the barrier before the start.
         let mpi_kind = Some(MpiKind::Openmpi);
         let ports = vec![20_000, 20_001];
-        let offer = Offer { ports, mpi: mpi_kind, pmix: Some(7), all_reduce: true };
+        let offer = GangOffer {
+            preflight_ports: ports,
+            mpi_kind,
+            pmix_nonce: Some(7),
+            can_all_reduce: true,
+        };
         let bytes = minicbor::to_vec(&offer).unwrap();
-        assert_eq!(minicbor::decode::<Offer>(&bytes).unwrap(), offer);
+        assert_eq!(minicbor::decode::<GangOffer>(&bytes).unwrap(), offer);
         // The encoding of the previous version.
-        let bytes = minicbor::to_vec((&offer.ports, offer.mpi)).unwrap();
-        let older_offer = Offer { pmix: None, all_reduce: false, ..offer };
-        assert_eq!(minicbor::decode::<Offer>(&bytes).unwrap(), older_offer);
+        let bytes = minicbor::to_vec((&offer.preflight_ports, offer.mpi_kind)).unwrap();
+        let older_offer = GangOffer { pmix_nonce: None, can_all_reduce: false, ..offer };
+        assert_eq!(minicbor::decode::<GangOffer>(&bytes).unwrap(), older_offer);
     }
 }

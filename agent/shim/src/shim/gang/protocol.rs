@@ -2,7 +2,7 @@
 //! parent and its children). This module does no I/O.
 
 use super::GangEvent;
-use super::channel::{Channel, ChannelError, Message, packed};
+use super::channel::{Channel, ChannelError, ChannelMessage, encode_frame};
 use super::tree::{Frame, Tree};
 use std::collections::BTreeMap;
 
@@ -12,35 +12,35 @@ pub(in crate::shim) const FRAME_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// The state of one node.
 #[derive(Debug)]
-pub(super) struct Protocol {
+pub(super) struct GangProtocol {
     tree: Tree,
     /// The channels, by the neighbour's node rank.
     channels: BTreeMap<u32, Channel>,
     /// The size of a frame that exceeded the limit and was dropped.
-    too_long: Option<usize>,
+    oversized_frame_bytes: Option<usize>,
 }
 
-impl Protocol {
+impl GangProtocol {
     /// Creates the state of the node with `own_node_rank` in a gang of `node_count` nodes.
-    pub(super) fn new(own_node_rank: u32, node_count: u32) -> Protocol {
+    pub(super) fn new(own_node_rank: u32, node_count: u32) -> GangProtocol {
         let tree = Tree::new(own_node_rank, node_count);
         let channels = tree.neighbours().map(|neighbour| (neighbour, Channel::default())).collect();
-        Protocol { tree, channels, too_long: None }
+        GangProtocol { tree, channels, oversized_frame_bytes: None }
     }
 
     /// Changes the tree, and queues the frames that the change produces.
-    pub(super) fn with_tree<T>(&mut self, change: impl FnOnce(&mut Tree) -> T) -> T {
+    pub(super) fn update_tree<T>(&mut self, change: impl FnOnce(&mut Tree) -> T) -> T {
         let result = change(&mut self.tree);
         for (recipients, frame) in self.tree.take_outgoing() {
             let body = minicbor::to_vec(&frame).expect("writing to memory does not fail");
             if body.len() > FRAME_BYTES_MAX {
-                self.too_long = Some(body.len());
+                self.oversized_frame_bytes = Some(body.len());
                 continue;
             }
-            let encoded_frame = packed(&body);
+            let encoded_frame = encode_frame(&body);
             for neighbour in recipients {
                 if let Some(channel) = self.channels.get_mut(&neighbour) {
-                    channel.push(encoded_frame.clone());
+                    channel.queue_frame(encoded_frame.clone());
                 }
             }
         }
@@ -48,21 +48,21 @@ impl Protocol {
     }
 
     /// Takes the events since the last call.
-    pub(super) fn take(&mut self) -> Vec<GangEvent> {
+    pub(super) fn take_events(&mut self) -> Vec<GangEvent> {
         let mut events = self.tree.take_events();
-        events.extend(self.too_long.take().map(GangEvent::TooLong));
+        events.extend(self.oversized_frame_bytes.take().map(GangEvent::RoundTooLarge));
         events
     }
 
     /// Starts a new connection to a neighbour. Returns its first message, or `None` if that node is
     /// not a neighbour.
-    pub(super) fn begin(&mut self, neighbour: u32) -> Option<Message> {
-        self.channels.get_mut(&neighbour).map(Channel::begin)
+    pub(super) fn begin_connection(&mut self, neighbour: u32) -> Option<ChannelMessage> {
+        self.channels.get_mut(&neighbour).map(Channel::begin_connection)
     }
 
     /// Returns the next message to send to a neighbour, if any, and counts it as sent.
-    pub(super) fn outgoing(&mut self, neighbour: u32) -> Option<Message> {
-        self.channels.get_mut(&neighbour)?.outgoing()
+    pub(super) fn take_outgoing(&mut self, neighbour: u32) -> Option<ChannelMessage> {
+        self.channels.get_mut(&neighbour)?.take_outgoing()
     }
 
     /// Handles a message from a neighbour.
@@ -72,13 +72,13 @@ impl Protocol {
     pub(super) fn on_message(
         &mut self,
         neighbour: u32,
-        message: Message,
+        message: ChannelMessage,
     ) -> Result<(), ChannelError> {
         let Some(channel) = self.channels.get_mut(&neighbour) else { return Ok(()) };
         for body in channel.on_message(message, FRAME_BYTES_MAX)? {
             // Unknown frames, from a later version, are skipped.
             if let Ok(frame) = minicbor::decode::<Frame>(&body) {
-                self.with_tree(|tree| tree.on_message(neighbour, frame));
+                self.update_tree(|tree| tree.on_frame(neighbour, frame));
             }
         }
         Ok(())
@@ -91,7 +91,7 @@ mod tests {
     use crate::gang_tree::parent;
     use std::collections::VecDeque;
 
-    const ROUNDS: u32 = 3;
+    const ROUND_COUNT: u32 = 3;
 
     /// A deterministic random number generator.
     struct Rng {
@@ -99,7 +99,7 @@ mod tests {
     }
 
     impl Rng {
-        fn below(&mut self, bound: usize) -> usize {
+        fn next_below(&mut self, bound: usize) -> usize {
             self.state =
                 self.state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_041);
             (self.state >> 33) as usize % bound
@@ -108,85 +108,85 @@ mod tests {
 
     /// The messages in flight from a node to its parent, and in the opposite direction; `None`
     /// while they are disconnected.
-    type Wire = Option<[VecDeque<Message>; 2]>;
+    type ParentLink = Option<[VecDeque<ChannelMessage>; 2]>;
 
     /// A gang whose connections break at any moment.
-    struct Gang {
-        nodes: Vec<Protocol>,
+    struct SimulatedGang {
+        nodes: Vec<GangProtocol>,
         /// Indexed by the child. The root's entry is unused.
-        wires: Vec<Wire>,
+        parent_links: Vec<ParentLink>,
         /// For each node, the parts of each round that it has completed.
-        shared: Vec<Vec<Vec<Vec<u8>>>>,
+        completed_rounds: Vec<Vec<Vec<Vec<u8>>>>,
         /// For each node, the replies that it has received.
-        answers: Vec<Vec<GangEvent>>,
+        replies: Vec<Vec<GangEvent>>,
     }
 
     /// The data that a node contributes to a round.
-    fn part(node: usize, round: usize) -> Vec<u8> {
+    fn part_for(node: usize, round: usize) -> Vec<u8> {
         format!("{round}/{node}").repeat(1 + node % 3).into_bytes()
     }
 
-    impl Gang {
-        fn new(node_count: usize) -> Gang {
-            let new_node = |node| Protocol::new(node as u32, node_count as u32);
-            Gang {
+    impl SimulatedGang {
+        fn new(node_count: usize) -> SimulatedGang {
+            let new_node = |node| GangProtocol::new(node as u32, node_count as u32);
+            SimulatedGang {
                 nodes: (0..node_count).map(new_node).collect(),
-                wires: vec![None; node_count],
-                shared: vec![Vec::new(); node_count],
-                answers: vec![Vec::new(); node_count],
+                parent_links: vec![None; node_count],
+                completed_rounds: vec![Vec::new(); node_count],
+                replies: vec![Vec::new(); node_count],
             }
         }
 
         /// Acts as a node's launcher: contributes the next part, replies, and records the events.
         fn run_node(&mut self, node_index: usize) {
-            let mut events = VecDeque::from(self.nodes[node_index].take());
+            let mut events = VecDeque::from(self.nodes[node_index].take_events());
             while let Some(event) = events.pop_front() {
                 let node = &mut self.nodes[node_index];
-                let completed_rounds = &mut self.shared[node_index];
+                let completed_rounds = &mut self.completed_rounds[node_index];
                 match event {
-                    GangEvent::Shared { round, parts } => {
+                    GangEvent::RoundComplete { round, parts } => {
                         assert_eq!(
                             round as usize,
                             completed_rounds.len(),
                             "each round once, in order"
                         );
                         completed_rounds.push(parts);
-                        if round + 1 < ROUNDS {
-                            let next_part = part(node_index, completed_rounds.len());
-                            node.with_tree(|tree| tree.share(round + 1, next_part));
+                        if round + 1 < ROUND_COUNT {
+                            let next_part = part_for(node_index, completed_rounds.len());
+                            node.update_tree(|tree| tree.contribute(round + 1, next_part));
                         }
                     }
-                    GangEvent::Request { node: requester, number: request_id, body } => {
+                    GangEvent::Request { node_rank: requester, request_id, body } => {
                         let body = [body, node_index.to_string().into_bytes()].concat();
-                        node.with_tree(|tree| tree.answer(requester, request_id, body));
+                        node.update_tree(|tree| tree.send_reply(requester, request_id, body));
                     }
-                    GangEvent::Reply { .. } => self.answers[node_index].push(event),
-                    GangEvent::TooLong(bytes) => panic!("{bytes} bytes"),
+                    GangEvent::Reply { .. } => self.replies[node_index].push(event),
+                    GangEvent::RoundTooLarge(bytes) => panic!("{bytes} bytes"),
                 }
-                events.extend(node.take());
+                events.extend(node.take_events());
             }
         }
 
         /// Simulates one random event on the link between a node and its parent: a reconnect, a
         /// disconnect, a send or a delivery.
-        fn step(&mut self, child: usize, rng: &mut Rng) {
+        fn simulate_link_event(&mut self, child: usize, rng: &mut Rng) {
             let parent_index = parent(child as u32).unwrap() as usize;
-            let Some(link) = &mut self.wires[child] else {
-                let begin_connection = |node: &mut Protocol, neighbour: usize| {
-                    node.begin(neighbour as u32).into_iter()
+            let Some(link) = &mut self.parent_links[child] else {
+                let begin_connection = |node: &mut GangProtocol, neighbour: usize| {
+                    node.begin_connection(neighbour as u32).into_iter()
                 };
                 let to_parent = begin_connection(&mut self.nodes[child], parent_index).collect();
                 let to_child = begin_connection(&mut self.nodes[parent_index], child).collect();
-                self.wires[child] = Some([to_parent, to_child]);
+                self.parent_links[child] = Some([to_parent, to_child]);
                 return;
             };
-            let (sender, receiver, direction) = match rng.below(2) {
+            let (sender, receiver, direction) = match rng.next_below(2) {
                 0 => (child, parent_index, 0),
                 _ => (parent_index, child, 1),
             };
-            match rng.below(20) {
-                0 => self.wires[child] = None,
-                1..10 => link[direction].extend(self.nodes[sender].outgoing(receiver as u32)),
+            match rng.next_below(20) {
+                0 => self.parent_links[child] = None,
+                1..10 => link[direction].extend(self.nodes[sender].take_outgoing(receiver as u32)),
                 _ => {
                     if let Some(message) = link[direction].pop_front() {
                         self.nodes[receiver].on_message(sender as u32, message).unwrap();
@@ -198,9 +198,9 @@ mod tests {
         }
 
         fn is_done(&self) -> bool {
-            let has_all_rounds = |rounds: &Vec<_>| rounds.len() == ROUNDS as usize;
-            self.shared.iter().all(has_all_rounds)
-                && self.answers.iter().all(|replies| replies.len() == 1)
+            let has_all_rounds = |rounds: &Vec<_>| rounds.len() == ROUND_COUNT as usize;
+            self.completed_rounds.iter().all(has_all_rounds)
+                && self.replies.iter().all(|replies| replies.len() == 1)
         }
     }
 
@@ -209,15 +209,16 @@ mod tests {
         for (node_count, seed) in
             [(1, 1), (2, 1), (2, 2), (2, 3), (33, 1), (34, 1), (34, 2), (1_000, 1)]
         {
-            let mut gang = Gang::new(node_count);
+            let mut gang = SimulatedGang::new(node_count);
             let mut rng = Rng { state: seed };
             let target_of = |index: usize| (index * 7 + 1) % node_count;
             for index in 0..node_count {
-                gang.nodes[index].with_tree(|tree| tree.share(0, part(index, 0)));
+                gang.nodes[index].update_tree(|tree| tree.contribute(0, part_for(index, 0)));
                 // A second contribution to the same round must be ignored.
-                gang.nodes[index].with_tree(|tree| tree.share(0, b"said again".to_vec()));
-                gang.nodes[index]
-                    .with_tree(|tree| tree.ask(target_of(index) as u32, 9, b"who: ".to_vec()));
+                gang.nodes[index].update_tree(|tree| tree.contribute(0, b"said again".to_vec()));
+                gang.nodes[index].update_tree(|tree| {
+                    tree.send_request(target_of(index) as u32, 9, b"who: ".to_vec())
+                });
                 gang.run_node(index);
             }
             let mut steps = 0;
@@ -225,18 +226,18 @@ mod tests {
                 assert!(steps < 10_000, "{node_count} nodes did not finish, seed {seed}");
                 steps += 1;
                 for _ in 0..node_count {
-                    let child = 1 + rng.below(node_count - 1);
-                    gang.step(child, &mut rng);
+                    let child = 1 + rng.next_below(node_count - 1);
+                    gang.simulate_link_event(child, &mut rng);
                 }
             }
             for index in 0..node_count {
-                for (round, parts) in gang.shared[index].iter().enumerate() {
+                for (round, parts) in gang.completed_rounds[index].iter().enumerate() {
                     assert!(
-                        parts.iter().cloned().eq((0..node_count).map(|node| part(node, round)))
+                        parts.iter().cloned().eq((0..node_count).map(|node| part_for(node, round)))
                     );
                 }
                 let body = Ok(format!("who: {}", target_of(index)).into_bytes());
-                assert_eq!(gang.answers[index], [GangEvent::Reply { number: 9, body }]);
+                assert_eq!(gang.replies[index], [GangEvent::Reply { request_id: 9, body }]);
             }
         }
     }

@@ -29,17 +29,17 @@ pub(super) enum Frame {
     Down(#[n(0)] u32, #[n(1)] Vec<Part>),
     /// A request in transit.
     #[n(2)]
-    Ask(#[n(0)] Envelope),
+    Request(#[n(0)] Envelope),
     /// A reply in transit.
     #[n(3)]
-    Answer(#[n(0)] Envelope),
+    Reply(#[n(0)] Envelope),
 }
 
 /// One node's contribution to a round.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(super) struct Part {
     #[n(0)]
-    node: u32,
+    node_rank: u32,
     #[n(1)]
     #[cbor(with = "minicbor::bytes")]
     bytes: Vec<u8>,
@@ -49,12 +49,12 @@ pub(super) struct Part {
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(super) struct Envelope {
     #[n(0)]
-    from: u32,
+    sender_node_rank: u32,
     #[n(1)]
-    to: u32,
+    recipient_node_rank: u32,
     /// The id that the requesting node has chosen.
     #[n(2)]
-    number: u64,
+    request_id: u64,
     #[n(3)]
     #[cbor(with = "minicbor::bytes")]
     body: Vec<u8>,
@@ -66,17 +66,17 @@ pub(super) type OutgoingFrame = (Vec<u32>, Frame);
 /// One node's state in the tree.
 #[derive(Debug)]
 pub(super) struct Tree {
-    own_rank: u32,
-    len: u32,
+    own_node_rank: u32,
+    node_count: u32,
     /// The first round that is not complete.
-    round: u32,
+    current_round: u32,
     /// This node's parts for the current round and later ones, by round.
     own_parts: BTreeMap<u32, Vec<u8>>,
     /// The parts of each child's subtree for the current round, by the child's node rank.
     child_parts: BTreeMap<u32, Vec<Part>>,
     /// Whether this node has sent its subtree's parts for the current round to the parent.
     has_sent_up: bool,
-    outgoing: Vec<OutgoingFrame>,
+    outgoing_frames: Vec<OutgoingFrame>,
     events: Vec<GangEvent>,
 }
 
@@ -84,25 +84,25 @@ impl Tree {
     /// Creates the state of the node with `own_node_rank` in a gang of `node_count` nodes.
     pub(super) fn new(own_node_rank: u32, node_count: u32) -> Tree {
         Tree {
-            own_rank: own_node_rank,
-            len: node_count,
-            round: 0,
+            own_node_rank,
+            node_count,
+            current_round: 0,
             own_parts: BTreeMap::new(),
             child_parts: BTreeMap::new(),
             has_sent_up: false,
-            outgoing: Vec::new(),
+            outgoing_frames: Vec::new(),
             events: Vec::new(),
         }
     }
 
     /// The parent and the children.
     pub(super) fn neighbours(&self) -> impl Iterator<Item = u32> + use<> {
-        parent(self.own_rank).into_iter().chain(children(self.own_rank, self.len))
+        parent(self.own_node_rank).into_iter().chain(children(self.own_node_rank, self.node_count))
     }
 
     /// Takes the frames that are waiting to be sent.
     pub(super) fn take_outgoing(&mut self) -> Vec<OutgoingFrame> {
-        std::mem::take(&mut self.outgoing)
+        std::mem::take(&mut self.outgoing_frames)
     }
 
     /// Takes the events since the last call.
@@ -111,8 +111,9 @@ impl Tree {
     }
 
     /// Contributes this node's part of a round. A repeated call for the same round has no effect.
-    pub(super) fn share(&mut self, round: u32, part: Vec<u8>) {
-        let is_already_sent = round < self.round || round == self.round && self.has_sent_up;
+    pub(super) fn contribute(&mut self, round: u32, part: Vec<u8>) {
+        let is_already_sent =
+            round < self.current_round || round == self.current_round && self.has_sent_up;
         if !is_already_sent {
             self.own_parts.entry(round).or_insert(part);
             self.advance_round();
@@ -120,69 +121,76 @@ impl Tree {
     }
 
     /// Sends a request to a node. If there is no such node, the reply is an error.
-    pub(super) fn ask(&mut self, recipient_node_rank: u32, request_id: u64, body: Vec<u8>) {
-        if recipient_node_rank >= self.len {
-            let body =
-                Err(format!("there is no node {recipient_node_rank} in a gang of {}", self.len));
-            self.events.push(GangEvent::Reply { number: request_id, body });
+    pub(super) fn send_request(
+        &mut self,
+        recipient_node_rank: u32,
+        request_id: u64,
+        body: Vec<u8>,
+    ) {
+        if recipient_node_rank >= self.node_count {
+            let body = Err(format!(
+                "there is no node {recipient_node_rank} in a gang of {}",
+                self.node_count
+            ));
+            self.events.push(GangEvent::Reply { request_id, body });
             return;
         }
-        self.route(Frame::Ask(Envelope {
-            from: self.own_rank,
-            to: recipient_node_rank,
-            number: request_id,
+        self.route(Frame::Request(Envelope {
+            sender_node_rank: self.own_node_rank,
+            recipient_node_rank,
+            request_id,
             body,
         }));
     }
 
     /// Replies to a node's request.
-    pub(super) fn answer(&mut self, recipient_node_rank: u32, request_id: u64, body: Vec<u8>) {
-        self.route(Frame::Answer(Envelope {
-            from: self.own_rank,
-            to: recipient_node_rank,
-            number: request_id,
+    pub(super) fn send_reply(&mut self, recipient_node_rank: u32, request_id: u64, body: Vec<u8>) {
+        self.route(Frame::Reply(Envelope {
+            sender_node_rank: self.own_node_rank,
+            recipient_node_rank,
+            request_id,
             body,
         }));
     }
 
     /// Handles a frame from a neighbour.
-    pub(super) fn on_message(&mut self, neighbour: u32, frame: Frame) {
+    pub(super) fn on_frame(&mut self, neighbour: u32, frame: Frame) {
         match frame {
             // A child never sends parts for a later round: it starts a round only after the
             // previous one, which this node has completed before the child.
             Frame::Up(round, parts)
-                if round == self.round && parent(neighbour) == Some(self.own_rank) =>
+                if round == self.current_round && parent(neighbour) == Some(self.own_node_rank) =>
             {
                 self.child_parts.insert(neighbour, parts);
                 self.advance_round();
             }
             Frame::Down(round, parts)
-                if round == self.round && parent(self.own_rank) == Some(neighbour) =>
+                if round == self.current_round && parent(self.own_node_rank) == Some(neighbour) =>
             {
                 self.finish_round(parts);
             }
             Frame::Up(..) | Frame::Down(..) => {}
-            Frame::Ask(_) | Frame::Answer(_) => self.route(frame),
+            Frame::Request(_) | Frame::Reply(_) => self.route(frame),
         }
     }
 
     /// Sends the subtree's parts to the parent once they are complete. On the root, that finishes
     /// the round.
     fn advance_round(&mut self) {
-        let children = children(self.own_rank, self.len);
+        let children = children(self.own_node_rank, self.node_count);
         if self.has_sent_up || self.child_parts.len() < children.len() {
             return;
         }
-        let Some(bytes) = self.own_parts.remove(&self.round) else { return };
-        let mut parts = vec![Part { node: self.own_rank, bytes }];
+        let Some(bytes) = self.own_parts.remove(&self.current_round) else { return };
+        let mut parts = vec![Part { node_rank: self.own_node_rank, bytes }];
         parts.extend(std::mem::take(&mut self.child_parts).into_values().flatten());
-        match parent(self.own_rank) {
+        match parent(self.own_node_rank) {
             Some(parent) => {
                 self.has_sent_up = true;
-                self.outgoing.push((vec![parent], Frame::Up(self.round, parts)));
+                self.outgoing_frames.push((vec![parent], Frame::Up(self.current_round, parts)));
             }
             None => {
-                parts.sort_by_key(|part| part.node);
+                parts.sort_by_key(|part| part.node_rank);
                 self.finish_round(parts);
             }
         }
@@ -192,17 +200,17 @@ impl Tree {
     fn finish_round(&mut self, parts: Vec<Part>) {
         // Ignore a list that does not have one part per node, in order. That stalls only this gang,
         // and prevents out-of-range indexing later.
-        if !parts.iter().map(|part| part.node).eq(0..self.len) {
+        if !parts.iter().map(|part| part.node_rank).eq(0..self.node_count) {
             return;
         }
-        let round = self.round;
-        let children = children(self.own_rank, self.len);
+        let round = self.current_round;
+        let children = children(self.own_node_rank, self.node_count);
         if !children.is_empty() {
-            self.outgoing.push((children.collect(), Frame::Down(round, parts.clone())));
+            self.outgoing_frames.push((children.collect(), Frame::Down(round, parts.clone())));
         }
         let parts = parts.into_iter().map(|part| part.bytes).collect();
-        self.events.push(GangEvent::Shared { round, parts });
-        self.round = round + 1;
+        self.events.push(GangEvent::RoundComplete { round, parts });
+        self.current_round = round + 1;
         self.has_sent_up = false;
         // This node may already have contributed to the next round.
         self.advance_round();
@@ -210,18 +218,18 @@ impl Tree {
 
     /// Delivers a request or reply to this node, or forwards it.
     fn route(&mut self, frame: Frame) {
-        let (Frame::Ask(envelope) | Frame::Answer(envelope)) = &frame else { return };
-        if envelope.to != self.own_rank {
-            let next_hop = self.next_hop(envelope.to);
-            self.outgoing.extend(next_hop.map(|neighbour| (vec![neighbour], frame)));
+        let (Frame::Request(envelope) | Frame::Reply(envelope)) = &frame else { return };
+        if envelope.recipient_node_rank != self.own_node_rank {
+            let next_hop = self.next_hop(envelope.recipient_node_rank);
+            self.outgoing_frames.extend(next_hop.map(|neighbour| (vec![neighbour], frame)));
             return;
         }
         self.events.push(match frame {
-            Frame::Ask(Envelope { from: sender_node_rank, number: request_id, body, .. }) => {
-                GangEvent::Request { node: sender_node_rank, number: request_id, body }
+            Frame::Request(Envelope { sender_node_rank, request_id, body, .. }) => {
+                GangEvent::Request { node_rank: sender_node_rank, request_id, body }
             }
-            Frame::Answer(Envelope { number: request_id, body, .. }) => {
-                GangEvent::Reply { number: request_id, body: Ok(body) }
+            Frame::Reply(Envelope { request_id, body, .. }) => {
+                GangEvent::Reply { request_id, body: Ok(body) }
             }
             Frame::Up(..) | Frame::Down(..) => return,
         });
@@ -230,14 +238,14 @@ impl Tree {
     /// The next neighbour on the path to another node; `None` if there is no such node.
     fn next_hop(&self, recipient_node_rank: u32) -> Option<u32> {
         let mut node = Some(recipient_node_rank)
-            .filter(|recipient_node_rank| *recipient_node_rank < self.len)?;
+            .filter(|recipient_node_rank| *recipient_node_rank < self.node_count)?;
         while let Some(ancestor) = parent(node) {
-            if ancestor == self.own_rank {
+            if ancestor == self.own_node_rank {
                 return Some(node);
             }
             node = ancestor;
         }
-        parent(self.own_rank)
+        parent(self.own_node_rank)
     }
 }
 
@@ -278,8 +286,8 @@ mod tests {
     #[test]
     fn a_request_to_an_unknown_node_fails_immediately() {
         let mut tree = Tree::new(0, 2);
-        tree.ask(2, 7, Vec::new());
+        tree.send_request(2, 7, Vec::new());
         let body = Err("there is no node 2 in a gang of 2".to_string());
-        assert_eq!(tree.take_events(), [GangEvent::Reply { number: 7, body }]);
+        assert_eq!(tree.take_events(), [GangEvent::Reply { request_id: 7, body }]);
     }
 }

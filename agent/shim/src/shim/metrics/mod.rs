@@ -2,18 +2,18 @@
 //! agent uploads and then deletes (docs/adr/0072).
 //!
 //! **Invariants.** Reports are read whether or not an agent runs. A task's exit is reported after
-//! its last metrics were uploaded, unless that takes longer than [`UPLOAD_WAIT_MS`].
+//! its last metrics were uploaded, unless that takes longer than [`UPLOAD_TIMEOUT_MS`].
 
 mod socket;
 
-use super::checkpoint_watcher::Watcher;
-use super::pipes::Pipes;
+use super::checkpoint_watcher::WatcherState;
+use super::pipes::LogPipes;
 use super::run::Shim;
 use super::task::start_with_log_files;
 use crate::launch::Sandbox;
 use crate::limits::METRIC_CLIENTS_MAX;
 use nix::poll::PollFd;
-use socket::Socket;
+use socket::MetricsSocket;
 use std::fs;
 use std::io::{self, Write};
 use std::os::unix::net::UnixListener;
@@ -28,30 +28,30 @@ use yard_metrics::recording::{Recorder, Recording};
 use yard_metrics::series::Point;
 
 /// How long reports are collected into one batch.
-const BATCH_MS: u64 = 500;
+const BATCH_DURATION_MS: u64 = 500;
 /// How often a file that the agent has not uploaded is rewritten with newer batches.
-const REWRITE_MS: u64 = 10_000;
+const REWRITE_INTERVAL_MS: u64 = 10_000;
 /// How long the metric reader has for its last scan.
-const READER_FINISH_MS: u64 = 30_000;
+const READER_FINISH_TIMEOUT_MS: u64 = 30_000;
 /// How long a task's exit waits for the upload of its last metrics.
-const UPLOAD_WAIT_MS: u64 = 5_000;
-const UPLOAD_POLL_MS: u64 = 2;
+const UPLOAD_TIMEOUT_MS: u64 = 5_000;
+const UPLOAD_POLL_INTERVAL_MS: u64 = 2;
 /// The most times that the socket is polled after the job's processes have exited: enough to drain
 /// it.
 const FINAL_POLLS_MAX: usize = 4_096;
 
 /// The metrics of an assignment.
 #[derive(Default)]
-pub(super) struct Metrics {
-    socket: Option<Socket>,
-    /// The process that reads the job's logs and files: [`crate::metric_reader`].
-    pub(super) reader: Watcher,
-    task: Option<TaskMetrics>,
+pub(super) struct MetricsCollector {
+    socket: Option<MetricsSocket>,
+    /// The process that reads the job's logs and files: [`crate::metric_reader_process`].
+    pub(super) reader: WatcherState,
+    current_task: Option<TaskMetrics>,
     /// A spool file whose upload timed out. While it exists, later tasks do not wait for their
     /// uploads.
     stuck_upload: Option<PathBuf>,
     /// When reporting clients stop waiting for the decision whether their trial continues.
-    decision_due_ms: Option<u64>,
+    decision_due_at_ms: Option<u64>,
 }
 
 /// The metrics of the task that runs, or is being prepared.
@@ -60,20 +60,23 @@ struct TaskMetrics {
     position: u32,
     recorder: Recorder,
     /// The name of the newest spool file.
-    name: SpoolFile,
+    spool_file: SpoolFile,
     /// The path of that file, until it is known to be uploaded.
-    spooled: Option<PathBuf>,
+    spooled_path: Option<PathBuf>,
     /// The batches that are not known to be uploaded.
-    unsent: Recording,
+    unsent_batches: Recording,
     /// When the newest spool file was written.
-    written_ms: u64,
+    written_at_ms: u64,
     /// When the next batch is written, or the upload is checked again.
-    due_ms: Option<u64>,
+    due_at_ms: Option<u64>,
 }
 
-impl Metrics {
-    pub(super) fn new(listener: UnixListener) -> Metrics {
-        Metrics { socket: Some(Socket::new(listener)), ..Metrics::default() }
+impl MetricsCollector {
+    pub(super) fn new(listener: UnixListener) -> MetricsCollector {
+        MetricsCollector {
+            socket: Some(MetricsSocket::new(listener)),
+            ..MetricsCollector::default()
+        }
     }
 
     pub(super) fn add_poll_fds<'a>(&'a self, fds: &mut Vec<PollFd<'a>>) {
@@ -82,33 +85,33 @@ impl Metrics {
 
     /// Requests the reader's last scan, once the ranks have exited. Returns whether the task has to
     /// wait for the reader.
-    pub(super) fn finish_reader(&mut self, log_pipes: &mut Pipes) -> bool {
-        if matches!(self.reader, Watcher::Running(_)) {
+    pub(super) fn finish_reader(&mut self, log_pipes: &mut LogPipes) -> bool {
+        if matches!(self.reader, WatcherState::Running(_)) {
             log_pipes.drain();
         }
-        self.reader.finish(READER_FINISH_MS)
+        self.reader.request_last_scan(READER_FINISH_TIMEOUT_MS)
     }
 
-    pub(super) fn due_ms(&self) -> Option<u64> {
-        self.task
+    pub(super) fn due_at_ms(&self) -> Option<u64> {
+        self.current_task
             .iter()
-            .filter_map(|task| task.due_ms)
-            .chain(self.reader.due_ms())
-            .chain(self.decision_due_ms)
+            .filter_map(|task| task.due_at_ms)
+            .chain(self.reader.due_at_ms())
+            .chain(self.decision_due_at_ms)
             .min()
     }
 
     /// The last value of a metric from a rank.
-    pub(super) fn latest(&self, name: &str, rank: u32) -> Option<Point> {
-        self.task.as_ref()?.recorder.latest(name, rank)
+    pub(super) fn latest_point(&self, name: &str, rank: u32) -> Option<Point> {
+        self.current_task.as_ref()?.recorder.last_point(name, rank)
     }
 }
 
 impl TaskMetrics {
     fn new(sandbox: &Sandbox, position: u32) -> Option<TaskMetrics> {
-        let (task, attempt) = sandbox.orders.chain.tasks().nth(position as usize)?;
-        let job = sandbox.orders.assignment.job;
-        let rank = sandbox.orders.assignment.first_rank();
+        let (task, attempt) = sandbox.input.chain.tasks().nth(position as usize)?;
+        let job = sandbox.input.assignment.job;
+        let rank = sandbox.input.assignment.first_rank();
         let resume_checkpoint =
             sandbox.launch.checkpoint.as_ref().and_then(|checkpoint| checkpoint.resume.as_ref());
         let resume_step = resume_checkpoint.map_or(0, |(_, step)| *step);
@@ -119,11 +122,18 @@ impl TaskMetrics {
         Some(TaskMetrics {
             position,
             recorder: Recorder::new(rank, resume_step, packages),
-            name: SpoolFile { job, task, attempt, rank, number: 0, is_last: false },
-            spooled: None,
-            unsent: Recording::default(),
-            written_ms: 0,
-            due_ms: None,
+            spool_file: SpoolFile {
+                job,
+                task,
+                attempt,
+                first_rank: rank,
+                sequence: 0,
+                is_last: false,
+            },
+            spooled_path: None,
+            unsent_batches: Recording::default(),
+            written_at_ms: 0,
+            due_at_ms: None,
         })
     }
 
@@ -131,45 +141,49 @@ impl TaskMetrics {
     fn warn(&mut self, sandbox: &Sandbox, text: &str) {
         // Do not write to the log if it is split into segment files, which allow only one writer,
         // or if secrets must be masked in it.
-        let may_write = !sandbox.orders.settings.lacks_hole_punching && sandbox.masker.is_none();
-        if self.recorder.warn(text) && may_write {
-            let SpoolFile { task, attempt, rank, .. } = self.name;
+        let may_write = !sandbox.input.settings.lacks_hole_punching && sandbox.masker.is_none();
+        if self.recorder.add_warning(text) && may_write {
+            let SpoolFile { task, attempt, first_rank: rank, .. } = self.spool_file;
             let path = sandbox.log_directory(task, attempt).join(format!("{rank}.err"));
             let line = format!("yard: metrics: {text}\n");
-            let _ = open_owned_stream(&path, sandbox.owner())
+            let _ = open_owned_stream(&path, sandbox.owner_ids())
                 .and_then(|mut file| file.write_all(line.as_bytes()));
         }
     }
 
     /// Returns whether the agent still has to upload the newest spool file. Once the agent has
     /// deleted that file, drops the batches that were in it.
-    fn is_spooled(&mut self) -> bool {
-        if self.spooled.take_if(|path| !path.exists()).is_some() {
-            self.unsent = Recording::default();
+    fn poll_pending_upload(&mut self) -> bool {
+        if self.spooled_path.take_if(|path| !path.exists()).is_some() {
+            self.unsent_batches = Recording::default();
         }
-        self.spooled.is_some()
+        self.spooled_path.is_some()
     }
 
     /// Replaces the spool file with one that also has the new reports.
     fn flush(&mut self, sandbox: &Sandbox) {
-        self.due_ms = None;
-        if !self.is_spooled() && self.unsent.batches.is_empty() && !self.recorder.has_changes() {
+        self.due_at_ms = None;
+        if !self.poll_pending_upload()
+            && self.unsent_batches.batches.is_empty()
+            && !self.recorder.has_changes()
+        {
             return;
         }
-        self.unsent.merge(self.recorder.take_batch());
-        self.unsent.downsample(SERIES_POINTS_MAX);
-        self.name.number += 1;
-        self.written_ms = sys::boot_ms();
-        let path =
-            Paths::new(&sandbox.orders.settings.root).metric_spool().join(self.name.to_string());
+        self.unsent_batches.merge(self.recorder.take_batch());
+        self.unsent_batches.downsample(SERIES_POINTS_MAX);
+        self.spool_file.sequence += 1;
+        self.written_at_ms = sys::boot_ms();
+        let path = Paths::new(&sandbox.input.settings.data_directory)
+            .metric_spool()
+            .join(self.spool_file.to_string());
         let temporary_path = path.with_extension("new");
-        let previous_path = self.spooled.take();
-        let write_result = fs::write(&temporary_path, self.unsent.to_bytes())
+        let previous_path = self.spooled_path.take();
+        let write_result = fs::write(&temporary_path, self.unsent_batches.to_bytes())
             .and_then(|()| fs::rename(&temporary_path, &path));
         match write_result {
             Ok(()) => {
                 let _ = previous_path.map(fs::remove_file);
-                self.spooled = Some(path);
+                self.spooled_path = Some(path);
             }
             Err(error) => {
                 let _ = fs::remove_file(temporary_path);
@@ -182,23 +196,24 @@ impl TaskMetrics {
 
 impl Shim {
     /// The metrics of the current task, which are created on first use.
-    fn task_metrics(&mut self) -> Option<(&mut TaskMetrics, &Sandbox)> {
+    fn ensure_task_metrics(&mut self) -> Option<(&mut TaskMetrics, &Sandbox)> {
         let sandbox = self.sandbox.as_ref()?;
-        let position = self.journal.ended();
+        let position = self.journal.exit_count();
         // An earlier task's metrics remain if it reported some during its preparation, and then
         // failed to start.
-        if let Some(mut earlier_task) = self.metrics.task.take_if(|task| task.position != position)
+        if let Some(mut earlier_task) =
+            self.metrics.current_task.take_if(|task| task.position != position)
         {
             earlier_task.flush(sandbox);
         }
-        if self.metrics.task.is_none() {
-            self.metrics.task = TaskMetrics::new(sandbox, position);
+        if self.metrics.current_task.is_none() {
+            self.metrics.current_task = TaskMetrics::new(sandbox, position);
         }
-        Some((self.metrics.task.as_mut()?, sandbox))
+        Some((self.metrics.current_task.as_mut()?, sandbox))
     }
 
     fn warn_about_metrics(&mut self, text: &str) {
-        if let Some((task, sandbox)) = self.task_metrics() {
+        if let Some((task, sandbox)) = self.ensure_task_metrics() {
             task.warn(sandbox, text);
         }
     }
@@ -207,10 +222,10 @@ impl Shim {
     /// pending.
     pub(super) fn serve_metrics(&mut self) -> bool {
         let Some(mut socket) = self.metrics.socket.take() else { return false };
-        let node = self.sandbox.as_ref().and_then(|sandbox| sandbox.orders.assignment.node());
-        let has_several_ranks = node.is_some_and(|node| node.ranks > 1);
+        let node = self.sandbox.as_ref().and_then(|sandbox| sandbox.input.assignment.this_node());
+        let has_several_ranks = node.is_some_and(|node| node.rank_count > 1);
         let may_have_more = socket.serve(has_several_ranks, |report| {
-            let Some((task, sandbox)) = self.task_metrics() else {
+            let Some((task, sandbox)) = self.ensure_task_metrics() else {
                 return vec!["the task has finished".into()];
             };
             let total_steps = report.total_steps;
@@ -219,21 +234,21 @@ impl Shim {
             self.observe_trial(total_steps);
             problems
         });
-        self.metrics.decision_due_ms = self.decision_due_ms();
+        self.metrics.decision_due_at_ms = self.decision_due_at_ms();
         // A finished client waits until its connection is closed. Keep those connections open while
         // the decision on a trial is pending, and close them otherwise.
         let open_connections_max =
-            if self.metrics.decision_due_ms.is_some() { METRIC_CLIENTS_MAX } else { 0 };
-        socket.finished.truncate(open_connections_max);
+            if self.metrics.decision_due_at_ms.is_some() { METRIC_CLIENTS_MAX } else { 0 };
+        socket.finished_clients.truncate(open_connections_max);
         self.metrics.socket = Some(socket);
-        let task = self.metrics.task.as_mut().filter(|task| task.recorder.has_changes());
+        let task = self.metrics.current_task.as_mut().filter(|task| task.recorder.has_changes());
         if let Some((task, sandbox)) = task.zip(self.sandbox.as_ref()) {
             let now_ms = sys::boot_ms();
-            let batch_due_at_ms = *task.due_ms.get_or_insert(now_ms + BATCH_MS);
+            let batch_due_at_ms = *task.due_at_ms.get_or_insert(now_ms + BATCH_DURATION_MS);
             if now_ms >= batch_due_at_ms {
-                if task.is_spooled() && now_ms < task.written_ms + REWRITE_MS {
+                if task.poll_pending_upload() && now_ms < task.written_at_ms + REWRITE_INTERVAL_MS {
                     // The previous file has not been uploaded yet. Check again soon.
-                    task.due_ms = Some(now_ms + BATCH_MS / 4);
+                    task.due_at_ms = Some(now_ms + BATCH_DURATION_MS / 4);
                 } else {
                     task.flush(sandbox);
                 }
@@ -244,29 +259,30 @@ impl Shim {
 
     /// Starts the metric reader once the ranks run, if the job needs one on this node.
     pub(super) fn start_metric_reader(&mut self) {
-        let should_start = self.running.is_some() && self.metrics.reader == Watcher::NotStarted;
+        let should_start =
+            self.running_task.is_some() && self.metrics.reader == WatcherState::NotStarted;
         let Some(sandbox) = self.sandbox.as_ref().filter(|_| should_start) else { return };
         let start_reader = |reader| {
             start_with_log_files(sandbox, &reader, u64::MAX)
                 .map_err(|error| io::Error::from_raw_os_error(error.errno))
         };
-        let reader = sandbox.metric_reader("follow").map_err(io::Error::other);
+        let reader = sandbox.metric_reader_process("follow").map_err(io::Error::other);
         let start_result = reader.and_then(|reader| reader.map(start_reader).transpose());
-        self.metrics.reader = Watcher::Ended;
+        self.metrics.reader = WatcherState::Done;
         // Creating the task's metrics records the job's Python packages, even if the job reports
         // nothing.
-        self.task_metrics();
+        self.ensure_task_metrics();
         match start_result {
-            Ok(pid) => self.metrics.reader = pid.map_or(Watcher::Ended, Watcher::Running),
+            Ok(pid) => self.metrics.reader = pid.map_or(WatcherState::Done, WatcherState::Running),
             Err(error) => self.warn_about_metrics(&format!("cannot start the reader: {error}")),
         }
     }
 
     /// Handles a reaped process. Returns whether it is the reader.
-    pub(super) fn metric_reader_ended(&mut self, pid: i32, status: WaitStatus) -> bool {
+    pub(super) fn handle_metric_reader_exit(&mut self, pid: i32, status: WaitStatus) -> bool {
         let is_reader = self.metrics.reader.has_pid(pid);
         if is_reader {
-            self.metrics.reader = Watcher::Ended;
+            self.metrics.reader = WatcherState::Done;
         }
         if is_reader && status != WaitStatus::Exited(0) {
             self.warn_about_metrics(
@@ -285,24 +301,25 @@ impl Shim {
             }
         }
         if let Some(socket) = &mut self.metrics.socket {
-            socket.unranked_metric = None;
+            socket.last_unranked_metric = None;
         }
-        let (Some(task), Some(sandbox)) = (&mut self.metrics.task, &self.sandbox) else {
+        let (Some(task), Some(sandbox)) = (&mut self.metrics.current_task, &self.sandbox) else {
             return false;
         };
-        if !task.name.is_last {
-            task.name.is_last = true;
+        if !task.spool_file.is_last {
+            task.spool_file.is_last = true;
             task.flush(sandbox);
         }
         let now_ms = sys::boot_ms();
         let may_wait = self.journal.agent.is_some()
-            && self.journal.history.killing.is_none()
+            && self.journal.recorded_state.kill_reason.is_none()
             && !self.metrics.stuck_upload.as_ref().is_some_and(|path| path.exists());
-        if task.is_spooled() && may_wait && now_ms < task.written_ms + UPLOAD_WAIT_MS {
-            task.due_ms = Some(now_ms + UPLOAD_POLL_MS);
+        if task.poll_pending_upload() && may_wait && now_ms < task.written_at_ms + UPLOAD_TIMEOUT_MS
+        {
+            task.due_at_ms = Some(now_ms + UPLOAD_POLL_INTERVAL_MS);
             return true;
         }
-        let spooled_path = self.metrics.task.take().and_then(|task| task.spooled);
+        let spooled_path = self.metrics.current_task.take().and_then(|task| task.spooled_path);
         if may_wait {
             self.metrics.stuck_upload = spooled_path;
         }

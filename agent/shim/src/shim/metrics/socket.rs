@@ -9,32 +9,37 @@ use std::collections::VecDeque;
 use std::io::{ErrorKind, Read, Write};
 use std::os::fd::AsFd;
 use std::os::unix::net::{UnixListener, UnixStream};
-use yard_metrics::report::{Lines, Report};
+use yard_metrics::report::{LineSplitter, Report};
 
 /// The bytes after which one call stops reading, so that the shim can check its deadlines.
-const TURN_BYTES: usize = 32 * 1024;
-const MIXED_RANKS: &str = "several processes report one metric without a rank, so its series mixes \
+const READ_BYTES_PER_CALL: usize = 32 * 1024;
+const MIXED_RANKS_WARNING: &str = "several processes report one metric without a rank, so its series mixes \
                            their values; add \"_rank\" to each line, or report from one rank";
 
-pub(super) struct Socket {
+pub(super) struct MetricsSocket {
     listener: UnixListener,
     clients: VecDeque<Client>,
     /// The latest [`Client::first_unranked_metric`] of any client of the current task.
-    pub(super) unranked_metric: Option<String>,
+    pub(super) last_unranked_metric: Option<String>,
     /// Clients that have sent everything, and wait for the shim to close their connection.
-    pub(super) finished: Vec<UnixStream>,
+    pub(super) finished_clients: Vec<UnixStream>,
 }
 
 struct Client {
     stream: UnixStream,
-    lines: Lines,
+    line_buffer: LineSplitter,
     /// The name of the first metric that the client has reported without a rank.
-    unranked_metric: Option<String>,
+    first_unranked_metric: Option<String>,
 }
 
-impl Socket {
-    pub(super) fn new(listener: UnixListener) -> Socket {
-        Socket { listener, clients: VecDeque::new(), unranked_metric: None, finished: Vec::new() }
+impl MetricsSocket {
+    pub(super) fn new(listener: UnixListener) -> MetricsSocket {
+        MetricsSocket {
+            listener,
+            clients: VecDeque::new(),
+            last_unranked_metric: None,
+            finished_clients: Vec::new(),
+        }
     }
 
     pub(super) fn add_poll_fds<'a>(&'a self, fds: &mut Vec<PollFd<'a>>) {
@@ -63,43 +68,45 @@ impl Socket {
             if self.clients.len() < METRIC_CLIENTS_MAX {
                 self.clients.push_back(Client {
                     stream,
-                    lines: Lines::default(),
-                    unranked_metric: None,
+                    line_buffer: LineSplitter::default(),
+                    first_unranked_metric: None,
                 });
             } else {
                 let problem = format!(
                     "the metrics socket already has {METRIC_CLIENTS_MAX} connections; reuse one"
                 );
-                record_and_reply(&stream, Report::problem(problem));
+                record_and_reply(&stream, Report::from_problem(problem));
             }
         }
         for _ in 0..self.clients.len() {
-            let Some(mut client) = self.clients.pop_front_if(|_| bytes_read < TURN_BYTES) else {
+            let Some(mut client) = self.clients.pop_front_if(|_| bytes_read < READ_BYTES_PER_CALL)
+            else {
                 break;
             };
-            let mut buffer = [0; TURN_BYTES / 4];
+            let mut buffer = [0; READ_BYTES_PER_CALL / 4];
             let (bytes, is_open) = match client.stream.read(&mut buffer) {
                 Ok(len @ 1..) => (&buffer[..len], true),
                 Err(error) if error.kind() == ErrorKind::WouldBlock => (&[][..], true),
                 // The client has disconnected. Its last line may lack a newline.
                 Ok(0) | Err(_) => (&b"\n"[..], false),
             };
-            for line in client.lines.push(bytes) {
+            for line in client.line_buffer.push(bytes) {
                 let mut report = Report::parse(&line);
                 let may_be_first_unranked =
-                    report.rank.is_none() && client.unranked_metric.is_none();
+                    report.rank.is_none() && client.first_unranked_metric.is_none();
                 if let Some((name, _)) = report.values.first().filter(|_| may_be_first_unranked) {
-                    client.unranked_metric = Some(name.clone());
-                    let is_same_as_last_client =
-                        self.unranked_metric.replace(name.clone()) == client.unranked_metric;
-                    let has_same_metric =
-                        |other: &Client| other.unranked_metric == client.unranked_metric;
+                    client.first_unranked_metric = Some(name.clone());
+                    let is_same_as_last_client = self.last_unranked_metric.replace(name.clone())
+                        == client.first_unranked_metric;
+                    let has_same_metric = |other: &Client| {
+                        other.first_unranked_metric == client.first_unranked_metric
+                    };
                     // Successive clients may belong to one rank, so they count only on a node with
                     // several ranks. Concurrent clients always count.
                     if (is_same_as_last_client && has_several_ranks)
                         || self.clients.iter().any(has_same_metric)
                     {
-                        report.problems.push(MIXED_RANKS.into());
+                        report.problems.push(MIXED_RANKS_WARNING.into());
                     }
                 }
                 record_and_reply(&client.stream, report);
@@ -109,7 +116,7 @@ impl Socket {
             if is_open {
                 self.clients.push_back(client);
             } else {
-                self.finished.push(client.stream);
+                self.finished_clients.push(client.stream);
             }
         }
         may_have_more

@@ -18,37 +18,37 @@ const RETRY_INTERVAL_MS_MIN: u64 = 50;
 const RETRY_INTERVAL_MS_MAX: u64 = 2_000;
 /// A process has the handlers of its parent between `fork` and `exec`. So it gets the signal only
 /// once it is this old, in milliseconds.
-const AGE_MS_MIN: u64 = 100;
+const PROCESS_AGE_MS_MIN: u64 = 100;
 /// A clock tick of `/proc`, in milliseconds.
 const TICK_MS: u64 = 10;
 /// How long a request is pending before the user is warned that no process handles the signal.
 const WARN_AFTER_MS: u64 = 10_000;
 /// How long delivery to the remaining processes is retried after the first one got the signal.
-const STRAGGLERS_MS: u64 = 600_000;
+const STRAGGLER_TIMEOUT_MS: u64 = 600_000;
 /// An exit within this time after the signal may have been caused by the signal.
-const KILLED_WITHIN_MS: u64 = 10_000;
+const EXIT_BLAME_WINDOW_MS: u64 = 10_000;
 
 /// The checkpoint signal of one task.
 #[derive(Debug, Default)]
 pub(in crate::shim) struct CheckpointSignal {
-    pending: Option<Pending>,
+    pending: Option<PendingRequest>,
     /// When a process last got the signal.
-    sent_ms: Option<u64>,
+    last_sent_at_ms: Option<u64>,
     /// Whether the user has been warned that no process handles the signal.
     has_warned: bool,
 }
 
 /// A request whose signal has not reached all its targets.
 #[derive(Debug)]
-struct Pending {
+struct PendingRequest {
     /// When the oldest request that has not reached any process was made.
-    since_ms: u64,
-    due_ms: u64,
+    requested_at_ms: u64,
+    retry_at_ms: u64,
     /// The processes that got the signal, by the pid of their rank's main process. A rank is
     /// removed once all its targets got the signal.
-    ranks: BTreeMap<i32, BTreeSet<Target>>,
+    signalled_by_rank: BTreeMap<i32, BTreeSet<Target>>,
     /// When the first process got the signal.
-    first_sent_ms: Option<u64>,
+    first_sent_at_ms: Option<u64>,
 }
 
 impl CheckpointSignal {
@@ -56,14 +56,14 @@ impl CheckpointSignal {
     /// request.
     pub(in crate::shim) fn request(&mut self, main_pids: &[i32]) {
         let now_ms = sys::boot_ms();
-        let undelivered = self.pending.take().filter(|pending| pending.first_sent_ms.is_none());
-        let requested_at_ms = undelivered.map_or(now_ms, |pending| pending.since_ms);
+        let undelivered = self.pending.take().filter(|pending| pending.first_sent_at_ms.is_none());
+        let requested_at_ms = undelivered.map_or(now_ms, |pending| pending.requested_at_ms);
         let signalled_by_rank = main_pids.iter().map(|pid| (*pid, BTreeSet::new())).collect();
-        self.pending = Some(Pending {
-            since_ms: requested_at_ms,
-            due_ms: now_ms,
-            ranks: signalled_by_rank,
-            first_sent_ms: None,
+        self.pending = Some(PendingRequest {
+            requested_at_ms,
+            retry_at_ms: now_ms,
+            signalled_by_rank,
+            first_sent_at_ms: None,
         });
     }
 
@@ -73,37 +73,44 @@ impl CheckpointSignal {
     }
 
     /// When [`CheckpointSignal::deliver`] has work to do.
-    pub(in crate::shim) fn due_ms(&self) -> Option<u64> {
-        self.pending.as_ref().map(|pending| pending.due_ms)
+    pub(in crate::shim) fn due_at_ms(&self) -> Option<u64> {
+        self.pending.as_ref().map(|pending| pending.retry_at_ms)
     }
 
     /// Signals the processes that are ready for the signal. Returns a message for the user, if any.
     pub(in crate::shim) fn deliver(&mut self, signal: i32, program: &Program) -> Option<String> {
         let now_ms = sys::boot_ms();
-        let pending = self.pending.as_mut().filter(|pending| now_ms >= pending.due_ms)?;
+        let pending = self.pending.as_mut().filter(|pending| now_ms >= pending.retry_at_ms)?;
         if pending.send(signal, program, now_ms) {
-            self.sent_ms = Some(now_ms);
+            self.last_sent_at_ms = Some(now_ms);
         }
-        let age_ms = now_ms - pending.since_ms;
-        let first_sent_at_ms = pending.first_sent_ms;
+        let age_ms = now_ms - pending.requested_at_ms;
+        let first_sent_at_ms = pending.first_sent_at_ms;
         // Back off as the request gets older.
-        pending.due_ms = now_ms + (age_ms / 8).clamp(RETRY_INTERVAL_MS_MIN, RETRY_INTERVAL_MS_MAX);
+        pending.retry_at_ms =
+            now_ms + (age_ms / 8).clamp(RETRY_INTERVAL_MS_MIN, RETRY_INTERVAL_MS_MAX);
         let Some(first_sent_at_ms) = first_sent_at_ms else {
-            return (age_ms >= WARN_AFTER_MS).then(|| self.warn(signal)).flatten();
+            return (age_ms >= WARN_AFTER_MS).then(|| self.warn_once(signal)).flatten();
         };
-        if pending.ranks.is_empty() || now_ms >= first_sent_at_ms + STRAGGLERS_MS {
+        if pending.signalled_by_rank.is_empty() || now_ms >= first_sent_at_ms + STRAGGLER_TIMEOUT_MS
+        {
             self.pending = None;
         }
-        let cleared_text = Finding::UNHANDLED_SIGNAL.cleared;
+        let cleared_text = Finding::UNHANDLED_SIGNAL.cleared_prefix;
         std::mem::take(&mut self.has_warned)
             .then(|| format!("{cleared_text} after {}", format_rounded_duration(age_ms)))
     }
 
     /// Drops the pending request after the task has exited with `status`. Returns a warning for the
     /// user if the signal probably terminated the task, or never reached a process.
-    pub(in crate::shim) fn at_exit(&mut self, signal: i32, status: ExitCause) -> Option<String> {
-        let was_sent_recently =
-            self.sent_ms.is_some_and(|sent_at_ms| sys::boot_ms() < sent_at_ms + KILLED_WITHIN_MS);
+    pub(in crate::shim) fn on_task_exit(
+        &mut self,
+        signal: i32,
+        status: ExitCause,
+    ) -> Option<String> {
+        let was_sent_recently = self
+            .last_sent_at_ms
+            .is_some_and(|sent_at_ms| sys::boot_ms() < sent_at_ms + EXIT_BLAME_WINDOW_MS);
         let signal_exit_causes = [ExitCause::Signaled(signal), ExitCause::Exited(128 + signal)];
         if was_sent_recently && signal_exit_causes.contains(&status) {
             return Some(format!(
@@ -113,14 +120,14 @@ impl CheckpointSignal {
                 signal_name(signal)
             ));
         }
-        self.pending.take().filter(|pending| pending.first_sent_ms.is_none())?;
-        self.warn(signal)
+        self.pending.take().filter(|pending| pending.first_sent_at_ms.is_none())?;
+        self.warn_once(signal)
     }
 
     /// Returns the warning that no process handles the signal, unless the user has already been
     /// warned.
-    fn warn(&mut self, signal: i32) -> Option<String> {
-        let prefix = Finding::UNHANDLED_SIGNAL.raised;
+    fn warn_once(&mut self, signal: i32) -> Option<String> {
+        let prefix = Finding::UNHANDLED_SIGNAL.raised_prefix;
         let name = signal_name(signal);
         (!std::mem::replace(&mut self.has_warned, true)).then(|| {
             format!(
@@ -132,29 +139,30 @@ impl CheckpointSignal {
     }
 }
 
-impl Pending {
+impl PendingRequest {
     /// Signals the targets that have not got the signal yet. Returns whether there were any.
     fn send(&mut self, signal: i32, program: &Program, now_ms: u64) -> bool {
         let is_user_signal = matches!(signal, libc::SIGUSR1 | libc::SIGUSR2);
-        let main_pids: Vec<i32> = self.ranks.keys().copied().collect();
+        let main_pids: Vec<i32> = self.signalled_by_rank.keys().copied().collect();
         let mut has_sent = false;
-        for tree in tree::read(&main_pids, signal, program) {
-            let selection = targets::checkpoint(&tree, is_user_signal);
-            let Some(signalled) = self.ranks.get_mut(&tree.pid) else { continue };
-            let is_old_enough = |target: &&Target| target.started * TICK_MS + AGE_MS_MIN <= now_ms;
+        for tree in tree::read_trees(&main_pids, signal, program) {
+            let selection = targets::select_for_checkpoint(&tree, is_user_signal);
+            let Some(signalled) = self.signalled_by_rank.get_mut(&tree.pid) else { continue };
+            let is_old_enough =
+                |target: &&Target| target.start_ticks * TICK_MS + PROCESS_AGE_MS_MIN <= now_ms;
             for target in selection.targets.iter().filter(is_old_enough) {
                 if signalled.insert(*target) {
-                    process::send(target.pid, signal);
+                    process::send_signal(target.pid, signal);
                     has_sent = true;
                 }
             }
             if selection.is_complete
                 && selection.targets.iter().all(|target| signalled.contains(target))
             {
-                self.ranks.remove(&tree.pid);
+                self.signalled_by_rank.remove(&tree.pid);
             }
         }
-        self.first_sent_ms = self.first_sent_ms.or(has_sent.then_some(now_ms));
+        self.first_sent_at_ms = self.first_sent_at_ms.or(has_sent.then_some(now_ms));
         has_sent
     }
 }

@@ -1,6 +1,6 @@
 //! Delivers the stop signal, and keeps the grace period open for the processes that got it.
 
-use super::targets::{self, Launcher, StopPlan, Target};
+use super::targets::{self, Launcher, StopTargets, Target};
 use super::tree;
 use crate::launch::{NodeRole, Sandbox};
 use nix::libc;
@@ -11,7 +11,7 @@ use yard_agent_sys as sys;
 /// shim, so their exits raise no SIGCHLD.
 const POLL_MS: u64 = 50;
 /// How long a launcher, or a `tee`, has to write its last output after the workers have exited.
-const FLUSH_MS: u64 = 1_000;
+const LOG_FLUSH_GRACE_MS: u64 = 1_000;
 /// How long after a worker's exit its launcher is paused. `torchrun` and DeepSpeed kill all workers
 /// 30 s after one of them has failed, and a worker that exits on the signal counts as failed. The
 /// launcher is not paused much earlier, because `torchrun` serves the workers' key-value store.
@@ -22,16 +22,16 @@ const PAUSE_AFTER_MS: u64 = 25_000;
 pub(in crate::shim) struct GracefulStop {
     /// The running processes that the stop waits for: those that got the signal, and deferred
     /// launchers.
-    awaited: Vec<Target>,
-    launchers: Vec<Supervised>,
+    awaited_processes: Vec<Target>,
+    launchers: Vec<SupervisedLauncher>,
     /// When the last awaited process was found to have exited.
-    exited_ms: Option<u64>,
+    all_exited_at_ms: Option<u64>,
     /// When the processes are polled next; `None` if the stop waits for none.
-    due_ms: Option<u64>,
+    poll_at_ms: Option<u64>,
 }
 
 #[derive(Debug)]
-struct Supervised {
+struct SupervisedLauncher {
     launcher: Launcher,
     timer: LauncherTimer,
 }
@@ -40,14 +40,14 @@ struct Supervised {
 #[derive(Debug, Default)]
 struct LauncherTimer {
     /// When the launcher may have begun its countdown to kill its workers.
-    countdown_ms: Option<u64>,
+    countdown_started_at_ms: Option<u64>,
     /// When all its workers were first found to have exited.
-    idle_ms: Option<u64>,
+    workers_exited_at_ms: Option<u64>,
     is_paused: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Action {
+enum LauncherAction {
     Wait,
     Pause,
     Resume,
@@ -58,32 +58,38 @@ enum Action {
 
 impl LauncherTimer {
     /// Updates the timer, and returns the action that is due for the launcher.
-    fn next(&mut self, running_workers: usize, worker_count: usize, now_ms: u64) -> Action {
+    fn advance(
+        &mut self,
+        running_workers: usize,
+        worker_count: usize,
+        now_ms: u64,
+    ) -> LauncherAction {
         if running_workers == 0 {
-            let workers_exited_at_ms = *self.idle_ms.get_or_insert(now_ms);
+            let workers_exited_at_ms = *self.workers_exited_at_ms.get_or_insert(now_ms);
             return if std::mem::take(&mut self.is_paused) {
-                Action::Resume
-            } else if now_ms >= workers_exited_at_ms + FLUSH_MS {
-                Action::Release
+                LauncherAction::Resume
+            } else if now_ms >= workers_exited_at_ms + LOG_FLUSH_GRACE_MS {
+                LauncherAction::Release
             } else {
-                Action::Wait
+                LauncherAction::Wait
             };
         }
-        self.countdown_ms =
-            self.countdown_ms.or((running_workers < worker_count).then_some(now_ms));
-        let is_due =
-            self.countdown_ms.is_some_and(|started_at_ms| now_ms >= started_at_ms + PAUSE_AFTER_MS);
+        self.countdown_started_at_ms =
+            self.countdown_started_at_ms.or((running_workers < worker_count).then_some(now_ms));
+        let is_due = self
+            .countdown_started_at_ms
+            .is_some_and(|started_at_ms| now_ms >= started_at_ms + PAUSE_AFTER_MS);
         if is_due && !std::mem::replace(&mut self.is_paused, true) {
-            Action::Pause
+            LauncherAction::Pause
         } else {
-            Action::Wait
+            LauncherAction::Wait
         }
     }
 }
 
 impl Target {
     fn is_running(&self) -> bool {
-        process::is_running(self.pid, self.started)
+        process::is_running(self.pid, self.start_ticks)
     }
 }
 
@@ -97,96 +103,95 @@ impl GracefulStop {
     ) {
         let shim_pid = std::process::id() as i32;
         let stop_spec = sandbox.launch.stop;
-        let read_trees =
-            |root_pids: &[i32]| tree::read(root_pids, stop_spec.signal, &sandbox.launch.program);
+        let read_trees = |root_pids: &[i32]| {
+            tree::read_trees(root_pids, stop_spec.signal, &sandbox.launch.program)
+        };
         let (stop_targets, pids_to_signal) = match node_role {
             _ if stop_spec.to_all => {
                 let stop_targets =
-                    targets::defer_launchers(&read_trees(&process::children(shim_pid)));
+                    targets::select_deferred_launchers(&read_trees(&process::children(shim_pid)));
                 let mut pids_to_signal = process::descendants(shim_pid);
                 pids_to_signal.retain(|pid| {
                     stop_targets.launchers.iter().all(|launcher| launcher.process.pid != *pid)
                 });
                 (stop_targets, pids_to_signal)
             }
-            NodeRole::Ranks => {
+            NodeRole::StartsRanks => {
                 let trees = read_trees(main_pids);
-                let stop_targets = targets::stop_ranks(&trees);
+                let stop_targets = targets::select_for_stop(&trees);
                 let mains_without_tree =
                     main_pids.iter().filter(|pid| trees.iter().all(|tree| tree.pid != **pid));
                 let pids_to_signal = mains_without_tree
-                    .chain(stop_targets.signalled.iter().map(|target| &target.pid))
+                    .chain(stop_targets.immediate.iter().map(|target| &target.pid))
                     .copied()
                     .collect();
                 (stop_targets, pids_to_signal)
             }
             // `mpirun` and its daemons forward the signal.
-            NodeRole::Launcher => (StopPlan::default(), main_pids.to_vec()),
-            NodeRole::Helpers => (StopPlan::default(), process::children(shim_pid)),
+            NodeRole::StartsLauncher => (StopTargets::default(), main_pids.to_vec()),
+            NodeRole::RunsRemoteCommands => (StopTargets::default(), process::children(shim_pid)),
         };
-        pids_to_signal.into_iter().for_each(|pid| process::send(pid, stop_spec.signal));
+        pids_to_signal.into_iter().for_each(|pid| process::send_signal(pid, stop_spec.signal));
         // The shim sees the exits of main processes anyway, so only other processes need polling.
         if stop_targets.launchers.is_empty()
-            && stop_targets.signalled.iter().all(|target| main_pids.contains(&target.pid))
+            && stop_targets.immediate.iter().all(|target| main_pids.contains(&target.pid))
         {
             return;
         }
         let now_ms = sys::boot_ms();
-        self.awaited.extend(stop_targets.signalled);
+        self.awaited_processes.extend(stop_targets.immediate);
         for launcher in stop_targets.launchers {
             if self
                 .launchers
                 .iter()
                 .all(|supervised| supervised.launcher.process != launcher.process)
             {
-                self.awaited.extend(Some(launcher.process).filter(|_| launcher.is_deferred));
+                self.awaited_processes
+                    .extend(Some(launcher.process).filter(|_| launcher.is_deferred));
                 let countdown_started_at_ms = (!launcher.is_deferred).then_some(now_ms);
-                let timer = LauncherTimer {
-                    countdown_ms: countdown_started_at_ms,
-                    ..LauncherTimer::default()
-                };
-                self.launchers.push(Supervised { launcher, timer });
+                let timer = LauncherTimer { countdown_started_at_ms, ..LauncherTimer::default() };
+                self.launchers.push(SupervisedLauncher { launcher, timer });
             }
         }
-        self.exited_ms = None;
-        self.due_ms = Some(now_ms + POLL_MS);
+        self.all_exited_at_ms = None;
+        self.poll_at_ms = Some(now_ms + POLL_MS);
     }
 
     /// When [`GracefulStop::poll`] has work to do.
-    pub(in crate::shim) fn due_ms(&self) -> Option<u64> {
-        self.due_ms
+    pub(in crate::shim) fn due_at_ms(&self) -> Option<u64> {
+        self.poll_at_ms
     }
 
     /// Whether processes below the main processes may still be saving their state.
     pub(in crate::shim) fn is_waiting(&self) -> bool {
-        self.due_ms.is_some()
+        self.poll_at_ms.is_some()
     }
 
     /// Checks which processes have exited, and signals the launchers that are due.
     pub(in crate::shim) fn poll(&mut self, signal: i32) {
         let now_ms = sys::boot_ms();
-        if self.due_ms.is_none_or(|poll_at_ms| now_ms < poll_at_ms) {
+        if self.poll_at_ms.is_none_or(|poll_at_ms| now_ms < poll_at_ms) {
             return;
         }
         self.launchers.retain(|supervised| supervised.launcher.process.is_running());
-        self.launchers.retain_mut(|Supervised { launcher, timer }| {
+        self.launchers.retain_mut(|SupervisedLauncher { launcher, timer }| {
             let running_workers =
                 launcher.workers.iter().filter(|worker| worker.is_running()).count();
-            let action = timer.next(running_workers, launcher.workers.len(), now_ms);
+            let action = timer.advance(running_workers, launcher.workers.len(), now_ms);
             match action {
-                Action::Pause => process::send(launcher.process.pid, libc::SIGSTOP),
-                Action::Resume => process::send(launcher.process.pid, libc::SIGCONT),
-                Action::Release if launcher.is_deferred => {
-                    process::send(launcher.process.pid, signal);
+                LauncherAction::Pause => process::send_signal(launcher.process.pid, libc::SIGSTOP),
+                LauncherAction::Resume => process::send_signal(launcher.process.pid, libc::SIGCONT),
+                LauncherAction::Release if launcher.is_deferred => {
+                    process::send_signal(launcher.process.pid, signal);
                 }
-                Action::Release | Action::Wait => {}
+                LauncherAction::Release | LauncherAction::Wait => {}
             }
-            action != Action::Release
+            action != LauncherAction::Release
         });
-        self.awaited.retain(Target::is_running);
-        let is_over =
-            self.awaited.is_empty() && now_ms >= *self.exited_ms.get_or_insert(now_ms) + FLUSH_MS;
-        self.due_ms = (!is_over).then_some(now_ms + POLL_MS);
+        self.awaited_processes.retain(Target::is_running);
+        let is_over = self.awaited_processes.is_empty()
+            && now_ms >= *self.all_exited_at_ms.get_or_insert(now_ms) + LOG_FLUSH_GRACE_MS;
+        self.poll_at_ms = (!is_over).then_some(now_ms + POLL_MS);
     }
 }
 
@@ -195,20 +200,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_launcher_is_paused_before_it_kills_the_workers_that_still_save() {
+    fn a_launcher_is_paused_before_it_kills_workers_that_are_still_saving() {
         let worker_count = 2;
         let mut timer = LauncherTimer::default();
         for (running_workers, now_ms, action) in [
-            (2, 100_000, Action::Wait),
-            (1, 200_000, Action::Wait),
-            (1, 224_999, Action::Wait),
-            (1, 225_000, Action::Pause),
-            (1, 300_000, Action::Wait),
-            (0, 400_000, Action::Resume),
-            (0, 400_999, Action::Wait),
-            (0, 401_000, Action::Release),
+            (2, 100_000, LauncherAction::Wait),
+            (1, 200_000, LauncherAction::Wait),
+            (1, 224_999, LauncherAction::Wait),
+            (1, 225_000, LauncherAction::Pause),
+            (1, 300_000, LauncherAction::Wait),
+            (0, 400_000, LauncherAction::Resume),
+            (0, 400_999, LauncherAction::Wait),
+            (0, 401_000, LauncherAction::Release),
         ] {
-            assert_eq!(timer.next(running_workers, worker_count, now_ms), action, "at {now_ms} ms");
+            assert_eq!(
+                timer.advance(running_workers, worker_count, now_ms),
+                action,
+                "at {now_ms} ms"
+            );
         }
     }
 }

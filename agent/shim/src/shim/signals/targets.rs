@@ -2,13 +2,13 @@
 //!
 //! Here a *worker* is a child process of a launcher such as `torchrun`.
 
-use super::tree::{Disposition, Kind, Tree};
+use super::tree::{Disposition, ProcessKind, ProcessTree};
 
 /// A process, distinguished from a later one with the same id by its start time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Target {
     pub(super) pid: i32,
-    pub(super) started: u64,
+    pub(super) start_ticks: u64,
 }
 
 /// The processes that are ready to handle a checkpoint signal.
@@ -21,10 +21,10 @@ pub(super) struct CheckpointTargets {
 
 /// The processes of a task that get the stop signal, now or later.
 #[derive(Debug, Default)]
-pub(super) struct StopPlan {
+pub(super) struct StopTargets {
     /// The processes that get the signal now. Parents come first, so that a shell cannot start its
     /// next command.
-    pub(super) signalled: Vec<Target>,
+    pub(super) immediate: Vec<Target>,
     pub(super) launchers: Vec<Launcher>,
     /// Childless programs whose parent exits on the signal, and that would just exit too. They get
     /// no signal if another process handles it, since that process may write to them while it saves
@@ -46,27 +46,29 @@ pub(super) struct Launcher {
 
 /// The position of a process in its tree, which decides whether it gets the stop signal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Role {
+enum TreePosition {
     /// It is a main process or the worker of a launcher.
     Rank,
     /// Its parent exits on the signal.
-    Orphan,
+    BelowExitingParent,
     /// A shell with a trap waits for it, and may need it to run to completion.
     BelowTrap,
 }
 
-impl Tree {
-    fn target(&self) -> Target {
-        Target { pid: self.pid, started: self.started }
+impl ProcessTree {
+    fn root_target(&self) -> Target {
+        Target { pid: self.pid, start_ticks: self.start_ticks }
     }
 
     /// The children that a shell waits for. It cannot run a trap before they exit.
-    fn foreground(&self) -> impl Iterator<Item = &Tree> {
+    fn foreground_children(&self) -> impl Iterator<Item = &ProcessTree> {
         self.children.iter().filter(|child| !child.is_background)
     }
 
-    fn has_launcher(&self) -> bool {
-        self.children.iter().any(|child| child.kind == Kind::Launcher || child.has_launcher())
+    fn has_launcher_descendant(&self) -> bool {
+        self.children
+            .iter()
+            .any(|child| child.kind == ProcessKind::Launcher || child.has_launcher_descendant())
     }
 }
 
@@ -77,81 +79,98 @@ impl Tree {
 /// `is_user_signal` is true for USR1 and USR2. For other signals, the children of a plain program
 /// are not searched unless a launcher is among its descendants: libraries catch those signals only
 /// to exit.
-pub(super) fn checkpoint(tree: &Tree, is_user_signal: bool) -> CheckpointTargets {
+pub(super) fn select_for_checkpoint(tree: &ProcessTree, is_user_signal: bool) -> CheckpointTargets {
     let has_handler = tree.disposition == Disposition::Handles;
-    let children: Vec<&Tree> = match tree.kind {
-        Kind::Shell if has_handler => tree.foreground().collect(),
-        Kind::Program if has_handler => Vec::new(),
-        Kind::Program if !is_user_signal && !tree.has_launcher() => Vec::new(),
-        Kind::Shell | Kind::Launcher | Kind::Mpi | Kind::Program => tree.children.iter().collect(),
+    let children: Vec<&ProcessTree> = match tree.kind {
+        ProcessKind::Shell if has_handler => tree.foreground_children().collect(),
+        ProcessKind::Program if has_handler => Vec::new(),
+        ProcessKind::Program if !is_user_signal && !tree.has_launcher_descendant() => Vec::new(),
+        ProcessKind::Shell | ProcessKind::Launcher | ProcessKind::Mpi | ProcessKind::Program => {
+            tree.children.iter().collect()
+        }
     };
     let child_selections: Vec<_> =
-        children.iter().map(|child| checkpoint(child, is_user_signal)).collect();
-    let is_target = has_handler && matches!(tree.kind, Kind::Shell | Kind::Program);
+        children.iter().map(|child| select_for_checkpoint(child, is_user_signal)).collect();
+    let is_target = has_handler && matches!(tree.kind, ProcessKind::Shell | ProcessKind::Program);
     let is_complete = match tree.kind {
         // The shell may be between its `trap` and its next command, which may be the program that
         // saves.
-        Kind::Shell if tree.children.is_empty() => false,
+        ProcessKind::Shell if tree.children.is_empty() => false,
         _ if child_selections.is_empty() => is_target,
-        Kind::Launcher | Kind::Mpi => child_selections.iter().all(|child| child.is_complete),
-        Kind::Shell | Kind::Program => child_selections.iter().any(|child| child.is_complete),
+        ProcessKind::Launcher | ProcessKind::Mpi => {
+            child_selections.iter().all(|child| child.is_complete)
+        }
+        ProcessKind::Shell | ProcessKind::Program => {
+            child_selections.iter().any(|child| child.is_complete)
+        }
     };
-    let own_target = is_target.then(|| tree.target());
+    let own_target = is_target.then(|| tree.root_target());
     let targets =
         own_target.into_iter().chain(child_selections.into_iter().flat_map(|child| child.targets));
     CheckpointTargets { targets: targets.collect(), is_complete }
 }
 
 /// Selects the program of each rank for the stop signal, at any depth below the main process.
-pub(super) fn stop_ranks(trees: &[Tree]) -> StopPlan {
-    let mut stop_targets = StopPlan::default();
-    trees.iter().for_each(|tree| stop_targets.add(tree, Role::Rank));
+pub(super) fn select_for_stop(trees: &[ProcessTree]) -> StopTargets {
+    let mut stop_targets = StopTargets::default();
+    trees.iter().for_each(|tree| stop_targets.add_tree(tree, TreePosition::Rank));
     if !stop_targets.is_handled {
-        stop_targets.signalled.append(&mut stop_targets.bystanders);
+        stop_targets.immediate.append(&mut stop_targets.bystanders);
     }
     stop_targets
 }
 
 /// Selects the launchers for `stop.to: all`. They get the signal after their workers have exited,
 /// while all other processes get it immediately.
-pub(super) fn defer_launchers(trees: &[Tree]) -> StopPlan {
-    let mut stop_targets = StopPlan::default();
+pub(super) fn select_deferred_launchers(trees: &[ProcessTree]) -> StopTargets {
+    let mut stop_targets = StopTargets::default();
     let is_deferred = true;
     trees.iter().for_each(|tree| stop_targets.add_all_launchers(tree, is_deferred));
     stop_targets
 }
 
-impl StopPlan {
-    fn add(&mut self, tree: &Tree, position: Role) {
+impl StopTargets {
+    fn add_tree(&mut self, tree: &ProcessTree, position: TreePosition) {
         let is_deferred = true;
-        if self.add_launcher(tree, is_deferred) {
-            return tree.children.iter().for_each(|worker| self.add(worker, Role::Rank));
+        if self.try_add_launcher(tree, is_deferred) {
+            return tree
+                .children
+                .iter()
+                .for_each(|worker| self.add_tree(worker, TreePosition::Rank));
         }
-        if tree.disposition != Disposition::Exits && tree.kind != Kind::Launcher {
+        if tree.disposition != Disposition::Exits && tree.kind != ProcessKind::Launcher {
             return self.add_survivor(tree, position);
         }
-        let is_bystander = tree.kind == Kind::Program && tree.children.is_empty();
+        let is_bystander = tree.kind == ProcessKind::Program && tree.children.is_empty();
         match position {
-            Role::BelowTrap if tree.kind != Kind::Launcher => {}
-            Role::Orphan if is_bystander => self.bystanders.push(tree.target()),
-            Role::Rank | Role::Orphan | Role::BelowTrap => self.signalled.push(tree.target()),
+            TreePosition::BelowTrap if tree.kind != ProcessKind::Launcher => {}
+            TreePosition::BelowExitingParent if is_bystander => {
+                self.bystanders.push(tree.root_target())
+            }
+            TreePosition::Rank | TreePosition::BelowExitingParent | TreePosition::BelowTrap => {
+                self.immediate.push(tree.root_target())
+            }
         }
-        let position = if position == Role::BelowTrap { position } else { Role::Orphan };
-        tree.children.iter().for_each(|child| self.add(child, position));
+        let position = if position == TreePosition::BelowTrap {
+            position
+        } else {
+            TreePosition::BelowExitingParent
+        };
+        tree.children.iter().for_each(|child| self.add_tree(child, position));
     }
 
     /// Adds a process that survives the signal, because it handles or ignores it. Such a process is
     /// responsible for its children, except for the foreground children of a shell.
-    fn add_survivor(&mut self, tree: &Tree, position: Role) {
+    fn add_survivor(&mut self, tree: &ProcessTree, position: TreePosition) {
         let has_handler = tree.disposition == Disposition::Handles;
         self.is_handled |= has_handler;
         // Helpers such as Python's resource tracker ignore the signal, and are not waited for.
-        if has_handler || position == Role::Rank {
-            self.signalled.push(tree.target());
+        if has_handler || position == TreePosition::Rank {
+            self.immediate.push(tree.root_target());
         }
         for child in &tree.children {
-            if tree.kind == Kind::Shell && !child.is_background {
-                self.add(child, Role::BelowTrap);
+            if tree.kind == ProcessKind::Shell && !child.is_background {
+                self.add_tree(child, TreePosition::BelowTrap);
             } else {
                 let is_deferred = false;
                 self.add_all_launchers(child, is_deferred);
@@ -159,18 +178,18 @@ impl StopPlan {
         }
     }
 
-    fn add_all_launchers(&mut self, tree: &Tree, is_deferred: bool) {
-        self.add_launcher(tree, is_deferred);
+    fn add_all_launchers(&mut self, tree: &ProcessTree, is_deferred: bool) {
+        self.try_add_launcher(tree, is_deferred);
         tree.children.iter().for_each(|child| self.add_all_launchers(child, is_deferred));
     }
 
     /// Adds the root of `tree` if it is a launcher that has started workers. Returns whether it was
     /// added.
-    fn add_launcher(&mut self, tree: &Tree, is_deferred: bool) -> bool {
-        let has_workers = tree.kind == Kind::Launcher && !tree.children.is_empty();
+    fn try_add_launcher(&mut self, tree: &ProcessTree, is_deferred: bool) -> bool {
+        let has_workers = tree.kind == ProcessKind::Launcher && !tree.children.is_empty();
         if has_workers {
-            let workers = tree.children.iter().map(Tree::target).collect();
-            self.launchers.push(Launcher { process: tree.target(), workers, is_deferred });
+            let workers = tree.children.iter().map(ProcessTree::root_target).collect();
+            self.launchers.push(Launcher { process: tree.root_target(), workers, is_deferred });
         }
         has_workers
     }
@@ -179,25 +198,25 @@ impl StopPlan {
 #[cfg(test)]
 mod tests {
     use super::Disposition::{Exits, Handles, Ignores};
-    use super::Kind::{Launcher, Mpi, Program, Shell};
+    use super::ProcessKind::{Launcher, Mpi, Program, Shell};
     use super::*;
 
     fn tree(
         pid: i32,
-        kind: Kind,
+        kind: ProcessKind,
         disposition: Disposition,
-        children: impl Into<Vec<Tree>>,
-    ) -> Tree {
+        children: impl Into<Vec<ProcessTree>>,
+    ) -> ProcessTree {
         let children = children.into();
-        Tree { pid, started: 0, kind, disposition, is_background: false, children }
+        ProcessTree { pid, start_ticks: 0, kind, disposition, is_background: false, children }
     }
 
-    fn program(pid: i32, disposition: Disposition) -> Tree {
+    fn program(pid: i32, disposition: Disposition) -> ProcessTree {
         tree(pid, Program, disposition, [])
     }
 
-    fn background(tree: Tree) -> Tree {
-        Tree { is_background: true, ..tree }
+    fn background(tree: ProcessTree) -> ProcessTree {
+        ProcessTree { is_background: true, ..tree }
     }
 
     fn pids(targets: &[Target]) -> Vec<i32> {
@@ -207,7 +226,7 @@ mod tests {
     #[test]
     fn a_checkpoint_signal_goes_to_the_topmost_handlers_that_are_not_launchers() {
         let handler_with_loader = |pid| tree(pid, Program, Handles, [program(pid + 10, Handles)]);
-        let launcher = |workers: Vec<Tree>| tree(2, Launcher, Handles, workers);
+        let launcher = |workers: Vec<ProcessTree>| tree(2, Launcher, Handles, workers);
         for (rank_tree, expected_pids, is_complete) in [
             (program(1, Exits), vec![], false),
             (program(1, Ignores), vec![], false),
@@ -223,7 +242,7 @@ mod tests {
             (tree(1, Shell, Handles, [background(program(2, Handles))]), vec![1], true),
         ] {
             let is_user_signal = true;
-            let selection = checkpoint(&rank_tree, is_user_signal);
+            let selection = select_for_checkpoint(&rank_tree, is_user_signal);
             assert_eq!(
                 (pids(&selection.targets), selection.is_complete),
                 (expected_pids, is_complete),
@@ -233,9 +252,9 @@ mod tests {
     }
 
     #[test]
-    fn term_as_a_checkpoint_signal_spares_the_data_loaders_that_catch_it() {
-        let sigusr1_pids = |tree: &Tree| pids(&checkpoint(tree, true).targets);
-        let sigterm_pids = |tree: &Tree| pids(&checkpoint(tree, false).targets);
+    fn sigterm_as_a_checkpoint_signal_skips_data_loaders_that_catch_it() {
+        let sigusr1_pids = |tree: &ProcessTree| pids(&select_for_checkpoint(tree, true).targets);
+        let sigterm_pids = |tree: &ProcessTree| pids(&select_for_checkpoint(tree, false).targets);
         let worker = tree(3, Program, Exits, [program(4, Handles)]);
         assert_eq!(sigusr1_pids(&worker), [4]);
         assert!(sigterm_pids(&worker).is_empty());
@@ -261,13 +280,13 @@ mod tests {
             (tree(1, Shell, Exits, [launcher.clone(), tee]), vec![1, 3, 4], vec![(2, true)]),
             (tree(1, Shell, Handles, [background(launcher)]), vec![1], vec![(2, false)]),
         ] {
-            let stop_targets = stop_ranks(std::slice::from_ref(&rank_tree));
+            let stop_targets = select_for_stop(std::slice::from_ref(&rank_tree));
             let selected_launchers = stop_targets
                 .launchers
                 .iter()
                 .map(|launcher| (launcher.process.pid, launcher.is_deferred));
             assert_eq!(
-                (pids(&stop_targets.signalled), selected_launchers.collect()),
+                (pids(&stop_targets.immediate), selected_launchers.collect()),
                 (expected_pids, expected_launchers),
                 "{rank_tree:?}"
             );

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use yard_agent_base::process::{self, ProcessStat};
 use yard_agent_sys as sys;
 use yard_common::spec::interpreter::Interpreter;
-use yard_core::launch::{Program, Word};
+use yard_core::launch::{Argument, Program};
 
 /// The maximum number of processes that are examined, breadth-first from the main processes.
 const PROCESSES_MAX: usize = 1_024;
@@ -32,12 +32,12 @@ const LAUNCHERS: [&str; 11] = [
 const WRAPPERS: [&str; 8] =
     ["uv", "uvx", "pixi", "timeout", "sudo", "tini", "dumb-init", "catatonit"];
 /// Launchers and daemons of MPI, without a suffix such as `.openmpi`.
-const MPI: [&str; 7] =
+const MPI_PROGRAMS: [&str; 7] =
     ["mpirun", "mpiexec", "orterun", "orted", "prterun", "prted", "hydra_pmi_proxy"];
 
 /// The kind of program that a process runs, as far as signals are concerned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum ProcessKind {
     /// A shell. Without a trap it exits on a signal and does not forward it.
     Shell,
     /// `torchrun`, `accelerate`, `deepspeed`, or a wrapper such as `uv run`.
@@ -61,31 +61,31 @@ pub(super) enum Disposition {
 
 /// A process and its descendants.
 #[derive(Clone, Debug)]
-pub(super) struct Tree {
+pub(super) struct ProcessTree {
     pub(super) pid: i32,
     /// When it started, in ticks since the boot.
-    pub(super) started: u64,
-    pub(super) kind: Kind,
+    pub(super) start_ticks: u64,
+    pub(super) kind: ProcessKind,
     pub(super) disposition: Disposition,
     /// Whether a shell started it with `&`.
     pub(super) is_background: bool,
-    pub(super) children: Vec<Tree>,
+    pub(super) children: Vec<ProcessTree>,
 }
 
 /// The signal masks of a process.
 #[derive(Clone, Copy, Debug, Default)]
-struct Masks {
+struct SignalMasks {
     caught: u64,
     ignored: u64,
     blocked: u64,
 }
 
 /// Reads the trees below these children of the shim. Children that have exited are skipped.
-pub(super) fn read(root_pids: &[i32], signal: i32, program: &Program) -> Vec<Tree> {
-    let mut stats = process::all();
-    stats.retain(|_, stat| !stat.zombie);
+pub(super) fn read_trees(root_pids: &[i32], signal: i32, program: &Program) -> Vec<ProcessTree> {
+    let mut stats = process::all_processes();
+    stats.retain(|_, stat| !stat.is_zombie);
     let mut children: BTreeMap<i32, Vec<i32>> = BTreeMap::new();
-    stats.iter().for_each(|(pid, stat)| children.entry(stat.parent).or_default().push(*pid));
+    stats.iter().for_each(|(pid, stat)| children.entry(stat.parent_pid).or_default().push(*pid));
     // The id of a child that was reaped may belong to a foreign process by now.
     let shim_children = children.get(&(std::process::id() as i32)).map_or(&[][..], Vec::as_slice);
     let root_pids: Vec<i32> =
@@ -100,9 +100,9 @@ pub(super) fn read(root_pids: &[i32], signal: i32, program: &Program) -> Vec<Tre
     pids.truncate(PROCESSES_MAX.max(root_pids.len()));
     let command_lines = sys::command_lines(&pids).into_iter().chain(std::iter::repeat(Vec::new()));
     let command_lines = pids.into_iter().zip(command_lines).collect();
-    let job_has_trap = job_texts(program).any(|text| has_trap(text, signal));
-    let reader = Reader { stats, children, lines: command_lines, signal };
-    root_pids.iter().filter_map(|pid| reader.tree(*pid, job_has_trap, 0)).collect()
+    let job_has_trap = command_texts(program).any(|text| has_trap(text, signal));
+    let reader = TreeReader { stats, children, command_lines, signal };
+    root_pids.iter().filter_map(|pid| reader.read_tree(*pid, job_has_trap, 0)).collect()
 }
 
 /// The name of a signal without `SIG`, as in job files.
@@ -110,46 +110,51 @@ pub(super) fn signal_name(signal: i32) -> &'static str {
     Signal::try_from(signal).map_or("", |signal| signal.as_str().trim_start_matches("SIG"))
 }
 
-struct Reader {
+struct TreeReader {
     stats: BTreeMap<i32, ProcessStat>,
     children: BTreeMap<i32, Vec<i32>>,
-    lines: BTreeMap<i32, Vec<String>>,
+    command_lines: BTreeMap<i32, Vec<String>>,
     signal: i32,
 }
 
-impl Reader {
+impl TreeReader {
     /// Reads the tree of process `pid`. `script_has_trap` is whether the script of its parent, or
     /// the job's command for a root, is known to trap the signal.
-    fn tree(&self, pid: i32, script_has_trap: bool, depth: usize) -> Option<Tree> {
-        let (stat, command_line) = self.stats.get(&pid).zip(self.lines.get(&pid))?;
-        let masks = Masks::of(pid)?;
+    fn read_tree(&self, pid: i32, script_has_trap: bool, depth: usize) -> Option<ProcessTree> {
+        let (stat, command_line) = self.stats.get(&pid).zip(self.command_lines.get(&pid))?;
+        let masks = SignalMasks::read(pid)?;
         let kind = if command_line.is_empty() {
-            kind_of(&[process::name(pid)?])
+            classify_command(&[process::name(pid)?])
         } else {
-            kind_of(command_line)
+            classify_command(command_line)
         };
         // A fork has the command line of its parent, but only a subshell does the same work.
-        let kind = if stat.is_fork && kind != Kind::Shell { Kind::Program } else { kind };
-        let script_has_trap = script_has_trap && (depth == 0 || stat.is_fork)
+        let kind = if stat.is_fork_without_exec && kind != ProcessKind::Shell {
+            ProcessKind::Program
+        } else {
+            kind
+        };
+        let script_has_trap = script_has_trap && (depth == 0 || stat.is_fork_without_exec)
             || command_line.iter().any(|argument| has_trap(argument, self.signal));
         let has_handler = match kind {
-            Kind::Shell => masks.shell_traps(self.signal, script_has_trap),
-            Kind::Launcher | Kind::Mpi | Kind::Program => {
-                masks.handles(self.signal) || waits_for_signals(pid)
+            ProcessKind::Shell => masks.is_trapped_by_shell(self.signal, script_has_trap),
+            ProcessKind::Launcher | ProcessKind::Mpi | ProcessKind::Program => {
+                masks.is_handled(self.signal) || is_in_sigwait(pid)
             }
         };
         let disposition = if has_handler {
             Disposition::Handles
-        } else if mask_has(masks.ignored, self.signal) {
+        } else if mask_contains(masks.ignored, self.signal) {
             Disposition::Ignores
         } else {
             Disposition::Exits
         };
         let children = self.children.get(&pid).filter(|_| depth < DEPTH_MAX).into_iter().flatten();
-        let children = children.filter_map(|child| self.tree(*child, script_has_trap, depth + 1));
-        Some(Tree {
+        let children =
+            children.filter_map(|child| self.read_tree(*child, script_has_trap, depth + 1));
+        Some(ProcessTree {
             pid,
-            started: stat.started,
+            start_ticks: stat.start_ticks,
             kind,
             disposition,
             is_background: masks.is_background(kind),
@@ -158,15 +163,15 @@ impl Reader {
     }
 }
 
-impl Masks {
-    fn of(pid: i32) -> Option<Masks> {
+impl SignalMasks {
+    fn read(pid: i32) -> Option<SignalMasks> {
         let status = std::fs::read(format!("/proc/{pid}/status")).ok()?;
         let status = String::from_utf8_lossy(&status);
         let parse_mask = |name: &str| {
             let hex = status.lines().find_map(|line| line.strip_prefix(name));
             hex.and_then(|hex| u64::from_str_radix(hex.trim(), 16).ok()).unwrap_or(0)
         };
-        Some(Masks {
+        Some(SignalMasks {
             caught: parse_mask("SigCgt:"),
             ignored: parse_mask("SigIgn:"),
             blocked: parse_mask("SigBlk:"),
@@ -176,51 +181,56 @@ impl Masks {
     /// Whether the process catches the signal, or blocks it to collect it with `sigwait` or
     /// `signalfd`. C libraries briefly block all signals whenever they start a thread or a process,
     /// so a mask that also blocks SIGSYS does not count.
-    fn handles(self, signal: i32) -> bool {
-        mask_has(self.caught, signal)
-            || mask_has(self.blocked, signal) && !mask_has(self.blocked, libc::SIGSYS)
+    fn is_handled(self, signal: i32) -> bool {
+        mask_contains(self.caught, signal)
+            || mask_contains(self.blocked, signal) && !mask_contains(self.blocked, libc::SIGSYS)
     }
 
     /// Whether a shell has a trap for the signal. Shells catch INT without a trap, and bash catches
     /// every fatal signal, including SIGSYS, once it has an EXIT trap. They still exit on these
     /// signals, so in these cases only the script shows a real trap.
-    fn shell_traps(self, signal: i32, script_has_trap: bool) -> bool {
-        let is_ambiguous = signal == libc::SIGINT || mask_has(self.caught, libc::SIGSYS);
-        mask_has(self.caught, signal) && (script_has_trap || !is_ambiguous)
+    fn is_trapped_by_shell(self, signal: i32, script_has_trap: bool) -> bool {
+        let is_ambiguous = signal == libc::SIGINT || mask_contains(self.caught, libc::SIGSYS);
+        mask_contains(self.caught, signal) && (script_has_trap || !is_ambiguous)
     }
 
     /// Whether a shell started the process with `&`. POSIX shells start background commands with
     /// INT and QUIT ignored. Only one of them is checked, because bash always ignores QUIT, and
     /// other programs often install a handler for INT.
-    fn is_background(self, kind: Kind) -> bool {
-        mask_has(self.ignored, if kind == Kind::Shell { libc::SIGINT } else { libc::SIGQUIT })
+    fn is_background(self, kind: ProcessKind) -> bool {
+        mask_contains(
+            self.ignored,
+            if kind == ProcessKind::Shell { libc::SIGINT } else { libc::SIGQUIT },
+        )
     }
 }
 
-fn mask_has(mask: u64, signal: i32) -> bool {
+fn mask_contains(mask: u64, signal: i32) -> bool {
     mask >> (signal - 1).clamp(0, 63) & 1 == 1
 }
 
 /// Whether a process is in `sigwait`, during which the kernel shows its signals as unblocked.
-fn waits_for_signals(pid: i32) -> bool {
+fn is_in_sigwait(pid: i32) -> bool {
     let kernel_function = std::fs::read_to_string(format!("/proc/{pid}/wchan"));
     kernel_function.is_ok_and(|kernel_function| kernel_function.contains("sigtimedwait"))
 }
 
-fn kind_of(command_line: &[String]) -> Kind {
+fn classify_command(command_line: &[String]) -> ProcessKind {
     let base_name = |path: &str| path.rsplit('/').next().unwrap_or_default().to_string();
-    let Some((executable, arguments)) = command_line.split_first() else { return Kind::Program };
+    let Some((executable, arguments)) = command_line.split_first() else {
+        return ProcessKind::Program;
+    };
     let name = match Interpreter::of(executable) {
-        Some(interpreter) if interpreter.is_shell() => return Kind::Shell,
+        Some(interpreter) if interpreter.is_shell() => return ProcessKind::Shell,
         Some(interpreter) if interpreter.is_python() => base_name(python_program(arguments)),
         Some(_) | None => base_name(executable),
     };
     if LAUNCHERS.contains(&name.as_str()) || WRAPPERS.contains(&name.as_str()) {
-        Kind::Launcher
-    } else if MPI.contains(&name.split('.').next().unwrap_or_default()) {
-        Kind::Mpi
+        ProcessKind::Launcher
+    } else if MPI_PROGRAMS.contains(&name.split('.').next().unwrap_or_default()) {
+        ProcessKind::Mpi
     } else {
-        Kind::Program
+        ProcessKind::Program
     }
 }
 
@@ -239,10 +249,10 @@ fn python_program(arguments: &[String]) -> &str {
 }
 
 /// The arguments and the script of a job's command, any of which may be shell code.
-fn job_texts(program: &Program) -> impl Iterator<Item = &str> {
-    let words = program.words.iter().filter_map(|word| match word {
-        Word::Text(text) | Word::Template(text) => Some(&**text),
-        Word::Script => None,
+fn command_texts(program: &Program) -> impl Iterator<Item = &str> {
+    let words = program.arguments.iter().filter_map(|word| match word {
+        Argument::Text(text) | Argument::Template(text) => Some(&**text),
+        Argument::Script => None,
     });
     words.chain(program.script.as_ref().map(|script| &*script.text))
 }
@@ -252,7 +262,7 @@ fn has_trap(script: &str, signal: i32) -> bool {
     let name = signal_name(signal);
     let number = signal.to_string();
     let is_signal = |word: &String| word.trim_start_matches("SIG") == name || *word == number;
-    let commands = simple_commands(script);
+    let commands = split_commands(script);
     commands.iter().any(|words| {
         // Skip `trap` and its action.
         let mut trap_signals = words.iter().skip_while(|word| *word != "TRAP").skip(2);
@@ -262,7 +272,7 @@ fn has_trap(script: &str, signal: i32) -> bool {
 
 /// Splits a shell script into commands, and each command into words in upper case. Quoted text
 /// stays within one word.
-fn simple_commands(script: &str) -> Vec<Vec<String>> {
+fn split_commands(script: &str) -> Vec<Vec<String>> {
     let mut commands = Vec::new();
     let mut words = Vec::new();
     let mut word = String::new();
@@ -298,19 +308,19 @@ mod tests {
     #[test]
     fn launchers_are_recognized_however_they_are_called() {
         for (command_line, kind) in [
-            ("/env/bin/python3.12 /env/bin/torchrun a.py", Kind::Launcher),
-            ("python -u -X dev -m torch.distributed.run a.py", Kind::Launcher),
-            ("python3 -mtorch.distributed.launch a.py", Kind::Launcher),
-            ("/env/bin/python -u -m deepspeed.launcher.launch a.py", Kind::Launcher),
-            ("python /env/bin/accelerate launch a.py", Kind::Launcher),
-            ("uv run a.py", Kind::Launcher),
-            ("/usr/bin/mpirun.openmpi ./a", Kind::Mpi),
-            ("/bin/bash /env/bin/torchrun", Kind::Shell),
-            ("python -u train.py --launcher torchrun", Kind::Program),
-            ("python deepspeed.py", Kind::Program),
+            ("/env/bin/python3.12 /env/bin/torchrun a.py", ProcessKind::Launcher),
+            ("python -u -X dev -m torch.distributed.run a.py", ProcessKind::Launcher),
+            ("python3 -mtorch.distributed.launch a.py", ProcessKind::Launcher),
+            ("/env/bin/python -u -m deepspeed.launcher.launch a.py", ProcessKind::Launcher),
+            ("python /env/bin/accelerate launch a.py", ProcessKind::Launcher),
+            ("uv run a.py", ProcessKind::Launcher),
+            ("/usr/bin/mpirun.openmpi ./a", ProcessKind::Mpi),
+            ("/bin/bash /env/bin/torchrun", ProcessKind::Shell),
+            ("python -u train.py --launcher torchrun", ProcessKind::Program),
+            ("python deepspeed.py", ProcessKind::Program),
         ] {
             let words: Vec<String> = command_line.split(' ').map(String::from).collect();
-            assert_eq!(kind_of(&words), kind, "{command_line}");
+            assert_eq!(classify_command(&words), kind, "{command_line}");
         }
     }
 
@@ -330,8 +340,8 @@ mod tests {
 
     #[test]
     fn a_momentary_block_of_all_signals_is_not_a_handler() {
-        let masks_with_blocked = |blocked| Masks { blocked, ..Masks::default() };
-        assert!(masks_with_blocked(1 << (libc::SIGUSR1 - 1)).handles(libc::SIGUSR1));
-        assert!(!masks_with_blocked(u64::MAX).handles(libc::SIGUSR1));
+        let masks_with_blocked = |blocked| SignalMasks { blocked, ..SignalMasks::default() };
+        assert!(masks_with_blocked(1 << (libc::SIGUSR1 - 1)).is_handled(libc::SIGUSR1));
+        assert!(!masks_with_blocked(u64::MAX).is_handled(libc::SIGUSR1));
     }
 }

@@ -2,8 +2,8 @@
 //! output, one for its undeclared files, and one for its logs.
 
 use super::unsaved::Problem;
-use super::upload::{Item, Source, Uploader};
-use super::{Attempt, blocking, only_copies};
+use super::upload::{CopyItem, CopySource, Uploader};
+use super::{Attempt, run_blocking, uncopied_data};
 use crate::limits::{CODE_BYTES_MAX, CODE_FILES_MAX, FILES_DEPTH_MAX, OUTPUT_NOTE_BYTES_MAX};
 use crate::session::Shared;
 use crate::session::data::list_outputs;
@@ -14,11 +14,11 @@ use std::ops::ControlFlow;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::{fs, io};
-use yard_agent_base::logs::{AttemptLogs, Writer};
-use yard_agent_base::output_record::Record;
-use yard_agent_base::output_size::size_of;
+use yard_agent_base::logs::{AttemptLogs, WriterId};
+use yard_agent_base::output_record::OutputRecord;
+use yard_agent_base::output_size::directory_size;
 use yard_agent_base::paths::Paths;
-use yard_agent_base::tree::{Entry, Root, WalkEvent, stat_at, walk};
+use yard_agent_base::tree::{TreeEntry, WalkEvent, WalkRoot, stat_at, walk};
 use yard_agent_sys::wall_ms;
 use yard_common::id::{AttemptNumber, JobId};
 use yard_proto::EVACUATED_LOGS;
@@ -26,54 +26,60 @@ use yard_proto::internal::OutputSizes;
 use yard_runtime::digest::{Hash, Sha256};
 
 /// The copies that one attempt needs.
-struct Plan {
-    outputs: Vec<Item>,
-    logs: Item,
+struct AttemptCopies {
+    outputs: Vec<CopyItem>,
+    logs: CopyItem,
     /// The listing of the outputs that `yard show` prints. It is stored with the logs.
     listing: OutputSizes,
 }
 
 /// A summary of the files of one attempt.
-pub(super) struct Contents {
-    pub(super) bytes: u64,
+pub(super) struct ContentSummary {
+    pub(super) size_bytes: u64,
     /// Changes whenever a file changes.
     pub(super) version: Hash,
 }
 
-impl Plan {
+impl AttemptCopies {
     /// Returns `None` if the job wrote nothing.
-    fn contents(&self) -> Option<Contents> {
+    fn summarize(&self) -> Option<ContentSummary> {
         let items = || self.outputs.iter().chain([&self.logs]);
         let mut versions: Vec<&[u8]> = items().map(|item| &item.version[..]).collect();
         versions.sort_unstable();
         let bytes = items().map(|item| item.size_bytes).fold(0, u64::saturating_add);
-        items().any(|item| !item.is_empty).then(|| Contents { bytes, version: digest(&versions) })
+        items()
+            .any(|item| !item.is_empty)
+            .then(|| ContentSummary { size_bytes: bytes, version: digest(&versions) })
     }
 }
 
 /// Summarizes an attempt's files; `None` if it has none, or they have expired.
-pub(super) fn contents(paths: &Paths, attempt: Attempt) -> io::Result<Option<Contents>> {
-    Ok(plan(paths, attempt, wall_ms())?.and_then(|copies| copies.contents()))
+pub(super) fn summarize_contents(
+    paths: &Paths,
+    attempt: Attempt,
+) -> io::Result<Option<ContentSummary>> {
+    Ok(required_copies(paths, attempt, wall_ms())?.and_then(|copies| copies.summarize()))
 }
 
 /// All attempts that have a log directory, sorted.
-pub(super) fn list(paths: &Paths) -> io::Result<Vec<Attempt>> {
+pub(super) fn list_attempts(paths: &Paths) -> io::Result<Vec<Attempt>> {
     let mut attempts = Vec::new();
-    for name in names_in(&paths.logs())? {
+    for name in list_names(&paths.logs_root())? {
         let Ok(job) = name.parse().map(JobId) else { continue };
         let parse_attempt = |name: &String| {
             let (task, attempt) = name.split_once('.')?;
             let attempt = AttemptNumber(attempt.parse().ok()?);
             Some(Attempt { job, task: task.parse().ok()?, attempt })
         };
-        attempts.extend(names_in(&paths.logs().join(name))?.iter().filter_map(parse_attempt));
+        attempts
+            .extend(list_names(&paths.logs_root().join(name))?.iter().filter_map(parse_attempt));
     }
     attempts.sort_unstable();
     Ok(attempts)
 }
 
 /// The names in a directory. A missing directory counts as empty.
-pub(super) fn names_in(directory: &Path) -> io::Result<Vec<String>> {
+pub(super) fn list_names(directory: &Path) -> io::Result<Vec<String>> {
     let entries = match fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries?,
@@ -84,28 +90,29 @@ pub(super) fn names_in(directory: &Path) -> io::Result<Vec<String>> {
 /// Whether an attempt has an output that is too large to be copied automatically after the attempt;
 /// `None` if the attempt may still be running. Those copies have the same limits as code bundles.
 pub(super) fn has_large_output(paths: &Paths, attempt: Attempt) -> Option<bool> {
-    let Some(record) = Record::read(&attempt.directory(paths)) else {
+    let Some(record) = OutputRecord::read(&attempt.directory(paths)) else {
         let has_assignment =
             yard_agent_base::logs::Retention::new(paths).has_assignment(attempt.job);
         return (!has_assignment).then_some(false);
     };
     let outputs_dir = paths.outputs(attempt.job, attempt.task, attempt.attempt);
-    let mut sizes = record.outputs.iter().map(|output| size_of(&outputs_dir.join(&output.name)));
-    let is_released = !paths.shim(record.assignment).exists();
+    let mut sizes =
+        record.outputs.iter().map(|output| directory_size(&outputs_dir.join(&output.name)));
+    let is_released = !paths.shim_dir(record.assignment).exists();
     is_released.then(|| {
-        sizes.any(|size| size.bytes > CODE_BYTES_MAX || size.files as usize > CODE_FILES_MAX)
+        sizes.any(|size| size.bytes > CODE_BYTES_MAX || size.file_count as usize > CODE_FILES_MAX)
     })
 }
 
 /// Copies the files of an attempt, and returns the problems that left data unsaved.
-pub(super) async fn copy(
+pub(super) async fn copy_attempt(
     shared: &Shared,
     uploader: &Uploader<'_>,
     attempt: Attempt,
 ) -> Vec<Problem> {
     let paths = shared.paths.clone();
     let job = attempt.job;
-    let copies = match blocking(move || plan(&paths, attempt, wall_ms())).await {
+    let copies = match run_blocking(move || required_copies(&paths, attempt, wall_ms())).await {
         Ok(Some(copies)) => copies,
         Ok(None) => return Vec::new(),
         Err(error) => {
@@ -113,12 +120,12 @@ pub(super) async fn copy(
             return vec![Problem::temporary(Some(job), 0, reason)];
         }
     };
-    let contents = copies.contents();
-    let Plan { outputs, mut logs, mut listing } = copies;
-    let describe_failure = |subject: &str, item: &Item, cause: Problem| Problem {
+    let contents = copies.summarize();
+    let AttemptCopies { outputs, mut logs, mut listing } = copies;
+    let describe_failure = |subject: &str, item: &CopyItem, cause: Problem| Problem {
         job: Some(job),
-        bytes: item.size_bytes,
-        why: format!("cannot copy {subject} of job {job}: {}", cause.why),
+        unsaved_bytes: item.size_bytes,
+        reason: format!("cannot copy {subject} of job {job}: {}", cause.reason),
         ..cause
     };
     let mut problems = Vec::new();
@@ -129,7 +136,7 @@ pub(super) async fn copy(
         let rows = listing.outputs.iter_mut().chain(&mut listing.undeclared);
         for row in rows.filter(|row| row.name == item.name) {
             row.copy_problem =
-                cause.why[..cause.why.floor_char_boundary(OUTPUT_NOTE_BYTES_MAX)].into();
+                cause.reason[..cause.reason.floor_char_boundary(OUTPUT_NOTE_BYTES_MAX)].into();
         }
         problems.push(describe_failure(&format!("output {}", item.name), &item, cause));
     }
@@ -144,7 +151,7 @@ pub(super) async fn copy(
     {
         let paths = shared.paths.clone();
         let save_receipt =
-            blocking(move || only_copies::save_receipt(&paths, attempt, &contents.version));
+            run_blocking(move || uncopied_data::save_receipt(&paths, attempt, &contents.version));
         if let Err(error) = save_receipt.await {
             tracing::warn!(%job, %error, "cannot record that a job's results were copied");
         }
@@ -153,7 +160,11 @@ pub(super) async fn copy(
 }
 
 /// Lists the copies that an attempt needs; `None` if its files have expired or were removed.
-fn plan(paths: &Paths, attempt: Attempt, now_wall_ms: u64) -> io::Result<Option<Plan>> {
+fn required_copies(
+    paths: &Paths,
+    attempt: Attempt,
+    now_wall_ms: u64,
+) -> io::Result<Option<AttemptCopies>> {
     let directory = attempt.directory(paths);
     let mut listing = list_outputs(paths, attempt.job, (attempt.task, attempt.attempt));
     let until_wall_ms = listing.until_wall_ms;
@@ -162,11 +173,11 @@ fn plan(paths: &Paths, attempt: Attempt, now_wall_ms: u64) -> io::Result<Option<
     }
     listing.is_held = false;
     listing.outputs.iter_mut().for_each(|row| row.copy_problem.clear());
-    let record = Record::read(&directory);
+    let record = OutputRecord::read(&directory);
     let outputs_dir = paths.outputs(attempt.job, attempt.task, attempt.attempt);
     let allocation_id = record.as_ref().map_or(0, |record| record.assignment.allocation.0);
     let mut outputs = Vec::new();
-    for name in names_in(&outputs_dir)? {
+    for name in list_names(&outputs_dir)? {
         let undeclared = listing.undeclared.iter().find(|row| row.name == name);
         let until_wall_ms = undeclared.map_or(until_wall_ms, |row| row.until_wall_ms);
         if until_wall_ms < now_wall_ms {
@@ -175,15 +186,22 @@ fn plan(paths: &Paths, attempt: Attempt, now_wall_ms: u64) -> io::Result<Option<
         let path = outputs_dir.join(&name);
         let login = match &record {
             Some(record) => record.login.clone().unwrap_or_default(),
-            None => owner_of(&path)?,
+            None => owner_login(&path)?,
         };
         let version = digest(&[&fingerprint(&path)?, &until_wall_ms.to_le_bytes()]);
-        let size = size_of(&path);
+        let size = directory_size(&path);
         let size_bytes = size.bytes;
-        let is_empty = size.bytes == 0 && size.files == 0;
-        let source = Source::Directory { login, path };
-        let item =
-            Item { name, source, size_bytes, until_wall_ms, version, allocation_id, is_empty };
+        let is_empty = size.bytes == 0 && size.file_count == 0;
+        let source = CopySource::Directory { login, path };
+        let item = CopyItem {
+            name,
+            source,
+            size_bytes,
+            expires_at_wall_ms: until_wall_ms,
+            version,
+            allocation_id,
+            is_empty,
+        };
         outputs.push(item);
     }
     let logs = AttemptLogs::new(paths, attempt.job, attempt.task, attempt.attempt);
@@ -198,16 +216,24 @@ fn plan(paths: &Paths, attempt: Attempt, now_wall_ms: u64) -> io::Result<Option<
         log_paths.filter_map(|path| path.symlink_metadata().ok()).map(bytes_on_disk).sum();
     let version = digest(&[&stream_sizes, &listing.encode_to_vec()]);
     let name = EVACUATED_LOGS.into();
-    let source = Source::Logs(logs);
+    let source = CopySource::Logs(logs);
     let is_empty =
-        streams.iter().all(|stream| stream.size == 0 || stream.writer == Writer::Prepare);
-    let logs = Item { name, source, size_bytes, until_wall_ms, version, allocation_id, is_empty };
-    Ok(Some(Plan { outputs, logs, listing }))
+        streams.iter().all(|stream| stream.size == 0 || stream.writer == WriterId::Prepare);
+    let logs = CopyItem {
+        name,
+        source,
+        size_bytes,
+        expires_at_wall_ms: until_wall_ms,
+        version,
+        allocation_id,
+        is_empty,
+    };
+    Ok(Some(AttemptCopies { outputs, logs, listing }))
 }
 
 /// The login of a directory's owner; empty for the agent's own account. An output is read as this
 /// login if its attempt's record could not be written.
-fn owner_of(path: &Path) -> io::Result<String> {
+fn owner_login(path: &Path) -> io::Result<String> {
     let uid = Uid::from_raw(path.symlink_metadata()?.uid());
     if uid == Uid::effective() {
         return Ok(String::new());
@@ -218,11 +244,11 @@ fn owner_of(path: &Path) -> io::Result<String> {
 
 /// A hash that changes whenever a file below a directory changes. No file is read.
 fn fingerprint(path: &Path) -> io::Result<Hash> {
-    let root = Root::of(path)?.entry().enter()?;
+    let root = WalkRoot::open(path)?.entry().open_directory()?;
     let mut hash = Sha256::default();
-    let _ = walk(root, FILES_DEPTH_MAX, &mut |Entry { parent, name }, event| {
+    let _ = walk(root, FILES_DEPTH_MAX, &mut |TreeEntry { parent, name }, event| {
         hash.update(name.to_bytes_with_nul());
-        if event == WalkEvent::Other
+        if event == WalkEvent::NonDirectory
             && let Ok(stat) = stat_at(parent, name, StatxFlags::SIZE | StatxFlags::CTIME)
         {
             hash.update(&stat.stx_size.to_le_bytes());
@@ -243,14 +269,14 @@ fn digest(parts: &[&[u8]]) -> Hash {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use yard_agent_base::output_record::Undeclared;
+    use yard_agent_base::output_record::UndeclaredFiles;
     use yard_common::id::AllocationId;
     use yard_core::agent::AssignmentId;
 
     const ATTEMPT: Attempt = Attempt { job: JobId(8), task: 3, attempt: AttemptNumber(2) };
 
     /// A node with one attempt that expires at 2,000 ms; its undeclared files expire at 1,000 ms.
-    fn node() -> (tempfile::TempDir, Paths) {
+    fn create_node() -> (tempfile::TempDir, Paths) {
         let directory = tempfile::tempdir().unwrap();
         let paths = Paths::new(directory.path());
         for name in ["model", "workdir"] {
@@ -259,27 +285,32 @@ mod tests {
             fs::write(output.join("w"), name).unwrap();
         }
         fs::write(ATTEMPT.directory(&paths).join("0.out"), "epoch 1\n").unwrap();
-        fs::write(paths.logs().join("8/57-0.first"), "0").unwrap();
+        fs::write(paths.logs_root().join("8/57-0.first"), "0").unwrap();
         let name = "workdir".into();
         let note = String::new();
-        let record = Record {
-            until_wall_ms: 2_000,
+        let record = OutputRecord {
+            guaranteed_until_wall_ms: 2_000,
             assignment: AssignmentId { allocation: AllocationId(57), group: 0 },
             login: None,
             outputs: Vec::new(),
-            undeclared: Some(Undeclared { name, note, until_wall_ms: 1_000 }),
+            undeclared: Some(UndeclaredFiles {
+                name,
+                collection_error: note,
+                expiry_wall_ms: 1_000,
+            }),
         };
-        Record::update(&ATTEMPT.directory(&paths), |_| record).unwrap();
+        OutputRecord::update(&ATTEMPT.directory(&paths), |_| record).unwrap();
         (directory, paths)
     }
 
     #[test]
     fn everything_is_copied_until_it_expires() {
-        let (_directory, paths) = node();
-        assert_eq!(list(&paths).unwrap(), [ATTEMPT]);
+        let (_directory, paths) = create_node();
+        assert_eq!(list_attempts(&paths).unwrap(), [ATTEMPT]);
         let copies = |now_wall_ms| {
-            let Plan { outputs, logs, .. } = plan(&paths, ATTEMPT, now_wall_ms).unwrap()?;
-            let describe = |item: &Item| format!("{} {}", item.name, item.until_wall_ms);
+            let AttemptCopies { outputs, logs, .. } =
+                required_copies(&paths, ATTEMPT, now_wall_ms).unwrap()?;
+            let describe = |item: &CopyItem| format!("{} {}", item.name, item.expires_at_wall_ms);
             let mut copies: Vec<String> = outputs.iter().chain([&logs]).map(describe).collect();
             copies.sort();
             Some(copies.join(", "))
@@ -291,8 +322,8 @@ mod tests {
 
     #[test]
     fn a_version_changes_with_its_files_only() {
-        let (_directory, paths) = node();
-        let copies = || plan(&paths, ATTEMPT, 1_500).unwrap().unwrap();
+        let (_directory, paths) = create_node();
+        let copies = || required_copies(&paths, ATTEMPT, 1_500).unwrap().unwrap();
         let output_version = || copies().outputs[0].version;
         let logs_version = || copies().logs.version;
         let first_output_version = output_version();

@@ -7,7 +7,7 @@ use rustix::fs::{Dir, Mode, OFlags, ResolveFlags, open, openat2};
 use std::os::fd::OwnedFd;
 use std::path::Path;
 use tokio::task::spawn_blocking;
-use yard_agent_volumes::mounts::table;
+use yard_agent_volumes::mounts::mount_table;
 use yard_common::id::JobId;
 use yard_proto::internal::NeededCheckpoint;
 
@@ -17,12 +17,15 @@ const LOCAL_FILE_SYSTEMS: [&str; 9] =
 
 /// The local data that prevents the machine's deletion: served volumes, and checkpoints on its
 /// disks.
-pub(super) async fn problems(shared: &Shared, checkpoints: &[NeededCheckpoint]) -> Vec<Problem> {
+pub(super) async fn find_problems(
+    shared: &Shared,
+    checkpoints: &[NeededCheckpoint],
+) -> Vec<Problem> {
     let export_count =
-        shared.file_server.desired.borrow().as_ref().map(|desired| desired.exports.len());
+        shared.file_server.desired_tx.borrow().as_ref().map(|desired| desired.exports.len());
     let export_problem = export_count.filter(|count| *count > 0).map(|_| {
         let reason = "the node serves a volume to other nodes; see yard fileserver ls";
-        Problem::lasting(None, 0, reason.into())
+        Problem::persistent(None, 0, reason.into())
     });
     let mut checkpoints = checkpoints.to_vec();
     let find_local = spawn_blocking(move || {
@@ -35,7 +38,7 @@ pub(super) async fn problems(shared: &Shared, checkpoints: &[NeededCheckpoint]) 
              it finish (`yard resume {job_id}`, if it is suspended) or run `yard cancel \
              {job_id}`. The checkpoint is {path}"
         );
-        Problem::lasting(Some(JobId(job_id)), 0, reason)
+        Problem::persistent(Some(JobId(job_id)), 0, reason)
     };
     let local_checkpoints = find_local.await.unwrap_or_default();
     export_problem.into_iter().chain(local_checkpoints.into_iter().map(to_problem)).collect()
@@ -57,10 +60,10 @@ fn is_on_local_disk(path: &Path) -> bool {
 /// Opens a path if it exists on a local file system. A job chose the path, so no symlink is
 /// followed, no file is read, and no network file system is accessed.
 fn open_local(path: &Path) -> Option<OwnedFd> {
-    let mount_at = |ancestor: &Path| table::find(ancestor).ok().flatten();
+    let mount_at = |ancestor: &Path| mount_table::find(ancestor).ok().flatten();
     let nearest_mount = path.ancestors().find_map(|ancestor| Some((ancestor, mount_at(ancestor)?)));
     let (mount_point, _) =
-        nearest_mount.filter(|(_, mount)| LOCAL_FILE_SYSTEMS.contains(&&*mount.kind))?;
+        nearest_mount.filter(|(_, mount)| LOCAL_FILE_SYSTEMS.contains(&&*mount.fs_type))?;
     let relative_path = Path::new(".").join(path.strip_prefix(mount_point).unwrap_or(path));
     let flags = OFlags::PATH | OFlags::CLOEXEC;
     let resolve_flags = ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV | ResolveFlags::BENEATH;

@@ -6,7 +6,7 @@
 use prost::Message;
 use std::collections::HashMap;
 use std::io::{self, Write};
-use yard_agent_base::logs::{AttemptLogs, FINDINGS, Piece, Reader};
+use yard_agent_base::logs::{AttemptLogs, FINDINGS_FILE, LogPiece, LogStreamReader};
 use yard_common::limits::LOG_READ_BYTES_MAX;
 use yard_proto::EVACUATED_LOG_INDEX;
 use yard_proto::internal::{IndexedLog, LogGap, LogIndex, LogMark};
@@ -15,37 +15,37 @@ use yard_runtime::digest::Sha256;
 
 /// Writes the archive. Each log is read twice, for its hash and for its bytes. If it changes in
 /// between, the receiver's hash check fails.
-pub(super) fn write(logs: &AttemptLogs, output: &mut dyn Write) -> io::Result<()> {
+pub(super) fn write_archive(logs: &AttemptLogs, output: &mut dyn Write) -> io::Result<()> {
     let mut readers = Vec::new();
     for stream in logs.streams().map_err(io::Error::other)? {
         let path = logs.path(stream.writer, stream.kind);
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
         readers.push((name, logs.open(stream.writer, stream.kind).map_err(io::Error::other)?));
     }
-    readers.extend(logs.findings().map(|reader| (FINDINGS.to_string(), reader)));
+    readers.extend(logs.open_findings().map(|reader| (FINDINGS_FILE.to_string(), reader)));
     let mut index = LogIndex::default();
     let mut entries = Vec::new();
-    let mut reader_by_content: HashMap<Content, &Reader> = HashMap::new();
+    let mut reader_by_content: HashMap<Content, &LogStreamReader> = HashMap::new();
     for (name, reader) in &readers {
-        let mut hasher = Hasher::default();
-        let (size_bytes, gaps) = copy(reader, &mut hasher)?;
+        let mut hasher = ContentHasher::default();
+        let (size_bytes, gaps) = copy_stream(reader, &mut hasher)?;
         let content = hasher.finish();
-        entries.push(file(name, content));
+        entries.push(file_entry(name, content));
         reader_by_content.insert(content, reader);
         let modified_wall_ms = reader.modified_wall_ms().unwrap_or(0);
         let name = name.clone();
-        let marks = marks(reader);
+        let marks = read_marks(reader);
         index.logs.push(IndexedLog { name, size_bytes, gaps, marks, modified_wall_ms });
     }
     let index = index.encode_to_vec();
-    let mut hasher = Hasher::default();
+    let mut hasher = ContentHasher::default();
     hasher.write_all(&index)?;
-    entries.push(file(EVACUATED_LOG_INDEX, hasher.finish()));
+    entries.push(file_entry(EVACUATED_LOG_INDEX, hasher.finish()));
     let manifest = Manifest::new(entries).map_err(io::Error::other)?;
-    output.write_all(&Manifest::head_of(&manifest.to_bytes()))?;
+    output.write_all(&Manifest::stream_prefix(&manifest.to_bytes()))?;
     for content in manifest.contents() {
         match reader_by_content.get(&content) {
-            Some(reader) => drop(copy(reader, output)?),
+            Some(reader) => drop(copy_stream(reader, output)?),
             None => output.write_all(&index)?,
         }
     }
@@ -53,53 +53,53 @@ pub(super) fn write(logs: &AttemptLogs, output: &mut dyn Write) -> io::Result<()
 }
 
 /// Writes the bytes of a stream. Returns its size and its gaps.
-fn copy(reader: &Reader, output: &mut dyn Write) -> io::Result<(u64, Vec<LogGap>)> {
+fn copy_stream(reader: &LogStreamReader, output: &mut dyn Write) -> io::Result<(u64, Vec<LogGap>)> {
     let mut offset = 0;
     let mut gaps = Vec::new();
     loop {
         match reader.read(offset, LOG_READ_BYTES_MAX).map_err(io::Error::other)? {
-            Piece::Bytes(bytes) if !bytes.is_empty() => {
+            LogPiece::Bytes(bytes) if !bytes.is_empty() => {
                 output.write_all(&bytes)?;
                 offset += bytes.len() as u64;
             }
-            Piece::Gap { upto: gap_end, reason } if gap_end > offset => {
+            LogPiece::Gap { resume_offset: gap_end, reason } if gap_end > offset => {
                 let len = gap_end - offset;
                 let reason = reason.into();
                 gaps.push(LogGap { offset, len, reason, ..LogGap::default() });
                 offset = gap_end;
             }
-            Piece::Bytes(_) | Piece::Gap { .. } => return Ok((offset, gaps)),
+            LogPiece::Bytes(_) | LogPiece::Gap { .. } => return Ok((offset, gaps)),
         }
     }
 }
 
 /// The timestamps of a stream: each mark is its size at a point in time.
-fn marks(reader: &Reader) -> Vec<LogMark> {
-    let times = reader.times();
+fn read_marks(reader: &LogStreamReader) -> Vec<LogMark> {
+    let times = reader.timestamps();
     let marks = std::iter::successors(times.mark_at(0), |last| {
-        times.mark_at(last.upto).filter(|next| next.upto > last.upto)
+        times.mark_at(last.stream_len).filter(|next| next.stream_len > last.stream_len)
     });
-    marks.map(|mark| LogMark { size_bytes: mark.upto, wall_ms: mark.wall_ms }).collect()
+    marks.map(|mark| LogMark { size_bytes: mark.stream_len, wall_ms: mark.wall_ms }).collect()
 }
 
-fn file(name: &str, content: Content) -> Entry {
+fn file_entry(name: &str, content: Content) -> Entry {
     Entry { path: name.into(), kind: Kind::File { content, executable: false } }
 }
 
 /// Computes the [`Content`] of the bytes that are written to it.
 #[derive(Default)]
-struct Hasher {
+struct ContentHasher {
     hash: Sha256,
     len: u64,
 }
 
-impl Hasher {
+impl ContentHasher {
     fn finish(self) -> Content {
         Content { sha256: self.hash.finish(), len: self.len }
     }
 }
 
-impl Write for Hasher {
+impl Write for ContentHasher {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.hash.update(bytes);
         self.len += bytes.len() as u64;
@@ -115,7 +115,7 @@ impl Write for Hasher {
 mod tests {
     use super::*;
     use std::fs;
-    use yard_agent_base::logs::{self, Times, Writer};
+    use yard_agent_base::logs::{self, StreamTimestamps, WriterId};
     use yard_agent_base::paths::Paths;
     use yard_common::id::{AttemptNumber, JobId};
 
@@ -124,17 +124,17 @@ mod tests {
         let node_dir = tempfile::tempdir().unwrap();
         let unpack_dir = tempfile::tempdir().unwrap();
         let logs = AttemptLogs::new(&Paths::new(node_dir.path()), JobId(8), 0, AttemptNumber(1));
-        let path = logs.path(Writer::Rank(0), logs::Kind::Out);
+        let path = logs.path(WriterId::Rank(0), logs::StreamKind::Stdout);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         let text: Vec<u8> = (0..500_000u32).flat_map(u32::to_le_bytes).collect();
         fs::write(&path, &text).unwrap();
-        Times::default().record(&path, 10, 1_000).unwrap();
-        assert!(logs::enforce_limit(&path, 1 << 20).unwrap());
+        StreamTimestamps::default().record(&path, 10, 1_000).unwrap();
+        assert!(logs::enforce_size_limit(&path, 1 << 20).unwrap());
         for name in ["1.out", "prepare.err"] {
             fs::write(path.with_file_name(name), "the same\n").unwrap();
         }
         let mut archive = Vec::new();
-        write(&logs, &mut archive).unwrap();
+        write_archive(&logs, &mut archive).unwrap();
         yard_runtime::archive::unpack(&archive[..], unpack_dir.path(), 1 << 20).unwrap();
         let read_unpacked = |name| fs::read(unpack_dir.path().join(name)).unwrap();
         let index = LogIndex::decode(&read_unpacked(EVACUATED_LOG_INDEX)[..]).unwrap();

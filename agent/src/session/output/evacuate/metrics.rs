@@ -3,7 +3,7 @@
 
 use super::Attempt;
 use super::unsaved::Problem;
-use crate::limits::UNSENT_METRICS_MS;
+use crate::limits::UNSENT_METRICS_TIMEOUT_MS;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
 use std::time::{Duration, SystemTime};
@@ -12,11 +12,11 @@ use yard_agent_base::paths::Paths;
 use yard_agent_base::task_files::open_stream;
 use yard_common::format_duration;
 
-const NOTE: &str = "yard: some metrics of this attempt are lost: no coordinator stored them before \
+const METRICS_LOST_MESSAGE: &str = "yard: some metrics of this attempt are lost: no coordinator stored them before \
                     the machine was removed; see yard doctor\n";
 
 /// The attempts with unsent metrics, and when each wrote its last ones.
-pub(super) fn unsent(paths: &Paths) -> io::Result<BTreeMap<Attempt, SystemTime>> {
+pub(super) fn find_unsent(paths: &Paths) -> io::Result<BTreeMap<Attempt, SystemTime>> {
     let spool = paths.metric_spool();
     let mut attempts = BTreeMap::new();
     for file in SpoolFile::list(&spool)? {
@@ -34,23 +34,23 @@ pub(super) fn unsent(paths: &Paths) -> io::Result<BTreeMap<Attempt, SystemTime>>
 /// that the clock was set back. It counts like a time in the past, so that the delay stays limited.
 pub(super) fn are_overdue(written_at: SystemTime, now: SystemTime) -> bool {
     let age = now.duration_since(written_at).unwrap_or_else(|error| error.duration());
-    age >= Duration::from_millis(UNSENT_METRICS_MS)
+    age >= Duration::from_millis(UNSENT_METRICS_TIMEOUT_MS)
 }
 
 /// The problem that delays the machine's deletion while an attempt has unsent metrics.
-pub(super) fn problem(attempt: Attempt) -> Problem {
+pub(super) fn unsent_problem(attempt: Attempt) -> Problem {
     let reason = format!(
         "no coordinator has stored the metrics of job {}; see yard doctor. They keep the machine \
          for at most {} after the job",
         attempt.job,
-        format_duration(UNSENT_METRICS_MS)
+        format_duration(UNSENT_METRICS_TIMEOUT_MS)
     );
     Problem::temporary(Some(attempt.job), 0, reason)
 }
 
 /// Reports the loss of an attempt's metrics, unless the attempt is already in `reported_attempts`.
 /// Returns whether its logs have changed.
-pub(super) fn note_loss(
+pub(super) fn report_loss_once(
     paths: &Paths,
     attempt: Attempt,
     reported_attempts: &mut BTreeSet<Attempt>,
@@ -60,7 +60,7 @@ pub(super) fn note_loss(
     }
     tracing::warn!(job = %attempt.job, "abandoning metrics that no coordinator has stored");
     let log = open_stream(&attempt.directory(paths).join("prepare.err"));
-    log.and_then(|mut log| log.write_all(NOTE.as_bytes())).is_ok()
+    log.and_then(|mut log| log.write_all(METRICS_LOST_MESSAGE.as_bytes())).is_ok()
 }
 
 #[cfg(test)]
@@ -70,7 +70,7 @@ mod tests {
     #[test]
     fn metrics_are_overdue_after_the_limit_whichever_way_the_clock_was_set() {
         let now = SystemTime::now();
-        let limit = Duration::from_millis(UNSENT_METRICS_MS);
+        let limit = Duration::from_millis(UNSENT_METRICS_TIMEOUT_MS);
         assert!(!are_overdue(now - limit / 2, now) && !are_overdue(now + limit / 2, now));
         assert!(are_overdue(now - limit, now) && are_overdue(now + limit, now));
     }

@@ -17,11 +17,11 @@ mod attempt;
 mod local_data;
 mod log_archive;
 mod metrics;
-mod only_copies;
+mod uncopied_data;
 mod unsaved;
 mod upload;
 
-pub(crate) use only_copies::only_copy;
+pub(crate) use uncopied_data::describe_uncopied_data;
 
 use super::monitor::Attempt;
 use crate::session::Shared;
@@ -35,7 +35,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 use unsaved::{Problem, summarize};
 use upload::Uploader;
-use yard_agent_base::paths::{Paths, from_tag};
+use yard_agent_base::paths::{Paths, parse_assignment_tag};
 use yard_core::provision::Evacuation;
 use yard_proto::internal::{Evacuate, NeededCheckpoint};
 use yard_proto::v1;
@@ -57,11 +57,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How often to check for finished attempts to copy early, that is, before a drain.
 const SCAN_INTERVAL: Duration = Duration::from_secs(2);
 /// The delay before a failed early copy is retried.
-const EARLY_RETRY: Duration = Duration::from_secs(5 * 60);
+const EARLY_COPY_RETRY_DELAY: Duration = Duration::from_secs(5 * 60);
 
 /// The leader's request, and the answer that the control stream reports.
 #[derive(Debug, Default)]
-pub(crate) struct Evacuations {
+pub(crate) struct EvacuationState {
     request: watch::Sender<Evacuate>,
     pub(in crate::session) answer: watch::Sender<Option<Evacuation>>,
     /// Whether the node may power itself off when it has lost the coordinators. Such a node copies
@@ -69,13 +69,13 @@ pub(crate) struct Evacuations {
     may_power_off: bool,
 }
 
-impl Evacuations {
-    pub(crate) fn new(may_power_off: bool) -> Evacuations {
-        Evacuations { may_power_off, ..Evacuations::default() }
+impl EvacuationState {
+    pub(crate) fn new(may_power_off: bool) -> EvacuationState {
+        EvacuationState { may_power_off, ..EvacuationState::default() }
     }
 
     /// Sets the request. A repeated one, as after a reconnect, does not interrupt the copies.
-    pub(in crate::session) fn request(&self, request: Evacuate) {
+    pub(in crate::session) fn set_request(&self, request: Evacuate) {
         replace_if_changed(&self.request, request);
     }
 }
@@ -102,10 +102,10 @@ pub(super) async fn run(shared: &Shared) -> Infallible {
             }
         } else if request.after_each_attempt || shared.evacuation.may_power_off {
             if request.after_each_attempt {
-                copy_early(shared, &mut large_output_retries, &requests).await;
+                copy_large_outputs_early(shared, &mut large_output_retries, &requests).await;
             }
             if shared.evacuation.may_power_off {
-                only_copies::copy_while_idle(shared, &mut idle_retries, &requests).await;
+                uncopied_data::copy_while_idle(shared, &mut idle_retries, &requests).await;
             }
             let _ = timeout(SCAN_INTERVAL, requests.changed()).await;
         } else {
@@ -131,9 +131,10 @@ async fn evacuate(
         let round_result = copy_remaining(shared, &mut remaining_attempts).await;
         let mut problems =
             round_result.unwrap_or_else(|reason| vec![Problem::temporary(None, 0, reason)]);
-        problems.extend(local_data::problems(shared, checkpoints).await);
+        problems.extend(local_data::find_problems(shared, checkpoints).await);
         let paths = shared.paths.clone();
-        let unsent_metrics = blocking(move || metrics::unsent(&paths)).await.unwrap_or_default();
+        let unsent_metrics =
+            run_blocking(move || metrics::find_unsent(&paths)).await.unwrap_or_default();
         // Overdue metrics also get a few rounds: the coordinators may have just become reachable.
         let is_lost = |written_at: &SystemTime| {
             round_count >= ROUNDS_BEFORE_ANSWER
@@ -142,7 +143,7 @@ async fn evacuate(
         if problems.is_empty() && unsent_metrics.values().all(is_lost) {
             let mut attempts_with_new_logs: Vec<Attempt> = unsent_metrics.into_keys().collect();
             attempts_with_new_logs.retain(|attempt| {
-                metrics::note_loss(&shared.paths, *attempt, attempts_with_lost_metrics)
+                metrics::report_loss_once(&shared.paths, *attempt, attempts_with_lost_metrics)
             });
             // The message about the loss was appended to the logs, so copy them again.
             if !attempts_with_new_logs.is_empty() {
@@ -150,18 +151,18 @@ async fn evacuate(
                 continue;
             }
         } else {
-            problems.extend(unsent_metrics.into_keys().map(metrics::problem));
+            problems.extend(unsent_metrics.into_keys().map(metrics::unsent_problem));
         }
         let is_temporary = |problem: &Problem| problem.is_temporary;
         if round_count >= ROUNDS_BEFORE_ANSWER || !problems.iter().any(is_temporary) {
-            let answer = Evacuation { drain: drain_number, unsaved: summarize(&problems) };
+            let answer = Evacuation { number: drain_number, unsaved: summarize(&problems) };
             if replace_if_changed(&shared.evacuation.answer, Some(answer.clone())) {
                 let elapsed_ms = started_at.elapsed().as_millis();
                 match answer.unsaved {
                     Some(unsaved) => {
                         tracing::warn!(
                             drain = drain_number,
-                            why = &*unsaved.why,
+                            why = &*unsaved.reason,
                             "cannot evacuate the node"
                         );
                     }
@@ -176,7 +177,7 @@ async fn evacuate(
         if problems.is_empty() {
             return pending().await;
         }
-        sleep(backoff.next(rand::random())).await;
+        sleep(backoff.next_delay(rand::random())).await;
     }
 }
 
@@ -198,7 +199,7 @@ async fn copy_remaining(
     let copies = stream::iter(attempts).map(|attempt| async move {
         // Wait for the export first: the logs can change until it finishes.
         let export_result = wait_for_export(shared, attempt, deadline).await;
-        let mut problems = attempt::copy(shared, uploader, attempt).await;
+        let mut problems = attempt::copy_attempt(shared, uploader, attempt).await;
         problems.extend(
             export_result.err().map(|reason| Problem::temporary(Some(attempt.job), 0, reason)),
         );
@@ -213,7 +214,7 @@ async fn copy_remaining(
 
 /// Copies the finished attempts that have large outputs. A new request takes effect after the
 /// current attempt, so that a drain does not restart a long upload.
-async fn copy_early(
+async fn copy_large_outputs_early(
     shared: &Shared,
     retry_times: &mut BTreeMap<Attempt, Option<Instant>>,
     requests: &watch::Receiver<Evacuate>,
@@ -235,9 +236,11 @@ async fn copy_early(
             return;
         }
         let mut retry_at = None;
-        if is_large && let Some(problem) = attempt::copy(shared, &uploader, attempt).await.first() {
-            tracing::warn!(job = %attempt.job, why = problem.why, "cannot copy a large output");
-            retry_at = Some(Instant::now() + EARLY_RETRY);
+        if is_large
+            && let Some(problem) = attempt::copy_attempt(shared, &uploader, attempt).await.first()
+        {
+            tracing::warn!(job = %attempt.job, why = problem.reason, "cannot copy a large output");
+            retry_at = Some(Instant::now() + EARLY_COPY_RETRY_DELAY);
         }
         retry_times.insert(attempt, retry_at);
     }
@@ -245,7 +248,7 @@ async fn copy_early(
 
 async fn list_attempts(paths: &Paths) -> Result<Vec<Attempt>, String> {
     let paths = paths.clone();
-    let list_result = blocking(move || attempt::list(&paths)).await;
+    let list_result = run_blocking(move || attempt::list_attempts(&paths)).await;
     list_result.map_err(|error| format!("cannot list the logs and outputs on the node: {error}"))
 }
 
@@ -254,10 +257,10 @@ async fn list_attempts(paths: &Paths) -> Result<Vec<Attempt>, String> {
 async fn wait_for_release(paths: &Paths) -> Result<(), String> {
     let deadline = Instant::now() + RELEASE_TIMEOUT;
     loop {
-        let shims_dir = paths.shims();
-        let names = blocking(move || attempt::names_in(&shims_dir)).await;
+        let shims_dir = paths.shim_dirs_root();
+        let names = run_blocking(move || attempt::list_names(&shims_dir)).await;
         let names = names.map_err(|error| format!("cannot list the node's jobs: {error}"))?;
-        match names.iter().find(|name| from_tag(name).is_some()) {
+        match names.iter().find(|name| parse_assignment_tag(name).is_some()) {
             None => return Ok(()),
             Some(name) if Instant::now() > deadline => {
                 return Err(format!("assignment {name} is still saving its files or volumes"));
@@ -273,9 +276,9 @@ async fn wait_for_export(
     attempt: Attempt,
     deadline: Instant,
 ) -> Result<(), String> {
-    while attempt.export(&shared.paths).is_some() {
+    while attempt.pending_export(&shared.paths).is_some() {
         let is_for_job = |problem: &&v1::LateOutput| problem.job_id == attempt.job.0;
-        let export_problem = shared.late_exports.borrow().iter().find(is_for_job).cloned();
+        let export_problem = shared.export_problems.borrow().iter().find(is_for_job).cloned();
         if let Some(problem) = export_problem {
             return Err(format!("cannot write job {}'s logs.dir: {}", attempt.job, problem.text));
         }
@@ -290,7 +293,7 @@ async fn wait_for_export(
     Ok(())
 }
 
-async fn blocking<T: Send + 'static>(
+async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> std::io::Result<T> + Send + 'static,
 ) -> std::io::Result<T> {
     spawn_blocking(work).await?

@@ -3,35 +3,35 @@
 use std::collections::BTreeSet;
 use yard_common::id::JobId;
 use yard_core::limits::{REASON_BYTES_MAX, UNSAVED_JOBS_MAX};
-use yard_core::provision::Unsaved;
+use yard_core::provision::UnsavedData;
 
 /// One reason not to delete the machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Problem {
     pub(super) job: Option<JobId>,
     /// The size of the unsaved data; 0 if unknown.
-    pub(super) bytes: u64,
-    pub(super) why: String,
+    pub(super) unsaved_bytes: u64,
+    pub(super) reason: String,
     /// Whether a retry within seconds may succeed.
     pub(super) is_temporary: bool,
 }
 
 impl Problem {
     pub(super) fn temporary(job: Option<JobId>, unsaved_bytes: u64, reason: String) -> Problem {
-        Problem { job, bytes: unsaved_bytes, why: reason, is_temporary: true }
+        Problem { job, unsaved_bytes, reason, is_temporary: true }
     }
 
-    pub(super) fn lasting(job: Option<JobId>, unsaved_bytes: u64, reason: String) -> Problem {
-        Problem { job, bytes: unsaved_bytes, why: reason, is_temporary: false }
+    pub(super) fn persistent(job: Option<JobId>, unsaved_bytes: u64, reason: String) -> Problem {
+        Problem { job, unsaved_bytes, reason, is_temporary: false }
     }
 }
 
 /// Summarizes the problems; `None` if there are none. The problem with the most unsaved bytes
 /// supplies the reason, and its job is listed first.
-pub(super) fn summarize(problems: &[Problem]) -> Option<Unsaved> {
+pub(super) fn summarize(problems: &[Problem]) -> Option<UnsavedData> {
     let mut largest_first: Vec<&Problem> = problems.iter().collect();
-    largest_first.sort_by_key(|problem| std::cmp::Reverse(problem.bytes));
-    let mut reason = largest_first.first()?.why.clone();
+    largest_first.sort_by_key(|problem| std::cmp::Reverse(problem.unsaved_bytes));
+    let mut reason = largest_first.first()?.reason.clone();
     let mut seen_jobs = BTreeSet::new();
     let jobs =
         largest_first.iter().filter_map(|problem| problem.job).filter(|job| seen_jobs.insert(*job));
@@ -39,11 +39,11 @@ pub(super) fn summarize(problems: &[Problem]) -> Option<Unsaved> {
     if jobs.len() > UNSAVED_JOBS_MAX {
         reason = format!("{} jobs are affected, and only some are listed; {reason}", jobs.len());
     }
-    Some(Unsaved {
-        bytes: problems.iter().fold(0, |sum, problem| sum.saturating_add(problem.bytes)),
+    Some(UnsavedData {
+        bytes: problems.iter().fold(0, |sum, problem| sum.saturating_add(problem.unsaved_bytes)),
         jobs: jobs.into_iter().take(UNSAVED_JOBS_MAX).collect(),
         // A longer text would make the coordinators reject the whole inventory.
-        why: reason[..reason.floor_char_boundary(REASON_BYTES_MAX)].into(),
+        reason: reason[..reason.floor_char_boundary(REASON_BYTES_MAX)].into(),
     })
 }
 
@@ -55,14 +55,14 @@ mod tests {
     fn the_summary_names_the_largest_problem_within_the_limits() {
         assert_eq!(summarize(&[]), None);
         let problem =
-            |job, bytes, reason: &str| Problem::lasting(Some(JobId(job)), bytes, reason.into());
+            |job, bytes, reason: &str| Problem::persistent(Some(JobId(job)), bytes, reason.into());
         let mut problems: Vec<_> = (1..=40).map(|job| problem(job, 1, "small")).collect();
         problems.push(problem(7, 100, &"é".repeat(REASON_BYTES_MAX)));
         let unsaved = summarize(&problems).unwrap();
         assert_eq!((unsaved.bytes, unsaved.jobs.len()), (140, UNSAVED_JOBS_MAX));
         assert_eq!(unsaved.jobs[..2], [JobId(7), JobId(1)]);
         assert_eq!(unsaved.jobs.iter().filter(|job| **job == JobId(7)).count(), 1);
-        assert!(unsaved.why.starts_with("40 jobs are affected, and only some are listed; é"));
-        assert!(unsaved.why.len() <= REASON_BYTES_MAX);
+        assert!(unsaved.reason.starts_with("40 jobs are affected, and only some are listed; é"));
+        assert!(unsaved.reason.len() <= REASON_BYTES_MAX);
     }
 }

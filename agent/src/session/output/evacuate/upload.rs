@@ -2,9 +2,9 @@
 //! takes no space on the node.
 
 use super::unsaved::Problem;
-use super::{Attempt, blocking, log_archive};
+use super::{Attempt, log_archive, run_blocking};
 use crate::cluster::link;
-use crate::limits::{LOG_READ_BYTES_MAX, LOG_REPLICAS};
+use crate::limits::{LOG_READ_BYTES_MAX, REPLICA_COUNT};
 use crate::session::Shared;
 use bytes::{Bytes, BytesMut};
 use futures_util::future::join_all;
@@ -20,11 +20,11 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
-use yard_agent_base::account::helper_argument;
+use yard_agent_base::account::encode_account_argument;
 use yard_agent_base::logs::AttemptLogs;
 use yard_agent_sys::wall_ms;
 use yard_common::id::MemberId;
-use yard_core::agent::log_replica_members;
+use yard_core::agent::coordinators_by_log_replica_preference;
 use yard_proto::internal::put_output_request::What as Part;
 use yard_proto::internal::{
     AssignmentRef, EvacuatedHead, OutputHead, OutputSizes, PutOutputRequest, PutOutputResponse,
@@ -39,15 +39,15 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 const HASH_BYTES_PER_SECOND: u64 = 5 << 20;
 const HASH_TIMEOUT_SECONDS_MIN: u64 = 300;
 /// The number of archive pieces that are queued for one coordinator.
-const QUEUED_PIECES: usize = 4;
+const QUEUED_PIECES_MAX: usize = 4;
 
 /// An output, the undeclared files or the logs of an attempt, which are stored as one archive.
-pub(super) struct Item {
+pub(super) struct CopyItem {
     pub(super) name: String,
-    pub(super) source: Source,
+    pub(super) source: CopySource,
     pub(super) size_bytes: u64,
     /// When the files expire.
-    pub(super) until_wall_ms: u64,
+    pub(super) expires_at_wall_ms: u64,
     /// Changes whenever its files change.
     pub(super) version: Hash,
     /// The allocation of the attempt; 0 if unknown.
@@ -57,7 +57,7 @@ pub(super) struct Item {
 }
 
 /// Where the files of a copy are.
-pub(super) enum Source {
+pub(super) enum CopySource {
     /// A directory that is read as this login, or as the agent's account if the login is empty.
     Directory {
         login: String,
@@ -75,45 +75,49 @@ pub(super) struct Uploader<'a> {
 
 /// The responses of the coordinators about one copy.
 #[derive(Debug, Default)]
-struct Tally {
-    coordinators: usize,
-    stored: usize,
+struct ResponseTally {
+    coordinator_count: usize,
+    stored_count: usize,
     /// The number of coordinators that have no record of the attempt. They accept no copy of its
     /// files.
-    unaware: usize,
+    not_found_count: usize,
     /// Whether a coordinator reported that the job was removed.
-    is_forgotten: bool,
-    problem: Option<Problem>,
+    is_job_removed: bool,
+    first_problem: Option<Problem>,
 }
 
-impl Tally {
+impl ResponseTally {
     /// The number of copies that are still needed.
-    fn missing(&self) -> usize {
+    fn missing_copies(&self) -> usize {
         let required_copies =
-            LOG_REPLICAS.min(self.coordinators.saturating_sub(self.unaware).max(1));
-        if self.is_forgotten { 0 } else { required_copies.saturating_sub(self.stored) }
+            REPLICA_COUNT.min(self.coordinator_count.saturating_sub(self.not_found_count).max(1));
+        if self.is_job_removed { 0 } else { required_copies.saturating_sub(self.stored_count) }
     }
 
     /// Whether no coordinator has a record of the attempt, as after a restore.
-    fn is_unknown(&self) -> bool {
-        self.unaware > 0 && self.unaware >= self.coordinators
+    fn is_attempt_unknown(&self) -> bool {
+        self.not_found_count > 0 && self.not_found_count >= self.coordinator_count
     }
 
     /// Records a response. Returns whether the coordinator is ready for an upload.
-    fn count(&mut self, id: MemberId, response: Result<PutOutputResponse, Status>) -> bool {
+    fn record_response(
+        &mut self,
+        id: MemberId,
+        response: Result<PutOutputResponse, Status>,
+    ) -> bool {
         let problem = match response {
             Ok(PutOutputResponse { is_stored, is_forgotten: is_job_removed }) => {
-                self.stored += usize::from(is_stored);
-                self.is_forgotten |= is_job_removed;
+                self.stored_count += usize::from(is_stored);
+                self.is_job_removed |= is_job_removed;
                 return !is_stored && !is_job_removed;
             }
             Err(status) if status.code() == Code::NotFound => {
-                self.unaware += 1;
+                self.not_found_count += 1;
                 return false;
             }
             Err(status) if status.code() == Code::ResourceExhausted => {
                 let reason = format!("coordinator {id} has no space: {}", status.message());
-                Problem::lasting(None, 0, reason)
+                Problem::persistent(None, 0, reason)
             }
             Err(status) if is_unreachable(&status) => {
                 let reason = format!("cannot reach coordinator {id}: {}", status.message());
@@ -123,7 +127,7 @@ impl Tally {
                 Problem::temporary(None, 0, format!("coordinator {id}: {}", status.message()))
             }
         };
-        self.problem.get_or_insert(problem);
+        self.first_problem.get_or_insert(problem);
         false
     }
 }
@@ -137,71 +141,77 @@ impl<'a> Uploader<'a> {
     pub(super) async fn store(
         &self,
         attempt: Attempt,
-        item: &Item,
+        item: &CopyItem,
         listing: Option<OutputSizes>,
     ) -> Result<(), Problem> {
-        let members = self.shared.cluster.rosters.watch().borrow().members.clone();
-        let preferred_ids = log_replica_members(attempt.job, members.iter().map(|(id, _)| *id));
+        let members = self.shared.cluster.rosters.subscribe().borrow().members.clone();
+        let preferred_ids =
+            coordinators_by_log_replica_preference(attempt.job, members.iter().map(|(id, _)| *id));
         let mut candidates = preferred_ids
             .iter()
             .filter_map(|id| members.iter().find(|(member_id, _)| member_id == id));
-        let mut tally = Tally { coordinators: members.len(), ..Tally::default() };
+        let mut tally =
+            ResponseTally { coordinator_count: members.len(), ..ResponseTally::default() };
         loop {
             let mut targets = Vec::new();
-            while targets.len() < tally.missing() {
+            while targets.len() < tally.missing_copies() {
                 let Some((id, address)) = candidates.next() else { break };
-                let client = self.client(*id, address);
+                let client = self.get_or_connect(*id, address);
                 let response =
-                    probe(client.clone(), head(attempt, item, None, HeadKind::Probe)).await;
+                    probe(client.clone(), build_head(attempt, item, None, HeadKind::Probe)).await;
                 if let Err(status) = &response
                     && is_unreachable(status)
                 {
-                    self.clients().insert(*id, Err(status.clone()));
+                    self.lock_clients().insert(*id, Err(status.clone()));
                 }
-                if tally.count(*id, response) {
+                if tally.record_response(*id, response) {
                     targets.extend(client.map(|client| (*id, client)));
                 }
             }
-            if tally.missing() == 0 || (tally.is_unknown() && item.is_empty) {
+            if tally.missing_copies() == 0 || (tally.is_attempt_unknown() && item.is_empty) {
                 return Ok(());
             }
-            if tally.is_unknown() {
+            if tally.is_attempt_unknown() {
                 let reason = format!(
                     "the coordinators have no record of its attempt, as after a restore; copy the \
                      files of all such jobs from {} on the machine, then remove it with --force",
-                    self.shared.paths.logs().display()
+                    self.shared.paths.logs_root().display()
                 );
-                return Err(Problem::lasting(None, 0, reason));
+                return Err(Problem::persistent(None, 0, reason));
             }
             if targets.is_empty() {
                 let no_coordinator =
                     || Problem::temporary(None, 0, "no coordinator is known".into());
-                return Err(tally.problem.unwrap_or_else(no_coordinator));
+                return Err(tally.first_problem.unwrap_or_else(no_coordinator));
             }
-            let (piece_tx, piece_rx) = mpsc::channel(QUEUED_PIECES);
+            let (piece_tx, piece_rx) = mpsc::channel(QUEUED_PIECES_MAX);
             let (archive_result, responses) = tokio::join!(
-                archive(self.shared, item, piece_tx),
-                send(targets, head(attempt, item, listing.clone(), HeadKind::Upload), piece_rx)
+                stream_archive(self.shared, item, piece_tx),
+                send_to_all(
+                    targets,
+                    build_head(attempt, item, listing.clone(), HeadKind::Upload),
+                    piece_rx
+                )
             );
             archive_result.map_err(|error| Problem::temporary(None, 0, error.to_string()))?;
             for (id, response) in responses {
-                tally.count(id, response);
+                tally.record_response(id, response);
             }
         }
     }
 
-    fn clients(&self) -> MutexGuard<'_, BTreeMap<MemberId, Result<link::Client, Status>>> {
+    fn lock_clients(&self) -> MutexGuard<'_, BTreeMap<MemberId, Result<link::Client, Status>>> {
         self.clients.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn client(&self, id: MemberId, address: &str) -> Result<link::Client, Status> {
+    fn get_or_connect(&self, id: MemberId, address: &str) -> Result<link::Client, Status> {
         let cluster = &self.shared.cluster;
         let connect = || {
             let relay = cluster.relay_for(address);
             let client = link::client_for_member(relay.as_deref(), id, address, &cluster.tls);
             client.map_err(|error| Status::unavailable(error.to_string()))
         };
-        self.clients().entry(id).or_insert_with(connect).clone()
+        self.lock_clients().entry(id).or_insert_with(connect).clone()
     }
 }
 
@@ -218,15 +228,15 @@ enum HeadKind {
 }
 
 /// The first message of a `put_output` call, which describes the copy.
-fn head(
+fn build_head(
     attempt: Attempt,
-    item: &Item,
+    item: &CopyItem,
     listing: Option<OutputSizes>,
     kind: HeadKind,
 ) -> PutOutputRequest {
     let evacuated = EvacuatedHead {
-        until_wall_ms: item.until_wall_ms,
-        remaining_ms: item.until_wall_ms.saturating_sub(wall_ms()),
+        until_wall_ms: item.expires_at_wall_ms,
+        remaining_ms: item.expires_at_wall_ms.saturating_sub(wall_ms()),
         version: item.version.to_vec().into(),
         size_bytes: item.size_bytes,
         is_probe: kind == HeadKind::Probe,
@@ -243,7 +253,7 @@ fn head(
     PutOutputRequest { what: Some(Part::Head(head)) }
 }
 
-fn timed_out() -> Status {
+fn timeout_status() -> Status {
     Status::deadline_exceeded("it does not respond")
 }
 
@@ -254,11 +264,11 @@ async fn probe(
 ) -> Result<PutOutputResponse, Status> {
     let mut client = client?;
     let response = timeout(STALL_TIMEOUT, client.put_output(tokio_stream::once(head))).await;
-    Ok(response.map_err(|_| timed_out())??.into_inner())
+    Ok(response.map_err(|_| timeout_status())??.into_inner())
 }
 
 /// Sends the pieces to all targets. One that fails or stalls does not stop the others.
-async fn send(
+async fn send_to_all(
     targets: Vec<(MemberId, link::Client)>,
     head: PutOutputRequest,
     mut pieces: mpsc::Receiver<Bytes>,
@@ -269,7 +279,7 @@ async fn send(
     let mut queues = Vec::new();
     let mut calls = Vec::new();
     for (id, mut client) in targets {
-        let (queue, requests) = mpsc::channel(QUEUED_PIECES);
+        let (queue, requests) = mpsc::channel(QUEUED_PIECES_MAX);
         let _ = queue.try_send(head.clone());
         queues.push(queue);
         calls.push(async move {
@@ -281,7 +291,7 @@ async fn send(
                 response = client.put_output(ReceiverStream::new(requests)) => {
                     (id, response.map(tonic::Response::into_inner))
                 }
-                () = timeout_after_send => (id, Err(timed_out())),
+                () = timeout_after_send => (id, Err(timeout_status())),
             }
         });
     }
@@ -305,18 +315,30 @@ async fn send(
 }
 
 /// Writes the archive of an item to a channel. A closed channel does not count as an error.
-async fn archive(shared: &Shared, item: &Item, piece_tx: mpsc::Sender<Bytes>) -> io::Result<()> {
+async fn stream_archive(
+    shared: &Shared,
+    item: &CopyItem,
+    piece_tx: mpsc::Sender<Bytes>,
+) -> io::Result<()> {
     match &item.source {
-        Source::Directory { login, path } => {
+        CopySource::Directory { login, path } => {
             let read_timeout = Duration::from_secs(
                 HASH_TIMEOUT_SECONDS_MIN + item.size_bytes / HASH_BYTES_PER_SECOND,
             );
-            let account = helper_argument(login, &shared.temporary_mounts.policy.dropped_groups);
-            pack(&shared.program, &account, path, read_timeout, piece_tx).await
+            let account = encode_account_argument(
+                login,
+                &shared.temporary_mounts.account_policy.dropped_groups,
+            );
+            archive_directory(&shared.agent_executable, &account, path, read_timeout, piece_tx)
+                .await
         }
-        Source::Logs(logs) => {
+        CopySource::Logs(logs) => {
             let logs = logs.clone();
-            match blocking(move || log_archive::write(&logs, &mut ChannelWriter(piece_tx))).await {
+            match run_blocking(move || {
+                log_archive::write_archive(&logs, &mut ChannelWriter(piece_tx))
+            })
+            .await
+            {
                 Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
                 write_result => write_result,
             }
@@ -326,7 +348,7 @@ async fn archive(shared: &Shared, item: &Item, piece_tx: mpsc::Sender<Bytes>) ->
 
 /// Runs `yard pack`, which reads the directory as the job's user and prints its archive. Each read
 /// from the process times out after `read_timeout`.
-async fn pack(
+async fn archive_directory(
     program: &Path,
     account: &str,
     path: &Path,
@@ -378,8 +400,8 @@ mod tests {
     use super::*;
 
     /// The number of copies that are missing after these responses, and the reason.
-    fn missing_after(coordinator_count: usize, responses: &[&str]) -> (usize, String) {
-        let mut tally = Tally { coordinators: coordinator_count, ..Tally::default() };
+    fn missing_and_reason_after(coordinator_count: usize, responses: &[&str]) -> (usize, String) {
+        let mut tally = ResponseTally { coordinator_count, ..ResponseTally::default() };
         for (id, response) in (1..).zip(responses) {
             let is_stored = *response == "stored";
             let is_job_removed = *response == "forgotten";
@@ -389,13 +411,16 @@ mod tests {
                 "unaware" => Err(Status::not_found("attempt")),
                 _ => Ok(PutOutputResponse { is_stored, is_forgotten: is_job_removed }),
             };
-            tally.count(MemberId(id), response);
+            tally.record_response(MemberId(id), response);
         }
-        (tally.missing(), tally.problem.map(|problem| problem.why).unwrap_or_default())
+        (
+            tally.missing_copies(),
+            tally.first_problem.map(|problem| problem.reason).unwrap_or_default(),
+        )
     }
 
     fn missing_count_after(coordinator_count: usize, responses: &[&str]) -> usize {
-        let (missing_count, _reason) = missing_after(coordinator_count, responses);
+        let (missing_count, _reason) = missing_and_reason_after(coordinator_count, responses);
         missing_count
     }
 
@@ -405,7 +430,7 @@ mod tests {
         assert_eq!(missing_count_after(3, &["stored", "ready"]), 1);
         assert_eq!(missing_count_after(3, &["down", "stored", "stored"]), 0);
         let reason = "coordinator 2 has no space: quota".to_string();
-        assert_eq!(missing_after(3, &["stored", "full", "down"]), (1, reason));
+        assert_eq!(missing_and_reason_after(3, &["stored", "full", "down"]), (1, reason));
         assert_eq!(missing_count_after(0, &[]), 1, "an empty roster saves nothing");
     }
 

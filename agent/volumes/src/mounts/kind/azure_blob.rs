@@ -1,25 +1,25 @@
 //! Azure Blob Storage containers, mounted with `blobfuse2` or `rclone`.
 
 use super::{
-    Blame, Client, Invocation, Kind, cache, cache_time_s, config_error, one_line, option,
-    owner_options, rclone,
+    Blame, Invocation, MountClient, VolumeKind, cache, cache_time_option_s, config_error,
+    owner_options, rclone, require_single_line, volume_option,
 };
 use crate::mounts::MountRequest;
-use crate::mounts::bind::Failure;
-use crate::mounts::running::Running;
-use crate::mounts::volume::Volume;
+use crate::mounts::bind::MountFailure;
+use crate::mounts::client_record::ClientRecord;
+use crate::mounts::volume::VolumeDirectory;
 
-pub(super) static KIND: Kind = Kind {
+pub(super) static KIND: VolumeKind = VolumeKind {
     name: "azure-blob",
     is_per_user: true,
     clients: &[
-        Client {
-            program: BLOBFUSE,
+        MountClient {
+            program: BLOBFUSE_PROGRAM,
             package: "blobfuse2",
             needs_one_of: &[],
             supports_writes: true,
             stays_in_foreground: true,
-            invocation: blobfuse_invocation,
+            build_invocation: blobfuse_invocation,
             known_errors: &[
                 ("AuthenticationFailed", Blame::Volume, "the key or token in the secret is wrong"),
                 (
@@ -40,7 +40,7 @@ pub(super) static KIND: Kind = Kind {
     ],
 };
 
-pub(super) const BLOBFUSE: &str = "blobfuse2";
+pub(super) const BLOBFUSE_PROGRAM: &str = "blobfuse2";
 
 /// How long blobfuse2 caches file attributes, unless the volume sets `cache_time`.
 const BLOBFUSE_CACHE_TIME_S: u32 = 5;
@@ -52,57 +52,57 @@ const EMULATOR_CREDENTIALS: (&str, &str) = (
 );
 
 /// The address of a container, and its credentials.
-struct Location<'a> {
+struct ContainerAccess<'a> {
     account: &'a str,
     container: &'a str,
     endpoint: String,
     /// The account key or a SAS token.
     secret: &'a str,
-    is_token: bool,
+    is_sas_token: bool,
 }
 
-fn parse_location(request: &MountRequest) -> Result<Location<'_>, Failure> {
+fn parse_container_access(request: &MountRequest) -> Result<ContainerAccess<'_>, MountFailure> {
     let parts = request.spec.source.split_once('/');
     let (account, container) = parts.ok_or_else(|| config_error("write ACCOUNT/CONTAINER"))?;
-    let custom_endpoint = option(request, "endpoint").map(str::to_string);
+    let custom_endpoint = volume_option(request, "endpoint").map(str::to_string);
     let secret = request.credentials.as_deref().unwrap_or_default();
-    let secret = one_line(secret)?.trim_start_matches('?');
-    Ok(Location {
+    let secret = require_single_line(secret)?.trim_start_matches('?');
+    Ok(ContainerAccess {
         account,
         container,
         endpoint: custom_endpoint
             .unwrap_or_else(|| format!("https://{account}.blob.core.windows.net")),
         secret,
-        is_token: is_token(secret),
+        is_sas_token: is_sas_token(secret),
     })
 }
 
 /// Whether a secret is a SAS token. `sig=` alone does not prove that: a Base64 account key may end
 /// with it.
-pub(super) fn is_token(secret: &str) -> bool {
+pub(super) fn is_sas_token(secret: &str) -> bool {
     secret.contains("sig=") && secret.contains('&')
 }
 
 /// Passes a new SAS token to a running blobfuse2, by rewriting its configuration file.
 pub(super) fn reload_blobfuse(
-    _: &Running,
+    _: &ClientRecord,
     request: &MountRequest,
-    volume: Volume<'_>,
-) -> Result<(), Failure> {
+    volume: VolumeDirectory<'_>,
+) -> Result<(), MountFailure> {
     write_config(request, volume, &cache::path(volume)?).map(drop)
 }
 
 /// Writes the configuration of blobfuse2, and returns its path.
 fn write_config(
     request: &MountRequest,
-    volume: Volume<'_>,
+    volume: VolumeDirectory<'_>,
     cache_dir: &str,
-) -> Result<String, Failure> {
-    let Location { account, container, endpoint, secret, is_token: is_sas_token } =
-        parse_location(request)?;
+) -> Result<String, MountFailure> {
+    let ContainerAccess { account, container, endpoint, secret, is_sas_token } =
+        parse_container_access(request)?;
     let (auth_mode, secret_field) =
         if is_sas_token { ("sas", "sas") } else { ("key", "account-key") };
-    let cache_time_s = cache_time_s(request).unwrap_or(BLOBFUSE_CACHE_TIME_S);
+    let cache_time_s = cache_time_option_s(request).unwrap_or(BLOBFUSE_CACHE_TIME_S);
     // YAML escapes a single quote by doubling it.
     let quoted = |text: &str| format!("'{}'", text.replace('\'', "''"));
     let config_yaml = format!(
@@ -118,11 +118,14 @@ fn write_config(
         quoted(&endpoint),
         quoted(secret),
     );
-    Ok(volume.replace("credentials", config_yaml)?)
+    Ok(volume.replace_file("credentials", config_yaml)?)
 }
 
 /// Builds the invocation of blobfuse2, which uploads a file when it is closed.
-fn blobfuse_invocation(request: &MountRequest, volume: Volume<'_>) -> Result<Invocation, Failure> {
+fn blobfuse_invocation(
+    request: &MountRequest,
+    volume: VolumeDirectory<'_>,
+) -> Result<Invocation, MountFailure> {
     let cache_dir = cache::create(request, volume)?;
     let config_path = write_config(request, volume, &cache_dir)?;
     let mut args = vec![
@@ -144,9 +147,12 @@ fn blobfuse_invocation(request: &MountRequest, volume: Volume<'_>) -> Result<Inv
     Ok(Invocation { args, variables: vec![("HOME".into(), cache_dir)], ..Invocation::default() })
 }
 
-fn rclone_invocation(request: &MountRequest, volume: Volume<'_>) -> Result<Invocation, Failure> {
-    let Location { account, container, endpoint, secret, is_token: is_sas_token } =
-        parse_location(request)?;
+fn rclone_invocation(
+    request: &MountRequest,
+    volume: VolumeDirectory<'_>,
+) -> Result<Invocation, MountFailure> {
+    let ContainerAccess { account, container, endpoint, secret, is_sas_token } =
+        parse_container_access(request)?;
     let sas_url = format!("{endpoint}/{container}?{secret}");
     let mut remote_config = vec![("type", "azureblob"), ("no_check_container", "true")];
     // rclone's emulator mode works in all its versions, but ignores the key. So it is used only if
@@ -159,8 +165,11 @@ fn rclone_invocation(request: &MountRequest, volume: Volume<'_>) -> Result<Invoc
     } else {
         remote_config.extend([("account", account), ("key", secret)]);
     }
-    let custom_endpoint = option(request, "endpoint").filter(|_| !is_sas_token);
+    let custom_endpoint = volume_option(request, "endpoint").filter(|_| !is_sas_token);
     remote_config.extend(custom_endpoint.map(|url| ("endpoint", url)));
     let invocation = rclone::invocation(request, volume, &remote_config, container)?;
-    Ok(Invocation { has_key_and_endpoint: custom_endpoint.is_some() && !is_emulated, ..invocation })
+    Ok(Invocation {
+        has_azure_key_and_endpoint: custom_endpoint.is_some() && !is_emulated,
+        ..invocation
+    })
 }

@@ -1,20 +1,20 @@
 //! BeeGFS, mounted by the kernel.
 
-use super::{Blame, Client, Invocation, Kind, mount_args_with_source, option};
+use super::{Blame, Invocation, MountClient, VolumeKind, mount_args_with_source, volume_option};
 use crate::mounts::MountRequest;
-use crate::mounts::bind::Failure;
-use crate::mounts::volume::Volume;
+use crate::mounts::bind::MountFailure;
+use crate::mounts::volume::VolumeDirectory;
 
-pub(super) static KIND: Kind = Kind {
+pub(super) static KIND: VolumeKind = VolumeKind {
     name: "beegfs",
     is_per_user: false,
-    clients: &[Client {
+    clients: &[MountClient {
         program: "mount",
         package: "beegfs-client",
-        needs_one_of: &[CONFIG],
+        needs_one_of: &[DEFAULT_CONFIG_PATH],
         supports_writes: true,
         stays_in_foreground: false,
-        invocation,
+        build_invocation: invocation,
         known_errors: &[
             ("unknown filesystem", Blame::Node, "this node's kernel has no BeeGFS module"),
             (
@@ -28,10 +28,13 @@ pub(super) static KIND: Kind = Kind {
 };
 
 /// The default client configuration, with which the node authenticates to the servers.
-const CONFIG: &str = "/etc/beegfs/beegfs-client.conf";
+const DEFAULT_CONFIG_PATH: &str = "/etc/beegfs/beegfs-client.conf";
 
-fn invocation(request: &MountRequest, volume: Volume<'_>) -> Result<Invocation, Failure> {
-    let config_path = option(request, "config").unwrap_or(CONFIG);
+fn invocation(
+    request: &MountRequest,
+    volume: VolumeDirectory<'_>,
+) -> Result<Invocation, MountFailure> {
+    let config_path = volume_option(request, "config").unwrap_or(DEFAULT_CONFIG_PATH);
     let options =
         vec![format!("cfgFile={config_path}"), format!("sysMgmtdHost={}", request.spec.source)];
     // BeeGFS takes its server from the options, so the source is a placeholder.

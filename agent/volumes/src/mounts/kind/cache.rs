@@ -4,9 +4,9 @@
 //! **Invariant:** a cache contains nothing from an earlier mount. Otherwise a client would upload
 //! files left over from a crash, and overwrite newer data.
 
-use super::Failure;
+use super::MountFailure;
 use crate::mounts::MountRequest;
-use crate::mounts::volume::Volume;
+use crate::mounts::volume::VolumeDirectory;
 use std::fs::{self, DirBuilder};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt, symlink};
@@ -28,13 +28,16 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const CLIENT_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Creates an empty cache directory, and returns its path. The caller holds the volume's lock.
-pub(super) fn create(request: &MountRequest, volume: Volume<'_>) -> Result<String, Failure> {
+pub(super) fn create(
+    request: &MountRequest,
+    volume: VolumeDirectory<'_>,
+) -> Result<String, MountFailure> {
     let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     // Requests from older agents have no cache prefix.
-    let path_prefix = if request.cache.is_empty() {
-        volume.file("kept").to_string_lossy().into_owned()
+    let path_prefix = if request.cache_prefix.is_empty() {
+        volume.file_path("kept").to_string_lossy().into_owned()
     } else {
-        request.cache.clone()
+        request.cache_prefix.clone()
     };
     let cache_dir = format!("{path_prefix}.{}", since_epoch.as_nanos());
     let to_message = |error: io::Error| format!("cannot create {cache_dir}: {error}");
@@ -43,21 +46,21 @@ pub(super) fn create(request: &MountRequest, volume: Volume<'_>) -> Result<Strin
     }
     remove(volume).map_err(to_message)?;
     // Create the link first, so that `remove_unlinked_caches` never deletes the new directory.
-    symlink(&cache_dir, volume.file(CACHE_LINK)).map_err(to_message)?;
+    symlink(&cache_dir, volume.file_path(CACHE_LINK)).map_err(to_message)?;
     DirBuilder::new().recursive(true).mode(0o700).create(&cache_dir).map_err(to_message)?;
     Ok(cache_dir)
 }
 
 /// The path of the cache of a mounted volume.
-pub(super) fn path(volume: Volume<'_>) -> Result<String, Failure> {
-    let cache_dir = fs::read_link(volume.file(CACHE_LINK))
+pub(super) fn path(volume: VolumeDirectory<'_>) -> Result<String, MountFailure> {
+    let cache_dir = fs::read_link(volume.file_path(CACHE_LINK))
         .map_err(|error| format!("cannot find the volume's cache: {error}"))?;
     Ok(cache_dir.to_string_lossy().into_owned())
 }
 
 /// Deletes the cache, including files that were not uploaded.
-pub(in crate::mounts) fn remove(volume: Volume<'_>) -> io::Result<()> {
-    let link = volume.file(CACHE_LINK);
+pub(in crate::mounts) fn remove(volume: VolumeDirectory<'_>) -> io::Result<()> {
+    let link = volume.file_path(CACHE_LINK);
     let Ok(cache_dir) = fs::read_link(&link) else { return Ok(()) };
     let deadline = Instant::now() + CLIENT_EXIT_TIMEOUT;
     loop {
@@ -75,12 +78,12 @@ pub(in crate::mounts) fn remove(volume: Volume<'_>) -> io::Result<()> {
 }
 
 /// Deletes the caches that no volume links to, such as those from before a reboot.
-pub(in crate::mounts) fn sweep(paths: &Paths) {
+pub(in crate::mounts) fn remove_unlinked_caches(paths: &Paths) {
     for entry in fs::read_dir(paths.volume_caches()).into_iter().flatten().flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
         // A cache directory is named `<mount key>.<timestamp>`.
         let mount_key = name.split('.').next().unwrap_or_default();
-        let linked_dir = fs::read_link(paths.volumes().join(mount_key).join(CACHE_LINK));
+        let linked_dir = fs::read_link(paths.volume_mounts().join(mount_key).join(CACHE_LINK));
         if linked_dir.is_ok_and(|cache_dir| cache_dir == entry.path()) {
             continue;
         }
@@ -97,16 +100,16 @@ pub(in crate::mounts) fn sweep(paths: &Paths) {
 
 /// The directory of rclone's state files for the volume in `volume_dir`. With other clients it does
 /// not exist.
-pub(in crate::mounts) fn upload_states(volume_dir: &Path) -> PathBuf {
+pub(in crate::mounts) fn upload_states_dir(volume_dir: &Path) -> PathBuf {
     volume_dir.join(CACHE_LINK).join(UPLOAD_STATES_DIR)
 }
 
 /// Waits until rclone has uploaded all files that are dirty now. The job has exited, so no further
 /// files become dirty.
-pub(in crate::mounts) fn flush(volume: Volume<'_>) {
-    let Ok(cache_dir) = fs::read_link(volume.file(CACHE_LINK)) else { return };
+pub(in crate::mounts) fn wait_for_uploads(volume: VolumeDirectory<'_>) {
+    let Ok(cache_dir) = fs::read_link(volume.file_path(CACHE_LINK)) else { return };
     let mut dirty_states = Vec::new();
-    collect_dirty(&cache_dir.join(UPLOAD_STATES_DIR), &mut dirty_states);
+    collect_dirty_states(&cache_dir.join(UPLOAD_STATES_DIR), &mut dirty_states);
     while !dirty_states.is_empty() {
         std::thread::sleep(POLL_INTERVAL);
         dirty_states.retain(|path| is_dirty(path));
@@ -114,10 +117,12 @@ pub(in crate::mounts) fn flush(volume: Volume<'_>) {
 }
 
 /// Adds the state files of all dirty files below `directory` to `dirty_states`.
-fn collect_dirty(directory: &Path, dirty_states: &mut Vec<PathBuf>) {
+fn collect_dirty_states(directory: &Path, dirty_states: &mut Vec<PathBuf>) {
     for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
         match entry.file_type() {
-            Ok(file_type) if file_type.is_dir() => collect_dirty(&entry.path(), dirty_states),
+            Ok(file_type) if file_type.is_dir() => {
+                collect_dirty_states(&entry.path(), dirty_states)
+            }
             // A `yard files put` that is in progress flushes its own file later.
             Ok(_) if is_partial_upload(&entry.file_name().to_string_lossy()) => {}
             Ok(_) => dirty_states.extend(Some(entry.path()).filter(|path| is_dirty(path))),
@@ -147,7 +152,7 @@ mod tests {
         let states_dir = tempfile::tempdir().unwrap();
         let find_dirty_states = || {
             let mut dirty_states = Vec::new();
-            collect_dirty(states_dir.path(), &mut dirty_states);
+            collect_dirty_states(states_dir.path(), &mut dirty_states);
             dirty_states
         };
         fs::create_dir(states_dir.path().join("a")).unwrap();

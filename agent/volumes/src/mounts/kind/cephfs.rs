@@ -1,20 +1,22 @@
 //! CephFS, mounted by the kernel.
 
-use super::{Blame, Client, Invocation, Kind, mount_args, one_line, option};
+use super::{
+    Blame, Invocation, MountClient, VolumeKind, mount_args, require_single_line, volume_option,
+};
 use crate::mounts::MountRequest;
-use crate::mounts::bind::Failure;
-use crate::mounts::volume::Volume;
+use crate::mounts::bind::MountFailure;
+use crate::mounts::volume::VolumeDirectory;
 
-pub(super) static KIND: Kind = Kind {
+pub(super) static KIND: VolumeKind = VolumeKind {
     name: "cephfs",
     is_per_user: false,
-    clients: &[Client {
+    clients: &[MountClient {
         program: "mount.ceph",
         package: "ceph-common",
         needs_one_of: &[],
         supports_writes: true,
         stays_in_foreground: false,
-        invocation,
+        build_invocation: invocation,
         // `mount.ceph` reports errno values: 13 is EACCES, 1 EPERM, 2 ENOENT and 110 ETIMEDOUT.
         known_errors: &[
             ("error 13", Blame::Volume, "the file system rejected the volume's user and key"),
@@ -26,12 +28,18 @@ pub(super) static KIND: Kind = Kind {
 };
 
 /// Builds the invocation of `mount.ceph`. Without a secret, the key comes from the node's keyring.
-fn invocation(request: &MountRequest, volume: Volume<'_>) -> Result<Invocation, Failure> {
+fn invocation(
+    request: &MountRequest,
+    volume: VolumeDirectory<'_>,
+) -> Result<Invocation, MountFailure> {
     let mut options = Vec::new();
-    options.extend(option(request, "user").map(|user| format!("name={user}")));
-    options.extend(option(request, "fs").map(|name| format!("fs={name}")));
+    options.extend(volume_option(request, "user").map(|user| format!("name={user}")));
+    options.extend(volume_option(request, "fs").map(|name| format!("fs={name}")));
     if let Some(key) = &request.credentials {
-        options.push(format!("secretfile={}", volume.write("credentials", one_line(key)?)?));
+        options.push(format!(
+            "secretfile={}",
+            volume.write_file("credentials", require_single_line(key)?)?
+        ));
     }
     Ok(mount_args(request, volume, options).into())
 }

@@ -2,30 +2,33 @@
 //!
 //! The program's environment and duties are a public interface: see docs/volumes.md.
 
-use super::{Client, Invocation, Kind};
+use super::{Invocation, MountClient, VolumeKind};
 use crate::mounts::MountRequest;
-use crate::mounts::bind::Failure;
-use crate::mounts::volume::Volume;
+use crate::mounts::bind::MountFailure;
+use crate::mounts::volume::VolumeDirectory;
 
-pub(super) static KIND: Kind = Kind {
+pub(super) static KIND: VolumeKind = VolumeKind {
     name: "custom",
     is_per_user: true,
-    clients: &[Client {
+    clients: &[MountClient {
         // Empty, since each volume selects its own program.
         program: "",
         package: "",
         needs_one_of: &[],
         supports_writes: true,
         stays_in_foreground: true,
-        invocation,
+        build_invocation: invocation,
         known_errors: &[],
     }],
 };
 
-fn invocation(request: &MountRequest, volume: Volume<'_>) -> Result<Invocation, Failure> {
+fn invocation(
+    request: &MountRequest,
+    volume: VolumeDirectory<'_>,
+) -> Result<Invocation, MountFailure> {
     // The kind is written `custom.PROGRAM`.
     let program_name = request.spec.kind.split_once('.').map_or("", |(_, name)| name);
-    let program = request.program.clone();
+    let program = request.custom_program.clone();
     let program = program.ok_or_else(|| {
         format!("this node has no program {program_name}: add it to volume_programs in agent.toml")
     })?;
@@ -49,8 +52,8 @@ fn invocation(request: &MountRequest, volume: Volume<'_>) -> Result<Invocation, 
 /// Writes the program's secret file, and returns its path; `None` if the volume has no secret.
 pub(super) fn write_secret(
     request: &MountRequest,
-    volume: Volume<'_>,
-) -> Result<Option<String>, Failure> {
+    volume: VolumeDirectory<'_>,
+) -> Result<Option<String>, MountFailure> {
     let Some(secret) = &request.credentials else { return Ok(None) };
-    Ok(Some(volume.replace("credentials", secret)?))
+    Ok(Some(volume.replace_file("credentials", secret)?))
 }

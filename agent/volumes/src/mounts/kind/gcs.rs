@@ -1,25 +1,25 @@
 //! Google Cloud Storage buckets, mounted with `gcsfuse` or `rclone`.
 
 use super::{
-    Blame, Client, Invocation, Kind, cache, cache_time_s, config_error, option, owner_options,
-    rclone,
+    Blame, Invocation, MountClient, VolumeKind, cache, cache_time_option_s, config_error,
+    owner_options, rclone, volume_option,
 };
 use crate::mounts::MountRequest;
-use crate::mounts::bind::Failure;
-use crate::mounts::volume::Volume;
+use crate::mounts::bind::MountFailure;
+use crate::mounts::volume::VolumeDirectory;
 use serde_json::{Map, Value};
 
-pub(super) static KIND: Kind = Kind {
+pub(super) static KIND: VolumeKind = VolumeKind {
     name: "gcs",
     is_per_user: true,
     clients: &[
-        Client {
+        MountClient {
             program: "gcsfuse",
             package: "gcsfuse",
             needs_one_of: rclone::FUSE_HELPERS,
             supports_writes: true,
             stays_in_foreground: true,
-            invocation: gcsfuse_invocation,
+            build_invocation: gcsfuse_invocation,
             known_errors: &[
                 ("bucket doesn't exist", Blame::Volume, "there is no such bucket"),
                 ("invalid_grant", Blame::Volume, "the service account in the secret is not valid"),
@@ -46,17 +46,17 @@ const GCSFUSE_CACHE_TIME_S: u32 = 5;
 /// Google's OAuth token endpoint.
 const TOKEN_URI: &str = "https://oauth2.googleapis.com/token";
 /// The fields that are copied from a service account file.
-const ACCOUNT_FIELDS: [&str; 6] =
+const SERVICE_ACCOUNT_FIELDS: [&str; 6] =
     ["type", "project_id", "private_key_id", "private_key", "client_email", "client_id"];
 
 /// Rebuilds the secret's service account file from known fields only. Other Google credentials can
 /// refer to files and URLs, which would make the client read any file as root and send it anywhere.
-fn sanitize_account(secret: &str) -> Result<String, Failure> {
+fn sanitize_service_account(secret: &str) -> Result<String, MountFailure> {
     let original: Value = serde_json::from_str(secret).unwrap_or_default();
     if original["type"] != "service_account" {
         return Err(config_error("the volume's secret must be a service account JSON file"));
     }
-    let present_fields = ACCOUNT_FIELDS.iter().filter(|name| original[**name].is_string());
+    let present_fields = SERVICE_ACCOUNT_FIELDS.iter().filter(|name| original[**name].is_string());
     let mut sanitized: Map<String, Value> =
         present_fields.map(|name| (name.to_string(), original[*name].clone())).collect();
     sanitized.insert("token_uri".into(), TOKEN_URI.into());
@@ -66,7 +66,10 @@ fn sanitize_account(secret: &str) -> Result<String, Failure> {
 /// Builds the invocation of gcsfuse, which uploads a file when it is closed. The credentials and
 /// the machine type are passed explicitly, since gcsfuse would otherwise query the node's metadata
 /// service.
-fn gcsfuse_invocation(request: &MountRequest, volume: Volume<'_>) -> Result<Invocation, Failure> {
+fn gcsfuse_invocation(
+    request: &MountRequest,
+    volume: VolumeDirectory<'_>,
+) -> Result<Invocation, MountFailure> {
     let (bucket, directory) = match request.spec.source.split_once('/') {
         Some((bucket, directory)) => (bucket, Some(directory)),
         None => (&*request.spec.source, None),
@@ -85,16 +88,19 @@ fn gcsfuse_invocation(request: &MountRequest, volume: Volume<'_>) -> Result<Invo
     ];
     let mut args: Vec<String> = fixed_args.map(String::from).into();
     args.extend(owner_options(request).into_iter().map(|option| format!("--{option}")));
-    let ttl_s = cache_time_s(request).unwrap_or(GCSFUSE_CACHE_TIME_S);
+    let ttl_s = cache_time_option_s(request).unwrap_or(GCSFUSE_CACHE_TIME_S);
     args.push(format!("--metadata-cache-ttl-secs={ttl_s}"));
     args.push(format!("--temp-dir={}", cache::create(request, volume)?));
     args.push(match &request.credentials {
         Some(secret) => {
-            format!("--key-file={}", volume.write("credentials", &sanitize_account(secret)?)?)
+            format!(
+                "--key-file={}",
+                volume.write_file("credentials", &sanitize_service_account(secret)?)?
+            )
         }
         None => "--anonymous-access".into(),
     });
-    args.extend(option(request, "endpoint").map(|url| format!("--custom-endpoint={url}")));
+    args.extend(volume_option(request, "endpoint").map(|url| format!("--custom-endpoint={url}")));
     args.extend(directory.map(|directory| format!("--only-dir={directory}")));
     if request.spec.read_only {
         args.push("-o=ro".into());
@@ -103,9 +109,12 @@ fn gcsfuse_invocation(request: &MountRequest, volume: Volume<'_>) -> Result<Invo
     Ok(args.into())
 }
 
-fn rclone_invocation(request: &MountRequest, volume: Volume<'_>) -> Result<Invocation, Failure> {
+fn rclone_invocation(
+    request: &MountRequest,
+    volume: VolumeDirectory<'_>,
+) -> Result<Invocation, MountFailure> {
     let service_account_path = match &request.credentials {
-        Some(secret) => Some(volume.write("account", &sanitize_account(secret)?)?),
+        Some(secret) => Some(volume.write_file("account", &sanitize_service_account(secret)?)?),
         None => None,
     };
     // Use uniform bucket-level access, as Google recommends: objects have no ACLs.
@@ -119,6 +128,6 @@ fn rclone_invocation(request: &MountRequest, volume: Volume<'_>) -> Result<Invoc
         Some(path) => ("service_account_file", path),
         None => ("anonymous", "true"),
     });
-    remote_config.extend(option(request, "endpoint").map(|url| ("endpoint", url)));
+    remote_config.extend(volume_option(request, "endpoint").map(|url| ("endpoint", url)));
     rclone::invocation(request, volume, &remote_config, &request.spec.source)
 }

@@ -1,20 +1,20 @@
 //! GlusterFS volumes, mounted with the native client.
 
-use super::{Blame, Client, Invocation, Kind, mount_args, option};
+use super::{Blame, Invocation, MountClient, VolumeKind, mount_args, volume_option};
 use crate::mounts::MountRequest;
-use crate::mounts::bind::Failure;
-use crate::mounts::volume::Volume;
+use crate::mounts::bind::MountFailure;
+use crate::mounts::volume::VolumeDirectory;
 
-pub(super) static KIND: Kind = Kind {
+pub(super) static KIND: VolumeKind = VolumeKind {
     name: "glusterfs",
     is_per_user: false,
-    clients: &[Client {
+    clients: &[MountClient {
         program: "mount.glusterfs",
         package: "glusterfs-client",
         needs_one_of: &[],
         supports_writes: true,
         stays_in_foreground: false,
-        invocation,
+        build_invocation: invocation,
         known_errors: &[
             ("failed to get the 'volume file'", Blame::Volume, "the server has no such volume"),
             ("subdirectory for mount", Blame::Volume, "the volume has no such directory"),
@@ -24,9 +24,12 @@ pub(super) static KIND: Kind = Kind {
     }],
 };
 
-fn invocation(request: &MountRequest, volume: Volume<'_>) -> Result<Invocation, Failure> {
+fn invocation(
+    request: &MountRequest,
+    volume: VolumeDirectory<'_>,
+) -> Result<Invocation, MountFailure> {
     let mut options = vec!["log-level=WARNING".into(), "log-file=/dev/stderr".into()];
-    let backup_server = option(request, "backup");
+    let backup_server = volume_option(request, "backup");
     options.extend(backup_server.map(|server| format!("backup-volfile-servers={server}")));
     Ok(mount_args(request, volume, options).into())
 }

@@ -1,20 +1,20 @@
 //! Lustre, mounted by the kernel.
 
-use super::{Blame, Client, Invocation, Kind, mount_args, option};
+use super::{Blame, Invocation, MountClient, VolumeKind, mount_args, volume_option};
 use crate::mounts::MountRequest;
-use crate::mounts::bind::Failure;
-use crate::mounts::volume::Volume;
+use crate::mounts::bind::MountFailure;
+use crate::mounts::volume::VolumeDirectory;
 
-pub(super) static KIND: Kind = Kind {
+pub(super) static KIND: VolumeKind = VolumeKind {
     name: "lustre",
     is_per_user: false,
-    clients: &[Client {
+    clients: &[MountClient {
         program: "mount.lustre",
         package: "lustre-client",
         needs_one_of: &[],
         supports_writes: true,
         stays_in_foreground: false,
-        invocation,
+        build_invocation: invocation,
         known_errors: &[
             ("No such file or directory", Blame::Volume, "the servers have no such file system"),
             (
@@ -35,8 +35,11 @@ pub(super) static KIND: Kind = Kind {
 
 /// Builds the invocation of `mount.lustre`. File locks are cluster-wide, unless the volume's option
 /// `flock=false` selects the faster node-local locks.
-fn invocation(request: &MountRequest, volume: Volume<'_>) -> Result<Invocation, Failure> {
+fn invocation(
+    request: &MountRequest,
+    volume: VolumeDirectory<'_>,
+) -> Result<Invocation, MountFailure> {
     let lock_option =
-        if option(request, "flock") == Some("false") { "localflock" } else { "flock" };
+        if volume_option(request, "flock") == Some("false") { "localflock" } else { "flock" };
     Ok(mount_args(request, volume, vec![lock_option.into()]).into())
 }

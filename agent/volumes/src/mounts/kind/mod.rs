@@ -26,20 +26,22 @@ mod ssh;
 #[cfg(test)]
 mod tests;
 
-pub(super) use cache::{flush, remove as remove_cache, sweep, upload_states};
-pub(super) use rclone::{forget_directories, probe_server};
-pub(super) use reload::reload_of;
+pub(super) use cache::{
+    remove as remove_cache, remove_unlinked_caches, upload_states_dir, wait_for_uploads,
+};
+pub(super) use rclone::{clear_directory_cache, probe_server};
+pub(super) use reload::find_reload_method;
 
 use super::MountRequest;
-use super::bind::Failure;
-use super::client_log::quote;
-use super::running::Running;
-use super::volume::Volume;
+use super::bind::MountFailure;
+use super::client_log::quote_last_lines;
+use super::client_record::ClientRecord;
+use super::volume::VolumeDirectory;
 use crate::proxy::Proxy;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
-use yard_agent_base::search_path::paths;
+use yard_agent_base::search_path::candidate_paths;
 use yard_common::spec::volume::bucket;
 use yard_core::launch::MountSpec;
 
@@ -51,7 +53,7 @@ pub(super) const SEARCH_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/
 const THROTTLE_PAUSES_S: [u64; 4] = [1, 2, 4, 8];
 
 /// A kind of volume.
-pub struct Kind {
+pub struct VolumeKind {
     /// The name of the kind in job files.
     pub name: &'static str,
     /// Whether the mount presents all files as owned by one user. If so, each Unix user gets a
@@ -59,11 +61,11 @@ pub struct Kind {
     pub is_per_user: bool,
     /// The clients, in order of preference. Empty for the kinds that need no client, and are
     /// mounted separately for each job.
-    clients: &'static [Client],
+    clients: &'static [MountClient],
 }
 
 /// A program that mounts volumes.
-struct Client {
+struct MountClient {
     /// The program's name; empty for custom volumes, which each select their own program.
     program: &'static str,
     /// The package that provides the program.
@@ -76,7 +78,7 @@ struct Client {
     /// Whether the program stays in the foreground while its volume is mounted.
     stays_in_foreground: bool,
     /// Writes the client's configuration and credential files, and builds its command line.
-    invocation: fn(&MountRequest, Volume<'_>) -> Result<Invocation, Failure>,
+    build_invocation: fn(&MountRequest, VolumeDirectory<'_>) -> Result<Invocation, MountFailure>,
     /// The errors that have an explanation. The first entry that matches is used.
     known_errors: &'static [KnownError],
 }
@@ -106,19 +108,19 @@ pub(super) struct Invocation {
     pub(super) variables: Vec<(String, String)>,
     /// Whether the invocation passes an Azure account key with a custom endpoint to rclone, which
     /// old versions of rclone do not support.
-    has_key_and_endpoint: bool,
+    has_azure_key_and_endpoint: bool,
 }
 
 /// A client that is ready to be started.
 pub(super) struct PreparedClient {
-    client: &'static Client,
+    client: &'static MountClient,
     pub(super) invocation: Invocation,
     /// A known defect of the installed version of the client, as a message for the user.
     limitation: Option<String>,
 }
 
 /// All kinds of volumes, sorted by name.
-pub static KINDS: &[&Kind] = &[
+pub static KINDS: &[&VolumeKind] = &[
     &azure_blob::KIND,
     &azure_files::KIND,
     &beegfs::KIND,
@@ -126,16 +128,16 @@ pub static KINDS: &[&Kind] = &[
     &custom::KIND,
     &gcs::KIND,
     &glusterfs::KIND,
-    &Kind { name: "local", is_per_user: false, clients: &[] },
+    &VolumeKind { name: "local", is_per_user: false, clients: &[] },
     &lustre::KIND,
     &nfs::KIND,
     &s3::KIND,
     &smb::KIND,
     &ssh::KIND,
-    &Kind { name: "tmpfs", is_per_user: false, clients: &[] },
+    &VolumeKind { name: "tmpfs", is_per_user: false, clients: &[] },
 ];
 
-impl Kind {
+impl VolumeKind {
     /// Whether the volume is mounted once on the node and shared by jobs, rather than per job.
     pub fn is_node_wide(&self) -> bool {
         !self.clients.is_empty()
@@ -143,12 +145,12 @@ impl Kind {
 
     /// Returns the path of an installed client that supports writes. The path is empty if the kind
     /// has no fixed client. The error lists the packages to install.
-    pub fn find(&self) -> Result<String, String> {
+    pub fn find_client_path(&self) -> Result<String, String> {
         if self.clients.is_empty() {
             return Ok(String::new());
         }
         let writing_clients = || self.clients.iter().filter(|client| client.supports_writes);
-        writing_clients().find_map(Client::path).ok_or_else(|| {
+        writing_clients().find_map(MountClient::installed_path).ok_or_else(|| {
             let packages: Vec<&str> = writing_clients().map(|client| client.package).collect();
             format!(
                 "this node has no client for this volume type: install {}",
@@ -161,29 +163,30 @@ impl Kind {
     /// its own mount: otherwise its pending uploads could not be distinguished from the files that
     /// other jobs have open.
     pub fn is_write_back(&self, spec: &MountSpec) -> bool {
-        !spec.read_only && self.client(spec).is_some_and(|client| client.program == rclone::PROGRAM)
+        !spec.read_only
+            && self.choose_client(spec).is_some_and(|client| client.program == rclone::PROGRAM)
     }
 
     /// The client that the volume's `client` option selects, or else the most preferred one. Only
     /// installed clients are considered.
-    fn client(&self, spec: &MountSpec) -> Option<&'static Client> {
-        let selected_program = selected_client(spec);
+    fn choose_client(&self, spec: &MountSpec) -> Option<&'static MountClient> {
+        let selected_program = client_option(spec);
         let candidates =
             self.clients.iter().filter(|client| client.supports_writes || spec.read_only);
         let mut candidates =
             candidates.filter(|client| selected_program.is_none_or(|name| name == client.program));
-        candidates.find(|client| client.path().is_some())
+        candidates.find(|client| client.installed_path().is_some())
     }
 }
 
-impl Client {
+impl MountClient {
     /// The program's path, if it and its dependencies are installed.
-    fn path(&self) -> Option<String> {
+    fn installed_path(&self) -> Option<String> {
         if self.program.is_empty() {
             return Some(String::new());
         }
         let find_file = |program: &str| {
-            paths(program, SEARCH_PATH).into_iter().find(|path| Path::new(path).is_file())
+            candidate_paths(program, SEARCH_PATH).into_iter().find(|path| Path::new(path).is_file())
         };
         let has_dependencies = self.needs_one_of.is_empty()
             || self.needs_one_of.iter().any(|candidate| find_file(candidate).is_some());
@@ -192,7 +195,7 @@ impl Client {
 }
 
 /// Finds a kind by name. A custom kind is written `custom.PROGRAM`.
-pub fn kind_of(name: &str) -> Result<&'static Kind, String> {
+pub fn find_kind(name: &str) -> Result<&'static VolumeKind, String> {
     let kind_name = name.split_once('.').map_or(name, |(kind, _)| kind);
     let kind = KINDS.iter().copied().find(|kind| kind.name == kind_name);
     kind.ok_or_else(|| format!("this agent does not support {name} volumes; upgrade the agent"))
@@ -201,24 +204,25 @@ pub fn kind_of(name: &str) -> Result<&'static Kind, String> {
 /// Chooses a client for the volume, writes the client's files, and checks the server.
 pub(super) fn prepare_client(
     request: &MountRequest,
-    volume: Volume<'_>,
-) -> Result<PreparedClient, Failure> {
-    let kind = kind_of(&request.spec.kind)?;
-    let Some(client) = kind.client(&request.spec) else {
+    volume: VolumeDirectory<'_>,
+) -> Result<PreparedClient, MountFailure> {
+    let kind = find_kind(&request.spec.kind)?;
+    let Some(client) = kind.choose_client(&request.spec) else {
         let describe_missing =
             |name| format!("the volume has client={name}: install {name} on this node");
-        let reason =
-            selected_client(&request.spec).map(describe_missing).or_else(|| kind.find().err());
+        let reason = client_option(&request.spec)
+            .map(describe_missing)
+            .or_else(|| kind.find_client_path().err());
         return Err(reason
             .unwrap_or_else(|| format!("{} volumes cannot be mounted node-wide", kind.name))
             .into());
     };
-    let mut invocation = (client.invocation)(request, volume)?;
+    let mut invocation = (client.build_invocation)(request, volume)?;
     if bucket::is_bucket(kind.name) {
         invocation.variables.extend(request.proxy.iter().flat_map(Proxy::variables));
     }
     let limitation = match client.program {
-        rclone::PROGRAM => rclone::check_version(&rclone::version(), &invocation)?,
+        rclone::PROGRAM => rclone::check_version(&rclone::installed_version(), &invocation)?,
         _ => None,
     };
     let prepared_client = PreparedClient { client, invocation, limitation };
@@ -227,7 +231,11 @@ pub(super) fn prepare_client(
 }
 
 /// Builds the command that runs a client, with nothing from the agent's environment.
-pub(super) fn command(program: &str, args: &[String], variables: &[(String, String)]) -> Command {
+pub(super) fn client_command(
+    program: &str,
+    args: &[String],
+    variables: &[(String, String)],
+) -> Command {
     let mut command = Command::new(program);
     command.args(args).env_clear().env("PATH", SEARCH_PATH).env("LANG", "C.UTF-8");
     // The AWS SDKs would otherwise query the instance metadata service for credentials and the
@@ -239,8 +247,12 @@ pub(super) fn command(program: &str, args: &[String], variables: &[(String, Stri
 }
 
 /// Runs a client's check of its server. The error is the client's output.
-fn run_check(program: &str, args: &[String], variables: &[(String, String)]) -> Result<(), String> {
-    let output = command(program, args, variables).stdout(Stdio::null()).output();
+fn run_server_check(
+    program: &str,
+    args: &[String],
+    variables: &[(String, String)],
+) -> Result<(), String> {
+    let output = client_command(program, args, variables).stdout(Stdio::null()).output();
     let output = output.map_err(|error| error.to_string())?;
     if output.status.success() {
         Ok(())
@@ -255,9 +267,9 @@ impl PreparedClient {
     }
 
     /// Runs the client's check of the server, if it has one. Retries while the server throttles.
-    fn check_server(&self) -> Result<(), Failure> {
+    fn check_server(&self) -> Result<(), MountFailure> {
         let Some(args) = &self.invocation.check_args else { return Ok(()) };
-        let run_once = || run_check(self.program(), args, &self.invocation.variables);
+        let run_once = || run_server_check(self.program(), args, &self.invocation.variables);
         let mut result = run_once();
         for pause_s in THROTTLE_PAUSES_S {
             if !result.as_ref().is_err_and(|output| rclone::is_throttled(output)) {
@@ -266,16 +278,16 @@ impl PreparedClient {
             std::thread::sleep(Duration::from_secs(pause_s));
             result = run_once();
         }
-        result.map_err(|output| self.failure(&output))
+        result.map_err(|output| self.explain_failure(&output))
     }
 
     /// Builds the record of the client, which runs as the process `pid`.
-    pub(super) fn record(&self, request: &MountRequest, pid: u32) -> Running {
-        Running {
+    pub(super) fn to_record(&self, request: &MountRequest, pid: u32) -> ClientRecord {
+        ClientRecord {
             request: request.clone(),
-            client: self.client.program.into(),
+            program: self.client.program.into(),
             pid,
-            check: self.invocation.check_args.clone(),
+            check_args: self.invocation.check_args.clone(),
             variables: self.invocation.variables.clone(),
             limitation: self.limitation.clone(),
         }
@@ -287,13 +299,13 @@ impl PreparedClient {
     }
 
     /// Explains the client's failure from its output.
-    pub(super) fn failure(&self, output: &str) -> Failure {
-        explain(self.program(), self.client.known_errors, output)
+    pub(super) fn explain_failure(&self, output: &str) -> MountFailure {
+        explain_output(self.program(), self.client.known_errors, output)
     }
 }
 
 /// Explains the first known error in a client's output, and quotes the matching line.
-fn explain(program: &str, known_errors: &[KnownError], output: &str) -> Failure {
+fn explain_output(program: &str, known_errors: &[KnownError], output: &str) -> MountFailure {
     // Some clients already prefix their lines with their name.
     let prefix_with_program =
         |line: &str| format!("{program}: {}", line.trim_start_matches(&format!("{program}: ")));
@@ -303,21 +315,21 @@ fn explain(program: &str, known_errors: &[KnownError], output: &str) -> Failure 
     });
     match first_match {
         Some((line, blame, advice)) => {
-            let reason = format!("{advice} ({})", prefix_with_program(&quote(line)));
-            Failure { why: reason, is_job_fault: *blame == Blame::Volume }
+            let reason = format!("{advice} ({})", prefix_with_program(&quote_last_lines(line)));
+            MountFailure { reason, is_job_fault: *blame == Blame::Volume }
         }
-        None => prefix_with_program(&quote(output)).into(),
+        None => prefix_with_program(&quote_last_lines(output)).into(),
     }
 }
 
 /// A failure caused by the volume's definition or secret.
-fn config_error(reason: impl Into<String>) -> Failure {
-    Failure { why: reason.into(), is_job_fault: true }
+fn config_error(reason: impl Into<String>) -> MountFailure {
+    MountFailure { reason: reason.into(), is_job_fault: true }
 }
 
 /// Returns the trimmed credentials, and fails unless they are a single line. Further lines could
 /// inject settings into a client's configuration file.
-fn one_line(credentials: &str) -> Result<&str, Failure> {
+fn require_single_line(credentials: &str) -> Result<&str, MountFailure> {
     let line = credentials.trim();
     if line.is_empty() || line.contains(char::is_control) {
         return Err(config_error("the volume's secret must hold one line of text"));
@@ -329,31 +341,35 @@ fn one_line(credentials: &str) -> Result<&str, Failure> {
 fn split_credentials<'a>(
     credentials: &'a str,
     expected_format: &str,
-) -> Result<(&'a str, &'a str), Failure> {
-    let parts = one_line(credentials)?.split_once(':');
+) -> Result<(&'a str, &'a str), MountFailure> {
+    let parts = require_single_line(credentials)?.split_once(':');
     parts.ok_or_else(|| config_error(format!("the volume's secret must be {expected_format}")))
 }
 
 /// The value of one of the volume's options.
-fn option<'a>(request: &'a MountRequest, name: &str) -> Option<&'a str> {
+fn volume_option<'a>(request: &'a MountRequest, name: &str) -> Option<&'a str> {
     let mut options = request.spec.options.iter();
     options.find(|(key, _)| **key == *name).map(|(_, value)| &**value)
 }
 
 /// The value of a bucket's option `client`. Other kinds have none: on a custom volume, an option of
 /// that name belongs to the custom program.
-fn selected_client(spec: &MountSpec) -> Option<&str> {
+fn client_option(spec: &MountSpec) -> Option<&str> {
     let entry = spec.options.iter().find(|(name, _)| **name == *bucket::CLIENT);
     entry.filter(|_| bucket::is_bucket(&spec.kind)).map(|(_, value)| &**value)
 }
 
 /// The value of the option `cache_time`.
-fn cache_time_s(request: &MountRequest) -> Option<u32> {
-    option(request, bucket::CACHE_TIME).and_then(bucket::cache_time_s)
+fn cache_time_option_s(request: &MountRequest) -> Option<u32> {
+    volume_option(request, bucket::CACHE_TIME).and_then(bucket::cache_time_s)
 }
 
 /// The arguments of a `mount`-style program: source, mount point, `-o` and the options.
-fn mount_args(request: &MountRequest, volume: Volume<'_>, options: Vec<String>) -> Vec<String> {
+fn mount_args(
+    request: &MountRequest,
+    volume: VolumeDirectory<'_>,
+    options: Vec<String>,
+) -> Vec<String> {
     mount_args_with_source(request.spec.source.to_string(), request, volume, options)
 }
 
@@ -361,7 +377,7 @@ fn mount_args(request: &MountRequest, volume: Volume<'_>, options: Vec<String>) 
 fn mount_args_with_source(
     source: String,
     request: &MountRequest,
-    volume: Volume<'_>,
+    volume: VolumeDirectory<'_>,
     mut options: Vec<String>,
 ) -> Vec<String> {
     options.extend(["nosuid", "nodev"].map(String::from));

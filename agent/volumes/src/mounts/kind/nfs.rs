@@ -1,20 +1,20 @@
 //! NFS shares, mounted by the kernel.
 
-use super::{Blame, Client, Invocation, Kind, mount_args, option};
+use super::{Blame, Invocation, MountClient, VolumeKind, mount_args, volume_option};
 use crate::mounts::MountRequest;
-use crate::mounts::bind::Failure;
-use crate::mounts::volume::Volume;
+use crate::mounts::bind::MountFailure;
+use crate::mounts::volume::VolumeDirectory;
 
-pub(super) static KIND: Kind = Kind {
+pub(super) static KIND: VolumeKind = VolumeKind {
     name: "nfs",
     is_per_user: false,
-    clients: &[Client {
+    clients: &[MountClient {
         program: "mount.nfs",
         package: "nfs-common",
         needs_one_of: &[],
         supports_writes: true,
         stays_in_foreground: false,
-        invocation,
+        build_invocation: invocation,
         // None of these errors blames the volume, since a server that is still starting causes
         // several of them too.
         known_errors: &[
@@ -41,10 +41,13 @@ pub(super) static KIND: Kind = Kind {
 /// Builds the invocation of `mount.nfs`. With `hard`, writes survive a server outage. With
 /// `retry=0`, the program does not retry a failed mount: the cluster does, possibly on another
 /// node.
-fn invocation(request: &MountRequest, volume: Volume<'_>) -> Result<Invocation, Failure> {
+fn invocation(
+    request: &MountRequest,
+    volume: VolumeDirectory<'_>,
+) -> Result<Invocation, MountFailure> {
     let mut options: Vec<String> = ["hard", "retry=0"].map(String::from).into();
-    options.extend(option(request, "version").map(|version| format!("vers={version}")));
-    options.extend(option(request, "port").map(|port| format!("port={port}")));
-    options.extend(option(request, "nconnect").map(|count| format!("nconnect={count}")));
+    options.extend(volume_option(request, "version").map(|version| format!("vers={version}")));
+    options.extend(volume_option(request, "port").map(|port| format!("port={port}")));
+    options.extend(volume_option(request, "nconnect").map(|count| format!("nconnect={count}")));
     Ok(mount_args(request, volume, options).into())
 }

@@ -2,11 +2,11 @@
 //! preferred if they are installed.
 
 use super::cache;
-use super::{Blame, Client, Invocation, KnownError, MountRequest, Volume};
-use super::{cache_time_s, command, config_error, run_check};
-use crate::mounts::bind::Failure;
-use crate::mounts::running::{RUNNING, Running};
-use crate::mounts::volume::{REJECTED, UNRESPONSIVE};
+use super::{Blame, Invocation, KnownError, MountClient, MountRequest, VolumeDirectory};
+use super::{cache_time_option_s, client_command, config_error, run_server_check};
+use crate::mounts::bind::MountFailure;
+use crate::mounts::client_record::{CLIENT_RECORD_FILE, ClientRecord};
+use crate::mounts::volume::{PROBLEM_CREDENTIALS_REJECTED, PROBLEM_UNRESPONSIVE};
 use std::fs;
 use std::time::Duration;
 use yard_agent_base::process;
@@ -23,11 +23,11 @@ const REMOTE: &str = "volume";
 const PROBE_DIRECTORY: &str = ".yard-looks";
 
 /// How long rclone caches the directories of a writable mount by default.
-const CACHE_TIME_S: u32 = 8;
+const WRITABLE_CACHE_TIME_S: u32 = 8;
 /// How long rclone may take after mounting to install its `SIGHUP` handler.
-const STARTUP_PERIOD: Duration = Duration::from_secs(2);
+const SIGHUP_HANDLER_DELAY: Duration = Duration::from_secs(2);
 /// Substrings of the responses with which S3, Azure and Google throttle requests.
-const THROTTLED: [&str; 4] = ["SlowDown", "ServerBusy", "Error 429", "Error 503"];
+const THROTTLE_PATTERNS: [&str; 4] = ["SlowDown", "ServerBusy", "Error 429", "Error 503"];
 
 /// The errors that rclone reports for object stores.
 pub(super) const KNOWN_ERRORS: &[KnownError] = &[
@@ -61,15 +61,15 @@ pub(super) const KNOWN_ERRORS: &[KnownError] = &[
 /// rclone as the client of one kind of volume, which supplies the function that builds the
 /// invocation.
 pub(super) const fn client(
-    build_invocation: fn(&MountRequest, Volume<'_>) -> Result<Invocation, Failure>,
-) -> Client {
-    Client {
+    build_invocation: fn(&MountRequest, VolumeDirectory<'_>) -> Result<Invocation, MountFailure>,
+) -> MountClient {
+    MountClient {
         program: PROGRAM,
         package: "rclone and fuse3",
         needs_one_of: FUSE_HELPERS,
         supports_writes: true,
         stays_in_foreground: true,
-        invocation: build_invocation,
+        build_invocation,
         known_errors: KNOWN_ERRORS,
     }
 }
@@ -78,10 +78,10 @@ pub(super) const fn client(
 /// `remote_path`, a bucket or a directory in one.
 pub(super) fn invocation(
     request: &MountRequest,
-    volume: Volume<'_>,
+    volume: VolumeDirectory<'_>,
     remote_config: &[(&str, &str)],
     remote_path: &str,
-) -> Result<Invocation, Failure> {
+) -> Result<Invocation, MountFailure> {
     let mut config_text = format!("[{REMOTE}]\n");
     for (name, value) in remote_config {
         // rclone would interpret quotes and `%(name)s` references.
@@ -91,10 +91,10 @@ pub(super) fn invocation(
         }
         config_text.push_str(&format!("{name} = {value}\n"));
     }
-    let config_path = volume.write("credentials", &config_text)?;
+    let config_path = volume.write_file("credentials", &config_text)?;
     let (uid, gid) = request.owner;
     let default_cache_time_s =
-        if request.spec.read_only { READ_ONLY_CACHE_TIME_S } else { CACHE_TIME_S };
+        if request.spec.read_only { READ_ONLY_CACHE_TIME_S } else { WRITABLE_CACHE_TIME_S };
     let mut args: Vec<String> = vec![
         "mount".into(),
         format!("{REMOTE}:{remote_path}"),
@@ -103,7 +103,10 @@ pub(super) fn invocation(
         format!("--cache-dir={}", cache::create(request, volume)?),
         format!("--uid={uid}"),
         format!("--gid={gid}"),
-        format!("--dir-cache-time={}s", cache_time_s(request).unwrap_or(default_cache_time_s)),
+        format!(
+            "--dir-cache-time={}s",
+            cache_time_option_s(request).unwrap_or(default_cache_time_s)
+        ),
     ];
     let fixed_args = [
         "--allow-other",
@@ -134,8 +137,9 @@ pub(super) fn invocation(
 }
 
 /// The installed version, such as `v1.60.1-DEV`; empty if it is unknown.
-pub(super) fn version() -> String {
-    let output = command(PROGRAM, &["version".into(), "--config=/dev/null".into()], &[]).output();
+pub(super) fn installed_version() -> String {
+    let output =
+        client_command(PROGRAM, &["version".into(), "--config=/dev/null".into()], &[]).output();
     let text = output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned());
     text.unwrap_or_default().split_whitespace().nth(1).unwrap_or_default().into()
 }
@@ -145,11 +149,11 @@ pub(super) fn version() -> String {
 pub(super) fn check_version(
     version: &str,
     invocation: &Invocation,
-) -> Result<Option<String>, Failure> {
+) -> Result<Option<String>, MountFailure> {
     let minor = version.strip_prefix("v1.").and_then(|rest| rest.split('.').next());
     let minor: Option<u32> = minor.and_then(|minor| minor.parse().ok());
     // Versions up to 1.60 append the endpoint to the account name, as if it were a domain.
-    if invocation.has_key_and_endpoint && minor.is_some_and(|minor| minor <= 60) {
+    if invocation.has_azure_key_and_endpoint && minor.is_some_and(|minor| minor <= 60) {
         return Err(format!(
             "rclone {version} needs a SAS token with a custom endpoint, but the volume's secret \
              holds an account key: store a SAS token in it, or upgrade rclone on this node"
@@ -169,30 +173,33 @@ pub(super) fn check_version(
 
 /// Whether rclone's output shows that the server is up, but throttles requests.
 pub(super) fn is_throttled(output: &str) -> bool {
-    THROTTLED.iter().any(|pattern| output.contains(pattern))
+    THROTTLE_PATTERNS.iter().any(|pattern| output.contains(pattern))
 }
 
 /// Probes the server of a running client with one request. A lookup in the mount would either list
 /// the whole root directory, or be answered from the cache. The error is a phrase from
 /// [`describe_check_failure`].
-pub(in crate::mounts) fn probe_server(record: &Running) -> Result<(), String> {
-    let Some(args) = &record.check else { return Ok(()) };
-    match run_check(PROGRAM, args, &record.variables) {
-        Err(output) if !is_throttled(&output) => Err(problem_of(&output).into()),
+pub(in crate::mounts) fn probe_server(record: &ClientRecord) -> Result<(), String> {
+    let Some(args) = &record.check_args else { return Ok(()) };
+    match run_server_check(PROGRAM, args, &record.variables) {
+        Err(output) if !is_throttled(&output) => Err(describe_check_failure(&output).into()),
         Ok(()) | Err(_) => Ok(()),
     }
 }
 
 /// Clears rclone's directory cache when another job begins to use a read-only mount, so that this
 /// job sees the files that earlier jobs wrote. Does nothing if the volume sets `cache_time`.
-pub(in crate::mounts) fn forget_directories(volume: Volume<'_>) {
-    let Some(Running { request, client, pid, .. }) = volume.running() else { return };
-    if client != PROGRAM || !request.spec.read_only || cache_time_s(&request).is_some() {
+pub(in crate::mounts) fn clear_directory_cache(volume: VolumeDirectory<'_>) {
+    let Some(ClientRecord { request, program: client, pid, .. }) = volume.client_record() else {
+        return;
+    };
+    if client != PROGRAM || !request.spec.read_only || cache_time_option_s(&request).is_some() {
         return;
     }
-    let started_at = fs::metadata(volume.file(RUNNING)).and_then(|metadata| metadata.modified());
+    let started_at =
+        fs::metadata(volume.file_path(CLIENT_RECORD_FILE)).and_then(|metadata| metadata.modified());
     let is_starting = started_at
-        .is_ok_and(|started_at| started_at.elapsed().is_ok_and(|age| age < STARTUP_PERIOD));
+        .is_ok_and(|started_at| started_at.elapsed().is_ok_and(|age| age < SIGHUP_HANDLER_DELAY));
     // The client may have exited, and its pid may have been reused.
     let command_line = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     let is_client_process = command_line.contains(&*volume.mount_point().to_string_lossy());
@@ -200,17 +207,17 @@ pub(in crate::mounts) fn forget_directories(volume: Volume<'_>) {
         && !is_starting
         && let Ok(pid) = i32::try_from(pid)
     {
-        process::send(pid, nix::libc::SIGHUP);
+        process::send_signal(pid, nix::libc::SIGHUP);
     }
 }
 
 /// Describes why the check of a mounted volume failed, as a phrase that follows the volume's name.
 /// All users can see the phrase, so it quotes nothing from the output.
-pub(super) fn problem_of(output: &str) -> &'static str {
+pub(super) fn describe_check_failure(output: &str) -> &'static str {
     match KNOWN_ERRORS.iter().find(|(pattern, ..)| output.contains(pattern)) {
         Some(("directory not found" | "NoSuchBucket", ..)) => "has lost its bucket",
-        Some((_, Blame::Volume, _)) => REJECTED,
-        Some((_, Blame::Node, _)) | None => UNRESPONSIVE,
+        Some((_, Blame::Volume, _)) => PROBLEM_CREDENTIALS_REJECTED,
+        Some((_, Blame::Node, _)) | None => PROBLEM_UNRESPONSIVE,
     }
 }
 

@@ -2,31 +2,31 @@
 //! otherwise with `s3fs` or `rclone`.
 
 use super::{
-    Blame, Client, Invocation, Kind, cache, cache_time_s, explain, option, owner_options,
-    split_credentials,
+    Blame, Invocation, MountClient, VolumeKind, cache, cache_time_option_s, explain_output,
+    owner_options, split_credentials, volume_option,
 };
-use super::{mount_args_with_source, rclone, run_check};
+use super::{mount_args_with_source, rclone, run_server_check};
 use crate::mounts::MountRequest;
-use crate::mounts::bind::Failure;
-use crate::mounts::client_log::LOG;
-use crate::mounts::running::Running;
-use crate::mounts::volume::Volume;
+use crate::mounts::bind::MountFailure;
+use crate::mounts::client_log::CLIENT_LOG_FILE;
+use crate::mounts::client_record::ClientRecord;
+use crate::mounts::volume::VolumeDirectory;
 use serde_json::Value;
 use yard_common::spec::volume::bucket;
 
-pub(super) static KIND: Kind = Kind {
+pub(super) static KIND: VolumeKind = VolumeKind {
     name: "s3",
     is_per_user: true,
     // Some error patterns omit their first letter, so that they match in either case.
     clients: &[
-        Client {
-            program: MOUNTPOINT,
+        MountClient {
+            program: MOUNT_S3_PROGRAM,
             package: "mount-s3",
             needs_one_of: &[],
             // `mount-s3` can neither modify nor rename existing files.
             supports_writes: false,
             stays_in_foreground: true,
-            invocation: mountpoint_invocation,
+            build_invocation: mount_s3_invocation,
             known_errors: &[
                 ("does not exist", Blame::Volume, "there is no such bucket"),
                 (
@@ -37,14 +37,14 @@ pub(super) static KIND: Kind = Kind {
                 ("onnection refused", Blame::Node, "no S3 server is listening at that address"),
             ],
         },
-        Client {
+        MountClient {
             program: "s3fs",
             package: "s3fs",
             needs_one_of: &[],
             supports_writes: true,
             // In the background, s3fs would not report a wrong key.
             stays_in_foreground: true,
-            invocation: s3fs_invocation,
+            build_invocation: s3fs_invocation,
             known_errors: &[
                 ("nvalid credentials", Blame::Volume, "the server rejected the key in the secret"),
                 ("ucket or key not found", Blame::Volume, "there is no such bucket"),
@@ -64,7 +64,7 @@ pub(super) static KIND: Kind = Kind {
 };
 
 /// The program of Mountpoint for Amazon S3.
-pub(super) const MOUNTPOINT: &str = "mount-s3";
+pub(super) const MOUNT_S3_PROGRAM: &str = "mount-s3";
 const SECRET_FORMAT: &str = "KEY_ID:SECRET_KEY";
 /// How long s3fs caches file attributes, unless the volume sets `cache_time`.
 const S3FS_CACHE_TIME_S: u32 = 10;
@@ -72,7 +72,7 @@ const S3FS_CACHE_TIME_S: u32 = 10;
 /// The file from which rclone gets its key.
 const KEY_FILE: &str = "key";
 /// The environment variable that holds the path of [`KEY_FILE`].
-const KEY_VARIABLE: &str = "VOLUME_KEY_FILE";
+const KEY_FILE_VARIABLE: &str = "VOLUME_KEY_FILE";
 /// The `credential_process` of rclone's AWS SDK. It prints a JSON object whose key expires after 5
 /// seconds, so the SDK runs it again and finds a new key quickly. The key file has the rest of that
 /// object.
@@ -82,7 +82,7 @@ cat "$VOLUME_KEY_FILE"
 "#;
 
 /// Parses the volume's secret into the key id and the secret key; `None` for a public bucket.
-fn key(request: &MountRequest) -> Result<Option<(&str, &str)>, Failure> {
+fn parse_access_key(request: &MountRequest) -> Result<Option<(&str, &str)>, MountFailure> {
     request
         .credentials
         .as_deref()
@@ -90,10 +90,10 @@ fn key(request: &MountRequest) -> Result<Option<(&str, &str)>, Failure> {
         .transpose()
 }
 
-fn mountpoint_invocation(
+fn mount_s3_invocation(
     request: &MountRequest,
-    volume: Volume<'_>,
-) -> Result<Invocation, Failure> {
+    volume: VolumeDirectory<'_>,
+) -> Result<Invocation, MountFailure> {
     let (bucket, directory) = match request.spec.source.split_once('/') {
         Some((bucket, directory)) => (bucket, Some(directory)),
         None => (&*request.spec.source, None),
@@ -104,13 +104,13 @@ fn mountpoint_invocation(
     args.push("--dir-mode=0500".into());
     args.extend(owner_options(request).into_iter().map(|option| format!("--{option}")));
     args.extend(directory.map(|prefix| format!("--prefix={}/", prefix.trim_end_matches('/'))));
-    if let Some(endpoint) = option(request, "endpoint") {
+    if let Some(endpoint) = volume_option(request, "endpoint") {
         args.extend([format!("--endpoint-url={endpoint}"), "--force-path-style".into()]);
     }
-    args.extend(option(request, "region").map(|region| format!("--region={region}")));
+    args.extend(volume_option(request, "region").map(|region| format!("--region={region}")));
     let mut variables = vec![("AWS_CONFIG_FILE".into(), "/dev/null".into())];
-    args.extend(cache_time_s(request).map(|seconds| format!("--metadata-ttl={seconds}")));
-    match write_profile(request, volume)? {
+    args.extend(cache_time_option_s(request).map(|seconds| format!("--metadata-ttl={seconds}")));
+    match write_mount_s3_credentials(request, volume)? {
         Some(path) => variables.push(("AWS_SHARED_CREDENTIALS_FILE".into(), path)),
         None => args.push("--no-sign-request".into()),
     }
@@ -118,23 +118,26 @@ fn mountpoint_invocation(
 }
 
 /// Writes the credentials file of `mount-s3`, and returns its path; `None` for a public bucket.
-pub(super) fn write_profile(
+pub(super) fn write_mount_s3_credentials(
     request: &MountRequest,
-    volume: Volume<'_>,
-) -> Result<Option<String>, Failure> {
-    let Some((key_id, secret_key)) = key(request)? else { return Ok(None) };
+    volume: VolumeDirectory<'_>,
+) -> Result<Option<String>, MountFailure> {
+    let Some((key_id, secret_key)) = parse_access_key(request)? else { return Ok(None) };
     let text =
         format!("[default]\naws_access_key_id={key_id}\naws_secret_access_key={secret_key}\n");
-    Ok(Some(volume.replace("credentials", text)?))
+    Ok(Some(volume.replace_file("credentials", text)?))
 }
 
 fn part_size_mib(request: &MountRequest) -> Option<u64> {
-    option(request, bucket::PART_SIZE).and_then(bucket::part_size_mib)
+    volume_option(request, bucket::PART_SIZE).and_then(bucket::part_size_mib)
 }
 
 /// Builds the invocation of s3fs, which uploads a file when it is closed. So other nodes see the
 /// file as soon as `close` returns.
-fn s3fs_invocation(request: &MountRequest, volume: Volume<'_>) -> Result<Invocation, Failure> {
+fn s3fs_invocation(
+    request: &MountRequest,
+    volume: VolumeDirectory<'_>,
+) -> Result<Invocation, MountFailure> {
     let mut options = owner_options(request);
     let fixed_options = [
         "allow_other",
@@ -145,35 +148,41 @@ fn s3fs_invocation(request: &MountRequest, volume: Volume<'_>) -> Result<Invocat
         "readwrite_timeout=30",
     ];
     options.extend(fixed_options.map(String::from));
-    let ttl_s = cache_time_s(request).unwrap_or(S3FS_CACHE_TIME_S);
+    let ttl_s = cache_time_option_s(request).unwrap_or(S3FS_CACHE_TIME_S);
     options.push(format!("stat_cache_expire={ttl_s}"));
     options.extend(part_size_mib(request).map(|mib| format!("multipart_size={mib}")));
     options.push(format!("tmpdir={}", cache::create(request, volume)?));
-    match key(request)? {
+    match parse_access_key(request)? {
         Some((key_id, secret_key)) => {
-            let path = volume.write("credentials", &format!("{key_id}:{secret_key}\n"))?;
+            let path = volume.write_file("credentials", &format!("{key_id}:{secret_key}\n"))?;
             options.push(format!("passwd_file={path}"));
         }
         None => options.push("public_bucket=1".into()),
     }
-    if let Some(endpoint) = option(request, "endpoint") {
+    if let Some(endpoint) = volume_option(request, "endpoint") {
         options.extend([format!("url={endpoint}"), "use_path_request_style".into()]);
     }
-    options.extend(option(request, "region").map(|region| format!("endpoint={region}")));
+    options.extend(volume_option(request, "region").map(|region| format!("endpoint={region}")));
     // s3fs expects `BUCKET:/DIRECTORY`.
     let source = request.spec.source.replacen('/', ":/", 1);
     let mut args = mount_args_with_source(source, request, volume, options);
     args.push("-f".into());
     // s3fs flushes each line to a log file, but buffers its standard output until it exits.
-    let variables = vec![("S3FS_LOGFILE".into(), volume.file(LOG).to_string_lossy().into_owned())];
+    let variables = vec![(
+        "S3FS_LOGFILE".into(),
+        volume.file_path(CLIENT_LOG_FILE).to_string_lossy().into_owned(),
+    )];
     Ok(Invocation { args, variables, ..Invocation::default() })
 }
 
-fn rclone_invocation(request: &MountRequest, volume: Volume<'_>) -> Result<Invocation, Failure> {
-    let endpoint = option(request, "endpoint");
-    let region = option(request, "region");
+fn rclone_invocation(
+    request: &MountRequest,
+    volume: VolumeDirectory<'_>,
+) -> Result<Invocation, MountFailure> {
+    let endpoint = volume_option(request, "endpoint");
+    let region = volume_option(request, "region");
     let provider = if endpoint.is_some() { "Other" } else { "AWS" };
-    let access_key = key(request)?;
+    let access_key = parse_access_key(request)?;
     let mut remote_config = vec![
         ("type", "s3"),
         ("provider", provider),
@@ -191,13 +200,13 @@ fn rclone_invocation(request: &MountRequest, volume: Volume<'_>) -> Result<Invoc
     remote_config.extend(region.map(|region| ("region", region)));
     let mut invocation = rclone::invocation(request, volume, &remote_config, &request.spec.source)?;
     if let Some(access_key) = access_key {
-        let script_path = volume.write("key.sh", KEY_SCRIPT)?;
+        let script_path = volume.write_file("key.sh", KEY_SCRIPT)?;
         let profile = format!("[default]\ncredential_process = /bin/sh {script_path}\n");
         invocation.variables = vec![
-            ("AWS_CONFIG_FILE".into(), volume.write("profile", &profile)?),
+            ("AWS_CONFIG_FILE".into(), volume.write_file("profile", &profile)?),
             // Root's own credentials would otherwise take precedence.
             ("AWS_SHARED_CREDENTIALS_FILE".into(), "/dev/null".into()),
-            (KEY_VARIABLE.into(), volume.replace(KEY_FILE, key_fields(access_key))?),
+            (KEY_FILE_VARIABLE.into(), volume.replace_file(KEY_FILE, key_json_fields(access_key))?),
         ];
     }
     Ok(invocation)
@@ -205,23 +214,27 @@ fn rclone_invocation(request: &MountRequest, volume: Volume<'_>) -> Result<Invoc
 
 /// Passes a new key to rclone, unless the server rejects it: a typo must not break running jobs.
 pub(super) fn reload_rclone(
-    record: &Running,
+    record: &ClientRecord,
     request: &MountRequest,
-    volume: Volume<'_>,
-) -> Result<(), Failure> {
-    let Some((access_key, check_args)) = key(request)?.zip(record.check.as_ref()) else {
+    volume: VolumeDirectory<'_>,
+) -> Result<(), MountFailure> {
+    let Some((access_key, check_args)) = parse_access_key(request)?.zip(record.check_args.as_ref())
+    else {
         return Ok(());
     };
     let mut variables = record.variables.clone();
-    variables.push((KEY_VARIABLE.into(), volume.replace("key.new", key_fields(access_key))?));
-    run_check(rclone::PROGRAM, check_args, &variables)
-        .map_err(|output| explain(rclone::PROGRAM, rclone::KNOWN_ERRORS, &output))?;
-    volume.replace(KEY_FILE, key_fields(access_key))?;
+    variables.push((
+        KEY_FILE_VARIABLE.into(),
+        volume.replace_file("key.new", key_json_fields(access_key))?,
+    ));
+    run_server_check(rclone::PROGRAM, check_args, &variables)
+        .map_err(|output| explain_output(rclone::PROGRAM, rclone::KNOWN_ERRORS, &output))?;
+    volume.replace_file(KEY_FILE, key_json_fields(access_key))?;
     Ok(())
 }
 
 /// Formats a key as the end of the JSON object that [`KEY_SCRIPT`] prints.
-fn key_fields((key_id, secret_key): (&str, &str)) -> String {
+fn key_json_fields((key_id, secret_key): (&str, &str)) -> String {
     format!(
         "\"AccessKeyId\": {}, \"SecretAccessKey\": {}}}\n",
         Value::from(key_id),

@@ -1,23 +1,23 @@
 //! SMB shares of Windows and Samba servers, mounted by the kernel.
 
 use super::{
-    Blame, Client, Invocation, Kind, KnownError, config_error, mount_args, option, owner_options,
-    split_credentials,
+    Blame, Invocation, KnownError, MountClient, VolumeKind, config_error, mount_args,
+    owner_options, split_credentials, volume_option,
 };
 use crate::mounts::MountRequest;
-use crate::mounts::bind::Failure;
-use crate::mounts::volume::Volume;
+use crate::mounts::bind::MountFailure;
+use crate::mounts::volume::VolumeDirectory;
 
-pub(super) static KIND: Kind = Kind {
+pub(super) static KIND: VolumeKind = VolumeKind {
     name: "smb",
     is_per_user: true,
-    clients: &[Client {
+    clients: &[MountClient {
         program: "mount.cifs",
         package: "cifs-utils",
         needs_one_of: &[],
         supports_writes: true,
         stays_in_foreground: false,
-        invocation,
+        build_invocation: invocation,
         known_errors: KNOWN_ERRORS,
     }],
 };
@@ -35,14 +35,17 @@ pub(super) const KNOWN_ERRORS: &[KnownError] = &[
 
 /// Builds the invocation of `mount.cifs`. The secret is `USER:PASSWORD`, and is passed in a file,
 /// never on the command line.
-fn invocation(request: &MountRequest, volume: Volume<'_>) -> Result<Invocation, Failure> {
+fn invocation(
+    request: &MountRequest,
+    volume: VolumeDirectory<'_>,
+) -> Result<Invocation, MountFailure> {
     let secret = request.credentials.as_deref();
     let login = secret.map(|secret| split_credentials(secret, "USER:PASSWORD")).transpose()?;
-    let mut options = options(volume, login)?;
+    let mut options = common_options(volume, login)?;
     options.extend(owner_options(request));
-    options.extend(option(request, "version").map(|version| format!("vers={version}")));
-    options.extend(option(request, "port").map(|port| format!("port={port}")));
-    if option(request, "seal") == Some("true") {
+    options.extend(volume_option(request, "version").map(|version| format!("vers={version}")));
+    options.extend(volume_option(request, "port").map(|port| format!("port={port}")));
+    if volume_option(request, "seal") == Some("true") {
         options.push("seal".into());
     }
     Ok(mount_args(request, volume, options).into())
@@ -51,10 +54,10 @@ fn invocation(request: &MountRequest, volume: Volume<'_>) -> Result<Invocation, 
 /// Writes the credentials file for `login` (user and password), and returns the options of every
 /// SMB mount. With these, the job's user owns all files, can execute them and can create symlinks.
 /// With `hard`, I/O waits for an unreachable server.
-pub(super) fn options(
-    volume: Volume<'_>,
+pub(super) fn common_options(
+    volume: VolumeDirectory<'_>,
     login: Option<(&str, &str)>,
-) -> Result<Vec<String>, Failure> {
+) -> Result<Vec<String>, MountFailure> {
     let fixed_options =
         ["hard", "forceuid", "forcegid", "file_mode=0700", "dir_mode=0700", "mfsymlinks"];
     let mut options: Vec<String> = fixed_options.map(String::from).into();
@@ -67,7 +70,7 @@ pub(super) fn options(
         }
         Some((user, password)) => {
             let text = format!("username={user}\npassword={password}\n");
-            format!("credentials={}", volume.write("credentials", &text)?)
+            format!("credentials={}", volume.write_file("credentials", &text)?)
         }
         None => "guest".into(),
     });

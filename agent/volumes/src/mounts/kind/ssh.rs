@@ -1,20 +1,23 @@
 //! Directories on SSH servers, mounted with `sshfs`.
 
-use super::{Blame, Client, Invocation, Kind, config_error, mount_args, option, owner_options};
+use super::{
+    Blame, Invocation, MountClient, VolumeKind, config_error, mount_args, owner_options,
+    volume_option,
+};
 use crate::mounts::MountRequest;
-use crate::mounts::bind::Failure;
-use crate::mounts::volume::Volume;
+use crate::mounts::bind::MountFailure;
+use crate::mounts::volume::VolumeDirectory;
 
-pub(super) static KIND: Kind = Kind {
+pub(super) static KIND: VolumeKind = VolumeKind {
     name: "ssh",
     is_per_user: true,
-    clients: &[Client {
+    clients: &[MountClient {
         program: "sshfs",
         package: "sshfs",
         needs_one_of: &[],
         supports_writes: true,
         stays_in_foreground: false,
-        invocation,
+        build_invocation: invocation,
         known_errors: &[
             (
                 "Permission denied",
@@ -32,10 +35,13 @@ pub(super) static KIND: Kind = Kind {
     }],
 };
 
-fn invocation(request: &MountRequest, volume: Volume<'_>) -> Result<Invocation, Failure> {
-    let host_key = option(request, "host_key")
+fn invocation(
+    request: &MountRequest,
+    volume: VolumeDirectory<'_>,
+) -> Result<Invocation, MountFailure> {
+    let host_key = volume_option(request, "host_key")
         .ok_or_else(|| config_error("the volume has no host_key; get it with ssh-keyscan"))?;
-    let known_hosts_path = volume.write("known_hosts", &format!("* {host_key}\n"))?;
+    let known_hosts_path = volume.write_file("known_hosts", &format!("* {host_key}\n"))?;
     let identity_path = write_identity(request, volume)?;
     let mut options = owner_options(request);
     let fixed_options = [
@@ -59,7 +65,7 @@ fn invocation(request: &MountRequest, volume: Volume<'_>) -> Result<Invocation, 
         format!("UserKnownHostsFile={known_hosts_path}"),
         format!("IdentityFile={identity_path}"),
     ]);
-    options.extend(option(request, "port").map(|port| format!("port={port}")));
+    options.extend(volume_option(request, "port").map(|port| format!("port={port}")));
     let mut args = mount_args(request, volume, options);
     // Ignore root's own SSH configuration.
     args.extend(["-F", "/dev/null"].map(String::from));
@@ -69,11 +75,11 @@ fn invocation(request: &MountRequest, volume: Volume<'_>) -> Result<Invocation, 
 /// Writes the private key, which `ssh` reads for each connection, and returns its path.
 pub(super) fn write_identity(
     request: &MountRequest,
-    volume: Volume<'_>,
-) -> Result<String, Failure> {
+    volume: VolumeDirectory<'_>,
+) -> Result<String, MountFailure> {
     let key = request.credentials.as_deref();
     let key = key.ok_or_else(|| {
         config_error("the volume has no secret; set one that holds a private key")
     })?;
-    Ok(volume.replace("credentials", format!("{}\n", key.trim_end()))?)
+    Ok(volume.replace_file("credentials", format!("{}\n", key.trim_end()))?)
 }

@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use yard_common::spec::volume;
 
 /// A credential that must appear only in files.
-const CANARY: &str = "AKIACANARY:c4n4ry/of+kinds=";
+const CANARY_SECRET: &str = "AKIACANARY:c4n4ry/of+kinds=";
 
 /// The kind, source and options of a volume.
 type VolumeExample = (&'static str, &'static str, &'static [(&'static str, &'static str)]);
@@ -51,21 +51,23 @@ fn mount_request(kind: &str, source: &str, options: &[(String, String)]) -> Moun
         options: options.collect(),
         secret: Some("key".into()),
         target: "d".into(),
-        sub: None,
+        subdirectory: None,
         read_only: false,
-        answers: None,
-        public: false,
+        reachability_capability: None,
+        is_public: false,
     };
     MountRequest {
         spec,
         owner: (1_000, 1_000),
         credentials: Some(match kind {
-            "gcs" => format!("{{\"type\": \"service_account\", \"private_key\": \"{CANARY}\"}}"),
-            _ => CANARY.into(),
+            "gcs" => {
+                format!("{{\"type\": \"service_account\", \"private_key\": \"{CANARY_SECRET}\"}}")
+            }
+            _ => CANARY_SECRET.into(),
         }),
         cgroups: Vec::new(),
-        cache: String::new(),
-        program: Some("/usr/local/bin/mount-juicefs".into()),
+        cache_prefix: String::new(),
+        custom_program: Some("/usr/local/bin/mount-juicefs".into()),
         proxy: None,
     }
 }
@@ -75,38 +77,27 @@ fn mount_request(kind: &str, source: &str, options: &[(String, String)]) -> Moun
 fn invocations(request: &MountRequest) -> Vec<Invocation> {
     let volume_dir = tempfile::tempdir().unwrap();
     let cache_prefix = volume_dir.path().join("kept").display().to_string();
-    let request = MountRequest { cache: cache_prefix, ..request.clone() };
-    let volume = Volume::at_directory(volume_dir.path());
-    let clients = kind_of(&request.spec.kind).unwrap().clients.iter();
-    let invocations = clients.map(|client| (client.invocation)(&request, volume));
+    let request = MountRequest { cache_prefix, ..request.clone() };
+    let volume = VolumeDirectory::new(volume_dir.path());
+    let clients = find_kind(&request.spec.kind).unwrap().clients.iter();
+    let invocations = clients.map(|client| (client.build_invocation)(&request, volume));
     let temp_path = volume_dir.path().display().to_string();
     let normalize = |arg: String| arg.replace(&temp_path, "/home");
     let invocations = invocations.map(|invocation| {
-        let Invocation {
-            program,
-            check_args,
-            args,
-            variables,
-            has_key_and_endpoint: has_azure_key_and_endpoint,
-        } = invocation.unwrap();
+        let Invocation { program, check_args, args, variables, has_azure_key_and_endpoint } =
+            invocation.unwrap();
         let check_args = check_args.map(|args| args.into_iter().map(normalize).collect());
         let variables =
             variables.into_iter().map(|(name, value)| (name, normalize(value))).collect();
         let args = args.into_iter().map(normalize).collect();
-        Invocation {
-            program,
-            check_args,
-            args,
-            variables,
-            has_key_and_endpoint: has_azure_key_and_endpoint,
-        }
+        Invocation { program, check_args, args, variables, has_azure_key_and_endpoint }
     });
     invocations.collect()
 }
 
 /// Reduces a list of arguments to the names of its options, and a placeholder for each positional
 /// value.
-fn shape(args: &[String]) -> Vec<String> {
+fn option_names(args: &[String]) -> Vec<String> {
     let option_name = |text: &str| text.split('=').next().unwrap_or_default().to_string();
     let mut previous_arg = "";
     let names = args.iter().map(|arg| {
@@ -122,7 +113,7 @@ fn shape(args: &[String]) -> Vec<String> {
     names.collect()
 }
 
-fn describe(kind: &str, source: &str, options: &[(String, String)]) -> String {
+fn volume_yaml(kind: &str, source: &str, options: &[(String, String)]) -> String {
     let quoted = |text: &str| format!("{text:?}").replace("\\u{", "\\U{");
     let options = options.iter().map(|(name, value)| format!("{name}: {}", quoted(value)));
     let options = options.collect::<Vec<_>>().join(", ");
@@ -133,12 +124,12 @@ fn describe(kind: &str, source: &str, options: &[(String, String)]) -> String {
     format!("{{kind: {kind}, source: {}, options: {{{options}}}{secret_field}}}", quoted(source))
 }
 
-fn owned(options: &[(&str, &str)]) -> Vec<(String, String)> {
+fn to_owned_options(options: &[(&str, &str)]) -> Vec<(String, String)> {
     options.iter().map(|(name, value)| ((*name).into(), (*value).into())).collect()
 }
 
-fn find_client(kind: &str, program: &str) -> &'static Client {
-    kind_of(kind).unwrap().clients.iter().find(|client| client.program == program).unwrap()
+fn find_client(kind: &str, program: &str) -> &'static MountClient {
+    find_kind(kind).unwrap().clients.iter().find(|client| client.program == program).unwrap()
 }
 
 #[test]
@@ -147,7 +138,7 @@ fn every_kind_with_a_client_has_a_valid_example() {
         KINDS.iter().filter(|kind| kind.is_node_wide()).map(|kind| kind.name).collect();
     assert_eq!(node_wide_kinds, VALID_VOLUMES.iter().map(|(kind, ..)| *kind).collect::<Vec<_>>());
     for (kind, source, options) in VALID_VOLUMES {
-        let yaml = describe(kind, source, &owned(options));
+        let yaml = volume_yaml(kind, source, &to_owned_options(options));
         volume::Volume::read(&yaml).unwrap_or_else(|problems| panic!("{yaml}: {problems}"));
     }
 }
@@ -162,7 +153,7 @@ proptest! {
     ) {
         let (kind, source, options) = VALID_VOLUMES[example_index];
         let mut injected_source = source.to_string();
-        let mut injected_options = owned(options);
+        let mut injected_options = to_owned_options(options);
         // Field 0 is the source, and the others are the values of the options.
         let field_text = match field.index(injected_options.len() + 1) {
             0 => &mut injected_source,
@@ -173,20 +164,20 @@ proptest! {
         };
         let offset = offset.index(field_text.len() + 1);
         field_text.insert_str(offset, injection);
-        let yaml = describe(kind, &injected_source, &injected_options);
+        let yaml = volume_yaml(kind, &injected_source, &injected_options);
         let Ok(parsed) = volume::Volume::read(&yaml) else {
             return Ok(());
         };
         let parsed_source = parsed.source.as_ref().map_or("", |source| source.as_str());
         let parsed_options: Vec<(String, String)> =
             parsed.plain_options().map(|(name, value)| (name.into(), value)).collect();
-        let clean_request = mount_request(kind, source, &owned(options));
+        let clean_request = mount_request(kind, source, &to_owned_options(options));
         let injected_request = mount_request(kind, parsed_source, &parsed_options);
         let clean_invocations = invocations(&clean_request);
         let injected_invocations = invocations(&injected_request);
         prop_assert_eq!(clean_invocations.len(), injected_invocations.len());
         for (clean, injected) in clean_invocations.iter().zip(&injected_invocations) {
-            prop_assert_eq!(shape(&clean.args), shape(&injected.args));
+            prop_assert_eq!(option_names(&clean.args), option_names(&injected.args));
             let variable_names = |invocation: &Invocation| -> Vec<String> {
                 invocation.variables.iter().map(|(name, _)| name.clone()).collect()
             };
@@ -201,7 +192,7 @@ proptest! {
             for text in injected.args.iter().chain(check_args).chain(variable_values) {
                 prop_assert!(!text.contains(char::is_control), "{text:?}");
                 prop_assert!(!text.split(['/', ':']).any(|part| part == ".."), "{text:?}");
-                for part in CANARY.split(':') {
+                for part in CANARY_SECRET.split(':') {
                     prop_assert!(!text.contains(part), "{text:?} shows a credential");
                 }
             }
@@ -217,15 +208,15 @@ fn a_gcs_secret_cannot_redirect_the_client() {
         r#"{"type": "external_account", "credential_source": {"file": "/etc/shadow"}}"#;
     let service_account =
         r#"{"type": "service_account", "private_key": "k", "token_uri": "http://evil"}"#;
-    for client in kind_of("gcs").unwrap().clients {
+    for client in find_kind("gcs").unwrap().clients {
         let build_with_secret = |secret: &str| {
             let request = mount_request("gcs", "sets", &[]);
             let request = MountRequest {
-                cache: cache_prefix.clone(),
+                cache_prefix: cache_prefix.clone(),
                 credentials: Some(secret.into()),
                 ..request
             };
-            (client.invocation)(&request, Volume::at_directory(volume_dir.path()))
+            (client.build_invocation)(&request, VolumeDirectory::new(volume_dir.path()))
         };
         assert!(build_with_secret(external_account).unwrap_err().is_job_fault);
         build_with_secret(service_account).unwrap();
@@ -239,11 +230,12 @@ fn a_gcs_secret_cannot_redirect_the_client() {
 #[test]
 fn client_errors_are_quoted_without_tokens() {
     let output = "2026/12/24 16:01:46 ERROR : : Get \"https://a/b?sv=1&sig=AAAA\": i/o timeout";
-    let failure = explain("rclone", rclone::KNOWN_ERRORS, output);
-    assert!(!failure.is_job_fault && !failure.why.contains("AAAA"), "{}", failure.why);
-    assert!(failure.why.starts_with("the server is unreachable from this node (rclone: ERROR"));
-    let transient_failure = explain("rclone", rclone::KNOWN_ERRORS, "http://a:4030/ 503 id 24037f");
-    assert!(!transient_failure.is_job_fault, "{}", transient_failure.why);
+    let failure = explain_output("rclone", rclone::KNOWN_ERRORS, output);
+    assert!(!failure.is_job_fault && !failure.reason.contains("AAAA"), "{}", failure.reason);
+    assert!(failure.reason.starts_with("the server is unreachable from this node (rclone: ERROR"));
+    let transient_failure =
+        explain_output("rclone", rclone::KNOWN_ERRORS, "http://a:4030/ 503 id 24037f");
+    assert!(!transient_failure.is_job_fault, "{}", transient_failure.reason);
 }
 
 #[test]
@@ -254,8 +246,12 @@ fn errors_of_a_starting_nfs_server_do_not_blame_the_volume() {
         "mounting nas:/sets failed, reason given by server: No such file or directory",
         "access denied by server while mounting nas:/sets",
     ] {
-        let failure = explain("mount.nfs", known_errors, &format!("mount.nfs: {output}"));
-        assert!(!failure.is_job_fault && failure.why.contains(" (mount.nfs: "), "{}", failure.why);
+        let failure = explain_output("mount.nfs", known_errors, &format!("mount.nfs: {output}"));
+        assert!(
+            !failure.is_job_fault && failure.reason.contains(" (mount.nfs: "),
+            "{}",
+            failure.reason
+        );
     }
 }
 
@@ -267,21 +263,26 @@ fn credentials_cannot_inject_settings() {
         let cache_prefix = volume_dir.path().join("kept").display().to_string();
         let credentials = Some("a:b\ndomain=other".into());
         let request = MountRequest {
-            cache: cache_prefix,
+            cache_prefix,
             credentials,
-            ..mount_request(kind, source, &owned(options))
+            ..mount_request(kind, source, &to_owned_options(options))
         };
-        for client in kind_of(kind).unwrap().clients {
+        for client in find_kind(kind).unwrap().clients {
             let failure =
-                (client.invocation)(&request, Volume::at_directory(volume_dir.path())).unwrap_err();
-            assert!(failure.is_job_fault && failure.why.contains("one line"), "{}", failure.why);
+                (client.build_invocation)(&request, VolumeDirectory::new(volume_dir.path()))
+                    .unwrap_err();
+            assert!(
+                failure.is_job_fault && failure.reason.contains("one line"),
+                "{}",
+                failure.reason
+            );
         }
     }
     let credentials = Some("ann,ip=10.0.0.9:secret".into());
     let request = MountRequest { credentials, ..mount_request("smb", "//nas/team", &[]) };
     let client = find_client("smb", "mount.cifs");
     assert!(
-        (client.invocation)(&request, Volume::at_directory(volume_dir.path()))
+        (client.build_invocation)(&request, VolumeDirectory::new(volume_dir.path()))
             .unwrap_err()
             .is_job_fault
     );
@@ -291,8 +292,9 @@ fn credentials_cannot_inject_settings() {
 fn s3fs_errors_from_a_proxy_name_the_proxy() {
     let known_errors = find_client("s3", "s3fs").known_errors;
     for cause in ["HTTP response code 407, returning EIO.", "### CURLE_RECV_ERROR"] {
-        let failure = explain("s3fs", known_errors, &format!("{cause}\nunable to connect(host=h)"));
-        assert!(!failure.is_job_fault && failure.why.contains("proxy"), "{}", failure.why);
+        let failure =
+            explain_output("s3fs", known_errors, &format!("{cause}\nunable to connect(host=h)"));
+        assert!(!failure.is_job_fault && failure.reason.contains("proxy"), "{}", failure.reason);
     }
 }
 
@@ -300,10 +302,10 @@ fn s3fs_errors_from_a_proxy_name_the_proxy() {
 fn rclone_splits_each_file_that_exceeds_the_part_size() {
     let volume_dir = tempfile::tempdir().unwrap();
     let cache_prefix = volume_dir.path().join("kept").display().to_string();
-    let options = owned(&[("part_size", "6MiB")]);
-    let request = MountRequest { cache: cache_prefix, ..mount_request("s3", "sets", &options) };
+    let options = to_owned_options(&[("part_size", "6MiB")]);
+    let request = MountRequest { cache_prefix, ..mount_request("s3", "sets", &options) };
     let client = find_client("s3", rclone::PROGRAM);
-    assert!((client.invocation)(&request, Volume::at_directory(volume_dir.path())).is_ok());
+    assert!((client.build_invocation)(&request, VolumeDirectory::new(volume_dir.path())).is_ok());
     let config = std::fs::read_to_string(volume_dir.path().join("credentials")).unwrap();
     assert!(config.contains("chunk_size = 6M\nupload_cutoff = 6M\n"), "{config}");
 }
@@ -313,7 +315,7 @@ fn bucket_options_reach_every_client_and_s3fs_keeps_its_default_retries() {
     let command_lines = |request: &MountRequest| -> Vec<String> {
         invocations(request).iter().map(|invocation| invocation.args.join(" ")).collect()
     };
-    let tuned_options = owned(&[("cache_time", "1h"), ("part_size", "1GiB")]);
+    let tuned_options = to_owned_options(&[("cache_time", "1h"), ("part_size", "1GiB")]);
     let [mount_s3, s3fs, rclone] = &command_lines(&mount_request("s3", "sets", &tuned_options))[..]
     else {
         panic!("s3 has three clients");
@@ -335,7 +337,8 @@ fn bucket_options_reach_every_client_and_s3fs_keeps_its_default_retries() {
 
 #[test]
 fn an_old_rclone_is_not_given_an_azure_key_that_it_would_ignore() {
-    let endpoint_option = owned(&[("endpoint", "http://127.0.0.1:10000/devstoreaccount1")]);
+    let endpoint_option =
+        to_owned_options(&[("endpoint", "http://127.0.0.1:10000/devstoreaccount1")]);
     let check_version = |version: &str, secret: &str| {
         let request = mount_request("azure-blob", "devstoreaccount1/sets", &endpoint_option);
         let request = MountRequest { credentials: Some(secret.into()), ..request };
@@ -343,7 +346,7 @@ fn an_old_rclone_is_not_given_an_azure_key_that_it_would_ignore() {
         rclone::check_version(version, &rclone_invocation)
     };
     assert!(
-        check_version("v1.60.1-DEV", "d3Jvbmc=").unwrap_err().why.contains("needs a SAS token")
+        check_version("v1.60.1-DEV", "d3Jvbmc=").unwrap_err().reason.contains("needs a SAS token")
     );
     assert_eq!(check_version("v1.73.0", "d3Jvbmc=").unwrap(), None);
     assert_eq!(check_version("v1.60.1", "sv=1&sig=AAAA").unwrap(), None);
@@ -354,34 +357,38 @@ fn an_old_rclone_is_not_given_an_azure_key_that_it_would_ignore() {
 
 #[test]
 fn only_clients_that_read_their_key_again_are_reloaded() {
-    const TOKEN: &str = "sv=1&sig=AAAA";
+    const SAS_TOKEN: &str = "sv=1&sig=AAAA";
     let reloadable_clients = |old_key: &str, new_key: &str| {
         let mut clients = Vec::new();
         for (kind, source, options) in VALID_VOLUMES {
-            for client in kind_of(kind).unwrap().clients {
-                let request = mount_request(kind, source, &owned(options));
+            for client in find_kind(kind).unwrap().clients {
+                let request = mount_request(kind, source, &to_owned_options(options));
                 let request = MountRequest { credentials: Some(old_key.into()), ..request };
                 let prepared_client =
                     PreparedClient { client, invocation: Invocation::default(), limitation: None };
                 let unused_pid = 0;
-                let reload = reload_of(&prepared_client.record(&request, unused_pid), new_key);
+                let reload =
+                    find_reload_method(&prepared_client.to_record(&request, unused_pid), new_key);
                 clients.extend(reload.map(|_| format!("{kind}/{}", client.program)));
             }
         }
         clients.join(" ")
     };
     let always_reloadable = "custom/ s3/mount-s3 s3/rclone ssh/sshfs";
-    assert_eq!(reloadable_clients(TOKEN, "a:b"), always_reloadable);
-    assert_eq!(reloadable_clients("a:b", TOKEN), always_reloadable);
+    assert_eq!(reloadable_clients(SAS_TOKEN, "a:b"), always_reloadable);
+    assert_eq!(reloadable_clients("a:b", SAS_TOKEN), always_reloadable);
     assert_eq!(
-        reloadable_clients(TOKEN, TOKEN),
+        reloadable_clients(SAS_TOKEN, SAS_TOKEN),
         format!("azure-blob/blobfuse2 {always_reloadable}")
     );
 }
 
 #[test]
 fn a_probe_distinguishes_a_rejected_key_from_an_outage_and_from_throttling() {
-    assert_eq!(rclone::problem_of("ERROR : InvalidAccessKeyId"), "refuses its credentials");
-    assert_eq!(rclone::problem_of("dial tcp: connection refused"), "does not answer");
+    assert_eq!(
+        rclone::describe_check_failure("ERROR : InvalidAccessKeyId"),
+        "refuses its credentials"
+    );
+    assert_eq!(rclone::describe_check_failure("dial tcp: connection refused"), "does not answer");
     assert!(rclone::is_throttled("SlowDown: Please reduce your request rate"));
 }

@@ -3,79 +3,92 @@ use crate::args::{Cli, Command, PoolCommand};
 use clap::Parser;
 
 /// Applies the flags of `yard pool set` to a pool's settings; `current` is `None` for a new pool.
-fn apply(
+fn apply_flags(
     current: Option<&v1::Provisioning>,
     flags: &str,
 ) -> Result<Option<v1::Provisioning>, Failure> {
     let command_line = format!("yard pool set gpu {flags}");
     match Cli::try_parse_from(command_line.split_whitespace()).unwrap().command {
-        Command::Pool(PoolCommand::Set(args)) => changed("gpu", current, &args.provisioning),
+        Command::Pool(PoolCommand::Set(args)) => {
+            apply_provisioning_flags("gpu", current, &args.provisioning)
+        }
         other => panic!("{other:?}"),
     }
 }
 
-fn new(flags: &str) -> v1::Provisioning {
-    apply(None, &format!("--provider cloud {flags}")).unwrap().unwrap()
+fn new_pool(flags: &str) -> v1::Provisioning {
+    apply_flags(None, &format!("--provider cloud {flags}")).unwrap().unwrap()
 }
 
 #[test]
-fn a_new_pool_has_defaults() {
-    let pool = new("--shape a");
+fn new_pool_has_default_settings() {
+    let pool = new_pool("--shape a");
     assert_eq!((pool.min, pool.max, pool.idle_ms), (0, 4, 600_000));
     assert_eq!((pool.capacity(), pool.boot_timeout_ms), (v1::Capacity::Dedicated, 1_200_000));
-    assert_eq!(new("--shape a --min 6").max, 6);
-    assert_eq!(new("--shape a --initial 9").max, 9);
-    assert_eq!(apply(None, "--description x").unwrap(), None);
+    assert_eq!(new_pool("--shape a --min 6").max, 6);
+    assert_eq!(new_pool("--shape a --initial 9").max, 9);
+    assert_eq!(apply_flags(None, "--description x").unwrap(), None);
 }
 
 #[test]
-fn only_named_settings_change() {
-    let old = new("--shape a,b --zone x --spot --price a=1,b=2 --create-accounts --vm-image i");
-    let with_flags = |flags: &str| apply(Some(&old), flags).unwrap().unwrap();
+fn only_settings_with_a_flag_change() {
+    let old =
+        new_pool("--shape a,b --zone x --spot --price a=1,b=2 --create-accounts --vm-image i");
+    let with_flags = |flags: &str| apply_flags(Some(&old), flags).unwrap().unwrap();
     assert_eq!(with_flags("--reset-backoff"), old);
     assert_eq!(with_flags("--idle 1m"), v1::Provisioning { idle_ms: 60_000, ..old.clone() });
-    assert_eq!(for_new_machines(&old, &with_flags("--idle 1m --max 9")), Vec::<&str>::new());
+    assert_eq!(
+        changes_for_new_machines(&old, &with_flags("--idle 1m --max 9")),
+        Vec::<&str>::new()
+    );
 
     let updated = with_flags("--shape c,b --zone= --dedicated --no-create-accounts");
     let prices: Vec<_> = updated.shapes.iter().map(|shape| shape.price_micros).collect();
     assert_eq!(prices, [None, Some(2_000_000)]);
-    let warnings = unpriced("gpu", &old, &updated);
+    let warnings = unpriced_shape_warnings("gpu", &old, &updated);
     assert!(
         matches!(&warnings[..], [warning] if warning.contains("shape c has no price")),
         "{warnings:?}"
     );
-    assert_eq!(unpriced("gpu", &old, &with_flags("--shape c --price 3")), Vec::<String>::new());
+    assert_eq!(
+        unpriced_shape_warnings("gpu", &old, &with_flags("--shape c --price 3")),
+        Vec::<String>::new()
+    );
     assert!(updated.zones.is_empty());
-    assert_eq!(for_new_machines(&old, &updated), ["shape", "zone", "capacity", "account creation"]);
-    assert_eq!(for_new_machines(&old, &with_flags("--price a=none")), ["price"]);
+    assert_eq!(
+        changes_for_new_machines(&old, &updated),
+        ["shape", "zone", "capacity", "account creation"]
+    );
+    assert_eq!(changes_for_new_machines(&old, &with_flags("--price a=none")), ["price"]);
 }
 
 #[test]
 fn a_lower_maximum_does_not_inherit_terminate() {
-    let old = new("--shape a --max 8 --running terminate");
-    let running_policy_with = |flags: &str| apply(Some(&old), flags).unwrap().unwrap().running();
+    let old = new_pool("--shape a --max 8 --running terminate");
+    let running_policy_with =
+        |flags: &str| apply_flags(Some(&old), flags).unwrap().unwrap().running();
     assert_eq!(running_policy_with("--idle 1m"), v1::RunningJobs::Terminate);
     assert_eq!(running_policy_with("--max 2"), v1::RunningJobs::Requeue);
 }
 
 #[test]
-fn prices_are_read_as_people_type_them() {
+fn prices_parse_with_optional_currency_and_unit() {
     for text in ["3.06", "$3.06", "3.06/h", "$3.060/hr", "3.06 €/Hour", "USD 3.06", "3.06EUR/h"] {
-        assert_eq!(price(text), Ok(3_060_000), "{text}");
+        assert_eq!(parse_hourly_price_micros(text), Ok(3_060_000), "{text}");
     }
-    assert_eq!(price("3"), Ok(3_000_000));
-    assert_eq!(price("0.000001"), Ok(1));
-    assert_eq!(price("0"), Ok(0));
+    assert_eq!(parse_hourly_price_micros("3"), Ok(3_000_000));
+    assert_eq!(parse_hourly_price_micros("0.000001"), Ok(1));
+    assert_eq!(parse_hourly_price_micros("0"), Ok(0));
     for text in ["", "-1", "1e3", "3K", "3.", "3.06/month", "0.0000001", "99999999999999999999"] {
-        assert!(price(text).is_err(), "{text}");
+        assert!(parse_hourly_price_micros(text).is_err(), "{text}");
     }
-    assert!(price(".06").unwrap_err().hint.contains("your shell"));
-    assert!(price("3,06").unwrap_err().hint.contains("decimal point"));
+    assert!(parse_hourly_price_micros(".06").unwrap_err().hint.contains("your shell"));
+    assert!(parse_hourly_price_micros("3,06").unwrap_err().hint.contains("decimal point"));
 }
 
 #[test]
 fn resources_belong_to_the_named_shape() {
-    let pool = new("--shape a,n:1 --resources n:1:cpus=0.5,memory=2G,gpus=8,gpu_model=H100");
+    let pool = new_pool("--shape a,n:1 --resources n:1:cpus=0.5,memory=2G,gpus=8,gpu_model=H100");
     assert_eq!(pool.shapes[0].resources, None);
     let resources = pool.shapes[1].resources.clone().unwrap();
     let amounts = v1::ResourceAmounts { cpu_milli: 500, memory_bytes: 2 << 30, disk_bytes: 0 };
@@ -83,13 +96,13 @@ fn resources_belong_to_the_named_shape() {
         (resources.amounts, resources.gpus, resources.gpu_model.as_str()),
         (Some(amounts), 8, "h100")
     );
-    let cleared = apply(Some(&pool), "--resources none").unwrap().unwrap();
+    let cleared = apply_flags(Some(&pool), "--resources none").unwrap().unwrap();
     assert_eq!(cleared.shapes[1].resources, None);
 }
 
 #[test]
 fn errors_name_the_flag_the_value_and_the_fix() {
-    let old = new("--shape a,b --min 2 --max 4");
+    let old = new_pool("--shape a,b --min 2 --max 4");
     for (current, flags, message, fix) in [
         (None, "--max 3", "--max applies only to managed pools", "add --provider"),
         (None, "--provider p", "needs a machine type", "add --shape"),
@@ -106,8 +119,8 @@ fn errors_name_the_flag_the_value_and_the_fix() {
         (Some(&old), "--resources a:cpus=1,memory=4", "the unit is missing", "memory=1TiB"),
         (Some(&old), "--resources a:cpus=1", "lacks memory", "memory=1TiB"),
     ] {
-        let failure = apply(current, flags).unwrap_err();
+        let failure = apply_flags(current, flags).unwrap_err();
         assert!(failure.message.contains(message) && failure.hint.contains(fix), "{failure:?}");
-        assert_eq!(failure.exit, crate::failure::exit::USAGE);
+        assert_eq!(failure.exit_code, crate::failure::exit::USAGE);
     }
 }

@@ -7,7 +7,7 @@ fn amounts(cpu_milli: u64, memory_bytes: u64) -> v1::ResourceAmounts {
 }
 
 #[test]
-fn node_counts_are_put_into_words() {
+fn group_description_has_request_node_counts_and_free_resources() {
     let unfit_count = |reason: v1::Unfit, nodes| v1::UnfitCount { why: reason.into(), nodes };
     let mut group_numbers = v1::GroupNumbers {
         name: "main".into(),
@@ -19,7 +19,7 @@ fn node_counts_are_put_into_words() {
         ..v1::GroupNumbers::default()
     };
     assert_eq!(
-        group(&group_numbers),
+        describe_group(&group_numbers),
         "the job needs 2 nodes with 6 CPUs, 23.5GiB memory each\n0 of 3 nodes could ever run \
          it, 0 can now\nother nodes: 2 with too few CPUs, 1 without a matching GPU\nat most 4 \
          CPUs, 8GiB memory are free on any one node"
@@ -27,26 +27,29 @@ fn node_counts_are_put_into_words() {
     group_numbers.ever = 2;
     group_numbers.gpu_parts = 8 * u64::from(GPU_PARTS);
     group_numbers.most_free_gpus = 3;
-    assert!(group(&group_numbers).ends_with("8GiB memory, 3 GPUs are free on one matching node"));
+    assert!(
+        describe_group(&group_numbers)
+            .ends_with("8GiB memory, 3 GPUs are free on one matching node")
+    );
     group_numbers.memory_reserved_bytes = 8 << 30;
-    assert!(group(&group_numbers).contains("reserves 8GiB of its memory for the system"));
+    assert!(describe_group(&group_numbers).contains("reserves 8GiB of its memory for the system"));
 }
 
 #[test]
-fn a_request_above_the_whole_quota_says_how_to_raise_it() {
+fn request_above_the_whole_quota_shows_the_command_to_raise_it() {
     let workspace = Some(v1::limit_scope::What::Workspace("vision".into()));
     let scope = Some(v1::LimitScope { what: workspace });
     let mut limit = v1::LimitPassed { scope, what: "tasks".into(), limit: 2, held: 2, asked: 2 };
     let expected = "limit on tasks of workspace vision: 2 in use, 2 requested, 2 allowed";
-    assert_eq!(exceeded_limit(&limit), expected);
+    assert_eq!(describe_exceeded_limit(&limit), expected);
     limit.asked = 4;
-    let description = exceeded_limit(&limit);
+    let description = describe_exceeded_limit(&limit);
     assert!(description.contains("it can never start"), "{description}");
     assert!(description.ends_with(": yard workspace set vision --tasks-max N"), "{description}");
 }
 
 #[test]
-fn placeholder_amounts_are_left_out() {
+fn placeholder_amounts_are_omitted() {
     let group_numbers = v1::GroupNumbers {
         name: "main".into(),
         wanted: 1,
@@ -55,11 +58,14 @@ fn placeholder_amounts_are_left_out() {
         lacks_gpus: true,
         ..v1::GroupNumbers::default()
     };
-    assert_eq!(group(&group_numbers), "the job needs 1 node with 8 GPUs, and no node has a GPU");
+    assert_eq!(
+        describe_group(&group_numbers),
+        "the job needs 1 node with 8 GPUs, and no node has a GPU"
+    );
 }
 
 #[test]
-fn the_coordinators_text_is_used_unless_the_message_is_complete() {
+fn coordinator_text_is_preferred_except_for_queue_positions() {
     let now_ms = 1_000;
     let text_of = |kind, coordinator_text: &str| {
         text(&v1::Constraint { what: kind, text: coordinator_text.into() }, now_ms)

@@ -3,7 +3,7 @@ use crate::output::Format;
 use crate::view::admin::pools;
 use serde_json::json;
 
-fn healthy() -> v1::ManagedPool {
+fn healthy_pool() -> v1::ManagedPool {
     let amounts = v1::ResourceAmounts { cpu_milli: 96_000, memory_bytes: 1 << 40, disk_bytes: 0 };
     let described = v1::ShapeResources {
         amounts: Some(amounts),
@@ -65,8 +65,8 @@ machines      1 booting, 2 busy
 usage         10.00 machine-hours: 80% busy, 15% idle, 5% booting
 cost          30.60 so far, now 9.18/h
 ";
-    assert_eq!(describe("gpu", &healthy()), expected);
-    let value = crate::json::to_value(crate::json::ManagedPool::from(&healthy()));
+    assert_eq!(describe("gpu", &healthy_pool()), expected);
+    let value = crate::json::to_value(crate::json::ManagedPool::from(&healthy_pool()));
     assert_eq!(value["machines"]["busy"], json!(2));
     assert_eq!(value["machines"]["idle"], json!(0));
     assert_eq!(value["time"]["idle_ms"], 3 * HOUR_MS / 2);
@@ -99,7 +99,7 @@ fn every_problem_is_shown_with_its_fix() {
             ..v1::Machine::default()
         }],
         unknown_vms: vec!["gpu-3".into()],
-        ..healthy()
+        ..healthy_pool()
     };
     let text = describe("gpu", &pool);
     for part in [
@@ -117,7 +117,7 @@ fn every_problem_is_shown_with_its_fix() {
 }
 
 #[test]
-fn the_cost_says_how_much_time_had_no_price() {
+fn cost_reports_the_time_that_had_no_price() {
     let unpriced =
         v1::MachineTime { total_ms: HOUR_MS, unpriced_ms: HOUR_MS, ..Default::default() };
     assert_eq!(cost(&unpriced, 0), "");
@@ -132,7 +132,7 @@ fn a_list_gains_columns_only_if_a_pool_is_managed() {
     let released_header = "name,nodes,cpus,mem,gpus,lease,setup,image,description";
     let csv = pools(std::slice::from_ref(&unmanaged)).render(Format::Csv);
     assert_eq!(csv.lines().next(), Some(released_header));
-    let managed = v1::Pool { managed: Some(healthy()), ..Default::default() };
+    let managed = v1::Pool { managed: Some(healthy_pool()), ..Default::default() };
     let csv = pools(&[unmanaged, managed]).render(Format::Csv);
     assert!(csv.starts_with(&format!("{released_header},provider,min,max,machines\n")), "{csv}");
     assert!(csv.ends_with(",cloud,0,32,\"1 booting, 2 busy\"\n"), "{csv}");

@@ -16,7 +16,7 @@ fn machine(state: MachineState) -> v1::Machine {
 }
 
 #[test]
-fn only_an_obstacle_that_can_disappear_is_waited_for() {
+fn each_obstacle_has_an_outlook_and_a_fix() {
     let with_unsaved_data =
         v1::Machine { unsaved: Some(Default::default()), ..machine(MachineState::Idle) };
     let kind = v1::ProviderErrorKind::Invalid.into();
@@ -43,7 +43,7 @@ fn only_an_obstacle_that_can_disappear_is_waited_for() {
 }
 
 #[test]
-fn a_report_has_each_vm_once_and_the_lists_that_failed() {
+fn report_lists_each_vm_once_and_includes_provider_errors() {
     let is_connected = true;
     let mut survey = Survey::of_pools(&[pool(0, is_connected)], &[machine(MachineState::Deleting)]);
     let vm = |name: &str| v1::Vm { name: name.into(), ..Default::default() };

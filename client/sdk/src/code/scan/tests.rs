@@ -3,17 +3,17 @@
 use super::*;
 use std::process::Command;
 
-fn scanned(root: &Path) -> CodeBundle {
+fn scan_directory(root: &Path) -> CodeBundle {
     scan(root, &GeneratedFiles::new()).unwrap()
 }
 
 /// The paths of the uploaded files and symlinks, separated by spaces.
-fn files(bundle: &CodeBundle) -> String {
+fn uploaded_paths(bundle: &CodeBundle) -> String {
     let files = bundle.manifest.entries().iter().filter(|entry| entry.kind != Kind::Directory);
     files.map(|entry| String::from_utf8_lossy(&entry.path)).collect::<Vec<_>>().join(" ")
 }
 
-fn write(root: &Path, files: &[(&str, &str)]) {
+fn write_files(root: &Path, files: &[(&str, &str)]) {
     for (name, text) in files {
         let path = root.join(name);
         std::fs::create_dir_all(path.parent().unwrap()).unwrap();
@@ -23,12 +23,12 @@ fn write(root: &Path, files: &[(&str, &str)]) {
 
 /// Creates an empty file for each of the space-separated names.
 fn touch(root: &Path, names: &str) {
-    names.split(' ').for_each(|name| write(root, &[(name, "")]));
+    names.split(' ').for_each(|name| write_files(root, &[(name, "")]));
 }
 
-fn directory(files: &[(&str, &str)]) -> tempfile::TempDir {
+fn temp_dir_with(files: &[(&str, &str)]) -> tempfile::TempDir {
     let root = tempfile::tempdir().unwrap();
-    write(root.path(), files);
+    write_files(root.path(), files);
     root
 }
 
@@ -50,16 +50,21 @@ fn git(root: &Path, arguments: &str) -> String {
 
 #[test]
 fn yardignore_takes_precedence_over_gitignore() {
-    let root =
-        directory(&[(".gitignore", "*.ckpt\ndata/\n"), (".yardignore", "!small.ckpt\nnotes\n")]);
+    let root = temp_dir_with(&[
+        (".gitignore", "*.ckpt\ndata/\n"),
+        (".yardignore", "!small.ckpt\nnotes\n"),
+    ]);
     touch(
         root.path(),
         ".env lib/__pycache__/a.pyc lib/a.py lib/large.ckpt small.ckpt data/a notes",
     );
     std::os::unix::fs::symlink("../x", root.path().join("away")).unwrap();
     std::os::unix::fs::symlink("data/a", root.path().join("input")).unwrap();
-    let bundle = scanned(root.path());
-    assert_eq!(files(&bundle), ".env .gitignore .yardignore away input lib/a.py small.ckpt");
+    let bundle = scan_directory(root.path());
+    assert_eq!(
+        uploaded_paths(&bundle),
+        ".env .gitignore .yardignore away input lib/a.py small.ckpt"
+    );
     // Each symlink gets a warning, since its target is not uploaded.
     assert_eq!(bundle.warnings.len(), 2, "{:?}", bundle.warnings);
     assert_eq!(bundle.code.files, 8, "the directory `lib` counts too");
@@ -73,19 +78,22 @@ fn yardignore_takes_precedence_over_gitignore() {
 
 #[test]
 fn tracked_files_are_uploaded_even_if_gitignore_matches_them() {
-    let root = directory(&[(".gitignore", "data/\n*.bin\nvendor/\n")]);
+    let root = temp_dir_with(&[(".gitignore", "data/\n*.bin\nvendor/\n")]);
     let root = root.path();
     let submodule = root.join("vendor/lib");
     touch(root, "data/labels data/big src/data/__init__.py src/a.bin src/b.bin");
-    write(&submodule, &[(".gitignore", "*.txt"), ("kept.txt", ""), ("log.txt", ""), ("c.bin", "")]);
+    write_files(
+        &submodule,
+        &[(".gitignore", "*.txt"), ("kept.txt", ""), ("log.txt", ""), ("c.bin", "")],
+    );
     for arguments in ["init -q", "add -f kept.txt", "commit -qm a"] {
         git(&submodule, arguments);
     }
     git(root, "init -q");
     git(root, "add -f data/labels src/data src/a.bin vendor/lib");
-    let bundle = scanned(root);
+    let bundle = scan_directory(root);
     assert_eq!(
-        files(&bundle),
+        uploaded_paths(&bundle),
         ".gitignore data/labels src/a.bin src/data/__init__.py vendor/lib/.gitignore \
          vendor/lib/c.bin vendor/lib/kept.txt"
     );
@@ -95,16 +103,16 @@ fn tracked_files_are_uploaded_even_if_gitignore_matches_them() {
          vendor/lib/log.txt (vendor/lib/.gitignore:1)"
     );
 
-    let subdirectory_bundle = scanned(&root.join("src"));
-    assert_eq!(files(&subdirectory_bundle), "a.bin data/__init__.py");
+    let subdirectory_bundle = scan_directory(&root.join("src"));
+    assert_eq!(uploaded_paths(&subdirectory_bundle), "a.bin data/__init__.py");
     assert_eq!(
         subdirectory_bundle.summary().unwrap(),
         "left out of the code: b.bin (../.gitignore:2)"
     );
 
-    write(root, &[(".yardignore", "labels\nsrc/\nvendor\n")]);
-    let bundle = scanned(root);
-    assert_eq!(files(&bundle), ".gitignore .yardignore");
+    write_files(root, &[(".yardignore", "labels\nsrc/\nvendor\n")]);
+    let bundle = scan_directory(root);
+    assert_eq!(uploaded_paths(&bundle), ".gitignore .yardignore");
     for line in ["data/labels (.yardignore:1, tracked", "src/ (.yardignore:2, tracked"] {
         assert!(bundle.listing().contains(line), "{}", bundle.listing());
     }
@@ -113,12 +121,12 @@ fn tracked_files_are_uploaded_even_if_gitignore_matches_them() {
 #[test]
 fn yardignore_includes_paths_inside_excluded_directories() {
     let rules = "runs/\n!data/a.csv\n!data/deep/**/*.txt\n!runs/best/\n!*.json\n";
-    let root = directory(&[(".gitignore", "data/\n.venv/\n"), (".yardignore", rules)]);
+    let root = temp_dir_with(&[(".gitignore", "data/\n.venv/\n"), (".yardignore", rules)]);
     touch(root.path(), "data/a.csv data/b.csv data/deep/x/y/c.txt data/deep/d.txt data/deep/e");
     touch(root.path(), "runs/best/w runs/last/w .venv/lib/meta.json");
-    let bundle = scanned(root.path());
+    let bundle = scan_directory(root.path());
     assert_eq!(
-        files(&bundle),
+        uploaded_paths(&bundle),
         ".gitignore .yardignore data/a.csv data/deep/d.txt data/deep/x/y/c.txt runs/best/w"
     );
     let [warning] = &bundle.warnings[..] else { panic!("{:?}", bundle.warnings) };
@@ -129,53 +137,56 @@ fn yardignore_includes_paths_inside_excluded_directories() {
 fn patterns_select_the_same_files_as_in_git() {
     let patterns = "{a,b}.txt\nx{\n*.py[cod]\n/top\nlogs/*\n!logs/keep\nn[[:digit:]]\n**/gen/*.c\n\
                     \\#h\nspace\\ \ndir/\n!dir/in\nout/**\nq?\nm[!a]\nc # d\n";
-    let root = directory(&[(".gitignore", patterns), ("sub/.gitignore", "!*.pyc\n/own")]);
+    let root = temp_dir_with(&[(".gitignore", patterns), ("sub/.gitignore", "!*.pyc\n/own")]);
     let root = root.path();
     touch(root, "a.txt {a,b}.txt x{ a.pyc sub/a.pyc top sub/top logs/a logs/keep n1 nx c own");
     touch(
         root,
         "gen/a.c sub/gen/a.c gen/x/a.c #h dir/in sub/dir out/a/b q1 q12 ma mb sub/own local",
     );
-    write(root, &[("space ", ""), ("space", "")]);
+    write_files(root, &[("space ", ""), ("space", "")]);
     git(root, "init -q");
-    write(root, &[(".git/info/exclude", "local")]);
+    write_files(root, &[(".git/info/exclude", "local")]);
     let expected = git(root, "ls-files --others --exclude-standard");
-    assert_eq!(files(&scanned(root)), expected.trim().replace('\n', " "));
+    assert_eq!(uploaded_paths(&scan_directory(root)), expected.trim().replace('\n', " "));
 }
 
 #[test]
 fn a_repository_that_git_cannot_read_gets_a_warning() {
-    let root = directory(&[(".git", "gitdir: missing"), (".gitignore", "a"), ("a", "")]);
-    let warnings = scanned(root.path()).warnings;
+    let root = temp_dir_with(&[(".git", "gitdir: missing"), (".gitignore", "a"), ("a", "")]);
+    let warnings = scan_directory(root.path()).warnings;
     assert!(warnings[0].contains("cannot list the files that git tracks"), "{warnings:?}");
 }
 
 #[test]
 fn credentials_get_a_warning_unless_yardignore_names_them() {
-    let root = directory(&[(".env", "HF_TOKEN=abc")]);
-    assert!(scanned(root.path()).warnings[0].contains("credentials"));
+    let root = temp_dir_with(&[(".env", "HF_TOKEN=abc")]);
+    assert!(scan_directory(root.path()).warnings[0].contains("credentials"));
     for rule in [".env", "!/.env"] {
-        write(root.path(), &[(".yardignore", rule)]);
-        assert_eq!(scanned(root.path()).warnings, [""; 0], "{rule}");
+        write_files(root.path(), &[(".yardignore", rule)]);
+        assert_eq!(scan_directory(root.path()).warnings, [""; 0], "{rule}");
     }
 }
 
 #[test]
 fn the_revision_is_marked_if_the_upload_differs_from_it() {
-    let root = directory(&[("a", "1"), (".gitignore", "out")]);
+    let root = temp_dir_with(&[("a", "1"), (".gitignore", "out")]);
     let root = root.path();
     for arguments in ["init -q", "add .", "commit -qm a"] {
         git(root, arguments);
     }
     let revision = || {
-        let bundle = scanned(root);
+        let bundle = scan_directory(root);
         let omits_tracked = bundle.excluded.iter().any(|exclusion| exclusion.tracked);
         let timeout = Duration::from_secs(60);
-        Revision::start(root).unwrap().finish(&bundle.manifest, omits_tracked, timeout).unwrap()
+        RevisionQuery::start(root)
+            .unwrap()
+            .finish(&bundle.manifest, omits_tracked, timeout)
+            .unwrap()
     };
     let clean_revision = revision();
     assert_eq!(clean_revision.len(), 40);
-    write(root, &[("out", "2")]);
+    write_files(root, &[("out", "2")]);
     assert_eq!(revision(), clean_revision, "the file is not uploaded");
     // A plain `git status` would lock the index to record the file's new mtime, and leave the lock
     // behind if it were killed. So the index must stay unchanged.
@@ -186,16 +197,17 @@ fn the_revision_is_marked_if_the_upload_differs_from_it() {
     assert_eq!(revision(), clean_revision, "only the time has changed");
     assert!(read_index() == original_index, "git must not write the index");
     for (name, text) in [("new", "2"), (".yardignore", "a\n.yardignore"), ("a", "2")] {
-        write(root, &[(name, text)]);
+        write_files(root, &[(name, text)]);
         assert_eq!(revision(), format!("{clean_revision}+"), "{name}");
         std::fs::remove_file(root.join(name)).unwrap();
     }
 }
 
 #[test]
-fn links_within_the_directory_are_no_matter() {
-    let leads_outside =
-        |path: &str, link_text: &str| target(Path::new(path), Path::new(link_text)).is_none();
+fn symlink_target_resolves_only_within_the_directory() {
+    let leads_outside = |path: &str, link_text: &str| {
+        resolve_link_target(Path::new(path), Path::new(link_text)).is_none()
+    };
     assert!(!leads_outside("a/b", "../c") && !leads_outside("a", "./b/../c"));
     assert!(
         leads_outside("a", "../c") && leads_outside("a/b", "../../c") && leads_outside("a", "/etc")
@@ -203,14 +215,14 @@ fn links_within_the_directory_are_no_matter() {
 }
 
 #[test]
-fn a_file_that_did_not_change_is_not_read_again() {
-    let root = directory(&[("a", "1")]);
+fn recently_modified_file_is_hashed_again() {
+    let root = temp_dir_with(&[("a", "1")]);
     let path = root.path().join("a");
     let cache_path = root.path().join("known");
     let hash = || hash_file(&path);
     let mut cache = HashCache::load(Some(cache_path.clone()));
     let metadata = path.metadata().unwrap();
-    let first_hash = cache.content(b"a", &metadata, hash).unwrap();
+    let first_hash = cache.get_or_hash(b"a", &metadata, hash).unwrap();
     cache.save();
     // The file was modified just now, so its hash was not cached.
     let mut cache = HashCache::load(Some(cache_path));
@@ -219,6 +231,6 @@ fn a_file_that_did_not_change_is_not_read_again() {
         read_count += 1;
         hash()
     };
-    assert_eq!(cache.content(b"a", &metadata, counting_hash).unwrap(), first_hash);
+    assert_eq!(cache.get_or_hash(b"a", &metadata, counting_hash).unwrap(), first_hash);
     assert_eq!(read_count, 1);
 }

@@ -6,38 +6,41 @@ use futures_util::future::BoxFuture;
 use std::time::Duration;
 use tokio::time::sleep;
 use yard_common::id::{ClusterId, MemberId};
-use yard_coordinator_consensus::limits::OUTCOMES_MAX;
-use yard_coordinator_consensus::proposer::{DiskOptions, Options, ROUND_TRIP_MS, Service};
-use yard_coordinator_consensus::raft::{Letter, Transport, TransportError};
+use yard_coordinator_consensus::limits::SUBSCRIBER_LAG_ENTRIES_MAX;
+use yard_coordinator_consensus::proposer::{DEFAULT_ROUND_TRIP_MS, DiskOptions, Options, Service};
+use yard_coordinator_consensus::raft::{OutboundRpc, Transport, TransportError};
 use yard_coordinator_consensus::version::Build;
 use yard_coordinator_storage::env::{MemoryDisk, TestEnv};
 use yard_coordinator_storage::storage::{Identity, Peer};
-use yard_core::command::{Actor, Cluster, Command};
+use yard_core::command::{Actor, ClusterCommand, Command};
 
 struct NoPeers;
 
 impl Transport for NoPeers {
-    fn ask(&self, letter: Letter) -> BoxFuture<'static, Result<Bytes, TransportError>> {
+    fn send_rpc(&self, letter: OutboundRpc) -> BoxFuture<'static, Result<Bytes, TransportError>> {
         Box::pin(async move { Err(TransportError::Timeout(letter.to)) })
     }
 }
 
 /// Starts a cluster, and returns it with a feed that has delivered all entries so far.
-async fn start() -> (Service, Feed) {
+async fn start_cluster() -> (Service, Feed) {
     let cluster = ClusterId::from_u128(7);
     let incarnation = Incarnation(1);
     let options = Options {
         identity: Identity { cluster, incarnation, member: MemberId(1) },
-        folder: "data".into(),
+        directory: "data".into(),
         disk: DiskOptions { reserve_bytes: 0, ..DiskOptions::DEFAULT },
-        round_trip_ms: ROUND_TRIP_MS,
+        round_trip_ms: DEFAULT_ROUND_TRIP_MS,
         build: Build::CURRENT,
     };
     let env = Arc::new(TestEnv::new(MemoryDisk::default(), 1, 1));
     let (service, updates) =
         Service::start_subscribed(options, env, Arc::new(NoPeers)).await.unwrap();
-    let initialise =
-        Command::Cluster(Cluster::Initialise { cluster, admin: "admin".into(), unix: None });
+    let initialise = Command::Cluster(ClusterCommand::Initialize {
+        cluster,
+        admin_name: "admin".into(),
+        unix_login: None,
+    });
     service
         .handle()
         .init_cluster(Peer { address: "m1:1".into() }, &initialise)
@@ -50,10 +53,13 @@ async fn start() -> (Service, Feed) {
 }
 
 /// Commits `count` entries, and returns their indexes.
-async fn apply(raft: &Handle, count: usize) -> Vec<u64> {
+async fn commit_entries(raft: &Handle, count: usize) -> Vec<u64> {
     let mut indexes = Vec::new();
     for _ in 0..count {
-        raft.propose(Actor::Leader, None, &Command::Cluster(Cluster::Tick)).await.unwrap().unwrap();
+        raft.propose(Actor::Leader, None, &Command::Cluster(ClusterCommand::Tick))
+            .await
+            .unwrap()
+            .unwrap();
         let (applied_index, _) = raft.state();
         indexes.push(applied_index.0);
     }
@@ -79,33 +85,33 @@ fn drain(feed: &mut Feed) -> (Vec<u64>, Vec<LogRange>) {
 
 #[tokio::test(start_paused = true)]
 async fn missed_entries_are_replayed_and_a_snapshot_waits_for_them() {
-    let (service, mut feed) = start().await;
+    let (service, mut feed) = start_cluster().await;
     let raft = service.handle();
-    let mut expected = apply(&raft, 50).await;
-    raft.take_snapshot().await.unwrap();
-    raft.compaction_hold().blocks_snapshot().await;
-    expected.extend(apply(&raft, OUTCOMES_MAX + 50).await);
-    assert_eq!(raft.snapshot(), None);
+    let mut expected = commit_entries(&raft, 50).await;
+    raft.trigger_snapshot().await.unwrap();
+    raft.compaction_hold().wait_for_blocked_snapshot().await;
+    expected.extend(commit_entries(&raft, SUBSCRIBER_LAG_ENTRIES_MAX + 50).await);
+    assert_eq!(raft.latest_snapshot(), None);
     assert_eq!(drain(&mut feed), (expected, vec![]));
 
-    raft.compaction_hold().release_through(feed.delivered());
-    while raft.snapshot().is_none() {
+    raft.compaction_hold().release_through(feed.delivered_index());
+    while raft.latest_snapshot().is_none() {
         sleep(Duration::from_millis(10)).await;
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn entries_that_were_compacted_anyway_are_a_gap() {
-    let (service, mut feed) = start().await;
+async fn compacted_entries_are_reported_as_a_gap() {
+    let (service, mut feed) = start_cluster().await;
     let raft = service.handle();
-    let last_delivered = feed.delivered().0;
-    let last_compacted = *apply(&raft, 50).await.last().unwrap();
+    let last_delivered = feed.delivered_index().0;
+    let last_compacted = *commit_entries(&raft, 50).await.last().unwrap();
     raft.compaction_hold().release_through(LogIndex(last_compacted));
-    raft.take_snapshot().await.unwrap();
-    while raft.snapshot().is_none() {
+    raft.trigger_snapshot().await.unwrap();
+    while raft.latest_snapshot().is_none() {
         sleep(Duration::from_millis(10)).await;
     }
-    let expected = apply(&raft, OUTCOMES_MAX + 50).await;
+    let expected = commit_entries(&raft, SUBSCRIBER_LAG_ENTRIES_MAX + 50).await;
     assert_eq!(
         drain(&mut feed),
         (expected, vec![LogRange { after: last_delivered, through: last_compacted }])

@@ -1,7 +1,7 @@
 //! Collects the circumstances of a failure. [`yard_present::view::failure`] turns them into text.
 
 use crate::api::shared::read::View;
-use crate::member::attempts::Fault as Blame;
+use crate::member::attempts::AssignmentFailure as Blame;
 use yard_common::cause::PrepareStep;
 use yard_common::id::{JobId, TaskIndex};
 use yard_common::spec::JobSpec;
@@ -11,7 +11,7 @@ use yard_common::{Amounts, ExitCause};
 use yard_convert::TaskIndices;
 use yard_core::command::capability;
 use yard_core::job::RequiredOutcome;
-use yard_core::launch::launcher;
+use yard_core::launch::find_launcher;
 use yard_core::state::{Job, TaskStatus};
 use yard_present::view::failure::{Cancellation, Dependency, Failure, Next, PoolImage, Program};
 
@@ -32,7 +32,7 @@ pub(crate) struct FailedAttempt<'a> {
     /// The number of the attempt that ended, or 0 if there was none.
     pub(crate) attempt: u32,
     /// Whether the task gets another attempt.
-    pub(crate) goes_on: bool,
+    pub(crate) is_retried: bool,
     /// The node and rank that caused the failure, if known.
     pub(crate) blame: Option<Blame>,
 }
@@ -40,8 +40,8 @@ pub(crate) struct FailedAttempt<'a> {
 impl FailedAttempt<'_> {
     /// Everything that the report's text depends on.
     pub(crate) fn failure(&self) -> Failure {
-        let compiled = &self.job.plan;
-        let index = TaskIndices::of(compiled).shown_one(self.task);
+        let compiled = &self.job.compiled;
+        let index = TaskIndices::for_job(compiled).to_user_index(self.task);
         let owner = self.view.state.principals.get(self.job.owner);
         let is_earlier = self.attempt > 0 && self.attempt < self.status.attempt.0;
         let node = self.blame.and_then(|blame| self.view.state.nodes.get(blame.node));
@@ -54,18 +54,18 @@ impl FailedAttempt<'_> {
             },
             earlier_attempt: is_earlier.then_some(self.attempt),
             owner: owner.map_or_else(|| "NAME".to_string(), |owner| owner.name.to_string()),
-            next: if self.moved_for_missing_path() {
+            next: if self.is_moved_for_missing_path() {
                 Next::Move
-            } else if self.goes_on {
+            } else if self.is_retried {
                 Next::Retry
             } else {
                 Next::Nothing
             },
             has_image: compiled.has_image(),
-            old_image_agent: self.old_image_agent(),
+            old_image_agent: self.old_agent_version(),
             pool_image: self.refused_pool_image(),
-            networks: pool.and_then(|pool| pool.set.networks.clone()),
-            program: self.program(),
+            networks: pool.and_then(|pool| pool.settings.networks.clone()),
+            program: self.unstartable_program(),
             time_limit_ms: compiled.time_limit_ms,
             limits: self.limits(),
             cancellation: self.cancellation(),
@@ -75,17 +75,18 @@ impl FailedAttempt<'_> {
 
     /// Whether the task is retried elsewhere because its node lacked a path that other nodes may
     /// have.
-    pub(crate) fn moved_for_missing_path(&self) -> bool {
-        let needs = self.job.plan.needs.as_ref();
-        let missed_path = needs.is_some_and(|needs| needs.missed(self.cause).is_some());
-        self.goes_on && missed_path && self.status.tries.elsewhere.is_some()
+    pub(crate) fn is_moved_for_missing_path(&self) -> bool {
+        let needs = self.job.compiled.required_paths.as_ref();
+        let missed_path = needs.is_some_and(|needs| needs.missing_path(self.cause).is_some());
+        self.is_retried && missed_path && self.status.tries.relocations.is_some()
     }
 
     /// The version of the blamed node's agent, if the job has an image and that agent is too old to
     /// support the image's `USER`.
-    fn old_image_agent(&self) -> Option<String> {
-        let inventory = &self.view.state.nodes.get(self.blame?.node)?.facts;
-        let is_old = self.job.plan.has_image() && !inventory.can(capability::IMAGE_USER);
+    fn old_agent_version(&self) -> Option<String> {
+        let inventory = &self.view.state.nodes.get(self.blame?.node)?.inventory;
+        let is_old =
+            self.job.compiled.has_image() && !inventory.has_capability(capability::IMAGE_USER);
         is_old.then(|| inventory.version.clone())
     }
 
@@ -96,8 +97,8 @@ impl FailedAttempt<'_> {
         }
         let state = &self.view.state;
         let node = self.blame.and_then(|blame| state.nodes.get(blame.node));
-        let pool = state.pools.get(node.map(|node| node.pool).or(self.job.plan.shape.pool)?)?;
-        let reference = pool.set.image.as_deref()?;
+        let pool = state.pools.get(node.map(|node| node.pool).or(self.job.compiled.shape.pool)?)?;
+        let reference = pool.settings.image.as_deref()?;
         let spec = JobSpec::from_json(&self.job.spec).ok()?;
         (spec.container()?.reference.as_str() == reference)
             .then(|| PoolImage { pool: pool.name.to_string(), reference: reference.into() })
@@ -107,13 +108,13 @@ impl FailedAttempt<'_> {
     fn limits(&self) -> Option<Amounts> {
         let state = &self.view.state;
         let group_index = self.blame.map_or(0, |blame| blame.group);
-        let group = self.job.plan.shape.groups.get(usize::from(group_index))?;
+        let group = self.job.compiled.shape.groups.get(usize::from(group_index))?;
         let node = self.blame.and_then(|blame| state.nodes.get(blame.node));
-        let pool = node.map(|node| node.pool).or(self.job.plan.shape.pool);
+        let pool = node.map(|node| node.pool).or(self.job.compiled.shape.pool);
         // Default amounts are derived from a pool's nodes, so they are unknown for an empty pool.
-        let pool = pool.and_then(|pool| state.pools.get(pool)).filter(|pool| pool.nodes > 0);
-        if self.job.plan.shape.exclusive {
-            node.map(|node| node.facts.amounts)
+        let pool = pool.and_then(|pool| state.pools.get(pool)).filter(|pool| pool.node_count > 0);
+        if self.job.compiled.shape.is_exclusive {
+            node.map(|node| node.inventory.amounts)
         } else {
             pool.map(|pool| pool.amounts_of(group))
         }
@@ -121,12 +122,14 @@ impl FailedAttempt<'_> {
 
     /// The program that failed to start, unless the job runs a shell. If a launcher starts the
     /// ranks, only the launcher's program can fail to start.
-    fn program(&self) -> Option<Program> {
+    fn unstartable_program(&self) -> Option<Program> {
         if !matches!(self.cause, ExitCause::StartFailed(_)) {
             return None;
         }
         let spec = JobSpec::from_json(&self.job.spec).ok()?;
-        if let Some(program) = launcher(spec.launch).and_then(|launcher| launcher.program) {
+        if let Some(program) =
+            find_launcher(spec.launch).and_then(|launcher| launcher.starter_program)
+        {
             return Some(Program::Launcher(program));
         }
         let group_index = self.blame.map_or(0, |blame| blame.group);
@@ -138,32 +141,32 @@ impl FailedAttempt<'_> {
     }
 
     fn cancellation(&self) -> Option<Cancellation> {
-        if let Some(cancel) = self.job.cancel_of(self.task) {
-            let cancelled_by = self.view.state.name_of_actor(cancel.by);
+        if let Some(cancel) = self.job.cancellation_of(self.task) {
+            let cancelled_by = self.view.state.name_of_actor(cancel.cancelled_by);
             return Some(Cancellation::Requested {
                 by: cancelled_by,
                 reason: cancel.reason.to_string(),
             });
         }
-        let max = self.job.plan.array.as_ref().and_then(|array| array.failures_max)?;
-        let failures = self.job.tasks.counts().of(TaskState::Failed);
+        let max = self.job.compiled.array.as_ref().and_then(|array| array.failures_max)?;
+        let failures = self.job.tasks.counts().in_state(TaskState::Failed);
         let cancellation = Cancellation::TooManyFailures { failures, max };
-        self.job.has_failed_too_often().then_some(cancellation)
+        self.job.has_reached_failure_limit().then_some(cancellation)
     }
 
     /// The dependency that did not finish as required, if it is still in the state.
     fn failed_dependency(&self) -> Option<Dependency> {
         let view = self.view;
-        let after = &self.job.plan.after;
+        let after = &self.job.compiled.dependencies;
         let mut whole_job_dependencies = after
-            .whole()
+            .whole_jobs()
             .filter_map(|(id, required)| Some((id, required, view.state.jobs.get(id)?)));
         let unmet = whole_job_dependencies.find(|(_, required, dependency)| {
             let has_succeeded = dependency.state == JobState::Succeeded;
             dependency.state.is_terminal()
                 && match required {
                     RequiredOutcome::Success => !has_succeeded,
-                    RequiredOutcome::End => false,
+                    RequiredOutcome::Any => false,
                     RequiredOutcome::Failure => has_succeeded,
                 }
         });
@@ -173,17 +176,17 @@ impl FailedAttempt<'_> {
                 (id, id.to_string(), dependency.state.to_string(), needs_success)
             }
             // With `after.each`, a task needs the corresponding task of another array to succeed.
-            None => after.each.iter().find_map(|id| {
+            None => after.per_index.iter().find_map(|id| {
                 let dependency = view.state.jobs.get(*id)?;
                 let state = dependency.tasks.get(self.task)?.phase.state();
-                let index = TaskIndices::of(&dependency.plan).shown_one(self.task);
+                let index = TaskIndices::for_job(&dependency.compiled).to_user_index(self.task);
                 let has_failed = matches!(state, TaskState::Failed | TaskState::Cancelled);
                 let needs_success = true;
                 has_failed
                     .then(|| (*id, format!("{id}[{index}]"), state.to_string(), needs_success))
             })?,
         };
-        if !view.sees_job(id) {
+        if !view.can_see_job(id) {
             return Some(Dependency::Hidden);
         }
         Some(Dependency::Visible { name, state, needs_success })

@@ -8,12 +8,12 @@ use yard_common::id::{JobId, TaskIndex};
 use yard_common::spec::JobSpec;
 use yard_common::spec::run::Launch;
 use yard_core::launch::Finding;
-use yard_core::state::{Job, Phase, TaskStatus};
+use yard_core::state::{Job, TaskPhase, TaskStatus};
 
 impl Api {
     /// The warnings about a task's last attempt, as remarks. The nodes are queried only if the job
     /// can have findings: if it has several assignments, or a checkpoint signal.
-    pub(crate) async fn warnings(
+    pub(crate) async fn finding_warnings(
         &self,
         (id, job): (JobId, &Job),
         task: TaskIndex,
@@ -21,7 +21,7 @@ impl Api {
     ) -> Vec<String> {
         let attempt = self.attempts.find(id, task, status.attempt);
         let Some((allocation, assignments)) =
-            attempt.map(|(id, record)| (id, record.shares.clone()))
+            attempt.map(|(id, record)| (id, record.assignments.clone()))
         else {
             return Vec::new();
         };
@@ -39,7 +39,13 @@ impl Api {
         let read_findings = |assignment| async move {
             let is_prepare_log = true;
             let lines = self
-                .lines_of(location, allocation, assignment, Finding::LOG_SOURCE, is_prepare_log)
+                .read_stderr_tail(
+                    location,
+                    allocation,
+                    assignment,
+                    Finding::LOG_LOCAL_RANK,
+                    is_prepare_log,
+                )
                 .await;
             String::from_utf8_lossy(&lines).into_owned()
         };
@@ -48,22 +54,22 @@ impl Api {
         let mut warnings = Vec::new();
         // With `launch: custom`, the first node starts all processes, so its finding is enough.
         // Otherwise the second node must confirm it.
-        let reports_unconnected = |log: &str| Finding::UNCONNECTED.open_in(log).is_some();
+        let reports_unconnected = |log: &str| Finding::UNCONNECTED.active_line_in(log).is_some();
         if let Some(second_assignment) =
             assignments.get(1).copied().filter(|_| reports_unconnected(&first_log))
             && (spec.launch == Launch::Custom
                 || reports_unconnected(&read_findings(second_assignment).await))
         {
-            let is_running = matches!(status.phase, Phase::Running(_));
-            warnings.push(unconnected(spec.launch, assignments.len(), is_running));
+            let is_running = matches!(status.phase, TaskPhase::Running(_));
+            warnings.push(unconnected_nodes_warning(spec.launch, assignments.len(), is_running));
         }
-        warnings.extend(Finding::UNHANDLED_SIGNAL.open_in(&first_log).map(String::from));
+        warnings.extend(Finding::UNHANDLED_SIGNAL.active_line_in(&first_log).map(String::from));
         warnings.iter().map(|warning| format!("warning: {warning}")).collect()
     }
 }
 
 /// The warning for nodes that have not connected to each other.
-fn unconnected(launch: Launch, nodes: usize, is_running: bool) -> String {
+fn unconnected_nodes_warning(launch: Launch, nodes: usize, is_running: bool) -> String {
     let problem = match (launch, is_running) {
         (Launch::Custom, true) => {
             format!("only the first of {nodes} nodes has run anything so far")

@@ -6,12 +6,12 @@ use std::time::Duration;
 use tokio::time::timeout;
 use yard_common::id::PoolId;
 use yard_core::fit::may_use_pool;
-use yard_core::state::{Job, Phase, State, TaskStatus};
+use yard_core::state::{Job, State, TaskPhase, TaskStatus};
 use yard_present::view::lease;
 use yard_proto::v1;
 
 /// How long an explanation waits for the other coordinators' settings.
-const ASK_TIMEOUT: Duration = Duration::from_millis(300);
+const STATUS_TIMEOUT: Duration = Duration::from_millis(300);
 
 impl Api {
     /// A warning for each pool with too long a lease in which the task runs, or may run.
@@ -21,16 +21,16 @@ impl Api {
         job: &Job,
         status: &TaskStatus,
     ) -> Vec<String> {
-        if matches!(status.phase, Phase::Succeeded | Phase::Cancelled) {
+        if matches!(status.phase, TaskPhase::Succeeded | TaskPhase::Cancelled) {
             return Vec::new();
         }
         let mut pools = pools_of_task(state, job, status);
-        pools.retain(|id| state.pools[*id].set.lease_ms > 0);
+        pools.retain(|id| state.pools[*id].settings.lease_ms > 0);
         if pools.is_empty() {
             return Vec::new();
         }
-        let fetch_statuses = |is_local_only| self.ask_members(is_local_only);
-        let statuses = match timeout(ASK_TIMEOUT, fetch_statuses(false)).await {
+        let fetch_statuses = |is_local_only| self.fetch_member_statuses(is_local_only);
+        let statuses = match timeout(STATUS_TIMEOUT, fetch_statuses(false)).await {
             Ok(statuses) => statuses,
             // Fall back to the settings of this coordinator alone.
             Err(_) => fetch_statuses(true).await,
@@ -42,7 +42,7 @@ impl Api {
         });
         let members: Vec<_> = members.collect();
         let refusals = pools.into_iter().filter_map(|id| {
-            lease::refused(&state.pools[id].name, state.pools[id].set.lease_ms, &members)
+            lease::refused(&state.pools[id].name, state.pools[id].settings.lease_ms, &members)
         });
         refusals.map(|refusal| format!("warning: {}; {}", refusal.problem, refusal.fix)).collect()
     }
@@ -52,11 +52,13 @@ impl Api {
 fn pools_of_task(state: &State, job: &Job, status: &TaskStatus) -> BTreeSet<PoolId> {
     if let Some(allocation) = status.phase.allocation().and_then(|id| state.allocations.get(id)) {
         let nodes =
-            allocation.shares.iter().filter_map(|assignment| state.nodes.get(assignment.node));
+            allocation.assignments.iter().filter_map(|assignment| state.nodes.get(assignment.node));
         return nodes.map(|node| node.pool).collect();
     }
-    let queue_pools = state.queues.get(job.queue).map_or(&[][..], |queue| &queue.set.pools[..]);
-    let is_allowed =
-        |id: &PoolId| job.plan.alternatives().any(|shape| may_use_pool(shape, queue_pools, *id));
+    let queue_pools =
+        state.queues.get(job.queue).map_or(&[][..], |queue| &queue.settings.pools[..]);
+    let is_allowed = |id: &PoolId| {
+        job.compiled.alternatives().any(|shape| may_use_pool(shape, queue_pools, *id))
+    };
     state.pools.iter().map(|(id, _)| id).filter(is_allowed).collect()
 }

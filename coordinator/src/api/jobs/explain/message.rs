@@ -1,17 +1,18 @@
 //! Converts the scheduler's explanation of why a task waits to its protobuf message.
 
-use super::pool_waits::pool_waits;
+use super::pool_waits::pool_waits_to_proto;
 use yard_common::gpu::{GPU_PARTS, GpuCount};
 use yard_common::id::{JobId, NodeId};
 use yard_convert::{
-    TaskIndices, ToProto, limit_scope, mig_profile, node_name, queue_name, task_checkpoint,
+    TaskIndices, ToProto, mig_profile, node_name, queue_name, quota_scope_to_proto, task_checkpoint,
 };
-use yard_core::command::{Incapacity, capability};
+use yard_core::command::{MissingCapabilityReason, capability};
 use yard_core::state::State;
 use yard_present::view::constraint::{self as wording, CapabilityCause, MissingCapability};
 use yard_proto::v1::{self, change, constraint::What};
 use yard_scheduler::{
-    Avoided, Change, Constraint, Explanation, GroupNumbers, Holder, Incapable, Outlook,
+    AvoidedNode, Constraint, Explanation, GroupNodeCounts, IncapableNodes, OccupyingJob, Outlook,
+    SuggestedChange,
 };
 
 /// Converts the scheduler's explanation of a task. The caller adds the failure report and the
@@ -20,24 +21,25 @@ use yard_scheduler::{
 /// `now_ms` is the cluster time to which times in the text are relative. Jobs for which
 /// `is_visible` is false are only counted, and not named.
 #[must_use]
-pub(crate) fn explanation(
+pub(crate) fn explanation_to_proto(
     state: &State,
     explanation: &Explanation,
     now_ms: u64,
     is_visible: &dyn Fn(JobId) -> bool,
 ) -> v1::Explanation {
     let job = state.jobs.get(explanation.task.job);
-    let indices = job.map(|job| TaskIndices::of(&job.plan)).unwrap_or_default();
-    let convert_constraint = |item: &Constraint| constraint(state, item, now_ms, is_visible);
+    let indices = job.map(|job| TaskIndices::for_job(&job.compiled)).unwrap_or_default();
+    let convert_constraint =
+        |item: &Constraint| constraint_to_proto(state, item, now_ms, is_visible);
     let mut message = v1::Explanation {
         job_id: explanation.task.job.0,
-        task_index: indices.shown_one(explanation.task.index),
+        task_index: indices.to_user_index(explanation.task.index),
         constraints: explanation.constraints.iter().map(convert_constraint).collect(),
-        changes: explanation.changes.iter().map(change_message).collect(),
+        changes: explanation.suggestions.iter().map(change_message).collect(),
         start: explanation
-            .start
+            .start_estimate
             .as_ref()
-            .map(|start| super::policies::estimate(state, start, now_ms, is_visible)),
+            .map(|start| super::policies::start_estimate(state, start, now_ms, is_visible)),
         checkpoint: job.and_then(|job| task_checkpoint(job, explanation.task.index)),
         ..v1::Explanation::default()
     };
@@ -53,7 +55,7 @@ pub(crate) fn explanation(
     message
 }
 
-fn constraint<'a>(
+fn constraint_to_proto<'a>(
     state: &State,
     constraint: &'a Constraint,
     now_ms: u64,
@@ -61,7 +63,7 @@ fn constraint<'a>(
 ) -> v1::Constraint {
     let kind = match constraint {
         Constraint::Reserved(reservations) => {
-            return super::policies::reserved(state, reservations);
+            return super::policies::reservation_constraint(state, reservations);
         }
         Constraint::Held(reason) => What::Held(reason.to_string()),
         Constraint::Suspended(reason) => What::Suspended(reason.to_string()),
@@ -69,7 +71,7 @@ fn constraint<'a>(
             let (visible, hidden): (Vec<JobId>, Vec<_>) =
                 jobs.iter().partition(|job| is_visible(**job));
             let job_ids = visible.into_iter().map(|job| job.0).collect();
-            What::Dependency(v1::JobIds { job_ids, hidden: count(hidden.len()) })
+            What::Dependency(v1::JobIds { job_ids, hidden: saturating_count(hidden.len()) })
         }
         Constraint::NotBefore(at_ms) => What::NotBeforeClusterMs(*at_ms),
         Constraint::Backoff(until_ms) => What::BackoffClusterMs(*until_ms),
@@ -77,89 +79,99 @@ fn constraint<'a>(
         Constraint::Throttle { running, max } => {
             What::Throttle(v1::Throttle { running: *running, max: *max })
         }
-        Constraint::Limit(excess) => What::Limit(v1::LimitPassed {
-            scope: Some(limit_scope(state, excess.scope)),
-            what: excess.what.to_string(),
+        Constraint::QuotaExceeded(excess) => What::Limit(v1::LimitPassed {
+            scope: Some(quota_scope_to_proto(state, excess.scope)),
+            what: excess.resource.to_string(),
             limit: excess.limit,
             held: excess.held,
-            asked: excess.asked,
+            asked: excess.requested,
         }),
-        Constraint::Nodes(groups) => {
-            What::Nodes(v1::GroupNumbersList { groups: groups.iter().map(group_numbers).collect() })
-        }
-        Constraint::Claimed(jobs) => claims(jobs, is_visible),
-        Constraint::HeldBy(jobs) => holding_jobs(jobs, is_visible),
-        Constraint::InDoubt { silent, unreaped } => {
+        Constraint::TooFewNodes(groups) => What::Nodes(v1::GroupNumbersList {
+            groups: groups.iter().map(group_numbers_to_proto).collect(),
+        }),
+        Constraint::JobsAhead(jobs) => claims(jobs, is_visible),
+        Constraint::UsedBy(jobs) => holding_jobs(jobs, is_visible),
+        Constraint::InDoubt { unreachable: silent, unreaped } => {
             What::InDoubt(v1::InDoubt { silent: *silent, unreaped: *unreaped })
         }
-        Constraint::Cordoned(nodes) => cordoned(state, nodes),
-        Constraint::Incapable(incapable_sets) => {
-            let nodes_with_capability_name =
-                |incapable: &'a Incapable| incapable.nodes.iter().map(|id| (*id, &*incapable.name));
-            lacking(state, incapable_sets.iter().flat_map(nodes_with_capability_name))
+        Constraint::Cordoned(nodes) => cordoned_nodes(state, nodes),
+        Constraint::MissingCapabilities(incapable_sets) => {
+            let nodes_with_capability_name = |incapable: &'a IncapableNodes| {
+                incapable.nodes.iter().map(|id| (*id, &*incapable.capability))
+            };
+            lacking_nodes(state, incapable_sets.iter().flat_map(nodes_with_capability_name))
         }
-        Constraint::Lacking(nodes) => {
-            lacking(state, nodes.iter().map(|(id, missing)| (*id, &*missing.from)))
+        Constraint::MissingPaths(nodes) => {
+            lacking_nodes(state, nodes.iter().map(|(id, missing)| (*id, &*missing.path)))
         }
-        Constraint::Avoids(nodes) => avoided(state, nodes),
+        Constraint::AvoidedNodes(nodes) => avoided_nodes(state, nodes),
         Constraint::Repair(repair) => What::Repair(v1::Repair {
             cause: Some(repair.cause.into()),
-            needed: repair.needed,
-            nodes: repair.left.iter().map(|id| node_name(state, *id)).collect(),
-            reaping: repair.reaping,
-            smaller_cluster_ms: repair.smaller.map(|(at_ms, _)| at_ms),
-            until_cluster_ms: repair.until_ms,
+            needed: repair.nodes_needed,
+            nodes: repair.surviving_nodes.iter().map(|id| node_name(state, *id)).collect(),
+            reaping: repair.reaping_count,
+            smaller_cluster_ms: repair.shrink_option.map(|(at_ms, _)| at_ms),
+            until_cluster_ms: repair.expires_at_ms,
         }),
         Constraint::Machines(waits) => {
-            What::Machines(v1::PoolWaits { waits: pool_waits(state, waits) })
+            What::Machines(v1::PoolWaits { waits: pool_waits_to_proto(state, waits) })
         }
-        Constraint::Position { queue, ahead } => {
+        Constraint::Position { queue, jobs_ahead: ahead } => {
             What::Position(v1::QueuePosition { queue: queue_name(state, *queue), ahead: *ahead })
         }
     };
-    v1::Constraint { text: text(state, constraint, &kind, now_ms), what: Some(kind) }
+    v1::Constraint { text: constraint_text(state, constraint, &kind, now_ms), what: Some(kind) }
 }
 
 /// The text of a constraint, including the details for which its message has no field.
-fn text(state: &State, constraint: &Constraint, kind: &What, now_ms: u64) -> String {
+fn constraint_text(state: &State, constraint: &Constraint, kind: &What, now_ms: u64) -> String {
     match (constraint, kind) {
-        (Constraint::Incapable(incapable_sets), _) => incapable_text(state, incapable_sets),
-        (Constraint::Lacking(nodes), _) => wording::missing(
+        (Constraint::MissingCapabilities(incapable_sets), _) => {
+            incapable_text(state, incapable_sets)
+        }
+        (Constraint::MissingPaths(nodes), _) => wording::missing(
             nodes.iter().map(|(id, missing)| (node_name(state, *id), missing.to_string())),
         ),
-        (Constraint::Avoids(nodes), What::Avoided(list)) => {
-            let excluded = nodes.iter().find(|avoided_node| avoided_node.is_bad);
+        (Constraint::AvoidedNodes(nodes), What::Avoided(list)) => {
+            let excluded = nodes.iter().find(|avoided_node| avoided_node.is_excluded);
             let excluded = excluded.map(|avoided_node| node_name(state, avoided_node.node));
             wording::avoided(&list.nodes, excluded.as_deref())
         }
         (Constraint::Repair(repair), What::Repair(message)) => {
-            wording::repair(message, repair.smaller.map(|(_, nodes_min)| nodes_min), now_ms)
+            wording::repair(message, repair.shrink_option.map(|(_, nodes_min)| nodes_min), now_ms)
         }
         _ => wording::describe(kind, now_ms),
     }
 }
 
 /// One line for each set of nodes that lack a capability.
-pub(crate) fn incapable_text(state: &State, incapable_sets: &[Incapable]) -> String {
-    let to_line =
-        |incapable: &Incapable| wording::missing_capability(&missing_capability(state, incapable));
+pub(crate) fn incapable_text(state: &State, incapable_sets: &[IncapableNodes]) -> String {
+    let to_line = |incapable: &IncapableNodes| {
+        wording::missing_capability(&missing_capability(state, incapable))
+    };
     incapable_sets.iter().map(to_line).collect::<Vec<_>>().join("\n")
 }
 
 /// Resolves the names of nodes that lack a capability.
 pub(crate) fn missing_capability<'a>(
     state: &State,
-    incapable: &'a Incapable,
+    incapable: &'a IncapableNodes,
 ) -> MissingCapability<'a> {
     MissingCapability {
-        name: &incapable.name,
+        name: &incapable.capability,
         nodes: incapable.nodes.iter().map(|id| node_name(state, *id)).collect(),
-        cause: match &incapable.why {
-            Incapacity::Unknown(version) => CapabilityCause::UnknownToAgent(version),
-            Incapacity::Lacks(reason) if capability::is_volume(&incapable.name) => {
+        cause: match &incapable.reason {
+            MissingCapabilityReason::UnknownToAgent(version) => {
+                CapabilityCause::UnknownToAgent(version)
+            }
+            MissingCapabilityReason::MissingPrerequisite(reason)
+                if capability::is_volume_reachability(&incapable.capability) =>
+            {
                 CapabilityCause::Volume(reason)
             }
-            Incapacity::Lacks(reason) => CapabilityCause::Prerequisite(reason),
+            MissingCapabilityReason::MissingPrerequisite(reason) => {
+                CapabilityCause::Prerequisite(reason)
+            }
         },
         is_everywhere: incapable.is_everywhere,
     }
@@ -177,21 +189,21 @@ fn claims(jobs: &[(JobId, u32)], is_visible: &dyn Fn(JobId) -> bool) -> What {
 }
 
 /// Converts the jobs that hold the resources which the task waits for.
-fn holding_jobs(holders: &[Holder], is_visible: &dyn Fn(JobId) -> bool) -> What {
-    let (visible, hidden): (Vec<&Holder>, Vec<_>) =
+fn holding_jobs(holders: &[OccupyingJob], is_visible: &dyn Fn(JobId) -> bool) -> What {
+    let (visible, hidden): (Vec<&OccupyingJob>, Vec<_>) =
         holders.iter().partition(|holder| is_visible(holder.job));
     let holders = visible.into_iter().map(holder_message).collect();
-    let hidden = hidden.into_iter().map(|holder| (holder.nodes, holder.gpu_parts));
+    let hidden = hidden.into_iter().map(|holder| (holder.node_count, holder.gpu_parts));
     What::HeldBy(v1::Holders { holders, hidden: hidden_jobs(hidden) })
 }
 
-fn cordoned(state: &State, nodes: &[NodeId]) -> What {
+fn cordoned_nodes(state: &State, nodes: &[NodeId]) -> What {
     let name_of = |id: &NodeId| state.nodes.get(*id).map(|node| node.name.to_string());
     What::Cordoned(v1::CordonedNodes { nodes: nodes.iter().filter_map(name_of).collect() })
 }
 
-fn avoided(state: &State, nodes: &[Avoided]) -> What {
-    let to_message = |avoided: &Avoided| {
+fn avoided_nodes(state: &State, nodes: &[AvoidedNode]) -> What {
+    let to_message = |avoided: &AvoidedNode| {
         let node = state.nodes.get(avoided.node)?.name.to_string();
         let attempt = avoided.attempt.map(|attempt| attempt.0);
         Some(v1::AvoidedNode { node, attempt })
@@ -200,7 +212,7 @@ fn avoided(state: &State, nodes: &[Avoided]) -> What {
 }
 
 /// Converts pairs of a node and the path or capability that it lacks.
-fn lacking<'a>(state: &State, nodes: impl Iterator<Item = (NodeId, &'a str)>) -> What {
+fn lacking_nodes<'a>(state: &State, nodes: impl Iterator<Item = (NodeId, &'a str)>) -> What {
     let to_message = |(id, missing): (NodeId, &str)| v1::LackingNode {
         node: node_name(state, id),
         path: missing.into(),
@@ -208,7 +220,7 @@ fn lacking<'a>(state: &State, nodes: impl Iterator<Item = (NodeId, &'a str)>) ->
     What::Lacking(v1::LackingNodes { nodes: nodes.map(to_message).collect() })
 }
 
-fn count(len: usize) -> u32 {
+fn saturating_count(len: usize) -> u32 {
     u32::try_from(len).unwrap_or(u32::MAX)
 }
 
@@ -225,15 +237,15 @@ fn hidden_jobs(hidden: impl Iterator<Item = (u32, u64)>) -> Option<v1::HiddenJob
 }
 
 /// The message for the node counts of a group.
-pub(crate) fn group_numbers(group: &GroupNumbers) -> v1::GroupNumbers {
-    let unfit = group.unfit.iter().map(|(reason, nodes)| {
+pub(crate) fn group_numbers_to_proto(group: &GroupNodeCounts) -> v1::GroupNumbers {
+    let unfit = group.unfit_counts.iter().map(|(reason, nodes)| {
         let mut count = v1::UnfitCount { why: 0, nodes: *nodes };
         count.set_why(reason.to_proto());
         count
     });
     v1::GroupNumbers {
         name: group.name.to_string(),
-        wanted: group.wanted,
+        wanted: group.nodes_needed,
         amounts: Some((&group.amounts).into()),
         gpu_parts: match group.gpus {
             GpuCount::None => 0,
@@ -243,38 +255,38 @@ pub(crate) fn group_numbers(group: &GroupNumbers) -> v1::GroupNumbers {
             }
         },
         mig_profile: mig_profile(group.gpus),
-        nodes: group.nodes,
-        ever: group.ever,
-        free: group.free,
+        nodes: group.nodes_total,
+        ever: group.nodes_capable,
+        free: group.nodes_free,
         unfit: unfit.collect(),
         most_free: group.most_free.as_ref().map(Into::into),
         most_free_gpus: group.most_free_gpus,
-        together: group.together,
+        together: group.nodes_free_in_one_domain,
         // Only the leader has the nodes' reports, and fills this in later.
         memory_reserved_bytes: 0,
         lacks_gpus: group.lacks_gpus(),
     }
 }
 
-fn holder_message(holder: &Holder) -> v1::Holder {
-    v1::Holder { job_id: holder.job.0, nodes: holder.nodes, gpu_parts: holder.gpu_parts }
+fn holder_message(holder: &OccupyingJob) -> v1::Holder {
+    v1::Holder { job_id: holder.job.0, nodes: holder.node_count, gpu_parts: holder.gpu_parts }
 }
 
-fn change_message(suggestion: &Change) -> v1::Change {
+fn change_message(suggestion: &SuggestedChange) -> v1::Change {
     let kind = match suggestion {
-        Change::Nodes(nodes) => change::What::Nodes(*nodes),
-        Change::Gpus(gpus) => change::What::Gpus((*gpus).into()),
-        Change::Limit { what: resource, bound } => {
+        SuggestedChange::FewerNodes(nodes) => change::What::Nodes(*nodes),
+        SuggestedChange::FewerGpus(gpus) => change::What::Gpus((*gpus).into()),
+        SuggestedChange::RaiseQuota { resource, limit: bound } => {
             change::What::Limit(v1::HigherLimit { what: (*resource).to_string(), bound: *bound })
         }
-        Change::Release => change::What::Release(true),
-        Change::TimeLimit(time_limit_ms) => {
+        SuggestedChange::Release => change::What::Release(true),
+        SuggestedChange::ShorterTimeLimit(time_limit_ms) => {
             return v1::Change {
                 text: yard_present::view::start::shorter_limit(*time_limit_ms),
                 what: None,
             };
         }
-        Change::OpenQueue => change::What::OpenQueue(true),
+        SuggestedChange::OpenQueue => change::What::OpenQueue(true),
     };
     v1::Change { text: wording::change(&kind), what: Some(kind) }
 }

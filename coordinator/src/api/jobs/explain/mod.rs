@@ -13,28 +13,30 @@ mod unavailable_mounts;
 mod unreachable_nodes;
 
 use crate::api::Api;
-use crate::api::jobs::positions;
+use crate::api::jobs::task_positions;
 use crate::api::shared::read::View;
 use crate::api::shared::refusal::Refusal;
 use crate::env::run_blocking;
-use crate::member::attempts::Kept;
+use crate::member::attempts::AllocationRecord;
 use failure_report::FailedAttempt;
 use std::io;
 use unreachable_nodes::unreachable_nodes_of;
 use yard_common::ExitCause;
 use yard_common::id::{AllocationId, JobId, TaskIndex};
-use yard_common::limits::{LATE_TOLD_MAX, STALL_ODD_MAX, STUCK_TOLD_MAX};
+use yard_common::limits::{
+    REPORTED_DELAYED_EXPORTS_MAX, REPORTED_STUCK_ASSIGNMENTS_MAX, STALL_OUTLIERS_MAX,
+};
 use yard_common::spec::JobSpec;
 use yard_common::spec::policy::Stall;
 use yard_common::state::{AssignmentState, AttemptState, TaskState};
 use yard_convert::{TaskIndices, ToProto};
 use yard_core::fit::Demand;
-use yard_core::stall::{Outliers, outliers};
-use yard_core::state::{Allocation, Job, Phase, State, TaskStatus};
+use yard_core::stall::{Outliers, find_outliers};
+use yard_core::state::{Allocation, Job, State, TaskPhase, TaskStatus};
 use yard_present::view::{progress, search};
 use yard_proto::v1;
 use yard_proto::v1::constraint::What;
-use yard_scheduler::{Explanation, Policy, explain};
+use yard_scheduler::{Explanation, SchedulerInputs, explain};
 
 impl Api {
     /// Explains one task of a job. The explanation is complete only on the leader, which has the
@@ -44,26 +46,27 @@ impl Api {
         view: View,
         request: v1::ExplainRequest,
     ) -> Result<v1::ExplainResponse, Refusal> {
-        self.refuse_archived(&view, request.job_id).await?;
+        self.check_not_archived(&view, request.job_id).await?;
         let (id, job) = view.job(request.job_id)?;
         let task = match request.task_index {
             Some(shown_index) => {
                 let range = v1::TaskRange { first: shown_index, len: 1 };
                 let position =
-                    positions(job, Some(&range))?.map_or(shown_index, |range| range.first);
+                    task_positions(job, Some(&range))?.map_or(shown_index, |range| range.first);
                 job.tasks.get(position).ok_or_else(|| Refusal::no_such("task", shown_index))?;
                 position
             }
             None => most_relevant_task(job),
         };
-        let job_message = Some(yard_convert::job(&view.state, id, job));
+        let job_message = Some(yard_convert::job_to_proto(&view.state, id, job));
         let status = job.tasks.get(task).copied();
         let status = status.ok_or_else(|| Refusal::no_such("task", task))?;
-        let now_ms = self.raft.time_ms().max(view.state.now_ms());
+        let now_ms = self.raft.local_cluster_ms().max(view.state.now_ms());
         let state = view.state.clone();
         // The explanation runs scheduling rounds, which may take a while.
-        let permit = self.dry_runs.enter().await?;
-        let policy = Policy { locality: self.sessions.locality(), ..Policy::default() };
+        let permit = self.dry_runs.acquire().await?;
+        let policy =
+            SchedulerInputs { locality: self.sessions.locality(), ..SchedulerInputs::default() };
         let dry_run = move || -> io::Result<Option<Explanation>> {
             let _permit = permit;
             Ok(explain(&state, now_ms, &policy, id, task))
@@ -79,14 +82,16 @@ impl Api {
             )
         })?;
         let mut explanation =
-            message::explanation(&view.state, &explained, view.now_ms(), &|job| view.sees_job(job));
-        self.add_reserves(&view.state, &mut explanation);
-        explanation.failure = self.failure(&view, (id, job), task, &status);
+            message::explanation_to_proto(&view.state, &explained, view.now_ms(), &|job| {
+                view.can_see_job(job)
+            });
+        self.add_memory_reserves(&view.state, &mut explanation);
+        explanation.failure = self.failure_report(&view, (id, job), task, &status);
         if let Some(failure) = &mut explanation.failure {
-            let tail = self.last_lines(id, task, failure.attempt).await;
+            let tail = self.failure_stderr_tail(id, task, failure.attempt).await;
             failure.stderr_tail = self.mask_secrets(&view.state, job, &tail).await.into();
         }
-        explanation.progress = self.progress(&view.state, job, &status, now_ms).await;
+        explanation.progress = self.progress_report(&view.state, job, &status, now_ms).await;
         if let Some(progress) = &mut explanation.progress {
             self.add_node_reports(progress, &view.state, (id, task), &status, now_ms);
         }
@@ -110,15 +115,15 @@ impl Api {
         now_ms: u64,
     ) {
         let allocation_of = |stuck: &v1::StuckProcesses| stuck.allocation_id;
-        progress.stuck = self.of_nodes(state, status, |report| report.stuck, allocation_of);
+        progress.stuck = self.reported_entries(state, status, |report| report.stuck, allocation_of);
         // Reports lag by seconds, so they may still list a prepare step of a running task.
-        if matches!(status.phase, Phase::Preparing(_)) {
+        if matches!(status.phase, TaskPhase::Preparing(_)) {
             let allocation_of = |step: &v1::PreparingStep| step.allocation_id;
             let select_steps = |report: v1::NodeFacts| report.preparing;
-            progress.preparing = self.of_nodes(state, status, select_steps, allocation_of);
+            progress.preparing = self.reported_entries(state, status, select_steps, allocation_of);
         }
         progress.late = self.delayed_log_exports(state, (job, task), status);
-        progress.mounts = self.mounts_away(state, status);
+        progress.mounts = self.unavailable_mounts(state, status);
         progress.unheard = unreachable_nodes_of(state, status, now_ms);
     }
 
@@ -130,15 +135,15 @@ impl Api {
         (task, status): (TaskIndex, &TaskStatus),
         explanation: &v1::Explanation,
     ) -> Vec<String> {
-        let mut remarks: Vec<String> = if status.phase == Phase::Succeeded {
+        let mut remarks: Vec<String> = if status.phase == TaskPhase::Succeeded {
             let lines = self.final_notices(id, task, status.attempt).await.join("\n");
             let lines = self.mask_secrets(&view.state, job, lines.as_bytes()).await;
             String::from_utf8_lossy(&lines).lines().map(Into::into).collect()
         } else {
-            self.leaving(view, (id, job), (task, status), explanation)
+            self.describe_task_drains(view, (id, job), (task, status), explanation)
         };
         remarks.extend(self.saving_remarks(&view.state, (id, job), (task, status)).await);
-        let mut notes = self.warnings((id, job), task, status).await;
+        let mut notes = self.finding_warnings((id, job), task, status).await;
         notes.extend(
             self.checkpoint_remarks(&view.state, (id, job), (task, status), explanation).await,
         );
@@ -149,9 +154,13 @@ impl Api {
         });
         remarks.extend(notes);
         remarks.extend(self.lease_warnings(&view.state, job, status).await);
-        remarks.extend(policies::remarks(view, job, task, status));
-        remarks.extend(crate::api::services::portal::warnings(&view.state, id, self.env.wall_ms()));
-        if job.plan.reports_progress() {
+        remarks.extend(policies::policy_remarks(view, job, task, status));
+        remarks.extend(crate::api::services::portal::notification_warnings(
+            &view.state,
+            id,
+            self.env.wall_ms(),
+        ));
+        if job.compiled.reports_progress() {
             let details = super::job_details(&view.state, id, job);
             let search_status = details.search.as_ref();
             remarks.extend(search_status.and_then(|status| search::decision(status, task)));
@@ -165,7 +174,7 @@ impl Api {
     /// For each group that would fit a node but for the memory that the node reserves for its
     /// system, adds the size of that reserve. This explains why a job cannot request a node's whole
     /// memory. Only the leader has the nodes' reports of their reserves.
-    fn add_reserves(&self, state: &State, explanation: &mut v1::Explanation) {
+    fn add_memory_reserves(&self, state: &State, explanation: &mut v1::Explanation) {
         let constraints = explanation.constraints.iter_mut();
         let group_lists = constraints.filter_map(|constraint| match &mut constraint.what {
             Some(What::Nodes(list)) => Some(&mut list.groups),
@@ -173,9 +182,9 @@ impl Api {
         });
         for group in group_lists.flatten() {
             let requested_bytes = group.amounts.as_ref().map_or(0, |amounts| amounts.memory_bytes);
-            self.sessions.each_facts(|node, report| {
+            self.sessions.for_each_node_details(|node, report| {
                 let allocatable_bytes =
-                    state.nodes.get(node).map_or(0, |node| node.facts.amounts.memory_bytes);
+                    state.nodes.get(node).map_or(0, |node| node.inventory.amounts.memory_bytes);
                 let reserved_bytes = report.memory_reserved_bytes;
                 if allocatable_bytes < requested_bytes
                     && requested_bytes <= allocatable_bytes.saturating_add(reserved_bytes)
@@ -195,7 +204,7 @@ impl Api {
     /// The entries about the current attempt in the reports of its nodes, which only the leader
     /// has. `select` picks a list from a report, and `allocation_of` returns an entry's allocation
     /// id.
-    fn of_nodes<T: PartialEq>(
+    fn reported_entries<T: PartialEq>(
         &self,
         state: &State,
         status: &TaskStatus,
@@ -203,16 +212,16 @@ impl Api {
         allocation_of: fn(&T) -> u64,
     ) -> Vec<T> {
         let Some(id) = status.phase.allocation() else { return Vec::new() };
-        let assignments = state.allocations.get(id).map(|allocation| &allocation.shares);
+        let assignments = state.allocations.get(id).map(|allocation| &allocation.assignments);
         let reports = assignments
             .into_iter()
             .flatten()
-            .filter_map(|assignment| self.sessions.facts(assignment.node));
+            .filter_map(|assignment| self.sessions.node_details(assignment.node));
         let mut entries: Vec<T> =
             reports.flat_map(select).filter(|entry| allocation_of(entry) == id.0).collect();
         // Several groups of one gang may be on the same node, which yields duplicates.
         entries.dedup();
-        entries.truncate(STUCK_TOLD_MAX);
+        entries.truncate(REPORTED_STUCK_ASSIGNMENTS_MAX);
         entries
     }
 
@@ -225,23 +234,23 @@ impl Api {
         status: &TaskStatus,
     ) -> Vec<v1::LateOutput> {
         let Some(id) = status.phase.allocation() else { return Vec::new() };
-        let assignments = state.allocations.get(id).map(|allocation| &allocation.shares);
+        let assignments = state.allocations.get(id).map(|allocation| &allocation.assignments);
         let reports = assignments
             .into_iter()
             .flatten()
-            .filter_map(|assignment| self.sessions.facts(assignment.node));
+            .filter_map(|assignment| self.sessions.node_details(assignment.node));
         let mut delayed: Vec<_> = reports.flat_map(|report| report.late).collect();
         delayed.retain(|export| {
             let export_attempt = (export.job_id, export.task_index, export.attempt);
             export_attempt == (job.0, task, status.attempt.0)
         });
         delayed.dedup();
-        delayed.truncate(LATE_TOLD_MAX);
+        delayed.truncate(REPORTED_DELAYED_EXPORTS_MAX);
         delayed
     }
 
     /// How the last attempt of a task ended, unless it succeeded or is still running.
-    fn failure(
+    fn failure_report(
         &self,
         view: &View,
         (id, job): (JobId, &Job),
@@ -252,52 +261,47 @@ impl Api {
         let cause = status.cause.filter(|cause| !cause.is_success())?;
         let mut report = v1::FailureReport { cause: Some(cause.into()), ..Default::default() };
         // While a new attempt is running, the cause belongs to the previous one.
-        let ended_attempt =
-            self.attempts.of(id).into_iter().find(|(_, record)| record.end_of(task).is_some());
+        let ended_attempt = self
+            .attempts
+            .entries_of_job(id)
+            .into_iter()
+            .find(|(_, record)| record.end_of(task).is_some());
         if let Some((_, record)) = &ended_attempt {
             report.attempt = record.attempt_of(task).map_or(0, |attempt| attempt.0);
-            report.ended = record.end_of(task).map(|end| end.at.to_proto());
-            if let Some(fault) = record.fault_of(task) {
-                report.node = record.names.of(state, fault.node);
-                report.rank = record.rank_of(state, fault);
+            report.ended = record.end_of(task).map(|end| end.ended_at.to_proto());
+            if let Some(fault) = record.root_failure_of(task) {
+                report.node = record.node_names.name_of(state, fault.node);
+                report.rank = record.global_rank_of(state, fault);
             }
         } else {
             let is_running = status.phase.allocation().is_some();
             report.attempt = status.attempt.0 - u32::from(is_running && status.attempt.0 > 0);
         }
         match status.phase {
-            Phase::Backoff(retry_at_ms) => {
+            TaskPhase::Backoff(retry_at_ms) => {
                 report.set_next(v1::NextStep::Retry);
                 report.retry_cluster_ms = Some(retry_at_ms);
             }
-            Phase::Succeeded | Phase::Failed | Phase::Cancelled => {
+            TaskPhase::Succeeded | TaskPhase::Failed | TaskPhase::Cancelled => {
                 report.set_next(v1::NextStep::None);
             }
-            Phase::Blocked
-            | Phase::Queued
-            | Phase::Preparing(_)
-            | Phase::Running(_)
-            | Phase::Stopping(_) => report.set_next(v1::NextStep::Retry),
+            TaskPhase::Blocked
+            | TaskPhase::Queued
+            | TaskPhase::Preparing(_)
+            | TaskPhase::Running(_)
+            | TaskPhase::Stopping(_) => report.set_next(v1::NextStep::Retry),
         }
-        let blame = ended_attempt.as_ref().and_then(|(_, record)| record.fault_of(task).copied());
+        let blame =
+            ended_attempt.as_ref().and_then(|(_, record)| record.root_failure_of(task).copied());
         let attempt = report.attempt;
         let is_retried = report.next() == v1::NextStep::Retry;
-        let failed_attempt = FailedAttempt {
-            view,
-            id,
-            job,
-            task,
-            status,
-            cause,
-            attempt,
-            goes_on: is_retried,
-            blame,
-        };
+        let failed_attempt =
+            FailedAttempt { view, id, job, task, status, cause, attempt, is_retried, blame };
         let failure = failed_attempt.failure();
         report.facts = failure.fact().into_iter().chain(failure.old_agent_note()).collect();
         report.hint = failure.hint();
         let is_infrastructure_fault =
-            failed_attempt.moved_for_missing_path() || failure.pool_image.is_some();
+            failed_attempt.is_moved_for_missing_path() || failure.pool_image.is_some();
         if let Some(cause) = report.cause.as_mut().filter(|_| is_infrastructure_fault) {
             cause.set_fault(v1::Fault::Infra);
         }
@@ -308,8 +312,9 @@ impl Api {
 /// The task to explain if the request names none: a failed one, else a waiting one, else a running
 /// one.
 fn most_relevant_task(job: &Job) -> TaskIndex {
-    let are_pauses_routine =
-        job.plan.reports_progress() && !job.waits.any() && job.cancels.is_empty();
+    let are_pauses_routine = job.compiled.reports_progress()
+        && !job.blockers.is_blocking()
+        && job.cancellations.is_empty();
     let sort_key = |state: TaskState| match state {
         TaskState::Failed => 0,
         TaskState::Backoff => 1,
@@ -331,7 +336,7 @@ fn most_relevant_task(job: &Job) -> TaskIndex {
 
 impl Api {
     /// The progress of the current attempt, including which of its ranks are stalled.
-    async fn progress(
+    async fn progress_report(
         &self,
         state: &State,
         job: &Job,
@@ -340,40 +345,42 @@ impl Api {
     ) -> Option<v1::ProgressReport> {
         let id = status.phase.allocation()?;
         let allocation = state.allocations.get(id)?;
-        let mut report = progress(allocation, status);
-        if !matches!(status.phase, Phase::Running(_)) {
+        let mut report = progress_from_state(allocation, status);
+        if !matches!(status.phase, TaskPhase::Running(_)) {
             return Some(report);
         }
-        let stalled_since_ms = allocation.silent_since_ms();
+        let stalled_since_ms = allocation.stalled_since_ms();
         report.silent_ms =
             stalled_since_ms.map(|stalled_since_ms| now_ms.saturating_sub(stalled_since_ms));
-        report.stall_cluster_ms = allocation.stall_ms;
+        report.stall_cluster_ms = allocation.stall_stop_at_ms;
         if stalled_since_ms.is_none() {
-            let stalled =
-                allocation.shares.iter().filter(|assignment| assignment.silent_ms.is_some());
+            let stalled = allocation
+                .assignments
+                .iter()
+                .filter(|assignment| assignment.stalled_since_ms.is_some());
             let names = stalled.map(|assignment| yard_convert::node_name(state, assignment.node));
-            report.silent_nodes = names.take(STALL_ODD_MAX).collect();
+            report.silent_nodes = names.take(STALL_OUTLIERS_MAX).collect();
         }
-        let ranks = self.silent_ranks(state, id, allocation).await;
+        let ranks = self.rank_stall_times(state, id, allocation).await;
         let spec = JobSpec::from_json(&job.spec).ok();
         let stall_threshold = spec.and_then(|spec| spec.stall.warn.or(spec.stall.kill));
         let stall_threshold = stall_threshold.or(Stall::DEFAULT.warn);
         report.contrast =
-            contrast(&ranks, stall_threshold.map_or(u64::MAX, |threshold| threshold.ms()));
+            outlier_ranks(&ranks, stall_threshold.map_or(u64::MAX, |threshold| threshold.ms()));
         Some(report)
     }
 }
 
 /// The ranks whose activity differs from the others'. A rank counts as stalled after `threshold_ms`
 /// without activity.
-fn contrast(ranks: &[v1::SilentRank], threshold_ms: u64) -> Option<v1::RankContrast> {
+fn outlier_ranks(ranks: &[v1::SilentRank], threshold_ms: u64) -> Option<v1::RankContrast> {
     use v1::RankContrastKind as Kind;
     let stall_durations: Vec<(u32, u64)> =
         ranks.iter().map(|entry| (entry.rank, entry.silent_ms)).collect();
-    let (kind, outlier_ids, lead_ms) = match outliers(&stall_durations, threshold_ms) {
-        Outliers::Nobody => return None,
-        Outliers::First { rank, lead_ms } => (Kind::FellSilentFirst, vec![rank], lead_ms),
-        Outliers::Silent(outlier_ids) => (Kind::Silent, outlier_ids, 0),
+    let (kind, outlier_ids, lead_ms) = match find_outliers(&stall_durations, threshold_ms) {
+        Outliers::None => return None,
+        Outliers::FirstStalled { rank, lead_ms } => (Kind::FellSilentFirst, vec![rank], lead_ms),
+        Outliers::Stalled(outlier_ids) => (Kind::Silent, outlier_ids, 0),
         Outliers::Active(outlier_ids) => (Kind::Active, outlier_ids, 0),
     };
     let entry_of = |rank: &u32| ranks.iter().find(|entry| entry.rank == *rank).cloned();
@@ -388,19 +395,21 @@ fn contrast(ranks: &[v1::SilentRank], threshold_ms: u64) -> Option<v1::RankContr
 }
 
 /// The part of an attempt's progress report that follows from the state alone.
-fn progress(allocation: &Allocation, status: &TaskStatus) -> v1::ProgressReport {
-    let ready =
-        allocation.shares.iter().filter(|assignment| assignment.state >= AssignmentState::Ready);
+fn progress_from_state(allocation: &Allocation, status: &TaskStatus) -> v1::ProgressReport {
+    let ready = allocation
+        .assignments
+        .iter()
+        .filter(|assignment| assignment.state >= AssignmentState::Ready);
     let saturating_u32 = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
     let mut report = v1::ProgressReport {
         attempt: status.attempt.0,
-        granted_cluster_ms: Some(allocation.granted_ms),
-        deadline_cluster_ms: allocation.deadline_ms,
+        granted_cluster_ms: Some(allocation.granted_at_ms),
+        deadline_cluster_ms: allocation.deadline_at_ms,
         ready: saturating_u32(ready.count()),
-        shares: saturating_u32(allocation.shares.len()),
+        shares: saturating_u32(allocation.assignments.len()),
         checkpoint_until_cluster_ms: allocation.checkpoint_wait().map(|wait| wait.until_ms),
         checkpoint_until_max_cluster_ms: allocation.checkpoint_wait().map(|wait| wait.until_max_ms),
-        stop_cause: allocation.cause.map(Into::into),
+        stop_cause: allocation.stop_cause.map(Into::into),
         ..v1::ProgressReport::default()
     };
     report.set_state(allocation.state.into());
@@ -412,25 +421,26 @@ pub(crate) fn ended_attempts(
     state: &State,
     job: &Job,
     id: AllocationId,
-    record: &Kept,
+    record: &AllocationRecord,
 ) -> Vec<v1::Attempt> {
-    let indices = TaskIndices::of(&job.plan);
-    let group_at = |index: u8| job.plan.shape.groups.get(usize::from(index));
+    let indices = TaskIndices::for_job(&job.compiled);
+    let group_at = |index: u8| job.compiled.shape.groups.get(usize::from(index));
     let mut attempts = Vec::new();
     for end in &record.ends {
-        let assignments = record.shares.iter().map(|(node, group_index)| {
+        let assignments = record.assignments.iter().map(|(node, group_index)| {
             let group = group_at(*group_index);
             let requested = group.zip(state.nodes.get(*node)).map(|(group, node)| {
-                Demand::of(&job.plan.shape, group, &state.pools[node.pool]).amounts_on(node)
+                Demand::for_group(&job.compiled.shape, group, &state.pools[node.pool])
+                    .amounts_on(node)
             });
             let mut assignment = v1::AttemptShare {
                 amounts: requested.as_ref().map(Into::into),
-                node: record.names.of(state, *node),
+                node: record.node_names.name_of(state, *node),
                 node_id: node.0,
                 group: group.map_or_else(String::new, |group| group.name.to_string()),
                 ranks: group.map_or(0, |group| group.ranks_per_node),
                 first_rank: record.first_rank(state, *node, *group_index).unwrap_or(0),
-                exit: record.exit_of((*node, *group_index), end).map(Into::into),
+                exit: record.exit_cause_of((*node, *group_index), end).map(Into::into),
                 ..v1::AttemptShare::default()
             };
             // Its ranks have all exited, unless the attempt ended because the node was lost.
@@ -440,17 +450,17 @@ pub(crate) fn ended_attempts(
             assignment
         });
         let assignments: Vec<v1::AttemptShare> = assignments.collect();
-        for shown_tasks in indices.shown(end.tasks) {
+        for shown_tasks in indices.to_user_ranges(end.tasks) {
             let mut attempt = v1::Attempt {
                 tasks: Some(shown_tasks.into()),
                 attempt: end.attempt.0,
                 allocation_id: id.0,
                 cause: Some(end.cause.into()),
-                granted_cluster_ms: Some(record.granted.cluster_ms),
-                granted: Some(record.granted.to_proto()),
+                granted_cluster_ms: Some(record.granted_at.cluster_ms),
+                granted: Some(record.granted_at.to_proto()),
                 shares: assignments.clone(),
                 started: record.start_of(end.tasks.first).as_ref().map(ToProto::to_proto),
-                ended: Some(end.at.to_proto()),
+                ended: Some(end.ended_at.to_proto()),
                 network: record.network.clone().unwrap_or_default(),
                 ..v1::Attempt::default()
             };

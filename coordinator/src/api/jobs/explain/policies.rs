@@ -5,33 +5,33 @@ use crate::api::shared::read::View;
 use std::collections::BTreeMap;
 use yard_common::id::{JobId, TaskIndex};
 use yard_convert::TaskIndices;
-use yard_core::job::Shape;
-use yard_core::sharing::{Evictor, Standing};
-use yard_core::state::{Allocation, Holding, HoldingKey, Job, State, TaskStatus};
+use yard_core::job::TaskShape;
+use yard_core::sharing::{PreemptionProfile, Preemptor};
+use yard_core::state::{Allocation, Job, QuotaKey, QuotaUsage, State, TaskStatus};
 use yard_present::text;
 use yard_proto::v1;
-use yard_scheduler::{Basis, Start};
+use yard_scheduler::{EstimateBasis, StartEstimate};
 
 /// Converts the scheduler's estimate of a task's start. Jobs that are not visible are not named.
-pub(super) fn estimate(
+pub(super) fn start_estimate(
     state: &State,
-    start: &Start,
+    start: &StartEstimate,
     now_ms: u64,
     is_visible: &dyn Fn(JobId) -> bool,
 ) -> v1::StartEstimate {
     let (basis, jobs_without_time_limit) = match &start.basis {
-        Basis::Free => (v1::StartBasis::Free, &[][..]),
-        Basis::TimeLimits => (v1::StartBasis::TimeLimits, &[][..]),
-        Basis::Preemption => (v1::StartBasis::Preemption, &[][..]),
-        Basis::Behind => (v1::StartBasis::Behind, &[][..]),
-        Basis::NoTimeLimit(jobs) => (v1::StartBasis::NoTimeLimit, &jobs[..]),
+        EstimateBasis::Free => (v1::StartBasis::Free, &[][..]),
+        EstimateBasis::TimeLimits => (v1::StartBasis::TimeLimits, &[][..]),
+        EstimateBasis::Preemption => (v1::StartBasis::Preemption, &[][..]),
+        EstimateBasis::Behind => (v1::StartBasis::Behind, &[][..]),
+        EstimateBasis::NoTimeLimit(jobs) => (v1::StartBasis::NoTimeLimit, &jobs[..]),
     };
     let to_victim = |attempt: &Allocation| {
-        let compiled = &state.jobs[attempt.job].plan;
-        let task = attempt.left().tasks().next().filter(|_| compiled.array.is_some());
+        let compiled = &state.jobs[attempt.job].compiled;
+        let task = attempt.remaining_chain().tasks().next().filter(|_| compiled.array.is_some());
         v1::Victim {
             job_id: attempt.job.0,
-            task_index: task.map(|(task, _)| TaskIndices::of(compiled).shown_one(task)),
+            task_index: task.map(|(task, _)| TaskIndices::for_job(compiled).to_user_index(task)),
             unsaved_ms: now_ms.saturating_sub(attempt.unsaved_since_ms()),
         }
     };
@@ -42,7 +42,7 @@ pub(super) fn estimate(
         in_ms: start.at_ms.map(|start_at_ms| start_at_ms.saturating_sub(now_ms)),
         basis: basis.into(),
         nodes: start.nodes.iter().map(|id| state.nodes[*id].name.to_string()).collect(),
-        alternative: start.alternative.into(),
+        alternative: start.shape_index.into(),
         hidden_victims: (start.victims.len() - victims.len()) as u32,
         victims,
         unlimited_job_ids: jobs_without_time_limit
@@ -55,11 +55,14 @@ pub(super) fn estimate(
 
 /// The constraint for nodes that other workspaces have reserved, given each reservation's name and
 /// node count. The text omits the names.
-pub(super) fn reserved(state: &State, reservations: &[(Box<str>, u32)]) -> v1::Constraint {
+pub(super) fn reservation_constraint(
+    state: &State,
+    reservations: &[(Box<str>, u32)],
+) -> v1::Constraint {
     let lines = reservations.iter().filter_map(|(name, nodes)| {
         let request = &state.sharing.reservations.get(name)?.request;
-        let start = text::moment(request.from_wall_ms);
-        let length = text::span(request.for_ms);
+        let start = text::moment(request.start_wall_ms);
+        let length = text::span(request.duration_ms);
         let nodes = text::count((*nodes).into(), "node");
         Some(format!("another workspace has reserved {nodes} from {start} for {length}"))
     });
@@ -68,20 +71,25 @@ pub(super) fn reserved(state: &State, reservations: &[(Box<str>, u32)]) -> v1::C
 
 /// Remarks on a task's preemption, its choice from `any_of`, idle GPUs, reservations and fair
 /// share.
-pub(super) fn remarks(view: &View, job: &Job, task: TaskIndex, status: &TaskStatus) -> Vec<String> {
+pub(super) fn policy_remarks(
+    view: &View,
+    job: &Job,
+    task: TaskIndex,
+    status: &TaskStatus,
+) -> Vec<String> {
     let state = &view.state;
     let mut remarks = Vec::new();
-    if let Some(eviction) = &job.eviction {
+    if let Some(eviction) = &job.last_eviction {
         let subject = if eviction.task == task { "" } else { "the array was " };
-        let cause = match &eviction.by {
-            Evictor::Job(id) if view.sees_job(*id) => format!("job {id}"),
-            Evictor::Job(_) => "a job of another workspace".into(),
-            Evictor::Reservation(_) => "another workspace's reservation".into(),
+        let cause = match &eviction.preemptor {
+            Preemptor::Job(id) if view.can_see_job(*id) => format!("job {id}"),
+            Preemptor::Job(_) => "a job of another workspace".into(),
+            Preemptor::Reservation(_) => "another workspace's reservation".into(),
         };
         remarks.push(format!("{subject}last preempted for {cause}"));
     }
     let attempt = status.phase.allocation().and_then(|id| state.allocations.get(id));
-    if let Some(position) = attempt.and(job.plan.chosen).filter(|position| *position > 0) {
+    if let Some(position) = attempt.and(job.compiled.shape_index).filter(|position| *position > 0) {
         remarks.push(format!("the job uses entry {position} of any_of"));
     }
     // In an array, idle GPUs of any task concern the owner, not only those of the explained task.
@@ -89,38 +97,38 @@ pub(super) fn remarks(view: &View, job: &Job, task: TaskIndex, status: &TaskStat
         .tasks
         .iter()
         .filter_map(|(_, task_status)| state.allocations.get(task_status.phase.allocation()?));
-    if let Some(idle_since_ms) = attempts.filter_map(|attempt| attempt.idle_since_ms).min() {
-        let rule = state.queues[job.queue].set.policy().idle_gpus;
+    if let Some(idle_since_ms) = attempts.filter_map(|attempt| attempt.gpus_idle_since_ms).min() {
+        let rule = state.queues[job.queue].settings.policy().idle_gpus;
         let idle_duration = text::duration(view.now_ms().saturating_sub(idle_since_ms));
-        let stop_notice = (rule.stop_ms > 0)
-            .then(|| format!("; the queue stops it after {}", text::span(rule.stop_ms)));
-        let percent = rule.below_percent;
+        let stop_notice = (rule.stop_timeout_ms > 0)
+            .then(|| format!("; the queue stops it after {}", text::span(rule.stop_timeout_ms)));
+        let percent = rule.threshold_percent;
         let stop_notice = stop_notice.unwrap_or_default();
         remarks.push(format!(
             "warning: GPU utilization has been below {percent}% for {idle_duration}{stop_notice}"
         ));
     }
-    let compiled = &job.plan;
+    let compiled = &job.compiled;
     let deadline_at_ms = attempt.map(|allocation| {
-        allocation.started_ms().saturating_add(compiled.time_limit_ms.unwrap_or(u64::MAX))
+        allocation.started_at_ms().saturating_add(compiled.time_limit_ms.unwrap_or(u64::MAX))
     });
     let nodes = attempt
         .into_iter()
-        .filter(|allocation| allocation.cause.is_none())
+        .filter(|allocation| allocation.stop_cause.is_none())
         .flat_map(Allocation::nodes);
     let overlapping = nodes.flat_map(|node| state.reservations_of(node)).filter(|reservation| {
         reservation.window.workspace != job.workspace
-            && Some(reservation.window.from_ms) < deadline_at_ms
+            && Some(reservation.window.starts_at_ms) < deadline_at_ms
     });
     if let Some(start) =
-        overlapping.map(|reservation| reservation.request.from_wall_ms).min().map(text::moment)
+        overlapping.map(|reservation| reservation.request.start_wall_ms).min().map(text::moment)
     {
         remarks
             .push(format!("warning: the attempt will be preempted at {start} for a reservation"));
     }
-    let policy = state.queues[job.queue].set.policy();
-    let is_queued = status.phase == yard_core::state::Phase::Queued;
-    if is_queued && policy.fair_share {
+    let policy = state.queues[job.queue].settings.policy();
+    let is_queued = status.phase == yard_core::state::TaskPhase::Queued;
+    if is_queued && policy.uses_fair_share {
         remarks.push("the queue is ordered by fair share; see yard share ls".into());
     }
     remarks.extend(is_queued.then(|| preemption_obstacles(state, job, view.now_ms())).flatten());
@@ -130,15 +138,16 @@ pub(super) fn remarks(view: &View, job: &Job, task: TaskIndex, status: &TaskStat
 /// Why a waiting job cannot preempt running tasks, although its queue or its guarantee suggests
 /// that it could.
 fn preemption_obstacles(state: &State, job: &Job, now_ms: u64) -> Option<String> {
-    let preemptor = job.standing();
+    let preemptor = job.preemption_profile();
     let queue = &state.queues[job.queue];
-    let usage_of = |workspace| state.holdings.get(HoldingKey::Workspace(workspace));
-    let is_within_guarantee = |standing: Standing, usage: &Holding| {
+    let usage_of = |workspace| state.holdings.get(QuotaKey::Workspace(workspace));
+    let is_within_guarantee = |standing: PreemptionProfile, usage: &QuotaUsage| {
         state.sharing.entitlement(standing.workspace).covers(usage, standing.uses_gpus)
     };
-    let usage_with_job = usage_of(preemptor.workspace).plus(&least_holding(&job.plan.shape));
+    let usage_with_job =
+        usage_of(preemptor.workspace).plus_resources(&minimum_resources(&job.compiled.shape));
     let is_guaranteed = is_within_guarantee(preemptor, &usage_with_job);
-    if !queue.set.policy().preempts {
+    if !queue.settings.policy().may_preempt {
         let name = &queue.name;
         return is_guaranteed.then(|| {
             format!("the job fits its workspace's guarantee, but queue {name} does not preempt")
@@ -146,11 +155,11 @@ fn preemption_obstacles(state: &State, job: &Job, now_ms: u64) -> Option<String>
     }
     let mut counts: BTreeMap<&str, u64> = BTreeMap::new();
     // An attempt with a cause is already stopping.
-    let running = state.allocations.iter().filter(|(_, attempt)| attempt.cause.is_none());
+    let running = state.allocations.iter().filter(|(_, attempt)| attempt.stop_cause.is_none());
     for (_, attempt) in running {
-        let candidate = state.jobs[attempt.job].standing();
+        let candidate = state.jobs[attempt.job].preemption_profile();
         let usage = usage_of(candidate.workspace);
-        let obstacle = match state.preemptible_from_ms(attempt) {
+        let obstacle = match state.preemptible_at_ms(attempt) {
             None => "not preemptible",
             Some(_)
                 if candidate.workspace != preemptor.workspace
@@ -173,8 +182,8 @@ fn preemption_obstacles(state: &State, job: &Job, now_ms: u64) -> Option<String>
 }
 
 /// The GPUs and CPUs of a shape's smallest gang, ignoring the default amounts of pools.
-fn least_holding(shape: &Shape) -> Holding {
-    shape.groups.iter().fold(Holding::default(), |mut sum, group| {
+fn minimum_resources(shape: &TaskShape) -> QuotaUsage {
+    shape.groups.iter().fold(QuotaUsage::default(), |mut sum, group| {
         let nodes = u64::from(group.nodes_min);
         sum.gpu_parts += nodes * group.gpus.parts();
         sum.amounts.cpu_milli += nodes * group.auto_amounts(&[]).cpu_milli;

@@ -7,26 +7,26 @@ use yard_core::fit::Unfit;
 use yard_core::provision::{Capacity, ProviderError};
 use yard_core::state::State;
 use yard_proto::v1::{self, PoolWaitKind as Kind};
-use yard_scheduler::{Misfit, PoolWait, WaitCause};
+use yard_scheduler::{PoolWait, ShapeMismatch, WaitCause};
 
 /// Converts `waits`, which must have been computed from `state`.
-pub(crate) fn pool_waits(state: &State, waits: &[PoolWait]) -> Vec<v1::PoolWait> {
-    waits.iter().filter_map(|wait| pool_wait(state, wait)).collect()
+pub(crate) fn pool_waits_to_proto(state: &State, waits: &[PoolWait]) -> Vec<v1::PoolWait> {
+    waits.iter().filter_map(|wait| pool_wait_to_proto(state, wait)).collect()
 }
 
-fn pool_wait(state: &State, PoolWait { pool, cause }: &PoolWait) -> Option<v1::PoolWait> {
+fn pool_wait_to_proto(state: &State, PoolWait { pool, cause }: &PoolWait) -> Option<v1::PoolWait> {
     let managed = state.managed_pools.get(pool)?;
     let mut message = v1::PoolWait {
         pool: state.pools.get(*pool)?.name.to_string(),
         provider: state.principals.get(managed.settings.provider)?.name.to_string(),
-        max: managed.settings.max,
+        max: managed.settings.machines_max,
         ..v1::PoolWait::default()
     };
     let error_text = |error: &Option<ProviderError>| {
         error.as_ref().map(|error| error.message.to_string()).unwrap_or_default()
     };
     let kind = match cause {
-        WaitCause::Machines { count, requested_ms, retrying } => {
+        WaitCause::Machines { count, requested_at_ms: requested_ms, retried_error: retrying } => {
             message.machines = *count;
             message.requested_cluster_ms = *requested_ms;
             message.error = error_text(retrying);
@@ -37,10 +37,10 @@ fn pool_wait(state: &State, PoolWait { pool, cause }: &PoolWait) -> Option<v1::P
             Kind::Measuring
         }
         WaitCause::AtMax => {
-            message.machines = message.max - state.order_room(*pool);
+            message.machines = message.max - state.orderable_machines(*pool);
             Kind::AtMax
         }
-        WaitCause::TooLarge(nodes) => {
+        WaitCause::GangTooLarge(nodes) => {
             message.machines = *nodes;
             Kind::TooLarge
         }
@@ -52,32 +52,35 @@ fn pool_wait(state: &State, PoolWait { pool, cause }: &PoolWait) -> Option<v1::P
             Kind::Backoff
         }
         WaitCause::Paused => {
-            message.machines = managed.failures;
+            message.machines = managed.consecutive_failures;
             message.retry_cluster_ms = Some(managed.paused_until_ms);
-            message.waste = Some(yard_convert::pool_waste(managed, state.now_ms()));
+            message.waste = Some(yard_convert::pool_waste_to_proto(managed, state.now_ms()));
             Kind::Paused
         }
         WaitCause::FailedOrders(gang) => {
-            message.failed_orders = Some(yard_convert::failed_orders(gang, state.now_ms()));
+            message.failed_orders =
+                Some(yard_convert::failed_orders_to_proto(gang, state.now_ms()));
             Kind::FailedOrders
         }
         WaitCause::OverBudget(key) => {
-            message.budget = yard_convert::budget(state, *key, state.clock.wall_ms);
+            message.budget = yard_convert::budget_to_proto(state, *key, state.clock.wall_ms);
             Kind::OverBudget
         }
         WaitCause::NoProvider => Kind::NoProvider,
-        WaitCause::Undescribed(shape, error) => {
+        WaitCause::UnknownResources(shape, error) => {
             message.shape = shape.to_string();
             message.error = error_text(error);
             Kind::Undescribed
         }
         WaitCause::Unfit(shape_misfit) => {
             message.shape = shape_misfit.shape.to_string();
-            message.misfit = Some(misfit(state, *pool, shape_misfit));
+            message.misfit = Some(misfit_to_proto(state, *pool, shape_misfit));
             Kind::Unfit
         }
-        WaitCause::Capacity if managed.settings.capacity == Capacity::Spot => Kind::SpotOnly,
-        WaitCause::Capacity => Kind::NotSpot,
+        WaitCause::CapacityTypeMismatch if managed.settings.capacity_type == Capacity::Spot => {
+            Kind::SpotOnly
+        }
+        WaitCause::CapacityTypeMismatch => Kind::NotSpot,
         WaitCause::MissingPath => Kind::MissingPath,
     };
     message.set_kind(kind);
@@ -85,28 +88,29 @@ fn pool_wait(state: &State, PoolWait { pool, cause }: &PoolWait) -> Option<v1::P
 }
 
 /// Describes why a pool's shape does not fit a job, and on which machine the shape was measured.
-fn misfit(state: &State, pool: PoolId, misfit: &Misfit) -> v1::ShapeMisfit {
+fn misfit_to_proto(state: &State, pool: PoolId, misfit: &ShapeMismatch) -> v1::ShapeMisfit {
     let managed = &state.managed_pools[pool];
-    let shape = managed.shape_position(&misfit.shape).map(|index| &managed.shapes[index]);
+    let shape = managed.shape_index(&misfit.shape).map(|index| &managed.shape_infos[index]);
     let measured_on = shape.and_then(|shape| shape.source.as_ref()).filter(|_| misfit.is_measured);
     let mut missing_capabilities =
-        measured_on.into_iter().flat_map(|measured_on| &measured_on.lacks);
-    let advice =
-        missing_capabilities.find(|(name, _)| *name == misfit.missing).map(|(_, advice)| advice);
+        measured_on.into_iter().flat_map(|measured_on| &measured_on.missing_capabilities);
+    let advice = missing_capabilities
+        .find(|(name, _)| *name == misfit.missing_requirement)
+        .map(|(_, advice)| advice);
     let missing_gpus = state.missing_gpus(pool, &misfit.shape).filter(|missing| {
         let expected_parts = u64::from(missing.expected) * u64::from(GPU_PARTS);
-        matches!(misfit.why, Unfit::GpuKind | Unfit::GpusEver)
+        matches!(misfit.failed_check, Unfit::GpuKind | Unfit::GpusEver)
             && misfit.requested_gpu_parts <= expected_parts
     });
     v1::ShapeMisfit {
-        why: misfit.why.to_proto().into(),
+        why: misfit.failed_check.to_proto().into(),
         measured: misfit.is_measured,
-        offers: Some((&misfit.offers).into()),
-        gpus: misfit.gpus,
+        offers: Some((&misfit.machine_amounts).into()),
+        gpus: misfit.gpu_count,
         gpu_model: misfit.gpu_model.to_string(),
         requested: Some((&misfit.requested).into()),
         requested_gpu_parts: misfit.requested_gpu_parts,
-        missing: misfit.missing.to_string(),
+        missing: misfit.missing_requirement.to_string(),
         measured_machine: measured_on
             .map(|measured_on| measured_on.name.to_string())
             .unwrap_or_default(),

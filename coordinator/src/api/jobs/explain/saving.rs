@@ -6,14 +6,14 @@ use futures_util::future::join_all;
 use yard_common::id::{AllocationId, JobId, NodeId, TaskIndex};
 use yard_common::state::AssignmentState;
 use yard_convert::node_name;
-use yard_core::state::{Job, Phase, Share, State, TaskStatus};
+use yard_core::state::{Assignment, Job, State, TaskPhase, TaskStatus};
 
 /// The maximum number of nodes whose logs one explanation reads, and that one remark names.
 const NODES_MAX: usize = 8;
 /// The prefix of a node's messages about volumes, in the stderr of its first rank.
-const NOTICE: &str = "yard: mounts: ";
+const VOLUME_NOTICE_PREFIX: &str = "yard: mounts: ";
 /// Substrings that identify the messages about failing or lost writes.
-const LOSSES: [&str; 2] = ["may be lost", "not uploaded"];
+const WRITE_LOSS_PATTERNS: [&str; 2] = ["may be lost", "not uploaded"];
 
 impl Api {
     /// Remarks on unsaved data of a task's current attempt, or of the attempt that succeeded.
@@ -27,36 +27,37 @@ impl Api {
         // `assignments` has the node and group of each assignment whose log is searched.
         let (allocation, mut assignments) = if let Some(current_id) = status.phase.allocation() {
             let Some(current) = state.allocations.get(current_id) else { return remarks };
-            if !current.saves.unwrap_or_else(|| job.plan.saves()) {
+            if !current.saves_results.unwrap_or_else(|| job.compiled.saves_results()) {
                 return remarks;
             }
-            let is_saving = |assignment: &&Share| assignment.state == AssignmentState::Exited;
-            let (saving, others): (Vec<&Share>, Vec<&Share>) =
-                current.shares.iter().partition(is_saving);
+            let is_saving = |assignment: &&Assignment| assignment.state == AssignmentState::Exited;
+            let (saving, others): (Vec<&Assignment>, Vec<&Assignment>) =
+                current.assignments.iter().partition(is_saving);
             let names: Vec<_> =
                 saving.iter().map(|assignment| node_name(state, assignment.node)).collect();
-            remarks.extend(still_saving(&names));
+            remarks.extend(still_saving_remark(&names));
             let writing = others
                 .into_iter()
                 .filter(|assignment| self.has_volumes(assignment.node, current_id));
             let assignments: Vec<(NodeId, u8)> = saving
                 .into_iter()
                 .chain(writing)
-                .map(|assignment| (assignment.node, assignment.group))
+                .map(|assignment| (assignment.node, assignment.group_index))
                 .collect();
             (current_id, assignments)
         } else {
             // A failure report already quotes the log, and the final notices cover the first node.
             let attempt = self.attempts.find(id, task, status.attempt);
-            let attempt = attempt.filter(|_| status.phase == Phase::Succeeded);
+            let attempt = attempt.filter(|_| status.phase == TaskPhase::Succeeded);
             let Some((ended_id, record)) = attempt else { return remarks };
             let pool_uploads_writes = |node| {
                 let pool = state.nodes.get(node).and_then(|node| state.pools.get(node.pool));
-                pool.is_some_and(|pool| pool.saves())
+                pool.is_some_and(|pool| pool.has_writable_volumes())
             };
             let mut assignments: Vec<(NodeId, u8)> =
-                record.shares.iter().skip(1).copied().collect();
-            assignments.retain(|(node, _)| job.plan.saves() || pool_uploads_writes(*node));
+                record.assignments.iter().skip(1).copied().collect();
+            assignments
+                .retain(|(node, _)| job.compiled.saves_results() || pool_uploads_writes(*node));
             (ended_id, assignments)
         };
         assignments.truncate(NODES_MAX);
@@ -64,26 +65,29 @@ impl Api {
         let local_rank = 0;
         let is_prepare_log = false;
         let logs = assignments.iter().map(|assignment| {
-            self.lines_of(location, allocation, *assignment, local_rank, is_prepare_log)
+            self.read_stderr_tail(location, allocation, *assignment, local_rank, is_prepare_log)
         });
         let logs = join_all(logs).await;
         for ((node, _), log) in assignments.iter().zip(logs) {
             let log = self.mask_secrets(state, job, &log).await;
-            remarks.extend(losses(&String::from_utf8_lossy(&log), &node_name(state, *node)));
+            remarks.extend(write_loss_remarks(
+                &String::from_utf8_lossy(&log),
+                &node_name(state, *node),
+            ));
         }
         remarks
     }
 
     /// Whether a node reports a mounted volume that `allocation` uses.
     fn has_volumes(&self, node: NodeId, allocation: AllocationId) -> bool {
-        let mounts = self.sessions.facts(node).into_iter().flat_map(|report| report.mounts);
+        let mounts = self.sessions.node_details(node).into_iter().flat_map(|report| report.mounts);
         mounts.flat_map(|mount| mount.uses).any(|usage| usage.allocation_id == allocation.0)
     }
 }
 
 /// The remark about `nodes`, whose ranks have exited but whose data is not saved yet. `None`
 /// without nodes.
-fn still_saving(nodes: &[String]) -> Option<String> {
+fn still_saving_remark(nodes: &[String]) -> Option<String> {
     let names = nodes[..nodes.len().min(NODES_MAX)].join(", ");
     let ellipsis = if nodes.len() > NODES_MAX { ", ..." } else { "" };
     (!nodes.is_empty()).then(|| {
@@ -95,10 +99,13 @@ fn still_saving(nodes: &[String]) -> Option<String> {
 }
 
 /// The messages about failing or lost writes in the tail of a node's log.
-fn losses(log: &str, node: &str) -> Vec<String> {
-    let notices = log.lines().filter_map(|line| line.split_once(NOTICE)).map(|(_, notice)| notice);
+fn write_loss_remarks(log: &str, node: &str) -> Vec<String> {
+    let notices = log
+        .lines()
+        .filter_map(|line| line.split_once(VOLUME_NOTICE_PREFIX))
+        .map(|(_, notice)| notice);
     let loss_notices =
-        notices.filter(|notice| LOSSES.iter().any(|pattern| notice.contains(pattern)));
+        notices.filter(|notice| WRITE_LOSS_PATTERNS.iter().any(|pattern| notice.contains(pattern)));
     loss_notices.map(|notice| format!("mounts: {notice} (on {node})")).collect()
 }
 
@@ -113,14 +120,18 @@ mod tests {
                    50%yard: mounts: /data: writes may be lost: an upload keeps failing\n\
                    step 8\n";
         let expected = "mounts: /data: writes may be lost: an upload keeps failing (on n2)";
-        assert_eq!(losses(log, "n2"), [expected]);
+        assert_eq!(write_loss_remarks(log, "n2"), [expected]);
     }
 
     #[test]
-    fn the_nodes_that_are_saving_are_named() {
-        assert_eq!(still_saving(&[]), None);
+    fn remark_names_saving_nodes_up_to_the_limit() {
+        assert_eq!(still_saving_remark(&[]), None);
         let nodes: Vec<String> = (1..=9).map(|number| format!("n{number}")).collect();
-        assert!(still_saving(&nodes[..2]).unwrap().starts_with("the ranks on n1, n2 have exited"));
-        assert!(still_saving(&nodes).unwrap().contains("n8, ... have exited"));
+        assert!(
+            still_saving_remark(&nodes[..2])
+                .unwrap()
+                .starts_with("the ranks on n1, n2 have exited")
+        );
+        assert!(still_saving_remark(&nodes).unwrap().contains("n8, ... have exited"));
     }
 }

@@ -2,11 +2,11 @@
 //! coordinators' copies.
 
 use crate::api::Api;
-use crate::api::shared::attempt_location::share_locations;
+use crate::api::shared::attempt_location::assignment_locations;
 use crate::api::shared::evacuated_logs::EvacuatedLogs;
-use crate::api::shared::log_replicas::{ReplicaReader, is_away, last_lines_at};
+use crate::api::shared::log_replicas::{ReplicaReader, is_lost_or_removed, last_lines_offset};
 use crate::limits::{FAILURE_TAIL_BYTES_MAX, FAILURE_TAIL_LINES};
-use crate::sessions::ask_small;
+use crate::sessions::call_agent_small;
 use bytes::Bytes;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -17,27 +17,39 @@ use yard_proto::internal::{AssignmentRef, LogSource, LogWant, member_data};
 use yard_proto::v1::LogStream;
 
 /// How long an explanation waits for the lines. They are optional, and must not delay the rest.
-const PATIENCE: Duration = Duration::from_secs(2);
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Api {
     /// The last lines of stderr of the rank that caused an attempt to fail, or of its node's
     /// prepare log if preparation failed. Empty if no rank is known, or the node does not respond
     /// in time.
-    pub(crate) async fn last_lines(&self, job: JobId, task: TaskIndex, attempt: u32) -> Bytes {
+    pub(crate) async fn failure_stderr_tail(
+        &self,
+        job: JobId,
+        task: TaskIndex,
+        attempt: u32,
+    ) -> Bytes {
         let attempt = AttemptNumber(attempt);
         let journal_entry = self.attempts.find(job, task, attempt);
-        let fault = journal_entry.and_then(|(id, record)| Some((id, *record.telling_of(task)?)));
+        let fault = journal_entry
+            .and_then(|(id, record)| Some((id, *record.most_relevant_failure_of(task)?)));
         let Some((allocation, fault)) = fault.filter(|_| attempt.0 > 0) else {
             return Bytes::new();
         };
         let is_prepare_log =
             matches!(fault.cause, ExitCause::PrepareFailed(_) | ExitCause::InputMissing(_));
-        let Some(local_rank) = fault.rank.or(is_prepare_log.then_some(0)) else {
+        let Some(local_rank) = fault.local_rank.or(is_prepare_log.then_some(0)) else {
             return Bytes::new();
         };
         let node_and_group = (fault.node, fault.group);
-        self.lines_of((job, task, attempt), allocation, node_and_group, local_rank, is_prepare_log)
-            .await
+        self.read_stderr_tail(
+            (job, task, attempt),
+            allocation,
+            node_and_group,
+            local_rank,
+            is_prepare_log,
+        )
+        .await
     }
 
     /// The `yard: ` messages at the end of a successful attempt's stderr, such as a notice that
@@ -50,13 +62,14 @@ impl Api {
     ) -> Vec<String> {
         let journal_entry = self.attempts.find(job, task, attempt);
         let first_assignment =
-            journal_entry.and_then(|(id, record)| Some((id, *record.shares.first()?)));
+            journal_entry.and_then(|(id, record)| Some((id, *record.assignments.first()?)));
         let Some((allocation, node_and_group)) = first_assignment else { return Vec::new() };
         let location = (job, task, attempt);
         let local_rank = 0;
         let is_prepare_log = false;
-        let lines =
-            self.lines_of(location, allocation, node_and_group, local_rank, is_prepare_log).await;
+        let lines = self
+            .read_stderr_tail(location, allocation, node_and_group, local_rank, is_prepare_log)
+            .await;
         let text = String::from_utf8_lossy(&lines);
         let notices = text.lines().rev().map_while(|line| line.strip_prefix("yard: "));
         let mut notices: Vec<String> = notices.map(str::to_string).collect();
@@ -66,7 +79,7 @@ impl Api {
 
     /// The last lines of a rank's stderr. With `is_prepare_log`, those of the log that the node
     /// wrote before the ranks started.
-    pub(crate) async fn lines_of(
+    pub(crate) async fn read_stderr_tail(
         &self,
         (job, task, attempt): (JobId, TaskIndex, AttemptNumber),
         allocation: AllocationId,
@@ -91,22 +104,24 @@ impl Api {
         };
         let mut tail = Vec::new();
         let read_tail = async {
-            if is_away(self, node) {
-                tail = self.copied_lines((job, task, attempt), (node, group), &request).await?;
+            if is_lost_or_removed(self, node) {
+                tail = self
+                    .read_stderr_tail_from_copies((job, task, attempt), (node, group), &request)
+                    .await?;
                 return Some(());
             }
             let mut agent_stream =
-                ask_small(self, node, None, member_data::What::Log(request)).await.ok()?;
+                call_agent_small(self, node, None, member_data::What::Log(request)).await.ok()?;
             loop {
                 match agent_stream.next().await.ok()?? {
-                    What::Log(log) => keep_end(&mut tail, &log.data),
+                    What::Log(log) => append_to_tail(&mut tail, &log.data),
                     What::LogGap(_) => {}
                     _ => return Some(()),
                 }
             }
         };
         // After a timeout, return the lines that have arrived so far.
-        if timeout(PATIENCE, read_tail).await.is_err() {
+        if timeout(READ_TIMEOUT, read_tail).await.is_err() {
             tracing::debug!(%node, %job, "timed out reading the end of stderr");
         }
         tail.into()
@@ -114,7 +129,7 @@ impl Api {
 
     /// The last lines of a rank's stderr from the coordinators: from evacuated logs, or else from a
     /// replica.
-    async fn copied_lines(
+    async fn read_stderr_tail_from_copies(
         &self,
         (job, task, attempt): (JobId, TaskIndex, AttemptNumber),
         node_and_group: (NodeId, u8),
@@ -123,16 +138,21 @@ impl Api {
         let (_, state) = self.raft.state();
         let (allocation, journal_record) = self.attempts.find(job, task, attempt)?;
         let job_record = state.jobs.get(job)?;
-        let locations =
-            share_locations(job_record, allocation, &journal_record.shares, (job, task, attempt));
-        let position = journal_record.shares.iter().position(|other| *other == node_and_group)?;
+        let locations = assignment_locations(
+            job_record,
+            allocation,
+            &journal_record.assignments,
+            (job, task, attempt),
+        );
+        let position =
+            journal_record.assignments.iter().position(|other| *other == node_and_group)?;
         let first_rank = locations.get(position)?.first_rank;
         let mut tail = Vec::new();
         let (node, _) = node_and_group;
         if let Some(mut logs) = EvacuatedLogs::open(self, node, first_rank, request).await {
             while let Some(message) = logs.next().await.ok()? {
                 if let What::Log(log) = message {
-                    keep_end(&mut tail, &log.data);
+                    append_to_tail(&mut tail, &log.data);
                 }
             }
             return Some(tail);
@@ -141,15 +161,15 @@ impl Api {
         let source = request.sources.first().filter(|_| !request.prepare)?;
         let rank = first_rank.saturating_add(source.local_rank);
         let mut replicas = ReplicaReader::new(job, task, attempt);
-        let (_, text) = replicas.read_end(self, rank, LogStream::Stderr, 0).await?;
-        let text = &text[last_lines_at(&text, FAILURE_TAIL_LINES)..];
-        keep_end(&mut tail, text);
+        let (_, text) = replicas.read_tail(self, rank, LogStream::Stderr, 0).await?;
+        let text = &text[last_lines_offset(&text, FAILURE_TAIL_LINES)..];
+        append_to_tail(&mut tail, text);
         Some(tail)
     }
 }
 
 /// Appends `data` to `tail`, and keeps only the last [`FAILURE_TAIL_BYTES_MAX`] bytes.
-fn keep_end(tail: &mut Vec<u8>, data: &[u8]) {
+fn append_to_tail(tail: &mut Vec<u8>, data: &[u8]) {
     tail.extend_from_slice(&data[data.len().saturating_sub(FAILURE_TAIL_BYTES_MAX)..]);
     tail.drain(..tail.len().saturating_sub(FAILURE_TAIL_BYTES_MAX));
 }
@@ -159,13 +179,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_end_is_kept() {
+    fn tail_keeps_only_the_newest_bytes() {
         let mut tail = Vec::new();
-        keep_end(&mut tail, b"abc");
+        append_to_tail(&mut tail, b"abc");
         assert_eq!(tail, b"abc");
-        keep_end(&mut tail, &vec![b'x'; FAILURE_TAIL_BYTES_MAX - 1]);
+        append_to_tail(&mut tail, &vec![b'x'; FAILURE_TAIL_BYTES_MAX - 1]);
         assert_eq!((tail.len(), tail[0]), (FAILURE_TAIL_BYTES_MAX, b'c'));
-        keep_end(&mut tail, &vec![b'y'; 2 * FAILURE_TAIL_BYTES_MAX]);
+        append_to_tail(&mut tail, &vec![b'y'; 2 * FAILURE_TAIL_BYTES_MAX]);
         assert_eq!((tail.len(), tail[0]), (FAILURE_TAIL_BYTES_MAX, b'y'));
     }
 }

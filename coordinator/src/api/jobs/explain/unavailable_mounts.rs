@@ -1,23 +1,23 @@
 //! Finds the volumes of an attempt that its nodes report as unavailable.
 
 use crate::api::Api;
-use yard_common::limits::STUCK_TOLD_MAX;
+use yard_common::limits::REPORTED_STUCK_ASSIGNMENTS_MAX;
 use yard_core::state::{State, TaskStatus};
 use yard_proto::v1::{MountFacts, MountUse};
 
 impl Api {
     /// The unavailable volumes of a task's current attempt. Only the leader has the nodes' reports.
-    pub(crate) fn mounts_away(&self, state: &State, status: &TaskStatus) -> Vec<MountFacts> {
+    pub(crate) fn unavailable_mounts(&self, state: &State, status: &TaskStatus) -> Vec<MountFacts> {
         let Some(id) = status.phase.allocation() else { return Vec::new() };
-        let assignments = state.allocations.get(id).map(|allocation| &allocation.shares);
+        let assignments = state.allocations.get(id).map(|allocation| &allocation.assignments);
         let reports = assignments
             .into_iter()
             .flatten()
-            .filter_map(|assignment| self.sessions.facts(assignment.node));
+            .filter_map(|assignment| self.sessions.node_details(assignment.node));
         let mut unavailable: Vec<MountFacts> = Vec::new();
         for mount in reports.flat_map(|report| unhealthy_mounts(report.mounts, id.0)) {
             // Several groups of one gang may be on the same node, which yields duplicates.
-            if unavailable.len() < STUCK_TOLD_MAX && !unavailable.contains(&mount) {
+            if unavailable.len() < REPORTED_STUCK_ASSIGNMENTS_MAX && !unavailable.contains(&mount) {
                 unavailable.push(mount);
             }
         }
@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_job_is_told_of_its_own_volumes_that_are_away() {
+    fn only_unhealthy_mounts_of_the_allocation_are_reported() {
         let used_by = |allocation_id| MountUse { allocation_id, ..MountUse::default() };
         let mount = |source: &str, problem: &str, uses| MountFacts {
             source: source.into(),

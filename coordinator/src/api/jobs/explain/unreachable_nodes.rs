@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 use yard_common::id::NodeId;
-use yard_common::limits::{STUCK_TOLD_MAX, TOLERANCE_MS};
+use yard_common::limits::{REPORTED_STUCK_ASSIGNMENTS_MAX, TOLERANT_ISOLATION_GRACE_MS};
 use yard_common::spec::time::DurationMs;
 use yard_core::lease::LossWait;
 use yard_core::state::{State, TaskStatus};
@@ -16,16 +16,18 @@ pub(crate) fn unreachable_nodes_of(
     now_ms: u64,
 ) -> Option<v1::UnheardNodes> {
     let allocation = state.allocations.get(status.phase.allocation()?)?;
-    let active = allocation.shares.iter().filter(|assignment| !assignment.is_over());
+    let active = allocation.assignments.iter().filter(|assignment| !assignment.is_over());
     let nodes: BTreeSet<NodeId> = active.map(|assignment| assignment.node).collect();
     let waits: Vec<(NodeId, LossWait)> =
         nodes.into_iter().filter_map(|node| Some((node, state.loss_wait(node)?))).collect();
-    let needs_confirmation = |wait: &LossWait| *wait == LossWait::Confirmation;
+    let needs_confirmation = |wait: &LossWait| *wait == LossWait::PowerOffConfirmation;
     // Prefer a wait without a timeout, since it needs an operator to act.
     let (_, wait) = waits.iter().find(|(_, wait)| needs_confirmation(wait)).or(waits.first())?;
     let unreachable = waits.iter().filter_map(|(node, _)| state.nodes.get(*node));
-    let names: Vec<String> =
-        unreachable.take(STUCK_TOLD_MAX).map(|node| node.name.to_string()).collect();
+    let names: Vec<String> = unreachable
+        .take(REPORTED_STUCK_ASSIGNMENTS_MAX)
+        .map(|node| node.name.to_string())
+        .collect();
     let (waits_for, text) = wait_description(state, wait, now_ms);
     let count = u32::try_from(waits.len()).unwrap_or(u32::MAX);
     Some(v1::UnheardNodes { nodes: names, count, waits_for: waits_for.into(), text })
@@ -37,8 +39,13 @@ fn wait_description(state: &State, wait: &LossWait, now_ms: u64) -> (v1::LossWai
         let whole_seconds = DurationMs::new(ms.div_ceil(1_000).saturating_mul(1_000));
         whole_seconds.map_or(String::new(), |duration| duration.to_string())
     };
-    let outage_summary =
-        || format!("{} of {} nodes are unreachable", state.unheard().count(), state.nodes.len());
+    let outage_summary = || {
+        format!(
+            "{} of {} nodes are unreachable",
+            state.unreachable_nodes().count(),
+            state.nodes.len()
+        )
+    };
     match *wait {
         LossWait::Lease { lease_ms } => {
             let text = format!(
@@ -54,12 +61,12 @@ fn wait_description(state: &State, wait: &LossWait, now_ms: u64) -> (v1::LossWai
             let text = format!("an agent was restarted, and has {remaining} left to reconnect");
             (v1::LossWait::Maintenance, text)
         }
-        LossWait::Confirmation => {
+        LossWait::PowerOffConfirmation => {
             let reason = "in a network partition their ranks keep running, so the job is not \
                  restarted until they reconnect or are confirmed dead";
             (v1::LossWait::Confirmation, format!("{}: {reason}", outage_summary()))
         }
-        LossWait::EvictionLimit { every_ms: interval_ms } => {
+        LossWait::EvictionLimit { interval_ms } => {
             let reason =
                 "a network failure is the likelier cause, so one node is marked Lost every";
             (
@@ -67,10 +74,10 @@ fn wait_description(state: &State, wait: &LossWait, now_ms: u64) -> (v1::LossWai
                 format!("{}: {reason} {}", outage_summary(), format_duration(interval_ms)),
             )
         }
-        LossWait::Tolerance => {
+        LossWait::NodeReturn => {
             let text = format!(
                 "the job is tolerant, and waits for at most {}",
-                format_duration(TOLERANCE_MS)
+                format_duration(TOLERANT_ISOLATION_GRACE_MS)
             );
             (v1::LossWait::Tolerance, text)
         }

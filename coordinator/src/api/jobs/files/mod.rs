@@ -8,11 +8,11 @@ mod uploads;
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
 use crate::api::shared::attempt_location::{agent_error, unexpected_reply};
-use crate::api::shared::log_replicas::is_away;
+use crate::api::shared::log_replicas::is_lost_or_removed;
 use crate::api::shared::read::View;
 use crate::api::shared::refusal::Refusal;
 use crate::api::shared::stored_files::StoredPath;
-use crate::sessions::{Answer, Answers};
+use crate::sessions::{AgentResponse, ResponseStream};
 use futures_util::{StreamExt, stream};
 use std::time::Duration;
 use targets::FileTarget;
@@ -26,9 +26,9 @@ use yard_proto::internal::{FileList, FileListWant, FileWant, member_data};
 use yard_proto::v1;
 
 /// How long an agent may take to send the next message of a response.
-pub(crate) const PART: Duration = Duration::from_secs(30);
+pub(crate) const AGENT_MESSAGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The same for file requests, for which the agent may have to mount a volume first.
-const FIRST: Duration = Duration::from_secs(90);
+const FILE_MESSAGE_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Where the coordinators would keep a copy of an attempt's files.
 struct StoredCopy {
@@ -45,7 +45,7 @@ impl Api {
         request: v1::ListFilesRequest,
     ) -> Result<v1::ListFilesResponse, Refusal> {
         let view = self.view(caller, request.page.as_ref()).await?;
-        self.list_place(&view, request.place.unwrap_or_default(), request.page).await
+        self.list_directory_at(&view, request.place.unwrap_or_default(), request.page).await
     }
 
     /// Reads a file.
@@ -53,16 +53,16 @@ impl Api {
         &self,
         caller: &ApiCaller,
         request: v1::ReadFileRequest,
-    ) -> Result<Answers<v1::ReadFileResponse>, Refusal> {
+    ) -> Result<ResponseStream<v1::ReadFileResponse>, Refusal> {
         let view = self.view(caller, None).await?;
         let place = request.place.clone().unwrap_or_default();
         let job = place.volume.is_empty().then_some(JobId(place.job_id));
-        let pieces = self.read_place(&view, request).await?;
+        let pieces = self.read_file_at(&view, request).await?;
         Ok(self.while_role_held(caller, job, view.role_for_files(&place)?, pieces))
     }
 
     /// Lists a directory on behalf of the view's user.
-    pub(crate) async fn list_place(
+    pub(crate) async fn list_directory_at(
         &self,
         view: &View,
         place: v1::FilePlace,
@@ -71,11 +71,11 @@ impl Api {
         let after_name = page::after_name(page.as_ref());
         let rows_max = page::rows_max(page.as_ref());
         let to_page = |entries| page_of(entries, after_name, rows_max);
-        let list = if is_code(&place) {
-            to_page(self.list_stored(&StoredPath::code(view, &place)?).await?)
+        let list = if is_job_code(&place) {
+            to_page(self.list_stored(&StoredPath::in_code_bundle(view, &place)?).await?)
         } else {
             let target = self.file_target(view, &place).await?;
-            let (assignment, volume) = target.fields();
+            let (assignment, volume) = target.request_fields();
             let request = FileListWant {
                 assignment,
                 volume,
@@ -84,7 +84,7 @@ impl Api {
                 after_name: after_name.to_string(),
                 entries_max: u32::try_from(rows_max).unwrap_or(u32::MAX),
             };
-            match self.copy_of(view, &target, &place) {
+            match self.stored_copy_of(view, &target, &place) {
                 Some(StoredCopy { path, is_node_gone: true }) => {
                     to_page(self.list_stored(&path).await?)
                 }
@@ -109,8 +109,8 @@ impl Api {
         request: FileListWant,
     ) -> Result<FileList, Refusal> {
         let mut agent_stream =
-            self.ask_target(view, target, member_data::What::Files(request)).await?;
-        match part_of(&mut agent_stream, Some(FIRST)).await {
+            self.send_file_request(view, target, member_data::What::Files(request)).await?;
+        match next_agent_message(&mut agent_stream, Some(FILE_MESSAGE_TIMEOUT)).await {
             Ok(Some(What::Files(list))) => Ok(list),
             Ok(Some(What::Error(error))) => Err(agent_error(&error)),
             Ok(Some(_) | None) => Err(unexpected_reply()),
@@ -119,31 +119,32 @@ impl Api {
     }
 
     /// Reads a file on behalf of the view's user.
-    pub(crate) async fn read_place(
+    pub(crate) async fn read_file_at(
         &self,
         view: &View,
         request: v1::ReadFileRequest,
-    ) -> Result<Answers<v1::ReadFileResponse>, Refusal> {
+    ) -> Result<ResponseStream<v1::ReadFileResponse>, Refusal> {
         let v1::ReadFileRequest { offset, len, follow, .. } = request;
         let place = request.place.unwrap_or_default();
-        if is_code(&place) {
-            return self.read_stored(&StoredPath::code(view, &place)?, offset, len).await;
+        if is_job_code(&place) {
+            return self.read_stored(&StoredPath::in_code_bundle(view, &place)?, offset, len).await;
         }
         let target = self.file_target(view, &place).await?;
-        let copy = match self.copy_of(view, &target, &place) {
+        let copy = match self.stored_copy_of(view, &target, &place) {
             Some(StoredCopy { path, is_node_gone: true }) => {
                 return self.read_stored(&path, offset, len).await;
             }
             copy => copy.filter(|_| !follow),
         };
         if follow {
-            target.check_agent(&view.state)?;
+            target.check_agent_supports_files(&view.state)?;
         }
-        let (assignment, volume) = target.fields();
+        let (assignment, volume) = target.request_fields();
         let root = place.root;
         let path = place.path;
         let file_request = FileWant { assignment, volume, follow, root, path, offset, len };
-        let opened = self.ask_target(view, &target, member_data::What::File(file_request)).await;
+        let opened =
+            self.send_file_request(view, &target, member_data::What::File(file_request)).await;
         let extract_piece = |message| match message {
             What::File(file) => Some(v1::ReadFileResponse {
                 offset: file.offset,
@@ -154,7 +155,7 @@ impl Api {
         };
         // A followed file may not grow for days, so following has no timeout.
         let pieces = opened.map(|agent_stream| {
-            response_stream(agent_stream, (!follow).then_some(FIRST), extract_piece)
+            response_stream(agent_stream, (!follow).then_some(FILE_MESSAGE_TIMEOUT), extract_piece)
         });
         let Some(StoredCopy { path: copy, .. }) = copy else { return pieces };
         let mut pieces = match pieces {
@@ -171,19 +172,19 @@ impl Api {
     }
 
     /// The coordinators' copy of a place, if they can have one.
-    fn copy_of(
+    fn stored_copy_of(
         &self,
         view: &View,
         target: &FileTarget,
         place: &v1::FilePlace,
     ) -> Option<StoredCopy> {
-        let (node, assignment) = target.attempt()?;
+        let (node, assignment) = target.node_and_assignment()?;
         let path = StoredPath::of_attempt(view, (node, &target.node_name), assignment, place)?;
-        Some(StoredCopy { path, is_node_gone: is_away(self, node) })
+        Some(StoredCopy { path, is_node_gone: is_lost_or_removed(self, node) })
     }
 }
 
-fn is_code(place: &v1::FilePlace) -> bool {
+fn is_job_code(place: &v1::FilePlace) -> bool {
     place.volume.is_empty() && place.root() == v1::FileRoot::Code
 }
 
@@ -202,8 +203,8 @@ fn page_of(mut entries: Vec<v1::FileEntry>, after_name: &str, rows_max: usize) -
 }
 
 /// The next message from an agent, or an error if none arrives within `idle_timeout`.
-async fn part_of(
-    agent_stream: &mut Answer,
+async fn next_agent_message(
+    agent_stream: &mut AgentResponse,
     idle_timeout: Option<Duration>,
 ) -> Result<Option<What>, Status> {
     let Some(idle_timeout) = idle_timeout else { return agent_stream.next().await };
@@ -216,13 +217,13 @@ async fn part_of(
 /// Converts an agent's messages to responses with `extract`. The stream ends with an error if the
 /// agent reports one, sends an unexpected message, or exceeds `idle_timeout` between messages.
 pub(crate) fn response_stream<T: Send + 'static>(
-    agent_stream: Answer,
+    agent_stream: AgentResponse,
     idle_timeout: Option<Duration>,
     extract: impl Fn(What) -> Option<T> + Send + 'static,
-) -> Answers<T> {
+) -> ResponseStream<T> {
     Box::pin(stream::unfold(Some((agent_stream, extract)), move |stream_state| async move {
         let (mut agent_stream, extract) = stream_state?;
-        let response = match part_of(&mut agent_stream, idle_timeout).await {
+        let response = match next_agent_message(&mut agent_stream, idle_timeout).await {
             Ok(Some(What::Error(error))) => Err(agent_error(&error)),
             Ok(Some(message)) => extract(message).ok_or_else(unexpected_reply),
             Ok(None) => return None,

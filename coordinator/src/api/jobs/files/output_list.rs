@@ -2,17 +2,17 @@
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
-use crate::api::jobs::position;
+use crate::api::jobs::task_position;
 use crate::api::shared::attempt_location::{AttemptLocation, agent_error, unexpected_reply};
-use crate::api::shared::log_replicas::{is_away, is_removed, may_be_evacuated};
+use crate::api::shared::log_replicas::{is_lost_or_removed, is_removed, may_be_evacuated};
 use crate::api::shared::read::View;
 use crate::api::shared::refusal::Refusal;
-use crate::api::shared::stored_files::request;
+use crate::api::shared::stored_files::output_request;
 use futures_util::{StreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use yard_common::id::{AttemptNumber, JobId, NodeId};
-use yard_common::limits::{ENDED_LIFE_MS, OUTPUT_ROWS_MAX};
+use yard_common::limits::{FINISHED_JOB_RETENTION_MS, OUTPUT_ROWS_MAX};
 use yard_convert::TaskIndices;
 use yard_core::search::TrialStatus;
 use yard_core::state::Job;
@@ -23,11 +23,11 @@ use yard_proto::internal::{
 use yard_proto::v1;
 
 /// How long a node may take to measure its outputs. Short, since a user is waiting.
-const PATIENCE: Duration = Duration::from_secs(3);
+const NODE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The maximum number of concurrent requests to nodes.
-const AT_ONCE: usize = 32;
+const CONCURRENT_REQUESTS_MAX: usize = 32;
 /// Why nothing is known about the files of a removed node.
-const REMOVED: &str = "the node was removed; files without a copy on a coordinator have expired, \
+const NODE_REMOVED_MESSAGE: &str = "the node was removed; files without a copy on a coordinator have expired, \
                        or were lost with the node";
 
 impl Api {
@@ -39,47 +39,50 @@ impl Api {
         request: v1::ListOutputsRequest,
     ) -> Result<v1::ListOutputsResponse, Refusal> {
         let view = self.view(caller, None).await?;
-        self.refuse_archived(&view, request.job_id).await?;
+        self.check_not_archived(&view, request.job_id).await?;
         let (id, job) = view.job(request.job_id)?;
         let mut response = if request.warnings_only {
-            self.list_warnings(&view, id, job).await
+            self.list_output_warnings(&view, id, job).await
         } else {
-            let task = position(job, request.task, 0)?;
-            let location = self.location(&view, id, job, task, AttemptNumber(request.attempt))?;
-            self.list_attempt(&view, &location).await
+            let task = task_position(job, request.task, 0)?;
+            let location =
+                self.locate_attempt(&view, id, job, task, AttemptNumber(request.attempt))?;
+            self.list_attempt_outputs(&view, &location).await
         };
         // Files cannot be downloaded once their job has left the state, so no expiry is later than
         // that.
-        let job_expires_wall_ms =
-            job.ended.map_or(u64::MAX, |ended| ended.wall_ms.saturating_add(ENDED_LIFE_MS));
-        let indices = TaskIndices::of(&job.plan);
+        let job_expires_wall_ms = job
+            .finished_at
+            .map_or(u64::MAX, |ended| ended.wall_ms.saturating_add(FINISHED_JOB_RETENTION_MS));
+        let indices = TaskIndices::for_job(&job.compiled);
         for row in response.outputs.iter_mut().chain(&mut response.undeclared) {
             row.node_until_wall_ms =
                 row.node_until_wall_ms.map(|until_wall_ms| until_wall_ms.min(job_expires_wall_ms));
             row.copies_until_wall_ms = row
                 .copies_until_wall_ms
                 .map(|until_wall_ms| until_wall_ms.min(job_expires_wall_ms));
-            row.task = indices.shown_one(row.task);
+            row.task = indices.to_user_index(row.task);
         }
         Ok(response)
     }
 
-    async fn list_attempt(
+    async fn list_attempt_outputs(
         &self,
         view: &View,
         location: &AttemptLocation,
     ) -> v1::ListOutputsResponse {
-        let queries = stream::iter(by_node(location)).map(|(node, assignment)| async move {
-            let sizes_request =
-                OutputSizesWant { assignment: Some(assignment), warnings_only: false };
-            let name = location.names.of(&view.state, node);
-            let (rows, copies) = tokio::join!(
-                self.rows_on(node, &name, sizes_request),
-                self.copies_of(node, &assignment)
-            );
-            (name, assignment, rows, copies)
-        });
-        let results: Vec<_> = queries.buffered(AT_ONCE).collect().await;
+        let queries =
+            stream::iter(one_assignment_per_node(location)).map(|(node, assignment)| async move {
+                let sizes_request =
+                    OutputSizesWant { assignment: Some(assignment), warnings_only: false };
+                let name = location.node_names.name_of(&view.state, node);
+                let (rows, copies) = tokio::join!(
+                    self.output_rows_of_node(node, &name, sizes_request),
+                    self.output_copies_of(node, &assignment)
+                );
+                (name, assignment, rows, copies)
+            });
+        let results: Vec<_> = queries.buffered(CONCURRENT_REQUESTS_MAX).collect().await;
         let mut response = v1::ListOutputsResponse::default();
         for (node_name, assignment, mut rows, mut copies) in results {
             copies.retain(|copy| rows.undeclared.iter().all(|row| row.name != copy.name));
@@ -88,29 +91,35 @@ impl Api {
                 row.task = assignment.task_index;
                 row.attempt = assignment.attempt;
             }
-            append(&mut response, rows);
+            append_rows(&mut response, rows);
         }
         response
     }
 
     /// Lists a job's undeclared files, and its outputs that are empty or have a note. Queries each
     /// node once, for all attempts that ran there.
-    async fn list_warnings(&self, view: &View, id: JobId, job: &Job) -> v1::ListOutputsResponse {
-        let journal_entries = self.attempts.of(id);
+    async fn list_output_warnings(
+        &self,
+        view: &View,
+        id: JobId,
+        job: &Job,
+    ) -> v1::ListOutputsResponse {
+        let journal_entries = self.attempts.entries_of_job(id);
         let mut nodes: BTreeMap<NodeId, String> = BTreeMap::new();
         for (_, record) in &journal_entries {
-            for (node, _) in &record.shares {
-                nodes.entry(*node).or_insert_with(|| record.names.of(&view.state, *node));
+            for (node, _) in &record.assignments {
+                nodes.entry(*node).or_insert_with(|| record.node_names.name_of(&view.state, *node));
             }
         }
         let assignment = Some(AssignmentRef { job_id: id.0, ..AssignmentRef::default() });
         let sizes_request = OutputSizesWant { assignment, warnings_only: true };
-        let queries = stream::iter(nodes)
-            .map(|(node, name)| async move { self.rows_on(node, &name, sizes_request).await });
-        let results: Vec<_> = queries.buffered(AT_ONCE).collect().await;
+        let queries = stream::iter(nodes).map(|(node, name)| async move {
+            self.output_rows_of_node(node, &name, sizes_request).await
+        });
+        let results: Vec<_> = queries.buffered(CONCURRENT_REQUESTS_MAX).collect().await;
         let mut response = v1::ListOutputsResponse::default();
         for rows in results {
-            append(&mut response, rows);
+            append_rows(&mut response, rows);
         }
         let key = |row: &v1::JobOutput| (row.task, row.attempt, row.name.clone());
         let mut empty_node_counts: BTreeMap<_, usize> = BTreeMap::new();
@@ -125,7 +134,7 @@ impl Api {
                 job.tasks.get(row.task).is_some_and(|task| task.attempt == attempt);
             let is_empty_everywhere = || {
                 let assignments =
-                    self.attempts.find(id, row.task, attempt).map(|(_, record)| record.shares);
+                    self.attempts.find(id, row.task, attempt).map(|(_, record)| record.assignments);
                 let nodes: BTreeSet<_> =
                     assignments.iter().flatten().map(|(node, _)| *node).collect();
                 empty_node_counts.get(&key(row)) == Some(&nodes.len())
@@ -146,7 +155,7 @@ impl Api {
     }
 
     /// The rows of one node: from its agent, or from the listing that it evacuated.
-    async fn rows_on(
+    async fn output_rows_of_node(
         &self,
         node: NodeId,
         name: &str,
@@ -154,30 +163,35 @@ impl Api {
     ) -> v1::ListOutputsResponse {
         let (_, state) = self.raft.state();
         let is_managed = may_be_evacuated(&state, node);
-        if !is_away(self, node) {
-            let mut rows = rows_of(name, self.sizes_on(node, sizes_request).await);
+        if !is_lost_or_removed(self, node) {
+            let mut rows =
+                rows_from_sizes(name, self.fetch_output_sizes(node, sizes_request).await);
             rows.outputs.iter_mut().for_each(|row| row.evacuation_pending = is_managed);
             return rows;
         }
         if is_managed {
-            let request = request(node, &sizes_request.assignment.unwrap_or_default(), "");
-            let responses = self.copies_everywhere(&request).await.into_iter();
+            let request = output_request(node, &sizes_request.assignment.unwrap_or_default(), "");
+            let responses = self.query_all_copies(&request).await.into_iter();
             let listings = responses.filter_map(|response| response.listing);
             let row_count = |sizes: &OutputSizes| sizes.outputs.len() + sizes.undeclared.len();
             if let Some(sizes) = listings.max_by_key(row_count) {
                 return evacuated_rows(name, sizes, self.env.wall_ms());
             }
         }
-        let reason = if is_removed(&state, node) { REMOVED } else { "the node is unreachable" };
-        rows_of(name, Err(Refusal::unavailable(reason)))
+        let reason =
+            if is_removed(&state, node) { NODE_REMOVED_MESSAGE } else { "the node is unreachable" };
+        rows_from_sizes(name, Err(Refusal::unavailable(reason)))
     }
 
-    async fn sizes_on(
+    async fn fetch_output_sizes(
         &self,
         node: NodeId,
         sizes_request: OutputSizesWant,
     ) -> Result<OutputSizes, Refusal> {
-        match self.ask_once(node, member_data::What::OutputSizes(sizes_request), PATIENCE).await? {
+        match self
+            .query_node(node, member_data::What::OutputSizes(sizes_request), NODE_RESPONSE_TIMEOUT)
+            .await?
+        {
             What::OutputSizes(sizes) => Ok(sizes),
             What::Error(error) => Err(agent_error(&error)),
             _ => Err(unexpected_reply()),
@@ -185,14 +199,14 @@ impl Api {
     }
 
     /// The copies of an assignment's outputs, with one entry for each coordinator that stores one.
-    async fn copies_of(&self, node: NodeId, assignment: &AssignmentRef) -> Vec<OutputCopy> {
-        let responses = self.copies_everywhere(&request(node, assignment, "")).await;
+    async fn output_copies_of(&self, node: NodeId, assignment: &AssignmentRef) -> Vec<OutputCopy> {
+        let responses = self.query_all_copies(&output_request(node, assignment, "")).await;
         responses.into_iter().flat_map(|response| response.copies).collect()
     }
 }
 
 /// Converts one node's response to rows. A node that did not respond gets one row without a name.
-fn rows_of(node: &str, sizes: Result<OutputSizes, Refusal>) -> v1::ListOutputsResponse {
+fn rows_from_sizes(node: &str, sizes: Result<OutputSizes, Refusal>) -> v1::ListOutputsResponse {
     let template = v1::JobOutput { node: node.into(), ..v1::JobOutput::default() };
     let sizes = match sizes {
         Ok(sizes) => sizes,
@@ -225,7 +239,7 @@ fn rows_of(node: &str, sizes: Result<OutputSizes, Refusal>) -> v1::ListOutputsRe
 /// The rows for the listing that a node evacuated. `copy_problem` marks the files that the node
 /// could not copy.
 fn evacuated_rows(node: &str, sizes: OutputSizes, now_wall_ms: u64) -> v1::ListOutputsResponse {
-    let mut rows = rows_of(node, Ok(sizes));
+    let mut rows = rows_from_sizes(node, Ok(sizes));
     for row in &mut rows.outputs {
         row.evacuated = true;
         row.node_until_wall_ms = None;
@@ -270,7 +284,7 @@ fn add_copies(rows: &mut Vec<v1::JobOutput>, node: &str, copies: Vec<OutputCopy>
     rows.sort_by(|a, b| a.name.cmp(&b.name));
 }
 
-fn append(response: &mut v1::ListOutputsResponse, rows: v1::ListOutputsResponse) {
+fn append_rows(response: &mut v1::ListOutputsResponse, rows: v1::ListOutputsResponse) {
     response.outputs.extend(rows.outputs);
     response.undeclared.extend(rows.undeclared);
     response.busy_nodes.extend(rows.busy_nodes);
@@ -278,9 +292,9 @@ fn append(response: &mut v1::ListOutputsResponse, rows: v1::ListOutputsResponse)
 
 /// One assignment for each node of an attempt. That is enough, since all assignments on a node
 /// share their outputs.
-fn by_node(location: &AttemptLocation) -> Vec<(NodeId, AssignmentRef)> {
+fn one_assignment_per_node(location: &AttemptLocation) -> Vec<(NodeId, AssignmentRef)> {
     let mut nodes: Vec<(NodeId, AssignmentRef)> = Vec::new();
-    for assignment_location in &location.shares {
+    for assignment_location in &location.assignments {
         if !nodes.iter().any(|(node, _)| *node == assignment_location.node) {
             nodes.push((assignment_location.node, assignment_location.assignment));
         }

@@ -3,13 +3,13 @@
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
-use crate::api::jobs::position;
-use crate::api::shared::attempt_location::share_on;
+use crate::api::jobs::task_position;
+use crate::api::shared::attempt_location::assignment_on_node;
 use crate::api::shared::log_replicas::is_removed;
 use crate::api::shared::read::View;
 use crate::api::shared::refusal::Refusal;
 use crate::secrets;
-use crate::sessions::{Answer, Answers, ask_on};
+use crate::sessions::{AgentResponse, ResponseStream, call_agent_streaming};
 use futures_util::stream;
 use std::collections::BTreeSet;
 use tonic::Code;
@@ -18,19 +18,19 @@ use yard_common::id::{AttemptNumber, JobId, NodeId, WorkspaceId};
 use yard_common::limits::FILE_PATH_BYTES_MAX;
 use yard_common::state::NodeState;
 use yard_core::command::{Role, capability};
-use yard_core::launch::{MountSpec, on_node, server_of, volume};
+use yard_core::launch::{MountSpec, resolve_mount_on_node, server_of, workspace_volume};
 use yard_core::state::{SecretName, State};
 use yard_proto::internal::{AssignmentRef, MemberData, VolumeVisit, member_data};
 use yard_proto::v1;
 
 /// The maximum number of nodes that are tried, in turn, for a volume.
-const TRIES: usize = 3;
+const NODE_TRIES_MAX: usize = 3;
 
 /// The files that a request refers to, and the nodes that can serve them.
 pub(crate) struct FileTarget {
     /// The nodes that can serve the request, best first.
     nodes: Vec<NodeId>,
-    pub(crate) of: FileLocation,
+    pub(crate) location: FileLocation,
     /// For an attempt, the name of its node.
     pub(crate) node_name: String,
 }
@@ -45,8 +45,8 @@ pub(crate) enum FileLocation {
 
 impl FileTarget {
     /// The node and the assignment, if the files belong to an attempt.
-    pub(crate) fn attempt(&self) -> Option<(NodeId, &AssignmentRef)> {
-        match &self.of {
+    pub(crate) fn node_and_assignment(&self) -> Option<(NodeId, &AssignmentRef)> {
+        match &self.location {
             FileLocation::Attempt(_, assignment) => Some((*self.nodes.first()?, assignment)),
             FileLocation::Volume(_) => None,
         }
@@ -54,9 +54,10 @@ impl FileTarget {
 
     /// Refuses a node whose agent lacks the `FILES` capability. Such an older agent would
     /// misinterpret a request to follow or write files.
-    pub(crate) fn check_agent(&self, state: &State) -> Result<(), Refusal> {
+    pub(crate) fn check_agent_supports_files(&self, state: &State) -> Result<(), Refusal> {
         let node = self.nodes.first().and_then(|node| state.nodes.get(*node));
-        let Some(node) = node.filter(|node| !node.facts.can(capability::FILES)) else {
+        let Some(node) = node.filter(|node| !node.inventory.has_capability(capability::FILES))
+        else {
             return Ok(());
         };
         let message = format!(
@@ -69,15 +70,15 @@ impl FileTarget {
 
     /// The job, if the files belong to an attempt.
     pub(crate) fn job(&self) -> Option<JobId> {
-        match self.of {
+        match self.location {
             FileLocation::Attempt(job, _) => Some(job),
             FileLocation::Volume(_) => None,
         }
     }
 
     /// The `assignment` and `volume` fields of a request to the agent. Exactly one is set.
-    pub(crate) fn fields(&self) -> (Option<AssignmentRef>, Option<VolumeVisit>) {
-        match &self.of {
+    pub(crate) fn request_fields(&self) -> (Option<AssignmentRef>, Option<VolumeVisit>) {
+        match &self.location {
             FileLocation::Attempt(_, assignment) => (Some(*assignment), None),
             FileLocation::Volume(mount) => (None, Some(mount.clone())),
         }
@@ -120,22 +121,22 @@ impl Api {
         if !place.volume.is_empty() {
             return self.volume_target(view, place).await;
         }
-        self.refuse_archived(view, place.job_id).await?;
+        self.check_not_archived(view, place.job_id).await?;
         let (id, job) = view.job(place.job_id)?;
-        if !view.owns_or_is(job, Role::Operator) {
+        if !view.owns_job_or_has_role(job, Role::Operator) {
             let message = "only the owner of the job, or an operator of its workspace, may \
                            access its files";
             return Err(Refusal::new(Code::PermissionDenied, ErrorCode::NotAllowed, message));
         }
-        let task = position(job, place.task, place.task_index)?;
-        let location = self.location(view, id, job, task, AttemptNumber(place.attempt))?;
-        let assignment_location = share_on(view, &location, &place.node)?;
+        let task = task_position(job, place.task, place.task_index)?;
+        let location = self.locate_attempt(view, id, job, task, AttemptNumber(place.attempt))?;
+        let assignment_location = assignment_on_node(view, &location, &place.node)?;
         let file_location = FileLocation::Attempt(id, assignment_location.assignment);
         let node = assignment_location.node;
         Ok(FileTarget {
             nodes: vec![node],
-            of: file_location,
-            node_name: location.names.of(&view.state, node),
+            location: file_location,
+            node_name: location.node_names.name_of(&view.state, node),
         })
     }
 
@@ -146,11 +147,11 @@ impl Api {
     ) -> Result<FileTarget, Refusal> {
         let state = &view.state;
         let (role, workspace) = view.role_for_files(place)?;
-        if !view.has(role, workspace) {
+        if !view.has_role(role, workspace) {
             let message = "only a user of the volume's workspace may access its files";
             return Err(Refusal::new(Code::PermissionDenied, ErrorCode::NotAllowed, message));
         }
-        let spec = volume(state, workspace, &place.volume);
+        let spec = workspace_volume(state, workspace, &place.volume);
         let spec = spec.ok_or_else(|| Refusal::no_such("volume", &place.volume))?;
         let credentials = match &spec.secret {
             None => None,
@@ -162,30 +163,33 @@ impl Api {
                 Some(v1::SecretValue { data: value.to_vec().into() })
             }
         };
-        let (nodes, spec) = hosts_of(state, workspace, place, spec)?;
+        let (nodes, spec) = choose_volume_nodes(state, workspace, place, spec)?;
         let user = state.principals.get(view.user);
-        let unix_login = user.and_then(|user| user.unix.as_deref()).unwrap_or_default().into();
+        let unix_login =
+            user.and_then(|user| user.unix_login.as_deref()).unwrap_or_default().into();
         let spec = minicbor::to_vec(&spec).expect("writing to memory does not fail").into();
         let mount = VolumeVisit { spec, credentials, unix_login };
-        Ok(FileTarget { nodes, of: FileLocation::Volume(mount), node_name: String::new() })
+        Ok(FileTarget { nodes, location: FileLocation::Volume(mount), node_name: String::new() })
     }
 
     /// Sends a request to the target's first reachable node. Only a volume has more than one.
-    pub(crate) async fn ask_target(
+    pub(crate) async fn send_file_request(
         &self,
         view: &View,
         target: &FileTarget,
         request: member_data::What,
-    ) -> Result<Answer, Refusal> {
-        if target.attempt().is_some_and(|(node, _)| is_removed(&view.state, node)) {
+    ) -> Result<AgentResponse, Refusal> {
+        if target.node_and_assignment().is_some_and(|(node, _)| is_removed(&view.state, node)) {
             let message =
                 format!("node {} was removed, together with these files", target.node_name);
             return Err(Refusal::new(Code::NotFound, ErrorCode::NotFound, message));
         }
         let mut last_error = Refusal::unavailable("no node is available for this request");
-        for node in target.nodes.iter().take(TRIES) {
+        for node in target.nodes.iter().take(NODE_TRIES_MAX) {
             let no_inputs = Box::pin(stream::pending());
-            match ask_on(self, *node, Some(view.user), request.clone(), no_inputs).await {
+            match call_agent_streaming(self, *node, Some(view.user), request.clone(), no_inputs)
+                .await
+            {
                 Ok(agent_stream) => return Ok(agent_stream),
                 Err(error) => last_error = error.into(),
             }
@@ -194,23 +198,23 @@ impl Api {
     }
 
     /// Sends a request to the target's first node, followed by the messages of `inputs`.
-    pub(crate) async fn ask_target_on(
+    pub(crate) async fn send_file_request_with_inputs(
         &self,
         caller: &ApiCaller,
         target: &FileTarget,
         request: member_data::What,
-        inputs: Answers<MemberData>,
-    ) -> Result<Answer, Refusal> {
+        inputs: ResponseStream<MemberData>,
+    ) -> Result<AgentResponse, Refusal> {
         let node = target.nodes.first().copied();
         let node =
             node.ok_or_else(|| Refusal::unavailable("no node is available for this request"))?;
-        Ok(ask_on(self, node, caller.user().ok(), request, inputs).await?)
+        Ok(call_agent_streaming(self, node, caller.user().ok(), request, inputs).await?)
     }
 }
 
 /// The nodes that can serve a volume's files, and the mount spec for the first of them. A file
 /// server is chosen for its own volume, since it has the files locally and needs no NFS client.
-fn hosts_of(
+fn choose_volume_nodes(
     state: &State,
     workspace: WorkspaceId,
     place: &v1::FilePlace,
@@ -219,10 +223,10 @@ fn hosts_of(
     let server = server_of(&spec).map(|(name, _)| name.to_string());
     let required_node = Some(place.node.as_str()).filter(|name| !name.is_empty());
     let required_node = required_node.or(server.as_deref());
-    let mut nodes = nodes_for(state, workspace, &place.volume, &spec);
+    let mut nodes = nodes_that_can_mount(state, workspace, &place.volume, &spec);
     if let Some(name) = required_node {
         let node = yard_convert::node_id(state, name)?;
-        let is_usable_server = server.as_deref() == Some(name) && can_show(state, node);
+        let is_usable_server = server.as_deref() == Some(name) && can_serve_files(state, node);
         nodes = Vec::from_iter((is_usable_server || nodes.contains(&node)).then_some(node));
     }
     let Some(first) = nodes.first().copied() else {
@@ -242,39 +246,47 @@ fn hosts_of(
         };
         return Err(Refusal::new(Code::FailedPrecondition, ErrorCode::WrongState, message));
     };
-    Ok((nodes, on_node(state, spec, first)))
+    Ok((nodes, resolve_mount_on_node(state, spec, first)))
 }
 
 /// Whether a node is up, and its agent can serve file requests.
-fn can_show(state: &State, id: NodeId) -> bool {
+fn can_serve_files(state: &State, id: NodeId) -> bool {
     let node = state.nodes.get(id);
-    node.is_some_and(|node| node.state == NodeState::Up && node.facts.can(capability::FILES))
+    node.is_some_and(|node| {
+        node.state == NodeState::Up && node.inventory.has_capability(capability::FILES)
+    })
 }
 
 /// The nodes that can mount a volume. Nodes whose jobs use it come first, since it is mounted
 /// there. The others follow in a stable hash order, so that repeated requests can reuse a temporary
 /// mount.
-fn nodes_for(state: &State, workspace: WorkspaceId, name: &str, spec: &MountSpec) -> Vec<NodeId> {
-    let required_capability = capability::of_mount(&spec.kind);
+fn nodes_that_can_mount(
+    state: &State,
+    workspace: WorkspaceId,
+    name: &str,
+    spec: &MountSpec,
+) -> Vec<NodeId> {
+    let required_capability = capability::for_mount_kind(&spec.kind);
     // How a canonical job spec refers to the volume.
     let spec_fragment = format!("\"name\":\"{name}\"");
     let using_allocations = state.allocations.iter().filter(|(_, allocation)| {
         let job = state.jobs.get(allocation.job).filter(|job| job.workspace == workspace);
         job.is_some_and(|job| {
-            let mut needs = job.plan.shape.place.needs.iter().flatten();
+            let mut needs = job.compiled.shape.selector.required_capabilities.iter().flatten();
             needs.any(|needed| *needed == required_capability) && job.spec.contains(&spec_fragment)
         })
     });
-    let assignments = using_allocations.flat_map(|(_, allocation)| &allocation.shares);
+    let assignments = using_allocations.flat_map(|(_, allocation)| &allocation.assignments);
     let mounted: BTreeSet<NodeId> = assignments.map(|assignment| assignment.node).collect();
     let sort_key = |id: &NodeId| {
         let hash = crc32fast::hash(format!("{name}/{id}").as_bytes());
         (!mounted.contains(id), hash)
     };
     let candidates = state.nodes.iter();
-    let candidates = candidates
-        .filter(|(_, node)| node.state == NodeState::Up && node.facts.can(&required_capability));
-    let candidates = candidates.map(|(id, _)| id).filter(|id| can_show(state, *id));
+    let candidates = candidates.filter(|(_, node)| {
+        node.state == NodeState::Up && node.inventory.has_capability(&required_capability)
+    });
+    let candidates = candidates.map(|(id, _)| id).filter(|id| can_serve_files(state, *id));
     let mut nodes: Vec<NodeId> = candidates.collect();
     nodes.sort_by_key(sort_key);
     nodes

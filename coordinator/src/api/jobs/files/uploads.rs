@@ -6,7 +6,7 @@ use crate::api::auth::ApiCaller;
 use crate::api::interactive::first_message;
 use crate::api::jobs::files::response_stream;
 use crate::api::shared::refusal::Refusal;
-use crate::sessions::Answers;
+use crate::sessions::ResponseStream;
 use futures_util::StreamExt;
 use std::future::ready;
 use tonic::{Status, Streaming};
@@ -24,24 +24,24 @@ impl Api {
         &self,
         caller: &ApiCaller,
         mut inputs: Streaming<v1::WriteFilesRequest>,
-    ) -> Result<Answers<v1::WriteFilesResponse>, Refusal> {
+    ) -> Result<ResponseStream<v1::WriteFilesResponse>, Refusal> {
         let Some(Input::Directory(place)) = first_message(&mut inputs).await?.what else {
             return Err(Refusal::invalid("directory", "must be the first message"));
         };
         let view = self.view(caller, None).await?;
         let target = self.file_target(&view, &place).await?;
-        target.check_agent(&view.state)?;
+        target.check_agent_supports_files(&view.state)?;
         let job = target.job();
         let required_role = view.role_for_files(&place)?;
-        if let Some((id, (_, assignment))) = job.zip(target.attempt()) {
+        if let Some((id, (_, assignment))) = job.zip(target.node_and_assignment()) {
             view.authorise_session(id)?;
             self.audit_session(caller, id, assignment.task_index, Interaction::Exec).await?;
         }
-        let (assignment, volume) = target.fields();
+        let (assignment, volume) = target.request_fields();
         let write_request =
             FileWriteWant { assignment, root: place.root, path: place.path, volume };
-        let agent_inputs = inputs.scan((), |(), input| ready(upload_messages(input)));
-        let agent_inputs: Answers<MemberData> = match job {
+        let agent_inputs = inputs.scan((), |(), input| ready(relay_upload_input(input)));
+        let agent_inputs: ResponseStream<MemberData> = match job {
             // Authorization is rechecked when the client reads a response, but a client might only
             // send. So the inputs need their own check.
             Some(id) => {
@@ -54,7 +54,8 @@ impl Api {
             }
         };
         let request = member_data::What::WriteFiles(write_request);
-        let agent_stream = self.ask_target_on(caller, &target, request, agent_inputs).await?;
+        let agent_stream =
+            self.send_file_request_with_inputs(caller, &target, request, agent_inputs).await?;
         let responses = response_stream(agent_stream, None, |message| match message {
             What::FileWritten(written) => Some(written),
             _ => None,
@@ -68,7 +69,7 @@ impl Api {
 
 /// Wraps a client's input for the agent. `None` ends the stream, after an error or an oversized
 /// chunk.
-fn upload_messages(
+fn relay_upload_input(
     input: Result<v1::WriteFilesRequest, Status>,
 ) -> Option<Result<MemberData, Status>> {
     let input = input.ok()?;

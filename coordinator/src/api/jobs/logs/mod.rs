@@ -5,15 +5,15 @@ mod node_logs;
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
-use crate::api::jobs::position;
-use crate::api::shared::attempt_location::{AttemptLocation, ShareLocation, streams};
+use crate::api::jobs::task_position;
+use crate::api::shared::attempt_location::{AssignmentLocation, AttemptLocation, selected_streams};
 use crate::api::shared::refusal::Refusal;
 use crate::limits::LOG_RANKS_MAX;
-use crate::sessions::Answers;
+use crate::sessions::ResponseStream;
 use futures_util::StreamExt;
 use futures_util::stream;
-use merge::in_order;
-use node_logs::{NodeLogs, first_answer};
+use merge::merge_by_time;
+use node_logs::{NodeLogs, wait_for_any_node};
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::AttemptNumber;
 use yard_proto::internal::{LogSource, LogWant};
@@ -25,18 +25,18 @@ impl Api {
         &self,
         caller: &ApiCaller,
         request: v1::LogsRequest,
-    ) -> Result<Answers<LogsResponse>, Refusal> {
+    ) -> Result<ResponseStream<LogsResponse>, Refusal> {
         let view = self.view(caller, None).await?;
-        self.refuse_archived(&view, request.job_id).await?;
+        self.check_not_archived(&view, request.job_id).await?;
         let (id, job) = view.job(request.job_id)?;
-        let task = position(job, request.task, request.task_index)?;
-        let location = self.location(&view, id, job, task, AttemptNumber(request.attempt))?;
+        let task = task_position(job, request.task, request.task_index)?;
+        let location = self.locate_attempt(&view, id, job, task, AttemptNumber(request.attempt))?;
         let requests = node_requests(&location, &request)?;
-        let head = v1::LogHead { attempt: location.attempt.0, ranks: location.ranks() };
+        let head = v1::LogHead { attempt: location.attempt.0, ranks: location.rank_count() };
         // One request for each assignment; they run concurrently.
         let is_only_node = requests.len() == 1;
         let user = caller.user().ok();
-        let new_reader = |(assignment, node_request): (&ShareLocation, LogWant)| {
+        let new_reader = |(assignment, node_request): (&AssignmentLocation, LogWant)| {
             NodeLogs::new(
                 self,
                 user,
@@ -47,18 +47,19 @@ impl Api {
         };
         let mut readers: Vec<NodeLogs> = requests.into_iter().map(new_reader).collect();
         for reader in &mut readers {
-            reader.switch_to_replicas().await;
+            reader.switch_to_copies_if_node_gone().await;
         }
-        if !readers.iter().any(NodeLogs::has_copies) {
-            first_answer(&mut readers).await?;
+        if !readers.iter().any(NodeLogs::can_serve_without_node) {
+            wait_for_any_node(&mut readers).await?;
         }
         let head = LogsResponse { what: Some(logs_response::What::Head(head)) };
-        let merged = in_order(readers.into_iter().map(NodeLogs::stream).collect(), request.follow);
+        let merged =
+            merge_by_time(readers.into_iter().map(NodeLogs::into_stream).collect(), request.follow);
         let stop = self.stop.clone();
         let shutdown = async move { stop.cancelled().await };
         let body = merged.take_until(Box::pin(shutdown));
         let logs = Box::pin(stream::iter([Ok(head)]).chain(body));
-        Ok(self.while_admitted(caller, Some(id), logs))
+        Ok(self.while_authorized(caller, Some(id), logs))
     }
 }
 
@@ -66,15 +67,15 @@ impl Api {
 fn node_requests<'a>(
     location: &'a AttemptLocation,
     request: &v1::LogsRequest,
-) -> Result<Vec<(&'a ShareLocation, LogWant)>, Refusal> {
+) -> Result<Vec<(&'a AssignmentLocation, LogWant)>, Refusal> {
     let ranks: BTreeSet<u32> = request.ranks.iter().copied().collect();
-    if let Some(rank) = ranks.iter().find(|rank| **rank >= location.ranks()) {
+    if let Some(rank) = ranks.iter().find(|rank| **rank >= location.rank_count()) {
         return Err(Refusal::no_such("rank", rank));
     }
     let count = if request.prepare {
-        location.shares.len()
+        location.assignments.len()
     } else if ranks.is_empty() {
-        location.ranks() as usize
+        location.rank_count() as usize
     } else {
         ranks.len()
     };
@@ -90,23 +91,26 @@ fn node_requests<'a>(
         .iter()
         .map(|position| ((position.rank, position.stream), position.offset))
         .collect();
-    let mut requests: Vec<(&ShareLocation, LogWant)> = Vec::new();
-    for assignment in &location.shares {
+    let mut requests: Vec<(&AssignmentLocation, LogWant)> = Vec::new();
+    for assignment in &location.assignments {
         let mut sources = Vec::new();
         // An assignment has one prepare log, which is addressed as its first rank.
         let assignment_ranks =
-            assignment.first_rank..assignment.first_rank.saturating_add(assignment.ranks);
+            assignment.first_rank..assignment.first_rank.saturating_add(assignment.rank_count);
         let is_selected =
             ranks.is_empty() || assignment_ranks.clone().any(|rank| ranks.contains(&rank));
         let reads_prepare_log = request.prepare && is_selected;
-        let local_ranks =
-            if request.prepare { 0..u32::from(reads_prepare_log) } else { 0..assignment.ranks };
+        let local_ranks = if request.prepare {
+            0..u32::from(reads_prepare_log)
+        } else {
+            0..assignment.rank_count
+        };
         for local_rank in local_ranks {
             let rank = assignment.first_rank + local_rank;
             if !reads_prepare_log && !ranks.is_empty() && !ranks.contains(&rank) {
                 continue;
             }
-            for stream in streams(request.stream()) {
+            for stream in selected_streams(request.stream()) {
                 let resume_offset = offsets.get(&(rank, *stream as i32)).copied();
                 sources.push(LogSource {
                     local_rank,

@@ -8,9 +8,11 @@
 use crate::api::Api;
 use crate::api::shared::attempt_location::{agent_error, unexpected_reply};
 use crate::api::shared::evacuated_logs::EvacuatedLogs;
-use crate::api::shared::log_replicas::{ReplicaReader, is_away, is_removed, last_lines_at};
+use crate::api::shared::log_replicas::{
+    ReplicaReader, is_lost_or_removed, is_removed, last_lines_offset,
+};
 use crate::api::shared::refusal::Refusal;
-use crate::sessions::{Answer, Answers, AskError, ask};
+use crate::sessions::{AgentRequestError, AgentResponse, ResponseStream, call_agent};
 use futures_util::future::{BoxFuture, MaybeDone, maybe_done, poll_fn};
 use futures_util::{FutureExt, stream};
 use std::collections::VecDeque;
@@ -26,26 +28,26 @@ use yard_proto::internal::{LogWant, member_data};
 use yard_proto::v1::{self, LogsResponse, logs_response};
 
 /// The maximum number of a node's streams that are probed to find out whether replicas exist.
-const COPIES_TRIED_MAX: usize = 16;
+const REPLICA_PROBES_MAX: usize = 16;
 /// The reason for the gap in the middle of an unreachable node's replica.
-const NOT_COPIED: &str =
+const UNREACHABLE_MIDDLE_GAP: &str =
     "the node is unreachable, and the replica has only the beginning and the end of the log";
 /// The reason for a possible gap at the end of an unreachable node's replica.
-const MACHINE_GONE: &str =
+const UNREACHABLE_END_GAP: &str =
     "the node is unreachable; this is a replica, which may lack the last seconds of the log";
 /// The reason for the gap in the middle of a removed node's replica.
-const REMOVED_NOT_COPIED: &str =
+const REMOVED_MIDDLE_GAP: &str =
     "the node was removed, and the replica has only the beginning and the end of the log";
 /// The reason for a possible gap at the end of a removed node's replica.
-const REMOVED_REPLICA: &str = "the node was removed, and no coordinator has its full log; this is \
+const REMOVED_END_GAP: &str = "the node was removed, and no coordinator has its full log; this is \
                                a replica, which may lack the last seconds of the log";
 /// The reason why a removed node has no logs at all.
 const REMOVED_NO_COPY: &str = "the node was removed, and no coordinator that is up has a copy: \
                                the log has expired, or the node was lost before it was copied";
 /// How often to check whether a node that sends nothing is lost or removed.
-const LOOK: Duration = Duration::from_secs(1);
+const NODE_LOSS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// With `follow`, the delay before a request to an unreachable node is retried.
-const AGAIN: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Reads the logs of one node's ranks: from its agent, or from the coordinators' copies.
 pub(crate) struct NodeLogs {
@@ -56,22 +58,22 @@ pub(crate) struct NodeLogs {
     first_rank: u32,
     /// The request to the agent. It is kept up to date: the unfinished streams, at their current
     /// offsets.
-    want: LogWant,
+    request: LogWant,
     /// Whether the client reads no other node. Errors then fail the whole call.
-    alone: bool,
+    is_only_node: bool,
     /// Sends `request`, and resolves to the agent's response stream.
-    asked: MaybeDone<BoxFuture<'static, Result<Answer, AskError>>>,
-    answer: Option<Answer>,
+    connecting: MaybeDone<BoxFuture<'static, Result<AgentResponse, AgentRequestError>>>,
+    agent_stream: Option<AgentResponse>,
     /// The reader of the replicas, if the node is lost or removed and they exist.
-    copies: Option<ReplicaReader>,
+    replicas: Option<ReplicaReader>,
     /// The full logs, if the node is lost or removed and has evacuated them.
     evacuated: Option<EvacuatedLogs>,
     /// Whether the client was notified of the node's current outage. Reset by the node's next
     /// message.
-    told: bool,
+    has_reported_outage: bool,
     /// Messages that are ready for the client.
-    out: VecDeque<logs_response::What>,
-    over: bool,
+    outgoing: VecDeque<logs_response::What>,
+    is_finished: bool,
 }
 
 impl NodeLogs {
@@ -83,27 +85,27 @@ impl NodeLogs {
         is_only_node: bool,
     ) -> NodeLogs {
         NodeLogs {
-            asked: maybe_done(question(api, user, node, &request)),
+            connecting: maybe_done(request_logs(api, user, node, &request)),
             api: api.clone(),
             user,
             node,
             first_rank,
-            want: request,
-            alone: is_only_node,
-            answer: None,
-            copies: None,
+            request,
+            is_only_node,
+            agent_stream: None,
+            replicas: None,
             evacuated: None,
-            told: false,
-            out: VecDeque::new(),
-            over: false,
+            has_reported_outage: false,
+            outgoing: VecDeque::new(),
+            is_finished: false,
         }
     }
 
     /// The stream of this node's log messages.
-    pub(crate) fn stream(self) -> Answers<LogsResponse> {
+    pub(crate) fn into_stream(self) -> ResponseStream<LogsResponse> {
         Box::pin(stream::unfold(Some(self), |reader| async move {
             let mut reader = reader?;
-            match reader.next().await {
+            match reader.next_message().await {
                 Ok(Some(message)) => Some((Ok(LogsResponse { what: Some(message) }), Some(reader))),
                 Ok(None) => None,
                 Err(refusal) => Some((Err(refusal.into()), None)),
@@ -111,31 +113,31 @@ impl NodeLogs {
         }))
     }
 
-    async fn next(&mut self) -> Result<Option<logs_response::What>, Refusal> {
+    async fn next_message(&mut self) -> Result<Option<logs_response::What>, Refusal> {
         loop {
-            if let Some(message) = self.out.pop_front() {
+            if let Some(message) = self.outgoing.pop_front() {
                 return Ok(Some(message));
             }
-            if self.over {
+            if self.is_finished {
                 return Ok(None);
             }
             if let Some(logs) = &mut self.evacuated {
                 match logs.next().await? {
-                    Some(message) => self.take(message)?,
-                    None => self.over = true,
+                    Some(message) => self.handle_agent_message(message)?,
+                    None => self.is_finished = true,
                 }
                 continue;
             }
-            if self.copies.is_some() {
-                self.next_copy().await;
+            if self.replicas.is_some() {
+                self.queue_next_replica_chunk().await;
                 continue;
             }
-            let Some(agent_stream) = &mut self.answer else {
-                self.open().await?;
+            let Some(agent_stream) = &mut self.agent_stream else {
+                self.finish_connecting().await?;
                 continue;
             };
             let received = unless_node_lost(&self.api, self.node, agent_stream.next());
-            match received.await.unwrap_or_else(|| Err(gone(&self.api, self.node))) {
+            match received.await.unwrap_or_else(|| Err(node_gone_status(&self.api, self.node))) {
                 Ok(Some(What::Error(error))) => match agent_error(&error) {
                     refusal if refusal.is_unavailable() => {
                         self.on_node_unreachable(refusal).await?
@@ -143,10 +145,10 @@ impl NodeLogs {
                     refusal => self.abandon(refusal)?,
                 },
                 Ok(Some(message)) => {
-                    self.told = false;
-                    self.take(message)?;
+                    self.has_reported_outage = false;
+                    self.handle_agent_message(message)?;
                 }
-                Ok(None) => self.over = true,
+                Ok(None) => self.is_finished = true,
                 Err(status) => {
                     let problem =
                         format!("the stream from the agent was interrupted: {}", status.message());
@@ -157,11 +159,11 @@ impl NodeLogs {
     }
 
     /// Waits for the agent's response stream.
-    async fn open(&mut self) -> Result<(), Refusal> {
-        Pin::new(&mut self.asked).await;
-        match Pin::new(&mut self.asked).take_output() {
+    async fn finish_connecting(&mut self) -> Result<(), Refusal> {
+        Pin::new(&mut self.connecting).await;
+        match Pin::new(&mut self.connecting).take_output() {
             Some(Ok(agent_stream)) => {
-                self.answer = Some(agent_stream);
+                self.agent_stream = Some(agent_stream);
                 Ok(())
             }
             Some(Err(error)) => self.on_node_unreachable(error.into()).await,
@@ -171,59 +173,59 @@ impl NodeLogs {
 
     /// Handles a failed or interrupted request: switches to copies, retries later, or gives up.
     async fn on_node_unreachable(&mut self, refusal: Refusal) -> Result<(), Refusal> {
-        self.answer = None;
-        self.switch_to_replicas().await;
-        if self.has_copies() {
+        self.agent_stream = None;
+        self.switch_to_copies_if_node_gone().await;
+        if self.can_serve_without_node() {
             return Ok(());
         }
         // If this is the only node, fail the call: the client retries at its offsets. Otherwise
         // retry here, but only while following an attempt that is still running.
-        if self.alone || !self.want.follow || !self.may_write_more() {
+        if self.is_only_node || !self.request.follow || !self.may_write_more() {
             return self.abandon(refusal);
         }
-        if !std::mem::replace(&mut self.told, true) {
+        if !std::mem::replace(&mut self.has_reported_outage, true) {
             self.report_gap(refusal.message());
         }
-        let retry = question(&self.api, self.user, self.node, &self.want);
-        self.asked = maybe_done(sleep(AGAIN).then(|()| retry).boxed());
+        let retry = request_logs(&self.api, self.user, self.node, &self.request);
+        self.connecting = maybe_done(sleep(RETRY_DELAY).then(|()| retry).boxed());
         Ok(())
     }
 
     /// If the node is lost or removed, switches to its evacuated logs, or else to its replicas.
-    pub(crate) async fn switch_to_replicas(&mut self) {
-        if !is_away(&self.api, self.node) {
+    pub(crate) async fn switch_to_copies_if_node_gone(&mut self) {
+        if !is_lost_or_removed(&self.api, self.node) {
             return;
         }
         self.evacuated =
-            EvacuatedLogs::open(&self.api, self.node, self.first_rank, &self.want).await;
+            EvacuatedLogs::open(&self.api, self.node, self.first_rank, &self.request).await;
         // The prepare log has no replicas.
-        if self.evacuated.is_none() && !self.want.prepare {
-            self.find_replicas().await;
+        if self.evacuated.is_none() && !self.request.prepare {
+            self.open_replicas().await;
         }
-        if !self.has_copies() && self.is_removed() {
-            self.end_with(REMOVED_NO_COPY);
+        if !self.can_serve_without_node() && self.is_node_removed() {
+            self.end_streams_as_incomplete(REMOVED_NO_COPY);
         }
     }
 
-    fn is_removed(&self) -> bool {
+    fn is_node_removed(&self) -> bool {
         let (_, state) = self.api.raft.state();
         is_removed(&state, self.node)
     }
 
-    async fn find_replicas(&mut self) {
-        let assignment = self.want.assignment.unwrap_or_default();
+    async fn open_replicas(&mut self) {
+        let assignment = self.request.assignment.unwrap_or_default();
         let attempt = AttemptNumber(assignment.attempt);
         let mut reader =
             ReplicaReader::new(JobId(assignment.job_id), assignment.task_index, attempt);
         // A replica of any one stream is enough.
-        for source in self.want.sources.iter().take(COPIES_TRIED_MAX) {
+        for source in self.request.sources.iter().take(REPLICA_PROBES_MAX) {
             let rank = self.first_rank.saturating_add(source.local_rank);
             let stream = source.stream();
             let offset = source.offset;
             if reader.read(&self.api, rank, stream, offset).await.is_some()
                 || reader.is_complete(&self.api, rank, stream, offset).await
             {
-                self.copies = Some(reader);
+                self.replicas = Some(reader);
                 return;
             }
         }
@@ -231,37 +233,37 @@ impl NodeLogs {
 
     /// Whether the response no longer depends on the node: it comes from copies, or is already
     /// complete.
-    pub(crate) fn has_copies(&self) -> bool {
-        self.copies.is_some() || self.evacuated.is_some() || self.over
+    pub(crate) fn can_serve_without_node(&self) -> bool {
+        self.replicas.is_some() || self.evacuated.is_some() || self.is_finished
     }
 
     /// Queues the next chunk of the first unfinished stream from its replica, or the end of that
     /// stream.
-    async fn next_copy(&mut self) {
-        let (middle_gap_reason, end_gap_reason) = if self.is_removed() {
-            (REMOVED_NOT_COPIED, REMOVED_REPLICA)
+    async fn queue_next_replica_chunk(&mut self) {
+        let (middle_gap_reason, end_gap_reason) = if self.is_node_removed() {
+            (REMOVED_MIDDLE_GAP, REMOVED_END_GAP)
         } else {
-            (NOT_COPIED, MACHINE_GONE)
+            (UNREACHABLE_MIDDLE_GAP, UNREACHABLE_END_GAP)
         };
-        let Some(reader) = &mut self.copies else { return };
-        let Some(source) = self.want.sources.first_mut() else {
-            self.over = true;
+        let Some(reader) = &mut self.replicas else { return };
+        let Some(source) = self.request.sources.first_mut() else {
+            self.is_finished = true;
             return;
         };
         let stream = source.stream;
         let offset = source.offset;
         let rank = self.first_rank.saturating_add(source.local_rank);
-        let chunk_read = match self.want.tail_lines {
+        let chunk_read = match self.request.tail_lines {
             0 => reader.read(&self.api, rank, source.stream(), offset).await,
             lines => {
-                let tail = reader.read_end(&self.api, rank, source.stream(), offset).await;
+                let tail = reader.read_tail(&self.api, rank, source.stream(), offset).await;
                 tail.map(|(start_offset, mut bytes)| {
-                    let skipped_len = last_lines_at(&bytes, lines);
+                    let skipped_len = last_lines_offset(&bytes, lines);
                     (start_offset + skipped_len as u64, bytes.split_off(skipped_len).into())
                 })
             }
         };
-        let is_tail = self.want.tail_lines > 0;
+        let is_tail = self.request.tail_lines > 0;
         let gap = |offset, len, reason: &str| {
             let reason = reason.to_string();
             logs_response::What::Gap(v1::LogGap { rank, stream, offset, len, reason })
@@ -269,12 +271,12 @@ impl NodeLogs {
         match chunk_read {
             Some((chunk_offset, data)) if !data.is_empty() => {
                 if chunk_offset > offset && !is_tail {
-                    self.out.push_back(gap(offset, chunk_offset - offset, middle_gap_reason));
+                    self.outgoing.push_back(gap(offset, chunk_offset - offset, middle_gap_reason));
                 }
                 source.offset = chunk_offset + data.len() as u64;
                 let chunk =
                     v1::LogChunk { rank, stream, offset: chunk_offset, data, written_wall_ms: 0 };
-                self.out.push_back(logs_response::What::Chunk(chunk));
+                self.outgoing.push_back(logs_response::What::Chunk(chunk));
                 if !is_tail {
                     return;
                 }
@@ -284,16 +286,16 @@ impl NodeLogs {
         let offset = source.offset;
         let is_complete = reader.is_complete(&self.api, rank, source.stream(), offset).await;
         if !is_complete {
-            self.out.push_back(gap(offset, 0, end_gap_reason));
+            self.outgoing.push_back(gap(offset, 0, end_gap_reason));
         }
         let end = v1::LogEnd { rank, stream, offset, complete: is_complete };
-        self.out.push_back(logs_response::What::End(end));
-        self.want.sources.remove(0);
+        self.outgoing.push_back(logs_response::What::End(end));
+        self.request.sources.remove(0);
     }
 
     /// Whether the attempt still has its allocation, and so can write more logs.
     fn may_write_more(&self) -> bool {
-        let assignment = self.want.assignment.unwrap_or_default();
+        let assignment = self.request.assignment.unwrap_or_default();
         let (_, state) = self.api.raft.state();
         state.allocations.get(AllocationId(assignment.allocation_id)).is_some()
     }
@@ -301,18 +303,18 @@ impl NodeLogs {
     /// Gives up on this node. Fails the call if it is the only node, and otherwise ends its
     /// streams.
     fn abandon(&mut self, refusal: Refusal) -> Result<(), Refusal> {
-        if self.alone {
+        if self.is_only_node {
             return Err(refusal);
         }
-        self.end_with(refusal.message());
+        self.end_streams_as_incomplete(refusal.message());
         Ok(())
     }
 
     /// Reports a gap with `reason` for all streams, and ends them.
-    fn end_with(&mut self, reason: &str) {
-        self.over = true;
+    fn end_streams_as_incomplete(&mut self, reason: &str) {
+        self.is_finished = true;
         self.report_gap(reason);
-        let ends = self.want.sources.iter().map(|source| {
+        let ends = self.request.sources.iter().map(|source| {
             logs_response::What::End(v1::LogEnd {
                 rank: self.first_rank.saturating_add(source.local_rank),
                 stream: source.stream,
@@ -320,12 +322,12 @@ impl NodeLogs {
                 complete: false,
             })
         });
-        self.out.extend(ends);
+        self.outgoing.extend(ends);
     }
 
     /// Queues a gap of unknown length (0) for each unfinished stream.
     fn report_gap(&mut self, reason: &str) {
-        let gaps = self.want.sources.iter().map(|source| {
+        let gaps = self.request.sources.iter().map(|source| {
             logs_response::What::Gap(v1::LogGap {
                 rank: self.first_rank.saturating_add(source.local_rank),
                 stream: source.stream,
@@ -334,11 +336,11 @@ impl NodeLogs {
                 reason: reason.to_string(),
             })
         });
-        self.out.extend(gaps);
+        self.outgoing.extend(gaps);
     }
 
     /// Queues a message of the agent for the client, and updates its stream's offset in `request`.
-    fn take(&mut self, message: What) -> Result<(), Refusal> {
+    fn handle_agent_message(&mut self, message: What) -> Result<(), Refusal> {
         let global_rank = |local_rank: u32| self.first_rank.saturating_add(local_rank);
         let (source_key, next_offset, response) = match message {
             What::Log(log) => {
@@ -399,30 +401,32 @@ impl NodeLogs {
         };
         match next_offset {
             Some(next_offset) => {
-                for source in self.want.sources.iter_mut().filter(|source| is_same_source(source)) {
+                for source in
+                    self.request.sources.iter_mut().filter(|source| is_same_source(source))
+                {
                     source.offset = next_offset;
                 }
             }
-            None => self.want.sources.retain(|source| !is_same_source(source)),
+            None => self.request.sources.retain(|source| !is_same_source(source)),
         }
-        self.out.push_back(response);
+        self.outgoing.push_back(response);
         Ok(())
     }
 }
 
 /// Sends a log request to a node. Fails if the node is lost or removed before it responds.
-fn question(
+fn request_logs(
     api: &Api,
     user: Option<PrincipalId>,
     node: NodeId,
     request: &LogWant,
-) -> BoxFuture<'static, Result<Answer, AskError>> {
+) -> BoxFuture<'static, Result<AgentResponse, AgentRequestError>> {
     let api = api.clone();
     let request = request.clone();
     async move {
-        let sending = ask(&api, node, user, member_data::What::Log(request));
+        let sending = call_agent(&api, node, user, member_data::What::Log(request));
         let result = unless_node_lost(&api, node, sending).await;
-        result.unwrap_or_else(|| Err(AskError::not_in_touch(&api, node)))
+        result.unwrap_or_else(|| Err(AgentRequestError::not_connected(&api, node)))
     }
     .boxed()
 }
@@ -438,25 +442,25 @@ async fn unless_node_lost<T>(
     loop {
         tokio::select! {
             output = &mut future => return Some(output),
-            () = sleep(LOOK) => if is_away(api, node) { return None },
+            () = sleep(NODE_LOSS_POLL_INTERVAL) => if is_lost_or_removed(api, node) { return None },
         }
     }
 }
 
-fn gone(api: &Api, node: NodeId) -> Status {
-    Status::unavailable(AskError::not_in_touch(api, node).to_string())
+fn node_gone_status(api: &Api, node: NodeId) -> Status {
+    Status::unavailable(AgentRequestError::not_connected(api, node).to_string())
 }
 
 /// Waits until any of the nodes responds. The others may respond later.
 ///
 /// # Errors
 /// If all requests fail, returns the error of the first node.
-pub(crate) async fn first_answer(readers: &mut [NodeLogs]) -> Result<(), Refusal> {
+pub(crate) async fn wait_for_any_node(readers: &mut [NodeLogs]) -> Result<(), Refusal> {
     let all_failed = poll_fn(|cx| {
         let mut is_any_pending = false;
         for reader in readers.iter_mut() {
-            let is_done = Pin::new(&mut reader.asked).poll(cx).is_ready();
-            match Pin::new(&mut reader.asked).output_mut() {
+            let is_done = Pin::new(&mut reader.connecting).poll(cx).is_ready();
+            match Pin::new(&mut reader.connecting).output_mut() {
                 Some(Ok(_)) => return Poll::Ready(false),
                 Some(Err(_)) | None => is_any_pending |= !is_done,
             }
@@ -468,10 +472,15 @@ pub(crate) async fn first_answer(readers: &mut [NodeLogs]) -> Result<(), Refusal
         return Ok(());
     }
     let first_result = readers.iter_mut().find_map(|reader| {
-        Some((Pin::new(&mut reader.asked).take_output()?, is_away(&reader.api, reader.node)))
+        Some((
+            Pin::new(&mut reader.connecting).take_output()?,
+            is_lost_or_removed(&reader.api, reader.node),
+        ))
     });
     match first_result {
-        Some((Err(error @ AskError::NotInTouch { .. }), is_node_gone)) if is_node_gone => {
+        Some((Err(error @ AgentRequestError::NotConnected { .. }), is_node_gone))
+            if is_node_gone =>
+        {
             Err(Refusal::unavailable(format!(
                 "{error}, and no coordinator has a replica of these logs"
             )))

@@ -16,7 +16,7 @@ impl Api {
     ) -> Result<Option<String>, Refusal> {
         let view = self.local_view(caller)?;
         let default = view.state.workspaces.find(DEFAULT_WORKSPACE);
-        if default.is_some_and(|id| view.has(Role::User, id)) {
+        if default.is_some_and(|id| view.has_role(Role::User, id)) {
             return Ok(None);
         }
         // Use a fresh view: with stale roles, the job could go to a workspace that the user did not
@@ -38,6 +38,6 @@ impl Api {
 }
 
 /// The fix to suggest for an unknown workspace. `None` if the user can submit to all workspaces.
-pub(super) fn fix(view: &View) -> Option<String> {
-    (!view.has_everywhere(Role::User)).then(|| access::choose_workspace(&view.grants()))
+pub(super) fn unknown_workspace_fix(view: &View) -> Option<String> {
+    (!view.has_cluster_role(Role::User)).then(|| access::choose_workspace(&view.grants()))
 }

@@ -3,7 +3,7 @@
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
-use crate::api::jobs::position;
+use crate::api::jobs::task_position;
 use crate::api::shared::read::View;
 use crate::api::shared::refusal::Refusal;
 use crate::limits::INPUT_TASKS_MAX;
@@ -18,7 +18,7 @@ use yard_common::spec::{JobFields, JobSpec};
 use yard_common::state::JobState;
 use yard_core::command::{Actor, Reply, Role};
 use yard_core::job::CodeRef;
-use yard_core::state::{Job, Made};
+use yard_core::state::{Job, RequestOutcome};
 use yard_proto::convert;
 
 /// Whether a job file is submitted as a new job or as a replacement.
@@ -48,14 +48,17 @@ impl Api {
             return Ok(None);
         }
         // Use a fresh view: in a stale one, a name could resolve to an older job.
-        let (view, submitted_id) = self.submitter(self.view(caller, None).await?, submission)?;
+        let (view, submitted_id) =
+            self.owner_view_and_job_id(self.view(caller, None).await?, submission)?;
         let workspace = view.workspace(spec.workspace.as_str())?;
         let encoded_manifest = match code {
-            Some(code) => self.packs.list((view.user, code.tree)).await?,
+            Some(code) => {
+                self.code_bundles.touch_and_read_list((view.user, code.manifest_sha256)).await?
+            }
             None => None,
         };
         let uploaded = match encoded_manifest {
-            Some(encoded) => self.manifest(encoded).await?,
+            Some(encoded) => self.parse_manifest(encoded).await?,
             None => Default::default(),
         };
         let mut fields: JobFields = (**spec).clone();
@@ -65,10 +68,10 @@ impl Api {
             let is_uploaded =
                 uploaded.entries().iter().any(|entry| entry.path == first_component.as_bytes());
             if input.job.is_some() || !is_uploaded {
-                let binder = Binder {
+                let binder = InputBinder {
                     view: &view,
                     workspace,
-                    before: submitted_id,
+                    submitted_id,
                     field: format!("inputs.{id}"),
                 };
                 binder.bind(input, &mut fields.after)?;
@@ -80,7 +83,7 @@ impl Api {
     /// The view of the job's owner, and the job's id if it already has one. Inputs may refer only
     /// to jobs with lower ids, so a retried request binds the same jobs as at first, and never its
     /// own job.
-    fn submitter(
+    fn owner_view_and_job_id(
         &self,
         view: View,
         submission: Submission<'_>,
@@ -94,9 +97,11 @@ impl Api {
                 let request_id = convert::request_id(request_id).ok();
                 let previous =
                     request_id.and_then(|id| view.state.dedup.get(Actor::User(view.user), id));
-                let id = match previous.map(|response| &response.made) {
-                    Some(Made::Job(id) | Made::Other(_, Reply::Job(id))) => Some(*id),
-                    Some(Made::Other(..)) | None => None,
+                let id = match previous.map(|response| &response.outcome) {
+                    Some(RequestOutcome::Job(id) | RequestOutcome::Other(_, Reply::Job(id))) => {
+                        Some(*id)
+                    }
+                    Some(RequestOutcome::Other(..)) | None => None,
                 };
                 Ok((view, id))
             }
@@ -105,16 +110,16 @@ impl Api {
 }
 
 /// Binds one input.
-struct Binder<'a> {
+struct InputBinder<'a> {
     view: &'a View,
     workspace: WorkspaceId,
     /// The id of the submitted job, if it already has one. Only older jobs can be producers.
-    before: Option<JobId>,
+    submitted_id: Option<JobId>,
     /// The input's field name, for errors.
     field: String,
 }
 
-impl Binder<'_> {
+impl InputBinder<'_> {
     /// Replaces the job reference in `input` with an id, and adds that job to the dependencies.
     fn bind(&self, input: &mut Input, dependencies: &mut After) -> Result<(), Refusal> {
         let Some((producer, path)) = input.producer() else {
@@ -130,12 +135,12 @@ impl Binder<'_> {
         if input.cache {
             return Err(self.invalid("a job's output is always copied to the node; remove cache"));
         }
-        let (id, job) = self.find(&producer)?;
+        let (id, job) = self.find_producer(&producer)?;
         if matches!(producer.job, ProducerJob::Name(_))
             && producer.task.is_none()
             && !producer.is_best
         {
-            self.check_not_partial(id, job)?;
+            self.check_not_partial_rerun(id, job)?;
         }
         if producer.is_best && job.search.is_none() {
             return Err(
@@ -143,7 +148,7 @@ impl Binder<'_> {
             );
         }
         let (output_name, _) = output_and_path(path);
-        self.check(id, job, producer.task, output_name)?;
+        self.check_output(id, job, producer.task, output_name)?;
         if dependencies.each.contains(&id) {
             let problem = format!("job {id} is in after.each, and an input needs the whole job");
             return Err(self.invalid(&format!("{problem}; move it to after.ok")));
@@ -165,9 +170,9 @@ impl Binder<'_> {
 
     /// Resolves the producing job. A name means the owner's newest job with that name, or else the
     /// newest of any user.
-    fn find(&self, producer: &Producer) -> Result<(JobId, &Job), Refusal> {
+    fn find_producer(&self, producer: &Producer) -> Result<(JobId, &Job), Refusal> {
         let View { state, user, .. } = self.view;
-        let is_older = |id: JobId| self.before.is_none_or(|submitted_id| id < submitted_id);
+        let is_older = |id: JobId| self.submitted_id.is_none_or(|submitted_id| id < submitted_id);
         let older_jobs = || state.jobs.iter().filter(|(id, _)| is_older(*id));
         let resolved = match &producer.job {
             ProducerJob::Id(id) => {
@@ -181,7 +186,7 @@ impl Binder<'_> {
                     .and_then(|index| own_jobs.get(index).copied())
             }
             ProducerJob::Name(name) => older_jobs()
-                .filter(|(_, job)| job.workspace == self.workspace && *job.plan.name == **name)
+                .filter(|(_, job)| job.workspace == self.workspace && *job.compiled.name == **name)
                 .max_by_key(|(id, job)| (job.owner == *user, *id)),
         };
         resolved.filter(|(_, job)| job.workspace == self.workspace).ok_or_else(|| {
@@ -192,17 +197,17 @@ impl Binder<'_> {
 
     /// Refuses a name whose newest job appears to rerun only some tasks of the previous job with
     /// that name: the input would silently lack the other tasks.
-    fn check_not_partial(&self, id: JobId, job: &Job) -> Result<(), Refusal> {
+    fn check_not_partial_rerun(&self, id: JobId, job: &Job) -> Result<(), Refusal> {
         let earlier_with_same_name = self.view.state.jobs.iter().filter(|(other_id, other)| {
             *other_id < id
                 && (other.owner, other.workspace) == (job.owner, job.workspace)
-                && other.plan.name == job.plan.name
+                && other.compiled.name == job.compiled.name
         });
         let count = job.tasks.range().len;
-        let name = &job.plan.name;
+        let name = &job.compiled.name;
         match earlier_with_same_name.last() {
             Some((earlier_id, other))
-                if job.plan.array.is_some()
+                if job.compiled.array.is_some()
                     && other.state != JobState::Succeeded
                     && other.tasks.range().len > count =>
             {
@@ -217,15 +222,21 @@ impl Binder<'_> {
     }
 
     /// Checks that the owner may read the output, and that the job will have it.
-    fn check(&self, id: JobId, job: &Job, task: Option<u32>, name: &str) -> Result<(), Refusal> {
-        if !self.view.owns_or_is(job, Role::Operator) {
+    fn check_output(
+        &self,
+        id: JobId,
+        job: &Job,
+        task: Option<u32>,
+        name: &str,
+    ) -> Result<(), Refusal> {
+        if !self.view.owns_job_or_has_role(job, Role::Operator) {
             let message = format!(
                 "{}: only the owner of job {id} and operators may read its outputs",
                 self.field
             );
             return Err(Refusal::new(Code::PermissionDenied, ErrorCode::NotAllowed, message));
         }
-        if let Some(task) = task.filter(|_| position(job, task, 0).is_err()) {
+        if let Some(task) = task.filter(|_| task_position(job, task, 0).is_err()) {
             return Err(self.invalid(&format!("job {id} has no task {task}")));
         }
         if task.is_none() && job.tasks.range().len > INPUT_TASKS_MAX {

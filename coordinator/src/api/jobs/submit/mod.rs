@@ -13,7 +13,7 @@ pub(super) mod vm_paths;
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
-use crate::api::code::code_ref;
+use crate::api::code::code_ref_from_proto;
 use crate::api::secrets;
 use crate::api::shared::read::View;
 use crate::api::shared::refusal::Refusal;
@@ -33,17 +33,19 @@ use yard_common::spec::run::InheritEnv;
 use yard_common::spec::storage::Output;
 use yard_common::spec::{Draft, Features, JobSpec};
 use yard_convert::ToProto;
-use yard_core::command::{Actor, Command, Envelope, JobCommand, Rejection, Reply, Role, Submit};
-use yard_core::compile::{Context, compile};
+use yard_core::command::{
+    Actor, Command, Envelope, JobCommand, JobSubmission, Rejection, Reply, Role,
+};
+use yard_core::compile::{CompileContext, compile};
 use yard_core::feature;
 use yard_core::job::CodeRef;
 use yard_core::job::{Isolation, IsolationClass};
-use yard_core::launch::{self, Sources};
-use yard_core::state::{Job, Made, State};
+use yard_core::launch::{self, DataSources};
+use yard_core::state::{Job, RequestOutcome, State};
 use yard_proto::v1::{SpecFormat, SubmitRequest, SubmitResponse, Warning};
 use yard_proto::{convert, v1};
 use yard_runtime::digest::Hash;
-use yard_scheduler::{Explanation, Policy, explain};
+use yard_scheduler::{Explanation, SchedulerInputs, explain};
 
 /// The maximum length of a job file's name in messages.
 const FILE_NAME_BYTES_MAX: usize = 4_096;
@@ -55,18 +57,18 @@ struct ParsedJob {
     draft: Draft,
     spec: JobSpec,
     /// The spec as canonical JSON.
-    canonical: Box<str>,
+    canonical_json: Box<str>,
     /// The uploaded code of the job.
     code: Option<CodeRef>,
     /// The hash of the file that lists the job's Python packages. `None` if there is no such file,
     /// or this coordinator lacks the code.
-    packages: Option<Hash>,
+    packages_hash: Option<Hash>,
     /// Whether the job file sets `workdir` or `code`, rather than defaulting to the submission
     /// directory.
-    names_workdir: bool,
+    has_explicit_workdir: bool,
     /// Variables that refer to the submitting host, and are dropped if the job gets its pool's
     /// image.
-    env_of_machine: Vec<String>,
+    host_env_names: Vec<String>,
 }
 
 impl ParsedJob {
@@ -118,22 +120,22 @@ impl ParsedJob {
             return Err(Refusal::invalid("inherit_env", problem));
         }
         check_outputs(&spec)?;
-        check_hidden(&spec)?;
+        check_no_hidden_placeholder(&spec)?;
         check_mount_paths(&spec)?;
         let canonical = spec.to_json().into();
         let code = request.code.as_ref().filter(|_| spec.code.is_some());
-        let code = code.map(code_ref).transpose()?;
+        let code = code.map(code_ref_from_proto).transpose()?;
         let is_host_variable = |name: &String| request.env_of_machine.contains(name);
         let host_env_names =
             spec.env.keys().map(ToString::to_string).filter(is_host_variable).collect();
         Ok(ParsedJob {
             draft,
             spec,
-            canonical,
+            canonical_json: canonical,
             code,
-            packages: None,
-            names_workdir: has_explicit_workdir,
-            env_of_machine: host_env_names,
+            packages_hash: None,
+            has_explicit_workdir,
+            host_env_names,
         })
     }
 }
@@ -145,14 +147,14 @@ impl Api {
         caller: &ApiCaller,
         request: SubmitRequest,
     ) -> Result<SubmitResponse, Refusal> {
-        let large_file_permit = self.long_file(caller, &request).await?;
+        let large_file_permit = self.acquire_large_file_permit(caller, &request).await?;
         let format = request.format();
         let dry_run = request.dry_run;
         let request_id = request.request_id.clone();
         let workspace = self.default_workspace(caller).await?;
-        let mut parsed = self.read_job(request, large_file_permit.as_ref(), workspace).await?;
-        self.bind(caller, &mut parsed, Submission::New(&request_id)).await?;
-        parsed.packages = self.packages_of(caller, &parsed).await;
+        let mut parsed = self.parse_job(request, large_file_permit.as_ref(), workspace).await?;
+        self.bind_job_inputs(caller, &mut parsed, Submission::New(&request_id)).await?;
+        parsed.packages_hash = self.packages_file_hash(caller, &parsed).await;
         let parse_warnings = match format {
             // A client that sends canonical JSON has parsed the user's file, and shown these
             // warnings.
@@ -165,10 +167,10 @@ impl Api {
             self.validate_only(caller, parsed).await?
         } else {
             let parsed_request_id = convert::request_id(&request_id)?;
-            let result = self.accept_job(caller, &request_id, &parsed).await;
+            let result = self.commit_new_job(caller, &request_id, &parsed).await;
             // For a new job, the same spec is enough to identify a retry.
             let accepts_any_job = |_: &Job, _: JobId| true;
-            self.or_first_answer(caller, parsed_request_id, &parsed, result, accepts_any_job)
+            self.recover_if_retry(caller, parsed_request_id, &parsed, result, accepts_any_job)
                 .await?
         };
         let to_proto = |yard_common::spec::Warning { field, message, fix, .. }| Warning {
@@ -181,7 +183,7 @@ impl Api {
     }
 
     /// Binds the inputs that refer to other jobs, and updates the spec in `parsed`.
-    async fn bind(
+    async fn bind_job_inputs(
         &self,
         caller: &ApiCaller,
         parsed: &mut ParsedJob,
@@ -190,7 +192,7 @@ impl Api {
         if let Some(spec) =
             self.bind_inputs(caller, (&parsed.spec, parsed.code.as_ref()), submission).await?
         {
-            parsed.canonical = spec.to_json().into();
+            parsed.canonical_json = spec.to_json().into();
             parsed.spec = spec;
         }
         Ok(())
@@ -202,33 +204,33 @@ impl Api {
         caller: &ApiCaller,
         parsed: ParsedJob,
     ) -> Result<SubmitResponse, Refusal> {
-        let (view, submit) = self.resolve_fresh(caller, &parsed).await?;
-        let response = answer_to(&view.state, view.user, &submit, &parsed);
+        let (view, submit) = self.resolve_job_with_refresh(caller, &parsed).await?;
+        let response = submit_response(&view.state, view.user, &submit, &parsed);
         let response = self.simulate_submission(view, submit, response).await?;
         let resolved_spec = parsed.draft.print_resolved(&parsed.spec);
         Ok(SubmitResponse { resolved_spec, ..response })
     }
 
     /// Commits a new job.
-    async fn accept_job(
+    async fn commit_new_job(
         &self,
         caller: &ApiCaller,
         request_id: &[u8],
         parsed: &ParsedJob,
     ) -> Result<SubmitResponse, Refusal> {
-        let (view, submit) = self.resolve_fresh(caller, parsed).await?;
-        self.hold_files(&view.state, view.user, parsed).await?;
-        if view.state.check_room_for(view.user, &submit).is_err() {
+        let (view, submit) = self.resolve_job_with_refresh(caller, parsed).await?;
+        self.ensure_job_code_stored(&view.state, view.user, parsed).await?;
+        if view.state.check_new_job_quota(view.user, &submit).is_err() {
             // The job seems to exceed a quota. Confirm that on a fresh state and refuse it here,
             // since apply would reject it only after its spec was replicated to all coordinators.
             let View { state, user, .. } = self.view(caller, None).await?;
-            let quota_check = state.check_room_for(user, &submit);
+            let quota_check = state.check_new_job_quota(user, &submit);
             quota_check.map_err(|rejection| Refusal::from_rejection(&rejection, &state))?;
         }
-        let response = answer_to(&view.state, view.user, &submit, parsed);
+        let response = submit_response(&view.state, view.user, &submit, parsed);
         let command = Command::Job(JobCommand::Submit(Box::new(submit)));
-        let outcome = self.change(caller, request_id, command).await?;
-        let job_id = job_of(&outcome.reply)?.0;
+        let outcome = self.write_as_user(caller, request_id, command).await?;
+        let job_id = submitted_job_id(&outcome.reply)?.0;
         Ok(SubmitResponse { job_id, applied_index: outcome.index.0, ..response })
     }
 
@@ -240,21 +242,23 @@ impl Api {
     ) -> Result<SubmitResponse, Refusal> {
         let submission = request.new.unwrap_or_default();
         let request_id = submission.request_id.clone();
-        let large_file_permit = self.long_file(caller, &submission).await?;
+        let large_file_permit = self.acquire_large_file_permit(caller, &submission).await?;
         let workspace = self.workspace_of_job(caller, request.job_id).await?;
-        let mut parsed = self.read_job(submission, large_file_permit.as_ref(), workspace).await?;
-        self.bind(caller, &mut parsed, Submission::Replace(request.job_id)).await?;
-        parsed.packages = self.packages_of(caller, &parsed).await;
+        let mut parsed = self.parse_job(submission, large_file_permit.as_ref(), workspace).await?;
+        self.bind_job_inputs(caller, &mut parsed, Submission::Replace(request.job_id)).await?;
+        parsed.packages_hash = self.packages_file_hash(caller, &parsed).await;
         let parsed_request_id = convert::request_id(&request_id)?;
         let job_id = request.job_id;
         let revision = request.revision;
-        let result = self.put_job(caller, &request_id, (job_id, revision), &parsed).await;
+        let result =
+            self.commit_replacement(caller, &request_id, (job_id, revision), &parsed).await;
         let is_result_of_request = |job: &Job, id: JobId| id.0 == job_id && job.revision > revision;
-        self.or_first_answer(caller, parsed_request_id, &parsed, result, is_result_of_request).await
+        self.recover_if_retry(caller, parsed_request_id, &parsed, result, is_result_of_request)
+            .await
     }
 
     /// Commits the replacement of a job, which must still be at `revision`.
-    async fn put_job(
+    async fn commit_replacement(
         &self,
         caller: &ApiCaller,
         request_id: &[u8],
@@ -263,11 +267,11 @@ impl Api {
     ) -> Result<SubmitResponse, Refusal> {
         let view = self.view(caller, None).await?;
         let (job, record) = view.job(job_id)?;
-        let submit = self.resolve(&view, record.owner, parsed)?;
-        self.hold_files(&view.state, record.owner, parsed).await?;
-        let response = answer_to(&view.state, record.owner, &submit, parsed);
-        let command = JobCommand::Replace { job, revision, new: Box::new(submit) };
-        let outcome = self.change(caller, request_id, Command::Job(command)).await?;
+        let submit = self.resolve_job(&view, record.owner, parsed)?;
+        self.ensure_job_code_stored(&view.state, record.owner, parsed).await?;
+        let response = submit_response(&view.state, record.owner, &submit, parsed);
+        let command = JobCommand::Replace { job, revision, replacement: Box::new(submit) };
+        let outcome = self.write_as_user(caller, request_id, Command::Job(command)).await?;
         Ok(SubmitResponse { job_id: job.0, applied_index: outcome.index.0, ..response })
     }
 
@@ -278,7 +282,7 @@ impl Api {
     /// name resolves differently. So a retry is distinguished from another request with the same id
     /// by the job's spec, which the state keeps. `is_result_of_request` checks whether this request
     /// could have produced the job in the state.
-    async fn or_first_answer(
+    async fn recover_if_retry(
         &self,
         caller: &ApiCaller,
         request_id: RequestId,
@@ -293,16 +297,16 @@ impl Api {
         }
         let Ok(view) = self.view(caller, None).await else { return Err(refusal) };
         let previous = view.state.dedup.get(Actor::User(view.user), request_id);
-        let id = match previous.map(|entry| &entry.made) {
-            Some(Made::Job(id) | Made::Other(_, Reply::Job(id))) => *id,
-            Some(Made::Other(..)) | None => return Err(refusal),
+        let id = match previous.map(|entry| &entry.outcome) {
+            Some(RequestOutcome::Job(id) | RequestOutcome::Other(_, Reply::Job(id))) => *id,
+            Some(RequestOutcome::Other(..)) | None => return Err(refusal),
         };
         let is_same_spec = |stored_json: &str| {
-            *stored_json == *parsed.canonical
+            *stored_json == *parsed.canonical_json
                 || image_defaults::could_derive_from(
                     stored_json,
                     &parsed.spec,
-                    &parsed.env_of_machine,
+                    &parsed.host_env_names,
                 )
         };
         let job = view
@@ -314,7 +318,7 @@ impl Api {
         Ok(SubmitResponse {
             job_id: id.0,
             canonical_spec: job.spec.to_string(),
-            prices: prices::of_job(&view.state, &job.plan, job.queue),
+            prices: prices::vm_prices(&view.state, &job.compiled, job.queue),
             applied_index: view.applied_index(),
             ..SubmitResponse::default()
         })
@@ -323,7 +327,7 @@ impl Api {
     /// For a large job file, waits for the user's permit to submit one. `None` for a small file.
     /// The permit is held until the job is committed, so that one user's large entries cannot delay
     /// others in the log.
-    async fn long_file(
+    async fn acquire_large_file_permit(
         &self,
         caller: &ApiCaller,
         request: &SubmitRequest,
@@ -332,12 +336,12 @@ impl Api {
         if bytes <= JOB_FILE_SMALL_BYTES {
             return Ok(None);
         }
-        Ok(Some(Arc::new(self.user_limits.long_file(caller.user()?, bytes).await)))
+        Ok(Some(Arc::new(self.user_limits.admit_large_job_file(caller.user()?, bytes).await)))
     }
 
     /// Parses a job file. A large one takes tens of milliseconds, so it is parsed on a blocking
     /// thread, where it cannot delay Raft or lease renewals.
-    async fn read_job(
+    async fn parse_job(
         &self,
         request: SubmitRequest,
         large_file_permit: Option<&Arc<UserPermit>>,
@@ -347,7 +351,7 @@ impl Api {
         let parse = move || ParsedJob::new(&request, &features, workspace.as_deref());
         let Some(large_file_permit) = large_file_permit else { return parse() };
         let user_permit = Arc::clone(large_file_permit);
-        let parser_permit = self.user_limits.reader().await;
+        let parser_permit = self.user_limits.acquire_parser_permit().await;
         let work = move || -> io::Result<Result<ParsedJob, Refusal>> {
             let _permits = (user_permit, parser_permit);
             Ok(parse())
@@ -363,11 +367,15 @@ impl Api {
 
     /// The hash of the file that lists a job's Python packages. The scheduler uses it to prefer
     /// nodes that have cached them.
-    async fn packages_of(&self, caller: &ApiCaller, parsed: &ParsedJob) -> Option<Hash> {
+    async fn packages_file_hash(&self, caller: &ApiCaller, parsed: &ParsedJob) -> Option<Hash> {
         let file = &parsed.spec.python.as_ref()?.file;
         let code = parsed.code.as_ref()?;
-        let encoded_manifest = self.packs.list((caller.user().ok()?, code.tree)).await.ok()??;
-        let manifest = self.manifest(encoded_manifest).await.ok()?;
+        let encoded_manifest = self
+            .code_bundles
+            .touch_and_read_list((caller.user().ok()?, code.manifest_sha256))
+            .await
+            .ok()??;
+        let manifest = self.parse_manifest(encoded_manifest).await.ok()?;
         let mut files = manifest.files();
         files.find_map(|(entry, content)| {
             (entry.path == file.as_str().as_bytes()).then_some(content.sha256)
@@ -375,7 +383,7 @@ impl Api {
     }
 
     /// Ensures that a job's code, if it has any, is replicated before the job is committed.
-    async fn hold_files(
+    async fn ensure_job_code_stored(
         &self,
         state: &State,
         owner: PrincipalId,
@@ -384,7 +392,7 @@ impl Api {
         match &parsed.code {
             // Older coordinators cannot store code, and apply rejects the job at this level.
             Some(_) if state.feature_level < feature::JOB_DATA => Ok(()),
-            Some(code) => self.hold_code(owner, code).await,
+            Some(code) => self.ensure_code_replicated(owner, code).await,
             None if parsed.spec.code.is_none() => Ok(()),
             None => {
                 let problem = "the job's code was not uploaded: upgrade yard, which uploads it; or \
@@ -396,92 +404,110 @@ impl Api {
 
     /// Like [`Api::resolve_job`]. Names rarely change, so this tries the local state first, and a
     /// fresh state only if that fails.
-    async fn resolve_fresh(
+    async fn resolve_job_with_refresh(
         &self,
         caller: &ApiCaller,
         parsed: &ParsedJob,
-    ) -> Result<(View, Submit), Refusal> {
+    ) -> Result<(View, JobSubmission), Refusal> {
         let view = self.local_view(caller)?;
-        if let Ok(submit) = self.resolve(&view, view.user, parsed) {
+        if let Ok(submit) = self.resolve_job(&view, view.user, parsed) {
             return Ok((view, submit));
         }
         let view = self.view(caller, None).await?;
-        let submit = self.resolve(&view, view.user, parsed)?;
+        let submit = self.resolve_job(&view, view.user, parsed)?;
         Ok((view, submit))
     }
 
     /// Resolves the names in a job to ids, checks its references, and compiles it for `owner`.
-    fn resolve(
+    fn resolve_job(
         &self,
         view: &View,
         owner: PrincipalId,
         parsed: &ParsedJob,
-    ) -> Result<Submit, Refusal> {
+    ) -> Result<JobSubmission, Refusal> {
         let state = &view.state;
         let spec = &parsed.spec;
-        volumes::check(spec, &self.inline_mounts)
+        volumes::check_mounts(spec, &self.inline_mounts)
             .map_err(|(field, problem)| Refusal::invalid(&field, &problem))?;
         let mut problems = ProblemCollector::default();
         let workspace = spec.workspace.as_str();
         let queue = spec.queue.as_str();
         // A user who can only view `default` did not choose it, and must name another workspace.
         let role = if parsed.draft.has("workspace") { Role::Viewer } else { Role::User };
-        let is_usable = |id: &WorkspaceId| view.has(role, *id);
+        let is_usable = |id: &WorkspaceId| view.has_role(role, *id);
         let names = state.workspaces.names().filter(|(_, id)| is_usable(id)).map(|(name, _)| name);
         let id = state.workspaces.find(workspace).filter(is_usable);
-        let workspace = problems.name("workspace", workspace, id, names);
+        let workspace = problems.record_if_unknown("workspace", workspace, id, names);
         if workspace.is_none() {
-            problems.replace_fix(default_workspace::fix(view));
+            problems.replace_last_fix(default_workspace::unknown_workspace_fix(view));
         }
         let names = state.queues.names().map(|(name, _)| name);
-        let queue: Option<QueueId> = problems.name("queue", queue, state.queues.find(queue), names);
+        let queue: Option<QueueId> =
+            problems.record_if_unknown("queue", queue, state.queues.find(queue), names);
         // `Some(None)`: the job names no pool. `None`: it names one that does not exist.
         let pool: Option<Option<PoolId>> = match &spec.pool {
             None => Some(None),
             Some(pool) => {
                 let names = state.pools.names().map(|(name, _)| name);
                 problems
-                    .name("pool", pool.as_str(), state.pools.find(pool.as_str()), names)
+                    .record_if_unknown(
+                        "pool",
+                        pool.as_str(),
+                        state.pools.find(pool.as_str()),
+                        names,
+                    )
                     .map(Some)
             }
         };
         let (Some(workspace), Some(queue), Some(pool)) = (workspace, queue, pool) else {
-            problems.check()?;
+            problems.into_result()?;
             return Err(Refusal::invalid("spec", "the workspace, queue or pool does not exist"));
         };
         let pool_image = state.default_image(pool, queue);
         let spec_with_image = image_defaults::with_image_defaults(
             spec,
             pool_image,
-            parsed.names_workdir,
-            &parsed.env_of_machine,
+            parsed.has_explicit_workdir,
+            &parsed.host_env_names,
         )?;
         let spec = spec_with_image.as_ref().unwrap_or(spec);
-        crate::api::volumes::check(state, workspace, spec)?;
-        secrets::check(state, workspace, spec)?;
+        crate::api::volumes::check_job_volumes(state, workspace, spec)?;
+        secrets::check_secrets_exist(state, workspace, spec)?;
         crate::api::services::portal::check_webhooks(state, spec)?;
         let rows = spec.array.as_ref().and_then(|array| array.rows()).unwrap_or(0);
-        let volume = |name: &str| launch::volume(state, workspace, name);
-        let sources = Sources { code: parsed.code.as_ref(), volume: &volume };
+        let volume = |name: &str| launch::workspace_volume(state, workspace, name);
+        let sources = DataSources { code: parsed.code.as_ref(), find_volume: &volume };
         let owner = state.principals.get(owner);
-        let account = owner.map_or("", |owner| owner.unix.as_deref().unwrap_or(&owner.name));
+        let account = owner.map_or("", |owner| owner.unix_login.as_deref().unwrap_or(&owner.name));
         let wall_ms = self.env.wall_ms();
-        let packages = parsed.packages;
+        let packages = parsed.packages_hash;
         let level = state.feature_level;
-        let context = Context { pool, wall_ms, rows, sources, account, packages, level };
-        let mut compiled = old_agents::avoid(state, queue, compile(spec, &context).at_level(level));
+        let context = CompileContext {
+            pool,
+            wall_ms,
+            array_rows: rows,
+            sources,
+            cache_account: account,
+            packages_sha256: packages,
+            level,
+        };
+        let mut compiled = old_agents::avoid_if_possible(
+            state,
+            queue,
+            compile(spec, &context).restricted_to_level(level),
+        );
         if !parsed.draft.names_isolation() {
             compiled.isolation.class = state.default_isolation(pool, queue);
-        } else if state.membership.is_alone() {
-            check_strict(compiled.isolation)?;
+        } else if state.membership.has_single_voter() {
+            check_strict_with_one_coordinator(compiled.isolation)?;
         }
-        Ok(Submit {
+        Ok(JobSubmission {
             workspace,
             queue,
             experiment: spec.experiment.as_ref().map(|name| name.as_str().to_string()),
-            plan: compiled,
+            compiled,
             spec: spec_with_image
-                .map_or_else(|| parsed.canonical.clone(), |spec| spec.to_json().into()),
+                .map_or_else(|| parsed.canonical_json.clone(), |spec| spec.to_json().into()),
         })
     }
 
@@ -490,22 +516,23 @@ impl Api {
     async fn simulate_submission(
         &self,
         view: View,
-        submit: Submit,
+        submit: JobSubmission,
         mut response: SubmitResponse,
     ) -> Result<SubmitResponse, Refusal> {
         let request_bits = u128::from(self.env.random()) << 64 | u128::from(self.env.random());
         let state = view.state.clone();
         let user = view.user;
         let now_ms = view.now_ms();
-        let policy = Policy { locality: self.sessions.locality(), ..Policy::default() };
+        let policy =
+            SchedulerInputs { locality: self.sessions.locality(), ..SchedulerInputs::default() };
         let Some(leader) = state.leader else { return Ok(response) };
         let envelope = Envelope {
             actor: Actor::User(user),
             leader,
             stamp: self.now(&state),
-            request: Some(RequestId::from_u128(request_bits)),
+            request_id: Some(RequestId::from_u128(request_bits)),
         };
-        let permit = self.dry_runs.enter().await?;
+        let permit = self.dry_runs.acquire().await?;
         let simulate = move || -> io::Result<Result<Option<(Explanation, State)>, Rejection>> {
             let _permit = permit;
             let mut simulated_state = Arc::unwrap_or_clone(state);
@@ -529,8 +556,8 @@ impl Api {
             )
         })?;
         let Some((explained, simulated_state)) = result? else { return Ok(response) };
-        let is_visible = |job| view.sees_job(job);
-        response.plan = Some(super::explain::message::explanation(
+        let is_visible = |job| view.can_see_job(job);
+        response.plan = Some(super::explain::message::explanation_to_proto(
             &simulated_state,
             &explained,
             now_ms,
@@ -539,7 +566,7 @@ impl Api {
         if let Some(warning) = unsatisfiable::dry_run_warning(&simulated_state, &explained) {
             // Keep only the warnings that apply regardless of the nodes on which the job runs.
             let retained_fields =
-                [GPUS, "checkpoint.dir", "workdir", "place.within", quota_warning::FIELD];
+                [GPUS_FIELD, "checkpoint.dir", "workdir", "place.within", quota_warning::FIELD];
             response.warnings.retain(|other| retained_fields.contains(&other.field.as_str()));
             response.warnings.insert(0, warning);
         }
@@ -549,7 +576,7 @@ impl Api {
 
 /// Refuses a `strict` job in a cluster with one coordinator, since any restart of that coordinator
 /// would kill the job.
-fn check_strict(isolation: Isolation) -> Result<(), Refusal> {
+fn check_strict_with_one_coordinator(isolation: Isolation) -> Result<(), Refusal> {
     if isolation.class != IsolationClass::Strict || isolation.lease_ms.is_some() {
         return Ok(());
     }
@@ -560,36 +587,41 @@ fn check_strict(isolation: Isolation) -> Result<(), Refusal> {
 }
 
 /// The response to a submission or a dry run, with all warnings, but without a job id.
-fn answer_to(
+fn submit_response(
     state: &State,
     owner: PrincipalId,
-    submit: &Submit,
+    submit: &JobSubmission,
     parsed: &ParsedJob,
 ) -> SubmitResponse {
-    let mut warnings = warnings_of(state, submit, &parsed.spec);
+    let mut warnings = spec_warnings(state, submit, &parsed.spec);
     warnings.extend(quota_warning::warning(state, owner, submit));
     warnings.extend(unsatisfiable::topology_warning(state, submit));
-    warnings.extend(vm_paths::missing_workdir(state, submit, &parsed.spec, parsed.names_workdir));
-    warnings.extend(vm_paths::ephemeral_results(state, submit, &parsed.spec));
-    let has_image = submit.plan.has_image();
-    warnings.extend(super::checkpoint_notes::outside_image_workdir(
+    warnings.extend(vm_paths::missing_workdir_warning(
+        state,
+        submit,
+        &parsed.spec,
+        parsed.has_explicit_workdir,
+    ));
+    warnings.extend(vm_paths::ephemeral_path_warnings(state, submit, &parsed.spec));
+    let has_image = submit.compiled.has_image();
+    warnings.extend(super::checkpoint_notes::image_workdir_warning(
         &parsed.spec,
         has_image,
-        parsed.names_workdir,
+        parsed.has_explicit_workdir,
     ));
     SubmitResponse {
         warnings,
         canonical_spec: submit.spec.to_string(),
-        isolation: submit.plan.isolation.class.to_proto().into(),
-        cut_off_ms: state.cut_off_ms(&submit.plan, submit.queue),
-        prices: prices::of_job(state, &submit.plan, submit.queue),
+        isolation: submit.compiled.isolation.class.to_proto().into(),
+        cut_off_ms: state.partition_survival_ms(&submit.compiled, submit.queue),
+        prices: prices::vm_prices(state, &submit.compiled, submit.queue),
         ..SubmitResponse::default()
     }
 }
 
 /// Refuses the placeholder of a hidden value, as copied from another user's job: the job would run
 /// with the placeholder as the value.
-fn check_hidden(spec: &JobSpec) -> Result<(), Refusal> {
+fn check_no_hidden_placeholder(spec: &JobSpec) -> Result<(), Refusal> {
     let is_placeholder = |name: &str| {
         spec.env.iter().any(|(key, value)| key.as_str() == name && value.as_str() == HIDDEN)
     };
@@ -648,7 +680,7 @@ fn check_outputs(spec: &JobSpec) -> Result<(), Refusal> {
 }
 
 /// The id of the job that a submission created.
-fn job_of(reply: &Reply) -> Result<JobId, Refusal> {
+fn submitted_job_id(reply: &Reply) -> Result<JobId, Refusal> {
     match reply {
         Reply::Job(job) => Ok(*job),
         other => {
@@ -662,36 +694,41 @@ fn job_of(reply: &Reply) -> Result<JobId, Refusal> {
 }
 
 /// The job field of warnings about GPUs.
-const GPUS: &str = "resources.gpus";
+const GPUS_FIELD: &str = "resources.gpus";
 
 /// Warnings about a job's spec. They do not prevent its submission.
-fn warnings_of(state: &State, submit: &Submit, spec: &JobSpec) -> Vec<Warning> {
-    let mut warnings: Vec<Warning> = unsatisfiable::warning(state, submit).into_iter().collect();
+fn spec_warnings(state: &State, submit: &JobSubmission, spec: &JobSpec) -> Vec<Warning> {
+    let mut warnings: Vec<Warning> =
+        unsatisfiable::capacity_warning(state, submit).into_iter().collect();
     warnings.extend(unsatisfiable::elastic_warning(state, submit));
     warnings.extend(unsatisfiable::alternative_warnings(state, submit, spec));
-    if spec.workdir.is_none() && spec.code.is_none() && !submit.plan.has_image() {
+    if spec.workdir.is_none() && spec.code.is_none() && !submit.compiled.has_image() {
         let message = "the job has no working directory, so its ranks start in a temporary one, \
                        which is deleted with its files after the attempt";
         let fix = "set workdir, or send submit_dir";
         let field = "workdir".into();
         warnings.push(Warning { field, message: message.into(), fix: fix.into() });
     }
-    warnings.extend(crate::api::volumes::notes(state, submit.workspace, spec));
-    warnings.extend(in_env(spec));
-    warnings.extend(super::checkpoint_notes::warnings(spec, &submit.plan));
-    let shapes = std::iter::once(&submit.plan.shape).chain(&submit.plan.any_of);
+    warnings.extend(crate::api::volumes::checkpoint_warnings(state, submit.workspace, spec));
+    warnings.extend(secret_in_env_warning(spec));
+    warnings.extend(super::checkpoint_notes::warnings(spec, &submit.compiled));
+    let shapes = std::iter::once(&submit.compiled.shape).chain(&submit.compiled.other_shapes);
     let mut groups = shapes.flat_map(|shape| &shape.groups);
     if groups.any(|group| matches!(group.gpus.count, GpuCount::Part(_))) {
         let message = "fractional GPUs are accounted, but not enforced: jobs that share a GPU can \
                        use all of it";
         let fix = "stay within your share, or request whole GPUs";
-        warnings.push(Warning { field: GPUS.into(), message: message.into(), fix: fix.into() });
+        warnings.push(Warning {
+            field: GPUS_FIELD.into(),
+            message: message.into(),
+            fix: fix.into(),
+        });
     }
     warnings
 }
 
 /// A warning if an environment variable seems to contain a secret.
-fn in_env(spec: &JobSpec) -> Option<Warning> {
+fn secret_in_env_warning(spec: &JobSpec) -> Option<Warning> {
     let names: Vec<&str> = spec.confidential().collect();
     let message = format!(
         "{}: job specs are stored in the cluster's logs and backups, and must not contain a \
@@ -711,10 +748,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_hides_a_secret_is_no_value_of_it() {
+    fn placeholder_is_refused_only_in_confidential_variables() {
         let check = |env: &str| {
             let yaml = format!("command: x\nenv: {{{env}}}");
-            check_hidden(&JobSpec::from_yaml(&yaml).unwrap())
+            check_no_hidden_placeholder(&JobSpec::from_yaml(&yaml).unwrap())
         };
         assert!(check("HF_TOKEN: '***'").is_err());
         assert!(check("HF_TOKEN: hf_1, STARS: '***'").is_ok());

@@ -2,22 +2,22 @@
 
 use yard_common::id::QueueId;
 use yard_convert::ToProto;
-use yard_core::job::JobPlan;
+use yard_core::job::CompiledJob;
 use yard_core::state::State;
 use yard_proto::v1;
 use yard_scheduler::{CandidateShape, candidate_shapes};
 
 /// An entry for each shape that a managed pool may order for the job.
-pub(super) fn of_job(state: &State, compiled: &JobPlan, queue: QueueId) -> Vec<v1::VmPrice> {
+pub(super) fn vm_prices(state: &State, compiled: &CompiledJob, queue: QueueId) -> Vec<v1::VmPrice> {
     let Some(queue) = state.queues.get(queue) else { return Vec::new() };
     let to_price = |CandidateShape { pool, choice, has_fallback, machines_max }| v1::VmPrice {
         pool: state.pools[pool].name.to_string(),
         shape: choice.name.to_string(),
-        capacity: state.capacity_of(pool).to_proto().into(),
-        price_micros: choice.price_micros,
+        capacity: state.purchase_option_of_pool(pool).to_proto().into(),
+        price_micros: choice.hourly_price_micros,
         fallback: has_fallback,
         fallback_price_micros: choice.fallback_price_micros.filter(|_| has_fallback),
         vms_max: machines_max,
     };
-    candidate_shapes(state, compiled, &queue.set.pools).into_iter().map(to_price).collect()
+    candidate_shapes(state, compiled, &queue.settings.pools).into_iter().map(to_price).collect()
 }

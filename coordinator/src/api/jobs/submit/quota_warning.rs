@@ -1,9 +1,9 @@
 //! Warns about a job that exceeds a quota even if no other job runs.
 
 use yard_common::id::PrincipalId;
-use yard_core::command::Submit;
-use yard_core::job::{RequestedAmount, Shape};
-use yard_core::state::{Holding, Payers, State};
+use yard_core::command::JobSubmission;
+use yard_core::job::{RequestedAmount, TaskShape};
+use yard_core::state::{QuotaSubjects, QuotaUsage, State};
 use yard_present::view::constraint;
 use yard_proto::v1;
 
@@ -12,31 +12,36 @@ pub(super) const FIELD: &str = "quota";
 
 /// A warning if each of the job's alternative shapes exceeds a quota on its own, even at its
 /// smallest size.
-pub(super) fn warning(state: &State, owner: PrincipalId, submit: &Submit) -> Option<v1::Warning> {
-    let payers = Payers { queue: submit.queue, workspace: submit.workspace, owner };
-    let quotas_without_usage = state.holdings.emptied();
-    let excess_of = |shape: &Shape| quotas_without_usage.excess(&payers, &minimum(shape));
-    let excess_of_first_choice = excess_of(&submit.plan.shape)?;
-    if submit.plan.any_of.iter().any(|shape| excess_of(shape).is_none()) {
+pub(super) fn warning(
+    state: &State,
+    owner: PrincipalId,
+    submit: &JobSubmission,
+) -> Option<v1::Warning> {
+    let payers = QuotaSubjects { queue: submit.queue, workspace: submit.workspace, owner };
+    let quotas_without_usage = state.holdings.without_usage();
+    let excess_of =
+        |shape: &TaskShape| quotas_without_usage.first_excess(&payers, &minimum_resources(shape));
+    let excess_of_first_choice = excess_of(&submit.compiled.shape)?;
+    if submit.compiled.other_shapes.iter().any(|shape| excess_of(shape).is_none()) {
         return None;
     }
     let (message, fix) = constraint::exceeds_whole_quota(&v1::LimitPassed {
-        scope: Some(yard_convert::limit_scope(state, excess_of_first_choice.scope)),
-        what: excess_of_first_choice.what.into(),
+        scope: Some(yard_convert::quota_scope_to_proto(state, excess_of_first_choice.scope)),
+        what: excess_of_first_choice.resource.into(),
         limit: excess_of_first_choice.limit,
         held: 0,
-        asked: excess_of_first_choice.asked,
+        asked: excess_of_first_choice.requested,
     });
     Some(v1::Warning { field: FIELD.into(), message, fix })
 }
 
 /// The minimum resources of one task. Default amounts depend on the node, and count as 0.
-fn minimum(shape: &Shape) -> Holding {
+fn minimum_resources(shape: &TaskShape) -> QuotaUsage {
     let explicit_or_zero = |amount: RequestedAmount| match amount {
         RequestedAmount::Exactly(amount) => amount,
         RequestedAmount::Auto => 0,
     };
-    let mut total = Holding { tasks: 1, ..Holding::default() };
+    let mut total = QuotaUsage { tasks: 1, ..QuotaUsage::default() };
     for group in &shape.groups {
         let add_for_all_nodes = |sum: &mut u64, per_node: u64| {
             *sum = sum.saturating_add(per_node.saturating_mul(group.nodes_min.into()));

@@ -20,7 +20,7 @@ pub(crate) struct ProblemCollector {
 impl ProblemCollector {
     /// Returns `resolved`, the result of looking up `name`. If it is `None`, records a problem that
     /// suggests the most similar of `existing_names`.
-    pub(crate) fn name<'a, T>(
+    pub(crate) fn record_if_unknown<'a, T>(
         &mut self,
         field: &str,
         name: &str,
@@ -43,14 +43,14 @@ impl ProblemCollector {
     }
 
     /// Replaces the fix of the last problem, if a better one is given.
-    pub(crate) fn replace_fix(&mut self, fix: Option<String>) {
+    pub(crate) fn replace_last_fix(&mut self, fix: Option<String>) {
         if let Some((problem, fix)) = self.problems.last_mut().zip(fix) {
             problem.fix = fix;
         }
     }
 
     /// Fails with all recorded problems, if there are any.
-    pub(crate) fn check(self) -> Result<(), Refusal> {
+    pub(crate) fn into_result(self) -> Result<(), Refusal> {
         let Some(first) = self.problems.first() else { return Ok(()) };
         let message = format!("cannot submit the job: unknown {} {}", first.field, first.value);
         let refused = Refused::new(Code::NotFound, ErrorCode::NotFound, message);

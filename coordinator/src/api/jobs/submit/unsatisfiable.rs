@@ -1,7 +1,7 @@
 //! Detects jobs that neither the current nodes nor those of managed pools could ever run.
 //! [`yard_present`] has the text of most warnings.
 
-use crate::api::jobs::explain::{message, pool_waits::pool_waits};
+use crate::api::jobs::explain::{message, pool_waits::pool_waits_to_proto};
 use std::collections::BTreeMap;
 use yard_common::gpu::GpuCount;
 use yard_common::id::PoolId;
@@ -9,16 +9,17 @@ use yard_common::spec::JobSpec;
 use yard_common::spec::gang::Resources;
 use yard_common::state::NodeState;
 use yard_common::{Amounts, PendingReason};
-use yard_core::command::Submit;
+use yard_core::command::JobSubmission;
 use yard_core::fit::{self, Demand, Unfit};
-use yard_core::job::{Group, RequestedAmount, Shape};
+use yard_core::job::{Group, RequestedAmount, TaskShape};
 use yard_core::state::{Node, Queue, State};
 use yard_present::text;
 use yard_present::view::pool_wait;
 use yard_present::view::unsatisfiable::{from_explanation, too_few_nodes};
 use yard_proto::v1::Warning;
 use yard_scheduler::{
-    Constraint, Explanation, GroupNumbers, Incapable, PoolWait, WaitCause, could_provide,
+    Constraint, Explanation, GroupNodeCounts, IncapableNodes, PoolWait, WaitCause,
+    check_pools_can_provide,
 };
 
 /// A warning if the scheduler found a job unsatisfiable in a dry run. `state` includes that job.
@@ -28,80 +29,89 @@ pub(super) fn dry_run_warning(state: &State, explained: &Explanation) -> Option<
         return None;
     }
     if let Some(Constraint::Machines(waits)) = explained.constraints.first() {
-        return pool_wait::warning(&pool_waits(state, waits));
+        return pool_wait::warning(&pool_waits_to_proto(state, waits));
     }
-    if state.jobs[job].plan.shape.place.spot == Some(true) {
+    if state.jobs[job].compiled.shape.selector.spot == Some(true) {
         // `capacity_warning` already reports this cause.
         return None;
     }
     let missing_capabilities =
         explained.constraints.iter().find_map(|constraint| match constraint {
-            Constraint::Incapable(incapable_sets) => {
+            Constraint::MissingCapabilities(incapable_sets) => {
                 Some(message::incapable_text(state, incapable_sets))
             }
             _ => None,
         });
-    let explanation = message::explanation(state, explained, state.now_ms(), &|_| false);
+    let explanation = message::explanation_to_proto(state, explained, state.now_ms(), &|_| false);
     Some(from_explanation(&explanation, missing_capabilities))
 }
 
 /// A warning if the only pools that could run the job have exhausted their budget.
-fn budget_warning(state: &State, queue: &Queue, submit: &Submit) -> Option<Warning> {
+fn budget_warning(state: &State, queue: &Queue, submit: &JobSubmission) -> Option<Warning> {
     if state.spending.budgets.is_empty() {
         return None;
     }
-    let shape = &submit.plan.shape;
+    let shape = &submit.compiled.shape;
     let exhausted_budget = |pool: PoolId| state.exhausted_budget(pool, Some(submit.workspace));
     let pools = state.pools.iter().map(|(id, _)| id);
     let (over_budget, within_budget): (Vec<PoolId>, Vec<PoolId>) = pools
-        .filter(|pool| fit::may_use_pool(shape, &queue.set.pools, *pool))
+        .filter(|pool| fit::may_use_pool(shape, &queue.settings.pools, *pool))
         .partition(|pool| exhausted_budget(*pool).is_some());
-    let suitable =
-        over_budget.into_iter().find(|pool| could_provide(state, shape, &[*pool]).is_ok())?;
+    let suitable = over_budget
+        .into_iter()
+        .find(|pool| check_pools_can_provide(state, shape, &[*pool]).is_ok())?;
     let mut restricted = queue.clone();
-    restricted.set.pools = within_budget;
+    restricted.settings.pools = within_budget;
     // An empty list would allow all pools, so it must not be passed on.
-    let has_other_nodes = !restricted.set.pools.is_empty()
-        && (short_group(state, &restricted, shape).is_none()
-            || could_provide(state, shape, &restricted.set.pools).is_ok());
+    let has_other_nodes = !restricted.settings.pools.is_empty()
+        && (find_group_with_too_few_nodes(state, &restricted, shape).is_none()
+            || check_pools_can_provide(state, shape, &restricted.settings.pools).is_ok());
     if has_other_nodes {
         return None;
     }
     let wait =
         PoolWait { pool: suitable, cause: WaitCause::OverBudget(exhausted_budget(suitable)?) };
-    pool_wait::warning(&pool_waits(state, &[wait]))
+    pool_wait::warning(&pool_waits_to_proto(state, &[wait]))
 }
 
 /// A warning if too few nodes match each of the job's shapes. Does not run the scheduler.
-pub(super) fn warning(state: &State, submit: &Submit) -> Option<Warning> {
+pub(super) fn capacity_warning(state: &State, submit: &JobSubmission) -> Option<Warning> {
     let queue = state.queues.get(submit.queue)?;
     if let Some(warning) = budget_warning(state, queue, submit) {
         return Some(warning);
     }
-    let shape = &submit.plan.shape;
-    let (group, fitting_nodes) = short_group(state, queue, shape)?;
-    if submit.plan.any_of.iter().any(|alternative| short_group(state, queue, alternative).is_none())
+    let shape = &submit.compiled.shape;
+    let (group, fitting_nodes) = find_group_with_too_few_nodes(state, queue, shape)?;
+    if submit
+        .compiled
+        .other_shapes
+        .iter()
+        .any(|alternative| find_group_with_too_few_nodes(state, queue, alternative).is_none())
     {
         return None;
     }
-    let waits = could_provide(state, shape, &queue.set.pools).err()?;
-    if let Some(warning) = pool_wait::warning(&pool_waits(state, &waits)) {
+    let waits = check_pools_can_provide(state, shape, &queue.settings.pools).err()?;
+    if let Some(warning) = pool_wait::warning(&pool_waits_to_proto(state, &waits)) {
         return Some(warning);
     }
-    if shape.place.spot == Some(true) {
+    if shape.selector.spot == Some(true) {
         let message = "the job will stay queued: it requires spot VMs, and its pools have none";
         let fix = "leave out spot, or ask an operator to run yard pool create --spot";
         return Some(Warning { field: "spot".into(), message: message.into(), fix: fix.into() });
     }
     let all_nodes = || state.nodes.iter().map(|(_, node)| node);
     let current_nodes = || all_nodes().filter(|node| node.state != NodeState::Removed);
-    let allowed_nodes =
-        || current_nodes().filter(|node| matches(state.allows(shape, &queue.set.pools, node)));
-    let largest_amounts = allowed_nodes().map(|node| node.facts.amounts).reduce(|a, b| Amounts {
-        cpu_milli: a.cpu_milli.max(b.cpu_milli),
-        memory_bytes: a.memory_bytes.max(b.memory_bytes),
-        disk_bytes: a.disk_bytes.max(b.disk_bytes),
-    });
+    let allowed_nodes = || {
+        current_nodes().filter(|node| {
+            could_ever_pass(state.check_node_allowed(shape, &queue.settings.pools, node))
+        })
+    };
+    let largest_amounts =
+        allowed_nodes().map(|node| node.inventory.amounts).reduce(|a, b| Amounts {
+            cpu_milli: a.cpu_milli.max(b.cpu_milli),
+            memory_bytes: a.memory_bytes.max(b.memory_bytes),
+            disk_bytes: a.disk_bytes.max(b.disk_bytes),
+        });
     // Default amounts depend on the pool.
     let pool: Option<PoolId> = allowed_nodes().map(|node| node.pool).next().or(shape.pool);
     let pool = pool.and_then(|pool| state.pools.get(pool));
@@ -114,38 +124,44 @@ pub(super) fn warning(state: &State, submit: &Submit) -> Option<Warning> {
     if group.cpus == RequestedAmount::Auto && group.gpus.count != GpuCount::None {
         amounts.cpu_milli = 0;
     }
-    let numbers = GroupNumbers {
+    let numbers = GroupNodeCounts {
         name: group.name.clone(),
-        wanted: group.nodes_min,
+        nodes_needed: group.nodes_min,
         amounts,
         gpus: group.gpus.count,
-        nodes: count(current_nodes()),
-        ever: fitting_nodes,
-        free: 0,
-        unfit: BTreeMap::new(),
+        nodes_total: saturating_count(current_nodes()),
+        nodes_capable: fitting_nodes,
+        nodes_free: 0,
+        unfit_counts: BTreeMap::new(),
         most_free: None,
         most_free_gpus: 0,
-        together: None,
-        with_gpus: count(current_nodes().filter(|node| !node.facts.devices.is_empty())),
+        nodes_free_in_one_domain: None,
+        nodes_with_gpus: saturating_count(
+            current_nodes().filter(|node| !node.inventory.devices.is_empty()),
+        ),
     };
     let incapable = incapable_node(state, queue, shape, group);
     let missing =
         incapable.as_ref().map(|incapable_set| message::missing_capability(state, incapable_set));
-    let numbers = message::group_numbers(&numbers);
+    let numbers = message::group_numbers_to_proto(&numbers);
     Some(too_few_nodes(&numbers, largest_amounts.as_ref().map(Into::into), missing.as_ref()))
 }
 
 /// Warnings about the alternatives of a job with `any_of` that can never run, or that request no
 /// resources.
-pub(super) fn alternative_warnings(state: &State, submit: &Submit, spec: &JobSpec) -> Vec<Warning> {
+pub(super) fn alternative_warnings(
+    state: &State,
+    submit: &JobSubmission,
+    spec: &JobSpec,
+) -> Vec<Warning> {
     let Some(queue) = state.queues.get(submit.queue).filter(|_| !spec.any_of.is_empty()) else {
         return Vec::new();
     };
     let warning = |message, fix: &str| Warning { field: "any_of".into(), message, fix: fix.into() };
-    let shapes = submit.plan.alternatives().enumerate();
+    let shapes = submit.compiled.alternatives().enumerate();
     let impossible = shapes.filter_map(|(position, shape)| {
-        let (group, fitting_nodes) = short_group(state, queue, shape)?;
-        could_provide(state, shape, &queue.set.pools).err()?;
+        let (group, fitting_nodes) = find_group_with_too_few_nodes(state, queue, shape)?;
+        check_pools_can_provide(state, shape, &queue.settings.pools).err()?;
         let choice = match position {
             0 => "the first choice".into(),
             _ => format!("entry {position} of any_of"),
@@ -168,20 +184,20 @@ pub(super) fn alternative_warnings(state: &State, submit: &Submit, spec: &JobSpe
 
 /// A warning for an elastic job that only managed pools can run, since they order only its minimum
 /// size.
-pub(super) fn elastic_warning(state: &State, submit: &Submit) -> Option<Warning> {
-    let shape = &submit.plan.shape;
+pub(super) fn elastic_warning(state: &State, submit: &JobSubmission) -> Option<Warning> {
+    let shape = &submit.compiled.shape;
     let queue = state.queues.get(submit.queue)?;
     let is_elastic = shape.groups.iter().any(|group| group.nodes_max > group.nodes_min);
     let needs_managed_pool = is_elastic
-        && short_group(state, queue, shape).is_some()
-        && could_provide(state, shape, &queue.set.pools).is_ok();
+        && find_group_with_too_few_nodes(state, queue, shape).is_some()
+        && check_pools_can_provide(state, shape, &queue.settings.pools).is_ok();
     if !needs_managed_pool {
         return None;
     }
     let message = format!(
         "a managed pool orders VMs only for the job's minimum of {}; the job grows only onto \
          nodes that are idle",
-        submit.plan.running_nodes_min()
+        submit.compiled.running_nodes_min()
     );
     let fix = "raise the minimum, or ask an operator to run yard pool scale".into();
     Some(Warning { field: "nodes".into(), message, fix })
@@ -189,49 +205,60 @@ pub(super) fn elastic_warning(state: &State, submit: &Submit) -> Option<Warning>
 
 /// The first group of a shape that too few nodes could ever run, and the number of those nodes.
 /// Counting stops at the group's minimum, so this is cheap for jobs that fit.
-pub(crate) fn short_group<'a>(
+pub(crate) fn find_group_with_too_few_nodes<'a>(
     state: &State,
     queue: &Queue,
-    shape: &'a Shape,
+    shape: &'a TaskShape,
 ) -> Option<(&'a Group, u32)> {
     shape.groups.iter().find_map(|group| {
         let fits = |node: &Node| -> Result<(), Unfit> {
-            state.allows(shape, &queue.set.pools, node)?;
+            state.check_node_allowed(shape, &queue.settings.pools, node)?;
             let pool = state.pools.get(node.pool).ok_or(Unfit::Pool)?;
-            fit::ever(&Demand::of(shape, group, pool), None, node)
+            fit::check_fits_when_empty(&Demand::for_group(shape, group, pool), None, node)
         };
-        let matching = state.nodes.iter().filter(|(_, node)| matches(fits(node)));
+        let matching = state.nodes.iter().filter(|(_, node)| could_ever_pass(fits(node)));
         let fitting_nodes =
-            count(matching.take(usize::try_from(group.nodes_min).unwrap_or(usize::MAX)));
+            saturating_count(matching.take(usize::try_from(group.nodes_min).unwrap_or(usize::MAX)));
         (fitting_nodes < group.nodes_min).then_some((group, fitting_nodes))
     })
 }
 
 /// Whether a node passes a check, or fails it only temporarily.
-fn matches(check: Result<(), Unfit>) -> bool {
-    !check.is_err_and(Unfit::is_for_ever)
+fn could_ever_pass(check: Result<(), Unfit>) -> bool {
+    !check.is_err_and(Unfit::is_permanent)
 }
 
-fn count(items: impl Iterator) -> u32 {
+fn saturating_count(items: impl Iterator) -> u32 {
     u32::try_from(items.count()).unwrap_or(u32::MAX)
 }
 
 /// A node that is large enough for a group, but lacks a capability.
-fn incapable_node(state: &State, queue: &Queue, shape: &Shape, group: &Group) -> Option<Incapable> {
+fn incapable_node(
+    state: &State,
+    queue: &Queue,
+    shape: &TaskShape,
+    group: &Group,
+) -> Option<IncapableNodes> {
     state.nodes.iter().find_map(|(id, node)| {
-        let is_incapable = state.allows(shape, &queue.set.pools, node) == Err(Unfit::Incapable);
+        let is_incapable =
+            state.check_node_allowed(shape, &queue.settings.pools, node) == Err(Unfit::Incapable);
         let pool = state.pools.get(node.pool).filter(|_| is_incapable)?;
-        fit::ever(&Demand::of(shape, group, pool), None, node).ok()?;
-        let mut required_capabilities = shape.place.needs.iter().flatten();
-        let (name, cause) =
-            required_capabilities.find_map(|name| Some((name, node.facts.incapacity(name)?)))?;
-        Some(Incapable { name: name.clone(), why: cause, nodes: vec![id], is_everywhere: false })
+        fit::check_fits_when_empty(&Demand::for_group(shape, group, pool), None, node).ok()?;
+        let mut required_capabilities = shape.selector.required_capabilities.iter().flatten();
+        let (name, cause) = required_capabilities
+            .find_map(|name| Some((name, node.inventory.missing_capability_reason(name)?)))?;
+        Some(IncapableNodes {
+            capability: name.clone(),
+            reason: cause,
+            nodes: vec![id],
+            is_everywhere: false,
+        })
     })
 }
 
 /// A warning if `place.within` cannot be met, or `place.prefer` would have no effect.
-pub(super) fn topology_warning(state: &State, submit: &Submit) -> Option<Warning> {
-    let shape = &submit.plan.shape;
+pub(super) fn topology_warning(state: &State, submit: &JobSubmission) -> Option<Warning> {
+    let shape = &submit.compiled.shape;
     let largest_domain_size = |label: &str| {
         let mut sizes: BTreeMap<&str, u32> = BTreeMap::new();
         for value in state.nodes.iter().filter_map(|(_, node)| fit::label_of(node, label)) {
@@ -240,7 +267,7 @@ pub(super) fn topology_warning(state: &State, submit: &Submit) -> Option<Warning
         sizes.into_values().max().unwrap_or(0)
     };
     let fix = || "see the topology levels with yard scheduler show".into();
-    let within_warning = shape.place.within.as_ref().and_then(|label| {
+    let within_warning = shape.selector.required_topology_level.as_ref().and_then(|label| {
         let required = shape.groups.iter().map(|group| group.nodes_min).max()?;
         let message = match largest_domain_size(label) {
             0 => format!("no node has the label {label}"),
@@ -252,7 +279,11 @@ pub(super) fn topology_warning(state: &State, submit: &Submit) -> Option<Warning
         Some(Warning { field: "place.within".into(), message, fix: fix() })
     });
     within_warning.or_else(|| {
-        let label = shape.place.prefer.as_ref().filter(|label| largest_domain_size(label) == 0)?;
+        let label = shape
+            .selector
+            .preferred_topology_level
+            .as_ref()
+            .filter(|label| largest_domain_size(label) == 0)?;
         let message = format!("no node has the label {label}, so the preference has no effect");
         Some(Warning { field: "place.prefer".into(), message, fix: fix() })
     })

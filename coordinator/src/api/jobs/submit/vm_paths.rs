@@ -4,19 +4,19 @@ use std::path::Path;
 use yard_common::id::PoolId;
 use yard_common::spec::JobSpec;
 use yard_common::spec::storage::Output;
-use yard_core::command::Submit;
+use yard_core::command::JobSubmission;
 use yard_core::provision::ManagedPool;
 use yard_core::state::{Pool, State};
 use yard_proto::v1::Warning;
 
 /// The provider driver whose machines are processes on one host, and share its file system.
-const LOCAL: &str = "local";
+const LOCAL_DRIVER: &str = "local";
 
 /// A warning if VMs will lack the working directory. If the user chose it (`is_explicit`), the VM
 /// image or the pool's setup is assumed to provide it, unless it is in a home directory.
-pub(super) fn missing_workdir(
+pub(super) fn missing_workdir_warning(
     state: &State,
-    submit: &Submit,
+    submit: &JobSubmission,
     spec: &JobSpec,
     is_explicit: bool,
 ) -> Option<Warning> {
@@ -25,12 +25,12 @@ pub(super) fn missing_workdir(
     let is_provided = !is_below("/")
         || ["/", "/tmp"].contains(&workdir)
         || is_explicit && !is_below("/home") && !is_below("/root")
-        || submit.plan.has_image()
+        || submit.compiled.has_image()
         || spec.mounts.iter().any(|mount| mount.covers(workdir));
     if is_provided {
         return None;
     }
-    let pool = pool_without(state, submit, workdir)?;
+    let pool = pool_with_path_on_vm_disk(state, submit, workdir)?;
     let message = format!(
         "the working directory {workdir} will not exist on the VMs of pool {}, and the job would \
          fail there",
@@ -41,7 +41,11 @@ pub(super) fn missing_workdir(
 }
 
 /// A warning for each absolute path at which the job saves results on a VM's own disk.
-pub(super) fn ephemeral_results(state: &State, submit: &Submit, spec: &JobSpec) -> Vec<Warning> {
+pub(super) fn ephemeral_path_warnings(
+    state: &State,
+    submit: &JobSubmission,
+    spec: &JobSpec,
+) -> Vec<Warning> {
     let outputs = spec.outputs.0.iter().filter_map(|(name, output)| match output {
         Output::Path(path) | Output::Under { under: path, .. } => {
             Some((format!("outputs.{name}"), path.as_str()))
@@ -57,7 +61,7 @@ pub(super) fn ephemeral_results(state: &State, submit: &Submit, spec: &JobSpec) 
         if !path.starts_with('/') || spec.mounts.iter().any(|mount| mount.covers(path)) {
             return None;
         }
-        let pool = &pool_without(state, submit, path)?.name;
+        let pool = &pool_with_path_on_vm_disk(state, submit, path)?.name;
         let message = format!(
             "{path} is not on a volume, so files written there are deleted with the VMs of pool \
              {pool}"
@@ -72,10 +76,15 @@ pub(super) fn ephemeral_results(state: &State, submit: &Submit, spec: &JobSpec) 
 }
 
 /// A pool of VMs in which the job may run, and which neither mounts nor requires `path`.
-fn pool_without<'a>(state: &'a State, submit: &Submit, path: &str) -> Option<&'a Pool> {
-    let queue_pools = &state.queues.get(submit.queue)?.set.pools;
+fn pool_with_path_on_vm_disk<'a>(
+    state: &'a State,
+    submit: &JobSubmission,
+    path: &str,
+) -> Option<&'a Pool> {
+    let queue_pools = &state.queues.get(submit.queue)?.settings.pools;
     state.managed_pools.iter().find_map(|(id, _)| {
-        let mut shapes = std::iter::once(&submit.plan.shape).chain(&submit.plan.any_of);
+        let mut shapes =
+            std::iter::once(&submit.compiled.shape).chain(&submit.compiled.other_shapes);
         let may_run = (queue_pools.is_empty() || queue_pools.contains(id))
             && shapes.any(|shape| shape.pool.is_none_or(|job_pool| job_pool == *id));
         state.pools.get(*id).filter(|_| may_run && is_on_vm_disk(state, *id, path))
@@ -88,18 +97,20 @@ pub(crate) fn is_on_vm_disk(state: &State, id: PoolId, path: &str) -> bool {
     let Some((pool, managed)) = state.pools.get(id).zip(state.managed_pools.get(&id)) else {
         return false;
     };
-    let volumes = pool.set.mounts.iter().flatten().map(|mount| &mount.path);
-    let mut shared_paths = volumes.chain(pool.set.needs.iter().flatten());
-    !is_local(state, managed)
+    let volumes = pool.settings.volumes.iter().flatten().map(|mount| &mount.path);
+    let mut shared_paths = volumes.chain(pool.settings.required_mounts.iter().flatten());
+    !uses_local_driver(state, managed)
         && !shared_paths.any(|directory| Path::new(path).starts_with(&**directory))
 }
 
 /// Whether a pool uses the local driver. Until an instance of its provider has connected, only the
 /// service's name indicates the driver.
-fn is_local(state: &State, pool: &ManagedPool) -> bool {
+fn uses_local_driver(state: &State, pool: &ManagedPool) -> bool {
     let provider = pool.settings.provider;
-    match state.services.get(&provider).and_then(|service| service.active.as_ref()) {
-        Some(instance) => *instance.driver == *LOCAL,
-        None => state.principals.get(provider).is_some_and(|service| *service.name == *LOCAL),
+    match state.services.get(&provider).and_then(|service| service.active_instance.as_ref()) {
+        Some(instance) => *instance.driver == *LOCAL_DRIVER,
+        None => {
+            state.principals.get(provider).is_some_and(|service| *service.name == *LOCAL_DRIVER)
+        }
     }
 }

@@ -5,64 +5,68 @@ use super::*;
 use std::fmt;
 
 /// A small storage directory with acknowledged data in every file.
-struct Small {
+struct Fixture {
     disk: MemoryDisk,
-    seen: Seen,
+    log_contents: LogContents,
     promises: Vec<PromiseRecord>,
 }
 
 /// The state in the fixture's snapshot.
-const SNAPSHOT: [u8; 300] = [5; 300];
+const SNAPSHOT_STATE: [u8; 300] = [5; 300];
 
-impl Small {
-    async fn new() -> Small {
+impl Fixture {
+    async fn new() -> Fixture {
         let disk = MemoryDisk::default();
-        let store = open(&disk).await.unwrap();
-        Step::Vote { term: 1 }.run(&store.log).await.unwrap();
+        let store = open_store(&disk).await.unwrap();
+        Operation::Vote { term: 1 }.run(&store.log).await.unwrap();
         for index in 1..20 {
-            append(&store.log, vec![entry(1, index)]).await.unwrap();
+            append_durably(&store.log, vec![entry(1, index)]).await.unwrap();
         }
         for node in 3..5 {
             let record = PromiseRecord { node: NodeId(node), lease: LeaseId(4) };
             store.promises.persist(vec![record]).await.unwrap();
         }
-        write_snapshot(&store.snapshots, 2, &SNAPSHOT);
-        store.reserve.make(3_000).unwrap();
-        let log_contents = seen(&store.log).await;
-        let promises = store.promises.all();
-        close(store).await;
+        write_snapshot(&store.snapshots, 2, &SNAPSHOT_STATE);
+        store.reserve.create_if_missing(3_000).unwrap();
+        let log_contents = read_contents(&store.log).await;
+        let promises = store.promises.records();
+        close_store(store).await;
         let segment_count = disk.names().iter().filter(|name| name.starts_with("log-")).count();
         assert!(segment_count >= 3, "{:?}", disk.names());
-        Small { disk, seen: log_contents, promises }
+        Fixture { disk, log_contents, promises }
     }
 
-    fn last_log(&self) -> String {
+    fn last_segment_name(&self) -> String {
         self.disk.names().into_iter().rfind(|name| name.starts_with("log-")).unwrap()
     }
 
     /// Opens a copy of the directory in which one file has these bytes, and returns whether the
     /// store rejects it. If the store opens, asserts that all acknowledged data is intact.
-    async fn is_refused(&self, name: &str, bytes: &[u8], case: impl fmt::Display) -> bool {
+    async fn is_damage_rejected(&self, name: &str, bytes: &[u8], case: impl fmt::Display) -> bool {
         let disk = self.disk.copy();
         disk.write(name, bytes);
-        let store = match open(&disk).await {
+        let store = match open_store(&disk).await {
             Ok(store) => store,
             Err(error) => {
-                assert!(error.is_of_content(), "{name}: {case}: {error}");
+                assert!(error.is_data_directory_unusable(), "{name}: {case}: {error}");
                 assert_eq!(disk.read(name).as_deref(), Some(bytes), "{name}: {case}: changed");
                 return true;
             }
         };
-        assert_eq!(seen(&store.log).await, self.seen, "{name}: {case}");
-        assert_eq!(store.promises.all(), self.promises, "{name}: {case}");
-        assert_eq!(store.snapshots.found().unwrap().read().unwrap(), SNAPSHOT, "{name}: {case}");
+        assert_eq!(read_contents(&store.log).await, self.log_contents, "{name}: {case}");
+        assert_eq!(store.promises.records(), self.promises, "{name}: {case}");
+        assert_eq!(
+            store.snapshots.latest_at_open().unwrap().read().unwrap(),
+            SNAPSHOT_STATE,
+            "{name}: {case}"
+        );
         // The recovered store accepts a write, which survives reopening.
         let next_entry = entry(2, 20);
-        append(&store.log, vec![next_entry.clone()]).await.unwrap();
-        close(store).await;
-        let reopened_store = open(&disk).await.unwrap();
+        append_durably(&store.log, vec![next_entry.clone()]).await.unwrap();
+        close_store(store).await;
+        let reopened_store = open_store(&disk).await.unwrap();
         assert_eq!(
-            seen(&reopened_store.log).await.entries.last(),
+            read_contents(&reopened_store.log).await.entries.last(),
             Some(&next_entry),
             "{name}: {case}"
         );
@@ -71,18 +75,18 @@ impl Small {
 }
 
 /// The length of a file without its trailing zeros.
-fn used(bytes: &[u8]) -> usize {
+fn len_without_trailing_zeros(bytes: &[u8]) -> usize {
     bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last_offset| last_offset + 1)
 }
 
 #[tokio::test]
-async fn a_byte_that_is_flipped_zeroed_or_set_is_refused_or_harmless() {
-    let fixture = Small::new().await;
+async fn corrupted_byte_is_rejected_or_harmless() {
+    let fixture = Fixture::new().await;
     let mut rejected_count = 0;
     let mut harmless_count = 0;
     for name in fixture.disk.names() {
         let bytes = fixture.disk.read(&name).unwrap();
-        let used_len = used(&bytes);
+        let used_len = len_without_trailing_zeros(&bytes);
         // The zeros after the last frame all behave alike, so a sample of them is enough.
         for offset in 0..bytes.len().min(used_len + 64) {
             let old_byte = bytes[offset];
@@ -91,7 +95,7 @@ async fn a_byte_that_is_flipped_zeroed_or_set_is_refused_or_harmless() {
                 let mut damaged_bytes = bytes.clone();
                 damaged_bytes[offset] = new_byte;
                 let case = format!("{old_byte:#x} at {offset} is {new_byte:#x}");
-                let is_rejected = fixture.is_refused(&name, &damaged_bytes, case).await;
+                let is_rejected = fixture.is_damage_rejected(&name, &damaged_bytes, case).await;
                 let count = if is_rejected { &mut rejected_count } else { &mut harmless_count };
                 *count += u64::from(new_byte != old_byte);
                 let is_flip_in_frame = new_byte == flipped_byte && offset < used_len;
@@ -107,15 +111,15 @@ async fn a_byte_that_is_flipped_zeroed_or_set_is_refused_or_harmless() {
 }
 
 #[tokio::test]
-async fn a_file_that_is_cut_anywhere_is_refused_or_harmless() {
-    let fixture = Small::new().await;
+async fn truncated_file_is_rejected_or_harmless() {
+    let fixture = Fixture::new().await;
     let mut rejected_count = 0;
     for name in fixture.disk.names() {
         let bytes = fixture.disk.read(&name).unwrap();
-        let used_len = used(&bytes);
+        let used_len = len_without_trailing_zeros(&bytes);
         for len in (0..bytes.len()).filter(|len| *len < used_len + 600) {
             let is_rejected =
-                fixture.is_refused(&name, &bytes[..len], format!("cut at {len}")).await;
+                fixture.is_damage_rejected(&name, &bytes[..len], format!("cut at {len}")).await;
             assert!(is_rejected || len >= used_len || name == "reserve", "{name}: cut at {len}");
             rejected_count += u64::from(is_rejected);
         }
@@ -124,25 +128,25 @@ async fn a_file_that_is_cut_anywhere_is_refused_or_harmless() {
 }
 
 #[tokio::test]
-async fn a_sector_that_was_never_written_is_dropped_only_at_the_end() {
-    let fixture = Small::new().await;
-    let last_segment_name = fixture.last_log();
+async fn zeroed_sector_drops_entries_only_at_the_end_of_the_log() {
+    let fixture = Fixture::new().await;
+    let last_segment_name = fixture.last_segment_name();
     let mut total_lost_count = 0;
     for name in fixture.disk.names() {
         let bytes = fixture.disk.read(&name).unwrap();
         // Zero from every offset to the end of its sector, because a frame can start anywhere in a
         // sector.
-        for offset in 0..used(&bytes) {
+        for offset in 0..len_without_trailing_zeros(&bytes) {
             let mut damaged_bytes = bytes.clone();
             let sector_end = damaged_bytes.len().min((offset / 512 + 1) * 512);
             damaged_bytes[offset..sector_end].fill(0);
             let disk = fixture.disk.copy();
             disk.write(&name, &damaged_bytes);
-            let Ok(store) = open(&disk).await else { continue };
+            let Ok(store) = open_store(&disk).await else { continue };
             // A crash before the sector was written looks the same, so the store cannot detect this
             // damage. That is acceptable only at the end of the log.
-            let recovered_contents = seen(&store.log).await;
-            let acked_entries = &fixture.seen.entries;
+            let recovered_contents = read_contents(&store.log).await;
+            let acked_entries = &fixture.log_contents.entries;
             let lost_count = acked_entries.len() - recovered_contents.entries.len();
             assert_eq!(
                 recovered_contents.entries[..],
@@ -160,8 +164,8 @@ async fn a_sector_that_was_never_written_is_dropped_only_at_the_end() {
 }
 
 #[tokio::test]
-async fn a_missing_file_is_refused() {
-    let fixture = Small::new().await;
+async fn missing_file_is_rejected() {
+    let fixture = Fixture::new().await;
     for name in fixture.disk.names() {
         let damaged_disk = fixture.disk.copy();
         damaged_disk.remove(&name);
@@ -170,67 +174,71 @@ async fn a_missing_file_is_refused() {
         if name == "reserve" || name.starts_with("snapshot") {
             continue;
         }
-        let error =
-            open(&damaged_disk).await.err().unwrap_or_else(|| panic!("opened without {name}"));
-        assert!(error.is_of_content(), "{name}: {error}");
+        let error = open_store(&damaged_disk)
+            .await
+            .err()
+            .unwrap_or_else(|| panic!("opened without {name}"));
+        assert!(error.is_data_directory_unusable(), "{name}: {error}");
         assert_eq!(damaged_disk.names(), remaining_names, "nothing was changed");
     }
 }
 
 #[tokio::test]
-async fn a_snapshot_that_the_log_relies_on_is_missed() {
+async fn missing_snapshot_is_rejected_if_the_log_was_purged() {
     let disk = MemoryDisk::default();
     let path = Path::new("data");
-    let store = Store::open(&env(&disk), path, identity()).await.unwrap();
-    append(&store.log, (1..9).map(|index| entry(1, index)).collect()).await.unwrap();
+    let store = Store::open(&test_env(&disk), path, test_identity()).await.unwrap();
+    append_durably(&store.log, (1..9).map(|index| entry(1, index)).collect()).await.unwrap();
     write_snapshot(&store.snapshots, 5, b"five");
     store.log.purge(position(1, 5)).await.unwrap();
-    append(&store.log, vec![entry(1, 9)]).await.unwrap();
-    close(store).await;
+    append_durably(&store.log, vec![entry(1, 9)]).await.unwrap();
+    close_store(store).await;
     let name = disk.names().into_iter().find(|name| name.starts_with("snapshot")).unwrap();
-    assert!(Store::open(&env(&disk.copy()), path, identity()).await.is_ok());
+    assert!(Store::open(&test_env(&disk.copy()), path, test_identity()).await.is_ok());
     disk.remove(&name);
-    let error = Store::open(&env(&disk), path, identity()).await.err().unwrap();
+    let error = Store::open(&test_env(&disk), path, test_identity()).await.err().unwrap();
     assert!(matches!(error, StorageError::Missing { .. }), "{error}");
 }
 
 #[tokio::test]
-async fn files_of_others_are_refused() {
-    let fixture = Small::new().await;
-    let store = open(&fixture.disk).await.unwrap();
-    assert!(matches!(open(&fixture.disk).await.err(), Some(StorageError::Locked)));
-    close(store).await;
+async fn locked_directory_and_files_of_another_identity_are_rejected() {
+    let fixture = Fixture::new().await;
+    let store = open_store(&fixture.disk).await.unwrap();
+    assert!(matches!(open_store(&fixture.disk).await.err(), Some(StorageError::Locked)));
+    close_store(store).await;
     let other_identities = [
-        Identity { member: MemberId(2), ..identity() },
-        Identity { incarnation: Incarnation(2), ..identity() },
-        Identity { cluster: ClusterId::from_u128(8), ..identity() },
+        Identity { member: MemberId(2), ..test_identity() },
+        Identity { incarnation: Incarnation(2), ..test_identity() },
+        Identity { cluster: ClusterId::from_u128(8), ..test_identity() },
     ];
     for other_identity in other_identities {
         let foreign_disk = MemoryDisk::default();
         let path = Path::new("data");
         let foreign_store =
-            Store::open_with(&env(&foreign_disk), path, other_identity, SIZES).await.unwrap();
-        write_snapshot(&foreign_store.snapshots, 2, &SNAPSHOT);
-        close(foreign_store).await;
+            Store::open_with_sizes(&test_env(&foreign_disk), path, other_identity, SMALL_SEGMENTS)
+                .await
+                .unwrap();
+        write_snapshot(&foreign_store.snapshots, 2, &SNAPSHOT_STATE);
+        close_store(foreign_store).await;
         for name in foreign_disk.names() {
             let mixed_disk = fixture.disk.copy();
             mixed_disk.write(&name, &foreign_disk.read(&name).unwrap());
-            let error = open(&mixed_disk).await.err().unwrap();
-            assert!(matches!(error, StorageError::OtherIdentity { .. }), "{name}: {error}");
-            assert!(error.is_of_content());
+            let error = open_store(&mixed_disk).await.err().unwrap();
+            assert!(matches!(error, StorageError::IdentityMismatch { .. }), "{name}: {error}");
+            assert!(error.is_data_directory_unusable());
         }
     }
 }
 
 #[tokio::test]
-async fn an_old_file_among_new_ones_is_refused() {
-    let fixture = Small::new().await;
+async fn stale_segment_among_current_ones_is_rejected() {
+    let fixture = Fixture::new().await;
     let stale_disk = fixture.disk.copy();
-    let store = open(&fixture.disk).await.unwrap();
+    let store = open_store(&fixture.disk).await.unwrap();
     for index in 20..40 {
-        append(&store.log, vec![entry(1, index)]).await.unwrap();
+        append_durably(&store.log, vec![entry(1, index)]).await.unwrap();
     }
-    close(store).await;
+    close_store(store).await;
     for name in stale_disk.names().into_iter().filter(|name| name.starts_with("log-")) {
         let stale_bytes = stale_disk.read(&name).unwrap();
         if fixture.disk.read(&name).unwrap() == stale_bytes {
@@ -238,6 +246,6 @@ async fn an_old_file_among_new_ones_is_refused() {
         }
         let mixed_disk = fixture.disk.copy();
         mixed_disk.write(&name, &stale_bytes);
-        assert!(open(&mixed_disk).await.is_err(), "a stale {name} was accepted");
+        assert!(open_store(&mixed_disk).await.is_err(), "a stale {name} was accepted");
     }
 }

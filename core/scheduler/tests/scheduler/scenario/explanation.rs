@@ -3,8 +3,10 @@
 use yard_common::gpu::{GPU_PARTS, GpuCount};
 use yard_common::id::NodeId;
 use yard_common::{Amounts, Bytes, Cpus};
-use yard_core::command::LimitScope;
-use yard_scheduler::{Change, Constraint, Explanation, GroupNumbers, Outlook, RepairNumbers};
+use yard_core::command::QuotaScope;
+use yard_scheduler::{
+    Constraint, Explanation, GroupNodeCounts, Outlook, RepairStatus, SuggestedChange,
+};
 
 /// One line for the outlook, and one for each constraint and change.
 pub(crate) fn render(explanation: &Explanation) -> String {
@@ -13,19 +15,22 @@ pub(crate) fn render(explanation: &Explanation) -> String {
         Outlook::Starts => format!("{} starts in the next round", explanation.task),
         Outlook::Waits(reason) => format!("{} waits: {reason}", explanation.task),
     }];
-    lines.extend(explanation.constraints.iter().map(constraint));
+    lines.extend(explanation.constraints.iter().map(format_constraint));
     lines.extend(
-        explanation.changes.iter().map(|suggestion| format!("would start {}", change(suggestion))),
+        explanation
+            .suggestions
+            .iter()
+            .map(|suggestion| format!("would start {}", format_change(suggestion))),
     );
     lines.join("\n  ")
 }
 
-fn constraint(constraint: &Constraint) -> String {
+fn format_constraint(constraint: &Constraint) -> String {
     match constraint {
         Constraint::Held(reason) => format!("held: {reason}"),
         Constraint::Suspended(reason) => format!("suspended: {reason}"),
         Constraint::Dependency(jobs) => {
-            format!("waits for job {}", list(jobs.iter().map(ToString::to_string)))
+            format!("waits for job {}", join_with_commas(jobs.iter().map(ToString::to_string)))
         }
         Constraint::NotBefore(at_ms) => format!("not before {at_ms} ms"),
         Constraint::Backoff(retry_at_ms) => format!("next attempt at {retry_at_ms} ms"),
@@ -33,31 +38,33 @@ fn constraint(constraint: &Constraint) -> String {
         Constraint::Throttle { running, max } => {
             format!("{running} of at most {max} tasks of the array hold resources")
         }
-        Constraint::Limit(excess) => {
-            let [held, requested, limit] =
-                [excess.held, excess.asked, excess.limit].map(|value| quantity(excess.what, value));
-            let resource = excess.what;
-            let scope = scope(excess.scope);
+        Constraint::QuotaExceeded(excess) => {
+            let [held, requested, limit] = [excess.held, excess.requested, excess.limit]
+                .map(|value| format_quantity(excess.resource, value));
+            let resource = excess.resource;
+            let scope = format_scope(excess.scope);
             format!(
                 "limit on {resource} of {scope}: {held} held, {requested} asked, {limit} allowed"
             )
         }
-        Constraint::Nodes(groups) => groups.iter().map(numbers).collect::<Vec<_>>().join("\n  "),
-        Constraint::Claimed(jobs) => {
-            let jobs = jobs.iter().map(|(job, nodes)| format!("{job}{}", usage(*nodes, 0)));
-            format!("kept for those ahead: job {}", list(jobs))
+        Constraint::TooFewNodes(groups) => {
+            groups.iter().map(format_group_counts).collect::<Vec<_>>().join("\n  ")
         }
-        Constraint::HeldBy(occupying_jobs) => {
+        Constraint::JobsAhead(jobs) => {
+            let jobs = jobs.iter().map(|(job, nodes)| format!("{job}{}", format_usage(*nodes, 0)));
+            format!("kept for those ahead: job {}", join_with_commas(jobs))
+        }
+        Constraint::UsedBy(occupying_jobs) => {
             let jobs = occupying_jobs.iter().map(|occupant| {
-                format!("{}{}", occupant.job, usage(occupant.nodes, occupant.gpu_parts))
+                format!("{}{}", occupant.job, format_usage(occupant.node_count, occupant.gpu_parts))
             });
-            format!("held by job {}", list(jobs))
+            format!("held by job {}", join_with_commas(jobs))
         }
-        Constraint::InDoubt { silent: unreachable, unreaped } => {
+        Constraint::InDoubt { unreachable, unreaped } => {
             format!("in doubt: {unreachable} silent, {unreaped} with processes not seen gone")
         }
-        Constraint::Cordoned(nodes) => format!("cordoned: {}", ids(nodes)),
-        Constraint::Avoids(nodes) if nodes.iter().all(|avoided| !avoided.is_bad) => {
+        Constraint::Cordoned(nodes) => format!("cordoned: {}", format_node_ids(nodes)),
+        Constraint::AvoidedNodes(nodes) if nodes.iter().all(|avoided| !avoided.is_excluded) => {
             let descriptions = nodes.iter().map(|avoided| match avoided.attempt {
                 Some(attempt) => format!("{}, where attempt {attempt} failed", avoided.node),
                 None => format!("{}, where another task failed", avoided.node),
@@ -65,31 +72,31 @@ fn constraint(constraint: &Constraint) -> String {
             let descriptions = descriptions.collect::<Vec<_>>().join("; ");
             format!("avoids {descriptions}, unless nothing else is free")
         }
-        Constraint::Avoids(_)
-        | Constraint::Incapable(_)
-        | Constraint::Lacking(_)
+        Constraint::AvoidedNodes(_)
+        | Constraint::MissingCapabilities(_)
+        | Constraint::MissingPaths(_)
         | Constraint::Machines(_) => {
             format!("{constraint:?}")
         }
-        Constraint::Repair(status) => repair(status),
+        Constraint::Repair(status) => format_repair(status),
         Constraint::Reserved(reservations) => format!("reserved: {reservations:?}"),
-        Constraint::Position { queue, ahead: jobs_ahead } => {
+        Constraint::Position { queue, jobs_ahead } => {
             format!("place {} in queue {queue}", jobs_ahead + 1)
         }
     }
 }
 
-fn repair(repair: &RepairNumbers) -> String {
-    let RepairNumbers {
+fn format_repair(repair: &RepairStatus) -> String {
+    let RepairStatus {
         cause,
-        needed: nodes_needed,
-        left: surviving_nodes,
-        reaping: reaping_count,
-        smaller: shrink_option,
-        until_ms: expires_at_ms,
+        nodes_needed,
+        surviving_nodes,
+        reaping_count,
+        shrink_option,
+        expires_at_ms,
     } = repair;
     let surviving_count = u32::try_from(surviving_nodes.len()).unwrap();
-    let needed_text = count(*nodes_needed);
+    let needed_text = format_node_count(*nodes_needed);
     let mut lines = vec![match nodes_needed.saturating_sub(surviving_count) {
         0 => format!("repair after {cause}: it has the {needed_text} that it needs"),
         missing => {
@@ -98,73 +105,78 @@ fn repair(repair: &RepairNumbers) -> String {
         }
     }];
     if surviving_count > 0 {
-        lines.push(format!("reserved for it: {}", ids(surviving_nodes)));
+        lines.push(format!("reserved for it: {}", format_node_ids(surviving_nodes)));
     }
     if *reaping_count > 0 {
-        let nodes = count(*reaping_count);
+        let nodes = format_node_count(*reaping_count);
         lines.push(format!("processes of the last attempt are not gone yet on {nodes}"));
     }
     if let Some((at_ms, nodes_min)) = shrink_option {
-        lines.push(format!("goes on smaller, with at least {}, at {at_ms} ms", count(*nodes_min)));
+        lines.push(format!(
+            "goes on smaller, with at least {}, at {at_ms} ms",
+            format_node_count(*nodes_min)
+        ));
     }
     lines.push(format!("goes back to its queue at {expires_at_ms} ms"));
     lines.join("\n")
 }
 
-fn scope(scope: LimitScope) -> String {
+fn format_scope(scope: QuotaScope) -> String {
     match scope {
-        LimitScope::Queue(id) => format!("queue {id}"),
-        LimitScope::Workspace(id) => format!("workspace {id}"),
-        LimitScope::Owner(id) => format!("owner {id}"),
-        LimitScope::EachOwner(id) => format!("each owner in queue {id}"),
+        QuotaScope::Queue(id) => format!("queue {id}"),
+        QuotaScope::Workspace(id) => format!("workspace {id}"),
+        QuotaScope::Owner(id) => format!("owner {id}"),
+        QuotaScope::EachOwner(id) => format!("each owner in queue {id}"),
     }
 }
 
-fn usage(node_count: u32, gpu_parts: u64) -> String {
+fn format_usage(node_count: u32, gpu_parts: u64) -> String {
     match (node_count, gpu_parts) {
         (0, _) => String::new(),
-        (_, 0) => format!(" ({})", count(node_count)),
-        _ => format!(" ({}, {} GPUs)", count(node_count), gpus(gpu_parts)),
+        (_, 0) => format!(" ({})", format_node_count(node_count)),
+        _ => format!(" ({}, {} GPUs)", format_node_count(node_count), format_gpu_parts(gpu_parts)),
     }
 }
 
-fn ids(nodes: &[NodeId]) -> String {
-    list(nodes.iter().map(ToString::to_string))
+fn format_node_ids(nodes: &[NodeId]) -> String {
+    join_with_commas(nodes.iter().map(ToString::to_string))
 }
 
-fn change(change: &Change) -> String {
+fn format_change(change: &SuggestedChange) -> String {
     match change {
-        Change::Nodes(nodes) => format!("with {}", count(*nodes)),
-        Change::Gpus(gpus) => format!("with {gpus} GPUs a node"),
-        Change::Limit { what: resource, bound: limit } => {
-            format!("with a limit on {resource} of {}", quantity(resource, *limit))
+        SuggestedChange::FewerNodes(nodes) => format!("with {}", format_node_count(*nodes)),
+        SuggestedChange::FewerGpus(gpus) => format!("with {gpus} GPUs a node"),
+        SuggestedChange::RaiseQuota { resource, limit } => {
+            format!("with a limit on {resource} of {}", format_quantity(resource, *limit))
         }
-        Change::Release => "if released".into(),
-        Change::TimeLimit(limit_ms) => format!("with a time limit of {}m", limit_ms / 60_000),
-        Change::OpenQueue => "if its queue were opened".into(),
+        SuggestedChange::Release => "if released".into(),
+        SuggestedChange::ShorterTimeLimit(limit_ms) => {
+            format!("with a time limit of {}m", limit_ms / 60_000)
+        }
+        SuggestedChange::OpenQueue => "if its queue were opened".into(),
     }
 }
 
 /// An amount of a quota's resource, in the unit that people use for it.
-fn quantity(resource: &str, value: u64) -> String {
+fn format_quantity(resource: &str, value: u64) -> String {
     match resource {
-        "gpus" => gpus(value),
+        "gpus" => format_gpu_parts(value),
         "cpus" => Cpus(u32::try_from(value).unwrap_or(u32::MAX)).to_string(),
         "memory" | "disk" => Bytes(value).to_string(),
         _ => value.to_string(),
     }
 }
 
-fn list(items: impl Iterator<Item = String>) -> String {
+fn join_with_commas(items: impl Iterator<Item = String>) -> String {
     items.collect::<Vec<_>>().join(", ")
 }
 
-fn count(nodes: u32) -> String {
+fn format_node_count(nodes: u32) -> String {
     format!("{nodes} node{}", if nodes == 1 { "" } else { "s" })
 }
 
 /// Ten-thousandths of a GPU as a number of GPUs.
-fn gpus(parts: u64) -> String {
+fn format_gpu_parts(parts: u64) -> String {
     let parts_per_gpu = u64::from(GPU_PARTS);
     let fraction = format!("{:04}", parts % parts_per_gpu);
     match fraction.trim_end_matches('0') {
@@ -173,7 +185,7 @@ fn gpus(parts: u64) -> String {
     }
 }
 
-fn amounts(amounts: &Amounts) -> String {
+fn format_amounts(amounts: &Amounts) -> String {
     let cpus = Cpus(u32::try_from(amounts.cpu_milli).unwrap_or(u32::MAX));
     let disk = match amounts.disk_bytes {
         0 => String::new(),
@@ -183,16 +195,16 @@ fn amounts(amounts: &Amounts) -> String {
     format!("{cpus} {unit}, {}{disk}", Bytes(amounts.memory_bytes))
 }
 
-fn numbers(group: &GroupNumbers) -> String {
+fn format_group_counts(group: &GroupNodeCounts) -> String {
     let requested_gpus = match group.gpus {
         GpuCount::None => String::new(),
         GpuCount::Whole(1) => ", 1 GPU".into(),
         GpuCount::Whole(count) => format!(", {count} GPUs"),
-        GpuCount::Part(parts) => format!(", {} GPU", gpus(parts.into())),
+        GpuCount::Part(parts) => format!(", {} GPU", format_gpu_parts(parts.into())),
         GpuCount::Mig(profile, count) => format!(", {count} of {profile}"),
     };
     let unfit: Vec<_> = group
-        .unfit
+        .unfit_counts
         .iter()
         .map(|(failed_check, nodes)| format!("{nodes} {failed_check:?}"))
         .collect();
@@ -204,15 +216,22 @@ fn numbers(group: &GroupNumbers) -> String {
             format!(", {} GPUs", group.most_free_gpus)
         }
     };
-    let in_one_domain = group.together.map(|nodes| format!(", {nodes} of them together"));
+    let in_one_domain =
+        group.nodes_free_in_one_domain.map(|nodes| format!(", {nodes} of them together"));
     let in_one_domain = in_one_domain.unwrap_or_default();
     let most_free = group.most_free.as_ref();
     let most_free = most_free
-        .map(|most_free| format!("; at most {}{free_gpus} free on one", amounts(most_free)));
+        .map(|most_free| format!("; at most {}{free_gpus} free on one", format_amounts(most_free)));
     let name = &group.name;
-    let request =
-        format!("{} with {}{requested_gpus}", count(group.wanted), amounts(&group.amounts));
-    let counts = format!("{} of {} could ever, {} can now", group.ever, group.nodes, group.free);
+    let request = format!(
+        "{} with {}{requested_gpus}",
+        format_node_count(group.nodes_needed),
+        format_amounts(&group.amounts)
+    );
+    let counts = format!(
+        "{} of {} could ever, {} can now",
+        group.nodes_capable, group.nodes_total, group.nodes_free
+    );
     let most_free = most_free.unwrap_or_default();
     format!("{name}: wants {request}; {counts}{in_one_domain}{unfit}{no_gpus_note}{most_free}")
 }

@@ -1,9 +1,9 @@
 //! The language of scenario scripts.
 
+mod args;
 mod explanation;
 mod script;
 mod sharing;
 mod show;
-mod words;
 
 pub(crate) use script::Script;

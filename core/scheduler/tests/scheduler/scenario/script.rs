@@ -24,8 +24,8 @@
 //! estimate JOB    shows its start       unprepared ALLOCATION NODE    fails its preparation
 //! ```
 
+use super::args::{Args, parse_array, parse_duration_ms, parse_gpu_request, parse_node_range};
 use super::show;
-use super::words::{Args, array, duration_ms, gpus, span};
 use crate::support::{self, Lab};
 use yard_common::ExitCause;
 use yard_common::amount::{Amounts, Bytes};
@@ -34,143 +34,158 @@ use yard_common::id::*;
 use yard_common::state::NodeState;
 use yard_core::agent::{AssignmentId, ChainLink, Exit, Report, ReportKind};
 use yard_core::command::*;
-use yard_core::job::{Array, CheckpointPolicy, Group, JobPlan, RequestedAmount, Shape, Sizing};
-use yard_core::locality::{Kept, Locality, LocalityKey, LocalityKeys};
+use yard_core::job::{
+    Array, CheckpointPolicy, CompiledJob, Group, RequestedAmount, Sizing, TaskShape,
+};
+use yard_core::locality::{CacheEntry, Locality, LocalityKey, LocalityKeys};
 use yard_core::state::Allocation;
-use yard_scheduler::{Budget, Cache, Planned, Policy};
+use yard_scheduler::{Cache, RoundResult, SchedulerInputs, WorkBudget};
 
 pub(crate) struct Script {
-    pub(crate) lab: Lab,
+    pub(crate) cluster: Lab,
     cache: Cache,
-    pub(crate) policy: Policy,
+    pub(crate) inputs: SchedulerInputs,
     /// The commands so far, for failure messages.
-    pub(crate) lines: Vec<String>,
+    pub(crate) history: Vec<String>,
 }
 
 impl Script {
     pub(crate) fn new() -> Script {
-        let inputs = Policy::default();
-        Script { lab: Lab::new(), cache: Cache::default(), policy: inputs, lines: Vec::new() }
+        let inputs = SchedulerInputs::default();
+        Script { cluster: Lab::new(), cache: Cache::default(), inputs, history: Vec::new() }
     }
 
     /// Runs one command, and returns its output.
     pub(crate) fn run(&mut self, line: &str) -> String {
-        self.lines.push(line.to_string());
+        self.history.push(line.to_string());
         let (command, arguments) = line.trim().split_once(' ').unwrap_or((line.trim(), ""));
         let args = Args::new(arguments);
         let first_arg = args.positional.first().copied().unwrap_or_default();
         match command {
-            "user" => self.user(first_arg),
-            "pool" => self.holder(Holder::AddPool(first_arg.into(), PoolChange::default())),
-            "queue" => self.queue(first_arg, &args),
-            "policy" => self.queue_policy(first_arg, &args),
-            "workspace" | "reserve" => self.sharing(command, first_arg, &args),
-            "estimate" => return self.estimate(JobId(first_arg.parse().expect("a number"))),
-            "unprepared" => self
-                .unprepared(AllocationId(first_arg.parse().expect("a number")), args.positional[1]),
-            "limit" => self.limit(&args),
-            "join" => args.positional.iter().for_each(|name| self.join(name, &args)),
+            "user" => self.add_user(first_arg),
+            "pool" => {
+                self.apply_config(ConfigCommand::AddPool(first_arg.into(), PoolConfig::default()))
+            }
+            "queue" => self.add_queue(first_arg, &args),
+            "policy" => self.set_queue_policy(first_arg, &args),
+            "workspace" | "reserve" => self.run_sharing_command(command, first_arg, &args),
+            "estimate" => return self.format_estimate(JobId(first_arg.parse().expect("a number"))),
+            "unprepared" => self.fail_preparation(
+                AllocationId(first_arg.parse().expect("a number")),
+                args.positional[1],
+            ),
+            "limit" => self.set_quota(&args),
+            "join" => args.positional.iter().for_each(|name| self.join_node(name, &args)),
             "submit" => return self.submit(arguments),
             "keep" => {
-                let cache_entries =
-                    args.all_bytes().map(|(name, bytes)| Kept { key: locality_key(name), bytes });
-                self.policy.locality.tell(self.node_id(first_arg), cache_entries.collect());
+                let cache_entries = args
+                    .all_bytes()
+                    .map(|(name, bytes)| CacheEntry { key: locality_key(name), bytes });
+                self.inputs
+                    .locality
+                    .set_node_entries(self.node_id(first_arg), cache_entries.collect());
             }
             "plan" => {
                 let result = self.plan();
-                return show::plan(&self.lab.state, &result);
+                return show::format_plan(&self.cluster.state, &result);
             }
             "commit" => return self.commit(),
-            "end" => {
-                args.positional.iter().for_each(|id| self.end(id.parse().expect("a number"), &args))
-            }
-            "start" | "checkpoint" | "exit" => self.attempt(command, first_arg, &args),
+            "end" => args
+                .positional
+                .iter()
+                .for_each(|id| self.finish_tasks(id.parse().expect("a number"), &args)),
+            "start" | "checkpoint" | "exit" => self.report_attempt(command, first_arg, &args),
             "reap" => self.reap(first_arg),
-            "wait" => self.lab.wait(duration_ms(first_arg)),
-            "drain" | "undrain" | "lose" | "return" => self.node(command, first_arg, &args),
-            "cancel" | "hold" | "release" => self.job(command, first_arg),
-            "close" | "open" => self.switch(first_arg, command == "open"),
+            "wait" => self.cluster.wait(parse_duration_ms(first_arg)),
+            "drain" | "undrain" | "lose" | "return" => {
+                self.run_node_command(command, first_arg, &args)
+            }
+            "cancel" | "hold" | "release" => self.run_job_command(command, first_arg),
+            "close" | "open" => self.set_queue_open(first_arg, command == "open"),
             "explain" => return self.explain(&args),
-            "jobs" => return show::jobs(&self.lab.state),
-            "nodes" => return show::nodes(&self.lab.state),
-            "events" => return show::events(self.lab.events()),
+            "jobs" => return show::format_jobs(&self.cluster.state),
+            "nodes" => return show::format_nodes(&self.cluster.state),
+            "events" => return show::format_events(self.cluster.events()),
             other => panic!("no such command: {other}"),
         }
         String::new()
     }
 
-    fn holder(&mut self, command: Holder) {
-        self.lab.ok(self.lab.user(), Command::Holder(command));
+    fn apply_config(&mut self, command: ConfigCommand) {
+        self.cluster.ok(self.cluster.user(), Command::Config(command));
     }
 
-    fn user(&mut self, name: &str) {
+    fn add_user(&mut self, name: &str) {
         let grants = vec![Grant { workspace: None, role: Role::Admin }];
-        let add_user = Access::AddUser { name: name.into(), unix: Some(name.into()), grants };
-        self.lab.ok(self.lab.user(), Command::Access(add_user));
+        let add_user =
+            AccessCommand::AddUser { name: name.into(), unix_login: Some(name.into()), grants };
+        self.cluster.ok(self.cluster.user(), Command::Access(add_user));
     }
 
     fn queue_id(&self, name: &str) -> QueueId {
-        self.lab.state.queues.find(name).expect(name)
+        self.cluster.state.queues.find(name).expect(name)
     }
 
     fn node_id(&self, name: &str) -> NodeId {
-        self.lab.state.nodes.find(name).expect(name)
+        self.cluster.state.nodes.find(name).expect(name)
     }
 
     fn pool_id(&self, name: &str) -> PoolId {
-        self.lab.state.pools.find(name).expect(name)
+        self.cluster.state.pools.find(name).expect(name)
     }
 
-    fn owner(&self, args: &Args<'_>) -> PrincipalId {
-        let find = |name| self.lab.state.principals.find(name).expect(name);
-        args.get("owner").map_or(self.lab.admin, find)
+    fn owner_id(&self, args: &Args<'_>) -> PrincipalId {
+        let find = |name| self.cluster.state.principals.find(name).expect(name);
+        args.get("owner").map_or(self.cluster.admin, find)
     }
 
-    fn queue(&mut self, name: &str, args: &Args<'_>) {
+    fn add_queue(&mut self, name: &str, args: &Args<'_>) {
         let priority = args.get("priority").map_or(0, |text| text.parse().expect("a number"));
         let pools = args.list("pools").iter().map(|pool| self.pool_id(pool)).collect();
-        let starts_tasks = !args.has("stopped");
-        let config =
-            QueueChange { priority, pools, starts: starts_tasks, ..QueueChange::default() };
-        self.holder(Holder::AddQueue(name.into(), config));
+        let starts_tasks = !args.has_word("stopped");
+        let config = QueueConfig { priority, pools, starts_tasks, ..QueueConfig::default() };
+        self.apply_config(ConfigCommand::AddQueue(name.into(), config));
     }
 
-    fn switch(&mut self, name: &str, starts_tasks: bool) {
+    fn set_queue_open(&mut self, name: &str, starts_tasks: bool) {
         let id = self.queue_id(name);
-        let config = QueueChange { starts: starts_tasks, ..self.lab.state.queues[id].set.clone() };
-        self.holder(Holder::SetQueue(id, config));
+        let config = QueueConfig { starts_tasks, ..self.cluster.state.queues[id].set.clone() };
+        self.apply_config(ConfigCommand::SetQueue(id, config));
     }
 
-    fn limit(&mut self, args: &Args<'_>) {
-        let workspace_id = |name| self.lab.state.workspaces.find(name).expect(name);
+    fn set_quota(&mut self, args: &Args<'_>) {
+        let workspace_id = |name| self.cluster.state.workspaces.find(name).expect(name);
         let scope = match (args.get("queue"), args.get("each"), args.get("workspace")) {
-            (Some(name), _, _) => LimitScope::Queue(self.queue_id(name)),
-            (_, Some(name), _) => LimitScope::EachOwner(self.queue_id(name)),
-            (_, _, Some(name)) => LimitScope::Workspace(workspace_id(name)),
-            (None, None, None) => LimitScope::Owner(self.owner(args)),
+            (Some(name), _, _) => QuotaScope::Queue(self.queue_id(name)),
+            (_, Some(name), _) => QuotaScope::EachOwner(self.queue_id(name)),
+            (_, _, Some(name)) => QuotaScope::Workspace(workspace_id(name)),
+            (None, None, None) => QuotaScope::Owner(self.owner_id(args)),
         };
         let parse_count =
             |key: &str| args.get(key).map(|text| text.parse::<u64>().expect("a number"));
-        let quota = HolderLimit {
-            amounts: Amounts { cpu_milli: args.number("cpus", 0) * 1000, ..Amounts::ZERO },
+        let quota = QuotaLimits {
+            amounts: Amounts { cpu_milli: args.number_or("cpus", 0) * 1000, ..Amounts::ZERO },
             gpu_parts: parse_count("gpus").map(|gpus| gpus * u64::from(GPU_PARTS)),
             tasks: parse_count("tasks"),
             jobs: None,
             job_bytes: None,
         };
-        let quota = (!args.has("none")).then_some(quota);
-        self.holder(Holder::SetLimit(scope, quota));
+        let quota = (!args.has_word("none")).then_some(quota);
+        self.apply_config(ConfigCommand::SetQuota(scope, quota));
     }
 
-    fn join(&mut self, name: &str, args: &Args<'_>) {
+    fn join_node(&mut self, name: &str, args: &Args<'_>) {
         let token = TokenId::from_u128(9);
         let secret_sha256 = [7; 32];
-        let scope = Scope::Join(args.get("pool").map_or(self.lab.pool, |name| self.pool_id(name)));
-        let add_token = Access::AddToken { token, secret_sha256, scope, life_ms: 60_000 };
-        self.lab.ok(self.lab.user(), Command::Access(add_token));
-        let cpus = args.number("cpus", 8);
+        let scope =
+            TokenScope::Join(args.get("pool").map_or(self.cluster.pool, |name| self.pool_id(name)));
+        let add_token =
+            AccessCommand::AddToken { token, secret_sha256, scope, lifetime_ms: 60_000 };
+        self.cluster.ok(self.cluster.user(), Command::Access(add_token));
+        let cpus = args.number_or("cpus", 8);
         let mut inventory = support::inventory(name, cpus, &[], 1);
-        inventory.devices = args.list("gpus").iter().flat_map(|text| devices(name, text)).collect();
+        inventory.devices =
+            args.list("gpus").iter().flat_map(|text| parse_devices(name, text)).collect();
         inventory.labels = args.labels("labels");
         inventory.labels.extend(args.get("rack").map(|rack| ("rack".into(), rack.into())));
         inventory.labels.sort();
@@ -179,7 +194,7 @@ impl Script {
         }
         let name = name.to_string();
         let join = NodeCommand::Join { token, secret_sha256, name, inventory };
-        self.lab.ok(Actor::Bearer, Command::Node(join));
+        self.cluster.ok(Actor::Bearer, Command::Node(join));
     }
 
     fn submit(&mut self, text: &str) -> String {
@@ -189,92 +204,95 @@ impl Script {
         let mut compiled = support::single();
         compiled.name = job_args.positional[0].into();
         compiled.shape.groups =
-            group_texts.map(|group_text| group(&Args::new(group_text))).collect();
+            group_texts.map(|group_text| parse_group(&Args::new(group_text))).collect();
         if compiled.shape.groups.is_empty() {
-            compiled.shape.groups = vec![Group { name: "main".into(), ..group(&job_args) }];
+            compiled.shape.groups = vec![Group { name: "main".into(), ..parse_group(&job_args) }];
         }
-        self.fill(&mut compiled, &job_args);
-        let parse_alternative =
-            |text| Shape { groups: vec![group(&Args::new(text))], ..compiled.shape.clone() };
-        compiled.any_of = shape_texts.map(parse_alternative).collect();
+        self.set_job_fields(&mut compiled, &job_args);
+        let parse_alternative = |text| TaskShape {
+            groups: vec![parse_group(&Args::new(text))],
+            ..compiled.shape.clone()
+        };
+        compiled.other_shapes = shape_texts.map(parse_alternative).collect();
         let workspace =
-            self.lab.state.workspaces.find(job_args.get("workspace").unwrap_or("default"));
-        let queue = job_args.get("queue").map_or(self.lab.queue, |name| self.queue_id(name));
-        let submission = Submit {
+            self.cluster.state.workspaces.find(job_args.get("workspace").unwrap_or("default"));
+        let queue = job_args.get("queue").map_or(self.cluster.queue, |name| self.queue_id(name));
+        let submission = JobSubmission {
             queue,
             workspace: workspace.expect("the workspace exists"),
-            ..self.lab.submission(compiled)
+            ..self.cluster.submission(compiled)
         };
-        let owner = self.owner(&job_args);
-        let request_id = self.lab.request();
+        let owner = self.owner_id(&job_args);
+        let request_id = self.cluster.request();
         let command = Command::Job(JobCommand::Submit(Box::new(submission)));
-        match self.lab.apply(Actor::User(owner), Some(request_id), command).reply {
+        match self.cluster.apply(Actor::User(owner), Some(request_id), command).reply {
             Ok(Reply::Job(job)) => format!("job {job}\n"),
             other => format!("{other:?}\n"),
         }
     }
 
     /// Sets the fields of a job, other than its groups, from the arguments of `submit`.
-    fn fill(&self, compiled: &mut JobPlan, args: &Args<'_>) {
-        compiled.shape.exclusive = args.has("exclusive");
+    fn set_job_fields(&self, compiled: &mut CompiledJob, args: &Args<'_>) {
+        compiled.shape.is_exclusive = args.has_word("exclusive");
         compiled.shape.pool = args.get("pool").map(|name| self.pool_id(name));
-        compiled.shape.place.within = args.get("within").map(String::from);
-        compiled.shape.place.prefer = args.get("prefer").map(String::from);
-        compiled.shape.place.only_nodes = args.list("only");
-        compiled.shape.place.exclude_nodes = args.list("exclude");
-        compiled.shape.place.labels = args.labels("labels");
+        compiled.shape.selector.required_topology_level = args.get("within").map(String::from);
+        compiled.shape.selector.preferred_topology_level = args.get("prefer").map(String::from);
+        compiled.shape.selector.only_nodes = args.list("only");
+        compiled.shape.selector.exclude_nodes = args.list("exclude");
+        compiled.shape.selector.labels = args.labels("labels");
         compiled.priority = args.get("priority").map_or(0, |text| text.parse().expect("a number"));
         compiled.time_limit_ms = args.duration_ms("limit");
         if args.get("spares").or(args.get("regrow")).is_some() {
-            let spares = args.number("spares", 0) as u32;
+            let spares = args.number_or("spares", 0) as u32;
             let regrow_after_ms = args.duration_ms("regrow").unwrap_or(0);
             let (group_index, group) =
                 (0..).zip(&mut compiled.shape.groups).last().expect("it has a group");
             group.nodes_min += spares;
             group.nodes_max += spares;
-            compiled.sizing = Some(Sizing { group: group_index, spares, regrow_after_ms });
-            compiled.checkpoint = Some(CheckpointPolicy { notice_ms: 60_000, max_grace_ms: 0 });
+            compiled.sizing = Some(Sizing { group_index, spares, regrow_after_ms });
+            compiled.checkpoint = Some(CheckpointPolicy { wait_ms: 60_000, total_wait_ms_max: 0 });
         }
-        if args.has("preemptible") {
+        if args.has_word("preemptible") {
             compiled.preemptible = Some(true);
-            compiled.checkpoint = Some(CheckpointPolicy { notice_ms: 60_000, max_grace_ms: 0 });
+            compiled.checkpoint = Some(CheckpointPolicy { wait_ms: 60_000, total_wait_ms_max: 0 });
         }
-        compiled.hold = args.has("hold");
-        compiled.retry.user = args.number("retry", 0) as u16;
-        compiled.after.ok =
+        compiled.starts_held = args.has_word("hold");
+        compiled.retry.user = args.number_or("retry", 0) as u16;
+        compiled.dependencies.on_success =
             args.list("after").iter().map(|id| JobId(id.parse().expect("a number"))).collect();
         let inputs: Vec<_> = args.list("reads").iter().map(|name| locality_key(name)).collect();
         let keys = LocalityKeys { inputs, packages: None, image: None };
         compiled.locality = (!keys.inputs.is_empty()).then(|| keys.into());
         compiled.array = args.get("array").map(|text| {
-            let (tasks, running_max) = array(text);
-            Array { tasks, running_max, failures_max: None, shown: Vec::new() }
+            let (tasks, running_max) = parse_array(text);
+            Array { tasks, running_max, failures_max: None, user_indices: Vec::new() }
         });
     }
 
     /// Plans with an unlimited budget.
-    pub(crate) fn plan(&mut self) -> Planned {
-        self.plan_within(Budget::UNLIMITED)
+    pub(crate) fn plan(&mut self) -> RoundResult {
+        self.plan_within(WorkBudget::UNLIMITED)
     }
 
     /// Plans with and without the cache, compares the plans, and lints the result.
-    pub(crate) fn plan_within(&mut self, budget: Budget) -> Planned {
-        let state = &self.lab.state;
-        let now_ms = self.lab.now_ms;
-        let result = yard_scheduler::plan(&mut self.cache, state, now_ms, &self.policy, budget);
+    pub(crate) fn plan_within(&mut self, budget: WorkBudget) -> RoundResult {
+        let state = &self.cluster.state;
+        let now_ms = self.cluster.now_ms;
+        let result = yard_scheduler::plan(&mut self.cache, state, now_ms, &self.inputs, budget);
         let mut empty_cache = Cache::default();
         let without_cache =
-            yard_scheduler::plan(&mut empty_cache, state, now_ms, &self.policy, budget);
+            yard_scheduler::plan(&mut empty_cache, state, now_ms, &self.inputs, budget);
         assert_eq!(result, without_cache, "a plan with the cache equals a plan without it");
-        let violations = yard_scheduler::lint(state, now_ms, &self.policy, &result);
-        assert!(violations.is_empty(), "{}\n{result:#?}\n{violations:#?}", self.lines.join("\n"));
+        let violations = yard_scheduler::lint(state, now_ms, &self.inputs, &result);
+        assert!(violations.is_empty(), "{}\n{result:#?}\n{violations:#?}", self.history.join("\n"));
         // Only the first placement of a round sees the same free nodes with and without locality.
-        if budget == Budget::UNLIMITED && !self.policy.locality.is_empty() {
-            let inputs = Policy { locality: Locality::default(), ..self.policy.clone() };
+        if budget == WorkBudget::UNLIMITED && !self.inputs.locality.is_empty() {
+            let inputs = SchedulerInputs { locality: Locality::default(), ..self.inputs.clone() };
             let without_locality =
                 yard_scheduler::plan(&mut Cache::default(), state, now_ms, &inputs, budget);
-            let first_job =
-                |result: &Planned| result.plan.placements.first().map(|placement| placement.job);
+            let first_job = |result: &RoundResult| {
+                result.plan.placements.first().map(|placement| placement.job)
+            };
             assert_eq!(first_job(&result), first_job(&without_locality), "locality delays no job");
         }
         result
@@ -283,18 +301,18 @@ impl Script {
     /// Plans and commits, and asserts that apply added all spares and stopped all victims.
     fn commit(&mut self) -> String {
         let result = self.plan();
-        match self.lab.ok(Actor::Leader, Command::Plan(result.plan.clone())) {
+        match self.cluster.ok(Actor::Leader, Command::Plan(result.plan.clone())) {
             Reply::Planned { placements } => {
-                let state = &self.lab.state;
-                for addition in result.plan.more_nodes.iter().flatten() {
+                let state = &self.cluster.state;
+                for addition in result.plan.node_additions.iter().flatten() {
                     let spares = state.allocations[addition.allocation].spares();
-                    let is_spare = |assignment: &ShareChoice| {
+                    let is_spare = |assignment: &AssignmentChoice| {
                         spares.iter().any(|spare| spare.node == assignment.node)
                     };
                     assert!(
-                        addition.shares.iter().all(is_spare),
+                        addition.assignments.iter().all(is_spare),
                         "{}\n{addition:?}",
-                        self.lines.join("\n")
+                        self.history.join("\n")
                     );
                 }
                 for victim in
@@ -303,26 +321,26 @@ impl Script {
                     assert!(
                         state.allocations[*victim].cause.is_some(),
                         "{}",
-                        self.lines.join("\n")
+                        self.history.join("\n")
                     );
                 }
-                show::committed(state, &result, &placements)
+                show::format_committed_plan(state, &result, &placements)
             }
             other => panic!("{other:?}"),
         }
     }
 
     /// Runs the next tasks of an allocation to completion, and releases it after the last one.
-    fn end(&mut self, allocation_id: u64, args: &Args<'_>) {
+    fn finish_tasks(&mut self, allocation_id: u64, args: &Args<'_>) {
         let allocation_id = AllocationId(allocation_id);
-        let exit_code = args.number("code", 0) as i32;
-        let allocation = self.lab.state.allocations[allocation_id].clone();
-        let task_count = args.number("tasks", allocation.left().len().into()) as u32;
+        let exit_code = args.number_or("code", 0) as i32;
+        let allocation = self.cluster.state.allocations[allocation_id].clone();
+        let task_count = args.number_or("tasks", allocation.left().len().into()) as u32;
         let chain = allocation.chain.slice(allocation.ended, allocation.ended + task_count);
         let exit_of = |link: &ChainLink| Exit {
             link: *link,
             cause: ExitCause::Exited(exit_code),
-            status: None,
+            overridden_status: None,
             rank: None,
         };
         let exits: Vec<_> = chain.0.iter().map(exit_of).collect();
@@ -338,7 +356,7 @@ impl Script {
             for assignment in &allocation.shares {
                 self.report(
                     assignment.node,
-                    Allocation::assignment(allocation_id, assignment),
+                    Allocation::assignment_id(allocation_id, assignment),
                     kind.clone(),
                 );
             }
@@ -347,41 +365,41 @@ impl Script {
 
     fn report(&mut self, node: NodeId, assignment_id: AssignmentId, kind: ReportKind) {
         let reports = vec![Report {
-            sequence: self.lab.next_sequence(node),
+            sequence: self.cluster.next_sequence(node),
             assignment: assignment_id,
-            what: kind,
+            kind,
         }];
-        self.lab.ok(Actor::Node(node), Command::Report(NodeReport { node, reports }));
+        self.cluster.ok(Actor::Node(node), Command::Report(NodeReport { node, reports }));
     }
 
     /// Runs `start`, `checkpoint` or `exit`: sends an attempt's reports from the named nodes, or
     /// from all that are up.
-    fn attempt(&mut self, action: &str, allocation_id: &str, args: &Args<'_>) {
+    fn report_attempt(&mut self, action: &str, allocation_id: &str, args: &Args<'_>) {
         let allocation_id = AllocationId(allocation_id.parse().expect("a number"));
-        let allocation = self.lab.state.allocations[allocation_id].clone();
+        let allocation = self.cluster.state.allocations[allocation_id].clone();
         let chain = allocation.chain.slice(0, 1);
         // The exit cause of a stopped attempt is the cause of the stop.
-        let own_cause = ExitCause::Exited(args.number("code", 1) as i32);
+        let own_cause = ExitCause::Exited(args.number_or("code", 1) as i32);
         let cause = allocation.cause.filter(|_| args.get("code").is_none()).unwrap_or(own_cause);
-        let exit = Exit { link: chain.0[0], cause, status: None, rank: None };
+        let exit = Exit { link: chain.0[0], cause, overridden_status: None, rank: None };
         let report_kinds = match action {
             "start" => vec![ReportKind::Ready, ReportKind::Started(chain)],
             "checkpoint" => {
                 let answers_stop = false;
-                vec![support::checkpoint(self.lab.now_ms, answers_stop)]
+                vec![support::checkpoint(self.cluster.now_ms, answers_stop)]
             }
-            _ if args.has("stuck") => vec![ReportKind::Exited(vec![exit])],
+            _ if args.has_word("stuck") => vec![ReportKind::Exited(vec![exit])],
             _ => vec![ReportKind::Exited(vec![exit]), ReportKind::Reaped],
         };
         let named_nodes = args.positional[1..].iter().filter(|word| **word != "stuck");
         let named_nodes: Vec<NodeId> = named_nodes.map(|name| self.node_id(name)).collect();
         for kind in report_kinds {
             for assignment in allocation.shares.iter().filter(|assignment| !assignment.is_over()) {
-                let is_up = self.lab.state.nodes[assignment.node].state == NodeState::Up;
+                let is_up = self.cluster.state.nodes[assignment.node].state == NodeState::Up;
                 if is_up && (named_nodes.is_empty() || named_nodes.contains(&assignment.node)) {
                     self.report(
                         assignment.node,
-                        Allocation::assignment(allocation_id, assignment),
+                        Allocation::assignment_id(allocation_id, assignment),
                         kind.clone(),
                     );
                 }
@@ -391,32 +409,33 @@ impl Script {
 
     fn reap(&mut self, name: &str) {
         let node = self.node_id(name);
-        let leftovers = self.lab.state.nodes[node].leftovers.clone();
+        let leftovers = self.cluster.state.nodes[node].leftovers.clone();
         for (assignment_id, _) in leftovers.iter() {
             self.report(node, *assignment_id, ReportKind::Reaped);
         }
     }
 
-    fn node(&mut self, action: &str, name: &str, args: &Args<'_>) {
+    fn run_node_command(&mut self, action: &str, name: &str, args: &Args<'_>) {
         let node = self.node_id(name);
         let command = match action {
             "drain" => {
                 let delay_ms = args.duration_ms("in").unwrap_or(0);
                 let deadline_ms = args.duration_ms("deadline");
-                let schedule = DrainPlan { in_ms: delay_ms, deadline_ms, reason: "repair".into() };
-                NodeCommand::Drain { node, plan: schedule }
+                let schedule =
+                    DrainSchedule { delay_ms, grace_ms: deadline_ms, reason: "repair".into() };
+                NodeCommand::Drain { node, schedule }
             }
             "undrain" => NodeCommand::Undrain(node),
-            "lose" => return self.lab.lose(node),
-            _ => return self.lab.bring_back(node),
+            "lose" => return self.cluster.lose(node),
+            _ => return self.cluster.bring_back(node),
         };
-        self.lab.ok(self.lab.user(), Command::Node(command));
+        self.cluster.ok(self.cluster.user(), Command::Node(command));
     }
 
-    fn job(&mut self, action: &str, id: &str) {
+    fn run_job_command(&mut self, action: &str, id: &str) {
         let job = JobId(id.parse().expect("a number"));
         let reason = "as asked".to_string();
-        self.lab.job(match action {
+        self.cluster.job(match action {
             "cancel" => JobCommand::Cancel { job, tasks: None, reason },
             "hold" => JobCommand::Hold { job, reason },
             _ => JobCommand::Release(job),
@@ -429,9 +448,9 @@ impl Script {
         };
         let job = JobId(number(0));
         let task = number(1) as TaskIndex;
-        let state = &self.lab.state;
-        let now_ms = self.lab.now_ms;
-        let explanation = yard_scheduler::explain(state, now_ms, &self.policy, job, task);
+        let state = &self.cluster.state;
+        let now_ms = self.cluster.now_ms;
+        let explanation = yard_scheduler::explain(state, now_ms, &self.inputs, job, task);
         format!("{}\n", super::explanation::render(&explanation.expect("the task exists")))
     }
 }
@@ -441,22 +460,22 @@ fn locality_key(name: &str) -> LocalityKey {
     LocalityKey(name.bytes().fold(0, |sum, byte| sum << 8 | u64::from(byte)))
 }
 
-fn group(args: &Args<'_>) -> Group {
-    let (nodes_min, nodes_max) = span(args.get("nodes").unwrap_or("1"));
-    let cpus: u64 = args.number("cpus", 1);
+fn parse_group(args: &Args<'_>) -> Group {
+    let (nodes_min, nodes_max) = parse_node_range(args.get("nodes").unwrap_or("1"));
+    let cpus: u64 = args.number_or("cpus", 1);
     Group {
         name: args.positional[0].into(),
         nodes_min,
         nodes_max,
         cpus: RequestedAmount::Exactly(cpus * 1000),
         memory: RequestedAmount::Exactly(args.bytes("memory").unwrap_or(1 << 30)),
-        gpus: args.get("gpus").map(gpus).unwrap_or_default(),
+        gpus: args.get("gpus").map(parse_gpu_request).unwrap_or_default(),
         ..support::group(1, 1)
     }
 }
 
 /// Parses a node's GPUs of one model, such as `h100:8` or `mig-1g.10gb:4`.
-fn devices(node: &str, text: &str) -> Vec<GpuDevice> {
+fn parse_devices(node: &str, text: &str) -> Vec<GpuDevice> {
     let (model, count) = text.split_once(':').expect("devices are model:count");
     let mig = model.strip_prefix("mig-").map(|profile| profile.parse().expect("a MIG profile"));
     let model = if mig.is_some() { "a100" } else { model };

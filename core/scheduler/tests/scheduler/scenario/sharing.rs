@@ -1,65 +1,67 @@
 //! The script commands for scheduling policies.
 
+use super::args::Args;
 use super::script::Script;
-use super::words::Args;
 use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
 use yard_common::id::{AllocationId, JobId};
-use yard_core::command::{Command, Holder, QueueChange};
+use yard_core::command::{Command, ConfigCommand, QueueConfig};
 use yard_core::sharing::{Backfill, Entitlement, NewReservation, QueuePolicy, SharingCommand};
 
 impl Script {
-    pub(super) fn queue_policy(&mut self, name: &str, args: &Args<'_>) {
+    pub(super) fn set_queue_policy(&mut self, name: &str, args: &Args<'_>) {
         let modes = [("shortest", Backfill::ShortestFirst), ("strict", Backfill::Off)];
         let policy = Some(QueuePolicy {
             backfill: modes
                 .iter()
-                .find(|(word, _)| args.has(word))
+                .find(|(word, _)| args.has_word(word))
                 .map_or(Backfill::Easy, |(_, mode)| *mode),
-            backfill_depth: args.number("depth", 16) as u32,
-            fair_share: args.has("fair"),
+            backfill_depth: args.number_or("depth", 16) as u32,
+            uses_fair_share: args.has_word("fair"),
             aging_ms: args.duration_ms("aging"),
-            preempts: args.has("preempts"),
+            may_preempt: args.has_word("preempts"),
             min_run_ms: args.duration_ms("min_run").unwrap_or(0),
             ..QueuePolicy::DEFAULT
         });
-        let queue_id = self.lab.state.queues.find(name).expect(name);
-        let config = QueueChange { policy, ..self.lab.state.queues[queue_id].set.clone() };
-        self.lab.ok(self.lab.user(), Command::Holder(Holder::SetQueue(queue_id, config)));
+        let queue_id = self.cluster.state.queues.find(name).expect(name);
+        let config = QueueConfig { policy, ..self.cluster.state.queues[queue_id].set.clone() };
+        self.cluster
+            .ok(self.cluster.user(), Command::Config(ConfigCommand::SetQueue(queue_id, config)));
     }
 
     /// Runs `workspace`, which creates one with a weight and a guarantee, or `reserve`.
-    pub(super) fn sharing(&mut self, action: &str, name: &str, args: &Args<'_>) {
-        let cluster = &mut self.lab;
+    pub(super) fn run_sharing_command(&mut self, action: &str, name: &str, args: &Args<'_>) {
+        let cluster = &mut self.cluster;
         if action == "workspace" {
-            cluster.ok(cluster.user(), Command::Holder(Holder::AddWorkspace(name.into())));
+            cluster.ok(cluster.user(), Command::Config(ConfigCommand::AddWorkspace(name.into())));
         }
         let workspace = cluster.state.workspaces.find(name).expect(name);
-        let weight = args.number("weight", 1) as u32;
-        let gpu_parts = args.number("gpus", 0) * 10_000;
+        let weight = args.number_or("weight", 1) as u32;
+        let gpu_parts = args.number_or("gpus", 0) * 10_000;
         let command = match action {
-            "workspace" => {
-                SharingCommand::Entitle(workspace, Entitlement { weight, gpu_parts, cpu_milli: 0 })
-            }
+            "workspace" => SharingCommand::SetEntitlement(
+                workspace,
+                Entitlement { weight, gpu_parts, cpu_milli: 0 },
+            ),
             _ => SharingCommand::Reserve(Box::new(NewReservation {
                 name: name.into(),
                 workspace,
                 pool: cluster.pool,
                 labels: Vec::new(),
-                nodes: args.number("nodes", 1) as u32,
-                from_wall_ms: cluster.state.clock.wall_ms + args.duration_ms("in").unwrap_or(0),
-                for_ms: args.duration_ms("for").expect("a length"),
+                node_count: args.number_or("nodes", 1) as u32,
+                start_wall_ms: cluster.state.clock.wall_ms + args.duration_ms("in").unwrap_or(0),
+                duration_ms: args.duration_ms("for").expect("a length"),
             })),
         };
         cluster.ok(cluster.user(), Command::Sharing(command));
     }
 
     /// The estimated start of a job's first task, as text.
-    pub(super) fn estimate(&self, job: JobId) -> String {
-        let state = &self.lab.state;
-        let now_ms = self.lab.now_ms;
-        let estimate = yard_scheduler::explain(state, now_ms, &self.policy, job, 0)
-            .and_then(|explanation| explanation.start);
+    pub(super) fn format_estimate(&self, job: JobId) -> String {
+        let state = &self.cluster.state;
+        let now_ms = self.cluster.now_ms;
+        let estimate = yard_scheduler::explain(state, now_ms, &self.inputs, job, 0)
+            .and_then(|explanation| explanation.start_estimate);
         let estimate = estimate.expect("the job waits for resources");
         let nodes: Vec<_> = estimate.nodes.iter().map(|id| &*state.nodes[*id].name).collect();
         let minutes_until_start = estimate
@@ -70,9 +72,9 @@ impl Script {
 
     /// Reports that the node `name` failed to prepare an attempt, and that the gang's other nodes
     /// stopped.
-    pub(super) fn unprepared(&mut self, allocation_id: AllocationId, name: &str) {
-        let failing_node = self.lab.state.nodes.find(name).expect(name);
-        let mut nodes: Vec<_> = self.lab.state.allocations[allocation_id].nodes().collect();
+    pub(super) fn fail_preparation(&mut self, allocation_id: AllocationId, name: &str) {
+        let failing_node = self.cluster.state.nodes.find(name).expect(name);
+        let mut nodes: Vec<_> = self.cluster.state.allocations[allocation_id].nodes().collect();
         nodes.sort_by_key(|node| *node != failing_node);
         for node in nodes {
             let cause = if node == failing_node {
@@ -80,8 +82,8 @@ impl Script {
             } else {
                 ExitCause::StoppedWithGang
             };
-            self.lab.exit(node, allocation_id, cause);
-            self.lab.reap(node, allocation_id);
+            self.cluster.exit(node, allocation_id, cause);
+            self.cluster.reap(node, allocation_id);
         }
     }
 }

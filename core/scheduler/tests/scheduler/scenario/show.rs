@@ -5,9 +5,9 @@ use yard_common::id::{AllocationId, NodeId};
 use yard_core::command::{Placement, Rejection};
 use yard_core::event::Event;
 use yard_core::state::State;
-use yard_scheduler::Planned;
+use yard_scheduler::RoundResult;
 
-fn grant(gpus: &GpuGrant) -> String {
+fn format_grant(gpus: &GpuGrant) -> String {
     if gpus.devices.is_empty() {
         return String::new();
     }
@@ -18,63 +18,81 @@ fn grant(gpus: &GpuGrant) -> String {
     }
 }
 
-fn placement(state: &State, placement: &Placement) -> String {
+fn format_placement(state: &State, placement: &Placement) -> String {
     let job = &state.jobs[placement.job];
     let tasks: Vec<_> = placement.tasks.iter().map(|range| range.to_string()).collect();
-    let shape = state.shapes.get(job.shape);
-    let assignments = placement.shares.iter().map(|assignment| {
+    let shape = state.shapes.get(job.request_shape);
+    let assignments = placement.assignments.iter().map(|assignment| {
         let group_prefix = match shape.groups.len() {
             1 => String::new(),
-            _ => format!("{}@", shape.groups[usize::from(assignment.group)].name),
+            _ => format!("{}@", shape.groups[usize::from(assignment.group_index)].name),
         };
-        format!("{group_prefix}{}{}", state.nodes[assignment.node].name, grant(&assignment.gpus))
+        format!(
+            "{group_prefix}{}{}",
+            state.nodes[assignment.node].name,
+            format_grant(&assignment.gpus)
+        )
     });
     let assignments: Vec<_> = assignments.collect();
-    format!("{} {}[{}] on {}", placement.job, job.plan.name, tasks.join(","), assignments.join(" "))
+    format!(
+        "{} {}[{}] on {}",
+        placement.job,
+        job.compiled.name,
+        tasks.join(","),
+        assignments.join(" ")
+    )
 }
 
-pub(crate) fn plan(state: &State, result: &Planned) -> String {
+pub(crate) fn format_plan(state: &State, result: &RoundResult) -> String {
     if result.plan.is_empty() {
         return "nothing\n".into();
     }
-    let placements =
-        result.plan.placements.iter().map(|placed| format!("{}\n", placement(state, placed)));
-    placements.chain(other_decisions(state, result)).collect()
+    let placements = result
+        .plan
+        .placements
+        .iter()
+        .map(|placed| format!("{}\n", format_placement(state, placed)));
+    placements.chain(format_other_decisions(state, result)).collect()
 }
 
-fn names(state: &State, nodes: impl Iterator<Item = NodeId>) -> String {
+fn format_node_names(state: &State, nodes: impl Iterator<Item = NodeId>) -> String {
     nodes.map(|id| &*state.nodes[id].name).collect::<Vec<_>>().join(" ")
 }
 
 /// One line for each preemption, and for each addition of nodes to a running attempt.
-fn other_decisions(state: &State, result: &Planned) -> impl Iterator<Item = String> {
+fn format_other_decisions(state: &State, result: &RoundResult) -> impl Iterator<Item = String> {
     let preemptions = result.plan.preemptions().iter().map(|preemption| {
-        let victims =
-            preemption.victims.iter().map(|id| &*state.jobs[state.allocations[*id].job].plan.name);
+        let victims = preemption
+            .victims
+            .iter()
+            .map(|id| &*state.jobs[state.allocations[*id].job].compiled.name);
         format!(
             "{} preempts {}\n",
-            state.jobs[preemption.job].plan.name,
+            state.jobs[preemption.job].compiled.name,
             victims.collect::<Vec<_>>().join(" ")
         )
     });
-    preemptions.chain(result.plan.more_nodes.iter().flatten().map(|addition| {
-        let nodes = names(state, addition.shares.iter().map(|assignment| assignment.node));
+    preemptions.chain(result.plan.node_additions.iter().flatten().map(|addition| {
+        let nodes =
+            format_node_names(state, addition.assignments.iter().map(|assignment| assignment.node));
         format!("#{} gets {nodes}\n", addition.allocation)
     }))
 }
 
 /// The spares of a new allocation; empty if it has none.
-fn spares(state: &State, id: AllocationId) -> String {
+fn format_spares(state: &State, id: AllocationId) -> String {
     match state.allocations[id].spares() {
         [] => String::new(),
-        spares => format!(", spare: {}", names(state, spares.iter().map(|spare| spare.node))),
+        spares => {
+            format!(", spare: {}", format_node_names(state, spares.iter().map(|spare| spare.node)))
+        }
     }
 }
 
 /// A committed plan: each placement with its new allocation, or with why it was rejected.
-pub(crate) fn committed(
+pub(crate) fn format_committed_plan(
     state: &State,
-    result: &Planned,
+    result: &RoundResult,
     replies: &[Result<AllocationId, Rejection>],
 ) -> String {
     if result.plan.is_empty() {
@@ -82,34 +100,36 @@ pub(crate) fn committed(
     }
     let pairs = result.plan.placements.iter().zip(replies);
     let line = |(placed, reply): (&Placement, &Result<AllocationId, Rejection>)| match reply {
-        Ok(id) => format!("#{id}: {}{}\n", placement(state, placed), spares(state, *id)),
-        Err(rejection) => format!("refused ({rejection}): {}\n", placement(state, placed)),
+        Ok(id) => {
+            format!("#{id}: {}{}\n", format_placement(state, placed), format_spares(state, *id))
+        }
+        Err(rejection) => format!("refused ({rejection}): {}\n", format_placement(state, placed)),
     };
-    pairs.map(line).chain(other_decisions(state, result)).collect()
+    pairs.map(line).chain(format_other_decisions(state, result)).collect()
 }
 
 /// Every job with the states of its tasks.
-pub(crate) fn jobs(state: &State) -> String {
+pub(crate) fn format_jobs(state: &State) -> String {
     let line = |(id, job): (_, &yard_core::state::Job)| {
         let task_states =
             job.tasks.iter().map(|(range, status)| format!("{range}:{}", status.phase.state()));
         let task_states: Vec<_> = task_states.collect();
-        format!("{id} {} {} {}\n", job.plan.name, job.state, task_states.join(" "))
+        format!("{id} {} {} {}\n", job.compiled.name, job.state, task_states.join(" "))
     };
     state.jobs.iter().map(line).collect()
 }
 
 /// Every node with its free resources.
-pub(crate) fn nodes(state: &State) -> String {
+pub(crate) fn format_nodes(state: &State) -> String {
     let line = |(_, node): (_, &yard_core::state::Node)| {
-        let free_parts: Vec<_> = (0..node.facts.devices.len())
+        let free_parts: Vec<_> = (0..node.inventory.devices.len())
             .map(|device_index| node.free_parts(device_index).to_string())
             .collect();
         let gpus = match free_parts.len() {
             0 => String::new(),
             _ => format!(", gpu parts {}", free_parts.join(" ")),
         };
-        let cpus = yard_common::Cpus(node.free().cpu_milli as u32);
+        let cpus = yard_common::Cpus(node.free_amounts().cpu_milli as u32);
         let idle = if node.is_idle() { " idle" } else { "" };
         format!("{} {}{idle}: {cpus} CPUs free{gpus}\n", node.name, node.state)
     };
@@ -117,7 +137,7 @@ pub(crate) fn nodes(state: &State) -> String {
 }
 
 /// The events of the last command, except for changes of desired sets.
-pub(crate) fn events(events: &[Event]) -> String {
-    let shown = events.iter().filter(|event| !matches!(event, Event::Desired { .. }));
+pub(crate) fn format_events(events: &[Event]) -> String {
+    let shown = events.iter().filter(|event| !matches!(event, Event::DesiredSetChanged { .. }));
     shown.map(|event| format!("{event:?}\n")).collect()
 }

@@ -1,50 +1,50 @@
 //! Checks workspace isolation: an admin of `vision` calls every public RPC on objects of `speech`.
 
-use super::raw_client::{RawClient, event};
-use super::rpcs::{Case, Expected, Target, cases};
-use super::submit;
-use crate::world::{Cluster, PATIENCE};
+use super::raw_client::{RawClient, decode_watch_event};
+use super::rpcs::{Case, ExpectedOutcome, Target, cases};
+use super::submit_as;
+use crate::world::{Cluster, HANG_TIMEOUT};
 use prost::Message;
 use tonic::{Code, Status};
 use yard_proto::convert::error::Refused;
 use yard_proto::v1;
 
 /// Every object name of the other team contains one of these strings.
-const FOREIGN: [&str; 2] = ["speech", "ben"];
+const FOREIGN_NAMES: [&str; 2] = ["speech", "ben"];
 
 /// Checks that Ann, an admin of `vision`, can neither see nor change anything in `speech`.
 ///
 /// `job` is a running job of Ben in `speech`, with code and outputs.
-pub(super) fn check(cluster: &Cluster, job: u64) {
+pub(super) fn check_isolation(cluster: &Cluster, job: u64) {
     // The guest is the control: as a viewer of `speech`, the guest gets different answers from Ann,
     // which proves that a request names an existing object.
-    cluster.yard(&["user", "add", "guest", "--workspace", "vision", "--role", "admin"]).ok();
-    cluster.yard(&["user", "set", "guest", "--workspace", "speech", "--role", "viewer"]).ok();
-    cluster.yard(&["user", "credential", "guest", "--file", "guest.credential"]).ok();
+    cluster.yard(&["user", "add", "guest", "--workspace", "vision", "--role", "admin"]).run_ok();
+    cluster.yard(&["user", "set", "guest", "--workspace", "speech", "--role", "viewer"]).run_ok();
+    cluster.yard(&["user", "credential", "guest", "--file", "guest.credential"]).run_ok();
     let create_shared_pool =
         cluster.yard(&["pool", "create", "shared", "--mount", "speech/speech-sets:/data"]);
-    create_shared_pool.ok().says(&["jobs of all workspaces"]);
-    let blocked_job = submit(cluster, "ann", &["--set", "exclusive=true", "--", "true"]);
+    create_shared_pool.run_ok().assert_stderr_has(&["jobs of all workspaces"]);
+    let blocked_job = submit_as(cluster, "ann", &["--set", "exclusive=true", "--", "true"]);
 
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let checks = async {
         let client_for =
-            |user| RawClient::new(&cluster.home.work().join(format!("{user}.credential")));
+            |user| RawClient::new(&cluster.home.work_dir().join(format!("{user}.credential")));
         let ann = client_for("ann");
         let guest = client_for("guest");
         check_every_rpc(&ann, &guest, job).await;
         for (client, is_visible) in [(&ann, false), (&guest, true)] {
-            assert_eq!(places_with_id(client, job, blocked_job).await, [is_visible; 4]);
+            assert_eq!(job_id_visibility(client, job, blocked_job).await, [is_visible; 4]);
         }
     };
-    let checks_with_timeout = async { tokio::time::timeout(PATIENCE, checks).await };
+    let checks_with_timeout = async { tokio::time::timeout(HANG_TIMEOUT, checks).await };
     runtime.expect("a runtime can be built").block_on(checks_with_timeout).expect("no call hangs");
     assert_eq!(cluster.job(job)["state"], "Running", "a call changed the job");
 }
 
 async fn check_every_rpc(ann: &RawClient, guest: &RawClient, job: u64) {
     let response: v1::GetJobResponse =
-        guest.get("JobService/Get", v1::GetJobRequest { job_id: job }).await;
+        guest.call_and_decode("JobService/Get", v1::GetJobRequest { job_id: job }).await;
     let code = response.code.expect("the job has code");
     let missing_code = v1::CodeRef { tree: vec![7; code.tree.len()].into(), ..code.clone() };
     let foreign_target = Target { workspace: "speech".into(), owner: "ben".into(), job, code };
@@ -55,20 +55,21 @@ async fn check_every_rpc(ann: &RawClient, guest: &RawClient, job: u64) {
         let Case { method, expected, request } = case;
         let outcome = ann.call(&method, request.clone()).await;
         let description = describe(&outcome);
-        let has_no_foreign_name = !FOREIGN.iter().any(|name| description.contains(name));
+        let has_no_foreign_name = !FOREIGN_NAMES.iter().any(|name| description.contains(name));
         let is_as_expected = match expected {
-            Expected::Denied => {
+            ExpectedOutcome::Denied => {
                 outcome.is_err_and(|status| status.code() == Code::PermissionDenied)
             }
-            Expected::Filtered => outcome.is_ok() && has_no_foreign_name,
-            Expected::Unrelated => has_no_foreign_name,
-            Expected::Hidden | Expected::Unusable => {
+            ExpectedOutcome::Filtered => outcome.is_ok() && has_no_foreign_name,
+            ExpectedOutcome::Unrelated => has_no_foreign_name,
+            ExpectedOutcome::Hidden | ExpectedOutcome::Unusable => {
                 let description_if_missing =
                     describe(&ann.call(&method, missing_case.request).await);
                 let description_for_viewer = describe(&guest.call(&method, request).await);
                 outcome.is_err()
-                    && without_target(&description) == without_target(&description_if_missing)
-                    && (expected == Expected::Unusable || description != description_for_viewer)
+                    && normalize_target(&description) == normalize_target(&description_if_missing)
+                    && (expected == ExpectedOutcome::Unusable
+                        || description != description_for_viewer)
             }
         };
         if !is_as_expected {
@@ -88,21 +89,21 @@ fn describe(outcome: &Result<Vec<Vec<u8>>, Status>) -> String {
 
 /// Normalizes the names and ids that an error repeats from its request, so that errors for
 /// different targets can be compared.
-fn without_target(error: &str) -> String {
+fn normalize_target(error: &str) -> String {
     let error = error.replace("speech", "unknown").replace("ben", "zoe");
     error.replace(|character: char| character.is_ascii_digit(), "")
 }
 
 /// Returns whether `client` sees the id of the running `job` in each of four places: the details of
 /// its node, the list of nodes, the explanation of `blocked_job`, and the events of all jobs.
-async fn places_with_id(client: &RawClient, job: u64, blocked_job: u64) -> [bool; 4] {
+async fn job_id_visibility(client: &RawClient, job: u64, blocked_job: u64) -> [bool; 4] {
     let request = v1::GetNodeRequest { node: "n1".into() };
-    let node: v1::GetNodeResponse = client.get("NodeService/Get", request).await;
+    let node: v1::GetNodeResponse = client.call_and_decode("NodeService/Get", request).await;
     let node = node.node.expect("the node exists");
     let nodes: v1::ListNodesResponse =
-        client.get("NodeService/List", v1::ListNodesRequest::default()).await;
+        client.call_and_decode("NodeService/List", v1::ListNodesRequest::default()).await;
     let request = v1::ExplainRequest { job_id: blocked_job, task_index: None };
-    let why: v1::ExplainResponse = client.get("JobService/Explain", request).await;
+    let why: v1::ExplainResponse = client.call_and_decode("JobService/Explain", request).await;
     let is_held_by_job = |constraint: v1::Constraint| match constraint.what {
         Some(v1::constraint::What::HeldBy(held_by)) => {
             held_by.holders.iter().any(|holder| holder.job_id == job)
@@ -126,11 +127,16 @@ async fn places_with_id(client: &RawClient, job: u64, blocked_job: u64) -> [bool
 /// Returns all job events that the coordinator has. Events from before its start may be missing.
 async fn retained_events(client: &RawClient) -> Vec<v1::Event> {
     let watch_from = |from_index| v1::WatchJobsRequest { from_index, ..Default::default() };
-    let first_response: v1::WatchResponse = client.get("JobService/Watch", watch_from(1)).await;
+    let first_response: v1::WatchResponse =
+        client.call_and_decode("JobService/Watch", watch_from(1)).await;
     let oldest_index = match first_response.what {
         Some(v1::watch_response::What::Compacted(compacted)) => compacted.first_index,
         _ => 1,
     };
     let responses = client.call("JobService/Watch", watch_from(oldest_index).encode_to_vec()).await;
-    responses.expect("anyone may watch").iter().filter_map(|response| event(response)).collect()
+    responses
+        .expect("anyone may watch")
+        .iter()
+        .filter_map(|response| decode_watch_event(response))
+        .collect()
 }

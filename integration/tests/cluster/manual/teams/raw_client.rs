@@ -9,7 +9,7 @@ use tonic::transport::Channel;
 use tonic::{Request, Status};
 use yard_proto::v1;
 use yard_runtime::identity::{Credential, PrincipalKind};
-use yard_runtime::tls::{self, ClientTls, Expect};
+use yard_runtime::tls::{self, ClientTls, ExpectedServer};
 
 pub(super) struct RawClient(Channel);
 
@@ -19,7 +19,7 @@ impl RawClient {
         let Credential { addresses, identity } =
             Credential::load(file).expect("the credential file exists");
         let tls = ClientTls::new(&identity).expect("the certificate is valid");
-        let channel = tls::channel(&addresses[0], &tls, Expect::Any(PrincipalKind::Member));
+        let channel = tls::channel(&addresses[0], &tls, ExpectedServer::Any(PrincipalKind::Member));
         RawClient(channel.expect("the address is valid"))
     }
 
@@ -34,10 +34,11 @@ impl RawClient {
         grpc.ready().await.expect("the coordinator is reachable");
         let path = format!("/yard.v1.{method}").parse().expect("the path is valid");
         let request = Request::new(tokio_stream::once(request));
-        let mut stream = grpc.streaming(request, path, Encoded).await?.into_inner();
+        let mut stream = grpc.streaming(request, path, PassthroughCodec).await?.into_inner();
         let mut responses = Vec::new();
         while let Some(response) = stream.message().await? {
-            let should_continue = method == "JobService/Watch" && event(&response).is_some();
+            let should_continue =
+                method == "JobService/Watch" && decode_watch_event(&response).is_some();
             responses.push(response);
             if !should_continue {
                 break;
@@ -47,14 +48,18 @@ impl RawClient {
     }
 
     /// Makes a call that must succeed, and decodes its response.
-    pub(super) async fn get<T: Message + Default>(&self, method: &str, request: impl Message) -> T {
+    pub(super) async fn call_and_decode<T: Message + Default>(
+        &self,
+        method: &str,
+        request: impl Message,
+    ) -> T {
         let responses = self.call(method, request.encode_to_vec()).await.expect(method);
         T::decode(responses[0].as_slice()).expect("the response has this type")
     }
 }
 
 /// Decodes a response of `JobService/Watch`, and returns its event, if it has one.
-pub(super) fn event(response: &[u8]) -> Option<v1::Event> {
+pub(super) fn decode_watch_event(response: &[u8]) -> Option<v1::Event> {
     match v1::WatchResponse::decode(response).expect("a watch sends WatchResponse").what? {
         v1::watch_response::What::Event(event) => Some(event),
         _ => None,
@@ -62,24 +67,24 @@ pub(super) fn event(response: &[u8]) -> Option<v1::Event> {
 }
 
 /// A codec that passes encoded messages through unchanged.
-struct Encoded;
+struct PassthroughCodec;
 
-impl Codec for Encoded {
+impl Codec for PassthroughCodec {
     type Encode = Vec<u8>;
     type Decode = Vec<u8>;
-    type Encoder = Encoded;
-    type Decoder = Encoded;
+    type Encoder = PassthroughCodec;
+    type Decoder = PassthroughCodec;
 
-    fn encoder(&mut self) -> Encoded {
-        Encoded
+    fn encoder(&mut self) -> PassthroughCodec {
+        PassthroughCodec
     }
 
-    fn decoder(&mut self) -> Encoded {
-        Encoded
+    fn decoder(&mut self) -> PassthroughCodec {
+        PassthroughCodec
     }
 }
 
-impl Encoder for Encoded {
+impl Encoder for PassthroughCodec {
     type Item = Vec<u8>;
     type Error = Status;
 
@@ -89,7 +94,7 @@ impl Encoder for Encoded {
     }
 }
 
-impl Decoder for Encoded {
+impl Decoder for PassthroughCodec {
     type Item = Vec<u8>;
     type Error = Status;
 

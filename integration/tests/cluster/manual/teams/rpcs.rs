@@ -17,7 +17,7 @@ pub(super) struct Target {
 
 /// The expected outcome of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Expected {
+pub(super) enum ExpectedOutcome {
     /// The call is denied, because it needs a cluster-wide role.
     Denied,
     /// The call fails exactly as if the target did not exist. A viewer of the target's workspace
@@ -36,13 +36,13 @@ pub(super) enum Expected {
 /// One RPC call, and its expected outcome.
 pub(super) struct Case {
     pub(super) method: String,
-    pub(super) expected: Expected,
+    pub(super) expected: ExpectedOutcome,
     /// The encoded request message.
     pub(super) request: Vec<u8>,
 }
 
 /// The methods of each service that need a cluster-wide role.
-const DENIED: &[(&str, &str)] = &[
+const CLUSTER_WIDE_METHODS: &[(&str, &str)] = &[
     (
         "ClusterService",
         "AddMember CreateMemberToken DecommissionMember Events RaiseFeatureLevel RemoveMember \
@@ -77,32 +77,37 @@ macro_rules! case {
         let request = v1::$request { $($field: $value,)* ..Default::default() };
         Case {
             method: $method.into(),
-            expected: Expected::$expected,
+            expected: ExpectedOutcome::$expected,
             request: request.encode_to_vec(),
         }
     }};
 }
 
-fn id() -> Bytes {
+fn fresh_request_id() -> Bytes {
     request_id_bytes(yard_client::new_request_id())
 }
 
 /// All cases, in the same order for every target.
 pub(super) fn cases(target: &Target) -> Vec<Case> {
-    let denied_cases = DENIED.iter().flat_map(|(service, methods)| {
+    let denied_cases = CLUSTER_WIDE_METHODS.iter().flat_map(|(service, methods)| {
         methods.split(' ').map(move |method| Case {
             method: format!("{service}/{method}"),
-            expected: Expected::Denied,
+            expected: ExpectedOutcome::Denied,
             request: Vec::new(),
         })
     });
-    let other_cases =
-        [jobs(target), files(target), submissions(target), workspaces(target), lists()];
+    let other_cases = [
+        job_cases(target),
+        file_cases(target),
+        submission_cases(target),
+        workspace_cases(target),
+        untargeted_cases(),
+    ];
     denied_cases.chain(other_cases.into_iter().flatten()).collect()
 }
 
 /// Cases that name the target job.
-fn jobs(&Target { job, .. }: &Target) -> Vec<Case> {
+fn job_cases(&Target { job, .. }: &Target) -> Vec<Case> {
     let place = Some(v1::RankPlace { job_id: job, ..Default::default() });
     let exec = v1::ExecStart { place, words: vec!["true".into()], ..Default::default() };
     let exec = Some(v1::exec_input::What::Start(exec));
@@ -116,14 +121,14 @@ fn jobs(&Target { job, .. }: &Target) -> Vec<Case> {
         case!(Hidden "JobService/Logs" LogsRequest { job_id: job }),
         case!(Hidden "JobService/ListOutputs" ListOutputsRequest { job_id: job }),
         case!(Hidden "JobService/Watch" WatchJobsRequest { job_ids: vec![job] }),
-        case!(Hidden "JobService/Adjust" AdjustRequest { request_id: id(), job_id: job }),
-        case!(Hidden "JobService/Cancel" CancelRequest { request_id: id(), job_id: job }),
-        case!(Hidden "JobService/Hold" HoldRequest { request_id: id(), job_id: job }),
-        case!(Hidden "JobService/Release" ReleaseRequest { request_id: id(), job_id: job }),
-        case!(Hidden "JobService/Remove" RemoveJobRequest { request_id: id(), job_id: job }),
-        case!(Hidden "JobService/Requeue" RequeueRequest { request_id: id(), job_id: job }),
-        case!(Hidden "JobService/Resume" ResumeRequest { request_id: id(), job_id: job }),
-        case!(Hidden "JobService/Suspend" SuspendRequest { request_id: id(), job_id: job }),
+        case!(Hidden "JobService/Adjust" AdjustRequest { request_id: fresh_request_id(), job_id: job }),
+        case!(Hidden "JobService/Cancel" CancelRequest { request_id: fresh_request_id(), job_id: job }),
+        case!(Hidden "JobService/Hold" HoldRequest { request_id: fresh_request_id(), job_id: job }),
+        case!(Hidden "JobService/Release" ReleaseRequest { request_id: fresh_request_id(), job_id: job }),
+        case!(Hidden "JobService/Remove" RemoveJobRequest { request_id: fresh_request_id(), job_id: job }),
+        case!(Hidden "JobService/Requeue" RequeueRequest { request_id: fresh_request_id(), job_id: job }),
+        case!(Hidden "JobService/Resume" ResumeRequest { request_id: fresh_request_id(), job_id: job }),
+        case!(Hidden "JobService/Suspend" SuspendRequest { request_id: fresh_request_id(), job_id: job }),
         case!(Hidden "MetricService/Read" ReadMetricsRequest { job_id: job }),
         case!(Filtered "MetricService/Latest" LatestMetricsRequest { job_ids: vec![job] }),
         case!(Hidden "SampleService/Latest" LatestSamplesRequest { job_ids: vec![job] }),
@@ -133,7 +138,7 @@ fn jobs(&Target { job, .. }: &Target) -> Vec<Case> {
     ]
 }
 
-fn files(target: &Target) -> Vec<Case> {
+fn file_cases(target: &Target) -> Vec<Case> {
     let Target { workspace, job, .. } = target.clone();
     let job_place =
         |root: v1::FileRoot| v1::FilePlace { job_id: job, root: root.into(), ..Default::default() };
@@ -151,22 +156,25 @@ fn files(target: &Target) -> Vec<Case> {
     places.into_iter().flat_map(cases_for_place).collect()
 }
 
-fn submissions(target: &Target) -> Vec<Case> {
+fn submission_cases(target: &Target) -> Vec<Case> {
     let Target { workspace, job, code, .. } = target.clone();
     let spec = |fields: &str| format!("{{command: x, hold: true, {fields}}}");
     let unusable_submission = |fields: &str| {
         let spec_text = spec(fields);
-        case!(Unusable "JobService/Submit" SubmitRequest { request_id: id(), spec: spec_text })
+        case!(Unusable "JobService/Submit" SubmitRequest { request_id: fresh_request_id(), spec: spec_text })
     };
-    let replacement =
-        v1::SubmitRequest { request_id: id(), spec: spec("nodes: 1"), ..Default::default() };
+    let replacement = v1::SubmitRequest {
+        request_id: fresh_request_id(),
+        spec: spec("nodes: 1"),
+        ..Default::default()
+    };
     vec![
         case!(Hidden "JobService/Submit" SubmitRequest {
-            request_id: id(), spec: spec(&format!("workspace: {workspace}"))
+            request_id: fresh_request_id(), spec: spec(&format!("workspace: {workspace}"))
         }),
         case!(Hidden "JobService/Replace" ReplaceRequest { job_id: job, new: Some(replacement) }),
         case!(Unusable "JobService/Submit" SubmitRequest {
-            request_id: id(), spec: spec("code: ."), code: Some(code)
+            request_id: fresh_request_id(), spec: spec("code: ."), code: Some(code)
         }),
         unusable_submission(&format!("after: {{ok: [{job}]}}")),
         unusable_submission(&format!("inputs: {{m: '{job}:model'}}")),
@@ -176,7 +184,7 @@ fn submissions(target: &Target) -> Vec<Case> {
     ]
 }
 
-fn workspaces(target: &Target) -> Vec<Case> {
+fn workspace_cases(target: &Target) -> Vec<Case> {
     let workspace_name = || target.workspace.clone();
     let secret_name = || "speech-hub".to_string();
     let secret_value = Some(v1::SecretValue { data: Bytes::from_static(b"value") });
@@ -202,10 +210,10 @@ fn workspaces(target: &Target) -> Vec<Case> {
         case!(Hidden "JobService/Watch" WatchJobsRequest { workspace: workspace_name() }),
         case!(Hidden "SecretService/List" ListSecretsRequest { workspace: workspace_name() }),
         case!(Hidden "SecretService/Set" SetSecretRequest {
-            request_id: id(), workspace: workspace_name(), name: secret_name(), value: secret_value
+            request_id: fresh_request_id(), workspace: workspace_name(), name: secret_name(), value: secret_value
         }),
         case!(Hidden "SecretService/Remove" RemoveSecretRequest {
-            request_id: id(), workspace: workspace_name(), name: secret_name()
+            request_id: fresh_request_id(), workspace: workspace_name(), name: secret_name()
         }),
         case!(Hidden "VolumeService/List" ListVolumesRequest { workspace: workspace_name() }),
         case!(Hidden "VolumeService/ListFileServers" ListFileServersRequest {
@@ -218,7 +226,7 @@ fn workspaces(target: &Target) -> Vec<Case> {
 }
 
 /// Cases whose requests do not depend on the target.
-fn lists() -> Vec<Case> {
+fn untargeted_cases() -> Vec<Case> {
     let list_end = Some(v1::upload_request::What::ListEnd(v1::UploadListEnd {}));
     vec![
         case!(Filtered "ClusterService/Status" StatusRequest {}),

@@ -2,130 +2,131 @@
 //! repaired.
 
 use super::Fleet;
-use super::witness::{Life, now_ms, overlap_ms};
+use super::witness::{RankRecord, now_ms, overlap_ms};
 use crate::world::await_true;
 use crate::world::process::Process;
 use std::time::Duration;
 
 /// The exit code of the current attempt. A replaced attempt exits with 0, so the job's code shows
 /// which attempt the cluster believed.
-const CODE: i32 = 7;
+const CURRENT_ATTEMPT_EXIT_CODE: i32 = 7;
 
 /// The fault that hits a host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fault {
     /// The host is switched off.
-    Off,
+    PowerOff,
     /// The host is switched off, and immediately on again.
     Reboot,
     /// The host is frozen until its job runs elsewhere.
     Freeze,
     /// All packets to and from the host are dropped.
-    Cut,
+    FullPartition,
     /// All packets to the host are dropped.
-    Deaf,
+    InboundPartition,
     /// All packets from the host are dropped.
-    Mute,
+    OutboundPartition,
     /// The host reaches the other hosts, but no coordinator.
-    Unled,
+    CoordinatorPartition,
 }
 
 /// A second failure, at the same time as the [`Fault`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Also {
+pub(crate) enum ExtraFailure {
     Nothing,
     /// The host's agent is killed, and restarts.
-    Agent,
+    AgentKilled,
     /// The host's shims are killed.
-    Shim,
+    ShimsKilled,
     /// The leader's process is killed.
-    Leader,
+    LeaderKilled,
     /// The leader's machine is switched off.
-    LeaderOff,
+    LeaderPoweredOff,
 }
 
 /// What happens to a partitioned attempt once its successor runs, and it has reported one more
 /// checkpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Old {
+pub(crate) enum OldAttemptFate {
     /// The attempt runs until its node kills it.
-    Stays,
+    RunsUntilKilled,
     /// The attempt exits with code 0.
-    Exits,
+    Succeeds,
     /// The partition heals while the attempt still runs.
-    Returns,
+    Reconnects,
 }
 
 /// The parameters of one fault trial.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Trial {
+pub(crate) struct FaultTrial {
     pub(crate) fault: Fault,
-    pub(crate) also: Also,
-    pub(crate) old: Old,
+    pub(crate) extra_failure: ExtraFailure,
+    pub(crate) old_attempt_fate: OldAttemptFate,
     pub(crate) isolation: &'static str,
     /// The number of jobs that the fault hits at the same time.
-    pub(crate) jobs: usize,
+    pub(crate) job_count: usize,
     /// The number of nodes of each job, and how many of them the fault hits.
-    pub(crate) gang: (usize, usize),
+    pub(crate) total_and_failed_nodes: (usize, usize),
     /// The delay before the fault. It varies the age of the last lease renewal.
-    pub(crate) phase_ms: u64,
+    pub(crate) fault_delay_ms: u64,
 }
 
 /// The outcome of a trial for one job.
 #[derive(Clone, Debug)]
 pub(crate) struct Outcome {
     /// The ranks of the attempt that the fault hit.
-    pub(crate) old: Vec<Life>,
+    pub(crate) old_ranks: Vec<RankRecord>,
     /// The ranks of the attempt that replaced it.
-    pub(crate) new: Vec<Life>,
+    pub(crate) new_ranks: Vec<RankRecord>,
     /// The job's hosts that the fault hit.
-    pub(crate) struck: Vec<u8>,
+    pub(crate) failed_hosts: Vec<u8>,
     /// The time from just before the fault until all ranks of the new attempt had started.
-    pub(crate) resumed_ms: f64,
+    pub(crate) resume_delay_ms: f64,
     /// The time from just after the fault until the last timestamp of the old attempt.
-    pub(crate) lingered_ms: f64,
+    pub(crate) old_attempt_linger_ms: f64,
     /// How long both attempts ran at the same time.
     pub(crate) overlap_ms: f64,
     /// Describes each effect that the old attempt wrongly had on the job or on the new attempt.
-    pub(crate) wrongs: Vec<String>,
+    pub(crate) violations: Vec<String>,
 }
 
 impl Outcome {
     /// Counts the old attempt's surviving hosts that the new attempt uses again.
-    pub(crate) fn survivors_kept(&self) -> usize {
-        let survivors = self.old.iter().filter(|old_rank| !self.struck.contains(&old_rank.host));
+    pub(crate) fn reused_survivor_count(&self) -> usize {
+        let survivors =
+            self.old_ranks.iter().filter(|old_rank| !self.failed_hosts.contains(&old_rank.host));
         survivors
-            .filter(|old_rank| self.new.iter().any(|new_rank| new_rank.host == old_rank.host))
+            .filter(|old_rank| self.new_ranks.iter().any(|new_rank| new_rank.host == old_rank.host))
             .count()
     }
 }
 
-impl Trial {
+impl FaultTrial {
     /// Returns a trial of one `fenced` job on one host.
-    pub(crate) fn of(fault: Fault, extra_failure: Also) -> Trial {
-        let old_attempt_fate = Old::Stays;
+    pub(crate) fn new(fault: Fault, extra_failure: ExtraFailure) -> FaultTrial {
+        let old_attempt_fate = OldAttemptFate::RunsUntilKilled;
         let isolation = "fenced";
-        Trial {
+        FaultTrial {
             fault,
-            also: extra_failure,
-            old: old_attempt_fate,
+            extra_failure,
+            old_attempt_fate,
             isolation,
-            jobs: 1,
-            gang: (1, 1),
-            phase_ms: 0,
+            job_count: 1,
+            total_and_failed_nodes: (1, 1),
+            fault_delay_ms: 0,
         }
     }
 
     /// Runs the trial, and returns one outcome per job. The fleet has no jobs before and
     /// afterwards.
     pub(crate) fn run(&self, fleet: &mut Fleet) -> Vec<Outcome> {
-        let leader = fleet.await_whole();
-        let (node_count, failed_node_count) = self.gang;
-        let jobs = self.start(fleet);
+        let leader = fleet.await_idle_and_healthy();
+        let (node_count, failed_node_count) = self.total_and_failed_nodes;
+        let jobs = self.start_jobs(fleet);
         let choose_hosts_to_fail = |job: &u64| {
             fleet
                 .witness
-                .attempt(*job, 1)
+                .attempt_ranks(*job, 1)
                 .iter()
                 .take(failed_node_count)
                 .map(|rank| rank.host)
@@ -134,30 +135,30 @@ impl Trial {
         let failed_hosts_by_job: Vec<Vec<u8>> = jobs.iter().map(choose_hosts_to_fail).collect();
         let failed_hosts = failed_hosts_by_job.concat();
         let publish_checkpoint = |job: &u64| {
-            let step = fleet.witness.save(*job, 1);
+            let step = fleet.witness.save_checkpoint(*job, 1);
             await_true("the checkpoint is published", || {
-                fleet.job(*job)["checkpoint"]["step"] == step
+                fleet.job_details(*job)["checkpoint"]["step"] == step
             });
             step
         };
         let published_steps: Vec<u64> = jobs.iter().map(publish_checkpoint).collect();
-        let victims = self.victims(fleet, &failed_hosts);
-        std::thread::sleep(Duration::from_millis(self.phase_ms));
+        let victims = self.find_victims(fleet, &failed_hosts);
+        std::thread::sleep(Duration::from_millis(self.fault_delay_ms));
 
         let injection_started_at_ms = now_ms();
-        self.strike(fleet, &failed_hosts, leader, &victims);
+        self.inject_fault(fleet, &failed_hosts, leader, &victims);
         let injection_ended_at_ms = now_ms();
         let await_new_attempt =
-            |job: &u64| fleet.witness.await_after(*job, 1, node_count)[0].attempt;
+            |job: &u64| fleet.witness.await_later_attempt(*job, 1, node_count)[0].attempt;
         let new_attempts: Vec<u32> = jobs.iter().map(await_new_attempt).collect();
-        self.see_off(fleet, &jobs);
-        self.mend(fleet, &failed_hosts, leader);
+        self.play_out_old_attempts(fleet, &jobs);
+        self.repair_fault(fleet, &failed_hosts, leader);
         // Once the failed hosts are free, they have sent all reports about the old attempts. A
         // rebooted host may already run a new attempt, so it is not awaited.
         let new_ranks = jobs
             .iter()
             .zip(&new_attempts)
-            .flat_map(|(job, attempt)| fleet.witness.attempt(*job, *attempt));
+            .flat_map(|(job, attempt)| fleet.witness.attempt_ranks(*job, *attempt));
         let busy_hosts: Vec<u8> = new_ranks.map(|rank| rank.host).collect();
         let idle_hosts: Vec<u8> =
             failed_hosts.into_iter().filter(|host| !busy_hosts.contains(host)).collect();
@@ -167,90 +168,106 @@ impl Trial {
             let job = jobs[job_index];
             let attempt = new_attempts[job_index];
             let old_ranks = fleet.witness.await_end(job, 1);
-            let violations = wrongs(fleet, job, attempt, published_steps[job_index]);
+            let violations =
+                finish_and_list_violations(fleet, job, attempt, published_steps[job_index]);
             let new_ranks = fleet.witness.await_end(job, attempt);
-            let resumed_at_ms = new_ranks.iter().map(|rank| rank.first_ms).fold(f64::MIN, f64::max);
+            let resumed_at_ms =
+                new_ranks.iter().map(|rank| rank.started_at_ms).fold(f64::MIN, f64::max);
             let old_ended_at_ms =
-                old_ranks.iter().map(|rank| rank.last_ms).fold(f64::MIN, f64::max);
+                old_ranks.iter().map(|rank| rank.last_seen_at_ms).fold(f64::MIN, f64::max);
             Outcome {
-                struck: failed_hosts_by_job[job_index].clone(),
-                resumed_ms: resumed_at_ms - injection_started_at_ms,
-                lingered_ms: old_ended_at_ms - injection_ended_at_ms,
+                failed_hosts: failed_hosts_by_job[job_index].clone(),
+                resume_delay_ms: resumed_at_ms - injection_started_at_ms,
+                old_attempt_linger_ms: old_ended_at_ms - injection_ended_at_ms,
                 overlap_ms: overlap_ms(&old_ranks, &new_ranks),
-                old: old_ranks,
-                new: new_ranks,
-                wrongs: violations,
+                old_ranks,
+                new_ranks,
+                violations,
             }
         };
         (0..jobs.len()).map(finish_job).collect()
     }
 
     /// Starts the jobs, and waits until they run.
-    fn start(&self, fleet: &Fleet) -> Vec<u64> {
-        let (nodes, _) = self.gang;
+    fn start_jobs(&self, fleet: &Fleet) -> Vec<u64> {
+        let (nodes, _) = self.total_and_failed_nodes;
         // Drain the first hosts, so that a gang starts on the last ones. The scheduler prefers the
         // first hosts anyway, so reusing those would not show that a repair keeps the survivors.
         let unused_host_count =
-            if nodes > 1 { fleet.hosts.numbers().len() - nodes * self.jobs } else { 0 };
+            if nodes > 1 { fleet.hosts.host_numbers().len() - nodes * self.job_count } else { 0 };
         let run_on_unused_hosts = |subcommand: &str| {
             for host in 1..=unused_host_count {
-                fleet.hosts.yard(&["node", subcommand, &format!("n{host}")]).ok();
+                fleet.hosts.yard(&["node", subcommand, &format!("n{host}")]).run_ok();
             }
         };
         run_on_unused_hosts("drain");
         let job_fields = format!("nodes: {nodes}\nisolation: {}\n", self.isolation);
         // The worst case for a partitioned or frozen rank is that it keeps running.
-        let ignores_sigterm = !matches!(self.fault, Fault::Off | Fault::Reboot);
+        let ignores_sigterm = !matches!(self.fault, Fault::PowerOff | Fault::Reboot);
         let jobs: Vec<u64> =
-            (0..self.jobs).map(|_| fleet.submit(&job_fields, ignores_sigterm)).collect();
+            (0..self.job_count).map(|_| fleet.submit(&job_fields, ignores_sigterm)).collect();
         jobs.iter().for_each(|job| drop(fleet.await_running(*job, nodes)));
         run_on_unused_hosts("undrain");
         jobs
     }
 
     /// Finds the processes that the extra failure kills. This is slow, so it precedes the fault.
-    fn victims(&self, fleet: &Fleet, failed_hosts: &[u8]) -> Vec<Process> {
+    fn find_victims(&self, fleet: &Fleet, failed_hosts: &[u8]) -> Vec<Process> {
         let hosts = failed_hosts.iter();
-        match self.also {
-            Also::Agent => hosts.map(|host| fleet.hosts.agent(*host)).collect(),
-            Also::Shim => {
+        match self.extra_failure {
+            ExtraFailure::AgentKilled => hosts.map(|host| fleet.hosts.agent(*host)).collect(),
+            ExtraFailure::ShimsKilled => {
                 let processes = hosts.flat_map(|host| fleet.hosts.processes(*host));
                 let shims: Vec<Process> =
-                    processes.filter(|process| process.words().contains(" shim ")).collect();
+                    processes.filter(|process| process.command_line().contains(" shim ")).collect();
                 assert!(shims.len() >= failed_hosts.len(), "each rank has a shim");
                 shims
             }
-            Also::Nothing | Also::Leader | Also::LeaderOff => Vec::new(),
+            ExtraFailure::Nothing | ExtraFailure::LeaderKilled | ExtraFailure::LeaderPoweredOff => {
+                Vec::new()
+            }
         }
     }
 
-    fn strike(&self, fleet: &mut Fleet, failed_hosts: &[u8], leader: u8, victims: &[Process]) {
+    fn inject_fault(
+        &self,
+        fleet: &mut Fleet,
+        failed_hosts: &[u8],
+        leader: u8,
+        victims: &[Process],
+    ) {
         let hosts = &mut fleet.hosts;
         let failed_machines: Vec<u8> =
-            failed_hosts.iter().map(|host| hosts.machine(*host)).collect();
-        let coordinator_machines: Vec<u8> =
-            hosts.members().map(|coordinator| hosts.member_machine(coordinator)).collect();
+            failed_hosts.iter().map(|host| hosts.host_machine(*host)).collect();
+        let coordinator_machines: Vec<u8> = hosts
+            .coordinator_ids()
+            .map(|coordinator| hosts.coordinator_machine(coordinator))
+            .collect();
         let all_machines = hosts.network.machines();
         match self.fault {
-            Fault::Off | Fault::Reboot => {
+            Fault::PowerOff | Fault::Reboot => {
                 failed_hosts.iter().for_each(|host| hosts.switch_off(*host))
             }
             Fault::Freeze => failed_machines.iter().for_each(|machine| hosts.freeze(*machine)),
-            Fault::Cut => hosts.network.switch_cuts(&[
+            Fault::FullPartition => hosts.network.set_partitions(&[
                 (&failed_machines, &all_machines),
                 (&all_machines, &failed_machines),
             ]),
-            Fault::Deaf => hosts.network.switch_cuts(&[(&all_machines, &failed_machines)]),
-            Fault::Mute => hosts.network.switch_cuts(&[(&failed_machines, &all_machines)]),
-            Fault::Unled => hosts.network.switch_cuts(&[
+            Fault::InboundPartition => {
+                hosts.network.set_partitions(&[(&all_machines, &failed_machines)])
+            }
+            Fault::OutboundPartition => {
+                hosts.network.set_partitions(&[(&failed_machines, &all_machines)])
+            }
+            Fault::CoordinatorPartition => hosts.network.set_partitions(&[
                 (&failed_machines, &coordinator_machines),
                 (&coordinator_machines, &failed_machines),
             ]),
         }
-        match self.also {
-            Also::Leader => hosts.kill_coordinator(leader),
-            Also::LeaderOff => hosts.switch_coordinator_off(leader),
-            Also::Nothing | Also::Agent | Also::Shim => {
+        match self.extra_failure {
+            ExtraFailure::LeaderKilled => hosts.kill_coordinator(leader),
+            ExtraFailure::LeaderPoweredOff => hosts.switch_coordinator_off(leader),
+            ExtraFailure::Nothing | ExtraFailure::AgentKilled | ExtraFailure::ShimsKilled => {
                 victims.iter().for_each(|process| process.kill())
             }
         }
@@ -261,62 +278,76 @@ impl Trial {
 
     /// Lets the old attempts try to affect their jobs, and waits for those that end before the
     /// repair.
-    fn see_off(&self, fleet: &Fleet, jobs: &[u64]) {
-        let is_partition = !matches!(self.fault, Fault::Off | Fault::Reboot | Fault::Freeze);
-        let is_old_attempt_running =
-            is_partition && self.isolation == "fenced" && self.also != Also::Shim;
+    fn play_out_old_attempts(&self, fleet: &Fleet, jobs: &[u64]) {
+        let is_partition = !matches!(self.fault, Fault::PowerOff | Fault::Reboot | Fault::Freeze);
+        let is_old_attempt_running = is_partition
+            && self.isolation == "fenced"
+            && self.extra_failure != ExtraFailure::ShimsKilled;
         for job in jobs.iter().filter(|_| is_old_attempt_running) {
-            fleet.witness.save(*job, 1);
+            fleet.witness.save_checkpoint(*job, 1);
         }
-        for job in jobs.iter().filter(|_| self.old == Old::Exits) {
-            fleet.witness.order(*job, 1, "exit 0");
+        for job in jobs.iter().filter(|_| self.old_attempt_fate == OldAttemptFate::Succeeds) {
+            fleet.witness.send_instruction(*job, 1, "exit 0");
         }
-        for job in jobs.iter().filter(|_| self.old != Old::Returns && self.fault != Fault::Freeze) {
+        for job in jobs.iter().filter(|_| {
+            self.old_attempt_fate != OldAttemptFate::Reconnects && self.fault != Fault::Freeze
+        }) {
             fleet.witness.await_end(*job, 1);
         }
     }
 
     /// Reverts the fault and the extra failure.
-    fn mend(&self, fleet: &mut Fleet, failed_hosts: &[u8], leader: u8) {
+    fn repair_fault(&self, fleet: &mut Fleet, failed_hosts: &[u8], leader: u8) {
         let hosts = &mut fleet.hosts;
         match self.fault {
-            Fault::Off => failed_hosts.iter().for_each(|host| hosts.switch_on(*host)),
+            Fault::PowerOff => failed_hosts.iter().for_each(|host| hosts.switch_on(*host)),
             Fault::Reboot => {}
-            Fault::Freeze => failed_hosts.iter().for_each(|host| hosts.thaw(hosts.machine(*host))),
-            Fault::Cut | Fault::Deaf | Fault::Mute | Fault::Unled => hosts.network.switch_cuts(&[]),
+            Fault::Freeze => {
+                failed_hosts.iter().for_each(|host| hosts.thaw(hosts.host_machine(*host)))
+            }
+            Fault::FullPartition
+            | Fault::InboundPartition
+            | Fault::OutboundPartition
+            | Fault::CoordinatorPartition => hosts.network.set_partitions(&[]),
         }
-        match self.also {
-            Also::Leader => hosts.start_coordinator(leader),
-            Also::LeaderOff => hosts.switch_coordinator_on(leader),
-            Also::Nothing | Also::Agent | Also::Shim => {}
+        match self.extra_failure {
+            ExtraFailure::LeaderKilled => hosts.start_coordinator(leader),
+            ExtraFailure::LeaderPoweredOff => hosts.switch_coordinator_on(leader),
+            ExtraFailure::Nothing | ExtraFailure::AgentKilled | ExtraFailure::ShimsKilled => {}
         }
     }
 }
 
 /// Checks that the old attempt had no effect, and lets the job finish. Returns the violations.
-fn wrongs(fleet: &Fleet, job: u64, attempt: u32, published_step: u64) -> Vec<String> {
-    let new_ranks = fleet.witness.attempt(job, attempt);
+fn finish_and_list_violations(
+    fleet: &Fleet,
+    job: u64,
+    attempt: u32,
+    published_step: u64,
+) -> Vec<String> {
+    let new_ranks = fleet.witness.attempt_ranks(job, attempt);
     let mut violations = Vec::new();
-    let job_details = fleet.job(job);
+    let job_details = fleet.job_details(job);
     if job_details["state"] != "Running" || job_details["attempt"] != attempt {
         violations.push(format!("attempt {attempt} should run: {job_details}"));
     }
     if job_details["checkpoint"]["step"] != published_step
-        || new_ranks.iter().any(|rank| rank.resumed != published_step)
+        || new_ranks.iter().any(|rank| rank.resumed_step != published_step)
     {
         violations.push(format!(
             "step {published_step} should be the last checkpoint: {job_details} {new_ranks:?}"
         ));
     }
-    let all_ranks = fleet.witness.lives(job);
-    if all_ranks.iter().filter(|rank| rank.lives).count() != new_ranks.len() {
+    let all_ranks = fleet.witness.all_ranks(job);
+    if all_ranks.iter().filter(|rank| rank.is_alive).count() != new_ranks.len() {
         violations.push(format!("attempt {attempt} alone should live: {all_ranks:?}"));
     }
     let latest_attempt = all_ranks.last().map_or(attempt, |rank| rank.attempt);
-    let job_exit_code = fleet.finish(job, latest_attempt, CODE);
-    if job_exit_code != CODE {
-        violations
-            .push(format!("the job ended with {job_exit_code}, its last attempt with {CODE}"));
+    let job_exit_code = fleet.finish_job(job, latest_attempt, CURRENT_ATTEMPT_EXIT_CODE);
+    if job_exit_code != CURRENT_ATTEMPT_EXIT_CODE {
+        violations.push(format!(
+            "the job ended with {job_exit_code}, its last attempt with {CURRENT_ATTEMPT_EXIT_CODE}"
+        ));
     }
     violations
 }

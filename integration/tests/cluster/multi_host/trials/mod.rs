@@ -4,21 +4,21 @@
 //! The jobs run `yard-witness`, which records when each rank ran. Tests assert the order and the
 //! outcome; `scripts/bench resume` repeats the trials and times them.
 
-pub(crate) mod calm;
 pub(crate) mod fault;
+pub(crate) mod resilience;
 pub(crate) mod stop;
 pub(crate) mod witness;
 
 use super::hosts::Hosts;
 use crate::world::await_true;
 use serde_json::Value;
-use witness::{Life, Witness};
+use witness::{RankRecord, Witness};
 
 /// The fence time of [`Fleet::start_with_short_fence`], in seconds.
-pub(crate) const FENCE_S: u32 = 10;
+pub(crate) const SHORT_FENCE_S: u32 = 10;
 /// How long before its time limit a job gets a checkpoint request, and how long a planned stop
 /// waits for the checkpoint, in seconds.
-const NOTICE_S: u32 = 3;
+const CHECKPOINT_NOTICE_S: u32 = 3;
 
 /// Hosts with one GPU each, so that no two jobs share a host.
 pub(crate) struct Fleet {
@@ -29,14 +29,17 @@ pub(crate) struct Fleet {
 impl Fleet {
     /// Starts the hosts and three coordinators, with default settings.
     pub(crate) fn start(host_count: u8) -> Fleet {
-        let hosts = Hosts::start_under(3, host_count, "gpus_fake = 1\n");
+        let hosts = Hosts::start_with_coordinators(3, host_count, "gpus_fake = 1\n");
         Fleet { witness: Witness::new(hosts.home.path("witness")), hosts }
     }
 
     /// Like [`Fleet::start`], with a fence time that is short enough for a test to wait for.
     pub(crate) fn start_with_short_fence(host_count: u8) -> Fleet {
         let fleet = Fleet::start(host_count);
-        fleet.hosts.yard(&["pool", "set", "default", "--fence", &format!("{FENCE_S}s")]).ok();
+        fleet
+            .hosts
+            .yard(&["pool", "set", "default", "--fence", &format!("{SHORT_FENCE_S}s")])
+            .run_ok();
         fleet
     }
 
@@ -44,18 +47,18 @@ impl Fleet {
     pub(crate) fn submit(&self, extra_fields: &str, ignores_sigterm: bool) -> u64 {
         let trap_sigterm = ["sh", "-c", "trap '' TERM; exec \"$0\" \"$1\""].map(String::from);
         let wrapper = if ignores_sigterm { &trap_sigterm[..] } else { &[] };
-        let command = [wrapper, &self.witness.words()].concat();
+        let command = [wrapper, &self.witness.command_line()].concat();
         let job_yaml = format!(
             "resources: {{gpus: 1, cpus: 0.1, memory: 64MiB}}\ncommand: {command:?}\n{extra_fields}\
-             checkpoint: {{dir: {:?}, mode: published, notice: {NOTICE_S}s}}\n",
+             checkpoint: {{dir: {:?}, mode: published, notice: {CHECKPOINT_NOTICE_S}s}}\n",
             self.hosts.home.path("checkpoints")
         );
-        std::fs::write(self.hosts.home.work().join("job.yaml"), job_yaml)
+        std::fs::write(self.hosts.home.work_dir().join("job.yaml"), job_yaml)
             .expect("the disk has space");
         self.hosts
             .yard(&["submit", "job.yaml"])
-            .ok()
-            .out
+            .run_ok()
+            .stdout
             .trim()
             .parse()
             .expect("submit prints the job id")
@@ -63,9 +66,9 @@ impl Fleet {
 
     /// Waits until `rank_count` ranks of a new job have started and the job is `Running`. Returns
     /// the ranks.
-    pub(crate) fn await_running(&self, job: u64, rank_count: usize) -> Vec<Life> {
-        let ranks = self.witness.await_after(job, 0, rank_count);
-        await_true("the job is Running", || self.job(job)["state"] == "Running");
+    pub(crate) fn await_running(&self, job: u64, rank_count: usize) -> Vec<RankRecord> {
+        let ranks = self.witness.await_later_attempt(job, 0, rank_count);
+        await_true("the job is Running", || self.job_details(job)["state"] == "Running");
         ranks
     }
 
@@ -73,23 +76,23 @@ impl Fleet {
     /// leader.
     pub(crate) fn json(&self, args: &[&str]) -> Value {
         let result = self.hosts.yard(&[args, &["-o", "json"]].concat()).run();
-        if result.code == 0 { result.json() } else { Value::Null }
+        if result.exit_code == 0 { result.json() } else { Value::Null }
     }
 
     /// Returns the JSON of `yard show`, or null if the command fails.
-    pub(crate) fn job(&self, job: u64) -> Value {
+    pub(crate) fn job_details(&self, job: u64) -> Value {
         self.json(&["show", &job.to_string()])
     }
 
     /// Makes an attempt exit with `code`, waits for the job, and returns the job's exit code.
-    pub(crate) fn finish(&self, job: u64, attempt: u32, code: i32) -> i32 {
-        self.witness.order(job, attempt, &format!("exit {code}"));
-        self.hosts.yard(&["wait", &job.to_string()]).run().code
+    pub(crate) fn finish_job(&self, job: u64, attempt: u32, code: i32) -> i32 {
+        self.witness.send_instruction(job, attempt, &format!("exit {code}"));
+        self.hosts.yard(&["wait", &job.to_string()]).run().exit_code
     }
 
     /// Waits until all hosts are free and all coordinators are up to date. Returns the leader's id.
-    pub(crate) fn await_whole(&self) -> u8 {
-        self.await_free(&self.hosts.numbers().collect::<Vec<u8>>());
+    pub(crate) fn await_idle_and_healthy(&self) -> u8 {
+        self.await_free(&self.hosts.host_numbers().collect::<Vec<u8>>());
         self.hosts.await_coordinators()
     }
 

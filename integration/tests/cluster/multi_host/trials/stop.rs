@@ -1,12 +1,12 @@
 //! A trial of a planned stop: the cluster stops a healthy job, which then resumes from its
 //! checkpoint.
 
-use super::{Fleet, NOTICE_S};
+use super::{CHECKPOINT_NOTICE_S, Fleet};
 use std::time::Duration;
 
 /// The reason for the planned stop.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Stop {
+pub(crate) enum StopReason {
     /// The job's host is drained.
     Drain,
     /// The job reaches its time limit, and is retried once.
@@ -15,29 +15,29 @@ pub(crate) enum Stop {
 
 /// Runs a job on an idle fleet, and stops it after about `run_time`. Returns the number of training
 /// steps that the next attempt has to repeat.
-pub(crate) fn steps_lost(fleet: &Fleet, reason: Stop, run_time: Duration) -> u64 {
-    fleet.await_whole();
+pub(crate) fn measure_lost_steps(fleet: &Fleet, reason: StopReason, run_time: Duration) -> u64 {
+    fleet.await_idle_and_healthy();
     let job_fields = match reason {
-        Stop::Drain => String::new(),
-        Stop::TimeLimit => {
-            let limit_ms = u128::from(NOTICE_S + 1) * 1_000 + run_time.as_millis();
+        StopReason::Drain => String::new(),
+        StopReason::TimeLimit => {
+            let limit_ms = u128::from(CHECKPOINT_NOTICE_S + 1) * 1_000 + run_time.as_millis();
             format!("time_limit: {limit_ms}ms\nretry: {{on: {{timed_out: 1}}, backoff: 1s..1s}}\n")
         }
     };
     let ignores_sigterm = false;
     let job = fleet.submit(&job_fields, ignores_sigterm);
     let node = format!("n{}", fleet.await_running(job, 1)[0].host);
-    if let Stop::Drain = reason {
+    if let StopReason::Drain = reason {
         std::thread::sleep(run_time);
-        fleet.hosts.yard(&["node", "drain", &node, "--evict"]).ok();
+        fleet.hosts.yard(&["node", "drain", &node, "--evict"]).run_ok();
     }
-    let new_rank = fleet.witness.await_after(job, 1, 1).remove(0);
+    let new_rank = fleet.witness.await_later_attempt(job, 1, 1).remove(0);
     let old_rank = fleet.witness.await_end(job, 1).remove(0);
     assert!(
-        old_rank.last_ms < new_rank.first_ms && new_rank.resumed > 0,
+        old_rank.last_seen_at_ms < new_rank.started_at_ms && new_rank.resumed_step > 0,
         "{reason:?}: {old_rank:?} {new_rank:?}"
     );
-    fleet.finish(job, new_rank.attempt, 0);
+    fleet.finish_job(job, new_rank.attempt, 0);
     fleet.hosts.yard(&["node", "undrain", &node]).run();
-    old_rank.step - new_rank.resumed
+    old_rank.last_step - new_rank.resumed_step
 }

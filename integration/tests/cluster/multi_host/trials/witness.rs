@@ -1,7 +1,7 @@
 //! Reads the timestamps that the ranks of `yard-witness` write. They show when each rank ran,
 //! independently of what the cluster reports.
 
-use crate::world::{await_some, private_folder};
+use crate::world::{await_some, create_private_dir};
 use rustix::time::{ClockId, clock_gettime};
 use std::fs::{self, File};
 use std::io::Read;
@@ -15,26 +15,28 @@ pub(crate) fn now_ms() -> f64 {
 
 /// What one rank of one attempt has recorded so far.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Life {
+pub(crate) struct RankRecord {
     pub(crate) attempt: u32,
     pub(crate) rank: u32,
     pub(crate) host: u8,
-    pub(crate) first_ms: f64,
-    pub(crate) last_ms: f64,
+    pub(crate) started_at_ms: f64,
+    pub(crate) last_seen_at_ms: f64,
     /// The longest time between two consecutive timestamps.
-    pub(crate) pause_ms: f64,
+    pub(crate) pause_ms_max: f64,
     /// The training step from which the rank resumed, or 0.
-    pub(crate) resumed: u64,
-    pub(crate) step: u64,
-    pub(crate) saved: u64,
-    pub(crate) lives: bool,
+    pub(crate) resumed_step: u64,
+    pub(crate) last_step: u64,
+    pub(crate) saved_step: u64,
+    pub(crate) is_alive: bool,
 }
 
 /// Returns how long a rank of the old attempt still ran after the first rank of the new one
 /// started.
-pub(crate) fn overlap_ms(old_ranks: &[Life], new_ranks: &[Life]) -> f64 {
-    let old_ended_at_ms = old_ranks.iter().map(|record| record.last_ms).fold(f64::MIN, f64::max);
-    let new_started_at_ms = new_ranks.iter().map(|record| record.first_ms).fold(f64::MAX, f64::min);
+pub(crate) fn overlap_ms(old_ranks: &[RankRecord], new_ranks: &[RankRecord]) -> f64 {
+    let old_ended_at_ms =
+        old_ranks.iter().map(|record| record.last_seen_at_ms).fold(f64::MIN, f64::max);
+    let new_started_at_ms =
+        new_ranks.iter().map(|record| record.started_at_ms).fold(f64::MAX, f64::min);
     (old_ended_at_ms - new_started_at_ms).max(0.0)
 }
 
@@ -45,27 +47,28 @@ pub(crate) struct Witness {
 
 impl Witness {
     pub(crate) fn new(directory: PathBuf) -> Witness {
-        private_folder(&directory);
+        create_private_dir(&directory);
         Witness { directory }
     }
 
     /// Returns the command line that a job must run.
-    pub(crate) fn words(&self) -> [String; 2] {
+    pub(crate) fn command_line(&self) -> [String; 2] {
         let program = PathBuf::from(env!("CARGO_BIN_EXE_yard-witness"));
         [&program, &self.directory].map(|path| path.display().to_string())
     }
 
     /// Returns the records of all ranks that a job ever had, sorted by attempt and rank.
-    pub(crate) fn lives(&self, job: u64) -> Vec<Life> {
+    pub(crate) fn all_ranks(&self, job: u64) -> Vec<RankRecord> {
         let files = fs::read_dir(&self.directory).expect("the directory exists").flatten();
         let names = files.filter_map(|file| file.file_name().into_string().ok());
-        let mut records: Vec<Life> = names.filter_map(|name| self.read(job, &name)).collect();
+        let mut records: Vec<RankRecord> =
+            names.filter_map(|name| self.read_record(job, &name)).collect();
         records.sort_by_key(|record| (record.attempt, record.rank));
         records
     }
 
     /// Reads the record in the file `name`. Returns `None` if that is not a record of `job`.
-    fn read(&self, job: u64, name: &str) -> Option<Life> {
+    fn read_record(&self, job: u64, name: &str) -> Option<RankRecord> {
         let parts: Vec<&str> = name.strip_prefix(&format!("{job}."))?.split('.').collect();
         let [attempt, rank, node, started_at_us] = parts[..] else { return None };
         let mut file = File::open(self.directory.join(name)).ok()?;
@@ -82,55 +85,60 @@ impl Witness {
         let attempt = attempt.parse().ok()?;
         let rank = rank.parse().ok()?;
         let host = node.strip_prefix('n')?.parse().ok()?;
-        Some(Life {
+        Some(RankRecord {
             attempt,
             rank,
             host,
-            first_ms: started_at_ms,
-            last_ms: last_seen_at_ms,
-            pause_ms: pause_ms_max,
-            resumed: resumed_step,
-            step: last_step,
-            saved: saved_step,
-            lives: is_alive,
+            started_at_ms,
+            last_seen_at_ms,
+            pause_ms_max,
+            resumed_step,
+            last_step,
+            saved_step,
+            is_alive,
         })
     }
 
     /// Returns the records of one attempt's ranks.
-    pub(crate) fn attempt(&self, job: u64, attempt: u32) -> Vec<Life> {
-        self.lives(job).into_iter().filter(|record| record.attempt == attempt).collect()
+    pub(crate) fn attempt_ranks(&self, job: u64, attempt: u32) -> Vec<RankRecord> {
+        self.all_ranks(job).into_iter().filter(|record| record.attempt == attempt).collect()
     }
 
     /// Waits until `rank_count` ranks of an attempt after `attempt` have started, and returns them.
     /// Attempts in between may have been placed on a host whose failure was not yet detected.
-    pub(crate) fn await_after(&self, job: u64, attempt: u32, rank_count: usize) -> Vec<Life> {
+    pub(crate) fn await_later_attempt(
+        &self,
+        job: u64,
+        attempt: u32,
+        rank_count: usize,
+    ) -> Vec<RankRecord> {
         await_some(&format!("job {job} runs {rank_count} ranks after attempt {attempt}"), || {
-            let latest_attempt = self.lives(job).last()?.attempt;
-            let records = self.attempt(job, latest_attempt);
+            let latest_attempt = self.all_ranks(job).last()?.attempt;
+            let records = self.attempt_ranks(job, latest_attempt);
             (latest_attempt > attempt && records.len() >= rank_count).then_some(records)
         })
     }
 
     /// Waits until no rank of an attempt is alive, and returns their records.
-    pub(crate) fn await_end(&self, job: u64, attempt: u32) -> Vec<Life> {
+    pub(crate) fn await_end(&self, job: u64, attempt: u32) -> Vec<RankRecord> {
         await_some(&format!("attempt {attempt} of job {job} has ended"), || {
-            Some(self.attempt(job, attempt))
-                .filter(|records| records.iter().all(|record| !record.lives))
+            Some(self.attempt_ranks(job, attempt))
+                .filter(|records| records.iter().all(|record| !record.is_alive))
         })
     }
 
     /// Makes an attempt save a checkpoint, and waits until its node has accepted the report.
     /// Returns the checkpoint's step.
-    pub(crate) fn save(&self, job: u64, attempt: u32) -> u64 {
-        let saved_step = || self.attempt(job, attempt)[0].saved;
+    pub(crate) fn save_checkpoint(&self, job: u64, attempt: u32) -> u64 {
+        let saved_step = || self.attempt_ranks(job, attempt)[0].saved_step;
         let previous_step = saved_step();
-        self.order(job, attempt, "save");
+        self.send_instruction(job, attempt, "save");
         let description = format!("attempt {attempt} of job {job} has saved a checkpoint");
         await_some(&description, || Some(saved_step()).filter(|step| *step > previous_step))
     }
 
     /// Sends an instruction to the ranks of an attempt: `save` or `exit CODE`.
-    pub(crate) fn order(&self, job: u64, attempt: u32, instruction: &str) {
+    pub(crate) fn send_instruction(&self, job: u64, attempt: u32, instruction: &str) {
         let temporary_file = self.directory.join("part-order");
         fs::write(&temporary_file, instruction).expect("a file can be written");
         fs::rename(temporary_file, self.directory.join(format!("{job}.{attempt}.order")))

@@ -6,12 +6,12 @@ use yard_common::id::*;
 use yard_common::spec::JobSpec;
 use yard_common::{Amounts, Bytes, PendingReason};
 use yard_core::command::{
-    Access, Actor, Cluster, Command, Envelope, Inventory, JobCommand, NodeCommand, Reply, Scope,
-    Stamp, Submit,
+    AccessCommand, Actor, ClusterCommand, Command, Envelope, Inventory, JobCommand, JobSubmission,
+    NodeCommand, Reply, Stamp, TokenScope,
 };
-use yard_core::compile::{Context, compile};
-use yard_core::job::JobPlan;
-use yard_scheduler::{Budget, Cache, Policy, explain, plan};
+use yard_core::compile::{CompileContext, compile};
+use yard_core::job::CompiledJob;
+use yard_scheduler::{Cache, SchedulerInputs, WorkBudget, explain, plan};
 
 const NOW_MS: u64 = 1_000;
 const GIB: u64 = 1 << 30;
@@ -23,14 +23,21 @@ fn apply(state: &mut State, actor: Actor, command: &Command) -> Reply {
     let stamp = Stamp { cluster_ms: NOW_MS, wall_ms: 1_800_000_000_000 };
     let index = LogIndex(state.applied.0 + 1);
     let request = Some(RequestId::from_u128(index.0.into()));
-    state.apply(index, &Envelope { actor, leader, stamp, request }, command).reply.unwrap()
+    state
+        .apply(index, &Envelope { actor, leader, stamp, request_id: request }, command)
+        .reply
+        .unwrap()
 }
 
-fn cluster() -> State {
+fn new_cluster() -> State {
     let mut state = State::default();
-    apply(&mut state, Actor::Leader, &Command::Cluster(Cluster::LeaderStarted));
+    apply(&mut state, Actor::Leader, &Command::Cluster(ClusterCommand::LeaderStarted));
     let cluster = ClusterId::from_u128(7);
-    let command = Cluster::Initialise { cluster, admin: "ada".into(), unix: Some("ada".into()) };
+    let command = ClusterCommand::Initialize {
+        cluster,
+        admin_name: "ada".into(),
+        unix_login: Some("ada".into()),
+    };
     apply(&mut state, Actor::Leader, &Command::Cluster(command));
     state
 }
@@ -38,11 +45,11 @@ fn cluster() -> State {
 fn join_node_with_one_gpu(state: &mut State) {
     let token = TokenId::from_u128(1);
     let secret_sha256 = [7; 32];
-    let scope = Scope::Join(PoolId(0));
-    let add_token = Access::AddToken { token, secret_sha256, scope, life_ms: 60_000 };
+    let scope = TokenScope::Join(PoolId(0));
+    let add_token = AccessCommand::AddToken { token, secret_sha256, scope, lifetime_ms: 60_000 };
     apply(state, ADMIN, &Command::Access(add_token));
     let inventory = Inventory {
-        boot: BootId::from_u128(1),
+        boot_id: BootId::from_u128(1),
         amounts: Amounts { cpu_milli: 8_000, memory_bytes: 32 * GIB, disk_bytes: 100 * GIB },
         devices: vec![GpuDevice {
             uuid: "GPU-0".into(),
@@ -55,9 +62,9 @@ fn join_node_with_one_gpu(state: &mut State) {
         address: "n1.lan".into(),
         version: "0.1.0".into(),
         conditions: Vec::new(),
-        checked: 0,
+        completed_health_check: 0,
         setup: None,
-        looked: None,
+        path_results: None,
         evacuation: None,
         capabilities: None,
     };
@@ -67,12 +74,12 @@ fn join_node_with_one_gpu(state: &mut State) {
 
 fn submit(state: &mut State, yaml: &str) -> JobId {
     let spec = JobSpec::from_yaml(yaml).unwrap();
-    let submit = Submit {
+    let submit = JobSubmission {
         workspace: WorkspaceId(0),
         queue: QueueId(0),
         experiment: None,
         // The cluster is at the first feature level, which has no `needs`.
-        plan: JobPlan { needs: None, ..compile(&spec, &Context::NONE) },
+        compiled: CompiledJob { required_paths: None, ..compile(&spec, &CompileContext::EMPTY) },
         spec: spec.to_json().into(),
     };
     match apply(state, ADMIN, &Command::Job(JobCommand::Submit(Box::new(submit)))) {
@@ -82,16 +89,16 @@ fn submit(state: &mut State, yaml: &str) -> JobId {
 }
 
 #[test]
-fn an_explanation_has_names_and_numbers() {
-    let mut state = cluster();
+fn unsatisfiable_job_is_explained_with_node_counts_and_queue_name() {
+    let mut state = new_cluster();
     join_node_with_one_gpu(&mut state);
     let id = submit(&mut state, "name: big\nresources: { gpus: 8 }\ncommand: train\n");
-    let policy = Policy::default();
-    let round = plan(&mut Cache::default(), &state, NOW_MS, &policy, Budget::UNLIMITED);
+    let policy = SchedulerInputs::default();
+    let round = plan(&mut Cache::default(), &state, NOW_MS, &policy, WorkBudget::UNLIMITED);
     assert!(round.plan.placements.is_empty());
     let task_index = 0;
     let explained = explain(&state, NOW_MS, &policy, id, task_index).unwrap();
-    let message = explanation(&state, &explained, NOW_MS, &|_| true);
+    let message = explanation_to_proto(&state, &explained, NOW_MS, &|_| true);
     assert_eq!(message.outlook(), v1::Outlook::Waits);
     assert_eq!(message.reason(), PendingReason::Unsatisfiable.into());
     let groups = message.constraints.iter().find_map(|constraint| match &constraint.what {
@@ -111,19 +118,20 @@ fn an_explanation_has_names_and_numbers() {
 }
 
 #[test]
-fn jobs_that_the_caller_may_not_see_are_counted() {
-    let mut state = cluster();
+fn hidden_jobs_are_counted_but_not_named() {
+    let mut state = new_cluster();
     let id = submit(&mut state, "command: train\n");
-    let holder = |job, nodes, gpu_parts| Holder { job: JobId(job), nodes, gpu_parts };
+    let holder =
+        |job, nodes, gpu_parts| OccupyingJob { job: JobId(job), node_count: nodes, gpu_parts };
     let constraints = vec![
-        Constraint::HeldBy(vec![holder(7, 2, 10), holder(id.0, 1, 0), holder(8, 1, 5)]),
-        Constraint::Claimed(vec![(JobId(7), 2), (id, 1)]),
+        Constraint::UsedBy(vec![holder(7, 2, 10), holder(id.0, 1, 0), holder(8, 1, 5)]),
+        Constraint::JobsAhead(vec![(JobId(7), 2), (id, 1)]),
         Constraint::Dependency(vec![JobId(7)]),
     ];
     let task = TaskId { job: id, index: 0 };
-    let explained = explain(&state, NOW_MS, &Policy::default(), id, task.index).unwrap();
+    let explained = explain(&state, NOW_MS, &SchedulerInputs::default(), id, task.index).unwrap();
     let explained = Explanation { task, constraints, ..explained };
-    let message = explanation(&state, &explained, NOW_MS, &|job| job == id);
+    let message = explanation_to_proto(&state, &explained, NOW_MS, &|job| job == id);
     let [held_by, claimed, dependency] = &message.constraints[..] else { panic!("{message:?}") };
     let Some(What::HeldBy(holders)) = &held_by.what else { panic!("{held_by:?}") };
     let visible_ids: Vec<u64> = holders.holders.iter().map(|holder| holder.job_id).collect();

@@ -1,0 +1,210 @@
+//! Log timestamps, accurate to about a second. The agent polls the file sizes and records marks in
+//! a sidecar file, so ranks are not slowed down.
+//!
+//! A *mark* gives the time by which the stream had reached a length. When there are more than
+//! `LOG_MARKS_MAX`, every second mark of the older half is dropped. So the last half hour of a busy
+//! stream is accurate to the second, and data that is weeks old is accurate to minutes.
+
+use super::{StreamKind, WriteOrder, WriterId};
+use crate::limits::LOG_MARKS_MAX;
+use std::fs::OpenOptions;
+use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use yard_runtime::files;
+
+/// The size of an encoded mark: two `u64` values.
+const MARK_BYTES: usize = 16;
+
+/// The length of a stream at a point in time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Mark {
+    /// The length of the stream in bytes.
+    pub stream_len: u64,
+    /// When it had that length, in milliseconds since 1970.
+    pub wall_ms: u64,
+}
+
+/// The marks of one stream, sorted by both length and time.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct StreamTimestamps(Vec<Mark>);
+
+impl StreamTimestamps {
+    /// Reads the sidecar of a stream; empty if it cannot be read.
+    pub fn read(stream_path: &Path) -> StreamTimestamps {
+        let bytes = files::read(&sidecar_path(stream_path), 2 * LOG_MARKS_MAX * MARK_BYTES)
+            .unwrap_or_default();
+        let mut marks: Vec<Mark> = Vec::new();
+        for record in bytes.chunks_exact(MARK_BYTES) {
+            let Some((len_bytes, time_bytes)) = record.split_first_chunk::<8>() else { continue };
+            let Some(time_bytes) = time_bytes.first_chunk::<8>() else { continue };
+            let mark = Mark {
+                stream_len: u64::from_le_bytes(*len_bytes),
+                wall_ms: u64::from_le_bytes(*time_bytes),
+            };
+            // Skip out-of-order marks, which an interrupted write may leave.
+            if marks.last().is_none_or(|last| is_in_order(last, &mark)) {
+                marks.push(mark);
+            }
+        }
+        StreamTimestamps(marks)
+    }
+
+    /// Refines the marks with the write order of all streams of the attempt.
+    pub(super) fn refined(
+        self,
+        write_order: &WriteOrder,
+        stream: (WriterId, StreamKind),
+    ) -> StreamTimestamps {
+        StreamTimestamps(write_order.refine(stream, self.0))
+    }
+
+    /// Records the stream's current length, if it has grown.
+    ///
+    /// # Errors
+    /// If a file operation fails.
+    pub fn record(&mut self, stream_path: &Path, stream_len: u64, wall_ms: u64) -> io::Result<()> {
+        let last = self.0.last();
+        if stream_len <= last.map_or(0, |last| last.stream_len) {
+            return Ok(());
+        }
+        // Keep the times monotonic even if the clock is set back.
+        let mark =
+            Mark { stream_len, wall_ms: last.map_or(wall_ms, |last| last.wall_ms.max(wall_ms)) };
+        self.0.push(mark);
+        let options = || {
+            let mut options = OpenOptions::new();
+            options.create(true).mode(0o600).custom_flags(nix::libc::O_NOFOLLOW);
+            options
+        };
+        let mut file = options().append(true).open(sidecar_path(stream_path))?;
+        // Append if possible. Rewrite the file after an interrupted write, or if there are too many
+        // marks.
+        let is_intact = file.metadata()?.len() == ((self.0.len() - 1) * MARK_BYTES) as u64;
+        if is_intact && self.0.len() <= LOG_MARKS_MAX {
+            return file.write_all(&encode_marks(&[mark]));
+        }
+        if self.0.len() > LOG_MARKS_MAX {
+            self.thin_out();
+        }
+        let temporary = sidecar_path(stream_path).with_extension("times-new");
+        let mut file = options().write(true).truncate(true).open(&temporary)?;
+        file.write_all(&encode_marks(&self.0))?;
+        std::fs::rename(temporary, sidecar_path(stream_path))
+    }
+
+    fn thin_out(&mut self) {
+        let older_count = self.0.len() / 2;
+        let mut position = 0;
+        self.0.retain(|_| {
+            position += 1;
+            // Keep the later mark of each pair, since it covers the bytes of both.
+            position > older_count || position % 2 == 0
+        });
+    }
+
+    /// The offset of the first byte that may have been written at or after `wall_ms`; `None` if
+    /// there are no marks.
+    pub fn offset_since(&self, wall_ms: u64) -> Option<u64> {
+        let earlier_count = self.0.partition_point(|mark| mark.wall_ms < wall_ms);
+        match earlier_count {
+            0 if self.0.is_empty() => None,
+            0 => Some(0),
+            earlier_count => Some(self.0[earlier_count - 1].stream_len),
+        }
+    }
+
+    /// The end offset of the bytes from `offset` on that had been written by `wall_ms`; `offset`
+    /// itself if there are none.
+    pub fn end_written_by(&self, offset: u64, wall_ms: u64) -> u64 {
+        let first_index = self.0.partition_point(|mark| mark.stream_len <= offset);
+        let marks = self.0.iter().skip(first_index).take_while(|mark| mark.wall_ms <= wall_ms);
+        marks.last().map_or(offset, |mark| mark.stream_len)
+    }
+
+    /// The mark that covers the byte at `offset`.
+    pub fn mark_at(&self, offset: u64) -> Option<Mark> {
+        self.0.get(self.0.partition_point(|mark| mark.stream_len <= offset)).copied()
+    }
+}
+
+fn is_in_order(last: &Mark, next: &Mark) -> bool {
+    next.stream_len > last.stream_len && next.wall_ms >= last.wall_ms
+}
+
+fn encode_marks(marks: &[Mark]) -> Vec<u8> {
+    let encode = |mark: &Mark| [mark.stream_len.to_le_bytes(), mark.wall_ms.to_le_bytes()].concat();
+    marks.iter().flat_map(encode).collect()
+}
+
+fn sidecar_path(stream_path: &Path) -> PathBuf {
+    let mut name = stream_path.as_os_str().to_os_string();
+    name.push(".times");
+    PathBuf::from(name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn times_map_to_offsets_and_offsets_to_times() {
+        let directory = tempfile::tempdir().unwrap();
+        let stream_path = directory.path().join("0.out");
+        let mut timestamps = StreamTimestamps::read(&stream_path);
+        assert_eq!((timestamps.offset_since(5), timestamps.mark_at(0)), (None, None));
+        // No mark is added if the stream has not grown, and times never decrease.
+        for (stream_len, wall_ms) in [(10, 1_000), (10, 2_000), (30, 3_000), (40, 2_500)] {
+            timestamps.record(&stream_path, stream_len, wall_ms).unwrap();
+        }
+        assert_eq!(StreamTimestamps::read(&stream_path), timestamps);
+        for (wall_ms, offset) in [(0, 0), (1_000, 0), (1_001, 10), (3_000, 10), (3_001, 40)] {
+            assert_eq!(timestamps.offset_since(wall_ms), Some(offset), "{wall_ms}");
+        }
+        for (offset, expected_mark) in
+            [(0, Some((10, 1_000))), (10, Some((30, 3_000))), (39, Some((40, 3_000))), (40, None)]
+        {
+            assert_eq!(
+                timestamps.mark_at(offset).map(|mark| (mark.stream_len, mark.wall_ms)),
+                expected_mark,
+                "{offset}"
+            );
+        }
+    }
+
+    #[test]
+    fn marks_are_limited_and_the_newest_are_kept() {
+        let directory = tempfile::tempdir().unwrap();
+        let stream_path = directory.path().join("0.out");
+        let count = 3 * LOG_MARKS_MAX as u64;
+        let mut timestamps = StreamTimestamps::default();
+        for length in 1..=count {
+            timestamps.record(&stream_path, length, 1_000 * length).unwrap();
+            assert!(timestamps.0.len() <= LOG_MARKS_MAX);
+        }
+        assert_eq!(StreamTimestamps::read(&stream_path), timestamps);
+        let newest: Vec<u64> =
+            timestamps.0.iter().rev().take(LOG_MARKS_MAX / 4).map(|mark| mark.stream_len).collect();
+        let expected = (0..newest.len() as u64).map(|age_index| count - age_index);
+        assert!(newest.into_iter().eq(expected), "none of the newest marks is dropped");
+        assert!(
+            timestamps.mark_at(0).is_some_and(|mark| mark.stream_len < count / 2),
+            "old bytes have a mark too"
+        );
+    }
+
+    #[test]
+    fn a_partial_mark_is_ignored() {
+        let directory = tempfile::tempdir().unwrap();
+        let stream_path = directory.path().join("0.out");
+        let mut timestamps = StreamTimestamps::default();
+        timestamps.record(&stream_path, 10, 1_000).unwrap();
+        let mut bytes = std::fs::read(sidecar_path(&stream_path)).unwrap();
+        bytes.extend_from_slice(&[1; 7]);
+        std::fs::write(sidecar_path(&stream_path), bytes).unwrap();
+        assert_eq!(StreamTimestamps::read(&stream_path), timestamps);
+        // The partial mark must not misalign the next one.
+        timestamps.record(&stream_path, 20, 2_000).unwrap();
+        assert_eq!(StreamTimestamps::read(&stream_path), timestamps);
+    }
+}

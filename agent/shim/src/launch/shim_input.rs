@@ -1,0 +1,171 @@
+//! The input file in a shim's directory: the shim's assignment, and the node's settings.
+
+use super::assignment::Assignment;
+use minicbor::{Decode, Encode};
+use std::path::PathBuf;
+use yard_agent_base::cgroup::{CgroupSupport, GpuDeviceFiles};
+use yard_agent_base::prepare_error::PrepareError;
+use yard_agent_data::packages;
+use yard_common::id::BootId;
+use yard_core::agent::{AssignmentId, Chain, Isolation};
+
+/// The input that a shim receives from the agent.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct ShimInput {
+    /// The assignment's id.
+    #[n(0)]
+    pub id: AssignmentId,
+    /// The tasks to run.
+    #[n(1)]
+    pub chain: Chain,
+    /// The isolation mode, which selects the lease deadline that the shim enforces.
+    #[n(2)]
+    pub isolation: Isolation,
+    /// The assignment's details.
+    #[n(3)]
+    pub assignment: Assignment,
+    /// The node's settings.
+    #[n(4)]
+    pub settings: NodeSettings,
+    /// How much later the assignment's lease deadline is than that of other jobs, in milliseconds.
+    #[n(5)]
+    #[cbor(default)]
+    pub lease_extra_ms: u64,
+}
+
+/// Settings that are the same for all assignments of a node.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct NodeSettings {
+    /// The node's name.
+    #[n(0)]
+    pub node_name: String,
+    /// The agent's data directory.
+    #[n(1)]
+    pub data_directory: String,
+    /// The boot of the node during which these settings were written.
+    #[n(2)]
+    pub boot_id: BootId,
+    /// The default `PATH` of jobs.
+    #[n(3)]
+    pub job_search_path: String,
+    /// The path of the `yard` executable.
+    #[n(4)]
+    pub yard_executable: String,
+    /// The directory through which a gang's shims communicate if all nodes run on one host.
+    #[n(5)]
+    pub gang_dir: Option<String>,
+    /// The parent directory of the jobs' v2 cgroups.
+    #[n(6)]
+    pub cgroup_v2: Option<String>,
+    /// The controllers that are available there.
+    #[n(7)]
+    pub cgroup_controllers: Vec<String>,
+    /// The parent directories of the jobs' v1 cgroups, by controller.
+    #[n(8)]
+    pub cgroup_v1: Vec<(String, String)>,
+    /// Whether jobs whose owner has no Unix account run as the agent's own account, even if that is
+    /// root.
+    #[n(9)]
+    pub runs_jobs_as_agent: bool,
+    /// Whether BPF programs can be attached to v2 cgroups.
+    #[n(10)]
+    #[cbor(default)]
+    pub has_device_bpf: bool,
+    /// Whether a job's CPUs are a hard quota, not only a weight.
+    #[n(11)]
+    #[cbor(default)]
+    pub has_cpu_quota: bool,
+    /// Root-equivalent accounts that jobs may run as.
+    #[n(12)]
+    #[cbor(default)]
+    pub root_logins: Vec<String>,
+    /// Where the device files of GPUs are described.
+    #[n(13)]
+    #[cbor(default)]
+    pub gpu_device_files: GpuDeviceFiles,
+    /// Whether the file system cannot punch holes in files.
+    #[n(14)]
+    #[cbor(default)]
+    pub lacks_hole_punching: bool,
+    /// The name and the path of each program that mounts volumes of the kind `custom`.
+    #[n(15)]
+    #[cbor(default)]
+    pub volume_programs: Vec<(String, String)>,
+    /// Where Python packages come from.
+    #[n(16)]
+    #[cbor(default)]
+    pub packages: packages::PackageSettings,
+    /// The size limit of the package and input cache; `None` for a default share of the disk.
+    #[n(17)]
+    pub cache_bytes: Option<u64>,
+    /// Names or GIDs of the groups that jobs do not get.
+    #[n(18)]
+    #[cbor(default)]
+    pub dropped_groups: Vec<String>,
+    /// Whether the node is a machine of a managed pool.
+    #[n(19)]
+    #[cbor(default)]
+    pub is_managed: bool,
+}
+
+impl NodeSettings {
+    /// Stores the node's cgroup support in the settings.
+    #[must_use]
+    pub fn with_cgroups(mut self, support: &CgroupSupport) -> NodeSettings {
+        let to_text = |path: &PathBuf| path.to_string_lossy().into_owned();
+        self.cgroup_v2 = support.v2_root.as_ref().map(to_text);
+        self.cgroup_controllers = support.v2_controllers.clone();
+        self.cgroup_v1 = support
+            .v1_roots
+            .iter()
+            .map(|(controller, path)| (controller.clone(), to_text(path)))
+            .collect();
+        self.has_device_bpf = support.has_device_bpf;
+        self
+    }
+
+    /// The node's cgroup support.
+    #[must_use]
+    pub fn cgroups(&self) -> CgroupSupport {
+        CgroupSupport {
+            v2_root: self.cgroup_v2.as_ref().map(PathBuf::from),
+            v2_controllers: self.cgroup_controllers.clone(),
+            v1_roots: self
+                .cgroup_v1
+                .iter()
+                .map(|(controller, path)| (controller.clone(), path.into()))
+                .collect(),
+            has_device_bpf: self.has_device_bpf,
+            // The agent enforces the address blocklist for all jobs, so the shim has no use for
+            // this flag.
+            blocks_addresses: false,
+        }
+    }
+}
+
+impl ShimInput {
+    /// Encodes the input file: a CRC-32, then CBOR.
+    #[must_use]
+    pub fn to_bytes(&self) -> Vec<u8> {
+        let body = minicbor::to_vec(self).expect("writing to memory does not fail");
+        let mut bytes = crc32fast::hash(&body).to_le_bytes().to_vec();
+        bytes.extend_from_slice(&body);
+        bytes
+    }
+
+    /// Decodes the input file.
+    ///
+    /// # Errors
+    /// If the file is corrupt, or from an incompatible release.
+    pub fn from_bytes(bytes: &[u8]) -> Result<ShimInput, PrepareError> {
+        let (checksum, body) = bytes
+            .split_first_chunk::<4>()
+            .ok_or_else(|| PrepareError::UnreadableShimInput("the file is empty".into()))?;
+        if u32::from_le_bytes(*checksum) != crc32fast::hash(body) {
+            return Err(PrepareError::UnreadableShimInput(
+                "the file is corrupt (checksum mismatch)".into(),
+            ));
+        }
+        minicbor::decode(body).map_err(|error| PrepareError::UnreadableShimInput(error.to_string()))
+    }
+}

@@ -1,0 +1,30 @@
+//! Requests about the directories that this node exports as a file server.
+
+use super::{DataError, ReplySender, ServeError, run_blocking};
+use crate::file_server::{check_prepared, prepare_for_export};
+use crate::session::Shared;
+use std::path::Path;
+use std::sync::Arc;
+use yard_proto::internal::agent_data::What as Reply;
+use yard_proto::internal::{ServeWant, ServedList};
+
+/// Reports the status of the exports. If the request names a directory, prepares that first.
+pub(super) async fn handle_request(
+    shared: &Arc<Shared>,
+    request: ServeWant,
+    replies: &ReplySender,
+) -> Result<(), ServeError> {
+    if !request.directory.is_empty() {
+        let agent_dir = shared.paths.root().to_path_buf();
+        // A directory that is already exported is only checked: its disk may be unmounted, and must
+        // not be replaced by an empty directory.
+        let is_exported = shared.file_server.serves(&request.directory);
+        let prepare_directory = move || {
+            let action = if is_exported { check_prepared } else { prepare_for_export };
+            action(Path::new(&request.directory), &agent_dir).map_err(DataError::not_allowed)
+        };
+        run_blocking(prepare_directory).await?;
+    }
+    let export_statuses = shared.file_server.status_rx.borrow().clone();
+    Ok(replies.send(Reply::Served(ServedList { served: export_statuses })).await?)
+}

@@ -1,0 +1,186 @@
+//! Limits on a node's open data requests, in total and per user.
+//!
+//! **Invariant:** no user or small group of users can lock out the others. Each user has a limit,
+//! and the last permits are reserved for users who hold few permits.
+
+use crate::limits::{
+    DATA_CALLS_LIGHT_USER_THRESHOLD, DATA_CALLS_MAX, DATA_CALLS_RESERVED, DATA_CALLS_USER_MAX,
+    DATA_REFUSALS_MAX,
+};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+/// The limits on one kind of open request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Quota {
+    total_max: usize,
+    per_user_max: usize,
+    /// The number of permits that only users with fewer than `light_user_threshold` open requests
+    /// may acquire.
+    reserved_permits: usize,
+    light_user_threshold: usize,
+}
+
+impl Quota {
+    /// For all data requests.
+    pub(super) const REQUESTS: Quota = Quota {
+        total_max: DATA_CALLS_MAX,
+        per_user_max: DATA_CALLS_USER_MAX,
+        reserved_permits: DATA_CALLS_RESERVED,
+        light_user_threshold: DATA_CALLS_LIGHT_USER_THRESHOLD,
+    };
+    /// For `exec` and `forward`, which may last for days and must leave capacity for other
+    /// requests.
+    pub(super) const SESSIONS: Quota = Quota {
+        total_max: DATA_CALLS_MAX / 2,
+        per_user_max: DATA_CALLS_USER_MAX / 2,
+        reserved_permits: DATA_CALLS_RESERVED / 2,
+        light_user_threshold: DATA_CALLS_LIGHT_USER_THRESHOLD / 2,
+    };
+    /// For requests over the limit, while their rejection is being sent. Further requests are
+    /// dropped without a reply.
+    pub(super) const REJECTIONS: Quota = Quota {
+        total_max: DATA_REFUSALS_MAX,
+        per_user_max: DATA_REFUSALS_MAX / 8,
+        reserved_permits: DATA_REFUSALS_MAX / 2,
+        light_user_threshold: DATA_CALLS_LIGHT_USER_THRESHOLD,
+    };
+}
+
+/// Which limit was reached.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum LimitReached {
+    /// The per-user limit, with its value.
+    #[error("you have {0} open there, which is the per-user limit; close one first")]
+    User(usize),
+    /// The total limit, or the part of it that is not reserved. Holds the number of open requests,
+    /// and the quota's `light_user_threshold`.
+    #[error(
+        "users have {0} open there; the remaining slots are reserved for users with fewer \
+         than {1}"
+    )]
+    Total(usize, usize),
+}
+
+/// The id of the requesting user; `None` if the coordinator names none or makes its own request.
+pub(super) type Requester = Option<u32>;
+
+/// Enforces a quota by counting the open requests of each user.
+#[derive(Clone, Debug)]
+pub(super) struct RequestLimits {
+    quota: Quota,
+    open_counts: Arc<Mutex<BTreeMap<Requester, usize>>>,
+}
+
+/// The permit of an open request. Dropping it releases the permit.
+#[derive(Debug)]
+#[must_use]
+pub(super) struct RequestPermit {
+    limits: RequestLimits,
+    requester: Requester,
+}
+
+impl RequestLimits {
+    pub(super) fn new(quota: Quota) -> RequestLimits {
+        RequestLimits { quota, open_counts: Arc::default() }
+    }
+
+    /// Acquires a permit, unless a limit is reached.
+    pub(super) fn try_acquire(&self, requester: Requester) -> Result<RequestPermit, LimitReached> {
+        let mut counts = self.lock_counts();
+        let total_open = counts.values().sum();
+        let requester_open = counts.get(&requester).copied().unwrap_or(0);
+        let is_user = requester.is_some();
+        self.quota.check(total_open, requester_open, is_user)?;
+        counts.insert(requester, requester_open + 1);
+        Ok(RequestPermit { limits: self.clone(), requester })
+    }
+
+    fn lock_counts(&self) -> MutexGuard<'_, BTreeMap<Requester, usize>> {
+        // The counts remain valid even if a thread panicked with the lock.
+        self.open_counts.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Quota {
+    /// Checks whether a requester who holds `requester_open` of the `total_open` permits may
+    /// acquire another.
+    fn check(
+        self,
+        total_open: usize,
+        requester_open: usize,
+        is_user: bool,
+    ) -> Result<(), LimitReached> {
+        if is_user && requester_open >= self.per_user_max {
+            return Err(LimitReached::User(self.per_user_max));
+        }
+        let unavailable_permits =
+            if requester_open < self.light_user_threshold { 0 } else { self.reserved_permits };
+        if total_open + unavailable_permits >= self.total_max {
+            return Err(LimitReached::Total(total_open, self.light_user_threshold));
+        }
+        Ok(())
+    }
+}
+
+impl Drop for RequestPermit {
+    fn drop(&mut self) {
+        let mut counts = self.limits.lock_counts();
+        if let Some(count) = counts.get_mut(&self.requester) {
+            *count -= 1;
+            if *count == 0 {
+                counts.remove(&self.requester);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SMALL_QUOTA: Quota =
+        Quota { total_max: 10, per_user_max: 5, reserved_permits: 4, light_user_threshold: 2 };
+
+    /// Acquires permits until a limit is reached.
+    fn acquire_until_limit(
+        limits: &RequestLimits,
+        requester: Requester,
+    ) -> (Vec<RequestPermit>, LimitReached) {
+        let mut permits = Vec::new();
+        loop {
+            match limits.try_acquire(requester) {
+                Ok(permit) => permits.push(permit),
+                Err(limit) => return (permits, limit),
+            }
+        }
+    }
+
+    #[test]
+    fn a_greedy_user_leaves_permits_for_others() {
+        let limits = RequestLimits::new(SMALL_QUOTA);
+        let (first_user_permits, limit) = acquire_until_limit(&limits, Some(1));
+        assert_eq!((first_user_permits.len(), limit), (5, LimitReached::User(5)));
+        let (second_user_permits, limit) = acquire_until_limit(&limits, Some(2));
+        assert_eq!(
+            (second_user_permits.len(), limit),
+            (2, LimitReached::Total(7, 2)),
+            "the rest are reserved"
+        );
+        let (third_user_permits, _) = acquire_until_limit(&limits, Some(3));
+        assert_eq!(third_user_permits.len(), 2);
+        assert!(limits.try_acquire(Some(1)).is_err());
+        drop(first_user_permits);
+        let (extra_permits, _) = acquire_until_limit(&limits, Some(3));
+        assert_eq!(extra_permits.len(), 2, "{:?}", limits.lock_counts());
+    }
+
+    #[test]
+    fn anonymous_requests_have_no_user_limit_but_leave_the_reserve() {
+        let limits = RequestLimits::new(SMALL_QUOTA);
+        let (anonymous_permits, limit) = acquire_until_limit(&limits, None);
+        assert_eq!((anonymous_permits.len(), limit), (6, LimitReached::Total(6, 2)));
+        drop((limits.try_acquire(Some(1)).unwrap(), anonymous_permits));
+        assert!(limits.lock_counts().is_empty());
+    }
+}

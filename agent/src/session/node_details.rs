@@ -1,0 +1,133 @@
+//! Current details of the node (`NodeFacts` in the API), which the coordinator shows to users.
+//! Unlike the inventory, they are not stored, and no decision depends on them.
+
+use crate::driver::CleanupFailure;
+use crate::health::GpuDetail;
+use crate::health::probe::ProbeResult;
+use crate::inventory::hardware::Hardware;
+use yard_agent_sys::wall_ms;
+use yard_common::condition::ConditionKind;
+use yard_health::GpuReading;
+use yard_proto::v1;
+
+/// The information about the node that does not come from GPU probes.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct HostInfo {
+    pub(crate) hostname: String,
+    pub(crate) kernel: String,
+    /// A description of the node's cgroup support.
+    pub(crate) cgroups: String,
+    pub(crate) hardware: Hardware,
+    /// Memory that is not available to jobs.
+    pub(crate) memory_reserved_bytes: u64,
+}
+
+/// Builds the node's details from its hardware and the latest GPU probe. The caller fills in the
+/// lists that are left empty.
+pub(crate) fn build_node_details(host: &HostInfo, probe_result: &ProbeResult) -> v1::NodeFacts {
+    let hardware = &host.hardware;
+    let networks = hardware.interfaces.iter().map(|network| v1::NetworkFacts {
+        name: network.name.clone(),
+        speed_mbit: network.speed_mbit,
+        up: network.is_up,
+        rdma: network.rdma.clone(),
+    });
+    let disks = hardware.disks.iter().map(|disk| v1::DiskFacts {
+        mounted_at: disk.mount_point.clone(),
+        kind: disk.file_system_type.clone(),
+        bytes: disk.total_bytes,
+        free_bytes: disk.free_bytes,
+    });
+    let versions = &probe_result.scan.versions;
+    v1::NodeFacts {
+        told_wall_ms: wall_ms(),
+        hostname: host.hostname.clone(),
+        kernel: host.kernel.clone(),
+        cgroups: host.cgroups.clone(),
+        cpu_model: hardware.cpu_model.clone(),
+        numa_cpus: hardware.numa_cpu_lists.clone(),
+        networks: networks.collect(),
+        disks: disks.collect(),
+        gpu_source: probe_result.detection.to_string(),
+        driver_version: versions.driver.clone(),
+        nvml_version: versions.nvml.clone(),
+        cuda_version: versions.cuda.clone(),
+        stuck: Vec::new(),
+        late: Vec::new(),
+        conditions: Vec::new(),
+        preparing: Vec::new(),
+        mounts: Vec::new(),
+        served: Vec::new(),
+        pool_images: Vec::new(),
+        memory_reserved_bytes: host.memory_reserved_bytes,
+        gpus: probe_result
+            .scan
+            .details
+            .iter()
+            .map(|detail| build_gpu_details(detail, probe_result))
+            .collect(),
+    }
+}
+
+/// The health condition for job files that could not be deleted.
+pub(crate) fn cleanup_failure_condition(failure: &CleanupFailure) -> v1::HealthCondition {
+    let kind = ConditionKind::Litter;
+    v1::HealthCondition {
+        kind: v1::ConditionKind::from(kind).into(),
+        bars: v1::Bars::from(kind.block_scope()).into(),
+        since_wall_ms: failure.since_wall_ms,
+        why: failure.reason.clone(),
+        ..v1::HealthCondition::default()
+    }
+}
+
+fn build_gpu_details(detail: &GpuDetail, probe_result: &ProbeResult) -> v1::GpuFacts {
+    let reading = probe_result.scan.readings.iter().find(|reading| reading.uuid == detail.uuid);
+    let gpu_details = v1::GpuFacts {
+        uuid: detail.uuid.clone(),
+        name: detail.name.clone(),
+        pci_address: detail.pci_address.clone(),
+        parent_uuid: detail.parent_uuid.clone(),
+        minor: detail.minor,
+        numa_node: detail.numa_node,
+        ecc: detail.is_ecc_enabled,
+        ecc_corrected: detail.corrected_ecc_errors,
+        temperature_c: detail.temperature_c,
+        power_mw: detail.power_mw,
+        power_limit_mw: detail.power_limit_mw,
+        busy_percent: detail.gpu_busy_percent,
+        sm_clock_mhz: detail.sm_clock_mhz,
+        sm_clock_max_mhz: detail.sm_clock_max_mhz,
+        memory_clock_mhz: detail.memory_clock_mhz,
+        throttled_by: detail.throttle_reasons.clone(),
+        peers: detail
+            .connections
+            .iter()
+            .map(|peer| v1::GpuPeer {
+                uuid: peer.uuid.clone(),
+                path: peer.pci_ancestor.to_string(),
+                links: peer.nvlink_count,
+            })
+            .collect(),
+        ..v1::GpuFacts::default()
+    };
+    match reading {
+        Some(reading) => with_reading(gpu_details, reading),
+        None => gpu_details,
+    }
+}
+
+fn with_reading(gpu_details: v1::GpuFacts, reading: &GpuReading) -> v1::GpuFacts {
+    let link = reading.link.unwrap_or_default();
+    v1::GpuFacts {
+        memory_used_bytes: reading.used_bytes,
+        ecc_uncorrected: reading.uncorrected_errors,
+        pcie_width: link.width,
+        pcie_width_max: link.width_max,
+        pcie_generation: link.generation,
+        pcie_generation_max: link.generation_max,
+        processes: u32::try_from(reading.processes.len()).unwrap_or(u32::MAX),
+        foreign_pids: reading.foreign_processes.clone(),
+        ..gpu_details
+    }
+}

@@ -1,0 +1,172 @@
+//! The data that a node would lose if it powered off while no coordinator is reachable
+//! (docs/adr/0085).
+//!
+//! Such a node can neither evacuate nor ask which copies exist. So it copies small results while it
+//! is idle, and keeps a **receipt** for each attempt that was copied in full.
+//!
+//! **Invariant:** a receipt holds a hash of the copied files' versions, so it covers no later
+//! change. A lost or damaged receipt only keeps the node powered on.
+
+use super::upload::Uploader;
+use super::{Attempt, EARLY_COPY_RETRY_DELAY, attempt, list_attempts, local_data, run_blocking};
+use crate::limits::CODE_BYTES_MAX;
+use crate::session::Shared;
+use std::collections::{BTreeMap, BTreeSet};
+use std::{fs, io};
+use tokio::sync::watch;
+use tokio::time::Instant;
+use yard_agent_base::lease_file::id_if_held_now;
+use yard_agent_base::paths::{Paths, parse_assignment_tag};
+use yard_agent_base::result_paths;
+use yard_proto::internal::Evacuate;
+use yard_runtime::digest::Hash;
+
+/// Describes data that exists only on this node, if there is any.
+pub(crate) async fn describe_uncopied_data(shared: &Shared) -> Option<String> {
+    if shared.file_server.may_store_volume_data(&shared.paths) {
+        return Some("the volumes that it serves".into());
+    }
+    let paths = shared.paths.clone();
+    let description = run_blocking(move || find_uncopied(&paths)).await;
+    description.unwrap_or_else(|error| Some(format!("files that cannot be listed: {error}")))
+}
+
+fn find_uncopied(paths: &Paths) -> io::Result<Option<String>> {
+    if has_assignments(paths)? || !attempt::list_names(&paths.volume_caches())?.is_empty() {
+        return Ok(Some("files that a job is still saving".into()));
+    }
+    for attempt_id in attempt::list_attempts(paths)? {
+        if attempt_id.pending_export(paths).is_some()
+            || uncopied_bytes(paths, attempt_id)?.is_some()
+        {
+            return Ok(Some(format!("outputs or logs of job {}", attempt_id.job)));
+        }
+        let result_locations = result_paths::read(&attempt_id.directory(paths))?;
+        if let Some(path) = result_locations.iter().find(|path| local_data::has_local_files(path)) {
+            return Ok(Some(format!("the files of job {} in {}", attempt_id.job, path.display())));
+        }
+    }
+    Ok(None)
+}
+
+/// Copies the attempts whose results are small, while the node is idle. `retry_times` has the time
+/// of each checked attempt's next try; `None` means never.
+pub(super) async fn copy_while_idle(
+    shared: &Shared,
+    retry_times: &mut BTreeMap<Attempt, Option<Instant>>,
+    requests: &watch::Receiver<Evacuate>,
+) {
+    let may_copy = || {
+        id_if_held_now(&shared.lease.borrow()).is_some()
+            && requests.has_changed().is_ok_and(|has_changed| !has_changed)
+            && has_assignments(&shared.paths).is_ok_and(|is_busy| !is_busy)
+    };
+    if !may_copy() {
+        return;
+    }
+    let Ok(attempts) = list_attempts(&shared.paths).await else { return };
+    let previous_count = retry_times.len();
+    retry_times.retain(|attempt_id, _| attempts.binary_search(attempt_id).is_ok());
+    if retry_times.len() < previous_count {
+        let paths = shared.paths.clone();
+        let attempts = attempts.clone();
+        let _ = run_blocking(move || remove_receipts_except(&paths, &attempts)).await;
+    }
+    let uploader = Uploader::new(shared);
+    for attempt_id in attempts {
+        let is_due =
+            |retry_at: &Option<Instant>| retry_at.is_some_and(|due_at| due_at <= Instant::now());
+        // The logs can change until they are exported.
+        if !retry_times.get(&attempt_id).is_none_or(is_due)
+            || attempt_id.pending_export(&shared.paths).is_some()
+        {
+            continue;
+        }
+        if !may_copy() {
+            return;
+        }
+        let paths = shared.paths.clone();
+        let uncopied_size = run_blocking(move || uncopied_bytes(&paths, attempt_id)).await;
+        let mut retry_at = None;
+        let is_small = |bytes: u64| bytes <= CODE_BYTES_MAX;
+        if uncopied_size.is_ok_and(|bytes| bytes.is_some_and(is_small))
+            && let Some(problem) =
+                attempt::copy_attempt(shared, &uploader, attempt_id).await.first()
+        {
+            tracing::warn!(job = %attempt_id.job, why = problem.reason, "cannot copy a job's results");
+            retry_at = Some(Instant::now() + EARLY_COPY_RETRY_DELAY);
+        }
+        retry_times.insert(attempt_id, retry_at);
+    }
+}
+
+/// Records that the coordinators have this version of an attempt's files.
+pub(super) fn save_receipt(paths: &Paths, attempt_id: Attempt, version: &Hash) -> io::Result<()> {
+    fs::create_dir_all(paths.receipts())?;
+    fs::write(paths.receipts().join(receipt_name(attempt_id)), version)
+}
+
+/// The size of an attempt's outputs and logs; `None` if they are empty or have a receipt.
+fn uncopied_bytes(paths: &Paths, attempt_id: Attempt) -> io::Result<Option<u64>> {
+    let Some(contents) = attempt::summarize_contents(paths, attempt_id)? else { return Ok(None) };
+    let receipt = fs::read(paths.receipts().join(receipt_name(attempt_id))).unwrap_or_default();
+    Ok((receipt != contents.version).then_some(contents.size_bytes))
+}
+
+fn receipt_name(attempt_id: Attempt) -> String {
+    format!("{}.{}.{}", attempt_id.job, attempt_id.task, attempt_id.attempt)
+}
+
+/// Removes the receipts of all attempts but these.
+fn remove_receipts_except(paths: &Paths, attempts: &[Attempt]) -> io::Result<()> {
+    let needed_names: BTreeSet<String> = attempts.iter().copied().map(receipt_name).collect();
+    let mut names = attempt::list_names(&paths.receipts())?;
+    names.retain(|name| !needed_names.contains(name));
+    names.iter().try_for_each(|name| fs::remove_file(paths.receipts().join(name)))
+}
+
+fn has_assignments(paths: &Paths) -> io::Result<bool> {
+    Ok(attempt::list_names(&paths.shim_dirs_root())?
+        .iter()
+        .any(|name| parse_assignment_tag(name).is_some()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use yard_common::id::{AttemptNumber, JobId};
+
+    const ATTEMPT: Attempt = Attempt { job: JobId(8), task: 0, attempt: AttemptNumber(1) };
+
+    #[test]
+    fn logs_are_uncopied_until_their_last_version_has_a_receipt() {
+        let root = tempfile::tempdir().unwrap();
+        let paths = Paths::new(root.path());
+        fs::create_dir_all(ATTEMPT.directory(&paths)).unwrap();
+        let log = ATTEMPT.directory(&paths).join("0.out");
+        fs::write(&log, "").unwrap();
+        assert_eq!(find_uncopied(&paths).unwrap(), None);
+        fs::write(&log, "epoch 1\n").unwrap();
+        assert_eq!(find_uncopied(&paths).unwrap().unwrap(), "outputs or logs of job 8");
+        let contents = attempt::summarize_contents(&paths, ATTEMPT).unwrap().unwrap();
+        save_receipt(&paths, ATTEMPT, &contents.version).unwrap();
+        remove_receipts_except(&paths, &[ATTEMPT]).unwrap();
+        assert_eq!(find_uncopied(&paths).unwrap(), None);
+        fs::write(&log, "epoch 1\nepoch 2\n").unwrap();
+        assert!(find_uncopied(&paths).unwrap().is_some());
+    }
+
+    #[test]
+    fn a_checkpoint_directory_is_uncopied_data_once_it_has_a_file() {
+        let root = tempfile::tempdir().unwrap();
+        let paths = Paths::new(root.path().canonicalize().unwrap());
+        let checkpoints = paths.root().join("ckpt");
+        fs::create_dir_all(ATTEMPT.directory(&paths)).unwrap();
+        result_paths::add(&ATTEMPT.directory(&paths), &checkpoints).unwrap();
+        assert_eq!(find_uncopied(&paths).unwrap(), None);
+        fs::create_dir(&checkpoints).unwrap();
+        assert_eq!(find_uncopied(&paths).unwrap(), None);
+        fs::write(checkpoints.join("step-5.pt"), "weights").unwrap();
+        assert!(find_uncopied(&paths).unwrap().unwrap().starts_with("the files of job 8 in /"));
+    }
+}

@@ -1,0 +1,32 @@
+//! How far each stream has been exported. The exporter writes these offsets. The log monitor reads
+//! them before it punches holes in a log to enforce the size limit.
+
+use super::monitor::Attempt;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use yard_agent_base::logs::{StreamKind, WriterId};
+
+/// A stream of an attempt on this node.
+pub(super) type StreamId = (Attempt, WriterId, StreamKind);
+
+/// The offset of each stream's first unexported byte. Clones share the same map.
+#[derive(Clone, Debug, Default)]
+pub(super) struct ExportProgress(Arc<Mutex<BTreeMap<StreamId, u64>>>);
+
+impl ExportProgress {
+    /// Returns 0 for an unknown stream.
+    pub(super) fn exported_offset(&self, stream: StreamId) -> u64 {
+        let offsets = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        offsets.get(&stream).copied().unwrap_or(0)
+    }
+
+    pub(super) fn set_exported_offset(&self, stream: StreamId, offset: u64) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(stream, offset);
+    }
+
+    /// Removes an attempt whose export is complete or abandoned.
+    pub(super) fn remove_attempt(&self, attempt: Attempt) {
+        let mut offsets = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        offsets.retain(|(owner, ..), _| *owner != attempt);
+    }
+}

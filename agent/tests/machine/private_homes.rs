@@ -1,0 +1,73 @@
+//! Working directories below home directories that only their owners can access.
+
+use crate::machine::harness::{
+    DataDirectory, TEST_EXECUTABLE, TestNode, assignment_from_yaml, assignment_id, desired_entry,
+};
+use std::fs::{self, Permissions};
+use std::os::unix::fs::{PermissionsExt, chown};
+use yard_agent_base::logs::{StreamKind, WriterId};
+use yard_common::ExitCause;
+use yard_common::cause::PrepareStep;
+use yard_common::id::AttemptNumber;
+use yard_core::agent::{Chain, DesiredPhase};
+
+/// With `root_squash`, root cannot access a private home directory on a share. The test simulates
+/// that by dropping the capabilities that bypass file permissions.
+#[tokio::test]
+async fn a_job_runs_in_a_home_that_root_cannot_access_as_root() {
+    assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
+    let temp_dir = tempfile::tempdir().unwrap();
+    fs::set_permissions(temp_dir.path(), Permissions::from_mode(0o755)).unwrap();
+    let home = temp_dir.path().join("ann");
+    fs::create_dir_all(home.join("work")).unwrap();
+    let nobody = nix::unistd::User::from_name("nobody").unwrap().unwrap();
+    for path in [home.join("work"), home.clone()] {
+        chown(&path, Some(nobody.uid.as_raw()), Some(nobody.gid.as_raw())).unwrap();
+        fs::set_permissions(path, Permissions::from_mode(0o700)).unwrap();
+    }
+    // The shim runs through this wrapper, so it lacks those capabilities.
+    let restricted_program = temp_dir.path().join("yard");
+    let drop_capabilities = "setpriv --bounding-set=-dac_override,-dac_read_search";
+    fs::write(
+        &restricted_program,
+        format!("#!/bin/sh\nexec {drop_capabilities} {TEST_EXECUTABLE} \"$@\"\n"),
+    )
+    .unwrap();
+    fs::set_permissions(&restricted_program, Permissions::from_mode(0o755)).unwrap();
+    let mut node = TestNode::start_with(DataDirectory::new(), "n1", |options| {
+        options.yard_executable = restricted_program
+    })
+    .await;
+    // Task 0 runs repeatedly: after the first time, the user already owns its log files.
+    for (allocation, task, submit_dir_name, expected_cause) in [
+        (1, 0, "work", ExitCause::Exited(0)),
+        (2, 0, "work", ExitCause::Exited(0)),
+        (3, 0, "gone", ExitCause::PrepareFailed(PrepareStep::Workdir)),
+        (4, 1, "gone", ExitCause::PrepareFailed(PrepareStep::Workdir)),
+    ] {
+        let chain = Chain::one(task, AttemptNumber(1));
+        let mut job_assignment = assignment_from_yaml("command: pwd");
+        job_assignment.login = Some("nobody".into());
+        job_assignment.submit_dir = Some(home.join(submit_dir_name).display().to_string());
+        node.send_desired(
+            vec![desired_entry(allocation, chain, DesiredPhase::Run)],
+            vec![(assignment_id(allocation), job_assignment)],
+        )
+        .await;
+        node.wait_until(|reports| reports.is_reaped(assignment_id(allocation))).await;
+        assert_eq!(
+            node.report_log.exit_causes(assignment_id(allocation)),
+            [expected_cause],
+            "{submit_dir_name}"
+        );
+    }
+    let expected_pwd = format!("{}\n", home.join("work").display());
+    assert_eq!(node.read_log(0, WriterId::Rank(0), StreamKind::Stdout), expected_pwd.repeat(2));
+    for task in [0, 1] {
+        let prepare_log = node.read_log(task, WriterId::Prepare, StreamKind::Stderr);
+        assert!(
+            prepare_log.contains("/ann/gone does not exist on node n1; set workdir"),
+            "{prepare_log}"
+        );
+    }
+}

@@ -1,0 +1,121 @@
+//! Queries the kernel's mount table.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::io;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::path::{Path, PathBuf};
+
+/// An entry of `/proc/self/mountinfo`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MountEntry {
+    /// The unique id of the mount.
+    pub(super) id: u32,
+    /// The minor device number; for FUSE, the id of the connection.
+    pub(super) device_minor: u32,
+    /// The mount options, such as `nosuid`.
+    pub(super) options: Vec<String>,
+    /// The type of its file system.
+    pub fs_type: String,
+}
+
+impl MountEntry {
+    /// Whether the mount accesses all files with one identity on the server. If so, a permission
+    /// error means that the credentials are wrong.
+    pub(super) fn is_single_user(&self) -> bool {
+        // These FUSE clients enforce the permissions of the node's users.
+        let is_multi_user = ["fuse.ceph-fuse", "fuse.glusterfs"].contains(&&*self.fs_type);
+        (self.fs_type.starts_with("fuse") && !is_multi_user)
+            || ["cifs", "smb3"].contains(&&*self.fs_type)
+    }
+}
+
+/// Returns the topmost mount at a path. The path must have no characters that the kernel escapes.
+pub fn find(mount_point: &Path) -> io::Result<Option<MountEntry>> {
+    // This thread may be in a job's mount namespace while the process is not.
+    let table = fs::read_to_string("/proc/thread-self/mountinfo")?;
+    Ok(table.lines().filter_map(|line| parse_entry_at(line, mount_point)).next_back())
+}
+
+/// The id of the mount that contains an open directory. Does not contact the mount's server.
+pub(super) fn mount_id_of(directory: &OwnedFd) -> io::Result<Option<u32>> {
+    let text = fs::read_to_string(format!("/proc/self/fdinfo/{}", directory.as_raw_fd()))?;
+    let id = text.lines().find_map(|line| line.strip_prefix("mnt_id:"));
+    Ok(id.and_then(|id| id.trim().parse().ok()))
+}
+
+/// Whether the same file system is also mounted elsewhere on the node. The kernel keeps one state
+/// for all mounts of a file system, so a forced unmount affects them all.
+pub fn is_mounted_elsewhere(entry: &MountEntry, mount_point: &Path) -> io::Result<bool> {
+    Ok(has_other_mount(&fs::read_to_string("/proc/self/mountinfo")?, entry, mount_point))
+}
+
+/// Whether the file system is still mounted in another mount namespace, such as a job's.
+pub(super) fn is_mounted_in_job(entry: &MountEntry, mount_point: &Path) -> bool {
+    let list_entries = |directory: PathBuf| fs::read_dir(directory).into_iter().flatten().flatten();
+    // Check all threads: the main thread of a killed process may exit before the others.
+    let threads =
+        list_entries("/proc".into()).flat_map(|process| list_entries(process.path().join("task")));
+    let mut seen_namespaces: BTreeSet<PathBuf> =
+        fs::read_link("/proc/self/ns/mnt").into_iter().collect();
+    threads.map(|entry| entry.path()).any(|thread_dir| {
+        let Ok(namespace) = fs::read_link(thread_dir.join("ns/mnt")) else { return false };
+        if seen_namespaces.contains(&namespace) {
+            return false;
+        }
+        let Ok(table) = fs::read_to_string(thread_dir.join("mountinfo")) else { return false };
+        seen_namespaces.insert(namespace);
+        has_other_mount(&table, entry, mount_point)
+    })
+}
+
+/// Whether a mount table has the file system of `entry` at a path other than `mount_point`. Network
+/// and FUSE file systems have the major device number 0.
+fn has_other_mount(table: &str, entry: &MountEntry, mount_point: &Path) -> bool {
+    let device = format!("0:{}", entry.device_minor);
+    table.lines().any(|line| {
+        // The fields are: mount id, parent id, device, root, mount point, and more.
+        let mut fields = line.split(' ').skip(2);
+        fields.next() == Some(&*device)
+            && fields.nth(1).is_some_and(|path| Path::new(path) != mount_point)
+    })
+}
+
+/// Parses a line of `mountinfo`; `None` unless it describes a mount at `mount_point`.
+fn parse_entry_at(line: &str, mount_point: &Path) -> Option<MountEntry> {
+    let (mount_fields, file_system_fields) = line.split_once(" - ")?;
+    let fields: Vec<&str> = mount_fields.split(' ').collect();
+    let [id, _, device, _, path, options, ..] = fields.as_slice() else { return None };
+    let id = id.parse().ok()?;
+    (Path::new(path) == mount_point).then(|| MountEntry {
+        id,
+        device_minor: device.split_once(':').and_then(|(_, minor)| minor.parse().ok()).unwrap_or(0),
+        options: options.split(',').map(str::to_string).collect(),
+        fs_type: file_system_fields.split(' ').next().unwrap_or_default().into(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parses_mountinfo_and_detects_shared_file_systems() {
+        let line = "31 22 0:47 / /run/v/at rw,nosuid,nodev shared:4 - fuse.sshfs a:/b rw,user_id=0";
+        let entry = parse_entry_at(line, Path::new("/run/v/at")).unwrap();
+        assert_eq!((entry.id, entry.device_minor, &*entry.fs_type), (31, 47, "fuse.sshfs"));
+        assert_eq!(entry.options, ["rw", "nosuid", "nodev"]);
+        assert_eq!(parse_entry_at(line, Path::new("/run/v")), None);
+        assert!(!has_other_mount(line, &entry, Path::new("/run/v/at")));
+        let table = format!("{line}\n32 22 8:47 / /disk rw - ext4 /dev/a rw");
+        assert!(!has_other_mount(&table, &entry, Path::new("/run/v/at")));
+        let table = format!("{table}\n33 22 0:47 /sub /mnt/people rw - fuse.sshfs a:/b rw");
+        assert!(has_other_mount(&table, &entry, Path::new("/run/v/at")));
+        let proc_entry = find(Path::new("/proc")).unwrap().unwrap();
+        let proc_directory = std::fs::File::open("/proc").unwrap();
+        assert_eq!(
+            (&*proc_entry.fs_type, mount_id_of(&proc_directory.into()).unwrap()),
+            ("proc", Some(proc_entry.id))
+        );
+    }
+}

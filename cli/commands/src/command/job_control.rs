@@ -1,0 +1,352 @@
+//! The commands that change submitted jobs: `cancel`, `hold`, `release`, `suspend`, `resume`,
+//! `requeue`, `set` and `checkpoint`.
+
+use crate::args::{CancelArgs, HoldArgs, JobsArgs, SetArgs};
+use crate::failure::{Failure, exit};
+use crate::input::confirm_if_many_jobs;
+use crate::output::print_message;
+use crate::session::Session;
+use yard_common::ErrorCode;
+use yard_common::spec::time::DurationMs;
+use yard_present::{text, view};
+use yard_proto::v1;
+use yard_sdk::select::{SelectedJob, resolve, resolve_one};
+
+/// Resolves the job selectors. If they select many jobs, asks the user to confirm `action`.
+async fn select_jobs(
+    session: &Session,
+    args: &JobsArgs,
+    action: &str,
+) -> Result<Vec<SelectedJob>, Failure> {
+    let jobs = resolve(session, &args.jobs).await?;
+    confirm_if_many_jobs(action, jobs.len(), args.yes)?;
+    Ok(jobs)
+}
+
+/// Returns the selected task ranges, one per request. A single `None` selects the whole job.
+fn task_ranges(selected: &SelectedJob) -> Vec<Option<v1::TaskRange>> {
+    let to_proto = |range: &yard_common::id::TaskRange| {
+        Some(v1::TaskRange { first: range.first, len: range.len })
+    };
+    if selected.tasks.is_empty() {
+        vec![None]
+    } else {
+        selected.tasks.iter().map(to_proto).collect()
+    }
+}
+
+/// Runs `action` on each job, and returns the last nonzero exit code, or 0. A failure is printed,
+/// and the remaining jobs are still processed. It is returned instead if only one job is selected,
+/// or if the cluster is unreachable.
+async fn for_each_job(
+    jobs: Vec<SelectedJob>,
+    action: impl AsyncFn(&SelectedJob) -> Result<u8, Failure>,
+) -> Result<u8, Failure> {
+    let has_several_jobs = jobs.len() > 1;
+    let mut exit_code = 0;
+    for job in jobs {
+        match action(&job).await {
+            Ok(0) => {}
+            Ok(job_exit_code) => exit_code = job_exit_code,
+            // If the cluster is unreachable, the remaining jobs would fail too.
+            Err(failure) if !has_several_jobs || failure.exit_code == exit::UNREACHABLE => {
+                return Err(failure);
+            }
+            Err(failure) => {
+                print_message(&format!("{job}: {}", failure.message));
+                exit_code = failure.exit_code;
+            }
+        }
+    }
+    Ok(exit_code)
+}
+
+/// Requests a checkpoint from the selected jobs, without waiting until it is written.
+pub(crate) async fn checkpoint(session: &Session, args: &JobsArgs) -> Result<u8, Failure> {
+    for_each_job(select_jobs(session, args, "checkpoint").await?, async |selected| {
+        let mut rank_count = 0;
+        let mut node_count = 0;
+        let mut unreachable_nodes = Vec::new();
+        let mut first_problem = String::new();
+        for tasks in task_ranges(selected) {
+            let request = v1::CheckpointRequest { job_id: selected.job, tasks };
+            let response = session.client.checkpoint(request).await?;
+            rank_count += response.ranks;
+            node_count += response.nodes;
+            unreachable_nodes.extend(response.missing_nodes);
+            if first_problem.is_empty() {
+                first_problem = response.problem;
+            }
+        }
+        let pluralize = |count: u32, noun: &str| match count {
+            1 => format!("1 {noun}"),
+            count => format!("{count} {noun}s"),
+        };
+        match rank_count {
+            0 => print_message(&format!(
+                "{selected}: no running rank can receive a checkpoint request"
+            )),
+            rank_count => print_message(&format!(
+                "{selected}: requested a checkpoint from {} on {}",
+                pluralize(rank_count, "rank"),
+                pluralize(node_count, "node")
+            )),
+        }
+        if !unreachable_nodes.is_empty() {
+            print_message(&format!(
+                "{selected}: cannot request a checkpoint on {}: {first_problem}",
+                unreachable_nodes.join(", ")
+            ));
+        }
+        Ok(u8::from(rank_count == 0 || !unreachable_nodes.is_empty()))
+    })
+    .await
+}
+
+/// Cancels the selected jobs or tasks.
+pub(crate) async fn cancel(session: &Session, args: &CancelArgs) -> Result<u8, Failure> {
+    for_each_job(select_jobs(session, &args.jobs, "cancel").await?, async |selected| {
+        let mut task_count = 0;
+        for range in task_ranges(selected) {
+            let request = v1::CancelRequest {
+                job_id: selected.job,
+                tasks: range,
+                reason: args.reason.clone(),
+                ..v1::CancelRequest::default()
+            };
+            task_count += session.client.cancel(request).await?.tasks;
+        }
+        let outcome = if task_count == 0 { "" } else { " cancelled" };
+        print_message(&format!("{selected}: {}{outcome}", describe_task_count(task_count)));
+        Ok(0)
+    })
+    .await
+}
+
+fn describe_task_count(task_count: u32) -> String {
+    match task_count {
+        0 => "no tasks affected".into(),
+        1 => "1 task".into(),
+        task_count => format!("{task_count} tasks"),
+    }
+}
+
+/// Holds the selected jobs, which keeps their pending tasks from starting.
+pub(crate) async fn hold(session: &Session, args: &HoldArgs) -> Result<u8, Failure> {
+    for_each_job(select_jobs(session, &args.jobs, "hold").await?, async |selected| {
+        let request = v1::HoldRequest {
+            job_id: selected.whole("hold")?,
+            reason: args.reason.clone(),
+            ..v1::HoldRequest::default()
+        };
+        session.client.hold(request).await?;
+        print_message(&format!("{selected}: held"));
+        Ok(0)
+    })
+    .await
+}
+
+/// Lets held jobs start.
+pub(crate) async fn release(session: &Session, args: &JobsArgs) -> Result<u8, Failure> {
+    for_each_job(select_jobs(session, args, "release").await?, async |selected| {
+        let job_id = selected.whole("release")?;
+        let request = v1::ReleaseRequest { job_id, ..v1::ReleaseRequest::default() };
+        session.client.release(request).await?;
+        print_message(&format!("{selected}: released"));
+        Ok(0)
+    })
+    .await
+}
+
+/// Stops the running tasks of the selected jobs, and keeps all their tasks from starting.
+pub(crate) async fn suspend(session: &Session, args: &HoldArgs) -> Result<u8, Failure> {
+    for_each_job(select_jobs(session, &args.jobs, "suspend").await?, async |selected| {
+        let request = v1::SuspendRequest {
+            job_id: selected.whole("suspend")?,
+            reason: args.reason.clone(),
+            ..v1::SuspendRequest::default()
+        };
+        let response = session.client.suspend(request).await?;
+        print_message(&format!("{selected}: suspended; resume it with `yard resume {selected}`"));
+        for warning in &response.warnings {
+            print_message(&format!("warning: {}", view::submission::warning(warning)));
+        }
+        Ok(0)
+    })
+    .await
+}
+
+/// Lets suspended jobs start again.
+pub(crate) async fn resume(session: &Session, args: &JobsArgs) -> Result<u8, Failure> {
+    for_each_job(select_jobs(session, args, "resume").await?, async |selected| {
+        let job_id = selected.whole("resume")?;
+        let request = v1::ResumeRequest { job_id, ..v1::ResumeRequest::default() };
+        session.client.resume(request).await?;
+        print_message(&format!("{selected}: resumed"));
+        Ok(0)
+    })
+    .await
+}
+
+/// Stops the selected tasks that are running, and queues them again.
+pub(crate) async fn requeue(session: &Session, args: &JobsArgs) -> Result<u8, Failure> {
+    for_each_job(select_jobs(session, args, "requeue").await?, async |selected| {
+        let mut task_count = 0;
+        for range in task_ranges(selected) {
+            let request =
+                v1::RequeueRequest { job_id: selected.job, tasks: range, ..Default::default() };
+            let result = session.client.requeue(request).await.map_err(Failure::from);
+            task_count += result.map_err(|failure| with_retry_hint(failure, selected))?.tasks;
+        }
+        match task_count {
+            0 => print_message(&format!("{selected}: no running tasks to requeue")),
+            task_count => print_message(&format!(
+                "{selected}: {} stopped and requeued",
+                describe_task_count(task_count)
+            )),
+        }
+        Ok(0)
+    })
+    .await
+}
+
+/// Suggests `yard retry` if the job has finished, because Slurm's `requeue` also restarts finished
+/// jobs.
+fn with_retry_hint(mut failure: Failure, selected: &SelectedJob) -> Failure {
+    if failure.code == Some(ErrorCode::WrongState.to_string()) {
+        failure.hint =
+            format!("the job has finished; to submit it again: yard retry {}", selected.job);
+    }
+    failure
+}
+
+/// Changes a job's settings, and prints their old and new values.
+pub(crate) async fn set(session: &Session, args: &SetArgs) -> Result<u8, Failure> {
+    let selected = resolve_one(session, &args.job).await?;
+    let job_id = selected.whole("set")?;
+    let time_limit_ms = match &args.time_limit {
+        None => None,
+        Some(text) => {
+            let response = session.client.job(v1::GetJobRequest { job_id }).await?;
+            Some(resolve_time_limit_ms(text, response.job.unwrap_or_default().time_limit_ms)?)
+        }
+    };
+    let request = v1::AdjustRequest {
+        job_id,
+        priority: args.priority,
+        time_limit_ms,
+        running_max: args.max_running,
+        ..v1::AdjustRequest::default()
+    };
+    let response = session.client.adjust(request).await?;
+    let old_job = response.before.unwrap_or_default();
+    let new_job = response.after.unwrap_or_default();
+    let mut changes = describe_changes(&old_job, &new_job);
+    if new_job.deadline_cluster_ms.is_some() && old_job.time_limit_ms != new_job.time_limit_ms {
+        let response = session.client.job(v1::GetJobRequest { job_id }).await?;
+        let job = response.job.unwrap_or_default();
+        let now = response.now.unwrap_or_default();
+        changes.extend(
+            view::job::left(&job, &now)
+                .map(|time_left| format!("the running attempt has {time_left} left\n")),
+        );
+    }
+    session.print_item(&view::job_details::adjusted(job_id, &old_job, &new_job, changes))?;
+    Ok(0)
+}
+
+/// Parses `--time-limit`, which is absolute (`2d`) or relative to `current_ms` (`+12h`, `-1h`).
+/// Returns the new limit in milliseconds; 0 means no limit.
+fn resolve_time_limit_ms(text: &str, current_ms: Option<u64>) -> Result<u64, Failure> {
+    if text == "none" {
+        return Ok(0);
+    }
+    let sign = text.chars().next().filter(|sign| matches!(sign, '+' | '-'));
+    let parse_duration = |text: &str| {
+        text.parse::<DurationMs>()
+            .map_err(|error| Failure::usage(format!("--time-limit {text:?}: {error}"), ""))
+    };
+    let Some(sign) = sign else { return Ok(parse_duration(text)?.ms()) };
+    let change_ms = parse_duration(&text[1..])?.ms();
+    let hint = "give an absolute limit, such as 2d";
+    let current_ms =
+        current_ms.ok_or_else(|| Failure::usage("the job has no time limit to change", hint))?;
+    let limit_ms = if sign == '+' {
+        current_ms.checked_add(change_ms)
+    } else {
+        current_ms.checked_sub(change_ms)
+    };
+    let limit_ms = limit_ms.filter(|ms| *ms > 0 && DurationMs::new(*ms).is_some());
+    let message = format!("{} {text} is not a valid time limit", text::duration(current_ms));
+    limit_ms.ok_or_else(|| Failure::usage(message, hint))
+}
+
+/// Returns a line `field: old -> new` for each changed setting, or a message that none changed.
+fn describe_changes(old_job: &v1::Job, new_job: &v1::Job) -> String {
+    let format_time_limit = |ms: Option<u64>| ms.map_or("none".into(), text::duration);
+    let format_running_max =
+        |max: Option<u32>| max.map_or("no limit".into(), |max| max.to_string());
+    let fields = [
+        ("priority", old_job.priority.to_string(), new_job.priority.to_string()),
+        (
+            "time limit",
+            format_time_limit(old_job.time_limit_ms),
+            format_time_limit(new_job.time_limit_ms),
+        ),
+        (
+            "tasks at a time",
+            format_running_max(old_job.running_max),
+            format_running_max(new_job.running_max),
+        ),
+    ];
+    let changed_fields = fields.iter().filter(|(_, old, new)| old != new);
+    let lines: String =
+        changed_fields.map(|(field, old, new)| format!("{field}: {old} -> {new}\n")).collect();
+    if lines.is_empty() {
+        "nothing changed: the job already has these settings\n".into()
+    } else {
+        lines
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn time_limits_are_absolute_or_relative() {
+        let hour_ms = 3_600_000;
+        assert_eq!(resolve_time_limit_ms("2h", None), Ok(2 * hour_ms));
+        assert_eq!(resolve_time_limit_ms("+12h", Some(hour_ms)), Ok(13 * hour_ms));
+        assert_eq!(resolve_time_limit_ms("-30m", Some(hour_ms)), Ok(hour_ms / 2));
+        assert_eq!(resolve_time_limit_ms("none", Some(hour_ms)), Ok(0));
+        for (text, current_ms) in [
+            ("+1h", None),
+            ("-1h", Some(hour_ms)),
+            ("-2h", Some(hour_ms)),
+            ("soon", None),
+            ("+", None),
+        ] {
+            assert_eq!(
+                resolve_time_limit_ms(text, current_ms).unwrap_err().exit_code,
+                exit::USAGE,
+                "{text}"
+            );
+        }
+        assert!(
+            resolve_time_limit_ms("+400d", Some(hour_ms)).is_err(),
+            "exceeds the longest duration"
+        );
+    }
+
+    #[test]
+    fn only_changed_settings_are_listed() {
+        let old_job = v1::Job { priority: 0, time_limit_ms: None, ..v1::Job::default() };
+        let new_job = v1::Job { priority: 5, time_limit_ms: Some(3_600_000), ..old_job.clone() };
+        assert_eq!(
+            describe_changes(&old_job, &new_job),
+            "priority: 0 -> 5\ntime limit: none -> 1h\n"
+        );
+        assert!(describe_changes(&new_job, &new_job).starts_with("nothing changed"));
+    }
+}

@@ -1,0 +1,316 @@
+//! `yard queue` and `yard workspace`.
+
+use super::quotas;
+use crate::args::{QueueArgs, QueueCommand, QuotaArgs, WorkspaceCommand};
+use crate::failure::Failure;
+use crate::output::print_message;
+use crate::session::{Session, all_pages};
+use yard_common::spec::time::DurationMs;
+use yard_present::output::{Format, Listing};
+use yard_present::view;
+use yard_proto::v1;
+use yard_proto::v1::limit_scope::What;
+use yard_sdk::pages::Rows;
+
+/// Prints the only row of `listing`. The table formats append `quota_lines`.
+pub(super) fn show_with_quotas(
+    session: &Session,
+    listing: Listing,
+    quota_lines: &str,
+) -> Result<(), Failure> {
+    let text = listing.render(Format::Table) + quota_lines;
+    let kind = listing.kind;
+    let row = listing.rows.into_iter().next().unwrap_or_default();
+    session.print_row(kind, &row, &text)
+}
+
+/// Runs a subcommand of `yard queue`.
+pub(crate) async fn queue(session: &Session, command: &QueueCommand) -> Result<u8, Failure> {
+    match command {
+        QueueCommand::Ls => {
+            let Rows { rows: queues, .. } = all_pages(|page| async move {
+                let request = v1::ListQueuesRequest { page: Some(page) };
+                let response = session.client.queues(request).await?;
+                Ok((response.queues, response.page))
+            })
+            .await?;
+            session.print_list(&view::admin::queues(&queues))?;
+        }
+        QueueCommand::Show { queue } => {
+            let details = get_queue(session, queue).await?;
+            let per_user_line =
+                view::quota::line("per-user quota", details.limit_each_owner.as_ref());
+            let quota_lines = view::quota::details(details.limit.as_ref(), details.held.as_ref())
+                + &per_user_line
+                + view::admin::capacity_line(&details)
+                + &view::scheduling::policy_lines(&details);
+            show_with_quotas(session, view::admin::queues(&[details]), &quota_lines)?;
+        }
+        QueueCommand::Create(args) => {
+            let request = v1::CreateQueueRequest {
+                queue: args.queue.clone(),
+                settings: Some(apply_queue_flags(default_queue_settings(), args)?),
+                ..v1::CreateQueueRequest::default()
+            };
+            session.client.create_queue(request).await?;
+            set_capacity_order(session, args).await?;
+            if let Err(failure) = super::scheduling::set_policy(session, args).await {
+                // Undo the creation, so that no queue remains without the requested policy.
+                let request =
+                    v1::RemoveQueueRequest { queue: args.queue.clone(), ..Default::default() };
+                session.client.remove_queue(request).await?;
+                return Err(failure);
+            }
+            print_message(&format!("queue {} created", args.queue));
+        }
+        QueueCommand::Set { queue: args, limits, each_user } => {
+            if *each_user {
+                check_per_user_flags(args, limits)?;
+            }
+            let queue = get_queue(session, &args.queue).await?;
+            let current_settings = queue.settings.unwrap_or_default();
+            let name = args.queue.clone();
+            let settings = apply_queue_flags(current_settings.clone(), args)?;
+            super::scheduling::set_policy(session, args).await?;
+            // Skip this request if only quotas change.
+            if settings != current_settings || !quotas::has_quota_flag(limits) {
+                let queue = name.clone();
+                let settings = Some(settings);
+                let request = v1::SetQueueRequest { queue, settings, ..Default::default() };
+                session.client.set_queue(request).await?;
+            }
+            set_capacity_order(session, args).await?;
+            let (scope, current_quota) = if *each_user {
+                (What::EachOwnerInQueue(name), queue.limit_each_owner)
+            } else {
+                (What::Queue(name), queue.limit)
+            };
+            quotas::update_quota(session, scope, current_quota, limits).await?;
+            print_message(&format!("queue {} updated", args.queue));
+        }
+        QueueCommand::Rm { queue } => {
+            let request = v1::RemoveQueueRequest { queue: queue.clone(), ..Default::default() };
+            session.client.remove_queue(request).await?;
+            print_message(&format!("queue {queue} removed"));
+        }
+    }
+    Ok(0)
+}
+
+/// Rejects `--each-user` together with a setting of the whole queue, or without a quota flag.
+fn check_per_user_flags(args: &QueueArgs, quotas: &QuotaArgs) -> Result<(), Failure> {
+    let QueueArgs {
+        queue,
+        priority,
+        pools,
+        accepts,
+        starts,
+        job_priority_max,
+        time_limit_default,
+        time_limit_max,
+        prefer,
+        policy: _,
+    } = args;
+    let flags = [
+        ("--priority", priority.is_some()),
+        ("--pools", pools.is_some()),
+        ("--accepts", accepts.is_some()),
+        ("--starts", starts.is_some()),
+        ("--job-priority-max", job_priority_max.is_some()),
+        ("--time-limit-default", time_limit_default.is_some()),
+        ("--time-limit-max", time_limit_max.is_some()),
+        ("--prefer", prefer.is_some()),
+        ("a scheduling flag", super::scheduling::policy_from_flags(args).is_some()),
+    ];
+    if let Some((flag, _)) = flags.iter().find(|(_, is_given)| *is_given) {
+        return Err(Failure::usage(
+            format!("--each-user applies only to quotas, and {flag} changes the whole queue"),
+            format!("to change all of {queue}, use a separate command without --each-user"),
+        ));
+    }
+    if !quotas::has_quota_flag(quotas) {
+        let fix = "add --gpus-max, --tasks-max, --jobs-max or --job-bytes-max";
+        return Err(Failure::usage("--each-user needs a quota", fix));
+    }
+    Ok(())
+}
+
+/// Runs a subcommand of `yard workspace`.
+pub(crate) async fn workspace(
+    session: &Session,
+    command: &WorkspaceCommand,
+) -> Result<u8, Failure> {
+    match command {
+        WorkspaceCommand::Ls => {
+            let Rows { rows: workspaces, .. } = all_pages(|page| async move {
+                let request = v1::ListWorkspacesRequest { page: Some(page) };
+                let response = session.client.workspaces(request).await?;
+                Ok((response.workspaces, response.page))
+            })
+            .await?;
+            session.print_list(&view::admin::workspaces(&workspaces))?;
+        }
+        WorkspaceCommand::Show { workspace } => {
+            let workspace = session.workspace(workspace.as_deref()).await?;
+            let details = get_workspace(session, &workspace).await?;
+            let quota_lines = view::quota::details(details.limit.as_ref(), details.held.as_ref());
+            show_with_quotas(session, view::admin::workspaces(&[details]), &quota_lines)?;
+        }
+        WorkspaceCommand::Create { workspace } => {
+            let name = workspace.clone();
+            let request = v1::CreateWorkspaceRequest { workspace: name, ..Default::default() };
+            session.client.create_workspace(request).await?;
+            print_message(&format!(
+                "workspace {workspace} created; to add a member: yard user add NAME --workspace \
+                 {workspace} --role user"
+            ));
+            let users = super::users::list_users(&session.client).await.unwrap_or_default();
+            if let Some(note) = view::access::cluster_wide_note(workspace, &users) {
+                print_message(&format!("note: {note}"));
+            }
+        }
+        WorkspaceCommand::Set { workspace, limits } => {
+            let current_quota = get_workspace(session, workspace).await?.limit;
+            let scope = What::Workspace(workspace.clone());
+            quotas::update_quota(session, scope, current_quota, limits).await?;
+            print_message(&format!("workspace {workspace} updated"));
+        }
+        WorkspaceCommand::Rm { workspace } => {
+            let name = workspace.clone();
+            let request = v1::RemoveWorkspaceRequest { workspace: name, ..Default::default() };
+            session.client.remove_workspace(request).await?;
+            print_message(&format!("workspace {workspace} removed"));
+        }
+    }
+    Ok(0)
+}
+
+/// Applies `--prefer`, if it is given.
+async fn set_capacity_order(session: &Session, args: &QueueArgs) -> Result<(), Failure> {
+    let order = match args.prefer.as_deref() {
+        None => return Ok(()),
+        Some("spot") => v1::CapacityOrder::SpotFirst,
+        Some(_) => v1::CapacityOrder::DedicatedFirst,
+    };
+    let queue = args.queue.clone();
+    let order = order.into();
+    let request = v1::SetQueueCapacityOrderRequest { queue, order, ..Default::default() };
+    session.client.set_queue_capacity_order(request).await.map_err(|error| {
+        let failure = Failure::from(error);
+        let message = format!("the queue was saved without --prefer: {}", failure.message);
+        Failure { message, ..failure }
+    })?;
+    Ok(())
+}
+
+async fn get_workspace(session: &Session, name: &str) -> Result<v1::Workspace, Failure> {
+    let request = v1::GetWorkspaceRequest { workspace: name.to_string() };
+    Ok(session.client.workspace(request).await?.workspace.unwrap_or_default())
+}
+
+async fn get_queue(session: &Session, name: &str) -> Result<v1::Queue, Failure> {
+    let response = session.client.queue(v1::GetQueueRequest { queue: name.to_string() }).await?;
+    Ok(response.queue.unwrap_or_default())
+}
+
+/// Returns the settings of a new queue: it accepts and starts jobs, and has no limits.
+fn default_queue_settings() -> v1::QueueSettings {
+    v1::QueueSettings {
+        accepts: true,
+        starts: true,
+        job_priority_max: yard_common::limits::PRIORITY_ABS_MAX,
+        ..v1::QueueSettings::default()
+    }
+}
+
+/// Returns the `current` settings with the given flags applied.
+fn apply_queue_flags(
+    current: v1::QueueSettings,
+    args: &QueueArgs,
+) -> Result<v1::QueueSettings, Failure> {
+    let pools = match &args.pools {
+        None => current.pools,
+        Some(pools) if pools.iter().any(|pool| pool == "any") => Vec::new(),
+        Some(pools) => pools.clone(),
+    };
+    let default_limit_flag = &args.time_limit_default;
+    let max_limit_flag = &args.time_limit_max;
+    Ok(v1::QueueSettings {
+        priority: args.priority.unwrap_or(current.priority),
+        pools,
+        accepts: args.accepts.unwrap_or(current.accepts),
+        starts: args.starts.unwrap_or(current.starts),
+        job_priority_max: args.job_priority_max.unwrap_or(current.job_priority_max),
+        time_limit_default_ms: apply_time_limit_flag(
+            default_limit_flag.as_deref(),
+            current.time_limit_default_ms,
+        )?,
+        time_limit_max_ms: apply_time_limit_flag(
+            max_limit_flag.as_deref(),
+            current.time_limit_max_ms,
+        )?,
+        preemptible: args.policy.preemptible.unwrap_or(current.preemptible),
+    })
+}
+
+/// Returns the time limit in milliseconds after applying a flag: the flag's duration, no limit for
+/// `none`, or `current_ms` if the flag is absent.
+fn apply_time_limit_flag(
+    flag_value: Option<&str>,
+    current_ms: Option<u64>,
+) -> Result<Option<u64>, Failure> {
+    match flag_value {
+        None => Ok(current_ms),
+        Some("none") => Ok(None),
+        Some(flag_value) => match flag_value.parse::<DurationMs>() {
+            Ok(limit) => Ok(Some(limit.ms())),
+            Err(error) => Err(Failure::usage(
+                format!("{flag_value:?}: {error}"),
+                "give a duration such as 2d, or none",
+            )),
+        },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::args::{Cli, Command};
+    use crate::failure::exit;
+    use clap::Parser;
+
+    fn parse_queue_args(line: &str) -> QueueArgs {
+        let cli = Cli::try_parse_from(line.split_whitespace()).unwrap();
+        match cli.command {
+            Command::Queue(QueueCommand::Set { queue: args, .. } | QueueCommand::Create(args)) => {
+                args
+            }
+            other => panic!("{other:?}"),
+        }
+    }
+
+    #[test]
+    fn omitted_flags_keep_the_current_settings() {
+        let current = v1::QueueSettings {
+            priority: 3,
+            pools: vec!["a100".into()],
+            time_limit_max_ms: Some(5),
+            ..default_queue_settings()
+        };
+        let no_flags = parse_queue_args("yard queue set gpu");
+        assert_eq!(apply_queue_flags(current.clone(), &no_flags).unwrap(), current);
+        let three_flags =
+            parse_queue_args("yard queue set gpu --starts false --pools a,b --time-limit-max none");
+        let changed = apply_queue_flags(current.clone(), &three_flags).unwrap();
+        assert_eq!((changed.starts, changed.accepts, changed.priority), (false, true, 3));
+        assert_eq!((changed.pools.len(), changed.time_limit_max_ms), (2, None));
+        let any_pool =
+            apply_queue_flags(current.clone(), &parse_queue_args("yard queue set gpu --pools any"));
+        assert!(any_pool.unwrap().pools.is_empty());
+        let invalid_duration = parse_queue_args("yard queue create gpu --time-limit-default soon");
+        assert_eq!(
+            apply_queue_flags(current, &invalid_duration).unwrap_err().exit_code,
+            exit::USAGE
+        );
+    }
+}

@@ -1,0 +1,117 @@
+//! Quotas: the limits on all jobs of a queue, a workspace or a user together.
+
+use crate::args::QuotaArgs;
+use crate::failure::Failure;
+use crate::session::Session;
+use yard_common::Bytes;
+use yard_common::gpu::GPU_PARTS;
+use yard_proto::v1;
+use yard_proto::v1::limit_scope::What;
+
+/// Applies the quota flags to the `current` quota of `scope`. Sends no request if nothing changes.
+pub(super) async fn update_quota(
+    session: &Session,
+    scope: What,
+    current: Option<v1::HolderLimit>,
+    args: &QuotaArgs,
+) -> Result<(), Failure> {
+    let current = current.unwrap_or_default();
+    let quota = apply_quota_flags(current, args)?;
+    if quota == current {
+        return Ok(());
+    }
+    // A quota without any limit is removed rather than stored.
+    let amounts = quota.amounts.filter(|amounts| *amounts != v1::ResourceAmounts::default());
+    let has_any_limit = v1::HolderLimit { amounts, ..quota } != v1::HolderLimit::default();
+    let request = v1::SetLimitRequest {
+        scope: Some(v1::LimitScope { what: Some(scope) }),
+        limit: has_any_limit.then_some(quota),
+        ..v1::SetLimitRequest::default()
+    };
+    session.client.set_limit(request).await?;
+    Ok(())
+}
+
+/// Returns whether any quota flag is given.
+pub(super) fn has_quota_flag(args: &QuotaArgs) -> bool {
+    let QuotaArgs { jobs_max, job_bytes_max, tasks_max, gpus_max } = args;
+    [jobs_max, job_bytes_max, tasks_max, gpus_max].into_iter().any(Option::is_some)
+}
+
+/// Returns the `current` quota with the given flags applied.
+fn apply_quota_flags(
+    current: v1::HolderLimit,
+    args: &QuotaArgs,
+) -> Result<v1::HolderLimit, Failure> {
+    let parse_count = |text: &str| text.parse::<u64>().map_err(|error| error.to_string());
+    let parse_bytes = |text: &str| match text.parse::<Bytes>() {
+        Ok(Bytes(size_bytes)) => Ok(size_bytes),
+        Err(error) => Err(error.to_string()),
+    };
+    let parse_gpu_parts = |text: &str| Ok(parse_count(text)?.saturating_mul(GPU_PARTS.into()));
+    Ok(v1::HolderLimit {
+        jobs: apply_limit_flag("--jobs-max", args.jobs_max.as_deref(), current.jobs, parse_count)?,
+        job_bytes: {
+            let text = args.job_bytes_max.as_deref();
+            apply_limit_flag("--job-bytes-max", text, current.job_bytes, parse_bytes)?
+        },
+        tasks: apply_limit_flag(
+            "--tasks-max",
+            args.tasks_max.as_deref(),
+            current.tasks,
+            parse_count,
+        )?,
+        gpu_parts: apply_limit_flag(
+            "--gpus-max",
+            args.gpus_max.as_deref(),
+            current.gpu_parts,
+            parse_gpu_parts,
+        )?,
+        ..current
+    })
+}
+
+/// Returns one limit after applying its flag: the parsed value, no limit for `none`, or `current`
+/// if the flag is absent.
+fn apply_limit_flag(
+    flag: &str,
+    flag_value: Option<&str>,
+    current: Option<u64>,
+    parse: impl Fn(&str) -> Result<u64, String>,
+) -> Result<Option<u64>, Failure> {
+    match flag_value {
+        None => Ok(current),
+        Some("none") => Ok(None),
+        Some(flag_value) => match parse(flag_value) {
+            Ok(limit) => Ok(Some(limit)),
+            Err(reason) => Err(Failure::usage(
+                format!("{flag} {flag_value:?}: {reason}"),
+                "give a number, or none for no quota",
+            )),
+        },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::failure::exit;
+
+    #[test]
+    fn omitted_flags_keep_the_current_limits() {
+        let current = v1::HolderLimit { jobs: Some(5), tasks: Some(7), ..Default::default() };
+        assert_eq!(apply_quota_flags(current, &QuotaArgs::default()).unwrap(), current);
+        let flag_value = |text: &str| Some(text.to_string());
+        let args = QuotaArgs {
+            jobs_max: flag_value("none"),
+            job_bytes_max: flag_value("1GiB"),
+            tasks_max: None,
+            gpus_max: flag_value("8"),
+        };
+        let quota = apply_quota_flags(current, &args).unwrap();
+        assert_eq!((quota.jobs, quota.job_bytes, quota.tasks), (None, Some(1 << 30), Some(7)));
+        assert_eq!(quota.gpu_parts, Some(80_000));
+        let invalid_args = QuotaArgs { jobs_max: flag_value("many"), ..QuotaArgs::default() };
+        assert_eq!(apply_quota_flags(current, &invalid_args).unwrap_err().exit_code, exit::USAGE);
+    }
+}

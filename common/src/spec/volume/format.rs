@@ -1,0 +1,185 @@
+//! The valid formats of volume sources and options. The agent passes them to mount programs as
+//! root, so a malformed value could inject another option or argument, or point outside the volume.
+
+use super::bucket;
+use crate::spec::problem::Issue;
+use crate::spec::scalar::Count;
+use crate::spec::storage::{NfsExport, NfsVersion};
+use crate::spec::text::{AbsPath, RelPath};
+use crate::spec::walk::Scalar;
+use crate::{Bytes, ErrorCode, name};
+
+/// The format of a source or of an option's value.
+#[derive(Debug)]
+pub(super) struct Format {
+    /// The format as error messages describe it.
+    pub(super) description: &'static str,
+    pub(super) matches: fn(&str) -> bool,
+}
+
+impl Format {
+    /// Checks the value of an option.
+    pub(super) fn check(&self, name: &str, value: &str) -> Result<(), Issue> {
+        if (self.matches)(value) {
+            Ok(())
+        } else {
+            let fix = format!("write {}", self.description);
+            Err(Issue::new(ErrorCode::UnknownValue, format!("this is not a valid {name}"), fix))
+        }
+    }
+}
+
+const fn format_of(shown: &'static str, fits: fn(&str) -> bool) -> Format {
+    Format { description: shown, matches: fits }
+}
+
+pub(super) static BUCKET: Format =
+    format_of("BUCKET or BUCKET/DIRECTORY", |text| match text.split_once('/') {
+        Some((bucket, directory)) => is_host_like_name(bucket) && is_relative_path(directory),
+        None => is_host_like_name(text),
+    });
+pub(super) static CACHE_TIME: Format =
+    format_of("whole seconds from 1s to 30d, such as 1h", |text| {
+        bucket::cache_time_s(text).is_some()
+    });
+pub(super) static CEPH_PATH: Format = format_of("MONITOR:/DIRECTORY", |text| {
+    text.split_once(":/").is_some_and(|(monitor, path)| {
+        is_host_with_optional_port(monitor) && is_empty_or_relative_path(path)
+    })
+});
+pub(super) static AZURE_CONTAINER: Format = format_of("ACCOUNT/CONTAINER", is_account_and_name);
+pub(super) static COUNT_UP_TO_16: Format = format_of("1 to 16", is_count::<16>);
+pub(super) static DIRECTORY: Format =
+    format_of("an absolute path without ..", |text| AbsPath::parse(text).is_ok());
+pub(super) static BOOLEAN: Format =
+    format_of("true or false", |text| ["true", "false"].contains(&text));
+pub(super) static FILE: Format =
+    format_of("an absolute path of letters, digits, ., - and _", |text| {
+        text.strip_prefix('/').is_some_and(is_shell_safe_path)
+    });
+pub(super) static GLUSTER_VOLUME: Format =
+    format_of("SERVER:/VOLUME or SERVER:/VOLUME/DIRECTORY", |text| {
+        text.split_once(":/")
+            .is_some_and(|(host, volume)| is_host_like_name(host) && is_shell_safe_path(volume))
+    });
+pub(super) static HOST: Format = format_of("a host name or an address", is_host_like_name);
+pub(super) static HOST_KEY: Format =
+    format_of("the two fields that `ssh-keyscan HOST` prints after the host name", |text| {
+        text.split(' ').filter(|word| !word.is_empty()).count() == 2
+            && has_only_alphanumerics_or(text, " +/=-.@")
+    });
+pub(super) static SSH_PATH: Format = format_of("USER@HOST:/DIRECTORY", |text| {
+    let parts = text.split_once('@').and_then(|(user, rest)| Some((user, rest.split_once(':')?)));
+    parts.is_some_and(|(user, (host, path))| {
+        is_user_name(user) && is_host_like_name(host) && AbsPath::parse(path).is_ok()
+    })
+});
+pub(super) static LUSTRE_PATH: Format =
+    format_of("SERVER@tcp:/FILESYSTEM, of one or more servers", |text| {
+        text.split_once(":/").is_some_and(|(servers, path)| {
+            servers.split(':').all(|server| {
+                let (host, network) = server.split_once('@').unwrap_or((server, "tcp"));
+                is_host_like_name(host) && is_host_like_name(network)
+            }) && is_relative_path(path)
+        })
+    });
+pub(super) static NAME: Format = format_of("a name of letters, digits, ., - and _", is_user_name);
+pub(super) static NFS_EXPORT: Format =
+    format_of("SERVER:/EXPORT", |text| NfsExport::parse(text).is_ok());
+pub(super) static NFS_VERSION: Format =
+    format_of("3, 4.0, 4.1 or 4.2", |text| NfsVersion::parse(text).is_ok());
+pub(super) static NODE_PATH: Format =
+    format_of("NODE:/DIRECTORY, of letters, digits, ., - and _", |text| {
+        // The path is written into the file server's configuration file, and passed as an argument
+        // on the other nodes.
+        let is_valid_component = |component: &str| !["", "."].contains(&component);
+        text.split_once(":/").is_some_and(|(node, path)| {
+            name::is_name(node)
+                && is_shell_safe_path(path)
+                && path.split('/').all(is_valid_component)
+        })
+    });
+pub(super) static NO_SOURCE: Format =
+    format_of("no source: the volume is in memory", str::is_empty);
+pub(super) static PART_SIZE: Format =
+    format_of("whole MiB from 5MiB to 5GiB", |text| bucket::part_size_mib(text).is_some());
+pub(super) static PORT: Format = format_of("1 to 65535", is_count::<65_535>);
+pub(super) static REGION: Format = format_of("a region such as eu-west-1", |text| {
+    !text.is_empty() && has_only_alphanumerics_or(text, "-")
+});
+pub(super) static S3_CLIENT: Format =
+    format_of("rclone or s3fs", |text| ["rclone", "s3fs"].contains(&text));
+pub(super) static AZURE_SHARE: Format = format_of("ACCOUNT/SHARE", is_account_and_name);
+pub(super) static SIZE: Format =
+    format_of("an amount such as 8GiB", |text| text.parse::<Bytes>().is_ok());
+pub(super) static SMB_SHARE: Format = format_of("//SERVER/SHARE", |text| {
+    let parts = text.strip_prefix("//").and_then(|rest| rest.split_once('/'));
+    parts.is_some_and(|(host, share)| is_host_like_name(host) && is_relative_path(share))
+});
+pub(super) static SMB_VERSION: Format =
+    format_of("2.1, 3.0, 3.0.2 or 3.1.1", |text| ["2.1", "3.0", "3.0.2", "3.1.1"].contains(&text));
+pub(super) static CUSTOM_TEXT: Format =
+    format_of("a source that its program accepts, without ..", |text| {
+        !text.is_empty() && !text.split('/').any(|part| part == "..")
+    });
+pub(super) static URL: Format = format_of("https://HOST:PORT", |text| {
+    let rest = text.strip_prefix("https://").or_else(|| text.strip_prefix("http://"));
+    let is_valid = |rest: &str| {
+        rest.starts_with(can_start_url_host) && has_only_alphanumerics_or(rest, ".:/-[]")
+    };
+    rest.is_some_and(|rest| is_valid(rest) && !rest.contains(".."))
+});
+
+fn can_start_url_host(c: char) -> bool {
+    c.is_ascii_alphanumeric() || c == '['
+}
+
+/// Whether `text` is an integer from 1 to `MAX`. Exponents are rejected, because mount programs
+/// receive the text unchanged and cannot parse them.
+fn is_count<const MAX: u32>(text: &str) -> bool {
+    !text.contains(['e', 'E']) && Count::<1, MAX>::parse(text).is_ok()
+}
+
+fn has_only_alphanumerics_or(text: &str, extra_chars: &str) -> bool {
+    text.chars().all(|c| c.is_ascii_alphanumeric() || extra_chars.contains(c))
+}
+
+/// Whether `text` is a valid name of a host, bucket, container or share.
+fn is_host_like_name(text: &str) -> bool {
+    text.starts_with(|c: char| c.is_ascii_alphanumeric()) && has_only_alphanumerics_or(text, ".-")
+}
+
+fn is_user_name(text: &str) -> bool {
+    text.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '_')
+        && has_only_alphanumerics_or(text, ".-_")
+}
+
+/// Whether `text` is a host, with or without a port.
+fn is_host_with_optional_port(text: &str) -> bool {
+    let (host, port) = text.split_once(':').unwrap_or((text, "1"));
+    is_host_like_name(host) && (PORT.matches)(port)
+}
+
+/// Whether `text` is a relative path without `..`.
+fn is_relative_path(text: &str) -> bool {
+    RelPath::parse(text).is_ok()
+}
+
+/// Whether `text` is a relative path without `..` and without shell metacharacters. Some mount
+/// programs are shell scripts.
+fn is_shell_safe_path(text: &str) -> bool {
+    is_relative_path(text) && has_only_alphanumerics_or(text, "./-_")
+}
+
+/// Whether `text` is valid after the leading slash of an absolute path.
+fn is_empty_or_relative_path(text: &str) -> bool {
+    text.is_empty() || is_relative_path(text)
+}
+
+/// Whether `text` is `ACCOUNT/NAME`: an Azure storage account, and a container or share in it.
+fn is_account_and_name(text: &str) -> bool {
+    let parts = text.split_once('/');
+    parts.is_some_and(|(account, name)| {
+        !account.is_empty() && has_only_alphanumerics_or(account, "") && is_host_like_name(name)
+    })
+}

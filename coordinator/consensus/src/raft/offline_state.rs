@@ -1,0 +1,72 @@
+//! Rebuilds the state of a stopped member from its snapshot and its log.
+
+use super::applied::SharedState;
+use super::fatal_error::{FatalError, FatalErrorSlot};
+use super::state_machine::{StateMachine, load_snapshot};
+use super::types::entry_to_raft;
+use crate::env::run_blocking;
+use crate::limits::ENTRIES_READ_BYTES_MAX;
+use crate::storage::{Log, Members, Position, SnapshotStore};
+use crate::version::Build;
+use std::sync::Arc;
+use yard_common::id::LogIndex;
+use yard_core::state::State;
+
+/// The state of a stopped member, with its position in the log.
+pub struct OfflineState {
+    /// The state after the last entry.
+    pub state: State,
+    /// The last entry. `None` if there is neither a snapshot nor an entry.
+    pub last_applied: Option<Position>,
+    /// The membership as of that entry.
+    pub members: Members,
+}
+
+/// Loads the last snapshot and applies the whole log to it. The files do not record which of the
+/// last entries were committed. All are applied, because they include every acknowledged write.
+///
+/// # Errors
+/// If the snapshot or an entry cannot be read or applied.
+pub async fn load_offline_state(
+    log: &Log,
+    snapshots: SnapshotStore,
+    build: Build,
+) -> Result<OfflineState, FatalError> {
+    let shared_state = SharedState::new();
+    let latest_snapshot = snapshots.latest_at_open().cloned();
+    if let Some(snapshot) = latest_snapshot {
+        let meta = snapshot.meta().clone();
+        let state =
+            run_blocking(&**snapshots.env(), move || load_snapshot(&snapshot, &build)).await?;
+        shared_state.install_snapshot(state, meta);
+    }
+    let current_snapshot = Arc::default();
+    let fatal_error = FatalErrorSlot::new();
+    let state_machine = StateMachine {
+        shared_state: shared_state.clone(),
+        snapshots,
+        current_snapshot,
+        build,
+        fatal_error,
+    };
+    let (_, last_position) = log.purged_and_last_positions();
+    let end_index = last_position.map_or(0, |position| position.index.0 + 1);
+    loop {
+        let (applied_index, _) = shared_state.state();
+        let next_index = LogIndex(applied_index.0 + 1);
+        let read_result = log.read(next_index, LogIndex(end_index), ENTRIES_READ_BYTES_MAX).await;
+        let entries = read_result.map_err(FatalError::Storage)?;
+        if entries.is_empty() {
+            break;
+        }
+        for entry in entries {
+            state_machine.apply_entry(entry_to_raft(entry))?;
+        }
+    }
+    let inner = shared_state.lock();
+    Ok(OfflineState {
+        state: inner.state.clone(),
+        last_applied: inner.last_applied,
+        members: inner.members.clone(),
+    })
+}

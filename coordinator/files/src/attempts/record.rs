@@ -1,0 +1,318 @@
+//! The attempt history's record of one allocation.
+
+use minicbor::{Decode, Encode};
+use std::collections::BTreeMap;
+use yard_common::ExitCause;
+use yard_common::id::{AllocationId, AttemptNumber, JobId, NodeId, TaskIndex, TaskRange};
+use yard_common::limits::CHAIN_TASKS_MAX;
+use yard_core::agent::ChainLink;
+use yard_core::command::Stamp;
+use yard_core::state::State;
+
+/// The record of one allocation, and of the attempts that ran on it: one attempt of a gang, or
+/// those of a chain of tasks.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct AllocationRecord {
+    /// The job that the allocation belongs to.
+    #[n(0)]
+    pub job: JobId,
+    /// The attempts that were granted on the allocation, as task ranges with an attempt number.
+    #[n(1)]
+    pub links: Vec<ChainLink>,
+    /// The node and the group index of each assignment, in the order of the gang.
+    #[n(2)]
+    pub assignments: Vec<(NodeId, u8)>,
+    /// When the allocation was granted.
+    #[n(3)]
+    pub granted_at: Stamp,
+    /// When each attempt was first reported as started, in that order. A coordinator that joined
+    /// later lacks the starts from before it joined.
+    #[n(4)]
+    pub starts: Vec<AttemptStart>,
+    /// How the attempts finished, in that order.
+    #[n(5)]
+    pub ends: Vec<AttemptEnd>,
+    /// The unsuccessful exits that nodes reported, in that order. There is one per assignment and
+    /// attempt.
+    #[n(6)]
+    pub failures: Vec<AssignmentFailure>,
+    /// Whether the job saves files, which can be downloaded only while this record exists.
+    #[n(7)]
+    #[cbor(default)]
+    pub saves_files: bool,
+    /// The names of the allocation's nodes.
+    #[n(8)]
+    #[cbor(default)]
+    pub node_names: NodeNames,
+    /// The network of a multi-node job, as `yard show` prints it.
+    #[n(9)]
+    pub network: Option<String>,
+}
+
+/// The names of nodes, recorded because the state drops a node's name when the node is removed.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+#[cbor(transparent)]
+pub struct NodeNames(#[n(0)] BTreeMap<NodeId, String>);
+
+impl NodeNames {
+    /// Records the names of those nodes of the assignments that are still in the state.
+    pub(super) fn record_from_state(&mut self, state: &State, assignments: &[(NodeId, u8)]) {
+        for (id, _) in assignments {
+            if let Some(node) = state.nodes.get(*id) {
+                self.0.insert(*id, node.name.to_string());
+            }
+        }
+    }
+
+    pub(super) fn contains(&self, node: NodeId) -> bool {
+        self.0.contains_key(&node)
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// The name of a node, even if it was removed.
+    pub fn name_of(&self, state: &State, node: NodeId) -> String {
+        let name_if_removed = self.0.get(&node).filter(|_| state.nodes.get(node).is_none());
+        name_if_removed.cloned().unwrap_or_else(|| yard_convert::node_name(state, node))
+    }
+}
+
+/// An entry of the attempt history: an allocation's id and its record.
+pub type AllocationEntry = (AllocationId, AllocationRecord);
+
+/// The start of one attempt of a range of tasks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct AttemptStart {
+    /// The tasks, and their attempt number.
+    #[n(0)]
+    pub link: ChainLink,
+    /// When the start was reported.
+    #[n(1)]
+    pub started_at: Stamp,
+}
+
+/// The end of one attempt of a range of tasks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct AttemptEnd {
+    /// The tasks.
+    #[n(0)]
+    pub tasks: TaskRange,
+    /// Their attempt number.
+    #[n(1)]
+    pub attempt: AttemptNumber,
+    /// Why the attempt finished.
+    #[n(2)]
+    pub cause: ExitCause,
+    /// When the attempt finished.
+    #[n(3)]
+    pub ended_at: Stamp,
+}
+
+/// An unsuccessful exit of one assignment, as its node reported it, or the loss of that node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct AssignmentFailure {
+    /// The tasks, and their attempt number.
+    #[n(0)]
+    pub link: ChainLink,
+    /// The assignment's node.
+    #[n(1)]
+    pub node: NodeId,
+    /// The assignment's group index.
+    #[n(2)]
+    pub group: u8,
+    /// The local rank on that node that caused the failure, if there is one.
+    #[n(3)]
+    pub local_rank: Option<u32>,
+    /// How the assignment's ranks exited.
+    #[n(4)]
+    pub cause: ExitCause,
+}
+
+impl AttemptEnd {
+    pub(super) fn is_same_attempt(&self, other: &AttemptEnd) -> bool {
+        (self.tasks, self.attempt) == (other.tasks, other.attempt)
+    }
+}
+
+impl AssignmentFailure {
+    pub(super) fn is_same_assignment_and_attempt(&self, other: &AssignmentFailure) -> bool {
+        (self.link, self.node, self.group) == (other.link, other.node, other.group)
+    }
+}
+
+impl AllocationRecord {
+    /// The global rank that caused a failure. `None` if the node reported no rank, or one that its
+    /// assignment does not have.
+    pub fn global_rank_of(&self, state: &State, failure: &AssignmentFailure) -> Option<u32> {
+        let groups = &state.jobs.get(self.job)?.compiled.shape.groups;
+        let ranks_per_node = groups.get(usize::from(failure.group))?.ranks_per_node;
+        let local_rank = failure.local_rank.filter(|local_rank| *local_rank < ranks_per_node)?;
+        self.first_rank(state, failure.node, failure.group)?.checked_add(local_rank)
+    }
+
+    /// The global rank of an assignment's first rank. `None` if the job has left the state.
+    pub fn first_rank(&self, state: &State, node: NodeId, group: u8) -> Option<u32> {
+        let shape = &state.jobs.get(self.job)?.compiled.shape;
+        let mut first_rank = 0u32;
+        for &(assignment_node, assignment_group) in &self.assignments {
+            if (assignment_node, assignment_group) == (node, group) {
+                return Some(first_rank);
+            }
+            let ranks_per_node = shape.groups.get(usize::from(assignment_group))?.ranks_per_node;
+            first_rank = first_rank.saturating_add(ranks_per_node);
+        }
+        None
+    }
+
+    /// Whether this attempt of a task ran on the allocation. Attempt number 0 matches any attempt.
+    pub fn has_attempt(&self, task: TaskIndex, attempt: AttemptNumber) -> bool {
+        let is_match = |link: &ChainLink| {
+            link.tasks.contains(task) && (attempt.0 == 0 || link.attempt == attempt)
+        };
+        self.links.iter().any(is_match)
+    }
+
+    /// The number of the task's attempt on this allocation.
+    pub fn attempt_of(&self, task: TaskIndex) -> Option<AttemptNumber> {
+        let link = self.links.iter().find(|link| link.tasks.contains(task));
+        link.map(|link| link.attempt)
+    }
+
+    /// When the task's attempt started.
+    pub fn start_of(&self, task: TaskIndex) -> Option<Stamp> {
+        let start = self.starts.iter().find(|start| start.link.tasks.contains(task));
+        start.map(|start| start.started_at)
+    }
+
+    /// Records the first start report for each task, and ignores later ones: each node of a gang
+    /// reports the start, and reports are repeated after a reconnection.
+    pub(super) fn record_start(&mut self, link: ChainLink, started_at: Stamp) {
+        let is_granted = self.links.iter().any(|granted_link| {
+            granted_link.attempt == link.attempt && granted_link.tasks.contains(link.tasks.first)
+        });
+        if !is_granted || self.start_of(link.tasks.first).is_some() {
+            return;
+        }
+        let is_full = self.starts.len() >= CHAIN_TASKS_MAX as usize;
+        match self.starts.last_mut() {
+            Some(last_start)
+                if last_start.started_at == started_at
+                    && is_contiguous(&last_start.link, &link) =>
+            {
+                last_start.link.tasks.len += link.tasks.len;
+            }
+            _ if is_full => {}
+            _ => self.starts.push(AttemptStart { link, started_at }),
+        }
+    }
+
+    /// Merges this record into another coordinator's record of the same allocation. Events that
+    /// only this record has are the later ones, so they are appended.
+    pub(super) fn merge(self, mut theirs: AllocationRecord) -> AllocationRecord {
+        let AllocationRecord {
+            links,
+            starts,
+            ends,
+            failures,
+            saves_files,
+            node_names,
+            network,
+            ..
+        } = self;
+        theirs.node_names.0.extend(node_names.0);
+        theirs.saves_files |= saves_files;
+        theirs.network = theirs.network.or(network);
+        let is_in_theirs = |start: &AttemptStart| {
+            let first_task = start.link.tasks.first;
+            theirs.starts.iter().any(|their_start| their_start.link.tasks.contains(first_task))
+        };
+        let new_starts: Vec<AttemptStart> =
+            starts.into_iter().filter(|start| !is_in_theirs(start)).collect();
+        theirs.starts.extend(new_starts);
+        extend_unique(&mut theirs.links, links, |their_link, link| their_link == link);
+        extend_unique(&mut theirs.ends, ends, AttemptEnd::is_same_attempt);
+        extend_unique(
+            &mut theirs.failures,
+            failures,
+            AssignmentFailure::is_same_assignment_and_attempt,
+        );
+        theirs
+    }
+
+    /// Records a `NodeLost` failure for each assignment on a lost node, which cannot report an
+    /// exit.
+    pub(super) fn record_node_loss(&mut self, node: NodeId) {
+        let assignments_on_node =
+            self.assignments.iter().filter(|(assignment_node, _)| *assignment_node == node);
+        for &(_, group) in assignments_on_node {
+            for link in &self.links {
+                let failure = AssignmentFailure {
+                    link: *link,
+                    node,
+                    group,
+                    local_rank: None,
+                    cause: ExitCause::NodeLost,
+                };
+                // The list stays short: a gang has one link, and a chain has one assignment.
+                if !self.failures.contains(&failure) {
+                    self.failures.push(failure);
+                }
+            }
+        }
+    }
+
+    /// How the task's attempt finished.
+    pub fn end_of(&self, task: TaskIndex) -> Option<&AttemptEnd> {
+        self.ends.iter().find(|end| end.tasks.contains(task))
+    }
+
+    /// How one assignment, given as node and group index, exited in the attempt that `end`
+    /// describes. `None` if the attempt failed and the node reported no exit of its own.
+    pub fn exit_cause_of(&self, assignment: (NodeId, u8), end: &AttemptEnd) -> Option<ExitCause> {
+        let is_reported_exit = |failure: &&AssignmentFailure| {
+            let is_same_attempt = failure.link.tasks.contains(end.tasks.first);
+            // The loss of a node does not show how its ranks exited.
+            is_same_attempt
+                && (failure.node, failure.group) == assignment
+                && failure.cause != ExitCause::NodeLost
+        };
+        let reported_cause =
+            self.failures.iter().find(is_reported_exit).map(|failure| failure.cause);
+        reported_cause.or(end.cause.is_success().then_some(end.cause))
+    }
+
+    /// The failure that ended the task's attempt: the first one with the attempt's exit cause.
+    /// Ranks that were only stopped as a consequence, such as after a node loss or a time limit, do
+    /// not count.
+    pub fn root_failure_of(&self, task: TaskIndex) -> Option<&AssignmentFailure> {
+        let attempt_cause = self.end_of(task).map(|end| end.cause);
+        let mut failures = self.failures.iter().filter(|failure| failure.link.tasks.contains(task));
+        failures.find(|failure| {
+            attempt_cause.is_none_or(|attempt_cause| failure.cause == attempt_cause)
+        })
+    }
+
+    /// The failure whose logs best explain the task's attempt: the root failure, or else the first
+    /// one.
+    pub fn most_relevant_failure_of(&self, task: TaskIndex) -> Option<&AssignmentFailure> {
+        let first_failure = self.failures.iter().find(|failure| failure.link.tasks.contains(task));
+        self.root_failure_of(task).or(first_failure)
+    }
+}
+
+/// Appends those of `new_items` that `items` does not have yet.
+fn extend_unique<T>(items: &mut Vec<T>, new_items: Vec<T>, is_same: impl Fn(&T, &T) -> bool) {
+    for new_item in new_items {
+        if !items.iter().any(|item| is_same(item, &new_item)) {
+            items.push(new_item);
+        }
+    }
+}
+
+/// Whether `link` has the same attempt number as `previous`, and its tasks come right after those
+/// of `previous`.
+fn is_contiguous(previous: &ChainLink, link: &ChainLink) -> bool {
+    previous.attempt == link.attempt && previous.tasks.end() == link.tasks.first
+}

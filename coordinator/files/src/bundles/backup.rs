@@ -1,0 +1,48 @@
+//! Access to bundles (the files that store job code and output copies) for backups and restores.
+
+use super::format::{self, CopyLabel, EvacuationPin};
+use super::{BundleError, BundleStore};
+use crate::env::File;
+use std::io;
+use std::ops::Bound;
+use yard_common::id::PrincipalId;
+use yard_runtime::archive::Content;
+
+impl BundleStore {
+    /// Lists the output copies that are known to be damaged, and have not been replaced.
+    pub async fn damaged_copies(&self) -> Result<Vec<CopyLabel>, BundleError> {
+        self.on_blocking_thread(|store| {
+            Ok(store.with_index(|index, _| {
+                let copies = index.copies_from(Bound::Unbounded).map(|(_, copy)| copy);
+                copies.filter(|copy| copy.is_damaged).map(|copy| copy.label.clone()).collect()
+            })?)
+        })
+        .await
+    }
+}
+
+/// The table of contents of a bundle, read directly from its file without the in-memory index.
+pub(crate) struct BundleTable {
+    pub(crate) owner: PrincipalId,
+    pub(crate) label: Option<CopyLabel>,
+    pub(crate) pin: Option<EvacuationPin>,
+    /// The hash and length of each stored file, with its offset in the bundle.
+    pub(crate) content_offsets: Vec<(Content, u64)>,
+}
+
+impl BundleTable {
+    /// Returns `None` if the table is damaged.
+    pub(crate) fn read(file: &dyn File) -> io::Result<Option<BundleTable>> {
+        let Some((table, _)) = format::read_table_and_last_use(file)? else { return Ok(None) };
+        let content_offsets = table
+            .content_ranges()
+            .map(|(sha256, range)| (Content { sha256, len: range.len }, range.offset))
+            .collect();
+        Ok(Some(BundleTable {
+            owner: table.owner,
+            label: table.label,
+            pin: table.pin,
+            content_offsets,
+        }))
+    }
+}

@@ -1,0 +1,296 @@
+//! Finds and reads job code.
+//!
+//! A *content* is the data of one file, identified by its hash. A *tree* is a file list with the
+//! contents that it names. The contents of one tree may be spread over several bundles.
+
+use super::bundle_file::{BundleFile, ReadFault};
+use super::format::ByteRange;
+use super::index::Index;
+use super::reader::{ContentReader, Layout};
+use super::{BundleError, BundleStore, TreeId};
+use crate::limits::CODE_LIST_BYTES_MAX;
+use bytes::Bytes;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::sync::Arc;
+use yard_common::id::PrincipalId;
+use yard_runtime::archive::{Content, Manifest};
+use yard_runtime::digest::Hash;
+
+/// How many times a read is tried. After damaged data is discarded, another bundle may still have
+/// the same content.
+const READ_TRIES_MAX: usize = 3;
+
+/// Contents, grouped by the number of the bundle from which they are read.
+type ContentsByBundle = BTreeMap<u64, (Arc<BundleFile>, Vec<(Hash, ByteRange)>)>;
+
+/// Whether a verification may rely on the result of a recent one.
+#[derive(Clone, Copy)]
+enum VerifyMode {
+    SkipRecentlyVerified,
+    VerifyAll,
+}
+
+impl BundleStore {
+    /// Returns the indexes in `contents` of those that the owner lacks or that are damaged. The
+    /// others are marked as used, which protects them from eviction for an hour.
+    pub async fn verify_and_find_missing(
+        &self,
+        owner: PrincipalId,
+        contents: Vec<Content>,
+    ) -> Result<Vec<u32>, BundleError> {
+        self.on_blocking_thread(move |store| {
+            store.with_index(|index, _| index.touch(owner, &contents, store.env.wall_ms()))?;
+            store.verify_contents(owner, &contents, VerifyMode::SkipRecentlyVerified)?;
+            Ok(store.with_index(|index, _| missing_indexes(index, owner, &contents))?)
+        })
+        .await
+    }
+
+    /// Like [`BundleStore::verify_and_find_missing`], but verifies nothing and marks nothing as
+    /// used.
+    pub async fn find_missing(
+        &self,
+        owner: PrincipalId,
+        contents: Vec<Content>,
+    ) -> Result<Vec<u32>, BundleError> {
+        self.on_blocking_thread(move |store| {
+            Ok(store.with_index(|index, _| missing_indexes(index, owner, &contents))?)
+        })
+        .await
+    }
+
+    /// Marks a tree as used, and returns its file list if the tree is complete.
+    pub async fn touch_and_read_list(&self, tree: TreeId) -> Result<Option<Bytes>, BundleError> {
+        self.on_blocking_thread(move |store| Ok(store.touch_tree(tree)?)).await
+    }
+
+    /// Returns the complete trees among `trees`, each with the time of its last use. Marks nothing
+    /// as used.
+    pub async fn complete_trees(
+        &self,
+        trees: BTreeSet<TreeId>,
+    ) -> Result<Vec<(TreeId, u64)>, BundleError> {
+        self.on_blocking_thread(move |store| {
+            let mut complete = Vec::new();
+            for tree in trees {
+                if let Some(used_at_ms) = store.last_use_if_complete(tree)? {
+                    complete.push((tree, used_at_ms));
+                }
+            }
+            Ok(complete)
+        })
+        .await
+    }
+
+    /// Whether a tree is complete. Marks nothing as used.
+    pub async fn has_tree(&self, tree: TreeId) -> Result<bool, BundleError> {
+        self.on_blocking_thread(move |store| Ok(store.last_use_if_complete(tree)?.is_some())).await
+    }
+
+    /// Reads a tree from the disk, discards damaged contents, and returns whether the tree is
+    /// complete and intact. Marks nothing as used.
+    pub async fn verify_tree(&self, tree: TreeId) -> Result<bool, BundleError> {
+        self.verify_tree_with_mode(tree, VerifyMode::VerifyAll).await
+    }
+
+    /// Like [`BundleStore::verify_tree`], but skips large bundles that were verified recently.
+    pub async fn verify_for_job(&self, tree: TreeId) -> Result<bool, BundleError> {
+        self.verify_tree_with_mode(tree, VerifyMode::SkipRecentlyVerified).await
+    }
+
+    async fn verify_tree_with_mode(
+        &self,
+        tree: TreeId,
+        mode: VerifyMode,
+    ) -> Result<bool, BundleError> {
+        self.on_blocking_thread(move |store| {
+            let (owner, list_hash) = tree;
+            let Some((list, mut contents)) = store.read_tree_list(tree)? else { return Ok(false) };
+            contents.push(Content { sha256: list_hash, len: list.len() as u64 });
+            store.verify_contents(owner, &contents, mode)?;
+            Ok(store.with_index(|index, _| missing_indexes(index, owner, &contents))?.is_empty())
+        })
+        .await
+    }
+
+    /// Opens a tree as one stream: its file list, then its contents. Returns `None` if the tree is
+    /// incomplete.
+    pub async fn open_tree(&self, tree: TreeId) -> Result<Option<ContentReader>, BundleError> {
+        self.on_blocking_thread(move |store| {
+            let (owner, _) = tree;
+            let mut tree_layout = store.with_index(|index, _| index.cached_layout(tree, None))?;
+            if tree_layout.is_none()
+                && let Some((list, contents)) = store.read_tree_list(tree)?
+            {
+                let head = Manifest::stream_prefix(&list);
+                tree_layout = store.with_index(|index, _| {
+                    let bundle_numbers = bundles_of_tree(index, tree, &contents)?;
+                    let layout = build_layout(index, owner, head, &contents)?;
+                    index.cache_layout(tree, bundle_numbers, &layout);
+                    Some(layout)
+                })?;
+            }
+            Ok(tree_layout.map(|layout| ContentReader { store: store.clone(), layout }))
+        })
+        .await
+    }
+
+    /// Opens the concatenation of `contents` as one stream. Returns `None` if any is missing.
+    pub async fn open_contents(
+        &self,
+        owner: PrincipalId,
+        contents: Vec<Content>,
+    ) -> Result<Option<ContentReader>, BundleError> {
+        self.on_blocking_thread(move |store| Ok(store.open_reader(owner, Vec::new(), &contents)?))
+            .await
+    }
+
+    /// Like [`BundleStore::open_contents`], but the stream begins with `head`. Blocks.
+    pub(super) fn open_reader(
+        &self,
+        owner: PrincipalId,
+        head: Vec<u8>,
+        contents: &[Content],
+    ) -> io::Result<Option<ContentReader>> {
+        let layout = self.with_index(|index, _| build_layout(index, owner, head, contents))?;
+        Ok(layout.map(|layout| ContentReader { store: self.clone(), layout }))
+    }
+
+    /// Reads the file list of a tree, and returns it with the contents that it names. Blocks.
+    pub(super) fn read_tree_list(&self, tree: TreeId) -> io::Result<Option<(Bytes, Vec<Content>)>> {
+        let (owner, list_hash) = tree;
+        for _ in 0..READ_TRIES_MAX {
+            let location = self.with_index(|index, _| {
+                let (bundle, range) = index.find_by_hash(owner, list_hash)?;
+                (range.len <= CODE_LIST_BYTES_MAX as u64).then(|| (Arc::clone(bundle), range))
+            })?;
+            let Some((bundle, range)) = location else { break };
+            if let Some(list) =
+                self.discard_if_damaged(&bundle, bundle.read_list(list_hash, range))?
+            {
+                let contents = Manifest::from_bytes(&list).ok().map(|manifest| manifest.contents());
+                return Ok(contents.map(|contents| (list, contents)));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Marks the stored contents of a tree as used, and returns its file list if the tree is
+    /// complete. Blocks.
+    pub(super) fn touch_tree(&self, tree: TreeId) -> io::Result<Option<Bytes>> {
+        let (owner, list_hash) = tree;
+        let Some((list, mut contents)) = self.read_tree_list(tree)? else { return Ok(None) };
+        contents.push(Content { sha256: list_hash, len: list.len() as u64 });
+        self.with_index(|index, _| {
+            index.touch(owner, &contents, self.env.wall_ms());
+            missing_indexes(index, owner, &contents).is_empty().then_some(list)
+        })
+    }
+
+    /// Returns the value of a successful read. If the read found damage, or the bundle was removed,
+    /// discards the damaged data and returns `None`. Blocks.
+    pub(super) fn discard_if_damaged<T>(
+        &self,
+        bundle: &BundleFile,
+        read_result: Result<T, ReadFault>,
+    ) -> io::Result<Option<T>> {
+        match read_result {
+            Ok(value) => Ok(Some(value)),
+            Err(ReadFault::Transient(error)) => Err(error),
+            Err(fault @ ReadFault::Damaged(_)) => {
+                drop(self.handle_read_fault(bundle, fault));
+                Ok(None)
+            }
+        }
+    }
+
+    /// The time of a tree's last use, if the tree is complete. Caches which trees are complete.
+    fn last_use_if_complete(&self, tree: TreeId) -> io::Result<Option<u64>> {
+        let (owner, list_hash) = tree;
+        let (used_at_ms, is_known_complete) = self.with_index(|index, _| {
+            let used_at_ms =
+                index.content_entries(owner, list_hash).map(|(_, entry)| entry.used_at_ms).max();
+            let is_known_complete = index.complete_trees.get(&tree).is_some_and(|bundle_numbers| {
+                bundle_numbers.iter().all(|number| index.bundles.contains_key(number))
+            });
+            (used_at_ms, is_known_complete)
+        })?;
+        if is_known_complete || used_at_ms.is_none() {
+            return Ok(used_at_ms);
+        }
+        let Some((_, contents)) = self.read_tree_list(tree)? else { return Ok(None) };
+        self.with_index(|index, _| {
+            let bundle_numbers = bundles_of_tree(index, tree, &contents)?;
+            index.complete_trees.insert(tree, bundle_numbers);
+            used_at_ms
+        })
+    }
+
+    /// Verifies the stored ones among `contents`, and discards those that are damaged.
+    fn verify_contents(
+        &self,
+        owner: PrincipalId,
+        contents: &[Content],
+        mode: VerifyMode,
+    ) -> io::Result<()> {
+        for _ in 0..READ_TRIES_MAX {
+            let by_bundle = self.with_index(|index, _| {
+                let mut by_bundle = ContentsByBundle::new();
+                for content in contents {
+                    let Some((bundle, range)) = index.find_content(owner, content) else {
+                        continue;
+                    };
+                    let (_, ranges) = by_bundle
+                        .entry(bundle.number)
+                        .or_insert_with(|| (Arc::clone(bundle), Vec::new()));
+                    ranges.push((content.sha256, range));
+                }
+                by_bundle
+            })?;
+            let mut is_intact = true;
+            for (bundle, ranges) in by_bundle.values() {
+                let result = match mode {
+                    VerifyMode::SkipRecentlyVerified => {
+                        bundle.verify_unless_recent(ranges, self.env.wall_ms())
+                    }
+                    VerifyMode::VerifyAll => bundle.verify(ranges),
+                };
+                is_intact &= self.discard_if_damaged(bundle, result)?.is_some();
+            }
+            if is_intact {
+                break;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The indexes in `contents` of those that no bundle of the owner has.
+fn missing_indexes(index: &Index, owner: PrincipalId, contents: &[Content]) -> Vec<u32> {
+    let missing =
+        (0..).zip(contents).filter(|(_, content)| index.find_content(owner, content).is_none());
+    missing.map(|(content_index, _)| content_index).collect()
+}
+
+/// The numbers of the bundles from which a tree is read. Returns `None` if the tree is incomplete.
+fn bundles_of_tree(index: &Index, tree: TreeId, contents: &[Content]) -> Option<BTreeSet<u64>> {
+    let (owner, list_hash) = tree;
+    let content_locations = contents.iter().map(|content| index.find_content(owner, content));
+    let locations = content_locations.chain([index.find_by_hash(owner, list_hash)]);
+    locations.map(|location| location.map(|(bundle, _)| bundle.number)).collect()
+}
+
+fn build_layout(
+    index: &Index,
+    owner: PrincipalId,
+    head: Vec<u8>,
+    contents: &[Content],
+) -> Option<Arc<Layout>> {
+    let mut layout = Layout::new(head);
+    for content in contents.iter().filter(|content| content.len > 0) {
+        let (bundle, range) = index.find_content(owner, content)?;
+        layout.push(bundle, range);
+    }
+    Some(Arc::new(layout))
+}

@@ -1,0 +1,366 @@
+//! Finds and reads copies of job outputs. Each copy is one bundle, which shares no data with other
+//! bundles.
+
+use super::bundle_file::BundleFile;
+use super::format::{ByteRange, DATA_OFFSET};
+use super::index::{Bundle, CopyInfo, Index};
+use super::reader::{ContentReader, Layout};
+use super::space::{EvacuationShare, Usage};
+use super::{BundleError, BundleStore, CopyLabel, EvacuatedCopy, EvacuationPin};
+use crate::limits::{BUNDLE_RETENTION_MS, EVACUATED_PAGE_BYTES, OUTPUT_ROWS_MAX};
+use bytes::Bytes;
+use minicbor::{Decode, Encode};
+use prost::Message;
+use std::collections::BTreeSet;
+use std::io;
+use std::ops::Bound;
+use std::sync::Arc;
+use yard_common::id::{AttemptNumber, JobId, NodeId, PrincipalId};
+use yard_proto::internal::{OutputCopy, OutputSizes};
+use yard_runtime::archive::{Content, Kind, Manifest};
+use yard_runtime::digest::Hash;
+
+/// The number of copies that a scan lists or removes before it releases the index lock.
+const SCAN_BATCH_LEN: usize = 256;
+
+/// Describes an intact output copy, for the coordinator's inventory.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct StoredCopy {
+    /// Identifies the output.
+    #[n(0)]
+    pub label: CopyLabel,
+    /// The owner of the job.
+    #[n(1)]
+    pub owner: PrincipalId,
+    /// The hash of the copy's file list.
+    #[cbor(n(2), with = "minicbor::bytes")]
+    pub list_hash: Hash,
+    /// The copy's size on disk.
+    #[n(3)]
+    pub bytes: u64,
+    /// When the copy was first stored, in milliseconds since 1970.
+    #[n(4)]
+    pub stored_wall_ms: u64,
+    /// Whether this is an evacuated copy, which is never evicted.
+    #[n(5)]
+    pub is_evacuated: bool,
+    /// When the copy expires, in milliseconds since 1970.
+    #[n(6)]
+    pub expires_wall_ms: u64,
+}
+
+impl Index {
+    fn find_copy(&self, label: &CopyLabel) -> Option<(&Bundle, &CopyInfo)> {
+        let bundle = self.bundles.get(self.copies_by_label.get(label)?)?;
+        Some((bundle, bundle.copy.as_ref()?))
+    }
+
+    fn find_intact_copy(&self, label: &CopyLabel) -> Option<(&Bundle, &CopyInfo)> {
+        self.find_copy(label).filter(|(_, copy)| !copy.is_damaged)
+    }
+
+    /// The copies in label order, beginning at `start`.
+    pub(super) fn copies_from(
+        &self,
+        start: Bound<CopyLabel>,
+    ) -> impl Iterator<Item = (&Bundle, &CopyInfo)> {
+        let numbers =
+            self.copies_by_label.range((start, Bound::Unbounded)).map(|(_, number)| number);
+        let bundles = numbers.filter_map(|number| self.bundles.get(number));
+        bundles.filter_map(|bundle| Some((bundle, bundle.copy.as_ref()?)))
+    }
+
+    /// The output copies of the attempt and node in `first`, from that label on. Excludes evacuated
+    /// logs.
+    fn outputs_of(&self, first: &CopyLabel) -> impl Iterator<Item = (&Bundle, &CopyInfo)> {
+        let assignment_of = |label: &CopyLabel| (label.job, label.task, label.attempt, label.node);
+        let assignment = assignment_of(first);
+        self.copies_from(Bound::Included(first.clone()))
+            .take_while(move |(_, copy)| assignment_of(&copy.label) == assignment)
+            .filter(|(_, copy)| copy.label.name != yard_proto::EVACUATED_LOGS)
+    }
+}
+
+impl BundleStore {
+    /// Opens an output copy, and returns the hash of its file list and a reader. Returns `None` if
+    /// there is no copy.
+    pub async fn open_copy(
+        &self,
+        label: CopyLabel,
+    ) -> Result<Option<(Hash, Arc<ContentReader>)>, BundleError> {
+        self.on_blocking_thread(move |store| {
+            let lookup = store.with_index(|index, _| {
+                let (bundle, copy) = index.find_copy(&label)?;
+                let tree = (bundle.owner, copy.list.sha256);
+                let cached_layout = index.cached_layout(tree, Some(bundle.file.number));
+                Some((Arc::clone(&bundle.file), tree, copy.list, cached_layout))
+            })?;
+            let Some((bundle, tree, list, cached_layout)) = lookup else { return Ok(None) };
+            let layout = match cached_layout {
+                Some(layout) => layout,
+                None => {
+                    let Some(list_bytes) = store.read_copy_list(&bundle, list)? else {
+                        return Ok(None);
+                    };
+                    let mut layout = Layout::new(Manifest::stream_prefix(&list_bytes));
+                    let contents_offset = DATA_OFFSET + list.len;
+                    layout.push(
+                        &bundle,
+                        ByteRange {
+                            offset: contents_offset,
+                            len: bundle.data_end - contents_offset,
+                        },
+                    );
+                    let layout = Arc::new(layout);
+                    store.with_index(|index, _| {
+                        index.cache_layout(tree, [bundle.number].into(), &layout)
+                    })?;
+                    layout
+                }
+            };
+            Ok(Some((list.sha256, Arc::new(ContentReader { store: store.clone(), layout }))))
+        })
+        .await
+    }
+
+    /// Returns whether this version of an evacuated copy is already stored. If it is not, removes
+    /// expired copies, and fails unless a copy of `bytes` would fit.
+    pub async fn probe_evacuated(
+        &self,
+        owner: PrincipalId,
+        (label, version): (CopyLabel, Hash),
+        bytes: u64,
+        share: EvacuationShare,
+    ) -> Result<bool, BundleError> {
+        self.on_blocking_thread(move |store| {
+            store.with_index(|index, directory| {
+                let pin = index.find_intact_copy(&label).and_then(|(bundle, _)| bundle.pin());
+                if pin.is_some_and(|pin| pin.version == version) {
+                    return Ok(true);
+                }
+                index.remove_expired(store.env.wall_ms());
+                let required = Usage { bundles: 1, contents: 1, bytes };
+                index.check_evacuated_fits(&**directory, owner, required, share).map(|()| false)
+            })?
+        })
+        .await
+    }
+
+    /// All intact copies, in the order of their labels.
+    pub async fn inventory(&self) -> Result<Vec<StoredCopy>, BundleError> {
+        self.on_blocking_thread(|store| {
+            let mut inventory: Vec<StoredCopy> = Vec::new();
+            loop {
+                let after_label = inventory.last().map(|last| last.label.clone());
+                let page: Vec<StoredCopy> = store.with_index(|index, _| {
+                    let copies =
+                        index.copies_from(after_label.map_or(Bound::Unbounded, Bound::Excluded));
+                    let intact = copies.filter(|(_, copy)| !copy.is_damaged);
+                    intact
+                        .take(SCAN_BATCH_LEN)
+                        .map(|(bundle, copy)| inventory_entry(bundle, copy))
+                        .collect()
+                })?;
+                if page.is_empty() {
+                    return Ok(inventory);
+                }
+                inventory.extend(page);
+            }
+        })
+        .await
+    }
+
+    /// Returns the owner of an intact copy, its evacuation pin, and the time at which it was first
+    /// stored.
+    pub async fn describe_copy(
+        &self,
+        label: CopyLabel,
+    ) -> Result<Option<(PrincipalId, Option<EvacuationPin>, u64)>, BundleError> {
+        self.on_blocking_thread(move |store| {
+            Ok(store.with_index(|index, _| {
+                let (bundle, copy) = index.find_intact_copy(&label)?;
+                Some((bundle.owner, copy.pin.clone(), bundle.used_at_ms))
+            })?)
+        })
+        .await
+    }
+
+    /// Reads a copy from the disk, marks it if it is damaged, and returns whether it is intact.
+    pub async fn verify_copy(&self, label: CopyLabel) -> Result<bool, BundleError> {
+        self.on_blocking_thread(move |store| {
+            let file = store.with_index(|index, _| {
+                let (bundle, _) = index.find_intact_copy(&label)?;
+                Some(Arc::clone(&bundle.file))
+            })?;
+            let Some(file) = file else { return Ok(false) };
+            Ok(store.discard_if_damaged(&file, super::scrub::verify_bundle(&file))?.is_some())
+        })
+        .await
+    }
+
+    /// Lists one page of the intact evacuated copies, in label order. An empty page marks the end.
+    pub async fn list_evacuated(
+        &self,
+        after: Option<CopyLabel>,
+    ) -> Result<Vec<EvacuatedCopy>, BundleError> {
+        let read_page = move |index: &Index| {
+            let mut page = Vec::new();
+            let mut page_bytes = 0;
+            for (bundle, copy) in index.copies_from(after.map_or(Bound::Unbounded, Bound::Excluded))
+            {
+                let Some(pin) = copy.pin.clone().filter(|_| !copy.is_damaged) else { continue };
+                // 256 bytes is an upper bound on the size of the other fields.
+                page_bytes += 256 + pin.listing.len();
+                page.push(EvacuatedCopy { label: copy.label.clone(), owner: bundle.owner, pin });
+                if page_bytes >= EVACUATED_PAGE_BYTES {
+                    break;
+                }
+            }
+            page
+        };
+        self.on_blocking_thread(move |store| Ok(store.with_index(|index, _| read_page(index))?))
+            .await
+    }
+
+    /// Returns the output listing that `label.node` evacuated for an attempt. For attempt 0,
+    /// returns only the rows that need a warning, from all attempts of the job. Returns `None` if
+    /// the node evacuated no such listing to this coordinator.
+    pub async fn evacuated_listing(
+        &self,
+        label: CopyLabel,
+    ) -> Result<Option<OutputSizes>, BundleError> {
+        let find_listing = move |index: &Index| {
+            let is_whole_job = label.attempt == AttemptNumber(0);
+            let is_requested = |other: &CopyLabel| {
+                other.job == label.job
+                    && (is_whole_job || (other.task, other.attempt) == (label.task, label.attempt))
+            };
+            let first_label = CopyLabel { name: String::new(), ..label.clone() };
+            let copies = index.copies_from(Bound::Included(first_label)).map(|(_, copy)| copy);
+            let copies = copies.take_while(|copy| is_requested(&copy.label));
+            let node_copies = copies.filter(|copy| copy.label.node == label.node);
+            let pins = node_copies
+                .filter_map(|copy| copy.pin.as_ref().filter(|pin| !pin.listing.is_empty()));
+            let mut listings = pins.filter_map(|pin| OutputSizes::decode(&pin.listing[..]).ok());
+            if is_whole_job { collect_warnings(listings) } else { listings.next() }
+        };
+        self.on_blocking_thread(move |store| Ok(store.with_index(|index, _| find_listing(index))?))
+            .await
+    }
+
+    /// Lists the intact copies of the outputs that the attempt in `label` wrote on its node.
+    pub async fn list_output_copies(
+        &self,
+        label: CopyLabel,
+    ) -> Result<Vec<OutputCopy>, BundleError> {
+        self.on_blocking_thread(move |store| {
+            let intact_copies: Vec<_> = store.with_index(|index, _| {
+                index
+                    .outputs_of(&label)
+                    .filter(|(_, copy)| !copy.is_damaged)
+                    .map(|(bundle, copy)| {
+                        (bundle.file.clone(), copy.list, inventory_entry(bundle, copy))
+                    })
+                    .collect()
+            })?;
+            let mut copies = Vec::new();
+            for (file, list, stored_copy) in intact_copies {
+                let Some(list_bytes) = store.read_copy_list(&file, list)? else { continue };
+                let Ok(manifest) = Manifest::from_bytes(&list_bytes) else { continue };
+                let files = manifest.entries().iter().filter(|entry| entry.kind != Kind::Directory);
+                copies.push(OutputCopy {
+                    name: stored_copy.label.name,
+                    size_bytes: manifest.bytes(),
+                    files: u32::try_from(files.count()).unwrap_or(u32::MAX),
+                    until_wall_ms: stored_copy.expires_wall_ms,
+                });
+            }
+            Ok(copies)
+        })
+        .await
+    }
+
+    /// Like [`BundleStore::list_output_copies`], but returns only the output names. Includes
+    /// damaged copies, since they are partly readable.
+    pub async fn output_names(&self, label: CopyLabel) -> Result<Vec<String>, BundleError> {
+        self.on_blocking_thread(move |store| {
+            Ok(store.with_index(|index, _| {
+                index.outputs_of(&label).map(|(_, copy)| copy.label.name.clone()).collect()
+            })?)
+        })
+        .await
+    }
+
+    /// Sets the nodes that still serve their own outputs. Only copies from these nodes are evicted.
+    pub async fn set_serving_nodes(&self, nodes: BTreeSet<NodeId>) -> Result<(), BundleError> {
+        self.on_blocking_thread(move |store| {
+            Ok(store.with_index(|index, _| index.serving_nodes = nodes)?)
+        })
+        .await
+    }
+
+    /// Removes the copies of the jobs for which `is_forgotten` returns true. Releases the lock
+    /// between batches, so that other calls can proceed.
+    pub async fn remove_forgotten(
+        &self,
+        is_forgotten: impl Fn(JobId) -> bool + Send + 'static,
+    ) -> Result<(), BundleError> {
+        self.on_blocking_thread(move |store| {
+            let mut start: Bound<CopyLabel> = Bound::Unbounded;
+            loop {
+                let last_label = store.with_index(|index, _| {
+                    let batch: Vec<_> = index
+                        .copies_by_label
+                        .range((start, Bound::Unbounded))
+                        .take(SCAN_BATCH_LEN)
+                        .collect();
+                    let last_label = batch.last().map(|(label, _)| (*label).clone());
+                    let forgotten = batch.into_iter().filter(|(label, _)| is_forgotten(label.job));
+                    let forgotten: Vec<u64> = forgotten.map(|(_, number)| *number).collect();
+                    forgotten.into_iter().for_each(|number| index.remove_bundle(number));
+                    last_label
+                })?;
+                let Some(last_label) = last_label else { return Ok(()) };
+                start = Bound::Excluded(last_label);
+            }
+        })
+        .await
+    }
+
+    fn read_copy_list(&self, bundle: &BundleFile, list: Content) -> io::Result<Option<Bytes>> {
+        self.discard_if_damaged(
+            bundle,
+            bundle.read_list(list.sha256, ByteRange { offset: DATA_OFFSET, len: list.len }),
+        )
+    }
+}
+
+fn inventory_entry(bundle: &Bundle, copy: &CopyInfo) -> StoredCopy {
+    let pinned_until_wall_ms = copy.pin.as_ref().map(|pin| pin.expires_wall_ms);
+    StoredCopy {
+        label: copy.label.clone(),
+        owner: bundle.owner,
+        list_hash: copy.list.sha256,
+        bytes: bundle.usage.bytes,
+        stored_wall_ms: bundle.used_at_ms,
+        is_evacuated: pinned_until_wall_ms.is_some(),
+        expires_wall_ms: pinned_until_wall_ms
+            .unwrap_or(bundle.used_at_ms.saturating_add(BUNDLE_RETENTION_MS)),
+    }
+}
+
+/// Collects the rows that need a warning: undeclared files, and outputs that are empty or have a
+/// note. Returns `None` if there is no listing.
+fn collect_warnings(listings: impl Iterator<Item = OutputSizes>) -> Option<OutputSizes> {
+    let mut warnings: Option<OutputSizes> = None;
+    for OutputSizes { outputs, undeclared, .. } in listings {
+        let warnings = warnings.get_or_insert_default();
+        let warning_rows = outputs.into_iter().filter(|row| row.files == 0 || !row.note.is_empty());
+        warnings.outputs.extend(warning_rows);
+        warnings.undeclared.extend(undeclared);
+        if warnings.outputs.len() + warnings.undeclared.len() >= OUTPUT_ROWS_MAX {
+            break;
+        }
+    }
+    warnings
+}

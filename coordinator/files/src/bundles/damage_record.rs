@@ -1,0 +1,51 @@
+//! The damage record of an output copy: a small file next to the copy's bundle. The record
+//! identifies the copy after a restart, even if the bundle is missing or its table of contents is
+//! damaged. File access blocks.
+
+use super::format::{DATA_OFFSET, Metadata, Table};
+use super::index::{Bundle, CopyInfo};
+use crate::env::DirectoryHandle;
+use std::io;
+use yard_runtime::archive::Content;
+
+/// The file name extension of damage records.
+pub(super) const EXTENSION: &str = "damaged";
+
+/// The bundle's table of contents, the time of its last use, and whether it has block checksums.
+type Record = (Table, u64, bool);
+
+/// Encodes a record, followed by its CRC-32. The record's table has only two entries: the file
+/// list, and one placeholder that spans all files of the copy.
+pub(super) fn encode(bundle: &Bundle, copy: &CopyInfo) -> io::Result<Vec<u8>> {
+    let files_len = bundle.file.data_end.saturating_sub(DATA_OFFSET + copy.list.len);
+    let table = Table {
+        owner: bundle.owner,
+        contents: vec![copy.list, Content { sha256: [0; 32], len: files_len }],
+        label: Some(copy.label.clone()),
+        pin: copy.pin.clone(),
+    };
+    let record: Record = (table, bundle.used_at_ms, bundle.file.has_checksums);
+    let mut bytes = minicbor::to_vec(record).map_err(io::Error::other)?;
+    let checksum = crc32fast::hash(&bytes);
+    bytes.extend_from_slice(&checksum.to_le_bytes());
+    Ok(bytes)
+}
+
+/// Creates a record file with these bytes, and flushes it.
+pub(super) fn write(directory: &dyn DirectoryHandle, name: &str, bytes: &[u8]) -> io::Result<()> {
+    let file = directory.create(name)?;
+    file.write_at(0, bytes)?;
+    file.sync()?;
+    directory.sync()
+}
+
+/// Reads a record file. Returns `None` if it is missing or damaged.
+pub(super) fn read(directory: &dyn DirectoryHandle, name: &str) -> Option<Metadata> {
+    let bytes = directory.open(name).and_then(|file| file.read_all()).ok()?;
+    let (body, checksum) = bytes.split_last_chunk::<4>()?;
+    if crc32fast::hash(body).to_le_bytes() != *checksum {
+        return None;
+    }
+    let (table, used_at_ms, has_checksums) = minicbor::decode::<Record>(body).ok()?;
+    Some(Metadata { table, used_at_ms: Some(used_at_ms), has_checksums, is_marked_damaged: true })
+}

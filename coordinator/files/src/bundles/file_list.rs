@@ -1,0 +1,64 @@
+//! A cache of the parsed file lists of stored file trees. A download reads each file with a
+//! separate call, and would otherwise transfer and parse the list again for every file.
+
+use crate::limits::CACHED_TREES_MAX;
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
+use std::sync::{Arc, Mutex, PoisonError};
+use yard_runtime::archive::{Kind, Manifest};
+use yard_runtime::digest::Hash;
+
+/// The files of a tree, and their offsets in the stream that concatenates them.
+pub struct FileList {
+    list_hash: Hash,
+    /// The paths and metadata of the files.
+    pub manifest: Manifest,
+    /// The stream offset of each file's data, by the hash of that data.
+    offsets: BTreeMap<Hash, u64>,
+}
+
+impl FileList {
+    /// Parses a manifest whose file data begins at `offset` in the stream. Returns `None` if the
+    /// manifest is invalid.
+    pub fn parse(bytes: &[u8], mut offset: u64) -> Option<FileList> {
+        let manifest = Manifest::from_bytes(bytes).ok()?;
+        let mut offsets = BTreeMap::new();
+        for content in manifest.contents() {
+            offsets.insert(content.sha256, offset);
+            offset = offset.checked_add(content.len)?;
+        }
+        Some(FileList { list_hash: Manifest::hash_of(bytes), manifest, offsets })
+    }
+
+    /// The byte range of a file's data in the stream. Returns `None` unless `path` is a regular
+    /// file.
+    pub fn byte_range(&self, path: &str) -> Option<Range<u64>> {
+        let entries = self.manifest.entries();
+        let entry_index =
+            entries.binary_search_by(|entry| entry.path[..].cmp(path.as_bytes())).ok()?;
+        let Kind::File { content, .. } = entries[entry_index].kind else { return None };
+        let start = *self.offsets.get(&content.sha256)?;
+        Some(start..start + content.len)
+    }
+}
+
+/// The most recently parsed file lists. Clones share the same cache.
+#[derive(Clone, Default)]
+pub struct FileListCache(Arc<Mutex<VecDeque<Arc<FileList>>>>);
+
+impl FileListCache {
+    /// The cached list with this hash.
+    pub fn get(&self, list_hash: &[u8]) -> Option<Arc<FileList>> {
+        let lists = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        lists.iter().find(|list| list.list_hash == *list_hash).cloned()
+    }
+
+    /// Adds a list, and drops the oldest one if the cache is full.
+    pub fn insert(&self, list: FileList) -> Arc<FileList> {
+        let list = Arc::new(list);
+        let mut lists = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        lists.push_front(Arc::clone(&list));
+        lists.truncate(CACHED_TREES_MAX);
+        list
+    }
+}

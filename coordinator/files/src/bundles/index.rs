@@ -1,0 +1,500 @@
+//! The in-memory index of the stored bundles. The cost of an update is proportional to the size of
+//! the affected bundle.
+//!
+//! Bundles are identified by number. A *content* is the data of one file, identified by its hash. A
+//! *tree* is a file list with the contents that it names.
+
+use super::bundle_file::{BundleFile, ReadFault};
+use super::format::{self, ByteRange, CopyLabel, EvacuationPin, Metadata, Table, Writer};
+use super::reader::Layout;
+use super::space::{EvacuationShare, Usage};
+use super::{BundleError, StoreLimits, TreeId, damage_record};
+use crate::env::{DirectoryHandle, Env};
+use crate::limits::{CACHED_TREES_MAX, FINISHED_JOB_RETENTION_MS};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use yard_common::id::{NodeId, PrincipalId};
+use yard_runtime::archive::Content;
+use yard_runtime::digest::Hash;
+
+/// The minimum interval at which a bundle's time of last use is written to its file.
+pub(super) const USE_PERSIST_INTERVAL_MS: u64 = 10 * 60 * 1_000;
+
+/// A completely written bundle.
+pub(super) struct Bundle {
+    pub(super) owner: PrincipalId,
+    pub(super) usage: Usage,
+    /// The time of the latest use of any of its contents.
+    pub(super) used_at_ms: u64,
+    /// The time of last use that is recorded in the file.
+    persisted_use_at_ms: u64,
+    pub(super) file: Arc<BundleFile>,
+    /// The content hashes of a code bundle. Empty for an output copy, whose contents are neither
+    /// shared nor indexed.
+    pub(super) hashes: Vec<Hash>,
+    /// Present if the bundle is an output copy.
+    pub(super) copy: Option<CopyInfo>,
+}
+
+/// The additional fields of a bundle that is an output copy.
+pub(super) struct CopyInfo {
+    pub(super) label: CopyLabel,
+    /// The hash and length of the file list, which is the first content in the bundle.
+    pub(super) list: Content,
+    pub(super) pin: Option<EvacuationPin>,
+    /// A damaged copy is not deleted, since it may be the last one. It no longer counts as stored,
+    /// but its intact files can be read until it is replaced.
+    pub(super) is_damaged: bool,
+}
+
+/// The location and last use of one content in one code bundle.
+#[derive(Clone, Copy)]
+pub(super) struct ContentEntry {
+    pub(super) range: ByteRange,
+    pub(super) used_at_ms: u64,
+}
+
+/// The space usage of one owner, including bundles that are being written.
+#[derive(Default)]
+pub(super) struct Account {
+    /// The usage of all bundles except evacuated copies.
+    pub(super) usage: Usage,
+    /// The usage of evacuated copies, which have their own limits.
+    pub(super) evacuated_usage: Usage,
+    /// The complete bundles except evacuated copies, in eviction order, as (time of last use
+    /// divided by the use granularity, bundle number). On a tie, the newer bundle is evicted first,
+    /// because its trees may depend on contents of the older one.
+    pub(super) eviction_order: BTreeSet<(u64, Reverse<u64>)>,
+}
+
+/// The space reserved for a bundle that is being written.
+pub(super) struct Reservation {
+    owner: PrincipalId,
+    is_evacuated: bool,
+    pub(super) usage: Usage,
+}
+
+pub(super) struct Index {
+    path: PathBuf,
+    /// Opened on first use, so that a coordinator can start even if the directory is unusable.
+    directory: Option<Arc<dyn DirectoryHandle>>,
+    pub(super) limits: StoreLimits,
+    pub(super) bundles: BTreeMap<u64, Bundle>,
+    pub(super) reservations: BTreeMap<u64, Reservation>,
+    pub(super) accounts: BTreeMap<PrincipalId, Account>,
+    /// The contents of code bundles, by (owner, content hash, bundle number).
+    entries: BTreeMap<(PrincipalId, Hash, u64), ContentEntry>,
+    /// The bundle number of each output copy.
+    pub(super) copies_by_label: BTreeMap<CopyLabel, u64>,
+    /// The evacuated copies, as (time of expiry, bundle number).
+    expiry_queue: BTreeSet<(u64, u64)>,
+    /// A cache of the trees that were found complete, with the bundles that held them.
+    pub(super) complete_trees: BTreeMap<TreeId, BTreeSet<u64>>,
+    /// The layouts of recently read trees, each with the bundles that it refers to. They are cached
+    /// because a download requests each piece separately.
+    layouts: VecDeque<(TreeId, BTreeSet<u64>, Arc<Layout>)>,
+    next_number: u64,
+    /// The files of removed bundles, which are deleted once the lock is released.
+    pub(super) trash: Vec<String>,
+    /// The files of copies that are too damaged to be identified, each with its time of expiry.
+    unidentified_copies: BTreeMap<String, u64>,
+    /// When the directory was scanned.
+    pub(super) opened_at_ms: u64,
+    /// The code trees of unfinished jobs.
+    pub(super) needed_trees: BTreeSet<TreeId>,
+    /// When all of `needed_trees` were last marked as used; 0 if they never were.
+    pub(super) refreshed_at_ms: u64,
+    /// The nodes that still serve their outputs. A copy from any other node may be the last one.
+    pub(super) serving_nodes: BTreeSet<NodeId>,
+}
+
+impl Bundle {
+    pub(super) fn pin(&self) -> Option<&EvacuationPin> {
+        self.copy.as_ref()?.pin.as_ref()
+    }
+}
+
+impl Account {
+    fn usage_mut(&mut self, is_evacuated: bool) -> &mut Usage {
+        if is_evacuated { &mut self.evacuated_usage } else { &mut self.usage }
+    }
+}
+
+impl Index {
+    pub(super) fn new(path: PathBuf, limits: StoreLimits) -> Index {
+        Index {
+            path,
+            directory: None,
+            limits,
+            bundles: BTreeMap::new(),
+            reservations: BTreeMap::new(),
+            accounts: BTreeMap::new(),
+            entries: BTreeMap::new(),
+            copies_by_label: BTreeMap::new(),
+            expiry_queue: BTreeSet::new(),
+            complete_trees: BTreeMap::new(),
+            layouts: VecDeque::new(),
+            next_number: 1,
+            trash: Vec::new(),
+            unidentified_copies: BTreeMap::new(),
+            opened_at_ms: 0,
+            needed_trees: BTreeSet::new(),
+            refreshed_at_ms: 0,
+            serving_nodes: BTreeSet::new(),
+        }
+    }
+
+    /// The final and the temporary file name of a bundle.
+    pub(super) fn file_names(&self, number: u64) -> [String; 2] {
+        let prefix = self.limits.file_prefix;
+        [format!("{prefix}-{number}.pack"), format!("{prefix}-{number}.new")]
+    }
+
+    /// The file name of a bundle's [`damage_record`].
+    pub(super) fn damage_record_name(&self, number: u64) -> String {
+        format!("{}-{number}.{}", self.limits.file_prefix, damage_record::EXTENSION)
+    }
+
+    /// Returns the directory. The first call scans it and builds the index.
+    pub(super) fn open(&mut self, env: &dyn Env) -> io::Result<Arc<dyn DirectoryHandle>> {
+        if let Some(directory) = &self.directory {
+            return Ok(Arc::clone(directory));
+        }
+        let directory = env.open_directory(&self.path)?;
+        let prefix = format!("{}-", self.limits.file_prefix);
+        self.opened_at_ms = env.wall_ms();
+        for name in directory.list()? {
+            // Ignore files that do not belong to this store.
+            let Some((number, extension @ ("pack" | "new" | damage_record::EXTENSION))) =
+                name.strip_prefix(&prefix).and_then(|rest| rest.split_once('.'))
+            else {
+                continue;
+            };
+            let Ok(number) = number.parse::<u64>() else { continue };
+            self.next_number = self.next_number.max(number.saturating_add(1));
+            if extension == "new" {
+                tracing::info!(name, "removing an incomplete upload");
+                self.trash.push(name);
+                continue;
+            }
+            // The bundle may already be loaded: through its damage record, or by a scan that
+            // failed.
+            if !self.bundles.contains_key(&number) {
+                self.load_bundle(&directory, number)?;
+            }
+            let copy = self.bundles.get(&number).and_then(|bundle| bundle.copy.as_ref());
+            if extension == damage_record::EXTENSION && !copy.is_some_and(|copy| copy.is_damaged) {
+                self.trash.push(name);
+            }
+        }
+        delete_files(&*directory, std::mem::take(&mut self.trash));
+        self.directory = Some(Arc::clone(&directory));
+        Ok(directory)
+    }
+
+    fn load_bundle(&mut self, directory: &Arc<dyn DirectoryHandle>, number: u64) -> io::Result<()> {
+        let [name, _] = self.file_names(number);
+        let read_result = directory.open(&name).and_then(|file| format::read_metadata(&*file));
+        match read_result.map_err(ReadFault::from) {
+            Ok(Some(metadata)) => self.insert(directory, number, metadata),
+            Ok(None) | Err(ReadFault::Damaged(_)) if self.limits.is_code => {
+                tracing::error!(name, "discarding a damaged pack: its table cannot be read");
+                self.trash.push(name);
+            }
+            Ok(None) | Err(ReadFault::Damaged(_)) => {
+                match damage_record::read(&**directory, &self.damage_record_name(number)) {
+                    Some(metadata) => self.insert(directory, number, metadata),
+                    None => self.retain_unidentified(&**directory, name),
+                }
+            }
+            Err(ReadFault::Transient(error)) => return Err(error),
+        }
+        Ok(())
+    }
+
+    /// Keeps the file of an unidentified copy on the disk for as long as finished jobs are
+    /// retained.
+    fn retain_unidentified(&mut self, directory: &dyn DirectoryHandle, name: String) {
+        tracing::error!(name, "ignoring a damaged output copy: its table cannot be read");
+        let modified_at_ns = directory.open(&name).ok().and_then(|file| file.modified_ns());
+        let modified_at_ms =
+            modified_at_ns.and_then(|time_ns| u64::try_from(time_ns / 1_000_000).ok());
+        let expires_at_ms =
+            modified_at_ms.unwrap_or(self.opened_at_ms).saturating_add(FINISHED_JOB_RETENTION_MS);
+        self.unidentified_copies.insert(name, expires_at_ms);
+    }
+
+    /// Begins to write a bundle if it fits without eviction. Returns its number and writer.
+    pub(super) fn create_if_fits(
+        &mut self,
+        directory: &dyn DirectoryHandle,
+        table: Table,
+        used_at_ms: u64,
+    ) -> Result<(u64, Writer), BundleError> {
+        let required = Usage::of_table(&table);
+        match table.pin {
+            Some(_) => {
+                self.check_evacuated_fits(directory, table.owner, required, EvacuationShare::All)?
+            }
+            None => self.check_fits(directory, table.owner, required)?,
+        }
+        self.create(directory, table, used_at_ms)
+    }
+
+    /// Begins to write a bundle, regardless of the limits. Returns its number and writer.
+    pub(super) fn create(
+        &mut self,
+        directory: &dyn DirectoryHandle,
+        table: Table,
+        used_at_ms: u64,
+    ) -> Result<(u64, Writer), BundleError> {
+        let owner = table.owner;
+        let is_evacuated = table.pin.is_some();
+        let usage = Usage::of_table(&table);
+        let number = self.next_number;
+        self.next_number += 1;
+        let [_, name] = self.file_names(number);
+        let writer = directory.create(&name).and_then(|file| Writer::new(file, table, used_at_ms));
+        let writer = writer.inspect_err(|_| self.trash.push(name))?;
+        *self.accounts.entry(owner).or_default().usage_mut(is_evacuated) += usage;
+        self.reservations.insert(number, Reservation { owner, is_evacuated, usage });
+        Ok((number, writer))
+    }
+
+    /// Adds a bundle that was just written, in place of its reservation.
+    pub(super) fn commit(&mut self, number: u64, table: Table, used_at_ms: u64) {
+        self.release_reservation(number);
+        let Some(directory) = self.directory.clone() else { return };
+        let metadata = Metadata {
+            table,
+            used_at_ms: Some(used_at_ms),
+            has_checksums: true,
+            is_marked_damaged: false,
+        };
+        self.insert(&directory, number, metadata);
+    }
+
+    /// Releases the reservation of a bundle that was being written. Returns whether there was one.
+    fn release_reservation(&mut self, number: u64) -> bool {
+        let Some(Reservation { owner, is_evacuated, usage }) = self.reservations.remove(&number)
+        else {
+            return false;
+        };
+        *self.accounts.entry(owner).or_default().usage_mut(is_evacuated) -= usage;
+        true
+    }
+
+    fn insert(&mut self, directory: &Arc<dyn DirectoryHandle>, number: u64, metadata: Metadata) {
+        let Metadata { table, used_at_ms, has_checksums, is_marked_damaged } = metadata;
+        let owner = table.owner;
+        let usage = Usage::of_table(&table);
+        let used_at_ms = used_at_ms.unwrap_or(self.opened_at_ms);
+        let [name, _] = self.file_names(number);
+        let file = BundleFile::new(
+            Arc::clone(directory),
+            (number, name),
+            table.data_bytes(),
+            has_checksums,
+        );
+        let mut hashes = Vec::new();
+        for (hash, range) in table.content_ranges().filter(|_| table.label.is_none()) {
+            self.entries.insert((owner, hash, number), ContentEntry { range, used_at_ms });
+            hashes.push(hash);
+        }
+        let label_and_list = table.label.zip(table.contents.first().copied());
+        let copy = label_and_list.map(|(label, list)| CopyInfo {
+            is_damaged: is_marked_damaged,
+            label,
+            list,
+            pin: table.pin,
+        });
+        let label = copy.as_ref().map(|copy| copy.label.clone());
+        let file = Arc::new(file);
+        let bundle = Bundle {
+            owner,
+            usage,
+            used_at_ms,
+            persisted_use_at_ms: used_at_ms,
+            file,
+            hashes,
+            copy,
+        };
+        let account = self.accounts.entry(owner).or_default();
+        *account.usage_mut(bundle.pin().is_some()) += usage;
+        match bundle.pin() {
+            Some(pin) => self.expiry_queue.insert((pin.expires_wall_ms, number)),
+            None => account
+                .eviction_order
+                .insert((used_at_ms / self.limits.use_granularity_ms, Reverse(number))),
+        };
+        self.bundles.insert(number, bundle);
+        if let Some(label) = label {
+            self.register_copy(label, number);
+        }
+    }
+
+    /// Registers a bundle as the copy of an output. If the output already has a copy, one of the
+    /// two is removed: an intact copy is preferred, then an evacuated one, then the newer one.
+    fn register_copy(&mut self, label: CopyLabel, number: u64) {
+        let preference = |number: u64| {
+            let copy = self.bundles.get(&number).and_then(|bundle| bundle.copy.as_ref());
+            (copy.map(|copy| (!copy.is_damaged, copy.pin.is_some())), number)
+        };
+        match self.copies_by_label.get(&label).copied() {
+            Some(existing) if preference(existing) > preference(number) => {
+                self.remove_bundle(number)
+            }
+            existing => {
+                if let Some(existing) = existing {
+                    self.remove_bundle(existing);
+                }
+                self.copies_by_label.insert(label, number);
+            }
+        }
+    }
+
+    /// Removes a bundle, complete or not, from the index, and queues its files for deletion.
+    pub(super) fn remove_bundle(&mut self, number: u64) {
+        if self.release_reservation(number) {
+            // Delete both names: the file already has its final name if only the last flush failed.
+            let names = self.file_names(number);
+            self.trash.extend(names);
+        }
+        let Some(bundle) = self.bundles.remove(&number) else { return };
+        let account = self.accounts.entry(bundle.owner).or_default();
+        *account.usage_mut(bundle.pin().is_some()) -= bundle.usage;
+        account
+            .eviction_order
+            .remove(&(bundle.used_at_ms / self.limits.use_granularity_ms, Reverse(number)));
+        if let Some(pin) = bundle.pin() {
+            self.expiry_queue.remove(&(pin.expires_wall_ms, number));
+        }
+        if let Some(copy) = &bundle.copy
+            && self.copies_by_label.get(&copy.label) == Some(&number)
+        {
+            self.copies_by_label.remove(&copy.label);
+        }
+        for hash in &bundle.hashes {
+            self.entries.remove(&(bundle.owner, *hash, number));
+            self.complete_trees.remove(&(bundle.owner, *hash));
+        }
+        self.layouts.retain(|(_, bundle_numbers, _)| !bundle_numbers.contains(&number));
+        if bundle.copy.as_ref().is_some_and(|copy| copy.is_damaged) {
+            let record_name = self.damage_record_name(number);
+            self.trash.push(record_name);
+        }
+        self.trash.push(bundle.file.name.clone());
+    }
+
+    /// Removes the evacuated and unidentified copies whose retention period is over.
+    pub(super) fn remove_expired(&mut self, now_wall_ms: u64) {
+        let trash = &mut self.trash;
+        self.unidentified_copies.retain(|name, expires_at_ms| {
+            if *expires_at_ms < now_wall_ms {
+                trash.push(name.clone());
+            }
+            *expires_at_ms >= now_wall_ms
+        });
+        while let Some(&(expires_at_ms, number)) = self.expiry_queue.first()
+            && expires_at_ms < now_wall_ms
+        {
+            self.remove_bundle(number);
+        }
+    }
+
+    /// The bundles that have a content, as (bundle number, entry). Reads use the first one.
+    pub(super) fn content_entries(
+        &self,
+        owner: PrincipalId,
+        hash: Hash,
+    ) -> impl Iterator<Item = (u64, ContentEntry)> {
+        let entries = self.entries.range((owner, hash, 0)..=(owner, hash, u64::MAX));
+        entries.map(|((_, _, number), entry)| (*number, *entry))
+    }
+
+    /// The bundle from which a content is read, and the content's byte range in it.
+    pub(super) fn find_by_hash(
+        &self,
+        owner: PrincipalId,
+        hash: Hash,
+    ) -> Option<(&Arc<BundleFile>, ByteRange)> {
+        let (number, entry) = self.content_entries(owner, hash).next()?;
+        Some((&self.bundles.get(&number)?.file, entry.range))
+    }
+
+    /// Like [`Index::find_by_hash`], but also requires the length to match.
+    pub(super) fn find_content(
+        &self,
+        owner: PrincipalId,
+        content: &Content,
+    ) -> Option<(&Arc<BundleFile>, ByteRange)> {
+        self.find_by_hash(owner, content.sha256).filter(|(_, range)| range.len == content.len)
+    }
+
+    /// Marks contents as used.
+    pub(super) fn touch(&mut self, owner: PrincipalId, contents: &[Content], now_wall_ms: u64) {
+        let mut used_bundles = BTreeSet::new();
+        for Content { sha256, .. } in contents {
+            let mut entries =
+                self.entries.range_mut((owner, *sha256, 0)..=(owner, *sha256, u64::MAX));
+            if let Some(((_, _, number), entry)) = entries.next() {
+                entry.used_at_ms = entry.used_at_ms.max(now_wall_ms);
+                used_bundles.insert(*number);
+            }
+        }
+        let eviction_order = &mut self.accounts.entry(owner).or_default().eviction_order;
+        let granularity_ms = self.limits.use_granularity_ms;
+        for number in used_bundles {
+            let Some(bundle) = self.bundles.get_mut(&number) else { continue };
+            eviction_order.remove(&(bundle.used_at_ms / granularity_ms, Reverse(number)));
+            bundle.used_at_ms = bundle.used_at_ms.max(now_wall_ms);
+            eviction_order.insert((bundle.used_at_ms / granularity_ms, Reverse(number)));
+            if bundle.used_at_ms - bundle.persisted_use_at_ms >= USE_PERSIST_INTERVAL_MS {
+                bundle.persisted_use_at_ms = bundle.used_at_ms;
+                // Ignore errors: the only effect is that the bundle expires earlier after a
+                // restart.
+                let _ =
+                    bundle.file.open().and_then(|file| format::write_last_use(&*file, now_wall_ms));
+            }
+        }
+    }
+
+    /// The cached layout of a recently read tree. With `bundle_number`, only a layout that refers
+    /// to that bundle matches.
+    pub(super) fn cached_layout(
+        &self,
+        tree: TreeId,
+        bundle_number: Option<u64>,
+    ) -> Option<Arc<Layout>> {
+        let (_, _, layout) = self.layouts.iter().find(|(cached_tree, bundle_numbers, _)| {
+            *cached_tree == tree
+                && bundle_number.is_none_or(|bundle_number| bundle_numbers.contains(&bundle_number))
+        })?;
+        Some(Arc::clone(layout))
+    }
+
+    /// Caches the layout of a tree, at most until one of its bundles is removed.
+    pub(super) fn cache_layout(
+        &mut self,
+        tree: TreeId,
+        bundle_numbers: BTreeSet<u64>,
+        layout: &Arc<Layout>,
+    ) {
+        self.layouts.push_front((tree, bundle_numbers, Arc::clone(layout)));
+        self.layouts.truncate(CACHED_TREES_MAX);
+    }
+}
+
+/// Deletes the files of removed bundles.
+pub(super) fn delete_files(directory: &dyn DirectoryHandle, names: Vec<String>) {
+    for name in names {
+        match directory.remove(&name) {
+            Ok(()) => {}
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => tracing::warn!(name, %error, "cannot delete a pack"),
+        }
+    }
+}

@@ -1,0 +1,208 @@
+//! Job code and copies of outputs on a coordinator's disk, outside of the Raft log.
+//!
+//! Each upload is stored as one file, a *bundle*, so that two thousand files cost one flush. A
+//! bundle holds a file list and the *contents* (file data, identified by hash) that the coordinator
+//! lacked. A file list together with the contents that it names is a *tree*.
+//!
+//! **Invariants.**
+//! - A bundle gets its final name only after all of it is on the disk and each hash is verified.
+//! - Reads are verified. Damaged data counts as missing. Damaged code is discarded; a damaged
+//!   output copy is kept until it is replaced, because it may be the last one.
+//! - Code is identified by owner and hash: an upload reveals nothing about another user's files.
+//! - The code of unfinished jobs is never evicted. The rest is a cache with limits, which leaves
+//!   free space for the Raft log. Eviction starts with the user who stores the most
+//!   (docs/adr/0066).
+//! - An evacuated copy is kept until it expires or its job is removed. One that does not fit is
+//!   refused (docs/adr/0064).
+//! - Bundle data is not read or written, and files are not deleted, under the index lock.
+
+mod backup;
+mod bundle_file;
+mod code;
+mod copies;
+mod damage_record;
+mod file_list;
+mod format;
+mod index;
+mod reader;
+mod reclaim;
+pub(crate) mod scrub;
+mod sources;
+mod space;
+#[cfg(test)]
+mod tests;
+mod upload;
+
+use crate::env::{DirectoryHandle, Env, run_blocking};
+use crate::limits::{
+    BUNDLE_EVICTION_GRACE_MS, BUNDLED_FILES_MAX, BUNDLED_FILES_PER_OWNER_MAX, BUNDLES_BYTES_MAX,
+    BUNDLES_FREE_BYTES_MIN, BUNDLES_MAX, BUNDLES_OWNER_BYTES_MAX, BUNDLES_PER_OWNER_MAX,
+    CODE_READERS_MAX, EVACUATED_WRITERS_MAX,
+};
+pub(crate) use backup::BundleTable;
+pub use copies::StoredCopy;
+pub use file_list::{FileList, FileListCache};
+pub use format::{CopyLabel, EvacuatedCopy, EvacuationPin};
+use index::Index;
+pub use reader::ContentReader;
+pub use sources::{DownloadCall, DownloadSources, RequestingNode};
+use space::Usage;
+pub use space::{EvacuationShare, Limit, Shortage};
+use std::io;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use thiserror::Error;
+use tokio::sync::{Notify, Semaphore};
+pub use upload::Upload;
+use yard_common::id::PrincipalId;
+use yard_runtime::digest::{Hash, hex};
+
+/// Identifies a file tree, such as a job's code: its owner, and the hash of its file list.
+pub type TreeId = (PrincipalId, Hash);
+
+/// The settings and limits of a [`BundleStore`].
+#[derive(Clone, Copy, Debug)]
+pub struct StoreLimits {
+    /// The prefix of the store's file names.
+    file_prefix: &'static str,
+    /// Whether the store holds code, which a client can upload again, rather than output copies.
+    is_code: bool,
+    /// The limit for all owners together.
+    total_max: Usage,
+    /// The limit for each owner.
+    per_owner_max: Usage,
+    /// How long data is protected from eviction after its last use.
+    eviction_grace_ms: u64,
+    /// The granularity of the eviction order: uses within one such interval count as simultaneous.
+    use_granularity_ms: u64,
+    /// The disk space that must stay free.
+    free_bytes_min: u64,
+    /// The limit on evacuated copies, which do not count against the other limits.
+    evacuated_bytes_max: u64,
+}
+
+impl StoreLimits {
+    /// Returns these limits with the given space for evacuated copies.
+    pub fn with_evacuated_bytes_max(self, evacuated_bytes_max: u64) -> StoreLimits {
+        StoreLimits { evacuated_bytes_max, ..self }
+    }
+}
+
+/// The limits of the store for job code.
+pub const CODE_LIMITS: StoreLimits = StoreLimits {
+    file_prefix: "code",
+    is_code: true,
+    total_max: Usage {
+        bundles: BUNDLES_MAX,
+        contents: BUNDLED_FILES_MAX,
+        bytes: BUNDLES_BYTES_MAX,
+    },
+    per_owner_max: Usage {
+        bundles: BUNDLES_PER_OWNER_MAX,
+        contents: BUNDLED_FILES_PER_OWNER_MAX,
+        bytes: BUNDLES_OWNER_BYTES_MAX,
+    },
+    eviction_grace_ms: BUNDLE_EVICTION_GRACE_MS,
+    use_granularity_ms: BUNDLE_EVICTION_GRACE_MS,
+    free_bytes_min: BUNDLES_FREE_BYTES_MIN,
+    evacuated_bytes_max: 0,
+};
+/// The limits of the store for output copies. Copies share no contents, so the oldest is evicted
+/// for a new one, unless its node no longer serves the output.
+pub const OUTPUT_LIMITS: StoreLimits = StoreLimits {
+    file_prefix: "output",
+    is_code: false,
+    eviction_grace_ms: 0,
+    use_granularity_ms: 1,
+    ..CODE_LIMITS
+};
+
+/// Why an upload or another operation on the store failed.
+#[derive(Debug, Error)]
+pub enum BundleError {
+    /// A disk operation failed.
+    #[error("cannot access the disk: {0}")]
+    Disk(#[from] io::Error),
+    /// The upload does not fit.
+    #[error("not enough space: {0}")]
+    Full(Shortage),
+    /// A content does not match this hash from the file list.
+    #[error("a file arrived damaged: its SHA-256 is not {}", hex(.0))]
+    Damaged(Hash),
+    /// The upload is longer or shorter than its file list declares.
+    #[error("the size of the upload does not match its file list")]
+    LengthMismatch,
+}
+
+/// The bundles in one directory of a coordinator. Clones share the same store.
+#[derive(Clone)]
+pub struct BundleStore {
+    env: Arc<dyn Env>,
+    index: Arc<Mutex<Index>>,
+    read_permits: Arc<Semaphore>,
+    /// Limits concurrent writes of evacuated copies, so that many evacuating nodes do not delay the
+    /// flushes of the Raft log.
+    evacuation_write_permits: Arc<Semaphore>,
+    /// Held while bundles are rewritten, so that each is rewritten only once.
+    rewrite_lock: Arc<Mutex<()>>,
+    damage_signal: Arc<Notify>,
+    /// The parsed file lists of the trees that clients read recently, whichever coordinator stores
+    /// them.
+    pub file_lists: FileListCache,
+    /// Decides where each node downloads from when many nodes need the same code concurrently.
+    pub sources: DownloadSources,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl BundleStore {
+    /// Creates a store for the directory at `path`, which is opened or created on first use.
+    pub fn new(path: PathBuf, env: Arc<dyn Env>, limits: StoreLimits) -> BundleStore {
+        BundleStore {
+            env,
+            index: Arc::new(Mutex::new(Index::new(path, limits))),
+            read_permits: Arc::new(Semaphore::new(CODE_READERS_MAX)),
+            evacuation_write_permits: Arc::new(Semaphore::new(EVACUATED_WRITERS_MAX)),
+            rewrite_lock: Arc::default(),
+            damage_signal: Arc::default(),
+            file_lists: FileListCache::default(),
+            sources: DownloadSources::default(),
+        }
+    }
+
+    /// The semaphore that limits concurrent code downloads by agents.
+    pub fn read_permits(&self) -> Arc<Semaphore> {
+        Arc::clone(&self.read_permits)
+    }
+
+    /// The signal that is notified whenever damage is detected.
+    pub fn damage_signal(&self) -> Arc<Notify> {
+        Arc::clone(&self.damage_signal)
+    }
+
+    /// Runs `work` on a thread that may block.
+    async fn on_blocking_thread<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&BundleStore) -> Result<T, BundleError> + Send + 'static,
+    ) -> Result<T, BundleError> {
+        let store = self.clone();
+        run_blocking(&*self.env, move || work(&store)).await
+    }
+
+    /// Runs `work` with the locked index. Then releases the lock, and deletes the files of the
+    /// bundles that `work` removed. Blocks.
+    fn with_index<T>(
+        &self,
+        work: impl FnOnce(&mut Index, &Arc<dyn DirectoryHandle>) -> T,
+    ) -> io::Result<T> {
+        let mut index = lock(&self.index);
+        let directory = index.open(&*self.env)?;
+        let result = work(&mut index, &directory);
+        let trash = std::mem::take(&mut index.trash);
+        drop(index);
+        index::delete_files(&*directory, trash);
+        Ok(result)
+    }
+}

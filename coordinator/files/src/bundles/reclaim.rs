@@ -1,0 +1,328 @@
+//! Removes bundles: to free space, because they have expired, or because they are damaged.
+//!
+//! A code bundle that is only partly in use is *compacted*: the contents (file data) still in use
+//! are copied to a new bundle, and the old one is removed.
+
+use super::bundle_file::{BundleFile, ReadFault, check_hash, read_exact, split_range};
+use super::format::{self, ByteRange, Table, Writer};
+use super::index::{Index, USE_PERSIST_INTERVAL_MS};
+use super::space::{SpaceRequest, Usage};
+use super::{BundleError, BundleStore, TreeId, damage_record, lock};
+use crate::limits::{BUNDLE_RETENTION_MS, CODE_BYTES_MAX, CODE_FILES_MAX, FALLBACK_FREE_BYTES_MIN};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::sync::Arc;
+use yard_common::id::PrincipalId;
+use yard_runtime::archive::Content;
+use yard_runtime::digest::Hash;
+
+/// How many rounds of compaction one upload may cause. One round may not suffice, because
+/// concurrent uploads can take the freed space.
+const COMPACTIONS_MAX: usize = 4;
+
+/// A code bundle that is being rewritten.
+struct RewriteSource {
+    file: Arc<BundleFile>,
+    used_at_ms: u64,
+    /// The contents to copy to the new bundle.
+    live_contents: Vec<(Hash, ByteRange)>,
+}
+
+impl BundleStore {
+    /// Protects `needed_trees`, the code of unfinished jobs, from eviction. Then removes expired
+    /// bundles, and evicts others if the disk is nearly full.
+    pub async fn collect_garbage(&self, needed_trees: BTreeSet<TreeId>) -> Result<(), BundleError> {
+        self.on_blocking_thread(move |store| {
+            store.refresh_needed_trees(needed_trees)?;
+            store.expire_and_evict()
+        })
+        .await
+    }
+
+    /// Marks the needed trees as used: new ones immediately, and all of them every few minutes.
+    fn refresh_needed_trees(&self, needed_trees: BTreeSet<TreeId>) -> io::Result<()> {
+        let now_wall_ms = self.env.wall_ms();
+        let (is_full_refresh_due, trees) = self.with_index(|index, _| {
+            let is_full_refresh_due = index.refreshed_at_ms == 0
+                || index.refreshed_at_ms.abs_diff(now_wall_ms) >= USE_PERSIST_INTERVAL_MS;
+            let trees = needed_trees
+                .iter()
+                .filter(|tree| is_full_refresh_due || !index.needed_trees.contains(tree));
+            (is_full_refresh_due, trees.copied().collect::<Vec<TreeId>>())
+        })?;
+        for tree in trees {
+            self.touch_tree(tree)?;
+        }
+        self.with_index(|index, _| {
+            index.needed_trees = needed_trees;
+            if is_full_refresh_due {
+                index.refreshed_at_ms = now_wall_ms;
+            }
+        })
+    }
+
+    /// Removes expired bundles, and evicts others if the disk has filled up, because the Raft log
+    /// has priority.
+    fn expire_and_evict(&self) -> Result<(), BundleError> {
+        let now_wall_ms = self.env.wall_ms();
+        self.with_index(|index, _| {
+            index.remove_expired(now_wall_ms);
+            let expired = index.bundles.iter().filter(|(_, bundle)| {
+                bundle.pin().is_none()
+                    && bundle.used_at_ms.saturating_add(BUNDLE_RETENTION_MS) < now_wall_ms
+            });
+            let expired: Vec<u64> = expired.map(|(number, _)| *number).collect();
+            expired.into_iter().for_each(|number| index.remove_bundle(number));
+        })?;
+        let (to_compact, since_wall_ms) = self.with_index(|index, directory| {
+            let since_wall_ms = index.protected_since_wall_ms(now_wall_ms);
+            // An empty request on behalf of no user: it only restores the disk's free space.
+            let request =
+                index.space_request(&**directory, PrincipalId(u32::MAX), Usage::default())?;
+            let fallback_request =
+                SpaceRequest { free_bytes_min: FALLBACK_FREE_BYTES_MIN, ..request };
+            let plan = index
+                .plan_eviction(request, since_wall_ms)
+                .or_else(|_| index.plan_eviction(fallback_request, since_wall_ms));
+            let plan = plan.unwrap_or_default();
+            plan.to_remove.iter().for_each(|number| index.remove_bundle(*number));
+            Ok::<_, io::Error>((plan.to_compact, since_wall_ms))
+        })??;
+        self.compact(&to_compact, since_wall_ms)
+    }
+
+    /// Evicts and compacts bundles until a new one fits, and begins to write it. Blocks.
+    pub(super) fn evict_and_create(&self, table: Table) -> Result<(u64, Writer), BundleError> {
+        let owner = table.owner;
+        let required = Usage::of_table(&table);
+        let mut pending_table = Some(table);
+        for _ in 0..COMPACTIONS_MAX {
+            let now_wall_ms = self.env.wall_ms();
+            let (created, to_compact, since_wall_ms) = self.with_index(|index, directory| {
+                let request = index.space_request(&**directory, owner, required)?;
+                let since_wall_ms = index.protected_since_wall_ms(now_wall_ms);
+                let plan =
+                    index.plan_eviction(request, since_wall_ms).map_err(BundleError::Full)?;
+                plan.to_remove.iter().for_each(|number| index.remove_bundle(*number));
+                // Create the bundle under the same lock, so that no other upload takes the space.
+                let table = pending_table.take_if(|_| plan.to_compact.is_empty());
+                let created = table.map(|table| index.create(&**directory, table, now_wall_ms));
+                Ok::<_, BundleError>((created, plan.to_compact, since_wall_ms))
+            })??;
+            if let Some(created) = created {
+                return created;
+            }
+            self.compact(&to_compact, since_wall_ms)?;
+        }
+        let table = pending_table.ok_or(BundleError::LengthMismatch)?;
+        let now_wall_ms = self.env.wall_ms();
+        self.with_index(|index, directory| index.create_if_fits(&**directory, table, now_wall_ms))?
+    }
+
+    /// Replaces code bundles with new ones that have only the contents used since the given time.
+    fn compact(&self, numbers: &[u64], since_wall_ms: u64) -> Result<(), BundleError> {
+        if numbers.is_empty() {
+            return Ok(());
+        }
+        let _rewrite_guard = lock(&self.rewrite_lock);
+        let mut batches: BTreeMap<PrincipalId, (Usage, Vec<RewriteSource>)> = BTreeMap::new();
+        for number in numbers {
+            let owned_source =
+                self.with_index(|index, _| rewrite_source(index, *number, since_wall_ms))?;
+            let Some((owner, source)) = owned_source else { continue };
+            let bytes = source.live_contents.iter().map(|(_, range)| range.len).sum();
+            let source_usage = Usage { bundles: 0, contents: source.live_contents.len(), bytes };
+            let (batch_usage, batch) = batches.entry(owner).or_default();
+            let total = *batch_usage + source_usage;
+            if total.contents > CODE_FILES_MAX || total.bytes > CODE_BYTES_MAX {
+                self.rewrite(owner, std::mem::take(batch), since_wall_ms)?;
+                *batch_usage = Usage::default();
+            }
+            *batch_usage += source_usage;
+            batch.push(source);
+        }
+        batches
+            .into_iter()
+            .try_for_each(|(owner, (_, batch))| self.rewrite(owner, batch, since_wall_ms))
+    }
+
+    /// Copies the intact live contents of `sources` to one new bundle, and removes the sources.
+    fn rewrite(
+        &self,
+        owner: PrincipalId,
+        mut sources: Vec<RewriteSource>,
+        since_wall_ms: u64,
+    ) -> Result<(), BundleError> {
+        let live_contents = sources.iter().flat_map(|source| &source.live_contents);
+        let handled_hashes: BTreeSet<Hash> = live_contents.map(|(hash, _)| *hash).collect();
+        let mut damaged_count = 0;
+        for source in &mut sources {
+            damaged_count += drop_damaged(source)?;
+        }
+        let live_contents = sources.iter().flat_map(|source| &source.live_contents);
+        let contents: Vec<Content> = live_contents
+            .map(|(sha256, range)| Content { sha256: *sha256, len: range.len })
+            .collect();
+        if !contents.is_empty() {
+            let used_at_ms =
+                sources.iter().map(|source| source.used_at_ms).max().unwrap_or_default();
+            let table = Table { owner, contents, label: None, pin: None };
+            let (number, mut writer) =
+                self.with_index(|index, directory| index.create(&**directory, table, used_at_ms))??;
+            if let Err(error) =
+                sources.iter().try_for_each(|source| copy_live_contents(source, &mut writer))
+            {
+                self.with_index(|index, _| index.remove_bundle(number))?;
+                return Err(error);
+            }
+            self.finish_bundle(number, writer, used_at_ms)?;
+        }
+        self.with_index(|index, _| {
+            for number in sources.iter().map(|source| source.file.number) {
+                // Keep the source if an upload has begun to use another of its contents in the
+                // meantime.
+                let is_replaced = index.bundles.get(&number).is_some_and(|bundle| {
+                    index
+                        .live_contents(bundle, since_wall_ms)
+                        .all(|(hash, _)| handled_hashes.contains(&hash))
+                });
+                if is_replaced {
+                    index.remove_bundle(number);
+                }
+            }
+        })?;
+        if damaged_count > 0 {
+            self.damage_signal.notify_one();
+        }
+        Ok(())
+    }
+
+    /// Handles a failed read: discards damaged data, and returns the error for the caller. Blocks.
+    pub(super) fn handle_read_fault(&self, bundle: &BundleFile, fault: ReadFault) -> io::Error {
+        let cause = match fault {
+            ReadFault::Damaged(cause) => cause,
+            ReadFault::Transient(error) => return error,
+        };
+        match self.handle_damage(bundle, &cause) {
+            Ok(true) => {
+                let message = format!("{} is damaged: {cause}", bundle.name);
+                io::Error::new(io::ErrorKind::InvalidData, message)
+            }
+            Ok(false) => io::Error::new(io::ErrorKind::NotFound, "the files were just removed"),
+            Err(error) => error,
+        }
+    }
+
+    /// Discards the damaged files of a code bundle, or marks an output copy as damaged. Returns
+    /// false if the bundle had already been removed.
+    fn handle_damage(&self, file: &BundleFile, cause: &str) -> io::Result<bool> {
+        let _rewrite_guard = lock(&self.rewrite_lock);
+        let number = file.number;
+        let name = &file.name;
+        if !self.with_index(|index, _| index.limits.is_code)? {
+            return self.mark_copy_damaged(file, cause);
+        }
+        // With a cutoff time of 0, all contents count as in use.
+        let owned_source = self.with_index(|index, _| rewrite_source(index, number, 0))?;
+        let Some((owner, source)) = owned_source else { return Ok(false) };
+        tracing::error!(name, cause, "discarding a damaged code bundle");
+        // Keep the intact contents, which may be all that other jobs need.
+        if let Err(error) = self.rewrite(owner, vec![source], 0) {
+            tracing::warn!(name, %error, "cannot keep the intact files of a code bundle");
+        }
+        self.with_index(|index, _| index.remove_bundle(number))?;
+        self.damage_signal.notify_one();
+        Ok(true)
+    }
+
+    /// Marks an output copy as damaged, in the index and on the disk. Returns false if the copy had
+    /// already been removed.
+    fn mark_copy_damaged(&self, file: &BundleFile, cause: &str) -> io::Result<bool> {
+        let number = file.number;
+        let name = &file.name;
+        // `None`: the copy was removed. `Some(None)`: it is already marked.
+        let lookup = self.with_index(|index, directory| {
+            let copy = index.bundles.get_mut(&number)?.copy.as_mut()?;
+            if std::mem::replace(&mut copy.is_damaged, true) {
+                return Some(None);
+            }
+            let job = copy.label.job;
+            let output = &copy.label.name;
+            tracing::error!(name, %job, output, cause, "an output copy is damaged");
+            let bundle = index.bundles.get(&number)?;
+            let record = damage_record::encode(bundle, bundle.copy.as_ref()?);
+            Some(Some((Arc::clone(directory), index.damage_record_name(number), record)))
+        })?;
+        let Some(pending_record) = lookup else { return Ok(false) };
+        let Some((directory, record_name, record)) = pending_record else { return Ok(true) };
+        // Either write suffices: the mark needs no free space, and the record needs no readable
+        // bundle.
+        let mark_result = file.open().and_then(|file| format::mark_damaged(&*file));
+        let record_result =
+            record.and_then(|bytes| damage_record::write(&*directory, &record_name, &bytes));
+        if let Err(error) = mark_result.or(record_result) {
+            tracing::warn!(name, %error, "cannot record that an output copy is damaged");
+        }
+        // If a repair replaced the copy before its record was written, the record is now stale.
+        self.with_index(|index, _| {
+            if !index.bundles.contains_key(&number) {
+                index.trash.push(record_name);
+            }
+        })?;
+        self.damage_signal.notify_one();
+        Ok(true)
+    }
+}
+
+fn rewrite_source(
+    index: &Index,
+    number: u64,
+    since_wall_ms: u64,
+) -> Option<(PrincipalId, RewriteSource)> {
+    let bundle = index.bundles.get(&number)?;
+    let file = Arc::clone(&bundle.file);
+    let live_contents = index.live_contents(bundle, since_wall_ms).collect();
+    Some((bundle.owner, RewriteSource { file, used_at_ms: bundle.used_at_ms, live_contents }))
+}
+
+/// Drops the live contents that do not match their hashes, and returns how many there were.
+fn drop_damaged(source: &mut RewriteSource) -> io::Result<usize> {
+    let candidates = std::mem::take(&mut source.live_contents);
+    match source.file.open().map_err(ReadFault::from) {
+        Ok(file) => {
+            for (hash, range) in &candidates {
+                match check_hash(&*file, *hash, *range) {
+                    Ok(()) => source.live_contents.push((*hash, *range)),
+                    Err(ReadFault::Damaged(_)) => {}
+                    Err(ReadFault::Transient(error)) => return Err(error),
+                }
+            }
+        }
+        Err(ReadFault::Damaged(_)) => {}
+        Err(ReadFault::Transient(error)) => return Err(error),
+    }
+    let damaged_count = candidates.len() - source.live_contents.len();
+    if damaged_count > 0 {
+        tracing::error!(
+            name = source.file.name,
+            files = damaged_count,
+            "discarded damaged files of job code"
+        );
+    }
+    Ok(damaged_count)
+}
+
+fn copy_live_contents(source: &RewriteSource, writer: &mut Writer) -> Result<(), BundleError> {
+    if source.live_contents.is_empty() {
+        return Ok(());
+    }
+    let file = source.file.open()?;
+    for piece in source.live_contents.iter().flat_map(|(_, range)| split_range(*range)) {
+        match read_exact(&*file, piece) {
+            Ok(data) => writer.write(&data)?,
+            Err(ReadFault::Damaged(cause)) => return Err(io::Error::other(cause).into()),
+            Err(ReadFault::Transient(error)) => return Err(error.into()),
+        }
+    }
+    Ok(())
+}

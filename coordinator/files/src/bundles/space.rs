@@ -1,0 +1,452 @@
+//! Decides whether a new bundle fits, and which bundles are evicted for it (docs/adr/0066). A
+//! *content* is the data of one file in a bundle.
+
+use super::format::{ByteRange, TABLE_ENTRY_BYTES, Table};
+use super::index::{Bundle, Index};
+use super::{BundleError, StoreLimits};
+use crate::env::DirectoryHandle;
+use crate::limits::{EVACUATED_COPIES_MAX, EVACUATED_FREE_BYTES_MIN};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::io;
+use std::ops::{Add, AddAssign, SubAssign};
+use yard_common::id::PrincipalId;
+use yard_runtime::digest::Hash;
+
+/// The totals of a set of bundles, or the limits on such totals.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Usage {
+    pub(super) bundles: usize,
+    pub(super) contents: usize,
+    pub(super) bytes: u64,
+}
+
+/// A limit that was reached, with its value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Limit {
+    /// The maximum total size.
+    Bytes(u64),
+    /// The maximum number of bundles.
+    Bundles(usize),
+    /// The maximum number of files in all bundles.
+    Files(usize),
+}
+
+/// How much of the space for evacuated copies one user may take.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum EvacuationShare {
+    /// The whole space.
+    All,
+    /// Half of the space.
+    Half,
+}
+
+/// Why a bundle does not fit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Shortage {
+    /// The owner's quota would be exceeded.
+    Owner {
+        /// The quota.
+        limit: Limit,
+        /// Whether the quota is for code, rather than for output copies.
+        is_code: bool,
+    },
+    /// The limit for all users together would be exceeded.
+    Total {
+        /// The limit.
+        limit: Limit,
+        /// Whether the limit is for code, rather than for output copies.
+        is_code: bool,
+    },
+    /// The disk would have less than this many bytes free.
+    Disk(u64),
+    /// The total size of evacuated copies would exceed its limit.
+    EvacuatedBytes {
+        /// Bytes in use.
+        used_bytes: u64,
+        /// The limit, in bytes.
+        bytes_max: u64,
+    },
+    /// The number of evacuated copies, or of their files, would exceed its limit.
+    EvacuatedFiles,
+    /// The owner would exceed one user's share of the space for evacuated copies.
+    EvacuatedShare(Limit),
+}
+
+/// The numbers of the bundles to remove or compact, in order to free space.
+#[derive(Debug, Default)]
+#[must_use]
+pub(super) struct EvictionPlan {
+    /// Bundles in which no content is in use.
+    pub(super) to_remove: Vec<u64>,
+    /// Bundles that are removed after their contents in use are copied to a new bundle.
+    pub(super) to_compact: Vec<u64>,
+}
+
+/// A request for space.
+#[derive(Clone, Copy)]
+pub(super) struct SpaceRequest {
+    pub(super) owner: PrincipalId,
+    pub(super) required: Usage,
+    /// The free space of the disk.
+    pub(super) free_bytes: u64,
+    /// The disk space that must stay free.
+    pub(super) free_bytes_min: u64,
+}
+
+/// The number of a bundle that can be evicted, and the totals of its contents that are in use.
+type EvictionCandidate = (u64, Usage);
+
+impl Usage {
+    pub(super) fn of_table(table: &Table) -> Usage {
+        Usage { bundles: 1, contents: table.contents.len(), bytes: table.charged_bytes() }
+    }
+
+    /// The first limit in `max` that these totals exceed.
+    fn exceeded_limit(self, max: Usage) -> Option<Limit> {
+        if self.bytes > max.bytes {
+            Some(Limit::Bytes(max.bytes))
+        } else if self.bundles > max.bundles {
+            Some(Limit::Bundles(max.bundles))
+        } else {
+            (self.contents > max.contents).then_some(Limit::Files(max.contents))
+        }
+    }
+
+    /// The total that is relevant to a shortage: bundles, files or bytes.
+    fn relevant_total(self, shortage: Shortage) -> u64 {
+        match shortage {
+            Shortage::Total { limit: Limit::Bundles(_), .. } => self.bundles as u64,
+            Shortage::Total { limit: Limit::Files(_), .. } => self.contents as u64,
+            _ => self.bytes,
+        }
+    }
+}
+
+impl Add for Usage {
+    type Output = Usage;
+
+    fn add(self, other: Usage) -> Usage {
+        Usage {
+            bundles: self.bundles + other.bundles,
+            contents: self.contents + other.contents,
+            bytes: self.bytes.saturating_add(other.bytes),
+        }
+    }
+}
+
+impl AddAssign for Usage {
+    fn add_assign(&mut self, other: Usage) {
+        *self = *self + other;
+    }
+}
+
+impl SubAssign for Usage {
+    fn sub_assign(&mut self, other: Usage) {
+        self.bundles = self.bundles.saturating_sub(other.bundles);
+        self.contents = self.contents.saturating_sub(other.contents);
+        self.bytes = self.bytes.saturating_sub(other.bytes);
+    }
+}
+
+impl Index {
+    /// The free space of the disk, minus the space reserved by uploads in progress.
+    pub(super) fn free_bytes(&self, directory: &dyn DirectoryHandle) -> io::Result<u64> {
+        let reserved = self
+            .reservations
+            .values()
+            .fold(Usage::default(), |sum, reservation| sum + reservation.usage);
+        Ok(directory.free_bytes()?.saturating_sub(reserved.bytes))
+    }
+
+    pub(super) fn space_request(
+        &self,
+        directory: &dyn DirectoryHandle,
+        owner: PrincipalId,
+        required: Usage,
+    ) -> io::Result<SpaceRequest> {
+        let free_bytes = self.free_bytes(directory)?;
+        let free_bytes_min = self.limits.free_bytes_min;
+        Ok(SpaceRequest { owner, required, free_bytes, free_bytes_min })
+    }
+
+    /// Checks that a bundle fits without eviction.
+    pub(super) fn check_fits(
+        &self,
+        directory: &dyn DirectoryHandle,
+        owner: PrincipalId,
+        required: Usage,
+    ) -> Result<(), BundleError> {
+        let request = self.space_request(directory, owner, required)?;
+        let shortage = find_shortage(&self.limits, &self.usage_after(&request), &request);
+        shortage.map_or(Ok(()), |shortage| Err(BundleError::Full(shortage)))
+    }
+
+    /// Checks that an evacuated copy fits. Nothing is evicted for such a copy.
+    pub(super) fn check_evacuated_fits(
+        &self,
+        directory: &dyn DirectoryHandle,
+        owner: PrincipalId,
+        required: Usage,
+        share: EvacuationShare,
+    ) -> Result<(), BundleError> {
+        let used = self
+            .accounts
+            .values()
+            .fold(Usage::default(), |sum, account| sum + account.evacuated_usage);
+        let owner_used =
+            self.accounts.get(&owner).map(|account| account.evacuated_usage).unwrap_or_default();
+        let contents = self.limits.total_max.contents;
+        let bytes = self.limits.evacuated_bytes_max;
+        let max = Usage { bundles: EVACUATED_COPIES_MAX, contents, bytes };
+        let half_max = Usage { bundles: max.bundles / 2, contents: contents / 2, bytes: bytes / 2 };
+        let exceeded_share = (owner_used + required)
+            .exceeded_limit(half_max)
+            .filter(|_| share == EvacuationShare::Half);
+        let shortage = match ((used + required).exceeded_limit(max), exceeded_share) {
+            (Some(Limit::Bytes(bytes_max)), _) => {
+                Shortage::EvacuatedBytes { used_bytes: used.bytes, bytes_max }
+            }
+            (Some(Limit::Bundles(_) | Limit::Files(_)), _) => Shortage::EvacuatedFiles,
+            (None, Some(limit)) => Shortage::EvacuatedShare(limit),
+            (None, None) => {
+                if self.free_bytes(directory)?.saturating_sub(required.bytes)
+                    >= EVACUATED_FREE_BYTES_MIN
+                {
+                    return Ok(());
+                }
+                Shortage::Disk(EVACUATED_FREE_BYTES_MIN)
+            }
+        };
+        Err(BundleError::Full(shortage))
+    }
+
+    /// Returns the cutoff for eviction: contents used at or after this time are protected.
+    ///
+    /// The code of unfinished jobs is marked as used periodically, so the cutoff is never after the
+    /// last such refresh. Otherwise it is not before the directory was scanned: a bundle's file
+    /// records only one time of use, which would protect all of its contents after a restart.
+    pub(super) fn protected_since_wall_ms(&self, now_wall_ms: u64) -> u64 {
+        let since_wall_ms = now_wall_ms
+            .saturating_sub(self.limits.eviction_grace_ms)
+            .max(self.opened_at_ms)
+            .min(now_wall_ms);
+        if self.limits.is_code { since_wall_ms.min(self.refreshed_at_ms) } else { since_wall_ms }
+    }
+
+    /// Chooses bundles to evict until the request fits. Fails, so that nothing is evicted, if the
+    /// request cannot fit.
+    pub(super) fn plan_eviction(
+        &self,
+        mut request: SpaceRequest,
+        since_wall_ms: u64,
+    ) -> Result<EvictionPlan, Shortage> {
+        let mut usage = self.usage_after(&request);
+        let mut plan = EvictionPlan::default();
+        let mut candidates_by_owner = BTreeMap::new();
+        let mut compacting_owners = BTreeSet::new();
+        while let Some(shortage) = find_shortage(&self.limits, &usage, &request) {
+            let should_merge = matches!(
+                shortage,
+                Shortage::Owner { limit: Limit::Bundles(_), .. }
+                    | Shortage::Total { limit: Limit::Bundles(_), .. }
+            );
+            let next_candidate = |owner: PrincipalId| {
+                let candidates = candidates_by_owner.entry(owner).or_insert_with(|| {
+                    self.eviction_candidates(owner, since_wall_ms, should_merge)
+                });
+                Some((owner, candidates.next()?))
+            };
+            let victim_owners = eviction_victims(&self.limits, &usage, request.owner, shortage);
+            let (owner, (number, live_usage)) =
+                victim_owners.into_iter().find_map(next_candidate).ok_or(shortage)?;
+            let mut freed =
+                self.bundles.get(&number).map(|bundle| bundle.usage).unwrap_or_default();
+            freed -= live_usage;
+            if live_usage.contents == 0 {
+                plan.to_remove.push(number);
+            } else {
+                plan.to_compact.push(number);
+                // All of an owner's compacted contents are counted as one new bundle.
+                freed.bundles -= usize::from(compacting_owners.insert(owner));
+            }
+            *usage.entry(owner).or_default() -= freed;
+            request.free_bytes = request.free_bytes.saturating_add(freed.bytes);
+        }
+        Ok(plan)
+    }
+
+    /// The usage of each owner after the request is granted.
+    fn usage_after(&self, request: &SpaceRequest) -> BTreeMap<PrincipalId, Usage> {
+        let current = self.accounts.iter().map(|(owner, account)| (*owner, account.usage));
+        let mut usage: BTreeMap<PrincipalId, Usage> = current.collect();
+        *usage.entry(request.owner).or_default() += request.required;
+        usage
+    }
+
+    /// An owner's bundles in eviction order: first the unused ones, oldest first; then the partly
+    /// used ones, least used first. With `should_merge`, also includes bundles that are entirely in
+    /// use, because merging them lowers the number of bundles.
+    fn eviction_candidates(
+        &self,
+        owner: PrincipalId,
+        since_wall_ms: u64,
+        should_merge: bool,
+    ) -> impl Iterator<Item = EvictionCandidate> {
+        let owner_bundles = move || {
+            let eviction_order =
+                self.accounts.get(&owner).into_iter().flat_map(|account| &account.eviction_order);
+            eviction_order.filter_map(move |(_, Reverse(number))| self.bundles.get(number))
+        };
+        let is_unused = move |bundle: &&Bundle| match &bundle.copy {
+            Some(copy) => {
+                bundle.used_at_ms < since_wall_ms && self.serving_nodes.contains(&copy.label.node)
+            }
+            None => self.live_contents(bundle, since_wall_ms).next().is_none(),
+        };
+        let unused =
+            owner_bundles().filter(is_unused).map(|bundle| (bundle.file.number, Usage::default()));
+        let partly_used = move || {
+            let mut candidates = Vec::new();
+            for bundle in owner_bundles() {
+                let live_usage = self.live_contents(bundle, since_wall_ms).fold(
+                    Usage::default(),
+                    |sum, (_, range)| {
+                        sum + Usage {
+                            bundles: 0,
+                            contents: 1,
+                            bytes: range.len + TABLE_ENTRY_BYTES,
+                        }
+                    },
+                );
+                if live_usage.contents > 0
+                    && (should_merge || live_usage.contents < bundle.usage.contents)
+                {
+                    let live_per_mille =
+                        live_usage.bytes.saturating_mul(1_000) / bundle.usage.bytes;
+                    candidates.push((live_per_mille, bundle.file.number, live_usage));
+                }
+            }
+            candidates.sort_by_key(|(live_per_mille, ..)| *live_per_mille);
+            candidates.into_iter().map(|(_, number, live_usage)| (number, live_usage))
+        };
+        unused.chain(std::iter::once_with(partly_used).flatten())
+    }
+
+    /// The contents that are read from this bundle and were used since the given time. A content
+    /// that is stored twice is read from only one bundle.
+    pub(super) fn live_contents<'a>(
+        &'a self,
+        bundle: &'a Bundle,
+        since_wall_ms: u64,
+    ) -> impl Iterator<Item = (Hash, ByteRange)> {
+        bundle.hashes.iter().filter_map(move |hash| {
+            let mut entries = self.content_entries(bundle.owner, *hash);
+            let (_, first) = entries.next().filter(|(number, _)| *number == bundle.file.number)?;
+            let is_used = first.used_at_ms >= since_wall_ms
+                || entries.any(|(_, other)| other.used_at_ms >= since_wall_ms);
+            is_used.then_some((*hash, first.range))
+        })
+    }
+}
+
+/// The first limit that this usage exceeds.
+fn find_shortage(
+    limits: &StoreLimits,
+    usage: &BTreeMap<PrincipalId, Usage>,
+    request: &SpaceRequest,
+) -> Option<Shortage> {
+    let is_code = limits.is_code;
+    if let Some(limit) = usage
+        .get(&request.owner)
+        .and_then(|owner_usage| owner_usage.exceeded_limit(limits.per_owner_max))
+    {
+        return Some(Shortage::Owner { limit, is_code });
+    }
+    let total = usage.values().fold(Usage::default(), |sum, owner_usage| sum + *owner_usage);
+    if let Some(limit) = total.exceeded_limit(limits.total_max) {
+        return Some(Shortage::Total { limit, is_code });
+    }
+    let is_disk_short =
+        request.free_bytes < request.free_bytes_min.saturating_add(request.required.bytes);
+    is_disk_short.then_some(Shortage::Disk(request.free_bytes_min))
+}
+
+/// The owners whose bundles may be evicted, starting with the one who stores the most.
+fn eviction_victims(
+    limits: &StoreLimits,
+    usage: &BTreeMap<PrincipalId, Usage>,
+    requester: PrincipalId,
+    shortage: Shortage,
+) -> Vec<PrincipalId> {
+    if matches!(shortage, Shortage::Owner { .. }) {
+        return vec![requester];
+    }
+    let stored_amount = |owner: &PrincipalId| {
+        usage.get(owner).map_or(0, |owner_usage| owner_usage.relevant_total(shortage))
+    };
+    let mut owners: Vec<PrincipalId> = usage.keys().copied().collect();
+    // Any owner's unused code may be evicted, since it can be uploaded again. Another user's output
+    // copies are evicted only if that user stores more than the requester.
+    owners.retain(|owner| {
+        limits.is_code || *owner == requester || stored_amount(owner) > stored_amount(&requester)
+    });
+    owners.sort_by_key(|owner| (Reverse(stored_amount(owner)), *owner != requester));
+    owners
+}
+
+impl fmt::Display for Limit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Limit::Bytes(max) => write!(f, "{} MiB", max >> 20),
+            Limit::Bundles(max) => write!(f, "{max} uploads"),
+            Limit::Files(max) => write!(f, "{max} files"),
+        }
+    }
+}
+
+impl fmt::Display for Shortage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match *self {
+            Shortage::Owner { limit, is_code: true } => write!(
+                f,
+                "the code of your unfinished jobs and of the last hour's uploads fills your \
+                 quota of {limit}"
+            ),
+            Shortage::Total { limit, is_code: true } => write!(
+                f,
+                "the code of unfinished jobs and of the last hour's uploads fills the limit of \
+                 {limit}"
+            ),
+            Shortage::Owner { limit, is_code: false } => {
+                write!(f, "your output copies fill your quota of {limit}")
+            }
+            Shortage::Total { limit, is_code: false } => {
+                write!(f, "output copies fill the coordinator's limit of {limit}")
+            }
+            Shortage::Disk(free_bytes_min) => {
+                write!(
+                    f,
+                    "less than {} MiB of a coordinator's disk would be free",
+                    free_bytes_min >> 20
+                )
+            }
+            Shortage::EvacuatedBytes { used_bytes, bytes_max } => write!(
+                f,
+                "it would exceed evacuated_mib = {} in coordinator.toml ({} MiB are in use)",
+                bytes_max >> 20,
+                used_bytes >> 20
+            ),
+            Shortage::EvacuatedFiles => f.write_str("it holds the maximum number of files"),
+            Shortage::EvacuatedShare(limit @ Limit::Bytes(_)) => write!(
+                f,
+                "the job's owner would exceed {limit}, which is one user's half of evacuated_mib \
+                 in coordinator.toml"
+            ),
+            Shortage::EvacuatedShare(limit @ (Limit::Bundles(_) | Limit::Files(_))) => {
+                write!(f, "the job's owner would exceed one user's share of {limit}")
+            }
+        }
+    }
+}

@@ -1,0 +1,358 @@
+mod damage;
+mod space;
+
+use super::*;
+use crate::env::{Crash, MemoryDisk, TestEnv};
+use crate::limits::{BUNDLE_RETENTION_MS, EVACUATED_FREE_BYTES_MIN, FALLBACK_FREE_BYTES_MIN};
+use bytes::Bytes;
+use std::collections::BTreeSet;
+use std::time::Duration;
+use yard_common::id::{AttemptNumber, JobId, NodeId};
+use yard_runtime::archive::{Content, Entry, Kind, Manifest, StreamReader};
+use yard_runtime::digest::Sha256;
+
+const ANN: PrincipalId = PrincipalId(1);
+const BEN: PrincipalId = PrincipalId(2);
+/// The wall clock time at which each test begins.
+const START_WALL_MS: u64 = 1_000_000;
+
+fn open_code_store(disk: &MemoryDisk) -> BundleStore {
+    BundleStore::new(
+        "/packs".into(),
+        Arc::new(TestEnv::new(disk.clone(), 1, START_WALL_MS)),
+        CODE_LIMITS,
+    )
+}
+
+/// The hash and length of the test file with this name.
+fn content_of(name: &str) -> Content {
+    let text = file_text(name);
+    let mut hasher = Sha256::default();
+    hasher.update(text.as_bytes());
+    Content { sha256: hasher.finish(), len: text.len() as u64 }
+}
+
+/// Each test file contains its own name, except that the file `empty` is empty.
+fn file_text(name: &str) -> &str {
+    if name == "empty" { "" } else { name }
+}
+
+/// The file list of the test files with these names.
+fn manifest_of(names: &[&str]) -> Manifest {
+    let entry = |name: &&str| Entry {
+        path: name.as_bytes().to_vec(),
+        kind: Kind::File { content: content_of(name), executable: false },
+    };
+    Manifest::new(names.iter().map(entry).collect()).unwrap()
+}
+
+fn tree_id(owner: PrincipalId, names: &[&str]) -> TreeId {
+    (owner, Manifest::hash_of(&manifest_of(names).to_bytes()))
+}
+
+/// Uploads the missing ones of the named files, and returns how many were missing.
+async fn upload_files(
+    store: &BundleStore,
+    owner: PrincipalId,
+    names: &[&str],
+) -> Result<usize, BundleError> {
+    let manifest = manifest_of(names);
+    let contents = manifest.contents();
+    let missing_indexes = store.verify_and_find_missing(owner, contents.clone()).await?;
+    let missing: Vec<Content> =
+        missing_indexes.iter().map(|index| contents[*index as usize]).collect();
+    let text_of = |missing_content: &Content| {
+        let name = names.iter().find(|name| content_of(name) == *missing_content).unwrap();
+        file_text(name).to_string()
+    };
+    let data: String = missing.iter().map(text_of).collect();
+    let count = missing.len();
+    let mut upload = store.begin_upload(owner, manifest.to_bytes().into(), missing, None).await?;
+    for byte in data.into_bytes() {
+        upload.write(vec![byte].into()).await?;
+    }
+    upload.finish().await?;
+    Ok(count)
+}
+
+/// Reads the whole stream of a tree in overlapping pieces. Returns `None` if it is incomplete.
+async fn read_tree_stream(store: &BundleStore, tree: TreeId) -> Option<Vec<u8>> {
+    let reader = Arc::new(store.open_tree(tree).await.unwrap()?);
+    let mut bytes = Vec::new();
+    loop {
+        let piece = reader.read_piece(&*store.env, bytes.len() as u64).await.unwrap();
+        if piece.is_empty() {
+            assert_eq!(bytes.len() as u64, reader.len());
+            return Some(bytes);
+        }
+        // Keep only half of the piece, so that the next read starts at an arbitrary offset.
+        bytes.extend_from_slice(&piece[..piece.len().div_ceil(2)]);
+    }
+}
+
+/// Whether the tree of these files is complete. Also marks it as used.
+async fn has_files(store: &BundleStore, owner: PrincipalId, names: &[&str]) -> bool {
+    store.touch_and_read_list(tree_id(owner, names)).await.unwrap().is_some()
+}
+
+fn change_limits(store: &BundleStore, change: impl FnOnce(&mut StoreLimits)) {
+    change(&mut lock(&store.index).limits);
+}
+
+#[tokio::test]
+async fn second_upload_sends_only_new_files() {
+    let disk = MemoryDisk::default();
+    let before_restart = open_code_store(&disk);
+    assert_eq!(upload_files(&before_restart, ANN, &["a", "b", "empty", "c"]).await.unwrap(), 4);
+    assert_eq!(upload_files(&before_restart, ANN, &["a", "c", "d"]).await.unwrap(), 1);
+    for store in [before_restart, open_code_store(&disk)] {
+        for names in [&["a", "b", "empty", "c"][..], &["a", "c", "d"]] {
+            let (owner, list_hash) = tree_id(ANN, names);
+            let bytes = read_tree_stream(&store, (owner, list_hash)).await.unwrap();
+            let stream = StreamReader::open(&bytes[..], 1 << 20).unwrap();
+            assert_eq!(stream.manifest_hash(), list_hash);
+            assert_eq!(stream.verify_remaining().unwrap(), manifest_of(names));
+        }
+        assert!(!has_files(&store, ANN, &["a"]).await);
+    }
+}
+
+#[tokio::test]
+async fn files_of_one_user_are_invisible_to_another() {
+    let store = open_code_store(&MemoryDisk::default());
+    upload_files(&store, ANN, &["a"]).await.unwrap();
+    assert!(has_files(&store, ANN, &["a"]).await && !has_files(&store, BEN, &["a"]).await);
+    assert_eq!(store.verify_and_find_missing(BEN, vec![content_of("a")]).await.unwrap(), [0]);
+    assert!(store.open_contents(BEN, vec![content_of("a")]).await.unwrap().is_none());
+}
+
+#[tokio::test]
+async fn upload_that_does_not_match_its_list_is_refused_and_leaves_no_file() {
+    let disk = MemoryDisk::default();
+    let store = open_code_store(&disk);
+    let manifest = manifest_of(&["abc"]);
+    for (data, is_damaged) in [("abd", true), ("ab", false), ("abcd", false)] {
+        let begin_result =
+            store.begin_upload(ANN, manifest.to_bytes().into(), manifest.contents(), None).await;
+        let mut upload = begin_result.unwrap();
+        let write_result = upload.write(Bytes::from_static(data.as_bytes())).await;
+        let error = match write_result {
+            Ok(()) => upload.finish().await.unwrap_err(),
+            Err(error) => {
+                drop(upload);
+                error
+            }
+        };
+        assert_eq!(matches!(error, BundleError::Damaged(_)), is_damaged, "{data}: {error}");
+        assert_eq!(disk.names(), Vec::<String>::new());
+    }
+}
+
+#[tokio::test]
+async fn acknowledged_upload_survives_a_crash_at_any_step() {
+    let mut step = 1;
+    loop {
+        let disk = MemoryDisk::default();
+        upload_files(&open_code_store(&disk), ANN, &["a"]).await.unwrap();
+        disk.fail_from_step(disk.step_count() + step);
+        let upload_result = upload_files(&open_code_store(&disk), ANN, &["a", "b"]).await;
+        disk.crash(Crash::LoseUnflushed);
+        let after_crash = open_code_store(&disk);
+        assert!(has_files(&after_crash, ANN, &["a"]).await, "step {step}");
+        assert!(
+            upload_result.is_err() || has_files(&after_crash, ANN, &["a", "b"]).await,
+            "step {step}"
+        );
+        assert_eq!(
+            upload_files(&after_crash, ANN, &["a", "b"]).await.unwrap(),
+            usize::from(upload_result.is_err())
+        );
+        if upload_result.is_ok() {
+            break;
+        }
+        step += 1;
+    }
+    assert!(step > 5, "nothing failed");
+}
+
+#[tokio::test(start_paused = true)]
+async fn unused_code_is_evicted_unless_a_job_needs_it() {
+    let store = open_code_store(&MemoryDisk::default());
+    for name in ["a", "b", "c"] {
+        upload_files(&store, ANN, &[name]).await.unwrap();
+        tokio::time::advance(Duration::from_secs(60)).await;
+    }
+    change_limits(&store, |limits| limits.total_max.contents = 6);
+    let error = upload_files(&store, ANN, &["d"]).await.unwrap_err();
+    assert!(
+        matches!(error, BundleError::Full(Shortage::Total { .. })),
+        "all bundles are within the grace period: {error}"
+    );
+    tokio::time::advance(Duration::from_millis(BUNDLE_EVICTION_GRACE_MS)).await;
+    store.collect_garbage([tree_id(ANN, &["a"])].into()).await.unwrap();
+    upload_files(&store, ANN, &["d"]).await.unwrap();
+    // Of bundles last used in the same hour, the newer is evicted: it may depend on the older.
+    assert!(has_files(&store, ANN, &["a"]).await && !has_files(&store, ANN, &["c"]).await);
+    // The older bundle and the new upload both remain.
+    assert!(has_files(&store, ANN, &["b"]).await && has_files(&store, ANN, &["d"]).await);
+    tokio::time::advance(Duration::from_millis(BUNDLE_RETENTION_MS + 1)).await;
+    store.collect_garbage([tree_id(ANN, &["a"])].into()).await.unwrap();
+    assert!(has_files(&store, ANN, &["a"]).await && !has_files(&store, ANN, &["b"]).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn uploads_respect_the_owner_quota_and_the_minimum_free_space() {
+    let disk = MemoryDisk::default();
+    let store = open_code_store(&disk);
+    upload_files(&store, ANN, &["a"]).await.unwrap();
+    tokio::time::advance(Duration::from_millis(BUNDLE_EVICTION_GRACE_MS + 1)).await;
+    store.collect_garbage([tree_id(ANN, &["a"])].into()).await.unwrap();
+    change_limits(&store, |limits| limits.per_owner_max.bytes = 400);
+    let error = upload_files(&store, ANN, &["b"]).await.unwrap_err();
+    assert!(matches!(error, BundleError::Full(Shortage::Owner { .. })), "{error}");
+    upload_files(&store, BEN, &["b"]).await.unwrap();
+    change_limits(&store, |limits| limits.per_owner_max.bytes = BUNDLES_OWNER_BYTES_MAX);
+    disk.set_capacity(Some(BUNDLES_FREE_BYTES_MIN));
+    let error = upload_files(&store, BEN, &["c"]).await.unwrap_err();
+    assert!(matches!(error, BundleError::Full(Shortage::Disk(_))), "{error}");
+    disk.set_capacity(None);
+    let file_name = disk.names().into_iter().next().unwrap();
+    let mut bytes = disk.read(&file_name).unwrap();
+    let table_byte_index = bytes.len() - 20;
+    bytes[table_byte_index] ^= 1;
+    disk.write(&file_name, &bytes);
+    assert!(!has_files(&self::open_code_store(&disk), ANN, &["a"]).await, "damaged");
+}
+
+fn open_output_store(disk: &MemoryDisk, evacuated_bytes_max: u64) -> BundleStore {
+    let env = Arc::new(TestEnv::new(disk.clone(), 1, START_WALL_MS));
+    BundleStore::new(
+        "/packs".into(),
+        env,
+        OUTPUT_LIMITS.with_evacuated_bytes_max(evacuated_bytes_max),
+    )
+}
+
+fn label(job: u64) -> CopyLabel {
+    let attempt = AttemptNumber(1);
+    CopyLabel { job: JobId(job), task: 0, attempt, node: NodeId(2), name: "model".into() }
+}
+
+/// Stores a job's output of one file. With `expires_wall_ms`, stores it as an evacuated copy.
+async fn store_copy(
+    store: &BundleStore,
+    job: u64,
+    name: &str,
+    expires_wall_ms: Option<u64>,
+) -> Result<(), BundleError> {
+    let list = manifest_of(&[name]).to_bytes().into();
+    let contents = vec![content_of(name)];
+    let version = content_of(name).sha256;
+    let pin = expires_wall_ms.map(|until_wall_ms| EvacuationPin {
+        expires_wall_ms: until_wall_ms,
+        version,
+        listing: Vec::new(),
+    });
+    let mut upload = match pin {
+        Some(pin) => {
+            store
+                .begin_evacuated(ANN, list, contents, (label(job), pin), EvacuationShare::All)
+                .await?
+        }
+        None => store.begin_upload(ANN, list, contents, Some(label(job))).await?,
+    };
+    upload.write(name.to_string().into()).await?;
+    upload.finish().await
+}
+
+#[tokio::test(start_paused = true)]
+async fn evacuated_copy_is_kept_until_it_expires_and_excess_copies_are_refused() {
+    let disk = MemoryDisk::default();
+    let store = open_output_store(&disk, 500);
+    let expires_wall_ms = START_WALL_MS + 2 * BUNDLE_RETENTION_MS;
+    store.set_serving_nodes([NodeId(2)].into()).await.unwrap();
+    store_copy(&store, 1, "a", Some(expires_wall_ms)).await.unwrap();
+    let error = store_copy(&store, 2, "b", Some(expires_wall_ms)).await.unwrap_err();
+    assert!(
+        matches!(error, BundleError::Full(Shortage::EvacuatedBytes { bytes_max: 500, .. })),
+        "{error}"
+    );
+    // Other copies have their own limits, and evict only each other.
+    change_limits(&store, |limits| limits.total_max.bundles = 1);
+    for (job, name) in [(3, "c"), (4, "d")] {
+        tokio::time::advance(Duration::from_secs(60)).await;
+        store_copy(&store, job, name, None).await.unwrap();
+    }
+    assert_eq!(jobs_with_copies(&store).await, [1, 4]);
+    tokio::time::advance(Duration::from_millis(BUNDLE_RETENTION_MS + 1)).await;
+    store.collect_garbage(BTreeSet::new()).await.unwrap();
+    for store in [&store, &open_output_store(&disk, 0)] {
+        assert!(
+            store
+                .probe_evacuated(ANN, (label(1), content_of("a").sha256), 1, EvacuationShare::All)
+                .await
+                .unwrap()
+        );
+        assert_eq!(
+            store.list_output_copies(label(1)).await.unwrap()[0].until_wall_ms,
+            expires_wall_ms
+        );
+    }
+    tokio::time::advance(Duration::from_millis(BUNDLE_RETENTION_MS)).await;
+    store_copy(&store, 2, "b", Some(u64::MAX)).await.unwrap();
+    assert_eq!(jobs_with_copies(&store).await, [2]);
+    store.remove_forgotten(|job| job == JobId(2)).await.unwrap();
+    let probe =
+        store.probe_evacuated(ANN, (label(5), content_of("e").sha256), 500, EvacuationShare::All);
+    assert!(!probe.await.unwrap(), "the space is free again");
+}
+
+#[tokio::test]
+async fn evacuated_copy_is_replaced_only_by_another_evacuated_copy() {
+    let disk = MemoryDisk::default();
+    let store = open_output_store(&disk, 1 << 20);
+    let steps = [("a", None, "a"), ("b", Some(u64::MAX), "b"), ("c", None, "b")];
+    for (name, expires_wall_ms, expected) in steps.into_iter().chain([("d", Some(u64::MAX), "d")]) {
+        store_copy(&store, 1, name, expires_wall_ms).await.unwrap();
+        let (list_hash, _) = store.open_copy(label(1)).await.unwrap().unwrap();
+        let (_, expected_hash) = tree_id(ANN, &[expected]);
+        assert_eq!((list_hash, disk.names().len()), (expected_hash, 1), "after {name}");
+    }
+    disk.set_capacity(Some(EVACUATED_FREE_BYTES_MIN));
+    let error = store_copy(&store, 2, "e", Some(u64::MAX)).await.unwrap_err();
+    assert!(matches!(error, BundleError::Full(Shortage::Disk(_))), "{error}");
+}
+
+/// The jobs that have an intact copy.
+async fn jobs_with_copies(store: &BundleStore) -> Vec<u64> {
+    store.inventory().await.unwrap().iter().map(|copy| copy.label.job.0).collect()
+}
+
+async fn advance_clock(duration_ms: u64) {
+    tokio::time::advance(Duration::from_millis(duration_ms)).await;
+}
+
+/// The file list of numbered files with these texts.
+fn manifest_of_texts(texts: &[&str]) -> Manifest {
+    let entry = |(index, text): (usize, &&str)| Entry {
+        path: format!("{index:04}").into_bytes(),
+        kind: Kind::File { content: content_of(text), executable: false },
+    };
+    Manifest::new(texts.iter().enumerate().map(entry).collect()).unwrap()
+}
+
+/// Uploads the missing ones of the files with these texts, which may be large. Returns the tree's
+/// id, and how many files were missing.
+async fn upload_texts(store: &BundleStore, texts: &[&str]) -> Result<(TreeId, usize), BundleError> {
+    let list = manifest_of_texts(texts).to_bytes();
+    let contents = manifest_of_texts(texts).contents();
+    let tree = (ANN, Manifest::hash_of(&list));
+    let missing_indexes = store.verify_and_find_missing(ANN, contents.clone()).await?;
+    let missing_contents = missing_indexes.iter().map(|index| contents[*index as usize]).collect();
+    let mut upload = store.begin_upload(ANN, list.into(), missing_contents, None).await?;
+    for index in &missing_indexes {
+        upload.write(texts[*index as usize].to_string().into()).await?;
+    }
+    upload.finish().await?;
+    Ok((tree, missing_indexes.len()))
+}

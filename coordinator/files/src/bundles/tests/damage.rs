@@ -1,0 +1,228 @@
+//! Detection of damaged bundles, and what remains readable afterwards.
+
+use super::*;
+use crate::bundles::format::{self, DATA_OFFSET};
+
+/// Flips one bit in the only bundle on the disk, at the first occurrence of `text`.
+fn corrupt(disk: &MemoryDisk, text: &str) {
+    let [name] = &disk.names()[..] else { panic!("{:?}", disk.names()) };
+    let mut bytes = disk.read(name).unwrap();
+    let offset = bytes.windows(text.len()).position(|window| window == text.as_bytes()).unwrap();
+    bytes[offset] ^= 1;
+    disk.write(name, &bytes);
+}
+
+/// Converts the only bundle on the disk to the old format, without block checksums.
+fn strip_checksums(disk: &MemoryDisk) {
+    let name = disk.names().remove(0);
+    let file = disk.open_directory().open(&name).unwrap();
+    let (table_offset, _) = format::read_table_bytes(&*file).unwrap().unwrap();
+    let (table, _) = format::read_table_and_last_use(&*file).unwrap().unwrap();
+    let data_end = DATA_OFFSET + table.data_bytes();
+    let mut bytes = disk.read(&name).unwrap();
+    bytes.drain(data_end as usize..table_offset as usize);
+    disk.write(&name, &bytes);
+}
+
+async fn was_damage_signalled(store: &BundleStore) -> bool {
+    tokio::time::timeout(Duration::from_millis(1), store.damage_signal().notified()).await.is_ok()
+}
+
+/// A text that spans three checksum blocks, with the word `marker` in the last one.
+fn large_text() -> String {
+    format!("{}marker", "x".repeat(140_000))
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_damaged_file_is_never_served_and_a_new_upload_repairs_it() {
+    let large = large_text();
+    for has_checksums in [true, false] {
+        let disk = MemoryDisk::default();
+        let (tree, _) = upload_texts(&open_code_store(&disk), &["small", &large]).await.unwrap();
+        if !has_checksums {
+            strip_checksums(&disk);
+        }
+        let intact_stream = read_tree_stream(&open_code_store(&disk), tree).await.unwrap();
+        assert!(intact_stream.ends_with(large.as_bytes()));
+        corrupt(&disk, "marker");
+        let store = open_code_store(&disk);
+        let reader = store.open_tree(tree).await.unwrap().unwrap();
+        let error = reader.read_piece_blocking(reader.len() - 10).unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::InvalidData, "{error}");
+        assert!(was_damage_signalled(&store).await);
+        for store in [&store, &self::open_code_store(&disk)] {
+            assert!(store.open_tree(tree).await.unwrap().is_none());
+        }
+        let (_, uploaded_count) = upload_texts(&store, &["small", &large]).await.unwrap();
+        assert_eq!(uploaded_count, 1, "the intact file was kept");
+        assert_eq!(read_tree_stream(&store, tree).await.unwrap(), intact_stream);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_upload_and_a_verification_find_each_kind_of_damage() {
+    // Damage to a file, to the file list (which has the path `0000`), and to the whole bundle.
+    let damage_kinds: [fn(&MemoryDisk); 4] = [
+        |disk| corrupt(disk, "content"),
+        |disk| corrupt(disk, "0000"),
+        |disk| disk.write(&disk.names()[0], b"truncated"),
+        |disk| disk.remove(&disk.names()[0]),
+    ];
+    for (case, apply_damage) in damage_kinds.into_iter().enumerate() {
+        for should_verify in [true, false] {
+            let disk = MemoryDisk::default();
+            let store = open_code_store(&disk);
+            let (tree, _) = upload_texts(&store, &["content"]).await.unwrap();
+            assert!(store.has_tree(tree).await.unwrap() && !was_damage_signalled(&store).await);
+            apply_damage(&disk);
+            if should_verify {
+                assert!(!store.verify_tree(tree).await.unwrap(), "case {case}");
+                assert!(!store.has_tree(tree).await.unwrap(), "case {case}");
+            }
+            upload_texts(&store, &["content"]).await.unwrap();
+            assert!(was_damage_signalled(&store).await, "case {case}");
+            assert!(
+                read_tree_stream(&store, tree).await.unwrap().ends_with(b"content"),
+                "case {case}"
+            );
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_scrub_finds_a_damaged_copy() {
+    // `weights` is the name and data of the file; `model`, the output's name, is in the table.
+    for (text, has_checksums) in [("weights", true), ("weights", false), ("model", true)] {
+        let disk = MemoryDisk::default();
+        store_copy(&open_output_store(&disk, 0), 1, "weights", None).await.unwrap();
+        if !has_checksums {
+            strip_checksums(&disk);
+        }
+        let store = open_output_store(&disk, 0);
+        let scrub = || tokio::time::timeout(Duration::from_secs(120), store.scrub());
+        scrub().await.unwrap_err();
+        assert!(store.verify_copy(label(1)).await.unwrap());
+        corrupt(&disk, text);
+        scrub().await.unwrap_err();
+        assert!(jobs_with_copies(&store).await.is_empty(), "{text}");
+        assert!(was_damage_signalled(&store).await);
+    }
+}
+
+#[tokio::test]
+async fn a_damaged_copy_is_listed_after_a_restart_until_it_is_replaced_or_its_job_is_removed() {
+    let damage_kinds: [fn(&MemoryDisk); 4] = [
+        |disk| corrupt(disk, "weights"),
+        |disk| corrupt(disk, "model"),
+        |disk| disk.write(&disk.names()[0], b"truncated"),
+        |disk| disk.remove(&disk.names()[0]),
+    ];
+    for (case, apply_damage) in damage_kinds.into_iter().enumerate() {
+        for is_replaced in [true, false] {
+            let disk = MemoryDisk::default();
+            let store = open_output_store(&disk, 0);
+            store_copy(&store, 1, "weights", None).await.unwrap();
+            apply_damage(&disk);
+            let files_before = disk.names();
+            assert!(!store.verify_copy(label(1)).await.unwrap(), "case {case}");
+            let store = open_output_store(&disk, 0);
+            assert_eq!(store.damaged_copies().await.unwrap(), [label(1)], "case {case}");
+            assert!(jobs_with_copies(&store).await.is_empty(), "case {case}");
+            assert!(files_before.iter().all(|name| disk.names().contains(name)), "case {case}");
+            if is_replaced {
+                store_copy(&store, 1, "weights", None).await.unwrap()
+            } else {
+                store.remove_forgotten(|_| true).await.unwrap()
+            }
+            assert!(
+                open_output_store(&disk, 0).damaged_copies().await.unwrap().is_empty(),
+                "case {case}"
+            );
+            assert_eq!(disk.names().len(), usize::from(is_replaced), "case {case}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_copy_that_cannot_be_identified_stays_on_the_disk_until_it_expires() {
+    let disk = MemoryDisk::default();
+    store_copy(&open_output_store(&disk, 0), 1, "weights", None).await.unwrap();
+    corrupt(&disk, "model");
+    let store = open_output_store(&disk, 0);
+    store.collect_garbage(Default::default()).await.unwrap();
+    assert_eq!((jobs_with_copies(&store).await, disk.names().len()), (vec![], 1));
+    store.with_index(|index, _| index.remove_expired(u64::MAX)).unwrap();
+    assert!(disk.names().is_empty());
+}
+
+#[tokio::test]
+async fn a_damaged_evacuated_copy_counts_as_missing_but_its_intact_files_are_readable() {
+    let disk = MemoryDisk::default();
+    let large = large_text();
+    let store = open_output_store(&disk, 1 << 20);
+    // The start of the first file is more than one read away from the damage.
+    let first_text = "y".repeat(300_000);
+    let list = manifest_of_texts(&[&first_text, &large]);
+    let pin = EvacuationPin { expires_wall_ms: u64::MAX, version: [7; 32], listing: Vec::new() };
+    let list_bytes = list.to_bytes().into();
+    let contents = list.contents();
+    let mut upload = store
+        .begin_evacuated(ANN, list_bytes, contents, (label(1), pin), EvacuationShare::All)
+        .await
+        .unwrap();
+    upload.write(format!("{first_text}{large}").into()).await.unwrap();
+    upload.finish().await.unwrap();
+    corrupt(&disk, "marker");
+    assert!(!store.verify_copy(label(1)).await.unwrap());
+    for store in [&store, &open_output_store(&disk, 1 << 20)] {
+        assert!(
+            jobs_with_copies(store).await.is_empty()
+                && store.list_evacuated(None).await.unwrap().is_empty()
+        );
+        assert!(
+            !store
+                .probe_evacuated(ANN, (label(1), [7; 32]), 1, EvacuationShare::All)
+                .await
+                .unwrap()
+        );
+        assert_eq!(store.output_names(label(1)).await.unwrap(), ["model"]);
+        let (_, reader) = store.open_copy(label(1)).await.unwrap().unwrap();
+        let first_file_offset = reader.len() - (first_text.len() + large.len()) as u64;
+        assert!(reader.read_piece_blocking(first_file_offset).unwrap().starts_with(b"yyy"));
+        reader.read_piece_blocking(reader.len() - 1).unwrap_err();
+    }
+    store_copy(&store, 1, "repaired", Some(u64::MAX)).await.unwrap();
+    assert_eq!((jobs_with_copies(&store).await, disk.names().len()), (vec![1], 1));
+}
+
+#[tokio::test]
+async fn an_intact_ordinary_copy_replaces_a_damaged_evacuated_one() {
+    let disk = MemoryDisk::default();
+    let store = open_output_store(&disk, 1 << 20);
+    store_copy(&store, 1, "weights", Some(u64::MAX)).await.unwrap();
+    corrupt(&disk, "weights");
+    assert!(!store.verify_copy(label(1)).await.unwrap());
+    assert_eq!(store.damaged_copies().await.unwrap(), [label(1)]);
+    store_copy(&store, 1, "weights", None).await.unwrap();
+    assert!(store.verify_copy(label(1)).await.unwrap());
+}
+
+#[tokio::test]
+async fn a_submission_reads_a_large_pack_again_only_if_its_file_has_changed() {
+    use std::os::unix::fs::FileExt;
+    let text = "x".repeat(crate::limits::ALWAYS_VERIFIED_BYTES_MAX as usize);
+    for is_mtime_changed in [false, true] {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("packs");
+        let store = BundleStore::new(path.clone(), Arc::new(crate::env::SystemEnv), CODE_LIMITS);
+        change_limits(&store, |limits| limits.free_bytes_min = 0);
+        let (tree, _) = upload_texts(&store, &[&text]).await.unwrap();
+        assert!(store.verify_for_job(tree).await.unwrap());
+        let file = std::fs::File::options().write(true).open(path.join("code-1.pack")).unwrap();
+        let modified_at = file.metadata().unwrap().modified().unwrap();
+        file.write_all_at(b"y", 500_000).unwrap();
+        file.set_modified(modified_at + Duration::from_secs(is_mtime_changed.into())).unwrap();
+        assert_eq!(store.verify_for_job(tree).await.unwrap(), !is_mtime_changed);
+        assert!(!store.verify_tree(tree).await.unwrap());
+    }
+}

@@ -1,0 +1,188 @@
+//! Writes uploads to new bundles. A bundle is one file with a file list and *contents*: the data of
+//! the listed files.
+
+use super::format::{Table, Writer};
+use super::space::{EvacuationShare, Usage};
+use super::{BundleError, BundleStore, CopyLabel, EvacuationPin};
+use crate::env::run_blocking;
+use bytes::Bytes;
+use yard_common::id::PrincipalId;
+use yard_runtime::archive::{Content, Manifest};
+
+/// An upload that is being written. If it is dropped before it is finished, nothing remains.
+pub struct Upload {
+    store: BundleStore,
+    /// The number of the new bundle; `None` once the upload is finished.
+    bundle_number: Option<u64>,
+    is_evacuated: bool,
+    /// The time of last use that a replica inherits. If `None`, the time of completion is used.
+    used_at_ms: Option<u64>,
+    /// `None` once the upload has failed or is finished.
+    writer: Option<Writer>,
+}
+
+/// How an upload gets its space.
+#[derive(Clone, Copy)]
+enum Admission {
+    /// New data. Other bundles are evicted for it, unless it is an evacuated copy, which must
+    /// instead fit into this share.
+    New(EvacuationShare),
+    /// A replica of another coordinator's bundle, with its time of last use. Nothing is evicted.
+    Replica(u64),
+}
+
+impl BundleStore {
+    /// Begins an upload of a file list and the contents that follow it. Evicts other bundles if
+    /// necessary. `label` identifies an output copy, and is `None` for code.
+    pub async fn begin_upload(
+        &self,
+        owner: PrincipalId,
+        list: Bytes,
+        contents: Vec<Content>,
+        label: Option<CopyLabel>,
+    ) -> Result<Upload, BundleError> {
+        let table = Table { owner, contents, label, pin: None };
+        self.begin_with_admission(table, list, Admission::New(EvacuationShare::All)).await
+    }
+
+    /// Begins the upload of an evacuated copy, which must fit into its owner's share.
+    pub async fn begin_evacuated(
+        &self,
+        owner: PrincipalId,
+        list: Bytes,
+        contents: Vec<Content>,
+        (label, pin): (CopyLabel, EvacuationPin),
+        share: EvacuationShare,
+    ) -> Result<Upload, BundleError> {
+        let table = Table { owner, contents, label: Some(label), pin: Some(pin) };
+        self.begin_with_admission(table, list, Admission::New(share)).await
+    }
+
+    /// Begins a replica of another coordinator's bundle. The replica keeps the original's time of
+    /// last use, and evicts nothing: otherwise repair and eviction would undo each other.
+    pub async fn begin_replica(
+        &self,
+        owner: PrincipalId,
+        list: Bytes,
+        contents: Vec<Content>,
+        label: Option<CopyLabel>,
+        pin: Option<EvacuationPin>,
+        used_wall_ms: u64,
+    ) -> Result<Upload, BundleError> {
+        let table = Table { owner, contents, label, pin };
+        self.begin_with_admission(table, list, Admission::Replica(used_wall_ms)).await
+    }
+
+    async fn begin_with_admission(
+        &self,
+        mut table: Table,
+        list: Bytes,
+        admission: Admission,
+    ) -> Result<Upload, BundleError> {
+        let list_bytes = list.clone();
+        // Create the `Upload` on the blocking thread, so that its `Drop` releases the reservation
+        // even if the caller is cancelled.
+        let create_upload = move |store: &BundleStore| {
+            let list_content =
+                Content { sha256: Manifest::hash_of(&list_bytes), len: list_bytes.len() as u64 };
+            table.contents.insert(0, list_content);
+            let is_evacuated = table.pin.is_some();
+            let (number, writer) = store.reserve_space(table, admission)?;
+            let used_at_ms = match admission {
+                Admission::New(_) => None,
+                Admission::Replica(used_at_ms) => Some(used_at_ms),
+            };
+            let number = Some(number);
+            let writer = Some(writer);
+            Ok(Upload {
+                store: store.clone(),
+                bundle_number: number,
+                is_evacuated,
+                used_at_ms,
+                writer,
+            })
+        };
+        let mut upload = self.on_blocking_thread(create_upload).await?;
+        upload.write(list).await?;
+        Ok(upload)
+    }
+
+    fn reserve_space(
+        &self,
+        table: Table,
+        admission: Admission,
+    ) -> Result<(u64, Writer), BundleError> {
+        let now_wall_ms = self.env.wall_ms();
+        match admission {
+            Admission::New(_) if table.pin.is_none() => self.evict_and_create(table),
+            Admission::New(share) => self.with_index(|index, directory| {
+                index.remove_expired(now_wall_ms);
+                index.check_evacuated_fits(
+                    &**directory,
+                    table.owner,
+                    Usage::of_table(&table),
+                    share,
+                )?;
+                index.create(&**directory, table, now_wall_ms)
+            })?,
+            Admission::Replica(used_at_ms) => self.with_index(|index, directory| {
+                index.create_if_fits(&**directory, table, used_at_ms)
+            })?,
+        }
+    }
+
+    /// Flushes a bundle, and adds it to the index. Blocks.
+    pub(super) fn finish_bundle(
+        &self,
+        number: u64,
+        writer: Writer,
+        used_at_ms: u64,
+    ) -> Result<(), BundleError> {
+        let (directory, [final_name, temporary_name]) =
+            self.with_index(|index, directory| (directory.clone(), index.file_names(number)))?;
+        match writer.finish(&*directory, &temporary_name, &final_name) {
+            Ok(table) => Ok(self.with_index(|index, _| index.commit(number, table, used_at_ms))?),
+            Err(error) => {
+                self.with_index(|index, _| index.remove_bundle(number))?;
+                Err(error)
+            }
+        }
+    }
+}
+
+impl Upload {
+    /// Writes the next bytes of the concatenated contents.
+    pub async fn write(&mut self, data: Bytes) -> Result<(), BundleError> {
+        let Some(mut writer) = self.writer.take() else { return Err(BundleError::LengthMismatch) };
+        let _write_permit = if self.is_evacuated {
+            self.store.evacuation_write_permits.acquire().await.ok()
+        } else {
+            None
+        };
+        let work = move || writer.write(&data).map(|()| writer);
+        self.writer = Some(run_blocking(&*self.store.env, work).await?);
+        Ok(())
+    }
+
+    /// Verifies that the upload is complete, and makes it durable.
+    pub async fn finish(mut self) -> Result<(), BundleError> {
+        let Some(writer) = self.writer.take() else { return Err(BundleError::LengthMismatch) };
+        let Some(number) = self.bundle_number.take() else {
+            return Err(BundleError::LengthMismatch);
+        };
+        let used_at_ms = self.used_at_ms.unwrap_or_else(|| self.store.env.wall_ms());
+        self.store
+            .on_blocking_thread(move |store| store.finish_bundle(number, writer, used_at_ms))
+            .await
+    }
+}
+
+impl Drop for Upload {
+    fn drop(&mut self) {
+        let Some(number) = self.bundle_number else { return };
+        let store = self.store.clone();
+        let clean_up = move || drop(store.with_index(|index, _| index.remove_bundle(number)));
+        // The blocking work runs even though its future is dropped.
+        drop(self.store.env.spawn_blocking(Box::new(clean_up)));
+    }
+}

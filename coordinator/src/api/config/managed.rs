@@ -1,0 +1,148 @@
+//! Configures managed pools, and reports their detailed status.
+
+use crate::api::Api;
+use crate::api::auth::ApiCaller;
+use crate::api::shared::read::View;
+use crate::api::shared::refusal::Refusal;
+use crate::env::run_blocking;
+use crate::limits::STUCK_MACHINES_MAX;
+use tonic::Code;
+use yard_common::ErrorCode;
+use yard_common::id::{PoolId, PrincipalId};
+use yard_core::command::{Command, Rejection};
+use yard_core::feature::{BUDGETS, PROVISIONING};
+use yard_core::provision::{BudgetScope, GangFailures, ProvisionCommand, ServiceKind};
+use yard_core::state::State;
+use yard_proto::v1;
+
+/// The maximum length of a client-supplied name that an error message repeats.
+const ECHOED_NAME_CHARS_MAX: usize = 100;
+
+impl Api {
+    /// Creates a managed pool, or replaces the settings of one.
+    pub(super) async fn configure_managed_pool(
+        &self,
+        caller: &ApiCaller,
+        request: v1::ConfigurePoolRequest,
+    ) -> Result<v1::Changed, Refusal> {
+        let view = self.view(caller, None).await?;
+        // Below this level no provider can exist, so "no such provider" would mislead.
+        let level = view.state.feature_level;
+        if level < PROVISIONING {
+            return Err(
+                Rejection::FeatureLevelTooLow { required: PROVISIONING, current: level }.into()
+            );
+        }
+        let settings = request.provisioning.as_ref().ok_or_else(|| {
+            Refusal::invalid("provisioning", "required; send the complete settings")
+        })?;
+        let provider = provider_named(&view.state, &settings.provider)?;
+        let create = request
+            .create
+            .as_ref()
+            .map(|pool_settings| self.validated_pool_change(&view, Some(pool_settings)));
+        let mut new_settings = yard_convert::provisioning_from_proto(provider, settings)?;
+        // An older client does not send this limit, and must not reset it.
+        if settings.keep_limit.is_none() {
+            let current = view
+                .state
+                .pools
+                .find(&request.pool)
+                .and_then(|id| view.state.managed_pools.get(&id));
+            new_settings.unsaved_data_timeout_ms =
+                current.and_then(|current| current.settings.unsaved_data_timeout_ms);
+        }
+        let command = ProvisionCommand::Configure {
+            new_pool_settings: create.transpose()?.map(Box::new),
+            settings: Box::new(new_settings),
+            pool: request.pool,
+            initial_count: request.initial,
+            should_remeasure: (request.remeasure && level >= BUDGETS).then_some(true),
+        };
+        self.write_and_acknowledge(caller, &request.request_id, Command::Provision(command)).await
+    }
+
+    /// The status of a managed pool, including the fields that lists omit. `None` for any other
+    /// pool.
+    pub(super) async fn managed_pool_details(
+        &self,
+        view: &View,
+        id: PoolId,
+    ) -> Option<v1::ManagedPool> {
+        let state = &view.state;
+        let pool = view.state.managed_pools.get(&id)?;
+        let machines = state.machines_of(id).map(|(_, machine)| machine);
+        let stuck = machines
+            .filter(|machine| machine.unsaved.is_some() || machine.last_retried_error.is_some());
+        let stuck =
+            stuck.take(STUCK_MACHINES_MAX).map(|machine| view.machine_message(machine)).collect();
+        let provider = state.services.get(&pool.settings.provider).into_iter();
+        let unknown_vms = provider.flat_map(|service| &service.unknown_vms);
+        let to_failed_orders = |gang: &GangFailures| v1::FailedOrders {
+            job_id: view.can_see_job(gang.job).then_some(gang.job.0),
+            ..yard_convert::failed_orders_to_proto(gang, view.now_ms())
+        };
+        // Console output is only shown with a single machine, and only to operators.
+        let with_logs = false;
+        let details = v1::ManagedPool {
+            errors: pool
+                .errors
+                .iter()
+                .map(|error| yard_convert::machine_error_to_proto(error, with_logs))
+                .collect(),
+            stuck,
+            failed_gangs: state.waiting_failed_gangs(id).map(to_failed_orders).collect(),
+            budgets: yard_convert::budgets_with_spending(state, view.stamp(), |scope| {
+                scope == BudgetScope::Pool(id)
+            }),
+            unknown_vms: unknown_vms.map(ToString::to_string).collect(),
+            ..yard_convert::managed_pool_to_proto(state, id, view.now_ms())?
+        };
+        let min = pool.settings.machines_min;
+        let max = pool.settings.machines_max;
+        let target = if min == max { Some(max) } else { self.pool_target_size(view, id).await };
+        Some(v1::ManagedPool { target: target.map(|count| count.clamp(min, max)), ..details })
+    }
+
+    /// The pool's target size: the machines that count toward its minimum, plus those that the
+    /// autoscaler would order now. `None` if too many dry runs are in progress, since the rest of
+    /// the status is still useful.
+    async fn pool_target_size(&self, view: &View, id: PoolId) -> Option<u32> {
+        let state = view.state.clone();
+        let now_ms = view.now_ms();
+        let permit = self.dry_runs.acquire().await.ok()?;
+        let compute_target = move || -> std::io::Result<u32> {
+            let _permit = permit;
+            let existing =
+                state.machines_of(id).filter(|(_, machine)| machine.counts_toward_min()).count();
+            let requests = yard_autoscaler::decide(&state, now_ms).requests;
+            let to_order =
+                requests.iter().filter(|request| request.pool == id).map(|request| request.count);
+            Ok(to_order.fold(u32::try_from(existing).unwrap_or(u32::MAX), u32::saturating_add))
+        };
+        run_blocking(&*self.env, compute_target).await.ok()
+    }
+}
+
+/// The id of the provider service called `name`. The error lists the providers that exist.
+fn provider_named(state: &State, name: &str) -> Result<PrincipalId, Refusal> {
+    let providers =
+        state.services.iter().filter(|(_, service)| service.kind == ServiceKind::Provider);
+    let providers = providers.filter_map(|(id, _)| Some((*id, &*state.principals.get(*id)?.name)));
+    let providers: Vec<(PrincipalId, &str)> = providers.collect();
+    if let Some((id, _)) = providers.iter().find(|(_, other_name)| *other_name == name) {
+        return Ok(*id);
+    }
+    let names = providers.iter().map(|(_, name)| *name).collect::<Vec<_>>().join(", ");
+    let known_providers = if names.is_empty() {
+        "the cluster has none".into()
+    } else {
+        format!("the cluster has {names}")
+    };
+    let name: String = name.chars().take(ECHOED_NAME_CHARS_MAX).collect();
+    let message = format!(
+        "there is no provider {name:?}; {known_providers}; an admin adds one with \
+         `yard service add NAME --kind provider`"
+    );
+    Err(Refusal::new(Code::NotFound, ErrorCode::NotFound, message))
+}

@@ -1,0 +1,47 @@
+//! A pool's setup script: sets it, and reads its log from a node's agent.
+
+use crate::api::Api;
+use crate::api::auth::ApiCaller;
+use crate::api::jobs::files::{AGENT_MESSAGE_TIMEOUT, response_stream};
+use crate::api::shared::refusal::Refusal;
+use crate::sessions::{ResponseStream, call_agent};
+use yard_convert::FromProto;
+use yard_core::command::{Command, ConfigCommand, Setup};
+use yard_proto::internal::agent_data::What;
+use yard_proto::internal::{SetupLogWant, member_data};
+use yard_proto::v1;
+
+impl Api {
+    /// Sets or removes the script that a pool's nodes run before they accept jobs.
+    pub(crate) async fn set_pool_setup(
+        &self,
+        caller: &ApiCaller,
+        request: v1::SetPoolSetupRequest,
+    ) -> Result<v1::Changed, Refusal> {
+        let view = self.view(caller, None).await?;
+        let id = yard_convert::pool_id(&view.state, &request.pool)?;
+        let command =
+            Command::Config(ConfigCommand::SetSetup(id, request.setup.map(Setup::from_proto)));
+        self.write_and_acknowledge(caller, &request.request_id, command).await
+    }
+
+    /// Streams the log of the script's latest run on a node, or of the previous run if requested.
+    pub(crate) async fn read_setup_log(
+        &self,
+        caller: &ApiCaller,
+        request: v1::SetupLogRequest,
+    ) -> Result<ResponseStream<v1::SetupLogResponse>, Refusal> {
+        let view = self.view(caller, None).await?;
+        let node = yard_convert::node_id(&view.state, &request.node)?;
+        let log_request = SetupLogWant { back: u32::from(request.previous) };
+        let agent_stream =
+            call_agent(self, node, caller.user().ok(), member_data::What::SetupLog(log_request))
+                .await?;
+        let responses =
+            response_stream(agent_stream, Some(AGENT_MESSAGE_TIMEOUT), |message| match message {
+                What::SetupLog(log) => Some(v1::SetupLogResponse { data: log.data }),
+                _ => None,
+            });
+        Ok(self.while_authorized(caller, None, responses))
+    }
+}

@@ -1,0 +1,86 @@
+//! Finds the volumes and unfinished jobs that use a secret or a volume.
+
+use crate::api::auth::ApiCaller;
+use crate::api::shared::refusal::Refusal;
+use crate::api::{Api, secrets};
+use crate::env::run_blocking;
+use std::io;
+use tonic::Code;
+use yard_common::id::WorkspaceId;
+use yard_common::spec::JobSpec;
+use yard_core::launch;
+use yard_core::state::State;
+use yard_proto::v1;
+use yard_proto::v1::get_references_request::Target;
+
+/// The maximum number of job ids in one [`v1::JobSample`]. Further jobs are only counted.
+const SAMPLE_IDS_MAX: usize = 20;
+
+impl Api {
+    pub(super) async fn get_references(
+        &self,
+        caller: &ApiCaller,
+        request: v1::GetReferencesRequest,
+    ) -> Result<v1::GetReferencesResponse, Refusal> {
+        let view = self.view(caller, None).await?;
+        let workspace = view.workspace(&request.workspace)?;
+        let missing_target = || Refusal::invalid("target", "required; name a secret or a volume");
+        let target = request.target.ok_or_else(missing_target)?;
+        // Parsing the specs of many jobs takes as long as a dry run.
+        let state = view.state;
+        let permit = self.dry_runs.acquire().await?;
+        let search = move || -> io::Result<v1::GetReferencesResponse> {
+            let _permit = permit;
+            Ok(find_references(&state, workspace, &target))
+        };
+        let result = run_blocking(&*self.env, search).await;
+        result.map_err(|error| Refusal::plain(Code::Internal, error.to_string()))
+    }
+}
+
+fn find_references(
+    state: &State,
+    workspace: WorkspaceId,
+    target: &Target,
+) -> v1::GetReferencesResponse {
+    let (name, volumes) = match target {
+        Target::Secret(name) => (name, volumes_with_secret(state, workspace, name)),
+        Target::Volume(name) => (name, Vec::new()),
+    };
+    let uses_target = |spec: JobSpec| match target {
+        Target::Secret(_) => secrets::job_secret_names(state, workspace, &spec).contains(name),
+        Target::Volume(_) => {
+            let mut volume_names = spec.mounts.iter().filter_map(|mount| mount.name.as_ref());
+            volume_names.any(|volume| volume.as_str() == name)
+        }
+    };
+    let mut waiting = v1::JobSample::default();
+    let mut running = v1::JobSample::default();
+    for (id, job) in state.jobs.iter() {
+        // A text search is a cheap filter before the spec is parsed.
+        let is_mentioned = |name: &String| job.spec.contains(name.as_str());
+        let is_referencing = job.workspace == workspace
+            && !job.state.is_terminal()
+            && (is_mentioned(name) || volumes.iter().any(is_mentioned))
+            && JobSpec::from_json(&job.spec).is_ok_and(uses_target);
+        if is_referencing {
+            let has_pending_task =
+                job.tasks.iter().any(|(_, status)| status.phase.state().is_pending());
+            let sample = if has_pending_task { &mut waiting } else { &mut running };
+            sample.count += 1;
+            if sample.job_ids.len() < SAMPLE_IDS_MAX {
+                sample.job_ids.push(id.0);
+            }
+        }
+    }
+    v1::GetReferencesResponse { volumes, waiting: Some(waiting), running: Some(running) }
+}
+
+fn volumes_with_secret(state: &State, workspace: WorkspaceId, secret: &str) -> Vec<String> {
+    let workspace_volumes = state.mounts.iter().filter(|(_, mount)| mount.workspace == workspace);
+    let uses_secret = |name: &String| {
+        let volume = launch::workspace_volume(state, workspace, name);
+        volume.is_some_and(|volume| volume.secret.as_deref() == Some(secret))
+    };
+    workspace_volumes.map(|(_, mount)| mount.name.to_string()).filter(uses_secret).collect()
+}

@@ -1,0 +1,303 @@
+//! Queue policies, scheduler settings, fair share and reservations.
+
+use crate::api::Api;
+use crate::api::auth::ApiCaller;
+use crate::api::shared::read::View;
+use crate::api::shared::refusal::Refusal;
+use crate::limits::{LABEL_BYTES_MAX, SHARE_USERS_MAX};
+use std::collections::BTreeSet;
+use yard_common::gpu::GPU_PARTS;
+use yard_common::id::PoolId;
+use yard_common::spec::text::LabelKey;
+use yard_core::command::{Command, ConfigCommand, QueueConfig, Role};
+use yard_core::fit::label_of;
+use yard_core::sharing::{
+    AccountKey, Backfill, Entitlement, GPU_COST, IdleGpuPolicy, NewReservation, QueuePolicy,
+    Reservation, SharingCommand,
+};
+use yard_core::state::State;
+use yard_present::text;
+use yard_proto::v1;
+
+/// How far in the past a reservation may start. Allows for a slow client clock, and for a retry.
+const RESERVATION_START_SLACK_MS: u64 = 60_000;
+
+impl Api {
+    /// Updates the policy fields that the request sets, and keeps the others.
+    pub(super) async fn set_queue_policy(
+        &self,
+        caller: &ApiCaller,
+        request: v1::SetQueuePolicyRequest,
+    ) -> Result<v1::Changed, Refusal> {
+        let view = self.view(caller, None).await?;
+        let id = yard_convert::queue_id(&view.state, &request.queue)?;
+        let settings = &view.state.queues[id].settings;
+        let requested = request.policy.unwrap_or_default();
+        let current = settings.policy();
+        let policy = Some(QueuePolicy {
+            backfill: match v1::Backfill::try_from(requested.backfill) {
+                Ok(v1::Backfill::Unspecified) => current.backfill,
+                Ok(v1::Backfill::Easy) => Backfill::Easy,
+                Ok(v1::Backfill::ShortestFirst) => Backfill::ShortestFirst,
+                Ok(v1::Backfill::Off) => Backfill::Off,
+                Err(unknown) => return Err(Refusal::invalid("backfill", &unknown.to_string())),
+            },
+            backfill_depth: requested.backfill_depth.unwrap_or(current.backfill_depth),
+            uses_fair_share: requested.fair_share.unwrap_or(current.uses_fair_share),
+            aging_ms: requested.aging_ms.or(current.aging_ms),
+            may_preempt: requested.preemption.unwrap_or(current.may_preempt),
+            min_run_ms: requested.min_run_ms.unwrap_or(current.min_run_ms),
+            idle_gpus: IdleGpuPolicy {
+                threshold_percent: requested
+                    .idle_gpu_below_percent
+                    .unwrap_or(current.idle_gpus.threshold_percent),
+                warn_timeout_ms: requested
+                    .idle_gpu_warn_ms
+                    .unwrap_or(current.idle_gpus.warn_timeout_ms),
+                stop_timeout_ms: requested
+                    .idle_gpu_stop_ms
+                    .unwrap_or(current.idle_gpus.stop_timeout_ms),
+            },
+        });
+        let change = ConfigCommand::SetQueue(id, QueueConfig { policy, ..settings.clone() });
+        self.write_and_acknowledge(caller, &request.request_id, Command::Config(change)).await
+    }
+
+    pub(super) async fn get_scheduling(
+        &self,
+        caller: &ApiCaller,
+        _: v1::GetSchedulingRequest,
+    ) -> Result<v1::GetSchedulingResponse, Refusal> {
+        let view = self.view(caller, None).await?;
+        let state = &view.state;
+        let sharing = &view.state.sharing;
+        let topology_level = |label: &str| {
+            let label_values = || state.nodes.iter().filter_map(|(_, node)| label_of(node, label));
+            let domains = label_values().collect::<BTreeSet<_>>().len() as u32;
+            v1::TopologyLevel { label: label.into(), domains, nodes: label_values().count() as u32 }
+        };
+        let workspace_keys = state.workspaces.iter().map(|(id, _)| (id, None));
+        let account_keys = sharing.accounts.iter().map(|(key, _)| *key);
+        let mut user_keys = account_keys
+            .filter(|(workspace, user)| user.is_some() && view.can_see_workspace(*workspace));
+        let mut keys: BTreeSet<AccountKey> = user_keys.by_ref().take(SHARE_USERS_MAX).collect();
+        keys.extend(workspace_keys.filter(|(workspace, _)| view.can_see_workspace(*workspace)));
+        Ok(v1::GetSchedulingResponse {
+            half_life_ms: sharing.settings.half_life_ms,
+            topology: sharing
+                .settings
+                .topology_labels
+                .iter()
+                .map(|label| topology_level(label))
+                .collect(),
+            shares: keys.into_iter().map(|key| fair_share_message(&view, key)).collect(),
+            reservations: sharing
+                .reservations
+                .iter()
+                .map(|(_, record)| reservation_message(&view, record))
+                .collect(),
+            warnings: if view.has_cluster_role(Role::Viewer) {
+                entitlement_warnings(state)
+            } else {
+                Vec::new()
+            },
+            more: user_keys.next().is_some(),
+        })
+    }
+
+    pub(super) async fn configure_scheduler(
+        &self,
+        caller: &ApiCaller,
+        request: v1::SetSchedulerRequest,
+    ) -> Result<v1::Changed, Refusal> {
+        let mut settings = self.view(caller, None).await?.state.sharing.settings.clone();
+        settings.half_life_ms = request.half_life_ms.unwrap_or(settings.half_life_ms);
+        if request.set_topology {
+            settings.topology_labels =
+                request.topology.iter().map(|label| label.trim().into()).collect();
+            for level in &settings.topology_labels {
+                level.parse::<LabelKey>().map_err(|rule| {
+                    let problem =
+                        format!("\"{level:.80}\" is not a label key such as rack: {rule}");
+                    Refusal::invalid("topology", &problem)
+                })?;
+            }
+            if settings.topology_labels.iter().collect::<BTreeSet<_>>().len()
+                < settings.topology_labels.len()
+            {
+                return Err(Refusal::invalid(
+                    "topology",
+                    "a label is listed twice; list each once",
+                ));
+            }
+        }
+        let command = Command::Sharing(SharingCommand::Configure(settings));
+        self.write_and_acknowledge(caller, &request.request_id, command).await
+    }
+
+    /// Updates a workspace's fair-share weight and guaranteed resources.
+    pub(super) async fn set_fair_share(
+        &self,
+        caller: &ApiCaller,
+        request: v1::SetShareRequest,
+    ) -> Result<v1::Changed, Refusal> {
+        let view = self.view(caller, None).await?;
+        let workspace = view.workspace(&request.workspace)?;
+        let current = view.state.sharing.entitlement(workspace);
+        let entitlement = Entitlement {
+            weight: request.weight.unwrap_or(current.weight),
+            gpu_parts: request.guaranteed_gpu_parts.unwrap_or(current.gpu_parts),
+            cpu_milli: request.guaranteed_cpu_milli.unwrap_or(current.cpu_milli),
+        };
+        let command = Command::Sharing(SharingCommand::SetEntitlement(workspace, entitlement));
+        self.write_and_acknowledge(caller, &request.request_id, command).await
+    }
+
+    pub(super) async fn create_reservation(
+        &self,
+        caller: &ApiCaller,
+        request: v1::CreateReservationRequest,
+    ) -> Result<v1::Changed, Refusal> {
+        let view = self.view(caller, None).await?;
+        let parse_label = |text: &String| {
+            let parts = text.split_once('=').filter(|_| text.len() <= 2 * LABEL_BYTES_MAX);
+            let malformed =
+                || Refusal::invalid("labels", &format!("\"{text:.80}\" is no KEY=VALUE"));
+            parts.map(|(key, value)| (key.trim().into(), value.trim().into())).ok_or_else(malformed)
+        };
+        let earliest_start_wall_ms = self.env.wall_ms().saturating_sub(RESERVATION_START_SLACK_MS);
+        // A start of 0 means now.
+        if (1..earliest_start_wall_ms).contains(&request.from_wall_ms) {
+            let start = text::moment(request.from_wall_ms);
+            return Err(Refusal::invalid(
+                "from",
+                &format!("{start} has passed; choose a later time"),
+            ));
+        }
+        let new_reservation = NewReservation {
+            name: request.name.into(),
+            workspace: view.workspace(&request.workspace)?,
+            pool: pool_for_reservation(&view.state, &request.pool)?,
+            labels: request.labels.iter().map(parse_label).collect::<Result<_, _>>()?,
+            node_count: request.nodes,
+            start_wall_ms: request.from_wall_ms,
+            duration_ms: request.for_ms,
+        };
+        let command = Command::Sharing(SharingCommand::Reserve(new_reservation.into()));
+        self.write_and_acknowledge(caller, &request.request_id, command).await
+    }
+
+    pub(super) async fn remove_reservation(
+        &self,
+        caller: &ApiCaller,
+        request: v1::RemoveReservationRequest,
+    ) -> Result<v1::Changed, Refusal> {
+        let command = Command::Sharing(SharingCommand::Unreserve(request.name.into()));
+        self.write_and_acknowledge(caller, &request.request_id, command).await
+    }
+}
+
+/// The pool for a new reservation: the named one, or else the only pool that has nodes.
+fn pool_for_reservation(state: &State, name: &str) -> Result<PoolId, Refusal> {
+    if !name.is_empty() {
+        return Ok(yard_convert::pool_id(state, name)?);
+    }
+    let mut pools = state.pools.iter().filter(|(_, pool)| pool.node_count > 0);
+    match (pools.next(), pools.next()) {
+        (Some((id, _)), None) => Ok(id),
+        (None, _) => Err(Refusal::invalid("nodes", "the cluster has none; add nodes first")),
+        _ => Err(Refusal::invalid("pool", "several pools have nodes; choose one with --pool")),
+    }
+}
+
+/// The fair-share row of a user, or of a whole workspace. Only a workspace has an entitlement.
+fn fair_share_message(view: &View, key @ (workspace, user): AccountKey) -> v1::FairShare {
+    let state = &view.state;
+    let sharing = &view.state.sharing;
+    let account = sharing.account(key);
+    let entitlement = user.is_none().then(|| sharing.entitlement(workspace));
+    let user = user.and_then(|id| state.principals.get(id));
+    let to_milli_gpus = |cost: u64| cost / (GPU_COST / 1_000);
+    v1::FairShare {
+        workspace: state.workspaces[workspace].name.to_string(),
+        user: user.map(|user| user.name.to_string()).unwrap_or_default(),
+        weight: entitlement.map_or(0, |entitlement| entitlement.weight),
+        guaranteed_gpu_parts: entitlement.map_or(0, |entitlement| entitlement.gpu_parts),
+        guaranteed_cpu_milli: entitlement.map_or(0, |entitlement| entitlement.cpu_milli),
+        running_milli: to_milli_gpus(account.running_cost),
+        average_milli: to_milli_gpus(
+            account.average_cost(view.now_ms(), sharing.settings.half_life_ms),
+        ),
+    }
+}
+
+/// A reservation as the caller may see it: without the names of other workspaces or their jobs.
+fn reservation_message(
+    view: &View,
+    Reservation { request, window, nodes }: &Reservation,
+) -> v1::Reservation {
+    let state = &view.state;
+    let nodes = || nodes.iter().filter_map(|id| state.nodes.get(*id));
+    let conflicts = nodes().flat_map(|node| state.reservation_conflicts(*window, node));
+    let jobs = conflicts.map(|id| state.allocations[id].job).filter(|job| view.can_see_job(*job));
+    let name_if_visible = |name: &str| {
+        if view.can_see_workspace(request.workspace) { name.into() } else { String::new() }
+    };
+    v1::Reservation {
+        name: name_if_visible(&request.name),
+        workspace: name_if_visible(&state.workspaces[request.workspace].name),
+        pool: state.pools[request.pool].name.to_string(),
+        from_wall_ms: request.start_wall_ms,
+        until_wall_ms: request.start_wall_ms + request.duration_ms,
+        nodes_requested: request.node_count,
+        nodes: nodes().map(|node| node.name.to_string()).collect(),
+        active: window.starts_at_ms <= view.now_ms(),
+        conflicting_job_ids: jobs.map(|job| job.0).collect::<BTreeSet<_>>().into_iter().collect(),
+    }
+}
+
+/// Warnings about weights and guarantees that cannot take effect.
+fn entitlement_warnings(state: &State) -> Vec<String> {
+    let entitlements = || state.sharing.entitlements.iter().map(|(_, entitlement)| entitlement);
+    let total =
+        |amount: fn(&Entitlement) -> u64| entitlements().map(amount).fold(0, u64::saturating_add);
+    let guaranteed_gpu_parts = total(|entitlement| entitlement.gpu_parts);
+    let guaranteed_cpu_milli = total(|entitlement| entitlement.cpu_milli);
+    let no_queue_has = |has_option: fn(&QueueConfig) -> bool| {
+        !state.queues.iter().any(|(_, queue)| has_option(&queue.settings))
+    };
+    let cluster_gpus: u64 =
+        state.nodes.iter().map(|(_, node)| node.grantable_devices().count() as u64).sum();
+    let cluster_cpu_milli: u64 =
+        state.nodes.iter().map(|(_, node)| node.inventory.amounts.cpu_milli).sum();
+    let checks = [
+        (
+            entitlements().any(|entitlement| entitlement.weight != 1)
+                && no_queue_has(|settings| settings.policy().uses_fair_share),
+            "weights have no effect yet; run yard queue set QUEUE --fair-share true".into(),
+        ),
+        (
+            guaranteed_gpu_parts.max(guaranteed_cpu_milli) > 0
+                && no_queue_has(|settings| settings.policy().may_preempt),
+            "borrowed capacity is not reclaimed yet; run yard queue set QUEUE --preemption true \
+             --preemptible true"
+                .into(),
+        ),
+        (
+            guaranteed_gpu_parts > cluster_gpus * u64::from(GPU_PARTS),
+            format!(
+                "{} GPUs are guaranteed, but the cluster has {cluster_gpus}",
+                text::gpus(guaranteed_gpu_parts)
+            ),
+        ),
+        (
+            guaranteed_cpu_milli > cluster_cpu_milli,
+            format!(
+                "{} CPUs are guaranteed, but the cluster has {}",
+                text::cpus(guaranteed_cpu_milli),
+                text::cpus(cluster_cpu_milli)
+            ),
+        ),
+    ];
+    checks.into_iter().filter_map(|(applies, text)| applies.then_some(text)).collect()
+}

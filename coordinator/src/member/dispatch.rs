@@ -1,0 +1,257 @@
+//! Dispatches applied log entries to the lease grantor, to watches, to the attempt history, and to
+//! the control streams of agents.
+//!
+//! A single Tokio task does this, so that all consumers get the entries in the same order. If it
+//! falls too far behind, it reloads them from the current state.
+
+use super::Member;
+use super::recent_events::EntryEvents;
+use crate::proposer::{Subscription, SubscriptionError};
+use crate::raft::{AppliedEntry, Update};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use tokio_util::sync::CancellationToken;
+use yard_common::id::{MachineId, NodeId};
+use yard_core::command::{ClusterCommand, Command, JobCommand, NodeCommand, Object, Reply, Stamp};
+use yard_core::event::{Applied, Event};
+use yard_core::state::State;
+
+/// Dispatches entries until `stop` is cancelled or Raft has stopped.
+pub(crate) async fn run(member: Arc<Member>, mut updates: Subscription, stop: CancellationToken) {
+    loop {
+        let update = tokio::select! {
+            () = stop.cancelled() => return,
+            update = updates.next() => update,
+        };
+        match update {
+            Ok(Update::Entry(entry)) => dispatch_entry(&member, &entry),
+            Ok(Update::Replaced(_)) => reload_from_state(&member),
+            Err(SubscriptionError::Lagged(missed)) => {
+                tracing::warn!(missed, "missed applied log entries; reloading the state");
+                reload_from_state(&member);
+            }
+            Err(SubscriptionError::Stopped) => return,
+        }
+    }
+}
+
+/// Rebuilds all consumers from the current state, after log entries were missed.
+fn reload_from_state(member: &Member) {
+    let (index, state) = member.raft.state();
+    member.leases.update_from_state(&state, state.nodes.iter().map(|(id, _)| id));
+    member.attempts.resync_with_state(&state);
+    member.recent_events.reset(index);
+    member.sessions.file_servers.recompute(&state);
+    member.sessions.wake_all();
+    member.autoscaler_wakeup.notify_one();
+    member.sampler_wakeup.notify_one();
+}
+
+/// Records the nodes and the network of each new allocation in the attempt history, and marks the
+/// allocations whose results are saved before their exit is reported.
+fn record_new_allocations(member: &Member, entry: &AppliedEntry) {
+    let mut state = None;
+    for event in entry.outcomes.iter().flat_map(|(_, _, applied)| &applied.events) {
+        let Event::Granted { allocation, job, .. } = event else { continue };
+        let state: &State = state.get_or_insert_with(|| member.raft.state().1);
+        if state.jobs.get(*job).is_some_and(|job| job.compiled.saves_results()) {
+            member.attempts.mark_saves_files(*allocation);
+        }
+        member.attempts.record_node_names(*allocation, state);
+        member.attempts.record_network(*allocation, state);
+    }
+}
+
+fn dispatch_entry(member: &Member, entry: &AppliedEntry) {
+    let mut effects = EntryEffects::default();
+    let mut entry_events =
+        EntryEvents { index: entry.index, stamp: Stamp::default(), events: Vec::new() };
+    for (envelope, command, applied) in &entry.outcomes {
+        entry_events.stamp = envelope.stamp;
+        entry_events
+            .events
+            .extend(applied.events.iter().filter(|event| is_for_watches(event)).cloned());
+        member.attempts.record_applied(envelope, command, applied);
+        effects.add_command(command, applied);
+        if let Command::Job(job_command) = command
+            && let JobCommand::Submit(new_job) | JobCommand::Replace { replacement: new_job, .. } =
+                job_command
+            && new_job.compiled.search.is_some()
+        {
+            member.sampler_wakeup.notify_one();
+        }
+        if matches!(command, Command::Provision(_)) {
+            member.autoscaler_wakeup.notify_one();
+        }
+    }
+    record_new_allocations(member, entry);
+    if effects.affects_leases() {
+        // The current state may be newer than the entry. That is safe: everything applied is
+        // committed.
+        let (_, state) = member.raft.state();
+        if effects.affects_all_leases {
+            member.leases.update_from_state(&state, state.nodes.iter().map(|(id, _)| id))
+        } else {
+            member.leases.update_from_state(&state, effects.changed_leases.iter().copied())
+        }
+        // Drop the held lease of each removed node. Managed pools remove nodes all the time, so
+        // these records would accumulate.
+        let removed_nodes =
+            effects.changed_leases.iter().filter(|node| state.nodes.get(**node).is_none());
+        removed_nodes.for_each(|node| member.sessions.set_held_lease(*node, None, 0));
+    }
+    member.recent_events.push(entry_events);
+    if effects.removes_jobs {
+        member.job_removed.notify_one();
+    }
+    if effects.affects_exports || effects.affects_node_addresses {
+        let (_, state) = member.raft.state();
+        let file_servers = if effects.affects_exports {
+            member.sessions.file_servers.recompute(&state)
+        } else {
+            member.sessions.file_servers.on_address_change()
+        };
+        effects.nodes_to_wake.extend(file_servers);
+    }
+    if !effects.changed_machines.is_empty() {
+        let (_, state) = member.raft.state();
+        effects
+            .nodes_to_wake
+            .extend(effects.changed_machines.iter().filter_map(|id| state.machines.get(id)?.node));
+    }
+    if effects.wakes_all_nodes {
+        member.sessions.wake_all()
+    } else {
+        effects.nodes_to_wake.iter().for_each(|node| member.sessions.wake(*node))
+    }
+}
+
+/// Whether watches receive the event. A desired set concerns only its node, and a lost assignment
+/// is reported when its attempt finishes.
+fn is_for_watches(event: &Event) -> bool {
+    !matches!(
+        event,
+        Event::DesiredSetChanged { .. } | Event::AssignmentsLost { .. } | Event::Spares { .. }
+    )
+}
+
+/// The consumers that a log entry affects.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct EntryEffects {
+    /// Nodes whose lease may have changed.
+    changed_leases: BTreeSet<NodeId>,
+    /// Whether the membership, or the leases of all nodes, may have changed.
+    affects_all_leases: bool,
+    /// Nodes whose control stream may have a message to send.
+    nodes_to_wake: BTreeSet<NodeId>,
+    /// Machines whose agent may have to evacuate.
+    changed_machines: BTreeSet<MachineId>,
+    /// Whether every control stream may have a message to send, for example after a change of the
+    /// coordinators, the arbiter set or a pool, or after a certificate was revoked.
+    wakes_all_nodes: bool,
+    /// Whether a job was removed from the state.
+    removes_jobs: bool,
+    /// Whether the exports of file servers may have changed, because volumes or the set of nodes
+    /// did.
+    affects_exports: bool,
+    /// Whether the address of a node may have changed.
+    affects_node_addresses: bool,
+}
+
+impl EntryEffects {
+    fn affects_leases(&self) -> bool {
+        self.affects_all_leases || !self.changed_leases.is_empty()
+    }
+
+    fn add_command(&mut self, command: &Command, applied: &Applied) {
+        if let Ok(reply) = &applied.reply {
+            match command {
+                Command::Cluster(
+                    ClusterCommand::SetVoters { .. } | ClusterCommand::Restored { .. },
+                ) => {
+                    self.affects_all_leases = true;
+                }
+                Command::Cluster(ClusterCommand::RotateArbiters { .. }) => {
+                    self.wakes_all_nodes = true
+                }
+                Command::Node(command) => {
+                    self.changed_leases.extend(node_of(command, reply));
+                    self.affects_exports |=
+                        matches!(command, NodeCommand::Join { .. } | NodeCommand::Remove(_));
+                    self.affects_node_addresses |=
+                        matches!(command, NodeCommand::UpdateInventory { .. });
+                }
+                // The node of a machine that was stopped or deleted is lost or removed.
+                Command::Provision(_) => {
+                    for event in &applied.events {
+                        if let Event::Node { node, .. } = event {
+                            self.changed_leases.insert(*node);
+                            self.affects_exports = true;
+                        }
+                    }
+                }
+                Command::Cluster(_)
+                | Command::Access(_)
+                | Command::Config(_)
+                | Command::Job(_)
+                | Command::Plan(_)
+                | Command::Portal(_)
+                | Command::Sharing(_)
+                | Command::Report(_) => {}
+            }
+        }
+        for event in &applied.events {
+            match event {
+                Event::DesiredSetChanged { node, .. } | Event::Node { node, .. } => {
+                    self.nodes_to_wake.insert(*node);
+                }
+                // Machines of a pool may have a setup to do.
+                Event::Changed(Object::Cluster | Object::ConfigEntry | Object::Pool(_)) => {
+                    self.wakes_all_nodes = true;
+                }
+                Event::Changed(Object::Volume(_)) => self.affects_exports = true,
+                Event::Changed(Object::Machine(id)) => drop(self.changed_machines.insert(*id)),
+                Event::JobEvicted(_) => self.removes_jobs = true,
+                Event::Changed(_)
+                | Event::Job { .. }
+                | Event::Tasks { .. }
+                | Event::Granted { .. }
+                | Event::AttemptEnded { .. }
+                | Event::AllocationReleased(_)
+                | Event::Checkpoint { .. }
+                | Event::StallChanged { .. }
+                | Event::AssignmentsLost { .. }
+                | Event::Spares { .. }
+                | Event::Budget(_) => {}
+            }
+        }
+    }
+}
+
+/// The node that a command concerns.
+fn node_of(command: &NodeCommand, reply: &Reply) -> Option<NodeId> {
+    match command {
+        NodeCommand::Join { .. } => match reply {
+            Reply::Node { node, .. } => Some(*node),
+            _ => None,
+        },
+        NodeCommand::UpdateInventory { node, .. }
+        | NodeCommand::Suspect { node, .. }
+        | NodeCommand::ReachableAgain { node, .. }
+        | NodeCommand::Maintenance { node, .. }
+        | NodeCommand::ShuttingDown { node, .. }
+        | NodeCommand::SetNotice { node, .. }
+        | NodeCommand::Drain { node, .. }
+        | NodeCommand::AgentBack(node)
+        | NodeCommand::DrainGpu { node, .. }
+        | NodeCommand::UndrainGpu { node, .. }
+        | NodeCommand::RequestHealthCheck(node)
+        | NodeCommand::Undrain(node)
+        | NodeCommand::ConfirmDead(node)
+        | NodeCommand::Remove(node) => Some(*node),
+        NodeCommand::Lost(lost) => Some(lost.node),
+        NodeCommand::LiftLeasePromises(lift) => Some(lift.node),
+        // This command changes a job, not a node.
+        NodeCommand::PinImage { .. } => None,
+    }
+}

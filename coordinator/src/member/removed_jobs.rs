@@ -1,0 +1,141 @@
+//! Deletes the output copies and log replicas of jobs that were removed.
+//!
+//! **Invariant.** A job that is absent because a restore has lost it was not removed. Its copies
+//! may be the only ones, so they stay until they expire.
+
+use super::Member;
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use yard_common::id::JobId;
+use yard_common::limits::CONFIG_FILE_BYTES_MAX;
+use yard_coordinator_files::backup::format_job_list;
+use yard_runtime::files::{self, FileError};
+
+/// How often all copies are scanned, even if no job was removed.
+const SCAN_INTERVAL_MAX: Duration = Duration::from_secs(10 * 60);
+/// The shortest time between two scans: a busy cluster removes jobs continuously.
+const SCAN_INTERVAL_MIN: Duration = Duration::from_secs(5);
+/// The file in the data directory that holds [`LostJobs`]: one line `FIRST END` per range.
+const LOST_JOBS_FILE: &str = "lost-jobs";
+
+/// The job ids that restores have skipped. Jobs that were newer than the backup had such ids.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct LostJobs(Vec<Range<JobId>>);
+
+impl LostJobs {
+    /// Reads the ranges from a data directory. There are none unless a restore created the
+    /// directory.
+    pub(crate) fn read(data_dir: &Path) -> LostJobs {
+        let text = files::read_text(&data_dir.join(LOST_JOBS_FILE), CONFIG_FILE_BYTES_MAX)
+            .unwrap_or_default();
+        let parse_range = |line: &str| {
+            let (first, end) = line.split_once(' ')?;
+            Some(JobId(first.parse().ok()?)..JobId(end.parse().ok()?))
+        };
+        LostJobs(text.lines().filter_map(parse_range).collect())
+    }
+
+    /// The ranges after a restore that skips `skipped_ids`, including those of the earlier restores
+    /// that created its `sources` (data directories).
+    pub(crate) fn after_restore<'a>(
+        skipped_ids: Range<JobId>,
+        sources: impl Iterator<Item = &'a PathBuf>,
+    ) -> Self {
+        let mut ranges: Vec<_> = sources.flat_map(|data_dir| LostJobs::read(data_dir).0).collect();
+        // Drop the ranges that reach beyond this one: new jobs will get those ids.
+        ranges.retain(|range| range.end <= skipped_ids.end);
+        ranges.push(skipped_ids);
+        ranges.sort_by_key(|range| (range.start, range.end));
+        ranges.dedup();
+        LostJobs(ranges)
+    }
+
+    /// Writes the ranges durably to a data directory.
+    pub(crate) fn write(&self, data_dir: &Path) -> Result<(), FileError> {
+        let lines = self.0.iter().map(|range| format!("{} {}\n", range.start.0, range.end.0));
+        let text: String = lines.collect();
+        files::write_durably(&data_dir.join(LOST_JOBS_FILE), text.as_bytes(), files::PRIVATE_MODE)
+    }
+
+    pub(crate) fn contains(&self, job: JobId) -> bool {
+        self.0.iter().any(|range| range.contains(&job))
+    }
+}
+
+/// Deletes the copies of removed jobs until `stop` is cancelled.
+pub(crate) async fn run(member: Arc<Member>, data_dir: PathBuf, stop: CancellationToken) {
+    let lost_jobs = Arc::new(LostJobs::read(&data_dir));
+    let scan_loop = async {
+        // Before it has caught up, this coordinator does not know which jobs exist.
+        if member.catch_up.subscribe().wait_for(|is_caught_up| *is_caught_up).await.is_err() {
+            return;
+        }
+        let mut reported_jobs = BTreeSet::new();
+        loop {
+            let retained_jobs = delete_copies_of_removed_jobs(&member, &lost_jobs).await;
+            if !retained_jobs.is_subset(&reported_jobs) {
+                tracing::warn!(
+                    "keeping the copies of {} until they expire: the jobs are newer than the \
+                     restored backup; read the copies with `yard coordinator extract {}`",
+                    format_job_list(&retained_jobs),
+                    data_dir.display()
+                );
+                reported_jobs = retained_jobs;
+            }
+            sleep(SCAN_INTERVAL_MIN).await;
+            // If a job was removed during the scan, its stored notification ends this wait
+            // immediately.
+            let _ = timeout(SCAN_INTERVAL_MAX, member.job_removed.notified()).await;
+        }
+    };
+    tokio::select! {
+        () = stop.cancelled() => {}
+        () = scan_loop => {}
+    }
+}
+
+/// Deletes the copies of removed jobs. Returns the lost jobs whose copies were retained.
+async fn delete_copies_of_removed_jobs(
+    member: &Member,
+    lost_jobs: &Arc<LostJobs>,
+) -> BTreeSet<JobId> {
+    let (_, state) = member.raft.state();
+    let retained_jobs = Arc::new(Mutex::new(BTreeSet::new()));
+    let lost_jobs = Arc::clone(lost_jobs);
+    let shared_retained_jobs = Arc::clone(&retained_jobs);
+    let is_removed = move |job: JobId| {
+        let is_absent = job < state.jobs.next_id() && !state.jobs.contains(job);
+        if is_absent && lost_jobs.contains(job) {
+            shared_retained_jobs.lock().unwrap_or_else(PoisonError::into_inner).insert(job);
+            return false;
+        }
+        is_absent
+    };
+    member.log_replicas.remove_forgotten(is_removed.clone()).await;
+    if let Err(error) = member.outputs.remove_forgotten(is_removed).await {
+        tracing::debug!(%error, "cannot scan output replicas");
+    }
+    std::mem::take(&mut *retained_jobs.lock().unwrap_or_else(PoisonError::into_inner))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_second_restore_remembers_the_jobs_that_the_first_one_lost() {
+        let first_dir = tempfile::tempdir().unwrap();
+        assert_eq!(LostJobs::read(first_dir.path()), LostJobs::default());
+        LostJobs::after_restore(JobId(5)..JobId(100), [].iter()).write(first_dir.path()).unwrap();
+        let sources = [first_dir.path().to_path_buf()];
+        let after_second_restore = LostJobs::after_restore(JobId(110)..JobId(200), sources.iter());
+        let is_lost =
+            [4, 5, 99, 100, 110, 200].map(|job| after_second_restore.contains(JobId(job)));
+        assert_eq!(is_lost, [false, true, true, false, true, false]);
+    }
+}

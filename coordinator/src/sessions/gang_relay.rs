@@ -1,0 +1,100 @@
+//! Relays the link between two shims of a gang whose agents cannot reach each other directly.
+//!
+//! **Invariant.** A link is relayed only if, according to the state, both nodes have assignments in
+//! the allocation that the call names. So the called agent can trust the coordinator's request.
+
+use super::relay::RelayError;
+use super::{AgentRequestError, ResponseStream, call_agent_streaming};
+use crate::member::Member;
+use futures_util::{StreamExt, stream};
+use thiserror::Error;
+use tonic::{Status, Streaming};
+use yard_common::id::NodeId;
+use yard_convert::LinkCall;
+use yard_core::state::State;
+use yard_proto::internal::agent_data::What;
+use yard_proto::internal::{DataErrorKind, GangWant, MemberData, RelayPiece, member_data};
+
+/// Why a link between two shims cannot be relayed.
+#[derive(Debug, Error)]
+pub(crate) enum GangRelayError {
+    /// The two nodes do not share the allocation.
+    #[error("these nodes are not in the same gang, or its attempt has finished")]
+    NotInGang,
+    /// The limit on relayed connections is reached.
+    #[error(transparent)]
+    Relay(#[from] RelayError),
+    /// This coordinator cannot reach the other agent either.
+    #[error(transparent)]
+    Agent(#[from] AgentRequestError),
+    /// The other node does not run the shim, or not yet.
+    #[error("the other node: {0}")]
+    NoShim(String),
+    /// The other agent refused the link, or its stream failed.
+    #[error("the other node: {0}")]
+    Refused(String),
+}
+
+/// Whether `node` has the assignment that the call comes from, and the called node has one in the
+/// same allocation.
+fn is_within_gang(state: &State, node: NodeId, call: &LinkCall) -> bool {
+    state.allocations.get(call.assignment.allocation).is_some_and(|allocation| {
+        let caller_assignment = allocation.assignments.get(call.node_rank as usize);
+        let called_assignment = allocation.assignment_index(call.node, call.assignment.group);
+        caller_assignment.is_some_and(|assignment| assignment.node == node)
+            && called_assignment.is_some()
+    })
+}
+
+/// Connects a shim on `node` with a shim on the called node, until either side closes.
+pub(crate) async fn relay_gang_link(
+    member: &Member,
+    node: NodeId,
+    call: &LinkCall,
+    inbound: Streaming<RelayPiece>,
+) -> Result<ResponseStream<RelayPiece>, GangRelayError> {
+    let is_allowed = {
+        let (_, state) = member.raft.state();
+        is_within_gang(&state, node, call)
+    };
+    if !is_allowed {
+        return Err(GangRelayError::NotInGang);
+    }
+    let permit = member.relays.try_acquire(node).ok_or(RelayError::TooMany)?;
+    let gang_request = GangWant {
+        allocation_id: call.assignment.allocation.0,
+        group: call.assignment.group.into(),
+        node_rank: call.node_rank,
+    };
+    let to_request_body = |piece: RelayPiece| member_data::What::GangPiece(piece.data);
+    let follow_up = inbound
+        .map(move |piece| piece.map(|piece| MemberData { what: Some(to_request_body(piece)) }));
+    let request = member_data::What::Gang(gang_request);
+    let mut answer =
+        call_agent_streaming(member, call.node, None, request, Box::pin(follow_up)).await?;
+    // The first piece is empty, and confirms that the shim exists.
+    match answer.next().await {
+        Ok(Some(What::GangPiece(_))) => {}
+        Ok(Some(What::Error(error))) => {
+            let is_missing = error.kind() == DataErrorKind::NotFound;
+            let to_error =
+                if is_missing { GangRelayError::NoShim } else { GangRelayError::Refused };
+            return Err(to_error(error.message));
+        }
+        Ok(_) => {
+            return Err(GangRelayError::Refused(
+                "its agent does not support gang links; upgrade it".into(),
+            ));
+        }
+        Err(status) => return Err(GangRelayError::Refused(status.message().into())),
+    }
+    Ok(Box::pin(stream::unfold((answer, permit), |(mut answer, permit)| async {
+        match answer.next().await {
+            Ok(Some(What::GangPiece(data))) => {
+                Some((Ok::<_, Status>(RelayPiece { data }), (answer, permit)))
+            }
+            // The link has closed or failed. In both cases the calling agent reconnects.
+            Ok(_) | Err(_) => None,
+        }
+    })))
+}

@@ -1,0 +1,333 @@
+//! The resource constraints of an explanation: requested and free resources, the jobs that use or
+//! reserve them, and the changes that would let the task start.
+
+use super::what_if;
+use super::{
+    Constraint, DryRun, DryRunResult, GroupNodeCounts, LISTED_NODES_MAX, OccupyingJob,
+    SuggestedChange,
+};
+use crate::gpus::NodeAvailability;
+use crate::round::WaitReason;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use yard_common::Amounts;
+use yard_common::gpu::{GPU_PARTS, GpuCount};
+use yard_common::id::{JobId, NodeId, PoolId};
+use yard_common::state::NodeState;
+use yard_core::fit::{self, Demand, FreeResources, Unfit};
+use yard_core::job::{CompiledJob, Group, TaskShape};
+use yard_core::state::Node;
+
+const MINUTE_MS: u64 = 60_000;
+/// The time that a suggested time limit leaves for the user to apply it.
+const USER_REACTION_MS: u64 = 30_000;
+/// The maximum length of a list of jobs or reservations. Users would not read more.
+pub(super) const LISTED_JOBS_MAX: usize = 8;
+
+impl DryRun<'_> {
+    fn shape(&self) -> &TaskShape {
+        self.view.shapes.get(self.job().request_shape)
+    }
+
+    fn queue_pools(&self) -> &[PoolId] {
+        &self.view.queues[self.job().queue].settings.pools
+    }
+
+    fn demand<'g>(&self, group: &'g Group, pool: PoolId) -> Demand<'g> {
+        Demand::for_group(self.shape(), group, &self.view.pools[pool])
+    }
+
+    /// Checks that a node could run an assignment of a group if it were empty.
+    fn check_fits_when_empty(&self, group: &Group, node: &Node) -> Result<(), Unfit> {
+        self.view.check_node_allowed(self.shape(), self.queue_pools(), node)?;
+        fit::check_fits_when_empty(&self.demand(group, node.pool), None, node)
+    }
+
+    /// Checks that an assignment of a group fits on a node now, ignoring holds. `free` is the
+    /// node's free resources after the round.
+    fn check_fits_now(
+        &self,
+        group: &Group,
+        node: &Node,
+        free: &FreeResources,
+    ) -> Result<(), Unfit> {
+        self.check_fits_when_empty(group, node)?;
+        let lacking_nodes = self.view.nodes_lacking_paths(self.job());
+        if lacking_nodes.iter().any(|(id, _)| self.view.nodes[*id].name == node.name) {
+            return Err(Unfit::Lacks);
+        }
+        fit::check_accepts_work(node, self.now_ms, self.job().compiled.time_limit_ms)?;
+        let demand = self.demand(group, node.pool);
+        // A node without free GPUs often has no CPUs or memory for `auto` amounts either. Check the
+        // GPUs first, since those are what the user requested.
+        let gpu_parts: u64 = free.gpu_parts.iter().copied().map(u64::from).sum();
+        if !demand.is_exclusive && gpu_parts < demand.gpus.parts() {
+            return Err(Unfit::Gpus);
+        }
+        free.remaining_after(&demand.amounts_on(node), demand.is_exclusive)?;
+        let availability = NodeAvailability { node, available: Some(free) };
+        let models = node.grantable_devices().map(|(_, device)| device.model.as_str());
+        let models: BTreeSet<&str> = models.collect();
+        let fits = availability
+            .choose_gpus(&demand, None)
+            .is_some_and(|_| group.gpus.count == GpuCount::None)
+            || models.iter().any(|model| availability.choose_gpus(&demand, Some(model)).is_some());
+        if fits { Ok(()) } else { Err(Unfit::Gpus) }
+    }
+
+    /// The nodes that some group could use if they were empty.
+    fn eligible_nodes(&self) -> impl Iterator<Item = (NodeId, &Node)> {
+        let groups = &self.shape().groups;
+        let is_eligible = |node: &Node| {
+            groups.iter().any(|group| self.check_fits_when_empty(group, node).is_ok())
+        };
+        self.view.nodes.iter().filter(move |(_, node)| is_eligible(node))
+    }
+
+    /// The request and the node counts of each group.
+    pub(super) fn group_node_counts(&self, result: &DryRunResult) -> Vec<GroupNodeCounts> {
+        let count_group = |(group_index, group): (usize, &Group)| {
+            let pools = self.view.pools.iter().map(|(pool_id, _)| pool_id);
+            let mut allowed_pools = pools.filter(|pool| {
+                self.shape().pool.is_none_or(|required_pool| required_pool == *pool)
+                    && (self.queue_pools().is_empty() || self.queue_pools().contains(pool))
+            });
+            let amounts =
+                allowed_pools.next().map_or(Amounts::ZERO, |pool| self.demand(group, pool).amounts);
+            let mut counts = GroupNodeCounts {
+                name: group.name.clone(),
+                nodes_needed: result
+                    .shortage
+                    .as_ref()
+                    .map_or(group.nodes_min, |shortage| shortage.needed_counts[group_index]),
+                amounts,
+                gpus: group.gpus.count,
+                nodes_total: 0,
+                nodes_capable: 0,
+                nodes_free: 0,
+                unfit_counts: BTreeMap::new(),
+                most_free: None,
+                most_free_gpus: 0,
+                nodes_free_in_one_domain: None,
+                nodes_with_gpus: 0,
+            };
+            let mut free_by_domain: BTreeMap<&str, u32> = BTreeMap::new();
+            for (node_id, node) in self.view.nodes.iter() {
+                if node.state == NodeState::Removed {
+                    continue;
+                }
+                let free = result
+                    .free_by_node
+                    .get(&node_id)
+                    .cloned()
+                    .unwrap_or_else(|| FreeResources::current(node));
+                let free_before = counts.nodes_free;
+                let is_withheld = result.held_nodes.contains_key(&node_id)
+                    || self.view.blocking_reservation(self.job(), node_id, self.now_ms).is_some();
+                self.count_node(&mut counts, group, node, &free, is_withheld);
+                let within = self.shape().selector.required_topology_level.as_ref();
+                if let Some(domain) = within.and_then(|level| fit::label_of(node, level)) {
+                    *free_by_domain.entry(domain).or_default() += counts.nodes_free - free_before;
+                    counts.nodes_free_in_one_domain = free_by_domain.values().copied().max();
+                }
+            }
+            counts
+        };
+        self.shape().groups.iter().enumerate().map(count_group).collect()
+    }
+
+    /// Adds a node to `counts`. `is_withheld` says whether it is held or reserved for another job.
+    fn count_node(
+        &self,
+        counts: &mut GroupNodeCounts,
+        group: &Group,
+        node: &Node,
+        free: &FreeResources,
+        is_withheld: bool,
+    ) {
+        counts.nodes_total += 1;
+        counts.nodes_with_gpus += u32::from(!node.inventory.devices.is_empty());
+        let fit_result = self.check_fits_now(group, node, free);
+        match fit_result {
+            Ok(()) => counts.nodes_free += u32::from(!is_withheld),
+            Err(unfit) => *counts.unfit_counts.entry(unfit).or_default() += 1,
+        }
+        let could_ever_fit = !fit_result.is_err_and(Unfit::is_permanent);
+        // For `most_free`, nodes that are too small count only until a capable node is found.
+        if !could_ever_fit
+            && (counts.nodes_capable > 0 || !fit_result.is_err_and(Unfit::is_too_small))
+        {
+            return;
+        }
+        if could_ever_fit && counts.nodes_capable == 0 {
+            counts.most_free = None;
+            counts.most_free_gpus = 0;
+        }
+        counts.nodes_capable += u32::from(could_ever_fit);
+        let most_free = counts.most_free.unwrap_or(Amounts::ZERO);
+        counts.most_free = Some(Amounts {
+            cpu_milli: most_free.cpu_milli.max(free.amounts.cpu_milli),
+            memory_bytes: most_free.memory_bytes.max(free.amounts.memory_bytes),
+            disk_bytes: most_free.disk_bytes.max(free.amounts.disk_bytes),
+        });
+        let free_gpus = node.grantable_devices().filter(|(device_index, device)| {
+            group.gpus.accepts(device) && free.gpu_parts[*device_index] == GPU_PARTS
+        });
+        counts.most_free_gpus = counts.most_free_gpus.max(free_gpus.count() as u32);
+    }
+
+    /// The jobs that use resources of the nodes that the task could use.
+    pub(super) fn occupying_jobs(&self, result: &DryRunResult) -> Vec<OccupyingJob> {
+        let eligible_nodes: BTreeSet<NodeId> =
+            self.eligible_nodes().map(|(node_id, _)| node_id).collect();
+        let mut used_gpu_parts: BTreeMap<(JobId, NodeId), u64> = BTreeMap::new();
+        for node_id in &eligible_nodes {
+            for (allocation_id, ()) in self.view.nodes[*node_id].allocations.iter() {
+                let allocation = &self.view.allocations[*allocation_id];
+                let on_node =
+                    allocation.assignments.iter().filter(|assignment| assignment.node == *node_id);
+                let gpu_parts: u64 = on_node.map(|assignment| assignment.gpus.total_parts()).sum();
+                *used_gpu_parts.entry((allocation.job, *node_id)).or_default() += gpu_parts;
+            }
+            for (allocation_id, spare) in self.view.spares_on(*node_id) {
+                let job = self.view.allocations[allocation_id].job;
+                *used_gpu_parts.entry((job, *node_id)).or_default() += spare.gpus.total_parts();
+            }
+        }
+        for placed in
+            result.placed_ahead.iter().filter(|placed| eligible_nodes.contains(&placed.node))
+        {
+            *used_gpu_parts.entry((placed.job, placed.node)).or_default() += placed.gpu_parts;
+        }
+        let mut by_job: BTreeMap<JobId, OccupyingJob> = BTreeMap::new();
+        for ((job, _), gpu_parts) in used_gpu_parts {
+            let occupant =
+                by_job.entry(job).or_insert(OccupyingJob { job, node_count: 0, gpu_parts: 0 });
+            occupant.node_count += 1;
+            occupant.gpu_parts += gpu_parts;
+        }
+        let mut occupants: Vec<_> = by_job.into_values().collect();
+        occupants.sort_by_key(|occupant| {
+            (Reverse((occupant.gpu_parts, occupant.node_count)), occupant.job)
+        });
+        occupants.truncate(LISTED_JOBS_MAX);
+        occupants
+    }
+
+    /// Counts the eligible nodes that are unreachable or have unreaped processes.
+    pub(super) fn in_doubt_constraint(&self) -> Option<Constraint> {
+        let mut unreachable = 0;
+        let mut unreaped = 0;
+        for (_, node) in self.eligible_nodes() {
+            unreachable += u32::from(matches!(node.state, NodeState::Suspect | NodeState::Lost));
+            unreaped += u32::from(!node.leftovers.is_empty());
+        }
+        (unreachable + unreaped > 0).then_some(Constraint::InDoubt { unreachable, unreaped })
+    }
+
+    /// The eligible nodes that are cordoned.
+    pub(super) fn cordon_constraint(&self) -> Option<Constraint> {
+        let cordoned = self.eligible_nodes().filter(|(_, node)| node.is_cordoned);
+        let nodes: Vec<_> = cordoned.map(|(id, _)| id).take(LISTED_NODES_MAX).collect();
+        (!nodes.is_empty()).then_some(Constraint::Cordoned(nodes))
+    }
+
+    /// The changes that would let the task start immediately. Each is verified by a dry run.
+    pub(super) fn suggest_changes(&self, result: &DryRunResult) -> Vec<SuggestedChange> {
+        match &result.wait_reason {
+            Some(WaitReason::QuotaExceeded(excess)) => {
+                let needed_limit = excess.held.saturating_add(excess.requested);
+                let changed_view =
+                    what_if::with_quota(self.view, excess.scope, excess.resource, needed_limit);
+                self.starts_in(&changed_view)
+                    .then_some(SuggestedChange::RaiseQuota {
+                        resource: excess.resource,
+                        limit: needed_limit,
+                    })
+                    .into_iter()
+                    .collect()
+            }
+            // Suggest nothing for a repair, which keeps its task shape, or for a job with spares,
+            // which a smaller gang would lose.
+            Some(
+                WaitReason::NoFreeResources | WaitReason::NoFurtherHolds | WaitReason::NeverFits,
+            ) if result.shortage.is_some() || self.job().compiled.sizing().spares > 0 => Vec::new(),
+            Some(
+                WaitReason::NoFreeResources | WaitReason::NoFurtherHolds | WaitReason::NeverFits,
+            ) => self
+                .suggest_shorter_time_limit(result)
+                .into_iter()
+                .chain(self.suggest_smaller_shapes(result))
+                .collect(),
+            Some(WaitReason::Throttle | WaitReason::QuotaClaimedBy(_)) | None => Vec::new(),
+        }
+    }
+
+    /// The reservations that keep the task off nodes that it could use.
+    pub(super) fn reservation_constraint(&self) -> Option<Constraint> {
+        let mut node_counts: BTreeMap<Box<str>, u32> = BTreeMap::new();
+        for (id, _) in self.eligible_nodes() {
+            if let Some(reservation) = self.view.blocking_reservation(self.job(), id, self.now_ms) {
+                *node_counts.entry(reservation.request.name.clone()).or_default() += 1;
+            }
+        }
+        (!node_counts.is_empty())
+            .then(|| Constraint::Reserved(node_counts.into_iter().take(LISTED_JOBS_MAX).collect()))
+    }
+
+    /// The longest time limit with which the task fits before a hold or a reservation.
+    fn suggest_shorter_time_limit(&self, result: &DryRunResult) -> Option<SuggestedChange> {
+        let overhead_ms = CompiledJob { time_limit_ms: Some(0), ..(*self.job().compiled).clone() }
+            .occupancy_ms()?;
+        let reservation_starts_ms = self
+            .view
+            .sharing
+            .reservations
+            .iter()
+            .map(|(_, reservation)| reservation.window.starts_at_ms);
+        let time_limits_ms =
+            result.hold_start_times_ms.iter().copied().chain(reservation_starts_ms).filter_map(
+                |starts_at_ms| {
+                    let usable_ms =
+                        starts_at_ms.checked_sub(self.now_ms + overhead_ms + USER_REACTION_MS)?;
+                    let whole_minutes = usable_ms / MINUTE_MS;
+                    (whole_minutes > 0).then_some(whole_minutes * MINUTE_MS)
+                },
+            );
+        let time_limits_ms: Vec<u64> =
+            time_limits_ms.collect::<BTreeSet<_>>().into_iter().collect();
+        let fitting_count = time_limits_ms
+            .partition_point(|limit_ms| self.starts_in(&what_if::with_time_limit(self, *limit_ms)));
+        time_limits_ms[..fitting_count].last().copied().map(SuggestedChange::ShorterTimeLimit)
+    }
+
+    /// Suggests a smaller gang, or fewer GPUs per node. Only for jobs with one group.
+    fn suggest_smaller_shapes(&self, result: &DryRunResult) -> Vec<SuggestedChange> {
+        let ([group], [counts]) = (&self.shape().groups[..], &self.group_node_counts(result)[..])
+        else {
+            return Vec::new();
+        };
+        let would_start = |shape: &TaskShape| self.starts_in(&what_if::with_shape(self, shape));
+        let mut suggestions = Vec::new();
+        if counts.nodes_free > 0 && counts.nodes_free < group.nodes_min {
+            let mut smaller_shape = self.shape().clone();
+            smaller_shape.groups[0].nodes_min = counts.nodes_free;
+            smaller_shape.groups[0].nodes_max = counts.nodes_free;
+            suggestions.extend(
+                would_start(&smaller_shape)
+                    .then_some(SuggestedChange::FewerNodes(counts.nodes_free)),
+            );
+        }
+        if let GpuCount::Whole(requested_gpus) = group.gpus.count
+            && let Ok(free_gpus) = u16::try_from(counts.most_free_gpus)
+            && (1..requested_gpus).contains(&free_gpus)
+        {
+            let mut smaller_shape = self.shape().clone();
+            smaller_shape.groups[0].gpus.count = GpuCount::Whole(free_gpus);
+            suggestions.extend(
+                would_start(&smaller_shape).then_some(SuggestedChange::FewerGpus(free_gpus)),
+            );
+        }
+        suggestions
+    }
+}

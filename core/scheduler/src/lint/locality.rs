@@ -1,0 +1,82 @@
+//! Checks that a task does not copy data which is cached on another node, if that node is in use
+//! anyway and the task fits there. Only single-node tasks are checked: for a gang, the choice
+//! depends on its other nodes.
+
+use super::waiting::PlacementDomain;
+use super::{Linter, ViolationKind};
+use crate::limits::LOCALITY_CANDIDATES_MAX;
+use crate::placement_request::FIRST_GROUP;
+use yard_common::gpu::GpuCount;
+use yard_common::id::NodeId;
+use yard_core::command::Placement;
+use yard_core::fit;
+use yard_core::locality::LocalityKey;
+use yard_core::state::{FailuresByNode, Job};
+
+impl Linter<'_> {
+    /// Checks one placement. Must run before the placement's resources are subtracted.
+    pub(super) fn check_locality(&mut self, job: &Job, placement: &Placement) {
+        let shape = self.shape(job);
+        let ([group], [assignment]) = (&shape.groups[..], &placement.assignments[..]) else {
+            return;
+        };
+        let view = self.view;
+        let locality = &self.inputs.locality;
+        let Some(chosen_node) = view.nodes.get(assignment.node) else { return };
+        if locality.is_empty() || group.nodes_max > 1 || shape.is_exclusive {
+            return;
+        }
+        let mut cached_items: Vec<(LocalityKey, u64)> = Vec::new();
+        for key in job.compiled.locality_keys() {
+            let cached_on: Vec<_> = locality.nodes_with(key, NodeId(0)).collect();
+            if cached_on.len() > LOCALITY_CANDIDATES_MAX {
+                // The scheduler examines only a sample of these nodes.
+                return;
+            }
+            cached_items.push((key, cached_on.iter().map(|(_, bytes)| *bytes).max().unwrap_or(0)));
+        }
+        let saved_bytes = |node_id: NodeId| -> u64 {
+            let cached_here =
+                cached_items.iter().filter(|(key, _)| locality.is_cached_on(*key, node_id));
+            cached_here.map(|(_, bytes)| bytes).sum()
+        };
+        let demand = self.demand(shape, FIRST_GROUP, chosen_node.pool);
+        let model = fit::model_of(chosen_node, &assignment.gpus);
+        let topology_domain = shape
+            .selector
+            .required_topology_level
+            .as_ref()
+            .and_then(|level| fit::label_of(chosen_node, level));
+        let domain = PlacementDomain {
+            pool: chosen_node.pool,
+            zone: None,
+            gpu_model: model,
+            topology_domain,
+        };
+        let avoided_nodes: Vec<NodeId> = job
+            .failures
+            .iter()
+            .flat_map(FailuresByNode::records)
+            .map(|failure| failure.node)
+            .collect();
+        let lacking_nodes = view.nodes_lacking_paths(job);
+        let wastes_gpus = |node_id: NodeId| {
+            let is_cpu_only =
+                group.gpus.count == GpuCount::None && chosen_node.grantable_devices().count() == 0;
+            is_cpu_only && view.nodes[node_id].grantable_devices().count() > 0
+        };
+        let is_better = |node_id: &NodeId| {
+            saved_bytes(*node_id) > saved_bytes(assignment.node)
+                && !self.node_usage(*node_id, &view.nodes[*node_id]).free.is_idle
+                && !wastes_gpus(*node_id)
+                && !avoided_nodes.contains(node_id)
+                && !lacking_nodes.iter().any(|(lacking_id, _)| lacking_id == node_id)
+                && self.could_fit(job, &demand, &domain, &view.nodes[*node_id])
+                && self.fits_now(job, &demand, &domain, *node_id)
+        };
+        let better_node = view.nodes.iter().map(|(node_id, _)| node_id).find(is_better);
+        if let Some(better_node) = better_node {
+            self.report(placement.job, ViolationKind::AvoidableCopy(better_node));
+        }
+    }
+}

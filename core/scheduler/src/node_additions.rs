@@ -1,0 +1,114 @@
+//! Additional nodes for running attempts: replacements for used spares, and the growth of elastic
+//! gangs. These attempts get the resources that remain after the turns of all waiting jobs, and get
+//! no holds.
+
+use crate::order::Precedence;
+use crate::placement_request::{PlacementRequest, PoolOption};
+use crate::round::Round;
+use yard_common::id::AllocationId;
+use yard_common::limits::PLAN_PLACEMENTS_MAX;
+use yard_core::command::NodeAddition;
+use yard_core::fit;
+use yard_core::state::{Allocation, QuotaTable};
+
+impl Round<'_> {
+    /// Gives running attempts the additional nodes that they can use, in their jobs' order of
+    /// precedence.
+    pub(crate) fn add_nodes_to_running_attempts(&mut self) {
+        let view = self.view;
+        let requests = view.flexible.iter().filter_map(|(allocation_id, ())| {
+            let allocation = &view.allocations[*allocation_id];
+            let node_count = view.extra_nodes_wanted(allocation, self.now_ms) as usize;
+            let precedence = || Precedence::without_policies(view, allocation.job);
+            (node_count > 0).then(|| (precedence(), *allocation_id, node_count))
+        });
+        let mut requests: Vec<_> = requests.collect();
+        requests.sort_unstable();
+        requests.truncate(PLAN_PLACEMENTS_MAX);
+        requests.into_iter().for_each(|(_, allocation_id, node_count)| {
+            self.add_nodes_to_attempt(allocation_id, node_count)
+        });
+    }
+
+    /// Whether an option has the pool, zone and GPUs of a running attempt. A node that could not
+    /// start together with the attempt's nodes would restart the gang repeatedly and in vain. For
+    /// example, exclusive nodes without GPUs cannot be combined with nodes that have some.
+    pub(crate) fn option_matches_attempt(
+        &self,
+        allocation: &Allocation,
+        option: &PoolOption<'_>,
+    ) -> bool {
+        let group_index = self.view.jobs[allocation.job].compiled.sizing().group_index;
+        let mut assignments = allocation.assignments.iter();
+        let model = assignments.find_map(|assignment| {
+            fit::model_of(self.view.nodes.get(assignment.node)?, &assignment.gpus)
+        });
+        if model.is_some() && model != option.gpu_model.as_deref() {
+            return false;
+        }
+        let mut group_assignments = allocation
+            .assignments
+            .iter()
+            .filter(|assignment| assignment.group_index == group_index);
+        group_assignments
+            .find_map(|assignment| self.cache.node_index.get(assignment.node))
+            .is_some_and(|indexed| {
+                let kind = &self.ledger.kinds[indexed.kind_index];
+                let demand = &option.demands[usize::from(group_index)];
+                option.includes(kind) && kind.has_gpus(demand, option.gpu_model.as_deref())
+            })
+    }
+
+    /// Adds up to `node_count` nodes to an attempt. Nodes on which the job has failed are never
+    /// added, since it can run without them.
+    fn add_nodes_to_attempt(&mut self, allocation_id: AllocationId, node_count: usize) {
+        let view = self.view;
+        let allocation = &self.view.allocations[allocation_id];
+        let job = &view.jobs[allocation.job];
+        let group_index = job.compiled.sizing().group_index;
+        let mut shape = job.compiled.shape.clone();
+        for (index, group) in (0u8..).zip(&mut shape.groups) {
+            group.nodes_min = 0;
+            group.nodes_max = if index == group_index { node_count as u32 } else { 0 };
+        }
+        // The new nodes must be in the topology domain that the attempt already uses.
+        if let Some(level) = shape.selector.required_topology_level.take() {
+            let domain = fit::label_of(&view.nodes[allocation.assignments[0].node], &level);
+            shape.selector.labels.push((level, domain.unwrap_or_default().into()));
+        }
+        let base_request = PlacementRequest::new(view, job, self.now_ms).with_paths_and_failures(
+            view,
+            self.now_ms,
+            job,
+        );
+        let current_nodes = allocation
+            .assignments
+            .iter()
+            .map(|assignment| (assignment.node, assignment.group_index));
+        let excluded_nodes = current_nodes
+            .chain(allocation.spares().iter().map(|spare| (spare.node, group_index)))
+            .collect();
+        let group_order = vec![group_index.into()];
+        let request = PlacementRequest {
+            shape: &shape,
+            excluded_nodes,
+            group_order,
+            quota_task_count: 0,
+            ..base_request
+        };
+        let mut options = request.pool_options(view, &self.ledger.kinds, &QuotaTable::default());
+        options.allowed.retain(|option| self.option_matches_attempt(allocation, option));
+        let Some(mut gang) = self.choose_gang(&request, &mut options) else { return };
+        if gang
+            .assignments
+            .iter()
+            .all(|assignment| view.can_join_gang(allocation, assignment.node, &assignment.gpus))
+            && self.quota_used_or_claimed.can_add(&request.quota_subjects, &gang.quota_usage)
+        {
+            self.allocate(&request, &options.allowed[gang.option_index].demands, &gang);
+            gang.assignments.sort_unstable_by_key(|assignment| assignment.node);
+            self.node_additions
+                .push(NodeAddition { allocation: allocation_id, assignments: gang.assignments });
+        }
+    }
+}

@@ -1,0 +1,149 @@
+//! The order in which a gang tries topology domains: the smallest level first, and within a level
+//! the fullest domain, so that empty domains remain for large gangs.
+
+use crate::candidates::MinimumFree;
+use crate::node_index::FreeKey;
+use crate::placement_request::{PlacementRequest, PoolOption};
+use crate::round::Round;
+use crate::topology::{Domain, kind_bit};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BinaryHeap};
+use yard_common::id::NodeId;
+
+/// A domain with its sort key. The order of the fields is the order of preference.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct RankedDomain<'a> {
+    level_index: usize,
+    free_gpu_parts: u64,
+    free_cpu_milli: u64,
+    name: &'a str,
+    domain_index: usize,
+}
+
+/// The domains that are still to be tried.
+pub(super) struct DomainQueue<'a> {
+    ranked: BinaryHeap<Reverse<RankedDomain<'a>>>,
+    minimum_free: MinimumFree,
+    /// How many nodes the gang's hardest group needs.
+    node_count: usize,
+    /// Whether the gang has other groups, which may use nodes that do not fit the hardest group.
+    has_several_groups: bool,
+}
+
+/// The nodes of a domain, keyed by the rank of their subdomain and their free resources. They are
+/// sorted only as they are read, since a gang may need a few of thousands.
+pub(super) struct DomainNodes(BinaryHeap<Reverse<(usize, FreeKey)>>);
+
+impl DomainNodes {
+    pub(super) fn iter(&self) -> impl Iterator<Item = NodeId> {
+        let mut heap = self.0.clone();
+        std::iter::from_fn(move || heap.pop().map(|Reverse((_, free_key))| free_key.node))
+    }
+}
+
+impl<'a> Round<'a> {
+    /// Ranks the domains that may fit a gang whose hardest group needs `node_count` nodes.
+    pub(super) fn rank_domains(
+        &self,
+        request: &PlacementRequest<'_>,
+        option: &PoolOption<'_>,
+        node_count: usize,
+    ) -> DomainQueue<'a> {
+        let hardest_group = request.hardest_group();
+        let minimum_free = MinimumFree::for_demand(&option.demands[hardest_group]);
+        let kind_mask = self
+            .suitable_kinds(request, option, hardest_group)
+            .fold(0, |mask, kind_index| mask | kind_bit(kind_index));
+        let ranked =
+            self.cache.topology.domains.iter().enumerate().filter_map(|(domain_index, domain)| {
+                let (placed_gpu_parts, placed_cpu_milli) =
+                    self.ledger.placed_by_domain[domain_index];
+                let free_gpu_parts = domain.free_gpu_parts - placed_gpu_parts;
+                let free_cpu_milli = domain.free_cpu_milli.wrapping_sub(placed_cpu_milli);
+                let may_fit = domain.kind_mask & kind_mask != 0
+                    && domain.nodes.len() >= node_count
+                    && free_gpu_parts >= minimum_free.gpu_parts * node_count as u64
+                    && free_cpu_milli >= minimum_free.cpu_milli.saturating_mul(node_count as u64);
+                let level_index = domain.level_index;
+                let name = &*domain.name;
+                may_fit.then_some(Reverse(RankedDomain {
+                    level_index,
+                    free_gpu_parts,
+                    free_cpu_milli,
+                    name,
+                    domain_index,
+                }))
+            });
+        DomainQueue {
+            ranked: ranked.collect(),
+            minimum_free,
+            node_count,
+            has_several_groups: option.demands.len() > 1,
+        }
+    }
+}
+
+impl<'a> DomainQueue<'a> {
+    /// The next domain, with its nodes in an order that spans few **subdomains**: domains of the
+    /// next smaller level. `None` if no domain improves on `current_nodes`, which were chosen
+    /// without regard to topology.
+    pub(super) fn next_domain(
+        &mut self,
+        round: &Round<'a>,
+        current_nodes: &[NodeId],
+    ) -> Option<(&'a Domain, DomainNodes)> {
+        let topology = &round.cache.topology;
+        loop {
+            let Reverse(ranked) = self.ranked.pop()?;
+            let domain = &topology.domains[ranked.domain_index];
+            let is_smallest_level = || {
+                topology
+                    .domains
+                    .iter()
+                    .all(|other| other.level_index >= domain.level_index || other.nodes.is_empty())
+            };
+            if current_nodes.iter().all(|id| domain.nodes.contains(id)) && is_smallest_level() {
+                return None;
+            }
+            let indexed_nodes =
+                domain.nodes.iter().filter_map(|id| round.ledger.kind_and_free_key(*id));
+            let free_keys = indexed_nodes.map(|(_, free_key)| free_key).filter(|free_key| {
+                self.has_several_groups || self.minimum_free.is_met_by(free_key)
+            });
+            let subdomain_of = |id| {
+                topology.domain_indexes_of(id)[..domain.level_index]
+                    .iter()
+                    .rev()
+                    .find_map(|index| *index)
+            };
+            let nodes: Vec<_> =
+                free_keys.map(|free_key| (subdomain_of(free_key.node), free_key)).collect();
+            // Adjacent nodes are mostly in one subdomain, so chunks save map lookups.
+            let chunks = || nodes.chunk_by(|(first, _), (second, _)| first == second);
+            let mut fitting_counts: BTreeMap<Option<usize>, usize> = BTreeMap::new();
+            for chunk in chunks() {
+                let (subdomain, _) = chunk[0];
+                *fitting_counts.entry(subdomain).or_default() += chunk
+                    .iter()
+                    .filter(|(_, free_key)| self.minimum_free.is_met_by(free_key))
+                    .count();
+            }
+            if fitting_counts.values().sum::<usize>() < self.node_count {
+                continue;
+            }
+            let mut subdomains: Vec<_> = fitting_counts.into_iter().collect();
+            subdomains.sort_by_key(|(subdomain, fitting_count)| {
+                (Reverse(*fitting_count), subdomain.map(|index| &topology.domains[index].name))
+            });
+            let ranks: BTreeMap<_, usize> =
+                subdomains.iter().map(|(subdomain, _)| *subdomain).zip(0..).collect();
+            let mut ranked_nodes = Vec::with_capacity(nodes.len());
+            for chunk in chunks() {
+                let (subdomain, _) = chunk[0];
+                let rank = ranks[&subdomain];
+                ranked_nodes.extend(chunk.iter().map(|(_, free_key)| Reverse((rank, *free_key))));
+            }
+            return Some((domain, DomainNodes(ranked_nodes.into())));
+        }
+    }
+}

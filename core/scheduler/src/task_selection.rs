@@ -1,0 +1,117 @@
+//! Selects the queued tasks that each placed gang runs: a single task, or a chain.
+
+use crate::chains;
+use crate::gpus::count_slots_in;
+use crate::placement_request::{FIRST_GROUP, PlacementRequest, PoolOption, PoolOptions};
+use crate::round::{JobProgress, Round};
+use yard_common::gpu::GpuCount;
+use yard_common::id::{JobId, NodeId, TaskRange};
+use yard_common::state::TaskState;
+use yard_core::state::{FailuresByNode, Job};
+
+impl Round<'_> {
+    /// Fills in the tasks of all placements. This comes last, since the length of a chain depends
+    /// on the number of the job's placements.
+    pub(crate) fn select_tasks(&mut self) {
+        for (job_id, progress) in &self.job_progress {
+            for (gang, tasks) in
+                progress.placed_gangs.iter().zip(self.build_job_chains(*job_id, progress))
+            {
+                self.placements[gang.placement_index].tasks = tasks;
+            }
+        }
+    }
+
+    /// The tasks for each of the job's placed gangs, in the order of the placements.
+    fn build_job_chains(&self, job_id: JobId, progress: &JobProgress) -> Vec<Vec<TaskRange>> {
+        let job = &self.view.jobs[job_id];
+        let tasks_in_repair = self.job_repairs(job_id, job).queued_tasks;
+        let gang_count = progress.placed_gangs.len();
+        if !tasks_in_repair.is_empty() {
+            return chains::single_tasks_except(job, &tasks_in_repair, gang_count);
+        }
+        let queued_count = job.tasks.counts().in_state(TaskState::Queued);
+        let gang_count = gang_count as u32;
+        let chain_len = if queued_count <= gang_count
+            || !job.compiled.can_chain()
+            || progress.new_shape_index.is_some()
+        {
+            1
+        } else {
+            let slot_count = job
+                .allocation_count
+                .saturating_add(gang_count)
+                .saturating_add(progress.unreached_count);
+            chains::chain_len(
+                queued_count,
+                slot_count,
+                chains::chain_len_max(self.view, job, self.inputs),
+            )
+        };
+        let chain_lens =
+            progress.placed_gangs.iter().map(|gang| if gang.may_chain { chain_len } else { 1 });
+        chains::build_chains(job, chain_lens)
+    }
+
+    /// Whether a job may run a chain on a node. A chain outlasts one task's time limit, so it must
+    /// not run into a hold, a drain or a reservation. A chain would also only delay tasks on a node
+    /// where the job has just failed, or where tasks must save their outputs.
+    pub(crate) fn may_chain_on(&self, job: &Job, node_id: NodeId) -> bool {
+        let Some((kind_index, _)) = self.ledger.kind_and_free_key(node_id) else { return false };
+        let kind = &self.ledger.kinds[kind_index];
+        let mut failures = job.failures.iter().flat_map(FailuresByNode::records);
+        kind.drain_at_ms.is_none()
+            && kind.reservation_windows.iter().all(|window| window.workspace == job.workspace)
+            && !self.ledger.is_held(node_id)
+            && !failures.any(|failure| failure.consecutive_failures > 0 && failure.node == node_id)
+            && !self.view.pools[kind.pool].has_writable_volumes()
+    }
+
+    /// How many more tasks would fit if the round continued, up to `slots_max`.
+    pub(crate) fn count_free_slots(
+        &self,
+        request: &PlacementRequest<'_>,
+        options: &PoolOptions<'_>,
+        slots_max: u32,
+    ) -> u32 {
+        let mut slot_count: u32 = 0;
+        for option in &options.allowed {
+            for node_id in self.candidate_nodes(request, option, FIRST_GROUP) {
+                slot_count =
+                    slot_count.saturating_add(self.free_slots_on(node_id, request, option));
+                if slot_count >= slots_max {
+                    return slots_max;
+                }
+            }
+        }
+        slot_count
+    }
+
+    /// Approximately how many assignments of the first group fit on a node.
+    fn free_slots_on(
+        &self,
+        node_id: NodeId,
+        request: &PlacementRequest<'_>,
+        option: &PoolOption<'_>,
+    ) -> u32 {
+        let demand = &option.demands[FIRST_GROUP];
+        let needs_only_amounts = !request.has_node_selector
+            && request.nodes_lacking_paths.is_empty()
+            && !demand.is_exclusive
+            && demand.gpus.count == GpuCount::None;
+        if needs_only_amounts
+            && self.ledger.get(node_id).is_none()
+            && let Some(indexed) = self.cache.node_index.get(node_id)
+        {
+            let gpu_parts = 0;
+            return count_slots_in(&indexed.free_amounts, gpu_parts, demand);
+        }
+        let node = &self.view.nodes[node_id];
+        if request.allows_node(node) {
+            self.availability(request, node_id, node, None)
+                .count_slots_for_group(option, FIRST_GROUP)
+        } else {
+            0
+        }
+    }
+}

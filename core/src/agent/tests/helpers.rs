@@ -1,0 +1,99 @@
+//! Helpers for scenario tests: change the desired set, step a shim, and read the agent's reports.
+
+use super::fake_node::ShimStep;
+use super::world::World;
+use crate::agent::*;
+use yard_common::ExitCause;
+use yard_common::id::AllocationId;
+
+pub(super) const EXIT_SUCCESSFULLY: ShimStep = ShimStep::ExitTask(ExitCause::Exited(0));
+/// A stop with a grace period of 10 seconds.
+pub(super) const PREEMPT: DesiredPhase =
+    DesiredPhase::Stop { cause: ExitCause::Preempted, grace_ms: 10_000 };
+
+/// The first assignment that a test adds.
+pub(super) const FIRST_ID: AssignmentId = AssignmentId { allocation: AllocationId(0), group: 0 };
+/// The second assignment that a test adds: another group on the same node.
+pub(super) const SECOND_ID: AssignmentId = AssignmentId { allocation: AllocationId(0), group: 1 };
+
+/// A world in which the agent is connected, holds its lease, and has received one assignment.
+pub(super) fn world_with_assignment(
+    phase: DesiredPhase,
+    isolation: Isolation,
+    task_count: u32,
+) -> World {
+    let mut world = World::new();
+    world.connect();
+    world.renew_lease();
+    world.add_assignment(phase, isolation, task_count);
+    world.deliver_latest_set();
+    world
+}
+
+/// Like [`world_with_assignment`], with the first task running.
+pub(super) fn world_with_running_task(isolation: Isolation, task_count: u32) -> World {
+    let mut world = world_with_assignment(DesiredPhase::Run, isolation, task_count);
+    shim_step(&mut world, FIRST_ID, ShimStep::Prepare);
+    shim_step(&mut world, FIRST_ID, ShimStep::StartNext);
+    assert_eq!(take_reports(&mut world), ["0: started 0#1"]);
+    world
+}
+
+/// Makes a shim take a step, and delivers its events to the agent.
+pub(super) fn shim_step(world: &mut World, id: AssignmentId, step: ShimStep) {
+    assert!(world.node.step_shim(id, step, world.now_ms), "{id} cannot {step:?}");
+    world.deliver_all_events();
+}
+
+/// Changes a desired assignment, and delivers the new set to the agent.
+pub(super) fn update_desired(
+    world: &mut World,
+    id: AssignmentId,
+    edit: impl FnOnce(&mut DesiredAssignment),
+) {
+    world.edit_assignment(id, edit);
+    world.deliver_latest_set();
+}
+
+/// Delivers and acknowledges the reports in flight. Returns one line per report, or per exit of an
+/// `Exited` report.
+pub(super) fn take_reports(world: &mut World) -> Vec<String> {
+    let mut lines = Vec::new();
+    while let Some(report) = world.reports_in_flight.front().cloned() {
+        let id = report.assignment;
+        match &report.kind {
+            ReportKind::Ready => lines.push(format!("{id}: ready")),
+            ReportKind::Started(chain) => lines.push(format!("{id}: started {chain}")),
+            ReportKind::Exited(exits) => lines.extend(exits.iter().map(|exit| {
+                let tasks = Chain(vec![exit.link]);
+                let status_suffix = exit
+                    .overridden_status
+                    .map(|status| format!(" (was {status})"))
+                    .unwrap_or_default();
+                format!("{id}: exited {tasks} {}{status_suffix}", exit.cause)
+            })),
+            ReportKind::Recalled(chain) => lines.push(format!("{id}: recalled {chain}")),
+            ReportKind::Reaped => lines.push(format!("{id}: reaped")),
+            ReportKind::Stalled { inactive_for_ms } => {
+                lines.push(format!("{id}: silent for {inactive_for_ms} ms"))
+            }
+            ReportKind::Active => lines.push(format!("{id}: active")),
+            ReportKind::Checkpoint(checkpoint) => {
+                lines.push(format!("{id}: checkpoint {}", checkpoint.step));
+            }
+            ReportKind::CheckpointProgress | ReportKind::Progress(_) => {
+                lines.push(format!("{id}: progress"))
+            }
+        }
+        world.deliver_report();
+    }
+    world.acknowledge();
+    lines
+}
+
+/// Crashes the agent, restarts it, and reconnects it to the leader.
+pub(super) fn crash_and_reconnect(world: &mut World) {
+    world.crash_agent();
+    world.start_agent();
+    world.connect();
+}

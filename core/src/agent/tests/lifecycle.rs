@@ -1,0 +1,276 @@
+//! Tests of an assignment's lifecycle without crashes: prepare, start, recall, stop, deadlines.
+
+use super::fake_node::ShimStep;
+use super::helpers::*;
+use super::world::{FENCE_TIME_MS, LEASE_MS, World};
+use crate::agent::*;
+use yard_common::ExitCause;
+use yard_common::cause::PrepareStep;
+use yard_common::id::LeaseId;
+
+#[test]
+fn a_gang_is_prepared_waits_and_starts() {
+    let mut world = world_with_assignment(DesiredPhase::Prepare, Isolation::Fenced, 1);
+    shim_step(&mut world, FIRST_ID, ShimStep::Prepare);
+    assert_eq!(take_reports(&mut world), ["0: ready"]);
+    assert!(!world.node.step_shim(FIRST_ID, ShimStep::StartNext, world.now_ms));
+
+    update_desired(&mut world, FIRST_ID, |assignment| assignment.phase = DesiredPhase::Start);
+    shim_step(&mut world, FIRST_ID, ShimStep::StartNext);
+    shim_step(&mut world, FIRST_ID, EXIT_SUCCESSFULLY);
+    assert_eq!(take_reports(&mut world), ["0: started 0#1", "0: exited 0#1 Exited(0)"]);
+
+    // Leftover processes are killed before the resources are freed.
+    shim_step(&mut world, FIRST_ID, ShimStep::FinishKill);
+    assert_eq!(take_reports(&mut world), ["0: reaped"]);
+    assert!(world.node.shims.is_empty(), "no shim remains on the node");
+
+    // The record stays while the set lists the assignment, so that it is not mistaken for a new
+    // one.
+    world.publish_set();
+    world.deliver_latest_set();
+    assert!(world.node.shims.is_empty() && world.disk.records.len() == 1);
+    world.remove_assignment(FIRST_ID);
+    world.deliver_latest_set();
+    assert!(world.disk.records.is_empty());
+}
+
+/// A single-node task needs only one disk write between its arrival and its start.
+#[test]
+fn a_single_node_task_is_prepared_and_started_in_one_step() {
+    let mut world = World::new();
+    world.connect();
+    world.renew_lease();
+    world.add_assignment(DesiredPhase::Run, Isolation::Fenced, 1);
+    let set = world.sent_sets.last().cloned().unwrap();
+    let actions = world.agent.as_mut().unwrap().step(Input::Desired(set), 0);
+    assert!(matches!(
+        &actions[..],
+        [
+            Action::Persist(_),
+            Action::Prepare(FIRST_ID),
+            Action::Start { id: FIRST_ID, len: 1 },
+            Action::SetTimer(FENCE_TIME_MS),
+        ]
+    ));
+}
+
+#[test]
+fn consecutive_tasks_with_the_same_exit_are_one_range() {
+    let mut world = world_with_assignment(DesiredPhase::Run, Isolation::Fenced, 4);
+    world.node.step_shim(FIRST_ID, ShimStep::Prepare, 0);
+    for exit_code in [0, 0, 3, 0, 0] {
+        world.node.step_shim(FIRST_ID, ShimStep::StartNext, 0);
+        world.node.step_shim(FIRST_ID, ShimStep::ExitTask(ExitCause::Exited(exit_code)), 0);
+    }
+    // The agent was busy, and receives all of the progress in one batch.
+    world.node.events.clear();
+    world.node.resend_events(FIRST_ID);
+    world.deliver_all_events();
+    assert_eq!(
+        take_reports(&mut world),
+        [
+            "0: started 0-3#1,9#2",
+            "0: exited 0-1#1 Exited(0)",
+            "0: exited 2#1 Exited(3)",
+            "0: exited 3#1 Exited(0)",
+            "0: exited 9#2 Exited(0)",
+        ]
+    );
+}
+
+#[test]
+fn a_recall_spares_tasks_that_have_started() {
+    let mut world = world_with_running_task(Isolation::Fenced, 4);
+    update_desired(&mut world, FIRST_ID, |assignment| assignment.startable_tasks = 0);
+    world.deliver_all_events();
+    assert_eq!(take_reports(&mut world), ["0: recalled 1-3#1,9#2"]);
+    shim_step(&mut world, FIRST_ID, EXIT_SUCCESSFULLY);
+    shim_step(&mut world, FIRST_ID, ShimStep::FinishKill);
+    assert_eq!(take_reports(&mut world), ["0: exited 0#1 Exited(0)", "0: reaped"]);
+}
+
+/// The leader waits for the recall report, even if the agent never received a set in which those
+/// tasks were startable.
+#[test]
+fn tasks_truncated_before_the_first_set_are_reported_as_recalled() {
+    let mut world = World::new();
+    world.connect();
+    world.add_assignment(DesiredPhase::Prepare, Isolation::Fenced, 4);
+    update_desired(&mut world, FIRST_ID, |assignment| assignment.startable_tasks = 1);
+    assert_eq!(take_reports(&mut world), ["0: recalled 1-3#1,9#2"]);
+    assert!(world.node.shims.contains_key(&FIRST_ID));
+}
+
+#[test]
+fn an_assignment_first_seen_as_stopped_is_recalled_and_reaped() {
+    let mut world = world_with_assignment(PREEMPT, Isolation::Fenced, 1);
+    assert_eq!(take_reports(&mut world), ["0: recalled 0#1", "0: reaped"]);
+    assert!(world.node.shims.is_empty(), "no shim was created");
+}
+
+#[test]
+fn a_failed_prepare_step_fails_the_first_task_and_recalls_the_others() {
+    let mut world = world_with_assignment(DesiredPhase::Run, Isolation::Fenced, 2);
+    let cause = ExitCause::PrepareFailed(PrepareStep::Mount);
+    shim_step(&mut world, FIRST_ID, ShimStep::FailPrepare(cause));
+    assert_eq!(take_reports(&mut world), ["0: exited 0#1 PrepareFailed(Mount)", "0: recalled 1#1"]);
+    shim_step(&mut world, FIRST_ID, ShimStep::FinishKill);
+    assert_eq!(take_reports(&mut world), ["0: reaped"]);
+}
+
+/// Regression test from a random schedule: the failure has already recalled the chain when the shim
+/// answers the recall.
+#[test]
+fn a_recall_may_race_with_a_failure() {
+    let mut world = world_with_assignment(DesiredPhase::Run, Isolation::Fenced, 1);
+    let cause = ExitCause::PrepareFailed(PrepareStep::Code);
+    world.node.step_shim(FIRST_ID, ShimStep::FailPrepare(cause), 0);
+    update_desired(&mut world, FIRST_ID, |assignment| assignment.startable_tasks = 0);
+    world.deliver_all_events();
+    crash_and_reconnect(&mut world);
+    assert_eq!(take_reports(&mut world), ["0: exited 0#1 PrepareFailed(Code)"]);
+}
+
+/// A task that saves its work on the signal and exits with 0 was preempted, and has not succeeded.
+#[test]
+fn an_exit_after_the_signal_has_the_cause_of_the_stop() {
+    let mut world = world_with_running_task(Isolation::Fenced, 2);
+    update_desired(&mut world, FIRST_ID, |assignment| assignment.phase = PREEMPT);
+    shim_step(&mut world, FIRST_ID, EXIT_SUCCESSFULLY);
+    assert_eq!(
+        take_reports(&mut world),
+        ["0: recalled 1#1", "0: exited 0#1 Preempted (was Exited(0))"]
+    );
+}
+
+#[test]
+fn the_kill_follows_the_grace_period_and_the_earliest_kill_time_wins() {
+    let mut world = world_with_running_task(Isolation::Tolerant, 1);
+    let is_killed = |world: &World| world.node.shims[&FIRST_ID].has_received_kill;
+    update_desired(&mut world, FIRST_ID, |assignment| assignment.phase = PREEMPT);
+    world.pass_time(4_000);
+    let cancel = DesiredPhase::Stop { cause: ExitCause::Cancelled, grace_ms: 1_000 };
+    update_desired(&mut world, FIRST_ID, |assignment| assignment.phase = cancel);
+    update_desired(&mut world, FIRST_ID, |assignment| assignment.phase = PREEMPT);
+    world.pass_time(999);
+    world.tick();
+    assert!(!is_killed(&world));
+    world.pass_time(1);
+    world.tick();
+    assert!(is_killed(&world));
+    shim_step(&mut world, FIRST_ID, ShimStep::FinishKill);
+    // The first cause stays, since the task was already stopping.
+    let reports = take_reports(&mut world);
+    assert_eq!(reports, ["0: exited 0#1 Preempted (was Signaled(9))", "0: reaped"]);
+}
+
+#[test]
+fn each_isolation_has_its_own_deadline() {
+    for (isolation, killed_after_ms) in [
+        (Isolation::Strict, Some(LEASE_MS)),
+        (Isolation::Fenced, Some(FENCE_TIME_MS)),
+        (Isolation::Tolerant, None),
+    ] {
+        let mut world = world_with_running_task(isolation, 2);
+        world.pass_time(killed_after_ms.unwrap_or(10 * FENCE_TIME_MS) - 1);
+        world.tick();
+        assert!(!world.node.shims[&FIRST_ID].has_received_kill, "{isolation:?}");
+        world.pass_time(1);
+        world.tick();
+        assert_eq!(world.node.shims[&FIRST_ID].has_received_kill, killed_after_ms.is_some());
+        if killed_after_ms.is_some() {
+            assert!(take_reports(&mut world).is_empty(), "no report while ranks may still run");
+            shim_step(&mut world, FIRST_ID, ShimStep::FinishKill);
+            assert_eq!(
+                take_reports(&mut world),
+                [
+                    "0: exited 0#1 Lost(LeaseExpired) (was Signaled(9))",
+                    "0: recalled 1#1",
+                    "0: reaped",
+                ]
+            );
+        }
+    }
+}
+
+/// The node was frozen past the deadline, and then receives a delayed lease renewal.
+#[test]
+fn a_frozen_node_enforces_expired_deadlines_before_it_applies_a_renewal() {
+    let mut world = world_with_running_task(Isolation::Strict, 1);
+    world.pass_time(LEASE_MS);
+    world.renew_lease();
+    assert!(world.node.shims[&FIRST_ID].has_received_kill);
+}
+
+#[test]
+fn a_maintenance_window_extends_even_the_strict_deadline() {
+    let mut world = world_with_running_task(Isolation::Strict, 1);
+    let lease = LeaseDeadlines { maintenance_until_ms: 120_000, ..world.lease.unwrap() };
+    world.lease = Some(lease);
+    world.step(Input::Lease(lease));
+    world.pass_time(119_999);
+    world.tick();
+    assert!(!world.node.shims[&FIRST_ID].has_received_kill);
+    world.pass_time(1);
+    world.tick();
+    assert!(world.node.shims[&FIRST_ID].has_received_kill);
+}
+
+#[test]
+fn nothing_starts_without_the_lease_of_its_set() {
+    let mut world = World::new();
+    world.connect();
+    world.add_assignment(DesiredPhase::Run, Isolation::Fenced, 1);
+    world.deliver_latest_set();
+    let has_started = |world: &World| world.node.shims[&FIRST_ID].has_received_start;
+    assert!(world.node.shims.contains_key(&FIRST_ID) && !has_started(&world), "only prepared");
+
+    // The node was marked `Lost` meanwhile: an old set starts nothing under the new lease.
+    world.lease_id = LeaseId(2);
+    world.renew_lease();
+    assert!(!has_started(&world));
+    world.publish_set();
+    world.deliver_latest_set();
+    assert!(has_started(&world));
+
+    world.add_assignment(DesiredPhase::Run, Isolation::Fenced, 1);
+    world.pass_time(LEASE_MS);
+    world.deliver_latest_set();
+    assert!(!world.node.shims[&SECOND_ID].has_received_start, "the lease has expired");
+    world.renew_lease();
+    assert!(world.node.shims[&SECOND_ID].has_received_start);
+}
+
+#[test]
+fn no_shim_is_created_after_its_deadline() {
+    let mut world = World::new();
+    world.connect();
+    world.renew_lease();
+    world.pass_time(LEASE_MS);
+    world.add_assignment(DesiredPhase::Run, Isolation::Strict, 1);
+    world.deliver_latest_set();
+    assert!(world.node.shims.is_empty(), "the lease has expired");
+    world.renew_lease();
+    assert!(world.node.shims[&FIRST_ID].has_received_start);
+    assert_eq!(take_reports(&mut world), [""; 0]);
+}
+
+#[test]
+fn a_new_lease_without_a_renewal_kills_nothing() {
+    let mut world = World::new();
+    world.connect();
+    world.add_assignment(DesiredPhase::Run, Isolation::Strict, 1);
+    world.deliver_latest_set();
+    world.step(Input::Lease(LeaseDeadlines {
+        id: LeaseId(2),
+        strict_until_ms: 0,
+        fenced_until_ms: 0,
+        tolerant_until_ms: 0,
+        maintenance_until_ms: 0,
+        grace_ms_max: 0,
+    }));
+    world.tick();
+    assert!(!world.node.shims[&FIRST_ID].has_received_kill);
+    assert_eq!(take_reports(&mut world), [""; 0]);
+}

@@ -1,0 +1,82 @@
+//! Tests of stall reports, which are sent once, only for the running task, and remembered across
+//! agent restarts.
+
+use super::fake_node::ShimStep;
+use super::helpers::*;
+use super::world::World;
+use crate::agent::*;
+use crate::limits::AGENT_REPORT_BACKLOG_MAX;
+use crate::stall::StallReport;
+use yard_common::ExitCause;
+
+/// Passes the agent the stall status of the task at `position`, and returns the resulting reports.
+fn reports_after_stall_input(world: &mut World, position: u32, report: StallReport) -> Vec<String> {
+    world.step(Input::Stall { id: FIRST_ID, position, report });
+    take_reports(world)
+}
+
+#[test]
+fn a_stall_is_reported_once_even_across_a_restart() {
+    let mut world = world_with_running_task(Isolation::Fenced, 2);
+    take_reports(&mut world);
+    assert!(reports_after_stall_input(&mut world, 0, StallReport::Active).is_empty(), "no change");
+    assert_eq!(
+        reports_after_stall_input(&mut world, 0, StallReport::Stalled(600_000)),
+        ["0: silent for 600000 ms"]
+    );
+    assert!(reports_after_stall_input(&mut world, 0, StallReport::Stalled(605_000)).is_empty());
+    crash_and_reconnect(&mut world);
+    take_reports(&mut world);
+    let reports = reports_after_stall_input(&mut world, 0, StallReport::Stalled(700_000));
+    assert!(reports.is_empty(), "already reported");
+    assert_eq!(reports_after_stall_input(&mut world, 0, StallReport::Active), ["0: active"]);
+}
+
+#[test]
+fn stalls_are_reported_only_for_the_running_task() {
+    let mut world = world_with_running_task(Isolation::Fenced, 2);
+    take_reports(&mut world);
+    assert!(
+        reports_after_stall_input(&mut world, 1, StallReport::Stalled(1)).is_empty(),
+        "task 1 is unstarted"
+    );
+    reports_after_stall_input(&mut world, 0, StallReport::Stalled(1));
+    shim_step(&mut world, FIRST_ID, ShimStep::ExitTask(ExitCause::Exited(0)));
+    take_reports(&mut world);
+    assert!(
+        reports_after_stall_input(&mut world, 0, StallReport::Active).is_empty(),
+        "task 0 has exited"
+    );
+    assert!(
+        reports_after_stall_input(&mut world, 1, StallReport::Stalled(1)).is_empty(),
+        "task 1 is unstarted"
+    );
+    shim_step(&mut world, FIRST_ID, ShimStep::StartNext);
+    take_reports(&mut world);
+    let reports = reports_after_stall_input(&mut world, 1, StallReport::Stalled(2));
+    assert_eq!(reports, ["0: silent for 2 ms"], "the next task is reported separately");
+    update_desired(&mut world, FIRST_ID, |assignment| {
+        let cause = ExitCause::Cancelled;
+        assignment.phase = DesiredPhase::Stop { cause, grace_ms: 1_000 };
+    });
+    assert!(
+        reports_after_stall_input(&mut world, 1, StallReport::Active).is_empty(),
+        "task 1 is stopping"
+    );
+}
+
+#[test]
+fn stall_reports_are_dropped_when_the_outbox_is_half_full() {
+    let mut world = world_with_running_task(Isolation::Fenced, 1);
+    let mut agent = world.agent.clone().expect("the agent is running");
+    let stall_input = |index: usize| {
+        let report =
+            if index.is_multiple_of(2) { StallReport::Stalled(1) } else { StallReport::Active };
+        Input::Stall { id: FIRST_ID, position: 0, report }
+    };
+    for index in 0..AGENT_REPORT_BACKLOG_MAX {
+        let _ = agent.step(stall_input(index), world.now_ms);
+    }
+    assert_eq!(agent.persistent_state().outbox.len(), AGENT_REPORT_BACKLOG_MAX / 2);
+    world.step(stall_input(0));
+}

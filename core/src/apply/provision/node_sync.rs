@@ -1,0 +1,239 @@
+//! Keeps a machine's record, and the measurement of its shape, in sync with its node.
+
+use crate::apply::Context;
+use crate::command::Object;
+use crate::event::Event;
+use crate::feature;
+use crate::limits::{
+    ARBITER_EXIT_TIMEOUT_MS, DELETED_MACHINE_RETENTION_MS, DELETED_MACHINES_MAX,
+    REMOVALS_PER_APPLY_MAX, UNCONFIRMED_SHAPE_RETENTION_MS,
+};
+use crate::provision::{MachinePhase, MachineResources, MeasurementSource, ShapeInfo};
+use crate::state::{Node, State, Timer};
+use yard_common::id::{MachineId, NodeId, PoolId};
+use yard_common::state::NodeState;
+
+impl State {
+    /// Updates the machines whose nodes a command has changed, and drops old records.
+    pub(in crate::apply) fn sync_machines(&mut self, context: &mut Context) {
+        if self.machines.is_empty() {
+            return;
+        }
+        // Every change of a node's allocations produces a `DesiredSetChanged` event.
+        let changed_machines = context.events.iter().filter_map(|event| {
+            let (Event::Changed(Object::Node(node))
+            | Event::Node { node, .. }
+            | Event::DesiredSetChanged { node, .. }) = event
+            else {
+                return None;
+            };
+            Some((self.nodes.get(*node)?.machine?, *node))
+        });
+        let mut changed_machines: Vec<(MachineId, NodeId)> = changed_machines.collect();
+        changed_machines.sort_unstable();
+        changed_machines.dedup();
+        for (id, node) in changed_machines {
+            if self.machines[id].is_live() {
+                self.sync_machine_health(context, id, node);
+                self.sync_machine_load(context, id, node);
+                self.update_meter(context, id);
+            } else if self.nodes[node].is_idle() {
+                self.delete_node_record(context, node);
+                self.machines[id].node = None;
+                self.machine_index.deleted.insert((self.machines[id].phase_since_ms, id), ());
+            }
+        }
+        self.propagate_task_changes(context);
+        self.prune_machines(context.now_ms);
+    }
+
+    fn sync_machine_health(&mut self, context: &mut Context, id: MachineId, node: NodeId) {
+        if self.nodes[node].state == NodeState::Up {
+            // The node is reachable, so any earlier loss was not a reclaim, and its retries are
+            // charged.
+            let should_charge = true;
+            self.resolve_provisional_retries(context, id, should_charge);
+        }
+        let machine = &self.machines[id];
+        let node = &self.nodes[node];
+        let was_never_ready = machine.ready_at_ms.is_none();
+        if was_never_ready && !(node.has_connected() && node.accepts_work(context.now_ms)) {
+            return;
+        }
+        let is_healthy = self.is_machine_healthy(id, node);
+        let was_healthy = machine.unhealthy_since_ms.is_none();
+        if !was_never_ready && is_healthy == was_healthy {
+            return;
+        }
+        let machine = self.machine_mut_and_notify(context, id);
+        machine.ready_at_ms.get_or_insert(context.now_ms);
+        machine.unhealthy_since_ms = (!is_healthy).then_some(context.now_ms);
+        if is_healthy {
+            // Cancel any pending reboot: it would only kill the machine's next jobs.
+            machine.reboots_done = machine.reboots_requested;
+            self.measure_shape(context, id);
+        }
+        if is_healthy
+            && was_never_ready
+            && self.managed_pools[self.machines[id].pool].consecutive_failures > 0
+        {
+            self.machine_pool_mut(id).reset_failures();
+        }
+    }
+
+    /// Whether a machine's node is reachable, has all of its GPUs, and takes jobs unless it is
+    /// drained.
+    fn is_machine_healthy(&self, id: MachineId, node: &Node) -> bool {
+        let shapes = &self.managed_pools[self.machines[id].pool].shape_infos;
+        let measured =
+            self.representative_shape_index(id).and_then(|index| shapes[index].measured.as_ref());
+        let devices = &node.inventory.devices;
+        node.state == NodeState::Up
+            && !(node.is_cordoned || node.is_unhealthy || node.is_setup_due)
+            && devices.iter().all(|device| device.healthy)
+            && measured.is_none_or(|measured| usize::from(measured.gpus) <= devices.len())
+    }
+
+    /// The index of a machine's shape in its pool, if the pool would still order a machine like it.
+    fn representative_shape_index(&self, id: MachineId) -> Option<usize> {
+        let machine = &self.machines[id];
+        let pool = &self.managed_pools[machine.pool];
+        pool.shape_index(&machine.offering.shape).filter(|_| pool.is_representative(id, machine))
+    }
+
+    fn sync_machine_load(&mut self, context: &mut Context, id: MachineId, node: NodeId) {
+        let machine = &self.machines[id];
+        let now_ms = context.now_ms;
+        let is_busy = !self.nodes[node].is_idle();
+        let is_idle = !is_busy && machine.ready_at_ms.is_some();
+        let was_busy = machine.busy_since_ms.is_some();
+        let was_idle = machine.idle_since_ms.is_some();
+        if is_busy == was_busy && is_idle == was_idle {
+            return;
+        }
+        let machine = self.machine_mut_and_notify(context, id);
+        machine.past_busy_ms += machine.busy_since_ms.map_or(0, |since_ms| now_ms - since_ms);
+        machine.busy_since_ms = is_busy.then_some(now_ms);
+        machine.idle_since_ms = is_idle.then_some(now_ms);
+        machine.deletion_postponed_since_ms =
+            machine.deletion_postponed_since_ms.filter(|_| !is_busy);
+        if is_idle && machine.phase == MachinePhase::Draining {
+            self.timers.set(context.now_plus_ms(ARBITER_EXIT_TIMEOUT_MS), Timer::ArbiterExit(id));
+        }
+    }
+
+    /// Records the resources of a ready and healthy machine as those of its shape: the next machine
+    /// will be most like it. A machine with fewer GPUs than an earlier one is not healthy, so it
+    /// never shrinks the shape.
+    pub(in crate::apply) fn measure_shape(&mut self, context: &mut Context, id: MachineId) {
+        let machine = &self.machines[id];
+        let Some(node) = machine.node else { return };
+        if machine.ready_at_ms.is_none() || !machine.is_live() {
+            return;
+        }
+        let node = &self.nodes[node];
+        let shape_index =
+            self.representative_shape_index(id).filter(|_| self.is_machine_healthy(id, node));
+        let Some(shape_index) = shape_index else { return };
+        let pool_id = machine.pool;
+        let pool = &self.managed_pools[machine.pool];
+        let old_facts = &pool.shape_infos[shape_index];
+        let new_resources = MachineResources::from_inventory(&node.inventory);
+        let expected_gpus =
+            pool.estimated_resources(&machine.offering.shape).map_or(0, |estimate| estimate.gpus);
+        let has_same_gpu_count =
+            old_facts.measured.as_ref().is_some_and(|measured| measured.gpus == new_resources.gpus);
+        // A measurement with fewer GPUs than expected expires, unless another machine confirms it.
+        let unconfirmed = if has_same_gpu_count {
+            old_facts.unconfirmed.filter(|(measured_machine, _)| *measured_machine == id)
+        } else {
+            (new_resources.gpus < expected_gpus)
+                .then(|| (id, context.now_plus_ms(UNCONFIRMED_SHAPE_RETENTION_MS)))
+        };
+        let is_unchanged = old_facts.measured.as_ref() == Some(&new_resources);
+        // The source is the newest machine that has these resources.
+        let old_source = old_facts.source.clone().filter(|source| is_unchanged && source.id >= id);
+        let records_source = self.feature_level >= feature::BUDGETS;
+        let source = old_source
+            .or_else(|| records_source.then(|| measurement_source(id, node, context.wall_ms)));
+        let described = old_facts.described.clone();
+        let new_facts = ShapeInfo { described, measured: Some(new_resources), unconfirmed, source };
+        if new_facts == *old_facts {
+            return;
+        }
+        if let Some((_, until_ms)) = unconfirmed {
+            self.timers.set(until_ms, Timer::ShapeMeasurement(pool_id));
+        }
+        self.managed_pools[pool_id].shape_infos[shape_index] = new_facts;
+        // Recompute the sizes only if the resources changed: that visits every node of the pool,
+        // and every new machine gets here, since it becomes the measurement's source.
+        if !is_unchanged || self.feature_level < feature::BUDGETS {
+            self.recompute_pool_sizes(pool_id);
+        }
+        // This event reaches every agent, so emit it only if the number of GPUs changed.
+        if !has_same_gpu_count {
+            context.emit_changed(Object::Pool(pool_id));
+        }
+    }
+
+    /// Discards the shape measurements of a pool, if it is managed: all of them with `discard_all`,
+    /// and otherwise the unconfirmed ones that have expired.
+    pub(in crate::apply) fn discard_measurements(
+        &mut self,
+        context: &mut Context,
+        id: PoolId,
+        discard_all: bool,
+    ) {
+        let Some(pool) = self.managed_pools.get_mut(&id) else { return };
+        for shape_facts in &mut pool.shape_infos {
+            if discard_all
+                || shape_facts.unconfirmed.is_some_and(|(_, until_ms)| until_ms <= context.now_ms)
+            {
+                *shape_facts =
+                    ShapeInfo { described: shape_facts.described.take(), ..ShapeInfo::default() };
+            }
+        }
+        self.recompute_pool_sizes(id);
+        context.emit_changed(Object::Pool(id));
+    }
+
+    /// Notifies watchers that a draining machine may have become deletable, although its record has
+    /// not changed.
+    pub(in crate::apply) fn emit_changed_if_draining(&self, context: &mut Context, id: MachineId) {
+        if self.machines.get(&id).is_some_and(|machine| machine.phase == MachinePhase::Draining) {
+            context.emit_changed(Object::Machine(id));
+        }
+    }
+
+    /// Drops the records of deleted machines that are too old, or too many.
+    fn prune_machines(&mut self, now_ms: u64) {
+        for _ in 0..REMOVALS_PER_APPLY_MAX {
+            let deleted = &mut self.machine_index.deleted;
+            let Some((&(deleted_at_ms, id), ())) = deleted.first() else { return };
+            if now_ms < deleted_at_ms + DELETED_MACHINE_RETENTION_MS
+                && deleted.len() <= DELETED_MACHINES_MAX
+            {
+                return;
+            }
+            deleted.remove(&(deleted_at_ms, id));
+            if let Some(machine) = self.machines.remove(&id) {
+                self.machine_index.by_name.remove(&machine.name);
+            }
+        }
+    }
+}
+
+/// The record of the machine on which a shape was measured.
+fn measurement_source(id: MachineId, node: &Node, wall_ms: u64) -> MeasurementSource {
+    let capabilities = node.inventory.capabilities.iter().flatten();
+    let missing_capabilities = capabilities.filter_map(|capability| {
+        Some((capability.name.clone(), capability.unavailable_reason.clone()?))
+    });
+    MeasurementSource {
+        id,
+        name: node.name.clone(),
+        wall_ms,
+        device_count: u16::try_from(node.inventory.devices.len()).unwrap_or(u16::MAX),
+        missing_capabilities: missing_capabilities.collect(),
+    }
+}

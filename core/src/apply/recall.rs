@@ -1,0 +1,317 @@
+//! Recalls tasks that are placed on nodes but have not started: array tasks that wait behind
+//! another task in a chain, and tasks that are being prepared. Job holds, drains and quotas thus
+//! apply to them as they do to queued tasks.
+//!
+//! **Invariant.** Only a node knows which tasks it has started. A recalled task stays with its node
+//! until the node has answered or is marked `Lost`: a task that starts just then keeps running, and
+//! no other node gets it.
+
+use super::Context;
+use crate::agent::Chain;
+use crate::command::QuotaScope;
+use crate::feature;
+use crate::limits::CHAIN_DURATION_MS;
+use crate::mutant;
+use crate::state::{Allocation, QuotaTable, State, TaskPhase, TaskStatus, Timer};
+use std::collections::BTreeSet;
+use yard_common::ExitCause;
+use yard_common::id::{AllocationId, AttemptNumber, JobId, NodeId, QueueId, TaskRange};
+use yard_common::state::AttemptState;
+
+/// Which of an allocation's unstarted tasks to recall.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum RecallScope {
+    /// Only the tasks that wait behind the current one.
+    BehindCurrent,
+    /// All unstarted tasks, including the current one.
+    AllUnstarted,
+}
+
+/// Whether it is too late to recall an allocation's current task. The ranks of a gang start
+/// together: once the start was ordered, none of them is recalled.
+fn is_past_recall(allocation: &Allocation) -> bool {
+    match allocation.state {
+        AttemptState::Preparing => false,
+        AttemptState::Running => allocation.assignments.len() > 1,
+        AttemptState::Stopping | AttemptState::Ended => true,
+    }
+}
+
+impl State {
+    /// Recalls unstarted tasks of an allocation.
+    pub(super) fn recall_tasks(
+        &mut self,
+        context: &mut Context,
+        id: AllocationId,
+        scope: RecallScope,
+    ) {
+        let is_legacy = self.feature_level < feature::NODE_FAULTS;
+        let allocation = &mut self.allocations[id];
+        let startable_count = match scope {
+            RecallScope::AllUnstarted if !is_legacy && !is_past_recall(allocation) => {
+                allocation.started_tasks
+            }
+            RecallScope::AllUnstarted | RecallScope::BehindCurrent => {
+                allocation.started_tasks.max(allocation.ended_tasks + 1)
+            }
+        };
+        if startable_count < allocation.startable_tasks {
+            allocation.startable_tasks = startable_count;
+            self.bump_generations(context, id);
+        }
+    }
+
+    /// Recalls unstarted tasks of several allocations. Does nothing below the feature level
+    /// `NODE_FAULTS`.
+    fn recall_from_allocations(
+        &mut self,
+        context: &mut Context,
+        ids: impl IntoIterator<Item = AllocationId>,
+        scope: RecallScope,
+    ) {
+        if self.feature_level < feature::NODE_FAULTS || mutant!("never_recalled") {
+            return;
+        }
+        for id in ids {
+            self.recall_tasks(context, id, scope);
+        }
+    }
+
+    /// The allocations that tasks of a job hold.
+    fn allocations_of(&self, id: JobId) -> BTreeSet<AllocationId> {
+        let statuses = self.jobs[id].tasks.iter();
+        statuses.filter_map(|(_, status)| status.phase.allocation()).collect()
+    }
+
+    /// Recalls all unstarted tasks of a job.
+    pub(super) fn recall_job_tasks(&mut self, context: &mut Context, id: JobId) {
+        let allocations = self.allocations_of(id);
+        self.recall_from_allocations(context, allocations, RecallScope::AllUnstarted);
+    }
+
+    /// Recalls all unstarted tasks on a node.
+    pub(super) fn recall_node_tasks(&mut self, context: &mut Context, id: NodeId) {
+        if mutant!("drain_keeps_dealt") {
+            return;
+        }
+        let allocations = self.allocations_on(id);
+        self.recall_from_allocations(context, allocations, RecallScope::AllUnstarted);
+    }
+
+    /// Recalls a queue's unstarted tasks, if it starts no jobs or may no longer use their pool.
+    pub(super) fn recall_queue_tasks(&mut self, context: &mut Context, id: QueueId) {
+        let settings = &self.queues[id].settings;
+        let may_use_node = |node: &NodeId| {
+            let pool = self.nodes.get(*node).map(|node| node.pool);
+            settings.pools.is_empty() || pool.is_some_and(|pool| settings.pools.contains(&pool))
+        };
+        let affected_allocations = self.allocations.iter().filter(|(_, allocation)| {
+            let mut nodes = allocation.assignments.iter().map(|assignment| assignment.node);
+            self.jobs[allocation.job].queue == id
+                && (!settings.starts_tasks || !nodes.all(|node| may_use_node(&node)))
+        });
+        let affected_allocations: Vec<_> = affected_allocations.map(|(id, _)| id).collect();
+        self.recall_from_allocations(context, affected_allocations, RecallScope::AllUnstarted);
+    }
+
+    /// Recalls the unstarted tasks that would exceed a changed quota. Running tasks continue, and
+    /// allocations that were granted earlier take precedence.
+    pub(super) fn recall_tasks_over_quota(&mut self, context: &mut Context, scope: QuotaScope) {
+        let Some(quota) = self.holdings.quota(scope) else { return };
+        if self.feature_level < feature::REQUIRED_PATHS || mutant!("limit_keeps_granted") {
+            return;
+        }
+        let mut usage = QuotaTable::with_quota(scope, *quota);
+        let in_scope = self.allocations.iter().map(|(id, allocation)| {
+            let payers = State::quota_subjects(&self.jobs[allocation.job]);
+            let quota_usage = allocation.quota_usage();
+            let has_started = allocation.started_tasks > 0 || is_past_recall(allocation);
+            (id, payers, quota_usage, has_started)
+        });
+        let in_scope = in_scope.filter(|(_, payers, ..)| {
+            payers.keys().iter().any(|(_, key_scope, _)| *key_scope == scope)
+        });
+        let (started, unstarted): (Vec<_>, Vec<_>) =
+            in_scope.partition(|(.., has_started)| *has_started);
+        for (_, payers, quota_usage, _) in &started {
+            usage.add(payers, quota_usage);
+        }
+        let mut over_quota = Vec::new();
+        for (id, payers, quota_usage, has_started) in started.iter().chain(&unstarted) {
+            // Test each allocation against the usage of the others. A started one counts even if it
+            // exceeds the quota, since only the rest of its chain can be recalled.
+            if *has_started {
+                usage.subtract(payers, quota_usage);
+            }
+            let exceeds_quota = usage.first_excess(payers, quota_usage).is_some();
+            if *has_started || !exceeds_quota {
+                usage.add(payers, quota_usage);
+            }
+            if exceeds_quota {
+                over_quota.push(*id);
+            }
+        }
+        self.recall_from_allocations(context, over_quota, RecallScope::AllUnstarted);
+    }
+
+    /// Applies a change of an array's `max_running`. Tasks that wait behind others are recalled, to
+    /// be placed again. If there are too many allocations, those that have not started are
+    /// recalled.
+    pub(super) fn recall_tasks_over_throttle(&mut self, context: &mut Context, id: JobId) {
+        if mutant!("throttle_keeps_granted") {
+            return;
+        }
+        let array = self.jobs[id].compiled.array.as_ref();
+        let running_max = array
+            .and_then(|array| array.running_max)
+            .map_or(usize::MAX, |running_max| running_max as usize);
+        // A stopping attempt may be running, even if its start was not reported. Below the feature
+        // level `REQUIRED_PATHS`, it does not count as started.
+        let counts_unreported_starts = self.feature_level >= feature::REQUIRED_PATHS;
+        let has_started = |id: &AllocationId| {
+            let allocation = &self.allocations[*id];
+            allocation.started_tasks > 0 || counts_unreported_starts && is_past_recall(allocation)
+        };
+        let (started, unstarted): (Vec<_>, Vec<_>) =
+            self.allocations_of(id).into_iter().partition(has_started);
+        let free_slots = running_max.saturating_sub(started.len());
+        let (within_limit, over_limit) = unstarted.split_at(free_slots.min(unstarted.len()));
+        self.recall_from_allocations(
+            context,
+            over_limit.iter().copied(),
+            RecallScope::AllUnstarted,
+        );
+        let allowed_allocations = started.into_iter().chain(within_limit.to_vec());
+        self.recall_from_allocations(context, allowed_allocations, RecallScope::BehindCurrent);
+    }
+
+    /// Cancels a job's pending tasks, and recalls its unstarted ones. Those are cancelled when
+    /// their nodes return them.
+    pub(super) fn cancel_unstarted_tasks(&mut self, context: &mut Context, id: JobId) {
+        let range = self.jobs[id].tasks.range();
+        let is_pending = |phase: TaskPhase| phase.state().is_pending();
+        let cause = Some(ExitCause::Cancelled);
+        self.move_tasks(context, id, range, is_pending, TaskPhase::Cancelled, cause);
+        for allocation in self.allocations_of(id) {
+            self.recall_tasks(context, allocation, RecallScope::AllUnstarted);
+        }
+    }
+
+    /// Starts timing the task that has just reached the front of an array's chain.
+    pub(super) fn start_chain_task_timer(&mut self, now_ms: u64, id: AllocationId) {
+        let allocation = &self.allocations[id];
+        let is_array = self.jobs[allocation.job].compiled.array.is_some();
+        if self.feature_level < feature::NODE_FAULTS
+            || !is_array
+            || !allocation.ends_tasks_one_by_one()
+        {
+            return;
+        }
+        let has_tasks_behind = allocation.has_waiting_tasks();
+        let previous_since_ms = self.allocations[id].chain_front_since_ms.replace(now_ms);
+        if let Some(previous_since_ms) = previous_since_ms {
+            self.timers.cancel(previous_since_ms + CHAIN_DURATION_MS, Timer::SlowChainTask(id));
+        }
+        if has_tasks_behind {
+            self.timers.set(now_ms + CHAIN_DURATION_MS, Timer::SlowChainTask(id));
+        }
+    }
+
+    /// Records the duration of the `task_count` tasks of a chain that have just finished, and
+    /// starts timing the next one.
+    pub(super) fn record_chain_task_durations(
+        &mut self,
+        now_ms: u64,
+        id: AllocationId,
+        task_count: u32,
+    ) {
+        let allocation = &self.allocations[id];
+        let Some(since_ms) =
+            allocation.chain_front_since_ms.filter(|_| allocation.stop_cause.is_none())
+        else {
+            return;
+        };
+        let task_duration = self.jobs[allocation.job].task_duration.get_or_insert_default();
+        task_duration.record(task_count, now_ms.saturating_sub(since_ms));
+        self.start_chain_task_timer(now_ms, id);
+    }
+
+    /// Handles a task that has been at the front of its chain for the time that was planned for the
+    /// whole chain. The tasks behind it are recalled, so that they can start elsewhere.
+    pub(super) fn on_chain_task_timer(&mut self, context: &mut Context, id: AllocationId) {
+        let Some(allocation) = self.allocations.get(id) else { return };
+        let since_ms = allocation.chain_front_since_ms.filter(|_| allocation.has_waiting_tasks());
+        if since_ms.is_some_and(|since_ms| since_ms + CHAIN_DURATION_MS <= context.now_ms) {
+            if allocation.started_tasks > allocation.ended_tasks {
+                let job = allocation.job;
+                let task_count = 1;
+                self.jobs[job]
+                    .task_duration
+                    .get_or_insert_default()
+                    .record(task_count, CHAIN_DURATION_MS);
+            }
+            self.recall_from_allocations(context, [id], RecallScope::BehindCurrent);
+        }
+    }
+
+    /// Returns tasks of an allocation to the queue without charging a retry, or finishes them if
+    /// they were cancelled. `never_started` means that all nodes have confirmed that the tasks did
+    /// not start, so their attempt numbers can be reused.
+    pub(super) fn return_unstarted_tasks(
+        &mut self,
+        context: &mut Context,
+        id: AllocationId,
+        unstarted_tasks: &Chain,
+        never_started: bool,
+    ) {
+        let job = self.allocations[id].job;
+        let cancelled_ranges = self.allocations[id].cancelled_tasks.clone();
+        // Below the feature level `NODE_FAULTS`, tasks must be returned one by one, as older
+        // coordinators do: they all compare the resulting events.
+        let is_legacy = self.feature_level < feature::NODE_FAULTS;
+        let should_reuse_attempt = never_started && !is_legacy || mutant!("number_used_twice");
+        for link in &unstarted_tasks.0 {
+            if cancelled_ranges.is_empty() && !is_legacy {
+                self.requeue_unstarted_range(context, job, link.tasks, should_reuse_attempt);
+                continue;
+            }
+            for index in link.tasks.indices() {
+                let task = TaskRange::one(index);
+                if cancelled_ranges.iter().any(|range| range.contains(index)) {
+                    self.conclude_attempts(
+                        context,
+                        job,
+                        task,
+                        link.attempt,
+                        ExitCause::Cancelled,
+                        id,
+                    );
+                } else {
+                    self.requeue_unstarted_range(context, job, task, should_reuse_attempt);
+                }
+            }
+        }
+    }
+
+    fn requeue_unstarted_range(
+        &mut self,
+        context: &mut Context,
+        id: JobId,
+        tasks: TaskRange,
+        should_reuse_attempt: bool,
+    ) {
+        let phase = if self.jobs[id].is_task_blocked(tasks.first) {
+            TaskPhase::Blocked
+        } else {
+            TaskPhase::Queued
+        };
+        let mut next_task = tasks.first;
+        while let Some((subrange, status)) =
+            self.jobs[id].tasks.first_range_within(next_task, tasks.end())
+        {
+            next_task = subrange.end();
+            let attempt = AttemptNumber(status.attempt.0 - u32::from(should_reuse_attempt));
+            self.set_task_status(context, id, subrange, TaskStatus { phase, attempt, ..status });
+        }
+    }
+}

@@ -1,0 +1,503 @@
+//! The preconditions of each command: who may issue it, which feature level it needs, and whether
+//! it adds new work. They are in one table, so that a new command must define all three.
+//!
+//! A coordinator exits when it meets a command that it cannot decode, so no command may be written
+//! to the log before all coordinators support it. Proposers look up the required level here, and
+//! apply rejects a command that was proposed anyway (docs/adr/0014).
+
+use super::capability;
+use super::{
+    AccessCommand, ClusterCommand, Command, ConfigCommand, Inventory, JobCommand, NodeCommand,
+    PoolConfig, Role, TokenScope,
+};
+use crate::agent::Report;
+use crate::feature;
+use crate::job::CompiledJob;
+use crate::portal::PortalCommand;
+use crate::provision::{PhaseReason, ProvisionCommand, ServiceKind};
+use crate::sharing::SharingCommand;
+use yard_common::id::{FeatureLevel, JobId, NodeId, PrincipalId, TokenId, WorkspaceId};
+use yard_common::spec::volume::{Volume, VolumeKind};
+
+/// The actors that may issue a command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RequiredActor {
+    /// The leader itself.
+    Leader,
+    /// A caller that presents a token, which the command itself verifies.
+    Bearer,
+    /// The agent of this node.
+    Agent(NodeId),
+    /// The agent of this node, or an operator of the cluster.
+    AgentOrOperator(NodeId),
+    /// The leader, or an operator of the cluster.
+    LeaderOrOperator,
+    /// A service of this kind.
+    Service(ServiceKind),
+    /// A user with this role in the whole cluster.
+    ClusterRole(Role),
+    /// A user with this role in this workspace, or in the whole cluster.
+    WorkspaceRole(Role, WorkspaceId),
+    /// The job's owner, while still a user of its workspace, or an operator of that workspace.
+    OwnerOrOperator(JobId),
+    /// The job's owner, while still a user of its workspace, or an admin of that workspace. An
+    /// operator is not enough, because access to the ranks means acting as the job's owner.
+    OwnerOrAdmin(JobId),
+    /// An actor that would be allowed to create this token.
+    TokenCreator(TokenId),
+    /// This user, or the portal if the user has signed in through it.
+    UserOrPortal(PrincipalId),
+}
+
+/// The preconditions of a command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Preconditions {
+    /// Who may issue the command.
+    pub(crate) required_actor: RequiredActor,
+    /// The feature level that the command needs. If a field is set that older coordinators would
+    /// skip, this is the level that introduced the field.
+    pub level: FeatureLevel,
+    /// Whether the command adds work or data, and so is refused while a coordinator's disk is
+    /// nearly full. Commands that only stop, remove or maintain something add none.
+    pub is_new_work: bool,
+}
+
+// The most common preconditions, by who may issue the command. They need no feature level, and add
+// no work.
+const BY_LEADER: Preconditions = Preconditions::issued_by(RequiredActor::Leader);
+const BY_TOKEN_BEARER: Preconditions = Preconditions::issued_by(RequiredActor::Bearer);
+const BY_ADMIN: Preconditions = Preconditions::issued_by(RequiredActor::ClusterRole(Role::Admin));
+const BY_OPERATOR: Preconditions =
+    Preconditions::issued_by(RequiredActor::ClusterRole(Role::Operator));
+
+impl Preconditions {
+    const fn issued_by(required_actor: RequiredActor) -> Preconditions {
+        Preconditions { required_actor, level: feature::INITIAL, is_new_work: false }
+    }
+
+    const fn since_level(self, level: FeatureLevel) -> Preconditions {
+        Preconditions { level, ..self }
+    }
+
+    const fn adding_work(self) -> Preconditions {
+        Preconditions { is_new_work: true, ..self }
+    }
+}
+
+/// The feature level that the cluster must have for a command.
+#[must_use]
+pub fn required_level(command: &Command) -> FeatureLevel {
+    preconditions(command).level
+}
+
+/// Looks up the preconditions of a command.
+#[must_use]
+pub fn preconditions(command: &Command) -> Preconditions {
+    match command {
+        Command::Sharing(SharingCommand::MarkIdle(..) | SharingCommand::StopIdle(_)) => {
+            BY_LEADER.since_level(feature::SHARING)
+        }
+        Command::Sharing(_) => BY_OPERATOR.since_level(feature::SHARING),
+        Command::Plan(plan) if plan.policy_decisions.is_some() => {
+            BY_LEADER.adding_work().since_level(feature::SHARING)
+        }
+        Command::Plan(plan) if plan.node_additions.is_some() => {
+            BY_LEADER.adding_work().since_level(feature::RECOVERY)
+        }
+        Command::Plan(_) => BY_LEADER.adding_work(),
+        Command::Report(report) => {
+            let levels = report.reports.iter().map(Report::required_feature_level);
+            Preconditions::issued_by(RequiredActor::Agent(report.node))
+                .since_level(levels.max().unwrap_or(feature::INITIAL))
+        }
+        Command::Cluster(command) => cluster_preconditions(command),
+        Command::Access(command) => access_preconditions(command),
+        Command::Config(command) => config_preconditions(command),
+        Command::Node(command) => node_preconditions(command),
+        Command::Job(command) => job_preconditions(command),
+        Command::Portal(PortalCommand::SetSso(..)) => BY_ADMIN.since_level(feature::PORTAL),
+        Command::Portal(PortalCommand::LinkSubject(..)) => BY_ADMIN.since_level(feature::BUDGETS),
+        Command::Portal(PortalCommand::SignIn(sign_in)) if sign_in.link_token.is_some() => {
+            Preconditions::issued_by(RequiredActor::Service(ServiceKind::Portal))
+                .since_level(feature::BUDGETS)
+        }
+        Command::Portal(_) => Preconditions::issued_by(RequiredActor::Service(ServiceKind::Portal))
+            .since_level(feature::PORTAL),
+        Command::Provision(ProvisionCommand::AddService { kind: ServiceKind::Portal, .. }) => {
+            BY_ADMIN.adding_work().since_level(feature::PORTAL)
+        }
+        Command::Provision(command) if needs_budgets_level(command) => {
+            provision_preconditions(command).since_level(feature::BUDGETS)
+        }
+        Command::Provision(
+            command @ ProvisionCommand::Configure { new_pool_settings: create, settings, .. },
+        ) if settings.fallback_capacity_type.is_some()
+            || settings.shapes.iter().any(|shape| shape.fallback_price_micros.is_some())
+            || create.as_ref().is_some_and(|pool| pool.networks.is_some()) =>
+        {
+            provision_preconditions(command).since_level(feature::PORTAL)
+        }
+        Command::Provision(command) => {
+            provision_preconditions(command).since_level(feature::PROVISIONING)
+        }
+    }
+}
+
+/// Whether a command, or a field that it sets, was introduced with the feature level `BUDGETS`.
+fn needs_budgets_level(command: &ProvisionCommand) -> bool {
+    if let ProvisionCommand::Configure { settings, should_remeasure: remeasure, .. } = command {
+        return remeasure.is_some() || settings.unsaved_data_timeout_ms.is_some();
+    }
+    if let ProvisionCommand::Order(order) = command {
+        return order.workspace.is_some();
+    }
+    matches!(
+        command,
+        ProvisionCommand::SetBudget(..)
+            | ProvisionCommand::AcknowledgeAlert(..)
+            | ProvisionCommand::DeleteUnknown(..)
+            | ProvisionCommand::Drain { reason: PhaseReason::KeptTooLong, .. }
+            | ProvisionCommand::Delete { reason: PhaseReason::KeptTooLong, .. }
+    )
+}
+
+fn provision_preconditions(command: &ProvisionCommand) -> Preconditions {
+    match command {
+        ProvisionCommand::AddService { .. } => BY_ADMIN.adding_work(),
+        ProvisionCommand::RemoveService(_) => BY_ADMIN,
+        ProvisionCommand::Configure { new_pool_settings: Some(_), .. } => BY_OPERATOR.adding_work(),
+        // Not new work: scaling in must be possible even if a coordinator's disk is nearly full.
+        ProvisionCommand::Configure { new_pool_settings: None, .. } => BY_OPERATOR,
+        ProvisionCommand::ConfirmDeleted(_)
+        | ProvisionCommand::DeleteUnknown(..)
+        | ProvisionCommand::SetBudget(..) => BY_OPERATOR,
+        ProvisionCommand::AcknowledgeAlert(..) => {
+            Preconditions::issued_by(RequiredActor::Service(ServiceKind::Portal))
+        }
+        ProvisionCommand::Order(_) => BY_LEADER.adding_work(),
+        ProvisionCommand::SetInstance(..)
+        | ProvisionCommand::CancelDrain(_)
+        | ProvisionCommand::Reboot(..) => BY_LEADER,
+        ProvisionCommand::Drain { .. } | ProvisionCommand::Delete { .. } => {
+            Preconditions::issued_by(RequiredActor::LeaderOrOperator)
+        }
+        ProvisionCommand::Observe(_) => {
+            Preconditions::issued_by(RequiredActor::Service(ServiceKind::Provider))
+        }
+    }
+}
+
+fn cluster_preconditions(command: &ClusterCommand) -> Preconditions {
+    match command {
+        ClusterCommand::Initialize { .. } => BY_LEADER.adding_work(),
+        // Levels are raised one at a time, because each step may migrate the state.
+        ClusterCommand::RaiseFeatureLevel(raise) => {
+            let previous_level = FeatureLevel(raise.level.0.saturating_sub(1));
+            BY_LEADER.since_level(previous_level)
+        }
+        ClusterCommand::LeaderStarted
+        | ClusterCommand::Tick
+        | ClusterCommand::Restored { .. }
+        | ClusterCommand::SetVoters { .. }
+        | ClusterCommand::MemberLeft(_) => BY_LEADER,
+        ClusterCommand::RotateArbiters { .. } => BY_LEADER.since_level(feature::RECOVERY),
+        ClusterCommand::AddMember(_) | ClusterCommand::RemoveMember(_) => BY_ADMIN,
+    }
+}
+
+fn access_preconditions(command: &AccessCommand) -> Preconditions {
+    match command {
+        AccessCommand::AddUser { .. } => BY_ADMIN.adding_work(),
+        AccessCommand::SetUser { .. }
+        | AccessCommand::DisableUser { .. }
+        | AccessCommand::Revoke { .. } => BY_ADMIN,
+        AccessCommand::RevokeUser(_) => BY_ADMIN.since_level(feature::USER_QUOTAS),
+        AccessCommand::AddToken { scope: TokenScope::Session { user, .. }, .. } => {
+            Preconditions::issued_by(RequiredActor::UserOrPortal(*user))
+                .since_level(feature::PORTAL)
+        }
+        AccessCommand::AddToken { scope: TokenScope::Sso { .. }, .. } => {
+            BY_ADMIN.adding_work().since_level(feature::BUDGETS)
+        }
+        AccessCommand::AddToken { scope, .. } => {
+            Preconditions::issued_by(RequiredActor::to_create_token(*scope)).adding_work()
+        }
+        AccessCommand::DropToken(token) => {
+            Preconditions::issued_by(RequiredActor::TokenCreator(*token))
+        }
+        // Not new work: freeing disk space may first require a login or a join.
+        AccessCommand::RedeemLogin { .. } | AccessCommand::JoinMember { .. } => BY_TOKEN_BEARER,
+        AccessCommand::PutSecret { workspace, .. } => {
+            Preconditions::issued_by(RequiredActor::WorkspaceRole(Role::Admin, *workspace))
+                .adding_work()
+        }
+        AccessCommand::DropSecret { workspace, .. } => {
+            Preconditions::issued_by(RequiredActor::WorkspaceRole(Role::Admin, *workspace))
+        }
+        AccessCommand::PutRegistryLogin { .. } => {
+            BY_OPERATOR.adding_work().since_level(feature::IMAGES)
+        }
+        AccessCommand::DropRegistryLogin(_) => BY_OPERATOR.since_level(feature::IMAGES),
+    }
+}
+
+impl RequiredActor {
+    /// The actors that may create a token with this scope.
+    pub(crate) fn to_create_token(scope: TokenScope) -> RequiredActor {
+        match scope {
+            TokenScope::Join(_) | TokenScope::Renew(_) => {
+                RequiredActor::ClusterRole(Role::Operator)
+            }
+            TokenScope::Login(_)
+            | TokenScope::Session { .. }
+            | TokenScope::Sso { .. }
+            | TokenScope::Member => RequiredActor::ClusterRole(Role::Admin),
+        }
+    }
+}
+
+fn config_preconditions(command: &ConfigCommand) -> Preconditions {
+    match command {
+        ConfigCommand::AddWorkspace(_) => BY_ADMIN.adding_work(),
+        ConfigCommand::RemoveWorkspace(_) | ConfigCommand::SetSetting(..) => BY_ADMIN,
+        // Needs an admin, because a setup runs as root on nodes whose agents run as root.
+        ConfigCommand::SetSetup(_, Some(_)) => BY_ADMIN.adding_work(),
+        ConfigCommand::SetSetup(_, None) => BY_ADMIN,
+        ConfigCommand::AddPool(_, config) => {
+            BY_OPERATOR.adding_work().since_level(level_of_pool(config))
+        }
+        ConfigCommand::SetPool(_, config) => BY_OPERATOR.since_level(level_of_pool(config)),
+        // A volume can expose any path of a node, so a workspace role is not enough.
+        ConfigCommand::AddVolume { definition, .. } | ConfigCommand::SetVolume(_, definition) => {
+            BY_OPERATOR.adding_work().since_level(level_of_volume(definition))
+        }
+        ConfigCommand::AddQueue(_, config) if config.policy.is_some() => {
+            BY_OPERATOR.adding_work().since_level(feature::SHARING)
+        }
+        ConfigCommand::SetQueue(_, config) if config.policy.is_some() => {
+            BY_OPERATOR.since_level(feature::SHARING)
+        }
+        ConfigCommand::AddQueue(_, config) if config.capacity_order.is_some() => {
+            BY_OPERATOR.adding_work().since_level(feature::PROVISIONING)
+        }
+        ConfigCommand::SetQueue(_, config) if config.capacity_order.is_some() => {
+            BY_OPERATOR.since_level(feature::PROVISIONING)
+        }
+        ConfigCommand::AddQueue(..) => BY_OPERATOR.adding_work(),
+        ConfigCommand::SetQuota(_, Some(quota)) if quota.job_bytes.is_some() => {
+            BY_OPERATOR.since_level(feature::USER_QUOTAS)
+        }
+        ConfigCommand::SetQuota(..)
+        | ConfigCommand::RemovePool(_)
+        | ConfigCommand::SetQueue(..)
+        | ConfigCommand::RemoveQueue(_)
+        | ConfigCommand::RemoveVolume(_) => BY_OPERATOR,
+    }
+}
+
+/// The feature level that a volume needs. An older leader could not read its definition.
+fn level_of_volume(definition: &str) -> FeatureLevel {
+    match Volume::read(definition) {
+        Ok(volume) if volume.has_tuning_options() => feature::OPERATIONS,
+        Ok(volume) if volume.public || volume.kind == VolumeKind::Node => feature::FILE_SERVERS,
+        Ok(volume) if !volume.is_old() => feature::POOL_VOLUMES,
+        Ok(_) | Err(_) => feature::INITIAL,
+    }
+}
+
+/// The feature level that introduced the newest field that a pool's configuration sets.
+fn level_of_pool(config: &PoolConfig) -> FeatureLevel {
+    if config.networks.is_some() {
+        return feature::PORTAL;
+    }
+    if config.image.is_some() || config.preload_images.is_some() {
+        return feature::IMAGES;
+    }
+    if config.fence_ms.is_some() || config.isolation.is_some() {
+        return feature::RECOVERY;
+    }
+    // Clearing these lists needs no level: it changes nothing in a cluster that could not set them.
+    let has_required_mounts =
+        config.required_mounts.as_ref().is_some_and(|paths| !paths.is_empty());
+    let has_volumes = config.volumes.as_ref().is_some_and(|volumes| !volumes.is_empty());
+    if has_volumes {
+        feature::POOL_VOLUMES
+    } else if has_required_mounts {
+        feature::REQUIRED_PATHS
+    } else {
+        feature::INITIAL
+    }
+}
+
+fn node_preconditions(command: &NodeCommand) -> Preconditions {
+    match command {
+        NodeCommand::Join { inventory, .. } => {
+            BY_TOKEN_BEARER.adding_work().since_level(level_of_inventory(inventory))
+        }
+        NodeCommand::UpdateInventory { node, inventory } => {
+            Preconditions::issued_by(RequiredActor::Agent(*node))
+                .since_level(level_of_inventory(inventory))
+        }
+        NodeCommand::Maintenance { node, .. } | NodeCommand::AgentBack(node) => {
+            Preconditions::issued_by(RequiredActor::AgentOrOperator(*node))
+        }
+        NodeCommand::ShuttingDown { node, .. } => {
+            Preconditions::issued_by(RequiredActor::AgentOrOperator(*node))
+                .since_level(feature::NODE_FAULTS)
+        }
+        NodeCommand::SetNotice { node, .. } => {
+            Preconditions::issued_by(RequiredActor::AgentOrOperator(*node))
+                .since_level(feature::RECOVERY)
+        }
+        NodeCommand::PinImage { node, .. } => {
+            Preconditions::issued_by(RequiredActor::Agent(*node)).since_level(feature::IMAGES)
+        }
+        NodeCommand::Suspect { .. }
+        | NodeCommand::Lost(_)
+        | NodeCommand::ReachableAgain { .. }
+        | NodeCommand::LiftLeasePromises(_) => BY_LEADER,
+        NodeCommand::Drain { .. }
+        | NodeCommand::Undrain(_)
+        | NodeCommand::ConfirmDead(_)
+        | NodeCommand::Remove(_)
+        | NodeCommand::DrainGpu { .. }
+        | NodeCommand::UndrainGpu { .. }
+        | NodeCommand::RequestHealthCheck(_) => BY_OPERATOR,
+    }
+}
+
+fn level_of_inventory(inventory: &Inventory) -> FeatureLevel {
+    if inventory.evacuation.is_some() {
+        return feature::PROVISIONING;
+    }
+    match (&inventory.capabilities, &inventory.path_results) {
+        (Some(_), _) => feature::CAPABILITIES,
+        (None, Some(_)) => feature::REQUIRED_PATHS,
+        (None, None) => feature::INITIAL,
+    }
+}
+
+fn job_preconditions(command: &JobCommand) -> Preconditions {
+    match command {
+        JobCommand::Submit(submission) => {
+            let required_actor = RequiredActor::WorkspaceRole(Role::User, submission.workspace);
+            Preconditions::issued_by(required_actor)
+                .adding_work()
+                .since_level(level_of_job(&submission.compiled))
+        }
+        JobCommand::Replace { job, replacement, .. } => {
+            Preconditions::issued_by(RequiredActor::OwnerOrOperator(*job))
+                .adding_work()
+                .since_level(level_of_job(&replacement.compiled))
+        }
+        JobCommand::Requeue { job, .. } | JobCommand::Resume(job) => {
+            Preconditions::issued_by(RequiredActor::OwnerOrOperator(*job)).adding_work()
+        }
+        JobCommand::Adjust { job, .. }
+        | JobCommand::Cancel { job, .. }
+        | JobCommand::Hold { job, .. }
+        | JobCommand::Release(job)
+        | JobCommand::Suspend { job, .. } => {
+            Preconditions::issued_by(RequiredActor::OwnerOrOperator(*job))
+        }
+        JobCommand::AdvanceSearch { trial_parameters, .. } => Preconditions {
+            is_new_work: !trial_parameters.is_empty(),
+            ..BY_LEADER.since_level(feature::SEARCH)
+        },
+        JobCommand::Remove(job) => Preconditions::issued_by(RequiredActor::OwnerOrOperator(*job))
+            .since_level(feature::POOL_VOLUMES),
+        JobCommand::Interact { job, .. } => {
+            Preconditions::issued_by(RequiredActor::OwnerOrAdmin(*job)).adding_work()
+        }
+    }
+}
+
+/// The feature level that introduced the newest feature that a job uses. The checks go from the
+/// newest features to the oldest.
+fn level_of_job(compiled: &CompiledJob) -> FeatureLevel {
+    if !compiled.other_shapes.is_empty() || compiled.preemptible.is_some() {
+        return feature::SHARING;
+    }
+    if compiled.subscriptions.is_some() {
+        return feature::PORTAL;
+    }
+    let capabilities =
+        || compiled.shape.selector.required_capabilities.iter().flatten().map(|name| &**name);
+    let spot_level = compiled.shape.selector.spot.map(|_| feature::PROVISIONING);
+    let progress_level = compiled.reports_progress().then_some(feature::SEARCH);
+    let capability_levels = capabilities().filter_map(capability::required_level);
+    if let Some(level) = capability_levels.chain(spot_level).chain(progress_level).max() {
+        return level;
+    }
+    // An older leader would send the job to nodes without its image.
+    if compiled.has_image() {
+        return feature::IMAGES;
+    }
+    // An older leader would not wait for the job's own lease to expire, nor for a checkpoint, and
+    // does not support spares.
+    if compiled.isolation.lease_ms.is_some()
+        || compiled.checkpoint.is_some()
+        || compiled.sizing.is_some()
+    {
+        return feature::RECOVERY;
+    }
+    if compiled.locality.is_some() {
+        return feature::FILE_SERVERS;
+    }
+    if compiled.required_paths.as_ref().is_some_and(|paths| paths.inputs.is_some()) {
+        return feature::POOL_VOLUMES;
+    }
+    if capabilities().any(capability::is_volume_reachability) {
+        return feature::POOL_VOLUMES;
+    }
+    if compiled.code.is_some() || capabilities().any(capability::is_for_job_data) {
+        return feature::JOB_DATA;
+    }
+    // All alternatives have the same node selector, so checking one shape is enough.
+    if compiled.shape.selector.required_capabilities.is_some() {
+        feature::CAPABILITIES
+    } else if compiled.required_paths.is_some() {
+        feature::REQUIRED_PATHS
+    } else if compiled.retry.reset_runtime_ms.is_some() {
+        feature::NODE_FAULTS
+    } else {
+        feature::INITIAL
+    }
+}
+
+impl CompiledJob {
+    /// Removes the fields that a cluster at this feature level must not commit. Older coordinators
+    /// would skip them, or decide differently.
+    #[must_use]
+    pub fn restricted_to_level(mut self, level: FeatureLevel) -> CompiledJob {
+        let required_paths_level =
+            if self.has_image() { feature::OPERATIONS } else { feature::REQUIRED_PATHS };
+        self.required_paths = self.required_paths.filter(|_| level >= required_paths_level);
+        self.locality = self.locality.filter(|_| level >= feature::FILE_SERVERS);
+        // A job that requires checkpoint support keeps its checkpoint policy, so that it is
+        // rejected at this level.
+        let mut capabilities = self.shape.selector.required_capabilities.iter().flatten();
+        if level < feature::RECOVERY && !capabilities.any(|name| **name == *capability::CHECKPOINT)
+        {
+            self.checkpoint = None;
+        }
+        if let Some(paths) = self.required_paths.as_mut().filter(|_| level < feature::POOL_VOLUMES)
+        {
+            paths.inputs = None;
+        }
+        let is_supported = |name: &str| {
+            (level >= feature::POOL_VOLUMES || !capability::is_volume_reachability(name))
+                && name != capability::CHECKPOINT_TASKS
+        };
+        if level < feature::RESULTS {
+            for shape in std::iter::once(&mut self.shape).chain(&mut self.other_shapes) {
+                let capabilities = shape.selector.required_capabilities.take();
+                let supported =
+                    capabilities.into_iter().flatten().filter(|name| is_supported(name));
+                let supported: Vec<Box<str>> = supported.collect();
+                shape.selector.required_capabilities = (!supported.is_empty()).then_some(supported);
+            }
+        }
+        self
+    }
+}

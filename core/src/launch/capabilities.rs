@@ -1,0 +1,82 @@
+//! The capabilities that nodes need for a job's fields. An older agent skips the unknown fields of
+//! a launch spec, so it would start the ranks without those features.
+
+use super::data::{DataSources, MountSpec, compile_mounts};
+use crate::command::capability;
+use yard_common::image::{Format, Reference};
+use yard_common::spec::JobSpec;
+use yard_common::spec::policy::{Checkpoint, CheckpointMode};
+use yard_common::spec::python::{PackageFile, Python};
+use yard_common::spec::run::Command;
+use yard_common::spec::storage::Output;
+
+/// The capabilities that a job's fields require, in no particular order. An unknown volume requires
+/// none, since submission rejects the job.
+pub(crate) fn capabilities_for_fields(spec: &JobSpec, sources: &DataSources<'_>) -> Vec<Box<str>> {
+    let volumes = compile_mounts(spec, sources).unwrap_or_default();
+    // A writable volume with a server needs `SAVE`: pending writes are flushed to the server after
+    // the last rank exits.
+    let has_server = |kind: &str| !["local", "tmpfs"].contains(&kind);
+    let writes_to_server =
+        volumes.iter().any(|volume| !volume.read_only && has_server(&volume.kind));
+    let python = spec.python.as_ref();
+    let package_format = python.map(Python::format);
+    let image = spec.container();
+    let reference = image.and_then(|image| image.reference.as_str().parse().ok());
+    let is_squashfs =
+        matches!(reference, Some(Reference::File(file)) if file.format == Format::Squashfs);
+    let is_workdir_output = |output: &Output| matches!(output, Output::Workdir(_));
+    let candidates = [
+        (image.is_some(), capability::IMAGE),
+        // The files of a squashfs image all belong to the user, so running as root in it needs no
+        // subordinate user ids.
+        (image.is_some_and(|image| image.root) && !is_squashfs, capability::IMAGE_ROOT),
+        (is_squashfs, capability::IMAGE_SQUASHFS),
+        (spec.code.is_some(), capability::CODE),
+        (package_format.is_some_and(|format| format != PackageFile::Conda), capability::PACKAGES),
+        (package_format == Some(PackageFile::Lock), capability::PACKAGES_LOCKED),
+        (package_format == Some(PackageFile::Conda), capability::PACKAGES_CONDA),
+        (python.and_then(Python::options).is_some(), capability::PACKAGES_OPTIONS),
+        (!spec.secrets.is_empty(), capability::SECRETS),
+        (spec.logs.mask_secrets, capability::MASK_SECRETS),
+        (spec.metrics.is_some() || spec.tracker.is_some(), capability::METRICS),
+        (spec.search.is_some(), capability::SEARCH),
+        (spec.batch.is_some(), capability::BATCH),
+        (!spec.inputs.is_empty(), capability::INPUTS),
+        (spec.inputs.values().any(|input| input.job.is_some()), capability::JOB_INPUTS),
+        (
+            spec.checkpoint.as_ref().is_some_and(Checkpoint::needs_resume_support),
+            capability::CHECKPOINT_RESUME,
+        ),
+        (has_task_directories(spec), capability::CHECKPOINT_TASKS),
+        (spec.checkpoint.as_ref().is_some_and(Checkpoint::needs_reports), capability::CHECKPOINT),
+        (volumes.iter().any(MountSpec::has_tuning_options), capability::BUCKET_OPTIONS),
+        (writes_to_server || !spec.outputs.0.is_empty(), capability::SAVE),
+        (spec.outputs.0.values().any(is_workdir_output), capability::PATH_OUTPUTS),
+    ];
+    let required =
+        candidates.into_iter().filter(|(is_needed, _)| *is_needed).map(|(_, name)| name.into());
+    required.chain(volumes.iter().map(|volume| capability::for_mount_kind(&volume.kind))).collect()
+}
+
+/// Whether each task of an array gets its own directory below `checkpoint.dir`, in simple mode.
+/// That is the default, unless the command builds a per-task path itself: such a job must keep
+/// finding its existing checkpoints.
+fn has_task_directories(spec: &JobSpec) -> bool {
+    let is_array = spec.is_array();
+    let contains_task_path = |text: &str| {
+        let mut paths = text.split_whitespace().filter(|word| word.contains("YARD_CHECKPOINT_DIR"));
+        paths.any(|path| path.contains("YARD_TASK_INDEX"))
+    };
+    let command_builds_task_path = || match &spec.command {
+        Some(Command::Shell(line)) => contains_task_path(line.as_str()),
+        Some(Command::Exec(words)) => words.iter().any(|word| contains_task_path(word.as_str())),
+        None => false,
+    };
+    let simple_checkpoint =
+        spec.checkpoint.as_ref().filter(|checkpoint| checkpoint.mode == CheckpointMode::Simple);
+    is_array
+        && simple_checkpoint.is_some_and(|checkpoint| {
+            checkpoint.per_task.unwrap_or_else(|| !command_builds_task_path())
+        })
+}

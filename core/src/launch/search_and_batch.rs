@@ -1,0 +1,72 @@
+//! The parts of a launch spec for the job fields `search` and `batch`.
+
+use super::spec::Argument;
+use crate::search::{Objective, SearchPolicy};
+use minicbor::{Decode, Encode};
+use yard_common::spec::JobSpec;
+use yard_common::spec::batch::Batch;
+use yard_common::spec::placeholder::PARAM_PREFIX;
+use yard_common::spec::search::Pass;
+
+/// The metric that a node watches for a trial of a search.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct TrialSpec {
+    /// The metric, and the early-stopping rule.
+    #[n(0)]
+    pub objective: Objective,
+    /// The rank whose metric values are used.
+    #[n(1)]
+    pub rank: u32,
+}
+
+/// The settings of a batch worker, as the job file describes them.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct WorkerSpec {
+    /// The source of the items: a directory, a glob pattern or a manifest.
+    #[n(0)]
+    pub items: String,
+    /// The shared directory for the results.
+    #[n(1)]
+    pub output_dir: String,
+    /// The number of items per batch.
+    #[n(2)]
+    pub batch_size: u32,
+    /// How often a failed item is retried.
+    #[n(3)]
+    pub retries_per_item: u32,
+    /// The time limit for one reply of the job's program.
+    #[n(4)]
+    pub timeout_ms: u64,
+}
+
+pub(super) fn trial_spec(spec: &JobSpec) -> Option<Box<TrialSpec>> {
+    let objective = SearchPolicy::from(spec.search.as_ref()?).objective;
+    Some(Box::new(TrialSpec {
+        objective,
+        rank: spec.metrics.as_ref().map_or(0, |metrics| metrics.rank.get()),
+    }))
+}
+
+pub(super) fn worker_spec(batch: &Batch) -> Box<WorkerSpec> {
+    Box::new(WorkerSpec {
+        items: batch.items.to_string(),
+        output_dir: batch.output.to_string(),
+        batch_size: batch.size.get(),
+        retries_per_item: batch.retries.get(),
+        timeout_ms: batch.timeout.ms(),
+    })
+}
+
+/// The arguments that pass a trial's parameters to its program. No shell parses their values.
+pub(super) fn parameter_arguments(spec: &JobSpec) -> Vec<Argument> {
+    let Some(search) = &spec.search else { return Vec::new() };
+    let flag_prefix = match search.pass {
+        Pass::Env => return Vec::new(),
+        Pass::Flags => "--",
+        Pass::Hydra => "",
+    };
+    let templates = search.params.iter().map(|param| {
+        format!("{flag_prefix}{}=${{{PARAM_PREFIX}{}}}", param.name, param.variable.upper())
+    });
+    templates.map(|template| Argument::Template(template.into())).collect()
+}

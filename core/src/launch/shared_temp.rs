@@ -1,0 +1,76 @@
+//! `YARD_SHARED_TEMP`: a directory that all nodes of a gang share, and that is removed with the
+//! attempt.
+//!
+//! The directory is created for jobs that mention the variable. A shell line can supply a default
+//! if the variable is unset. An argument list cannot, so a job that uses it there runs only on
+//! nodes that have a shared directory.
+
+use super::{Gang, Variable};
+use yard_common::spec::JobSpec;
+use yard_common::spec::run::Command;
+
+/// The name of the environment variable.
+pub const SHARED_TEMP: &str = "YARD_SHARED_TEMP";
+/// The name of the variable in scripts that were written for Azure Batch AI.
+const BATCH_AI_SHARED_TEMP: &str = "AZ_BATCHAI_SHARED_JOB_TEMP";
+
+/// Whether the job cannot run without the directory.
+pub(crate) fn is_needed(spec: &JobSpec) -> bool {
+    let placeholder = format!("${{{SHARED_TEMP}}}");
+    let mut arguments = all_commands(spec).flat_map(|command| match command {
+        Command::Exec(arguments) => arguments.as_slice(),
+        Command::Shell(_) => &[],
+    });
+    arguments.any(|argument| argument.as_str().contains(&placeholder))
+}
+
+/// The variables that hold the directory's path, if the job mentions it and the gang has one.
+pub(super) fn variables(spec: &JobSpec, gang: &Gang<'_>) -> Vec<Variable> {
+    let has_mention =
+        |text: &str| text.contains(SHARED_TEMP) || text.contains(BATCH_AI_SHARED_TEMP);
+    let is_mentioned = all_commands(spec).any(|command| match command {
+        Command::Exec(arguments) => arguments.iter().any(|argument| has_mention(argument.as_str())),
+        Command::Shell(line) => has_mention(line.as_str()),
+    });
+    let Some(directory) = gang.shared_directory.filter(|_| is_mentioned) else {
+        return Vec::new();
+    };
+    let path = format!("{directory}/yard-{}", gang.allocation.0);
+    vec![
+        Variable::new(SHARED_TEMP, path.as_str()),
+        Variable::new(BATCH_AI_SHARED_TEMP, path.as_str()),
+    ]
+}
+
+fn all_commands(spec: &JobSpec) -> impl Iterator<Item = &Command> {
+    let role_commands = spec.roles.iter().map(|role| &role.command);
+    spec.command.iter().chain(&spec.prepare).chain(role_commands)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::launch::GangNode;
+    use yard_common::Amounts;
+
+    #[test]
+    fn a_mention_sets_the_variable_and_a_list_placeholder_requires_it() {
+        let nodes = [GangNode { group_index: 0, address: "a", rank_count: 1 }];
+        let gang = Gang { shared_directory: Some("/share"), ..Gang::new(&nodes, 0, Amounts::ZERO) };
+        for (yaml, is_set, is_required) in [
+            ("command: a", false, false),
+            ("command: a ${YARD_SHARED_TEMP:-/x}", true, false),
+            ("command: a\nprepare: b $AZ_BATCHAI_SHARED_JOB_TEMP", true, false),
+            ("command: [a, '${YARD_SHARED_TEMP}/b']", true, true),
+        ] {
+            let spec = JobSpec::from_yaml(yaml).unwrap();
+            let actual = variables(&spec, &gang);
+            let expected = is_set.then(|| Variable::new(SHARED_TEMP, "/share/yard-0"));
+            assert_eq!(
+                (actual.first(), is_needed(&spec)),
+                (expected.as_ref(), is_required),
+                "{yaml}"
+            );
+        }
+    }
+}

@@ -1,0 +1,87 @@
+//! The leader's side of the [arbiter protocol](crate::lease::arbiter): the promises that the
+//! leader needs to mark a node `Lost`, and when it may start the next arbiter set.
+
+use crate::command::ClusterCommand;
+use crate::feature;
+use crate::lease::arbiter::{NodeLease, TermsAck, has_covering_promise};
+use crate::limits::ARBITER_PROMISES_MAX;
+use crate::mutant;
+use crate::state::{Node, State};
+use std::collections::BTreeMap;
+use yard_common::id::NodeId;
+use yard_common::state::NodeState;
+
+/// The minimum interval between arbiter sets, per node of the fleet, in milliseconds. It grows with
+/// the fleet because every node writes each new set to its disk.
+const SET_INTERVAL_MS_PER_NODE: u64 = 5;
+
+/// The promises and arbiter sets that arbiters have reported to this leader as persisted.
+#[derive(Debug, Default)]
+pub(crate) struct ArbiterTracker {
+    /// Each arbiter's latest acknowledgment. A promise is requested until its node is lost, so the
+    /// latest acknowledgment has all promises that are still needed.
+    acks: BTreeMap<NodeId, TermsAck>,
+    /// The earliest time of the next arbiter set, by the leader's boot clock.
+    next_set_at_ms: u64,
+}
+
+impl ArbiterTracker {
+    /// Drops the acknowledgments of removed nodes.
+    pub(crate) fn forget_removed_nodes(&mut self, state: &State) {
+        self.acks.retain(|id, _| state.nodes.get(*id).is_some());
+    }
+
+    pub(crate) fn on_terms_ack(&mut self, arbiter: NodeId, ack: TermsAck) {
+        self.acks.insert(arbiter, ack);
+    }
+
+    /// Adds a lease to the promises that are requested from each arbiter of its node.
+    pub(crate) fn add_promise_requests(
+        state: &State,
+        lease: NodeLease,
+        requests: &mut BTreeMap<NodeId, Vec<NodeLease>>,
+    ) {
+        let (node, _) = lease;
+        for arbiter in state.rolls.arbiters_of(node).flatten() {
+            let requested_leases = requests.entry(arbiter).or_default();
+            if !requested_leases.contains(&lease) && requested_leases.len() < ARBITER_PROMISES_MAX {
+                requested_leases.push(lease);
+            }
+        }
+    }
+
+    /// Whether enough arbiters have promised that the lease's node can win no further poll under
+    /// this lease, whichever arbiter set it uses.
+    pub(crate) fn is_outvoted(&self, state: &State, lease: NodeLease) -> bool {
+        let (node, _) = lease;
+        state.rolls.is_outvoted(node, |arbiter| {
+            self.acks.get(&arbiter).is_some_and(|ack| has_covering_promise(&ack.promises, lease))
+        })
+    }
+
+    /// The command that starts the next arbiter set, if one is due. An old set is out of use only
+    /// after two new ones, since the previous set counts too.
+    pub(crate) fn propose_next_set(
+        &mut self,
+        state: &State,
+        now_ms: u64,
+    ) -> Option<ClusterCommand> {
+        if state.feature_level < feature::RECOVERY || now_ms < self.next_set_at_ms {
+            return None;
+        }
+        self.next_set_at_ms = now_ms + SET_INTERVAL_MS_PER_NODE * state.nodes.len() as u64;
+        let sets = &state.rolls;
+        if sets.previous == sets.current && *sets.current == state.next_arbiter_set() {
+            return None;
+        }
+        let has_current_set =
+            |id| self.acks.get(&id).is_some_and(|ack| ack.arbiter_set == state.arbiter_set_id());
+        let may_run_jobs =
+            |node: &Node| node.state != NodeState::Lost && !state.is_out_of_service(node);
+        let mut active_nodes = state.nodes.iter().filter(|(_, node)| may_run_jobs(node));
+        let is_persisted_everywhere =
+            active_nodes.all(|(id, node)| !node.supports_arbiters() || has_current_set(id));
+        (is_persisted_everywhere || mutant!("roll_not_awaited"))
+            .then_some(ClusterCommand::RotateArbiters { persisted_set_number: sets.number })
+    }
+}

@@ -1,0 +1,79 @@
+//! Explains to users why the jobs of an unreachable node have not been rescheduled yet.
+//!
+//! The explanation is derived from the state alone, so that every coordinator can give it. The
+//! leader's actual decision depends on heartbeats.
+
+use super::eviction_limit::EvictionLimitRule;
+use crate::state::{Node, State};
+use yard_common::id::NodeId;
+use yard_common::state::NodeState;
+
+/// The event that the jobs of an unreachable node wait for.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum LossWait {
+    /// The expiry of a lease: that of the node's pool, or the longest lease of a job on the node.
+    Lease {
+        /// The duration of the lease, in milliseconds.
+        lease_ms: u64,
+    },
+    /// The end of the maintenance period that was granted to the node's agent.
+    Maintenance {
+        /// The end of the period, in cluster time.
+        until_ms: u64,
+    },
+    /// Confirmation that the node is powered off. Too many of its arbiters are unreachable too, and
+    /// may vouch for it, so it may still be running its jobs.
+    PowerOffConfirmation,
+    /// The node's turn under the eviction limit, after many nodes became unreachable together.
+    EvictionLimit {
+        /// The interval between evictions, in milliseconds.
+        interval_ms: u64,
+    },
+    /// The node's return. It is marked `Lost`, but its `tolerant` jobs still wait for it.
+    NodeReturn,
+}
+
+impl State {
+    /// The event that a node's jobs wait for. `None` if the node is up, removed or unknown.
+    #[must_use]
+    pub fn loss_wait(&self, node_id: NodeId) -> Option<LossWait> {
+        let node = self.nodes.get(node_id)?;
+        match node.state {
+            NodeState::Up | NodeState::Removed => return None,
+            NodeState::Lost => return Some(LossWait::NodeReturn),
+            NodeState::Suspect => {}
+        }
+        let now_ms = self.now_ms();
+        let is_up = |node: &Node| node.state == NodeState::Up && !node.is_in_maintenance(now_ms);
+        let is_reachable = |arbiter| self.nodes.get(arbiter).is_some_and(is_up);
+        let rule = EvictionLimitRule::default();
+        let node_count = self.nodes.len() as u64;
+        let job_lease_ms =
+            self.isolations_on(node).filter_map(|isolation| isolation.lease_ms).max();
+        let unexpectedly_unreachable =
+            self.unreachable_nodes().filter(|(_, node)| !self.is_leaving(node));
+        Some(
+            if self.has_ranks_that_outlive_lease(node)
+                && !self.rolls.is_outvoted(node_id, is_reachable)
+            {
+                LossWait::PowerOffConfirmation
+            } else if node.maintenance_until_ms > now_ms {
+                LossWait::Maintenance { until_ms: node.maintenance_until_ms }
+            } else if job_lease_ms.is_none()
+                && self.is_subject_to_eviction_limit(node)
+                && rule.exceeds_threshold(unexpectedly_unreachable.count() as u64, node_count)
+            {
+                LossWait::EvictionLimit { interval_ms: rule.interval_ms }
+            } else {
+                LossWait::Lease {
+                    lease_ms: job_lease_ms.unwrap_or(0).max(self.lease_ms(node.pool)),
+                }
+            },
+        )
+    }
+
+    /// The nodes that are not `Up`, whether or not they are marked `Lost`.
+    pub fn unreachable_nodes(&self) -> impl Iterator<Item = (NodeId, &Node)> {
+        self.nodes.iter().filter(|(_, node)| node.state != NodeState::Up)
+    }
+}

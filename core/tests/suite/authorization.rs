@@ -1,0 +1,541 @@
+//! Authorization of every command for every kind of actor, and the rejections that actors receive.
+
+use crate::support::*;
+use std::collections::BTreeSet;
+use yard_common::id::*;
+use yard_common::image::Digest;
+use yard_core::command::*;
+use yard_core::lease::{LiftPromises, MarkLost};
+use yard_core::portal::PortalCommand;
+use yard_core::provision::{
+    BudgetKey, BudgetPeriod, BudgetScope, PhaseReason, ProvisionCommand, RunningJobs, ServiceKind,
+};
+use yard_core::sharing::SharingCommand;
+
+/// Identifies an actor of the fixture.
+type ActorKey = char;
+
+const LEADER: ActorKey = 'L';
+const TOKEN_BEARER: ActorKey = 'B';
+/// The agent of the node that the commands refer to.
+const NODE_AGENT: ActorKey = 'n';
+const OTHER_NODE_AGENT: ActorKey = 'm';
+const PROVIDER: ActorKey = 'P';
+const CLUSTER_ADMIN: ActorKey = 'A';
+const CLUSTER_OPERATOR: ActorKey = 'O';
+// The next five actors have a role in the workspace of the fixture's job.
+const WORKSPACE_ADMIN: ActorKey = 'a';
+const WORKSPACE_OPERATOR: ActorKey = 'o';
+const JOB_OWNER: ActorKey = 'u';
+const WORKSPACE_USER: ActorKey = 'w';
+const WORKSPACE_VIEWER: ActorKey = 'v';
+/// A user whose role in that workspace was removed.
+const USER_WITHOUT_ROLES: ActorKey = 'f';
+const OTHER_WORKSPACE_ADMIN: ActorKey = 'e';
+
+const SECRET_SHA256: [u8; 32] = [9; 32];
+
+/// A cluster with one actor of each kind, and objects for commands to refer to.
+struct Fixture {
+    cluster: TestCluster,
+    actors: Vec<(ActorKey, Actor)>,
+    node: NodeId,
+    job: JobId,
+    /// A login token for `USER_WITHOUT_ROLES`.
+    login_token: TokenId,
+    /// The workspace of `job`.
+    job_workspace: WorkspaceId,
+}
+
+fn find_actor(actors: &[(ActorKey, Actor)], key: ActorKey) -> Actor {
+    let (_, actor) = actors.iter().find(|(actor_key, _)| *actor_key == key).expect("a known actor");
+    *actor
+}
+
+fn fixture() -> Fixture {
+    let mut cluster = TestCluster::new();
+    let node = cluster.join_node("a", 4, &[]);
+    let other_node = cluster.join_node("b", 4, &[]);
+    let job_workspace = cluster.workspace;
+    let other_workspace = match cluster.apply_ok(
+        cluster.admin_actor(),
+        Command::Config(ConfigCommand::AddWorkspace("away".into())),
+    ) {
+        Reply::Created(Object::Workspace(id)) => id,
+        reply => panic!("{reply:?}"),
+    };
+    let mut actors = vec![
+        (LEADER, Actor::Leader),
+        (TOKEN_BEARER, Actor::Bearer),
+        (NODE_AGENT, Actor::Node(node)),
+        (OTHER_NODE_AGENT, Actor::Node(other_node)),
+    ];
+    for (key, workspace, role) in [
+        (CLUSTER_ADMIN, None, Role::Admin),
+        (CLUSTER_OPERATOR, None, Role::Operator),
+        (WORKSPACE_ADMIN, Some(job_workspace), Role::Admin),
+        (WORKSPACE_OPERATOR, Some(job_workspace), Role::Operator),
+        (JOB_OWNER, Some(job_workspace), Role::User),
+        (WORKSPACE_USER, Some(job_workspace), Role::User),
+        (WORKSPACE_VIEWER, Some(job_workspace), Role::Viewer),
+        (USER_WITHOUT_ROLES, Some(job_workspace), Role::User),
+        (OTHER_WORKSPACE_ADMIN, Some(other_workspace), Role::Admin),
+    ] {
+        let name = format!("user-{}{key}", if key.is_uppercase() { "cluster-" } else { "" });
+        let name = name.to_lowercase();
+        let grants = vec![Grant { workspace, role }];
+        actors.push((key, cluster.add_user(&name, grants)));
+    }
+    actors.push((PROVIDER, Actor::User(cluster.add_provider("cloud"))));
+    let job = cluster.submit_as(find_actor(&actors, JOB_OWNER), single_task_job());
+    let token = TokenId::from_u128(77);
+    let Actor::User(user_without_roles) = find_actor(&actors, USER_WITHOUT_ROLES) else {
+        panic!("the actor is a user")
+    };
+    let scope = TokenScope::Login(user_without_roles);
+    let lifetime_ms = 60_000;
+    let add_token =
+        AccessCommand::AddToken { token, secret_sha256: SECRET_SHA256, scope, lifetime_ms };
+    cluster.apply_ok(cluster.admin_actor(), Command::Access(add_token));
+    let remove_roles =
+        AccessCommand::SetUser { user: user_without_roles, unix_login: None, grants: Vec::new() };
+    cluster.apply_ok(cluster.admin_actor(), Command::Access(remove_roles));
+    Fixture { cluster, actors, node, job, login_token: token, job_workspace }
+}
+
+/// The actors that may send `command`. Deliberately independent of the rules in `State::apply`. A
+/// new command does not compile without a row here.
+fn allowed_actors(command: &Command) -> &'static [ActorKey] {
+    match command {
+        Command::Plan(_) => &[LEADER],
+        Command::Report(_) => &[NODE_AGENT],
+        Command::Provision(command) => allowed_provision_actors(command),
+        Command::Sharing(SharingCommand::MarkIdle(..) | SharingCommand::StopIdle(_)) => &[LEADER],
+        Command::Sharing(_) => &[CLUSTER_ADMIN, CLUSTER_OPERATOR],
+        Command::Portal(PortalCommand::SetSso(..) | PortalCommand::LinkSubject(..)) => {
+            &[CLUSTER_ADMIN]
+        }
+        // Only a portal may send these, and the fixture has none; see `portal.rs`.
+        Command::Portal(_) => &[],
+        Command::Cluster(command) => match command {
+            ClusterCommand::Initialize { .. }
+            | ClusterCommand::LeaderStarted
+            | ClusterCommand::Tick
+            | ClusterCommand::Restored { .. }
+            | ClusterCommand::RaiseFeatureLevel(_)
+            | ClusterCommand::SetVoters { .. }
+            | ClusterCommand::RotateArbiters { .. }
+            | ClusterCommand::MemberLeft(_) => &[LEADER],
+            ClusterCommand::AddMember(_) | ClusterCommand::RemoveMember(_) => &[CLUSTER_ADMIN],
+        },
+        Command::Access(command) => match command {
+            AccessCommand::AddUser { .. }
+            | AccessCommand::SetUser { .. }
+            | AccessCommand::DisableUser { .. }
+            | AccessCommand::RevokeUser(_)
+            | AccessCommand::DropToken(_)
+            | AccessCommand::Revoke { .. } => &[CLUSTER_ADMIN],
+            AccessCommand::AddToken {
+                scope: TokenScope::Join(_) | TokenScope::Renew(_), ..
+            } => &[CLUSTER_ADMIN, CLUSTER_OPERATOR],
+            AccessCommand::AddToken {
+                scope: TokenScope::Login(_) | TokenScope::Member | TokenScope::Sso { .. },
+                ..
+            } => &[CLUSTER_ADMIN],
+            AccessCommand::AddToken { scope: TokenScope::Session { .. }, .. } => &[],
+            AccessCommand::RedeemLogin { .. } | AccessCommand::JoinMember { .. } => &[TOKEN_BEARER],
+            AccessCommand::PutSecret { .. } | AccessCommand::DropSecret { .. } => {
+                &[CLUSTER_ADMIN, WORKSPACE_ADMIN]
+            }
+            AccessCommand::PutRegistryLogin { .. } | AccessCommand::DropRegistryLogin(_) => {
+                &[CLUSTER_ADMIN, CLUSTER_OPERATOR]
+            }
+        },
+        Command::Config(command) => match command {
+            ConfigCommand::AddWorkspace(_)
+            | ConfigCommand::RemoveWorkspace(_)
+            | ConfigCommand::SetSetup(..)
+            | ConfigCommand::SetSetting(..) => &[CLUSTER_ADMIN],
+            ConfigCommand::AddPool(..)
+            | ConfigCommand::SetPool(..)
+            | ConfigCommand::RemovePool(_)
+            | ConfigCommand::AddQueue(..)
+            | ConfigCommand::SetQueue(..)
+            | ConfigCommand::RemoveQueue(_)
+            | ConfigCommand::SetQuota(..)
+            | ConfigCommand::AddVolume { .. }
+            | ConfigCommand::SetVolume(..)
+            | ConfigCommand::RemoveVolume(_) => &[CLUSTER_ADMIN, CLUSTER_OPERATOR],
+        },
+        Command::Node(command) => allowed_node_actors(command),
+        Command::Job(command) => allowed_job_actors(command),
+    }
+}
+
+fn allowed_job_actors(command: &JobCommand) -> &'static [ActorKey] {
+    match command {
+        JobCommand::Submit(_) => &[
+            CLUSTER_ADMIN,
+            CLUSTER_OPERATOR,
+            WORKSPACE_ADMIN,
+            WORKSPACE_OPERATOR,
+            JOB_OWNER,
+            WORKSPACE_USER,
+        ],
+        JobCommand::Replace { .. }
+        | JobCommand::Adjust { .. }
+        | JobCommand::Cancel { .. }
+        | JobCommand::Requeue { .. }
+        | JobCommand::Hold { .. }
+        | JobCommand::Release(_)
+        | JobCommand::Suspend { .. }
+        | JobCommand::Remove(_)
+        | JobCommand::Resume(_) => {
+            &[CLUSTER_ADMIN, CLUSTER_OPERATOR, WORKSPACE_ADMIN, WORKSPACE_OPERATOR, JOB_OWNER]
+        }
+        JobCommand::Interact { .. } => &[CLUSTER_ADMIN, WORKSPACE_ADMIN, JOB_OWNER],
+        JobCommand::AdvanceSearch { .. } => &[LEADER],
+    }
+}
+
+fn allowed_provision_actors(command: &ProvisionCommand) -> &'static [ActorKey] {
+    match command {
+        ProvisionCommand::AddService { .. } | ProvisionCommand::RemoveService(_) => {
+            &[CLUSTER_ADMIN]
+        }
+        ProvisionCommand::Configure { .. }
+        | ProvisionCommand::ConfirmDeleted(_)
+        | ProvisionCommand::DeleteUnknown(..)
+        | ProvisionCommand::SetBudget(..) => &[CLUSTER_ADMIN, CLUSTER_OPERATOR],
+        // Only a portal may send this, and the fixture has none.
+        ProvisionCommand::AcknowledgeAlert(..) => &[],
+        ProvisionCommand::SetInstance(..)
+        | ProvisionCommand::Order(_)
+        | ProvisionCommand::CancelDrain(_)
+        | ProvisionCommand::Reboot(..) => &[LEADER],
+        ProvisionCommand::Drain { .. } | ProvisionCommand::Delete { .. } => {
+            &[LEADER, CLUSTER_ADMIN, CLUSTER_OPERATOR]
+        }
+        ProvisionCommand::Observe(_) => &[PROVIDER],
+    }
+}
+
+fn provision_commands() -> Vec<Command> {
+    let mut scratch_cluster = TestCluster::new();
+    let service = scratch_cluster.add_provider("cloud");
+    let machine = MachineId(1);
+    let pool = scratch_cluster.add_managed_pool("gpu", machines::default_provisioning(service));
+    let commands = [
+        ProvisionCommand::AddService { name: "new".into(), kind: ServiceKind::Provider },
+        ProvisionCommand::RemoveService(service),
+        ProvisionCommand::SetInstance(service, None),
+        ProvisionCommand::Order(Box::new(scratch_cluster.build_order(pool, 0, 1))),
+        ProvisionCommand::Drain {
+            machine,
+            reason: PhaseReason::Idle,
+            drain_policy: RunningJobs::Wait,
+        },
+        ProvisionCommand::CancelDrain(machine),
+        ProvisionCommand::Delete { machine, reason: PhaseReason::Idle, force: true },
+        ProvisionCommand::Reboot(machine, PhaseReason::Unhealthy),
+        ProvisionCommand::Observe(Vec::new()),
+        ProvisionCommand::ConfirmDeleted(machine),
+        ProvisionCommand::SetBudget(
+            BudgetKey { scope: BudgetScope::Pool(pool), period: BudgetPeriod::Day },
+            None,
+        ),
+        ProvisionCommand::AcknowledgeAlert(1, None),
+        ProvisionCommand::DeleteUnknown(service, "gpu-3f9k2m0c7tq1x".into()),
+    ];
+    let configure = |should_create| {
+        machines::configure_pool_command(
+            "gpu",
+            should_create,
+            machines::default_provisioning(service),
+            0,
+        )
+    };
+    let configure_commands = [true, false].map(configure);
+    commands.into_iter().map(Command::Provision).chain(configure_commands).collect()
+}
+
+fn allowed_node_actors(command: &NodeCommand) -> &'static [ActorKey] {
+    match command {
+        NodeCommand::Join { .. } => &[TOKEN_BEARER],
+        NodeCommand::UpdateInventory { .. } | NodeCommand::PinImage { .. } => &[NODE_AGENT],
+        NodeCommand::Maintenance { .. }
+        | NodeCommand::ShuttingDown { .. }
+        | NodeCommand::SetNotice { .. }
+        | NodeCommand::AgentBack(_) => &[NODE_AGENT, CLUSTER_ADMIN, CLUSTER_OPERATOR],
+        NodeCommand::Suspect { .. }
+        | NodeCommand::Lost(_)
+        | NodeCommand::ReachableAgain { .. }
+        | NodeCommand::LiftLeasePromises(_) => &[LEADER],
+        NodeCommand::Drain { .. }
+        | NodeCommand::Undrain(_)
+        | NodeCommand::ConfirmDead(_)
+        | NodeCommand::Remove(_)
+        | NodeCommand::DrainGpu { .. }
+        | NodeCommand::UndrainGpu { .. }
+        | NodeCommand::RequestHealthCheck(_) => &[CLUSTER_ADMIN, CLUSTER_OPERATOR],
+    }
+}
+
+fn access_commands(fixture: &Fixture) -> Vec<Command> {
+    let user = PrincipalId(1);
+    let workspace = fixture.job_workspace;
+    let token = TokenId::from_u128(5);
+    let secret_sha256 = [0; 32];
+    let lifetime_ms = 1_000;
+    let add_token = |scope| AccessCommand::AddToken { token, secret_sha256, scope, lifetime_ms };
+    let commands = vec![
+        AccessCommand::AddUser { name: "new".into(), unix_login: None, grants: Vec::new() },
+        AccessCommand::SetUser { user, unix_login: None, grants: Vec::new() },
+        AccessCommand::DisableUser { user, is_disabled: true },
+        AccessCommand::RevokeUser(user),
+        add_token(TokenScope::Join(fixture.cluster.pool)),
+        add_token(TokenScope::Renew(fixture.node)),
+        add_token(TokenScope::Login(user)),
+        add_token(TokenScope::Member),
+        AccessCommand::DropToken(fixture.login_token),
+        AccessCommand::DropToken(TokenId::from_u128(404)),
+        AccessCommand::RedeemLogin { token: fixture.login_token, secret_sha256: SECRET_SHA256 },
+        AccessCommand::Revoke { serial: vec![1], reason: "lost".into(), expires_wall_ms: u64::MAX },
+        AccessCommand::PutSecret { workspace, name: "s".into(), ciphertext: vec![1], version: 1 },
+        AccessCommand::DropSecret { workspace, name: "s".into() },
+        AccessCommand::PutRegistryLogin { host: "r.io".into(), ciphertext: vec![1], version: 1 },
+        AccessCommand::DropRegistryLogin("r.io".into()),
+        AccessCommand::JoinMember {
+            token,
+            secret_sha256,
+            key_sha256: [1; 32],
+            address: "a:1".into(),
+            level_max: FEATURE_LEVEL_MAX,
+        },
+    ];
+    commands.into_iter().map(Command::Access).collect()
+}
+
+fn config_commands(fixture: &Fixture) -> Vec<Command> {
+    let pool = fixture.cluster.pool;
+    let queue = fixture.cluster.queue;
+    let workspace = fixture.job_workspace;
+    let volume = MountId(0);
+    let name = "data".to_string();
+    let definition = String::new();
+    let commands = vec![
+        ConfigCommand::AddWorkspace("new".into()),
+        ConfigCommand::RemoveWorkspace(workspace),
+        ConfigCommand::AddPool("new".into(), PoolConfig::default()),
+        ConfigCommand::SetPool(pool, PoolConfig::default()),
+        ConfigCommand::RemovePool(pool),
+        ConfigCommand::AddQueue("new".into(), QueueConfig::default()),
+        ConfigCommand::SetQueue(queue, QueueConfig::default()),
+        ConfigCommand::RemoveQueue(queue),
+        ConfigCommand::SetQuota(QuotaScope::Queue(queue), None),
+        ConfigCommand::SetSetting("key".into(), None),
+        ConfigCommand::AddVolume { workspace, name, definition },
+        ConfigCommand::SetVolume(volume, String::new()),
+        ConfigCommand::RemoveVolume(volume),
+        ConfigCommand::SetSetup(pool, None),
+    ];
+    commands.into_iter().map(Command::Config).collect()
+}
+
+fn node_commands(fixture: &Fixture) -> Vec<Command> {
+    let node = fixture.node;
+    let lease = fixture.cluster.state.nodes[fixture.node].lease;
+    let membership = fixture.cluster.state.membership.id;
+    let inventory = node_inventory("a", 4, &[], 1);
+    let token = fixture.login_token;
+    let secret_sha256 = SECRET_SHA256;
+    let name = "c".to_string();
+    let drain_plan = DrainSchedule { delay_ms: 0, grace_ms: None, reason: String::new() };
+    let commands = vec![
+        NodeCommand::Join { token, secret_sha256, name, inventory: inventory.clone() },
+        NodeCommand::UpdateInventory { node, inventory },
+        NodeCommand::Maintenance { node, duration_ms: 1_000 },
+        NodeCommand::ShuttingDown { node, duration_ms: 1_000 },
+        NodeCommand::SetNotice { node, notice: None },
+        NodeCommand::AgentBack(node),
+        NodeCommand::Suspect { node, lease },
+        NodeCommand::Lost(MarkLost { node, lease, membership }),
+        NodeCommand::ReachableAgain { node, lease },
+        NodeCommand::LiftLeasePromises(LiftPromises { node, lease }),
+        NodeCommand::Drain { node, schedule: drain_plan },
+        NodeCommand::Undrain(node),
+        NodeCommand::ConfirmDead(node),
+        NodeCommand::Remove(node),
+        NodeCommand::DrainGpu { node, gpu_uuid: "g".into(), reason: String::new() },
+        NodeCommand::UndrainGpu { node, gpu_uuid: "g".into() },
+        NodeCommand::RequestHealthCheck(node),
+        NodeCommand::PinImage { node, allocation: AllocationId(0), digest: Digest([0; 32]) },
+    ];
+    commands.into_iter().map(Command::Node).collect()
+}
+
+fn job_commands(fixture: &Fixture, job: JobId) -> Vec<Command> {
+    let replacement = Box::new(fixture.cluster.submission(single_task_job()));
+    let no_reason = String::new;
+    let commands = vec![
+        JobCommand::Replace { job, revision: 0, replacement },
+        JobCommand::Adjust { job, adjustment: JobAdjustment::default() },
+        JobCommand::Cancel { job, tasks: None, reason: no_reason() },
+        JobCommand::Requeue { job, tasks: None },
+        JobCommand::Hold { job, reason: no_reason() },
+        JobCommand::Release(job),
+        JobCommand::Suspend { job, reason: no_reason() },
+        JobCommand::Resume(job),
+        JobCommand::Remove(job),
+        JobCommand::AdvanceSearch { job, revision: 0, trial_parameters: Vec::new() },
+        JobCommand::Interact { job, task: 0, interaction: Interaction::Exec },
+    ];
+    commands.into_iter().map(Command::Job).collect()
+}
+
+fn all_commands(fixture: &Fixture) -> Vec<Command> {
+    let voters = BTreeSet::from([MemberId(1)]);
+    let cluster_id = ClusterId::from_u128(1);
+    let admin = "x".to_string();
+    let node = fixture.node;
+    let mut commands = vec![
+        Command::Plan(Plan::default()),
+        Command::Report(NodeReport { node, reports: Vec::new() }),
+        Command::Cluster(ClusterCommand::Initialize {
+            cluster: cluster_id,
+            admin_name: admin,
+            unix_login: None,
+        }),
+        Command::Cluster(ClusterCommand::LeaderStarted),
+        Command::Cluster(ClusterCommand::Tick),
+        Command::Cluster(ClusterCommand::Restored {
+            incarnation: Incarnation(2),
+            backup_age_ms: 0,
+        }),
+        Command::Cluster(ClusterCommand::RaiseFeatureLevel(raise_to_level(
+            FEATURE_LEVEL_MAX.0 + 1,
+        ))),
+        Command::Cluster(ClusterCommand::SetVoters { voters, next_voters: None }),
+        Command::Cluster(ClusterCommand::MemberLeft(MemberId(1))),
+        Command::Cluster(ClusterCommand::RotateArbiters { persisted_set_number: 0 }),
+        Command::Cluster(ClusterCommand::AddMember(MemberId(1))),
+        Command::Cluster(ClusterCommand::RemoveMember(MemberId(1))),
+        Command::Job(JobCommand::Submit(Box::new(fixture.cluster.submission(single_task_job())))),
+    ];
+    commands.extend(access_commands(fixture));
+    commands.extend(config_commands(fixture));
+    commands.extend(node_commands(fixture));
+    commands.extend(provision_commands());
+    commands.extend(job_commands(fixture, fixture.job));
+    commands
+}
+
+#[test]
+fn every_command_is_allowed_for_exactly_the_listed_actors() {
+    let mut fixture = fixture();
+    let initial_state = fixture.cluster.state.clone();
+    for command in all_commands(&fixture) {
+        for (key, actor) in fixture.actors.clone() {
+            let reply = fixture.cluster.apply(actor, None, command.clone()).reply;
+            // An actor that may not see the job gets `NotFound` in place of `NotAllowed`.
+            let job_not_found = Err(Rejection::NotFound(Object::Job(fixture.job)));
+            let is_denied =
+                matches!(reply, Err(Rejection::NotAllowed(_))) || reply == job_not_found;
+            let is_allowed = allowed_actors(&command).contains(&key);
+            assert_eq!(!is_denied, is_allowed, "{command:?} by {key}: {reply:?}");
+            fixture.cluster.state = initial_state.clone();
+        }
+    }
+}
+
+#[test]
+fn a_job_of_another_workspace_is_reported_as_not_found() {
+    let mut fixture = fixture();
+    let unknown_job = JobId(404);
+    for key in [USER_WITHOUT_ROLES, OTHER_WORKSPACE_ADMIN] {
+        let actor = find_actor(&fixture.actors, key);
+        let command_pairs = job_commands(&fixture, fixture.job)
+            .into_iter()
+            .zip(job_commands(&fixture, unknown_job));
+        let is_leader_only =
+            |command: &Command| matches!(command, Command::Job(JobCommand::AdvanceSearch { .. }));
+        for (on_hidden_job, on_unknown_job) in
+            command_pairs.filter(|(command, _)| !is_leader_only(command))
+        {
+            let hidden_rejection = fixture.cluster.apply_refused(actor, on_hidden_job);
+            let unknown_rejection = fixture.cluster.apply_refused(actor, on_unknown_job);
+            assert_eq!(hidden_rejection, Rejection::NotFound(Object::Job(fixture.job)));
+            assert_eq!(unknown_rejection, Rejection::NotFound(Object::Job(unknown_job)));
+        }
+    }
+}
+
+#[test]
+fn an_unauthorized_token_removal_does_not_reveal_whether_the_token_exists() {
+    let mut fixture = fixture();
+    let operator = find_actor(&fixture.actors, CLUSTER_OPERATOR);
+    let mut reject_removal = |token| {
+        fixture.cluster.apply_refused(operator, Command::Access(AccessCommand::DropToken(token)))
+    };
+    assert_eq!(reject_removal(fixture.login_token), reject_removal(TokenId::from_u128(404)));
+}
+
+#[test]
+fn an_owner_with_the_viewer_role_may_not_change_the_job() {
+    let mut fixture = fixture();
+    let owner = find_actor(&fixture.actors, JOB_OWNER);
+    let Actor::User(user) = owner else { panic!("the owner is a user") };
+    let grants = vec![Grant { workspace: Some(fixture.job_workspace), role: Role::Viewer }];
+    fixture.cluster.apply_ok(
+        fixture.cluster.admin_actor(),
+        Command::Access(AccessCommand::SetUser { user, unix_login: None, grants }),
+    );
+    let rejection =
+        fixture.cluster.apply_refused(owner, Command::Job(JobCommand::Release(fixture.job)));
+    assert_eq!(
+        rejection.to_string(),
+        "permission denied: this operation requires the owner of job 0, or the role Operator in \
+         its workspace"
+    );
+}
+
+#[test]
+fn disabled_users_and_unknown_actors_are_rejected() {
+    let mut fixture = fixture();
+    let admin = find_actor(&fixture.actors, CLUSTER_ADMIN);
+    let Actor::User(user) = admin else { panic!("the admin is a user") };
+    let set_disabled =
+        |is_disabled| Command::Access(AccessCommand::DisableUser { user, is_disabled });
+    fixture.cluster.apply_ok(fixture.cluster.admin_actor(), set_disabled(true));
+    for command in all_commands(&fixture) {
+        let rejection = fixture.cluster.apply_refused(admin, command.clone());
+        assert_eq!(rejection, Rejection::Revoked(Object::User(user)), "{command:?}");
+    }
+    fixture.cluster.apply_ok(fixture.cluster.admin_actor(), set_disabled(false));
+    fixture.cluster.apply_ok(admin, Command::Config(ConfigCommand::AddWorkspace("again".into())));
+    for (actor, object) in [
+        (Actor::User(PrincipalId(404)), Object::User(PrincipalId(404))),
+        (Actor::Node(NodeId(404)), Object::Node(NodeId(404))),
+    ] {
+        let rejection =
+            fixture.cluster.apply_refused(actor, Command::Cluster(ClusterCommand::Tick));
+        assert_eq!(rejection, Rejection::NotFound(object));
+    }
+}
+
+#[test]
+fn a_second_leader_in_the_same_term_fences_the_first() {
+    let mut cluster = TestCluster::new();
+    let first_leader = cluster.leader;
+    let second_leader = LeaderId { member: MemberId(first_leader.member.0 + 1), ..first_leader };
+    cluster.leader = second_leader;
+    cluster.apply_ok(Actor::Leader, Command::Cluster(ClusterCommand::LeaderStarted));
+    cluster.leader = first_leader;
+    let add_workspace = ConfigCommand::AddWorkspace("late".into());
+    assert_eq!(
+        cluster.apply_refused(cluster.admin_actor(), Command::Config(add_workspace)),
+        Rejection::StaleLeader
+    );
+    let leader_started = Command::Cluster(ClusterCommand::LeaderStarted);
+    assert_eq!(cluster.apply_refused(Actor::Leader, leader_started), Rejection::StaleLeader);
+}

@@ -1,0 +1,61 @@
+//! Changes of time limits, and start times that follow the wall clock.
+
+use crate::support::*;
+use yard_common::id::{FeatureLevel, LogIndex, TaskRange};
+use yard_core::command::*;
+use yard_core::feature;
+use yard_core::job::CompiledJob;
+
+const FIRST_TASK: TaskRange = TaskRange { first: 0, len: 1 };
+
+#[test]
+fn a_new_time_limit_is_sent_to_the_nodes_that_enforce_it() {
+    for level in [feature::INITIAL, FEATURE_LEVEL_MAX] {
+        let mut cluster = TestCluster::at_level(level);
+        let node = cluster.join_node("a", 4, &[]);
+        let job = cluster.submit(CompiledJob { time_limit_ms: Some(50_000), ..single_task_job() });
+        let allocation = cluster.place(job, FIRST_TASK, &[node]);
+        cluster.report_started(node, allocation, 1);
+        let generation_and_limit = |cluster: &TestCluster| {
+            let desired = cluster.state.desired_set(node).unwrap();
+            (desired.fence.generation, desired.assignments[0].time_limit_ms)
+        };
+        let (old_generation, old_limit_ms) = generation_and_limit(&cluster);
+        let change = JobAdjustment { time_limit_ms: Some(90_000), ..JobAdjustment::default() };
+        cluster.apply_job_command(JobCommand::Adjust { job, adjustment: change });
+        let (new_generation, new_limit_ms) = generation_and_limit(&cluster);
+        if level == feature::INITIAL {
+            // At this level, nodes do not receive the limit, so the desired set does not change.
+            assert_eq!((old_limit_ms, new_limit_ms), (None, None));
+            assert_eq!(new_generation, old_generation);
+        } else {
+            assert_eq!((old_limit_ms, new_limit_ms), (Some(50_000), Some(90_000)));
+            assert!(new_generation > old_generation);
+        }
+    }
+}
+
+/// Whether the next leader queues a job that became due during an hour without a leader. The
+/// cluster time does not advance in that hour.
+fn is_queued_after_outage(level: FeatureLevel) -> bool {
+    let mut cluster = TestCluster::at_level(level);
+    let due_wall_ms = cluster.state.clock.wall_ms + 3_600_000;
+    let job =
+        cluster.submit(CompiledJob { not_before_wall_ms: Some(due_wall_ms), ..single_task_job() });
+    assert_eq!(cluster.task_states(job), "0:Blocked");
+    cluster.leader.term += 1;
+    let stamp = Stamp { cluster_ms: cluster.state.now_ms(), wall_ms: due_wall_ms };
+    let envelope =
+        Envelope { actor: Actor::Leader, leader: cluster.leader, stamp, request_id: None };
+    let index = LogIndex(cluster.state.applied.0 + 1);
+    let leader_started = Command::Cluster(ClusterCommand::LeaderStarted);
+    assert!(cluster.state.apply(index, &envelope, &leader_started).reply.is_ok());
+    assert_eq!(cluster.state.check(), []);
+    cluster.task_states(job) == "0:Queued"
+}
+
+#[test]
+fn a_start_time_follows_the_wall_clock_across_an_outage() {
+    assert!(is_queued_after_outage(FEATURE_LEVEL_MAX));
+    assert!(!is_queued_after_outage(feature::INITIAL), "at this level, the job keeps waiting");
+}

@@ -1,0 +1,102 @@
+//! A cache of the decisions of the real lease automata.
+
+use super::state::ModelState;
+use super::world::{Entry, MEMBER_COUNT, MEMBERSHIPS_MAX, MemberState, World};
+use std::collections::BTreeMap;
+use yard_common::id::LeaseId;
+
+/// A member's state, the log entries that it has appended, and a renewal's lease and age.
+type RenewalKey = (MemberState, Vec<Entry>, u8, u8);
+/// A member's state, the log entries that it has appended, and the lease of a promise request.
+type PromiseKey = (MemberState, Vec<Entry>, u64);
+/// The ages of the holder's acks per member and membership, its lease, and the age of its previous
+/// lease.
+type HolderKey = ([[u8; MEMBERSHIPS_MAX]; MEMBER_COUNT], u8, u8);
+
+/// Caches decisions by their inputs, which many states share.
+#[derive(Default)]
+pub(crate) struct DecisionCache {
+    renewal_results: BTreeMap<RenewalKey, Option<u8>>,
+    promise_replies: BTreeMap<PromiseKey, PromiseReply>,
+    holder_statuses: BTreeMap<HolderKey, HolderStatus>,
+}
+
+/// A member's reply when the leader requests a promise.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum PromiseReply {
+    /// The promise is on disk, under the membership with this index.
+    Promised(u8),
+    /// The member must first write the promise to disk.
+    MustPersist,
+    /// The member cannot promise now, or is still writing its promise.
+    Refused,
+}
+
+/// The status of the lease according to the holder's automaton.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct HolderStatus {
+    pub(crate) is_held: bool,
+    /// Whether all processes under the lease are dead by now.
+    pub(crate) are_processes_dead: bool,
+    /// The age, in steps, of the renewal from which the holder counts its deadline.
+    pub(crate) renewal_age: u8,
+}
+
+impl DecisionCache {
+    /// The cached result of [`World::deliver_renewal`].
+    pub(crate) fn handle_renewal(
+        &mut self,
+        world: &World,
+        member_state: &MemberState,
+        log: &[Entry],
+        (lease, renewal_age): (u8, u8),
+    ) -> Option<u8> {
+        let key_state = without_sent_messages(member_state);
+        let appended_log = &log[..usize::from(member_state.appended_len)];
+        let key = (key_state, appended_log.to_vec(), lease, renewal_age);
+        let deliver =
+            || world.deliver_renewal(member_state, appended_log, lease.into(), renewal_age);
+        *self.renewal_results.entry(key).or_insert_with(deliver)
+    }
+
+    /// The cached result of [`World::request_promise`].
+    pub(crate) fn handle_promise_request(
+        &mut self,
+        world: &World,
+        member_state: &MemberState,
+        log: &[Entry],
+        lease: u64,
+    ) -> PromiseReply {
+        let key_state = without_sent_messages(member_state);
+        let appended_log = &log[..usize::from(member_state.appended_len)];
+        let key = (key_state, appended_log.to_vec(), lease);
+        let request = || world.request_promise(member_state, appended_log, LeaseId(lease));
+        *self.promise_replies.entry(key).or_insert_with(request)
+    }
+
+    /// The status of the holder's lease in `state`.
+    pub(crate) fn holder_status(&mut self, world: &World, state: &ModelState) -> HolderStatus {
+        let acked_ages = state.members.map(|member_state| member_state.acked_ages);
+        let key = (acked_ages, state.holder_lease, state.previous_lease_age);
+        *self.holder_statuses.entry(key).or_insert_with(|| {
+            let holder =
+                world.build_holder(&state.members, state.holder_lease, state.previous_lease_age);
+            HolderStatus {
+                is_held: world.is_lease_held(&holder),
+                are_processes_dead: world.are_processes_dead(&holder),
+                renewal_age: world.renewal_age(&holder),
+            }
+        })
+    }
+}
+
+/// The member's state without the messages that it has already sent. Those do not affect its
+/// decisions, so they are left out of cache keys.
+fn without_sent_messages(member_state: &MemberState) -> MemberState {
+    MemberState {
+        delivered_promise_bits: 0,
+        acked_ages: [0; MEMBERSHIPS_MAX],
+        in_flight_ack_age: 0,
+        ..*member_state
+    }
+}

@@ -1,0 +1,99 @@
+//! The random inputs of a schedule: numbers, clocks and network phases.
+
+/// The number of machines. Any subset of them may be the members of the cluster.
+pub(crate) const MACHINE_COUNT: usize = 5;
+/// The minimum initial value of a boot clock. Each clock adds a random offset.
+pub(crate) const CLOCK_OFFSET_MS_MIN: u64 = 10_000_000;
+
+/// Sebastiano Vigna's splitmix64 generator: it is small, and gives the same numbers on every
+/// platform.
+pub(crate) struct Random(pub(crate) u64);
+
+impl Random {
+    pub(crate) fn next_u64(&mut self) -> u64 {
+        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mut mixed = self.0;
+        mixed = (mixed ^ mixed >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        mixed = (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
+        mixed ^ mixed >> 31
+    }
+
+    /// A number in `0..end`.
+    pub(crate) fn below(&mut self, end: u64) -> u64 {
+        self.next_u64() % end
+    }
+
+    /// Returns `true` with a probability of `percent` in 100.
+    pub(crate) fn chance(&mut self, percent: u64) -> bool {
+        self.below(100) < percent
+    }
+
+    pub(crate) fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
+        choices[self.below(choices.len() as u64) as usize]
+    }
+}
+
+/// A boot clock: an offset, and a rate that is off by at most 0.1 %.
+#[derive(Clone, Copy)]
+pub(crate) struct Clock {
+    offset_ms: u64,
+    drift_ppm: i64,
+}
+
+impl Clock {
+    pub(crate) fn random(random: &mut Random) -> Clock {
+        let drift_ppm = random.pick(&[-1_000, -1_000, 0, 1_000, 1_000]);
+        Clock { offset_ms: CLOCK_OFFSET_MS_MIN + random.below(CLOCK_OFFSET_MS_MIN), drift_ppm }
+    }
+
+    /// The reading of this clock at the real time `real_time_ms`.
+    pub(crate) fn reading_at(self, real_time_ms: u64) -> u64 {
+        let million = 1_000_000;
+        self.offset_ms + real_time_ms * (million + self.drift_ppm) as u64 / million as u64
+    }
+}
+
+/// A period of constant network conditions. The arrays have one entry per machine.
+#[derive(Default)]
+pub(crate) struct NetworkPhase {
+    pub(crate) ends_at_ms: u64,
+    /// Whether the link from the node to the member is down.
+    pub(crate) is_down_to_member: [bool; MACHINE_COUNT],
+    /// Whether the link from the member to the node is down.
+    pub(crate) is_down_from_member: [bool; MACHINE_COUNT],
+    /// Whether the link between the member and the leader is down.
+    pub(crate) is_down_to_leader: [bool; MACHINE_COUNT],
+    pub(crate) delay_ms_max: u64,
+    pub(crate) loss_percent: u64,
+}
+
+impl NetworkPhase {
+    pub(crate) fn random(random: &mut Random, now_ms: u64) -> NetworkPhase {
+        let mut phase = NetworkPhase {
+            ends_at_ms: now_ms + random.pick(&[500, 2_000, 4_000, 8_000]),
+            delay_ms_max: random.pick(&[5, 5, 50, 500, 2_500]),
+            loss_percent: random.pick(&[0, 0, 10, 30]),
+            ..NetworkPhase::default()
+        };
+        let failure_pattern = random.below(6);
+        for member in 0..MACHINE_COUNT {
+            let mut is_down = |percent| random.chance(percent);
+            match failure_pattern {
+                0 => {}
+                1 => phase.is_down_to_member[member] = true,
+                2 => phase.is_down_from_member[member] = true,
+                3 => phase.is_down_to_leader[member] = is_down(50),
+                4 => {
+                    phase.is_down_to_member[member] = is_down(50);
+                    phase.is_down_from_member[member] = phase.is_down_to_member[member];
+                }
+                _ => {
+                    phase.is_down_to_member[member] = is_down(40);
+                    phase.is_down_from_member[member] = is_down(40);
+                    phase.is_down_to_leader[member] = is_down(20);
+                }
+            }
+        }
+        phase
+    }
+}

@@ -1,0 +1,35 @@
+//! The deletion of VMs that the cluster has no record of.
+
+use super::*;
+use yard_core::feature;
+
+/// Reports, as the provider, all VMs that the cluster has no record of.
+fn report_unknown_vms(cloud: &mut CloudFixture, names: &[&str]) {
+    let names = names.iter().map(|name| (*name).into()).collect();
+    let observe = ProvisionCommand::Observe(vec![Observation::Unknown(names)]);
+    cloud.cluster.apply_ok(Actor::User(cloud.provider), Command::Provision(observe));
+}
+
+#[test]
+fn only_a_reported_vm_with_a_generated_name_is_deleted() {
+    let mut cloud = CloudFixture::new();
+    let provider = cloud.provider;
+    let delete_command =
+        |name: &str| Command::Provision(ProvisionCommand::DeleteUnknown(provider, name.into()));
+    let name = generate_machine_name("gpu", 7);
+    assert_eq!(required_level(&delete_command(&name)), feature::BUDGETS);
+    assert!(cloud.refusal_message(delete_command(&name)).contains("has reported no unknown VM"));
+    report_unknown_vms(&mut cloud, &[&name, "database"]);
+    assert!(cloud.refusal_message(delete_command("database")).contains("did not create it"));
+    assert_eq!(cloud.provider_work().unknown_vms_to_delete, None);
+    for _ in 0..2 {
+        cloud.cluster.apply_ok(cloud.cluster.admin_actor(), delete_command(&name));
+    }
+    report_unknown_vms(&mut cloud, &[&name]);
+    assert_eq!(cloud.provider_work().unknown_vms_to_delete, Some(vec![name.clone()]));
+
+    // The deletion request does not apply to a later VM with the same name.
+    report_unknown_vms(&mut cloud, &[]);
+    report_unknown_vms(&mut cloud, &[&name]);
+    assert_eq!(cloud.provider_work().unknown_vms_to_delete, None);
+}

@@ -1,0 +1,44 @@
+//! Histories of a correct cluster must pass the checkers.
+
+use super::reference::generate_trace;
+use yard_integration::linearizability::SearchLimits;
+use yard_integration::replay::{self, HistoryRequirements};
+use yard_integration::{history::History, objects};
+
+const REQUIREMENTS: HistoryRequirements = HistoryRequirements { answered_min: 60, unknown_max: 30 };
+
+#[test]
+fn valid_histories_pass_both_checkers() {
+    let mut job_count = 0;
+    let mut gpu_count = 0;
+    let mut unknown_calls = 0;
+    let mut retries = 0;
+    for seed in 0..300 {
+        let are_jobs_schedulable = seed % 2 == 0;
+        let trace = generate_trace(seed, 400, are_jobs_schedulable);
+        replay::check(&trace.history, &trace.log, REQUIREMENTS)
+            .unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+        let counts = objects::check(
+            &trace.history,
+            &trace.gpu_observations,
+            |_| are_jobs_schedulable,
+            SearchLimits::default(),
+        );
+        let counts = counts.unwrap_or_else(|failure| panic!("seed {seed}: {failure}"));
+        job_count += counts.jobs;
+        gpu_count += counts.gpus;
+        unknown_calls += trace.history.unknown_count();
+        retries += count_retries(&trace.history);
+    }
+    // The test would prove nothing if the generator avoided the hard cases.
+    assert!(job_count > 3_000 && gpu_count > 200, "{job_count} jobs, {gpu_count} GPUs");
+    assert!(unknown_calls > 500 && retries > 1_000, "{unknown_calls} unknown, {retries} repeated");
+}
+
+/// How many calls retry an earlier request.
+fn count_retries(history: &History) -> usize {
+    let requests: Vec<_> =
+        history.operations.iter().filter_map(|operation| operation.request).collect();
+    let distinct: std::collections::BTreeSet<_> = requests.iter().collect();
+    requests.len() - distinct.len()
+}

@@ -1,0 +1,419 @@
+//! Violations that a buggy cluster could produce. The checkers must detect each of them.
+
+use super::reference::{SplitMix64, Trace, generate_trace};
+use yard_integration::history::{
+    Answer, Call, History, JobStatus, Moment, Operation, Outcome, Phase, Recorder, Refusal,
+};
+use yard_integration::linearizability;
+use yard_integration::linearizability::{CheckError, Interval, SearchLimits};
+use yard_integration::model::{AttemptResult, Gpu, LogEvent, LogRecord};
+use yard_integration::objects::{self, GpuObservation, GpuStep, JobObject, JobStep};
+use yard_integration::replay::{self, HistoryRequirements, ReplayError};
+
+const NO_REQUIREMENTS: HistoryRequirements =
+    HistoryRequirements { answered_min: 0, unknown_max: usize::MAX };
+
+/// A hand-written history and its log. Calls do not overlap unless a test uses `recorder` directly.
+#[derive(Default)]
+struct Scenario {
+    recorder: Recorder,
+    log: Vec<LogRecord>,
+}
+
+const fn status_answer(phase: Phase, is_held: bool) -> Answer {
+    Answer::Status(JobStatus { phase, is_held })
+}
+
+const WRONG_STATE: Answer = Answer::Refused(Refusal::WrongState);
+
+impl Scenario {
+    /// Records a call that is answered, at log index `index`, before the next call starts. A read
+    /// ignores `request`, and a refusal ignores `index`.
+    fn record_call(&self, request: u128, call: Call, answer: Answer, index: u64) -> &Scenario {
+        let request = (!call.is_read()).then_some(request);
+        let pending = self.recorder.begin(1, request, call, 0);
+        let index = (!matches!(answer, Answer::Refused(_))).then_some(index);
+        self.recorder.end(pending, Outcome::Answered { answer, index }, 0);
+        self
+    }
+
+    /// Appends a request and the state machine's answer to the log.
+    fn append_to_log(
+        &mut self,
+        index: u64,
+        request: u128,
+        call: Call,
+        answer: Answer,
+    ) -> &mut Scenario {
+        self.log.push(LogRecord { index, event: LogEvent::Request { request, call, answer } });
+        self
+    }
+
+    fn check_by_replay(&self) -> Result<(), ReplayError> {
+        replay::check(&self.recorder.history(), &self.log, NO_REQUIREMENTS)
+    }
+
+    fn is_linearizable(&self) -> bool {
+        let limits = SearchLimits::default();
+        objects::check(&self.recorder.history(), &[], |_| false, limits).is_ok()
+    }
+}
+
+/// A scenario in which request 7 has created job 0, at log index 1.
+fn with_submitted_job() -> Scenario {
+    let mut scenario = Scenario::default();
+    scenario.append_to_log(1, 7, Call::Submit(1), Answer::Job(0));
+    scenario.record_call(7, Call::Submit(1), Answer::Job(0), 1);
+    scenario
+}
+
+#[test]
+fn scenario_without_a_violation_passes() {
+    let mut scenario = with_submitted_job();
+    scenario.append_to_log(2, 8, Call::Cancel(0), Answer::TasksAffected(1));
+    scenario.record_call(8, Call::Cancel(0), Answer::TasksAffected(1), 3);
+    scenario.record_call(0, Call::Show(0), status_answer(Phase::Cancelled, false), 2);
+    scenario.check_by_replay().unwrap();
+    assert!(scenario.is_linearizable());
+}
+
+#[test]
+fn lost_acknowledged_cancel_is_detected() {
+    let scenario = with_submitted_job();
+    scenario.record_call(8, Call::Cancel(0), Answer::TasksAffected(1), 2);
+    scenario.record_call(0, Call::Show(0), status_answer(Phase::Waiting, false), 2);
+    assert!(matches!(scenario.check_by_replay(), Err(ReplayError::ClientOutcome { .. })));
+    assert!(!scenario.is_linearizable());
+}
+
+#[test]
+fn lost_acknowledged_submit_is_detected() {
+    let scenario = with_submitted_job();
+    scenario.record_call(0, Call::Show(0), Answer::Refused(Refusal::NotFound), 1);
+    assert!(scenario.check_by_replay().is_err() && !scenario.is_linearizable());
+}
+
+#[test]
+fn stale_read_is_detected_with_a_true_or_a_false_index() {
+    for index in [1, 2] {
+        let mut scenario = with_submitted_job();
+        scenario.append_to_log(2, 8, Call::Cancel(0), Answer::TasksAffected(1));
+        scenario.record_call(8, Call::Cancel(0), Answer::TasksAffected(1), 2);
+        scenario.record_call(0, Call::Show(0), status_answer(Phase::Waiting, false), index);
+        assert!(
+            matches!(scenario.check_by_replay(), Err(ReplayError::ClientOutcome { .. })),
+            "index {index}"
+        );
+        assert!(!scenario.is_linearizable());
+    }
+}
+
+#[test]
+fn read_of_a_future_change_is_detected() {
+    let mut scenario = with_submitted_job();
+    scenario.record_call(0, Call::Show(0), status_answer(Phase::Cancelled, false), 1);
+    scenario.append_to_log(2, 8, Call::Cancel(0), Answer::TasksAffected(1));
+    scenario.record_call(8, Call::Cancel(0), Answer::TasksAffected(1), 2);
+    assert!(scenario.check_by_replay().is_err() && !scenario.is_linearizable());
+}
+
+#[test]
+fn request_that_creates_two_jobs_is_detected() {
+    let mut scenario = with_submitted_job();
+    scenario.append_to_log(2, 7, Call::Submit(1), Answer::Job(1));
+    assert!(
+        matches!(scenario.check_by_replay(), Err(ReplayError::Log { index: 2, .. })),
+        "the log alone reveals it"
+    );
+    assert!(scenario.is_linearizable(), "clients cannot see it yet");
+    scenario.record_call(7, Call::Submit(1), Answer::Job(1), 2);
+    assert!(!scenario.is_linearizable());
+}
+
+#[test]
+fn two_requests_that_create_the_same_job_are_detected() {
+    let mut scenario = with_submitted_job();
+    scenario.append_to_log(2, 8, Call::Submit(2), Answer::Job(0));
+    scenario.record_call(8, Call::Submit(2), Answer::Job(0), 2);
+    assert!(scenario.check_by_replay().is_err() && !scenario.is_linearizable());
+}
+
+#[test]
+fn undone_cancel_is_detected() {
+    let mut scenario = with_submitted_job();
+    scenario.append_to_log(2, 8, Call::Cancel(0), Answer::TasksAffected(1));
+    scenario.record_call(8, Call::Cancel(0), Answer::TasksAffected(1), 2);
+    scenario.record_call(0, Call::Show(0), status_answer(Phase::Cancelled, false), 2);
+    scenario.append_to_log(3, 9, Call::Hold(0), Answer::TasksAffected(1));
+    scenario.record_call(9, Call::Hold(0), Answer::TasksAffected(1), 3);
+    assert!(matches!(scenario.check_by_replay(), Err(ReplayError::Log { index: 3, .. })));
+    assert!(!scenario.is_linearizable());
+}
+
+#[test]
+fn log_order_that_contradicts_real_time_is_detected() {
+    let mut scenario = with_submitted_job();
+    // The client sent the release after the hold was answered, but the log has the release first.
+    scenario.append_to_log(2, 9, Call::Release(0), WRONG_STATE);
+    scenario.append_to_log(3, 8, Call::Hold(0), Answer::TasksAffected(1));
+    scenario.record_call(8, Call::Hold(0), Answer::TasksAffected(1), 3);
+    scenario.record_call(9, Call::Release(0), WRONG_STATE, 3);
+    assert!(matches!(scenario.check_by_replay(), Err(ReplayError::ClientOutcome { .. })));
+    assert!(!scenario.is_linearizable());
+}
+
+#[test]
+fn effect_of_an_unsent_or_failed_request_is_detected() {
+    let mut scenario = with_submitted_job();
+    scenario.append_to_log(2, 8, Call::Hold(0), Answer::TasksAffected(1));
+    assert!(matches!(scenario.check_by_replay(), Err(ReplayError::Log { index: 2, .. })));
+    let pending = scenario.recorder.begin(1, Some(8), Call::Hold(0), 0);
+    scenario.recorder.end(pending, Outcome::Failed, 0);
+    assert!(matches!(scenario.check_by_replay(), Err(ReplayError::ClientOutcome { .. })));
+    scenario.record_call(0, Call::Show(0), status_answer(Phase::Waiting, true), 2);
+    assert!(!scenario.is_linearizable());
+}
+
+#[test]
+fn call_with_an_unknown_outcome_may_or_may_not_take_effect() {
+    for took_effect in [false, true] {
+        let mut scenario = with_submitted_job();
+        let _ = scenario.recorder.begin(2, Some(8), Call::Hold(0), 0);
+        if took_effect {
+            scenario.append_to_log(2, 8, Call::Hold(0), Answer::TasksAffected(1));
+        }
+        scenario.record_call(0, Call::Show(0), status_answer(Phase::Waiting, took_effect), 2);
+        scenario.check_by_replay().unwrap();
+        assert!(scenario.is_linearizable());
+        // A second read with the opposite answer contradicts the log.
+        scenario.record_call(0, Call::Show(0), status_answer(Phase::Waiting, !took_effect), 2);
+        assert!(scenario.check_by_replay().is_err());
+        assert_eq!(
+            scenario.is_linearizable(),
+            !took_effect,
+            "a hold may take effect late, but is never undone"
+        );
+    }
+}
+
+#[test]
+fn gpu_that_is_granted_twice_is_detected() {
+    let gpu = Gpu { node: 1, device: 3 };
+    let grant_record = |index, job, attempt_key| {
+        let event = LogEvent::Granted { job, attempt_key, gpus: vec![gpu] };
+        LogRecord { index, event }
+    };
+    let record = |index, event| LogRecord { index, event };
+    for is_reaped in [false, true] {
+        let mut scenario = with_submitted_job();
+        scenario.append_to_log(2, 8, Call::Submit(2), Answer::Job(1));
+        scenario.record_call(8, Call::Submit(2), Answer::Job(1), 2);
+        scenario.log.push(grant_record(3, 0, 1));
+        scenario
+            .log
+            .push(record(4, LogEvent::Exited { attempt_key: 1, result: AttemptResult::Succeeded }));
+        if is_reaped {
+            scenario.log.push(record(5, LogEvent::Reaped(1)));
+        }
+        scenario.log.push(grant_record(6, 1, 2));
+        assert_eq!(scenario.check_by_replay().is_ok(), is_reaped);
+        let observation = |start, step| GpuObservation { gpu, step, start, end: Some(start + 1) };
+        let mut observations =
+            vec![observation(10, GpuStep::Granted(1)), observation(30, GpuStep::Granted(2))];
+        if is_reaped {
+            observations.push(observation(20, GpuStep::Freed(1)));
+        }
+        let history = scenario.recorder.history();
+        let result = objects::check(&history, &observations, |_| true, SearchLimits::default());
+        assert_eq!(result.is_ok(), is_reaped, "{result:?}");
+    }
+}
+
+#[test]
+fn history_below_the_requirements_is_rejected() {
+    let scenario = with_submitted_job();
+    let _ = scenario.recorder.begin(2, Some(8), Call::Hold(0), 0);
+    let history = scenario.recorder.history();
+    let met = HistoryRequirements { answered_min: 1, unknown_max: 1 };
+    assert!(replay::check(&history, &scenario.log, met).is_ok());
+    for unmet in [
+        HistoryRequirements { answered_min: 2, ..met },
+        HistoryRequirements { unknown_max: 0, ..met },
+    ] {
+        assert!(matches!(
+            replay::check(&history, &scenario.log, unmet),
+            Err(ReplayError::History(_))
+        ));
+    }
+}
+
+#[test]
+fn malformed_history_is_rejected() {
+    let valid_operation = with_submitted_job().recorder.history().operations[0];
+    let validate_after = |change: fn(&mut Operation)| {
+        let mut operation = valid_operation;
+        change(&mut operation);
+        History { operations: vec![operation] }.validate()
+    };
+    assert!(validate_after(|_| ()).is_ok());
+    assert!(
+        validate_after(|operation| operation.ended_at = Some(Moment { sequence: 0, at_ms: 0 }))
+            .is_err()
+    );
+    assert!(validate_after(|operation| operation.ended_at = None).is_err());
+    assert!(validate_after(|operation| operation.request = None).is_err());
+    assert!(validate_after(|operation| operation.outcome = Outcome::Unknown).is_err());
+    // The same client starts a second call before its first has ended.
+    let mut second = valid_operation;
+    second.started_at.sequence = 2;
+    second.ended_at = Some(Moment { sequence: 3, at_ms: 0 });
+    let mut first = valid_operation;
+    first.ended_at = Some(Moment { sequence: 4, at_ms: 0 });
+    let overlapping = History { operations: vec![first, second] };
+    assert!(overlapping.validate().unwrap_err().contains("busy"));
+}
+
+#[test]
+fn search_that_exceeds_its_limits_does_not_pass() {
+    // Holds and releases that may take effect at any time, and then an impossible answer. The
+    // search has to try every combination of them.
+    let step = |call, answer| JobStep { request: None, call, answer };
+    let mut calls = vec![Interval { step: step(Call::Submit(0), None), start: 0, end: Some(1) }];
+    for index in 0..12 {
+        let call = if index % 2 == 0 { Call::Hold(0) } else { Call::Release(0) };
+        calls.push(Interval { step: step(call, None), start: 2 + index, end: None });
+    }
+    let answer = Some(status_answer(Phase::Active, false));
+    calls.push(Interval { step: step(Call::Show(0), answer), start: 50, end: Some(51) });
+    let job = JobObject { is_schedulable: false };
+    let limits = |steps_max, configurations_max| SearchLimits { steps_max, configurations_max };
+    assert!(matches!(
+        linearizability::check(&job, &calls, limits(1_000, 10_000)),
+        Err(CheckError::LimitExceeded(_))
+    ));
+    assert!(matches!(
+        linearizability::check(&job, &calls, limits(1_000_000, 50)),
+        Err(CheckError::LimitExceeded(_))
+    ));
+    let result = linearizability::check(&job, &calls, SearchLimits::default());
+    assert!(matches!(result, Err(CheckError::Violation { call_index: 13, .. })), "{result:?}");
+    let open_call = Interval { step: step(Call::Hold(0), None), start: 0, end: None };
+    let open_calls: Vec<_> = (0..65).map(|start| Interval { start, ..open_call.clone() }).collect();
+    let result = linearizability::check(&job, &open_calls, SearchLimits::default());
+    assert!(matches!(result, Err(CheckError::LimitExceeded(_))), "65 calls are open");
+}
+
+/// Injects one violation into a valid trace. Returns false if the trace has no suitable place for
+/// it.
+type Injector = fn(&mut Trace, &mut SplitMix64) -> bool;
+
+/// The position of a random operation that matches `predicate`.
+fn pick_operation(
+    trace: &Trace,
+    rng: &mut SplitMix64,
+    predicate: fn(&Operation) -> bool,
+) -> Option<usize> {
+    let operations = trace.history.operations.iter().enumerate();
+    let matching: Vec<usize> = operations
+        .filter(|(_, operation)| predicate(operation))
+        .map(|(position, _)| position)
+        .collect();
+    let chosen = rng.below(matching.len().max(1) as u64) as usize;
+    matching.get(chosen).copied()
+}
+
+const INJECTORS: [(&str, Injector); 4] = [
+    ("an answer that the state did not give", |trace, rng| {
+        let is_status_read = |operation: &Operation| {
+            matches!(operation.answer_and_index(), Some((Answer::Status(_), _)))
+        };
+        let Some(position) = pick_operation(trace, rng, is_status_read) else { return false };
+        let Outcome::Answered { answer: Answer::Status(status), .. } =
+            &mut trace.history.operations[position].outcome
+        else {
+            return false;
+        };
+        status.is_held = !status.is_held;
+        true
+    }),
+    ("an effect that was answered and is not in the log", |trace, rng| {
+        let is_accepted_update = |operation: &Operation| {
+            matches!(operation.answer_and_index(), Some((Answer::TasksAffected(_), _)))
+        };
+        let Some(position) = pick_operation(trace, rng, is_accepted_update) else { return false };
+        let lost_request = trace.history.operations[position].request;
+        trace.log.retain(|record| match &record.event {
+            LogEvent::Request { request, .. } => Some(*request) != lost_request,
+            _ => true,
+        });
+        true
+    }),
+    ("a job that was submitted twice", |trace, rng| {
+        let is_accepted_submit = |operation: &Operation| {
+            matches!(operation.answer_and_index(), Some((Answer::Job(_), _)))
+        };
+        let Some(position) = pick_operation(trace, rng, is_accepted_submit) else { return false };
+        let Operation { request: Some(request), call, .. } = trace.history.operations[position]
+        else {
+            return false;
+        };
+        let index = trace.log.last().unwrap().index;
+        let answer = Answer::Job(9_999);
+        trace.log.push(LogRecord { index, event: LogEvent::Request { request, call, answer } });
+        true
+    }),
+    ("a GPU that goes to the next before it is free", |trace, _| {
+        let is_grant = |record: &LogRecord| matches!(record.event, LogEvent::Granted { .. });
+        let Some(position) = trace.log.iter().position(is_grant) else { return false };
+        let LogEvent::Granted { gpus, .. } = trace.log[position].event.clone() else {
+            return false;
+        };
+        let index = trace.log[position].index;
+        let event = LogEvent::Granted { job: 0, attempt_key: 9_999, gpus };
+        trace.log.insert(position + 1, LogRecord { index, event });
+        true
+    }),
+];
+
+#[test]
+fn replay_detects_every_injected_violation() {
+    for (name, inject) in INJECTORS {
+        let mut injected_count = 0;
+        for seed in 0..100 {
+            let mut trace = generate_trace(seed, 200, true);
+            let mut rng = SplitMix64::new(seed);
+            if !inject(&mut trace, &mut rng) {
+                continue;
+            }
+            injected_count += 1;
+            let result = replay::check(&trace.history, &trace.log, NO_REQUIREMENTS);
+            assert!(result.is_err(), "{name}: seed {seed}");
+        }
+        assert!(injected_count > 80, "{name}: {injected_count} planted");
+    }
+}
+
+#[test]
+fn linearizability_check_detects_most_wrong_reads() {
+    let mut injected_count = 0;
+    let mut detected_count = 0;
+    let (_, inject_wrong_read) = INJECTORS[0];
+    let are_jobs_schedulable = false;
+    for seed in 0..200 {
+        let mut trace = generate_trace(seed, 300, are_jobs_schedulable);
+        if inject_wrong_read(&mut trace, &mut SplitMix64::new(seed)) {
+            injected_count += 1;
+            let result = objects::check(
+                &trace.history,
+                &trace.gpu_observations,
+                |_| are_jobs_schedulable,
+                SearchLimits::default(),
+            );
+            detected_count += u32::from(result.is_err());
+        }
+    }
+    assert!(
+        detected_count * 2 > injected_count && injected_count > 150,
+        "{detected_count} of {injected_count}"
+    );
+}

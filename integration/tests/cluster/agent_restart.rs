@@ -1,0 +1,140 @@
+//! Agents that restart: after a graceful stop, after a power-off, and from an old backup of their
+//! data directory.
+
+use crate::world::gate::Gate;
+use crate::world::{Cluster, await_true};
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::process::Command;
+
+/// The flags that restrict a job to `node`.
+fn only_on(node: &str) -> [String; 2] {
+    ["--set".into(), format!("place.only_nodes=[{node}]")]
+}
+
+/// The cause with which each attempt of a job ended, oldest first.
+pub(crate) fn attempt_cause_kinds(cluster: &Cluster, job: u64) -> Vec<String> {
+    let attempts = cluster.json(&["show", &job.to_string(), "--attempts"]);
+    let items = attempts["items"].as_array().cloned().unwrap_or_default();
+    let cause_kind =
+        |item: &serde_json::Value| item["cause"]["kind"].as_str().unwrap_or("").to_string();
+    items.iter().rev().map(cause_kind).collect()
+}
+
+/// Stops an agent with `SIGTERM`, as a service manager does, and waits for its exit.
+pub(crate) fn terminate_agent(cluster: &Cluster, node: &str) {
+    let agent = cluster.daemon(node);
+    agent.terminate();
+    agent.await_exit();
+}
+
+#[test]
+fn first_job_after_a_graceful_restart_is_not_lost() {
+    let cluster = Cluster::start_with_short_lease(1);
+    for _ in 0..2 {
+        terminate_agent(&cluster, "n1");
+        // The outage must exceed the lease, so that the coordinators have promised not to renew it.
+        await_true("the node's lease has expired", || {
+            cluster.json(&["node", "show", "n1"])["silent_ms"].as_u64() > Some(4_500)
+        });
+        // The job is placed as soon as the node accepts work again.
+        let job = cluster.submit(&["--", "sleep", "1.5"]);
+        cluster.restart_stopped();
+        assert_eq!(cluster.wait(job), 0);
+        assert_eq!(attempt_cause_kinds(&cluster, job), ["Exited"]);
+    }
+}
+
+/// Puts a fake `systemctl` first on `PATH`, which reports that the machine is powering off.
+pub(crate) fn fake_power_off(cluster: &Cluster) {
+    let directory = cluster.home.programs_dir();
+    fs::create_dir_all(&directory).expect("a directory can be created");
+    let systemd_jobs = "20 shutdown.target start waiting\n17 poweroff.target start waiting";
+    let file = directory.join("systemctl");
+    fs::write(&file, format!("#!/bin/sh\necho '{systemd_jobs}'\n")).expect("a file can be written");
+    let mode = fs::Permissions::from_mode(0o755);
+    fs::set_permissions(&file, mode).expect("the file can be made executable");
+}
+
+#[test]
+fn gang_moves_immediately_when_its_node_powers_off() {
+    let cluster = Cluster::start_with_short_lease(3);
+    let gate = Gate::new(&cluster, "gang");
+    let job = gate.submit(&cluster, &["--nodes", "2", "--set", "retry.infra=0"]);
+    gate.await_starts(0, 1);
+    gate.await_starts(1, 1);
+    let node = cluster.job(job)["nodes_held"][0].as_str().expect("a node").to_string();
+    fake_power_off(&cluster);
+    terminate_agent(&cluster, &node);
+    // The agent waited for its ranks to exit. The whole gang restarts without that node.
+    gate.await_starts(0, 2);
+    gate.await_starts(1, 2);
+    let nodes_held = cluster.job(job)["nodes_held"].clone();
+    assert!(!nodes_held.as_array().expect("nodes").contains(&node.clone().into()), "{nodes_held}");
+    gate.open(0);
+    assert_eq!(cluster.wait(job), 0);
+    assert_eq!(attempt_cause_kinds(&cluster, job), ["PlannedEvent", "Exited"]);
+    // After the next boot, the node accepts jobs again.
+    fs::remove_dir_all(cluster.home.programs_dir()).expect("a directory can be removed");
+    cluster.restart_stopped();
+    let flags = only_on(&node);
+    let job = cluster.submit(&[&flags[0], &flags[1], "--", "true"]);
+    assert_eq!(cluster.wait(job), 0);
+}
+
+/// Copies a running agent's directory. `cp` fails if the agent removes a file meanwhile, so the
+/// copy is retried.
+fn copy_directory(from: &Path, to: &Path) {
+    await_true("the directory is copied", || {
+        let _ = fs::remove_dir_all(to);
+        Command::new("cp").arg("-a").args([from, to]).status().expect("cp can be run").success()
+    });
+}
+
+#[test]
+fn restored_data_directory_repeats_no_task_and_blocks_no_gang() {
+    let cluster = Cluster::start(2);
+    let flags = only_on("n1");
+    // The backup is taken while an array is running.
+    let task_log = cluster.home.path("ran");
+    let script = format!("echo $YARD_TASK_INDEX >>{}; sleep 0.1", task_log.display());
+    let args = [&flags[0], &flags[1], "--array", "0-19", "--", "bash", "-c", &script];
+    let array = cluster.submit(&args);
+    let tasks_run = || fs::read_to_string(&task_log).unwrap_or_default().lines().count();
+    await_true("the first task has run", || tasks_run() > 0);
+    let directory = cluster.dev_path("n1");
+    let backup = cluster.dev_path("n1.backup");
+    copy_directory(&directory, &backup);
+    assert_eq!(cluster.wait(array), 0);
+    assert_eq!(tasks_run(), 20);
+    // A job that the backup does not know is running during the restore.
+    let gate = Gate::new(&cluster, "unknown");
+    let newer_job = gate.submit(&cluster, &[&flags[0], &flags[1]]);
+    let rank = gate.await_sole_process(0);
+    // Without cgroups, only a report that the backup lacks reveals the restore.
+    await_true("the start is reported", || cluster.job(newer_job)["state"] == "Running");
+    terminate_agent(&cluster, "n1");
+    fs::remove_dir_all(&directory).expect("a directory can be removed");
+    fs::rename(&backup, &directory).expect("a directory can be renamed");
+    cluster.restart_stopped();
+    // The agent kills that job's rank, and the job is retried.
+    rank.await_exit();
+    gate.await_starts(0, 2);
+    gate.open(0);
+    assert_eq!(cluster.wait(newer_job), 0);
+    assert_eq!(attempt_cause_kinds(&cluster, newer_job), ["NodeLost", "Exited"]);
+    let gang = cluster.submit(&["--nodes", "2", "--", "true"]);
+    assert_eq!(cluster.wait(gang), 0);
+    assert_eq!(tasks_run(), 20, "finished tasks ran again");
+    // The restore is detected only once: another restart of the agent disturbs no job.
+    let gate = Gate::new(&cluster, "after");
+    let job = gate.submit(&cluster, &[&flags[0], &flags[1]]);
+    let rank = gate.await_sole_process(0);
+    cluster.kill("n1");
+    cluster.restart_stopped();
+    gate.open(0);
+    rank.await_exit();
+    assert_eq!(cluster.wait(job), 0);
+    assert_eq!(attempt_cause_kinds(&cluster, job), ["Exited"]);
+}

@@ -1,0 +1,125 @@
+//! Coordinators are killed or frozen under load.
+
+use super::{RECOVERY_TIME_MAX, REQUIREMENTS, SEED, await_service, keep_running_for};
+use crate::world::await_some;
+use crate::world::clients::{ClientLoad, longest_write_gap_ms};
+use crate::world::gate::Gate;
+use crate::world::trio::{MEMBERS, Trio, TrioOptions};
+use std::time::Duration;
+use yard_proto::v1;
+
+/// How long a coordinator stays frozen: longer than any lease that it may have granted.
+const FREEZE_DURATION: Duration = Duration::from_millis(3_500);
+/// The longest allowed time without an acknowledged write after a leader fails. It covers an
+/// election on a busy machine.
+const OUTAGE_MAX_MS: u64 = 15_000;
+
+/// The leader according to the coordinator `member`; `None` if another coordinator answered.
+fn leader_according_to(cluster: &Trio, member: u8) -> Option<u64> {
+    let response = cluster.runtime().block_on(async {
+        let client = cluster.client_preferring(usize::from(member) - 1);
+        client.status(v1::StatusRequest { brief: true }).await
+    });
+    let status = response.ok().filter(|status| status.answered_by == u64::from(member))?;
+    status.leader.map(|leader| leader.member_id)
+}
+
+#[test]
+fn leaders_are_killed_under_load() {
+    let mut cluster = Trio::start(TrioOptions { has_node: true, ..TrioOptions::default() });
+    let load = ClientLoad::start(&cluster, SEED);
+    let gate = Gate::in_home(&cluster.home, "held");
+    let job = load.submit_test_job(&cluster, &gate.script());
+    let rank = gate.await_sole_process(0);
+    let mut fault_periods = Vec::new();
+    for _ in 0..3 {
+        load.await_more_answers(80);
+        let leader = cluster.await_leader();
+        let killed_at_ms = load.now_ms();
+        cluster.kill(leader);
+        await_service(&load);
+        fault_periods.push((killed_at_ms, load.now_ms()));
+        cluster.restart(leader);
+        cluster.await_caught_up();
+        assert!(rank.is_alive(), "killing the leader killed a rank");
+    }
+    finish_and_verify(&cluster, load, &gate, job, &fault_periods);
+}
+
+#[test]
+fn coordinators_are_frozen_under_load() {
+    let cluster = Trio::start(TrioOptions { has_node: true, ..TrioOptions::default() });
+    let load = ClientLoad::start(&cluster, SEED);
+    let gate = Gate::in_home(&cluster.home, "held");
+    let job = load.submit_test_job(&cluster, &gate.script());
+    gate.await_sole_process(0);
+    load.await_more_answers(80);
+    let leader = cluster.await_leader();
+    let leader_frozen_at_ms = load.now_ms();
+    cluster.process(leader).freeze();
+    let new_leader = await_some("another leader", || {
+        cluster.current_leader().filter(|current| *current != leader)
+    });
+    keep_running_for(FREEZE_DURATION);
+    let mut fault_periods = vec![(leader_frozen_at_ms, load.now_ms())];
+    cluster.process(leader).thaw();
+    let followed_leader = await_some("the old leader follows", || {
+        leader_according_to(&cluster, leader).filter(|current| *current != u64::from(leader))
+    });
+    println!(
+        "{new_leader} led while {leader} stood still, and {leader} now follows {followed_leader}"
+    );
+    cluster.await_caught_up();
+
+    let leader = cluster.await_leader();
+    let followers: Vec<u8> = MEMBERS.into_iter().filter(|member| *member != leader).collect();
+    let follower_frozen_at_ms = load.now_ms();
+    cluster.process(followers[0]).freeze();
+    keep_running_for(FREEZE_DURATION);
+    fault_periods.push((follower_frozen_at_ms, load.now_ms()));
+    cluster.process(followers[0]).thaw();
+    cluster.await_caught_up();
+
+    // While a majority is frozen, no write may be acknowledged.
+    followers.iter().for_each(|member| cluster.process(*member).freeze());
+    keep_running_for(Duration::from_millis(500));
+    let outage_start_at_ms = load.now_ms();
+    keep_running_for(FREEZE_DURATION);
+    let outage_ms = load.now_ms() - outage_start_at_ms;
+    followers.iter().for_each(|member| cluster.process(*member).thaw());
+    let recovery_time = await_service(&load);
+    println!("served {recovery_time:?} after a majority stood still");
+    assert!(recovery_time < RECOVERY_TIME_MAX);
+    cluster.await_caught_up();
+    let history = finish_and_verify(&cluster, load, &gate, job, &fault_periods);
+    assert_eq!(
+        longest_write_gap_ms(&history, outage_start_at_ms, outage_start_at_ms + outage_ms),
+        outage_ms
+    );
+}
+
+/// Checks that the gated job kept its original process, that the history is valid, and that no
+/// outage in `fault_periods` was too long.
+fn finish_and_verify(
+    cluster: &Trio,
+    load: ClientLoad,
+    gate: &Gate,
+    job: u64,
+    fault_periods: &[(u64, u64)],
+) -> yard_integration::history::History {
+    gate.await_sole_process(0);
+    gate.open(0);
+    let job = job.to_string();
+    let timeout_flag = ["--timeout", "1m"];
+    cluster.yard(&[&["wait", &job][..], &timeout_flag].concat()).run_ok();
+    let job_json = cluster.yard(&["show", &job, "-o", "json"]).run_ok().json();
+    assert_eq!(job_json["attempt"], 1, "{job_json}");
+    let history = load.stop_and_check(cluster, REQUIREMENTS);
+    let gaps_ms = fault_periods
+        .iter()
+        .map(|(start_at_ms, end_at_ms)| longest_write_gap_ms(&history, *start_at_ms, *end_at_ms));
+    let gaps_ms: Vec<u64> = gaps_ms.collect();
+    println!("no change was answered for {gaps_ms:?} ms");
+    assert!(gaps_ms.iter().all(|gap_ms| *gap_ms < OUTAGE_MAX_MS), "{gaps_ms:?}");
+    history
+}

@@ -1,0 +1,163 @@
+//! Random faults, on a schedule that a seed determines. See CONTRIBUTING.md.
+
+use super::{RECOVERY_TIME_MAX, REQUIREMENTS, await_service};
+use crate::chance::SeededRng;
+use crate::world::clients::ClientLoad;
+use crate::world::fault_proxy::{Link, LinkMode, LinkState, links_between, links_of};
+use crate::world::trio::{MEMBERS, Trio, TrioOptions};
+use std::time::{Duration, Instant};
+
+/// The length of the fault schedule, unless `YARD_FAULTS_MS` is set.
+const DEFAULT_DURATION_MS: u64 = 6_000;
+/// Calls that must be answered before the faults, and again after them.
+const CALLS_WITHOUT_FAULTS: usize = 100;
+/// Calls that must be answered during the faults.
+const CALLS_DURING_FAULTS: usize = 20;
+
+/// The start or the end of a fault.
+#[derive(Clone, Debug)]
+enum FaultEvent {
+    /// Kills a coordinator, or with `None` the current leader.
+    Kill(Option<u8>),
+    /// Restarts all killed coordinators.
+    RestartAll,
+    /// Pauses a coordinator with `SIGSTOP`.
+    Freeze(u8),
+    /// Resumes a paused coordinator.
+    Thaw(u8),
+    /// Sets the condition of these links.
+    SetLinks(Vec<Link>, LinkState),
+    /// Resets the connections over these links.
+    ResetConnections(Vec<Link>),
+    /// Asks the current leader to transfer its leadership.
+    TransferLeader,
+}
+
+/// The fault events in order, each with its time in milliseconds from the start. Two faults
+/// sometimes overlap, which can take down a majority. Every fault ends within the schedule.
+fn fault_schedule(seed: u64, duration_ms: u64) -> Vec<(u64, FaultEvent)> {
+    let mut rng = SeededRng::new(seed, "faults");
+    let mut schedule = Vec::new();
+    let mut at_ms = 300;
+    while at_ms < duration_ms {
+        let member = rng.choose(&MEMBERS).expect("there are coordinators");
+        let end_at_ms = at_ms + rng.in_range(100, 2_000);
+        let link = links_of(member)[rng.in_range(0, 4) as usize];
+        let links = if rng.in_range(0, 2) == 0 { links_of(member) } else { vec![link] };
+        let condition = match rng.in_range(0, 4) {
+            0 => LinkState::slow(rng.in_range(1, 40), rng.in_range(1, 60)),
+            1 => LinkState::with_mode(LinkMode::Hold),
+            2 => LinkState::with_mode(LinkMode::Discard),
+            _ => LinkState::with_mode(LinkMode::StopReading),
+        };
+        let victim = (rng.in_range(0, 2) == 0).then_some(member);
+        match rng.in_range(0, 10) {
+            0..3 => schedule
+                .extend([(at_ms, FaultEvent::Kill(victim)), (end_at_ms, FaultEvent::RestartAll)]),
+            3..5 => schedule.extend([
+                (at_ms, FaultEvent::Freeze(member)),
+                (end_at_ms, FaultEvent::Thaw(member)),
+            ]),
+            5..8 => {
+                schedule.push((at_ms, FaultEvent::SetLinks(links.clone(), condition)));
+                schedule.push((end_at_ms, FaultEvent::SetLinks(links, LinkState::default())));
+            }
+            8 => schedule.push((at_ms, FaultEvent::ResetConnections(links))),
+            _ => schedule.push((at_ms, FaultEvent::TransferLeader)),
+        }
+        at_ms = match rng.in_range(0, 4) {
+            0 => at_ms + rng.in_range(100, 500),
+            _ => end_at_ms + rng.in_range(200, 1_000),
+        };
+    }
+    // The sort is stable, so simultaneous events keep their order.
+    schedule.sort_by_key(|(at_ms, _)| *at_ms);
+    schedule
+}
+
+/// Prints how to repeat the run, if the test fails.
+struct ReproductionHint {
+    seed: u64,
+    duration_ms: u64,
+}
+
+impl Drop for ReproductionHint {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            let ReproductionHint { seed, duration_ms } = self;
+            eprintln!(
+                "to run it again: YARD_SEED={seed} YARD_FAULTS_MS={duration_ms} cargo test \
+                 -p yard-integration --test cluster faults_by_chance -- --nocapture"
+            );
+        }
+    }
+}
+
+/// `YARD_SEED` selects another schedule, and `YARD_FAULTS_MS` sets its length.
+#[test]
+fn faults_by_chance_lose_nothing() {
+    let env_number = |name: &str, default: u64| {
+        std::env::var(name).map_or(default, |text| text.parse().expect("the variable is a number"))
+    };
+    let seed = env_number("YARD_SEED", 1);
+    let duration_ms = env_number("YARD_FAULTS_MS", DEFAULT_DURATION_MS);
+    let _hint = ReproductionHint { seed, duration_ms };
+    let mut cluster = Trio::start(TrioOptions {
+        proxy_seed: Some(seed),
+        has_node: true,
+        ..TrioOptions::default()
+    });
+    let load = ClientLoad::start(&cluster, seed);
+    load.await_more_answers(CALLS_WITHOUT_FAULTS);
+    let answered_before = load.answered_count();
+    let mut killed = Vec::new();
+    // The schedule is repeated if needed, because a busy machine answers too few calls in one pass.
+    for _ in (0..5).take_while(|_| load.answered_count() - answered_before < CALLS_DURING_FAULTS) {
+        let started_at = Instant::now();
+        for (at_ms, fault) in fault_schedule(seed, duration_ms) {
+            let due_at = started_at + Duration::from_millis(at_ms);
+            std::thread::sleep(due_at.saturating_duration_since(Instant::now()));
+            println!("at {} ms: {fault:?}", load.now_ms());
+            inject(&mut cluster, &mut killed, fault);
+        }
+    }
+    let answered_during_faults = load.answered_count() - answered_before;
+    let faults_ended_at = Instant::now();
+    await_service(&load);
+    cluster.await_caught_up();
+    let recovery_time = faults_ended_at.elapsed();
+    println!(
+        "seed {seed}: {answered_during_faults} answered, \
+         whole {recovery_time:?} after the last fault"
+    );
+    assert!(recovery_time < RECOVERY_TIME_MAX, "{recovery_time:?}");
+    assert!(
+        answered_during_faults >= CALLS_DURING_FAULTS,
+        "{answered_during_faults} calls were answered while things went wrong"
+    );
+    load.await_more_answers(CALLS_WITHOUT_FAULTS);
+    cluster.proxy().set(&links_between(&MEMBERS), LinkState::default());
+    load.stop_and_check(&cluster, REQUIREMENTS);
+}
+
+fn inject(cluster: &mut Trio, killed: &mut Vec<u8>, fault: FaultEvent) {
+    match fault {
+        FaultEvent::Kill(victim) => {
+            let victim = victim.or_else(|| cluster.current_leader());
+            if let Some(member) = victim.filter(|member| !killed.contains(member)) {
+                cluster.kill(member);
+                killed.push(member);
+            }
+        }
+        FaultEvent::RestartAll => killed.drain(..).for_each(|member| cluster.restart(member)),
+        FaultEvent::Freeze(member) if !killed.contains(&member) => cluster.process(member).freeze(),
+        FaultEvent::Thaw(member) if !killed.contains(&member) => cluster.process(member).thaw(),
+        FaultEvent::Freeze(_) | FaultEvent::Thaw(_) => {}
+        FaultEvent::SetLinks(links, condition) => cluster.proxy().set(&links, condition),
+        FaultEvent::ResetConnections(links) => cluster.proxy().reset(&links),
+        FaultEvent::TransferLeader => {
+            // The transfer may fail or be delayed by other faults, which is acceptable.
+            let _ = cluster.yard(&["cluster", "transfer-leader"]).run();
+        }
+    }
+}

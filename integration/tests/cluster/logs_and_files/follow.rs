@@ -1,0 +1,102 @@
+//! `yard logs`: following logs across killed agents, killed leaders and attempts, and timestamps.
+
+use super::{assert_complete_count, counting_script};
+use crate::exit_code;
+use crate::members::{ReplicatedCluster, coordinator_process_name};
+use crate::world::gate::Gate;
+use crate::world::{Cluster, await_true};
+
+#[test]
+fn followed_lines_arrive_exactly_once_while_agents_and_leaders_are_killed() {
+    let replicated =
+        ReplicatedCluster::from_cluster(Cluster::start(1), "longest_lease_ms = 60000\n");
+    let cluster = &replicated.cluster;
+    let stop_file = cluster.home.path("stop");
+    let job = cluster.submit(&["--", "bash", "-c", &counting_script(&stop_file)]).to_string();
+    await_true("the job runs", || cluster.json(&["show", &job])["state"] == "Running");
+    let follower = cluster.yard(&["logs", &job, "-f"]).spawn();
+    for round in 0..6 {
+        if round % 3 == 2 {
+            let leader = replicated.await_leader();
+            cluster.kill(&coordinator_process_name(leader));
+            replicated.await_leader();
+        } else {
+            cluster.kill("n1");
+        }
+        cluster.restart_stopped();
+        await_true("n1 is up", || {
+            let node_result = cluster.yard(&["node", "show", "n1", "-o", "json"]).run();
+            node_result.exit_code == 0 && node_result.json()["state"] == "Up"
+        });
+    }
+    std::fs::write(&stop_file, "").expect("a file can be written");
+    let result = follower.wait();
+    assert_eq!(result.exit_code, 0, "{}", result.stderr);
+    assert_complete_count(&result.stdout);
+    // A reader that starts after the job has ended gets the same lines.
+    assert_complete_count(&cluster.yard(&["logs", &job]).run_ok().stdout);
+}
+
+#[test]
+fn the_next_attempt_is_announced_and_followed() {
+    let cluster = Cluster::start(1);
+    let gate = Gate::new(&cluster, "second");
+    let script = format!(
+        "echo out $YARD_ATTEMPT; echo err $YARD_ATTEMPT >&2; [ $YARD_ATTEMPT = 2 ] || exit 3; {}",
+        gate.script()
+    );
+    let retry = "retry={user: 1, backoff: 1s}";
+    let job = cluster.submit(&["--set", retry, "--", "bash", "-c", &script]).to_string();
+    let follower = cluster.yard(&["logs", &job, "-f"]).spawn();
+    gate.await_starts(0, 1);
+    gate.open(0);
+    let result = follower.wait();
+    assert_eq!((result.exit_code, result.stdout.as_str()), (0, "out 1\nout 2\n"), "{result}");
+    result.assert_stderr_has(&[
+        "note: attempt 1 finished; following attempt 2",
+        "err 1\n",
+        "err 2\n",
+    ]);
+    let previous_attempt = cluster.yard(&["logs", &job, "--previous"]).run_ok();
+    assert_eq!(previous_attempt.stdout, "out 1\n");
+    let stderr_logs = cluster.yard(&["logs", &job, "--stderr"]).run_ok();
+    assert_eq!((stderr_logs.stdout.as_str(), stderr_logs.stderr.as_str()), ("", "err 2\n"));
+}
+
+#[test]
+fn logs_support_timestamps_since_and_raw() {
+    let cluster = Cluster::start(1);
+    let gate = Gate::new(&cluster, "later");
+    let wait_then_print = gate.script().replace("exit $(cat", "echo new; exit $(cat");
+    let script = format!(r"printf '\033]0;old\007\n'; {wait_then_print}");
+    let job = cluster.submit(&["--", "bash", "-c", &script]).to_string();
+    let log_file = super::await_log_file(&cluster, "n1", job.parse().expect("a number"), "0.out");
+    let timestamps_file = log_file.with_extension("out.times");
+    // One timestamp record has 16 bytes.
+    await_true("the first line has a timestamp", || {
+        timestamps_file.metadata().is_ok_and(|metadata| metadata.len() == 16)
+    });
+    gate.open(0);
+    assert_eq!(cluster.wait(job.parse().expect("a number")), 0);
+    let stdout = cluster.yard(&["logs", &job, "--timestamps"]).run_ok().stdout;
+    let lines: Vec<&str> = stdout.lines().collect();
+    assert_eq!(lines.len(), 2, "{stdout}");
+    let Some((old_time, old_text)) = lines[0].split_once(' ') else { panic!("{stdout:?}") };
+    let Some((new_time, "new")) = lines[1].split_once(' ') else { panic!("{stdout:?}") };
+    assert_eq!(old_text, "\x1b]0;old\x07");
+    assert!(old_time.ends_with('Z') && old_time <= new_time, "{stdout}");
+    // Both lines are less than an hour old, and neither is from the future.
+    let logs_since = |since: &str| cluster.yard(&["logs", &job, "--since", since]).run_ok().stdout;
+    assert_eq!(logs_since("1h"), "\x1b]0;old\x07\nnew\n");
+    assert_eq!(logs_since("2999-01-01T00:00:00Z"), "");
+    // On a terminal, the escape sequence that renames the window is removed, except with `--raw`.
+    for (flag, expected) in [("", "\r\nnew\r\n"), ("--raw", "\x1b]0;old\x07\r\nnew\r\n")] {
+        let command_line = format!("{} logs {job} {flag}", crate::world::yard::program().display());
+        let args = ["script", "-qec", &command_line, "/dev/null"];
+        assert_eq!(cluster.yard::<&str>(&[]).replaced_by(&args).run_ok().stdout, expected);
+    }
+    cluster
+        .yard(&["logs", &job, "--since", "noon"])
+        .exits(exit_code::USAGE)
+        .assert_stderr_has(&["10m"]);
+}

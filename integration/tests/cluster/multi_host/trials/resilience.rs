@@ -1,0 +1,132 @@
+//! Fault trials that must not disturb any job: an outage of all coordinators, or packet loss with
+//! short freezes of machines.
+
+use super::Fleet;
+use super::witness::{RankRecord, now_ms};
+use crate::world::await_some;
+use std::time::{Duration, Instant};
+
+/// How long each freeze of a machine lasts.
+const FREEZE_DURATION: Duration = Duration::from_secs(2);
+/// The time between two freezes of the same machine.
+const FREEZE_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The effects that such a trial had on jobs and nodes.
+#[derive(Debug)]
+pub(crate) struct DisturbanceReport {
+    pub(crate) rank_count: usize,
+    /// The ranks of those jobs in which a rank died or was replaced, or that did not succeed in
+    /// their first attempt.
+    pub(crate) disturbed_rank_count: usize,
+    /// The longest time between two consecutive timestamps of any rank.
+    pub(crate) pause_ms_max: f64,
+    /// How often a node was marked `Lost`.
+    pub(crate) lost_event_count: usize,
+    /// How often a node was marked `Suspect`.
+    pub(crate) suspect_event_count: usize,
+}
+
+/// Switches all coordinator machines off for `duration`, while every host runs a job.
+pub(crate) fn run_coordinator_outage(fleet: &mut Fleet, duration: Duration) -> DisturbanceReport {
+    // One job has two nodes, and each of the remaining hosts has a single-node job.
+    let single_node_job_count = fleet.hosts.host_numbers().len() - 2;
+    let gang_sizes: Vec<usize> = [2].into_iter().chain(vec![1; single_node_job_count]).collect();
+    let jobs = start_jobs(fleet, &gang_sizes);
+    fleet
+        .hosts
+        .coordinator_ids()
+        .for_each(|coordinator| fleet.hosts.switch_coordinator_off(coordinator));
+    std::thread::sleep(duration);
+    fleet
+        .hosts
+        .coordinator_ids()
+        .for_each(|coordinator| fleet.hosts.switch_coordinator_on(coordinator));
+    finish_jobs(fleet, &jobs)
+}
+
+/// Drops 1% of all packets for `minutes`. In each minute, it also freezes every host and every
+/// coordinator once, one after another. Also returns the duration of each freeze, in milliseconds.
+pub(crate) fn run_packet_loss_and_freezes(
+    fleet: &Fleet,
+    job_count: usize,
+    minutes: u32,
+) -> (DisturbanceReport, Vec<f64>) {
+    let jobs = start_jobs(fleet, &vec![1; job_count]);
+    let hosts = &fleet.hosts;
+    let coordinator_machines =
+        hosts.coordinator_ids().map(|coordinator| hosts.coordinator_machine(coordinator));
+    let machines: Vec<u8> = hosts
+        .host_numbers()
+        .map(|host| hosts.host_machine(host))
+        .chain(coordinator_machines)
+        .collect();
+    let freeze_spacing = FREEZE_INTERVAL / machines.len() as u32;
+    hosts.network.set_packet_loss(1);
+    let started_at = Instant::now();
+    let mut freezes_ms = Vec::new();
+    for (freeze_count, machine) in (1..).zip((0..minutes).flat_map(|_| &machines)) {
+        let frozen_at = Instant::now();
+        let frozen_at_ms = now_ms();
+        hosts.freeze(*machine);
+        std::thread::sleep(FREEZE_DURATION.saturating_sub(frozen_at.elapsed()));
+        hosts.thaw(*machine);
+        freezes_ms.push(now_ms() - frozen_at_ms);
+        std::thread::sleep((freeze_spacing * freeze_count).saturating_sub(started_at.elapsed()));
+    }
+    hosts.network.set_packet_loss(0);
+    (finish_jobs(fleet, &jobs), freezes_ms)
+}
+
+/// Starts one job for each gang size, and returns each job's id with its ranks. The ranks do not
+/// ignore SIGTERM, so any attempt to stop them is noticed.
+fn start_jobs(fleet: &Fleet, gang_sizes: &[usize]) -> Vec<(u64, Vec<RankRecord>)> {
+    fleet.await_idle_and_healthy();
+    let ignores_sigterm = false;
+    let start_job = |nodes: &usize| {
+        let job = fleet.submit(&format!("nodes: {nodes}\n"), ignores_sigterm);
+        (job, fleet.await_running(job, *nodes))
+    };
+    gang_sizes.iter().map(start_job).collect()
+}
+
+/// Lets the jobs finish, and reports whether they or their nodes were disturbed.
+fn finish_jobs(fleet: &Fleet, jobs: &[(u64, Vec<RankRecord>)]) -> DisturbanceReport {
+    fleet.hosts.await_coordinators();
+    // Give a new leader enough time to mark nodes `Lost` from which it has had no heartbeat.
+    std::thread::sleep(Duration::from_secs(5));
+    let mut report = DisturbanceReport {
+        rank_count: 0,
+        disturbed_rank_count: 0,
+        pause_ms_max: 0.0,
+        lost_event_count: 0,
+        suspect_event_count: 0,
+    };
+    for (job, initial_ranks) in jobs {
+        let ranks = fleet.witness.all_ranks(*job);
+        let has_same_ranks =
+            ranks.len() == initial_ranks.len() && ranks.iter().all(|rank| rank.is_alive);
+        let latest_attempt = ranks.last().map_or(1, |rank| rank.attempt);
+        let is_first_attempt_successful = fleet.finish_job(*job, latest_attempt, 0) == 0
+            && fleet.job_details(*job)["attempt"] == 1;
+        report.rank_count += initial_ranks.len();
+        report.disturbed_rank_count +=
+            if has_same_ranks && is_first_attempt_successful { 0 } else { initial_ranks.len() };
+        report.pause_ms_max =
+            ranks.iter().map(|rank| rank.pause_ms_max).fold(report.pause_ms_max, f64::max);
+    }
+    let events = await_some("`yard events` succeeds", || {
+        Some(fleet.hosts.yard(&["events", "--from", "1"]).run())
+            .filter(|result| result.exit_code == 0)
+    });
+    // Skip the events before the first job: a node can also be `Suspect` between its join and the
+    // start of its agent.
+    let lines_since_first_job =
+        || events.stdout.lines().skip_while(|line| !line.contains(" granted "));
+    let count_events =
+        |suffix: &str| lines_since_first_job().filter(|line| line.ends_with(suffix)).count();
+    DisturbanceReport {
+        lost_event_count: count_events(" is Lost"),
+        suspect_event_count: count_events(" is Suspect"),
+        ..report
+    }
+}

@@ -1,0 +1,159 @@
+//! The state that all simulated hosts of a run share, and the observations that they record.
+
+use super::net::{Connections, Trace};
+use crate::teller::LogConverter;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use yard_coordinator::Handle;
+use yard_coordinator::raft::AppliedEntry;
+use yard_integration::history::Recorder;
+use yard_integration::model::{Gpu, LogRecord};
+use yard_integration::objects::{GpuObservation, GpuStep};
+
+/// A handle to the shared state. Clones refer to the same state.
+#[derive(Clone, Default)]
+pub(crate) struct SharedState {
+    pub(crate) recorder: Recorder,
+    pub(crate) trace: Trace,
+    inner: Arc<Mutex<Inner>>,
+}
+
+#[derive(Default)]
+struct Inner {
+    /// The connections of each coordinator process, from the moment that it starts.
+    connections: BTreeMap<u64, Connections>,
+    /// The coordinators that have finished starting up.
+    running: BTreeMap<u64, Handle>,
+    /// The applied entries by index, which must be the same on every coordinator.
+    log: BTreeMap<u64, Arc<AppliedEntry>>,
+    /// The ids of the jobs that the clients have submitted, oldest first.
+    jobs: Vec<u64>,
+    /// The allocations and releases of GPUs that the agents have observed.
+    gpu_events: Vec<GpuObservation>,
+    /// The coordinators with an injected disk failure, which are expected to exit.
+    may_exit: BTreeSet<u64>,
+    is_formed: bool,
+    /// The first safety violation.
+    violation: Option<String>,
+    /// When the last fault ended.
+    healed_at_ms: Option<u64>,
+}
+
+impl SharedState {
+    fn lock(&self) -> MutexGuard<'_, Inner> {
+        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Registers the connections of a coordinator process that is starting.
+    pub(crate) fn register_connections(&self, member: u64, connections: Connections) {
+        self.lock().connections.insert(member, connections);
+    }
+
+    /// Registers a coordinator that has finished starting up.
+    pub(crate) fn register_running(&self, member: u64, handle: Handle) {
+        self.lock().running.insert(member, handle);
+    }
+
+    /// Allows a coordinator to exit on its own, until it is killed.
+    pub(crate) fn allow_exit(&self, member: u64) {
+        self.lock().may_exit.insert(member);
+    }
+
+    pub(crate) fn may_exit(&self, member: u64) -> bool {
+        self.lock().may_exit.contains(&member)
+    }
+
+    /// Unregisters a coordinator that is about to be killed.
+    pub(crate) fn prepare_kill(&self, member: u64) {
+        let mut inner = self.lock();
+        inner.may_exit.remove(&member);
+        let handle = inner.running.remove(&member);
+        let connections = inner.connections.remove(&member);
+        drop(inner);
+        if let Some(connections) = connections {
+            connections.mark_dying();
+        }
+        drop(handle);
+    }
+
+    /// The running coordinators, by id.
+    pub(crate) fn running(&self) -> BTreeMap<u64, Handle> {
+        self.lock().running.clone()
+    }
+
+    /// Whether the cluster has formed: all coordinators are voters.
+    pub(crate) fn is_formed(&self) -> bool {
+        self.lock().is_formed
+    }
+
+    pub(crate) fn mark_formed(&self) {
+        self.lock().is_formed = true;
+    }
+
+    /// Records that all faults have ended.
+    pub(crate) fn mark_healed(&self, at_ms: u64) {
+        self.lock().healed_at_ms = Some(at_ms);
+    }
+
+    pub(crate) fn healed_at_ms(&self) -> Option<u64> {
+        self.lock().healed_at_ms
+    }
+
+    /// Adds a job that the clients' calls may refer to from now on.
+    pub(crate) fn add_job(&self, job: u64) {
+        let mut inner = self.lock();
+        if !inner.jobs.contains(&job) {
+            inner.jobs.push(job);
+        }
+    }
+
+    /// The `count` most recently added jobs.
+    pub(crate) fn recent_jobs(&self, count: usize) -> Vec<u64> {
+        let jobs = &self.lock().jobs;
+        jobs[jobs.len().saturating_sub(count)..].to_vec()
+    }
+
+    /// Records that an agent has allocated or released a GPU.
+    pub(crate) fn record_gpu_event(&self, gpu: Gpu, step: GpuStep, at_ms: u64) {
+        let start = self.recorder.next_moment(at_ms);
+        let end = self.recorder.next_moment(at_ms);
+        let observation =
+            GpuObservation { gpu, step, start: start.sequence, end: Some(end.sequence) };
+        self.lock().gpu_events.push(observation);
+    }
+
+    pub(crate) fn gpu_events(&self) -> Vec<GpuObservation> {
+        self.lock().gpu_events.clone()
+    }
+
+    /// Records an entry that a coordinator has applied. It is a violation if another coordinator
+    /// applied something else at that index.
+    pub(crate) fn record_applied(&self, member: u64, entry: &Arc<AppliedEntry>) {
+        let mut inner = self.lock();
+        let first_applied = inner.log.entry(entry.index.0).or_insert_with(|| Arc::clone(entry));
+        if first_applied.outcomes != entry.outcomes {
+            let expected = &first_applied.outcomes;
+            let actual = &entry.outcomes;
+            let index = entry.index;
+            let violation =
+                format!("member {member} applied another entry {index}: {actual:?} {expected:?}");
+            inner.violation.get_or_insert(violation);
+        }
+    }
+
+    /// The first safety violation, if there was one.
+    pub(crate) fn violation(&self) -> Option<String> {
+        self.lock().violation.clone()
+    }
+
+    /// The applied entries, as records for the model.
+    pub(crate) fn model_records(&self) -> Vec<LogRecord> {
+        let mut converter = LogConverter::default();
+        for (index, entry) in &self.lock().log {
+            for (envelope, command, applied) in &entry.outcomes {
+                converter.add_command(*index, envelope, command, applied);
+            }
+        }
+        converter.into_records()
+    }
+}

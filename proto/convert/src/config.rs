@@ -1,0 +1,328 @@
+//! Converts queues, pools, workspaces, experiments, quotas and usage to and from API messages.
+
+use crate::names::{pool_id, queue_id, user_id, workspace_id};
+use crate::{FromProto, FromProtoEnum, ToProto};
+use yard_common::Amounts;
+use yard_common::egress::Policy;
+use yard_common::id::{ExperimentId, PoolId, PrincipalId, QueueId, WorkspaceId};
+use yard_core::command::{PoolConfig, PoolMount, QueueConfig, QuotaLimits, QuotaScope};
+use yard_core::job::IsolationClass;
+use yard_core::sharing::{Backfill, QueuePolicy};
+use yard_core::state::{
+    Experiment, Pool, Queue, QuotaKey, QuotaUsage, State, Usage, UsageKey, Workspace,
+    pending_jobs_of,
+};
+use yard_proto::convert::ConvertError;
+use yard_proto::v1::{self, limit_scope::What as ScopeKind};
+
+const MIB_BYTES: u128 = 1 << 20;
+
+/// Converts a queue, with its current usage and its quotas.
+#[must_use]
+pub fn queue_to_proto(state: &State, id: QueueId, queue: &Queue) -> v1::Queue {
+    v1::Queue {
+        id: id.0,
+        name: queue.name.to_string(),
+        settings: Some(queue_settings_to_proto(state, &queue.settings)),
+        jobs: queue.job_count,
+        jobs_pending: pending_jobs_of(&state.pending, id).count() as u64,
+        held: Some(state.holdings.get(QuotaKey::Queue(id)).to_proto()),
+        limit: state.holdings.quota(QuotaScope::Queue(id)).map(ToProto::to_proto),
+        limit_each_owner: state.holdings.quota(QuotaScope::EachOwner(id)).map(ToProto::to_proto),
+        policy: Some(queue_policy_to_proto(queue.settings.policy())),
+        capacity_order: queue.settings.capacity_order.unwrap_or_default().to_proto().into(),
+    }
+}
+
+fn queue_policy_to_proto(policy: &QueuePolicy) -> v1::QueuePolicy {
+    let backfill = match policy.backfill {
+        Backfill::Easy => v1::Backfill::Easy,
+        Backfill::ShortestFirst => v1::Backfill::ShortestFirst,
+        Backfill::Off => v1::Backfill::Off,
+    };
+    v1::QueuePolicy {
+        backfill: backfill.into(),
+        backfill_depth: Some(policy.backfill_depth),
+        fair_share: Some(policy.uses_fair_share),
+        aging_ms: Some(policy.promotes_after_ms().unwrap_or(0)),
+        preemption: Some(policy.may_preempt),
+        min_run_ms: Some(policy.min_run_ms),
+        idle_gpu_below_percent: Some(policy.idle_gpus.threshold_percent),
+        idle_gpu_warn_ms: Some(policy.idle_gpus.warn_after_ms().unwrap_or(0)),
+        idle_gpu_stop_ms: Some(policy.idle_gpus.stop_timeout_ms),
+    }
+}
+
+/// Converts a queue's settings, without its capacity order and scheduling policy.
+#[must_use]
+pub fn queue_settings_to_proto(state: &State, config: &QueueConfig) -> v1::QueueSettings {
+    v1::QueueSettings {
+        priority: config.priority,
+        pools: config.pools.iter().map(|id| pool_name(state, *id)).collect(),
+        accepts: config.accepts_jobs,
+        starts: config.starts_tasks,
+        job_priority_max: config.job_priority_max,
+        time_limit_default_ms: config.time_limit_default_ms,
+        time_limit_max_ms: config.time_limit_max_ms,
+        preemptible: config.preemptible,
+    }
+}
+
+/// Converts a queue's settings from a request, and resolves its pool names. `State::apply`
+/// validates the values.
+///
+/// # Errors
+/// If a pool does not exist.
+pub fn queue_config_from_proto(
+    state: &State,
+    settings: &v1::QueueSettings,
+) -> Result<QueueConfig, ConvertError> {
+    let pools = settings.pools.iter().map(|name| pool_id(state, name));
+    Ok(QueueConfig {
+        priority: settings.priority,
+        pools: pools.collect::<Result<_, _>>()?,
+        accepts_jobs: settings.accepts,
+        starts_tasks: settings.starts,
+        job_priority_max: settings.job_priority_max,
+        time_limit_default_ms: settings.time_limit_default_ms,
+        time_limit_max_ms: settings.time_limit_max_ms,
+        preemptible: settings.preemptible,
+        capacity_order: None,
+        policy: None,
+    })
+}
+
+/// Converts a pool. The caller fills in its setup, provisioning and image status.
+#[must_use]
+pub fn pool_to_proto(state: &State, id: PoolId, pool: &Pool) -> v1::Pool {
+    let mount_to_proto = |mount: &PoolMount| v1::PoolMount {
+        workspace: workspace_name(state, mount.workspace),
+        name: mount.name.clone(),
+        path: mount.path.clone(),
+    };
+    let mounts = pool
+        .settings
+        .volumes
+        .as_ref()
+        .map(|mounts| v1::PoolMounts { mounts: mounts.iter().map(mount_to_proto).collect() });
+    v1::Pool {
+        id: id.0,
+        name: pool.name.to_string(),
+        settings: Some(v1::PoolSettings { mounts, ..pool.settings.to_proto() }),
+        nodes: pool.node_count,
+        floor: pool.smallest_node.as_ref().map(|smallest_node| (&smallest_node.amounts).into()),
+        floor_gpus: pool.smallest_node.as_ref().map_or(0, |smallest_node| smallest_node.gpu_count),
+        setup: None,
+        managed: None,
+        image_status: Vec::new(),
+    }
+}
+
+/// Converts a pool's settings from a request, and resolves the workspace names of its mounts.
+/// `State::apply` validates the values.
+///
+/// # Errors
+/// If a workspace does not exist.
+pub fn pool_config_from_proto(
+    state: &State,
+    settings: &v1::PoolSettings,
+) -> Result<PoolConfig, ConvertError> {
+    let resolve_mount = |mount: &v1::PoolMount| {
+        let workspace = workspace_id(state, &mount.workspace)?;
+        Ok(PoolMount { workspace, name: mount.name.clone(), path: mount.path.clone() })
+    };
+    let mounts = settings.mounts.as_ref().map(|list| list.mounts.iter().map(resolve_mount));
+    let mut mounts: Option<Vec<PoolMount>> =
+        mounts.map(Iterator::collect::<Result<_, ConvertError>>).transpose()?;
+    if let Some(mounts) = &mut mounts {
+        mounts.sort_by(|a, b| a.path.cmp(&b.path));
+    }
+    Ok(PoolConfig { volumes: mounts, ..PoolConfig::from_proto(settings) })
+}
+
+/// Converts a workspace, with its current usage and its quota.
+#[must_use]
+pub fn workspace_to_proto(state: &State, id: WorkspaceId, workspace: &Workspace) -> v1::Workspace {
+    v1::Workspace {
+        id: id.0,
+        name: workspace.name.to_string(),
+        jobs: workspace.job_count,
+        holds: workspace.object_count,
+        held: Some(state.holdings.get(QuotaKey::Workspace(id)).to_proto()),
+        limit: state.holdings.quota(QuotaScope::Workspace(id)).map(ToProto::to_proto),
+    }
+}
+
+/// Converts an experiment.
+#[must_use]
+pub fn experiment_to_proto(
+    state: &State,
+    id: ExperimentId,
+    experiment: &Experiment,
+) -> v1::Experiment {
+    v1::Experiment {
+        id: id.0,
+        workspace: workspace_name(state, experiment.workspace),
+        name: experiment.name.to_string(),
+        jobs: experiment.job_count,
+    }
+}
+
+impl ToProto for PoolConfig {
+    type Proto = v1::PoolSettings;
+
+    fn to_proto(&self) -> v1::PoolSettings {
+        v1::PoolSettings {
+            description: self.description.clone(),
+            lease_ms: self.lease_ms,
+            needs: self.required_mounts.clone().map(|paths| v1::PoolNeeds { paths }),
+            // Mounts need workspace names from the state, so `pool_to_proto` fills them in.
+            mounts: None,
+            fence_ms: self.fence_ms,
+            isolation: self.isolation.map_or(0, |class| class.to_proto().into()),
+            image: self.image.clone(),
+            networks: self
+                .networks
+                .clone()
+                .map(|policy| v1::PoolNetworks { allow: policy.allow, deny: policy.deny }),
+            preload: self.preload_images.clone().map(|references| v1::PoolImages { references }),
+        }
+    }
+}
+
+impl FromProto<&v1::PoolSettings> for PoolConfig {
+    fn from_proto(settings: &v1::PoolSettings) -> Self {
+        let required_mounts = settings.needs.as_ref().map(|needs| {
+            let mut paths = needs.paths.clone();
+            paths.sort();
+            paths.dedup();
+            paths
+        });
+        let description = settings.description.clone();
+        let lease_ms = settings.lease_ms;
+        let fence_ms = settings.fence_ms;
+        let isolation = IsolationClass::from_number("isolation", settings.isolation).ok();
+        let image = settings.image.clone();
+        let preload = settings.preload.clone().map(|preload| preload.references);
+        PoolConfig {
+            description,
+            lease_ms,
+            required_mounts,
+            volumes: None,
+            fence_ms,
+            isolation,
+            image,
+            preload_images: preload,
+            networks: settings
+                .networks
+                .clone()
+                .map(|networks| Box::new(Policy { allow: networks.allow, deny: networks.deny })),
+        }
+    }
+}
+
+impl ToProto for QuotaUsage {
+    type Proto = v1::Holding;
+
+    fn to_proto(&self) -> v1::Holding {
+        v1::Holding {
+            amounts: Some((&self.amounts).into()),
+            gpu_parts: self.gpu_parts,
+            tasks: self.tasks,
+            jobs: self.jobs,
+            job_bytes: self.job_bytes,
+        }
+    }
+}
+
+impl ToProto for QuotaLimits {
+    type Proto = v1::HolderLimit;
+
+    fn to_proto(&self) -> v1::HolderLimit {
+        v1::HolderLimit {
+            amounts: Some((&self.amounts).into()),
+            gpu_parts: self.gpu_parts,
+            tasks: self.tasks,
+            jobs: self.jobs,
+            job_bytes: self.job_bytes,
+        }
+    }
+}
+
+impl FromProto<&v1::HolderLimit> for QuotaLimits {
+    fn from_proto(limit: &v1::HolderLimit) -> Self {
+        QuotaLimits {
+            amounts: limit.amounts.as_ref().map_or(Amounts::ZERO, Into::into),
+            gpu_parts: limit.gpu_parts,
+            tasks: limit.tasks,
+            jobs: limit.jobs,
+            job_bytes: limit.job_bytes,
+        }
+    }
+}
+
+/// Converts a quota scope, and replaces its id with a name.
+#[must_use]
+pub fn quota_scope_to_proto(state: &State, scope: QuotaScope) -> v1::LimitScope {
+    let kind = match scope {
+        QuotaScope::Queue(id) => ScopeKind::Queue(queue_name(state, id)),
+        QuotaScope::Workspace(id) => ScopeKind::Workspace(workspace_name(state, id)),
+        QuotaScope::Owner(id) => ScopeKind::Owner(user_name(state, id)),
+        QuotaScope::EachOwner(id) => ScopeKind::EachOwnerInQueue(queue_name(state, id)),
+    };
+    v1::LimitScope { what: Some(kind) }
+}
+
+/// Converts the quota scope of a request, and resolves its name.
+///
+/// # Errors
+/// If the scope is missing, or names a queue, workspace or user that does not exist.
+pub fn quota_scope_from_proto(
+    state: &State,
+    scope: Option<&v1::LimitScope>,
+) -> Result<QuotaScope, ConvertError> {
+    let kind = scope.and_then(|scope| scope.what.as_ref());
+    Ok(match kind.ok_or(ConvertError::Missing { field: "scope" })? {
+        ScopeKind::Queue(name) => QuotaScope::Queue(queue_id(state, name)?),
+        ScopeKind::Workspace(name) => QuotaScope::Workspace(workspace_id(state, name)?),
+        ScopeKind::Owner(name) => QuotaScope::Owner(user_id(state, name)?),
+        ScopeKind::EachOwnerInQueue(name) => QuotaScope::EachOwner(queue_id(state, name)?),
+    })
+}
+
+/// Converts one row of daily usage, rounded down to whole units.
+#[must_use]
+pub fn usage_row_to_proto(state: &State, key: &UsageKey, usage: &Usage) -> v1::UsageRow {
+    let whole_units = |sum: u128, unit: u128| u64::try_from(sum / unit).unwrap_or(u64::MAX);
+    let parts_per_gpu = u128::from(yard_common::gpu::GPU_PARTS);
+    v1::UsageRow {
+        day: key.day,
+        owner: user_name(state, key.owner),
+        queue: queue_name(state, key.queue),
+        gpu_model: key.gpu_model.to_string(),
+        cpu_core_ms: whole_units(usage.cpu_milli_ms.get(), 1_000),
+        memory_mib_ms: whole_units(usage.memory_byte_ms.get(), MIB_BYTES),
+        gpu_ms: whole_units(usage.gpu_part_ms.get(), parts_per_gpu),
+        gpu_lost_ms: whole_units(usage.gpu_part_ms_lost.get(), parts_per_gpu),
+    }
+}
+
+// These functions return the id in place of the name of a deleted object.
+
+/// The name of a queue, or its id if it was deleted.
+#[must_use]
+pub fn queue_name(state: &State, id: QueueId) -> String {
+    state.queues.get(id).map_or_else(|| id.to_string(), |queue| queue.name.to_string())
+}
+
+pub(crate) fn pool_name(state: &State, id: PoolId) -> String {
+    state.pools.get(id).map_or_else(|| id.to_string(), |pool| pool.name.to_string())
+}
+
+fn workspace_name(state: &State, id: WorkspaceId) -> String {
+    state.workspaces.get(id).map_or_else(|| id.to_string(), |workspace| workspace.name.to_string())
+}
+
+pub(crate) fn user_name(state: &State, id: PrincipalId) -> String {
+    state.principals.get(id).map_or_else(|| id.to_string(), |user| user.name.to_string())
+}

@@ -1,0 +1,257 @@
+//! Writes downloaded files to the local disk.
+//!
+//! **Invariants.** No symlink below the local directory is followed: a symlink at a path that is
+//! written is replaced. A file gets its final name only when it is complete, and an interrupted
+//! download resumes.
+
+use super::scan::RemoteFile;
+use super::{DownloadError, DownloadOptions, Kind, Located, RemoteDirectory, RemoteError};
+use futures_util::StreamExt;
+use rustix::fs::OFlags;
+use std::fs::{self, File, OpenOptions, Permissions};
+use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::os::unix::fs::{FileExt, OpenOptionsExt, PermissionsExt, symlink};
+use std::path::{Path, PathBuf};
+
+/// The suffix of a file's name until the file is complete.
+pub(super) const PARTIAL_SUFFIX: &str = ".part";
+/// How many bytes at the end of a partial file are compared with the remote file before the
+/// download resumes.
+const COMPARED_TAIL_BYTES: u64 = 64 * 1024;
+
+/// Downloads one file from the first node that has it. Returns its size, and how many of these
+/// bytes an interrupted download had already stored.
+///
+/// # Errors
+/// If the remote file cannot be read, or the local disk cannot be written.
+pub async fn download_file<R: RemoteDirectory>(
+    remote: &R,
+    file: &Located,
+    local_path: &Path,
+    options: DownloadOptions,
+) -> Result<(u64, u64), DownloadError<R::Error>> {
+    if let Kind::File { len, .. } = file.kind {
+        check_space(len, options)?;
+    }
+    let is_executable = matches!(file.kind, Kind::File { executable: Some(true), .. });
+    let remote_file =
+        RemoteFile { node: file.nodes[0], path: file.path.clone(), len: 0, is_executable };
+    fetch_resumable(remote, &remote_file, local_path, options).await
+}
+
+/// Refuses a download that would not fit.
+pub(super) fn check_space<E>(
+    needed_bytes: u64,
+    options: DownloadOptions,
+) -> Result<(), DownloadError<E>> {
+    let Some(free_bytes) = options.free_bytes.filter(|free_bytes| needed_bytes > *free_bytes)
+    else {
+        return Ok(());
+    };
+    let needed_mib = needed_bytes.div_ceil(1 << 20);
+    let free_mib = free_bytes >> 20;
+    Err(DownloadError::NoSpace(format!(
+        "the download needs {needed_mib} MiB of disk, and {free_mib} MiB are free"
+    )))
+}
+
+/// The local directory that a download is written to. The paths that its methods take are relative
+/// to `root`.
+pub(super) struct LocalTree {
+    root: PathBuf,
+    options: DownloadOptions,
+}
+
+impl LocalTree {
+    pub(super) fn create<E>(
+        root: &Path,
+        options: DownloadOptions,
+    ) -> Result<LocalTree, DownloadError<E>> {
+        let local_tree = LocalTree { root: root.into(), options };
+        fs::create_dir_all(root)
+            .and_then(|()| local_tree.make_readable_for_job(root))
+            .map_err(local_error(root))?;
+        Ok(local_tree)
+    }
+
+    pub(super) fn local_path(&self, path: &str) -> PathBuf {
+        self.root.join(path)
+    }
+
+    /// Creates a directory and its parents, replacing any symlinks among them.
+    pub(super) fn create_directory<E>(&self, path: &str) -> Result<(), DownloadError<E>> {
+        let mut local_path = self.root.clone();
+        for component in path.split('/') {
+            local_path.push(component);
+            if !local_path.symlink_metadata().is_ok_and(|metadata| metadata.is_dir()) {
+                remove_if_symlink(&local_path)
+                    .and_then(|()| fs::create_dir(&local_path))
+                    .and_then(|()| self.make_readable_for_job(&local_path))
+                    .map_err(local_error(&local_path))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Downloads a file, and returns its size.
+    pub(super) async fn fetch_file<R: RemoteDirectory>(
+        &self,
+        remote: &R,
+        file: &RemoteFile,
+        path: &str,
+    ) -> Result<u64, DownloadError<R::Error>> {
+        fetch_resumable(remote, file, &self.local_path(path), self.options)
+            .await
+            .map(|(len, _)| len)
+    }
+
+    /// Creates a symlink, replacing any file or symlink at `path`.
+    pub(super) fn create_symlink<E>(
+        &self,
+        path: &str,
+        target: &str,
+    ) -> Result<(), DownloadError<E>> {
+        let local_path = self.local_path(path);
+        remove_if_exists(&local_path)
+            .and_then(|()| symlink(target, &local_path))
+            .map_err(local_error(&local_path))
+    }
+
+    /// Hard-links a downloaded file, or copies it if the file system has no hard links.
+    pub(super) fn link_or_copy<E>(&self, from: &str, to: &str) -> Result<(), DownloadError<E>> {
+        let from = self.local_path(from);
+        let to = self.local_path(to);
+        remove_if_exists(&to).map_err(local_error(&to))?;
+        fs::hard_link(&from, &to)
+            .or_else(|_| fs::copy(&from, &to).map(drop))
+            .map_err(local_error(&to))
+    }
+
+    fn make_readable_for_job(&self, directory: &Path) -> io::Result<()> {
+        if self.options.is_job_input {
+            fs::set_permissions(directory, Permissions::from_mode(0o755))
+        } else {
+            Ok(())
+        }
+    }
+}
+
+/// Whether a remote file has the same content as a local file. An unreadable remote file counts as
+/// different.
+pub(super) async fn has_same_content<R: RemoteDirectory>(
+    remote: &R,
+    file: &RemoteFile,
+    local_path: &Path,
+) -> Result<bool, DownloadError<R::Error>> {
+    let mut local_file = File::open(local_path).map_err(local_error(local_path))?;
+    let mut chunks = remote.read(file.node, &file.path, 0);
+    while let Some(chunk) = chunks.next().await {
+        let chunk = match chunk {
+            Ok(chunk) => chunk,
+            Err(error) if error.is_unreachable() => return Err(DownloadError::Remote(error)),
+            Err(_) => return Ok(false),
+        };
+        let mut local_chunk = vec![0; chunk.len()];
+        if local_file.read_exact(&mut local_chunk).is_err() || local_chunk != chunk {
+            return Ok(false);
+        }
+    }
+    // The local file must end here too.
+    Ok(local_file.read(&mut [0]).map_err(local_error(local_path))? == 0)
+}
+
+/// Downloads a file into its partial file, and renames that to `local_path`. Returns the file's
+/// size, and the offset at which the download resumed.
+async fn fetch_resumable<R: RemoteDirectory>(
+    remote: &R,
+    file: &RemoteFile,
+    local_path: &Path,
+    options: DownloadOptions,
+) -> Result<(u64, u64), DownloadError<R::Error>> {
+    let mut partial_path = local_path.as_os_str().to_os_string();
+    partial_path.push(PARTIAL_SUFFIX);
+    let partial_path = PathBuf::from(partial_path);
+    let mut partial_file = open_partial_file(&partial_path).map_err(local_error(&partial_path))?;
+    let resume_offset = resumable_len(remote, file, &partial_file).await;
+    partial_file
+        .set_len(resume_offset)
+        .and_then(|()| partial_file.seek(SeekFrom::Start(resume_offset)))
+        .map_err(local_error(&partial_path))?;
+    let mut chunks = remote.read(file.node, &file.path, resume_offset);
+    let mut stored_len = resume_offset;
+    while let Some(chunk) = chunks.next().await {
+        if chunk.is_err() && stored_len == 0 {
+            // There is nothing to resume.
+            let _ = fs::remove_file(&partial_path);
+        }
+        let chunk = chunk.map_err(DownloadError::Remote)?;
+        partial_file.write_all(&chunk).map_err(local_error(&partial_path))?;
+        stored_len += chunk.len() as u64;
+    }
+    set_mode_and_flush(&partial_file, file.is_executable, options)
+        .and_then(|()| fs::rename(&partial_path, local_path))
+        .map_err(local_error(local_path))?;
+    Ok((stored_len, resume_offset))
+}
+
+fn open_partial_file(partial_path: &Path) -> io::Result<File> {
+    remove_if_symlink(partial_path)?;
+    let mut options = OpenOptions::new();
+    options.read(true).write(true).create(true).truncate(false);
+    options.custom_flags(OFlags::NOFOLLOW.bits().cast_signed()).open(partial_path)
+}
+
+/// Sets the mode of a complete file, and flushes the file unless it is a job's input.
+fn set_mode_and_flush(
+    file: &File,
+    is_executable: bool,
+    options: DownloadOptions,
+) -> io::Result<()> {
+    let current_mode = file.metadata()?.permissions().mode() & 0o777;
+    let base_mode = if options.is_job_input { 0o644 } else { current_mode & 0o666 };
+    // Set the execute bit wherever the read bit is set, so that the umask applies.
+    let mode = if is_executable { base_mode | (base_mode & 0o444) >> 2 } else { base_mode };
+    // Change the mode only if necessary: some file systems have fixed modes, in which every file is
+    // executable.
+    if mode != current_mode && (is_executable || options.is_job_input) {
+        file.set_permissions(Permissions::from_mode(mode))?;
+    }
+    if options.is_job_input { Ok(()) } else { file.sync_all() }
+}
+
+/// How many bytes of a partial file can be kept: all if its end matches the remote file, else none.
+async fn resumable_len<R: RemoteDirectory>(
+    remote: &R,
+    file: &RemoteFile,
+    partial_file: &File,
+) -> u64 {
+    let len = partial_file.metadata().map_or(0, |metadata| metadata.len());
+    let tail_offset = len.saturating_sub(COMPARED_TAIL_BYTES);
+    let mut local_tail = vec![0; usize::try_from(len - tail_offset).unwrap_or(0)];
+    if len == 0 || partial_file.read_exact_at(&mut local_tail, tail_offset).is_err() {
+        return 0;
+    }
+    let mut chunks = remote.read(file.node, &file.path, tail_offset);
+    let mut remote_tail = Vec::new();
+    while remote_tail.len() < local_tail.len()
+        && let Some(Ok(chunk)) = chunks.next().await
+    {
+        remote_tail.extend_from_slice(&chunk);
+    }
+    if remote_tail.starts_with(&local_tail) { len } else { 0 }
+}
+
+fn remove_if_symlink(path: &Path) -> io::Result<()> {
+    if path.is_symlink() { remove_if_exists(path) } else { Ok(()) }
+}
+
+fn remove_if_exists(path: &Path) -> io::Result<()> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
+}
+
+fn local_error<E>(path: &Path) -> impl Fn(io::Error) -> DownloadError<E> {
+    move |error| DownloadError::Local(path.into(), error)
+}

@@ -1,0 +1,309 @@
+//! Simulates two years of certificate renewals, some missed, late or early. Machines are off for
+//! weeks, and their clocks are sometimes wrong, individually or all together.
+//!
+//! The certificates, CA keys and verification are real; clocks and randomness come from a seed. The
+//! documented ways to access a cluster must always work: root on a running coordinator uses the CA
+//! keys, and any principal that connected often enough uses its own certificate.
+//!
+//! Throughout, `now_ms` is the true time, and a `clock_ms` is the time on one machine's clock.
+
+use rustls::pki_types::{CertificateDer, UnixTime};
+use std::time::Duration;
+use yard_common::id::{ClusterId, MemberId, NodeId, PrincipalId};
+use yard_runtime::identity::{
+    Authority, CERTIFICATE_LIFETIME_MS, IssuedCertificate, KeyRequest, Principal, Trust,
+};
+
+const HOUR_MS: u64 = 3_600 * 1_000;
+const DAY_MS: u64 = 24 * HOUR_MS;
+/// The simulated time between two steps.
+const STEP_MS: u64 = 12 * HOUR_MS;
+/// The start of the simulation, as Unix time: midnight of an arbitrary day.
+const START_WALL_MS: u64 = 20_500 * DAY_MS;
+/// A principal that reaches a coordinator at least this often never lets its certificate expire:
+/// renewal is due after two thirds of the lifetime, plus up to a tenth.
+const SAFE_ABSENCE_MS: u64 = CERTIFICATE_LIFETIME_MS / 5;
+
+/// The number of simulated runs.
+const SEED_COUNT: u64 = 3;
+
+/// A seeded random number generator: splitmix64.
+struct Rng(u64);
+
+impl Rng {
+    fn next_u64(&mut self) -> u64 {
+        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        mixed ^ (mixed >> 31)
+    }
+
+    fn below(&mut self, end: u64) -> u64 {
+        self.next_u64() % end
+    }
+
+    /// Returns `true` with a probability of one in `count`.
+    fn one_in(&mut self, count: u64) -> bool {
+        self.below(count) == 0
+    }
+
+    /// Draws the offset of a wrong clock.
+    fn clock_error_ms(&mut self, now_ms: u64) -> i64 {
+        let hour_ms = HOUR_MS.cast_signed();
+        let day_ms = DAY_MS.cast_signed();
+        let offsets_ms = [
+            // Local time instead of UTC, a mistyped date, a wrong time server, or a dead battery.
+            -9 * hour_ms,
+            9 * hour_ms,
+            -3 * day_ms,
+            25 * day_ms,
+            45 * day_ms,
+            -45 * day_ms,
+            400 * day_ms,
+            -400 * day_ms,
+            -now_ms.cast_signed(),
+        ];
+        let index =
+            usize::try_from(self.below(offsets_ms.len() as u64)).expect("the index is small");
+        offsets_ms[index]
+    }
+}
+
+#[derive(Clone, Default)]
+struct Machine {
+    off_until_ms: u64,
+    clock_wrong_until_ms: u64,
+    clock_offset_ms: i64,
+}
+
+impl Machine {
+    fn is_on(&self, now_ms: u64) -> bool {
+        now_ms >= self.off_until_ms
+    }
+
+    fn has_correct_clock(&self, now_ms: u64) -> bool {
+        self.is_on(now_ms) && now_ms >= self.clock_wrong_until_ms
+    }
+
+    /// The time on this machine's clock.
+    fn clock_ms(&self, now_ms: u64) -> u64 {
+        if self.has_correct_clock(now_ms) {
+            now_ms
+        } else {
+            now_ms.saturating_add_signed(self.clock_offset_ms)
+        }
+    }
+
+    fn inject_faults(&mut self, rng: &mut Rng, now_ms: u64) {
+        if rng.one_in(150) {
+            self.off_until_ms = now_ms + rng.below(60 * DAY_MS);
+        }
+        if rng.one_in(100) {
+            self.clock_offset_ms = rng.clock_error_ms(now_ms);
+            self.clock_wrong_until_ms = now_ms + rng.below(6 * DAY_MS);
+        }
+    }
+}
+
+/// A coordinator, agent or user, with its machine and certificate.
+struct Participant {
+    principal: Principal,
+    machine: Machine,
+    /// The current certificate.
+    certificate: IssuedCertificate,
+    /// The random value that determines when the certificate is renewed.
+    renewal_random: u64,
+    /// The number of steps between two of the participant's actions. Users are not active all the
+    /// time.
+    period_steps: u64,
+    /// When the participant last had an opportunity to renew its certificate.
+    last_contact_at_ms: u64,
+}
+
+struct Simulation {
+    rng: Rng,
+    authority: Authority,
+    /// One key for all certificates, since the key does not affect renewal.
+    key: KeyRequest,
+    coordinators: Vec<Participant>,
+    /// The agents and the users.
+    clients: Vec<Participant>,
+    /// How often a client was absent for too long, and needed a token to get a new certificate.
+    token_recoveries: u32,
+}
+
+fn issue(
+    authority: &Authority,
+    key: &KeyRequest,
+    principal: Principal,
+    clock_ms: u64,
+) -> IssuedCertificate {
+    authority
+        .issue(key.der(), principal, &[], clock_ms, CERTIFICATE_LIFETIME_MS)
+        .expect("the CSR is valid")
+}
+
+/// Whether a connection succeeds. Each side is a certificate and the time on its machine's clock,
+/// by which it verifies the other side.
+fn can_connect(
+    trust: &Trust,
+    (client, client_clock_ms): (&IssuedCertificate, u64),
+    (server, server_clock_ms): (&IssuedCertificate, u64),
+) -> bool {
+    let unix_time = |clock_ms: u64| UnixTime::since_unix_epoch(Duration::from_millis(clock_ms));
+    let leaf = |issued: &IssuedCertificate| CertificateDer::from(issued.certificate.clone());
+    trust.verify_server(&leaf(server), unix_time(client_clock_ms)).is_ok()
+        && trust.verify_client(&leaf(client), unix_time(server_clock_ms)).is_ok()
+        && client.peer.is_unexpired(server_clock_ms)
+}
+
+impl Simulation {
+    fn new(seed: u64) -> Simulation {
+        let mut rng = Rng(seed);
+        let authority =
+            Authority::create(ClusterId::from_u128(7), START_WALL_MS).expect("the CAs are created");
+        let key = KeyRequest::new().expect("a key is generated");
+        let mut new_participant = |principal, period_steps| Participant {
+            principal,
+            machine: Machine::default(),
+            certificate: issue(&authority, &key, principal, START_WALL_MS),
+            renewal_random: rng.next_u64(),
+            period_steps,
+            last_contact_at_ms: START_WALL_MS,
+        };
+        let coordinators =
+            (1..=3).map(|id| new_participant(Principal::Member(MemberId(id)), 1)).collect();
+        let agents = (0..4).map(|id| (Principal::Node(NodeId(id)), 2));
+        // The users are active daily, weekly, and every 25 days.
+        let user_periods_steps = [2, 14, 50];
+        let users = user_periods_steps
+            .into_iter()
+            .zip(0..)
+            .map(|(period_steps, id)| (Principal::User(PrincipalId(id)), period_steps));
+        let clients = agents
+            .chain(users)
+            .map(|(principal, period_steps)| new_participant(principal, period_steps))
+            .collect();
+        Simulation { rng, authority, key, coordinators, clients, token_recoveries: 0 }
+    }
+
+    fn step(&mut self, step_number: u64) {
+        let now_ms = START_WALL_MS + step_number * STEP_MS;
+        self.inject_all_faults(now_ms);
+        for index in 0..self.coordinators.len() {
+            self.step_coordinator(index, now_ms);
+        }
+        for index in 0..self.clients.len() {
+            let participant = &self.clients[index];
+            if participant.machine.is_on(now_ms)
+                && step_number.is_multiple_of(participant.period_steps)
+            {
+                self.step_client(index, now_ms);
+            }
+        }
+    }
+
+    fn inject_all_faults(&mut self, now_ms: u64) {
+        let Simulation { rng, coordinators, clients, .. } = self;
+        let machines =
+            coordinators.iter_mut().chain(clients).map(|participant| &mut participant.machine);
+        if rng.one_in(120) {
+            // A power outage, after which all clocks have the same error until they are
+            // synchronized.
+            let offset_ms = rng.clock_error_ms(now_ms);
+            let until_ms = now_ms + rng.below(3 * DAY_MS);
+            machines.for_each(|machine| {
+                machine.clock_offset_ms = offset_ms;
+                machine.clock_wrong_until_ms = until_ms;
+            });
+        } else {
+            machines.for_each(|machine| machine.inject_faults(rng, now_ms));
+        }
+    }
+
+    /// A coordinator renews its certificate if that is due, and root on its machine must be able to
+    /// log in.
+    fn step_coordinator(&mut self, index: usize, now_ms: u64) {
+        let Simulation { rng, authority, key, coordinators, .. } = self;
+        let coordinator = &mut coordinators[index];
+        if !coordinator.machine.is_on(now_ms) {
+            return;
+        }
+        let clock_ms = coordinator.machine.clock_ms(now_ms);
+        if coordinator.certificate.peer.should_reissue(clock_ms, coordinator.renewal_random) {
+            coordinator.certificate = issue(authority, key, coordinator.principal, clock_ms);
+        } else if coordinator.machine.has_correct_clock(now_ms) && !rng.one_in(10) {
+            // Nothing has changed, so the login is checked only occasionally.
+            return;
+        }
+        let root_certificate = issue(authority, key, Principal::User(PrincipalId(0)), clock_ms);
+        let can_log_in = can_connect(
+            authority.trust(),
+            (&root_certificate, clock_ms),
+            (&coordinator.certificate, clock_ms),
+        );
+        assert!(can_log_in, "root is locked out of {} at {clock_ms}", coordinator.principal);
+    }
+
+    /// An agent checks its certificate, or a user runs a command.
+    fn step_client(&mut self, index: usize, now_ms: u64) {
+        let Simulation { authority, key, coordinators, clients, .. } = self;
+        let client = &mut clients[index];
+        let clock_ms = client.machine.clock_ms(now_ms);
+        let mut is_served = false;
+        let mut should_be_served = false;
+        for coordinator in
+            coordinators.iter().filter(|coordinator| coordinator.machine.is_on(now_ms))
+        {
+            let server_clock_ms = coordinator.machine.clock_ms(now_ms);
+            should_be_served |= client.machine.has_correct_clock(now_ms)
+                && coordinator.machine.has_correct_clock(now_ms);
+            let client_side = (&client.certificate, clock_ms);
+            let server_side = (&coordinator.certificate, server_clock_ms);
+            let should_renew =
+                client.certificate.peer.should_request_renewal(clock_ms, client.renewal_random);
+            let needs_connection = !is_served || should_renew;
+            if !needs_connection || !can_connect(authority.trust(), client_side, server_side) {
+                continue;
+            }
+            is_served = true;
+            if should_renew {
+                let renewed_certificate = issue(authority, key, client.principal, server_clock_ms);
+                if renewed_certificate.peer.may_replace(&client.certificate.peer, clock_ms) {
+                    client.certificate = renewed_certificate;
+                }
+            }
+        }
+        if !should_be_served {
+            return;
+        }
+        let absence_ms = now_ms - client.last_contact_at_ms;
+        client.last_contact_at_ms = now_ms;
+        if !is_served {
+            let principal = client.principal;
+            assert!(
+                absence_ms > SAFE_ABSENCE_MS,
+                "{principal} is locked out after {} h",
+                absence_ms / HOUR_MS
+            );
+            // Recover with a token from a user who still has access, as root on a coordinator
+            // always does.
+            client.certificate = issue(authority, key, client.principal, now_ms);
+            self.token_recoveries += 1;
+        }
+    }
+}
+
+#[test]
+fn the_cluster_stays_accessible_for_two_years() {
+    let mut token_recoveries = 0;
+    for seed in 0..SEED_COUNT {
+        let mut simulation = Simulation::new(seed);
+        let step_count = 2 * 365 * DAY_MS / STEP_MS;
+        for step_number in 0..step_count {
+            simulation.step(step_number);
+        }
+        token_recoveries += simulation.token_recoveries;
+    }
+    assert!(token_recoveries > 0, "no client was absent for too long: {token_recoveries}");
+}

@@ -1,0 +1,209 @@
+//! A cluster without a network, Raft or agents: commands commit and nodes report immediately.
+
+use yard_common::ExitCause;
+use yard_common::id::{
+    AllocationId, BootId, ClusterId, JobId, LeaderId, LogIndex, MemberId, NodeId, PoolId,
+    PrincipalId, QueueId, RequestId, Sequence, TokenId, WorkspaceId,
+};
+use yard_core::agent::{AssignmentId, CheckpointReport, Exit, Report, ReportKind};
+use yard_core::command::{
+    self, AccessCommand, Actor, Command, ConfigCommand, Envelope, FeatureLevelRaise, Grant,
+    Inventory, JobCommand, JobSubmission, NodeCommand, NodeReport, Plan, Rejection, Reply, Role,
+    Stamp, TokenScope,
+};
+use yard_core::feature;
+use yard_core::job::CompiledJob;
+use yard_core::provision::MachineResources;
+use yard_core::state::State;
+
+pub(crate) const ADMIN: Actor = Actor::User(PrincipalId(0));
+/// The hash of every join token's secret.
+pub(crate) const SECRET_SHA256: [u8; 32] = [1; 32];
+/// The wall clock when the cluster's time is zero.
+pub(crate) const EPOCH_WALL_MS: u64 = 1_800_000_000_000;
+const LEADER: LeaderId = LeaderId { term: 1, member: MemberId(1) };
+
+/// A user and the workspace that they submit to.
+pub(crate) type Tenant = (WorkspaceId, PrincipalId);
+
+pub(crate) struct InstantCluster {
+    pub(crate) state: State,
+    /// The cluster time with which commands are stamped. Callers advance it.
+    pub(crate) now_ms: u64,
+}
+
+impl InstantCluster {
+    pub(crate) fn new() -> InstantCluster {
+        let mut cluster = InstantCluster { state: State::default(), now_ms: 1_000 };
+        cluster.initialize();
+        cluster
+    }
+
+    fn initialize(&mut self) {
+        let cluster = ClusterId::from_u128(1);
+        let admin = "admin".into();
+        let initialise = command::ClusterCommand::Initialize {
+            cluster,
+            admin_name: admin,
+            unix_login: Some("ada".into()),
+        };
+        let raise_command = |level: &feature::Level| {
+            let version = level.version.into();
+            let raise = FeatureLevelRaise {
+                level: level.number,
+                version,
+                supported_by: Default::default(),
+            };
+            command::ClusterCommand::RaiseFeatureLevel(raise)
+        };
+        let first_commands = [command::ClusterCommand::LeaderStarted, initialise].into_iter();
+        for command in first_commands.chain(feature::LEVELS[1..].iter().map(raise_command)) {
+            self.apply(Actor::Leader, &Command::Cluster(command));
+        }
+    }
+
+    pub(crate) fn try_apply(
+        &mut self,
+        actor: Actor,
+        command: &Command,
+    ) -> Result<Reply, Rejection> {
+        let index = LogIndex(self.state.applied.0 + 1);
+        let stamp = Stamp { cluster_ms: self.now_ms, wall_ms: EPOCH_WALL_MS + self.now_ms };
+        let is_submission = matches!(command, Command::Job(JobCommand::Submit(_)));
+        let request = is_submission.then(|| RequestId::from_u128(index.0.into()));
+        self.state
+            .apply(index, &Envelope { actor, leader: LEADER, stamp, request_id: request }, command)
+            .reply
+    }
+
+    /// Applies a command, and panics if it is rejected.
+    pub(crate) fn apply(&mut self, actor: Actor, command: &Command) -> Reply {
+        self.try_apply(actor, command)
+            .unwrap_or_else(|rejection| panic!("{command:?} was refused: {rejection}"))
+    }
+
+    /// Adds a node to the default pool.
+    pub(crate) fn join_node(&mut self, resources: &MachineResources) {
+        let node_number = self.state.nodes.next_id().0;
+        let token = TokenId::from_u128(node_number.into());
+        let name = format!("n{node_number}");
+        let add_token = AccessCommand::AddToken {
+            token,
+            secret_sha256: SECRET_SHA256,
+            scope: TokenScope::Join(PoolId(0)),
+            lifetime_ms: 60_000,
+        };
+        self.apply(ADMIN, &Command::Access(add_token));
+        let inventory = build_inventory(resources, &name, node_number.into());
+        let join = NodeCommand::Join { token, secret_sha256: SECRET_SHA256, name, inventory };
+        self.apply(Actor::Bearer, &Command::Node(join));
+    }
+
+    /// Adds a user with a workspace of their own.
+    pub(crate) fn add_tenant(&mut self) -> Tenant {
+        let workspace = self.state.workspaces.next_id();
+        let user = self.state.principals.next_id();
+        let name = format!("tenant{workspace}");
+        self.apply(ADMIN, &Command::Config(ConfigCommand::AddWorkspace(name.clone())));
+        let grants = vec![Grant { workspace: None, role: Role::User }];
+        self.apply(
+            ADMIN,
+            &Command::Access(AccessCommand::AddUser { name, unix_login: None, grants }),
+        );
+        (workspace, user)
+    }
+
+    pub(crate) fn submit(
+        &mut self,
+        (workspace, user): Tenant,
+        queue: QueueId,
+        compiled: CompiledJob,
+    ) -> JobId {
+        let id = self.state.jobs.next_id();
+        let submit =
+            JobSubmission { workspace, queue, experiment: None, compiled, spec: "{}".into() };
+        self.apply(Actor::User(user), &Command::Job(JobCommand::Submit(Box::new(submit))));
+        id
+    }
+
+    pub(crate) fn cancel(&mut self, job: JobId) {
+        self.apply(
+            ADMIN,
+            &Command::Job(JobCommand::Cancel { job, tasks: None, reason: String::new() }),
+        );
+    }
+
+    /// Commits a plan, starts its attempts, and returns their allocations.
+    pub(crate) fn commit_plan(&mut self, plan: Plan) -> Vec<AllocationId> {
+        let reply = self.apply(Actor::Leader, &Command::Plan(plan));
+        let Reply::Planned { placements } = reply else { return Vec::new() };
+        let start_attempt = |placement_result: Result<AllocationId, Rejection>| {
+            let id = placement_result.expect("a plan fits the state that it was made for");
+            let chain = self.state.allocations[id].chain.clone();
+            let nodes = self.nodes_of(id);
+            if nodes.len() > 1 {
+                self.report_from_nodes(id, &nodes, &ReportKind::Ready);
+            }
+            self.report_from_nodes(id, &nodes, &ReportKind::Started(chain));
+            id
+        };
+        placements.into_iter().map(start_attempt).collect()
+    }
+
+    /// Reports a checkpoint from an attempt's first node.
+    pub(crate) fn report_checkpoint(&mut self, id: AllocationId) {
+        let report = CheckpointReport {
+            number: 1,
+            uri: "saved".into(),
+            step: self.now_ms,
+            answers_stop: false,
+        };
+        self.report_from_nodes(id, &self.nodes_of(id)[..1], &ReportKind::Checkpoint(report));
+    }
+
+    /// Reports that an attempt has exited on all nodes: with the cause of its stop if it is being
+    /// stopped, and otherwise successfully.
+    pub(crate) fn report_exit(&mut self, id: AllocationId) {
+        let first_link = self.state.allocations[id].chain.0[0];
+        let nodes = self.nodes_of(id);
+        let cause = self.state.allocations[id].stop_cause.unwrap_or(ExitCause::Exited(0));
+        let exit = Exit { link: first_link, cause, overridden_status: None, rank: None };
+        self.report_from_nodes(id, &nodes, &ReportKind::Exited(vec![exit]));
+        self.report_from_nodes(id, &nodes, &ReportKind::Reaped);
+    }
+
+    fn nodes_of(&self, id: AllocationId) -> Vec<NodeId> {
+        self.state.allocations[id].assignments.iter().map(|assignment| assignment.node).collect()
+    }
+
+    fn report_from_nodes(&mut self, allocation: AllocationId, nodes: &[NodeId], kind: &ReportKind) {
+        for &node in nodes {
+            let sequence = Sequence(self.state.nodes[node].last_report_sequence.0 + 1);
+            let assignment = AssignmentId { allocation, group: 0 };
+            let reports = vec![Report { sequence, assignment, kind: kind.clone() }];
+            self.apply(Actor::Node(node), &Command::Report(NodeReport { node, reports }));
+        }
+    }
+}
+
+/// The inventory of a healthy node with these resources.
+pub(crate) fn build_inventory(
+    resources: &MachineResources,
+    name: &str,
+    boot_id: u128,
+) -> Inventory {
+    Inventory {
+        boot_id: BootId::from_u128(boot_id),
+        amounts: resources.amounts,
+        devices: resources.devices(),
+        labels: resources.labels.clone(),
+        address: name.into(),
+        version: "1".into(),
+        conditions: Vec::new(),
+        completed_health_check: 0,
+        setup: None,
+        path_results: None,
+        capabilities: Some(Box::default()),
+        evacuation: None,
+    }
+}
